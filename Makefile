@@ -13,7 +13,7 @@ export PATH := $(BIN):$(PATH)
 
 PROGRAMS := understudy check-runner handler-runner consul-watcher file-sync postgres-helper
 
-.PHONY: help setup build package test e2e lab vet sim sim-mutants demo bench bench-rejoin chaos clean
+.PHONY: help setup build package test e2e lab vet sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -59,6 +59,10 @@ ifdef SEED
 else
 	@packaging/simulate $(BIN)/simulator.test $(JOBS) $(FIRST) $(SEEDS) $(NODES)
 endif
+
+FILE_SEEDS ?= 100000
+sim-files: ## play FILE_SEEDS=n seeds in the simulator for files, from FIRST=n on; a single one prints its history
+	$(GO) test -v -count=1 -timeout 12h -run '^TestSimulation' ./filesync/replica -sim.first $(FIRST) -sim.seeds $(FILE_SEEDS)
 
 MUTANT_SEEDS ?= 100000
 sim-mutants: ## switch off one safety measure after the other: the simulator must notice

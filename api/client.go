@@ -49,6 +49,9 @@ func NewMemberClient(conf func(host string) *tls.Config) *Client {
 
 var dialer = &net.Dialer{Timeout: 2 * time.Second, KeepAlive: 5 * time.Second}
 
+// maxAnswer has room for the versions of some 300,000 files.
+const maxAnswer = 128 << 20
+
 const handshakeWithin = 5 * time.Second
 
 func newClient(t *http.Transport) *Client {
@@ -178,7 +181,7 @@ func (c *Client) do(ctx context.Context, method, url, who string, in, out any) e
 		return err
 	}
 	defer resp.Close()
-	text, err := io.ReadAll(io.LimitReader(resp, maxBody))
+	text, err := io.ReadAll(io.LimitReader(resp, maxAnswer))
 	if err != nil {
 		return fmt.Errorf("ask %s: %w", who, err)
 	}

@@ -41,6 +41,8 @@ type Backend struct {
 	View  func() cluster.View // from memory
 	// Divergences are the exports on this node.
 	Divergences Divergences
+	// Files forwards to the FilesHandler of file-sync.
+	Files http.Handler
 	// Drill makes, or drops, what the writer of a drill needs on the active node.
 	Drill func(ctx context.Context, open bool) error
 	// Certificates are this node's.
@@ -102,12 +104,15 @@ func Handler(b Backend) http.Handler {
 			if in.Check {
 				return struct{}{}, b.Node.MayHandOver(ctx, in.Node)
 			}
-			return struct{}{}, b.Node.HandOver(ctx, in.Node, cmp.Or(in.Why, "asked for by an operator")+", on "+by)
+			return struct{}{}, b.Node.HandOver(ctx, in.Node, cmp.Or(in.Why, "asked for by an operator")+", on "+by, in.SkipFiles)
 		})
 	})))
 	mux.Handle("POST /api/v1/drill", b.managers(b.activeOnly(func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(ctx context.Context, in DrillRequest) (any, error) { return struct{}{}, b.Drill(ctx, in.Open) })
 	})))
+	files := func(w http.ResponseWriter, r *http.Request) { b.Files.ServeHTTP(w, r) }
+	mux.Handle("POST /api/v1/files/wait", b.members(files))
+	mux.Handle("POST /api/v1/files/", b.managers(files))
 	b.divergences(mux)
 	b.certificates(mux)
 	mux.HandleFunc("/", notFound)
@@ -150,6 +155,8 @@ type SetActiveRequest struct {
 	Node  string `json:"node"`            // empty: the best standby
 	Check bool   `json:"check,omitempty"` // only say whether it would be refused
 	Why   string `json:"why,omitempty"`   // for the history; empty: an operator asked
+
+	SkipFiles bool `json:"skip_files,omitempty"` // do not wait until the successor has every file
 }
 
 // DrillRequest is the body of POST /api/v1/drill.

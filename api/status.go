@@ -19,7 +19,7 @@ type Node interface {
 	Active() (cluster.Node, bool)
 	// MayHandOver returns the reason for which HandOver would be refused.
 	MayHandOver(ctx context.Context, target string) error
-	HandOver(ctx context.Context, target, why string) error
+	HandOver(ctx context.Context, target, why string, skipFiles bool) error
 	// Force makes the node active although acknowledged commits may be missing.
 	Force(ctx context.Context) error
 }
@@ -28,6 +28,8 @@ type Node interface {
 type StatusOptions struct {
 	Paths     []string // aliases of /status
 	BasicAuth string   // user:password; empty: none is asked for
+	// WaitFiles waits until standbys have the files of this node.
+	WaitFiles func(context.Context, cluster.FilesWait) error
 }
 
 // StatusHandler answers load balancers: /status with 200 on the active node and
@@ -54,6 +56,7 @@ func StatusHandler(n Node, o StatusOptions) http.Handler {
 	health("/health", serves)
 	health("/ready", serves)
 	health("/live", func(cluster.Report) bool { return true })
+	mux.HandleFunc("GET /files/wait", filesWaitHandler(n, o.WaitFiles))
 	toActive := func(w http.ResponseWriter, r *http.Request) {
 		redirect(w, r, n, CodeRedirect, strings.TrimPrefix(r.URL.Path, "/active"))
 	}

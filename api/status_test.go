@@ -75,7 +75,7 @@ func (n *fakeNode) LastWrite(_ context.Context, after cluster.LSN) (cluster.Last
 	return cluster.LastWrite{At: time.Unix(int64(after), 0)}, n.err
 }
 
-func (n *fakeNode) HandOver(_ context.Context, target, why string) error {
+func (n *fakeNode) HandOver(_ context.Context, target, why string, _ bool) error {
 	n.targets = append(n.targets, target+": "+why)
 	return n.err
 }

@@ -3,6 +3,7 @@
 package api
 
 import (
+	"context"
 	"fmt"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -21,6 +22,7 @@ const (
 	CodeBadRequest   = "bad_request"
 	CodeNotFound     = "not_found"
 	CodeKept         = "database_kept" // the claimant's database is not the one that goes on
+	CodeTimeout      = "timeout"
 	CodeFailed       = "failed"
 )
 
@@ -32,6 +34,11 @@ type Error struct {
 }
 
 func (e *Error) Error() string { return e.Message }
+
+// Is makes a timeout on the other node look like one on this node.
+func (e *Error) Is(target error) bool {
+	return e.Code == CodeTimeout && target == context.DeadlineExceeded
+}
 
 // Errorf makes an Error.
 func Errorf(status int, code, format string, args ...any) *Error {

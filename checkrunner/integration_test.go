@@ -99,7 +99,9 @@ func TestDeathOfTheDatabase(t *testing.T) {
 	stop := run(ctx, t, checkrunner.Options{
 		Node: name, Kind: cluster.Manager, Always: []string{"web.service"},
 		Poster: consul{client, name}, Views: consul{client, name}, Database: postgres{database}, Units: noUnits{},
-		Files:   func() (cluster.FilesReport, error) { return cluster.FilesReport{Sending: true, At: time.Now()}, nil },
+		Files: func() (cluster.FilesReport, error) {
+			return cluster.FilesReport{Sending: true, Complete: cluster.Yes, At: time.Now()}, nil
+		},
 		Disk:    database.Probe,
 		Storage: func(cluster.StorageReport) error { return nil },
 		Logger:  slog.New(slog.NewTextHandler(t.Output(), nil)),

@@ -234,14 +234,16 @@ func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) 
 		return finding{bad, fmt.Sprintf("file-sync has not reported for %s", age.Round(time.Second))}
 	case f.Problem != "":
 		return finding{bad, f.Problem}
-	case f.Sending:
+	case f.Complete == cluster.Unknown && f.Sending:
+		return finding{wavering, "scanning the folders"}
+	case f.Complete == cluster.Unknown:
+		return finding{bad, "not compared with the active node: file-sync scans, or cannot reach it, or one of its folders does not work"}
+	case f.KeepsUp() && f.Sending:
 		return finding{good, fmt.Sprintf("sending, epoch %d", f.Epoch)}
-	case f.Complete == cluster.Yes:
+	case f.KeepsUp():
 		return finding{good, "in sync"}
-	case f.Need > 0:
-		return finding{wavering, fmt.Sprintf("%d files still to be fetched", f.Need)}
-	case f.Complete == cluster.No:
-		return finding{wavering, "not in sync yet"}
+	case f.Lacks.Changes > 0:
+		return finding{bad, "lacks " + f.Lacks.String()}
 	}
-	return finding{wavering, "not known whether in sync: the active node has not been heard"}
+	return finding{wavering, "reverting changes that were made on this node"}
 }

@@ -185,10 +185,13 @@ func TestJudgeFiles(t *testing.T) {
 		want   finding
 	}{
 		{"complete", cluster.FilesReport{Complete: cluster.Yes}, finding{good, "in sync"}},
-		{"sending", cluster.FilesReport{Sending: true, Epoch: 4}, finding{good, "sending, epoch 4"}},
-		{"fetching", cluster.FilesReport{Complete: cluster.No, Need: 12}, finding{wavering, "12 files still to be fetched"}},
-		{"not complete", cluster.FilesReport{Complete: cluster.No}, finding{wavering, "not in sync yet"}},
-		{"unknown", cluster.FilesReport{}, finding{wavering, "not known whether in sync: the active node has not been heard"}},
+		{"sending", cluster.FilesReport{Sending: true, Complete: cluster.Yes, Epoch: 4}, finding{good, "sending, epoch 4"}},
+		{"scanning", cluster.FilesReport{Sending: true}, finding{wavering, "scanning the folders"}},
+		{"under load", cluster.FilesReport{Complete: cluster.No, Lacks: cluster.FilesLag{Changes: 2, Files: 2, AgeMs: 40}}, finding{good, "in sync"}},
+		{"behind", cluster.FilesReport{Complete: cluster.No, Lacks: cluster.FilesLag{Changes: 12, Files: 12, Bytes: 90, Oldest: "x", AgeMs: 7000}},
+			finding{bad, `lacks 12 files (90 B); the oldest change, "x", is 7s old`}},
+		{"changed here", cluster.FilesReport{Complete: cluster.No}, finding{wavering, "reverting changes that were made on this node"}},
+		{"unknown", cluster.FilesReport{}, finding{bad, "not compared with the active node: file-sync scans, or cannot reach it, or one of its folders does not work"}},
 		{"a lost folder", cluster.FilesReport{Complete: cluster.Yes, Problem: "folder notes: marker missing"}, finding{bad, "folder notes: marker missing"}},
 		{"stale", cluster.FilesReport{Complete: cluster.Yes, At: noon.Add(-11 * time.Second)}, finding{bad, "file-sync has not reported for 11s"}},
 		{"from the future", cluster.FilesReport{Complete: cluster.Yes, At: noon.Add(time.Minute)}, finding{bad, "the report of file-sync is dated in the future"}},

@@ -88,7 +88,7 @@ func (r *runner) files(context.Context) finding {
 	report, err := r.Files()
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return finding{wavering, "file-sync has not reported yet"}
+		return finding{bad, "file-sync is not running"}
 	case err != nil:
 		return finding{bad, err.Error()}
 	}

@@ -192,6 +192,10 @@ func printDivergence(w io.Writer, h held) {
 	if len(h.Schema) > 0 {
 		fmt.Fprintln(w)
 	}
+	if len(h.Files) > 0 {
+		fmt.Fprintf(w, "\n%s wrote these files meanwhile. The active node merges them by itself; see 'understudy files conflicts'.\n", h.Node)
+		printFiles(w, h.Files)
+	}
 }
 
 func exportDivergence(c *urfave.Context) error {

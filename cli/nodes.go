@@ -30,6 +30,7 @@ type nodeRow struct {
 	Epoch    cluster.Epoch     `json:"epoch"`
 	Version  string            `json:"version"`
 	Options  cluster.Options   `json:"options"`
+	Files    filesRow          `json:"files"`
 }
 
 // columns are the checks of nodes list, and which Consul checks each sums up.
@@ -63,9 +64,9 @@ func nodesCommand() *urfave.Command {
 			{Name: "remove", Usage: "take a member out for good; the active one hands over first", ArgsUsage: "NAME",
 				Flags: []urfave.Flag{
 					&urfave.BoolFlag{Name: "force", Usage: "remove an active node although no other can take over"},
-					timeoutFlag(120 * time.Second)},
+					skipFilesFlag(), timeoutFlag(120 * time.Second)},
 				Action:    onManager(removeNode, "NAME"),
-				UsageText: "understudy cluster nodes remove [--force] NAME\n\nexample: understudy cluster nodes remove gamma"},
+				UsageText: "understudy cluster nodes remove [--force] [--skip-files] NAME\n\nexample: understudy cluster nodes remove gamma"},
 			waitCommand(),
 		},
 	}
@@ -102,18 +103,14 @@ func printNodes(w io.Writer, rows []nodeRow) {
 		lines = append(lines, append(line, bytesOf(r.LagBytes), timelineOf(r.Timeline), r.Version))
 	}
 	table(w, "NAME HOST_IP STATE CONSUL SERVICES DATABASE FILES HEARTBEAT LAG TIMELINE VERSION", lines)
+	printFileNotes(w, rows)
 }
 
 func bytesOf(n *int64) string {
-	switch {
-	case n == nil:
+	if n == nil {
 		return "-"
-	case *n < 10<<10:
-		return fmt.Sprintf("%d B", *n)
-	case *n < 10<<20:
-		return fmt.Sprintf("%d kB", *n>>10)
 	}
-	return fmt.Sprintf("%d MB", *n>>20)
+	return cluster.FormatBytes(*n)
 }
 
 func timelineOf(t cluster.Timeline) string {
@@ -159,19 +156,27 @@ func (m *member) look(ctx context.Context) (o overview, err error) {
 	}
 	names := slices.Sorted(maps.Keys(o.view.Nodes))
 	o.rows = make([]nodeRow, len(names))
+	files := make([]cluster.FilesReport, len(names))
 	var wait sync.WaitGroup
 	for i, name := range names {
 		wait.Go(func() {
 			try, cancel := context.WithTimeout(ctx, reportWithin)
 			defer cancel()
 			r, err := m.peers.Report(try, o.view.Nodes[name])
-			o.rows[i] = rowOf(o.view, o.view.Nodes[name], r, err == nil)
+			o.rows[i], files[i] = rowOf(o.view, o.view.Nodes[name], r, err == nil), r.Files
 			if o.cutOff == "" {
 				o.rows[i].judge(o.health[name])
 			}
 		})
 	}
 	wait.Wait()
+	var ofActive cluster.FilesReport
+	if i := slices.Index(names, o.view.Leader.Node); i >= 0 {
+		ofActive = files[i]
+	}
+	for i, name := range names {
+		o.rows[i].Files = filesRowOf(name, files[i], ofActive)
+	}
 	return o, nil
 }
 
@@ -327,7 +332,13 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	ctx, cancel := withTimeout(c)
 	defer cancel()
 	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force")}
-	if err := r.Remove(ctx, view, name, newProgress(c).step); err != nil {
+	p := newProgress(c)
+	if !c.Bool("skip-files") {
+		r.WaitFiles = func(ctx context.Context, from cluster.Node, to ...string) error {
+			return m.waitForSuccessor(ctx, p, from, to...)
+		}
+	}
+	if err := r.Remove(ctx, view, name, p.step); err != nil {
 		return err
 	}
 	if err := m.tellRemoved(ctx, name); err != nil {

@@ -21,7 +21,7 @@ func permitCommand() *urfave.Command {
 		Usage: "let the daemons of this host start and stop the units that understudy.yaml names, and no others",
 		Description: "Writes a rule for polkit. The unit of handler-runner does this, as root, whenever it starts; so after a change of\n" +
 			"services in understudy.yaml it is enough to restart that. On a member that was upgraded it also renews what start or\n" +
-			"join has laid over the unit of PostgreSQL.\n\nExample:\n  sudo understudy permit",
+			"join has laid over the unit of PostgreSQL. It also lets file-sync write to the folders of understudy.yaml.\n\nExample:\n  sudo understudy permit",
 		Action: func(c *urfave.Context) error {
 			if _, err := exactly(c); err != nil {
 				return err
@@ -32,6 +32,13 @@ func permitCommand() *urfave.Command {
 			}
 			if err := permit(c, h); err != nil {
 				return err
+			}
+			changed, err := membership.PermitFolders(c.Context, h)
+			if err != nil {
+				return err
+			}
+			if changed {
+				fmt.Fprintln(out(c), "file-sync may write to the folders of understudy.yaml after 'systemctl restart understudy-file-sync'")
 			}
 			renewed, err := membership.RenewGuard(c.Context, h)
 			if renewed {

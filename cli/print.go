@@ -66,6 +66,14 @@ func (p *progress) step(name string, done bool, err error) {
 	p.end(name, err)
 }
 
+// run shows one step while it is done.
+func (p *progress) run(name string, do func() error) error {
+	p.begin(name)
+	err := do()
+	p.end(name, err)
+	return err
+}
+
 func (p *progress) begin(name string) {
 	p.began = time.Now()
 	if !p.terminal {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"time"
@@ -81,8 +82,8 @@ func printStatus(w io.Writer, s clusterStatus) {
 func setActiveCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "set-active", Usage: "make another node the active one", ArgsUsage: "NAME",
-		UsageText: "understudy cluster set-active [--timeout 60s] [--allow-data-loss] NAME\n\nexample: understudy cluster set-active beta",
-		Flags: []urfave.Flag{timeoutFlag(60 * time.Second),
+		UsageText: "understudy cluster set-active [--timeout 60s] [--skip-files] [--allow-data-loss] NAME\n\nexample: understudy cluster set-active beta",
+		Flags: []urfave.Flag{timeoutFlag(60 * time.Second), skipFilesFlag(),
 			&urfave.BoolFlag{Name: "allow-data-loss", Usage: "when no node is active and none is elected: promote NAME, although commits that were acknowledged may be missing there"}},
 		Action: onMember(setActive, "NAME"),
 	}
@@ -100,7 +101,8 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		return unknownNode(target)
 	}
 	from, err := active(view)
-	step, name := func() error { return m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target}) }, "hand over from "+from.Name+" to "+target
+	p := newProgress(c)
+	step, name := func() error { return m.handOver(ctx, p, from, target, c.Bool("skip-files")) }, "hand over from "+from.Name+" to "+target
 	switch {
 	case err != nil && c.Bool("allow-data-loss"):
 		step, name = func() error { return m.peers.Force(ctx, view.Nodes[target]) }, "promote "+target+", whatever it lacks"
@@ -111,7 +113,6 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		return nil
 	}
 	began := time.Now()
-	p := newProgress(c)
 	p.begin(name)
 	if err = step(); err == nil {
 		err = m.awaitActive(ctx, target)
@@ -125,6 +126,20 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is well; see 'understudy cluster options list'\n", p)
 	}
 	return nil
+}
+
+// handOver asks the active node to hand over. That node waits for the files itself; the command
+// waits for them first only to show the progress.
+func (m *member) handOver(ctx context.Context, p *progress, from cluster.Node, target string, skipFiles bool) error {
+	if !skipFiles {
+		if err := m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, Check: true}); err != nil {
+			return err
+		}
+		if err := m.waitForSuccessor(ctx, p, from, target); err != nil {
+			return err
+		}
+	}
+	return m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, SkipFiles: skipFiles})
 }
 
 // eventsCommand shows the history that the daemons keep.

@@ -15,10 +15,6 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// filesSeen is how long file-sync may take to see a change in a folder and to publish
-// that there is one.
-const filesSeen = 2 * time.Second
-
 func waitCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "wait", Usage: "wait until members have all that the active node has now: its data and every file", ArgsUsage: "[NAME]...",
@@ -57,21 +53,24 @@ func waitNodes(c *urfave.Context) error {
 		return err
 	}
 	p := newProgress(c)
-	step := "wait for " + strings.Join(names, ", ")
-	p.begin(step)
-	err = m.awaitAll(ctx, view, from, names)
-	p.end(step, err)
-	return err
+	return p.run("wait for "+strings.Join(names, ", "), func() error {
+		if err := m.awaitAll(ctx, view, from, names); err != nil {
+			return err
+		}
+		others := slices.DeleteFunc(names, func(name string) bool { return name == from.Name })
+		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: len(others), Nodes: others, Removals: true})
+	})
 }
 
-// awaitAll waits until all of the nodes have what the active one has now.
+// awaitAll waits until all of the nodes have the WAL that the active one has now, and keep up with
+// its files.
 func (m *member) awaitAll(ctx context.Context, view cluster.View, active cluster.Node, names []string) error {
 	now, err := m.peers.Report(ctx, active)
 	if err != nil {
 		return fmt.Errorf("ask %s, the active node: %w", active.Name, err)
 	}
-	lacking := []string{fmt.Sprintf("file-sync is given %s to see what has changed; allow more with --timeout", filesSeen)}
-	for pause := filesSeen; ; pause = 250 * time.Millisecond {
+	lacking := []string{"no node has answered"}
+	for pause := time.Duration(0); ; pause = 250 * time.Millisecond {
 		select {
 		case <-ctx.Done():
 			return fmt.Errorf("%w: %s", ctx.Err(), strings.Join(lacking, "; "))
@@ -114,7 +113,7 @@ func lacks(kind cluster.Kind, r cluster.Report, upTo cluster.LSN) string {
 		return fmt.Sprintf("is %s, and does not stream: %s", r.State, r.Reason)
 	case kind == cluster.Manager && r.Position.LSN < upTo:
 		return fmt.Sprintf("is %d bytes behind", upTo-r.Position.LSN)
-	case r.Files != cluster.Yes:
+	case !r.Files.KeepsUp():
 		return "does not have every file"
 	}
 	return ""

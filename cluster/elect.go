@@ -323,22 +323,16 @@ func beyond(x, y Position) int {
 	return cmp.Or(cmp.Compare(y.Timeline, x.Timeline), cmp.Compare(y.LSN, x.LSN))
 }
 
-// preference orders electable nodes: WAL first, then what operators wish.
+// preference orders electable nodes: by WAL, then the target of a hand-over, then by files, and
+// last by the operator's options.
 func preference(b Ballot, x, y Answer) int {
-	wish := func(a Answer) int {
-		switch a.Node {
-		case b.Target:
-			return 0
-		case b.View.Options("").Get("preferred_primary"):
-			return 1
-		}
-		return 2
-	}
+	first := func(node string) int { return cmp.Compare(TriOf(y.Node == node), TriOf(x.Node == node)) }
 	return cmp.Or(
 		cmp.Compare(y.Position.LSN, x.Position.LSN),
-		cmp.Compare(wish(x), wish(y)),
-		cmp.Compare(b.View.Options(y.Node).Int("priority"), b.View.Options(x.Node).Int("priority")),
+		first(b.Target),
 		cmp.Compare(y.Files, x.Files),
+		first(b.View.Options("").Get("preferred_primary")),
+		cmp.Compare(b.View.Options(y.Node).Int("priority"), b.View.Options(x.Node).Int("priority")),
 		strings.Compare(x.Node, y.Node))
 }
 
@@ -349,6 +343,9 @@ func why(b Ballot, won, lost Answer) string {
 	}
 	if won.Node == b.Target {
 		return won.Node + " was asked for"
+	}
+	if won.Files > lost.Files {
+		return "it may lack files that " + won.Node + " has"
 	}
 	return fmt.Sprintf("equal, but %s comes first by preference, priority, files or name", won.Node)
 }

@@ -39,6 +39,7 @@ const (
 	EventMinority    = "minority"    // VerdictReport: a node serves its part of the cluster
 	EventHeal        = "heal"        // whose database goes on
 	EventDivergence  = "divergence"  // summary of an export
+	EventFiles       = "files"       // none: merges, conflicts, held removals, standbys that lack files
 	EventPause       = "pause"       // none
 	EventResume      = "resume"      // none
 	EventOptions     = "options"     // []OptionChange

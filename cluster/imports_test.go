@@ -39,6 +39,7 @@ var rules = map[string]struct {
 var only = map[string][]string{
 	"github.com/hashicorp/consul/api":         {"registry"},
 	"github.com/syncthing/syncthing":          {"filesync"},
+	"go.etcd.io/bbolt":                        {"filesync"},
 	"github.com/jackc/pgx":                    {"pgrepl", "example", "dev", "chaos"},
 	"github.com/anishathalye/porcupine":       {"chaos"},
 	"github.com/coreos/go-systemd":            {"services"},

@@ -23,18 +23,6 @@ type VerdictReport struct {
 	At      time.Time `json:"at"`
 }
 
-// FilesReport is the file files.json in the run directory: what file-sync knows
-// of all folders together.
-type FilesReport struct {
-	Sending  bool      `json:"sending"`  // this node's folders are the source
-	Epoch    Epoch     `json:"epoch"`    // of the leader key that Sending follows
-	Complete Tri       `json:"complete"` // this node has every file of the active
-	Need     int       `json:"need"`     // files still to be fetched
-	Sequence int64     `json:"sequence"` // of the active's index, as far as it is held here, over all folders
-	Problem  string    `json:"problem,omitempty"`
-	At       time.Time `json:"at"`
-}
-
 // Check names one TTL check in the local Consul agent.
 type Check string
 
@@ -122,8 +110,9 @@ type Report struct {
 	Side      *Side     `json:"side,omitempty"`     // its data are those of a part that was cut off, at risk until it is settled
 	Departed  bool      `json:"departed,omitempty"` // removed, and withdrawn from Consul
 	Paused    bool      `json:"paused,omitempty"`   // has heard that the cluster is
-	Files     Tri       `json:"files"`              // it has every file of the active
 	Problem   string    `json:"problem,omitempty"`  // why it could not be active now; empty: it could
+
+	Files FilesReport `json:"files"`
 }
 
 // Role is what the node is to clients.

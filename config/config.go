@@ -58,6 +58,8 @@ type Services struct {
 type Folder struct {
 	Path   string   `yaml:"path"`
 	Ignore []string `yaml:"ignore"` // Syncthing's ignore patterns
+	// AllowMassRemoval lets any removal reach the other nodes without a confirmation.
+	AllowMassRemoval bool `yaml:"allow_mass_removal"`
 }
 
 // Status is the plain HTTP port that load balancers ask.
@@ -134,6 +136,25 @@ func (c *Config) check() error {
 		if _, err := port(listen); err != nil {
 			return fmt.Errorf("%s: %w", key, err)
 		}
+	}
+	return c.checkFolders()
+}
+
+// checkFolders refuses folders that overlap each other, or what belongs to this host alone.
+func (c *Config) checkFolders() error {
+	l := Paths("/")
+	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log, c.Postgres.DataDir}
+	for _, f := range c.Files {
+		path := cluster.FilePath(filepath.Clean(f.Path))
+		if !filepath.IsAbs(f.Path) || path == "/" {
+			return fmt.Errorf("files: %q is not the absolute path of a folder below /", f.Path)
+		}
+		for _, other := range taken {
+			if other := cluster.FilePath(filepath.Clean(other)); path.Contains(other) || other.Contains(path) {
+				return fmt.Errorf("files: %s overlaps %s; name a folder that holds only the application's files, once", path, other)
+			}
+		}
+		taken = append(taken, f.Path)
 	}
 	return nil
 }

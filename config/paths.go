@@ -1,6 +1,11 @@
 package config
 
-import "path/filepath"
+import (
+	"path/filepath"
+	"strings"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
 
 // Layout is where a host keeps what belongs to understudy.
 type Layout struct {
@@ -46,6 +51,17 @@ func (l Layout) Lease() string { return filepath.Join(l.Run, "lease") }
 // Helper is where postgres-helper answers.
 func (l Layout) Helper() string { return filepath.Join(l.Run, "postgres-helper.sock") }
 
+// FileSyncSocket is where file-sync answers.
+func (l Layout) FileSyncSocket() string { return filepath.Join(l.Run, "file-sync.sock") }
+
+// FilePath takes the root off a path, so that it is the same on all nodes.
+func (l Layout) FilePath(path string) cluster.FilePath {
+	if rest, below := strings.CutPrefix(path, l.Root+"/"); below {
+		path = "/" + rest
+	}
+	return cluster.FilePath(path)
+}
+
 // InitSocket is where the supervisor of a dev node answers.
 func (l Layout) InitSocket() string { return filepath.Join(l.Run, "init.sock") }
 
@@ -80,7 +96,7 @@ func (l Layout) ConsulData() string { return filepath.Join(l.State, "consul") }
 // ConsulConfig is the agent's configuration file, written by start and join.
 func (l Layout) ConsulConfig() string { return filepath.Join(l.State, "consul.json") }
 
-// FileSync is Syncthing's database and its kept versions.
+// FileSync holds the indexes of the folders and the kept versions.
 func (l Layout) FileSync() string { return filepath.Join(l.State, "file-sync") }
 
 // Divergence is where the exports of what this node wrote in vain are kept.

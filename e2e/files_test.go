@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -28,9 +27,7 @@ func files(t *testing.T, g *group) {
 			t.Errorf("%s has %d bytes of long.txt when all have waited: %v", n.Name, len(text), err)
 		}
 	}
-	// A standby's own file is not spread, and is kept.
-	g.write(t, s.Standbys()[0], "stray.txt", "a standby's")
-	// What the active wrote before it went down and has not sent stays its own.
+	// What the active wrote before it went down and has not sent is added when it returns.
 	pid := g.node(t, first).Pids["file-sync"]
 	kill(t, pid, syscall.SIGSTOP)
 	g.write(t, first, "unsent.txt", "never sent")
@@ -44,24 +41,22 @@ func files(t *testing.T, g *group) {
 	second := g.healthy(t, "node1", 3)
 	g.write(t, second.Active, "c.txt", "later")
 	g.arrives(t, "c.txt", "later", "node1", "node2", "node3")
-	eventually(t, "the unsent file leaves the folder", func() error {
-		if _, err := os.Stat(g.at(t, first, "unsent.txt")); err == nil {
-			return errors.New("it is there")
-		}
-		return nil
-	})
-	for _, n := range second.Nodes {
-		for _, name := range []string{"unsent.txt", "stray.txt"} {
-			if _, err := os.Stat(g.at(t, n.Name, name)); err == nil && n.Name != s.Standbys()[0] {
-				t.Errorf("%s was spread to %s", name, n.Name)
-			}
+	g.arrives(t, "unsent.txt", "never sent", "node1", "node2", "node3")
+	g.prints(t, first, "merged 1 file from "+first, "events")
+}
+
+// strayFile writes on a node that has never been active. The file does not spread, and is kept.
+func strayFile(t *testing.T, g *group) {
+	standby := g.healthy(t, "node1", 3).Standbys()[1]
+	g.write(t, standby, "stray.txt", "a standby's")
+	g.prints(t, standby, standby+" reverted 1 file", "events")
+	for _, n := range g.nodes {
+		if _, err := os.Stat(g.at(t, n.Name, "stray.txt")); err == nil {
+			t.Errorf("stray.txt is on %s", n.Name)
 		}
 	}
-	if !kept(t, g.node(t, first).Root, "never sent") {
-		t.Errorf("no version of unsent.txt is kept on %s", first)
-	}
-	if _, err := os.Stat(g.at(t, s.Standbys()[0], "stray.txt")); err != nil && !kept(t, g.node(t, s.Standbys()[0]).Root, "a standby's") {
-		t.Errorf("no version of stray.txt is kept on %s", s.Standbys()[0])
+	if !kept(t, g.node(t, standby).Root, "a standby's") {
+		t.Errorf("no version of stray.txt is kept on %s", standby)
 	}
 }
 

@@ -210,6 +210,7 @@ func (v *visitors) knockAPI(t *testing.T) {
 		"GET ping": "", "GET node": "", "GET certificates": "", "GET divergence": "", "GET divergence/x/changes": "",
 		"POST detach": `{"epoch":99}`, "POST lend": `{"epoch":99}`, "POST vouch": `{"epoch":99}`, "POST rally": `{}`, "POST claim": `{}`,
 		"POST last-write": `{}`, "POST set-active": `{"node":"node3"}`, "POST drill": `{"open":true}`, "POST force": `{}`,
+		"POST files/wait": `{}`, "POST files/read": `{}`, "POST files/restore": `{}`, "POST files/removal": `{}`,
 		"POST certificates/renew": `{}`, "POST certificates/sign": `{}`, "POST certificates/trust": `{}`,
 	}
 	before := v.g.healthy(t, "node1", 3)
@@ -298,6 +299,17 @@ func (v *visitors) knockHelper(t *testing.T) {
 		return
 	}
 	keptOut(t, "another user", asUser(t, nobody, "curl", "--silent", "--show-error", "--unix-socket", socket, "http://helper/"), "exit status 7")
+}
+
+func (v *visitors) knockFileSync(t *testing.T) {
+	as := func(uid uint32) error {
+		return asUser(t, uid, "curl", "--silent", "--show-error", "--fail", "--data", "{}",
+			"--unix-socket", filepath.Join(v.at.Root, v.port), "http://file-sync/api/v1/files/conflicts")
+	}
+	letIn(t, "root", as(0))
+	if os.Geteuid() == 0 {
+		keptOut(t, "another user", as(nobody), "exit status 7")
+	}
 }
 
 func (v *visitors) knockPostgresSocket(t *testing.T) {

@@ -165,6 +165,7 @@ type exportJSON struct {
 		Name    string `json:"name"`
 		Inserts int    `json:"inserts"`
 	} `json:"tables"`
+	Files []cluster.File `json:"files"`
 }
 
 // exports lists what losing sides have written, and reads each of it.
@@ -227,16 +228,16 @@ func bothSidesWrite(t *testing.T, g *group) {
 	g.sound(t, after, went)
 	g.reapplied(t, after, old, lost)
 	g.arrives(t, "common.txt", "from the majority", "node1", "node2", "node3")
-	eventually(t, "the minority's own file leaves the folder", func() error {
-		if _, err := os.Stat(g.at(t, old, "alone.txt")); err == nil {
-			return errors.New("it is there")
-		}
-		return nil
-	})
-	for _, text := range []string{"from the minority", "the minority's alone"} {
-		if !kept(t, g.node(t, old).Root, text) {
-			t.Errorf("no version of the file %q is kept on %s", text, old)
-		}
+	g.arrives(t, "alone.txt", "the minority's alone", "node1", "node2", "node3")
+	var conflicts []cluster.File
+	if r := g.files(t, old, "conflicts", "--json"); json.Unmarshal([]byte(r.out), &conflicts) != nil || len(conflicts) != 1 {
+		t.Fatal(r)
+	}
+	g.arrives(t, filepath.Base(string(conflicts[0].Path)), "from the minority", "node1", "node2", "node3")
+	if exports := g.exports(t, old); !slices.ContainsFunc(exports, func(e exportJSON) bool {
+		return slices.ContainsFunc(e.Files, func(f cluster.File) bool { return f.Path == notesFolder+"/alone.txt" })
+	}) {
+		t.Errorf("no export lists the minority's file: %+v", exports)
 	}
 }
 

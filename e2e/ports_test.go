@@ -29,6 +29,7 @@ func TestPorts(t *testing.T) {
 		"5432": (*visitors).knockPostgres, "8008": (*visitors).knockStatus, "8009": (*visitors).knockAPI,
 		"8300": (*visitors).knockServers, "8301": (*visitors).knockGossip, "8500": (*visitors).knockConsul,
 		"8600": (*visitors).knockDNS, "22000": (*visitors).knockSyncthing,
+		"/run/understudy/file-sync.sock":           (*visitors).knockFileSync,
 		"/run/understudy/postgres-helper.sock":     (*visitors).knockHelper,
 		"/run/understudy/postgresql/.s.PGSQL.5432": (*visitors).knockPostgresSocket,
 		"/run/postgresql/.s.PGSQL.5432":            (*visitors).knockPostgresSocket,

@@ -1,18 +1,16 @@
-// Package filesync keeps the folders of all members equal, with Syncthing as a
-// library. It is the only importer of Syncthing.
+// Package filesync keeps the folders of all members equal. It is the only importer of Syncthing,
+// from which it takes the Block Exchange Protocol, version vectors, block hashes and ignore
+// patterns. Package replica makes every decision; this package observes and acts.
 //
-// The active node's folders are the source (Sending); everybody else's follow
-// (Receiving). Three things are added to what Syncthing does by itself:
+// The way of a file:
 //
-//   - Peers are held to the cluster's CA and to the dates of their
-//     certificates, not only to a known device.
-//   - Nothing is lost: every file, symbolic link and directory that Syncthing
-//     would replace or remove is first moved out of the tree (keep.go).
-//   - A former active's unsent changes, and edits made on a standby, do not
-//     spread: the active overrides, the others revert (decide.go).
+//	watch.go    the kernel reports a change
+//	scan.go     the file is hashed, made durable and entered in the index (index.go)
+//	link.go     the entry is announced to every peer (network.go, wire.go)
+//	pull.go     a peer asks package replica what to do
+//	install.go  it fetches the file, keeps the previous version and renames the new one into place
+//	wait.go     the peer announces the entry back, which proves that it has the file
 //
-// Syncthing v1.30.0 is the last version that can be had as a module. Its
-// assembly here leaves out the GUI, the REST API, discovery, relays, NAT
-// traversal, upgrades, usage and crash reports. It panics where its database
-// fails, so it runs in a process of its own.
+// All managers are connected to each other all the time. A change of the active node therefore
+// needs no scan and no new connection. docs/files.md describes the behavior for operators.
 package filesync

@@ -1,7 +1,6 @@
 package filesync
 
 import (
-	"context"
 	"os"
 	"path/filepath"
 	"slices"
@@ -10,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/versions"
 )
 
 // running makes sites that run, of which the first is active.
@@ -19,6 +19,7 @@ func running(t *testing.T, names ...string) (*store, []*site) {
 	for _, x := range s {
 		x.run()
 	}
+	inSync(t, 1, s...)
 	return st, s
 }
 
@@ -57,7 +58,7 @@ func TestChangesOfTheActiveReachAll(t *testing.T) {
 			return err == nil && info.Mode().Perm() == 0o640
 		})
 		eventually(t, "link is kept", func() bool { return slices.Equal(s.kept("", "link"), []string{"-> two.txt"}) })
-		if got := s.kept(keptReplaced, "notes/one.txt"); !slices.Equal(got, []string{"one"}) {
+		if got := s.kept(versions.Replaced, "notes/one.txt"); !slices.Equal(got, []string{"one"}) {
 			t.Errorf("%s kept %q of the replaced file", s.name, got)
 		}
 		if s.read("scratch.ignored") != "-" {
@@ -79,32 +80,6 @@ func TestChangesOfTheActiveReachAll(t *testing.T) {
 	}
 }
 
-func TestReportCountsWhatIsWanting(t *testing.T) {
-	st, s := newSites(t, "a", "b")
-	a, b := s[0], s[1]
-	st.activate("a", 1)
-	a.run()
-	a.write("one", "1")
-	inSync(t, 1, a)
-	b.run()
-	inSync(t, 1, b)
-	has(t, "one", "1", b) // complete was not said before it was there
-	eventually(t, "same sequence", func() bool { return a.report().Sequence == b.report().Sequence })
-	if r := a.report(); !r.Sending || r.Epoch != 1 || r.Problem != "" {
-		t.Errorf("active reports %+v", r)
-	}
-	b.stop()
-	a.write("two", "2")
-	before := a.report().Sequence
-	eventually(t, "the active has scanned", func() bool { return a.report().Sequence > before })
-	a.stop()
-	b.run() // the active is away: what it published says that b lacks something
-	eventually(t, "b knows that it lacks something", func() bool { return b.report().Complete == cluster.No })
-	if got := b.report().Sequence; got != before {
-		t.Errorf("sequence held is %d, want %d", got, before)
-	}
-}
-
 func TestRoleMovesAndFormerActiveFollows(t *testing.T) {
 	st, a, b, c := trio(t)
 	a.write("x", "from a")
@@ -119,105 +94,17 @@ func TestRoleMovesAndFormerActiveFollows(t *testing.T) {
 	has(t, "y", "new", a, c)
 	inSync(t, 2, a, b, c)
 
-	a.write("x", "too late") // a receives now
-	eventually(t, "a keeps its edit", func() bool { return slices.Contains(a.keptLike(keptLocal, "x"), "too late") })
+	eventually(t, "the time for late writes ends", func() bool {
+		s, _ := a.engine.folders[0].state()
+		return !s.terms.isOpen(st.term("a"))
+	})
+	a.write("x", "too late")
+	eventually(t, "a keeps its edit", func() bool { return slices.Contains(a.kept(versions.Local, "x"), "too late") })
 	has(t, "x", "from b", a)
 	for _, s := range []*site{b, c} {
-		if s.read("x") != "from b" || slices.Contains(s.keptLike("", "x"), "too late") {
+		if s.read("x") != "from b" || slices.Contains(s.kept("", "x"), "too late") {
 			t.Errorf("%s took the former active's edit", s.name)
 		}
-	}
-}
-
-// A former active comes back with changes that it had scanned but not sent: an
-// edit, an edit of what the new active edited too, a delete and a new file.
-// Syncthing announces them even from a receiver.
-func TestUnsentChangesOfAFormerActiveDoNotSpread(t *testing.T) {
-	st, a, b, c := trio(t)
-	for _, name := range []string{"edited", "both", "deleted"} {
-		a.write(name, "old")
-		has(t, name, "old", b, c)
-	}
-	inSync(t, 1, a, b, c)
-	b.stop()
-	c.stop()
-	before := a.report().Sequence
-	a.write("edited", "unsent")
-	a.write("both", "unsent")
-	a.write("sub/new", "unsent")
-	ok(t, os.Remove(a.path("deleted")))
-	eventually(t, "a has scanned", func() bool { return a.report().Sequence >= before+5 })
-	a.stop()
-
-	st.activate("b", 2)
-	b.run()
-	c.run()
-	inSync(t, 2, b, c)
-	b.write("both", "from b")
-	has(t, "both", "from b", c)
-	inSync(t, 2, b, c)
-
-	a.run()
-	inSync(t, 2, a, b, c)
-	for _, s := range []*site{a, b, c} {
-		for name, want := range map[string]string{"edited": "old", "both": "from b", "deleted": "old", "sub/new": "-"} {
-			if got := s.read(name); got != want {
-				t.Errorf("%s: %s = %q, want %q", s.name, name, got, want)
-			}
-		}
-	}
-	for _, name := range []string{"edited", "both", "sub/new"} {
-		// What both sides had edited became a conflict copy first.
-		if got := a.keptLike(keptLocal, name); !slices.Contains(got, "unsent") {
-			t.Errorf("a did not keep its %s: %q", name, got)
-		}
-		for _, s := range []*site{b, c} {
-			if got := s.keptLike("", name); slices.Contains(got, "unsent") {
-				t.Errorf("%s had the unsent %s for a while", s.name, name)
-			}
-		}
-	}
-	if got := c.kept("", "deleted"); len(got) > 0 {
-		t.Errorf("c deleted a file for a while")
-	}
-	has(t, "both", "from b", a, b, c)
-	b.write("after", "goes on")
-	has(t, "after", "goes on", a, c)
-}
-
-// Until the new active overrides, a former one whose version of a file is newer
-// than all needs nothing, and yet it is not as the active is.
-func TestUnsentChangesAreNotComplete(t *testing.T) {
-	st, a, b := pair(t)
-	a.write("x", "old")
-	has(t, "x", "old", b)
-	inSync(t, 1, a, b)
-	b.stop()
-	before := a.report().Sequence
-	a.write("x", "unsent")
-	eventually(t, "a has scanned", func() bool { return a.report().Sequence > before })
-	a.stop()
-
-	st.activate("b", 2)
-	b.run()
-	inSync(t, 2, b)
-	ok(t, b.engine.SetRole(t.Context(), Unknown, 0, "")) // as if the registry could not be read: it does not override
-	a.run()
-	eventually(t, "b hears of the change", func() bool { return b.report().Need == 1 })
-	eventually(t, "a has scanned and heard all", func() bool {
-		r := a.report()
-		return r.Epoch == 2 && r.Complete != cluster.Unknown && r.Sequence == b.report().Sequence
-	})
-	if r := a.report(); r.Need != 0 || r.Complete != cluster.No {
-		t.Errorf("a reports %+v", r)
-	}
-	ok(t, b.engine.SetRole(t.Context(), Sending, 2, ""))
-	inSync(t, 2, a, b)
-	if got := a.read("x"); got != "old" {
-		t.Errorf("a is complete and has x = %q", got)
-	}
-	if got := a.kept(keptLocal, "x"); !slices.Contains(got, "unsent") {
-		t.Errorf("a kept %q", got)
 	}
 }
 
@@ -232,8 +119,8 @@ func TestEditsOnAStandbyAreKeptAndReverted(t *testing.T) {
 	b.write("x", "edited on b")
 	b.write("dir/new", "made on b")
 	ok(t, os.Remove(b.path("gone")))
-	eventually(t, "the edit is kept", func() bool { return slices.Contains(b.kept(keptLocal, "x"), "edited on b") })
-	eventually(t, "the new file is kept", func() bool { return slices.Contains(b.kept(keptLocal, "dir/new"), "made on b") })
+	eventually(t, "the edit is kept", func() bool { return slices.Contains(b.kept(versions.Local, "x"), "edited on b") })
+	eventually(t, "the new file is kept", func() bool { return slices.Contains(b.kept(versions.Local, "dir/new"), "made on b") })
 	has(t, "x", "right", b)
 	has(t, "dir/new", "-", b)
 	has(t, "gone", "right", b)
@@ -245,35 +132,20 @@ func TestEditsOnAStandbyAreKeptAndReverted(t *testing.T) {
 	}
 }
 
-// The edit is made while the registry cannot be read, so that it is still there
-// when the node is named.
+// The changes are made while no node is active, so nobody reverts them before the promotion.
 func TestPromotionDoesNotPublishEditsOfTheStandby(t *testing.T) {
 	st, a, b, c := trio(t)
 	a.write("x", "right")
-	has(t, "x", "right", b, c)
-	inSync(t, 1, a, b, c)
-
-	st.fail(true)
-	eventually(t, "b does not act", func() bool { return !a.report().Sending })
-	b.write("x", "edited on b")
-	b.write("new", "made on b")
+	a.write("gone", "right")
+	a.sendTo(b, c)
 	a.stop()
-	if b.read("x") != "edited on b" {
-		t.Fatal("reverted without a known active")
-	}
-	st.change(func(v *cluster.View) {
-		v.NextMaster = cluster.Assignment{Node: "b", Epoch: 2}
-		v.Leader.Held = false
-	})
-	st.fail(false)
-	has(t, "x", "right", b) // fetched from c
-	has(t, "new", "-", b)
+	b.write("x", "edited on b")
+	ok(t, os.Remove(b.path("gone")))
+	b.sendTo()
 	st.activate("b", 2)
-	inSync(t, 2, b, c)
-	if c.read("x") != "right" || c.read("new") != "-" {
-		t.Errorf("c has x = %q, new = %q", c.read("x"), c.read("new"))
-	}
-	if got := b.kept(keptLocal, "x"); !slices.Contains(got, "edited on b") {
+	has(t, "x", "right", b, c)
+	has(t, "gone", "right", b, c)
+	if got := b.kept(versions.Local, "x"); !slices.Contains(got, "edited on b") {
 		t.Errorf("b kept %q", got)
 	}
 }
@@ -285,7 +157,7 @@ func TestVersionsInQuickSuccessionAreAllKept(t *testing.T) {
 		a.write("x", text)
 		has(t, "x", text, b)
 	}
-	if got := b.kept(keptReplaced, "x"); !slices.Equal(got, texts[:3]) {
+	if got := b.kept(versions.Replaced, "x"); !slices.Equal(got, texts[:3]) {
 		t.Errorf("kept %q", got)
 	}
 }
@@ -294,7 +166,7 @@ func TestAnUnmountedFolderDeletesNothing(t *testing.T) {
 	st, a, b, c := trio(t)
 	a.write("x", "1")
 	a.write("y", "2")
-	has(t, "y", "2", b, c)
+	a.sendTo(b, c)
 	inSync(t, 1, a, b, c)
 
 	folder := a.opts.Folders[0].Path
@@ -305,8 +177,8 @@ func TestAnUnmountedFolderDeletesNothing(t *testing.T) {
 		return r.Complete == cluster.No && strings.Contains(r.Problem, "marker") && strings.Contains(r.Problem, folder)
 	}
 	eventually(t, "the active says so", problem)
-	if err := a.engine.model.ScanFolder("data"); err == nil {
-		t.Error("the folder was scanned")
+	if err := a.wait(time.Minute, b); err == nil {
+		t.Error("a wait succeeds without the folder")
 	}
 	a.stop()
 	a.run() // a restart neither makes a marker nor forgets
@@ -332,12 +204,14 @@ func TestAnUnmountedFolderDeletesNothing(t *testing.T) {
 	inSync(t, 2, a, b, c)
 }
 
-func TestARestartKeepsIdentityAndIndex(t *testing.T) {
+func TestARestartKeepsTheIndex(t *testing.T) {
 	_, a, b, c := trio(t)
 	a.write("x", "1")
 	has(t, "x", "1", b, c)
 	inSync(t, 1, a, b, c)
-	id, sequence := a.engine.self, a.report().Sequence
+	a.write("same", "1")
+	a.sendTo(b, c)
+	version := a.engine.folders[0].entry("same").Version
 	a.stop()
 	a.write("meanwhile", "2") // written by the manager while file-sync was away
 	ok(t, os.Remove(a.path("x")))
@@ -345,46 +219,32 @@ func TestARestartKeepsIdentityAndIndex(t *testing.T) {
 	has(t, "meanwhile", "2", b, c)
 	has(t, "x", "-", b, c)
 	inSync(t, 1, a, b, c)
-	if a.engine.self != id {
-		t.Error("another device after the restart")
-	}
-	if got := a.report().Sequence; got < sequence || got > sequence+10 {
-		t.Errorf("sequence went from %d to %d", sequence, got)
+	if got := a.engine.folders[0].entry("same").Version; !got.Equal(version) {
+		t.Errorf("the version of an unchanged file went from %v to %v", version, got)
 	}
 	if got := a.kept("", "meanwhile"); len(got) > 0 {
 		t.Errorf("the active took back its own file: %q", got)
 	}
 }
 
-func TestConnectionIsMadeAnew(t *testing.T) {
-	_, a, b := pair(t)
-	inSync(t, 1, a, b)
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-	defer cancel()
-	ok(t, a.engine.Reset(ctx, "b"))
-	a.write("x", "1")
-	has(t, "x", "1", b)
-	if err := a.engine.Reset(ctx, "nobody"); err == nil {
-		t.Error("an unknown peer was reset")
-	}
-}
-
-func TestStandbyEditNeedsACertainRegistry(t *testing.T) {
+func TestFilesFlowWithoutConsul(t *testing.T) {
 	st, a, b := pair(t)
 	a.write("x", "1")
-	has(t, "x", "1", b)
-	inSync(t, 1, a, b)
+	a.sendTo(b)
 	st.fail(true)
-	eventually(t, "a is not certain", func() bool { return !a.report().Sending })
-	b.write("x", "edit")
-	eventually(t, "b sees the edit", func() bool { return b.report().Complete == cluster.No })
+	for _, s := range []*site{a, b} {
+		eventually(t, "the role is unknown", func() bool { return s.engine.folders[0].applyRole() == "" })
+	}
+	b.write("new", "made on b")
+	b.sendTo()
+	ok(t, os.Remove(a.path("x")))
 	a.write("y", "still flows")
-	has(t, "y", "still flows", b)
-	if b.read("x") != "edit" {
-		t.Error("reverted though the registry could not be read")
+	a.sendTo(b)
+	if b.read("y") != "still flows" || b.read("new") == "-" || b.read("x") == "-" {
+		t.Errorf("without a known active node, files must arrive and none may go: %v", b.contents())
 	}
 	st.fail(false)
-	has(t, "x", "1", b)
+	allHave(t, map[string]string{"y": "still flows"}, a, b)
 }
 
 func TestVersionsMayLieOnAnotherFileSystem(t *testing.T) {

@@ -13,26 +13,20 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"math/big"
-	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/statefile"
 )
-
-func TestMain(m *testing.M) {
-	if err := Quiet(); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
-	}
-	os.Exit(m.Run())
-}
 
 // An authority signs the certificates of a test's nodes.
 type authority struct {
@@ -74,6 +68,9 @@ func (a *authority) issue(t testing.TB, name string, until time.Time) (tls.Certi
 		NotBefore: time.Now().Add(-2 * time.Hour), NotAfter: until,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	}
+	if name == "runner" {
+		tmpl.Subject.OrganizationalUnit = []string{"runner"}
+	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, a.cert, key.Public(), a.key)
 	ok(t, err)
 	id, err := DeviceID(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
@@ -93,15 +90,15 @@ type store struct {
 	mu      sync.Mutex
 	view    cluster.View
 	failing bool
-	moved   chan struct{} // closed and replaced at every change
-	files   cluster.FilesReport
-	any     bool
+	moved   chan struct{}     // closed and replaced at every change
+	terms   map[string]string // what handler-runner of each node would have recorded
+	events  []string
 }
 
 func newStore() *store {
 	return &store{
 		view:  cluster.View{Info: &cluster.Info{ID: "test"}, Nodes: map[string]cluster.Node{}},
-		moved: make(chan struct{}),
+		moved: make(chan struct{}), terms: map[string]string{},
 	}
 }
 
@@ -145,25 +142,32 @@ func (s *store) Watch(ctx context.Context, changed func(cluster.View), failed fu
 	}
 }
 
-func (s *store) Files(context.Context) (cluster.FilesReport, bool, error) {
+func (s *store) term(name string) cluster.Term {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.files, s.any, nil
+	return cluster.Term{ID: s.terms[name], Serving: s.view.Leader.Node == name}
 }
 
-func (s *store) PublishFiles(_ context.Context, r cluster.FilesReport) error {
+func (s *store) record(_ cluster.Epoch, message string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if r.Epoch < s.files.Epoch {
-		return errors.New("superseded")
-	}
-	s.files, s.any = r, true
-	return nil
+	s.events = append(s.events, message)
+}
+
+// recorded waits for an event that contains the text.
+func (s *store) recorded(t testing.TB, text string) {
+	t.Helper()
+	eventually(t, "an event with "+text, func() bool {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return slices.ContainsFunc(s.events, func(e string) bool { return strings.Contains(e, text) })
+	})
 }
 
 // activate makes a node hold the leader lock for an epoch.
 func (s *store) activate(name string, epoch cluster.Epoch) {
 	s.change(func(v *cluster.View) {
+		s.terms[name] = fmt.Sprint(epoch)
 		v.NextMaster = cluster.Assignment{Node: name, Epoch: epoch}
 		v.Leader = cluster.Leader{Node: name, Epoch: epoch, Held: true}
 	})
@@ -179,10 +183,15 @@ type site struct {
 	stop   func()
 }
 
+// subnets gives each test addresses of its own.
+var subnets atomic.Int32
+
 // newSites makes nodes with empty folders on free ports and enters them in the
 // registry; none runs yet.
-func newSites(t testing.TB, names ...string) (*store, []*site) {
+func newSites(t *testing.T, names ...string) (*store, []*site) {
 	t.Helper()
+	t.Parallel()
+	subnet := subnets.Add(1)
 	ca, st := newAuthority(t), newStore()
 	base, err := os.MkdirTemp("", "filesync")
 	ok(t, err)
@@ -190,16 +199,18 @@ func newSites(t testing.TB, names ...string) (*store, []*site) {
 	var sites []*site
 	for i, name := range names {
 		cert, id := ca.issue(t, name, time.Now().Add(time.Hour))
-		ip := fmt.Sprintf("127.10.3.%d", i+1)
-		port := freePort(t, ip)
+		ip := fmt.Sprintf("127.10.%d.%d", subnet%250, i+1)
+		const port = 22100
 		s := &site{t: t, name: name, store: st, opts: Options{
 			Name: name, Listen: fmt.Sprintf("%s:%d", ip, port), Certificate: cert, CA: ca.pool,
-			StateDir: filepath.Join(base, name, "state"),
-			Folders:  []Folder{{ID: "data", Path: filepath.Join(base, name, "data"), Ignore: []string{"*.ignored"}}},
-			Logger:   testLog(name),
+			StateDir:   filepath.Join(base, name, "state"),
+			Folders:    []Folder{{ID: "data", Name: "/data", Path: filepath.Join(base, name, "data"), Ignore: []string{"*.ignored"}}},
+			LateWrites: time.Millisecond, Ownership: os.Geteuid() == 0,
+			Term: func() cluster.Term { return st.term(name) }, Record: st.record,
+			Logger: testLog(name),
 		}}
 		st.change(func(v *cluster.View) {
-			v.Nodes[name] = cluster.Node{Name: name, Address: ip, DeviceID: id, Ports: cluster.Ports{FileSync: port}}
+			v.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager, Address: ip, DeviceID: id, Ports: cluster.Ports{FileSync: port}}
 		})
 		sites = append(sites, s)
 	}
@@ -214,14 +225,6 @@ func testLog(name string) *slog.Logger {
 	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug})).With("node", name)
 }
 
-func freePort(t testing.TB, ip string) int {
-	t.Helper()
-	l, err := net.Listen("tcp", ip+":0")
-	ok(t, err)
-	defer l.Close()
-	return l.Addr().(*net.TCPAddr).Port
-}
-
 // run opens the engine and follows the registry until the site is halted.
 func (s *site) run() {
 	s.t.Helper()
@@ -229,29 +232,21 @@ func (s *site) run() {
 	ok(s.t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
-	go func() { ended <- Follow(ctx, e, s.store, s.name, s.reportFile(), s.opts.Logger) }()
+	go func() { ended <- e.Follow(ctx, s.store, s.reportFile()) }()
 	s.engine = e
 	s.stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-ended; err != nil {
 			s.t.Errorf("%s: follow: %v", s.name, err)
 		}
-		if err := e.Close(); err != nil {
-			s.t.Errorf("%s: close: %v", s.name, err)
-		}
+		e.Close()
 	})
 	s.t.Cleanup(s.stop)
 }
 
 func (s *site) reportFile() string { return filepath.Join(s.opts.StateDir, "files.json") }
 
-func (s *site) report() cluster.FilesReport {
-	r, err := statefile.Read[cluster.FilesReport](s.reportFile())
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		s.t.Error(err)
-	}
-	return r
-}
+func (s *site) report() cluster.FilesReport { return s.engine.Report() }
 
 func (s *site) path(name string) string { return filepath.Join(s.opts.Folders[0].Path, name) }
 
@@ -273,48 +268,81 @@ func (s *site) read(name string) string {
 	return string(text)
 }
 
-// kept returns the contents of the kept versions of a file, links as their
-// target, in one of the halves or, with "", in both; oldest first.
-func (s *site) kept(half, name string) []string {
-	return s.keptWhere(half, func(base string) bool { return base == name })
+// kept returns the contents of the kept versions of a name, oldest first. An empty origin is any.
+func (s *site) kept(origin, name string) (texts []string) {
+	store := s.engine.folders[0].versions
+	list, err := store.List(func(n string) bool { return n == name })
+	ok(s.t, err)
+	for _, v := range list {
+		if origin == "" || v.Origin == origin {
+			texts = append(texts, describe(filepath.Join(store.Dir, v.ID)))
+		}
+	}
+	return texts
 }
 
-// keptLike is kept for every file whose name begins like that.
-func (s *site) keptLike(half, name string) []string {
-	return s.keptWhere(half, func(base string) bool { return strings.HasPrefix(base, name) })
+func describe(file string) string {
+	if target, err := os.Readlink(file); err == nil {
+		return "-> " + target
+	}
+	text, err := os.ReadFile(file)
+	if errors.Is(err, syscall.EISDIR) {
+		return "(directory)"
+	}
+	return string(text)
 }
 
-func (s *site) keptWhere(half string, wanted func(string) bool) (texts []string) {
-	root := filepath.Join(s.opts.StateDir, "versions", "data")
-	err := filepath.WalkDir(filepath.Join(root, half), func(path string, d fs.DirEntry, err error) error {
-		if errors.Is(err, fs.ErrNotExist) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		rel, _ := filepath.Rel(root, path)
-		_, rel, _ = strings.Cut(rel, "/")
-		base, _, isVersion := keptAt(rel)
-		if !isVersion || !wanted(base) {
-			return nil
-		}
-		switch {
-		case d.IsDir():
-			texts = append(texts, "(directory)")
-		case d.Type()&fs.ModeSymlink != 0:
-			target, err := os.Readlink(path)
-			ok(s.t, err)
-			texts = append(texts, "-> "+target)
-		default:
-			text, err := os.ReadFile(path)
-			ok(s.t, err)
-			texts = append(texts, string(text))
+// contents describes everything in the folder that is synced.
+func (s *site) contents() map[string]string {
+	all := map[string]string{}
+	_ = filepath.WalkDir(s.path("."), func(file string, _ fs.DirEntry, _ error) error {
+		if name, below := strings.CutPrefix(file, s.path(".")+"/"); below && !strings.HasPrefix(name, ".stfolder") {
+			all[name] = describe(file)
 		}
 		return nil
 	})
-	ok(s.t, err)
-	return texts
+	return all
+}
+
+// writeMany writes files with different contents into a directory.
+func (s *site) writeMany(dir string, n int) {
+	for i := range n {
+		name := fmt.Sprintf("%s/%d/%d", dir, i/100, i)
+		s.write(name, name)
+	}
+}
+
+// wait calls Wait for all the peers. Without peers it returns when the site has scanned.
+func (s *site) wait(timeout time.Duration, peers ...*site) error {
+	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
+	defer cancel()
+	w := cluster.FilesWait{Count: len(peers), Removals: true}
+	for _, p := range peers {
+		w.Nodes = append(w.Nodes, p.name)
+	}
+	return s.engine.Wait(ctx, w)
+}
+
+func (s *site) sendTo(peers ...*site) {
+	s.t.Helper()
+	ok(s.t, s.wait(5*time.Minute, peers...))
+}
+
+// fails waits until the site reports a problem with the text.
+func (s *site) fails(text string) {
+	s.t.Helper()
+	eventually(s.t, s.name+" reports "+text, func() bool {
+		r := s.report()
+		return r.Complete == cluster.No && strings.Contains(r.Problem, text)
+	})
+}
+
+// allHave waits until the folders of the sites have exactly these contents.
+func allHave(t testing.TB, want map[string]string, sites ...*site) {
+	t.Helper()
+	for _, s := range sites {
+		eventually(t, fmt.Sprintf("%s has the %d entries", s.name, len(want)), func() bool { return maps.Equal(s.contents(), want) })
+	}
 }
 
 // eventually waits for a condition, up to a generous limit.

@@ -5,63 +5,60 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"path/filepath"
-	"strings"
+	"path"
+	"syscall"
 
 	"github.com/understudy-ha/understudy/filesync/folders"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
-// made is kept for every folder that was set up on this node.
-type made struct {
-	Path string `json:"path"`
-}
+const markerText = "understudy syncs this folder only while this file exists. It tells the folder from an empty mount point.\n"
 
-// prepare makes a folder and its marker at the very first start and remembers
-// it. Later a missing marker means that the folder is not there; see missing.
-func prepare(stateDir string, f Folder) error {
-	file := filepath.Join(stateDir, "folders", f.ID+".json")
-	_, err := statefile.Read[made](file)
-	if err == nil || !errors.Is(err, fs.ErrNotExist) {
+func (f *folder) marker() string { return folders.Marker(f.ID) }
+
+// createMarker creates the folder and its marker.
+func (f *folder) createMarker() error {
+	if err := os.MkdirAll(f.Path, 0o755); err != nil {
+		return f.explain(err)
+	}
+	root, err := tree.OpenExactly(f.Path)
+	if err != nil {
 		return err
 	}
-	marker := filepath.Join(f.Path, folders.Marker(f.ID))
-	if err := os.MkdirAll(f.Path, 0o755); err != nil {
-		return fmt.Errorf("make folder: %w", err)
+	defer root.Close()
+	dir, temp := path.Dir(f.marker()), f.tempName(f.marker())
+	err = root.Create(dir, tree.Meta{Mode: fs.ModeDir | 0o755, UID: -1, GID: -1}, nil)
+	if err != nil && !errors.Is(err, fs.ErrExist) {
+		return f.explain(err)
 	}
-	if err := os.MkdirAll(filepath.Dir(marker), 0o755); err != nil {
-		return fmt.Errorf("make marker: %w", err)
+	defer root.Remove(temp) // if it was not renamed
+	if err := root.Create(temp, tree.Meta{Mode: 0o644, UID: -1, GID: -1}, func(file *os.File) error {
+		_, err := file.WriteString(markerText)
+		return err
+	}); err != nil {
+		return f.explain(err)
 	}
-	text := "Without this file nothing here is synchronised: it tells the folder from an empty mount point.\n"
-	if err := os.WriteFile(marker, []byte(text), 0o644); err != nil {
-		return fmt.Errorf("make marker: %w", err)
+	if err := root.Rename(temp, f.marker(), true); err != nil {
+		return err
 	}
-	return statefile.Write(file, made{Path: f.Path})
+	return root.Sync(map[string]bool{".": true, dir: true, f.marker(): true})
 }
 
-// missing says what is wrong with a folder that is not there, or nothing.
-func missing(f Folder) string {
-	marker := filepath.Join(f.Path, folders.Marker(f.ID))
-	_, err := os.Lstat(marker)
+// markerIsEmpty reports whether an operator has created the marker by hand, as explain advises.
+func (f *folder) markerIsEmpty() bool {
+	info, err := os.Lstat(path.Join(f.Path, f.marker()))
+	return err != nil || info.Size() == 0
+}
+
+// explain adds the remedy to an error of the whole folder.
+func (f *folder) explain(err error) error {
+	marker := path.Join(f.Path, f.marker())
 	switch {
-	case err == nil:
-		return ""
-	case errors.Is(err, fs.ErrNotExist):
-		return fmt.Sprintf("folder %s is not there: its marker %s is missing. Mount its file system; "+
-			"only if the directory is really the right one, make the marker again: mkdir -p %s && touch %s",
-			f.Path, marker, filepath.Dir(marker), marker)
+	case tree.IsMissing(err):
+		return fmt.Errorf("its marker %s is missing. Mount the folder's file system. If the files are lost, "+
+			"fetch them from the other nodes: mkdir -p %s && touch %s", marker, path.Dir(marker), marker)
+	case errors.Is(err, syscall.EROFS):
+		return fmt.Errorf("%w. Mount it writable. If the folder is new, run: understudy permit && systemctl restart understudy-file-sync", err)
 	}
-	return fmt.Sprintf("folder %s cannot be read: %v", f.Path, err)
-}
-
-// writeIgnores keeps the ignore patterns where the keeper serves them from.
-func writeIgnores(dir string, patterns []string) error {
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("keep ignore patterns: %w", err)
-	}
-	text := strings.Join(patterns, "\n")
-	if err := os.WriteFile(filepath.Join(dir, ignoreFile), []byte(text+"\n"), 0o600); err != nil {
-		return fmt.Errorf("keep ignore patterns: %w", err)
-	}
-	return nil
+	return err
 }

@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
@@ -10,58 +11,47 @@ import (
 	"net"
 	"path/filepath"
 	"regexp"
-	"strings"
 	"time"
 
 	"github.com/syncthing/syncthing/lib/protocol"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Options is what an Engine is made of. All of it is fixed for its life.
+// Options configure an Engine for its whole life.
 type Options struct {
-	Name        string          // this node's; the common name of Certificate
-	Listen      string          // IP:port
-	Certificate tls.Certificate // only the leaf is sent: Syncthing refuses chains
-	CA          *x509.CertPool  // peers must be signed by it and be in date
-	StateDir    string          // index, kept versions, and which folders were made
+	Name        string // of this node; the common name of Certificate
+	Runner      bool
+	Listen      string // IP:port
+	Certificate tls.Certificate
+	CA          *x509.CertPool // peers need a valid certificate from it
+	StateDir    string         // for the indexes and the kept versions
 	Folders     []Folder
 
-	// Ownership carries the owner and group of files over, by name where the
-	// name is known, else by number. The process must be able to give files
-	// away: root, or CAP_CHOWN with CAP_FOWNER and CAP_DAC_OVERRIDE. Without
-	// it, files on a receiving node belong to the process. Permissions are
-	// always carried over, extended attributes never.
+	// Term returns what handler-runner has recorded about this node, as of now.
+	Term func() cluster.Term
+	// Record adds an event to the history of the cluster. It must not block.
+	Record func(epoch cluster.Epoch, message string)
+
+	// Ownership replicates the owner and group of files. The process needs CAP_CHOWN, CAP_FOWNER
+	// and CAP_DAC_OVERRIDE for that. Without it, received files belong to the process.
 	Ownership bool
-
-	// RescanInterval is how often all folders are read in full, beside the
-	// notices of the kernel. Zero means five minutes.
+	// RescanInterval is the time between two full scans. The default is five minutes.
 	RescanInterval time.Duration
-
-	// WatchDelay is how long notices of the kernel are collected before the
-	// paths are read. Zero means 50 milliseconds.
-	WatchDelay time.Duration
-
-	// KeepReplaced bounds the versions that the active's own newer ones
-	// replaced: per path the newest KeepCount are kept, and none longer than
-	// KeepFor. Zero means 10 and 7 days. Files that had changed on this node
-	// itself are never removed.
-	KeepCount int
-	KeepFor   time.Duration
+	// LateWrites is how long the application may still finish uploads on a former active node.
+	// The default is one minute.
+	LateWrites time.Duration
 
 	Logger *slog.Logger
 }
 
 // Folder is one directory that all members hold.
 type Folder struct {
-	ID     string   // the same on all members; see FolderID
-	Path   string   // absolute
-	Ignore []string // Syncthing's ignore patterns, first match wins
-}
-
-// Peer is another member.
-type Peer struct {
-	Name     string // the common name, or a DNS name, of its certificate
-	Address  string // tcp://IP:port
-	DeviceID string // of its certificate
+	ID               string           // the same on all members; see folders.ID
+	Name             cluster.FilePath // the path as understudy.yaml has it
+	Path             string           // where it is on this machine
+	Ignore           []string         // Syncthing's ignore patterns; the first match wins
+	AllowMassRemoval bool
 }
 
 var folderID = regexp.MustCompile(`^[a-zA-Z0-9][a-zA-Z0-9._-]*$`)
@@ -100,30 +90,13 @@ func (o Options) complete() (Options, error) {
 			return o, fmt.Errorf("folder id %q is given twice", f.ID)
 		case !filepath.IsAbs(f.Path):
 			return o, fmt.Errorf("folder %q is not an absolute path", f.Path)
-		case within(o.StateDir, f.Path):
+		case cluster.FilePath(f.Path).Contains(cluster.FilePath(o.StateDir)):
 			return o, fmt.Errorf("folder %s holds the state directory %s", f.Path, o.StateDir)
 		}
 		seen[f.ID] = true
 	}
 	o.Certificate.Certificate = o.Certificate.Certificate[:1]
-	o.RescanInterval = orElse(o.RescanInterval, 5*time.Minute)
-	o.WatchDelay = orElse(o.WatchDelay, 50*time.Millisecond)
-	o.KeepCount = orElse(o.KeepCount, 10)
-	o.KeepFor = orElse(o.KeepFor, 7*24*time.Hour)
-	o.Logger = orElse(o.Logger, slog.New(slog.DiscardHandler))
+	o.RescanInterval = cmp.Or(o.RescanInterval, 5*time.Minute)
+	o.LateWrites = cmp.Or(o.LateWrites, time.Minute)
 	return o, nil
-}
-
-func orElse[T comparable](v, otherwise T) T {
-	var zero T
-	if v == zero {
-		return otherwise
-	}
-	return v
-}
-
-// within says whether path is dir or lies below it.
-func within(path, dir string) bool {
-	rel, err := filepath.Rel(dir, path)
-	return err == nil && rel != ".." && !strings.HasPrefix(rel, "../")
 }

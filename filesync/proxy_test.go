@@ -1,7 +1,6 @@
 package filesync
 
 import (
-	"context"
 	"io"
 	"net"
 	"sync"
@@ -85,8 +84,7 @@ func (p *proxy) freeze() {
 	p.frozen = make(chan struct{})
 }
 
-// Syncthing takes a peer that vanished without a word for connected during
-// minutes and refuses its new connection.
+// The old connection of a peer that vanished stays open and silent.
 func TestAPeerThatVanishedIsLetInAgain(t *testing.T) {
 	st, s := newSites(t, "a", "b")
 	a, b := s[0], s[1]
@@ -108,17 +106,9 @@ func TestAPeerThatVanishedIsLetInAgain(t *testing.T) {
 		p.freeze()
 	}
 	b.stop()
-	if !a.engine.model.ConnectedTo(b.engine.self) {
-		t.Fatal("a has noticed; the test tests nothing")
-	}
 	b.run()
 	began := time.Now()
 	a.write("x", "1")
 	has(t, "x", "1", b)
 	t.Logf("synchronised %s after the return", time.Since(began).Round(time.Millisecond))
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	ok(t, a.engine.Reset(ctx, "b"))
-	a.write("y", "2")
-	has(t, "y", "2", b)
 }

@@ -1,95 +1,146 @@
 package filesync
 
 import (
-	"errors"
+	"cmp"
 	"fmt"
+	"maps"
+	"os"
+	"slices"
 	"strings"
 	"time"
 
-	"github.com/syncthing/syncthing/lib/model"
-
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
-// Report says how far this node's folders have come.
-//
-// Complete is exact about what the active had scanned when it published last:
-// all that it announced until then has arrived here, nothing of it is wanting,
-// and nothing is here that the active is yet to override. It is unknown until
-// the folders were scanned and something was published for this epoch. On the
-// source it says that nobody announces what the source does not have.
-func (e *Engine) Report() cluster.FilesReport {
-	s := e.look()
-	r := cluster.FilesReport{Sending: s.role == Sending, At: time.Now()}
-	e.mu.Lock()
-	role := e.role
-	r.Epoch = e.epoch
-	known := e.published.Sending && e.published.Epoch == e.epoch
-	ready := true
-	for _, f := range e.folders {
-		ready = ready && f.ready
-	}
-	e.mu.Unlock()
-	for _, err := range s.errs {
-		ready = ready && err == nil
-	}
+const (
+	// trustFor is how long a comparison counts after the active node fell silent. The election
+	// that follows its death needs to know who has all files.
+	trustFor = 10 * time.Second
+	// lateAfter is the lag from which a peer is worth an event.
+	lateAfter = 10 * time.Second
+)
 
-	edited, ahead := 0, false
-	for _, c := range s.all {
-		r.Need += c.need
-		edited += c.edited
-		ahead = ahead || c.ahead
-		if role == Sending {
-			r.Sequence += c.own
-		} else {
-			r.Sequence += c.theirs
+// comparison is how this node and a peer differ, over all folders.
+type comparison struct {
+	here, there   cluster.FilesLag // what this node lacks, and what the peer lacks
+	ready, runner bool
+}
+
+// comparePeers returns the peers whose index is known for every folder.
+func (e *Engine) comparePeers() map[string]comparison {
+	peers, now := map[string]comparison{}, time.Now()
+	for name := range e.network.all() {
+		c, compared := comparison{ready: true}, true
+		for _, f := range e.folders {
+			f.with(func(r *replica.Replica) {
+				p := r.Peer(name)
+				if compared = compared && p.Compared(); compared {
+					here, there := p.Lag(now)
+					c = comparison{c.here.Add(here), c.there.Add(there), c.ready && p.Ready(), p.Runner}
+				}
+			})
+		}
+		if compared {
+			peers[name] = c
 		}
 	}
-	absent, other := e.problems(s)
-	r.Problem = strings.Join(append(absent, other...), "; ")
-	switch {
-	case len(absent) > 0:
-		r.Complete = cluster.No
-	case !ready || role != Sending && !known:
-		r.Complete = cluster.Unknown
-	case role == Sending:
-		r.Complete = cluster.TriOf(r.Need == 0)
-	default:
-		r.Complete = cluster.TriOf(s.heard && r.Need == 0 && edited == 0 && !ahead)
-	}
+	return peers
+}
+
+// Report says how complete this node's folders are.
+func (e *Engine) Report() cluster.FilesReport {
+	r, _ := e.report()
 	return r
 }
 
-// starting says that a folder cannot be asked yet, which is no error.
-func starting(err error) bool {
-	return errors.Is(err, model.ErrFolderNotRunning) || errors.Is(err, model.ErrFolderMissing)
+// report also returns the conditions that deserve an event when they begin.
+func (e *Engine) report() (cluster.FilesReport, []condition) {
+	role, self := e.role.get(), e.opts.Name
+	r := cluster.FilesReport{Sending: role.active == self, Epoch: role.epoch, Peers: map[string]cluster.FilesLag{}, PID: os.Getpid(), At: time.Now()}
+	folders, peers := e.folderStatus(), e.comparePeers()
+	for name, p := range peers {
+		r.Peers[name] = p.there
+		if source := name == role.active || p.ready && !p.runner && !e.opts.Runner; source && p.here.Changes > r.Lacks.Changes {
+			r.Lacks = p.here
+		}
+	}
+	active, compared := peers[role.active]
+	switch {
+	case folders.broken:
+		r.Complete = cluster.No
+	case folders.scanning:
+	case r.Sending, active.ready, compared && time.Since(e.network.lastHeard(role.active)) < trustFor:
+		r.Complete = cluster.TriOf(r.Lacks.Changes == 0 && folders.unversioned == 0)
+	}
+	r.Problem = strings.Join(folders.problems, "; ")
+	conditions := folders.held
+	if unmerged := e.unmerged(role, peers); r.Sending {
+		conditions = append(conditions, unmerged...)
+	}
+	for _, c := range conditions {
+		r.Warnings = append(r.Warnings, c.message)
+	}
+	if r.Sending && folders.conflicts > 0 {
+		r.Warnings = append(r.Warnings, cluster.Plural(folders.conflicts, "file")+" changed on two nodes; see 'understudy files conflicts'")
+	}
+	if r.Problem != "" {
+		conditions = append(conditions, condition{"problem", "file sync fails on " + self + ": " + r.Problem, "file sync works again on " + self})
+	}
+	return r, conditions
 }
 
-// problems lists what an operator should know: first the folders that are not
-// usable, then what else stands in the way.
-func (e *Engine) problems(s state) (absent, other []string) {
-	for i, f := range e.folders {
-		_, _, err := e.model.State(f.ID)
-		switch text := missing(f.Folder); {
-		case text != "":
-			absent = append(absent, text)
-		case err != nil:
-			absent = append(absent, fmt.Sprintf("folder %s: %v", f.Path, err))
-		case s.errs[i] != nil && !starting(s.errs[i]):
-			absent = append(absent, fmt.Sprintf("folder %s: %v", f.Path, s.errs[i]))
+type folderStatus struct {
+	broken, scanning       bool
+	unversioned, conflicts int
+	problems               []string
+	held                   []condition
+}
+
+func (e *Engine) folderStatus() (status folderStatus) {
+	for _, f := range e.folders {
+		s, problem := f.state()
+		status.broken, status.scanning = status.broken || problem != nil, status.scanning || s == nil
+		if s != nil {
+			problem = cmp.Or(s.unwritable.summary("write"), s.unreadable.summary("read"), s.watcher.problem())
 		}
-		if errs, err := e.model.FolderErrors(f.ID); err == nil && len(errs) > 0 {
-			other = append(other, fmt.Sprintf("folder %s: %d entries cannot be brought in line, first %s: %s", f.Path, len(errs), errs[0].Path, errs[0].Err))
+		if problem != nil {
+			status.problems = append(status.problems, fmt.Sprintf("folder %s: %v", f.Name, problem))
 		}
-		if err := e.watchError(f); err != nil {
-			other = append(other, fmt.Sprintf("folder %s is not watched, changes are found every %s only: %v; "+
-				"the sysctl fs.inotify.max_user_watches may be too low", f.Path, e.opts.RescanInterval, err))
-		}
+		f.with(func(r *replica.Replica) {
+			status.unversioned += r.Unversioned()
+			status.conflicts += len(r.Conflicts())
+			if r.Held() > 0 {
+				status.held = append(status.held, condition{key: "held " + f.ID, message: fmt.Sprintf(
+					"the removal of %s from %[2]s is held, and the other nodes still have them. "+
+						"'understudy files confirm %[2]s' deletes them everywhere; 'understudy files refuse %[2]s' brings them back",
+					cluster.Plural(r.Held(), "file"), f.Name)})
+			}
+		})
 	}
-	for _, l := range e.conns.ListenerStatus() {
-		if l.Error != nil {
-			other = append(other, fmt.Sprintf("peers cannot connect to %s: %s", e.opts.Listen, *l.Error))
+	return status
+}
+
+// unmerged describes the former active nodes that went away with files that may be nowhere else.
+func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []condition) {
+	for _, name := range slices.Sorted(maps.Keys(role.unmerged)) {
+		takeover, heard := role.unmerged[name], e.network.lastHeard(name)
+		p, compared := peers[name]
+		if compared && p.here.Changes == 0 && (takeover.planned || heard.After(takeover.at)) || len(e.folders) == 0 {
+			e.role.merged(name)
+			continue
 		}
+		if time.Since(takeover.at) < silenceTimeout {
+			continue
+		}
+		message := "the last files that were written on " + name + " may be missing"
+		if !heard.IsZero() && heard.Before(takeover.at) {
+			message += " (from about " + heard.Format(time.DateTime+" MST") + " on)"
+		}
+		if p.here.Changes > 0 {
+			message += fmt.Sprintf(". Known to be missing: %s", p.here)
+		}
+		list = append(list, condition{key: "unmerged " + name, message: message + ". They are added as soon as " + name + " can be reached"})
 	}
-	return absent, other
+	return list
 }

@@ -5,20 +5,16 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-
-	"github.com/syncthing/syncthing/lib/protocol"
 )
 
 // bepProtocol is what Syncthing's peers agree on during the handshake.
 // See https://docs.syncthing.net/specs/bep-v1.html.
 const bepProtocol = "bep/1.0"
 
-// tlsConfig serves both directions. Syncthing itself only compares the hash of
-// the peer's certificate with the devices that it knows; who signed it and
-// until when it holds are checked here, before anything is exchanged. inbound
-// is told of every peer that passed and that dialled us.
-func (o Options) tlsConfig(inbound func(protocol.DeviceID)) *tls.Config {
-	base := &tls.Config{
+// tlsConfig serves both directions. It lets in every valid certificate of the cluster's CA; the
+// network then checks that the certificate is the current one of a member.
+func (o Options) tlsConfig() *tls.Config {
+	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		Certificates:           []tls.Certificate{o.Certificate},
 		NextProtos:             []string{bepProtocol},
@@ -27,16 +23,6 @@ func (o Options) tlsConfig(inbound func(protocol.DeviceID)) *tls.Config {
 		InsecureSkipVerify:     true, // VerifyConnection does it: there is no host name to check
 		VerifyConnection:       o.verify,
 	}
-	accepting := base.Clone()
-	accepting.VerifyConnection = func(s tls.ConnectionState) error {
-		if err := o.verify(s); err != nil {
-			return err
-		}
-		inbound(protocol.NewDeviceID(s.PeerCertificates[0].Raw))
-		return nil
-	}
-	base.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) { return accepting, nil }
-	return base
 }
 
 func (o Options) verify(s tls.ConnectionState) error {

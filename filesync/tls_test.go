@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"crypto/tls"
+	"net"
 	"testing"
 	"time"
 
@@ -79,7 +80,9 @@ func TestOnlyTheRegisteredDeviceMayTakePart(t *testing.T) {
 			b.run()
 			a.write("secret", "1")
 			inSync(t, 1, a)
-			eventually(t, "b tried to connect", func() bool { return len(b.engine.conns.ConnectionStatus()) > 0 })
+			if err := a.wait(2*time.Second, b); err == nil {
+				t.Error("a device that is not a member has confirmed a file")
+			}
 			// The right device gets everything meanwhile.
 			b.stop()
 			if b.read("secret") != "-" {
@@ -89,7 +92,8 @@ func TestOnlyTheRegisteredDeviceMayTakePart(t *testing.T) {
 				st.change(func(v *cluster.View) {
 					n := v.Nodes["b"]
 					delete(v.Nodes, "b")
-					n.Name, n.Address, n.Ports.FileSync = "c", "127.10.3.3", portOf(t, c)
+					n.Name = "c"
+					n.Address, _, _ = net.SplitHostPort(c.opts.Listen)
 					v.Nodes["c"] = n
 				})
 				c.run()

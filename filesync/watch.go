@@ -1,128 +1,116 @@
 package filesync
 
 import (
+	"bytes"
 	"context"
-	"errors"
+	"encoding/binary"
 	"fmt"
-	"maps"
 	"os"
-	"slices"
+	"path"
+	"sync"
 	"time"
 
-	"github.com/syncthing/syncthing/lib/fs"
-	"github.com/syncthing/syncthing/lib/ignore"
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
-const (
-	watchAgain = 10 * time.Second // after a watch could not be kept
-	watchSame  = 5 * time.Second  // how often the folder must be found to be the same
-	watchMany  = 512              // changed paths from which on the whole folder is read
-)
+// collectFor is how long changes are collected before they are scanned together.
+const collectFor = 15 * time.Millisecond
 
-// watch has changed paths scanned as the kernel tells of them. It stands in for
-// Syncthing's own watcher, which counts its delay in whole seconds: what the
-// active has not announced is lost with it.
-func (e *Engine) watch(ctx context.Context, f *folder) {
-	for again := false; ctx.Err() == nil; again = true {
-		err := e.watchOnce(ctx, f, again)
-		if missing(f.Folder) != "" {
-			err = nil // the report speaks of that already
-		}
-		e.mu.Lock()
-		f.watchErr = err
-		e.mu.Unlock()
-		select {
-		case <-ctx.Done():
-		case <-time.After(watchAgain):
-		}
+// watcher reports the names that change in a folder. It uses inotify directly, because Engine.Wait
+// needs what the libraries for it do not offer: to know that no earlier change is still on its way.
+type watcher struct {
+	changed func(name string, deep bool) // deep: also everything below the name
+
+	mu     sync.Mutex
+	fd     int            // negative: there is no watch
+	dirs   map[int]string // by watch descriptor
+	err    error          // why changes may go unnoticed
+	buffer [64 << 10]byte
+}
+
+const watchMask = unix.IN_CREATE | unix.IN_MODIFY | unix.IN_CLOSE_WRITE | unix.IN_ATTRIB |
+	unix.IN_MOVE | unix.IN_DELETE | unix.IN_EXCL_UNLINK
+
+// newWatcher returns a watcher that watches nothing yet. The caller must run it.
+func newWatcher(changed func(name string, deep bool)) *watcher {
+	w := &watcher{changed: changed, dirs: map[int]string{}}
+	w.fd, w.err = unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
+	return w
+}
+
+// add watches a directory, or notes its new name.
+func (w *watcher) add(dir *tree.Dir, name string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if wd, err := unix.InotifyAddWatch(w.fd, dir.ProcPath(), watchMask); err == nil {
+		w.dirs[wd] = name
+	} else if w.err == nil {
+		w.err = err
 	}
 }
 
-func (e *Engine) watchError(f *folder) error {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return f.watchErr
-}
-
-// watchOnce returns when the folder can be watched no longer. A watch that is
-// taken up again begins with a scan.
-func (e *Engine) watchOnce(ctx context.Context, f *folder, again bool) error {
-	if missing(f.Folder) != "" {
+func (w *watcher) problem() error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.err == nil {
 		return nil
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	root := fs.NewFilesystem(f.kind, f.Path)
-	patterns := ignore.New(root)
-	if err := patterns.Load(ignoreFile); err != nil {
-		return fmt.Errorf("read ignore patterns: %w", err)
-	}
-	events, broken, err := root.Watch(".", patterns, ctx, false)
-	if err != nil {
-		return err
-	}
-	e.mu.Lock()
-	f.watchErr = nil
-	e.mu.Unlock()
-	if again {
-		e.model.DelayScan(f.ID, 0) // for what happened unseen
-	}
-	return e.collect(ctx, f, events, broken)
+	return fmt.Errorf("only full scans find its changes (inotify: %w). Raise the sysctls "+
+		"fs.inotify.max_user_watches and max_user_instances, and restart understudy-file-sync", w.err)
 }
 
-// collect scans changed paths together, one scan at a time. Between two scans
-// it leaves as much time as the last one took, so that a file that is written
-// all the time does not keep a processor busy.
-func (e *Engine) collect(ctx context.Context, f *folder, events <-chan fs.Event, broken <-chan error) error {
-	first, err := os.Stat(f.Path)
+// run reports changes until ctx ends, and then releases the watches.
+func (w *watcher) run(ctx context.Context) error {
+	if w.fd < 0 {
+		return nil
+	}
+	file := os.NewFile(uintptr(w.fd), "inotify")
+	defer func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.fd = -1
+		file.Close()
+	}()
+	defer context.AfterFunc(ctx, func() { _ = file.SetReadDeadline(time.Now()) })()
+	conn, err := file.SyscallConn()
 	if err != nil {
 		return err
 	}
-	same := time.NewTicker(watchSame)
-	defer same.Stop()
-	changed := map[string]bool{}
-	due := time.NewTimer(0)
-	<-due.C
-	waiting, pause := false, e.opts.WatchDelay
-	var scanned chan time.Duration // nil while no scan runs
-	for {
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case err := <-broken:
-			return orElse(err, errors.New("the watch ended"))
-		case <-same.C: // the kernel watches what lay here at first, even after something was mounted over it
-			if now, err := os.Stat(f.Path); err != nil || !os.SameFile(first, now) {
-				return errors.New("the folder was replaced")
-			}
-		case ev := <-events:
-			if len(changed) < watchMany {
-				changed[ev.Name] = true
-			} else {
-				changed["."] = true
-			}
-		case took := <-scanned:
-			scanned, pause = nil, max(e.opts.WatchDelay, took)
-		case <-due.C:
-			waiting = false
-			paths := slices.Sorted(maps.Keys(changed))
-			if changed["."] {
-				paths = nil
-			}
-			clear(changed)
-			result := make(chan time.Duration, 1)
-			scanned = result
-			go func() {
-				began := time.Now()
-				if err := e.model.ScanFolderSubdirs(f.ID, paths); err != nil {
-					e.log.Debug("cannot scan what changed", "folder", f.ID, "err", err)
-				}
-				result <- time.Since(began)
-			}()
+	return conn.Read(func(uintptr) (done bool) { // called whenever there is something to read
+		sleep(ctx, collectFor, nil)
+		w.drain()
+		return false
+	})
+}
+
+// drain reports every change that was made before the call.
+func (w *watcher) drain() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	const maxEvent = unix.SizeofInotifyEvent + unix.NAME_MAX + 1
+	for n := len(w.buffer); n > len(w.buffer)-maxEvent; { // a read with room left has got everything
+		n, _ = unix.Read(w.fd, w.buffer[:])
+		for rest := w.buffer[:max(n, 0)]; len(rest) > 0; {
+			field := func(i int) uint32 { return binary.NativeEndian.Uint32(rest[4*i:]) } // see inotify(7)
+			end := unix.SizeofInotifyEvent + field(3)
+			w.handle(int(field(0)), field(1), string(bytes.TrimRight(rest[unix.SizeofInotifyEvent:end], "\x00")))
+			rest = rest[end:]
 		}
-		if len(changed) > 0 && !waiting && scanned == nil {
-			waiting = true
-			due.Reset(pause)
+	}
+}
+
+func (w *watcher) handle(wd int, mask uint32, base string) {
+	switch dir, known := w.dirs[wd]; {
+	case mask&unix.IN_Q_OVERFLOW != 0:
+		w.changed(".", true)
+	case mask&unix.IN_IGNORED != 0: // removed or unmounted; something else may be there now
+		delete(w.dirs, wd)
+		if known {
+			w.changed(dir, true)
 		}
+	case known && base != "":
+		w.changed(path.Join(dir, base), mask&(unix.IN_CREATE|unix.IN_MOVE) != 0)
 	}
 }

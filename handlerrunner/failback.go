@@ -55,7 +55,7 @@ func (h *Handler) consider(ctx context.Context, view cluster.View, preferred str
 	h.Journal.Write(cluster.EventFailback, view.NextMaster.Epoch, why, nil)
 	try, cancel := context.WithTimeout(ctx, bringWithin)
 	defer cancel()
-	if err := h.HandOver(try, preferred, why); err != nil {
+	if err := h.HandOver(try, preferred, why, false); err != nil {
 		next = next.Failed()
 		h.Log.Warn("the preferred primary does not come back", "node", preferred, "error", err, "next_try_after", next.Wait(settle))
 		return next
@@ -64,7 +64,7 @@ func (h *Handler) consider(ctx context.Context, view cluster.View, preferred str
 }
 
 // isWell says whether a node could take over from this one with everything: it
-// streams, confirms commits, has all files, and nothing keeps it from being active.
+// streams, confirms commits, keeps up with the files, and nothing keeps it from being active.
 func (h *Handler) isWell(ctx context.Context, view cluster.View, node string) bool {
 	_, _, db := h.snapshot()
 	if cluster.SyncMode(view.Options("").Get("sync_mode")) != cluster.Async && !slices.Contains(view.Sync.Members, node) {
@@ -76,5 +76,5 @@ func (h *Handler) isWell(ctx context.Context, view cluster.View, node string) bo
 	if err != nil {
 		h.Log.Debug("the preferred primary is not ready", "node", node, "error", err)
 	}
-	return err == nil && r.Files == cluster.Yes
+	return err == nil && r.Files.KeepsUp()
 }

@@ -35,6 +35,8 @@ type Options struct {
 	Files   func() cluster.FilesReport
 	Storage func() cluster.StorageReport // check-runner's, empty when it is old
 	Depart  func(context.Context) error  // leave Consul for good; may be repeated
+	// WaitFiles waits until other nodes have the files of this one.
+	WaitFiles func(context.Context, cluster.FilesWait) error
 	// Failing reads which health checks of a node fail, and what they say.
 	Failing func(ctx context.Context, node string) (map[string]string, error)
 

@@ -21,6 +21,8 @@ type order struct {
 	forced bool            // this node is to be active, whatever it lacks
 	asked  context.Context // of whoever waits for it
 	done   chan error
+
+	skipFiles bool // do not wait until the successor has every file
 }
 
 // MayHandOver returns the reason for which HandOver to target would be refused.
@@ -31,9 +33,13 @@ func (h *Handler) MayHandOver(ctx context.Context, target string) error {
 // HandOver gives activity to target, or where that is empty to the best standby.
 // It returns when that one has been named, or with the reason why it was not. It
 // is refused on a node that is not active. The history says why it was done.
-func (h *Handler) HandOver(ctx context.Context, target, why string) error {
-	if err := h.MayHandOver(ctx, target); err != nil {
+func (h *Handler) HandOver(ctx context.Context, target, why string, skipFiles bool) error {
+	o := order{target: target, why: why, skipFiles: skipFiles}
+	if err := h.mayHandOver(ctx, o); err != nil {
 		return err
+	}
+	if err := h.waitForFiles(ctx, o, 1, h.successors(o)...); err != nil {
+		return fmt.Errorf("hand over: %w", err)
 	}
 	// A checkpoint while clients still write leaves little for the one at
 	// shutdown, in which nobody can. It may take long, so it is not for the
@@ -41,7 +47,13 @@ func (h *Handler) HandOver(ctx context.Context, target, why string) error {
 	if err := h.Checkpoint(ctx); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
-	return h.order(ctx, order{target: target, why: why})
+	if err := h.order(ctx, o); err != nil || target == "" {
+		return err
+	}
+	if err := h.waitForFiles(ctx, o, 1, target); err != nil {
+		return fmt.Errorf("%s is elected; keep %s running until it has merged the last files: %w", target, h.Node, err)
+	}
+	return nil
 }
 
 // Force makes this node the active one although acknowledged commits may be
@@ -92,7 +104,7 @@ func (h *Handler) handOver(ctx context.Context, o order) error {
 		return err
 	}
 	view, d, db := h.snapshot()
-	began := time.Now()
+	began, successors := time.Now(), h.successors(o)
 	h.Journal.Write(cluster.EventHandOver, view.NextMaster.Epoch, fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(o.target, "the best standby")),
 		cluster.HandOver{To: o.target, Why: o.why})
 	// The lock falls with the checks of the server that is about to stop.
@@ -111,6 +123,7 @@ func (h *Handler) handOver(ctx context.Context, o order) error {
 	if err := h.fence(ctx, stopWithin); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
+	h.waitForLastFiles(ctx, o, successors)
 	// From here on the lock is free: if this names nobody, the standbys and
 	// this node hold an ordinary election when its time is over.
 	h.tenure.end(ctx)

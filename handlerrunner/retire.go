@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// hurryWithin is the time for a checkpoint before a hand-over that the
-	// host waits for. Without it the one at shutdown takes longer.
+	// hurryWithin is the time for a checkpoint and for unsent files before a hand-over that
+	// the host waits for.
 	hurryWithin = 2 * time.Second
 	// succeedWithin is how long a node that goes down waits for its successor
 	// to open: until then it is a standby that confirms commits.
@@ -37,6 +37,10 @@ func (h *Handler) Retire(ctx context.Context, down bool) {
 	defer cancel()
 	if err := h.Checkpoint(hurry); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 		h.Log.Warn("no checkpoint before the hand-over", "error", err)
+	}
+	// logind allows only seconds. file-sync delays the shutdown itself until the rest is sent.
+	if err := h.waitForFiles(hurry, order{}, 1, h.successors(order{})...); err != nil {
+		h.Log.Warn("handing over before all files are sent", "error", err)
 	}
 	if err := h.order(ctx, order{why: "the host of " + h.Node + " is shut down"}); err != nil {
 		h.Log.Warn("not handed over before the shutdown", "error", err)

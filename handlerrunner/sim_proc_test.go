@@ -44,7 +44,7 @@ func (s *simulation) bootLocked(h *host) {
 		Store: &simStore{p}, Locks: &simLocks{p}, Postgres: simPG{h.pg, p}, Replication: simPG{h.pg, p}, Directory: simPG{h.pg, p},
 		Units: simUnits{h.units, p}, Peers: simPeers{p}, Parts: simPeers{p}, Journal: simJournal{p},
 		Divergence: simDivergence{&fakeDivergence{h}, p}, Storage: p.storage,
-		Verdict: p.verdict, Files: p.files,
+		Verdict: p.verdict, Files: p.files, WaitFiles: filesArrive,
 		Checkpoint: simPG{h.pg, p}.checkpoint,
 		Hold:       func(time.Time) {},
 		Failing: func(ctx context.Context, _ string) (map[string]string, error) {

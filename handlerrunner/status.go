@@ -15,7 +15,7 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 	r := cluster.Report{
 		Node: h.Node, State: d.State, Promise: d.Promise, Epoch: view.NextMaster.Epoch, Version: h.Version,
 		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming, Side: d.Side,
-		Files: h.Files().Complete,
+		Files: h.Files(),
 	}
 	if view.Info != nil {
 		r.Cluster = view.Info.ID

@@ -167,7 +167,7 @@ func (w *world) do(words []string) error {
 var slow = map[string]func(*world, *host, []string) error{
 	"kill-handler": func(_ *world, h *host, _ []string) error { h.halt(); return nil },
 	"set-active-later": func(w *world, h *host, args []string) error { // does not wait for the answer
-		w.asked.Go(func() { _ = h.handler.HandOver(w.ctx, args[0], "asked for") })
+		w.asked.Go(func() { _ = h.handler.HandOver(w.ctx, args[0], "asked for", false) })
 		return nil
 	},
 	"shut-down": func(_ *world, h *host, _ []string) error { // the host goes down in order
@@ -188,7 +188,7 @@ var slow = map[string]func(*world, *host, []string) error{
 	"set-active": func(w *world, h *host, args []string) error { // ask a node to make another one active
 		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 		defer cancel()
-		err := h.handler.HandOver(ctx, args[0], "asked for")
+		err := h.handler.HandOver(ctx, args[0], "asked for", false)
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		if err == nil {

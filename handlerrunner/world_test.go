@@ -239,6 +239,7 @@ func (h *host) start() {
 		Known: filepath.Join(h.w.dir, h.name+".view.json"),
 		Peers: &fakePeers{h}, Parts: &fakePeers{h}, Divergence: &fakeDivergence{h}, Journal: &fakeJournal{h},
 		Verdict:    h.report,
+		WaitFiles:  filesArrive,
 		Files:      func() cluster.FilesReport { return cluster.FilesReport{Complete: cluster.Yes} },
 		Failing:    h.failing,
 		Storage:    func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
@@ -320,3 +321,6 @@ func (h *host) pause(ctx context.Context, d time.Duration) error {
 		<-thaw
 	}
 }
+
+// filesArrive stands for file-sync, which has a simulator of its own.
+func filesArrive(context.Context, cluster.FilesWait) error { return nil }

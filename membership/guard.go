@@ -58,13 +58,14 @@ func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
 	return true, h.Units().Reload(ctx)
 }
 
-// unguard takes it away again.
+// unguard removes the drop-ins of a member.
 func unguard(h *node.Host) error {
-	file := guardFile(h)
-	if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("give PostgreSQL's unit back: %w", err)
+	for _, file := range []string{guardFile(h), foldersDropIn(h)} {
+		if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return fmt.Errorf("remove a drop-in: %w", err)
+		}
+		_ = os.Remove(filepath.Dir(file)) // which may hold drop-ins of the operator
 	}
-	_ = os.Remove(filepath.Dir(file)) // which may hold drop-ins of the operator
 	return nil
 }
 

@@ -38,6 +38,8 @@ func preflight(ctx context.Context, h *node.Host) error {
 	for _, f := range h.Config.Files {
 		if s, err := os.Stat(f.Path); err != nil || !s.IsDir() {
 			problems = append(problems, fmt.Errorf("the folder %s of understudy.yaml does not exist; make it, or take it out", f.Path))
+		} else if real, err := filepath.EvalSymlinks(f.Path); err == nil && real != f.Path {
+			problems = append(problems, fmt.Errorf("the path of the folder %s has a symbolic link; write %s in understudy.yaml", f.Path, real))
 		}
 	}
 	return errors.Join(problems...)
@@ -167,6 +169,9 @@ func startConsul(ctx context.Context, h *node.Host) error {
 
 // startDaemons enables and starts everything of ours but Consul.
 func startDaemons(ctx context.Context, h *node.Host) error {
+	if _, err := PermitFolders(ctx, h); err != nil {
+		return err
+	}
 	units := h.Units()
 	for _, u := range packaging.Daemons() {
 		if u == consulUnit {

@@ -21,6 +21,10 @@ type Removal struct {
 	Peers    *api.Client
 	By       string // who removes, for the tombstone
 	Force    bool   // although the member is active and nobody can take over
+
+	// WaitFiles waits until one of the nodes to, or any manager, has the files of from. If it is
+	// nil, the removal does not wait for files.
+	WaitFiles func(ctx context.Context, from cluster.Node, to ...string) error
 }
 
 // ErrLast is the error of removing the only manager.
@@ -35,13 +39,14 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	}
 	steps := []step{
 		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, view, name) }},
+		{"copy its last files", func(ctx context.Context) error { return r.saveFiles(ctx, n) }},
 		{"write the tombstone", func(ctx context.Context) error { return r.Registry.RemoveNode(ctx, name, r.By) }},
 		{"revoke its tokens", func(ctx context.Context) error { return r.Registry.Revoke(ctx, name) }},
 		{"let the node withdraw", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
 		{"take it out of Consul", func(ctx context.Context) error { return r.expel(ctx, name) }},
 	}
 	if !member { // the tombstone is there
-		steps = []step{steps[2], steps[4]}
+		steps = []step{steps[3], steps[5]}
 	}
 	if err := inTurn(ctx, steps, show); err != nil {
 		return fmt.Errorf("remove %s: %w", name, err)
@@ -54,7 +59,7 @@ func (r Removal) handOver(ctx context.Context, view cluster.View, name string) e
 	if view.Leader.Node != name || !view.Leader.Held {
 		return nil
 	}
-	switch err := r.Peers.SetActive(ctx, view.Nodes[name], api.SetActiveRequest{Why: "the active node is removed"}); {
+	switch err := r.Peers.SetActive(ctx, view.Nodes[name], api.SetActiveRequest{Why: "the active node is removed", SkipFiles: r.WaitFiles == nil}); {
 	case err == nil:
 		return r.served(ctx, name)
 	case !r.Force:
@@ -73,6 +78,24 @@ func (r Removal) served(ctx context.Context, name string) error {
 		l := view.Leader
 		return l.Held && l.Ready && l.Node != name, "no other node is active yet"
 	})
+}
+
+// saveFiles waits until the active node has the files that only n may have. Nobody can merge them
+// once n is removed. A node that is offline, or active to the end, cannot be waited for.
+func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
+	if r.WaitFiles == nil || n.Kind != cluster.Manager {
+		return nil
+	}
+	view, err := r.Registry.View(ctx)
+	if err != nil {
+		return err
+	}
+	ping, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	if view.Leader.Node == n.Name || r.Peers.Ping(ping, n) != nil {
+		return nil
+	}
+	return r.WaitFiles(ctx, n, view.Leader.Node)
 }
 
 // withdrawWithin is how long a removed node that answers has to stop its part.

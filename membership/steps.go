@@ -159,7 +159,7 @@ func forget(ctx context.Context, h *node.Host) error {
 	sync := h.Layout.FileSync() // but for the versions that it keeps
 	for _, old := range []string{
 		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.ConsulConfig(), h.Layout.Handler(), h.Layout.Known(),
-		filepath.Join(sync, "index"), filepath.Join(sync, "folders"), filepath.Join(sync, "peers.json"),
+		filepath.Join(sync, "index"), filepath.Join(sync, "folders"),
 	} {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("forget the former cluster: %w", err)

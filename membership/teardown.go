@@ -140,8 +140,8 @@ func sweep(h *node.Host) error {
 	}
 	for _, old := range append(secrets,
 		l.ConsulData(), l.ConsulConfig(), l.Handler(), l.Handler()+".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(), l.Operator(),
-		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"), filepath.Join(l.FileSync(), "ignores"), filepath.Join(l.FileSync(), "peers.json"),
-		l.Verdict(), l.Files(), l.Storage(), l.Lease(), // the helper's socket is systemd's
+		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"),
+		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Lease(), // the helper's socket is systemd's
 	) {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("delete %s: %w", old, err)

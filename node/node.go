@@ -190,11 +190,14 @@ func (h *Host) Verdict() cluster.VerdictReport {
 	return v
 }
 
-// Files is what file-sync wrote lately; an error where it is missing or old.
+// Files returns the report of file-sync. It fails if the report is old or its writer has ended.
 func (h *Host) Files() (cluster.FilesReport, error) {
 	f, err := statefile.Read[cluster.FilesReport](h.Layout.Files())
 	if err == nil && time.Since(f.At) > config.StaleAfter {
 		err = errors.New("file-sync has not reported lately")
+	}
+	if err == nil && errors.Is(syscall.Kill(f.PID, 0), syscall.ESRCH) {
+		err = errors.New("file-sync is not running")
 	}
 	return f, err
 }
@@ -207,20 +210,6 @@ func (h *Host) Storage() cluster.StorageReport {
 		return cluster.StorageReport{}
 	}
 	return s
-}
-
-// Folders are the synced folders of the host, by a name that is the same on all
-// members.
-func (h *Host) Folders() map[string]config.Folder {
-	out := map[string]config.Folder{}
-	for _, f := range h.Config.Files {
-		rel, err := filepath.Rel(h.Layout.Root, f.Path)
-		if err != nil {
-			rel = f.Path
-		}
-		out[strings.ReplaceAll(rel, "/", "-")] = f
-	}
-	return out
 }
 
 // BasicAuth is the user:password that /status asks for, empty for none.

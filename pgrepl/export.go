@@ -28,6 +28,8 @@ type ExportRequest struct {
 	// Wrote are the timelines on which this node wrote after the fork. One that
 	// did not lead to where the server is now cannot be read, which is an error.
 	Wrote []cluster.Timeline
+	// Files are the last files that were written on this node. The export lists those since the fork.
+	Files []cluster.File
 }
 
 // Export writes down every change that this former active node has committed
@@ -136,6 +138,7 @@ func (e *exporter) gather(ctx context.Context) error {
 	if e.sum.ForkTime, err = e.forkTime(ctx, c); err != nil {
 		return err
 	}
+	e.sum.ListFiles(e.Files)
 	if e.writer, err = divergence.NewWriter(e.Dir, e.NodeName, e.Epoch, time.Now()); err != nil {
 		return err
 	}

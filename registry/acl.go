@@ -82,7 +82,7 @@ func rules(h Holder, n cluster.Node) string {
 	case HolderFileSync:
 		r.add("read", "key_prefix", prefix)
 		r.add("write", "key", keyNodes+n.Name)
-		r.add(may(manager), "key", keyFiles)
+		r.add("write", "key_prefix", prefixEvents)
 	case HolderHandlerRunner:
 		r.add("read", "key_prefix", prefix)
 		r.add("write", "key", keyNodes+n.Name)

@@ -129,7 +129,7 @@ func TestTokensOfDaemons(t *testing.T) {
 		"read the state":  view,
 		"name the active": put("understudy/next-master"), "write the leader": put("understudy/leader"), "write the sync set": put("understudy/sync"),
 		"write options": put("understudy/cluster"), "write its own node": put("understudy/nodes/m"), "write another node": put("understudy/nodes/o"),
-		"remove a node": put("understudy/removed/o"), "write events": put("understudy-events/x"), "publish files": put("understudy-files/active"),
+		"remove a node": put("understudy/removed/o"), "write events": put("understudy-events/x"),
 		"read join tokens": get("understudy-tokens/x"), "make join tokens": put("understudy-tokens/x"), "write elsewhere": put("elsewhere"),
 		"post its checks": checks, "pass for the checks of another": service("m", "understudy-o"),
 		"announce its role": announce, "serve something": service("m", "web"),
@@ -179,15 +179,15 @@ func TestTokensOfDaemons(t *testing.T) {
 		{"m", registry.HolderDNS, []string{"see health", "see members"}},
 		{"m", registry.HolderCheckRunner, []string{"read the state", "post its checks", "see health", "see members"}},
 		{"m", registry.HolderConsulWatcher, []string{"read the state", "see health", "see members", "reload the agent", "look at Raft"}},
-		{"m", registry.HolderFileSync, []string{"read the state", "write its own node", "publish files"}},
+		{"m", registry.HolderFileSync, []string{"read the state", "write its own node", "write events"}},
 		{"m", registry.HolderHandlerRunner, []string{"read the state", "name the active", "write the leader", "write the sync set", "write its own node", "write events",
 			"read join tokens", "announce its role", "make a session", "make a session of another", "see health", "see members", "reload the agent"}}, // to renew one takes the same right
 		{"m", registry.HolderOperator, []string{"read the state", "name the active", "write the leader", "write the sync set", "write options", "write its own node",
-			"write another node", "remove a node", "write events", "publish files", "read join tokens", "make join tokens", "see health",
+			"write another node", "remove a node", "write events", "read join tokens", "make join tokens", "see health",
 			"see members", "look at Raft", "read keys of gossip", "list tokens", "make tokens"}},
 		{"r", registry.HolderHandlerRunner, []string{"read the state", "write events", "announce its role", "see health", "see members"}},
 		{"r", registry.HolderConsulWatcher, []string{"read the state", "see health", "see members"}},
-		{"r", registry.HolderFileSync, []string{"read the state"}},
+		{"r", registry.HolderFileSync, []string{"read the state", "write events"}},
 		{"r", registry.HolderOperator, []string{"read the state", "see health", "see members", "look at Raft"}},
 	} {
 		t.Run(who.node+" "+string(who.holder), func(t *testing.T) {

@@ -16,7 +16,6 @@
 //	understudy/sync            cluster.SyncSet
 //	understudy/removed/NAME    cluster.Tombstone
 //	understudy-events/ID       Event
-//	understudy-files/active    cluster.FilesReport
 //	understudy-tokens/ID       Token
 //
 // Only the first prefix wakes those who decide.

@@ -54,7 +54,6 @@ func TestRegistry(t *testing.T) {
 		{"DNS names the node by its role", testAnnounce},
 		{"events are bounded", testEvents},
 		{"events are watched", testWatchEvents},
-		{"files of an old epoch are refused", testFiles},
 		{"tokens", testTokens},
 		{"tokens for a name in use", testTokenNameInUse},
 		{"tokens of a removed node", testTokensOfRemoved},
@@ -395,18 +394,5 @@ func testWatchEvents(t *testing.T, f *fixture) {
 		case <-ctx.Done():
 			t.Fatal("no event ", e.Message)
 		}
-	}
-}
-
-func testFiles(t *testing.T, f *fixture) {
-	ctx := t.Context()
-	if _, ok, err := f.Files(ctx); ok || err != nil {
-		t.Fatal(ok, err)
-	}
-	check(t, f.PublishFiles(ctx, cluster.FilesReport{Epoch: 2, Sequence: 10}))
-	want(t, f.PublishFiles(ctx, cluster.FilesReport{Epoch: 1, Sequence: 99}), registry.ErrSuperseded)
-	r, ok, err := f.Files(ctx)
-	if !ok || err != nil || r.Sequence != 10 {
-		t.Errorf("files: %+v %v %v", r, ok, err)
 	}
 }

@@ -65,7 +65,6 @@ func testWatch(t *testing.T, f *fixture) {
 	// None of these is a change of the state: other prefixes, the same value.
 	_, err := f.AppendEvent(ctx, cluster.Event{Message: "elsewhere"})
 	check(t, err)
-	check(t, f.PublishFiles(ctx, cluster.FilesReport{Epoch: 1}))
 	_, _, err = f.SetOptions(ctx, cluster.Options{"sync_mode": ""})
 	check(t, err)
 	check(t, f.AddNode(ctx, cluster.Node{Name: "n1"}))

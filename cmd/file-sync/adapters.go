@@ -6,23 +6,28 @@ import (
 	"crypto/x509"
 	"errors"
 	"net"
-	"path/filepath"
+	"net/http"
+	"os"
 	"strconv"
+	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/filesync"
 	"github.com/understudy-ha/understudy/filesync/folders"
+	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
 )
 
 // options describe this host's folders and identity.
-func options(h *node.Host) (filesync.Options, error) {
+func options(h *node.Host, journal *daemon.Journal) (filesync.Options, error) {
 	cert, err := h.Certs.Pair()
 	if err != nil {
 		return filesync.Options{}, err
@@ -40,6 +45,9 @@ func options(h *node.Host) (filesync.Options, error) {
 		Listen:      net.JoinHostPort(h.Record.Node.Address, strconv.Itoa(config.FileSyncPort)),
 		Certificate: cert, CA: pool, StateDir: h.Layout.FileSync(),
 		Ownership: mayChown(), Logger: h.Log,
+		Runner:         h.Record.Node.Kind == cluster.Runner,
+		Term:           func() cluster.Term { return handlerrunner.ReadTerm(h.Layout.Handler()) },
+		Record:         func(epoch cluster.Epoch, message string) { journal.Write(cluster.EventFiles, epoch, message, nil) },
 		RescanInterval: h.Record.Options().Duration("file_rescan_interval"),
 	}
 	for _, f := range h.Config.Files {
@@ -47,9 +55,31 @@ func options(h *node.Host) (filesync.Options, error) {
 		if err != nil {
 			return o, err
 		}
-		o.Folders = append(o.Folders, filesync.Folder{ID: id, Path: filepath.Clean(f.Path), Ignore: f.Ignore})
+		o.Folders = append(o.Folders, filesync.Folder{
+			ID: id, Name: h.Layout.FilePath(f.Path), Path: f.Path, Ignore: f.Ignore, AllowMassRemoval: f.AllowMassRemoval,
+		})
 	}
 	return o, nil
+}
+
+// serve answers handler-runner on a socket until ctx ends.
+func serve(ctx context.Context, socket string, engine *filesync.Engine) error {
+	_ = os.Remove(socket) // of a process that was killed
+	// Linux gives the file the mode of the socket, so it is never open to others.
+	private := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) (err error) {
+		closed := c.Control(func(fd uintptr) { err = unix.Fchmod(int(fd), 0o600) })
+		return errors.Join(closed, err)
+	}}
+	l, err := private.Listen(ctx, "unix", socket)
+	if err != nil {
+		return err
+	}
+	server := &http.Server{Handler: api.FilesHandler(engine), ReadHeaderTimeout: 5 * time.Second}
+	defer context.AfterFunc(ctx, func() { server.Close() })()
+	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+		return err
+	}
+	return nil
 }
 
 // mayChown says whether files can be given to their owners: as root, or with the

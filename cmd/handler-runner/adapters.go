@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/deadman"
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/membership"
@@ -22,15 +23,17 @@ import (
 // adapters is everything that the handler of this host works with.
 type adapters struct {
 	host    *node.Host
+	self    cluster.Node // as of the start
 	reg     *registry.Client
 	pg      *helper.Client // nil on a runner
 	peers   *api.Client
-	journal *journal
+	files   *api.Client // file-sync on this host
+	journal *daemon.Journal
 	cutOff  chan struct{} // signalled when the watcher finds that this node is
 }
 
 func open(h *node.Host) (*adapters, error) {
-	a := &adapters{host: h, cutOff: make(chan struct{}, 1)}
+	a := &adapters{host: h, self: h.Record.Node, files: api.NewSocketClient(h.Layout.FileSyncSocket()), cutOff: make(chan struct{}, 1)}
 	var err error
 	if a.reg, err = h.Registry(); err != nil {
 		return nil, err
@@ -41,7 +44,7 @@ func open(h *node.Host) (*adapters, error) {
 	if a.peers, err = h.Peers(); err != nil {
 		return nil, err
 	}
-	a.journal = newJournal(a.reg, h.Record.Node.Name, h.Log)
+	a.journal = daemon.NewJournal(a.reg, h.Record.Node.Name, h.Log)
 	return a, nil
 }
 
@@ -60,6 +63,7 @@ func (a *adapters) options() handlerrunner.Options {
 			}
 			return f
 		},
+		WaitFiles:    a.waitFiles,
 		Hold:         a.hold,
 		Checkpoint:   a.pg.Checkpoint,
 		Failing:      a.failing,
@@ -67,6 +71,10 @@ func (a *adapters) options() handlerrunner.Options {
 		PostgresUnit: c.Postgres.Unit, AlwaysUnits: c.Services.Always, LeaderUnits: c.Services.Leader,
 		Log: a.host.Log,
 	}
+}
+
+func (a *adapters) waitFiles(ctx context.Context, w cluster.FilesWait) error {
+	return a.files.WaitFiles(ctx, a.self, w)
 }
 
 // announcer names this node in DNS, by its role.
@@ -144,7 +152,7 @@ func (d losses) Keep(ctx context.Context, confirmed cluster.LSN) error {
 
 func (d losses) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error {
 	r := d.host.Record
-	q := pgrepl.ExportRequest{Cluster: r.Info.ID, Epoch: epoch, Fork: fork, Wrote: wrote}
+	q := pgrepl.ExportRequest{Cluster: r.Info.ID, Epoch: epoch, Fork: fork, Wrote: wrote, Files: d.writtenFiles(ctx)}
 	s, err := d.pg.Export(ctx, q)
 	if err != nil && ctx.Err() == nil {
 		var kept error
@@ -154,9 +162,23 @@ func (d losses) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LS
 		err = fmt.Errorf("%w: %w", handlerrunner.ErrSetAside, err)
 	}
 	if s.ID != "" {
+		s.Files = nil // too many for an event
 		d.journal.Write(cluster.EventDivergence, epoch, fmt.Sprintf("%s keeps what only it had: 'understudy divergence show %s'", r.Node.Name, s.ID), s)
 	}
 	return err
+}
+
+// writtenFiles returns the files that an export may have to list. The export does not depend on
+// them, because the files are merged in any case.
+func (d losses) writtenFiles(ctx context.Context) []cluster.File {
+	const limit, timeout = 10_000, 3 * time.Second
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	files, err := d.files.WrittenFiles(ctx, d.self, limit)
+	if err != nil {
+		d.host.Log.Warn("the export will not list files", "error", err)
+	}
+	return files
 }
 
 // askAgain is the pause before the unit manager is asked anew to tell of a shutdown.

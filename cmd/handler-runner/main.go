@@ -25,7 +25,7 @@ func run(ctx context.Context, host *node.Host) error {
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return handler.Run(ctx) })
-	group.Go(func() error { return a.journal.run(ctx) })
+	group.Go(func() error { return a.journal.Run(ctx) })
 	group.Go(func() error { return a.serve(ctx, handler) })
 	group.Go(func() error { return a.announcer(handler).run(ctx) })
 	group.Go(func() error { return a.awaitShutdown(ctx, handler) })

@@ -28,10 +28,10 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	if err != nil {
 		return err
 	}
-	status := api.StatusHandler(h, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth})
+	status := api.StatusHandler(h, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth, WaitFiles: a.waitFiles})
 	mux := http.NewServeMux()
 	mux.Handle("/api/", api.Handler(api.Backend{
-		Node: h, Voter: voter{h}, View: h.View, Caller: certs.PeerName,
+		Node: h, Voter: voter{h}, View: h.View, Caller: certs.PeerName, Files: a.files.Forward(),
 		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Certificates: certificates{a, h},
 		Admit: membership.Admitter{Kind: a.host.Record.Node.Kind, Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
 	}))

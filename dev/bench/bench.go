@@ -34,6 +34,7 @@ const (
 	partMinority = "minority"
 	partIdle     = "idle"
 	partPgbench  = "pgbench"
+	partFiles    = "files"
 )
 
 // Parts lists what can be measured.
@@ -42,7 +43,7 @@ func Parts() []string {
 	for _, f := range faults {
 		names = append(names, f.Name)
 	}
-	names = append(names, partMinority, partIdle, partPgbench)
+	names = append(names, partMinority, partIdle, partPgbench, partFiles)
 	for _, d := range databases {
 		names = append(names, d.part)
 	}
@@ -116,6 +117,11 @@ func (b *bench) measure(ctx context.Context) error {
 	}
 	if err := b.rejoins(ctx); err != nil {
 		return fmt.Errorf("measure the return of a crashed node: %w", err)
+	}
+	if b.wants(partFiles) { // last, because it leaves a large folder behind
+		if err := b.files(ctx); err != nil {
+			return fmt.Errorf("measure files: %w", err)
+		}
 	}
 	return nil
 }

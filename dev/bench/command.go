@@ -20,7 +20,8 @@ func Command() *cli.Command {
 		Usage: "measure outages, idle cost and throughput of a cluster on this machine",
 		Description: "Makes a cluster of three nodes and does every fault to it, again and again, under a writer; cuts the\n" +
 			"active node off (as root); then measures the daemons at rest, and pgbench beside a PostgreSQL that is\n" +
-			"configured by hand. Only when they are asked for: how a node comes back to a database of 1 GB or 10 GB\n" +
+			"configured by hand; then how files reach the standbys.\n" +
+			"Only when they are asked for: how a node comes back to a database of 1 GB or 10 GB\n" +
 			"after a crash.\n" +
 			"Ends with 0 unless something acknowledged is lost or the cluster does not recover; never for speed.\n" +
 			"Example:\n   understudy dev bench --runs 5 --only kill-postgres,idle --json figures.json",

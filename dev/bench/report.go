@@ -30,6 +30,7 @@ type Report struct {
 	Rejoins  []Rejoin  `json:"rejoins,omitempty"`
 	Idle     *Idle     `json:"idle,omitempty"`
 	Pgbench  *Pgbench  `json:"pgbench,omitempty"`
+	Files    *Files    `json:"files,omitempty"`
 }
 
 // Machine is where it was measured.
@@ -109,6 +110,9 @@ func (r Report) print(w io.Writer) {
 	}
 	if r.Pgbench != nil {
 		r.Pgbench.print(w)
+	}
+	if r.Files != nil {
+		r.Files.print(w)
 	}
 }
 

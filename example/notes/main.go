@@ -30,6 +30,7 @@ func run(ctx context.Context, args []string) error {
 	listen := flags.String("listen", env("NOTES_LISTEN", "127.0.0.1:8080"), "address of the web server")
 	database := flags.String("database", env("NOTES_DATABASE", "postgresql:///postgres?host=/run/postgresql"), "connection string of this node's PostgreSQL")
 	files := flags.String("files", env("NOTES_FILES", "/var/lib/notes/files"), "folder of attachments")
+	filesWait := flags.String("files-wait", os.Getenv("NOTES_FILES_WAIT"), "URL of /files/wait on this node; uploads then wait for a standby")
 	if len(args) == 0 || (args[0] != "web" && args[0] != "worker") {
 		return fmt.Errorf("want 'notes web' or 'notes worker', with -listen, -database, -files")
 	}
@@ -42,6 +43,7 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	defer store.Close()
+	store.FilesWait = *filesWait
 	if args[0] == "web" {
 		return app.Web(ctx, store, *listen, log)
 	}

@@ -7,6 +7,7 @@ package divergence
 
 import (
 	"bufio"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -64,6 +65,17 @@ type Summary struct {
 	// is not older than ForkXID, or has committed after ForkTime.
 	ForkXID  uint32    `json:"fork_xid"`
 	ForkTime time.Time `json:"fork_time"`
+
+	// Files were written on the node around and after the fork. They need not be applied: the
+	// active node merges them by itself.
+	Files []cluster.File `json:"files,omitempty"`
+}
+
+// ListFiles sets Files to those that may belong to the exported changes.
+func (s *Summary) ListFiles(written []cluster.File) {
+	const margin = 5 * time.Second // an application writes a file before it commits the row
+	since := cmp.Or(s.ForkTime, s.First, s.Made).Add(-margin)
+	s.Files = slices.DeleteFunc(slices.Clone(written), func(f cluster.File) bool { return f.Written.Before(since) })
 }
 
 // Table counts the changes of one table.

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -49,10 +50,17 @@ var ErrNotFound = errors.New("there is no such note or attachment")
 // ErrNotHere is the error of an attachment that exists, but not yet on this node.
 var ErrNotHere = errors.New("the attachment has not arrived on this node yet")
 
+// ErrNotCopied is the error of an upload that no standby has confirmed.
+var ErrNotCopied = errors.New("the attachment could not be copied to a standby")
+
 // Store keeps notes.
 type Store struct {
 	pool  *pgxpool.Pool
 	files string
+
+	// FilesWait is the URL of understudy's /files/wait on this node. If it is set, an attachment
+	// survives even a power cut right after its upload.
+	FilesWait string
 }
 
 // Open returns a store on a database and a folder. It does not connect yet.
@@ -135,6 +143,11 @@ func (s *Store) Add(ctx context.Context, text, name string, attachment io.Reader
 		if err := s.keepFile(n.file, attachment); err != nil {
 			return Note{}, err
 		}
+		// First the file, then the row: no node ever has a row without its file.
+		if err := s.waitForStandby(ctx); err != nil {
+			_ = os.Remove(filepath.Join(s.files, n.file))
+			return Note{}, fmt.Errorf("%w: %w", ErrNotCopied, err)
+		}
 	}
 	err := s.pool.QueryRow(ctx, `insert into notes.note (text, attachment, file) values ($1, $2, $3) returning id, created`,
 		n.Text, n.Attachment, n.file).Scan(&n.ID, &n.Created)
@@ -145,6 +158,26 @@ func (s *Store) Add(ctx context.Context, text, name string, attachment io.Reader
 		_ = os.Remove(filepath.Join(s.files, n.file))
 	}
 	return n, classify(err, "keep note")
+}
+
+// waitForStandby returns when a standby has every file that was written so far.
+func (s *Store) waitForStandby(ctx context.Context) error {
+	if s.FilesWait == "" {
+		return nil
+	}
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.FilesWait, nil)
+	if err != nil {
+		return err
+	}
+	answer, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err
+	}
+	defer answer.Body.Close()
+	if answer.StatusCode != http.StatusOK {
+		return errors.New(answer.Status)
+	}
+	return nil
 }
 
 // keepFile writes a file of the folder, synced.

@@ -112,7 +112,7 @@ func fail(w http.ResponseWriter, r *http.Request, err error, log *slog.Logger) {
 		code = http.StatusBadRequest
 	case errors.Is(err, ErrNotFound):
 		code = http.StatusNotFound
-	case errors.Is(err, ErrStandby), errors.Is(err, ErrUnavailable), errors.Is(err, ErrNotHere):
+	case errors.Is(err, ErrStandby), errors.Is(err, ErrUnavailable), errors.Is(err, ErrNotHere), errors.Is(err, ErrNotCopied):
 		code = http.StatusServiceUnavailable
 		w.Header().Set("Retry-After", "1")
 	}

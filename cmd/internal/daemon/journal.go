@@ -1,4 +1,4 @@
-package main
+package daemon
 
 import (
 	"context"
@@ -10,9 +10,9 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// journal writes events to the registry in the background, in order, so that
+// Journal writes events to the registry in the background, in order, so that
 // nothing that is urgent waits for its history.
-type journal struct {
+type Journal struct {
 	reg   *registry.Client
 	node  string
 	log   *slog.Logger
@@ -23,12 +23,13 @@ type journal struct {
 // is in the log.
 const queueLength = 256
 
-func newJournal(reg *registry.Client, node string, log *slog.Logger) *journal {
-	return &journal{reg, node, log, make(chan cluster.Event, queueLength)}
+// NewJournal returns the journal of a node. The caller must run it.
+func NewJournal(reg *registry.Client, node string, log *slog.Logger) *Journal {
+	return &Journal{reg, node, log, make(chan cluster.Event, queueLength)}
 }
 
 // Write queues an event with the time of now.
-func (j *journal) Write(kind string, epoch cluster.Epoch, message string, data any) {
+func (j *Journal) Write(kind string, epoch cluster.Epoch, message string, data any) {
 	e := cluster.Event{At: time.Now(), Node: j.node, Epoch: epoch, Kind: kind, Message: message}
 	if data != nil {
 		text, err := json.Marshal(data)
@@ -47,7 +48,8 @@ func (j *journal) Write(kind string, epoch cluster.Epoch, message string, data a
 
 const retryEvent = time.Second
 
-func (j *journal) run(ctx context.Context) error {
+// Run writes the queued events until ctx ends.
+func (j *Journal) Run(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():

@@ -1,0 +1,237 @@
+package api
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httputil"
+	"strconv"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Files is what file-sync does for others. filesync.Engine documents the methods.
+type Files interface {
+	Wait(ctx context.Context, w cluster.FilesWait) error
+	DecideRemoval(ctx context.Context, folder cluster.FilePath, confirm bool) (files int, err error)
+	Conflicts() []cluster.File
+	Written(ctx context.Context, limit int) ([]cluster.File, error)
+	Versions(path cluster.FilePath) ([]cluster.FileVersion, error)
+	ReadVersion(v cluster.FileVersion) (io.ReadCloser, error)
+	Restore(v cluster.FileVersion, data io.Reader, overwrite bool) (restored bool, err error)
+}
+
+type waitRequest struct {
+	cluster.FilesWait
+	Timeout time.Duration `json:"timeout_ns"`
+}
+
+type removalRequest struct {
+	Folder  cluster.FilePath `json:"folder"`
+	Confirm bool             `json:"confirm"`
+}
+
+// restoreRequest is followed by the data of the file.
+type restoreRequest struct {
+	Version   cluster.FileVersion `json:"version"`
+	Overwrite bool                `json:"overwrite"`
+}
+
+// FilesHandler serves /api/v1/files/ on file-sync's socket. It checks no caller: only understudy's
+// user can open the socket, and handler-runner forwards only the calls of members.
+func FilesHandler(f Files) http.Handler {
+	mux := http.NewServeMux()
+	handleFiles(mux, "wait", func(ctx context.Context, in waitRequest) (any, error) {
+		ctx, cancel := context.WithTimeout(ctx, in.Timeout)
+		defer cancel()
+		err := f.Wait(ctx, in.FilesWait)
+		if errors.Is(err, context.DeadlineExceeded) {
+			err = Errorf(http.StatusGatewayTimeout, CodeTimeout, "%v", err)
+		}
+		return struct{}{}, err
+	})
+	handleFiles(mux, "removal", func(ctx context.Context, in removalRequest) (any, error) {
+		return f.DecideRemoval(ctx, in.Folder, in.Confirm)
+	})
+	handleFiles(mux, "conflicts", func(context.Context, struct{}) (any, error) { return f.Conflicts(), nil })
+	handleFiles(mux, "written", func(ctx context.Context, limit int) (any, error) { return f.Written(ctx, max(limit, 0)) })
+	handleFiles(mux, "versions", func(_ context.Context, path cluster.FilePath) (any, error) { return f.Versions(path) })
+	mux.HandleFunc("POST /api/v1/files/read", func(w http.ResponseWriter, r *http.Request) {
+		if err := serveVersion(w, r, f); err != nil {
+			fail(w, Errorf(http.StatusNotFound, CodeNotFound, "%v", err))
+		}
+	})
+	mux.HandleFunc("POST /api/v1/files/restore", func(w http.ResponseWriter, r *http.Request) {
+		if err := serveRestore(w, r, f); err != nil {
+			fail(w, Errorf(http.StatusConflict, CodeFailed, "%v", err))
+		}
+	})
+	return mux
+}
+
+func handleFiles[In any](mux *http.ServeMux, name string, do func(context.Context, In) (any, error)) {
+	mux.HandleFunc("POST /api/v1/files/"+name, func(w http.ResponseWriter, r *http.Request) { answer(w, r, do) })
+}
+
+func serveVersion(w http.ResponseWriter, r *http.Request, f Files) error {
+	var v cluster.FileVersion
+	if err := json.NewDecoder(io.LimitReader(r.Body, maxBody)).Decode(&v); err != nil {
+		return err
+	}
+	data, err := f.ReadVersion(v)
+	if err != nil {
+		return err
+	}
+	defer data.Close()
+	_, _ = io.Copy(w, data) // the reader knows the size
+	return nil
+}
+
+func serveRestore(w http.ResponseWriter, r *http.Request, f Files) error {
+	var in restoreRequest
+	head := json.NewDecoder(io.LimitReader(r.Body, maxBody))
+	if err := head.Decode(&in); err != nil {
+		return err
+	}
+	restored, err := f.Restore(in.Version, io.MultiReader(head.Buffered(), r.Body), in.Overwrite)
+	_, _ = io.Copy(io.Discard, r.Body) // a caller that is still sending would miss the answer
+	if err == nil {
+		reply(w, http.StatusOK, restored)
+	}
+	return err
+}
+
+// NewSocketClient returns a client that sends every call to file-sync's socket on this host.
+func NewSocketClient(socket string) *Client {
+	return newClient(&http.Transport{DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return dialer.DialContext(ctx, "unix", socket)
+	}})
+}
+
+// Forward returns a handler that passes requests on through a client from NewSocketClient.
+func (c *Client) Forward() http.Handler {
+	return &httputil.ReverseProxy{
+		Transport: c.http.Transport,
+		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "https", "file-sync" },
+		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
+			fail(w, Errorf(http.StatusServiceUnavailable, CodeFailed, "file-sync does not answer (%v); see 'systemctl status understudy-file-sync'", err))
+		},
+	}
+}
+
+// WaitFiles returns when other nodes have what was written on n so far. It gives up shortly before
+// the deadline of ctx, so that the error can say what is missing.
+func (c *Client) WaitFiles(ctx context.Context, n cluster.Node, w cluster.FilesWait) error {
+	in := waitRequest{w, 24 * time.Hour}
+	if deadline, ok := ctx.Deadline(); ok {
+		left := time.Until(deadline)
+		in.Timeout = left - min(left/5, time.Second)
+	}
+	return c.call(ctx, http.MethodPost, n, "files/wait", in, nil)
+}
+
+// DecideRemoval confirms or refuses a held removal, and returns how many files it has.
+func (c *Client) DecideRemoval(ctx context.Context, active cluster.Node, folder cluster.FilePath, confirm bool) (files int, err error) {
+	err = c.call(ctx, http.MethodPost, active, "files/removal", removalRequest{folder, confirm}, &files)
+	return files, err
+}
+
+// FileConflicts lists the conflict copies on a node.
+func (c *Client) FileConflicts(ctx context.Context, n cluster.Node) (list []cluster.File, err error) {
+	err = c.call(ctx, http.MethodPost, n, "files/conflicts", struct{}{}, &list)
+	return list, err
+}
+
+// WrittenFiles lists the last files that the application wrote on a node.
+func (c *Client) WrittenFiles(ctx context.Context, n cluster.Node, limit int) (list []cluster.File, err error) {
+	err = c.call(ctx, http.MethodPost, n, "files/written", limit, &list)
+	return list, err
+}
+
+// FileVersions lists what a node has kept of a path.
+func (c *Client) FileVersions(ctx context.Context, n cluster.Node, path cluster.FilePath) (list []cluster.FileVersion, err error) {
+	err = c.call(ctx, http.MethodPost, n, "files/versions", path, &list)
+	return list, err
+}
+
+// RestoreFile copies a version from the node that keeps it into the folder of the active node.
+func (c *Client) RestoreFile(ctx context.Context, keeper, active cluster.Node, v cluster.FileVersion, overwrite bool) (restored bool, err error) {
+	var data io.ReadCloser = http.NoBody
+	if v.Mode.IsRegular() {
+		if data, err = c.stream(ctx, keeper, "files/read", v, http.NoBody); err != nil {
+			return false, err
+		}
+		defer data.Close()
+	}
+	answer, err := c.stream(ctx, active, "files/restore", restoreRequest{v, overwrite}, data)
+	if err != nil {
+		return false, err
+	}
+	defer answer.Close()
+	err = json.NewDecoder(answer).Decode(&restored)
+	return restored, err
+}
+
+// stream posts head as JSON, followed by data.
+func (c *Client) stream(ctx context.Context, n cluster.Node, path string, head any, data io.Reader) (io.ReadCloser, error) {
+	text, err := json.Marshal(head)
+	if err != nil {
+		return nil, err
+	}
+	var body io.Reader = bytes.NewReader(text)
+	if data != http.NoBody {
+		body = io.MultiReader(body, data)
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+hostPort(n.Address, n.Ports.API)+"/api/v1/"+path, body)
+	if err != nil {
+		return nil, err
+	}
+	return c.send(req, n.Name)
+}
+
+const (
+	maxWaitTimeout = 10 * time.Minute
+	maxWaiters     = 256 // anybody may call the status port
+)
+
+// filesWaitHandler serves GET /files/wait?standbys=1&timeout=10s to the application.
+func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) error) http.HandlerFunc {
+	waiters := semaphore.NewWeighted(maxWaiters)
+	return func(w http.ResponseWriter, r *http.Request) {
+		count, badCount := strconv.Atoi(cmp.Or(r.FormValue("standbys"), "1"))
+		timeout, badTimeout := time.ParseDuration(cmp.Or(r.FormValue("timeout"), "10s"))
+		if badCount != nil || badTimeout != nil || count < 1 || timeout <= 0 || timeout > maxWaitTimeout {
+			fail(w, Errorf(http.StatusBadRequest, CodeBadRequest, "standbys must be 1 or more, and timeout a duration of up to %s, such as 10s", maxWaitTimeout))
+			return
+		}
+		if n.Mode() == cluster.Closed {
+			fail(w, Errorf(http.StatusServiceUnavailable, CodeNotActive, "this node is not active, so files that are written here are not replicated"))
+			return
+		}
+		ctx, cancel := context.WithTimeout(r.Context(), timeout)
+		defer cancel()
+		err := waiters.Acquire(ctx, 1)
+		if err == nil {
+			defer waiters.Release(1)
+			err = wait(ctx, cluster.FilesWait{Count: count})
+		}
+		// The error may name files, which is not for everybody to see.
+		const advice = "too few standbys have the files; 'understudy files wait' says why"
+		switch {
+		case errors.Is(err, context.DeadlineExceeded):
+			fail(w, Errorf(http.StatusGatewayTimeout, CodeTimeout, advice))
+		case err != nil:
+			fail(w, Errorf(http.StatusServiceUnavailable, CodeFailed, advice))
+		default:
+			reply(w, http.StatusOK, map[string]int{"standbys": count})
+		}
+	}
+}

@@ -1,0 +1,223 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func filesCommand() *urfave.Command {
+	return &urfave.Command{
+		Name: "files", Usage: "the synced folders: their state, earlier versions, conflicts and held removals",
+		Subcommands: []*urfave.Command{
+			{Name: "status", Usage: "show what each node lacks, and what needs your decision", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showFiles),
+				UsageText: "understudy files status [--json]\n\nexample: understudy files status"},
+			{Name: "wait", Usage: "wait until standbys have everything that was written on the active node so far", Action: onMember(waitFiles),
+				Flags:     []urfave.Flag{&urfave.IntFlag{Name: "standbys", Value: 1, Usage: "the `NUMBER` of standbys that must have it"}, timeoutFlag(5 * time.Minute)},
+				UsageText: "understudy files wait [--standbys 1] [--timeout 5m]\n\nThe exit code is 4 when the time is up.\n\nexample: understudy files wait --standbys 2"},
+			{Name: "versions", Usage: "list the kept versions of a file, or of everything in a directory", ArgsUsage: "PATH",
+				Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listVersions, "PATH"),
+				UsageText: "understudy files versions [--json] PATH\n\nexample: understudy files versions /srv/app/files/report.pdf"},
+			{Name: "restore", Usage: "bring back what was replaced or removed", ArgsUsage: "PATH", Action: onManager(restoreFiles, "PATH"),
+				Flags: []urfave.Flag{&urfave.StringFlag{Name: "at", Usage: "restore the state at this `TIME`: \"2026-12-24 17:00\", or 2h for two hours ago"}},
+				UsageText: "understudy files restore [--at TIME] PATH\n\nWithout --at, a file gets its previous version, and a directory gets back its removed files.\n" +
+					"The command removes nothing, and keeps a version of every file that it overwrites.\n\nexample: understudy files restore --at 2h /srv/app/files/2026"},
+			{Name: "conflicts", Usage: "list the files that two nodes changed independently", Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listConflicts),
+				UsageText: "understudy files conflicts [--json]\n\nexample: understudy files conflicts"},
+			{Name: "confirm", Usage: "let a held removal of many files reach the other nodes", ArgsUsage: "FOLDER", Action: onManager(decideRemoval, "FOLDER"),
+				UsageText: "understudy files confirm FOLDER\n\nexample: understudy files confirm /srv/app/files"},
+			{Name: "refuse", Usage: "undo a held removal: the active node fetches the files again", ArgsUsage: "FOLDER", Action: onManager(decideRemoval, "FOLDER"),
+				UsageText: "understudy files refuse FOLDER\n\nexample: understudy files refuse /srv/app/files"},
+		},
+	}
+}
+
+func skipFilesFlag() urfave.Flag {
+	return &urfave.BoolFlag{Name: "skip-files", Usage: "do not wait until the next active node has every file"}
+}
+
+// filesRow is the state of the files on one node.
+type filesRow struct {
+	Complete cluster.Tri       `json:"complete"`
+	Lacks    *cluster.FilesLag `json:"lacks"` // null: not known
+	Problem  string            `json:"problem,omitempty"`
+	Warnings []string          `json:"warnings,omitempty"`
+}
+
+// filesRowOf combines a node's own report with that of the active node, which also knows what an
+// offline node lacks.
+func filesRowOf(name string, own, active cluster.FilesReport) filesRow {
+	row := filesRow{Complete: own.Complete, Problem: own.Problem, Warnings: own.Warnings}
+	if lag := active.Peers[name]; lag.Changes > own.Lacks.Changes {
+		row.Complete, row.Lacks = cluster.No, &lag
+	} else if own.Complete != cluster.Unknown {
+		row.Lacks = &own.Lacks
+	}
+	return row
+}
+
+// printFileNotes prints what is unusual about the files, below a table of the nodes.
+func printFileNotes(w io.Writer, rows []nodeRow) {
+	var notes []string
+	for _, r := range rows {
+		if r.Files.Problem != "" {
+			notes = append(notes, r.Name+": "+r.Files.Problem)
+		}
+		if lag := r.Files.Lacks; lag != nil && lag.Changes > 0 {
+			notes = append(notes, fmt.Sprintf("%s lacks %s", r.Name, lag))
+		}
+		notes = append(notes, r.Files.Warnings...)
+	}
+	if len(notes) > 0 {
+		fmt.Fprintf(w, "\nFiles: %s\n", strings.Join(notes, "\nFiles: "))
+	}
+}
+
+func showFiles(c *urfave.Context, m *member, _ []string) error {
+	o, err := m.look(c.Context)
+	if err != nil {
+		return err
+	}
+	byNode := map[string]filesRow{}
+	var lines [][]string
+	for _, r := range o.rows {
+		byNode[r.Name] = r.Files
+		lacks := []string{"-", "-", "-"}
+		if lag := r.Files.Lacks; lag != nil {
+			lacks = []string{strconv.Itoa(lag.Files), cluster.FormatBytes(lag.Bytes), lag.Age().Round(100 * time.Millisecond).String()}
+		}
+		lines = append(lines, append([]string{r.Name, r.State, r.Files.Complete.String()}, lacks...))
+	}
+	return show(c, byNode, func(w io.Writer) {
+		table(w, "NAME STATE COMPLETE MISSING_FILES MISSING_BYTES OLDEST_CHANGE", lines)
+		printFileNotes(w, o.rows)
+	})
+}
+
+// activeNode returns the active node, and the view that names it.
+func (m *member) activeNode(ctx context.Context) (cluster.Node, cluster.View, error) {
+	view, err := m.view(ctx)
+	if err != nil {
+		return cluster.Node{}, view, err
+	}
+	n, err := active(view)
+	return n, view, err
+}
+
+func waitFiles(c *urfave.Context, m *member, _ []string) error {
+	count := c.Int("standbys")
+	if count < 1 {
+		return usagef("--standbys must be 1 or more")
+	}
+	ctx, cancel := withTimeout(c)
+	defer cancel()
+	from, _, err := m.activeNode(ctx)
+	if err != nil {
+		return err
+	}
+	p := newProgress(c)
+	return p.run("copy the files of "+from.Name+" to "+cluster.Plural(count, "standby"), func() error {
+		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: count, Removals: true})
+	})
+}
+
+// waitForFiles waits until other nodes have the files of one, and shows meanwhile what they lack.
+func (m *member) waitForFiles(ctx context.Context, p *progress, from cluster.Node, w cluster.FilesWait) error {
+	done := make(chan error, 1)
+	go func() { done <- m.peers.WaitFiles(ctx, from, w) }()
+	for {
+		select {
+		case err := <-done:
+			return err
+		case <-time.After(2 * time.Second):
+		}
+		report, _ := m.peers.Report(ctx, from) // without one there is no progress to show
+		for _, name := range slices.Sorted(maps.Keys(report.Files.Peers)) {
+			if lag := report.Files.Peers[name]; lag.Changes > 0 && (len(w.Nodes) == 0 || slices.Contains(w.Nodes, name)) {
+				p.note(fmt.Sprintf("%s lacks %s", name, lag))
+			}
+		}
+	}
+}
+
+// waitForSuccessor is waitForFiles for the commands that have --skip-files. Without nodes, any
+// manager will do.
+func (m *member) waitForSuccessor(ctx context.Context, p *progress, from cluster.Node, nodes ...string) error {
+	if err := m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: 1, Nodes: nodes}); err != nil {
+		return fmt.Errorf("%w\nSee 'understudy files status'. Allow more time with --timeout, or continue without these files with --skip-files", err)
+	}
+	return nil
+}
+
+// filePath turns an argument into the path that all nodes know.
+func (m *member) filePath(arg string) (cluster.FilePath, error) {
+	abs, err := filepath.Abs(arg)
+	return m.host.Layout.FilePath(abs), err
+}
+
+// printable quotes a path that a terminal would garble or obey.
+func printable(p cluster.FilePath) string {
+	if quoted := strconv.Quote(string(p)); quoted[1:len(quoted)-1] != string(p) {
+		return quoted
+	}
+	return string(p)
+}
+
+func printFiles(w io.Writer, files []cluster.File) {
+	var lines [][]string
+	for _, f := range files {
+		lines = append(lines, []string{clock(f.Written), cluster.FormatBytes(f.Size), printable(f.Path)})
+	}
+	table(w, "WRITTEN SIZE PATH", lines)
+}
+
+func listConflicts(c *urfave.Context, m *member, _ []string) error {
+	on, _, err := m.activeNode(c.Context)
+	if err != nil {
+		return err
+	}
+	list, err := m.peers.FileConflicts(c.Context, on)
+	if err != nil {
+		return err
+	}
+	return show(c, append([]cluster.File{}, list...), func(w io.Writer) {
+		if len(list) == 0 {
+			fmt.Fprintln(w, "There are no conflicts.")
+			return
+		}
+		printFiles(w, list)
+		fmt.Fprintf(w, "\nEach of these files lost a conflict. On %s, delete it or move it over the original.\n", on.Name)
+	})
+}
+
+func decideRemoval(c *urfave.Context, m *member, args []string) error {
+	folder, pathErr := m.filePath(args[0])
+	on, _, err := m.activeNode(c.Context)
+	if err = errors.Join(pathErr, err); err != nil {
+		return err
+	}
+	confirm := c.Command.Name == "confirm"
+	switch files, err := m.peers.DecideRemoval(c.Context, on, folder, confirm); {
+	case err != nil:
+		return err
+	case files == 0:
+		fmt.Fprintf(out(c), "No removal is held in %s.\n", folder)
+	case confirm:
+		fmt.Fprintf(out(c), "The other nodes now remove %s. 'understudy files restore' can bring them back for 7 days.\n", cluster.Plural(files, "file"))
+	default:
+		fmt.Fprintf(out(c), "%s now fetches %s from the standbys; see 'understudy files status'.\n"+
+			"If some files were removed before the hold began, use 'understudy files restore --at TIME %s'.\n", on.Name, cluster.Plural(files, "file"), folder)
+	}
+	return nil
+}

@@ -1,0 +1,147 @@
+package cluster
+
+import (
+	"fmt"
+	"io/fs"
+	"net/url"
+	"strings"
+	"time"
+)
+
+// FilesReport is what file-sync knows about all folders together. It writes the report to
+// files.json in the run directory.
+type FilesReport struct {
+	Sending bool  `json:"sending"` // this node is the active node
+	Epoch   Epoch `json:"epoch"`
+	// Complete says whether this node has every file that it knows of. It is unknown until the
+	// node has scanned its folders and compared them with the active node since its own start.
+	Complete Tri                 `json:"complete"`
+	Lacks    FilesLag            `json:"lacks"`
+	Peers    map[string]FilesLag `json:"peers,omitempty"`    // what each peer lacks of this node's files
+	Problem  string              `json:"problem,omitempty"`  // why syncing fails
+	Warnings []string            `json:"warnings,omitempty"` // what an operator should look at
+	PID      int                 `json:"pid,omitempty"`
+	At       time.Time           `json:"at"`
+}
+
+// KeepsUp reports whether the node lacks at most the changes of the last few seconds. Under
+// constant uploads a healthy standby keeps up, but is rarely complete.
+func (r FilesReport) KeepsUp() bool {
+	const normalLag = 5 * time.Second
+	return r.Problem == "" && (r.Complete == Yes || r.Complete == No && r.Lacks.Changes > 0 && r.Lacks.Age() < normalLag)
+}
+
+// FilesLag is what one node lacks of another node's changes.
+type FilesLag struct {
+	Changes int    `json:"changes"` // files, directories and removals
+	Files   int    `json:"files"`
+	Bytes   int64  `json:"bytes"`
+	Oldest  string `json:"oldest,omitempty"` // the name of the oldest change
+	AgeMs   int64  `json:"age_ms"`           // of the oldest change
+}
+
+// Age is how long the oldest change has been waiting.
+func (l FilesLag) Age() time.Duration { return time.Duration(l.AgeMs) * time.Millisecond }
+
+// Add returns the sum of two lags.
+func (l FilesLag) Add(m FilesLag) FilesLag {
+	if l.Changes == 0 || m.AgeMs > l.AgeMs {
+		l.Oldest, l.AgeMs = m.Oldest, m.AgeMs
+	}
+	l.Changes, l.Files, l.Bytes = l.Changes+m.Changes, l.Files+m.Files, l.Bytes+m.Bytes
+	return l
+}
+
+// String continues the words "beta lacks".
+func (l FilesLag) String() string {
+	if l.Changes == 0 {
+		return "nothing"
+	}
+	what := Plural(l.Changes, "change")
+	if l.Files > 0 {
+		what = fmt.Sprintf("%s (%s)", Plural(l.Files, "file"), FormatBytes(l.Bytes))
+	}
+	return fmt.Sprintf("%s; the oldest change, %q, is %s old", what, l.Oldest, l.Age().Round(100*time.Millisecond))
+}
+
+// Plural counts in English: "1 file", "2 files".
+func Plural(n int, noun string) string {
+	if n != 1 {
+		noun += "s"
+	}
+	return fmt.Sprintf("%d %s", n, noun)
+}
+
+// FormatBytes rounds a size for people.
+func FormatBytes(n int64) string {
+	switch {
+	case n < 10<<10:
+		return fmt.Sprintf("%d B", n)
+	case n < 10<<20:
+		return fmt.Sprintf("%d kB", n>>10)
+	}
+	return fmt.Sprintf("%d MB", n>>20)
+}
+
+// FilesWait asks a node to wait until others have everything that was written there so far.
+type FilesWait struct {
+	Count    int      `json:"count"`              // how many of Nodes must have it
+	Nodes    []string `json:"nodes,omitempty"`    // empty: the other managers
+	Removals bool     `json:"removals,omitempty"` // also the latest removals, unless they are held
+}
+
+// Term is what handler-runner has recorded about this node's times as the active node. file-sync
+// needs it to tell the application's files from changes on a standby, also after a crash.
+type Term struct {
+	ID       string // changes before the node starts to serve clients; empty: it never has
+	Serving  bool   // it may serve clients now
+	Minority bool   // it serves a minority partition
+}
+
+// FilePath is the path of a file as understudy.yaml names its folder. It can hold any bytes, so
+// JSON has it percent-encoded.
+type FilePath string
+
+// MarshalText encodes the path.
+func (p FilePath) MarshalText() ([]byte, error) {
+	return []byte(strings.ReplaceAll(url.PathEscape(string(p)), "%2F", "/")), nil
+}
+
+// UnmarshalText decodes the path.
+func (p *FilePath) UnmarshalText(text []byte) error {
+	s, err := url.PathUnescape(string(text))
+	*p = FilePath(s)
+	return err
+}
+
+// Contains reports whether q is p or lies below it.
+func (p FilePath) Contains(q FilePath) bool {
+	return p == q || strings.HasPrefix(string(q), string(p)+"/")
+}
+
+// File is a file in a synced folder.
+type File struct {
+	Path    FilePath  `json:"path"`
+	Size    int64     `json:"size"`
+	Written time.Time `json:"written,omitzero"`
+}
+
+// FileVersion is a file, directory or symbolic link that syncing has replaced or removed.
+type FileVersion struct {
+	File
+	Replaced time.Time   `json:"replaced"`
+	Local    bool        `json:"local,omitempty"` // a change on a standby, which the cluster never had
+	Node     string      `json:"node"`            // keeps the version
+	ID       FilePath    `json:"id"`              // on that node
+	Mode     fs.FileMode `json:"mode"`
+	Target   FilePath    `json:"target,omitempty"`
+	Owner    *FileOwner  `json:"owner,omitempty"`
+}
+
+// FileOwner names a user and a group. A node that does not know a name uses the number.
+type FileOwner struct {
+	User  string `json:"user"`
+	Group string `json:"group"`
+	UID   int    `json:"uid"`
+	GID   int    `json:"gid"`
+}

@@ -1,0 +1,47 @@
+package cluster
+
+import (
+	"maps"
+	"slices"
+	"time"
+)
+
+// VersionsToRestore chooses one version for path and for each name below it: the one that was
+// current at a time, or the newest if the time is zero. The result is sorted by path, and begins
+// with the directories above path that may have to be restored first.
+func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []FileVersion) {
+	all = slices.Clone(all)
+	slices.SortStableFunc(all, func(a, b FileVersion) int { return a.Replaced.Compare(b.Replaced) })
+	chosen, found := map[FilePath]FileVersion{}, false
+	for _, v := range withoutLateCopies(all) {
+		_, taken := chosen[v.Path]
+		switch {
+		case v.Local && !v.Mode.IsDir() && v.Path != path: // the cluster never had it
+		case at.IsZero(), !taken && v.Replaced.After(at) && !v.Written.After(at):
+			chosen[v.Path], found = v, found || path.Contains(v.Path)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(chosen)) {
+		if found {
+			list = append(list, chosen[name])
+		}
+	}
+	return list
+}
+
+// withoutLateCopies keeps each version of a file only from the node that replaced it first. A node
+// that was offline replaces it days later, and would make it look like the newest.
+func withoutLateCopies(sorted []FileVersion) []FileVersion {
+	type identity struct {
+		path          FilePath
+		size, written int64
+	}
+	first := map[identity]string{}
+	return slices.DeleteFunc(sorted, func(v FileVersion) bool {
+		id := identity{v.Path, v.Size, v.Written.UnixNano()}
+		if first[id] == "" {
+			first[id] = v.Node
+		}
+		return v.Mode.IsRegular() && first[id] != v.Node
+	})
+}

@@ -1,0 +1,201 @@
+package filesync
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func TestAnActiveNodeThatLacksFilesMergesThem(t *testing.T) {
+	st, a, b, c := trio(t)
+	a.write("deleted", "while c is down")
+	a.sendTo(b, c)
+	c.stop()
+	a.writeMany("uploads", 300)
+	ok(t, os.Remove(a.path("deleted")))
+	a.sendTo(b)
+	want := a.contents()
+	if lag := a.report().Peers["c"]; lag.Files != 300 || lag.Bytes == 0 {
+		t.Errorf("the active node says that c lacks %+v", lag)
+	}
+	a.stop()
+	st.activate("c", 2)
+	c.run()
+	allHave(t, want, b, c)
+	st.recorded(t, "files from b")
+	a.run()
+	inSync(t, 2, a, b, c)
+	allHave(t, want, a, b, c)
+}
+
+func TestANodeIsNotCompleteBeforeItHasCompared(t *testing.T) {
+	_, a, b := pair(t)
+	b.stop()
+	a.write("x", "1")
+	a.stop()
+	b.run()
+	b.sendTo()
+	if r := b.report(); r.Complete != cluster.Unknown {
+		t.Errorf("b has not met the active node and reports %+v", r)
+	}
+	a.run()
+	inSync(t, 1, b)
+	if b.read("x") != "1" {
+		t.Error("b is complete without the file")
+	}
+}
+
+// The clock of the former active node is a day ahead, which must not make it win.
+func TestUnsentFilesOfAFormerActiveNodeAreMerged(t *testing.T) {
+	for name, scanned := range map[string]bool{"partition": true, "power cut": false} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b, c := trio(t)
+			for _, name := range []string{"edited", "both.txt", "deleted on b", "dir/old"} {
+				a.write(name, "old")
+			}
+			a.sendTo(b, c)
+			b.stop()
+			c.stop()
+			if !scanned {
+				a.stop()
+			}
+			for _, name := range []string{"edited", "both.txt", "deleted on b", "dir/new"} {
+				a.write(name, "unsent "+name)
+				ok(t, os.Chtimes(a.path(name), time.Time{}, time.Now().Add(24*time.Hour)))
+			}
+			if scanned {
+				a.sendTo()
+				a.stop()
+			}
+			st.activate("b", 2)
+			b.run()
+			c.run()
+			inSync(t, 2, b, c)
+			b.write("both.txt", "from b")
+			ok(t, errors.Join(os.Remove(b.path("deleted on b")), os.RemoveAll(b.path("dir"))))
+			b.sendTo(c)
+
+			a.run()
+			a.sendTo(b)
+			conflicts := b.engine.Conflicts()
+			if len(conflicts) != 2 {
+				t.Fatalf("conflicts: %v", conflicts)
+			}
+			allHave(t, map[string]string{
+				"edited": "unsent edited", "both.txt": "from b", "dir": "(directory)", "dir/new": "unsent dir/new",
+				filepath.Base(string(conflicts[0].Path)): "unsent both.txt",
+				filepath.Base(string(conflicts[1].Path)): "unsent deleted on b",
+			}, a, b, c)
+			st.recorded(t, "changed on both b and a")
+			st.recorded(t, "b merged")
+		})
+	}
+}
+
+func TestAFailoverReportsThatFilesMayBeMissing(t *testing.T) {
+	st, a, b := pair(t)
+	a.stop()
+	eventually(t, "b notices", func() bool { return !b.engine.comparePeers()["a"].ready })
+	a.write("unsent", "1")
+	st.activate("b", 2)
+	st.recorded(t, "written on a may be missing")
+	a.run()
+	eventually(t, "the warning ends", func() bool { return len(b.report().Warnings) == 0 })
+	if b.read("unsent") != "1" {
+		t.Error("the warning ended before the file was there")
+	}
+}
+
+func TestWaitCoversEverythingBeforeTheCall(t *testing.T) {
+	st, s := running(t, "a", "b", "c")
+	for round := range 6 {
+		from, to := s[round%3], s[(round+1)%3]
+		from.writeMany(fmt.Sprint("round", round), 51)
+		if round == 5 {
+			from.write("large", strings.Repeat("x", largeFile+1))
+		}
+		from.sendTo(to)
+		if got, want := to.contents(), from.contents(); !maps.Equal(got, want) {
+			t.Fatalf("round %d: %s has %d of %d entries", round, to.name, len(got), len(want))
+		}
+		st.activate(to.name, cluster.Epoch(round+2))
+	}
+	s[1].stop()
+	s[0].write("x", "1")
+	ok(t, s[0].engine.Wait(t.Context(), cluster.FilesWait{Count: 1}))
+	if err := s[0].wait(time.Second, s[1], s[2]); !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("a wait for a node that is down: %v", err)
+	}
+	if err := s[0].engine.Wait(t.Context(), cluster.FilesWait{Count: 3}); err == nil {
+		t.Error("three of two standbys have confirmed")
+	}
+}
+
+func TestWaitEndsWhileFilesKeepChanging(t *testing.T) {
+	_, a, b := pair(t)
+	log, err := os.Create(a.path("log"))
+	ok(t, err)
+	defer log.Close()
+	go func() {
+		for sleep(t.Context(), time.Millisecond, nil) {
+			_, _ = log.WriteString("one more line\n")
+		}
+	}()
+	for range 10 {
+		before := a.read("log")
+		a.sendTo(b)
+		if !strings.HasPrefix(b.read("log"), before) {
+			t.Fatal("b lacks lines that were written before the wait")
+		}
+	}
+}
+
+func TestAShutdownSendsTheLastFiles(t *testing.T) {
+	st, a, b := pair(t)
+	a.writeMany("uploads", 200)
+	st.activate("b", 2)
+	eventually(t, "a knows", func() bool { return a.report().Epoch == 2 })
+	ok(t, a.engine.Drain(t.Context()))
+	a.stop()
+	if !maps.Equal(a.contents(), b.contents()) {
+		t.Error("a stopped before b had its files")
+	}
+}
+
+func TestALostIndexCostsNoFile(t *testing.T) {
+	_, a, b := pair(t)
+	a.writeMany("uploads", 20)
+	a.sendTo(b)
+	want := a.contents()
+	for _, s := range []*site{a, b} {
+		s.stop()
+		ok(t, os.RemoveAll(s.opts.StateDir))
+		s.run()
+		inSync(t, 1, a, b)
+		a.sendTo(b)
+		allHave(t, want, a, b)
+		if kept, err := s.engine.Versions("/data"); err != nil || len(kept) > 0 {
+			t.Errorf("%s replaced files: %v %v", s.name, kept, err)
+		}
+	}
+}
+
+// The files go while file-sync is down, and it next runs when the node is active.
+func TestFilesThatAStandbyLostAreNotDeletions(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("x", "1")
+	a.sendTo(b)
+	b.stop()
+	ok(t, os.Remove(b.path("x")))
+	st.activate("b", 2)
+	b.run()
+	has(t, "x", "1", b, a)
+}

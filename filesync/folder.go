@@ -1,0 +1,124 @@
+package filesync
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"path"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/syncthing/syncthing/lib/fs"
+	"github.com/syncthing/syncthing/lib/ignore"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/versions"
+)
+
+// folder is the state of one synced folder. It outlives the sessions that work on it.
+type folder struct {
+	Folder
+	engine   *Engine
+	versions *versions.Store
+
+	patterns    *ignore.Matcher
+	patternsErr error
+	tempPrefix  string // of this process' temporary files
+	temps       atomic.Uint64
+
+	// writing is held from the check of a file, through its change, until the index has it.
+	writing sync.Mutex
+
+	mu      sync.Mutex // guards what follows; never held during I/O
+	replica *replica.Replica
+	ready   *session // nil until the folder has been scanned, and while it does not work
+	problem error    // why it does not work
+}
+
+const tempMark = fs.UnixTempPrefix + "understudy-" // the ignore patterns always match it
+
+func newFolder(e *Engine, config Folder) *folder {
+	id := rand.Uint64()
+	f := &folder{
+		Folder: config, engine: e, tempPrefix: fmt.Sprintf("%s%x-", tempMark, id),
+		versions: &versions.Store{Dir: filepath.Join(e.opts.StateDir, "versions", config.ID), Ownership: e.opts.Ownership},
+		patterns: ignore.New(fs.NewFilesystem(fs.FilesystemTypeBasic, config.Path)),
+		replica:  replica.New(replica.Config{Node: e.opts.Name, Runner: e.opts.Runner, ID: id, AllowMassRemoval: config.AllowMassRemoval}),
+	}
+	f.patternsErr = f.patterns.Parse(strings.NewReader(strings.Join(config.Ignore, "\n")), "understudy.yaml")
+	return f
+}
+
+// run syncs the folder until ctx ends. After a failure it starts a new session.
+func (f *folder) run(ctx context.Context) {
+	for pause := time.Duration(0); sleep(ctx, pause, nil); pause = time.Second {
+		f.setState(nil, runSession(ctx, f))
+	}
+}
+
+func (f *folder) setState(ready *session, problem error) {
+	f.update(func(*replica.Replica) { f.ready, f.problem = ready, problem })
+}
+
+func (f *folder) state() (ready *session, problem error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.ready, f.problem
+}
+
+// with calls do under the folder's lock.
+func (f *folder) with(do func(*replica.Replica)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	do(f.replica)
+}
+
+// update is with for changes that other goroutines wait for.
+func (f *folder) update(do func(*replica.Replica)) {
+	f.with(do)
+	f.engine.changed.notify()
+}
+
+func (f *folder) entry(name string) (e *replica.Entry) {
+	f.with(func(r *replica.Replica) { e = r.Get(name) })
+	return e
+}
+
+// applyRole tells the replica who is active, and returns that name. It is empty if this node
+// cannot know: in a minority partition, the last view from Consul is out of date.
+func (f *folder) applyRole() (active string) {
+	minority := f.engine.opts.Term().Minority
+	f.with(func(r *replica.Replica) {
+		if role := f.engine.role.get(); role.current && !minority {
+			active = role.active
+		}
+		r.SetActive(active)
+	})
+	return active
+}
+
+// ignores reports whether a name is left out of syncing. A directory is not, as long as a pattern
+// with "!" may include something in it.
+func (f *folder) ignores(name string, isDir bool) bool {
+	match := f.patterns.Match(name)
+	return match.IsIgnored() && (!isDir || match.CanSkipDir())
+}
+
+// tempName returns a new name in the directory of name.
+func (f *folder) tempName(name string) string {
+	return path.Join(path.Dir(name), fmt.Sprintf("%s%d.tmp", f.tempPrefix, f.temps.Add(1)))
+}
+
+// isLeftover reports whether an earlier process left a temporary file of this name behind.
+func (f *folder) isLeftover(base string) bool {
+	return strings.HasPrefix(base, tempMark) && !strings.HasPrefix(base, f.tempPrefix)
+}
+
+// fullName is how operators know a name in the folder.
+func (f *folder) fullName(name string) cluster.FilePath {
+	return cluster.FilePath(path.Join(string(f.Name), name))
+}

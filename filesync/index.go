@@ -1,0 +1,100 @@
+package filesync
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/syncthing/syncthing/lib/protocol"
+	"go.etcd.io/bbolt"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
+)
+
+// index stores the entries of a folder on disk, by name. It is read only when a session starts.
+type index struct{ db *bbolt.DB }
+
+var bucket = []byte("entries")
+
+// record is the format of an entry on disk.
+type record struct {
+	State   replica.State      `json:"state"`
+	Kind    replica.Kind       `json:"kind,omitempty"`
+	Mode    uint32             `json:"mode,omitempty"`
+	Size    int64              `json:"size,omitempty"`
+	ModTime int64              `json:"mtime,omitempty"`
+	Data    []byte             `json:"data,omitempty"`
+	Owner   *cluster.FileOwner `json:"owner,omitempty"`
+	Version []protocol.Counter `json:"version,omitempty"`
+	Inode   uint64             `json:"inode,omitempty"`
+	Stamp   uint64             `json:"stamp,omitempty"`
+	Written int64              `json:"written,omitempty"`
+}
+
+func openIndex(file string) (*index, error) {
+	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
+		return nil, fmt.Errorf("open the index: %w", err)
+	}
+	db, err := bbolt.Open(file, 0o600, &bbolt.Options{Timeout: time.Second})
+	if err != nil {
+		return nil, damaged(file, err)
+	}
+	return &index{db}, nil
+}
+
+func damaged(file string, err error) error {
+	return fmt.Errorf("read the index %s: %w. If it is damaged, delete it and restart understudy-file-sync", file, err)
+}
+
+func (x *index) close() { _ = x.db.Close() } // every save is durable already
+
+func (x *index) load() (entries []*replica.Entry, err error) {
+	owners := ownerPool{}
+	err = x.db.View(func(tx *bbolt.Tx) error {
+		b := tx.Bucket(bucket)
+		if b == nil {
+			return nil
+		}
+		return b.ForEach(func(name, value []byte) error {
+			var r record
+			if err := json.Unmarshal(value, &r); err != nil {
+				return damaged(x.db.Path(), err)
+			}
+			entries = append(entries, &replica.Entry{
+				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version}, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
+				Content: replica.Content{Kind: r.Kind, Mode: r.Mode, Size: r.Size, ModTime: r.ModTime, Data: string(r.Data), Owner: owners.share(r.Owner)},
+			})
+			return nil
+		})
+	})
+	return entries, err
+}
+
+// save stores all the entries durably, or none.
+func (x *index) save(entries []*replica.Entry) error {
+	err := x.db.Update(func(tx *bbolt.Tx) error {
+		b, err := tx.CreateBucketIfNotExists(bucket)
+		for i := 0; err == nil && i < len(entries); i++ {
+			err = saveEntry(b, entries[i])
+		}
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("write the index: %w", err)
+	}
+	return nil
+}
+
+func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
+	if e.State == replica.Absent {
+		return b.Delete([]byte(e.Name))
+	}
+	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written})
+	if err != nil {
+		return err
+	}
+	return b.Put([]byte(e.Name), value)
+}

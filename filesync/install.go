@@ -1,0 +1,256 @@
+package filesync
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"os"
+	"path"
+	"time"
+
+	"github.com/syncthing/syncthing/lib/protocol"
+	"github.com/syncthing/syncthing/lib/scanner"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/filesync/versions"
+)
+
+// job is one step on its way to the disk: prepare does the slow work, install the visible change.
+type job struct {
+	replica.Step
+	session *session
+	root    *tree.Dir
+
+	temp    string   // the new file, until it has its name
+	kept    []string // versions
+	ignored []string // what a directory that is removed still holds, files before their directory
+	err     error
+}
+
+// change is what a job does on disk.
+type change uint8
+
+const (
+	noChange   change = iota
+	metaChange        // owner, mode or time
+	dataChange        // creates, replaces or removes
+)
+
+const blocksParallel = 4 // of one file
+
+func (j *job) change() change {
+	existed, exists := j.Old.State == replica.Present, j.New.State == replica.Present
+	switch {
+	case existed != exists:
+		return dataChange
+	case !exists || j.Old.Equal(j.New.Content):
+		return noChange
+	case j.Old.SameData(j.New.Content) && j.New.Kind != replica.Symlink:
+		return metaChange
+	}
+	return dataChange
+}
+
+func (j *job) meta() tree.Meta {
+	m := tree.Meta{Mode: fs.FileMode(j.New.Mode).Perm()}
+	m.UID, m.GID = j.session.engine.owners.resolve(j.New.Owner)
+	switch j.New.Kind {
+	case replica.File:
+		m.ModTime = time.Unix(0, j.New.ModTime)
+	case replica.Dir:
+		m.Mode |= fs.ModeDir
+	case replica.Symlink:
+		m.Mode, m.Target = m.Mode|fs.ModeSymlink, j.New.Data
+	}
+	return m
+}
+
+// checkCurrent fails unless index and disk are still as the step expects.
+func (j *job) checkCurrent() error {
+	_, stamp, err := j.session.stat(j.root, j.New.Name)
+	if err == nil && (stamp != j.Old.Stamp || j.session.entry(j.New.Name) != j.Old) {
+		return errOutdated
+	}
+	return err
+}
+
+// prepare writes the new file under a temporary name, and keeps the previous version.
+func (j *job) prepare() error {
+	if j.change() != dataChange {
+		return nil
+	}
+	if j.New.State == replica.Present {
+		j.temp = j.session.tempName(j.New.Name)
+		if err := j.root.Create(j.temp, j.meta(), j.fetch); err != nil {
+			j.removeTemp() // at once: the other files may need the room
+			return err
+		}
+	}
+	if j.Old.State != replica.Present {
+		return nil
+	}
+	if err := j.checkCurrent(); err != nil {
+		return err
+	}
+	if j.Old.IsDir() {
+		if err := j.keepIgnored(j.New.Name); err != nil {
+			return err
+		}
+	}
+	if j.Old.Unversioned() {
+		return j.keep(j.New.Name, versions.Local)
+	}
+	return j.keep(j.New.Name, versions.Replaced)
+}
+
+func (j *job) keep(name, origin string) error {
+	id, err := j.session.versions.Keep(j.root, name, origin)
+	if err == nil {
+		j.kept = append(j.kept, id)
+	}
+	return err
+}
+
+// keepIgnored keeps the files in a directory that are not synced. Any other file in it is new.
+func (j *job) keepIgnored(dir string) error {
+	bases, err := j.root.List(dir)
+	if err != nil {
+		return err
+	}
+	for _, base := range bases {
+		name := path.Join(dir, base)
+		info, err := j.root.Stat(name)
+		switch {
+		case err != nil, info.IsSpecial():
+		case !j.session.ignores(name, info.Mode.IsDir()):
+			err = errOutdated
+		case info.Mode.IsDir():
+			err = j.keepIgnored(name)
+		default:
+			err = j.keep(name, versions.Local)
+		}
+		if err != nil {
+			return err
+		}
+		j.ignored = append(j.ignored, name)
+	}
+	return nil
+}
+
+// fetch writes the data of the new file. Blocks of zeros stay holes.
+func (j *job) fetch(file *os.File) error {
+	var needed []protocol.BlockInfo
+	var bytes int64
+	for _, block := range blocksOf(j.New.Content) {
+		if block.Size > 0 && !block.IsEmpty() {
+			needed, bytes = append(needed, block), bytes+int64(block.Size)
+		}
+	}
+	if err := j.root.CheckRoom(bytes); err != nil {
+		return err
+	}
+	previous := map[string]int64{} // the offset of each block in the file that is replaced
+	if j.Old.State == replica.Present && j.Old.Kind == replica.File {
+		for _, block := range blocksOf(j.Old.Content) {
+			previous[string(block.Hash)] = block.Offset
+		}
+	}
+	group, ctx := errgroup.WithContext(j.session.ctx)
+	group.SetLimit(blocksParallel)
+	for _, block := range needed {
+		group.Go(func() error {
+			data, err := j.fetchBlock(ctx, block, previous)
+			if err == nil {
+				_, err = file.WriteAt(data, block.Offset)
+			}
+			return err
+		})
+	}
+	if err := group.Wait(); err != nil || bytes == j.New.Size {
+		return err
+	}
+	return file.Truncate(j.New.Size)
+}
+
+// fetchBlock takes a block from the previous version of the file if it can, else from the peer.
+func (j *job) fetchBlock(ctx context.Context, block protocol.BlockInfo, previous map[string]int64) ([]byte, error) {
+	if offset, ok := previous[string(block.Hash)]; ok && ctx.Err() == nil {
+		if data, err := readBlock(j.root, j.New.Name, offset, block.Size); err == nil && scanner.Validate(data, block.Hash, 0) {
+			return data, nil
+		}
+	}
+	data, err := j.session.engine.network.request(ctx, j.Peer, &protocol.Request{
+		Folder: j.session.ID, Name: encodeName(j.Source), Offset: block.Offset, Size: block.Size, Hash: block.Hash,
+	})
+	if err != nil || len(data) != block.Size || !scanner.Validate(data, block.Hash, 0) {
+		return nil, errors.Join(errOutdated, err)
+	}
+	return data, nil
+}
+
+func readBlock(root *tree.Dir, name string, offset int64, size int) ([]byte, error) {
+	file, err := root.Read(name)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	data := make([]byte, size)
+	_, err = file.ReadAt(data, offset)
+	return data, err
+}
+
+// install changes the folder and completes New. The caller holds the folder's writing lock.
+func (j *job) install() error {
+	err := j.checkCurrent()
+	switch {
+	case err != nil:
+	case j.change() == noChange:
+		j.New.Stamp, j.New.Inode = j.Old.Stamp, j.Old.Inode
+		return nil
+	case j.change() == metaChange:
+		err = j.root.SetMeta(j.New.Name, j.meta())
+	default:
+		err = j.replace()
+	}
+	if err != nil || j.New.State != replica.Present {
+		return err
+	}
+	info, stamp, _ := j.session.stat(j.root, j.New.Name)
+	j.New.Stamp, j.New.Inode = stamp, info.ID.Inode
+	if stamp == 0 || info.Size != j.New.Size || !info.ModTime.Equal(j.meta().ModTime) {
+		j.New.Stamp = unknownStamp // somebody has changed the file already
+	}
+	return nil
+}
+
+// unknownStamp matches no file, so the next scan reads the file.
+const unknownStamp = 2
+
+func (j *job) replace() error {
+	name, exists := j.New.Name, j.Old.State == replica.Present
+	if exists && (j.temp == "" || j.Old.IsDir() || j.New.IsDir()) { // rename replaces only files with files
+		for _, gone := range append(j.ignored, name) {
+			if err := j.root.Remove(gone); err != nil {
+				return err
+			}
+		}
+		exists = false
+	}
+	if j.temp == "" {
+		return nil
+	}
+	err := j.root.Rename(j.temp, name, exists)
+	if err == nil {
+		j.temp = ""
+	}
+	return err
+}
+
+func (j *job) removeTemp() {
+	if j.temp != "" {
+		_ = j.root.Remove(j.temp) // or a scan after the next start does
+		j.temp = ""
+	}
+}

@@ -1,0 +1,201 @@
+package filesync
+
+import (
+	"context"
+	"crypto/tls"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/syncthing/syncthing/lib/protocol"
+
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+const (
+	heartbeatEvery = time.Second
+	silenceTimeout = 5 * time.Second // after which a connection is dead
+	requestTimeout = 2 * time.Minute // for one block, should the disk of a live peer hang
+	entriesPerPage = 500
+	serveParallel  = 32 // blocks
+
+	// readyLabel marks a folder that works, and whose whole index has been sent.
+	readyLabel = "ready"
+)
+
+// link speaks the Block Exchange Protocol with one peer. Each side announces its whole index and
+// then every change. The heartbeat is a ClusterConfig message that lists the ready folders.
+type link struct {
+	engine  *Engine
+	peer    *peer
+	conn    *tls.Conn
+	bep     protocol.Connection
+	owners  ownerPool
+	serving chan struct{} // a semaphore
+	ended   chan struct{} // closed when no more announcements arrive
+	sending sync.WaitGroup
+}
+
+func openLink(e *Engine, p *peer, runner bool, conn *tls.Conn) *link {
+	l := &link{engine: e, peer: p, conn: conn, owners: ownerPool{}, serving: make(chan struct{}, serveParallel), ended: make(chan struct{})}
+	for _, f := range e.folders {
+		f.update(func(r *replica.Replica) { r.Connect(p.name, runner, time.Now()) })
+	}
+	id := protocol.NewDeviceID(conn.ConnectionState().PeerCertificates[0].Raw)
+	l.bep = protocol.NewConnection(id, timeoutReader{conn}, conn, conn.NetConn(), l, nil, protocol.CompressionNever, nil)
+	l.bep.Start()
+	p.link.Store(l)
+	l.sending.Go(l.send)
+	e.opts.Logger.Info("connected", "peer", p.name)
+	return l
+}
+
+func (l *link) close() {
+	l.peer.link.Store(nil)
+	l.conn.NetConn().Close()
+	<-l.ended
+	l.sending.Wait()
+	for _, f := range l.engine.folders {
+		f.update(func(r *replica.Replica) { r.Peer(l.peer.name).Disconnect() })
+	}
+}
+
+// timeoutReader fails when the peer is silent.
+type timeoutReader struct{ conn net.Conn }
+
+func (r timeoutReader) Read(p []byte) (int, error) {
+	if err := r.conn.SetReadDeadline(time.Now().Add(silenceTimeout)); err != nil {
+		return 0, err
+	}
+	return r.conn.Read(p)
+}
+
+func (l *link) send() {
+	heartbeat := time.NewTicker(heartbeatEvery)
+	defer heartbeat.Stop()
+	l.bep.ClusterConfig(&protocol.ClusterConfig{}, nil) // the protocol begins with one
+	var last []protocol.Folder
+	for due := true; ; {
+		changed := l.engine.changed.next()
+		var ready []protocol.Folder
+		for _, f := range l.engine.folders {
+			if l.announce(f) {
+				ready = append(ready, protocol.Folder{ID: f.ID, Label: readyLabel})
+			}
+		}
+		if due || len(ready) != len(last) {
+			l.bep.ClusterConfig(&protocol.ClusterConfig{Folders: ready}, nil)
+		}
+		last, due = ready, false
+		select {
+		case <-l.ended:
+			return
+		case <-changed:
+		case <-heartbeat.C:
+			due = true
+		}
+	}
+}
+
+// announce sends the changes of a folder, and reports whether the folder was ready before them.
+func (l *link) announce(f *folder) (ready bool) {
+	var entries []*replica.Entry
+	f.with(func(r *replica.Replica) { ready, entries = f.ready != nil, r.Peer(l.peer.name).Announcements() })
+	for page := range slices.Chunk(entries, entriesPerPage) {
+		update := &protocol.IndexUpdate{Folder: f.ID, Files: make([]protocol.FileInfo, len(page))}
+		for i, e := range page {
+			update.Files[i] = toWire(e)
+		}
+		if l.bep.IndexUpdate(context.Background(), update) != nil {
+			return false // the connection has ended
+		}
+	}
+	return ready
+}
+
+// The remaining methods implement protocol.Model. An error ends the connection, except in Request.
+
+func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConfig) error {
+	all, changed := true, false
+	for _, f := range l.engine.folders {
+		ready := slices.ContainsFunc(config.Folders, func(c protocol.Folder) bool { return c.ID == f.ID && c.Label == readyLabel })
+		f.with(func(r *replica.Replica) {
+			p := r.Peer(l.peer.name)
+			all, changed = all && ready, changed || p.Ready() != ready
+			p.SetReady(ready)
+		})
+	}
+	if all {
+		l.peer.heard.Store(new(time.Now()))
+	}
+	if changed {
+		l.engine.changed.notify()
+	}
+	return nil
+}
+
+func (l *link) IndexUpdate(_ protocol.Connection, update *protocol.IndexUpdate) error {
+	f := l.engine.folder(update.Folder)
+	if f == nil {
+		return nil
+	}
+	var entries []*replica.Entry
+	for _, file := range update.Files {
+		e, err := fromWire(file, l.owners)
+		if err != nil {
+			return err
+		}
+		if f.ignores(e.Name, e.IsDir() || e.State != replica.Present) {
+			e = &replica.Entry{Name: e.Name}
+		}
+		entries = append(entries, e)
+	}
+	f.update(func(r *replica.Replica) {
+		p, now := r.Peer(l.peer.name), time.Now()
+		for _, e := range entries {
+			p.Receive(e, now)
+		}
+	})
+	return nil
+}
+
+// Request serves a block of a file that is in the index. The peer checks its hash.
+func (l *link) Request(_ protocol.Connection, r *protocol.Request) (protocol.RequestResponse, error) {
+	f := l.engine.folder(r.Folder)
+	name, err := decodeName(r.Name)
+	if err != nil || f == nil || f.entry(name).State != replica.Present || r.Size < 0 || r.Size > protocol.MaxBlockSize {
+		return nil, protocol.ErrNoSuchFile
+	}
+	l.serving <- struct{}{}
+	answer := response{serving: l.serving}
+	root, err := tree.OpenExactly(f.Path)
+	if err == nil {
+		answer.data, err = readBlock(root, name, r.Offset, r.Size)
+		root.Close()
+	}
+	if err != nil {
+		answer.Close()
+		return nil, protocol.ErrNoSuchFile
+	}
+	return answer, nil
+}
+
+func (l *link) Closed(_ protocol.Connection, err error) {
+	l.engine.opts.Logger.Info("disconnected", "peer", l.peer.name, "reason", err)
+	close(l.ended)
+}
+
+func (*link) Index(protocol.Connection, *protocol.Index) error                       { return nil }
+func (*link) DownloadProgress(protocol.Connection, *protocol.DownloadProgress) error { return nil }
+
+// response holds its place in the semaphore until the block is sent.
+type response struct {
+	data    []byte
+	serving chan struct{}
+}
+
+func (r response) Data() []byte { return r.data }
+func (r response) Close()       { <-r.serving }
+func (r response) Wait()        {}

@@ -1,0 +1,180 @@
+package filesync
+
+import (
+	"errors"
+	"path"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// errOutdated means that a file changed, here or on the peer, while a step was under way, or that
+// the peer went away. That is no failure: a new decision follows.
+var errOutdated = errors.New("the file has changed meanwhile")
+
+const (
+	fetchParallel = 16 // files
+	minRetry      = 250 * time.Millisecond
+	maxRetry      = 8 * time.Second
+)
+
+// puller carries out the steps that package replica decides on, for small or for large files.
+type puller struct {
+	*session
+	forLarge bool
+	retries  map[string]retry
+}
+
+// retry delays a step that has failed, as long as it stays the same step.
+type retry struct {
+	step  replica.Step
+	delay time.Duration
+	at    time.Time
+}
+
+func (r retry) isFor(s replica.Step) bool {
+	return r.step.Old == s.Old && r.step.Peer == s.Peer && r.step.New.SameData(s.New.Content)
+}
+
+// pull runs a puller until the session ends.
+func (s *session) pull(large bool) error {
+	p := &puller{session: s, forLarge: large}
+	for {
+		changed, began := s.engine.changed.next(), time.Now()
+		worked, err := p.round()
+		if err != nil {
+			return err
+		}
+		if !worked { // many names may wait for the other puller or for a peer: do not spin on them
+			sleep(s.ctx, min(4*time.Since(began), time.Second), nil)
+		}
+		idle := time.Second
+		if len(p.retries) > 0 {
+			idle = minRetry
+		}
+		if !sleep(s.ctx, idle, changed) {
+			return s.ctx.Err()
+		}
+	}
+}
+
+// round goes through all names that need a step, in batches.
+func (p *puller) round() (worked bool, err error) {
+	var todo []string
+	p.with(func(r *replica.Replica) { todo = r.Todo() })
+	earlier := p.retries
+	p.retries = map[string]retry{}
+	for len(todo) > 0 && p.ctx.Err() == nil {
+		var jobs []*job
+		if jobs, todo = p.nextBatch(todo, earlier); len(jobs) == 0 {
+			continue
+		}
+		if err := p.carryOut(jobs); err != nil {
+			return false, err
+		}
+		for _, j := range jobs {
+			p.noteResult(j, earlier[j.New.Name])
+		}
+		worked = true
+	}
+	for name := range earlier {
+		if _, fails := p.retries[name]; !fails {
+			p.unwritable.set(name, nil)
+		}
+	}
+	return worked, nil
+}
+
+func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job, rest []string) {
+	var bytes int64
+	taken := map[string]bool{} // several files may ask for the same directory
+	for ; len(todo) > 0 && len(jobs) < batchFiles && bytes < batchBytes; todo = todo[1:] {
+		var step replica.Step
+		p.with(func(r *replica.Replica) { step = r.Decide(todo[0]) })
+		if step.New == nil || taken[step.New.Name] || (max(step.Old.Size, step.New.Size) >= largeFile) != p.forLarge {
+			continue
+		}
+		if r := earlier[step.New.Name]; r.isFor(step) && time.Now().Before(r.at) {
+			p.retries[step.New.Name] = r
+			continue
+		}
+		taken[step.New.Name] = true
+		jobs, bytes = append(jobs, &job{Step: step, session: p.session}), bytes+step.Old.Size+step.New.Size
+	}
+	return jobs, todo
+}
+
+func (p *puller) noteResult(j *job, last retry) {
+	name, delay := j.New.Name, minRetry
+	if j.err == nil {
+		p.engine.events.step(j.Step, p.fullName(name))
+		return
+	}
+	if last.isFor(j.Step) {
+		delay = min(2*last.delay, maxRetry)
+	}
+	p.retries[name] = retry{j.Step, delay, time.Now().Add(delay)}
+	if errors.Is(j.err, errOutdated) || tree.IsMissing(j.err) {
+		p.small.add(name, true)
+	} else {
+		p.unwritable.set(name, j.err)
+	}
+}
+
+// carryOut does a batch in an order that a crash cannot harm: new files and previous versions are
+// durable before the renames, and the renames are durable before the index has them. An error
+// means that the whole folder fails; each job has its own result.
+func (p *puller) carryOut(jobs []*job) error {
+	root, err := p.openRoot()
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	var group errgroup.Group
+	group.SetLimit(fetchParallel)
+	for _, j := range jobs {
+		j.root = root
+		defer j.removeTemp()
+		group.Go(func() error { j.err = j.prepare(); return nil })
+	}
+	_ = group.Wait()
+	temps, kept := map[string]bool{}, []string{}
+	for _, j := range jobs {
+		if kept = append(kept, j.kept...); j.err == nil && j.temp != "" {
+			temps[j.temp] = true
+		}
+	}
+	if err := errors.Join(root.Sync(temps), p.versions.Sync(kept...)); err != nil {
+		return err
+	}
+	return p.installAll(root, jobs)
+}
+
+func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	var entries []*replica.Entry
+	touched := map[string]bool{}
+	for _, j := range jobs {
+		if j.err == nil {
+			j.err = j.install()
+		}
+		if j.err != nil {
+			continue
+		}
+		entries = append(entries, j.New)
+		switch j.change() {
+		case metaChange:
+			touched[j.New.Name] = true
+		case dataChange:
+			touched[path.Dir(j.New.Name)] = true
+		}
+	}
+	if err := root.Sync(touched); err != nil {
+		return err
+	}
+	return p.commit(entries)
+}

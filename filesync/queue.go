@@ -1,0 +1,69 @@
+package filesync
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// queue collects names for one goroutine that scans them. The zero value is ready for use.
+type queue struct {
+	progress broadcast
+
+	mu     sync.Mutex
+	names  map[string]bool // true: with everything below the name
+	added  uint64          // counts the calls of add
+	done   uint64          // how many of them have been scanned
+	wanted uint64          // for how many of them somebody waits
+}
+
+func (q *queue) update(do func()) {
+	q.mu.Lock()
+	do()
+	q.mu.Unlock()
+	q.progress.notify()
+}
+
+func (q *queue) waitFor(ctx context.Context, cond func() bool) error {
+	return q.progress.waitFor(ctx, func() bool {
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		return cond()
+	})
+}
+
+func (q *queue) add(name string, deep bool) {
+	q.update(func() {
+		if q.names == nil {
+			q.names = map[string]bool{}
+		}
+		q.names[name] = q.names[name] || deep
+		q.added++
+	})
+}
+
+// flush returns when all names that were added before the call have been scanned.
+func (q *queue) flush(ctx context.Context) error {
+	var added uint64
+	q.update(func() { added, q.wanted = q.added, q.added })
+	return q.waitFor(ctx, func() bool { return q.done >= added })
+}
+
+// run scans the names as they come. Unless somebody waits, it rests as long as each scan took, up
+// to maxRest, so that a file that changes all the time does not keep a core busy.
+func (q *queue) run(ctx context.Context, maxRest time.Duration, scan func(map[string]bool) error) error {
+	for q.waitFor(ctx, func() bool { return q.added > q.done }) == nil && ctx.Err() == nil {
+		var names map[string]bool
+		var added uint64
+		q.update(func() { names, added, q.names = q.names, q.added, nil })
+		began := time.Now()
+		if err := scan(names); err != nil {
+			return err
+		}
+		q.update(func() { q.done = added })
+		rest, cancel := context.WithTimeout(ctx, min(time.Since(began), maxRest))
+		_ = q.waitFor(rest, func() bool { return q.wanted > q.done })
+		cancel()
+	}
+	return ctx.Err()
+}

@@ -1,0 +1,222 @@
+package replica
+
+import "slices"
+
+// Action says why an entry is replaced.
+type Action uint8
+
+// The actions. All but the first two come with entries in the Step.
+const (
+	Nothing  Action = iota
+	Later           // another name has to change first
+	Follow          // a standby or a runner takes a version
+	Merge           // the active node takes a version that it lacks
+	Keep            // the active node makes its own entry the latest version
+	Conflict        // the active node stores the losing version under another name
+	Revert          // a file that was created on a standby leaves the folder
+	Undelete        // a former active node gives up a removal that was never confirmed
+)
+
+// Step replaces one entry, on disk and in the index. It is void if Old is no longer the entry of
+// that name, or no longer describes the disk.
+type Step struct {
+	Action   Action
+	Old, New *Entry
+	// Peer has the data of New, under the name Source.
+	Peer, Source string
+}
+
+// offer is an entry that a peer has.
+type offer struct {
+	*Entry
+	peer *Peer
+}
+
+// Todo returns the names for which Decide may have a step, directories before their files.
+func (r *Replica) Todo() []string {
+	r.incoming = map[identity]bool{}
+	if len(r.todo) == 0 {
+		r.todo = set{} // a map never shrinks
+	}
+	for name := range r.todo {
+		if o, ok := r.bestOffer(name); ok && o.State == Present && o.Kind == File && !r.Get(name).IsDir() {
+			r.incoming[o.identity()] = true
+		}
+	}
+	return r.todo.sorted()
+}
+
+// Decide returns the next step for a name. The name stays in Todo until the answer is Nothing.
+func (r *Replica) Decide(name string) Step {
+	var step Step
+	switch mine := r.Get(name); {
+	case mine.State == Removing:
+		if r.active != "" && !r.IsActive() {
+			step = Step{Action: Undelete, Old: mine, New: &Entry{Name: name}}
+		}
+	case r.IsActive():
+		step = r.decideOnActive(name, mine)
+	default:
+		step = r.decideOnStandby(name, mine)
+	}
+	r.todo.put(name, step.Action != Nothing)
+	return step
+}
+
+// bestOffer returns the latest version of a name that this node may take and does not have.
+func (r *Replica) bestOffer(name string) (best offer, found bool) {
+	for _, p := range r.peers {
+		d, differs := p.differences[name]
+		if !differs || !r.takesFrom(p) || !r.wants(d.mine, d.theirs) {
+			continue
+		}
+		// Of two concurrent versions, one that exists beats a deletion.
+		if !found || !best.includes(d.theirs) && (d.theirs.includes(best.Entry) || best.State == Deleted) {
+			best, found = offer{d.theirs, p}, true
+		}
+	}
+	return best, found
+}
+
+// takesFrom reports whether a peer is a source of files. Everybody follows the active node. The
+// active node itself, and a manager that cannot reach it, take from all managers.
+func (r *Replica) takesFrom(p *Peer) bool {
+	return p.ready && !p.Runner && (p.Name == r.active || !r.Runner && !r.Peer(r.active).Ready())
+}
+
+// wants reports whether this node has to act on a version that differs from its own.
+func (r *Replica) wants(mine, theirs *Entry) bool {
+	switch {
+	case !theirs.final():
+		return false
+	case r.Runner:
+		return true // nobody merges a runner's version, so it must give way
+	case r.IsActive():
+		return !mine.includes(theirs)
+	}
+	return theirs.includes(mine) // only the active node resolves conflicts
+}
+
+func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
+	var step Step
+	active := r.Peer(r.active)
+	switch o, ok := r.bestOffer(name); {
+	case ok:
+		step = take(Follow, mine, o)
+	case mine.State != Present || !active.Ready() || active.get(name).State != Absent:
+		return Step{}
+	case mine.Unversioned(), r.Runner && hasRemovedAncestor(active, name):
+		step = Step{Action: Revert, Old: mine, New: &Entry{Name: name}}
+	default:
+		return Step{Action: Later} // the active node lacks this file, which is no reason to remove it
+	}
+	if r.missingAncestor(step.New) != "" || len(r.displaced(step)) > 0 || r.isMoving(step) {
+		return Step{Action: Later}
+	}
+	return step
+}
+
+func (r *Replica) decideOnActive(name string, mine *Entry) Step {
+	o, ok := r.bestOffer(name)
+	switch {
+	case !ok && mine.Unversioned():
+		return r.keep(name, mine, absent)
+	case !ok:
+		return Step{}
+	case !o.includes(mine), mine.Unversioned() && o.State == Deleted:
+		return r.resolveConflict(mine, o)
+	}
+	step := take(Merge, mine, o)
+	ancestor, displaced := r.missingAncestor(step.New), r.displaced(step)
+	switch {
+	case r.isMoving(step), ancestor != "" && r.isPending(ancestor), slices.ContainsFunc(displaced, r.isPending):
+		return Step{Action: Later}
+	case len(displaced) > 0, ancestor != "" && r.Get(ancestor).State == Present:
+		return r.resolveConflict(mine, o) // one side has a file where the other has a directory
+	case ancestor != "":
+		return r.recreateDir(ancestor, o)
+	}
+	return step
+}
+
+// resolveConflict takes two steps. The first stores the other version beside the active node's.
+// Only the second lets the active node's version replace it on the other nodes.
+func (r *Replica) resolveConflict(mine *Entry, o offer) Step {
+	if o.State == Deleted || o.Kind == Dir || mine.State == Present && mine.SameData(o.Content) {
+		return r.keep(o.Name, mine, o.Entry) // no data can get lost
+	}
+	dir := parent(o.Name)
+	if ancestor := r.missingAncestor(o.Entry); ancestor != "" {
+		dir = parent(ancestor)
+	}
+	name := conflictName(dir, o.Entry)
+	old := r.Get(name)
+	if old.State == Present {
+		return r.keep(o.Name, mine, o.Entry)
+	}
+	step := take(Conflict, old, o)
+	step.New.Name, step.New.Version = name, r.nextVersion(old)
+	return step
+}
+
+func take(action Action, mine *Entry, o offer) Step {
+	e := &Entry{Name: o.Name, State: o.State, Content: o.Content, Version: o.Version, Written: mine.Written}
+	return Step{Action: action, Old: mine, New: e, Peer: o.peer.Name, Source: o.Name}
+}
+
+func (r *Replica) keep(name string, mine, theirs *Entry) Step {
+	e := *mine
+	e.Name, e.Version = name, r.nextVersion(mine, theirs)
+	if e.State == Absent {
+		e.State = Deleted // its directory is a file here; resolveConflict has stored its data
+	}
+	return Step{Action: Keep, Old: mine, New: &e}
+}
+
+// recreateDir brings back a deleted directory, because a peer has a new entry in it.
+func (r *Replica) recreateDir(dir string, child offer) Step {
+	old, content := r.Get(dir), Content{Kind: Dir, Mode: 0o700, Owner: child.Owner}
+	if theirs := child.peer.get(dir); theirs.IsDir() {
+		content = theirs.Content
+	}
+	e := &Entry{Name: dir, State: Present, Content: content, Version: r.nextVersion(old)}
+	return Step{Action: Merge, Old: old, New: e, Peer: child.peer.Name}
+}
+
+// missingAncestor returns the topmost directory that e needs and this node does not have, or "".
+func (r *Replica) missingAncestor(e *Entry) (missing string) {
+	for dir := parent(e.Name); dir != "." && e.State == Present; dir = parent(dir) {
+		if !r.Get(dir).IsDir() {
+			missing = dir
+		}
+	}
+	return missing
+}
+
+func hasRemovedAncestor(p *Peer, name string) bool {
+	for dir := parent(name); dir != "."; dir = parent(dir) {
+		if e := p.get(dir); e.final() && !e.IsDir() {
+			return true
+		}
+	}
+	return false
+}
+
+// displaced returns what lies in a directory that the step would remove.
+func (r *Replica) displaced(s Step) []string {
+	if s.Old.IsDir() && !s.New.IsDir() {
+		return r.Children(s.New.Name)
+	}
+	return nil
+}
+
+// isMoving reports whether the step removes a renamed file whose new name has not arrived yet.
+func (r *Replica) isMoving(s Step) bool {
+	return s.New.State == Deleted && s.Old.State == Present && r.incoming[s.Old.identity()]
+}
+
+// isPending reports whether the entry of a name is about to change.
+func (r *Replica) isPending(name string) bool {
+	_, offered := r.bestOffer(name)
+	return offered || r.Get(name).State == Removing
+}

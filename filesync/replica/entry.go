@@ -1,0 +1,129 @@
+// Package replica decides what happens to the files of one folder on one node. It does no I/O and
+// reads no clock: package filesync and the simulator both drive it.
+//
+// The rule is: a file disappears only because somebody deleted it. A deletion is an entry with a
+// version, like any other change. That a node lacks a file means only that it has to fetch it.
+package replica
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"path"
+	"strings"
+	"time"
+
+	"github.com/syncthing/syncthing/lib/protocol"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// State says whether a name exists.
+type State uint8
+
+// The states of an entry.
+const (
+	Absent   State = iota // this node knows nothing about the name
+	Present               // on disk
+	Removing              // gone from the disk; other nodes keep it until the removal is confirmed
+	Deleted               // a confirmed removal
+)
+
+// Kind is the type of a file. Sockets, pipes and devices are not replicated.
+type Kind uint8
+
+// The kinds.
+const (
+	File Kind = iota
+	Dir
+	Symlink
+)
+
+// Content is what all nodes agree on when they have the same version.
+type Content struct {
+	Kind    Kind
+	Mode    uint32 // permission bits
+	Size    int64  // of a file
+	ModTime int64  // of a file, in Unix nanoseconds; never used to order versions
+	Data    string // the SHA-256 of each block of a file, or the target of a symbolic link
+
+	Owner *cluster.FileOwner // nil: not replicated
+}
+
+// SameData reports whether c and d differ at most in mode, time and owner.
+func (c Content) SameData(d Content) bool { return c.Kind == d.Kind && c.Data == d.Data }
+
+// Equal reports whether c and d do not differ at all.
+func (c Content) Equal(d Content) bool {
+	if c.Owner != nil && d.Owner != nil && *c.Owner == *d.Owner {
+		d.Owner = c.Owner
+	}
+	return c == d
+}
+
+// Entry is one name in a folder. An entry never changes once it is in a Replica, so a caller can
+// compare pointers to see whether it was replaced.
+type Entry struct {
+	Name  string // relative to the folder
+	State State
+	Content
+	// Version is empty for a change that was made on a standby. Every version replaces that.
+	Version protocol.Vector
+
+	// These stay on this node.
+	Inode   uint64 // tells a rename from the removal of one of several equal files
+	Stamp   uint64 // changes when the file on disk changes
+	Written int64  // when the application last wrote the file here, in Unix nanoseconds
+}
+
+// absent stands for every name without an entry.
+var absent = &Entry{}
+
+// IsDir reports whether the entry is a directory that exists.
+func (e *Entry) IsDir() bool { return e.State == Present && e.Kind == Dir }
+
+// Unversioned reports whether the entry is a change that was made on a standby.
+func (e *Entry) Unversioned() bool { return e.State == Present && e.Version.IsEmpty() }
+
+// final reports whether other nodes may take the entry.
+func (e *Entry) final() bool { return e.State == Deleted || e.State == Present && !e.Unversioned() }
+
+func (e *Entry) sameVersion(o *Entry) bool {
+	return e.State == o.State && !e.Unversioned() && e.Version.Equal(o.Version)
+}
+
+// includes reports whether e is o or a later version of it.
+func (e *Entry) includes(o *Entry) bool { return e.Version.GreaterEqual(o.Version) }
+
+// lacks reports whether a node with e must change its disk to catch up with o.
+func (e *Entry) lacks(o *Entry) bool {
+	return o.final() && !e.includes(o) && (o.State == Present || e.State == Present)
+}
+
+// identity is what a file keeps when it is renamed.
+type identity struct {
+	data    string
+	modTime int64
+}
+
+func (e *Entry) identity() identity { return identity{e.Data, e.ModTime} }
+
+const conflictMark = ".sync-conflict-"
+
+// conflictName is where the losing version of a conflict is kept, in dir. It depends only on that
+// version, so every node chooses the same name, also after a crash.
+func conflictName(dir string, loser *Entry) string {
+	const maxStem, maxExt = 190, 20 // a name has at most 255 bytes
+	base := path.Base(loser.Name)
+	ext := path.Ext(base)
+	if len(ext) > maxExt {
+		ext = ""
+	}
+	stem := base[:min(len(base)-len(ext), maxStem)]
+	written := time.Unix(0, loser.ModTime).UTC().Format("20060102-150405")
+	sum := sha256.Sum256([]byte(loser.Name + "\x00" + loser.Data))
+	return path.Join(dir, fmt.Sprintf("%s%s%s-%x%s", stem, conflictMark, written, sum[:4], ext))
+}
+
+func (e *Entry) isConflictCopy() bool {
+	return e.State == Present && strings.Contains(path.Base(e.Name), conflictMark)
+}

@@ -1,0 +1,181 @@
+package replica
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Peer is what this node knows about the index of another member. It stores only the differences:
+// for every other name, the peer has announced the version that this node has.
+type Peer struct {
+	Name   string
+	Runner bool // nothing is ever taken from a runner
+
+	local       *Replica
+	differences map[string]difference
+	unannounced set  // nil while disconnected
+	ready       bool // connected, its folder works, and its whole index has arrived
+	compared    bool // it has been ready since it last connected
+}
+
+type difference struct {
+	mine, theirs *Entry
+	since        time.Time // when the node that is behind last made progress with this name
+}
+
+// Connect starts over with a peer. Both sides then announce their whole index, so nothing that
+// happened to either of them meanwhile can go unnoticed.
+func (r *Replica) Connect(name string, runner bool, now time.Time) {
+	r.Forget(name)
+	p := &Peer{Name: name, Runner: runner, local: r, differences: map[string]difference{}, unannounced: set{}}
+	for e := range r.All() {
+		p.localChange(absent, e, now)
+	}
+	r.peers = append(r.peers, p)
+	slices.SortFunc(r.peers, func(a, b *Peer) int { return strings.Compare(a.Name, b.Name) })
+}
+
+// Forget drops a peer that is no longer a member.
+func (r *Replica) Forget(name string) {
+	r.peers = slices.DeleteFunc(r.peers, func(p *Peer) bool { return p.Name == name })
+}
+
+// Peers returns the members that have connected since the start.
+func (r *Replica) Peers() []*Peer { return r.peers }
+
+// Peer returns one of Peers, or nil.
+func (r *Replica) Peer(name string) *Peer {
+	for _, p := range r.peers {
+		if p.Name == name {
+			return p
+		}
+	}
+	return nil
+}
+
+// Disconnect ends the exchange. The differences stay, so that reports can say what is missing.
+func (p *Peer) Disconnect() {
+	p.unannounced = nil
+	p.SetReady(false)
+}
+
+// SetReady records whether the peer's folder works and its whole index has arrived.
+func (p *Peer) SetReady(ready bool) {
+	if p.ready != ready {
+		p.ready, p.compared = ready, true
+		p.local.reconsider()
+	}
+}
+
+// Ready reports whether files can be exchanged with the peer now. p may be nil.
+func (p *Peer) Ready() bool { return p != nil && p.ready }
+
+// Compared reports whether the peer's index is known, even if it is offline now. p may be nil.
+func (p *Peer) Compared() bool { return p != nil && p.compared }
+
+// Receive records an entry that the peer has announced.
+func (p *Peer) Receive(e *Entry, now time.Time) {
+	d, differed := p.differences[e.Name]
+	if !differed || !d.mine.lacks(d.theirs) {
+		d.since = now
+	}
+	d.mine, d.theirs = p.local.Get(e.Name), e
+	p.store(e.Name, d)
+	p.local.todo.put(e.Name, true)
+}
+
+func (p *Peer) localChange(old, e *Entry, now time.Time) {
+	d, differed := p.differences[e.Name]
+	if !differed {
+		d.theirs = old
+	}
+	if !d.theirs.lacks(old) {
+		d.since = now
+	}
+	d.mine = e
+	p.store(e.Name, d)
+	if p.unannounced != nil {
+		p.unannounced.put(e.Name, true)
+	}
+}
+
+func (p *Peer) store(name string, d difference) {
+	if !d.mine.sameVersion(d.theirs) {
+		p.differences[name] = d
+		return
+	}
+	delete(p.differences, name)
+	if len(p.differences) == 0 {
+		p.differences = map[string]difference{} // a map never shrinks
+	}
+}
+
+// get returns what the peer last announced for a name.
+func (p *Peer) get(name string) *Entry {
+	if d, ok := p.differences[name]; ok {
+		return d.theirs
+	}
+	return p.local.Get(name)
+}
+
+// Announcements returns the entries to send to the peer, each change once. Directories appear
+// before their files and disappear after them.
+func (p *Peer) Announcements() []*Entry {
+	if len(p.unannounced) == 0 {
+		return nil
+	}
+	var present, gone []*Entry
+	for _, name := range p.unannounced.sorted() {
+		switch e := p.local.Get(name); e.State {
+		case Present:
+			present = append(present, e)
+		case Absent:
+			gone = append(gone, &Entry{Name: name})
+		default:
+			gone = append(gone, e)
+		}
+	}
+	p.unannounced = set{}
+	slices.Reverse(gone)
+	return append(present, gone...)
+}
+
+// Unsent returns this node's entries that the peer lacks.
+func (p *Peer) Unsent() (list []*Entry) {
+	for _, d := range p.differences {
+		if d.theirs.lacks(d.mine) {
+			list = append(list, d.mine)
+		}
+	}
+	return list
+}
+
+// Has reports whether the peer has an entry from Unsent by now, or no longer needs it.
+func (p *Peer) Has(e *Entry) bool {
+	theirs := p.get(e.Name)
+	return !theirs.lacks(e) || !theirs.lacks(p.local.Get(e.Name))
+}
+
+// Lag returns what this node lacks of the peer's changes, and what the peer lacks of this node's.
+func (p *Peer) Lag(now time.Time) (here, there cluster.FilesLag) {
+	for _, d := range p.differences {
+		if d.mine.lacks(d.theirs) || d.theirs.Unversioned() && p.Name == p.local.active {
+			here = here.Add(lagOf(d.theirs, now.Sub(d.since)))
+		}
+		if d.theirs.lacks(d.mine) {
+			there = there.Add(lagOf(d.mine, now.Sub(d.since)))
+		}
+	}
+	return here, there
+}
+
+func lagOf(e *Entry, age time.Duration) cluster.FilesLag {
+	lag := cluster.FilesLag{Changes: 1, Oldest: e.Name, AgeMs: age.Milliseconds()}
+	if e.State == Present && e.Kind != Dir {
+		lag.Files, lag.Bytes = 1, e.Size
+	}
+	return lag
+}

@@ -1,0 +1,194 @@
+package replica
+
+import (
+	"iter"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/syncthing/syncthing/lib/protocol"
+)
+
+// Config is what never changes about a Replica.
+type Config struct {
+	Node   string
+	Runner bool
+	// ID names this process in version vectors. Every start uses a new one, so a node never
+	// reuses a version, even after its disk was restored from a snapshot.
+	ID uint64
+	// AllowMassRemoval confirms all removals without an operator.
+	AllowMassRemoval bool
+}
+
+// Replica is this node's index of a folder, and how the index of each peer differs from it. It is
+// not safe for concurrent use.
+type Replica struct {
+	Config
+	active  string // the active node; empty: unknown
+	counter uint64 // the last value that ID has used in a version
+
+	dirs        map[string]map[string]*Entry // by directory, then by name
+	files       int                          // present entries that are no directories
+	unversioned set
+	conflicts   set
+	removals    removals
+
+	peers    []*Peer           // sorted by name
+	todo     set               // names for which Decide may have a step
+	incoming map[identity]bool // files that this node still has to fetch, as of the last Todo
+}
+
+type set map[string]struct{}
+
+func (s set) put(name string, member bool) {
+	if member {
+		s[name] = struct{}{}
+	} else {
+		delete(s, name)
+	}
+}
+
+func (s set) sorted() []string { return slices.Sorted(maps.Keys(s)) }
+
+// New returns an empty replica.
+func New(c Config) *Replica {
+	return &Replica{
+		Config: c, dirs: map[string]map[string]*Entry{},
+		unversioned: set{}, conflicts: set{}, todo: set{}, removals: removals{names: set{}},
+	}
+}
+
+// parent is path.Dir for names that are clean already.
+func parent(name string) string {
+	if i := strings.LastIndexByte(name, '/'); i >= 0 {
+		return name[:i]
+	}
+	return "."
+}
+
+// Get returns the entry of a name. It is Absent, never nil, if there is none.
+func (r *Replica) Get(name string) *Entry {
+	if e, ok := r.dirs[parent(name)][name]; ok {
+		return e
+	}
+	return absent
+}
+
+// Children returns the names that are present in a directory, in any order.
+func (r *Replica) Children(dir string) (names []string) {
+	for name, e := range r.dirs[dir] {
+		if e.State == Present {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// All yields every entry, in any order.
+func (r *Replica) All() iter.Seq[*Entry] {
+	return func(yield func(*Entry) bool) {
+		for _, dir := range r.dirs {
+			for _, e := range dir {
+				if !yield(e) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// Conflicts returns the names of the conflict copies, sorted.
+func (r *Replica) Conflicts() []string { return r.conflicts.sorted() }
+
+// Unversioned counts the changes that were made on a standby and are not resolved yet.
+func (r *Replica) Unversioned() int { return len(r.unversioned) }
+
+// IsActive reports whether this node is the active node.
+func (r *Replica) IsActive() bool { return r.active == r.Node }
+
+// SetActive names the active node. An empty name means that it is unknown.
+func (r *Replica) SetActive(node string) {
+	if r.active != node {
+		r.active = node
+		r.reconsider()
+	}
+}
+
+// reconsider makes Todo list every name that is not the same everywhere.
+func (r *Replica) reconsider() {
+	maps.Copy(r.todo, r.unversioned)
+	maps.Copy(r.todo, r.removals.names)
+	for _, p := range r.peers {
+		for name := range p.differences {
+			r.todo.put(name, true)
+		}
+	}
+}
+
+// Put stores an entry. The caller has made both the file and the entry durable, because peers
+// take the announcement as proof that this node has the file.
+func (r *Replica) Put(e *Entry, now time.Time) {
+	old, dir := r.Get(e.Name), parent(e.Name)
+	switch {
+	case e.State == Absent:
+		delete(r.dirs[dir], e.Name)
+	case r.dirs[dir] == nil:
+		r.dirs[dir] = map[string]*Entry{e.Name: e}
+	default:
+		r.dirs[dir][e.Name] = e
+	}
+	if old.sameVersion(e) {
+		return
+	}
+	if !e.includes(old) {
+		r.ID++ // this node has lost a version, so its later ones must not claim to include it
+	}
+	if old.State == Present && old.Kind != Dir {
+		r.files--
+	}
+	if e.State == Present && e.Kind != Dir {
+		r.files++
+	}
+	r.unversioned.put(e.Name, e.Unversioned())
+	r.conflicts.put(e.Name, e.isConflictCopy())
+	r.removals.track(e, now)
+	r.todo.put(e.Name, true)
+	for _, p := range r.peers {
+		p.localChange(old, e, now)
+	}
+}
+
+// Found returns the entry for content that a scan found on disk. A change gets a version only if
+// the application may have made it, that is, on a node that is or recently was active.
+func (r *Replica) Found(name string, c Content, byApplication bool) *Entry {
+	old := r.Get(name)
+	e := &Entry{Name: name, State: Present, Content: c, Written: old.Written}
+	switch {
+	case old.State == Present && old.Equal(c):
+		e.Version = old.Version
+	case byApplication:
+		e.Version = r.nextVersion(old)
+	}
+	return e
+}
+
+// NotFound returns the entry for a name that is gone from the disk. Unless the application may
+// have removed it, this node just lacks the file and fetches it again.
+func (r *Replica) NotFound(name string, byApplication bool) *Entry {
+	old := r.Get(name)
+	if !byApplication || old.Unversioned() {
+		return &Entry{Name: name}
+	}
+	return &Entry{Name: name, State: Removing, Content: old.Content, Version: r.nextVersion(old), Inode: old.Inode}
+}
+
+// nextVersion returns a version that is later than those of all the entries.
+func (r *Replica) nextVersion(after ...*Entry) protocol.Vector {
+	r.counter++
+	v := protocol.Vector{Counters: []protocol.Counter{{ID: protocol.ShortID(r.ID), Value: r.counter}}}
+	for _, e := range after {
+		v = v.Merge(e.Version)
+	}
+	return v
+}

@@ -1,0 +1,261 @@
+package replica
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+)
+
+// world is a cluster in memory. The replicas are real; disks, connections and the clock are not.
+// Its methods do what package filesync does, in steps between which anything can happen.
+type world struct {
+	dice   *rand.Rand
+	now    time.Time
+	nodes  []*node
+	active string
+	log    func(format string, args ...any)
+	// override makes the active node declare its own state the truth instead of merging.
+	override bool
+
+	wanted  map[string]string // data that the application wrote and nobody destroyed, with its name
+	writes  int
+	failure error
+}
+
+type node struct {
+	name   string
+	runner bool
+
+	// What survives a crash.
+	disk     map[string]Content
+	index    map[string]*Entry
+	termOpen bool
+	termSeen bool
+
+	*Replica                     // nil while it is down
+	inbox    map[string][]*Entry // by connected peer; nil stands for "ready"
+	steps    []Step              // decided, and not yet carried out
+}
+
+func sortedKeys[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }
+
+func below(name, dir string) bool { return name == dir || strings.HasPrefix(name, dir+"/") }
+
+func (w *world) failf(format string, args ...any) {
+	if w.failure == nil {
+		w.failure = fmt.Errorf(format, args...)
+	}
+}
+
+func (w *world) join(name string, runner bool) {
+	w.nodes = append(w.nodes, &node{name: name, runner: runner, disk: map[string]Content{}, index: map[string]*Entry{}})
+	w.start(w.nodes[len(w.nodes)-1])
+}
+
+func (w *world) node(name string) *node {
+	return w.nodes[slices.IndexFunc(w.nodes, func(n *node) bool { return n.name == name })]
+}
+
+func (w *world) start(n *node) {
+	if n.Replica != nil {
+		return
+	}
+	w.log("%s starts", n.name)
+	n.Replica, n.inbox = New(Config{Node: n.name, Runner: n.runner, ID: w.dice.Uint64()}), map[string][]*Entry{}
+	for _, e := range n.index {
+		n.Put(e, w.now)
+	}
+	w.scan(n, "")
+	n.termSeen = true
+}
+
+func (w *world) crash(n *node) {
+	w.log("%s crashes", n.name)
+	for _, other := range w.nodes {
+		w.cut(n, other)
+	}
+	n.Replica, n.steps = nil, nil
+}
+
+func (w *world) elect(n *node) {
+	w.log("%s becomes active", n.name)
+	w.active, n.termOpen, n.termSeen = n.name, true, n.Replica != nil
+}
+
+func (n *node) connectedTo(name string) bool { _, ok := n.inbox[name]; return ok }
+
+func (w *world) connect(a, b *node) {
+	if a == b || a.Replica == nil || b.Replica == nil || a.connectedTo(b.name) {
+		return
+	}
+	w.log("%s and %s connect", a.name, b.name)
+	for _, pair := range [][2]*node{{a, b}, {b, a}} {
+		from, to := pair[0], pair[1]
+		from.Connect(to.name, to.runner, w.now)
+		to.inbox[from.name] = append(from.Peer(to.name).Announcements(), nil)
+	}
+}
+
+func (w *world) cut(a, b *node) {
+	if a.connectedTo(b.name) {
+		w.log("%s and %s disconnect", a.name, b.name)
+		a.Peer(b.name).Disconnect()
+		b.Peer(a.name).Disconnect()
+		delete(a.inbox, b.name)
+		delete(b.inbox, a.name)
+	}
+}
+
+// deliver passes on up to limit announcements, and returns how many.
+func (w *world) deliver(from, to *node, limit int) int {
+	if !to.connectedTo(from.name) {
+		return 0
+	}
+	queue := append(to.inbox[from.name], from.Peer(to.name).Announcements()...)
+	limit = min(limit, len(queue))
+	for _, e := range queue[:limit] {
+		if e == nil {
+			to.Peer(from.name).SetReady(true)
+		} else {
+			to.Peer(from.name).Receive(e, w.now)
+		}
+	}
+	to.inbox[from.name] = queue[limit:]
+	return limit
+}
+
+func (w *world) commit(n *node, entries ...*Entry) {
+	for _, e := range entries {
+		w.log("    %s records %s: %s %q %v", n.name, e.Name, []string{"absent", "present", "removing", "deleted"}[e.State], e.Data, e.Version)
+		n.index[e.Name] = e
+		n.Put(e, w.now)
+	}
+}
+
+func (n *node) matchesDisk(name string) bool {
+	c, exists := n.disk[name]
+	e := n.Get(name)
+	return exists == (e.State == Present) && (!exists || e.Equal(c))
+}
+
+// scan records the changes of the names with a prefix.
+func (w *world) scan(n *node, prefix string) {
+	for _, name := range append(sortedKeys(n.disk), sortedKeys(n.index)...) {
+		if c, exists := n.disk[name]; !strings.HasPrefix(name, prefix) || n.matchesDisk(name) {
+			continue
+		} else if exists {
+			w.commit(n, n.Found(name, c, n.termOpen))
+		} else {
+			w.commit(n, n.NotFound(name, n.termOpen && n.termSeen))
+		}
+	}
+}
+
+// decide plans the next batch, and returns its size.
+func (w *world) decide(n *node) int {
+	n.steps = nil
+	for _, name := range n.Todo() {
+		step := n.Decide(name)
+		if w.override && step.Action == Merge && step.Old.State == Absent {
+			step = n.keep(step.New.Name, step.Old, step.New)
+		}
+		if step.New != nil {
+			n.steps = append(n.steps, step)
+		}
+	}
+	return len(n.steps)
+}
+
+// carryOut does the next step. With crash, the node dies between changing the disk and the index.
+func (w *world) carryOut(n *node, crash bool) {
+	s := n.steps[0]
+	n.steps = n.steps[1:]
+	if !w.isPossible(n, s) {
+		return
+	}
+	name := s.New.Name
+	w.log("  %s carries out action %d on %s from %q", n.name, s.Action, name, s.Peer)
+	if s.New.State == Present {
+		n.disk[name] = s.New.Content
+	} else {
+		delete(n.disk, name)
+	}
+	if _, wanted := w.wanted[s.Old.Data]; wanted && s.Old.State == Present && !w.isOnManager(s.Old.Data) {
+		w.failf("%s removed the last copy of %s (%s), which nobody deleted", n.name, name, s.Old.Data)
+	}
+	if crash {
+		w.crash(n)
+	} else {
+		w.commit(n, s.New)
+	}
+}
+
+// isPossible reports whether the kernel and the peer would let a step happen.
+func (w *world) isPossible(n *node, s Step) bool {
+	name := s.New.Name
+	if n.Get(name) != s.Old || !n.matchesDisk(name) {
+		return false
+	}
+	for other := range n.disk {
+		if parent(other) == name && !s.New.IsDir() {
+			return false
+		}
+	}
+	switch {
+	case s.New.State != Present:
+		return true
+	case parent(name) != "." && n.disk[parent(name)].Kind != Dir:
+		return false
+	case s.New.Kind == Dir, s.Old.State == Present && s.Old.SameData(s.New.Content):
+		return true
+	}
+	return n.connectedTo(s.Peer) && w.node(s.Peer).disk[s.Source].Data == s.New.Data
+}
+
+func (n *node) holds(data string) bool {
+	for _, c := range n.disk {
+		if c.Data == data {
+			return true
+		}
+	}
+	return false
+}
+
+func (w *world) isOnManager(data string) bool {
+	return slices.ContainsFunc(w.nodes, func(n *node) bool { return !n.runner && n.holds(data) })
+}
+
+// remove is rm -r by somebody on a node. Only the application's removals are meant to spread.
+func (w *world) remove(n *node, name string) {
+	for _, other := range sortedKeys(n.disk) {
+		if !below(other, name) {
+			continue
+		}
+		w.log("somebody on %s removes %s", n.name, other)
+		data := n.disk[other].Data
+		delete(n.disk, other)
+		if n.termOpen || !w.isOnManager(data) {
+			delete(w.wanted, data)
+		}
+	}
+}
+
+// write creates or replaces a file, with the directories above it, and returns its new data.
+func (w *world) write(n *node, name string) string {
+	parts := strings.Split(name, "/")
+	for i := 1; i < len(parts); i++ {
+		if dir := strings.Join(parts[:i], "/"); n.disk[dir].Kind != Dir {
+			w.remove(n, dir)
+			n.disk[dir] = Content{Kind: Dir}
+		}
+	}
+	w.remove(n, name)
+	w.writes++
+	data := fmt.Sprintf("%s#%d", n.name, w.writes)
+	w.log("somebody on %s writes %s: %s", n.name, name, data)
+	n.disk[name] = Content{Data: data, ModTime: w.dice.Int64N(int64(48 * time.Hour))} // any clock
+	return data
+}

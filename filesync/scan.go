@@ -1,0 +1,274 @@
+package filesync
+
+import (
+	"encoding/binary"
+	"errors"
+	"hash/fnv"
+	"maps"
+	"path"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/syncthing/syncthing/lib/protocol"
+	"github.com/syncthing/syncthing/lib/scanner"
+
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// scan compares names on disk with the index, and records the differences. Several scans and the
+// installation of files run at the same time: a scan holds no lock while it reads and hashes.
+type scan struct {
+	*session
+	hashLarge     bool // otherwise it leaves large files to their own queue
+	missingIsLost bool // a missing file was not deleted by the application
+
+	root  *tree.Dir
+	batch []finding
+	bytes int64
+	again map[string]bool // names whose entry changed under the scan
+}
+
+// finding is a name that differs from its entry.
+type finding struct {
+	name    string
+	old     *replica.Entry // read before the disk was
+	stamp   uint64         // zero: the name is gone
+	content replica.Content
+	info    tree.Info
+}
+
+// clockTick is the longest time for which the kernel gives all writes the same ctime.
+const clockTick = 10 * time.Millisecond
+
+// stampOf sums up what changes when a file changes. It is never zero.
+func stampOf(info tree.Info) uint64 {
+	fields := [6]int64{int64(info.Mode), int64(info.UID), int64(info.GID), info.Size}
+	if !info.Mode.IsDir() {
+		fields[4], fields[5] = info.Changed.UnixNano(), int64(info.ID.Inode)
+	}
+	h := fnv.New64a()
+	_ = binary.Write(h, binary.LittleEndian, fields[:])
+	return h.Sum64() | 1
+}
+
+// stat describes a name. The stamp is zero if there is nothing to sync under that name.
+func (f *folder) stat(root *tree.Dir, name string) (info tree.Info, stamp uint64, err error) {
+	switch info, err = root.Stat(name); {
+	case tree.IsMissing(err):
+		return tree.Info{}, 0, nil
+	case err != nil, info.IsSpecial(), f.ignores(name, info.Mode.IsDir()):
+		return tree.Info{}, 0, err
+	}
+	return info, stampOf(info), nil
+}
+
+// scanChanges scans the small or the large files that change, until the session ends.
+func (s *session) scanChanges(large bool) error {
+	q, maxRest := &s.small, 50*time.Millisecond
+	if large {
+		q, maxRest = &s.large, 10*time.Second
+	}
+	return q.run(s.ctx, maxRest, func(names map[string]bool) error {
+		// The kernel also reports the files that this node installs. They need no hashing once
+		// the index has them.
+		s.writing.Lock()
+		next := scan{session: s, hashLarge: large}
+		s.writing.Unlock()
+		return next.run(names)
+	})
+}
+
+// rescan finds the changes that the kernel does not report, such as writes through mmap.
+func (s *session) rescan() error {
+	names := map[string]bool{".": true}
+	for _, name := range s.unreadable.names() {
+		names[name] = true
+	}
+	return (&scan{session: s}).run(names)
+}
+
+// run scans the names, and where the value is true everything below them. An error means that the
+// whole folder fails; errors of single names go to unreadable.
+func (s *scan) run(names map[string]bool) (err error) {
+	if s.root, err = s.openRoot(); err != nil {
+		return err
+	}
+	defer s.root.Close()
+	for ; len(names) > 0; names = s.again {
+		s.again = map[string]bool{}
+		for _, name := range slices.Sorted(maps.Keys(names)) {
+			if err := s.visit(name, names[name]); err != nil {
+				return err
+			}
+		}
+		if err := s.record(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *scan) visit(name string, deep bool) error {
+	old := s.entry(name)
+	info, stamp, err := s.stat(s.root, name)
+	if err == nil && name != "." && stamp != old.Stamp {
+		err = s.examine(finding{name: name, old: old, stamp: stamp, info: info})
+	}
+	var below []string
+	switch isDir := info.Mode.IsDir(); {
+	case err != nil:
+	case isDir && (deep || !old.IsDir()):
+		below, err = s.list(name)
+	case !isDir:
+		s.with(func(r *replica.Replica) { below = r.Children(name) })
+	}
+	if tree.IsMissing(err) {
+		s.small.add(name, true) // it changed just now
+		err = nil
+	}
+	s.unreadable.set(name, err)
+	if len(s.batch) >= batchFiles || s.bytes >= batchBytes {
+		if err := s.record(); err != nil {
+			return err
+		}
+	}
+	slices.Sort(below)
+	for _, child := range below {
+		if err := s.visit(child, true); err != nil {
+			return err
+		}
+	}
+	return s.ctx.Err()
+}
+
+// list watches a directory, and returns the names in it that need a visit: its directories, and
+// what is new, changed or gone.
+func (s *scan) list(name string) ([]string, error) {
+	dir, err := s.root.Sub(name)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	s.watcher.add(dir, name)
+	bases, err := dir.List(".")
+	if err != nil {
+		return nil, err
+	}
+	visit := map[string]bool{}
+	s.with(func(r *replica.Replica) {
+		for _, child := range r.Children(name) {
+			visit[child] = true
+		}
+	})
+	for _, base := range bases {
+		child := path.Join(name, base)
+		info, err := dir.Stat(base)
+		switch {
+		case s.isLeftover(base):
+			_ = dir.Remove(base) // or the next scan does
+		case err == nil && !info.Mode.IsDir() && stampOf(info) == s.entry(child).Stamp && !s.ignores(child, false):
+			delete(visit, child)
+		default:
+			visit[child] = true
+		}
+	}
+	return slices.Collect(maps.Keys(visit)), nil
+}
+
+// examine reads the content of a name that has changed, and adds it to the batch.
+func (s *scan) examine(f finding) (err error) {
+	info := f.info
+	f.content = replica.Content{Mode: uint32(info.Mode.Perm()), Owner: f.old.Owner}
+	if uid, gid := s.engine.owners.resolve(f.old.Owner); uid != info.UID || gid != info.GID {
+		f.content.Owner = s.engine.owners.byNumber(info.UID, info.GID)
+	}
+	switch {
+	case f.stamp == 0:
+	case info.Mode.IsDir():
+		f.content.Kind = replica.Dir
+	case info.IsSymlink():
+		f.content.Kind, f.content.Data = replica.Symlink, info.Target
+	case info.Size >= largeFile && !s.hashLarge:
+		s.large.add(f.name, false)
+		return nil
+	default:
+		// After this pause, every write that the hash misses changes the stamp.
+		if age := time.Since(info.Changed); age >= 0 {
+			time.Sleep(clockTick - age)
+		}
+		f.content.Size, f.content.ModTime = info.Size, info.ModTime.UnixNano()
+		if f.content.Data, err = s.hash(f.name, info.Size); err != nil {
+			return err
+		}
+	}
+	s.batch, s.bytes = append(s.batch, f), s.bytes+info.Size
+	return nil
+}
+
+// hash returns the block hashes of the first size bytes of a file.
+func (s *scan) hash(name string, size int64) (string, error) {
+	file, err := s.root.Read(name)
+	if err != nil {
+		return "", err
+	}
+	defer file.Close()
+	blocks, err := scanner.Blocks(s.ctx, file, protocol.BlockSize(size), size, nil, false)
+	if err != nil {
+		return "", err
+	}
+	if last := blocks[len(blocks)-1]; last.Offset+int64(last.Size) != size {
+		return "", syscall.ENOENT // it has shrunk: the file that was to be hashed is gone
+	}
+	return joinHashes(blocks), nil
+}
+
+// record enters the batch in the index. It makes the files durable first. Otherwise a power cut
+// could empty or remove them, and that would look like a change and spread to the other nodes.
+func (s *scan) record() error {
+	batch, touched := s.batch, map[string]bool{}
+	if s.batch, s.bytes = nil, 0; len(batch) == 0 {
+		return nil
+	}
+	for _, f := range batch {
+		touched[path.Dir(f.name)] = true
+		if f.stamp != 0 {
+			touched[f.name] = true
+		}
+	}
+	if err := errors.Join(s.root.Sync(touched), s.checkRoot(s.root)); err != nil {
+		return err
+	}
+	byApplication := s.terms.isOpen(s.engine.opts.Term())
+	err := s.decide(func(r *replica.Replica) (entries []*replica.Entry) {
+		seen := map[string]bool{}
+		for _, f := range batch {
+			if r.Get(f.name) != f.old || seen[f.name] {
+				s.again[f.name] = false
+				continue
+			}
+			seen[f.name] = true
+			entries = append(entries, s.entryFor(r, f, byApplication))
+		}
+		return entries
+	})
+	for _, f := range batch { // another scan may have seen a later change before this entry existed
+		if _, stamp, _ := s.stat(s.root, f.name); stamp != f.stamp {
+			s.small.add(f.name, true)
+		}
+	}
+	return err
+}
+
+func (s *scan) entryFor(r *replica.Replica, f finding, byApplication bool) *replica.Entry {
+	if f.stamp == 0 {
+		return r.NotFound(f.name, byApplication && !s.missingIsLost && !s.ignores(f.name, f.old.IsDir()))
+	}
+	e := r.Found(f.name, f.content, byApplication)
+	e.Stamp, e.Inode = f.stamp, f.info.ID.Inode
+	if byApplication && !e.Version.Equal(f.old.Version) {
+		e.Written = f.info.Changed.UnixNano()
+	}
+	return e
+}

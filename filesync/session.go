@@ -1,0 +1,277 @@
+package filesync
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+const (
+	// largeFile is the size from which a file is hashed and fetched apart from the others, so
+	// that a video does not delay a thousand thumbnails.
+	largeFile = 8 << 20
+
+	// A batch is made durable and entered in the index as one.
+	batchFiles = 1000
+	batchBytes = 32 << 20
+
+	// Of each replaced file, the newest keepCount versions stay for keepFor.
+	keepCount = 10
+	keepFor   = 7 * 24 * time.Hour
+)
+
+// session works on a folder from a first full scan until the folder fails: until it is unmounted,
+// replaced or read-only, or its index cannot be written.
+type session struct {
+	*folder
+	ctx     context.Context
+	rootID  tree.ID // of the folder when the session began
+	terms   *terms
+	index   *index
+	watcher *watcher
+
+	small, large queue    // names to scan
+	unreadable   failures // of scans
+	unwritable   failures // of steps
+}
+
+func runSession(ctx context.Context, f *folder) (err error) {
+	if f.patternsErr != nil {
+		return fmt.Errorf("correct its ignore patterns in understudy.yaml: %w", f.patternsErr)
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	s := &session{folder: f, ctx: ctx}
+	group.Go(func() error {
+		if err := s.open(); err != nil {
+			return err
+		}
+		group.Go(func() error { return s.watcher.run(ctx) })
+		if err := s.firstScan(); err != nil {
+			return err
+		}
+		f.setState(s, nil)
+		for _, large := range []bool{false, true} {
+			group.Go(func() error { return s.scanChanges(large) })
+			group.Go(func() error { return s.pull(large) })
+		}
+		group.Go(func() error { return s.every(f.engine.opts.RescanInterval, s.rescan) })
+		group.Go(func() error { return s.every(time.Second, s.check) })
+		group.Go(func() error { return s.every(time.Second/2, s.judgeDueRemovals) })
+		group.Go(func() error { return s.every(time.Minute, s.prune) })
+		return s.followTerms()
+	})
+	err = group.Wait()
+	if s.index != nil {
+		s.index.close()
+	}
+	return err
+}
+
+func (s *session) open() (err error) {
+	stateDir := s.engine.opts.StateDir
+	if s.terms, err = openTerms(filepath.Join(stateDir, "folders", s.ID+".json"), s.createMarker); err != nil {
+		return err
+	}
+	if err := s.check(); err != nil {
+		return err
+	}
+	if s.index, err = openIndex(filepath.Join(stateDir, "index", s.ID+".db")); err != nil {
+		return err
+	}
+	entries, err := s.index.load()
+	if err != nil {
+		return err
+	}
+	s.put(entries)
+	s.watcher = newWatcher(func(name string, deep bool) {
+		if !s.ignores(name, true) {
+			s.small.add(name, deep)
+		}
+	})
+	return nil
+}
+
+// firstScan finds what has changed while nobody watched. A file that is gone counts as deleted
+// only if this node was active all that time, and the folder is still the same.
+func (s *session) firstScan() error {
+	term := s.engine.opts.Term()
+	recreated := s.markerIsEmpty()
+	first := scan{session: s, hashLarge: true, missingIsLost: recreated || !s.terms.hasSeen(term)}
+	if err := first.run(map[string]bool{".": true}); err != nil || !recreated {
+		return err
+	}
+	// The folder was lost as a whole, so the removals that began that loss were not meant either.
+	if err := s.decide((*replica.Replica).RefuseRemovals); err != nil {
+		return err
+	}
+	return s.createMarker()
+}
+
+func (s *session) every(interval time.Duration, do func() error) error {
+	for sleep(s.ctx, interval, nil) {
+		if err := do(); err != nil {
+			return err
+		}
+	}
+	return s.ctx.Err()
+}
+
+// openRoot opens the folder for one batch of work. No descriptor stays open between batches, so an
+// operator can unmount the folder.
+func (s *session) openRoot() (*tree.Dir, error) {
+	root, err := tree.OpenExactly(s.Path)
+	if err != nil {
+		return nil, s.explain(err)
+	}
+	if err := s.checkRoot(root); err != nil {
+		root.Close()
+		return nil, err
+	}
+	return root, nil
+}
+
+func (s *session) checkRoot(root *tree.Dir) error {
+	info, err := root.Stat(".")
+	_, markerErr := root.Stat(s.marker())
+	if err = errors.Join(err, markerErr, root.CheckRoom(0)); err != nil {
+		return s.explain(err)
+	}
+	if s.rootID == (tree.ID{}) {
+		s.rootID = info.ID
+	}
+	if s.rootID != info.ID {
+		return errors.New("the directory was replaced; scanning it again")
+	}
+	return nil
+}
+
+func (s *session) check() error {
+	root, err := s.openRoot()
+	if err == nil {
+		root.Close()
+	}
+	return err
+}
+
+// commit makes entries durable, and then known to the peers. The caller holds writing.
+func (s *session) commit(entries []*replica.Entry) error {
+	if len(entries) == 0 {
+		return nil
+	}
+	if err := s.index.save(entries); err != nil {
+		return err
+	}
+	s.put(entries)
+	return nil
+}
+
+func (s *session) put(entries []*replica.Entry) {
+	now := time.Now()
+	s.update(func(r *replica.Replica) {
+		for _, e := range entries {
+			r.Put(e, now)
+		}
+	})
+}
+
+// decide commits the entries that a decision returns.
+func (s *session) decide(decision func(*replica.Replica) []*replica.Entry) error {
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	var entries []*replica.Entry
+	s.update(func(r *replica.Replica) { entries = decision(r) })
+	return s.commit(entries)
+}
+
+// flush returns when the index has every change that was made before the call.
+func (s *session) flush(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(s.ctx, cancel)()
+	s.watcher.drain()
+	if s.watcher.problem() != nil {
+		s.small.add(".", true)
+	}
+	if err := s.small.flush(ctx); err != nil {
+		return err
+	}
+	return s.large.flush(ctx)
+}
+
+func (s *session) judgeDueRemovals() error {
+	var due bool
+	s.with(func(r *replica.Replica) { due = r.RemovalsDue(time.Now()) })
+	if !due {
+		return nil
+	}
+	if err := s.flush(s.ctx); err != nil { // finds the new names of renamed files
+		return err
+	}
+	return s.judgeRemovals()
+}
+
+func (s *session) judgeRemovals() error {
+	if err := s.check(); err != nil {
+		return err
+	}
+	return s.decide(func(r *replica.Replica) []*replica.Entry { return r.JudgeRemovals(time.Now()) })
+}
+
+func (s *session) prune() error {
+	if err := s.versions.Prune(time.Now().Add(-keepFor), keepCount); err != nil {
+		s.engine.opts.Logger.Warn("cannot remove old versions", "folder", s.Name, "error", err)
+	}
+	return nil
+}
+
+// failures holds the current error of each name. It is safe for concurrent use.
+type failures struct {
+	mu     sync.Mutex
+	byName map[string]error
+}
+
+// set records the result of the latest attempt.
+func (f *failures) set(name string, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	switch {
+	case err == nil:
+		delete(f.byName, name)
+	case f.byName == nil:
+		f.byName = map[string]error{name: err}
+	default:
+		f.byName[name] = err
+	}
+}
+
+// names returns the names that fail.
+func (f *failures) names() (names []string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for name := range f.byName {
+		names = append(names, name)
+	}
+	return names
+}
+
+// summary returns one error for all, or nil.
+func (f *failures) summary(verb string) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if len(f.byName) == 0 {
+		return nil
+	}
+	first := slices.Min(slices.Collect(maps.Keys(f.byName)))
+	return fmt.Errorf("cannot %s %s, such as %q: %w", verb, cluster.Plural(len(f.byName), "file"), first, f.byName[first])
+}

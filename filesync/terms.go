@@ -1,0 +1,80 @@
+package filesync
+
+import (
+	"errors"
+	"io/fs"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/statefile"
+)
+
+// terms knows whether the application may have written to a folder on this node. That is so from
+// the moment the node becomes active until its last files of that term are in the index, however
+// many crashes lie between. It is safe for concurrent use.
+type terms struct {
+	file string
+
+	mu    sync.Mutex
+	state termsState
+}
+
+type termsState struct {
+	Seen   string `json:"seen"`   // the latest term in which the folder was watched
+	Closed string `json:"closed"` // the latest term whose files are all in the index
+}
+
+// openTerms reads the state of a folder. For a folder that is new on this node it calls setUp.
+func openTerms(file string, setUp func() error) (*terms, error) {
+	state, err := statefile.Read[termsState](file)
+	if errors.Is(err, fs.ErrNotExist) {
+		if err = setUp(); err == nil {
+			err = statefile.Keep(file, state)
+		}
+	}
+	return &terms{file: file, state: state}, err
+}
+
+func (t *terms) get() termsState {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.state
+}
+
+func (t *terms) set(state termsState) error {
+	if state == t.get() {
+		return nil
+	}
+	if err := statefile.Keep(t.file, state); err != nil {
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.state = state
+	return nil
+}
+
+func (t *terms) isOpen(term cluster.Term) bool  { return term.Serving || term.ID != t.get().Closed }
+func (t *terms) hasSeen(term cluster.Term) bool { return term.ID == t.get().Seen }
+
+// followTerms closes this node's term when another node has been active for LateWrites.
+func (s *session) followTerms() error {
+	opts, lastActive := s.engine.opts, time.Now()
+	for pause := time.Duration(0); sleep(s.ctx, pause, nil); pause = time.Second {
+		term, active, state := opts.Term(), s.applyRole(), s.terms.get()
+		if term.Serving || term.ID != state.Seen || active == "" || active == opts.Name {
+			lastActive = time.Now()
+		} else if term.ID != state.Closed && time.Since(lastActive) > opts.LateWrites {
+			if err := errors.Join(s.rescan(), s.flush(s.ctx)); err != nil {
+				return err
+			}
+			state.Closed = term.ID
+		}
+		state.Seen = term.ID
+		if err := s.terms.set(state); err != nil {
+			return err
+		}
+	}
+	return s.ctx.Err()
+}

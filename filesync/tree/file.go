@@ -1,0 +1,146 @@
+package tree
+
+import (
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// Meta is what a file has beside its data.
+type Meta struct {
+	Mode     fs.FileMode // type and permissions; never setuid or setgid
+	UID, GID int         // -1: leave as it is
+	ModTime  time.Time   // of a regular file
+	Target   string      // of a symbolic link
+}
+
+// Info describes a file on disk.
+type Info struct {
+	Meta
+	Size      int64
+	Allocated int64     // less than Size if the file is sparse
+	Changed   time.Time // ctime, which no program can set
+	ID        ID
+}
+
+// ID stays the same when a file is renamed.
+type ID struct{ Device, Inode uint64 }
+
+// IsSpecial reports whether the file is a socket, a pipe or a device.
+func (m Meta) IsSpecial() bool { return m.Mode&fs.ModeIrregular != 0 }
+
+// IsSymlink reports whether the file is a symbolic link.
+func (m Meta) IsSymlink() bool { return m.Mode&fs.ModeSymlink != 0 }
+
+// Stat describes a name. It does not follow a symbolic link.
+func (d *Dir) Stat(name string) (info Info, err error) {
+	err = d.at("stat", name, func(dir int, base string) error {
+		var s unix.Stat_t
+		if err := unix.Fstatat(dir, base, &s, unix.AT_SYMLINK_NOFOLLOW); err != nil {
+			return err
+		}
+		info = Info{
+			Meta:    Meta{Mode: fs.FileMode(s.Mode).Perm(), UID: int(s.Uid), GID: int(s.Gid)},
+			Changed: time.Unix(s.Ctim.Unix()), ID: ID{s.Dev, s.Ino},
+		}
+		switch s.Mode & unix.S_IFMT {
+		case unix.S_IFREG:
+			info.Size, info.Allocated, info.ModTime = s.Size, s.Blocks*512, time.Unix(s.Mtim.Unix())
+		case unix.S_IFDIR:
+			info.Mode |= fs.ModeDir
+		case unix.S_IFLNK:
+			target := make([]byte, unix.PathMax)
+			n, err := unix.Readlinkat(dir, base, target)
+			if err != nil {
+				return err
+			}
+			info.Mode, info.Target = info.Mode|fs.ModeSymlink, string(target[:n])
+		default:
+			info.Mode |= fs.ModeIrregular
+		}
+		return nil
+	})
+	return info, err
+}
+
+// Create makes a file, a directory or a symbolic link that does not exist yet. fill writes the
+// data of a file. After an error the caller removes the name.
+func (d *Dir) Create(name string, m Meta, fill func(*os.File) error) error {
+	switch {
+	case m.IsSymlink():
+		return d.at("link", name, func(dir int, base string) error {
+			if err := unix.Symlinkat(m.Target, dir, base); err != nil {
+				return err
+			}
+			return unix.Fchownat(dir, base, m.UID, m.GID, unix.AT_SYMLINK_NOFOLLOW)
+		})
+	case m.Mode.IsDir():
+		if err := d.at("mkdir", name, func(dir int, base string) error { return unix.Mkdirat(dir, base, 0o700) }); err != nil {
+			return err
+		}
+		return d.SetMeta(name, m)
+	}
+	f, err := d.openFile(name, unix.O_WRONLY|unix.O_CREAT|unix.O_EXCL)
+	if err != nil {
+		return err
+	}
+	if err = fill(f); err == nil {
+		err = d.setMeta(f, name, m)
+	}
+	return errors.Join(err, f.Close())
+}
+
+// SetMeta changes the owner, mode and time of a file or a directory.
+func (d *Dir) SetMeta(name string, m Meta) error {
+	flags := unix.O_RDONLY
+	if m.Mode.IsDir() {
+		flags = dirFlags
+	}
+	f, err := d.openFile(name, flags)
+	if err != nil {
+		return err
+	}
+	return errors.Join(d.setMeta(f, name, m), f.Close())
+}
+
+func (d *Dir) setMeta(f *os.File, name string, m Meta) error {
+	if err := errors.Join(f.Chown(m.UID, m.GID), f.Chmod(m.Mode.Perm())); err != nil || m.ModTime.IsZero() {
+		return err
+	}
+	t := unix.NsecToTimespec(m.ModTime.UnixNano())
+	return d.at("set the time of", name, func(dir int, base string) error {
+		return unix.UtimesNanoAt(dir, base, []unix.Timespec{t, t}, unix.AT_SYMLINK_NOFOLLOW)
+	})
+}
+
+// CopyTo writes the data of a file into an empty one. Holes stay holes.
+func (d *Dir) CopyTo(to *os.File, name string) error {
+	from, err := d.Read(name)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	size, err := from.Seek(0, io.SeekEnd)
+	if err != nil {
+		return err
+	}
+	for end := int64(0); end < size; {
+		start, err := from.Seek(end, unix.SEEK_DATA)
+		if errors.Is(err, unix.ENXIO) {
+			break // the rest is a hole
+		} else if err != nil {
+			return err
+		}
+		if end, err = from.Seek(start, unix.SEEK_HOLE); err != nil {
+			return err
+		}
+		if _, err := io.Copy(io.NewOffsetWriter(to, start), io.NewSectionReader(from, start, end-start)); err != nil {
+			return err
+		}
+	}
+	return to.Truncate(size)
+}

@@ -1,0 +1,196 @@
+// Package tree reads and writes below a directory without ever following a symbolic link.
+//
+// file-sync may write files of any user, and the application's user controls the folders. So every
+// name is resolved one directory at a time with O_NOFOLLOW. os.Root is not enough here: it follows
+// links that stay inside the root, and one file would then have two names.
+package tree
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"strings"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+)
+
+// Dir is an open directory. Its methods take clean relative names and are safe for concurrent use.
+type Dir struct {
+	fd   int
+	path string
+}
+
+const (
+	noFollow = unix.O_NOFOLLOW | unix.O_CLOEXEC | unix.O_NONBLOCK // a pipe must not block the open
+	dirFlags = unix.O_RDONLY | unix.O_DIRECTORY | unix.O_CLOEXEC
+)
+
+// Open opens a directory. Its own path may contain links, so no other user must control it.
+func Open(dir string) (*Dir, error) {
+	fd, err := unix.Open(dir, dirFlags, 0)
+	if err != nil {
+		return nil, &fs.PathError{Op: "open", Path: dir, Err: err}
+	}
+	return &Dir{fd, dir}, nil
+}
+
+// OpenExactly opens a directory whose clean, absolute path contains no link.
+func OpenExactly(dir string) (*Dir, error) {
+	d, err := Open(dir)
+	if err != nil {
+		return nil, err
+	}
+	if real, err := os.Readlink(d.ProcPath()); err != nil || real != dir {
+		d.Close()
+		return nil, cmp.Or(err, fmt.Errorf("%s leads to %s, and symbolic links are not followed", dir, real))
+	}
+	return d, nil
+}
+
+// Close releases the directory.
+func (d *Dir) Close() { _ = unix.Close(d.fd) }
+
+// ProcPath names the open directory for system calls that take only paths.
+func (d *Dir) ProcPath() string { return fmt.Sprintf("/proc/self/fd/%d", d.fd) }
+
+// IsMissing reports whether err says that a name, or a directory above it, does not exist.
+func IsMissing(err error) bool {
+	return errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENOTDIR) || errors.Is(err, unix.ELOOP)
+}
+
+// at calls do with the directory that holds name, and the last element of name.
+func (d *Dir) at(op, name string, do func(dir int, base string) error) error {
+	err := fs.ErrInvalid
+	if filepath.IsLocal(name) && path.Clean(name) == name {
+		err = descend(d.fd, name, do)
+	}
+	if err != nil {
+		return &fs.PathError{Op: op, Path: path.Join(d.path, name), Err: err}
+	}
+	return nil
+}
+
+func descend(dir int, name string, do func(int, string) error) error {
+	first, rest, nested := strings.Cut(name, "/")
+	if !nested {
+		return do(dir, name)
+	}
+	sub, err := unix.Openat(dir, first, dirFlags|noFollow, 0)
+	if err != nil {
+		return err
+	}
+	defer unix.Close(sub)
+	return descend(sub, rest, do)
+}
+
+func (d *Dir) open(name string, flags int) (fd int, err error) {
+	err = d.at("open", name, func(dir int, base string) (err error) {
+		fd, err = unix.Openat(dir, base, flags|noFollow, 0o600)
+		return err
+	})
+	return fd, err
+}
+
+func (d *Dir) openFile(name string, flags int) (*os.File, error) {
+	fd, err := d.open(name, flags)
+	if err != nil {
+		return nil, err
+	}
+	return os.NewFile(uintptr(fd), path.Join(d.path, name)), nil
+}
+
+// Sub opens a directory below d.
+func (d *Dir) Sub(name string) (*Dir, error) {
+	fd, err := d.open(name, dirFlags)
+	if err != nil {
+		return nil, err
+	}
+	return &Dir{fd, path.Join(d.path, name)}, nil
+}
+
+// Read opens a file for reading.
+func (d *Dir) Read(name string) (*os.File, error) { return d.openFile(name, unix.O_RDONLY) }
+
+// List returns the names in a directory, in any order.
+func (d *Dir) List(name string) ([]string, error) {
+	f, err := d.openFile(name, dirFlags)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return f.Readdirnames(0)
+}
+
+// Remove removes a file, a symbolic link or an empty directory.
+func (d *Dir) Remove(name string) error {
+	return d.at("remove", name, func(dir int, base string) error {
+		if err := unix.Unlinkat(dir, base, 0); !errors.Is(err, unix.EISDIR) {
+			return err
+		}
+		return unix.Unlinkat(dir, base, unix.AT_REMOVEDIR)
+	})
+}
+
+// Rename gives from the name to, in the same directory. Without replace it fails if to exists.
+func (d *Dir) Rename(from, to string, replace bool) error {
+	return d.at("rename to", to, func(dir int, base string) error {
+		if !replace {
+			err := unix.Renameat2(dir, path.Base(from), dir, base, unix.RENAME_NOREPLACE)
+			if !errors.Is(err, unix.EINVAL) { // some file systems do not know the flag
+				return err
+			}
+		}
+		return unix.Renameat(dir, path.Base(from), dir, base)
+	})
+}
+
+// syncAllFrom is the number of files from which one flush of the file system is cheaper.
+const syncAllFrom = 256
+
+// Sync makes files and directories durable. It skips names that are gone, and symbolic links,
+// which are durable with their directory.
+func (d *Dir) Sync(names map[string]bool) error {
+	if len(names) >= syncAllFrom {
+		return d.at("sync", ".", func(dir int, _ string) error { return unix.Syncfs(dir) })
+	}
+	var group errgroup.Group
+	group.SetLimit(16) // the file system commits concurrent flushes together
+	for name := range names {
+		group.Go(func() error {
+			f, err := d.Read(name)
+			if IsMissing(err) {
+				return nil
+			} else if err != nil {
+				return err
+			}
+			return errors.Join(f.Sync(), f.Close())
+		})
+	}
+	return group.Wait()
+}
+
+// maxReserve bounds the hundredth of a disk that stays free for PostgreSQL and Consul.
+const maxReserve = 256 << 20
+
+// CheckRoom returns an error unless the file system is writable and has room for so many bytes.
+func (d *Dir) CheckRoom(bytes int64) error {
+	return d.at("write to", ".", func(dir int, _ string) error {
+		var s unix.Statfs_t
+		if err := unix.Fstatfs(dir, &s); err != nil {
+			return err
+		}
+		free, total := int64(s.Bavail)*s.Bsize, int64(s.Blocks)*s.Bsize
+		switch {
+		case s.Flags&unix.ST_RDONLY != 0:
+			return unix.EROFS
+		case bytes > 0 && total > 0 && free-bytes < min(total/100, maxReserve):
+			return unix.ENOSPC
+		}
+		return nil
+	})
+}

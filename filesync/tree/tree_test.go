@@ -1,0 +1,42 @@
+package tree
+
+import (
+	"errors"
+	"os"
+	"testing"
+)
+
+// A link can appear at any moment after a check, so each operation must refuse it by itself.
+func TestNoOperationFollowsALink(t *testing.T) {
+	inside, outside := t.TempDir(), t.TempDir()
+	d, err := Open(inside)
+	if err = errors.Join(err, os.WriteFile(outside+"/key", []byte("secret"), 0o600),
+		os.Symlink(outside, inside+"/dir"), os.Symlink(outside+"/key", inside+"/file")); err != nil {
+		t.Fatal(err)
+	}
+	defer d.Close()
+	meta, empty := Meta{Mode: 0o666, UID: -1, GID: -1}, func(*os.File) error { return nil }
+	failed := func(_ any, err error) error { return err }
+	for name, err := range map[string]error{
+		"read a link":      failed(d.Read("file")),
+		"read below":       failed(d.Read("dir/key")),
+		"read above":       failed(d.Read("../002/key")),
+		"read absolute":    failed(d.Read(outside + "/key")),
+		"list":             failed(d.List("dir")),
+		"stat below":       failed(d.Stat("dir/key")),
+		"open exactly":     failed(OpenExactly(inside + "/dir")),
+		"create on a link": d.Create("file", meta, empty),
+		"create below":     d.Create("dir/new", meta, empty),
+		"change a link":    d.SetMeta("file", meta),
+		"change below":     d.SetMeta("dir/key", meta),
+		"rename below":     d.Rename("dir/key", "dir/other", true),
+		"remove below":     d.Remove("dir/key"),
+	} {
+		if err == nil {
+			t.Errorf("%s: succeeded", name)
+		}
+	}
+	if info, err := os.Stat(outside + "/key"); err != nil || info.Mode() != 0o600 || info.Size() != 6 {
+		t.Errorf("the file outside: %v, %v", info, err)
+	}
+}

@@ -1,0 +1,221 @@
+// Package versions keeps what syncing replaces or removes in a folder, so that it can be restored.
+// A version of NAME is the plain file ORIGIN/NAME~TIME, with its owner, mode and time.
+package versions
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// The origins of a version.
+const (
+	Replaced = "replaced" // the cluster had it; Prune removes it in time
+	Local    = "local"    // only this node had it; it stays for ever
+)
+
+const (
+	timeFormat = "20060102-150405.000000000" // in UTC
+	maxBase    = 255 - len("~"+timeFormat)
+	partial    = ".partial-"
+)
+
+// Store holds the versions of one folder. It is safe for concurrent use.
+type Store struct {
+	Dir       string
+	Ownership bool // the process may give files to other users
+
+	pruning sync.RWMutex
+}
+
+// Version is one kept file, directory or symbolic link.
+type Version struct {
+	ID     string // its name in the store
+	Name   string // its name in the folder
+	Origin string
+	Kept   time.Time
+	tree.Info
+}
+
+// id returns the name of a version. A file whose name leaves no room for the time becomes
+// NAME/~TIME.
+func id(origin, name string, at time.Time) string {
+	if len(path.Base(name)) > maxBase {
+		name += "/"
+	}
+	return origin + "/" + name + "~" + at.UTC().Format(timeFormat)
+}
+
+func parse(id string) (v Version, ok bool) {
+	origin, rest, _ := strings.Cut(id, "/")
+	i := strings.LastIndexByte(rest, '~')
+	if i < 0 {
+		return v, false
+	}
+	at, err := time.Parse(timeFormat, rest[i+1:])
+	return Version{ID: id, Name: path.Clean(rest[:i]), Origin: origin, Kept: at}, err == nil
+}
+
+// Keep copies a name out of the folder and returns the ID of the copy. The copy is durable only
+// after Sync. It copies instead of moving, because the name must never be missing in the folder.
+func (s *Store) Keep(folder *tree.Dir, name, origin string) (string, error) {
+	s.pruning.RLock()
+	defer s.pruning.RUnlock()
+	to := id(origin, name, time.Now())
+	if err := s.copy(folder, name, to); err != nil {
+		return "", fmt.Errorf("keep the previous version: %w", err)
+	}
+	return to, nil
+}
+
+func (s *Store) copy(folder *tree.Dir, name, to string) error {
+	info, err := folder.Stat(name)
+	if err != nil {
+		return err
+	}
+	if !s.Ownership {
+		info.UID, info.GID = -1, -1
+	}
+	store, err := s.open()
+	if err != nil {
+		return err
+	}
+	defer store.Close()
+	if err := errors.Join(store.CheckRoom(info.Allocated), mkdirAll(store, path.Dir(to))); err != nil {
+		return err
+	}
+	temp := path.Join(path.Dir(to), partial+rand.Text())
+	err = store.Create(temp, info.Meta, func(f *os.File) error { return folder.CopyTo(f, name) })
+	if err == nil {
+		err = store.Rename(temp, to, false)
+	}
+	if err != nil {
+		_ = store.Remove(temp) // or Prune does
+	}
+	return err
+}
+
+func (s *Store) open() (*tree.Dir, error) {
+	if err := os.MkdirAll(s.Dir, 0o700); err != nil {
+		return nil, err
+	}
+	return tree.Open(s.Dir)
+}
+
+func mkdirAll(store *tree.Dir, dir string) error {
+	if _, err := store.Stat(dir); dir == "." || !tree.IsMissing(err) {
+		return err
+	}
+	if err := mkdirAll(store, path.Dir(dir)); err != nil {
+		return err
+	}
+	if err := store.Create(dir, tree.Meta{Mode: fs.ModeDir | 0o700, UID: -1, GID: -1}, nil); !errors.Is(err, fs.ErrExist) {
+		return err
+	}
+	return nil
+}
+
+// Sync makes versions durable.
+func (s *Store) Sync(ids ...string) error {
+	if len(ids) == 0 {
+		return nil
+	}
+	names := map[string]bool{".": true}
+	for _, id := range ids {
+		for ; !names[id]; id = path.Dir(id) {
+			names[id] = true
+		}
+	}
+	store, err := s.open()
+	if err != nil {
+		return err
+	}
+	defer store.Close()
+	return store.Sync(names)
+}
+
+// Read opens the data of a version.
+func (s *Store) Read(id string) (*os.File, error) {
+	store, err := s.open()
+	if err != nil {
+		return nil, err
+	}
+	defer store.Close()
+	return store.Read(id)
+}
+
+// List returns the versions of the names that match, oldest first.
+func (s *Store) List(match func(name string) bool) (list []Version, err error) {
+	err = s.walk(func(store *tree.Dir, id string) (err error) {
+		v, ok := parse(id)
+		if !ok || !match(v.Name) {
+			return nil
+		}
+		if v.Info, err = store.Stat(id); tree.IsMissing(err) {
+			return nil // pruned meanwhile
+		}
+		list = append(list, v)
+		return err
+	})
+	slices.SortFunc(list, func(a, b Version) int { return a.Kept.Compare(b.Kept) })
+	return list, err
+}
+
+// walk visits everything in the store in reverse order of the names: files before their
+// directory, and the versions of a name from the newest to the oldest.
+func (s *Store) walk(visit func(store *tree.Dir, id string) error) error {
+	store, err := s.open()
+	if err != nil {
+		return err
+	}
+	defer store.Close()
+	var ids []string
+	err = filepath.WalkDir(s.Dir, func(file string, _ fs.DirEntry, err error) error {
+		if id, below := strings.CutPrefix(file, s.Dir+"/"); below {
+			ids = append(ids, id)
+		}
+		if tree.IsMissing(err) {
+			return nil
+		}
+		return err
+	})
+	for _, id := range slices.Backward(ids) {
+		err = errors.Join(err, visit(store, id))
+	}
+	return err
+}
+
+// Prune removes the replaced versions that were kept before a time, and of each name all but the
+// newest count. It also removes empty directories, and copies that a crash has interrupted.
+func (s *Store) Prune(before time.Time, count int) error {
+	newer, used := map[string]int{}, map[string]bool{}
+	return s.walk(func(store *tree.Dir, id string) error {
+		v, isVersion := parse(id)
+		if isVersion && v.Origin == Replaced {
+			newer[v.Name]++
+		}
+		if used[id] || isVersion && (v.Origin != Replaced || newer[v.Name] <= count && !v.Kept.Before(before)) {
+			used[path.Dir(id)] = true
+			return nil
+		}
+		if isVersion {
+			return store.Remove(id)
+		}
+		// Keep may be using this directory or this partial copy; then it is left for next time.
+		if info, err := store.Stat(id); err == nil && (info.Mode.IsDir() || strings.HasPrefix(path.Base(id), partial)) && s.pruning.TryLock() {
+			defer s.pruning.Unlock()
+			_ = store.Remove(id) // fails if a version has arrived in it
+		}
+		return nil
+	})
+}

@@ -1,0 +1,39 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/services/unitfile"
+	"github.com/understudy-ha/understudy/statefile"
+)
+
+// PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on.
+// Its unit makes everything else read-only. It may be repeated.
+func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) {
+	if h.Config.Services.Manager == "exec" || h.Record.Node.Name == "" {
+		return false, nil
+	}
+	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Service]\n"
+	for _, f := range h.Config.Files {
+		text += "ReadWritePaths=" + unitfile.Quote("-"+f.Path) + "\n"
+	}
+	file := foldersDropIn(h)
+	if old, err := os.ReadFile(file); err == nil && string(old) == text {
+		return false, nil
+	}
+	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
+		return false, fmt.Errorf("let file-sync write to its folders: %w", err)
+	}
+	if err := statefile.WriteText(file, []byte(text), 0o644); err != nil {
+		return false, err
+	}
+	return true, h.Units().Reload(ctx)
+}
+
+func foldersDropIn(h *node.Host) string {
+	return filepath.Join(h.Layout.Units, "understudy-file-sync.service.d", "understudy.conf")
+}
