@@ -19,6 +19,7 @@ type Answer struct {
 	Complete Tri      `json:"complete"`          // its data directory is a whole copy
 	Problem  string   `json:"problem,omitempty"` // why it cannot be active now; empty: it can
 	Files    Tri      `json:"files"`             // it has every file of the last active
+	Lacks    int      `json:"lacks,omitempty"`   // how many changes of files it lacks
 	Seen     LSN      `json:"seen,omitempty"`    // end of the last active's WAL, as far as it was told
 
 	// Line is the epoch of the promotion that made its timeline, unless that
@@ -331,6 +332,7 @@ func preference(b Ballot, x, y Answer) int {
 		cmp.Compare(y.Position.LSN, x.Position.LSN),
 		first(b.Target),
 		cmp.Compare(y.Files, x.Files),
+		cmp.Compare(x.Lacks, y.Lacks),
 		first(b.View.Options("").Get("preferred_primary")),
 		cmp.Compare(b.View.Options(y.Node).Int("priority"), b.View.Options(x.Node).Int("priority")),
 		strings.Compare(x.Node, y.Node))
@@ -344,10 +346,10 @@ func why(b Ballot, won, lost Answer) string {
 	if won.Node == b.Target {
 		return won.Node + " was asked for"
 	}
-	if won.Files > lost.Files {
+	if won.Files > lost.Files || won.Lacks < lost.Lacks {
 		return "it may lack files that " + won.Node + " has"
 	}
-	return fmt.Sprintf("equal, but %s comes first by preference, priority, files or name", won.Node)
+	return fmt.Sprintf("equal, but %s comes first by preference, priority or name", won.Node)
 }
 
 func missing(s SyncSet, answered []string) string {

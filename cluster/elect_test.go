@@ -76,11 +76,21 @@ var elections = map[string]struct {
 		b.Answers = []Answer{sound("a", 300), sound("b", 200), sound("c", 100)}
 		b.Answers[0].Problem, b.Answers[1].Problem = "its unit x does not run", "its unit x does not run"
 	}, "", "that no electable node has"},
-	"no_failover is respected":                          {func(b *Ballot) { option(*b, "b", "no_failover", "true"); b.Answers[1].Position.LSN = 200 }, "c", ""},
-	"among equals the preferred primary":                {func(b *Ballot) { option(*b, "", "preferred_primary", "c"); b.Answers[1].Position.LSN = 200 }, "c", ""},
-	"preferred, but behind":                             {func(b *Ballot) { option(*b, "", "preferred_primary", "c") }, "b", ""},
-	"among equals the higher priority":                  {func(b *Ballot) { option(*b, "c", "priority", "200"); b.Answers[1].Position.LSN = 200 }, "c", ""},
-	"among equals the one with all files":               {func(b *Ballot) { b.Answers[1].Files = Yes; b.Answers[1].Position.LSN = 200 }, "c", ""},
+	"no_failover is respected":            {func(b *Ballot) { option(*b, "b", "no_failover", "true"); b.Answers[1].Position.LSN = 200 }, "c", ""},
+	"among equals the preferred primary":  {func(b *Ballot) { option(*b, "", "preferred_primary", "c"); b.Answers[1].Position.LSN = 200 }, "c", ""},
+	"preferred, but behind":               {func(b *Ballot) { option(*b, "", "preferred_primary", "c") }, "b", ""},
+	"among equals the higher priority":    {func(b *Ballot) { option(*b, "c", "priority", "200"); b.Answers[1].Position.LSN = 200 }, "c", ""},
+	"among equals the one with all files": {func(b *Ballot) { b.Answers[1].Files = Yes; b.Answers[1].Position.LSN = 200 }, "c", ""},
+	"all files weigh more than priority and preference": {func(b *Ballot) {
+		option(*b, "b", "priority", "200")
+		option(*b, "", "preferred_primary", "b")
+		b.Answers[1].Files, b.Answers[1].Position.LSN = Yes, 200
+	}, "c", ""},
+	"under uploads, the one that lacks fewer files": {func(b *Ballot) {
+		option(*b, "b", "priority", "200")
+		b.Answers[0].Lacks, b.Answers[1].Lacks, b.Answers[1].Position.LSN = 3000, 1, 200
+	}, "c", ""},
+	"the newest WAL wins without all files":             {func(b *Ballot) { b.Answers[1].Files = Yes }, "b", ""},
 	"among equals the first name":                       {func(b *Ballot) { b.Answers[1].Position.LSN = 200 }, "b", ""},
 	"a hand-over goes to its target":                    {func(b *Ballot) { b.Target = "c"; b.Answers[1].Position.LSN = 200 }, "c", ""},
 	"a hand-over never goes to a target that is behind": {func(b *Ballot) { b.Target = "c" }, "b", ""},

@@ -20,6 +20,7 @@ type FilesReport struct {
 	Peers    map[string]FilesLag `json:"peers,omitempty"`    // what each peer lacks of this node's files
 	Problem  string              `json:"problem,omitempty"`  // why syncing fails
 	Warnings []string            `json:"warnings,omitempty"` // what an operator should look at
+	Unmerged []string            `json:"unmerged,omitempty"` // former active nodes whose last files may be missing
 	PID      int                 `json:"pid,omitempty"`
 	At       time.Time           `json:"at"`
 }
@@ -29,6 +30,14 @@ type FilesReport struct {
 func (r FilesReport) KeepsUp() bool {
 	const normalLag = 5 * time.Second
 	return r.Problem == "" && (r.Complete == Yes || r.Complete == No && r.Lacks.Changes > 0 && r.Lacks.Age() < normalLag)
+}
+
+// ForElection returns what an election compares. A node whose syncing fails ranks last.
+func (r FilesReport) ForElection() (complete Tri, lacks int) {
+	if r.Problem != "" {
+		return Unknown, 0
+	}
+	return r.Complete, r.Lacks.Changes
 }
 
 // FilesLag is what one node lacks of another node's changes.

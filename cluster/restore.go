@@ -12,11 +12,13 @@ import (
 func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []FileVersion) {
 	all = slices.Clone(all)
 	slices.SortStableFunc(all, func(a, b FileVersion) int { return a.Replaced.Compare(b.Replaced) })
+	// Changes that were made on a standby count only if there is nothing else to restore.
+	onlyLocal := !slices.ContainsFunc(all, func(v FileVersion) bool { return !v.Local && path.Contains(v.Path) })
 	chosen, found := map[FilePath]FileVersion{}, false
 	for _, v := range withoutLateCopies(all) {
 		_, taken := chosen[v.Path]
 		switch {
-		case v.Local && !v.Mode.IsDir() && v.Path != path: // the cluster never had it
+		case v.Local && !v.Mode.IsDir() && !onlyLocal:
 		case at.IsZero(), !taken && v.Replaced.After(at) && !v.Written.After(at):
 			chosen[v.Path], found = v, found || path.Contains(v.Path)
 		}

@@ -50,6 +50,9 @@ func TestLoadNamesWhatIsWrong(t *testing.T) {
 		"host name as address": {"node: {address: alpha.example}\n", "node.address"},
 		"unknown kind":         {"node: {kind: witness}\n", "node.kind"},
 		"unknown manager":      {"services: {manager: init.d}\n", "services.manager"},
+		"relative folder":      {"files: [{path: srv/app}]\n", "absolute"},
+		"folder with our keys": {"files: [{path: /etc}]\n", "overlaps /etc/understudy"},
+		"folder in a folder":   {"files: [{path: /srv/app}, {path: /srv/app/cache}]\n", "overlaps /srv/app"},
 		"no port":              {"status: {listen: localhost}\n", "status.listen"},
 		"port out of range":    {"api: {listen: ':70000'}\n", "api.listen"},
 	} {

@@ -54,11 +54,13 @@ func shutDown(t *testing.T, g *group) {
 	before, began := g.healthy(t, "node1", 3), time.Now()
 	from := before.Standbys()[0]
 	after := g.underWrites(t, func() {
+		fresh := g.upload(t, before.Active, "before-shutdown", 51)
 		g.must(t, "stop", before.Active)
 		// The other one is active already when the node is down.
 		if s := g.statusOf(t, from); s.Active == "" || s.Epoch != before.Epoch+1 {
 			t.Errorf("%q is active in epoch %d", s.Active, s.Epoch)
 		}
+		fresh.areOn(t, g.activeNow(t, from))
 		eventually(t, "the hand-over is among the events", func() error {
 			if found := g.eventsSince(t, from, before.Active, "handover", began); len(found) != 1 {
 				return fmt.Errorf("%v", found)

@@ -29,6 +29,7 @@ type nodeJSON struct {
 	Epoch    uint64            `json:"epoch"`
 	Version  string            `json:"version"`
 	Options  map[string]string `json:"options"`
+	Files    map[string]any    `json:"files"`
 }
 
 // TestTrio lives through what may happen to a cluster of three, one after the
@@ -79,7 +80,7 @@ func keys(t *testing.T, raw json.RawMessage) []string {
 
 func show(t *testing.T, g *group) {
 	for _, raw := range ask[[]json.RawMessage](t, g, "node2", "nodes", "list") {
-		if got, want := keys(t, raw), []string{"checks", "epoch", "host_ip", "kind", "lag_bytes", "name", "options", "state", "timeline", "version"}; !slices.Equal(got, want) {
+		if got, want := keys(t, raw), []string{"checks", "epoch", "files", "host_ip", "kind", "lag_bytes", "name", "options", "state", "timeline", "version"}; !slices.Equal(got, want) {
 			t.Errorf("nodes list has %v, not %v", got, want)
 		}
 		var n nodeJSON

@@ -205,10 +205,10 @@ func TestOwnersAreReplicatedAndSetuidIsNot(t *testing.T) {
 	a.write("dir/x", "1")
 	a.sendTo(b)
 	for _, name := range []string{"dir", "dir/x"} {
-		ok(t, errors.Join(os.Chown(a.path(name), 65534, 54321), os.Chmod(a.path(name), os.ModeSetuid|0o750)))
+		ok(t, errors.Join(os.Chown(a.path(name), 65534, 54321), os.Chmod(a.path(name), os.ModeSetuid|os.ModeSticky|0o750)))
 		a.sendTo(b)
 		var s syscall.Stat_t
-		if err := syscall.Stat(b.path(name), &s); err != nil || s.Uid != 65534 || s.Gid != 54321 || s.Mode&0o7777 != 0o750 {
+		if err := syscall.Stat(b.path(name), &s); err != nil || s.Uid != 65534 || s.Gid != 54321 || s.Mode&0o7777 != 0o1750 {
 			t.Errorf("%s: %+v, %v", name, s, err)
 		}
 	}
@@ -256,5 +256,35 @@ func TestNothingIsTakenFromARunner(t *testing.T) {
 			t.Errorf("%s has %v", target.name, target.contents())
 		}
 		target.stop()
+	}
+}
+
+func TestAnOldCopyOfTheFolderRevertsNothing(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("x", "old")
+	ok(t, os.CopyFS(a.path("../copy"), os.DirFS(a.path("."))))
+	a.write("x", "new")
+	a.write("later", "upload")
+	a.sendTo(b)
+	want := a.contents()
+	a.stop()
+	ok(t, errors.Join(os.Rename(a.path("."), a.path("../unmounted")), os.Rename(a.path("../copy"), a.path("."))))
+	a.run()
+	st.recorded(t, "was replaced")
+	allHave(t, want, a, b)
+}
+
+func TestAMountInsideAFolderIsRefused(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	_, a, b := pair(t)
+	a.write("disk/x", "1")
+	a.sendTo(b)
+	a.stop()
+	mount(t, a.path("disk"), 0, "")
+	a.run()
+	if err := a.wait(time.Minute, b); !errors.Is(err, errOtherFileSystem) || b.read("disk/x") != "1" {
+		t.Errorf("b has %v after: %v", b.contents(), err)
 	}
 }

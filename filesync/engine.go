@@ -4,8 +4,11 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"path/filepath"
 	"sync"
 	"time"
+
+	lru "github.com/hashicorp/golang-lru/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -16,10 +19,11 @@ type Engine struct {
 	opts    Options
 	folders []*folder
 	network *network
-	role    role
+	role    *role
 	events  *events
 	owners  *owners
-	changed broadcast // an index, a peer or the role has changed
+	hot     *lru.Cache[string, []byte] // blocks by their hash; see hotBlocks
+	changed broadcast                  // an index, a peer or the role has changed
 
 	cancel  context.CancelFunc
 	running sync.WaitGroup
@@ -38,6 +42,8 @@ func Open(o Options) (*Engine, error) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{opts: o, cancel: cancel, owners: &owners{enabled: o.Ownership}}
+	e.role = openRole(filepath.Join(o.StateDir, "index", "role.json"), o.Logger)
+	e.hot, _ = lru.New[string, []byte](hotBlocks) // fails only for a size below 1
 	e.events = newEvents(o.Name, func(message string) { o.Record(e.role.get().epoch, message) })
 	for _, f := range o.Folders {
 		e.folders = append(e.folders, newFolder(e, f))

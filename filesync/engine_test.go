@@ -20,6 +20,9 @@ func running(t *testing.T, names ...string) (*store, []*site) {
 		x.run()
 	}
 	inSync(t, 1, s...)
+	for i, x := range s {
+		x.sendTo(slices.Delete(slices.Clone(s), i, i+1)...)
+	}
 	return st, s
 }
 
@@ -46,6 +49,7 @@ func TestChangesOfTheActiveReachAll(t *testing.T) {
 	has(t, "big.bin", a.read("big.bin"), b, c)
 	inSync(t, 1, a, b, c)
 
+	a.sendTo(b, c)
 	a.write("notes/one.txt", "one, changed")
 	ok(t, os.Rename(a.path("two.txt"), a.path("renamed.txt")))
 	ok(t, os.Remove(a.path("link")))

@@ -107,6 +107,12 @@ func TestAFailoverReportsThatFilesMayBeMissing(t *testing.T) {
 	a.write("unsent", "1")
 	st.activate("b", 2)
 	st.recorded(t, "written on a may be missing")
+	b.stop()
+	b.run()
+	inSync(t, 2, b)
+	if len(b.report().Warnings) != 1 {
+		t.Errorf("a restart ends the warning: %+v", b.report())
+	}
 	a.run()
 	eventually(t, "the warning ends", func() bool { return len(b.report().Warnings) == 0 })
 	if b.read("unsent") != "1" {
@@ -144,9 +150,13 @@ func TestWaitEndsWhileFilesKeepChanging(t *testing.T) {
 	log, err := os.Create(a.path("log"))
 	ok(t, err)
 	defer log.Close()
+	counter, err := os.Create(a.path("counter"))
+	ok(t, err)
+	defer counter.Close()
 	go func() {
 		for sleep(t.Context(), time.Millisecond, nil) {
 			_, _ = log.WriteString("one more line\n")
+			_, _ = counter.WriteAt([]byte(time.Now().String()), 0)
 		}
 	}()
 	for range 10 {
@@ -160,13 +170,13 @@ func TestWaitEndsWhileFilesKeepChanging(t *testing.T) {
 
 func TestAShutdownSendsTheLastFiles(t *testing.T) {
 	st, a, b := pair(t)
-	a.writeMany("uploads", 200)
-	st.activate("b", 2)
-	eventually(t, "a knows", func() bool { return a.report().Epoch == 2 })
-	ok(t, a.engine.Drain(t.Context()))
-	a.stop()
-	if !maps.Equal(a.contents(), b.contents()) {
-		t.Error("a stopped before b had its files")
+	for i, active := range []string{"a", "b"} { // without and with a hand-over
+		a.writeMany(active, 100)
+		st.activate(active, cluster.Epoch(i+1))
+		ok(t, a.engine.Drain(t.Context()))
+		if !maps.Equal(a.contents(), b.contents()) {
+			t.Errorf("a would stop before b has its files, with %s active", active)
+		}
 	}
 }
 

@@ -33,6 +33,7 @@ func (e *Engine) Follow(ctx context.Context, reg Registry, reportFile string) er
 	for running.Err() == nil {
 		changed := e.changed.next()
 		report, conditions := e.report()
+		e.role.save()
 		e.events.update(report, conditions)
 		if err := statefile.WriteMode(reportFile, report, 0o640); err != nil {
 			e.opts.Logger.Error("cannot write the report", "error", err)

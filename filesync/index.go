@@ -32,6 +32,8 @@ type record struct {
 	Inode   uint64             `json:"inode,omitempty"`
 	Stamp   uint64             `json:"stamp,omitempty"`
 	Written int64              `json:"written,omitempty"`
+	Held    bool               `json:"held,omitempty"`
+	Suspect bool               `json:"suspect,omitempty"`
 }
 
 func openIndex(file string) (*index, error) {
@@ -64,7 +66,8 @@ func (x *index) load() (entries []*replica.Entry, err error) {
 				return damaged(x.db.Path(), err)
 			}
 			entries = append(entries, &replica.Entry{
-				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version}, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
+				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version},
+				Held: r.Held, Suspect: r.Suspect, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
 				Content: replica.Content{Kind: r.Kind, Mode: r.Mode, Size: r.Size, ModTime: r.ModTime, Data: string(r.Data), Owner: owners.share(r.Owner)},
 			})
 			return nil
@@ -92,7 +95,7 @@ func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
 	if e.State == replica.Absent {
 		return b.Delete([]byte(e.Name))
 	}
-	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written})
+	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written, e.Held, e.Suspect})
 	if err != nil {
 		return err
 	}

@@ -54,7 +54,7 @@ func (j *job) change() change {
 }
 
 func (j *job) meta() tree.Meta {
-	m := tree.Meta{Mode: fs.FileMode(j.New.Mode).Perm()}
+	m := tree.Meta{Mode: fs.FileMode(j.New.Mode) & tree.Permissions}
 	m.UID, m.GID = j.session.engine.owners.resolve(j.New.Owner)
 	switch j.New.Kind {
 	case replica.File:

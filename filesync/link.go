@@ -3,6 +3,7 @@ package filesync
 import (
 	"context"
 	"crypto/tls"
+	"fmt"
 	"net"
 	"slices"
 	"sync"
@@ -21,8 +22,9 @@ const (
 	entriesPerPage = 500
 	serveParallel  = 32 // blocks
 
-	// readyLabel marks a folder that works, and whose whole index has been sent.
-	readyLabel = "ready"
+	// readyLabel marks a folder that works, and whose whole index has been sent. The epoch that
+	// the sender knows follows it.
+	readyLabel = "ready in epoch "
 )
 
 // link speaks the Block Exchange Protocol with one peer. Each side announces its whole index and
@@ -73,16 +75,17 @@ func (r timeoutReader) Read(p []byte) (int, error) {
 }
 
 func (l *link) send() {
-	heartbeat := time.NewTicker(heartbeatEvery)
-	defer heartbeat.Stop()
+	tick := time.NewTicker(heartbeatEvery)
+	defer tick.Stop()
 	l.bep.ClusterConfig(&protocol.ClusterConfig{}, nil) // the protocol begins with one
 	var last []protocol.Folder
 	for due := true; ; {
 		changed := l.engine.changed.next()
+		label := fmt.Sprint(readyLabel, l.engine.role.get().epoch)
 		var ready []protocol.Folder
 		for _, f := range l.engine.folders {
 			if l.announce(f) {
-				ready = append(ready, protocol.Folder{ID: f.ID, Label: readyLabel})
+				ready = append(ready, protocol.Folder{ID: f.ID, Label: label})
 			}
 		}
 		if due || len(ready) != len(last) {
@@ -93,7 +96,7 @@ func (l *link) send() {
 		case <-l.ended:
 			return
 		case <-changed:
-		case <-heartbeat.C:
+		case <-tick.C:
 			due = true
 		}
 	}
@@ -118,9 +121,14 @@ func (l *link) announce(f *folder) (ready bool) {
 // The remaining methods implement protocol.Model. An error ends the connection, except in Request.
 
 func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConfig) error {
+	beat, readyFolders := heartbeat{at: time.Now()}, map[string]bool{}
+	for _, c := range config.Folders {
+		_, err := fmt.Sscanf(c.Label, readyLabel+"%d", &beat.epoch)
+		readyFolders[c.ID] = err == nil
+	}
 	all, changed := true, false
 	for _, f := range l.engine.folders {
-		ready := slices.ContainsFunc(config.Folders, func(c protocol.Folder) bool { return c.ID == f.ID && c.Label == readyLabel })
+		ready := readyFolders[f.ID]
 		f.with(func(r *replica.Replica) {
 			p := r.Peer(l.peer.name)
 			all, changed = all && ready, changed || p.Ready() != ready
@@ -128,7 +136,7 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 		})
 	}
 	if all {
-		l.peer.heard.Store(new(time.Now()))
+		l.peer.heard.Store(&beat)
 	}
 	if changed {
 		l.engine.changed.notify()
@@ -170,6 +178,10 @@ func (l *link) Request(_ protocol.Connection, r *protocol.Request) (protocol.Req
 	}
 	l.serving <- struct{}{}
 	answer := response{serving: l.serving}
+	if data, ok := l.engine.hot.Get(string(r.Hash)); ok {
+		answer.data = data
+		return answer, nil
+	}
 	root, err := tree.OpenExactly(f.Path)
 	if err == nil {
 		answer.data, err = readBlock(root, name, r.Offset, r.Size)

@@ -44,10 +44,14 @@ func (f *folder) createMarker() error {
 	return root.Sync(map[string]bool{".": true, dir: true, f.marker(): true})
 }
 
-// markerIsEmpty reports whether an operator has created the marker by hand, as explain advises.
-func (f *folder) markerIsEmpty() bool {
-	info, err := os.Lstat(path.Join(f.Path, f.marker()))
-	return err != nil || info.Size() == 0
+// markerInode identifies the folder: a copy has another one. It is zero for the empty marker that
+// explain advises to create.
+func (f *folder) markerInode() uint64 {
+	var s syscall.Stat_t
+	if err := syscall.Lstat(path.Join(f.Path, f.marker()), &s); err != nil || s.Size == 0 {
+		return 0
+	}
+	return s.Ino
 }
 
 // explain adds the remedy to an error of the whole folder.

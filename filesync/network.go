@@ -46,7 +46,13 @@ type peer struct {
 	inbound chan *tls.Conn
 	stop    func() // returns when the connection has ended
 	link    atomic.Pointer[link]
-	heard   atomic.Pointer[time.Time] // when it last said that all its folders are ready
+	heard   atomic.Pointer[heartbeat] // the last one in which all its folders were ready
+}
+
+// heartbeat says that a peer has announced all it had when it knew of an epoch.
+type heartbeat struct {
+	at    time.Time
+	epoch cluster.Epoch
 }
 
 func newNetwork(ctx context.Context, e *Engine) *network {
@@ -204,12 +210,12 @@ func (n *network) request(ctx context.Context, name string, r *protocol.Request)
 	return nil, errors.New(name + " is not connected")
 }
 
-// lastHeard returns when a peer last said that all its folders are ready, or the zero time.
-func (n *network) lastHeard(name string) time.Time {
+// lastHeard returns when a peer last said that all its folders are ready, if it ever has.
+func (n *network) lastHeard(name string) heartbeat {
 	if p := n.all()[name]; p != nil && p.heard.Load() != nil {
 		return *p.heard.Load()
 	}
-	return time.Time{}
+	return heartbeat{}
 }
 
 // managers returns the names of the other managers, sorted.

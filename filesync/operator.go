@@ -159,11 +159,6 @@ func (e *Engine) Restore(v cluster.FileVersion, data io.Reader, overwrite bool) 
 		return false, nil
 	case exists && now.Mode.IsDir() != v.Mode.IsDir():
 		return false, fmt.Errorf("%s is in the way; move it away and repeat the command", v.Path)
-	case exists:
-		id, err := s.versions.Keep(root, name, versions.Replaced)
-		if err = errors.Join(err, s.versions.Sync(path.Clean(id))); err != nil {
-			return false, err
-		}
 	}
 	temp := s.tempName(name)
 	defer root.Remove(temp) // if it was not renamed
@@ -175,6 +170,15 @@ func (e *Engine) Restore(v cluster.FileVersion, data io.Reader, overwrite bool) 
 		return errors.Join(err, file.Sync())
 	}); err != nil {
 		return false, err
+	}
+	if exists {
+		id, err := s.versions.Keep(root, name, versions.Replaced)
+		if err == nil {
+			err = s.versions.Sync(id)
+		}
+		if err != nil {
+			return false, err
+		}
 	}
 	return true, root.Rename(temp, name, exists)
 }

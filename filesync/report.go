@@ -70,13 +70,14 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	case folders.broken:
 		r.Complete = cluster.No
 	case folders.scanning:
-	case r.Sending, active.ready, compared && time.Since(e.network.lastHeard(role.active)) < trustFor:
-		r.Complete = cluster.TriOf(r.Lacks.Changes == 0 && folders.unversioned == 0)
+	case r.Sending, active.ready, compared && time.Since(e.network.lastHeard(role.active).at) < trustFor:
+		r.Complete = cluster.TriOf(r.Lacks.Changes == 0 && (r.Sending || folders.unversioned == 0))
 	}
 	r.Problem = strings.Join(folders.problems, "; ")
 	conditions := folders.held
 	if unmerged := e.unmerged(role, peers); r.Sending {
 		conditions = append(conditions, unmerged...)
+		r.Unmerged = slices.Sorted(maps.Keys(e.role.get().Unmerged))
 	}
 	for _, c := range conditions {
 		r.Warnings = append(r.Warnings, c.message)
@@ -123,19 +124,19 @@ func (e *Engine) folderStatus() (status folderStatus) {
 
 // unmerged describes the former active nodes that went away with files that may be nowhere else.
 func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []condition) {
-	for _, name := range slices.Sorted(maps.Keys(role.unmerged)) {
-		takeover, heard := role.unmerged[name], e.network.lastHeard(name)
+	for _, name := range slices.Sorted(maps.Keys(role.Unmerged)) {
+		takeover, heard := role.Unmerged[name], e.network.lastHeard(name)
 		p, compared := peers[name]
-		if compared && p.here.Changes == 0 && (takeover.planned || heard.After(takeover.at)) || len(e.folders) == 0 {
+		if compared && p.here.Changes == 0 && (takeover.Planned || heard.epoch >= takeover.Epoch) || len(e.folders) == 0 {
 			e.role.merged(name)
 			continue
 		}
-		if time.Since(takeover.at) < silenceTimeout {
+		if time.Since(takeover.At) < silenceTimeout {
 			continue
 		}
 		message := "the last files that were written on " + name + " may be missing"
-		if !heard.IsZero() && heard.Before(takeover.at) {
-			message += " (from about " + heard.Format(time.DateTime+" MST") + " on)"
+		if !heard.at.IsZero() && heard.at.Before(takeover.At) {
+			message += " (from about " + heard.at.Format(time.DateTime+" MST") + " on)"
 		}
 		if p.here.Changes > 0 {
 			message += fmt.Sprintf(". Known to be missing: %s", p.here)

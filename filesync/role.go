@@ -1,39 +1,66 @@
 package filesync
 
 import (
+	"errors"
+	"io/fs"
+	"log/slog"
 	"maps"
+	"reflect"
 	"sync"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/statefile"
 )
 
-// role remembers who is active, and who was.
+// role remembers who is active, and who was. It is safe for concurrent use.
 type role struct {
+	file string
+	log  *slog.Logger
+
 	mu    sync.Mutex
 	state roleState
+	saved roleHistory
 }
 
 type roleState struct {
-	active   string // the node that last took the leader lock
-	current  bool   // Consul can be read, so active is up to date
-	epoch    cluster.Epoch
-	handOver bool // the active node is handing over
-	// unmerged are the former active nodes whose last files may not have arrived.
-	unmerged map[string]takeover
+	active  string // the node that last took the leader lock; empty before the first view
+	current bool   // Consul can be read, so active is up to date
+	epoch   cluster.Epoch
+	roleHistory
+}
+
+// roleHistory survives a restart, so that a warning about missing files does.
+type roleHistory struct {
+	LastActive string `json:"last_active"`
+	HandOver   bool   `json:"hand_over"` // LastActive was handing over
+	// Unmerged are the former active nodes whose last files may not have arrived.
+	Unmerged map[string]takeover `json:"unmerged"`
 }
 
 // takeover is how an active node was replaced.
 type takeover struct {
-	at      time.Time
-	planned bool
+	At      time.Time     `json:"at"`
+	Epoch   cluster.Epoch `json:"epoch"` // of its successor
+	Planned bool          `json:"planned"`
+}
+
+func openRole(file string, log *slog.Logger) *role {
+	history, err := statefile.Read[roleHistory](file)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		log.Warn("cannot tell whose files may be missing", "error", err)
+	}
+	if history.Unmerged == nil {
+		history.Unmerged = map[string]takeover{}
+	}
+	return &role{file: file, log: log, state: roleState{roleHistory: history}}
 }
 
 func (r *role) get() roleState {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := r.state
-	s.unmerged = maps.Clone(s.unmerged)
+	s.Unmerged = maps.Clone(s.Unmerged)
 	return s
 }
 
@@ -44,14 +71,12 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 	if s.current = v.Info != nil; !s.current {
 		return
 	}
-	if s.unmerged == nil {
-		s.unmerged = map[string]takeover{}
+	s.active, s.epoch = v.Leader.Node, v.Leader.Epoch
+	if s.LastActive != s.active && s.LastActive != self {
+		s.Unmerged[s.LastActive] = takeover{now, s.epoch, s.HandOver}
 	}
-	if s.active != v.Leader.Node && s.active != self {
-		s.unmerged[s.active] = takeover{now, s.handOver}
-	}
-	s.active, s.epoch, s.handOver = v.Leader.Node, v.Leader.Epoch, v.Leader.Yields
-	maps.DeleteFunc(s.unmerged, func(name string, _ takeover) bool {
+	s.LastActive, s.HandOver = s.active, v.Leader.Yields
+	maps.DeleteFunc(s.Unmerged, func(name string, _ takeover) bool {
 		_, member := v.Nodes[name]
 		return !member || name == s.active
 	})
@@ -60,5 +85,18 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 func (r *role) merged(node string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	delete(r.state.unmerged, node)
+	delete(r.state.Unmerged, node)
+}
+
+// save writes the history if it has changed. Only one goroutine may call it.
+func (r *role) save() {
+	history := r.get().roleHistory
+	if reflect.DeepEqual(history, r.saved) {
+		return
+	}
+	if err := statefile.Write(r.file, history); err != nil {
+		r.log.Warn("cannot record whose files may be missing", "error", err)
+		return
+	}
+	r.saved = history
 }

@@ -1,9 +1,11 @@
 package filesync
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"hash/fnv"
+	"io"
 	"maps"
 	"path"
 	"slices"
@@ -23,6 +25,7 @@ type scan struct {
 	*session
 	hashLarge     bool // otherwise it leaves large files to their own queue
 	missingIsLost bool // a missing file was not deleted by the application
+	mayBeOld      bool // a known file that differs was not changed by the application
 
 	root  *tree.Dir
 	batch []finding
@@ -38,6 +41,16 @@ type finding struct {
 	content replica.Content
 	info    tree.Info
 }
+
+// errOtherFileSystem refuses a mount point, because its unmounting would look like a removal.
+var errOtherFileSystem = errors.New("it is another file system; mount it elsewhere as a folder of its own, or ignore it")
+
+// A small file that changes again within hotFor may never be the same when a peer asks for it. So
+// the last hotBlocks blocks of such files are served from memory, as they were hashed.
+const (
+	hotFor    = 10 * time.Second
+	hotBlocks = 256
+)
 
 // clockTick is the longest time for which the kernel gives all writes the same ctime.
 const clockTick = 10 * time.Millisecond
@@ -113,6 +126,9 @@ func (s *scan) run(names map[string]bool) (err error) {
 func (s *scan) visit(name string, deep bool) error {
 	old := s.entry(name)
 	info, stamp, err := s.stat(s.root, name)
+	if info.Mode.IsDir() && info.ID.Device != s.rootID.Device {
+		err = errOtherFileSystem
+	}
 	if err == nil && name != "." && stamp != old.Stamp {
 		err = s.examine(finding{name: name, old: old, stamp: stamp, info: info})
 	}
@@ -180,7 +196,7 @@ func (s *scan) list(name string) ([]string, error) {
 // examine reads the content of a name that has changed, and adds it to the batch.
 func (s *scan) examine(f finding) (err error) {
 	info := f.info
-	f.content = replica.Content{Mode: uint32(info.Mode.Perm()), Owner: f.old.Owner}
+	f.content = replica.Content{Mode: uint32(info.Mode & tree.Permissions), Owner: f.old.Owner}
 	if uid, gid := s.engine.owners.resolve(f.old.Owner); uid != info.UID || gid != info.GID {
 		f.content.Owner = s.engine.owners.byNumber(info.UID, info.GID)
 	}
@@ -199,7 +215,8 @@ func (s *scan) examine(f finding) (err error) {
 			time.Sleep(clockTick - age)
 		}
 		f.content.Size, f.content.ModTime = info.Size, info.ModTime.UnixNano()
-		if f.content.Data, err = s.hash(f.name, info.Size); err != nil {
+		hot := info.Size < largeFile && info.Changed.Sub(time.Unix(0, f.old.Written)) < hotFor
+		if f.content.Data, err = s.hash(f.name, info.Size, hot); err != nil {
 			return err
 		}
 	}
@@ -208,18 +225,26 @@ func (s *scan) examine(f finding) (err error) {
 }
 
 // hash returns the block hashes of the first size bytes of a file.
-func (s *scan) hash(name string, size int64) (string, error) {
+func (s *scan) hash(name string, size int64, hot bool) (string, error) {
 	file, err := s.root.Read(name)
 	if err != nil {
 		return "", err
 	}
 	defer file.Close()
-	blocks, err := scanner.Blocks(s.ctx, file, protocol.BlockSize(size), size, nil, false)
+	var from io.Reader = file
+	var snapshot bytes.Buffer
+	if hot {
+		from = io.TeeReader(file, &snapshot)
+	}
+	blocks, err := scanner.Blocks(s.ctx, from, protocol.BlockSize(size), size, nil, false)
 	if err != nil {
 		return "", err
 	}
 	if last := blocks[len(blocks)-1]; last.Offset+int64(last.Size) != size {
 		return "", syscall.ENOENT // it has shrunk: the file that was to be hashed is gone
+	}
+	for i := 0; hot && i < len(blocks); i++ {
+		s.engine.hot.Add(string(blocks[i].Hash), bytes.Clone(snapshot.Next(blocks[i].Size)))
 	}
 	return joinHashes(blocks), nil
 }
@@ -265,6 +290,7 @@ func (s *scan) entryFor(r *replica.Replica, f finding, byApplication bool) *repl
 	if f.stamp == 0 {
 		return r.NotFound(f.name, byApplication && !s.missingIsLost && !s.ignores(f.name, f.old.IsDir()))
 	}
+	byApplication = byApplication && (!s.mayBeOld || f.old.State == replica.Absent)
 	e := r.Found(f.name, f.content, byApplication)
 	e.Stamp, e.Inode = f.stamp, f.info.ID.Inode
 	if byApplication && !e.Version.Equal(f.old.Version) {

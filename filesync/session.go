@@ -26,7 +26,7 @@ const (
 	batchFiles = 1000
 	batchBytes = 32 << 20
 
-	// Of each replaced file, the newest keepCount versions stay for keepFor.
+	// Of each replaced file, up to keepCount versions stay for keepFor.
 	keepCount = 10
 	keepFor   = 7 * 24 * time.Hour
 )
@@ -80,7 +80,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 
 func (s *session) open() (err error) {
 	stateDir := s.engine.opts.StateDir
-	if s.terms, err = openTerms(filepath.Join(stateDir, "folders", s.ID+".json"), s.createMarker); err != nil {
+	if s.terms, err = openTerms(filepath.Join(stateDir, "folders", s.ID+".json"), s.folder); err != nil {
 		return err
 	}
 	if err := s.check(); err != nil {
@@ -94,28 +94,28 @@ func (s *session) open() (err error) {
 		return err
 	}
 	s.put(entries)
-	s.watcher = newWatcher(func(name string, deep bool) {
-		if !s.ignores(name, true) {
-			s.small.add(name, deep)
-		}
-	})
+	s.watcher = newWatcher(s.ignores, s.small.add)
 	return nil
 }
 
 // firstScan finds what has changed while nobody watched. A file that is gone counts as deleted
-// only if this node was active all that time, and the folder is still the same.
+// only if this node was active all that time. If the folder is another one than before, such as
+// an old copy or a new disk, what the other nodes have prevails.
 func (s *session) firstScan() error {
-	term := s.engine.opts.Term()
-	recreated := s.markerIsEmpty()
-	first := scan{session: s, hashLarge: true, missingIsLost: recreated || !s.terms.hasSeen(term)}
-	if err := first.run(map[string]bool{".": true}); err != nil || !recreated {
+	state := s.terms.get()
+	replaced := s.markerInode() != state.Marker
+	first := scan{session: s, hashLarge: true, mayBeOld: replaced, missingIsLost: replaced || s.engine.opts.Term().ID != state.Seen}
+	err := first.run(map[string]bool{".": true})
+	if err != nil || !replaced {
 		return err
 	}
 	// The folder was lost as a whole, so the removals that began that loss were not meant either.
-	if err := s.decide((*replica.Replica).RefuseRemovals); err != nil {
+	if err := errors.Join(s.decide((*replica.Replica).RefuseRemovals), s.createMarker()); err != nil {
 		return err
 	}
-	return s.createMarker()
+	s.engine.events.record(fmt.Sprintf("the folder %s on %s was replaced; it is repaired from the other nodes", s.Name, s.engine.opts.Name))
+	state.Marker = s.markerInode()
+	return s.terms.set(state)
 }
 
 func (s *session) every(interval time.Duration, do func() error) error {
@@ -202,6 +202,9 @@ func (s *session) flush(ctx context.Context) error {
 	s.watcher.drain()
 	if s.watcher.problem() != nil {
 		s.small.add(".", true)
+	}
+	for _, name := range s.unreadable.names() {
+		s.small.add(name, true)
 	}
 	if err := s.small.flush(ctx); err != nil {
 		return err

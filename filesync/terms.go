@@ -23,13 +23,15 @@ type terms struct {
 type termsState struct {
 	Seen   string `json:"seen"`   // the latest term in which the folder was watched
 	Closed string `json:"closed"` // the latest term whose files are all in the index
+	Marker uint64 `json:"marker"` // the inode of the marker in the folder that was watched
 }
 
-// openTerms reads the state of a folder. For a folder that is new on this node it calls setUp.
-func openTerms(file string, setUp func() error) (*terms, error) {
+// openTerms reads the state of a folder. A folder that is new on this node gets its marker.
+func openTerms(file string, f *folder) (*terms, error) {
 	state, err := statefile.Read[termsState](file)
 	if errors.Is(err, fs.ErrNotExist) {
-		if err = setUp(); err == nil {
+		if err = f.createMarker(); err == nil {
+			state.Marker = f.markerInode()
 			err = statefile.Keep(file, state)
 		}
 	}
@@ -55,8 +57,7 @@ func (t *terms) set(state termsState) error {
 	return nil
 }
 
-func (t *terms) isOpen(term cluster.Term) bool  { return term.Serving || term.ID != t.get().Closed }
-func (t *terms) hasSeen(term cluster.Term) bool { return term.ID == t.get().Seen }
+func (t *terms) isOpen(term cluster.Term) bool { return term.Serving || term.ID != t.get().Closed }
 
 // followTerms closes this node's term when another node has been active for LateWrites.
 func (s *session) followTerms() error {

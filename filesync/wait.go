@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -18,6 +19,26 @@ func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 	if len(e.folders) == 0 {
 		return nil
 	}
+	// A file that is renamed meanwhile needs another round under its new name.
+	before := e.renames()
+	if err := e.waitOnce(ctx, w); err != nil || e.renames() == before {
+		return err
+	}
+	return e.waitOnce(ctx, w)
+}
+
+// renames counts the renames of synced files so far.
+func (e *Engine) renames() (n uint64) {
+	for _, f := range e.folders {
+		if s, _ := f.state(); s != nil {
+			s.watcher.drain()
+			n += s.watcher.renames.Load()
+		}
+	}
+	return n
+}
+
+func (e *Engine) waitOnce(ctx context.Context, w cluster.FilesWait) error {
 	for _, f := range e.folders {
 		if err := f.catchUp(ctx, w.Removals); err != nil {
 			return fmt.Errorf("folder %s on %s: %w", f.Name, e.opts.Name, err)
@@ -30,7 +51,7 @@ func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 		}
 		done := 0
 		for _, node := range nodes {
-			if unsent.isDelivered(e.folders, node) {
+			if unsent.isDelivered(e.folders, node, w) {
 				done++
 			}
 		}
@@ -75,18 +96,18 @@ func (f *folder) catchUp(ctx context.Context, removals bool) error {
 // again is a new key, so it is compared again.
 type backlog map[*replica.Peer][]*replica.Entry
 
-func (b backlog) isDelivered(folders []*folder, node string) bool {
+func (b backlog) isDelivered(folders []*folder, node string, w cluster.FilesWait) bool {
 	delivered := true
 	for _, f := range folders {
 		f.with(func(r *replica.Replica) {
 			p := r.Peer(node)
-			if !p.Ready() {
+			if !p.Ready() || p.Runner && len(w.Nodes) == 0 {
 				delivered = false
 				return
 			}
 			entries, known := b[p]
 			if !known {
-				entries = p.Unsent()
+				entries = slices.DeleteFunc(p.Unsent(), func(e *replica.Entry) bool { return e.State == replica.Deleted && !w.Removals })
 			}
 			for len(entries) > 0 && p.Has(entries[0]) {
 				entries = entries[1:]
@@ -110,13 +131,20 @@ func (e *Engine) describeLag(nodes []string) string {
 	return strings.Join(parts, "; ")
 }
 
-// Drain waits until the active node has this node's files, as long as it is connected. A host
-// that shuts down after a hand-over calls it before Close.
+// Drain waits until the active node has this node's files. If this node is still the active one,
+// or cannot reach it, any manager will do. Drain gives up when none is connected.
 func (e *Engine) Drain(ctx context.Context) error {
-	active := e.role.get().active
-	for !e.opts.Runner && e.comparePeers()[active].ready && e.Report().Complete != cluster.Unknown {
-		try, cancel := context.WithTimeout(ctx, time.Second)
-		err := e.Wait(try, cluster.FilesWait{Count: 1, Nodes: []string{active}})
+	for !e.opts.Runner && !e.folderStatus().scanning {
+		peers := e.comparePeers()
+		nodes := slices.DeleteFunc(e.network.managers(), func(name string) bool { return !peers[name].ready })
+		if active := e.role.get().active; peers[active].ready {
+			nodes = []string{active}
+		}
+		if len(nodes) == 0 {
+			break
+		}
+		try, cancel := context.WithTimeout(ctx, 2*time.Second)
+		err := e.Wait(try, cluster.FilesWait{Count: 1, Nodes: nodes})
 		cancel()
 		if !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
 			return err

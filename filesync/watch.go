@@ -8,6 +8,7 @@ import (
 	"os"
 	"path"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -21,7 +22,9 @@ const collectFor = 15 * time.Millisecond
 // watcher reports the names that change in a folder. It uses inotify directly, because Engine.Wait
 // needs what the libraries for it do not offer: to know that no earlier change is still on its way.
 type watcher struct {
+	ignores func(name string, isDir bool) bool
 	changed func(name string, deep bool) // deep: also everything below the name
+	renames atomic.Uint64
 
 	mu     sync.Mutex
 	fd     int            // negative: there is no watch
@@ -34,8 +37,8 @@ const watchMask = unix.IN_CREATE | unix.IN_MODIFY | unix.IN_CLOSE_WRITE | unix.I
 	unix.IN_MOVE | unix.IN_DELETE | unix.IN_EXCL_UNLINK
 
 // newWatcher returns a watcher that watches nothing yet. The caller must run it.
-func newWatcher(changed func(name string, deep bool)) *watcher {
-	w := &watcher{changed: changed, dirs: map[int]string{}}
+func newWatcher(ignores func(name string, isDir bool) bool, changed func(name string, deep bool)) *watcher {
+	w := &watcher{ignores: ignores, changed: changed, dirs: map[int]string{}}
 	w.fd, w.err = unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	return w
 }
@@ -110,7 +113,10 @@ func (w *watcher) handle(wd int, mask uint32, base string) {
 		if known {
 			w.changed(dir, true)
 		}
-	case known && base != "":
+	case known && base != "" && !w.ignores(path.Join(dir, base), mask&unix.IN_ISDIR != 0):
+		if mask&unix.IN_MOVED_FROM != 0 {
+			w.renames.Add(1)
+		}
 		w.changed(path.Join(dir, base), mask&(unix.IN_CREATE|unix.IN_MOVE) != 0)
 	}
 }

@@ -121,7 +121,8 @@ func (h *Handler) redeem() {
 // answer tells the final position. The caller holds moving and has promised.
 func (h *Handler) answer(ctx context.Context, promise cluster.Epoch) (cluster.Answer, error) {
 	_, d, db := h.snapshot()
-	a := cluster.Answer{Node: h.Node, Epoch: promise, SystemID: db.SystemID, Seen: db.Seen, Files: h.Files().Complete, Side: d.Side}
+	a := cluster.Answer{Node: h.Node, Epoch: promise, SystemID: db.SystemID, Seen: db.Seen, Side: d.Side}
+	a.Files, a.Lacks = h.Files().ForElection()
 	pos, err := h.Replication.Detach(ctx)
 	if err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promise, err)

@@ -62,7 +62,8 @@ func (h *Handler) serves() bool {
 // describe completes an answer by what the node is and has.
 func (h *Handler) describe(ctx context.Context, a cluster.Answer) (cluster.Answer, error) {
 	view, d, db := h.snapshot()
-	a.Serving, a.Side, a.SystemID, a.Files = h.serves(), d.Side, db.SystemID, h.Files().Complete
+	a.Serving, a.Side, a.SystemID = h.serves(), d.Side, db.SystemID
+	a.Files, a.Lacks = h.Files().ForElection()
 	if a.Serving {
 		a.Position = db.Position
 	}

@@ -3,10 +3,14 @@ package main
 import (
 	"context"
 	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
 	"time"
 
 	"github.com/understudy-ha/understudy/checkrunner"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
@@ -93,3 +97,19 @@ var (
 	_ checkrunner.Units      = units{}
 	_ checkrunner.UnitEvents = units{}
 )
+
+// filesReport also looks for the marker of each folder. file-sync sees its folders through bind
+// mounts, which hide from it that a file system above a folder was unmounted.
+func filesReport(host *node.Host) (cluster.FilesReport, error) {
+	report, err := host.Files()
+	if err != nil || report.Problem != "" || report.Complete == cluster.Unknown {
+		return report, err
+	}
+	for _, f := range host.Config.Files {
+		id, _ := folders.ID(host.Layout.Root, f.Path) // file-sync would not run with a bad path
+		if _, err := os.Lstat(filepath.Join(f.Path, folders.Marker(id))); errors.Is(err, fs.ErrNotExist) {
+			report.Problem = "folder " + f.Path + ": its marker is missing. Mount its file system, and restart understudy-file-sync"
+		}
+	}
+	return report, nil
+}

@@ -24,7 +24,7 @@ func run(ctx context.Context, host *node.Host) error {
 		Node: host.Record.Node.Name, Kind: host.Record.Node.Kind,
 		Always: host.Config.Services.Always, Leader: host.Config.Services.Leader,
 		Poster: consul{host, reg}, Views: consul{host, reg}, Units: units{host.Units()},
-		Files:   host.Files,
+		Files:   func() (cluster.FilesReport, error) { return filesReport(host) },
 		Disk:    func() (int64, error) { return host.Helper().Probe(ctx) },
 		Storage: func(s cluster.StorageReport) error { return statefile.Write(host.Layout.Storage(), s) },
 		Logger:  host.Log,

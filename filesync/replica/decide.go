@@ -119,6 +119,8 @@ func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 func (r *Replica) decideOnActive(name string, mine *Entry) Step {
 	o, ok := r.bestOffer(name)
 	switch {
+	case mine.Suspect && !slices.ContainsFunc(r.peers, r.takesFrom):
+		return Step{Action: Later}
 	case !ok && mine.Unversioned():
 		return r.keep(name, mine, absent)
 	case !ok:
@@ -166,7 +168,7 @@ func take(action Action, mine *Entry, o offer) Step {
 
 func (r *Replica) keep(name string, mine, theirs *Entry) Step {
 	e := *mine
-	e.Name, e.Version = name, r.nextVersion(mine, theirs)
+	e.Name, e.Version, e.Suspect = name, r.nextVersion(mine, theirs), false
 	if e.State == Absent {
 		e.State = Deleted // its directory is a file here; resolveConflict has stored its data
 	}

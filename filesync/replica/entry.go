@@ -73,6 +73,8 @@ type Entry struct {
 	Inode   uint64 // tells a rename from the removal of one of several equal files
 	Stamp   uint64 // changes when the file on disk changes
 	Written int64  // when the application last wrote the file here, in Unix nanoseconds
+	Held    bool   // a removal that waits for an operator
+	Suspect bool   // unversioned, in the place of a version that another node may still have
 }
 
 // absent stands for every name without an entry.

@@ -66,9 +66,16 @@ func (r *Replica) JudgeRemovals(now time.Time) []*Entry {
 	files := r.removedFiles()
 	total := files + len(m.confirmed)
 	mass := total > maxRemovals || total > minRemovals && total*10 > r.files+total
-	if files > 0 && (mass || m.held > 0) {
+	var unmarked []*Entry
+	for _, name := range m.names.sorted() {
+		if e := *r.Get(name); !e.Held {
+			e.Held = true
+			unmarked = append(unmarked, &e)
+		}
+	}
+	if alreadyHeld := len(unmarked) < len(m.names); files > 0 && (mass || alreadyHeld) {
 		m.held = files
-		return nil
+		return unmarked
 	}
 	m.confirmed = append(m.confirmed, slices.Repeat([]time.Time{now}, files)...)
 	return r.ConfirmRemovals()

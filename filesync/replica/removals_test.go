@@ -46,12 +46,34 @@ func TestMassRemovals(t *testing.T) {
 			}
 			for _, e := range r.JudgeRemovals(now) {
 				r.Put(e, now)
-				confirmed++
+				if e.State == Deleted {
+					confirmed++
+				}
 			}
 			now = now.Add(c.pause)
 		}
 		if r.Held() != c.held || confirmed != removed-c.held {
 			t.Errorf("%s: %d held and %d confirmed, want %d held", name, r.Held(), confirmed, c.held)
 		}
+	}
+}
+
+func TestAHoldSurvivesARestart(t *testing.T) {
+	r, now := New(Config{Node: "a", ID: 1}), time.Now()
+	r.SetActive("a")
+	for i := range 20 {
+		r.Put(r.Found(fmt.Sprint(i), Content{}, true), now)
+		r.Put(r.NotFound(fmt.Sprint(i), true), now)
+	}
+	restarted := New(Config{Node: "a", ID: 2})
+	restarted.SetActive("a")
+	for _, e := range r.JudgeRemovals(now) {
+		restarted.Put(e, now)
+	}
+	for i := range 1000 { // by now the removal is far below a tenth
+		restarted.Put(restarted.Found(fmt.Sprint("new", i), Content{Data: "new"}, true), now)
+	}
+	if confirmed := restarted.JudgeRemovals(now); len(confirmed) > 0 || restarted.Held() != 20 {
+		t.Errorf("%d confirmed, %d held", len(confirmed), restarted.Held())
 	}
 }

@@ -170,6 +170,7 @@ func (r *Replica) Found(name string, c Content, byApplication bool) *Entry {
 	case byApplication:
 		e.Version = r.nextVersion(old)
 	}
+	e.Suspect = e.Unversioned() && (old.Suspect || !old.Version.IsEmpty())
 	return e
 }
 

@@ -228,7 +228,8 @@ func (w *world) isOnManager(data string) bool {
 	return slices.ContainsFunc(w.nodes, func(n *node) bool { return !n.runner && n.holds(data) })
 }
 
-// remove is rm -r by somebody on a node. Only the application's removals are meant to spread.
+// remove is rm -r by somebody on a node. On a standby it must cost no file, unless it hits the last
+// copy of that name.
 func (w *world) remove(n *node, name string) {
 	for _, other := range sortedKeys(n.disk) {
 		if !below(other, name) {
@@ -237,7 +238,8 @@ func (w *world) remove(n *node, name string) {
 		w.log("somebody on %s removes %s", n.name, other)
 		data := n.disk[other].Data
 		delete(n.disk, other)
-		if n.termOpen || !w.isOnManager(data) {
+		replicated := slices.ContainsFunc(w.nodes, func(m *node) bool { return !m.runner && m.disk[other].Data == data })
+		if n.termOpen || !replicated {
 			delete(w.wanted, data)
 		}
 	}

@@ -10,9 +10,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// Permissions are the bits of a mode that are read and written: never setuid or setgid.
+const Permissions = fs.ModePerm | fs.ModeSticky
+
 // Meta is what a file has beside its data.
 type Meta struct {
-	Mode     fs.FileMode // type and permissions; never setuid or setgid
+	Mode     fs.FileMode // type and Permissions
 	UID, GID int         // -1: leave as it is
 	ModTime  time.Time   // of a regular file
 	Target   string      // of a symbolic link
@@ -46,6 +49,9 @@ func (d *Dir) Stat(name string) (info Info, err error) {
 		info = Info{
 			Meta:    Meta{Mode: fs.FileMode(s.Mode).Perm(), UID: int(s.Uid), GID: int(s.Gid)},
 			Changed: time.Unix(s.Ctim.Unix()), ID: ID{s.Dev, s.Ino},
+		}
+		if s.Mode&unix.S_ISVTX != 0 {
+			info.Mode |= fs.ModeSticky
 		}
 		switch s.Mode & unix.S_IFMT {
 		case unix.S_IFREG:
@@ -108,7 +114,7 @@ func (d *Dir) SetMeta(name string, m Meta) error {
 }
 
 func (d *Dir) setMeta(f *os.File, name string, m Meta) error {
-	if err := errors.Join(f.Chown(m.UID, m.GID), f.Chmod(m.Mode.Perm())); err != nil || m.ModTime.IsZero() {
+	if err := errors.Join(f.Chown(m.UID, m.GID), f.Chmod(m.Mode&Permissions)); err != nil || m.ModTime.IsZero() {
 		return err
 	}
 	t := unix.NsecToTimespec(m.ModTime.UnixNano())

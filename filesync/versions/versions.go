@@ -3,6 +3,7 @@
 package versions
 
 import (
+	"cmp"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -195,27 +196,52 @@ func (s *Store) walk(visit func(store *tree.Dir, id string) error) error {
 	return err
 }
 
-// Prune removes the replaced versions that were kept before a time, and of each name all but the
-// newest count. It also removes empty directories, and copies that a crash has interrupted.
+// Prune removes the replaced versions that were kept before a time, and of each name all but
+// count. It also removes empty directories, and copies that a crash has interrupted.
 func (s *Store) Prune(before time.Time, count int) error {
-	newer, used := map[string]int{}, map[string]bool{}
-	return s.walk(func(store *tree.Dir, id string) error {
-		v, isVersion := parse(id)
-		if isVersion && v.Origin == Replaced {
-			newer[v.Name]++
-		}
-		if used[id] || isVersion && (v.Origin != Replaced || newer[v.Name] <= count && !v.Kept.Before(before)) {
-			used[path.Dir(id)] = true
+	byName, used := map[string][]Version{}, map[string]bool{}
+	err := s.walk(func(store *tree.Dir, id string) error {
+		switch v, isVersion := parse(id); {
+		case used[id], isVersion && v.Origin != Replaced:
+		case !isVersion:
+			s.removeLeftover(store, id)
 			return nil
-		}
-		if isVersion {
+		case v.Kept.Before(before):
 			return store.Remove(id)
+		default:
+			byName[v.Name] = append(byName[v.Name], v)
 		}
-		// Keep may be using this directory or this partial copy; then it is left for next time.
-		if info, err := store.Stat(id); err == nil && (info.Mode.IsDir() || strings.HasPrefix(path.Base(id), partial)) && s.pruning.TryLock() {
-			defer s.pruning.Unlock()
-			_ = store.Remove(id) // fails if a version has arrived in it
-		}
+		used[path.Dir(id)] = true
 		return nil
 	})
+	for _, list := range byName {
+		for _, v := range surplus(list, count) {
+			err = errors.Join(err, os.Remove(filepath.Join(s.Dir, v.ID)))
+		}
+	}
+	return err
+}
+
+// surplus chooses which versions of one name go, given the newest first. The newest and the oldest
+// stay, and of the others those that were current longest. So the half-written states of one slow
+// overwrite cannot push out the good version before them.
+func surplus(list []Version, count int) []Version {
+	if len(list) <= max(count, 2) {
+		return nil
+	}
+	middle, lifetime := list[1:len(list)-1], map[string]time.Duration{}
+	for i, v := range middle {
+		lifetime[v.ID] = v.Kept.Sub(list[i+2].Kept)
+	}
+	slices.SortStableFunc(middle, func(a, b Version) int { return cmp.Compare(lifetime[b.ID], lifetime[a.ID]) })
+	return middle[max(count-2, 0):]
+}
+
+// removeLeftover removes an empty directory or a partial copy, unless Keep may be using it.
+func (s *Store) removeLeftover(store *tree.Dir, id string) {
+	info, err := store.Stat(id)
+	if err == nil && (info.Mode.IsDir() || strings.HasPrefix(path.Base(id), partial)) && s.pruning.TryLock() {
+		defer s.pruning.Unlock()
+		_ = store.Remove(id) // fails if a version has arrived in it
+	}
 }

@@ -21,15 +21,16 @@ func TestIDs(t *testing.T) {
 	}
 }
 
-func TestPruneKeepsTheNewestAndAllLocalOnes(t *testing.T) {
+func TestPrune(t *testing.T) {
 	s, now := &Store{Dir: t.TempDir()}, time.Now()
 	aged := func(origin, name string, hours time.Duration) string {
 		return id(origin, name, now.Add(-hours*time.Hour))
 	}
 	stays := map[string]bool{
-		aged(Replaced, "d/x", 1): true, aged(Replaced, "d/x", 2): true, aged(Replaced, "d/x", 3): false,
+		aged(Replaced, "d/x", 1): true, aged(Replaced, "d/x", 2): false, aged(Replaced, "d/x", 3): false,
+		aged(Replaced, "d/x", 4): true, aged(Replaced, "d/x", 20): true, // the former was current for 16 hours
 		aged(Replaced, "x", 4): true, aged(Replaced, "old/x", 25): false,
-		aged(Local, "d/x", 1000): true, aged(Local, "d/x", 1001): true, aged(Local, "d/x", 1002): true,
+		aged(Local, "d/x", 1000): true, aged(Local, "d/x", 1001): true, aged(Local, "d/x", 1002): true, aged(Local, "d/x", 1003): true,
 		"replaced/" + partial + "1": false, "replaced/e/not a ~version": true,
 	}
 	for name := range stays {
@@ -39,7 +40,7 @@ func TestPruneKeepsTheNewestAndAllLocalOnes(t *testing.T) {
 		}
 	}
 	stays["replaced/old"] = false
-	if err := s.Prune(now.Add(-24*time.Hour), 2); err != nil {
+	if err := s.Prune(now.Add(-24*time.Hour), 3); err != nil {
 		t.Fatal(err)
 	}
 	for name, want := range stays {
