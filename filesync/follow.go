@@ -33,13 +33,14 @@ func (e *Engine) Follow(ctx context.Context, reg Registry, reportFile string) er
 	for running.Err() == nil {
 		changed := e.changed.next()
 		report, conditions := e.report()
+		rest := min(max(minReportInterval, 30*time.Since(report.At)), maxReportInterval) // a large backlog is slow to count
 		e.role.save()
 		e.events.update(report, conditions)
 		if err := statefile.WriteMode(reportFile, report, 0o640); err != nil {
 			e.opts.Logger.Error("cannot write the report", "error", err)
 		}
-		sleep(running, minReportInterval, nil)
-		sleep(running, maxReportInterval-minReportInterval, changed)
+		sleep(running, rest, nil)
+		sleep(running, maxReportInterval-rest, changed)
 	}
 	if err := group.Wait(); ctx.Err() == nil {
 		return err

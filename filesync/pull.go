@@ -3,6 +3,7 @@ package filesync
 import (
 	"errors"
 	"path"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -22,10 +23,12 @@ const (
 )
 
 // puller carries out the steps that package replica decides on, for small or for large files.
+// The puller for small files looks at all names, and passes the large ones on.
 type puller struct {
 	*session
 	forLarge bool
 	retries  map[string]retry
+	skipped  []string // in this round, because they are for the other puller
 }
 
 // retry delays a step that has failed, as long as it stays the same step.
@@ -64,9 +67,13 @@ func (s *session) pull(large bool) error {
 // round goes through all names that need a step, in batches.
 func (p *puller) round() (worked bool, err error) {
 	var todo []string
-	p.with(func(r *replica.Replica) { todo = r.Todo() })
+	p.with(func(r *replica.Replica) {
+		if todo = p.largeTodo; !p.forLarge {
+			todo = r.Todo()
+		}
+	})
 	earlier := p.retries
-	p.retries = map[string]retry{}
+	p.retries, p.skipped = map[string]retry{}, nil
 	for len(todo) > 0 && p.ctx.Err() == nil {
 		var jobs []*job
 		if jobs, todo = p.nextBatch(todo, earlier); len(jobs) == 0 {
@@ -79,6 +86,9 @@ func (p *puller) round() (worked bool, err error) {
 			p.noteResult(j, earlier[j.New.Name])
 		}
 		worked = true
+	}
+	if !p.forLarge && !slices.Equal(p.skipped, p.largeTodo) {
+		p.update(func(*replica.Replica) { p.largeTodo = p.skipped })
 	}
 	for name := range earlier {
 		if _, fails := p.retries[name]; !fails {
@@ -94,7 +104,11 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 	for ; len(todo) > 0 && len(jobs) < batchFiles && bytes < batchBytes; todo = todo[1:] {
 		var step replica.Step
 		p.with(func(r *replica.Replica) { step = r.Decide(todo[0]) })
-		if step.New == nil || taken[step.New.Name] || (max(step.Old.Size, step.New.Size) >= largeFile) != p.forLarge {
+		if step.New == nil || taken[step.New.Name] {
+			continue
+		}
+		if large := max(step.Old.Size, step.New.Size) >= largeFile; large != p.forLarge {
+			p.skipped = append(p.skipped, todo[0])
 			continue
 		}
 		if r := earlier[step.New.Name]; r.isFor(step) && time.Now().Before(r.at) {

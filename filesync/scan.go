@@ -95,11 +95,10 @@ func (s *session) scanChanges(large bool) error {
 
 // rescan finds the changes that the kernel does not report, such as writes through mmap.
 func (s *session) rescan() error {
-	names := map[string]bool{".": true}
-	for _, name := range s.unreadable.names() {
-		names[name] = true
+	if err := s.flush(s.ctx); err != nil { // or both scans would hash the same new files
+		return err
 	}
-	return (&scan{session: s}).run(names)
+	return (&scan{session: s}).run(map[string]bool{".": true})
 }
 
 // run scans the names, and where the value is true everything below them. An error means that the

@@ -42,6 +42,7 @@ type session struct {
 	watcher *watcher
 
 	small, large queue    // names to scan
+	largeTodo    []string // names for the puller of large files; guarded by the folder's mu
 	unreadable   failures // of scans
 	unwritable   failures // of steps
 }
