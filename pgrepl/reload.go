@@ -148,9 +148,13 @@ func (s *Server) postmaster() int {
 	return pid
 }
 
-// isOurs tells a process of the server by its working directory, which is the
+// isOurs recognizes a process of the server by its name and by its working directory, which is the
 // data directory.
 func (s *Server) isOurs(pid int) bool {
+	name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", pid))
+	if string(name) != "postgres\n" && string(name) != "postmaster\n" {
+		return false
+	}
 	cwd, err1 := os.Stat(fmt.Sprintf("/proc/%d/cwd", pid))
 	dir, err2 := os.Stat(s.DataDir)
 	return err1 == nil && err2 == nil && os.SameFile(cwd, dir)

@@ -1,0 +1,27 @@
+package pgrepl
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+)
+
+// An operator's shell in the data directory may get the PID of a server that a power cut ended.
+func TestReusedPIDIsNoPostmaster(t *testing.T) {
+	s := &Server{Config: Config{DataDir: t.TempDir()}}
+	shell := exec.CommandContext(t.Context(), "sleep", "600")
+	shell.Dir = s.DataDir
+	if err := shell.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = shell.Wait() })
+	text := fmt.Appendln(nil, shell.Process.Pid)
+	if err := os.WriteFile(filepath.Join(s.DataDir, "postmaster.pid"), text, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if pid := s.postmaster(); pid != 0 {
+		t.Errorf("process %d counts as the postmaster", pid)
+	}
+}
