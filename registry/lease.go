@@ -303,9 +303,27 @@ func (c *Client) Renew(ctx context.Context, session string) error {
 	return err
 }
 
+// renew confirms the end of a session with a consistent read. A Consul leader that has just started
+// answers renewals before it has applied its log, and so denies sessions that exist.
 func (c *Client) renew(ctx context.Context, id string) (*api.SessionEntry, error) {
 	ctx, cancel := c.bound(ctx)
 	defer cancel()
+	for {
+		entry, renewErr := c.renewOnce(ctx, id)
+		if !errors.Is(renewErr, ErrSessionGone) {
+			return entry, renewErr
+		}
+		entry, _, err := c.api.Session().Info(id, consistent(ctx))
+		if err != nil {
+			return nil, failed("read session "+id, err)
+		}
+		if entry == nil {
+			return nil, renewErr
+		}
+	}
+}
+
+func (c *Client) renewOnce(ctx context.Context, id string) (*api.SessionEntry, error) {
 	entry, _, err := c.api.Session().Renew(id, writing(ctx))
 	switch {
 	case err != nil && isStatus(err, http.StatusNotFound), err == nil && entry == nil:
