@@ -220,12 +220,24 @@ func on(open func(*urfave.Context) (*member, error), do func(c *urfave.Context, 
 	}
 }
 
+// retrying reads from the registry, and waits while Consul elects a leader.
+type retrying struct{ reg *registry.Client }
+
+// View reads the cluster's state.
+func (r retrying) View(ctx context.Context) (cluster.View, error) {
+	return registry.RetryRead(ctx, r.reg.View)
+}
+
+// Events reads the cluster's history.
+func (r retrying) Events(ctx context.Context, since time.Time) ([]cluster.Event, error) {
+	return registry.RetryRead(ctx, func(ctx context.Context) ([]cluster.Event, error) {
+		return r.reg.Events(ctx, since)
+	})
+}
+
 // view reads the cluster's state. While Consul elects a leader it waits.
 func (m *member) view(ctx context.Context) (v cluster.View, err error) {
-	err = registry.Patiently(ctx, func() error {
-		v, err = m.reg.View(ctx)
-		return err
-	})
+	v, err = registry.RetryRead(ctx, m.reg.View)
 	if err == nil {
 		err = node.SameCluster(m.host.Record, v)
 	}

@@ -42,7 +42,7 @@ func explainChange(c *urfave.Context) error {
 		return err
 	}
 	defer m.close()
-	events, err := m.reg.Events(c.Context, time.Time{})
+	events, err := retrying{m.reg}.Events(c.Context, time.Time{})
 	if err != nil {
 		return err
 	}

@@ -150,7 +150,7 @@ func (m *member) look(ctx context.Context) (o overview, err error) {
 		return o, err
 	}
 	if o.cutOff == "" {
-		if o.health, err = m.reg.Health(ctx); err != nil {
+		if o.health, err = registry.RetryRead(ctx, m.reg.Health); err != nil {
 			return o, err
 		}
 	}

@@ -68,7 +68,7 @@ func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.P
 		return err
 	}
 	var changed bool
-	if err := registry.Patiently(c.Context, func() error {
+	if err := registry.Retry(c.Context, func() error {
 		now, err := m.reg.SetPause(c.Context, p)
 		changed = changed || now
 		return err

@@ -96,7 +96,7 @@ func rollback(c *urfave.Context) error {
 
 // revisions are the changes of options among the events that are kept.
 func (m *member) revisions(c *urfave.Context) ([]revision, error) {
-	events, err := m.reg.Events(c.Context, time.Time{})
+	events, err := retrying{m.reg}.Events(c.Context, time.Time{})
 	if err != nil {
 		return nil, err
 	}

@@ -159,7 +159,7 @@ func showEvents(c *urfave.Context, m *member, _ []string) error {
 	if c.Bool("follow") {
 		return m.reg.WatchEvents(c.Context, since, func(e cluster.Event) { printEvents(out(c), []cluster.Event{e}) })
 	}
-	events, err := m.reg.Events(c.Context, since)
+	events, err := retrying{m.reg}.Events(c.Context, since)
 	if err != nil {
 		return err
 	}

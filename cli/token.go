@@ -70,7 +70,7 @@ func createToken(c *urfave.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := registry.Patiently(c.Context, func() error {
+	if err := registry.Retry(c.Context, func() error {
 		if err := m.reg.CreateToken(c.Context, t); err != nil {
 			return err
 		}
@@ -97,7 +97,7 @@ type tokenRow struct {
 }
 
 func listTokens(c *urfave.Context, m *member, _ []string) error {
-	tokens, err := m.reg.ListTokens(c.Context)
+	tokens, err := registry.RetryRead(c.Context, m.reg.ListTokens)
 	if err != nil {
 		return err
 	}
@@ -117,7 +117,8 @@ func listTokens(c *urfave.Context, m *member, _ []string) error {
 }
 
 func revokeToken(c *urfave.Context, m *member, args []string) error {
-	if err := m.reg.RevokeToken(c.Context, args[0]); err != nil {
+	revoke := func() error { return m.reg.RevokeToken(c.Context, args[0]) }
+	if err := registry.Retry(c.Context, revoke); err != nil {
 		return err
 	}
 	fmt.Fprintf(out(c), "token %s is revoked\n", args[0])

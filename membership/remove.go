@@ -130,8 +130,7 @@ func (r Removal) expel(ctx context.Context, name string) error {
 	if name == r.By {
 		return nil
 	}
-	return insist(ctx, time.Minute, func(ctx context.Context) error { return r.Registry.RemovePeer(ctx, name) },
-		func(err error) bool { return errors.Is(err, registry.ErrNoLeader) }) // the removed server may have led
+	return r.Registry.RemovePeer(ctx, name)
 }
 
 // Depart is the removed node's own part: it leaves Consul gracefully, so that it

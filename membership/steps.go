@@ -32,8 +32,13 @@ type step struct {
 	do   func(ctx context.Context) error // may be repeated
 }
 
-func (s step) patiently(ctx context.Context) error {
-	return registry.Patiently(ctx, func() error { return s.do(ctx) })
+// stableWithin is how long a step waits for Consul. When a server joins or leaves, the leader may
+// change more than once.
+const stableWithin = time.Minute
+
+// run does the step, and repeats it until Consul is stable.
+func (s step) run(ctx context.Context) error {
+	return registry.RetryFor(ctx, stableWithin, func() error { return s.do(ctx) })
 }
 
 // run does the steps that are not done yet and keeps the record after each.
@@ -45,7 +50,7 @@ func run(ctx context.Context, h *node.Host, steps []step, show Progress) error {
 		show(s.name, false, nil)
 		err := ctx.Err()
 		if err == nil {
-			err = s.patiently(ctx)
+			err = s.run(ctx)
 		}
 		// Whatever a step says that was cut off: that is the reason.
 		if cut := ctx.Err(); err != nil && cut != nil && !errors.Is(err, cut) {
@@ -68,7 +73,7 @@ func run(ctx context.Context, h *node.Host, steps []step, show Progress) error {
 func inTurn(ctx context.Context, steps []step, show Progress) error {
 	for _, s := range steps {
 		show(s.name, false, nil)
-		err := s.patiently(ctx)
+		err := s.run(ctx)
 		show(s.name, true, err)
 		if err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)

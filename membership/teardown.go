@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // ErrNotLast is the error of a teardown while the cluster has other members.
@@ -73,7 +74,7 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 		return err
 	}
 	defer reg.Close()
-	view, err := reg.View(ctx)
+	view, err := registry.RetryRead(ctx, reg.View)
 	if err != nil {
 		return fmt.Errorf("ask who else is a member: %w; where the other hosts are lost for good, --force does without an answer", err)
 	}

@@ -166,7 +166,7 @@ func (c *Client) As(secret string) (*Client, error) {
 
 // Bootstrap makes the token of this client one that may do everything, which Consul
 // allows once in a cluster's life. It may be repeated with the same token. The error
-// wraps ErrNoLeader while Consul has none, and ErrRefused where another token was first.
+// wraps ErrUnavailable while Consul has none, and ErrRefused where another token was first.
 func (c *Client) Bootstrap(ctx context.Context) error {
 	ctx, cancel := c.bound(ctx)
 	defer cancel()

@@ -331,7 +331,7 @@ func TestTokensWithoutLeader(t *testing.T) {
 		return err == nil && len(list) > 0
 	})
 	other.Kill()
-	await(t, "there is no leader", func() bool { _, err := g.root.View(ctx); return errors.Is(err, registry.ErrNoLeader) })
+	await(t, "there is no leader", func() bool { _, err := g.root.View(ctx); return errors.Is(err, registry.ErrUnavailable) })
 	start := time.Now()
 	for range 100 {
 		check(t, c.Post(ctx, cluster.CheckAnswer, true, "still"))
@@ -348,7 +348,7 @@ func TestTokensWithoutLeader(t *testing.T) {
 	g.StartAlone()
 	check(t, c.Post(ctx, cluster.CheckAnswer, true, "still"))
 	_, _, err := watcher.LeaderHeard(ctx)
-	want(t, err, registry.ErrNoLeader)
+	want(t, err, registry.ErrUnavailable)
 	other.Restart()
 	await(t, "there is a leader", func() bool { _, err := g.root.View(ctx); return err == nil })
 }

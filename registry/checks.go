@@ -90,7 +90,7 @@ func (c *Client) post(ctx context.Context, id string, ok bool, output string) er
 // has it. An agent that could not tell them of a change, because they had no leader,
 // does so only at its next full synchronisation, after one to two minutes (nextFSMState
 // in Consul's agent/ae/ae.go). To register the checks again has it tell them at once.
-// The error wraps ErrNoLeader where there is none.
+// The error wraps ErrUnavailable where there is none.
 func (c *Client) Told(ctx context.Context, node string) (bool, error) {
 	ctx, cancel := c.bound(ctx)
 	defer cancel()

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"strings"
@@ -20,9 +21,9 @@ const Datacenter = "understudy"
 
 // The errors that callers tell apart with errors.Is.
 var (
-	// ErrNoLeader: the agent answered, but it has or reaches no Consul leader
-	// at present, so nothing can be read consistently or written.
-	ErrNoLeader = errors.New("consul has no leader")
+	// ErrUnavailable: the agent answered with a server error, most often because it has or
+	// reaches no Consul leader. A write may or may not have been applied. See Retry.
+	ErrUnavailable = errors.New("consul is unavailable")
 	// ErrConflict: others kept changing the key while it was to be changed.
 	ErrConflict = errors.New("changed by others again and again")
 	// ErrMalformed: a key holds what this version cannot read.
@@ -35,7 +36,6 @@ type Config struct {
 	TLS     *tls.Config   // nil: plain HTTP
 	Token   string        // secret of the token to show; empty: none, for tests
 	Timeout time.Duration // bound of one request when its context has none nearer; 0: 8 s
-	Patient bool          // requests are tried again while Consul's leader changes
 }
 
 // Client talks to the local Consul agent over connections that it keeps. It is
@@ -62,17 +62,14 @@ func Open(cfg Config) (*Client, error) {
 		scheme = "https"
 	}
 	dialer := &net.Dialer{Timeout: 2 * time.Second, KeepAlive: 15 * time.Second}
-	hc := &http.Client{Transport: &http.Transport{
+	hc := &http.Client{Transport: serverErrors{&http.Transport{
 		DialContext:         dialer.DialContext,
 		TLSClientConfig:     cfg.TLS,
 		TLSHandshakeTimeout: 5 * time.Second,
 		MaxIdleConns:        16,
 		MaxIdleConnsPerHost: 16,
 		IdleConnTimeout:     5 * time.Minute,
-	}}
-	if cfg.Patient {
-		hc.Transport = patient{hc.Transport.(*http.Transport)}
-	}
+	}}}
 	conf := api.Config{Address: cfg.Address, Scheme: scheme, Datacenter: Datacenter, Token: cfg.Token, HttpClient: hc}
 	c, err := api.NewClient(&conf)
 	if err != nil {
@@ -108,22 +105,32 @@ func writing(ctx context.Context) *api.WriteOptions { return (&api.WriteOptions{
 func failed(doing string, err error) error {
 	var status api.StatusError
 	if errors.As(err, &status) {
-		if says(status.Body, leaderless) {
-			return fmt.Errorf("%s: %w: %s", doing, ErrNoLeader, status.Body)
-		}
 		switch {
 		case strings.Contains(status.Body, "ACL not found"):
 			return fmt.Errorf("%s: %w: this node's token is not known there; a node that was removed has none any more", doing, ErrRefused)
 		case status.Code == http.StatusForbidden:
 			return fmt.Errorf("%s: %w: %s", doing, ErrRefused, status.Body)
+		case status.Code >= http.StatusInternalServerError:
+			return fmt.Errorf("%s: %w: %s", doing, ErrUnavailable, status.Body)
 		}
 	}
 	return fmt.Errorf("%s: %w", doing, err)
 }
 
-// leaderless are the agent's words for a leader that it has not, cannot reach, or
-// that has just ceased to be one.
-var leaderless = append([]string{"No cluster leader", "rpc error getting client", "Raft leader not found"}, moving...)
+// serverErrors turns every server error into an api.StatusError. Consul's client does so for most
+// calls, but drops the status code of a transaction and of a session's renewal.
+type serverErrors struct{ *http.Transport }
+
+// RoundTrip implements http.RoundTripper.
+func (t serverErrors) RoundTrip(r *http.Request) (*http.Response, error) {
+	answer, err := t.Transport.RoundTrip(r)
+	if err != nil || answer.StatusCode < http.StatusInternalServerError {
+		return answer, err
+	}
+	defer answer.Body.Close()
+	text, _ := io.ReadAll(answer.Body) // the code alone is enough
+	return nil, api.StatusError{Code: answer.StatusCode, Body: strings.TrimSpace(string(text))}
+}
 
 // isStatus says whether Consul answered with this HTTP code.
 func isStatus(err error, code int) bool {

@@ -264,7 +264,7 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 		if err == nil {
 			t.Fatal("read without a leader")
 		}
-		return errors.Is(err, registry.ErrNoLeader)
+		return errors.Is(err, registry.ErrUnavailable)
 	})
 	check(t, c1.Post(ctx, cluster.CheckAnswer, true, "posted without a leader"))
 	again, known, err := c1.LeaderHeard(ctx)
@@ -273,6 +273,6 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 		t.Errorf("a leader was heard %s after it was gone", again.Sub(gone))
 	}
 	await(t, "the watch says that there is no leader", func() bool {
-		return errors.Is(next(t, "the watch notices", w.failures), registry.ErrNoLeader)
+		return errors.Is(next(t, "the watch notices", w.failures), registry.ErrUnavailable)
 	})
 }

@@ -29,7 +29,7 @@ const announced = "announced"
 
 // Announce has Consul's DNS name this node by its role, and by no other, from when it
 // returns on. Unless KeepAnnounced is called within the TTL, DNS leaves the node out. The error wraps
-// ErrNoLeader, and nothing has been done, where Consul has no leader.
+// ErrUnavailable, and nothing has been done, where Consul has no leader.
 func (c *Client) Announce(ctx context.Context, node string, role cluster.Role, port int, ttl time.Duration) error {
 	ctx, cancel := c.bound(ctx)
 	defer cancel()

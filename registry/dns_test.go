@@ -92,7 +92,7 @@ func TestDNSWithoutMajority(t *testing.T) {
 		_, err := registrytest.Lookup(try, first.Config.DNSAddress(), cluster.RoleActive)
 		return err != nil
 	})
-	want(t, c.Announce(ctx, node, cluster.RoleStandby, 5432, time.Minute), registry.ErrNoLeader)
+	want(t, c.Announce(ctx, node, cluster.RoleStandby, 5432, time.Minute), registry.ErrUnavailable)
 	other.Restart()
 	await(t, "there is a majority", func() bool { return c.Announce(ctx, node, cluster.RoleStandby, 5432, time.Minute) == nil })
 	oneOf(t, first, cluster.RoleStandby)

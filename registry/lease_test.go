@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -210,46 +211,50 @@ func testLockBoundUnheard(t *testing.T, f *fixture) {
 	}
 }
 
-// Commands go on while Consul's leader changes, except with writes that may have been done;
-// daemons hear of it at once.
-func testPatience(t *testing.T, f *fixture) {
-	ctx := t.Context()
+// failingClient returns a client whose requests below path fail with code, as often as the
+// counter says.
+func (f *fixture) failingClient(t *testing.T, path string, code int) (*registry.Client, *atomic.Int32) {
+	t.Helper()
 	consul := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: f.server.Address})
-	var refusals atomic.Int32
-	words := "node is not the leader"
+	var failures atomic.Int32
 	server := httptest.NewServer(http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
-		if refusals.Add(-1) >= 0 {
-			http.Error(rw, "rpc error making call: "+words, http.StatusInternalServerError)
+		if strings.HasPrefix(r.URL.Path, path) && failures.Add(-1) >= 0 {
+			http.Error(rw, "rpc error making call: i/o deadline reached", code)
 			return
 		}
 		consul.ServeHTTP(rw, r)
 	}))
 	t.Cleanup(server.Close)
-	for _, patient := range []bool{false, true} {
-		c, err := registry.Open(registry.Config{Address: server.Listener.Addr().String(), Token: f.server.Token, Patient: patient})
-		check(t, err)
-		refusals.Store(3)
-		_, err = c.Health(ctx)
-		if patient {
-			check(t, err)
-			continue
-		}
-		want(t, err, registry.ErrNoLeader)
+	c, err := registry.Open(registry.Config{Address: server.Listener.Addr().String(), Token: f.server.Token})
+	check(t, err)
+	return c, &failures
+}
+
+// Commands continue after a server error, whatever its words. Daemons learn of it at once.
+func testRetry(t *testing.T, f *fixture) {
+	ctx := t.Context()
+	check(t, f.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	check(t, f.AddNode(ctx, cluster.Node{Name: "beta", Address: "10.0.0.2", Kind: cluster.Manager}))
+	for path, call := range map[string]func(*registry.Client) error{
+		"/v1/health":  func(c *registry.Client) error { _, err := c.Health(ctx); return err },
+		"/v1/catalog": func(c *registry.Client) error { return c.RemovePeer(ctx, "beta") },
+		"/v1/txn":     func(c *registry.Client) error { return c.RemoveNode(ctx, "beta", "alpha") },
+	} {
+		c, failures := f.failingClient(t, path, http.StatusInternalServerError)
+		failures.Store(3)
+		want(t, call(c), registry.ErrUnavailable)
+		check(t, registry.Retry(ctx, func() error { return call(c) }))
 	}
-	c, err := registry.Open(registry.Config{Address: server.Listener.Addr().String(), Token: f.server.Token, Patient: true})
-	check(t, err)
-	info := cluster.Info{ID: "c1", Schema: cluster.Schema}
-	refusals.Store(3)
-	check(t, c.CreateCluster(ctx, info))
-	refusals.Store(1 << 30)
-	_, err = c.Health(ctx)
-	want(t, err, registry.ErrNoLeader)
-	words = "leadership lost while committing log"
-	refusals.Store(1)
-	want(t, c.CreateCluster(ctx, info), registry.ErrNoLeader)
-	refusals.Store(1)
-	_, err = c.Health(ctx)
-	check(t, err)
+}
+
+// A Consul leader that has just started denies sessions that are still in its log.
+func testSessionNotKnownYet(t *testing.T, f *fixture) {
+	lease := f.acquire(t, time.Minute)
+	c, failures := f.failingClient(t, "/v1/session/renew", http.StatusNotFound)
+	failures.Store(1)
+	check(t, c.Renew(t.Context(), lease.ID()))
+	check(t, lease.Release(t.Context()))
+	want(t, c.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
 }
 
 // way is a way to Consul's API on which transactions, or their answers, get lost.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/consul/api"
@@ -121,7 +120,7 @@ func (c *Client) WaitVoter(ctx context.Context, node string) error {
 // RemovePeer takes the server of a removed node out of Raft, out of gossip and
 // out of the catalog. Its agent must have stopped: one that runs announces itself
 // again. What is not there is no error, so it can be repeated, and should be
-// after ErrNoLeader, because the removed server may have led.
+// after ErrUnavailable, because the removed server may have led.
 func (c *Client) RemovePeer(ctx context.Context, node string) error {
 	s, err := c.server(ctx, node)
 	if err != nil && !errors.Is(err, ErrUnknownServer) {
@@ -153,7 +152,7 @@ func (c *Client) EnsureAutopilot(ctx context.Context) error {
 	ctx, cancel := c.bound(ctx)
 	defer cancel()
 	for range casAttempts {
-		conf, err := c.autopilot(ctx)
+		conf, err := RetryRead(ctx, c.autopilot)
 		if err != nil {
 			return err
 		}
@@ -173,17 +172,11 @@ func (c *Client) EnsureAutopilot(ctx context.Context) error {
 
 // autopilot reads the configuration. A leader that was elected a moment ago has none yet.
 func (c *Client) autopilot(ctx context.Context) (*api.AutopilotConfiguration, error) {
-	for {
-		conf, err := c.api.Operator().AutopilotGetConfiguration((&api.QueryOptions{}).WithContext(ctx))
-		if err == nil {
-			return conf, nil
-		}
-		var status api.StatusError
-		if early := errors.As(err, &status) && strings.Contains(status.Body, "not initialized yet"); !early || ctx.Err() != nil {
-			return nil, failed("read autopilot configuration", err)
-		}
-		sleep(ctx, 20*time.Millisecond)
+	conf, err := c.api.Operator().AutopilotGetConfiguration((&api.QueryOptions{}).WithContext(ctx))
+	if err != nil {
+		return nil, failed("read autopilot configuration", err)
 	}
+	return conf, nil
 }
 
 const (
