@@ -59,25 +59,58 @@ func (r Removal) handOver(ctx context.Context, view cluster.View, name string) e
 	if view.Leader.Node != name || !view.Leader.Held {
 		return nil
 	}
-	switch err := r.Peers.SetActive(ctx, view.Nodes[name], api.SetActiveRequest{Why: "the active node is removed", SkipFiles: r.WaitFiles == nil}); {
-	case err == nil:
-		return r.served(ctx, name)
+	request := api.SetActiveRequest{Why: "the active node is removed", SkipFiles: r.WaitFiles == nil}
+	ask := func(ctx context.Context) error { return r.Peers.SetActive(ctx, view.Nodes[name], request) }
+	err := replaceActive(ctx, name, ask, r.waitForActive)
+	switch {
+	case err == nil || ctx.Err() != nil:
+		return err
 	case !r.Force:
 		return fmt.Errorf("%s is active and no other node can take over: %w; --force removes it all the same", name, err)
 	}
 	return nil
 }
 
-// served waits until another node than name is active.
-func (r Removal) served(ctx context.Context, name string) error {
-	return await(ctx, func(ctx context.Context) (bool, string) {
+const (
+	// maxHandOvers bounds the outages that one removal causes.
+	maxHandOvers = 3
+	// followWithin is how long standbys have to follow a node that was elected again.
+	followWithin = 30 * time.Second
+)
+
+// replaceActive hands over until another node than name is active. When the successor does not take
+// the lock in time, the next election may choose name again.
+func replaceActive(ctx context.Context, name string,
+	handOver func(context.Context) error, waitForActive func(context.Context) (string, error),
+) error {
+	if err := handOver(ctx); err != nil {
+		return err
+	}
+	for done := 1; ; done++ {
+		if active, err := waitForActive(ctx); err != nil || active != name {
+			return err
+		}
+		if done == maxHandOvers {
+			return fmt.Errorf("it was elected again after each of %d hand-overs", done)
+		}
+		// The active node refuses until a standby follows it again.
+		if err := insist(ctx, followWithin, handOver, func(error) bool { return true }); err != nil {
+			return err
+		}
+	}
+}
+
+// waitForActive waits until a node is active, and returns its name.
+func (r Removal) waitForActive(ctx context.Context) (name string, err error) {
+	err = await(ctx, func(ctx context.Context) (bool, string) {
 		view, err := r.Registry.View(ctx)
 		if err != nil {
 			return false, err.Error()
 		}
-		l := view.Leader
-		return l.Held && l.Ready && l.Node != name, "no other node is active yet"
+		name = view.Leader.Node
+		return view.Leader.Held && view.Leader.Ready, "no other node is active yet"
 	})
+	return name, err
 }
 
 // saveFiles waits until the active node has the files that only n may have. Nobody can merge them
