@@ -60,6 +60,9 @@ func (p *fakePeers) LastWrite(ctx context.Context, node cluster.Node, after clus
 func (d *fakeDivergence) LastCommit(_ context.Context, after cluster.LSN) (cluster.LastWrite, error) {
 	d.h.w.mu.Lock()
 	defer d.h.w.mu.Unlock()
+	if time.Now().Before(d.h.noLastWriteUntil) {
+		return cluster.LastWrite{}, ErrNotRunning
+	}
 	last := cluster.LastWrite{Clock: time.Now().Add(d.h.fast)}
 	for i, id := range slices.Backward(d.h.pg.wal) {
 		if i < int(after/recordSize) {

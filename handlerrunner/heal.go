@@ -38,7 +38,13 @@ func (h *Handler) weigh(ctx context.Context, view cluster.View, answers []cluste
 			continue
 		}
 		all.Go(func() {
-			w, err := h.lastWriteOf(ctx, view.Nodes[answers[i].Node], fork)
+			node, end := view.Nodes[answers[i].Node], time.Now().Add(settleWithin)
+			w, err := h.lastWriteOf(ctx, node, fork)
+			// An unknown last write gives up the minority's database, so wait for a PostgreSQL
+			// that restarts. The election itself waits for a node that may still serve.
+			for err != nil && !answers[i].Serving && time.Now().Before(end) && sleep(ctx, retryAfter) == nil {
+				w, err = h.lastWriteOf(ctx, node, fork)
+			}
 			if err == nil && w.Side != answers[i].Side.Of() {
 				err = fmt.Errorf("it has served a part since, that of %s", w.Side) // which is not what it has answered with
 			}
@@ -87,6 +93,9 @@ func (h *Handler) claim(ctx context.Context) error {
 	}
 	own := cluster.Answer{Node: h.Node, Position: db.Position, History: history, Line: d.line(db.Position.Timeline), Side: d.Side}
 	err = h.Parts.Claim(ctx, view.Nodes[view.Leader.Node], own)
+	if err != nil && !errors.Is(err, ErrKept) && h.lastWriteIsUnreadable(ctx, d.Side.Fork.LSN) {
+		err = fmt.Errorf("%w: %s cannot read its last write", ErrKept, h.Node)
+	}
 	if !errors.Is(err, ErrKept) {
 		return err
 	}
@@ -97,6 +106,20 @@ func (h *Handler) claim(ctx context.Context) error {
 	h.durable.Lost = true
 	h.mu.Unlock()
 	return h.keep()
+}
+
+// lastWriteIsUnreadable reports whether the running PostgreSQL fails to tell its last write for
+// weighWithin, while another node is active. No claim of this node can succeed then.
+func (h *Handler) lastWriteIsUnreadable(ctx context.Context, after cluster.LSN) bool {
+	for end := time.Now().Add(weighWithin); time.Now().Before(end); {
+		if _, err := h.LastWrite(ctx, after); err == nil || sleep(ctx, retryAfter) != nil {
+			return false
+		}
+		if view, _, db := h.snapshot(); db.Running != cluster.Yes || !view.Leader.Held {
+			return false
+		}
+	}
+	return true
 }
 
 func (h *Handler) answered(err error) {

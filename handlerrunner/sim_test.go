@@ -328,7 +328,7 @@ func TestSimulation(t *testing.T) {
 func TestSimulationIsDeterministic(t *testing.T) {
 	oneAtATime(t)
 	dir := simDir(t)
-	for seed := uint64(1); seed <= 20; seed++ {
+	for seed := *simFirst; seed < *simFirst+*simSeeds; seed++ {
 		_, first, _ := simulate(t, dir, seed, 3, true)
 		_, second, _ := simulate(t, dir, seed, 3, true)
 		if len(first) < 20 {

@@ -324,6 +324,11 @@ var quick = map[string]func(*world, *host, []string) error{
 		h.lag, err = time.ParseDuration(args[0])
 		return err
 	},
+	"hide-last-write": func(_ *world, h *host, args []string) error { // as while PostgreSQL restarts
+		d, err := time.ParseDuration(args[0])
+		h.noLastWriteUntil = time.Now().Add(d)
+		return err
+	},
 	"checkpoints": func(_ *world, h *host, args []string) (err error) {
 		h.pg.checkpoints, err = time.ParseDuration(args[0])
 		return err

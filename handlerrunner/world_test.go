@@ -79,6 +79,8 @@ type host struct {
 	fast     time.Duration // by so much its clock is; of commits only in simulations
 	lag      time.Duration // between a change in the registry and its view of it
 
+	noLastWriteUntil time.Time // until then its PostgreSQL cannot tell its last commit
+
 	handler *Handler
 	stop    context.CancelFunc // of the handler
 	done    chan struct{}
