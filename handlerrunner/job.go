@@ -2,10 +2,14 @@ package handlerrunner
 
 import (
 	"context"
+	"runtime/pprof"
 	"sync"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
+
+// jobLabel tells a job's goroutines and calls from the driver's, in profiles and in the simulator.
+const jobLabel = "job"
 
 // job is the one long action under way. The driver goes on observing beside it,
 // and cancels it when the node is called to something else.
@@ -41,7 +45,8 @@ func (j *job) start(ctx context.Context, name cluster.Action, do func(context.Co
 	j.name, j.stop, j.done = name, stop, done
 	go func() {
 		defer close(done)
-		err := do(ctx)
+		var err error
+		pprof.Do(ctx, pprof.Labels(jobLabel, string(name)), func(ctx context.Context) { err = do(ctx) })
 		told := then != nil && ctx.Err() == nil
 		if told {
 			then(err)

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"runtime/pprof"
 	"strconv"
 	"strings"
 	"time"
@@ -156,8 +157,10 @@ func (p *proc) local(ctx context.Context, op string, least, most time.Duration, 
 // pass is the way to a call; after is the way back. Both throw the dice of the
 // call.
 func (p *proc) pass(ctx context.Context, op string, least, most time.Duration) (*dice, error) {
+	// The driver and its job may make the same call in the same instant, in either order.
+	job, _ := pprof.Label(ctx, jobLabel)
 	p.s.mu.Lock()
-	d := p.roll(op)
+	d := p.roll(job + op)
 	slow := p.s.slow[p.name]
 	p.s.mu.Unlock()
 	took := d.between(least, most)
