@@ -106,7 +106,7 @@ type Handler struct {
 
 	// moving is held while the durable state or the upstream of PostgreSQL
 	// changes, so that a promise and a reconnection cannot cross.
-	moving latch
+	moving sync.Locker // a latch
 
 	mu       sync.Mutex // guards what follows
 	durable  durable

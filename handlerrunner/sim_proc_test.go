@@ -65,6 +65,7 @@ func (s *simulation) bootLocked(h *host) {
 		s.violate("%s does not start: %v", h.name, err)
 		return
 	}
+	handler.moving = orderedLatch{make(latch, 1)}
 	s.keepsPromise(h, handler)
 	ctx, cancel := context.WithCancel(context.Background())
 	h.dead, h.handler, h.stop = false, handler, cancel
@@ -77,6 +78,19 @@ func (s *simulation) bootLocked(h *host) {
 			s.violate("handler of %s: %v", h.name, err)
 		}
 	})
+}
+
+// orderedLatch lets a waiter continue a nanosecond after the former holder. In the same instant,
+// Go's scheduler would decide which of the two runs first.
+type orderedLatch struct{ latch }
+
+func (l orderedLatch) Lock() {
+	select {
+	case l.latch <- struct{}{}:
+	default:
+		l.latch.Lock()
+		time.Sleep(time.Nanosecond)
+	}
 }
 
 func (s *simulation) stateFile(node string, run int) string {
