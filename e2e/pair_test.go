@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"testing"
@@ -38,6 +39,11 @@ func oneOfTwoDies(t *testing.T, g *group) {
 		g.serves(t, stays)
 		want(t, g.cluster(t, stays, "nodes", "list"), 0, "AT RISK: what is written on "+stays)
 		g.acknowledges(t, stays)
+		// A power cut soon after a join leaves this file empty.
+		keyring := filepath.Join(g.dir, dies, "var/lib/understudy/consul/serf/local.keyring")
+		if err := os.Truncate(keyring, 0); err != nil {
+			t.Fatal(err)
+		}
 		g.must(t, "start", dies)
 		g.settles(t)
 	})

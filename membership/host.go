@@ -143,7 +143,7 @@ func startConsul(ctx context.Context, h *node.Host) error {
 		return err
 	}
 	defer reg.Close()
-	return await(ctx, func(ctx context.Context) (bool, string) {
+	err = await(ctx, func(ctx context.Context) (bool, string) {
 		if h.Record.Command == "start" {
 			if err := reg.Bootstrap(ctx); err != nil {
 				return false, fmt.Sprintf("Consul is not ready yet: %v; see the log of %s", err, consulUnit)
@@ -165,6 +165,24 @@ func startConsul(ctx context.Context, h *node.Host) error {
 		}
 		return true, ""
 	})
+	if err != nil {
+		return err
+	}
+	return syncNodeID(h.Layout.ConsulData())
+}
+
+// syncNodeID makes the agent's identity survive a power cut. Consul does not sync that file.
+func syncNodeID(dataDir string) error {
+	for _, path := range []string{filepath.Join(dataDir, "node-id"), dataDir} {
+		f, err := os.Open(path)
+		if err == nil {
+			err = errors.Join(f.Sync(), f.Close())
+		}
+		if err != nil {
+			return fmt.Errorf("sync Consul's node ID: %w", err)
+		}
+	}
+	return nil
 }
 
 // startDaemons enables and starts everything of ours but Consul.
