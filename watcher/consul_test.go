@@ -110,7 +110,7 @@ func TestWatcherOnRealConsul(t *testing.T) {
 	}
 }
 
-// fill makes a cluster of the nodes in the registry, the active one named.
+// fill makes a cluster of the nodes in the registry, the active one with the lock.
 func fill(ctx context.Context, t *testing.T, client *registry.Client, addresses []string, active string) {
 	t.Helper()
 	info := cluster.Info{ID: "watcher-test", Schema: cluster.Schema, Options: cluster.Options{"minority_after": "2s"}}
@@ -125,6 +125,9 @@ func fill(ctx context.Context, t *testing.T, client *registry.Client, addresses 
 	}
 	if ok, err := client.SetNextMaster(ctx, cluster.View{}, cluster.Assignment{Node: active, Epoch: 1, Reason: "test"}); !ok || err != nil {
 		t.Fatalf("set next-master: %v %v", ok, err)
+	}
+	if _, err := client.Acquire(ctx, cluster.Leader{Node: active, Epoch: 1, Ready: true}, time.Hour, nil); err != nil {
+		t.Fatal(err)
 	}
 }
 

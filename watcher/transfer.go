@@ -24,7 +24,7 @@ type moves struct {
 // leadership is what the decision to move the Raft leader depends on.
 type leadership struct {
 	leads  bool      // the local Consul server is the Raft leader
-	active bool      // this node is, or is to be, the active one
+	active bool      // this node is active and open to clients
 	since  time.Time // when one of the two, or the active node, last changed
 	others []string  // managers that answer, sorted
 	moves  moves
@@ -93,7 +93,7 @@ func (w *watcher) move(now time.Time) (to string) {
 	return to
 }
 
-// isActive says whether this node is, or is to be, the active one.
+// isActive says whether this node is active and open to clients.
 func (w *watcher) isActive() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

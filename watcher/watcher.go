@@ -128,7 +128,7 @@ type raftSeen struct {
 	heard time.Time // when the leader last reached the agent's server
 }
 
-// activeSeen is whether this node is the active one, or about to be.
+// activeSeen is whether this node is active and open to clients.
 type activeSeen struct {
 	self bool
 	from time.Time // when the assignment or the leader last changed
@@ -212,7 +212,8 @@ func (w *watcher) see(v cluster.View) {
 		w.active.from = time.Now()
 	}
 	w.active.key, w.active.held = key, held
-	w.active.self = key.Node == w.Node || held.Held && held.Node == w.Node
+	// Consul refuses writes while its leader moves, which would abort a promotion or a hand-over.
+	w.active.self = held.Held && held.Ready && held.Node == w.Node
 	w.mu.Unlock()
 
 	if changed && v.Info != nil {
