@@ -160,6 +160,20 @@ func (m *member) waitForSuccessor(ctx context.Context, p *progress, from cluster
 	return nil
 }
 
+// warnOfUnmerged says so if a node that is to be removed may hold the only copy of some files.
+func (m *member) warnOfUnmerged(c *urfave.Context, view cluster.View, name string) {
+	on, ok := view.Active()
+	if !ok {
+		return
+	}
+	ctx, cancel := context.WithTimeout(c.Context, reportWithin)
+	defer cancel()
+	if report, _ := m.peers.Report(ctx, on); slices.Contains(report.Files.Unmerged, name) {
+		fmt.Fprintf(c.App.ErrWriter, "warning: the last files that were written on %s may be only on its disk. "+
+			"If it is offline now, copy them to %s by hand before you erase that disk.\n", name, on.Name)
+	}
+}
+
 // filePath turns an argument into the path that all nodes know.
 func (m *member) filePath(arg string) (cluster.FilePath, error) {
 	abs, err := filepath.Abs(arg)

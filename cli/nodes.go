@@ -332,6 +332,7 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	ctx, cancel := withTimeout(c)
 	defer cancel()
 	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force")}
+	m.warnOfUnmerged(c, view, name)
 	p := newProgress(c)
 	if !c.Bool("skip-files") {
 		r.WaitFiles = func(ctx context.Context, from cluster.Node, to ...string) error {

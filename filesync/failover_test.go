@@ -202,10 +202,14 @@ func TestALostIndexCostsNoFile(t *testing.T) {
 func TestFilesThatAStandbyLostAreNotDeletions(t *testing.T) {
 	st, a, b := pair(t)
 	a.write("x", "1")
+	a.write("y", "right")
 	a.sendTo(b)
 	b.stop()
 	ok(t, os.Remove(b.path("x")))
+	b.write("y", "by mistake, or by the application")
 	st.activate("b", 2)
 	b.run()
 	has(t, "x", "1", b, a)
+	st.recorded(t, "changed on both")
+	has(t, filepath.Base(string(b.engine.Conflicts()[0].Path)), "right", a, b)
 }

@@ -23,9 +23,9 @@ import (
 // installation of files run at the same time: a scan holds no lock while it reads and hashes.
 type scan struct {
 	*session
-	hashLarge     bool // otherwise it leaves large files to their own queue
-	missingIsLost bool // a missing file was not deleted by the application
-	mayBeOld      bool // a known file that differs was not changed by the application
+	hashLarge  bool // otherwise it leaves large files to their own queue
+	unseenTerm bool // the node became active while nobody watched the folder
+	replaced   bool // the folder may be an old copy of the one that the index describes
 
 	root  *tree.Dir
 	batch []finding
@@ -264,7 +264,7 @@ func (s *scan) record() error {
 	if err := errors.Join(s.root.Sync(touched), s.checkRoot(s.root)); err != nil {
 		return err
 	}
-	byApplication := s.terms.isOpen(s.engine.opts.Term())
+	termIsOpen := s.terms.isOpen(s.engine.opts.Term())
 	err := s.decide(func(r *replica.Replica) (entries []*replica.Entry) {
 		seen := map[string]bool{}
 		for _, f := range batch {
@@ -273,7 +273,7 @@ func (s *scan) record() error {
 				continue
 			}
 			seen[f.name] = true
-			entries = append(entries, s.entryFor(r, f, byApplication))
+			entries = append(entries, f.entry(r, s.authorOf(f, termIsOpen)))
 		}
 		return entries
 	})
@@ -285,14 +285,25 @@ func (s *scan) record() error {
 	return err
 }
 
-func (s *scan) entryFor(r *replica.Replica, f finding, byApplication bool) *replica.Entry {
-	if f.stamp == 0 {
-		return r.NotFound(f.name, byApplication && !s.missingIsLost && !s.ignores(f.name, f.old.IsDir()))
+func (s *scan) authorOf(f finding, termIsOpen bool) replica.Author {
+	switch {
+	case !termIsOpen, s.replaced && f.old.State != replica.Absent:
+		return replica.Stranger
+	case f.stamp == 0 && s.ignores(f.name, f.old.IsDir()):
+		return replica.Stranger // a new ignore pattern deletes nothing
+	case s.unseenTerm:
+		return replica.Either
 	}
-	byApplication = byApplication && (!s.mayBeOld || f.old.State == replica.Absent)
-	e := r.Found(f.name, f.content, byApplication)
+	return replica.Application
+}
+
+func (f finding) entry(r *replica.Replica, by replica.Author) *replica.Entry {
+	if f.stamp == 0 {
+		return r.NotFound(f.name, by)
+	}
+	e := r.Found(f.name, f.content, by)
 	e.Stamp, e.Inode = f.stamp, f.info.ID.Inode
-	if byApplication && !e.Version.Equal(f.old.Version) {
+	if by != replica.Stranger && !e.Version.Equal(f.old.Version) {
 		e.Written = f.info.Changed.UnixNano()
 	}
 	return e

@@ -104,11 +104,13 @@ func (s *session) open() (err error) {
 // an old copy or a new disk, what the other nodes have prevails.
 func (s *session) firstScan() error {
 	state := s.terms.get()
-	replaced := s.markerInode() != state.Marker
-	first := scan{session: s, hashLarge: true, mayBeOld: replaced, missingIsLost: replaced || s.engine.opts.Term().ID != state.Seen}
-	err := first.run(map[string]bool{".": true})
-	if err != nil || !replaced {
+	term, replaced := s.engine.opts.Term(), s.markerInode() != state.Marker
+	first := scan{session: s, hashLarge: true, replaced: replaced, unseenTerm: term.ID != state.Seen}
+	if err := first.run(map[string]bool{".": true}); err != nil {
 		return err
+	}
+	if state.Seen = term.ID; !replaced {
+		return s.terms.set(state)
 	}
 	// The folder was lost as a whole, so the removals that began that loss were not meant either.
 	if err := errors.Join(s.decide((*replica.Replica).RefuseRemovals), s.createMarker()); err != nil {

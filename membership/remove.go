@@ -37,16 +37,20 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	if slices.Equal(view.Managers(), []string{name}) {
 		return fmt.Errorf("remove %s: %w", name, ErrLast)
 	}
+	saveFiles := func(ctx context.Context) error { return r.saveFiles(ctx, n) }
+	revoke := step{"revoke its tokens", func(ctx context.Context) error { return r.Registry.Revoke(ctx, name) }}
+	expel := step{"take it out of Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
 	steps := []step{
+		{"wait for its files", saveFiles},
 		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, view, name) }},
-		{"copy its last files", func(ctx context.Context) error { return r.saveFiles(ctx, n) }},
+		{"wait for its last files", saveFiles},
 		{"write the tombstone", func(ctx context.Context) error { return r.Registry.RemoveNode(ctx, name, r.By) }},
-		{"revoke its tokens", func(ctx context.Context) error { return r.Registry.Revoke(ctx, name) }},
+		revoke,
 		{"let the node withdraw", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
-		{"take it out of Consul", func(ctx context.Context) error { return r.expel(ctx, name) }},
+		expel,
 	}
 	if !member { // the tombstone is there
-		steps = []step{steps[3], steps[5]}
+		steps = []step{revoke, expel}
 	}
 	if err := inTurn(ctx, steps, show); err != nil {
 		return fmt.Errorf("remove %s: %w", name, err)
@@ -113,8 +117,8 @@ func (r Removal) waitForActive(ctx context.Context) (name string, err error) {
 	return name, err
 }
 
-// saveFiles waits until the active node has the files that only n may have. Nobody can merge them
-// once n is removed. A node that is offline, or active to the end, cannot be waited for.
+// saveFiles waits until the files that only n may have are on the active node, or on any manager
+// if n is active. Nobody can merge them once n is removed. An offline node cannot be waited for.
 func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	if r.WaitFiles == nil || n.Kind != cluster.Manager {
 		return nil
@@ -125,8 +129,11 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	}
 	ping, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	if view.Leader.Node == n.Name || r.Peers.Ping(ping, n) != nil {
+	switch {
+	case r.Peers.Ping(ping, n) != nil:
 		return nil
+	case view.Leader.Node == n.Name:
+		return r.WaitFiles(ctx, n)
 	}
 	return r.WaitFiles(ctx, n, view.Leader.Node)
 }

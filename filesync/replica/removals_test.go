@@ -29,7 +29,7 @@ func TestMassRemovals(t *testing.T) {
 		r, now := New(Config{Node: "a", ID: 1, AllowMassRemoval: c.allowed}), time.Now()
 		r.SetActive("a")
 		create := func(name string, inode int) {
-			e := r.Found(name, Content{Data: "the same in all files"}, true)
+			e := r.Found(name, Content{Data: "the same in all files"}, Application)
 			e.Inode = uint64(inode)
 			r.Put(e, now)
 		}
@@ -42,7 +42,7 @@ func TestMassRemovals(t *testing.T) {
 				if c.renamed {
 					create(fmt.Sprint("new", removed), removed)
 				}
-				r.Put(r.NotFound(fmt.Sprint(removed), true), now)
+				r.Put(r.NotFound(fmt.Sprint(removed), Application), now)
 			}
 			for _, e := range r.JudgeRemovals(now) {
 				r.Put(e, now)
@@ -62,8 +62,8 @@ func TestAHoldSurvivesARestart(t *testing.T) {
 	r, now := New(Config{Node: "a", ID: 1}), time.Now()
 	r.SetActive("a")
 	for i := range 20 {
-		r.Put(r.Found(fmt.Sprint(i), Content{}, true), now)
-		r.Put(r.NotFound(fmt.Sprint(i), true), now)
+		r.Put(r.Found(fmt.Sprint(i), Content{}, Application), now)
+		r.Put(r.NotFound(fmt.Sprint(i), Application), now)
 	}
 	restarted := New(Config{Node: "a", ID: 2})
 	restarted.SetActive("a")
@@ -71,7 +71,7 @@ func TestAHoldSurvivesARestart(t *testing.T) {
 		restarted.Put(e, now)
 	}
 	for i := range 1000 { // by now the removal is far below a tenth
-		restarted.Put(restarted.Found(fmt.Sprint("new", i), Content{Data: "new"}, true), now)
+		restarted.Put(restarted.Found(fmt.Sprint("new", i), Content{Data: "new"}, Application), now)
 	}
 	if confirmed := restarted.JudgeRemovals(now); len(confirmed) > 0 || restarted.Held() != 20 {
 		t.Errorf("%d confirmed, %d held", len(confirmed), restarted.Held())

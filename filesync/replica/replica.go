@@ -159,26 +159,38 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	}
 }
 
-// Found returns the entry for content that a scan found on disk. A change gets a version only if
-// the application may have made it, that is, on a node that is or recently was active.
-func (r *Replica) Found(name string, c Content, byApplication bool) *Entry {
+// Author says who has made a change that a scan finds.
+type Author uint8
+
+// The authors.
+const (
+	Stranger    Author = iota // the node is a standby; the change is reverted
+	Application               // the node is or recently was active; the change spreads
+	Either                    // the node became active while nobody watched; both versions stay
+)
+
+// Found returns the entry for content that a scan found on disk.
+func (r *Replica) Found(name string, c Content, by Author) *Entry {
 	old := r.Get(name)
 	e := &Entry{Name: name, State: Present, Content: c, Written: old.Written}
 	switch {
 	case old.State == Present && old.Equal(c):
 		e.Version = old.Version
-	case byApplication:
+	case by == Either && old.State == Present:
+		r.ID++
+		e.Version = r.nextVersion() // concurrent with old, so the two are a conflict
+	case by != Stranger:
 		e.Version = r.nextVersion(old)
 	}
 	e.Suspect = e.Unversioned() && (old.Suspect || !old.Version.IsEmpty())
 	return e
 }
 
-// NotFound returns the entry for a name that is gone from the disk. Unless the application may
-// have removed it, this node just lacks the file and fetches it again.
-func (r *Replica) NotFound(name string, byApplication bool) *Entry {
+// NotFound returns the entry for a name that is gone from the disk. Unless the application
+// has removed it, this node just lacks the file and fetches it again.
+func (r *Replica) NotFound(name string, by Author) *Entry {
 	old := r.Get(name)
-	if !byApplication || old.Unversioned() {
+	if by != Application || old.Unversioned() {
 		return &Entry{Name: name}
 	}
 	return &Entry{Name: name, State: Removing, Content: old.Content, Version: r.nextVersion(old), Inode: old.Inode}

@@ -143,13 +143,19 @@ func (n *node) matchesDisk(name string) bool {
 
 // scan records the changes of the names with a prefix.
 func (w *world) scan(n *node, prefix string) {
+	by := Stranger
+	if n.termOpen && n.termSeen {
+		by = Application
+	} else if n.termOpen {
+		by = Either
+	}
 	for _, name := range append(sortedKeys(n.disk), sortedKeys(n.index)...) {
 		if c, exists := n.disk[name]; !strings.HasPrefix(name, prefix) || n.matchesDisk(name) {
 			continue
 		} else if exists {
-			w.commit(n, n.Found(name, c, n.termOpen))
+			w.commit(n, n.Found(name, c, by))
 		} else {
-			w.commit(n, n.NotFound(name, n.termOpen && n.termSeen))
+			w.commit(n, n.NotFound(name, by))
 		}
 	}
 }
