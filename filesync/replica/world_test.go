@@ -235,7 +235,7 @@ func (w *world) isOnManager(data string) bool {
 }
 
 // remove is rm -r by somebody on a node. On a standby it must cost no file, unless it hits the last
-// copy of that name.
+// recorded copy of that name.
 func (w *world) remove(n *node, name string) {
 	for _, other := range sortedKeys(n.disk) {
 		if !below(other, name) {
@@ -244,7 +244,10 @@ func (w *world) remove(n *node, name string) {
 		w.log("somebody on %s removes %s", n.name, other)
 		data := n.disk[other].Data
 		delete(n.disk, other)
-		replicated := slices.ContainsFunc(w.nodes, func(m *node) bool { return !m.runner && m.disk[other].Data == data })
+		replicated := slices.ContainsFunc(w.nodes, func(m *node) bool {
+			e := m.index[other]
+			return !m.runner && m.disk[other].Data == data && e != nil && e.final() && e.Data == data
+		})
 		if n.termOpen || !replicated {
 			delete(w.wanted, data)
 		}
