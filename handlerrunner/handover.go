@@ -27,7 +27,22 @@ type order struct {
 
 // MayHandOver returns the reason for which HandOver to target would be refused.
 func (h *Handler) MayHandOver(ctx context.Context, target string) error {
-	return h.mayHandOver(ctx, order{target: target})
+	return retryWithoutConsul(ctx, func() error { return h.mayHandOver(ctx, order{target: target}) })
+}
+
+// errNoConsul ends a hand-over before it has stopped anything.
+var errNoConsul = errors.New("Consul is unavailable")
+
+// retryWithoutConsul repeats do for as long as Consul may need to elect a leader. The driver cannot
+// wait that long itself, because it watches the lease.
+func retryWithoutConsul(ctx context.Context, do func() error) error {
+	const electionTime = 8 * time.Second
+	end := time.Now().Add(electionTime)
+	err := do()
+	for errors.Is(err, errNoConsul) && time.Now().Before(end) && sleep(ctx, viewAgain) == nil {
+		err = do()
+	}
+	return err
 }
 
 // HandOver gives activity to target, or where that is empty to the best standby.
@@ -35,7 +50,7 @@ func (h *Handler) MayHandOver(ctx context.Context, target string) error {
 // is refused on a node that is not active. The history says why it was done.
 func (h *Handler) HandOver(ctx context.Context, target, why string, skipFiles bool) error {
 	o := order{target: target, why: why, skipFiles: skipFiles}
-	if err := h.mayHandOver(ctx, o); err != nil {
+	if err := h.MayHandOver(ctx, target); err != nil {
 		return err
 	}
 	if err := h.waitForFiles(ctx, o, 1, h.successors(o)...); err != nil {
@@ -47,7 +62,7 @@ func (h *Handler) HandOver(ctx context.Context, target, why string, skipFiles bo
 	if err := h.Checkpoint(ctx); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
-	if err := h.order(ctx, o); err != nil || target == "" {
+	if err := retryWithoutConsul(ctx, func() error { return h.order(ctx, o) }); err != nil || target == "" {
 		return err
 	}
 	if err := h.waitForFiles(ctx, o, 1, target); err != nil {
@@ -112,7 +127,7 @@ func (h *Handler) handOver(ctx context.Context, o order) error {
 	try, cancel := context.WithTimeout(ctx, leaseTTL)
 	defer cancel()
 	if err := h.tenure.held().Update(try, cluster.Leader{Node: h.Node, Epoch: d.Tried, Timeline: db.Position.Timeline, Yields: true, Lines: view.Leader.Lines}); err != nil {
-		return fmt.Errorf("hand over: %w", err)
+		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
 	if err := h.eachUnit(ctx, h.LeaderUnits, false); err != nil {
 		h.Log.Warn("leader units not stopped", "error", err)
@@ -192,7 +207,7 @@ func (h *Handler) mayHandOver(ctx context.Context, o order) error {
 		view, err = h.Store.View(ctx)
 	}
 	if err != nil {
-		return fmt.Errorf("hand over: %w", err)
+		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
 	db, err := h.Postgres.Observe(ctx)
 	if err != nil {

@@ -43,7 +43,6 @@ type filesBench struct {
 
 func (b *bench) files(ctx context.Context) error {
 	f := &filesBench{bench: b}
-	b.report.Files = &f.Files
 	for _, part := range []func(context.Context) error{f.smallFolder, f.handOvers, f.firstCopy, f.largeFolder, f.compare} {
 		if err := f.findRoles(ctx); err != nil {
 			return err
@@ -52,6 +51,7 @@ func (b *bench) files(ctx context.Context) error {
 			return err
 		}
 	}
+	b.report.Files = &f.Files
 	if f.Lost+f.MissingAfterHandOver > 0 {
 		return fmt.Errorf("%d files are lost, and %d were missing after hand-overs", f.Lost, f.MissingAfterHandOver)
 	}
