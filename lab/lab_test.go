@@ -89,6 +89,7 @@ func TestMachines(t *testing.T) {
 		t.Error(err)
 	}
 	cutOff(t, l, b)
+	checkShell(t, a)
 	if out, err := a.Run(t.Context(), "root", "touch", "/srv/lent/mine"); err == nil {
 		t.Errorf("a machine has written to what was lent: %s", out)
 	}
@@ -247,5 +248,13 @@ func TestGroupPath(t *testing.T) {
 		if path, ok := groupPath(c.text, c.controllers); path != c.path || ok != c.ok {
 			t.Errorf("group %q of %q: %q %v, want %q %v", c.controllers, c.text, path, ok, c.path, c.ok)
 		}
+	}
+}
+
+// checkShell checks that a shell starts in the machine's /root, not in this host's.
+func checkShell(t *testing.T, m *Machine) {
+	t.Helper()
+	if _, err := run(t.Context(), "compare the shell's folder with /root", append(m.Shell(), "-c", "test . -ef /root")...); err != nil {
+		t.Error(err)
 	}
 }

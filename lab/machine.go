@@ -198,7 +198,7 @@ func (m *Machine) Run(ctx context.Context, user string, argv ...string) (string,
 	if user == "root" {
 		home, path = "/root", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 	}
-	in := []string{"nsenter", "--target", strconv.Itoa(m.leader), "--all", "--wd=/", "--",
+	in := []string{"nsenter", "--target", strconv.Itoa(m.leader), "--all", "--wdns=/", "--",
 		"env", "--ignore-environment", "--chdir=" + home, "HOME=" + home, "USER=" + user, "LOGNAME=" + user, "PATH=" + path, "LANG=C.UTF-8",
 		"/usr/sbin/runuser", "--user=" + user, "--"}
 	return run(ctx, "run on "+m.Name, append(in, argv...)...)
@@ -214,8 +214,9 @@ func (m *Machine) Network(ctx context.Context, argv ...string) error {
 }
 
 // Shell is a command line for root of this host that opens a shell in the machine.
+// The shell starts in the machine's /root; with --wd it would start in this host's.
 func (m *Machine) Shell() []string {
-	return []string{"nsenter", "--target", strconv.Itoa(m.leader), "--all", "--wd=/root", "--", "/bin/bash", "--login"}
+	return []string{"nsenter", "--target", strconv.Itoa(m.leader), "--all", "--wdns=/root", "--", "/bin/bash", "--login"}
 }
 
 // PowerOff shuts the machine down in order and waits for its end.
