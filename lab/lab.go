@@ -25,7 +25,7 @@ const bridge = "ul-br"
 
 // Lab is a set of namespaces with machines in it.
 type Lab struct {
-	image  string
+	image  string // its layers, top first, as overlayfs takes them
 	dir    string // the machines' disks
 	prefix netip.Prefix
 	free   []func() // what else is given back at the end
