@@ -44,9 +44,13 @@ e2e: build ## the life of a cluster on whole machines, from git clone to purge, 
 	$(GO) test -tags $(TAGS) -v -count=1 -timeout 35m ./hosts -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt
 
-lab: build ## three whole Debian machines with a cluster and a load balancer, to play with until Ctrl-C (as root)
+lab: $(BIN)/lab.running ## three whole Debian machines with a cluster and a load balancer, to play with until Ctrl-C (as root)
+
+# make does not pass SIGINT on to a recipe, but it deletes the recipe's target. That ends the lab.
+$(BIN)/lab.running: build
 	@packaging/setup test
-	@$(GO) run -tags $(TAGS) ./lab/play
+	@$(BUILD) -o $(BIN)/lab ./lab/play
+	@exec $(BIN)/lab -marker $@
 
 FIRST ?= 1
 SEEDS ?= 2000

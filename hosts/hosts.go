@@ -9,11 +9,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"net/netip"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"time"
@@ -28,7 +26,7 @@ import (
 type Options struct {
 	Tree string // the root of the source tree, which holds bin/ as "make build" leaves it
 	Log  *slog.Logger
-	Say  func(format string, args ...any) // is told of every block that was run
+	Say  func(format string, args ...any) // reports each step when it begins, and the output of each block
 }
 
 // Hosts are whole machines on one bridge.
@@ -87,88 +85,13 @@ func Raise(ctx context.Context, o Options) (*Hosts, error) {
 // Close deletes the machines. It returns when nothing of them is left.
 func (h *Hosts) Close() error { return h.Lab.Close() }
 
-// lend gathers what the machines have of this host, because they have no way to the
-// network: the repository, Go and its modules, and Consul and nfpm, which take minutes
-// to build. What Go has built here it need not build again. The notes application is
-// the operator's own.
-func (h *Hosts) lend(ctx context.Context) error {
-	out, err := exec.CommandContext(ctx, "go", "env", "-json", "GOCACHE", "GOMODCACHE", "GOROOT").Output()
-	if err != nil {
-		return fmt.Errorf("find Go: %w", err)
-	}
-	var env struct{ GOCACHE, GOMODCACHE, GOROOT string }
-	if err := json.Unmarshal(out, &env); err != nil {
-		return fmt.Errorf("find Go: %w", err)
-	}
-	tree, err := filepath.Abs(h.opts.Tree)
-	if err != nil {
-		return err
-	}
-	mirror := filepath.Join(h.Lab.Dir(), "checkout")
-	if err := checkout(ctx, tree, mirror); err != nil {
-		return fmt.Errorf("copy the source tree: %w", err)
-	}
-	home := "/home/" + lab.Admin
-	h.lent = []lab.Mount{
-		{Host: mirror, Inside: repository},
-		{Host: env.GOROOT, Inside: "/usr/local/go"},
-		{Host: env.GOMODCACHE, Inside: home + "/go/pkg/mod"},
-		{Host: env.GOCACHE, Inside: home + "/.cache/go-build", Over: true},
-	}
-	for program, inside := range map[string]string{"consul": "/usr/local/bin/consul", "nfpm": "/usr/local/bin/nfpm", "notes": "/usr/bin/notes"} {
-		file, err := filepath.EvalSymlinks(filepath.Join(tree, "bin", program))
-		if err != nil {
-			return fmt.Errorf("%w: 'make build' and 'packaging/setup test' make it", err)
-		}
-		h.lent = append(h.lent, lab.Mount{Host: file, Inside: inside})
-	}
-	return nil
-}
-
-// checkout makes a repository with one commit: the tree as it is now, with what is not
-// committed yet.
-func checkout(ctx context.Context, tree, dir string) error {
-	out, err := exec.CommandContext(ctx, "git", "-C", tree, "ls-files", "-z", "--cached", "--others", "--exclude-standard").Output()
-	if err != nil {
-		return err
-	}
-	for name := range strings.SplitSeq(strings.TrimSuffix(string(out), "\x00"), "\x00") {
-		if err := copyFile(filepath.Join(tree, name), filepath.Join(dir, name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return err
-		}
-	}
-	for _, args := range [][]string{
-		{"init", "--quiet"}, {"add", "--all", "--force"},
-		{"-c", "user.name=hosts", "-c", "user.email=hosts@localhost", "commit", "--quiet", "--message=the tree under test"},
-	} {
-		if out, err := exec.CommandContext(ctx, "git", append([]string{"-C", dir}, args...)...).CombinedOutput(); err != nil {
-			return fmt.Errorf("git %s: %w: %s", args[0], err, out)
-		}
-	}
-	return nil
-}
-
-func copyFile(from, to string) error {
-	info, err := os.Stat(from)
-	if err != nil {
-		return err
-	}
-	text, err := os.ReadFile(from)
-	if err != nil {
-		return err
-	}
-	if err := os.MkdirAll(filepath.Dir(to), 0o755); err != nil {
-		return err
-	}
-	return os.WriteFile(to, text, info.Mode().Perm())
-}
-
 // Add boots a machine with the address NUMBER of the lab's network.
 func (h *Hosts) Add(ctx context.Context, name string, number int) error {
 	address, err := netip.ParseAddr(fmt.Sprint(network, number))
 	if err != nil {
 		return err
 	}
+	h.opts.Say("booting %s (%s)", name, address)
 	if h.ByName[name], err = h.Lab.Machine(ctx, name, address, h.lent...); err != nil {
 		return err
 	}
@@ -198,33 +121,42 @@ func (h *Hosts) Script(ctx context.Context, name, text string) (string, error) {
 // start of the cluster on, each block finds it healthy.
 func (h *Hosts) Run(ctx context.Context, list []docs.Block) error {
 	for _, b := range list {
-		text := h.copied.Paste(h.adapt.Replace(b.Text))
-		on := []string{b.Attrs["on"]}
-		if on[0] == "all" {
-			on = docs.Members
+		if err := h.runBlock(ctx, b); err != nil {
+			return err
 		}
-		for _, name := range on {
-			began := time.Now()
-			out, err := h.Script(ctx, name, text)
-			h.opts.Say("%s on %s, %.1f s\n%s%s", b.Where, name, time.Since(began).Seconds(), text, out)
-			if err != nil {
-				return err
-			}
-			h.copied.Copy(out)
-			if strings.Contains(text, "make package") {
-				if err := h.carry(name); err != nil {
-					return err
-				}
-			}
-		}
-		h.Ran++
-		h.started = h.started || strings.Contains(text, "cluster start")
+		h.started = h.started || strings.Contains(b.Text, "cluster start")
 		if h.started {
 			if _, err := h.Healthy(ctx, rig.Status{}); err != nil {
 				return err
 			}
 		}
 	}
+	return nil
+}
+
+// runBlock runs one block on the machines that it names, and does not wait for the cluster.
+func (h *Hosts) runBlock(ctx context.Context, b docs.Block) error {
+	text := h.copied.Paste(h.adapt.Replace(b.Text))
+	on := strings.Split(b.Attrs["on"], ",")
+	if on[0] == "all" {
+		on = docs.Members
+	}
+	for _, name := range on {
+		h.opts.Say("%s on %s:\n%s", b.Where, name, strings.TrimSpace(text))
+		began := time.Now()
+		out, err := h.Script(ctx, name, text)
+		h.opts.Say("%s(%.1f s)", out, time.Since(began).Seconds())
+		if err != nil {
+			return err
+		}
+		h.copied.Copy(out)
+		if strings.Contains(text, "make package") {
+			if err := h.carry(name); err != nil {
+				return err
+			}
+		}
+	}
+	h.Ran++
 	return nil
 }
 
