@@ -39,10 +39,10 @@ test: build vet ## all tests but those of "make e2e", with the race detector; PA
 	if [ $$ended != 0 ]; then echo "what failed:"; grep -E '^ *--- FAIL|^ +[a-z0-9_]+_test\.go:[0-9]+: |^FAIL' $(BIN)/test.txt | cut -c 1-300; fi; exit $$ended
 	@if [ "$(PACKAGES)" = ./... ]; then for n in 3 5; do $(MAKE) --no-print-directory sim SEEDS=2000 NODES=$$n || exit 1; done; fi
 
-e2e: build ## the life of a cluster on whole machines, from git clone to purge, with what its clients saw (as root)
+e2e: build ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root)
 	@packaging/setup test
 	$(GO) test -tags $(TAGS) -v -count=1 -timeout 35m ./hosts -report $(BIN)/e2e
-	@cat $(BIN)/e2e.txt
+	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
 lab: $(BIN)/lab.running ## three whole Debian machines with a cluster and a load balancer, to play with until Ctrl-C (as root)
 

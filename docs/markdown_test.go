@@ -9,7 +9,7 @@ import (
 )
 
 // documents are all that is checked, by their path from here.
-var documents = []string{"../README.md", "architecture.md", "files.md", "operations.md", "reliability.md", "security.md"}
+var documents = []string{"../README.md", "architecture.md", "files.md", "operations.md", "reliability.md", "security.md", "tutorial.md"}
 
 func read(t *testing.T, file string) string {
 	t.Helper()

@@ -18,20 +18,10 @@ import (
 // what happens to hosts, under a client that writes through the load balancer.
 func TestHosts(t *testing.T) {
 	ctx := t.Context()
-	hosts, err := Raise(ctx, Options{Tree: "..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Say: t.Logf})
-	if os.Geteuid() != 0 {
-		if !errors.Is(err, lab.ErrNeedsRoot) {
-			t.Errorf("raise hosts as an ordinary user: %v, want %v", err, lab.ErrNeedsRoot)
-		}
+	h := raise(t)
+	if h == nil {
 		return
 	}
-	must(t, err)
-	h := &story{t, hosts}
-	t.Cleanup(func() {
-		if err := h.Close(); err != nil {
-			t.Error(err)
-		}
-	})
 	h.readme()
 	rest, err := h.Install(ctx)
 	must(t, err)
@@ -53,6 +43,27 @@ func TestHosts(t *testing.T) {
 	if h.Ran < 15 {
 		t.Errorf("only %d blocks were run", h.Ran)
 	}
+}
+
+// raise makes a lab that ends with the test. For an ordinary user it checks that the error gives
+// the reason, and returns nil.
+func raise(t *testing.T) *story {
+	t.Helper()
+	hosts, err := Raise(t.Context(), Options{Tree: "..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Say: t.Logf})
+	if os.Geteuid() != 0 {
+		if !errors.Is(err, lab.ErrNeedsRoot) {
+			t.Errorf("raise hosts as an ordinary user: %v, want %v", err, lab.ErrNeedsRoot)
+		}
+		return nil
+	}
+	must(t, err)
+	h := &story{t, hosts}
+	t.Cleanup(func() {
+		if err := h.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return h
 }
 
 // story is a cluster of hosts of which everything goes well, or the test ends.
