@@ -291,6 +291,7 @@ func (h *Handler) await(answers []cluster.Answer) []cluster.Answer {
 // has not answered by then is still asked: if it is open, it learns so that it is
 // not to be. A node that was cut off, or that has heard of one that may serve a
 // part, hears all out, and counts whom it does not reach as one that may serve.
+// A hand-over waits for its target, so that a busy target does not lose to a quicker standby.
 func (h *Handler) ask(b cluster.Ballot) (answers []cluster.Answer, silent []cluster.Passed) {
 	var asked []string
 	for _, name := range b.View.Managers() {
@@ -331,7 +332,7 @@ func (h *Handler) ask(b cluster.Ballot) (answers []cluster.Answer, silent []clus
 		rest := b
 		rest.Answers = slices.Concat(b.Answers, answers)
 		late = late || opened && slices.Equal(missing, []string{b.View.NextMaster.Node})
-		if late && !cut && cluster.Elect(rest).Winner != "" {
+		if late && !cut && !slices.Contains(missing, b.Target) && cluster.Elect(rest).Winner != "" {
 			break
 		}
 	}

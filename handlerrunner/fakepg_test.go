@@ -33,6 +33,8 @@ var errNotStandby = errors.New("the server is not a standby")
 // it. Methods that a Handler calls while it holds its lock moving do not wait:
 // a mutex that is waited for holds up the time of a synctest bubble.
 type fakePG struct {
+	slowDetach time.Duration // how long Detach takes
+
 	h        *host
 	wal      []int
 	timeline cluster.Timeline
@@ -219,6 +221,11 @@ func (p *fakePG) checkpoint(ctx context.Context) error {
 }
 
 func (p *fakePG) Detach(ctx context.Context) (cluster.Position, error) {
+	if p.slowDetach > 0 {
+		if err := p.h.pause(ctx, p.slowDetach); err != nil {
+			return cluster.Position{}, err
+		}
+	}
 	if p.h.isolated { // the receiver waits for its upstream
 		if err := p.h.pause(ctx, 50*time.Millisecond); err != nil {
 			return cluster.Position{}, err

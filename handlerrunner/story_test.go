@@ -307,6 +307,10 @@ var quick = map[string]func(*world, *host, []string) error{
 		h.units.slow[args[0]], err = time.ParseDuration(args[1])
 		return err
 	},
+	"slow-detach": func(_ *world, h *host, args []string) (err error) {
+		h.pg.slowDetach, err = time.ParseDuration(args[0])
+		return err
+	},
 	"flap-unit": func(_ *world, h *host, args []string) error {
 		h.units.up[args[0]], h.units.flaps[args[0]] = false, true
 		return nil
