@@ -128,7 +128,7 @@ func waitFiles(c *urfave.Context, m *member, _ []string) error {
 	}
 	p := newProgress(c)
 	return p.run("copy the files of "+from.Name+" to "+cluster.Plural(count, "standby"), func() error {
-		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: count, Removals: true})
+		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: count, Full: true})
 	})
 }
 

@@ -58,7 +58,7 @@ func waitNodes(c *urfave.Context) error {
 			return err
 		}
 		others := slices.DeleteFunc(names, func(name string) bool { return name == from.Name })
-		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: len(others), Nodes: others, Removals: true})
+		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: len(others), Nodes: others, Full: true})
 	})
 }
 

@@ -94,9 +94,9 @@ func FormatBytes(n int64) string {
 
 // FilesWait asks a node to wait until others have everything that was written there so far.
 type FilesWait struct {
-	Count    int      `json:"count"`              // how many of Nodes must have it
-	Nodes    []string `json:"nodes,omitempty"`    // empty: the other managers
-	Removals bool     `json:"removals,omitempty"` // also the latest removals, unless they are held
+	Count int      `json:"count"`           // how many of Nodes must have it
+	Nodes []string `json:"nodes,omitempty"` // empty: the other managers
+	Full  bool     `json:"full,omitempty"`  // also files that it still merges, and removals that are not held
 }
 
 // Term is what handler-runner has recorded about this node's times as the active node. file-sync

@@ -36,6 +36,21 @@ func TestAnActiveNodeThatLacksFilesMergesThem(t *testing.T) {
 	allHave(t, want, a, b, c)
 }
 
+func TestWaitCoversTheFilesThatAreStillBeingMerged(t *testing.T) {
+	st, a, b, c := trio(t)
+	b.stop()
+	c.stop()
+	a.writeMany("uploads", 1000)
+	a.sendTo()
+	st.activate("b", 2)
+	b.run()
+	c.run()
+	b.sendTo(a, c)
+	if got, want := len(c.contents()), len(a.contents()); got != want {
+		t.Errorf("after the wait c has %d of %d files", got, want)
+	}
+}
+
 func TestANodeIsNotCompleteBeforeItHasCompared(t *testing.T) {
 	_, a, b := pair(t)
 	b.stop()

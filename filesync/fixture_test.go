@@ -193,7 +193,7 @@ func newSites(t *testing.T, names ...string) (*store, []*site) {
 	t.Parallel()
 	subnet := subnets.Add(1)
 	ca, st := newAuthority(t), newStore()
-	base, err := os.MkdirTemp("", "filesync")
+	base, err := os.MkdirTemp("/var/tmp", "filesync") // a real file system, also when TMPDIR is in memory
 	ok(t, err)
 	t.Cleanup(func() { os.RemoveAll(base) })
 	var sites []*site
@@ -316,7 +316,7 @@ func (s *site) writeMany(dir string, n int) {
 func (s *site) wait(timeout time.Duration, peers ...*site) error {
 	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
 	defer cancel()
-	w := cluster.FilesWait{Count: len(peers), Removals: true}
+	w := cluster.FilesWait{Count: len(peers), Full: true}
 	for _, p := range peers {
 		w.Nodes = append(w.Nodes, p.name)
 	}

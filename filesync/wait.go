@@ -40,7 +40,7 @@ func (e *Engine) renames() (n uint64) {
 
 func (e *Engine) waitOnce(ctx context.Context, w cluster.FilesWait) error {
 	for _, f := range e.folders {
-		if err := f.catchUp(ctx, w.Removals); err != nil {
+		if err := f.catchUp(ctx, w.Full); err != nil {
 			return fmt.Errorf("folder %s on %s: %w", f.Name, e.opts.Name, err)
 		}
 	}
@@ -48,6 +48,10 @@ func (e *Engine) waitOnce(ctx context.Context, w cluster.FilesWait) error {
 	err := e.changed.waitFor(ctx, func() bool {
 		if len(w.Nodes) == 0 {
 			nodes = e.network.managers()
+		}
+		if w.Full && e.isMerging() {
+			clear(unsent)
+			return false
 		}
 		done := 0
 		for _, node := range nodes {
@@ -64,6 +68,16 @@ func (e *Engine) waitOnce(ctx context.Context, w cluster.FilesWait) error {
 		return fmt.Errorf("%w: %s", err, e.describeLag(nodes))
 	}
 	return nil
+}
+
+// isMerging reports whether this is the active node, and still fetches files from other managers.
+func (e *Engine) isMerging() (merging bool) {
+	for _, f := range e.folders {
+		f.with(func(r *replica.Replica) {
+			merging = merging || r.IsActive() && slices.ContainsFunc(r.Peers(), (*replica.Peer).OffersFiles)
+		})
+	}
+	return merging
 }
 
 // catchUp returns when every change that was made before the call has a version.
@@ -107,7 +121,7 @@ func (b backlog) isDelivered(folders []*folder, node string, w cluster.FilesWait
 			}
 			entries, known := b[p]
 			if !known {
-				entries = slices.DeleteFunc(p.Unsent(), func(e *replica.Entry) bool { return e.State == replica.Deleted && !w.Removals })
+				entries = slices.DeleteFunc(p.Unsent(), func(e *replica.Entry) bool { return e.State == replica.Deleted && !w.Full })
 			}
 			for len(entries) > 0 && p.Has(entries[0]) {
 				entries = entries[1:]
@@ -127,6 +141,9 @@ func (e *Engine) describeLag(nodes []string) string {
 		} else if p.there.Changes > 0 {
 			parts = append(parts, fmt.Sprintf("%s lacks %s", node, p.there))
 		}
+	}
+	if e.isMerging() {
+		parts = append(parts, e.opts.Name+" still merges files from other nodes")
 	}
 	return strings.Join(parts, "; ")
 }

@@ -27,7 +27,7 @@ func (h *Handler) waitForFiles(ctx context.Context, o order, count int, nodes ..
 	if o.skipFiles || o.claim != nil || len(nodes) == 0 {
 		return nil
 	}
-	if err := h.WaitFiles(ctx, cluster.FilesWait{Count: count, Nodes: nodes, Removals: true}); err != nil {
+	if err := h.WaitFiles(ctx, cluster.FilesWait{Count: count, Nodes: nodes, Full: true}); err != nil {
 		return fmt.Errorf("wait for files: %w", err)
 	}
 	return nil

@@ -257,7 +257,7 @@ func (j *joining) clone(ctx context.Context) error {
 	if active.Name == "" || !view.Leader.Held {
 		return errors.New("the cluster has no active node at the moment to clone from; repeat the command when it has")
 	}
-	if err := insist(ctx, time.Minute, func(ctx context.Context) error {
+	if err := retry(ctx, time.Minute, func(ctx context.Context) error {
 		return pg.Clone(ctx, j.h.Upstream(active), j.progress)
 	}, slotBusy); err != nil {
 		return err

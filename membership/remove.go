@@ -98,7 +98,7 @@ func replaceActive(ctx context.Context, name string,
 			return fmt.Errorf("it was elected again after each of %d hand-overs", done)
 		}
 		// The active node refuses until a standby follows it again.
-		if err := insist(ctx, followWithin, handOver, func(error) bool { return true }); err != nil {
+		if err := retry(ctx, followWithin, handOver, func(error) bool { return true }); err != nil {
 			return err
 		}
 	}

@@ -111,7 +111,7 @@ func (s starting) postgres(ctx context.Context) error {
 	// In this order, because a server that is prepared boots as a standby, in
 	// which no role can be made any more.
 	if !pg.Complete() {
-		if err := insist(ctx, 10*time.Second, pg.EnsureRoles, dataDirBusy); err != nil {
+		if err := retry(ctx, 10*time.Second, pg.EnsureRoles, dataDirBusy); err != nil {
 			return err
 		}
 		if err := pg.MarkComplete(ctx); err != nil {

@@ -240,9 +240,9 @@ func await(ctx context.Context, done func(ctx context.Context) (bool, string)) e
 	}
 }
 
-// insist repeats what fails with a passing error until it works, or for a time,
+// retry repeats what fails with a passing error until it works, or for a time,
 // and returns the last error.
-func insist(ctx context.Context, atMost time.Duration, do func(context.Context) error, passing func(error) bool) error {
+func retry(ctx context.Context, atMost time.Duration, do func(context.Context) error, passing func(error) bool) error {
 	end := time.Now().Add(atMost)
 	for {
 		err := do(ctx)

@@ -128,7 +128,7 @@ func TestRunInterrupted(t *testing.T) {
 	}
 }
 
-func TestInsist(t *testing.T) {
+func TestRetry(t *testing.T) {
 	busy, broken := errors.New("busy"), errors.New("broken")
 	passing := func(err error) bool { return errors.Is(err, busy) }
 	for name, c := range map[string]struct {
@@ -144,7 +144,7 @@ func TestInsist(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			tries := 0
-			err := insist(t.Context(), time.Second+time.Millisecond, func(context.Context) error {
+			err := retry(t.Context(), time.Second+time.Millisecond, func(context.Context) error {
 				tries++
 				return c.says(tries)
 			}, passing)

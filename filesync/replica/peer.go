@@ -153,6 +153,19 @@ func (p *Peer) Unsent() (list []*Entry) {
 	return list
 }
 
+// OffersFiles reports whether this node can fetch a file from the peer that it lacks.
+func (p *Peer) OffersFiles() bool {
+	if !p.ready || p.Runner {
+		return false
+	}
+	for _, d := range p.differences {
+		if d.theirs.State == Present && d.mine.lacks(d.theirs) {
+			return true
+		}
+	}
+	return false
+}
+
 // Has reports whether the peer has an entry from Unsent by now, or no longer needs it.
 func (p *Peer) Has(e *Entry) bool {
 	theirs := p.get(e.Name)
