@@ -30,6 +30,9 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do CGO_ENABLED=0 $(BUILD) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
 	packaging/package $(DIST) $(VERSION) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
+# The nodes of all test clusters would share one disk. When it stalls, their leases end.
+test e2e: export TMPDIR ?= $(shell packaging/tmpdir)
+
 test: build vet ## all tests but those of "make e2e", with the race detector; PACKAGES=./config/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
 	@# Tested one package at a time: most raise clusters of their own, which share the machine as it is.

@@ -35,7 +35,7 @@ func build(t *testing.T, dir string) string {
 
 // Two minutes of faults on a real cluster, without a broken promise.
 func TestChaos(t *testing.T) {
-	dir, err := os.MkdirTemp("/var/tmp", "us-ch-")
+	dir, err := os.MkdirTemp("", "us-ch-")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -121,7 +121,7 @@ const tourDir = "/var/tmp/understudy-tour"
 
 func newSession(t *testing.T, name, first string, adapt *strings.Replacer) *session {
 	// A folder that PostgreSQL's user can enter, and short enough for sockets.
-	dir, err := os.MkdirTemp("/tmp", "us-docs-")
+	dir, err := os.MkdirTemp("", "us-docs-")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -153,7 +153,7 @@ var built struct {
 func binaries(t *testing.T) string {
 	t.Helper()
 	built.Do(func() {
-		if built.dir, built.err = os.MkdirTemp("/tmp", "us-docs-bin-"); built.err != nil {
+		if built.dir, built.err = os.MkdirTemp("", "us-docs-bin-"); built.err != nil {
 			return
 		}
 		if built.err = os.Chmod(built.dir, 0o755); built.err != nil {

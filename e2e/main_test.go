@@ -42,7 +42,7 @@ func TestMain(m *testing.M) {
 }
 
 func runAll(m *testing.M) (code int, err error) {
-	if scratch, err = os.MkdirTemp("/var/tmp", "e2e-"); err != nil {
+	if scratch, err = os.MkdirTemp("", "e2e-"); err != nil {
 		return 1, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(scratch)) }()

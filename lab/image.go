@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/packaging"
 )
 
-// Cache is where the image and the disks of machines are kept.
+// Cache is where the image and its layers are kept.
 const Cache = "/var/tmp/understudy-lab"
 
 // Admin is the user of a machine who may use sudo without a password, as the
@@ -57,7 +57,7 @@ func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err 
 		defer cancel()
 		began := time.Now()
 		log.Info("making the image, once", "dir", dir)
-		if err := errors.Join(sweep(ctx, "image-*", imageKept), os.RemoveAll(dir+".new")); err != nil {
+		if err := errors.Join(sweep(ctx, filepath.Join(Cache, "image-*"), imageKept), os.RemoveAll(dir+".new")); err != nil {
 			return "", nil, fmt.Errorf("make image: %w", err)
 		}
 		if err := makeImage(ctx, dir+".new"); err != nil {

@@ -72,6 +72,9 @@ func Raise(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, e
 // next one is raised.
 func (l *Lab) Dir() string { return l.dir }
 
+// diskPattern names the temporary folder that holds the disks of a lab.
+const diskPattern = "understudy-lab-*"
+
 // makeDir makes the folder of the disks, and deletes those of labs whose process
 // was killed.
 func (l *Lab) makeDir(ctx context.Context) error {
@@ -82,10 +85,10 @@ func (l *Lab) makeDir(ctx context.Context) error {
 	defer done()
 	ctx, cancel := context.WithTimeout(ctx, closeWithin)
 	defer cancel()
-	if err := sweep(ctx, "lab-*", 0); err != nil {
+	if err := sweep(ctx, filepath.Join(os.TempDir(), diskPattern), 0); err != nil {
 		return err
 	}
-	if l.dir, err = os.MkdirTemp(Cache, "lab-"); err != nil {
+	if l.dir, err = os.MkdirTemp("", diskPattern); err != nil {
 		return err
 	}
 	free, err := inUse(l.dir)

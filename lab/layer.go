@@ -56,7 +56,7 @@ func makeLayer(ctx context.Context, image, dir, script string) error {
 	ctx, cancel := context.WithTimeout(ctx, imageWithin)
 	defer cancel()
 	unfinished := dir + ".new"
-	if err := errors.Join(sweep(ctx, "layer-*", imageKept), os.RemoveAll(unfinished), os.Mkdir(unfinished, 0o755)); err != nil {
+	if err := errors.Join(sweep(ctx, filepath.Join(Cache, "layer-*"), imageKept), os.RemoveAll(unfinished), os.Mkdir(unfinished, 0o755)); err != nil {
 		return err
 	}
 	if _, err := run(ctx, "run the script", "unshare", "--mount", "--pid", "--fork", "--kill-child",

@@ -25,7 +25,7 @@ func locked(ctx context.Context, file string) (free func(), err error) {
 	return func() { _ = f.Close() }, nil
 }
 
-// inUse marks a folder of the cache as used until free is called or this process
+// inUse marks a folder as used until free is called or this process
 // ends. Several may use one.
 func inUse(dir string) (free func(), err error) {
 	f, err := os.Open(dir)
@@ -39,11 +39,11 @@ func inUse(dir string) (free func(), err error) {
 	return func() { _ = f.Close() }, nil
 }
 
-// sweep deletes the folders of the cache that match, that nobody uses, and that
+// sweep deletes the folders that match, that nobody uses, and that
 // have not changed for so long; with them the control groups of their machines. The
 // caller holds the lock of the cache.
 func sweep(ctx context.Context, pattern string, unchanged time.Duration) error {
-	dirs, err := filepath.Glob(filepath.Join(Cache, pattern))
+	dirs, err := filepath.Glob(pattern)
 	problems := []error{err}
 	for _, dir := range dirs {
 		problems = append(problems, sweepOne(ctx, dir, unchanged))

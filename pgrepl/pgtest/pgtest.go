@@ -73,7 +73,7 @@ func User(t testing.TB) string {
 // test. Its path is short, as sockets need it.
 func Dir(t testing.TB) string {
 	t.Helper()
-	dir, err := os.MkdirTemp("/tmp", "pgtest-")
+	dir, err := os.MkdirTemp("", "pgtest-")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -176,7 +176,7 @@ func (i *Instance) copyTemplate(t testing.TB) {
 	template.Lock()
 	defer template.Unlock()
 	if template.dir == "" {
-		dir, err := os.MkdirTemp("/tmp", "pgtest-template-")
+		dir, err := os.MkdirTemp("", "pgtest-template-")
 		if err != nil {
 			t.Fatal(err)
 		}
