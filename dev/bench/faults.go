@@ -20,22 +20,26 @@ type fault struct {
 	Target, Worst time.Duration // wanted median and maximum; 0: none
 	Others        string        // measured with the same client on a machine of this kind
 	calm          bool          // it waits until Consul's leader is on another node
-	stays         bool          // no change of active is called for
-	watched       bool          // on every node, for two that acknowledge writes at once
+	strict        bool          // every node gets writes too, and the processor time of the outage is measured
+	prepare       func(ctx context.Context, b *bench, s rig.Status) (rig.Status, error)
+	stays         bool // no change of active is called for
+	watched       bool // on every node, for two that acknowledge writes at once
 	lasts         func(Options) time.Duration
 	do            func(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) error
 }
 
 var faults = []fault{
 	{Name: "kill-postgres", Title: "kill -9 of the active's postmaster and children", Target: 500 * time.Millisecond,
-		Others: "Patroni 3.0 with Consul 10.8 / 2.4 s; pg_auto_failover 5.1 / 2.8 s", do: killPostgres},
-	{Name: "kill-node", Title: "the active node killed whole", Target: 3 * time.Second, Worst: 6 * time.Second,
-		Others: "Patroni 11.5 / 6.0 s; pg_auto_failover 53 / 11.5 s", calm: true, do: killNode},
+		Others: "Patroni 3.0 with Consul 10.8 / 2.4 s; pg_auto_failover 5.1 / 2.8 s", strict: true, do: killPostgres},
+	{Name: "kill-node", Title: "the active node killed whole", Target: 1300 * time.Millisecond, Worst: 6 * time.Second,
+		Others: "Patroni 11.5 / 6.0 s; pg_auto_failover 53 / 11.5 s", calm: true, strict: true, do: killNode},
+	{Name: "kill-leader", Title: "the active node killed whole, with Consul's leader on it", Target: 3 * time.Second,
+		strict: true, prepare: activateConsulLeader, do: killNode},
 	{Name: "freeze-node", Title: "everything on the active node stopped by SIGSTOP, and thawed later", Target: 3 * time.Second,
 		Others: "Patroni 9.7 to 12.7 s; pg_auto_failover 10.5 to 58 s; both up to 600 ms of two writers, asynchronous",
 		calm:   true, watched: true, lasts: func(o Options) time.Duration { return o.ThawAfter }, do: freezeNode},
-	{Name: "set-active", Title: "set-active", Target: 400 * time.Millisecond,
-		Others: "Patroni 1.1 s; pg_auto_failover 1.3 s", do: setActive},
+	{Name: "set-active", Title: "set-active", Target: 450 * time.Millisecond,
+		Others: "Patroni 1.1 s; pg_auto_failover 1.3 s", strict: true, do: setActive},
 	{Name: "stop-node", Title: "the active node shut down in order", do: stopNode},
 	{Name: "nothing", Title: "nothing, for 30 s: how long this machine's disk keeps a write waiting by itself",
 		stays: true, lasts: withoutConsulFor, do: nothing},
@@ -47,6 +51,22 @@ var faults = []fault{
 
 func killPostgres(ctx context.Context, b *bench, _ *probe.Writer, s rig.Status) error {
 	return dev.Kill(ctx, b.Dir, s.Active, "postgres")
+}
+
+// activateConsulLeader makes the node with Consul's leader active. It first freezes the watcher
+// there, which would move that leader away.
+func activateConsulLeader(ctx context.Context, b *bench, s rig.Status) (rig.Status, error) {
+	leader, err := b.raftLeader(ctx, true, s)
+	if err != nil || leader == s.Active {
+		return s, err
+	}
+	if err := dev.Signal(ctx, b.Dir, leader, "consul-watcher", syscall.SIGSTOP); err != nil {
+		return s, err
+	}
+	if err := b.rig.SetActive(ctx, s.Active, leader); err != nil {
+		return s, err
+	}
+	return b.healthy(ctx, s.Epoch)
 }
 
 // killNode starts the node again when another one takes writes.

@@ -75,7 +75,7 @@ func (b *bench) idle(ctx context.Context) error {
 		return fmt.Errorf("a daemon has ended meanwhile: %w", err)
 	}
 	took := time.Since(began)
-	out := &Idle{Seconds: took.Seconds(), TargetCPU: 2, TargetRSS: 160}
+	out := &Idle{Seconds: took.Seconds(), TargetCPU: 1.5, TargetRSS: 160}
 	for _, n := range info.Nodes {
 		node := IdleNode{Node: n.Name}
 		for _, name := range daemons {
@@ -151,7 +151,7 @@ func residentBytes(pid int) (int64, error) {
 }
 
 func (i Idle) print(w io.Writer) {
-	fmt.Fprintf(w, "\nour daemons at rest, %.0f s: at worst %.1f%% of one core (target %.0f%%), %.0f MiB (target %.0f MB) a node\n\n",
+	fmt.Fprintf(w, "\nour daemons at rest, %.0f s: at worst %.1f%% of one core (target %g%%), %.0f MiB (target %.0f MB) a node\n\n",
 		i.Seconds, i.CPU, i.TargetCPU, i.RSS, i.TargetRSS)
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintf(t, "NODE\tALL\t%s\n", strings.ToUpper(strings.Join(daemons, "\t")))

@@ -62,6 +62,11 @@ func (b *bench) repeat(ctx context.Context, f fault, w *probe.Writer, s rig.Stat
 
 // once does one fault and waits until the cluster is as good as new.
 func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status, out *Outage) (next rig.Status, journals []probe.Journal, err error) {
+	if f.prepare != nil {
+		if s, err = f.prepare(ctx, b, s); err != nil {
+			return s, nil, err
+		}
+	}
 	if err := pause(ctx, breath); err != nil {
 		return s, nil, err
 	}
@@ -74,8 +79,12 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 		lasts = f.lasts(b.Options)
 	}
 	var watch *writers
-	if f.watched {
-		if watch, err = b.watchAll(ctx, 0, lasts+recoverWithin); err != nil {
+	if f.watched || f.strict {
+		limits := []time.Duration{0}
+		if f.watched {
+			limits = append(limits, lasts+recoverWithin)
+		}
+		if watch, err = b.watchAll(ctx, limits...); err != nil {
 			return s, nil, err
 		}
 		if err := pause(ctx, breath); err != nil {
@@ -83,9 +92,10 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 			return s, nil, err
 		}
 	}
+	cpu := b.meterOutage(ctx, w, s.Active)
 	what := timeline.Fault{Title: f.Title, At: time.Now(), Active: s.Active, Epoch: s.Epoch}
 	next, err = b.hurt(ctx, f, w, s, lasts)
-	recovered := time.Since(what.At)
+	recovered, used := time.Since(what.At), cpu()
 	if err == nil {
 		err = pause(ctx, breath)
 	}
@@ -99,8 +109,8 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 	if err != nil {
 		return next, journals, err
 	}
-	m := measurement{gap: gap, healthy: recovered, change: change, active: s.Active, raft: raft, moved: next.Epoch != s.Epoch}
-	if f.watched {
+	m := measurement{gap: gap, cpu: used, healthy: recovered, change: change, active: s.Active, raft: raft, moved: next.Epoch != s.Epoch}
+	if watch != nil {
 		two := b.twoWriters(append([]probe.Journal{own}, journals...))
 		m.twoWriters = &two
 	}

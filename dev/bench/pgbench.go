@@ -61,7 +61,7 @@ func (b *bench) pgbench(ctx context.Context) error {
 		return err
 	}
 	defer hand.remove()
-	out := &Pgbench{Scale: scale, Clients: clients, Seconds: benchSeconds, Target: 0.95, Settings: settings}
+	out := &Pgbench{Scale: scale, Clients: clients, Seconds: benchSeconds, Target: 0.97, Settings: settings}
 	tool := filepath.Join(opened.PostgresBin, "pgbench")
 	sides := []struct {
 		name string

@@ -21,12 +21,14 @@ type Outage struct {
 	Others       string             `json:"others,omitempty"`
 	Series                          // the longest time without an acknowledgement
 	HealthyMs    float64            `json:"healthy_median_ms"`        // until every node was healthy again
+	CPUMs        float64            `json:"cpu_median_ms,omitempty"`  // of all nodes, from the fault to the first write
 	StepsMs      map[string]float64 `json:"steps_median_ms"`          // since the fault
 	RaftLed      int                `json:"raft_leader_runs"`         // in how many runs Consul's leader was on the active node
 	Moved        int                `json:"active_moved_runs"`        // in how many runs the epoch is another one afterwards
 	TwoWritersMs *float64           `json:"two_writers_ms,omitempty"` // two databases acknowledged writes, all runs; absent: not looked for
 
 	last    string // the latest run, in words
+	cpu     []time.Duration
 	healthy []time.Duration
 	steps   map[string][]time.Duration
 }
@@ -42,6 +44,7 @@ var stepNames = []string{history.Detected, history.Elected, history.Locked, hist
 // measurement is one run of a fault.
 type measurement struct {
 	gap        probe.Gap
+	cpu        time.Duration // zero: not measured
 	healthy    time.Duration
 	change     timeline.Change
 	active     string         // before
@@ -56,6 +59,10 @@ func (o *Outage) add(m measurement) {
 	}
 	if m.moved {
 		o.Moved++
+	}
+	if m.cpu > 0 {
+		o.cpu = append(o.cpu, m.cpu)
+		o.CPUMs = millis(probe.Median(o.cpu))
 	}
 	o.Series.add(m.gap.Length())
 	o.healthy = append(o.healthy, m.healthy)
@@ -97,8 +104,8 @@ func printOutages(w io.Writer, outages []Outage) {
 	t.Flush()
 	fmt.Fprintf(w, "TWO WRITERS: in which two databases acknowledged writes, all runs together; the target is 0. HEALTHY: from the fault, with what\n")
 	fmt.Fprintf(w, "it lasts, until every node was. MOVED: how often the epoch had changed. CONSUL LEADER: how often it was on the active node.\n")
-	fmt.Fprintf(w, "\nmedian time from the fault to each step\n\n")
-	fmt.Fprintf(t, "FAULT\t%s\n", strings.ToUpper(strings.Join(stepNames, "\t")))
+	fmt.Fprintf(w, "\nmedian time from the fault to each step, and processor time of the cluster until the first write\n\n")
+	fmt.Fprintf(t, "FAULT\t%s\tCPU\n", strings.ToUpper(strings.Join(stepNames, "\t")))
 	for _, o := range outages {
 		line := o.Fault
 		for _, name := range stepNames {
@@ -107,6 +114,9 @@ func printOutages(w io.Writer, outages []Outage) {
 				cell = ms(d)
 			}
 			line += "\t" + cell
+		}
+		if o.CPUMs > 0 {
+			line += "\t" + ms(o.CPUMs)
 		}
 		fmt.Fprintln(t, line)
 	}

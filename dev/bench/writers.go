@@ -45,13 +45,13 @@ func (g *writers) end() (journals []probe.Journal, err error) {
 // open returns the writer whose outages are measured. It goes to whichever node
 // takes writes.
 func (b *bench) open(ctx context.Context, name string) (*probe.Writer, error) {
-	return probe.Open(ctx, probe.Options{Targets: b.rig.Targets(), Name: name})
+	return probe.Open(ctx, probe.Options{Targets: b.rig.Targets(), Name: name, Every: 4 * time.Millisecond})
 }
 
 const (
 	// watchEvery is the pause between two writes of one that stays with its node,
 	// and between two looks at a node that takes none.
-	watchEvery = 20 * time.Millisecond
+	watchEvery = 50 * time.Millisecond
 	// idsEach is how many ids a writer that stays with its node may use.
 	idsEach = 1 << 32
 )
