@@ -8,7 +8,7 @@ VERSION ?= $(shell packaging/version)
 DIST    ?= $(CURDIR)/dist
 GO      := go
 PACKAGES ?= ./...
-BUILD   := $(GO) build -tags $(TAGS) -trimpath -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
+BUILD   := CGO_ENABLED=0 $(GO) build -tags $(TAGS) -trimpath -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
 export PATH := $(BIN):$(PATH)
 
 PROGRAMS := understudy check-runner handler-runner consul-watcher file-sync postgres-helper
@@ -27,18 +27,16 @@ build: setup ## the binaries, into bin/
 
 package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Consul included, into dist/
 	@packaging/setup package
-	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do CGO_ENABLED=0 $(BUILD) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
+	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do $(BUILD) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
 	packaging/package $(DIST) $(VERSION) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
 test e2e: export TMPDIR ?= $(shell packaging/tmpdir)
 
-test: build vet ## all tests but those of "make e2e", with the race detector; PACKAGES=./config/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
+test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./config/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
-	@# Tested one package at a time: most raise clusters of their own, which share the machine as it is.
-	$(GO) build -tags $(TAGS) -race $(PACKAGES)
 	@# What failed is told once more at the end, below the logs of whole clusters.
-	$(GO) test -tags $(TAGS) -race -p 1 -timeout 20m $$($(GO) list -tags $(TAGS) $(PACKAGES) | grep -v /hosts$$) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
+	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; grep -E '^ *--- FAIL|^ +[a-z0-9_]+_test\.go:[0-9]+: |^FAIL' $(BIN)/test.txt | cut -c 1-300; fi; exit $$ended
 	@if [ "$(PACKAGES)" = ./... ]; then for n in 3 5; do $(MAKE) --no-print-directory sim SEEDS=2000 NODES=$$n || exit 1; done; fi
 

@@ -40,7 +40,9 @@ func (g *group) writes(t *testing.T, names ...string) *writing {
 func writesTo(t *testing.T, targets []probe.Target) *writing {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 3*soon)
-	w, err := probe.Open(ctx, probe.Options{Targets: targets, Name: fmt.Sprintf("%s %d", t.Name(), time.Now().UnixNano())})
+	// Every attempt to connect forks a backend. Without a pause they starve the failover itself.
+	w, err := probe.Open(ctx, probe.Options{Targets: targets, Name: fmt.Sprintf("%s %d", t.Name(), time.Now().UnixNano()),
+		Every: 10 * time.Millisecond, Pause: 100 * time.Millisecond})
 	if err != nil {
 		cancel()
 		t.Fatal(err)
