@@ -50,7 +50,8 @@ type Role struct {
 	Primary      cluster.Tri // out of recovery
 	UpstreamHost string      // address that a standby's primary_conninfo names
 	Streaming    bool        // a standby's WAL receiver streams
-	LagBytes     int64       // a standby's distance to what its upstream has sent; negative: not known
+	ReplayPaused bool
+	LagBytes     int64 // a standby's distance to what its upstream has sent; negative: not known
 	Timeline     cluster.Timeline
 }
 

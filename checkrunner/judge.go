@@ -117,6 +117,12 @@ func settledRole(self string, v cluster.View, r Role) finding {
 	return following(v, r)
 }
 
+// maxLag is how much WAL a healthy standby may have left to replay. A failover waits for all of it.
+const maxLag = 1 << 30
+
+const replayPaused = "replay is paused, by pg_wal_replay_pause() or because a limit such as max_connections is lower than " +
+	"on the primary. understudy raises limits and restarts PostgreSQL, unless the cluster is paused"
+
 // following judges a standby.
 func following(v cluster.View, r Role) finding {
 	from := nodeAt(v, r.UpstreamHost)
@@ -125,6 +131,8 @@ func following(v cluster.View, r Role) finding {
 		right = v.NextMaster.Node
 	}
 	switch {
+	case r.ReplayPaused:
+		return finding{bad, replayPaused}
 	case right == "":
 		return finding{wavering, "standby, and no node is active"}
 	case r.UpstreamHost == "":
@@ -133,6 +141,8 @@ func following(v cluster.View, r Role) finding {
 		return finding{bad, fmt.Sprintf("follows %s, but the active node is %s", from, right)}
 	case !r.Streaming:
 		return finding{wavering, "standby, not streaming from " + from}
+	case r.LagBytes > maxLag:
+		return finding{wavering, fmt.Sprintf("replay is %s behind %s; look for a long query or a slow disk here", cluster.FormatBytes(r.LagBytes), from)}
 	}
 	text := fmt.Sprintf("streaming from %s, timeline %d", from, r.Timeline)
 	if r.LagBytes >= 0 {

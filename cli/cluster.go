@@ -105,9 +105,29 @@ func joinCommand() *urfave.Command {
 				became = "runner"
 			}
 			fmt.Fprintf(out(c), "%s is a %s of cluster %s.\n", h.Record.Node.Name, became, h.Record.Info.ID)
+			if warning := collationWarning(ctx, h); warning != "" {
+				fmt.Fprintf(out(c), "Warning: %s.\n", warning)
+			}
 			return nil
 		},
 	}
+}
+
+// collationWarning is empty unless this host may sort text differently from the database's indexes.
+func collationWarning(ctx context.Context, h *node.Host) string {
+	if h.Record.Node.Kind == cluster.Runner {
+		return ""
+	}
+	pg, err := h.Postgres()
+	if err != nil {
+		return err.Error()
+	}
+	defer pg.Close()
+	mismatch, err := pg.CheckCollations(ctx)
+	if err != nil {
+		return err.Error()
+	}
+	return mismatch
 }
 
 func request(c *urfave.Context, o cluster.Options) (*node.Host, membership.Request, error) {

@@ -31,6 +31,7 @@ type nodeRow struct {
 	Version  string            `json:"version"`
 	Options  cluster.Options   `json:"options"`
 	Files    filesRow          `json:"files"`
+	Warning  string            `json:"warning,omitempty"` // why elections avoid it
 }
 
 // columns are the checks of nodes list, and which Consul checks each sums up.
@@ -103,6 +104,11 @@ func printNodes(w io.Writer, rows []nodeRow) {
 		lines = append(lines, append(line, bytesOf(r.LagBytes), timelineOf(r.Timeline), r.Version))
 	}
 	table(w, "NAME HOST_IP STATE CONSUL SERVICES DATABASE FILES HEARTBEAT LAG TIMELINE VERSION", lines)
+	for _, r := range rows {
+		if r.Warning != "" {
+			fmt.Fprintf(w, "\nElections avoid %s: %s.\n", r.Name, r.Warning)
+		}
+	}
 	printFileNotes(w, rows)
 }
 
@@ -146,7 +152,11 @@ func (o overview) serving() string {
 
 // look gathers what nodes list shows, asking all nodes at the same time.
 func (m *member) look(ctx context.Context) (o overview, err error) {
+	seen, _ := statefile.Read[cluster.View](m.host.Layout.Known()) // empty if there is none
 	if o.view, o.cutOff, err = m.known(ctx); err != nil {
+		return o, err
+	}
+	if err := o.view.CheckNotOlder(seen); err != nil {
 		return o, err
 	}
 	if o.cutOff == "" {
@@ -199,6 +209,7 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 	}
 	if online {
 		row.State, row.Epoch, row.Timeline, row.LagBytes = string(r.State), r.Epoch, r.Position.Timeline, r.LagBytes
+		row.Warning = r.Warning
 		if r.Open && r.State == cluster.Active {
 			row.State = "leader"
 		}

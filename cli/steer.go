@@ -122,6 +122,9 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		return err
 	}
 	fmt.Fprintf(out(c), "%s is the active node (%d ms)\n", target, time.Since(began).Milliseconds())
+	if r, err := m.peers.Report(ctx, view.Nodes[target]); err == nil && r.Warning != "" {
+		fmt.Fprintf(out(c), "Warning for %s: %s.\n", target, r.Warning)
+	}
 	if p := view.Options("").Get("preferred_primary"); p != "" && p != target && !view.Paused() {
 		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is well; see 'understudy cluster options list'\n", p)
 	}

@@ -18,6 +18,7 @@ type Answer struct {
 	SystemID string   `json:"system_id"`
 	Complete Tri      `json:"complete"`          // its data directory is a whole copy
 	Problem  string   `json:"problem,omitempty"` // why it cannot be active now; empty: it can
+	Warning  string   `json:"warning,omitempty"` // why it should win only if no other node can
 	Files    Tri      `json:"files"`             // it has every file of the last active
 	Lacks    int      `json:"lacks,omitempty"`   // how many changes of files it lacks
 	Seen     LSN      `json:"seen,omitempty"`    // end of the last active's WAL, as far as it was told
@@ -25,6 +26,9 @@ type Answer struct {
 	// Line is the epoch of the promotion that made its timeline, unless that
 	// node is known to have opened to clients on it; then zero.
 	Line Epoch `json:"line,omitempty"`
+
+	// Veto says that the node has seen a newer state than Consul has now. It answers nothing else.
+	Veto bool `json:"veto,omitempty"`
 
 	Side *Side      `json:"side,omitempty"`       // its WAL is that of a part that was cut off
 	Last *LastWrite `json:"last_write,omitempty"` // looked for only where there is a Side; nil: not known
@@ -45,6 +49,8 @@ type Ballot struct {
 	// Forced: an operator names Target, although acknowledged commits may be
 	// missing there.
 	Forced bool
+	// Urgent: no node has been active for so long that one with a warning will do.
+	Urgent bool
 }
 
 // Passed is a node that did not win, and why.
@@ -77,6 +83,11 @@ type Outcome struct {
 func Elect(b Ballot) Outcome {
 	if b.Forced {
 		return forced(b)
+	}
+	for _, a := range b.Answers {
+		if a.Veto {
+			return Outcome{Reason: a.Node + " has seen a newer state than Consul has. Was Consul restored from a snapshot?"}
+		}
 	}
 	if avoid := b.avoided(); len(avoid) > 0 {
 		others := b
@@ -126,8 +137,24 @@ func (b Ballot) enough(nodes []string) bool {
 	return b.View.Sync.Enough(nodes) || named.Epoch > b.View.Sync.Epoch && slices.Contains(nodes, named.Node)
 }
 
-// choose is Elect among those that may be avoided as well.
+// choose elects a node without a warning if it can, and any node otherwise. The target of a
+// hand-over was chosen in spite of its warning, and the writes of a minority weigh more than one.
 func choose(b Ballot) Outcome {
+	picky := b
+	picky.Answers = slices.Clone(b.Answers)
+	for i, a := range b.Answers {
+		if a.Node != b.Target && a.Side == nil {
+			picky.Answers[i].Problem = cmp.Or(a.Problem, a.Warning)
+		}
+	}
+	if out := chooseFurthest(picky); out.Winner != "" || out.Borrower != "" && !b.Urgent {
+		return out
+	}
+	return chooseFurthest(b)
+}
+
+// chooseFurthest elects the best node that has every acknowledged commit.
+func chooseFurthest(b Ballot) Outcome {
 	v := voters(b)
 	if i := slices.IndexFunc(b.Answers, Answer.serving); i >= 0 {
 		return v.undecided(b.Answers[i].Node + " may still serve a part that was cut off, and have what goes on")
@@ -336,6 +363,13 @@ func preference(b Ballot, x, y Answer) int {
 		first(b.View.Options("").Get("preferred_primary")),
 		cmp.Compare(b.View.Options(y.Node).Int("priority"), b.View.Options(x.Node).Int("priority")),
 		strings.Compare(x.Node, y.Node))
+}
+
+// ByPreference sorts nodes by the operator's options, the best first.
+func (v View) ByPreference(nodes []string) []string {
+	return slices.SortedFunc(slices.Values(nodes), func(x, y string) int {
+		return preference(Ballot{View: v}, Answer{Node: x}, Answer{Node: y})
+	})
 }
 
 // why says in which respect the winner comes before another.

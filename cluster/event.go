@@ -40,6 +40,7 @@ const (
 	EventHeal        = "heal"        // whose database goes on
 	EventDivergence  = "divergence"  // summary of an export
 	EventFiles       = "files"       // none: merges, conflicts, held removals, standbys that lack files
+	EventCollation   = "collation"   // none: a node sorts text differently from the indexes, or no longer
 	EventPause       = "pause"       // none
 	EventResume      = "resume"      // none
 	EventOptions     = "options"     // []OptionChange

@@ -12,7 +12,7 @@ func TestWhyLost(t *testing.T) {
 		want    string
 	}{
 		"a check fails":     {map[string]string{"postgres-answer": "connection refused\nmore", "files": "3 to fetch"}, "n1 lost the lock: its check postgres-answer fails: connection refused"},
-		"without a word":    {map[string]string{"services": ""}, "n1 lost the lock: its check services fails"},
+		"without a word":    {map[string]string{"storage": ""}, "n1 lost the lock: its check storage fails"},
 		"the host is gone":  {map[string]string{serfHealth: "Agent not live or unreachable"}, "n1 lost the lock: Consul's servers do not hear it"},
 		"both":              {map[string]string{serfHealth: "", "storage": "is full"}, "n1 lost the lock: its check storage fails: is full; Consul's servers do not hear it"},
 		"frozen or cut off": {nil, "n1 did not renew its session, though no check of it fails"},

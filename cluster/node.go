@@ -224,6 +224,19 @@ func (v View) Active() (Node, bool) {
 	return n, ok && v.Leader.Held && v.Leader.Ready
 }
 
+// CheckNotOlder returns an error if v is from before a view that was seen earlier. Then Consul was
+// restored from a snapshot, and its sync set does not tell who has the acknowledged commits.
+func (v View) CheckNotOlder(seen View) error {
+	now, last := v.NextMaster, seen.NextMaster
+	older := now.Epoch < last.Epoch || now.Epoch == last.Epoch && (now.Node != last.Node || v.SyncIndex < seen.SyncIndex)
+	if !older || v.Info == nil || seen.Info == nil || v.Info.ID != seen.Info.ID {
+		return nil
+	}
+	return fmt.Errorf("the state in Consul (epoch %d) is older than one that this node has seen (epoch %d). Was Consul restored from "+
+		"a snapshot? No node is elected from that state. If %s was active last, run 'understudy cluster set-active --allow-data-loss %[3]s'",
+		now.Epoch, last.Epoch, last.Node)
+}
+
 // Paused says whether the cluster is paused.
 func (v View) Paused() bool { return v.Info != nil && v.Info.Paused != nil }
 

@@ -53,8 +53,9 @@ func Checks() map[Check]time.Duration {
 // SessionChecks are those that the leader's session is bound to: when one of
 // them fails, the lock is free at once. The role is not among them, because it
 // fails on every standby in the moment in which one of them must take the lock;
-// nor is serfHealth, because gossip flaps.
-func SessionChecks() []Check { return []Check{CheckPort, CheckAnswer, CheckStorage, CheckServices} }
+// nor is serfHealth, because gossip flaps. Nor are the services: the active node
+// hands over for them, but only if a standby is better.
+func SessionChecks() []Check { return []Check{CheckPort, CheckAnswer, CheckStorage} }
 
 // ServiceID is the Consul service that the checks belong to; the id of a check
 // is ServiceID + ":" + its name.
@@ -110,7 +111,10 @@ type Report struct {
 	Side      *Side     `json:"side,omitempty"`     // its data are those of a part that was cut off, at risk until it is settled
 	Departed  bool      `json:"departed,omitempty"` // removed, and withdrawn from Consul
 	Paused    bool      `json:"paused,omitempty"`   // has heard that the cluster is
-	Problem   string    `json:"problem,omitempty"`  // why it could not be active now; empty: it could
+	Problem   string    `json:"problem,omitempty"`  // why no node may hand over to it now
+	Warning   string    `json:"warning,omitempty"`  // why another node should rather be active
+
+	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
 
 	Files FilesReport `json:"files"`
 }

@@ -93,11 +93,11 @@ func ElectSide(v View, answers []Answer) Outcome {
 		if x.Serving || y.Serving {
 			return cmp.Or(compareTrue(x.Serving, y.Serving), compareTrue(x.leadsSide(), y.leadsSide()), latest(x, y), strings.Compare(x.Node, y.Node))
 		}
-		return cmp.Or(cmp.Compare(y.Position.Timeline, x.Position.Timeline), preference(b, x, y))
+		return cmp.Or(compareTrue(x.Warning == "", y.Warning == ""), cmp.Compare(y.Position.Timeline, x.Position.Timeline), preference(b, x, y))
 	})
 	best := e.fit[0]
 	for _, a := range e.fit[1:] {
-		e.pass(a.Node, why(b, best, a))
+		e.pass(a.Node, cmp.Or(a.Warning, why(b, best, a)))
 	}
 	return Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest in this part of the cluster, at %s", best.Node, best.Position), Passed: e.passed}
 }

@@ -91,6 +91,8 @@ type Observation struct {
 	Mending  Tri // a rewind or a clone is under way
 	Mended   Tri // it was rewound or cloned, and needs WAL before it is consistent
 
+	NeedsRestart bool // replay has stopped, because a limit is lower here than on the primary
+
 	Verdict Verdict // the watcher's; unknown when it is old
 	Chosen  Tri     // the part that is cut off has chosen this node to serve it; No: another
 	Served  Tri     // it has served a part, and whose database goes on is not settled
@@ -223,8 +225,8 @@ func transitions() []Transition {
 		{Promoting, Standby, member(func(o Observation) bool { return !o.locked() && o.Calling() != Lead && o.Primary != Yes }), nil,
 			"passed over before it had the lock"},
 		{Promoting, Fenced, member(func(o Observation) bool {
-			return o.locked() && (!leads(o) || o.Attempt == No) || !o.locked() && o.Primary == Yes
-		}), []Action{StopLeaderUnits, Fence, Release},
+			return o.locked() && (!leads(o) || o.Attempt == No || o.NeedsRestart) || !o.locked() && o.Primary == Yes
+		}), []Action{Fence, StopLeaderUnits, Release},
 			"the lock was lost, another node is named, or the promotion has failed"},
 		{Active, Fenced, member(func(o Observation) bool { return o.amiss() && !o.spared() }), []Action{Fence, StopLeaderUnits, Release},
 			"the lease has ended, another node is named, or PostgreSQL is no primary any more"},
@@ -249,8 +251,8 @@ func transitions() []Transition {
 		{Standby, ActiveMinority, member(func(o Observation) bool { return o.cut(MinorityActive) && o.Chosen == Yes && o.following() }), []Action{Serve},
 			"chosen to serve the part of the cluster that is cut off"},
 		{ActiveMinority, Fenced, member(func(o Observation) bool {
-			return !o.adrift() || o.Chosen == No || o.Attempt == No || o.Attempt == Yes && o.Primary != Yes || o.Running == No
-		}), []Action{StopLeaderUnits, Fence},
+			return !o.adrift() || o.Chosen == No || o.Attempt == No || o.Attempt == Yes && o.Primary != Yes || o.Running == No || o.NeedsRestart
+		}), []Action{Fence, StopLeaderUnits},
 			"the part is not cut off any more, another node serves it, or PostgreSQL is no primary"},
 		{Failed, Fenced, member(func(o Observation) bool { return o.Primary != Yes }), nil,
 			"the data directory is the cluster's again"},
@@ -324,6 +326,9 @@ func (o Observation) detail() string {
 	case o.Primary == No && o.State != Promoting:
 		said = append(said, "PostgreSQL is a standby")
 	}
+	if o.NeedsRestart {
+		said = append(said, "PostgreSQL must restart with the limits of the former primary")
+	}
 	if o.Attempt == No {
 		said = append(said, "the promotion has failed")
 	}
@@ -361,6 +366,8 @@ func duty(o Observation) ([]Action, string) {
 		return []Action{StopLeaderUnits, Rejoin}, "the data directory is being mended"
 	case o.State == Rejoining:
 		return nil, "waiting for an active node to mend the data directory from"
+	case o.NeedsRestart && !o.Paused:
+		return []Action{Fence, StartPostgres}, "restarting PostgreSQL with the limits of the primary"
 	}
 	do := []Action{StopLeaderUnits, StartAlwaysUnits}
 	if o.Running == No && o.Complete == Yes && (!o.Paused || o.State != Standby) {

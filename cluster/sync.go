@@ -33,6 +33,9 @@ type Quorum struct {
 	K       int      `json:"k"`
 }
 
+// UnknownQuorum equals no real quorum. PlanSync applies the wanted one again when it gets this.
+func UnknownQuorum() Quorum { return Quorum{K: -1} }
+
 func (q Quorum) String() string {
 	if q.K == 0 {
 		return "nobody"

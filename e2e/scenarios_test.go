@@ -29,6 +29,8 @@ func TestScenarios(t *testing.T) {
 		{"each node is active in turn", inTurn},
 		{"ten rounds of set-active while a node is away", tenRounds},
 		{"services fail node by node", servicesFail},
+		{"a bad release fails on all nodes", badRelease},
+		{"max_connections is raised before a failover", limitRaised},
 		{"slots survive a failover", slotsSurvive},
 		{"a standby that lags is not elected", laggard},
 		{"the candidate dies in mid-promotion", candidateDies},
@@ -134,6 +136,52 @@ func servicesFail(t *testing.T, g *group) {
 	if after.Active == before.Active || after.Epoch < before.Epoch+2 {
 		t.Errorf("from %+v to %+v", before, after)
 	}
+}
+
+// badRelease breaks a unit everywhere. The database stays writable, and still fails over.
+func badRelease(t *testing.T, g *group) {
+	before := g.healthy(t, "node1", 3)
+	g.underWrites(t, func() {
+		nodes := append(before.Standbys(), before.Active)
+		for _, node := range nodes {
+			defer os.Remove(g.runs(t, node, "notes-web", "/bin/false"))
+			g.must(t, "kill", node, "notes-web")
+		}
+		for _, node := range nodes {
+			eventually(t, "the check of "+node+" fails", func() error {
+				if n := ask[nodeJSON](t, g, "node1", "nodes", "get", node); n.Checks["services"] != "FAIL" {
+					return fmt.Errorf("%+v", n)
+				}
+				return nil
+			})
+		}
+		sql(t, g.node(t, before.Active), "create table bad_release (id int primary key)")
+		g.must(t, "kill", before.Active, "postgres")
+		g.epochAfter(t, before)
+		sql(t, g.node(t, g.statusOf(t, "node1").Active), "drop table bad_release")
+	})
+}
+
+// limitRaised restarts the primary with a higher limit, for which the standbys pause their replay.
+func limitRaised(t *testing.T, g *group) {
+	before := g.healthy(t, "node1", 3)
+	other := before.Standbys()[0]
+	g.underWrites(t, func() {
+		sql(t, g.node(t, before.Active), "alter system set max_connections = 300")
+		want(t, g.cluster(t, other, "pause"), 0)
+		g.must(t, "kill", before.Active, "postgres")
+		g.prints(t, other, "replay is paused", "nodes", "get", other)
+		g.epochAfter(t, before)
+		want(t, g.cluster(t, other, "resume"), 0)
+		g.must(t, "kill", before.Active)
+		eventually(t, "another node is active", func() error {
+			if s, r := g.tryStatus(t, other); s.Active == "" || s.Active == before.Active {
+				return fmt.Errorf("%v", r)
+			}
+			return nil
+		})
+		g.must(t, "start", before.Active)
+	})
 }
 
 // slotsSurvive looks at the replication slots before and after PostgreSQL of the

@@ -59,7 +59,7 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	case cluster.Fence:
 		return h.fence(try, fenceWithin)
 	case cluster.StartPostgres:
-		return h.Units.Start(try, h.PostgresUnit)
+		return h.startPostgres(try)
 	case cluster.Follow:
 		return h.follow(try, o)
 	case cluster.Maintain:
@@ -138,6 +138,18 @@ func (h *Handler) bring(ctx context.Context, unit string, run bool) error {
 		return fmt.Errorf("unit %s: %w", unit, err)
 	}
 	return nil
+}
+
+// startPostgres starts the server as a standby. It would refuse to start with lower limits than its
+// WAL asks for.
+func (h *Handler) startPostgres(ctx context.Context) error {
+	if running, _ := h.Units.Running(ctx, h.PostgresUnit); running == cluster.Yes {
+		return nil // it does not listen yet
+	}
+	if err := h.Directory.RaiseLimits(ctx); err != nil {
+		h.Log.Warn("starting PostgreSQL without checking its limits", "error", err)
+	}
+	return h.Units.Start(ctx, h.PostgresUnit)
 }
 
 // fence stops PostgreSQL: fast, which ends every session and lets connected
@@ -300,17 +312,34 @@ func (h *Handler) rejoin(ctx context.Context) error {
 		h.rewound = view.Leader.Epoch
 		err = h.Directory.Rewind(ctx, source)
 	}
-	if err != nil {
+	switch {
+	case errors.Is(err, ErrNotDiverged):
+		// Only a part of a record lay past the fork. A restart drops it.
+		h.forget()
+		return h.restartDetached(ctx)
+	case err != nil:
 		return err
 	}
 	h.forget()
 	if err := h.settle(ctx, view.Leader); err != nil {
 		return err
 	}
-	if err := h.Units.Start(ctx, h.PostgresUnit); err != nil {
+	if err := h.startPostgres(ctx); err != nil {
 		return err
 	}
 	return h.awaitFollowing(ctx, source, view.Leader.Epoch)
+}
+
+// restartDetached starts the stopped server without an upstream, and waits until it answers. It
+// gets one when its position has been checked.
+func (h *Handler) restartDetached(ctx context.Context) error {
+	if _, err := h.detach(ctx); err != nil && !errors.Is(err, ErrNotRunning) {
+		return err
+	}
+	if err := h.startPostgres(ctx); err != nil {
+		return err
+	}
+	return h.awaitStandby(ctx, func() {})
 }
 
 // settle keeps a promise that was made while the directory was being mended: the
@@ -345,8 +374,7 @@ func (h *Handler) forked(ctx context.Context, db Database) bool {
 	return err == nil && db.Position.LSN > 0 && !t.history.Leads(t.timeline, db.Position, own)
 }
 
-// recoverWithin bounds the replay of what a mended directory needs before it is
-// consistent.
+// recoverWithin is how long a rewound or cloned server may start without progress.
 const recoverWithin = 10 * time.Minute
 
 // recoverStarts is how often a server that ends meanwhile is started again. One may
@@ -358,9 +386,24 @@ const recoverStarts = 3
 // it meanwhile; where that came to nothing it goes back to the source, without
 // whose WAL it would not become consistent, and else to who is active now.
 func (h *Handler) awaitFollowing(ctx context.Context, source cluster.Upstream, epoch cluster.Epoch) error {
-	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
+	held := false
+	return h.awaitStandby(ctx, func() {
+		view, d, _ := h.snapshot()
+		if l := view.Leader; l.Held && recruits(view) && l.Epoch > epoch && len(d.Lines) == 0 {
+			source, epoch, held = view.Upstream(), l.Epoch, true
+		}
+		if held && d.Promise <= epoch && view.Leader.Epoch == epoch {
+			h.reattach(ctx, source, epoch)
+		}
+		held = d.Promise > epoch
+	})
+}
+
+// awaitStandby calls meanwhile again and again until the server answers as a standby.
+func (h *Handler) awaitStandby(ctx context.Context, meanwhile func()) error {
+	ctx, cancel := h.replay.withTimeout(ctx, recoverWithin)
 	defer cancel()
-	held, restarts := false, 0
+	restarts := 0
 	for {
 		db, _ := h.Postgres.Observe(ctx)
 		if db.Running == cluster.Yes && db.Primary == cluster.No {
@@ -370,18 +413,11 @@ func (h *Handler) awaitFollowing(ctx context.Context, source cluster.Upstream, e
 			if restarts++; restarts > recoverStarts {
 				return errors.New("PostgreSQL ends again and again before it is consistent")
 			}
-			if err := h.Units.Start(ctx, h.PostgresUnit); err != nil {
+			if err := h.startPostgres(ctx); err != nil {
 				return err
 			}
 		}
-		view, d, _ := h.snapshot()
-		if l := view.Leader; l.Held && recruits(view) && l.Epoch > epoch && len(d.Lines) == 0 {
-			source, epoch, held = view.Upstream(), l.Epoch, true
-		}
-		if held && d.Promise <= epoch && view.Leader.Epoch == epoch {
-			h.reattach(ctx, source, epoch)
-		}
-		held = d.Promise > epoch
+		meanwhile()
 		if err := sleep(ctx, 50*time.Millisecond); err != nil {
 			return fmt.Errorf("wait for PostgreSQL to run as a standby: %w", err)
 		}

@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -19,6 +20,8 @@ const (
 	// settleWithin is how long an election waits for a node that has served a
 	// part of the cluster and has not stopped yet.
 	settleWithin = 10 * time.Second
+	// urgentAfter is how long elections wait for a node without a warning to fetch the WAL that it lacks.
+	urgentAfter = 10 * time.Second
 	// steadyAfter is how long a unit that has failed must run again.
 	steadyAfter = 5 * time.Second
 )
@@ -44,6 +47,9 @@ func (h *Handler) Detach(ctx context.Context, by string, epoch cluster.Epoch, se
 	}
 	if active := h.standsBy(); active != "" && active != by {
 		return cluster.Answer{}, fmt.Errorf("%s stands by the active node, %s, which Consul did not hear", h.Node, active)
+	}
+	if by != h.Node && h.consulWasRestored() { // it holds only forced elections itself
+		return cluster.Answer{Node: h.Node, Veto: true}, nil
 	}
 	if follows := h.followedEpoch(); follows >= epoch {
 		return cluster.Answer{}, fmt.Errorf("%s follows the active of epoch %d already", h.Node, follows)
@@ -136,16 +142,8 @@ func (h *Handler) answer(ctx context.Context, promise cluster.Epoch) (cluster.An
 	if err == nil {
 		a.Complete = cluster.TriOf(complete)
 	}
-	a.Problem = h.problem(ctx)
+	a.Problem, a.Warning = h.hindrance(), cmp.Or(h.idle(ctx), h.warning())
 	return a, nil
-}
-
-// problem tells why this node could not be active now, empty if it could.
-func (h *Handler) problem(ctx context.Context) string {
-	if p := h.hindrance(); p != "" {
-		return p
-	}
-	return h.idle(ctx)
 }
 
 // idle tells which of the units that run on every node does not.
@@ -186,6 +184,9 @@ func (h *Handler) hindrance() string {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	if h.db.LowLimit != "" {
+		return "its PostgreSQL must restart with a higher " + h.db.LowLimit
+	}
 	if h.retiring {
 		return "its host is going down"
 	}
@@ -196,15 +197,18 @@ func (h *Handler) hindrance() string {
 // the winner. Every standby does so at the same time; whoever writes first names
 // the same node as the others would.
 func (h *Handler) elect(ctx context.Context, vacant cluster.Epoch) error {
-	began := time.Now()
+	began, seen := time.Now(), h.View()
 	view, err := h.Store.View(ctx)
 	if err != nil {
 		return fmt.Errorf("election: %w", err)
 	}
-	if view.Leader.Held || view.NextMaster.Epoch != vacant {
+	if view.Leader.Held || view.NextMaster.Epoch != vacant || view.CheckNotOlder(seen) != nil {
 		return nil // another was quicker; the watch brings it
 	}
 	b := cluster.Ballot{View: view, Epoch: h.nextEpoch(view), Avoid: cluster.Unconfirmed(view)}
+	h.mu.Lock()
+	b.Urgent = time.Since(h.seen) > urgentAfter
+	h.mu.Unlock()
 	return h.ballot(ctx, b, began)
 }
 

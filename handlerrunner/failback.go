@@ -76,5 +76,5 @@ func (h *Handler) isWell(ctx context.Context, view cluster.View, node string) bo
 	if err != nil {
 		h.Log.Debug("the preferred primary is not ready", "node", node, "error", err)
 	}
-	return err == nil && r.Files.KeepsUp()
+	return err == nil && r.Warning == "" && r.Files.KeepsUp()
 }

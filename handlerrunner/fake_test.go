@@ -40,7 +40,8 @@ type registry struct {
 	foreign  bool          // what is there is not this cluster
 	down     bool          // it has no leader, and ends no sessions
 	lingers  bool          // the next publication of the sync set is not answered
-	late     func()        // carries it out
+	snapshot cluster.View
+	late     func() // carries it out
 }
 
 type session struct {
@@ -74,6 +75,14 @@ func (r *registry) copy() cluster.View {
 	info.Options = maps.Clone(info.Options)
 	v.Info, v.Nodes, v.Removed = &info, maps.Clone(v.Nodes), maps.Clone(v.Removed)
 	return v
+}
+
+// restore goes back to the snapshot. As in Consul, the index still grows.
+func (r *registry) restore() {
+	r.drop(r.view.Leader.Session)
+	r.view = r.snapshot
+	r.view.Leader.Session, r.view.Leader.Held = "", false
+	r.view.LeaderIndex = r.touch()
 }
 
 // drop ends a session, and with it the lock.
@@ -123,6 +132,9 @@ func (h *host) failing(ctx context.Context, node string) (map[string]string, err
 	fails := map[string]string{}
 	if o := r.w.hosts[node]; o.speaks() && !o.pg.running {
 		fails[string(cluster.CheckAnswer)] = "connection refused"
+	}
+	if u := r.w.hosts[node].units; u.stuck[alwaysUnit] && !u.up[alwaysUnit] || u.stuck[leaderUnit] && !u.up[leaderUnit] {
+		fails[string(cluster.CheckServices)] = "a unit does not run"
 	}
 	return fails, nil
 }

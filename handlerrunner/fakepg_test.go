@@ -35,6 +35,11 @@ var errNotStandby = errors.New("the server is not a standby")
 type fakePG struct {
 	slowDetach time.Duration // how long Detach takes
 
+	replay
+	quorums
+	collations string      // which of them differ
+	keptFrom   cluster.LSN // row changes before it are released
+
 	h        *host
 	wal      []int
 	timeline cluster.Timeline
@@ -44,8 +49,7 @@ type fakePG struct {
 	running  bool
 	primary  bool
 	gate     bool
-	upstream string // name; of a standby that may receive
-	quorum   cluster.Quorum
+	upstream string         // name; of a standby that may receive
 	through  cluster.Tenure // of the upstream
 	slots    []string       // who may take WAL
 	tenure   cluster.Tenure // of the slots
@@ -126,6 +130,8 @@ func (p *fakePG) stop(clean bool) {
 // start always starts a standby.
 func (p *fakePG) start() {
 	p.running, p.primary, p.sealed, p.unflushed = true, false, false, 0
+	p.walsenders, p.quorum = p.setting, p.setting
+	p.restartReplay()
 	p.h.w.flow()
 }
 
@@ -142,7 +148,10 @@ func (p *fakePG) Observe(ctx context.Context) (Database, error) {
 		return Database{}, errStarting
 	}
 	db := Database{
-		Running: cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.position(), SystemID: systemID, InEffect: p.quorum,
+		Running: cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.received(), SystemID: systemID, InEffect: p.setting,
+	}
+	if !p.primary {
+		p.observeReplay(&db)
 	}
 	if p.primary {
 		db.Standbys = p.standbys()
@@ -154,6 +163,11 @@ func (p *fakePG) Observe(ctx context.Context) (Database, error) {
 }
 
 func (p *fakePG) Promote(ctx context.Context) (cluster.Position, error) {
+	if p.h.w.sim == nil { // the simulator has waited already
+		if err := p.finishReplay(ctx); err != nil {
+			return cluster.Position{}, err
+		}
+	}
 	if err := p.h.pause(ctx, 40*time.Millisecond); err != nil {
 		return cluster.Position{}, err
 	}
@@ -173,7 +187,7 @@ func (p *fakePG) Promote(ctx context.Context) (cluster.Position, error) {
 			p.history = append(p.history, cluster.Fork{Timeline: p.timeline, LSN: p.lsn()})
 		}
 		p.timeline++
-		p.primary, p.skip = true, 0
+		p.primary, p.skip, p.replay = true, 0, replay{}
 		p.h.w.records--
 		p.wal = append(p.wal, p.h.w.records)
 		p.h.w.flow()
@@ -190,9 +204,8 @@ func (p *fakePG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	if !p.running {
 		return ErrNotRunning
 	}
-	p.quorum = q
-	p.h.w.flow()
-	return nil
+	defer p.h.w.flow()
+	return p.change(q, p.primary)
 }
 
 func (p *fakePG) Gate(_ context.Context, open bool) error {
@@ -217,6 +230,7 @@ func (p *fakePG) checkpoint(ctx context.Context) error {
 	if !p.running {
 		return ErrNotRunning
 	}
+	p.quorum = p.walsenders
 	return nil
 }
 
@@ -244,7 +258,7 @@ func (p *fakePG) Detach(ctx context.Context) (cluster.Position, error) {
 	case p.mending:
 		return cluster.Position{}, errStarting
 	}
-	return p.position(), nil
+	return p.received(), nil
 }
 
 func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
@@ -262,7 +276,8 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 	if u := p.h.w.hosts[upstream.Name]; p.running && u != nil && l.Held && l.Node == u.name && slices.Contains(u.pg.quorum.Members, p.h.name) && p.forked(u.pg) {
 		p.h.w.fault("%s, at %s, is pointed at %s, at %s, which would count what it has as confirmed", p.h.name, p.position(), u.name, u.pg.position())
 	}
-	p.upstream, p.through, p.quorum = upstream.Name, upstream.Tenure, cluster.Quorum{Members: []string{nobody}, K: 1}
+	p.upstream, p.through = upstream.Name, upstream.Tenure
+	_ = p.change(cluster.Quorum{Members: []string{nobody}, K: 1}, false) // it fails only on a primary
 	p.h.w.note(p.h.name, "follows %s", upstream.Name)
 	if !p.running {
 		return ErrNotRunning
@@ -340,7 +355,7 @@ func (p *fakePG) origin(node cluster.Upstream) (*fakePG, error) {
 func (p *fakePG) take(from *fakePG, in cluster.Tenure) {
 	p.slots = nil // neither pg_basebackup nor pg_rewind brings any, or leaves any
 	p.wal, p.timeline, p.history = slices.Clone(from.wal[:len(from.wal)-from.unflushed]), from.timeline, slices.Clone(from.history)
-	p.unflushed = 0
+	p.unflushed, p.replay = 0, replay{}
 	p.complete, p.stranded, p.upstream, p.through = true, false, from.h.name, in
 }
 
@@ -371,6 +386,9 @@ func (p *fakePG) rewound(source cluster.Upstream) error {
 		return nil
 	case p.timeline == from.timeline:
 		return errors.New("nothing to rewind in a directory that has diverged")
+	case !p.forked(from):
+		p.complete, p.notDiverged = true, true
+		return ErrNotDiverged
 	}
 	if p.h.w.sim != nil {
 		p.h.w.sim.mends(p, from)
@@ -404,6 +422,7 @@ func (p *fakePG) cloned(source cluster.Upstream) error {
 		return errors.New("the disk is full")
 	}
 	if p.h.w.sim != nil {
+		p.h.w.sim.checkCloneIsNeeded(p, from)
 		p.h.w.sim.lays(p)
 	}
 	p.take(from, source.Tenure)

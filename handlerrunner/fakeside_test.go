@@ -106,4 +106,15 @@ func (d *fakeDivergence) Export(ctx context.Context, _ cluster.Epoch, fork clust
 	return nil
 }
 
-func (d *fakeDivergence) Keep(context.Context, cluster.LSN) error { return nil }
+func (d *fakeDivergence) Keep(ctx context.Context, confirmed cluster.LSN) error {
+	if confirmed == 0 {
+		return nil
+	}
+	if err := d.h.pause(ctx, 10*time.Millisecond); err != nil {
+		return err
+	}
+	d.h.w.mu.Lock()
+	defer d.h.w.mu.Unlock()
+	d.h.pg.keptFrom = confirmed
+	return nil
+}

@@ -9,7 +9,7 @@ func (p *fakePG) source() *fakePG {
 		return p.connected()
 	}
 	u := p.h.w.hosts[p.upstream]
-	if u == nil || !p.running || p.primary || p.unplugged || p.stranded || p.h.frozen() {
+	if u == nil || !p.running || p.primary || p.unplugged || p.stranded || p.remaining() > 0 || p.conflict || p.h.frozen() {
 		return nil
 	}
 	s := u.pg
@@ -34,7 +34,7 @@ func (p *fakePG) receive() (moved bool) {
 	if s == nil || p.stalled || p.lsn() == s.lsn() && p.timeline == s.timeline {
 		return false
 	}
-	p.wal = append(p.wal, s.wal[len(p.wal):]...)
+	p.wal, p.tornRecord = append(p.wal, s.wal[len(p.wal):]...), false
 	p.timeline, p.history = s.timeline, slices.Clone(s.history)
 	return true
 }

@@ -41,7 +41,7 @@ func (u *fakeUnits) Start(ctx context.Context, unit string) error {
 	u.h.w.mu.Lock()
 	defer u.h.w.mu.Unlock()
 	switch {
-	case u.stuck[unit], unit == pgUnit && !u.h.pg.complete:
+	case u.stuck[unit], unit == pgUnit && (!u.h.pg.complete || u.h.pg.lowLimit):
 		return fmt.Errorf("unit %s has failed", unit)
 	case u.run(unit):
 		return nil
@@ -81,6 +81,9 @@ func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
 	if err := u.h.pause(ctx, 10*time.Millisecond); err != nil {
 		return err
 	}
+	if err := u.h.w.waitUntil(ctx, func() bool { return unit != leaderUnit || !u.up[unit] || !u.h.leaderUnitHangs }); err != nil {
+		return err
+	}
 	u.h.w.mu.Lock()
 	hangs := unit == pgUnit && u.h.pg.running && u.h.pg.hangs
 	if u.stuck[unit] && u.run(unit) {
@@ -109,6 +112,8 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 	}
 	if unit == pgUnit {
 		u.h.pg.stop(false)
+	} else {
+		u.set(unit, false)
 	}
 	return nil
 }

@@ -98,6 +98,7 @@ type Handler struct {
 	Options
 	tenure tenure
 	job    job
+	replay replayProgress
 	wakeup chan struct{}
 	orders chan order
 	aside  sync.WaitGroup // what goes on beside the driver
@@ -113,6 +114,7 @@ type Handler struct {
 	unkept   bool // the disk has refused durable as it is
 	view     cluster.View
 	fresh    cluster.Tri
+	restored bool      // Consul's state is older than view
 	deaf     time.Time // when the registry was last out of reach
 	seen     time.Time // when who is named, or whether the lock is held, last changed
 	db       Database
@@ -134,18 +136,21 @@ type Handler struct {
 	vouches  time.Time            // until then this node does not detach from vouchedFor
 	returns  time.Time            // until then Consul is returning, which was silent when this node vouched
 
+	collations       string    // those that differ from the indexes
+	leaderUnitFailed time.Time // when this node last handed over for that reason
+
 	vouchedFor string
 	rallyError string // of the latest rally
 
 	// The driver's own:
-	strayed  time.Time     // since when the standby does not stream
-	streamed bool          // it did when it was last looked at
-	roster   roster        // when each standby was last connected
-	slotted  []string      // who has a slot here
-	changed  cluster.LSN   // position after the quorum in effect was set
-	settled  bool          // no publication of the sync set, by this process or one before, is under way
-	advanced time.Time     // when Divergence was last advanced
-	rewound  cluster.Epoch // for which a rewind was tried; the rejoin job's own
+	strayed  time.Time      // since when the standby does not stream
+	streamed bool           // it did when it was last looked at
+	roster   roster         // when each standby was last connected
+	slotted  []string       // who has a slot here
+	applied  *appliedQuorum // nil: what commits wait for is not known
+	settled  bool           // no publication of the sync set, by this process or one before, is under way
+	advanced time.Time      // when Divergence was last advanced
+	rewound  cluster.Epoch  // for which a rewind was tried; the rejoin job's own
 	told     told
 }
 
@@ -184,6 +189,10 @@ func (h *Handler) Run(ctx context.Context) error {
 	defer cancel()
 	h.living = ctx
 	h.aside.Go(func() { h.bringBack(ctx) })
+	if h.Kind != cluster.Runner {
+		h.aside.Go(func() { h.watchUnits(ctx) })
+		h.aside.Go(func() { h.watchCollations(ctx) })
+	}
 	watching := make(chan error, 1)
 	go func() { watching <- h.Store.Watch(ctx, h.see) }()
 	ticker := time.NewTicker(tick)
@@ -262,6 +271,14 @@ func (h *Handler) wake() {
 func (h *Handler) see(v cluster.View, ok bool) {
 	h.mu.Lock()
 	before := h.view
+	// A removed node may read its tombstone, but no epoch.
+	if _, removed := v.Removed[h.Node]; ok && (!removed || v.NextMaster.Epoch > 0) {
+		err := v.CheckNotOlder(before)
+		if h.restored = err != nil; h.restored {
+			h.Log.Error("ignoring the state in Consul", "error", err)
+			ok = false
+		}
+	}
 	if ok {
 		if h.seen.IsZero() || v.NextMaster.Epoch != h.view.NextMaster.Epoch || v.Leader.Held != h.view.Leader.Held {
 			h.seen = time.Now()
@@ -279,13 +296,20 @@ func (h *Handler) see(v cluster.View, ok bool) {
 	if lost {
 		h.tenure.renewNow()
 	}
-	if ok && (!reflect.DeepEqual(before.Nodes, v.Nodes) || !reflect.DeepEqual(before.Info, v.Info) || before.NextMasterIndex != v.NextMasterIndex || len(before.Removed) != len(v.Removed)) {
+	h.wake() // before the disk is waited for
+	if ok && (!reflect.DeepEqual(before.Nodes, v.Nodes) || !reflect.DeepEqual(before.Info, v.Info) || before.NextMasterIndex != v.NextMasterIndex ||
+		before.SyncIndex != v.SyncIndex || len(before.Removed) != len(v.Removed)) {
 		h.remember(v)
 	}
 	if changed {
 		h.Log.Info("registry", "reachable", ok)
 	}
-	h.wake()
+}
+
+func (h *Handler) consulWasRestored() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.restored
 }
 
 // reached says that the registry has been within reach for as long as that.
@@ -360,7 +384,7 @@ func (h *Handler) enter(d cluster.Decision) {
 		h.chosen = cluster.Unknown // nor is that of before
 	}
 	h.mu.Unlock()
-	h.roster, h.slotted, h.changed = roster{}, nil, 0
+	h.roster, h.slotted, h.applied = roster{}, nil, nil
 	if d.To != cluster.Promoting && d.To != cluster.Active {
 		h.Hold(time.Time{}) // this process sees to it itself
 	}

@@ -87,7 +87,8 @@ func (h *Handler) force(ctx context.Context) error {
 	if view.Leader.Held {
 		return fmt.Errorf("force: %s holds the leader lock", view.Leader.Node)
 	}
-	return h.ballot(ctx, cluster.Ballot{View: view, Epoch: h.nextEpoch(view), Target: h.Node, Forced: true}, began)
+	epoch := max(h.nextEpoch(view), h.nextEpoch(h.View())) // Consul may have been restored
+	return h.ballot(ctx, cluster.Ballot{View: view, Epoch: epoch, Target: h.Node, Forced: true}, began)
 }
 
 // order has the driver hand over.
@@ -129,8 +130,10 @@ func (h *Handler) handOver(ctx context.Context, o order) error {
 	if err := h.tenure.held().Update(try, cluster.Leader{Node: h.Node, Epoch: d.Tried, Timeline: db.Position.Timeline, Yields: true, Lines: view.Leader.Lines}); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
-	if err := h.eachUnit(ctx, h.LeaderUnits, false); err != nil {
-		h.Log.Warn("leader units not stopped", "error", err)
+	for _, unit := range h.LeaderUnits {
+		if err := h.stopOrKill(ctx, unit); err != nil {
+			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
+		}
 	}
 	if err := h.closing(ctx, o); err != nil {
 		return fmt.Errorf("hand over: %w", err)
@@ -144,7 +147,7 @@ func (h *Handler) handOver(ctx context.Context, o order) error {
 	h.tenure.end(ctx)
 	if err := h.succession(ctx, o, began); err != nil {
 		if d.Paused { // then nobody else starts it
-			err = errors.Join(err, h.Units.Start(ctx, h.PostgresUnit))
+			err = errors.Join(err, h.startPostgres(ctx))
 		}
 		return fmt.Errorf("hand over: %w; an ordinary election follows", err)
 	}
@@ -156,6 +159,20 @@ func (h *Handler) handOver(ctx context.Context, o order) error {
 		return fmt.Errorf("hand over: %s became active instead of %s: %s", now.NextMaster.Node, o.target, now.NextMaster.Reason)
 	}
 	return nil
+}
+
+// stopOrKill stops a unit, and kills it if that takes too long.
+func (h *Handler) stopOrKill(ctx context.Context, unit string) error {
+	stop, cancel := context.WithTimeout(ctx, actWithin)
+	defer cancel()
+	err := h.bring(stop, unit, false)
+	if err == nil {
+		return nil
+	}
+	h.Log.Warn("killing a unit that has not stopped", "unit", unit, "error", err)
+	kill, cancel := context.WithTimeout(ctx, stopWithin)
+	defer cancel()
+	return errors.Join(h.Units.Kill(kill, unit), h.bring(kill, unit, false))
 }
 
 // closing looks once more at a claim when no client can commit any more, and

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -63,7 +64,9 @@ func (h *Handler) maintain(ctx context.Context, o cluster.Observation) error {
 		}
 		h.slotted = others
 	}
-	h.advance(ctx, db, others)
+	if q := h.applied; q != nil && q.since.Load() > 0 { // until then the checkpoint needs the job
+		h.advance(db, others)
+	}
 	if err := h.reopen(ctx, o); err != nil {
 		return err
 	}
@@ -71,7 +74,7 @@ func (h *Handler) maintain(ctx context.Context, o cluster.Observation) error {
 	if db.Primary != cluster.Yes || view.Sync.Epoch != o.LeaseEpoch {
 		return nil
 	}
-	if !h.settled {
+	if !h.settled || h.consulWasRestored() {
 		return h.republish(ctx, o.LeaseEpoch)
 	}
 	mode := view.SyncMode()
@@ -81,8 +84,9 @@ func (h *Handler) maintain(ctx context.Context, o cluster.Observation) error {
 		standbys = others
 	}
 	want := cluster.Desired(mode, len(o.View.Managers()), standbys)
-	caught := h.caughtUp(db, want)
-	step := cluster.PlanSync(view.Sync, db.InEffect, want, caught)
+	inEffect := h.applied.inEffect(db)
+	caught := inEffect.Equal(want) && h.caughtUp(db)
+	step := cluster.PlanSync(view.Sync, inEffect, want, caught)
 	if step.Apply == nil && step.Publish == nil {
 		return nil
 	}
@@ -91,15 +95,16 @@ func (h *Handler) maintain(ctx context.Context, o cluster.Observation) error {
 	if err != nil {
 		return fmt.Errorf("change the sync set: %w", err)
 	}
-	switch step = cluster.PlanSync(view.Sync, db.InEffect, want, caught); {
+	switch step = cluster.PlanSync(view.Sync, inEffect, want, caught); {
 	case view.Sync.Epoch != o.LeaseEpoch:
 		return errMoved
 	case step.Apply != nil:
 		h.Log.Info("quorum", "want", step.Apply.String(), "reason", step.Reason)
+		h.applied = nil
 		if err := h.Postgres.SetQuorum(ctx, *step.Apply); err != nil {
 			return err
 		}
-		h.changed = 0
+		h.applied = &appliedQuorum{Quorum: want, needsCheckpoint: view.Sync.K == 0 && want.K > 0}
 		h.wake()
 	case step.Publish != nil:
 		if err := h.publish(ctx, view, *step.Publish); err != nil {
@@ -121,6 +126,9 @@ func (h *Handler) republish(ctx context.Context, epoch cluster.Epoch) error {
 	if view.Sync.Epoch != epoch {
 		return errMoved
 	}
+	if seen := h.View(); view.CheckNotOlder(seen) != nil {
+		view.Sync.Members, view.Sync.K = seen.Sync.Members, 0 // always true, unlike what was restored
+	}
 	if err := h.publish(ctx, view, view.Sync); err != nil {
 		return err
 	}
@@ -129,7 +137,7 @@ func (h *Handler) republish(ctx context.Context, epoch cluster.Epoch) error {
 }
 
 // advance lets go of the changes that every standby holds, now and then.
-func (h *Handler) advance(ctx context.Context, db Database, others []string) {
+func (h *Handler) advance(db Database, others []string) {
 	all := db.Position.LSN
 	for _, name := range others {
 		i := slices.IndexFunc(db.Standbys, func(s Downstream) bool { return s.Name == name })
@@ -142,7 +150,7 @@ func (h *Handler) advance(ctx context.Context, db Database, others []string) {
 		return
 	}
 	h.advanced = time.Now()
-	h.job.start(ctx, cluster.Maintain, func(ctx context.Context) error {
+	h.job.start(h.living, cluster.Maintain, func(ctx context.Context) error {
 		h.keepChanges(ctx, all)
 		return nil
 	}, nil)
@@ -166,18 +174,60 @@ func (h *Handler) reopen(ctx context.Context, o cluster.Observation) error {
 	return lease.Update(ctx, cluster.Leader{Node: h.Node, Epoch: l.Epoch, Ready: true, Timeline: l.Timeline, Lines: l.Lines})
 }
 
-// caughtUp says whether k of the wanted members hold everything from before the
-// quorum in effect was set. The position is taken when it is first asked for,
-// which is after the change, so it errs to the late side.
-func (h *Handler) caughtUp(db Database, want cluster.Quorum) bool {
-	if !db.InEffect.Equal(want) {
+// appliedQuorum is a quorum for which SetQuorum has succeeded.
+type appliedQuorum struct {
+	cluster.Quorum
+	// needsCheckpoint: commits may have waited for nobody before. Only the checkpointer tells
+	// sessions to wait, and only a checkpoint proves that it has read the setting.
+	needsCheckpoint bool
+	since           atomic.Uint64 // every commit after this LSN waits for the quorum; zero: not known yet
+}
+
+// inEffect returns the quorum that commits wait for. The server's setting alone does not tell,
+// because it changes first. q may be nil.
+func (q *appliedQuorum) inEffect(db Database) cluster.Quorum {
+	if q == nil || !q.Equal(db.InEffect) {
+		return cluster.UnknownQuorum()
+	}
+	return q.Quorum
+}
+
+// caughtUp reports whether k members of the applied quorum have every commit that did not wait for
+// them. db was observed after the quorum was applied.
+func (h *Handler) caughtUp(db Database) bool {
+	q := h.applied
+	if !q.needsCheckpoint {
+		q.since.CompareAndSwap(0, uint64(db.Position.LSN))
+	}
+	since := cluster.LSN(q.since.Load())
+	if since == 0 {
+		h.startCheckpoint(q)
 		return false
 	}
-	if h.changed == 0 {
-		h.changed = db.Position.LSN
+	there := flushed(db, since)
+	return len(there)-len(without(there, q.Members...)) >= q.K
+}
+
+// startCheckpoint finds q.since in the background, because a checkpoint may take minutes.
+func (h *Handler) startCheckpoint(q *appliedQuorum) {
+	if !h.rested() {
+		return
 	}
-	there := flushed(db, h.changed)
-	return len(there)-len(without(there, want.Members...)) >= want.K
+	h.job.start(h.living, cluster.Maintain, func(ctx context.Context) error {
+		if err := h.Checkpoint(ctx); err != nil {
+			return err
+		}
+		db, err := h.Postgres.Observe(ctx)
+		if err == nil {
+			q.since.Store(uint64(db.Position.LSN))
+		}
+		return err
+	}, func(err error) {
+		if err != nil {
+			h.Log.Warn("the sync set stays empty until a checkpoint succeeds", "error", err)
+			h.rest(retryAfter)
+		}
+	})
 }
 
 func without[T comparable](all []T, drop ...T) []T {

@@ -48,21 +48,25 @@ func TestCaughtUp(t *testing.T) {
 		return Database{Position: cluster.Position{Timeline: 1, LSN: lsn}, InEffect: q, Standbys: standbys}
 	}
 	h := &Handler{}
-	if h.caughtUp(at(100, cluster.Quorum{}, Downstream{"b", 100}), want) || h.changed != 0 {
+	if h.applied.inEffect(at(100, want)).Equal(want) {
+		t.Error("the setting alone was believed")
+	}
+	h.applied = &appliedQuorum{Quorum: want}
+	if h.applied.inEffect(at(100, cluster.Quorum{})).Equal(want) {
 		t.Error("the quorum is not in effect yet")
 	}
-	if h.caughtUp(at(200, want, Downstream{"b", 199}, Downstream{"d", 200}), want) {
+	if h.caughtUp(at(200, want, Downstream{"b", 199}, Downstream{"d", 200})) {
 		t.Error("only one that is not asked for has flushed what came before")
 	}
-	if h.caughtUp(at(900, want, Downstream{"b", 199}), want) {
+	if h.caughtUp(at(900, want, Downstream{"b", 199})) {
 		t.Error("nobody has flushed what came before")
 	}
-	if !h.caughtUp(at(900, want, Downstream{"b", 200}), want) {
+	if !h.caughtUp(at(900, want, Downstream{"b", 200})) {
 		t.Error("b has flushed everything up to where the quorum was first seen; what came later does not matter")
 	}
 	two := cluster.Quorum{Members: []string{"b", "c"}, K: 2}
-	h = &Handler{}
-	if h.caughtUp(at(200, two, Downstream{"b", 200}), two) {
+	h.applied = &appliedQuorum{Quorum: two}
+	if h.caughtUp(at(200, two, Downstream{"b", 200})) {
 		t.Error("one of two has flushed")
 	}
 }

@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -82,7 +83,7 @@ func (h *Handler) describe(ctx context.Context, a cluster.Answer) (cluster.Answe
 	if mode := view.Options(h.Node).Get("minority_mode"); mode != string(cluster.MinorityActive) {
 		a.Problem = "its minority_mode is " + mode
 	} else {
-		a.Problem = h.idle(ctx)
+		a.Warning = cmp.Or(h.idle(ctx), h.warning())
 	}
 	return a, nil
 }

@@ -50,7 +50,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	o := cluster.Observation{
 		Self: h.Node, State: h.durable.State, View: h.view, Fresh: h.fresh,
 		Promise: h.durable.Promise, LeaseEpoch: h.durable.Tried, Attempt: h.attempt, Paused: h.durable.Paused,
-		Running: db.Running, Primary: db.Primary,
+		Running: db.Running, Primary: db.Primary, NeedsRestart: db.LowLimit != "",
 		Overdue: cluster.TriOf(!h.seen.IsZero() && now.Sub(h.seen) > h.view.Options(h.Node).Stretch(confirmWithin)),
 	}
 	h.mu.Unlock()
@@ -141,7 +141,9 @@ func (h *Handler) stranded(now time.Time, o cluster.Observation, db Database) cl
 	// look alone may find it streaming.
 	streams := db.Streaming && h.streamed
 	h.streamed = db.Streaming
-	if db.Running != cluster.Yes && o.Mended != cluster.Yes || streams || !o.View.Leader.Serves() {
+	// PostgreSQL connects only when it has replayed the WAL that it has.
+	replays := h.replay.observe(db) || db.ReplayBlocked
+	if db.Running != cluster.Yes && o.Mended != cluster.Yes || streams || replays || !o.View.Leader.Serves() {
 		h.strayed = time.Time{}
 		return cluster.No
 	}
@@ -209,6 +211,7 @@ func (h *Handler) lastSeen() cluster.Position {
 
 // forget is for a directory that is another one now.
 func (h *Handler) forget() {
+	h.replay.reset()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.stood = cluster.Position{}

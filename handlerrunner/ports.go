@@ -60,6 +60,8 @@ var (
 	// ErrSetAside: what was written could not be exported. The data directory is
 	// recorded instead, and a clone keeps it for good.
 	ErrSetAside = errors.New("not exported, and the data directory is to be kept")
+	// ErrNotDiverged: there was nothing to rewind, and the data directory is unchanged.
+	ErrNotDiverged = errors.New("no rewind is needed")
 	// ErrNotRunning: PostgreSQL does not run.
 	ErrNotRunning = errors.New("PostgreSQL is not running")
 )
@@ -76,6 +78,11 @@ type Database struct {
 	InEffect  cluster.Quorum
 	Standbys  []Downstream // on a primary
 	Streaming bool         // its receiver runs
+
+	Replayed      cluster.LSN // on a standby, also while it starts; zero: unknown
+	ReplayBlocked bool        // by a query or by a pause
+	// LowLimit names a setting that is lower than on the primary. Replay needs a restart then.
+	LowLimit string
 
 	// Ahead is by how much the clock of the upstream that it streams from is before
 	// this node's; nil: not known.
@@ -94,10 +101,14 @@ type Postgres interface {
 	// Promote ends recovery and returns the new timeline and where it begins.
 	// It does nothing on a primary.
 	Promote(ctx context.Context) (cluster.Position, error)
-	// SetQuorum sets synchronous_standby_names and sees it in effect.
+	// SetQuorum sets synchronous_standby_names. On a primary that waited for nobody, sessions are
+	// sure to wait only after the next checkpoint. After an error either quorum may be in effect.
 	SetQuorum(ctx context.Context, q cluster.Quorum) error
 	// Gate lets clients in, or ends their sessions and keeps them out.
 	Gate(ctx context.Context, open bool) error
+	// CheckCollations describes the collations whose version on this host is not the one that the
+	// indexes were built with. It returns "" if there are none.
+	CheckCollations(ctx context.Context) (string, error)
 }
 
 // Replication moves the local server between upstreams.
@@ -119,6 +130,8 @@ type Directory interface {
 	Complete(ctx context.Context) (bool, error)
 	// Final is the end of WAL of a server that was shut down cleanly.
 	Final(ctx context.Context) (cluster.Position, error)
+	// RaiseLimits raises the settings that a standby must not have lower than its primary.
+	RaiseLimits(ctx context.Context) error
 	Rewind(ctx context.Context, source cluster.Upstream) error
 	Clone(ctx context.Context, source cluster.Upstream, progress func(string)) error
 }

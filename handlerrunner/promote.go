@@ -13,6 +13,7 @@ import (
 )
 
 const (
+	// promoteWithin is how long a promotion may take after replay last advanced.
 	promoteWithin = 30 * time.Second
 	// gatherWithin is how long a new active in sync_mode available waits for
 	// standbys before it opens to clients without them.
@@ -32,7 +33,7 @@ func (h *Handler) promote(ctx context.Context) error {
 	epoch := view.NextMaster.Epoch
 	tl, skip := db.Position.Timeline, skipped(db.Position.Timeline, view.NextMaster.Above)
 	leader := cluster.Leader{Node: h.Node, Epoch: epoch, Lines: append(d.on(tl), cluster.Line{Timeline: tl + cluster.Timeline(skip) + 1, Epoch: epoch})}
-	ctx, cancel := context.WithTimeout(ctx, view.Options(h.Node).Stretch(promoteWithin))
+	ctx, cancel := h.replay.withTimeout(ctx, view.Options(h.Node).Stretch(promoteWithin))
 	defer cancel()
 	others := h.others(view)
 	mode := view.SyncMode()

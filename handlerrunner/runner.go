@@ -27,6 +27,7 @@ func (noDatabase) Promote(context.Context) (cluster.Position, error) {
 	return cluster.Position{}, errNoDatabase
 }
 func (noDatabase) SetQuorum(context.Context, cluster.Quorum) error { return errNoDatabase }
+func (noDatabase) CheckCollations(context.Context) (string, error) { return "", errNoDatabase }
 func (noDatabase) Gate(context.Context, bool) error                { return errNoDatabase }
 
 func (noDatabase) Detach(context.Context) (cluster.Position, error) {
@@ -42,6 +43,7 @@ func (noDatabase) Complete(context.Context) (bool, error) { return false, errNoD
 func (noDatabase) Final(context.Context) (cluster.Position, error) {
 	return cluster.Position{}, errNoDatabase
 }
+func (noDatabase) RaiseLimits(context.Context) error              { return errNoDatabase }
 func (noDatabase) Rewind(context.Context, cluster.Upstream) error { return errNoDatabase }
 func (noDatabase) Clone(context.Context, cluster.Upstream, func(string)) error {
 	return errNoDatabase

@@ -182,7 +182,9 @@ func (s *simulation) fenced() {
 		loose := s.open(h) && s.able(h)
 		if loose {
 			valid, _ := h.handler.tenure.valid(time.Now())
-			loose = !valid && h.handler.Mode() == cluster.Closed || h.pg.part && s.watches[name].judged.Verdict == cluster.Majority
+			verdict := s.watches[name].judged.Verdict
+			alone := valid && verdict == cluster.Minority && len(h.pg.out) == 0
+			loose = !valid && h.handler.Mode() == cluster.Closed || h.pg.part && verdict == cluster.Majority || alone
 		}
 		switch {
 		case !loose:

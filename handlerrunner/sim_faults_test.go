@@ -15,7 +15,9 @@ type fault struct {
 	begin  func(s *simulation, h *host, d *dice) (end func())
 }
 
-func faults() []fault {
+func faults() []fault { return slices.Concat(hostFaults(), postgresFaults(), operatorFaults()) }
+
+func hostFaults() []fault {
 	return []fault{
 		{"power", 12, func(s *simulation, h *host, _ *dice) func() { s.cutPower(h); return func() { s.powerOn(h) } }},
 		{"handler killed", 8, func(s *simulation, h *host, _ *dice) func() { s.kill(h); return func() { s.powerOn(h) } }},
@@ -155,7 +157,7 @@ func (s *simulation) nemesis() {
 		if active := s.hosts[s.reg.view.NextMaster.Node]; d.chance(0.4) && active != nil {
 			on = active
 		}
-		if f.name == "parted" || f.name == "clients are idle" {
+		if f.name == "parted" || f.name == "clients are idle" || f.name == "leader unit does not stop" {
 			lasts = d.between(time.Second, 16*time.Second)
 		}
 		if d.chance(0.5) {
@@ -226,7 +228,7 @@ func (s *simulation) relax() {
 	s.loss = 0
 	for _, name := range s.names {
 		pg := s.hosts[name].pg
-		pg.failPromotes, pg.failRewinds, pg.failClones, pg.failExports = 0, 0, 0, 0
+		pg.failPromotes, pg.failRewinds, pg.failClones, pg.failExports, pg.failQuorums = 0, 0, 0, 0, 0
 		s.powerOn(s.hosts[name])
 	}
 	s.reg.touch()

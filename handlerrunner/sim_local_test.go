@@ -54,6 +54,13 @@ func (g simPG) Observe(ctx context.Context) (Database, error) {
 }
 
 func (g simPG) Promote(ctx context.Context) (cluster.Position, error) {
+	began := time.Now()
+	if err := g.finishReplay(ctx); err != nil {
+		if errors.Is(err, context.DeadlineExceeded) && time.Since(began) > promoteWithin/2 {
+			g.p.s.violate("the promotion of %s times out while it replays", g.p.name)
+		}
+		return cluster.Position{}, err
+	}
 	return call(ctx, g, "Promote", 10*ms, 150*ms, func(ctx context.Context) (cluster.Position, error) {
 		g.p.s.mu.Lock()
 		g.hangUp()
@@ -94,6 +101,9 @@ func (g simPG) Gate(ctx context.Context, open bool) error {
 }
 
 func (g simPG) checkpoint(ctx context.Context) error {
+	if err := g.p.s.waitUntil(ctx, func() bool { return !g.checkpointHangs }); err != nil {
+		return err
+	}
 	_, err := call(ctx, g, "Checkpoint", 2*ms, 200*ms, func(ctx context.Context) (bool, error) { return true, g.fakePG.checkpoint(ctx) })
 	return err
 }

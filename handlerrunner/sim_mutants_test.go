@@ -27,6 +27,7 @@ type mutant struct {
 	Old   string `json:"old"`
 	New   string `json:"new"`
 	Nodes int    `json:"nodes"` // of the clusters that show it; 0: 3
+	First uint64 `json:"first"` // the seed to begin with, because it showed it last time; 0: 1
 }
 
 var caught = regexp.MustCompile(`seed (\d+), \d+ nodes, is the (\d+)\. of this run: (.*)`)
@@ -56,7 +57,7 @@ func TestMutants(t *testing.T) {
 			}
 			began := time.Now()
 			nodes := cmp.Or(m.Nodes, 3)
-			out := runMutant(t, overlay, seeds, nodes)
+			out := runMutant(t, overlay, cmp.Or(m.First, 1), seeds, nodes)
 			found := caught.FindStringSubmatch(out)
 			if found == nil {
 				t.Fatalf("survives %d seeds:\n%s", seeds, out)
@@ -103,7 +104,7 @@ func (m mutant) overlay(t *testing.T) string {
 }
 
 // runMutant simulates the mutated code and returns what the test said.
-func runMutant(t *testing.T, overlay string, seeds uint64, nodes int) string {
+func runMutant(t *testing.T, overlay string, first, seeds uint64, nodes int) string {
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Minute)
 	defer cancel()
 	binary := filepath.Join(t.TempDir(), "mutant.test")
@@ -111,7 +112,8 @@ func runMutant(t *testing.T, overlay string, seeds uint64, nodes int) string {
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}
-	run := exec.CommandContext(ctx, binary, "-test.run", "^TestSimulation$", "-sim.nodes", strconv.Itoa(nodes), "-sim.seeds", fmt.Sprint(seeds))
+	run := exec.CommandContext(ctx, binary, "-test.run", "^TestSimulation$", "-sim.nodes", strconv.Itoa(nodes),
+		"-sim.first", fmt.Sprint(first), "-sim.seeds", fmt.Sprint(seeds))
 	out, _ := run.CombinedOutput() // that it fails is wanted
 	return string(out)
 }

@@ -55,8 +55,12 @@ func (s *simulation) remove(h *host) {
 	if len(v.Nodes) < 3 || len(v.Removed) > 0 || slices.Contains([]string{v.NextMaster.Node, v.Leader.Node, v.Sync.Leader}, h.name) {
 		return
 	}
-	delete(s.reg.view.Nodes, h.name)
-	s.reg.view.Removed[h.name] = cluster.Tombstone{Node: h.name}
+	s.removeMember(h.name)
+}
+
+func (s *simulation) removeMember(name string) {
+	delete(s.reg.view.Nodes, name)
+	s.reg.view.Removed[name] = cluster.Tombstone{Node: name}
 	s.reg.touch()
 }
 

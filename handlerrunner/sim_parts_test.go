@@ -3,6 +3,7 @@ package handlerrunner
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -231,6 +232,11 @@ func (s *simulation) heals() {
 		} else {
 			lost = append(lost, c)
 		}
+	}
+	if strings.HasPrefix(a.Reason, "an operator named") { // these must end in an export too
+		s.promised, s.risky = rest, append(s.risky, lost...)
+		s.count("forced promotions that gave up acknowledged commits")
+		return
 	}
 	switch mode := cluster.HealMode(s.reg.view.Options("").Get("heal")); {
 	case begun == 0:

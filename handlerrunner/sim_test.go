@@ -176,6 +176,7 @@ func (s *simulation) play() {
 	s.mu.Unlock()
 	if !paused {
 		s.recover()
+		s.longFault(d)
 	} else {
 		s.wait(10 * time.Second) // nobody asks for more than that nothing is lost
 	}

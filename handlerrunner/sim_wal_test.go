@@ -197,6 +197,7 @@ func (s *simulation) receive(p *fakePG) {
 	}
 	if rest := up.durable() - len(p.wal); rest > 0 && !s.lags[p.h.name] && s.dice.chance(0.8) {
 		n := len(p.wal) + 1 + s.dice.below(rest)
+		p.tornRecord = false
 		p.unflushed += n - len(p.wal)
 		p.wal = append(p.wal, up.wal[len(p.wal):n]...)
 		if tl := up.lineAt(n); tl != p.timeline {
@@ -215,7 +216,7 @@ func (s *simulation) receive(p *fakePG) {
 // WAL of the standby is on the way to that of its upstream.
 func (s *simulation) connect(p *fakePG) {
 	u := s.hosts[p.upstream]
-	if u == nil || u == p.h || u.dead || u.frozen() || !u.pg.running || u.pg.stopping || !s.dice.chance(0.3) ||
+	if u == nil || u == p.h || p.replaying() || u.dead || u.frozen() || !u.pg.running || u.pg.stopping || !s.dice.chance(0.3) ||
 		!s.linked(p.h.name, u.name) || !s.linked(u.name, p.h.name) {
 		return
 	}

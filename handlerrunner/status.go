@@ -32,7 +32,7 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 			r.History = history
 		}
 	}
-	r.Follows, r.Problem = h.followedEpoch(), h.hindrance()
+	r.Follows, r.Problem, r.Warning = h.followedEpoch(), h.hindrance(), h.warning()
 	for _, u := range h.AlwaysUnits {
 		running := h.running(u)
 		r.Services = append(r.Services, cluster.Unit{Name: u, Running: running})
@@ -41,6 +41,7 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	r.Reason, r.Since, r.Departed = h.reason, h.since, h.departed
+	r.CollationsDiffer = h.collations != ""
 	for _, u := range h.LeaderUnits {
 		r.Services = append(r.Services, cluster.Unit{Name: u, Leader: true, Running: h.units[u]})
 	}

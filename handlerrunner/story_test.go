@@ -266,6 +266,24 @@ var quick = map[string]func(*world, *host, []string) error{
 		w.reg.foreign = false
 		return nil
 	},
+	"snapshot":         func(w *world, _ *host, _ []string) error { w.reg.snapshot = w.reg.copy(); return nil },
+	"restore":          func(w *world, _ *host, _ []string) error { w.reg.restore(); return nil },
+	"raise-limit":      func(w *world, _ *host, _ []string) error { w.raiseLimit(); return nil },
+	"block-replay":     func(_ *world, h *host, _ []string) error { h.pg.conflict = true; return nil },
+	"tear-record":      func(_ *world, h *host, _ []string) error { h.pg.tornRecord = true; return nil },
+	"fail-quorum":      func(_ *world, h *host, _ []string) error { h.pg.failQuorums++; return nil },
+	"hang-leader-unit": func(_ *world, h *host, _ []string) error { h.leaderUnitHangs = true; return nil },
+	"repair-units":     func(_ *world, h *host, _ []string) error { clear(h.units.stuck); return nil },
+	"other-libc":       func(_ *world, h *host, _ []string) error { h.pg.collations = "collations differ"; return nil },
+	"replay-takes": func(_ *world, h *host, args []string) error {
+		d, err := time.ParseDuration(args[0])
+		h.pg.lagBy(d)
+		return err
+	},
+	"show-kept": func(w *world, h *host, _ []string) error {
+		w.note(h.name, "has released most of its WAL: %v", h.pg.keptFrom > h.pg.lsn()/2)
+		return nil
+	},
 	"linger": func(w *world, _ *host, _ []string) error { w.reg.lingers = true; return nil },
 	"arrive": func(w *world, _ *host, _ []string) error { w.reg.late(); return nil }, // what lingered
 	"unplug": func(_ *world, h *host, _ []string) error { h.pg.unplugged = true; return nil },

@@ -86,7 +86,8 @@ func (h *Handler) standsBy() string {
 // set vouch for it: an election needs the answers of more members than remain,
 // so for as long as they stand by, nobody else can become active. These are the
 // same K that a commit needs. Where the set is empty, nobody but this node could
-// be elected anyway; but with sync_mode async anybody could, so all must vouch.
+// be elected, so the lease goes on until the watcher finds the node cut off. With
+// sync_mode async anybody could be elected, so all must vouch.
 func (h *Handler) vouched(ctx context.Context, epoch cluster.Epoch) (standing, heard bool) {
 	view, _, _ := h.snapshot()
 	if view.Sync.Epoch != epoch || view.Sync.Leader != h.Node {
@@ -96,6 +97,9 @@ func (h *Handler) vouched(ctx context.Context, epoch cluster.Epoch) (standing, h
 	if view.SyncMode() == cluster.Async {
 		members = h.others(view)
 		needed = len(members)
+	}
+	if v := h.Verdict().Verdict; needed == 0 && (v == cluster.Minority || v == cluster.Isolated) {
+		return false, false
 	}
 	type reply struct {
 		renewed bool

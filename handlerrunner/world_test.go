@@ -79,6 +79,7 @@ type host struct {
 	fast     time.Duration // by so much its clock is; of commits only in simulations
 	lag      time.Duration // between a change in the registry and its view of it
 
+	leaderUnitHangs  bool      // it ends only when it is killed
 	noLastWriteUntil time.Time // until then its PostgreSQL cannot tell its last commit
 
 	handler *Handler
@@ -160,7 +161,8 @@ func (w *world) check() {
 		if lock.Held && lock.Node == name && h.handler != nil && h.handler.ownSide() != nil {
 			w.fault("%s is open to the whole cluster and counts as the node of a part", name)
 		}
-		if sync.Leader == name && !sync.Covered(h.pg.quorum) {
+		restored := w.reg.view.SyncIndex == w.reg.snapshot.SyncIndex // that is the fault itself
+		if sync.Leader == name && !restored && !sync.Covered(h.pg.quorum) {
 			w.fault("%s waits for %s, which the published set %v does not cover", name, h.pg.quorum, sync)
 		}
 	}

@@ -119,6 +119,7 @@ func TestQuorumIsInEffect(t *testing.T) {
 		t.Error("a commit waits for nobody")
 	}
 	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
+	must(t, a.Checkpoint(ctx))
 	if committed(t, a) {
 		t.Error("a commit did not wait after there was nobody")
 	}

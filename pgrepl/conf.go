@@ -88,10 +88,9 @@ func checkParameters(p map[string]string) error {
 	return nil
 }
 
-// staticConf is conf.d/understudy.conf. raised are settings that a standby must
-// not have lower than its upstream; sockets are the folders in which the host's
+// staticConf is conf.d/understudy.conf. sockets are the folders in which the host's
 // own programs look for the server.
-func (s *Server) staticConf(sockets string, raised []setting) string {
+func (s *Server) staticConf(sockets string) string {
 	all := []setting{
 		{"listen_addresses", listenAddresses(s.Address)},
 		{"port", strconv.Itoa(s.Port)},
@@ -102,7 +101,7 @@ func (s *Server) staticConf(sockets string, raised []setting) string {
 		{"ssl_cert_file", s.own("node.crt")},
 		{"ssl_key_file", s.own("node.key")},
 	}
-	all = slices.Concat(all, required, defaults, raised)
+	all = slices.Concat(all, required, defaults)
 	for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
 		all = append(all, setting{strings.ToLower(name), s.Parameters[name]})
 	}

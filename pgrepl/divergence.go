@@ -57,8 +57,8 @@ const slotWithin = 3 * time.Second
 // primary key nor a choice of their owner, so that their updates and deletes say
 // which row they meant. Slots that have lost their WAL are made anew.
 //
-// Call it after Promote, before the gate is opened, so that nothing is missed;
-// and now and then, for new databases and tables. It does nothing where nothing
+// Call it after Promote, before the gate is opened, so that nothing is missed.
+// Later it would also alter tables whose keys pg_restore has yet to add. It does nothing where nothing
 // is missing. What it could not do, because a transaction was in the way, is in
 // the error and is left to the next call: an export finds out by itself what a
 // slot does not hold. On a standby the error wraps ErrStandby.
@@ -110,6 +110,14 @@ func (s *Server) keepIn(ctx context.Context, d database) error {
 		return err
 	}
 	defer discard(c)
+	if err := s.ensureSlot(ctx, c, d); err != nil {
+		return err
+	}
+	return identifyRows(ctx, c)
+}
+
+// ensureSlot needs a session in the slot's own database.
+func (s *Server) ensureSlot(ctx context.Context, c *pgx.Conn, d database) error {
 	if d.status == "lost" {
 		if _, err := c.Exec(ctx, "select pg_drop_replication_slot($1)", d.slot); err != nil {
 			return fmt.Errorf("drop slot: %w", err)
@@ -117,6 +125,9 @@ func (s *Server) keepIn(ctx context.Context, d database) error {
 		s.log.Warn("row changes that are not confirmed are no longer kept: their WAL is gone", "database", d.name)
 	}
 	if !d.usable() {
+		if err := s.checkSlotCanFinish(ctx); err != nil {
+			return fmt.Errorf("make slot: %w", err)
+		}
 		ctx, cancel := context.WithTimeout(ctx, slotWithin)
 		_, err := c.Exec(ctx, "select pg_create_logical_replication_slot($1, 'test_decoding')", d.slot)
 		cancel()
@@ -124,7 +135,20 @@ func (s *Server) keepIn(ctx context.Context, d database) error {
 			return fmt.Errorf("make slot: %w", err)
 		}
 	}
-	return identifyRows(ctx, c)
+	return nil
+}
+
+// checkSlotCanFinish fails if a new slot would wait in vain: while clients are kept out, nobody
+// can finish a prepared transaction.
+func (s *Server) checkSlotCanFinish(ctx context.Context) error {
+	if open, _ := s.gateFile(); open {
+		return nil
+	}
+	var prepared bool
+	if err := s.row(ctx, "select exists (select from pg_prepared_xacts)", nil, &prepared); err != nil || !prepared {
+		return err
+	}
+	return errors.New("a prepared transaction is in the way")
 }
 
 // keylessSQL are tables whose updates and deletes would not say which row they
@@ -165,8 +189,8 @@ func identifyRows(ctx context.Context, c *pgx.Conn) error {
 }
 
 // AdvanceDivergence lets go of the changes up to an LSN that every member has
-// confirmed: they cannot be lost any more, and their WAL need not be kept. On a
-// standby the error wraps ErrStandby.
+// confirmed: they cannot be lost any more, and their WAL need not be kept. It also
+// makes the slots that are missing. On a standby the error wraps ErrStandby.
 func (s *Server) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
 	list, err := s.databases(ctx)
 	if err != nil {
@@ -174,7 +198,7 @@ func (s *Server) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
 	}
 	var errs []error
 	for _, d := range list {
-		if !d.usable() || lsnOrZero(d.confirmed) >= to {
+		if d.usable() && lsnOrZero(d.confirmed) >= to {
 			continue
 		}
 		if err := s.advanceIn(ctx, d, to); err != nil {
@@ -191,6 +215,9 @@ func (s *Server) advanceIn(ctx context.Context, d database, to cluster.LSN) erro
 		return err
 	}
 	defer discard(c)
+	if !d.usable() {
+		return s.ensureSlot(ctx, c, d)
+	}
 	_, err = c.Exec(ctx, `select pg_replication_slot_advance(slot_name, least($2::text::pg_lsn, pg_current_wal_flush_lsn()))
 		from pg_replication_slots where slot_name = $1 and not active`, d.slot, to.String())
 	return err

@@ -138,6 +138,13 @@ func (e *exporter) gather(ctx context.Context) error {
 	if e.sum.ForkTime, err = e.forkTime(ctx, c); err != nil {
 		return err
 	}
+	var prepared []string
+	if err := c.QueryRow(ctx, "select array(select gid from pg_prepared_xacts order by 1)").Scan(&prepared); err != nil {
+		return err
+	}
+	if len(prepared) > 0 {
+		e.missing("the prepared transactions %q are neither committed nor rolled back", prepared)
+	}
 	e.sum.ListFiles(e.Files)
 	if e.writer, err = divergence.NewWriter(e.Dir, e.NodeName, e.Epoch, time.Now()); err != nil {
 		return err

@@ -82,17 +82,35 @@ func (s *Server) Gate(ctx context.Context, open bool) error {
 
 // admit writes the rules and waits until they are in effect, and durable.
 func (s *Server) admit(ctx context.Context, open bool) error {
+	if rules := s.admitted.Load(); open && rules != nil && *rules == s.admissionFiles() && s.sql(ctx, "select") == nil {
+		return nil
+	}
+	s.admitted.Store(nil)
 	sync, err := s.writeAdmission(open)
 	if err != nil {
 		return err
 	}
+	rules := s.admissionFiles()
 	synced := make(chan error, 1)
 	go func() { synced <- sync() }()
 	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ }) // or else it might read nothing
 	if err == nil {
 		err = s.inEffect(ctx, changed)
 	}
-	return errors.Join(err, <-synced)
+	if err = errors.Join(err, <-synced); err == nil && open {
+		s.admitted.Store(&rules)
+	}
+	return err
+}
+
+// admissionFiles returns the text of the operator's rules and of ours, in order to notice changes.
+func (s *Server) admissionFiles() (all string) {
+	from, _ := s.readOriginals()
+	for _, file := range []string{from.HBA, from.Ident, s.own("pg_hba.conf"), s.own("pg_ident.conf")} {
+		text, _ := readOptional(file)
+		all += text + "\x00"
+	}
+	return all
 }
 
 // writeAdmission writes the rules. They are durable when sync has been called.

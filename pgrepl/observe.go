@@ -2,8 +2,13 @@ package pgrepl
 
 import (
 	"context"
+	"fmt"
+	"os"
+	"regexp"
 	"strings"
 	"time"
+
+	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -19,6 +24,12 @@ func (s *Server) Observe(ctx context.Context) Observation {
 		o = Observation{State: stateOf(err), Problem: err.Error()}
 	} else {
 		o.State = StateUp
+	}
+	if o.State == StateStarting {
+		o.Replayed = s.recoveringAt()
+	}
+	if o.ReplayPaused {
+		o.LowLimit = s.lowLimit(ctx)
 	}
 	if open, err := s.gateFile(); err == nil {
 		o.Gate = cluster.TriOf(open)
@@ -37,6 +48,8 @@ const observeSQL = `select r, current_setting('transaction_read_only') = 'on',
 	(select coalesce(array_agg(concat_ws(' ', case when sync_priority > 0 then 'sync' else 'async' end, coalesce(state, 'startup'),
 		coalesce(flush_lsn, '0/0'), coalesce(replay_lsn, '0/0'), coalesce(host(client_addr), 'local'), application_name)
 		order by application_name), '{}') from pg_stat_replication where usename = '` + ReplicaRole + `'),
+	case when r then pg_get_wal_replay_pause_state() = 'paused' else false end,
+	r and w.pid is null and ` + replayConflictSQL + `,
 	case when r then '' else pg_current_wal_flush_lsn()::text end
 	from (select pg_is_in_recovery()) t(r) left join pg_stat_wal_receiver w on true`
 
@@ -46,8 +59,9 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 	var timeline, flushed, replayed, names, conninfo, upstreamEnd string
 	var receivedAt, sentAt *time.Time
 	var replicas []string
-	err := s.row(ctx, observeSQL, nil, &standby, &readOnly, &o.SystemID, &timeline, &replayed, &names, &conninfo,
-		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &flushed)
+	// Planning this query costs more than running it, so each session prepares it once.
+	err := s.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &readOnly, &o.SystemID, &timeline, &replayed, &names, &conninfo,
+		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict, &flushed)
 	if err != nil {
 		return o, err
 	}
@@ -77,6 +91,22 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 	id, err := s.identify(ctx)
 	o.Position = id.at
 	return o, err
+}
+
+var recoveringTitle = regexp.MustCompile(`startup +recovering [0-9A-F]{8}([0-9A-F]{8})([0-9A-F]{8})`)
+
+// recoveringAt returns the WAL segment that a starting server replays, or zero. Before the server
+// admits sessions, only the title of its startup process tells.
+func (s *Server) recoveringAt() cluster.LSN {
+	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", s.postmaster()))
+	for pid := range strings.FieldsSeq(string(children)) {
+		title, _ := os.ReadFile("/proc/" + pid + "/cmdline")
+		if m := recoveringTitle.FindStringSubmatch(string(title)); m != nil {
+			const segmentSize = 16 << 20 // the default; another size still shows progress
+			return lsnOrZero(m[1]+"/0") + lsnOrZero("0/"+m[2])*segmentSize
+		}
+	}
+	return 0
 }
 
 // parseReplica reads a word list of observeSQL; the name is last.

@@ -6,9 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
-	"strconv"
-	"strings"
 )
 
 // originals are the files that the server used before understudy, as found
@@ -112,25 +109,14 @@ func (s *Server) recordOriginals(ctx context.Context) error {
 	return s.writeFile(s.own("original.json"), string(text)+"\n", 0o640)
 }
 
-// writeStatic writes conf.d/understudy.conf and sees that it counts. Settings
-// that the data directory needs at least, because the primary it came from had
-// them, are raised; those that the operator gave by Parameters are left alone.
+// writeStatic writes conf.d/understudy.conf, checks that it counts, and raises the limits.
 func (s *Server) writeStatic(ctx context.Context) error {
 	before, err := s.readOriginals()
 	if err != nil {
 		return err
 	}
-	if err := s.writeFile(s.staticFile(), s.staticConf(before.Sockets, nil), 0o640); err != nil {
+	if err := s.writeFile(s.staticFile(), s.staticConf(before.Sockets), 0o640); err != nil {
 		return err
-	}
-	raised, err := s.raised(ctx)
-	if err != nil {
-		return err
-	}
-	if len(raised) > 0 {
-		if err := s.writeFile(s.staticFile(), s.staticConf(before.Sockets, raised), 0o640); err != nil {
-			return err
-		}
 	}
 	for _, want := range []setting{{"hba_file", s.own("pg_hba.conf")}, {"restart_after_crash", "off"}, {"data_directory", s.DataDir}} {
 		got, err := s.configured(ctx, want.name)
@@ -142,7 +128,10 @@ func (s *Server) writeStatic(ctx context.Context) error {
 				ErrOverridden, want.name, got, want.value, s.ConfigFile, want.name)
 		}
 	}
-	return nil
+	if err := removeFiles(s.limitsFile()); err != nil { // Parameters may be higher now
+		return err
+	}
+	return s.RaiseLimits(ctx)
 }
 
 // copyCertificates takes over the node's certificates: PostgreSQL reads a key only
@@ -171,27 +160,4 @@ func (s *Server) InstallCertificates(ctx context.Context) error {
 		return fmt.Errorf("install certificates: %w", err)
 	}
 	return nil
-}
-
-// raised compares what is configured without it with pg_control.
-func (s *Server) raised(ctx context.Context) ([]setting, error) {
-	control, err := s.ControlData(ctx)
-	if err != nil {
-		return nil, err
-	}
-	var raised []setting
-	for name, least := range control.limits {
-		if _, given := s.Parameters[name]; given {
-			continue
-		}
-		configured, err := s.configured(ctx, name)
-		if err != nil {
-			return nil, err
-		}
-		if n, err := strconv.Atoi(configured); err == nil && n < least {
-			raised = append(raised, setting{name, strconv.Itoa(least)})
-		}
-	}
-	slices.SortFunc(raised, func(a, b setting) int { return strings.Compare(a.name, b.name) })
-	return raised, nil
 }

@@ -41,7 +41,7 @@ func TestParameters(t *testing.T) {
 func TestStaticConfHasEverySettingOnce(t *testing.T) {
 	s := testServer()
 	s.Parameters = map[string]string{"Max_Wal_Senders": "7", "application_name": "it's"}
-	text := s.staticConf("/run/app, /run/own", []setting{{"max_connections", "250"}, {"max_wal_senders", "30"}})
+	text := s.staticConf("/run/app, /run/own")
 	seen := map[string]string{}
 	for line := range strings.Lines(text) {
 		if name, value, ok := strings.Cut(strings.TrimSpace(line), " = "); ok {
@@ -51,7 +51,7 @@ func TestStaticConfHasEverySettingOnce(t *testing.T) {
 			seen[name] = value
 		}
 	}
-	for name, want := range map[string]string{"max_wal_senders": "'7'", "max_connections": "'250'", "application_name": "'it''s'",
+	for name, want := range map[string]string{"max_wal_senders": "'7'", "application_name": "'it''s'",
 		"restart_after_crash": "'off'", "listen_addresses": "'127.0.0.1,10.0.0.1'"} {
 		if seen[name] != want {
 			t.Errorf("%s = %s, want %s", name, seen[name], want)

@@ -61,9 +61,12 @@ func parseStandbyNames(text string) (q cluster.Quorum, ok bool) {
 // again, so it comes between Detach and Promote. A quorum of nobody lets commits
 // pass without waiting.
 //
-// On a server that waited for nobody it takes a checkpoint, because only the
-// checkpointer tells sessions to wait, and nothing else shows that it has done
-// so. Without a server the file is written and the error wraps ErrNotRunning.
+// There is one exception. On a server that waited for nobody, only the
+// checkpointer tells sessions to wait, and only a checkpoint proves that it has.
+// On a primary that may take minutes, so the caller must take it.
+//
+// After an error, call it again. Without a server the file is written and the
+// error wraps ErrNotRunning.
 func (s *Server) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	if err := s.setQuorum(ctx, q); err != nil {
 		return fmt.Errorf("set synchronous standbys to %s: %w", q, err)
@@ -80,6 +83,9 @@ func (s *Server) setQuorum(ctx context.Context, q cluster.Quorum) error {
 		return err
 	}
 	before, known := parseStandbyNames(d.standbys)
+	if known && before.K == 0 {
+		s.waitedForNobody.Store(true)
+	}
 	var standby bool
 	if err := s.row(ctx, "select pg_is_in_recovery()", nil, &standby); err != nil {
 		_, failed := s.change(ctx, func(d *dynamic) { d.standbys = standbyNames(q) })
@@ -104,9 +110,12 @@ func (s *Server) setQuorum(ctx context.Context, q cluster.Quorum) error {
 	if err := s.applyNames(ctx, standbyNames(q), members, func(priority int) bool { return priority == 1 }); err != nil {
 		return err
 	}
-	if q.K > 0 && known && before.K == 0 {
-		return s.sql(ctx, "checkpoint")
+	if standby && q.K > 0 && s.waitedForNobody.Load() {
+		if err := s.sql(ctx, "checkpoint"); err != nil {
+			return err
+		}
 	}
+	s.waitedForNobody.Store(false)
 	return nil
 }
 

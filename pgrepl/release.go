@@ -42,7 +42,7 @@ func (s *Server) release(ctx context.Context) error {
 		}
 	}
 	// The order leaves nothing behind that names a file which is gone.
-	if err := removeFiles(s.staticFile(), s.dynamicFile()); err != nil {
+	if err := removeFiles(s.limitsFile(), s.staticFile(), s.dynamicFile()); err != nil {
 		return err
 	}
 	if err := os.RemoveAll(s.own("")); err != nil {

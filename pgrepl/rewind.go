@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -22,7 +23,7 @@ import (
 // needed at all says cluster.History.Contains.
 //
 // From its begin to its end DATADIR.rewinding keeps the server from starting.
-// After an error the data directory is lost as it is: Clone.
+// After an error other than ErrNotDiverged the data directory is lost as it is: Clone.
 //
 // It waits until source has had a checkpoint since its promotion: before that
 // pg_rewind sees the old timeline in its pg_control and finds nothing to do.
@@ -90,9 +91,10 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 		argv = append(argv, "--restore-target-wal")
 	}
 	progress("rewinding to " + from.String())
-	idle := false
+	idle, sameTimeline := false, false
 	line := func(text string) {
 		idle = idle || strings.Contains(text, "no rewind required")
+		sameTimeline = sameTimeline || strings.Contains(text, "on the same timeline")
 		progress(text)
 	}
 	_, err = s.run.Run(ctx, command.Op{Label: "rewind the data directory", Argv: argv, Line: line,
@@ -100,13 +102,17 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	if err != nil {
 		return err
 	}
-	if idle {
+	if sameTimeline {
 		// Whoever asks for a rewind has seen two lines of WAL. If pg_rewind
 		// sees one, both bear the same timeline number.
 		return fmt.Errorf("pg_rewind finds nothing to rewind in a directory that has diverged")
 	}
 	if err := s.writeFile(signal, "", 0o600); err != nil {
 		return err
+	}
+	if idle {
+		// It gets no upstream: WAL that it has not replayed yet may still lie past the fork.
+		return cmp.Or(removeFiles(rewindMark(s.DataDir)), s.MarkComplete(ctx), ErrNotDiverged)
 	}
 	if err := s.checkOverridden(); err != nil {
 		return err // postgresql.auto.conf came from the source

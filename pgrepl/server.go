@@ -21,6 +21,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -68,6 +69,8 @@ var (
 	// ErrRecovering: the data directory is that of a standby that was not shut
 	// down cleanly. It can be started, or cloned anew, but not rewound.
 	ErrRecovering = errors.New("the data directory is in recovery and cannot be rewound")
+	// ErrNotDiverged: nothing was replayed past the fork. The data directory is unchanged.
+	ErrNotDiverged = errors.New("there is nothing to rewind")
 	// ErrForeign: the system identifier is not the one that was expected.
 	ErrForeign = errors.New("the data belongs to another database cluster")
 )
@@ -102,6 +105,9 @@ type Server struct {
 
 	conf  sync.Mutex // held while a file of the configuration is changed
 	taken int        // generation that was seen in effect; guarded by conf
+
+	admitted        atomic.Pointer[string] // admissionFiles when the gate was opened; nil: it may be closed
+	waitedForNobody atomic.Bool            // before a SetQuorum that has not succeeded yet
 }
 
 // Upstream is a server to replicate from.
@@ -164,7 +170,12 @@ type Observation struct {
 	// standby the later of what was received and flushed and what was
 	// replayed, on the timeline of the last record replayed.
 	Position cluster.Position `json:"position"`
-	Replayed cluster.LSN      `json:"replayed"` // on a standby
+	Replayed cluster.LSN      `json:"replayed"` // on a standby; roughly, while it starts
+
+	ReplayPaused   bool `json:"replay_paused"`
+	ReplayConflict bool `json:"replay_conflict"` // no receiver runs, because replay waits for a query
+	// LowLimit is the setting for which replay has paused. Only PostgreSQL's user and root see it.
+	LowLimit string `json:"low_limit,omitempty"`
 
 	Upstream     string      `json:"upstream"`      // address configured in primary_conninfo; empty: detached
 	UpstreamPort int         `json:"upstream_port"` //

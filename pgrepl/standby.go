@@ -153,9 +153,10 @@ const patience = 100 * time.Millisecond
 
 const promoteSQL = `select case when pg_is_in_recovery() then (select pg_promote(wait => false))::text else 'done' end`
 
-const blockedSQL = `select count(pg_terminate_backend(pid)) ` + clients + ` and
-	exists (select from pg_stat_activity where backend_type = 'startup'
-		and (wait_event like 'RecoveryConflict%' or wait_event_type in ('BufferPin', 'Lock')))`
+const replayConflictSQL = `exists (select from pg_stat_activity where backend_type = 'startup'
+	and (wait_event like 'RecoveryConflict%' or wait_event_type in ('BufferPin', 'Lock')))`
+
+const blockedSQL = `select count(pg_terminate_backend(pid)) ` + clients + ` and ` + replayConflictSQL
 
 func (s *Server) promote(ctx context.Context) (cluster.Position, error) {
 	var asked string

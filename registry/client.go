@@ -65,6 +65,7 @@ func Open(cfg Config) (*Client, error) {
 	hc := &http.Client{Transport: serverErrors{&http.Transport{
 		DialContext:         dialer.DialContext,
 		TLSClientConfig:     cfg.TLS,
+		DisableCompression:  true, // the agent is on this host
 		TLSHandshakeTimeout: 5 * time.Second,
 		MaxIdleConns:        16,
 		MaxIdleConnsPerHost: 16,

@@ -50,7 +50,7 @@ func (p postgres) Role(ctx context.Context) (checkrunner.Role, error) {
 		return checkrunner.Role{}, errors.New(o.Problem)
 	}
 	r := checkrunner.Role{Primary: o.Primary, UpstreamHost: o.Upstream, Streaming: o.Streaming(),
-		LagBytes: -1, Timeline: o.Position.Timeline}
+		ReplayPaused: o.ReplayPaused, LagBytes: -1, Timeline: o.Position.Timeline}
 	if o.UpstreamEnd > 0 {
 		r.LagBytes = int64(o.UpstreamEnd - min(o.Replayed, o.UpstreamEnd))
 	}

@@ -147,7 +147,10 @@ func (d losses) SkipTimelines(ctx context.Context, n int) error {
 }
 
 func (d losses) Keep(ctx context.Context, confirmed cluster.LSN) error {
-	return errors.Join(d.pg.KeepDivergence(ctx), d.pg.AdvanceDivergence(ctx, confirmed))
+	if confirmed == 0 { // at a promotion
+		return d.pg.KeepDivergence(ctx)
+	}
+	return d.pg.AdvanceDivergence(ctx, confirmed)
 }
 
 func (d losses) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error {
@@ -319,6 +322,7 @@ func (p postgres) Observe(ctx context.Context) (handlerrunner.Database, error) {
 	d := handlerrunner.Database{
 		Primary: o.Primary, Position: o.Position, SystemID: o.SystemID,
 		Upstream: o.Upstream, Streaming: o.Streaming(), Seen: o.UpstreamEnd, Ahead: o.Ahead,
+		Replayed: o.Replayed, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
 	}
 	switch o.State {
 	case pgrepl.StateUp:
@@ -383,8 +387,14 @@ func (d directory) Final(ctx context.Context) (cluster.Position, error) {
 }
 
 func (d directory) Rewind(ctx context.Context, source cluster.Upstream) error {
-	return d.pg.Rewind(ctx, d.host.Upstream(source), d.progress("rewind"))
+	err := d.pg.Rewind(ctx, d.host.Upstream(source), d.progress("rewind"))
+	if errors.Is(err, pgrepl.ErrNotDiverged) {
+		return handlerrunner.ErrNotDiverged
+	}
+	return err
 }
+
+func (d directory) RaiseLimits(ctx context.Context) error { return d.pg.RaiseLimits(ctx) }
 
 func (d directory) Clone(ctx context.Context, source cluster.Upstream, progress func(string)) error {
 	return d.pg.Clone(ctx, d.host.Upstream(source), progress)

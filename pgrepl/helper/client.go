@@ -134,6 +134,16 @@ func (c *Client) Complete(ctx context.Context) (bool, error) {
 	return call[bool](ctx, c, "complete", none{}, quiet)
 }
 
+// RaiseLimits raises the settings that a standby must not have lower than its primary.
+func (c *Client) RaiseLimits(ctx context.Context) error {
+	return tell(ctx, c, "raise-limits", none{}, quiet)
+}
+
+// CheckCollations describes the collations that differ from those of the indexes.
+func (c *Client) CheckCollations(ctx context.Context) (string, error) {
+	return call[string](ctx, c, "check-collations", none{}, quiet)
+}
+
 // ControlData reads pg_control.
 func (c *Client) ControlData(ctx context.Context) (pgrepl.ControlData, error) {
 	return call[pgrepl.ControlData](ctx, c, "control-data", none{}, quiet)

@@ -82,7 +82,9 @@ var verbs = map[string]verb{
 	"complete": with(func(_ context.Context, s *Server, _ none, _ func(string)) (any, error) {
 		return s.Postgres.Complete(), nil
 	}),
-	"control-data": asking((*pgrepl.Server).ControlData),
+	"raise-limits":     plain((*pgrepl.Server).RaiseLimits),
+	"check-collations": asking((*pgrepl.Server).CheckCollations),
+	"control-data":     asking((*pgrepl.Server).ControlData),
 	"rewind": with(func(ctx context.Context, s *Server, from pgrepl.Upstream, progress func(string)) (any, error) {
 		return none{}, s.Postgres.Rewind(ctx, from, progress)
 	}),

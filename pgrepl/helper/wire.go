@@ -38,20 +38,21 @@ type response struct {
 
 // kinds are the errors that callers tell apart, also across the socket.
 var kinds = map[string]error{
-	"not-running": pgrepl.ErrNotRunning,
-	"starting":    pgrepl.ErrStarting,
-	"stopping":    pgrepl.ErrStopping,
-	"running":     pgrepl.ErrRunning,
-	"standby":     pgrepl.ErrStandby,
-	"not-standby": pgrepl.ErrNotStandby,
-	"overridden":  pgrepl.ErrOverridden,
-	"rewinding":   pgrepl.ErrRewinding,
-	"busy":        pgrepl.ErrBusy,
-	"no-space":    pgrepl.ErrNoSpace,
-	"recovering":  pgrepl.ErrRecovering,
-	"foreign":     pgrepl.ErrForeign,
-	"canceled":    context.Canceled,
-	"deadline":    context.DeadlineExceeded,
+	"not-running":  pgrepl.ErrNotRunning,
+	"starting":     pgrepl.ErrStarting,
+	"stopping":     pgrepl.ErrStopping,
+	"running":      pgrepl.ErrRunning,
+	"standby":      pgrepl.ErrStandby,
+	"not-standby":  pgrepl.ErrNotStandby,
+	"overridden":   pgrepl.ErrOverridden,
+	"rewinding":    pgrepl.ErrRewinding,
+	"busy":         pgrepl.ErrBusy,
+	"no-space":     pgrepl.ErrNoSpace,
+	"recovering":   pgrepl.ErrRecovering,
+	"not-diverged": pgrepl.ErrNotDiverged,
+	"foreign":      pgrepl.ErrForeign,
+	"canceled":     context.Canceled,
+	"deadline":     context.DeadlineExceeded,
 }
 
 func kindsOf(err error) (names []string) {

@@ -1,0 +1,119 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// replay is how a standby lags behind the WAL that it has received.
+type replay struct {
+	backlog     time.Duration // the time that replay needs; a restart begins it again
+	replayBegan time.Time
+	conflict    bool // a query blocks replay
+	lowLimit    bool // max_connections is configured lower than on the primary
+	needsStart  bool // replay has paused for that reason
+	notDiverged bool // a rewind has found nothing to do
+	tornRecord  bool // the received WAL ends inside a record
+}
+
+func (r *replay) lagBy(d time.Duration) { r.backlog, r.replayBegan = d, time.Now() }
+
+func (r *replay) remaining() time.Duration { return max(0, r.backlog-time.Since(r.replayBegan)) }
+
+// replaying reports whether there is WAL left to replay. Until then PostgreSQL neither connects to
+// a primary nor finishes a promotion.
+func (r *replay) replaying() bool { return r.remaining() > 0 || r.conflict || r.needsStart }
+
+func (r *replay) restartReplay() {
+	if r.remaining() > 0 {
+		r.lagBy(r.backlog)
+	}
+	r.conflict, r.needsStart, r.tornRecord, r.notDiverged = false, false, false, false
+}
+
+// raiseLimit is a primary that has started with a higher max_connections.
+func (w *world) raiseLimit() {
+	for _, h := range w.hosts {
+		if h.pg.source() != nil {
+			h.pg.lowLimit, h.pg.needsStart = true, true
+		}
+	}
+}
+
+// received is the position that the server reports.
+func (p *fakePG) received() cluster.Position {
+	at := p.position()
+	if p.tornRecord {
+		at.LSN += recordSize / 2
+	}
+	return at
+}
+
+func (p *fakePG) observeReplay(db *Database) {
+	db.Replayed = p.lsn() - cluster.LSN(p.remaining()/(10*time.Millisecond))
+	db.ReplayBlocked = p.conflict || p.needsStart
+	if p.needsStart {
+		db.LowLimit = "max_connections"
+	}
+}
+
+// finishReplay is the first step of a promotion. It ends the queries that are in the way.
+func (p *fakePG) finishReplay(ctx context.Context) error {
+	return p.h.w.waitUntil(ctx, func() bool {
+		p.conflict = false
+		return !p.running || p.primary || !p.replaying()
+	})
+}
+
+// waitUntil polls done under the world's lock.
+func (w *world) waitUntil(ctx context.Context, done func() bool) error {
+	for {
+		w.mu.Lock()
+		ok := done()
+		w.mu.Unlock()
+		if ok {
+			return nil
+		}
+		if err := sleep(ctx, 47*time.Millisecond); err != nil {
+			return err
+		}
+	}
+}
+
+func (p *fakePG) RaiseLimits(context.Context) error {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	p.lowLimit = false
+	return nil
+}
+
+func (p *fakePG) CheckCollations(context.Context) (string, error) {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	return p.collations, nil
+}
+
+// quorums are the stages in which synchronous_standby_names takes effect.
+type quorums struct {
+	setting    cluster.Quorum // what the server shows
+	walsenders cluster.Quorum // what they count by
+	quorum     cluster.Quorum // what commits wait for
+
+	checkpointHangs bool // only in simulations
+	failQuorums     int  // so many of the next changes time out after the setting has changed
+}
+
+// change is as late as PostgreSQL may be. Only the checkpointer tells sessions to begin waiting.
+func (q *quorums) change(to cluster.Quorum, primary bool) error {
+	if q.setting = to; primary && q.failQuorums > 0 {
+		q.failQuorums--
+		return errors.New("the walsenders have not read the setting in time")
+	}
+	if q.walsenders = to; !primary || q.quorum.K > 0 {
+		q.quorum = to
+	}
+	return nil
+}

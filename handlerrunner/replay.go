@@ -1,0 +1,52 @@
+package handlerrunner
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// replayProgress tells a standby that is slow from one that is stuck.
+type replayProgress struct {
+	mu       sync.Mutex
+	lsn      cluster.LSN
+	advanced time.Time
+}
+
+// observe reports whether replay has advanced since the last observation.
+func (r *replayProgress) observe(db Database) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	advanced := db.Replayed > r.lsn
+	if advanced {
+		r.advanced = time.Now()
+	}
+	// A server that crashes while it starts replays the same WAL again. That is no progress.
+	if advanced || db.Running == cluster.Yes {
+		r.lsn = db.Replayed
+	}
+	return advanced
+}
+
+// reset is for a data directory that was rewound or replaced.
+func (r *replayProgress) reset() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.lsn = 0
+}
+
+// withTimeout is like context.WithTimeout, but the time starts again whenever replay advances.
+func (r *replayProgress) withTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	go func() {
+		defer cancel()
+		for left := timeout; left > 0 && sleep(ctx, left) == nil; {
+			r.mu.Lock()
+			left = timeout - time.Since(r.advanced)
+			r.mu.Unlock()
+		}
+	}()
+	return ctx, cancel
+}

@@ -1,0 +1,60 @@
+package pgrepl
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// collationsSQL lists the collations in use whose recorded version is not the one of this host. The
+// catalog is replicated, so every node compares itself with the host that built the indexes.
+const collationsSQL = `with used as materialized (
+		select 'the default collation' name, datcollversion recorded, pg_database_collation_actual_version(oid) actual
+		from pg_database where datname = current_database()
+		union all
+		select 'collation ' || quote_ident(collname), collversion, pg_collation_actual_version(oid) from pg_collation
+		where collversion is not null and oid in (select unnest(indcollation::oid[]) from pg_index))
+	select format('%s of database %I has version %s here, not %s', name, current_database(), actual, recorded)
+	from used where recorded <> actual order by 1`
+
+// CheckCollations describes the collations that may sort text in another order on this host than in
+// the indexes, with the remedy. It returns "" if there are none.
+func (s *Server) CheckCollations(ctx context.Context) (string, error) {
+	var list []database
+	err := s.pool.with(ctx, func(c *pgx.Conn) (err error) {
+		list, err = databasesOn(ctx, c)
+		return err
+	})
+	if err != nil {
+		return "", fmt.Errorf("check collations: %w", err)
+	}
+	var all []string
+	for _, d := range list {
+		found, err := s.collationMismatches(ctx, d.name)
+		if err != nil {
+			return "", fmt.Errorf("check the collations of database %s: %w", d.name, err)
+		}
+		all = append(all, found...)
+	}
+	if len(all) == 0 {
+		return "", nil
+	}
+	return "queries may miss rows, and unique indexes may admit duplicates: " + strings.Join(all, "; ") +
+		". Install the same release of the operating system on all hosts. If that is a new one, run REINDEX DATABASE on the " +
+		"active node, then ALTER DATABASE ... REFRESH COLLATION VERSION and ALTER COLLATION ... REFRESH VERSION", nil
+}
+
+func (s *Server) collationMismatches(ctx context.Context, database string) ([]string, error) {
+	c, err := s.connectTo(ctx, s.SocketDir, database)
+	if err != nil {
+		return nil, err
+	}
+	defer discard(c)
+	rows, err := c.Query(ctx, collationsSQL)
+	if err != nil {
+		return nil, err
+	}
+	return pgx.CollectRows(rows, pgx.RowTo[string])
+}

@@ -1,0 +1,85 @@
+package pgrepl
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+)
+
+// limitsFile sorts after staticFile, so it also overrides Parameters.
+func (s *Server) limitsFile() string { return filepath.Join(s.confDir(), "understudy.limits.conf") }
+
+// RaiseLimits raises max_connections and the four other settings that a standby must not have lower
+// than its primary. It takes the primary's values from pg_control. Call it before each start.
+func (s *Server) RaiseLimits(ctx context.Context) error {
+	if err := s.raiseLimits(ctx); err != nil {
+		return fmt.Errorf("raise the limits to those of the primary: %w", err)
+	}
+	return nil
+}
+
+func (s *Server) raiseLimits(ctx context.Context) error {
+	control, err := s.ControlData(ctx)
+	if err != nil {
+		return err
+	}
+	// Our values must not hide higher ones that the operator has set since. Otherwise the file
+	// stays, because a server that is just starting may read it.
+	if isNewer(s.ConfigFile, s.limitsFile()) {
+		if err := removeFiles(s.limitsFile()); err != nil {
+			return err
+		}
+	}
+	// ALTER SYSTEM or a later file may override ours. The last line of the second file overrides all.
+	for _, file := range []string{s.limitsFile(), filepath.Join(s.DataDir, "postgresql.auto.conf")} {
+		lines, err := s.missingLimits(ctx, control)
+		if err != nil || lines == "" {
+			return err
+		}
+		s.log.Info("raising limits to those of the primary", "file", file, "settings", lines)
+		text, err := os.ReadFile(file)
+		if err != nil && !isMissing(err) {
+			return err
+		}
+		if err := s.writeFile(file, string(text)+"\n# Raised by understudy to the limits of the primary.\n"+lines, 0o640); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func isNewer(file, other string) bool {
+	a, errA := os.Stat(file)
+	b, errB := os.Stat(other)
+	return errA == nil && errB == nil && a.ModTime().After(b.ModTime())
+}
+
+// missingLimits returns a line of configuration for each limit that the files set too low.
+func (s *Server) missingLimits(ctx context.Context, control ControlData) (lines string, err error) {
+	for _, name := range slices.Sorted(maps.Keys(control.limits)) {
+		configured, err := s.configured(ctx, name)
+		if err != nil {
+			return "", err
+		}
+		if n, err := strconv.Atoi(configured); err == nil && n < control.limits[name] {
+			lines += fmt.Sprintf("%s = '%d'\n", name, control.limits[name])
+		}
+	}
+	return lines, nil
+}
+
+// lowLimit names a limit that is too low in the running server, or returns "".
+func (s *Server) lowLimit(ctx context.Context) string {
+	control, _ := s.ControlData(ctx) // without it no limit is known
+	for _, name := range slices.Sorted(maps.Keys(control.limits)) {
+		var n int
+		if s.row(ctx, "select current_setting($1)::int", []any{name}, &n) == nil && n < control.limits[name] {
+			return name
+		}
+	}
+	return ""
+}

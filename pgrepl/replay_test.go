@@ -1,0 +1,171 @@
+package pgrepl_test
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// restartAsPrimary is what a restart of the active node's server comes to.
+func (n *node) restartAsPrimary(t *testing.T) {
+	t.Helper()
+	n.Stop(t)
+	n.boot(t)
+	_, err := n.Promote(ctxOf(t))
+	must(t, err)
+}
+
+func TestLimitsAreRaisedWhateverSetsThem(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.9.11", "127.10.9.12")
+	b.sql(t, "alter system set max_connections = 110")
+	b.Parameters = map[string]string{"max_locks_per_transaction": "64"}
+	must(t, b.Prepare(ctx))
+	limits := map[string]string{"max_connections": "300", "max_locks_per_transaction": "70", "max_wal_senders": "21",
+		"max_prepared_transactions": "2", "max_worker_processes": "9"}
+	for name, value := range limits {
+		a.sql(t, "alter system set "+name+" = "+value)
+	}
+	a.restartAsPrimary(t)
+	await(t, "replay pauses", func() bool { return b.Observe(ctx).LowLimit == "max_connections" })
+	a.Kill(t)
+
+	b.Stop(t)
+	must(t, b.RaiseLimits(ctx))
+	b.boot(t)
+	_, err := b.Promote(ctx)
+	must(t, err)
+	for name, want := range limits {
+		if got := b.query(t, "show "+name); got != want {
+			t.Errorf("%s is %s, want %s", name, got, want)
+		}
+	}
+}
+
+func TestObserveSaysWhatHoldsUpReplay(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.9.21", "127.10.9.22")
+	b.sql(t, "select pg_wal_replay_pause()")
+	a.sql(t, "create table report (n int)")
+	await(t, "replay pauses", func() bool { return b.Observe(ctx).ReplayPaused })
+	if limit := b.Observe(ctx).LowLimit; limit != "" {
+		t.Errorf("an operator's pause is blamed on %s", limit)
+	}
+	b.sql(t, "select pg_wal_replay_resume()")
+	await(t, "the table arrives", func() bool { return b.query(t, "select (to_regclass('report') is not null)::text") == "true" })
+
+	reader, err := pgx.Connect(ctx, b.DSN())
+	must(t, err)
+	defer reader.Close(ctx)
+	_, err = reader.Exec(ctx, "begin; select from report")
+	must(t, err)
+	a.sql(t, "drop table report")
+	a.Stop(t)
+	await(t, "the query blocks replay", func() bool { return b.Observe(ctx).ReplayConflict })
+}
+
+func TestObserveShowsReplayBeforeSessionsAreAdmitted(t *testing.T) {
+	t.Parallel()
+	_, b := newPair(t, "127.10.9.31", "127.10.9.32")
+	b.Stop(t)
+	must(t, os.WriteFile(filepath.Join(filepath.Dir(b.Instance.ConfigFile), "conf.d", "z.conf"), []byte("hot_standby = off\n"), 0o644))
+	b.Launch(t)
+	await(t, "replay shows", func() bool {
+		o := b.Observe(t.Context())
+		return o.State == pgrepl.StateStarting && o.Replayed > 0
+	})
+}
+
+func TestAPartOfARecordPastTheForkNeedsNoRewind(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	ca := pgtest.NewCA(t)
+	a := newPrimary(t, ca, "node-a", "127.10.9.41")
+	must(t, a.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
+	b, c := newStandby(t, ca, "node-b", "127.10.9.42", a), newStandby(t, ca, "node-c", "127.10.9.43", a)
+	// The WAL writer flushes only whole pages of this record. Nothing else may flush the rest.
+	a.sql(t, "alter system set autovacuum = off")
+	a.sql(t, "select pg_reload_conf()")
+	writer, err := strconv.Atoi(a.query(t, "select pid::text from pg_stat_activity where backend_type = 'background writer'"))
+	must(t, err)
+	must(t, syscall.Kill(writer, syscall.SIGSTOP))
+	a.sql(t, "select pg_logical_emit_message(false, 'large', repeat('x', 2000000))")
+	for _, standby := range []*node{b, c} {
+		await(t, "a part arrives", func() bool { o := standby.Observe(ctx); return o.Position.LSN > o.Replayed+1000000 })
+	}
+	a.Kill(t)
+	must(t, b.EnsureSlots(ctx, "1", []string{"node-c"}))
+	fork, err := b.Promote(ctx)
+	must(t, err)
+	if at, err := c.Detach(ctx); err != nil || at.LSN <= fork.LSN {
+		t.Fatalf("c is at %s, and the fork at %s: %v", at, fork, err)
+	}
+
+	c.Stop(t)
+	if err := c.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrNotDiverged) || !c.Complete() {
+		t.Fatalf("rewind: %v; complete: %v", err, c.Complete())
+	}
+	c.boot(t)
+	if at, err := c.Detach(ctx); err != nil || at.LSN > fork.LSN {
+		t.Fatalf("after a restart c is at %s, and the fork at %s: %v", at, fork, err)
+	}
+	must(t, c.Follow(ctx, b.upstream()))
+	await(t, "c is on the new timeline", func() bool { return c.Observe(ctx).Position.Timeline == fork.Timeline })
+}
+
+func TestCheckCollations(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.51")
+	check := func() string {
+		mismatch, err := a.CheckCollations(ctx)
+		must(t, err)
+		return mismatch
+	}
+	a.sql(t, "create collation old (provider = icu, locale = 'de', version = '1.0')")
+	if got := check(); got != "" {
+		t.Errorf("no index uses the collation: %s", got)
+	}
+	a.sql(t, "create table names (name text collate old primary key)")
+	a.sql(t, "create database shop template template0 locale_provider icu icu_locale 'de' collation_version '2.0'")
+	for _, want := range []string{"collation old of database postgres", "default collation of database shop", "not 2.0", "REINDEX"} {
+		if got := check(); !strings.Contains(got, want) {
+			t.Errorf("%q is missing: %s", want, got)
+		}
+	}
+	a.sql(t, "alter collation old refresh version; alter database shop refresh collation version")
+	if got := check(); got != "" {
+		t.Errorf("after the remedy: %s", got)
+	}
+}
+
+func TestPreparedTransactions(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.61")
+	a.sql(t, "alter system set max_prepared_transactions = 2")
+	a.restartAsPrimary(t)
+	a.sql(t, "create table orders (id int primary key)")
+	fork := a.Observe(ctx).Position
+	a.sql(t, "begin; insert into orders values (1); prepare transaction 'order-1'")
+	must(t, a.Gate(ctx, false))
+	if err := a.KeepDivergence(ctx); err == nil || !strings.Contains(err.Error(), "prepared transaction") {
+		t.Errorf("a promotion must not wait for a slot: %v", err)
+	}
+	a.Stop(t)
+	sum := a.export(t, fork, filepath.Join(t.TempDir(), "divergence"))
+	if sum.Complete || sum.Physical == "" || !strings.Contains(strings.Join(sum.Missing, " "), "order-1") {
+		t.Errorf("the export must name the transaction and keep the data directory: %+v", sum)
+	}
+}
