@@ -35,6 +35,12 @@ type authority struct {
 	pool *x509.CertPool
 }
 
+// TestMain keeps these tests on a real file system, also when others run in memory.
+func TestMain(m *testing.M) {
+	os.Setenv("TMPDIR", "/var/tmp")
+	m.Run()
+}
+
 func newAuthority(t testing.TB) *authority {
 	t.Helper()
 	key := newKey(t)
@@ -193,7 +199,7 @@ func newSites(t *testing.T, names ...string) (*store, []*site) {
 	t.Parallel()
 	subnet := subnets.Add(1)
 	ca, st := newAuthority(t), newStore()
-	base, err := os.MkdirTemp("/var/tmp", "filesync") // a real file system, also when TMPDIR is in memory
+	base, err := os.MkdirTemp("", "filesync")
 	ok(t, err)
 	t.Cleanup(func() { os.RemoveAll(base) })
 	var sites []*site

@@ -18,7 +18,7 @@ import (
 type fault struct {
 	Name, Title   string
 	Target, Worst time.Duration // wanted median and maximum; 0: none
-	Others        string        // measured with the same client on a machine of this kind
+	Others        string        // measured with a lighter client on a machine of this kind
 	calm          bool          // it waits until Consul's leader is on another node
 	strict        bool          // every node gets writes too, and the processor time of the outage is measured
 	prepare       func(ctx context.Context, b *bench, s rig.Status) (rig.Status, error)

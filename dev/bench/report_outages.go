@@ -121,7 +121,7 @@ func printOutages(w io.Writer, outages []Outage) {
 		fmt.Fprintln(t, line)
 	}
 	t.Flush()
-	fmt.Fprintf(w, "\nothers with the same client on a machine of this kind, defaults / best tuning found\n\n")
+	fmt.Fprintf(w, "\nothers with a lighter client on a machine of this kind, defaults / best tuning found\n\n")
 	for _, o := range outages {
 		if o.Others != "" {
 			fmt.Fprintf(t, "%s\t%s\n", o.Fault, o.Others)
