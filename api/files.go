@@ -118,13 +118,19 @@ func NewSocketClient(socket string) *Client {
 
 // Forward returns a handler that passes requests on through a client from NewSocketClient.
 func (c *Client) Forward() http.Handler {
-	return &httputil.ReverseProxy{
+	proxy := &httputil.ReverseProxy{
 		Transport: c.http.Transport,
 		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "https", "file-sync" },
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
 			fail(w, Errorf(http.StatusServiceUnavailable, CodeFailed, "file-sync does not answer (%v); see 'systemctl status understudy-file-sync'", err))
 		},
 	}
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		// By default, the start of the answer closes the request's body. If the proxy still
+		// reads it, the proxy breaks off the answer.
+		_ = http.NewResponseController(w).EnableFullDuplex()
+		proxy.ServeHTTP(w, r)
+	})
 }
 
 // WaitFiles returns when other nodes have what was written on n so far. It gives up shortly before
