@@ -115,9 +115,11 @@ func RecordCertificate(h *node.Host, reg *registry.Client) func(context.Context)
 		if err != nil {
 			return err
 		}
-		return reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) error {
-			n.Fingerprint = has.Own.Fingerprint
-			return nil
+		return registry.Retry(ctx, func() error {
+			return reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) error {
+				n.Fingerprint = has.Own.Fingerprint
+				return nil
+			})
 		})
 	}
 }
