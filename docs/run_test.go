@@ -233,9 +233,11 @@ func (s *session) run(b Block) {
 		}
 	}
 	out, err := s.script(setup + text)
-	s.t.Logf("%s\n%s%s", b.Where, text, out)
+	if testing.Verbose() {
+		s.t.Logf("%s\n%s%s", b.Where, text, out)
+	}
 	if err != nil {
-		s.t.Fatalf("%s: %v", b.Where, err)
+		s.t.Fatalf("%s: %v\n%s%s", b.Where, err, text, out)
 	}
 	for line := range strings.Lines(text) {
 		if strings.HasPrefix(line, "export ") {
