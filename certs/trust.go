@@ -34,6 +34,12 @@ func (d Dir) cas() ([]*x509.Certificate, error) {
 	return all, nil
 }
 
+// Pool returns the CAs that this node trusts now.
+func (d Dir) Pool() (*x509.CertPool, error) {
+	_, pool, err := (&trusted{dir: d}).get()
+	return pool, err
+}
+
 // parseCAs reads one CA or more, and nothing else.
 func parseCAs(text []byte) (all []*x509.Certificate, err error) {
 	for rest := bytes.TrimSpace(text); len(rest) > 0 || len(all) == 0; rest = bytes.TrimSpace(rest) {

@@ -58,6 +58,8 @@ func newAuthority(t testing.TB) *authority {
 	return a
 }
 
+func (a *authority) roots() (*x509.CertPool, error) { return a.pool, nil }
+
 func newKey(t testing.TB) *ecdsa.PrivateKey {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -208,10 +210,11 @@ func newSites(t *testing.T, names ...string) (*store, []*site) {
 		ip := fmt.Sprintf("127.10.%d.%d", subnet%250, i+1)
 		const port = 22100
 		s := &site{t: t, name: name, store: st, opts: Options{
-			Name: name, Listen: fmt.Sprintf("%s:%d", ip, port), Certificate: cert, CA: ca.pool,
-			StateDir:   filepath.Join(base, name, "state"),
-			Folders:    []Folder{{ID: "data", Name: "/data", Path: filepath.Join(base, name, "data"), Ignore: []string{"*.ignored"}}},
-			LateWrites: time.Millisecond, Ownership: os.Geteuid() == 0,
+			Name: name, Listen: fmt.Sprintf("%s:%d", ip, port), CAs: ca.roots,
+			Certificate: func() (tls.Certificate, error) { return cert, nil },
+			StateDir:    filepath.Join(base, name, "state"),
+			Folders:     []Folder{{ID: "data", Name: "/data", Path: filepath.Join(base, name, "data"), Ignore: []string{"*.ignored"}}},
+			LateWrites:  time.Millisecond, Ownership: os.Geteuid() == 0,
 			Term: func() cluster.Term { return st.term(name) }, Record: st.record,
 			Logger: testLog(name),
 		}}

@@ -20,14 +20,16 @@ import (
 
 // Options configure an Engine for its whole life.
 type Options struct {
-	Name        string // of this node; the common name of Certificate
-	Runner      bool
-	Listen      string // IP:port
-	Certificate tls.Certificate
-	CA          *x509.CertPool // peers need a valid certificate from it
-	StateDir    string         // for the indexes and the kept versions
-	Folders     []Folder
+	Name     string // of this node; the common name of its certificate
+	Runner   bool
+	Listen   string // IP:port
+	StateDir string // for the indexes and the kept versions
+	Folders  []Folder
 
+	// Certificate returns this node's certificate, and CAs the CAs that it trusts. Each handshake
+	// calls them, so a rotation needs no restart.
+	Certificate func() (tls.Certificate, error)
+	CAs         func() (*x509.CertPool, error)
 	// Term returns what handler-runner has recorded about this node, as of now.
 	Term func() cluster.Term
 	// Record adds an event to the history of the cluster. It must not block.
@@ -75,7 +77,7 @@ func (o Options) complete() (Options, error) {
 	if err != nil || net.ParseIP(host) == nil {
 		return o, fmt.Errorf("listen on %q: not an IP address and a port", o.Listen)
 	}
-	if len(o.Certificate.Certificate) == 0 || o.CA == nil {
+	if o.Certificate == nil || o.CAs == nil {
 		return o, errors.New("no certificate or no CA given")
 	}
 	if !filepath.IsAbs(o.StateDir) {
@@ -95,7 +97,6 @@ func (o Options) complete() (Options, error) {
 		}
 		seen[f.ID] = true
 	}
-	o.Certificate.Certificate = o.Certificate.Certificate[:1]
 	o.RescanInterval = cmp.Or(o.RescanInterval, 5*time.Minute)
 	o.LateWrites = cmp.Or(o.LateWrites, time.Minute)
 	return o, nil

@@ -16,7 +16,8 @@ const bepProtocol = "bep/1.0"
 func (o Options) tlsConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
-		Certificates:           []tls.Certificate{o.Certificate},
+		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return o.leaf() },
+		GetClientCertificate:   func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return o.leaf() },
 		NextProtos:             []string{bepProtocol},
 		ClientAuth:             tls.RequireAnyClientCert,
 		SessionTicketsDisabled: true,
@@ -25,12 +26,26 @@ func (o Options) tlsConfig() *tls.Config {
 	}
 }
 
+// leaf returns this node's certificate without its chain.
+func (o Options) leaf() (*tls.Certificate, error) {
+	cert, err := o.Certificate()
+	if err != nil {
+		o.Logger.Warn("cannot read this node's certificate", "error", err)
+		return nil, err
+	}
+	cert.Certificate = cert.Certificate[:1]
+	return &cert, nil
+}
+
 func (o Options) verify(s tls.ConnectionState) error {
 	if len(s.PeerCertificates) != 1 {
 		return errors.New("peer must send one certificate")
 	}
 	leaf := s.PeerCertificates[0]
-	_, err := leaf.Verify(x509.VerifyOptions{Roots: o.CA, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
+	roots, err := o.CAs()
+	if err == nil {
+		_, err = leaf.Verify(x509.VerifyOptions{Roots: roots, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
+	}
 	if err != nil {
 		o.Logger.Warn("refused a peer", "peer", leaf.Subject.CommonName, "err", err)
 		return fmt.Errorf("certificate of %q: %w", leaf.Subject.CommonName, err)

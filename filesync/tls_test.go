@@ -2,7 +2,10 @@ package filesync
 
 import (
 	"crypto/tls"
+	"maps"
 	"net"
+	"strconv"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -36,7 +39,7 @@ func TestPeersOfAnotherAuthorityOrOutOfDateAreRefused(t *testing.T) {
 	ours := &authority{}
 	*ours = *newAuthority(t)
 	a.stop()
-	a.opts.CA = ours.pool
+	a.opts.CAs = ours.roots
 	a.run()
 	good, _ := ours.issue(t, "b", time.Now().Add(time.Hour))
 	expired, _ := ours.issue(t, "b", time.Now().Add(-time.Minute))
@@ -100,5 +103,42 @@ func TestOnlyTheRegisteredDeviceMayTakePart(t *testing.T) {
 				has(t, "secret", "1", c)
 			}
 		})
+	}
+}
+
+// A hand-over right after 'certs rotate' waits for files while the nodes reconnect.
+func TestWaitSurvivesNewCertificates(t *testing.T) {
+	st, sites := newSites(t, "a", "b")
+	ca := newAuthority(t)
+	var current [2]atomic.Pointer[tls.Certificate]
+	renew := func(i int) {
+		name := sites[i].opts.Name
+		cert, id := ca.issue(t, name, time.Now().Add(time.Hour))
+		current[i].Store(&cert)
+		st.change(func(v *cluster.View) {
+			n := v.Nodes[name]
+			n.DeviceID = id
+			v.Nodes[name] = n
+		})
+	}
+	st.activate("a", 1)
+	for i, s := range sites {
+		s.opts.CAs = ca.roots
+		s.opts.Certificate = func() (tls.Certificate, error) { return *current[i].Load(), nil }
+		renew(i)
+		s.run()
+	}
+	inSync(t, 1, sites...)
+	a, b := sites[0], sites[1]
+	for round := range 6 {
+		a.writeMany(strconv.Itoa(round), 50)
+		waited := make(chan error)
+		go func() { waited <- a.wait(30*time.Second, b) }()
+		time.Sleep(time.Duration(round) * 5 * time.Millisecond)
+		renew(round % 2)
+		ok(t, <-waited)
+		if !maps.Equal(a.contents(), b.contents()) {
+			t.Fatalf("round %d: the folders differ after the wait", round)
+		}
 	}
 }

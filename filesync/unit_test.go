@@ -14,7 +14,7 @@ func TestOptionsAreChecked(t *testing.T) {
 	for name, spoil := range map[string]func(*Options){
 		"host name":       func(o *Options) { o.Listen = "localhost:22000" },
 		"no port":         func(o *Options) { o.Listen = "127.0.0.1" },
-		"no CA":           func(o *Options) { o.CA = nil },
+		"no CA":           func(o *Options) { o.CAs = nil },
 		"relative state":  func(o *Options) { o.StateDir = "state" },
 		"relative folder": func(o *Options) { o.Folders[0].Path = "data" },
 		"slash in id":     func(o *Options) { o.Folders[0].ID = "a/b" },

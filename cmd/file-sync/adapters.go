@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"context"
-	"crypto/x509"
 	"errors"
 	"net"
 	"net/http"
@@ -15,7 +14,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/api"
-	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/config"
@@ -28,22 +26,10 @@ import (
 
 // options describe this host's folders and identity.
 func options(h *node.Host, journal *daemon.Journal) (filesync.Options, error) {
-	cert, err := h.Certs.Pair()
-	if err != nil {
-		return filesync.Options{}, err
-	}
-	ca, err := h.Certs.CA()
-	if err != nil {
-		return filesync.Options{}, err
-	}
-	pool := x509.NewCertPool()
-	if !pool.AppendCertsFromPEM(ca) {
-		return filesync.Options{}, errors.New("read the CA's certificate: there is none in the file")
-	}
 	o := filesync.Options{
 		Name:        h.Record.Node.Name,
 		Listen:      net.JoinHostPort(h.Record.Node.Address, strconv.Itoa(config.FileSyncPort)),
-		Certificate: cert, CA: pool, StateDir: h.Layout.FileSync(),
+		Certificate: h.Certs.Pair, CAs: h.Certs.Pool, StateDir: h.Layout.FileSync(),
 		Ownership: mayChown(), Logger: h.Log,
 		Runner:         h.Record.Node.Kind == cluster.Runner,
 		Term:           func() cluster.Term { return handlerrunner.ReadTerm(h.Layout.Handler()) },
@@ -90,55 +76,29 @@ func mayChown() bool {
 	return unix.Capget(&header, &data[0]) == nil && data[0].Effective&(1<<unix.CAP_CHOWN) != 0
 }
 
-// lookAgain is how often the files of the certificate and the CAs are looked at.
-const lookAgain = 2 * time.Second
+const announceEvery = 2 * time.Second
 
-// awaitOther waits until the node has another certificate than this, in DER, or other
-// CAs than these, as PEM.
-func awaitOther(ctx context.Context, d certs.Dir, is, cas []byte) {
-	for ctx.Err() == nil {
-		pair, err := d.Pair()
-		if err == nil && !bytes.Equal(pair.Certificate[0], is) {
-			return
-		}
-		if now, err := d.CA(); err == nil && !bytes.Equal(now, cas) {
-			return
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(lookAgain):
-		}
-	}
-}
-
-const announceAgain = 2 * time.Second
-
-// announce tells the others by which device id this node is known, which follows
-// from its certificate, and which version of understudy it runs, which an upgrade
-// changes. It goes on until the registry has it.
+// announce keeps this node's device ID and version current in Consul, until ctx ends. The ID
+// changes with the certificate.
 func announce(ctx context.Context, h *node.Host, reg *registry.Client) {
-	text, err := h.Certs.Cert()
-	if err != nil {
-		h.Log.Error("device id not announced", "error", err)
-		return
-	}
-	id, err := filesync.DeviceID(text)
-	if err != nil {
-		h.Log.Error("device id not announced", "error", err)
-		return
-	}
+	var announced []byte
 	for ctx.Err() == nil {
-		err := reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) error {
-			n.DeviceID, n.Version = id, node.Version
-			return nil
-		})
-		if err == nil {
-			return
+		cert, err := h.Certs.Cert()
+		if err == nil && !bytes.Equal(cert, announced) {
+			err = reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) (err error) {
+				n.Version = node.Version
+				n.DeviceID, err = filesync.DeviceID(cert)
+				return err
+			})
 		}
-		h.Log.Debug("device id not announced yet", "error", err)
+		if err == nil {
+			announced = cert
+		} else {
+			h.Log.Debug("device ID not announced yet", "error", err)
+		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(announceAgain):
+		case <-time.After(announceEvery):
 		}
 	}
 }
