@@ -70,13 +70,14 @@ func (h *Handler) standBy(active string, epoch cluster.Epoch, renewed bool) erro
 
 // standsBy is the active node that this one vouches for at the moment. While Consul
 // returns, which was silent for both, that one may lose its session and takes the lock
-// again: when the lock has just become free it is given the time.
+// again: when the lock has just become free it is given the time. All that ends when another
+// node is elected.
 func (h *Handler) standsBy() string {
 	ttl, now := h.ttl(), time.Now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	returns := now.Before(h.returns) && !h.view.Leader.Held && now.Sub(h.seen) < ttl/2
-	if now.Before(h.vouches) || returns {
+	if h.view.NextMaster.Node == h.vouchedFor && (now.Before(h.vouches) || returns) {
 		return h.vouchedFor
 	}
 	return ""
