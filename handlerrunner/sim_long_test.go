@@ -1,15 +1,22 @@
 package handlerrunner
 
 import (
+	"context"
 	"slices"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
-// longFault plays, in some seeds, one fault that takes too long or too many steps to come about by
-// chance. It begins on a cluster that has recovered from the others.
+// longFault plays, in some seeds, faults that take too long or too many steps to come about by
+// chance. Each begins on a cluster that has recovered from the others.
 func (s *simulation) longFault(d *dice) {
-	plays := []func(*dice){s.restoreConsul, s.forcePromotion, s.cutFromConsul, s.cutWithEmptySyncSet, s.replayForLong, s.healWithSlowUnit}
-	if s.failed() == "" && d.chance(0.1) {
+	s.playOneOf(d, 0.1, s.restoreConsul, s.forcePromotion, s.cutFromConsul, s.cutWithEmptySyncSet, s.replayForLong, s.healWithSlowUnit)
+	s.playOneOf(d, 0.04, s.handOverWithOtherLibc, s.handOverWithHangingUnit, s.switchAsync)
+}
+
+func (s *simulation) playOneOf(d *dice, chance float64, plays ...func(*dice)) {
+	if s.failed() == "" && d.chance(chance) {
 		plays[d.below(len(plays))](d)
 		s.relax()
 		s.recover()
@@ -133,4 +140,62 @@ func (s *simulation) restoreConsul(d *dice) {
 	s.relax()
 	s.wait(3 * time.Second)
 	s.force(last)
+}
+
+// handOverToAny lets the active node choose its successor. It reports whether the hand-over has
+// ended in time, well or not.
+func (s *simulation) handOverToAny(limit time.Duration) bool {
+	ctx, cancel := context.WithTimeout(s.ctx, limit)
+	defer cancel()
+	from := s.lastNamed()
+	s.tell(from.name, "hand-over to any standby: %v", from.handler.HandOver(ctx, "", "", false))
+	return ctx.Err() == nil
+}
+
+// handOverWithOtherLibc expects that a node which sorts text differently loses to a healthy standby.
+func (s *simulation) handOverWithOtherLibc(*dice) {
+	var odd, healthy *host
+	s.step("a standby gets another C library", 3*time.Second, func(_ *host, standbys []*host) {
+		odd, healthy = standbys[0], standbys[len(standbys)-1]
+		odd.pg.collations = "collations differ"
+		s.kill(odd)
+		s.powerOn(odd)
+	})
+	s.recover()
+	if s.failed() != "" || s.lastNamed() == odd || s.lastNamed() == healthy || healthy.handler.Report(s.ctx).Warning != "" {
+		return
+	}
+	if s.handOverToAny(2 * time.Second); s.lastNamed() == odd {
+		s.violate("corrupt indexes: %s is elected with other collations, although %s is healthy", odd.name, healthy.name)
+	}
+}
+
+func (s *simulation) lastNamed() *host {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.hosts[s.reg.view.NextMaster.Node]
+}
+
+// handOverWithHangingUnit expects that a leader unit cannot hold up a hand-over for ever.
+func (s *simulation) handOverWithHangingUnit(*dice) {
+	s.step("a leader unit will not stop", 0, func(active *host, _ []*host) {
+		active.leaderUnitHangs = true
+		s.untilRelaxed(func() { active.leaderUnitHangs = false })
+	})
+	if ended := s.handOverToAny(actWithin + 15*time.Second); !ended {
+		s.violate("a hand-over does not end")
+	}
+}
+
+// switchAsync turns synchronous replication on or off, and then cuts the power of the active node.
+func (s *simulation) switchAsync(d *dice) {
+	s.step("sync_mode changes to or from async", d.upTo(time.Second), func(*host, []*host) {
+		mode := "async"
+		if s.async() {
+			mode = "available"
+		}
+		s.reg.view.Info.Options = s.reg.view.Info.Options.With(cluster.Options{"sync_mode": mode})
+		s.reg.touch()
+	})
+	s.step("the active node loses power", 4*time.Second, func(active *host, _ []*host) { s.cutPower(active) })
 }
