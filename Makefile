@@ -31,7 +31,7 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 	packaging/package $(DIST) $(VERSION) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
-test e2e: export TMPDIR ?= $(shell packaging/tmpdir)
+test e2e chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
 test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./config/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
@@ -88,8 +88,10 @@ bench-rejoin: build ## how a crashed node comes back to a database of 1 GB and o
 
 MINUTES ?= 60
 SEED    ?= 1
-chaos: build ## a cluster that is hurt for MINUTES=60, drawn from SEED=1, and what its clients saw (as root)
-	@$(BIN)/understudy dev chaos --minutes $(MINUTES) --seed $(SEED)
+chaos: build ## MINUTES=60 of faults from SEED=1: half of the time on 3 nodes, then on 4 and on 5 (as root)
+	@for n in 3 4 5; do \
+		$(BIN)/understudy dev chaos --nodes $$n --minutes $$(( ($(MINUTES) + 3) / 4 * (n == 3 ? 2 : 1) )) --seed $$(( $(SEED) + 1000 * (n - 3) )) || exit; \
+	done
 
 clean: ## remove what was built
 	rm -rf $(BIN) $(DIST)

@@ -21,10 +21,14 @@ type arena struct {
 	*rig.Rig
 	*history
 	have means
+	work *workload
 
-	mu    sync.Mutex
-	looks []Look
-	last  Look // the one with the greatest index
+	mounted sync.Mutex // held while a power cut mounts disks again
+
+	mu      sync.Mutex
+	uploads []upload
+	looks   []Look
+	last    Look // the one with the greatest index
 }
 
 // watch reads next-master over the agent of every node, again and again, until
@@ -97,10 +101,14 @@ var errMissed = errors.New("the moment did not come")
 
 // await waits for a moment.
 func await(ctx context.Context, what string, come func() bool) error {
-	deadline := time.Now().Add(momentWithin)
+	return awaitFor(ctx, momentWithin, what, come)
+}
+
+func awaitFor(ctx context.Context, limit time.Duration, what string, come func() bool) error {
+	deadline := time.Now().Add(limit)
 	for !come() {
 		if time.Now().After(deadline) {
-			return fmt.Errorf("%s: %w within %s", what, errMissed, momentWithin)
+			return fmt.Errorf("%s: %w within %s", what, errMissed, limit)
 		}
 		if err := pause(ctx, 10*time.Millisecond); err != nil {
 			return err
@@ -184,6 +192,17 @@ func (a *arena) postmaster(ctx context.Context, name string) (int, error) {
 	return 0, fmt.Errorf("PostgreSQL of %s: %w", name, dev.ErrDown)
 }
 
+// cutPower kills everything on a node. As root, it also drops what the node has not synced.
+func (a *arena) cutPower(ctx context.Context, name string) error {
+	if err := dev.Kill(ctx, a.Dir, name, dev.All); err != nil || !a.have.root {
+		return err
+	}
+	a.mounted.Lock()
+	defer a.mounted.Unlock()
+	n, _ := a.Node(name)
+	return disksOf(n.Root).cutPower(context.WithoutCancel(ctx))
+}
+
 // wipe takes away the data directory of a node that is down, as a broken disk does.
 func (a *arena) wipe(name string) error {
 	n, _ := a.Node(name)
@@ -202,7 +221,7 @@ func (a *arena) heal(ctx context.Context) error {
 	failed := []error{dev.Heal(ctx, a.Dir)}
 	failed = append(failed, a.OnAll(func(n dev.NodeInfo) error {
 		if a.have.root {
-			if err := empty(n.Root); err != nil {
+			if err := databaseDisk(n.Root).empty(); err != nil {
 				return err
 			}
 		}

@@ -99,12 +99,34 @@ func TestComplete(t *testing.T) {
 		"nothing":                        {nil, []string{"acknowledged and lost", "acknowledged and lost"}},
 	} {
 		var kinds []string
-		for _, v := range Complete(ops, Contents{Node: "a", Items: c.items}) {
+		for _, v := range Complete(ops, Contents{Node: "a", Items: slices.Repeat(c.items, rowsPerItem)}, nil) {
 			kinds = append(kinds, v.Kind)
 		}
 		if !slices.Equal(kinds, c.want) {
 			t.Errorf("%s: %q, not %q", name, kinds, c.want)
 		}
+	}
+}
+
+func TestCompleteTransactionsAndExports(t *testing.T) {
+	ops := []Op{at(0, 1, Op{Action: Append, Arg: 1})}
+	if got := Complete(ops, Contents{Items: []int64{1}}, nil); len(got) != 1 || got[0].Kind != "part of a transaction" {
+		t.Errorf("one row of an item: %+v", got)
+	}
+	if got := Complete(ops, Contents{}, map[int64]bool{1: true}); len(got) != 0 {
+		t.Errorf("an exported item: %+v", got)
+	}
+}
+
+func TestEqual(t *testing.T) {
+	got := Equal([]Contents{
+		{"a", []int64{1, 2}, map[string]int64{"old": 1}},
+		{"b", []int64{2, 1}, map[string]int64{"old": 1, "in use": 5}},
+		{"c", []int64{1}, map[string]int64{"old": 1}},
+		{"d", []int64{1, 2}, map[string]int64{"old": 2}},
+	}, []string{"old"})
+	if len(got) != 2 || got[0].Message != "a and c" || got[1].Message != "a and d" {
+		t.Errorf("%+v", got)
 	}
 }
 

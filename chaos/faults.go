@@ -46,13 +46,13 @@ func kills() map[Kind]act {
 			return a.OnAll(func(n dev.NodeInfo) error { return dev.Kill(ctx, a.Dir, n.Name, "consul") })
 		},
 		KillNode: func(ctx context.Context, a *arena, s Step, node string) error {
-			return hold(ctx, s, func() error { return dev.Kill(ctx, a.Dir, node, dev.All) },
+			return hold(ctx, s, func() error { return a.cutPower(ctx, node) },
 				func(ctx context.Context) error { return dev.Start(ctx, a.Dir, node) })
 		},
 		KillAllNodes: func(ctx context.Context, a *arena, s Step, _ string) error {
 			return hold(ctx, s,
 				func() error {
-					return a.OnAll(func(n dev.NodeInfo) error { return dev.Kill(ctx, a.Dir, n.Name, dev.All) })
+					return a.OnAll(func(n dev.NodeInfo) error { return a.cutPower(ctx, n.Name) })
 				},
 				func(ctx context.Context) error {
 					return a.OnAll(func(n dev.NodeInfo) error { return dev.Start(ctx, a.Dir, n.Name) })
@@ -79,6 +79,7 @@ func freezes() map[Kind]act {
 
 func cuts() map[Kind]act {
 	return map[Kind]act{
+		Split: split,
 		Isolate: func(ctx context.Context, a *arena, s Step, node string) error {
 			return a.cut(ctx, s, func() error { return a.isolate(ctx, node, true, true) })
 		},
@@ -103,12 +104,12 @@ func others() map[Kind]act {
 		DiskFull: func(ctx context.Context, a *arena, s Step, node string) error {
 			n, _ := a.Node(node)
 			return hold(ctx, s, func() error {
-				if err := fill(n.Root); err != nil {
+				if err := databaseDisk(n.Root).fill(); err != nil {
 					return err
 				}
 				a.useWAL(ctx)
 				return nil
-			}, func(context.Context) error { return empty(n.Root) })
+			}, func(context.Context) error { return databaseDisk(n.Root).empty() })
 		},
 		ShiftClock: func(ctx context.Context, a *arena, s Step, node string) error {
 			n, _ := a.Node(node)
@@ -193,7 +194,7 @@ func (a *arena) duringCopy(ctx context.Context, s Step, node string, wiped bool)
 			return err
 		}
 	}
-	if err := dev.Kill(ctx, a.Dir, node, dev.All); err != nil {
+	if err := a.cutPower(ctx, node); err != nil {
 		return err
 	}
 	if err := dev.Heal(context.WithoutCancel(ctx), a.Dir); err != nil {

@@ -17,7 +17,7 @@ const (
 	Read   Action = "read"   // a register: Value is what it held, 0 when nobody had written it
 	Write  Action = "write"  // a register: Arg into it
 	CAS    Action = "cas"    // a register: Arg into it if it holds Old; Swapped tells
-	Append Action = "append" // Arg to a list
+	Append Action = "append" // Arg to a list, as several rows in one transaction
 )
 
 // Outcome is what a client knows about what it asked for.

@@ -8,13 +8,13 @@ import (
 // Contents is what one node holds after everything has been healed.
 type Contents struct {
 	Node      string
-	Items     []int64          // of all lists
+	Items     []int64          // of all lists, once for each row
 	Registers map[string]int64 // by key
 }
 
-// Complete checks that a node holds each acknowledged item once, and none that
-// was refused or that nobody has sent.
-func Complete(ops []Op, c Contents) []Violation {
+// Complete checks that a node holds each acknowledged item once, no part of an item, and none that
+// was refused or that nobody has sent. Items that a split has moved to an export may be missing.
+func Complete(ops []Op, c Contents, exported map[int64]bool) []Violation {
 	count := make(map[int64]int, len(c.Items))
 	for _, item := range c.Items {
 		count[item]++
@@ -30,11 +30,13 @@ func Complete(ops []Op, c Contents) []Violation {
 		}
 		sent[o.Arg] = true
 		switch {
-		case o.Outcome == OK && count[o.Arg] == 0:
+		case o.Outcome == OK && count[o.Arg] == 0 && !exported[o.Arg]:
 			bad("acknowledged and lost", o)
 		case o.Outcome == Fail && count[o.Arg] > 0:
 			bad("refused and there", o)
-		case count[o.Arg] > 1:
+		case count[o.Arg]%rowsPerItem != 0:
+			bad("part of a transaction", o)
+		case count[o.Arg] > rowsPerItem:
 			bad("there twice", o)
 		}
 	}
@@ -47,6 +49,19 @@ func Complete(ops []Op, c Contents) []Violation {
 	if len(strangers) > 0 {
 		slices.Sort(strangers)
 		found = append(found, Violation{Kind: "never sent and there", Message: fmt.Sprintf("items %v on %s", strangers, c.Node)})
+	}
+	return found
+}
+
+// Equal checks that all nodes hold the same items, and the same values in some registers.
+func Equal(all []Contents, keys []string) (found []Violation) {
+	first := all[0]
+	items := slices.Sorted(slices.Values(first.Items))
+	for _, c := range all[1:] {
+		differs := func(key string) bool { return c.Registers[key] != first.Registers[key] }
+		if !slices.Equal(items, slices.Sorted(slices.Values(c.Items))) || slices.ContainsFunc(keys, differs) {
+			found = append(found, Violation{Kind: "different rows", Message: first.Node + " and " + c.Node})
+		}
 	}
 	return found
 }

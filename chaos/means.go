@@ -2,15 +2,12 @@ package chaos
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
-	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
@@ -26,67 +23,15 @@ func machine() means {
 	return means{root: os.Geteuid() == 0, clock: len(libraries) > 0}
 }
 
-// diskSize is that of a node's database. A copy beside it must have room, and each of them
-// keeps up to wal_keep_size of WAL.
-const diskSize = "4g"
-
-// database is the file system of a node's database when this user can mount one.
-func database(root string) string { return filepath.Join(root, "var/lib/postgresql") }
-
-func ballast(root string) string { return filepath.Join(database(root), "ballast") }
-
 // prepare readies a node, in which there is nothing yet, for what is to be done.
-func (m means) prepare(_ context.Context, n dev.Node) error {
+func (m means) prepare(ctx context.Context, n dev.Node) error {
 	if m.root {
-		if err := mount(n); err != nil {
+		if err := disksOf(n.Root).create(ctx); err != nil {
 			return err
 		}
 	}
 	if m.clock {
 		return wind(n)
-	}
-	return nil
-}
-
-// mount gives a node's database a file system of its own, so that it can be full.
-func mount(n dev.Node) error {
-	at := database(n.Root)
-	if err := os.MkdirAll(at, 0o755); err != nil {
-		return fmt.Errorf("mount a disk for %s: %w", n.Name, err)
-	}
-	if err := unix.Mount("understudy-chaos", at, "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755,size="+diskSize); err != nil {
-		return fmt.Errorf("mount a disk for %s at %s: %w", n.Name, at, err)
-	}
-	return nil
-}
-
-// unmount takes all disks away. Nothing may run on the nodes.
-func unmount(dir string, nodes []dev.NodeInfo) error {
-	var failed []error
-	for _, n := range nodes {
-		if err := unix.Unmount(database(n.Root), 0); err != nil && !errors.Is(err, syscall.EINVAL) && !errors.Is(err, syscall.ENOENT) {
-			failed = append(failed, fmt.Errorf("unmount the disk of %s in %s: %w", n.Name, dir, err))
-		}
-	}
-	return errors.Join(failed...)
-}
-
-// fill leaves no room on a node's disk.
-func fill(root string) error {
-	f, err := os.OpenFile(ballast(root), os.O_CREATE|os.O_WRONLY, 0o600)
-	if err != nil {
-		return fmt.Errorf("fill disk: %w", err)
-	}
-	defer f.Close()
-	chunk := make([]byte, 1<<20)
-	for len(chunk) > 0 {
-		_, err := f.Write(chunk)
-		switch {
-		case errors.Is(err, syscall.ENOSPC):
-			chunk = chunk[:len(chunk)/2]
-		case err != nil:
-			return fmt.Errorf("fill disk: %w", err)
-		}
 	}
 	return nil
 }
@@ -112,14 +57,6 @@ func (a *arena) onDatabase(ctx context.Context, target probe.Target, times int, 
 			return
 		}
 	}
-}
-
-// empty undoes fill.
-func empty(root string) error {
-	if err := os.Remove(ballast(root)); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("empty disk: %w", err)
-	}
-	return nil
 }
 
 // clock is the file that says how far off the clock of a node's PostgreSQL is.

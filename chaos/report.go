@@ -51,6 +51,9 @@ type Report struct {
 	Reads         int     `json:"reads"`
 	Indeterminate int     `json:"indeterminate"`
 	Refused       int     `json:"refused"`
+	Unconfirmed   int     `json:"unconfirmed"` // commits whose wait for a standby was cancelled
+	Exported      int     `json:"exported"`    // acknowledged items on the losing side of a split
+	Uploads       int     `json:"uploads"`     // files that a standby confirmed
 	Looks         int     `json:"looks"`       // at next-master
 	Epochs        int     `json:"epochs"`      // that were seen
 	Reigns        int     `json:"reigns"`      // of databases that acknowledged writes
@@ -67,6 +70,9 @@ func (r *Report) count(ops []Op, looks []Look) {
 		switch {
 		case o.Outcome == Info:
 			r.Indeterminate++
+			if o.Err == "" {
+				r.Unconfirmed++
+			}
 		case o.Outcome == Fail:
 			r.Refused++
 		case o.Action == Read:
@@ -110,7 +116,8 @@ func (r Report) print(w io.Writer) {
 	fmt.Fprintf(w, "; %d missed\n", r.Missed)
 	fmt.Fprintf(w, "  operations     %d: %d reads, %d writes acknowledged, %d indeterminate, %d refused\n",
 		r.Operations, r.Reads, r.Acknowledged, r.Indeterminate, r.Refused)
-	fmt.Fprintf(w, "  active nodes   %d epochs, %d reigns; two databases acknowledged writes for %.0f ms\n", r.Epochs, r.Reigns, r.TwoWritersMs)
+	fmt.Fprintf(w, "                 %d commits cancelled, %d exported after splits; %d uploads confirmed\n", r.Unconfirmed, r.Exported, r.Uploads)
+	fmt.Fprintf(w, "  active nodes   %d epochs, %d reigns; outside splits, two databases acknowledged writes for %.0f ms\n", r.Epochs, r.Reigns, r.TwoWritersMs)
 	var worst Round
 	var slowest Round
 	for _, round := range r.Rounds {

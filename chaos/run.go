@@ -40,17 +40,21 @@ var ErrViolation = errors.New("the cluster broke a promise")
 type run struct {
 	Options
 	*arena
-	work    *workload
-	checked int64 // the windows below it are checked
-	report  Report
-	hard    error // that ended the run early and says nothing about the cluster
+	splits   map[int64]bool // the windows in which two sides may have taken writes
+	exported map[int64]bool // the items of those windows that are in an export
+	checked  int64          // the windows below it are checked
+	report   Report
+	hard     error // that ended the run early and says nothing about the cluster
 }
 
 // Run makes a cluster, hurts it and checks what its clients saw. The report is
 // printed in any case. The error wraps ErrViolation when a promise was broken; then
 // all logs are kept.
 func Run(ctx context.Context, o Options) (report Report, err error) {
-	r := &run{Options: o, report: Report{Seed: o.Seed, At: time.Now().UTC(), Version: node.Version, Nodes: o.Nodes}}
+	r := &run{
+		Options: o, splits: map[int64]bool{}, exported: map[int64]bool{},
+		report: Report{Seed: o.Seed, At: time.Now().UTC(), Version: node.Version, Nodes: o.Nodes},
+	}
 	if err := r.up(ctx); err != nil {
 		return r.report, err
 	}
@@ -74,10 +78,10 @@ func (r *run) up(ctx context.Context) error {
 	r.arena = &arena{have: machine(), history: &history{began: time.Now()}}
 	opts := dev.UpOptions{
 		Dir: r.Dir, Nodes: r.Nodes, FirstAddress: r.FirstAddress, Bin: r.Bin, Prepare: r.have.prepare,
-		Options: []string{"minority_after=" + noParts.String()},
+		Options: []string{lateMinority},
 	}
 	if !r.have.root {
-		r.say("not root: partitions and full disks are left out")
+		r.say("not root: partitions, full disks and the loss of unsynced writes are left out")
 	}
 	if !r.have.clock {
 		r.say("no libfaketime: shifted clocks are left out")
@@ -91,11 +95,6 @@ func (r *run) up(ctx context.Context) error {
 	return nil
 }
 
-// noParts is longer than any cut and what follows it: what a part of the cluster that
-// is cut off serves is at risk, and no part of one linearizable history. e2e and the
-// simulator look at that.
-const noParts = time.Minute
-
 // down takes the cluster down, also when ctx has ended.
 func (r *run) down(ctx context.Context) error {
 	ctx = context.WithoutCancel(ctx)
@@ -103,13 +102,17 @@ func (r *run) down(ctx context.Context) error {
 		return r.Rig.Down(ctx)
 	}
 	killed := r.OnAll(func(n dev.NodeInfo) error { return dev.Kill(ctx, r.Rig.Dir, n.Name, dev.All) })
-	return errors.Join(killed, unmount(r.Rig.Dir, r.Rig.Nodes), r.Rig.Down(ctx))
+	unmounted := r.OnAll(func(n dev.NodeInfo) error { return disksOf(n.Root).unmount() })
+	return errors.Join(killed, unmounted, r.Rig.Down(ctx))
 }
 
 // hurt does rounds until the time is up, a promise is broken, or nothing can be
 // done any more.
 func (r *run) hurt(ctx context.Context) {
 	status, err := r.recover(ctx)
+	if err == nil && r.have.root { // dev mode installs without fsync
+		err = r.OnAll(func(n dev.NodeInfo) error { return disksOf(n.Root).sync() })
+	}
 	if err == nil {
 		r.work, err = newWorkload(ctx, r.history, r.Seed, r.Rig)
 	}
@@ -118,12 +121,13 @@ func (r *run) hurt(ctx context.Context) {
 		return
 	}
 	working, stop := context.WithCancel(ctx)
-	done := make(chan error, 2)
+	done := make(chan error, 3)
+	go func() { r.upload(working); done <- nil }()
 	go func() { r.work.run(working); done <- nil }()
 	go func() { done <- r.watch(working) }()
 	defer func() {
 		stop()
-		r.hard = errors.Join(r.hard, <-done, <-done)
+		r.hard = errors.Join(r.hard, <-done, <-done, <-done)
 	}()
 	r.say("up; %s is active", status.Active)
 	random := rand.New(rand.NewPCG(uint64(r.Seed), 0))
@@ -164,7 +168,7 @@ func (r *run) round(ctx context.Context, number int, steps []Step) error {
 		return nil
 	}
 	recovered := r.now()
-	if err := r.verify(ctx, number, status); err != nil {
+	if err := r.verify(ctx, number, status, steps[0].Kind == Split); err != nil {
 		return err
 	}
 	longest := outage(r.since(from), began, r.now())
@@ -200,7 +204,7 @@ func (r *run) recover(ctx context.Context) (rig.Status, error) {
 }
 
 // verify checks everything that a round has left, on every node.
-func (r *run) verify(ctx context.Context, number int, status rig.Status) error {
+func (r *run) verify(ctx context.Context, number int, status rig.Status, wasSplit bool) error {
 	first := r.checked
 	next, err := r.work.turn(ctx)
 	if err != nil {
@@ -216,11 +220,35 @@ func (r *run) verify(ctx context.Context, number int, status rig.Status) error {
 		return err
 	}
 	all := r.all()
-	for _, c := range held {
-		r.found(number, Complete(within(all, 0, next), c)...)
+	if !wasSplit {
+		r.found(number, Linearizable(append(within(all, first, next), reads...))...)
+	} else if err := r.endSplit(ctx, within(all, first, next)); err != nil {
+		return err
 	}
-	r.found(number, Linearizable(append(within(all, first, next), reads...))...)
-	return nil
+	all = within(all, 0, next)
+	for _, c := range held {
+		r.found(number, Complete(all, c, r.exported)...)
+	}
+	r.found(number, Equal(held, keys)...)
+	if lost := r.checkUploads(limited, status.Active); ctx.Err() == nil {
+		r.found(number, lost...)
+	}
+	return ctx.Err()
+}
+
+// endSplit notes which of a split's operations are in an export, and stops minorities from serving.
+func (r *run) endSplit(ctx context.Context, ops []Op) error {
+	exported, err := r.exportedItems()
+	if err != nil {
+		return err
+	}
+	for _, o := range ops {
+		r.splits[o.Window] = true
+		if o.acknowledged() && exported[o.Arg] {
+			r.exported[o.Arg] = true
+		}
+	}
+	return r.setOption(ctx, lateMinority)
 }
 
 // keysOf returns the registers of a history.
@@ -252,10 +280,11 @@ func (r *run) settle() {
 		last = r.report.Rounds[n-1].Number
 	}
 	r.found(last, Register(looks)...)
-	two, found := TwoWriters(ops)
+	two, found := TwoWriters(slices.DeleteFunc(slices.Clone(ops), func(o Op) bool { return r.splits[o.Window] }))
 	r.found(last, found...)
 	r.report.TwoWritersMs = float64(two.Microseconds()) / 1000
 	r.report.Seconds = r.now().Seconds()
+	r.report.Uploads, r.report.Exported = len(r.uploads), len(r.exported)
 	r.report.count(ops, looks)
 }
 

@@ -21,7 +21,7 @@ const (
 	KillRaftLeader  Kind = "kill-raft-leader"  // the Consul server that leads
 	KillAllConsul   Kind = "kill-all-consul"   // every one at once; they are started again
 	FreezeAllConsul Kind = "freeze-all-consul" // every one at once
-	KillNode        Kind = "kill-node"         // everything on a node, as by a power cut
+	KillNode        Kind = "kill-node"         // a power cut
 	KillAllNodes    Kind = "kill-all-nodes"    // every one at once
 	FreezePostgres  Kind = "freeze-postgres"
 	FreezeDaemon    Kind = "freeze-daemon"
@@ -30,6 +30,7 @@ const (
 	IsolateOneWay   Kind = "isolate-one-way"  // it hears the others and is not heard, or the other way round
 	CutLink         Kind = "cut-link"         // between two nodes; a third reaches both
 	CutLinkOneWay   Kind = "cut-link-one-way" // from one node to another
+	Split           Kind = "split"            // a partition in which both sides take writes
 	DiskFull        Kind = "disk-full"        // that of a node's database
 	ShiftClock      Kind = "shift-clock"      // that of a node's PostgreSQL, up to two hours
 	SetActive       Kind = "set-active"
@@ -66,7 +67,7 @@ type Step struct {
 	Role   Role
 	Pick   int           // which of several nodes
 	Daemon string        // of KillDaemon and FreezeDaemon
-	Out    bool          // of one-way cuts: packets from the node are lost, not those to it
+	Out    bool          // of one-way cuts: packets from the node are lost, not those to it; of Split: a second node is on its side
 	Shift  time.Duration // of the clock
 	Strike Strike        // of the During kinds
 	Delay  time.Duration // from the moment that is waited for to the strike
@@ -131,6 +132,7 @@ var (
 		{kind: IsolateOneWay, weight: 2, longest: 10 * time.Second, needs: means{root: true}},
 		{kind: CutLink, weight: 2, longest: 10 * time.Second, needs: means{root: true}},
 		{kind: CutLinkOneWay, weight: 2, longest: 10 * time.Second, needs: means{root: true}},
+		{kind: Split, weight: 2, longest: 6 * time.Second, needs: means{root: true}},
 		{kind: DiskFull, weight: 2, longest: 8 * time.Second, needs: means{root: true}},
 		{kind: ShiftClock, weight: 2, longest: 8 * time.Second, needs: means{clock: true}},
 		{kind: SetActive, weight: 3},
@@ -167,6 +169,9 @@ func draw(random *rand.Rand, lots []drawn, have means) []Step {
 	steps := make([]Step, 1+random.IntN(3))
 	for i := range steps {
 		steps[i] = drawStep(random, lots[random.IntN(len(lots))], have)
+		if steps[i].Kind == Split {
+			return steps[i : i+1] // its weaker checks must not hide what another fault does
+		}
 	}
 	return steps
 }

@@ -18,24 +18,26 @@ import (
 )
 
 const (
-	clients   = 4
-	registers = 3                       // in one window
-	windowFor = 10 * time.Second        // then other registers take their place: short histories are decided quickly
-	opEvery   = 25 * time.Millisecond   // of one client
-	opLimit   = 1500 * time.Millisecond // then an operation is given up
-	lookEvery = 50 * time.Millisecond   // of one lookout
+	clients     = 4
+	registers   = 3                       // in one window
+	windowFor   = 10 * time.Second        // then other registers take their place: short histories are decided quickly
+	opEvery     = 25 * time.Millisecond   // of one client
+	opLimit     = 1500 * time.Millisecond // then an operation is given up
+	lookEvery   = 50 * time.Millisecond   // of one lookout
+	cancelEvery = 200 * time.Millisecond  // of the client that cancels
+	rowsPerItem = 3
 )
 
 const schema = `create table if not exists chaos_register (key text primary key, value bigint not null);
 create table if not exists chaos_item (list text not null, time_window bigint not null, item bigint not null)`
 
-// Each statement is one transaction. What writes says on which timeline.
+// Statements that write return their timeline.
 const (
 	onTimeline = `substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8)`
 	readSQL    = `select pg_is_in_recovery(), coalesce((select value from chaos_register where key = $1), 0)`
 	writeSQL   = `insert into chaos_register values ($1, $2) on conflict (key) do update set value = excluded.value returning ` + onTimeline
 	casSQL     = `update chaos_register set value = $2 where key = $1 and value = $3 returning ` + onTimeline
-	appendSQL  = `insert into chaos_item values ($1, $2, $3) returning ` + onTimeline
+	appendSQL  = `insert into chaos_item select $1, $2, $3 from generate_series(1, $4::int) returning ` + onTimeline
 )
 
 // workload are the clients of a cluster: some that follow the node that takes
@@ -104,6 +106,7 @@ func (w *workload) run(ctx context.Context) {
 	for i, n := range w.nodes {
 		all.Go(func() { w.lookout(ctx, i, n.finder) })
 	}
+	all.Go(func() { w.impatientClient(ctx) })
 	all.Go(func() {
 		for tick := time.NewTicker(windowFor); ; {
 			select {
@@ -187,19 +190,23 @@ func (w *workload) find(ctx context.Context, number int) (*probe.Session, error)
 func (w *workload) route(ctx context.Context, n way) (*probe.Session, error) {
 	ctx, cancel := context.WithTimeout(ctx, statusWithin)
 	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, n.status, nil)
-	if err != nil {
-		return nil, err
-	}
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		return nil, err
-	}
-	_ = response.Body.Close()
-	if response.StatusCode != http.StatusOK {
+	if !answersOK(ctx, n.status) {
 		return nil, errStandby
 	}
 	return n.finder.Find(ctx)
+}
+
+func answersOK(ctx context.Context, url string) bool {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return false
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return false
+	}
+	_ = response.Body.Close()
+	return response.StatusCode == http.StatusOK
 }
 
 // client is one of those that follow the node that takes writes. It never repeats
@@ -287,7 +294,7 @@ func (w *workload) do(ctx context.Context, s *probe.Session, o *Op) bool {
 			o.Swapped = err == nil
 			return err
 		}
-		return conn.QueryRow(ctx, appendSQL, o.Key, o.Window, o.Arg).Scan(&o.Timeline)
+		return appendItem(ctx, conn, o)
 	})
 	o.Return, o.Outcome = w.now(), outcome(o.Action, how)
 	if o.Outcome != OK {
@@ -298,6 +305,54 @@ func (w *workload) do(ctx context.Context, s *probe.Session, o *Op) bool {
 	}
 	w.add(*o)
 	return err == nil && o.Outcome == OK
+}
+
+// appendItem writes the rows of an item with two statements in one transaction.
+func appendItem(ctx context.Context, conn *pgx.Conn, o *Op) error {
+	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, appendSQL, o.Key, o.Window, o.Arg, rowsPerItem-1); err != nil {
+			return err
+		}
+		return tx.QueryRow(ctx, appendSQL, o.Key, o.Window, o.Arg, 1).Scan(&o.Timeline)
+	})
+}
+
+// appendNext appends a new item. It returns false if that was not acknowledged.
+func (w *workload) appendNext(ctx context.Context, client string, s *probe.Session) bool {
+	window := w.enter()
+	defer w.leave(window)
+	return w.do(ctx, s, &Op{Client: client, Window: window, Action: Append, Key: client, Arg: w.last.Add(1)})
+}
+
+// localWriter appends items on one node, whenever that node takes writes.
+func (w *workload) localWriter(ctx context.Context, number int) {
+	for {
+		s, err := w.nodes[number].finder.Find(ctx)
+		if err != nil {
+			return
+		}
+		for pause(ctx, lookEvery) == nil && w.appendNext(ctx, fmt.Sprint("local", number+1), s) {
+		}
+		s.End()
+	}
+}
+
+// impatientClient cancels its transactions after a few milliseconds. It leaves the registers
+// alone: PostgreSQL shows a cancelled commit to other sessions before a standby has it.
+func (w *workload) impatientClient(ctx context.Context) {
+	random := rand.New(rand.NewPCG(uint64(w.seed), 2000))
+	for {
+		s, err := w.finder.Find(ctx)
+		if err != nil {
+			return
+		}
+		for ok := true; ok && pause(ctx, cancelEvery) == nil; {
+			timer := time.AfterFunc(time.Millisecond<<random.IntN(9), s.Cancel)
+			ok = w.appendNext(ctx, "impatient", s)
+			timer.Stop()
+		}
+		s.End()
+	}
 }
 
 // lookout reads from one node as long as that does not say that it is a standby:

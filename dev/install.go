@@ -54,7 +54,7 @@ func Install(ctx context.Context, spec NodeSpec) error {
 		return fmt.Errorf("install %s: %w", spec.Name, err)
 	}
 	l := config.Paths(spec.Root)
-	for _, dir := range []string{l.State, l.Log, l.SSL, l.Units, filepath.Join(l.Root, notesFiles)} {
+	for _, dir := range []string{l.State, l.Log, l.SSL, l.Units, filepath.Join(l.Root, NotesFiles)} {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
 			return fmt.Errorf("install %s: %w", spec.Name, err)
 		}
@@ -77,7 +77,8 @@ func Install(ctx context.Context, spec NodeSpec) error {
 	return supervisor.Enable(l.Units, PostgresUnit)
 }
 
-const notesFiles = "/var/lib/notes/files"
+// NotesFiles is the synced folder of the example application.
+const NotesFiles = "/var/lib/notes/files"
 
 // makeRun makes the folders of /run anew, as a boot does.
 func makeRun(l config.Layout) error {
@@ -113,7 +114,7 @@ func writeConfig(spec NodeSpec, major int) error {
 		}
 		c.Services.Leader = []string{units.Worker}
 	}
-	c.Files = []config.Folder{{Path: notesFiles}}
+	c.Files = []config.Folder{{Path: NotesFiles}}
 	text, err := yaml.Marshal(c)
 	if err != nil {
 		return fmt.Errorf("write configuration: %w", err)

@@ -97,7 +97,7 @@ func override(spec NodeSpec, major int, u unitfile.Unit) string {
 		line("Environment", "")
 		line("Environment", "NOTES_LISTEN="+spec.Address+":"+strconv.Itoa(PortNotes))
 		line("Environment", unitfile.Quote("NOTES_DATABASE="+database(spec)))
-		line("Environment", unitfile.Quote("NOTES_FILES="+filepath.Join(spec.Root, notesFiles)))
+		line("Environment", unitfile.Quote("NOTES_FILES="+filepath.Join(spec.Root, NotesFiles)))
 		line("Environment", "NOTES_FILES_WAIT=http://"+spec.Address+":"+strconv.Itoa(config.Defaults().StatusPort())+"/files/wait")
 	}
 	return b.String()

@@ -118,7 +118,7 @@ func (f *Finder) connect(ctx context.Context, n node) (*Session, error) {
 	conf := n.conf.Copy()
 	var dialled atomic.Bool
 	conf.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
-		if dialled.Swap(true) {
+		if dialled.Swap(true) && ctx.Value(cancelKey{}) == nil {
 			return nil, errOnce
 		}
 		return f.opts.Dial(ctx, network, address)
@@ -162,12 +162,22 @@ type Session struct {
 	unconfirmed bool // a commit was reported that standbys have not confirmed
 }
 
-// Do runs one statement, which is all that f does, and tells what became of it.
+// Do runs one statement or transaction, which is all that f does, and tells what became of it.
 func (s *Session) Do(ctx context.Context, f func(context.Context, *pgx.Conn) error) (Outcome, error) {
 	s.unconfirmed = false
 	err := f(ctx, s.conn)
 	return judge(err, s.unconfirmed), err
 }
+
+// Cancel asks the server to cancel the running statement. It may be called during Do.
+func (s *Session) Cancel() {
+	ctx, cancel := context.WithTimeout(context.WithValue(context.Background(), cancelKey{}, true), time.Second)
+	defer cancel()
+	_ = s.conn.PgConn().CancelRequest(ctx) // Do tells what came of it
+}
+
+// cancelKey marks the context of Cancel, which alone may open a second connection.
+type cancelKey struct{}
 
 // End ends a session without waiting for an answer. It may be nil.
 func (s *Session) End() {

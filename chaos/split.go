@@ -1,0 +1,115 @@
+package chaos
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
+)
+
+const (
+	// lateMinority is longer than any other fault, so only a Split has two active nodes.
+	lateMinority  = "minority_after=1m"
+	earlyMinority = "minority_after=3s"
+	// optionDelay lets all nodes hear of a new option.
+	optionDelay = time.Second
+)
+
+// split cuts up to half of the nodes off from the rest, until both sides have acknowledged writes.
+func split(ctx context.Context, a *arena, s Step, node string) error {
+	if err := a.setOption(ctx, earlyMinority); err != nil {
+		return err
+	}
+	side := []string{node}
+	if len(a.Nodes) >= 4 && s.Out {
+		side = append(side, a.peer(node, s.Pick))
+	}
+	var writers sync.WaitGroup
+	defer writers.Wait()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	return a.cut(ctx, s, func() error {
+		if err := a.cutOff(ctx, side); err != nil {
+			return err
+		}
+		for i := range a.Nodes {
+			writers.Go(func() { a.work.localWriter(ctx, i) })
+		}
+		from, began := a.len(), a.now()
+		return awaitFor(ctx, 3*momentWithin, "both sides acknowledge writes", func() bool {
+			served := map[bool]bool{}
+			for _, o := range a.since(from) {
+				// The old active node may go on for a moment with a standby on its side.
+				if o.acknowledged() && o.Call > began+3*time.Second {
+					served[slices.Contains(side, o.Node)] = true
+				}
+			}
+			return len(served) == 2
+		})
+	})
+}
+
+func (a *arena) cutOff(ctx context.Context, side []string) error {
+	for _, n := range a.Nodes {
+		if slices.Contains(side, n.Name) {
+			continue
+		}
+		for _, name := range side {
+			if err := dev.Cut(ctx, a.Dir, name, n.Name, false); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (a *arena) setOption(ctx context.Context, option string) error {
+	if err := a.SetOption(ctx, a.newest().Node, option); err != nil {
+		return err
+	}
+	return pause(ctx, optionDelay)
+}
+
+// exportedItems returns the items of which some divergence export has all rows.
+func (a *arena) exportedItems() (map[int64]bool, error) {
+	items := map[int64]bool{}
+	for _, n := range a.Nodes {
+		dir := config.Paths(n.Root).Divergence()
+		exports, err := divergence.List(dir)
+		if err != nil {
+			return nil, err
+		}
+		for _, e := range exports {
+			if err := addExported(items, dir, e.ID); err != nil {
+				return nil, fmt.Errorf("read export %s: %w", e.ID, err)
+			}
+		}
+	}
+	return items, nil
+}
+
+func addExported(items map[int64]bool, dir, id string) error {
+	changes, err := divergence.Open(dir, id)
+	if err != nil {
+		return err
+	}
+	defer changes.Close()
+	rows := map[int64]int{}
+	return divergence.Changes(changes, func(c divergence.Change) error {
+		i := slices.IndexFunc(c.New, func(c divergence.Column) bool { return c.Name == "item" && c.Value != nil })
+		if i < 0 {
+			return nil
+		}
+		item, err := strconv.ParseInt(*c.New[i].Value, 10, 64)
+		if rows[item]++; rows[item] == rowsPerItem {
+			items[item] = true
+		}
+		return err
+	})
+}
