@@ -92,11 +92,16 @@ func (s *simulation) near(a, b *host) time.Duration {
 // pairs notes who reaches whom, and asserts that of two that do, one takes
 // writes.
 func (s *simulation) pairs() {
+	hosts, able := make([]*host, 0, 8), make([]bool, 0, 8)
 	for i, name := range s.names {
-		for _, other := range s.names[i+1:] {
-			a, b := s.hosts[name], s.hosts[other]
+		hosts = append(hosts, s.hosts[name])
+		able = append(able, s.able(hosts[i]))
+	}
+	for i, a := range hosts {
+		for j := i + 1; j < len(hosts); j++ {
+			b, name, other := hosts[j], a.name, s.names[j]
 			key := pairOf(a, b)
-			switch meet := s.loss == 0 && s.able(a) && s.able(b) && s.between(name, other); {
+			switch meet := s.loss == 0 && able[i] && able[j] && s.between(name, other); {
 			case !meet:
 				delete(s.met, key)
 			case s.met[key].IsZero():

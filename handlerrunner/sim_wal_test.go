@@ -165,14 +165,20 @@ func (p *fakePG) confirmed(c commit) bool {
 // been confirmed is never taken back: it is not waited for any more, until the server
 // is started again.
 func (p *fakePG) hear(more string, upTo int) {
-	said := map[string]int{more: upTo}
-	for name, st := range p.out {
-		said[name] = max(said[name], st.confirmed)
+	said := make([]int, 0, 8)
+	for _, name := range p.quorum.Members {
+		switch st, connected := p.out[name]; {
+		case connected && name == more:
+			said = append(said, max(upTo, st.confirmed))
+		case connected:
+			said = append(said, st.confirmed)
+		case name == more:
+			said = append(said, upTo)
+		}
 	}
-	maps.DeleteFunc(said, func(name string, _ int) bool { return !slices.Contains(p.quorum.Members, name) })
 	if k := p.quorum.K; k > 0 && len(said) >= k {
-		all := slices.Sorted(maps.Values(said))
-		p.released = max(p.released, all[len(all)-k])
+		slices.Sort(said)
+		p.released = max(p.released, said[len(said)-k])
 	}
 }
 
@@ -241,10 +247,12 @@ func (s *simulation) connect(p *fakePG) {
 
 // send notices who has left. The last word of a standby may arrive after it.
 func (s *simulation) send(p *fakePG) {
-	for _, name := range slices.Sorted(maps.Keys(p.out)) {
-		st := p.out[name]
-		hears := s.linked(name, p.h.name)
-		if st.left && hears && s.dice.chance(0.5) {
+	for _, name := range s.names {
+		st, connected := p.out[name]
+		if !connected {
+			continue
+		}
+		if st.left && s.linked(name, p.h.name) && s.dice.chance(0.5) {
 			st.confirmed = max(st.confirmed, st.sent)
 			delete(p.out, name)
 		} else if time.Since(st.heard) > silence {
