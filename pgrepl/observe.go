@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Observe looks at the server. It takes one round trip on a primary and two on a
-// standby, over sessions that are kept. It never fails: what could not be seen is
+// Observe looks at the server. It usually takes one round trip, over a session
+// that is kept. It never fails: what could not be seen is
 // unknown, and Problem says why. A server that hangs is waited for as long as ctx
 // lasts, so give it a deadline.
 func (s *Server) Observe(ctx context.Context) Observation {
@@ -50,7 +50,8 @@ const observeSQL = `select r, current_setting('transaction_read_only') = 'on',
 		order by application_name), '{}') from pg_stat_replication where usename = '` + ReplicaRole + `'),
 	case when r then pg_get_wal_replay_pause_state() = 'paused' else false end,
 	r and w.pid is null and ` + replayConflictSQL + `,
-	case when r then '' else pg_current_wal_flush_lsn()::text end
+	coalesce(w.pid, 0), coalesce(w.received_tli, 0),
+	case when r then coalesce(w.flushed_lsn::text, '') else pg_current_wal_flush_lsn()::text end
 	from (select pg_is_in_recovery()) t(r) left join pg_stat_wal_receiver w on true`
 
 func (s *Server) observe(ctx context.Context) (Observation, error) {
@@ -59,9 +60,10 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 	var timeline, flushed, replayed, names, conninfo, upstreamEnd string
 	var receivedAt, sentAt *time.Time
 	var replicas []string
+	var now stream
 	// Planning this query costs more than running it, so each session prepares it once.
 	err := s.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &readOnly, &o.SystemID, &timeline, &replayed, &names, &conninfo,
-		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict, &flushed)
+		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict, &now.receiver, &now.timeline, &flushed)
 	if err != nil {
 		return o, err
 	}
@@ -88,9 +90,23 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 		s.ident.drain()
 		return o, nil
 	}
+	if last := s.replaying.Load(); o.Streaming() && last != nil && *last == now {
+		o.Position = cluster.Position{Timeline: now.timeline, LSN: max(lsnOrZero(flushed), o.Replayed)}
+		s.ident.drain()
+		return o, nil
+	}
 	id, err := s.identify(ctx)
-	o.Position = id.at
+	if o.Position = id.at; err == nil && id.at.Timeline == now.timeline {
+		s.replaying.Store(&now)
+	}
 	return o, err
+}
+
+// stream is a WAL receiver on one timeline. Once replay has reached that timeline, plain SQL gives
+// the same position as IDENTIFY_SYSTEM.
+type stream struct {
+	receiver int // PID
+	timeline cluster.Timeline
 }
 
 var recoveringTitle = regexp.MustCompile(`startup +recovering [0-9A-F]{8}([0-9A-F]{8})([0-9A-F]{8})`)

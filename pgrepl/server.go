@@ -107,6 +107,7 @@ type Server struct {
 	taken int        // generation that was seen in effect; guarded by conf
 
 	admitted        atomic.Pointer[string] // admissionFiles when the gate was opened; nil: it may be closed
+	replaying       atomic.Pointer[stream] // the last stream whose timeline replay had reached
 	waitedForNobody atomic.Bool            // before a SetQuorum that has not succeeded yet
 }
 

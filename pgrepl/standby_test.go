@@ -296,3 +296,20 @@ func TestForkedStandbyIsBelieved(t *testing.T) {
 		t.Errorf("committed with the standbys %v and the quorum %v", o.Replicas, o.Quorum)
 	}
 }
+
+// PostgreSQL wakes every replication session with every commit, so a streaming standby keeps none.
+func TestStreamingStandbyIsObservedWithPlainSQL(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.241", "127.10.2.242")
+	a.sql(t, "create table notes (n int)")
+	await(t, "the standby has no replication session", func() bool {
+		return b.Observe(ctx).Position == a.Observe(ctx).Position && b.query(t, "select count(*)::text from pg_stat_replication") == "0"
+	})
+	b.sql(t, "select pg_wal_replay_pause()")
+	a.sql(t, "insert into notes select generate_series(1, 1000)")
+	await(t, "its position counts WAL that is not replayed", func() bool {
+		o := b.Observe(ctx)
+		return o.Position == a.Observe(ctx).Position && o.Replayed < o.Position.LSN
+	})
+}
