@@ -126,8 +126,8 @@ func (c *Client) Forward() http.Handler {
 		},
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		// By default, the start of the answer closes the request's body. If the proxy still
-		// reads it, the proxy breaks off the answer.
+		// By default, the start of the response closes the request's body. If the proxy still
+		// reads it, the proxy truncates the response.
 		_ = http.NewResponseController(w).EnableFullDuplex()
 		proxy.ServeHTTP(w, r)
 	})

@@ -23,7 +23,8 @@ type arena struct {
 	have means
 	work *workload
 
-	mounted sync.Mutex // held while a power cut mounts disks again
+	splitAt time.Duration // when the last split began
+	mounted sync.Mutex    // held while a power cut mounts disks again
 
 	mu      sync.Mutex
 	uploads []upload

@@ -18,7 +18,7 @@ const diskSize = 4 << 30
 // disk is an ext4 file system in a sparse file. It can be full, and it can lose its power.
 type disk struct{ image, dir string }
 
-// disks are mounted in their order.
+// disks are mounted in order.
 type disks []disk
 
 // disksOf returns the disks of a node: one for Consul, understudy's state and the application's
@@ -119,7 +119,7 @@ func (d disk) fill() error {
 		return fmt.Errorf("fill disk: %w", err)
 	}
 	defer f.Close()
-	// ext4 keeps what it has allocated when the room ends.
+	// ext4 keeps what it has allocated after ENOSPC.
 	if err := unix.Fallocate(int(f.Fd()), 0, 0, diskSize); err != nil && !errors.Is(err, unix.ENOSPC) {
 		return fmt.Errorf("fill disk: %w", err)
 	}

@@ -58,7 +58,7 @@ func Run(ctx context.Context, o Options) (report Report, err error) {
 	if err := r.up(ctx); err != nil {
 		return r.report, err
 	}
-	defer func() { err = errors.Join(err, r.down(ctx)) }()
+	defer func() { err = errors.Join(err, r.Down(ctx)) }()
 	r.hurt(ctx)
 	r.settle()
 	if err := r.publish(ctx); err != nil {
@@ -93,17 +93,6 @@ func (r *run) up(ctx context.Context) error {
 	}
 	r.Rig = made
 	return nil
-}
-
-// down takes the cluster down, also when ctx has ended.
-func (r *run) down(ctx context.Context) error {
-	ctx = context.WithoutCancel(ctx)
-	if !r.have.root {
-		return r.Rig.Down(ctx)
-	}
-	killed := r.OnAll(func(n dev.NodeInfo) error { return dev.Kill(ctx, r.Rig.Dir, n.Name, dev.All) })
-	unmounted := r.OnAll(func(n dev.NodeInfo) error { return disksOf(n.Root).unmount() })
-	return errors.Join(killed, unmounted, r.Rig.Down(ctx))
 }
 
 // hurt does rounds until the time is up, a promise is broken, or nothing can be
@@ -150,6 +139,9 @@ func (r *run) hurt(ctx context.Context) {
 // checks what was seen.
 func (r *run) round(ctx context.Context, number int, steps []Step) error {
 	began, from := r.now(), r.len()
+	if steps[0].Kind == Split {
+		defer r.markSplit(r.checked)
+	}
 	for _, s := range steps {
 		if err := r.step(ctx, number, s); err != nil {
 			return err
@@ -168,7 +160,7 @@ func (r *run) round(ctx context.Context, number int, steps []Step) error {
 		return nil
 	}
 	recovered := r.now()
-	if err := r.verify(ctx, number, status, steps[0].Kind == Split); err != nil {
+	if err := r.verify(ctx, number, status, steps[0]); err != nil {
 		return err
 	}
 	longest := outage(r.since(from), began, r.now())
@@ -204,7 +196,7 @@ func (r *run) recover(ctx context.Context) (rig.Status, error) {
 }
 
 // verify checks everything that a round has left, on every node.
-func (r *run) verify(ctx context.Context, number int, status rig.Status, wasSplit bool) error {
+func (r *run) verify(ctx context.Context, number int, status rig.Status, step Step) error {
 	first := r.checked
 	next, err := r.work.turn(ctx)
 	if err != nil {
@@ -216,13 +208,16 @@ func (r *run) verify(ctx context.Context, number int, status rig.Status, wasSpli
 	defer cancel()
 	active, others := r.Sides(status.Active)
 	held, reads, err := contents(limited, r.history, next, keys, active, others)
+	if err == nil && Equal(held, keys) != nil { // an abandoned transaction may have committed between two reads
+		held, reads, err = contents(limited, r.history, next, keys, active, others)
+	}
 	if err != nil {
 		return err
 	}
 	all := r.all()
-	if !wasSplit {
+	if step.Kind != Split {
 		r.found(number, Linearizable(append(within(all, first, next), reads...))...)
-	} else if err := r.endSplit(ctx, within(all, first, next)); err != nil {
+	} else if err := r.endSplit(ctx, step, within(all, first, next)); err != nil {
 		return err
 	}
 	all = within(all, 0, next)
@@ -236,15 +231,28 @@ func (r *run) verify(ctx context.Context, number int, status rig.Status, wasSpli
 	return ctx.Err()
 }
 
+// markSplit notes the windows of a split's round: those from first on that were checked, or all if
+// the round has ended the run.
+func (r *run) markSplit(first int64) {
+	end := r.checked
+	if end == first {
+		end = r.work.window.Load() + 2 // the clients need a moment to stop
+	}
+	for window := first; window < end; window++ {
+		r.splits[window] = true
+	}
+}
+
 // endSplit notes which of a split's operations are in an export, and stops minorities from serving.
-func (r *run) endSplit(ctx context.Context, ops []Op) error {
+func (r *run) endSplit(ctx context.Context, s Step, ops []Op) error {
 	exported, err := r.exportedItems()
 	if err != nil {
 		return err
 	}
 	for _, o := range ops {
-		r.splits[o.Window] = true
-		if o.acknowledged() && exported[o.Arg] {
+		// Earlier commits are at risk only if a lagging standby is cut off, and its side wins.
+		atRisk := o.Return > r.splitAt || s.Role == OnStandby
+		if o.acknowledged() && atRisk && exported[o.Arg] {
 			r.exported[o.Arg] = true
 		}
 	}

@@ -35,6 +35,7 @@ func split(ctx context.Context, a *arena, s Step, node string) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	return a.cut(ctx, s, func() error {
+		a.splitAt = a.now()
 		if err := a.cutOff(ctx, side); err != nil {
 			return err
 		}

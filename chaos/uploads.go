@@ -58,7 +58,12 @@ func (a *arena) checkUploads(ctx context.Context, active string) []Violation {
 	uploads := a.uploads
 	a.mu.Unlock()
 	on, _ := a.Node(active)
-	if _, err := a.Run(ctx, on, "files", "wait", "--standbys", fmt.Sprint(len(a.Nodes)-1)); err != nil {
+	var err error
+	// The cluster counts as healthy while a killed file-sync restarts.
+	if await(ctx, "files wait", func() bool {
+		_, err = a.Run(ctx, on, "files", "wait", "--standbys", fmt.Sprint(len(a.Nodes)-1))
+		return err == nil
+	}) != nil {
 		return []Violation{{Kind: "files not in sync", Message: err.Error()}}
 	}
 	var found []Violation

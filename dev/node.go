@@ -238,7 +238,7 @@ func Down(ctx context.Context, dir string, keep bool) error {
 		return nil
 	}
 	for _, n := range c.Nodes {
-		if err := os.RemoveAll(n.Root); err != nil {
+		if err := errors.Join(n.unmountDisks(), os.RemoveAll(n.Root)); err != nil {
 			return fmt.Errorf("delete %s: %w", n.Name, err)
 		}
 	}
@@ -248,6 +248,15 @@ func Down(ctx context.Context, dir string, keep bool) error {
 	// What is not ours stays, and the folder with it.
 	_ = os.Remove(c.Dir)
 	return nil
+}
+
+// unmountDisks takes away the disks that 'dev chaos' has mounted.
+func (n Node) unmountDisks() error {
+	err := syscall.Unmount(filepath.Join(n.Root, "var/lib"), syscall.MNT_DETACH)
+	if errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENOENT) || errors.Is(err, syscall.EPERM) {
+		return nil // there are none
+	}
+	return err
 }
 
 // releaseMemory lets go of the memory of the killed PostgreSQL, as a host does that

@@ -80,6 +80,10 @@ func (o Options) complete() (Options, error) {
 	if o.Certificate == nil || o.CAs == nil {
 		return o, errors.New("no certificate or no CA given")
 	}
+	_, certErr := o.Certificate()
+	if _, caErr := o.CAs(); certErr != nil || caErr != nil {
+		return o, errors.Join(certErr, caErr)
+	}
 	if !filepath.IsAbs(o.StateDir) {
 		return o, fmt.Errorf("state directory %q is not absolute", o.StateDir)
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// longFault plays, in some seeds, faults that take too long or too many steps to come about by
+// longFault plays, in some seeds, faults that take too long or too many steps to occur by
 // chance. Each begins on a cluster that has recovered from the others.
 func (s *simulation) longFault(d *dice) {
 	s.playOneOf(d, 0.1, s.restoreConsul, s.forcePromotion, s.cutFromConsul, s.cutWithEmptySyncSet, s.replayForLong, s.healWithSlowUnit)
@@ -143,11 +143,11 @@ func (s *simulation) restoreConsul(d *dice) {
 }
 
 // handOverToAny lets the active node choose its successor. It reports whether the hand-over has
-// ended in time, well or not.
+// ended in time, successfully or not.
 func (s *simulation) handOverToAny(limit time.Duration) bool {
 	ctx, cancel := context.WithTimeout(s.ctx, limit)
 	defer cancel()
-	from := s.lastNamed()
+	from := s.lastElected()
 	s.tell(from.name, "hand-over to any standby: %v", from.handler.HandOver(ctx, "", "", false))
 	return ctx.Err() == nil
 }
@@ -162,15 +162,15 @@ func (s *simulation) handOverWithOtherLibc(*dice) {
 		s.powerOn(odd)
 	})
 	s.recover()
-	if s.failed() != "" || s.lastNamed() == odd || s.lastNamed() == healthy || healthy.handler.Report(s.ctx).Warning != "" {
+	if s.failed() != "" || s.lastElected() == odd || s.lastElected() == healthy || healthy.handler.Report(s.ctx).Warning != "" {
 		return
 	}
-	if s.handOverToAny(2 * time.Second); s.lastNamed() == odd {
+	if s.handOverToAny(2 * time.Second); s.lastElected() == odd {
 		s.violate("corrupt indexes: %s is elected with other collations, although %s is healthy", odd.name, healthy.name)
 	}
 }
 
-func (s *simulation) lastNamed() *host {
+func (s *simulation) lastElected() *host {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.hosts[s.reg.view.NextMaster.Node]

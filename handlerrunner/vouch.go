@@ -70,7 +70,7 @@ func (h *Handler) standBy(active string, epoch cluster.Epoch, renewed bool) erro
 
 // standsBy is the active node that this one vouches for at the moment. While Consul
 // returns, which was silent for both, that one may lose its session and takes the lock
-// again: when the lock has just become free it is given the time. All that ends when another
+// again: when the lock has just become free it is given the time. It returns "" once another
 // node is elected.
 func (h *Handler) standsBy() string {
 	ttl, now := h.ttl(), time.Now()

@@ -20,6 +20,7 @@ import (
 func (s *Server) Observe(ctx context.Context) Observation {
 	o, err := s.observe(ctx)
 	if err != nil {
+		s.replaying.Store(nil)
 		// Half an answer is none: the server may have changed in between.
 		o = Observation{State: stateOf(err), Problem: err.Error()}
 	} else {

@@ -108,7 +108,7 @@ func (f *Finder) seek(ctx context.Context, n node, found chan<- *Session) {
 // errOnce is the error of a session's second connection.
 var errOnce = errors.New("a session has one connection")
 
-// connect makes a session whose client never asks the server to cancel: a
+// connect makes a session that cancels only through Cancel: a
 // cancelled wait for standbys makes a commit visible that nobody has confirmed, and
 // pgx would cancel whenever it gives up. It does so over a second connection.
 func (f *Finder) connect(ctx context.Context, n node) (*Session, error) {

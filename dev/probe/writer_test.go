@@ -195,6 +195,31 @@ func TestUnconfirmedCommitIsIndeterminate(t *testing.T) {
 	checkIDs(t, finish())
 }
 
+func TestCancel(t *testing.T) {
+	a, _ := pair(t)
+	f, err := NewFinder(FinderOptions{Targets: []Target{{"a", a.DSN()}}, Connect: 10 * time.Second, Pause: time.Millisecond})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, err := f.Find(limit(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.End()
+	ended := make(chan Outcome, 1)
+	go func() {
+		outcome, _ := s.Do(limit(t), func(ctx context.Context, conn *pgx.Conn) error {
+			_, err := conn.Exec(ctx, "select pg_sleep(3600)")
+			return err
+		})
+		ended <- outcome
+	}()
+	await(t, "the statement has ended", func() bool { s.Cancel(); return len(ended) > 0 })
+	if outcome := <-ended; outcome != Refused {
+		t.Errorf("outcome %d, want %d", outcome, Refused)
+	}
+}
+
 func TestWriterStopsAtARowOfItsID(t *testing.T) {
 	a, _ := pair(t)
 	w, err := Open(limit(t), Options{Targets: []Target{{"a", a.DSN()}}, Name: "test"})
