@@ -318,7 +318,7 @@ func rowID(c Change, key []Column) string { return c.table() + "\x00" + byKey(ke
 func (a *applier) withoutGenerated(ctx context.Context, c Change) ([]Column, error) {
 	computed, ok := a.computed[c.table()]
 	if !ok {
-		rows, err := a.tx.Query(ctx, `select attname::text from pg_attribute where attrelid = to_regclass($1) and attgenerated <> ''`, c.table())
+		rows, err := a.tx.Query(ctx, `select attname::text from pg_attribute where attrelid = to_regclass($1) and attgenerated <> ''`, regclass(c.Schema, c.Table))
 		if err != nil {
 			return nil, err
 		}
@@ -333,7 +333,7 @@ func (a *applier) withoutGenerated(ctx context.Context, c Change) ([]Column, err
 // sequence moves a sequence on to where the losing side was, never back. PostgreSQL
 // does not roll that back, so a rehearsal only counts it.
 func (a *applier) sequence(ctx context.Context, s Sequence) error {
-	name := quoteIdent(s.Schema) + "." + quoteIdent(s.Name)
+	name := regclass(s.Schema, s.Name)
 	var ahead bool
 	err := a.tx.QueryRow(ctx, `select coalesce((select case when increment_by > 0 then $2::bigint > coalesce(last_value, start_value - 1)
 		else $2::bigint < coalesce(last_value, start_value + 1) end from pg_sequences

@@ -7,8 +7,31 @@ import (
 	"strings"
 )
 
-// quoteIdent writes a name for SQL, always quoted.
-func quoteIdent(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }
+func quote(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }
+
+// regclass names a relation in a value, where PostgreSQL reads no escapes.
+func regclass(schema, name string) string { return quote(schema) + "." + quote(name) }
+
+// quoteIdent writes a name for SQL on one line, so that it cannot end a comment.
+func quoteIdent(name string) string {
+	if !strings.ContainsAny(name, "\n\r") {
+		return quote(name)
+	}
+	return "U&" + quote(strings.NewReplacer(`\`, `\\`, "\n", `\000a`, "\r", `\000d`).Replace(name))
+}
+
+// writeConnect writes psql's command to switch to a database.
+func writeConnect(w io.Writer, database string) error {
+	target := quote(database)
+	switch {
+	case strings.ContainsAny(database, "\n\r"):
+		return fmt.Errorf("psql cannot connect to the database %q; use 'understudy divergence apply'", database)
+	case strings.ContainsAny(database, "=:"): // psql would take it for a connection string
+		target = "-reuse-previous=on " + quote("dbname='"+strings.NewReplacer(`\`, `\\`, `'`, `\'`).Replace(database)+"'")
+	}
+	_, err := fmt.Fprintf(w, "\n\\connect %s\n", target)
+	return err
+}
 
 // literal writes a value for SQL. It has no type: PostgreSQL takes it for the
 // type of the column, which reads what it has printed.
@@ -95,7 +118,7 @@ func (c Change) SQL() string {
 // SQL is the value of the sequence as a statement.
 func (s Sequence) SQL() string {
 	return fmt.Sprintf("select setval('%s', %d, %t);",
-		strings.ReplaceAll(quoteIdent(s.Schema)+"."+quoteIdent(s.Name), "'", "''"), s.Last, s.Called)
+		strings.ReplaceAll(regclass(s.Schema, s.Name), "'", "''"), s.Last, s.Called)
 }
 
 // WriteSQL writes an export as statements, a transaction for each one that was
@@ -113,7 +136,9 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 		if c.XID != at.XID || c.Database != at.Database || at.N == 0 {
 			end()
 			if c.Database != at.Database {
-				fmt.Fprintf(out, "\n\\connect %s\n", quoteIdent(c.Database))
+				if err := writeConnect(out, c.Database); err != nil {
+					return err
+				}
 			}
 			fmt.Fprintf(out, "\n-- transaction %d, committed %s\nbegin;\n", c.XID, c.At.UTC().Format("2006-01-02 15:04:05.000000Z"))
 		}
@@ -126,7 +151,10 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 	}
 	end()
 	for _, seq := range s.Sequences {
-		fmt.Fprintf(out, "\n\\connect %s\n%s\n", quoteIdent(seq.Database), seq.SQL())
+		if err := writeConnect(out, seq.Database); err != nil {
+			return err
+		}
+		fmt.Fprintln(out, seq.SQL())
 	}
 	return out.Flush()
 }

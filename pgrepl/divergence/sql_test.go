@@ -1,0 +1,30 @@
+package divergence
+
+import (
+	"bytes"
+	"encoding/json"
+	"strings"
+	"testing"
+)
+
+// Any user of the database can name a table, and an operator feeds the export to psql.
+func TestNamesCannotRunPsqlCommands(t *testing.T) {
+	const name = "x\n\\! id\r\\! id"
+	for _, c := range []struct {
+		change Change
+		want   string // empty: an error
+	}{
+		{Change{Database: "app", Schema: "s", Table: name, Op: Truncate}, `-- truncate "s".U&"x\000a\\! id\000d\\! id";`},
+		{Change{Database: "app", Schema: name, Table: "t", Op: Delete}, `unknown row of U&"x\000a\\! id\000d\\! id"."t"`},
+		{Change{Database: "host='evil'", Op: Truncate}, `\connect -reuse-previous=on "dbname='host=\'evil\''"`},
+		{Change{Database: name, Op: Truncate}, ""},
+	} {
+		c.change.N = 1
+		line, _ := json.Marshal(c.change)
+		var out strings.Builder
+		err := WriteSQL(&out, Summary{}, bytes.NewReader(append(line, '\n')))
+		if (err != nil) != (c.want == "") || !strings.Contains(out.String(), c.want) || strings.Contains(out.String(), "\n\\!") {
+			t.Errorf("want %s, got %q, %v", c.want, out.String(), err)
+		}
+	}
+}
