@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
+	"encoding/pem"
 	"errors"
 	"io"
 	"log"
@@ -29,13 +31,17 @@ func newCA(t *testing.T) certs.Dir {
 	return d
 }
 
-// joined is the folder of a node with a certificate of ca.
+// joined is the folder of a node with a certificate of ca. n4 is a runner.
 func joined(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
 	t.Helper()
 	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
 	csr, err := d.Request(name, ip)
 	check(t, err)
-	cert, err := ca.Sign(csr, name, ip, cluster.Manager)
+	kind := cluster.Manager
+	if name == "n4" {
+		kind = cluster.Runner
+	}
+	cert, err := ca.Sign(csr, name, ip, kind)
 	check(t, err)
 	text, err := ca.CA()
 	check(t, err)
@@ -94,7 +100,7 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 	conf, err := joined(t, s.ca, "n1", "127.0.0.1").ServerTLS()
 	check(t, err)
 	s.server = httptest.NewUnstartedServer(api.Handler(api.Backend{
-		Node: node, Voter: node, Admit: admit, Caller: certs.PeerName, Divergences: exports{},
+		Node: node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
 		Drill: func(_ context.Context, open bool) error { node.drilled = append(node.drilled, open); return node.err },
 		View:  func() cluster.View { return s.view },
 	}))
@@ -245,7 +251,7 @@ func TestWhoIsRefused(t *testing.T) {
 		})
 	}
 	runner := api.NewClient(s.as(t, "n4"))
-	for _, vote := range []string{"detach", "lend", "vouch", "rally", "claim", "last-write", "drill", "trust", "gossip"} {
+	for _, vote := range []string{"detach", "lend", "vouch", "rally", "claim", "last-write", "drill", "trust", "gossip", "force", "divergence", "changes"} {
 		mustBe(t, calls[vote](runner), 403, api.CodeForbidden)
 	}
 	if len(s.node.asked)+len(s.node.lent)+len(s.node.targets)+len(s.node.vouched)+len(s.node.claims)+s.node.forced != 0 {
@@ -377,5 +383,41 @@ func TestClientErrors(t *testing.T) {
 	cancel()
 	if err := api.NewClient(&tls.Config{}).Ping(ctx, node); !errors.Is(err, context.Canceled) {
 		t.Errorf("error %v", err)
+	}
+}
+
+// signer signs as handler-runner does.
+type signer struct {
+	api.Certificates
+	ca certs.Dir
+}
+
+func (s signer) Sign(n cluster.Node, csr []byte) ([]byte, error) {
+	return s.ca.Sign(csr, n.Name, n.Address, n.Kind)
+}
+
+// A node can write its own record in Consul, so the API goes by its certificate.
+func TestRunnerForgesItsRecord(t *testing.T) {
+	s := serve(t, active(), admitter{})
+	s.view.Nodes["n4"] = cluster.Node{Name: "n2", Address: "127.0.0.9", Kind: cluster.Manager}
+	runner := api.NewClient(s.as(t, "n4"))
+	sign := func(name, ip string) ([]byte, error) {
+		csr, err := certs.Dir(t.TempDir()).Request(name, ip)
+		check(t, err)
+		return runner.Sign(t.Context(), s.self, csr)
+	}
+	if _, err := sign("n2", "127.0.0.9"); err == nil {
+		t.Error("the runner got the certificate of a manager")
+	}
+	_, err := runner.Detach(t.Context(), s.self, 8, 1)
+	mustBe(t, err, 403, api.CodeForbidden)
+
+	text, err := sign("n4", "127.0.0.2")
+	check(t, err)
+	block, _ := pem.Decode(text)
+	cert, err := x509.ParseCertificate(block.Bytes)
+	check(t, err)
+	if got := cert.Subject.String(); got != "CN=n4,OU=runner" {
+		t.Errorf("its renewed certificate is for %s", got)
 	}
 }

@@ -63,11 +63,10 @@ func (b Backend) certificates(mux *http.ServeMux) {
 		})
 	}))
 	mux.Handle("POST /api/v1/certificates/sign", b.members(func(w http.ResponseWriter, r *http.Request) {
-		name, _ := b.Caller(r.TLS) // who asks is told by the certificate that it has
+		member := b.Caller(r.TLS) // the new certificate says what the old one says
 		answer(w, r, func(ctx context.Context, in SignRequest) (any, error) {
-			member, known := b.View().Nodes[name]
-			if !known {
-				return nil, Errorf(http.StatusForbidden, CodeForbidden, "%s is not a member of the cluster", name)
+			if _, known := b.View().Nodes[member.Name]; !known {
+				return nil, Errorf(http.StatusForbidden, CodeForbidden, "%s is not a member of the cluster", member.Name)
 			}
 			cert, err := b.Certificates.Sign(member, in.CSR)
 			return SignReply{cert}, err

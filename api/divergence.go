@@ -17,9 +17,9 @@ type Divergences interface {
 	Open(id string) (io.ReadCloser, int64, error)
 }
 
-// divergences tells other members what this node holds.
+// divergences tells managers what this node holds.
 func (b Backend) divergences(mux *http.ServeMux) {
-	mux.Handle("GET /api/v1/divergence", b.members(func(w http.ResponseWriter, r *http.Request) {
+	mux.Handle("GET /api/v1/divergence", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		list, err := b.Divergences.List()
 		if err != nil {
 			fail(w, Errorf(http.StatusInternalServerError, CodeFailed, "%v", err))
@@ -27,7 +27,7 @@ func (b Backend) divergences(mux *http.ServeMux) {
 		}
 		reply(w, http.StatusOK, list)
 	}))
-	mux.Handle("GET /api/v1/divergence/{id}/changes", b.members(func(w http.ResponseWriter, r *http.Request) {
+	mux.Handle("GET /api/v1/divergence/{id}/changes", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		f, size, err := b.Divergences.Open(r.PathValue("id"))
 		if err != nil {
 			fail(w, Errorf(http.StatusNotFound, CodeNotFound, "%v", err))

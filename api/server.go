@@ -47,8 +47,8 @@ type Backend struct {
 	Drill func(ctx context.Context, open bool) error
 	// Certificates are this node's.
 	Certificates Certificates
-	// Caller tells whose verified certificate a connection carries.
-	Caller func(*tls.ConnectionState) (name string, ok bool)
+	// Caller returns what the verified certificate of a connection says; without one, no name.
+	Caller func(*tls.ConnectionState) cluster.Node
 }
 
 const maxBody = 1 << 20
@@ -67,17 +67,17 @@ func Handler(b Backend) http.Handler {
 		reply(w, http.StatusOK, b.Node.Report(r.Context()))
 	}))
 	mux.Handle("POST /api/v1/detach", b.managers(func(w http.ResponseWriter, r *http.Request) {
-		by, _ := b.Caller(r.TLS)
+		by := b.Caller(r.TLS).Name
 		answer(w, r, func(ctx context.Context, in DetachRequest) (any, error) {
 			return b.Voter.Detach(ctx, by, in.Epoch, in.Seen)
 		})
 	}))
 	mux.Handle("POST /api/v1/lend", b.managers(func(w http.ResponseWriter, r *http.Request) {
-		to, _ := b.Caller(r.TLS)
+		to := b.Caller(r.TLS).Name
 		answer(w, r, func(ctx context.Context, in LendRequest) (any, error) { return b.Voter.Lend(ctx, to, in.Epoch) })
 	}))
 	mux.Handle("POST /api/v1/vouch", b.managers(func(w http.ResponseWriter, r *http.Request) {
-		active, _ := b.Caller(r.TLS)
+		active := b.Caller(r.TLS).Name
 		answer(w, r, func(ctx context.Context, in VouchRequest) (any, error) {
 			renewed, err := b.Voter.Vouch(ctx, active, in.Epoch)
 			return VouchReply{renewed}, err
@@ -88,18 +88,18 @@ func Handler(b Backend) http.Handler {
 	}))
 	mux.Handle("POST /api/v1/claim", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(ctx context.Context, in cluster.Answer) (any, error) {
-			in.Node, _ = b.Caller(r.TLS)
+			in.Node = b.Caller(r.TLS).Name
 			return struct{}{}, b.Voter.Claim(ctx, in)
 		})
 	}))
-	mux.Handle("POST /api/v1/force", b.members(func(w http.ResponseWriter, r *http.Request) {
+	mux.Handle("POST /api/v1/force", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return struct{}{}, b.Node.Force(ctx) })
 	}))
 	mux.Handle("POST /api/v1/last-write", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(ctx context.Context, in LastWriteRequest) (any, error) { return b.Voter.LastWrite(ctx, in.After) })
 	}))
 	mux.Handle("POST /api/v1/set-active", b.members(b.activeOnly(func(w http.ResponseWriter, r *http.Request) {
-		by, _ := b.Caller(r.TLS)
+		by := b.Caller(r.TLS).Name
 		answer(w, r, func(ctx context.Context, in SetActiveRequest) (any, error) {
 			if in.Check {
 				return struct{}{}, b.Node.MayHandOver(ctx, in.Node)
@@ -169,8 +169,8 @@ type DrillRequest struct {
 // the cluster yet, as right after it has joined, knows nobody, and lets all through.
 func (b Backend) members(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		name, ok := b.Caller(r.TLS)
-		if !ok {
+		name := b.Caller(r.TLS).Name
+		if name == "" {
 			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "a certificate of a member is needed"))
 			return
 		}
@@ -187,11 +187,12 @@ func (b Backend) members(next http.HandlerFunc) http.Handler {
 	})
 }
 
-// managers is members without runners, which have no part in elections.
+// managers is members without runners. It goes by the certificate, because a node can write its
+// own record in Consul.
 func (b Backend) managers(next http.HandlerFunc) http.Handler {
 	return b.members(func(w http.ResponseWriter, r *http.Request) {
-		if name, _ := b.Caller(r.TLS); b.View().Nodes[name].Kind == cluster.Runner {
-			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is a runner and holds no elections", name))
+		if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager {
+			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is a runner; only a manager may do this", caller.Name))
 			return
 		}
 		next(w, r)

@@ -8,11 +8,13 @@ import (
 	"os"
 	"sync"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // ServerTLS is for listeners of our own protocols: TLS 1.3, with this node's
 // certificate and the CA behind it, so that a joining node can compare the pin.
-// A client's certificate is verified where one is given: see PeerName. The
+// A client's certificate is verified where one is given: see Peer. The
 // node's certificate and the CAs are read again when their files change.
 func (d Dir) ServerTLS() (*tls.Config, error) {
 	cas, own, err := d.pair()
@@ -123,13 +125,21 @@ func pinned(pin string, at func(shown *x509.Certificate) time.Time) *tls.Config 
 	}
 }
 
-// PeerName is the node on the other side of a connection, if it showed a
-// certificate of the cluster's CA.
-func PeerName(c *tls.ConnectionState) (string, bool) {
+// Peer returns the name, address and kind in the verified certificate of the other side of a
+// connection. Without such a certificate, they are empty.
+func Peer(c *tls.ConnectionState) cluster.Node {
 	if c == nil || len(c.VerifiedChains) == 0 || len(c.VerifiedChains[0]) == 0 {
-		return "", false
+		return cluster.Node{}
 	}
-	return c.VerifiedChains[0][0].Subject.CommonName, true
+	cert := c.VerifiedChains[0][0]
+	n := cluster.Node{Name: cert.Subject.CommonName, Kind: cluster.Manager}
+	if len(cert.Subject.OrganizationalUnit) > 0 {
+		n.Kind = cluster.Runner
+	}
+	if len(cert.IPAddresses) > 0 {
+		n.Address = cert.IPAddresses[0].String()
+	}
+	return n
 }
 
 func (d Dir) pair() (*trusted, *reloaded, error) {

@@ -35,7 +35,7 @@ func shake(t *testing.T, server, client *tls.Config) (peer string, serverErr, cl
 			return
 		}
 		state := s.ConnectionState()
-		peer, _ = PeerName(&state)
+		peer = Peer(&state).Name
 		_, err = s.Write([]byte("hello"))
 		done <- err
 	}()
@@ -144,11 +144,11 @@ func foreignClient(t *testing.T, ca, d Dir) *tls.Config {
 }
 
 func TestPeerNameNeedsVerification(t *testing.T) {
-	if name, ok := PeerName(nil); ok || name != "" {
+	if name := Peer(nil).Name; name != "" {
 		t.Error("a plain connection has a name")
 	}
 	cert := &x509.Certificate{Subject: pkix.Name{CommonName: "n1"}}
-	if _, ok := PeerName(&tls.ConnectionState{PeerCertificates: []*x509.Certificate{cert}}); ok {
+	if Peer(&tls.ConnectionState{PeerCertificates: []*x509.Certificate{cert}}).Kind != "" {
 		t.Error("a certificate that nobody verified has a name")
 	}
 }

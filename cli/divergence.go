@@ -57,6 +57,9 @@ type held struct {
 // that did not answer. Without Consul it is this node's.
 func (m *member) exports(ctx context.Context) (list []held, silent []string, err error) {
 	self := m.host.Record.Node.Name
+	if m.host.Record.Node.Kind == cluster.Runner {
+		return nil, nil, fmt.Errorf("%s is a runner and may not read exports; run the command on a manager", self)
+	}
 	own, err := divergence.List(m.host.Layout.Divergence())
 	if err != nil {
 		return nil, nil, err
