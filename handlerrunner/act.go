@@ -291,8 +291,15 @@ func (h *Handler) rejoin(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	rewound := h.rewound == view.Leader.Epoch
+	if rewound && complete && !d.Mended && db.Position.LSN == 0 {
+		return h.restartDetached(ctx) // the rewind found nothing to do, and only the restart has failed
+	}
 	// A rewind that was done for this epoch and did not help is not repeated.
-	clone := !complete || !h.forked(ctx, db) || h.rewound == view.Leader.Epoch || doubled(view.Leader, d, db)
+	clone := !complete || !h.forked(ctx, db) || rewound || doubled(view.Leader, d, db)
+	if err := h.syncState(); err != nil {
+		return err
+	}
 	if err := h.fence(ctx, stopWithin); err != nil {
 		return err
 	}

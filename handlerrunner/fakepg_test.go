@@ -70,6 +70,7 @@ type fakePG struct {
 	hangs                   bool          // a fast shutdown does not end
 	checkpoints             time.Duration // how long one takes
 	failPromotes            int
+	failStarts              int
 	mending                 bool             // was copied, and cannot tell where it is before it streams
 	skip                    cluster.Timeline // so many timelines are passed over by the next promotion
 }
@@ -149,6 +150,9 @@ func (p *fakePG) Observe(ctx context.Context) (Database, error) {
 	}
 	db := Database{
 		Running: cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.received(), SystemID: systemID, InEffect: p.setting,
+	}
+	if p.priorityList {
+		db.InEffect = cluster.Quorum{}
 	}
 	if !p.primary {
 		p.observeReplay(&db)

@@ -104,12 +104,15 @@ type quorums struct {
 
 	checkpointHangs bool // only in simulations
 	failQuorums     int  // so many of the next changes time out after the setting has changed
+	priorityList    bool // a change of k has ended at its FIRST list, which reads like no quorum
 }
 
 // change is as late as PostgreSQL may be. Only the checkpointer tells sessions to begin waiting.
 func (q *quorums) change(to cluster.Quorum, primary bool) error {
-	if q.setting = to; primary && q.failQuorums > 0 {
+	changesK := to.K > 0 && q.walsenders.K > 0 && to.K != q.walsenders.K
+	if q.setting, q.priorityList = to, false; primary && q.failQuorums > 0 {
 		q.failQuorums--
+		q.priorityList = changesK
 		return errors.New("the walsenders have not read the setting in time")
 	}
 	if q.walsenders = to; !primary || q.quorum.K > 0 {

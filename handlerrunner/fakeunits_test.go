@@ -41,6 +41,9 @@ func (u *fakeUnits) Start(ctx context.Context, unit string) error {
 	u.h.w.mu.Lock()
 	defer u.h.w.mu.Unlock()
 	switch {
+	case unit == pgUnit && u.h.pg.failStarts > 0:
+		u.h.pg.failStarts--
+		return fmt.Errorf("unit %s has failed", unit)
 	case u.stuck[unit], unit == pgUnit && (!u.h.pg.complete || u.h.pg.lowLimit):
 		return fmt.Errorf("unit %s has failed", unit)
 	case u.run(unit):

@@ -414,6 +414,20 @@ func (h *Handler) keep() error {
 	return err
 }
 
+// syncState writes the state file again if the last write has failed. Call it before the data
+// directory changes: after a restart an older state would describe the wrong directory.
+func (h *Handler) syncState() error {
+	h.moving.Lock()
+	defer h.moving.Unlock()
+	h.mu.Lock()
+	stale := h.unkept
+	h.mu.Unlock()
+	if !stale {
+		return nil
+	}
+	return h.keep()
+}
+
 func (h *Handler) options() cluster.Options {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -64,6 +64,9 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	}
 	o.Verdict = h.Verdict().Verdict
 	o.Chosen, o.Served = h.parted(o.Verdict)
+	if o.Complete == cluster.No {
+		o.Served = cluster.No // the minority's database is gone, so there is nothing to decide
+	}
 	h.reunite(o, db)
 	o.Mended, o.Mending = h.mended(db), cluster.TriOf(h.job.does(cluster.Rejoin))
 	o.Diverged = h.diverged(ctx, o, db)
@@ -114,9 +117,9 @@ func (h *Handler) diverged(ctx context.Context, o cluster.Observation, db Databa
 	if !l.Serves() || l.Node == h.Node || db.Primary == cluster.Yes || db.Position.LSN == 0 {
 		return cluster.Unknown
 	}
-	// What this node served a part with is not the cluster's, even where the
-	// cluster's active node has made a timeline of the same number at the same LSN.
-	lost := d.Lost && d.Side != nil && d.Side.Leader == h.Node
+	// A timeline that this node made for a minority is never the cluster's, even if the active node
+	// has made one of the same number at the same LSN.
+	lost := d.Lost && d.Side != nil && d.Side.Leader == h.Node && db.Position.Timeline != d.Side.Fork.Timeline
 	if lost || doubled(l, d, db) {
 		return cluster.Yes
 	}

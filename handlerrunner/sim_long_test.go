@@ -12,7 +12,8 @@ import (
 // chance. Each begins on a cluster that has recovered from the others.
 func (s *simulation) longFault(d *dice) {
 	s.playOneOf(d, 0.1, s.restoreConsul, s.forcePromotion, s.cutFromConsul, s.cutWithEmptySyncSet, s.replayForLong, s.healWithSlowUnit)
-	s.playOneOf(d, 0.04, s.handOverWithOtherLibc, s.handOverWithHangingUnit, s.switchAsync)
+	s.playOneOf(d, 0.04, s.handOverWithOtherLibc, s.handOverWithHangingUnit, s.switchAsync,
+		s.interruptChangeOfK)
 }
 
 func (s *simulation) playOneOf(d *dice, chance float64, plays ...func(*dice)) {
@@ -198,4 +199,27 @@ func (s *simulation) switchAsync(d *dice) {
 		s.reg.touch()
 	})
 	s.step("the active node loses power", 4*time.Second, func(active *host, _ []*host) { s.cutPower(active) })
+}
+
+// interruptChangeOfK lets the standbys leave one after the other, while changes of the quorum time
+// out. In sync_mode available, commits must stop waiting in the end.
+func (s *simulation) interruptChangeOfK(*dice) {
+	leave := func(standbys []*host) {
+		for _, h := range standbys {
+			h.pg.hangUp()
+			h.pg.lagBy(12 * time.Second)
+		}
+	}
+	var primary *host
+	s.step("all standbys but one stop streaming", 3500*ms, func(active *host, standbys []*host) {
+		primary, active.pg.failQuorums = active, 1000
+		leave(standbys[1:])
+	})
+	s.step("the last standby stops streaming", 3500*ms, func(_ *host, standbys []*host) { leave(standbys[:1]) })
+	s.step("changes of the quorum work again", 2*time.Second, func(*host, []*host) { primary.pg.failQuorums = 0 })
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if v := s.reg.view; v.SyncMode() == cluster.Available && v.Leader.Node == primary.name && primary.pg.quorum.K > 0 {
+		s.violate("commits hang: %s waits for %s, and no standby streams", primary.name, primary.pg.quorum)
+	}
 }

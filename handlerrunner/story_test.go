@@ -2,6 +2,7 @@ package handlerrunner
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -332,6 +333,18 @@ var quick = map[string]func(*world, *host, []string) error{
 	"flap-unit": func(_ *world, h *host, args []string) error {
 		h.units.up[args[0]], h.units.flaps[args[0]] = false, true
 		return nil
+	},
+	"refuse-state": func(w *world, h *host, _ []string) error { // a folder takes the state file's place
+		file := filepath.Join(w.dir, h.name+".json")
+		return errors.Join(os.Rename(file, file+".away"), os.Remove(file+".spare"), os.Mkdir(file, 0o700))
+	},
+	"accept-state": func(w *world, h *host, _ []string) error {
+		file := filepath.Join(w.dir, h.name+".json")
+		return errors.Join(os.Remove(file), os.Rename(file+".away", file))
+	},
+	"fail-starts": func(_ *world, h *host, args []string) (err error) { // of PostgreSQL
+		h.pg.failStarts, err = strconv.Atoi(args[0])
+		return err
 	},
 	"stick-unit": func(_ *world, h *host, args []string) error { h.units.stuck[args[0]] = true; return nil },
 	"immortal":   func(_ *world, h *host, _ []string) error { h.units.stuck[pgUnit] = true; return nil },
