@@ -31,6 +31,7 @@ func Command() *cli.Command {
 			&cli.StringFlag{Name: "dir", Usage: "the cluster's folder; it must hold none", Value: dev.DefaultDir() + "-chaos"},
 			&cli.StringFlag{Name: "first-address", Usage: "address of the first node; the others follow it", Value: dev.DefaultFirstAddress},
 			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "that of this one"},
+			&cli.StringSliceFlag{Name: "options", Usage: "options of the cluster, such as check_ttl_multiplier=0.5"},
 			&cli.IntFlag{Name: "nodes", Usage: "how many nodes", Value: 3},
 			&cli.Float64Flag{Name: "minutes", Usage: "for how long rounds of faults begin", Value: 60},
 			&cli.Int64Flag{Name: "seed", Usage: "of everything that is left to chance", Value: 1},
@@ -43,7 +44,7 @@ func Command() *cli.Command {
 			o := Options{
 				Dir: c.String("dir"), FirstAddress: c.String("first-address"), Bin: c.String("bin"), Nodes: c.Int("nodes"),
 				For: time.Duration(c.Float64("minutes") * float64(time.Minute)), Seed: c.Int64("seed"), Only: Kinds(), JSON: c.Bool("json"),
-				Out: c.App.Writer, Progress: c.App.ErrWriter,
+				Cluster: c.StringSlice("options"), Out: c.App.Writer, Progress: c.App.ErrWriter,
 			}
 			if c.IsSet("only") {
 				o.Only = strings.Split(c.String("only"), ",")

@@ -17,7 +17,8 @@ import (
 
 // Options say how long a cluster is hurt, and how.
 type Options struct {
-	Dir          string // the cluster's folder; what is kept goes beside it
+	Cluster      []string // options of the cluster, as NAME=VALUE
+	Dir          string   // the cluster's folder; what is kept goes beside it
 	FirstAddress string
 	Bin          string // folder of our binaries; empty: that of this one
 	Nodes        int
@@ -78,7 +79,7 @@ func (r *run) up(ctx context.Context) error {
 	r.arena = &arena{have: machine(), history: &history{began: time.Now()}}
 	opts := dev.UpOptions{
 		Dir: r.Dir, Nodes: r.Nodes, FirstAddress: r.FirstAddress, Bin: r.Bin, Prepare: r.have.prepare,
-		Options: []string{lateMinority},
+		Options: append([]string{lateMinority}, r.Cluster...),
 	}
 	if !r.have.root {
 		r.say("not root: partitions, full disks and the loss of unsynced writes are left out")

@@ -92,6 +92,7 @@ type Observation struct {
 	Mended   Tri // it was rewound or cloned, and needs WAL before it is consistent
 
 	NeedsRestart bool // replay has stopped, because a limit is lower here than on the primary
+	JustFailed   bool // the node has failed as the active one, less than a failover's time ago
 
 	Verdict Verdict // the watcher's; unknown when it is old
 	Chosen  Tri     // the part that is cut off has chosen this node to serve it; No: another
@@ -169,6 +170,14 @@ func (o Observation) executes() bool { return o.View.Nodes[o.Self].Kind == Runne
 // should be: the cluster is paused, and no other node is named as far as is known.
 func (o Observation) spared() bool {
 	return o.Paused && (o.Calling() == Lead || o.Calling() == Await && o.View.Info == nil)
+}
+
+// waitsForSuccessor reports whether a former active node leaves PostgreSQL stopped for now. The
+// standbys can elect a successor and confirm its commits without this node, and a server that starts
+// would only draw clients that it has to refuse.
+func (o Observation) waitsForSuccessor() bool {
+	s := o.View.Sync
+	return o.State == Fenced && o.JustFailed && o.Fresh == Yes && !o.served() && s.K > 0 && len(s.Members) > s.K
 }
 
 // amiss says that an active node is not what it should be.
@@ -370,7 +379,7 @@ func duty(o Observation) ([]Action, string) {
 		return []Action{Fence, StartPostgres}, "restarting PostgreSQL with the limits of the primary"
 	}
 	do := []Action{StopLeaderUnits, StartAlwaysUnits}
-	if o.Running == No && o.Complete == Yes && (!o.Paused || o.State != Standby) {
+	if o.Running == No && o.Complete == Yes && (!o.Paused || o.State != Standby) && !o.waitsForSuccessor() {
 		do = append(do, StartPostgres)
 	}
 	switch {

@@ -142,14 +142,18 @@ func (p *fakePG) Observe(ctx context.Context) (Database, error) {
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
+	complete := cluster.TriOf(p.complete)
 	switch {
 	case !p.running:
-		return Database{}, ErrNotRunning
+		return Database{Complete: complete}, ErrNotRunning
+	case p.stopping:
+		return Database{Complete: complete}, errors.New("the database system is shutting down")
 	case p.mending:
-		return Database{}, errStarting
+		return Database{Complete: complete}, errStarting
 	}
 	db := Database{
-		Running: cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.received(), SystemID: systemID, InEffect: p.setting,
+		Complete: complete,
+		Running:  cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.received(), SystemID: systemID, InEffect: p.setting,
 	}
 	if p.priorityList {
 		db.InEffect = cluster.Quorum{}

@@ -151,6 +151,7 @@ type Handler struct {
 	settled  bool           // no publication of the sync set, by this process or one before, is under way
 	advanced time.Time      // when Divergence was last advanced
 	rewound  cluster.Epoch  // for which a rewind was tried; the rejoin job's own
+	failedAt time.Time      // when this node last stopped being active without a hand-over
 	told     told
 }
 
@@ -340,6 +341,9 @@ func (h *Handler) step(ctx context.Context) {
 		h.job.cancel()
 		h.enter(d)
 	}
+	if o.State == cluster.Active && d.To == cluster.Fenced && !o.View.Leader.Yields {
+		h.failedAt = time.Now()
+	}
 	if d.To != cluster.Active && o.Running == cluster.No {
 		_ = h.act(ctx, cluster.Release, o) // it accepts no writes, and no unit that takes its time to stop must keep another from it
 	}
@@ -434,7 +438,7 @@ func (h *Handler) options() cluster.Options {
 	return h.view.Options(h.Node)
 }
 
-func (h *Handler) ttl() time.Duration { return max(h.options().Stretch(leaseTTL), leaseTTL) }
+func (h *Handler) ttl() time.Duration { return max(h.options().Stretch(leaseTTL), minLeaseTTL) }
 
 func (h *Handler) snapshot() (cluster.View, durable, Database) {
 	h.mu.Lock()

@@ -19,6 +19,7 @@ import (
 // promised to another epoch.
 const (
 	leaseTTL    = time.Second
+	minLeaseTTL = leaseTTL / 2 // Consul's session_ttl_min
 	leaseFactor = 1.8
 	renewals    = 3 // in a TTL
 	calmAfter   = 8 // TTLs in which Consul, silent until now, may yet lose the session

@@ -11,6 +11,8 @@ const (
 	observeTimeout = time.Second
 	// confirmWithin is the time that a named node has to take the lock.
 	confirmWithin = 2 * time.Second
+	// failoverTime is how long an election and a promotion usually take at most.
+	failoverTime = time.Second
 	// strandedAfter is how long a standby may be without its active's WAL
 	// before it is cloned anew.
 	strandedAfter = 30 * time.Second
@@ -51,14 +53,12 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 		Self: h.Node, State: h.durable.State, View: h.view, Fresh: h.fresh,
 		Promise: h.durable.Promise, LeaseEpoch: h.durable.Tried, Attempt: h.attempt, Paused: h.durable.Paused,
 		Running: db.Running, Primary: db.Primary, NeedsRestart: db.LowLimit != "",
+		Complete: db.Complete, JustFailed: now.Sub(h.failedAt) < failoverTime,
 		Overdue: cluster.TriOf(!h.seen.IsZero() && now.Sub(h.seen) > h.view.Options(h.Node).Stretch(confirmWithin)),
 	}
 	h.mu.Unlock()
 	valid, _ := h.tenure.valid(now)
 	o.Lease = cluster.TriOf(valid)
-	if complete, err := h.Directory.Complete(ctx); err == nil {
-		o.Complete = cluster.TriOf(complete)
-	}
 	if o.View.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != o.View.Info.SystemID)
 	}

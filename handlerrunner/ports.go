@@ -70,6 +70,7 @@ var (
 type Database struct {
 	Running   cluster.Tri
 	Primary   cluster.Tri
+	Complete  cluster.Tri      // the data directory is a whole copy; also known while no server runs
 	Position  cluster.Position // durable end of WAL; zero while unknown
 	SystemID  string
 	Upstream  string      // address that it streams from; empty: it does not

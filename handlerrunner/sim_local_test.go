@@ -42,15 +42,7 @@ func call[T any](ctx context.Context, g simPG, op string, least, most time.Durat
 }
 
 func (g simPG) Observe(ctx context.Context) (Database, error) {
-	return call(ctx, g, "Observe", 200*us, 2*ms, func(ctx context.Context) (Database, error) {
-		g.p.s.mu.Lock()
-		stopping := g.stopping
-		g.p.s.mu.Unlock()
-		if stopping {
-			return Database{}, errors.New("the database system is shutting down")
-		}
-		return g.fakePG.Observe(ctx)
-	})
+	return call(ctx, g, "Observe", 200*us, 2*ms, g.fakePG.Observe)
 }
 
 func (g simPG) Promote(ctx context.Context) (cluster.Position, error) {

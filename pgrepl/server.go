@@ -166,6 +166,7 @@ type Observation struct {
 	Primary  cluster.Tri `json:"primary"`           // yes: out of recovery
 	ReadOnly cluster.Tri `json:"read_only"`         // a new session cannot write
 	SystemID string      `json:"system_id"`
+	Complete cluster.Tri `json:"complete"` // see Server.Complete; only postgres-helper fills it in
 
 	// Position is durable. On a primary it is the flushed end of WAL, on a
 	// standby the later of what was received and flushed and what was

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/netip"
-	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -38,9 +37,8 @@ type AgentConfig struct {
 	// ACLs, for tests.
 	Tokens Secrets
 
-	RaftMultiplier int           // stretches Raft's timing, 1 to 10; 0: 1
-	SessionTTLMin  time.Duration // 0: 1 s, so that a dead node is missed in seconds
-	LogLevel       string        // empty: warn
+	RaftMultiplier int    // stretches Raft's timing, 1 to 10; 0: 1
+	LogLevel       string // empty: warn
 	Ports          Ports
 }
 
@@ -157,12 +155,8 @@ func (a AgentConfig) base() section {
 
 // timing makes a dead or cut-off node be missed within seconds.
 func (a AgentConfig) timing() section {
-	ttlMin := a.SessionTTLMin
-	if ttlMin == 0 {
-		ttlMin = time.Second
-	}
 	return section{
-		"session_ttl_min": ttlMin.String(),
+		"session_ttl_min": "500ms",
 		"performance": section{
 			"raft_multiplier":  max(a.RaftMultiplier, 1),
 			"leave_drain_time": "200ms",

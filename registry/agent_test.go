@@ -124,7 +124,7 @@ func TestAgentConfigKeepsPromises(t *testing.T) {
 		"both sides are verified":           got.TLS.Defaults.In && got.TLS.Defaults.Out && got.TLS.RPC.Hostname,
 		"a stop does not leave the cluster": no(got.LeaveOnTerminate),
 		"a dead server stays a member":      no(got.Autopilot.Cleanup),
-		"sessions may end within seconds":   got.SessionTTLMin == "1s",
+		"sessions may end within seconds":   got.SessionTTLMin == "500ms",
 		"the first node waits for nobody":   got.BootstrapExpect == 1,
 		"no check ends in a mere election":  hold > 0 && hold < shortest,
 	} {

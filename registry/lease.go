@@ -69,7 +69,7 @@ const lockDelay = time.Millisecond
 // the same step; otherwise the error wraps ErrSuperseded, or ErrHeld where another
 // session has it. The lock falls with each of the checks; where one fails already, as
 // the servers know it, or is not registered, the error wraps ErrCheckFailing. A refused
-// or failed attempt leaves no session. The TTL is from 1 s on; see SessionTTLFactor.
+// or failed attempt leaves no session. The TTL is from 0.5 s on; see SessionTTLFactor.
 func (c *Client) Acquire(ctx context.Context, value cluster.Leader, ttl time.Duration, checks []cluster.Check) (*Lease, error) {
 	assigned, err := c.assigned(ctx, value)
 	if err != nil {

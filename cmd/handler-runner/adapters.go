@@ -92,8 +92,10 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 // hold tells consul-watcher until when PostgreSQL may be open.
 func (a *adapters) hold(until time.Time) {
 	s := deadman.Switch(a.host.Layout.Lease())
-	err := s.Release()
-	if !until.IsZero() {
+	var err error
+	if until.IsZero() {
+		err = s.Release()
+	} else {
 		err = s.Hold(until)
 	}
 	if err != nil {
@@ -320,7 +322,7 @@ type postgres struct{ *helper.Client }
 func (p postgres) Observe(ctx context.Context) (handlerrunner.Database, error) {
 	o := p.Client.Observe(ctx)
 	d := handlerrunner.Database{
-		Primary: o.Primary, Position: o.Position, SystemID: o.SystemID,
+		Primary: o.Primary, Complete: o.Complete, Position: o.Position, SystemID: o.SystemID,
 		Upstream: o.Upstream, Streaming: o.Streaming(), Seen: o.UpstreamEnd, Ahead: o.Ahead,
 		Replayed: o.Replayed, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
 	}

@@ -10,7 +10,7 @@ import (
 
 // verdictEvery is how often the watcher's verdict is looked at, between the times
 // at which the driver looks around anyway.
-const verdictEvery = 100 * time.Millisecond
+const verdictEvery = 250 * time.Millisecond
 
 // noticeVerdicts calls back when the watcher has written another verdict, until ctx
 // ends. When this node is found to be cut off, the registry is to be read anew.

@@ -22,6 +22,7 @@ type Options struct {
 	FirstAddress string
 	Bin          string // folder of our binaries; empty: that of this one
 	Runs         int
+	Cluster      []string      // options of the cluster, as NAME=VALUE
 	Only         []string      // of Parts; empty: all that can be done here but those that need much disk
 	ThawAfter    time.Duration // a node that is frozen is thawed
 	JSON         string        // file; "-" for Out; empty: none
@@ -65,7 +66,7 @@ func Run(ctx context.Context, o Options) (err error) {
 	b := &bench{Options: o, began: time.Now()}
 	b.report = Report{At: b.began.UTC(), Machine: machine(), Runs: o.Runs}
 	b.say("making a cluster of three nodes in %s", o.Dir)
-	b.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin})
+	b.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Options: o.Cluster})
 	if err != nil {
 		return err
 	}

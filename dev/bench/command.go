@@ -29,6 +29,7 @@ func Command() *cli.Command {
 			&cli.StringFlag{Name: "dir", Usage: "the cluster's folder; it must hold none", Value: dev.DefaultDir() + "-bench"},
 			&cli.StringFlag{Name: "first-address", Usage: "address of the first node; the others follow it", Value: dev.DefaultFirstAddress},
 			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "that of this one"},
+			&cli.StringSliceFlag{Name: "options", Usage: "options of the cluster, such as check_ttl_multiplier=0.5"},
 			&cli.IntFlag{Name: "runs", Usage: "how often each thing is measured", Value: 5},
 			&cli.StringFlag{Name: "only", Usage: "some of " + strings.Join(Parts(), ","), DefaultText: "all but those of much data"},
 			&cli.DurationFlag{Name: "thaw-after", Usage: "how long a frozen node stands still", Value: time.Minute},
@@ -36,7 +37,7 @@ func Command() *cli.Command {
 		},
 		Action: func(c *cli.Context) error {
 			o := Options{
-				Dir: c.String("dir"), FirstAddress: c.String("first-address"), Bin: c.String("bin"),
+				Dir: c.String("dir"), FirstAddress: c.String("first-address"), Bin: c.String("bin"), Cluster: c.StringSlice("options"),
 				Runs: c.Int("runs"), ThawAfter: c.Duration("thaw-after"), JSON: c.String("json"), Out: c.App.Writer, Progress: c.App.ErrWriter,
 			}
 			if c.IsSet("only") {

@@ -65,7 +65,9 @@ func asking[R any](do func(pg *pgrepl.Server, ctx context.Context) (R, error)) v
 // verbs are all that a caller can ask for.
 var verbs = map[string]verb{
 	"observe": with(func(ctx context.Context, s *Server, _ none, _ func(string)) (any, error) {
-		return s.Postgres.Observe(ctx), nil
+		o := s.Postgres.Observe(ctx)
+		o.Complete = cluster.TriOf(s.Postgres.Complete())
+		return o, nil
 	}),
 	"promote":    asking((*pgrepl.Server).Promote),
 	"checkpoint": plain((*pgrepl.Server).Checkpoint),
