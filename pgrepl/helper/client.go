@@ -195,6 +195,11 @@ func (c *Client) InstallCertificates(ctx context.Context) error {
 	return tell(ctx, c, "install-certificates", none{}, quiet)
 }
 
+// Reauthenticate ends the connections to and from other members.
+func (c *Client) Reauthenticate(ctx context.Context) error {
+	return tell(ctx, c, "reauthenticate", none{}, quiet)
+}
+
 // OpenDrill and CloseDrill make and drop what a drill writes to.
 func (c *Client) OpenDrill(ctx context.Context) error {
 	return tell(ctx, c, "open-drill", none{}, quiet)

@@ -107,6 +107,7 @@ var verbs = map[string]verb{
 		return s.Postgres.SetAside(ctx, a.Request, errors.New(a.Why))
 	}),
 	"install-certificates": plain((*pgrepl.Server).InstallCertificates),
+	"reauthenticate":       plain((*pgrepl.Server).Reauthenticate),
 	"open-drill":           plain((*pgrepl.Server).OpenDrill),
 	"close-drill":          plain((*pgrepl.Server).CloseDrill),
 	"probe": with(func(_ context.Context, s *Server, _ none, _ func(string)) (any, error) {
