@@ -197,7 +197,7 @@ func RequestKey(csrPEM []byte) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return hexSum(csr.RawSubjectPublicKeyInfo), nil
+	return cluster.KeyID(csr.RawSubjectPublicKeyInfo), nil
 }
 
 func parseCSR(csrPEM []byte) (*x509.CertificateRequest, error) {

@@ -19,6 +19,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/statefile"
 )
 
@@ -241,6 +242,19 @@ func Fingerprint(certPEM []byte) (string, error) {
 		return "", fmt.Errorf("fingerprint of certificate: %w", err)
 	}
 	return hexSum(cert.Raw), nil
+}
+
+// KeyID identifies the key of this node's certificate.
+func (d Dir) KeyID() (string, error) {
+	text, err := d.Cert()
+	if err != nil {
+		return "", err
+	}
+	cert, err := parseCert(text)
+	if err != nil {
+		return "", fmt.Errorf("certificate %w", d.spoilt(d.CertFile(), err))
+	}
+	return cluster.KeyID(cert.RawSubjectPublicKeyInfo), nil
 }
 
 func hexSum(b []byte) string {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
@@ -125,14 +126,14 @@ func pinned(pin string, at func(shown *x509.Certificate) time.Time) *tls.Config 
 	}
 }
 
-// Peer returns the name, address and kind in the verified certificate of the other side of a
+// Peer returns the name, address, kind and key in the verified certificate of the other side of a
 // connection. Without such a certificate, they are empty.
 func Peer(c *tls.ConnectionState) cluster.Node {
 	if c == nil || len(c.VerifiedChains) == 0 || len(c.VerifiedChains[0]) == 0 {
 		return cluster.Node{}
 	}
 	cert := c.VerifiedChains[0][0]
-	n := cluster.Node{Name: cert.Subject.CommonName, Kind: cluster.Manager}
+	n := cluster.Node{Name: cert.Subject.CommonName, Kind: cluster.Manager, Key: cluster.KeyID(cert.RawSubjectPublicKeyInfo)}
 	if len(cert.Subject.OrganizationalUnit) > 0 {
 		n.Kind = cluster.Runner
 	}
@@ -140,6 +141,20 @@ func Peer(c *tls.ConnectionState) cluster.Node {
 		n.Address = cert.IPAddresses[0].String()
 	}
 	return n
+}
+
+// Outdated returns a function that reports whether a client was authenticated by a CA that this
+// node no longer trusts. TLS checks that only once, in the handshake.
+func (d Dir) Outdated() func(*tls.ConnectionState) bool {
+	current := &trusted{dir: d}
+	return func(c *tls.ConnectionState) bool {
+		if c == nil || len(c.VerifiedChains) == 0 {
+			return false
+		}
+		chain := c.VerifiedChains[0]
+		cas, _, err := current.get()
+		return err != nil || !slices.ContainsFunc(cas, chain[len(chain)-1].Equal)
+	}
 }
 
 func (d Dir) pair() (*trusted, *reloaded, error) {

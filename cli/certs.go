@@ -27,7 +27,7 @@ func certsCommand() *urfave.Command {
 				Flags: []urfave.Flag{
 					&urfave.BoolFlag{Name: "ca", Usage: "the CA too: all members trust both, then get certificates of the new one, then trust that alone"},
 					&urfave.BoolFlag{Name: "gossip", Usage: "replace the key of Consul's gossip instead, which all members share"},
-					&urfave.BoolFlag{Name: "offline", Usage: "of this host alone, without asking anybody: where certificates have expired"},
+					&urfave.BoolFlag{Name: "offline", Usage: "of this host alone, where its certificate has expired or its key is lost"},
 					timeoutFlag(120 * time.Second)},
 				Action: rotateCerts,
 				UsageText: "understudy certs rotate [options] [NAME...]\n\nWithout a name, of every member, one after the other. Members renew theirs by themselves when two thirds of its life are over.\n\n" +
@@ -162,6 +162,7 @@ func rotateCerts(c *urfave.Context) error {
 			return err
 		}
 		say("The cluster has a new CA. Join tokens that were made before are good no more.")
+		say("Consul keeps its open connections. If the old CA was stolen, restart understudy-consul on each manager in turn.")
 		return nil
 	}
 	view, err := m.view(ctx)
@@ -211,7 +212,7 @@ func rotateGossip(ctx context.Context, c *urfave.Context) error {
 	return nil
 }
 
-// revive renews the certificate of this host without a word to anybody.
+// revive renews the certificate of this host without help from another member.
 func revive(ctx context.Context, c *urfave.Context) error {
 	h, err := node.OpenQuiet(c.String("root"))
 	if err != nil {
@@ -228,7 +229,8 @@ func revive(ctx context.Context, c *urfave.Context) error {
 		return err
 	}
 	defer pg.Close()
-	now, err := membership.Renewal{Host: h, Uses: []func(context.Context) error{pg.InstallCertificates, membership.RestartConsul(h)}}.Renew(ctx)
+	uses := []func(context.Context) error{pg.InstallCertificates, membership.RestartConsul(h), membership.RegisterKey(h)}
+	now, err := membership.Renewal{Host: h, Uses: uses}.Renew(ctx)
 	if err != nil {
 		return err
 	}

@@ -101,7 +101,7 @@ func printNodes(w io.Writer, rows []nodeRow) {
 		for _, col := range columns {
 			line = append(line, orDash(r.Checks[col.name]))
 		}
-		lines = append(lines, append(line, bytesOf(r.LagBytes), timelineOf(r.Timeline), r.Version))
+		lines = append(lines, append(line, bytesOf(r.LagBytes), timelineOf(r.Timeline), orDash(r.Version)))
 	}
 	table(w, "NAME HOST_IP STATE CONSUL SERVICES DATABASE FILES HEARTBEAT LAG TIMELINE VERSION", lines)
 	for _, r := range rows {
@@ -204,12 +204,12 @@ func (m *member) known(ctx context.Context) (v cluster.View, cutOff string, err 
 
 func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nodeRow {
 	row := nodeRow{
-		Name: n.Name, HostIP: n.Address, Kind: n.Kind, State: "offline", Version: n.Version,
+		Name: n.Name, HostIP: n.Address, Kind: n.Kind, State: "offline",
 		Options: view.Options(n.Name), Checks: map[string]string{},
 	}
 	if online {
 		row.State, row.Epoch, row.Timeline, row.LagBytes = string(r.State), r.Epoch, r.Position.Timeline, r.LagBytes
-		row.Warning = r.Warning
+		row.Version, row.Warning = r.Version, r.Warning
 		if r.Open && r.State == cluster.Active {
 			row.State = "leader"
 		}

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -69,18 +70,20 @@ const (
 	Runner  Kind = "runner"
 )
 
-// Node is a member of the cluster, as kept under nodes/NAME.
+// Node is a member of the cluster, as kept under nodes/NAME. Only admission and operators write it.
 type Node struct {
 	Name        string  `json:"name"`
 	Address     string  `json:"address"` // IP that the other members reach
 	Kind        Kind    `json:"kind"`
 	Ports       Ports   `json:"ports"`
-	Fingerprint string  `json:"fingerprint"` // SHA-256 of the certificate, hex
-	DeviceID    string  `json:"device_id"`   // Syncthing's name of the same certificate
-	Version     string  `json:"version"`     // understudy's
+	Key         string  `json:"key"`     // see KeyID; a new certificate keeps the key
+	Version     string  `json:"version"` // understudy's, when the node joined
 	PostgresVer int     `json:"postgres_major"`
 	Options     Options `json:"options,omitempty"` // this node's own, above the cluster's
 }
+
+// KeyID returns Node.Key for a public key, given as a SubjectPublicKeyInfo in DER.
+func KeyID(publicKey []byte) string { return fmt.Sprintf("%x", sha256.Sum256(publicKey)) }
 
 // Ports are the TCP ports of a member on its address.
 type Ports struct {

@@ -62,8 +62,15 @@ func TestCertificates(t *testing.T) {
 	}
 	g.healthy(t, "node1", 2) // each has signed its own
 	was = g.valid(t, "node1")
+	// node2 loses its key. The other members accept the new one.
+	if err := os.Remove(g.host(t, "node2").Certs.KeyFile()); err != nil {
+		t.Fatal(err)
+	}
+	want(t, g.command(t, "node1", "certs", "rotate", "node2"), 1, "node.key", "certs rotate --offline")
 	want(t, g.command(t, "node2", "certs", "rotate", "--offline"), 0, "node2 has a new certificate")
 	g.healthy(t, "node1", 2)
+	g.write(t, "node1", "last.txt", "with a new key")
+	g.arrives(t, "last.txt", "with a new key", "node2")
 	if now := g.valid(t, "node1"); now["node2"].Fingerprint == was["node2"].Fingerprint {
 		t.Error("the certificate of node2 is the old one")
 	}

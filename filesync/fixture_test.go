@@ -8,7 +8,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -76,14 +75,11 @@ func (a *authority) issue(t testing.TB, name string, until time.Time) (tls.Certi
 		NotBefore: time.Now().Add(-2 * time.Hour), NotAfter: until,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	}
-	if name == "runner" {
-		tmpl.Subject.OrganizationalUnit = []string{"runner"}
-	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, a.cert, key.Public(), a.key)
 	ok(t, err)
-	id, err := DeviceID(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
+	leaf, err := x509.ParseCertificate(der)
 	ok(t, err)
-	return tls.Certificate{Certificate: [][]byte{der, a.cert.Raw}, PrivateKey: key}, id
+	return tls.Certificate{Certificate: [][]byte{der, a.cert.Raw}, PrivateKey: key}, cluster.KeyID(leaf.RawSubjectPublicKeyInfo)
 }
 
 func ok(t testing.TB, err error) {
@@ -219,7 +215,7 @@ func newSites(t *testing.T, names ...string) (*store, []*site) {
 			Logger: testLog(name),
 		}}
 		st.change(func(v *cluster.View) {
-			v.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager, Address: ip, DeviceID: id, Ports: cluster.Ports{FileSync: port}}
+			v.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager, Address: ip, Key: id, Ports: cluster.Ports{FileSync: port}}
 		})
 		sites = append(sites, s)
 	}

@@ -40,10 +40,10 @@ type link struct {
 	sending sync.WaitGroup
 }
 
-func openLink(e *Engine, p *peer, runner bool, conn *tls.Conn) *link {
+func openLink(e *Engine, p *peer, conn *tls.Conn) *link {
 	l := &link{engine: e, peer: p, conn: conn, owners: ownerPool{}, serving: make(chan struct{}, serveParallel), ended: make(chan struct{})}
 	for _, f := range e.folders {
-		f.update(func(r *replica.Replica) { r.Connect(p.name, runner, time.Now()) })
+		f.update(func(r *replica.Replica) { r.Connect(p.name, p.runner, time.Now()) })
 	}
 	id := protocol.NewDeviceID(conn.ConnectionState().PeerCertificates[0].Raw)
 	l.bep = protocol.NewConnection(id, timeoutReader{conn}, conn, conn.NetConn(), l, nil, protocol.CompressionNever, nil)

@@ -21,6 +21,7 @@ const (
 	dialEvery        = 250 * time.Millisecond
 	dialTimeout      = time.Second
 	handshakeTimeout = 5 * time.Second
+	verifyEvery      = 2 * time.Second // the certificate of a connected peer
 )
 
 // network keeps one connection to each other member. Of two members, the one whose name sorts
@@ -36,8 +37,8 @@ type network struct {
 
 // member is what the cluster has registered about a peer.
 type member struct {
-	name, address, deviceID string
-	runner                  bool
+	name, address, key string
+	runner             bool
 }
 
 // peer is a member and the goroutine that serves it.
@@ -72,13 +73,13 @@ func membersOf(v cluster.View, self string, selfIsRunner bool) map[string]member
 	for name, node := range v.Nodes {
 		_, removed := v.Removed[name]
 		if runner := node.Kind != cluster.Manager; !removed && name != self && !(runner && selfIsRunner) {
-			members[name] = member{name, net.JoinHostPort(node.Address, strconv.Itoa(node.Ports.FileSync)), node.DeviceID, runner}
+			members[name] = member{name, net.JoinHostPort(node.Address, strconv.Itoa(node.Ports.FileSync)), node.Key, runner}
 		}
 	}
 	return members
 }
 
-// setMembers disconnects members that have left or have a new certificate, and connects new ones.
+// setMembers disconnects members that have left or have a new key, and connects new ones.
 func (n *network) setMembers(v cluster.View) {
 	members, peers := membersOf(v, n.engine.opts.Name, n.engine.opts.Runner), map[string]*peer{}
 	for name, p := range n.all() {
@@ -141,19 +142,27 @@ func (n *network) connect(ctx context.Context, p *peer) *tls.Conn {
 	return conn
 }
 
-// serve uses a connection until it ends. If the peer dials meanwhile, it has restarted and the
-// old connection is dead; then serve returns the new one.
+// serve uses a connection until it ends or its certificate is no longer valid. If the peer dials
+// meanwhile, it has restarted and the old connection is dead; then serve returns the new one.
 func (n *network) serve(ctx context.Context, p *peer, conn *tls.Conn) (next *tls.Conn) {
-	// A node writes its own record in Consul, so the certificate has to agree that it is a manager.
-	runner := p.runner || len(conn.ConnectionState().PeerCertificates[0].Subject.OrganizationalUnit) > 0
-	l := openLink(n.engine, p, runner, conn)
+	l := openLink(n.engine, p, conn)
 	defer l.close()
-	select {
-	case <-ctx.Done():
-	case <-l.ended:
-	case next = <-p.inbound:
+	verify := time.NewTicker(verifyEvery)
+	defer verify.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-l.ended:
+			return nil
+		case next = <-p.inbound:
+			return next
+		case <-verify.C:
+			if n.engine.opts.verify(conn.ConnectionState()) != nil {
+				return nil
+			}
+		}
 	}
-	return next
 }
 
 func (n *network) accept(listener net.Listener) {
@@ -179,7 +188,7 @@ func (n *network) accept(listener net.Listener) {
 	}
 }
 
-// identify does the handshakes, and returns the member whose current certificate the other side
+// identify does the handshakes, and returns the member whose name and key the other side
 // has shown, or nil.
 func (n *network) identify(ctx context.Context, conn *tls.Conn) *peer {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
@@ -191,10 +200,10 @@ func (n *network) identify(ctx context.Context, conn *tls.Conn) *peer {
 		return nil
 	}
 	cert := conn.ConnectionState().PeerCertificates[0]
-	if p := n.all()[cert.Subject.CommonName]; p != nil && p.deviceID == protocol.NewDeviceID(cert.Raw).String() {
+	if p := n.all()[cert.Subject.CommonName]; p != nil && p.key == cluster.KeyID(cert.RawSubjectPublicKeyInfo) {
 		return p
 	}
-	n.engine.opts.Logger.Debug("refused a certificate that no member has registered", "name", cert.Subject.CommonName)
+	n.engine.opts.Logger.Debug("refused a key that no member has registered", "name", cert.Subject.CommonName)
 	return nil
 }
 

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,8 +11,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"time"
-
-	"github.com/syncthing/syncthing/lib/protocol"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -57,19 +54,6 @@ type Folder struct {
 }
 
 var folderID = regexp.MustCompile(`^[a-zA-Z0-9][a-zA-Z0-9._-]*$`)
-
-// DeviceID is Syncthing's name of a certificate, given in PEM. It changes with
-// every new certificate.
-func DeviceID(certPEM []byte) (string, error) {
-	block, _ := pem.Decode(certPEM)
-	if block == nil || block.Type != "CERTIFICATE" {
-		return "", errors.New("name device: not a certificate in PEM")
-	}
-	if _, err := x509.ParseCertificate(block.Bytes); err != nil {
-		return "", fmt.Errorf("name device: %w", err)
-	}
-	return protocol.NewDeviceID(block.Bytes).String(), nil
-}
 
 // complete fills in what was left out and refuses what cannot work.
 func (o Options) complete() (Options, error) {

@@ -12,7 +12,7 @@ import (
 const bepProtocol = "bep/1.0"
 
 // tlsConfig serves both directions. It lets in every valid certificate of the cluster's CA; the
-// network then checks that the certificate is the current one of a member.
+// network then checks that it has the name and the key of a member.
 func (o Options) tlsConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,

@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"crypto/tls"
+	"crypto/x509"
 	"maps"
 	"net"
 	"strconv"
@@ -59,14 +60,14 @@ func TestPeersOfAnotherAuthorityOrOutOfDateAreRefused(t *testing.T) {
 // be registered, and under its own name.
 func TestOnlyTheRegisteredDeviceMayTakePart(t *testing.T) {
 	for name, spoil := range map[string]func(n *cluster.Node, other string){
-		"another device": func(n *cluster.Node, other string) { n.DeviceID = other },
+		"another device": func(n *cluster.Node, other string) { n.Key = other },
 		"another name":   nil,
 	} {
 		t.Run(name, func(t *testing.T) {
 			st, s := newSites(t, "a", "b", "c")
 			a, b, c := s[0], s[1], s[2]
 			st.change(func(v *cluster.View) {
-				other := v.Nodes["c"].DeviceID
+				other := v.Nodes["c"].Key
 				delete(v.Nodes, "c")
 				n := v.Nodes["b"]
 				if spoil != nil {
@@ -106,7 +107,7 @@ func TestOnlyTheRegisteredDeviceMayTakePart(t *testing.T) {
 	}
 }
 
-// A hand-over right after 'certs rotate' waits for files while the nodes reconnect.
+// A hand-over right after a change of keys waits for files while the nodes reconnect.
 func TestWaitSurvivesNewCertificates(t *testing.T) {
 	st, sites := newSites(t, "a", "b")
 	ca := newAuthority(t)
@@ -117,7 +118,7 @@ func TestWaitSurvivesNewCertificates(t *testing.T) {
 		current[i].Store(&cert)
 		st.change(func(v *cluster.View) {
 			n := v.Nodes[name]
-			n.DeviceID = id
+			n.Key = id
 			v.Nodes[name] = n
 		})
 	}
@@ -141,4 +142,20 @@ func TestWaitSurvivesNewCertificates(t *testing.T) {
 			t.Fatalf("round %d: the folders differ after the wait", round)
 		}
 	}
+}
+
+func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
+	st, sites := newSites(t, "a", "b")
+	a, b := sites[0], sites[1]
+	var trusted atomic.Pointer[x509.CertPool]
+	old, err := a.opts.CAs()
+	ok(t, err)
+	trusted.Store(old)
+	a.opts.CAs = func() (*x509.CertPool, error) { return trusted.Load(), nil }
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	inSync(t, 1, a, b)
+	trusted.Store(newAuthority(t).pool)
+	eventually(t, "b is disconnected", func() bool { return a.engine.network.all()["b"].link.Load() == nil })
 }

@@ -31,14 +31,6 @@ func TestOptionsAreChecked(t *testing.T) {
 	}
 }
 
-func TestDeviceIDRefusesWhatIsNoCertificate(t *testing.T) {
-	for _, text := range []string{"", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"} {
-		if id, err := DeviceID([]byte(text)); err == nil {
-			t.Errorf("%q is device %s", text, id)
-		}
-	}
-}
-
 func TestMembersOf(t *testing.T) {
 	v := cluster.View{Removed: map[string]cluster.Tombstone{"gone": {}}, Nodes: map[string]cluster.Node{
 		"a": {Kind: cluster.Manager}, "b": {Kind: cluster.Manager}, "gone": {Kind: cluster.Manager},

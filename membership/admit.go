@@ -3,7 +3,9 @@ package membership
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
+	"net"
 	"net/http"
 	"strings"
 	"time"
@@ -68,10 +70,7 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	if err != nil {
 		return api.JoinReply{}, err
 	}
-	r.Node.Fingerprint, err = certs.Fingerprint(reply.Certificate)
-	if err != nil {
-		return api.JoinReply{}, err
-	}
+	r.Node.Key = key
 	if err := admission.AddNode(ctx, r.Node); errors.Is(err, registry.ErrNameTaken) {
 		return api.JoinReply{}, nameTaken(r.Node.Name)
 	} else if err != nil {
@@ -122,6 +121,9 @@ func (a Admitter) tell(ctx context.Context, view cluster.View, n cluster.Node) {
 	}
 }
 
+// maxOptionsSize keeps a newcomer from bloating its record, which every daemon reads all the time.
+const maxOptionsSize = 4096
+
 // fits refuses a newcomer that could not work with the members there are.
 func (a Admitter) fits(view cluster.View, n cluster.Node) error {
 	if err := cluster.CheckName(n.Name); err != nil {
@@ -133,6 +135,12 @@ func (a Admitter) fits(view cluster.View, n cluster.Node) error {
 	if n.Kind != cluster.Manager && n.Kind != cluster.Runner {
 		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%q is no kind of member", n.Kind)
 	}
+	if size := len(fmt.Sprint(n.Options)); size > maxOptionsSize {
+		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "the options have %d bytes; at most %d are allowed", size, maxOptionsSize)
+	}
+	if err := cluster.CheckOptions(n.Options, true); err != nil {
+		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
+	}
 	if n.Version != a.Version {
 		return api.Errorf(http.StatusConflict, api.CodeIncompatible,
 			"the cluster runs understudy %s, this host %s; install the same version", a.Version, n.Version)
@@ -143,7 +151,7 @@ func (a Admitter) fits(view cluster.View, n cluster.Node) error {
 			"the cluster runs PostgreSQL %d, this host %d; install the same major version", active.PostgresVer, n.PostgresVer)
 	}
 	for _, m := range view.Nodes {
-		if m.Name != n.Name && m.Address == n.Address {
+		if m.Name != n.Name && net.ParseIP(m.Address).Equal(net.ParseIP(n.Address)) {
 			return api.Errorf(http.StatusConflict, api.CodeNameTaken, "the address %s is in use by the member %s", n.Address, m.Name)
 		}
 		if m.Name == n.Name && m.Address != n.Address {

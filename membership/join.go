@@ -158,8 +158,7 @@ func (j *joining) admission(ctx context.Context) error {
 			return err
 		}
 	}
-	rec.Node.Fingerprint, err = certs.Fingerprint(reply.Certificate)
-	if err != nil {
+	if rec.Node.Key, err = d.KeyID(); err != nil {
 		return err
 	}
 	rec.Info, rec.Members = reply.Info, nil

@@ -108,18 +108,32 @@ func RestartConsul(h *node.Host) func(context.Context) error {
 	}
 }
 
-// RecordCertificate tells the cluster of the certificate that this node has.
-func RecordCertificate(h *node.Host, reg *registry.Client) func(context.Context) error {
+// RegisterKey makes the other members accept a manager whose key was lost and made anew. It needs
+// the operator's token. If the key is unchanged, it does nothing and needs no Consul.
+func RegisterKey(h *node.Host) func(context.Context) error {
 	return func(ctx context.Context) error {
-		has, err := h.Certs.Info()
+		key, err := h.Certs.KeyID()
+		if err != nil || key == h.Record.Node.Key {
+			return err
+		}
+		reg, err := h.Registry()
 		if err != nil {
 			return err
 		}
-		return registry.Retry(ctx, func() error {
+		defer reg.Close()
+		// The agent has just been restarted, so any error may pass.
+		err = retry(ctx, stableWithin, func(ctx context.Context) error {
 			return reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) error {
-				n.Fingerprint = has.Own.Fingerprint
+				n.Key = key
 				return nil
 			})
+		}, func(error) bool { return true })
+		if err != nil {
+			return fmt.Errorf("register the new key: %w", err)
+		}
+		return node.UpdateRecord(h.Layout.Membership(), func(r *node.Record) error {
+			r.Node.Key = key
+			return nil
 		})
 	}
 }

@@ -81,7 +81,7 @@ func (s starting) authority(context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.h.Record.Node.Fingerprint, err = certs.Fingerprint(cert)
+	s.h.Record.Node.Key, err = certs.RequestKey(csr)
 	if err != nil {
 		return err
 	}

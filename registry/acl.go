@@ -57,20 +57,22 @@ var ErrRefused = errors.New("refused by Consul")
 
 // rules says in Consul's language (https://developer.hashicorp.com/consul/docs/security/acl/acl-rules)
 // what a holder on a node may do. What is not named is refused.
+//
+// No daemon may write the record of a node, and no token of a runner may write any key.
 func rules(h Holder, n cluster.Node) string {
 	manager := n.Kind != cluster.Runner
 	var r ruleset
 	switch h {
 	case HolderAgent:
 		r.add("write", "node", n.Name)
-		r.add("read", "service", cluster.ServiceID, checksOf(n.Name))
+		r.add("read", "service", roleService(n.Kind), checksOf(n.Name))
 	case HolderDNS:
 		r.add("read", "node_prefix", "")
-		r.add("read", "service", cluster.ServiceID)
+		r.add("read", "service", roleService(cluster.Manager), roleService(cluster.Runner))
 	case HolderCheckRunner:
 		r.add("read", "key_prefix", prefix)
 		r.add("read", "node", n.Name)
-		r.add("read", "service", cluster.ServiceID) // has a check of this node too
+		r.add("read", "service", roleService(n.Kind)) // has a check of this node too
 		r.add("write", "service", checksOf(n.Name))
 	case HolderConsulWatcher:
 		r.add("read", "key_prefix", prefix)
@@ -81,18 +83,18 @@ func rules(h Holder, n cluster.Node) string {
 		}
 	case HolderFileSync:
 		r.add("read", "key_prefix", prefix)
-		r.add("write", "key", keyNodes+n.Name)
-		r.add("write", "key_prefix", prefixEvents)
+		if manager {
+			r.add("write", "key_prefix", prefixEvents)
+		}
 	case HolderHandlerRunner:
 		r.add("read", "key_prefix", prefix)
-		r.add("write", "key", keyNodes+n.Name)
-		r.add("write", "key_prefix", prefixEvents)
 		r.add("read", "node_prefix", "")
 		r.add("read", "service_prefix", cluster.ServiceID)
-		r.add("write", "service", cluster.ServiceID) // its role, for DNS
-		r.add("write", "agent", n.Name)              // to reload it, and to leave
+		r.add("write", "service", roleService(n.Kind)) // its role, for DNS
+		r.add("write", "agent", n.Name)                // to reload it, and to leave
 		if manager {
 			r.add("write", "key", keyNextMaster, keyLeader, keySync)
+			r.add("write", "key_prefix", prefixEvents)
 			r.add("read", "key_prefix", prefixTokens)
 			r.add("write", "session_prefix", "") // whoever vouches for the active renews its session
 		}

@@ -112,7 +112,7 @@ func view(ctx context.Context, c *registry.Client, _ *api.Client) error {
 }
 
 func announce(ctx context.Context, c *registry.Client, _ *api.Client) error {
-	return c.Announce(ctx, "m", cluster.RoleActive, 5432, time.Minute)
+	return c.Announce(ctx, manager("m"), cluster.RoleActive, time.Minute)
 }
 
 func refused(err error) bool {
@@ -132,7 +132,7 @@ func TestTokensOfDaemons(t *testing.T) {
 		"remove a node": put("understudy/removed/o"), "write events": put("understudy-events/x"),
 		"read join tokens": get("understudy-tokens/x"), "make join tokens": put("understudy-tokens/x"), "write elsewhere": put("elsewhere"),
 		"post its checks": checks, "pass for the checks of another": service("m", "understudy-o"),
-		"announce its role": announce, "serve something": service("m", "web"),
+		"announce its role": announce, "announce a runner": service("m", "runners"), "serve something": service("m", "web"),
 		"make a session": session("m"), "make a session of another": session("o"),
 		"see health": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
 			h, err := c.Health(ctx)
@@ -179,15 +179,15 @@ func TestTokensOfDaemons(t *testing.T) {
 		{"m", registry.HolderDNS, []string{"see health", "see members"}},
 		{"m", registry.HolderCheckRunner, []string{"read the state", "post its checks", "see health", "see members"}},
 		{"m", registry.HolderConsulWatcher, []string{"read the state", "see health", "see members", "reload the agent", "look at Raft"}},
-		{"m", registry.HolderFileSync, []string{"read the state", "write its own node", "write events"}},
-		{"m", registry.HolderHandlerRunner, []string{"read the state", "name the active", "write the leader", "write the sync set", "write its own node", "write events",
+		{"m", registry.HolderFileSync, []string{"read the state", "write events"}},
+		{"m", registry.HolderHandlerRunner, []string{"read the state", "name the active", "write the leader", "write the sync set", "write events",
 			"read join tokens", "announce its role", "make a session", "make a session of another", "see health", "see members", "reload the agent"}}, // to renew one takes the same right
 		{"m", registry.HolderOperator, []string{"read the state", "name the active", "write the leader", "write the sync set", "write options", "write its own node",
 			"write another node", "remove a node", "write events", "read join tokens", "make join tokens", "see health",
 			"see members", "look at Raft", "read keys of gossip", "list tokens", "make tokens"}},
-		{"r", registry.HolderHandlerRunner, []string{"read the state", "write events", "announce its role", "see health", "see members"}},
+		{"r", registry.HolderHandlerRunner, []string{"read the state", "announce a runner", "see health", "see members"}},
 		{"r", registry.HolderConsulWatcher, []string{"read the state", "see health", "see members"}},
-		{"r", registry.HolderFileSync, []string{"read the state", "write events"}},
+		{"r", registry.HolderFileSync, []string{"read the state"}},
 		{"r", registry.HolderOperator, []string{"read the state", "see health", "see members", "look at Raft"}},
 	} {
 		t.Run(who.node+" "+string(who.holder), func(t *testing.T) {

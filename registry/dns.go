@@ -13,7 +13,20 @@ import (
 // DNSName is what Consul's DNS calls the nodes of a role. An SRV record has the port
 // of their PostgreSQL.
 func DNSName(role cluster.Role) string {
-	return string(role) + "." + cluster.ServiceID + ".service.consul"
+	kind := cluster.Manager
+	if role == cluster.RoleRunner {
+		kind = cluster.Runner
+	}
+	return string(role) + "." + roleService(kind) + ".service.consul"
+}
+
+// roleService names the service in which nodes of a kind announce their roles. Consul's ACLs do
+// not cover tags, so a runner in the managers' service could announce itself as the active node.
+func roleService(kind cluster.Kind) string {
+	if kind == cluster.Runner {
+		return "runners"
+	}
+	return cluster.ServiceID
 }
 
 // roleID is a service of its own beside the one that the health checks belong to:
@@ -30,18 +43,18 @@ const announced = "announced"
 // Announce has Consul's DNS name this node by its role, and by no other, from when it
 // returns on. Unless KeepAnnounced is called within the TTL, DNS leaves the node out. The error wraps
 // ErrUnavailable, and nothing has been done, where Consul has no leader.
-func (c *Client) Announce(ctx context.Context, node string, role cluster.Role, port int, ttl time.Duration) error {
+func (c *Client) Announce(ctx context.Context, n cluster.Node, role cluster.Role, ttl time.Duration) error {
 	ctx, cancel := c.bound(ctx)
 	defer cancel()
 	// The agent would try in vain, and take no news of the checks meanwhile.
-	if _, err := c.announcement(ctx, node); err != nil {
+	if _, err := c.announcement(ctx, n.Name); err != nil {
 		return err
 	}
 	// One that is the same as the last is not told to the servers, even if that one
 	// never reached them (setServiceStateLocked in Consul's agent/local/state.go).
 	stamp := time.Now().Format(time.RFC3339Nano)
 	service := &api.AgentServiceRegistration{
-		ID: roleID, Name: cluster.ServiceID, Port: port, Meta: map[string]string{announced: stamp},
+		ID: roleID, Name: roleService(n.Kind), Port: n.Ports.Postgres, Meta: map[string]string{announced: stamp},
 		Check: &api.AgentServiceCheck{TTL: ttl.String(), Status: api.HealthPassing, Notes: stamp},
 	}
 	if role != cluster.RoleNone {
@@ -51,7 +64,7 @@ func (c *Client) Announce(ctx context.Context, node string, role cluster.Role, p
 		return failed("announce the role", err)
 	}
 	for end := time.Now().Add(announceWithin); ; sleep(ctx, 20*time.Millisecond) {
-		there, err := c.announcement(ctx, node)
+		there, err := c.announcement(ctx, n.Name)
 		if err != nil || there == stamp {
 			return err
 		}

@@ -33,13 +33,21 @@ func oneOf(t *testing.T, s *registrytest.Server, role cluster.Role) {
 	}
 }
 
+func manager(name string) cluster.Node {
+	return cluster.Node{Name: name, Kind: cluster.Manager, Ports: cluster.Ports{Postgres: 5432}}
+}
+
 func testAnnounce(t *testing.T, f *fixture) {
 	ctx, node := t.Context(), f.server.Config.Name
 	const long = time.Minute
 	oneOf(t, f.server, cluster.RoleNone)
 	want(t, f.KeepAnnounced(ctx), registry.ErrNotRegistered)
 	for _, role := range []cluster.Role{cluster.RoleStandby, cluster.RoleActive, cluster.RoleActive, cluster.RoleNone, cluster.RoleRunner, cluster.RoleActive} {
-		check(t, f.Announce(ctx, node, role, 5432, long))
+		n := manager(node)
+		if role == cluster.RoleRunner {
+			n.Kind = cluster.Runner
+		}
+		check(t, f.Announce(ctx, n, role, long))
 		oneOf(t, f.server, role)
 	}
 	if port, err := registrytest.LookupPort(ctx, f.server.Config.DNSAddress(), cluster.RoleActive); err != nil || port != 5432 {
@@ -55,7 +63,7 @@ func testAnnounce(t *testing.T, f *fixture) {
 	// What the servers alone take for failed passes with the next announcement.
 	f.fails(t, &api.AgentCheck{CheckID: "service:understudy-role", Name: "Service 'understudy' check", ServiceID: "understudy-role"})
 	await(t, "nobody is named", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
-	check(t, f.Announce(ctx, node, cluster.RoleActive, 5432, long))
+	check(t, f.Announce(ctx, manager(node), cluster.RoleActive, long))
 	oneOf(t, f.server, cluster.RoleActive)
 
 	// An agent that was killed and started again still knows. It takes the announcement
@@ -67,7 +75,7 @@ func testAnnounce(t *testing.T, f *fixture) {
 	})
 
 	// Whoever announces no more is left out.
-	check(t, f.Announce(ctx, node, cluster.RoleActive, 5432, 200*time.Millisecond))
+	check(t, f.Announce(ctx, manager(node), cluster.RoleActive, 200*time.Millisecond))
 	await(t, "its TTL is over", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
 	check(t, f.KeepAnnounced(ctx))
 	await(t, "it is back", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 1 })
@@ -82,7 +90,7 @@ func TestDNSWithoutMajority(t *testing.T) {
 	other := registrytest.Join(t, "127.10.1.32", "127.10.1.31")
 	c, node := first.Client(), first.Config.Name
 	check(t, c.WaitVoter(ctx, other.Config.Name))
-	check(t, c.Announce(ctx, node, cluster.RoleActive, 5432, time.Minute))
+	check(t, c.Announce(ctx, manager(node), cluster.RoleActive, time.Minute))
 	oneOf(t, first, cluster.RoleActive)
 	oneOf(t, other, cluster.RoleNone)
 	other.Kill()
@@ -92,8 +100,8 @@ func TestDNSWithoutMajority(t *testing.T) {
 		_, err := registrytest.Lookup(try, first.Config.DNSAddress(), cluster.RoleActive)
 		return err != nil
 	})
-	want(t, c.Announce(ctx, node, cluster.RoleStandby, 5432, time.Minute), registry.ErrUnavailable)
+	want(t, c.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute), registry.ErrUnavailable)
 	other.Restart()
-	await(t, "there is a majority", func() bool { return c.Announce(ctx, node, cluster.RoleStandby, 5432, time.Minute) == nil })
+	await(t, "there is a majority", func() bool { return c.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute) == nil })
 	oneOf(t, first, cluster.RoleStandby)
 }

@@ -208,16 +208,16 @@ func testOptions(t *testing.T, f *fixture) {
 func testNodes(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	f.cluster(t)
-	n := cluster.Node{Name: "n1", Address: "10.0.0.1", Kind: cluster.Manager, Fingerprint: "aa"}
+	n := cluster.Node{Name: "n1", Address: "10.0.0.1", Kind: cluster.Manager, Key: "aa"}
 	check(t, f.AddNode(ctx, n))
-	n.Fingerprint = "ab" // the join was repeated and got another certificate
+	n.Version = "2" // the join was repeated after an upgrade
 	check(t, f.AddNode(ctx, n))
-	want(t, f.AddNode(ctx, cluster.Node{Name: "n1", Address: "10.0.0.2", Fingerprint: "bb"}), registry.ErrNameTaken)
+	want(t, f.AddNode(ctx, cluster.Node{Name: "n1", Address: "10.0.0.2", Key: "bb"}), registry.ErrNameTaken)
 	want(t, f.UpdateNode(ctx, "n2", func(*cluster.Node) error { return nil }), registry.ErrUnknownNode)
 	refused := errors.New("refused")
 	want(t, f.UpdateNode(ctx, "n1", func(*cluster.Node) error { return refused }), refused)
-	check(t, f.UpdateNode(ctx, "n1", func(n *cluster.Node) error { n.Name, n.DeviceID = "other", "dev"; return nil }))
-	if got := f.view(t).Nodes["n1"]; got.Name != "n1" || got.DeviceID != "dev" {
+	check(t, f.UpdateNode(ctx, "n1", func(n *cluster.Node) error { n.Name, n.Key = "other", "ab"; return nil }))
+	if got := f.view(t).Nodes["n1"]; got.Name != "n1" || got.Key != "ab" {
 		t.Errorf("node: %+v", got)
 	}
 	want(t, f.RemoveNode(ctx, "n2", "op"), registry.ErrUnknownNode)

@@ -42,6 +42,9 @@ func (c *Client) view(q *api.QueryOptions) (cluster.View, error) {
 
 // parse makes a View of what the store holds. Keys that it does not know are a
 // later version's and do not matter to this one.
+//
+// It never skips a node that it cannot read: with fewer managers, a minority could count as a
+// majority. Only admission and operators write nodes, and a runner writes no key at all.
 func parse(pairs api.KVPairs, index uint64) (cluster.View, error) {
 	v := cluster.View{Index: index, Nodes: map[string]cluster.Node{}, Removed: map[string]cluster.Tombstone{}}
 	for _, p := range pairs {

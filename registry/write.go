@@ -97,7 +97,7 @@ func (c *Client) modifyInfo(ctx context.Context, f func(*cluster.Info)) error {
 
 // AddNode makes n a member, and deletes a tombstone of its name in the same
 // step. An entry of this name at the same address is this node's own earlier
-// attempt, perhaps with an earlier certificate, and is replaced: a newcomer has
+// attempt, and is replaced: a newcomer has
 // passed UseToken, which refuses names in use. An entry at another address is an
 // error that wraps ErrNameTaken.
 func (c *Client) AddNode(ctx context.Context, n cluster.Node) error {

@@ -225,7 +225,7 @@ func (w *watcher) see(v cluster.View) {
 
 func sameMembers(a, b membership) bool {
 	return maps.Equal(a.Options, b.Options) && slices.EqualFunc(a.Managers, b.Managers, func(x, y cluster.Node) bool {
-		return x.Name == y.Name && x.Address == y.Address && x.Ports == y.Ports && x.Fingerprint == y.Fingerprint
+		return x.Name == y.Name && x.Address == y.Address && x.Ports == y.Ports && x.Key == y.Key
 	})
 }
 

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"net"
@@ -21,7 +20,6 @@ import (
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/node"
-	"github.com/understudy-ha/understudy/registry"
 )
 
 // options describe this host's folders and identity.
@@ -74,31 +72,4 @@ func mayChown() bool {
 	var data [2]unix.CapUserData // version 3 has two words
 	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
 	return unix.Capget(&header, &data[0]) == nil && data[0].Effective&(1<<unix.CAP_CHOWN) != 0
-}
-
-const announceEvery = 2 * time.Second
-
-// announce keeps this node's device ID and version current in Consul, until ctx ends. The ID
-// changes with the certificate.
-func announce(ctx context.Context, h *node.Host, reg *registry.Client) {
-	var announced []byte
-	for ctx.Err() == nil {
-		cert, err := h.Certs.Cert()
-		if err == nil && !bytes.Equal(cert, announced) {
-			err = reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) (err error) {
-				n.Version = node.Version
-				n.DeviceID, err = filesync.DeviceID(cert)
-				return err
-			})
-		}
-		if err == nil {
-			announced = cert
-		} else {
-			h.Log.Debug("device ID not announced yet", "error", err)
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(announceEvery):
-		}
-	}
 }

@@ -23,7 +23,7 @@ func run(ctx context.Context, host *node.Host) error {
 		return err
 	}
 	defer reg.Close()
-	journal := daemon.NewJournal(reg, host.Record.Node.Name, host.Log)
+	journal := daemon.NewJournal(reg, host.Record.Node, host.Log)
 	go journal.Run(ctx)
 	options, err := options(host, journal)
 	if err != nil {
@@ -37,7 +37,6 @@ func run(ctx context.Context, host *node.Host) error {
 	group, life := errgroup.WithContext(ctx)
 	group.Go(func() error { return engine.Follow(life, reg, host.Layout.Files()) })
 	group.Go(func() error { return serve(life, host.Layout.FileSyncSocket(), engine) })
-	go announce(life, host, reg)
 	if err := group.Wait(); err != nil {
 		return err
 	}

@@ -44,7 +44,7 @@ func open(h *node.Host) (*adapters, error) {
 	if a.peers, err = h.Peers(); err != nil {
 		return nil, err
 	}
-	a.journal = daemon.NewJournal(a.reg, h.Record.Node.Name, h.Log)
+	a.journal = daemon.NewJournal(a.reg, h.Record.Node, h.Log)
 	return a, nil
 }
 
@@ -84,7 +84,7 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	return &announcer{
 		role: h.Role, keep: a.reg.KeepAnnounced, ttl: ttl, log: a.host.Log,
 		announce: func(ctx context.Context, r cluster.Role) error {
-			return a.reg.Announce(ctx, n.Name, r, n.Ports.Postgres, ttl())
+			return a.reg.Announce(ctx, n, r, ttl())
 		},
 	}
 }

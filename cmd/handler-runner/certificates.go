@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"os"
 	"time"
 
 	"github.com/understudy-ha/understudy/certs"
@@ -27,7 +28,14 @@ func (c certificates) Trust(ctx context.Context, cas, key []byte) error {
 	if err := c.host.Certs.Trust(cas, key); err != nil {
 		return err
 	}
-	return c.renewal().Use(ctx)
+	if err := c.renewal().Use(ctx); err != nil {
+		return err
+	}
+	has, err := c.host.Certs.Info()
+	if err != nil || len(has.CAs) > 1 || c.pg == nil {
+		return err
+	}
+	return c.pg.Reauthenticate(ctx) // this was the last round of a rotation
 }
 
 func (c certificates) Sign(n cluster.Node, csr []byte) ([]byte, error) {
@@ -39,6 +47,11 @@ func (c certificates) KeepGossipKey(key string) error { return membership.KeepGo
 func (c certificates) Renew(ctx context.Context) (any, error) { return c.renew(ctx) }
 
 func (c certificates) renew(ctx context.Context) (certs.Info, error) {
+	// A renewal would make a new key, which the other members refuse until root registers it.
+	if _, err := os.Stat(c.host.Certs.KeyFile()); err != nil {
+		return certs.Info{}, fmt.Errorf("renew the certificate: %w; on a manager run "+
+			"'sudo understudy certs rotate --offline', remove a runner and let it join again", err)
+	}
 	info, err := c.renewal().Renew(ctx)
 	if err == nil {
 		c.journal.Write(cluster.EventCertificate, c.handler.View().NextMaster.Epoch,
@@ -48,7 +61,7 @@ func (c certificates) renew(ctx context.Context) (certs.Info, error) {
 }
 
 func (c certificates) renewal() membership.Renewal {
-	r := membership.Renewal{Host: c.host, Uses: []func(context.Context) error{membership.ReloadConsul(c.host, c.reg), membership.RecordCertificate(c.host, c.reg)}}
+	r := membership.Renewal{Host: c.host, Uses: []func(context.Context) error{membership.ReloadConsul(c.host, c.reg)}}
 	if c.pg == nil { // a runner
 		r.Sign = membership.SignedByManagers(c.peers, c.handler.View)
 	} else {

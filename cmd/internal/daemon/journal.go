@@ -11,10 +11,11 @@ import (
 )
 
 // Journal writes events to the registry in the background, in order, so that
-// nothing that is urgent waits for its history.
+// nothing that is urgent waits for its history. A runner may not write to the registry, so its
+// events go only to its log.
 type Journal struct {
 	reg   *registry.Client
-	node  string
+	node  cluster.Node
 	log   *slog.Logger
 	queue chan cluster.Event
 }
@@ -24,13 +25,13 @@ type Journal struct {
 const queueLength = 256
 
 // NewJournal returns the journal of a node. The caller must run it.
-func NewJournal(reg *registry.Client, node string, log *slog.Logger) *Journal {
+func NewJournal(reg *registry.Client, node cluster.Node, log *slog.Logger) *Journal {
 	return &Journal{reg, node, log, make(chan cluster.Event, queueLength)}
 }
 
 // Write queues an event with the time of now.
 func (j *Journal) Write(kind string, epoch cluster.Epoch, message string, data any) {
-	e := cluster.Event{At: time.Now(), Node: j.node, Epoch: epoch, Kind: kind, Message: message}
+	e := cluster.Event{At: time.Now(), Node: j.node.Name, Epoch: epoch, Kind: kind, Message: message}
 	if data != nil {
 		text, err := json.Marshal(data)
 		if err != nil {
@@ -39,6 +40,9 @@ func (j *Journal) Write(kind string, epoch cluster.Epoch, message string, data a
 		e.Data = text
 	}
 	j.log.Info(message, "event", kind, "epoch", epoch)
+	if j.node.Kind == cluster.Runner {
+		return
+	}
 	select {
 	case j.queue <- e:
 	default:

@@ -1,0 +1,80 @@
+package registry_test
+
+import (
+	"fmt"
+	"reflect"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
+)
+
+// An attacker on the runner r tries each attack with every token of that node.
+func TestRunnerIsTakenOver(t *testing.T) {
+	g := grant(t, "127.10.1.68")
+	runner := cluster.Node{Name: "r", Address: "127.10.1.69", Kind: cluster.Runner}
+	withEveryToken := func(attack func(*api.Client)) {
+		for _, h := range registry.Holders() {
+			_, raw := g.as(t, "r", h)
+			attack(raw)
+		}
+	}
+	write := func(key, value string) {
+		withEveryToken(func(raw *api.Client) { _, _ = raw.KV().Put(&api.KVPair{Key: key, Value: []byte(value)}, nil) })
+	}
+
+	for name, record := range map[string]string{
+		"it becomes a manager":   `{"name": "r", "address": "127.10.1.69", "kind": "manager"}`,
+		"it takes another name":  `{"name": "m", "address": "127.10.1.69", "kind": "runner"}`,
+		"it writes invalid JSON": `{`,
+		"it writes a huge value": `{"version": "` + strings.Repeat("x", 500_000) + `"}`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			_, err := rawClient(t, g.Server).KV().Delete("understudy/nodes/r", nil)
+			check(t, err)
+			check(t, g.root.AddNode(t.Context(), runner))
+			before, err := g.root.View(t.Context())
+			check(t, err)
+			write("understudy/nodes/r", record)
+			after, err := g.root.View(t.Context())
+			check(t, err)
+			if !reflect.DeepEqual(after.Nodes, before.Nodes) {
+				t.Errorf("the members are now %.200s", fmt.Sprint(after.Nodes))
+			}
+		})
+	}
+
+	// 'options rollback' applies the old values of the last change that the history lists.
+	t.Run("it rewrites the history", func(t *testing.T) {
+		genuine, err := g.root.AppendEvent(t.Context(), cluster.Event{Node: "m", Kind: cluster.EventPause})
+		check(t, err)
+		withEveryToken(func(raw *api.Client) { _, _ = raw.KV().DeleteTree("understudy-events/", nil) })
+		write("understudy-events/f", `{"id": "f", "node": "m", "kind": "options", "data": [{"name": "sync_mode", "old": "async"}]}`)
+		events, err := g.root.Events(t.Context(), time.Time{})
+		check(t, err)
+		if len(events) != 1 || events[0].ID != genuine.ID {
+			t.Errorf("the history is now %+v", events)
+		}
+	})
+
+	t.Run("it poses as the active node in DNS", func(t *testing.T) {
+		_, agent := g.as(t, "r", registry.HolderAgent)
+		_, err := agent.Catalog().Register(&api.CatalogRegistration{Node: "r", Address: runner.Address}, nil)
+		check(t, err)
+		withEveryToken(func(raw *api.Client) {
+			for _, node := range []string{"r", "m"} {
+				_, _ = raw.Catalog().Register(&api.CatalogRegistration{
+					Node: node, Address: runner.Address, SkipNodeUpdate: true,
+					Service: &api.AgentService{ID: "x", Service: "understudy", Address: runner.Address, Tags: []string{"active"}},
+				}, nil)
+			}
+		})
+		if got := named(t, g.Server, cluster.RoleActive); len(got) > 0 {
+			t.Errorf("DNS sends clients to %v", got)
+		}
+	})
+}
