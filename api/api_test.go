@@ -4,9 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"io"
 	"log"
@@ -79,6 +77,7 @@ type service struct {
 	node   *fakeNode
 	view   cluster.View
 	ca     certs.Dir
+	dirs   map[string]certs.Dir // by node
 	server *httptest.Server
 	self   cluster.Node
 }
@@ -93,29 +92,36 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 	t.Helper()
 	s := &service{node: node, ca: ca, view: cluster.View{
 		Info: &cluster.Info{ID: "c1"}, Removed: map[string]cluster.Tombstone{"n3": {Node: "n3"}},
-		Nodes: map[string]cluster.Node{
-			"n1": {Name: "n1", Kind: cluster.Manager}, "n2": {Name: "n2", Kind: cluster.Manager}, "n4": {Name: "n4", Kind: cluster.Runner},
-		},
+		Nodes: map[string]cluster.Node{},
 	}}
-	conf, err := joined(t, s.ca, "n1", "127.0.0.1").ServerTLS()
+	s.dirs = map[string]certs.Dir{"n1": joined(t, ca, "n1", "127.0.0.1")}
+	for _, name := range []string{"n2", "n3", "n4", "n9"} {
+		s.dirs[name] = joined(t, ca, name, "127.0.0.2")
+	}
+	for name, kind := range map[string]cluster.Kind{"n1": cluster.Manager, "n2": cluster.Manager, "n4": cluster.Runner} {
+		key, err := s.dirs[name].KeyID()
+		check(t, err)
+		s.view.Nodes[name] = cluster.Node{Name: name, Address: "127.0.0.2", Kind: kind, Key: key}
+	}
+	conf, err := s.dirs["n1"].ServerTLS()
 	check(t, err)
-	s.server = httptest.NewUnstartedServer(api.Handler(api.Backend{
+	s.server = httptest.NewUnstartedServer(api.CloseOutdated(s.dirs["n1"].Outdated(), api.Handler(api.Backend{
 		Node: node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
 		Drill: func(_ context.Context, open bool) error { node.drilled = append(node.drilled, open); return node.err },
 		View:  func() cluster.View { return s.view },
-	}))
+	})))
 	s.server.Config.ErrorLog = log.New(io.Discard, "", 0)
 	s.server.Listener = tls.NewListener(s.server.Listener, conf) // StartTLS has a certificate of its own
 	s.server.Start()
 	t.Cleanup(s.server.Close)
-	s.self = cluster.Node{Name: "n1", Address: "127.0.0.1", Ports: cluster.Ports{API: s.server.Listener.Addr().(*net.TCPAddr).Port}}
+	s.self = cluster.Node{Name: "n1", Address: "127.0.0.1", Key: s.view.Nodes["n1"].Key, Ports: cluster.Ports{API: s.server.Listener.Addr().(*net.TCPAddr).Port}}
 	return s
 }
 
 // as returns the TLS settings of a member.
 func (s *service) as(t *testing.T, name string) *tls.Config {
 	t.Helper()
-	conf, err := joined(t, s.ca, name, "127.0.0.2").ClientTLS("127.0.0.1")
+	conf, err := s.dirs[name].ClientTLS("127.0.0.1")
 	check(t, err)
 	return conf
 }
@@ -261,14 +267,6 @@ func TestWhoIsRefused(t *testing.T) {
 	check(t, calls["set-active"](runner)) // an operator's wish
 }
 
-// A node that has just joined is asked by its own host before Consul has told it who
-// the members are.
-func TestWhoKnowsNobodyServes(t *testing.T) {
-	s := serve(t, active(), admitter{})
-	s.view = cluster.View{}
-	check(t, api.NewClient(s.as(t, "n2")).Ping(t.Context(), s.self))
-}
-
 func TestJoinNeedsNoCertificate(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	pin, err := s.ca.Pin()
@@ -394,30 +392,4 @@ type signer struct {
 
 func (s signer) Sign(n cluster.Node, csr []byte) ([]byte, error) {
 	return s.ca.Sign(csr, n.Name, n.Address, n.Kind)
-}
-
-// A node can write its own record in Consul, so the API goes by its certificate.
-func TestRunnerForgesItsRecord(t *testing.T) {
-	s := serve(t, active(), admitter{})
-	s.view.Nodes["n4"] = cluster.Node{Name: "n2", Address: "127.0.0.9", Kind: cluster.Manager}
-	runner := api.NewClient(s.as(t, "n4"))
-	sign := func(name, ip string) ([]byte, error) {
-		csr, err := certs.Dir(t.TempDir()).Request(name, ip)
-		check(t, err)
-		return runner.Sign(t.Context(), s.self, csr)
-	}
-	if _, err := sign("n2", "127.0.0.9"); err == nil {
-		t.Error("the runner got the certificate of a manager")
-	}
-	_, err := runner.Detach(t.Context(), s.self, 8, 1)
-	mustBe(t, err, 403, api.CodeForbidden)
-
-	text, err := sign("n4", "127.0.0.2")
-	check(t, err)
-	block, _ := pem.Decode(text)
-	cert, err := x509.ParseCertificate(block.Bytes)
-	check(t, err)
-	if got := cert.Subject.String(); got != "CN=n4,OU=runner" {
-		t.Errorf("its renewed certificate is for %s", got)
-	}
 }

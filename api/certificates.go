@@ -63,11 +63,8 @@ func (b Backend) certificates(mux *http.ServeMux) {
 		})
 	}))
 	mux.Handle("POST /api/v1/certificates/sign", b.members(func(w http.ResponseWriter, r *http.Request) {
-		member := b.Caller(r.TLS) // the new certificate says what the old one says
+		member := b.View().Nodes[b.Caller(r.TLS).Name]
 		answer(w, r, func(ctx context.Context, in SignRequest) (any, error) {
-			if _, known := b.View().Nodes[member.Name]; !known {
-				return nil, Errorf(http.StatusForbidden, CodeForbidden, "%s is not a member of the cluster", member.Name)
-			}
 			cert, err := b.Certificates.Sign(member, in.CSR)
 			return SignReply{cert}, err
 		})

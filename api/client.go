@@ -25,7 +25,7 @@ func NewClient(conf *tls.Config) *Client {
 }
 
 // NewMemberClient returns a client that lives long: conf is asked for each connection,
-// and told the address (IP) that is to be called.
+// and told the address (IP) that is to be called. The server must have the member's key.
 func NewMemberClient(conf func(host string) *tls.Config) *Client {
 	return newClient(&http.Transport{DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 		host, _, err := net.SplitHostPort(address)
@@ -39,7 +39,10 @@ func NewMemberClient(conf func(host string) *tls.Config) *Client {
 		ctx, cancel := context.WithTimeout(ctx, handshakeWithin)
 		defer cancel()
 		conn := tls.Client(raw, conf(host))
-		if err := conn.HandshakeContext(ctx); err != nil {
+		if err = conn.HandshakeContext(ctx); err == nil {
+			err = checkKey(ctx, conn.ConnectionState())
+		}
+		if err != nil {
 			raw.Close()
 			return nil, err
 		}
@@ -160,7 +163,7 @@ func (c *Client) Clock(ctx context.Context, address string) (shows time.Time, to
 
 func (c *Client) call(ctx context.Context, method string, n cluster.Node, path string, in, out any) error {
 	host := hostPort(n.Address, n.Ports.API)
-	return c.do(ctx, method, "https://"+host+"/api/v1/"+path, n.Name+" ("+host+")", in, out)
+	return c.do(expect(ctx, n), method, "https://"+host+"/api/v1/"+path, n.Name+" ("+host+")", in, out)
 }
 
 // do sends in as JSON and decodes the answer into out. An answer that is not
@@ -205,7 +208,7 @@ func (c *Client) open(ctx context.Context, url, who string) (io.ReadCloser, erro
 
 // send returns the body of an answer that is 2xx; any other becomes an *Error.
 func (c *Client) send(req *http.Request, who string) (io.ReadCloser, error) {
-	resp, err := c.http.Do(req)
+	resp, err := c.roundTrip(req)
 	if err != nil {
 		return nil, fmt.Errorf("ask %s: %w", who, err)
 	}

@@ -50,5 +50,5 @@ func (c *Client) Divergences(ctx context.Context, n cluster.Node, out any) error
 // caller closes what is returned; an answer that is cut off is an error of Read.
 func (c *Client) DivergenceChanges(ctx context.Context, n cluster.Node, id string) (io.ReadCloser, error) {
 	host := hostPort(n.Address, n.Ports.API)
-	return c.open(ctx, "https://"+host+"/api/v1/divergence/"+id+"/changes", n.Name+" ("+host+")")
+	return c.open(expect(ctx, n), "https://"+host+"/api/v1/divergence/"+id+"/changes", n.Name+" ("+host+")")
 }

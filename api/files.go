@@ -196,7 +196,7 @@ func (c *Client) stream(ctx context.Context, n cluster.Node, path string, head a
 	if data != http.NoBody {
 		body = io.MultiReader(body, data)
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+hostPort(n.Address, n.Ports.API)+"/api/v1/"+path, body)
+	req, err := http.NewRequestWithContext(expect(ctx, n), http.MethodPost, "https://"+hostPort(n.Address, n.Ports.API)+"/api/v1/"+path, body)
 	if err != nil {
 		return nil, err
 	}

@@ -70,7 +70,7 @@ func TestActiveAsksForThePassword(t *testing.T) {
 func TestOrdersAreSentOn(t *testing.T) {
 	first := serve(t, active(), admitter{})
 	second := serveAs(t, first.ca, standby(), admitter{})
-	second.node.active = first.self
+	second.node.active, second.view = first.self, first.view
 	conf := first.as(t, "n2")
 	mustBe(t, api.NewClient(conf).SetActive(t.Context(), second.self, api.SetActiveRequest{Node: "n2"}), 307, api.CodeNotActive)
 

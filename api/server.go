@@ -164,12 +164,13 @@ type DrillRequest struct {
 	Open bool `json:"open"` // false: drop it
 }
 
-// members lets only callers through whose certificate names a present member:
-// a certificate outlives the membership of its node. A node that has not heard of
-// the cluster yet, as right after it has joined, knows nobody, and lets all through.
+// members lets only present members through. The certificate must match the member's record,
+// because a certificate outlives the membership, and a removed manager can sign any certificate.
+// A node that has no view yet refuses everybody.
 func (b Backend) members(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		name := b.Caller(r.TLS).Name
+		caller := b.Caller(r.TLS)
+		name := caller.Name
 		if name == "" {
 			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "a certificate of a member is needed"))
 			return
@@ -179,16 +180,21 @@ func (b Backend) members(next http.HandlerFunc) http.Handler {
 			fail(w, Errorf(http.StatusForbidden, CodeRemoved, "%s was removed from the cluster", name))
 			return
 		}
-		if _, present := view.Nodes[name]; !present && view.Info != nil {
+		member, present := view.Nodes[name]
+		if !present {
 			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is not a member of the cluster, as far as this node knows", name))
+			return
+		}
+		if caller.Key != member.Key || caller.Kind != member.Kind {
+			w.Header().Set("Connection", "close") // the member may have a new key by now
+			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "this certificate does not have the key and the kind of the member %s", name))
 			return
 		}
 		next(w, r)
 	})
 }
 
-// managers is members without runners. It goes by the certificate, because a node can write its
-// own record in Consul.
+// managers is members without runners.
 func (b Backend) managers(next http.HandlerFunc) http.Handler {
 	return b.members(func(w http.ResponseWriter, r *http.Request) {
 		if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager {

@@ -13,6 +13,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/pgrepl"
@@ -38,6 +41,7 @@ func TestNewCA(t *testing.T) {
 	want(t, g.command(t, "runner1", "certs", "rotate", "--ca"), 1, "is a runner", "use a manager")
 	want(t, g.command(t, "node1", "certs", "rotate", "--ca", "node2"), 2, "neither a name")
 
+	open := g.keepOpen(t, "node1", old, old)
 	var begun []certs.Info // by the first attempt
 	after := g.underWrites(t, func() {
 		g.breaksOff(t, "node1", "node1 trusts both CAs", "certs", "rotate", "--ca")
@@ -53,6 +57,11 @@ func TestNewCA(t *testing.T) {
 	})
 	if after.Epoch != epoch {
 		t.Errorf("epoch %d, then %d", epoch, after.Epoch)
+	}
+	for what, use := range open {
+		if use() == nil {
+			t.Errorf("the old certificate still works on an open connection to %s", what)
+		}
 	}
 	g.healthy(t, "node1", 3)
 	now := g.valid(t, "node1")
@@ -99,6 +108,37 @@ func (g *group) copied(t *testing.T, node string) tls.Certificate {
 		t.Fatal(err)
 	}
 	return pair
+}
+
+// keepOpen connects to the servers of a node. Each returned function uses one open connection.
+func (g *group) keepOpen(t *testing.T, node string, forAPI, forPostgres tls.Certificate) map[string]func() error {
+	t.Helper()
+	address := g.node(t, node).Address
+	showing := func(cert tls.Certificate) *tls.Config {
+		return &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{cert}}
+	}
+	client, server := api.NewClient(showing(forAPI)), g.host(t, node).Record.Node
+	open := map[string]func() error{"the API": func() error { return client.Ping(t.Context(), server) }}
+	for replication, query := range map[string]string{"true": "IDENTIFY_SYSTEM", "false": "select 1"} {
+		c, err := pgconn.ParseConfig(fmt.Sprintf("postgresql://%s@%s/postgres?sslmode=disable&replication=%s", pgrepl.ReplicaRole, address, replication))
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.TLSConfig = showing(forPostgres)
+		conn, err := pgconn.ConnectConfig(t.Context(), c)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { conn.Conn().Close() })
+		open["PostgreSQL, replication="+replication] = func() error {
+			_, err := conn.Exec(t.Context(), query).ReadAll()
+			return err
+		}
+	}
+	for what, use := range open {
+		letIn(t, "a member, at "+what+",", use())
+	}
+	return open
 }
 
 // refuses waits until no server of a node takes a certificate any more.
