@@ -211,7 +211,7 @@ var doors = map[string]struct{ protocol, who, what, set, in, out string }{
 	config.PortConsulDNS: {"UDP and TCP", "this host's programs", "Consul's DNS", "fixed",
 		"programs of this host, to read names and addresses of members", "names outside of `consul` are refused"},
 	config.PortSyncthing: {"TCP, mTLS", "the other nodes", "Syncthing", "fixed",
-		"the certificate that a present member has now", "no connection; one of the cluster's CA that is no member's: no folder"},
+		"a present member, by its certificate and its registered key", "no connection; one of the cluster's CA that is no member's: no folder"},
 }
 
 // nodesAddress is that of no node, in place of which tables say what it is.
