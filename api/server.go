@@ -51,13 +51,16 @@ type Backend struct {
 	Caller func(*tls.ConnectionState) cluster.Node
 }
 
-const maxBody = 1 << 20
+const (
+	maxBody  = 1 << 20
+	joinPath = "/api/v1/join"
+)
 
 // Handler is the API. Everything but joining asks for the certificate of a
 // member.
 func Handler(b Backend) http.Handler {
 	mux := http.NewServeMux()
-	mux.HandleFunc("POST /api/v1/join", func(w http.ResponseWriter, r *http.Request) {
+	mux.HandleFunc("POST "+joinPath, func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(ctx context.Context, in JoinRequest) (any, error) { return b.Admit.Admit(ctx, in) })
 	})
 	mux.Handle("GET /api/v1/ping", b.members(func(w http.ResponseWriter, r *http.Request) {

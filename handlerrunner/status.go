@@ -9,7 +9,14 @@ import (
 )
 
 // Report tells of this node from memory, except for the timeline's history.
-func (h *Handler) Report(ctx context.Context) cluster.Report {
+func (h *Handler) Report(ctx context.Context) cluster.Report { return h.report(ctx, true) }
+
+// ReportWithoutHistory is Report without the call to postgres-helper.
+func (h *Handler) ReportWithoutHistory(ctx context.Context) cluster.Report {
+	return h.report(ctx, false)
+}
+
+func (h *Handler) report(ctx context.Context, withHistory bool) cluster.Report {
 	view, d, db := h.snapshot()
 	_, epoch := h.tenure.valid(time.Now())
 	r := cluster.Report{
@@ -27,7 +34,7 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 	if db.Running == cluster.Yes && (r.Open || db.Streaming) {
 		r.LagBytes = &db.Lag
 	}
-	if db.Position.Timeline > 0 {
+	if withHistory && db.Position.Timeline > 0 {
 		if history, err := h.Replication.History(ctx, db.Position.Timeline); err == nil {
 			r.History = history
 		}

@@ -2,13 +2,11 @@ package main
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -28,7 +26,7 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	if err != nil {
 		return err
 	}
-	status := api.StatusHandler(h, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth, WaitFiles: a.waitFiles})
+	status := api.StatusHandler(fromMemory{h}, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth, WaitFiles: a.waitFiles})
 	mux := http.NewServeMux()
 	mux.Handle("/api/", api.Handler(api.Backend{
 		Node: h, Voter: voter{h}, View: h.View, Caller: certs.Peer, Files: a.files.Forward(),
@@ -40,10 +38,12 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	if err != nil {
 		return err
 	}
-	address := a.host.Record.Node.Address
+	plain := api.Server{Handler: status, Caller: certs.Peer, View: h.View, Log: a.host.Log}
+	secure := plain
+	secure.Handler, secure.TLS = mux, conf
 	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error { return listen(ctx, config.ListenOn(address, a.host.Config.Status.Listen), status, nil) })
-	group.Go(func() error { return listen(ctx, config.ListenOn(address, a.host.Config.API.Listen), mux, conf) })
+	group.Go(func() error { return a.listen(ctx, a.host.Config.Status.Listen, plain) })
+	group.Go(func() error { return a.listen(ctx, a.host.Config.API.Listen, secure) })
 	return group.Wait()
 }
 
@@ -71,22 +71,18 @@ func (d divergences) Open(id string) (io.ReadCloser, int64, error) {
 	return f, info.Size(), nil
 }
 
-func listen(ctx context.Context, address string, h http.Handler, conf *tls.Config) error {
-	l, err := net.Listen("tcp", address)
+func (a *adapters) listen(ctx context.Context, address string, server api.Server) error {
+	l, err := net.Listen("tcp", config.ListenOn(a.host.Record.Node.Address, address))
 	if err != nil {
 		return fmt.Errorf("listen: %w", err)
 	}
-	if conf != nil {
-		l = tls.NewListener(l, conf)
-	}
-	server := &http.Server{Handler: h, ReadHeaderTimeout: 5 * time.Second, IdleTimeout: 10 * time.Minute}
-	stop := context.AfterFunc(ctx, func() { server.Close() })
-	defer stop()
-	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
-		return fmt.Errorf("serve %s: %w", address, err)
-	}
-	return nil
+	return server.Serve(ctx, l)
 }
+
+// fromMemory answers /status without asking postgres-helper, which strangers must not keep busy.
+type fromMemory struct{ *handlerrunner.Handler }
+
+func (n fromMemory) Report(ctx context.Context) cluster.Report { return n.ReportWithoutHistory(ctx) }
 
 // voter gives the refusal of a claim its code.
 type voter struct{ *handlerrunner.Handler }
