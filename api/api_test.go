@@ -238,7 +238,7 @@ func TestWhoIsRefused(t *testing.T) {
 	for name, call := range calls {
 		t.Run(name, func(t *testing.T) {
 			mustBe(t, call(api.NewClient(unnamed)), 403, api.CodeForbidden)
-			mustBe(t, call(api.NewClient(certs.BootstrapTLS(pin))), 403, api.CodeForbidden)
+			mustBe(t, call(api.NewClient(certs.BootstrapTLS(pin, "127.0.0.1"))), 403, api.CodeForbidden)
 			mustBe(t, call(api.NewClient(s.as(t, "n3"))), 403, api.CodeRemoved)
 			mustBe(t, call(api.NewClient(s.as(t, "n9"))), 403, api.CodeForbidden)
 			if err := call(api.NewClient(foreign)); err == nil || !strings.Contains(err.Error(), "unknown authority") {
@@ -274,19 +274,19 @@ func TestJoinNeedsNoCertificate(t *testing.T) {
 	pin, err := s.ca.Pin()
 	check(t, err)
 	address := s.server.Listener.Addr().String()
-	out, err := api.NewClient(certs.BootstrapTLS(pin)).Join(t.Context(), address, api.JoinRequest{TokenID: "t1", Node: cluster.Node{Name: "n4"}})
+	out, err := api.NewClient(certs.BootstrapTLS(pin, "127.0.0.1")).Join(t.Context(), address, api.JoinRequest{TokenID: "t1", Node: cluster.Node{Name: "n4"}})
 	if err != nil || out.Active != "n1" || out.GossipKey != "t1" {
 		t.Errorf("%+v, %v", out, err)
 	}
 	wrong, err := newCA(t).Pin()
 	check(t, err)
-	if _, err := api.NewClient(certs.BootstrapTLS(wrong)).Join(t.Context(), address, api.JoinRequest{Secret: "s"}); !errors.Is(err, certs.ErrWrongPin) {
+	if _, err := api.NewClient(certs.BootstrapTLS(wrong, "127.0.0.1")).Join(t.Context(), address, api.JoinRequest{Secret: "s"}); !errors.Is(err, certs.ErrWrongPin) {
 		t.Errorf("the secret was told to a cluster with another CA: %v", err)
 	}
 	s = serve(t, active(), admitter{api.Errorf(http.StatusForbidden, api.CodeToken, "the token has expired")})
 	pin, err = s.ca.Pin()
 	check(t, err)
-	_, err = api.NewClient(certs.BootstrapTLS(pin)).Join(t.Context(), s.server.Listener.Addr().String(), api.JoinRequest{})
+	_, err = api.NewClient(certs.BootstrapTLS(pin, "127.0.0.1")).Join(t.Context(), s.server.Listener.Addr().String(), api.JoinRequest{})
 	mustBe(t, err, 403, api.CodeToken)
 }
 

@@ -25,14 +25,15 @@ func NewClient(conf *tls.Config) *Client {
 }
 
 // NewMemberClient returns a client that lives long: conf is asked for each connection,
-// and told the address (IP) that is to be called.
-func NewMemberClient(conf func(host string) *tls.Config) *Client {
+// and told the address (IP) that is to be called. The client connects from own, this node's
+// address, because a Server reserves capacity for the addresses of members.
+func NewMemberClient(own string, conf func(host string) *tls.Config) *Client {
 	return newClient(&http.Transport{DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 		host, _, err := net.SplitHostPort(address)
 		if err != nil {
 			return nil, err
 		}
-		raw, err := dialer.DialContext(ctx, network, address)
+		raw, err := dialerFor(own, host).DialContext(ctx, network, address)
 		if err != nil {
 			return nil, err
 		}
@@ -48,6 +49,15 @@ func NewMemberClient(conf func(host string) *tls.Config) *Client {
 }
 
 var dialer = &net.Dialer{Timeout: 2 * time.Second, KeepAlive: 5 * time.Second}
+
+// dialerFor connects from own, unless host is of the other IP version.
+func dialerFor(own, host string) *net.Dialer {
+	d, from := *dialer, net.ParseIP(own)
+	if from != nil && (from.To4() == nil) == (net.ParseIP(host).To4() == nil) {
+		d.LocalAddr = &net.TCPAddr{IP: from}
+	}
+	return &d
+}
 
 // maxAnswer has room for the versions of some 300,000 files.
 const maxAnswer = 128 << 20

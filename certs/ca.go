@@ -37,6 +37,10 @@ const (
 var (
 	// ErrWrongPin: the CA is not the one that the join token names.
 	ErrWrongPin = errors.New("the cluster's CA is not the one that the token was made for")
+	// ErrNotManager: a joining host has reached a runner.
+	ErrNotManager = errors.New("this member is a runner and cannot let others in; give the address of a manager")
+	// ErrWrongAddress: a joining host has reached another member than the one it called.
+	ErrWrongAddress = errors.New("another member of the cluster answered")
 	// ErrNoCA: this node has no CA key, so it cannot sign.
 	ErrNoCA = errors.New("this node does not hold the CA key")
 	// ErrBadRequest: a CSR is not what a joining node may ask for.

@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"sync"
 	"time"
@@ -93,31 +94,47 @@ func (d Dir) Clients() (func(serverName string) *tls.Config, error) {
 }
 
 // BootstrapTLS is for the one connection of a node that has no certificate yet:
-// it accepts only a server whose certificate is signed by the CA with this pin.
-// The handshake fails with ErrWrongPin where the server shows another CA.
-func BootstrapTLS(pin string) *tls.Config {
-	return pinned(pin, func(*x509.Certificate) time.Time { return time.Now() })
+// it accepts only the manager at address (IP), with a certificate of the CA with this pin.
+// Otherwise the handshake fails with ErrWrongPin, ErrWrongAddress or ErrNotManager.
+func BootstrapTLS(pin, address string) *tls.Config {
+	return pinned(pin, address, func(*x509.Certificate) time.Time { return time.Now() })
 }
 
 // ClockTLS is BootstrapTLS for the question what a member's clock shows: by a clock
 // that is wrong here no certificate can be judged, so this one takes no notice of when
 // they are valid.
-func ClockTLS(pin string) *tls.Config {
-	return pinned(pin, func(shown *x509.Certificate) time.Time { return shown.NotAfter })
+func ClockTLS(pin, address string) *tls.Config {
+	return pinned(pin, address, func(shown *x509.Certificate) time.Time { return shown.NotAfter })
+}
+
+// checkManagerAt accepts a verified certificate only if it belongs to the manager at address.
+func checkManagerAt(verified *x509.Certificate, address string) error {
+	n := Peer(&tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{verified}}})
+	if !net.ParseIP(n.Address).Equal(net.ParseIP(address)) {
+		return fmt.Errorf("%w: %s, whose address is %s, not %s. The token was not sent. Give a manager's address as "+
+			"'understudy cluster nodes list' shows it", ErrWrongAddress, n.Name, n.Address, address)
+	}
+	if n.Kind != cluster.Manager {
+		return ErrNotManager
+	}
+	return nil
 }
 
 // pinned verifies what a server shows as of a time.
-func pinned(pin string, at func(shown *x509.Certificate) time.Time) *tls.Config {
+func pinned(pin, address string, at func(shown *x509.Certificate) time.Time) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		// VerifyConnection below does what Go would: the CA is not known
-		// beforehand, only its pin. The server's name is not known at all.
+		// beforehand, only its pin.
 		InsecureSkipVerify: true,
 		VerifyConnection: func(c tls.ConnectionState) error {
 			for _, ca := range c.PeerCertificates {
 				if hasPin(ca, pin) {
 					shown := c.PeerCertificates[0]
-					return verify(shown, ca, x509.ExtKeyUsageServerAuth, at(shown))
+					if err := verify(shown, ca, x509.ExtKeyUsageServerAuth, at(shown)); err != nil {
+						return err
+					}
+					return checkManagerAt(shown, address)
 				}
 			}
 			return ErrWrongPin

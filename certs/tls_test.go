@@ -85,13 +85,13 @@ func TestHandshakes(t *testing.T) {
 		{"expired server", node(ca, "n1", expired), client(node(ca, "n2", now), "n1"), "", "expired"},
 		{"expired client", node(ca, "n1", now), client(node(ca, "n2", expired), "n1"), "", "expired"},
 		{"old TLS", node(ca, "n1", now), &tls.Config{MaxVersion: tls.VersionTLS12, InsecureSkipVerify: true}, "", "protocol version"},
-		{"joining, right pin", node(ca, "n1", now), BootstrapTLS(pin), "", ""},
-		{"joining, wrong pin", node(ca, "n1", now), BootstrapTLS(foreignPin), "", ErrWrongPin.Error()},
-		{"joining, expired server", node(ca, "n1", expired), BootstrapTLS(pin), "", "expired"},
-		{"joining, server of a clock that is ahead", node(ca, "n1", ahead), BootstrapTLS(pin), "", "not yet valid"},
-		{"asking for the time, an expired server", node(ca, "n1", now.Add(-lifeOfNode-time.Minute)), ClockTLS(pin), "", ""},
-		{"asking for the time, server of a clock that is ahead", node(ca, "n1", ahead), ClockTLS(pin), "", ""},
-		{"asking for the time, wrong pin", node(ca, "n1", now), ClockTLS(foreignPin), "", ErrWrongPin.Error()},
+		{"joining, right pin", node(ca, "n1", now), BootstrapTLS(pin, "127.0.0.2"), "", ""},
+		{"joining, wrong pin", node(ca, "n1", now), BootstrapTLS(foreignPin, "127.0.0.2"), "", ErrWrongPin.Error()},
+		{"joining, expired server", node(ca, "n1", expired), BootstrapTLS(pin, "127.0.0.2"), "", "expired"},
+		{"joining, server of a clock that is ahead", node(ca, "n1", ahead), BootstrapTLS(pin, "127.0.0.2"), "", "not yet valid"},
+		{"asking for the time, an expired server", node(ca, "n1", now.Add(-lifeOfNode-time.Minute)), ClockTLS(pin, "127.0.0.2"), "", ""},
+		{"asking for the time, server of a clock that is ahead", node(ca, "n1", ahead), ClockTLS(pin, "127.0.0.2"), "", ""},
+		{"asking for the time, wrong pin", node(ca, "n1", now), ClockTLS(foreignPin, "127.0.0.2"), "", ErrWrongPin.Error()},
 	} {
 		t.Run(test.what, func(t *testing.T) {
 			server, err := test.server.ServerTLS()
@@ -119,7 +119,7 @@ func TestHandshakes(t *testing.T) {
 		real, err := ca.ca()
 		check(t, err)
 		own.Certificate = append(own.Certificate, real.Raw)
-		_, _, err = shake(t, &tls.Config{Certificates: []tls.Certificate{own}}, BootstrapTLS(pin))
+		_, _, err = shake(t, &tls.Config{Certificates: []tls.Certificate{own}}, BootstrapTLS(pin, "127.0.0.2"))
 		var unknown x509.UnknownAuthorityError
 		if !errors.As(err, &unknown) {
 			t.Errorf("error %v", err)

@@ -37,6 +37,12 @@ func NewSecret() (id, secret string) {
 	return hex.EncodeToString(b[:tokenID]), hex.EncodeToString(b[tokenID:])
 }
 
+// IsTokenID reports whether id has the form that NewSecret gives it.
+func IsTokenID(id string) bool {
+	raw, err := hex.DecodeString(id)
+	return err == nil && len(raw) == tokenID
+}
+
 // EncodeToken makes the one word that an operator carries to the joining node,
 // of what NewSecret and Dir.Pin returned.
 func EncodeToken(id, secret, pin string) (string, error) {

@@ -1,10 +1,14 @@
 package e2e
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"testing"
 
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
 )
@@ -165,4 +169,29 @@ func otherMajor(t *testing.T, g *group, n dev.NodeInfo, joins func(result)) {
 	withConfig(t, n, func(text string) string { return replaceLine(text, "bin_dir:", "  bin_dir: "+fake) }, func() {
 		joins(g.join(t, n.Name, g.token(t, "node1"), "node1"))
 	})
+}
+
+// joinWithoutToken checks that a manager looks at the token first. A stranger learns nothing about
+// the cluster, gets no certificate request verified, and cannot choose what is read from Consul.
+func (v *visitors) joinWithoutToken(t *testing.T) {
+	open := ask[struct{ ID string }](t, v.g, "node1", "token", "create").ID
+	csr, err := certs.Dir(t.TempDir()).Request("node9", "127.40.35.99")
+	if err != nil {
+		t.Fatal(err)
+	}
+	runner := func(name, address, version string) cluster.Node {
+		return cluster.Node{Name: name, Address: address, Kind: cluster.Runner, Version: version}
+	}
+	for name, r := range map[string]api.JoinRequest{
+		"a broken certificate request": {TokenID: open, Node: runner("node9", "127.40.35.99", "test"), CSR: []byte("x")},
+		"another version":              {TokenID: open, Node: runner("node9", "127.40.35.99", "v0")},
+		"a member's address":           {TokenID: open, Node: runner("node9", v.at.Address, "test")},
+		"a path as the token's ID":     {TokenID: "../../agent/self", Node: runner("node9", "127.40.35.99", "test"), CSR: csr},
+	} {
+		_, err := api.NewClient(v.nobody).Join(t.Context(), v.at.Address+":8009", r)
+		var refused *api.Error
+		if !errors.As(err, &refused) || refused.Code != api.CodeToken {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
 }

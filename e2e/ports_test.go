@@ -45,7 +45,8 @@ func TestPorts(t *testing.T) {
 			t.Run(strings.ReplaceAll(port, "/", "_"), func(t *testing.T) { v.port = port; knock(v, t) })
 		}
 	}
-	g.healthy(t, "node1", 3)
+	t.Run("a join without a token", v.joinWithoutToken)
+	t.Run("under load", v.underLoad)
 }
 
 var doorRow = regexp.MustCompile("(?m)^\\| `?([0-9]+|/[^`|]+)`? \\| ([^|]+) \\|")

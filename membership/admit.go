@@ -5,7 +5,6 @@ import (
 	"errors"
 	"log/slog"
 	"net/http"
-	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/api"
@@ -35,25 +34,31 @@ func (a Admitter) Admit(ctx context.Context, r api.JoinRequest) (reply api.JoinR
 }
 
 func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, error) {
-	view, err := a.Registry.View(ctx)
-	if err != nil {
-		return api.JoinReply{}, err
-	}
 	if a.Kind == cluster.Runner {
-		return api.JoinReply{}, api.Errorf(http.StatusConflict, api.CodeForbidden,
-			"this member is a runner and cannot let others in; give the address of a manager: %s", strings.Join(managers(view), ", "))
+		return api.JoinReply{}, api.Errorf(http.StatusConflict, api.CodeForbidden, "%v", certs.ErrNotManager)
 	}
-	if err := a.fits(view, r.Node); err != nil {
-		return api.JoinReply{}, err
+	// Anybody can call this. Look at nothing else, and tell nothing, before the secret is right.
+	if !certs.IsTokenID(r.TokenID) {
+		return api.JoinReply{}, tokenError(registry.ErrTokenUnknown)
+	}
+	matches := func(hash string) bool { return certs.SecretMatches(hash, r.Secret) }
+	if err := a.Registry.CheckSecret(ctx, r.TokenID, matches); err != nil {
+		return api.JoinReply{}, tokenError(err)
 	}
 	key, err := certs.RequestKey(r.CSR)
 	if err != nil {
 		return api.JoinReply{}, api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
 	use := registry.TokenUse{Node: r.Node.Name, Kind: r.Node.Kind, Key: key}
-	matches := func(hash string) bool { return certs.SecretMatches(hash, r.Secret) }
 	if err := a.Registry.CheckToken(ctx, r.TokenID, matches, use, time.Now()); err != nil {
 		return api.JoinReply{}, tokenError(err)
+	}
+	view, err := a.Registry.View(ctx)
+	if err != nil {
+		return api.JoinReply{}, err
+	}
+	if err := a.fits(view, r.Node); err != nil {
+		return api.JoinReply{}, err
 	}
 	admission, err := a.admission(r)
 	if err != nil {
@@ -151,14 +156,6 @@ func (a Admitter) fits(view cluster.View, n cluster.Node) error {
 		}
 	}
 	return nil
-}
-
-// managers lists the addresses of those who let others in.
-func managers(view cluster.View) (addresses []string) {
-	for _, name := range view.Managers() {
-		addresses = append(addresses, view.Nodes[name].Address)
-	}
-	return addresses
 }
 
 func nameTaken(name string) error {

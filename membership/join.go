@@ -63,6 +63,11 @@ type joining struct {
 	progress        func(string)
 }
 
+func (j *joining) contactIP() string {
+	ip, _, _ := net.SplitHostPort(j.contact)
+	return ip
+}
+
 // steps are those of the host's kind: a runner's PostgreSQL, if it has one, is not
 // the cluster's.
 func (j *joining) steps() []step {
@@ -143,7 +148,7 @@ func (j *joining) admission(ctx context.Context) error {
 	for holder, secret := range made {
 		secrets[string(holder)] = secret
 	}
-	reply, err := node.Contact(j.pin).Join(ctx, j.contact, api.JoinRequest{TokenID: j.tokenID, Secret: j.secret, CSR: csr, Node: rec.Node, Secrets: secrets})
+	reply, err := node.Contact(j.pin, j.contactIP()).Join(ctx, j.contact, api.JoinRequest{TokenID: j.tokenID, Secret: j.secret, CSR: csr, Node: rec.Node, Secrets: secrets})
 	if err != nil {
 		return err
 	}
@@ -179,7 +184,7 @@ const clockApart = 5 * time.Minute
 // clocks refuses a host whose clock is far from that of the cluster: certificates are
 // valid by it, and by it the sides of a partition are compared.
 func (j *joining) clocks(ctx context.Context) error {
-	theirs, took, err := node.Clock(j.pin).Clock(ctx, j.contact)
+	theirs, took, err := node.Clock(j.pin, j.contactIP()).Clock(ctx, j.contact)
 	if errors.Is(err, certs.ErrWrongPin) {
 		return fmt.Errorf("%w; take a token that 'understudy cluster token create' makes on a member of the very cluster", err)
 	}

@@ -169,14 +169,14 @@ func (h *Host) Peers() (*api.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return api.NewMemberClient(conf), nil
+	return api.NewMemberClient(h.Record.Node.Address, conf), nil
 }
 
-// Contact is a client for a manager that only the pin of a token vouches for.
-func Contact(pin string) *api.Client { return api.NewClient(certs.BootstrapTLS(pin)) }
+// Contact is a client for the manager at address (IP), which only the pin of a token vouches for.
+func Contact(pin, address string) *api.Client { return api.NewClient(certs.BootstrapTLS(pin, address)) }
 
 // Clock is such a client that asks what the manager's clock shows, whatever ours does.
-func Clock(pin string) *api.Client { return api.NewClient(certs.ClockTLS(pin)) }
+func Clock(pin, address string) *api.Client { return api.NewClient(certs.ClockTLS(pin, address)) }
 
 // ServerTLS is for this node's API.
 func (h *Host) ServerTLS() (*tls.Config, error) { return h.Certs.ServerTLS() }

@@ -150,8 +150,24 @@ func (c *Client) CheckToken(ctx context.Context, id string, matches func(hash st
 	return err
 }
 
+// CheckSecret returns an error that wraps ErrTokenUnknown unless the token exists and its secret
+// matches. The token may be expired or used.
+func (c *Client) CheckSecret(ctx context.Context, id string, matches func(hash string) bool) error {
+	_, _, err := c.readToken(ctx, id, matches)
+	return err
+}
+
 // admitting reads a token that lets by join.
 func (c *Client) admitting(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) (*api.KVPair, Token, error) {
+	pair, t, err := c.readToken(ctx, id, matches)
+	if err != nil {
+		return nil, t, err
+	}
+	return pair, t, t.admits(by, now)
+}
+
+// readToken reads a token whose secret matches.
+func (c *Client) readToken(ctx context.Context, id string, matches func(hash string) bool) (*api.KVPair, Token, error) {
 	var t Token
 	pair, err := c.get(ctx, prefixTokens+id)
 	if err != nil {
@@ -167,7 +183,7 @@ func (c *Client) admitting(ctx context.Context, id string, matches func(hash str
 	if !matches(t.SecretHash) {
 		return nil, t, unknown
 	}
-	return pair, t, t.admits(by, now)
+	return pair, t, nil
 }
 
 // admits says whether a token whose secret was shown lets by join at now.
