@@ -61,7 +61,7 @@ func startCommand() *urfave.Command {
 			if err := membership.Start(ctx, h, r, newProgress(c).step); err != nil {
 				return explain(err, "start", h)
 			}
-			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\nNext: 'understudy cluster token create' here, then 'understudy cluster join --token TOKEN %s' on the other hosts.\n",
+			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\nNext: 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on the other hosts.\n",
 				h.Record.Node.Name, h.Record.Info.ID, h.Record.Node.Address)
 			return nil
 		},
@@ -71,19 +71,21 @@ func startCommand() *urfave.Command {
 func joinCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "join", Usage: "make this empty host a standby, or a runner, of an existing cluster", ArgsUsage: "ADDRESS",
-		UsageText: "understudy cluster join [options] --token TOKEN ADDRESS\n\nADDRESS is the IP of any manager of the cluster; TOKEN comes from 'understudy cluster token create' there.\n\n" +
-			"example: understudy cluster join --cluster-host-ip 10.0.0.2 --cluster-node-name beta --token TOKEN 10.0.0.1\n" +
-			"         understudy cluster join --cluster-host-ip 10.0.0.4 --kind runner --token TOKEN 10.0.0.1",
+		UsageText: "understudy cluster join [options] --token-file FILE ADDRESS\n\nADDRESS is the IP of any manager of the cluster; the token comes from 'understudy cluster token create' there.\n\n" +
+			"example: understudy cluster join --cluster-host-ip 10.0.0.2 --cluster-node-name beta --token-file - 10.0.0.1\n" +
+			"         understudy cluster join --cluster-host-ip 10.0.0.4 --kind runner --token-file /root/token 10.0.0.1",
 		Flags: append(identityFlags(),
-			&urfave.StringFlag{Name: "token", Usage: "the join `TOKEN`", EnvVars: []string{"UNDERSTUDY_TOKEN"}},
+			&urfave.StringFlag{Name: "token-file", Usage: "read the join token from `FILE`; - is standard input"},
+			&urfave.StringFlag{Name: "token", Usage: "the join `TOKEN`; every user of this host can read command lines, so prefer --token-file", EnvVars: []string{"UNDERSTUDY_TOKEN"}},
 			&urfave.StringFlag{Name: "kind", Usage: "`KIND` of member: manager, or runner, which has no database (default: node.kind of understudy.yaml)"}),
 		Action: func(c *urfave.Context) error {
 			args, err := exactly(c, "ADDRESS")
 			if err != nil {
 				return err
 			}
-			if c.String("token") == "" {
-				return usagef("--token is missing: 'understudy cluster token create' on a member makes one")
+			token, err := joinToken(c)
+			if err != nil {
+				return err
 			}
 			o, err := checked(c.StringSlice("options"), true)
 			if err != nil {
@@ -93,7 +95,7 @@ func joinCommand() *urfave.Command {
 			if err != nil {
 				return err
 			}
-			r.Token, r.Contact, r.Kind = c.String("token"), args[0], cluster.Kind(c.String("kind"))
+			r.Token, r.Contact, r.Kind = token, args[0], cluster.Kind(c.String("kind"))
 			ctx, cancel := withTimeout(c)
 			defer cancel()
 			p := newProgress(c)

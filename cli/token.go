@@ -1,12 +1,15 @@
 package cli
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"io"
+	"os"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
+	"golang.org/x/term"
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
@@ -84,7 +87,64 @@ func createToken(c *urfave.Context) error {
 		Expires time.Time `json:"expires"`
 		Address string    `json:"address"`
 	}{id, word, t.Expires, m.host.Record.Node.Address}
-	return show(c, made, func(w io.Writer) { fmt.Fprintln(w, word) })
+	return show(c, made, func(w io.Writer) {
+		fmt.Fprintln(w, word)
+		fmt.Fprintf(c.App.ErrWriter, "Keep this token secret. On the new host, run this command and paste the token:\n  %s\n", joinHint(t, made.Address))
+	})
+}
+
+// joinHint is the command that uses a token.
+func joinHint(t registry.Token, manager string) string {
+	hint := "sudo understudy cluster join --cluster-host-ip IP"
+	if t.Node != "" {
+		hint += " --cluster-node-name " + t.Node
+	}
+	if t.Kind == cluster.Runner {
+		hint += " --kind runner"
+	}
+	return hint + " --token-file - " + manager
+}
+
+// joinToken returns the token that the flags of 'cluster join' give.
+func joinToken(c *urfave.Context) (string, error) {
+	token, file := c.String("token"), c.String("token-file")
+	switch {
+	case token != "" && file != "":
+		return "", usagef("--token-file cannot be combined with --token or UNDERSTUDY_TOKEN")
+	case token != "":
+		return token, nil
+	case file == "":
+		return "", usagef("--token-file is missing: 'understudy cluster token create' on a manager makes a token")
+	case file == "-":
+		return readTokenFromInput(c)
+	}
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return "", usagef("--token-file: %w", err)
+	}
+	return string(text), nil
+}
+
+// readTokenFromInput reads one line, and asks for it on a terminal. Ctrl-C interrupts it.
+func readTokenFromInput(c *urfave.Context) (string, error) {
+	if in, ok := c.App.Reader.(*os.File); ok && term.IsTerminal(int(in.Fd())) {
+		fmt.Fprint(c.App.ErrWriter, "Join token: ")
+	}
+	read := make(chan *bufio.Scanner, 1)
+	go func() {
+		lines := bufio.NewScanner(c.App.Reader)
+		lines.Scan()
+		read <- lines
+	}()
+	select {
+	case <-c.Done():
+		return "", c.Err()
+	case line := <-read:
+		if err := line.Err(); err != nil {
+			return "", fmt.Errorf("read the join token from standard input: %w", err)
+		}
+		return line.Text(), nil
+	}
 }
 
 // tokenRow is a token without its secret.

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"path/filepath"
@@ -48,6 +49,9 @@ func standIn(root string, args []string) error {
 		return err
 	}
 	defer log.Close()
+	if input, _ := io.ReadAll(os.Stdin); len(input) > 0 {
+		args = append(args, "<", string(input))
+	}
 	fmt.Fprintln(log, filepath.Base(root), strings.Join(args, " "))
 	if _, err := os.Stat(filepath.Join(dir, "fail")); err == nil && args[1] == "join" {
 		return errors.New("no disk")

@@ -180,7 +180,7 @@ func (c *Cluster) clusterStart(ctx context.Context, n Node, steps *progress) err
 	for _, o := range c.Options {
 		args = append(args, "--options", o)
 	}
-	_, err := c.command(ctx, n, steps, args...)
+	_, err := c.command(ctx, n, steps, "", args...)
 	return err
 }
 
@@ -190,7 +190,7 @@ func (c *Cluster) clusterJoin(ctx context.Context, n Node, steps *progress) erro
 	if n.runner() {
 		kind = []string{"--kind", string(n.Kind)}
 	}
-	out, err := c.command(ctx, first, nil, slices.Concat([]string{"cluster", "token", "create", "--node", n.Name, "--json"}, kind)...)
+	out, err := c.command(ctx, first, nil, "", slices.Concat([]string{"cluster", "token", "create", "--node", n.Name, "--json"}, kind)...)
 	if err != nil {
 		return err
 	}
@@ -200,28 +200,22 @@ func (c *Cluster) clusterJoin(ctx context.Context, n Node, steps *progress) erro
 	if err := json.Unmarshal(out, &created); err != nil || created.Token == "" {
 		return fmt.Errorf("create a token on %s: no token in %q", first.Name, out)
 	}
-	join := []string{"cluster", "join", "--cluster-host-ip", n.Address, "--cluster-node-name", n.Name, "--token", created.Token}
-	_, err = c.command(ctx, n, steps, slices.Concat(join, kind, []string{first.Address})...)
+	join := []string{"cluster", "join", "--cluster-host-ip", n.Address, "--cluster-node-name", n.Name, "--token-file", "-"}
+	_, err = c.command(ctx, n, steps, created.Token, slices.Concat(join, kind, []string{first.Address})...)
 	return err
 }
 
 // command runs understudy as an operator on a node would. What it prints is
 // passed on to steps as it comes, and returned. A context that ends interrupts it
 // like Ctrl-C does.
-func (c *Cluster) command(ctx context.Context, n Node, steps *progress, args ...string) ([]byte, error) {
+func (c *Cluster) command(ctx context.Context, n Node, steps *progress, input string, args ...string) ([]byte, error) {
 	command := exec.CommandContext(ctx, filepath.Join(c.Bin, "understudy"), append([]string{"--root", n.Root}, args...)...)
 	command.Cancel = func() error { return command.Process.Signal(syscall.SIGINT) }
 	command.WaitDelay = callTimeout
 	var out, problem bytes.Buffer
-	command.Stdout, command.Stderr = &out, &problem
+	command.Stdin, command.Stdout, command.Stderr = strings.NewReader(input), &out, &problem
 	if steps != nil {
-		words := append([]string{}, args...)
-		for i := range words {
-			if i > 0 && words[i-1] == "--token" {
-				words[i] = "..."
-			}
-		}
-		steps.say("%s: understudy %s", n.Name, strings.Join(words, " "))
+		steps.say("%s: understudy %s", n.Name, strings.Join(args, " "))
 		command.Stdout = io.MultiWriter(&out, steps.lines(n.Name))
 		command.Stderr = io.MultiWriter(&problem, steps.lines(n.Name))
 	}

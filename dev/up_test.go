@@ -57,7 +57,7 @@ func TestUpRunsTheOperatorsCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 	join := "node1 cluster token create --node node2 --json\n" +
-		"node2 cluster join --cluster-host-ip 127.10.4.62 --cluster-node-name node2 --token secret 127.10.4.61\n"
+		"node2 cluster join --cluster-host-ip 127.10.4.62 --cluster-node-name node2 --token-file - 127.10.4.61 < secret\n"
 	want := "node1 cluster start --cluster-host-ip 127.10.4.61 --cluster-node-name node1 --options sync_mode=strict --options priority=1\n" + join + join
 	if string(commands) != want {
 		t.Errorf("commands:\n%s\nwant:\n%s", commands, want)
@@ -90,7 +90,7 @@ func TestUpWithRunners(t *testing.T) {
 	}
 	want := "node1 cluster start --cluster-host-ip 127.61.2.11 --cluster-node-name node1\n" +
 		"node1 cluster token create --node runner1 --json --kind runner\n" +
-		"runner1 cluster join --cluster-host-ip 127.61.2.12 --cluster-node-name runner1 --token secret --kind runner 127.61.2.11\n"
+		"runner1 cluster join --cluster-host-ip 127.61.2.12 --cluster-node-name runner1 --token-file - --kind runner 127.61.2.11 < secret\n"
 	if string(commands) != want {
 		t.Errorf("commands:\n%s\nwant:\n%s", commands, want)
 	}
