@@ -114,6 +114,10 @@ func CheckAddress(s string) error {
 	if a.IsUnspecified() || a.IsMulticast() {
 		return fmt.Errorf("%s cannot be reached by other nodes", s)
 	}
+	// Addresses are compared as text, so each must have one spelling.
+	if plain := a.Unmap().WithZone("").String(); s != plain {
+		return fmt.Errorf("write the address %q as %s", s, plain)
+	}
 	return nil
 }
 
