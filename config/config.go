@@ -104,15 +104,20 @@ func Load(root string) (Config, error) {
 	if err != nil {
 		return Config{}, fmt.Errorf("read configuration: %w", err)
 	}
-	c := Defaults()
-	if err := yaml.UnmarshalWithOptions(text, &c, yaml.Strict()); err != nil {
-		return Config{}, fmt.Errorf("configuration %s: %w", file, err)
-	}
-	if err := c.check(); err != nil {
+	c, err := parse(text)
+	if err != nil {
 		return Config{}, fmt.Errorf("configuration %s: %w", file, err)
 	}
 	c.rebase(root)
 	return c, nil
+}
+
+func parse(text []byte) (Config, error) {
+	c := Defaults()
+	if err := yaml.UnmarshalWithOptions(text, &c, yaml.Strict()); err != nil {
+		return c, err
+	}
+	return c, c.check()
 }
 
 func (c *Config) check() error {
@@ -137,13 +142,19 @@ func (c *Config) check() error {
 			return fmt.Errorf("%s: %w", key, err)
 		}
 	}
+	if p := c.Postgres.Port; c.Node.Kind == cluster.Manager && (p < 1 || p > 65535) {
+		return fmt.Errorf("postgres.port: %d is not a port", p)
+	}
 	return c.checkFolders()
 }
 
 // checkFolders refuses folders that overlap each other, or what belongs to this host alone.
 func (c *Config) checkFolders() error {
 	l := Paths("/")
-	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log, c.Postgres.DataDir}
+	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log}
+	if c.Postgres.DataDir != "" {
+		taken = append(taken, filepath.Join("/", c.Postgres.DataDir))
+	}
 	for _, f := range c.Files {
 		path := cluster.FilePath(filepath.Clean(f.Path))
 		if !filepath.IsAbs(f.Path) || path == "/" {
