@@ -26,6 +26,7 @@ const prologue = `create table keyed (id int primary key, body text, big text, n
 // writes is what the losing side commits, a statement each.
 var writes = []string{
 	`insert into keyed values (11, 'it''s ] new\', null, 1.50, '{a,"b c"}', true, '2026-01-02 03:04:05.678+01')`,
+	`select pg_logical_emit_message(false, e'\nrmgr: forged\n', '')`, // pg_waldump prints it as it is
 	`update keyed set body = 'changed' where id = 1`,
 	`update keyed set id = 99 where id = 2`,
 	`delete from keyed where id = 3`,

@@ -224,6 +224,9 @@ func Changes(r io.Reader, f func(Change) error) error {
 		} else if err != nil {
 			return fmt.Errorf("read changes: %w", err)
 		}
+		if !slices.Contains([]string{Insert, Update, Delete, Truncate}, c.Op) {
+			return fmt.Errorf("read changes: change %d has the unknown operation %q", c.N, c.Op)
+		}
 		if err := f(c); err != nil {
 			return err
 		}

@@ -2,8 +2,10 @@ package divergence
 
 import (
 	"bufio"
+	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 )
 
@@ -117,14 +119,17 @@ func (c Change) SQL() string {
 
 // SQL is the value of the sequence as a statement.
 func (s Sequence) SQL() string {
-	return fmt.Sprintf("select setval('%s', %d, %t);",
-		strings.ReplaceAll(regclass(s.Schema, s.Name), "'", "''"), s.Last, s.Called)
+	name := regclass(s.Schema, s.Name)
+	return fmt.Sprintf("select setval(%s, %d, %t);", literal(&name), s.Last, s.Called)
 }
 
 // WriteSQL writes an export as statements, a transaction for each one that was
 // lost.
 func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
-	out := bufio.NewWriter(w)
+	if strings.ContainsAny(s.ID+s.Node, "\n\r") {
+		return fmt.Errorf("the export %q of %q is damaged: its name has a line break", s.ID, s.Node)
+	}
+	out := bufio.NewWriter(withoutNUL{w})
 	fmt.Fprintf(out, "-- divergence %s: what %s wrote in epoch %d after %s\n", s.ID, s.Node, s.Epoch, s.Fork)
 	var at Change
 	end := func() {
@@ -157,6 +162,17 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 		fmt.Fprintln(out, seq.SQL())
 	}
 	return out.Flush()
+}
+
+// withoutNUL refuses NUL bytes. PostgreSQL stores none, and psql drops the rest of such a line,
+// with the quote that ends a value.
+type withoutNUL struct{ w io.Writer }
+
+func (n withoutNUL) Write(p []byte) (int, error) {
+	if slices.Contains(p, 0) {
+		return 0, errors.New("the export is damaged: it has a NUL byte")
+	}
+	return n.w.Write(p)
 }
 
 // Row names the row of a change for a person: its key, or what there is of it.

@@ -74,10 +74,16 @@ type Scan struct {
 
 	at   cluster.LSN // of the current line
 	open map[uint32]*Commit
+	// unread is positive while the lines continue a logical message: see unreadOfMessage.
+	unread int
 }
 
 // Line takes the next line. Lines that are no records are passed over.
 func (s *Scan) Line(line string) error {
+	if s.unread > 0 {
+		s.unread -= len("\n") + len(line)
+		return nil
+	}
 	rest, ok := strings.CutPrefix(line, "rmgr: ")
 	if !ok {
 		return nil
@@ -93,6 +99,9 @@ func (s *Scan) Line(line string) error {
 	}
 	s.at = lsn
 	_, desc, _ := strings.Cut(rest, "desc: ")
+	if manager == "LogicalMessage" {
+		s.unread = unreadOfMessage(rest)
+	}
 	if xid == 0 && manager != "Transaction" {
 		return nil
 	}
@@ -112,6 +121,20 @@ func (s *Scan) Line(line string) error {
 		return s.transaction(xid, lsn, desc)
 	}
 	return nil
+}
+
+// unreadOfMessage returns how many bytes of a logical message, at least, follow on further lines.
+// Every user can choose the prefix of a message, and pg_waldump prints its line breaks, so those
+// lines can look like records. Only the size of the record tells where the message ends.
+//
+// The record has 43 to 62 bytes beside prefix and payload. The text has at least 22 beside them.
+// So the result stays positive inside the prefix, and is not positive at the end of the text.
+func unreadOfMessage(line string) int {
+	const slack = 62 - 22
+	_, total, _ := strings.Cut(between(line, "(rec/tot):", ","), "/")
+	size, _ := strconv.Atoi(strings.TrimSpace(total))
+	_, text, _ := strings.Cut(line, `prefix "`)
+	return size - slack - len(text)
 }
 
 func (s *Scan) tx(xid uint32) *Commit {

@@ -1,0 +1,105 @@
+package divergence
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// harmlessScript matches what psql reads as SQL, comments and \connect with quoted arguments. A
+// plain string must hold no backslash, whose meaning depends on standard_conforming_strings. psql
+// drops the rest of a line after a NUL.
+var harmlessScript = regexp.MustCompile(`^(?:` + strings.Join([]string{
+	`\n\\connect (?:-reuse-previous=on )?(?:"[^"\n\r\x00]*")+\n`,
+	`--[^\n\r\x00]*\n`,
+	`"[^"\x00]*"`,
+	` E'(?:[^'\\\x00]|''|\\\\)*'`,
+	`'[^'\\\x00]*'`,
+	`-?[0-9]`,
+	`[a-z_U&.,;=() \n]`,
+}, "|") + `)*$`)
+
+// An export comes from another host, and an operator feeds its SQL to psql. Nothing in it may
+// become a psql command.
+func FuzzExport(f *testing.F) {
+	const summary = `{"id": "d1", "node": "n1", "sequences": [{"database": "app", "schema": "s", "name": "it's", "last_value": -1}]}`
+	const row = `[{"name": "a\"\n", "type": "text", "value": "'\\"}, {"name": "b", "value": null}]`
+	for _, op := range []string{Insert, Update, Delete, Truncate} {
+		f.Add([]byte(summary), fmt.Appendf(nil, `{"n": 1, "database": "a=b", "table": "t\n", "op": %q, "old": %s, "new": %[2]s}`, op, row))
+	}
+	f.Add([]byte(`{"id": "\n\\! id"}`), []byte(``))
+	f.Add([]byte(`{"sequences": [{"name": "\\'\n\\! id\n"}]}`), []byte(``))
+	f.Add([]byte(`{}`), []byte(`{"op": "\n\\! id\n"}`))
+	f.Add([]byte(`{}`), []byte(`{"op": "insert", "new": [{"value": "\u0000"}, {"value": "\n"}, {"value": "\n\\! id\n"}]}`))
+	f.Fuzz(func(t *testing.T, summary, changes []byte) {
+		var s Summary
+		var out strings.Builder
+		if json.Unmarshal(summary, &s) != nil || WriteSQL(&out, s, bytes.NewReader(changes)) != nil {
+			return
+		}
+		if !harmlessScript.MatchString(out.String()) {
+			t.Errorf("psql may find a command in %q", &out)
+		}
+	})
+}
+
+// Names and values come out of a decoded row as they went in.
+func FuzzDecodedRow(f *testing.F) {
+	f.Add(`a: b, "c"`, `C"[d`, `it's ] x[text]:\ `)
+	f.Add("t", "new-tuple:", "unchanged-toast-datum")
+	f.Fuzz(func(t *testing.T, table, name, value string) {
+		column := fmt.Sprintf("%s[%s[]]:'%s'", quote(name), quote(table), strings.ReplaceAll(value, "'", "''"))
+		got, ok, err := ParseRow(fmt.Sprintf("table public.%s: UPDATE: old-key: %s new-tuple: %[2]s", quote(table), column))
+		columns := []Column{col(name, quote(table)+"[]", value)}
+		want := Row{Op: Update, Tables: [][2]string{{"public", table}}, Old: columns, New: columns}
+		if !ok || err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("got %+v, %v", got, err)
+		}
+		_, _, _ = ParseRow("table " + value) // must end, and not panic
+	})
+}
+
+var insertRecord = record("Heap", "7", "0/01000040", "INSERT off 2 flags 0x08, blkref #0: rel 1663/5/16384 blk 0")
+
+// A listing yields only commits that it has a line for, and none from before the fork.
+func FuzzWALListing(f *testing.F) {
+	f.Add(insertRecord + "\n" + record("Transaction", "7", "0/01000060", commit+"; subxacts: 8 9"))
+	f.Add(insertRecord + "\n" + record("Transaction", "0", "0/00000060", "COMMIT_PREPARED 7: 2026-11-21 08:25:21.820623 UTC"))
+	f.Add(record("Heap2", "7", "0/01000040", "NEW_CID rel 1663/5/1259; tid 0/13") + "\n" + record("Transaction", "7", "0/01000041", "ABORT"))
+	f.Fuzz(func(t *testing.T, listing string) {
+		s := Scan{After: 0x1000000}
+		for line := range strings.SplitSeq(listing, "\n") {
+			before := len(s.Commits)
+			if s.Line(line) != nil {
+				return
+			}
+			for _, c := range s.Commits[before:] {
+				if c.LSN < s.After || !strings.Contains(line, "COMMIT") || c.XIDs()[0] != c.XID || s.open[c.XID] != nil {
+					t.Errorf("%q yields %+v", line, c)
+				}
+			}
+		}
+	})
+}
+
+// Every user of the database can call pg_logical_emit_message, and pg_waldump prints the prefix as
+// it is. No prefix may hide the transaction of somebody else, or stop the export.
+func FuzzWALMessage(f *testing.F) {
+	f.Add("app", []byte("payload"), uint8(0))
+	f.Add("\nrmgr: broken", []byte{}, uint8(11))
+	f.Add(`x"; payload (0 bytes): `+"\n"+record("Transaction", "7", "0/01000050", "ABORT")+"\n", []byte{}, uint8(0))
+	f.Fuzz(func(t *testing.T, prefix string, payload []byte, optionalHeaders uint8) {
+		size := 51 + int(optionalHeaders%12) + len(prefix) + len(payload)
+		message := fmt.Sprintf("rmgr: LogicalMessage len (rec/tot): %6d/%6[1]d, tx: 8, lsn: 0/01000048, prev 0/01000040, "+
+			`desc: MESSAGE transactional, prefix "%s"; payload (%d bytes): % X`, size, prefix, len(payload), payload)
+		listing := insertRecord + "\n" + message + "\n" + record("Transaction", "7", "0/01000060", commit)
+		s := scanOf(t, 0x1000000, strings.Split(listing, "\n")...)
+		if len(s.Commits) != 1 || !s.Commits[0].ChangesRows() {
+			t.Errorf("the commits are %+v", s.Commits)
+		}
+	})
+}
