@@ -13,7 +13,7 @@ export PATH := $(BIN):$(PATH)
 
 PROGRAMS := understudy check-runner handler-runner consul-watcher file-sync postgres-helper
 
-.PHONY: help setup build package test e2e lab vet sim sim-files sim-mutants demo bench bench-rejoin chaos clean
+.PHONY: help setup build package test e2e lab vet fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -72,6 +72,13 @@ sim-files: ## play FILE_SEEDS=n seeds in the simulator for files, from FIRST=n o
 MUTANT_SEEDS ?= 100000
 sim-mutants: ## switch off one safety measure after the other: the simulator must notice
 	$(GO) test -tags $(TAGS) -v -timeout 12h -run '^TestMutants$$' ./handlerrunner -sim.mutants=$(MUTANT_SEEDS)
+
+FUZZTIME ?= 10s
+fuzz: ## run each fuzz test for FUZZTIME=10s; commit the inputs that it saves under testdata/fuzz
+	@grep -rEo --include='*_test.go' '^func Fuzz\w+' . | while IFS=': ' read -r file _ name; do \
+		echo "$$name"; \
+		$(GO) test -tags $(TAGS) -run '^$$' -fuzz "^$$name\$$" -fuzztime $(FUZZTIME) -fuzzminimizetime 2s -parallel $(JOBS) $$(dirname $$file) || exit; \
+	done
 
 vet:
 	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { gofmt -l $$(git ls-files '*.go'); echo 'gofmt is not satisfied'; exit 1; }
