@@ -43,7 +43,7 @@ func TestApply(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b, fork := newRivals(t, "127.62.4.1")
-	a.writeAll(t, writes[:12])
+	a.writeAll(t, writes[:13])
 	want := a.tables(t)
 	a.Kill(t)
 	dir := filepath.Join(t.TempDir(), "divergence")
