@@ -73,16 +73,18 @@ MUTANT_SEEDS ?= 100000
 sim-mutants: ## switch off one safety measure after the other: the simulator must notice
 	$(GO) test -tags $(TAGS) -v -timeout 12h -run '^TestMutants$$' ./handlerrunner -sim.mutants=$(MUTANT_SEEDS)
 
-FUZZTIME ?= 10s
-fuzz: ## run each fuzz test for FUZZTIME=10s; commit the inputs that it saves under testdata/fuzz
+FUZZTIME ?= 50000x
+fuzz: ## run each fuzz test for FUZZTIME=50000x (inputs) or 10m; commit the failing inputs that it saves in testdata/fuzz
 	@grep -rEo --include='*_test.go' '^func Fuzz\w+' . | while IFS=': ' read -r file _ name; do \
 		echo "$$name"; \
-		$(GO) test -tags $(TAGS) -run '^$$' -fuzz "^$$name\$$" -fuzztime $(FUZZTIME) -fuzzminimizetime 2s -parallel $(JOBS) $$(dirname $$file) || exit; \
+		$(GO) test -tags $(TAGS) -run '^$$' -fuzz "^$$name\$$" -fuzztime $(FUZZTIME) -fuzzminimizetime 100x -parallel $(JOBS) $$(dirname $$file) || exit; \
 	done
 
-vet:
+vet: ## gofmt, go vet, and the linters of .golangci.yml
+	@packaging/setup lint
 	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { gofmt -l $$(git ls-files '*.go'); echo 'gofmt is not satisfied'; exit 1; }
 	$(GO) vet -tags $(TAGS) $(PACKAGES)
+	$(BIN)/golangci-lint run $(PACKAGES)
 
 demo: build ## a three-node cluster on this machine, failed over twice, with its timeline
 	@$(BIN)/understudy dev demo

@@ -15,7 +15,7 @@ import (
 )
 
 // lend gathers what the machines have of this host, because they have no way to the
-// network: the repository, Go and its modules, and Consul and nfpm, which take minutes
+// network: the repository, Go and its modules, and the tools, which take minutes
 // to build. What Go has built here it need not build again. The notes application is
 // the operator's own.
 func (h *Hosts) lend(ctx context.Context) error {
@@ -42,7 +42,10 @@ func (h *Hosts) lend(ctx context.Context) error {
 		{Host: env.GOMODCACHE, Inside: home + "/go/pkg/mod"},
 		{Host: env.GOCACHE, Inside: home + "/.cache/go-build", Over: true},
 	}
-	for program, inside := range map[string]string{"consul": "/usr/local/bin/consul", "nfpm": "/usr/local/bin/nfpm", "notes": "/usr/bin/notes"} {
+	for program, inside := range map[string]string{
+		"consul": "/usr/local/bin/consul", "nfpm": "/usr/local/bin/nfpm",
+		"golangci-lint": "/usr/local/bin/golangci-lint", "notes": "/usr/bin/notes",
+	} {
 		file, err := filepath.EvalSymlinks(filepath.Join(tree, "bin", program))
 		if err != nil {
 			return fmt.Errorf("%w: 'make build' and 'packaging/setup test' make it", err)

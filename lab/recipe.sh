@@ -4,9 +4,9 @@ set -euo pipefail
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
 mount -t proc proc /proc
 
-# Consul and nfpm are lent by the host that the machine runs on, and Go too.
+# Consul, nfpm and golangci-lint are lent by the host that the machine runs on, and Go too.
 install -d bin
-printf '#!/bin/sh\n' | tee bin/consul >bin/nfpm
+printf '#!/bin/sh\n' | tee bin/consul bin/golangci-lint >bin/nfpm
 chmod +x bin/*
 packaging/setup test
 # What the package of understudy depends on and recommends.

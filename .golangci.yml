@@ -1,0 +1,48 @@
+# Run by "make vet". Every exception has its reason beside it.
+version: "2"
+
+run:
+  tests: false # tests attack the product on purpose
+  build-tags: [noquic]
+  allow-parallel-runners: true
+
+linters:
+  default: none
+  enable:
+    - gosec
+
+  settings:
+    gosec:
+      excludes:
+        # Unchecked errors. These are calls such as Close on a path that has failed already.
+        - G104
+        # Integer conversions. Ours are of LSNs, timelines, ports and sizes. None gives an index or
+        # the size of an allocation.
+        - G115
+        # Files opened by a variable name. Every path derives from understudy.yaml or from --root.
+        # Names from other hosts pass divergence.CheckID or filesync/tree.
+        - G304
+      config:
+        G301: "0755" # the daemons run as several users, and secrets have modes of their own
+        G302: "0660" # the group understudy shares the log and the exports
+
+  exclusions:
+    paths:
+      # Test tools, dev mode and the example. None of them runs on a member of a real cluster.
+      - ^(chaos|dev|docs|example|hosts|lab)/
+      - ^(haproxy/haproxytest|packaging/generate|pgrepl/pgtest|registry/registrytest)/
+      - ^services/supervisor/
+    rules:
+      # InsecureSkipVerify. VerifyConnection verifies instead, because the CAs change at run time.
+      - path: ^(certs|filesync)/tls\.go$
+        text: ^G402
+      # math/rand. A folder's ID and the jitter of a timer are no secrets.
+      - path: ^(filesync/folder|watcher/watcher)\.go$
+        text: ^G404
+      # Runs PostgreSQL's programs from postgres.bin_dir, without a shell.
+      - path: ^pgrepl/internal/command/command\.go$
+        text: ^G204
+
+issues:
+  max-issues-per-linter: 0
+  max-same-issues: 0
