@@ -15,6 +15,7 @@ import (
 const (
 	maxPerSource = 256
 	maxStrangers = 1024 // from all addresses that belong to no member
+	maxClosing   = 128  // replaced, and not closed yet
 )
 
 // work is something that a caller can ask for without a certificate.
@@ -57,6 +58,7 @@ type limitListener struct {
 	net.Listener
 	isMember func(netip.Addr) bool
 	shared   budget
+	closing  chan struct{}
 
 	mu        sync.Mutex // also guards source.conns and limitedConn.source
 	sources   map[sourceID]*source
@@ -64,7 +66,10 @@ type limitListener struct {
 }
 
 func newLimitListener(l net.Listener, isMember func(netip.Addr) bool) *limitListener {
-	return &limitListener{Listener: l, isMember: isMember, shared: newBudget(), sources: map[sourceID]*source{}}
+	return &limitListener{
+		Listener: l, isMember: isMember, shared: newBudget(),
+		closing: make(chan struct{}, maxClosing), sources: map[sourceID]*source{},
+	}
 }
 
 // Accept implements net.Listener.
@@ -92,7 +97,12 @@ func (l *limitListener) assign(c *limitedConn, id sourceID, stranger bool) {
 	}
 	l.mu.Unlock()
 	if surplus != nil {
-		surplus.Close()
+		// Close waits for the connection's reader. New callers must not wait for that.
+		l.closing <- struct{}{}
+		go func() {
+			surplus.Close()
+			<-l.closing
+		}()
 	}
 }
 
@@ -140,6 +150,7 @@ func (l *limitListener) surplus(grown *source) *limitedConn {
 		}
 	}
 	oldest := loser.conns[0]
+	oldest.cancel() // keeps assign from counting it again
 	l.remove(oldest)
 	return oldest
 }

@@ -53,7 +53,7 @@ func (v *visitors) underLoad(t *testing.T) {
 	t.Logf("%d connections; handler-runner had up to %d open files and used %s of processor time",
 		connected.Load(), mostFiles, processorTime(t, pid)-cpu)
 	// A listing is no snapshot, but descriptors are reused, so it cannot exceed the peak.
-	if mostFiles > 2*1024+256 {
+	if mostFiles > 2*(1024+128)+128 { // the limits of both ports, and its own files
 		t.Errorf("handler-runner had %d open files", mostFiles)
 	}
 	if after := v.g.healthy(t, "node1", 3); after.Epoch != before.Epoch || after.Active != before.Active {
@@ -107,7 +107,7 @@ func (v *visitors) attackers(i int) []attacker {
 var largeChunk = strings.Repeat(" ", 64<<10)
 
 func (a attacker) run(ctx context.Context, delay time.Duration, connected *atomic.Int64) {
-	for ; pass(ctx, delay); delay = 2 * time.Second {
+	for ; pass(ctx, delay); delay = 4 * time.Second {
 		conn, err := dialerFrom(a.from).DialContext(ctx, "tcp", a.to)
 		if err != nil {
 			continue
