@@ -28,7 +28,7 @@ func clientOf(t *testing.T, d certs.Dir) *api.Client {
 	t.Helper()
 	conf, err := d.Clients()
 	check(t, err)
-	return api.NewMemberClient(conf)
+	return api.NewMemberClient("", conf)
 }
 
 // Until its first view arrives, a new member cannot tell members from removed nodes.
