@@ -220,9 +220,8 @@ func parseCSR(csrPEM []byte) (*x509.CertificateRequest, error) {
 
 // Sign makes the certificate of the node name at ip, as PEM, of a CSR that asks
 // for exactly that. What a certificate says is decided here, not in the CSR: that
-// of a runner lets it be neither a server of Consul nor a standby, which knows
-// managers by a subject that is their name alone. The errors wrap ErrBadRequest,
-// or ErrNoCA on a node without the CA key.
+// of a runner bears OU=runner, and lacks the name of Consul's servers. The errors wrap
+// ErrBadRequest, or ErrNoCA on a node without the CA key.
 func (d Dir) Sign(csrPEM []byte, name, ip string, kind cluster.Kind) ([]byte, error) {
 	return d.sign(csrPEM, name, ip, kind, time.Now())
 }
@@ -243,6 +242,25 @@ func (d Dir) sign(csrPEM []byte, name, ip string, kind cluster.Kind, now time.Ti
 	if err := asksOnlyFor(csr, name, addr); err != nil {
 		return nil, err
 	}
+	subject, hosts := pkix.Name{CommonName: name}, []string{name, "localhost"}
+	if kind == cluster.Manager {
+		hosts = append(hosts, consulServer)
+	} else {
+		subject.OrganizationalUnit = []string{string(kind)}
+	}
+	return issue(ca, caKey, leaf{subject, hosts, addr, csr.PublicKey}, now)
+}
+
+// leaf is what a certificate says about its holder.
+type leaf struct {
+	subject pkix.Name
+	hosts   []string
+	addr    net.IP
+	key     crypto.PublicKey
+}
+
+// issue signs a certificate for servers and clients, and returns it as PEM.
+func issue(ca *x509.Certificate, caKey crypto.Signer, l leaf, now time.Time) ([]byte, error) {
 	serial, err := serialNumber()
 	if err != nil {
 		return nil, err
@@ -251,29 +269,23 @@ func (d Dir) sign(csrPEM []byte, name, ip string, kind cluster.Kind, now time.Ti
 	if end.After(ca.NotAfter) {
 		end = ca.NotAfter
 	}
-	ips := []net.IP{addr}
-	if loopback := net.IPv4(127, 0, 0, 1); !addr.Equal(loopback) {
+	ips := []net.IP{l.addr}
+	if loopback := net.IPv4(127, 0, 0, 1); !l.addr.Equal(loopback) {
 		ips = append(ips, loopback)
-	}
-	subject, hosts := pkix.Name{CommonName: name}, []string{name, "localhost"}
-	if kind == cluster.Manager {
-		hosts = append(hosts, consulServer)
-	} else {
-		subject.OrganizationalUnit = []string{string(kind)}
 	}
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 		SerialNumber:          serial,
-		Subject:               subject,
+		Subject:               l.subject,
 		NotBefore:             now.Add(-backdate),
 		NotAfter:              end,
 		BasicConstraintsValid: true,
 		KeyUsage:              x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-		DNSNames:              hosts,
+		DNSNames:              l.hosts,
 		IPAddresses:           ips,
-	}, ca, csr.PublicKey, caKey)
+	}, ca, l.key, caKey)
 	if err != nil {
-		return nil, fmt.Errorf("sign certificate of %s: %w", name, err)
+		return nil, fmt.Errorf("sign certificate of %s: %w", l.subject.CommonName, err)
 	}
 	return encodePEM(blockCert, der), nil
 }

@@ -117,6 +117,9 @@ func pinned(pin string, at func(shown *x509.Certificate) time.Time) *tls.Config 
 			for _, ca := range c.PeerCertificates {
 				if hasPin(ca, pin) {
 					shown := c.PeerCertificates[0]
+					if isPostgres(shown) {
+						return errPostgresCert
+					}
 					return verify(shown, ca, x509.ExtKeyUsageServerAuth, at(shown))
 				}
 			}
@@ -126,12 +129,15 @@ func pinned(pin string, at func(shown *x509.Certificate) time.Time) *tls.Config 
 }
 
 // Peer returns the name, address and kind in the verified certificate of the other side of a
-// connection. Without such a certificate, they are empty.
+// connection. They are empty unless that is the certificate of a node.
 func Peer(c *tls.ConnectionState) cluster.Node {
 	if c == nil || len(c.VerifiedChains) == 0 || len(c.VerifiedChains[0]) == 0 {
 		return cluster.Node{}
 	}
 	cert := c.VerifiedChains[0][0]
+	if isPostgres(cert) {
+		return cluster.Node{}
+	}
 	n := cluster.Node{Name: cert.Subject.CommonName, Kind: cluster.Manager}
 	if len(cert.Subject.OrganizationalUnit) > 0 {
 		n.Kind = cluster.Runner

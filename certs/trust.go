@@ -225,6 +225,9 @@ func (t *trusted) verify(c tls.ConnectionState, server string) error {
 	if len(c.PeerCertificates) == 0 {
 		return errors.New("no certificate shown")
 	}
+	if isPostgres(c.PeerCertificates[0]) {
+		return errPostgresCert
+	}
 	between := x509.NewCertPool()
 	for _, ca := range c.PeerCertificates[1:] {
 		between.AddCert(ca)

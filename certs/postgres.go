@@ -1,0 +1,44 @@
+package certs
+
+import (
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+)
+
+// postgresUnit is the organizational unit in the certificate of a PostgreSQL server. Every
+// database superuser can read that server's key, so the certificate must not pass for a node's.
+const postgresUnit = "postgres"
+
+var errPostgresCert = errors.New("the server shows a certificate of PostgreSQL, not of a node")
+
+func isPostgres(cert *x509.Certificate) bool {
+	return slices.Contains(cert.Subject.OrganizationalUnit, postgresUnit)
+}
+
+// IssuePostgres makes a new key and certificate for the PostgreSQL of the manager name at ip. It
+// returns them as one PEM text and stores nothing. The error wraps ErrNoCA on a runner.
+func (d Dir) IssuePostgres(name, ip string) ([]byte, error) {
+	now := time.Now()
+	ca, caKey, err := d.authority(now)
+	if err != nil {
+		return nil, fmt.Errorf("sign certificate of PostgreSQL: %w", err)
+	}
+	addr, err := checkIdentity(name, ip)
+	if err != nil {
+		return nil, fmt.Errorf("sign certificate of PostgreSQL: %w", err)
+	}
+	key, keyPEM, err := newKey()
+	if err != nil {
+		return nil, err
+	}
+	subject := pkix.Name{CommonName: name, OrganizationalUnit: []string{postgresUnit}}
+	cert, err := issue(ca, caKey, leaf{subject, []string{name, "localhost"}, addr, key.Public()}, now)
+	if err != nil {
+		return nil, err
+	}
+	return append(keyPEM, cert...), nil
+}

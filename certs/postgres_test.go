@@ -1,0 +1,43 @@
+package certs
+
+import (
+	"crypto/tls"
+	"encoding/pem"
+	"errors"
+	"testing"
+	"time"
+)
+
+// A database superuser can read PostgreSQL's key. With it, nobody can call a node as a member, or
+// pose as a node to a member or to a host that joins.
+func TestPostgresIsNoNode(t *testing.T) {
+	ca := newCA(t)
+	text, err := ca.IssuePostgres("n1", "127.0.0.2")
+	check(t, err)
+	stolen, err := tls.X509KeyPair(text, text)
+	check(t, err)
+	member := joined(t, ca, "n2", "127.0.0.3", time.Now())
+
+	server, err := member.ServerTLS()
+	check(t, err)
+	thief := &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{stolen}}
+	if name, _, err := shake(t, server, thief); name != "" || err != nil {
+		t.Errorf("the caller passes for %q; %v", name, err)
+	}
+
+	caPEM, err := ca.CA()
+	check(t, err)
+	block, _ := pem.Decode(caPEM)
+	stolen.Certificate = append(stolen.Certificate, block.Bytes)
+	impostor := &tls.Config{Certificates: []tls.Certificate{stolen}}
+	client, err := member.ClientTLS("127.0.0.2")
+	check(t, err)
+	if _, _, err := shake(t, impostor, client); !errors.Is(err, errPostgresCert) {
+		t.Errorf("a member calls the impostor: %v", err)
+	}
+	pin, err := ca.Pin()
+	check(t, err)
+	if _, _, err := shake(t, impostor, BootstrapTLS(pin)); !errors.Is(err, errPostgresCert) {
+		t.Errorf("a host joins at the impostor: %v", err)
+	}
+}
