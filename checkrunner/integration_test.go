@@ -66,18 +66,21 @@ var (
 func newPrimary(ctx context.Context, t *testing.T, name, address string) (*pgtest.Instance, *pgrepl.Server) {
 	t.Helper()
 	i := pgtest.New(t, address)
-	pgtest.NewCA(t).Issue(t, i.SSLDir, name, address)
 	s, err := pgrepl.New(pgrepl.Config{BinDir: pgtest.BinDir, DataDir: i.DataDir, ConfigFile: i.ConfigFile, Port: i.Port,
-		Address: address, SocketDir: i.SocketDir, SystemUser: i.SystemUser, NodeName: name, SSLDir: i.SSLDir,
+		Address: address, SocketDir: i.SocketDir, SystemUser: i.SystemUser, NodeName: name,
 		Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(s.Close)
+	ca := pgtest.NewCA(t)
+	certify := func(ctx context.Context) error {
+		return s.InstallCertificates(ctx, ca.PEM(), ca.Issue(t, name, address, "postgres"))
+	}
 	promote := func(ctx context.Context) error { _, err := s.Promote(ctx); return err }
 	start := func(context.Context) error { i.Start(t); return nil }
 	boot := func(context.Context) error { return pgrepl.PrepareBoot(i.DataDir) }
-	for n, step := range []func(context.Context) error{s.Prepare, s.EnsureRoles, boot, start, promote} {
+	for n, step := range []func(context.Context) error{certify, s.Prepare, s.EnsureRoles, boot, start, promote} {
 		if err := step(ctx); err != nil {
 			t.Fatalf("step %d: %v", n, err)
 		}

@@ -157,12 +157,7 @@ func rotateCerts(c *urfave.Context) error {
 	}
 	defer m.close()
 	if c.Bool("ca") {
-		say := func(line string) { fmt.Fprintln(out(c), line) }
-		if err := (membership.Succession{Host: m.host, Peers: m.peers, View: m.view, Say: say}).Run(ctx); err != nil {
-			return err
-		}
-		say("The cluster has a new CA. Join tokens that were made before are good no more.")
-		return nil
+		return m.replaceCA(ctx, c)
 	}
 	view, err := m.view(ctx)
 	if err != nil {
@@ -189,6 +184,16 @@ func rotateCerts(c *urfave.Context) error {
 	return errors.Join(failed...)
 }
 
+// replaceCA gives the cluster a new CA.
+func (m *member) replaceCA(ctx context.Context, c *urfave.Context) error {
+	say := func(line string) { fmt.Fprintln(out(c), line) }
+	if err := (membership.Succession{Host: m.host, Peers: m.peers, View: m.view, Say: say}).Run(ctx); err != nil {
+		return err
+	}
+	say("The cluster has a new CA. Join tokens that were made before are good no more.")
+	return nil
+}
+
 // rotateGossip replaces the key of Consul's gossip on all members.
 func rotateGossip(ctx context.Context, c *urfave.Context) error {
 	m, err := openManager(c)
@@ -196,6 +201,10 @@ func rotateGossip(ctx context.Context, c *urfave.Context) error {
 		return err
 	}
 	defer m.close()
+	return m.replaceGossipKey(ctx, c)
+}
+
+func (m *member) replaceGossipKey(ctx context.Context, c *urfave.Context) error {
 	view, err := m.view(ctx)
 	if err != nil {
 		return err
@@ -218,7 +227,7 @@ func revive(ctx context.Context, c *urfave.Context) error {
 		return err
 	}
 	switch {
-	case !h.Record.Member:
+	case !h.Record.Member, h.Record.Removed:
 		return node.ErrNotMember
 	case h.Record.Node.Kind == cluster.Runner:
 		return fmt.Errorf("%s is a runner, and does not hold the key of the CA: remove it, and let it join again", h.Record.Node.Name)
@@ -228,7 +237,7 @@ func revive(ctx context.Context, c *urfave.Context) error {
 		return err
 	}
 	defer pg.Close()
-	now, err := membership.Renewal{Host: h, Uses: []func(context.Context) error{pg.InstallCertificates, membership.RestartConsul(h)}}.Renew(ctx)
+	now, err := membership.Renewal{Host: h, Uses: []func(context.Context) error{membership.CertifyPostgres(h, pg), membership.RestartConsul(h)}}.Renew(ctx)
 	if err != nil {
 		return err
 	}

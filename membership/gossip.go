@@ -37,8 +37,11 @@ func (r GossipRotation) Rotate(ctx context.Context, view cluster.View, show Prog
 		{"use it", func(ctx context.Context) error { return r.Registry.UseGossipKey(ctx, key) }},
 		{"take the old one away", func(ctx context.Context) error { return r.Registry.KeepGossipKey(ctx, key) }},
 	}, show)
+	if err == nil {
+		err = r.onlyMembers(ctx, view) // an agent may have joined meanwhile
+	}
 	switch {
-	case errors.Is(err, ErrAway):
+	case errors.Is(err, ErrAway), errors.Is(err, errStranger):
 		return fmt.Errorf("replace the gossip key: %w", err)
 	case err != nil:
 		return fmt.Errorf("replace the gossip key: %w; the former one is understood as long as it was not taken away everywhere: repeat the command", err)
@@ -60,6 +63,22 @@ func (r GossipRotation) allThere(ctx context.Context, view cluster.View) error {
 	}
 	if len(away) > 0 {
 		return fmt.Errorf("%w: %s; bring it up, or take it out with 'understudy cluster nodes remove', and repeat the command", ErrAway, strings.Join(away, ", "))
+	}
+	return r.onlyMembers(ctx, view)
+}
+
+var errStranger = errors.New("a Consul agent that is not a member would learn the new key")
+
+// onlyMembers refuses while another agent takes part in gossip, which carries the new key.
+func (r GossipRotation) onlyMembers(ctx context.Context, view cluster.View) error {
+	alive, err := registry.RetryRead(ctx, r.Registry.AliveMembers)
+	if err != nil {
+		return err
+	}
+	for _, name := range alive {
+		if _, member := view.Nodes[name]; !member {
+			return fmt.Errorf("%w: %s; stop it or block its host in the firewall, and repeat the command", errStranger, name)
+		}
 	}
 	return nil
 }

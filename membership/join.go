@@ -222,6 +222,9 @@ func (j *joining) postgres(ctx context.Context) error {
 	if err := guard(j.h); err != nil {
 		return err
 	}
+	if err := CertifyPostgres(j.h, pg)(ctx); err != nil {
+		return err
+	}
 	if err := pg.Prepare(ctx); err != nil {
 		return err
 	}
@@ -259,7 +262,7 @@ func (j *joining) clone(ctx context.Context) error {
 	}
 	if err := retry(ctx, time.Minute, func(ctx context.Context) error {
 		return pg.Clone(ctx, j.h.Upstream(active), j.progress)
-	}, slotBusy); err != nil {
+	}, func(err error) bool { return slotBusy(err) || notAllowedYet(err) }); err != nil {
 		return err
 	}
 	return j.h.Units().Start(ctx, j.h.Config.Postgres.Unit)
@@ -269,4 +272,10 @@ func (j *joining) clone(ctx context.Context) error {
 // clone of an attempt that was killed. It falls free when that is noticed there.
 func slotBusy(err error) bool {
 	return strings.Contains(err.Error(), "replication slot") && strings.Contains(err.Error(), "is active for PID")
+}
+
+// notAllowedYet reports whether the active node's PostgreSQL has yet to learn of this manager.
+// handler-runner tells it when the new member appears in its view.
+func notAllowedYet(err error) bool {
+	return strings.Contains(err.Error(), "SQLSTATE 28000") // invalid authorization
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"time"
 
@@ -173,17 +174,29 @@ func (r Removal) expel(ctx context.Context, name string) error {
 	return r.Registry.RemovePeer(ctx, name)
 }
 
+// WaitUntilGone gives a removed node time to leave Consul's gossip, so that it is not locked out
+// in the middle of its departure. A node that stays is no error.
+func (r Removal) WaitUntilGone(ctx context.Context, name string) {
+	ctx, cancel := context.WithTimeout(ctx, withdrawWithin)
+	defer cancel()
+	_ = await(ctx, func(ctx context.Context) (bool, string) {
+		alive, err := r.Registry.AliveMembers(ctx)
+		return err == nil && !slices.Contains(alive, name), ""
+	})
+}
+
 // Depart is the removed node's own part: it leaves Consul gracefully, so that it
 // counts for no majority any more, and stops PostgreSQL and the daemons for good but
-// handler-runner, which goes on telling that the node was removed. The database
-// stays as it is. It may be repeated.
+// handler-runner, which goes on telling that the node was removed. It deletes the node's
+// keys; Consul's unit deletes Consul's data. The database stays as it is. It may be repeated.
 //
 // The units stay enabled, because only root may change that. A mark in whose presence
 // they do not start keeps them down.
 func Depart(ctx context.Context, h *node.Host, reg *registry.Client) error {
 	if h.Record.Removed {
-		return nil
+		return h.DeleteKeys()
 	}
+	deletePostgresKey(ctx, h)
 	if err := statefile.WriteText(h.Layout.Removed(), nil, 0o644); err != nil {
 		return err
 	}
@@ -215,5 +228,16 @@ func Depart(ctx context.Context, h *node.Host, reg *registry.Client) error {
 		return err
 	}
 	h.Record.Removed = true
-	return nil
+	return h.DeleteKeys() // last, because handler-runner needs them to start until then
+}
+
+// deletePostgresKey must run before the mark is written, which keeps postgres-helper from starting.
+// A failure does not hold up the departure: the other managers refuse that key by now.
+func deletePostgresKey(ctx context.Context, h *node.Host) {
+	if _, err := os.Stat(h.Layout.Removed()); err == nil || h.Record.Node.Kind != cluster.Manager {
+		return
+	}
+	if err := h.Helper().DeleteKey(ctx); err != nil {
+		h.Log.Warn("PostgreSQL keeps its key until 'understudy cluster teardown'", "error", err)
+	}
 }

@@ -108,6 +108,27 @@ func RestartConsul(h *node.Host) func(context.Context) error {
 	}
 }
 
+// CertificateInstaller is PostgreSQL, directly or through postgres-helper.
+type CertificateInstaller interface {
+	InstallCertificates(ctx context.Context, cas, pair []byte) error
+}
+
+// CertifyPostgres gives a manager's PostgreSQL the CAs of the node, and a new key and certificate
+// of its own.
+func CertifyPostgres(h *node.Host, pg CertificateInstaller) func(context.Context) error {
+	return func(ctx context.Context) error {
+		pair, err := h.Certs.IssuePostgres(h.Record.Node.Name, h.Record.Node.Address)
+		if err != nil {
+			return err
+		}
+		cas, err := h.Certs.CA()
+		if err != nil {
+			return err
+		}
+		return pg.InstallCertificates(ctx, cas, pair)
+	}
+}
+
 // RecordCertificate tells the cluster of the certificate that this node has.
 func RecordCertificate(h *node.Host, reg *registry.Client) func(context.Context) error {
 	return func(ctx context.Context) error {

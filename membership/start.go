@@ -118,6 +118,9 @@ func (s starting) postgres(ctx context.Context) error {
 			return err
 		}
 	}
+	if err := CertifyPostgres(s.h, pg)(ctx); err != nil {
+		return err
+	}
 	if err := pg.Prepare(ctx); err != nil {
 		return err
 	}

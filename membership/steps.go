@@ -163,14 +163,14 @@ func forget(ctx context.Context, h *node.Host) error {
 	}
 	sync := h.Layout.FileSync() // but for the versions that it keeps
 	for _, old := range []string{
-		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.ConsulConfig(), h.Layout.Handler(), h.Layout.Known(),
+		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.Operator(), h.Layout.Handler(), h.Layout.Known(),
 		filepath.Join(sync, "index"), filepath.Join(sync, "folders"),
 	} {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("forget the former cluster: %w", err)
 		}
 	}
-	if err := h.ForgetSecrets(); err != nil {
+	if err := h.DeleteKeys(); err != nil {
 		return err
 	}
 	h.Record = node.Record{}

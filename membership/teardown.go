@@ -134,16 +134,14 @@ func giveBack(ctx context.Context, h *node.Host) error {
 // what is kept.
 func sweep(h *node.Host) error {
 	l := h.Layout
-	// The folder is the package's, with an owner and a mode that the next cluster needs.
-	secrets, err := filepath.Glob(filepath.Join(l.SSL, "*"))
-	if err != nil {
+	if err := h.DeleteKeys(); err != nil {
 		return err
 	}
-	for _, old := range append(secrets,
-		l.ConsulData(), l.ConsulConfig(), l.Handler(), l.Handler()+".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(), l.Operator(),
+	for _, old := range []string{
+		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(), l.Operator(),
 		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"),
 		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Lease(), // the helper's socket is systemd's
-	) {
+	} {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("delete %s: %w", old, err)
 		}

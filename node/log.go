@@ -23,8 +23,8 @@ func (h *Host) logger() *slog.Logger {
 	return slog.New(out)
 }
 
-// logFile is cluster.log, or nil where it cannot be written. All daemons append to
-// it, as users of one group.
+// logFile is cluster.log, or nil where it cannot be written. That is so for postgres-helper on a
+// real host, because PostgreSQL's user is not in the group understudy.
 func (h *Host) logFile() io.Writer {
 	if err := os.MkdirAll(h.Layout.Log, 0o755); err != nil {
 		return nil

@@ -125,7 +125,7 @@ func (h *Host) Postgres() (*pgrepl.Server, error) {
 	c, n := h.Config.Postgres, h.Record.Node
 	return pgrepl.New(pgrepl.Config{
 		BinDir: c.BinDir, DataDir: c.DataDir, ConfigFile: c.ConfigFile, Port: c.Port, Address: n.Address,
-		SocketDir: h.SocketDir(), SystemUser: c.User, NodeName: n.Name, SSLDir: h.Layout.SSL,
+		SocketDir: h.SocketDir(), SystemUser: c.User, NodeName: n.Name,
 		Parameters: c.Parameters, Logger: h.Log,
 	})
 }

@@ -53,11 +53,17 @@ func (h *Host) MakeSecrets() (registry.Secrets, error) {
 	return all, nil
 }
 
-// ForgetSecrets deletes them.
-func (h *Host) ForgetSecrets() error {
-	for _, holder := range registry.Holders() {
-		if err := os.Remove(h.secretFile(holder)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("forget the token for Consul: %w", err)
+// DeleteKeys deletes the keys, certificates and tokens that the daemons own, and Consul's
+// configuration, which repeats some of them. It may be repeated.
+func (h *Host) DeleteKeys() error {
+	// The folder stays: it is the package's, with an owner and a mode that the next cluster needs.
+	files, err := filepath.Glob(filepath.Join(h.Layout.SSL, "*"))
+	if err != nil {
+		return fmt.Errorf("delete the keys of this node: %w", err)
+	}
+	for _, file := range append(files, h.Layout.ConsulConfig()) {
+		if err := os.RemoveAll(file); err != nil {
+			return fmt.Errorf("delete the keys of this node: %w", err)
 		}
 	}
 	return nil

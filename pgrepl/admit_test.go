@@ -3,6 +3,8 @@ package pgrepl_test
 import (
 	"context"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -59,28 +61,60 @@ func TestGate(t *testing.T) {
 	a.sql(t, "insert into notes values (1)")
 }
 
-// TestRunnersDoNotReplicate: the certificate of a manager opens the database to a
-// standby, that of a runner does not.
-func TestRunnersDoNotReplicate(t *testing.T) {
+// connectWith opens a session on n with a certificate and key, and more of a conninfo.
+func connectWith(t *testing.T, n *node, pair []byte, more string) (*pgx.Conn, error) {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "pair.pem")
+	must(t, os.WriteFile(file, pair, 0o600))
+	return pgx.Connect(ctxOf(t), fmt.Sprintf("host=%s port=%d sslmode=require sslcert=%s sslkey=%[3]s %s",
+		n.Instance.Address, n.Instance.Port, file, more))
+}
+
+// TestOnlyManagersReplicate: the certificate of a present manager's PostgreSQL opens the database
+// to a standby, and no other does. A removed manager loses its sessions.
+func TestOnlyManagersReplicate(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	connect := func(name string, units ...string) error {
-		dir := t.TempDir()
-		ca.Issue(t, dir, name, "127.10.2.12", units...)
-		c, err := pgx.Connect(ctx, fmt.Sprintf("host=127.10.2.11 port=%d user=%s dbname=postgres sslmode=verify-ca sslrootcert=%s/ca.crt sslcert=%s/node.crt sslkey=%s/node.key",
-			a.Port, pgrepl.ReplicaRole, dir, dir, dir))
-		if err == nil {
-			err = c.Close(ctx)
+	connect := func(name string, units ...string) (*pgx.Conn, error) {
+		return connectWith(t, a, ca.Issue(t, name, "127.10.2.12", units...), "dbname=postgres user="+pgrepl.ReplicaRole)
+	}
+	refused := func(name string, units ...string) {
+		t.Helper()
+		if _, err := connect(name, units...); err == nil || !strings.Contains(err.Error(), "28000") {
+			t.Errorf("%s %v is let in: %v", name, units, err)
 		}
-		return err
 	}
-	must(t, connect("node-b"))
-	must(t, connect("b2"))
-	if err := connect("runner-1", "runner"); err == nil || !strings.Contains(err.Error(), "28000") {
-		t.Errorf("a runner is let in: %v", err)
-	}
+	refused("node-b")
+	refused("node-b", "runner")
+	refused("node-bb", "postgres")
+	b, err := connect("node-b", "postgres")
+	must(t, err)
+	defer b.Close(ctx)
+	c, err := connect("node-c", "postgres")
+	must(t, err)
+	defer c.Close(ctx)
+
+	must(t, a.AllowManagers(ctx, []string{"node-a", "node-b"}))
+	refused("node-c", "postgres")
+	await(t, "the session of node-c ends", func() bool { return c.Ping(ctx) != nil })
+	must(t, b.Ping(ctx))
+	must(t, a.Gate(ctx, false)) // writes the rules again
+	refused("node-c", "postgres")
+}
+
+// TestStartsWithoutKey: an operator can still get at the data of a removed node, and join can look
+// into it.
+func TestStartsWithoutKey(t *testing.T) {
+	t.Parallel()
+	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	must(t, a.EnsureRoles(ctxOf(t)))
+	a.prepare(t)
+	must(t, a.DeleteKey())
+	must(t, a.DeleteKey())
+	a.boot(t)
+	must(t, a.Select1(ctxOf(t)))
 }
 
 // TestQuorumIsInEffect: when SetQuorum returns, no commit is acknowledged by less.
@@ -259,10 +293,8 @@ func TestDrill(t *testing.T) {
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
 	a.sql(t, "create table notes (n int)")
 	connect := func(name string, units ...string) (*pgx.Conn, error) {
-		dir := t.TempDir()
-		ca.Issue(t, dir, name, "127.10.2.12", units...)
-		return pgx.Connect(ctx, fmt.Sprintf("host=127.10.2.11 port=%d user=%s dbname=%s search_path=%s sslmode=verify-full sslrootcert=%s/ca.crt sslcert=%s/node.crt sslkey=%s/node.key",
-			a.Port, pgrepl.DrillRole, pgrepl.DrillDatabase, pgrepl.DrillSchema, dir, dir, dir))
+		return connectWith(t, a, ca.Issue(t, name, "127.10.2.12", units...),
+			fmt.Sprintf("user=%s dbname=%s search_path=%s", pgrepl.DrillRole, pgrepl.DrillDatabase, pgrepl.DrillSchema))
 	}
 	if _, err := connect("node-b"); err == nil {
 		t.Error("there is no drill, and its role comes in")

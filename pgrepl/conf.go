@@ -98,8 +98,8 @@ func (s *Server) staticConf(sockets string) string {
 		{"hba_file", s.own("pg_hba.conf")},
 		{"ident_file", s.own("pg_ident.conf")},
 		{"ssl_ca_file", s.own("ca.crt")},
-		{"ssl_cert_file", s.own("node.crt")},
-		{"ssl_key_file", s.own("node.key")},
+		{"ssl_cert_file", s.pairFile()},
+		{"ssl_key_file", s.pairFile()},
 	}
 	all = slices.Concat(all, required, defaults)
 	for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
@@ -187,8 +187,8 @@ func (s *Server) conninfo(up Upstream, more ...setting) string {
 		{"application_name", s.NodeName},
 		{"sslmode", "verify-full"},
 		{"sslrootcert", s.own("ca.crt")},
-		{"sslcert", s.own("node.crt")},
-		{"sslkey", s.own("node.key")},
+		{"sslcert", s.pairFile()},
+		{"sslkey", s.pairFile()},
 		{"gssencmode", "disable"},
 		{"connect_timeout", "2"},
 		{"keepalives", "1"},

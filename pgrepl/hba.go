@@ -40,10 +40,10 @@ func (s *Server) hba(open bool, original string) string {
 	return b.String()
 }
 
-// identText is our pg_ident.conf: who on this machine is our admin, that every
-// manager may replicate and drill, and the operator's maps. The certificate of a manager,
-// and of no other member, has its name alone as its subject.
-func (s *Server) identText(original string) string {
+// identText is our pg_ident.conf: who on this machine is our admin, the managers, and the
+// operator's maps. A manager replicates with the certificate of its PostgreSQL, and drills with
+// that of the node.
+func (s *Server) identText(managers []string, original string) string {
 	users := []string{"root", "understudy", s.SystemUser}
 	slices.Sort(users)
 	var b strings.Builder
@@ -51,8 +51,9 @@ func (s *Server) identText(original string) string {
 	for _, u := range slices.Compact(users) {
 		fmt.Fprintf(&b, "%s %s %s\n", localMap, `"`+u+`"`, AdminRole)
 	}
-	for _, role := range []string{ReplicaRole, DrillRole} {
-		fmt.Fprintf(&b, "%s /^CN=[a-z0-9-]+$ %s\n", certMap, role)
+	for _, name := range managers {
+		fmt.Fprintf(&b, "%s \"CN=%s,OU=postgres\" %s\n", certMap, name, ReplicaRole)
+		fmt.Fprintf(&b, "%s \"CN=%s\" %s\n", certMap, name, DrillRole)
 	}
 	b.WriteString(original)
 	return b.String()
@@ -125,14 +126,23 @@ func (s *Server) writeAdmission(open bool) (sync func() error, err error) {
 	if err != nil {
 		return nil, err
 	}
-	ident, err := readOptional(from.Ident)
-	if err != nil {
-		return nil, err
-	}
-	if err := s.refreshFile(s.own("pg_ident.conf"), s.identText(ident), 0o640); err != nil {
+	if err := s.writeIdent(from); err != nil {
 		return nil, err
 	}
 	return s.replaceFile(s.own("pg_hba.conf"), s.hba(open, hba), 0o640)
+}
+
+// writeIdent brings pg_ident.conf up to date. The caller holds s.conf.
+func (s *Server) writeIdent(from originals) error {
+	ident, err := readOptional(from.Ident)
+	if err != nil {
+		return err
+	}
+	managers, err := readOptional(s.managersFile())
+	if err != nil {
+		return err
+	}
+	return s.refreshFile(s.own("pg_ident.conf"), s.identText(strings.Fields(managers), ident), 0o640)
 }
 
 func readOptional(file string) (string, error) {

@@ -22,6 +22,7 @@ type node struct {
 	*pgtest.Instance
 	*pgrepl.Server
 	name string
+	ca   *pgtest.CA
 }
 
 func ctxOf(t *testing.T) context.Context {
@@ -35,7 +36,7 @@ func ctxOf(t *testing.T) context.Context {
 func newNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.Option) *node {
 	t.Helper()
 	n := bareNode(t, ca, name, address, opts...)
-	must(t, n.Prepare(ctxOf(t)))
+	n.prepare(t)
 	return n
 }
 
@@ -43,16 +44,24 @@ func newNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.O
 func bareNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.Option) *node {
 	t.Helper()
 	i := pgtest.New(t, address, opts...)
-	ca.Issue(t, i.SSLDir, name, address)
 	s, err := pgrepl.New(configOf(i, name))
 	must(t, err)
 	t.Cleanup(s.Close)
-	return &node{i, s, name}
+	return &node{i, s, name, ca}
+}
+
+// prepare configures the server as start and join do, and tells it of the managers.
+func (n *node) prepare(t *testing.T) {
+	t.Helper()
+	ctx := ctxOf(t)
+	must(t, n.InstallCertificates(ctx, n.ca.PEM(), n.ca.Issue(t, n.name, n.Instance.Address, "postgres")))
+	must(t, n.Prepare(ctx))
+	must(t, n.AllowManagers(ctx, []string{"node-a", "node-b", "node-c"}))
 }
 
 func configOf(i *pgtest.Instance, name string) pgrepl.Config {
 	return pgrepl.Config{BinDir: pgtest.BinDir, DataDir: i.DataDir, ConfigFile: i.ConfigFile, Port: i.Port, Address: i.Address,
-		SocketDir: i.SocketDir, SystemUser: i.SystemUser, NodeName: name, SSLDir: i.SSLDir,
+		SocketDir: i.SocketDir, SystemUser: i.SystemUser, NodeName: name,
 		Logger: slog.New(slog.NewTextHandler(new(bytes.Buffer), nil))}
 }
 
@@ -80,7 +89,7 @@ func activate(t *testing.T, n *node) {
 	t.Helper()
 	ctx := ctxOf(t)
 	must(t, n.EnsureRoles(ctx))
-	must(t, n.Prepare(ctx))
+	n.prepare(t)
 	n.boot(t)
 	must(t, n.SetQuorum(ctx, cluster.Quorum{}))
 	_, err := n.Promote(ctx)

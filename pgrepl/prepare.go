@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
-	"path/filepath"
 )
 
 // originals are the files that the server used before understudy, as found
@@ -30,8 +29,8 @@ func (s *Server) readOriginals() (originals, error) {
 }
 
 // Prepare writes the configuration: settings, rules of admission with the gate
-// closed, and the certificates from SSLDir. It may be repeated, as after a change
-// of Parameters or certificates, and then keeps the gate, upstream and quorum. A
+// closed. The server also needs InstallCertificates to start. Prepare may be repeated, as
+// after a change of Parameters, and then keeps the gate, upstream and quorum. A
 // server that runs reads what it can without a restart; the first time it must be
 // restarted, which is the caller's. From then on it boots as a standby of
 // nobody (see PrepareBoot) that waits for Promote or Follow.
@@ -53,9 +52,6 @@ func (s *Server) prepare(ctx context.Context) error {
 		return err
 	}
 	if err := s.recordOriginals(ctx); err != nil {
-		return err
-	}
-	if err := s.copyCertificates(); err != nil {
 		return err
 	}
 	open, _ := s.gateFile() // none yet: closed
@@ -132,32 +128,4 @@ func (s *Server) writeStatic(ctx context.Context) error {
 		return err
 	}
 	return s.RaiseLimits(ctx)
-}
-
-// copyCertificates takes over the node's certificates: PostgreSQL reads a key only
-// where it belongs to its own user.
-func (s *Server) copyCertificates() error {
-	for _, name := range []string{"ca.crt", "node.key", "node.crt"} {
-		text, err := os.ReadFile(filepath.Join(s.SSLDir, name))
-		if err != nil {
-			return fmt.Errorf("read certificates: %w", err)
-		}
-		if err := s.refreshFile(s.own(name), string(text), 0o600); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// InstallCertificates has the server use the certificates that are in SSLDir now, for
-// new connections. Without a server it uses them from its next start on.
-func (s *Server) InstallCertificates(ctx context.Context) error {
-	err := s.copyCertificates()
-	if err == nil && s.postmaster() != 0 {
-		err = s.reload(ctx)
-	}
-	if err != nil {
-		return fmt.Errorf("install certificates: %w", err)
-	}
-	return nil
 }

@@ -201,7 +201,7 @@ func (s *Server) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn,
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", from, err)
 	}
-	cert, err := tls.LoadX509KeyPair(s.own("node.crt"), s.own("node.key"))
+	cert, err := tls.LoadX509KeyPair(s.pairFile(), s.pairFile())
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", from, err)
 	}

@@ -86,7 +86,6 @@ type Config struct {
 	SocketDir  string // where the server makes its Unix socket; made when missing
 	SystemUser string // the server runs as this user
 	NodeName   string // application_name of this node's receiver
-	SSLDir     string // ca.crt, node.crt and node.key of this node
 
 	Superuser  string            // of the database as it was found; empty: postgres
 	Parameters map[string]string // more settings; those that replication depends on are refused
@@ -230,7 +229,7 @@ type Problem struct {
 // New returns the server that c describes. Nothing is touched yet.
 func New(c Config) (*Server, error) {
 	for key, v := range map[string]string{"BinDir": c.BinDir, "DataDir": c.DataDir, "ConfigFile": c.ConfigFile,
-		"SocketDir": c.SocketDir, "SSLDir": c.SSLDir} {
+		"SocketDir": c.SocketDir} {
 		if !filepath.IsAbs(v) {
 			return nil, fmt.Errorf("configure postgresql: %s %q is not an absolute path", key, v)
 		}

@@ -227,7 +227,7 @@ func TestPreflight(t *testing.T) {
 		"nothing":       {func(*pgrepl.Config) {}, ""},
 		"no binaries":   {func(c *pgrepl.Config) { c.BinDir = "/nonexistent" }, "/nonexistent/postgres is missing"},
 		"no data":       {func(c *pgrepl.Config) { c.DataDir = i.Root + "/none" }, "cannot be read"},
-		"not a cluster": {func(c *pgrepl.Config) { c.DataDir = i.SSLDir }, "not initialised"},
+		"not a cluster": {func(c *pgrepl.Config) { c.DataDir = i.SocketDir }, "not initialised"},
 		"inside":        {func(c *pgrepl.Config) { c.ConfigFile = i.DataDir + "/postgresql.conf" }, "inside of the data directory"},
 		"no conf.d":     {func(c *pgrepl.Config) { c.ConfigFile = i.DataDir + "/../postgresql.conf" }, "is missing"},
 		"long socket":   {func(c *pgrepl.Config) { c.SocketDir = "/" + strings.Repeat("x", 100) }, "too long"},
@@ -308,13 +308,11 @@ func TestPrepareNeedsConfD(t *testing.T) {
 }
 
 // TestPrepareIsRepeated: it keeps what the roles have set, and brings new
-// parameters and certificates.
+// parameters.
 func TestPrepareIsRepeated(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	ca := pgtest.NewCA(t)
-	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	ca.Issue(t, a.Instance.SSLDir, "node-a", "127.10.2.11")
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	conf := configOf(a.Instance, "node-a")
 	conf.Parameters = map[string]string{"work_mem": "5MB"}
 	again, err := pgrepl.New(conf)

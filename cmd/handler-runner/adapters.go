@@ -30,10 +30,12 @@ type adapters struct {
 	files   *api.Client // file-sync on this host
 	journal *daemon.Journal
 	cutOff  chan struct{} // signalled when the watcher finds that this node is
+	newView chan struct{} // signalled when the handler has got a view
 }
 
 func open(h *node.Host) (*adapters, error) {
 	a := &adapters{host: h, self: h.Record.Node, files: api.NewSocketClient(h.Layout.FileSyncSocket()), cutOff: make(chan struct{}, 1)}
+	a.newView = make(chan struct{}, 1)
 	var err error
 	if a.reg, err = h.Registry(); err != nil {
 		return nil, err
@@ -218,6 +220,10 @@ func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
 		}
 		s.reconfigure(v)
 		see(v, err == nil)
+		select {
+		case s.newView <- struct{}{}:
+		default:
+		}
 	}, func(err error) {
 		s.host.Log.Debug("registry", "error", err)
 		see(cluster.View{}, false)

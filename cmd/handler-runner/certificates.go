@@ -52,7 +52,7 @@ func (c certificates) renewal() membership.Renewal {
 	if c.pg == nil { // a runner
 		r.Sign = membership.SignedByManagers(c.peers, c.handler.View)
 	} else {
-		r.Uses = append(r.Uses, c.pg.InstallCertificates)
+		r.Uses = append(r.Uses, membership.CertifyPostgres(c.host, c.pg))
 	}
 	return r
 }
@@ -69,6 +69,9 @@ const (
 func (c certificates) keepFresh(ctx context.Context) error {
 	unused := false // a new one is there, and not in use everywhere
 	for {
+		if _, removed := c.handler.View().Removed[c.self.Name]; removed {
+			return nil // it deletes its keys
+		}
 		pause := lookEvery
 		d, err := c.host.Certs.Info()
 		switch {

@@ -15,6 +15,9 @@ import (
 func main() { daemon.Main("handler-runner", run) }
 
 func run(ctx context.Context, host *node.Host) error {
+	if host.Record.Removed {
+		return serveRemoved(ctx, host)
+	}
 	a, err := open(host)
 	if err != nil {
 		return err
@@ -31,5 +34,6 @@ func run(ctx context.Context, host *node.Host) error {
 	group.Go(func() error { return a.awaitShutdown(ctx, handler) })
 	group.Go(func() error { return certificates{a, handler}.keepFresh(ctx) })
 	group.Go(func() error { return a.noticeVerdicts(ctx, handler.Notice) })
+	group.Go(func() error { return a.allowManagers(ctx, handler.View) })
 	return group.Wait()
 }

@@ -190,9 +190,19 @@ func (c *Client) SetAside(ctx context.Context, r pgrepl.ExportRequest, why error
 	return call[divergence.Summary](ctx, c, "set-aside", aside{r, why.Error()}, quiet)
 }
 
-// InstallCertificates has the server use the node's present certificates.
-func (c *Client) InstallCertificates(ctx context.Context) error {
-	return tell(ctx, c, "install-certificates", none{}, quiet)
+// InstallCertificates gives the server the CAs to trust, and its own certificate and key.
+func (c *Client) InstallCertificates(ctx context.Context, cas, pair []byte) error {
+	return tell(ctx, c, "install-certificates", certificates{cas, pair}, quiet)
+}
+
+// DeleteKey deletes the server's key and turns TLS off.
+func (c *Client) DeleteKey(ctx context.Context) error {
+	return tell(ctx, c, "delete-key", none{}, quiet)
+}
+
+// AllowManagers lets these managers replicate, and ends the sessions of all others.
+func (c *Client) AllowManagers(ctx context.Context, names []string) error {
+	return tell(ctx, c, "allow-managers", names, quiet)
 }
 
 // OpenDrill and CloseDrill make and drop what a drill writes to.

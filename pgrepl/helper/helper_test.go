@@ -33,15 +33,15 @@ type rig struct {
 func newRig(t *testing.T, ca *pgtest.CA, name, address string) *rig {
 	t.Helper()
 	i := pgtest.New(t, address)
-	ca.Issue(t, i.SSLDir, name, address)
 	s, err := pgrepl.New(pgrepl.Config{BinDir: pgtest.BinDir, DataDir: i.DataDir, ConfigFile: i.ConfigFile, Port: i.Port,
-		Address: address, SocketDir: i.SocketDir, SystemUser: i.SystemUser, NodeName: name, SSLDir: i.SSLDir})
+		Address: address, SocketDir: i.SocketDir, SystemUser: i.SystemUser, NodeName: name})
 	must(t, err)
 	t.Cleanup(s.Close)
 	r := &rig{Instance: i, direct: s, socket: filepath.Join(i.SocketDir, "helper.sock")}
 	r.Client = helper.NewClient(r.socket)
 	r.serve(t)
 	t.Cleanup(func() { r.stop() })
+	must(t, r.InstallCertificates(t.Context(), ca.PEM(), ca.Issue(t, name, address, "postgres")))
 	return r
 }
 
@@ -68,6 +68,7 @@ func (r *rig) boot(t *testing.T) {
 	t.Helper()
 	must(t, r.direct.EnsureRoles(t.Context()))
 	must(t, r.direct.Prepare(t.Context()))
+	must(t, r.AllowManagers(t.Context(), []string{"node-a", "node-b"}))
 	must(t, pgrepl.PrepareBoot(r.DataDir))
 	r.Start(t)
 }
@@ -201,6 +202,7 @@ func TestCallersAreNotTrusted(t *testing.T) {
 	a.boot(t)
 	for call, want := range map[string]string{
 		`{"verb":"shell","args":"id"}`:                        "there is no verb shell",
+		`{"verb":"allow-managers","args":["a\nb"]}`:           "node name",
 		`{"verb":"history","args":"x"}`:                       "arguments",
 		`{"verb":"export","args":{"Dir":"/etc/cron.d/evil"}}`: "export divergence",
 	} {

@@ -22,6 +22,10 @@ type (
 		Request pgrepl.ExportRequest `json:"request"`
 		Why     string               `json:"why"`
 	}
+	certificates struct {
+		CAs  []byte `json:"cas"`
+		Pair []byte `json:"pair"`
+	}
 	commit struct {
 		At  time.Time   `json:"at"`
 		LSN cluster.LSN `json:"lsn"`
@@ -106,9 +110,13 @@ var verbs = map[string]verb{
 		a.Request.Dir = s.Divergence
 		return s.Postgres.SetAside(ctx, a.Request, errors.New(a.Why))
 	}),
-	"install-certificates": plain((*pgrepl.Server).InstallCertificates),
-	"open-drill":           plain((*pgrepl.Server).OpenDrill),
-	"close-drill":          plain((*pgrepl.Server).CloseDrill),
+	"install-certificates": of(func(pg *pgrepl.Server, ctx context.Context, a certificates) error {
+		return pg.InstallCertificates(ctx, a.CAs, a.Pair)
+	}),
+	"delete-key":     plain(func(pg *pgrepl.Server, _ context.Context) error { return pg.DeleteKey() }),
+	"allow-managers": of((*pgrepl.Server).AllowManagers),
+	"open-drill":     plain((*pgrepl.Server).OpenDrill),
+	"close-drill":    plain((*pgrepl.Server).CloseDrill),
 	"probe": with(func(_ context.Context, s *Server, _ none, _ func(string)) (any, error) {
 		return s.Postgres.Probe()
 	}),

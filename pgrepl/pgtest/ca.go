@@ -9,8 +9,6 @@ import (
 	"encoding/pem"
 	"math/big"
 	"net"
-	"os"
-	"path/filepath"
 	"testing"
 	"time"
 )
@@ -30,9 +28,14 @@ func NewCA(t testing.TB) *CA {
 	return ca
 }
 
-// Issue writes ca.crt, node.crt and node.key for a node into a folder. The subject
-// is the name, below organizational units where some are given.
-func (ca *CA) Issue(t testing.TB, dir, name, address string, units ...string) {
+// PEM returns the CA's certificate.
+func (ca *CA) PEM() []byte {
+	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.cert.Raw})
+}
+
+// Issue returns a key and its certificate as one PEM text. The subject is the name, below
+// organizational units if some are given: "postgres" makes the certificate of a server.
+func (ca *CA) Issue(t testing.TB, name, address string, units ...string) []byte {
 	t.Helper()
 	key := newKey(t)
 	cert := ca.sign(t, &x509.Certificate{Subject: pkix.Name{CommonName: name, OrganizationalUnit: units}, DNSNames: []string{name},
@@ -42,15 +45,8 @@ func (ca *CA) Issue(t testing.TB, dir, name, address string, units ...string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for file, block := range map[string]*pem.Block{
-		"ca.crt":   {Type: "CERTIFICATE", Bytes: ca.cert.Raw},
-		"node.crt": {Type: "CERTIFICATE", Bytes: cert.Raw},
-		"node.key": {Type: "PRIVATE KEY", Bytes: der},
-	} {
-		if err := os.WriteFile(filepath.Join(dir, file), pem.EncodeToMemory(block), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
+	pair := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})
+	return append(pair, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
 }
 
 func newKey(t testing.TB) *ecdsa.PrivateKey {

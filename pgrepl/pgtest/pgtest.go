@@ -35,7 +35,6 @@ type Instance struct {
 	DataDir    string
 	ConfigFile string
 	SocketDir  string
-	SSLDir     string
 	Address    string
 	Port       int
 	SystemUser string
@@ -106,7 +105,6 @@ func New(t testing.TB, address string, opts ...Option) *Instance {
 		DataDir:    filepath.Join(root, "var/lib/postgresql/15/main"),
 		ConfigFile: filepath.Join(root, "etc/postgresql/15/main/postgresql.conf"),
 		SocketDir:  filepath.Join(root, "run"),
-		SSLDir:     filepath.Join(root, "ssl"),
 		LogFile:    filepath.Join(root, "postgresql.log"),
 		Address:    address,
 		Port:       FreePort(t, address),
@@ -121,7 +119,7 @@ func New(t testing.TB, address string, opts ...Option) *Instance {
 		t.Fatal(err)
 	}
 	etc := filepath.Dir(i.ConfigFile)
-	for _, dir := range []string{filepath.Dir(i.DataDir), filepath.Join(etc, "conf.d"), i.SocketDir, i.SSLDir} {
+	for _, dir := range []string{filepath.Dir(i.DataDir), filepath.Join(etc, "conf.d"), i.SocketDir} {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
 			t.Fatal(err)
 		}
