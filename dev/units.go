@@ -91,6 +91,12 @@ func override(spec NodeSpec, major int, u unitfile.Unit) string {
 		}
 		line("ExecStartPre", relocateCommand(spec, major, c))
 	}
+	if len(u.StopPost) > 0 {
+		line("ExecStopPost", "")
+	}
+	for _, c := range u.StopPost {
+		line("ExecStopPost", relocateCommand(spec, major, c))
+	}
 	line("ExecStart", "")
 	line("ExecStart", relocateCommand(spec, major, u.Start))
 	if strings.HasPrefix(u.Name, "notes-") {

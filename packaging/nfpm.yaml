@@ -32,15 +32,15 @@ overrides:
   deb:
     # systemd-sysusers and systemd-tmpfiles are systemd's. A runner needs no
     # PostgreSQL. Consul may be linked with libc.
-    depends: [libc6, "systemd (>= 252)", passwd, dbus, polkitd]
+    depends: [libc6, "systemd (>= 252)", dbus, polkitd]
     recommends: [postgresql-15 | postgresql, logrotate]
   rpm:
-    depends: [glibc, systemd, shadow-utils, diffutils, dbus, polkit]
+    depends: [glibc, systemd, diffutils, dbus, polkit]
     recommends: [postgresql-server, logrotate]
 
 deb:
   triggers:
-    # PostgreSQL may be installed later; its user then joins the group.
+    # PostgreSQL may be installed later; its user then gets its folders.
     interest_noawait: [/usr/lib/postgresql]
 
 rpm:

@@ -142,9 +142,10 @@ func (h *host) install(deb string) {
 /run/understudy/postgresql 2775 postgres understudy
 `)
 	h.is("the version", h.do("understudy --version"), "understudy version 1.0.0\n")
-	for _, user := range []string{"understudy", "understudy-consul", "postgres"} {
+	for _, user := range []string{"understudy", "understudy-consul"} {
 		h.do("id --name --groups " + user + " | grep --word-regexp understudy")
 	}
+	h.is("postgres in the group", h.do("id --name --groups postgres | grep --word-regexp understudy || true"), "")
 	h.is("completion", h.do(`. /usr/share/bash-completion/completions/understudy
 COMP_WORDS=(understudy cluster st) COMP_CWORD=2
 _understudy
@@ -275,7 +276,7 @@ func (h *host) withoutPostgres(deb string) {
 	h.do(`useradd --system --no-create-home postgres
 dpkg-trigger --by-package=postgresql-15 /usr/lib/postgresql
 dpkg --triggers-only --pending`)
-	h.do("id --name --groups postgres | grep --word-regexp understudy; test -d /var/lib/understudy/divergence")
+	h.do("test -d /var/lib/understudy/divergence")
 	h.apt("purge", "understudy")
 	h.do("test ! -e /var/lib/understudy")
 }
