@@ -65,9 +65,10 @@ func nodesCommand() *urfave.Command {
 			{Name: "remove", Usage: "take a member out for good; the active one hands over first", ArgsUsage: "NAME",
 				Flags: []urfave.Flag{
 					&urfave.BoolFlag{Name: "force", Usage: "remove an active node although no other can take over"},
+					&urfave.BoolFlag{Name: "rotate-keys", Usage: "then replace the CA and the gossip key, for a host that is lost or not trusted"},
 					skipFilesFlag(), timeoutFlag(120 * time.Second)},
 				Action:    onManager(removeNode, "NAME"),
-				UsageText: "understudy cluster nodes remove [--force] [--skip-files] NAME\n\nexample: understudy cluster nodes remove gamma"},
+				UsageText: "understudy cluster nodes remove [--force] [--rotate-keys] [--skip-files] NAME\n\nexample: understudy cluster nodes remove gamma"},
 			waitCommand(),
 		},
 	}
@@ -340,6 +341,9 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	if _, begun := view.Removed[name]; !member && !begun {
 		return unknownNode(name)
 	}
+	if c.Bool("rotate-keys") && name == m.host.Record.Node.Name {
+		return usagef("%s must not know the new keys; run the command on another manager", name)
+	}
 	ctx, cancel := withTimeout(c)
 	defer cancel()
 	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force")}
@@ -357,5 +361,25 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 		return err
 	}
 	fmt.Fprintf(out(c), "%s is no member any more\n", name)
+	if !c.Bool("rotate-keys") {
+		fmt.Fprintf(out(c), "It deletes its keys when it learns of that, but a copy of them would still work.\n"+
+			"If the host is lost or not trusted, run: understudy cluster nodes remove --rotate-keys %s\n", name)
+		return nil
+	}
+	r.WaitUntilGone(ctx, name)
+	return m.rotateKeys(ctx, c, name)
+}
+
+// rotateKeys replaces the secrets that a removed node knew. The CA comes first: its key opens
+// more, and the removed node cannot hold up its rotation by staying in gossip.
+func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
+	err := m.replaceCA(ctx, c)
+	if err == nil {
+		err = m.replaceGossipKey(ctx, c)
+	}
+	if err != nil {
+		return fmt.Errorf("%s is removed, but its keys may still work: %w", removed, err)
+	}
+	fmt.Fprintf(out(c), "The cluster has a new CA and a new gossip key. Update your copies of %s.\n", m.host.Certs.CAFile())
 	return nil
 }
