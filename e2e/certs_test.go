@@ -1,12 +1,14 @@
 package e2e
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -29,7 +31,7 @@ func TestCertificates(t *testing.T) {
 	g.healthy(t, "node1", 1)
 	want(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0, "node2 is a standby of cluster")
 	before := g.healthy(t, "node1", 2)
-	was := g.valid(t, "node1")
+	was, ofPostgres := g.valid(t, "node1"), g.postgresShows(t, "node2", nil)
 	after := g.underWrites(t, func() {
 		want(t, g.command(t, "node2", "certs", "rotate"), 0, "node1 has a new certificate", "node2 has a new certificate")
 	})
@@ -45,6 +47,7 @@ func TestCertificates(t *testing.T) {
 	for _, node := range []string{"node1", "node2"} {
 		g.shows(t, node, now[node].Fingerprint)
 	}
+	g.postgresShows(t, "node2", ofPostgres)
 	g.write(t, "node1", "later.txt", "with new certificates")
 	g.arrives(t, "later.txt", "with new certificates", "node2")
 	want(t, g.command(t, "node1", "certs", "rotate", "node7"), 1, "node7 is not a member")
@@ -61,12 +64,13 @@ func TestCertificates(t *testing.T) {
 		g.must(t, "start", node)
 	}
 	g.healthy(t, "node1", 2) // each has signed its own
-	was = g.valid(t, "node1")
+	was, ofPostgres = g.valid(t, "node1"), g.postgresShows(t, "node2", nil)
 	want(t, g.command(t, "node2", "certs", "rotate", "--offline"), 0, "node2 has a new certificate")
 	g.healthy(t, "node1", 2)
 	if now := g.valid(t, "node1"); now["node2"].Fingerprint == was["node2"].Fingerprint {
 		t.Error("the certificate of node2 is the old one")
 	}
+	g.postgresShows(t, "node2", ofPostgres)
 	g.spoilt(t, "node2")
 	g.healthy(t, "node1", 2)
 }
@@ -127,7 +131,7 @@ func (g *group) valid(t *testing.T, from string) map[string]certs.Info {
 	return all
 }
 
-// shows waits until whatever of a node has a certificate shows this one.
+// shows waits until the API and Consul of a node show this certificate.
 func (g *group) shows(t *testing.T, node, fingerprint string) {
 	t.Helper()
 	n := g.node(t, node)
@@ -153,21 +157,32 @@ func (g *group) shows(t *testing.T, node, fingerprint string) {
 			return same(c.ConnectionState().PeerCertificates)
 		})
 	}
-	eventually(t, "PostgreSQL of "+node+" shows it", func() error {
+}
+
+// postgresShows waits until the PostgreSQL of a node shows a certificate of its own that the node's
+// CA has signed, and that is not old. It returns that certificate.
+func (g *group) postgresShows(t *testing.T, node string, old *x509.Certificate) (shown *x509.Certificate) {
+	t.Helper()
+	n := g.node(t, node)
+	dsn := n.Postgres.DSN + "?sslmode=verify-full&sslrootcert=" + certs.Dir(config.Paths(n.Root).SSL).CAFile()
+	eventually(t, "PostgreSQL of "+node+" shows a new certificate", func() error {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		pg, err := pgx.ParseConfig(n.Postgres.DSN + "?sslmode=require")
-		if err != nil {
-			return err
-		}
-		pg.Fallbacks = nil
-		c, err := pgx.ConnectConfig(ctx, pg)
+		c, err := pgx.Connect(ctx, dsn)
 		if err != nil {
 			return err
 		}
 		defer func() { _ = c.Close(ctx) }()
-		return same(c.PgConn().Conn().(*tls.Conn).ConnectionState().PeerCertificates)
+		shown = c.PgConn().Conn().(*tls.Conn).ConnectionState().PeerCertificates[0]
+		if shown.Subject.String() != "CN="+node+",OU=postgres" {
+			return fmt.Errorf("it shows %s", shown.Subject)
+		}
+		if old != nil && bytes.Equal(shown.RawSubjectPublicKeyInfo, old.RawSubjectPublicKeyInfo) {
+			return errors.New("it has the old key")
+		}
+		return nil
 	})
+	return shown
 }
 
 // expire gives a node a certificate that was valid until a minute ago.

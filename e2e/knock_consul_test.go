@@ -32,6 +32,31 @@ import (
 // agent/pool/conn.go of Consul.
 const consulRPC, consulRaft, consulTLS = 0, 1, 3
 
+// dialConsul connects to a Consul server with TLS.
+func (v *visitors) dialConsul(conf *tls.Config, talk func(net.Conn) error) error {
+	return v.dial(nil, func(conn net.Conn) error {
+		if _, err := conn.Write([]byte{consulTLS}); err != nil {
+			return err
+		}
+		return talk(tls.Client(conn, conf))
+	})
+}
+
+// raft opens a Raft stream. A server that accepts it stays silent.
+func raft(conn net.Conn) error {
+	if _, err := conn.Write([]byte{consulRaft}); err != nil {
+		return err
+	}
+	if err := conn.SetReadDeadline(time.Now().Add(time.Second)); err != nil {
+		return err
+	}
+	_, err := conn.Read(make([]byte, 1))
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		return nil
+	}
+	return err
+}
+
 func (v *visitors) knockServers(t *testing.T) {
 	// The net/rpc of Consul in MessagePack: a header, and an empty body.
 	const ping = "Status.Ping"
@@ -47,31 +72,11 @@ func (v *visitors) knockServers(t *testing.T) {
 		}
 		return err
 	}
-	encrypted := func(conf *tls.Config, talk func(net.Conn) error) error {
-		return v.dial(nil, func(conn net.Conn) error {
-			if _, err := conn.Write([]byte{consulTLS}); err != nil {
-				return err
-			}
-			return talk(tls.Client(conn, conf))
-		})
-	}
-	// A Raft server answers nothing to a connection on which nobody asks.
-	raft := func(conn net.Conn) error {
-		if _, err := conn.Write([]byte{consulRaft}); err != nil {
-			return err
-		}
-		if err := conn.SetReadDeadline(time.Now().Add(time.Second)); err != nil {
-			return err
-		}
-		_, err := conn.Read(make([]byte, 1))
-		if errors.Is(err, os.ErrDeadlineExceeded) {
-			return nil
-		}
-		return err
-	}
+	encrypted := v.dialConsul
 	letIn(t, "a member", encrypted(v.member, rpc))
 	letIn(t, "a manager, to Raft", encrypted(v.member, raft))
 	keptOut(t, "a runner, to Raft", encrypted(v.runner, raft))
+	keptOut(t, "PostgreSQL's certificate, to Raft", encrypted(v.database, raft))
 	for what, talk := range map[string]func(net.Conn) error{"": rpc, ", to Raft": raft} {
 		keptOut(t, "no certificate"+what, encrypted(v.nobody, talk), certNeeded)
 		keptOut(t, "a foreign certificate"+what, encrypted(v.foreign, talk), certUnknown, certBad)
@@ -182,6 +187,8 @@ func (v *visitors) knockGossip(t *testing.T) {
 			return nil
 		})
 		keptOut(t, "an agent with the key, by the servers", err, "rpc error")
+		// Gossip would carry a new key to it.
+		want(t, v.g.command(t, "node1", "certs", "rotate", "--gossip"), 1, "keyholder", "firewall")
 		return nil
 	}))
 	var members []struct{ Name string }
@@ -214,7 +221,7 @@ func (v *visitors) members(t *testing.T) string {
 // pingGossip sends the packet by which one member of the gossip looks whether another
 // is there: see net.go and security.go of hashicorp/memberlist.
 func (v *visitors) pingGossip(key string) error {
-	packet := []byte("\x00\x82\xa5SeqNo\x01\xa4Node\xa5node1")
+	packet := []byte("\x00\x82\xa5SeqNo\x01\xa4Node\xa5" + v.at.Name) // of five letters
 	if key != "" {
 		raw, err := base64.StdEncoding.DecodeString(key)
 		if err != nil {

@@ -36,6 +36,8 @@ type visitors struct {
 	// former signed by the cluster's CA, the latter in the name of node3 by another.
 	// All believe the cluster's CA. Of nobody there is none.
 	member, runner, foreign, nobody *tls.Config
+	// database shows the key that a superuser can read on node3.
+	database *tls.Config
 }
 
 func visit(t *testing.T, g *group) *visitors {
@@ -59,7 +61,31 @@ func visit(t *testing.T, g *group) *visitors {
 	v.foreign, v.nobody = v.member.Clone(), v.member.Clone()
 	v.foreign.GetClientCertificate = conf(issued(t, other, member.Name, member.Address, cluster.Manager)).GetClientCertificate
 	v.nobody.GetClientCertificate = nil
+	v.database = showing(g.databaseKey(t, member.Name))
 	return v
+}
+
+// databaseKey reads PostgreSQL's certificate and key with SQL, as any superuser can.
+func (g *group) databaseKey(t *testing.T, node string) tls.Certificate {
+	t.Helper()
+	read := func(setting string) []byte {
+		text, err := g.query(t, node, "select pg_read_file(current_setting('"+setting+"'))")
+		if err != nil {
+			t.Fatal(err)
+		}
+		return []byte(text)
+	}
+	pair, err := tls.X509KeyPair(read("ssl_cert_file"), read("ssl_key_file"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return pair
+}
+
+// showing configures a client that shows cert and trusts every server.
+func showing(cert tls.Certificate) *tls.Config {
+	return &tls.Config{InsecureSkipVerify: true,
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }}
 }
 
 // issued is the folder of a node with a certificate that a CA has signed.
@@ -183,11 +209,15 @@ func session(t *testing.T, address string, conf *tls.Config, user, replication s
 
 func (v *visitors) knockPostgres(t *testing.T) {
 	session := func(conf *tls.Config, user, replication string) error {
+		if conf = conf.Clone(); conf != nil {
+			conf.VerifyConnection = nil // it expects a node's certificate
+		}
 		return session(t, net.JoinHostPort(v.at.Address, v.port), conf, user, replication)
 	}
 	for _, replication := range []string{"", "true", "database"} {
 		what := fmt.Sprintf(", replication %q", replication)
-		letIn(t, "a member"+what, session(v.member, pgrepl.ReplicaRole, replication))
+		letIn(t, "a manager's PostgreSQL"+what, session(v.database, pgrepl.ReplicaRole, replication))
+		keptOut(t, "a node's certificate"+what, session(v.member, pgrepl.ReplicaRole, replication), "certificate authentication failed")
 		keptOut(t, "no certificate"+what, session(v.nobody, pgrepl.ReplicaRole, replication), "requires a valid client certificate")
 		keptOut(t, "a foreign certificate"+what, session(v.foreign, pgrepl.ReplicaRole, replication), certUnknown)
 		keptOut(t, "a runner"+what, session(v.runner, pgrepl.ReplicaRole, replication), "certificate authentication failed")
@@ -220,6 +250,7 @@ func (v *visitors) knockAPI(t *testing.T) {
 		keptOut(t, line+" without a certificate", v.call(v.nobody, method, path, body), "403 Forbidden")
 		keptOut(t, line+" with a foreign certificate", v.call(v.foreign, method, path, body), certUnknown, certBad)
 		keptOut(t, line+" with a certificate of no member", v.call(v.runner, method, path, body), "403 Forbidden")
+		keptOut(t, line+" with PostgreSQL's certificate", v.call(v.database, method, path, body), "403 Forbidden")
 		keptOut(t, line+" without TLS", v.call(nil, method, path, body), "HTTP request to an HTTPS server")
 	}
 	letIn(t, "a member", v.call(v.member, "GET", "/api/v1/node", ""))
@@ -231,20 +262,23 @@ func (v *visitors) knockAPI(t *testing.T) {
 	}
 }
 
-func (v *visitors) knockSyncthing(t *testing.T) {
-	// A peer says hello; one that is known is told then which folders there are.
-	peer := func(conn net.Conn) error {
-		if _, err := protocol.ExchangeHello(conn, protocol.Hello{DeviceName: "node3", ClientName: "knock", ClientVersion: "v1", Timestamp: time.Now().UnixNano()}); err != nil {
-			return err
-		}
-		_, err := conn.Read(make([]byte, 1))
+// peer says hello to file-sync. A peer that is known then gets the list of folders.
+func peer(conn net.Conn) error {
+	if _, err := protocol.ExchangeHello(conn, protocol.Hello{DeviceName: "node3", ClientName: "knock", ClientVersion: "v1", Timestamp: time.Now().UnixNano()}); err != nil {
 		return err
 	}
-	talks := func(conf *tls.Config) *tls.Config {
-		c := conf.Clone()
-		c.NextProtos = []string{"bep/1.0"}
-		return c
-	}
+	_, err := conn.Read(make([]byte, 1))
+	return err
+}
+
+// talks adds file-sync's protocol to conf.
+func talks(conf *tls.Config) *tls.Config {
+	c := conf.Clone()
+	c.NextProtos = []string{"bep/1.0"}
+	return c
+}
+
+func (v *visitors) knockSyncthing(t *testing.T) {
 	keptOut(t, "no certificate", v.dial(talks(v.nobody), peer), certNeeded)
 	keptOut(t, "a foreign certificate", v.dial(talks(v.foreign), peer), certBad, certUnknown)
 	keptOut(t, "a device of no member", v.dial(talks(v.runner), peer))
@@ -255,6 +289,7 @@ func (v *visitors) knockSyncthing(t *testing.T) {
 		t.Fatal(err)
 	}
 	eventually(t, "a member is let in", func() error { return v.dial(talks(v.member), peer) })
+	keptOut(t, "PostgreSQL's certificate", v.dial(talks(v.database), peer))
 	if err := init.Start(t.Context(), "understudy-file-sync.service"); err != nil {
 		t.Fatal(err)
 	}

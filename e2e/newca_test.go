@@ -26,7 +26,7 @@ func TestNewCA(t *testing.T) {
 	g.healthy(t, "node1", 3)
 	all := []string{"node1", "node2", "runner1"}
 	was, token, before := g.cas(t, "node1"), g.token(t, "node1"), g.valid(t, "node1")
-	old := g.copied(t, "node2")
+	old, ofPostgres := g.copied(t, "node2"), g.databaseKey(t, "node2")
 
 	g.must(t, "kill", "runner1")
 	want(t, g.command(t, "node1", "certs", "rotate", "--ca"), 1, "runner1 does not answer", "nodes remove runner1")
@@ -67,7 +67,9 @@ func TestNewCA(t *testing.T) {
 	}
 	for _, node := range []string{"node1", "node2"} {
 		g.shows(t, node, now[node].Fingerprint)
+		g.postgresShows(t, node, nil)
 		g.refuses(t, node, old)
+		g.refuses(t, node, ofPostgres)
 	}
 	_, _, pin, err1 := certs.DecodeToken(token)
 	_, _, newPin, err2 := certs.DecodeToken(g.token(t, "node2"))

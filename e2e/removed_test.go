@@ -119,6 +119,9 @@ func (g *group) told(t *testing.T, node, member string) {
 		if peers, _ := g.raftPeers(t, member); slices.Contains(peers, node) {
 			return fmt.Errorf("it is a Raft peer: %v", peers)
 		}
+		if left := keysOn(n); len(left) > 0 {
+			return fmt.Errorf("it keeps %v", left)
+		}
 		return nil
 	})
 }

@@ -170,8 +170,10 @@ func runnerDies(t *testing.T, g *group) {
 
 func runnerRemoved(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 5)
+	keys := g.copyKeys(t, "runner2")
 	want(t, g.cluster(t, "node1", "nodes", "remove", "runner2"), 0, "runner2 is no member any more")
 	g.told(t, "runner2", "node1")
+	g.refusesRemoved(t, before.Active, keys)
 	if after := g.healthy(t, "runner1", 4); after.Epoch != before.Epoch || after.Active != before.Active {
 		t.Errorf("from %+v to %+v", before, after)
 	}
@@ -221,9 +223,9 @@ func runnerJoins(t *testing.T, g *group) {
 // managersRemoved takes managers out until one is left: runners do not count.
 func managersRemoved(t *testing.T, g *group) {
 	s := g.healthy(t, "runner1", 5)
-	for _, name := range s.Standbys() {
-		want(t, g.cluster(t, s.Active, "nodes", "remove", name), 0, name+" is no member any more")
-	}
+	second := s.Standbys()[1]
+	lost := g.removeLostHost(t, s.Standbys()[0], s.Active, second)
+	want(t, g.cluster(t, s.Active, "nodes", "remove", second), 0, second+" is no member any more")
 	want(t, g.cluster(t, s.Active, "nodes", "remove", s.Active, "--force"), 1, "it is the last member that can be active")
 	eventually(t, "the last manager serves", func() error {
 		after := ask[rig.Status](t, g, "runner2", "status")
@@ -232,6 +234,7 @@ func managersRemoved(t *testing.T, g *group) {
 		}
 		return nil
 	})
+	g.removeWithRotation(t, "runner1", s.Active, lost)
 }
 
 // emptyFolders takes all content out of a host's folders.

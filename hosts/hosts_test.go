@@ -32,6 +32,7 @@ func TestHosts(t *testing.T) {
 	}
 	must(t, h.Run(ctx, rest[:at]))
 	h.leastPrivilege("beta")
+	h.superuser("beta")
 
 	h.faults()
 	h.allGoDown()
@@ -39,6 +40,7 @@ func TestHosts(t *testing.T) {
 		h.script("beta", "sudo understudy cluster set-active alpha")
 	}
 	must(t, h.Run(ctx, rest[at:]))
+	h.keepsNoKeys("gamma")
 	h.apart()
 	if h.Ran < 15 {
 		t.Errorf("only %d blocks were run", h.Ran)
