@@ -194,7 +194,7 @@ func haproxySample() string {
 // which setting it is chosen, who gets in, and what everybody else gets.
 var doors = map[string]struct{ protocol, who, what, set, in, out string }{
 	config.PortPostgres: {"TCP", "clients, the other nodes", "PostgreSQL", "`postgres.port`",
-		"as `" + pgrepl.ReplicaRole + "`, which replicates, the certificate of a manager; as `" + pgrepl.AdminRole + "` nobody; clients as your `pg_hba.conf` says, while the node lets clients in",
+		"as `" + pgrepl.ReplicaRole + "`, which replicates, the certificate of a present manager's PostgreSQL; as `" + pgrepl.AdminRole + "` nobody; clients as your `pg_hba.conf` says, while the node lets clients in",
 		"no session"},
 	config.PortStatus: {"TCP, plain HTTP", "load balancers", "`/status`", "`status.listen`",
 		"whoever reaches it, to read what the node is; with `status.basic_auth_file` whoever has the password",
@@ -203,7 +203,7 @@ var doors = map[string]struct{ protocol, who, what, set, in, out string }{
 		"a present member, by its certificate; runners do not vote. Without one: `join`, with a token, and what the port of `/status` shows",
 		"403; with a certificate of another CA no connection"},
 	config.PortConsulServer: {"TCP, mTLS", "the other nodes", "Consul's servers", "fixed",
-		"a certificate of the cluster's CA; for Raft that of a manager", "no connection"},
+		"a certificate of the cluster's CA; for Raft a manager's node certificate", "no connection"},
 	config.PortConsulGossip: {"TCP and UDP, encrypted", "the other nodes", "Consul's gossip", "fixed",
 		"who has the gossip key", "no answer"},
 	config.PortConsulAPI: {"TCP, mTLS", "this host's daemons", "Consul's API", "fixed",
