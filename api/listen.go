@@ -81,9 +81,9 @@ func (s Server) serveLimited(w http.ResponseWriter, r *http.Request) {
 	if r.TLS != nil {
 		r.TLS.VerifiedChains = c.chains
 	}
-	name := s.Caller(r.TLS).Name
-	if _, member := s.View().Nodes[name]; member {
-		c.assignTo(name)
+	caller := s.Caller(r.TLS)
+	if member, present := s.View().Nodes[caller.Name]; present && caller.Key == member.Key {
+		c.assignTo(member.Name)
 		// Files and exports have any size. These calls fail only on a closed connection.
 		control := http.NewResponseController(w)
 		_, _ = control.SetReadDeadline(time.Time{}), control.SetWriteDeadline(time.Time{})

@@ -132,6 +132,9 @@ func pinned(pin, address string, at func(shown *x509.Certificate) time.Time) *tl
 			for _, ca := range c.PeerCertificates {
 				if hasPin(ca, pin) {
 					shown := c.PeerCertificates[0]
+					if isPostgres(shown) {
+						return errPostgresCert
+					}
 					if err := verify(shown, ca, x509.ExtKeyUsageServerAuth, at(shown)); err != nil {
 						return err
 					}
@@ -144,12 +147,15 @@ func pinned(pin, address string, at func(shown *x509.Certificate) time.Time) *tl
 }
 
 // Peer returns the name, address, kind and key in the verified certificate of the other side of a
-// connection. Without such a certificate, they are empty.
+// connection. They are empty unless that is the certificate of a node.
 func Peer(c *tls.ConnectionState) cluster.Node {
 	if c == nil || len(c.VerifiedChains) == 0 || len(c.VerifiedChains[0]) == 0 {
 		return cluster.Node{}
 	}
 	cert := c.VerifiedChains[0][0]
+	if isPostgres(cert) {
+		return cluster.Node{}
+	}
 	n := cluster.Node{Name: cert.Subject.CommonName, Kind: cluster.Manager, Key: cluster.KeyID(cert.RawSubjectPublicKeyInfo)}
 	if len(cert.Subject.OrganizationalUnit) > 0 {
 		n.Kind = cluster.Runner

@@ -42,8 +42,8 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	secure := plain
 	secure.Handler, secure.TLS = mux, conf
 	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error { return a.listen(ctx, a.host.Config.Status.Listen, plain) })
-	group.Go(func() error { return a.listen(ctx, a.host.Config.API.Listen, secure) })
+	group.Go(func() error { return listen(ctx, a.host, a.host.Config.Status.Listen, plain) })
+	group.Go(func() error { return listen(ctx, a.host, a.host.Config.API.Listen, secure) })
 	return group.Wait()
 }
 
@@ -71,8 +71,8 @@ func (d divergences) Open(id string) (io.ReadCloser, int64, error) {
 	return f, info.Size(), nil
 }
 
-func (a *adapters) listen(ctx context.Context, address string, server api.Server) error {
-	l, err := net.Listen("tcp", config.ListenOn(a.host.Record.Node.Address, address))
+func listen(ctx context.Context, h *node.Host, address string, server api.Server) error {
+	l, err := net.Listen("tcp", config.ListenOn(h.Record.Node.Address, address))
 	if err != nil {
 		return fmt.Errorf("listen: %w", err)
 	}
