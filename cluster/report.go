@@ -14,6 +14,9 @@ const (
 	Isolated       Verdict = "isolated"  // neither gateway nor ping targets answer either
 )
 
+// IsCutOff reports whether the node is known to be cut off from the majority.
+func (v Verdict) IsCutOff() bool { return v == Minority || v == Isolated }
+
 // VerdictReport is the file verdict.json in the run directory.
 type VerdictReport struct {
 	Verdict Verdict   `json:"verdict"`

@@ -19,11 +19,11 @@ var (
 )
 
 var (
-	errUnreachable = errors.New("the registry cannot be reached")
-	errForeign     = errors.New("the registry holds another cluster")
-	errSuperseded  = errors.New("superseded by a later decision")
-	errLocked      = errors.New("the leader lock is held")
-	errCheckFails  = errors.New("a health check of the leader's session is failing")
+	errUnreachable   = errors.New("the registry cannot be reached")
+	errForeign       = errors.New("the registry holds another cluster")
+	errLaterElection = errors.New("superseded by a later decision")
+	errLocked        = errors.New("the leader lock is held")
+	errCheckFails    = errors.New("a health check of the leader's session is failing")
 )
 
 // registry is the shared state: keys with an index for compare-and-set, and
@@ -260,7 +260,7 @@ func (l *fakeLocks) Acquire(ctx context.Context, value cluster.Leader, ttl time.
 	defer l.h.w.mu.Unlock()
 	switch named := r.view.NextMaster; {
 	case named.Node != value.Node || named.Epoch != value.Epoch:
-		return nil, errSuperseded
+		return nil, errLaterElection
 	case r.view.Leader.Held:
 		return nil, errLocked
 	case bound && !l.h.fit():

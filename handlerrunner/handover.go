@@ -10,28 +10,108 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// viewAgain is the pause before Consul is asked again for its state.
-const viewAgain = 100 * time.Millisecond
-
-// order asks the driver of an active node to hand over.
-type order struct {
-	target string          // empty: the best standby
-	why    string          // for the history
-	claim  *claimed        // the target has served a part, and its database goes on
-	forced bool            // this node is to be active, whatever it lacks
-	asked  context.Context // of whoever waits for it
-	done   chan error
-
-	skipFiles bool // do not wait until the successor has every file
-}
-
-// MayHandOver returns the reason for which HandOver to target would be refused.
-func (h *Handler) MayHandOver(ctx context.Context, target string) error {
-	return retryWithoutConsul(ctx, func() error { return h.mayHandOver(ctx, order{target: target}) })
-}
+const (
+	// consulRetry is the pause before a hand-over asks Consul again.
+	consulRetry = 100 * time.Millisecond
+	// lastFilesTimeout bounds the wait for the last uploads. It is part of the outage, and must end
+	// well before the standbys start an election of their own (lockTimeout).
+	lastFilesTimeout = 500 * time.Millisecond
+	// shutdownPrepareTimeout is the time for a checkpoint and for unsent files when the host shuts down.
+	shutdownPrepareTimeout = 2 * time.Second
+	// successorTimeout is how long a host that shuts down waits for its successor to open. Until
+	// then the successor may need it as a standby.
+	successorTimeout = 5 * time.Second
+)
 
 // errNoConsul ends a hand-over before it has stopped anything.
 var errNoConsul = errors.New("Consul is unavailable")
+
+// request asks the driver for a hand-over or a forced election.
+type request struct {
+	target    string // empty: the best standby
+	why       string // for the event
+	claim     *claim // the target has served a minority, whose database is kept
+	forced    bool   // this node is to be active, whatever it lacks
+	skipFiles bool   // do not wait until the successor has every file
+
+	ctx  context.Context // of the caller
+	done chan error
+}
+
+// handOver moves the active role to another node without a failure. Callers prepare it in their own
+// goroutine; the driver then stops PostgreSQL and holds the election.
+//
+// A hand-over waits for files three times:
+//
+//  1. for the backlog, while this node still serves clients;
+//  2. for the last uploads, when PostgreSQL has stopped and no more can be acknowledged;
+//  3. for whatever the second wait had no time for, while the successor merges it.
+type handOver struct {
+	*Options
+	state      *stateStore
+	view       *viewCache
+	db         *localDatabase
+	units      *appUnits
+	lease      *leaseKeeper
+	voter      *voter
+	elector    *elector
+	lastWrites *lastWrites
+	wake       func() // wakes the driver
+
+	requests chan request
+}
+
+// to implements Handler.HandOver.
+func (h *handOver) to(ctx context.Context, r request) error {
+	if err := retryWithoutConsul(ctx, func() error { return h.check(ctx, r) }); err != nil {
+		return err
+	}
+	if err := h.waitForFiles(ctx, r, 1, h.successors(r)...); err != nil {
+		return fmt.Errorf("hand over: %w", err)
+	}
+	// A checkpoint now shortens the one at shutdown, which is part of the outage. It may take long,
+	// so it must not run in the driver, which watches the lease.
+	if err := h.Checkpoint(ctx); err != nil {
+		return fmt.Errorf("hand over: %w", err)
+	}
+	if err := retryWithoutConsul(ctx, func() error { return h.submit(ctx, r) }); err != nil || r.target == "" {
+		return err
+	}
+	if err := h.waitForFiles(ctx, r, 1, r.target); err != nil {
+		return fmt.Errorf("%s is elected; keep %s running until it has merged the last files: %w", r.target, h.Node, err)
+	}
+	return nil
+}
+
+// beforeShutdown hands over to the best standby in the few seconds that logind allows.
+func (h *handOver) beforeShutdown(ctx context.Context) {
+	r := request{why: "the host of " + h.Node + " is shut down"}
+	if err := h.check(ctx, r); err != nil {
+		h.Log.Warn("nothing is handed over before the shutdown", "error", err)
+		return
+	}
+	prepare, cancel := context.WithTimeout(ctx, shutdownPrepareTimeout)
+	defer cancel()
+	if err := h.Checkpoint(prepare); err != nil && !errors.Is(err, context.DeadlineExceeded) {
+		h.Log.Warn("no checkpoint before the hand-over", "error", err)
+	}
+	// file-sync delays the shutdown itself until the rest is sent.
+	if err := h.waitForFiles(prepare, r, 1, h.successors(r)...); err != nil {
+		h.Log.Warn("handing over before all files are sent", "error", err)
+	}
+	if err := h.submit(ctx, r); err != nil {
+		h.Log.Warn("not handed over before the shutdown", "error", err)
+		return
+	}
+	ctx, cancel = context.WithTimeout(ctx, successorTimeout)
+	defer cancel()
+	for {
+		l := h.view.get().Leader
+		if l.Held && l.Ready && l.Node != h.Node || sleep(ctx, 20*time.Millisecond) != nil {
+			return
+		}
+	}
+}
 
 // retryWithoutConsul repeats do for as long as Consul may need to elect a leader. The driver cannot
 // wait that long itself, because it watches the lease.
@@ -39,115 +119,79 @@ func retryWithoutConsul(ctx context.Context, do func() error) error {
 	const electionTime = 8 * time.Second
 	end := time.Now().Add(electionTime)
 	err := do()
-	for errors.Is(err, errNoConsul) && time.Now().Before(end) && sleep(ctx, viewAgain) == nil {
+	for errors.Is(err, errNoConsul) && time.Now().Before(end) && sleep(ctx, consulRetry) == nil {
 		err = do()
 	}
 	return err
 }
 
-// HandOver gives activity to target, or where that is empty to the best standby.
-// It returns when that one has been named, or with the reason why it was not. It
-// is refused on a node that is not active. The history says why it was done.
-func (h *Handler) HandOver(ctx context.Context, target, why string, skipFiles bool) error {
-	o := order{target: target, why: why, skipFiles: skipFiles}
-	if err := h.MayHandOver(ctx, target); err != nil {
-		return err
-	}
-	if err := h.waitForFiles(ctx, o, 1, h.successors(o)...); err != nil {
-		return fmt.Errorf("hand over: %w", err)
-	}
-	// A checkpoint while clients still write leaves little for the one at
-	// shutdown, in which nobody can. It may take long, so it is not for the
-	// driver, who watches the lease.
-	if err := h.Checkpoint(ctx); err != nil {
-		return fmt.Errorf("hand over: %w", err)
-	}
-	if err := retryWithoutConsul(ctx, func() error { return h.order(ctx, o) }); err != nil || target == "" {
-		return err
-	}
-	if err := h.waitForFiles(ctx, o, 1, target); err != nil {
-		return fmt.Errorf("%s is elected; keep %s running until it has merged the last files: %w", target, h.Node, err)
-	}
-	return nil
-}
-
-// Force makes this node the active one although acknowledged commits may be
-// missing here: an operator knows that the nodes which hold them are lost. It is
-// refused while a node is active. What it names is confirmed by promotion as ever.
-func (h *Handler) Force(ctx context.Context) error {
-	return h.order(ctx, order{target: h.Node, forced: true})
-}
-
-func (h *Handler) force(ctx context.Context) error {
-	began := time.Now()
-	view, err := h.Store.View(ctx)
-	if err != nil {
-		return fmt.Errorf("force: %w", err)
-	}
-	if view.Leader.Held {
-		return fmt.Errorf("force: %s holds the leader lock", view.Leader.Node)
-	}
-	epoch := max(h.nextEpoch(view), h.nextEpoch(h.View())) // Consul may have been restored
-	return h.ballot(ctx, cluster.Ballot{View: view, Epoch: epoch, Target: h.Node, Forced: true}, began)
-}
-
-// order has the driver hand over.
-func (h *Handler) order(ctx context.Context, o order) error {
-	o.asked, o.done = ctx, make(chan error, 1)
+// submit passes a request to the driver, and waits for the result.
+func (h *handOver) submit(ctx context.Context, r request) error {
+	r.ctx, r.done = ctx, make(chan error, 1)
 	select {
-	case h.orders <- o:
+	case h.requests <- r:
 		h.wake()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	select {
-	case err := <-o.done:
+	case err := <-r.done:
 		return err
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-// handOver is an election that the active itself holds: it stops PostgreSQL
-// cleanly, so that every connected standby has all WAL, excludes itself, and
-// prefers the target among equals. The leader key says so meanwhile, and no
-// standby begins an election of its own.
-func (h *Handler) handOver(ctx context.Context, o order) error {
-	if o.forced {
-		return h.force(ctx)
+// runPending executes a submitted request, if there is one. The driver calls it.
+func (h *handOver) runPending(ctx context.Context) {
+	select {
+	case r := <-h.requests:
+		switch {
+		case r.ctx.Err() != nil:
+		case r.forced:
+			r.done <- h.elector.force(ctx)
+		default:
+			r.done <- h.run(ctx, r)
+		}
+	default:
 	}
-	if err := h.mayHandOver(ctx, o); err != nil {
+}
+
+// run stops PostgreSQL cleanly, so that every connected standby has all WAL, and then holds an
+// election without this node. Meanwhile the leader key keeps standbys from starting their own.
+func (h *handOver) run(ctx context.Context, r request) error {
+	if err := h.check(ctx, r); err != nil {
 		return err
 	}
-	view, d, db := h.snapshot()
-	began, successors := time.Now(), h.successors(o)
-	h.Journal.Write(cluster.EventHandOver, view.NextMaster.Epoch, fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(o.target, "the best standby")),
-		cluster.HandOver{To: o.target, Why: o.why})
-	// The lock falls with the checks of the server that is about to stop.
-	// Whose lease runs out while it waits for an answer must not wait on.
+	view, db, state := h.view.get(), h.db.cached(), h.state.get()
+	began, successors := time.Now(), h.successors(r)
+	h.Journal.Write(cluster.EventHandOver, view.NextMaster.Epoch,
+		fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby")), cluster.HandOver{To: r.target, Why: r.why})
+	// Stopping PostgreSQL fails the checks and frees the lock, so the key must say why before that.
+	// The driver must not wait for the answer beyond its lease.
 	try, cancel := context.WithTimeout(ctx, leaseTTL)
 	defer cancel()
-	if err := h.tenure.held().Update(try, cluster.Leader{Node: h.Node, Epoch: d.Tried, Timeline: db.Position.Timeline, Yields: true, Lines: view.Leader.Lines}); err != nil {
+	yielding := cluster.Leader{Node: h.Node, Epoch: state.LockEpoch, Timeline: db.Position.Timeline, Yields: true, Lines: view.Leader.Lines}
+	if err := h.lease.held().Update(try, yielding); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
 	for _, unit := range h.LeaderUnits {
-		if err := h.stopOrKill(ctx, unit); err != nil {
+		if err := h.units.stopOrKill(ctx, unit); err != nil {
 			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
 		}
 	}
-	if err := h.closing(ctx, o); err != nil {
+	if err := h.recheckClaim(ctx, r.claim); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
-	if err := h.fence(ctx, stopWithin); err != nil {
+	if err := h.db.fence(ctx, stopTimeout); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
-	h.waitForLastFiles(ctx, o, successors)
-	// From here on the lock is free: if this names nobody, the standbys and
-	// this node hold an ordinary election when its time is over.
-	h.tenure.end(ctx)
-	if err := h.succession(ctx, o, began); err != nil {
-		if d.Paused { // then nobody else starts it
-			err = errors.Join(err, h.startPostgres(ctx))
+	h.waitForLastFiles(ctx, r, successors)
+	// If the election below fails, an ordinary one follows after lockTimeout.
+	h.lease.release(ctx)
+	if err := h.electSuccessor(ctx, r, began); err != nil {
+		if state.Paused { // then the driver does not start it
+			err = errors.Join(err, h.db.start(ctx))
 		}
 		return fmt.Errorf("hand over: %w; an ordinary election follows", err)
 	}
@@ -155,72 +199,76 @@ func (h *Handler) handOver(ctx context.Context, o order) error {
 	if err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
-	if o.target != "" && now.NextMaster.Node != o.target {
-		return fmt.Errorf("hand over: %s became active instead of %s: %s", now.NextMaster.Node, o.target, now.NextMaster.Reason)
+	if r.target != "" && now.NextMaster.Node != r.target {
+		return fmt.Errorf("hand over: %s became active instead of %s: %s", now.NextMaster.Node, r.target, now.NextMaster.Reason)
 	}
 	return nil
 }
 
-// stopOrKill stops a unit, and kills it if that takes too long.
-func (h *Handler) stopOrKill(ctx context.Context, unit string) error {
-	stop, cancel := context.WithTimeout(ctx, actWithin)
-	defer cancel()
-	err := h.bring(stop, unit, false)
-	if err == nil {
-		return nil
-	}
-	h.Log.Warn("killing a unit that has not stopped", "unit", unit, "error", err)
-	kill, cancel := context.WithTimeout(ctx, stopWithin)
-	defer cancel()
-	return errors.Join(h.Units.Kill(kill, unit), h.bring(kill, unit, false))
-}
-
-// closing looks once more at a claim when no client can commit any more, and
-// takes the clients back if one has meanwhile.
-func (h *Handler) closing(ctx context.Context, o order) error {
-	if o.claim == nil {
+// recheckClaim denies clients and judges the claim again. If a client has committed meanwhile, this
+// node stays active and allows clients again. c may be nil.
+func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
+	if c == nil {
 		return nil
 	}
 	if err := h.Postgres.Gate(ctx, false); err != nil {
 		return err
 	}
 	own := cluster.Answer{Node: h.Node}
-	if last, err := h.LastWrite(ctx, o.claim.upTo); err == nil {
+	if last, err := h.lastWrites.local(ctx, c.upTo); err == nil {
 		own.Last = &last
 	} else {
 		h.Log.Warn("when this node was last written is not known", "error", err)
 	}
-	_, kept := h.judge(own, *o.claim)
+	_, kept := h.lastWrites.judge(own, *c)
 	if kept == nil {
 		return nil
 	}
-	_, d, db := h.snapshot()
+	ready := cluster.Leader{Node: h.Node, Epoch: h.state.get().LockEpoch, Ready: true, Timeline: h.db.cached().Position.Timeline}
 	if err := h.Postgres.Gate(ctx, true); err != nil {
 		return err
 	}
-	again := cluster.Leader{Node: h.Node, Epoch: d.Tried, Ready: true, Timeline: db.Position.Timeline}
-	if err := h.tenure.held().Update(ctx, again); err != nil {
+	if err := h.lease.held().Update(ctx, ready); err != nil {
 		return err
 	}
-	h.Journal.Write(cluster.EventHeal, d.Tried, fmt.Sprintf("%s stays active: %v", h.Node, kept), nil)
+	h.Journal.Write(cluster.EventHeal, ready.Epoch, fmt.Sprintf("%s stays active: %v", h.Node, kept), nil)
 	return kept
 }
 
-// mayHandOver refuses what could not be done, before anything is stopped.
-func (h *Handler) mayHandOver(ctx context.Context, o order) error {
-	_, d, _ := h.snapshot()
-	if valid, _ := h.tenure.valid(time.Now()); !valid || h.tenure.held() == nil || d.State != cluster.Active {
+// electSuccessor holds the election, unless the shutdown took so long that another node has held one.
+func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Time) error {
+	view, err := h.Store.View(ctx)
+	if err != nil {
+		return err
+	}
+	if l := view.Leader; view.NextMaster.Epoch != h.state.get().LockEpoch || l.Held && l.Node != h.Node {
+		return fmt.Errorf("%s was named meanwhile", view.NextMaster.Node)
+	}
+	own, err := h.voter.answerAfterShutdown(ctx, h.elector.nextEpoch(view), view.LeaderIndex)
+	if err != nil {
+		return err
+	}
+	if r.claim != nil {
+		own.Last = &cluster.LastWrite{Clock: time.Now()} // recheckClaim has found no write that counts
+	}
+	return h.elector.hold(ctx, cluster.Ballot{
+		View: view, Epoch: own.Epoch, Answers: []cluster.Answer{own}, Target: r.target, Exclude: []string{h.Node},
+	}, began)
+}
+
+// check refuses a hand-over that cannot succeed, before anything is stopped.
+func (h *handOver) check(ctx context.Context, r request) error {
+	if valid, _ := h.lease.valid(time.Now()); !valid || h.lease.held() == nil || h.state.get().State != cluster.Active {
 		return fmt.Errorf("%s is not the active node", h.Node)
 	}
-	if o.claim != nil {
-		return nil // it need not stream from here: its database goes on
+	if r.claim != nil {
+		return nil // the target keeps its own database, so it need not stream from here
 	}
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	// Looked at anew: an option may have been set, or a standby may have come, since
-	// the watch and the tick last brought anything. While Consul elects a leader this waits.
+	// The cached view and observation may miss an option or a standby that has just come.
 	view, err := h.Store.View(ctx)
-	for err != nil && sleep(ctx, viewAgain) == nil {
+	for err != nil && sleep(ctx, consulRetry) == nil {
 		view, err = h.Store.View(ctx)
 	}
 	if err != nil {
@@ -230,16 +278,16 @@ func (h *Handler) mayHandOver(ctx context.Context, o order) error {
 	if err != nil {
 		return fmt.Errorf("look at PostgreSQL on %s: %w", h.Node, err)
 	}
-	if o.target != "" {
-		_, err := h.ready(ctx, view, db, o.target)
+	if r.target != "" {
+		_, err := h.checkTarget(ctx, view, db, r.target)
 		return err
 	}
 	if view.Paused() {
 		return errors.New("the cluster is paused: name the node that is to be active with 'understudy cluster set-active', or 'understudy cluster resume' first")
 	}
 	refused := []error{fmt.Errorf("no standby of %s can take over", h.Node)}
-	for _, other := range h.others(view) {
-		_, err := h.ready(ctx, view, db, other)
+	for _, other := range h.otherManagers(view) {
+		_, err := h.checkTarget(ctx, view, db, other)
 		if err == nil {
 			return nil
 		}
@@ -248,52 +296,8 @@ func (h *Handler) mayHandOver(ctx context.Context, o order) error {
 	return errors.Join(refused...)
 }
 
-// succession holds the election of a node that has stopped its server, unless it
-// took so long that another one was held meanwhile.
-func (h *Handler) succession(ctx context.Context, o order, began time.Time) error {
-	view, err := h.Store.View(ctx)
-	if err != nil {
-		return err
-	}
-	_, d, _ := h.snapshot()
-	if l := view.Leader; view.NextMaster.Epoch != d.Tried || l.Held && l.Node != h.Node {
-		return fmt.Errorf("%s was named meanwhile", view.NextMaster.Node)
-	}
-	own, err := h.final(ctx, h.nextEpoch(view), view.LeaderIndex)
-	if err != nil {
-		return err
-	}
-	if o.claim != nil {
-		own.Last = &cluster.LastWrite{Clock: time.Now()} // nothing that counts: see closing
-	}
-	return h.ballot(ctx, cluster.Ballot{
-		View: view, Epoch: own.Epoch, Answers: []cluster.Answer{own}, Target: o.target, Exclude: []string{h.Node},
-	}, began)
-}
-
-// final is this node's own answer in the election that it hands over by: the
-// end of WAL after a clean shutdown.
-func (h *Handler) final(ctx context.Context, epoch cluster.Epoch, seen uint64) (cluster.Answer, error) {
-	pos, err := h.Directory.Final(ctx)
-	if err != nil {
-		return cluster.Answer{}, err
-	}
-	history, err := h.Replication.History(ctx, pos.Timeline)
-	if err != nil {
-		return cluster.Answer{}, err
-	}
-	_, _, db := h.snapshot()
-	h.moving.Lock()
-	defer h.moving.Unlock()
-	if _, err := h.promise(epoch, seen); err != nil {
-		return cluster.Answer{}, err
-	}
-	return cluster.Answer{Node: h.Node, Epoch: epoch, Position: pos, History: history, SystemID: db.SystemID, Complete: cluster.Yes, Files: h.Files().Complete}, nil
-}
-
-// ready refuses a target that could not take over, and returns what one that could
-// says of itself.
-func (h *Handler) ready(ctx context.Context, view cluster.View, db Database, target string) (r cluster.Report, err error) {
+// checkTarget returns the report of a node that can take over, or why it cannot.
+func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db Database, target string) (r cluster.Report, err error) {
 	node, member := view.Nodes[target]
 	switch {
 	case !member:
@@ -316,9 +320,45 @@ func (h *Handler) ready(ctx context.Context, view cluster.View, db Database, tar
 		return r, fmt.Errorf("%s cannot be active: %s", target, r.Problem)
 	}
 	for _, s := range db.Standbys {
-		if s.Name == target && s.Flushed+admitWithin >= db.Position.LSN {
+		if s.Name == target && s.Flushed+maxLag >= db.Position.LSN {
 			return r, nil
 		}
 	}
 	return r, fmt.Errorf("%s is too far behind %s to take over; see LAG in 'understudy cluster nodes list'", target, h.Node)
+}
+
+// successors returns the nodes that may win a hand-over: its target, or the electable standbys.
+func (h *handOver) successors(r request) (nodes []string) {
+	if r.target != "" {
+		return []string{r.target}
+	}
+	view := h.view.get()
+	for _, s := range h.db.cached().Standbys {
+		if _, member := view.Nodes[s.Name]; member && !view.Options(s.Name).Bool("no_failover") {
+			nodes = append(nodes, s.Name)
+		}
+	}
+	return nodes
+}
+
+// waitForFiles returns when count of the nodes have every file that was written here so far. The
+// hand-over that heals a partition does not wait: two databases are open until it ends.
+func (h *handOver) waitForFiles(ctx context.Context, r request, count int, nodes ...string) error {
+	if r.skipFiles || r.claim != nil || len(nodes) == 0 {
+		return nil
+	}
+	if err := h.WaitFiles(ctx, cluster.FilesWait{Count: count, Nodes: nodes, Full: true}); err != nil {
+		return fmt.Errorf("wait for files: %w", err)
+	}
+	return nil
+}
+
+// waitForLastFiles waits for all standbys that may win. If that takes too long, the hand-over
+// continues: this node keeps the files, and its successor merges them.
+func (h *handOver) waitForLastFiles(ctx context.Context, r request, nodes []string) {
+	ctx, cancel := context.WithTimeout(ctx, lastFilesTimeout)
+	defer cancel()
+	if err := h.waitForFiles(ctx, r, len(nodes), nodes...); err != nil {
+		h.Log.Warn("the next active node will merge the last files", "error", err)
+	}
 }

@@ -4,40 +4,42 @@ import (
 	"context"
 	"runtime/pprof"
 	"sync"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// jobLabel tells a job's goroutines and calls from the driver's, in profiles and in the simulator.
+// jobLabel distinguishes a job's goroutines from the driver's, in profiles and in the simulator.
 const jobLabel = "job"
 
-// job is the one long action under way. The driver goes on observing beside it,
-// and cancels it when the node is called to something else.
+// job runs one long action at a time. The driver keeps observing meanwhile, and cancels the job
+// when the node changes its state.
 type job struct {
-	wake func() // has the driver look around
+	wake func() // wakes the driver
 
-	mu    sync.Mutex
-	name  cluster.Action // empty: none is under way
-	stop  context.CancelFunc
-	done  chan struct{}
-	ended int // how many have
-	asked int // how many had when the driver last observed
+	mu        sync.Mutex
+	name      cluster.Action // empty: no job runs
+	stop      context.CancelFunc
+	done      chan struct{}
+	ended     int       // how many jobs have ended
+	observed  int       // how many had ended when the driver last observed
+	notBefore time.Time // see backOff
 }
 
-// observe has start take what is decided from now on for new.
+// observe notes that the driver begins a new observation.
 func (j *job) observe() {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	j.asked = j.ended
+	j.observed = j.ended
 }
 
-// start runs do in the background, unless a job is under way, or has ended since
-// observe: what was decided may not be so any more. then, if any, gets its result, unless
-// it was cancelled, and the driver is woken.
+// start runs do in the background. It does nothing if a job is running, or if one has ended since
+// observe, because the decision may be out of date then. Unless the job is cancelled, then gets its
+// result and the driver wakes up. then may be nil.
 func (j *job) start(ctx context.Context, name cluster.Action, do func(context.Context) error, then func(error)) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	if j.name != "" || j.ended != j.asked {
+	if j.name != "" || j.ended != j.observed {
 		return
 	}
 	ctx, stop := context.WithCancel(ctx)
@@ -47,8 +49,8 @@ func (j *job) start(ctx context.Context, name cluster.Action, do func(context.Co
 		defer close(done)
 		var err error
 		pprof.Do(ctx, pprof.Labels(jobLabel, string(name)), func(ctx context.Context) { err = do(ctx) })
-		told := then != nil && ctx.Err() == nil
-		if told {
+		report := then != nil && ctx.Err() == nil
+		if report {
 			then(err)
 		}
 		stop()
@@ -56,20 +58,37 @@ func (j *job) start(ctx context.Context, name cluster.Action, do func(context.Co
 		j.name = ""
 		j.ended++
 		j.mu.Unlock()
-		if told {
-			j.wake() // not before: what the driver decides now may be started
+		if report {
+			j.wake() // only now can the driver start the next job
 		}
 	}()
 }
 
-// does says that this job is under way.
-func (j *job) does(name cluster.Action) bool {
+// startIfDue is start, except that it does nothing during a back-off.
+func (j *job) startIfDue(ctx context.Context, name cluster.Action, do func(context.Context) error, then func(error)) {
+	j.mu.Lock()
+	due := !time.Now().Before(j.notBefore)
+	j.mu.Unlock()
+	if due {
+		j.start(ctx, name, do, then)
+	}
+}
+
+// backOff keeps a failed job from being repeated at once. It wakes the driver after d.
+func (j *job) backOff(d time.Duration) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.notBefore = time.Now().Add(d)
+	time.AfterFunc(d, j.wake)
+}
+
+func (j *job) isRunning(name cluster.Action) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.name == name
 }
 
-// cancel ends the job under way and waits until it has ended.
+// cancel cancels the running job and waits for its end.
 func (j *job) cancel() {
 	j.mu.Lock()
 	stop, done := j.stop, j.done
@@ -80,13 +99,9 @@ func (j *job) cancel() {
 	}
 }
 
-// latch is a lock that may be held for as long as PostgreSQL takes to answer. It
-// is a channel of capacity 1, because testing/synctest lets time pass while a
-// channel is waited for, and not while a sync.Mutex is.
-type latch chan struct{}
-
-// Lock waits until the latch is free and takes it.
-func (l latch) Lock() { l <- struct{}{} }
-
-// Unlock frees it.
-func (l latch) Unlock() { <-l }
+// background runs work that outlives the call that starts it. Handler.Run sets ctx, and waits for
+// the work before it returns.
+type background struct {
+	sync.WaitGroup
+	ctx context.Context
+}

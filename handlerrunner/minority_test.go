@@ -9,7 +9,7 @@ import (
 // A node follows the one that serves its part only if nothing of its own WAL is in
 // the way: else it would take that side for its own, and its rows would be rewound
 // away without an export.
-func TestLeadsOn(t *testing.T) {
+func TestCanFollow(t *testing.T) {
 	history := cluster.History{{Timeline: 1, LSN: 0x10}, {Timeline: 2, LSN: 0x37}}
 	for _, tc := range []struct {
 		name   string
@@ -41,7 +41,7 @@ func TestLeadsOn(t *testing.T) {
 			History: append(history[:2:2], cluster.Fork{Timeline: 35, LSN: 0x3a})}
 		own := cluster.Answer{Position: cluster.Position{Timeline: 35, LSN: 0x3a}, History: history}
 		tc.change(&there, &own)
-		if got := leadsOn(there, own); got != tc.want {
+		if got := canFollow(there, own); got != tc.want {
 			t.Errorf("%s: %v, want %v", tc.name, got, tc.want)
 		}
 	}

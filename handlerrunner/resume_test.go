@@ -30,7 +30,7 @@ func (noJournal) Write(string, cluster.Epoch, string, any) {}
 // whether it still is: PostgreSQL may be open without a lease.
 func TestResumeDoesNotWaitForASilentRegistry(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "state.json")
-	if err := statefile.Write(file, durable{State: cluster.Active, Tried: 3}); err != nil {
+	if err := statefile.Write(file, savedState{State: cluster.Active, LockEpoch: 3}); err != nil {
 		t.Fatal(err)
 	}
 	synctest.Test(t, func(t *testing.T) {
@@ -43,7 +43,7 @@ func TestResumeDoesNotWaitForASilentRegistry(t *testing.T) {
 		if took := time.Since(began); took != leaseTTL {
 			t.Errorf("gave up after %s, want %s", took, leaseTTL)
 		}
-		if _, d, _ := h.snapshot(); d.State != cluster.Fenced {
+		if d := h.state.get(); d.State != cluster.Fenced {
 			t.Errorf("is %s, want fenced", d.State)
 		}
 	})
@@ -59,11 +59,11 @@ func (*silentLease) Release(ctx context.Context) error {
 
 // A lock whose release is not answered does not keep the driver for longer than
 // the session can live.
-func TestTenureEndsWithoutAnAnswer(t *testing.T) {
+func TestLeaseEndsWithoutAnAnswer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		x, _ := begun(&silentLease{scriptedLease{renew: func(context.Context) error { return nil }}}, time.Now())
 		began := time.Now()
-		x.end(t.Context())
+		x.release(t.Context())
 		if took := time.Since(began); took != 2*leaseTTL {
 			t.Errorf("took %s, want %s", took, 2*leaseTTL)
 		}
@@ -72,12 +72,12 @@ func TestTenureEndsWithoutAnAnswer(t *testing.T) {
 
 // Where Consul was silent until the lease was over, the session is about to end by
 // itself, and the release is given up sooner.
-func TestTenureEndsWhileConsulIsSilent(t *testing.T) {
+func TestLeaseEndsWhileConsulIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		x, woken := begun(&silentLease{scriptedLease{renew: func(context.Context) error { return errors.New("no leader") }}}, time.Now())
 		<-woken
 		began := time.Now()
-		x.end(t.Context())
+		x.release(t.Context())
 		if took := time.Since(began); took != leaseTTL/2 {
 			t.Errorf("took %s, want %s", took, leaseTTL/2)
 		}
@@ -93,21 +93,21 @@ func TestPromiseIsKeptBeforeItIsGiven(t *testing.T) {
 	}
 	write(t, dir, "a file where the folder should be")
 	for range 2 {
-		if e, err := h.promise(7, 1); err == nil {
+		if e, err := h.state.promise(7, 1); err == nil {
 			t.Errorf("promised epoch %d without a disk", e)
 		}
 	}
 	if err := os.Remove(dir); err != nil {
 		t.Fatal(err)
 	}
-	if e, err := h.promise(7, 1); e != 7 || err != nil {
+	if e, err := h.state.promise(7, 1); e != 7 || err != nil {
 		t.Errorf("promised epoch %d, %v, want 7", e, err)
 	}
 	again, err := New(Options{Node: "a", State: h.State, Log: h.Log})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := again.durable.Promise; got != 7 {
+	if got := again.state.get().Promise; got != 7 {
 		t.Errorf("the next run knows of epoch %d, want 7", got)
 	}
 }

@@ -168,7 +168,7 @@ type word struct {
 // keepsPromise asserts that a handler that starts knows what it has promised,
 // unless the election can name nobody any more.
 func (s *simulation) keepsPromise(h *host, handler *Handler) {
-	_, d, _ := handler.snapshot()
+	d := handler.state.get()
 	if w := s.words[h.name]; d.Promise < w.epoch && s.reg.view.LeaderIndex <= w.seen {
 		s.violate("a promise is forgotten: %s promised epoch %d and starts with %d", h.name, w.epoch, d.Promise)
 	}
@@ -181,7 +181,7 @@ func (s *simulation) fenced() {
 		h := s.hosts[name]
 		loose := s.open(h) && s.able(h)
 		if loose {
-			valid, _ := h.handler.tenure.valid(time.Now())
+			valid, _ := h.handler.lease.valid(time.Now())
 			verdict := s.watches[name].judged.Verdict
 			alone := valid && verdict == cluster.Minority && len(h.pg.out) == 0
 			loose = !valid && h.handler.Mode() == cluster.Closed || h.pg.part && verdict == cluster.Majority || alone
@@ -239,12 +239,12 @@ func (s *simulation) converged() string {
 		if h.handler == nil || h.pg.connected() != active.pg {
 			return name + " does not stream from " + l.Node
 		}
-		if _, d, _ := h.handler.snapshot(); d.State != cluster.Standby {
+		if d := h.handler.state.get(); d.State != cluster.Standby {
 			return name + " is " + string(d.State)
 		}
 	}
 	for _, name := range v.Managers() {
-		if _, d, _ := s.hosts[name].handler.snapshot(); d.Side != nil {
+		if d := s.hosts[name].handler.state.get(); d.Minority != nil {
 			return name + " still thinks of a part that was served"
 		}
 	}

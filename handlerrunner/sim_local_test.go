@@ -48,7 +48,7 @@ func (g simPG) Observe(ctx context.Context) (Database, error) {
 func (g simPG) Promote(ctx context.Context) (cluster.Position, error) {
 	began := time.Now()
 	if err := g.finishReplay(ctx); err != nil {
-		if errors.Is(err, context.DeadlineExceeded) && time.Since(began) > promoteWithin/2 {
+		if errors.Is(err, context.DeadlineExceeded) && time.Since(began) > promoteTimeout/2 {
 			g.p.s.violate("the promotion of %s times out while it replays", g.p.name)
 		}
 		return cluster.Position{}, err
@@ -59,7 +59,7 @@ func (g simPG) Promote(ctx context.Context) (cluster.Position, error) {
 		g.p.s.mu.Unlock()
 		part := false
 		if handler := g.p.of(); handler != nil {
-			_, d, _ := handler.snapshot()
+			d := handler.state.get()
 			part = d.State == cluster.ActiveMinority
 		}
 		g.p.s.mu.Lock()

@@ -183,7 +183,7 @@ func (s *simulation) handOverWithHangingUnit(*dice) {
 		active.leaderUnitHangs = true
 		s.untilRelaxed(func() { active.leaderUnitHangs = false })
 	})
-	if ended := s.handOverToAny(actWithin + 15*time.Second); !ended {
+	if ended := s.handOverToAny(actionTimeout + 15*time.Second); !ended {
 		s.violate("a hand-over does not end")
 	}
 }

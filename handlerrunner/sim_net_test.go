@@ -99,7 +99,7 @@ func ask[T any](ctx context.Context, p *proc, to, op string, serve func(context.
 		if other.awake(d) != nil {
 			return none, errSilent
 		}
-		ctx, cancel := context.WithTimeout(s.ctx, actWithin)
+		ctx, cancel := context.WithTimeout(s.ctx, actionTimeout)
 		defer cancel()
 		v, err := serve(ctx, h)
 		if other.awake(d) != nil {

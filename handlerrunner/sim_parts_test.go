@@ -133,7 +133,7 @@ func (s *simulation) leads(h *host) bool {
 	if !s.open(h) || h.pg.part || !s.able(h) {
 		return false
 	}
-	_, d, _ := h.handler.snapshot()
+	d := h.handler.state.get()
 	return !d.Paused
 }
 

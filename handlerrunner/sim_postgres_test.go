@@ -52,7 +52,7 @@ func (s *simulation) cutInsideRecord(h *host, _ *dice) func() {
 
 // checkCloneIsNeeded fails for a clone of a standby that only has WAL left to replay.
 func (s *simulation) checkCloneIsNeeded(p, from *fakePG) {
-	if p.complete && !p.forked(from) && (p.remaining() > 0 && p.backlog > strandedAfter || p.tornRecord && p.notDiverged) {
+	if p.complete && !p.forked(from) && (p.remaining() > 0 && p.backlog > missingWALAfter || p.tornRecord && p.notDiverged) {
 		s.violate("a needless clone: %s had only WAL left to replay, or a part of a record", p.h.name)
 	}
 }

@@ -71,7 +71,7 @@ func (s *simulation) bootLocked(h *host) {
 		s.violate("%s does not start: %v", h.name, err)
 		return
 	}
-	handler.moving = orderedLatch{make(latch, 1)}
+	handler.state.changing = orderedLatch{make(latch, 1)}
 	s.keepsPromise(h, handler)
 	ctx, cancel := context.WithCancel(context.Background())
 	h.dead, h.handler, h.stop = false, handler, cancel

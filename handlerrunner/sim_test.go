@@ -28,9 +28,9 @@ var (
 const (
 	// healsWithin bounds the time from the end of all faults until everybody
 	// streams from one active node that takes writes: a claim whose answer was
-	// lost is made again after claimWithin, and a standby that is stranded waits
+	// lost is made again after claimTimeout, and a standby that is stranded waits
 	// for 30 s before it is cloned.
-	healsWithin = claimWithin + 90*time.Second
+	healsWithin = claimTimeout + 90*time.Second
 	maxHistory  = 4000 // lines
 	// maxSkew is how far apart clocks are that are kept well: clearly less than
 	// cluster.ClockSkew.
@@ -162,7 +162,7 @@ func (s *simulation) play() {
 	}
 	s.running.Go(s.pump)
 	if s.reg.view.Info.Options["preferred_primary"] != "" && d.chance(0.1) {
-		s.wait(settleFor - d.upTo(3*time.Second)) // so that it comes back when the faults begin
+		s.wait(failbackAfter - d.upTo(3*time.Second)) // so that it comes back when the faults begin
 	}
 	s.nemesis()
 	s.wait(d.upTo(2 * time.Second))

@@ -98,7 +98,7 @@ func (w *world) standing() string {
 		case h.frozen():
 			state = "frozen"
 		case h.handler != nil:
-			_, d, _ := h.handler.snapshot()
+			d := h.handler.state.get()
 			state = string(d.State)
 		}
 		switch s := h.pg.source(); {

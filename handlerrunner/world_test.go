@@ -158,7 +158,7 @@ func (w *world) check() {
 		if lock.Held && lock.Node == name && (sync.Leader != name || sync.Epoch != lock.Epoch) {
 			w.fault("%s is open in epoch %d and the sync set is still that of epoch %d", name, lock.Epoch, sync.Epoch)
 		}
-		if lock.Held && lock.Node == name && h.handler != nil && h.handler.ownSide() != nil {
+		if lock.Held && lock.Node == name && h.handler != nil && h.handler.state.get().undecidedMinority(name) != nil {
 			w.fault("%s is open to the whole cluster and counts as the node of a part", name)
 		}
 		restored := w.reg.view.SyncIndex == w.reg.snapshot.SyncIndex // that is the fault itself
@@ -186,7 +186,7 @@ func (w *world) checkData() {
 			}
 		}
 		if h := w.hosts[name]; h.handler != nil && w.reg.view.Leader.Node == name && w.reg.view.Leader.Ready && h.handler.Mode() == cluster.MajorityMode {
-			if _, d, _ := h.handler.snapshot(); d.Side != nil {
+			if d := h.handler.state.get(); d.Minority != nil {
 				w.fault("%s is active and still thinks of a part that it has served", name)
 			}
 		}

@@ -35,7 +35,7 @@ func TestActive(t *testing.T) {
 		}
 		v := cluster.View{Leader: ready, Nodes: map[string]cluster.Node{"a": {Name: "a"}, "b": {Name: "b"}}}
 		c.leader(&v.Leader)
-		h.see(v, true)
+		h.onView(v, true)
 		if n, ok := h.Active(); ok != (c.want != "") || ok && n.Name != c.want {
 			t.Errorf("%s: %q, %v; want %q", name, n.Name, ok, c.want)
 		}
@@ -56,14 +56,14 @@ func TestRole(t *testing.T) {
 		{cluster.Executing, false, cluster.RoleRunner},
 	} {
 		file := filepath.Join(t.TempDir(), "state.json")
-		if err := statefile.Write(file, durable{State: c.state}); err != nil {
+		if err := statefile.Write(file, savedState{State: c.state}); err != nil {
 			t.Fatal(err)
 		}
 		h, err := New(Options{Node: "a", State: file, Log: slog.New(slog.DiscardHandler)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		h.db.Streaming = c.streaming
+		h.db.last.Streaming = c.streaming
 		if got := h.Role(); got != c.want {
 			t.Errorf("%s, streaming %v: %q, want %q", c.state, c.streaming, got, c.want)
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-func TestRoster(t *testing.T) {
+func TestLastConnected(t *testing.T) {
 	const here = 1 << 30
 	began := time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
 	streams := func(name string, flushed cluster.LSN) Downstream { return Downstream{name, flushed} }
@@ -20,8 +20,8 @@ func TestRoster(t *testing.T) {
 		after    time.Duration // since b and c were last seen
 		want     []string
 	}{
-		"a standby that has caught up is admitted":         {[]Downstream{streams("b", here-admitWithin)}, nil, 0, []string{"b"}},
-		"one that is too far behind is not":                {[]Downstream{streams("b", here-admitWithin-1)}, nil, 0, nil},
+		"a standby that has caught up is admitted":         {[]Downstream{streams("b", here-maxLag)}, nil, 0, []string{"b"}},
+		"one that is too far behind is not":                {[]Downstream{streams("b", here-maxLag-1)}, nil, 0, nil},
 		"a member may fall behind while it streams":        {[]Downstream{streams("b", 1)}, []string{"b"}, 0, []string{"b"}},
 		"a member that has just gone is kept":              {nil, []string{"b"}, dropAfter - 1, []string{"b"}},
 		"a member that is gone for long is not":            {nil, []string{"b"}, dropAfter, nil},
@@ -32,7 +32,7 @@ func TestRoster(t *testing.T) {
 		"sorted":                                           {[]Downstream{streams("c", here), streams("b", here)}, nil, 0, []string{"b", "c"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := roster{}
+			r := lastConnected{}
 			r.update(began, Database{Position: cluster.Position{Timeline: 1, LSN: here}, Standbys: []Downstream{streams("b", here), streams("c", here)}}, nil, dropAfter)
 			got := r.update(began.Add(c.after), Database{Position: cluster.Position{Timeline: 1, LSN: here}, Standbys: c.standbys}, c.members, dropAfter)
 			if !slices.Equal(got, c.want) {
@@ -47,7 +47,7 @@ func TestCaughtUp(t *testing.T) {
 	at := func(lsn cluster.LSN, q cluster.Quorum, standbys ...Downstream) Database {
 		return Database{Position: cluster.Position{Timeline: 1, LSN: lsn}, InEffect: q, Standbys: standbys}
 	}
-	h := &Handler{}
+	h := &syncSet{}
 	if h.applied.inEffect(at(100, want)).Equal(want) {
 		t.Error("the setting alone was believed")
 	}
@@ -76,7 +76,7 @@ func TestNewRefusesABrokenState(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "state.json")
 	o := Options{Node: "a", State: file, Log: slog.New(slog.DiscardHandler)}
 	h, err := New(o)
-	if err != nil || h.durable.State != cluster.Joining {
+	if err != nil || h.state.get().State != cluster.Joining {
 		t.Fatalf("a new node: %v, %v", h, err)
 	}
 	write(t, file, `{"state": "act`)
@@ -85,7 +85,7 @@ func TestNewRefusesABrokenState(t *testing.T) {
 	}
 	write(t, file, `{"state": "standby", "promise": 9}`)
 	h, err = New(o)
-	if err != nil || h.durable.Promise != 9 || h.durable.State != cluster.Standby {
-		t.Errorf("%+v, %v", h.durable, err)
+	if err != nil || h.state.get().Promise != 9 || h.state.get().State != cluster.Standby {
+		t.Errorf("%+v, %v", h.state.get(), err)
 	}
 }

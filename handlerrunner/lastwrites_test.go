@@ -4,12 +4,24 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"path/filepath"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
+
+// newHandler returns the Handler of a new node, without running it.
+func newHandler(t *testing.T, o Options) *Handler {
+	t.Helper()
+	o.State, o.Log = filepath.Join(t.TempDir(), "state.json"), slog.New(slog.DiscardHandler)
+	h, err := New(o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return h
+}
 
 // silentParts never answer.
 type silentParts struct{ Parts }
@@ -21,14 +33,14 @@ func (silentParts) LastWrite(ctx context.Context, _ cluster.Node, _ cluster.LSN)
 
 // The driver of a node that hands over weighs by itself: a node that was cut off
 // again must not hold it up for ever.
-func TestWeighGivesUp(t *testing.T) {
+func TestLastWritesGiveUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := &Handler{Options: Options{Node: "a", Parts: silentParts{}, Log: slog.New(slog.DiscardHandler)}}
+		h := newHandler(t, Options{Node: "a", Parts: silentParts{}})
 		answers := []cluster.Answer{{Node: "b", Side: &cluster.Side{Leader: "b"}}}
 		began := time.Now()
-		h.weigh(context.Background(), cluster.View{}, answers)
-		if took := time.Since(began); took > weighWithin+askWithin {
-			t.Errorf("took %s, want at most %s", took, weighWithin+askWithin)
+		h.lastWrites.addTo(context.Background(), cluster.View{}, answers)
+		if took := time.Since(began); took > lastWriteTimeout+requestTimeout {
+			t.Errorf("took %s, want at most %s", took, lastWriteTimeout+requestTimeout)
 		}
 		if answers[0].Last != nil {
 			t.Errorf("b was last written at %v, want nothing known", answers[0].Last)
@@ -62,8 +74,8 @@ func TestLastWriteTellsTheClockOfWhoWrote(t *testing.T) {
 		"a standby":                             {"a", nil, Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
 		"a standby that has heard of nobody":    {"a", nil, Database{Primary: cluster.No}, time.Time{}},
 	} {
-		h := &Handler{Options: Options{Node: "b", Divergence: noonCommit{}}}
-		h.view.Leader.Node, h.durable.Side, h.db = c.leader, c.side, c.db
+		h := newHandler(t, Options{Node: "b", Divergence: noonCommit{}})
+		h.view.latest.Leader.Node, h.state.state.Minority, h.db.last = c.leader, c.side, c.db
 		got, err := h.LastWrite(t.Context(), 0)
 		got.Took = 0
 		if err != nil || got != (cluster.LastWrite{At: noon, Clock: c.clock, Side: c.side.Of()}) {
@@ -74,11 +86,11 @@ func TestLastWriteTellsTheClockOfWhoWrote(t *testing.T) {
 
 // A node that was active, and follows nobody yet, is not told by the clock of the node
 // that it had followed before.
-func TestAhead(t *testing.T) {
+func TestWriterClockOffset(t *testing.T) {
 	fast := 30 * time.Second
 	standby := Database{Primary: cluster.No, Ahead: &fast}
 	alone := Database{Primary: cluster.No}
-	was := Database{Ahead: ahead(Database{Primary: cluster.Yes}, standby)}
+	was := Database{Ahead: writerClockOffset(Database{Primary: cluster.Yes}, standby)}
 	for name, c := range map[string]struct {
 		now, past Database
 		want      *time.Duration
@@ -90,7 +102,7 @@ func TestAhead(t *testing.T) {
 		"was active, and streams again":   {standby, was, &fast},
 		"has heard of nobody since it is": {alone, alone, nil},
 	} {
-		got := ahead(c.now, c.past)
+		got := writerClockOffset(c.now, c.past)
 		if (got == nil) != (c.want == nil) || got != nil && *got != *c.want {
 			t.Errorf("%s: %v, want %v", name, got, c.want)
 		}
@@ -109,11 +121,11 @@ func TestClaimOfABrokenPromotion(t *testing.T) {
 		"of a promotion that broke off":     {1, ErrKept},
 		"of one that the cluster has since": {2, nil},
 	} {
-		h := &Handler{Options: Options{Node: "b", Divergence: noonCommit{}, Log: slog.New(slog.DiscardHandler)}}
-		h.view.Sync, h.db.Primary = cluster.SyncSet{Epoch: 2, Leader: "b"}, cluster.Yes
+		h := newHandler(t, Options{Node: "b", Divergence: noonCommit{}})
+		h.view.latest.Sync, h.db.last.Primary = cluster.SyncSet{Epoch: 2, Leader: "b"}, cluster.Yes
 		a := cluster.Answer{Node: "a", Line: c.line, Side: &cluster.Side{Leader: "a"}, Last: &late}
 		own := cluster.Answer{Node: "b", Last: &cluster.LastWrite{At: noon, Clock: noon}}
-		if _, err := h.judge(own, claimed{Answer: a, at: time.Now()}); !errors.Is(err, c.want) {
+		if _, err := h.lastWrites.judge(own, claim{Answer: a, at: time.Now()}); !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
 	}
@@ -127,11 +139,11 @@ func (partsThatWent) LastWrite(_ context.Context, n cluster.Node, _ cluster.LSN)
 }
 
 // What a node has written since it answered is not on the line that it answered with.
-func TestWeighWhatWasAnswered(t *testing.T) {
-	h := &Handler{Options: Options{Node: "a", Parts: partsThatWent{}, Log: slog.New(slog.DiscardHandler)}}
+func TestLastWriteBelongsToTheAnswer(t *testing.T) {
+	h := newHandler(t, Options{Node: "a", Parts: partsThatWent{}})
 	answers := []cluster.Answer{{Node: "b", Side: &cluster.Side{Leader: "b"}}, {Node: "c", Side: &cluster.Side{Leader: "b"}}, {Node: "d"}}
 	nodes := map[string]cluster.Node{"b": {Name: "b"}, "c": {Name: "c"}, "d": {Name: "d"}}
-	h.weigh(t.Context(), cluster.View{Nodes: nodes}, answers)
+	h.lastWrites.addTo(t.Context(), cluster.View{Nodes: nodes}, answers)
 	if answers[0].Last == nil || answers[1].Last != nil || answers[2].Last != nil {
 		t.Errorf("b was last written at %v, c, which serves a part of its own by now, at %v, d at %v", answers[0].Last, answers[1].Last, answers[2].Last)
 	}

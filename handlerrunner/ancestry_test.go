@@ -9,7 +9,7 @@ import (
 )
 
 // A timeline's number does not say whose it is: the epoch that made it does.
-func TestLines(t *testing.T) {
+func TestTimelineCollisions(t *testing.T) {
 	first, second, third := cluster.Line{Timeline: 2, Epoch: 1}, cluster.Line{Timeline: 3, Epoch: 2}, cluster.Line{Timeline: 3, Epoch: 3}
 	for name, c := range map[string]struct {
 		lines  []cluster.Line
@@ -23,20 +23,19 @@ func TestLines(t *testing.T) {
 		"followed, but nothing was received of it": {[]cluster.Line{first, second}, 2, []cluster.Line{first, third}, false},
 		"an older one, far behind the leader":      {[]cluster.Line{{Timeline: 2, Epoch: 2}}, 2, []cluster.Line{first, third}, true},
 	} {
-		d, db := durable{Lines: c.lines}, Database{Position: cluster.Position{Timeline: c.tl}}
-		if got := doubled(cluster.Leader{Epoch: 3, Lines: c.leader}, d, db); got != c.want {
-			t.Errorf("%s: doubled %v, want %v", name, got, c.want)
+		if got := origins(c.lines).collide(cluster.Leader{Epoch: 3, Lines: c.leader}, c.tl); got != c.want {
+			t.Errorf("%s: collide %v, want %v", name, got, c.want)
 		}
 	}
 	// Who followed a promotion and has none of its WAL does not claim to know it.
-	if on := (durable{Lines: []cluster.Line{first, second}}).on(2); !slices.Equal(on, []cluster.Line{first}) {
+	if on := (origins{first, second}).upTo(2); !slices.Equal(on, []cluster.Line{first}) {
 		t.Errorf("on %v, want %v alone", on, first)
 	}
 }
 
 // A mended directory waits for the WAL of a promotion that the leader knows nothing of:
 // it is mended anew.
-func TestAstray(t *testing.T) {
+func TestRebuiltFromAnUnknownTimeline(t *testing.T) {
 	first, second, third := cluster.Line{Timeline: 2, Epoch: 1}, cluster.Line{Timeline: 3, Epoch: 2}, cluster.Line{Timeline: 4, Epoch: 3}
 	for name, c := range map[string]struct {
 		lines, leader []cluster.Line
@@ -47,19 +46,19 @@ func TestAstray(t *testing.T) {
 		"from one that it knows nothing of":          {[]cluster.Line{first, second}, []cluster.Line{first, third}, cluster.Yes},
 		"from one that every election knew of since": {nil, []cluster.Line{third}, cluster.Unknown},
 	} {
-		h := &Handler{Options: Options{Node: "b"}}
-		h.durable.Lines = c.lines
+		h := newHandler(t, Options{Node: "b"})
+		h.state.state.Origins = c.lines
 		o := cluster.Observation{Mended: cluster.Yes}
 		o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true, Timeline: 4, Lines: c.leader}
-		if got := h.diverged(t.Context(), o, Database{}); got != c.want {
+		if got := h.ancestry.hasDiverged(t.Context(), o, Database{}); got != c.want {
 			t.Errorf("%s: diverged %v, want %v", name, got, c.want)
 		}
 	}
 }
 
 // A standby whose WAL is gone, and which was seen to stream for a moment now and then,
-// is stranded all the same.
-func TestStranded(t *testing.T) {
+// lacks WAL all the same.
+func TestLacksWAL(t *testing.T) {
 	o := cluster.Observation{}
 	o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true}
 	for name, c := range map[string]struct {
@@ -71,14 +70,14 @@ func TestStranded(t *testing.T) {
 		"it streams":                  {func(int) bool { return true }, cluster.No},
 		"it streams again":            {func(look int) bool { return look > 40 }, cluster.No},
 	} {
-		h := &Handler{Options: Options{Node: "b"}}
+		h := newHandler(t, Options{Node: "b"})
 		now, got := time.Unix(0, 0), cluster.Unknown
-		for look := range 2*int(strandedAfter/time.Second) + 2 {
-			got = h.stranded(now, o, Database{Running: cluster.Yes, Streaming: c.streams(look)})
+		for look := range 2*int(missingWALAfter/time.Second) + 2 {
+			got = h.follower.lacksWAL(now, o, Database{Running: cluster.Yes, Streaming: c.streams(look)})
 			now = now.Add(time.Second / 2)
 		}
 		if got != c.want {
-			t.Errorf("%s: stranded %v, want %v", name, got, c.want)
+			t.Errorf("%s: lacks WAL %v, want %v", name, got, c.want)
 		}
 	}
 }

@@ -45,38 +45,38 @@ func (l *scriptedLease) says(context.Context) error {
 	return nil
 }
 
-// begun returns a tenure of epoch 7 that was asked for at asked; woken is closed
+// begun returns a lease of epoch 7 that was asked for at asked; woken is closed
 // when it has ended, or a check fails.
-func begun(l scripted, asked time.Time) (t *tenure, woken chan struct{}) {
+func begun(l scripted, asked time.Time) (t *leaseKeeper, woken chan struct{}) {
 	return vouchedFor(l, asked, false, false)
 }
 
 // vouchedFor is begun where the standbys vouch, or do not, while Consul is silent, and
 // Consul hears them, or does not.
-func vouchedFor(l scripted, asked time.Time, vouched, heard bool) (t *tenure, woken chan struct{}) {
+func vouchedFor(l scripted, asked time.Time, vouched, heard bool) (t *leaseKeeper, woken chan struct{}) {
 	woken = make(chan struct{})
-	t = &tenure{log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), fit: l.says,
-		vouched: func(context.Context, cluster.Epoch) (bool, bool) { return vouched, heard }, hold: func(time.Time) {},
-		retake: func(context.Context, cluster.Epoch, bool) (Lease, error) {
+	t = &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.says,
+		confirm: func(context.Context, cluster.Epoch) (bool, bool) { return vouched, heard }, armDeadman: func(time.Time) {},
+		reacquire: func(context.Context, cluster.Epoch, bool) (Lease, error) {
 			return nil, errors.New("another was named")
 		}}
 	t.begin(l, 7, asked, ttl, false)
 	return t, woken
 }
 
-func mustBe(t *testing.T, x *tenure, want bool) {
+func mustBe(t *testing.T, x *leaseKeeper, want bool) {
 	t.Helper()
 	if valid, epoch := x.valid(time.Now()); valid != want || epoch != 7 {
 		t.Errorf("valid %v for epoch %d, want %v for 7", valid, epoch, want)
 	}
 }
 
-func TestTenureCountsFromBeforeItWasAskedFor(t *testing.T) {
+func TestLeaseCountsFromBeforeItWasAskedFor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		asked := time.Now()
 		time.Sleep(400 * time.Millisecond) // the answer was long in coming
 		x, woken := begun(&scriptedLease{renew: func(context.Context) error { return errors.New("no leader") }}, asked)
-		defer x.leave()
+		defer x.stopRenewing()
 		time.Sleep(lifetime(ttl) - 400*time.Millisecond - 1)
 		mustBe(t, x, true)
 		time.Sleep(1)
@@ -85,7 +85,7 @@ func TestTenureCountsFromBeforeItWasAskedFor(t *testing.T) {
 	})
 }
 
-func TestTenureCountsFromBeforeTheRenewalWasSent(t *testing.T) {
+func TestLeaseCountsFromBeforeTheRenewalWasSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var sent time.Time
 		answers := 0
@@ -96,7 +96,7 @@ func TestTenureCountsFromBeforeTheRenewalWasSent(t *testing.T) {
 			sent = time.Now()
 			return sleep(ctx, 450*time.Millisecond)
 		}}, time.Now())
-		defer x.leave()
+		defer x.stopRenewing()
 		<-woken
 		mustBe(t, x, false)
 		if late := time.Since(sent) - lifetime(ttl); late < 0 || late > ttl/renewals {
@@ -111,11 +111,11 @@ func TestTenureCountsFromBeforeTheRenewalWasSent(t *testing.T) {
 	})
 }
 
-func TestTenureEndsWhileRenewHangs(t *testing.T) {
+func TestLeaseEndsWhileRenewHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		x, woken := begun(&scriptedLease{renew: func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }}, began)
-		defer x.leave()
+		defer x.stopRenewing()
 		<-woken
 		mustBe(t, x, false)
 		// The driver is woken with the renewal that finds it over, not much later.
@@ -125,7 +125,7 @@ func TestTenureEndsWhileRenewHangs(t *testing.T) {
 	})
 }
 
-func TestTenureEndsAtOnceWithItsSession(t *testing.T) {
+func TestLeaseEndsAtOnceWithItsSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		x, woken := begun(&scriptedLease{renew: func(context.Context) error { return fmt.Errorf("renew: %w", ErrSessionGone) }}, began)
@@ -137,7 +137,7 @@ func TestTenureEndsAtOnceWithItsSession(t *testing.T) {
 	})
 }
 
-func TestTenureGoesOnWhileItIsRenewed(t *testing.T) {
+func TestLeaseGoesOnWhileItIsRenewed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := 0
 		l := &scriptedLease{renew: func(context.Context) error {
@@ -151,21 +151,21 @@ func TestTenureGoesOnWhileItIsRenewed(t *testing.T) {
 			time.Sleep(ttl / 4)
 			mustBe(t, x, true)
 		}
-		x.end(t.Context())
+		x.release(t.Context())
 		<-woken
 		mustBe(t, x, false)
-		x.end(t.Context())
+		x.release(t.Context())
 		if l.released != 1 || x.held() != nil {
 			t.Errorf("released %d times, want once", l.released)
 		}
 	})
 }
 
-func TestTenureIsLeftToTheNextHandler(t *testing.T) {
+func TestLeaseIsLeftToTheNextHandler(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := &scriptedLease{renew: func(context.Context) error { return nil }}
 		x, woken := begun(l, time.Now())
-		x.leave()
+		x.stopRenewing()
 		<-woken
 		if l.released != 0 {
 			t.Error("the lock was given back")
@@ -190,17 +190,17 @@ func forgetful(silences, renewed int) func(context.Context) error {
 
 // Where Consul was silent until now, the checks do not count. Else they do: one may
 // have failed.
-func TestTenureTakesTheLockAgain(t *testing.T)            { takesAgain(t, forgetful(20, 0), false) }
-func TestTenureTakesTheLockAgainAWhileLater(t *testing.T) { takesAgain(t, forgetful(20, 4), false) }
-func TestTenureTakesTheLockAgainIfFit(t *testing.T)       { takesAgain(t, forgetful(0, 4), true) }
+func TestLeaseTakesTheLockAgain(t *testing.T)            { takesAgain(t, forgetful(20, 0), false) }
+func TestLeaseTakesTheLockAgainAWhileLater(t *testing.T) { takesAgain(t, forgetful(20, 4), false) }
+func TestLeaseTakesTheLockAgainIfFit(t *testing.T)       { takesAgain(t, forgetful(0, 4), true) }
 
 func takesAgain(t *testing.T, consul func(context.Context) error, wantFit bool) {
 	synctest.Test(t, func(t *testing.T) {
 		var held time.Time
 		first, second := &scriptedLease{renew: consul}, &scriptedLease{renew: func(context.Context) error { return nil }}
-		x := &tenure{log: slog.New(slog.DiscardHandler), wake: func() {}, fit: first.says, hold: func(until time.Time) { held = until },
-			vouched: func(context.Context, cluster.Epoch) (bool, bool) { return true, false },
-			retake: func(_ context.Context, epoch cluster.Epoch, fit bool) (Lease, error) {
+		x := &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: func() {}, checkHealth: first.says, armDeadman: func(until time.Time) { held = until },
+			confirm: func(context.Context, cluster.Epoch) (bool, bool) { return true, false },
+			reacquire: func(_ context.Context, epoch cluster.Epoch, fit bool) (Lease, error) {
 				if epoch != 7 || fit != wantFit {
 					t.Errorf("taken again for epoch %d, must be fit: %v", epoch, fit)
 				}
@@ -214,7 +214,7 @@ func takesAgain(t *testing.T, consul func(context.Context) error, wantFit bool) 
 		if left := time.Until(held); left < ttl || left > lifetime(ttl) {
 			t.Errorf("the guard is held for %s", left)
 		}
-		x.end(t.Context())
+		x.release(t.Context())
 		mustBe(t, x, false)
 		if first.released != 0 || second.released != 1 {
 			t.Errorf("released %d and %d times", first.released, second.released)
@@ -222,7 +222,7 @@ func takesAgain(t *testing.T, consul func(context.Context) error, wantFit bool) 
 	})
 }
 
-func TestTenureIsNotTakenAgainWhereAnotherWasNamed(t *testing.T) {
+func TestLeaseIsNotTakenAgainWhereAnotherWasNamed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		x, woken := vouchedFor(&scriptedLease{renew: forgetful(1, 0)}, time.Now(), true, false)
 		<-woken
@@ -232,36 +232,36 @@ func TestTenureIsNotTakenAgainWhereAnotherWasNamed(t *testing.T) {
 
 // Consul may be silent for as long as it will, if it is for all. If it hears the
 // others, something is wrong with this node.
-func TestTenureAloneWithoutConsulEnds(t *testing.T) {
+func TestLeaseAloneWithoutConsulEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		x, woken := vouchedFor(&scriptedLease{renew: forgetful(1000, 0)}, began, true, true)
-		defer x.leave()
-		time.Sleep(aloneFor)
+		defer x.stopRenewing()
+		time.Sleep(maxFailsafe)
 		mustBe(t, x, true)
 		<-woken
 		mustBe(t, x, false)
-		if late := time.Since(began) - aloneFor - lifetime(ttl); late < 0 || late > ttl {
+		if late := time.Since(began) - maxFailsafe - lifetime(ttl); late < 0 || late > ttl {
 			t.Errorf("ended %s after its time", late)
 		}
 	})
 }
 
-func TestTenureWithoutConsulGoesOn(t *testing.T) {
+func TestLeaseWithoutConsulGoesOn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		x, woken := vouchedFor(&scriptedLease{renew: forgetful(1000, 0)}, time.Now(), true, false)
 		for range 200 {
 			time.Sleep(ttl / 4)
 			mustBe(t, x, true)
 		}
-		x.leave()
+		x.stopRenewing()
 		<-woken
 	})
 }
 
 // A tenure is bound when it has gone on for a while, once; after Consul was silent, again
 // after a while, if it was lost.
-func TestTenureIsBound(t *testing.T) {
+func TestLeaseIsBound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		bound := 0
 		answer := error(nil)
@@ -287,7 +287,7 @@ func TestTenureIsBound(t *testing.T) {
 		mustBe(t, x, true)
 		answer = nil
 		bindFor(10*bindAfter, 3)
-		x.leave()
+		x.stopRenewing()
 		<-woken
 
 		x, woken = begun(l, time.Now())
@@ -295,13 +295,13 @@ func TestTenureIsBound(t *testing.T) {
 		l.fit.Store(&fit)
 		failed := time.Now()
 		<-woken
-		if took := time.Since(failed); took > lookEvery {
+		if took := time.Since(failed); took > checkPoll {
 			t.Errorf("woken after %s", took)
 		}
 		mustBe(t, x, true)
 		bindFor(ttl, 0)
 		mustBe(t, x, false)
-		x.end(t.Context())
+		x.release(t.Context())
 		if l.released != 1 {
 			t.Errorf("released %d times, want once", l.released)
 		}
@@ -309,7 +309,7 @@ func TestTenureIsBound(t *testing.T) {
 }
 
 // Right after Consul was silent for all, the agent's word on the checks does not count.
-func TestTenureIsNotEndedByChecksThatExpired(t *testing.T) {
+func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var n atomic.Int32
 		l := &scriptedLease{renew: func(context.Context) error {
@@ -323,7 +323,7 @@ func TestTenureIsNotEndedByChecksThatExpired(t *testing.T) {
 			time.Sleep(ttl / 10)
 		}
 		l.fit.Store(&ErrUnfit)
-		for range believeAfter / ttl {
+		for range trustChecksAfter / ttl {
 			x.bind(t.Context())
 			mustBe(t, x, true)
 			time.Sleep(ttl - ttl/renewals)
@@ -332,6 +332,6 @@ func TestTenureIsNotEndedByChecksThatExpired(t *testing.T) {
 		x.bind(t.Context())
 		mustBe(t, x, false)
 		<-woken
-		x.end(t.Context())
+		x.release(t.Context())
 	})
 }

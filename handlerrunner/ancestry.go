@@ -1,0 +1,145 @@
+package handlerrunner
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// activeTimeline is the timeline of an active node, with its ancestors.
+type activeTimeline struct {
+	epoch    cluster.Epoch
+	timeline cluster.Timeline
+	history  cluster.History
+}
+
+// descendsFrom reports whether WAL that ends at p, with that history, leads to this timeline.
+func (t activeTimeline) descendsFrom(p cluster.Position, history cluster.History) bool {
+	return t.history.Leads(t.timeline, p, history)
+}
+
+// ancestry finds out whether this node's WAL leads to the active node's.
+type ancestry struct {
+	*Options
+	state *stateStore
+	db    *localDatabase
+
+	mu     sync.Mutex
+	active activeTimeline // the last one that was fetched
+}
+
+func (a *ancestry) cached() activeTimeline {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.active
+}
+
+// fetch asks the active node for its timeline, once in each epoch.
+func (a *ancestry) fetch(ctx context.Context, v cluster.View) (t activeTimeline, known bool) {
+	active := v.Leader
+	if t = a.cached(); t.epoch == active.Epoch {
+		return t, true
+	}
+	ctx, cancel := context.WithTimeout(ctx, observeTimeout)
+	defer cancel()
+	r, err := a.Peers.Report(ctx, v.Nodes[active.Node])
+	// A daemon that has just started does not know its own position yet.
+	known = err == nil && (r.Open || !active.Ready) && r.Epoch == active.Epoch &&
+		r.Position.Timeline == active.Timeline && (active.Timeline == 1 || len(r.History) > 0)
+	if !known {
+		return t, false
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.active = activeTimeline{active.Epoch, r.Position.Timeline, r.History}
+	return a.active, true
+}
+
+// hasDiverged reports whether this node has WAL that the active node lacks.
+func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db Database) cluster.Tri {
+	active, state := o.View.Leader, a.state.get()
+	if !active.Serves() || active.Node == a.Node {
+		return cluster.Unknown
+	}
+	// A directory that was rebuilt from a former active node may wait for WAL that nobody has.
+	if o.Mended == cluster.Yes && db.Running != cluster.Yes && state.Origins.mayCollide(active) {
+		return cluster.Yes
+	}
+	if o.State == cluster.Standby && db.Running != cluster.Yes && db.Position.LSN == 0 {
+		db.Position = a.db.lastPosition() // a diverged server may never start again
+	}
+	if db.Primary == cluster.Yes || db.Position.LSN == 0 {
+		return cluster.Unknown
+	}
+	// A timeline that this node made for a minority is never the cluster's, even if the active node
+	// has made one of the same number at the same LSN.
+	lost := state.MinorityLost && state.ledMinority(a.Node) && db.Position.Timeline != state.Minority.Fork.Timeline
+	if lost || state.Origins.collide(active, db.Position.Timeline) {
+		return cluster.Yes
+	}
+	if db.Streaming && db.Upstream == o.View.Nodes[active.Node].Address {
+		return cluster.No
+	}
+	t, known := a.fetch(ctx, o.View)
+	if !known {
+		return cluster.Unknown
+	}
+	history, err := a.Replication.History(ctx, db.Position.Timeline)
+	if err != nil {
+		return cluster.Unknown
+	}
+	return cluster.TriOf(!t.descendsFrom(db.Position, history))
+}
+
+// isAncestorOfActive reports whether this node's WAL is known to lead to the active node's. Unless
+// the server streams from that node already, it detaches to get a final position.
+//
+// A standby may connect only then. PostgreSQL admits a standby that has diverged, and counts its
+// position: until the primary restarts, no commit below that position waits for anybody.
+//
+// The caller holds changing.
+func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool, error) {
+	active, own, db := v.Leader, a.state.get().Origins, a.db.cached()
+	otherPromotion := len(own) > 0 && own[len(own)-1].Epoch != active.Epoch
+	if !otherPromotion && db.Streaming && db.Upstream == v.Nodes[active.Node].Address {
+		return true, nil
+	}
+	at, err := a.Replication.Detach(ctx)
+	if err != nil {
+		return false, err
+	}
+	if otherPromotion && own.collide(active, at.Timeline) {
+		return false, nil
+	}
+	history, err := a.Replication.History(ctx, at.Timeline)
+	if err != nil {
+		return false, err
+	}
+	if v.NextMaster.Follows(at, history) {
+		return true, nil
+	}
+	t := a.cached() // hasDiverged has fetched it, if the active node has a timeline yet
+	return t.epoch == active.Epoch && t.descendsFrom(at, history), nil
+}
+
+// needsRewind reports whether WAL that ends at p has left the active node's history. A rewind does
+// not help a standby that only lacks WAL.
+func (a *ancestry) needsRewind(ctx context.Context, p cluster.Position) bool {
+	t := a.cached()
+	history, err := a.Replication.History(ctx, p.Timeline)
+	return err == nil && p.LSN > 0 && !t.descendsFrom(p, history)
+}
+
+// forkPoint returns where WAL that ends at p left the active node's history. A colliding timeline
+// left it at its start.
+func (t activeTimeline) forkPoint(active cluster.Leader, own origins, history cluster.History, p cluster.Position) cluster.LSN {
+	fork := t.history.Fork(t.timeline, history, p).LSN
+	for _, origin := range own.upTo(p.Timeline) {
+		if origin.Epoch < active.Epoch && !slices.Contains(active.Lines, origin) {
+			fork = min(fork, history.Start(origin.Timeline))
+		}
+	}
+	return fork
+}

@@ -1,0 +1,133 @@
+package handlerrunner
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// View returns the cluster's state as this node last saw it.
+func (h *Handler) View() cluster.View { return h.view.get() }
+
+// Mode reports whether this node is open to clients now. It does no I/O.
+func (h *Handler) Mode() cluster.Mode { return h.lock.mode() }
+
+// Role returns what this node is to clients now. It does no I/O.
+func (h *Handler) Role() cluster.Role {
+	return cluster.Report{State: h.state.get().State, Mode: h.Mode(), Streaming: h.db.cached().Streaming}.Role()
+}
+
+// Active returns the active node, as far as this node knows without asking. A node that is cut off
+// knows only about itself.
+func (h *Handler) Active() (cluster.Node, bool) {
+	view := h.View()
+	if h.Mode() != cluster.Closed {
+		n, ok := view.Nodes[h.Node]
+		return n, ok
+	}
+	if view.Leader.Node == h.Node || h.Verdict().Verdict.IsCutOff() {
+		return cluster.Node{}, false
+	}
+	return view.Active()
+}
+
+// Report describes this node. Only the timeline history does not come from memory.
+func (h *Handler) Report(ctx context.Context) cluster.Report {
+	view, db, state := h.view.get(), h.db.cached(), h.state.get()
+	_, epoch := h.lease.valid(time.Now())
+	r := cluster.Report{
+		Node: h.Node, Version: h.Version, Epoch: view.NextMaster.Epoch, Files: h.Files(), Departed: h.departed.Load(),
+		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Side: state.Minority,
+		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming,
+	}
+	if view.Info != nil {
+		r.Cluster = view.Info.ID
+	}
+	if r.Mode = h.Mode(); r.Mode == cluster.MajorityMode {
+		r.Open, r.Epoch = true, epoch
+	}
+	if db.Running == cluster.Yes && (r.Open || db.Streaming) {
+		r.LagBytes = &db.Lag
+	}
+	if db.Position.Timeline > 0 {
+		if history, err := h.Replication.History(ctx, db.Position.Timeline); err == nil {
+			r.History = history
+		}
+	}
+	r.Follows = h.db.followedEpoch()
+	r.Problem = cmp.Or(h.eligibility.notReadyReason(), h.units.lastProblem(h.AlwaysUnits))
+	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationsDiffer()
+	for _, u := range h.AlwaysUnits {
+		r.Services = append(r.Services, cluster.Unit{Name: u, Running: h.units.wasRunning(u)})
+	}
+	for _, u := range h.LeaderUnits {
+		r.Services = append(r.Services, cluster.Unit{Name: u, Leader: true, Running: h.units.wasRunning(u)})
+	}
+	return r
+}
+
+// MayHandOver returns why HandOver would refuse target, or nil.
+func (h *Handler) MayHandOver(ctx context.Context, target string) error {
+	return retryWithoutConsul(ctx, func() error { return h.handOver.check(ctx, request{target: target}) })
+}
+
+// HandOver makes target the active node, or the best standby if target is empty. It returns when
+// that node is elected. Only the active node can hand over. why goes into the event.
+func (h *Handler) HandOver(ctx context.Context, target, why string, skipFiles bool) error {
+	return h.handOver.to(ctx, request{target: target, why: why, skipFiles: skipFiles})
+}
+
+// Force elects this node even if it lacks acknowledged commits. It is for an operator who knows that
+// the nodes with those commits are lost. It fails while a node is active.
+func (h *Handler) Force(ctx context.Context) error {
+	return h.handOver.submit(ctx, request{target: h.Node, forced: true})
+}
+
+// Retire prepares for a shutdown of the host; down is false if the shutdown is cancelled. The node
+// is no longer eligible. If it is active, it hands over and waits until its successor is open.
+func (h *Handler) Retire(ctx context.Context, down bool) {
+	h.eligibility.setShuttingDown(down)
+	h.Log.Info("host", "going_down", down)
+	if down && h.Mode() == cluster.MajorityMode {
+		h.handOver.beforeShutdown(ctx)
+	}
+}
+
+// Detach answers the election of the node by. This node promises to receive no WAL of an earlier
+// epoch, stops receiving, and returns its final position. The election read the free leader key at
+// leaderIndex, and cannot succeed once that key has changed.
+//
+// A runner refuses. So does a node that holds the lease, or that has confirmed another active node.
+func (h *Handler) Detach(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (cluster.Answer, error) {
+	return h.voter.answer(ctx, by, epoch, leaderIndex)
+}
+
+// Lend lets the node to fetch this standby's WAL. This node must have promised the epoch.
+func (h *Handler) Lend(ctx context.Context, to string, epoch cluster.Epoch) (cluster.Loan, error) {
+	return h.voter.offerWAL(ctx, to, epoch)
+}
+
+// Vouch confirms the active node of an epoch: this node refuses elections for the lifetime of a
+// lease. It fails if this node has promised a later epoch, or knows that the lock is lost. If this
+// node reaches Consul, it also renews the active node's session.
+func (h *Handler) Vouch(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error) {
+	return h.failsafe.confirm(ctx, active, epoch)
+}
+
+// Rally answers a minority election. A node that is cut off too stops receiving WAL, so that its
+// position is final. It promises nothing. Any other node only returns its verdict.
+func (h *Handler) Rally(ctx context.Context) (cluster.Answer, error) { return h.minority.answer(ctx) }
+
+// LastWrite returns when data on this node was last changed after an LSN. The result includes the
+// clock of the node that wrote it: this one, or the upstream of a standby.
+func (h *Handler) LastWrite(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
+	return h.lastWrites.local(ctx, after)
+}
+
+// Claim asks the active node to keep the database of a minority, and to hand over to its primary.
+// If the active node keeps its own database, the error wraps ErrKept.
+func (h *Handler) Claim(ctx context.Context, a cluster.Answer) error {
+	return h.healer.receiveClaim(ctx, a)
+}

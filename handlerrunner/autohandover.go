@@ -1,0 +1,138 @@
+package handlerrunner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// failbackAfter is how long the preferred primary must be healthy before it becomes active
+	// again. check_ttl_multiplier stretches it.
+	failbackAfter = 60 * time.Second
+	// failbackPeriod is how often the preferred primary is checked.
+	failbackPeriod = 2 * time.Second
+	// handOverTimeout bounds a hand-over, whose checkpoint may take long.
+	handOverTimeout = 10 * time.Minute
+)
+
+// autoHandOver starts the hand-overs that no operator asks for: back to the preferred primary, and
+// away from a node on which the application fails.
+type autoHandOver struct {
+	*Options
+	view        *viewCache
+	db          *localDatabase
+	units       *appUnits
+	lock        *leaderLock
+	eligibility *eligibility
+	handOver    *handOver
+}
+
+// watchPreferred hands over to the preferred primary when that is due, until ctx ends. Standbys
+// track its past too, because any of them may become active.
+func (a *autoHandOver) watchPreferred(ctx context.Context) {
+	tick := time.NewTicker(failbackPeriod)
+	defer tick.Stop()
+	var preferred string
+	var past cluster.Failback
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+		view := a.view.get()
+		if p := view.Options("").Get("preferred_primary"); p != preferred {
+			preferred, past = p, cluster.Failback{}
+		}
+		if preferred != "" {
+			past = a.failBackIfDue(ctx, view, preferred, past)
+		}
+	}
+}
+
+func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, preferred string, past cluster.Failback) cluster.Failback {
+	delay := view.Options("").Stretch(failbackAfter)
+	elected := view.NextMaster.Node == preferred
+	possible := !elected && !view.Paused() && a.lock.mode() == cluster.MajorityMode && a.isHealthy(ctx, view, preferred)
+	next, due := past.Next(time.Now(), elected, possible, delay)
+	if !due {
+		return next
+	}
+	why := fmt.Sprintf("%s is the preferred primary and has been well for %s", preferred, next.Wait(delay))
+	a.Journal.Write(cluster.EventFailback, view.NextMaster.Epoch, why, nil)
+	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
+	defer cancel()
+	if err := a.handOver.to(ctx, request{target: preferred, why: why}); err != nil {
+		next = next.Failed()
+		a.Log.Warn("the preferred primary does not come back", "node", preferred, "error", err, "next_try_after", next.Wait(delay))
+		return next
+	}
+	return next.Named(time.Now())
+}
+
+// isHealthy reports whether a node streams, confirms commits, keeps up with the files, and has no warning.
+func (a *autoHandOver) isHealthy(ctx context.Context, view cluster.View, node string) bool {
+	if view.SyncMode() != cluster.Async && !slices.Contains(view.Sync.Members, node) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	r, err := a.handOver.checkTarget(ctx, view, a.db.cached(), node)
+	if err != nil {
+		a.Log.Debug("the preferred primary is not ready", "node", node, "error", err)
+	}
+	return err == nil && r.Warning == "" && r.Files.KeepsUp()
+}
+
+// watchUnits hands over when the application fails on the active node and a standby is better.
+// Otherwise the node stays active: its database still works.
+func (a *autoHandOver) watchUnits(ctx context.Context) {
+	for sleep(ctx, unitsPeriod) == nil {
+		always, leader := a.units.lastProblem(a.AlwaysUnits), a.units.lastProblem(a.LeaderUnits)
+		if always == "" && leader == "" || a.lock.mode() != cluster.MajorityMode || a.view.get().Paused() {
+			continue
+		}
+		output, target := a.betterStandby(ctx, always != "")
+		if target == "" {
+			continue
+		}
+		// The files do not hold this up. This node lives, so its successor merges them.
+		why := fmt.Sprintf("the services check of %s failed: %s", a.Node, output)
+		try, cancel := context.WithTimeout(ctx, handOverTimeout)
+		err := a.handOver.to(try, request{target: target, why: why, skipFiles: true})
+		cancel()
+		if err != nil {
+			a.Log.Warn("the application fails here, and the hand-over has failed too", "target", target, "error", err)
+			_ = sleep(ctx, steadyAfter)
+		}
+		if always == "" && a.lock.mode() != cluster.MajorityMode {
+			a.eligibility.recordLeaderUnitFailure()
+		}
+	}
+}
+
+// betterStandby returns the output of this node's services check, and a standby that would do better.
+// It returns no standby while the check passes: check-runner gives units time to restart.
+func (a *autoHandOver) betterStandby(ctx context.Context, alwaysFails bool) (output, target string) {
+	try, cancel := context.WithTimeout(ctx, requestTimeout)
+	failing, err := a.Failing(try, a.Node)
+	cancel()
+	output, fails := failing[string(cluster.CheckServices)]
+	if err != nil || !fails {
+		return "", ""
+	}
+	view, db := a.view.get(), a.db.cached()
+	for _, name := range view.ByPreference(a.otherManagers(view)) {
+		try, cancel := context.WithTimeout(ctx, requestTimeout)
+		r, err := a.handOver.checkTarget(try, view, db, name)
+		cancel()
+		if err == nil && (r.Warning == "" || alwaysFails && !r.CollationsDiffer) {
+			return output, name
+		}
+	}
+	return output, ""
+}

@@ -1,0 +1,214 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// recoveryTimeout is how long a server may start without progress.
+	recoveryTimeout = 10 * time.Minute
+	// recoveryRestarts is how often a server that exits while it starts is started again. It may
+	// have been killed once. If it exits every time, it lacks WAL.
+	recoveryRestarts = 3
+)
+
+// localDatabase starts, stops and observes PostgreSQL on this node, and remembers what it saw.
+type localDatabase struct {
+	*Options
+	state  *stateStore
+	replay replayProgress
+
+	mu       sync.Mutex
+	last     Database
+	position cluster.Position // the last known one, since the data directory was rebuilt
+	followed cluster.Epoch    // of the active node that the server is pointed at; zero: none
+}
+
+// observe asks the server for its state, and caches the answer. What fails stays unknown.
+func (d *localDatabase) observe(ctx context.Context) Database {
+	try, cancel := context.WithTimeout(ctx, observeTimeout)
+	db, err := d.Postgres.Observe(try)
+	cancel()
+	if err != nil {
+		d.Log.Debug("PostgreSQL not observed", "error", err)
+	}
+	if db.Running == cluster.Unknown {
+		if running, err := d.Units.Running(ctx, d.PostgresUnit); err == nil && running == cluster.No {
+			db.Running = cluster.No
+		}
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if db.Running != cluster.Yes {
+		db.SystemID = d.last.SystemID
+	}
+	db.Ahead = writerClockOffset(db, d.last)
+	if d.last = db; db.Position.LSN > 0 {
+		d.position = db.Position
+	}
+	return db
+}
+
+// writerClockOffset returns how far the clock of the node that wrote the latest WAL is ahead of
+// this node's. That is zero on a primary. A standby keeps the last value while it does not stream.
+func writerClockOffset(now, past Database) *time.Duration {
+	switch {
+	case now.Primary == cluster.Yes:
+		return new(time.Duration)
+	case now.Ahead == nil:
+		return past.Ahead
+	}
+	return now.Ahead
+}
+
+// cached returns the driver's last observation.
+func (d *localDatabase) cached() Database {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.last
+}
+
+// lastPosition returns the last known WAL position, also when the server has stopped.
+func (d *localDatabase) lastPosition() cluster.Position {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.position
+}
+
+// forgetPosition is for a data directory that was rewound or replaced.
+func (d *localDatabase) forgetPosition() {
+	d.replay.reset()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.position = cluster.Position{}
+}
+
+func (d *localDatabase) followedEpoch() cluster.Epoch {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.followed
+}
+
+func (d *localDatabase) setFollowedEpoch(e cluster.Epoch) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.followed = e
+}
+
+// streamsFromActive reports whether the server streams from the cluster's active node.
+func (d *localDatabase) streamsFromActive(o cluster.Observation) bool {
+	db, active := d.cached(), o.View.Leader
+	return db.Streaming && o.Fresh == cluster.Yes && active.Held && active.Ready &&
+		d.followedEpoch() == active.Epoch && db.Upstream == o.View.Nodes[active.Node].Address
+}
+
+// isComplete reports whether the data directory is a whole copy of the database.
+func (d *localDatabase) isComplete(ctx context.Context) cluster.Tri {
+	complete, err := d.Directory.Complete(ctx)
+	if err != nil {
+		return cluster.Unknown
+	}
+	return cluster.TriOf(complete)
+}
+
+// start starts the server as a standby. It would refuse to start with lower limits than its WAL
+// asks for.
+func (d *localDatabase) start(ctx context.Context) error {
+	if running, _ := d.Units.Running(ctx, d.PostgresUnit); running == cluster.Yes {
+		return nil // it does not listen yet
+	}
+	if err := d.Directory.RaiseLimits(ctx); err != nil {
+		d.Log.Warn("starting PostgreSQL without checking its limits", "error", err)
+	}
+	return d.Units.Start(ctx, d.PostgresUnit)
+}
+
+// waitForStandby waits until the server answers as a standby, and calls onPoll meanwhile.
+func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error {
+	ctx, cancel := d.replay.withTimeout(ctx, recoveryTimeout)
+	defer cancel()
+	restarts := 0
+	for {
+		db, _ := d.Postgres.Observe(ctx)
+		if db.Running == cluster.Yes && db.Primary == cluster.No {
+			return nil
+		}
+		if running, err := d.Units.Running(ctx, d.PostgresUnit); err == nil && running == cluster.No {
+			if restarts++; restarts > recoveryRestarts {
+				return errors.New("PostgreSQL ends again and again before it is consistent")
+			}
+			if err := d.start(ctx); err != nil {
+				return err
+			}
+		}
+		onPoll()
+		if err := sleep(ctx, 50*time.Millisecond); err != nil {
+			return fmt.Errorf("wait for PostgreSQL to run as a standby: %w", err)
+		}
+	}
+}
+
+// fence stops PostgreSQL with a fast shutdown, which ends every session and sends all WAL to the
+// connected standbys. After timeout it kills the server. It returns nil only when the server is gone.
+func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error {
+	if d.Kind == cluster.Runner {
+		return nil
+	}
+	began := time.Now()
+	fast, cancel := context.WithTimeout(ctx, timeout)
+	err := d.Units.Stop(fast, d.PostgresUnit)
+	cancel()
+	if err != nil {
+		d.Log.Warn("fast shutdown did not end; killing PostgreSQL", "error", err)
+		if err := d.Units.Kill(ctx, d.PostgresUnit); err != nil {
+			return fmt.Errorf("fence: %w", err)
+		}
+		if err := d.Units.Stop(ctx, d.PostgresUnit); err != nil {
+			return fmt.Errorf("fence: %w", err)
+		}
+	}
+	d.Log.Info("fenced", "took", time.Since(began))
+	return nil
+}
+
+// detach stops receiving WAL and returns the final position.
+func (d *localDatabase) detach(ctx context.Context) (cluster.Position, error) {
+	d.state.changing.Lock()
+	defer d.state.changing.Unlock()
+	d.setFollowedEpoch(0)
+	return d.Replication.Detach(ctx)
+}
+
+// attach points a server that is not consistent yet at the source of the WAL that it needs. Such a
+// server refuses the call, but uses the setting. The caller holds changing.
+func (d *localDatabase) attach(ctx context.Context, source cluster.Upstream) {
+	err := d.Replication.Follow(ctx, source)
+	d.Log.Debug("not consistent yet: takes WAL from", "source", source.Name, "tenure", source.Tenure, "error", err)
+}
+
+// keepChanges keeps row changes for an export, and releases those up to confirmed. Without them an
+// export copies the data directory, so a failure is only logged.
+func (d *localDatabase) keepChanges(ctx context.Context, confirmed cluster.LSN) {
+	if err := d.Divergence.Keep(ctx, confirmed); err != nil && ctx.Err() == nil {
+		d.Log.Warn("row changes are not all kept; an export would copy the directory", "error", err)
+	}
+}
+
+// flushedUpTo returns the sorted names of the standbys that have flushed WAL up to lsn.
+func (db Database) flushedUpTo(lsn cluster.LSN) []string {
+	var names []string
+	for _, s := range db.Standbys {
+		if s.Flushed >= lsn {
+			names = append(names, s.Name)
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}

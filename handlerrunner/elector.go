@@ -1,0 +1,259 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// answerGrace is how long an election waits for the remaining nodes, if it has enough answers.
+	answerGrace = 300 * time.Millisecond
+	// urgentAfter is how long elections wait for a node without a warning to fetch the WAL that it lacks.
+	urgentAfter = 10 * time.Second
+)
+
+// elector holds elections: it collects the answers of all managers, lets cluster.Elect choose, and
+// writes the winner to Consul. All standbys do that at the same time, and choose the same node.
+type elector struct {
+	*Options
+	state      *stateStore
+	view       *viewCache
+	db         *localDatabase
+	voter      *voter
+	minority   *minority
+	lastWrites *lastWrites
+	job        *job
+	background *background
+
+	mu           sync.Mutex
+	waitingSince time.Time // since when elections wait for a node that may serve a minority
+}
+
+// start runs an election as the job. vacant is the epoch that has no active node.
+func (e *elector) start(ctx context.Context, vacant cluster.Epoch) {
+	e.job.startIfDue(ctx, cluster.Run, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
+		if err != nil {
+			e.Log.Warn("undecided", "error", err)
+			e.job.backOff(retryAfter)
+		}
+	})
+}
+
+func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
+	began, seen := time.Now(), e.view.get()
+	view, err := e.Store.View(ctx)
+	if err != nil {
+		return fmt.Errorf("election: %w", err)
+	}
+	if view.Leader.Held || view.NextMaster.Epoch != vacant || view.CheckNotOlder(seen) != nil {
+		return nil // another node was faster; the watch will deliver the result
+	}
+	return e.hold(ctx, cluster.Ballot{
+		View: view, Epoch: e.nextEpoch(view), Avoid: cluster.Unconfirmed(view),
+		Urgent: time.Since(e.view.status().ChangedAt) > urgentAfter,
+	}, began)
+}
+
+// force elects this node, even if it lacks acknowledged commits.
+func (e *elector) force(ctx context.Context) error {
+	began := time.Now()
+	view, err := e.Store.View(ctx)
+	if err != nil {
+		return fmt.Errorf("force: %w", err)
+	}
+	if view.Leader.Held {
+		return fmt.Errorf("force: %s holds the leader lock", view.Leader.Node)
+	}
+	epoch := max(e.nextEpoch(view), e.nextEpoch(e.view.get())) // Consul may have been restored
+	return e.hold(ctx, cluster.Ballot{View: view, Epoch: epoch, Target: e.Node, Forced: true}, began)
+}
+
+// nextEpoch returns an epoch above the current one, and not below this node's promise.
+func (e *elector) nextEpoch(view cluster.View) cluster.Epoch {
+	return max(view.NextMaster.Epoch+1, e.state.get().Promise)
+}
+
+// hold holds one election and writes its result. b may have some answers already.
+func (e *elector) hold(ctx context.Context, b cluster.Ballot, began time.Time) error {
+	answers, silent := e.collect(b)
+	b.Answers = e.dropOverdueMinorities(append(b.Answers, answers...))
+	e.lastWrites.addTo(ctx, b.View, b.Answers)
+	out := cluster.Elect(b)
+	asked := time.Since(began)
+	if out.Winner == "" {
+		for _, a := range b.Answers {
+			if a.Epoch > b.Epoch {
+				return fmt.Errorf("election for epoch %d: %s has promised epoch %d already", b.Epoch, a.Node, a.Epoch)
+			}
+		}
+		if out.Borrower == e.Node {
+			if err := e.catchUp(b, out.Lender); err != nil {
+				e.Log.Warn("WAL not borrowed", "from", out.Lender, "epoch", b.Epoch, "error", err)
+			}
+		}
+		return fmt.Errorf("election for epoch %d: nobody is named: %s (%v)", b.Epoch, out.Reason, out.Passed)
+	}
+	ok, err := e.Store.SetNextMaster(ctx, b.View, cluster.Assignment{
+		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),
+		Above: cluster.Above(b), Past: b.Past(out.Winner),
+	})
+	if err != nil {
+		return fmt.Errorf("name %s for epoch %d: %w", out.Winner, b.Epoch, err)
+	}
+	if ok {
+		e.Log.Info("elected", "winner", out.Winner, "epoch", b.Epoch, "reason", out.Reason, "asked", asked, "took", time.Since(began))
+		e.Journal.Write(cluster.EventElected, b.Epoch, fmt.Sprintf("%s is to be active: %s", out.Winner, out.Reason), cluster.Election{
+			From: b.View.NextMaster.Node, Winner: out.Winner, Passed: out.Passed, Answers: b.Answers, Silent: silent,
+			Detected: began, AskedMs: asked.Milliseconds(),
+		})
+	}
+	return nil
+}
+
+// suspectsMinority reports whether a silent node may be serving a minority. That is so just after
+// this node was cut off, or after an election has heard of such a node.
+func (e *elector) suspectsMinority() bool {
+	if e.state.get().State == cluster.Standby && time.Since(e.minority.lastCutOff()) < minorityTimeout {
+		return true
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return !e.waitingSince.IsZero() && time.Since(e.waitingSince) < minorityTimeout
+}
+
+// dropOverdueMinorities drops the answers of nodes that may still serve a minority, once elections
+// have waited minorityTimeout for them. With such an answer, nobody is elected.
+func (e *elector) dropOverdueMinorities(answers []cluster.Answer) []cluster.Answer {
+	final := cluster.Settled(answers)
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	switch now := time.Now(); {
+	case len(final) == len(answers):
+		e.waitingSince = time.Time{}
+	case e.waitingSince.IsZero():
+		e.waitingSince = now
+	case now.Sub(e.waitingSince) > minorityTimeout:
+		return final
+	}
+	return answers
+}
+
+// reply is the result of asking one node.
+type reply struct {
+	cluster.Answer
+	from string
+	err  error
+}
+
+// collect asks all managers whose answer b lacks, and lists those that gave none.
+//
+// It stops early if the answers decide the election, and either answerGrace has passed or only the
+// former active node is missing. That node is probably dead. The remaining requests continue, so
+// that a node which is still open learns of the election.
+//
+// It never stops before the target of a hand-over has answered. If it suspects a minority, it waits
+// for all nodes, and counts a silent node as one that serves it.
+func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []cluster.Passed) {
+	missing := slices.DeleteFunc(b.View.Managers(), func(name string) bool {
+		return slices.ContainsFunc(b.Answers, func(a cluster.Answer) bool { return a.Node == name })
+	})
+	replies := make(chan reply, len(missing))
+	for _, name := range missing {
+		e.background.Go(func() { replies <- e.ask(b.View.Nodes[name], b) })
+	}
+	waitForAll := e.suspectsMinority()
+	wasOpen := b.View.NextMaster.Epoch <= b.View.Sync.Epoch
+	grace := time.NewTimer(answerGrace)
+	defer grace.Stop()
+	for late := false; len(missing) > 0; {
+		select {
+		case r := <-replies:
+			missing = without(missing, r.from)
+			if r.err != nil {
+				silent = append(silent, cluster.Passed{Node: r.from, Reason: r.err.Error()})
+			}
+			switch {
+			case r.err == nil:
+				answers = append(answers, r.Answer)
+			case waitForAll:
+				answers = append(answers, cluster.Answer{Node: r.from, Serving: true})
+			}
+		case <-grace.C:
+			late = true
+		}
+		soFar := b
+		soFar.Answers = slices.Concat(b.Answers, answers)
+		late = late || wasOpen && slices.Equal(missing, []string{b.View.NextMaster.Node})
+		if late && !waitForAll && !slices.Contains(missing, b.Target) && cluster.Elect(soFar).Winner != "" {
+			break
+		}
+	}
+	slices.SortFunc(answers, func(x, y cluster.Answer) int { return strings.Compare(x.Node, y.Node) })
+	for _, name := range missing {
+		silent = append(silent, cluster.Passed{Node: name, Reason: "it had not answered when the answers were enough"})
+	}
+	return answers, silent
+}
+
+func (e *elector) ask(node cluster.Node, b cluster.Ballot) reply {
+	ctx, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
+	defer cancel()
+	r := reply{from: node.Name}
+	if node.Name == e.Node {
+		r.Answer, r.err = e.voter.answer(ctx, e.Node, b.Epoch, b.View.LeaderIndex)
+	} else {
+		r.Answer, r.err = e.Peers.Detach(ctx, node, b.Epoch, b.View.LeaderIndex)
+	}
+	if r.err != nil {
+		e.Log.Info("no answer", "node", node.Name, "epoch", b.Epoch, "error", r.err)
+	}
+	return r
+}
+
+// catchUp fetches WAL from a standby that has more than this node, but cannot be active. That
+// standby may be the only one with all acknowledged commits. This node can then win the next election.
+//
+// Both nodes have promised the epoch. So the source's WAL is final, and neither confirms a commit of
+// the former active node.
+func (e *elector) catchUp(b cluster.Ballot, source string) error {
+	goal := b.Answers[slices.IndexFunc(b.Answers, func(a cluster.Answer) bool { return a.Node == source })].Position
+	ctx, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
+	defer cancel()
+	node := b.View.Nodes[source]
+	offer, err := e.Peers.Lend(ctx, node, b.Epoch)
+	if err != nil {
+		return err
+	}
+	e.state.changing.Lock()
+	defer e.state.changing.Unlock()
+	if e.state.get().Promise != b.Epoch || e.db.followedEpoch() != 0 {
+		return errors.New("the election is over")
+	}
+	if err := e.state.recordOrigins(offer.Lines); err != nil {
+		return err
+	}
+	began := time.Now()
+	err = e.Replication.Follow(ctx, cluster.Upstream{Node: node, Tenure: offer.Tenure})
+	for at := cluster.LSN(0); err == nil && at < goal.LSN; {
+		var db Database
+		if db, err = e.Postgres.Observe(ctx); err == nil {
+			at = db.Position.LSN
+			err = sleep(ctx, walPoll)
+		}
+	}
+	e.Log.Info("borrowed WAL", "from", source, "epoch", b.Epoch, "took", time.Since(began), "error", err)
+	if err == nil {
+		e.Journal.Write(cluster.EventBorrowed, b.Epoch, fmt.Sprintf("%s took the WAL up to %s from %s, which cannot be active", e.Node, goal, source), nil)
+	}
+	end, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
+	defer cancel()
+	_, detachErr := e.Replication.Detach(end)
+	return errors.Join(err, detachErr)
+}

@@ -1,0 +1,112 @@
+package handlerrunner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// The periods differ from the driver's tick, so that the simulator's order never depends on chance.
+	unitsPeriod      = tick - 13*time.Millisecond - time.Nanosecond
+	collationsPeriod = time.Minute + time.Nanosecond
+
+	// leaderUnitMemory is how long a node is avoided after a leader unit has failed on it. A standby
+	// cannot try that unit, so a bad release would otherwise move the database from node to node.
+	leaderUnitMemory = 30 * time.Minute
+)
+
+// eligibility knows why this node cannot be active, or should not be. A node with a not-ready reason
+// is never elected. A node with a warning is elected only if no other node can be.
+type eligibility struct {
+	*Options
+	view  *viewCache
+	db    *localDatabase
+	units *appUnits
+
+	mu                 sync.Mutex
+	shuttingDown       bool
+	collations         string    // those that differ from the indexes
+	leaderUnitFailedAt time.Time // when this node last handed over for that reason
+}
+
+// notReadyReason returns why this node cannot be active, or "".
+func (e *eligibility) notReadyReason() string {
+	if v := e.Verdict(); v.Verdict.IsCutOff() {
+		return "it is cut off: " + v.Reason
+	}
+	if s := e.Storage(); s.Problem != "" {
+		return "the disk of its database " + s.Problem
+	}
+	if limit := e.db.cached().LowLimit; limit != "" {
+		return "its PostgreSQL must restart with a higher " + limit
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.shuttingDown {
+		return "its host is going down"
+	}
+	return ""
+}
+
+// warning returns why another node should rather be active, apart from units that fail now.
+func (e *eligibility) warning() string {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if ago := time.Since(e.leaderUnitFailedAt); e.collations == "" && ago < leaderUnitMemory {
+		return fmt.Sprintf("a leader unit failed there %s ago", ago.Round(time.Second))
+	}
+	return e.collations
+}
+
+// electionWarning is warning, including units that fail now.
+func (e *eligibility) electionWarning(ctx context.Context) string {
+	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.warning())
+}
+
+func (e *eligibility) collationsDiffer() bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.collations != ""
+}
+
+func (e *eligibility) setShuttingDown(down bool) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.shuttingDown = down
+}
+
+func (e *eligibility) recordLeaderUnitFailure() {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.leaderUnitFailedAt = time.Now()
+}
+
+// watchCollations notices when this host sorts text in another order than the indexes do.
+func (e *eligibility) watchCollations(ctx context.Context) {
+	for pause := unitsPeriod / 2; sleep(ctx, pause) == nil; {
+		epoch := e.view.get().NextMaster.Epoch
+		if pause = unitsPeriod; e.db.cached().Running != cluster.Yes {
+			continue
+		}
+		try, cancel := context.WithTimeout(ctx, actionTimeout)
+		mismatch, err := e.Postgres.CheckCollations(try)
+		cancel()
+		if pause = collationsPeriod; err != nil {
+			e.Log.Warn("collations not checked", "error", err)
+			continue
+		}
+		e.mu.Lock()
+		changed := mismatch != e.collations
+		e.collations = mismatch
+		e.mu.Unlock()
+		if changed {
+			message := e.Node + ": " + cmp.Or(mismatch, "its collations match the indexes again")
+			e.Journal.Write(cluster.EventCollation, epoch, message, nil)
+		}
+	}
+}

@@ -1,0 +1,79 @@
+package handlerrunner
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// eventRecorder records changes that the driver observes and that no action reports: a lost lock, a
+// standby that streams again, a partition. It records each once. Only the driver calls it.
+type eventRecorder struct {
+	*Options
+	view       *viewCache
+	db         *localDatabase
+	background *background
+
+	// What was recorded last:
+	lostEpoch     cluster.Epoch
+	followedEpoch cluster.Epoch
+	verdict       cluster.Verdict
+}
+
+func (e *eventRecorder) record(ctx context.Context, o cluster.Observation) {
+	e.recordLostLock(ctx, o)
+	e.recordFollowing(o)
+	e.recordVerdict(o)
+}
+
+// recordLostLock looks up why the lock is free. It does so in the background, so that the election
+// does not wait. A hand-over has an event of its own.
+func (e *eventRecorder) recordLostLock(ctx context.Context, o cluster.Observation) {
+	l := o.View.Leader
+	if l.Held && l.Epoch == e.lostEpoch {
+		e.lostEpoch = 0 // taken again for the same epoch
+	}
+	if !o.LockFree() || l.Node == "" || l.Yields || l.Epoch == e.lostEpoch {
+		return
+	}
+	e.lostEpoch = l.Epoch
+	seen := e.view.status().ChangedAt
+	e.background.Go(func() {
+		try, cancel := context.WithTimeout(ctx, requestTimeout)
+		defer cancel()
+		var why string
+		if failing, err := e.Failing(try, l.Node); err != nil {
+			why = fmt.Sprintf("%s lost the lock; its health checks could not be read: %v", l.Node, err)
+		} else {
+			why = cluster.WhyLost(l.Node, failing)
+		}
+		e.Journal.Write(cluster.EventLost, l.Epoch, why, cluster.Loss{Node: l.Node, Seen: seen, Why: why})
+	})
+}
+
+func (e *eventRecorder) recordFollowing(o cluster.Observation) {
+	db, l := e.db.cached(), o.View.Leader
+	if !db.Streaming {
+		e.followedEpoch = 0
+		return
+	}
+	if l.Epoch == e.followedEpoch || !e.db.streamsFromActive(o) {
+		return
+	}
+	e.followedEpoch = l.Epoch
+	e.Journal.Write(cluster.EventFollowing, l.Epoch, fmt.Sprintf("%s streams from %s, at %s", e.Node, l.Node, db.Position), db.Position)
+}
+
+func (e *eventRecorder) recordVerdict(o cluster.Observation) {
+	epoch := o.View.NextMaster.Epoch
+	switch {
+	case o.Verdict.IsCutOff() && o.Verdict != e.verdict:
+		v := e.Verdict()
+		e.verdict = o.Verdict
+		e.Journal.Write(cluster.EventVerdict, epoch, fmt.Sprintf("%s is cut off (%s): %s", e.Node, o.Verdict, v.Reason), v)
+	case o.Verdict == cluster.Majority && e.verdict != cluster.VerdictUnknown:
+		e.verdict = cluster.VerdictUnknown
+		e.Journal.Write(cluster.EventVerdict, epoch, fmt.Sprintf("%s is in the majority again", e.Node), e.Verdict())
+	}
+}

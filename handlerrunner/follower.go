@@ -1,0 +1,122 @@
+package handlerrunner
+
+import (
+	"context"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// missingWALAfter is how long a standby may neither receive nor replay WAL. Then the active
+	// node no longer has the WAL that it needs, and the standby is cloned.
+	missingWALAfter = 30 * time.Second
+	// inconsistentAfter is the same for a data directory that was just rebuilt.
+	inconsistentAfter = 2 * time.Minute
+)
+
+// follower keeps a standby streaming from the active node. Only the driver calls it.
+type follower struct {
+	*Options
+	state    *stateStore
+	db       *localDatabase
+	ancestry *ancestry
+
+	stalledSince time.Time // zero while the standby makes progress
+	wasStreaming bool      // at the last observation
+}
+
+// follow points PostgreSQL at the node that holds the lock for the current epoch. That node creates
+// the slots when it takes the lock. The view must be fresh: the node that held the lock in an old
+// view may serve a minority by now.
+func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
+	active := o.View.Leader
+	if o.Fresh != cluster.Yes || !active.Held || active.Epoch != o.View.NextMaster.Epoch ||
+		o.Running != cluster.Yes && o.Mended != cluster.Yes {
+		return nil
+	}
+	f.state.changing.Lock()
+	defer f.state.changing.Unlock()
+	if f.db.followedEpoch() == active.Epoch {
+		return nil
+	}
+	minority := f.state.get().Minority
+	if minority != nil && minority.Leader != active.Node && o.Diverged != cluster.No {
+		return nil
+	}
+	if may, err := f.prepare(ctx, o); err != nil || !may {
+		return err
+	}
+	// The WAL that comes now is the cluster's, and must not count as the minority's.
+	if minority != nil {
+		if err := f.state.setMinority(nil); err != nil {
+			return err
+		}
+	}
+	if o.Running != cluster.Yes {
+		f.db.attach(ctx, o.View.Upstream())
+		return nil
+	}
+	// Slots would keep WAL for ever, and would let other nodes stream from this standby.
+	if err := f.Replication.Slots(ctx, "", nil); err != nil {
+		return err
+	}
+	if err := f.Replication.Follow(ctx, o.View.Upstream()); err != nil {
+		return err
+	}
+	// Clients may read from a standby.
+	if err := f.Postgres.Gate(ctx, true); err != nil {
+		return err
+	}
+	f.db.setFollowedEpoch(active.Epoch)
+	f.Log.Info("following", "upstream", active.Node, "epoch", active.Epoch)
+	return nil
+}
+
+// prepare reports whether this node may receive the active node's WAL, and if so saves the origins
+// of that WAL. It may not if it has promised a later epoch or has diverged. The caller holds changing.
+func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, error) {
+	active, state := o.View.Leader, f.state.get()
+	if active.Epoch < state.Promise {
+		return false, nil
+	}
+	if o.Running != cluster.Yes {
+		if state.Origins.mayCollide(active) || !admitsUnknownPositions(o.View) {
+			return false, nil
+		}
+	} else if ancestor, err := f.ancestry.isAncestorOfActive(ctx, o.View); err != nil || !ancestor {
+		return false, err
+	}
+	if active.Ready && o.View.SyncMode() != cluster.Async {
+		return true, f.state.clearOrigins()
+	}
+	return true, f.state.recordOrigins(active.Lines)
+}
+
+// admitsUnknownPositions reports whether a standby may connect before its WAL position is known. It
+// may if the active node is open, and adds standbys to its quorum only after it has seen them.
+func admitsUnknownPositions(v cluster.View) bool {
+	return v.Leader.Ready && v.SyncMode() != cluster.Strict
+}
+
+// lacksWAL reports whether the standby has made no progress for so long that it must be cloned.
+func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db Database) cluster.Tri {
+	// A standby whose WAL is gone connects and is dropped five times a second. So a single
+	// observation may find it streaming.
+	streams := db.Streaming && f.wasStreaming
+	f.wasStreaming = db.Streaming
+	// PostgreSQL connects only when it has replayed the WAL that it has.
+	replays := f.db.replay.observe(db) || db.ReplayBlocked
+	if db.Running != cluster.Yes && o.Mended != cluster.Yes || streams || replays || !o.View.Leader.Serves() {
+		f.stalledSince = time.Time{}
+		return cluster.No
+	}
+	if f.stalledSince.IsZero() {
+		f.stalledSince = now
+	}
+	limit := missingWALAfter
+	if o.Mended == cluster.Yes {
+		limit = inconsistentAfter
+	}
+	return cluster.TriOf(now.Sub(f.stalledSince) > o.View.Options(f.Node).Stretch(limit))
+}

@@ -1,0 +1,115 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// claimTimeout bounds a claim: two searches in the WAL, and a hand-over.
+const claimTimeout = 90 * time.Second
+
+// healer ends a partition in which both sides had a primary. The minority's primary sends a claim
+// to the active node, which either hands over to it or refuses.
+type healer struct {
+	*Options
+	state      *stateStore
+	view       *viewCache
+	db         *localDatabase
+	lease      *leaseKeeper
+	lastWrites *lastWrites
+	handOver   *handOver
+	job        *job
+}
+
+// start runs a claim as the job.
+func (h *healer) start(ctx context.Context) {
+	h.job.startIfDue(ctx, cluster.Claim, h.sendClaim, func(err error) {
+		if err != nil {
+			h.Log.Warn("claim", "error", err)
+			h.job.backOff(time.Second)
+		}
+	})
+}
+
+// sendClaim asks the active node to keep this minority's database. If it agrees, this node is
+// elected. If not, this node's writes are exported and it is rewound.
+func (h *healer) sendClaim(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, claimTimeout)
+	defer cancel()
+	view, at, state := h.view.get(), h.db.cached().Position, h.state.get()
+	if state.Minority == nil {
+		return nil // healed meanwhile
+	}
+	history, err := h.Replication.History(ctx, at.Timeline)
+	if err != nil {
+		return err
+	}
+	own := cluster.Answer{Node: h.Node, Position: at, History: history, Line: state.Origins.epochOf(at.Timeline), Side: state.Minority}
+	err = h.Parts.Claim(ctx, view.Nodes[view.Leader.Node], own)
+	if err != nil && !errors.Is(err, ErrKept) && h.lastWriteIsUnreadable(ctx, state.Minority.Fork.LSN) {
+		err = fmt.Errorf("%w: %s cannot read its last write", ErrKept, h.Node)
+	}
+	if !errors.Is(err, ErrKept) {
+		return err
+	}
+	h.Journal.Write(cluster.EventHeal, view.Leader.Epoch, fmt.Sprintf("%s gives way to %s: %v", h.Node, view.Leader.Node, err), nil)
+	h.state.changing.Lock()
+	defer h.state.changing.Unlock()
+	return h.state.update(func(n *nodeState) { n.MinorityLost = true })
+}
+
+// lastWriteIsUnreadable reports whether the running PostgreSQL fails to report its last write for
+// lastWriteTimeout, while another node is active. No claim of this node can succeed then.
+func (h *healer) lastWriteIsUnreadable(ctx context.Context, after cluster.LSN) bool {
+	for end := time.Now().Add(lastWriteTimeout); time.Now().Before(end); {
+		if _, err := h.lastWrites.local(ctx, after); err == nil || sleep(ctx, retryAfter) != nil {
+			return false
+		}
+		if h.db.cached().Running != cluster.Yes || !h.view.get().Leader.Held {
+			return false
+		}
+	}
+	return true
+}
+
+// receiveClaim implements Handler.Claim.
+func (h *healer) receiveClaim(ctx context.Context, a cluster.Answer) error {
+	if valid, _ := h.lease.valid(time.Now()); !valid {
+		return fmt.Errorf("%s is not the active node", h.Node)
+	}
+	if a.Side == nil {
+		return errors.New("the claim names no minority")
+	}
+	view, at := h.view.get(), h.db.cached().Position
+	history, err := h.Replication.History(ctx, at.Timeline)
+	if err != nil {
+		return err
+	}
+	// This node's history may come from another minority, which was cut off earlier.
+	both := []cluster.Answer{{Node: h.Node, Position: at, History: history}, a}
+	h.lastWrites.addTo(ctx, view, both)
+	if both[1].Last == nil {
+		return fmt.Errorf("when %s was last written is not known", a.Node) // it will ask again
+	}
+	c := claim{both[1], time.Now(), at.LSN}
+	why, err := h.lastWrites.judge(both[0], c)
+	if err != nil {
+		return err
+	}
+	why = "the database that " + a.Node + " has served goes on: " + why
+	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})
+}
+
+// forgetMinority drops the saved minority once this node's WAL is the cluster's again: when the node
+// is active, or streams from the active node.
+func (h *healer) forgetMinority(o cluster.Observation) {
+	l := o.View.Leader
+	active := l.Held && l.Ready && l.Node == h.Node && o.Fresh == cluster.Yes && o.Lease == cluster.Yes && o.LeaseEpoch == l.Epoch
+	if active || h.db.streamsFromActive(o) {
+		_ = h.state.exclusively(func() error { return h.state.setMinority(nil) }) // logged there
+	}
+}

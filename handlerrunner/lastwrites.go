@@ -1,0 +1,130 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// ErrKept means that the cluster keeps the active node's database, and not the minority's.
+var ErrKept = errors.New("the majority's database goes on")
+
+// lastWriteTimeout bounds the search for the last commit in the WAL.
+const lastWriteTimeout = 20 * time.Second
+
+// lastWrites finds out when each side of a partition was last written. That decides which database
+// the cluster keeps.
+type lastWrites struct {
+	*Options
+	state *stateStore
+	view  *viewCache
+	db    *localDatabase
+}
+
+// local implements Handler.LastWrite.
+func (l *lastWrites) local(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
+	ctx, cancel := context.WithTimeout(ctx, lastWriteTimeout)
+	defer cancel()
+	began := time.Now()
+	w, err := l.Divergence.LastCommit(ctx, after)
+	if err != nil {
+		return w, err
+	}
+	w.Took = time.Since(began)
+	view, db := l.view.get(), l.db.cached()
+	w.Side = l.state.get().Minority.Of()
+	switch {
+	case db.Primary == cluster.Yes, view.Leader.Node == l.Node, w.Side == l.Node: // this node wrote it
+	case db.Ahead == nil:
+		w.Clock = time.Time{}
+	default:
+		w.Clock = w.Clock.Add(*db.Ahead)
+	}
+	return w, nil
+}
+
+func (l *lastWrites) of(ctx context.Context, node cluster.Node, after cluster.LSN) (cluster.LastWrite, error) {
+	if node.Name == l.Node {
+		return l.local(ctx, after)
+	}
+	asked := time.Now()
+	w, err := l.Parts.LastWrite(ctx, node, after)
+	return w.Heard(asked, time.Now()), err
+}
+
+// addTo adds its node's last write to each answer. Reading the WAL is slow, so it does that only if
+// a minority is involved.
+func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []cluster.Answer) {
+	fork, forked := cluster.Forked(answers)
+	if !forked {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, lastWriteTimeout+requestTimeout)
+	defer cancel()
+	errs, arrived := make([]error, len(answers)), make([]time.Time, len(answers))
+	var all sync.WaitGroup
+	for i, a := range answers {
+		if a.Last == nil {
+			all.Go(func() {
+				answers[i].Last, errs[i] = l.fetch(ctx, view.Nodes[a.Node], a, fork)
+				arrived[i] = time.Now()
+			})
+		}
+	}
+	all.Wait()
+	for i, a := range answers {
+		if errs[i] != nil {
+			l.Log.Warn("when a node was last written is not known", "node", a.Node, "error", errs[i])
+		} else if !arrived[i].IsZero() { // the clocks must show the same moment
+			*a.Last = a.Last.Later(time.Since(arrived[i]))
+		}
+	}
+}
+
+// fetch returns the last write that belongs to an answer. An unknown last write gives up the
+// minority's database, so it waits for a PostgreSQL that restarts. The election itself waits for a
+// node that may still serve.
+func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a cluster.Answer, fork cluster.LSN) (*cluster.LastWrite, error) {
+	end := time.Now().Add(minorityTimeout)
+	w, err := l.of(ctx, node, fork)
+	for err != nil && !a.Serving && time.Now().Before(end) && sleep(ctx, retryAfter) == nil {
+		w, err = l.of(ctx, node, fork)
+	}
+	switch {
+	case err != nil:
+		return nil, err
+	case w.Side != a.Side.Of():
+		return nil, fmt.Errorf("it has served a part since, that of %s", w.Side)
+	}
+	return &w, nil
+}
+
+// claim is a request by a minority's primary to become the active node.
+type claim struct {
+	cluster.Answer
+	at   time.Time   // when its last write was read
+	upTo cluster.LSN // the active node's position at that time
+}
+
+// judge returns why the claimant's database is kept, and not this node's. If it is not, the error
+// wraps ErrKept.
+func (l *lastWrites) judge(own cluster.Answer, c claim) (why string, err error) {
+	view := l.view.get()
+	if why := cluster.BrokenOff(view, c.Answer); why != "" { // no election would choose it
+		return "", fmt.Errorf("%w: %s", ErrKept, why)
+	}
+	if c.Last != nil {
+		last := c.Last.Later(time.Since(c.at))
+		c.Last = &last
+	}
+	wins, reason := cluster.SideWins(cluster.HealMode(view.Options("").Get("heal")), own, c.Answer)
+	if !wins {
+		return "", fmt.Errorf("%w: %s", ErrKept, reason)
+	}
+	l.Log.Info("heal", "to", c.Node, "reason", reason)
+	return reason, nil
+}

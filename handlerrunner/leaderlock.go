@@ -1,0 +1,146 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// leaderLock takes the leader lock in Consul, and hands it to the leaseKeeper.
+type leaderLock struct {
+	*Options
+	state *stateStore
+	view  *viewCache
+	db    *localDatabase
+	lease *leaseKeeper
+}
+
+func (l *leaderLock) ttl() time.Duration { return sessionTTL(l.view.get(), l.Node) }
+
+// acquire takes the lock for a new epoch. It saves the epoch, so that the node tries it only once.
+func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, error) {
+	if err := l.Locks.Fit(ctx); err != nil {
+		return nil, fmt.Errorf("take the leader lock: %w", err)
+	}
+	asked, bound := time.Now(), l.view.reachableFor(bindAfter)
+	lease, err := l.Locks.Acquire(ctx, value, l.ttl(), bound)
+	if bound && errors.Is(err, ErrUnfit) { // Consul's servers do not know yet that the checks pass
+		bound = false
+		lease, err = l.Locks.Acquire(ctx, value, l.ttl(), bound)
+	}
+	if err != nil {
+		return nil, err
+	}
+	l.lease.begin(lease, value.Epoch, asked, l.ttl(), bound)
+	err = l.state.exclusively(func() error {
+		l.state.set(func(n *nodeState) { n.LockEpoch = value.Epoch })
+		return l.state.recordOrigins(value.Lines)
+	})
+	l.Journal.Write(cluster.EventLock, value.Epoch, l.Node+" holds the leader lock", nil)
+	return lease, err
+}
+
+// adopt takes over the session of the previous process, so that its restart causes no failover. It
+// gives up after one TTL, because PostgreSQL may be open without a lease meanwhile.
+func (l *leaderLock) adopt(ctx context.Context, epoch cluster.Epoch) error {
+	asked := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, leaseTTL)
+	defer cancel()
+	lease, err := l.Locks.Adopt(ctx, epoch)
+	for err != nil && !errors.Is(err, ErrSessionGone) && ctx.Err() == nil {
+		_ = sleep(ctx, leaseTTL/10) // Consul's agent may have restarted too
+		lease, err = l.Locks.Adopt(ctx, epoch)
+	}
+	if err != nil {
+		return err
+	}
+	l.lease.begin(lease, epoch, asked, l.ttl(), false)
+	l.Log.Info("leader session adopted", "epoch", epoch, "session", lease.ID())
+	return nil
+}
+
+// retake continues a lease that ended while the cluster was paused. The session may still exist.
+// It is renewed then, because the lock must not be released while PostgreSQL is open.
+func (l *leaderLock) retake(ctx context.Context) error {
+	epoch := l.state.get().LockEpoch
+	if err := l.Locks.Fit(ctx); err != nil {
+		return err
+	}
+	asked, lease, err := time.Now(), l.lease.held(), ErrSessionGone
+	if lease != nil {
+		err = lease.Renew(ctx)
+	}
+	switch {
+	case err == nil:
+		l.lease.stopRenewing()
+	case errors.Is(err, ErrSessionGone):
+		l.lease.release(ctx)
+		asked = time.Now()
+		lease, err = l.reacquire(ctx, epoch, false)
+	}
+	if err != nil {
+		return err
+	}
+	l.lease.begin(lease, epoch, asked, l.ttl(), false)
+	return nil
+}
+
+// reacquire takes the lock again, in a new session, for the epoch in which this node is active.
+// Once that has succeeded, no election that read the free leader key can succeed. If one already
+// has, this call fails.
+func (l *leaderLock) reacquire(ctx context.Context, epoch cluster.Epoch, checksMustPass bool) (Lease, error) {
+	if checksMustPass {
+		if err := l.Locks.Fit(ctx); err != nil {
+			return nil, err
+		}
+	}
+	last, db, state := l.view.get().Leader, l.db.cached(), l.state.get()
+	open := (state.State == cluster.Active || state.State == cluster.Maintenance) && db.Primary == cluster.Yes && !last.Yields
+	if !open || last.Node != l.Node || last.Epoch != epoch || state.LockEpoch != epoch || db.Position.Timeline != last.Timeline {
+		return nil, errors.New("take the lock again: it was last held for another epoch, or PostgreSQL is closed or on another timeline")
+	}
+	value := cluster.Leader{Node: l.Node, Epoch: epoch, Ready: true, Timeline: last.Timeline, Lines: last.Lines}
+	lease, err := l.Locks.Acquire(ctx, value, l.ttl(), false)
+	if err != nil {
+		return nil, err
+	}
+	l.Journal.Write(cluster.EventLock, epoch, l.Node+" holds the leader lock again", nil)
+	return lease, nil
+}
+
+// markReady undoes the first step of a hand-over that failed before it stopped anything. Consul may
+// have applied that step although its answer was lost.
+func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error {
+	now, lease := o.View.Leader, l.lease.held()
+	if now.Ready || !now.Held || now.Node != l.Node || now.Epoch != o.LeaseEpoch || lease == nil {
+		return nil
+	}
+	return lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Lines: now.Lines})
+}
+
+// armDeadman has PostgreSQL killed at the end of the lease, unless the cluster is paused.
+func (l *leaderLock) armDeadman(until time.Time) {
+	if l.state.get().Paused {
+		until = time.Time{}
+	}
+	l.Hold(until)
+}
+
+// mode implements Handler.Mode.
+func (l *leaderLock) mode() cluster.Mode {
+	valid, epoch := l.lease.valid(time.Now())
+	view, db, state := l.view.get(), l.db.cached(), l.state.get()
+	// In a paused cluster the primary stays open without a lease, until an election involves it.
+	replaced := view.Info != nil && view.NextMaster.Node != l.Node || state.Promise > state.LockEpoch
+	paused := state.State == cluster.Maintenance && state.Paused && db.Primary == cluster.Yes && !replaced
+	switch {
+	case state.servesMinority():
+		return cluster.AtRiskMode
+	case valid && state.State == cluster.Active && epoch == view.NextMaster.Epoch, paused:
+		return cluster.MajorityMode
+	}
+	return cluster.Closed
+}

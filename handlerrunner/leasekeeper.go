@@ -1,0 +1,311 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Consul promises that a session lives for its TTL after a renewal, and in practice keeps it twice
+// as long (SessionTTLMultiplier in agent/structs/structs.go). The lease lasts leaseFactor TTLs. A late
+// fence costs only stale reads: a commit needs standbys that have promised no later epoch.
+const (
+	leaseTTL    = time.Second
+	leaseFactor = 1.8
+	renewals    = 3            // in a TTL
+	minLeaseTTL = leaseTTL / 2 // Consul's session_ttl_min
+)
+
+const (
+	// recoveryTTLs is for how many TTLs after an outage Consul may still drop the session.
+	recoveryTTLs = 8
+	// bindAfter is how long Consul must have been reachable before the session is bound to this
+	// node's checks. Until then its servers may learn of failures that are long over.
+	bindAfter = 15 * leaseTTL
+	// trustChecksAfter is how long after an outage of Consul the local agent's checks count again.
+	// An agent that was frozen takes all of them for expired.
+	trustChecksAfter = 3 * leaseTTL
+	// checkPoll is how often the checks are polled while the session is not bound to them.
+	checkPoll = 50 * time.Millisecond
+	// maxFailsafe is how long the lease continues while other nodes reach Consul and this one does
+	// not. After a partition, TCP's backoff can stall the agent's connection for that long.
+	maxFailsafe = 15 * leaseTTL
+	// releaseTimeout bounds the release of the lock; by then the session has expired. After a lease
+	// has run out, the session is nearly gone, and a node that is cut off should not wait.
+	releaseTimeout        = 2 * leaseTTL
+	releaseExpiredTimeout = leaseTTL / 2
+)
+
+// sessionTTL returns the TTL of a node's session, with check_ttl_multiplier.
+func sessionTTL(v cluster.View, node string) time.Duration {
+	return max(v.Options(node).Stretch(leaseTTL), minLeaseTTL)
+}
+
+// lifetime returns how long a lease lasts after a renewal.
+func lifetime(ttl time.Duration) time.Duration {
+	return time.Duration(float64(ttl) * leaseFactor)
+}
+
+// leaseKeeper renews the leader lock, and knows until when this node may accept writes. It counts on
+// the monotonic clock, from before each renewal was sent.
+type leaseKeeper struct {
+	log  *slog.Logger
+	wake func() // called when the lease has ended, or may have to end
+
+	// confirm asks the standbys for failsafe confirmations; see failsafe.collect.
+	confirm func(ctx context.Context, epoch cluster.Epoch) (confirmed, consulReached bool)
+	// reacquire takes the lock again in a new session; see leaderLock.reacquire.
+	reacquire   func(ctx context.Context, epoch cluster.Epoch, checksMustPass bool) (Lease, error)
+	armDeadman  func(until time.Time)
+	checkHealth func(ctx context.Context) error // wraps ErrUnfit if a check of this node fails
+
+	mu          sync.Mutex
+	lease       Lease // nil before begin and after release
+	epoch       cluster.Epoch
+	until       time.Time
+	ending      bool      // renewals no longer count
+	bound       bool      // the session ends when a check of this node fails
+	disturbedAt time.Time // when a plain renewal last failed
+	failsafeAt  time.Time // when failsafe confirmations last replaced a renewal
+	stop        context.CancelFunc
+	done        chan struct{}
+	renewEarly  chan struct{}
+}
+
+// begin renews a lease until release is called or the lease is lost. It was requested at asked.
+func (k *leaseKeeper) begin(l Lease, epoch cluster.Epoch, asked time.Time, ttl time.Duration, bound bool) {
+	ctx, stop := context.WithCancel(context.Background())
+	done, renewEarly := make(chan struct{}), make(chan struct{}, 1)
+	k.mu.Lock()
+	k.lease, k.epoch, k.until, k.ending = l, epoch, asked.Add(lifetime(ttl)), false
+	k.bound, k.disturbedAt, k.failsafeAt = bound, asked, time.Time{}
+	k.stop, k.done, k.renewEarly = stop, done, renewEarly
+	k.armDeadman(k.until)
+	k.mu.Unlock()
+	go func() {
+		defer close(done)
+		var polling sync.WaitGroup
+		polling.Go(func() { k.pollChecks(ctx) })
+		k.keepRenewing(ctx, l, ttl, renewEarly)
+		stop()
+		polling.Wait()
+		k.wake()
+	}()
+}
+
+// renewNow renews the lease without delay. It is for when the lock was seen free.
+func (k *leaseKeeper) renewNow() {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	select {
+	case k.renewEarly <- struct{}{}:
+	default:
+	}
+}
+
+func (k *leaseKeeper) keepRenewing(ctx context.Context, l Lease, ttl time.Duration, renewEarly <-chan struct{}) {
+	tick := time.NewTicker(ttl / renewals)
+	defer tick.Stop()
+	r := renewal{lease: l}
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		case <-renewEarly:
+		}
+		r = k.renew(ctx, r, ttl)
+		ended := k.apply(r, ttl)
+		if r.err != nil && ctx.Err() == nil {
+			k.log.Warn("lease not renewed", "error", r.err, "epoch", k.epoch)
+		}
+		if ended {
+			return
+		}
+	}
+}
+
+// renewal is the result of one attempt to extend the lease.
+type renewal struct {
+	lease      Lease
+	asked      time.Time // before the deciding request was sent
+	err        error     // not nil: the lease is not extended
+	disturbed  bool      // the plain renewal has failed
+	failsafe   bool      // confirmations of standbys have replaced it
+	gone       bool      // the session has ended for good
+	aloneSince time.Time // since when other nodes reach Consul and this one does not
+}
+
+// renew renews the session. If that fails, it takes the lock again or asks the standbys.
+func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Duration) renewal {
+	r := renewal{lease: before.lease, asked: time.Now()}
+	try, cancel := context.WithTimeout(ctx, ttl/2)
+	r.err = r.lease.Renew(try)
+	cancel()
+	if r.err == nil || ctx.Err() != nil {
+		return r
+	}
+	r.disturbed, r.asked, r.aloneSince = true, time.Now(), before.aloneSince
+	try, cancel = context.WithTimeout(ctx, ttl/2)
+	defer cancel()
+	switch {
+	case errors.Is(r.err, ErrSessionGone):
+		// Consul has lost the session, or has learned of a failed check. That failure may be over.
+		// Right after an outage of Consul the checks mean nothing, because all have expired.
+		recovering := k.consulIsRecovering(ttl)
+		again, err := k.reacquire(try, k.epoch, !recovering)
+		r.err, r.gone = err, err != nil && !recovering
+		if err == nil {
+			r.lease = again
+		}
+	case !r.aloneSince.IsZero() && time.Since(r.aloneSince) >= maxFailsafe:
+		r.err = fmt.Errorf("Consul has heard other nodes for %s, but not this one; they are not asked to vouch any more: %w", maxFailsafe, r.err)
+	default:
+		// Consul does not answer. That alone proves neither a partition nor another active node.
+		confirmed, consulReached := k.confirm(try, k.epoch)
+		if confirmed {
+			r.err, r.failsafe = nil, true
+		}
+		if consulReached && r.aloneSince.IsZero() {
+			r.aloneSince = r.asked
+		}
+	}
+	return r
+}
+
+func (k *leaseKeeper) consulIsRecovering(ttl time.Duration) bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return time.Since(k.failsafeAt) < recoveryTTLs*ttl
+}
+
+// apply records a renewal, and reports whether the lease has ended.
+func (k *leaseKeeper) apply(r renewal, ttl time.Duration) (ended bool) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if r.lease != k.lease {
+		k.lease, k.bound = r.lease, false
+	}
+	if r.disturbed {
+		k.disturbedAt = r.asked
+	}
+	if r.failsafe {
+		k.failsafeAt = r.asked
+	}
+	switch {
+	case r.err == nil && !k.ending:
+		k.until = r.asked.Add(lifetime(ttl))
+		k.armDeadman(k.until)
+	case r.gone:
+		k.until = time.Time{}
+	}
+	return !time.Now().Before(k.until)
+}
+
+// valid reports whether this node holds the lease at that time, and returns its latest epoch.
+func (k *leaseKeeper) valid(now time.Time) (bool, cluster.Epoch) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.lease != nil && !k.ending && now.Before(k.until), k.epoch
+}
+
+// held returns the lock that has not been released yet, or nil. Its lease may have run out.
+func (k *leaseKeeper) held() Lease {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.lease
+}
+
+// bind binds the session to this node's checks, once renewals have been undisturbed for bindAfter.
+// Until then it reads the checks itself, and ends the lease if one fails.
+func (k *leaseKeeper) bind(ctx context.Context) {
+	k.mu.Lock()
+	l := k.lease
+	unbound := l != nil && !k.ending && !k.bound
+	due, trusted := time.Since(k.disturbedAt) > bindAfter, time.Since(k.failsafeAt) > trustChecksAfter
+	k.mu.Unlock()
+	if !unbound || !trusted {
+		return
+	}
+	err := k.checkHealth(ctx)
+	failing := errors.Is(err, ErrUnfit)
+	if err == nil && due {
+		err = l.Bind(ctx)
+	}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if l != k.lease {
+		return
+	}
+	switch {
+	case failing:
+		k.ending, k.until = true, time.Time{}
+		k.stop()
+	case due && err == nil:
+		k.bound = true
+	case due:
+		k.disturbedAt = time.Now()
+	}
+	if err != nil {
+		k.log.Warn("the lock is not bound to this node's checks", "error", err, "epoch", k.epoch)
+	}
+}
+
+// pollChecks wakes the driver when a check fails while the session is not bound. See bind.
+func (k *leaseKeeper) pollChecks(ctx context.Context) {
+	failing, pause := false, checkPoll
+	for sleep(ctx, pause) == nil {
+		k.mu.Lock()
+		bound := k.bound
+		k.mu.Unlock()
+		if bound {
+			failing, pause = false, tick
+			continue
+		}
+		before := failing
+		failing, pause = errors.Is(k.checkHealth(ctx), ErrUnfit), checkPoll
+		if failing && !before {
+			k.wake()
+		}
+	}
+}
+
+// release stops renewing and releases the lock. If Consul does not answer, the session expires.
+func (k *leaseKeeper) release(ctx context.Context) {
+	k.mu.Lock()
+	begun, timeout := k.lease != nil, releaseTimeout
+	if !k.until.IsZero() && !time.Now().Before(k.until) {
+		timeout = releaseExpiredTimeout
+	}
+	k.ending, k.until = true, time.Time{}
+	k.mu.Unlock()
+	if !begun {
+		return
+	}
+	k.stopRenewing()
+	k.mu.Lock()
+	l := k.lease
+	k.lease = nil
+	k.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if err := l.Release(ctx); err != nil && !errors.Is(err, ErrSessionGone) {
+		k.log.Warn("lock not released; its session will expire", "error", err)
+	}
+}
+
+// stopRenewing keeps the lock, so that the next handler-runner on this node can adopt it.
+func (k *leaseKeeper) stopRenewing() {
+	k.mu.Lock()
+	stop, done := k.stop, k.done
+	k.mu.Unlock()
+	if stop != nil {
+		stop()
+		<-done
+	}
+}

@@ -1,0 +1,58 @@
+package handlerrunner
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Options are the settings and adapters of a Handler.
+type Options struct {
+	Node    string // this node's name
+	Kind    cluster.Kind
+	Version string
+	State   string // the state file
+	Known   string // the file with the last view of the cluster
+
+	Store   Store
+	Locks   Locks
+	Units   Units
+	Peers   Peers
+	Parts   Parts
+	Journal Journal
+	Verdict func() cluster.VerdictReport // from consul-watcher; unknown when it is old
+	Files   func() cluster.FilesReport   // from file-sync
+	Storage func() cluster.StorageReport // from check-runner; empty when it is old
+	Depart  func(context.Context) error  // leaves Consul for good; may be repeated
+	// WaitFiles waits until other nodes have the files of this one.
+	WaitFiles func(context.Context, cluster.FilesWait) error
+	// Failing returns the failing health checks of a node, with their output.
+	Failing func(ctx context.Context, node string) (map[string]string, error)
+	// Hold arms the dead man's switch, which kills PostgreSQL at that time if this process has
+	// frozen or died. The zero time disarms it.
+	Hold func(until time.Time)
+
+	// PostgreSQL on this node. A runner leaves these empty.
+	Postgres     Postgres
+	Replication  Replication
+	Directory    Directory
+	Divergence   Divergence
+	Checkpoint   func(context.Context) error
+	PostgresUnit string
+
+	AlwaysUnits []string
+	LeaderUnits []string
+	Log         *slog.Logger
+}
+
+// otherManagers returns the nodes that may become standbys of this one.
+func (o *Options) otherManagers(view cluster.View) []string {
+	return without(view.Managers(), o.Node)
+}
+
+func without[T comparable](all []T, drop ...T) []T {
+	return slices.DeleteFunc(slices.Clone(all), func(n T) bool { return slices.Contains(drop, n) })
+}

@@ -1,0 +1,188 @@
+package handlerrunner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// promoteTimeout is how long a promotion may take after replay last advanced.
+	promoteTimeout = 30 * time.Second
+	// standbysTimeout is how long a promotion in sync_mode available waits for standbys. Then the
+	// node opens to clients without them.
+	standbysTimeout = 3 * time.Second
+)
+
+// promoter makes the elected node the active one.
+type promoter struct {
+	*Options
+	state *stateStore
+	view  *viewCache
+	db    *localDatabase
+	lock  *leaderLock
+	sync  *syncSet
+	job   *job
+}
+
+// start runs a promotion as the job.
+func (p *promoter) start(ctx context.Context) {
+	p.job.startIfDue(ctx, cluster.Promote, p.promote, p.finish)
+}
+
+// finish records the result of a promotion. The node's state follows from the next observation.
+func (p *promoter) finish(err error) {
+	p.state.set(func(n *nodeState) { n.Promotion = cluster.TriOf(err == nil) })
+	if err != nil {
+		p.Log.Error("promotion failed", "error", err)
+		p.job.backOff(retryAfter)
+	}
+}
+
+func (p *promoter) promote(ctx context.Context) error {
+	p.state.set(func(n *nodeState) { n.Promotion = cluster.Unknown })
+	view := p.view.get()
+	ctx, cancel := p.db.replay.withTimeout(ctx, view.Options(p.Node).Stretch(promoteTimeout))
+	defer cancel()
+	if err := p.open(ctx, view); err != nil {
+		return fmt.Errorf("promote: %w", err)
+	}
+	// Until a checkpoint, pg_rewind on other nodes would see the old timeline in pg_control.
+	return p.Checkpoint(ctx)
+}
+
+// open takes the lock, ends recovery, waits for standbys, publishes the sync set, and lets clients
+// in. They stay out until then, so that they cannot read commits that no standby has.
+func (p *promoter) open(ctx context.Context, view cluster.View) error {
+	epoch, tl := view.NextMaster.Epoch, p.db.cached().Position.Timeline
+	skip := timelinesToSkip(tl, view.NextMaster.Above)
+	origin := cluster.Line{Timeline: tl + cluster.Timeline(skip) + 1, Epoch: epoch}
+	value := cluster.Leader{Node: p.Node, Epoch: epoch, Lines: append(p.state.get().Origins.upTo(tl), origin)}
+	want := cluster.Opening(view, p.otherManagers(view))
+	lease, err := p.prepare(ctx, view, value, want)
+	if err != nil {
+		return err
+	}
+	start, err := p.endRecovery(ctx, skip)
+	if err != nil {
+		return err
+	}
+	p.Journal.Write(cluster.EventPromoted, epoch, fmt.Sprintf("%s ended recovery at %s", p.Node, start), start)
+	value.Timeline = start.Timeline
+
+	var quorum cluster.Quorum
+	var current cluster.View
+	group, all := errgroup.WithContext(ctx)
+	group.Go(func() (err error) {
+		onDelay := func() error { return p.allowRejoins(all, lease, value) }
+		quorum, err = p.waitForStandbys(all, view.SyncMode(), want, start, onDelay)
+		return err
+	})
+	group.Go(func() error {
+		p.db.keepChanges(all, 0)
+		return p.state.exclusively(func() error { return p.state.recordOpened(start.Timeline) })
+	})
+	group.Go(func() (err error) { // this view stays valid, because only the lock's holder writes the sync key
+		current, err = p.Store.View(all)
+		return err
+	})
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	set := cluster.SyncSet{Epoch: epoch, Leader: p.Node, Members: quorum.Members, K: quorum.K}
+	if err := p.sync.publish(ctx, current, set); err != nil {
+		return err
+	}
+	// From here on, acknowledged commits are the cluster's and not a minority's.
+	if err := p.state.exclusively(func() error { return p.state.setMinority(nil) }); err != nil {
+		return err
+	}
+	if err := p.Postgres.Gate(ctx, true); err != nil {
+		return err
+	}
+	p.Journal.Write(cluster.EventWritable, epoch, fmt.Sprintf("%s accepts writes, confirmed by %s", p.Node, quorum), quorum)
+	value.Ready = true
+	return lease.Update(ctx, value)
+}
+
+// prepare takes the lock, creates the slots, sets the quorum and denies clients, all at once.
+func (p *promoter) prepare(ctx context.Context, view cluster.View, value cluster.Leader, want cluster.Quorum) (lease Lease, err error) {
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() (err error) {
+		lease, err = p.lock.acquire(ctx, value)
+		return err
+	})
+	group.Go(func() error { return p.Replication.Slots(ctx, value.Epoch.Tenure(), p.otherManagers(view)) })
+	group.Go(func() error { return p.Postgres.SetQuorum(ctx, want) })
+	group.Go(func() error { return p.Postgres.Gate(ctx, false) })
+	err = group.Wait()
+	return lease, err
+}
+
+// endRecovery promotes PostgreSQL, and returns where its new timeline begins.
+func (p *promoter) endRecovery(ctx context.Context, skip int) (cluster.Position, error) {
+	if skip > 0 {
+		if err := p.Divergence.SkipTimelines(ctx, skip); err != nil {
+			return cluster.Position{}, err
+		}
+	}
+	return p.Postgres.Promote(ctx)
+}
+
+// timelinesToSkip returns how many numbers a promotion from tl skips, when other nodes have used
+// those up to above. It skips one more, because PostgreSQL may list the last skipped timeline as an
+// ancestor. A node with WAL on that number would get it overwritten.
+func timelinesToSkip(tl, above cluster.Timeline) int {
+	if above <= tl {
+		return 0
+	}
+	return int(above-tl) + 1
+}
+
+// waitForStandbys waits until k standbys have the start of the new timeline, and returns the quorum
+// that is then in effect. After standbysTimeout, sync_mode available continues with the standbys that
+// are there. sync_mode strict calls onDelay and keeps waiting.
+func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, want cluster.Quorum, start cluster.Position, onDelay func() error) (cluster.Quorum, error) {
+	deadline := time.Now().Add(p.view.stretch(standbysTimeout))
+	delayed := false
+	for want.K > 0 {
+		db, err := p.Postgres.Observe(ctx)
+		if err != nil {
+			return want, err
+		}
+		ready := db.flushedUpTo(start.LSN + 1) // see savedState.Origins
+		late := !time.Now().Before(deadline)
+		if len(ready) < want.K && late && mode == cluster.Strict && !delayed {
+			if err := onDelay(); err != nil {
+				return want, err
+			}
+			delayed = true
+		}
+		if len(ready) < want.K && (mode == cluster.Strict || !late) {
+			if err := sleep(ctx, walPoll); err != nil {
+				return want, fmt.Errorf("wait for standbys to catch up: %w", err)
+			}
+			continue
+		}
+		if mode == cluster.Strict || slices.Equal(ready, want.Members) {
+			return want, nil
+		}
+		reduced := cluster.Quorum{Members: ready, K: min(want.K, len(ready))}
+		return reduced, p.Postgres.SetQuorum(ctx, reduced)
+	}
+	return want, nil
+}
+
+// allowRejoins publishes the new timeline before this node opens to clients, so that other nodes can
+// rewind to it. In sync_mode strict it opens only with standbys, and all of them may have diverged.
+func (p *promoter) allowRejoins(ctx context.Context, lease Lease, value cluster.Leader) error {
+	if err := p.Checkpoint(ctx); err != nil { // for pg_rewind; see promote
+		return err
+	}
+	return lease.Update(ctx, value)
+}

@@ -1,0 +1,204 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// rejoinRetry is the pause after a failed rewind or clone.
+const rejoinRetry = 5 * time.Second
+
+// rejoiner rebuilds a data directory that streaming cannot bring up to date.
+type rejoiner struct {
+	*Options
+	state    *stateStore
+	view     *viewCache
+	db       *localDatabase
+	ancestry *ancestry
+	job      *job
+
+	rewound cluster.Epoch // in which a rewind was last tried; only the job uses it
+}
+
+// start runs a rejoin as the job.
+func (r *rejoiner) start(ctx context.Context) {
+	r.job.startIfDue(ctx, cluster.Rejoin, r.rejoin, func(err error) {
+		if err != nil {
+			r.job.backOff(rejoinRetry)
+			r.Log.Warn("rejoin failed", "error", err)
+		}
+	})
+}
+
+// rejoin rewinds a data directory that has diverged, and replaces any other by a clone. It rewinds
+// once in each epoch; if that fails or does not help, the next attempt clones.
+func (r *rejoiner) rejoin(ctx context.Context) error {
+	view, state := r.view.get(), r.state.get()
+	active, source := view.Leader, view.Upstream()
+	at := r.db.lastPosition() // an earlier attempt may have stopped the server
+	complete, err := r.Directory.Complete(ctx)
+	if err != nil {
+		return err
+	}
+	rewound := r.rewound == active.Epoch
+	if rewound && complete && !state.Rebuilt && at.LSN == 0 {
+		return r.restartDetached(ctx) // the rewind found nothing to do, and only the restart has failed
+	}
+	clone := !complete || !r.ancestry.needsRewind(ctx, at) || rewound || state.Origins.collide(active, at.Timeline)
+	// After a crash, an outdated state file would describe the wrong data directory.
+	if err := r.state.exclusively(r.state.saveIfDirty); err != nil {
+		return err
+	}
+	if err := r.db.fence(ctx, stopTimeout); err != nil {
+		return err
+	}
+	if complete { // otherwise a rewind was interrupted, and the export came before it
+		if err := r.export(ctx, view, state, at); errors.Is(err, ErrSetAside) {
+			r.Log.Error("cloned beside", "error", err)
+			clone = true
+		} else if err != nil {
+			return err
+		}
+	}
+	if clone {
+		r.Journal.Write(cluster.EventClone, active.Epoch, fmt.Sprintf("%s is cloned from %s", r.Node, source.Name), nil)
+		err = r.Directory.Clone(ctx, source, func(s string) { r.Log.Info("clone", "progress", s) })
+	} else {
+		r.Journal.Write(cluster.EventRewind, active.Epoch, fmt.Sprintf("%s is rewound to %s", r.Node, source.Name), nil)
+		r.rewound = active.Epoch
+		err = r.Directory.Rewind(ctx, source)
+	}
+	switch {
+	case errors.Is(err, ErrNotDiverged):
+		// Only a part of a record lay past the fork. A restart drops it.
+		r.db.forgetPosition()
+		return r.restartDetached(ctx)
+	case err != nil:
+		return err
+	}
+	r.db.forgetPosition()
+	if err := r.recordRebuilt(ctx, active); err != nil {
+		return err
+	}
+	if err := r.db.start(ctx); err != nil {
+		return err
+	}
+	return r.waitUntilConsistent(ctx, source, active.Epoch)
+}
+
+// export writes down what clients wrote on this node after it left the active node's history. If
+// the error wraps ErrSetAside, a clone loses nothing. After any other error the data directory must
+// stay as it is.
+func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, at cluster.Position) error {
+	ledMinority := state.ledMinority(r.Node)
+	if !ledMinority && len(state.Opened) == 0 {
+		return nil
+	}
+	t, known := r.ancestry.fetch(ctx, v)
+	if !known || at.LSN == 0 {
+		return fmt.Errorf("where the lines of %s and %s part is not known yet", r.Node, v.Leader.Node)
+	}
+	history, err := r.Replication.History(ctx, at.Timeline)
+	if err != nil {
+		return err
+	}
+	fork, epoch := t.forkPoint(v.Leader, state.Origins, history, at), state.LockEpoch
+	if ledMinority {
+		fork, epoch = min(fork, state.Minority.Fork.LSN), state.Minority.Epoch
+	}
+	wrote := timelinesAfter(fork, state.Opened, history, at)
+	if len(wrote) == 0 && (!ledMinority || at.LSN <= fork) {
+		return nil
+	}
+	if err := r.Divergence.Export(ctx, epoch, fork, wrote); err != nil {
+		return fmt.Errorf("export what was written after %s: %w", fork, err)
+	}
+	return nil
+}
+
+// timelinesAfter returns those of the timelines that may have WAL after fork. The local WAL has the
+// given history and ends at end.
+func timelinesAfter(fork cluster.LSN, timelines []cluster.Timeline, history cluster.History, end cluster.Position) (after []cluster.Timeline) {
+	ends := append(slices.Clone(history), cluster.Fork{Timeline: end.Timeline, LSN: end.LSN})
+	for _, tl := range timelines {
+		i := slices.IndexFunc(ends, func(f cluster.Fork) bool { return f.Timeline == tl })
+		if i < 0 || ends[i].LSN > fork {
+			after = append(after, tl)
+		}
+	}
+	return after
+}
+
+// restartDetached starts the stopped server without an upstream, and waits until it answers. It
+// gets one when its position has been checked.
+func (r *rejoiner) restartDetached(ctx context.Context) error {
+	if _, err := r.db.detach(ctx); err != nil && !errors.Is(err, ErrNotRunning) {
+		return err
+	}
+	if err := r.db.start(ctx); err != nil {
+		return err
+	}
+	return r.db.waitForStandby(ctx, func() {})
+}
+
+// recordRebuilt saves that the data directory is now a copy of source's. The copy is configured to
+// follow source, so it is detached if this node has promised a later epoch meanwhile.
+func (r *rejoiner) recordRebuilt(ctx context.Context, source cluster.Leader) error {
+	r.state.changing.Lock()
+	defer r.state.changing.Unlock()
+	r.db.setFollowedEpoch(0)
+	err := r.state.update(func(n *nodeState) {
+		n.Minority, n.MinorityLost, n.Opened, n.Origins, n.Rebuilt = nil, false, nil, nil, true
+		if !source.Ready { // see promoter.allowRejoins
+			n.Origins = slices.Clone(source.Lines)
+		}
+	})
+	if err != nil || r.state.get().Promise <= source.Epoch {
+		return err
+	}
+	if _, err := r.Replication.Detach(ctx); err != nil && !errors.Is(err, ErrNotRunning) {
+		return err
+	}
+	return nil
+}
+
+// waitUntilConsistent waits until the rebuilt server runs as a standby. It needs WAL for that, but
+// an election may detach it meanwhile. It is then attached to the new active node, or to source again
+// if the election has failed.
+func (r *rejoiner) waitUntilConsistent(ctx context.Context, source cluster.Upstream, epoch cluster.Epoch) error {
+	detached := false
+	return r.db.waitForStandby(ctx, func() {
+		view, state := r.view.get(), r.state.get()
+		if l := view.Leader; l.Held && admitsUnknownPositions(view) && l.Epoch > epoch && len(state.Origins) == 0 {
+			source, epoch, detached = view.Upstream(), l.Epoch, true
+		}
+		if detached && state.Promise <= epoch && view.Leader.Epoch == epoch {
+			r.reattach(ctx, source, epoch)
+		}
+		detached = state.Promise > epoch
+	})
+}
+
+func (r *rejoiner) reattach(ctx context.Context, source cluster.Upstream, epoch cluster.Epoch) {
+	r.state.changing.Lock()
+	defer r.state.changing.Unlock()
+	if r.state.get().Promise <= epoch {
+		r.db.attach(ctx, source)
+	}
+}
+
+// isInconsistent reports whether the data directory was rebuilt and no server has been consistent on
+// it yet. It saves the end of that state.
+func (r *rejoiner) isInconsistent(db Database) bool {
+	if r.state.get().Rebuilt && db.Running == cluster.Yes {
+		r.state.changing.Lock()
+		defer r.state.changing.Unlock()
+		_ = r.state.update(func(n *nodeState) { n.Rebuilt = false }) // a restart would find it out again
+	}
+	return r.state.get().Rebuilt
+}

@@ -1,0 +1,282 @@
+package handlerrunner
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/statefile"
+)
+
+// savedState is the content of the state file: what a node must know after a crash.
+type savedState struct {
+	State  cluster.State `json:"state"`
+	Paused bool          `json:"paused"` // as last read from Consul
+	// LockEpoch is the latest epoch for which this node took the leader lock.
+	LockEpoch cluster.Epoch `json:"lock_epoch"`
+
+	// Promise is the lowest epoch whose WAL this node may receive.
+	Promise cluster.Epoch `json:"promise"`
+	// PromiseIndex is the index of the free leader key that the election behind Promise read.
+	PromiseIndex uint64 `json:"promise_index"`
+
+	// Origins are the promotions in this node's WAL that a later active node may not know, oldest
+	// first. That node could make a timeline with the same number, and PostgreSQL cannot tell the
+	// two apart. An origin is recorded before its first WAL, and dropped when its node has opened
+	// to clients: k standbys have the timeline then, so every election sees it.
+	Origins origins `json:"origins,omitempty"`
+	// Opened are the timelines on which this node accepted writes as the active node, since its
+	// data directory was last rebuilt. Their WAL may exist nowhere else.
+	Opened []cluster.Timeline `json:"opened,omitempty"`
+	// Rebuilt is true from a rewind or a clone until the server is consistent. Until then it needs
+	// WAL, and cannot report its position.
+	Rebuilt bool `json:"rebuilt,omitempty"`
+
+	// Minority is the minority partition whose WAL this node has, until the partition is healed.
+	Minority *cluster.Side `json:"minority,omitempty"`
+	// MinorityLost is true once the cluster has decided against that minority's database.
+	MinorityLost bool `json:"minority_lost,omitempty"`
+	// MinorityTimeline is the last timeline that this node made for a minority.
+	MinorityTimeline cluster.Timeline `json:"minority_timeline,omitempty"`
+}
+
+// ledMinority reports whether node was the primary of the minority whose WAL this is.
+func (s savedState) ledMinority(node string) bool {
+	return s.Minority != nil && s.Minority.Leader == node
+}
+
+// undecidedMinority returns the minority that node serves or has served, until the cluster has
+// decided which database it keeps. Otherwise it returns nil.
+func (s savedState) undecidedMinority(node string) *cluster.Side {
+	if !s.ledMinority(node) || s.MinorityLost {
+		return nil
+	}
+	return s.Minority
+}
+
+// maxTimelines bounds Origins and Opened. In sync_mode async no origin is ever dropped.
+const maxTimelines = 16
+
+// origins lists promotions, oldest first.
+type origins []cluster.Line
+
+// upTo returns the promotions that WAL on timeline tl contains.
+func (o origins) upTo(tl cluster.Timeline) (found origins) {
+	for _, origin := range o {
+		if origin.Timeline <= tl {
+			found = append(found, origin)
+		}
+	}
+	return found
+}
+
+// epochOf returns the epoch of the last promotion that WAL on timeline tl contains, or zero.
+func (o origins) epochOf(tl cluster.Timeline) (epoch cluster.Epoch) {
+	for _, origin := range o.upTo(tl) {
+		epoch = origin.Epoch
+	}
+	return epoch
+}
+
+// collide reports whether WAL on timeline tl comes from a promotion that the active node does not
+// know. The active node may then have another timeline with the same number.
+func (o origins) collide(active cluster.Leader, tl cluster.Timeline) bool {
+	own := o.upTo(tl)
+	if len(own) == 0 {
+		return false
+	}
+	last := own[len(own)-1]
+	return last.Epoch < active.Epoch && !slices.Contains(active.Lines, last)
+}
+
+// mayCollide is collide for a data directory whose timeline is unknown.
+func (o origins) mayCollide(active cluster.Leader) bool {
+	return o.collide(active, ^cluster.Timeline(0))
+}
+
+// nodeState is the saved state, and what belongs to it only in memory.
+type nodeState struct {
+	savedState
+	Since     time.Time   // when the node entered State
+	Reason    string      // why it did
+	Promotion cluster.Tri // the result of the promotion in this State; unknown while it runs
+}
+
+// servesMinority reports whether the node is open to the clients of a minority partition.
+func (s nodeState) servesMinority() bool {
+	return s.State == cluster.ActiveMinority && s.Promotion == cluster.Yes
+}
+
+// stateStore keeps the node's state, in memory and in the state file.
+type stateStore struct {
+	file string
+	log  *slog.Logger
+
+	// changing is held while the saved state or PostgreSQL's upstream changes. So a node cannot
+	// connect to an active node while it promises to ignore that one.
+	changing sync.Locker
+
+	mu    sync.Mutex
+	state nodeState
+	dirty bool // the last write has failed
+}
+
+func openStateStore(file string, log *slog.Logger) (*stateStore, error) {
+	saved, err := statefile.Read[savedState](file)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		saved = savedState{State: cluster.Joining}
+	case err != nil:
+		return nil, fmt.Errorf("%w; remove the file only if this node may be cloned again", err)
+	}
+	state := nodeState{savedState: saved, Since: time.Now()}
+	return &stateStore{file: file, log: log, changing: make(latch, 1), state: state}, nil
+}
+
+func (s *stateStore) get() nodeState {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.state
+}
+
+// set changes the state in memory only. To change a saved field, hold changing.
+func (s *stateStore) set(change func(*nodeState)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	change(&s.state)
+}
+
+// save writes the state file, and logs a failure. The state then stays in memory, and the next
+// save writes it. The caller holds changing.
+func (s *stateStore) save() error {
+	err := statefile.Keep(s.file, s.get().savedState)
+	s.mu.Lock()
+	s.dirty = err != nil
+	s.mu.Unlock()
+	if err != nil {
+		s.log.Error("state not written", "error", err)
+	}
+	return err
+}
+
+// saveIfDirty repeats a failed save. The caller holds changing.
+func (s *stateStore) saveIfDirty() error {
+	s.mu.Lock()
+	dirty := s.dirty
+	s.mu.Unlock()
+	if !dirty {
+		return nil
+	}
+	return s.save()
+}
+
+// update changes the state and saves it. The caller holds changing.
+func (s *stateStore) update(change func(*nodeState)) error {
+	s.set(change)
+	return s.save()
+}
+
+// exclusively calls do while it holds changing.
+func (s *stateStore) exclusively(do func() error) error {
+	s.changing.Lock()
+	defer s.changing.Unlock()
+	return do()
+}
+
+// promise records that this node receives no WAL of an earlier epoch, and returns the epoch that is
+// promised now. The caller holds changing.
+func (s *stateStore) promise(epoch cluster.Epoch, leaderIndex uint64) (cluster.Epoch, error) {
+	before := s.get()
+	promised, index := max(before.Promise, epoch), max(before.PromiseIndex, leaderIndex)
+	s.set(func(n *nodeState) { n.Promise, n.PromiseIndex = promised, index })
+	save := s.save
+	if promised == before.Promise && index == before.PromiseIndex {
+		save = s.saveIfDirty
+	}
+	if err := save(); err != nil {
+		return 0, fmt.Errorf("keep the promise for epoch %d: %w", epoch, err)
+	}
+	return promised, nil
+}
+
+// applyView brings the state in line with what Consul says. The caller holds changing.
+func (s *stateStore) applyView(v cluster.View) {
+	now, active := s.get(), v.Leader
+	// An election fails once the leader key has changed. Its promise is then void, and would only
+	// keep this node from following the active node.
+	if active.Held && active.Epoch == v.NextMaster.Epoch && now.Promise > active.Epoch && v.LeaderIndex > now.PromiseIndex {
+		s.log.Info("promise is void: its election cannot succeed", "promised", now.Promise, "epoch", active.Epoch)
+		_ = s.update(func(n *nodeState) { n.Promise = active.Epoch })
+	}
+	// A pause must hold while Consul is unreachable, and after a restart.
+	if paused := v.Paused(); v.Info != nil && paused != now.Paused {
+		_ = s.update(func(n *nodeState) { n.Paused = paused })
+		s.log.Info("pause", "paused", paused)
+	}
+	if n := len(now.Origins); n > 0 && now.Origins[n-1].Epoch == active.Epoch && active.Ready && v.SyncMode() != cluster.Async {
+		_ = s.clearOrigins() // a failure costs a clone at worst
+	}
+}
+
+// recordOrigins saves promotions before their first WAL is written or received. The list must
+// include those that this node's WAL contains already. The caller holds changing.
+func (s *stateStore) recordOrigins(o origins) error {
+	return s.update(func(n *nodeState) { n.Origins = slices.Clone(o[max(0, len(o)-maxTimelines):]) })
+}
+
+// clearOrigins drops all origins. The caller holds changing.
+func (s *stateStore) clearOrigins() error {
+	if len(s.get().Origins) == 0 {
+		return nil
+	}
+	return s.update(func(n *nodeState) { n.Origins = nil })
+}
+
+// recordOpened saves that clients are about to write on a timeline. The caller holds changing.
+func (s *stateStore) recordOpened(tl cluster.Timeline) error {
+	return s.update(func(n *nodeState) {
+		earlier := without(n.Opened, tl)
+		n.Opened = append(earlier[max(0, len(earlier)-maxTimelines+1):], tl)
+	})
+}
+
+// setMinority saves whose WAL this node takes: a minority's, or with nil the cluster's. The caller
+// holds changing.
+func (s *stateStore) setMinority(m *cluster.Side) error {
+	same := s.get().Minority == m
+	s.set(func(n *nodeState) { n.Minority, n.MinorityLost = m, false })
+	if same {
+		return nil
+	}
+	return s.save()
+}
+
+// latch is a lock that may be held while PostgreSQL answers. It is a channel of capacity 1, because
+// testing/synctest lets time pass while a goroutine waits for a channel, but not for a sync.Mutex.
+type latch chan struct{}
+
+// Lock waits until the latch is free and takes it.
+func (l latch) Lock() { l <- struct{}{} }
+
+// Unlock frees the latch.
+func (l latch) Unlock() { <-l }
+
+// ReadTerm reads from a state file when the application may have written files on its node. If the
+// file cannot be read, the node counts as serving, so that no upload is reverted.
+func ReadTerm(stateFile string) cluster.Term {
+	s, err := statefile.Read[savedState](stateFile)
+	if err != nil {
+		return cluster.Term{Serving: !errors.Is(err, fs.ErrNotExist)}
+	}
+	term := cluster.Term{Minority: s.State == cluster.ActiveMinority}
+	term.Serving = term.Minority || s.State == cluster.Active || s.State == cluster.Maintenance
+	if s.LockEpoch > 0 || s.MinorityTimeline > 0 {
+		term.ID = fmt.Sprintf("epoch %d, minority timeline %d", s.LockEpoch, s.MinorityTimeline)
+	}
+	return term
+}

@@ -1,0 +1,255 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// dropAfter is how long a member of the sync set may be disconnected before it is dropped.
+	dropAfter = 2 * time.Second
+	// maxLag is how many bytes a standby may be behind to join the sync set or to take over.
+	maxLag = 16 << 20
+	// releaseEvery is how often the row changes that all standbys have are released.
+	releaseEvery = 15 * time.Second
+)
+
+var errSuperseded = errors.New("the sync key was changed by another node, or the lock is lost")
+
+// syncSet keeps the active node's replication slots and its sync set. Only the driver calls it, and
+// the promotion, during which the driver does not. So it needs no lock.
+type syncSet struct {
+	*Options
+	view       *viewCache
+	db         *localDatabase
+	lock       *leaderLock
+	job        *job
+	background *background
+
+	connected lastConnected
+	slots     []string       // the nodes that have a slot here
+	applied   *appliedQuorum // nil: what commits wait for is not known
+	published bool           // no write of the sync key, by any process here, can still be applied
+	released  time.Time      // when row changes were last released
+}
+
+// reset is for a change of the node's state.
+func (s *syncSet) reset() { s.connected, s.slots, s.applied = lastConnected{}, nil, nil }
+
+// maintain is the active node's work in each round. It keeps a slot for every manager and the leader
+// key up to date, and takes one step of cluster.PlanSync.
+func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
+	// After that time the lease may have ended, and the driver must react.
+	ctx, cancel := context.WithTimeout(ctx, lifetime(s.lock.ttl()))
+	defer cancel()
+	s.lock.lease.bind(ctx)
+	db, others := s.db.cached(), s.otherManagers(o.View)
+	if !slices.Equal(others, s.slots) {
+		if err := s.Replication.Slots(ctx, o.LeaseEpoch.Tenure(), others); err != nil {
+			return err
+		}
+		s.slots = others
+	}
+	if q := s.applied; q != nil && q.since.Load() > 0 { // until then the checkpoint needs the job
+		s.releaseChanges(db, others)
+	}
+	if err := s.lock.markReady(ctx, o); err != nil {
+		return err
+	}
+	if db.Primary != cluster.Yes || o.View.Sync.Epoch != o.LeaseEpoch {
+		return nil
+	}
+	if !s.published || s.view.status().Restored {
+		return s.republish(ctx, o.LeaseEpoch)
+	}
+	return s.step(ctx, o, db, s.desired(o.View, db))
+}
+
+// desired returns the quorum that sync_mode asks for, with the standbys that stream now.
+func (s *syncSet) desired(view cluster.View, db Database) cluster.Quorum {
+	others := s.otherManagers(view)
+	standbys := s.connected.update(time.Now(), db, view.Sync.Members, view.Options("").Stretch(dropAfter))
+	standbys = slices.DeleteFunc(standbys, func(n string) bool { return !slices.Contains(others, n) })
+	if view.SyncMode() == cluster.Strict {
+		standbys = others
+	}
+	return cluster.Desired(view.SyncMode(), len(view.Managers()), standbys)
+}
+
+// step brings either PostgreSQL or the sync key closer to want.
+func (s *syncSet) step(ctx context.Context, o cluster.Observation, db Database, want cluster.Quorum) error {
+	inEffect := s.applied.inEffect(db)
+	caught := inEffect.Equal(want) && s.caughtUp(db)
+	step := cluster.PlanSync(o.View.Sync, inEffect, want, caught)
+	if step.Apply == nil && step.Publish == nil {
+		return nil
+	}
+	// The watch may not have delivered the last publication yet.
+	view, err := s.Store.View(ctx)
+	if err != nil {
+		return fmt.Errorf("change the sync set: %w", err)
+	}
+	switch step = cluster.PlanSync(view.Sync, inEffect, want, caught); {
+	case view.Sync.Epoch != o.LeaseEpoch:
+		return errSuperseded
+	case step.Apply != nil:
+		s.Log.Info("quorum", "want", step.Apply.String(), "reason", step.Reason)
+		s.applied = nil
+		if err := s.Postgres.SetQuorum(ctx, *step.Apply); err != nil {
+			return err
+		}
+		s.applied = &appliedQuorum{Quorum: want, needsCheckpoint: view.Sync.K == 0 && want.K > 0}
+		s.job.wake()
+	case step.Publish != nil:
+		if err := s.publish(ctx, view, *step.Publish); err != nil {
+			return err
+		}
+		s.job.wake()
+	}
+	return nil
+}
+
+// publish writes the sync key, if it is still as in view.
+func (s *syncSet) publish(ctx context.Context, view cluster.View, set cluster.SyncSet) error {
+	lease := s.lock.lease.held()
+	if lease == nil {
+		return fmt.Errorf("publish the sync set: %w", errSuperseded)
+	}
+	ok, err := s.Store.SetSync(ctx, lease.ID(), view.SyncIndex, set)
+	s.published = err == nil // the key has changed, so all earlier writes fail
+	if err == nil && !ok {
+		err = errSuperseded
+	}
+	if err != nil {
+		return fmt.Errorf("publish the sync set: %w", err)
+	}
+	s.Log.Info("sync set published", "epoch", set.Epoch, "members", set.Members, "k", set.K)
+	return nil
+}
+
+// republish writes the sync set again, unchanged. Consul may apply a write that timed out for as
+// long as the key stays the same. Until that is ruled out, the quorum must not change.
+func (s *syncSet) republish(ctx context.Context, epoch cluster.Epoch) error {
+	view, err := s.Store.View(ctx)
+	if err != nil {
+		return fmt.Errorf("publish the sync set: %w", err)
+	}
+	if view.Sync.Epoch != epoch {
+		return errSuperseded
+	}
+	if seen := s.view.get(); view.CheckNotOlder(seen) != nil {
+		view.Sync.Members, view.Sync.K = seen.Sync.Members, 0 // always true, unlike what was restored
+	}
+	if err := s.publish(ctx, view, view.Sync); err != nil {
+		return err
+	}
+	s.job.wake()
+	return nil
+}
+
+// releaseChanges releases, now and then, the row changes that every standby has.
+func (s *syncSet) releaseChanges(db Database, others []string) {
+	all := db.Position.LSN
+	for _, name := range others {
+		i := slices.IndexFunc(db.Standbys, func(d Downstream) bool { return d.Name == name })
+		if i < 0 {
+			return
+		}
+		all = min(all, db.Standbys[i].Flushed)
+	}
+	if time.Since(s.released) < releaseEvery {
+		return
+	}
+	s.released = time.Now()
+	s.job.start(s.background.ctx, cluster.Maintain, func(ctx context.Context) error {
+		s.db.keepChanges(ctx, all)
+		return nil
+	}, nil)
+}
+
+// caughtUp reports whether k members of the applied quorum have every commit that did not wait for
+// them. db was observed after the quorum was applied.
+func (s *syncSet) caughtUp(db Database) bool {
+	q := s.applied
+	if !q.needsCheckpoint {
+		q.since.CompareAndSwap(0, uint64(db.Position.LSN))
+	}
+	since := cluster.LSN(q.since.Load())
+	if since == 0 {
+		s.startCheckpoint(q)
+		return false
+	}
+	flushed := db.flushedUpTo(since)
+	return len(flushed)-len(without(flushed, q.Members...)) >= q.K
+}
+
+// startCheckpoint finds q.since in the background, because a checkpoint may take minutes.
+func (s *syncSet) startCheckpoint(q *appliedQuorum) {
+	s.job.startIfDue(s.background.ctx, cluster.Maintain, func(ctx context.Context) error {
+		if err := s.Checkpoint(ctx); err != nil {
+			return err
+		}
+		db, err := s.Postgres.Observe(ctx)
+		if err == nil {
+			q.since.Store(uint64(db.Position.LSN))
+		}
+		return err
+	}, func(err error) {
+		if err != nil {
+			s.Log.Warn("the sync set stays empty until a checkpoint succeeds", "error", err)
+			s.job.backOff(retryAfter)
+		}
+	})
+}
+
+// appliedQuorum is a quorum for which SetQuorum has succeeded.
+type appliedQuorum struct {
+	cluster.Quorum
+	// needsCheckpoint: commits may have waited for nobody before. Only the checkpointer tells
+	// sessions to wait, and only a checkpoint proves that it has read the setting.
+	needsCheckpoint bool
+	since           atomic.Uint64 // every commit after this LSN waits for the quorum; zero: not known yet
+}
+
+// inEffect returns the quorum that commits wait for. The server's setting alone does not tell,
+// because it changes first. q may be nil.
+func (q *appliedQuorum) inEffect(db Database) cluster.Quorum {
+	if q == nil || !q.Equal(db.InEffect) {
+		return cluster.UnknownQuorum()
+	}
+	return q.Quorum
+}
+
+// lastConnected remembers when each standby last streamed.
+type lastConnected map[string]time.Time
+
+// update notes who streams now. It returns who belongs in the sync set: standbys that have caught
+// up, and members that have been away for less than grace.
+func (c lastConnected) update(now time.Time, db Database, members []string, grace time.Duration) []string {
+	var standbys []string
+	for _, s := range db.Standbys {
+		if s.Flushed > db.Position.LSN {
+			continue // it has diverged; see ancestry.isAncestorOfActive
+		}
+		c[s.Name] = now
+		if slices.Contains(members, s.Name) || s.Flushed+maxLag >= db.Position.LSN {
+			standbys = append(standbys, s.Name)
+		}
+	}
+	for _, m := range members {
+		if _, known := c[m]; !known {
+			c[m] = now // this daemon has just started
+		}
+		if !slices.Contains(standbys, m) && now.Sub(c[m]) < grace {
+			standbys = append(standbys, m)
+		}
+	}
+	slices.Sort(standbys)
+	return standbys
+}

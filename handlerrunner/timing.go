@@ -1,0 +1,34 @@
+package handlerrunner
+
+import (
+	"context"
+	"time"
+)
+
+// Times that several parts share.
+const (
+	// tick is how often the driver observes when nothing wakes it.
+	tick = 500 * time.Millisecond
+	// walPoll is how often a WAL position is polled while writes wait for it.
+	walPoll = 2 * time.Millisecond
+	// retryAfter is the pause before a failed election, promotion or request is repeated.
+	retryAfter = 200 * time.Millisecond
+
+	observeTimeout = time.Second      // one observation of PostgreSQL or of a peer
+	requestTimeout = 2 * time.Second  // one request to a peer or to Consul
+	actionTimeout  = 20 * time.Second // one action of the driver
+	// stopTimeout bounds a fast shutdown of PostgreSQL. Killing it afterwards loses no
+	// acknowledged commit.
+	stopTimeout = 3 * time.Second
+	// minorityTimeout is how long an election waits for a node that may still serve a minority.
+	minorityTimeout = 10 * time.Second
+)
+
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(d):
+		return nil
+	}
+}

@@ -1,0 +1,136 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// startWait is how long the driver waits for units that it starts.
+	startWait = 300 * time.Millisecond
+	// steadyAfter is how long a unit that has failed must run before it counts as healthy.
+	steadyAfter = 5 * time.Second
+)
+
+// appUnits starts and stops the application's units, and remembers how they are doing.
+type appUnits struct {
+	*Options
+
+	mu       sync.Mutex
+	running  map[string]cluster.Tri // as last observed
+	failedAt map[string]time.Time   // when a unit that should run was last found stopped
+}
+
+func newAppUnits(o *Options) *appUnits {
+	return &appUnits{Options: o, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{}}
+}
+
+// start starts all units at once. A slow unit continues to start after the call, so that it cannot
+// keep the driver from the database.
+func (u *appUnits) start(ctx context.Context, units []string) error {
+	ctx, cancel := context.WithTimeout(ctx, startWait)
+	defer cancel()
+	errs := make([]error, len(units))
+	var all sync.WaitGroup
+	for i, unit := range units {
+		all.Go(func() { errs[i] = u.ensure(ctx, unit, true) })
+	}
+	all.Wait()
+	return errors.Join(errs...)
+}
+
+// stop stops the units one after the other, and continues after a failure.
+func (u *appUnits) stop(ctx context.Context, units []string) (err error) {
+	for _, unit := range units {
+		err = errors.Join(err, u.ensure(ctx, unit, false))
+	}
+	return err
+}
+
+// stopOrKill stops a unit, and kills it if that takes too long.
+func (u *appUnits) stopOrKill(ctx context.Context, unit string) error {
+	stop, cancel := context.WithTimeout(ctx, actionTimeout)
+	defer cancel()
+	err := u.ensure(stop, unit, false)
+	if err == nil {
+		return nil
+	}
+	u.Log.Warn("killing a unit that has not stopped", "unit", unit, "error", err)
+	kill, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
+	return errors.Join(u.Units.Kill(kill, unit), u.ensure(kill, unit, false))
+}
+
+// ensure starts or stops one unit, unless it is in that state already.
+func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
+	running, err := u.Units.Running(ctx, unit)
+	u.mu.Lock()
+	was := u.running[unit]
+	if run && running == cluster.No && was == cluster.Yes {
+		u.failedAt[unit] = time.Now()
+	}
+	u.mu.Unlock()
+	starting := run && running == cluster.Unknown && was == cluster.Unknown
+	if err == nil && running != cluster.TriOf(run) && !starting {
+		if run {
+			err = u.Units.Start(ctx, unit)
+		} else {
+			err = u.Units.Stop(ctx, unit)
+		}
+		running = cluster.TriOf(run && err == nil)
+		if run && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+			running, err = cluster.Unknown, nil
+		}
+		u.Log.Info("unit", "unit", unit, "run", run, "error", err)
+	}
+	u.mu.Lock()
+	u.running[unit] = running
+	u.mu.Unlock()
+	if err != nil {
+		return fmt.Errorf("unit %s: %w", unit, err)
+	}
+	return nil
+}
+
+// wasRunning reports whether a unit ran when the driver last observed it.
+func (u *appUnits) wasRunning(unit string) cluster.Tri {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.running[unit]
+}
+
+// problem describes the first of the units that does not run steadily, or returns "". A unit that
+// restarts again and again runs at times, so a recent failure counts too.
+func (u *appUnits) problem(units []string, running func(unit string) cluster.Tri) string {
+	for _, unit := range units {
+		if running(unit) != cluster.Yes {
+			return fmt.Sprintf("its unit %s does not run", unit)
+		}
+		u.mu.Lock()
+		failedAt := u.failedAt[unit]
+		u.mu.Unlock()
+		if time.Since(failedAt) < steadyAfter {
+			return fmt.Sprintf("its unit %s has failed less than %s ago", unit, steadyAfter)
+		}
+	}
+	return ""
+}
+
+// lastProblem is problem, by the driver's last observation.
+func (u *appUnits) lastProblem(units []string) string { return u.problem(units, u.wasRunning) }
+
+// currentProblem is problem, by what the unit manager says now.
+func (u *appUnits) currentProblem(ctx context.Context, units []string) string {
+	return u.problem(units, func(unit string) cluster.Tri {
+		running, err := u.Units.Running(ctx, unit)
+		if err != nil {
+			return cluster.Unknown
+		}
+		return running
+	})
+}

@@ -1,0 +1,115 @@
+package handlerrunner
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// voter answers elections: those of other nodes, and this node's own.
+type voter struct {
+	*Options
+	state       *stateStore
+	view        *viewCache
+	db          *localDatabase
+	lease       *leaseKeeper
+	failsafe    *failsafe
+	eligibility *eligibility
+}
+
+// answer implements Handler.Detach.
+func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (cluster.Answer, error) {
+	if v.Kind == cluster.Runner {
+		return cluster.Answer{}, fmt.Errorf("detach %s: %w", v.Node, errNoDatabase)
+	}
+	v.state.changing.Lock()
+	defer v.state.changing.Unlock()
+	valid, held := v.lease.valid(time.Now())
+	view, state := v.view.status(), v.state.get()
+	minority := state.undecidedMinority(v.Node)
+	notFinal := cluster.Answer{Node: v.Node, Side: minority, Serving: true}
+	switch confirmed, followed := v.failsafe.confirmedNode(), v.db.followedEpoch(); {
+	case minority != nil && (valid || state.servesMinority()):
+		return notFinal, nil
+	case valid:
+		return cluster.Answer{}, fmt.Errorf("%s is active and holds the lease of epoch %d", v.Node, held)
+	case confirmed != "" && confirmed != by:
+		return cluster.Answer{}, fmt.Errorf("%s stands by the active node, %s, which Consul did not hear", v.Node, confirmed)
+	case view.Restored && by != v.Node: // this node itself holds only forced elections then
+		return cluster.Answer{Node: v.Node, Veto: true}, nil
+	case followed >= epoch:
+		return cluster.Answer{}, fmt.Errorf("%s follows the active of epoch %d already", v.Node, followed)
+	case view.Leader.Epoch >= epoch: // a delayed request must not detach a node that is rejoining
+		return cluster.Answer{}, fmt.Errorf("the election for epoch %d is over: %s has had the lock for epoch %d", epoch, view.Leader.Node, view.Leader.Epoch)
+	}
+	promised, err := v.state.promise(epoch, leaderIndex)
+	if err != nil {
+		return cluster.Answer{}, err
+	}
+	v.db.setFollowedEpoch(0)
+	a, err := v.detach(ctx, promised)
+	if err != nil && minority != nil {
+		v.Log.Info("no final position yet", "epoch", epoch, "error", err)
+		return notFinal, nil
+	}
+	return a, err
+}
+
+// detach stops receiving WAL, and describes this node with its final position. The caller holds
+// changing, and has saved the promise.
+func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (cluster.Answer, error) {
+	db, state := v.db.cached(), v.state.get()
+	a := cluster.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Seen: db.Seen, Side: state.Minority}
+	a.Files, a.Lacks = v.Files().ForElection()
+	at, err := v.Replication.Detach(ctx)
+	if err != nil {
+		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
+	}
+	a.Position, a.Line = at, state.Origins.epochOf(at.Timeline)
+	if a.History, err = v.Replication.History(ctx, at.Timeline); err != nil {
+		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
+	}
+	a.Complete = v.db.isComplete(ctx)
+	a.Problem, a.Warning = v.eligibility.notReadyReason(), v.eligibility.electionWarning(ctx)
+	return a, nil
+}
+
+// answerAfterShutdown is this node's answer in its own hand-over. Its position is the end of WAL of
+// the server that it has shut down cleanly.
+func (v *voter) answerAfterShutdown(ctx context.Context, epoch cluster.Epoch, leaderIndex uint64) (cluster.Answer, error) {
+	at, err := v.Directory.Final(ctx)
+	if err != nil {
+		return cluster.Answer{}, err
+	}
+	history, err := v.Replication.History(ctx, at.Timeline)
+	if err != nil {
+		return cluster.Answer{}, err
+	}
+	v.state.changing.Lock()
+	defer v.state.changing.Unlock()
+	if _, err := v.state.promise(epoch, leaderIndex); err != nil {
+		return cluster.Answer{}, err
+	}
+	return cluster.Answer{
+		Node: v.Node, Epoch: epoch, Position: at, History: history,
+		SystemID: v.db.cached().SystemID, Complete: cluster.Yes, Files: v.Files().Complete,
+	}, nil
+}
+
+// offerWAL implements Handler.Lend.
+func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.Loan, error) {
+	v.state.changing.Lock()
+	defer v.state.changing.Unlock()
+	view, db, state := v.view.get(), v.db.cached(), v.state.get()
+	if v.Kind == cluster.Runner || state.Promise != epoch || state.Minority != nil ||
+		view.Leader.Epoch >= epoch || v.db.followedEpoch() != 0 {
+		return cluster.Loan{}, fmt.Errorf("%s does not stand still for epoch %d", v.Node, epoch)
+	}
+	token := cluster.LoanTenure(epoch)
+	if err := v.Replication.Slots(ctx, token, []string{to}); err != nil {
+		return cluster.Loan{}, fmt.Errorf("lend WAL to %s: %w", to, err)
+	}
+	return cluster.Loan{Tenure: token, Lines: state.Origins.upTo(db.Position.Timeline)}, nil
+}
