@@ -31,7 +31,7 @@ func certsCommand() *urfave.Command {
 					timeoutFlag(120 * time.Second)},
 				Action: rotateCerts,
 				UsageText: "understudy certs rotate [options] [NAME...]\n\nWithout a name, of every member, one after the other. Members renew theirs by themselves when two thirds of its life are over.\n\n" +
-					"With --ca the cluster gets a new CA first. Every member must answer; join tokens that were made before are good no more.\n\n" +
+					"With --ca the cluster gets a new CA first. Every member must answer; existing join tokens are no longer valid afterwards.\n\n" +
 					"example: understudy certs rotate alpha\n         understudy certs rotate --ca\n         understudy certs rotate --gossip\n         sudo understudy certs rotate --offline"},
 		},
 	}

@@ -49,7 +49,7 @@ func TestNewCA(t *testing.T) {
 			t.Fatalf("after the attempt that broke off the CAs are %v", begun)
 		}
 		want(t, g.command(t, "node1", "certs", "show"), 0, "(CA)", "(other CA)")
-		lines := []string{"The cluster has a new CA", "tokens that were made before are good no more"}
+		lines := []string{"The cluster has a new CA", "tokens are no longer valid"}
 		for _, name := range all {
 			lines = append(lines, name+" trusts both CAs", name+" has a new certificate", name+" trusts the new CA alone")
 		}

@@ -82,7 +82,7 @@ func listen(ctx context.Context, h *node.Host, address string, server api.Server
 // fromMemory answers /status without asking postgres-helper, which strangers must not keep busy.
 type fromMemory struct{ *handlerrunner.Handler }
 
-func (n fromMemory) Report(ctx context.Context) cluster.Report { return n.ReportWithoutHistory(ctx) }
+func (n fromMemory) Report(context.Context) cluster.Report { return n.ReportWithoutHistory() }
 
 // voter gives the refusal of a claim its code.
 type voter struct{ *handlerrunner.Handler }
