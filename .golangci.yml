@@ -29,7 +29,7 @@ linters:
   exclusions:
     paths:
       # Test tools, dev mode and the example. None of them runs on a member of a real cluster.
-      - ^(chaos|dev|docs|example|hosts|lab)/
+      - ^(dev|docs|example|test)/
       - ^(haproxy/haproxytest|packaging/generate|pgrepl/pgtest|registry/registrytest)/
       - ^services/supervisor/
     rules:

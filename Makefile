@@ -4,7 +4,7 @@
 SHELL   := /bin/bash
 BIN     := $(CURDIR)/bin
 TAGS    := noquic
-VERSION ?= $(shell packaging/version)
+VERSION ?= $(file <VERSION)
 DIST    ?= $(CURDIR)/dist
 GO      := go
 PACKAGES ?= ./...
@@ -13,7 +13,7 @@ export PATH := $(BIN):$(PATH)
 
 PROGRAMS := understudy check-runner handler-runner consul-watcher file-sync postgres-helper
 
-.PHONY: help setup build package test e2e lab vet fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
+.PHONY: help setup build package test e2e lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -42,7 +42,7 @@ test: build vet ## all tests but those of "make e2e", most with the race detecto
 
 e2e: build ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root)
 	@packaging/setup test
-	$(GO) test -tags $(TAGS) -v -count=1 -timeout 35m ./hosts -report $(BIN)/e2e
+	$(GO) test -tags $(TAGS) -v -count=1 -timeout 35m ./test/hosts -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
 lab: $(BIN)/lab.running ## three whole Debian machines with a cluster and a load balancer, to play with until Ctrl-C (as root)
@@ -50,7 +50,7 @@ lab: $(BIN)/lab.running ## three whole Debian machines with a cluster and a load
 # make does not pass SIGINT on to a recipe, but it deletes the recipe's target. That ends the lab.
 $(BIN)/lab.running: build
 	@packaging/setup test
-	@$(BUILD) -o $(BIN)/lab ./lab/play
+	@$(BUILD) -o $(BIN)/lab ./test/lab/play
 	@exec $(BIN)/lab -marker $@
 
 FIRST ?= 1
@@ -86,20 +86,23 @@ vet: ## gofmt, go vet, and the linters of .golangci.yml
 	$(GO) vet -tags $(TAGS) $(PACKAGES)
 	$(BIN)/golangci-lint run $(PACKAGES)
 
-demo: build ## a three-node cluster on this machine, failed over twice, with its timeline
-	@$(BIN)/understudy dev demo
+rigs: build
+	@$(BUILD) -o $(BIN)/understudy-test ./test/understudy-test
 
-bench: build ## outages and overheads, as a table and as JSON
-	@$(BIN)/understudy dev bench
+demo: rigs ## a three-node cluster on this machine, failed over twice, with its timeline
+	@$(BIN)/understudy-test demo
 
-bench-rejoin: build ## how a crashed node comes back to a database of 1 GB and of 10 GB; needs 52 GB of disk
-	@$(BIN)/understudy dev bench --only rejoin-1gb,rejoin-10gb
+bench: rigs ## outages and overheads, as a table and as JSON
+	@$(BIN)/understudy-test bench
+
+bench-rejoin: rigs ## how a crashed node comes back to a database of 1 GB and of 10 GB; needs 52 GB of disk
+	@$(BIN)/understudy-test bench --only rejoin-1gb,rejoin-10gb
 
 MINUTES ?= 60
 SEED    ?= 1
-chaos: build ## MINUTES=60 of faults from SEED=1: half of the time on 3 nodes, then on 4 and on 5 (as root)
+chaos: rigs ## MINUTES=60 of faults from SEED=1: half of the time on 3 nodes, then on 4 and on 5 (as root)
 	@for n in 3 4 5; do \
-		$(BIN)/understudy dev chaos --nodes $$n --minutes $$(( ($(MINUTES) + 3) / 4 * (n == 3 ? 2 : 1) )) --seed $$(( $(SEED) + 1000 * (n - 3) )) || exit; \
+		$(BIN)/understudy-test chaos --nodes $$n --minutes $$(( ($(MINUTES) + 3) / 4 * (n == 3 ? 2 : 1) )) --seed $$(( $(SEED) + 1000 * (n - 3) )) || exit; \
 	done
 
 clean: ## remove what was built

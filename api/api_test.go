@@ -147,15 +147,15 @@ func TestMembersAreServed(t *testing.T) {
 	if err != nil || s.node.by != "n2" || a.Epoch != 8 || a.Node != "n1" || a.Complete != cluster.Yes || a.Position != (cluster.Position{Timeline: 2, LSN: 0x3000060}) {
 		t.Errorf("answer %+v, %v", a, err)
 	}
-	if l, err := c.Lend(t.Context(), s.self, 8); err != nil || l.Tenure != "l8" || len(s.node.lent) != 1 || s.node.lent[0] != "n2" {
+	if l, err := c.OfferWAL(t.Context(), s.self, 8); err != nil || l.FencingToken != "l8" || len(s.node.lent) != 1 || s.node.lent[0] != "n2" {
 		t.Errorf("loan %+v, %v, to %v", l, err, s.node.lent)
 	}
-	renewed, err := c.Vouch(t.Context(), s.self, "n9", 8) // the certificate tells who asks
+	renewed, err := c.ConfirmActive(t.Context(), s.self, "n9", 8) // the certificate tells who asks
 	if err != nil || !renewed || len(s.node.vouched) != 1 || s.node.vouched[0] != "n2" {
 		t.Errorf("vouched for %v, renewed %v, %v", s.node.vouched, renewed, err)
 	}
-	if a, err := c.Rally(t.Context(), s.self); err != nil || !a.Serving || a.Verdict != cluster.Minority {
-		t.Errorf("rally: %+v, %v", a, err)
+	if a, err := c.MinorityVote(t.Context(), s.self); err != nil || !a.Serving || a.Verdict != cluster.Minority {
+		t.Errorf("minority-vote: %+v, %v", a, err)
 	}
 	if l, err := c.LastWrite(t.Context(), s.self, 60); err != nil || l.At.Unix() != 60 {
 		t.Errorf("last write: %+v, %v", l, err)
@@ -163,8 +163,8 @@ func TestMembersAreServed(t *testing.T) {
 	if check(t, c.Force(t.Context(), s.self)); s.node.forced != 1 {
 		t.Errorf("forced %d times", s.node.forced)
 	}
-	check(t, c.Claim(t.Context(), s.self, cluster.Answer{Node: "n9", Side: &cluster.Side{Leader: "n9"}}))
-	if len(s.node.claims) != 1 || s.node.claims[0].Node != "n2" || s.node.claims[0].Side == nil {
+	check(t, c.Claim(t.Context(), s.self, cluster.Answer{Node: "n9", Partition: &cluster.Partition{Leader: "n9"}}))
+	if len(s.node.claims) != 1 || s.node.claims[0].Node != "n2" || s.node.claims[0].Partition == nil {
 		t.Errorf("claimed by %+v", s.node.claims)
 	}
 	check(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", Check: true}))
@@ -212,24 +212,24 @@ func TestDivergences(t *testing.T) {
 func TestWhoIsRefused(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	calls := map[string]func(*api.Client) error{
-		"ping":       func(c *api.Client) error { return c.Ping(t.Context(), s.self) },
-		"report":     func(c *api.Client) error { _, err := c.Report(t.Context(), s.self); return err },
-		"detach":     func(c *api.Client) error { _, err := c.Detach(t.Context(), s.self, 8, 1); return err },
-		"lend":       func(c *api.Client) error { _, err := c.Lend(t.Context(), s.self, 8); return err },
-		"vouch":      func(c *api.Client) error { _, err := c.Vouch(t.Context(), s.self, "n2", 8); return err },
-		"rally":      func(c *api.Client) error { _, err := c.Rally(t.Context(), s.self); return err },
-		"force":      func(c *api.Client) error { return c.Force(t.Context(), s.self) },
-		"last-write": func(c *api.Client) error { _, err := c.LastWrite(t.Context(), s.self, 1); return err },
-		"claim":      func(c *api.Client) error { return c.Claim(t.Context(), s.self, cluster.Answer{Node: "n2"}) },
-		"set-active": func(c *api.Client) error { return c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}) },
-		"drill":      func(c *api.Client) error { return c.Drill(t.Context(), s.self, true) },
-		"divergence": func(c *api.Client) error { return c.Divergences(t.Context(), s.self, nil) },
-		"certs":      func(c *api.Client) error { return c.Certificates(t.Context(), s.self, nil) },
-		"renew":      func(c *api.Client) error { return c.Renew(t.Context(), s.self, nil) },
-		"sign":       func(c *api.Client) error { _, err := c.Sign(t.Context(), s.self, nil); return err },
-		"trust":      func(c *api.Client) error { return c.Trust(t.Context(), s.self, nil, nil) },
-		"gossip":     func(c *api.Client) error { return c.KeepGossipKey(t.Context(), s.self, "k") },
-		"changes":    func(c *api.Client) error { _, err := c.DivergenceChanges(t.Context(), s.self, "d1"); return err },
+		"ping":           func(c *api.Client) error { return c.Ping(t.Context(), s.self) },
+		"report":         func(c *api.Client) error { _, err := c.Report(t.Context(), s.self); return err },
+		"detach":         func(c *api.Client) error { _, err := c.Detach(t.Context(), s.self, 8, 1); return err },
+		"offer-wal":      func(c *api.Client) error { _, err := c.OfferWAL(t.Context(), s.self, 8); return err },
+		"confirm-active": func(c *api.Client) error { _, err := c.ConfirmActive(t.Context(), s.self, "n2", 8); return err },
+		"minority-vote":  func(c *api.Client) error { _, err := c.MinorityVote(t.Context(), s.self); return err },
+		"force":          func(c *api.Client) error { return c.Force(t.Context(), s.self) },
+		"last-write":     func(c *api.Client) error { _, err := c.LastWrite(t.Context(), s.self, 1); return err },
+		"claim":          func(c *api.Client) error { return c.Claim(t.Context(), s.self, cluster.Answer{Node: "n2"}) },
+		"set-active":     func(c *api.Client) error { return c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}) },
+		"drill":          func(c *api.Client) error { return c.Drill(t.Context(), s.self, true) },
+		"divergence":     func(c *api.Client) error { return c.Divergences(t.Context(), s.self, nil) },
+		"certs":          func(c *api.Client) error { return c.Certificates(t.Context(), s.self, nil) },
+		"renew":          func(c *api.Client) error { return c.Renew(t.Context(), s.self, nil) },
+		"sign":           func(c *api.Client) error { _, err := c.Sign(t.Context(), s.self, nil); return err },
+		"trust":          func(c *api.Client) error { return c.Trust(t.Context(), s.self, nil, nil) },
+		"gossip":         func(c *api.Client) error { return c.KeepGossipKey(t.Context(), s.self, "k") },
+		"changes":        func(c *api.Client) error { _, err := c.DivergenceChanges(t.Context(), s.self, "d1"); return err },
 	}
 	unnamed := s.as(t, "n2")
 	unnamed.GetClientCertificate = nil
@@ -257,7 +257,7 @@ func TestWhoIsRefused(t *testing.T) {
 		})
 	}
 	runner := api.NewClient(s.as(t, "n4"))
-	for _, vote := range []string{"detach", "lend", "vouch", "rally", "claim", "last-write", "drill", "trust", "gossip", "force", "divergence", "changes"} {
+	for _, vote := range []string{"detach", "offer-wal", "confirm-active", "minority-vote", "claim", "last-write", "drill", "trust", "gossip", "force", "divergence", "changes"} {
 		mustBe(t, calls[vote](runner), 403, api.CodeForbidden)
 	}
 	if len(s.node.asked)+len(s.node.lent)+len(s.node.targets)+len(s.node.vouched)+len(s.node.claims)+s.node.forced != 0 {

@@ -95,23 +95,23 @@ func (c *Client) Detach(ctx context.Context, n cluster.Node, epoch cluster.Epoch
 	return a, err
 }
 
-// Lend asks the node, which has promised the epoch, for its WAL.
-func (c *Client) Lend(ctx context.Context, n cluster.Node, epoch cluster.Epoch) (l cluster.Loan, err error) {
-	err = c.call(ctx, http.MethodPost, n, "lend", LendRequest{epoch}, &l)
+// OfferWAL asks the node, which has promised the epoch, for its WAL.
+func (c *Client) OfferWAL(ctx context.Context, n cluster.Node, epoch cluster.Epoch) (l cluster.WALOffer, err error) {
+	err = c.call(ctx, http.MethodPost, n, "offer-wal", OfferWALRequest{epoch}, &l)
 	return l, err
 }
 
-// Vouch asks the node to stand by this one, the active of the epoch. Who asks is
+// ConfirmActive asks the node to stand by this one, the active of the epoch. Who asks is
 // told by the certificate.
-func (c *Client) Vouch(ctx context.Context, n cluster.Node, _ string, epoch cluster.Epoch) (renewed bool, err error) {
-	var r VouchReply
-	err = c.call(ctx, http.MethodPost, n, "vouch", VouchRequest{epoch}, &r)
+func (c *Client) ConfirmActive(ctx context.Context, n cluster.Node, _ string, epoch cluster.Epoch) (renewed bool, err error) {
+	var r ConfirmReply
+	err = c.call(ctx, http.MethodPost, n, "confirm-active", ConfirmRequest{epoch}, &r)
 	return r.Renewed, err
 }
 
-// Rally asks a node that is cut off with this one where it stands.
-func (c *Client) Rally(ctx context.Context, n cluster.Node) (a cluster.Answer, err error) {
-	err = c.call(ctx, http.MethodPost, n, "rally", struct{}{}, &a)
+// MinorityVote asks a node that is cut off with this one where it stands.
+func (c *Client) MinorityVote(ctx context.Context, n cluster.Node) (a cluster.Answer, err error) {
+	err = c.call(ctx, http.MethodPost, n, "minority-vote", struct{}{}, &a)
 	return a, err
 }
 

@@ -23,11 +23,11 @@ type Admitter interface {
 type Voter interface {
 	// Detach answers the election that the node by holds.
 	Detach(ctx context.Context, by string, epoch cluster.Epoch, seen uint64) (cluster.Answer, error)
-	// Lend lets the node to take this one's WAL, which has promised the epoch.
-	Lend(ctx context.Context, to string, epoch cluster.Epoch) (cluster.Loan, error)
-	Vouch(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error)
-	// Rally tells a node of the same part that is cut off where this one stands.
-	Rally(ctx context.Context) (cluster.Answer, error)
+	// OfferWAL lets the node to take this one's WAL, which has promised the epoch.
+	OfferWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error)
+	ConfirmActive(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error)
+	// MinorityVote tells a node of the same part that is cut off where this one stands.
+	MinorityVote(ctx context.Context) (cluster.Answer, error)
 	// Claim hears a node whose part was cut off. An *Error with CodeKept is final.
 	Claim(ctx context.Context, a cluster.Answer) error
 	LastWrite(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error)
@@ -75,19 +75,19 @@ func Handler(b Backend) http.Handler {
 			return b.Voter.Detach(ctx, by, in.Epoch, in.Seen)
 		})
 	}))
-	mux.Handle("POST /api/v1/lend", b.managers(func(w http.ResponseWriter, r *http.Request) {
+	mux.Handle("POST /api/v1/offer-wal", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		to := b.Caller(r.TLS).Name
-		answer(w, r, func(ctx context.Context, in LendRequest) (any, error) { return b.Voter.Lend(ctx, to, in.Epoch) })
+		answer(w, r, func(ctx context.Context, in OfferWALRequest) (any, error) { return b.Voter.OfferWAL(ctx, to, in.Epoch) })
 	}))
-	mux.Handle("POST /api/v1/vouch", b.managers(func(w http.ResponseWriter, r *http.Request) {
+	mux.Handle("POST /api/v1/confirm-active", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		active := b.Caller(r.TLS).Name
-		answer(w, r, func(ctx context.Context, in VouchRequest) (any, error) {
-			renewed, err := b.Voter.Vouch(ctx, active, in.Epoch)
-			return VouchReply{renewed}, err
+		answer(w, r, func(ctx context.Context, in ConfirmRequest) (any, error) {
+			renewed, err := b.Voter.ConfirmActive(ctx, active, in.Epoch)
+			return ConfirmReply{renewed}, err
 		})
 	}))
-	mux.Handle("POST /api/v1/rally", b.managers(func(w http.ResponseWriter, r *http.Request) {
-		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return b.Voter.Rally(ctx) })
+	mux.Handle("POST /api/v1/minority-vote", b.managers(func(w http.ResponseWriter, r *http.Request) {
+		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return b.Voter.MinorityVote(ctx) })
 	}))
 	mux.Handle("POST /api/v1/claim", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(ctx context.Context, in cluster.Answer) (any, error) {
@@ -129,21 +129,21 @@ type DetachRequest struct {
 	Seen  uint64        `json:"seen"` // index at which the leader key was free
 }
 
-// LendRequest is the body of POST /api/v1/lend, of a node that could be active in
+// OfferWALRequest is the body of POST /api/v1/offer-wal, of a node that could be active in
 // that epoch if it had the WAL of the one that it asks; the reply is a cluster.Loan.
-type LendRequest struct {
+type OfferWALRequest struct {
 	Epoch cluster.Epoch `json:"epoch"`
 }
 
-// VouchRequest is the body of POST /api/v1/vouch: the caller is active in that
+// ConfirmRequest is the body of POST /api/v1/confirm-active: the caller is active in that
 // epoch, and Consul does not hear it.
-type VouchRequest struct {
+type ConfirmRequest struct {
 	Epoch cluster.Epoch `json:"epoch"`
 }
 
-// VouchReply says that the node stands by the caller, and whether Consul has let it
+// ConfirmReply says that the node stands by the caller, and whether Consul has let it
 // renew the caller's session.
-type VouchReply struct {
+type ConfirmReply struct {
 	Renewed bool `json:"renewed"`
 }
 

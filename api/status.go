@@ -106,13 +106,13 @@ func statusOf(r cluster.Report) Status {
 	switch {
 	case r.Mode != cluster.Closed:
 		s.Status = "active"
-	case r.State == cluster.Executing:
+	case r.State == cluster.RunnerState:
 		s.Status = "runner"
 	}
 	if s.Mode == cluster.Closed {
 		s.Mode = cluster.MajorityMode
 	}
-	s.AtRisk = r.Side != nil
+	s.AtRisk = r.Partition != nil
 	s.Removed = r.State == cluster.Leaving
 	return s
 }

@@ -47,17 +47,17 @@ func (n *fakeNode) Detach(_ context.Context, by string, epoch cluster.Epoch, _ u
 	return cluster.Answer{Node: n.report.Node, Epoch: epoch, Complete: cluster.Yes, Position: cluster.Position{Timeline: 2, LSN: 0x3000060}}, n.err
 }
 
-func (n *fakeNode) Lend(_ context.Context, to string, epoch cluster.Epoch) (cluster.Loan, error) {
+func (n *fakeNode) OfferWAL(_ context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error) {
 	n.lent = append(n.lent, to)
-	return cluster.Loan{Tenure: cluster.LoanTenure(epoch)}, n.err
+	return cluster.WALOffer{FencingToken: cluster.CatchUpToken(epoch)}, n.err
 }
 
-func (n *fakeNode) Vouch(_ context.Context, active string, epoch cluster.Epoch) (bool, error) {
+func (n *fakeNode) ConfirmActive(_ context.Context, active string, epoch cluster.Epoch) (bool, error) {
 	n.vouched = append(n.vouched, active)
 	return n.err == nil, n.err
 }
 
-func (n *fakeNode) Rally(context.Context) (cluster.Answer, error) {
+func (n *fakeNode) MinorityVote(context.Context) (cluster.Answer, error) {
 	return cluster.Answer{Node: n.report.Node, Verdict: cluster.Minority, Serving: true}, n.err
 }
 
@@ -102,7 +102,7 @@ func active() *fakeNode {
 // atRisk serves a part that is cut off.
 func atRisk() *fakeNode {
 	return &fakeNode{mode: cluster.AtRiskMode, report: cluster.Report{
-		Node: "n1", Cluster: "c1", State: cluster.ActiveMinority, Mode: cluster.AtRiskMode, Epoch: 7, Side: &cluster.Side{Leader: "n1"},
+		Node: "n1", Cluster: "c1", State: cluster.ActiveMinority, Mode: cluster.AtRiskMode, Epoch: 7, Partition: &cluster.Partition{Leader: "n1"},
 	}}
 }
 
@@ -116,7 +116,7 @@ func TestStatusCodes(t *testing.T) {
 	expired := active() // its lease ended after it made the report
 	expired.mode = cluster.Closed
 	promoting := &fakeNode{report: cluster.Report{Node: "n1", State: cluster.Promoting}}
-	runner := &fakeNode{report: cluster.Report{Node: "n4", State: cluster.Executing}}
+	runner := &fakeNode{report: cluster.Report{Node: "n4", State: cluster.RunnerState}}
 	removed := &fakeNode{report: cluster.Report{Node: "n3", State: cluster.Leaving}}
 	for name, c := range map[string]struct {
 		node                                         *fakeNode
@@ -169,7 +169,7 @@ func TestStatusBody(t *testing.T) {
 		{atRisk(), api.Status{Status: "active", Node: "n1", Cluster: "c1", Role: cluster.ActiveMinority, Mode: "minority", AtRisk: true, Epoch: 7}},
 		{paused, api.Status{Status: "active", Node: "n1", Cluster: "c1", Role: cluster.Maintenance, Mode: "majority", Epoch: 7, Paused: true}},
 		{standby(), api.Status{Status: "standby", Node: "n2", Cluster: "c1", Role: cluster.Standby, Mode: "majority", Epoch: 7}},
-		{&fakeNode{report: cluster.Report{Node: "n4", State: cluster.Executing}}, api.Status{Status: "runner", Node: "n4", Role: cluster.Executing, Mode: "majority"}},
+		{&fakeNode{report: cluster.Report{Node: "n4", State: cluster.RunnerState}}, api.Status{Status: "runner", Node: "n4", Role: cluster.RunnerState, Mode: "majority"}},
 		{&fakeNode{report: cluster.Report{Node: "n3", State: cluster.Leaving}}, api.Status{Status: "standby", Node: "n3", Role: cluster.Leaving, Mode: "majority", Removed: true}},
 	} {
 		w := httptest.NewRecorder()

@@ -21,7 +21,7 @@ const (
 	CodeNameTaken    = "name_in_use"
 	CodeBadRequest   = "bad_request"
 	CodeNotFound     = "not_found"
-	CodeKept         = "database_kept" // the claimant's database is not the one that goes on
+	CodeClaimRefused = "database_kept" // the claimant's database is not the one that goes on
 	CodeTimeout      = "timeout"
 	CodeFailed       = "failed"
 )

@@ -38,7 +38,7 @@ func (a *agent) Register(_ context.Context, ttls map[cluster.Check]time.Duration
 	return a.down
 }
 
-func (a *agent) Told(context.Context) (bool, error) {
+func (a *agent) ChecksInSync(context.Context) (bool, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return !a.untold, a.down

@@ -18,8 +18,8 @@ type Poster interface {
 	// Register makes each check exist with its TTL. A check that exists keeps
 	// its present state. The agent tells Consul's servers of all of them.
 	Register(ctx context.Context, ttls map[cluster.Check]time.Duration) error
-	// Told says whether the servers have the checks as the agent has them.
-	Told(ctx context.Context) (bool, error)
+	// ChecksInSync says whether the servers have the checks as the agent has them.
+	ChecksInSync(ctx context.Context) (bool, error)
 	// Post renews a check as passing, or fails it at once.
 	Post(ctx context.Context, check cluster.Check, ok bool, output string) error
 }
@@ -216,8 +216,8 @@ func (r *runner) watch(ctx context.Context) {
 func (r *runner) see(v cluster.View) {
 	before := r.now.Load()
 	after := &situation{view: v, known: true, changed: before.changed}
-	moved := before.known && (before.view.NextMaster.Epoch != v.NextMaster.Epoch ||
-		before.view.NextMaster.Node != v.NextMaster.Node || !sameLeader(before.view.Leader, v.Leader))
+	moved := before.known && (before.view.Elected.Epoch != v.Elected.Epoch ||
+		before.view.Elected.Node != v.Elected.Node || !sameLeader(before.view.Leader, v.Leader))
 	if moved || !before.known {
 		after.changed = time.Now()
 	}
@@ -274,7 +274,7 @@ func (r *runner) settle(ctx context.Context) {
 		}
 		pause(ctx, nil, every)
 		call, cancel := context.WithTimeout(ctx, postLimit)
-		told, err := r.Poster.Told(call)
+		told, err := r.Poster.ChecksInSync(call)
 		cancel()
 		again := untold
 		untold = err == nil && !told

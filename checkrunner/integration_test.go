@@ -26,7 +26,9 @@ type consul struct {
 	node string
 }
 
-func (c consul) Told(ctx context.Context) (bool, error) { return c.Client.Told(ctx, c.node) }
+func (c consul) ChecksInSync(ctx context.Context) (bool, error) {
+	return c.Client.ChecksInSync(ctx, c.node)
+}
 
 func (c consul) Register(ctx context.Context, ttls map[cluster.Check]time.Duration) error {
 	return c.RegisterChecks(ctx, c.node, ttls)
@@ -168,8 +170,8 @@ func assign(ctx context.Context, t *testing.T, client *registry.Client, name str
 	if err := client.AddNode(ctx, cluster.Node{Name: name, Address: "127.10.5.1", Kind: cluster.Manager}); err != nil {
 		t.Fatal(err)
 	}
-	if ok, err := client.SetNextMaster(ctx, cluster.View{}, cluster.Assignment{Node: name, Epoch: 1, Reason: "test"}); !ok || err != nil {
-		t.Fatalf("set next-master: %v %v", ok, err)
+	if ok, err := client.SetElected(ctx, cluster.View{}, cluster.Assignment{Node: name, Epoch: 1, Reason: "test"}); !ok || err != nil {
+		t.Fatalf("set the key elected: %v %v", ok, err)
 	}
 }
 

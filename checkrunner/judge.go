@@ -105,7 +105,7 @@ func settledRole(self string, v cluster.View, r Role) finding {
 	switch {
 	case r.Primary == cluster.Yes && mine:
 		return finding{good, fmt.Sprintf("primary, timeline %d, epoch %d", r.Timeline, v.Leader.Epoch)}
-	case r.Primary == cluster.Yes && v.NextMaster.Node == self:
+	case r.Primary == cluster.Yes && v.Elected.Node == self:
 		return finding{wavering, fmt.Sprintf("primary, timeline %d, but without the leader lock", r.Timeline)}
 	case r.Primary == cluster.Yes:
 		return finding{bad, "primary, but the active node is " + orNobody(active)}
@@ -128,7 +128,7 @@ func following(v cluster.View, r Role) finding {
 	from := nodeAt(v, r.UpstreamHost)
 	right := v.Leader.Node
 	if right == "" {
-		right = v.NextMaster.Node
+		right = v.Elected.Node
 	}
 	switch {
 	case r.ReplayPaused:
@@ -137,7 +137,7 @@ func following(v cluster.View, r Role) finding {
 		return finding{wavering, "standby, and no node is active"}
 	case r.UpstreamHost == "":
 		return finding{wavering, "standby, follows nobody; the active node is " + right}
-	case from != right && from != v.NextMaster.Node:
+	case from != right && from != v.Elected.Node:
 		return finding{bad, fmt.Sprintf("follows %s, but the active node is %s", from, right)}
 	case !r.Streaming:
 		return finding{wavering, "standby, not streaming from " + from}

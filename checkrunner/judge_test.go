@@ -57,8 +57,8 @@ func followingTrio() (situation, Role) {
 			"node2": {Name: "node2", Address: "10.0.0.2"},
 			"node3": {Name: "node3", Address: "10.0.0.3"},
 		},
-		NextMaster: cluster.Assignment{Node: "node1", Epoch: 4},
-		Leader:     cluster.Leader{Node: "node1", Epoch: 4, Ready: true, Held: true},
+		Elected: cluster.Assignment{Node: "node1", Epoch: 4},
+		Leader:  cluster.Leader{Node: "node1", Epoch: 4, Ready: true, Held: true},
 	}}
 	return s, Role{Primary: cluster.No, UpstreamHost: "10.0.0.1", Streaming: true, LagBytes: 120, Timeline: 3}
 }
@@ -85,28 +85,28 @@ func TestJudgeRole(t *testing.T) {
 		{"follows a stranger", func(_ *situation, r *Role) { r.UpstreamHost = "10.7.7.7" },
 			finding{bad, "follows 10.7.7.7, but the active node is node1"}},
 		{"still follows the old one in a failover", func(s *situation, r *Role) {
-			s.view.NextMaster = cluster.Assignment{Node: "node3", Epoch: 5}
+			s.view.Elected = cluster.Assignment{Node: "node3", Epoch: 5}
 			s.view.Leader = cluster.Leader{Node: "node3", Epoch: 5, Held: true}
 			s.changed = noon.Add(-ttl + 1)
 		}, finding{passable, "the active node is changing: follows node1, but the active node is node3"}},
 		{"still follows the old one a TTL later", func(s *situation, r *Role) {
-			s.view.NextMaster = cluster.Assignment{Node: "node3", Epoch: 5}
+			s.view.Elected = cluster.Assignment{Node: "node3", Epoch: 5}
 			s.view.Leader = cluster.Leader{Node: "node3", Epoch: 5, Held: true}
 			s.changed = noon.Add(-ttl)
 		}, finding{bad, "follows node1, but the active node is node3"}},
 		{"already follows the one that is to be active", func(s *situation, r *Role) {
-			s.view.NextMaster = cluster.Assignment{Node: "node3", Epoch: 5}
+			s.view.Elected = cluster.Assignment{Node: "node3", Epoch: 5}
 			r.UpstreamHost = "10.0.0.3"
 		}, finding{good, "streaming from node3, timeline 3, 120 bytes behind"}},
 		{"nobody holds the lock, the old active still sends", func(s *situation, _ *Role) { s.view.Leader.Held = false },
 			finding{good, "streaming from node1, timeline 3, 120 bytes behind"}},
 		{"no node has been active", func(s *situation, r *Role) {
-			s.view.NextMaster, s.view.Leader, *r = cluster.Assignment{}, cluster.Leader{}, Role{Primary: cluster.No}
+			s.view.Elected, s.view.Leader, *r = cluster.Assignment{}, cluster.Leader{}, Role{Primary: cluster.No}
 		}, finding{wavering, "standby, and no node is active"}},
 		{"two primaries", func(_ *situation, r *Role) { r.Primary = cluster.Yes },
 			finding{bad, "primary, but the active node is node1"}},
 		{"promoted, the lock not taken yet", func(s *situation, r *Role) {
-			s.view.NextMaster.Node, r.Primary = "node2", cluster.Yes
+			s.view.Elected.Node, r.Primary = "node2", cluster.Yes
 		}, finding{wavering, "primary, timeline 3, but without the leader lock"}},
 		{"primary on the active", func(s *situation, r *Role) {
 			s.view.Leader.Node, r.Primary = "node2", cluster.Yes

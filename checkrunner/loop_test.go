@@ -48,7 +48,7 @@ func TestServersWereNotTold(t *testing.T) {
 		b.agent.untold = true
 		b.agent.mu.Unlock()
 		wait(settleEvery + settleAgain)
-		if told, _ := b.agent.Told(t.Context()); !told {
+		if told, _ := b.agent.ChecksInSync(t.Context()); !told {
 			t.Error("nobody had the agent tell them")
 		}
 		wait(time.Minute)
@@ -215,7 +215,7 @@ func TestRegularFailoverDoesNotFlap(t *testing.T) {
 		role(func(r *Role) { r.Streaming = false }) // the active died
 		wait(time.Second)
 		s, _ := followingTrio()
-		s.view.NextMaster = cluster.Assignment{Node: "node3", Epoch: 5}
+		s.view.Elected = cluster.Assignment{Node: "node3", Epoch: 5}
 		s.view.Leader.Held = false
 		b.views <- s.view
 		role(func(r *Role) { r.UpstreamHost = "" })

@@ -12,11 +12,8 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/certs"
-	"github.com/understudy-ha/understudy/chaos"
 	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/dev"
-	"github.com/understudy-ha/understudy/dev/bench"
-	"github.com/understudy-ha/understudy/dev/demo"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 )
@@ -72,7 +69,7 @@ func App() *urfave.App {
 			&urfave.StringFlag{Name: "root", Value: "/", EnvVars: []string{"UNDERSTUDY_ROOT"},
 				Usage: "act as on the node whose paths are all under `DIR`"},
 		},
-		Commands: []*urfave.Command{clusterCommand(), filesCommand(), divergenceCommand(), certsCommand(), haproxyCommand(), permitCommand(), devCommand()},
+		Commands: []*urfave.Command{clusterCommand(), filesCommand(), divergenceCommand(), certsCommand(), haproxyCommand(), permissionsCommand(), dev.Commands()},
 		// The error is printed once, by main.
 		ExitErrHandler: func(*urfave.Context, error) {},
 		OnUsageError:   onUsageError,
@@ -86,13 +83,6 @@ func App() *urfave.App {
 		}
 	})
 	return app
-}
-
-// devCommand is "understudy dev" with what is shown and measured on it.
-func devCommand() *urfave.Command {
-	d := dev.Commands()
-	d.Subcommands = append(d.Subcommands, demo.Command(), bench.Command(), chaos.Command())
-	return d
 }
 
 func everyCommand(list []*urfave.Command, f func(*urfave.Command)) {

@@ -212,7 +212,7 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 		row.State, row.Epoch, row.Timeline, row.LagBytes = string(r.State), r.Epoch, r.Position.Timeline, r.LagBytes
 		row.Version, row.Warning = r.Version, r.Warning
 		if r.Open && r.State == cluster.Active {
-			row.State = "leader"
+			row.State = "active"
 		}
 	}
 	return row

@@ -226,7 +226,7 @@ func (m *member) tell(ctx context.Context, kind, message string, data any) error
 	}
 	view, err := m.view(ctx)
 	if err == nil {
-		e.Epoch = view.NextMaster.Epoch
+		e.Epoch = view.Elected.Epoch
 		err = registry.Retry(ctx, func() (err error) {
 			e, err = m.reg.AppendEvent(ctx, e) // has its ID from then on, and is added once
 			return err

@@ -36,7 +36,7 @@ func resumeCommand() *urfave.Command {
 		Action: func(c *urfave.Context) error {
 			force := c.Bool("force")
 			return changePause(c, func(m *member, view cluster.View) (*cluster.Pause, error) {
-				named := view.NextMaster.Node
+				named := view.Elected.Node
 				ctx, cancel := context.WithTimeout(c.Context, reportWithin)
 				defer cancel()
 				if _, err := m.peers.Report(ctx, view.Nodes[named]); err != nil && !force {

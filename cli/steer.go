@@ -43,8 +43,8 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 	}
 	view := o.view
 	s := clusterStatus{
-		ID: view.Info.ID, Created: view.Info.Created, Epoch: view.NextMaster.Epoch, Timeline: uint32(view.Leader.Timeline),
-		Named: view.NextMaster.Node, Reason: view.NextMaster.Reason, Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
+		ID: view.Info.ID, Created: view.Info.Created, Epoch: view.Elected.Epoch, Timeline: uint32(view.Leader.Timeline),
+		Named: view.Elected.Node, Reason: view.Elected.Reason, Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
 	}
 	_, none := active(view)
 	if none == nil {

@@ -192,8 +192,8 @@ func (m *member) awaitActive(ctx context.Context, target string) error {
 		if err == nil && view.Leader.Held && view.Leader.Ready && view.Leader.Node == target {
 			return nil
 		}
-		if err == nil && view.NextMaster.Node != target {
-			return fmt.Errorf("%s is to be active instead of %s: %s", view.NextMaster.Node, target, view.NextMaster.Reason)
+		if err == nil && view.Elected.Node != target {
+			return fmt.Errorf("%s is to be active instead of %s: %s", view.Elected.Node, target, view.Elected.Reason)
 		}
 		select {
 		case <-ctx.Done():

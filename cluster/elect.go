@@ -23,19 +23,19 @@ type Answer struct {
 	Lacks    int      `json:"lacks,omitempty"`   // how many changes of files it lacks
 	Seen     LSN      `json:"seen,omitempty"`    // end of the last active's WAL, as far as it was told
 
-	// Line is the epoch of the promotion that made its timeline, unless that
+	// Origin is the epoch of the promotion that made its timeline, unless that
 	// node is known to have opened to clients on it; then zero.
-	Line Epoch `json:"line,omitempty"`
+	Origin Epoch `json:"origin,omitempty"`
 
 	// Veto says that the node has seen a newer state than Consul has now. It answers nothing else.
 	Veto bool `json:"veto,omitempty"`
 
-	Side *Side      `json:"side,omitempty"`       // its WAL is that of a part that was cut off
-	Last *LastWrite `json:"last_write,omitempty"` // looked for only where there is a Side; nil: not known
+	Partition *Partition `json:"partition,omitempty"`  // its WAL is that of a part that was cut off
+	Last      *LastWrite `json:"last_write,omitempty"` // looked for only where there is a Side; nil: not known
 
-	Lines   []Line  `json:"lines,omitempty"`   // in a rally: all those that its WAL is on, see Line
-	Verdict Verdict `json:"verdict,omitempty"` // in a rally: where its watcher says it is
-	Serving bool    `json:"serving,omitempty"` // it serves its part, or is about to stop doing so: its position is not final
+	Origins []Origin `json:"origins,omitempty"` // in a rally: all those that its WAL is on, see Line
+	Verdict Verdict  `json:"verdict,omitempty"` // in a rally: where its watcher says it is
+	Serving bool     `json:"serving,omitempty"` // it serves its part, or is about to stop doing so: its position is not final
 }
 
 // Ballot is everything that an election looks at.
@@ -53,8 +53,8 @@ type Ballot struct {
 	Urgent bool
 }
 
-// Passed is a node that did not win, and why.
-type Passed struct {
+// Rejected is a node that did not win, and why.
+type Rejected struct {
 	Node   string `json:"node"`
 	Reason string `json:"reason"`
 }
@@ -62,14 +62,14 @@ type Passed struct {
 // Outcome is the result of Elect. No Winner means undecided: the reason says
 // what is missing, and nobody may be made active.
 type Outcome struct {
-	Winner string   `json:"winner"`
-	Reason string   `json:"reason"`
-	Passed []Passed `json:"passed,omitempty"`
+	Winner   string     `json:"winner"`
+	Reason   string     `json:"reason"`
+	Rejected []Rejected `json:"rejected,omitempty"`
 
 	Majority string `json:"-"` // a node in the majority that was reached; see ElectSide
 
-	// Borrower would win, had it the WAL of Lender, who cannot.
-	Borrower, Lender string `json:"-"`
+	// CatchUpNode would win, had it the WAL of Lender, who cannot.
+	CatchUpNode, CatchUpSource string `json:"-"`
 }
 
 // Elect chooses the node that is to be active, or nobody. It gives the same
@@ -111,11 +111,11 @@ const sidePatience = 5
 
 // avoided is Avoid, but for those that have served a part, for a while.
 func (b Ballot) avoided() []string {
-	if b.View.NextMaster.Epoch > b.View.Leader.Epoch+sidePatience {
+	if b.View.Elected.Epoch > b.View.Leader.Epoch+sidePatience {
 		return b.Avoid
 	}
 	return slices.DeleteFunc(slices.Clone(b.Avoid), func(n string) bool {
-		return slices.ContainsFunc(b.Answers, func(a Answer) bool { return a.Node == n && a.Side != nil })
+		return slices.ContainsFunc(b.Answers, func(a Answer) bool { return a.Node == n && a.Partition != nil })
 	})
 }
 
@@ -124,7 +124,7 @@ func (b Ballot) avoided() []string {
 // may have gone on from before it, and both sides are then off each other's line.
 func (b Ballot) published() Ballot {
 	if b.View.SyncMode() != Async {
-		b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool { return a.Line > b.View.Sync.Epoch })
+		b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool { return a.Origin > b.View.Sync.Epoch })
 	}
 	return b
 }
@@ -133,7 +133,7 @@ func (b Ballot) published() Ballot {
 // for the epoch in force saw to it that the node which it named does; and until that
 // one publishes a sync set of its own, nothing else is acknowledged.
 func (b Ballot) enough(nodes []string) bool {
-	named := b.View.NextMaster
+	named := b.View.Elected
 	return b.View.Sync.Enough(nodes) || named.Epoch > b.View.Sync.Epoch && slices.Contains(nodes, named.Node)
 }
 
@@ -143,11 +143,11 @@ func choose(b Ballot) Outcome {
 	picky := b
 	picky.Answers = slices.Clone(b.Answers)
 	for i, a := range b.Answers {
-		if a.Node != b.Target && a.Side == nil {
+		if a.Node != b.Target && a.Partition == nil {
 			picky.Answers[i].Problem = cmp.Or(a.Problem, a.Warning)
 		}
 	}
-	if out := chooseFurthest(picky); out.Winner != "" || out.Borrower != "" && !b.Urgent {
+	if out := chooseFurthest(picky); out.Winner != "" || out.CatchUpNode != "" && !b.Urgent {
 		return out
 	}
 	return chooseFurthest(b)
@@ -178,15 +178,15 @@ func chooseFurthest(b Ballot) Outcome {
 		}
 	case behind > 0 && !b.enough(v.within(best)):
 		out := v.undecided(fmt.Sprintf("%s has %d bytes of WAL, perhaps acknowledged, that no electable node has", top.Node, behind))
-		if best.Side == nil && top.Side == nil && (best.Line == 0 || best.Line == top.Line) {
-			out.Borrower, out.Lender = best.Node, top.Node
+		if best.Partition == nil && top.Partition == nil && (best.Origin == 0 || best.Origin == top.Origin) {
+			out.CatchUpNode, out.CatchUpSource = best.Node, top.Node
 		}
 		return out
 	}
 	for _, a := range v.fit[1:] {
 		v.pass(a.Node, why(b, best, a))
 	}
-	return Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest, at %s", best.Node, best.Position), Passed: v.passed}
+	return Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest, at %s", best.Node, best.Position), Rejected: v.passed}
 }
 
 // forced names the target, if it is there and can be active at all.
@@ -200,7 +200,7 @@ func forced(b Ballot) Outcome {
 			return Outcome{Winner: a.Node, Reason: fmt.Sprintf("an operator named %s, at %s, and accepts that acknowledged commits may be missing there", a.Node, a.Position)}
 		}
 	}
-	return Outcome{Reason: "an operator named " + b.Target, Passed: []Passed{{b.Target, reason}}}
+	return Outcome{Reason: "an operator named " + b.Target, Rejected: []Rejected{{b.Target, reason}}}
 }
 
 // pastForks bounds Assignment.Past. Who was away for longer learns the whole history
@@ -221,8 +221,8 @@ func (b Ballot) Past(node string) History {
 // Unconfirmed names the node that the last election named and that never opened
 // to clients: it did not come for the lock, or failed on the way.
 func Unconfirmed(v View) []string {
-	if v.NextMaster.Node != "" && (v.NextMaster.Epoch > v.Leader.Epoch || v.Leader.Timeline == 0) {
-		return []string{v.NextMaster.Node}
+	if v.Elected.Node != "" && (v.Elected.Epoch > v.Leader.Epoch || v.Leader.Timeline == 0) {
+		return []string{v.Elected.Node}
 	}
 	return nil
 }
@@ -233,7 +233,7 @@ func Unconfirmed(v View) []string {
 type electorate struct {
 	sound, fit []Answer
 	heard      []string
-	passed     []Passed
+	passed     []Rejected
 }
 
 func voters(b Ballot) *electorate {
@@ -265,10 +265,10 @@ func voters(b Ballot) *electorate {
 	return v
 }
 
-func (v *electorate) pass(node, reason string) { v.passed = append(v.passed, Passed{node, reason}) }
+func (v *electorate) pass(node, reason string) { v.passed = append(v.passed, Rejected{node, reason}) }
 
 func (v *electorate) undecided(reason string) Outcome {
-	return Outcome{Reason: reason, Passed: v.passed}
+	return Outcome{Reason: reason, Rejected: v.passed}
 }
 
 // within names the sound answers that have no WAL beyond a.
@@ -291,15 +291,15 @@ func (v *electorate) seen() (lsn LSN) {
 
 func (a Answer) serving() bool { return a.Serving }
 
-// Settled leaves out the answers of nodes that may still serve a part.
-func Settled(answers []Answer) []Answer {
+// FinalAnswers leaves out the answers of nodes that may still serve a part.
+func FinalAnswers(answers []Answer) []Answer {
 	return slices.DeleteFunc(slices.Clone(answers), Answer.serving)
 }
 
 // unsound tells why an answer proves nothing about acknowledged commits.
 func unsound(b Ballot, a Answer) string {
 	_, member := b.View.Nodes[a.Node]
-	broken := BrokenOff(b.View, a)
+	broken := AbortedPromotion(b.View, a)
 	switch {
 	case !member:
 		return "it is not a member"
@@ -315,11 +315,11 @@ func unsound(b Ballot, a Answer) string {
 	return ""
 }
 
-// BrokenOff tells of which promotion, that came to nothing, a node's WAL is. It may
+// AbortedPromotion tells of which promotion, that came to nothing, a node's WAL is. It may
 // have a timeline of a number that the cluster's own line has, too. Empty: of none.
-func BrokenOff(v View, a Answer) string {
-	if a.Line > 0 && a.Line < v.Sync.Epoch && v.SyncMode() != Async {
-		return fmt.Sprintf("its timeline %d is that of a promotion for epoch %d which broke off", a.Position.Timeline, a.Line)
+func AbortedPromotion(v View, a Answer) string {
+	if a.Origin > 0 && a.Origin < v.Sync.Epoch && v.SyncMode() != Async {
+		return fmt.Sprintf("its timeline %d is that of a promotion for epoch %d which broke off", a.Position.Timeline, a.Origin)
 	}
 	return ""
 }
@@ -333,7 +333,7 @@ func unfit(b Ballot, a Answer) string {
 		return "it is a runner"
 	case b.View.Options(a.Node).Bool("no_failover"):
 		return "it has no_failover set"
-	case b.View.Paused() && a.Node != cmp.Or(b.Target, b.View.NextMaster.Node):
+	case b.View.Paused() && a.Node != cmp.Or(b.Target, b.View.Elected.Node):
 		return "the cluster is paused"
 	case slices.Contains(b.Exclude, a.Node):
 		return "it hands over, or did not come when it was named"

@@ -9,7 +9,7 @@ import (
 // may have acknowledged.
 func healthyTrio() Ballot {
 	v := trio()
-	v.NextMaster = Assignment{Node: "a", Epoch: 5}
+	v.Elected = Assignment{Node: "a", Epoch: 5}
 	v.Sync = SyncSet{Epoch: 5, Leader: "a", Members: []string{"b", "c"}, K: 1}
 	return Ballot{Epoch: 6, View: v, Answers: []Answer{sound("b", 200), sound("c", 100)}}
 }
@@ -37,14 +37,14 @@ func TestBorrower(t *testing.T) {
 		"the furthest can":                         {func(*Ballot) {}, " of "},
 		"no electable node":                        {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].Problem = "ill", "ill" }, " of "},
 		"too few answers":                          {func(b *Ballot) { b.Answers = b.Answers[:1] }, " of "},
-		"the WAL of a part":                        {func(b *Ballot) { b.Answers[0].Problem, b.Answers[0].Side = "ill", &Side{} }, " of "},
-		"on a line that the lender may not be on":  {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].Line = "ill", 5 }, " of "},
-		"both on the line of the latest promotion": {func(b *Ballot) { b.Answers[0].Problem, b.Answers[0].Line, b.Answers[1].Line = "ill", 5, 5 }, "c of b"},
+		"the WAL of a part":                        {func(b *Ballot) { b.Answers[0].Problem, b.Answers[0].Partition = "ill", &Partition{} }, " of "},
+		"on a line that the lender may not be on":  {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].Origin = "ill", 5 }, " of "},
+		"both on the line of the latest promotion": {func(b *Ballot) { b.Answers[0].Problem, b.Answers[0].Origin, b.Answers[1].Origin = "ill", 5, 5 }, "c of b"},
 	} {
 		b := healthyTrio()
 		c.change(&b)
-		if out := Elect(b); out.Borrower+" of "+out.Lender != c.of {
-			t.Errorf("%s: %s borrows of %s, %s", name, out.Borrower, out.Lender, out.Reason)
+		if out := Elect(b); out.CatchUpNode+" of "+out.CatchUpSource != c.of {
+			t.Errorf("%s: %s borrows of %s, %s", name, out.CatchUpNode, out.CatchUpSource, out.Reason)
 		}
 	}
 }
@@ -63,7 +63,7 @@ var elections = map[string]struct {
 	"nor one that promised another epoch":              {func(b *Ballot) { b.Answers[1].Epoch = 7 }, "", "2 must answer"},
 	"nor one with another database":                    {func(b *Ballot) { b.Answers[1].SystemID = "2" }, "", "2 must answer"},
 	"who was named and has not opened has what was acknowledged": {func(b *Ballot) {
-		b.View.NextMaster, b.Answers = Assignment{Node: "c", Epoch: 6}, []Answer{sound("c", 100)}
+		b.View.Elected, b.Answers = Assignment{Node: "c", Epoch: 6}, []Answer{sound("c", 100)}
 	}, "c", "furthest"},
 	"nobody answered": {func(b *Ballot) { b.Answers = nil }, "", "no node with a whole copy"},
 	"the furthest cannot, and the rest may lack its commits": {func(b *Ballot) { b.Answers[0].Problem = "its unit x does not run" }, "", "that no electable node has"},
@@ -99,31 +99,31 @@ var elections = map[string]struct {
 	"an empty sync set: its leader":                     {func(b *Ballot) { b.View.Sync = SyncSet{Epoch: 5, Leader: "a"}; b.Answers = []Answer{sound("a", 1)} }, "a", ""},
 	"async: as far as max_lag_on_failover allows":       {func(b *Ballot) { option(*b, "", "sync_mode", "async"); b.View.Sync = SyncSet{Epoch: 5, Leader: "a"} }, "b", ""},
 	"async: too far behind":                             {func(b *Ballot) { option(*b, "", "sync_mode", "async"); b.Answers[0].Seen = 200 + 1<<20 + 1 }, "", "max_lag_on_failover"},
-	"paused: nobody but the last active":                {func(b *Ballot) { b.View.Info.Paused = &Pause{}; b.View.NextMaster.Node = "a" }, "", "no node that has answered can be active"},
-	"paused: the last active":                           {func(b *Ballot) { b.View.Info.Paused = &Pause{}; b.View.NextMaster.Node = "b" }, "b", "furthest"},
+	"paused: nobody but the last active":                {func(b *Ballot) { b.View.Info.Paused = &Pause{}; b.View.Elected.Node = "a" }, "", "no node that has answered can be active"},
+	"paused: the last active":                           {func(b *Ballot) { b.View.Info.Paused = &Pause{}; b.View.Elected.Node = "b" }, "b", "furthest"},
 	"paused: the target of a hand-over":                 {func(b *Ballot) { b.View.Info.Paused = &Pause{}; b.Target = "c"; b.Answers[1].Position.LSN = 200 }, "c", ""},
 	"a removed node's answer is nothing":                {func(b *Ballot) { delete(b.View.Nodes, "c") }, "", "2 must answer"},
 	"a promotion that broke off unpublished does not stand in the way": {func(b *Ballot) {
 		b.Answers = []Answer{sound("a", 300), sound("b", 200), sound("c", 300)}
-		b.Answers[1].Position, b.Answers[1].Line = Position{2, 300}, 6
+		b.Answers[1].Position, b.Answers[1].Origin = Position{2, 300}, 6
 		b.Answers[1].History = History{{1, 200}}
 		b.View.Sync.Epoch, b.View.Sync.Leader = 5, "a"
 	}, "a", "furthest"},
 	"one that was published does": {func(b *Ballot) {
 		b.Answers = []Answer{sound("b", 200), sound("c", 300)}
-		b.Answers[0].Position, b.Answers[0].Line = Position{2, 300}, 5
+		b.Answers[0].Position, b.Answers[0].Origin = Position{2, 300}, 5
 		b.Answers[0].History = History{{1, 200}}
 	}, "", ""},
 	"who was named and did not come is passed over": {func(b *Ballot) {
-		b.View.NextMaster, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "a", Epoch: 5, Timeline: 1}
+		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "a", Epoch: 5, Timeline: 1}
 		b.Avoid, b.Answers[1].Position.LSN = Unconfirmed(b.View), 200
 	}, "c", ""},
 	"who failed on the way is passed over": {func(b *Ballot) {
-		b.View.NextMaster, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "b", Epoch: 6}
+		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "b", Epoch: 6}
 		b.Avoid, b.Answers[1].Position.LSN = Unconfirmed(b.View), 200
 	}, "c", ""},
 	"but named again where nobody else can": {func(b *Ballot) {
-		b.View.NextMaster, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "a", Epoch: 5, Timeline: 1}
+		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "a", Epoch: 5, Timeline: 1}
 		b.Avoid = Unconfirmed(b.View)
 	}, "b", ""},
 	"who served is not avoided": {func(b *Ballot) {
@@ -151,9 +151,9 @@ func TestElect(t *testing.T) {
 			c.change(&b)
 			out := Elect(b)
 			if out.Winner != c.winner || !strings.Contains(out.Reason, c.reason) {
-				t.Errorf("winner %q because %q, want %q because %q; passed: %v", out.Winner, out.Reason, c.winner, c.reason, out.Passed)
+				t.Errorf("winner %q because %q, want %q because %q; passed: %v", out.Winner, out.Reason, c.winner, c.reason, out.Rejected)
 			}
-			if len(out.Passed)+len(out.Winner) == 0 && len(b.Answers) > 1 && out.Reason == "" {
+			if len(out.Rejected)+len(out.Winner) == 0 && len(b.Answers) > 1 && out.Reason == "" {
 				t.Error("nothing is said about those that did not win")
 			}
 		})

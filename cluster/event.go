@@ -26,7 +26,7 @@ const (
 	EventState       = "state"       // StateChange
 	EventLost        = "lost"        // Loss: the lock is free, told by each node that sees it
 	EventElected     = "elected"     // Election
-	EventBorrowed    = "borrowed"    // none: a node that could not be named has taken the WAL that it lacked
+	EventCatchUp     = "catch-up"    // none: a node that could not be named has taken the WAL that it lacked
 	EventLock        = "lock"        // none
 	EventPromoted    = "promoted"    // Position: where the new timeline begins
 	EventWritable    = "writable"    // Quorum: who confirms commits
@@ -65,13 +65,13 @@ type Loss struct {
 
 // Election is the Data of EventElected.
 type Election struct {
-	From     string    `json:"from"` // who was named before
-	Winner   string    `json:"winner"`
-	Passed   []Passed  `json:"passed"`
-	Answers  []Answer  `json:"answers"`
-	Silent   []Passed  `json:"silent,omitempty"` // who gave no answer, and why
-	Detected time.Time `json:"detected"`         // when the election began
-	AskedMs  int64     `json:"asked_ms"`         // until the answers were enough
+	From     string     `json:"from"` // who was named before
+	Winner   string     `json:"winner"`
+	Rejected []Rejected `json:"rejected"`
+	Answers  []Answer   `json:"answers"`
+	Silent   []Rejected `json:"silent,omitempty"` // who gave no answer, and why
+	Detected time.Time  `json:"detected"`         // when the election began
+	AskedMs  int64      `json:"asked_ms"`         // until the answers were enough
 }
 
 // HandOver is the Data of EventHandOver.

@@ -66,14 +66,14 @@ func TestUndo(t *testing.T) {
 func TestDetail(t *testing.T) {
 	active := Observation{
 		Self: "a", State: Active, LeaseEpoch: 1, Lease: Yes, Running: Yes, Primary: Yes,
-		View: View{Nodes: map[string]Node{"a": {Name: "a", Kind: Manager}}, NextMaster: Assignment{Node: "a", Epoch: 1}},
+		View: View{Nodes: map[string]Node{"a": {Name: "a", Kind: Manager}}, Elected: Assignment{Node: "a", Epoch: 1}},
 	}
 	for name, c := range map[string]struct {
 		change func(*Observation)
 		want   string
 	}{
 		"the lease":      {func(o *Observation) { o.Lease = No }, "the lease has ended"},
-		"another":        {func(o *Observation) { o.View.NextMaster = Assignment{Node: "b", Epoch: 2} }, "b is named for epoch 2"},
+		"another":        {func(o *Observation) { o.View.Elected = Assignment{Node: "b", Epoch: 2} }, "b is named for epoch 2"},
 		"PostgreSQL":     {func(o *Observation) { o.Running, o.Primary = No, Unknown }, "PostgreSQL does not run"},
 		"no primary":     {func(o *Observation) { o.Primary = No }, "PostgreSQL is a standby"},
 		"several things": {func(o *Observation) { o.Lease, o.Running = No, No }, "the lease has ended; PostgreSQL does not run"},
@@ -88,7 +88,7 @@ func TestDetail(t *testing.T) {
 		t.Errorf("well: %+v", d)
 	}
 	o := active
-	o.State, o.Attempt = Promoting, No
+	o.State, o.Promotion = Promoting, No
 	if d := Decide(o); d.Detail != "the promotion has failed" {
 		t.Errorf("a failed promotion: %+v", d)
 	}

@@ -6,9 +6,9 @@ import "time"
 // active again once it is well, and does not come and go. The zero value is the
 // start; the values follow each other by Next.
 type Failback struct {
-	Well    time.Time // since when it could take over, without a break; zero: it cannot
-	Served  time.Time // since when it is named as the active node; zero: it is not
-	Strikes int       // how often in a row it did not stay, or a hand-over to it failed
+	Well              time.Time // since when it could take over, without a break; zero: it cannot
+	MinorityUndecided time.Time // since when it is named as the active node; zero: it is not
+	Strikes           int       // how often in a row it did not stay, or a hand-over to it failed
 }
 
 const (
@@ -26,15 +26,15 @@ const (
 // strikes; one that was for longer begins anew.
 func (f Failback) Next(now time.Time, named, could bool, settle time.Duration) (next Failback, due bool) {
 	switch {
-	case named && f.Served.IsZero():
-		f.Served = now
-	case !named && !f.Served.IsZero():
-		if now.Sub(f.Served) < stayed*settle {
+	case named && f.MinorityUndecided.IsZero():
+		f.MinorityUndecided = now
+	case !named && !f.MinorityUndecided.IsZero():
+		if now.Sub(f.MinorityUndecided) < stayed*settle {
 			f.Strikes++
 		} else {
 			f.Strikes = 0
 		}
-		f.Served = time.Time{}
+		f.MinorityUndecided = time.Time{}
 	}
 	if named || !could {
 		f.Well = time.Time{}
@@ -54,7 +54,7 @@ func (f Failback) Wait(settle time.Duration) time.Duration {
 // Named takes in that the preferred primary has just been named. Whoever does that
 // must not miss it where the name does not last.
 func (f Failback) Named(now time.Time) Failback {
-	f.Well, f.Served = time.Time{}, now
+	f.Well, f.MinorityUndecided = time.Time{}, now
 	return f
 }
 

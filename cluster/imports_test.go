@@ -37,13 +37,14 @@ var rules = map[string]struct {
 
 // only says who may import a module, so that one place knows it.
 var only = map[string][]string{
-	"github.com/hashicorp/consul/api":         {"registry"},
-	"github.com/syncthing/syncthing":          {"filesync"},
-	"go.etcd.io/bbolt":                        {"filesync"},
-	"github.com/jackc/pgx":                    {"pgrepl", "example", "dev", "chaos"},
-	"github.com/anishathalye/porcupine":       {"chaos"},
-	"github.com/coreos/go-systemd":            {"services"},
-	"github.com/understudy-ha/understudy/cmd": {"cmd"},
+	"github.com/hashicorp/consul/api":          {"registry"},
+	"github.com/syncthing/syncthing":           {"filesync"},
+	"go.etcd.io/bbolt":                         {"filesync"},
+	"github.com/jackc/pgx":                     {"pgrepl", "example", "dev", "drill", "test"},
+	"github.com/anishathalye/porcupine":        {"test"},
+	"github.com/coreos/go-systemd":             {"services"},
+	"github.com/understudy-ha/understudy/cmd":  {"cmd"},
+	"github.com/understudy-ha/understudy/test": {"test"},
 }
 
 func TestImports(t *testing.T) {

@@ -144,7 +144,7 @@ type Pause struct {
 // Schema is the version of the key layout that this code writes and reads.
 const Schema = 1
 
-// Assignment is the value of next-master: the node that is to be active. It is
+// Assignment is the value of the key elected: the node that is to be active. It is
 // only ever replaced by compare-and-set, with a greater epoch.
 type Assignment struct {
 	Node   string    `json:"node"`
@@ -166,32 +166,32 @@ type Assignment struct {
 // way to the timeline that the named node makes.
 func (a Assignment) Follows(p Position, own History) bool {
 	const next = 0 // that timeline has no number yet, so no p is on it
-	return a.Past.Leads(next, p, own)
+	return a.Past.IsAncestor(next, p, own)
 }
 
 // Leader is the value of the leader key. Held says whether a session holds the
 // lock: a value that nobody holds only tells who was active last.
 type Leader struct {
-	Node     string   `json:"node"`
-	Epoch    Epoch    `json:"epoch"`
-	Ready    bool     `json:"ready"` // open to clients
-	Timeline Timeline `json:"timeline"`
-	Yields   bool     `json:"yields,omitempty"` // it hands over, and holds the election itself
-	Lines    []Line   `json:"lines,omitempty"`  // on which it is, oldest first; the last is its own
-	Held     bool     `json:"-"`
-	Session  string   `json:"-"` // id of the Consul session that holds it
+	Node        string   `json:"node"`
+	Epoch       Epoch    `json:"epoch"`
+	Ready       bool     `json:"ready"` // open to clients
+	Timeline    Timeline `json:"timeline"`
+	HandingOver bool     `json:"handing_over,omitempty"` // it hands over, and holds the election itself
+	Origins     []Origin `json:"origins,omitempty"`      // on which it is, oldest first; the last is its own
+	Held        bool     `json:"-"`
+	Session     string   `json:"-"` // id of the Consul session that holds it
 }
 
-// Line is a timeline by the epoch of the promotion that made it. Two promotions
+// Origin is a timeline by the epoch of the promotion that made it. Two promotions
 // that know nothing of each other may make timelines of the same number.
-type Line struct {
+type Origin struct {
 	Timeline Timeline `json:"timeline"`
 	Epoch    Epoch    `json:"epoch"`
 }
 
 // Serves says that the holder of the lock has promoted, and on which timeline:
 // others may be mended from it. It is open to clients only when it is Ready.
-func (l Leader) Serves() bool { return l.Held && (l.Ready || l.Timeline > 0 && !l.Yields) }
+func (l Leader) Serves() bool { return l.Held && (l.Ready || l.Timeline > 0 && !l.HandingOver) }
 
 // Tombstone is the value of removed/NAME.
 type Tombstone struct {
@@ -202,17 +202,17 @@ type Tombstone struct {
 
 // View is the shared state of the cluster at one Consul index.
 type View struct {
-	Index      uint64
-	Info       *Info // nil: the store has no cluster
-	Nodes      map[string]Node
-	NextMaster Assignment
-	Leader     Leader
-	Sync       SyncSet
-	Removed    map[string]Tombstone
+	Index   uint64
+	Info    *Info // nil: the store has no cluster
+	Nodes   map[string]Node
+	Elected Assignment
+	Leader  Leader
+	Sync    SyncSet
+	Removed map[string]Tombstone
 
 	// ModifyIndex of the keys that are written by compare-and-set; zero
 	// where the key does not exist.
-	NextMasterIndex, LeaderIndex, SyncIndex uint64
+	ElectedIndex, LeaderIndex, SyncIndex uint64
 }
 
 // Options returns what is in force for a node: its own above the cluster's.
@@ -234,7 +234,7 @@ func (v View) Active() (Node, bool) {
 // CheckNotOlder returns an error if v is from before a view that was seen earlier. Then Consul was
 // restored from a snapshot, and its sync set does not tell who has the acknowledged commits.
 func (v View) CheckNotOlder(seen View) error {
-	now, last := v.NextMaster, seen.NextMaster
+	now, last := v.Elected, seen.Elected
 	older := now.Epoch < last.Epoch || now.Epoch == last.Epoch && (now.Node != last.Node || v.SyncIndex < seen.SyncIndex)
 	if !older || v.Info == nil || seen.Info == nil || v.Info.ID != seen.Info.ID {
 		return nil

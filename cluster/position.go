@@ -96,9 +96,9 @@ func (h History) Contains(tip Timeline, p Position) bool {
 	return false
 }
 
-// Leads is Contains for a directory whose own history is known, too: it tells
+// IsAncestor is Contains for a directory whose own history is known, too: it tells
 // timelines apart that have one number and were begun at different places.
-func (h History) Leads(tip Timeline, p Position, own History) bool {
+func (h History) IsAncestor(tip Timeline, p Position, own History) bool {
 	if !h.Contains(tip, p) {
 		return false
 	}

@@ -92,30 +92,30 @@ const (
 
 // Report is what a node tells of itself, to its peers and to operators.
 type Report struct {
-	Node      string    `json:"node"`
-	Cluster   string    `json:"cluster"`
-	State     State     `json:"state"`
-	Reason    string    `json:"reason"`
-	Since     time.Time `json:"since"`
-	Epoch     Epoch     `json:"epoch"`
-	Promise   Epoch     `json:"promise"`
-	Open      bool      `json:"open"` // active, with a lease that is valid; or a primary while the cluster is paused
-	Mode      Mode      `json:"mode,omitempty"`
-	Position  Position  `json:"position"`
-	History   History   `json:"history,omitempty"`
-	Upstream  string    `json:"upstream,omitempty"`
-	LagBytes  *int64    `json:"lag_bytes"` // null: unknown
-	Quorum    Quorum    `json:"quorum"`
-	Version   string    `json:"version"`
-	Services  []Unit    `json:"services"`
-	SystemID  string    `json:"system_id"`
-	Streaming bool      `json:"streaming"`
-	Follows   Epoch     `json:"follows,omitempty"`  // a standby whose gate is open: the epoch of its active
-	Side      *Side     `json:"side,omitempty"`     // its data are those of a part that was cut off, at risk until it is settled
-	Departed  bool      `json:"departed,omitempty"` // removed, and withdrawn from Consul
-	Paused    bool      `json:"paused,omitempty"`   // has heard that the cluster is
-	Problem   string    `json:"problem,omitempty"`  // why no node may hand over to it now
-	Warning   string    `json:"warning,omitempty"`  // why another node should rather be active
+	Node      string     `json:"node"`
+	Cluster   string     `json:"cluster"`
+	State     State      `json:"state"`
+	Reason    string     `json:"reason"`
+	Since     time.Time  `json:"since"`
+	Epoch     Epoch      `json:"epoch"`
+	Promise   Epoch      `json:"promise"`
+	Open      bool       `json:"open"` // active, with a lease that is valid; or a primary while the cluster is paused
+	Mode      Mode       `json:"mode,omitempty"`
+	Position  Position   `json:"position"`
+	History   History    `json:"history,omitempty"`
+	Upstream  string     `json:"upstream,omitempty"`
+	LagBytes  *int64     `json:"lag_bytes"` // null: unknown
+	Quorum    Quorum     `json:"quorum"`
+	Version   string     `json:"version"`
+	Services  []Unit     `json:"services"`
+	SystemID  string     `json:"system_id"`
+	Streaming bool       `json:"streaming"`
+	Follows   Epoch      `json:"follows,omitempty"`   // a standby whose gate is open: the epoch of its active
+	Partition *Partition `json:"partition,omitempty"` // its data are those of a part that was cut off, at risk until it is settled
+	Departed  bool       `json:"departed,omitempty"`  // removed, and withdrawn from Consul
+	Paused    bool       `json:"paused,omitempty"`    // has heard that the cluster is
+	Problem   string     `json:"problem,omitempty"`   // why no node may hand over to it now
+	Warning   string     `json:"warning,omitempty"`   // why another node should rather be active
 
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
 
@@ -129,7 +129,7 @@ func (r Report) Role() Role {
 		return RoleActive
 	case r.State == Standby && r.Streaming:
 		return RoleStandby
-	case r.State == Executing:
+	case r.State == RunnerState:
 		return RoleRunner
 	}
 	return RoleNone

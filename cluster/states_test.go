@@ -11,7 +11,7 @@ import (
 func observations(yield func(Observation)) {
 	tris := []Tri{Unknown, No, Yes}
 	for _, state := range States() {
-		if state == Executing {
+		if state == RunnerState {
 			continue // no manager's
 		}
 		for _, named := range []Assignment{{}, {Node: "a", Epoch: 5}, {Node: "b", Epoch: 5}} {
@@ -22,7 +22,7 @@ func observations(yield func(Observation)) {
 							o := db
 							o.Self, o.State, o.Promise, o.LeaseEpoch = "a", state, promise, tried
 							o.View = trio()
-							o.View.NextMaster, o.View.Leader = named, leader
+							o.View.Elected, o.View.Leader = named, leader
 							if named.Node == "" {
 								o.View.Info = nil // nothing has been read
 							}
@@ -30,7 +30,7 @@ func observations(yield func(Observation)) {
 								for _, fresh := range []Tri{No, Yes} {
 									o.Lease, o.Fresh = lease, fresh
 									for _, attempt := range []Tri{Unknown, No} {
-										o.Attempt = attempt
+										o.Promotion = attempt
 										o.Paused = false
 										yield(o)
 										if promise == 5 {
@@ -54,11 +54,11 @@ func observations(yield func(Observation)) {
 // partitions adds what a node can see that has no lease and may be cut off.
 func partitions(o Observation, yield func(Observation)) {
 	for _, side := range []Observation{
-		{Verdict: Minority}, {Verdict: Minority, Chosen: Yes}, {Verdict: Minority, Chosen: No}, {Verdict: Undecided, Chosen: Yes},
-		{Verdict: Isolated, Chosen: Yes}, {Verdict: Minority, Chosen: Yes, Served: Yes}, {Verdict: Majority, Served: Yes},
+		{Verdict: Minority}, {Verdict: Minority, MinorityElected: Yes}, {Verdict: Minority, MinorityElected: No}, {Verdict: Undecided, MinorityElected: Yes},
+		{Verdict: Isolated, MinorityElected: Yes}, {Verdict: Minority, MinorityElected: Yes, MinorityUndecided: Yes}, {Verdict: Majority, MinorityUndecided: Yes},
 	} {
 		for _, attempt := range []Tri{Unknown, Yes} {
-			o.Verdict, o.Chosen, o.Served, o.Attempt = side.Verdict, side.Chosen, side.Served, attempt
+			o.Verdict, o.MinorityElected, o.MinorityUndecided, o.Promotion = side.Verdict, side.MinorityElected, side.MinorityUndecided, attempt
 			yield(o)
 		}
 	}
@@ -67,14 +67,14 @@ func partitions(o Observation, yield func(Observation)) {
 // runners calls yield with every combination of what a runner beside a trio can
 // see, in the states that it can be in.
 func runners(yield func(Observation)) {
-	for _, state := range []State{Joining, Executing, Leaving} {
+	for _, state := range []State{Joining, RunnerState, Leaving} {
 		for _, named := range []Assignment{{}, {Node: "b", Epoch: 5}, {Node: "r", Epoch: 5}} {
 			for _, leader := range leaders() {
 				for _, fresh := range []Tri{No, Yes} {
 					for _, member := range []string{"yes", "removed", "not read"} {
 						for _, overdue := range []Tri{Unknown, No, Yes} {
 							o := Observation{Self: "r", State: state, Fresh: fresh, Overdue: overdue, Running: No, Primary: No, View: trio()}
-							o.View.NextMaster, o.View.Leader = named, leader
+							o.View.Elected, o.View.Leader = named, leader
 							switch member {
 							case "yes":
 								o.View.Nodes["r"] = Node{Name: "r", Kind: Runner}
@@ -106,7 +106,7 @@ func databases(tris []Tri) (all []Observation) {
 	for _, running := range tris {
 		for _, primary := range tris {
 			for _, complete := range tris {
-				for _, broken := range []Observation{{}, {Foreign: Yes}, {Diverged: Yes}, {Stranded: Yes, Overdue: Yes}} {
+				for _, broken := range []Observation{{}, {Foreign: Yes}, {Diverged: Yes}, {LacksWAL: Yes, Overdue: Yes}} {
 					broken.Running, broken.Primary, broken.Complete = running, primary, complete
 					all = append(all, broken)
 				}
@@ -144,7 +144,7 @@ func TestAtMostOneTransitionHolds(t *testing.T) {
 			}
 		}
 		if len(holds) > 1 {
-			t.Fatalf("from %s both %v hold, called %d, primary %s, running %s", o.State, holds, o.Calling(), o.Primary, o.Running)
+			t.Fatalf("from %s both %v hold, called %d, primary %s, running %s", o.State, holds, o.DesiredRole(), o.Primary, o.Running)
 		}
 	}
 	observations(once)
@@ -156,7 +156,7 @@ func TestDecisionsAreSafe(t *testing.T) {
 	observations(func(o Observation) {
 		d := Decide(o)
 		does := func(a Action) bool { return slices.Contains(d.Do, a) }
-		named := o.View.NextMaster
+		named := o.View.Elected
 		for rule, broken := range map[string]bool{
 			"only the named node is promoted, once an epoch, on a fresh view with a free lock": does(Promote) &&
 				(named.Node != o.Self || o.LeaseEpoch >= named.Epoch || o.Fresh != Yes || o.View.Leader.Held),
@@ -166,18 +166,18 @@ func TestDecisionsAreSafe(t *testing.T) {
 			"a primary that must not write is stopped": o.Primary == Yes && d.To != Active && d.To != Promoting && d.To != ActiveMinority && !does(Fence) && (d.To != Maintenance || !o.spared()),
 			"while paused PostgreSQL is left alone where nobody else is named": o.spared() && (o.State == Active || o.State == Maintenance) &&
 				(does(Fence) || does(StartPostgres) || does(Rejoin)),
-			"while paused only the node that is named holds an election": o.Paused && does(Run) && named.Node != o.Self,
+			"while paused only the node that is named holds an election": o.Paused && does(HoldElection) && named.Node != o.Self,
 			"the lock is retaken for an epoch in which it was held":      does(Retake) && (o.LeaseEpoch != named.Epoch || named.Node != o.Self || o.Primary != Yes || !o.LockFree()),
 			"leader units only beside a lease":                           does(StartLeaderUnits) && o.Lease != Yes && d.To != ActiveMinority,
 			"nothing is rewound without a ready active":                  d.To == Rejoining && o.State != Rejoining && !o.served(),
-			"no election while the lock is held or unread":               does(Run) && !o.LockFree(),
+			"no election while the lock is held or unread":               does(HoldElection) && !o.LockFree(),
 			"a running primary is never rewound under":                   does(Rejoin) && o.Primary == Yes && o.State != Rejoining,
 			"leaving active fences before anything else":                 o.State == Active && d.To == Fenced && d.Do[0] != Fence,
 			"a foreign database is left alone":                           o.Foreign == Yes && (does(Rejoin) || does(StartPostgres) || does(Promote)),
-			"a part is served only by who was chosen":                    d.To == ActiveMinority && o.State != ActiveMinority && (o.Chosen != Yes || o.Verdict != Minority),
-			"a part is not served beside the majority":                   d.To == ActiveMinority && (o.Fresh == Yes || o.Verdict == Majority || o.Verdict == Isolated || o.Chosen == No),
-			"what is not settled is not rewound":                         d.To == Rejoining && o.State != Rejoining && o.Served == Yes,
-			"nor does it follow":                                         does(Follow) && o.Served == Yes,
+			"a part is served only by who was chosen":                    d.To == ActiveMinority && o.State != ActiveMinority && (o.MinorityElected != Yes || o.Verdict != Minority),
+			"a part is not served beside the majority":                   d.To == ActiveMinority && (o.Fresh == Yes || o.Verdict == Majority || o.Verdict == Isolated || o.MinorityElected == No),
+			"what is not settled is not rewound":                         d.To == Rejoining && o.State != Rejoining && o.MinorityUndecided == Yes,
+			"nor does it follow":                                         does(Follow) && o.MinorityUndecided == Yes,
 			"who is cut off does not follow whom it remembers":           does(Follow) && o.Verdict == Minority && o.Fresh != Yes,
 		} {
 			if broken {
@@ -197,7 +197,7 @@ func TestRunnersExecute(t *testing.T) {
 		case removed:
 			want = Leaving
 		case member:
-			want = Executing
+			want = RunnerState
 		}
 		if first.To != want {
 			t.Fatalf("goes to %s, not %s: %+v", first.To, want, o)
@@ -209,14 +209,14 @@ func TestRunnersExecute(t *testing.T) {
 		}
 		allowed := []Action{StartAlwaysUnits, StopLeaderUnits}
 		if want == Leaving {
-			allowed = []Action{StopAllUnits, Fence, Release, Withdraw} // of which two find nothing to do
+			allowed = []Action{StopAllUnits, Fence, Release, LeaveConsul} // of which two find nothing to do
 		}
 		for _, a := range slices.Concat(first.Do, then.Do) {
 			if !slices.Contains(allowed, a) {
 				t.Fatalf("%q is nothing for a runner: %+v", a, o)
 			}
 		}
-		if want == Executing && !slices.Contains(then.Do, StartAlwaysUnits) {
+		if want == RunnerState && !slices.Contains(then.Do, StartAlwaysUnits) {
 			t.Fatalf("its units are not kept running: %v for %+v", then, o)
 		}
 	})
@@ -226,17 +226,17 @@ func TestRunnersExecute(t *testing.T) {
 // reached in a bounded number of decisions (pg_auto_failover 1025 and 1168).
 func TestEveryGoalIsReached(t *testing.T) {
 	for _, from := range States() {
-		if from == Executing {
+		if from == RunnerState {
 			continue // see TestRunnersExecute
 		}
 		for _, goal := range []State{Active, ActiveMinority, Standby, Leaving} {
 			t.Run(fmt.Sprintf("%s to %s", from, goal), func(t *testing.T) {
 				o := Observation{Self: "a", State: from, View: trio(), Fresh: Yes, Running: Yes, Primary: TriOf(from == Active), Complete: Yes}
-				o.View.NextMaster = Assignment{Node: "b", Epoch: 7}
+				o.View.Elected = Assignment{Node: "b", Epoch: 7}
 				o.View.Leader = Leader{Node: "b", Epoch: 7, Held: true, Ready: true}
 				switch goal {
 				case Active:
-					o.View.NextMaster, o.View.Leader = Assignment{Node: "a", Epoch: 7}, Leader{Node: "b", Epoch: 6}
+					o.View.Elected, o.View.Leader = Assignment{Node: "a", Epoch: 7}, Leader{Node: "b", Epoch: 6}
 				case ActiveMinority:
 					o.View.Leader, o.Fresh, o.Verdict = Leader{}, No, Minority
 				case Leaving:
@@ -265,15 +265,15 @@ func obey(o *Observation, a Action) {
 	case StartPostgres:
 		o.Running, o.Primary = Yes, No
 	case Promote:
-		o.LeaseEpoch, o.Lease, o.Primary = o.View.NextMaster.Epoch, Yes, Yes
+		o.LeaseEpoch, o.Lease, o.Primary = o.View.Elected.Epoch, Yes, Yes
 		o.View.Leader = Leader{Node: o.Self, Epoch: o.LeaseEpoch, Held: true, Ready: true}
 	case Rejoin:
-		o.Running, o.Complete, o.Diverged, o.Stranded = Yes, Yes, No, No
+		o.Running, o.Complete, o.Diverged, o.LacksWAL = Yes, Yes, No, No
 	case Release:
 		o.Lease = No
-	case Rally:
-		o.Chosen = Yes
-	case Serve:
-		o.Primary, o.Attempt = Yes, Yes
+	case ElectMinority:
+		o.MinorityElected = Yes
+	case ServeMinority:
+		o.Primary, o.Promotion = Yes, Yes
 	}
 }

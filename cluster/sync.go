@@ -91,10 +91,10 @@ func Opening(v View, standbys []string) Quorum {
 // SyncStep is the next thing to do to bring the published set and PostgreSQL to
 // the quorum that is wanted. At most one of Publish and Apply is set.
 type SyncStep struct {
-	Publish *SyncSet // write the key sync
-	Apply   *Quorum  // set synchronous_standby_names, and see it in effect
-	Await   bool     // wait until K of the wanted members have flushed past the change
-	Reason  string
+	Publish     *SyncSet // write the key sync
+	Apply       *Quorum  // set synchronous_standby_names, and see it in effect
+	WantNothing bool     // wait until K of the wanted members have flushed past the change
+	Reason      string
 }
 
 // PlanSync orders a change so that the published set covers what PostgreSQL
@@ -114,7 +114,7 @@ func PlanSync(published SyncSet, inEffect, want Quorum, flushed bool) SyncStep {
 		case published.equal(goal):
 			return SyncStep{Reason: "the sync set is as wanted"}
 		case want.K > 0 && !flushed:
-			return SyncStep{Await: true, Reason: fmt.Sprintf("waiting until %s have flushed what came before", want)}
+			return SyncStep{WantNothing: true, Reason: fmt.Sprintf("waiting until %s have flushed what came before", want)}
 		}
 		return SyncStep{Publish: &goal, Reason: fmt.Sprintf("commits are confirmed by %s", want)}
 	}

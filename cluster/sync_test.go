@@ -91,7 +91,7 @@ func TestPlanSyncWaitsForWhatCameBefore(t *testing.T) {
 	published := SyncSet{Epoch: 1, Leader: "x", Members: []string{"a", "b"}, K: 1}
 	want := Quorum{[]string{"b"}, 1}
 	step := PlanSync(published, want, want, false)
-	if !step.Await || step.Publish != nil {
+	if !step.WantNothing || step.Publish != nil {
 		t.Errorf("a member was dropped before the others had what it may have acknowledged: %+v", step)
 	}
 }

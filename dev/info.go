@@ -49,7 +49,7 @@ const (
 	StateDown   = "down"   // no process
 	StateFrozen = "frozen" // stopped by Freeze
 	StateUp     = "up"     // its init runs, but /status does not answer
-	StateLeader = "leader" // /status answers 200
+	StateActive = "active" // /status answers 200
 )
 
 // statusTimeout bounds how long Describe waits for a node's /status.
@@ -127,7 +127,7 @@ func status(ctx context.Context, url string) string {
 	}
 	defer response.Body.Close()
 	if response.StatusCode == http.StatusOK {
-		return StateLeader
+		return StateActive
 	}
 	var said struct {
 		Role string `json:"role"`

@@ -250,7 +250,7 @@ func Down(ctx context.Context, dir string, keep bool) error {
 	return nil
 }
 
-// unmountDisks takes away the disks that 'dev chaos' has mounted.
+// unmountDisks takes away the disks that the chaos test has mounted.
 func (n Node) unmountDisks() error {
 	err := syscall.Unmount(filepath.Join(n.Root, "var/lib"), syscall.MNT_DETACH)
 	if errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENOENT) || errors.Is(err, syscall.EPERM) {

@@ -55,6 +55,9 @@ func TestTrapsAreTested(t *testing.T) {
 // testsOf returns the text of the tests of a package.
 func testsOf(t *testing.T, where string) string {
 	t.Helper()
+	if _, err := os.Stat(filepath.Join("..", where)); err != nil {
+		where = filepath.Join("test", where)
+	}
 	files, err := filepath.Glob(filepath.Join("..", where, "*_test.go"))
 	if err != nil || len(files) == 0 {
 		t.Fatalf("%s has no tests: %v", where, err)

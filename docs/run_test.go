@@ -322,9 +322,9 @@ func (s *session) whole() (bool, string) {
 		}
 		switch {
 		case n.State == dev.StateDown || n.State == dev.StateFrozen || !record.Member || record.Removed:
-		case n.State == dev.StateLeader:
+		case n.State == dev.StateActive:
 			leaders++
-		case n.State == string(cluster.Executing):
+		case n.State == string(cluster.RunnerState):
 		default:
 			others++
 			if !follows(n) {

@@ -13,7 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/dev/probe"
+	"github.com/understudy-ha/understudy/drill/probe"
 	"github.com/understudy-ha/understudy/history"
 )
 

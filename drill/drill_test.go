@@ -32,7 +32,7 @@ func healthy() *trio {
 		nodes[n] = cluster.Node{Name: n, Kind: cluster.Manager}
 	}
 	return &trio{view: cluster.View{
-		Info: &cluster.Info{}, Nodes: nodes, NextMaster: cluster.Assignment{Node: "a", Epoch: 1},
+		Info: &cluster.Info{}, Nodes: nodes, Elected: cluster.Assignment{Node: "a", Epoch: 1},
 		Leader: cluster.Leader{Node: "a", Epoch: 1, Held: true, Ready: true},
 	}, refuses: map[string]error{}}
 }

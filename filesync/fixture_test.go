@@ -172,7 +172,7 @@ func (s *store) recorded(t testing.TB, text string) {
 func (s *store) activate(name string, epoch cluster.Epoch) {
 	s.change(func(v *cluster.View) {
 		s.terms[name] = fmt.Sprint(epoch)
-		v.NextMaster = cluster.Assignment{Node: name, Epoch: epoch}
+		v.Elected = cluster.Assignment{Node: name, Epoch: epoch}
 		v.Leader = cluster.Leader{Node: name, Epoch: epoch, Held: true}
 	})
 }

@@ -62,7 +62,7 @@ func (f *folder) explain(err error) error {
 		return fmt.Errorf("its marker %s is missing. Mount the folder's file system. If the files are lost, "+
 			"fetch them from the other nodes: mkdir -p %s && touch %s", marker, path.Dir(marker), marker)
 	case errors.Is(err, syscall.EROFS):
-		return fmt.Errorf("%w. Mount it writable. If the folder is new, run: understudy permit && systemctl restart understudy-file-sync", err)
+		return fmt.Errorf("%w. Mount it writable. If the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
 	}
 	return err
 }

@@ -75,7 +75,7 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 	if s.LastActive != s.active && s.LastActive != self {
 		s.Unmerged[s.LastActive] = takeover{now, s.epoch, s.HandOver}
 	}
-	s.LastActive, s.HandOver = s.active, v.Leader.Yields
+	s.LastActive, s.HandOver = s.active, v.Leader.HandingOver
 	maps.DeleteFunc(s.Unmerged, func(name string, _ takeover) bool {
 		_, member := v.Nodes[name]
 		return !member || name == s.active

@@ -73,8 +73,8 @@ func TestOneIsOpenAtATime(t *testing.T) {
 			if closed.IsZero() || opened.IsZero() || !closed.Before(opened) {
 				t.Errorf("a closed at %s and b opened at %s", closed, opened)
 			}
-			if v := b.View(); v.NextMaster.Epoch != 2 || v.Leader.Node != "b" || !v.Leader.Ready {
-				t.Errorf("b sees %+v and %+v", v.NextMaster, v.Leader)
+			if v := b.View(); v.Elected.Epoch != 2 || v.Leader.Node != "b" || !v.Leader.Ready {
+				t.Errorf("b sees %+v and %+v", v.Elected, v.Leader)
 			}
 			r := b.Report(t.Context())
 			if !r.Open || r.State != cluster.Active || r.Epoch != 2 || r.Cluster != "story" || r.LagBytes == nil || len(r.History) != 2 || len(r.Services) != 2 {

@@ -17,7 +17,7 @@ type activeTimeline struct {
 
 // descendsFrom reports whether WAL that ends at p, with that history, leads to this timeline.
 func (t activeTimeline) descendsFrom(p cluster.Position, history cluster.History) bool {
-	return t.history.Leads(t.timeline, p, history)
+	return t.history.IsAncestor(t.timeline, p, history)
 }
 
 // ancestry finds out whether this node's WAL leads to the active node's.
@@ -64,7 +64,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db Da
 		return cluster.Unknown
 	}
 	// A directory that was rebuilt from a former active node may wait for WAL that nobody has.
-	if o.Mended == cluster.Yes && db.Running != cluster.Yes && state.Origins.mayCollide(active) {
+	if o.Rebuilt == cluster.Yes && db.Running != cluster.Yes && state.Origins.mayCollide(active) {
 		return cluster.Yes
 	}
 	if o.State == cluster.Standby && db.Running != cluster.Yes && db.Position.LSN == 0 {
@@ -117,7 +117,7 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 	if err != nil {
 		return false, err
 	}
-	if v.NextMaster.Follows(at, history) {
+	if v.Elected.Follows(at, history) {
 		return true, nil
 	}
 	t := a.cached() // hasDiverged has fetched it, if the active node has a timeline yet
@@ -137,7 +137,7 @@ func (a *ancestry) needsRewind(ctx context.Context, p cluster.Position) bool {
 func (t activeTimeline) forkPoint(active cluster.Leader, own origins, history cluster.History, p cluster.Position) cluster.LSN {
 	fork := t.history.Fork(t.timeline, history, p).LSN
 	for _, origin := range own.upTo(p.Timeline) {
-		if origin.Epoch < active.Epoch && !slices.Contains(active.Lines, origin) {
+		if origin.Epoch < active.Epoch && !slices.Contains(active.Origins, origin) {
 			fork = min(fork, history.Start(origin.Timeline))
 		}
 	}

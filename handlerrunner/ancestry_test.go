@@ -10,25 +10,25 @@ import (
 
 // A timeline's number does not say whose it is: the epoch that made it does.
 func TestTimelineCollisions(t *testing.T) {
-	first, second, third := cluster.Line{Timeline: 2, Epoch: 1}, cluster.Line{Timeline: 3, Epoch: 2}, cluster.Line{Timeline: 3, Epoch: 3}
+	first, second, third := cluster.Origin{Timeline: 2, Epoch: 1}, cluster.Origin{Timeline: 3, Epoch: 2}, cluster.Origin{Timeline: 3, Epoch: 3}
 	for name, c := range map[string]struct {
-		lines  []cluster.Line
+		lines  []cluster.Origin
 		tl     cluster.Timeline
-		leader []cluster.Line
+		leader []cluster.Origin
 		want   bool
 	}{
-		"nothing that broke off":                   {nil, 3, []cluster.Line{third}, false},
-		"the same line":                            {[]cluster.Line{first}, 2, []cluster.Line{first, third}, false},
-		"its own line, which the leader knows not": {[]cluster.Line{first, second}, 3, []cluster.Line{first, third}, true},
-		"followed, but nothing was received of it": {[]cluster.Line{first, second}, 2, []cluster.Line{first, third}, false},
-		"an older one, far behind the leader":      {[]cluster.Line{{Timeline: 2, Epoch: 2}}, 2, []cluster.Line{first, third}, true},
+		"nothing that broke off":                   {nil, 3, []cluster.Origin{third}, false},
+		"the same line":                            {[]cluster.Origin{first}, 2, []cluster.Origin{first, third}, false},
+		"its own line, which the leader knows not": {[]cluster.Origin{first, second}, 3, []cluster.Origin{first, third}, true},
+		"followed, but nothing was received of it": {[]cluster.Origin{first, second}, 2, []cluster.Origin{first, third}, false},
+		"an older one, far behind the leader":      {[]cluster.Origin{{Timeline: 2, Epoch: 2}}, 2, []cluster.Origin{first, third}, true},
 	} {
-		if got := origins(c.lines).collide(cluster.Leader{Epoch: 3, Lines: c.leader}, c.tl); got != c.want {
+		if got := origins(c.lines).collide(cluster.Leader{Epoch: 3, Origins: c.leader}, c.tl); got != c.want {
 			t.Errorf("%s: collide %v, want %v", name, got, c.want)
 		}
 	}
 	// Who followed a promotion and has none of its WAL does not claim to know it.
-	if on := (origins{first, second}).upTo(2); !slices.Equal(on, []cluster.Line{first}) {
+	if on := (origins{first, second}).upTo(2); !slices.Equal(on, []cluster.Origin{first}) {
 		t.Errorf("on %v, want %v alone", on, first)
 	}
 }
@@ -36,20 +36,20 @@ func TestTimelineCollisions(t *testing.T) {
 // A mended directory waits for the WAL of a promotion that the leader knows nothing of:
 // it is mended anew.
 func TestRebuiltFromAnUnknownTimeline(t *testing.T) {
-	first, second, third := cluster.Line{Timeline: 2, Epoch: 1}, cluster.Line{Timeline: 3, Epoch: 2}, cluster.Line{Timeline: 4, Epoch: 3}
+	first, second, third := cluster.Origin{Timeline: 2, Epoch: 1}, cluster.Origin{Timeline: 3, Epoch: 2}, cluster.Origin{Timeline: 4, Epoch: 3}
 	for name, c := range map[string]struct {
-		lines, leader []cluster.Line
+		lines, leader []cluster.Origin
 		want          cluster.Tri
 	}{
-		"mended from the leader":                     {[]cluster.Line{first, third}, []cluster.Line{first, third}, cluster.Unknown},
-		"from one that it goes on from":              {[]cluster.Line{first, second}, []cluster.Line{second, third}, cluster.Unknown},
-		"from one that it knows nothing of":          {[]cluster.Line{first, second}, []cluster.Line{first, third}, cluster.Yes},
-		"from one that every election knew of since": {nil, []cluster.Line{third}, cluster.Unknown},
+		"mended from the leader":                     {[]cluster.Origin{first, third}, []cluster.Origin{first, third}, cluster.Unknown},
+		"from one that it goes on from":              {[]cluster.Origin{first, second}, []cluster.Origin{second, third}, cluster.Unknown},
+		"from one that it knows nothing of":          {[]cluster.Origin{first, second}, []cluster.Origin{first, third}, cluster.Yes},
+		"from one that every election knew of since": {nil, []cluster.Origin{third}, cluster.Unknown},
 	} {
 		h := newHandler(t, Options{Node: "b"})
 		h.state.state.Origins = c.lines
-		o := cluster.Observation{Mended: cluster.Yes}
-		o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true, Timeline: 4, Lines: c.leader}
+		o := cluster.Observation{Rebuilt: cluster.Yes}
+		o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true, Timeline: 4, Origins: c.leader}
 		if got := h.ancestry.hasDiverged(t.Context(), o, Database{}); got != c.want {
 			t.Errorf("%s: diverged %v, want %v", name, got, c.want)
 		}

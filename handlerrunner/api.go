@@ -49,8 +49,8 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	view, db, state := h.view.get(), h.db.cached(), h.state.get()
 	_, epoch := h.lease.valid(time.Now())
 	r := cluster.Report{
-		Node: h.Node, Version: h.Version, Epoch: view.NextMaster.Epoch, Files: h.Files(), Departed: h.departed.Load(),
-		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Side: state.Minority,
+		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Files: h.Files(), Departed: h.departed.Load(),
+		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Partition: state.Minority,
 		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming,
 	}
 	if view.Info != nil {
@@ -91,9 +91,9 @@ func (h *Handler) Force(ctx context.Context) error {
 	return h.handOver.submit(ctx, request{target: h.Node, forced: true})
 }
 
-// Retire prepares for a shutdown of the host; down is false if the shutdown is cancelled. The node
+// PrepareShutdown prepares for a shutdown of the host; down is false if the shutdown is cancelled. The node
 // is no longer eligible. If it is active, it hands over and waits until its successor is open.
-func (h *Handler) Retire(ctx context.Context, down bool) {
+func (h *Handler) PrepareShutdown(ctx context.Context, down bool) {
 	h.eligibility.setShuttingDown(down)
 	h.Log.Info("host", "going_down", down)
 	if down && h.Mode() == cluster.MajorityMode {
@@ -110,21 +110,23 @@ func (h *Handler) Detach(ctx context.Context, by string, epoch cluster.Epoch, le
 	return h.voter.answer(ctx, by, epoch, leaderIndex)
 }
 
-// Lend lets the node to fetch this standby's WAL. This node must have promised the epoch.
-func (h *Handler) Lend(ctx context.Context, to string, epoch cluster.Epoch) (cluster.Loan, error) {
+// OfferWAL lets the node to fetch this standby's WAL. This node must have promised the epoch.
+func (h *Handler) OfferWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error) {
 	return h.voter.offerWAL(ctx, to, epoch)
 }
 
-// Vouch confirms the active node of an epoch: this node refuses elections for the lifetime of a
+// ConfirmActive confirms the active node of an epoch: this node refuses elections for the lifetime of a
 // lease. It fails if this node has promised a later epoch, or knows that the lock is lost. If this
 // node reaches Consul, it also renews the active node's session.
-func (h *Handler) Vouch(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error) {
+func (h *Handler) ConfirmActive(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error) {
 	return h.failsafe.confirm(ctx, active, epoch)
 }
 
-// Rally answers a minority election. A node that is cut off too stops receiving WAL, so that its
+// MinorityVote answers a minority election. A node that is cut off too stops receiving WAL, so that its
 // position is final. It promises nothing. Any other node only returns its verdict.
-func (h *Handler) Rally(ctx context.Context) (cluster.Answer, error) { return h.minority.answer(ctx) }
+func (h *Handler) MinorityVote(ctx context.Context) (cluster.Answer, error) {
+	return h.minority.answer(ctx)
+}
 
 // LastWrite returns when data on this node was last changed after an LSN. The result includes the
 // clock of the node that wrote it: this one, or the upstream of a standby.

@@ -53,7 +53,7 @@ func TestRole(t *testing.T) {
 		{cluster.Standby, false, cluster.RoleNone},
 		{cluster.Rejoining, true, cluster.RoleNone},
 		{cluster.Active, false, cluster.RoleNone}, // it has no lease
-		{cluster.Executing, false, cluster.RoleRunner},
+		{cluster.RunnerState, false, cluster.RoleRunner},
 	} {
 		file := filepath.Join(t.TempDir(), "state.json")
 		if err := statefile.Write(file, savedState{State: c.state}); err != nil {

@@ -56,14 +56,14 @@ func (a *autoHandOver) watchPreferred(ctx context.Context) {
 
 func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, preferred string, past cluster.Failback) cluster.Failback {
 	delay := view.Options("").Stretch(failbackAfter)
-	elected := view.NextMaster.Node == preferred
+	elected := view.Elected.Node == preferred
 	possible := !elected && !view.Paused() && a.lock.mode() == cluster.MajorityMode && a.isHealthy(ctx, view, preferred)
 	next, due := past.Next(time.Now(), elected, possible, delay)
 	if !due {
 		return next
 	}
 	why := fmt.Sprintf("%s is the preferred primary and has been well for %s", preferred, next.Wait(delay))
-	a.Journal.Write(cluster.EventFailback, view.NextMaster.Epoch, why, nil)
+	a.Journal.Write(cluster.EventFailback, view.Elected.Epoch, why, nil)
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
 	if err := a.handOver.to(ctx, request{target: preferred, why: why}); err != nil {

@@ -190,7 +190,7 @@ func (d *localDatabase) detach(ctx context.Context) (cluster.Position, error) {
 // server refuses the call, but uses the setting. The caller holds changing.
 func (d *localDatabase) attach(ctx context.Context, source cluster.Upstream) {
 	err := d.Replication.Follow(ctx, source)
-	d.Log.Debug("not consistent yet: takes WAL from", "source", source.Name, "tenure", source.Tenure, "error", err)
+	d.Log.Debug("not consistent yet: takes WAL from", "source", source.Name, "tenure", source.FencingToken, "error", err)
 }
 
 // keepChanges keeps row changes for an export, and releases those up to confirmed. Without them an

@@ -38,7 +38,7 @@ type elector struct {
 
 // start runs an election as the job. vacant is the epoch that has no active node.
 func (e *elector) start(ctx context.Context, vacant cluster.Epoch) {
-	e.job.startIfDue(ctx, cluster.Run, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
+	e.job.startIfDue(ctx, cluster.HoldElection, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
 		if err != nil {
 			e.Log.Warn("undecided", "error", err)
 			e.job.backOff(retryAfter)
@@ -52,7 +52,7 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 	if err != nil {
 		return fmt.Errorf("election: %w", err)
 	}
-	if view.Leader.Held || view.NextMaster.Epoch != vacant || view.CheckNotOlder(seen) != nil {
+	if view.Leader.Held || view.Elected.Epoch != vacant || view.CheckNotOlder(seen) != nil {
 		return nil // another node was faster; the watch will deliver the result
 	}
 	return e.hold(ctx, cluster.Ballot{
@@ -77,7 +77,7 @@ func (e *elector) force(ctx context.Context) error {
 
 // nextEpoch returns an epoch above the current one, and not below this node's promise.
 func (e *elector) nextEpoch(view cluster.View) cluster.Epoch {
-	return max(view.NextMaster.Epoch+1, e.state.get().Promise)
+	return max(view.Elected.Epoch+1, e.state.get().Promise)
 }
 
 // hold holds one election and writes its result. b may have some answers already.
@@ -93,14 +93,14 @@ func (e *elector) hold(ctx context.Context, b cluster.Ballot, began time.Time) e
 				return fmt.Errorf("election for epoch %d: %s has promised epoch %d already", b.Epoch, a.Node, a.Epoch)
 			}
 		}
-		if out.Borrower == e.Node {
-			if err := e.catchUp(b, out.Lender); err != nil {
-				e.Log.Warn("WAL not borrowed", "from", out.Lender, "epoch", b.Epoch, "error", err)
+		if out.CatchUpNode == e.Node {
+			if err := e.catchUp(b, out.CatchUpSource); err != nil {
+				e.Log.Warn("WAL not borrowed", "from", out.CatchUpSource, "epoch", b.Epoch, "error", err)
 			}
 		}
-		return fmt.Errorf("election for epoch %d: nobody is named: %s (%v)", b.Epoch, out.Reason, out.Passed)
+		return fmt.Errorf("election for epoch %d: nobody is named: %s (%v)", b.Epoch, out.Reason, out.Rejected)
 	}
-	ok, err := e.Store.SetNextMaster(ctx, b.View, cluster.Assignment{
+	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{
 		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),
 		Above: cluster.Above(b), Past: b.Past(out.Winner),
 	})
@@ -110,7 +110,7 @@ func (e *elector) hold(ctx context.Context, b cluster.Ballot, began time.Time) e
 	if ok {
 		e.Log.Info("elected", "winner", out.Winner, "epoch", b.Epoch, "reason", out.Reason, "asked", asked, "took", time.Since(began))
 		e.Journal.Write(cluster.EventElected, b.Epoch, fmt.Sprintf("%s is to be active: %s", out.Winner, out.Reason), cluster.Election{
-			From: b.View.NextMaster.Node, Winner: out.Winner, Passed: out.Passed, Answers: b.Answers, Silent: silent,
+			From: b.View.Elected.Node, Winner: out.Winner, Rejected: out.Rejected, Answers: b.Answers, Silent: silent,
 			Detected: began, AskedMs: asked.Milliseconds(),
 		})
 	}
@@ -131,7 +131,7 @@ func (e *elector) suspectsMinority() bool {
 // dropOverdueMinorities drops the answers of nodes that may still serve a minority, once elections
 // have waited minorityTimeout for them. With such an answer, nobody is elected.
 func (e *elector) dropOverdueMinorities(answers []cluster.Answer) []cluster.Answer {
-	final := cluster.Settled(answers)
+	final := cluster.FinalAnswers(answers)
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	switch now := time.Now(); {
@@ -160,7 +160,7 @@ type reply struct {
 //
 // It never stops before the target of a hand-over has answered. If it suspects a minority, it waits
 // for all nodes, and counts a silent node as one that serves it.
-func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []cluster.Passed) {
+func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []cluster.Rejected) {
 	missing := slices.DeleteFunc(b.View.Managers(), func(name string) bool {
 		return slices.ContainsFunc(b.Answers, func(a cluster.Answer) bool { return a.Node == name })
 	})
@@ -169,7 +169,7 @@ func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []
 		e.background.Go(func() { replies <- e.ask(b.View.Nodes[name], b) })
 	}
 	waitForAll := e.suspectsMinority()
-	wasOpen := b.View.NextMaster.Epoch <= b.View.Sync.Epoch
+	wasOpen := b.View.Elected.Epoch <= b.View.Sync.Epoch
 	grace := time.NewTimer(answerGrace)
 	defer grace.Stop()
 	for late := false; len(missing) > 0; {
@@ -177,7 +177,7 @@ func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []
 		case r := <-replies:
 			missing = without(missing, r.from)
 			if r.err != nil {
-				silent = append(silent, cluster.Passed{Node: r.from, Reason: r.err.Error()})
+				silent = append(silent, cluster.Rejected{Node: r.from, Reason: r.err.Error()})
 			}
 			switch {
 			case r.err == nil:
@@ -190,14 +190,14 @@ func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []
 		}
 		soFar := b
 		soFar.Answers = slices.Concat(b.Answers, answers)
-		late = late || wasOpen && slices.Equal(missing, []string{b.View.NextMaster.Node})
+		late = late || wasOpen && slices.Equal(missing, []string{b.View.Elected.Node})
 		if late && !waitForAll && !slices.Contains(missing, b.Target) && cluster.Elect(soFar).Winner != "" {
 			break
 		}
 	}
 	slices.SortFunc(answers, func(x, y cluster.Answer) int { return strings.Compare(x.Node, y.Node) })
 	for _, name := range missing {
-		silent = append(silent, cluster.Passed{Node: name, Reason: "it had not answered when the answers were enough"})
+		silent = append(silent, cluster.Rejected{Node: name, Reason: "it had not answered when the answers were enough"})
 	}
 	return answers, silent
 }
@@ -227,7 +227,7 @@ func (e *elector) catchUp(b cluster.Ballot, source string) error {
 	ctx, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
 	defer cancel()
 	node := b.View.Nodes[source]
-	offer, err := e.Peers.Lend(ctx, node, b.Epoch)
+	offer, err := e.Peers.OfferWAL(ctx, node, b.Epoch)
 	if err != nil {
 		return err
 	}
@@ -236,11 +236,11 @@ func (e *elector) catchUp(b cluster.Ballot, source string) error {
 	if e.state.get().Promise != b.Epoch || e.db.followedEpoch() != 0 {
 		return errors.New("the election is over")
 	}
-	if err := e.state.recordOrigins(offer.Lines); err != nil {
+	if err := e.state.recordOrigins(offer.Origins); err != nil {
 		return err
 	}
 	began := time.Now()
-	err = e.Replication.Follow(ctx, cluster.Upstream{Node: node, Tenure: offer.Tenure})
+	err = e.Replication.Follow(ctx, cluster.Upstream{Node: node, FencingToken: offer.FencingToken})
 	for at := cluster.LSN(0); err == nil && at < goal.LSN; {
 		var db Database
 		if db, err = e.Postgres.Observe(ctx); err == nil {
@@ -250,7 +250,7 @@ func (e *elector) catchUp(b cluster.Ballot, source string) error {
 	}
 	e.Log.Info("borrowed WAL", "from", source, "epoch", b.Epoch, "took", time.Since(began), "error", err)
 	if err == nil {
-		e.Journal.Write(cluster.EventBorrowed, b.Epoch, fmt.Sprintf("%s took the WAL up to %s from %s, which cannot be active", e.Node, goal, source), nil)
+		e.Journal.Write(cluster.EventCatchUp, b.Epoch, fmt.Sprintf("%s took the WAL up to %s from %s, which cannot be active", e.Node, goal, source), nil)
 	}
 	end, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
 	defer cancel()

@@ -34,7 +34,7 @@ func (e *eventRecorder) recordLostLock(ctx context.Context, o cluster.Observatio
 	if l.Held && l.Epoch == e.lostEpoch {
 		e.lostEpoch = 0 // taken again for the same epoch
 	}
-	if !o.LockFree() || l.Node == "" || l.Yields || l.Epoch == e.lostEpoch {
+	if !o.LockFree() || l.Node == "" || l.HandingOver || l.Epoch == e.lostEpoch {
 		return
 	}
 	e.lostEpoch = l.Epoch
@@ -66,7 +66,7 @@ func (e *eventRecorder) recordFollowing(o cluster.Observation) {
 }
 
 func (e *eventRecorder) recordVerdict(o cluster.Observation) {
-	epoch := o.View.NextMaster.Epoch
+	epoch := o.View.Elected.Epoch
 	switch {
 	case o.Verdict.IsCutOff() && o.Verdict != e.verdict:
 		v := e.Verdict()

@@ -49,7 +49,7 @@ func (f *failsafe) collect(ctx context.Context, epoch cluster.Epoch) (confirmed,
 	replies := make(chan reply, len(members))
 	for _, m := range members {
 		go func() {
-			renewed, err := f.Peers.Vouch(ctx, view.Nodes[m], f.Node, epoch)
+			renewed, err := f.Peers.ConfirmActive(ctx, view.Nodes[m], f.Node, epoch)
 			replies <- reply{renewed, err}
 		}()
 	}
@@ -75,7 +75,7 @@ func (f *failsafe) confirm(ctx context.Context, active string, epoch cluster.Epo
 	f.state.changing.Lock()
 	defer f.state.changing.Unlock()
 	view, promise := f.view.status(), f.state.get().Promise
-	switch elected := view.NextMaster; {
+	switch elected := view.Elected; {
 	case f.Kind == cluster.Runner:
 		return renewed, fmt.Errorf("vouch for %s: %w", active, errNoDatabase)
 	case promise > epoch:
@@ -120,7 +120,7 @@ func (f *failsafe) confirmedNode() string {
 	justFreed := !view.Leader.Held && now.Sub(view.ChangedAt) < sessionTTL(view.View, f.Node)/2
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if view.NextMaster.Node == f.confirmed && (now.Before(f.until) || justFreed && now.Before(f.recoveryUntil)) {
+	if view.Elected.Node == f.confirmed && (now.Before(f.until) || justFreed && now.Before(f.recoveryUntil)) {
 		return f.confirmed
 	}
 	return ""

@@ -198,20 +198,20 @@ func (s *fakeStore) Watch(ctx context.Context, see func(cluster.View, bool)) err
 	}
 }
 
-func (s *fakeStore) SetNextMaster(ctx context.Context, seen cluster.View, a cluster.Assignment) (bool, error) {
+func (s *fakeStore) SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (bool, error) {
 	r, err := s.reach(ctx)
 	if err != nil {
 		return false, err
 	}
 	defer s.h.w.mu.Unlock()
 	s.h.w.names = append(s.h.w.names, a)
-	if seen.NextMasterIndex != r.view.NextMasterIndex || seen.LeaderIndex != r.view.LeaderIndex {
+	if seen.ElectedIndex != r.view.ElectedIndex || seen.LeaderIndex != r.view.LeaderIndex {
 		return false, nil
 	}
-	if a.Epoch <= r.view.NextMaster.Epoch {
-		return false, fmt.Errorf("epoch %d is not above %d", a.Epoch, r.view.NextMaster.Epoch)
+	if a.Epoch <= r.view.Elected.Epoch {
+		return false, fmt.Errorf("epoch %d is not above %d", a.Epoch, r.view.Elected.Epoch)
 	}
-	r.view.NextMaster, r.view.NextMasterIndex = a, r.touch()
+	r.view.Elected, r.view.ElectedIndex = a, r.touch()
 	s.h.w.note("", "elected %s for epoch %d: %s", a.Node, a.Epoch, a.Reason)
 	return true, nil
 }
@@ -243,11 +243,11 @@ func (s *fakeStore) SetSync(ctx context.Context, session string, index uint64, s
 
 type fakeLocks struct{ h *host }
 
-func (l *fakeLocks) Fit(context.Context) error {
+func (l *fakeLocks) CheckHealth(context.Context) error {
 	l.h.w.mu.Lock()
 	defer l.h.w.mu.Unlock()
 	if !l.h.fit() {
-		return ErrUnfit
+		return ErrCheckFailing
 	}
 	return nil
 }
@@ -258,13 +258,13 @@ func (l *fakeLocks) Acquire(ctx context.Context, value cluster.Leader, ttl time.
 		return nil, err
 	}
 	defer l.h.w.mu.Unlock()
-	switch named := r.view.NextMaster; {
+	switch named := r.view.Elected; {
 	case named.Node != value.Node || named.Epoch != value.Epoch:
 		return nil, errLaterElection
 	case r.view.Leader.Held:
 		return nil, errLocked
 	case bound && !l.h.fit():
-		return nil, ErrUnfit
+		return nil, ErrCheckFailing
 	}
 	s := r.session(l.h.name, ttl)
 	s.bound = bound

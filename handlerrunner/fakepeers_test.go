@@ -43,20 +43,20 @@ func (p *fakePeers) Detach(ctx context.Context, node cluster.Node, epoch cluster
 	return handler.Detach(ctx, p.h.name, epoch, seen)
 }
 
-func (p *fakePeers) Lend(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.Loan, error) {
+func (p *fakePeers) OfferWAL(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.WALOffer, error) {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
-		return cluster.Loan{}, err
+		return cluster.WALOffer{}, err
 	}
-	return handler.Lend(ctx, p.h.name, epoch)
+	return handler.OfferWAL(ctx, p.h.name, epoch)
 }
 
-func (p *fakePeers) Vouch(ctx context.Context, node cluster.Node, active string, epoch cluster.Epoch) (bool, error) {
+func (p *fakePeers) ConfirmActive(ctx context.Context, node cluster.Node, active string, epoch cluster.Epoch) (bool, error) {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
 		return false, err
 	}
-	return handler.Vouch(ctx, active, epoch)
+	return handler.ConfirmActive(ctx, active, epoch)
 }
 
 func (p *fakePeers) Report(ctx context.Context, node cluster.Node) (cluster.Report, error) {

@@ -49,12 +49,12 @@ type fakePG struct {
 	running  bool
 	primary  bool
 	gate     bool
-	upstream string         // name; of a standby that may receive
-	through  cluster.Tenure // of the upstream
-	slots    []string       // who may take WAL
-	tenure   cluster.Tenure // of the slots
-	pending  []int          // commits that wait for their quorum
-	sealed   bool           // was shut down cleanly
+	upstream string               // name; of a standby that may receive
+	through  cluster.FencingToken // of the upstream
+	slots    []string             // who may take WAL
+	tenure   cluster.FencingToken // of the slots
+	pending  []int                // commits that wait for their quorum
+	sealed   bool                 // was shut down cleanly
 
 	unflushed int // records at the end of wal that are not on disk yet; only in simulations
 	streams       // and who gets the others; only in simulations
@@ -216,7 +216,7 @@ func (p *fakePG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	return p.change(q, p.primary)
 }
 
-func (p *fakePG) Gate(_ context.Context, open bool) error {
+func (p *fakePG) AllowClients(_ context.Context, open bool) error {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if !p.running {
@@ -284,7 +284,7 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 	if u := p.h.w.hosts[upstream.Name]; p.running && u != nil && l.Held && l.Node == u.name && slices.Contains(u.pg.quorum.Members, p.h.name) && p.forked(u.pg) {
 		p.h.w.fault("%s, at %s, is pointed at %s, at %s, which would count what it has as confirmed", p.h.name, p.position(), u.name, u.pg.position())
 	}
-	p.upstream, p.through = upstream.Name, upstream.Tenure
+	p.upstream, p.through = upstream.Name, upstream.FencingToken
 	_ = p.change(cluster.Quorum{Members: []string{nobody}, K: 1}, false) // it fails only on a primary
 	p.h.w.note(p.h.name, "follows %s", upstream.Name)
 	if !p.running {
@@ -294,7 +294,7 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 	return nil
 }
 
-func (p *fakePG) Slots(ctx context.Context, t cluster.Tenure, nodes []string) error {
+func (p *fakePG) Slots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	if err := p.h.pause(ctx, time.Millisecond); err != nil {
 		return err
 	}
@@ -360,7 +360,7 @@ func (p *fakePG) origin(node cluster.Upstream) (*fakePG, error) {
 	return u.pg, nil
 }
 
-func (p *fakePG) take(from *fakePG, in cluster.Tenure) {
+func (p *fakePG) take(from *fakePG, in cluster.FencingToken) {
 	p.slots = nil // neither pg_basebackup nor pg_rewind brings any, or leaves any
 	p.wal, p.timeline, p.history = slices.Clone(from.wal[:len(from.wal)-from.unflushed]), from.timeline, slices.Clone(from.history)
 	p.unflushed, p.replay = 0, replay{}
@@ -401,7 +401,7 @@ func (p *fakePG) rewound(source cluster.Upstream) error {
 	if p.h.w.sim != nil {
 		p.h.w.sim.mends(p, from)
 	}
-	p.take(from, source.Tenure)
+	p.take(from, source.FencingToken)
 	p.mending = p.h.w.sim == nil
 	return nil
 }
@@ -433,7 +433,7 @@ func (p *fakePG) cloned(source cluster.Upstream) error {
 		p.h.w.sim.checkCloneIsNeeded(p, from)
 		p.h.w.sim.lays(p)
 	}
-	p.take(from, source.Tenure)
+	p.take(from, source.FencingToken)
 	p.mending = p.h.w.sim == nil
 	return nil
 }

@@ -10,8 +10,8 @@ import (
 )
 
 var (
-	_ Parts      = (*fakePeers)(nil)
-	_ Divergence = (*fakeDivergence)(nil)
+	_ MinorityPeers = (*fakePeers)(nil)
+	_ Divergence    = (*fakeDivergence)(nil)
 )
 
 // report is what the watcher of a host says: which members it reaches, and what
@@ -29,12 +29,12 @@ func (h *host) report() cluster.VerdictReport {
 	return r
 }
 
-func (p *fakePeers) Rally(ctx context.Context, node cluster.Node) (cluster.Answer, error) {
+func (p *fakePeers) MinorityVote(ctx context.Context, node cluster.Node) (cluster.Answer, error) {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
 		return cluster.Answer{}, err
 	}
-	return handler.Rally(ctx)
+	return handler.MinorityVote(ctx)
 }
 
 func (p *fakePeers) Claim(ctx context.Context, node cluster.Node, a cluster.Answer) error {

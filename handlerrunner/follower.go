@@ -31,8 +31,8 @@ type follower struct {
 // view may serve a minority by now.
 func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 	active := o.View.Leader
-	if o.Fresh != cluster.Yes || !active.Held || active.Epoch != o.View.NextMaster.Epoch ||
-		o.Running != cluster.Yes && o.Mended != cluster.Yes {
+	if o.Fresh != cluster.Yes || !active.Held || active.Epoch != o.View.Elected.Epoch ||
+		o.Running != cluster.Yes && o.Rebuilt != cluster.Yes {
 		return nil
 	}
 	f.state.changing.Lock()
@@ -65,7 +65,7 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 		return err
 	}
 	// Clients may read from a standby.
-	if err := f.Postgres.Gate(ctx, true); err != nil {
+	if err := f.Postgres.AllowClients(ctx, true); err != nil {
 		return err
 	}
 	f.db.setFollowedEpoch(active.Epoch)
@@ -90,7 +90,7 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 	if active.Ready && o.View.SyncMode() != cluster.Async {
 		return true, f.state.clearOrigins()
 	}
-	return true, f.state.recordOrigins(active.Lines)
+	return true, f.state.recordOrigins(active.Origins)
 }
 
 // admitsUnknownPositions reports whether a standby may connect before its WAL position is known. It
@@ -107,7 +107,7 @@ func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db Database) c
 	f.wasStreaming = db.Streaming
 	// PostgreSQL connects only when it has replayed the WAL that it has.
 	replays := f.db.replay.observe(db) || db.ReplayBlocked
-	if db.Running != cluster.Yes && o.Mended != cluster.Yes || streams || replays || !o.View.Leader.Serves() {
+	if db.Running != cluster.Yes && o.Rebuilt != cluster.Yes || streams || replays || !o.View.Leader.Serves() {
 		f.stalledSince = time.Time{}
 		return cluster.No
 	}
@@ -115,7 +115,7 @@ func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db Database) c
 		f.stalledSince = now
 	}
 	limit := missingWALAfter
-	if o.Mended == cluster.Yes {
+	if o.Rebuilt == cluster.Yes {
 		limit = inconsistentAfter
 	}
 	return cluster.TriOf(now.Sub(f.stalledSince) > o.View.Options(f.Node).Stretch(limit))

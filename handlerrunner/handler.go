@@ -86,7 +86,7 @@ func New(options Options) (*Handler, error) {
 	h.failsafe = &failsafe{Options: o, state: state, view: view}
 	h.lastWrites = &lastWrites{Options: o, state: state, view: view, db: db}
 	lease.confirm, lease.reacquire, lease.armDeadman = h.failsafe.collect, h.lock.reacquire, h.lock.armDeadman
-	lease.checkHealth = func(ctx context.Context) error { return o.Locks.Fit(ctx) }
+	lease.checkHealth = func(ctx context.Context) error { return o.Locks.CheckHealth(ctx) }
 
 	h.follower = &follower{Options: o, state: state, db: db, ancestry: h.ancestry}
 	h.rejoiner = &rejoiner{Options: o, state: state, view: view, db: db, job: job, ancestry: h.ancestry}
@@ -108,7 +108,7 @@ func New(options Options) (*Handler, error) {
 	return h, nil
 }
 
-// Run drives the node until ctx ends. It leaves PostgreSQL, the units and the lock as they are, for
+// HoldElection drives the node until ctx ends. It leaves PostgreSQL, the units and the lock as they are, for
 // the next process.
 func (h *Handler) Run(ctx context.Context) error {
 	h.resume(ctx)
@@ -199,7 +199,7 @@ func (h *Handler) step(ctx context.Context) {
 		h.job.cancel()
 		h.enter(d)
 	}
-	if o.State == cluster.Active && d.To == cluster.Fenced && !o.View.Leader.Yields {
+	if o.State == cluster.Active && d.To == cluster.Fenced && !o.View.Leader.HandingOver {
 		h.failedAt = time.Now()
 	}
 	if d.To != cluster.Active && o.Running == cluster.No {
@@ -207,7 +207,7 @@ func (h *Handler) step(ctx context.Context) {
 	}
 	for _, a := range d.Do {
 		if err := h.act(ctx, a, o); err != nil {
-			h.Log.Warn("action failed", "action", string(a), "state", string(d.To), "epoch", o.View.NextMaster.Epoch, "error", err)
+			h.Log.Warn("action failed", "action", string(a), "state", string(d.To), "epoch", o.View.Elected.Epoch, "error", err)
 			if a == cluster.Fence {
 				break // the lock must not be released while PostgreSQL may be open
 			}
@@ -229,22 +229,22 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	valid, _ := h.lease.valid(now)
 	o := cluster.Observation{
 		Self: h.Node, View: view.View, Fresh: view.Fresh, Verdict: h.Verdict().Verdict,
-		State: state.State, Promise: state.Promise, Paused: state.Paused, Attempt: state.Promotion,
+		State: state.State, Promise: state.Promise, Paused: state.Paused, Promotion: state.Promotion,
 		Lease: cluster.TriOf(valid), LeaseEpoch: state.LockEpoch, JustFailed: now.Sub(h.failedAt) < failoverTime,
 		Running: db.Running, Primary: db.Primary, Complete: db.Complete, NeedsRestart: db.LowLimit != "",
 		Overdue: cluster.TriOf(!view.ChangedAt.IsZero() && now.Sub(view.ChangedAt) > view.Options(h.Node).Stretch(lockTimeout)),
 		// A minority whose data directory is gone has nothing left to claim.
-		Served: cluster.TriOf(state.undecidedMinority(h.Node) != nil && db.Complete != cluster.No),
+		MinorityUndecided: cluster.TriOf(state.undecidedMinority(h.Node) != nil && db.Complete != cluster.No),
 	}
 	if view.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != view.Info.SystemID)
 	}
-	o.Chosen = h.minority.observe(o.Verdict)
+	o.MinorityElected = h.minority.observe(o.Verdict)
 	h.healer.forgetMinority(o)
-	o.Mended = cluster.TriOf(h.rejoiner.isInconsistent(db))
-	o.Mending = cluster.TriOf(h.job.isRunning(cluster.Rejoin))
+	o.Rebuilt = cluster.TriOf(h.rejoiner.isInconsistent(db))
+	o.Rebuilding = cluster.TriOf(h.job.isRunning(cluster.Rejoin))
 	o.Diverged = h.ancestry.hasDiverged(ctx, o, db)
-	o.Stranded = h.follower.lacksWAL(now, o, db)
+	o.LacksWAL = h.follower.lacksWAL(now, o, db)
 	return o
 }
 
@@ -252,7 +252,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 func (h *Handler) enter(d cluster.Decision) {
 	h.state.changing.Lock()
 	defer h.state.changing.Unlock()
-	epoch, from := h.view.get().NextMaster.Epoch, h.state.get().State
+	epoch, from := h.view.get().Elected.Epoch, h.state.get().State
 	h.state.set(func(n *nodeState) {
 		n.State, n.Reason, n.Since, n.Promotion = d.To, d.Reason, time.Now(), cluster.Unknown
 	})
@@ -278,23 +278,23 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	short, cancel := context.WithTimeout(ctx, actionTimeout)
 	defer cancel()
 	switch a {
-	case cluster.Run:
-		h.elector.start(ctx, o.View.NextMaster.Epoch)
+	case cluster.HoldElection:
+		h.elector.start(ctx, o.View.Elected.Epoch)
 	case cluster.Promote:
 		h.promoter.start(ctx)
 	case cluster.Rejoin:
 		h.rejoiner.start(ctx)
-	case cluster.Rally:
+	case cluster.ElectMinority:
 		h.minority.startElection(ctx)
-	case cluster.Serve:
+	case cluster.ServeMinority:
 		h.minority.startServing(ctx)
 	case cluster.Claim:
 		h.healer.start(ctx)
-	case cluster.OpenReads:
-		return h.Postgres.Gate(short, true)
-	case cluster.Shut:
+	case cluster.AllowReads:
+		return h.Postgres.AllowClients(short, true)
+	case cluster.DenyClients:
 		h.db.setFollowedEpoch(0) // so that the next follow allows clients again
-		return h.Postgres.Gate(short, false)
+		return h.Postgres.AllowClients(short, false)
 	case cluster.Fence:
 		return h.db.fence(short, fenceTimeout)
 	case cluster.StartPostgres:
@@ -307,7 +307,7 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 		return h.lock.retake(short)
 	case cluster.Release:
 		h.lease.release(short)
-	case cluster.Withdraw:
+	case cluster.LeaveConsul:
 		return h.depart(short)
 	case cluster.StartAlwaysUnits:
 		return h.units.start(short, h.AlwaysUnits)

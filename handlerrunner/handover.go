@@ -165,13 +165,13 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	}
 	view, db, state := h.view.get(), h.db.cached(), h.state.get()
 	began, successors := time.Now(), h.successors(r)
-	h.Journal.Write(cluster.EventHandOver, view.NextMaster.Epoch,
+	h.Journal.Write(cluster.EventHandOver, view.Elected.Epoch,
 		fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby")), cluster.HandOver{To: r.target, Why: r.why})
 	// Stopping PostgreSQL fails the checks and frees the lock, so the key must say why before that.
 	// The driver must not wait for the answer beyond its lease.
 	try, cancel := context.WithTimeout(ctx, leaseTTL)
 	defer cancel()
-	yielding := cluster.Leader{Node: h.Node, Epoch: state.LockEpoch, Timeline: db.Position.Timeline, Yields: true, Lines: view.Leader.Lines}
+	yielding := cluster.Leader{Node: h.Node, Epoch: state.LockEpoch, Timeline: db.Position.Timeline, HandingOver: true, Origins: view.Leader.Origins}
 	if err := h.lease.held().Update(try, yielding); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
@@ -199,8 +199,8 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
-	if r.target != "" && now.NextMaster.Node != r.target {
-		return fmt.Errorf("hand over: %s became active instead of %s: %s", now.NextMaster.Node, r.target, now.NextMaster.Reason)
+	if r.target != "" && now.Elected.Node != r.target {
+		return fmt.Errorf("hand over: %s became active instead of %s: %s", now.Elected.Node, r.target, now.Elected.Reason)
 	}
 	return nil
 }
@@ -211,7 +211,7 @@ func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	if c == nil {
 		return nil
 	}
-	if err := h.Postgres.Gate(ctx, false); err != nil {
+	if err := h.Postgres.AllowClients(ctx, false); err != nil {
 		return err
 	}
 	own := cluster.Answer{Node: h.Node}
@@ -225,7 +225,7 @@ func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 		return nil
 	}
 	ready := cluster.Leader{Node: h.Node, Epoch: h.state.get().LockEpoch, Ready: true, Timeline: h.db.cached().Position.Timeline}
-	if err := h.Postgres.Gate(ctx, true); err != nil {
+	if err := h.Postgres.AllowClients(ctx, true); err != nil {
 		return err
 	}
 	if err := h.lease.held().Update(ctx, ready); err != nil {
@@ -241,8 +241,8 @@ func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Tim
 	if err != nil {
 		return err
 	}
-	if l := view.Leader; view.NextMaster.Epoch != h.state.get().LockEpoch || l.Held && l.Node != h.Node {
-		return fmt.Errorf("%s was named meanwhile", view.NextMaster.Node)
+	if l := view.Leader; view.Elected.Epoch != h.state.get().LockEpoch || l.Held && l.Node != h.Node {
+		return fmt.Errorf("%s was named meanwhile", view.Elected.Node)
 	}
 	own, err := h.voter.answerAfterShutdown(ctx, h.elector.nextEpoch(view), view.LeaderIndex)
 	if err != nil {

@@ -48,12 +48,12 @@ func (h *healer) sendClaim(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	own := cluster.Answer{Node: h.Node, Position: at, History: history, Line: state.Origins.epochOf(at.Timeline), Side: state.Minority}
-	err = h.Parts.Claim(ctx, view.Nodes[view.Leader.Node], own)
-	if err != nil && !errors.Is(err, ErrKept) && h.lastWriteIsUnreadable(ctx, state.Minority.Fork.LSN) {
-		err = fmt.Errorf("%w: %s cannot read its last write", ErrKept, h.Node)
+	own := cluster.Answer{Node: h.Node, Position: at, History: history, Origin: state.Origins.epochOf(at.Timeline), Partition: state.Minority}
+	err = h.MinorityPeers.Claim(ctx, view.Nodes[view.Leader.Node], own)
+	if err != nil && !errors.Is(err, ErrClaimRefused) && h.lastWriteIsUnreadable(ctx, state.Minority.Fork.LSN) {
+		err = fmt.Errorf("%w: %s cannot read its last write", ErrClaimRefused, h.Node)
 	}
-	if !errors.Is(err, ErrKept) {
+	if !errors.Is(err, ErrClaimRefused) {
 		return err
 	}
 	h.Journal.Write(cluster.EventHeal, view.Leader.Epoch, fmt.Sprintf("%s gives way to %s: %v", h.Node, view.Leader.Node, err), nil)
@@ -81,7 +81,7 @@ func (h *healer) receiveClaim(ctx context.Context, a cluster.Answer) error {
 	if valid, _ := h.lease.valid(time.Now()); !valid {
 		return fmt.Errorf("%s is not the active node", h.Node)
 	}
-	if a.Side == nil {
+	if a.Partition == nil {
 		return errors.New("the claim names no minority")
 	}
 	view, at := h.view.get(), h.db.cached().Position

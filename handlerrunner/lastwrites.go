@@ -10,8 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// ErrKept means that the cluster keeps the active node's database, and not the minority's.
-var ErrKept = errors.New("the majority's database goes on")
+// ErrClaimRefused means that the cluster keeps the active node's database, and not the minority's.
+var ErrClaimRefused = errors.New("the majority's database goes on")
 
 // lastWriteTimeout bounds the search for the last commit in the WAL.
 const lastWriteTimeout = 20 * time.Second
@@ -36,9 +36,9 @@ func (l *lastWrites) local(ctx context.Context, after cluster.LSN) (cluster.Last
 	}
 	w.Took = time.Since(began)
 	view, db := l.view.get(), l.db.cached()
-	w.Side = l.state.get().Minority.Of()
+	w.Partition = l.state.get().Minority.Of()
 	switch {
-	case db.Primary == cluster.Yes, view.Leader.Node == l.Node, w.Side == l.Node: // this node wrote it
+	case db.Primary == cluster.Yes, view.Leader.Node == l.Node, w.Partition == l.Node: // this node wrote it
 	case db.Ahead == nil:
 		w.Clock = time.Time{}
 	default:
@@ -52,7 +52,7 @@ func (l *lastWrites) of(ctx context.Context, node cluster.Node, after cluster.LS
 		return l.local(ctx, after)
 	}
 	asked := time.Now()
-	w, err := l.Parts.LastWrite(ctx, node, after)
+	w, err := l.MinorityPeers.LastWrite(ctx, node, after)
 	return w.Heard(asked, time.Now()), err
 }
 
@@ -97,8 +97,8 @@ func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a cluster.Ans
 	switch {
 	case err != nil:
 		return nil, err
-	case w.Side != a.Side.Of():
-		return nil, fmt.Errorf("it has served a part since, that of %s", w.Side)
+	case w.Partition != a.Partition.Of():
+		return nil, fmt.Errorf("it has served a part since, that of %s", w.Partition)
 	}
 	return &w, nil
 }
@@ -114,16 +114,16 @@ type claim struct {
 // wraps ErrKept.
 func (l *lastWrites) judge(own cluster.Answer, c claim) (why string, err error) {
 	view := l.view.get()
-	if why := cluster.BrokenOff(view, c.Answer); why != "" { // no election would choose it
-		return "", fmt.Errorf("%w: %s", ErrKept, why)
+	if why := cluster.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it
+		return "", fmt.Errorf("%w: %s", ErrClaimRefused, why)
 	}
 	if c.Last != nil {
 		last := c.Last.Later(time.Since(c.at))
 		c.Last = &last
 	}
-	wins, reason := cluster.SideWins(cluster.HealMode(view.Options("").Get("heal")), own, c.Answer)
+	wins, reason := cluster.MinorityWins(cluster.HealMode(view.Options("").Get("heal")), own, c.Answer)
 	if !wins {
-		return "", fmt.Errorf("%w: %s", ErrKept, reason)
+		return "", fmt.Errorf("%w: %s", ErrClaimRefused, reason)
 	}
 	l.Log.Info("heal", "to", c.Node, "reason", reason)
 	return reason, nil

@@ -24,7 +24,7 @@ func newHandler(t *testing.T, o Options) *Handler {
 }
 
 // silentParts never answer.
-type silentParts struct{ Parts }
+type silentParts struct{ MinorityPeers }
 
 func (silentParts) LastWrite(ctx context.Context, _ cluster.Node, _ cluster.LSN) (cluster.LastWrite, error) {
 	<-ctx.Done()
@@ -35,8 +35,8 @@ func (silentParts) LastWrite(ctx context.Context, _ cluster.Node, _ cluster.LSN)
 // again must not hold it up for ever.
 func TestLastWritesGiveUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := newHandler(t, Options{Node: "a", Parts: silentParts{}})
-		answers := []cluster.Answer{{Node: "b", Side: &cluster.Side{Leader: "b"}}}
+		h := newHandler(t, Options{Node: "a", MinorityPeers: silentParts{}})
+		answers := []cluster.Answer{{Node: "b", Partition: &cluster.Partition{Leader: "b"}}}
 		began := time.Now()
 		h.lastWrites.addTo(context.Background(), cluster.View{}, answers)
 		if took := time.Since(began); took > lastWriteTimeout+requestTimeout {
@@ -63,14 +63,14 @@ func TestLastWriteTellsTheClockOfWhoWrote(t *testing.T) {
 	behind := -30 * time.Second
 	for name, c := range map[string]struct {
 		leader string
-		side   *cluster.Side
+		side   *cluster.Partition
 		db     Database
 		clock  time.Time
 	}{
 		"a primary":                             {"b", nil, Database{Primary: cluster.Yes, Ahead: &behind}, noon},
 		"the last active, a standby now":        {"b", nil, Database{Primary: cluster.No, Ahead: &behind}, noon},
-		"who served a part, its server is down": {"a", &cluster.Side{Leader: "b"}, Database{}, noon},
-		"a standby of a part":                   {"a", &cluster.Side{Leader: "c"}, Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
+		"who served a part, its server is down": {"a", &cluster.Partition{Leader: "b"}, Database{}, noon},
+		"a standby of a part":                   {"a", &cluster.Partition{Leader: "c"}, Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
 		"a standby":                             {"a", nil, Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
 		"a standby that has heard of nobody":    {"a", nil, Database{Primary: cluster.No}, time.Time{}},
 	} {
@@ -78,7 +78,7 @@ func TestLastWriteTellsTheClockOfWhoWrote(t *testing.T) {
 		h.view.latest.Leader.Node, h.state.state.Minority, h.db.last = c.leader, c.side, c.db
 		got, err := h.LastWrite(t.Context(), 0)
 		got.Took = 0
-		if err != nil || got != (cluster.LastWrite{At: noon, Clock: c.clock, Side: c.side.Of()}) {
+		if err != nil || got != (cluster.LastWrite{At: noon, Clock: c.clock, Partition: c.side.Of()}) {
 			t.Errorf("%s: %v, %v, want the clock %s", name, got, err, c.clock)
 		}
 	}
@@ -118,12 +118,12 @@ func TestClaimOfABrokenPromotion(t *testing.T) {
 		want error
 	}{
 		"of the cluster's own":              {0, nil},
-		"of a promotion that broke off":     {1, ErrKept},
+		"of a promotion that broke off":     {1, ErrClaimRefused},
 		"of one that the cluster has since": {2, nil},
 	} {
 		h := newHandler(t, Options{Node: "b", Divergence: noonCommit{}})
 		h.view.latest.Sync, h.db.last.Primary = cluster.SyncSet{Epoch: 2, Leader: "b"}, cluster.Yes
-		a := cluster.Answer{Node: "a", Line: c.line, Side: &cluster.Side{Leader: "a"}, Last: &late}
+		a := cluster.Answer{Node: "a", Origin: c.line, Partition: &cluster.Partition{Leader: "a"}, Last: &late}
 		own := cluster.Answer{Node: "b", Last: &cluster.LastWrite{At: noon, Clock: noon}}
 		if _, err := h.lastWrites.judge(own, claim{Answer: a, at: time.Now()}); !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
@@ -132,16 +132,16 @@ func TestClaimOfABrokenPromotion(t *testing.T) {
 }
 
 // partsThatWent answer from the part of a node that the election has not heard of.
-type partsThatWent struct{ Parts }
+type partsThatWent struct{ MinorityPeers }
 
 func (partsThatWent) LastWrite(_ context.Context, n cluster.Node, _ cluster.LSN) (cluster.LastWrite, error) {
-	return cluster.LastWrite{At: noon, Clock: noon, Side: n.Name}, nil
+	return cluster.LastWrite{At: noon, Clock: noon, Partition: n.Name}, nil
 }
 
 // What a node has written since it answered is not on the line that it answered with.
 func TestLastWriteBelongsToTheAnswer(t *testing.T) {
-	h := newHandler(t, Options{Node: "a", Parts: partsThatWent{}})
-	answers := []cluster.Answer{{Node: "b", Side: &cluster.Side{Leader: "b"}}, {Node: "c", Side: &cluster.Side{Leader: "b"}}, {Node: "d"}}
+	h := newHandler(t, Options{Node: "a", MinorityPeers: partsThatWent{}})
+	answers := []cluster.Answer{{Node: "b", Partition: &cluster.Partition{Leader: "b"}}, {Node: "c", Partition: &cluster.Partition{Leader: "b"}}, {Node: "d"}}
 	nodes := map[string]cluster.Node{"b": {Name: "b"}, "c": {Name: "c"}, "d": {Name: "d"}}
 	h.lastWrites.addTo(t.Context(), cluster.View{Nodes: nodes}, answers)
 	if answers[0].Last == nil || answers[1].Last != nil || answers[2].Last != nil {

@@ -22,12 +22,12 @@ func (l *leaderLock) ttl() time.Duration { return sessionTTL(l.view.get(), l.Nod
 
 // acquire takes the lock for a new epoch. It saves the epoch, so that the node tries it only once.
 func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, error) {
-	if err := l.Locks.Fit(ctx); err != nil {
+	if err := l.Locks.CheckHealth(ctx); err != nil {
 		return nil, fmt.Errorf("take the leader lock: %w", err)
 	}
 	asked, bound := time.Now(), l.view.reachableFor(bindAfter)
 	lease, err := l.Locks.Acquire(ctx, value, l.ttl(), bound)
-	if bound && errors.Is(err, ErrUnfit) { // Consul's servers do not know yet that the checks pass
+	if bound && errors.Is(err, ErrCheckFailing) { // Consul's servers do not know yet that the checks pass
 		bound = false
 		lease, err = l.Locks.Acquire(ctx, value, l.ttl(), bound)
 	}
@@ -37,7 +37,7 @@ func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, 
 	l.lease.begin(lease, value.Epoch, asked, l.ttl(), bound)
 	err = l.state.exclusively(func() error {
 		l.state.set(func(n *nodeState) { n.LockEpoch = value.Epoch })
-		return l.state.recordOrigins(value.Lines)
+		return l.state.recordOrigins(value.Origins)
 	})
 	l.Journal.Write(cluster.EventLock, value.Epoch, l.Node+" holds the leader lock", nil)
 	return lease, err
@@ -66,7 +66,7 @@ func (l *leaderLock) adopt(ctx context.Context, epoch cluster.Epoch) error {
 // It is renewed then, because the lock must not be released while PostgreSQL is open.
 func (l *leaderLock) retake(ctx context.Context) error {
 	epoch := l.state.get().LockEpoch
-	if err := l.Locks.Fit(ctx); err != nil {
+	if err := l.Locks.CheckHealth(ctx); err != nil {
 		return err
 	}
 	asked, lease, err := time.Now(), l.lease.held(), ErrSessionGone
@@ -93,16 +93,16 @@ func (l *leaderLock) retake(ctx context.Context) error {
 // has, this call fails.
 func (l *leaderLock) reacquire(ctx context.Context, epoch cluster.Epoch, checksMustPass bool) (Lease, error) {
 	if checksMustPass {
-		if err := l.Locks.Fit(ctx); err != nil {
+		if err := l.Locks.CheckHealth(ctx); err != nil {
 			return nil, err
 		}
 	}
 	last, db, state := l.view.get().Leader, l.db.cached(), l.state.get()
-	open := (state.State == cluster.Active || state.State == cluster.Maintenance) && db.Primary == cluster.Yes && !last.Yields
+	open := (state.State == cluster.Active || state.State == cluster.Maintenance) && db.Primary == cluster.Yes && !last.HandingOver
 	if !open || last.Node != l.Node || last.Epoch != epoch || state.LockEpoch != epoch || db.Position.Timeline != last.Timeline {
 		return nil, errors.New("take the lock again: it was last held for another epoch, or PostgreSQL is closed or on another timeline")
 	}
-	value := cluster.Leader{Node: l.Node, Epoch: epoch, Ready: true, Timeline: last.Timeline, Lines: last.Lines}
+	value := cluster.Leader{Node: l.Node, Epoch: epoch, Ready: true, Timeline: last.Timeline, Origins: last.Origins}
 	lease, err := l.Locks.Acquire(ctx, value, l.ttl(), false)
 	if err != nil {
 		return nil, err
@@ -118,7 +118,7 @@ func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error
 	if now.Ready || !now.Held || now.Node != l.Node || now.Epoch != o.LeaseEpoch || lease == nil {
 		return nil
 	}
-	return lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Lines: now.Lines})
+	return lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Origins: now.Origins})
 }
 
 // armDeadman has PostgreSQL killed at the end of the lease, unless the cluster is paused.
@@ -134,12 +134,12 @@ func (l *leaderLock) mode() cluster.Mode {
 	valid, epoch := l.lease.valid(time.Now())
 	view, db, state := l.view.get(), l.db.cached(), l.state.get()
 	// In a paused cluster the primary stays open without a lease, until an election involves it.
-	replaced := view.Info != nil && view.NextMaster.Node != l.Node || state.Promise > state.LockEpoch
+	replaced := view.Info != nil && view.Elected.Node != l.Node || state.Promise > state.LockEpoch
 	paused := state.State == cluster.Maintenance && state.Paused && db.Primary == cluster.Yes && !replaced
 	switch {
 	case state.servesMinority():
 		return cluster.AtRiskMode
-	case valid && state.State == cluster.Active && epoch == view.NextMaster.Epoch, paused:
+	case valid && state.State == cluster.Active && epoch == view.Elected.Epoch, paused:
 		return cluster.MajorityMode
 	}
 	return cluster.Closed

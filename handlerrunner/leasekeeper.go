@@ -233,7 +233,7 @@ func (k *leaseKeeper) bind(ctx context.Context) {
 		return
 	}
 	err := k.checkHealth(ctx)
-	failing := errors.Is(err, ErrUnfit)
+	failing := errors.Is(err, ErrCheckFailing)
 	if err == nil && due {
 		err = l.Bind(ctx)
 	}
@@ -268,7 +268,7 @@ func (k *leaseKeeper) pollChecks(ctx context.Context) {
 			continue
 		}
 		before := failing
-		failing, pause = errors.Is(k.checkHealth(ctx), ErrUnfit), checkPoll
+		failing, pause = errors.Is(k.checkHealth(ctx), ErrCheckFailing), checkPoll
 		if failing && !before {
 			k.wake()
 		}

@@ -281,7 +281,7 @@ func TestLeaseIsBound(t *testing.T) {
 		l.fit.Store(&fit)
 		bindFor(bindAfter, 0)
 		l.fit.Store(nil)
-		answer = fmt.Errorf("the servers have not heard: %w", ErrUnfit)
+		answer = fmt.Errorf("the servers have not heard: %w", ErrCheckFailing)
 		bindFor(bindAfter/2, 1)
 		bindFor(bindAfter, 2)
 		mustBe(t, x, true)
@@ -291,7 +291,7 @@ func TestLeaseIsBound(t *testing.T) {
 		<-woken
 
 		x, woken = begun(l, time.Now())
-		bound, fit = 0, fmt.Errorf("a check: %w", ErrUnfit)
+		bound, fit = 0, fmt.Errorf("a check: %w", ErrCheckFailing)
 		l.fit.Store(&fit)
 		failed := time.Now()
 		<-woken
@@ -322,7 +322,7 @@ func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 		for n.Load() < 11 {
 			time.Sleep(ttl / 10)
 		}
-		l.fit.Store(&ErrUnfit)
+		l.fit.Store(&ErrCheckFailing)
 		for range trustChecksAfter / ttl {
 			x.bind(t.Context())
 			mustBe(t, x, true)

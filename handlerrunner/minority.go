@@ -109,12 +109,12 @@ func (m *minority) streamsFromPrimary(ctx context.Context) (cluster.Position, bo
 // describe completes an answer.
 func (m *minority) describe(ctx context.Context, a cluster.Answer) (cluster.Answer, error) {
 	view, db, state := m.view.get(), m.db.cached(), m.state.get()
-	a.Side, a.SystemID = state.Minority, db.SystemID
+	a.Partition, a.SystemID = state.Minority, db.SystemID
 	a.Files, a.Lacks = m.Files().ForElection()
 	if state.servesMinority() {
 		a.Position = db.Position
 	}
-	a.Lines = state.Origins.upTo(a.Position.Timeline)
+	a.Origins = state.Origins.upTo(a.Position.Timeline)
 	m.mu.Lock()
 	a.Serving = state.servesMinority() || m.candidate || m.elected == cluster.Yes
 	m.mu.Unlock()
@@ -133,7 +133,7 @@ func (m *minority) describe(ctx context.Context, a cluster.Answer) (cluster.Answ
 
 // startElection runs a minority election as the job. Its winner continues without a pause.
 func (m *minority) startElection(ctx context.Context) {
-	m.job.startIfDue(ctx, cluster.Rally, m.elect, func(err error) {
+	m.job.startIfDue(ctx, cluster.ElectMinority, m.elect, func(err error) {
 		text, standby := "", m.state.get().State == cluster.Standby
 		if err != nil {
 			text = err.Error()
@@ -163,7 +163,7 @@ func (m *minority) elect(ctx context.Context) error {
 	defer cancel()
 	view := m.view.get()
 	answers, silent := m.collect(ctx, view)
-	out := cluster.ElectSide(view, answers)
+	out := cluster.ElectInMinority(view, answers)
 	serving := m.state.get().servesMinority()
 	if silent == nil && !serving && out.Winner == m.Node {
 		m.setCandidate(true)
@@ -172,7 +172,7 @@ func (m *minority) elect(ctx context.Context) error {
 		if rival := slices.IndexFunc(answers, func(a cluster.Answer) bool { return a.Serving && a.Node != m.Node }); rival >= 0 {
 			return fmt.Errorf("%s steps up, too", answers[rival].Node)
 		}
-		out = cluster.ElectSide(view, answers)
+		out = cluster.ElectInMinority(view, answers)
 	}
 	if silent != nil && !serving {
 		return silent
@@ -181,7 +181,7 @@ func (m *minority) elect(ctx context.Context) error {
 		m.setElected(cluster.TriOf(out.Winner == m.Node))
 	}
 	if out.Winner == "" {
-		return fmt.Errorf("nobody serves this part: %s (%v)", out.Reason, out.Passed)
+		return fmt.Errorf("nobody serves this part: %s (%v)", out.Reason, out.Rejected)
 	}
 	if out.Winner == m.Node {
 		return nil
@@ -210,7 +210,7 @@ func (m *minority) collect(ctx context.Context, view cluster.View) (answers []cl
 			if name == m.Node {
 				r.Answer, r.err = m.answer(ctx)
 			} else {
-				r.Answer, r.err = m.Parts.Rally(ctx, view.Nodes[name])
+				r.Answer, r.err = m.MinorityPeers.MinorityVote(ctx, view.Nodes[name])
 			}
 			replies <- r
 		}()
@@ -228,23 +228,23 @@ func (m *minority) collect(ctx context.Context, view cluster.View) (answers []cl
 // follow makes this node a standby of the minority's primary, if its WAL allows that. Nothing is
 // rewound during a partition.
 func (m *minority) follow(ctx context.Context, view cluster.View, primary, own cluster.Answer) error {
-	own.Lines = m.state.get().Origins.upTo(own.Position.Timeline)
+	own.Origins = m.state.get().Origins.upTo(own.Position.Timeline)
 	if m.db.cached().Streaming || !canFollow(primary, own) {
 		return nil
 	}
 	m.state.changing.Lock()
 	defer m.state.changing.Unlock()
-	if err := m.state.setMinority(primary.Side); err != nil {
+	if err := m.state.setMinority(primary.Partition); err != nil {
 		return err
 	}
-	if err := m.state.recordOrigins(primary.Lines); err != nil {
+	if err := m.state.recordOrigins(primary.Origins); err != nil {
 		return err
 	}
-	if err := m.Replication.Follow(ctx, cluster.Upstream{Node: view.Nodes[primary.Node], Tenure: primary.Side.Tenure()}); err != nil {
+	if err := m.Replication.Follow(ctx, cluster.Upstream{Node: view.Nodes[primary.Node], FencingToken: primary.Partition.FencingToken()}); err != nil {
 		return err
 	}
 	m.Log.Info("following in the minority", "upstream", primary.Node)
-	return m.Postgres.Gate(ctx, true)
+	return m.Postgres.AllowClients(ctx, true)
 }
 
 // canFollow reports whether a node's WAL leads to that of the minority's primary, without a timeline
@@ -252,14 +252,14 @@ func (m *minority) follow(ctx context.Context, view cluster.View, primary, own c
 // node may be further on that.
 func canFollow(primary, own cluster.Answer) bool {
 	ahead := own.Position.Timeline == primary.Position.Timeline && own.Position.LSN > primary.Position.LSN
-	sameOrigins := slices.Equal(own.Lines, origins(primary.Lines).upTo(own.Position.Timeline))
-	return primary.Serving && primary.Side != nil && !ahead && sameOrigins &&
-		primary.History.Leads(primary.Position.Timeline, own.Position, own.History)
+	sameOrigins := slices.Equal(own.Origins, origins(primary.Origins).upTo(own.Position.Timeline))
+	return primary.Serving && primary.Partition != nil && !ahead && sameOrigins &&
+		primary.History.IsAncestor(primary.Position.Timeline, own.Position, own.History)
 }
 
 // startServing runs the promotion for a minority as the job.
 func (m *minority) startServing(ctx context.Context) {
-	m.job.startIfDue(ctx, cluster.Serve, m.serve, m.promoter.finish)
+	m.job.startIfDue(ctx, cluster.ServeMinority, m.serve, m.promoter.finish)
 }
 
 // serve opens this node to the minority's clients. Their commits wait for no standby.
@@ -281,11 +281,11 @@ func (m *minority) serve(ctx context.Context) error {
 		}
 	}
 	m.db.keepChanges(ctx, 0)
-	if err := m.Postgres.Gate(ctx, true); err != nil {
+	if err := m.Postgres.AllowClients(ctx, true); err != nil {
 		return fmt.Errorf("serve the minority: %w", err)
 	}
 	m.promoter.finish(nil)
-	m.Journal.Write(cluster.EventMinority, view.NextMaster.Epoch,
+	m.Journal.Write(cluster.EventMinority, view.Elected.Epoch,
 		fmt.Sprintf("%s serves the minority: what is written there is at risk until the cluster is whole", m.Node), m.Verdict())
 	if err := m.Checkpoint(ctx); err != nil { // for pg_rewind; see promoter.promote
 		m.Log.Warn("no checkpoint after the promotion", "error", err)
@@ -297,7 +297,7 @@ func (m *minority) serve(ctx context.Context) error {
 // that moment on, so the minority is saved first.
 func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	earlier := m.state.get().Minority
-	own := cluster.Side{Leader: m.Node, Epoch: view.NextMaster.Epoch, Since: time.Now()}
+	own := cluster.Partition{Leader: m.Node, Epoch: view.Elected.Epoch, Since: time.Now()}
 	at, err := m.db.detach(ctx) // the standby may have connected again since the election
 	if err != nil {
 		return err
@@ -305,7 +305,7 @@ func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	if own.Fork = at; earlier != nil {
 		own.Fork = earlier.Fork // no WAL of the cluster has come since
 	}
-	if err := m.Replication.Slots(ctx, own.Tenure(), m.otherManagers(view)); err != nil {
+	if err := m.Replication.Slots(ctx, own.FencingToken(), m.otherManagers(view)); err != nil {
 		return err
 	}
 	gap := view.Gap(m.Node, at.Timeline, m.state.get().MinorityTimeline)

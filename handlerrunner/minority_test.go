@@ -19,7 +19,7 @@ func TestCanFollow(t *testing.T) {
 		{"on the line of the one that serves", func(_, _ *cluster.Answer) {}, true},
 		{"beyond where it left the line", func(_, own *cluster.Answer) { own.Position.LSN = 0x3b }, false},
 		{"it serves nobody", func(there, _ *cluster.Answer) { there.Serving = false }, false},
-		{"it has not written its side down", func(there, _ *cluster.Answer) { there.Side = nil }, false},
+		{"it has not written its side down", func(there, _ *cluster.Answer) { there.Partition = nil }, false},
 		{"it is about to promote, where this one was", func(there, _ *cluster.Answer) {
 			there.Position, there.History = cluster.Position{Timeline: 35, LSN: 0x3a}, history
 		}, true},
@@ -28,16 +28,16 @@ func TestCanFollow(t *testing.T) {
 			own.Position.LSN = 0x83
 		}, false},
 		{"on a timeline of the same number, which every election knows", func(there, _ *cluster.Answer) {
-			there.Lines = []cluster.Line{{Timeline: 35, Epoch: 3}, {Timeline: 116, Epoch: 4}}
+			there.Origins = []cluster.Origin{{Timeline: 35, Epoch: 3}, {Timeline: 116, Epoch: 4}}
 		}, false},
 		{"on a timeline of the same number, of another promotion", func(there, own *cluster.Answer) {
-			there.Lines, own.Lines = []cluster.Line{{Timeline: 35, Epoch: 3}}, []cluster.Line{{Timeline: 35, Epoch: 4}}
+			there.Origins, own.Origins = []cluster.Origin{{Timeline: 35, Epoch: 3}}, []cluster.Origin{{Timeline: 35, Epoch: 4}}
 		}, false},
 		{"of the same promotion", func(there, own *cluster.Answer) {
-			there.Lines, own.Lines = []cluster.Line{{Timeline: 35, Epoch: 3}, {Timeline: 116, Epoch: 4}}, []cluster.Line{{Timeline: 35, Epoch: 3}}
+			there.Origins, own.Origins = []cluster.Origin{{Timeline: 35, Epoch: 3}, {Timeline: 116, Epoch: 4}}, []cluster.Origin{{Timeline: 35, Epoch: 3}}
 		}, true},
 	} {
-		there := cluster.Answer{Serving: true, Side: &cluster.Side{Leader: "e"}, Position: cluster.Position{Timeline: 116, LSN: 0x3b},
+		there := cluster.Answer{Serving: true, Partition: &cluster.Partition{Leader: "e"}, Position: cluster.Position{Timeline: 116, LSN: 0x3b},
 			History: append(history[:2:2], cluster.Fork{Timeline: 35, LSN: 0x3a})}
 		own := cluster.Answer{Position: cluster.Position{Timeline: 35, LSN: 0x3a}, History: history}
 		tc.change(&there, &own)

@@ -17,16 +17,16 @@ type Options struct {
 	State   string // the state file
 	Known   string // the file with the last view of the cluster
 
-	Store   Store
-	Locks   Locks
-	Units   Units
-	Peers   Peers
-	Parts   Parts
-	Journal Journal
-	Verdict func() cluster.VerdictReport // from consul-watcher; unknown when it is old
-	Files   func() cluster.FilesReport   // from file-sync
-	Storage func() cluster.StorageReport // from check-runner; empty when it is old
-	Depart  func(context.Context) error  // leaves Consul for good; may be repeated
+	Store         Store
+	Locks         Locks
+	Units         Units
+	Peers         Peers
+	MinorityPeers MinorityPeers
+	Journal       Journal
+	Verdict       func() cluster.VerdictReport // from consul-watcher; unknown when it is old
+	Files         func() cluster.FilesReport   // from file-sync
+	Storage       func() cluster.StorageReport // from check-runner; empty when it is old
+	Depart        func(context.Context) error  // leaves Consul for good; may be repeated
 	// WaitFiles waits until other nodes have the files of this one.
 	WaitFiles func(context.Context, cluster.FilesWait) error
 	// Failing returns the failing health checks of a node, with their output.

@@ -16,9 +16,9 @@ type Store interface {
 	Watch(ctx context.Context, see func(v cluster.View, ok bool)) error
 	// View reads the state now, consistently.
 	View(ctx context.Context) (cluster.View, error)
-	// SetNextMaster replaces next-master where it and the leader key are
+	// SetElected replaces the key elected where it and the leader key are
 	// still as they were seen.
-	SetNextMaster(ctx context.Context, seen cluster.View, a cluster.Assignment) (bool, error)
+	SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (bool, error)
 	// SetSync replaces the published sync set where it still has that index
 	// and the session holds the leader lock: so an election that has seen
 	// the lock free has seen the last word on the sync set.
@@ -27,9 +27,9 @@ type Store interface {
 
 // Locks gives out the leader lock.
 type Locks interface {
-	// Fit wraps ErrUnfit where a health check of this node fails, by the local
+	// CheckHealth wraps ErrUnfit where a health check of this node fails, by the local
 	// agent's word, that the active node must pass.
-	Fit(ctx context.Context) error
+	CheckHealth(ctx context.Context) error
 	// Acquire takes the free lock for l, in a session that lives ttl after
 	// its last renewal at the least, and, where it is bound, falls with this node's
 	// checks. It wraps ErrUnfit where one fails for Consul's servers.
@@ -56,7 +56,7 @@ var (
 	// ErrSessionGone: the session that held the lock does not exist any more.
 	ErrSessionGone = errors.New("the session is gone")
 	// ErrUnfit: a health check fails that the active node must pass.
-	ErrUnfit = errors.New("a health check fails")
+	ErrCheckFailing = errors.New("a health check fails")
 	// ErrSetAside: what was written could not be exported. The data directory is
 	// recorded instead, and a clone keeps it for good.
 	ErrSetAside = errors.New("not exported, and the data directory is to be kept")
@@ -105,8 +105,8 @@ type Postgres interface {
 	// SetQuorum sets synchronous_standby_names. On a primary that waited for nobody, sessions are
 	// sure to wait only after the next checkpoint. After an error either quorum may be in effect.
 	SetQuorum(ctx context.Context, q cluster.Quorum) error
-	// Gate lets clients in, or ends their sessions and keeps them out.
-	Gate(ctx context.Context, open bool) error
+	// AllowClients lets clients in, or ends their sessions and keeps them out.
+	AllowClients(ctx context.Context, open bool) error
 	// CheckCollations describes the collations whose version on this host is not the one that the
 	// indexes were built with. It returns "" if there are none.
 	CheckCollations(ctx context.Context) (string, error)
@@ -121,7 +121,7 @@ type Replication interface {
 	Follow(ctx context.Context, up cluster.Upstream) error
 	// Slots makes sure that each of the nodes, and nobody else, can take WAL from
 	// this node's tenure.
-	Slots(ctx context.Context, t cluster.Tenure, nodes []string) error
+	Slots(ctx context.Context, t cluster.FencingToken, nodes []string) error
 	// History returns the ancestors of a timeline that this server knows.
 	History(ctx context.Context, tl cluster.Timeline) (cluster.History, error)
 }
@@ -150,19 +150,19 @@ type Peers interface {
 	// Detach asks for the node's promise and final position; seen is the
 	// index at which the leader key was free.
 	Detach(ctx context.Context, node cluster.Node, epoch cluster.Epoch, seen uint64) (cluster.Answer, error)
-	// Lend asks a node that has promised the epoch for its WAL; see Handler.Lend.
-	Lend(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.Loan, error)
-	// Vouch asks whether the node stands by the active of an epoch, and whether it
+	// OfferWAL asks a node that has promised the epoch for its WAL; see Handler.Lend.
+	OfferWAL(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.WALOffer, error)
+	// ConfirmActive asks whether the node stands by the active of an epoch, and whether it
 	// could renew that one's session; see Handler.Vouch.
-	Vouch(ctx context.Context, node cluster.Node, active string, epoch cluster.Epoch) (renewed bool, err error)
+	ConfirmActive(ctx context.Context, node cluster.Node, active string, epoch cluster.Epoch) (renewed bool, err error)
 	// Report asks what the node tells of itself.
 	Report(ctx context.Context, node cluster.Node) (cluster.Report, error)
 }
 
-// Parts asks other nodes about a part of the cluster that is, or was, cut off.
-type Parts interface {
-	// Rally asks a node of the same part where it stands; see Handler.Rally.
-	Rally(ctx context.Context, node cluster.Node) (cluster.Answer, error)
+// MinorityPeers asks other nodes about a part of the cluster that is, or was, cut off.
+type MinorityPeers interface {
+	// MinorityVote asks a node of the same part where it stands; see Handler.Rally.
+	MinorityVote(ctx context.Context, node cluster.Node) (cluster.Answer, error)
 	// Claim asks the active node to hand over to this one. It wraps ErrKept
 	// where that is refused for good.
 	Claim(ctx context.Context, node cluster.Node, a cluster.Answer) error

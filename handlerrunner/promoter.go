@@ -59,10 +59,10 @@ func (p *promoter) promote(ctx context.Context) error {
 // open takes the lock, ends recovery, waits for standbys, publishes the sync set, and lets clients
 // in. They stay out until then, so that they cannot read commits that no standby has.
 func (p *promoter) open(ctx context.Context, view cluster.View) error {
-	epoch, tl := view.NextMaster.Epoch, p.db.cached().Position.Timeline
-	skip := timelinesToSkip(tl, view.NextMaster.Above)
-	origin := cluster.Line{Timeline: tl + cluster.Timeline(skip) + 1, Epoch: epoch}
-	value := cluster.Leader{Node: p.Node, Epoch: epoch, Lines: append(p.state.get().Origins.upTo(tl), origin)}
+	epoch, tl := view.Elected.Epoch, p.db.cached().Position.Timeline
+	skip := timelinesToSkip(tl, view.Elected.Above)
+	origin := cluster.Origin{Timeline: tl + cluster.Timeline(skip) + 1, Epoch: epoch}
+	value := cluster.Leader{Node: p.Node, Epoch: epoch, Origins: append(p.state.get().Origins.upTo(tl), origin)}
 	want := cluster.Opening(view, p.otherManagers(view))
 	lease, err := p.prepare(ctx, view, value, want)
 	if err != nil {
@@ -102,7 +102,7 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	if err := p.state.exclusively(func() error { return p.state.setMinority(nil) }); err != nil {
 		return err
 	}
-	if err := p.Postgres.Gate(ctx, true); err != nil {
+	if err := p.Postgres.AllowClients(ctx, true); err != nil {
 		return err
 	}
 	p.Journal.Write(cluster.EventWritable, epoch, fmt.Sprintf("%s accepts writes, confirmed by %s", p.Node, quorum), quorum)
@@ -117,9 +117,9 @@ func (p *promoter) prepare(ctx context.Context, view cluster.View, value cluster
 		lease, err = p.lock.acquire(ctx, value)
 		return err
 	})
-	group.Go(func() error { return p.Replication.Slots(ctx, value.Epoch.Tenure(), p.otherManagers(view)) })
+	group.Go(func() error { return p.Replication.Slots(ctx, value.Epoch.FencingToken(), p.otherManagers(view)) })
 	group.Go(func() error { return p.Postgres.SetQuorum(ctx, want) })
-	group.Go(func() error { return p.Postgres.Gate(ctx, false) })
+	group.Go(func() error { return p.Postgres.AllowClients(ctx, false) })
 	err = group.Wait()
 	return lease, err
 }

@@ -155,7 +155,7 @@ func (r *rejoiner) recordRebuilt(ctx context.Context, source cluster.Leader) err
 	err := r.state.update(func(n *nodeState) {
 		n.Minority, n.MinorityLost, n.Opened, n.Origins, n.Rebuilt = nil, false, nil, nil, true
 		if !source.Ready { // see promoter.allowRejoins
-			n.Origins = slices.Clone(source.Lines)
+			n.Origins = slices.Clone(source.Origins)
 		}
 	})
 	if err != nil || r.state.get().Promise <= source.Epoch {

@@ -28,13 +28,13 @@ func (noDatabase) Promote(context.Context) (cluster.Position, error) {
 }
 func (noDatabase) SetQuorum(context.Context, cluster.Quorum) error { return errNoDatabase }
 func (noDatabase) CheckCollations(context.Context) (string, error) { return "", errNoDatabase }
-func (noDatabase) Gate(context.Context, bool) error                { return errNoDatabase }
+func (noDatabase) AllowClients(context.Context, bool) error        { return errNoDatabase }
 
 func (noDatabase) Detach(context.Context) (cluster.Position, error) {
 	return cluster.Position{}, errNoDatabase
 }
-func (noDatabase) Follow(context.Context, cluster.Upstream) error        { return errNoDatabase }
-func (noDatabase) Slots(context.Context, cluster.Tenure, []string) error { return errNoDatabase }
+func (noDatabase) Follow(context.Context, cluster.Upstream) error              { return errNoDatabase }
+func (noDatabase) Slots(context.Context, cluster.FencingToken, []string) error { return errNoDatabase }
 func (noDatabase) History(context.Context, cluster.Timeline) (cluster.History, error) {
 	return nil, errNoDatabase
 }

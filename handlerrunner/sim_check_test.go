@@ -37,7 +37,7 @@ func (s *simulation) acknowledged(p *fakePG, c commit) {
 	if have := s.holders(p, c); have < p.quorum.K {
 		s.violate("unconfirmed: %s acknowledges commit %d, which %d others have, and waits for %s", name, c.id, have, p.quorum)
 	}
-	if named := s.hosts[s.reg.view.NextMaster.Node]; named != p.h && !named.pg.has(c) {
+	if named := s.hosts[s.reg.view.Elected.Node]; named != p.h && !named.pg.has(c) {
 		s.tell(name, "acknowledges commit %d, which %s lacks", c.id, named.name)
 		s.heals() // its standbys may have confirmed it before the election that gave it up
 	}
@@ -70,7 +70,7 @@ func (s *simulation) lacks(p *fakePG) (commit, bool) {
 func (s *simulation) named(before cluster.Leader) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	a, last := s.reg.view.NextMaster, s.naming.Assignment
+	a, last := s.reg.view.Elected, s.naming.Assignment
 	if a.Epoch <= last.Epoch && !reflect.DeepEqual(a, last) {
 		s.violate("the epoch goes back: %s is named for %d after %s for %d", a.Node, a.Epoch, last.Node, last.Epoch)
 	}
@@ -112,7 +112,7 @@ func (s *simulation) opened(h *host) {
 		return
 	}
 	s.tell(h.name, "is open to writes at %s", h.pg.position())
-	if c, bad := s.lacks(h.pg); bad && !h.pg.part && s.epochs[h.name] == s.reg.view.NextMaster.Epoch {
+	if c, bad := s.lacks(h.pg); bad && !h.pg.part && s.epochs[h.name] == s.reg.view.Elected.Epoch {
 		s.violate("a commit is lost: %s opens in epoch %d and lacks acknowledged commit %d", h.name, s.epochs[h.name], c.id)
 	}
 }
@@ -222,7 +222,7 @@ func (s *simulation) converged() string {
 	active := s.hosts[l.Node]
 	want := cluster.Desired(v.SyncMode(), len(v.Managers()), v.Managers())
 	switch {
-	case !l.Held || !l.Ready || l.Epoch != v.NextMaster.Epoch:
+	case !l.Held || !l.Ready || l.Epoch != v.Elected.Epoch:
 		return "nobody holds the lock and is ready"
 	case active.handler == nil || active.handler.Mode() != cluster.MajorityMode || !active.pg.gate || !active.pg.primary:
 		return l.Node + " is not active"

@@ -154,7 +154,7 @@ func (s *simulation) nemesis() {
 		s.mu.Lock()
 		lasts := d.between(20*ms, []time.Duration{200 * ms, time.Second, 4 * time.Second, 7 * time.Second}[d.below(4)])
 		f, on := pick(d), s.hosts[s.names[d.below(len(s.names))]]
-		if active := s.hosts[s.reg.view.NextMaster.Node]; d.chance(0.4) && active != nil {
+		if active := s.hosts[s.reg.view.Elected.Node]; d.chance(0.4) && active != nil {
 			on = active
 		}
 		if f.name == "parted" || f.name == "clients are idle" || f.name == "leader unit does not stop" {

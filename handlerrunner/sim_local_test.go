@@ -83,9 +83,9 @@ func (g simPG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	return err
 }
 
-func (g simPG) Gate(ctx context.Context, open bool) error {
+func (g simPG) AllowClients(ctx context.Context, open bool) error {
 	_, err := call(ctx, g, "Gate", 1*ms, 10*ms, func(ctx context.Context) (bool, error) {
-		err := g.fakePG.Gate(ctx, open)
+		err := g.fakePG.AllowClients(ctx, open)
 		g.p.s.opened(g.p.host)
 		return true, err
 	})
@@ -114,7 +114,7 @@ func (g simPG) Follow(ctx context.Context, up cluster.Upstream) error {
 	return err
 }
 
-func (g simPG) Slots(ctx context.Context, t cluster.Tenure, nodes []string) error {
+func (g simPG) Slots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	_, err := call(ctx, g, "Slots", 1*ms, 10*ms, func(ctx context.Context) (bool, error) { return true, g.fakePG.Slots(ctx, t, nodes) })
 	return err
 }

@@ -174,7 +174,7 @@ func (s *simulation) handOverWithOtherLibc(*dice) {
 func (s *simulation) lastElected() *host {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.hosts[s.reg.view.NextMaster.Node]
+	return s.hosts[s.reg.view.Elected.Node]
 }
 
 // handOverWithHangingUnit expects that a leader unit cannot hold up a hand-over for ever.

@@ -117,9 +117,9 @@ func (n simPeers) Detach(ctx context.Context, node cluster.Node, epoch cluster.E
 	})
 }
 
-func (n simPeers) Lend(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.Loan, error) {
-	return ask(ctx, n.p, node.Name, "Lend", func(ctx context.Context, h *Handler) (cluster.Loan, error) {
-		loan, err := h.Lend(ctx, n.p.name, epoch)
+func (n simPeers) OfferWAL(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.WALOffer, error) {
+	return ask(ctx, n.p, node.Name, "Lend", func(ctx context.Context, h *Handler) (cluster.WALOffer, error) {
+		loan, err := h.OfferWAL(ctx, n.p.name, epoch)
 		if err == nil {
 			n.p.s.mu.Lock()
 			n.p.s.count("loans")
@@ -129,9 +129,9 @@ func (n simPeers) Lend(ctx context.Context, node cluster.Node, epoch cluster.Epo
 	})
 }
 
-func (n simPeers) Vouch(ctx context.Context, node cluster.Node, active string, epoch cluster.Epoch) (bool, error) {
+func (n simPeers) ConfirmActive(ctx context.Context, node cluster.Node, active string, epoch cluster.Epoch) (bool, error) {
 	return ask(ctx, n.p, node.Name, "Vouch", func(ctx context.Context, h *Handler) (bool, error) {
-		return h.Vouch(ctx, active, epoch)
+		return h.ConfirmActive(ctx, active, epoch)
 	})
 }
 
@@ -227,9 +227,9 @@ func (c *simStore) wait(ctx context.Context, d *dice, changed chan struct{}, fai
 	}
 }
 
-func (c *simStore) SetNextMaster(ctx context.Context, seen cluster.View, a cluster.Assignment) (bool, error) {
+func (c *simStore) SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (bool, error) {
 	return consult(ctx, c.p, "SetNextMaster", func() (bool, error) {
-		ok, err := c.inner().SetNextMaster(c.p.s.ctx, seen, a)
+		ok, err := c.inner().SetElected(c.p.s.ctx, seen, a)
 		if ok {
 			c.p.s.named(seen.Leader)
 		}
@@ -257,11 +257,11 @@ func (l *simLocks) Acquire(ctx context.Context, value cluster.Leader, ttl time.D
 	})
 }
 
-func (l *simLocks) Fit(ctx context.Context) error {
+func (l *simLocks) CheckHealth(ctx context.Context) error {
 	if _, err := l.p.pass(ctx, "Fit", 20*time.Microsecond, 200*time.Microsecond); err != nil {
 		return err
 	}
-	return (&fakeLocks{l.p.host}).Fit(ctx)
+	return (&fakeLocks{l.p.host}).CheckHealth(ctx)
 }
 
 func (l *simLocks) Adopt(ctx context.Context, epoch cluster.Epoch) (Lease, error) {

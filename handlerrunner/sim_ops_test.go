@@ -52,7 +52,7 @@ func (s *simulation) setOption(h *host, d *dice) func() {
 // remove is an operator who takes a standby out of the cluster, once.
 func (s *simulation) remove(h *host) {
 	v := s.reg.view
-	if len(v.Nodes) < 3 || len(v.Removed) > 0 || slices.Contains([]string{v.NextMaster.Node, v.Leader.Node, v.Sync.Leader}, h.name) {
+	if len(v.Nodes) < 3 || len(v.Removed) > 0 || slices.Contains([]string{v.Elected.Node, v.Leader.Node, v.Sync.Leader}, h.name) {
 		return
 	}
 	s.removeMember(h.name)
@@ -72,7 +72,7 @@ func (s *simulation) addOne() {
 	}
 	name := string(rune('a' + len(s.names)))
 	h := s.newHost(name)
-	h.pg.take(s.hosts[l.Node].pg, l.Epoch.Tenure())
+	h.pg.take(s.hosts[l.Node].pg, l.Epoch.FencingToken())
 	s.bootLocked(h)
 	s.reg.touch()
 }
@@ -109,7 +109,7 @@ func (s *simulation) shutDown(h *host) func() {
 		time.Sleep(time.Nanosecond) // after the call that an ambush has interrupted
 		ctx, cancel := context.WithTimeout(s.ctx, 20*time.Second)
 		defer cancel()
-		handler.Retire(ctx, true)
+		handler.PrepareShutdown(ctx, true)
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if !stays && !p.gone {
@@ -122,6 +122,6 @@ func (s *simulation) shutDown(h *host) func() {
 			s.powerOn(h)
 			return
 		}
-		s.running.Go(func() { handler.Retire(s.ctx, false) })
+		s.running.Go(func() { handler.PrepareShutdown(s.ctx, false) })
 	}
 }

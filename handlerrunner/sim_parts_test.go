@@ -358,7 +358,7 @@ func TestWhatIsAcknowledgedAfterAHeal(t *testing.T) {
 			active.wal, standby.wal, winner.wal = []int{0, 1, 3}, []int{0, 1, 3}, c.wal
 			active.quorum = cluster.Quorum{K: 1, Members: []string{"b"}}
 			s.promised = []commit{{id: 1, end: 2}}
-			s.reg.view.NextMaster = cluster.Assignment{Node: "c", Epoch: 2, By: "b"}
+			s.reg.view.Elected = cluster.Assignment{Node: "c", Epoch: 2, By: "b"}
 			s.named(cluster.Leader{Node: "a", Epoch: 1})
 			if s.failed() != "" {
 				t.Fatalf("nothing is lost yet, and %s", s.failed())

@@ -43,7 +43,7 @@ func (s *simulation) bootLocked(h *host) {
 	handler, err := New(Options{
 		Node: h.name, Version: "simulation", State: p.state, Known: p.state + known,
 		Store: &simStore{p}, Locks: &simLocks{p}, Postgres: simPG{h.pg, p}, Replication: simPG{h.pg, p}, Directory: simPG{h.pg, p},
-		Units: simUnits{h.units, p}, Peers: simPeers{p}, Parts: simPeers{p}, Journal: simJournal{p},
+		Units: simUnits{h.units, p}, Peers: simPeers{p}, MinorityPeers: simPeers{p}, Journal: simJournal{p},
 		Divergence: simDivergence{&fakeDivergence{h}, p}, Storage: p.storage,
 		Verdict: p.verdict, Files: p.files, WaitFiles: filesArrive,
 		Checkpoint: simPG{h.pg, p}.checkpoint,

@@ -14,8 +14,8 @@ type simDivergence struct {
 }
 
 var (
-	_ Divergence = simDivergence{}
-	_ Parts      = simPeers{}
+	_ Divergence    = simDivergence{}
+	_ MinorityPeers = simPeers{}
 )
 
 func (d simDivergence) LastCommit(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
@@ -73,8 +73,8 @@ func (d simDivergence) Export(ctx context.Context, epoch cluster.Epoch, fork clu
 	return err
 }
 
-func (s simPeers) Rally(ctx context.Context, node cluster.Node) (cluster.Answer, error) {
-	return ask(ctx, s.p, node.Name, "Rally", func(ctx context.Context, h *Handler) (cluster.Answer, error) { return h.Rally(ctx) })
+func (s simPeers) MinorityVote(ctx context.Context, node cluster.Node) (cluster.Answer, error) {
+	return ask(ctx, s.p, node.Name, "Rally", func(ctx context.Context, h *Handler) (cluster.Answer, error) { return h.MinorityVote(ctx) })
 }
 
 func (s simPeers) Claim(ctx context.Context, node cluster.Node, a cluster.Answer) error {

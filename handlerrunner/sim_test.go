@@ -151,10 +151,10 @@ func (s *simulation) newHost(name string) *host {
 func (s *simulation) play() {
 	d := diceOf(s.seed, "begin", 0)
 	s.draw(d)
-	s.reg.view.NextMaster, s.reg.view.NextMasterIndex = cluster.Assignment{
+	s.reg.view.Elected, s.reg.view.ElectedIndex = cluster.Assignment{
 		Node: "a", Epoch: 1, Reason: "the cluster is started on it", Past: cluster.History{{Timeline: 1, LSN: s.hosts["a"].pg.lsn()}},
 	}, 1
-	s.naming.Assignment = s.reg.view.NextMaster
+	s.naming.Assignment = s.reg.view.Elected
 	s.reg.touch()
 	for _, name := range s.names {
 		s.boot(s.hosts[name])

@@ -38,7 +38,7 @@ type savedState struct {
 	Rebuilt bool `json:"rebuilt,omitempty"`
 
 	// Minority is the minority partition whose WAL this node has, until the partition is healed.
-	Minority *cluster.Side `json:"minority,omitempty"`
+	Minority *cluster.Partition `json:"minority,omitempty"`
 	// MinorityLost is true once the cluster has decided against that minority's database.
 	MinorityLost bool `json:"minority_lost,omitempty"`
 	// MinorityTimeline is the last timeline that this node made for a minority.
@@ -52,7 +52,7 @@ func (s savedState) ledMinority(node string) bool {
 
 // undecidedMinority returns the minority that node serves or has served, until the cluster has
 // decided which database it keeps. Otherwise it returns nil.
-func (s savedState) undecidedMinority(node string) *cluster.Side {
+func (s savedState) undecidedMinority(node string) *cluster.Partition {
 	if !s.ledMinority(node) || s.MinorityLost {
 		return nil
 	}
@@ -63,7 +63,7 @@ func (s savedState) undecidedMinority(node string) *cluster.Side {
 const maxTimelines = 16
 
 // origins lists promotions, oldest first.
-type origins []cluster.Line
+type origins []cluster.Origin
 
 // upTo returns the promotions that WAL on timeline tl contains.
 func (o origins) upTo(tl cluster.Timeline) (found origins) {
@@ -91,7 +91,7 @@ func (o origins) collide(active cluster.Leader, tl cluster.Timeline) bool {
 		return false
 	}
 	last := own[len(own)-1]
-	return last.Epoch < active.Epoch && !slices.Contains(active.Lines, last)
+	return last.Epoch < active.Epoch && !slices.Contains(active.Origins, last)
 }
 
 // mayCollide is collide for a data directory whose timeline is unknown.
@@ -209,7 +209,7 @@ func (s *stateStore) applyView(v cluster.View) {
 	now, active := s.get(), v.Leader
 	// An election fails once the leader key has changed. Its promise is then void, and would only
 	// keep this node from following the active node.
-	if active.Held && active.Epoch == v.NextMaster.Epoch && now.Promise > active.Epoch && v.LeaderIndex > now.PromiseIndex {
+	if active.Held && active.Epoch == v.Elected.Epoch && now.Promise > active.Epoch && v.LeaderIndex > now.PromiseIndex {
 		s.log.Info("promise is void: its election cannot succeed", "promised", now.Promise, "epoch", active.Epoch)
 		_ = s.update(func(n *nodeState) { n.Promise = active.Epoch })
 	}
@@ -247,7 +247,7 @@ func (s *stateStore) recordOpened(tl cluster.Timeline) error {
 
 // setMinority saves whose WAL this node takes: a minority's, or with nil the cluster's. The caller
 // holds changing.
-func (s *stateStore) setMinority(m *cluster.Side) error {
+func (s *stateStore) setMinority(m *cluster.Partition) error {
 	same := s.get().Minority == m
 	s.set(func(n *nodeState) { n.Minority, n.MinorityLost = m, false })
 	if same {

@@ -51,7 +51,7 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	s.lock.lease.bind(ctx)
 	db, others := s.db.cached(), s.otherManagers(o.View)
 	if !slices.Equal(others, s.slots) {
-		if err := s.Replication.Slots(ctx, o.LeaseEpoch.Tenure(), others); err != nil {
+		if err := s.Replication.Slots(ctx, o.LeaseEpoch.FencingToken(), others); err != nil {
 			return err
 		}
 		s.slots = others

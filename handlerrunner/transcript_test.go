@@ -128,5 +128,5 @@ func (w *world) standing() string {
 	if len(writers) > 0 {
 		writes = "writes on " + strings.Join(writers, ", ")
 	}
-	return fmt.Sprintf("%s; epoch %d; %s", strings.Join(parts, ", "), w.reg.view.NextMaster.Epoch, writes)
+	return fmt.Sprintf("%s; epoch %d; %s", strings.Join(parts, ", "), w.reg.view.Elected.Epoch, writes)
 }

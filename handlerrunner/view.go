@@ -56,7 +56,7 @@ func (c *viewCache) set(v cluster.View, ok bool) (before, after cluster.View) {
 	s := &c.latest
 	before = s.View
 	// A removed node may read its tombstone, but no epoch.
-	if _, removed := v.Removed[c.Node]; ok && (!removed || v.NextMaster.Epoch > 0) {
+	if _, removed := v.Removed[c.Node]; ok && (!removed || v.Elected.Epoch > 0) {
 		err := v.CheckNotOlder(before)
 		if s.Restored = err != nil; s.Restored {
 			c.Log.Error("ignoring the state in Consul", "error", err)
@@ -64,7 +64,7 @@ func (c *viewCache) set(v cluster.View, ok bool) (before, after cluster.View) {
 		}
 	}
 	if ok {
-		if s.ChangedAt.IsZero() || v.NextMaster.Epoch != before.NextMaster.Epoch || v.Leader.Held != before.Leader.Held {
+		if s.ChangedAt.IsZero() || v.Elected.Epoch != before.Elected.Epoch || v.Leader.Held != before.Leader.Held {
 			s.ChangedAt = time.Now()
 		}
 		s.View = v
@@ -82,7 +82,7 @@ func (c *viewCache) set(v cluster.View, ok bool) (before, after cluster.View) {
 // save writes the view to disk if it differs in something that a start without Consul needs.
 func (c *viewCache) save(before, v cluster.View) {
 	if reflect.DeepEqual(before.Nodes, v.Nodes) && reflect.DeepEqual(before.Info, v.Info) &&
-		before.NextMasterIndex == v.NextMasterIndex && before.SyncIndex == v.SyncIndex &&
+		before.ElectedIndex == v.ElectedIndex && before.SyncIndex == v.SyncIndex &&
 		len(before.Removed) == len(v.Removed) {
 		return
 	}

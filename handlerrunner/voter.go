@@ -29,7 +29,7 @@ func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, lead
 	valid, held := v.lease.valid(time.Now())
 	view, state := v.view.status(), v.state.get()
 	minority := state.undecidedMinority(v.Node)
-	notFinal := cluster.Answer{Node: v.Node, Side: minority, Serving: true}
+	notFinal := cluster.Answer{Node: v.Node, Partition: minority, Serving: true}
 	switch confirmed, followed := v.failsafe.confirmedNode(), v.db.followedEpoch(); {
 	case minority != nil && (valid || state.servesMinority()):
 		return notFinal, nil
@@ -61,13 +61,13 @@ func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, lead
 // changing, and has saved the promise.
 func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (cluster.Answer, error) {
 	db, state := v.db.cached(), v.state.get()
-	a := cluster.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Seen: db.Seen, Side: state.Minority}
+	a := cluster.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Seen: db.Seen, Partition: state.Minority}
 	a.Files, a.Lacks = v.Files().ForElection()
 	at, err := v.Replication.Detach(ctx)
 	if err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
-	a.Position, a.Line = at, state.Origins.epochOf(at.Timeline)
+	a.Position, a.Origin = at, state.Origins.epochOf(at.Timeline)
 	if a.History, err = v.Replication.History(ctx, at.Timeline); err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
@@ -99,17 +99,17 @@ func (v *voter) answerAfterShutdown(ctx context.Context, epoch cluster.Epoch, le
 }
 
 // offerWAL implements Handler.Lend.
-func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.Loan, error) {
+func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error) {
 	v.state.changing.Lock()
 	defer v.state.changing.Unlock()
 	view, db, state := v.view.get(), v.db.cached(), v.state.get()
 	if v.Kind == cluster.Runner || state.Promise != epoch || state.Minority != nil ||
 		view.Leader.Epoch >= epoch || v.db.followedEpoch() != 0 {
-		return cluster.Loan{}, fmt.Errorf("%s does not stand still for epoch %d", v.Node, epoch)
+		return cluster.WALOffer{}, fmt.Errorf("%s does not stand still for epoch %d", v.Node, epoch)
 	}
-	token := cluster.LoanTenure(epoch)
+	token := cluster.CatchUpToken(epoch)
 	if err := v.Replication.Slots(ctx, token, []string{to}); err != nil {
-		return cluster.Loan{}, fmt.Errorf("lend WAL to %s: %w", to, err)
+		return cluster.WALOffer{}, fmt.Errorf("lend WAL to %s: %w", to, err)
 	}
-	return cluster.Loan{Tenure: token, Lines: state.Origins.upTo(db.Position.Timeline)}, nil
+	return cluster.WALOffer{FencingToken: token, Origins: state.Origins.upTo(db.Position.Timeline)}, nil
 }

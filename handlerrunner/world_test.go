@@ -226,9 +226,9 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 	}
 	w.hosts[name] = h
 	w.reg.view.Nodes[name] = cluster.Node{Name: name, Kind: kind, Address: name}
-	if w.reg.view.NextMaster.Node == "" {
-		w.reg.view.NextMaster = cluster.Assignment{Node: name, Epoch: 1, Reason: "the cluster is started on it"}
-		w.reg.view.NextMasterIndex = w.reg.index + 1
+	if w.reg.view.Elected.Node == "" {
+		w.reg.view.Elected = cluster.Assignment{Node: name, Epoch: 1, Reason: "the cluster is started on it"}
+		w.reg.view.ElectedIndex = w.reg.index + 1
 	}
 	w.reg.touch()
 	return h
@@ -241,7 +241,7 @@ func (h *host) start() {
 		Node: h.name, Kind: h.kind, Version: "story", State: filepath.Join(h.w.dir, h.name+".json"),
 		Store: &fakeStore{h}, Locks: &fakeLocks{h}, Postgres: h.pg, Replication: h.pg, Directory: h.pg, Units: h.units,
 		Known: filepath.Join(h.w.dir, h.name+".view.json"),
-		Peers: &fakePeers{h}, Parts: &fakePeers{h}, Divergence: &fakeDivergence{h}, Journal: &fakeJournal{h},
+		Peers: &fakePeers{h}, MinorityPeers: &fakePeers{h}, Divergence: &fakeDivergence{h}, Journal: &fakeJournal{h},
 		Verdict:    h.report,
 		WaitFiles:  filesArrive,
 		Files:      func() cluster.FilesReport { return cluster.FilesReport{Complete: cluster.Yes} },

@@ -58,23 +58,23 @@ type Attempt struct {
 
 // Change is one change of active.
 type Change struct {
-	Epoch    cluster.Epoch    `json:"epoch"`            // given to Winner
-	From     string           `json:"from,omitempty"`   // active before; empty: nobody
-	Winner   string           `json:"winner,omitempty"` // empty: nobody has become writable yet
-	Asked    bool             `json:"handed_over"`      // From held the election itself
-	Why      string           `json:"why"`              // why From is active no more
-	Seen     []Sighting       `json:"seen,omitempty"`
-	By       string           `json:"by,omitempty"` // who held the election
-	Reason   string           `json:"reason,omitempty"`
-	Answers  []cluster.Answer `json:"answers,omitempty"` // by name
-	Passed   []cluster.Passed `json:"passed,omitempty"`
-	Silent   []cluster.Passed `json:"silent,omitempty"` // who gave no answer, and why
-	Attempts []Attempt        `json:"attempts,omitempty"`
-	Steps    []Step           `json:"steps"`
-	Start    cluster.Position `json:"start,omitzero"`  // where the new timeline began
-	Quorum   cluster.Quorum   `json:"quorum,omitzero"` // who confirms commits from then on
-	Returns  []Return         `json:"returns,omitempty"`
-	OutageMs int64            `json:"outage_ms"` // from the first sign until Writable; a client may have waited before the first sign
+	Epoch    cluster.Epoch      `json:"epoch"`            // given to Winner
+	From     string             `json:"from,omitempty"`   // active before; empty: nobody
+	Winner   string             `json:"winner,omitempty"` // empty: nobody has become writable yet
+	Asked    bool               `json:"handed_over"`      // From held the election itself
+	Why      string             `json:"why"`              // why From is active no more
+	Seen     []Sighting         `json:"seen,omitempty"`
+	By       string             `json:"by,omitempty"` // who held the election
+	Reason   string             `json:"reason,omitempty"`
+	Answers  []cluster.Answer   `json:"answers,omitempty"` // by name
+	Rejected []cluster.Rejected `json:"rejected,omitempty"`
+	Silent   []cluster.Rejected `json:"silent,omitempty"` // who gave no answer, and why
+	Attempts []Attempt          `json:"attempts,omitempty"`
+	Steps    []Step             `json:"steps"`
+	Start    cluster.Position   `json:"start,omitzero"`  // where the new timeline began
+	Quorum   cluster.Quorum     `json:"quorum,omitzero"` // who confirms commits from then on
+	Returns  []Return           `json:"returns,omitempty"`
+	OutageMs int64              `json:"outage_ms"` // from the first sign until Writable; a client may have waited before the first sign
 }
 
 // At returns when a step was done first; false where it was not.
@@ -92,7 +92,7 @@ func (c Change) Fate(node string) string {
 	if node == c.Winner {
 		return "elected"
 	}
-	for _, p := range c.Passed {
+	for _, p := range c.Rejected {
 		if p.Node == node {
 			return p.Reason
 		}
@@ -245,7 +245,7 @@ func (r *reader) election(e cluster.Event) error {
 		r.Attempts = append(r.Attempts, Attempt{e.Epoch, d.Winner, because(e.Message)})
 		return nil
 	}
-	r.By, r.Reason, r.Answers, r.Passed, r.Silent = e.Node, because(e.Message), d.Answers, d.Passed, d.Silent
+	r.By, r.Reason, r.Answers, r.Rejected, r.Silent = e.Node, because(e.Message), d.Answers, d.Rejected, d.Silent
 	slices.SortFunc(r.Answers, func(a, b cluster.Answer) int { return strings.Compare(a.Node, b.Node) })
 	r.step(Elected, e)
 	return nil
@@ -285,7 +285,7 @@ func (r *reader) sign(e cluster.Event) error {
 		if e.Epoch == r.before {
 			r.forget()
 		}
-	case cluster.EventHeal, cluster.EventVerdict, cluster.EventMinority, cluster.EventBorrowed:
+	case cluster.EventHeal, cluster.EventVerdict, cluster.EventMinority, cluster.EventCatchUp:
 		r.Seen = append(r.Seen, Sighting{e.Node, e.At, e.Message})
 	}
 	return nil
@@ -369,7 +369,7 @@ func (r *reader) step(name string, e cluster.Event) {
 }
 
 func (r *reader) finish() {
-	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || slices.ContainsFunc(r.Passed, func(p cluster.Passed) bool { return p.Node == r.From }))
+	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || slices.ContainsFunc(r.Rejected, func(p cluster.Rejected) bool { return p.Node == r.From }))
 	switch {
 	case r.Asked:
 		r.Why = cmp.Or(r.handOver.Why, r.From+" handed over")

@@ -91,7 +91,7 @@ func TestPostgresKilled(t *testing.T) {
 		t.Errorf("seen: %+v", c.Seen)
 	}
 	if len(c.Answers) != 2 || c.Fate("node2") != "elected" || !strings.Contains(c.Fate("node3"), "node2 comes first") {
-		t.Errorf("answers: %+v, %+v", c.Answers, c.Passed)
+		t.Errorf("answers: %+v, %+v", c.Answers, c.Rejected)
 	}
 	if len(c.Silent) != 1 || c.Silent[0].Node != "node1" || !strings.Contains(c.Silent[0].Reason, "holds the lease") {
 		t.Errorf("silent: %+v", c.Silent)
@@ -188,12 +188,12 @@ func TestEarlierTroubleIsForgotten(t *testing.T) {
 // says so, and that alone is no change.
 func TestBorrowedWALIsSeen(t *testing.T) {
 	lost := time.Date(2026, 1, 1, 12, 0, 5, 0, time.UTC)
-	events := append(reign(), event(5, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "a is gone", Seen: lost}), event(6, "c", 2, cluster.EventBorrowed, nil))
+	events := append(reign(), event(5, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "a is gone", Seen: lost}), event(6, "c", 2, cluster.EventCatchUp, nil))
 	if list := changes(t, events); len(list) != 1 || len(list[0].Seen) != 0 {
 		t.Errorf("nobody was elected: %+v", list)
 	}
 	c := to(t, changes(t, append(events, elected(8, "b", "c", 2), event(9, "c", 2, cluster.EventWritable, cluster.Quorum{}),
-		event(10, "d", 2, cluster.EventBorrowed, nil))), 2)
+		event(10, "d", 2, cluster.EventCatchUp, nil))), 2)
 	if want := []Sighting{{"b", lost, "a is gone"}, {"c", lost.Add(time.Second), "c borrowed"}}; !slices.Equal(c.Seen, want) {
 		t.Errorf("seen: %+v, want %+v", c.Seen, want)
 	}

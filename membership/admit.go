@@ -118,7 +118,7 @@ func secretsOf(r api.JoinRequest) registry.Secrets {
 // that fails.
 func (a Admitter) tell(ctx context.Context, view cluster.View, n cluster.Node) {
 	_, err := a.Registry.AppendEvent(ctx, cluster.Event{
-		At: time.Now(), Node: n.Name, Epoch: view.NextMaster.Epoch, Kind: cluster.EventJoined,
+		At: time.Now(), Node: n.Name, Epoch: view.Elected.Epoch, Kind: cluster.EventJoined,
 		Message: n.Name + " (" + n.Address + ") is let in as a " + string(n.Kind),
 	})
 	if err != nil {
@@ -150,7 +150,7 @@ func (a Admitter) fits(view cluster.View, n cluster.Node) error {
 		return api.Errorf(http.StatusConflict, api.CodeIncompatible,
 			"the cluster runs understudy %s, this host %s; install the same version", a.Version, n.Version)
 	}
-	active := view.Nodes[view.NextMaster.Node]
+	active := view.Nodes[view.Elected.Node]
 	if n.Kind == cluster.Manager && n.PostgresVer != active.PostgresVer {
 		return api.Errorf(http.StatusConflict, api.CodeIncompatible,
 			"the cluster runs PostgreSQL %d, this host %d; install the same major version", active.PostgresVer, n.PostgresVer)

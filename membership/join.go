@@ -82,7 +82,7 @@ func (j *joining) steps() []step {
 			{"ask to be let in", j.admission},
 			consul,
 			daemons,
-			reach("take up the work of a runner", func(r cluster.Report) bool { return r.State == cluster.Executing }),
+			reach("take up the work of a runner", func(r cluster.Report) bool { return r.State == cluster.RunnerState }),
 		}
 	}
 	return []step{

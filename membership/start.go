@@ -166,10 +166,10 @@ func (s starting) record(ctx context.Context, o cluster.Options) error {
 	if err := reg.AddNode(ctx, s.h.Record.Node); err != nil {
 		return err
 	}
-	if view.NextMaster.Epoch > 0 {
+	if view.Elected.Epoch > 0 {
 		return nil
 	}
 	first := cluster.Assignment{Node: s.h.Record.Node.Name, Epoch: 1, Reason: "the cluster is started on it", By: "cluster start", At: time.Now().UTC()}
-	_, err = reg.SetNextMaster(ctx, view, first)
+	_, err = reg.SetElected(ctx, view, first)
 	return err
 }

@@ -139,7 +139,7 @@ func (h *Host) SocketDir() string { return filepath.Join(h.Layout.Run, "postgres
 
 // Upstream is a member as PostgreSQL connects to it.
 func (h *Host) Upstream(n cluster.Upstream) pgrepl.Upstream {
-	return pgrepl.Upstream{Name: n.Name, Address: n.Address, Port: n.Ports.Postgres, Tenure: n.Tenure, SystemID: h.Record.Info.SystemID}
+	return pgrepl.Upstream{Name: n.Name, Address: n.Address, Port: n.Ports.Postgres, FencingToken: n.FencingToken, SystemID: h.Record.Info.SystemID}
 }
 
 // Units starts, stops and observes the units of the host.

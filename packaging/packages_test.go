@@ -15,8 +15,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/lab"
 	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/test/lab"
 )
 
 // The packages are made as an operator makes them, and judged by Debian's own
@@ -195,7 +195,7 @@ func (h *host) upgrade(deb string) {
 			h.t.Errorf("%s: process %s before the upgrade, %s after it", unit, before[unit], after[unit])
 		}
 	}
-	h.await(`understudy cluster nodes get alpha --json | grep --quiet '"state": *"leader"'`)
+	h.await(`understudy cluster nodes get alpha --json | grep --quiet '"state": *"active"'`)
 	var status struct {
 		Active string
 		Epoch  int

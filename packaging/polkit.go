@@ -25,7 +25,7 @@ func PolkitRule(units []string) (string, error) {
 	return fmt.Sprintf(rule, text), nil
 }
 
-const rule = `// Written by "understudy permit" whenever handler-runner starts; changes are lost.
+const rule = `// Written by "understudy install-permissions" whenever handler-runner starts; changes are lost.
 // The units are those of understudy.yaml.
 polkit.addRule(function(action, subject) {
   if (action.id !== "org.freedesktop.systemd1.manage-units" || subject.user !== "understudy")

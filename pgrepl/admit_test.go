@@ -30,7 +30,7 @@ func TestGate(t *testing.T) {
 		defer c.Close(ctx)
 		clients = append(clients, c)
 	}
-	if o := a.Observe(ctx); o.Clients != 5 || o.Gate != cluster.Yes {
+	if o := a.Observe(ctx); o.Clients != 5 || o.AllowClients != cluster.Yes {
 		t.Errorf("open: %+v", o)
 	}
 	busy := make(chan error, 1)
@@ -38,7 +38,7 @@ func TestGate(t *testing.T) {
 		_, err := clients[0].Exec(ctx, "select pg_sleep(60)")
 		busy <- err
 	}()
-	must(t, a.Gate(ctx, false))
+	must(t, a.AllowClients(ctx, false))
 	if err := <-busy; err == nil {
 		t.Error("a busy session outlived the gate")
 	}
@@ -51,13 +51,13 @@ func TestGate(t *testing.T) {
 		t.Errorf("connecting through a closed gate: %v", err)
 	}
 	o := a.Observe(ctx)
-	if o.Clients != 0 || o.Gate != cluster.No || o.Primary != cluster.Yes || len(o.Replicas) != 1 {
+	if o.Clients != 0 || o.AllowClients != cluster.No || o.Primary != cluster.Yes || len(o.Replicas) != 1 {
 		t.Errorf("closed: %+v", o)
 	}
 	if !b.Observe(ctx).Streaming() {
 		t.Error("the standby was cut off")
 	}
-	must(t, a.Gate(ctx, true))
+	must(t, a.AllowClients(ctx, true))
 	a.sql(t, "insert into notes values (1)")
 }
 
@@ -100,7 +100,7 @@ func TestOnlyManagersReplicate(t *testing.T) {
 	refused("node-c", "postgres")
 	await(t, "the session of node-c ends", func() bool { return c.Ping(ctx) != nil })
 	must(t, b.Ping(ctx))
-	must(t, a.Gate(ctx, false)) // writes the rules again
+	must(t, a.AllowClients(ctx, false)) // writes the rules again
 	refused("node-c", "postgres")
 }
 
@@ -253,7 +253,7 @@ func TestSlots(t *testing.T) {
 	}
 	await(t, "b gets nothing of a tenure that it does not follow", func() bool { return b.Observe(ctx).Receiver == "" })
 	up := a.upstream()
-	up.Tenure = "2"
+	up.FencingToken = "2"
 	must(t, b.Follow(ctx, up))
 	await(t, "b streams again", func() bool { return b.Observe(ctx).Streaming() })
 	must(t, a.EnsureSlots(ctx, "", nil))
@@ -313,11 +313,11 @@ func TestDrill(t *testing.T) {
 	if _, err := c.Exec(ctx, "insert into public.notes values (1)"); err == nil || !strings.Contains(err.Error(), "42501") {
 		t.Errorf("the writer may write elsewhere: %v", err)
 	}
-	must(t, a.Gate(ctx, false))
+	must(t, a.AllowClients(ctx, false))
 	if _, err := connect("node-b"); err == nil || !strings.Contains(err.Error(), "28000") {
 		t.Errorf("the gate is closed, and the writer comes in: %v", err)
 	}
-	must(t, a.Gate(ctx, true))
+	must(t, a.AllowClients(ctx, true))
 	again, err := connect("node-b")
 	must(t, err)
 	defer again.Close(ctx)

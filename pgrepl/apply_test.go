@@ -161,7 +161,7 @@ func TestStraddlingTransaction(t *testing.T) {
 	if !sum.Complete || len(changes) != 1 || words(changes[0]) != "update notes n=1 |  | n=1,body=late" {
 		t.Errorf("%v of %+v", changes, sum)
 	}
-	must(t, b.Gate(ctx, true))
+	must(t, b.AllowClients(ctx, true))
 	if r := b.apply(t, sum, dir, true); r.Applied != 1 || len(r.Conflicts) != 0 {
 		t.Errorf("%+v", r)
 	}

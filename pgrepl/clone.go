@@ -80,7 +80,7 @@ const copyApp = "understudy clone"
 func (s *Server) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
 	progress(fmt.Sprintf("copying %s from %s", bytes(src.size), from))
 	argv := []string{s.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + s.conninfo(from, setting{"application_name", copyApp}),
-		"--wal-method=stream", "--slot=" + SlotName(from.Tenure, s.NodeName), "--checkpoint=fast", "--progress", "--no-password"}
+		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, s.NodeName), "--checkpoint=fast", "--progress", "--no-password"}
 	_, err := s.run.Run(ctx, command.Op{
 		Label: "copy the database", Argv: argv,
 		Env:  []string{"PGOPTIONS=-c statement_timeout=0 -c wal_sender_timeout=60s"},

@@ -277,7 +277,7 @@ func TestRewindOfDivergedPrimary(t *testing.T) {
 	must(t, b.SetQuorum(ctx, cluster.Quorum{}))
 	_, err = b.Promote(ctx)
 	must(t, err)
-	must(t, b.Gate(ctx, true))
+	must(t, b.AllowClients(ctx, true))
 	b.sql(t, "insert into notes values (1001)")
 	b.sql(t, "alter role understudy_replica set statement_timeout = '1ms'") // what holds for a role holds not for a rewind
 	a.Kill(t)
@@ -326,7 +326,7 @@ func TestRewindArchivesFirst(t *testing.T) {
 			must(t, b.SetQuorum(ctx, cluster.Quorum{}))
 			_, err = b.Promote(ctx)
 			must(t, err)
-			must(t, b.Gate(ctx, true))
+			must(t, b.AllowClients(ctx, true))
 			a.sql(t, "update notes set n = -n")
 			a.Kill(t)
 			finished, err := os.ReadFile(filepath.Join(a.Instance.DataDir, "pg_wal", segment))

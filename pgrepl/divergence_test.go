@@ -123,7 +123,7 @@ func TestExport(t *testing.T) {
 		end  func(t *testing.T, n *node)
 	}{
 		{"killed", func(t *testing.T, n *node) { n.Kill(t) }},
-		{"running behind a closed gate", func(t *testing.T, n *node) { must(t, n.Gate(ctxOf(t), false)) }},
+		{"running behind a closed gate", func(t *testing.T, n *node) { must(t, n.AllowClients(ctxOf(t), false)) }},
 		{"came back as a standby", func(t *testing.T, n *node) { n.Kill(t); n.boot(t); n.Stop(t) }},
 		{"came back as a standby and crashed", func(t *testing.T, n *node) { n.Kill(t); n.boot(t); n.Kill(t) }},
 	} {
@@ -148,7 +148,7 @@ func TestExport(t *testing.T) {
 			}
 			must(t, a.Rewind(ctx, b.upstream(), nil))
 			a.boot(t)
-			must(t, a.Gate(ctx, true))
+			must(t, a.AllowClients(ctx, true))
 			a.awaitStreaming(t)
 			if got := a.query(t, "select count(*)::text from pg_replication_slots where slot_type = 'logical'"); got != "0" {
 				t.Errorf("%s logical slots left", got)
@@ -206,7 +206,7 @@ func TestExportWithoutSlot(t *testing.T) {
 	must(t, a.KeepDivergence(ctx)) // anew, too late for the first row
 	a.sql(t, "insert into keyed values (12)")
 	a.sql(t, "alter table keyed alter n type text") // writes the table anew, and no row of a user's
-	must(t, a.Gate(ctx, false))
+	must(t, a.AllowClients(ctx, false))
 	dir := filepath.Join(t.TempDir(), "divergence")
 	request := pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: dir}
 	if _, err := a.Export(ctx, request); !errors.Is(err, pgrepl.ErrRunning) {

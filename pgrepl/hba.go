@@ -59,12 +59,12 @@ func (s *Server) identText(managers []string, original string) string {
 	return b.String()
 }
 
-// Gate opens the server to clients or closes it, and takes over what the
+// AllowClients opens the server to clients or closes it, and takes over what the
 // operator changed in the original files since. Closed, only understudy's own
 // sessions and standbys are let in; it returns when no client session is left.
 // Without a server the rules are written for its next start and the error wraps
 // ErrNotRunning.
-func (s *Server) Gate(ctx context.Context, open bool) error {
+func (s *Server) AllowClients(ctx context.Context, open bool) error {
 	word := "close"
 	if open {
 		word = "open"

@@ -66,7 +66,7 @@ func configOf(i *pgtest.Instance, name string) pgrepl.Config {
 }
 
 func (n *node) upstream() pgrepl.Upstream {
-	return pgrepl.Upstream{Name: n.name, Address: n.Instance.Address, Port: n.Instance.Port, Tenure: "1"}
+	return pgrepl.Upstream{Name: n.name, Address: n.Instance.Address, Port: n.Instance.Port, FencingToken: "1"}
 }
 
 // boot starts the server as its unit would, with the guard.
@@ -96,7 +96,7 @@ func activate(t *testing.T, n *node) {
 	must(t, err)
 	must(t, n.Checkpoint(ctx))
 	must(t, n.MarkComplete(ctx))
-	must(t, n.Gate(ctx, true))
+	must(t, n.AllowClients(ctx, true))
 }
 
 // newPair makes a primary, node-a, and a standby that streams from it, node-b.
@@ -115,7 +115,7 @@ func newStandby(t *testing.T, ca *pgtest.CA, name, address string, up *node) *no
 	n := newNode(t, ca, name, address)
 	must(t, n.Clone(ctx, up.upstream(), nil))
 	n.boot(t)
-	must(t, n.Gate(ctx, true))
+	must(t, n.AllowClients(ctx, true))
 	n.awaitStreaming(t)
 	return n
 }

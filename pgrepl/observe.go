@@ -33,7 +33,7 @@ func (s *Server) Observe(ctx context.Context) Observation {
 		o.LowLimit = s.lowLimit(ctx)
 	}
 	if open, err := s.gateFile(); err == nil {
-		o.Gate = cluster.TriOf(open)
+		o.AllowClients = cluster.TriOf(open)
 	}
 	return o
 }

@@ -159,7 +159,7 @@ func TestPreparedTransactions(t *testing.T) {
 	a.sql(t, "create table orders (id int primary key)")
 	fork := a.Observe(ctx).Position
 	a.sql(t, "begin; insert into orders values (1); prepare transaction 'order-1'")
-	must(t, a.Gate(ctx, false))
+	must(t, a.AllowClients(ctx, false))
 	if err := a.KeepDivergence(ctx); err == nil || !strings.Contains(err.Error(), "prepared transaction") {
 		t.Errorf("a promotion must not wait for a slot: %v", err)
 	}

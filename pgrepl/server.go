@@ -112,16 +112,16 @@ type Server struct {
 
 // Upstream is a server to replicate from.
 type Upstream struct {
-	Name     string // node name
-	Address  string // IP; its certificate must be for it
-	Port     int
-	Tenure   cluster.Tenure // of the slot there to read through; never empty
-	SystemID string         // expected system identifier; empty: not checked
+	Name         string // node name
+	Address      string // IP; its certificate must be for it
+	Port         int
+	FencingToken cluster.FencingToken // of the slot there to read through; never empty
+	SystemID     string               // expected system identifier; empty: not checked
 }
 
 // SlotName is the replication slot that a node uses on its upstream, in a tenure of
 // that one.
-func SlotName(t cluster.Tenure, node string) string {
+func SlotName(t cluster.FencingToken, node string) string {
 	return slotPrefix + string(t) + "_" + strings.ReplaceAll(node, "-", "_")
 }
 
@@ -188,10 +188,10 @@ type Observation struct {
 	// message took that said so; nil while no receiver runs.
 	Ahead *time.Duration `json:"ahead,omitempty"`
 
-	Replicas []Replica       `json:"replicas,omitempty"` // connected standbys
-	Quorum   *cluster.Quorum `json:"quorum,omitempty"`   // whom commits wait for, in effect; nil: unknown
-	Clients  int             `json:"clients"`            // sessions that are not understudy's own
-	Gate     cluster.Tri     `json:"gate"`               // yes: the original rules of admission are in the file
+	Replicas     []Replica       `json:"replicas,omitempty"` // connected standbys
+	Quorum       *cluster.Quorum `json:"quorum,omitempty"`   // whom commits wait for, in effect; nil: unknown
+	Clients      int             `json:"clients"`            // sessions that are not understudy's own
+	AllowClients cluster.Tri     `json:"allow_clients"`      // yes: the original rules of admission are in the file
 }
 
 // Replica is a standby that is connected to the server.

@@ -319,7 +319,7 @@ func TestPrepareIsRepeated(t *testing.T) {
 	must(t, err)
 	defer again.Close()
 	must(t, again.Prepare(ctx))
-	if o := a.Observe(ctx); o.Gate != cluster.Yes || o.Quorum == nil || o.Quorum.K != 0 {
+	if o := a.Observe(ctx); o.AllowClients != cluster.Yes || o.Quorum == nil || o.Quorum.K != 0 {
 		t.Errorf("after the second Prepare: %+v", o)
 	}
 	await(t, "the new parameter counts", func() bool { return a.query(t, "show work_mem") == "5MB" })

@@ -15,7 +15,7 @@ import (
 // tenure of this one, with WAL reserved from now on, and makes anew one whose WAL
 // is gone. It ends whoever reads through another of understudy's slots, and drops
 // that. Slots of others are never touched.
-func (s *Server) EnsureSlots(ctx context.Context, t cluster.Tenure, nodes []string) error {
+func (s *Server) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	want := make([]string, len(nodes))
 	for i, n := range nodes {
 		want[i] = SlotName(t, n)

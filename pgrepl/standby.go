@@ -44,7 +44,7 @@ func (s *Server) follow(ctx context.Context, up Upstream) error {
 }
 
 func (s *Server) point(d *dynamic, up Upstream) {
-	d.conninfo, d.slot, d.standbys = s.conninfo(up), SlotName(up.Tenure, s.NodeName), standbyNames(lockedQuorum)
+	d.conninfo, d.slot, d.standbys = s.conninfo(up), SlotName(up.FencingToken, s.NodeName), standbyNames(lockedQuorum)
 }
 
 // Detach stops the standby from receiving WAL and returns its final position:

@@ -174,7 +174,7 @@ func TestHandOver(t *testing.T) {
 	began := time.Now()
 	must(t, a.Checkpoint(ctx))
 	t.Logf("checkpoint %v", time.Since(began))
-	must(t, a.Gate(ctx, false))
+	must(t, a.AllowClients(ctx, false))
 	began = time.Now()
 	a.Instance.Stop(t)
 	t.Logf("fast stop %v", time.Since(began))
@@ -289,7 +289,7 @@ func TestForkedStandbyIsBelieved(t *testing.T) {
 	await(t, "the forked standby is heard", func() bool {
 		return strings.Contains(b.Log(t), `standby "node-a" is now a candidate for quorum synchronous standby`)
 	})
-	must(t, b.Gate(ctx, true))
+	must(t, b.AllowClients(ctx, true))
 	a.Instance.Stop(t)
 	b.sql(t, "insert into notes values (0)") // waits for nobody
 	if o := b.Observe(ctx); len(o.Replicas) != 0 || o.Quorum.K != 1 {

@@ -42,7 +42,7 @@ func (n *node) rise(t *testing.T, skip int, others ...string) cluster.Position {
 	must(t, n.SkipTimelines(ctx, skip))
 	at, err := n.Promote(ctx)
 	must(t, err)
-	must(t, n.Gate(ctx, true))
+	must(t, n.AllowClients(ctx, true))
 	return at
 }
 

@@ -93,7 +93,7 @@ func rules(h Holder, n cluster.Node) string {
 		r.add("write", "service", roleService(n.Kind)) // its role, for DNS
 		r.add("write", "agent", n.Name)                // to reload it, and to leave
 		if manager {
-			r.add("write", "key", keyNextMaster, keyLeader, keySync)
+			r.add("write", "key", keyElected, keyLeader, keySync)
 			r.add("write", "key_prefix", prefixEvents)
 			r.add("read", "key_prefix", prefixTokens)
 			r.add("write", "session_prefix", "") // whoever vouches for the active renews its session

@@ -127,7 +127,7 @@ func TestTokensOfDaemons(t *testing.T) {
 	check(t, err)
 	acts := map[string]act{
 		"read the state":  view,
-		"name the active": put("understudy/next-master"), "write the leader": put("understudy/leader"), "write the sync set": put("understudy/sync"),
+		"name the active": put("understudy/elected"), "write the leader": put("understudy/leader"), "write the sync set": put("understudy/sync"),
 		"write options": put("understudy/cluster"), "write its own node": put("understudy/nodes/m"), "write another node": put("understudy/nodes/o"),
 		"remove a node": put("understudy/removed/o"), "write events": put("understudy-events/x"),
 		"read join tokens": get("understudy-tokens/x"), "make join tokens": put("understudy-tokens/x"), "write elsewhere": put("elsewhere"),

@@ -86,12 +86,12 @@ func (c *Client) post(ctx context.Context, id string, ok bool, output string) er
 	return failed("post check "+id, err)
 }
 
-// Told says whether Consul's servers have every check of this node as the local agent
+// ChecksInSync says whether Consul's servers have every check of this node as the local agent
 // has it. An agent that could not tell them of a change, because they had no leader,
 // does so only at its next full synchronisation, after one to two minutes (nextFSMState
 // in Consul's agent/ae/ae.go). To register the checks again has it tell them at once.
 // The error wraps ErrUnavailable where there is none.
-func (c *Client) Told(ctx context.Context, node string) (bool, error) {
+func (c *Client) ChecksInSync(ctx context.Context, node string) (bool, error) {
 	ctx, cancel := c.bound(ctx)
 	defer cancel()
 	told, _, err := c.api.Health().Node(node, consistent(ctx))

@@ -11,7 +11,7 @@
 //
 //	understudy/cluster         cluster.Info
 //	understudy/nodes/NAME      cluster.Node
-//	understudy/next-master     cluster.Assignment
+//	understudy/elected     cluster.Assignment
 //	understudy/leader          cluster.Leader, held by a session
 //	understudy/sync            cluster.SyncSet
 //	understudy/removed/NAME    cluster.Tombstone

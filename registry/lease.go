@@ -65,7 +65,7 @@ func (l *Lease) TTL() time.Duration {
 const lockDelay = time.Millisecond
 
 // Acquire makes a session and takes the leader lock with it, writing value. The
-// lock is given only to the node and epoch that next-master names, checked in
+// lock is given only to the node and epoch that the key elected names, checked in
 // the same step; otherwise the error wraps ErrSuperseded, or ErrHeld where another
 // session has it. The lock falls with each of the checks; where one fails already, as
 // the servers know it, or is not registered, the error wraps ErrCheckFailing. A refused
@@ -185,15 +185,15 @@ func (l *Lease) settle(ctx context.Context) error {
 	}
 }
 
-// assigned returns the condition that next-master stays as it is, provided that
+// assigned returns the condition that the key elected stays as it is, provided that
 // it names this node and epoch or does not exist.
 func (c *Client) assigned(ctx context.Context, value cluster.Leader) (*api.KVTxnOp, error) {
-	pair, err := c.get(ctx, keyNextMaster)
+	pair, err := c.get(ctx, keyElected)
 	if err != nil {
 		return nil, err
 	}
 	if pair == nil {
-		return &api.KVTxnOp{Verb: api.KVCheckNotExists, Key: keyNextMaster}, nil
+		return &api.KVTxnOp{Verb: api.KVCheckNotExists, Key: keyElected}, nil
 	}
 	var a cluster.Assignment
 	if err := decode(pair, &a); err != nil {
@@ -203,7 +203,7 @@ func (c *Client) assigned(ctx context.Context, value cluster.Leader) (*api.KVTxn
 		return nil, fmt.Errorf("take the leader lock for %s, epoch %d: %w: %s, epoch %d",
 			value.Node, value.Epoch, ErrSuperseded, a.Node, a.Epoch)
 	}
-	return &api.KVTxnOp{Verb: api.KVCheckIndex, Key: keyNextMaster, Index: pair.ModifyIndex}, nil
+	return &api.KVTxnOp{Verb: api.KVCheckIndex, Key: keyElected, Index: pair.ModifyIndex}, nil
 }
 
 // createSession asks for what Consul's client cannot express: no node check,
@@ -237,9 +237,9 @@ func checkRefused(body string) bool {
 		strings.Contains(body, "Missing service check")
 }
 
-// Fit asks the local agent about checks, and wraps ErrCheckFailing unless it
+// CheckHealth asks the local agent about checks, and wraps ErrCheckFailing unless it
 // knows all of them as not critical. The servers may not have heard of that yet.
-func (c *Client) Fit(ctx context.Context, checks []cluster.Check) error {
+func (c *Client) CheckHealth(ctx context.Context, checks []cluster.Check) error {
 	ctx, cancel := c.bound(ctx)
 	defer cancel()
 	known, err := c.api.Agent().ChecksWithFilterOpts("", (&api.QueryOptions{}).WithContext(ctx))

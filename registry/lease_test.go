@@ -74,7 +74,7 @@ func testLockHeld(t *testing.T, f *fixture) {
 
 func testLockAssigned(t *testing.T, f *fixture) {
 	f.checks(t)
-	_, err := f.SetNextMaster(t.Context(), cluster.View{}, cluster.Assignment{Node: "b", Epoch: 2})
+	_, err := f.SetElected(t.Context(), cluster.View{}, cluster.Assignment{Node: "b", Epoch: 2})
 	check(t, err)
 	for _, l := range []cluster.Leader{{Node: "a", Epoch: 1}, {Node: "a", Epoch: 2}, {Node: "b", Epoch: 1}} {
 		_, err := f.Acquire(t.Context(), l, long, nil)
@@ -90,7 +90,7 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	defer cancel()
 	lease, err := f.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
 	check(t, err)
-	check(t, f.Fit(ctx, bound))
+	check(t, f.CheckHealth(ctx, bound))
 	freed, held := make(chan time.Time, 1), make(chan bool, 1)
 	go f.Watch(ctx, func(v cluster.View) {
 		if v.Leader.Held {
@@ -113,7 +113,7 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	if v := f.view(t); v.Leader.Node != "a" || v.Leader.Ready {
 		t.Errorf("the last leader is not on record: %+v", v.Leader)
 	}
-	want(t, f.Fit(ctx, bound), registry.ErrCheckFailing)
+	want(t, f.CheckHealth(ctx, bound), registry.ErrCheckFailing)
 	_, err = f.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
 	want(t, err, registry.ErrCheckFailing)
 	check(t, lease.Release(ctx))
@@ -153,7 +153,7 @@ func testLockBound(t *testing.T, f *fixture) {
 	await(t, "the lock is free", func() bool { return !f.view(t).Leader.Held })
 	free := f.acquire(t, long)
 	f.outdated(t, cluster.CheckAnswer)
-	check(t, f.Fit(ctx, bound))
+	check(t, f.CheckHealth(ctx, bound))
 	want(t, free.Bind(ctx, bound), registry.ErrCheckFailing)
 	check(t, free.Renew(ctx))
 	if l := f.view(t).Leader; !l.Held || l.Session != free.ID() {
@@ -359,7 +359,7 @@ func testChecks(t *testing.T, f *fixture) {
 	// The servers have it otherwise than the agent, which takes them for told.
 	node := f.server.Config.Name
 	told := func(wanted bool) func() bool {
-		return func() bool { got, err := f.Told(ctx, node); return err == nil && got == wanted }
+		return func() bool { got, err := f.ChecksInSync(ctx, node); return err == nil && got == wanted }
 	}
 	// An agent that has yet to tell them of a check's text would do so by itself.
 	check(t, f.Post(ctx, cluster.CheckAnswer, true, "answers"))

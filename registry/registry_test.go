@@ -36,7 +36,7 @@ func TestRegistry(t *testing.T) {
 		{"a pause is kept until it ends", testPause},
 		{"nodes are added, updated and removed", testNodes},
 		{"concurrent updates of a node all count", testConcurrentUpdates},
-		{"next-master only moves forward", testNextMaster},
+		{"the key elected only moves forward", testNextMaster},
 		{"sync set is compare-and-set", testSync},
 		{"values of later versions", testMalformed},
 		{"watch reports only changes", testWatch},
@@ -147,7 +147,7 @@ func await(t *testing.T, what string, f func() bool) {
 
 func testEmptyStore(t *testing.T, f *fixture) {
 	v := f.view(t)
-	if v.Info != nil || len(v.Nodes) != 0 || v.Leader.Held || v.NextMasterIndex != 0 || v.Index == 0 {
+	if v.Info != nil || len(v.Nodes) != 0 || v.Leader.Held || v.ElectedIndex != 0 || v.Index == 0 {
 		t.Errorf("view of an empty store: %+v", v)
 	}
 	_, _, err := f.SetOptions(t.Context(), cluster.Options{"sync_mode": "strict"})
@@ -254,7 +254,7 @@ func testConcurrentUpdates(t *testing.T, f *fixture) {
 func testNextMaster(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	set := func(index uint64, node string, e cluster.Epoch) (bool, error) {
-		return f.SetNextMaster(ctx, cluster.View{NextMasterIndex: index}, cluster.Assignment{Node: node, Epoch: e})
+		return f.SetElected(ctx, cluster.View{ElectedIndex: index}, cluster.Assignment{Node: node, Epoch: e})
 	}
 	_, err := set(0, "a", 0)
 	want(t, err, registry.ErrOldEpoch)
@@ -264,7 +264,7 @@ func testNextMaster(t *testing.T, f *fixture) {
 	if ok, err := set(0, "b", 2); ok || err != nil {
 		t.Fatalf("an assignment that was not known was replaced: %v %v", ok, err)
 	}
-	index := f.view(t).NextMasterIndex
+	index := f.view(t).ElectedIndex
 	_, err = set(index, "b", 1)
 	want(t, err, registry.ErrOldEpoch)
 

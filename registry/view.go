@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	prefix        = "understudy/"
-	keyCluster    = prefix + "cluster"
-	keyNodes      = prefix + "nodes/"
-	keyNextMaster = prefix + "next-master"
-	keyLeader     = prefix + "leader"
-	keySync       = prefix + "sync"
-	keyRemoved    = prefix + "removed/"
+	prefix     = "understudy/"
+	keyCluster = prefix + "cluster"
+	keyNodes   = prefix + "nodes/"
+	keyElected = prefix + "elected"
+	keyLeader  = prefix + "leader"
+	keySync    = prefix + "sync"
+	keyRemoved = prefix + "removed/"
 )
 
 // View reads the shared state at one index, consistently. A store without a
@@ -53,9 +53,9 @@ func parse(pairs api.KVPairs, index uint64) (cluster.View, error) {
 		case p.Key == keyCluster:
 			v.Info = new(cluster.Info)
 			err = decode(p, v.Info)
-		case p.Key == keyNextMaster:
-			v.NextMasterIndex = p.ModifyIndex
-			err = decode(p, &v.NextMaster)
+		case p.Key == keyElected:
+			v.ElectedIndex = p.ModifyIndex
+			err = decode(p, &v.Elected)
 		case p.Key == keyLeader:
 			v.LeaderIndex = p.ModifyIndex
 			err = decode(p, &v.Leader)

@@ -188,13 +188,13 @@ func (c *Client) RemoveNode(ctx context.Context, name, by string) error {
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
 }
 
-// SetNextMaster names the node that is to be active, if next-master and the
+// SetElected names the node that is to be active, if the key elected and the
 // leader key are still as in the view that was seen. ok is false when either was
 // changed since, so an election that somebody forestalled comes to nothing, even
 // if it ends much later. An epoch that is not greater than the stored one is
 // refused with ErrOldEpoch.
-func (c *Client) SetNextMaster(ctx context.Context, seen cluster.View, a cluster.Assignment) (ok bool, err error) {
-	old, err := c.get(ctx, keyNextMaster)
+func (c *Client) SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (ok bool, err error) {
+	old, err := c.get(ctx, keyElected)
 	if err != nil {
 		return false, err
 	}
@@ -204,7 +204,7 @@ func (c *Client) SetNextMaster(ctx context.Context, seen cluster.View, a cluster
 			return false, err
 		}
 		switch {
-		case old.ModifyIndex != seen.NextMasterIndex:
+		case old.ModifyIndex != seen.ElectedIndex:
 			return false, nil
 		case a.Epoch <= there.Epoch:
 			return false, fmt.Errorf("assign epoch %d to %s: %w, which is %d", a.Epoch, a.Node, ErrOldEpoch, there.Epoch)
@@ -218,7 +218,7 @@ func (c *Client) SetNextMaster(ctx context.Context, seen cluster.View, a cluster
 		unchanged = &api.KVTxnOp{Verb: api.KVCheckNotExists, Key: keyLeader}
 	}
 	_, err = c.transact(ctx, "name the next active node", unchanged,
-		&api.KVTxnOp{Verb: api.KVCAS, Key: keyNextMaster, Value: encode(a), Index: seen.NextMasterIndex})
+		&api.KVTxnOp{Verb: api.KVCAS, Key: keyElected, Value: encode(a), Index: seen.ElectedIndex})
 	if _, _, refused := refusal(err); refused {
 		return false, nil
 	}

@@ -115,10 +115,10 @@ var (
 
 func trio() cluster.View {
 	v := cluster.View{
-		Info:       &cluster.Info{ID: "c1"},
-		Nodes:      map[string]cluster.Node{"runner1": {Name: "runner1", Kind: cluster.Runner}},
-		NextMaster: cluster.Assignment{Node: "node2", Epoch: 1},
-		Leader:     cluster.Leader{Node: "node2", Epoch: 1, Held: true, Ready: true},
+		Info:    &cluster.Info{ID: "c1"},
+		Nodes:   map[string]cluster.Node{"runner1": {Name: "runner1", Kind: cluster.Runner}},
+		Elected: cluster.Assignment{Node: "node2", Epoch: 1},
+		Leader:  cluster.Leader{Node: "node2", Epoch: 1, Held: true, Ready: true},
 	}
 	for _, name := range []string{"node1", "node2", "node3"} {
 		v.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager, Address: "10.0.0." + name[len("node"):]}
@@ -358,7 +358,7 @@ func TestRaftLeaderIsMovedOffTheActive(t *testing.T) {
 			t.Fatalf("moved to %v off a standby", got)
 		}
 		v := trio()
-		v.NextMaster = cluster.Assignment{Node: "node1", Epoch: 2}
+		v.Elected = cluster.Assignment{Node: "node1", Epoch: 2}
 		v.Leader = cluster.Leader{Node: "node1", Epoch: 2, Held: true}
 		b.network.change(func() { b.network.peers["node2"] = syscall.ECONNREFUSED })
 		b.views <- v

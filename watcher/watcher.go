@@ -206,7 +206,7 @@ func (w *watcher) see(v cluster.View) {
 	if v.Info != nil {
 		w.members = members
 	}
-	key, held := v.NextMaster, v.Leader
+	key, held := v.Elected, v.Leader
 	if w.active.from.IsZero() || key.Node != w.active.key.Node || key.Epoch != w.active.key.Epoch ||
 		held.Node != w.active.held.Node || held.Held != w.active.held.Held || held.Ready != w.active.held.Ready {
 		w.active.from = time.Now()

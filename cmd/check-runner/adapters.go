@@ -27,8 +27,8 @@ func (c consul) Register(ctx context.Context, ttls map[cluster.Check]time.Durati
 	return c.RegisterChecks(ctx, c.host.Record.Node.Name, ttls)
 }
 
-func (c consul) Told(ctx context.Context) (bool, error) {
-	return c.Client.Told(ctx, c.host.Record.Node.Name)
+func (c consul) ChecksInSync(ctx context.Context) (bool, error) {
+	return c.Client.ChecksInSync(ctx, c.host.Record.Node.Name)
 }
 
 func (c consul) Watch(ctx context.Context, changed func(cluster.View)) error {

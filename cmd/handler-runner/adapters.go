@@ -56,7 +56,7 @@ func (a *adapters) options() handlerrunner.Options {
 		Node: a.host.Record.Node.Name, Kind: a.host.Record.Node.Kind, Version: node.Version,
 		State: a.host.Layout.Handler(), Known: a.host.Layout.Known(),
 		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg}, Replication: replication{a},
-		Directory: directory{a}, Divergence: losses{a}, Units: units{a.host.Units()}, Peers: a.peers, Parts: parts{a.peers}, Journal: a.journal,
+		Directory: directory{a}, Divergence: losses{a}, Units: units{a.host.Units()}, Peers: a.peers, MinorityPeers: parts{a.peers}, Journal: a.journal,
 		Verdict: a.host.Verdict, Storage: a.host.Storage,
 		Files: func() cluster.FilesReport {
 			f, err := a.host.Files()
@@ -126,7 +126,7 @@ type parts struct{ *api.Client }
 func (p parts) Claim(ctx context.Context, n cluster.Node, a cluster.Answer) error {
 	err := p.Client.Claim(ctx, n, a)
 	var refused *api.Error
-	if errors.As(err, &refused) && refused.Code == api.CodeKept {
+	if errors.As(err, &refused) && refused.Code == api.CodeClaimRefused {
 		return kept(refused.Message)
 	}
 	return err
@@ -136,7 +136,7 @@ func (p parts) Claim(ctx context.Context, n cluster.Node, a cluster.Answer) erro
 type kept string
 
 func (k kept) Error() string        { return string(k) }
-func (k kept) Is(target error) bool { return target == handlerrunner.ErrKept }
+func (k kept) Is(target error) bool { return target == handlerrunner.ErrClaimRefused }
 
 // losses keeps and exports what a losing side wrote.
 type losses struct{ *adapters }
@@ -195,7 +195,7 @@ const askAgain = 5 * time.Second
 // daemon itself is stopped is no reason to hand over.
 func (a *adapters) awaitShutdown(ctx context.Context, h *handlerrunner.Handler) error {
 	for {
-		err := a.host.Units().OnShutdown(ctx, h.Retire)
+		err := a.host.Units().OnShutdown(ctx, h.PrepareShutdown)
 		if ctx.Err() == nil {
 			a.host.Log.Warn("a shutdown of the host would be a failover", "error", err)
 		}
@@ -265,8 +265,8 @@ func (s store) View(ctx context.Context) (cluster.View, error) {
 	return v, err
 }
 
-func (s store) SetNextMaster(ctx context.Context, seen cluster.View, n cluster.Assignment) (bool, error) {
-	return s.reg.SetNextMaster(ctx, seen, n)
+func (s store) SetElected(ctx context.Context, seen cluster.View, n cluster.Assignment) (bool, error) {
+	return s.reg.SetElected(ctx, seen, n)
 }
 
 func (s store) SetSync(ctx context.Context, session string, index uint64, set cluster.SyncSet) (bool, error) {
@@ -276,7 +276,9 @@ func (s store) SetSync(ctx context.Context, session string, index uint64, set cl
 // locks gives out the leader lock.
 type locks struct{ *adapters }
 
-func (l locks) Fit(ctx context.Context) error { return unfit(l.reg.Fit(ctx, cluster.SessionChecks())) }
+func (l locks) CheckHealth(ctx context.Context) error {
+	return unfit(l.reg.CheckHealth(ctx, cluster.SessionChecks()))
+}
 
 func (l locks) Renew(ctx context.Context, session string) error {
 	return gone(l.reg.Renew(ctx, session))
@@ -310,7 +312,7 @@ func (h held) Bind(ctx context.Context) error { return h.Lease.Bind(ctx, cluster
 
 func unfit(err error) error {
 	if errors.Is(err, registry.ErrCheckFailing) {
-		return fmt.Errorf("%w: %w", handlerrunner.ErrUnfit, err)
+		return fmt.Errorf("%w: %w", handlerrunner.ErrCheckFailing, err)
 	}
 	return err
 }
@@ -370,7 +372,7 @@ func (r replication) Follow(ctx context.Context, up cluster.Upstream) error {
 	return r.pg.Follow(ctx, r.host.Upstream(up))
 }
 
-func (r replication) Slots(ctx context.Context, t cluster.Tenure, nodes []string) error {
+func (r replication) Slots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	return r.pg.EnsureSlots(ctx, t, nodes)
 }
 

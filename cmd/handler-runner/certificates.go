@@ -54,7 +54,7 @@ func (c certificates) renew(ctx context.Context) (certs.Info, error) {
 	}
 	info, err := c.renewal().Renew(ctx)
 	if err == nil {
-		c.journal.Write(cluster.EventCertificate, c.handler.View().NextMaster.Epoch,
+		c.journal.Write(cluster.EventCertificate, c.handler.View().Elected.Epoch,
 			fmt.Sprintf("%s has a new certificate, valid until %s", c.host.Record.Node.Name, info.NotAfter.Format(time.DateOnly)), info)
 	}
 	return info, err

@@ -89,8 +89,8 @@ type voter struct{ *handlerrunner.Handler }
 
 func (v voter) Claim(ctx context.Context, a cluster.Answer) error {
 	err := v.Handler.Claim(ctx, a)
-	if errors.Is(err, handlerrunner.ErrKept) {
-		return api.Errorf(http.StatusConflict, api.CodeKept, "%v", err)
+	if errors.Is(err, handlerrunner.ErrClaimRefused) {
+		return api.Errorf(http.StatusConflict, api.CodeClaimRefused, "%v", err)
 	}
 	return err
 }

@@ -104,9 +104,9 @@ func (c *Client) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	return tell(ctx, c, "set-quorum", q, quiet)
 }
 
-// Gate lets clients in, or ends their sessions and keeps them out.
-func (c *Client) Gate(ctx context.Context, open bool) error {
-	return tell(ctx, c, "gate", open, quiet)
+// AllowClients lets clients in, or ends their sessions and keeps them out.
+func (c *Client) AllowClients(ctx context.Context, open bool) error {
+	return tell(ctx, c, "allow-clients", open, quiet)
 }
 
 // Detach ends the reception of WAL and returns the final position.
@@ -120,7 +120,7 @@ func (c *Client) Follow(ctx context.Context, up pgrepl.Upstream) error {
 }
 
 // EnsureSlots keeps a replication slot for each of the nodes.
-func (c *Client) EnsureSlots(ctx context.Context, t cluster.Tenure, nodes []string) error {
+func (c *Client) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	return tell(ctx, c, "slots", slots{t, nodes}, quiet)
 }
 

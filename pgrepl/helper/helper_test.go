@@ -95,10 +95,10 @@ func TestVerbs(t *testing.T) {
 	must(t, err)
 	must(t, a.Checkpoint(ctx))
 	must(t, a.direct.MarkComplete(ctx))
-	must(t, a.Gate(ctx, true))
+	must(t, a.AllowClients(ctx, true))
 	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
 	o := a.Observe(ctx)
-	if o.State != pgrepl.StateUp || o.Primary != cluster.Yes || o.Gate != cluster.Yes || o.Position.Timeline != began.Timeline || o.Position.LSN <= began.LSN || o.Quorum == nil {
+	if o.State != pgrepl.StateUp || o.Primary != cluster.Yes || o.AllowClients != cluster.Yes || o.Position.Timeline != began.Timeline || o.Position.LSN <= began.LSN || o.Quorum == nil {
 		t.Errorf("began at %s: %+v", began, o)
 	}
 	if history, err := a.History(ctx, began.Timeline); err != nil || len(history) != int(began.Timeline)-1 {
@@ -117,7 +117,7 @@ func TestVerbs(t *testing.T) {
 		t.Errorf("detach a stopped server: %v", err)
 	}
 	var said []string
-	up := pgrepl.Upstream{Name: "node-a", Address: a.Address, Port: a.Port, Tenure: "1", SystemID: o.SystemID}
+	up := pgrepl.Upstream{Name: "node-a", Address: a.Address, Port: a.Port, FencingToken: "1", SystemID: o.SystemID}
 	must(t, b.Clone(ctx, up, func(s string) { said = append(said, s) }))
 	if len(said) == 0 {
 		t.Error("a clone tells no progress")
@@ -173,7 +173,7 @@ func TestNobodyAnswers(t *testing.T) {
 	if o := a.Observe(t.Context()); o.State != pgrepl.StateUnknown || o.Problem == "" {
 		t.Errorf("%+v", o)
 	}
-	if err := a.Gate(t.Context(), false); !errors.Is(err, helper.ErrUnreachable) {
+	if err := a.AllowClients(t.Context(), false); !errors.Is(err, helper.ErrUnreachable) {
 		t.Errorf("close the gate: %v", err)
 	}
 	type look struct {

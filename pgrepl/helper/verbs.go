@@ -15,8 +15,8 @@ import (
 type (
 	none  struct{}
 	slots struct {
-		Tenure cluster.Tenure `json:"tenure"`
-		Nodes  []string       `json:"nodes"`
+		FencingToken cluster.FencingToken `json:"fencing_token"`
+		Nodes        []string             `json:"nodes"`
 	}
 	aside struct {
 		Request pgrepl.ExportRequest `json:"request"`
@@ -73,14 +73,14 @@ var verbs = map[string]verb{
 		o.Complete = cluster.TriOf(s.Postgres.Complete())
 		return o, nil
 	}),
-	"promote":    asking((*pgrepl.Server).Promote),
-	"checkpoint": plain((*pgrepl.Server).Checkpoint),
-	"set-quorum": of((*pgrepl.Server).SetQuorum),
-	"gate":       of((*pgrepl.Server).Gate),
-	"detach":     asking((*pgrepl.Server).Detach),
-	"follow":     of((*pgrepl.Server).Follow),
+	"promote":       asking((*pgrepl.Server).Promote),
+	"checkpoint":    plain((*pgrepl.Server).Checkpoint),
+	"set-quorum":    of((*pgrepl.Server).SetQuorum),
+	"allow-clients": of((*pgrepl.Server).AllowClients),
+	"detach":        asking((*pgrepl.Server).Detach),
+	"follow":        of((*pgrepl.Server).Follow),
 	"slots": of(func(pg *pgrepl.Server, ctx context.Context, a slots) error {
-		return pg.EnsureSlots(ctx, a.Tenure, a.Nodes)
+		return pg.EnsureSlots(ctx, a.FencingToken, a.Nodes)
 	}),
 	"history": with(func(ctx context.Context, s *Server, tl cluster.Timeline, _ func(string)) (any, error) {
 		return s.Postgres.History(ctx, tl)

@@ -1,0 +1,62 @@
+package bench
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/services/proctree"
+)
+
+// meterOutage measures the processor time of the cluster from now until another node than active
+// acknowledges a write. The result is zero if that has not happened when it is asked for.
+func (b *bench) meterOutage(ctx context.Context, w *probe.Writer, active string) (result func() time.Duration) {
+	info, _ := dev.Describe(ctx, b.Dir) // without nodes the result is zero
+	before, began := nodeTimes(info), time.Now()
+	ctx, cancel := context.WithCancel(ctx)
+	done := make(chan time.Duration, 1)
+	go func() {
+		var used time.Duration
+		if awaitOther(ctx, w, active, began) == nil {
+			for node, after := range nodeTimes(info) {
+				used += max(0, after-before[node]) // a node that was killed has used nothing
+			}
+		}
+		done <- used
+	}()
+	return func() time.Duration {
+		cancel()
+		return <-done
+	}
+}
+
+// nodeTimes returns the processor time of all processes of each node, also of those that have ended.
+func nodeTimes(info dev.Info) map[string]time.Duration {
+	times := map[string]time.Duration{}
+	processes, _ := proctree.Snapshot()
+	for _, n := range info.Nodes {
+		for _, pid := range append(processes.Descendants(n.Pids["init"]), n.Pids["init"]) {
+			times[n.Name] += timeWithChildren(pid)
+		}
+	}
+	return times
+}
+
+// timeWithChildren adds utime, stime, cutime and cstime: fields 14 to 17 of /proc/PID/stat.
+func timeWithChildren(pid int) (sum time.Duration) {
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	fields := strings.Fields(string(stat[strings.LastIndex(string(stat), ")")+1:]))
+	if len(fields) < 15 {
+		return 0 // it has ended
+	}
+	for _, field := range fields[11:15] {
+		ticks, _ := strconv.Atoi(field)
+		sum += time.Duration(ticks) * time.Second / ticksPerSecond
+	}
+	return sum
+}

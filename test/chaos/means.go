@@ -1,0 +1,92 @@
+package chaos
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/drill/probe"
+)
+
+// clockLibraries is where Debian puts libfaketime for programs with threads.
+const clockLibraries = "/usr/lib/*/faketime/libfaketimeMT.so.1"
+
+// machine returns what can be done here.
+func machine() means {
+	libraries, _ := filepath.Glob(clockLibraries)
+	return means{root: os.Geteuid() == 0, clock: len(libraries) > 0}
+}
+
+// prepare readies a node, in which there is nothing yet, for what is to be done.
+func (m means) prepare(ctx context.Context, n dev.Node) error {
+	if m.root {
+		if err := disksOf(n.Root).create(ctx); err != nil {
+			return err
+		}
+	}
+	if m.clock {
+		return wind(n)
+	}
+	return nil
+}
+
+// useWAL has the active node begin new segments of WAL, until those that lie ready
+// are used up, so that a full disk is felt. That it fails is what it is for.
+func (a *arena) useWAL(ctx context.Context) {
+	target, _ := a.Sides(a.newest().Node)
+	a.onDatabase(ctx, target, 8, `select pg_logical_emit_message(false, 'chaos', ''), pg_switch_wal()`)
+}
+
+// onDatabase does something on a node's database, a few times or until it fails.
+func (a *arena) onDatabase(ctx context.Context, target probe.Target, times int, statement string) {
+	ctx, cancel := context.WithTimeout(ctx, opLimit)
+	defer cancel()
+	conn, err := pgx.Connect(ctx, target.DSN)
+	if err != nil {
+		return
+	}
+	defer conn.Close(ctx)
+	for range times {
+		if _, err := conn.Exec(ctx, statement); err != nil {
+			return
+		}
+	}
+}
+
+// clock is the file that says how far off the clock of a node's PostgreSQL is.
+func clock(root string) string { return filepath.Join(root, "clock") }
+
+// wind gives a node's PostgreSQL a clock of its own, which is right at first.
+func wind(n dev.Node) error {
+	libraries, err := filepath.Glob(clockLibraries)
+	if err != nil || len(libraries) == 0 {
+		return fmt.Errorf("set up a clock for %s: no %s", n.Name, clockLibraries)
+	}
+	dropIns := filepath.Join(config.Paths(n.Root).Units, dev.PostgresUnit+".d")
+	if err := os.MkdirAll(dropIns, 0o755); err != nil {
+		return fmt.Errorf("set up a clock for %s: %w", n.Name, err)
+	}
+	text := fmt.Sprintf("[Service]\nEnvironment=LD_PRELOAD=%s FAKETIME_TIMESTAMP_FILE=%s FAKETIME_CACHE_DURATION=1 DONT_FAKE_MONOTONIC=1\n", libraries[0], clock(n.Root))
+	if err := os.WriteFile(filepath.Join(dropIns, "clock.conf"), []byte(text), 0o644); err != nil {
+		return fmt.Errorf("set up a clock for %s: %w", n.Name, err)
+	}
+	return shift(n.Root, 0)
+}
+
+// shift sets how far off a node's clock is.
+func shift(root string, by time.Duration) error {
+	file := clock(root)
+	if err := os.WriteFile(file+".new", fmt.Appendf(nil, "%+d\n", int(by.Seconds())), 0o644); err != nil {
+		return fmt.Errorf("shift clock: %w", err)
+	}
+	if err := os.Rename(file+".new", file); err != nil {
+		return fmt.Errorf("shift clock: %w", err)
+	}
+	return nil
+}
