@@ -52,6 +52,20 @@ func TestTrapsAreTested(t *testing.T) {
 	}
 }
 
+// Every test that the threat model names exists.
+func TestThreatsAreTested(t *testing.T) {
+	found := named.FindAllStringSubmatch(read(t, "security.md"), -1)
+	if len(found) < 30 {
+		t.Errorf("only %d tests are named", len(found))
+	}
+	for _, m := range found {
+		source := testsOf(t, m[1])
+		if !strings.Contains(source, "func "+m[2]+"(") || m[3] != "" && !strings.Contains(source, `"`+m[3]+`"`) {
+			t.Errorf("there is no test %s", m[0])
+		}
+	}
+}
+
 // testsOf returns the text of the tests of a package.
 func testsOf(t *testing.T, where string) string {
 	t.Helper()
