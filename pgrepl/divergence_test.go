@@ -256,11 +256,21 @@ func TestExportUnidentified(t *testing.T) {
 	}
 }
 
+// moveToCET runs pg_waldump as on a host whose time zone is not UTC.
+func moveToCET(t *testing.T, n *node) {
+	bin := filepath.Join(filepath.Dir(n.DataDir), "bin")
+	must(t, os.Mkdir(bin, 0o755))
+	script := fmt.Sprintf("#!/bin/sh\nTZ=${TZ:-CET-1} exec %s/pg_waldump \"$@\"\n", n.BinDir)
+	must(t, os.WriteFile(filepath.Join(bin, "pg_waldump"), []byte(script), 0o755))
+	n.BinDir = bin
+}
+
 // LastCommit counts what users did, and nothing else.
 func TestLastCommit(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b, fork := newRivals(t, "127.62.3.5")
+	moveToCET(t, a)
 	none := func(n *node, what string) {
 		t.Helper()
 		if at, lsn, err := n.LastCommit(ctx, fork.LSN); err != nil || !at.IsZero() || lsn != 0 {

@@ -62,6 +62,7 @@ func (s *Server) dump(ctx context.Context, piece stretch, line func(string) erro
 		Argv: []string{s.bin("pg_waldump"), "--path=" + filepath.Join(s.DataDir, "pg_wal"), fmt.Sprintf("--timeline=%d", piece.timeline),
 			"--start=" + piece.from.String(), "--end=" + piece.to.String(),
 			"--rmgr=Heap", "--rmgr=Heap2", "--rmgr=Transaction", "--rmgr=Sequence", "--rmgr=LogicalMessage"},
+		Env: []string{"TZ=UTC"}, // it prints commit times in the host's time zone
 		Out: out,
 	})
 	if cause := context.Cause(ctx); cause != nil {
