@@ -38,6 +38,7 @@ type port struct {
 	t        *testing.T
 	incoming chan net.Conn
 	ca       certs.Dir
+	n2       certs.Dir    // of the only other member
 	open     atomic.Int64 // connections that the server has not closed
 	served   atomic.Int64 // requests
 	hellos   atomic.Int64 // handshakes that the server has worked on
@@ -46,14 +47,17 @@ type port struct {
 
 func openPort(t *testing.T, secure bool) *port {
 	p := &port{t: t, incoming: make(chan net.Conn)}
-	view := cluster.View{Nodes: map[string]cluster.Node{"n2": {Name: "n2", Address: memberAddress}}}
+	n2 := cluster.Node{Name: "n2", Address: memberAddress}
 	server := api.Server{
-		Handler: p, Caller: certs.Peer, View: func() cluster.View { return view },
+		Handler: p, Caller: certs.Peer, View: func() cluster.View { return cluster.View{Nodes: map[string]cluster.Node{"n2": n2}} },
 		Log: slog.New(slog.NewTextHandler(&p.log, nil)),
 	}
 	if secure {
 		p.ca = newCA(t)
 		conf, err := joined(t, p.ca, "n1", "10.0.0.1").ServerTLS()
+		check(t, err)
+		p.n2 = joined(t, p.ca, "n2", memberAddress)
+		n2.Key, err = p.n2.KeyID()
 		check(t, err)
 		server.TLS = conf.Clone()
 		server.TLS.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
@@ -133,7 +137,11 @@ func (p *port) caller(from, node string) *caller {
 		return p.dial(from), nil
 	}}
 	if node != "" {
-		conf, err := joined(p.t, p.ca, node, memberAddress).ClientTLS("10.0.0.1")
+		dir := p.n2
+		if node != "n2" {
+			dir = joined(p.t, p.ca, node, memberAddress)
+		}
+		conf, err := dir.ClientTLS("10.0.0.1")
 		check(p.t, err)
 		c.url, transport.TLSClientConfig = "https://10.0.0.1", conf
 	}
@@ -336,7 +344,7 @@ func TestStrangersCannotSendCertificateMazes(t *testing.T) {
 func TestServerRefusesForgedCertificates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := openPort(t, true)
-		member, err := joined(t, p.ca, "n2", memberAddress).Pair()
+		member, err := p.n2.Pair()
 		check(t, err)
 		foreign, err := joined(t, newCA(t), "n2", memberAddress).Pair()
 		check(t, err)
