@@ -12,7 +12,7 @@ import (
 )
 
 // named is a test as reliability.md names it: its package, itself, and a case.
-var named = regexp.MustCompile("`([a-z][a-z/]*)\\.(Test[A-Za-z]+)(?:/([^`]+))?`")
+var named = regexp.MustCompile("`([a-z][a-z0-9/]*)\\.(Test[A-Za-z]+)(?:/([^`]+))?`")
 
 var trapRow = regexp.MustCompile(`(?m)^\| (\d+) \|`)
 
@@ -49,6 +49,20 @@ func TestTrapsAreTested(t *testing.T) {
 	}
 	if len(traps) != 60 {
 		t.Errorf("%d traps, not 60", len(traps))
+	}
+}
+
+// Every test that the threat model names exists.
+func TestThreatsAreTested(t *testing.T) {
+	found := named.FindAllStringSubmatch(read(t, "security.md"), -1)
+	if len(found) < 30 {
+		t.Errorf("only %d tests are named", len(found))
+	}
+	for _, m := range found {
+		source := testsOf(t, m[1])
+		if !strings.Contains(source, "func "+m[2]+"(") || m[3] != "" && !strings.Contains(source, `"`+m[3]+`"`) {
+			t.Errorf("there is no test %s", m[0])
+		}
 	}
 }
 
