@@ -19,21 +19,21 @@ type post struct {
 	output string
 }
 
-// agent is a Consul agent by hand.
+// agent is a fake Consul agent.
 type agent struct {
 	mu         sync.Mutex
 	start      time.Time
 	down       error
 	registered []map[cluster.Check]time.Duration
 	posts      map[cluster.Check][]post
-	untold     bool // until registered again
+	outOfSync  bool // until registered again
 }
 
 func (a *agent) Register(_ context.Context, ttls map[cluster.Check]time.Duration) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.down == nil {
-		a.registered, a.untold = append(a.registered, maps.Clone(ttls)), false
+		a.registered, a.outOfSync = append(a.registered, maps.Clone(ttls)), false
 	}
 	return a.down
 }
@@ -41,7 +41,7 @@ func (a *agent) Register(_ context.Context, ttls map[cluster.Check]time.Duration
 func (a *agent) ChecksInSync(context.Context) (bool, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return !a.untold, a.down
+	return !a.outOfSync, a.down
 }
 
 func (a *agent) Post(_ context.Context, c cluster.Check, ok bool, output string) error {
@@ -64,7 +64,7 @@ func (a *agent) since(c cluster.Check, from time.Duration) (out []post) {
 	return out
 }
 
-// views hands over what is put into it.
+// views delivers the views that a test sends.
 type views chan cluster.View
 
 func (v views) Watch(ctx context.Context, changed func(cluster.View)) error {
@@ -78,7 +78,7 @@ func (v views) Watch(ctx context.Context, changed func(cluster.View)) error {
 	}
 }
 
-// database is a PostgreSQL server by hand.
+// database is a fake PostgreSQL server.
 type database struct {
 	mu     sync.Mutex
 	refuse error
@@ -141,7 +141,7 @@ func (d *database) rise() {
 	d.refuse, d.lost = nil, make(chan struct{})
 }
 
-// units is a unit manager by hand, with events.
+// units is a fake unit manager with events.
 type units struct {
 	mu      sync.Mutex
 	state   map[string]cluster.Tri
@@ -219,7 +219,7 @@ func healthyStandby() *bench {
 	return b
 }
 
-// during runs check-runner in a bubble while f goes on.
+// during runs f in a synctest bubble, with check-runner running.
 func during(t *testing.T, prepare func(*bench), f func(*bench)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -238,7 +238,7 @@ func during(t *testing.T, prepare func(*bench), f func(*bench)) {
 
 func asIs(*bench) {}
 
-// wait lets d of the bubble's time pass and all that is due happen.
+// wait advances the fake clock by d, and waits until all goroutines are idle.
 func wait(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()

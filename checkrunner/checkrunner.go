@@ -13,68 +13,64 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Poster keeps the TTL checks of this node in the local Consul agent.
+// Poster maintains this node's TTL checks in the local Consul agent.
 type Poster interface {
-	// Register makes each check exist with its TTL. A check that exists keeps
-	// its present state. The agent tells Consul's servers of all of them.
+	// Register creates or updates each check with its TTL. An existing check keeps its status. The
+	// agent then syncs all checks to Consul's servers.
 	Register(ctx context.Context, ttls map[cluster.Check]time.Duration) error
-	// ChecksInSync says whether the servers have the checks as the agent has them.
+	// ChecksInSync reports whether the servers have the same check statuses as the agent.
 	ChecksInSync(ctx context.Context) (bool, error)
 	// Post renews a check as passing, or fails it at once.
 	Post(ctx context.Context, check cluster.Check, ok bool, output string) error
 }
 
-// Views tells the state of the cluster.
+// Views provides the cluster's state.
 type Views interface {
-	// Watch calls back with the present view, then after every change, until
-	// ctx ends. It returns early with an error when the registry cannot be
-	// read; it is then called again.
+	// Watch calls changed with the current view and after every change, until ctx ends. It returns an
+	// error if Consul cannot be read, and the caller then retries.
 	Watch(ctx context.Context, changed func(cluster.View)) error
 }
 
-// Database probes the PostgreSQL server of this node. Calls are concurrent.
+// Database probes this node's PostgreSQL server. It must be safe for concurrent use.
 type Database interface {
-	// Ping connects to the server's port, and no more.
+	// Ping only connects to the server's port.
 	Ping(ctx context.Context) error
-	// Select1 asks for an answer to select 1.
+	// Select1 runs the query "select 1".
 	Select1(ctx context.Context) error
-	// Role tells what the server is at the moment.
+	// Role returns the server's current replication role.
 	Role(ctx context.Context) (Role, error)
-	// Hold opens a connection of its own, leaves it idle and returns in the
-	// moment in which it is lost, or cannot be opened.
+	// Hold opens an idle connection. It returns as soon as that fails or the connection is lost.
 	Hold(ctx context.Context) error
 }
 
-// Role is what a PostgreSQL server is at one moment.
+// Role is a snapshot of a PostgreSQL server's replication state.
 type Role struct {
 	Primary      cluster.Tri // out of recovery
-	UpstreamHost string      // address that a standby's primary_conninfo names
+	UpstreamHost string      // the host in a standby's primary_conninfo
 	Streaming    bool        // a standby's WAL receiver streams
 	ReplayPaused bool
-	LagBytes     int64 // a standby's distance to what its upstream has sent; negative: not known
+	LagBytes     int64 // how far a standby is behind its upstream; negative if unknown
 	Timeline     cluster.Timeline
 }
 
-// Units tells whether units run.
+// Units provides the state of systemd units.
 type Units interface {
-	// State returns Yes for a unit that runs, No for one that does not and
-	// will not by itself, and Unknown for one on its way: starting, or about
-	// to be started again. Detail is the unit manager's own word for it.
+	// State returns Yes if the unit runs, No if it is stopped and will stay so, and Unknown if it is
+	// starting or about to restart. detail is the unit manager's name for the state.
 	State(ctx context.Context, unit string) (active cluster.Tri, detail string, err error)
 }
 
-// UnitEvents may be implemented by Units as well: then a unit that dies is
-// noticed at once.
+// UnitEvents is an optional extension of Units. With it, a unit that dies is noticed at once.
 type UnitEvents interface {
-	// Events calls back after every change of a unit's state, until ctx ends
-	// or the connection to the unit manager is lost.
+	// Events calls changed whenever a unit's state changes. It returns when ctx ends or the connection
+	// to the unit manager is lost.
 	Events(ctx context.Context, changed func(unit string)) error
 }
 
-// Options are what Run works with. All are required but where it says so.
+// Options configures Run. All fields are required unless noted otherwise.
 type Options struct {
 	Node   string
-	Kind   cluster.Kind // a runner has no checks of a database
+	Kind   cluster.Kind // a runner has no database checks
 	Always []string     // units that run on every node
 	Leader []string     // units that run on the active node once it is ready
 
@@ -84,37 +80,35 @@ type Options struct {
 	Units    Units
 	Files    func() (cluster.FilesReport, error) // reads files.json
 
-	// Disk writes to the disk of the database, durably, and returns how many
-	// bytes are free for PostgreSQL there. It may hang, and is then not called
-	// again before it returns. Not needed by a runner.
+	// Disk makes a durable write to the database's disk, and returns the bytes that are free for
+	// PostgreSQL. It may hang; calls never overlap. A runner does not need it.
 	Disk func() (free int64, err error)
-	// Storage tells the other daemons what came of it. Not needed by a runner.
+	// Storage publishes the result for the other daemons. A runner does not need it.
 	Storage func(cluster.StorageReport) error
 
 	Logger *slog.Logger
 }
 
-// situation is what the checks are judged against.
+// situation is the cluster state that measurements are compared with.
 type situation struct {
 	view    cluster.View
 	known   bool      // a view has been seen since the start
-	changed time.Time // when the assignment or the leader last changed
+	changed time.Time // when the elected node or the leader key last changed
 }
 
 type runner struct {
 	Options
-	now     atomic.Pointer[situation]
-	checks  map[cluster.Check]*check
-	again   chan struct{} // registration is in doubt
-	revived chan struct{} // the database answers again
-	online  reach
+	situation  atomic.Pointer[situation]
+	checks     map[cluster.Check]*check
+	reregister chan struct{} // requests a new registration
+	revived    chan struct{} // the database answers again
+	online     outageLog
 }
 
-// Run measures and posts until ctx ends; then it returns nil. The checks stay
-// registered, so that a restart within their TTL goes unnoticed. It returns an
-// error only for options that are not complete.
+// Run measures and posts until ctx ends, and then returns nil. The checks stay registered, so a
+// restart within their TTL goes unnoticed. Run returns an error only for incomplete options.
 func Run(ctx context.Context, o Options) error {
-	if err := o.complete(); err != nil {
+	if err := o.validate(); err != nil {
 		return err
 	}
 	r := newRunner(o)
@@ -135,7 +129,7 @@ func Run(ctx context.Context, o Options) error {
 	if o.Kind == cluster.Manager {
 		all.Go(func() { r.hold(ctx) })
 	}
-	all.Go(func() { r.settle(ctx) })
+	all.Go(func() { r.watchSync(ctx) })
 	if events, ok := o.Units.(UnitEvents); ok {
 		all.Go(func() { r.listen(ctx, events) })
 	}
@@ -143,7 +137,7 @@ func Run(ctx context.Context, o Options) error {
 	return nil
 }
 
-func (o Options) complete() error {
+func (o Options) validate() error {
 	switch {
 	case o.Node == "" || o.Poster == nil || o.Views == nil || o.Units == nil || o.Files == nil || o.Logger == nil:
 		return errors.New("check-runner: options are not complete")
@@ -157,13 +151,13 @@ func (o Options) complete() error {
 
 func newRunner(o Options) *runner {
 	r := &runner{
-		Options: o,
-		checks:  map[cluster.Check]*check{},
-		again:   make(chan struct{}, 1),
-		revived: make(chan struct{}, 1),
-		online:  reach{log: o.Logger},
+		Options:    o,
+		checks:     map[cluster.Check]*check{},
+		reregister: make(chan struct{}, 1),
+		revived:    make(chan struct{}, 1),
+		online:     outageLog{log: o.Logger},
 	}
-	r.now.Store(&situation{})
+	r.situation.Store(&situation{})
 	for name, measure := range r.measurements() {
 		r.checks[name] = &check{
 			name:    name,
@@ -175,15 +169,15 @@ func newRunner(o Options) *runner {
 	return r
 }
 
-// options are those in force for this node: the defaults, until a view is seen.
-func (r *runner) options() cluster.Options { return r.now.Load().view.Options(r.Node) }
+// options returns this node's effective options, or the defaults before the first view.
+func (r *runner) options() cluster.Options { return r.situation.Load().view.Options(r.Node) }
 
-// ttl is a check's TTL with check_ttl_multiplier.
+// ttl returns a check's TTL, with check_ttl_multiplier applied.
 func (r *runner) ttl(name cluster.Check) time.Duration {
 	return r.options().Stretch(cluster.Checks()[name])
 }
 
-// kick has checks measured without delay.
+// kick makes the named checks measure now.
 func (r *runner) kick(names ...cluster.Check) {
 	for _, name := range names {
 		if c, ok := r.checks[name]; ok {
@@ -192,7 +186,7 @@ func (r *runner) kick(names ...cluster.Check) {
 	}
 }
 
-// signal wakes the one who waits for ch; a second signal before that is one.
+// signal wakes the goroutine that waits on ch, without blocking. Pending signals are merged.
 func signal(ch chan struct{}) {
 	select {
 	case ch <- struct{}{}:
@@ -205,29 +199,29 @@ func (r *runner) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := r.Views.Watch(ctx, func(v cluster.View) {
 			r.online.report(ctx, "watch", nil)
-			r.see(v)
+			r.onView(v)
 		})
 		r.online.report(ctx, "watch", err)
-		pause(ctx, nil, retryEvery)
+		sleep(ctx, nil, retryEvery)
 	}
 }
 
-// see takes in a view and wakes whom it concerns.
-func (r *runner) see(v cluster.View) {
-	before := r.now.Load()
+// onView stores a view and wakes the checks that it affects.
+func (r *runner) onView(v cluster.View) {
+	before := r.situation.Load()
 	after := &situation{view: v, known: true, changed: before.changed}
 	moved := before.known && (before.view.Elected.Epoch != v.Elected.Epoch ||
 		before.view.Elected.Node != v.Elected.Node || !sameLeader(before.view.Leader, v.Leader))
 	if moved || !before.known {
 		after.changed = time.Now()
 	}
-	r.now.Store(after)
+	r.situation.Store(after)
 	if moved || !before.known {
 		r.kick(cluster.CheckRole, cluster.CheckServices)
 	}
 	was, is := before.view.Options(r.Node), v.Options(r.Node)
 	if was.Get("check_ttl_multiplier") != is.Get("check_ttl_multiplier") {
-		signal(r.again)
+		signal(r.reregister)
 		r.kick(slices.Collect(maps.Keys(r.checks))...)
 	}
 }
@@ -236,20 +230,20 @@ func sameLeader(a, b cluster.Leader) bool {
 	return a.Node == b.Node && a.Epoch == b.Epoch && a.Held == b.Held && a.Ready == b.Ready
 }
 
-// register keeps the checks registered: at first, when a TTL changes, when a post has
-// failed, because the agent may have lost them, and when the servers have not been told.
+// register registers the checks and closes first. It registers them again when a TTL changes, when
+// the servers are out of sync, and after a failed post, because the agent may have lost them.
 func (r *runner) register(ctx context.Context, first chan struct{}) {
 	for ctx.Err() == nil {
 		ttls := map[cluster.Check]time.Duration{}
 		for name := range r.checks {
 			ttls[name] = r.ttl(name)
 		}
-		call, cancel := context.WithTimeout(ctx, postLimit)
+		call, cancel := context.WithTimeout(ctx, postTimeout)
 		err := r.Poster.Register(call, ttls)
 		cancel()
 		r.online.report(ctx, "register", err)
 		if err != nil {
-			pause(ctx, nil, retryEvery)
+			sleep(ctx, nil, retryEvery)
 			continue
 		}
 		if first != nil {
@@ -258,36 +252,36 @@ func (r *runner) register(ctx context.Context, first chan struct{}) {
 		}
 		select {
 		case <-ctx.Done():
-		case <-r.again:
+		case <-r.reregister:
 		}
 	}
 }
 
-// settle sees to it that the servers learn what the agent knows. One look that finds
-// a difference may have come in between a post and its way to the servers.
-func (r *runner) settle(ctx context.Context) {
-	untold := false
+// watchSync registers the checks again if Consul's servers are out of sync with the agent twice in
+// a row. A single difference may only be an update in transit.
+func (r *runner) watchSync(ctx context.Context) {
+	outOfSync := false
 	for ctx.Err() == nil {
-		every := settleEvery
-		if untold {
-			every = settleAgain
+		every := syncCheckEvery
+		if outOfSync {
+			every = syncCheckSoon
 		}
-		pause(ctx, nil, every)
-		call, cancel := context.WithTimeout(ctx, postLimit)
-		told, err := r.Poster.ChecksInSync(call)
+		sleep(ctx, nil, every)
+		call, cancel := context.WithTimeout(ctx, postTimeout)
+		inSync, err := r.Poster.ChecksInSync(call)
 		cancel()
-		again := untold
-		untold = err == nil && !told
-		if again && untold {
-			r.Logger.Info("the servers have not been told of a check; registering again")
-			signal(r.again)
-			untold = false // it is given its time
+		wasOutOfSync := outOfSync
+		outOfSync = err == nil && !inSync
+		if wasOutOfSync && outOfSync {
+			r.Logger.Info("Consul's servers have an outdated check status; registering the checks again")
+			signal(r.reregister)
+			outOfSync = false // give the registration time to work
 		}
 	}
 }
 
-// hold keeps an idle connection to the database. In the moment in which it is
-// lost, all checks of the database are measured.
+// hold keeps an idle connection to the database. When that connection is lost, the database checks
+// run at once.
 func (r *runner) hold(ctx context.Context) {
 	delay := retrySoon
 	for ctx.Err() == nil {
@@ -298,30 +292,30 @@ func (r *runner) hold(ctx context.Context) {
 		}
 		r.kick(cluster.CheckPort, cluster.CheckAnswer, cluster.CheckRole)
 		held := time.Since(start)
-		if held >= heldWell {
+		if held >= stableAfter {
 			delay = retrySoon
 			r.Logger.Info("lost the connection to the database", "held", held.Round(time.Millisecond), "error", err)
 		} else {
 			r.Logger.Debug("no connection to the database", "error", err, "retry_in", delay)
 		}
-		pause(ctx, r.revived, delay)
+		sleep(ctx, r.revived, delay)
 		delay = min(2*delay, r.ttl(cluster.CheckAnswer)/3)
 	}
 }
 
-// listen has the services measured when a unit changes.
+// listen runs the services check whenever a unit changes.
 func (r *runner) listen(ctx context.Context, events UnitEvents) {
 	for ctx.Err() == nil {
 		err := events.Events(ctx, func(string) { r.kick(cluster.CheckServices) })
 		if err != nil && ctx.Err() == nil {
 			r.Logger.Debug("no events from the unit manager", "error", err)
 		}
-		pause(ctx, nil, retryEvery)
+		sleep(ctx, nil, retryEvery)
 	}
 }
 
-// pause waits for d, for a signal on wake, or for the end of ctx.
-func pause(ctx context.Context, wake <-chan struct{}, d time.Duration) {
+// sleep returns after d, on a signal on wake, or when ctx ends.
+func sleep(ctx context.Context, wake <-chan struct{}, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {

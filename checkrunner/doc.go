@@ -1,7 +1,9 @@
-// Package checkrunner measures one node and posts what it found to the TTL
-// checks of the local Consul agent.
+// Package checkrunner runs the health checks of one node, and posts the results to TTL checks in
+// the local Consul agent.
 //
-// Every check runs in a loop of its own, so that one that hangs does not hold
-// up the others. Whether a measurement passes, fails or only lets the TTL run
-// is decided by pure functions of what was seen and when.
+// Each check has its own loop, so a check that hangs does not delay the others. A loop measures
+// (measure.go), and pure functions decide whether to pass the check, fail it, or let its TTL run
+// (judge.go).
+//
+// To add a check, declare it with its TTL in cluster.Checks, and add its function to measurements.
 package checkrunner

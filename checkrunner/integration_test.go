@@ -20,7 +20,7 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Main(m)) }
 
-// consul gives check-runner what it needs of a real registry.
+// consul adapts a real Consul client for check-runner.
 type consul struct {
 	*registry.Client
 	node string
@@ -38,7 +38,7 @@ func (c consul) Watch(ctx context.Context, changed func(cluster.View)) error {
 	return c.Client.Watch(ctx, changed, nil)
 }
 
-// postgres gives it what it needs of a real server.
+// postgres adapts a real PostgreSQL server for check-runner.
 type postgres struct{ *pgrepl.Server }
 
 func (p postgres) Role(ctx context.Context) (checkrunner.Role, error) {
@@ -90,9 +90,8 @@ func newPrimary(ctx context.Context, t *testing.T, name, address string) (*pgtes
 	return i, s
 }
 
-// The active node of a real Consul and a real PostgreSQL holds the leader lock.
-// Its postmaster is killed: the checks turn critical and the lock is free; it
-// comes back: they pass. Then it is frozen: it no longer answers.
+// With real Consul and PostgreSQL, killing the active node's postmaster fails the checks and frees
+// the leader lock. The checks pass after a restart, and fail again when the server is frozen.
 func TestDeathOfTheDatabase(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()

@@ -10,22 +10,22 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// health is what one measurement says.
+// health is the result of one measurement.
 type health uint8
 
 const (
-	unknown  health = iota // could not tell
-	good                   // as it should be
-	passable               // not as it should be, and need not be yet: the active node is changing
-	wavering               // not as it should be, but often so for a moment: the TTL decides
-	bad                    // an error
+	unknown   health = iota // could not be measured
+	good                    // healthy
+	tolerated               // wrong, but expected while the active node changes
+	transient               // wrong, but often only briefly: the TTL decides
+	bad                     // an error
 )
 
 func (h health) String() string {
-	return [...]string{"unknown", "good", "passable", "wavering", "bad"}[h]
+	return [...]string{"unknown", "good", "tolerated", "transient", "bad"}[h]
 }
 
-// finding is one measurement. Its text is a short sentence for people.
+// finding is one measurement, with a short text for operators.
 type finding struct {
 	health health
 	text   string
@@ -37,13 +37,13 @@ type rules struct {
 	failFast bool
 }
 
-// history is what a check remembers between measurements.
+// history is the state that a check keeps between measurements.
 type history struct {
-	good    time.Time // when it was last good; at the start, the start
-	failing bool      // it was posted as failing, and not as passing since
+	good    time.Time // when it was last good; initially the start time
+	failing bool      // the last status posted was failing
 }
 
-// action is what to tell the agent.
+// action is what to post to the agent.
 type action uint8
 
 const (
@@ -54,17 +54,16 @@ const (
 
 func (a action) String() string { return [...]string{"left to its TTL", "passes", "fails"}[a] }
 
-// decision is an action and the text that goes with it.
+// decision is an action and the output to post with it.
 type decision struct {
 	post action
 	text string
 	good bool // the measurement was good
 }
 
-// decide says what to post. An error fails the check at once with check_fail_fast;
-// without it, and for whatever may be over in a moment, the check is left alone
-// until it has not been good for its TTL. Then it is failed with the reason, in
-// the moment in which Consul would fail it without one.
+// decide returns what to post. With check_fail_fast, an error fails the check at once. Otherwise,
+// and for transient problems, nothing is posted until the check has not been good for a whole TTL.
+// Consul would fail it then anyway, but without the reason.
 func decide(now time.Time, r rules, h history, f finding) (decision, history) {
 	switch {
 	case f.health == good:
@@ -72,7 +71,7 @@ func decide(now time.Time, r rules, h history, f finding) (decision, history) {
 	case f.health == bad && r.failFast:
 		h.failing = true
 		return decision{fail, f.text, false}, h
-	case f.health == passable && !h.failing:
+	case f.health == tolerated && !h.failing:
 		return decision{pass, f.text, false}, h
 	case now.Sub(h.good) >= r.ttl:
 		h.failing = true
@@ -81,40 +80,40 @@ func decide(now time.Time, r rules, h history, f finding) (decision, history) {
 	return decision{nothing, f.text, false}, h
 }
 
-// judgeRole says whether the database is what this node is to be: the primary
-// on the active node, and elsewhere a standby that streams from the active one.
-// For a TTL after a change of the active node everything else is passable.
+// judgeRole checks that the database has the right role: primary on the active node, and otherwise
+// a standby that streams from it. Any other role is tolerated for one TTL after the active node
+// changes.
 func judgeRole(now time.Time, ttl time.Duration, self string, s situation, r Role) finding {
 	if !s.known {
 		return finding{unknown, "the state of the cluster is not known yet"}
 	}
 	if r.Primary == cluster.Unknown {
-		return finding{unknown, "the database does not say whether it is a primary"}
+		return finding{unknown, "it is not known whether the database is a primary"}
 	}
-	f := settledRole(self, s.view, r)
+	f := judgeSteadyRole(self, s.view, r)
 	if f.health != good && now.Sub(s.changed) < ttl {
-		return finding{passable, "the active node is changing: " + f.text}
+		return finding{tolerated, "the active node is changing: " + f.text}
 	}
 	return f
 }
 
-// settledRole is judgeRole when nothing is changing.
-func settledRole(self string, v cluster.View, r Role) finding {
+// judgeSteadyRole is judgeRole without the tolerance after a change.
+func judgeSteadyRole(self string, v cluster.View, r Role) finding {
 	active := v.Leader.Node
-	mine := v.Leader.Held && active == self
+	holdsLock := v.Leader.Held && active == self
 	switch {
-	case r.Primary == cluster.Yes && mine:
+	case r.Primary == cluster.Yes && holdsLock:
 		return finding{good, fmt.Sprintf("primary, timeline %d, epoch %d", r.Timeline, v.Leader.Epoch)}
 	case r.Primary == cluster.Yes && v.Elected.Node == self:
-		return finding{wavering, fmt.Sprintf("primary, timeline %d, but without the leader lock", r.Timeline)}
+		return finding{transient, fmt.Sprintf("primary, timeline %d, but without the leader lock", r.Timeline)}
 	case r.Primary == cluster.Yes:
 		return finding{bad, "primary, but the active node is " + orNobody(active)}
-	case mine && v.Leader.Ready:
-		return finding{bad, "standby, but this node is the active one"}
-	case mine:
-		return finding{wavering, "standby, about to be promoted"}
+	case holdsLock && v.Leader.Ready:
+		return finding{bad, "standby, but this is the active node"}
+	case holdsLock:
+		return finding{transient, "standby, about to be promoted"}
 	}
-	return following(v, r)
+	return judgeStandby(v, r)
 }
 
 // maxLag is how much WAL a healthy standby may have left to replay. A failover waits for all of it.
@@ -123,26 +122,26 @@ const maxLag = 1 << 30
 const replayPaused = "replay is paused, by pg_wal_replay_pause() or because a limit such as max_connections is lower than " +
 	"on the primary. understudy raises limits and restarts PostgreSQL, unless the cluster is paused"
 
-// following judges a standby.
-func following(v cluster.View, r Role) finding {
+// judgeStandby checks that a standby streams from the right node and keeps up.
+func judgeStandby(v cluster.View, r Role) finding {
 	from := nodeAt(v, r.UpstreamHost)
-	right := v.Leader.Node
-	if right == "" {
-		right = v.Elected.Node
+	expected := v.Leader.Node
+	if expected == "" {
+		expected = v.Elected.Node
 	}
 	switch {
 	case r.ReplayPaused:
 		return finding{bad, replayPaused}
-	case right == "":
-		return finding{wavering, "standby, and no node is active"}
+	case expected == "":
+		return finding{transient, "standby, and no node is active"}
 	case r.UpstreamHost == "":
-		return finding{wavering, "standby, follows nobody; the active node is " + right}
-	case from != right && from != v.Elected.Node:
-		return finding{bad, fmt.Sprintf("follows %s, but the active node is %s", from, right)}
+		return finding{transient, "standby, follows nobody; the active node is " + expected}
+	case from != expected && from != v.Elected.Node:
+		return finding{bad, fmt.Sprintf("follows %s, but the active node is %s", from, expected)}
 	case !r.Streaming:
-		return finding{wavering, "standby, not streaming from " + from}
+		return finding{transient, "standby, not streaming from " + from}
 	case r.LagBytes > maxLag:
-		return finding{wavering, fmt.Sprintf("replay is %s behind %s; look for a long query or a slow disk here", cluster.FormatBytes(r.LagBytes), from)}
+		return finding{transient, fmt.Sprintf("replay is %s behind %s; look for a long query or a slow disk here", cluster.FormatBytes(r.LagBytes), from)}
 	}
 	text := fmt.Sprintf("streaming from %s, timeline %d", from, r.Timeline)
 	if r.LagBytes >= 0 {
@@ -158,7 +157,7 @@ func orNobody(node string) string {
 	return node
 }
 
-// nodeAt returns the name of the member with an address, or the address.
+// nodeAt returns the name of the member with the address host, or host if there is none.
 func nodeAt(v cluster.View, host string) string {
 	for name, n := range v.Nodes {
 		if n.Address == host || net.ParseIP(host) != nil && net.ParseIP(host).Equal(net.ParseIP(n.Address)) {
@@ -168,23 +167,22 @@ func nodeAt(v cluster.View, host string) string {
 	return host
 }
 
-// unitState is one unit as it was observed.
+// unitState is the observed state of one unit.
 type unitState struct {
 	name   string
 	active cluster.Tri
 	detail string
 }
 
-// trouble is the time in which a unit did not run steadily.
+// trouble tracks a period in which a unit did not run steadily.
 type trouble struct {
-	since  time.Time // when it was first seen not to run
-	active time.Time // since when it runs again; zero while it does not
+	since  time.Time // when it was first seen not running
+	active time.Time // since when it has been running again; zero if it is not
 }
 
-// judgeServices says whether all units run. A unit that is being started, or
-// started again, may take a TTL for it: a restart is no failover. One that died
-// and came back is trusted again after it has run for a TTL, so that a unit
-// that dies over and over does not pass for ever.
+// judgeServices checks that all units run. A unit may take one TTL to start or restart, so a
+// restart does not fail the check. A unit that died is trusted again once it has run for a TTL, so
+// a crash loop does not pass forever.
 func judgeServices(now time.Time, ttl time.Duration, units []unitState, before map[string]trouble) (finding, map[string]trouble) {
 	after := map[string]trouble{}
 	var down, starting []string
@@ -210,7 +208,7 @@ func judgeServices(now time.Time, ttl time.Duration, units []unitState, before m
 		case late && u.active == cluster.Unknown:
 			down = append(down, fmt.Sprintf("%s for %s", describe(u), now.Sub(t.since).Round(time.Second)))
 		case late:
-			starting = append(starting, u.name+" (died lately)")
+			starting = append(starting, u.name+" (restarted recently)")
 		case u.active == cluster.Unknown:
 			starting = append(starting, describe(u))
 		}
@@ -221,7 +219,7 @@ func judgeServices(now time.Time, ttl time.Duration, units []unitState, before m
 	case len(down) > 0:
 		return finding{bad, "not running: " + strings.Join(down, ", ")}, after
 	case len(starting) > 0:
-		return finding{wavering, "waiting for " + strings.Join(starting, ", ")}, after
+		return finding{transient, "waiting for " + strings.Join(starting, ", ")}, after
 	case len(units) == 0:
 		return finding{good, "no units to run"}, after
 	}
@@ -235,7 +233,7 @@ func describe(u unitState) string {
 	return fmt.Sprintf("%s (%s)", u.name, u.detail)
 }
 
-// judgeFiles says whether the folders are in sync, by the report of file-sync.
+// judgeFiles checks in file-sync's report that the folders are in sync.
 func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) finding {
 	switch age := now.Sub(f.At); {
 	case age < -staleAfter:
@@ -245,7 +243,7 @@ func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) 
 	case f.Problem != "":
 		return finding{bad, f.Problem}
 	case f.Complete == cluster.Unknown && f.Sending:
-		return finding{wavering, "scanning the folders"}
+		return finding{transient, "scanning the folders"}
 	case f.Complete == cluster.Unknown:
 		return finding{bad, "not compared with the active node: file-sync scans, or cannot reach it, or one of its folders does not work"}
 	case f.KeepsUp() && f.Sending:
@@ -255,5 +253,5 @@ func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) 
 	case f.Lacks.Changes > 0:
 		return finding{bad, "lacks " + f.Lacks.String()}
 	}
-	return finding{wavering, "reverting changes that were made on this node"}
+	return finding{transient, "reverting changes that were made on this node"}
 }

@@ -11,10 +11,10 @@ var noon = time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
 
 const ttl = 5 * time.Second
 
-// TestDecideEnumerated walks every health, age of the last good measurement,
-// option and past, and asserts what must always hold.
+// TestDecideEnumerated checks decide's invariants for every combination of health, age of the last
+// good measurement, option and history.
 func TestDecideEnumerated(t *testing.T) {
-	for _, h := range []health{unknown, good, passable, wavering, bad} {
+	for _, h := range []health{unknown, good, tolerated, transient, bad} {
 		for _, age := range []time.Duration{0, ttl - 1, ttl, time.Hour} {
 			for _, failFast := range []bool{false, true} {
 				for _, failing := range []bool{false, true} {
@@ -24,7 +24,7 @@ func TestDecideEnumerated(t *testing.T) {
 					if h == good != d.good || h == good && d.post != pass {
 						t.Errorf("a good measurement, and no other, passes as good: %v", at)
 					}
-					if d.post == pass && h != good && (h != passable || failing) {
+					if d.post == pass && h != good && (h != tolerated || failing) {
 						t.Errorf("passes what is not good: %v", at)
 					}
 					if d.post == fail && age < ttl && (h != bad || !failFast) {
@@ -33,7 +33,7 @@ func TestDecideEnumerated(t *testing.T) {
 					if h == bad && failFast && d.post != fail {
 						t.Errorf("an error does not fail at once: %v", at)
 					}
-					if age >= ttl && h != good && h != passable && d.post != fail {
+					if age >= ttl && h != good && h != tolerated && d.post != fail {
 						t.Errorf("does not fail after the TTL: %v", at)
 					}
 					if after.failing != (d.post == fail || failing && d.post != pass) {
@@ -48,8 +48,7 @@ func TestDecideEnumerated(t *testing.T) {
 	}
 }
 
-// followingTrio is node2 following node1, the active node of three, long after
-// the last change. Cases change one thing of it.
+// followingTrio returns node2 of three, which follows the active node1, long after the last change.
 func followingTrio() (situation, Role) {
 	s := situation{known: true, changed: noon.Add(-time.Hour), view: cluster.View{
 		Nodes: map[string]cluster.Node{
@@ -74,12 +73,12 @@ func TestJudgeRole(t *testing.T) {
 		{"distance not known", func(_ *situation, r *Role) { r.LagBytes = -1 },
 			finding{good, "streaming from node1, timeline 3"}},
 		{"the receiver reconnects", func(_ *situation, r *Role) { r.Streaming = false },
-			finding{wavering, "standby, not streaming from node1"}},
+			finding{transient, "standby, not streaming from node1"}},
 		{"replay is paused", func(_ *situation, r *Role) { r.ReplayPaused = true }, finding{bad, replayPaused}},
 		{"replay is far behind", func(_ *situation, r *Role) { r.LagBytes = 2 << 30 },
-			finding{wavering, "replay is 2048 MB behind node1; look for a long query or a slow disk here"}},
+			finding{transient, "replay is 2048 MB behind node1; look for a long query or a slow disk here"}},
 		{"detached", func(_ *situation, r *Role) { r.UpstreamHost, r.Streaming = "", false },
-			finding{wavering, "standby, follows nobody; the active node is node1"}},
+			finding{transient, "standby, follows nobody; the active node is node1"}},
 		{"follows the wrong node", func(_ *situation, r *Role) { r.UpstreamHost = "10.0.0.3" },
 			finding{bad, "follows node3, but the active node is node1"}},
 		{"follows a stranger", func(_ *situation, r *Role) { r.UpstreamHost = "10.7.7.7" },
@@ -88,7 +87,7 @@ func TestJudgeRole(t *testing.T) {
 			s.view.Elected = cluster.Assignment{Node: "node3", Epoch: 5}
 			s.view.Leader = cluster.Leader{Node: "node3", Epoch: 5, Held: true}
 			s.changed = noon.Add(-ttl + 1)
-		}, finding{passable, "the active node is changing: follows node1, but the active node is node3"}},
+		}, finding{tolerated, "the active node is changing: follows node1, but the active node is node3"}},
 		{"still follows the old one a TTL later", func(s *situation, r *Role) {
 			s.view.Elected = cluster.Assignment{Node: "node3", Epoch: 5}
 			s.view.Leader = cluster.Leader{Node: "node3", Epoch: 5, Held: true}
@@ -102,22 +101,22 @@ func TestJudgeRole(t *testing.T) {
 			finding{good, "streaming from node1, timeline 3, 120 bytes behind"}},
 		{"no node has been active", func(s *situation, r *Role) {
 			s.view.Elected, s.view.Leader, *r = cluster.Assignment{}, cluster.Leader{}, Role{Primary: cluster.No}
-		}, finding{wavering, "standby, and no node is active"}},
+		}, finding{transient, "standby, and no node is active"}},
 		{"two primaries", func(_ *situation, r *Role) { r.Primary = cluster.Yes },
 			finding{bad, "primary, but the active node is node1"}},
 		{"promoted, the lock not taken yet", func(s *situation, r *Role) {
 			s.view.Elected.Node, r.Primary = "node2", cluster.Yes
-		}, finding{wavering, "primary, timeline 3, but without the leader lock"}},
+		}, finding{transient, "primary, timeline 3, but without the leader lock"}},
 		{"primary on the active", func(s *situation, r *Role) {
 			s.view.Leader.Node, r.Primary = "node2", cluster.Yes
 		}, finding{good, "primary, timeline 3, epoch 4"}},
 		{"about to be promoted", func(s *situation, r *Role) {
 			s.view.Leader.Node, s.view.Leader.Ready = "node2", false
-		}, finding{wavering, "standby, about to be promoted"}},
+		}, finding{transient, "standby, about to be promoted"}},
 		{"standby on the active", func(s *situation, r *Role) { s.view.Leader.Node = "node2" },
-			finding{bad, "standby, but this node is the active one"}},
+			finding{bad, "standby, but this is the active node"}},
 		{"the database does not say", func(_ *situation, r *Role) { r.Primary = cluster.Unknown },
-			finding{unknown, "the database does not say whether it is a primary"}},
+			finding{unknown, "it is not known whether the database is a primary"}},
 		{"the cluster is not known", func(s *situation, _ *Role) { s.known = false },
 			finding{unknown, "the state of the cluster is not known yet"}},
 	} {
@@ -144,15 +143,15 @@ func TestJudgeServices(t *testing.T) {
 	}{
 		{"runs", []look{{0, cluster.Yes, good}}},
 		{"dead", []look{{0, cluster.Yes, good}, {second, cluster.No, bad}, {2 * second, cluster.Yes, good}}},
-		{"a restart is no failover", []look{{0, cluster.Yes, good}, {second, cluster.Unknown, wavering},
-			{2 * second, cluster.Unknown, wavering}, {3 * second, cluster.Yes, good}, {time.Hour, cluster.Yes, good}}},
-		{"a restart that takes too long", []look{{0, cluster.Unknown, wavering}, {ttl - 1, cluster.Unknown, wavering},
+		{"a restart is no failover", []look{{0, cluster.Yes, good}, {second, cluster.Unknown, transient},
+			{2 * second, cluster.Unknown, transient}, {3 * second, cluster.Yes, good}, {time.Hour, cluster.Yes, good}}},
+		{"a restart that takes too long", []look{{0, cluster.Unknown, transient}, {ttl - 1, cluster.Unknown, transient},
 			{ttl, cluster.Unknown, bad}}},
-		{"dies over and over", []look{{0, cluster.Unknown, wavering}, {second, cluster.Yes, good},
-			{2 * second, cluster.Unknown, wavering}, {4 * second, cluster.Yes, good}, {6 * second, cluster.Unknown, bad},
-			{7 * second, cluster.Yes, wavering}, {11 * second, cluster.Yes, wavering}, {12 * second, cluster.Yes, good}}},
-		{"two restarts far apart", []look{{0, cluster.Unknown, wavering}, {second, cluster.Yes, good},
-			{10 * second, cluster.Yes, good}, {11 * second, cluster.Unknown, wavering}, {12 * second, cluster.Yes, good}}},
+		{"dies over and over", []look{{0, cluster.Unknown, transient}, {second, cluster.Yes, good},
+			{2 * second, cluster.Unknown, transient}, {4 * second, cluster.Yes, good}, {6 * second, cluster.Unknown, bad},
+			{7 * second, cluster.Yes, transient}, {11 * second, cluster.Yes, transient}, {12 * second, cluster.Yes, good}}},
+		{"two restarts far apart", []look{{0, cluster.Unknown, transient}, {second, cluster.Yes, good},
+			{10 * second, cluster.Yes, good}, {11 * second, cluster.Unknown, transient}, {12 * second, cluster.Yes, good}}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			var troubles map[string]trouble
@@ -189,11 +188,11 @@ func TestJudgeFiles(t *testing.T) {
 	}{
 		{"complete", cluster.FilesReport{Complete: cluster.Yes}, finding{good, "in sync"}},
 		{"sending", cluster.FilesReport{Sending: true, Complete: cluster.Yes, Epoch: 4}, finding{good, "sending, epoch 4"}},
-		{"scanning", cluster.FilesReport{Sending: true}, finding{wavering, "scanning the folders"}},
+		{"scanning", cluster.FilesReport{Sending: true}, finding{transient, "scanning the folders"}},
 		{"under load", cluster.FilesReport{Complete: cluster.No, Lacks: cluster.FilesLag{Changes: 2, Files: 2, AgeMs: 40}}, finding{good, "in sync"}},
 		{"behind", cluster.FilesReport{Complete: cluster.No, Lacks: cluster.FilesLag{Changes: 12, Files: 12, Bytes: 90, Oldest: "x", AgeMs: 7000}},
 			finding{bad, `lacks 12 files (90 B); the oldest change, "x", is 7s old`}},
-		{"changed here", cluster.FilesReport{Complete: cluster.No}, finding{wavering, "reverting changes that were made on this node"}},
+		{"changed here", cluster.FilesReport{Complete: cluster.No}, finding{transient, "reverting changes that were made on this node"}},
 		{"unknown", cluster.FilesReport{}, finding{bad, "not compared with the active node: file-sync scans, or cannot reach it, or one of its folders does not work"}},
 		{"a lost folder", cluster.FilesReport{Complete: cluster.Yes, Problem: "folder notes: marker missing"}, finding{bad, "folder notes: marker missing"}},
 		{"stale", cluster.FilesReport{Complete: cluster.Yes, At: noon.Add(-11 * time.Second)}, finding{bad, "file-sync has not reported for 11s"}},

@@ -10,25 +10,25 @@ import (
 )
 
 const (
-	retryEvery  = time.Second            // a registry or unit manager that cannot be reached
-	retrySoon   = 100 * time.Millisecond // the connection to the database
-	heldWell    = time.Second            // a connection that lasted this long was a good one
-	postLimit   = 2 * time.Second        // one call of the local agent
-	settleEvery = 5 * time.Second        // between looks at what the servers have
-	settleAgain = time.Second            // where it was not what the agent has
-	probeSoon   = 150 * time.Millisecond // between measurements while a check does not pass
-	soonFor     = time.Minute            // how long after the last good one that goes on
+	retryEvery     = time.Second            // retry of an unreachable Consul or unit manager
+	retrySoon      = 100 * time.Millisecond // first retry of the idle database connection
+	stableAfter    = time.Second            // a connection that lasts this long resets the back-off
+	postTimeout    = 2 * time.Second        // for one call to the local agent
+	syncCheckEvery = 5 * time.Second        // between comparisons with Consul's servers
+	syncCheckSoon  = time.Second            // the same, after a difference
+	probeSoon      = 150 * time.Millisecond // between measurements while a check does not pass
+	soonFor        = time.Minute            // how long the short intervals are used
 
-	// An agent that comes back has every check for failed until it hears of it, and
-	// tells the servers so as soon as they have a leader. That would end the session of
-	// an active node that is well.
+	// repostSoon is short because a restarted agent treats every check as failed until it gets a post.
+	// It syncs that to the servers as soon as they have a leader, which would end the session of a
+	// healthy active node.
 	repostSoon = 200 * time.Millisecond
 )
 
-// measurement takes one look. It honours ctx.
+// measurement runs one check once. It returns when ctx ends.
 type measurement func(ctx context.Context) finding
 
-// check is one TTL check and the memory of its loop, which alone uses it.
+// check is one TTL check. Only its own loop uses the mutable fields.
 type check struct {
 	name    cluster.Check
 	measure measurement
@@ -36,8 +36,8 @@ type check struct {
 	log     *slog.Logger
 
 	past   history
-	posted action    // the last post that arrived
-	at     time.Time // when it arrived
+	posted action    // the last successful post
+	at     time.Time // when that post was made
 }
 
 // loop measures and posts one check until ctx ends.
@@ -45,7 +45,7 @@ func (r *runner) loop(ctx context.Context, c *check) {
 	c.past = history{good: time.Now()}
 	for ctx.Err() == nil {
 		d := r.step(ctx, c)
-		pause(ctx, c.kick, c.delay(time.Now(), d, r.interval(c.name)))
+		sleep(ctx, c.kick, c.delay(time.Now(), d, r.interval(c.name)))
 	}
 }
 
@@ -65,7 +65,7 @@ func (r *runner) step(ctx context.Context, c *check) decision {
 	if d.post == nothing || d.post == c.posted && now.Sub(c.at) < interval/2 {
 		return d
 	}
-	call, stop := context.WithTimeout(ctx, postLimit)
+	call, stop := context.WithTimeout(ctx, postTimeout)
 	err := r.Poster.Post(call, c.name, d.post == pass, d.text)
 	stop()
 	if ctx.Err() != nil {
@@ -74,7 +74,7 @@ func (r *runner) step(ctx context.Context, c *check) decision {
 	r.online.report(ctx, "post "+string(c.name), err)
 	if err != nil {
 		c.posted = nothing
-		signal(r.again)
+		signal(r.reregister)
 		return d
 	}
 	if d.post != c.posted {
@@ -87,8 +87,7 @@ func (r *runner) step(ctx context.Context, c *check) decision {
 	return d
 }
 
-// interval is the time between two measurements, and two renewals, of a check
-// that passes.
+// interval returns the time between two measurements of a passing check.
 func (r *runner) interval(name cluster.Check) time.Duration {
 	if name == cluster.CheckHeartbeat {
 		return r.options().Stretch(heartbeatEvery)
@@ -96,29 +95,29 @@ func (r *runner) interval(name cluster.Check) time.Duration {
 	return r.ttl(name) / 3
 }
 
-// delay is the time until the next measurement: short while the check does not
-// pass, so that a recovery is soon noticed, and while the agent does not hear of it,
-// but not for ever.
+// delay returns the time until the next measurement. It is short while the check is not good, so
+// that a recovery is noticed quickly, and while posts fail. After soonFor it returns to the normal
+// interval.
 func (c *check) delay(now time.Time, d decision, interval time.Duration) time.Duration {
 	if !d.good && now.Sub(c.past.good) < soonFor {
 		return min(probeSoon, interval)
 	}
-	if unheard := d.post != nothing && c.posted == nothing; unheard && now.Sub(c.at) < soonFor {
+	if postFailed := d.post != nothing && c.posted == nothing; postFailed && now.Sub(c.at) < soonFor {
 		return min(repostSoon, interval)
 	}
 	return interval
 }
 
-// reach logs once when the local agent stops to answer and once when it answers
-// again, however many loops call it.
-type reach struct {
+// outageLog logs once when the local agent stops answering and once when it is back, however many
+// loops call it.
+type outageLog struct {
 	log *slog.Logger
 
 	mu     sync.Mutex
 	failed map[string]bool // by kind of call
 }
 
-func (r *reach) report(ctx context.Context, call string, err error) {
+func (r *outageLog) report(ctx context.Context, call string, err error) {
 	if ctx.Err() != nil {
 		return
 	}

@@ -40,14 +40,15 @@ func TestHealthyNode(t *testing.T) {
 	})
 }
 
-// The servers have not been told of a check that nothing happens to any more.
-func TestServersWereNotTold(t *testing.T) {
+// check-runner registers again when Consul's servers miss an update of a check that then stays the
+// same.
+func TestServersOutOfSync(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		wait(10 * time.Second)
 		b.agent.mu.Lock()
-		b.agent.untold = true
+		b.agent.outOfSync = true
 		b.agent.mu.Unlock()
-		wait(settleEvery + settleAgain)
+		wait(syncCheckEvery + syncCheckSoon)
 		if told, _ := b.agent.ChecksInSync(t.Context()); !told {
 			t.Error("nobody had the agent tell them")
 		}
@@ -58,8 +59,8 @@ func TestServersWereNotTold(t *testing.T) {
 	})
 }
 
-// The connection to the database breaks between two ticks: port and answer fail
-// in the same instant of the bubble's clock, and pass soon after it is back.
+// When the idle connection breaks between two ticks, the port and answer checks fail without delay.
+// They pass soon after the database is back.
 func TestLostConnectionIsNoticedAtOnce(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		wait(10*time.Second + 123*time.Millisecond)
@@ -95,7 +96,7 @@ func TestLostConnectionIsNoticedAtOnce(t *testing.T) {
 	})
 }
 
-// A backend is terminated and the server lives: nothing fails.
+// No check fails if only the idle connection is terminated.
 func TestTerminatedConnectionAlone(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		wait(10 * time.Second)
@@ -111,8 +112,8 @@ func TestTerminatedConnectionAlone(t *testing.T) {
 	})
 }
 
-// Without check_fail_fast the TTL decides: nothing is said for 5 s, and then
-// the reason.
+// Without check_fail_fast, nothing is posted for the 5 s of the TTL. Then the check fails with its
+// reason.
 func TestWithoutFailFast(t *testing.T) {
 	during(t, func(b *bench) {
 		b.views <- withOptions(<-b.views, cluster.Options{"check_fail_fast": "false"})
@@ -132,8 +133,8 @@ func TestWithoutFailFast(t *testing.T) {
 	})
 }
 
-// A frozen server still accepts connections in its kernel: the answer fails,
-// after a second, and the checks that do not need the database go on (trap 42).
+// The kernel still accepts connections for a frozen server. The answer check fails after a second,
+// and the checks that do not need the database continue.
 func TestFrozenServer(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		wait(10 * time.Second)
@@ -162,7 +163,7 @@ func TestFrozenServer(t *testing.T) {
 	})
 }
 
-// The multiplier changes while check-runner runs: new TTLs, new pace.
+// A change of check_ttl_multiplier changes the TTLs and intervals without a restart.
 func TestMultiplierChanges(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		wait(10 * time.Second)
@@ -180,7 +181,7 @@ func TestMultiplierChanges(t *testing.T) {
 	})
 }
 
-// Consul is away for a while: nothing is lost, the checks are registered again.
+// After a Consul outage, the checks are registered again.
 func TestConsulAway(t *testing.T) {
 	during(t, func(b *bench) { b.agent.down = errors.New("connection refused") }, func(b *bench) {
 		set := func(err error) { b.agent.mu.Lock(); b.agent.down = err; b.agent.mu.Unlock() }
@@ -206,8 +207,7 @@ func TestConsulAway(t *testing.T) {
 	})
 }
 
-// A failover to another node, with receivers that need two seconds: the role
-// check of a standby never fails.
+// A standby's role check does not fail in a failover in which it needs two seconds to reconnect.
 func TestRegularFailoverDoesNotFlap(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		role := func(change func(*Role)) { b.database.mu.Lock(); change(&b.database.role); b.database.mu.Unlock() }
@@ -237,7 +237,7 @@ func TestRegularFailoverDoesNotFlap(t *testing.T) {
 	})
 }
 
-// A leader unit counts on the active node alone, and a death is noticed at once.
+// Leader units count only on the active node, and a unit that dies is noticed at once.
 func TestLeaderUnits(t *testing.T) {
 	during(t, func(b *bench) { b.units.set("worker.service", cluster.No) }, func(b *bench) {
 		wait(10 * time.Second)

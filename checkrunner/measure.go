@@ -12,11 +12,10 @@ import (
 	"github.com/understudy-ha/understudy/config"
 )
 
-// heartbeatEvery is how often check-runner says that it lives, before
-// check_ttl_multiplier.
+// heartbeatEvery is the interval of the heartbeat check, before check_ttl_multiplier.
 const heartbeatEvery = 15 * time.Second
 
-// measurements returns what each check of this kind of node looks at.
+// measurements returns the function of each check that this kind of node has.
 func (r *runner) measurements() map[cluster.Check]measurement {
 	m := map[cluster.Check]measurement{
 		cluster.CheckServices:  r.services(),
@@ -34,14 +33,14 @@ func (r *runner) measurements() map[cluster.Check]measurement {
 
 func (r *runner) port(ctx context.Context) finding {
 	if err := r.Database.Ping(ctx); err != nil {
-		return finding{bad, "does not accept connections: " + because(ctx, err)}
+		return finding{bad, "does not accept connections: " + shortError(ctx, err)}
 	}
 	return finding{good, "accepts connections"}
 }
 
 func (r *runner) answer(ctx context.Context) finding {
 	if err := r.Database.Select1(ctx); err != nil {
-		return finding{bad, "does not answer select 1: " + because(ctx, err)}
+		return finding{bad, "does not answer select 1: " + shortError(ctx, err)}
 	}
 	return finding{good, "answers select 1"}
 }
@@ -49,24 +48,24 @@ func (r *runner) answer(ctx context.Context) finding {
 func (r *runner) role(ctx context.Context) finding {
 	role, err := r.Database.Role(ctx)
 	if err != nil {
-		return finding{bad, "does not tell its role: " + because(ctx, err)}
+		return finding{bad, "cannot read the role: " + shortError(ctx, err)}
 	}
-	return judgeRole(time.Now(), r.ttl(cluster.CheckRole), r.Node, *r.now.Load(), role)
+	return judgeRole(time.Now(), r.ttl(cluster.CheckRole), r.Node, *r.situation.Load(), role)
 }
 
-// services remembers which units were in trouble.
+// services returns the services check, which remembers the units that were recently down.
 func (r *runner) services() measurement {
 	var troubles map[string]trouble
 	return func(ctx context.Context) finding {
-		now, s, ttl := time.Now(), r.now.Load(), r.ttl(cluster.CheckServices)
+		now, s, ttl := time.Now(), r.situation.Load(), r.ttl(cluster.CheckServices)
 		var units []unitState
 		for _, name := range slices.Concat(r.Always, r.leaderUnits(s)) {
 			active, detail, err := r.Units.State(ctx, name)
 			if err != nil {
-				return finding{unknown, "the unit manager does not tell about " + name + ": " + because(ctx, err)}
+				return finding{unknown, "cannot read the state of " + name + ": " + shortError(ctx, err)}
 			}
 			if active == cluster.No && now.Sub(s.changed) < ttl && slices.Contains(r.Leader, name) {
-				active = cluster.Unknown // it has only just become this node's to run
+				active = cluster.Unknown // this node has only just become active
 			}
 			units = append(units, unitState{name, active, detail})
 		}
@@ -76,7 +75,7 @@ func (r *runner) services() measurement {
 	}
 }
 
-// leaderUnits are the units that only the active node runs, if this is it.
+// leaderUnits returns the leader units if this node is active and ready.
 func (r *runner) leaderUnits(s *situation) []string {
 	if l := s.view.Leader; l.Node == r.Node && l.Held && l.Ready {
 		return r.Leader
@@ -96,13 +95,12 @@ func (r *runner) files(context.Context) finding {
 }
 
 func heartbeat(start time.Time) measurement {
-	text := "check-runner runs since " + start.UTC().Format(time.RFC3339)
+	text := "check-runner has been running since " + start.UTC().Format(time.RFC3339)
 	return func(context.Context) finding { return finding{good, text} }
 }
 
-// because says in few words why a probe failed: a time-out for what it is, an
-// error of the operating system without the layers above it.
-func because(ctx context.Context, err error) string {
+// shortError returns a short reason for a failed probe. It unwraps errors of the operating system.
+func shortError(ctx context.Context, err error) string {
 	var errno syscall.Errno
 	switch {
 	case errors.Is(ctx.Err(), context.DeadlineExceeded):

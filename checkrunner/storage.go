@@ -8,23 +8,22 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// storage looks whether the disk of the database takes writes. The look is taken
-// by a goroutine of its own, because on a disk that hangs it does not return, and
-// cannot be ended either.
+// storage returns the check that the database's disk is writable. The write runs in its own
+// goroutine, because on a hung disk it neither returns nor can be canceled.
 func (r *runner) storage() measurement {
-	type look struct {
+	type result struct {
 		free int64
 		err  error
 	}
-	var pending chan look // nil: none is under way
+	var pending chan result // nil unless a write is in progress
 	var began time.Time
 	var full bool
 	return func(ctx context.Context) finding {
 		if pending == nil {
-			pending, began = make(chan look, 1), time.Now()
-			go func(done chan<- look) {
+			pending, began = make(chan result, 1), time.Now()
+			go func(done chan<- result) {
 				free, err := r.Disk()
-				done <- look{free, err}
+				done <- result{free, err}
 			}(pending)
 		}
 		var f finding
@@ -52,18 +51,18 @@ func (r *runner) storage() measurement {
 func judgeStorage(free int64, full bool, err error) finding {
 	switch {
 	case err != nil:
-		return finding{bad, "takes no writes: " + because(context.Background(), err)}
+		return finding{bad, "takes no writes: " + shortError(context.Background(), err)}
 	case full:
 		return finding{bad, fmt.Sprintf("is full: %d MB are free", free>>20)}
 	}
 	return finding{good, fmt.Sprintf("takes writes, %d MB are free", free>>20)}
 }
 
-// judgeHanging judges a write that has not ended. A busy disk may take its time.
+// judgeHanging judges a write that has not finished. A busy disk gets one TTL.
 func judgeHanging(lasts, ttl time.Duration) finding {
 	text := fmt.Sprintf("hangs: a write has not ended for %s", lasts.Round(time.Second))
 	if lasts < ttl {
-		return finding{wavering, text}
+		return finding{transient, text}
 	}
 	return finding{bad, text}
 }

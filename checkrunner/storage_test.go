@@ -11,12 +11,12 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// disk is the disk of the database by hand.
+// disk is a fake disk.
 type disk struct {
 	mu      sync.Mutex
 	free    int64
 	err     error
-	hangs   chan struct{} // not nil: looks end when it is closed
+	hangs   chan struct{} // if not nil, writes block until it is closed
 	looks   int           // under way
 	most    int           // of them at the same time
 	reports []cluster.StorageReport
@@ -49,7 +49,7 @@ func (d *disk) set(change func(*disk)) {
 	change(d)
 }
 
-// last is what was posted and reported last.
+// last returns the latest post and the latest report.
 func (b *bench) last(t *testing.T) (post, string) {
 	t.Helper()
 	posts := b.agent.since(cluster.CheckStorage, 0)
@@ -61,7 +61,7 @@ func (b *bench) last(t *testing.T) (post, string) {
 	return posts[len(posts)-1], b.disk.reports[len(b.disk.reports)-1].Problem
 }
 
-// The disk fills up, gets a little room, refuses writes, and is well again.
+// The disk fills up, gains a little space, refuses writes, and recovers.
 func TestStorage(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		for _, step := range []struct {
@@ -88,8 +88,8 @@ func TestStorage(t *testing.T) {
 	})
 }
 
-// A disk hangs for a moment, then for long: the check fails when its TTL is over,
-// the other checks go on, and no second write is begun.
+// A short hang is tolerated, and a long one fails the check after its TTL. The other checks
+// continue, and no second write starts.
 func TestHangingDisk(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		hang := func() { b.disk.set(func(d *disk) { d.hangs = make(chan struct{}) }) }

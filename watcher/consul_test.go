@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/watcher"
 )
 
-// consul gives the watcher what it needs of a real registry.
+// consul adapts a real Consul client for the watcher.
 type consul struct{ *registry.Client }
 
 func (c consul) Leader(ctx context.Context) (string, bool, error) { return c.RaftLeader(ctx) }
@@ -32,7 +32,7 @@ func (c consul) Watch(ctx context.Context, changed func(cluster.View)) error {
 	return c.Client.Watch(ctx, changed, nil)
 }
 
-// serfPort stands in for a manager's API: it is open while its agent lives.
+// serfPort stands in for a manager's API. The port is open while the manager's agent runs.
 type serfPort struct{}
 
 func (serfPort) Ping(ctx context.Context, n cluster.Node) error {
@@ -50,8 +50,8 @@ var (
 	_ watcher.Prober = serfPort{}
 )
 
-// Three real servers. The active node leads Raft: the leadership is moved. Then
-// both others die: the verdict becomes minority, after minority_after.
+// With three real Consul servers, the Raft leader moves off the active node. When both other nodes
+// die, the verdict becomes minority after minority_after.
 func TestWatcherOnRealConsul(t *testing.T) {
 	addresses := []string{"127.10.5.11", "127.10.5.12", "127.10.5.13"}
 	servers := []*registrytest.Server{registrytest.Start(t, addresses[0])}
@@ -102,7 +102,7 @@ func TestWatcherOnRealConsul(t *testing.T) {
 	servers[2].Kill()
 	start = time.Now()
 	until(ctx, t, "minority", verdictIs(options.Verdict, cluster.Minority))
-	// The last sign of the two came before the kill, by two rounds of probes at most.
+	// The last contact was at most two rounds of probes before the kill.
 	if took := time.Since(start); took < time.Second {
 		t.Errorf("in the minority after %s, minority_after is 2s", took)
 	} else {
@@ -110,7 +110,7 @@ func TestWatcherOnRealConsul(t *testing.T) {
 	}
 }
 
-// fill makes a cluster of the nodes in the registry, the active one with the lock.
+// fill stores a cluster of the nodes in Consul, and gives the lock to the active node.
 func fill(ctx context.Context, t *testing.T, client *registry.Client, addresses []string, active string) {
 	t.Helper()
 	info := cluster.Info{ID: "watcher-test", Schema: cluster.Schema, Options: cluster.Options{"minority_after": "2s"}}

@@ -1,7 +1,7 @@
-// Package watcher judges how well one node is connected, and keeps Consul's Raft
-// leader off the active node.
+// Package watcher finds out whether one node is connected to the majority. It also keeps Consul's
+// Raft leader off the active node, and rejoins managers that Consul's gossip has lost.
 //
-// It asks the local Consul agent for a leader and probes every other manager
-// directly. cluster.Connectivity turns that into a verdict, which is written to
-// a file for the other daemons of the node.
+// It asks the local Consul agent for its leader, and probes every other manager directly.
+// cluster.Connectivity turns the results into a verdict, which the node's other daemons read from a
+// file.
 package watcher

@@ -8,17 +8,15 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// rejoinEvery is how often members that gossip has lost are looked for, before
-// check_ttl_multiplier.
+// rejoinEvery is the interval between searches for lost members, before check_ttl_multiplier.
 const rejoinEvery = 2 * time.Second
 
-// rejoin brings managers back into Consul's gossip that it has lost and that answer
-// directly: after a partition has healed, gossip alone may take half a minute.
-// Until then their Consul servers stay outside.
+// rejoin joins the managers that Consul's gossip has marked as failed but that answer probes. After
+// a partition heals, gossip alone may take half a minute to bring their servers back.
 func (w *watcher) rejoin(ctx context.Context) {
 	lost, err := w.Gossip.Failed(ctx)
 	if err != nil {
-		w.Logger.Debug("the local Consul agent cannot be asked for failed members", "error", err)
+		w.Logger.Debug("cannot ask the local Consul agent for failed members", "error", err)
 		return
 	}
 	for _, n := range w.answering(time.Now()) {
@@ -26,15 +24,14 @@ func (w *watcher) rejoin(ctx context.Context) {
 			continue
 		}
 		if err := w.Gossip.Join(ctx, n.Address); err != nil {
-			w.Logger.Debug("a manager answers, and its Consul agent does not", "peer", n.Name, "error", err)
+			w.Logger.Debug("a manager answers, but its Consul agent does not", "peer", n.Name, "error", err)
 			continue
 		}
-		w.Logger.Info("manager is brought back into Consul's gossip", "peer", n.Name, "address", n.Address)
+		w.Logger.Info("rejoined a manager to Consul's gossip", "peer", n.Name, "address", n.Address)
 	}
 }
 
-// answering are the other managers whose last probe was answered, and not too long
-// ago.
+// answering returns the other managers that answered their latest probe recently.
 func (w *watcher) answering(now time.Time) (nodes []cluster.Node) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -48,10 +45,10 @@ func (w *watcher) answering(now time.Time) (nodes []cluster.Node) {
 	return nodes
 }
 
-// gossip looks for lost members until ctx ends.
+// gossip rejoins lost members periodically, until ctx ends.
 func (w *watcher) gossip(ctx context.Context) {
 	for ctx.Err() == nil {
-		pause(ctx, nil, jitter(w.stretch(rejoinEvery)))
+		sleep(ctx, nil, jitter(w.stretch(rejoinEvery)))
 		limit, cancel := context.WithTimeout(ctx, w.stretch(rejoinEvery))
 		w.rejoin(limit)
 		cancel()

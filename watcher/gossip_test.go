@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// Gossip has lost both peers. Only the one that answers directly is joined anew, and
-// not ever faster; nobody is as long as gossip has lost nobody.
-func TestLostMembersAreJoinedAnew(t *testing.T) {
+// Gossip has lost both peers. The watcher rejoins only the one that answers probes, at a steady
+// rate. It rejoins no node while gossip has lost none.
+func TestLostMembersAreRejoined(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
 		b.network.peers["node2"] = syscall.ECONNREFUSED

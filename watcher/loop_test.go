@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// network is the cluster's network and Consul by hand, as node1 sees them.
+// network is a fake of the network and of Consul, as node1 sees them.
 type network struct {
 	mu        sync.Mutex
 	peers     map[string]error // what a probe of a node returns; nil: it answers
@@ -91,7 +91,7 @@ func (n *network) Reach(context.Context, netip.Addr) cluster.Tri {
 	return n.outside
 }
 
-// views hands over what is put into it.
+// views delivers the views that a test sends.
 type views chan cluster.View
 
 func (v views) Watch(ctx context.Context, changed func(cluster.View)) error {
@@ -133,8 +133,8 @@ type bench struct {
 	t       *testing.T
 }
 
-// healthyTrio is node1 of three that all see each other; node2 is active and
-// node3 leads Raft.
+// healthyTrio returns node1 of three connected nodes. node2 is active, and node3 is Consul's
+// leader.
 func healthyTrio(t *testing.T) *bench {
 	dir := t.TempDir()
 	n := &network{peers: map[string]error{}, hang: map[string]bool{}, pass: map[string]bool{}, leader: "node3", outside: cluster.Yes}
@@ -225,7 +225,7 @@ func TestPartitionAndHeal(t *testing.T) {
 	})
 }
 
-// Consul is down on every node, the nodes see each other: no minority, ever.
+// A Consul outage on every node never causes a minority while the nodes reach each other.
 func TestConsulOutageAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -244,7 +244,7 @@ func TestConsulOutageAlone(t *testing.T) {
 	})
 }
 
-// The own agent died and the others refuse: that is not a minority (trap 38).
+// A dead local agent and refused probes do not make a minority.
 func TestOwnAgentRefuses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -261,7 +261,7 @@ func TestOwnAgentRefuses(t *testing.T) {
 	})
 }
 
-// One peer hangs, the other is probed on time, and the verdict stays.
+// A peer that hangs neither delays the probes of the other nor changes the verdict.
 func TestHangingPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -277,9 +277,8 @@ func TestHangingPeer(t *testing.T) {
 	})
 }
 
-// The watcher is killed and comes back while the node is cut off, and Consul
-// cannot tell it the members: it goes on where it was. A verdict that nobody
-// believes any more is not taken up.
+// A watcher that restarts while the node is cut off resumes its verdict, although it cannot read
+// the members from Consul. It does not resume a stale verdict.
 func TestRestartInTheMinority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -307,7 +306,7 @@ func TestRestartInTheMinority(t *testing.T) {
 	})
 }
 
-// The gateway's route goes with the link: it must be reached all the same.
+// The gateway is still pinged after its route disappears with the link.
 func TestGatewayRouteIsGone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -326,7 +325,7 @@ func TestGatewayRouteIsGone(t *testing.T) {
 	})
 }
 
-// A store that has lost its cluster does not make a cluster of one (trap 39).
+// An empty Consul store does not turn the node into a cluster of one.
 func TestWipedStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -341,8 +340,8 @@ func TestWipedStore(t *testing.T) {
 	})
 }
 
-// node1 becomes active while it leads Raft: the leadership is moved once, not
-// in the first seconds, and not while nobody else answers.
+// node1 becomes active while it is Consul's leader. The leadership moves once, but not in the first
+// seconds and not while no other manager answers.
 func TestRaftLeaderIsMovedOffTheActive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)

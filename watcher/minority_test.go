@@ -8,8 +8,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// The agent speaks of a leader for three seconds after the cut. The time counts from
-// the cut all the same.
+// The agent reports a leader for three seconds after the cut, but minority_after counts from the
+// cut.
 func TestCountsFromTheLastSign(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -27,8 +27,7 @@ func TestCountsFromTheLastSign(t *testing.T) {
 	})
 }
 
-// A link that lets a single probe pass now and then, and Consul never: the node is
-// not cut off for minority_after.
+// A node is not in the minority while a probe succeeds now and then, even without Consul.
 func TestFlappingLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -49,8 +48,7 @@ func TestFlappingLink(t *testing.T) {
 	})
 }
 
-// The probes have been blocked for long when Consul loses its leader for a while:
-// the silence of the probes alone does not count for minority_after.
+// Probes that were blocked while Consul had a leader do not count towards minority_after.
 func TestProbesBlockedForLong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
@@ -68,8 +66,8 @@ func TestProbesBlockedForLong(t *testing.T) {
 	})
 }
 
-// An isolated node with the shortest minority_after is never in the minority, not
-// for a moment, in which it would begin to serve.
+// Even with the shortest minority_after, an isolated node never passes through the verdict
+// minority, in which it would start to serve.
 func TestIsolatedFromTheStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)

@@ -21,10 +21,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// echo reaches hosts by ICMP echo, over an unprivileged ping socket where
-// net.ipv4.ping_group_range admits this process, else over a raw socket where it
-// has CAP_NET_RAW. Without either it opens a TCP connection, and to be refused
-// counts as reached.
+// echo is the default Pinger. It sends an ICMP echo over an unprivileged ping socket if
+// net.ipv4.ping_group_range allows that, or over a raw socket if the process has CAP_NET_RAW.
+// Otherwise it falls back to a TCP connection.
 type echo struct{}
 
 // Reach implements Pinger. It needs a ctx with a deadline.
@@ -35,11 +34,11 @@ func (echo) Reach(ctx context.Context, host netip.Addr) cluster.Tri {
 			return reached
 		}
 	}
-	return knock(ctx, host)
+	return dialDiscard(ctx, host)
 }
 
-// ping sends one echo request and waits for its reply. The error is that of
-// opening the socket.
+// ping sends one echo request and waits for the reply. It returns an error only if it cannot open
+// the socket.
 func ping(ctx context.Context, host netip.Addr, raw bool) (cluster.Tri, error) {
 	network, local, protocol := "udp4", "0.0.0.0", 1
 	var request, reply icmp.Type = ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply
@@ -65,20 +64,20 @@ func ping(ctx context.Context, host netip.Addr, raw bool) (cluster.Tri, error) {
 	stop := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
 	defer stop()
 
-	token := rand.Text() // tells our reply from those of others
+	token := rand.Text() // identifies the reply to this request
 	message := icmp.Message{Type: request, Body: &icmp.Echo{ID: os.Getpid() & 0xffff, Seq: 1, Data: []byte(token)}}
 	packet, err := message.Marshal(nil)
 	if err != nil {
 		return cluster.Unknown, nil
 	}
 	if _, err := conn.WriteTo(packet, to); err != nil {
-		return unreached(err), nil
+		return reachability(err), nil
 	}
-	return await(ctx, conn, protocol, reply, token), nil
+	return readReply(ctx, conn, protocol, reply, token), nil
 }
 
-// await reads until the reply with the token has come.
-func await(ctx context.Context, conn *icmp.PacketConn, protocol int, reply icmp.Type, token string) cluster.Tri {
+// readReply reads until the reply with the token arrives.
+func readReply(ctx context.Context, conn *icmp.PacketConn, protocol int, reply icmp.Type, token string) cluster.Tri {
 	buffer := make([]byte, 1500)
 	for {
 		n, _, err := conn.ReadFrom(buffer)
@@ -86,7 +85,7 @@ func await(ctx context.Context, conn *icmp.PacketConn, protocol int, reply icmp.
 			if errors.Is(ctx.Err(), context.Canceled) {
 				return cluster.Unknown
 			}
-			return unreached(err)
+			return reachability(err)
 		}
 		m, err := icmp.ParseMessage(protocol, buffer[:n])
 		if err != nil || m.Type != reply {
@@ -98,9 +97,8 @@ func await(ctx context.Context, conn *icmp.PacketConn, protocol int, reply icmp.
 	}
 }
 
-// unreached is what an error says: No for silence and for no route, and nothing
-// for anything else.
-func unreached(err error) cluster.Tri {
+// reachability returns No for a timeout or a missing route, and Unknown for any other error.
+func reachability(err error) cluster.Tri {
 	var timeout net.Error
 	if noRoute(err) || errors.As(err, &timeout) && timeout.Timeout() {
 		return cluster.No
@@ -108,9 +106,9 @@ func unreached(err error) cluster.Tri {
 	return cluster.Unknown
 }
 
-// knock opens a TCP connection to the discard port, where nobody listens. A
-// firewall may drop it, so silence proves nothing.
-func knock(ctx context.Context, host netip.Addr) cluster.Tri {
+// dialDiscard opens a TCP connection to the discard port. A refusal proves that the host is
+// reachable. A timeout proves nothing, because a firewall may drop the packet.
+func dialDiscard(ctx context.Context, host netip.Addr) cluster.Tri {
 	var d net.Dialer
 	conn, err := d.DialContext(ctx, "tcp", net.JoinHostPort(host.String(), "9"))
 	switch {
@@ -145,9 +143,9 @@ const (
 	routeGateway = 0x2
 )
 
-// gateway4 finds the default route with the lowest metric in the text of
-// /proc/net/route: fields Iface Destination Gateway Flags RefCnt Use Metric
-// Mask, addresses in hexadecimal and in the order of the machine's bytes.
+// gateway4 returns the default gateway with the lowest metric in the text of /proc/net/route. The
+// fields are Iface, Destination, Gateway, Flags, RefCnt, Use, Metric and Mask. Addresses are
+// hexadecimal, in the host's byte order.
 func gateway4(text string) (best netip.Addr, found bool) {
 	lowest := uint64(0)
 	for line := range strings.Lines(text) {
@@ -170,9 +168,9 @@ func gateway4(text string) (best netip.Addr, found bool) {
 	return best, found
 }
 
-// gateway6 does the same for /proc/net/ipv6_route: destination, its prefix,
-// source, its prefix, next hop, metric, references, uses, flags, interface, all
-// in hexadecimal and in network order.
+// gateway6 is gateway4 for /proc/net/ipv6_route. The fields are destination, prefix length, source,
+// prefix length, next hop, metric, references, uses, flags and interface. Numbers are hexadecimal,
+// in network byte order.
 func gateway6(text string) (best netip.Addr, found bool) {
 	lowest := uint64(0)
 	for line := range strings.Lines(text) {

@@ -12,19 +12,19 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// probe starts a round of probes twice a second. One that hangs holds up
-// nothing: it is not started again until it has ended.
+// probe starts a round of probes twice a second. A probe that hangs does not delay the others, and
+// is not repeated until it ends.
 func (w *watcher) probe(ctx context.Context) {
 	for ctx.Err() == nil {
 		w.round(ctx)
-		pause(ctx, nil, jitter(w.stretch(probeEvery)))
+		sleep(ctx, nil, jitter(w.stretch(probeEvery)))
 	}
 }
 
 func (w *watcher) round(ctx context.Context) {
 	w.mu.Lock()
-	members, alone := w.members, w.alone()
-	limit := members.Options.Stretch(probeLimit)
+	members, mayBeCutOff := w.members, w.mayBeCutOff()
+	limit := members.Options.Stretch(probeTimeout)
 	w.mu.Unlock()
 
 	w.start(ctx, "raft", limit, w.askRaft)
@@ -34,30 +34,30 @@ func (w *watcher) round(ctx context.Context) {
 		}
 	}
 	hosts := w.outsideHosts(members.Options)
-	if !alone {
-		hosts = nil // nobody outside is bothered without need
+	if !mayBeCutOff {
+		hosts = nil // ping outside hosts only when necessary
 		w.forgetOutside()
 	}
 	w.rounds++
 	for _, host := range hosts {
-		// Pings overlap, so that silence is known soon.
+		// Pings overlap, so that an unreachable host is detected quickly.
 		what := fmt.Sprintf("outside %s %d", host, w.rounds%lostAfter)
 		w.start(ctx, what, limit, func(ctx context.Context) { w.askOutside(ctx, host) })
 	}
-	if to := w.move(time.Now()); to != "" {
-		w.start(ctx, "transfer", transferLimit, func(ctx context.Context) { w.transfer(ctx, to) })
+	if to := w.planTransfer(time.Now()); to != "" {
+		w.start(ctx, "transfer", transferTimeout, func(ctx context.Context) { w.transfer(ctx, to) })
 	}
 }
 
-// alone says that those outside are to be asked: this node is not known to be in
-// the majority, or most managers do not answer it and only Consul may still speak
-// for it. The caller holds w.mu.
-func (w *watcher) alone() bool {
+// mayBeCutOff reports whether the outside hosts should be pinged. That is so if the node is not
+// known to be in the majority, or if only Consul's leader suggests that it is. The caller holds
+// w.mu.
+func (w *watcher) mayBeCutOff() bool {
 	j := w.verdict
 	return j.Verdict != cluster.VerdictUnknown && (j.Verdict != cluster.Majority || len(j.Missing) >= max(len(j.Reached), 1))
 }
 
-// start runs one call, unless the same one is still under way.
+// start runs call in the background, unless a call with the same name is still running.
 func (w *watcher) start(ctx context.Context, what string, limit time.Duration, call func(context.Context)) {
 	w.mu.Lock()
 	started := w.inFlight[what]
@@ -88,7 +88,7 @@ func (w *watcher) askRaft(ctx context.Context) {
 		w.Logger.Debug("the local Consul agent cannot be asked for a leader", "error", err)
 	} else if known && w.isActive() {
 		if seen.node, _, err = w.Raft.Leader(ctx); err != nil {
-			w.Logger.Debug("who leads Consul is not known", "error", err)
+			w.Logger.Debug("cannot find out which node is Consul's leader", "error", err)
 		}
 	}
 	w.mu.Lock()
@@ -118,9 +118,8 @@ func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
 	}
 }
 
-// resultOf sorts the outcome of a probe. What was reset, spoke no proper TLS or
-// answered with an error proves neither that the manager works nor that the way
-// to it is cut.
+// resultOf classifies the error of a probe. A reset, a TLS error or an error response proves
+// neither that the manager works nor that it is unreachable.
 func resultOf(err error) cluster.ProbeResult {
 	var timeout net.Error
 	switch {
@@ -143,15 +142,15 @@ func noRoute(err error) bool {
 	return false
 }
 
-// outsideSeen is what pings of one host outside the cluster have shown.
+// outsideSeen summarizes the pings of one outside host.
 type outsideSeen struct {
 	reached cluster.Tri
 	at      time.Time
 	misses  int // in a row
-	pings   int // that have ended
+	pings   int // completed so far
 }
 
-// next takes in one ping. Only several without an answer in a row say No.
+// next records one ping. The host counts as unreachable only after lostAfter misses in a row.
 func (s outsideSeen) next(now time.Time, reached cluster.Tri) outsideSeen {
 	seen := outsideSeen{reached: reached, at: now, pings: s.pings + 1}
 	if reached == cluster.No {
@@ -178,8 +177,8 @@ func (w *watcher) forgetOutside() {
 	clear(w.outside)
 }
 
-// outsideHosts lists whom to ping: the default gateway and the ping targets. A
-// gateway whose route has gone is still one that must be reached.
+// outsideHosts returns the hosts to ping: the default gateway and the ping targets. The last known
+// gateway stays on the list when its route disappears.
 func (w *watcher) outsideHosts(o cluster.Options) []netip.Addr {
 	gateway, ok := w.Gateway()
 	w.mu.Lock()
@@ -187,10 +186,10 @@ func (w *watcher) outsideHosts(o cluster.Options) []netip.Addr {
 	if ok {
 		w.gateway = gateway
 	}
-	return points(w.gateway, o)
+	return pingTargets(w.gateway, o)
 }
 
-func points(gateway netip.Addr, o cluster.Options) []netip.Addr {
+func pingTargets(gateway netip.Addr, o cluster.Options) []netip.Addr {
 	var hosts []netip.Addr
 	if gateway.IsValid() {
 		hosts = append(hosts, gateway)
@@ -203,10 +202,10 @@ func points(gateway netip.Addr, o cluster.Options) []netip.Addr {
 	return hosts
 }
 
-// outsidePoints is what is known of them, and whether one was not asked often
-// enough to tell. The caller holds w.mu.
-func (w *watcher) outsidePoints(now time.Time, fresh time.Duration) (out []cluster.Outside, asking bool) {
-	for _, host := range points(w.gateway, w.members.Options) {
+// outsideStatus returns what is known about the outside hosts, and whether any of them needs more
+// pings. The caller holds w.mu.
+func (w *watcher) outsideStatus(now time.Time, fresh time.Duration) (out []cluster.Outside, asking bool) {
+	for _, host := range pingTargets(w.gateway, w.members.Options) {
 		point := cluster.Outside{Name: host.String()}
 		if host == w.gateway {
 			point.Name = "gateway " + point.Name

@@ -56,8 +56,8 @@ func TestOutsideNeedsSeveralMisses(t *testing.T) {
 	}
 }
 
-// leadingActive is an active node that has led Raft for long, with two others
-// that answer. Cases change one thing of it.
+// leadingActive returns an active node that has long been Consul's leader, with two reachable
+// peers.
 func leadingActive() leadership {
 	return leadership{leads: true, active: true, since: noon.Add(-time.Hour), others: []string{"node2", "node3"}}
 }
@@ -95,7 +95,7 @@ func TestTarget(t *testing.T) {
 
 func TestBackoff(t *testing.T) {
 	for count, want := range map[int]time.Duration{
-		1: firstBackoff, 2: 2 * firstBackoff, 3: 4 * firstBackoff, 6: longBackoff, 1 << 40: longBackoff,
+		1: firstBackoff, 2: 2 * firstBackoff, 3: 4 * firstBackoff, 6: maxBackoff, 1 << 40: maxBackoff,
 	} {
 		if got := backoff(count); got != want {
 			t.Errorf("after %d: got %s, want %s", count, got, want)
@@ -110,13 +110,13 @@ func TestBackoff(t *testing.T) {
 	}
 }
 
-func TestPoints(t *testing.T) {
+func TestPingTargets(t *testing.T) {
 	gateway := netip.MustParseAddr("10.0.0.1")
 	o := cluster.Options{"ping_targets": "10.0.0.1, 10.9.9.9"}
-	if got, want := points(gateway, o), []netip.Addr{gateway, netip.MustParseAddr("10.9.9.9")}; !slices.Equal(got, want) {
+	if got, want := pingTargets(gateway, o), []netip.Addr{gateway, netip.MustParseAddr("10.9.9.9")}; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
-	if got := points(netip.Addr{}, nil); got != nil {
+	if got := pingTargets(netip.Addr{}, nil); got != nil {
 		t.Errorf("without anything: %v", got)
 	}
 }
@@ -152,8 +152,7 @@ func TestGateways(t *testing.T) {
 	}
 }
 
-// The real thing, on the loopback interface: by whatever means this process is
-// permitted.
+// TestReachLoopback pings the loopback interface by whichever method this process may use.
 func TestReachLoopback(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
@@ -161,15 +160,15 @@ func TestReachLoopback(t *testing.T) {
 	if got := (echo{}).Reach(ctx, host); got != cluster.Yes {
 		t.Errorf("reach %s: %s, want yes", host, got)
 	}
-	if got := knock(ctx, host); got != cluster.Yes {
+	if got := dialDiscard(ctx, host); got != cluster.Yes {
 		t.Errorf("knock at %s: %s, want yes, because the connection is refused", host, got)
 	}
 	past, cancel := context.WithDeadline(t.Context(), time.Now().Add(-time.Second))
 	defer cancel()
-	if got := knock(past, host); got != cluster.Unknown {
+	if got := dialDiscard(past, host); got != cluster.Unknown {
 		t.Errorf("knock without time: %s, want unknown", got)
 	}
-	if got := unreached(os.NewSyscallError("sendto", syscall.ENETUNREACH)); got != cluster.No {
+	if got := reachability(os.NewSyscallError("sendto", syscall.ENETUNREACH)); got != cluster.No {
 		t.Errorf("no route: %s, want no", got)
 	}
 }

@@ -9,33 +9,33 @@ import (
 )
 
 const (
-	transferLimit = 5 * time.Second  // one transfer
-	firstBackoff  = 10 * time.Second // after the first transfer, doubled after each
-	longBackoff   = 5 * time.Minute
+	transferTimeout = 5 * time.Second  // for one transfer
+	firstBackoff    = 10 * time.Second // after the first transfer, doubled after each
+	maxBackoff      = 5 * time.Minute
 )
 
-// moves remembers the transfers of the Raft leader.
+// moves records the recent transfers of the Raft leader.
 type moves struct {
 	last  time.Time
 	to    string
-	count int // since the last long time without one
+	count int // since the back-off was last reset
 }
 
-// leadership is what the decision to move the Raft leader depends on.
+// leadership is the input of the decision to move the Raft leader.
 type leadership struct {
 	leads  bool      // the local Consul server is the Raft leader
 	active bool      // this node is active and open to clients
-	since  time.Time // when one of the two, or the active node, last changed
+	since  time.Time // when the Raft leader or the active node last changed
 	others []string  // managers that answer, sorted
 	moves  moves
 }
 
-// target names the manager that the Raft leader is to be moved to; empty means
-// that it is to stay. When the active node dies, Consul must not have to elect a
-// leader of its own before it can free the lock: that would cost seconds. A
-// transfer costs Consul a moment without a leader as well, so none is done
-// before everything has been calm for a while, and ever fewer if it does not
-// help. The one tried last is tried last again.
+// target returns the manager to move the Raft leader to, or "" to leave it.
+//
+// If the active node were also Consul's leader, its death would need a Raft election before the
+// lock is freed, which costs seconds. But a transfer also leaves Consul briefly without a leader.
+// So it waits until nothing has changed for calm, backs off if it does not help, and tries the
+// managers in turn.
 func (l leadership) target(now time.Time, calm time.Duration) string {
 	if !l.leads || !l.active || len(l.others) == 0 || now.Sub(l.since) < calm {
 		return ""
@@ -50,26 +50,25 @@ func (l leadership) target(now time.Time, calm time.Duration) string {
 	return l.others[i%len(l.others)]
 }
 
-// backoff is how long after that many transfers the next one may come.
+// backoff returns the delay after count transfers.
 func backoff(count int) time.Duration {
 	d := firstBackoff
-	for ; count > 1 && d < longBackoff; count-- {
+	for ; count > 1 && d < maxBackoff; count-- {
 		d *= 2
 	}
-	return min(d, longBackoff)
+	return min(d, maxBackoff)
 }
 
-// next takes in that a transfer is begun. A long time without one makes the
-// earlier ones forgotten.
+// next records the start of a transfer. A long time without one resets the back-off.
 func (m moves) next(now time.Time, to string) moves {
-	if now.Sub(m.last) > 2*longBackoff {
+	if now.Sub(m.last) > 2*maxBackoff {
 		m.count = 0
 	}
 	return moves{last: now, to: to, count: m.count + 1}
 }
 
-// move says whom to transfer the Raft leader to now, and takes it as done.
-func (w *watcher) move(now time.Time) (to string) {
+// planTransfer returns the manager to move the Raft leader to now, or "". It records the transfer.
+func (w *watcher) planTransfer(now time.Time) (to string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	o := w.members.Options
@@ -93,7 +92,7 @@ func (w *watcher) move(now time.Time) (to string) {
 	return to
 }
 
-// isActive says whether this node is active and open to clients.
+// isActive reports whether this node is active and open to clients.
 func (w *watcher) isActive() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

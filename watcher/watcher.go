@@ -17,53 +17,50 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// Prober asks another manager directly, without Consul.
+// Prober probes another manager directly, without Consul.
 type Prober interface {
-	// Ping returns nil if the node answered as a member of this cluster. An
-	// error wraps what the network said, such as syscall.ECONNREFUSED.
+	// Ping returns nil if the node answered as a member of this cluster. An error wraps the network
+	// error, such as syscall.ECONNREFUSED.
 	Ping(ctx context.Context, node cluster.Node) error
 }
 
-// Raft tells of Consul's own leader and moves it.
+// Raft queries and moves Consul's leader.
 type Raft interface {
-	// LeaderHeard asks the local agent when the leader last reached its server.
-	// known is false if the agent knows of no leader; it knows of one for a while
-	// after that has gone. An error means that it gave no sensible answer.
+	// LeaderHeard returns when the leader last contacted the local server. known is false if the agent
+	// knows no leader; the agent keeps reporting one for a while after losing it. An error means that
+	// the agent gave no usable answer.
 	LeaderHeard(ctx context.Context) (at time.Time, known bool, err error)
-	// Leader names the node whose server leads; ok is false if there is none.
+	// Leader returns the node that runs Consul's leader. ok is false if there is none.
 	Leader(ctx context.Context) (node string, ok bool, err error)
-	// Transfer hands the leadership to the server on a node.
+	// Transfer moves the leadership to the server on toNode.
 	Transfer(ctx context.Context, toNode string) error
 }
 
-// Gossip is the local Consul agent's own view of which agents live.
+// Gossip is the local Consul agent's member list.
 type Gossip interface {
-	// Failed names the members that the agent has lost and still looks for.
+	// Failed returns the members that the agent has marked as failed.
 	Failed(ctx context.Context) ([]string, error)
-	// Join has the agent speak to the one at an IP, so that both know each
-	// other as alive.
+	// Join connects the agent to the one at an IP address, so that each sees the other as alive.
 	Join(ctx context.Context, address string) error
 }
 
-// Views tells the state of the cluster.
+// Views provides the cluster's state.
 type Views interface {
-	// Watch calls back with the present view, then after every change, until
-	// ctx ends. It returns early with an error when the registry cannot be
-	// read; it is then called again.
+	// Watch calls changed with the current view and after every change, until ctx ends. It returns an
+	// error if Consul cannot be read, and the caller then retries.
 	Watch(ctx context.Context, changed func(cluster.View)) error
 }
 
-// Pinger finds out whether a host outside the cluster can be reached: Yes or No,
-// or Unknown if that cannot be told.
+// Pinger finds out whether a host outside the cluster is reachable. The answer may be Unknown.
 type Pinger interface {
 	Reach(ctx context.Context, host netip.Addr) cluster.Tri
 }
 
-// Options are what Run works with. All are required but where it says so.
+// Options configures Run. All fields are required unless noted otherwise.
 type Options struct {
 	Node    string
 	Verdict string // file that the verdict is written to
-	Members string // file that remembers the members, for a restart without Consul
+	Members string // file that caches the members, for a restart without Consul
 
 	Views   Views
 	Prober  Prober
@@ -77,26 +74,24 @@ type Options struct {
 
 // Times before check_ttl_multiplier.
 const (
-	probeEvery = 500 * time.Millisecond
-	probeLimit = time.Second
-	// freshFor is how long a result is believed: three rounds, and one that
-	// ran into its limit.
-	freshFor = 3*probeEvery + probeLimit
-	// calmFor is how long nothing must have changed before the Raft leader is
-	// moved: a change of leader costs Consul a moment without one.
+	probeEvery   = 500 * time.Millisecond
+	probeTimeout = time.Second
+	// freshFor is how long a result stays valid: three rounds and one timeout.
+	freshFor = 3*probeEvery + probeTimeout
+	// calmFor is how long the cluster must be stable before the Raft leader is moved.
 	calmFor = 1500 * time.Millisecond
 )
 
 const (
-	writeEvery = time.Second // how often the verdict is written at least
-	retryEvery = time.Second // a registry that cannot be read
-	lostAfter  = 3           // pings in a row without an answer; so many are under way at most
+	writeEvery = time.Second // the longest time between two writes of the verdict
+	retryEvery = time.Second // after Consul could not be read
+	lostAfter  = 3           // missed pings until a host is unreachable; also how many overlap
 )
 
-// membership is what a node must know of the others to judge without Consul.
+// membership is what a node needs to know about the cluster to judge without Consul.
 type membership struct {
 	Managers []cluster.Node  `json:"managers"`
-	Options  cluster.Options `json:"options"` // in force for this node
+	Options  cluster.Options `json:"options"` // this node's effective options
 }
 
 type watcher struct {
@@ -106,7 +101,7 @@ type watcher struct {
 
 	rounds int // of probes
 
-	mu       sync.Mutex // guards what follows; never held over a call
+	mu       sync.Mutex // guards the fields below; never held during a network call
 	members  membership
 	inFlight map[string]bool
 	contacts map[string]cluster.Contact
@@ -121,30 +116,29 @@ type watcher struct {
 // raftSeen is the latest answer about Consul's leader.
 type raftSeen struct {
 	has  cluster.Tri
-	node string // asked for on the active node alone
+	node string // the leader's node; queried only on the active node
 	at   time.Time
-	from time.Time // since when it has been this node
+	from time.Time // when has or node last changed
 
-	heard time.Time // when the leader last reached the agent's server
+	heard time.Time // when the leader last contacted the local server
 }
 
-// activeSeen is whether this node is active and open to clients.
+// activeSeen records whether this node is active and open to clients.
 type activeSeen struct {
 	self bool
-	from time.Time // when the assignment or the leader last changed
+	from time.Time // when the elected node or the leader key last changed
 	key  cluster.Assignment
 	held cluster.Leader
 }
 
-// Run probes, judges and writes until ctx ends; then it returns nil. The last
-// verdict stays in its file and grows old there. Run returns an error only for
-// options that are not complete.
+// Run probes, judges and writes the verdict until ctx ends, and then returns nil. The last verdict
+// stays in its file and becomes stale. Run returns an error only for incomplete options.
 func Run(ctx context.Context, o Options) error {
 	if o.Node == "" || o.Verdict == "" || o.Members == "" || o.Views == nil || o.Prober == nil || o.Raft == nil || o.Gossip == nil || o.Logger == nil {
 		return errors.New("consul-watcher: options are not complete")
 	}
 	w := newWatcher(o)
-	w.recall()
+	w.restore()
 	var all sync.WaitGroup
 	all.Go(func() { w.watch(ctx) })
 	all.Go(func() { w.probe(ctx) })
@@ -171,12 +165,11 @@ func newWatcher(o Options) *watcher {
 	}
 }
 
-// recall takes up what was known before a restart: the members, and a verdict
-// that the other daemons still believe.
-func (w *watcher) recall() {
+// restore loads the state from before a restart: the members, and the verdict unless it is stale.
+func (w *watcher) restore() {
 	members, err := statefile.Read[membership](w.Members)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		w.Logger.Warn("the members are not remembered", "error", err)
+		w.Logger.Warn("cannot read the cached members", "error", err)
 	}
 	w.members = members
 	report, err := statefile.Read[cluster.VerdictReport](w.Verdict)
@@ -189,14 +182,14 @@ func (w *watcher) recall() {
 // watch keeps the members up to date.
 func (w *watcher) watch(ctx context.Context) {
 	for ctx.Err() == nil {
-		if err := w.Views.Watch(ctx, w.see); err != nil && ctx.Err() == nil {
-			w.Logger.Debug("the cluster's state cannot be watched", "error", err)
+		if err := w.Views.Watch(ctx, w.onView); err != nil && ctx.Err() == nil {
+			w.Logger.Debug("cannot watch the cluster's state", "error", err)
 		}
-		pause(ctx, nil, retryEvery)
+		sleep(ctx, nil, retryEvery)
 	}
 }
 
-func (w *watcher) see(v cluster.View) {
+func (w *watcher) onView(v cluster.View) {
 	members := membership{Options: v.Options(w.Node)}
 	for _, name := range v.Managers() {
 		members.Managers = append(members.Managers, v.Nodes[name])
@@ -218,7 +211,7 @@ func (w *watcher) see(v cluster.View) {
 
 	if changed && v.Info != nil {
 		if err := statefile.Write(w.Members, members); err != nil {
-			w.Logger.Error("the members cannot be kept for a restart", "error", err)
+			w.Logger.Error("cannot cache the members for a restart", "error", err)
 		}
 	}
 }
@@ -229,11 +222,10 @@ func sameMembers(a, b membership) bool {
 	})
 }
 
-// judge writes the verdict at every change, and often enough to be believed.
-// Before the first round of probes has ended it leaves the file alone, so that
-// a restart goes unnoticed.
+// judge writes the verdict on every change, and often enough to keep it fresh. It waits for the
+// first round of probes, so that a restart does not change the verdict.
 func (w *watcher) judge(ctx context.Context) {
-	w.firstRound(ctx)
+	w.waitForFirstRound(ctx)
 	var written time.Time
 	var failing bool
 	for ctx.Err() == nil {
@@ -248,7 +240,7 @@ func (w *watcher) judge(ctx context.Context) {
 			if err == nil {
 				written = now
 			} else if !failing {
-				w.Logger.Error("the verdict cannot be written", "error", err)
+				w.Logger.Error("cannot write the verdict", "error", err)
 			}
 			failing = err != nil
 		}
@@ -256,19 +248,19 @@ func (w *watcher) judge(ctx context.Context) {
 		if !j.Due.IsZero() {
 			next = min(next, time.Until(j.Due))
 		}
-		pause(ctx, w.wake, next)
+		sleep(ctx, w.wake, next)
 	}
 }
 
-// firstRound waits until every probe has a result, or for two of their limits.
-func (w *watcher) firstRound(ctx context.Context) {
-	end := time.Now().Add(w.stretch(2 * probeLimit))
-	for ctx.Err() == nil && time.Now().Before(end) && !w.allHeard() {
-		pause(ctx, w.wake, probeEvery)
+// waitForFirstRound waits until every probe has a result, or for two probe timeouts.
+func (w *watcher) waitForFirstRound(ctx context.Context) {
+	end := time.Now().Add(w.stretch(2 * probeTimeout))
+	for ctx.Err() == nil && time.Now().Before(end) && !w.allProbed() {
+		sleep(ctx, w.wake, probeEvery)
 	}
 }
 
-func (w *watcher) allHeard() bool {
+func (w *watcher) allProbed() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, n := range w.members.Managers {
@@ -279,7 +271,7 @@ func (w *watcher) allHeard() bool {
 	return len(w.members.Managers) > 0 && !w.raft.at.IsZero()
 }
 
-// decide judges what is known at the moment.
+// decide updates the verdict from the latest observations.
 func (w *watcher) decide(now time.Time) (before, after cluster.Judgement) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -291,7 +283,7 @@ func (w *watcher) decide(now time.Time) (before, after cluster.Judgement) {
 		Contacts:    maps.Clone(w.contacts),
 		Fresh:       fresh,
 	}
-	c.Outside, c.Asking = w.outsidePoints(now, fresh)
+	c.Outside, c.Asking = w.outsideStatus(now, fresh)
 	for _, n := range w.members.Managers {
 		c.Managers = append(c.Managers, n.Name)
 	}
@@ -309,13 +301,13 @@ func (w *watcher) stretch(d time.Duration) time.Duration {
 	return w.members.Options.Stretch(d)
 }
 
-// jitter spreads the probes of several nodes: d, give or take a tenth.
+// jitter returns d plus or minus up to a tenth, so that nodes do not probe in step.
 func jitter(d time.Duration) time.Duration {
 	return d - d/10 + rand.N(d/5+1)
 }
 
-// pause waits for d, for a signal on wake, or for the end of ctx.
-func pause(ctx context.Context, wake <-chan struct{}, d time.Duration) {
+// sleep returns after d, on a signal on wake, or when ctx ends.
+func sleep(ctx context.Context, wake <-chan struct{}, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
