@@ -1,6 +1,6 @@
-// Package history makes one record of each change of active out of the events of
-// a cluster: what was observed and by whom, who answered the election with which
-// position, who was passed over, who won and why, and when each step was done.
+// Package history turns a cluster's events into one record per change of the active node. A record
+// shows which nodes noticed the failure, who answered the election with which position, who won or
+// was rejected and why, and when each step happened.
 package history
 
 import (
@@ -15,38 +15,38 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// The names of steps, in their order.
+// The names of the steps, in order.
 const (
-	Detected  = "detected" // the first sign that the old active is active no more, or is asked to hand over
+	Detected  = "detected" // first sign of the failure, or the request to hand over
 	Elected   = "elected"
 	Locked    = "locked"
 	Promoted  = "promoted"
 	Writable  = "writable"
 	Active    = "active"    // the leader units are started
-	Following = "following" // a standby streams from the new active
+	Following = "following" // a standby streams from the new active node
 )
 
-// Step is one thing that happened, on a node. Times are of the node's own clock.
+// Step is one step of a change. At is read from the clock of the node that recorded it.
 type Step struct {
 	Name    string    `json:"name"`
 	Node    string    `json:"node"`
 	At      time.Time `json:"at"`
-	SinceMs int64     `json:"since_ms"` // since the first sign
+	SinceMs int64     `json:"since_ms"` // since the first step
 }
 
-// Sighting is what one node observed of the end of the old active.
+// Sighting is one node's observation about the loss of the old active node.
 type Sighting struct {
 	Node string    `json:"node"`
 	At   time.Time `json:"at"`
 	What string    `json:"what"`
 }
 
-// Return says how a node came back as a standby of the new active.
+// Return describes how a node became a standby of the new active node.
 type Return struct {
 	Node    string    `json:"node"`
-	How     string    `json:"how,omitempty"` // rewind or clone; empty: it just followed
+	How     string    `json:"how,omitempty"` // "rewind" or "clone"; empty if it just followed
 	Began   time.Time `json:"began,omitzero"`
-	Standby time.Time `json:"standby,omitzero"` // zero: it has not come back
+	Standby time.Time `json:"standby,omitzero"` // zero if it has not returned
 }
 
 // Attempt is an election whose winner did not become writable.
@@ -56,28 +56,28 @@ type Attempt struct {
 	Reason string        `json:"reason"`
 }
 
-// Change is one change of active.
+// Change is one change of the active node.
 type Change struct {
-	Epoch    cluster.Epoch      `json:"epoch"`            // given to Winner
-	From     string             `json:"from,omitempty"`   // active before; empty: nobody
-	Winner   string             `json:"winner,omitempty"` // empty: nobody has become writable yet
-	Asked    bool               `json:"handed_over"`      // From held the election itself
-	Why      string             `json:"why"`              // why From is active no more
+	Epoch    cluster.Epoch      `json:"epoch"`            // the winner's epoch
+	From     string             `json:"from,omitempty"`   // the old active node, if any
+	Winner   string             `json:"winner,omitempty"` // empty until a node is writable
+	Asked    bool               `json:"handed_over"`      // From handed over
+	Why      string             `json:"why"`              // why From is no longer active
 	Seen     []Sighting         `json:"seen,omitempty"`
-	By       string             `json:"by,omitempty"` // who held the election
+	By       string             `json:"by,omitempty"` // the node that ran the election
 	Reason   string             `json:"reason,omitempty"`
-	Answers  []cluster.Answer   `json:"answers,omitempty"` // by name
+	Answers  []cluster.Answer   `json:"answers,omitempty"` // sorted by node
 	Rejected []cluster.Rejected `json:"rejected,omitempty"`
-	Silent   []cluster.Rejected `json:"silent,omitempty"` // who gave no answer, and why
+	Silent   []cluster.Rejected `json:"silent,omitempty"` // nodes that did not answer, and why
 	Attempts []Attempt          `json:"attempts,omitempty"`
 	Steps    []Step             `json:"steps"`
 	Start    cluster.Position   `json:"start,omitzero"`  // where the new timeline began
 	Quorum   cluster.Quorum     `json:"quorum,omitzero"` // who confirms commits from then on
 	Returns  []Return           `json:"returns,omitempty"`
-	OutageMs int64              `json:"outage_ms"` // from the first sign until Writable; a client may have waited before the first sign
+	OutageMs int64              `json:"outage_ms"` // Detected to Writable; clients may wait longer
 }
 
-// At returns when a step was done first; false where it was not.
+// At returns when a step first happened, and whether it did.
 func (c Change) At(step string) (time.Time, bool) {
 	for _, s := range c.Steps {
 		if s.Name == step {
@@ -87,7 +87,7 @@ func (c Change) At(step string) (time.Time, bool) {
 	return time.Time{}, false
 }
 
-// Fate says what the election thought of an answer: elected, or why not.
+// Fate returns "elected" for the winner, the reason for a rejected candidate, and otherwise "".
 func (c Change) Fate(node string) string {
 	if node == c.Winner {
 		return "elected"
@@ -100,7 +100,7 @@ func (c Change) Fate(node string) string {
 	return ""
 }
 
-// Return returns how a node came back; Standby is zero if it did not.
+// Return returns how a node became a standby again. Its Standby is zero if the node has not.
 func (c Change) Return(node string) Return {
 	for _, r := range c.Returns {
 		if r.Node == node {
@@ -110,10 +110,9 @@ func (c Change) Return(node string) Return {
 	return Return{Node: node}
 }
 
-// Changes returns the changes of active that the events tell of, oldest first.
-// The events are in their order. The last change may not have come to its end. An
-// event that cannot be understood is left out, and is in the error; the changes
-// are good all the same.
+// Changes returns the changes of the active node, oldest first. The events must be in order. The
+// last change may be incomplete. Malformed events are skipped and reported in the error, and the
+// result is still valid.
 func Changes(events []cluster.Event) ([]Change, error) {
 	var failed []error
 	windows := split(events)
@@ -129,19 +128,19 @@ func Changes(events []cluster.Event) ([]Change, error) {
 	return changes, errors.Join(failed...)
 }
 
-// window is where in the history the events of one change are.
+// window locates the events of one change.
 type window struct {
-	before  cluster.Epoch // of the change before; zero: none is known
-	old     string        // its winner
-	after   time.Time     // its end
+	before  cluster.Epoch // epoch of the previous change; zero if unknown
+	old     string        // winner of the previous change
+	after   time.Time     // when the previous change ended
 	epoch   cluster.Epoch
 	winner  string
-	elected time.Time // when its first election began
-	until   time.Time // the election of the next change; zero: there is none
+	elected time.Time // when the first election of this change began
+	until   time.Time // when the next change's election began; zero if none
 }
 
-// split finds the epochs that somebody became writable in, and the last election
-// if nobody has since.
+// split returns a window for each epoch in which a node became writable. It adds one for the last
+// election if that has not led to a writable node yet.
 func split(events []cluster.Event) (list []window) {
 	var pending window
 	var last window
@@ -177,7 +176,7 @@ func (w window) read(events []cluster.Event) (Change, error) {
 	r := reader{window: w, Change: &c}
 	var failed []error
 	for _, e := range events {
-		if err := r.take(e); err != nil {
+		if err := r.readEvent(e); err != nil {
 			failed = append(failed, fmt.Errorf("read event %s of kind %s: %w", e.ID, e.Kind, err))
 		}
 	}
@@ -185,40 +184,40 @@ func (w window) read(events []cluster.Event) (Change, error) {
 	return c, errors.Join(failed...)
 }
 
-// reader fills in a change.
+// reader builds a Change from the events in a window.
 type reader struct {
 	window
 	*Change
-	first    time.Time // sign
-	handOver cluster.HandOver
-	lost     string // why, in the words of a witness
-	own      string // why, in the words of the old active
+	first     time.Time // the first sign of the change
+	handOver  cluster.HandOver
+	peerCause string // the cause according to another node
+	ownCause  string // the cause according to the old active node
 }
 
-func (r *reader) take(e cluster.Event) error {
+func (r *reader) readEvent(e cluster.Event) error {
 	if e.Epoch > r.before && e.Epoch <= r.epoch {
-		if err := r.progress(e); err != nil {
+		if err := r.readProgress(e); err != nil {
 			return err
 		}
 	}
 	begun := !e.At.Before(r.after)
 	if begun && e.Epoch <= r.epoch {
-		if err := r.sign(e); err != nil {
+		if err := r.readCause(e); err != nil {
 			return err
 		}
 	}
 	if begun && (r.until.IsZero() || e.At.Before(r.until)) {
-		return r.comeback(e)
+		return r.readReturn(e)
 	}
 	return nil
 }
 
-// progress reads what the election and its winner say.
-func (r *reader) progress(e cluster.Event) error {
+// readProgress reads the events of the election and of the winner's promotion.
+func (r *reader) readProgress(e cluster.Event) error {
 	_, done := r.At(Writable)
 	switch {
 	case e.Kind == cluster.EventElected:
-		return r.election(e)
+		return r.readElection(e)
 	case e.Epoch != r.epoch || e.Node != r.winner && r.winner != "":
 	case e.Kind == cluster.EventLock && !done:
 		r.step(Locked, e)
@@ -232,7 +231,7 @@ func (r *reader) progress(e cluster.Event) error {
 	return nil
 }
 
-func (r *reader) election(e cluster.Event) error {
+func (r *reader) readElection(e cluster.Event) error {
 	var d cluster.Election
 	if err := json.Unmarshal(e.Data, &d); err != nil {
 		return err
@@ -240,20 +239,20 @@ func (r *reader) election(e cluster.Event) error {
 	if r.From == "" {
 		r.From = d.From
 	}
-	r.sighted(d.Detected)
+	r.noteSign(d.Detected)
 	if e.Epoch != r.epoch {
-		r.Attempts = append(r.Attempts, Attempt{e.Epoch, d.Winner, because(e.Message)})
+		r.Attempts = append(r.Attempts, Attempt{e.Epoch, d.Winner, electionReason(e.Message)})
 		return nil
 	}
-	r.By, r.Reason, r.Answers, r.Rejected, r.Silent = e.Node, because(e.Message), d.Answers, d.Rejected, d.Silent
+	r.By, r.Reason, r.Answers, r.Rejected, r.Silent = e.Node, electionReason(e.Message), d.Answers, d.Rejected, d.Silent
 	slices.SortFunc(r.Answers, func(a, b cluster.Answer) int { return strings.Compare(a.Node, b.Node) })
 	r.step(Elected, e)
 	return nil
 }
 
-// sign reads what shows that the old active is active no more. If it is active
-// after all, what came before was of an earlier trouble, which it got over.
-func (r *reader) sign(e cluster.Event) error {
+// readCause reads the events that show why the old active node was lost. If that node recovers, the
+// events so far belong to an earlier incident and are discarded.
+func (r *reader) readCause(e cluster.Event) error {
 	if _, done := r.At(Writable); done {
 		return nil
 	}
@@ -263,27 +262,27 @@ func (r *reader) sign(e cluster.Event) error {
 		if err := json.Unmarshal(e.Data, &d); err != nil {
 			return err
 		}
-		r.lost = d.Why
-		r.see(e, d.Seen, d.Why)
+		r.peerCause = d.Why
+		r.addSighting(e, d.Seen, d.Why)
 	case cluster.EventHandOver:
 		if err := json.Unmarshal(e.Data, &r.handOver); err != nil && len(e.Data) > 0 {
 			return err
 		}
-		r.see(e, e.At, e.Message)
+		r.addSighting(e, e.At, e.Message)
 	case cluster.EventState:
 		var d cluster.StateChange
 		if err := json.Unmarshal(e.Data, &d); err != nil {
 			return err
 		}
 		if e.Node == r.old && d.To == cluster.Active {
-			r.forget()
+			r.discardCause()
 		} else if e.Node == r.old && (d.From == cluster.Active || d.From == cluster.Maintenance) {
-			r.own = d.Detail
-			r.see(e, e.At, strings.TrimSuffix(e.Message+" ("+d.Detail+")", " ()"))
+			r.ownCause = d.Detail
+			r.addSighting(e, e.At, strings.TrimSuffix(e.Message+" ("+d.Detail+")", " ()"))
 		}
 	case cluster.EventLock:
 		if e.Epoch == r.before {
-			r.forget()
+			r.discardCause()
 		}
 	case cluster.EventHeal, cluster.EventVerdict, cluster.EventMinority, cluster.EventCatchUp:
 		r.Seen = append(r.Seen, Sighting{e.Node, e.At, e.Message})
@@ -291,23 +290,23 @@ func (r *reader) sign(e cluster.Event) error {
 	return nil
 }
 
-func (r *reader) forget() {
-	r.Seen, r.first, r.lost, r.own, r.handOver = nil, time.Time{}, "", "", cluster.HandOver{}
+func (r *reader) discardCause() {
+	r.Seen, r.first, r.peerCause, r.ownCause, r.handOver = nil, time.Time{}, "", "", cluster.HandOver{}
 }
 
-func (r *reader) see(e cluster.Event, at time.Time, what string) {
+func (r *reader) addSighting(e cluster.Event, at time.Time, what string) {
 	r.Seen = append(r.Seen, Sighting{e.Node, at, what})
-	r.sighted(at)
+	r.noteSign(at)
 }
 
-func (r *reader) sighted(at time.Time) {
+func (r *reader) noteSign(at time.Time) {
 	if r.first.IsZero() || at.Before(r.first) {
 		r.first = at
 	}
 }
 
-// comeback reads how the others became standbys of the winner.
-func (r *reader) comeback(e cluster.Event) error {
+// readReturn reads how the other nodes became standbys, and when the winner became active.
+func (r *reader) readReturn(e cluster.Event) error {
 	if e.Node == r.winner {
 		if e.Kind == cluster.EventState && e.Epoch == r.epoch {
 			var d cluster.StateChange
@@ -322,8 +321,8 @@ func (r *reader) comeback(e cluster.Event) error {
 	}
 	switch e.Kind {
 	case cluster.EventRewind, cluster.EventClone:
-		back := r.back(e.Node)
-		back.How, back.Began = e.Kind, e.At
+		ret := r.returnOf(e.Node)
+		ret.How, ret.Began = e.Kind, e.At
 	case cluster.EventFollowing:
 		if e.Epoch == r.epoch && !slices.ContainsFunc(r.Steps, func(s Step) bool { return s.Name == Following && s.Node == e.Node }) {
 			r.Steps = append(r.Steps, Step{Name: Following, Node: e.Node, At: e.At})
@@ -333,16 +332,16 @@ func (r *reader) comeback(e cluster.Event) error {
 		if err := json.Unmarshal(e.Data, &d); err != nil {
 			return err
 		}
-		back := r.back(e.Node)
-		back.Standby = time.Time{}
+		ret := r.returnOf(e.Node)
+		ret.Standby = time.Time{}
 		if d.To == cluster.Standby {
-			back.Standby = e.At
+			ret.Standby = e.At
 		}
 	}
 	return nil
 }
 
-func (r *reader) back(node string) *Return {
+func (r *reader) returnOf(node string) *Return {
 	for i := range r.Returns {
 		if r.Returns[i].Node == node {
 			return &r.Returns[i]
@@ -352,8 +351,7 @@ func (r *reader) back(node string) *Return {
 	return &r.Returns[len(r.Returns)-1]
 }
 
-// step notes one, unless it is there: an attempt that is repeated counts from its
-// last time on.
+// step records a step. If the step was repeated, the last attempt counts.
 func (r *reader) step(name string, e cluster.Event) {
 	node := e.Node
 	if name == Elected && r.winner != "" {
@@ -376,8 +374,8 @@ func (r *reader) finish() {
 	case r.From == "":
 		r.Why = "nobody was active before"
 	default:
-		r.Why = cmp.Or(r.lost, prefixed(r.From+": ", r.own), prefixed(r.From+" was to hand over, and did not name anybody: ", r.handOver.Why),
-			"no event tells why "+r.From+" is active no more")
+		r.Why = cmp.Or(r.peerCause, prefixed(r.From+": ", r.ownCause), prefixed(r.From+" began a hand-over but elected no successor: ", r.handOver.Why),
+			"no event shows why "+r.From+" is no longer active")
 	}
 	if !r.first.IsZero() {
 		who := r.By
@@ -407,9 +405,8 @@ func prefixed(prefix, text string) string {
 	return prefix + text
 }
 
-// because takes the reason out of the message of an election, "NODE is to be
-// active: REASON".
-func because(message string) string {
+// electionReason extracts REASON from the message "NODE is to be active: REASON".
+func electionReason(message string) string {
 	if _, reason, ok := strings.Cut(message, " is to be active: "); ok {
 		return reason
 	}

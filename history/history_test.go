@@ -11,8 +11,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// recorded are the events of a cluster of three nodes: its start, a drill, the
-// active PostgreSQL killed, a hand-over, the active node killed.
+// recorded returns the events of a real three-node cluster: its start, a drill, a killed primary, a
+// hand-over, and a killed active node.
 func recorded(t *testing.T) []cluster.Event {
 	t.Helper()
 	text, err := os.ReadFile("testdata/events.json")
@@ -35,8 +35,8 @@ func changes(t *testing.T, events []cluster.Event) []Change {
 	return list
 }
 
-// to is the change to an epoch.
-func to(t *testing.T, list []Change, epoch cluster.Epoch) Change {
+// changeTo returns the change that led to an epoch.
+func changeTo(t *testing.T, list []Change, epoch cluster.Epoch) Change {
 	t.Helper()
 	i := slices.IndexFunc(list, func(c Change) bool { return c.Epoch == epoch })
 	if i < 0 {
@@ -76,7 +76,7 @@ func TestEveryChangeIsARecord(t *testing.T) {
 }
 
 func TestPostgresKilled(t *testing.T) {
-	c := to(t, changes(t, recorded(t)), 4)
+	c := changeTo(t, changes(t, recorded(t)), 4)
 	if c.Asked || c.Why != "node1 lost the lock: its check postgres-answer fails: does not answer select 1: connection reset by peer" {
 		t.Errorf("why: %q, %v", c.Why, c.Asked)
 	}
@@ -107,21 +107,21 @@ func TestPostgresKilled(t *testing.T) {
 	}
 }
 
-func TestHandOverSaysWhoAsked(t *testing.T) {
-	c := to(t, changes(t, recorded(t)), 2)
+func TestHandOverRecordsWhoAsked(t *testing.T) {
+	c := changeTo(t, changes(t, recorded(t)), 2)
 	if !c.Asked || c.Why != "a drill, on node2" || c.By != "node1" || !strings.Contains(c.Fate("node1"), "hands over") {
 		t.Errorf("%+v", c)
 	}
 }
 
-func TestDeadNodeIsNotHeard(t *testing.T) {
-	c := to(t, changes(t, recorded(t)), 6)
+func TestActiveNodeKilled(t *testing.T) {
+	c := changeTo(t, changes(t, recorded(t)), 6)
 	if c.Why != "node1 lost the lock: Consul's servers do not hear it" || c.Return("node1") != (Return{Node: "node1"}) {
 		t.Errorf("%+v", c)
 	}
 }
 
-// event is one of node n, s seconds into a made-up history.
+// event returns an event of node n, s seconds into a made-up history.
 func event(s int, n string, epoch cluster.Epoch, kind string, data any) cluster.Event {
 	text, err := json.Marshal(data)
 	if err != nil {
@@ -135,8 +135,8 @@ func state(s int, n string, epoch cluster.Epoch, from, to cluster.State) cluster
 	return event(s, n, epoch, cluster.EventState, cluster.StateChange{From: from, To: to})
 }
 
-// reign is how a becomes active.
-func reign() []cluster.Event {
+// firstTerm returns the events with which a becomes active.
+func firstTerm() []cluster.Event {
 	return []cluster.Event{
 		event(0, "a", 1, cluster.EventLock, nil), event(0, "a", 1, cluster.EventPromoted, cluster.Position{Timeline: 2}),
 		event(0, "a", 1, cluster.EventWritable, cluster.Quorum{}), state(1, "a", 1, cluster.Promoting, cluster.Active),
@@ -149,8 +149,8 @@ func elected(s int, by, winner string, epoch cluster.Epoch) cluster.Event {
 }
 
 func TestNobodyIsWritableYet(t *testing.T) {
-	list := changes(t, append(reign(), event(5, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "a is gone"}), elected(7, "b", "c", 2)))
-	c := to(t, list, 2)
+	list := changes(t, append(firstTerm(), event(5, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "a is gone"}), elected(7, "b", "c", 2)))
+	c := changeTo(t, list, 2)
 	if c.Winner != "" || c.From != "a" || c.Why != "a is gone" || c.OutageMs != 0 {
 		t.Errorf("%+v", c)
 	}
@@ -159,42 +159,41 @@ func TestNobodyIsWritableYet(t *testing.T) {
 	}
 }
 
-func TestWinnerThatDoesNotComeIsAnAttempt(t *testing.T) {
-	list := changes(t, append(reign(), elected(5, "b", "c", 2), elected(9, "b", "b", 3),
+func TestStalledWinnerIsAnAttempt(t *testing.T) {
+	list := changes(t, append(firstTerm(), elected(5, "b", "c", 2), elected(9, "b", "b", 3),
 		event(10, "b", 3, cluster.EventLock, nil), event(11, "b", 3, cluster.EventWritable, cluster.Quorum{}), state(12, "b", 3, cluster.Promoting, cluster.Active)))
-	c := to(t, list, 3)
+	c := changeTo(t, list, 3)
 	if len(list) != 2 || len(c.Attempts) != 1 || c.Attempts[0].Winner != "c" || c.Steps[0].SinceMs != 0 || c.OutageMs != 7000 {
 		t.Errorf("%d changes; %+v", len(list), c)
 	}
 }
 
-// What the old active got over is no reason for the change that comes later.
+// A failure from which the old active node recovered is not the cause of a later change.
 func TestEarlierTroubleIsForgotten(t *testing.T) {
-	for name, over := range map[string][]cluster.Event{
+	for name, recovery := range map[string][]cluster.Event{
 		"the lock was taken again": {event(3, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "old"}), event(4, "a", 1, cluster.EventLock, nil)},
 		"active again":             {state(3, "a", 1, cluster.Active, cluster.Maintenance), state(4, "a", 1, cluster.Maintenance, cluster.Active)},
 	} {
-		list := changes(t, slices.Concat(reign(), over, []cluster.Event{
+		list := changes(t, slices.Concat(firstTerm(), recovery, []cluster.Event{
 			event(20, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "new", Seen: time.Date(2026, 1, 1, 12, 0, 20, 0, time.UTC)}),
 			elected(21, "b", "b", 2), event(22, "b", 2, cluster.EventWritable, cluster.Quorum{}),
 		}))
-		if c := to(t, list, 2); c.Why != "new" || c.OutageMs != 2000 || len(c.Seen) != 1 {
+		if c := changeTo(t, list, 2); c.Why != "new" || c.OutageMs != 2000 || len(c.Seen) != 1 {
 			t.Errorf("%s: %+v", name, c)
 		}
 	}
 }
 
-// A standby that could not be named yet has taken the WAL that it lacked: the record
-// says so, and that alone is no change.
-func TestBorrowedWALIsSeen(t *testing.T) {
+// A WAL catch-up appears in the record of the next change, but is not a change by itself.
+func TestWALCatchUpIsRecorded(t *testing.T) {
 	lost := time.Date(2026, 1, 1, 12, 0, 5, 0, time.UTC)
-	events := append(reign(), event(5, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "a is gone", Seen: lost}), event(6, "c", 2, cluster.EventCatchUp, nil))
+	events := append(firstTerm(), event(5, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "a is gone", Seen: lost}), event(6, "c", 2, cluster.EventCatchUp, nil))
 	if list := changes(t, events); len(list) != 1 || len(list[0].Seen) != 0 {
 		t.Errorf("nobody was elected: %+v", list)
 	}
-	c := to(t, changes(t, append(events, elected(8, "b", "c", 2), event(9, "c", 2, cluster.EventWritable, cluster.Quorum{}),
+	c := changeTo(t, changes(t, append(events, elected(8, "b", "c", 2), event(9, "c", 2, cluster.EventWritable, cluster.Quorum{}),
 		event(10, "d", 2, cluster.EventCatchUp, nil))), 2)
-	if want := []Sighting{{"b", lost, "a is gone"}, {"c", lost.Add(time.Second), "c borrowed"}}; !slices.Equal(c.Seen, want) {
+	if want := []Sighting{{"b", lost, "a is gone"}, {"c", lost.Add(time.Second), "c catch-up"}}; !slices.Equal(c.Seen, want) {
 		t.Errorf("seen: %+v, want %+v", c.Seen, want)
 	}
 	if c.Why != "a is gone" || c.OutageMs != 4000 || steps(c) != "detected b, elected c, writable c" {
@@ -203,10 +202,10 @@ func TestBorrowedWALIsSeen(t *testing.T) {
 }
 
 func TestReturnByRewind(t *testing.T) {
-	list := changes(t, append(reign(), elected(5, "b", "b", 2), event(6, "b", 2, cluster.EventWritable, cluster.Quorum{}),
+	list := changes(t, append(firstTerm(), elected(5, "b", "b", 2), event(6, "b", 2, cluster.EventWritable, cluster.Quorum{}),
 		state(7, "a", 2, cluster.Active, cluster.Fenced), event(8, "a", 2, cluster.EventRewind, nil), state(9, "a", 2, cluster.Rejoining, cluster.Standby),
 		event(10, "a", 2, cluster.EventFollowing, cluster.Position{}), event(12, "a", 2, cluster.EventFollowing, cluster.Position{})))
-	c := to(t, list, 2)
+	c := changeTo(t, list, 2)
 	r := c.Return("a")
 	if r.How != cluster.EventRewind || r.Standby.Sub(r.Began) != time.Second {
 		t.Errorf("%+v", r)
