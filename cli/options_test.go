@@ -50,7 +50,7 @@ func TestBadOptionsAreWrongUsage(t *testing.T) {
 			t.Errorf("%q: %v (exit %d), want %q", given, err, ExitCode(err), want)
 		}
 	}
-	if _, err := checked([]string{"sync_mode=strict"}, true); err == nil || !strings.Contains(err.Error(), "of the whole cluster") {
+	if _, err := checked([]string{"sync_mode=strict"}, true); err == nil || !strings.Contains(err.Error(), "applies to the whole cluster") {
 		t.Errorf("an option of the cluster was set for one node: %v", err)
 	}
 }

@@ -1,7 +1,24 @@
-// Package cluster is the vocabulary of understudy and every decision it takes.
+// Package cluster defines understudy's shared types and makes all of its decisions.
 //
-// All of it is pure: no I/O, no clock, no goroutine, no logger. A decision is a
-// function of what was observed and of the time passed in, and it carries the
-// reason in the words that the log, the status and the tests use. "Not known"
-// is a value of every observation, never false, and leads to the safe action.
+// The package is pure: it has no I/O, clock, goroutine or logger. The daemons observe, call a
+// function here, and act on the result. Each decision carries its reason, in the words that logs,
+// status output and tests use. "Unknown" is a value of every observation (see [Tri]). It is never
+// treated as false, and it leads to the safe action.
+//
+// # Where to start
+//
+//   - node.go: [View], the cluster's state in Consul.
+//   - states.go: [Decide], the state machine of one node.
+//   - elect.go: [Elect], which chooses the next active node.
+//   - sync.go: [PlanSync], which changes the synchronous standbys safely.
+//   - verdict.go: [Connectivity.Judge], which finds out whether a node is cut off.
+//   - partition.go: [ElectInMinority] during a network partition, and [MinorityWins] after it.
+//
+// # Terms
+//
+// The active node accepts writes; its database is the primary. The elected node has won the latest
+// election, and becomes active by taking the leader lock in Consul. Its lease is the time for which
+// it can rely on that lock. Each election starts a new epoch. A node that answers an election makes
+// a promise: it accepts no more WAL from earlier epochs. The sync set lists the standbys that may
+// hold acknowledged commits, so an election knows whose answers it needs.
 package cluster

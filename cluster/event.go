@@ -12,21 +12,21 @@ import (
 
 // Event is one entry of the cluster's history.
 type Event struct {
-	ID      string          `json:"id"` // sorts by time; tells repeats apart
+	ID      string          `json:"id"` // sorts by time; identifies duplicates
 	At      time.Time       `json:"at"` // wall clock of Node
 	Node    string          `json:"node"`
 	Epoch   Epoch           `json:"epoch"`
 	Kind    string          `json:"kind"`
 	Message string          `json:"message"`
-	Data    json.RawMessage `json:"data,omitempty"` // by Kind: see below
+	Data    json.RawMessage `json:"data,omitempty"` // depends on Kind
 }
 
-// The kinds of events, and what their Data is.
+// The kinds of events. Each comment gives the type of Data first.
 const (
 	EventState       = "state"       // StateChange
-	EventLost        = "lost"        // Loss: the lock is free, told by each node that sees it
+	EventLost        = "lost"        // Loss: a node saw that the lock is free
 	EventElected     = "elected"     // Election
-	EventCatchUp     = "catch-up"    // none: a node that could not be named has taken the WAL that it lacked
+	EventCatchUp     = "catch-up"    // none: a candidate fetched the WAL that it lacked
 	EventLock        = "lock"        // none
 	EventPromoted    = "promoted"    // Position: where the new timeline begins
 	EventWritable    = "writable"    // Quorum: who confirms commits
@@ -36,16 +36,16 @@ const (
 	EventRewind      = "rewind"      // none
 	EventClone       = "clone"       // none
 	EventVerdict     = "verdict"     // VerdictReport: a node is cut off, or no longer
-	EventMinority    = "minority"    // VerdictReport: a node serves its part of the cluster
-	EventHeal        = "heal"        // whose database goes on
+	EventMinority    = "minority"    // VerdictReport: a node serves a minority
+	EventHeal        = "heal"        // which database is kept after a partition
 	EventDivergence  = "divergence"  // summary of an export
-	EventFiles       = "files"       // none: merges, conflicts, held removals, standbys that lack files
-	EventCollation   = "collation"   // none: a node sorts text differently from the indexes, or no longer
+	EventFiles       = "files"       // none: merges, conflicts, held removals, lagging standbys
+	EventCollation   = "collation"   // none: a node's collations differ, or match again
 	EventPause       = "pause"       // none
 	EventResume      = "resume"      // none
 	EventOptions     = "options"     // []OptionChange
 	EventJoined      = "joined"      // Node
-	EventCertificate = "certificate" // description of a node's new one
+	EventCertificate = "certificate" // description of a node's new certificate
 	EventRemoved     = "removed"     // none
 )
 
@@ -58,20 +58,20 @@ type StateChange struct {
 
 // Loss is the Data of EventLost.
 type Loss struct {
-	Node string    `json:"node"` // that held the lock
+	Node string    `json:"node"` // the former holder of the lock
 	Seen time.Time `json:"seen"` // when the lock was seen to be free
 	Why  string    `json:"why"`
 }
 
 // Election is the Data of EventElected.
 type Election struct {
-	From     string     `json:"from"` // who was named before
+	From     string     `json:"from"` // the previously elected node
 	Winner   string     `json:"winner"`
 	Rejected []Rejected `json:"rejected"`
 	Answers  []Answer   `json:"answers"`
-	Silent   []Rejected `json:"silent,omitempty"` // who gave no answer, and why
+	Silent   []Rejected `json:"silent,omitempty"` // nodes that did not answer, and why
 	Detected time.Time  `json:"detected"`         // when the election began
-	AskedMs  int64      `json:"asked_ms"`         // until the answers were enough
+	AskedMs  int64      `json:"asked_ms"`         // time until enough answers had arrived
 }
 
 // HandOver is the Data of EventHandOver.
@@ -82,9 +82,9 @@ type HandOver struct {
 
 // OptionChange is one option that an operator has changed.
 type OptionChange struct {
-	Node string `json:"node,omitempty"` // empty: of the cluster
+	Node string `json:"node,omitempty"` // empty for a cluster option
 	Name string `json:"name"`
-	Old  string `json:"old"` // empty: the default, or the cluster's
+	Old  string `json:"old"` // empty if the option was not set
 	New  string `json:"new"`
 }
 
@@ -96,8 +96,8 @@ func (c OptionChange) String() string {
 	return fmt.Sprintf("%s%s: %s -> %s", c.Name, where, cmp.Or(c.Old, "default"), cmp.Or(c.New, "default"))
 }
 
-// Changed lists in which options the new ones differ from the old, by name. Node
-// is empty for those of the cluster.
+// DiffOptions returns the options that differ between before and after, sorted by name. node is
+// empty for cluster options.
 func Changed(node string, before, after Options) (list []OptionChange) {
 	names := slices.Collect(maps.Keys(before))
 	names = slices.AppendSeq(names, maps.Keys(after))
@@ -110,50 +110,49 @@ func Changed(node string, before, after Options) (list []OptionChange) {
 	return list
 }
 
-// Undo returns the options, by node and under the empty name those of the cluster,
-// that take changes back. An option that is not any more what such a change made of it
-// is an error, and so is a node that is no member.
+// Undo returns the options that revert changes, keyed by node. Cluster options have the key "". It
+// fails if an option has been changed again since, or if a node is no longer a member.
 func Undo(v View, changes []OptionChange) (map[string]Options, error) {
-	back := map[string]Options{}
+	reverted := map[string]Options{}
 	for _, c := range changes {
 		now := v.Info.Options
 		if c.Node != "" {
 			n, member := v.Nodes[c.Node]
 			if !member {
-				return nil, fmt.Errorf("%s is no member any more", c.Node)
+				return nil, fmt.Errorf("%s is no longer a member", c.Node)
 			}
 			now = n.Options
 		}
 		if now[c.Name] != c.New {
 			return nil, fmt.Errorf("%s has been changed since, and is %s now", c.Name, cmp.Or(now[c.Name], "default"))
 		}
-		if back[c.Node] == nil {
-			back[c.Node] = Options{}
+		if reverted[c.Node] == nil {
+			reverted[c.Node] = Options{}
 		}
-		back[c.Node][c.Name] = c.Old
+		reverted[c.Node][c.Name] = c.Old
 	}
-	return back, nil
+	return reverted, nil
 }
 
-// serfHealth is Consul's own check of a host.
+// serfHealth is Consul's built-in check that an agent is alive.
 const serfHealth = "serfHealth"
 
-// WhyLost tells why a node has lost the lock, by the checks of it that fail and
-// what they say. A node that does not answer any more cannot tell itself.
+// WhyLost explains why a node lost the lock. failing maps its failing checks to their output. Other
+// nodes call this, because the node itself may be dead.
 func WhyLost(node string, failing map[string]string) string {
-	var said []string
+	var causes []string
 	for _, c := range SessionChecks() {
 		if output, fails := failing[string(c)]; fails {
-			said = append(said, strings.TrimSuffix(fmt.Sprintf("its check %s fails: %s", c, firstLine(output)), ": "))
+			causes = append(causes, strings.TrimSuffix(fmt.Sprintf("its check %s fails: %s", c, firstLine(output)), ": "))
 		}
 	}
-	if _, unheard := failing[serfHealth]; unheard {
-		said = append(said, "Consul's servers do not hear it")
+	if _, unreachable := failing[serfHealth]; unreachable {
+		causes = append(causes, "Consul's servers cannot reach it")
 	}
-	if len(said) == 0 {
-		return node + " did not renew its session, though no check of it fails: it hangs, is cut off, or gave the lock back"
+	if len(causes) == 0 {
+		return node + " did not renew its session, although none of its checks fails: it hangs, is cut off, or released the lock"
 	}
-	return node + " lost the lock: " + strings.Join(said, "; ")
+	return node + " lost the lock: " + strings.Join(causes, "; ")
 }
 
 func firstLine(s string) string {

@@ -11,11 +11,11 @@ func TestWhyLost(t *testing.T) {
 		failing map[string]string
 		want    string
 	}{
-		"a check fails":     {map[string]string{"postgres-answer": "connection refused\nmore", "files": "3 to fetch"}, "n1 lost the lock: its check postgres-answer fails: connection refused"},
-		"without a word":    {map[string]string{"storage": ""}, "n1 lost the lock: its check storage fails"},
-		"the host is gone":  {map[string]string{serfHealth: "Agent not live or unreachable"}, "n1 lost the lock: Consul's servers do not hear it"},
-		"both":              {map[string]string{serfHealth: "", "storage": "is full"}, "n1 lost the lock: its check storage fails: is full; Consul's servers do not hear it"},
-		"frozen or cut off": {nil, "n1 did not renew its session, though no check of it fails"},
+		"a check fails":          {map[string]string{"postgres-answer": "connection refused\nmore", "files": "3 to fetch"}, "n1 lost the lock: its check postgres-answer fails: connection refused"},
+		"a check without output": {map[string]string{"storage": ""}, "n1 lost the lock: its check storage fails"},
+		"the host is gone":       {map[string]string{serfHealth: "Agent not live or unreachable"}, "n1 lost the lock: Consul's servers cannot reach it"},
+		"both":                   {map[string]string{serfHealth: "", "storage": "is full"}, "n1 lost the lock: its check storage fails: is full; Consul's servers cannot reach it"},
+		"frozen or cut off":      {nil, "n1 did not renew its session, although none of its checks fails"},
 	} {
 		if got := WhyLost("n1", c.failing); !strings.HasPrefix(got, c.want) {
 			t.Errorf("%s: %q", name, got)
@@ -23,22 +23,22 @@ func TestWhyLost(t *testing.T) {
 	}
 }
 
-func TestChanged(t *testing.T) {
+func TestDiffOptions(t *testing.T) {
 	got := Changed("n1", Options{"priority": "5", "heal": "majority", "no_failover": "true"}, Options{"priority": "6", "heal": "majority", "ping_targets": "10.0.0.1"})
-	var said []string
+	var lines []string
 	for _, c := range got {
-		said = append(said, c.String())
+		lines = append(lines, c.String())
 	}
 	want := "no_failover of n1: true -> default; ping_targets of n1: default -> 10.0.0.1; priority of n1: 5 -> 6"
-	if strings.Join(said, "; ") != want {
-		t.Errorf("%q, not %q", strings.Join(said, "; "), want)
+	if strings.Join(lines, "; ") != want {
+		t.Errorf("%q, not %q", strings.Join(lines, "; "), want)
 	}
 	if c := (OptionChange{Name: "sync_mode", New: "strict"}); c.String() != "sync_mode: default -> strict" {
 		t.Errorf("%q", c)
 	}
 }
 
-// What is undone is what was changed, and only while it is so still.
+// Undo reverts a change only while the option still has the value that the change set.
 func TestUndo(t *testing.T) {
 	v := View{
 		Info:  &Info{Options: Options{"heal": "majority", "sync_mode": "strict"}},
@@ -49,11 +49,11 @@ func TestUndo(t *testing.T) {
 		want    map[string]Options
 		problem string
 	}{
-		"of the cluster":     {[]OptionChange{{"", "heal", "", "majority"}, {"", "ping_targets", "10.0.0.1", ""}}, map[string]Options{"": {"heal": "", "ping_targets": "10.0.0.1"}}, ""},
-		"of a node":          {[]OptionChange{{"n1", "priority", "5", "6"}}, map[string]Options{"n1": {"priority": "5"}}, ""},
-		"changed since":      {[]OptionChange{{"", "sync_mode", "", "async"}}, nil, "sync_mode has been changed since, and is strict now"},
-		"taken away since":   {[]OptionChange{{"n1", "no_failover", "", "true"}}, nil, "no_failover has been changed since, and is default now"},
-		"of a node that was": {[]OptionChange{{"n2", "priority", "", "6"}}, nil, "n2 is no member any more"},
+		"of the cluster":    {[]OptionChange{{"", "heal", "", "majority"}, {"", "ping_targets", "10.0.0.1", ""}}, map[string]Options{"": {"heal": "", "ping_targets": "10.0.0.1"}}, ""},
+		"of a node":         {[]OptionChange{{"n1", "priority", "5", "6"}}, map[string]Options{"n1": {"priority": "5"}}, ""},
+		"changed since":     {[]OptionChange{{"", "sync_mode", "", "async"}}, nil, "sync_mode has been changed since, and is strict now"},
+		"taken away since":  {[]OptionChange{{"n1", "no_failover", "", "true"}}, nil, "no_failover has been changed since, and is default now"},
+		"of a removed node": {[]OptionChange{{"n2", "priority", "", "6"}}, nil, "n2 is no longer a member"},
 	} {
 		got, err := Undo(v, c.changes)
 		if !maps.EqualFunc(got, c.want, maps.Equal) || err == nil != (c.problem == "") || err != nil && err.Error() != c.problem {
@@ -62,7 +62,7 @@ func TestUndo(t *testing.T) {
 	}
 }
 
-// A transition that several things may cause says which it was.
+// A transition with several possible causes reports which one it observed.
 func TestDetail(t *testing.T) {
 	active := Observation{
 		Self: "a", State: Active, LeaseEpoch: 1, Lease: Yes, Running: Yes, Primary: Yes,
@@ -73,10 +73,10 @@ func TestDetail(t *testing.T) {
 		want   string
 	}{
 		"the lease":      {func(o *Observation) { o.Lease = No }, "the lease has ended"},
-		"another":        {func(o *Observation) { o.View.Elected = Assignment{Node: "b", Epoch: 2} }, "b is named for epoch 2"},
-		"PostgreSQL":     {func(o *Observation) { o.Running, o.Primary = No, Unknown }, "PostgreSQL does not run"},
+		"another":        {func(o *Observation) { o.View.Elected = Assignment{Node: "b", Epoch: 2} }, "b is elected for epoch 2"},
+		"PostgreSQL":     {func(o *Observation) { o.Running, o.Primary = No, Unknown }, "PostgreSQL is not running"},
 		"no primary":     {func(o *Observation) { o.Primary = No }, "PostgreSQL is a standby"},
-		"several things": {func(o *Observation) { o.Lease, o.Running = No, No }, "the lease has ended; PostgreSQL does not run"},
+		"several things": {func(o *Observation) { o.Lease, o.Running = No, No }, "the lease has ended; PostgreSQL is not running"},
 	} {
 		o := active
 		c.change(&o)
@@ -85,7 +85,7 @@ func TestDetail(t *testing.T) {
 		}
 	}
 	if d := Decide(active); d.To != Active || d.Detail != "" {
-		t.Errorf("well: %+v", d)
+		t.Errorf("healthy: %+v", d)
 	}
 	o := active
 	o.State, o.Promotion = Promoting, No

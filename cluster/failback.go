@@ -2,65 +2,63 @@ package cluster
 
 import "time"
 
-// Failback is what a node remembers of the preferred primary, so that it becomes
-// active again once it is well, and does not come and go. The zero value is the
-// start; the values follow each other by Next.
+// Failback decides when the preferred primary becomes active again. It backs off exponentially, so
+// that an unstable node does not cause repeated hand-overs. The zero value is ready to use, and
+// each method returns the next value.
 type Failback struct {
-	Well              time.Time // since when it could take over, without a break; zero: it cannot
-	MinorityUndecided time.Time // since when it is named as the active node; zero: it is not
-	Strikes           int       // how often in a row it did not stay, or a hand-over to it failed
+	ReadySince   time.Time // since when it has been able to take over; zero if it is not
+	ElectedSince time.Time // since when it has been the elected node; zero if it is not
+	Strikes      int       // short terms and failed hand-overs in a row
 }
 
 const (
-	// stayed is how many times the waiting time a preferred primary must have
-	// been active to count as one that stays.
-	stayed = 10
-	// maxDoubling bounds the back-off: 64 times the waiting time.
+	// stableFactor times the base delay is how long a term must last to reset the back-off.
+	stableFactor = 10
+	// maxDoubling bounds the back-off at 64 times the base delay.
 	maxDoubling = 6
 )
 
-// Next takes in what is seen now: whether the preferred primary is named as the
-// active node, and whether it could take over from the one that is. It says
-// whether it is due: when it could without a break for settle, and for twice as
-// long after each strike. One that was active for less than ten times settle
-// strikes; one that was for longer begins anew.
-func (f Failback) Next(now time.Time, named, could bool, settle time.Duration) (next Failback, due bool) {
+// Next records one observation of the preferred primary: whether it is the elected node, and
+// whether it is ready to take over. A hand-over is due once it has been ready for Wait(delay)
+// without a break. A term shorter than ten times delay adds a strike, and a longer one clears all
+// strikes.
+func (f Failback) Next(now time.Time, elected, ready bool, delay time.Duration) (next Failback, due bool) {
 	switch {
-	case named && f.MinorityUndecided.IsZero():
-		f.MinorityUndecided = now
-	case !named && !f.MinorityUndecided.IsZero():
-		if now.Sub(f.MinorityUndecided) < stayed*settle {
+	case elected && f.ElectedSince.IsZero():
+		f.ElectedSince = now
+	case !elected && !f.ElectedSince.IsZero():
+		if now.Sub(f.ElectedSince) < stableFactor*delay {
 			f.Strikes++
 		} else {
 			f.Strikes = 0
 		}
-		f.MinorityUndecided = time.Time{}
+		f.ElectedSince = time.Time{}
 	}
-	if named || !could {
-		f.Well = time.Time{}
+	if elected || !ready {
+		f.ReadySince = time.Time{}
 		return f, false
 	}
-	if f.Well.IsZero() {
-		f.Well = now
+	if f.ReadySince.IsZero() {
+		f.ReadySince = now
 	}
-	return f, now.Sub(f.Well) >= f.Wait(settle)
+	return f, now.Sub(f.ReadySince) >= f.Wait(delay)
 }
 
-// Wait is how long the preferred primary must be well before it is due.
-func (f Failback) Wait(settle time.Duration) time.Duration {
-	return settle << min(f.Strikes, maxDoubling)
+// Wait returns how long the preferred primary must be ready: delay, doubled for each strike.
+func (f Failback) Wait(delay time.Duration) time.Duration {
+	return delay << min(f.Strikes, maxDoubling)
 }
 
-// Named takes in that the preferred primary has just been named. Whoever does that
-// must not miss it where the name does not last.
+// Elected records that the preferred primary has just been elected. Next alone would miss a term
+// that ends before the next observation.
 func (f Failback) Named(now time.Time) Failback {
-	f.Well, f.MinorityUndecided = time.Time{}, now
+	f.ReadySince, f.ElectedSince = time.Time{}, now
 	return f
 }
 
-// Failed takes in that the hand-over has failed.
+// Failed records a failed hand-over.
 func (f Failback) Failed() Failback {
-	f.Well = time.Time{}
+	f.ReadySince = time.Time{}
 	f.Strikes++
 	return f
 }

@@ -5,30 +5,29 @@ import (
 	"time"
 )
 
-// Each case is the life of a preferred primary, in minutes of one state after the
-// other: N it is named as the active node, W it could take over, . it cannot. The
-// hand-over is done where it is due, unless the case says that it fails.
+// Each case describes the preferred primary minute by minute: E means elected, R ready to take
+// over, and a dot not ready. A hand-over succeeds when it is due, unless the case sets fails.
 func TestFailback(t *testing.T) {
-	const settle = time.Minute
+	const delay = time.Minute
 	for _, c := range []struct {
 		name  string
 		life  string
 		fails bool
 		due   int // the minute in which it is first due again; -1: never
 	}{
-		{"it comes back after a minute", "NNNNNNNNNNNN...WWW", false, 16},
-		{"never well", "NNNNNNNNNNNN.......", false, -1},
-		{"a break begins the wait anew", "NNNNNNNNNNNN.W.W.WW", false, 18},
-		{"it did not stay for ten minutes", "NNNNN..WWWW", false, 9},
-		{"a node that has just started knows nothing of before", "WW", false, 1},
-		{"a hand-over that fails doubles the wait", "NNNNNNNNNNNN.WWWWWWW", true, 14},
+		{"it comes back after a minute", "EEEEEEEEEEEE...RRR", false, 16},
+		{"never ready", "EEEEEEEEEEEE.......", false, -1},
+		{"a break restarts the wait", "EEEEEEEEEEEE.R.R.RR", false, 18},
+		{"it did not stay for ten minutes", "EEEEE..RRRR", false, 9},
+		{"a node that has just started has no strikes", "RR", false, 1},
+		{"a hand-over that fails doubles the wait", "EEEEEEEEEEEE.RRRRRRR", true, 14},
 	} {
 		var f Failback
 		due := []int{}
 		now := time.Unix(1e9, 0)
 		for minute, s := range c.life {
 			var d bool
-			if f, d = f.Next(now.Add(time.Duration(minute)*time.Minute), s == 'N', s == 'W', settle); !d {
+			if f, d = f.Next(now.Add(time.Duration(minute)*time.Minute), s == 'E', s == 'R', delay); !d {
 				continue
 			}
 			due = append(due, minute)
@@ -46,16 +45,16 @@ func TestFailback(t *testing.T) {
 	}
 }
 
-// One that dies as soon as it is active comes back ever more seldom, at most every
-// 64 waits, and as at first once it has stayed.
+// A node that dies as soon as it is active waits twice as long each time, up to 64 times the delay.
+// One long term resets the back-off.
 func TestFailbackNeverFlaps(t *testing.T) {
-	const settle = time.Minute
+	const delay = time.Minute
 	var f Failback
 	now := time.Unix(1e9, 0)
-	step := func(named, could bool) bool {
+	step := func(elected, ready bool) bool {
 		now = now.Add(time.Second)
 		var due bool
-		f, due = f.Next(now, named, could, settle)
+		f, due = f.Next(now, elected, ready, delay)
 		return due
 	}
 	comesBack := func() time.Duration {
@@ -67,20 +66,20 @@ func TestFailbackNeverFlaps(t *testing.T) {
 		return now.Sub(began)
 	}
 	for round := 1; round <= 10; round++ {
-		want := settle << min(round, 6)
+		want := delay << min(round, 6)
 		if took := comesBack(); took < want || took > want+2*time.Second {
 			t.Errorf("round %d: back after %s, want %s", round, took, want)
 		}
 	}
 	strikes := f.Strikes
-	f = f.Named(now) // and passed over before anybody looked
+	f = f.Named(now) // and replaced before the next observation
 	if step(false, true) || f.Strikes != strikes+1 {
-		t.Errorf("named, and not for long: %+v", f)
+		t.Errorf("after a short term: %+v", f)
 	}
 	step(true, false)
-	now = now.Add(10 * settle)
+	now = now.Add(10 * delay)
 	step(false, false)
 	if f.Strikes != 0 {
-		t.Errorf("after it has stayed: %+v", f)
+		t.Errorf("after a long term: %+v", f)
 	}
 }

@@ -5,39 +5,40 @@ import (
 	"strconv"
 )
 
-// FencingToken names one time of one node as the source of WAL: an epoch of the cluster,
-// or the time in which the node serves a part that is cut off. The slots of a
-// source bear it, so a standby that was told to follow the same node at another time
-// gets nothing from it. It is a fencing token (Kleppmann, How to do distributed
-// locking, 2016) that PostgreSQL itself checks. Lower-case letters and digits.
+// FencingToken identifies one term of one node as the source of WAL: an epoch, or its time as the
+// active node of a minority. It consists of lower-case letters and digits.
+//
+// The token is part of the name of each replication slot, so PostgreSQL itself checks it. A standby
+// that was set up for another term of the same node gets no WAL. See Kleppmann, "How to do
+// distributed locking", 2016.
 type FencingToken string
 
-// FencingToken of the node that is active in the epoch.
+// FencingToken returns the token of the node that is active in the epoch.
 func (e Epoch) FencingToken() FencingToken { return FencingToken(strconv.FormatUint(uint64(e), 10)) }
 
-// FencingToken of the node that serves the part.
+// FencingToken returns the token of the node that serves the minority.
 func (s Partition) FencingToken() FencingToken {
 	return FencingToken(fmt.Sprintf("m%x", s.Since.UnixMilli()))
 }
 
-// WALOffer lets a standby take WAL of another one that has more, in an election that
-// nobody could win for the lack of it.
+// WALOffer allows a WAL catch-up: a candidate streams from a standby that is further ahead but not
+// eligible. Without that WAL, no node could win the election.
 type WALOffer struct {
 	FencingToken FencingToken `json:"fencing_token"`
-	Origins      []Origin     `json:"origins,omitempty"` // of the lender's WAL, see Answer.Line
+	Origins      []Origin     `json:"origins,omitempty"` // of the source's WAL; see Answer.Origin
 }
 
-// CatchUpToken is that of a lender which has promised the epoch: it ends with whatever
-// comes of the election.
+// CatchUpToken returns the token of a catch-up source that has promised epoch e. It is valid only
+// until that election ends.
 func CatchUpToken(e Epoch) FencingToken { return "l" + e.FencingToken() }
 
-// Upstream is a node to take WAL from, in one of its tenures.
+// Upstream is a node to stream WAL from, during one of its terms.
 type Upstream struct {
 	Node
 	FencingToken FencingToken
 }
 
-// Upstream is the node that holds the leader lock, in the epoch it holds it for.
+// Upstream returns the node in the leader key, with the token of its epoch.
 func (v View) Upstream() Upstream {
 	return Upstream{v.Nodes[v.Leader.Node], v.Leader.Epoch.FencingToken()}
 }

@@ -17,10 +17,10 @@ type FilesReport struct {
 	// node has scanned its folders and compared them with the active node since its own start.
 	Complete Tri                 `json:"complete"`
 	Lacks    FilesLag            `json:"lacks"`
-	Peers    map[string]FilesLag `json:"peers,omitempty"`    // what each peer lacks of this node's files
+	Peers    map[string]FilesLag `json:"peers,omitempty"`    // what each peer lacks from this node
 	Problem  string              `json:"problem,omitempty"`  // why syncing fails
 	Warnings []string            `json:"warnings,omitempty"` // what an operator should look at
-	Unmerged []string            `json:"unmerged,omitempty"` // former active nodes whose last files may be missing
+	Unmerged []string            `json:"unmerged,omitempty"` // nodes whose last files may be missing
 	PID      int                 `json:"pid,omitempty"`
 	At       time.Time           `json:"at"`
 }
@@ -61,7 +61,7 @@ func (l FilesLag) Add(m FilesLag) FilesLag {
 	return l
 }
 
-// String continues the words "beta lacks".
+// String describes the lag as the end of a sentence such as "beta lacks ...".
 func (l FilesLag) String() string {
 	if l.Changes == 0 {
 		return "nothing"
@@ -73,7 +73,7 @@ func (l FilesLag) String() string {
 	return fmt.Sprintf("%s; the oldest change, %q, is %s old", what, l.Oldest, l.Age().Round(100*time.Millisecond))
 }
 
-// Plural counts in English: "1 file", "2 files".
+// Plural formats a count with its noun: "1 file", "2 files".
 func Plural(n int, noun string) string {
 	if n != 1 {
 		noun += "s"
@@ -81,7 +81,7 @@ func Plural(n int, noun string) string {
 	return fmt.Sprintf("%d %s", n, noun)
 }
 
-// FormatBytes rounds a size for people.
+// FormatBytes formats a size for people, rounded down.
 func FormatBytes(n int64) string {
 	switch {
 	case n < 10<<10:
@@ -96,7 +96,7 @@ func FormatBytes(n int64) string {
 type FilesWait struct {
 	Count int      `json:"count"`           // how many of Nodes must have it
 	Nodes []string `json:"nodes,omitempty"` // empty: the other managers
-	Full  bool     `json:"full,omitempty"`  // also files that it still merges, and removals that are not held
+	Full  bool     `json:"full,omitempty"`  // also pending merges, and removals not on hold
 }
 
 // Term is what handler-runner has recorded about this node's times as the active node. file-sync
@@ -107,8 +107,8 @@ type Term struct {
 	Minority bool   // it serves a minority partition
 }
 
-// FilePath is the path of a file as understudy.yaml names its folder. It can hold any bytes, so
-// JSON has it percent-encoded.
+// FilePath is the path of a file, starting with its folder as written in understudy.yaml. It can
+// hold any bytes, so it is percent-encoded in JSON.
 type FilePath string
 
 // MarshalText encodes the path.
@@ -140,7 +140,7 @@ type FileVersion struct {
 	File
 	Replaced time.Time   `json:"replaced"`
 	Local    bool        `json:"local,omitempty"` // a change on a standby, which the cluster never had
-	Node     string      `json:"node"`            // keeps the version
+	Node     string      `json:"node"`            // the node that keeps the version
 	ID       FilePath    `json:"id"`              // on that node
 	Mode     fs.FileMode `json:"mode"`
 	Target   FilePath    `json:"target,omitempty"`

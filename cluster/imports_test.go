@@ -13,17 +13,17 @@ import (
 
 const module = "github.com/understudy-ha/understudy/"
 
-// rules say what of ours a folder may import, and why nothing else. A folder
-// that is not listed is free.
+// rules lists which packages of this module each folder may import, and why no others. A folder
+// without a rule may import any.
 var rules = map[string]struct {
 	may []string
 	why string
 }{
 	"cluster":       {nil, "decisions are pure: they know no adapter"},
-	"statefile":     {nil, "it keeps any value"},
+	"statefile":     {nil, "it stores values of any type"},
 	"history":       {[]string{"cluster"}, "it reads events, wherever they are kept"},
 	"config":        {[]string{"cluster"}, "it describes a host in the cluster's words"},
-	"haproxy":       {[]string{"cluster"}, "it puts members into words, and asks nobody"},
+	"haproxy":       {[]string{"cluster"}, "it only renders a configuration"},
 	"registry":      {[]string{"cluster"}, "adapters do not know each other"},
 	"pgrepl":        {[]string{"cluster", "pgrepl"}, "adapters do not know each other"},
 	"filesync":      {[]string{"cluster", "statefile", "filesync"}, "adapters do not know each other"},
@@ -35,7 +35,7 @@ var rules = map[string]struct {
 	"api":           {[]string{"cluster"}, "it serves what it is given"},
 }
 
-// only says who may import a module, so that one place knows it.
+// only lists the folders that may import a module, so that knowledge of it stays in one place.
 var only = map[string][]string{
 	"github.com/hashicorp/consul/api":          {"registry"},
 	"github.com/syncthing/syncthing":           {"filesync"},

@@ -9,12 +9,12 @@ import (
 	"time"
 )
 
-// Epoch counts the changes of the active node. It grows by one with every
-// change and never goes back; every decision, promise, event and log line
-// carries it. Zero means that no node has been active yet.
+// Epoch counts elections, like a term in Raft. It grows with every change of the active node and
+// never decreases. Every decision, promise, event and log line carries it. Zero means that no node
+// has been active yet.
 type Epoch uint64
 
-// Tri is an observation that may be missing. The zero value is Unknown.
+// Tri is a boolean observation that may be unknown. The zero value is Unknown.
 type Tri uint8
 
 // The values of Tri.
@@ -24,7 +24,7 @@ const (
 	Yes
 )
 
-// TriOf turns a fact that was observed into a Tri.
+// TriOf returns Yes for true and No for false.
 func TriOf(b bool) Tri {
 	if b {
 		return Yes
@@ -42,10 +42,10 @@ func (t Tri) String() string {
 	return "unknown"
 }
 
-// MarshalText makes a Tri readable in JSON.
+// MarshalText encodes t as "yes", "no" or "unknown".
 func (t Tri) MarshalText() ([]byte, error) { return []byte(t.String()), nil }
 
-// UnmarshalText reads what MarshalText wrote.
+// UnmarshalText is the inverse of MarshalText.
 func (t *Tri) UnmarshalText(b []byte) error {
 	switch string(b) {
 	case "yes":
@@ -60,26 +60,27 @@ func (t *Tri) UnmarshalText(b []byte) error {
 	return nil
 }
 
-// Kind says what a member is for.
+// Kind distinguishes managers from runners.
 type Kind string
 
-// The kinds of members. A manager can be the active node and votes; a runner
-// only executes.
+// The kinds of members. A manager has a database, votes, and can be the active node. A runner only
+// runs units and receives files.
 const (
 	Manager Kind = "manager"
 	Runner  Kind = "runner"
 )
 
-// Node is a member of the cluster, as kept under nodes/NAME. Only admission and operators write it.
+// Node is a member of the cluster, stored under the key nodes/NAME. It changes only when a node
+// joins or an operator updates it.
 type Node struct {
 	Name        string  `json:"name"`
-	Address     string  `json:"address"` // IP that the other members reach
+	Address     string  `json:"address"` // the IP address at which other members reach it
 	Kind        Kind    `json:"kind"`
 	Ports       Ports   `json:"ports"`
 	Key         string  `json:"key"`     // see KeyID; a new certificate keeps the key
 	Version     string  `json:"version"` // understudy's, when the node joined
 	PostgresVer int     `json:"postgres_major"`
-	Options     Options `json:"options,omitempty"` // this node's own, above the cluster's
+	Options     Options `json:"options,omitempty"` // override the cluster's options
 }
 
 // KeyID returns Node.Key for a public key, given as a SubjectPublicKeyInfo in DER.
@@ -95,12 +96,12 @@ type Ports struct {
 
 var nodeName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$`)
 
-// ErrName is the error of a node name that cannot be used.
+// ErrName is the error for an invalid node name.
 var ErrName = errors.New("a node name has 1 to 40 lower-case letters, digits and hyphens, begins with a letter and does not end with a hyphen")
 
-// CheckName returns an error that wraps ErrName unless name can name a node: it
-// becomes a Consul node name, a DNS label, a certificate's common name and,
-// with hyphens as underscores, a replication slot.
+// CheckName returns an error that wraps ErrName if name is not a valid node name. The name is used
+// as a Consul node name, a DNS label, a certificate's common name and, with underscores for
+// hyphens, in the name of a replication slot.
 func CheckName(name string) error {
 	if !nodeName.MatchString(name) {
 		return fmt.Errorf("node name %q: %w", name, ErrName)
@@ -108,7 +109,7 @@ func CheckName(name string) error {
 	return nil
 }
 
-// CheckAddress refuses everything but an IP address that others can reach.
+// CheckAddress returns an error unless s is a unicast IP address in canonical form.
 func CheckAddress(s string) error {
 	a, err := netip.ParseAddr(s)
 	if err != nil {
@@ -124,76 +125,74 @@ func CheckAddress(s string) error {
 	return nil
 }
 
-// Info is the identity of the cluster, as kept under the key cluster.
+// Info identifies the cluster and holds its settings. It is stored under the key cluster.
 type Info struct {
 	ID       string    `json:"id"`
 	Created  time.Time `json:"created"`
-	Schema   int       `json:"schema"`    // version of the layout of these keys
+	Schema   int       `json:"schema"`    // version of the key layout
 	SystemID string    `json:"system_id"` // PostgreSQL's system identifier
 	Options  Options   `json:"options,omitempty"`
-	Paused   *Pause    `json:"paused,omitempty"` // nil: it is not
+	Paused   *Pause    `json:"paused,omitempty"` // nil unless the cluster is paused
 }
 
-// Pause is an operator's word that nothing is to be done by itself about who is
-// active, nor to PostgreSQL.
+// Pause records that an operator paused the cluster. A paused cluster does not fail over, and
+// leaves PostgreSQL alone.
 type Pause struct {
-	By string    `json:"by"` // the node on which it was said
+	By string    `json:"by"` // the node on which the command ran
 	At time.Time `json:"at"`
 }
 
 // Schema is the version of the key layout that this code writes and reads.
 const Schema = 1
 
-// Assignment is the value of the key elected: the node that is to be active. It is
-// only ever replaced by compare-and-set, with a greater epoch.
+// Assignment is the value of the key elected: the node that should be active. It is replaced only
+// by compare-and-set, and only with a greater epoch.
 type Assignment struct {
 	Node   string    `json:"node"`
 	Epoch  Epoch     `json:"epoch"`
 	Reason string    `json:"reason"`
 	By     string    `json:"by"` // the node, or operator, that wrote it
 	At     time.Time `json:"at"` // wall clock of By; never compared
-	// Above is the latest timeline that the cluster is known to have been on.
-	// Whoever is named makes a later one, also where a part of the cluster
-	// whose numbers are lower goes on.
+	// MaxTimeline is the latest timeline that the cluster is known to have used. The elected node
+	// creates a later one, even if its own history has lower numbers.
 	Above Timeline `json:"above,omitempty"`
-	// Past is the last of the way to the timeline that the named node makes, the fork
-	// from where it stands included. Nobody else's WAL may be beyond that. Empty: not
-	// known.
+	// Past is the end of the history of the timeline that the elected node will create. Its last fork
+	// is that node's position. A node with WAL beyond it has diverged. Past is empty if unknown.
 	Past History `json:"past,omitempty"`
 }
 
-// Follows says that a data directory at p, with the history own, is known to be on the
-// way to the timeline that the named node makes.
+// Follows reports whether a data directory at p, with the history own, is known to be an ancestor
+// of the timeline that the elected node will create.
 func (a Assignment) Follows(p Position, own History) bool {
 	const next = 0 // that timeline has no number yet, so no p is on it
 	return a.Past.IsAncestor(next, p, own)
 }
 
-// Leader is the value of the leader key. Held says whether a session holds the
-// lock: a value that nobody holds only tells who was active last.
+// Leader is the value of the leader key. If no session holds the lock, the value only shows which
+// node was active last.
 type Leader struct {
 	Node        string   `json:"node"`
 	Epoch       Epoch    `json:"epoch"`
 	Ready       bool     `json:"ready"` // open to clients
 	Timeline    Timeline `json:"timeline"`
-	HandingOver bool     `json:"handing_over,omitempty"` // it hands over, and holds the election itself
-	Origins     []Origin `json:"origins,omitempty"`      // on which it is, oldest first; the last is its own
-	Held        bool     `json:"-"`
-	Session     string   `json:"-"` // id of the Consul session that holds it
+	HandingOver bool     `json:"handing_over,omitempty"` // the node runs the next election itself
+	Origins     []Origin `json:"origins,omitempty"`      // oldest first; the last is its own
+	Held        bool     `json:"-"`                      // a session holds the lock
+	Session     string   `json:"-"`                      // the Consul session that holds the lock
 }
 
-// Origin is a timeline by the epoch of the promotion that made it. Two promotions
-// that know nothing of each other may make timelines of the same number.
+// Origin records which epoch's promotion created a timeline. It reveals timeline collisions: two
+// promotions that do not know of each other may use the same number.
 type Origin struct {
 	Timeline Timeline `json:"timeline"`
 	Epoch    Epoch    `json:"epoch"`
 }
 
-// Serves says that the holder of the lock has promoted, and on which timeline:
-// others may be mended from it. It is open to clients only when it is Ready.
+// HasPromoted reports whether the holder of the lock has promoted and published its timeline, so
+// that other nodes can rewind or clone from it. It is open to clients only once it is Ready.
 func (l Leader) Serves() bool { return l.Held && (l.Ready || l.Timeline > 0 && !l.HandingOver) }
 
-// Tombstone is the value of removed/NAME.
+// Tombstone marks a removed node. It is stored under the key removed/NAME.
 type Tombstone struct {
 	Node string    `json:"node"`
 	By   string    `json:"by"`
@@ -203,19 +202,18 @@ type Tombstone struct {
 // View is the shared state of the cluster at one Consul index.
 type View struct {
 	Index   uint64
-	Info    *Info // nil: the store has no cluster
+	Info    *Info // nil if Consul holds no cluster
 	Nodes   map[string]Node
 	Elected Assignment
 	Leader  Leader
 	Sync    SyncSet
 	Removed map[string]Tombstone
 
-	// ModifyIndex of the keys that are written by compare-and-set; zero
-	// where the key does not exist.
+	// The ModifyIndex of each key that is written by compare-and-set, or zero if the key is missing.
 	ElectedIndex, LeaderIndex, SyncIndex uint64
 }
 
-// Options returns what is in force for a node: its own above the cluster's.
+// Options returns the effective options of a node: the cluster's, overridden by its own.
 func (v View) Options(node string) Options {
 	var shared Options
 	if v.Info != nil {
@@ -224,15 +222,14 @@ func (v View) Options(node string) Options {
 	return shared.With(v.Nodes[node].Options)
 }
 
-// Active returns the node that holds the lock and is open to clients; false where
-// there is none.
+// Active returns the node that holds the lock and is open to clients, and whether there is one.
 func (v View) Active() (Node, bool) {
 	n, ok := v.Nodes[v.Leader.Node]
 	return n, ok && v.Leader.Held && v.Leader.Ready
 }
 
-// CheckNotOlder returns an error if v is from before a view that was seen earlier. Then Consul was
-// restored from a snapshot, and its sync set does not tell who has the acknowledged commits.
+// CheckNotOlder returns an error if v is older than a view that was seen before. Consul was then
+// restored from a snapshot, and its sync set no longer shows who has the acknowledged commits.
 func (v View) CheckNotOlder(seen View) error {
 	now, last := v.Elected, seen.Elected
 	older := now.Epoch < last.Epoch || now.Epoch == last.Epoch && (now.Node != last.Node || v.SyncIndex < seen.SyncIndex)
@@ -244,13 +241,13 @@ func (v View) CheckNotOlder(seen View) error {
 		now.Epoch, last.Epoch, last.Node)
 }
 
-// Paused says whether the cluster is paused.
+// Paused reports whether the cluster is paused.
 func (v View) Paused() bool { return v.Info != nil && v.Info.Paused != nil }
 
-// SyncMode is the sync mode in force.
+// SyncMode returns the effective sync_mode.
 func (v View) SyncMode() SyncMode { return SyncMode(v.Options("").Get("sync_mode")) }
 
-// Managers returns the names of the members that can be active, in order.
+// Managers returns the sorted names of the members that can be active.
 func (v View) Managers() []string {
 	return sortedKeys(v.Nodes, func(n Node) bool { return n.Kind == Manager })
 }

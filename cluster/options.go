@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// Options are settings by name, as an operator wrote them. They hold checked
-// values only: see CheckOptions.
+// Options maps option names to values, as an operator wrote them. All values have passed
+// CheckOptions.
 type Options map[string]string
 
 // Option documents one setting.
@@ -18,43 +18,42 @@ type Option struct {
 	Name    string `json:"name"`
 	Default string `json:"default"`
 	Unit    string `json:"unit"`
-	PerNode bool   `json:"per_node"` // may be set for one node, above the cluster's
+	PerNode bool   `json:"per_node"` // a node may override the cluster's value
 	Effect  string `json:"effect"`
 
 	check func(value string) error
 }
 
-// KnownOptions returns every option, in the order of their names. An option
-// that is not here is refused.
+// KnownOptions returns all valid options, sorted by name.
 func KnownOptions() []Option { return slices.Clone(knownOptions) }
 
 var knownOptions = []Option{
 	{"check_fail_fast", "true", "true or false", true,
-		"a check that meets an error fails at once instead of when its TTL ends", boolean},
+		"fail a health check at the first error, instead of when its TTL expires", boolean},
 	{"check_ttl_multiplier", "1", "factor", true,
-		"stretches the TTL of every health check and of the leader's session; 3 suits an unstable network", factor},
+		"multiplies the TTL of every health check and of the leader lock's session; 3 suits an unstable network", ttlFactor},
 	{"consul_raft_multiplier", "1", "factor", true,
-		"Consul's raft_multiplier: stretches the timing of its own elections; takes effect when Consul restarts", raftFactor},
+		"Consul's raft_multiplier: multiplies its Raft timeouts; takes effect when Consul restarts", raftFactor},
 	{"file_rescan_interval", "60s", "duration", true,
-		"how often every synced folder is scanned in full, beside the changes that the kernel reports; takes effect when file-sync restarts", positive},
+		"how often every synced folder is scanned in full, in addition to the changes that the kernel reports; takes effect when file-sync restarts", atLeastOneSecond},
 	{"heal", string(HealMostRecent), "most-recent or majority", false,
-		"whose database goes on after a partition in which both sides were written: that of the side that was written last, or always the majority's; what the other side wrote is exported first", oneOf(HealMostRecent, HealMajority)},
+		"which database is kept after a partition with writes on both sides: the one that was written last, or always the majority's; the other side's writes are exported first", oneOf(HealMostRecent, HealMajority)},
 	{"max_lag_on_failover", "1048576", "bytes", false,
-		"with sync_mode async: a standby that is further behind the last known position of the active is not promoted", count},
+		"with sync_mode async: a standby is not promoted if it is further than this behind the last known position of the active node", nonNegative},
 	{"minority_after", "10s", "duration", true,
-		"how long a node must be cut off from the majority before it is judged to be in the minority", positive},
+		"how long a node must be cut off from the majority before it counts as in the minority", atLeastOneSecond},
 	{"minority_mode", string(MinorityActive), "active, read-only or off", true,
-		"what a node in the minority does: serve its part of the cluster, with writes at risk; serve reads; or nothing", oneOf(MinorityActive, MinorityReadOnly, MinorityOff)},
+		"what a node in the minority does: accept writes, which are at risk; serve only reads; or deny clients", oneOf(MinorityActive, MinorityReadOnly, MinorityOff)},
 	{"no_failover", "false", "true or false", true,
-		"the node is never made active, neither by an election nor by set-active", boolean},
+		"never make this node active, either by an election or by set-active", boolean},
 	{"ping_targets", "", "IP addresses, separated by commas", true,
-		"beside the default gateway: a node that reaches none of them is isolated", addresses},
+		"hosts to ping in addition to the default gateway; a node that reaches none of them is isolated", addresses},
 	{"preferred_primary", "", "node name", false,
-		"the node that wins an election among equals, and that becomes active again when it has been well for a minute", nameOrNone},
+		"the node that wins a tie in an election, and becomes active again once it has been healthy for a minute", nameOrNone},
 	{"priority", "100", "number", true,
-		"among equals in an election the node with the higher number wins", count},
+		"the node with the higher number wins a tie in an election", nonNegative},
 	{"sync_mode", string(Available), "strict, available or async", false,
-		"strict: commits wait until the sync set can confirm them; available: the set shrinks to the standbys there are; async: commits never wait", oneOf(Strict, Available, Async)},
+		"strict: commits wait until the sync set can confirm them; available: the set shrinks to the available standbys; async: commits never wait", oneOf(Strict, Available, Async)},
 }
 
 func lookup(name string) (Option, bool) {
@@ -65,16 +64,16 @@ func lookup(name string) (Option, bool) {
 	return knownOptions[i], true
 }
 
-// CheckOptions refuses, by name, an option that does not exist, that has a bad
-// value, or that cannot be set for one node when perNode is true.
+// CheckOptions returns an error for the first option that is unknown or has an invalid value. If
+// perNode is true, it also rejects options that cannot be set for a single node.
 func CheckOptions(o Options, perNode bool) error {
 	for _, name := range slices.Sorted(maps.Keys(o)) {
 		known, ok := lookup(name)
 		switch {
 		case !ok:
-			return fmt.Errorf("unknown option %q; 'understudy cluster options list' shows those there are", name)
+			return fmt.Errorf("unknown option %q; 'understudy cluster options list' shows all options", name)
 		case perNode && !known.PerNode:
-			return fmt.Errorf("option %s is of the whole cluster and cannot be set for one node; use 'understudy cluster options set'", name)
+			return fmt.Errorf("option %s applies to the whole cluster and cannot be set for one node; use 'understudy cluster options set'", name)
 		}
 		if err := known.check(o[name]); err != nil {
 			return fmt.Errorf("option %s: value %q: %w", name, o[name], err)
@@ -83,12 +82,12 @@ func CheckOptions(o Options, perNode bool) error {
 	return nil
 }
 
-// With returns o overlaid with above. An empty value in above removes the
-// option, so that its default is in force again.
-func (o Options) With(above Options) Options {
+// With returns a copy of o with overrides applied. An empty value removes the option, so that its
+// default applies again.
+func (o Options) With(overrides Options) Options {
 	out := Options{}
 	maps.Copy(out, o)
-	for name, value := range above {
+	for name, value := range overrides {
 		if value == "" {
 			delete(out, name)
 		} else {
@@ -98,7 +97,7 @@ func (o Options) With(above Options) Options {
 	return out
 }
 
-// Get returns the value in force: what is set, else the default.
+// Get returns the value of an option, or its default if it is not set.
 func (o Options) Get(name string) string {
 	if v, ok := o[name]; ok {
 		return v
@@ -107,24 +106,23 @@ func (o Options) Get(name string) string {
 	return known.Default
 }
 
-// Bool, Float, Int and Duration return the value in force of an option of that
-// type. The values were checked when they were set; a name of another type is a
-// fault of the caller and gives the zero value.
+// Bool returns the value of a boolean option. Like Float, Int and Duration, it returns the zero
+// value if the option has another type.
 func (o Options) Bool(name string) bool { b, _ := strconv.ParseBool(o.Get(name)); return b }
 
-// Float returns a factor.
+// Float returns the value of an option that is a factor.
 func (o Options) Float(name string) float64 { f, _ := strconv.ParseFloat(o.Get(name), 64); return f }
 
-// Int returns a count.
+// Int returns the value of an integer option.
 func (o Options) Int(name string) int64 { n, _ := strconv.ParseInt(o.Get(name), 10, 64); return n }
 
-// Duration returns a duration.
+// Duration returns the value of a duration option.
 func (o Options) Duration(name string) time.Duration {
 	d, _ := time.ParseDuration(o.Get(name))
 	return d
 }
 
-// List returns the items of a value that is separated by commas.
+// List returns the items of a comma-separated option.
 func (o Options) List(name string) []string {
 	return items(o.Get(name))
 }
@@ -145,10 +143,10 @@ func boolean(s string) error {
 	return nil
 }
 
-// factor is of TTLs. The shortest is 5 s, and an agent of Consul may wait 1 s for a new
-// leader before it takes news of a check: a smaller factor would make each election of
-// Consul's a failover.
-func factor(s string) error {
+// ttlFactor validates check_ttl_multiplier. The shortest TTL is 5 s, and a Consul agent may wait 1
+// s for a new Raft leader before it accepts a check update. With a factor below 0.3, every Raft
+// election would cause a failover.
+func ttlFactor(s string) error {
 	f, err := strconv.ParseFloat(s, 64)
 	if err != nil || !(f >= 0.3 && f <= 100) {
 		return fmt.Errorf("must be a number from 0.3 to 100")
@@ -164,7 +162,7 @@ func raftFactor(s string) error {
 	return nil
 }
 
-func positive(s string) error {
+func atLeastOneSecond(s string) error {
 	d, err := time.ParseDuration(s)
 	if err != nil || d < time.Second {
 		return fmt.Errorf("must be a duration of at least 1s, such as 90s or 5m")
@@ -172,9 +170,9 @@ func positive(s string) error {
 	return nil
 }
 
-func count(s string) error {
+func nonNegative(s string) error {
 	if n, err := strconv.ParseInt(s, 10, 64); err != nil || n < 0 {
-		return fmt.Errorf("must be a whole number from 0 on")
+		return fmt.Errorf("must be a whole number, 0 or greater")
 	}
 	return nil
 }
@@ -195,7 +193,7 @@ func nameOrNone(s string) error {
 	return CheckName(s)
 }
 
-// oneOf admits these values alone.
+// oneOf returns a validator that accepts only the given values.
 func oneOf[S ~string](values ...S) func(string) error {
 	return func(s string) error {
 		if slices.Contains(values, S(s)) {

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// MinorityMode says what a node does that is cut off from the majority.
+// MinorityMode selects what a node does while it is cut off from the majority.
 type MinorityMode string
 
 // The minority modes: see the option minority_mode.
@@ -18,7 +18,7 @@ const (
 	MinorityOff      MinorityMode = "off"
 )
 
-// HealMode says whose database goes on after a partition: see the option heal.
+// HealMode selects which database is kept after a partition: see the option heal.
 type HealMode string
 
 // The heal modes.
@@ -27,30 +27,31 @@ const (
 	HealMajority   HealMode = "majority"
 )
 
-// ClockSkew bounds how far the clocks of two nodes may be apart for their
-// commit times to be compared, and how much later a commit must be to count.
+// ClockSkew is the largest difference between two clocks at which commit times are still compared.
+// A commit must also be later than another by more than this to count as the later one.
 const ClockSkew = 5 * time.Second
 
-// TimelineGap is how many timelines a node that serves a minority passes over at
-// the least. So its timeline is none that the majority makes meanwhile: PostgreSQL
-// knows timelines by their number alone.
+// TimelineGap is the least number of timelines that a node skips when it serves a minority.
+// PostgreSQL identifies a timeline only by its number, so the minority must avoid the numbers that
+// the majority may use in the meantime.
 const TimelineGap = 16
 
-// Partition is a part of a cluster that was cut off and served by an active node of
-// its own. What was written there is at risk until the cluster is whole again.
+// Partition describes a minority that was cut off and had its own active node. Its writes are at
+// risk until the partition heals.
 type Partition struct {
 	Leader string    `json:"leader"` // the node that served it
-	Epoch  Epoch     `json:"epoch"`  // of the cluster, when the part was cut off
-	Fork   Position  `json:"fork"`   // up to here its WAL is the cluster's
+	Epoch  Epoch     `json:"epoch"`  // the cluster's epoch when the minority was cut off
+	Fork   Position  `json:"fork"`   // where its WAL leaves the cluster's
 	Since  time.Time `json:"since"`
 }
 
-// Gap is how many timelines the named node passes over to serve a minority, from
-// the one that it is on, and with them all up to the last that it has made so. Each
-// manager has numbers of its own, in blocks of TimelineGap for each and one more: so
-// two that serve parts make two timelines even where one of them is behind the other.
-// A node that was removed keeps its numbers: it may be serving a part just now.
-func (v View) Gap(node string, on, made Timeline) int {
+// TimelinesToSkip returns how many timeline numbers a node skips when it promotes in a minority.
+// The node is on timeline current, and used is the latest that it has created in a minority.
+//
+// Each manager owns one number in every block of TimelineGap*(managers+1) numbers. Two minorities
+// therefore never create the same timeline, even if they start from different ones. A removed node
+// keeps its numbers, because it may be serving a minority right now.
+func (v View) Gap(node string, current, used Timeline) int {
 	managers := v.Managers()
 	for name := range v.Removed {
 		if !slices.Contains(managers, name) {
@@ -60,59 +61,60 @@ func (v View) Gap(node string, on, made Timeline) int {
 	slices.Sort(managers)
 	block := Timeline(TimelineGap * (len(managers) + 1))
 	next := Timeline(TimelineGap * (slices.Index(managers, node) + 1))
-	if past := max(on+TimelineGap, made); next <= past {
+	if past := max(current+TimelineGap, used); next <= past {
 		next += ((past-next)/block + 1) * block
 	}
-	return int(next - on - 1)
+	return int(next - current - 1)
 }
 
-// ElectInMinority chooses the node that serves a part of the cluster that is cut off,
-// of the answers of every node in it. A node that serves it already stays; else
-// the furthest does. Nobody is chosen while a node of the part is in the majority,
-// or does not know yet. It asks for no acknowledged commits: the part is at risk
-// whoever serves it.
+// ElectInMinority chooses the node that serves a minority partition. It needs the answers of all
+// nodes in that partition. A node that already serves stays; otherwise the furthest node wins.
+// There is no winner while any node is not known to be in the minority.
+//
+// Unlike Elect, it does not require the acknowledged commits. The minority's writes are at risk
+// whichever node serves it.
 func ElectInMinority(v View, answers []Answer) Outcome {
 	e := &electorate{}
 	for _, a := range answers {
-		switch reason := unsuited(v, a); {
+		switch reason := minorityRejectReason(v, a); {
 		case a.Verdict == Majority:
 			return Outcome{Reason: a.Node + " is in the majority", Majority: a.Node}
 		case a.Verdict != Minority:
 			return Outcome{Reason: fmt.Sprintf("%s is not known to be in the minority: %s", a.Node, a.Verdict)}
 		case reason != "" && !a.Serving:
-			e.pass(a.Node, reason)
+			e.reject(a.Node, reason)
 		default:
-			e.fit = append(e.fit, a)
+			e.eligible = append(e.eligible, a)
 		}
 	}
-	if len(e.fit) == 0 {
-		return e.undecided("no node in this part of the cluster can be active")
+	if len(e.eligible) == 0 {
+		return e.undecided("no node in this minority partition can be active")
 	}
 	b := Ballot{View: v}
-	slices.SortFunc(e.fit, func(x, y Answer) int {
+	slices.SortFunc(e.eligible, func(x, y Answer) int {
 		if x.Serving || y.Serving {
-			return cmp.Or(compareTrue(x.Serving, y.Serving), compareTrue(x.leadsSide(), y.leadsSide()), latest(x, y), strings.Compare(x.Node, y.Node))
+			return cmp.Or(trueFirst(x.Serving, y.Serving), trueFirst(x.leadsMinority(), y.leadsMinority()), lastWrittenFirst(x, y), strings.Compare(x.Node, y.Node))
 		}
-		return cmp.Or(compareTrue(x.Warning == "", y.Warning == ""), cmp.Compare(y.Position.Timeline, x.Position.Timeline), preference(b, x, y))
+		return cmp.Or(trueFirst(x.Warning == "", y.Warning == ""), cmp.Compare(y.Position.Timeline, x.Position.Timeline), bestFirst(b, x, y))
 	})
-	best := e.fit[0]
-	for _, a := range e.fit[1:] {
-		e.pass(a.Node, cmp.Or(a.Warning, why(b, best, a)))
+	best := e.eligible[0]
+	for _, a := range e.eligible[1:] {
+		e.reject(a.Node, cmp.Or(a.Warning, lossReason(b, best, a)))
 	}
-	return Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest in this part of the cluster, at %s", best.Node, best.Position), Rejected: e.passed}
+	return Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead in this minority partition, at %s", best.Node, best.Position), Rejected: e.rejected}
 }
 
-// unsuited tells why a node cannot serve its part.
-func unsuited(v View, a Answer) string {
+// minorityRejectReason returns why a node cannot serve its minority, or "".
+func minorityRejectReason(v View, a Answer) string {
 	b := Ballot{View: v, Epoch: a.Epoch} // there is no promise to compare
-	return cmp.Or(unsound(b, a), unfit(b, a))
+	return cmp.Or(invalidReason(b, a), ineligibleReason(b, a))
 }
 
-// leadsSide says that the node serves its part, and is not only about to.
-func (a Answer) leadsSide() bool { return a.Partition != nil && a.Partition.Leader == a.Node }
+// leadsMinority reports whether the node already serves its minority, rather than preparing to.
+func (a Answer) leadsMinority() bool { return a.Partition != nil && a.Partition.Leader == a.Node }
 
-// compareTrue orders true before false.
-func compareTrue(x, y bool) int {
+// trueFirst orders true before false.
+func trueFirst(x, y bool) int {
 	switch {
 	case x == y:
 		return 0
@@ -122,7 +124,7 @@ func compareTrue(x, y bool) int {
 	return 1
 }
 
-// Of is the leader of the side, or empty where there is none.
+// ServedBy returns the node that served the partition, or "" if s is nil.
 func (s *Partition) Of() string {
 	if s == nil {
 		return ""
@@ -130,26 +132,26 @@ func (s *Partition) Of() string {
 	return s.Leader
 }
 
-// LastWrite is when data on a node was last changed, after a fork.
+// LastWrite records when data on a node last changed after a fork.
 type LastWrite struct {
-	At        time.Time `json:"at"`                  // when that was committed; zero: nothing was, since
-	Clock     time.Time `json:"clock"`               // of who wrote it, when it is compared; zero: not known
-	Partition string    `json:"partition,omitempty"` // leader of the part whose line it is; empty: the cluster's own
+	At        time.Time `json:"at"`                  // commit time; zero if nothing was written
+	Clock     time.Time `json:"clock"`               // the writer's clock now; zero if unknown
+	Partition string    `json:"partition,omitempty"` // who served the minority; empty in the majority
 
-	// Took is how long it took to find out, up to the moment in which Clock was read.
-	// Off is by how much Clock may be wrong: what the answer may have been under way.
+	// Took is how long the node needed to find the commit, until it read Clock. Off is the possible
+	// error of Clock: the time that the answer may have spent in transit.
 	Took time.Duration `json:"took_ns"`
 	Off  time.Duration `json:"off_ns,omitempty"`
 }
 
-// Heard completes what a node has told of its last write: it was asked at one time and
-// its answer came at another, by the monotonic clock of who asks.
-func (w LastWrite) Heard(asked, came time.Time) LastWrite {
-	w.Off = max(0, came.Sub(asked)-w.Took)
+// Received sets Off from the times at which the request was sent and the answer arrived. Both are
+// read from the caller's monotonic clock.
+func (w LastWrite) Heard(sent, arrived time.Time) LastWrite {
+	w.Off = max(0, arrived.Sub(sent)-w.Took)
 	return w
 }
 
-// Later is the same, to be compared some time later.
+// Later advances a known Clock, for a comparison that happens that much later.
 func (w LastWrite) Later(by time.Duration) LastWrite {
 	if !w.Clock.IsZero() {
 		w.Clock = w.Clock.Add(by)
@@ -157,68 +159,67 @@ func (w LastWrite) Later(by time.Duration) LastWrite {
 	return w
 }
 
-// apart is by how much the clocks of two writers may be apart.
-func (w LastWrite) apart(o LastWrite) time.Duration {
+// clockDistance returns the largest possible difference between the clocks of two writers.
+func (w LastWrite) clockDistance(o LastWrite) time.Duration {
 	return w.Clock.Sub(o.Clock).Abs() + w.Off + o.Off
 }
 
-// MinorityWins decides whose database goes on where two lines have both been
-// written: the cluster's own, which holds what the majority acknowledged, or
-// that of a part which was cut off. It is the one whose last transaction came
-// later; but where that cannot be told, because a time is unknown, the two are
-// too close, or the clocks are apart, the cluster's own goes on.
-func MinorityWins(mode HealMode, own, side Answer) (bool, string) {
+// MinorityWins reports whether the minority's database is kept after a partition in which both
+// sides may have been written, and why. The side with the later commit wins. The majority wins
+// whenever the order is uncertain: a time is unknown, the commits are too close, or the clocks
+// differ too much.
+func MinorityWins(mode HealMode, majority, minority Answer) (bool, string) {
 	switch {
 	case mode == HealMajority:
-		return false, "heal is majority"
-	case own.Last == nil || side.Last == nil:
-		return false, fmt.Sprintf("when %s and %s were last written is not known", own.Node, side.Node)
-	case side.Last.At.IsZero():
-		return false, "nothing was written on " + side.Node
+		return false, "the option heal is majority"
+	case majority.Last == nil || minority.Last == nil:
+		return false, fmt.Sprintf("the time of the last commit on %s or %s is not known", majority.Node, minority.Node)
+	case minority.Last.At.IsZero():
+		return false, "nothing was written on " + minority.Node
 	}
-	apart, later := own.Last.apart(*side.Last), side.Last.At.Sub(own.Last.At)
+	apart, later := majority.Last.clockDistance(*minority.Last), minority.Last.At.Sub(majority.Last.At)
 	switch {
-	case own.Last.At.IsZero():
-		return true, "nothing was written on " + own.Node
-	case own.Last.Clock.IsZero() || side.Last.Clock.IsZero():
-		return false, fmt.Sprintf("by which clock %s and %s were last written is not known", own.Node, side.Node)
+	case majority.Last.At.IsZero():
+		return true, "nothing was written on " + majority.Node
+	case majority.Last.Clock.IsZero() || minority.Last.Clock.IsZero():
+		return false, fmt.Sprintf("the clock of %s or %s is not known, so their commits cannot be compared", majority.Node, minority.Node)
 	case apart > ClockSkew:
-		return false, fmt.Sprintf("the clocks of %s and %s may be %s apart, so their commits cannot be compared", own.Node, side.Node, apart.Round(100*time.Millisecond))
+		return false, fmt.Sprintf("the clocks of %s and %s may be %s apart, so their commits cannot be compared", majority.Node, minority.Node, apart.Round(100*time.Millisecond))
 	}
-	return later > ClockSkew, fmt.Sprintf("the last commit on %s was at %s, on %s at %s", own.Node, stamp(own.Last.At), side.Node, stamp(side.Last.At))
+	return later > ClockSkew, fmt.Sprintf("the last commit on %s was at %s, on %s at %s", majority.Node, formatTime(majority.Last.At), minority.Node, formatTime(minority.Last.At))
 }
 
-func stamp(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05.000") }
+func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05.000") }
 
-// rank orders parts by when they were last written. Where that cannot be told, or
-// heal is majority, the one comes first that has most of the cluster's own.
-func rank(mode HealMode, sides []Answer) {
-	if len(sides) == 0 {
+// rankMinorities sorts minorities by their last write, the latest first. If the order is uncertain,
+// or heal is majority, the one that forked last comes first: it has the most of the majority's WAL.
+func rankMinorities(mode HealMode, minorities []Answer) {
+	if len(minorities) == 0 {
 		return
 	}
-	first := slices.MinFunc(sides, func(x, y Answer) int { return cmp.Or(latest(x, y), furthest(x, y)) })
-	alike := func(a Answer) bool {
+	first := slices.MinFunc(minorities, func(x, y Answer) int { return cmp.Or(lastWrittenFirst(x, y), furthestFirst(x, y)) })
+	mayBeLatest := func(a Answer) bool {
 		switch {
 		case mode == HealMajority, a.Last == nil:
 			return true
 		case a.Last.At.IsZero():
-			return false // nothing was written there, by whatever clock
+			return false // nothing was written, so its clock does not matter
 		}
 		known := !first.clock().IsZero() && !a.clock().IsZero()
-		return !known || first.writtenAt().Sub(a.writtenAt()) <= ClockSkew || first.lastWrite().apart(a.lastWrite()) > ClockSkew
+		return !known || first.writtenAt().Sub(a.writtenAt()) <= ClockSkew || first.lastWrite().clockDistance(a.lastWrite()) > ClockSkew
 	}
-	slices.SortFunc(sides, func(x, y Answer) int {
-		return cmp.Or(compareTrue(alike(x), alike(y)), beyond(x.Partition.Fork, y.Partition.Fork), latest(x, y), furthest(x, y))
+	slices.SortFunc(minorities, func(x, y Answer) int {
+		return cmp.Or(trueFirst(mayBeLatest(x), mayBeLatest(y)), laterFirst(x.Partition.Fork, y.Partition.Fork), lastWrittenFirst(x, y), furthestFirst(x, y))
 	})
 }
 
-// latest orders answers by their last write, the latest first.
-func latest(x, y Answer) int { return y.writtenAt().Compare(x.writtenAt()) }
+// lastWrittenFirst orders answers by their last write.
+func lastWrittenFirst(x, y Answer) int { return y.writtenAt().Compare(x.writtenAt()) }
 
-// writtenAt is when the node was last written; zero where that is not known, too.
+// writtenAt returns when the node was last written, or zero if never or unknown.
 func (a Answer) writtenAt() time.Time { return a.lastWrite().At }
 
-// clock is that of the node when it answered; zero where that is not known.
+// clock returns the writer's clock at the time of the answer, or zero if unknown.
 func (a Answer) clock() time.Time { return a.lastWrite().Clock }
 
 func (a Answer) lastWrite() (w LastWrite) {
@@ -228,8 +229,8 @@ func (a Answer) lastWrite() (w LastWrite) {
 	return w
 }
 
-// Forked returns where the lines of the answers part, at the earliest; not ok
-// where no answer comes from a part that was cut off.
+// EarliestFork returns the earliest LSN at which the histories of the answers diverge. ok is false
+// if no answer comes from a minority.
 func Forked(answers []Answer) (at LSN, ok bool) {
 	at = ^LSN(0)
 	for i, a := range answers {
@@ -237,7 +238,7 @@ func Forked(answers []Answer) (at LSN, ok bool) {
 			at, ok = min(at, a.Partition.Fork.LSN), true
 		}
 		for _, o := range answers[:i] {
-			if a.Position.LSN > 0 && o.Position.LSN > 0 && !a.leads(o) && !o.leads(a) {
+			if a.Position.LSN > 0 && o.Position.LSN > 0 && !a.descendsFrom(o) && !o.descendsFrom(a) {
 				at = min(at, a.History.Fork(a.Position.Timeline, o.History, o.Position).LSN)
 			}
 		}
@@ -245,71 +246,69 @@ func Forked(answers []Answer) (at LSN, ok bool) {
 	return at, ok
 }
 
-// tipOf finds the end of the line of timelines that the cluster goes on with.
-// Timelines grow by promotions that an election allowed, so the latest is the
-// cluster's own; what a part made that was cut off goes on where it holds all of
-// that, or by SideWins.
-func tipOf(b Ballot) (tip Answer, found bool) {
-	var own, sides []Answer
+// survivingTip returns the furthest answer on the timeline history that the cluster keeps. Outside
+// a minority, only elected nodes promote, so the latest timeline there is the majority's. A
+// minority's history is kept instead if it contains all of the majority's, or if MinorityWins
+// decides so.
+func survivingTip(b Ballot) (tip Answer, found bool) {
+	var majority, minorities []Answer
 	for _, a := range b.Answers {
 		switch {
-		case unsound(b, a) != "":
+		case invalidReason(b, a) != "":
 		case a.Partition == nil:
-			own = append(own, a)
+			majority = append(majority, a)
 		default:
-			sides = append(sides, a)
+			minorities = append(minorities, a)
 		}
 	}
-	slices.SortFunc(own, furthest)
-	if len(own) > 0 {
-		own[0].Last = b.lastWriteOf(own)
+	slices.SortFunc(majority, furthestFirst)
+	if len(majority) > 0 {
+		majority[0].Last = b.lastWriteOf(majority)
 	}
 	mode := HealMode(b.View.Options("").Get("heal"))
-	rank(mode, sides)
+	rankMinorities(mode, minorities)
 	switch {
-	case len(own)+len(sides) == 0:
+	case len(majority)+len(minorities) == 0:
 		return Answer{}, false
-	case len(sides) == 0:
-		return own[0], true
-	case len(own) == 0 || slices.ContainsFunc(sides, func(s Answer) bool { return s.outdates(own[0]) }):
-		return sides[0], true // which has all of the cluster's own, or was written later than who has
+	case len(minorities) == 0:
+		return majority[0], true
+	case len(majority) == 0 || slices.ContainsFunc(minorities, func(s Answer) bool { return s.supersedes(majority[0]) }):
+		return minorities[0], true // it has all of the majority's WAL, or outranks one that has
 	}
-	if own[0].Last != nil && b.unconfirmed(sides) {
-		own[0].Last = &LastWrite{Clock: own[0].Last.Clock, Off: own[0].Last.Off}
+	if majority[0].Last != nil && b.majorityUnacknowledged(minorities) {
+		majority[0].Last = &LastWrite{Clock: majority[0].Last.Clock, Off: majority[0].Last.Off}
 	}
-	if wins, _ := MinorityWins(mode, own[0], sides[0]); wins && !own[0].leads(sides[0]) {
-		return sides[0], true
+	if wins, _ := MinorityWins(mode, majority[0], minorities[0]); wins && !majority[0].descendsFrom(minorities[0]) {
+		return minorities[0], true
 	}
-	return own[0], true
+	return majority[0], true
 }
 
-// outdates says that a part has all that a node has of the cluster's own: it goes on
-// from there, or it was cut off from a later timeline of the cluster than that one is
-// on.
-func (a Answer) outdates(o Answer) bool {
+// supersedes reports whether the minority node a has all of the majority's WAL that o has. Either
+// a's history continues from o's position, or a forked from a later timeline than o's.
+func (a Answer) supersedes(o Answer) bool {
 	behind := a.Position.Timeline == o.Position.Timeline && a.Position.LSN < o.Position.LSN
-	return a.leads(o) && !behind || a.Partition.Fork.Timeline > o.Position.Timeline
+	return a.descendsFrom(o) && !behind || a.Partition.Fork.Timeline > o.Position.Timeline
 }
 
-// unconfirmed says that nothing on the cluster's own line was acknowledged after the
-// first of the parts had forked from it: too many of the sync set had not gone on
-// with it when they were cut off themselves.
-func (b Ballot) unconfirmed(sides []Answer) bool {
+// majorityUnacknowledged reports whether the majority cannot have acknowledged a commit after the
+// best-ranked minority forked. That is so if too many members of the sync set were cut off by then.
+func (b Ballot) majorityUnacknowledged(minorities []Answer) bool {
 	others := b.View.Sync.Members
-	for _, side := range sides {
-		if side.Partition.Fork.LSN <= sides[0].Partition.Fork.LSN {
-			others = slices.DeleteFunc(slices.Clone(others), func(m string) bool { return m == side.Node })
+	for _, minority := range minorities {
+		if minority.Partition.Fork.LSN <= minorities[0].Partition.Fork.LSN {
+			others = slices.DeleteFunc(slices.Clone(others), func(m string) bool { return m == minority.Node })
 		}
 	}
 	return b.View.SyncMode() != Async && len(others) < b.View.Sync.K
 }
 
-// lastWriteOf is when the line of the first answer, which is the furthest, was last
-// written: any node on it tells. The times in WAL are by the clock of who wrote it,
-// the last active, which knows its clock best where it has answered.
-func (b Ballot) lastWriteOf(own []Answer) (last *LastWrite) {
-	for _, o := range own {
-		if own[0].leads(o) && o.Last != nil && (last == nil || o.Last.At.After(last.At)) {
+// lastWriteOf returns the last write on the history of majority[0], which is the furthest answer.
+// Any node on that history can report it. Commit times come from the clock of the last active node,
+// so that node's own clock reading is used if it has answered.
+func (b Ballot) lastWriteOf(majority []Answer) (last *LastWrite) {
+	for _, o := range majority {
+		if majority[0].descendsFrom(o) && o.Last != nil && (last == nil || o.Last.At.After(last.At)) {
 			last = o.Last
 		}
 	}
@@ -323,10 +322,10 @@ func (b Ballot) lastWriteOf(own []Answer) (last *LastWrite) {
 	return &LastWrite{At: last.At, Clock: b.Answers[i].Last.Clock, Off: b.Answers[i].Last.Off}
 }
 
-// rejoined returns the answers without the sides that are none any more: whose WAL
-// has gone on, on the timeline of the active that published the sync set. What
-// such a node has confirmed there was the cluster's.
-func rejoined(b Ballot) []Answer {
+// clearRejoined returns the answers, with Partition cleared for nodes that have rejoined the
+// cluster. Such a node is on the timeline of the active node that published the sync set, so the
+// commits that it confirmed there are the cluster's.
+func clearRejoined(b Ballot) []Answer {
 	answers := slices.Clone(b.Answers)
 	for i, a := range answers {
 		if a.Partition != nil && a.Origin > a.Partition.Epoch && a.Origin == b.View.Sync.Epoch {
@@ -336,25 +335,25 @@ func rejoined(b Ballot) []Answer {
 	return answers
 }
 
-// Above is the latest timeline that the cluster, or a part of it, is known to
-// have been on: see Assignment.
+// MaxTimeline returns the latest timeline that the cluster or one of its minorities is known to
+// have used. See Assignment.MaxTimeline.
 func Above(b Ballot) Timeline {
 	last := max(b.View.Elected.Above, b.View.Leader.Timeline)
-	for _, a := range b.published().Answers {
-		if unsound(b, a) == "" {
+	for _, a := range b.withoutUnpublished().Answers {
+		if invalidReason(b, a) == "" {
 			last = max(last, a.Position.Timeline)
 		}
 	}
 	return last
 }
 
-// leads says that o lies on the way to a.
-func (a Answer) leads(o Answer) bool {
+// descendsFrom reports whether o's position is in a's history, or on a's own timeline.
+func (a Answer) descendsFrom(o Answer) bool {
 	return a.History.IsAncestor(a.Position.Timeline, o.Position, o.History)
 }
 
-// attests says that whatever o has ever acknowledged of the cluster's own
-// commits lies on the way to a, or was weighed when a's line was chosen.
-func (a Answer) attests(o Answer) bool {
-	return a.Partition != nil || a.leads(o) || o.Partition != nil && a.History.Contains(a.Position.Timeline, o.Partition.Fork)
+// accountsFor reports whether o's answer counts when a's history is kept. It does if every commit
+// that o confirmed for the majority is in that history, or was weighed when the history was chosen.
+func (a Answer) accountsFor(o Answer) bool {
+	return a.Partition != nil || a.descendsFrom(o) || o.Partition != nil && a.History.Contains(a.Position.Timeline, o.Partition.Fork)
 }

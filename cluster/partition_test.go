@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// written is a last write some seconds after noon; below zero, nothing was
-// written. The clocks agree.
+// written returns a last write that many seconds after noon, or no write if seconds is negative.
+// All clocks agree.
 func written(seconds int) *LastWrite {
 	w := &LastWrite{Clock: noon.Add(time.Hour)}
 	if seconds >= 0 {
@@ -16,44 +16,44 @@ func written(seconds int) *LastWrite {
 	return w
 }
 
-func TestSideWins(t *testing.T) {
+func TestMinorityWins(t *testing.T) {
 	ahead := written(100)
 	ahead.Clock = ahead.Clock.Add(ClockSkew + time.Second)
 	for name, c := range map[string]struct {
-		mode      HealMode
-		own, side *LastWrite
-		wins      bool
-		reason    string
+		mode          HealMode
+		own, minority *LastWrite
+		wins          bool
+		reason        string
 	}{
-		"the side was written last":              {HealMostRecent, written(0), written(60), true, "the last commit on own"},
-		"the majority was written last":          {HealMostRecent, written(60), written(0), false, "the last commit on own"},
-		"only the side was written":              {HealMostRecent, written(-1), written(1), true, "nothing was written on own"},
-		"only the majority was written":          {HealMostRecent, written(1), written(-1), false, "nothing was written on side"},
-		"neither was":                            {HealMostRecent, written(-1), written(-1), false, "nothing was written on side"},
-		"too close to tell":                      {HealMostRecent, written(0), written(5), false, ""},
-		"just far enough":                        {HealMostRecent, written(0), written(6), true, ""},
-		"the majority's always":                  {HealMajority, written(0), written(60), false, "heal is majority"},
-		"the side's time is not known":           {HealMostRecent, written(0), nil, false, "not known"},
-		"the majority's time is not known":       {HealMostRecent, nil, written(60), false, "not known"},
-		"the clocks are apart":                   {HealMostRecent, written(0), ahead, false, "apart"},
-		"apart, but the majority wrote nothing":  {HealMostRecent, written(-1), ahead, true, ""},
-		"apart, and the majority, always, stays": {HealMajority, written(-1), ahead, false, ""},
+		"the minority was written last":         {HealMostRecent, written(0), written(60), true, "the last commit on own"},
+		"the majority was written last":         {HealMostRecent, written(60), written(0), false, "the last commit on own"},
+		"only the minority was written":         {HealMostRecent, written(-1), written(1), true, "nothing was written on own"},
+		"only the majority was written":         {HealMostRecent, written(1), written(-1), false, "nothing was written on minority"},
+		"neither was written":                   {HealMostRecent, written(-1), written(-1), false, "nothing was written on minority"},
+		"too close to tell":                     {HealMostRecent, written(0), written(5), false, ""},
+		"just far enough":                       {HealMostRecent, written(0), written(6), true, ""},
+		"heal is majority":                      {HealMajority, written(0), written(60), false, "heal is majority"},
+		"the minority's time is not known":      {HealMostRecent, written(0), nil, false, "not known"},
+		"the majority's time is not known":      {HealMostRecent, nil, written(60), false, "not known"},
+		"the clocks are apart":                  {HealMostRecent, written(0), ahead, false, "apart"},
+		"apart, but the majority wrote nothing": {HealMostRecent, written(-1), ahead, true, ""},
+		"apart, and heal is majority":           {HealMajority, written(-1), ahead, false, ""},
 	} {
-		wins, reason := MinorityWins(c.mode, Answer{Node: "own", Last: c.own}, Answer{Node: "side", Last: c.side})
+		wins, reason := MinorityWins(c.mode, Answer{Node: "own", Last: c.own}, Answer{Node: "minority", Last: c.minority})
 		if wins != c.wins || !strings.Contains(reason, c.reason) || reason == "" {
 			t.Errorf("%s: %t because %q", name, wins, reason)
 		}
 	}
 }
 
-// How long an answer may have been under way counts against the clock in it; how long
-// it took to find out does not.
-func TestClocksThatAreHeardLate(t *testing.T) {
+// The time that an answer spends in transit adds to the error of its clock. The time that the node
+// needed to find its last commit does not.
+func TestTransitTimeCountsAsClockError(t *testing.T) {
 	asked := time.Date(2026, 6, 1, 12, 0, 0, 0, time.UTC)
 	own := &LastWrite{At: asked.Add(-time.Minute), Clock: asked}
 	for _, c := range []struct {
-		ahead, took, under, later time.Duration
-		wins                      bool
+		ahead, took, transit, later time.Duration
+		wins                        bool
 	}{
 		{4900 * time.Millisecond, 0, 0, 0, true},
 		{4900 * time.Millisecond, 10 * time.Second, 0, 0, true},
@@ -61,10 +61,10 @@ func TestClocksThatAreHeardLate(t *testing.T) {
 		{4900 * time.Millisecond, 0, 0, 3 * time.Second, true},
 		{-5100 * time.Millisecond, 0, 0, 0, false},
 	} {
-		told := LastWrite{At: asked.Add(-30 * time.Second), Clock: asked.Add(c.ahead), Took: c.took}
-		heard := told.Heard(asked, asked.Add(c.took+c.under)).Later(c.later)
+		sent := LastWrite{At: asked.Add(-30 * time.Second), Clock: asked.Add(c.ahead), Took: c.took}
+		received := sent.Heard(asked, asked.Add(c.took+c.transit)).Later(c.later)
 		mine := own.Later(c.later)
-		if wins, reason := MinorityWins(HealMostRecent, Answer{Node: "own", Last: &mine}, Answer{Node: "side", Last: &heard}); wins != c.wins {
+		if wins, reason := MinorityWins(HealMostRecent, Answer{Node: "own", Last: &mine}, Answer{Node: "minority", Last: &received}); wins != c.wins {
 			t.Errorf("%+v: %t because %q", c, wins, reason)
 		}
 	}
@@ -73,90 +73,90 @@ func TestClocksThatAreHeardLate(t *testing.T) {
 	}
 }
 
-// parted is a trio in which c was cut off at 100 on timeline 1 and served its
-// part on timeline 50, while a and b went on on timeline 1.
-func parted() Ballot {
+// afterPartition returns the ballot of three nodes after a partition. c was cut off at 100 on
+// timeline 1 and served its minority on timeline 50. a and b continued on timeline 1.
+func afterPartition() Ballot {
 	b := healthyTrio()
-	b.Answers = []Answer{sound("b", 200), aside("c", 300)}
+	b.Answers = []Answer{answerAt("b", 200), minorityAnswer("c", 300)}
 	b.Answers[0].Last, b.Answers[1].Last = written(10), written(60)
 	return b
 }
 
-func aside(node string, lsn LSN) Answer {
-	a := sound(node, lsn)
+func minorityAnswer(node string, lsn LSN) Answer {
+	a := answerAt(node, lsn)
 	a.Position.Timeline, a.History = 50, History{{1, 100}}
 	a.Partition = &Partition{Leader: node, Epoch: 5, Fork: Position{1, 100}}
 	return a
 }
 
-// electedAfterAPartition are changes of parted, and who is to win each.
+// electedAfterAPartition lists changes to afterPartition, each with the expected winner.
 var electedAfterAPartition = map[string]struct {
 	change func(*Ballot)
 	winner string
 	reason string
 }{
-	"the side was written last": {func(*Ballot) {}, "c", "furthest"},
-	"the majority was":          {func(b *Ballot) { b.Answers[0].Last = written(90) }, "b", "furthest"},
-	"heal is majority":          {func(b *Ballot) { option(*b, "", "heal", "majority") }, "b", "furthest"},
-	"its times are not known":   {func(b *Ballot) { b.Answers[1].Last = nil }, "b", "furthest"},
-	"who was cut off tells of what it had acknowledged": {func(b *Ballot) {
+	"the minority was written last":        {func(*Ballot) {}, "c", "furthest"},
+	"the majority was written last":        {func(b *Ballot) { b.Answers[0].Last = written(90) }, "b", "furthest"},
+	"heal is majority":                     {func(b *Ballot) { setOption(*b, "", "heal", "majority") }, "b", "furthest"},
+	"the minority's last write is unknown": {func(b *Ballot) { b.Answers[1].Last = nil }, "b", "furthest"},
+	"a node that was cut off counts for the commits that it confirmed": {func(b *Ballot) {
 		b.Answers[0].Last = written(90)
 		b.View.Sync.Members = []string{"b", "c"}
 	}, "b", ""},
-	"but not if it had more of the cluster's WAL than the rest": {func(b *Ballot) {
+	"the minority has more of the majority's WAL than the rest": {func(b *Ballot) {
 		b.Answers[0].Position.LSN = 90
 	}, "c", "furthest"},
-	"the side holds all that the majority has": {func(b *Ballot) {
-		option(*b, "", "heal", "majority")
+	"the minority holds all that the majority has": {func(b *Ballot) {
+		setOption(*b, "", "heal", "majority")
 		b.Answers[0].Position.LSN = 100
 	}, "c", "furthest"},
-	"who still serves is waited for": {func(b *Ballot) {
+	"the election waits for a node that still serves": {func(b *Ballot) {
 		b.Answers[1] = Answer{Node: "c", Partition: b.Answers[1].Partition, Serving: true}
-	}, "", "c may still serve a part"},
-	"but not for ever": {func(b *Ballot) {
-		b.Answers = FinalAnswers(append(b.Answers[:1], sound("a", 150), Answer{Node: "c", Serving: true}))
+	}, "", "c may still serve a minority"},
+	"FinalAnswers ends that wait": {func(b *Ballot) {
+		b.Answers = FinalAnswers(append(b.Answers[:1], answerAt("a", 150), Answer{Node: "c", Serving: true}))
 	}, "b", ""},
 	"another standby of the majority knows the time": {func(b *Ballot) {
 		b.Answers[0].Last = nil
-		a := sound("a", 150)
+		a := answerAt("a", 150)
 		a.Last = written(90)
 		b.Answers = append(b.Answers, a)
 	}, "b", ""},
-	"but the time is by the clock of who wrote": {func(b *Ballot) {
-		a := sound("a", 200)
+	"the writer's clock counts": {func(b *Ballot) {
+		a := answerAt("a", 200)
 		a.Last = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(time.Minute)}
 		b.View.Leader.Node, b.Answers = "a", append(b.Answers, a)
 	}, "a", ""},
-	"also where that one has served a part itself since": {func(b *Ballot) {
-		a := aside("a", 170)
+	"the writer's clock counts even if it served a minority later": {func(b *Ballot) {
+		a := minorityAnswer("a", 170)
 		a.Position.Timeline, a.Partition.Fork.LSN = 34, 150
 		a.Last = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(time.Minute)}
 		b.View.Leader.Node, b.Answers = "a", append(b.Answers, a)
 	}, "b", ""},
-	"which may not be known": {func(b *Ballot) {
-		b.View.Leader.Node, b.Answers = "a", append(b.Answers, sound("a", 200))
+	"the writer answered without its last write": {func(b *Ballot) {
+		b.View.Leader.Node, b.Answers = "a", append(b.Answers, answerAt("a", 200))
 	}, "a", ""},
-	"nor may the clock be that did, where it has not answered": {func(b *Ballot) {
+	"the writer did not answer, and its clock is unknown": {func(b *Ballot) {
 		b.View.Leader.Node, b.Answers[0].Last = "a", &LastWrite{At: written(10).At}
 	}, "b", ""},
-	"nor that of the side": {func(b *Ballot) {
+	"the minority's clock is unknown": {func(b *Ballot) {
 		b.Answers[1].Last.Clock = time.Time{}
 	}, "b", ""},
-	"which does not matter where nothing was written": {func(b *Ballot) {
+	"an unknown clock does not matter if nothing was written": {func(b *Ballot) {
 		b.Answers[0].Last = &LastWrite{}
 	}, "c", ""},
-	"a standby of the side that has received nothing of it is behind on the cluster's own line": {func(b *Ballot) {
-		a := sound("a", 100)
+	"a minority standby without any of the minority's WAL is merely behind": {func(b *Ballot) {
+		a := answerAt("a", 100)
 		a.Partition, a.Last = b.Answers[1].Partition, &LastWrite{Clock: written(0).Clock}
 		b.Answers[1].Last = a.Last
 		b.Answers = append(b.Answers, a)
 	}, "b", "furthest"},
-	"the side did not come for the lock": {func(b *Ballot) {
+	"the minority's node is elected again after it missed the lock": {func(b *Ballot) {
 		b.View.Leader.Epoch, b.View.Elected = 5, Assignment{Node: "c", Epoch: 6}
 		b.View.Sync.Members, b.Answers[0].Position.LSN = []string{"b", "c"}, 100
 		b.Avoid = Unconfirmed(b.View)
 	}, "c", ""},
-	"the side does not come for the lock again and again": {func(b *Ballot) {
+	"the minority's node is avoided after it missed the lock too often": {func(b *Ballot) {
 		b.View.Leader.Epoch, b.View.Elected = 5, Assignment{Node: "c", Epoch: 11}
 		b.View.Sync.Leader, b.Answers[0].Position.LSN = "b", 100
 		b.Avoid = Unconfirmed(b.View)
@@ -165,82 +165,82 @@ var electedAfterAPartition = map[string]struct {
 		b.View.Sync.Members = []string{"c"}
 		b.Answers[0].Last = written(90)
 	}, "c", ""},
-	"unless another part had gone on with the majority": {func(b *Ballot) {
+	"a later minority may have confirmed the majority's writes": {func(b *Ballot) {
 		b.View.Sync.Members = []string{"a", "c"}
 		b.Answers[0].Last = written(90)
-		late := aside("a", 170)
+		late := minorityAnswer("a", 170)
 		late.Position.Timeline, late.Last, late.Partition.Fork.LSN = 34, &LastWrite{Clock: written(0).Clock}, 150
 		b.Answers = append(b.Answers, late)
 	}, "b", ""},
-	"unless commits are not confirmed at all": {func(b *Ballot) {
-		option(*b, "", "sync_mode", "async")
+	"async: the majority's writes count without confirmation": {func(b *Ballot) {
+		setOption(*b, "", "sync_mode", "async")
 		b.View.Sync.Members = []string{"c"}
 		b.Answers[0].Last = written(90)
 	}, "b", ""},
-	"the side alone, of a set that asks for more": {func(b *Ballot) { b.Answers = b.Answers[1:] }, "", "2 must answer"},
-	"the side alone, of a pair": {func(b *Ballot) {
+	"the minority alone is too few of the sync set": {func(b *Ballot) { b.Answers = b.Answers[1:] }, "", "2 must answer"},
+	"the minority alone is enough in a pair": {func(b *Ballot) {
 		b.View.Sync.Members = []string{"c"}
 		b.Answers = b.Answers[1:]
 	}, "c", "furthest"},
-	"two sides, and heal is majority: the one with most of the cluster's own": {func(b *Ballot) {
-		option(*b, "", "heal", "majority")
-		b.Answers[0] = aside("b", 300)
+	"two minorities, and heal is majority: the later fork wins": {func(b *Ballot) {
+		setOption(*b, "", "heal", "majority")
+		b.Answers[0] = minorityAnswer("b", 300)
 		b.Answers[0].Position.Timeline, b.Answers[0].Last, b.Answers[0].Partition.Fork.LSN = 34, written(30), 150
 	}, "b", ""},
-	"two sides, and heal is most-recent: the one written last": {func(b *Ballot) {
-		b.Answers[0] = aside("b", 200)
+	"two minorities, and heal is most-recent: the one written last": {func(b *Ballot) {
+		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Last, b.Answers[0].Partition.Fork.LSN = 34, written(50), 150
 	}, "c", ""},
-	"but where that cannot be told, the one with most of the cluster's own": {func(b *Ballot) {
-		b.Answers[0] = aside("b", 200)
+	"two minorities with close commits: the later fork wins": {func(b *Ballot) {
+		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Last, b.Answers[0].Partition.Fork.LSN = 34, written(59), 150
 	}, "b", ""},
-	"nor can it be told where their clocks are apart": {func(b *Ballot) {
-		b.Answers[0] = aside("b", 200)
+	"two minorities with clocks apart: the later fork wins": {func(b *Ballot) {
+		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Partition.Fork.LSN = 34, 150
 		b.Answers[0].Last = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(-time.Minute)}
 	}, "b", ""},
-	"nor where it is not known by whose they were written": {func(b *Ballot) {
-		b.Answers[0] = aside("b", 200)
+	"two minorities with unknown clocks: the later fork wins": {func(b *Ballot) {
+		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Partition.Fork.LSN = 34, 150
 		b.Answers[0].Last, b.Answers[1].Last = &LastWrite{At: written(10).At}, &LastWrite{At: written(60).At}
 	}, "b", ""},
-	"unless nothing was written on one of them": {func(b *Ballot) {
-		b.Answers[0] = aside("b", 200)
+	"two minorities: the one without writes loses": {func(b *Ballot) {
+		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Partition.Fork.LSN = 34, 150
 		b.Answers[0].Last = &LastWrite{Clock: written(10).Clock.Add(-time.Minute)}
 	}, "c", ""},
-	"a third node lacks what one of the sides has of the cluster's own": {func(b *Ballot) {
+	"a third node has less of the majority's WAL than one minority": {func(b *Ballot) {
 		b.View.Sync = SyncSet{Epoch: 5, Leader: "a", Members: []string{"b"}, K: 1}
-		b.Answers[0] = aside("b", 200)
+		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Last, b.Answers[0].Partition.Fork.LSN = 34, written(10), 150
 		b.Answers[0].History = History{{1, 150}}
-		a := sound("a", 120)
+		a := answerAt("a", 120)
 		a.Last = written(-1)
 		b.Answers = append(b.Answers, a)
 	}, "c", ""},
-	"a former active is on an older timeline than that which a side was cut off from": {func(b *Ballot) {
+	"the minority forked from a later timeline than the majority's node has": {func(b *Ballot) {
 		b.View.Sync = SyncSet{Epoch: 5, Leader: "a", Members: []string{"c"}, K: 1}
 		b.Answers[1].Partition.Fork.Timeline, b.Answers[1].History = 2, History{{1, 50}, {2, 100}}
 		b.Answers[1].Last = written(-1)
 	}, "c", ""},
-	"a side that went on with the active of the sync set is none": {func(b *Ballot) {
+	"a node that has rejoined is no longer a minority": {func(b *Ballot) {
 		b.View.Sync = SyncSet{Epoch: 6, Leader: "c", Members: []string{"a"}, K: 1}
-		option(*b, "", "heal", "majority")
-		a := aside("a", 400)
+		setOption(*b, "", "heal", "majority")
+		a := minorityAnswer("a", 400)
 		a.Origin = 6
 		b.Answers = []Answer{a, b.Answers[0]}
 	}, "a", "furthest"},
-	"two sides: the one that was written last": {func(b *Ballot) {
-		b.Answers[0] = aside("b", 500)
+	"two minorities: the one that was written last": {func(b *Ballot) {
+		b.Answers[0] = minorityAnswer("b", 500)
 		b.Answers[0].Position.Timeline, b.Answers[0].Last = 34, written(30)
 	}, "c", ""},
-	"a standby of the side counts with it": {func(b *Ballot) {
-		a := aside("a", 290)
+	"a standby of the minority counts with it": {func(b *Ballot) {
+		a := minorityAnswer("a", 290)
 		a.Partition, a.Last = b.Answers[1].Partition, written(60)
 		b.Answers = append(b.Answers, a)
 	}, "c", ""},
-	"timelines of one number that began elsewhere are two": {func(b *Ballot) {
+	"timelines with the same number and different starts collide": {func(b *Ballot) {
 		b.Answers[0].Position.Timeline, b.Answers[0].History = 50, History{{1, 110}}
 		b.Answers[0].Last = written(90)
 	}, "b", ""},
@@ -248,7 +248,7 @@ var electedAfterAPartition = map[string]struct {
 
 func TestElectAfterAPartition(t *testing.T) {
 	for name, c := range electedAfterAPartition {
-		b := parted()
+		b := afterPartition()
 		c.change(&b)
 		out := Elect(b)
 		if out.Winner != c.winner || !strings.Contains(out.Reason, c.reason) {
@@ -257,8 +257,8 @@ func TestElectAfterAPartition(t *testing.T) {
 	}
 }
 
-// Who follows a node that has not told its line yet knows by this whether its WAL leads
-// there.
+// Assignment.Past lets a standby check whether it can follow the winner, before the winner has
+// published its timeline.
 func TestPast(t *testing.T) {
 	long := History{}
 	for tl := Timeline(1); tl < 40; tl++ {
@@ -276,14 +276,14 @@ func TestPast(t *testing.T) {
 		want   bool
 	}{
 		{"a", Position{3, 300}, History{{1, 100}, {2, 200}}, true},
-		{"a", Position{3, 301}, History{{1, 100}, {2, 200}}, false}, // has more
+		{"a", Position{3, 301}, History{{1, 100}, {2, 200}}, false}, // ahead of the winner
 		{"a", Position{2, 200}, History{{1, 100}}, true},
 		{"a", Position{2, 201}, History{{1, 100}}, false},
-		{"a", Position{2, 150}, History{{1, 90}}, false}, // another timeline of that number
+		{"a", Position{2, 150}, History{{1, 90}}, false}, // a timeline collision
 		{"a", Position{1, 100}, nil, true},
 		{"a", Position{4, 250}, History{{1, 100}, {2, 200}, {3, 240}}, false},
 		{"b", Position{39, 390}, long[:38], true},
-		{"b", Position{5, 20}, long[:4], false}, // too long ago to be told
+		{"b", Position{5, 20}, long[:4], false}, // older than maxPastForks
 		{"c", Position{1, 50}, nil, true},
 		{"d", Position{1, 50}, nil, false}, // did not answer
 	} {
@@ -293,10 +293,10 @@ func TestPast(t *testing.T) {
 	}
 }
 
-func TestElectSide(t *testing.T) {
+func TestElectInMinority(t *testing.T) {
 	v := trio()
 	in := func(node string, lsn LSN, verdict Verdict) Answer {
-		a := sound(node, lsn)
+		a := answerAt(node, lsn)
 		a.Verdict = verdict
 		return a
 	}
@@ -304,8 +304,8 @@ func TestElectSide(t *testing.T) {
 	serving.Serving = true
 	struggling := serving
 	struggling.Problem = "its unit x does not run"
-	ill := in("b", 200, Minority)
-	ill.Problem = "its unit x does not run"
+	notReady := in("b", 200, Minority)
+	notReady.Problem = "its unit x does not run"
 	for name, c := range map[string]struct {
 		answers []Answer
 		winner  string
@@ -313,12 +313,12 @@ func TestElectSide(t *testing.T) {
 	}{
 		"alone":                               {[]Answer{in("b", 100, Minority)}, "b", "furthest"},
 		"the furthest":                        {[]Answer{in("b", 100, Minority), in("c", 200, Minority)}, "c", "furthest"},
-		"who serves already stays":            {[]Answer{in("b", 200, Minority), serving}, "c", ""},
+		"a node that already serves stays":    {[]Answer{in("b", 200, Minority), serving}, "c", ""},
 		"also with a unit that fails":         {[]Answer{in("b", 200, Minority), struggling}, "c", ""},
 		"one of them is in the majority":      {[]Answer{in("b", 200, Minority), in("c", 100, Majority)}, "", "c is in the majority"},
 		"one of them does not know yet":       {[]Answer{in("b", 200, Minority), in("c", 100, Undecided)}, "", "not known to be in the minority"},
-		"nobody fit":                          {[]Answer{ill}, "", "no node in this part"},
-		"the furthest is not fit":             {[]Answer{ill, in("c", 100, Minority)}, "c", ""},
+		"no node is eligible":                 {[]Answer{notReady}, "", "no node in this minority"},
+		"the furthest is not eligible":        {[]Answer{notReady, in("c", 100, Minority)}, "c", ""},
 		"no_failover holds in a minority too": {[]Answer{in("a", 100, Minority)}, "", "no node"},
 	} {
 		n := v.Nodes["a"]
@@ -338,12 +338,12 @@ func TestFork(t *testing.T) {
 		at    Position
 		want  Position
 	}{
-		"on the way":               {nil, Position{1, 90}, Position{1, 90}},
+		"an ancestor":              {nil, Position{1, 90}, Position{1, 90}},
 		"too far on an old one":    {nil, Position{1, 130}, Position{1, 100}},
 		"another second timeline":  {History{{1, 80}}, Position{2, 150}, Position{1, 80}},
 		"another third timeline":   {History{{1, 100}, {2, 150}}, Position{50, 300}, Position{2, 150}},
 		"beyond the end of second": {History{{1, 100}}, Position{2, 250}, Position{2, 200}},
-		"the same line":            {line, Position{3, 400}, Position{3, 400}},
+		"the same history":         {line, Position{3, 400}, Position{3, 400}},
 	} {
 		if got := line.Fork(3, c.other, c.at); got != c.want {
 			t.Errorf("%s: %v, want %v", name, got, c.want)
@@ -351,19 +351,19 @@ func TestFork(t *testing.T) {
 	}
 }
 
-// TestGap: whatever two managers were on, they make two timelines to serve parts, and
-// none that the cluster makes meanwhile or that they have made before. So it is where one
-// of them has been removed, while it serves a part.
-func TestGap(t *testing.T) {
+// Two managers never create the same timeline in a minority, whichever timelines they start from.
+// They also avoid the majority's next timelines and their own earlier ones. This still holds after
+// one of them is removed.
+func TestTimelinesToSkip(t *testing.T) {
 	v := trio()
 	of := map[Timeline]string{}
-	gaps(t, v, of)
+	checkSkips(t, v, of)
 	delete(v.Nodes, "b")
 	v.Removed = map[string]Tombstone{"b": {}}
-	gaps(t, v, of)
+	checkSkips(t, v, of)
 }
 
-func gaps(t *testing.T, v View, of map[Timeline]string) {
+func checkSkips(t *testing.T, v View, of map[Timeline]string) {
 	t.Helper()
 	for _, node := range v.Managers() {
 		made := Timeline(0)
@@ -382,20 +382,20 @@ func gaps(t *testing.T, v View, of map[Timeline]string) {
 	}
 }
 
-func TestForked(t *testing.T) {
-	later := aside("a", 300)
+func TestEarliestFork(t *testing.T) {
+	later := minorityAnswer("a", 300)
 	later.Position.Timeline, later.History, later.Partition.Fork.LSN = 60, History{{1, 250}}, 250
-	went := aside("c", 240) // has become the cluster's own
-	went.Partition = nil
+	kept := minorityAnswer("c", 240) // a minority's history that the cluster kept
+	kept.Partition = nil
 	for name, c := range map[string]struct {
 		answers []Answer
 		at      LSN
 		ok      bool
 	}{
-		"no part":                           {[]Answer{sound("a", 100), sound("b", 200)}, 0, false},
-		"a part and the cluster":            {[]Answer{sound("b", 200), aside("c", 300)}, 100, true},
-		"the cluster's was a part's before": {[]Answer{went, later}, 100, true},
-		"one that still serves":             {[]Answer{later, {Node: "c", Partition: &Partition{Fork: Position{1, 300}}}}, 250, true},
+		"no minority":                 {[]Answer{answerAt("a", 100), answerAt("b", 200)}, 0, false},
+		"a minority and the majority": {[]Answer{answerAt("b", 200), minorityAnswer("c", 300)}, 100, true},
+		"the majority's history comes from an earlier minority": {[]Answer{kept, later}, 100, true},
+		"one that still serves":                                 {[]Answer{later, {Node: "c", Partition: &Partition{Fork: Position{1, 300}}}}, 250, true},
 	} {
 		if at, ok := Forked(c.answers); ok != c.ok || ok && at != c.at {
 			t.Errorf("%s: %s, %t", name, at, ok)
@@ -403,17 +403,17 @@ func TestForked(t *testing.T) {
 	}
 }
 
-func TestAbove(t *testing.T) {
-	b := parted()
+func TestMaxTimeline(t *testing.T) {
+	b := afterPartition()
 	if got := Above(b); got != 50 {
-		t.Errorf("a side has made timeline 50, and %d is told", got)
+		t.Errorf("got %d, want the minority's timeline 50", got)
 	}
 	b.View.Elected.Above = 60
 	if got := Above(b); got != 60 {
-		t.Errorf("an election has told of 60 before, and this one tells of %d", got)
+		t.Errorf("got %d, want 60 from the previous election", got)
 	}
 	b.View.Elected.Above, b.View.Leader.Timeline = 0, 70
 	if got := Above(b); got != 70 {
-		t.Errorf("the last active was on 70, and %d is told", got)
+		t.Errorf("got %d, want the last active node's timeline 70", got)
 	}
 }

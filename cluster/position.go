@@ -10,7 +10,7 @@ import (
 // LSN is a position in PostgreSQL's write-ahead log, in bytes.
 type LSN uint64
 
-// String gives PostgreSQL's own notation, such as 0/3000060.
+// String returns PostgreSQL's notation, such as 0/3000060.
 func (l LSN) String() string { return fmt.Sprintf("%X/%X", uint32(l>>32), uint32(l)) }
 
 // ParseLSN reads PostgreSQL's notation.
@@ -34,11 +34,11 @@ func (l *LSN) UnmarshalText(b []byte) error {
 	return err
 }
 
-// Timeline is a PostgreSQL timeline id. It grows with every promotion.
+// Timeline is a PostgreSQL timeline ID. It grows with every promotion.
 type Timeline uint32
 
-// Position is how far a data directory has durably come. LSNs of different
-// timelines cannot be compared without the history of the later one.
+// Position is the durable end of a data directory's WAL. LSNs on different timelines can only be
+// compared with the history of the later timeline.
 type Position struct {
 	Timeline Timeline `json:"timeline"`
 	LSN      LSN      `json:"lsn"`
@@ -46,8 +46,7 @@ type Position struct {
 
 func (p Position) String() string { return fmt.Sprintf("%s on timeline %d", p.LSN, p.Timeline) }
 
-// Fork is one line of a timeline history: Timeline ended at LSN, where the next
-// one in the list began.
+// Fork is one entry of a timeline history: Timeline ended at LSN, and the next one began there.
 type Fork struct {
 	Timeline Timeline `json:"timeline"`
 	LSN      LSN      `json:"lsn"`
@@ -81,9 +80,8 @@ func ParseHistory(text string) (History, error) {
 	return h, nil
 }
 
-// Contains says whether p lies on the way that led to the timeline tip with
-// history h: a data directory at p can follow that timeline by replaying WAL
-// alone. Anything else has diverged and must be rewound or cloned.
+// Contains reports whether p is on the timeline tip or in its history h. A data directory at p can
+// then follow tip by replaying WAL. Otherwise it has diverged, and must be rewound or cloned.
 func (h History) Contains(tip Timeline, p Position) bool {
 	if p.Timeline == tip {
 		return true
@@ -96,19 +94,19 @@ func (h History) Contains(tip Timeline, p Position) bool {
 	return false
 }
 
-// IsAncestor is Contains for a directory whose own history is known, too: it tells
-// timelines apart that have one number and were begun at different places.
+// IsAncestor is like Contains, but also checks the directory's own history. It detects timelines
+// that have the same number but began at different LSNs.
 func (h History) IsAncestor(tip Timeline, p Position, own History) bool {
 	if !h.Contains(tip, p) {
 		return false
 	}
 	if len(own) == 0 || len(h) == 0 {
-		return true // timeline 1, or not known
+		return true // timeline 1, or unknown history
 	}
 	return own[len(own)-1].LSN == h.Start(p.Timeline)
 }
 
-// Start is where a timeline on this line was begun.
+// Start returns the LSN at which timeline tl of this history began.
 func (h History) Start(tl Timeline) (begun LSN) {
 	for _, f := range h {
 		if f.Timeline == tl {
@@ -119,8 +117,8 @@ func (h History) Start(tl Timeline) (begun LSN) {
 	return begun
 }
 
-// Fork is the last point that this line and another, which has come to p, have
-// in common.
+// Fork returns the last position that two histories share. h leads to the timeline tip, and other
+// leads to p.
 func (h History) Fork(tip Timeline, other History, p Position) Position {
 	ours := append(slices.Clone(h), Fork{tip, ^LSN(0)})
 	theirs := append(slices.Clone(other), Fork{p.Timeline, p.LSN})

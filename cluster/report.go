@@ -2,16 +2,16 @@ package cluster
 
 import "time"
 
-// Verdict is what consul-watcher thinks of this node's connectivity.
+// Verdict is consul-watcher's assessment of this node's connectivity.
 type Verdict string
 
-// The verdicts. The empty one, and any that is too old, is unknown.
+// The verdicts. A stale verdict counts as unknown.
 const (
 	VerdictUnknown Verdict = ""
 	Majority       Verdict = "majority"  // Consul has a leader, or most managers answer directly
 	Undecided      Verdict = "undecided" // too early to tell
 	Minority       Verdict = "minority"  // cut off from most managers for minority_after
-	Isolated       Verdict = "isolated"  // neither gateway nor ping targets answer either
+	Isolated       Verdict = "isolated"  // cut off, and no gateway or ping target answers
 )
 
 // IsCutOff reports whether the node is known to be cut off from the majority.
@@ -29,18 +29,18 @@ type VerdictReport struct {
 // Check names one TTL check in the local Consul agent.
 type Check string
 
-// The checks of a node, beside Consul's own serfHealth.
+// The checks of a node, in addition to Consul's serfHealth.
 const (
 	CheckPort      Check = "postgres-port"   // PostgreSQL accepts connections
 	CheckAnswer    Check = "postgres-answer" // it answers select 1
-	CheckRole      Check = "postgres-role"   // primary on the active, else following the right active
-	CheckStorage   Check = "storage"         // the disk of the database takes writes, and has room
+	CheckRole      Check = "postgres-role"   // it is the primary, or follows the active node
+	CheckStorage   Check = "storage"         // the database's disk is writable and has space
 	CheckServices  Check = "services"        // all units of this node's role run
 	CheckFiles     Check = "files"           // folders in sync
-	CheckHeartbeat Check = "heartbeat"       // check-runner lives
+	CheckHeartbeat Check = "heartbeat"       // check-runner is running
 )
 
-// Checks lists all of them with their TTL, before check_ttl_multiplier.
+// Checks returns every check with its TTL, before check_ttl_multiplier is applied.
 func Checks() map[Check]time.Duration {
 	return map[Check]time.Duration{
 		CheckPort:      5 * time.Second,
@@ -53,44 +53,41 @@ func Checks() map[Check]time.Duration {
 	}
 }
 
-// SessionChecks are those that the leader's session is bound to: when one of
-// them fails, the lock is free at once. The role is not among them, because it
-// fails on every standby in the moment in which one of them must take the lock;
-// nor is serfHealth, because gossip flaps. Nor are the services: the active node
-// hands over for them, but only if a standby is better.
+// SessionChecks returns the checks that the leader lock's session is bound to. If one of them
+// fails, Consul frees the lock at once. Three checks are left out on purpose:
+//   - The role check fails on every standby just when one of them must take the lock.
+//   - serfHealth depends on gossip, which flaps.
+//   - Failing services cause a hand-over instead, and only if a standby is in better shape.
 func SessionChecks() []Check { return []Check{CheckPort, CheckAnswer, CheckStorage} }
 
-// ServiceID is the Consul service that the checks belong to; the id of a check
-// is ServiceID + ":" + its name.
+// ServiceID is the ID of the Consul service that the checks belong to.
 const ServiceID = "understudy"
 
-// ID is the check's id in the Consul agent.
+// ID returns the check's ID in the Consul agent.
 func (c Check) ID() string { return ServiceID + ":" + string(c) }
 
-// Mode says for whom a node is open to clients that write.
+// Mode describes whether a node accepts writes, and whether they are safe.
 type Mode string
 
-// The modes. The empty one: it is not open.
+// The modes. A Closed node accepts no writes.
 const (
 	Closed       Mode = ""
 	MajorityMode Mode = "majority" // active, with a valid lease
-	AtRiskMode   Mode = "minority" // active in a part that is cut off: writes are at risk
+	AtRiskMode   Mode = "minority" // active in a minority: writes are at risk
 )
 
-// Role is what a node is to clients at this moment, and the tag by which Consul's DNS
-// names it.
+// Role is a node's current role for clients. It is also the node's tag in Consul's DNS.
 type Role string
 
-// The roles. RoleNone is that of a node which has nothing for clients, or which serves
-// a part that is cut off.
+// The roles. A node has RoleNone if it offers nothing to clients, or if it serves a minority.
 const (
 	RoleNone    Role = ""
 	RoleActive  Role = "active"
-	RoleStandby Role = "standby" // streams from the active
+	RoleStandby Role = "standby" // streams from the active node
 	RoleRunner  Role = "runner"
 )
 
-// Report is what a node tells of itself, to its peers and to operators.
+// Report is the status that a node gives to its peers and to operators.
 type Report struct {
 	Node      string     `json:"node"`
 	Cluster   string     `json:"cluster"`
@@ -99,7 +96,7 @@ type Report struct {
 	Since     time.Time  `json:"since"`
 	Epoch     Epoch      `json:"epoch"`
 	Promise   Epoch      `json:"promise"`
-	Open      bool       `json:"open"` // active, with a lease that is valid; or a primary while the cluster is paused
+	Open      bool       `json:"open"` // has a valid lease, or is a paused primary
 	Mode      Mode       `json:"mode,omitempty"`
 	Position  Position   `json:"position"`
 	History   History    `json:"history,omitempty"`
@@ -110,19 +107,19 @@ type Report struct {
 	Services  []Unit     `json:"services"`
 	SystemID  string     `json:"system_id"`
 	Streaming bool       `json:"streaming"`
-	Follows   Epoch      `json:"follows,omitempty"`   // a standby whose gate is open: the epoch of its active
-	Partition *Partition `json:"partition,omitempty"` // its data are those of a part that was cut off, at risk until it is settled
+	Follows   Epoch      `json:"follows,omitempty"`   // the epoch it follows, once it allows clients
+	Partition *Partition `json:"partition,omitempty"` // set while it holds a minority's writes
 	Departed  bool       `json:"departed,omitempty"`  // removed, and withdrawn from Consul
-	Paused    bool       `json:"paused,omitempty"`    // has heard that the cluster is
+	Paused    bool       `json:"paused,omitempty"`    // knows that the cluster is paused
 	Problem   string     `json:"problem,omitempty"`   // why no node may hand over to it now
-	Warning   string     `json:"warning,omitempty"`   // why another node should rather be active
+	Warning   string     `json:"warning,omitempty"`   // why another node is a better choice
 
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
 
 	Files FilesReport `json:"files"`
 }
 
-// Role is what the node is to clients.
+// Role returns the node's role for clients.
 func (r Report) Role() Role {
 	switch {
 	case r.Mode == MajorityMode:
@@ -135,9 +132,9 @@ func (r Report) Role() Role {
 	return RoleNone
 }
 
-// Unit is a unit of the manager and whether it runs.
+// Unit is the status of one of the application's systemd units.
 type Unit struct {
 	Name    string `json:"name"`
-	Leader  bool   `json:"leader"` // runs on the active only
+	Leader  bool   `json:"leader"` // runs only on the active node
 	Running Tri    `json:"running"`
 }

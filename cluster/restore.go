@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// VersionsToRestore chooses one version for path and for each name below it: the one that was
-// current at a time, or the newest if the time is zero. The result is sorted by path, and begins
-// with the directories above path that may have to be restored first.
+// VersionsToRestore chooses one version of path and of each name below it: the one that was current
+// at the given time, or the newest if that time is zero. The result is sorted by path. It begins
+// with the parent directories, which may have to be restored first.
 func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []FileVersion) {
 	all = slices.Clone(all)
 	slices.SortStableFunc(all, func(a, b FileVersion) int { return a.Replaced.Compare(b.Replaced) })

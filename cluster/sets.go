@@ -15,12 +15,12 @@ func sortedKeys[V any](m map[string]V, keep func(V) bool) []string {
 	return names
 }
 
-// without returns the names that are not in drop, in their order.
+// without returns the names that are not in drop, in their original order.
 func without(names []string, drop ...string) []string {
 	return slices.DeleteFunc(slices.Clone(names), func(n string) bool { return slices.Contains(drop, n) })
 }
 
-// union returns the names of both, sorted, each once.
+// union returns the names in a or b, sorted and without duplicates.
 func union(a, b []string) []string {
 	u := slices.Concat(a, b)
 	slices.Sort(u)

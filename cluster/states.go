@@ -5,198 +5,197 @@ import (
 	"strings"
 )
 
-// State is what a node is doing, as its handler-runner drives it.
+// State is a node's state in the state machine that its handler-runner drives.
 type State string
 
 // The states of a node.
 const (
-	Joining        State = "joining"     // has no whole copy of the database yet
+	Joining        State = "joining"     // has no complete copy of the database yet
 	Standby        State = "standby"     // runs as a standby, or waits to
-	Promoting      State = "promoting"   // named as the next active, on its way
+	Promoting      State = "promoting"   // elected, and becoming the active node
 	Active         State = "active"      // holds the lease and accepts writes
-	Maintenance    State = "maintenance" // was active when the cluster was paused; PostgreSQL is the operator's
-	Fenced         State = "fenced"      // must not accept writes; finds its way back
-	ActiveMinority State = "minority"    // serves a part that is cut off; its writes are at risk
-	Rejoining      State = "rejoining"   // rewinds or clones, because it has diverged
-	Failed         State = "failed"      // an operator must help
-	RunnerState    State = "runner"      // a runner: runs its units, holds the files, has no database
+	Maintenance    State = "maintenance" // was active in a paused cluster; PostgreSQL is left alone
+	Fenced         State = "fenced"      // must not accept writes; becomes a standby next
+	ActiveMinority State = "minority"    // serves a minority partition; its writes are at risk
+	Rejoining      State = "rejoining"   // rewinds or clones its data directory
+	Failed         State = "failed"      // needs an operator
+	RunnerState    State = "runner"      // has units and files, but no database
 	Leaving        State = "leaving"     // removed from the cluster
 )
 
-// States lists all of them.
+// States returns all states.
 func States() []State {
 	return []State{Joining, Standby, Promoting, Active, Maintenance, Fenced, ActiveMinority, Rejoining, Failed, RunnerState, Leaving}
 }
 
-// Action is one thing for the handler to do. Every action is idempotent and
-// is observed, not assumed, to have worked.
+// Action is one step for handler-runner to take. Every action is idempotent. The next observation
+// shows whether it worked.
 type Action string
 
-// The actions.
+// The actions. Their texts appear in logs and in the documentation.
 const (
 	StartPostgres    Action = "start PostgreSQL as a standby"
-	Fence            Action = "stop PostgreSQL and see it stopped"
-	Follow           Action = "follow the named node"
+	Fence            Action = "stop PostgreSQL and verify that it stopped"
+	Follow           Action = "follow the elected node"
 	HoldElection     Action = "run an election"
 	Promote          Action = "take the lock and promote"
 	Maintain         Action = "keep the sync set, the slots and the lease"
 	Retake           Action = "take the lock again for the same epoch"
 	Release          Action = "release the lock"
-	ElectMinority    Action = "choose who serves the part that is cut off"
-	ServeMinority    Action = "promote for the part that is cut off"
-	Claim            Action = "ask for this database to become the cluster's"
-	AllowReads       Action = "let clients read"
-	DenyClients      Action = "keep clients out"
-	Rejoin           Action = "rewind, or clone beside"
-	StartAlwaysUnits Action = "start the units of every member"
+	ElectMinority    Action = "run a minority election"
+	ServeMinority    Action = "promote in the minority partition"
+	Claim            Action = "ask the cluster to keep this node's database"
+	AllowReads       Action = "allow clients to read"
+	DenyClients      Action = "deny clients"
+	Rejoin           Action = "rewind or clone the data directory"
+	StartAlwaysUnits Action = "start the units that run on every node"
 	StartLeaderUnits Action = "start the leader units"
 	StopLeaderUnits  Action = "stop the leader units"
 	StopAllUnits     Action = "stop all units of the manager"
-	LeaveConsul      Action = "leave Consul for good"
+	LeaveConsul      Action = "leave Consul permanently"
 )
 
-// DesiredRole is what the cluster's state asks of a node.
+// DesiredRole is the role that the cluster's state assigns to a node.
 type DesiredRole uint8
 
-// The callings, the most urgent last.
+// The desired roles, in ascending order of precedence.
 const (
-	WantNothing DesiredRole = iota // nothing is known, or nobody is named
-	WantStandby                    // another node is named
-	WantActive                     // this node is named, with an epoch that it may serve
+	WantNothing DesiredRole = iota // nothing is known, or no node is elected
+	WantStandby                    // another node is elected
+	WantActive                     // this node is elected, and has promised no later epoch
 	WantStopped                    // the data directory belongs to another database
 	WantRemoved                    // this node has been removed
 )
 
-// Observation is what a node knows when it decides. Everything in it may be
-// unknown.
+// Observation is what a node knows when it decides. Any part of it may be unknown.
 type Observation struct {
 	Self    string
 	State   State
 	View    View
-	Fresh   Tri   // the view was read from a reachable registry
-	Promise Epoch // no WAL of an earlier epoch is taken
-	Paused  bool  // by the latest word that was heard
+	Fresh   Tri   // View is current: Consul is reachable
+	Promise Epoch // the node accepts no WAL from an earlier epoch
+	Paused  bool  // the cluster is paused, as far as the node knows
 
-	Lease      Tri   // this node holds the leader lock and its time has not run out
-	LeaseEpoch Epoch // the latest for which this node took the lock; taken once per epoch
-	Promotion  Tri   // the promotion under way: No when it has failed
-	Overdue    Tri   // the lock has been free, with this node named, for too long
+	Lease      Tri   // the node holds the leader lock, and its lease has not expired
+	LeaseEpoch Epoch // the latest epoch for which the node took the lock
+	Promotion  Tri   // result of the current promotion; No if it failed
+	Overdue    Tri   // the elected node has not taken the lock in time
 
 	Running    Tri // PostgreSQL runs
 	Primary    Tri // it accepts writes
-	Complete   Tri // the data directory is a whole copy
+	Complete   Tri // the data directory is a complete copy
 	Foreign    Tri // its system identifier is not the cluster's
-	Diverged   Tri // its WAL is not on the way to the active's timeline
-	LacksWAL   Tri // the WAL it needs is gone from the active, for good
+	Diverged   Tri // its WAL is not in the active node's history
+	LacksWAL   Tri // it needs WAL that the active node no longer has
 	Rebuilding Tri // a rewind or a clone is under way
 	Rebuilt    Tri // it was rewound or cloned, and needs WAL before it is consistent
 
 	NeedsRestart bool // replay has stopped, because a limit is lower here than on the primary
-	JustFailed   bool // the node has failed as the active one, less than a failover's time ago
+	JustFailed   bool // the node failed while active, and the failover may be under way
 
-	Verdict           Verdict // the watcher's; unknown when it is old
-	MinorityElected   Tri     // the part that is cut off has chosen this node to serve it; No: another
-	MinorityUndecided Tri     // it has served a part, and whose database goes on is not settled
+	Verdict           Verdict // from consul-watcher; unknown if stale
+	MinorityElected   Tri     // the minority elected this node; No if it elected another
+	MinorityUndecided Tri     // it served a minority, and its writes may still be kept
 }
 
-// DesiredRole tells what is asked of the node.
+// DesiredRole returns the role that the node should have.
 func (o Observation) DesiredRole() DesiredRole {
 	_, removed := o.View.Removed[o.Self]
-	named := o.View.Elected
+	elected := o.View.Elected
 	switch {
 	case removed:
 		return WantRemoved
 	case o.Foreign == Yes:
 		return WantStopped
-	case named.Node == "" || o.View.Nodes[o.Self].Name == "":
+	case elected.Node == "" || o.View.Nodes[o.Self].Name == "":
 		return WantNothing
-	case named.Node == o.Self && named.Epoch >= o.Promise:
+	case elected.Node == o.Self && elected.Epoch >= o.Promise:
 		return WantActive
-	case named.Node == o.Self:
+	case elected.Node == o.Self:
 		return WantNothing
 	}
 	return WantStandby
 }
 
-// LockFree says that the view is fresh and nobody holds the leader lock.
+// LockFree reports whether the view is fresh and no node holds the leader lock.
 func (o Observation) LockFree() bool { return o.Fresh == Yes && !o.View.Leader.Held }
 
-// invited says that the node is named for an epoch that it has not tried yet.
-func (o Observation) invited() bool {
+// newlyElected reports whether the node is elected for an epoch whose lock it has not taken yet.
+func (o Observation) newlyElected() bool {
 	return o.DesiredRole() == WantActive && o.View.Elected.Epoch > o.LeaseEpoch
 }
 
-// locked says that the lock was taken for the epoch that is in force, whether or
-// not it is still held.
-func (o Observation) locked() bool { return o.LeaseEpoch == o.View.Elected.Epoch }
+// tookLock reports whether the node took the lock for the current epoch. It may have lost it since.
+func (o Observation) tookLock() bool { return o.LeaseEpoch == o.View.Elected.Epoch }
 
-// vacant says that an election is due: nobody holds the lock, and the node that
-// is named has either had it and lost it, or has not come for it in time. A node
-// that hands over has its time, too: its lock falls with the checks of the server
-// that it stops, and it names its successor a moment later.
-func (o Observation) vacant() bool {
-	named := o.View.Elected.Epoch
-	return o.LockFree() && named > 0 && !o.invited() && (named == o.View.Leader.Epoch && !o.View.Leader.HandingOver || o.Overdue == Yes)
+// electionDue reports whether the lock is free, and the elected node has either lost it or not
+// taken it in time. A node that hands over also gets that time: it loses the lock when it stops
+// PostgreSQL, and elects its successor a moment later.
+func (o Observation) electionDue() bool {
+	elected := o.View.Elected.Epoch
+	return o.LockFree() && elected > 0 && !o.newlyElected() && (elected == o.View.Leader.Epoch && !o.View.Leader.HandingOver || o.Overdue == Yes)
 }
 
-// served says that the leader key is held for the epoch that is in force, by a
-// node that serves: there is an active node to rewind to.
-func (o Observation) served() bool {
+// hasActivePeer reports whether another node holds the lock for the current epoch and has promoted.
+// This node can then rewind or clone from it.
+func (o Observation) hasActivePeer() bool {
 	l := o.View.Leader
 	return o.Fresh == Yes && l.Serves() && l.Node != o.Self && l.Epoch == o.View.Elected.Epoch
 }
 
-// cut says that the node is known to be in the minority, and what it then does. One
-// that knows no members, having lost its memory of them, does nothing.
-func (o Observation) cut(mode MinorityMode) bool {
+// inMinorityWith reports whether the node is known to be in a minority and should act on the given
+// minority_mode. It is false in a paused cluster, and for a node that does not know the members.
+func (o Observation) inMinorityWith(mode MinorityMode) bool {
 	return o.Verdict == Minority && o.Fresh != Yes && !o.Paused && o.View.Nodes[o.Self].Name != "" && MinorityMode(o.View.Options(o.Self).Get("minority_mode")) == mode
 }
 
-// adrift says that the node may still be cut off, and may serve its part.
-func (o Observation) adrift() bool {
-	return o.cut(MinorityActive) || o.Fresh != Yes && (o.Verdict == Undecided || o.Verdict == VerdictUnknown)
+// mayStillBeCutOff reports whether a node that serves a minority may continue to do so.
+func (o Observation) mayStillBeCutOff() bool {
+	return o.inMinorityWith(MinorityActive) || o.Fresh != Yes && (o.Verdict == Undecided || o.Verdict == VerdictUnknown)
 }
 
-// broken says that the data directory cannot go on by streaming, and that there
-// is an active node to mend it from.
-func (o Observation) broken() bool {
-	return o.Primary != Yes && o.served() && o.MinorityUndecided != Yes && (o.Diverged == Yes || o.LacksWAL == Yes || o.Complete == No)
+// needsRebuild reports whether streaming cannot bring the data directory up to date, and an active
+// node exists to rewind or clone from.
+func (o Observation) needsRebuild() bool {
+	return o.Primary != Yes && o.hasActivePeer() && o.MinorityUndecided != Yes && (o.Diverged == Yes || o.LacksWAL == Yes || o.Complete == No)
 }
 
-// executes says that the node is a member that has no database.
-func (o Observation) executes() bool { return o.View.Nodes[o.Self].Kind == Runner }
+// isRunner reports whether the node is a member without a database.
+func (o Observation) isRunner() bool { return o.View.Nodes[o.Self].Kind == Runner }
 
-// spared says that nothing is to be done to PostgreSQL although it is not as it
-// should be: the cluster is paused, and no other node is named as far as is known.
-func (o Observation) spared() bool {
+// leftToOperator reports whether PostgreSQL must be left alone even if something is wrong with it.
+// That is so while the cluster is paused and no other node is known to be elected.
+func (o Observation) leftToOperator() bool {
 	return o.Paused && (o.DesiredRole() == WantActive || o.DesiredRole() == WantNothing && o.View.Info == nil)
 }
 
 // waitsForSuccessor reports whether a former active node leaves PostgreSQL stopped for now. The
-// standbys can elect a successor and confirm its commits without this node, and a server that starts
-// would only draw clients that it has to refuse.
+// standbys can elect a successor and confirm its commits without this node. A server that starts
+// would only attract clients that it has to refuse.
 func (o Observation) waitsForSuccessor() bool {
 	s := o.View.Sync
-	return o.State == Fenced && o.JustFailed && o.Fresh == Yes && !o.served() && s.K > 0 && len(s.Members) > s.K
+	return o.State == Fenced && o.JustFailed && o.Fresh == Yes && !o.hasActivePeer() && s.K > 0 && len(s.Members) > s.K
 }
 
-// amiss says that an active node is not what it should be.
-func (o Observation) amiss() bool { return !leads(o) || o.Primary == No || o.Running == No }
+// cannotStayActive reports whether an active node has lost its lease or its primary.
+func (o Observation) cannotStayActive() bool {
+	return !holdsLease(o) || o.Primary == No || o.Running == No
+}
 
-// confirmed says that the lock is held, ready, for the epoch in which PostgreSQL
-// was promoted here.
-func (o Observation) confirmed() bool {
+// isReadyActive reports whether the node holds the lease, runs a primary, and is marked ready in
+// the leader key for the same epoch.
+func (o Observation) isReadyActive() bool {
 	l := o.View.Leader
-	return leads(o) && o.Primary == Yes && l.Ready && l.Node == o.Self && l.Epoch == o.LeaseEpoch
+	return holdsLease(o) && o.Primary == Yes && l.Ready && l.Node == o.Self && l.Epoch == o.LeaseEpoch
 }
 
-// following says that PostgreSQL runs as a standby on a whole copy.
-func (o Observation) following() bool {
+// runsAsStandby reports whether PostgreSQL runs as a standby on a complete copy.
+func (o Observation) runsAsStandby() bool {
 	return o.Running == Yes && o.Primary == No && o.Complete == Yes
 }
 
-// Transition is one row of the table: a node in From goes to To when When holds
-// and does Do, in that order.
+// Transition is one row of the state table. If When holds for a node in state From, the node enters
+// state To and then takes the actions Do in order. Comment is the reason that operators see.
 type Transition struct {
 	From, To State
 	When     func(Observation) bool
@@ -204,162 +203,165 @@ type Transition struct {
 	Comment  string
 }
 
-// Transitions is the table of states: the log line, the documentation and the
-// diagram are all made of it. A pair (From, To) stands once. The order has no
-// meaning: at most one row holds for any observation. It is not to be changed.
+// Transitions returns the state table. Log messages, the documentation and its diagram are all
+// generated from it. Each pair of From and To occurs once. At most one row holds for any
+// observation, so the order does not matter. Callers must not modify the result.
 func Transitions() []Transition { return table }
 
 var table = transitions()
 
 func transitions() []Transition {
-	called := func(c DesiredRole) func(Observation) bool {
+	wants := func(c DesiredRole) func(Observation) bool {
 		return func(o Observation) bool { return o.DesiredRole() == c }
 	}
-	primary := member(func(o Observation) bool { return o.Primary == Yes })
+	primary := ifMember(func(o Observation) bool { return o.Primary == Yes })
 	rows := []Transition{
-		{Joining, Standby, member(Observation.following), nil,
-			"the database is a whole copy and runs as a standby"},
+		{Joining, Standby, ifMember(Observation.runsAsStandby), nil,
+			"the database is a complete copy and runs as a standby"},
 		{Joining, Fenced, primary, []Action{Fence, StopLeaderUnits},
-			"PostgreSQL accepts writes and must not"},
-		{Joining, RunnerState, member(Observation.executes), nil,
-			"a member that has no database"},
-		{Standby, Promoting, func(o Observation) bool { return o.invited() && o.following() && o.LockFree() }, []Action{Promote},
-			"named as the next active"},
-		{Standby, Rejoining, member(func(o Observation) bool { return o.broken() && !o.Paused }), []Action{Rejoin},
-			"streaming cannot bring it to where the active is"},
+			"PostgreSQL accepts writes although this node is not active"},
+		{Joining, RunnerState, ifMember(Observation.isRunner), nil,
+			"a runner, which has no database"},
+		{Standby, Promoting, func(o Observation) bool { return o.newlyElected() && o.runsAsStandby() && o.LockFree() }, []Action{Promote},
+			"elected as the next active node"},
+		{Standby, Rejoining, ifMember(func(o Observation) bool { return o.needsRebuild() && !o.Paused }), []Action{Rejoin},
+			"streaming cannot catch up with the active node"},
 		{Standby, Fenced, primary, []Action{Fence, StopLeaderUnits},
-			"PostgreSQL accepts writes and must not"},
-		{Promoting, Active, func(o Observation) bool { return o.confirmed() && o.Promotion != No }, []Action{StartLeaderUnits},
+			"PostgreSQL accepts writes although this node is not active"},
+		{Promoting, Active, func(o Observation) bool { return o.isReadyActive() && o.Promotion != No }, []Action{StartLeaderUnits},
 			"open to clients on the new timeline"},
-		{Promoting, Standby, member(func(o Observation) bool { return !o.locked() && o.DesiredRole() != WantActive && o.Primary != Yes }), nil,
-			"passed over before it had the lock"},
-		{Promoting, Fenced, member(func(o Observation) bool {
-			return o.locked() && (!leads(o) || o.Promotion == No || o.NeedsRestart) || !o.locked() && o.Primary == Yes
+		{Promoting, Standby, ifMember(func(o Observation) bool { return !o.tookLock() && o.DesiredRole() != WantActive && o.Primary != Yes }), nil,
+			"no longer elected, and never took the lock"},
+		{Promoting, Fenced, ifMember(func(o Observation) bool {
+			return o.tookLock() && (!holdsLease(o) || o.Promotion == No || o.NeedsRestart) || !o.tookLock() && o.Primary == Yes
 		}), []Action{Fence, StopLeaderUnits, Release},
-			"the lock was lost, another node is named, or the promotion has failed"},
-		{Active, Fenced, member(func(o Observation) bool { return o.amiss() && !o.spared() }), []Action{Fence, StopLeaderUnits, Release},
-			"the lease has ended, another node is named, or PostgreSQL is no primary any more"},
-		{Active, Maintenance, member(func(o Observation) bool { return o.amiss() && o.spared() }), nil,
-			"the lease has ended, or PostgreSQL is no primary any more, and the cluster is paused"},
-		{Maintenance, Active, member(Observation.confirmed), nil,
+			"the lock was lost, another node is elected, or the promotion has failed"},
+		{Active, Fenced, ifMember(func(o Observation) bool { return o.cannotStayActive() && !o.leftToOperator() }), []Action{Fence, StopLeaderUnits, Release},
+			"the lease has ended, another node is elected, or PostgreSQL is no longer a primary"},
+		{Active, Maintenance, ifMember(func(o Observation) bool { return o.cannotStayActive() && o.leftToOperator() }), nil,
+			"the lease has ended or PostgreSQL is no longer a primary, but the cluster is paused"},
+		{Maintenance, Active, ifMember(Observation.isReadyActive), nil,
 			"the lock is held again"},
-		{Maintenance, Standby, member(func(o Observation) bool { return o.following() && !o.broken() }), nil,
+		{Maintenance, Standby, ifMember(func(o Observation) bool { return o.runsAsStandby() && !o.needsRebuild() }), nil,
 			"PostgreSQL was started again, as a standby"},
-		{Maintenance, Fenced, member(func(o Observation) bool {
-			return !o.spared() && !o.confirmed() && (!o.following() || o.broken())
+		{Maintenance, Fenced, ifMember(func(o Observation) bool {
+			return !o.leftToOperator() && !o.isReadyActive() && (!o.runsAsStandby() || o.needsRebuild())
 		}), []Action{Fence, StopLeaderUnits, Release},
-			"the cluster is no longer paused, or another node is named"},
-		{Fenced, Standby, member(func(o Observation) bool { return o.following() && !o.broken() }), nil,
+			"the cluster is no longer paused, or another node is elected"},
+		{Fenced, Standby, ifMember(func(o Observation) bool { return o.runsAsStandby() && !o.needsRebuild() }), nil,
 			"stopped, and running as a standby again"},
-		{Fenced, Rejoining, member(func(o Observation) bool { return o.broken() && !o.Paused }), []Action{Rejoin},
-			"has WAL that the new active does not have"},
-		{Rejoining, Standby, member(func(o Observation) bool { return o.following() && o.served() && !o.broken() && o.Rebuilding != Yes }), nil,
+		{Fenced, Rejoining, ifMember(func(o Observation) bool { return o.needsRebuild() && !o.Paused }), []Action{Rejoin},
+			"has diverged from the active node, lacks WAL, or has an incomplete copy"},
+		{Rejoining, Standby, ifMember(func(o Observation) bool {
+			return o.runsAsStandby() && o.hasActivePeer() && !o.needsRebuild() && o.Rebuilding != Yes
+		}), nil,
 			"rewound or cloned, and running as a standby"},
-		{Rejoining, Fenced, member(func(o Observation) bool { return o.Primary == Yes || o.Complete == Yes && !o.served() }), []Action{Fence, StopLeaderUnits},
-			"PostgreSQL accepts writes and must not, or the active is gone and this copy may be needed"},
-		{Standby, ActiveMinority, member(func(o Observation) bool { return o.cut(MinorityActive) && o.MinorityElected == Yes && o.following() }), []Action{ServeMinority},
-			"chosen to serve the part of the cluster that is cut off"},
-		{ActiveMinority, Fenced, member(func(o Observation) bool {
-			return !o.adrift() || o.MinorityElected == No || o.Promotion == No || o.Promotion == Yes && o.Primary != Yes || o.Running == No || o.NeedsRestart
+		{Rejoining, Fenced, ifMember(func(o Observation) bool { return o.Primary == Yes || o.Complete == Yes && !o.hasActivePeer() }), []Action{Fence, StopLeaderUnits},
+			"PostgreSQL accepts writes although this node is not active, or the active node is gone and this copy may be needed"},
+		{Standby, ActiveMinority, ifMember(func(o Observation) bool {
+			return o.inMinorityWith(MinorityActive) && o.MinorityElected == Yes && o.runsAsStandby()
+		}), []Action{ServeMinority},
+			"elected to serve a minority partition"},
+		{ActiveMinority, Fenced, ifMember(func(o Observation) bool {
+			return !o.mayStillBeCutOff() || o.MinorityElected == No || o.Promotion == No || o.Promotion == Yes && o.Primary != Yes || o.Running == No || o.NeedsRestart
 		}), []Action{Fence, StopLeaderUnits},
-			"the part is not cut off any more, another node serves it, or PostgreSQL is no primary"},
-		{Failed, Fenced, member(func(o Observation) bool { return o.Primary != Yes }), nil,
-			"the data directory is the cluster's again"},
+			"the partition has healed, this node is isolated, another node serves the minority, or PostgreSQL is not a primary"},
+		{Failed, Fenced, ifMember(func(o Observation) bool { return o.Primary != Yes }), nil,
+			"the data directory belongs to this cluster again"},
 	}
 	for _, s := range States() {
 		if s != Leaving {
-			rows = append(rows, Transition{s, Leaving, called(WantRemoved), []Action{StopAllUnits, Fence, Release, LeaveConsul},
+			rows = append(rows, Transition{s, Leaving, wants(WantRemoved), []Action{StopAllUnits, Fence, Release, LeaveConsul},
 				"removed from the cluster"})
 		}
 		if s != Leaving && s != Failed && s != RunnerState {
-			rows = append(rows, Transition{s, Failed, called(WantStopped), []Action{StopLeaderUnits, Fence, Release},
-				"the database is not this cluster's"})
+			rows = append(rows, Transition{s, Failed, wants(WantStopped), []Action{StopLeaderUnits, Fence, Release},
+				"the database belongs to another cluster"})
 		}
 	}
-	again := func(o Observation) bool {
+	readmitted := func(o Observation) bool {
 		return o.DesiredRole() != WantRemoved && o.Primary != Yes && o.View.Nodes[o.Self].Name != ""
 	}
 	return append(rows,
-		Transition{Leaving, Fenced, func(o Observation) bool { return again(o) && !o.executes() }, nil,
+		Transition{Leaving, Fenced, func(o Observation) bool { return readmitted(o) && !o.isRunner() }, nil,
 			"a member again"},
-		Transition{Leaving, RunnerState, func(o Observation) bool { return again(o) && o.executes() }, nil,
+		Transition{Leaving, RunnerState, func(o Observation) bool { return readmitted(o) && o.isRunner() }, nil,
 			"a member again"})
 }
 
-// member narrows a condition to a node that is neither removed nor foreign.
-func member(when func(Observation) bool) func(Observation) bool {
+// ifMember restricts a condition to nodes that are not removed and have no foreign database.
+func ifMember(when func(Observation) bool) func(Observation) bool {
 	return func(o Observation) bool { return o.DesiredRole() < WantStopped && when(o) }
 }
 
-// leads says that the node is named and holds a lease for that very epoch.
-func leads(o Observation) bool {
+// holdsLease reports whether the node is elected and holds the lease for that same epoch.
+func holdsLease(o Observation) bool {
 	return o.DesiredRole() == WantActive && o.Lease == Yes && o.LeaseEpoch == o.View.Elected.Epoch
 }
 
-// Decision is what a node does next: go to another state, or stay and do its
-// duty.
+// Decision is what a node does next. To is its current state if no transition applies.
 type Decision struct {
 	To     State
 	Do     []Action
 	Reason string
-	Detail string // of a transition: which part of its condition was observed; may be empty
+	Detail string // which of a transition's possible causes was observed; may be empty
 }
 
-// Decide applies the table, and where no row holds, the duty of the state.
+// Decide returns the transition that applies to an observation. If none does, the node stays in its
+// state and repeats that state's actions.
 func Decide(o Observation) Decision {
 	for _, t := range table {
 		if t.From == o.State && t.When(o) {
 			return Decision{t.To, t.Do, t.Comment, o.detail()}
 		}
 	}
-	do, reason := duty(o)
+	do, reason := steadyState(o)
 	return Decision{To: o.State, Do: do, Reason: reason}
 }
 
-// detail says what is not as it should be with a node that is, or is about to
-// be, active.
+// detail lists what is wrong with a node that is active, promoting or in maintenance.
 func (o Observation) detail() string {
 	if o.State != Active && o.State != Promoting && o.State != Maintenance {
 		return ""
 	}
-	var said []string
+	var causes []string
 	if n := o.View.Elected; n.Node != "" && n.Node != o.Self {
-		said = append(said, fmt.Sprintf("%s is named for epoch %d", n.Node, n.Epoch))
+		causes = append(causes, fmt.Sprintf("%s is elected for epoch %d", n.Node, n.Epoch))
 	}
 	if o.LeaseEpoch > 0 && o.Lease == No {
-		said = append(said, "the lease has ended")
+		causes = append(causes, "the lease has ended")
 	}
 	switch {
 	case o.Running == No:
-		said = append(said, "PostgreSQL does not run")
+		causes = append(causes, "PostgreSQL is not running")
 	case o.Primary == No && o.State != Promoting:
-		said = append(said, "PostgreSQL is a standby")
+		causes = append(causes, "PostgreSQL is a standby")
 	}
 	if o.NeedsRestart {
-		said = append(said, "PostgreSQL must restart with the limits of the former primary")
+		causes = append(causes, "PostgreSQL must restart with the limits of the former primary")
 	}
 	if o.Promotion == No {
-		said = append(said, "the promotion has failed")
+		causes = append(causes, "the promotion has failed")
 	}
-	return strings.Join(said, "; ")
+	return strings.Join(causes, "; ")
 }
 
-// duty is what a node in its state keeps doing. Each action does nothing where
-// there is nothing to do.
-func duty(o Observation) ([]Action, string) {
+// steadyState returns the actions that a node repeats while it stays in its state, and the reason.
+// An action has no effect if its work is already done.
+func steadyState(o Observation) ([]Action, string) {
 	switch {
 	case o.State == Active:
 		return []Action{StartAlwaysUnits, StartLeaderUnits, Maintain}, "active"
-	// A unit may take its time: the database comes first.
+	// The database comes first, because a unit may be slow to start.
 	case o.State == ActiveMinority && o.Promotion != Yes:
-		return []Action{ServeMinority, StartAlwaysUnits}, "about to serve the part that is cut off"
+		return []Action{ServeMinority, StartAlwaysUnits}, "about to serve a minority partition"
 	case o.State == ActiveMinority:
-		return []Action{StartAlwaysUnits, StartLeaderUnits, ElectMinority}, "active in the minority: what is written is at risk"
-	case o.State == Promoting && o.invited() && o.LockFree() && o.following():
+		return []Action{StartAlwaysUnits, StartLeaderUnits, ElectMinority}, "active in the minority: writes are at risk"
+	case o.State == Promoting && o.newlyElected() && o.LockFree() && o.runsAsStandby():
 		return []Action{Promote, StartAlwaysUnits}, "about to take the lock"
 	case o.State == Promoting:
 		return nil, "promotion under way"
-	case o.State == Maintenance && o.Primary == Yes && o.LockFree() && o.locked() && o.DesiredRole() == WantActive:
+	case o.State == Maintenance && o.Primary == Yes && o.LockFree() && o.tookLock() && o.DesiredRole() == WantActive:
 		return []Action{Retake}, "paused, and PostgreSQL accepts writes"
 	case o.State == Maintenance:
 		return nil, "paused; PostgreSQL is left to the operator"
@@ -371,10 +373,10 @@ func duty(o Observation) ([]Action, string) {
 		return nil, "waiting for the operator"
 	case o.State == RunnerState:
 		return []Action{StopLeaderUnits, StartAlwaysUnits}, "a runner"
-	case o.State == Rejoining && o.served():
-		return []Action{StopLeaderUnits, Rejoin}, "the data directory is being mended"
+	case o.State == Rejoining && o.hasActivePeer():
+		return []Action{StopLeaderUnits, Rejoin}, "the data directory is being rewound or cloned"
 	case o.State == Rejoining:
-		return nil, "waiting for an active node to mend the data directory from"
+		return nil, "waiting for an active node to rewind or clone from"
 	case o.NeedsRestart && !o.Paused:
 		return []Action{Fence, StartPostgres}, "restarting PostgreSQL with the limits of the primary"
 	}
@@ -383,24 +385,24 @@ func duty(o Observation) ([]Action, string) {
 		do = append(do, StartPostgres)
 	}
 	switch {
-	case o.MinorityUndecided == Yes && o.served() && o.following(): // else its WAL cannot be looked into
-		do = append(do, Claim)
-	case o.MinorityUndecided == Yes:
-	case o.Verdict == Minority && o.Fresh != Yes: // the active that is remembered is out of reach
+	case o.MinorityUndecided == Yes && o.hasActivePeer() && o.runsAsStandby():
+		do = append(do, Claim) // only with a running server, which must read its WAL
+	case o.MinorityUndecided == Yes: // follows no node until it is decided which database is kept
+	case o.Verdict == Minority && o.Fresh != Yes: // the last known active node is unreachable
 	case o.DesiredRole() == WantStandby && o.View.Elected.Epoch >= o.Promise:
 		do = append(do, Follow)
 	}
 	switch {
-	case o.cut(MinorityOff):
+	case o.inMinorityWith(MinorityOff):
 		return append(do, DenyClients), "cut off, and minority_mode is off"
-	case o.cut(MinorityReadOnly):
+	case o.inMinorityWith(MinorityReadOnly):
 		return append(do, AllowReads), "cut off, and minority_mode is read-only"
-	case o.cut(MinorityActive) && o.State == Standby && o.following():
+	case o.inMinorityWith(MinorityActive) && o.State == Standby && o.runsAsStandby():
 		return append(do, ElectMinority), "cut off from the majority"
 	}
 	mayElect := !o.Paused || o.View.Elected.Node == o.Self
-	if o.State == Standby && o.vacant() && o.following() && mayElect {
+	if o.State == Standby && o.electionDue() && o.runsAsStandby() && mayElect {
 		return append(do, HoldElection), "nobody holds the lock"
 	}
-	return do, "as the cluster asks"
+	return do, "nothing to change"
 }

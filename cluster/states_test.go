@@ -6,15 +6,15 @@ import (
 	"testing"
 )
 
-// observations calls yield with every combination of what a node of a trio can
-// see. The space is small enough to walk whole.
+// observations calls yield with combinations of everything that one of three managers can observe.
+// The space is small enough to enumerate.
 func observations(yield func(Observation)) {
 	tris := []Tri{Unknown, No, Yes}
 	for _, state := range States() {
 		if state == RunnerState {
-			continue // no manager's
+			continue // a manager is never in this state
 		}
-		for _, named := range []Assignment{{}, {Node: "a", Epoch: 5}, {Node: "b", Epoch: 5}} {
+		for _, elected := range []Assignment{{}, {Node: "a", Epoch: 5}, {Node: "b", Epoch: 5}} {
 			for _, leader := range leaders() {
 				for _, promise := range []Epoch{0, 5, 6} {
 					for _, tried := range []Epoch{0, 5} {
@@ -22,8 +22,8 @@ func observations(yield func(Observation)) {
 							o := db
 							o.Self, o.State, o.Promise, o.LeaseEpoch = "a", state, promise, tried
 							o.View = trio()
-							o.View.Elected, o.View.Leader = named, leader
-							if named.Node == "" {
+							o.View.Elected, o.View.Leader = elected, leader
+							if elected.Node == "" {
 								o.View.Info = nil // nothing has been read
 							}
 							for _, lease := range tris {
@@ -51,30 +51,29 @@ func observations(yield func(Observation)) {
 	}
 }
 
-// partitions adds what a node can see that has no lease and may be cut off.
+// partitions adds the observations of a node that has no lease and may be cut off.
 func partitions(o Observation, yield func(Observation)) {
-	for _, side := range []Observation{
+	for _, minority := range []Observation{
 		{Verdict: Minority}, {Verdict: Minority, MinorityElected: Yes}, {Verdict: Minority, MinorityElected: No}, {Verdict: Undecided, MinorityElected: Yes},
 		{Verdict: Isolated, MinorityElected: Yes}, {Verdict: Minority, MinorityElected: Yes, MinorityUndecided: Yes}, {Verdict: Majority, MinorityUndecided: Yes},
 	} {
 		for _, attempt := range []Tri{Unknown, Yes} {
-			o.Verdict, o.MinorityElected, o.MinorityUndecided, o.Promotion = side.Verdict, side.MinorityElected, side.MinorityUndecided, attempt
+			o.Verdict, o.MinorityElected, o.MinorityUndecided, o.Promotion = minority.Verdict, minority.MinorityElected, minority.MinorityUndecided, attempt
 			yield(o)
 		}
 	}
 }
 
-// runners calls yield with every combination of what a runner beside a trio can
-// see, in the states that it can be in.
+// runners calls yield with every observation of a runner in a cluster of three managers.
 func runners(yield func(Observation)) {
 	for _, state := range []State{Joining, RunnerState, Leaving} {
-		for _, named := range []Assignment{{}, {Node: "b", Epoch: 5}, {Node: "r", Epoch: 5}} {
+		for _, elected := range []Assignment{{}, {Node: "b", Epoch: 5}, {Node: "r", Epoch: 5}} {
 			for _, leader := range leaders() {
 				for _, fresh := range []Tri{No, Yes} {
 					for _, member := range []string{"yes", "removed", "not read"} {
 						for _, overdue := range []Tri{Unknown, No, Yes} {
 							o := Observation{Self: "r", State: state, Fresh: fresh, Overdue: overdue, Running: No, Primary: No, View: trio()}
-							o.View.Elected, o.View.Leader = named, leader
+							o.View.Elected, o.View.Leader = elected, leader
 							switch member {
 							case "yes":
 								o.View.Nodes["r"] = Node{Name: "r", Kind: Runner}
@@ -101,7 +100,7 @@ func leaders() []Leader {
 	}
 }
 
-// databases gives the states that PostgreSQL and its directory can be in.
+// databases returns the possible states of PostgreSQL and its data directory.
 func databases(tris []Tri) (all []Observation) {
 	for _, running := range tris {
 		for _, primary := range tris {
@@ -130,7 +129,7 @@ func TestAtMostOneTransitionHolds(t *testing.T) {
 	for _, row := range table {
 		pair := fmt.Sprint(row.From, row.To)
 		if seen[pair] {
-			t.Errorf("%s stands twice in the table", pair)
+			t.Errorf("%s occurs twice in the table", pair)
 		}
 		seen[pair] = true
 	}
@@ -144,7 +143,7 @@ func TestAtMostOneTransitionHolds(t *testing.T) {
 			}
 		}
 		if len(holds) > 1 {
-			t.Fatalf("from %s both %v hold, called %d, primary %s, running %s", o.State, holds, o.DesiredRole(), o.Primary, o.Running)
+			t.Fatalf("from %s both %v hold, desired role %d, primary %s, running %s", o.State, holds, o.DesiredRole(), o.Primary, o.Running)
 		}
 	}
 	observations(once)
@@ -156,29 +155,29 @@ func TestDecisionsAreSafe(t *testing.T) {
 	observations(func(o Observation) {
 		d := Decide(o)
 		does := func(a Action) bool { return slices.Contains(d.Do, a) }
-		named := o.View.Elected
+		elected := o.View.Elected
 		for rule, broken := range map[string]bool{
-			"only the named node is promoted, once an epoch, on a fresh view with a free lock": does(Promote) &&
-				(named.Node != o.Self || o.LeaseEpoch >= named.Epoch || o.Fresh != Yes || o.View.Leader.Held),
-			"a promise is kept":                        (does(Promote) || does(Follow)) && named.Epoch < o.Promise,
-			"nothing but a whole copy is promoted":     does(Promote) && (o.Complete != Yes || o.Foreign == Yes),
-			"no active without a lease":                d.To == Active && o.Lease != Yes,
-			"a primary that must not write is stopped": o.Primary == Yes && d.To != Active && d.To != Promoting && d.To != ActiveMinority && !does(Fence) && (d.To != Maintenance || !o.spared()),
-			"while paused PostgreSQL is left alone where nobody else is named": o.spared() && (o.State == Active || o.State == Maintenance) &&
+			"only the elected node is promoted, once per epoch, on a fresh view with a free lock": does(Promote) &&
+				(elected.Node != o.Self || o.LeaseEpoch >= elected.Epoch || o.Fresh != Yes || o.View.Leader.Held),
+			"a promise is kept":                        (does(Promote) || does(Follow)) && elected.Epoch < o.Promise,
+			"only a complete copy is promoted":         does(Promote) && (o.Complete != Yes || o.Foreign == Yes),
+			"no active node without a lease":           d.To == Active && o.Lease != Yes,
+			"a primary that must not write is stopped": o.Primary == Yes && d.To != Active && d.To != Promoting && d.To != ActiveMinority && !does(Fence) && (d.To != Maintenance || !o.leftToOperator()),
+			"while paused PostgreSQL is left alone unless another node is elected": o.leftToOperator() && (o.State == Active || o.State == Maintenance) &&
 				(does(Fence) || does(StartPostgres) || does(Rejoin)),
-			"while paused only the node that is named holds an election": o.Paused && does(HoldElection) && named.Node != o.Self,
-			"the lock is retaken for an epoch in which it was held":      does(Retake) && (o.LeaseEpoch != named.Epoch || named.Node != o.Self || o.Primary != Yes || !o.LockFree()),
-			"leader units only beside a lease":                           does(StartLeaderUnits) && o.Lease != Yes && d.To != ActiveMinority,
-			"nothing is rewound without a ready active":                  d.To == Rejoining && o.State != Rejoining && !o.served(),
-			"no election while the lock is held or unread":               does(HoldElection) && !o.LockFree(),
-			"a running primary is never rewound under":                   does(Rejoin) && o.Primary == Yes && o.State != Rejoining,
-			"leaving active fences before anything else":                 o.State == Active && d.To == Fenced && d.Do[0] != Fence,
-			"a foreign database is left alone":                           o.Foreign == Yes && (does(Rejoin) || does(StartPostgres) || does(Promote)),
-			"a part is served only by who was chosen":                    d.To == ActiveMinority && o.State != ActiveMinority && (o.MinorityElected != Yes || o.Verdict != Minority),
-			"a part is not served beside the majority":                   d.To == ActiveMinority && (o.Fresh == Yes || o.Verdict == Majority || o.Verdict == Isolated || o.MinorityElected == No),
-			"what is not settled is not rewound":                         d.To == Rejoining && o.State != Rejoining && o.MinorityUndecided == Yes,
-			"nor does it follow":                                         does(Follow) && o.MinorityUndecided == Yes,
-			"who is cut off does not follow whom it remembers":           does(Follow) && o.Verdict == Minority && o.Fresh != Yes,
+			"while paused only the elected node runs an election":   o.Paused && does(HoldElection) && elected.Node != o.Self,
+			"the lock is retaken for an epoch in which it was held": does(Retake) && (o.LeaseEpoch != elected.Epoch || elected.Node != o.Self || o.Primary != Yes || !o.LockFree()),
+			"leader units run only with a lease":                    does(StartLeaderUnits) && o.Lease != Yes && d.To != ActiveMinority,
+			"nothing is rewound without an active node":             d.To == Rejoining && o.State != Rejoining && !o.hasActivePeer(),
+			"no election while the lock is held or unread":          does(HoldElection) && !o.LockFree(),
+			"a running primary is never rewound":                    does(Rejoin) && o.Primary == Yes && o.State != Rejoining,
+			"leaving active fences before anything else":            o.State == Active && d.To == Fenced && d.Do[0] != Fence,
+			"a foreign database is left alone":                      o.Foreign == Yes && (does(Rejoin) || does(StartPostgres) || does(Promote)),
+			"only its elected node serves a minority":               d.To == ActiveMinority && o.State != ActiveMinority && (o.MinorityElected != Yes || o.Verdict != Minority),
+			"a minority is served only while it is cut off":         d.To == ActiveMinority && (o.Fresh == Yes || o.Verdict == Majority || o.Verdict == Isolated || o.MinorityElected == No),
+			"an undecided minority is not rewound":                  d.To == Rejoining && o.State != Rejoining && o.MinorityUndecided == Yes,
+			"an undecided minority follows no node":                 does(Follow) && o.MinorityUndecided == Yes,
+			"a minority does not follow the last known active node": does(Follow) && o.Verdict == Minority && o.Fresh != Yes,
 		} {
 			if broken {
 				t.Fatalf("%s: %v for %+v", rule, d, o)
@@ -187,8 +186,8 @@ func TestDecisionsAreSafe(t *testing.T) {
 	})
 }
 
-// A runner touches neither a database nor the lock, and ends up as what it is.
-func TestRunnersExecute(t *testing.T) {
+// A runner ends in the state runner or leaving, and never touches a database or the lock.
+func TestRunnerOnlyRunsUnits(t *testing.T) {
 	runners(func(o Observation) {
 		first := Decide(o)
 		member := o.View.Nodes["r"].Kind == Runner
@@ -209,11 +208,11 @@ func TestRunnersExecute(t *testing.T) {
 		}
 		allowed := []Action{StartAlwaysUnits, StopLeaderUnits}
 		if want == Leaving {
-			allowed = []Action{StopAllUnits, Fence, Release, LeaveConsul} // of which two find nothing to do
+			allowed = []Action{StopAllUnits, Fence, Release, LeaveConsul} // two of them are no-ops
 		}
 		for _, a := range slices.Concat(first.Do, then.Do) {
 			if !slices.Contains(allowed, a) {
-				t.Fatalf("%q is nothing for a runner: %+v", a, o)
+				t.Fatalf("%q is not allowed on a runner: %+v", a, o)
 			}
 		}
 		if want == RunnerState && !slices.Contains(then.Do, StartAlwaysUnits) {
@@ -222,12 +221,12 @@ func TestRunnersExecute(t *testing.T) {
 	})
 }
 
-// From every state that a whole, willing node can be in, the cluster's wish is
-// reached in a bounded number of decisions (pg_auto_failover 1025 and 1168).
+// A healthy node reaches its desired state from any state, in a bounded number of decisions. See
+// pg_auto_failover's issues 1025 and 1168.
 func TestEveryGoalIsReached(t *testing.T) {
 	for _, from := range States() {
 		if from == RunnerState {
-			continue // see TestRunnersExecute
+			continue // see TestRunnerOnlyRunsUnits
 		}
 		for _, goal := range []State{Active, ActiveMinority, Standby, Leaving} {
 			t.Run(fmt.Sprintf("%s to %s", from, goal), func(t *testing.T) {
@@ -246,7 +245,7 @@ func TestEveryGoalIsReached(t *testing.T) {
 					d := Decide(o)
 					o.State = d.To
 					for _, a := range d.Do {
-						obey(&o, a)
+						apply(&o, a)
 					}
 				}
 				if o.State != goal {
@@ -257,8 +256,8 @@ func TestEveryGoalIsReached(t *testing.T) {
 	}
 }
 
-// obey is a host on which every action works.
-func obey(o *Observation, a Action) {
+// apply simulates a host on which every action succeeds.
+func apply(o *Observation, a Action) {
 	switch a {
 	case Fence:
 		o.Running, o.Primary = No, No

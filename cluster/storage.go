@@ -2,27 +2,25 @@ package cluster
 
 import "time"
 
-// A disk is full below fullBelow free bytes, four segments of WAL: PostgreSQL
-// ends when it cannot write WAL, and a server that stops in order still needs
-// some. It stays full until there is roomFrom again, so that what PostgreSQL
-// itself frees when it stops is no reason to come and go.
+// A disk is full below fullBelow free bytes, which is four WAL segments. PostgreSQL crashes when it
+// cannot write WAL, and even a clean shutdown writes some. The disk stays full until roomFrom bytes
+// are free, so that the space that PostgreSQL frees when it stops does not cause flapping.
 const (
 	fullBelow = 64 << 20
 	roomFrom  = 128 << 20
 )
 
-// Full says whether a disk with so many bytes free is full, when it was, or was
-// not, at the last look.
-func Full(free int64, before bool) bool {
-	if before {
+// Full reports whether a disk with that many free bytes is full. wasFull is the previous result.
+func Full(free int64, wasFull bool) bool {
+	if wasFull {
 		return free < roomFrom
 	}
 	return free < fullBelow
 }
 
-// StorageReport is the file storage.json in the run directory: what check-runner
-// knows of the disk that the database lies on.
+// StorageReport is the file storage.json in the run directory. It holds check-runner's latest
+// result for the database's disk.
 type StorageReport struct {
-	Problem string    `json:"problem,omitempty"` // empty: it takes writes
+	Problem string    `json:"problem,omitempty"` // empty if the disk is writable
 	At      time.Time `json:"at"`
 }

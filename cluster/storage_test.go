@@ -2,8 +2,7 @@ package cluster
 
 import "testing"
 
-// The free space goes down and up again: the disk is full from one bound on and
-// not full from the other on, and in between it is what it was.
+// Full has hysteresis: between its two thresholds, the previous result stands.
 func TestFull(t *testing.T) {
 	full := false
 	for _, step := range []struct {

@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// SyncMode says what happens to commits while standbys are missing.
+// SyncMode selects what happens to commits while standbys are missing.
 type SyncMode string
 
 // The sync modes: see the option sync_mode.
@@ -15,10 +15,9 @@ const (
 	Async     SyncMode = "async"
 )
 
-// SyncSet is the value of the key sync: who may hold acknowledged commits, for
-// elections to ask. K of Members have flushed every commit that was ever
-// acknowledged, and Leader, while it was active in Epoch, has flushed all of
-// them. With K 0 only Leader is known to have them.
+// SyncSet is the value of the key sync. It tells an election which nodes may hold acknowledged
+// commits. Each such commit was flushed by K of Members, and by Leader, the active node of Epoch.
+// If K is 0, only Leader is known to have them.
 type SyncSet struct {
 	Epoch   Epoch    `json:"epoch"`
 	Leader  string   `json:"leader"`
@@ -26,14 +25,15 @@ type SyncSet struct {
 	K       int      `json:"k"`
 }
 
-// Quorum is what PostgreSQL waits for: K of Members must flush a commit before
-// it is acknowledged. K 0 waits for nobody.
+// Quorum is what PostgreSQL waits for: K of Members must flush a commit before it is acknowledged.
+// If K is 0, commits do not wait.
 type Quorum struct {
 	Members []string `json:"members"` // sorted
 	K       int      `json:"k"`
 }
 
-// UnknownQuorum equals no real quorum. PlanSync applies the wanted one again when it gets this.
+// UnknownQuorum returns a value that equals no real quorum. It makes PlanSync apply the wanted
+// quorum again.
 func UnknownQuorum() Quorum { return Quorum{K: -1} }
 
 func (q Quorum) String() string {
@@ -43,27 +43,26 @@ func (q Quorum) String() string {
 	return fmt.Sprintf("any %d of %v", q.K, q.Members)
 }
 
-// Equal says whether two quorums wait for the same.
+// Equal reports whether two quorums wait for the same confirmations.
 func (q Quorum) Equal(o Quorum) bool {
 	return q.K == o.K && (q.K == 0 || sameSet(q.Members, o.Members))
 }
 
-// Covered says whether s is a safe publication of q: any group of members that
-// an election on s is content with meets any group that acknowledged a commit
-// under q. For every S of q with |S| >= q.K and every T of s.Members with
-// |T| >= |s.Members|-s.K+1, S and T have a member in common.
+// Covered reports whether it is safe to publish s while PostgreSQL uses q. It is safe if every
+// group that satisfies an election under s overlaps every group that can acknowledge a commit under
+// q. Formally, each subset of q.Members of size q.K intersects each subset of s.Members of size
+// len(s.Members)-s.K+1.
 //
-// The same invariant as in Patroni's quorum commit
-// (https://patroni.readthedocs.io/en/latest/replication_modes.html), written
-// for sets that change.
+// This is the invariant of Patroni's quorum commit
+// (https://patroni.readthedocs.io/en/latest/replication_modes.html), extended to sets that change.
 func (s SyncSet) Covered(q Quorum) bool {
 	outside := len(without(q.Members, s.Members...))
 	return q.K-outside >= s.K
 }
 
-// Desired returns the quorum that a mode asks for, of standbys that stream and
-// have caught up, in a cluster of that many managers: as many confirmations as
-// make, with the active, a majority.
+// DesiredQuorum returns the quorum for a cluster with that many managers. standbys are the nodes
+// that stream and have caught up. K standbys and the active node together form a majority. In mode
+// Available, K shrinks to the number of standbys.
 func Desired(mode SyncMode, managers int, standbys []string) Quorum {
 	k := managers / 2
 	if mode == Available {
@@ -75,10 +74,9 @@ func Desired(mode SyncMode, managers int, standbys []string) Quorum {
 	return Quorum{Members: union(standbys, nil), K: k}
 }
 
-// Opening returns the quorum that a new active node begins with, of those that may
-// become its standbys. In mode Available it is one without the node that was active,
-// if that makes it no smaller: that node comes later, and the quorum need not change
-// while writes wait.
+// InitialQuorum returns the quorum that a new active node starts with, given its possible standbys.
+// In mode Available it leaves out the former active node, unless that lowers K. That node returns
+// late, and leaving it out avoids a change of quorum while writes are waiting.
 func Opening(v View, standbys []string) Quorum {
 	mode, managers := v.SyncMode(), len(v.Managers())
 	all := Desired(mode, managers, standbys)
@@ -88,33 +86,32 @@ func Opening(v View, standbys []string) Quorum {
 	return all
 }
 
-// SyncStep is the next thing to do to bring the published set and PostgreSQL to
-// the quorum that is wanted. At most one of Publish and Apply is set.
+// SyncStep is the next step towards the wanted quorum. At most one of Publish, Apply and Wait is
+// set.
 type SyncStep struct {
-	Publish     *SyncSet // write the key sync
-	Apply       *Quorum  // set synchronous_standby_names, and see it in effect
-	WantNothing bool     // wait until K of the wanted members have flushed past the change
-	Reason      string
+	Publish *SyncSet // write the key sync
+	Apply   *Quorum  // set synchronous_standby_names, and verify that it is in effect
+	Wait    bool     // wait until K of the wanted members have flushed past the change
+	Reason  string
 }
 
-// PlanSync orders a change so that the published set covers what PostgreSQL
-// waits for at every moment, even if the active dies between two steps:
+// PlanSync returns the next step of a change of quorum. The published set covers PostgreSQL's
+// quorum at every moment, even if the active node dies between two steps:
 //
-//  1. publish the union of old and new members with the lower K: an election
-//     asks at least everybody who may have acknowledged under either;
-//  2. change PostgreSQL;
-//  3. when K of the new members have flushed everything from before the change,
-//     publish the new set.
+//  1. Publish the union of the old and new members, with the lower K. An election then asks every
+//     node that may have confirmed a commit under either quorum.
+//  2. Change the quorum in PostgreSQL.
+//  3. Publish the new set, once K of its members have flushed all WAL from before the change.
 //
-// flushed says whether 3 is the case.
+// flushed reports whether the condition of step 3 holds.
 func PlanSync(published SyncSet, inEffect, want Quorum, flushed bool) SyncStep {
 	goal := SyncSet{published.Epoch, published.Leader, want.Members, want.K}
 	if inEffect.Equal(want) {
 		switch {
 		case published.equal(goal):
-			return SyncStep{Reason: "the sync set is as wanted"}
+			return SyncStep{Reason: "the sync set is up to date"}
 		case want.K > 0 && !flushed:
-			return SyncStep{WantNothing: true, Reason: fmt.Sprintf("waiting until %s have flushed what came before", want)}
+			return SyncStep{Wait: true, Reason: fmt.Sprintf("waiting until %s have flushed the WAL from before the change", want)}
 		}
 		return SyncStep{Publish: &goal, Reason: fmt.Sprintf("commits are confirmed by %s", want)}
 	}
@@ -122,20 +119,19 @@ func PlanSync(published SyncSet, inEffect, want Quorum, flushed bool) SyncStep {
 	if !published.Covered(want) {
 		return SyncStep{Publish: &bridge, Reason: fmt.Sprintf("commits will be confirmed by %s", want)}
 	}
-	return SyncStep{Apply: &want, Reason: fmt.Sprintf("commits are to be confirmed by %s", want)}
+	return SyncStep{Apply: &want, Reason: fmt.Sprintf("making commits wait for %s", want)}
 }
 
 func (s SyncSet) equal(o SyncSet) bool {
 	return s.Epoch == o.Epoch && s.Leader == o.Leader && s.K == o.K && sameSet(s.Members, o.Members)
 }
 
-// Needed is how many members of s an election must hear, so that one of them
-// holds every acknowledged commit.
+// Needed returns how many members must answer an election to guarantee that one of them holds every
+// acknowledged commit.
 func (s SyncSet) Needed() int { return len(s.Members) - s.K + 1 }
 
-// Enough says whether those who answered include somebody who holds every
-// acknowledged commit: the leader of that set, or Needed of its members. A set
-// with K 0 is only satisfied by its leader.
+// Enough reports whether one of the nodes that answered must hold every acknowledged commit. That
+// takes either the set's Leader or Needed of its members. If K is 0, it takes the Leader.
 func (s SyncSet) Enough(answered []string) bool {
 	if s.Epoch == 0 || slices.Contains(answered, s.Leader) {
 		return true

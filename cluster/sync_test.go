@@ -17,7 +17,7 @@ func subset(mask int) (names []string) {
 	return names
 }
 
-// quorums gives every quorum over four nodes.
+// quorums returns every quorum over four nodes.
 func quorums() (all []Quorum) {
 	all = append(all, Quorum{})
 	for mask := 1; mask < 1<<len(four); mask++ {
@@ -28,8 +28,8 @@ func quorums() (all []Quorum) {
 	return all
 }
 
-// covered is a deliberately dumb twin of Covered: it tries every group that can
-// acknowledge against every group that satisfies an election.
+// covered is a brute-force version of Covered. It tries every group that can acknowledge a commit
+// against every group that satisfies an election.
 func covered(s SyncSet, q Quorum) bool {
 	for acked := range 1 << len(four) {
 		who := subset(acked)
@@ -47,7 +47,7 @@ func covered(s SyncSet, q Quorum) bool {
 	return true
 }
 
-func TestCoveredAgreesWithItsTwin(t *testing.T) {
+func TestCoveredAgreesWithBruteForce(t *testing.T) {
 	for _, published := range quorums() {
 		s := SyncSet{Epoch: 1, Leader: "x", Members: published.Members, K: published.K}
 		for _, q := range quorums() {
@@ -58,8 +58,8 @@ func TestCoveredAgreesWithItsTwin(t *testing.T) {
 	}
 }
 
-// From every pair of quorums, step by step: what is published always covers
-// what PostgreSQL waits for, and the end is reached.
+// For every pair of quorums, PlanSync gets from one to the other. After each step, the published
+// set covers PostgreSQL's quorum.
 func TestPlanSyncKeepsElectionsSafe(t *testing.T) {
 	for _, from := range quorums() {
 		for _, want := range quorums() {
@@ -87,16 +87,16 @@ func TestPlanSyncKeepsElectionsSafe(t *testing.T) {
 	}
 }
 
-func TestPlanSyncWaitsForWhatCameBefore(t *testing.T) {
+func TestPlanSyncWaitsForEarlierWAL(t *testing.T) {
 	published := SyncSet{Epoch: 1, Leader: "x", Members: []string{"a", "b"}, K: 1}
 	want := Quorum{[]string{"b"}, 1}
 	step := PlanSync(published, want, want, false)
-	if !step.WantNothing || step.Publish != nil {
+	if !step.Wait || step.Publish != nil {
 		t.Errorf("a member was dropped before the others had what it may have acknowledged: %+v", step)
 	}
 }
 
-func TestDesired(t *testing.T) {
+func TestDesiredQuorum(t *testing.T) {
 	for name, c := range map[string]struct {
 		mode     SyncMode
 		managers int
@@ -111,7 +111,7 @@ func TestDesired(t *testing.T) {
 		"five":                         {Available, 5, []string{"b", "c", "d", "e"}, Quorum{[]string{"b", "c", "d", "e"}, 2}},
 		"five, one standby":            {Available, 5, []string{"b"}, Quorum{[]string{"b"}, 1}},
 		"async":                        {Async, 3, []string{"b", "c"}, Quorum{}},
-		"a single manager waits never": {Strict, 1, nil, Quorum{}},
+		"a single manager never waits": {Strict, 1, nil, Quorum{}},
 	} {
 		if got := Desired(c.mode, c.managers, c.standbys); !got.Equal(c.want) {
 			t.Errorf("%s: %s, want %s", name, got, c.want)
@@ -119,8 +119,8 @@ func TestDesired(t *testing.T) {
 	}
 }
 
-// TestOpening: a is named, and b was active.
-func TestOpening(t *testing.T) {
+// In each case, a is elected and b was active.
+func TestInitialQuorum(t *testing.T) {
 	for name, c := range map[string]struct {
 		mode     SyncMode
 		standbys []string

@@ -7,15 +7,15 @@ import (
 	"time"
 )
 
-// ProbeResult is what came back from a direct probe of another manager.
+// ProbeResult is the result of a direct probe of another manager.
 type ProbeResult uint8
 
-// The results. ProbeUnknown is also the result of an answer that proves
-// nothing, such as a failed TLS handshake.
+// The probe results. ProbeUnknown includes replies that prove nothing, such as a failed TLS
+// handshake.
 const (
 	ProbeUnknown ProbeResult = iota
 	ProbeAnswered
-	ProbeRefused // the host is there, understudy on it is not
+	ProbeRefused // the host is up, but understudy is not listening
 	ProbeSilent  // no answer in time, or no route
 )
 
@@ -31,16 +31,15 @@ func (r ProbeResult) String() string {
 	return "unknown"
 }
 
-// Contact is what the probes of one manager have shown. The zero value is the
-// start.
+// Contact summarizes the probes of one manager. The zero value means that it has not been probed.
 type Contact struct {
-	Result   ProbeResult // of the latest
-	At       time.Time   // when it came
+	Result   ProbeResult // of the latest probe
+	At       time.Time   // when that probe ended
 	Answered time.Time   // when the manager last answered; zero: it never has
 	Misses   int         // probes in a row without an answer
 }
 
-// Next takes in the result of one more probe.
+// Next records the result of one more probe.
 func (c Contact) Next(now time.Time, r ProbeResult) Contact {
 	if r == ProbeAnswered {
 		return Contact{Result: r, At: now, Answered: now}
@@ -48,68 +47,64 @@ func (c Contact) Next(now time.Time, r ProbeResult) Contact {
 	return Contact{Result: r, At: now, Answered: c.Answered, Misses: c.Misses + 1}
 }
 
-// missesToCut is how many probes in a row a manager must have left unanswered
-// before it counts as cut off: one alone may be a packet that was lost.
-const missesToCut = 2
+// minMisses is how many probes in a row must fail before a manager counts as unreachable. A single
+// failure may be a lost packet.
+const minMisses = 2
 
-// Outside is a point beyond the cluster that shows whether the network works at
-// all: the default gateway, or a ping target.
+// Outside is a host outside the cluster that shows whether the network works at all: the default
+// gateway or a ping target.
 type Outside struct {
-	Name    string // as people know it, such as "gateway 10.0.0.1"
+	Name    string // for messages, such as "gateway 10.0.0.1"
 	Reached Tri
 }
 
-// Connectivity is what one node observed of its connections.
+// Connectivity is what one node has observed about its connections.
 type Connectivity struct {
 	Self     string
-	Managers []string // every manager there is, Self included if it is one; none: not known
-	// RaftLeader says whether Consul has a leader, in the words of the local
-	// agent. Unknown when the agent itself gave no sensible answer: that its
-	// port is closed says nothing about the network.
+	Managers []string // all managers, which may include Self; empty if unknown
+	// RaftLeader is whether Consul has a leader, according to the local agent. It is Unknown if the
+	// agent gave no usable answer, because a dead agent proves nothing about the network.
 	RaftLeader Tri
-	// LeaderHeard is when that leader last reached the local agent's server: the
-	// agent speaks of it for seconds after it has gone. Zero: not known.
+	// LeaderHeard is when Consul's leader last contacted the local server, or zero if unknown. The
+	// agent keeps reporting a leader for seconds after losing it.
 	LeaderHeard time.Time
 	Contacts    map[string]Contact
-	Fresh       time.Duration // a contact that is older is unknown
-	Outside     []Outside     // empty: no gateway is known and no target is set
-	Asking      bool          // those outside have not been asked often enough to tell
+	Fresh       time.Duration // older contacts count as unknown
+	Outside     []Outside     // empty without a gateway and ping targets
+	Asking      bool          // too few pings have ended to judge Outside
 }
 
-// Judgement is a verdict, and what must be remembered for the next one. The
-// zero value is the start.
+// Judgement is a verdict, together with the state that the next call of Judge needs. Start with the
+// zero value.
 type Judgement struct {
 	Verdict Verdict
 	Reason  string
 	Reached []string // managers that answered, sorted, Self included
 	Missing []string // managers that did not, sorted
-	// Due is when the verdict changes if nothing else does; zero: it does not.
+	// Due is when the verdict will change if the observations stay the same, or zero if never.
 	Due time.Time
 
-	at     time.Time // when it was judged
-	with   time.Time // until when the node may have been with the majority
-	fallen bool      // was in the minority, and not in the majority since
-	healed time.Time // while fallen: since when most managers answer again
-	back   time.Time // since when something outside answers a node that was isolated
+	judgedAt     time.Time
+	lastMajority time.Time // the latest time at which the node may have reached the majority
+	wasCutOff    bool      // it was cut off, and has not been in the majority since
+	healingSince time.Time // while wasCutOff: since when most managers answer again
+	outsideSince time.Time // since when an outside host answers again after isolation
 }
 
-// Judge decides where a node stands, from what it observed and from the
-// judgement before. It is in the minority when neither Consul's leader nor a
-// majority of the managers has reached it for all of after, and it knows both to
-// be out of reach now; it is isolated when, besides, everything outside is known
-// not to answer. Whatever is not known counts for neither side and leads to
-// Undecided.
+// Judge returns the node's verdict, given the previous judgement. after is minority_after.
 //
-// The time counts from the last sign of the majority, not from when its silence
-// was noticed. While anything was not known, or nobody judged, there may have been
-// such a sign.
+// The node is in the minority if it has reached neither Consul's leader nor a majority of managers
+// for the time after, and knows that both are still unreachable. It is isolated if, in addition, no
+// other manager and no outside host responds. Anything unknown leads to Undecided.
 //
-// A Consul leader ends a minority at once, because Consul's own election has
-// already waited. Direct answers alone end it after a fifth of after; until
-// then the verdict is Undecided.
+// The time counts from the last contact with the majority, not from when the silence was noticed. A
+// period with unknown observations, or without calls of Judge, counts as possible contact.
+//
+// A Consul leader ends a minority at once, because its Raft election has already taken time. Direct
+// answers alone end it once they have lasted a fifth of after. Until then the verdict is Undecided.
 func (c Connectivity) Judge(now time.Time, after time.Duration, before Judgement) Judgement {
 	j := c.judge(now, after, before)
-	j.fallen = j.Verdict != Majority && (before.fallen || j.cutOff())
+	j.wasCutOff = j.Verdict != Majority && (before.wasCutOff || j.cutOff())
 	return j
 }
 
@@ -132,35 +127,35 @@ func (c Connectivity) judge(now time.Time, after time.Duration, before Judgement
 	all, reached := len(j.Reached)+len(j.Missing), len(j.Reached)
 	needed := all/2 + 1
 	answer := fmt.Sprintf("%d of %d managers answer", reached, all)
-	j.at, j.with = now, c.lastWith(now, needed, before)
+	j.judgedAt, j.lastMajority = now, c.lastMajorityContact(now, needed, before)
 
 	switch {
 	case c.RaftLeader == Yes:
 		return j.as(Majority, "Consul has a leader")
 	case all == 0:
-		j.with = now
+		j.lastMajority = now
 		return j.as(Undecided, "Consul has no leader and the members are not known")
 	case reached >= needed:
-		return j.recover(now, after/5, before, answer)
+		return j.majorityAnswers(now, after/5, before, answer)
 	case c.RaftLeader == Unknown:
-		j.with = now
+		j.lastMajority = now
 		return j.as(Undecided, answer+", and the local Consul agent cannot be asked for a leader")
 	case reached+unknown >= needed:
-		j.with = now
+		j.lastMajority = now
 		return j.as(Undecided, fmt.Sprintf("Consul has no leader, %s, and %d are not known", answer, unknown))
-	case now.Sub(j.with) < after:
-		j.Due = j.with.Add(after)
-		return j.as(Undecided, fmt.Sprintf("Consul has no leader and %s; that must last %s", answer, after))
+	case now.Sub(j.lastMajority) < after:
+		j.Due = j.lastMajority.Add(after)
+		return j.as(Undecided, fmt.Sprintf("Consul has no leader and %s; the verdict changes if this lasts %s", answer, after))
 	case !before.cutOff() && c.mayBeBack(j.Missing, needed-reached):
-		return j.as(Undecided, fmt.Sprintf("Consul has no leader and %s; one probe alone proves nothing", answer))
+		return j.as(Undecided, fmt.Sprintf("Consul has no leader and %s; waiting for a second probe to confirm it", answer))
 	}
-	return j.outside(c, before, reached <= 1 && refused == 0, fmt.Sprintf("for %s Consul has had no leader and %s", after, answer))
+	return j.minorityOrIsolated(c, before, reached <= 1 && refused == 0, fmt.Sprintf("for %s Consul has had no leader and %s", after, answer))
 }
 
-// lastWith is until when this node may have been with the majority: when as many
-// managers as are needed had last answered, or Consul's leader was last heard.
-func (c Connectivity) lastWith(now time.Time, needed int, before Judgement) time.Time {
-	last := before.with
+// lastMajorityContact returns the latest time at which this node may have reached the majority:
+// when enough managers last answered, or when Consul's leader was last heard.
+func (c Connectivity) lastMajorityContact(now time.Time, needed int, before Judgement) time.Time {
+	last := before.lastMajority
 	var answered []time.Time
 	for _, name := range union(c.Managers, nil) {
 		if name == c.Self {
@@ -171,76 +166,76 @@ func (c Connectivity) lastWith(now time.Time, needed int, before Judgement) time
 	}
 	slices.SortFunc(answered, func(a, b time.Time) int { return b.Compare(a) })
 	if needed > 0 && needed <= len(answered) {
-		last = lastOf(last, answered[needed-1])
+		last = laterOf(last, answered[needed-1])
 	}
 	if c.RaftLeader == Yes {
-		last = lastOf(last, c.LeaderHeard)
+		last = laterOf(last, c.LeaderHeard)
 	}
-	blind := !before.at.IsZero() && now.Sub(before.at) > c.Fresh
-	if blind || before.with.IsZero() || last.After(now) || c.RaftLeader == Yes && c.LeaderHeard.IsZero() {
+	missedRounds := !before.judgedAt.IsZero() && now.Sub(before.judgedAt) > c.Fresh
+	if missedRounds || before.lastMajority.IsZero() || last.After(now) || c.RaftLeader == Yes && c.LeaderHeard.IsZero() {
 		return now
 	}
 	return last
 }
 
-func lastOf(a, b time.Time) time.Time {
+func laterOf(a, b time.Time) time.Time {
 	if a.After(b) {
 		return a
 	}
 	return b
 }
 
-// mayBeBack says that enough of the missing managers for a majority have left only
-// one probe unanswered, or were never probed.
+// mayBeBack reports whether enough of the missing managers have failed fewer than minMisses probes,
+// so that a majority may still be reachable.
 func (c Connectivity) mayBeBack(missing []string, enough int) bool {
 	for _, name := range missing {
-		if c.Contacts[name].Misses < missesToCut {
+		if c.Contacts[name].Misses < minMisses {
 			enough--
 		}
 	}
 	return enough <= 0
 }
 
-// outside tells an isolated node from one in the minority. Until those outside
-// have been asked often enough, the verdict does not get worse.
-func (j Judgement) outside(c Connectivity, before Judgement, alone bool, reason string) Judgement {
+// minorityOrIsolated returns the verdict for a node that is cut off. The verdict does not get worse
+// until the outside hosts have been pinged often enough.
+func (j Judgement) minorityOrIsolated(c Connectivity, before Judgement, alone bool, reason string) Judgement {
 	switch {
 	case alone && c.nothingOutside():
 		return j.as(Isolated, reason+"; no answer from "+c.outsideNames())
 	case alone && c.Asking && before.cutOff() && !c.reachesOutside():
 		return j.as(before.Verdict, before.Reason)
 	case alone && c.Asking && !c.reachesOutside():
-		return j.as(Undecided, reason+"; not known yet is "+c.outsideNames())
+		return j.as(Undecided, reason+"; still waiting for pings to "+c.outsideNames())
 	}
-	return j.backFrom(c, before, reason)
+	return j.notIsolated(c, before, reason)
 }
 
-// backFrom is the verdict of a node that is not isolated, or not any more. What
-// ended the isolation may have brought the managers back too: they are probed anew
-// before the node counts as in the minority, and serves.
-func (j Judgement) backFrom(c Connectivity, before Judgement, reason string) Judgement {
-	j.back = before.back
+// notIsolated returns the verdict for a node that is cut off but not isolated. Whatever ended an
+// isolation may have brought the managers back too. So they are probed again before the node counts
+// as a minority and starts to serve.
+func (j Judgement) notIsolated(c Connectivity, before Judgement, reason string) Judgement {
+	j.outsideSince = before.outsideSince
 	if before.Verdict == Isolated {
-		j.back = j.at
+		j.outsideSince = j.judgedAt
 	}
-	if before.Verdict != Minority && !j.back.IsZero() && j.at.Sub(j.back) <= c.Fresh {
-		j.Due = j.back.Add(c.Fresh)
-		return j.as(Undecided, reason+"; something outside answers again, and the managers are probed anew")
+	if before.Verdict != Minority && !j.outsideSince.IsZero() && j.judgedAt.Sub(j.outsideSince) <= c.Fresh {
+		j.Due = j.outsideSince.Add(c.Fresh)
+		return j.as(Undecided, reason+"; an outside host answers again, so the managers are probed again")
 	}
 	return j.as(Minority, reason)
 }
 
-// recover is the verdict while most managers answer and Consul has no leader.
-func (j Judgement) recover(now time.Time, settle time.Duration, before Judgement, answer string) Judgement {
-	if !before.fallen {
+// majorityAnswers returns the verdict while most managers answer but Consul has no leader.
+func (j Judgement) majorityAnswers(now time.Time, stableFor time.Duration, before Judgement, answer string) Judgement {
+	if !before.wasCutOff {
 		return j.as(Majority, "Consul has no leader, but "+answer)
 	}
-	j.healed = before.healed
-	if j.healed.IsZero() || now.Before(j.healed) {
-		j.healed = now
+	j.healingSince = before.healingSince
+	if j.healingSince.IsZero() || now.Before(j.healingSince) {
+		j.healingSince = now
 	}
-	if now.Sub(j.healed) < settle {
-		return j.as(Undecided, fmt.Sprintf("%s again; that must last %s", answer, settle))
+	if now.Sub(j.healingSince) < stableFor {
+		return j.as(Undecided, fmt.Sprintf("%s again; the verdict changes if this lasts %s", answer, stableFor))
 	}
 	return j.as(Majority, "Consul has no leader, but "+answer)
 }
@@ -252,22 +247,22 @@ func (j Judgement) as(v Verdict, reason string) Judgement {
 	return j
 }
 
-// Report is the judgement as it is written for the other daemons.
+// Report returns the judgement in the form that the other daemons read.
 func (j Judgement) Report(now time.Time) VerdictReport {
 	return VerdictReport{Verdict: j.Verdict, Reason: j.Reason, Reached: j.Reached, Missing: j.Missing, At: now}
 }
 
-// Resume takes up the verdict of a report that is still believed, after a
-// restart. A minority goes on where it was; everything else is judged anew.
+// Resume restores a judgement from a recent report after a restart. A node that was cut off stays
+// so. Any other verdict is judged from scratch.
 func Resume(r VerdictReport, now time.Time, after time.Duration) Judgement {
 	j := Judgement{Verdict: r.Verdict, Reason: r.Reason, Reached: r.Reached, Missing: r.Missing}
 	if j.cutOff() {
-		j.fallen, j.with = true, now.Add(-after)
+		j.wasCutOff, j.lastMajority = true, now.Add(-after)
 	}
 	return j
 }
 
-// Same says whether two judgements tell the other daemons the same.
+// Same reports whether two judgements have the same verdict and the same reachable managers.
 func (j Judgement) Same(o Judgement) bool {
 	return j.Verdict == o.Verdict && slices.Equal(j.Reached, o.Reached) && slices.Equal(j.Missing, o.Missing)
 }
@@ -283,8 +278,8 @@ func (c Connectivity) result(now time.Time, name string) ProbeResult {
 	return contact.Result
 }
 
-// nothingOutside is true only if there is something outside to ask and all of
-// it is known not to answer.
+// nothingOutside reports whether there are outside hosts and all of them are known to be
+// unreachable.
 func (c Connectivity) nothingOutside() bool {
 	return len(c.Outside) > 0 &&
 		!slices.ContainsFunc(c.Outside, func(o Outside) bool { return o.Reached != No })

@@ -11,27 +11,26 @@ var noon = time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
 
 const after = 10 * time.Second
 
-// unheard is a manager that has left many probes unanswered.
-func unheard(r ProbeResult, at time.Time) Contact { return Contact{Result: r, At: at, Misses: 9} }
+// unreachable returns the contact of a manager that has failed many probes.
+func unreachable(r ProbeResult, at time.Time) Contact { return Contact{Result: r, At: at, Misses: 9} }
 
-// cutOffTrio is node1 of three managers with everything gone, long ago. Cases
-// change one thing of it.
+// cutOffTrio returns node1 of three managers, cut off from the others for minority_after.
 func cutOffTrio() (Connectivity, Judgement) {
 	c := Connectivity{
 		Self:       "node1",
 		Managers:   []string{"node1", "node2", "node3"},
 		RaftLeader: No,
 		Contacts: map[string]Contact{
-			"node2": unheard(ProbeSilent, noon),
-			"node3": unheard(ProbeSilent, noon),
+			"node2": unreachable(ProbeSilent, noon),
+			"node3": unreachable(ProbeSilent, noon),
 		},
 		Fresh:   2 * time.Second,
 		Outside: []Outside{{"gateway 10.0.0.1", Yes}},
 	}
-	return c, Judgement{Verdict: Undecided, with: noon.Add(-after)}
+	return c, Judgement{Verdict: Undecided, lastMajority: noon.Add(-after)}
 }
 
-// judged are changes of cutOffTrio, and what is to be said of each.
+// judged lists changes to cutOffTrio, each with the expected verdict.
 var judged = []struct {
 	name   string
 	change func(*Connectivity, *Judgement)
@@ -41,48 +40,48 @@ var judged = []struct {
 	{"cut off for long enough", func(*Connectivity, *Judgement) {}, Minority,
 		"for 10s Consul has had no leader and 1 of 3 managers answer"},
 	{"cut off since now", func(_ *Connectivity, b *Judgement) { *b = Judgement{Verdict: Majority} }, Undecided,
-		"Consul has no leader and 1 of 3 managers answer; that must last 10s"},
-	{"one instant too early", func(_ *Connectivity, b *Judgement) { b.with = b.with.Add(1) }, Undecided, ""},
-	{"the clock was set back", func(_ *Connectivity, b *Judgement) { b.with = noon.Add(time.Hour) }, Undecided, ""},
+		"Consul has no leader and 1 of 3 managers answer; the verdict changes if this lasts 10s"},
+	{"one instant too early", func(_ *Connectivity, b *Judgement) { b.lastMajority = b.lastMajority.Add(1) }, Undecided, ""},
+	{"the clock was set back", func(_ *Connectivity, b *Judgement) { b.lastMajority = noon.Add(time.Hour) }, Undecided, ""},
 	{"Consul has a leader, nobody answers", func(c *Connectivity, _ *Judgement) { c.RaftLeader = Yes }, Majority, "Consul has a leader"},
-	{"the own agent refuses or answers 500", func(c *Connectivity, _ *Judgement) { c.RaftLeader = Unknown }, Undecided,
+	{"the local agent refuses or answers 500", func(c *Connectivity, _ *Judgement) { c.RaftLeader = Unknown }, Undecided,
 		"1 of 3 managers answer, and the local Consul agent cannot be asked for a leader"},
 	{"Consul is down everywhere, one peer answers", func(c *Connectivity, b *Judgement) {
 		c.Contacts["node2"] = Contact{}.Next(noon, ProbeAnswered)
 		*b = Judgement{Verdict: Majority}
 	}, Majority, "Consul has no leader, but 2 of 3 managers answer"},
 	{"a peer that was not probed lately", func(c *Connectivity, _ *Judgement) {
-		c.Contacts["node2"] = unheard(ProbeSilent, noon.Add(-3*time.Second))
+		c.Contacts["node2"] = unreachable(ProbeSilent, noon.Add(-3*time.Second))
 	}, Undecided, "Consul has no leader, 1 of 3 managers answer, and 1 are not known"},
 	{"an old answer is no answer", func(c *Connectivity, _ *Judgement) {
 		c.Contacts["node2"] = Contact{}.Next(noon.Add(-3*time.Second), ProbeAnswered)
 	}, Undecided, ""},
 	{"a peer that refuses is not there", func(c *Connectivity, _ *Judgement) {
-		c.Contacts["node2"] = unheard(ProbeRefused, noon)
+		c.Contacts["node2"] = unreachable(ProbeRefused, noon)
 	}, Minority, ""},
 	{"nothing outside answers", func(c *Connectivity, _ *Judgement) {
 		c.Outside = []Outside{{"gateway 10.0.0.1", No}, {"10.9.9.9", No}}
 	}, Isolated, "for 10s Consul has had no leader and 1 of 3 managers answer; no answer from gateway 10.0.0.1, 10.9.9.9"},
-	{"nothing outside was asked often enough", func(c *Connectivity, _ *Judgement) {
+	{"too few pings", func(c *Connectivity, _ *Judgement) {
 		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", Unknown}}, true
-	}, Undecided, "for 10s Consul has had no leader and 1 of 3 managers answer; not known yet is gateway 10.0.0.1"},
-	{"nothing outside was asked often enough since a restart in the minority", func(c *Connectivity, b *Judgement) {
+	}, Undecided, "for 10s Consul has had no leader and 1 of 3 managers answer; still waiting for pings to gateway 10.0.0.1"},
+	{"too few pings since a restart in the minority", func(c *Connectivity, b *Judgement) {
 		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", Unknown}}, true
-		*b = Judgement{Verdict: Minority, Reason: "as before", with: noon.Add(-after)}
+		*b = Judgement{Verdict: Minority, Reason: "as before", lastMajority: noon.Add(-after)}
 	}, Minority, "as before"},
-	{"nothing outside was asked often enough since a restart while isolated", func(c *Connectivity, b *Judgement) {
+	{"too few pings since a restart while isolated", func(c *Connectivity, b *Judgement) {
 		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", Unknown}}, true
-		*b = Judgement{Verdict: Isolated, Reason: "as before", with: noon.Add(-after)}
+		*b = Judgement{Verdict: Isolated, Reason: "as before", lastMajority: noon.Add(-after)}
 	}, Isolated, "as before"},
-	{"those outside are still asked, and one answers", func(c *Connectivity, _ *Judgement) { c.Asking = true }, Minority, ""},
-	{"those outside are still asked, but the node is not alone", func(c *Connectivity, _ *Judgement) {
+	{"pings are pending, and one answers", func(c *Connectivity, _ *Judgement) { c.Asking = true }, Minority, ""},
+	{"pings are pending, but the node is not alone", func(c *Connectivity, _ *Judgement) {
 		c.Managers = []string{"node1", "node2", "node3", "node4"}
 		c.Contacts["node2"], c.Contacts["node4"] = Contact{}.Next(noon, ProbeAnswered), c.Contacts["node3"]
 		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", Unknown}}, true
 	}, Minority, ""},
 	{"one manager has left a single probe unanswered", func(c *Connectivity, _ *Judgement) {
 		c.Contacts["node2"] = Contact{Result: ProbeSilent, At: noon, Misses: 1}
-	}, Undecided, "Consul has no leader and 1 of 3 managers answer; one probe alone proves nothing"},
+	}, Undecided, "Consul has no leader and 1 of 3 managers answer; waiting for a second probe to confirm it"},
 	{"one manager has left a single probe unanswered since a restart in the minority", func(c *Connectivity, b *Judgement) {
 		c.Contacts["node2"] = Contact{Result: ProbeSilent, At: noon, Misses: 1}
 		b.Verdict = Minority
@@ -100,13 +99,13 @@ var judged = []struct {
 		*b = c.Judge(noon, after, *b)
 		c.RaftLeader = No
 	}, Minority, ""},
-	{"Consul had a leader, and nobody knows since when not", func(c *Connectivity, b *Judgement) {
+	{"Consul had a leader, and it is unknown when that ended", func(c *Connectivity, b *Judgement) {
 		c.RaftLeader = Yes
 		*b = c.Judge(noon, after, *b)
 		c.RaftLeader = No
 	}, Undecided, ""},
-	{"nobody judged for a while", func(_ *Connectivity, b *Judgement) { b.at = noon.Add(-2*time.Second - 1) }, Undecided, ""},
-	{"nobody judged for a moment", func(_ *Connectivity, b *Judgement) { b.at = noon.Add(-2 * time.Second) }, Minority, ""},
+	{"Judge was not called for a while", func(_ *Connectivity, b *Judgement) { b.judgedAt = noon.Add(-2*time.Second - 1) }, Undecided, ""},
+	{"Judge was not called for a moment", func(_ *Connectivity, b *Judgement) { b.judgedAt = noon.Add(-2 * time.Second) }, Minority, ""},
 	{"one ping target answers", func(c *Connectivity, _ *Judgement) {
 		c.Outside = []Outside{{"gateway 10.0.0.1", No}, {"10.9.9.9", Yes}}
 	}, Minority, ""},
@@ -116,9 +115,9 @@ var judged = []struct {
 	{"no gateway is known and there is no target", func(c *Connectivity, _ *Judgement) { c.Outside = nil }, Minority, ""},
 	{"nothing outside answers, but a peer's host refuses", func(c *Connectivity, _ *Judgement) {
 		c.Outside = []Outside{{"gateway 10.0.0.1", No}}
-		c.Contacts["node2"] = unheard(ProbeRefused, noon)
+		c.Contacts["node2"] = unreachable(ProbeRefused, noon)
 	}, Minority, ""},
-	{"alone by design", func(c *Connectivity, b *Judgement) {
+	{"a cluster of one", func(c *Connectivity, b *Judgement) {
 		c.Managers, *b = []string{"node1"}, Judgement{}
 	}, Majority, "Consul has no leader, but 1 of 1 managers answer"},
 	{"one of two is lost", func(c *Connectivity, _ *Judgement) { c.Managers = []string{"node1", "node2"} }, Minority, ""},
@@ -143,13 +142,13 @@ func TestJudgeNamedCases(t *testing.T) {
 	}
 }
 
-// A flapping link after a minority must not bring the majority back for an
-// instant: the others have to answer for a fifth of minority_after in one go.
+// A flapping link must not end a minority. The other managers have to answer for a fifth of
+// minority_after without a break.
 func TestJudgeHealing(t *testing.T) {
 	c, j := cutOffTrio()
 	at := func(d time.Duration, node2 ProbeResult) Judgement {
 		c.Contacts["node2"] = c.Contacts["node2"].Next(noon.Add(d), node2)
-		c.Contacts["node3"] = unheard(ProbeSilent, noon.Add(d))
+		c.Contacts["node3"] = unreachable(ProbeSilent, noon.Add(d))
 		j = c.Judge(noon.Add(d), after, j)
 		return j
 	}
@@ -165,7 +164,7 @@ func TestJudgeHealing(t *testing.T) {
 		{4900 * time.Millisecond, ProbeAnswered, Undecided},
 		{5 * time.Second, ProbeAnswered, Majority},
 		{6 * time.Second, ProbeSilent, Undecided},
-		{7 * time.Second, ProbeAnswered, Majority}, // a short gap while in the majority is nothing
+		{7 * time.Second, ProbeAnswered, Majority}, // a short gap does not matter in the majority
 		{8 * time.Second, ProbeSilent, Undecided},
 		{10 * time.Second, ProbeSilent, Undecided},
 		{12 * time.Second, ProbeSilent, Undecided},
@@ -184,8 +183,8 @@ func TestJudgeHealing(t *testing.T) {
 	}
 }
 
-// What lies outside may answer before the managers do when a cut is mended: a node
-// that was isolated does not serve in between.
+// When the network returns, the gateway may answer before the managers do. A node that was isolated
+// must not serve a minority in between.
 func TestJudgeAfterIsolation(t *testing.T) {
 	c, j := cutOffTrio()
 	c.Outside = []Outside{{"gateway 10.0.0.1", No}}
@@ -205,29 +204,29 @@ func TestJudgeAfterIsolation(t *testing.T) {
 	} {
 		now := noon.Add(step.d)
 		c.Outside[0].Reached = step.outside
-		c.Contacts["node2"], c.Contacts["node3"] = unheard(ProbeSilent, now), unheard(ProbeSilent, now)
+		c.Contacts["node2"], c.Contacts["node3"] = unreachable(ProbeSilent, now), unreachable(ProbeSilent, now)
 		if j = c.Judge(now, after, j); j.Verdict != step.want {
 			t.Fatalf("at %s: got %s (%s), want %s", step.d, j.Verdict, j.Reason, step.want)
 		}
 	}
 }
 
-// worse orders the verdicts; a better input never gives a worse verdict.
+// worse orders the verdicts from best to worst. A better input never gives a worse verdict.
 var worse = []Verdict{Majority, Undecided, Minority, Isolated}
 
-// TestJudgeEnumerated walks every observation of clusters with one to four
-// managers, from every kind of past, and asserts what must always hold.
+// TestJudgeEnumerated checks Judge's invariants for every observation of one to four managers,
+// after every kind of previous judgement.
 func TestJudgeEnumerated(t *testing.T) {
 	pasts := map[string]Judgement{
-		"start":           {},
-		"majority":        {Verdict: Majority},
-		"cut for less":    {Verdict: Undecided, with: noon.Add(-after + 1)},
-		"cut for long":    {Verdict: Undecided, with: noon.Add(-after)},
-		"minority":        {Verdict: Minority, with: noon.Add(-time.Hour), fallen: true},
-		"isolated":        {Verdict: Isolated, with: noon.Add(-time.Hour), fallen: true},
-		"healing":         {Verdict: Undecided, healed: noon.Add(-after/5 + 1), fallen: true},
-		"healed":          {Verdict: Undecided, healed: noon.Add(-after / 5), fallen: true},
-		"fell, then dark": {Verdict: Undecided, fallen: true},
+		"start":                 {},
+		"majority":              {Verdict: Majority},
+		"cut for less":          {Verdict: Undecided, lastMajority: noon.Add(-after + 1)},
+		"cut for long":          {Verdict: Undecided, lastMajority: noon.Add(-after)},
+		"minority":              {Verdict: Minority, lastMajority: noon.Add(-time.Hour), wasCutOff: true},
+		"isolated":              {Verdict: Isolated, lastMajority: noon.Add(-time.Hour), wasCutOff: true},
+		"healing":               {Verdict: Undecided, healingSince: noon.Add(-after/5 + 1), wasCutOff: true},
+		"healed":                {Verdict: Undecided, healingSince: noon.Add(-after / 5), wasCutOff: true},
+		"cut off, then unknown": {Verdict: Undecided, wasCutOff: true},
 	}
 	outsides := [][]Outside{nil, {{"gw", Unknown}}, {{"gw", No}}, {{"gw", Yes}},
 		{{"gw", No}, {"t", Unknown}}, {{"gw", No}, {"t", No}}, {{"gw", No}, {"t", Yes}}}
@@ -253,7 +252,7 @@ func TestJudgeEnumerated(t *testing.T) {
 	}
 }
 
-// next counts results up in base 4 and says whether there is another one.
+// next increments results as a number in base 4, and reports whether it did not overflow.
 func next(results []ProbeResult) bool {
 	for i := range results {
 		if results[i] < ProbeSilent {
@@ -271,7 +270,7 @@ func observed(leader Tri, outside []Outside, results []ProbeResult) Connectivity
 	for i, r := range results {
 		name := fmt.Sprintf("node%d", i+1)
 		c.Managers = append(c.Managers, name)
-		c.Contacts[name] = unheard(r, noon)
+		c.Contacts[name] = unreachable(r, noon)
 		if r == ProbeAnswered {
 			c.Contacts[name] = Contact{}.Next(noon, r)
 		}
@@ -294,7 +293,7 @@ func checkJudgement(t *testing.T, past string, before Judgement, leader Tri, out
 	}
 	answered, unknown := 1+count(ProbeAnswered), count(ProbeUnknown)
 	majority := answered*2 > len(results)+1
-	fallen := got.Verdict == Minority || got.Verdict == Isolated
+	wasCutOff := got.Verdict == Minority || got.Verdict == Isolated
 
 	if !slices.Contains(worse, got.Verdict) || got.Reason == "" {
 		t.Errorf("%s: no verdict or no reason", at)
@@ -302,14 +301,14 @@ func checkJudgement(t *testing.T, past string, before Judgement, leader Tri, out
 	if len(got.Reached) != answered || len(got.Reached)+len(got.Missing) != len(results)+1 {
 		t.Errorf("%s: reached %v, missing %v", at, got.Reached, got.Missing)
 	}
-	if fallen && (before.with.IsZero() || noon.Sub(before.with) < after) {
+	if wasCutOff && (before.lastMajority.IsZero() || noon.Sub(before.lastMajority) < after) {
 		t.Errorf("%s: minority_after has not passed", at)
 	}
-	if fallen && (majority || leader != No) {
+	if wasCutOff && (majority || leader != No) {
 		t.Errorf("%s: a majority answers, or Consul may have a leader", at)
 	}
-	if fallen && (answered+unknown)*2 > len(results)+1 {
-		t.Errorf("%s: those not known could be a majority", at)
+	if wasCutOff && (answered+unknown)*2 > len(results)+1 {
+		t.Errorf("%s: the unknown managers could be a majority", at)
 	}
 	if got.Verdict == Majority && !majority && leader != Yes {
 		t.Errorf("%s: there is no majority", at)
@@ -318,7 +317,7 @@ func checkJudgement(t *testing.T, past string, before Judgement, leader Tri, out
 		slices.ContainsFunc(outside, func(o Outside) bool { return o.Reached != No })) {
 		t.Errorf("%s: something was reached, or may have been", at)
 	}
-	if got.fallen != (got.Verdict != Majority && (before.fallen || fallen)) {
+	if got.wasCutOff != (got.Verdict != Majority && (before.wasCutOff || wasCutOff)) {
 		t.Errorf("%s: forgot, or made up, a minority", at)
 	}
 	rank := slices.Index(worse, got.Verdict)
@@ -334,18 +333,17 @@ func checkJudgement(t *testing.T, past string, before Judgement, leader Tri, out
 	}
 }
 
-// what one round of a node of three shows: the others' answers to its probes, the
-// agent's word on Consul, and when Consul's leader was last heard, in rounds ago.
+// round is one round of observations by one of three nodes: the results of its probes, whether
+// Consul has a leader, and how many rounds ago that leader was heard.
 type round struct {
 	node2, node3 ProbeResult
 	leader       Tri
 	heard        int
 }
 
-// TestJudgeSequences plays every sequence of six rounds, a second each, and
-// compares the verdict with the plain meaning of the words: in the minority is who
-// is cut off now, has found the others silent twice, and has had no sign of the
-// majority for three seconds.
+// TestJudgeSequences compares Judge with a simple model, for every sequence of six one-second
+// rounds. In the model, a node is in the minority if it is cut off now, has seen two probes fail in
+// a row, and has had no contact with the majority for three seconds.
 func TestJudgeSequences(t *testing.T) {
 	const rounds, lasts = 6, 3
 	kinds := []round{
@@ -353,7 +351,7 @@ func TestJudgeSequences(t *testing.T) {
 		{ProbeSilent, ProbeSilent, No, 0},
 		{ProbeUnknown, ProbeSilent, No, 0},
 		{ProbeSilent, ProbeSilent, Yes, 0},
-		{ProbeSilent, ProbeSilent, Yes, 2}, // it has gone, and the agent does not know
+		{ProbeSilent, ProbeSilent, Yes, 2}, // the leader is gone, but the agent has not noticed
 		{ProbeSilent, ProbeSilent, Unknown, 0},
 	}
 	played, fell := 0, 0
@@ -375,7 +373,7 @@ func TestJudgeSequences(t *testing.T) {
 				sign = i
 			}
 			if i == 0 {
-				sign = 0 // nobody knows of the time before
+				sign = 0 // contact before the first round is possible
 			}
 			if silent++; r.node2 == ProbeAnswered {
 				silent = 0
@@ -398,7 +396,7 @@ func TestJudgeSequences(t *testing.T) {
 	}
 }
 
-// countUp counts digits up in a base and says whether there is another number.
+// countUp increments digits as a number in base, and reports whether it did not overflow.
 func countUp(digits []int, base int) bool {
 	for i := range digits {
 		if digits[i]++; digits[i] < base {

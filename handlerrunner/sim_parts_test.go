@@ -238,7 +238,7 @@ func (s *simulation) heals() {
 			lost = append(lost, c)
 		}
 	}
-	if strings.HasPrefix(a.Reason, "an operator named") { // these must end in an export too
+	if strings.HasPrefix(a.Reason, "an operator chose") { // these must end in an export too
 		s.promised, s.risky = rest, append(s.risky, lost...)
 		s.count("forced promotions that gave up acknowledged commits")
 		return
