@@ -13,14 +13,13 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// archiveWithin bounds how long an archive that takes nothing may delay a rewind.
+// archiveTimeout limits how long a stuck archive can delay a rewind.
 const archiveWithin = time.Minute
 
-// archiveRest gives the finished segments that the archiver of the stopped server had
-// not come to yet to archive_command, in their order, as it would have. pg_rewind
-// deletes them, and a new primary archives nothing of what it had received as a
-// standby: the archive would have a hole. What the archive does not take is copied
-// into DATADIR.unarchived, for an operator to archive.
+// archivePending runs archive_command, in order, for the segments that the stopped server has not
+// archived yet. Otherwise the archive would have a gap: pg_rewind deletes them, and a new primary
+// does not archive WAL that it received as a standby. Segments that fail to archive are copied to
+// DATADIR.unarchived for the operator.
 func (s *Server) archiveRest(ctx context.Context, progress func(string)) error {
 	ready, err := filepath.Glob(filepath.Join(s.DataDir, "pg_wal/archive_status/*.ready"))
 	if err != nil || len(ready) == 0 {
@@ -61,8 +60,8 @@ func (s *Server) archive(ctx context.Context, take, name string) error {
 
 func (s *Server) unarchived() string { return s.DataDir + ".unarchived" }
 
-// keepUnarchived copies the segments that still wait into a folder beside the data
-// directory. A link would not do: PostgreSQL writes other WAL into old segments.
+// keepUnarchived copies the pending segments to a folder next to the data directory. Hard links
+// would not work, because PostgreSQL recycles segments.
 func (s *Server) keepUnarchived(ctx context.Context, ready []string) error {
 	if err := s.makeDir(s.unarchived(), 0o700); err != nil {
 		return err

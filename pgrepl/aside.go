@@ -12,19 +12,18 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
-// asideMark lies in a data directory that is to be kept for good, and holds the ID
-// of its record. It goes where the directory goes.
+// asideMark returns the path of the file that marks a data directory as kept permanently. The file
+// holds the ID of the divergence record, and moves with the directory.
 func asideMark(dataDir string) string { return filepath.Join(dataDir, "understudy.divergence") }
 
-// asideDir is where a Clone puts the data directory with that record.
+// asideDir returns where Clone moves the data directory that has this record.
 func asideDir(dataDir, id string) string { return dataDir + ".divergence-" + id }
 
-// SetAside records what Export could not write down, and why. The record is listed
-// among the exports, holds no rows, and names the data directory as it was in
-// Summary.Physical: the next Clone puts it there, and nothing deletes it. Until then
-// it stays in its place, and the call may be repeated: it returns the same record.
-// The server may be stopped or not start at all. ErrBusy while a clone or a rewind
-// is under way.
+// SetAside records that Export failed, and why, so that the data directory is kept instead. The
+// record is listed among the exports and holds no rows. The next Clone moves the directory to
+// Summary.Physical, and nothing deletes it. Until then, a repeated call returns the same record.
+//
+// It needs no running server. It returns ErrBusy during a clone or a rewind.
 func (s *Server) SetAside(ctx context.Context, r ExportRequest, why error) (divergence.Summary, error) {
 	sum, err := s.setAside(ctx, r, why)
 	if err != nil {
@@ -46,7 +45,7 @@ func (s *Server) setAside(ctx context.Context, r ExportRequest, why error) (sum 
 	if id != "" {
 		if sum, err = divergence.Read(r.Dir, id); err == nil {
 			return sum, nil
-		} // else it was broken off before the record was there
+		} // else an earlier call stopped before it wrote the record
 	}
 	sum = divergence.Summary{Cluster: r.Cluster, Node: s.NodeName, Epoch: r.Epoch, Fork: r.Fork, End: r.Fork, Made: time.Now().UTC(),
 		Sequences: []divergence.Sequence{}, Schema: []divergence.Schema{}, Missing: []string{"nothing could be read: " + why.Error()}}
@@ -69,8 +68,7 @@ func (s *Server) setAside(ctx context.Context, r ExportRequest, why error) (sum 
 	return w.Commit(sum)
 }
 
-// aside returns the ID of the record of a directory that is to be kept, empty for
-// any other.
+// asideID returns the ID of the record of a directory that was set aside, or "".
 func aside(dataDir string) (id string, err error) {
 	text, err := os.ReadFile(asideMark(dataDir))
 	if isMissing(err) {
@@ -83,7 +81,7 @@ func aside(dataDir string) (id string, err error) {
 	return id, divergence.CheckID(id)
 }
 
-// replaced is the name that a data directory gets when a clone takes its place.
+// replacedDir returns the name that a data directory gets when a clone replaces it.
 func replaced(dataDir string, at time.Time) (string, error) {
 	id, err := aside(dataDir)
 	if err != nil || id == "" {
@@ -91,13 +89,13 @@ func replaced(dataDir string, at time.Time) (string, error) {
 	}
 	dir := asideDir(dataDir, id)
 	if exists(asideMark(dir)) {
-		return oldDir(dataDir, at), nil // the mark here is a copy
+		return oldDir(dataDir, at), nil // this mark is a copy
 	}
-	// A clone to which a crash left this name did not get to its place.
+	// A crash in swapIn can leave an unused clone under this name.
 	return dir, os.RemoveAll(dir)
 }
 
-// onLine refuses a server whose WAL has not come by way of all the timelines.
+// checkAncestry fails unless every timeline in wrote is end or an ancestor of it.
 func onLine(h cluster.History, end cluster.Timeline, wrote []cluster.Timeline) error {
 	for _, tl := range wrote {
 		found := tl == end

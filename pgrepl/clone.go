@@ -15,17 +15,16 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// Clone replaces the data directory by a copy of from's, which is a primary or a
-// standby, and leaves it configured to follow from. The server must be stopped.
+// Clone replaces the data directory with a copy from a primary or a standby, and configures it to
+// follow that upstream. The server must be stopped. progress may be nil.
 //
-// The copy is made beside, checked, and then swapped in at one stroke; what was
-// there before is kept as DATADIR.old-TIME, the two newest of these, or for good
-// where SetAside has recorded it. So a clone
-// that fails or is cancelled changes nothing; what it left is removed by the
-// next. progress gets a line now and then; it may be nil.
+// Clone makes the copy next to the data directory, checks it, and swaps it in atomically. So a
+// failed or canceled clone changes nothing, and the next one removes its leftovers. The previous
+// directory becomes DATADIR.old-TIME, of which the two newest are kept. A directory that SetAside
+// recorded is kept permanently.
 //
-// Errors: ErrRunning, ErrBusy, ErrNoSpace with what is needed, ErrForeign when
-// from is not the cluster that its SystemID names.
+// It returns ErrRunning, ErrBusy, ErrNoSpace, or ErrForeign if the upstream's system identifier is
+// not from.SystemID.
 func (s *Server) Clone(ctx context.Context, from Upstream, progress func(string)) error {
 	unlock, err := s.lock()
 	if err != nil {
@@ -72,11 +71,11 @@ func (s *Server) clone(ctx context.Context, from Upstream, progress func(string)
 	return s.prune()
 }
 
-// copyApp is the application_name of a base backup. Through its slot it confirms
-// what it has flushed, and under the node's name that would count for commits.
+// copyApp is the application_name of a base backup. A base backup reports what it has flushed, so
+// under the node's name it would confirm commits.
 const copyApp = "understudy clone"
 
-// copyFrom takes the base backup into temp and makes it a standby, durably.
+// copyFrom takes a base backup into temp and durably marks it as a standby.
 func (s *Server) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
 	progress(fmt.Sprintf("copying %s from %s", bytes(src.size), from))
 	argv := []string{s.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + s.conninfo(from, setting{"application_name", copyApp}),
@@ -103,7 +102,7 @@ func (s *Server) copyFrom(ctx context.Context, from Upstream, temp string, src s
 	return ctx.Err()
 }
 
-// copyError tells a full disk from other failures of a base backup.
+// copyError wraps the error of a base backup in ErrNoSpace if the disk was full.
 func (s *Server) copyError(err error, size int64) error {
 	var failed *command.Error
 	if errors.As(err, &failed) && strings.Contains(failed.Output, "No space left on device") {
@@ -113,10 +112,9 @@ func (s *Server) copyError(err error, size int64) error {
 	return err
 }
 
-// swapIn puts a finished clone in the place of the data directory. The clone
-// gets the name for earlier directories first and is then exchanged with the
-// current one, so that after a crash in between nothing that was whole has the
-// name of a temporary, which the next clone removes.
+// swapIn replaces the data directory with a finished clone. It renames the clone to the name for
+// the old directory first, and then exchanges the two. So a crash never leaves a complete directory
+// under the temporary name, which the next clone deletes.
 func (s *Server) swapIn(temp string) error {
 	parent := filepath.Dir(s.DataDir)
 	if err := removeFiles(completeMark(s.DataDir)); err != nil {
@@ -140,7 +138,7 @@ func (s *Server) swapIn(temp string) error {
 	}
 	err = unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, s.DataDir, unix.RENAME_EXCHANGE)
 	if errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENOSYS) {
-		err = renameBoth(old, s.DataDir) // a file system that cannot exchange
+		err = renameBoth(old, s.DataDir) // the file system has no atomic exchange
 	}
 	if err != nil {
 		return fmt.Errorf("put the clone in place: %w", err)
@@ -162,8 +160,8 @@ func renameBoth(a, b string) error {
 	return os.Rename(a+".was", a)
 }
 
-// settleAs ends a clone or a rewind: the data directory follows from, has the
-// settings that it needs at least, and may start and be elected.
+// finishCopy completes a clone or a rewind. Afterwards the data directory follows from, has the
+// required limits, may start, and may be elected.
 func (s *Server) settleAs(ctx context.Context, from Upstream) error {
 	if _, err := s.change(ctx, func(d *dynamic) { s.point(d, from) }); err != nil && !errors.Is(err, ErrNotRunning) {
 		return err
@@ -171,7 +169,7 @@ func (s *Server) settleAs(ctx context.Context, from Upstream) error {
 	if err := s.writeStatic(ctx); err != nil {
 		return err
 	}
-	// The source's data directory may have been one to be kept.
+	// The copy may include the source's own aside mark.
 	if err := removeFiles(rewindMark(s.DataDir), asideMark(s.DataDir)); err != nil {
 		return err
 	}
@@ -181,8 +179,8 @@ func (s *Server) settleAs(ctx context.Context, from Upstream) error {
 	return s.MarkComplete(ctx)
 }
 
-// headroom is how much more than the database a clone is given: WAL that is
-// streamed while it runs, and what the file system needs.
+// headroom is the free space that a clone needs beyond the size of the database, for WAL that is
+// streamed meanwhile and for file system overhead.
 const headroom = 256 << 20
 
 func (s *Server) enoughSpace(size int64) error {

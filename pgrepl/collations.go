@@ -19,8 +19,8 @@ const collationsSQL = `with used as materialized (
 	select format('%s of database %I has version %s here, not %s', name, current_database(), actual, recorded)
 	from used where recorded <> actual order by 1`
 
-// CheckCollations describes the collations that may sort text in another order on this host than in
-// the indexes, with the remedy. It returns "" if there are none.
+// CheckCollations describes the collations whose sort order on this host may differ from the
+// indexes, and how to fix that. It returns "" if there are none.
 func (s *Server) CheckCollations(ctx context.Context) (string, error) {
 	var list []database
 	err := s.pool.with(ctx, func(c *pgx.Conn) (err error) {

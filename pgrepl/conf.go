@@ -20,17 +20,15 @@ func (s *Server) own(name string) string {
 
 type setting struct{ name, value string }
 
-// defaults are what an operator may change by Parameters.
+// defaults are the settings that Parameters may override.
 var defaults = []setting{
 	{"max_wal_senders", "20"},
 	{"max_replication_slots", "20"},
-	// A standby that was away for longer than this much WAL is cloned; a slot
-	// that nobody reads must not fill the disk.
+	// An unused slot must not fill the disk. A standby that falls further behind is cloned.
 	{"wal_keep_size", "1GB"},
 	{"max_slot_wal_keep_size", "4GB"},
-	// The pause between two attempts of a standby to find more WAL. A reload
-	// ends it at once, so it only matters where a first attempt failed; each
-	// attempt writes a line to the log.
+	// How long a standby waits before it looks for more WAL. A reload ends the wait, so this matters
+	// only after a failed attempt. Each attempt writes a log line.
 	{"wal_retrieve_retry_interval", "200ms"},
 	{"wal_receiver_status_interval", "1s"},
 	{"wal_receiver_timeout", "10s"},
@@ -38,24 +36,23 @@ var defaults = []setting{
 	{"synchronous_commit", "on"},
 }
 
-// required are what correctness rests on. They may not be set by Parameters.
+// required are the settings that correctness depends on. Parameters cannot override them.
 var required = []setting{
 	{"wal_level", "logical"},   // divergence is exported by logical decoding
 	{"wal_log_hints", "on"},    // pg_rewind
 	{"full_page_writes", "on"}, // pg_rewind
 	{"fsync", "on"},
 	{"hot_standby", "on"},
-	{"track_commit_timestamp", "on"}, // which side was written last
+	{"track_commit_timestamp", "on"}, // to compare the last commits of two partitions
 	{"recovery_target_timeline", "latest"},
 	{"data_sync_retry", "off"},
-	// After the crash of a backend the postmaster would restart by itself as a
-	// primary, and every commit that was still waiting for its standbys would
-	// become visible unconfirmed. Instead it ends, and boots as a standby.
+	// Otherwise the postmaster restarts as a primary after a backend crash, and commits that were
+	// still waiting for standbys become visible. It must exit and boot as a standby.
 	{"restart_after_crash", "off"},
 	{"ssl", "on"},
 }
 
-// reserved are set from Config or while the cluster runs.
+// reserved are the settings that come from Config or change at run time.
 var reserved = []string{"port", "unix_socket_directories", "ssl_ca_file", "ssl_cert_file", "ssl_key_file", "ssl_crl_file",
 	"hba_file", "ident_file", "data_directory", "config_file",
 	"primary_conninfo", "primary_slot_name", "synchronous_standby_names", "promote_trigger_file",
@@ -69,7 +66,7 @@ func ownNames() []string {
 	return names
 }
 
-// checkParameters refuses the settings that are not the operator's.
+// checkParameters rejects malformed settings and those that understudy manages.
 func checkParameters(p map[string]string) error {
 	for _, name := range slices.Sorted(maps.Keys(p)) {
 		if slices.Contains(ownNames(), strings.ToLower(name)) {
@@ -88,8 +85,8 @@ func checkParameters(p map[string]string) error {
 	return nil
 }
 
-// staticConf is conf.d/understudy.conf. sockets are the folders in which the host's
-// own programs look for the server.
+// staticConf returns the text of conf.d/understudy.conf. sockets lists the folders where other
+// programs on the host expect the server's socket.
 func (s *Server) staticConf(sockets string) string {
 	all := []setting{
 		{"listen_addresses", listenAddresses(s.Address)},
@@ -116,7 +113,7 @@ func (s *Server) staticConf(sockets string) string {
 	return b.String()
 }
 
-// socketDirs puts our own socket beside those there were.
+// socketDirs adds our socket folder to the original ones.
 func socketDirs(own, before string) string {
 	dirs := []string{own}
 	for d := range strings.SplitSeq(before, ",") {
@@ -127,9 +124,8 @@ func socketDirs(own, before string) string {
 	return strings.Join(dirs, ", ")
 }
 
-// listenAddresses are the node's address and loopback. Nodes that share a
-// machine have loopback addresses of their own and the same port, so there only
-// that one.
+// listenAddresses returns 127.0.0.1 and the node's address. A loopback address is returned alone:
+// nodes that share a machine use the same port on different loopback addresses.
 func listenAddresses(address string) string {
 	if a, err := netip.ParseAddr(address); err == nil && a.IsLoopback() {
 		return address
@@ -137,12 +133,12 @@ func listenAddresses(address string) string {
 	return "127.0.0.1," + address
 }
 
-// dynamic is conf.d/understudy-dynamic.conf: what changes with the roles.
+// dynamic holds conf.d/understudy-dynamic.conf, the settings that change with the node's role.
 type dynamic struct {
 	conninfo   string
 	slot       string
 	standbys   string // synchronous_standby_names
-	generation int    // counts the changes: whoever shows it has read the file
+	generation int // counts changes; a session that shows it has read the file
 }
 
 const generationSetting = "understudy.generation"
@@ -153,8 +149,8 @@ func (d dynamic) text() string {
 		confQuote(d.conninfo), confQuote(d.slot), confQuote(d.standbys), generationSetting, d.generation)
 }
 
-// parseDynamic reads what text wrote. A file that is empty, because the machine
-// lost its power while it was written, is one that replicates from nobody.
+// parseDynamic is the inverse of text. A power failure can leave the file empty, which means no
+// upstream and a locked quorum.
 func parseDynamic(text string) dynamic {
 	d := dynamic{standbys: standbyNames(lockedQuorum)}
 	for line := range strings.Lines(text) {
@@ -177,8 +173,8 @@ func parseDynamic(text string) dynamic {
 	return d
 }
 
-// conninfo is how this node connects to another as ReplicaRole. The
-// certificates are read by the server and by its tools, both as SystemUser.
+// conninfo returns the connection string for connecting to up as ReplicaRole. The server and its
+// tools read the certificates as SystemUser.
 func (s *Server) conninfo(up Upstream, more ...setting) string {
 	all := append([]setting{
 		{"host", up.Address},
@@ -211,8 +207,7 @@ func conninfoQuote(v string) string {
 	return "'" + strings.NewReplacer(`\`, `\\`, `'`, `\'`).Replace(v) + "'"
 }
 
-// upstreamOf finds the address in a conninfo that conninfo wrote; its first two
-// words are host and port.
+// upstreamOf returns the host and port of a string that conninfo built.
 func upstreamOf(conninfo string) (address string, port int) {
 	for word := range strings.FieldsSeq(conninfo) {
 		if v, ok := strings.CutPrefix(word, "host="); ok {

@@ -14,20 +14,20 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
-// ownApp is the application_name of our sessions. It is no node name, so
-// no walsender of ours can count as a standby.
+// ownApp is the application_name of our sessions. It is not a valid node name, so our own
+// walsenders never count as standbys.
 const ownApp = "understudy admin"
 
-// connectTimeout bounds a connection to a server that accepts and then hangs.
+// connectTimeout guards against a server that accepts a connection and then hangs.
 const connectTimeout = 5 * time.Second
 
-// connect opens an admin session over the local socket. It commits locally: what
-// it writes must not wait for standbys that are not there yet.
+// connect opens an admin session over the local socket. Its commits do not wait for standbys, which
+// may not be connected yet.
 func (s *Server) connect(ctx context.Context) (*pgx.Conn, error) {
 	return s.connectTo(ctx, s.SocketDir, "postgres")
 }
 
-// connectTo is connect to one database, of the server that has its socket in dir.
+// connectTo is like connect, for a given socket folder and database.
 func (s *Server) connectTo(ctx context.Context, dir, database string) (*pgx.Conn, error) {
 	return s.dial(ctx, dir, database, map[string]string{
 		"synchronous_commit": "local", "statement_timeout": "0", "lock_timeout": "0",
@@ -39,7 +39,7 @@ func (s *Server) connectReplication(ctx context.Context) (*pgx.Conn, error) {
 	return s.dial(ctx, s.SocketDir, "postgres", map[string]string{"replication": "database"})
 }
 
-// dial opens a session of AdminRole.
+// dial opens a session as AdminRole.
 func (s *Server) dial(ctx context.Context, dir, database string, params map[string]string) (*pgx.Conn, error) {
 	conf, err := pgx.ParseConfig("sslmode=disable")
 	if err != nil {
@@ -63,7 +63,7 @@ func (s *Server) dial(ctx context.Context, dir, database string, params map[stri
 	return c, nil
 }
 
-// classify wraps the error of a failed connection in the sentinel that says why.
+// classify wraps a connection error in the matching sentinel.
 func classify(err error) error {
 	var pg *pgconn.PgError
 	switch {
@@ -92,8 +92,7 @@ func stateOf(err error) State {
 	return StateUnknown
 }
 
-// Ping connects to the server's TCP port on the node's address, as a client
-// would, and says no more.
+// Ping opens and closes a TCP connection to the server's port on the node's address.
 func (s *Server) Ping(ctx context.Context) error {
 	var d net.Dialer
 	c, err := d.DialContext(ctx, "tcp", net.JoinHostPort(s.Address, strconv.Itoa(s.Port)))
@@ -103,7 +102,7 @@ func (s *Server) Ping(ctx context.Context) error {
 	return c.Close()
 }
 
-// Select1 asks the server for an answer that needs no data.
+// Select1 checks that the server answers a trivial query.
 func (s *Server) Select1(ctx context.Context) error {
 	err := s.pool.with(ctx, func(c *pgx.Conn) error {
 		_, err := c.Exec(ctx, "select 1")
@@ -115,9 +114,8 @@ func (s *Server) Select1(ctx context.Context) error {
 	return nil
 }
 
-// Hold opens a session and returns in the moment in which it dies: with the
-// postmaster, or because its own backend was ended. The error is never nil; it is
-// the context's when that ended first.
+// Hold opens a session and blocks until it ends, because the postmaster or its own backend exits.
+// It always returns an error: the context's, if that ends first.
 func (s *Server) Hold(ctx context.Context) error {
 	c, err := s.connect(ctx)
 	if err != nil {
@@ -149,11 +147,11 @@ func (s *Server) row(ctx context.Context, query string, args []any, into ...any)
 	})
 }
 
-// identify returns the answer of IDENTIFY_SYSTEM: on a standby the timeline of
-// the last record replayed, and the later of what was replayed and what was
-// received on that same timeline. The views are no substitute: received_tli runs
-// ahead of what is durable, and pg_control lags behind to the last restartpoint,
-// also after a crash recovery.
+// identify returns the result of IDENTIFY_SYSTEM. On a standby that is the timeline of the last
+// replayed record, and the later of the replayed and the received position on that timeline.
+//
+// The views cannot replace it. received_tli runs ahead of what is durable, and pg_control lags at
+// the last restartpoint, even after crash recovery.
 func (s *Server) identify(ctx context.Context) (p identity, err error) {
 	err = s.ident.with(ctx, func(c *pgx.Conn) error {
 		p, err = identifyOn(ctx, c)

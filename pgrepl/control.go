@@ -23,7 +23,7 @@ type identity struct {
 	at       cluster.Position
 }
 
-// identifyOn asks over a replication connection.
+// identifyOn runs IDENTIFY_SYSTEM on a replication connection.
 func identifyOn(ctx context.Context, c *pgx.Conn) (identity, error) {
 	res, err := c.PgConn().Exec(ctx, "IDENTIFY_SYSTEM").ReadAll()
 	if err != nil {
@@ -44,9 +44,8 @@ func identifyOn(ctx context.Context, c *pgx.Conn) (identity, error) {
 	return identity{string(row[0]), cluster.Position{Timeline: cluster.Timeline(tl), LSN: lsn}}, nil
 }
 
-// History returns the ancestors of a timeline that this data directory has seen,
-// whether the server runs or not. Timeline 1 has none; a timeline that is not
-// known here is an error that wraps fs.ErrNotExist.
+// History returns the ancestors of a timeline. Timeline 1 has none. The error wraps fs.ErrNotExist
+// if the data directory does not know the timeline. It needs no running server.
 func (s *Server) History(ctx context.Context, tl cluster.Timeline) (cluster.History, error) {
 	if tl <= 1 {
 		return nil, nil
@@ -60,7 +59,7 @@ func (s *Server) History(ctx context.Context, tl cluster.Timeline) (cluster.Hist
 
 func historyFile(tl cluster.Timeline) string { return fmt.Sprintf("%08X.history", uint32(tl)) }
 
-// ControlData reads pg_control. On a running server it lags behind.
+// ControlData reads pg_control, which lags behind a running server.
 func (s *Server) ControlData(ctx context.Context) (ControlData, error) {
 	return s.controlData(ctx, s.DataDir)
 }
@@ -73,8 +72,8 @@ func (s *Server) controlData(ctx context.Context, dir string) (ControlData, erro
 	return parseControlData(out)
 }
 
-// limitNames are the settings in pg_control that a standby must not undercut, by
-// the words of pg_controldata.
+// limitNames maps labels of pg_controldata to the settings that must be at least as high on a
+// standby as on its primary.
 var limitNames = map[string]string{
 	"max_connections setting":      "max_connections",
 	"max_worker_processes setting": "max_worker_processes",
@@ -132,9 +131,8 @@ func parseControlData(text string) (ControlData, error) {
 	return d, nil
 }
 
-// systemID reads the system identifier without a program: the first eight bytes
-// of pg_control, in every version of PostgreSQL. It wraps fs.ErrNotExist when
-// there is no data directory.
+// systemID reads the system identifier, which is the first eight bytes of pg_control in every
+// version of PostgreSQL. The error wraps fs.ErrNotExist if there is no data directory.
 func systemID(dataDir string) (string, error) {
 	f, err := os.Open(filepath.Join(dataDir, "global", "pg_control"))
 	if err != nil {
@@ -148,8 +146,7 @@ func systemID(dataDir string) (string, error) {
 	return strconv.FormatUint(binary.NativeEndian.Uint64(b[:]), 10), nil
 }
 
-// configured asks the server binary for a setting, as the configuration files
-// have it; the server need not run.
+// configured returns a setting's value in the configuration files. It needs no running server.
 func (s *Server) configured(ctx context.Context, name string) (string, error) {
 	out, err := s.run.Run(ctx, command.Op{
 		Label: "read setting " + name,

@@ -13,25 +13,25 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
-// divergencePrefix begins the names of the logical slots; the number of the
-// database follows. No node name makes a slot with two underscores.
+// divergencePrefix plus a database's OID names that database's logical slot. The two underscores
+// keep it apart from the slots of nodes.
 const divergencePrefix = slotPrefix + "_divergence_"
 
 const divergenceSlots = `from pg_replication_slots where slot_type = 'logical' and starts_with(slot_name, '` + divergencePrefix + `')`
 
-// databasesSQL are the databases that clients may write to, and the slot of each.
+// databasesSQL lists the databases that clients can write to, each with its slot.
 const databasesSQL = `select d.oid::bigint, d.datname, '` + divergencePrefix + `' || d.oid, coalesce(s.wal_status, ''),
 	coalesce(s.confirmed_flush_lsn::text, '')
 	from pg_database d left join pg_replication_slots s on s.slot_name = '` + divergencePrefix + `' || d.oid
 	where d.datallowconn and not d.datistemplate order by d.oid`
 
-// database is one with its slot.
+// database is a database and its logical slot.
 type database struct {
 	oid       int64
 	name      string
 	slot      string
-	status    string // of the slot's WAL: reserved, extended, unreserved, lost; empty: no slot
-	confirmed string // the slot holds what has committed after it
+	status    string // wal_status of the slot; empty if there is no slot
+	confirmed string // the slot holds the commits after this LSN
 }
 
 func (d database) usable() bool { return d.status != "" && d.status != "lost" }
@@ -47,21 +47,20 @@ func databasesOn(ctx context.Context, c *pgx.Conn) (list []database, err error) 
 	})
 }
 
-// slotWithin bounds the making of a slot, which waits for the transactions that
-// run, and for ever for one that is prepared.
+// slotTimeout limits the creation of a logical slot. Creation waits for running transactions, and
+// forever for a prepared one.
 const slotWithin = 3 * time.Second
 
-// KeepDivergence keeps what this primary may turn out to have written in vain: a
-// logical slot in every database, which holds the row changes since
-// AdvanceDivergence, and REPLICA IDENTITY FULL on tables that have neither a
-// primary key nor a choice of their owner, so that their updates and deletes say
-// which row they meant. Slots that have lost their WAL are made anew.
+// KeepDivergence prepares the primary for a later Export. It creates a logical slot in every
+// database, which holds the row changes since AdvanceDivergence, and recreates slots that lost
+// their WAL. It sets REPLICA IDENTITY FULL on tables that have the default identity and no primary
+// key, so that their updates and deletes identify the row.
 //
-// Call it after Promote, before the gate is opened, so that nothing is missed.
-// Later it would also alter tables whose keys pg_restore has yet to add. It does nothing where nothing
-// is missing. What it could not do, because a transaction was in the way, is in
-// the error and is left to the next call: an export finds out by itself what a
-// slot does not hold. On a standby the error wraps ErrStandby.
+// Call it after Promote and before clients are allowed, so that it misses nothing. A later call
+// would also alter tables whose keys pg_restore has yet to add.
+//
+// It is idempotent. If a transaction blocks a step, it returns an error and leaves that step to the
+// next call. Export detects by itself what a slot lacks. On a standby the error wraps ErrStandby.
 func (s *Server) KeepDivergence(ctx context.Context) error {
 	if err := s.keepDivergence(ctx); err != nil {
 		return fmt.Errorf("keep what may be lost: %w", err)
@@ -87,7 +86,7 @@ func (s *Server) keepDivergence(ctx context.Context) error {
 	return errors.Join(group.Wait(), errors.Join(errs...))
 }
 
-// databases are those of a primary.
+// databases lists the databases of a primary, or returns ErrStandby.
 func (s *Server) databases(ctx context.Context) (list []database, err error) {
 	err = s.pool.with(ctx, func(c *pgx.Conn) error {
 		var standby bool
@@ -103,7 +102,7 @@ func (s *Server) databases(ctx context.Context) (list []database, err error) {
 	return list, err
 }
 
-// keepIn makes the slot of one database first: it records the rest.
+// keepDivergenceIn prepares one database. The slot comes first, so that it records what follows.
 func (s *Server) keepIn(ctx context.Context, d database) error {
 	c, err := s.connectTo(ctx, s.SocketDir, d.name)
 	if err != nil {
@@ -116,7 +115,7 @@ func (s *Server) keepIn(ctx context.Context, d database) error {
 	return identifyRows(ctx, c)
 }
 
-// ensureSlot needs a session in the slot's own database.
+// ensureSlot creates d's slot if it is missing or lost. c must be connected to d.
 func (s *Server) ensureSlot(ctx context.Context, c *pgx.Conn, d database) error {
 	if d.status == "lost" {
 		if _, err := c.Exec(ctx, "select pg_drop_replication_slot($1)", d.slot); err != nil {
@@ -138,8 +137,8 @@ func (s *Server) ensureSlot(ctx context.Context, c *pgx.Conn, d database) error 
 	return nil
 }
 
-// checkSlotCanFinish fails if a new slot would wait in vain: while clients are kept out, nobody
-// can finish a prepared transaction.
+// checkSlotCanFinish fails if creating a slot would hang: while clients are denied, nobody can
+// finish a prepared transaction.
 func (s *Server) checkSlotCanFinish(ctx context.Context) error {
 	if open, _ := s.gateFile(); open {
 		return nil
@@ -151,15 +150,14 @@ func (s *Server) checkSlotCanFinish(ctx context.Context) error {
 	return errors.New("a prepared transaction is in the way")
 }
 
-// keylessSQL are tables whose updates and deletes would not say which row they
-// meant.
+// keylessSQL lists the tables whose updates and deletes would not identify the row.
 const keylessSQL = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
 	where c.relkind in ('r', 'p') and c.relpersistence = 'p' and c.relreplident = 'd' and c.oid >= 16384 and n.nspname !~ '^pg_'
 	and not exists (select from pg_index i where i.indrelid = c.oid and i.indisprimary)
 	and not exists (select from pg_depend x where x.objid = c.oid and x.classid = 'pg_class'::regclass and x.deptype = 'e')`
 
-// identifyRows sets REPLICA IDENTITY FULL where it is needed. A table that is
-// in use is left to the next call rather than waited for.
+// setReplicaIdentity sets REPLICA IDENTITY FULL where needed. It leaves a locked table to the next
+// call instead of waiting.
 func identifyRows(ctx context.Context, c *pgx.Conn) error {
 	rows, err := c.Query(ctx, keylessSQL)
 	if err != nil {
@@ -188,9 +186,9 @@ func identifyRows(ctx context.Context, c *pgx.Conn) error {
 	return errors.Join(errs...)
 }
 
-// AdvanceDivergence lets go of the changes up to an LSN that every member has
-// confirmed: they cannot be lost any more, and their WAL need not be kept. It also
-// makes the slots that are missing. On a standby the error wraps ErrStandby.
+// AdvanceDivergence advances the logical slots to an LSN that every member has confirmed. Earlier
+// changes can no longer be lost, so their WAL is released. It also creates missing slots. On a
+// standby the error wraps ErrStandby.
 func (s *Server) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
 	list, err := s.databases(ctx)
 	if err != nil {
@@ -208,7 +206,7 @@ func (s *Server) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
 	return errors.Join(errs...)
 }
 
-// advanceIn must be connected to the slot's own database.
+// advanceIn advances one slot, which requires a session in the slot's own database.
 func (s *Server) advanceIn(ctx context.Context, d database, to cluster.LSN) error {
 	c, err := s.connectTo(ctx, s.SocketDir, d.name)
 	if err != nil {
@@ -223,12 +221,12 @@ func (s *Server) advanceIn(ctx context.Context, d database, to cluster.LSN) erro
 	return err
 }
 
-// LastCommit returns when the last transaction after an LSN committed that
-// changed data, and where. Rows, sequences and the schema are data; what
-// vacuum, analyze and understudy do is not. It is the zero time when there is
-// none. It reads the WAL from there on, so it takes as long as that is much. It
-// works on a primary and on a standby; without a server the error wraps
-// ErrNotRunning.
+// LastCommit returns the time and LSN of the last commit after an LSN that changed data, or the
+// zero time if there is none. Rows, sequences and the schema count as data. The work of vacuum,
+// analyze and understudy does not.
+//
+// It reads all WAL after that LSN, so it can be slow. It works on a primary and on a standby.
+// Without a server the error wraps ErrNotRunning.
 func (s *Server) LastCommit(ctx context.Context, after cluster.LSN) (time.Time, cluster.LSN, error) {
 	scan, err := s.scanRunning(ctx, after)
 	if err != nil {
@@ -261,8 +259,8 @@ func (s *Server) scanRunning(ctx context.Context, after cluster.LSN) (*divergenc
 	return s.scan(ctx, back, after, end)
 }
 
-// endOf is the end of WAL of a server, and from where its slots need it. A
-// standby does not tell its timeline.
+// walEnd returns the server's end of WAL, and the oldest LSN that its logical slots need. On a
+// standby the timeline is zero.
 func endOf(ctx context.Context, c *pgx.Conn) (end cluster.Position, back cluster.LSN, err error) {
 	var lsn, timeline, oldest string
 	err = c.QueryRow(ctx, `select case when r then pg_last_wal_replay_lsn() else pg_current_wal_flush_lsn() end::text,
@@ -271,9 +269,8 @@ func endOf(ctx context.Context, c *pgx.Conn) (end cluster.Position, back cluster
 	return cluster.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(lsn)}, lsnOrZero(oldest), err
 }
 
-// Writer opens a session on a database of this server as an operator's: unlike
-// understudy's own it commits as the cluster demands. The gate does not keep it
-// out; that this node is the active one is for the caller to see to.
+// Writer opens a session whose commits wait for the sync set, unlike understudy's other sessions.
+// It connects even while clients are denied, so the caller must check that this node is active.
 func (s *Server) Writer(ctx context.Context, database string) (*pgx.Conn, error) {
 	return s.dial(ctx, s.SocketDir, database, map[string]string{"statement_timeout": "0", "lock_timeout": "10s"})
 }

@@ -7,18 +7,18 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// The role of a drill's writer, and the schema that is all it may write to. They
-// are there only during a drill. The role logs in with the certificate of a
-// manager, and only where clients are let in: it waits as they do.
+// A drill's writer logs in as DrillRole and may write only to DrillSchema. Both exist only during a
+// drill. The role authenticates with a manager's certificate. It can connect only while clients are
+// allowed, so it sees the same downtime as they do.
 const (
 	DrillRole   = "understudy_drill"
 	DrillSchema = "understudy_drill"
-	// DrillDatabase is the database that the schema is in.
+	// DrillDatabase contains DrillSchema.
 	DrillDatabase = "postgres"
 )
 
-// OpenDrill makes the role and the schema of a drill on the primary, anew where a
-// drill before has left some behind.
+// OpenDrill creates the drill's role and schema on the primary. It first drops any leftovers of an
+// earlier drill.
 func (s *Server) OpenDrill(ctx context.Context) error {
 	if err := s.inTurn(ctx, endDrill, `create role `+DrillRole+` login`, `create schema `+DrillSchema+` authorization `+DrillRole); err != nil {
 		return fmt.Errorf("open the drill: %w", err)
@@ -26,8 +26,7 @@ func (s *Server) OpenDrill(ctx context.Context) error {
 	return nil
 }
 
-// CloseDrill ends the sessions of a drill and drops all that it has made. It does
-// nothing where there is nothing.
+// CloseDrill ends the drill's sessions and drops its role and schema. It is idempotent.
 func (s *Server) CloseDrill(ctx context.Context) error {
 	if err := s.inTurn(ctx, endDrill); err != nil {
 		return fmt.Errorf("close the drill: %w", err)
@@ -44,7 +43,7 @@ const endDrill = `do $$ begin
 	drop role if exists ` + DrillRole + `;
 end $$`
 
-// inTurn runs statements, all or none.
+// execInTx runs statements in one transaction.
 func (s *Server) inTurn(ctx context.Context, statements ...string) error {
 	return s.pool.with(ctx, func(c *pgx.Conn) error {
 		return pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {

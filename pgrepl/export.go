@@ -19,33 +19,32 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// ExportRequest says what a losing side is to be asked for.
+// ExportRequest describes which changes of a diverged node to export.
 type ExportRequest struct {
-	Cluster string        // id
-	Epoch   cluster.Epoch // in which this node was active
-	Fork    cluster.LSN   // the winner has everything up to here, and nothing of this node after it
-	Dir     string        // exports go here, each in a folder of its own; made when missing
-	// Wrote are the timelines on which this node wrote after the fork. One that
-	// did not lead to where the server is now cannot be read, which is an error.
+	Cluster string // cluster ID
+	Epoch   cluster.Epoch // the epoch in which this node was active
+	Fork    cluster.LSN // the last LSN that this node shares with the winner
+	Dir     string // parent folder of all exports; created if missing
+	// Wrote lists the timelines on which this node wrote after the fork. Export fails unless each is
+	// the server's current timeline or an ancestor of it.
 	Wrote []cluster.Timeline
-	// Files are the last files that were written on this node. The export lists those since the fork.
+	// Files lists the files last written on this node. The export keeps those since the fork.
 	Files []cluster.File
 }
 
-// Export writes down every change that this former active node has committed
-// after the fork, before a Rewind or a Clone does away with it.
+// Export saves every change that this former active node committed after the fork, before Rewind or
+// Clone discards it.
 //
-// The server is stopped, or a primary with its gate closed. One that is stopped
-// is started privately for it, as a primary that nobody can reach, and stopped
-// again; it writes WAL on its timeline then, so do not call it for a directory
-// that is to follow without a rewind. One that runs as a standby must be stopped
-// first: ErrRunning.
+// The server must be stopped, or a primary that denies clients. A running standby gives ErrRunning.
+// Export starts a stopped server as a private primary and stops it again. That writes WAL on its
+// timeline, so the directory cannot follow another node afterwards without a rewind.
 //
-// Where rows could not be read one by one the whole data directory is copied
-// beside them, and Summary.Complete is false; a server that runs must be stopped
-// for that, an error that wraps ErrRunning. ErrNoSpace: the disk is too full. After an error nothing is left behind and the call may be repeated,
-// or SetAside keeps the directory as it is;
-// done again for the same changes it returns the export that there is.
+// If some rows cannot be decoded, Export also copies the whole data directory and sets
+// Summary.Complete to false. The copy needs a stopped server (ErrRunning) and enough disk space
+// (ErrNoSpace).
+//
+// After an error nothing is left behind: retry, or call SetAside to keep the directory. A repeated
+// call for the same changes returns the existing export.
 func (s *Server) Export(ctx context.Context, r ExportRequest) (divergence.Summary, error) {
 	summary, err := s.export(ctx, r)
 	if err != nil {
@@ -87,7 +86,7 @@ func (s *Server) export(ctx context.Context, r ExportRequest) (sum divergence.Su
 	return sum, err
 }
 
-// exporter makes one export.
+// exporter holds the state of one export.
 type exporter struct {
 	*Server
 	ExportRequest
@@ -95,14 +94,14 @@ type exporter struct {
 
 	scan   *divergence.Scan
 	byXID  map[uint32]divergence.Commit
-	found  *divergence.Summary // an earlier export of the same
+	found  *divergence.Summary // an earlier export of the same changes
 	writer *divergence.Writer
 	sum    divergence.Summary
 	seen   map[uint32]bool        // transactions that were decoded
-	held   map[uint32]cluster.LSN // by database, from where on its slot holds what was committed
+	held   map[uint32]cluster.LSN // by database: the LSN from which its slot holds commits
 }
 
-// gather reads everything that needs the server to run.
+// gather reads everything that needs a running server.
 func (e *exporter) gather(ctx context.Context) error {
 	c, err := e.connect(ctx, "postgres")
 	if err != nil {
@@ -161,7 +160,7 @@ func (e *exporter) gather(ctx context.Context) error {
 	return nil
 }
 
-// describe fills in what the scan knows.
+// describe fills in the summary from the WAL scan.
 func (e *exporter) describe(end cluster.Position) {
 	s := &e.sum
 	s.Cluster, s.Node, s.Epoch = e.Cluster, e.NodeName, e.Epoch
@@ -180,7 +179,7 @@ func (e *exporter) describe(end cluster.Position) {
 	}
 }
 
-// earlier finds the export of the same changes that was made before a crash.
+// findExisting looks for an export of the same changes, made before a crash.
 func (e *exporter) earlier() error {
 	list, err := divergence.List(e.Dir)
 	if err != nil {
@@ -195,8 +194,8 @@ func (e *exporter) earlier() error {
 	return nil
 }
 
-// recentXIDs is how far back the time of the last commit before the fork is
-// looked for, where the WAL that was read does not tell.
+// recentXIDs is how many transactions forkTime searches for the last commit before the fork, if the
+// scanned WAL does not contain it.
 const recentXIDs = 10000
 
 func (e *exporter) forkTime(ctx context.Context, c *pgx.Conn) (time.Time, error) {
@@ -212,8 +211,8 @@ func (e *exporter) forkTime(ctx context.Context, c *pgx.Conn) (time.Time, error)
 	return *at, nil
 }
 
-// finish says what is missing, copies the data directory for it, and puts the
-// export in place. The server has stopped by then.
+// finish records what is missing, copies the data directory if anything is, and commits the export.
+// A private server has stopped by now.
 func (e *exporter) finish(ctx context.Context) (divergence.Summary, error) {
 	missed := 0
 	for _, c := range e.scan.Commits {
@@ -238,8 +237,8 @@ func (e *exporter) finish(ctx context.Context) (divergence.Summary, error) {
 	return e.writer.Commit(e.sum)
 }
 
-// decodable says whether the slots hold a transaction. If it changed the schema
-// and nothing of it was decoded, it only wrote a table anew.
+// decodable reports whether the slots cover a transaction. If such a transaction changed the schema
+// and decoded to nothing, it only rewrote a table.
 func (e *exporter) decodable(c divergence.Commit) bool {
 	return !slices.ContainsFunc(c.Databases(), func(db uint32) bool {
 		from, ok := e.held[db]
@@ -251,8 +250,7 @@ func (e *exporter) missing(format string, args ...any) {
 	e.sum.Missing = append(e.sum.Missing, fmt.Sprintf(format, args...))
 }
 
-// copyDirectory copies the data directory, sharing blocks where the file system
-// can.
+// copyDirectory copies the data directory, with reflinks if the file system supports them.
 func (e *exporter) copyDirectory(ctx context.Context, to string) error {
 	if e.postmaster() != 0 {
 		return fmt.Errorf("%w, and the data directory must be copied: %s", ErrRunning, strings.Join(e.sum.Missing, "; "))
@@ -275,7 +273,7 @@ func (e *exporter) copyDirectory(ctx context.Context, to string) error {
 func sizeOf(dir string) (size int64, err error) {
 	err = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if errors.Is(err, fs.ErrNotExist) {
-			return nil // a file of the server that runs
+			return nil // a running server deleted it
 		}
 		if err != nil || d.IsDir() {
 			return err

@@ -10,11 +10,11 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
-// literalSettings make values print in one way on every server.
+// literalSettings make every server print values in the same format.
 const literalSettings = `set timezone = 'UTC'; set datestyle = 'ISO'; set intervalstyle = 'postgres'; set bytea_output = 'hex';
 	set extra_float_digits = 1; set xmlbinary = 'base64'; set lc_monetary = 'C'`
 
-// database reads what was changed in one database.
+// database exports the changes of one database.
 func (e *exporter) database(ctx context.Context, d database) error {
 	c, err := e.connect(ctx, d.name)
 	if err != nil {
@@ -37,11 +37,11 @@ func (e *exporter) database(ctx context.Context, d database) error {
 	return err
 }
 
-// layout is what the catalogs say of a table, as they are at the end.
+// layout describes a table as the catalogs show it at the end of WAL.
 type layout struct {
-	kind    string   // r, p, or m
+	kind    string // relkind: r, p or m
 	full    bool     // the whole old row is logged
-	key     []string // columns that identify a row; none where the table has no key
+	key     []string // columns that identify a row; empty if the table has no key
 	columns []divergence.Column
 }
 
@@ -98,7 +98,7 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 		}
 		for _, table := range row.Tables {
 			if tables[table].kind == "m" || table == divergence.AppliedTable {
-				continue // made of other tables' rows, or our own
+				continue // a materialized view, or our own table
 			}
 			change := divergence.Change{XID: commit.XID, At: commit.At, Database: d.name, Schema: table[0], Table: table[1],
 				Op: row.Op, New: row.New, Unchanged: row.Unchanged}
@@ -115,8 +115,8 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 	return nil
 }
 
-// identify fills in which row a change is about. PostgreSQL prints the old row,
-// or its key where that has changed; columns that are NULL it leaves out.
+// identify fills in which row a change affects. PostgreSQL prints the old row, or the old key if
+// that changed, and omits NULL columns.
 func identify(c *divergence.Change, row divergence.Row, l layout) {
 	old := row.Old
 	switch {
@@ -130,7 +130,7 @@ func identify(c *divergence.Change, row divergence.Row, l layout) {
 	}
 }
 
-// completed adds the columns that were NULL.
+// withNulls adds the NULL columns that PostgreSQL omitted.
 func completed(old, all []divergence.Column) []divergence.Column {
 	out := slices.Clone(old)
 	for _, col := range all {
@@ -141,7 +141,7 @@ func completed(old, all []divergence.Column) []divergence.Column {
 	return out
 }
 
-// pick returns the named columns, or none where one is not there.
+// pick returns the named columns, or nil if one is missing.
 func pick(from []divergence.Column, names []string) []divergence.Column {
 	var out []divergence.Column
 	for _, name := range names {
@@ -154,7 +154,7 @@ func pick(from []divergence.Column, names []string) []divergence.Column {
 	return out
 }
 
-// sequences records the values of those that were used.
+// sequences records the values of the sequences that were used after the fork.
 func (e *exporter) sequences(ctx context.Context, c *pgx.Conn, d database) error {
 	var nodes []int64
 	for _, f := range e.scan.Sequences() {
@@ -183,8 +183,7 @@ func (e *exporter) sequences(ctx context.Context, c *pgx.Conn, d database) error
 	return nil
 }
 
-// objectsSQL names what certain transactions have made or changed, as far as it
-// is still there.
+// objectsSQL lists the existing objects that the given transactions created or changed.
 const objectsSQL = `select distinct what from (
 	select case relkind when 'v' then 'view' when 'm' then 'materialized view' when 'i' then 'index' when 'I' then 'index'
 		when 'S' then 'sequence' when 'f' then 'foreign table' when 'c' then 'type' else 'table' end || ' ' || oid::regclass as what, xmin x
@@ -200,7 +199,7 @@ const objectsSQL = `select distinct what from (
 	union all select 'database ' || datname, xmin from pg_database
 	) t where x::text::bigint = any($1) order by what`
 
-// schema reports the transactions that changed more than rows.
+// schema records the transactions that changed the schema.
 func (e *exporter) schema(ctx context.Context, c *pgx.Conn, d database) error {
 	names := map[uint32]string{}
 	rows, err := c.Query(ctx, `select pg_relation_filenode(oid)::bigint, relname from pg_class

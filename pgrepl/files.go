@@ -7,9 +7,8 @@ import (
 	"strings"
 )
 
-// replaceFile puts text in the place of a file, so that a reader sees the old or
-// the new one. It returns before the disk has it: sync waits for that, and must
-// be called. What acts on the file can thus go on meanwhile.
+// replaceFile replaces a file atomically. It returns before the file is durable, so that the caller
+// can use the file meanwhile. The caller must call sync, which waits for the disk.
 func (s *Server) replaceFile(file, text string, mode os.FileMode) (sync func() error, err error) {
 	fail := func(err error) (func() error, error) { return nil, fmt.Errorf("write %s: %w", file, err) }
 	f, err := os.CreateTemp(filepath.Dir(file), ".understudy-*")
@@ -43,7 +42,7 @@ func (s *Server) replaceFile(file, text string, mode os.FileMode) (sync func() e
 	}, nil
 }
 
-// writeFile is replaceFile that waits for the disk.
+// writeFile replaces a file atomically and durably.
 func (s *Server) writeFile(file, text string, mode os.FileMode) error {
 	sync, err := s.replaceFile(file, text, mode)
 	if err != nil {
@@ -52,7 +51,7 @@ func (s *Server) writeFile(file, text string, mode os.FileMode) error {
 	return sync()
 }
 
-// refreshFile is writeFile that leaves a file alone which has that text.
+// refreshFile is like writeFile, but does nothing if the file already has that text.
 func (s *Server) refreshFile(file, text string, mode os.FileMode) error {
 	if now, err := os.ReadFile(file); err == nil && string(now) == text {
 		return nil
@@ -73,7 +72,7 @@ func syncPath(path string) error {
 	return nil
 }
 
-// makeDir makes a folder that belongs to PostgreSQL's user, durably.
+// makeDir durably creates a folder that PostgreSQL's user owns.
 func (s *Server) makeDir(dir string, mode os.FileMode) error {
 	if _, err := os.Stat(dir); err == nil {
 		return nil
@@ -90,7 +89,7 @@ func (s *Server) makeDir(dir string, mode os.FileMode) error {
 	return syncPath(filepath.Dir(dir))
 }
 
-// removeFiles deletes files; those that are not there are no error.
+// removeFiles deletes files and ignores missing ones.
 func removeFiles(files ...string) error {
 	for _, f := range files {
 		if err := os.Remove(f); err != nil && !os.IsNotExist(err) {
@@ -105,5 +104,5 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// confQuote writes a value for a PostgreSQL configuration file.
+// confQuote quotes a value for a PostgreSQL configuration file.
 func confQuote(v string) string { return "'" + strings.ReplaceAll(v, "'", "''") + "'" }

@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// The two user name maps of ours in pg_ident.conf.
+// Our two user name maps in pg_ident.conf.
 const (
 	localMap = "understudy_local"
 	certMap  = "understudy_cert"
@@ -17,8 +17,8 @@ const (
 
 const gateOpen, gateClosed = "# gate: open", "# gate: closed"
 
-// hba is our pg_hba.conf. Our own way in comes first; then what the operator
-// wrote, or a closed door.
+// hba returns the text of our pg_hba.conf. Our own rules come first. The operator's rules follow if
+// clients are allowed; otherwise a rule rejects everyone else.
 func (s *Server) hba(open bool, original string) string {
 	var b strings.Builder
 	b.WriteString("# Written by understudy; changes are lost. The rules for clients are copied from the file\n" +
@@ -40,9 +40,9 @@ func (s *Server) hba(open bool, original string) string {
 	return b.String()
 }
 
-// identText is our pg_ident.conf: who on this machine is our admin, the managers, and the
-// operator's maps. A manager replicates with the certificate of its PostgreSQL, and drills with
-// that of the node.
+// identText returns the text of our pg_ident.conf: the local users that may log in as AdminRole,
+// the managers, and the operator's maps. A manager replicates with the certificate of its
+// PostgreSQL, and runs drills with the certificate of the node.
 func (s *Server) identText(managers []string, original string) string {
 	users := []string{"root", "understudy", s.SystemUser}
 	slices.Sort(users)
@@ -59,11 +59,11 @@ func (s *Server) identText(managers []string, original string) string {
 	return b.String()
 }
 
-// AllowClients opens the server to clients or closes it, and takes over what the
-// operator changed in the original files since. Closed, only understudy's own
-// sessions and standbys are let in; it returns when no client session is left.
-// Without a server the rules are written for its next start and the error wraps
-// ErrNotRunning.
+// AllowClients allows or denies client connections, and picks up the operator's changes to the
+// original rules. While clients are denied, only understudy's sessions and standbys can connect. A
+// call that denies them returns when no client session is left.
+//
+// Without a server it writes the rules for the next start, and the error wraps ErrNotRunning.
 func (s *Server) AllowClients(ctx context.Context, open bool) error {
 	word := "close"
 	if open {
@@ -81,7 +81,7 @@ func (s *Server) AllowClients(ctx context.Context, open bool) error {
 	return nil
 }
 
-// admit writes the rules and waits until they are in effect, and durable.
+// applyHBA writes the rules and waits until they are in effect and durable.
 func (s *Server) admit(ctx context.Context, open bool) error {
 	if rules := s.admitted.Load(); open && rules != nil && *rules == s.admissionFiles() && s.sql(ctx, "select") == nil {
 		return nil
@@ -94,7 +94,7 @@ func (s *Server) admit(ctx context.Context, open bool) error {
 	rules := s.admissionFiles()
 	synced := make(chan error, 1)
 	go func() { synced <- sync() }()
-	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ }) // or else it might read nothing
+	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ }) // force a reload
 	if err == nil {
 		err = s.inEffect(ctx, changed)
 	}
@@ -104,7 +104,7 @@ func (s *Server) admit(ctx context.Context, open bool) error {
 	return err
 }
 
-// admissionFiles returns the text of the operator's rules and of ours, in order to notice changes.
+// hbaSnapshot returns the text of the operator's rules and ours, to detect changes.
 func (s *Server) admissionFiles() (all string) {
 	from, _ := s.readOriginals()
 	for _, file := range []string{from.HBA, from.Ident, s.own("pg_hba.conf"), s.own("pg_ident.conf")} {
@@ -114,7 +114,7 @@ func (s *Server) admissionFiles() (all string) {
 	return all
 }
 
-// writeAdmission writes the rules. They are durable when sync has been called.
+// writeHBA writes pg_hba.conf and pg_ident.conf. The rules are durable once sync returns.
 func (s *Server) writeAdmission(open bool) (sync func() error, err error) {
 	s.conf.Lock()
 	defer s.conf.Unlock()
@@ -153,7 +153,7 @@ func readOptional(file string) (string, error) {
 	return string(text), nil
 }
 
-// gateFile says whether the rules in the file let clients in.
+// clientsAllowed reports whether our pg_hba.conf allows clients.
 func (s *Server) gateFile() (open bool, err error) {
 	text, err := os.ReadFile(s.own("pg_hba.conf"))
 	if err != nil {
@@ -162,14 +162,13 @@ func (s *Server) gateFile() (open bool, err error) {
 	return strings.Contains(string(text), gateOpen+"\n"), nil
 }
 
-// clients selects the sessions of others, with those of logical replication but
-// without the walsenders of standbys.
+// clients selects client sessions. It includes logical replication, but not the walsenders of
+// standbys.
 const clients = `from pg_stat_activity where usename is distinct from '` + AdminRole + `' and pid <> pg_backend_pid()
 	and (backend_type = 'client backend' or backend_type = 'walsender' and usename is distinct from '` + ReplicaRole + `')`
 
-// expel ends client sessions until there is none. A session that was being
-// admitted when the rules changed shows up a moment later, so they are ended
-// anew on every look.
+// terminateClients ends client sessions until none is left. It loops because a session that was
+// authenticating when the rules changed shows up a moment later.
 func (s *Server) expel(ctx context.Context) error {
 	return poll(ctx, pollEvery, func() (bool, error) {
 		var n int

@@ -13,8 +13,9 @@ import (
 // limitsFile sorts after staticFile, so it also overrides Parameters.
 func (s *Server) limitsFile() string { return filepath.Join(s.confDir(), "understudy.limits.conf") }
 
-// RaiseLimits raises max_connections and the four other settings that a standby must not have lower
-// than its primary. It takes the primary's values from pg_control. Call it before each start.
+// RaiseLimits raises max_connections and the four other settings that must be at least as high on a
+// standby as on its primary. It reads the primary's values from pg_control. Call it before each
+// start.
 func (s *Server) RaiseLimits(ctx context.Context) error {
 	if err := s.raiseLimits(ctx); err != nil {
 		return fmt.Errorf("raise the limits to those of the primary: %w", err)
@@ -27,14 +28,14 @@ func (s *Server) raiseLimits(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// Our values must not hide higher ones that the operator has set since. Otherwise the file
-	// stays, because a server that is just starting may read it.
+	// Our values must not hide higher ones that the operator has set since. In all other cases keep
+	// the file, because a starting server may be reading it.
 	if isNewer(s.ConfigFile, s.limitsFile()) {
 		if err := removeFiles(s.limitsFile()); err != nil {
 			return err
 		}
 	}
-	// ALTER SYSTEM or a later file may override ours. The last line of the second file overrides all.
+	// ALTER SYSTEM or a later file may override our file. The end of postgresql.auto.conf always wins.
 	for _, file := range []string{s.limitsFile(), filepath.Join(s.DataDir, "postgresql.auto.conf")} {
 		lines, err := s.missingLimits(ctx, control)
 		if err != nil || lines == "" {
@@ -72,9 +73,9 @@ func (s *Server) missingLimits(ctx context.Context, control ControlData) (lines 
 	return lines, nil
 }
 
-// lowLimit names a limit that is too low in the running server, or returns "".
+// lowLimit returns the name of a limit that is too low in the running server, or "".
 func (s *Server) lowLimit(ctx context.Context) string {
-	control, _ := s.ControlData(ctx) // without it no limit is known
+	control, _ := s.ControlData(ctx) // on error there are no limits to check
 	for _, name := range slices.Sorted(maps.Keys(control.limits)) {
 		var n int
 		if s.row(ctx, "select current_setting($1)::int", []any{name}, &n) == nil && n < control.limits[name] {

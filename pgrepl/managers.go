@@ -12,8 +12,8 @@ import (
 // managersFile lists the names of the managers, one on each line.
 func (s *Server) managersFile() string { return s.own("managers") }
 
-// AllowManagers lets these managers replicate and drill, and nobody else. It ends the sessions of
-// all others. The list lasts across restarts, and is empty at first.
+// AllowManagers lets only these managers replicate and run drills, and ends such sessions of all
+// other nodes. The list survives restarts and starts out empty.
 func (s *Server) AllowManagers(ctx context.Context, names []string) error {
 	if err := s.allowManagers(ctx, names); err != nil {
 		return fmt.Errorf("allow replication from %v: %w", names, err)

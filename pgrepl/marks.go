@@ -12,16 +12,16 @@ import (
 	"time"
 )
 
-// Beside a data directory D lie
+// These files and folders are next to a data directory D:
 //
-//	D.rewinding   a rewind was begun: D must not start
-//	D.complete    D is a whole copy of the database: it may be elected
-//	D.clone       a clone that is being made
-//	D.old-TIME    what D was before
-//	D.divergence-ID  what D was before, with what was written in vain; see SetAside
-//	D.lock        held by whoever clones or rewinds
+//	D.rewinding      a rewind has started, so D must not start
+//	D.complete       D is a complete copy of the database and may be elected
+//	D.clone          a clone in progress
+//	D.old-TIME       an earlier D
+//	D.divergence-ID  an earlier D with changes that were not exported; see SetAside
+//	D.lock           held during a clone or a rewind
 //
-// In the unit of the server the guard of PrepareBoot is, run as PostgreSQL's user,
+// The server's unit does the same as PrepareBoot with these lines, as PostgreSQL's user:
 //
 //	ExecStartPre=/usr/bin/test ! -e D.rewinding
 //	ExecStartPre=/usr/bin/touch D/standby.signal
@@ -34,9 +34,9 @@ func oldDir(dataDir string, at time.Time) string {
 
 const standbySignal = "standby.signal"
 
-// PrepareBoot makes a data directory fit to start: always as a standby, because
-// an old primary must not be writable before it has heard of the new one; and
-// never when a rewind was not finished, an error that wraps ErrRewinding.
+// PrepareBoot makes the server start as a standby, because a former primary must not accept writes
+// before it learns of the new one. After an unfinished rewind the server must not start at all, and
+// the error wraps ErrRewinding.
 func PrepareBoot(dataDir string) error {
 	if exists(rewindMark(dataDir)) {
 		return fmt.Errorf("start %s: %w", dataDir, ErrRewinding)
@@ -46,14 +46,14 @@ func PrepareBoot(dataDir string) error {
 		return fmt.Errorf("start %s as a standby: %w", dataDir, err)
 	}
 	defer f.Close()
-	// It is the server's, which reads it when it is cloned from.
+	// The server must own the file, because it reads it when another node clones it.
 	if err := giveLike(dataDir, f); err != nil {
 		return fmt.Errorf("start %s as a standby: %w", dataDir, err)
 	}
 	return errors.Join(f.Sync(), syncPath(dataDir))
 }
 
-// giveLike gives a file that root has made to the owner of a folder.
+// chownLike gives f to the owner of dir if the process runs as root.
 func giveLike(dir string, f *os.File) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {
@@ -69,8 +69,8 @@ type completeness struct {
 	At       time.Time `json:"at"`
 }
 
-// Complete says whether the data directory is a whole copy of the database that
-// is named in its mark: cloned or rewound to the end, or marked by MarkComplete.
+// Complete reports whether the data directory is a complete copy of the database that its mark
+// names. Clone, Rewind and MarkComplete write that mark.
 func (s *Server) Complete() bool {
 	var c completeness
 	text, err := os.ReadFile(completeMark(s.DataDir))
@@ -81,7 +81,7 @@ func (s *Server) Complete() bool {
 	return err == nil && id == c.SystemID
 }
 
-// MarkComplete says so of the data directory that a new cluster begins with.
+// MarkComplete marks the data directory as complete. A new cluster calls it for its first node.
 func (s *Server) MarkComplete(ctx context.Context) error {
 	if exists(rewindMark(s.DataDir)) {
 		return fmt.Errorf("mark data directory as complete: %w", ErrRewinding)
@@ -97,14 +97,14 @@ func (s *Server) MarkComplete(ctx context.Context) error {
 	return s.writeFile(completeMark(s.DataDir), string(text)+"\n", 0o644)
 }
 
-// lock keeps other clones and rewinds off the data directory, also those of
-// other processes, until unlock. The kernel frees it when the process dies.
+// lock excludes other clones and rewinds of the data directory, also in other processes. The kernel
+// releases the lock if the process dies.
 func (s *Server) lock() (unlock func(), err error) {
 	f, err := os.OpenFile(s.DataDir+".lock", os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, fmt.Errorf("lock data directory: %w", err)
 	}
-	if err := s.run.Own(f.Name()); err != nil { // whoever clones next may not be root
+	if err := s.run.Own(f.Name()); err != nil { // the next caller may not be root
 		f.Close()
 		return nil, fmt.Errorf("lock data directory: %w", err)
 	}
@@ -116,18 +116,17 @@ func (s *Server) lock() (unlock func(), err error) {
 		return nil, fmt.Errorf("lock data directory: %w", err)
 	}
 	return func() {
-		// To close it is not enough: a command that is being started at this
-		// moment still has the file, until it is executed.
+		// Closing is not enough: a child process shares the file between fork and exec.
 		_ = syscall.Flock(int(f.Fd()), syscall.LOCK_UN)
 		f.Close()
 	}, nil
 }
 
-// keptOld is how many earlier data directories are kept.
+// keptOld is the number of old data directories to keep.
 const keptOld = 2
 
-// prune deletes all but the newest earlier data directories. It comes after the
-// new one is complete. Their names sort by time.
+// prune deletes all but the newest old data directories, whose names sort by time. Call it only
+// after the new one is complete.
 func (s *Server) prune() error {
 	old, err := filepath.Glob(globQuote(s.DataDir) + ".old-*")
 	if err != nil {
@@ -143,7 +142,7 @@ func (s *Server) prune() error {
 	return nil
 }
 
-// globQuote keeps what is in a path from being read as a pattern.
+// globQuote escapes the pattern characters in a path.
 func globQuote(path string) string {
 	var out []rune
 	for _, r := range path {

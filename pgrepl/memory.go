@@ -13,23 +13,22 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// What PostgreSQL 15 writes at the beginning of its shared memory (PGShmemHeader in
-// pg_shmem.h) and of the control segment of its dynamic shared memory (dsm.c).
+// The layout, in PostgreSQL 15, of the shared memory header (PGShmemHeader in pg_shmem.h) and of
+// the control segment of dynamic shared memory (dsm.c).
 const (
 	shmemMagic   = 679834894
 	controlMagic = 0x9a503d32
 	headerSize   = 56
 	controlItems = 16 // offset of the first item, which begins with its handle
-	controlItem  = 40 // size
+	controlItem  = 40 // size of an item
 )
 
-// ReleaseMemory gives the shared memory back that a server which was killed has left
-// behind. The next start of PostgreSQL in that data directory would do so; where there
-// is none, because the directory is deleted or was replaced, the memory stays until the
-// machine boots, and after 4096 such servers (kernel.shmmni) none starts any more.
+// ReleaseMemory frees the shared memory that a killed server left behind. PostgreSQL does that at
+// its next start, but a deleted or replaced data directory never starts again. The memory would
+// stay until a reboot, and after 4096 such segments (kernel.shmmni) no server could start.
 //
-// It does nothing where the server was shut down in order, is running, or its memory is
-// not that of this directory any more.
+// It does nothing if the server shut down cleanly or is running, or if the segment no longer
+// belongs to this directory.
 func ReleaseMemory(dataDir string) error {
 	id, ok := segmentOf(dataDir)
 	if !ok {
@@ -61,8 +60,8 @@ func ignore(err error, harmless ...syscall.Errno) error {
 	return nil
 }
 
-// segmentOf reads the id of the shared memory from postmaster.pid, which only a server
-// that was killed leaves behind. Its seventh line is the segment's key and id.
+// segmentOf reads the shared memory ID from postmaster.pid, which a killed server leaves behind.
+// The seventh line holds the segment's key and ID.
 func segmentOf(dataDir string) (id int, ok bool) {
 	text, err := os.ReadFile(filepath.Join(dataDir, "postmaster.pid"))
 	if err != nil {
@@ -80,8 +79,8 @@ func segmentOf(dataDir string) (id int, ok bool) {
 	return id, err == nil
 }
 
-// readSegment says whether a segment belongs to a data directory, whose inode it
-// holds, and returns the handle of its dynamic shared memory; zero is none.
+// readSegment reports whether a segment belongs to a data directory, by comparing inodes. It also
+// returns the handle of the dynamic shared memory, or zero if there is none.
 func readSegment(id int, dataDir string) (control uint32, ours bool, err error) {
 	memory, err := unix.SysvShmAttach(id, 0, unix.SHM_RDONLY)
 	if err != nil {
@@ -100,14 +99,14 @@ func readSegment(id int, dataDir string) (control uint32, ours bool, err error) 
 	return binary.NativeEndian.Uint32(h[24:]), true, nil
 }
 
-// removeDynamic deletes a control segment and all those that it lists.
+// removeDynamic deletes a control segment and all segments that it lists.
 func removeDynamic(control uint32) error {
 	if control == 0 {
 		return nil
 	}
 	text, err := os.ReadFile(dynamicFileOf(control))
 	if isMissing(err) {
-		return nil // dynamic_shared_memory_type is another
+		return nil // dynamic_shared_memory_type is not posix
 	}
 	if err != nil {
 		return fmt.Errorf("release dynamic shared memory: %w", err)

@@ -13,15 +13,14 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Observe looks at the server. It usually takes one round trip, over a session
-// that is kept. It never fails: what could not be seen is
-// unknown, and Problem says why. A server that hangs is waited for as long as ctx
-// lasts, so give it a deadline.
+// Observe returns the server's current state, usually in one round trip on a pooled session. It
+// never fails: what it cannot read is unknown, and Problem gives the reason. It waits for a hung
+// server until ctx ends, so set a deadline.
 func (s *Server) Observe(ctx context.Context) Observation {
 	o, err := s.observe(ctx)
 	if err != nil {
 		s.replaying.Store(nil)
-		// Half an answer is none: the server may have changed in between.
+		// Discard a partial result, because the server may have changed between the queries.
 		o = Observation{State: stateOf(err), Problem: err.Error()}
 	} else {
 		o.State = StateUp
@@ -38,7 +37,7 @@ func (s *Server) Observe(ctx context.Context) Observation {
 	return o
 }
 
-// The end of WAL is looked at last: a standby that holds more than that has forked.
+// observeSQL reads the end of WAL last, so a standby that reports more has diverged.
 const observeSQL = `select r, current_setting('transaction_read_only') = 'on',
 	(select system_identifier::text from pg_control_system()),
 	case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,
@@ -86,8 +85,8 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 	o.Replayed, o.UpstreamEnd = lsnOrZero(replayed), lsnOrZero(upstreamEnd)
 	if !standby {
 		o.Position = cluster.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(flushed)}
-		// What was asked over replication connections before a promotion is
-		// not any more, and PostgreSQL wakes each of them with every commit.
+		// A primary needs no replication connections from its time as a standby, and PostgreSQL wakes
+		// each of them on every commit.
 		s.ident.drain()
 		return o, nil
 	}
@@ -112,8 +111,8 @@ type stream struct {
 
 var recoveringTitle = regexp.MustCompile(`startup +recovering [0-9A-F]{8}([0-9A-F]{8})([0-9A-F]{8})`)
 
-// recoveringAt returns the WAL segment that a starting server replays, or zero. Before the server
-// admits sessions, only the title of its startup process tells.
+// recoveringAt returns the start of the WAL segment that a starting server replays, or zero. Until
+// the server accepts sessions, only the title of its startup process shows this.
 func (s *Server) recoveringAt() cluster.LSN {
 	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", s.postmaster()))
 	for pid := range strings.FieldsSeq(string(children)) {
@@ -126,13 +125,13 @@ func (s *Server) recoveringAt() cluster.LSN {
 	return 0
 }
 
-// parseReplica reads a word list of observeSQL; the name is last.
+// parseReplica parses a replica as observeSQL prints it. The name is last and may contain spaces.
 func parseReplica(text string) Replica {
 	f := strings.SplitN(text, " ", 6)
 	return Replica{Sync: f[0] == "sync", State: f[1], Flushed: lsnOrZero(f[2]), Replayed: lsnOrZero(f[3]), Address: f[4], Name: f[5]}
 }
 
-// lsnOrZero reads what PostgreSQL printed; empty is zero, which is no position.
+// lsnOrZero parses an LSN that PostgreSQL printed. An empty text gives zero, which means unknown.
 func lsnOrZero(text string) cluster.LSN {
 	lsn, _ := cluster.ParseLSN(text)
 	return lsn

@@ -8,8 +8,8 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// pool keeps the connections that are idle, so that a look every 500 ms costs no
-// fork. It has no upper bound: a call that hangs must not hold up another one.
+// pool keeps idle connections, so that an observation every 500 ms does not fork a backend. It does
+// not limit open connections, because a hung call must not block other calls.
 type pool struct {
 	connect func(context.Context) (*pgx.Conn, error)
 
@@ -17,10 +17,10 @@ type pool struct {
 	idle []*pgx.Conn
 }
 
-// maxIdle connections are kept; more are closed after use.
+// maxIdle is the number of idle connections to keep.
 const maxIdle = 2
 
-// get returns a connection that was open a moment ago, or a new one.
+// get returns an idle connection or opens a new one.
 func (p *pool) get(ctx context.Context) (*pgx.Conn, error) {
 	p.mu.Lock()
 	if n := len(p.idle); n > 0 {
@@ -33,8 +33,8 @@ func (p *pool) get(ctx context.Context) (*pgx.Conn, error) {
 	return p.connect(ctx)
 }
 
-// put takes a connection back. After an error pgx has closed those that cannot
-// be used any more; one that died idle fails its next use and is then dropped.
+// put returns a connection to the pool, unless it is closed or busy. A connection that dies while
+// idle fails its next use and is dropped then.
 func (p *pool) put(c *pgx.Conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -62,8 +62,8 @@ func discard(c *pgx.Conn) {
 	c.Close(ctx)
 }
 
-// with runs f on a connection. A pooled one that turns out to be dead before it
-// did anything is replaced once by a new one: the server may have restarted.
+// with runs f on a connection. If the connection turns out to be dead, the server may have
+// restarted, so with runs f once more on a new one.
 func (p *pool) with(ctx context.Context, f func(*pgx.Conn) error) error {
 	c, err := p.get(ctx)
 	if err != nil {

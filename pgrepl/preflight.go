@@ -18,9 +18,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// MinMajor is the oldest version of PostgreSQL that is supported: the first whose
-// client library checks an IP address in a certificate, and whose pg_rewind
-// takes a configuration file outside the data directory.
+// MinMajor is the oldest supported version of PostgreSQL. Since this version, libpq verifies IP
+// addresses in certificates, and pg_rewind accepts a configuration file outside the data directory.
 const MinMajor = 15
 
 // Major returns the major version of the server's binaries.
@@ -32,7 +31,7 @@ func (s *Server) Major(ctx context.Context) (int, error) {
 	return parseMajor(out)
 }
 
-// parseMajor reads "postgres (PostgreSQL) 15.18 (Debian ...)".
+// parseMajor parses "postgres (PostgreSQL) 15.18 (Debian ...)".
 func parseMajor(out string) (int, error) {
 	_, version, _ := strings.Cut(out, ") ")
 	digits := strings.IndexFunc(version+" ", func(r rune) bool { return r < '0' || r > '9' })
@@ -43,8 +42,8 @@ func parseMajor(out string) (int, error) {
 	return n, nil
 }
 
-// Preflight returns every precondition that is not met; none is good. It neither
-// needs the server nor Prepare.
+// Preflight returns the preconditions that are not met. It needs neither a running server nor
+// Prepare.
 func (s *Server) Preflight(ctx context.Context) []Problem {
 	problems := s.binaryProblems(ctx)
 	if len(problems) > 0 {
@@ -104,8 +103,8 @@ func (s *Server) folderProblems() (problems []Problem) {
 	return problems
 }
 
-// ownerProblems are those for which PostgreSQL would not start. It looks no deeper than
-// into the data directory itself, where the first file of another user tells enough.
+// ownerProblems checks the owner and mode that PostgreSQL needs to start. It checks only the top
+// level of the data directory, and stops at the first file with another owner.
 func (s *Server) ownerProblems(dir os.FileInfo) (problems []Problem) {
 	others := func(file string, info os.FileInfo) bool {
 		owner := int(info.Sys().(*syscall.Stat_t).Uid)
@@ -135,7 +134,7 @@ func (s *Server) ownerProblems(dir os.FileInfo) (problems []Problem) {
 	return problems
 }
 
-// userName is how ls names a user.
+// userName returns a user's name, or the number if it has none.
 func userName(uid int) string {
 	if u, err := user.LookupId(strconv.Itoa(uid)); err == nil {
 		return u.Username
@@ -143,7 +142,7 @@ func userName(uid int) string {
 	return strconv.Itoa(uid)
 }
 
-// maxSocketPath is what the kernel takes as the path of a Unix socket.
+// maxSocketPath is the kernel's limit for the path of a Unix socket.
 const maxSocketPath = 107
 
 func isMountPoint(dir string) bool {
@@ -181,9 +180,8 @@ func (s *Server) settingProblems(ctx context.Context) (problems []Problem) {
 	return problems
 }
 
-// InUse says what there is in the database beside an empty installation: the
-// first thing found, or nothing. The error wraps ErrNotRunning when the server
-// has to be started first. It does not need Prepare.
+// InUse describes the first thing it finds that an empty installation lacks, or returns "". The
+// error wraps ErrNotRunning if the server is stopped. It does not need Prepare.
 func (s *Server) InUse(ctx context.Context) (what string, err error) {
 	err = s.row(ctx, inUseSQL, nil, &what)
 	switch {
@@ -210,15 +208,15 @@ func (s *Server) InUse(ctx context.Context) (what string, err error) {
 	}
 }
 
-// startWithin is how long a server that is starting is waited for.
+// startTimeout is how long InUse waits for a starting server.
 const startWithin = 30 * time.Second
 
-// startingUp is what psql says of such a server, which at first has no socket. In another language than English
-// it is not recognized, and not waited for.
+// startingUp matches psql's errors for a starting server, which has no socket at first. It matches
+// only English messages; in other languages InUse does not wait.
 var startingUp = regexp.MustCompile(`the database system is (starting up|not yet accepting connections)|socket .* failed: No such file or directory`)
 
-// inUseAsOwner asks as the system user that owns the database, whom it lets in
-// as it was installed, at the socket of the original configuration.
+// inUseAsOwner runs inUseSQL as PostgreSQL's system user on the originally configured socket. A
+// default installation accepts that login.
 func (s *Server) inUseAsOwner(ctx context.Context) (string, error) {
 	dirs, err := s.configured(ctx, "unix_socket_directories")
 	if err != nil {

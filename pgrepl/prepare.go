@@ -7,8 +7,7 @@ import (
 	"os"
 )
 
-// originals are the files that the server used before understudy, as found
-// when Prepare came first.
+// originals holds the paths that the server used before the first Prepare.
 type originals struct {
 	HBA   string `json:"hba_file"`
 	Ident string `json:"ident_file"`
@@ -28,12 +27,12 @@ func (s *Server) readOriginals() (originals, error) {
 	return o, nil
 }
 
-// Prepare writes the configuration: settings, rules of admission with the gate
-// closed. The server also needs InstallCertificates to start. Prepare may be repeated, as
-// after a change of Parameters, and then keeps the gate, upstream and quorum. A
-// server that runs reads what it can without a restart; the first time it must be
-// restarted, which is the caller's. From then on it boots as a standby of
-// nobody (see PrepareBoot) that waits for Promote or Follow.
+// Prepare writes the settings and the authentication rules, with clients denied. The server also
+// needs InstallCertificates before it can start. From then on it boots as a standby without an
+// upstream (see PrepareBoot), and waits for Promote or Follow.
+//
+// After the first call, the caller must restart a running server. Later calls, for example after a
+// change of Parameters, only reload it. They keep client access, upstream and quorum as they are.
 func (s *Server) Prepare(ctx context.Context) error {
 	if err := s.prepare(ctx); err != nil {
 		return fmt.Errorf("prepare postgresql: %w", err)
@@ -54,7 +53,7 @@ func (s *Server) prepare(ctx context.Context) error {
 	if err := s.recordOriginals(ctx); err != nil {
 		return err
 	}
-	open, _ := s.gateFile() // none yet: closed
+	open, _ := s.gateFile() // denied if the file does not exist yet
 	sync, err := s.writeAdmission(open)
 	if err == nil {
 		err = sync()
@@ -73,12 +72,11 @@ func (s *Server) prepare(ctx context.Context) error {
 	if s.postmaster() == 0 {
 		return nil
 	}
-	// Not waited for: a server that still has the old configuration admits
-	// no session of ours.
+	// Do not wait for the reload: a server with the old configuration rejects our sessions.
 	return s.reload(ctx)
 }
 
-// recordOriginals remembers, once, the files that ours stand in for.
+// recordOriginals saves the original paths, unless they are saved already.
 func (s *Server) recordOriginals(ctx context.Context) error {
 	if exists(s.own("original.json")) {
 		return nil
@@ -105,7 +103,7 @@ func (s *Server) recordOriginals(ctx context.Context) error {
 	return s.writeFile(s.own("original.json"), string(text)+"\n", 0o640)
 }
 
-// writeStatic writes conf.d/understudy.conf, checks that it counts, and raises the limits.
+// writeStatic writes conf.d/understudy.conf, checks that it takes effect, and raises the limits.
 func (s *Server) writeStatic(ctx context.Context) error {
 	before, err := s.readOriginals()
 	if err != nil {

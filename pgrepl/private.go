@@ -15,19 +15,18 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// private is a server on the data directory that nobody but us can reach: no
-// TCP, a socket in a folder of its own, and nothing that acts by itself.
+// private is a server that only understudy can reach. It has no TCP port, its own socket folder,
+// and no background workers.
 type private struct {
-	dir  string // with the socket
+	dir  string // holds the socket
 	s    *Server
 	stop context.CancelFunc
-	done chan error // the program has ended
+	done chan error // receives the result of the process
 }
 
-// startPrivate starts the stopped server as a primary, on the timeline that it
-// is on. PostgreSQL decodes WAL in no other way before version 16. It recovers
-// from a crash, and it may write WAL: only a directory that will be rewound or
-// thrown away may be started so.
+// startPrivate starts the stopped server as a primary on its current timeline, because logical
+// decoding needs a primary before PostgreSQL 16. The server runs crash recovery and may write WAL,
+// so the directory cannot follow another node afterwards without a rewind.
 func (s *Server) startPrivate(ctx context.Context) (*private, error) {
 	if exists(rewindMark(s.DataDir)) {
 		return nil, ErrRewinding
@@ -55,7 +54,7 @@ func (p *private) start(ctx context.Context) error {
 	if err := s.writeFile(hba, fmt.Sprintf("local all %s peer map=%s\n", AdminRole, localMap), 0o600); err != nil {
 		return err
 	}
-	// With the signal file it would be a standby; its unit puts it there again.
+	// The signal file would make it a standby. The server's unit creates the file again.
 	if err := removeFiles(filepath.Join(s.DataDir, standbySignal)); err != nil {
 		return err
 	}
@@ -76,7 +75,7 @@ func (p *private) start(ctx context.Context) error {
 	return p.await(ctx)
 }
 
-// errNoRole: the database does not know understudy, or not any more.
+// errNoRole means that AdminRole was never created, or has been dropped.
 var errNoRole = errors.New("the role " + AdminRole + " does not exist")
 
 func hasNoRole(err error) bool {
@@ -84,7 +83,7 @@ func hasNoRole(err error) bool {
 	return errors.As(err, &refused) && refused.Code == "28000" // invalid_authorization_specification
 }
 
-// await waits until the server answers. Recovery from a crash may take a while.
+// waitReady waits until the server accepts a session. Crash recovery may take a while.
 func (p *private) await(ctx context.Context) error {
 	for {
 		c, err := p.connect(ctx, "postgres")
@@ -110,7 +109,7 @@ func (p *private) connect(ctx context.Context, database string) (*pgx.Conn, erro
 	return p.s.connectTo(ctx, p.dir, database)
 }
 
-// end shuts the server down, and returns when it has ended.
+// end shuts the server down and waits for it to exit.
 func (p *private) end() error {
 	defer p.stop()
 	if pid := p.s.postmaster(); pid != 0 {

@@ -11,9 +11,8 @@ import (
 // probeSize is one block of most file systems.
 const probeSize = 4096
 
-// Probe makes a small file beside the data directory, waits until the disk has it,
-// removes it, and returns how many bytes of that file system are free for ordinary
-// users. It hangs where the disk does.
+// Probe writes, syncs and removes a small file next to the data directory. It returns the free
+// bytes that unprivileged users have on that file system. It hangs if the disk hangs.
 func (s *Server) Probe() (free int64, err error) { return probe(s.DataDir + ".probe") }
 
 func probe(file string) (free int64, err error) {

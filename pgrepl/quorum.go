@@ -12,11 +12,10 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// lockedQuorum is what every standby has configured: see Nobody.
+// lockedQuorum is the quorum of every standby. No commit can meet it; see Nobody.
 var lockedQuorum = cluster.Quorum{Members: []string{Nobody}, K: 1}
 
-// standbyNames writes a quorum for synchronous_standby_names, with every name
-// spelled out.
+// standbyNames formats a quorum for synchronous_standby_names. It never uses a wildcard.
 func standbyNames(q cluster.Quorum) string {
 	if q.K == 0 {
 		return ""
@@ -32,8 +31,8 @@ func quotedNames(names []string) string {
 	return strings.Join(quoted, ", ")
 }
 
-// parseStandbyNames reads what standbyNames wrote. Anything else, such as a
-// priority list, is not ok.
+// parseStandbyNames is the inverse of standbyNames. It returns false for any other form, such as a
+// priority list.
 func parseStandbyNames(text string) (q cluster.Quorum, ok bool) {
 	if strings.TrimSpace(text) == "" {
 		return cluster.Quorum{}, true
@@ -55,18 +54,15 @@ func parseStandbyNames(text string) (q cluster.Quorum, ok bool) {
 	return q, true
 }
 
-// SetQuorum makes commits wait for q, and returns when that is in effect: every
-// walsender counts by it, and no session commits by what was before. On a
-// standby it is in effect from the promotion on; there every Follow locks it
-// again, so it comes between Detach and Promote. A quorum of nobody lets commits
-// pass without waiting.
+// SetQuorum makes commits wait for q; with an empty quorum they do not wait. It returns when every
+// walsender uses q and no session commits under the old quorum. On a standby q applies from the
+// promotion on. Follow locks the quorum again, so call SetQuorum between Detach and Promote.
 //
-// There is one exception. On a server that waited for nobody, only the
-// checkpointer tells sessions to wait, and only a checkpoint proves that it has.
-// On a primary that may take minutes, so the caller must take it.
+// There is one exception. If the quorum was empty, sessions start to wait only when the
+// checkpointer tells them to, and only a checkpoint proves that it has. On a primary that can take
+// minutes, so the caller must take the checkpoint.
 //
-// After an error, call it again. Without a server the file is written and the
-// error wraps ErrNotRunning.
+// Retry after an error. Without a server it writes the file, and the error wraps ErrNotRunning.
 func (s *Server) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	if err := s.setQuorum(ctx, q); err != nil {
 		return fmt.Errorf("set synchronous standbys to %s: %w", q, err)
@@ -95,9 +91,9 @@ func (s *Server) setQuorum(ctx context.Context, q cluster.Quorum) error {
 		return err
 	}
 	if !standby && q.K > 0 && (!known || before.K > 0 && q.K != before.K) {
-		// A walsender shows whom it counts, not how many it asks for. In a
-		// priority list that begins with nobody every walsender shows
-		// another place than before and after, and the list asks for no less.
+		// pg_stat_replication shows each walsender's priority but not k, so a change of k alone is
+		// invisible. Go through a priority list that starts with Nobody. It changes every priority, and
+		// requires no fewer confirmations than q.
 		first := fmt.Sprintf("FIRST %d (%s)", q.K, quotedNames(append([]string{Nobody}, q.Members...)))
 		if err := s.applyNames(ctx, first, q.Members, func(priority int) bool { return priority > 1 }); err != nil {
 			return err
@@ -119,8 +115,8 @@ func (s *Server) setQuorum(ctx context.Context, q cluster.Quorum) error {
 	return nil
 }
 
-// applyNames sets synchronous_standby_names and waits until the walsenders of
-// members show a place in it that seen accepts, and all others none.
+// applyNames sets synchronous_standby_names. It waits until the walsenders of members show a
+// priority that seen accepts, and all other walsenders show none.
 func (s *Server) applyNames(ctx context.Context, names string, members []string, seen func(priority int) bool) error {
 	changed, err := s.change(ctx, func(d *dynamic) { d.standbys = names })
 	if err != nil {

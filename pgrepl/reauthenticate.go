@@ -21,7 +21,7 @@ func (s *Server) Reauthenticate(ctx context.Context) error {
 }
 
 func (s *Server) reauthenticate(ctx context.Context) error {
-	// Wait until the server has read the new CAs, or else the old certificate could reconnect.
+	// Wait until the server has read the new CAs. Otherwise an old certificate could reconnect.
 	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ })
 	if err == nil {
 		err = s.inEffect(ctx, changed)

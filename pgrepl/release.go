@@ -11,14 +11,12 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// Release takes away everything that makes a stopped server a member of a cluster: its
-// replication slots and roles, its configuration and the marks beside the data
-// directory. Its next start is as before Prepare, with the data as it is now, also
-// where it was a standby. Nothing of the data goes; earlier data directories and what
-// was set aside stay.
+// Release removes understudy's replication slots, roles, configuration and marks from a stopped
+// server. The server next starts as it did before Prepare, with its current data, even if it was a
+// standby. Release deletes no data, and keeps old and set-aside data directories.
 //
-// ErrRunning: the server must be stopped first. ErrRewinding: the data directory is
-// neither the old nor the new one. It may be repeated.
+// It is idempotent. It returns ErrRunning if the server runs, and ErrRewinding after an unfinished
+// rewind.
 func (s *Server) Release(ctx context.Context) error {
 	if err := s.release(ctx); err != nil {
 		return fmt.Errorf("release postgresql: %w", err)
@@ -41,7 +39,7 @@ func (s *Server) release(ctx context.Context) error {
 			return err
 		}
 	}
-	// The order leaves nothing behind that names a file which is gone.
+	// In this order, no remaining file refers to a deleted one.
 	if err := removeFiles(s.limitsFile(), s.staticFile(), s.dynamicFile()); err != nil {
 		return err
 	}
@@ -51,12 +49,11 @@ func (s *Server) release(ctx context.Context) error {
 	return removeFiles(filepath.Join(s.DataDir, standbySignal), completeMark(s.DataDir), s.DataDir+".lock", s.DataDir+".probe")
 }
 
-// leaveDatabase drops what understudy has made in the database, on a server that
-// nobody else can reach.
+// cleanDatabase starts a private server and drops what understudy created in the database.
 func (s *Server) leaveDatabase(ctx context.Context) error {
 	server, err := s.startPrivate(ctx)
 	if errors.Is(err, errNoRole) {
-		return nil // it was the last that an attempt before had dropped
+		return nil // an earlier attempt finished: it drops the role last
 	}
 	if err != nil {
 		return err
@@ -89,7 +86,7 @@ func (s *Server) dropOwn(ctx context.Context, server *private) error {
 			return fmt.Errorf("in database %s: %w", name, err)
 		}
 	}
-	// Nobody can drop the role that he is.
+	// A session cannot drop its own role.
 	for _, sql := range []string{"set session authorization " + pgx.Identifier{s.Superuser}.Sanitize(), "drop role if exists " + ReplicaRole, "drop role if exists " + AdminRole} {
 		if _, err := c.Exec(ctx, sql); err != nil {
 			return err
@@ -98,8 +95,8 @@ func (s *Server) dropOwn(ctx context.Context, server *private) error {
 	return nil
 }
 
-// disown gives what understudy's roles own in a database to the superuser, and drops
-// their privileges there.
+// disown reassigns what understudy's roles own in a database to the superuser, and drops their
+// privileges.
 func (s *Server) disown(ctx context.Context, server *private, database string) error {
 	c, err := server.connect(ctx, database)
 	if err != nil {

@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// readDynamic returns the dynamic configuration in the file.
+// readDynamic reads the dynamic configuration from its file.
 func (s *Server) readDynamic() (dynamic, error) {
 	text, err := os.ReadFile(s.dynamicFile())
 	if err != nil {
@@ -22,19 +22,18 @@ func (s *Server) readDynamic() (dynamic, error) {
 	return parseDynamic(string(text)), nil
 }
 
-// pending is a change of the configuration that was ordered. The zero value is one
-// that is in effect already.
+// pending is a configuration change that the server may not have read yet. The zero value is a
+// change that is already in effect.
 type pending struct {
 	generation int
-	synced     <-chan error // gets the answer of the disk
+	synced     <-chan error // receives the result of fsync
 }
 
-// change writes the dynamic configuration and tells the server to read it. Until
-// inEffect has returned it may not have. When there is no server the file is
-// written all the same and the error wraps ErrNotRunning.
+// change edits the dynamic configuration and requests a reload; waitApplied waits for it. Without a
+// server it still writes the file, and the error wraps ErrNotRunning.
 //
-// What a server has in effect already is not read again: in an election every
-// standby is told the same by all others, while writes wait.
+// It skips an edit that is already in effect. In an election every node sends each standby the same
+// request, while writes wait.
 func (s *Server) change(ctx context.Context, edit func(*dynamic)) (pending, error) {
 	if s.has(edit) && s.sql(ctx, "select") == nil {
 		return pending{}, nil
@@ -43,8 +42,8 @@ func (s *Server) change(ctx context.Context, edit func(*dynamic)) (pending, erro
 	if err != nil {
 		return pending{}, err
 	}
-	// The disk may be slow at the moment in which it matters most, and the
-	// server reads the file from memory.
+	// Sync in the background. The disk may be slow during a failover, and the server reads the file
+	// from the page cache.
 	synced := make(chan error, 1)
 	go func() { synced <- sync() }()
 	if err := s.reload(ctx); err != nil {
@@ -53,7 +52,7 @@ func (s *Server) change(ctx context.Context, edit func(*dynamic)) (pending, erro
 	return pending{generation, synced}, nil
 }
 
-// has says that an edit would change nothing of what was seen in effect.
+// isApplied reports whether the result of edit is known to be in effect already.
 func (s *Server) has(edit func(*dynamic)) bool {
 	s.conf.Lock()
 	defer s.conf.Unlock()
@@ -79,10 +78,9 @@ func (s *Server) edit(edit func(*dynamic)) (generation int, sync func() error, e
 	return d.generation, sync, err
 }
 
-// inEffect waits until the postmaster has read the changed configuration, and
-// with it the rules of admission, and until the file is durable. A session that
-// begins after the postmaster has read it shows its generation, and by then every
-// process of the server has been told.
+// waitApplied waits until the postmaster has reloaded its configuration, including pg_hba.conf, and
+// the file is durable. A new session shows the new generation only after that reload. By then the
+// postmaster has signaled all its processes.
 func (s *Server) inEffect(ctx context.Context, p pending) error {
 	if p == (pending{}) {
 		return nil
@@ -116,8 +114,8 @@ func (s *Server) inEffect(ctx context.Context, p pending) error {
 	}
 }
 
-// reload tells the server to read its configuration: over a connection, and by
-// signal where none can be made. It does not wait until that has happened.
+// reload asks the server to reload its configuration, by SQL or else by signal. It does not wait
+// for the reload.
 func (s *Server) reload(ctx context.Context) error {
 	err := s.sql(ctx, "select pg_reload_conf()")
 	if err == nil {
@@ -133,8 +131,8 @@ func (s *Server) reload(ctx context.Context) error {
 	return nil
 }
 
-// postmaster returns the PID of the server on the data directory, and 0 when
-// there is none. A PID in the file may belong to another process by now.
+// postmaster returns the PID of the server on the data directory, or 0. It verifies the PID in
+// postmaster.pid, which another process may have reused.
 func (s *Server) postmaster() int {
 	text, err := os.ReadFile(filepath.Join(s.DataDir, "postmaster.pid"))
 	if err != nil {
@@ -148,8 +146,7 @@ func (s *Server) postmaster() int {
 	return pid
 }
 
-// isOurs recognizes a process of the server by its name and by its working directory, which is the
-// data directory.
+// isOurs reports whether pid is a PostgreSQL process that runs in the data directory.
 func (s *Server) isOurs(pid int) bool {
 	name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", pid))
 	if string(name) != "postgres\n" && string(name) != "postmaster\n" {
@@ -160,11 +157,10 @@ func (s *Server) isOurs(pid int) bool {
 	return err1 == nil && err2 == nil && os.SameFile(cwd, dir)
 }
 
-// pollEvery is the pause between two looks at something that takes a few
-// milliseconds and that writes wait for.
+// pollInterval is for operations that take a few milliseconds and that block writes.
 const pollEvery = 2 * time.Millisecond
 
-// poll calls f until it says true or fails, or the context ends.
+// poll calls f until it returns true or an error, or the context ends.
 func poll(ctx context.Context, every time.Duration, f func() (bool, error)) error {
 	tick := time.NewTicker(every)
 	defer tick.Stop()
@@ -181,8 +177,8 @@ func poll(ctx context.Context, every time.Duration, f func() (bool, error)) erro
 	}
 }
 
-// checkOverridden refuses to go on when postgresql.auto.conf has a setting of
-// ours: it wins over every configuration file.
+// checkOverridden fails if postgresql.auto.conf contains one of our settings. That file overrides
+// all others.
 func (s *Server) checkOverridden() error {
 	text, err := os.ReadFile(filepath.Join(s.DataDir, "postgresql.auto.conf"))
 	if err != nil {

@@ -17,16 +17,15 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// Rewind brings a data directory that has diverged from source, a primary, back
-// to their common past, and leaves it configured to follow source. The server
-// must be stopped; a crash of it is recovered from first. Whether a rewind is
-// needed at all says cluster.History.Contains.
+// Rewind runs pg_rewind on a data directory that has diverged from a primary, and configures it to
+// follow that primary. The server must be stopped; if it crashed, pg_rewind recovers it first. Use
+// cluster.History.Contains to decide whether a rewind is needed.
 //
-// From its begin to its end DATADIR.rewinding keeps the server from starting.
-// After an error other than ErrNotDiverged the data directory is lost as it is: Clone.
+// DATADIR.rewinding keeps the server from starting until the rewind is complete. After any error
+// other than ErrNotDiverged, treat the data directory as unusable and call Clone.
 //
-// It waits until source has had a checkpoint since its promotion: before that
-// pg_rewind sees the old timeline in its pg_control and finds nothing to do.
+// Rewind first makes sure that the source has taken a checkpoint since its promotion. Otherwise
+// pg_rewind sees the old timeline in the source's pg_control and does nothing.
 func (s *Server) Rewind(ctx context.Context, from Upstream, progress func(string)) error {
 	unlock, err := s.lock()
 	if err != nil {
@@ -79,8 +78,7 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	if err := removeFiles(completeMark(s.DataDir)); err != nil {
 		return err
 	}
-	// pg_rewind recovers from a crash in single-user mode, which refuses to
-	// start a standby.
+	// pg_rewind runs crash recovery in single-user mode, which refuses to start a standby.
 	signal := filepath.Join(s.DataDir, standbySignal)
 	if err := removeFiles(signal, filepath.Join(s.DataDir, "recovery.signal")); err != nil {
 		return err
@@ -103,15 +101,15 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 		return err
 	}
 	if sameTimeline {
-		// Whoever asks for a rewind has seen two lines of WAL. If pg_rewind
-		// sees one, both bear the same timeline number.
+		// The caller has seen the WAL diverge. If pg_rewind sees a single timeline, this is a timeline
+		// collision.
 		return fmt.Errorf("pg_rewind finds nothing to rewind in a directory that has diverged")
 	}
 	if err := s.writeFile(signal, "", 0o600); err != nil {
 		return err
 	}
 	if idle {
-		// It gets no upstream: WAL that it has not replayed yet may still lie past the fork.
+		// Set no upstream: WAL that is not replayed yet may still be past the fork.
 		return cmp.Or(removeFiles(rewindMark(s.DataDir)), s.MarkComplete(ctx), ErrNotDiverged)
 	}
 	if err := s.checkOverridden(); err != nil {
@@ -124,9 +122,9 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	return nil
 }
 
-// rewindable refuses a standby that was not shut down cleanly. pg_rewind would
-// recover it in single-user mode, which ends recovery: it would write WAL of its
-// own on the timeline of the source, and nothing could tell the two apart.
+// checkRewindable rejects a standby that did not shut down cleanly. pg_rewind would start it in
+// single-user mode, which ends recovery. It would then write its own WAL on the source's timeline,
+// and nothing could tell the two apart.
 func (s *Server) rewindable(ctx context.Context) error {
 	control, err := s.ControlData(ctx)
 	if err != nil {
@@ -138,14 +136,13 @@ func (s *Server) rewindable(ctx context.Context) error {
 	return nil
 }
 
-// source is what an upstream says of itself.
+// source describes the upstream of a clone or a rewind.
 type source struct {
 	systemID string
-	size     int64 // bytes of all databases and of its WAL
+	size     int64 // bytes of all databases plus WAL
 }
 
-// askSource connects to an upstream as this node's standby would, and checks
-// that it is the right one.
+// querySource connects to an upstream as a standby would, and checks that it can be copied.
 func (s *Server) askSource(ctx context.Context, from Upstream) (src source, err error) {
 	c, err := s.connectUpstream(ctx, from)
 	if err != nil {
@@ -168,8 +165,7 @@ func (s *Server) askSource(ctx context.Context, from Upstream) (src source, err 
 	return src, nil
 }
 
-// awaitCheckpoint sees to it that the source's pg_control shows the timeline
-// that it writes on.
+// ensureCheckpoint takes a checkpoint on the source if its pg_control still shows an old timeline.
 func (s *Server) awaitCheckpoint(ctx context.Context, from Upstream) error {
 	c, err := s.connectUpstream(ctx, from)
 	if err != nil {
@@ -194,8 +190,7 @@ func (s *Server) awaitCheckpoint(ctx context.Context, from Upstream) error {
 	return nil
 }
 
-// connectUpstream opens a session on another node as ReplicaRole, with the
-// certificate of this one.
+// connectUpstream opens a session on another node as ReplicaRole, with this server's certificate.
 func (s *Server) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn, error) {
 	ca, err := os.ReadFile(s.own("ca.crt"))
 	if err != nil {

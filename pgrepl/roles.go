@@ -11,13 +11,12 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// EnsureRoles makes the two roles of understudy, with what pg_rewind needs to
-// read from this server. It changes nothing where they are.
+// EnsureRoles creates understudy's two roles, with the privileges that pg_rewind needs on its
+// source. It is idempotent.
 //
-// A new cluster calls it before the first boot as a standby, on a stopped
-// server: there it works in single-user mode, which asks for no password and
-// recovers from a crash first. On a running primary that has the admin role it
-// brings the other one up to date; on a standby it says what is missing.
+// A new cluster calls it on a stopped server, before the first boot as a standby. It then uses
+// single-user mode, which needs no password and runs crash recovery first. On a running primary
+// that has AdminRole, it updates ReplicaRole. On a standby it fails if anything is missing.
 func (s *Server) EnsureRoles(ctx context.Context) error {
 	err := s.ensureRoles(ctx)
 	if err != nil {
@@ -40,8 +39,8 @@ func (s *Server) ensureRoles(ctx context.Context) error {
 	})
 }
 
-// singleUser runs statements on the data directory of a stopped server. That
-// would make a primary of a standby, so it is refused there.
+// singleUser runs statements on a stopped server in single-user mode. It refuses the directory of a
+// standby, which that mode would turn into a primary.
 func (s *Server) singleUser(ctx context.Context, statements string) error {
 	if exists(filepath.Join(s.DataDir, standbySignal)) {
 		return fmt.Errorf("%w, and its data directory is a standby's; start it first", ErrNotRunning)

@@ -1,16 +1,16 @@
-// Package pgrepl is understudy's only adapter for PostgreSQL: it configures a
-// server of version 15 or later for replication, observes it, and clones,
-// promotes, detaches, follows and rewinds it.
+// Package pgrepl is understudy's adapter for PostgreSQL 15 and later. It configures a server for
+// replication and observes it. It clones, promotes, detaches, follows and rewinds.
 //
-// It does not start or stop the server; units do. Everything that can work on a
-// stopped server does, and says ErrNotRunning where it cannot. Nothing that the
-// operator wrote is changed: the settings lie in conf.d/understudy.conf and
-// conf.d/understudy-dynamic.conf, the authentication rules and certificates in a
-// folder understudy beside postgresql.conf. All of it is outside the data
-// directory, because a base backup and a rewind copy what is inside.
+// Units start and stop the server; this package does not. Methods work on a stopped server where
+// possible, and return ErrNotRunning otherwise.
 //
-// The process must be root or the system user that PostgreSQL runs as. The user
-// understudy can look (Observe, Select1, Ping, Hold) and change nothing.
+// The operator's files are never changed. Settings go to conf.d/understudy.conf and
+// conf.d/understudy-dynamic.conf. Authentication rules and certificates go to the folder
+// "understudy" next to postgresql.conf. All of these are outside the data directory, because a base
+// backup or a rewind copies its contents.
+//
+// The process must run as root or as PostgreSQL's system user. The user "understudy" can only
+// observe (Observe, Select1, Ping, Hold).
 package pgrepl
 
 import (
@@ -28,72 +28,66 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// The roles that understudy makes in the database.
+// The roles that understudy creates in the database.
 const (
 	AdminRole   = "understudy"         // superuser, over the local socket only
 	ReplicaRole = "understudy_replica" // replication and rewind, by certificate
 )
 
-// Nobody is the standby name that synchronous_standby_names holds on every
-// standby: nobody can have it, so a server that was promoted before SetQuorum
-// acknowledges no commit. It has a space, which no node name has.
+// Nobody is the only name in synchronous_standby_names on a standby. It contains a space, so no
+// node can have it. A server that is promoted before SetQuorum thus acknowledges no commit.
 const Nobody = "understudy nobody"
 
-// The errors that callers tell apart.
+// Errors that callers can check with errors.Is.
 var (
-	// ErrNotRunning: there is no server to do it. What could be done without
-	// one has been done; the method says what.
+	// ErrNotRunning means that no server runs. Each method documents what it has done anyway.
 	ErrNotRunning = errors.New("postgresql is not running")
-	// ErrStarting: the server runs and does not admit connections yet.
+	// ErrStarting means that the server does not accept connections yet.
 	ErrStarting = errors.New("postgresql is starting up")
-	// ErrStopping: the server runs and admits no connections any more.
+	// ErrStopping means that the server no longer accepts connections.
 	ErrStopping = errors.New("postgresql is shutting down")
-	// ErrRunning: the data directory is in use by a server, which must be
-	// stopped first.
+	// ErrRunning means that the server must be stopped first.
 	ErrRunning = errors.New("postgresql is running on this data directory")
-	// ErrStandby: the server is a standby.
+	// ErrStandby means that the method needs a primary.
 	ErrStandby = errors.New("postgresql is a standby")
-	// ErrNotStandby: the server is a primary.
+	// ErrNotStandby means that the method needs a standby.
 	ErrNotStandby = errors.New("postgresql is not a standby")
-	// ErrOverridden: a setting that understudy owns is set elsewhere too, and
-	// that wins. The message names it and the remedy.
+	// ErrOverridden means that another file overrides a setting that understudy manages. The message
+	// names the setting and the fix.
 	ErrOverridden = errors.New("a setting of understudy is overridden")
-	// ErrRewinding: a rewind was begun on the data directory and not finished.
-	// It must never start; clone it.
+	// ErrRewinding means that a rewind did not finish. The data directory must not start; clone it.
 	ErrRewinding = errors.New("a rewind of this data directory was not finished")
-	// ErrBusy: another clone or rewind of this data directory is under way.
+	// ErrBusy means that another clone or rewind holds the lock on the data directory.
 	ErrBusy = errors.New("another clone or rewind of this data directory is under way")
-	// ErrNoSpace: the disk is too full for a clone. The message says how much
-	// is needed.
+	// ErrNoSpace means that the disk is too full for a copy. The message gives the space needed.
 	ErrNoSpace = errors.New("not enough disk space")
-	// ErrRecovering: the data directory is that of a standby that was not shut
-	// down cleanly. It can be started, or cloned anew, but not rewound.
+	// ErrRecovering means that a standby did not shut down cleanly. It can be started or cloned, but
+	// not rewound.
 	ErrRecovering = errors.New("the data directory is in recovery and cannot be rewound")
-	// ErrNotDiverged: nothing was replayed past the fork. The data directory is unchanged.
+	// ErrNotDiverged means that nothing was replayed past the fork. The data directory is unchanged.
 	ErrNotDiverged = errors.New("there is nothing to rewind")
-	// ErrForeign: the system identifier is not the one that was expected.
+	// ErrForeign means that the system identifier is not the expected one.
 	ErrForeign = errors.New("the data belongs to another database cluster")
 )
 
-// Config says which server this is about. Everything but Superuser, Parameters
-// and Logger is required.
+// Config describes a server. All fields except Superuser, Parameters and Logger are required.
 type Config struct {
 	BinDir     string // holds postgres, pg_basebackup, pg_rewind, pg_controldata
 	DataDir    string // PGDATA; neither a symbolic link nor a mount point
-	ConfigFile string // postgresql.conf, outside DataDir, which includes conf.d beside it
-	Port       int    // TCP port and name of the socket
-	Address    string // IP of this node, that the other members connect to
-	SocketDir  string // where the server makes its Unix socket; made when missing
+	ConfigFile string // postgresql.conf; must be outside DataDir and include conf.d
+	Port       int // TCP port, also part of the socket's name
+	Address    string // IP address that other members connect to
+	SocketDir  string // folder of the Unix socket; created if missing
 	SystemUser string // the server runs as this user
 	NodeName   string // application_name of this node's receiver
 
-	Superuser  string            // of the database as it was found; empty: postgres
-	Parameters map[string]string // more settings; those that replication depends on are refused
-	Logger     *slog.Logger      // nil: nothing is logged
+	Superuser  string // the existing superuser; defaults to postgres
+	Parameters map[string]string // extra settings; those that understudy manages are rejected
+	Logger     *slog.Logger // nil disables logging
 }
 
-// Server is one PostgreSQL server and its data directory. Its methods may be
-// called from several goroutines; one that waits for the server blocks no other.
+// Server is a PostgreSQL server and its data directory. It is safe for concurrent use, and a call
+// that waits for the server does not block other calls.
 type Server struct {
 	Config
 
@@ -102,41 +96,39 @@ type Server struct {
 	pool  pool // admin connections over the socket
 	ident pool // replication connections, for IDENTIFY_SYSTEM
 
-	conf  sync.Mutex // held while a file of the configuration is changed
-	taken int        // generation that was seen in effect; guarded by conf
+	conf  sync.Mutex // held while a configuration file is changed
+	taken int // last generation seen in effect; guarded by conf
 
-	admitted        atomic.Pointer[string] // admissionFiles when the gate was opened; nil: it may be closed
-	replaying       atomic.Pointer[stream] // the last stream whose timeline replay had reached
-	waitedForNobody atomic.Bool            // before a SetQuorum that has not succeeded yet
+	admitted        atomic.Pointer[string] // hbaSnapshot when clients were allowed, or nil
+	replaying       atomic.Pointer[stream] // last stream whose timeline replay had reached
+	waitedForNobody atomic.Bool // the quorum was empty before an unfinished SetQuorum
 }
 
 // Upstream is a server to replicate from.
 type Upstream struct {
 	Name         string // node name
-	Address      string // IP; its certificate must be for it
+	Address      string // IP address; must match its certificate
 	Port         int
-	FencingToken cluster.FencingToken // of the slot there to read through; never empty
+	FencingToken cluster.FencingToken // selects the slot on the upstream; never empty
 	SystemID     string               // expected system identifier; empty: not checked
 }
 
-// SlotName is the replication slot that a node uses on its upstream, in a tenure of
-// that one.
+// SlotName returns the name of a node's replication slot on the upstream with fencing token t.
 func SlotName(t cluster.FencingToken, node string) string {
 	return slotPrefix + string(t) + "_" + strings.ReplaceAll(node, "-", "_")
 }
 
 const slotPrefix = "understudy_"
 
-// State is whether a server can be talked to.
+// State describes whether a server accepts connections.
 type State uint8
 
-// The states. The zero value means that it could not be told, for instance
-// because the server is frozen.
+// The states of a server. The zero value means unknown, for example because the server is frozen.
 const (
 	StateUnknown  State = iota
 	StateDown           // no server listens
-	StateStarting       // it runs and does not admit connections yet
-	StateStopping       // it runs and admits no connections any more
+	StateStarting // it does not accept connections yet
+	StateStopping // it no longer accepts connections
 	StateUp             // it answers
 )
 
@@ -144,10 +136,10 @@ var stateNames = []string{"unknown", "down", "starting", "stopping", "up"}
 
 func (s State) String() string { return stateNames[s] }
 
-// MarshalText makes a State readable in JSON.
+// MarshalText implements encoding.TextMarshaler.
 func (s State) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// UnmarshalText reads what MarshalText wrote.
+// UnmarshalText implements encoding.TextUnmarshaler.
 func (s *State) UnmarshalText(text []byte) error {
 	i := slices.Index(stateNames, string(text))
 	if i < 0 {
@@ -157,54 +149,53 @@ func (s *State) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// Observation is what one look at the server showed. Fields that could not be
-// seen keep their zero value, which means unknown.
+// Observation is the result of Observe. A field that could not be read keeps its zero value, which
+// means unknown.
 type Observation struct {
 	State    State       `json:"state"`
 	Problem  string      `json:"problem,omitempty"` // why State is not up
 	Primary  cluster.Tri `json:"primary"`           // yes: out of recovery
 	ReadOnly cluster.Tri `json:"read_only"`         // a new session cannot write
 	SystemID string      `json:"system_id"`
-	Complete cluster.Tri `json:"complete"` // see Server.Complete; only postgres-helper fills it in
+	Complete cluster.Tri `json:"complete"` // Server.Complete; set by postgres-helper
 
-	// Position is durable. On a primary it is the flushed end of WAL, on a
-	// standby the later of what was received and flushed and what was
-	// replayed, on the timeline of the last record replayed.
+	// Position is the durable end of WAL. On a primary it is the flush position. On a standby it is
+	// the later of the flush and the replay position, on the timeline of the last replayed record.
 	Position cluster.Position `json:"position"`
-	Replayed cluster.LSN      `json:"replayed"` // on a standby; roughly, while it starts
+	Replayed cluster.LSN      `json:"replayed"` // on a standby; approximate during startup
 
 	ReplayPaused   bool `json:"replay_paused"`
-	ReplayConflict bool `json:"replay_conflict"` // no receiver runs, because replay waits for a query
-	// LowLimit is the setting for which replay has paused. Only PostgreSQL's user and root see it.
+	ReplayConflict bool `json:"replay_conflict"` // no receiver runs: replay waits for a query
+	// LowLimit is the setting that paused replay. Only root and PostgreSQL's user can read it.
 	LowLimit string `json:"low_limit,omitempty"`
 
-	Upstream     string      `json:"upstream"`      // address configured in primary_conninfo; empty: detached
+	Upstream     string      `json:"upstream"` // host in primary_conninfo; empty if detached
 	UpstreamPort int         `json:"upstream_port"` //
-	Receiver     string      `json:"receiver"`      // status of the WAL receiver; empty: none runs
+	Receiver     string      `json:"receiver"` // status of the WAL receiver; empty if none runs
 	ReceivedAt   time.Time   `json:"received_at"`   // last message from upstream
 	UpstreamEnd  cluster.LSN `json:"upstream_end"`  // end of WAL that upstream last reported
 
-	// Ahead is by how much upstream's clock is before this server's, less what the
-	// message took that said so; nil while no receiver runs.
+	// Ahead is how far the upstream's clock is ahead of this server's, minus the network delay. It is
+	// nil while no receiver runs.
 	Ahead *time.Duration `json:"ahead,omitempty"`
 
 	Replicas     []Replica       `json:"replicas,omitempty"` // connected standbys
-	Quorum       *cluster.Quorum `json:"quorum,omitempty"`   // whom commits wait for, in effect; nil: unknown
-	Clients      int             `json:"clients"`            // sessions that are not understudy's own
-	AllowClients cluster.Tri     `json:"allow_clients"`      // yes: the original rules of admission are in the file
+	Quorum       *cluster.Quorum `json:"quorum,omitempty"` // the quorum in effect; nil if unknown
+	Clients      int             `json:"clients"` // number of client sessions
+	AllowClients cluster.Tri     `json:"allow_clients"` // pg_hba.conf has the operator's rules
 }
 
 // Replica is a standby that is connected to the server.
 type Replica struct {
 	Name     string      `json:"name"`    // application_name: the node
-	Address  string      `json:"address"` // it connects from here
+	Address  string      `json:"address"` // client address
 	State    string      `json:"state"`   // startup, catchup, streaming, backup, stopping
 	Flushed  cluster.LSN `json:"flushed"`
 	Replayed cluster.LSN `json:"replayed"`
-	Sync     bool        `json:"sync"` // its walsender counts it for commits
+	Sync     bool        `json:"sync"` // its walsender can confirm commits
 }
 
-// Streaming says whether the server receives WAL from its upstream now.
+// Streaming reports whether the server is receiving WAL from its upstream.
 func (o Observation) Streaming() bool { return o.Receiver == "streaming" }
 
 // ControlData is pg_control of a data directory, as pg_controldata prints it.
@@ -214,11 +205,11 @@ type ControlData struct {
 	Checkpoint     cluster.LSN
 	Redo           cluster.LSN
 	Timeline       cluster.Timeline // of the latest checkpoint
-	MinRecoveryEnd cluster.Position // zero where there is none
+	MinRecoveryEnd cluster.Position // zero if there is none
 	Checksums      bool
 	WALLogHints    bool
 
-	limits map[string]int // settings that a standby must not undercut
+	limits map[string]int // minimum values of settings on a standby
 }
 
 // Problem is one precondition that is not met.
@@ -227,7 +218,7 @@ type Problem struct {
 	Remedy string `json:"remedy"`
 }
 
-// New returns the server that c describes. Nothing is touched yet.
+// New validates c and returns its server. It changes nothing on disk.
 func New(c Config) (*Server, error) {
 	for key, v := range map[string]string{"BinDir": c.BinDir, "DataDir": c.DataDir, "ConfigFile": c.ConfigFile,
 		"SocketDir": c.SocketDir} {
@@ -261,7 +252,7 @@ func New(c Config) (*Server, error) {
 	return s, nil
 }
 
-// Close ends the idle connections. The Server may still be used.
+// Close closes the idle connections. The Server remains usable.
 func (s *Server) Close() {
 	s.pool.drain()
 	s.ident.drain()

@@ -11,16 +11,15 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// EnsureSlots makes the physical slots that the named nodes read through in a
-// tenure of this one, with WAL reserved from now on, and makes anew one whose WAL
-// is gone. It ends whoever reads through another of understudy's slots, and drops
-// that. Slots of others are never touched.
+// EnsureSlots creates a physical slot for each node under fencing token t, and reserves WAL from
+// now on. It recreates slots that lost their WAL. It drops understudy's other physical slots, after
+// ending their walsenders. It never touches slots that understudy did not create.
 func (s *Server) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	want := make([]string, len(nodes))
 	for i, n := range nodes {
 		want[i] = SlotName(t, n)
 	}
-	// Whoever was ended comes back a moment later, so it is tried in quick turns.
+	// A disconnected standby reconnects quickly, so retry at short intervals.
 	err := poll(ctx, pollEvery, func() (bool, error) {
 		left, err := s.keepSlots(ctx, want)
 		var taken *pgconn.PgError
@@ -35,8 +34,8 @@ func (s *Server) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 	return nil
 }
 
-// keepSlots is one turn, in a single round trip. It returns how many of our other
-// slots are left, because somebody read through them.
+// keepSlots makes one attempt, in a single round trip. It returns how many unwanted slots remain
+// because they were in use.
 func (s *Server) keepSlots(ctx context.Context, want []string) (left int, err error) {
 	const others = ourSlots + ` and slot_name <> all($1::text[])`
 	err = s.pool.with(ctx, func(c *pgx.Conn) error {
@@ -44,8 +43,8 @@ func (s *Server) keepSlots(ctx context.Context, want []string) (left int, err er
 		b.Queue(`select pg_terminate_backend(active_pid) `+others+` and active`, want)
 		b.Queue(`select pg_drop_replication_slot(slot_name) `+others+` and not active`, want)
 		b.Queue(`select pg_drop_replication_slot(slot_name) ` + ourSlots + ` and not active and (wal_status = 'lost' or restart_lsn is null)`)
-		// What a former active kept of its divergence is worth nothing once it has
-		// received the WAL of another node.
+		// A former active node no longer needs its logical slots once it has received WAL from another
+		// node.
 		b.Queue(`select pg_drop_replication_slot(slot_name) ` + divergenceSlots + ` and not active
 			and pg_is_in_recovery() and pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn()`)
 		b.Queue(`select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name
@@ -58,6 +57,5 @@ func (s *Server) keepSlots(ctx context.Context, want []string) (left int, err er
 
 const objectInUse = "55006" // SQLSTATE
 
-// ourSlots begins with the prefix spelled out: in a pattern _ would be any
-// character.
+// ourSlots uses starts_with, because LIKE would treat the underscore as a wildcard.
 const ourSlots = `from pg_replication_slots where slot_type = 'physical' and starts_with(slot_name, '` + slotPrefix + `')`

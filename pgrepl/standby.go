@@ -16,14 +16,16 @@ func timelineOf(hex string) cluster.Timeline {
 	return cluster.Timeline(n)
 }
 
-// Follow makes the standby receive from up, with a reload and no restart. It
-// returns when the server has taken that up; whether it streams is for Observe.
-// It also locks the quorum until the next SetQuorum. Without a server the
-// configuration is written for its next start and the error wraps ErrNotRunning;
-// on a server that is starting it is taken up, and the error wraps ErrStarting.
-// On a primary nothing is done and the error is ErrNotStandby. A standby that
-// has skipped timelines for a promotion that did not come is stopped, and the
-// error wraps ErrNotRunning.
+// Follow makes the standby replicate from up, by a reload. It returns when the setting is in
+// effect; use Observe to see whether the standby streams. It also locks the quorum until the next
+// SetQuorum.
+//
+// The error wraps:
+//
+//   - ErrNotRunning without a server. The setting applies at the next start.
+//   - ErrNotRunning if the standby skipped timelines for an aborted promotion. Follow stops it.
+//   - ErrStarting if the server is starting. It still picks up the setting.
+//   - ErrNotStandby on a primary. Nothing is changed.
 func (s *Server) Follow(ctx context.Context, up Upstream) error {
 	if err := s.follow(ctx, up); err != nil {
 		return fmt.Errorf("follow %s: %w", up, err)
@@ -47,13 +49,11 @@ func (s *Server) point(d *dynamic, up Upstream) {
 	d.conninfo, d.slot, d.standbys = s.conninfo(up), SlotName(up.FencingToken, s.NodeName), standbyNames(lockedQuorum)
 }
 
-// Detach stops the standby from receiving WAL and returns its final position:
-// no receiver runs, none can start until the next Follow, not even after a
-// restart of the server, and all that was received is flushed.
+// Detach stops the standby from receiving WAL and returns its final position. All received WAL is
+// flushed, and no receiver can start until the next Follow, even after a restart.
 //
-// The error wraps ErrNotRunning or ErrStarting when there is no server to tell
-// the position; it will not receive once it is up. It wraps ErrNotStandby on a
-// primary, which receives nothing.
+// The error wraps ErrNotRunning or ErrStarting if the server cannot report its position. It will
+// still receive no WAL once it is up. On a primary the error wraps ErrNotStandby.
 func (s *Server) Detach(ctx context.Context) (cluster.Position, error) {
 	p, err := s.detach(ctx)
 	if err != nil {
@@ -73,29 +73,29 @@ func (s *Server) detach(ctx context.Context) (cluster.Position, error) {
 	return s.finalPosition(ctx)
 }
 
-// receiverSQL: is it a standby, which receiver runs, does the startup process wait because it has
-// replayed everything there is, and how far was received. A receiver that is
-// still connecting is not in pg_stat_wal_receiver, but its process is there.
+// receiverSQL returns whether the server is a standby, the receiver's PID, whether the startup
+// process has replayed everything, and the received LSN. It uses pg_stat_activity, because
+// pg_stat_wal_receiver omits a receiver that is still connecting.
 const receiverSQL = `select pg_is_in_recovery(),
 	coalesce((select pid from pg_stat_activity where backend_type = 'walreceiver' limit 1), 0),
 	coalesce((select wait_event = 'RecoveryRetrieveRetryInterval' from pg_stat_activity where backend_type = 'startup'), false),
 	coalesce(pg_last_wal_receive_lsn()::text, '')`
 
-// settle is how long no receiver may be seen before the position counts as
-// final while the startup process is still replaying.
+// quietPeriod is how long the receiver must be gone before the position counts as final, if the
+// startup process is still replaying.
 const settle = 5 * time.Millisecond
 
-// finalPosition waits until the position of a standby that was told not to
-// receive can no longer change. The startup process alone starts receivers, and
-// it has the signal to read the configuration by now.
+// finalPosition waits until the position of a detached standby can no longer change. Only the
+// startup process starts receivers, and it has been signaled to reload by now.
 //
-// A receiver flushes what it has when it ends. It is ended from here, because
-// the startup process does not get to that while the replay is held up. When the startup process is seen
-// waiting for its next retry, it has replayed all there is and reads the
-// configuration before anything else. While it replays, it reads it between two
-// records; then the position is what was received, provided that it is on the
-// timeline which is replayed: otherwise IDENTIFY_SYSTEM is short of it until the
-// replay has got there.
+// A receiver flushes its WAL when it exits. We end it ourselves, because the startup process does
+// not while replay is blocked. Then there are two cases:
+//
+//   - The startup process waits for its next retry. It has replayed everything, and reloads before
+//     it does anything else.
+//   - The startup process is replaying, and reloads between two records. The final position is the
+//     received LSN. If that is on a later timeline, IDENTIFY_SYSTEM reports less until replay gets
+//     there.
 func (s *Server) finalPosition(ctx context.Context) (cluster.Position, error) {
 	var at cluster.Position
 	var goneSince time.Time
@@ -125,10 +125,10 @@ func (s *Server) finalPosition(ctx context.Context) (cluster.Position, error) {
 	return at, err
 }
 
-// endReceiver ends a WAL receiver, which no SQL function can.
+// endReceiver terminates a WAL receiver by signal, because no SQL function can.
 func (s *Server) endReceiver(pid int) error {
 	if !s.isOurs(pid) {
-		return nil // it has ended by itself
+		return nil // it has already exited
 	}
 	if err := syscall.Kill(pid, syscall.SIGTERM); err != nil && err != syscall.ESRCH {
 		return fmt.Errorf("end WAL receiver %d: %w", pid, err)
@@ -136,10 +136,9 @@ func (s *Server) endReceiver(pid int) error {
 	return nil
 }
 
-// Promote makes the standby a primary and returns when recovery has ended, with
-// the new timeline and the LSN at which it began. On a primary it only returns
-// these. Checkpoint is to follow, and may take its time. Sessions that hold up
-// the replay of what is left are ended.
+// Promote makes the standby a primary and waits for recovery to end. It terminates sessions that
+// block the remaining replay. It returns the new timeline and the LSN where it begins; on a primary
+// it does only that. Call Checkpoint afterwards, which need not finish quickly.
 func (s *Server) Promote(ctx context.Context) (cluster.Position, error) {
 	p, err := s.promote(ctx)
 	if err != nil {
@@ -148,7 +147,7 @@ func (s *Server) Promote(ctx context.Context) (cluster.Position, error) {
 	return p, nil
 }
 
-// patience is how long the replay may be held up by a session.
+// replayConflictTimeout is how long a session may block replay during a promotion.
 const patience = 100 * time.Millisecond
 
 const promoteSQL = `select case when pg_is_in_recovery() then (select pg_promote(wait => false))::text else 'done' end`
@@ -202,8 +201,8 @@ func (s *Server) promote(ctx context.Context) (cluster.Position, error) {
 	return p, nil
 }
 
-// Checkpoint takes a checkpoint at once, without spreading its writes. After a
-// promotion it makes the new timeline known to those that rewind from here.
+// Checkpoint takes an immediate checkpoint. After a promotion it writes the new timeline to
+// pg_control, where pg_rewind on other nodes looks for it.
 func (s *Server) Checkpoint(ctx context.Context) error {
 	if err := s.sql(ctx, "checkpoint"); err != nil {
 		return fmt.Errorf("take a checkpoint: %w", err)

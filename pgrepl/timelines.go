@@ -12,31 +12,25 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// skipped is the reason that a placeholder gives in its last line. PostgreSQL
-// ignores it; it tells a placeholder from the history of a timeline that
-// somebody wrote on.
+// skipped is the reason in the last line of a placeholder history file. PostgreSQL ignores it. We
+// use it to tell placeholders from real timelines.
 const skipped = "skipped by understudy"
 
-// SkipTimelines lets the next Promote leave out n timeline numbers: those that
-// another part of the cluster may be giving to a timeline of its own at the same
-// time. Two timelines of one number cannot be told apart by PostgreSQL.
+// SkipTimelines makes the next Promote skip n timeline numbers, which another partition may be
+// using. PostgreSQL cannot tell two timelines with the same number apart.
 //
-// It is called on a standby between Detach and Promote, and waits until all WAL
-// that was received is replayed. For each number it writes a history file that
-// forks at that position, so that the next free number is a later one. Such a
-// timeline is empty, and a true ancestor of whatever is promoted from here: the
-// server may read it, crash and start again at any moment. When the promotion
-// does not come, Follow takes the files back. The files stay after it, because
-// standbys ask for the history of every number.
+// Call it on a standby between Detach and Promote. It waits until all received WAL is replayed, and
+// writes a placeholder history file for each number, which forks at that position. Such a timeline
+// is empty and a true ancestor of the next one, so the server may read it, crash and restart at any
+// time. If the promotion is aborted, Follow removes the files. After a promotion they stay, because
+// standbys request the history of every number.
 //
-// The server looks for new timelines all the time, and then counts the last of
-// these among the ancestors of the one that Promote makes. A node that has WAL of
-// its own on a timeline of that number, and less of it, would be sent that
-// ancestor, over what it has, and shut down. So n must be one more than is needed:
-// no node may be on the last one.
+// n must be one more than needed, so that no node is on the last skipped timeline. The server looks
+// for new timelines all the time, and may make the last placeholder an ancestor of its new
+// timeline. A node with less WAL of its own under that number would be sent the placeholder's WAL
+// over its own, and shut down.
 //
-// Done again it writes no more than is missing. The error wraps ErrNotStandby on
-// a primary, and ErrNotRunning without a server.
+// It is idempotent. The error wraps ErrNotStandby on a primary, and ErrNotRunning without a server.
 func (s *Server) SkipTimelines(ctx context.Context, n int) error {
 	if n <= 0 {
 		return nil
@@ -57,8 +51,8 @@ func (s *Server) skipTimelines(ctx context.Context, n int) error {
 		return err
 	}
 	text := fmt.Sprintf("%s%d\t%s\t%s\n", history, at.Timeline, at.LSN, skipped)
-	// From the highest down: PostgreSQL looks for numbers upwards and stops at
-	// the first that is free, so it sees all of them or none.
+	// Write the highest number first. PostgreSQL searches upwards and stops at the first free number,
+	// so it sees all files or none.
 	for tl := at.Timeline + cluster.Timeline(n); tl > at.Timeline; tl-- {
 		file := filepath.Join(s.DataDir, "pg_wal", historyFile(tl))
 		if exists(file) {
@@ -71,8 +65,7 @@ func (s *Server) skipTimelines(ctx context.Context, n int) error {
 	return nil
 }
 
-// replayedAll waits until a standby that receives nothing has replayed all it
-// has, and returns where that ends.
+// waitReplayed waits until a detached standby has replayed all its WAL, and returns the position.
 func (s *Server) replayedAll(ctx context.Context) (cluster.Position, error) {
 	var at cluster.Position
 	err := poll(ctx, pollEvery, func() (bool, error) {
@@ -113,9 +106,9 @@ func (s *Server) historyText(tl cluster.Timeline) (string, error) {
 	return strings.TrimRight(string(text), "\n") + "\n", nil
 }
 
-// unskip takes back the placeholders of a promotion that did not come. A server
-// that runs may be on its way to one of them in memory, so it is shut down, and
-// its unit starts it again; the error then wraps ErrNotRunning.
+// removePlaceholders deletes the placeholders of an aborted promotion. A running server may already
+// target one of them in memory, so it is shut down and its unit restarts it. The error then wraps
+// ErrNotRunning.
 func (s *Server) unskip(ctx context.Context) error {
 	files, err := s.placeholders()
 	if err != nil || len(files) == 0 {
@@ -142,14 +135,14 @@ func (s *Server) unskip(ctx context.Context) error {
 	return fmt.Errorf("%w: it was stopped, because it may be on its way to a timeline that nobody has made", ErrNotRunning)
 }
 
-// placeholders are the files of SkipTimelines that no promotion has used: those
-// that no history of a real timeline lies above.
+// placeholders returns the files of SkipTimelines that no promotion has used, which are those above
+// the highest real timeline.
 func (s *Server) placeholders() ([]string, error) {
 	all, err := filepath.Glob(filepath.Join(globQuote(s.DataDir), "pg_wal", "*.history"))
 	if err != nil {
 		return nil, fmt.Errorf("look for timelines: %w", err)
 	}
-	var files []string // the names sort as the numbers do
+	var files []string // the names sort in numeric order
 	for _, file := range all {
 		text, err := os.ReadFile(file)
 		if err != nil {

@@ -11,13 +11,13 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// stretch is a piece of one timeline.
+// walRange is a range of WAL on one timeline.
 type stretch struct {
 	timeline cluster.Timeline
 	from, to cluster.LSN
 }
 
-// stretches are the pieces of WAL that lead from an LSN to the end.
+// walRanges splits the WAL between from and end by timeline.
 func stretches(h cluster.History, from cluster.LSN, end cluster.Position) (list []stretch) {
 	for _, f := range append(h, cluster.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
 		if f.LSN > from {
@@ -28,9 +28,8 @@ func stretches(h cluster.History, from cluster.LSN, end cluster.Position) (list 
 	return list
 }
 
-// scan reads the transactions that have committed between an LSN and the end of
-// the server's WAL. It reads from back on, where it is earlier: a transaction may
-// have written before and committed after.
+// scan returns the transactions that committed between after and end. It starts to read at back if
+// that is earlier, because a transaction may write before that LSN and commit after it.
 func (s *Server) scan(ctx context.Context, back, after cluster.LSN, end cluster.Position) (*divergence.Scan, error) {
 	history, err := s.History(ctx, end.Timeline)
 	if err != nil {
@@ -48,7 +47,7 @@ func (s *Server) scan(ctx context.Context, back, after cluster.LSN, end cluster.
 	return scan, nil
 }
 
-// dump gives the lines of pg_waldump to a function.
+// dump runs pg_waldump and calls line for each line of its output.
 func (s *Server) dump(ctx context.Context, piece stretch, line func(string) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -68,12 +67,12 @@ func (s *Server) dump(ctx context.Context, piece stretch, line func(string) erro
 		return cause
 	}
 	if err != nil && strings.Contains(err.Error(), "could not find a valid record after") {
-		return nil // nothing but the rest of a page
+		return nil // the range is only the unused end of a page
 	}
 	return err
 }
 
-// lines splits what is written to it.
+// lines is an io.Writer that calls each for every complete line.
 type lines struct {
 	each    func(string)
 	partial string
