@@ -25,33 +25,31 @@ const (
 	lifeOfCA   = 10 * 365 * 24 * time.Hour
 	lifeOfNode = 2 * 365 * 24 * time.Hour
 
-	// backdate lets nodes whose clocks are behind accept a new certificate.
+	// backdate lets nodes with a slow clock accept a new certificate.
 	backdate = time.Hour
 
-	// consulServer is the name that Consul servers expect of each other:
-	// server.DATACENTER.DOMAIN.
+	// consulServer is the name that Consul servers expect from each other: server.DATACENTER.DOMAIN.
 	consulServer = "server.understudy.consul"
 )
 
-// The refusals of this package.
+// Errors that callers can check with errors.Is.
 var (
-	// ErrWrongPin: the CA is not the one that the join token names.
-	ErrWrongPin = errors.New("the cluster's CA is not the one that the token was made for")
-	// ErrNotManager: a joining host has reached a runner.
-	ErrNotManager = errors.New("this member is a runner and cannot let others in; give the address of a manager")
-	// ErrWrongAddress: a joining host has reached another member than the one it called.
+	// ErrWrongPin means that the CA does not match the pin in the join token.
+	ErrWrongPin = errors.New("the cluster's CA does not match the token")
+	// ErrNotManager means that a joining host reached a runner.
+	ErrNotManager = errors.New("this member is a runner and cannot admit nodes; give the address of a manager")
+	// ErrWrongAddress means that a joining host reached a different member than it dialed.
 	ErrWrongAddress = errors.New("another member of the cluster answered")
-	// ErrNoCA: this node has no CA key, so it cannot sign.
+	// ErrNoCA means that this node has no CA key, so it cannot sign.
 	ErrNoCA = errors.New("this node does not hold the CA key")
-	// ErrBadRequest: a CSR is not what a joining node may ask for.
+	// ErrBadRequest means that a CSR is malformed or asks for more than a node may have.
 	ErrBadRequest = errors.New("certificate request refused")
-	// ErrMismatch: a certificate and a key, or a certificate and the CA, do
-	// not belong together.
-	ErrMismatch = errors.New("certificate does not fit")
+	// ErrMismatch means that a certificate does not match its key or the CA.
+	ErrMismatch = errors.New("certificate mismatch")
 )
 
-// NewCA makes the CA of a new cluster. One that is there and valid is kept, and
-// an attempt that broke off is completed.
+// NewCA creates the CA of a new cluster. It keeps an existing valid CA, and completes an
+// interrupted attempt.
 func (d Dir) NewCA(clusterID string) error { return d.newCA(clusterID, time.Now()) }
 
 func (d Dir) newCA(clusterID string, now time.Time) error {
@@ -72,7 +70,7 @@ func (d Dir) newCA(clusterID string, now time.Time) error {
 	return d.write(d.CAFile(), text, public)
 }
 
-// makeCA is the certificate of a CA, as PEM.
+// makeCA returns a self-signed CA certificate as PEM.
 func makeCA(clusterID string, key crypto.Signer, now time.Time) ([]byte, error) {
 	serial, err := serialNumber()
 	if err != nil {
@@ -95,7 +93,8 @@ func makeCA(clusterID string, key crypto.Signer, now time.Time) ([]byte, error) 
 	return encodePEM(blockCert, der), nil
 }
 
-// authority is the CA with its key, if this node holds it and it is valid.
+// authority returns the CA that this node signs with, and its key. It fails if the node has no CA
+// key or the CA has expired.
 func (d Dir) authority(now time.Time) (*x509.Certificate, crypto.Signer, error) {
 	cas, err := d.cas()
 	if err != nil {
@@ -104,7 +103,7 @@ func (d Dir) authority(now time.Time) (*x509.Certificate, crypto.Signer, error) 
 	ca := cas[0]
 	key, err := d.key(d.CAKeyFile(), false)
 	if err == nil {
-		if of := keyed(cas, key); of != nil {
+		if of := caForKey(cas, key); of != nil {
 			ca = of
 		}
 	}
@@ -123,7 +122,7 @@ func (d Dir) authority(now time.Time) (*x509.Certificate, crypto.Signer, error) 
 	return ca, key, nil
 }
 
-// ca is the CA that signs.
+// ca returns the signing CA.
 func (d Dir) ca() (*x509.Certificate, error) {
 	cas, err := d.cas()
 	if err != nil {
@@ -132,7 +131,7 @@ func (d Dir) ca() (*x509.Certificate, error) {
 	return cas[0], nil
 }
 
-// Pin names the CA by its public key: "sha256:" and the hex SHA-256 of the
+// Pin identifies the CA by its public key: "sha256:" followed by the hex SHA-256 of the
 // certificate's SubjectPublicKeyInfo.
 func (d Dir) Pin() (string, error) {
 	ca, err := d.ca()
@@ -150,8 +149,7 @@ func hasPin(ca *x509.Certificate, pin string) bool {
 	return ca.IsCA && subtle.ConstantTimeCompare([]byte(pinOf(ca)), []byte(pin)) == 1
 }
 
-// CheckPin returns an error that wraps ErrWrongPin unless caPEM is a CA with
-// that pin.
+// CheckPin returns an error that wraps ErrWrongPin unless caPEM is a CA with that pin.
 func CheckPin(caPEM []byte, pin string) error {
 	ca, err := parseCert(caPEM)
 	if err != nil {
@@ -163,8 +161,7 @@ func CheckPin(caPEM []byte, pin string) error {
 	return nil
 }
 
-// Request asks for a certificate for this node: a CSR as PEM. The node's key is
-// made where there is none; it stays here.
+// Request returns a CSR for this node as PEM. It creates the node's key if there is none.
 func (d Dir) Request(name, ip string) ([]byte, error) {
 	addr, err := checkIdentity(name, ip)
 	if err != nil {
@@ -193,9 +190,8 @@ func checkIdentity(name, ip string) (net.IP, error) {
 	return net.ParseIP(ip), nil
 }
 
-// RequestKey identifies the key that a CSR is for, after its signature was
-// checked: the hex SHA-256 of its SubjectPublicKeyInfo. The error wraps
-// ErrBadRequest.
+// RequestKey verifies a CSR's signature and returns the ID of its key, the hex SHA-256 of its
+// SubjectPublicKeyInfo. The error wraps ErrBadRequest.
 func RequestKey(csrPEM []byte) (string, error) {
 	csr, err := parseCSR(csrPEM)
 	if err != nil {
@@ -222,10 +218,9 @@ func parseCSR(csrPEM []byte) (*x509.CertificateRequest, error) {
 	return csr, nil
 }
 
-// Sign makes the certificate of the node name at ip, as PEM, of a CSR that asks
-// for exactly that. What a certificate says is decided here, not in the CSR: that
-// of a runner bears OU=runner, and lacks the name of Consul's servers. The errors wrap
-// ErrBadRequest, or ErrNoCA on a node without the CA key.
+// Sign returns a certificate, as PEM, for the node name at ip. The CSR must ask for exactly that
+// name and address; Sign decides everything else. A runner's certificate has OU=runner and lacks
+// the name of Consul's servers. The error wraps ErrBadRequest, or ErrNoCA without the CA key.
 func (d Dir) Sign(csrPEM []byte, name, ip string, kind cluster.Kind) ([]byte, error) {
 	return d.sign(csrPEM, name, ip, kind, time.Now())
 }
@@ -255,7 +250,7 @@ func (d Dir) sign(csrPEM []byte, name, ip string, kind cluster.Kind, now time.Ti
 	return issue(ca, caKey, leaf{subject, hosts, addr, csr.PublicKey}, now)
 }
 
-// leaf is what a certificate says about its holder.
+// leaf holds the subject, names and key of a certificate to issue.
 type leaf struct {
 	subject pkix.Name
 	hosts   []string
@@ -302,7 +297,7 @@ func asksOnlyFor(csr *x509.CertificateRequest, name string, ip net.IP) error {
 	ips := len(csr.IPAddresses) == 1 && csr.IPAddresses[0].Equal(ip)
 	extensions := len(csr.Extensions) == 1 && csr.Extensions[0].Id.Equal(oidSubjectAltName)
 	if !subject || !names || !ips || !extensions {
-		return fmt.Errorf("%w: it does not ask for node %s at %s alone", ErrBadRequest, name, ip)
+		return fmt.Errorf("%w: it must ask only for node %s at %s", ErrBadRequest, name, ip)
 	}
 	return nil
 }
@@ -315,9 +310,8 @@ func serialNumber() (*big.Int, error) {
 	return n.Add(n, big.NewInt(1)), nil
 }
 
-// Install keeps the CA and this node's certificate, after a check that the CA
-// signed it for the key of this node. Otherwise the error wraps ErrMismatch, and
-// nothing is changed.
+// Install stores the CA and this node's certificate. If the CA did not sign the certificate for
+// this node's key, it changes nothing and the error wraps ErrMismatch.
 func (d Dir) Install(caPEM, certPEM []byte) error {
 	cas, err := parseCAs(caPEM)
 	if err != nil {
@@ -347,8 +341,7 @@ func (d Dir) Install(caPEM, certPEM []byte) error {
 	return d.write(d.CertFile(), certPEM, public)
 }
 
-// InstallCAKey keeps the CA's key on a manager, after a check that it is the key
-// of the CA that was installed.
+// InstallCAKey stores the CA's key on a manager. The key must belong to an installed CA.
 func (d Dir) InstallCAKey(keyPEM []byte) error {
 	cas, err := d.cas()
 	if err != nil {
@@ -358,13 +351,13 @@ func (d Dir) InstallCAKey(keyPEM []byte) error {
 	if err != nil {
 		return fmt.Errorf("install CA key: %w", err)
 	}
-	if keyed(cas, key) == nil {
+	if caForKey(cas, key) == nil {
 		return fmt.Errorf("install CA key: %w: it is not the key of %s", ErrMismatch, d.CAFile())
 	}
 	return d.write(d.CAKeyFile(), keyPEM, private)
 }
 
-// verify says whether ca signed cert, both are valid then and cert may be used so.
+// verify checks that ca signed cert, that both are valid at that time, and that cert allows usage.
 func verify(cert, ca *x509.Certificate, usage x509.ExtKeyUsage, then time.Time) error {
 	roots := x509.NewCertPool()
 	roots.AddCert(ca)

@@ -30,7 +30,7 @@ func want(t *testing.T, err, target error) {
 	}
 }
 
-// newCA is the folder of a first node, without its own certificate.
+// newCA returns the folder of a first node that has a CA but no certificate yet.
 func newCA(t *testing.T) Dir {
 	t.Helper()
 	d := Dir(filepath.Join(t.TempDir(), "cluster-ssl"))
@@ -38,7 +38,7 @@ func newCA(t *testing.T) Dir {
 	return d
 }
 
-// joined is the folder of a node whose certificate ca signed as of then.
+// joined returns the folder of a node whose certificate ca signed at the given time.
 func joined(t *testing.T, ca Dir, name, ip string, then time.Time) Dir {
 	t.Helper()
 	d := Dir(filepath.Join(t.TempDir(), "cluster-ssl"))
@@ -58,7 +58,7 @@ func renew(t *testing.T, ca, d Dir, name, ip string, then time.Time) {
 		check(t, d.Install(caPEM, cert))
 		return
 	}
-	// Install refuses what has expired, and what is not valid yet.
+	// Install rejects certificates that have expired or are not valid yet.
 	want(t, d.Install(caPEM, cert), ErrMismatch)
 	check(t, d.write(d.CAFile(), caPEM, public))
 	check(t, d.write(d.CertFile(), cert, public))
@@ -148,8 +148,8 @@ func TestNodeCertificate(t *testing.T) {
 	want(t, d.InstallCAKey(other), ErrMismatch)
 }
 
-// A runner's certificate makes it neither a server of Consul nor a standby of
-// PostgreSQL, to which a manager's subject is its name and nothing else.
+// A runner's certificate passes neither for a Consul server nor for a PostgreSQL standby. A
+// manager's subject is only its name.
 func TestRunnerCertificate(t *testing.T) {
 	ca := newCA(t)
 	d := Dir(filepath.Join(t.TempDir(), "cluster-ssl"))

@@ -23,24 +23,23 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// Dir is the cluster-ssl folder of a node. Its files are replaced as a whole, so
-// that a reader never sees half of one. Keys are readable by their owner alone, but
-// for the node's own, which Consul, a user of the same group, uses too.
+// Dir is a node's cluster-ssl folder. Its files are replaced atomically. Only the owner can read
+// the keys, except for the node's key, which Consul reads through the group.
 type Dir string
 
-// CAFile holds the CA's certificate.
+// CAFile returns the path of the CA certificate.
 func (d Dir) CAFile() string { return filepath.Join(string(d), "ca.crt") }
 
-// CAKeyFile holds the CA's private key. Managers have it, runners do not.
+// CAKeyFile returns the path of the CA's private key. Only managers have it.
 func (d Dir) CAKeyFile() string { return filepath.Join(string(d), "ca.key") }
 
-// CertFile holds this node's certificate alone, without the CA's.
+// CertFile returns the path of this node's certificate. The file does not include the CA.
 func (d Dir) CertFile() string { return filepath.Join(string(d), "node.crt") }
 
-// KeyFile holds this node's private key, which never leaves it.
+// KeyFile returns the path of this node's private key, which never leaves the node.
 func (d Dir) KeyFile() string { return filepath.Join(string(d), "node.key") }
 
-// GossipFile holds the key of Consul's gossip.
+// GossipFile returns the path of Consul's gossip key.
 func (d Dir) GossipFile() string { return filepath.Join(string(d), "gossip.key") }
 
 const (
@@ -56,19 +55,17 @@ func (d Dir) write(file string, text []byte, mode os.FileMode) error {
 	return statefile.WriteText(file, text, mode)
 }
 
-// CA returns the CA's certificate as PEM, and while it is replaced that of the other
-// too.
+// CA returns the CA certificate as PEM. During a CA rotation it returns both.
 func (d Dir) CA() ([]byte, error) { return read(d.CAFile()) }
 
-// CAKey returns the CA's private key as PEM, to be given to another manager. It
-// wraps fs.ErrNotExist on a node that has none.
+// CAKey returns the CA's private key as PEM, for another manager. The error wraps fs.ErrNotExist if
+// this node has none.
 func (d Dir) CAKey() ([]byte, error) { return read(d.CAKeyFile()) }
 
 // Cert returns this node's certificate as PEM.
 func (d Dir) Cert() ([]byte, error) { return read(d.CertFile()) }
 
-// GossipKey returns the gossip key in the form that Consul wants: base64 of 32
-// bytes.
+// GossipKey returns the gossip key in Consul's format: 32 bytes in base64.
 func (d Dir) GossipKey() (string, error) {
 	text, err := read(d.GossipFile())
 	return strings.TrimSpace(string(text)), err
@@ -77,47 +74,47 @@ func (d Dir) GossipKey() (string, error) {
 func read(file string) ([]byte, error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
-		return nil, fmt.Errorf("read certificates: %w", mayNot(err, file))
+		return nil, fmt.Errorf("read certificates: %w", withPermissionHint(err, file))
 	}
 	return text, nil
 }
 
-// Pair is this node's certificate with its key. The error says what to do.
+// Pair loads this node's certificate and key. The error includes the fix.
 func (d Dir) Pair() (tls.Certificate, error) {
 	cert, err := tls.LoadX509KeyPair(d.CertFile(), d.KeyFile())
 	switch {
 	case errors.Is(err, fs.ErrPermission):
-		return cert, fmt.Errorf("load certificate of this node: %w", mayNot(err, d.KeyFile()))
+		return cert, fmt.Errorf("load certificate of this node: %w", withPermissionHint(err, d.KeyFile()))
 	case err != nil:
-		return cert, fmt.Errorf("load certificate of this node, %s with %s: %w; on a manager 'sudo understudy certs rotate --offline' makes a new one, a runner has to be removed and to join again",
+		return cert, fmt.Errorf("load certificate of this node, %s with %s: %w; on a manager 'sudo understudy certs rotate --offline' makes a new one; a runner must be removed and join again",
 			d.CertFile(), d.KeyFile(), err)
 	}
 	return cert, nil
 }
 
-// mayNot adds to the error of a file that may not be read who may.
-func mayNot(err error, file string) error {
+// withPermissionHint adds the fix to a permission error.
+func withPermissionHint(err error, file string) error {
 	if !errors.Is(err, fs.ErrPermission) {
 		return err
 	}
-	return fmt.Errorf("%w; commands read it with sudo, and the daemons when 'chown -R understudy:understudy %s' was done", err, filepath.Dir(file))
+	return fmt.Errorf("%w; run commands with sudo; for the daemons, run 'chown -R understudy:understudy %s'", err, filepath.Dir(file))
 }
 
-// spoilt is the error of a file of this folder that does not hold what it should.
-func (d Dir) spoilt(file string, err error) error {
+// corruptError returns the error for a file with invalid content, including the fix.
+func (d Dir) corruptError(file string, err error) error {
 	remedy := "copy it from another member"
 	switch file {
 	case d.CAKeyFile(), d.NextCAKeyFile():
 		remedy = "copy it from another manager"
 	case d.CertFile():
-		remedy = "on a manager 'sudo understudy certs rotate --offline' makes a new one, a runner has to be removed and to join again"
+		remedy = "on a manager 'sudo understudy certs rotate --offline' makes a new one; a runner must be removed and join again"
 	case d.KeyFile():
-		remedy = "on a manager delete it, and 'sudo understudy certs rotate --offline' makes another, a runner has to be removed and to join again"
+		remedy = "on a manager delete it, and 'sudo understudy certs rotate --offline' makes a new one; a runner must be removed and join again"
 	}
 	return fmt.Errorf("%s: %w; %s", file, err, remedy)
 }
 
-// NewGossipKey makes a gossip key where there is none.
+// NewGossipKey creates a gossip key if there is none.
 func (d Dir) NewGossipKey() error {
 	_, err := d.GossipKey()
 	if !errors.Is(err, fs.ErrNotExist) {
@@ -126,14 +123,14 @@ func (d Dir) NewGossipKey() error {
 	return d.InstallGossipKey(GossipKey())
 }
 
-// GossipKey makes a gossip key.
+// GossipKey returns a new random gossip key.
 func GossipKey() string {
 	var key [32]byte
 	_, _ = rand.Read(key[:]) // never fails
 	return base64.StdEncoding.EncodeToString(key[:])
 }
 
-// InstallGossipKey keeps the gossip key of the cluster.
+// InstallGossipKey stores the cluster's gossip key.
 func (d Dir) InstallGossipKey(key string) error {
 	if raw, err := base64.StdEncoding.DecodeString(key); err != nil || len(raw) != 32 {
 		return errors.New("install gossip key: not base64 of 32 bytes")
@@ -141,8 +138,7 @@ func (d Dir) InstallGossipKey(key string) error {
 	return d.write(d.GossipFile(), []byte(key+"\n"), private)
 }
 
-// Derive makes a secret that follows from the CA's key and a text: who lacks either
-// cannot tell it.
+// Derive computes a secret as an HMAC of text, keyed with the CA's key.
 func (d Dir) Derive(text string) (secret [16]byte, err error) {
 	key, err := d.CAKey()
 	if err != nil {
@@ -154,18 +150,18 @@ func (d Dir) Derive(text string) (secret [16]byte, err error) {
 	return secret, nil
 }
 
-// key reads a private key, and makes one where create is set and there is none.
+// key reads a private key. If create is set, it creates a missing one.
 func (d Dir) key(file string, create bool) (*ecdsa.PrivateKey, error) {
 	text, err := os.ReadFile(file)
 	switch {
 	case err == nil:
 		key, err := parseKey(text)
 		if err != nil {
-			return nil, fmt.Errorf("key %w", d.spoilt(file, err))
+			return nil, fmt.Errorf("key %w", d.corruptError(file, err))
 		}
 		return key, nil
 	case !create || !errors.Is(err, fs.ErrNotExist):
-		return nil, fmt.Errorf("read key: %w", mayNot(err, file))
+		return nil, fmt.Errorf("read key: %w", withPermissionHint(err, file))
 	}
 	key, made, err := newKey()
 	if err != nil {
@@ -178,7 +174,7 @@ func (d Dir) key(file string, create bool) (*ecdsa.PrivateKey, error) {
 	return key, d.write(file, made, mode)
 }
 
-// newKey makes a private key, and its PEM.
+// newKey generates a private key, and also returns it as PEM.
 func newKey() (*ecdsa.PrivateKey, []byte, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -191,7 +187,7 @@ func newKey() (*ecdsa.PrivateKey, []byte, error) {
 	return key, encodePEM(blockKey, der), nil
 }
 
-// The names of PEM blocks.
+// PEM block types.
 const (
 	blockCert = "CERTIFICATE"
 	blockCSR  = "CERTIFICATE REQUEST"
@@ -202,11 +198,11 @@ func encodePEM(block string, der []byte) []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: block, Bytes: der})
 }
 
-// decodePEM wants exactly one block of that name and nothing after it.
+// decodePEM decodes exactly one block of the given type, with nothing after it.
 func decodePEM(block string, text []byte) ([]byte, error) {
 	b, rest := pem.Decode(text)
 	if b == nil || b.Type != block || len(bytes.TrimSpace(rest)) > 0 {
-		return nil, fmt.Errorf("not one PEM block %s", block)
+		return nil, fmt.Errorf("expected exactly one PEM block of type %s", block)
 	}
 	return b.Bytes, nil
 }
@@ -235,7 +231,7 @@ func parseCert(text []byte) (*x509.Certificate, error) {
 	return x509.ParseCertificate(der)
 }
 
-// Fingerprint is the SHA-256 of a certificate, in hex.
+// Fingerprint returns the hex SHA-256 of a certificate.
 func Fingerprint(certPEM []byte) (string, error) {
 	cert, err := parseCert(certPEM)
 	if err != nil {
@@ -252,7 +248,7 @@ func (d Dir) KeyID() (string, error) {
 	}
 	cert, err := parseCert(text)
 	if err != nil {
-		return "", fmt.Errorf("certificate %w", d.spoilt(d.CertFile(), err))
+		return "", fmt.Errorf("certificate %w", d.corruptError(d.CertFile(), err))
 	}
 	return cluster.KeyID(cert.RawSubjectPublicKeyInfo), nil
 }

@@ -1,4 +1,3 @@
-// Package certs is the internal certificate authority that ties the nodes of a
-// cluster together: the CA made by cluster start, the certificate of each node,
-// TLS configurations made of them, and the text of join tokens.
+// Package certs is the cluster's internal certificate authority. It creates the CA, issues node
+// certificates, builds TLS configurations from them, and encodes join tokens.
 package certs

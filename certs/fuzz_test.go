@@ -43,8 +43,8 @@ func FuzzToken(f *testing.F) {
 	})
 }
 
-// Whatever a request asks for, a runner gets a runner's certificate for its own name, address and
-// key, or none. The test signs each request, so that mutations get past the signature check.
+// Whatever a CSR asks for, a runner gets either nothing or a runner's certificate for its own name,
+// address and key. The test signs each CSR, so that mutations get past the signature check.
 func FuzzCertificateRequest(f *testing.F) {
 	ca := Dir(f.TempDir())
 	key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), bytes.Repeat([]byte{1}, 32))

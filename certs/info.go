@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// Info is what people and programs ask of a certificate.
+// Info summarizes a certificate.
 type Info struct {
 	Name        string    `json:"name"` // of the node, or of the cluster's CA
 	NotBefore   time.Time `json:"not_before"`
@@ -14,14 +14,13 @@ type Info struct {
 	Fingerprint string    `json:"fingerprint"` // SHA-256, hex
 }
 
-// Due says whether two thirds of the certificate's life are over, so that it is to be
-// replaced.
+// Due reports whether the certificate needs renewal: two thirds of its lifetime have passed.
 func (i Info) Due(now time.Time) bool {
 	return now.After(i.NotBefore.Add(i.NotAfter.Sub(i.NotBefore) * 2 / 3))
 }
 
-// Trusted is what this node has: its own certificate, and the CAs that it trusts, the
-// one that signs first. Signer is the fingerprint of the one that signed its own.
+// Trusted describes this node's certificate and the CAs that it trusts, the signing CA first.
+// Signer is the fingerprint of the CA that signed Own.
 type Trusted struct {
 	Own    Info   `json:"own"`
 	Signer string `json:"signer"`
@@ -40,7 +39,7 @@ func (d Dir) Info() (t Trusted, err error) {
 	}
 	own, err := parseCert(text)
 	if err != nil {
-		return t, fmt.Errorf("certificate %w", d.spoilt(d.CertFile(), err))
+		return t, fmt.Errorf("certificate %w", d.corruptError(d.CertFile(), err))
 	}
 	t.Own = infoOf(own)
 	if ca := signerOf(own, cas); ca != nil {

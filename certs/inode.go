@@ -5,7 +5,7 @@ import (
 	"syscall"
 )
 
-// inode tells a replaced file from its predecessor of the same size and second.
+// inode distinguishes a replaced file from a predecessor with the same size and time.
 func inode(info os.FileInfo) uint64 {
 	if s, ok := info.Sys().(*syscall.Stat_t); ok {
 		return s.Ino

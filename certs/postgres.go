@@ -13,13 +13,13 @@ import (
 // database superuser can read that server's key, so the certificate must not pass for a node's.
 const postgresUnit = "postgres"
 
-var errPostgresCert = errors.New("the server shows a certificate of PostgreSQL, not of a node")
+var errPostgresCert = errors.New("the server presented a certificate of PostgreSQL, not of a node")
 
 func isPostgres(cert *x509.Certificate) bool {
 	return slices.Contains(cert.Subject.OrganizationalUnit, postgresUnit)
 }
 
-// IssuePostgres makes a new key and certificate for the PostgreSQL of the manager name at ip. It
+// IssuePostgres creates a key and a certificate for PostgreSQL on the manager name at ip. It
 // returns them as one PEM text and stores nothing. The error wraps ErrNoCA on a runner.
 func (d Dir) IssuePostgres(name, ip string) ([]byte, error) {
 	now := time.Now()

@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// A database superuser can read PostgreSQL's key. With it, nobody can call a node as a member, or
-// pose as a node to a member or to a host that joins.
-func TestPostgresIsNoNode(t *testing.T) {
+// A database superuser can read PostgreSQL's key. That key must not pass for a node's, as a client
+// or as a server.
+func TestPostgresCertificateIsNotANode(t *testing.T) {
 	ca := newCA(t)
 	text, err := ca.IssuePostgres("n1", "127.0.0.2")
 	check(t, err)

@@ -14,10 +14,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// ServerTLS is for listeners of our own protocols: TLS 1.3, with this node's
-// certificate and the CA behind it, so that a joining node can compare the pin.
-// A client's certificate is verified where one is given: see Peer. The
-// node's certificate and the CAs are read again when their files change.
+// ServerTLS returns the TLS 1.3 configuration for understudy's listeners. The chain includes the
+// CA, so that a joining node can check the pin. Client certificates are optional, and verified if
+// present; see Peer. The node's certificate and the CAs are reloaded when their files change.
 func (d Dir) ServerTLS() (*tls.Config, error) {
 	cas, own, err := d.pair()
 	if err != nil {
@@ -60,12 +59,12 @@ func (d Dir) ServerTLS() (*tls.Config, error) {
 	return conf, nil
 }
 
-// ClientTLS is for connections to a member of the cluster, which is expected to
-// be serverName: a node name or an IP address. This node shows its certificate.
+// ClientTLS returns the configuration for connecting to the member serverName, a node name or an IP
+// address. It presents this node's certificate.
 func (d Dir) ClientTLS(serverName string) (*tls.Config, error) {
 	conf, err := d.Clients()
 	if err == nil && serverName == "" {
-		err = errors.New("client TLS: it is not said who is expected")
+		err = errors.New("client TLS: no server name given")
 	}
 	if err != nil {
 		return nil, err
@@ -73,8 +72,8 @@ func (d Dir) ClientTLS(serverName string) (*tls.Config, error) {
 	return conf(serverName), nil
 }
 
-// Clients makes the settings of ClientTLS for one member after the other. All of them
-// read this node's certificate and the CAs again when their files change.
+// Clients returns a function that works like ClientTLS, for any number of members. All its
+// configurations reload this node's certificate and the CAs when their files change.
 func (d Dir) Clients() (func(serverName string) *tls.Config, error) {
 	cas, own, err := d.pair()
 	if err != nil {
@@ -84,7 +83,7 @@ func (d Dir) Clients() (func(serverName string) *tls.Config, error) {
 		return &tls.Config{
 			MinVersion: tls.VersionTLS13,
 			ServerName: serverName,
-			// VerifyConnection does what Go would, with the CAs that there are by then.
+			// VerifyConnection does the standard verification, but against the current CAs.
 			InsecureSkipVerify: true,
 			VerifyConnection:   func(c tls.ConnectionState) error { return cas.verify(c, serverName) },
 			GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
@@ -94,16 +93,15 @@ func (d Dir) Clients() (func(serverName string) *tls.Config, error) {
 	}, nil
 }
 
-// BootstrapTLS is for the one connection of a node that has no certificate yet:
-// it accepts only the manager at address (IP), with a certificate of the CA with this pin.
+// BootstrapTLS returns the configuration for a joining node, which has no certificate yet. It
+// accepts only the manager at the IP address, with a certificate from the CA that has this pin.
 // Otherwise the handshake fails with ErrWrongPin, ErrWrongAddress or ErrNotManager.
 func BootstrapTLS(pin, address string) *tls.Config {
 	return pinned(pin, address, func(*x509.Certificate) time.Time { return time.Now() })
 }
 
-// ClockTLS is BootstrapTLS for the question what a member's clock shows: by a clock
-// that is wrong here no certificate can be judged, so this one takes no notice of when
-// they are valid.
+// ClockTLS is like BootstrapTLS, but ignores the validity period. Use it to ask a member for its
+// time when the local clock may be wrong.
 func ClockTLS(pin, address string) *tls.Config {
 	return pinned(pin, address, func(shown *x509.Certificate) time.Time { return shown.NotAfter })
 }
@@ -121,12 +119,12 @@ func checkManagerAt(verified *x509.Certificate, address string) error {
 	return nil
 }
 
-// pinned verifies what a server shows as of a time.
+// pinned returns a configuration that verifies the server against a pin, at the time that at
+// returns.
 func pinned(pin, address string, at func(shown *x509.Certificate) time.Time) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13,
-		// VerifyConnection below does what Go would: the CA is not known
-		// beforehand, only its pin.
+		// Only the CA's pin is known in advance, so VerifyConnection does the verification.
 		InsecureSkipVerify: true,
 		VerifyConnection: func(c tls.ConnectionState) error {
 			for _, ca := range c.PeerCertificates {
@@ -146,8 +144,8 @@ func pinned(pin, address string, at func(shown *x509.Certificate) time.Time) *tl
 	}
 }
 
-// Peer returns the name, address, kind and key in the verified certificate of the other side of a
-// connection. They are empty unless that is the certificate of a node.
+// Peer returns the name, address, kind and key ID from the peer's verified certificate. They are
+// empty unless the certificate is a node's.
 func Peer(c *tls.ConnectionState) cluster.Node {
 	if c == nil || len(c.VerifiedChains) == 0 || len(c.VerifiedChains[0]) == 0 {
 		return cluster.Node{}
@@ -169,7 +167,7 @@ func Peer(c *tls.ConnectionState) cluster.Node {
 // Outdated returns a function that reports whether a client was authenticated by a CA that this
 // node no longer trusts. TLS checks that only once, in the handshake.
 func (d Dir) Outdated() func(*tls.ConnectionState) bool {
-	current := &trusted{dir: d}
+	current := &caCache{dir: d}
 	return func(c *tls.ConnectionState) bool {
 		if c == nil || len(c.VerifiedChains) == 0 {
 			return false
@@ -180,18 +178,18 @@ func (d Dir) Outdated() func(*tls.ConnectionState) bool {
 	}
 }
 
-func (d Dir) pair() (*trusted, *reloaded, error) {
-	cas := &trusted{dir: d}
+func (d Dir) pair() (*caCache, *certCache, error) {
+	cas := &caCache{dir: d}
 	if _, _, err := cas.get(); err != nil {
 		return nil, nil, err
 	}
-	own := &reloaded{dir: d}
+	own := &certCache{dir: d}
 	_, err := own.get()
 	return cas, own, err
 }
 
-// reloaded is this node's certificate, read again when its file was replaced.
-type reloaded struct {
+// certCache holds this node's certificate, and reloads it when its file is replaced.
+type certCache struct {
 	dir Dir
 
 	mu   sync.Mutex
@@ -199,16 +197,16 @@ type reloaded struct {
 	seen stamp
 }
 
-// stamp tells two states of a file apart. Files here are replaced, not changed.
+// stamp identifies a version of a file. The files are always replaced, never edited in place.
 type stamp struct {
 	modified time.Time
 	size     int64
 	inode    uint64
 }
 
-// get keeps to the old certificate while the new one cannot be read: it may be
-// in the middle of its replacement.
-func (r *reloaded) get() (*tls.Certificate, error) {
+// get returns the current certificate. It keeps the old one while the new one cannot be loaded,
+// because a replacement may be in progress.
+func (r *certCache) get() (*tls.Certificate, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now, err := stampOf(r.dir.CertFile())

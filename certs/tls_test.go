@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// shake does a handshake over TCP and returns what each side says.
+// shake does a handshake over TCP and returns the result of each side.
 func shake(t *testing.T, server, client *tls.Config) (peer string, serverErr, clientErr error) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -45,7 +45,7 @@ func shake(t *testing.T, server, client *tls.Config) (peer string, serverErr, cl
 	c := tls.Client(conn, client)
 	clientErr = c.HandshakeContext(ctx)
 	if clientErr == nil {
-		// A server that refuses the client's certificate says so only now.
+		// The client sees a rejection of its certificate only now.
 		_, clientErr = c.Read(make([]byte, 5))
 	}
 	conn.Close()
@@ -74,7 +74,7 @@ func TestHandshakes(t *testing.T) {
 		server Dir
 		client *tls.Config
 		peer   string
-		err    string // in what either side says; empty: it works
+		err    string // part of either side's error; empty means success
 	}{
 		{"members", node(ca, "n1", now), client(node(ca, "n2", now), "n1"), "n2", ""},
 		{"members, by address", node(ca, "n1", now), client(node(ca, "n2", now), "127.0.0.2"), "n2", ""},
@@ -127,8 +127,8 @@ func TestHandshakes(t *testing.T) {
 	})
 }
 
-// foreignClient trusts ca but shows the certificate of another cluster, even
-// though the server names the authorities that it wants.
+// foreignClient trusts ca but presents a certificate of another cluster, regardless of the CAs that
+// the server asks for.
 func foreignClient(t *testing.T, ca, d Dir) *tls.Config {
 	t.Helper()
 	root, err := ca.ca()

@@ -13,12 +13,12 @@ import (
 	"strings"
 )
 
-// ErrMistyped: a text is no join token, or was copied with a mistake. A token
-// that was copied well and belongs to another cluster decodes without an error.
+// ErrMistyped means that a text is not a join token, or was copied incorrectly. A valid token of
+// another cluster decodes without an error.
 var ErrMistyped = errors.New("not a join token, or not copied in full: make sure that it is the whole word that 'understudy cluster token create' printed")
 
-// A join token is, in base32: one byte for the version, the id, the secret, the
-// CA's pin and a CRC-32 of all that.
+// A join token is the base32 encoding of a version byte, the ID, the secret, the CA's pin, and a
+// CRC-32 of all these.
 const (
 	tokenVersion = 1
 	tokenID      = 8
@@ -29,22 +29,21 @@ const (
 
 var tokenText = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
 
-// NewSecret makes the id and the secret of a join token, both in hex. The secret
-// has 128 bits.
+// NewSecret returns a random ID and a 128-bit secret for a join token, both in hex.
 func NewSecret() (id, secret string) {
 	var b [tokenID + tokenSecret]byte
 	_, _ = rand.Read(b[:]) // never fails
 	return hex.EncodeToString(b[:tokenID]), hex.EncodeToString(b[tokenID:])
 }
 
-// IsTokenID reports whether id has the form that NewSecret gives it.
+// IsTokenID reports whether id has the form of an ID from NewSecret.
 func IsTokenID(id string) bool {
 	raw, err := hex.DecodeString(id)
 	return err == nil && len(raw) == tokenID
 }
 
-// EncodeToken makes the one word that an operator carries to the joining node,
-// of what NewSecret and Dir.Pin returned.
+// EncodeToken combines the results of NewSecret and Dir.Pin into the join token that an operator
+// copies to the new node.
 func EncodeToken(id, secret, pin string) (string, error) {
 	raw := []byte{tokenVersion}
 	for _, part := range []struct {
@@ -61,8 +60,8 @@ func EncodeToken(id, secret, pin string) (string, error) {
 	return tokenText.EncodeToString(raw), nil
 }
 
-// DecodeToken takes a join token apart. White space and capitals do not
-// matter. The error wraps ErrMistyped.
+// DecodeToken parses a join token. It ignores white space and case. For a malformed token the error
+// wraps ErrMistyped.
 func DecodeToken(text string) (id, secret, pin string, err error) {
 	word := strings.ToLower(strings.Join(strings.Fields(text), "")) // a terminal may have wrapped it
 	raw, err := tokenText.DecodeString(word)
@@ -82,11 +81,11 @@ func DecodeToken(text string) (id, secret, pin string, err error) {
 		pinPrefix + hex.EncodeToString(body[tokenID+tokenSecret:]), nil
 }
 
-// HashSecret is what the registry keeps of a secret: its SHA-256 in hex. A plain
-// hash is enough for 128 random bits.
+// HashSecret returns the hex SHA-256 of a secret, which is what Consul stores. A plain hash is
+// enough for 128 random bits.
 func HashSecret(secret string) string { return hexSum([]byte(secret)) }
 
-// SecretMatches says, in constant time, whether hash is that of secret.
+// SecretMatches reports whether hash is the hash of secret. It compares in constant time.
 func SecretMatches(hash, secret string) bool {
 	return subtle.ConstantTimeCompare([]byte(hash), []byte(HashSecret(secret))) == 1
 }

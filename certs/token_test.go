@@ -18,7 +18,7 @@ func TestTokens(t *testing.T) {
 		}
 	}
 
-	// Every mistake in one character, every cut and every swap is noticed.
+	// Every wrong character, truncation and swap is detected.
 	broken := []string{"", "hello", word + "a", word + word}
 	for i := range word {
 		other := byte('a')

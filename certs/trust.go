@@ -14,14 +14,13 @@ import (
 	"time"
 )
 
-// While the CA of a cluster is replaced its members trust two: ca.crt has both then,
-// the one that signs first.
+// During a CA rotation, members trust two CAs. ca.crt then holds both, the signing CA first.
 
-// NextCAKeyFile holds the key of the CA that is to sign next, while every member learns
-// to trust it. Managers have it.
+// NextCAKeyFile returns the path of the next CA's key. Managers keep the key there until every
+// member trusts that CA.
 func (d Dir) NextCAKeyFile() string { return d.CAKeyFile() + ".next" }
 
-// CAs are those that this node trusts, the one that signs first.
+// cas returns the trusted CAs, the signing CA first.
 func (d Dir) cas() ([]*x509.Certificate, error) {
 	text, err := d.CA()
 	if err != nil {
@@ -29,24 +28,24 @@ func (d Dir) cas() ([]*x509.Certificate, error) {
 	}
 	all, err := parseCAs(text)
 	if err != nil {
-		return nil, fmt.Errorf("certificate %w", d.spoilt(d.CAFile(), err))
+		return nil, fmt.Errorf("certificate %w", d.corruptError(d.CAFile(), err))
 	}
 	return all, nil
 }
 
 // Pool returns the CAs that this node trusts now.
 func (d Dir) Pool() (*x509.CertPool, error) {
-	_, pool, err := (&trusted{dir: d}).get()
+	_, pool, err := (&caCache{dir: d}).get()
 	return pool, err
 }
 
-// parseCAs reads one CA or more, and nothing else.
+// parseCAs parses one or more certificates, and rejects any other PEM block.
 func parseCAs(text []byte) (all []*x509.Certificate, err error) {
 	for rest := bytes.TrimSpace(text); len(rest) > 0 || len(all) == 0; rest = bytes.TrimSpace(rest) {
 		var b *pem.Block
 		b, rest = pem.Decode(rest)
 		if b == nil || b.Type != blockCert {
-			return nil, fmt.Errorf("not PEM blocks %s alone", blockCert)
+			return nil, fmt.Errorf("expected only PEM blocks of type %s", blockCert)
 		}
 		ca, err := x509.ParseCertificate(b.Bytes)
 		if err != nil {
@@ -57,8 +56,8 @@ func parseCAs(text []byte) (all []*x509.Certificate, err error) {
 	return all, nil
 }
 
-// keyed is the one of some CAs that a key is of; nil: none.
-func keyed(cas []*x509.Certificate, key *ecdsa.PrivateKey) *x509.Certificate {
+// caForKey returns the CA that key belongs to, or nil.
+func caForKey(cas []*x509.Certificate, key *ecdsa.PrivateKey) *x509.Certificate {
 	for _, ca := range cas {
 		if key.PublicKey.Equal(ca.PublicKey) {
 			return ca
@@ -67,7 +66,7 @@ func keyed(cas []*x509.Certificate, key *ecdsa.PrivateKey) *x509.Certificate {
 	return nil
 }
 
-// signerOf is the one of some CAs that signed a certificate; nil: none.
+// signerOf returns the CA that signed cert, or nil.
 func signerOf(cert *x509.Certificate, cas []*x509.Certificate) *x509.Certificate {
 	for _, ca := range cas {
 		if cert.CheckSignatureFrom(ca) == nil {
@@ -77,11 +76,11 @@ func signerOf(cert *x509.Certificate, cas []*x509.Certificate) *x509.Certificate
 	return nil
 }
 
-// Trust has this node trust these CAs, as PEM, and no others from now on. The first is
-// the one that signs. Managers give its key, or while the first is still the old one
-// that of the next, which is kept beside it. CAs that did not sign this node's own
-// certificate, or have another key, are refused with an error that wraps ErrMismatch. It
-// may be repeated.
+// Trust replaces the trusted CAs with casPEM, whose first CA is the signing one. Managers also pass
+// a key: that of the signing CA, or that of the next CA, which goes to NextCAKeyFile.
+//
+// The error wraps ErrMismatch if none of the CAs signed this node's certificate, or the key belongs
+// to none of them. Trust is idempotent.
 func (d Dir) Trust(casPEM, keyPEM []byte) error {
 	cas, err := parseCAs(casPEM)
 	if err != nil {
@@ -93,7 +92,7 @@ func (d Dir) Trust(casPEM, keyPEM []byte) error {
 	}
 	own, err := parseCert(text)
 	if err != nil {
-		return fmt.Errorf("certificate %w", d.spoilt(d.CertFile(), err))
+		return fmt.Errorf("certificate %w", d.corruptError(d.CertFile(), err))
 	}
 	if signerOf(own, cas) == nil {
 		return fmt.Errorf("trust CAs: %w: none of them signed the certificate of %s", ErrMismatch, own.Subject.CommonName)
@@ -104,16 +103,16 @@ func (d Dir) Trust(casPEM, keyPEM []byte) error {
 		if err != nil {
 			return fmt.Errorf("trust CAs: key: %w", err)
 		}
-		of := keyed(cas, key)
+		of := caForKey(cas, key)
 		if of == nil {
-			return fmt.Errorf("trust CAs: %w: the key is of none of them", ErrMismatch)
+			return fmt.Errorf("trust CAs: %w: the key belongs to none of them", ErrMismatch)
 		}
 		file := d.CAKeyFile()
 		if signs = of == cas[0]; !signs {
 			file = d.NextCAKeyFile()
 		}
-		// Before the CAs: a node that finds the key of a CA that it does not know yet
-		// takes the one that it had, and the other way round it would have none.
+		// Write the key first. After a crash between the two writes, the new key still matches a CA in
+		// the previous list. In the other order, the old key might match none.
 		if err := d.write(file, keyPEM, private); err != nil {
 			return err
 		}
@@ -130,15 +129,15 @@ func (d Dir) Trust(casPEM, keyPEM []byte) error {
 	return nil
 }
 
-// Succession is a new CA with the one whose place it takes.
+// Succession is a CA rotation: the new CA and the one that it replaces.
 type Succession struct {
 	Old, New []byte // PEM
 	Key      []byte // of New, PEM
-	Begun    bool   // this node trusts both already
+	Begun    bool   // this node already trusts both
 }
 
-// Succession makes a new CA in memory alone. One that was begun on this node, and not
-// brought to its end, is found again.
+// Succession creates a new CA in memory only. If a rotation is in progress on this node, it returns
+// that rotation instead.
 func (d Dir) Succession(clusterID string) (s Succession, err error) {
 	cas, err := d.cas()
 	if err != nil {
@@ -155,13 +154,13 @@ func (d Dir) Succession(clusterID string) (s Succession, err error) {
 	}
 	of := cas[0]
 	switch {
-	case err == nil && len(cas) > 1 && keyed(cas, next) != nil:
-		of = keyed(cas, next)
+	case err == nil && len(cas) > 1 && caForKey(cas, next) != nil:
+		of = caForKey(cas, next)
 		s.Key, err = read(d.NextCAKeyFile())
 	case len(cas) > 1:
 		s.Key, err = d.CAKey()
 	default:
-		return d.succeed(cas[0], clusterID)
+		return d.newSuccession(cas[0], clusterID)
 	}
 	s.Begun, s.New = true, encodePEM(blockCert, of.Raw)
 	for _, ca := range cas {
@@ -172,7 +171,7 @@ func (d Dir) Succession(clusterID string) (s Succession, err error) {
 	return s, err
 }
 
-func (d Dir) succeed(old *x509.Certificate, clusterID string) (s Succession, err error) {
+func (d Dir) newSuccession(old *x509.Certificate, clusterID string) (s Succession, err error) {
 	key, text, err := newKey()
 	if err != nil {
 		return s, err
@@ -182,9 +181,8 @@ func (d Dir) succeed(old *x509.Certificate, clusterID string) (s Succession, err
 	return s, err
 }
 
-// trusted are the CAs of a node as connections check them, read again when the file was
-// replaced.
-type trusted struct {
+// caCache holds the trusted CAs, and reloads them when their file is replaced.
+type caCache struct {
 	dir Dir
 
 	mu   sync.Mutex
@@ -193,8 +191,8 @@ type trusted struct {
 	seen stamp
 }
 
-// get keeps to the CAs that it has while others cannot be read.
-func (t *trusted) get() ([]*x509.Certificate, *x509.CertPool, error) {
+// get returns the current CAs. It keeps the old ones while the new ones cannot be loaded.
+func (t *caCache) get() ([]*x509.Certificate, *x509.CertPool, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now, err := stampOf(t.dir.CAFile())
@@ -216,14 +214,14 @@ func (t *trusted) get() ([]*x509.Certificate, *x509.CertPool, error) {
 	return cas, pool, nil
 }
 
-// verify is what Go does by itself with CAs that never change: see RootCAs of tls.Config.
-func (t *trusted) verify(c tls.ConnectionState, server string) error {
+// verify verifies a server as tls.Config.RootCAs would, but against the current CAs.
+func (t *caCache) verify(c tls.ConnectionState, server string) error {
 	_, pool, err := t.get()
 	if err != nil {
 		return err
 	}
 	if len(c.PeerCertificates) == 0 {
-		return errors.New("no certificate shown")
+		return errors.New("the server presented no certificate")
 	}
 	if isPostgres(c.PeerCertificates[0]) {
 		return errPostgresCert

@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// manager is a node with the key of the CA.
+// manager returns a node that has the CA's key.
 func manager(t *testing.T, ca Dir, name, ip string) Dir {
 	t.Helper()
 	d := joined(t, ca, name, ip, time.Now())
@@ -21,8 +21,8 @@ func manager(t *testing.T, ca Dir, name, ip string) Dir {
 	return d
 }
 
-// What a CA is replaced by, step by step, on the manager that it is begun on; after each
-// step it is found again, and at each the two nodes believe each other.
+// A CA rotation, step by step. After each step the first manager can resume it, and the two nodes
+// trust each other.
 func TestSuccession(t *testing.T) {
 	ca := newCA(t)
 	a, b := manager(t, ca, "n1", "127.0.0.2"), joined(t, ca, "n2", "127.0.0.3", time.Now())
@@ -54,7 +54,7 @@ func TestSuccession(t *testing.T) {
 	for _, step := range []struct {
 		name   string
 		do     func() error
-		signer string // of a's own certificate afterwards: the old CA, or the new one
+		signer string // signer of a's certificate afterwards: the old or the new CA
 		begun  bool
 	}{
 		{"a trusts both", func() error { return a.Trust(both, s.Key) }, "old", true},
@@ -95,8 +95,8 @@ func TestSuccession(t *testing.T) {
 	}
 }
 
-// A node does not trust CAs that others would not believe it by, nor take a key that
-// is none of theirs.
+// Trust rejects CAs that did not sign the node's certificate, and a key that belongs to none of
+// them.
 func TestTrustRefuses(t *testing.T) {
 	ca := newCA(t)
 	d := manager(t, ca, "n1", "127.0.0.2")

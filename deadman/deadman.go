@@ -1,6 +1,5 @@
-// Package deadman is a dead man's switch between two processes of one host: one
-// holds it for a while at a time, the other acts when it was not held again in
-// time.
+// Package deadman implements a dead man's switch between two processes on one host. One process
+// keeps extending a deadline. The other acts when the deadline passes.
 package deadman
 
 import (
@@ -15,21 +14,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Switch is the file that both processes know. It belongs into a directory in
-// memory, such as /run: it says nothing after a boot.
+// Switch is the path of the file that both processes share. Put it on a tmpfs such as /run, because
+// its content is meaningless after a reboot.
 type Switch string
 
-// Watch looks at the switch when it may be time to act, and lookEvery at the latest;
-// but not sooner than again, while act fails.
+// Watch checks the switch at the deadline, and at least every pollInterval. It retries a failed
+// action after retryInterval.
 const (
-	lookEvery = 250 * time.Millisecond
-	again     = 50 * time.Millisecond
+	pollInterval  = 250 * time.Millisecond
+	retryInterval = 50 * time.Millisecond
 )
 
-// size of the file: a time since boot in nanoseconds.
+// size is the length of the file, which holds the deadline in nanoseconds since boot.
 const size = 8
 
-// Hold says that all is well until then. It is cheap, and may be called often.
+// Hold sets the deadline. It is cheap enough to call often.
 func (s Switch) Hold(until time.Time) error {
 	now, err := sinceBoot()
 	if err != nil {
@@ -46,7 +45,7 @@ func (s Switch) Hold(until time.Time) error {
 	return nil
 }
 
-// Release says that there is nothing to act on. It may be repeated.
+// Release disarms the switch. It is idempotent.
 func (s Switch) Release() error {
 	if err := os.Remove(string(s)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("release the switch: %w", err)
@@ -54,9 +53,8 @@ func (s Switch) Release() error {
 	return nil
 }
 
-// Watch calls act when the switch was held until grace ago, and not since, and
-// releases it when act has worked; else act is called again. It returns when ctx
-// ends.
+// Watch calls act when the deadline has passed by more than grace. It retries until act succeeds,
+// and then releases the switch. It returns when ctx ends.
 func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context.Context) error) {
 	for wait := time.Duration(0); ; {
 		select {
@@ -64,19 +62,19 @@ func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context
 			return
 		case <-time.After(wait):
 		}
-		wait = lookEvery
+		wait = pollInterval
 		until, held, err := s.read()
 		now, clockErr := sinceBoot()
 		if err != nil || clockErr != nil || !held {
 			continue
 		}
 		if left := until + grace - now; left > 0 {
-			wait = min(left, lookEvery)
+			wait = min(left, pollInterval)
 			continue
 		}
-		wait = again
+		wait = retryInterval
 		if act(ctx) == nil {
-			_ = s.Release() // what stays is acted on once more
+			_ = s.Release() // if this fails, act runs again
 		}
 	}
 }
@@ -95,8 +93,8 @@ func (s Switch) read() (until time.Duration, held bool, err error) {
 	return time.Duration(binary.BigEndian.Uint64(text)), true, nil
 }
 
-// sinceBoot is a clock that both processes read alike, that no operator sets, and
-// that goes on while the host sleeps.
+// sinceBoot reads CLOCK_BOOTTIME. That clock is the same for both processes, cannot be set, and
+// keeps running while the host is suspended.
 func sinceBoot() (time.Duration, error) {
 	var t unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &t); err != nil {

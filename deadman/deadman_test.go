@@ -10,7 +10,7 @@ import (
 	"github.com/understudy-ha/understudy/deadman"
 )
 
-// watched runs Watch until the test ends; every call of act is told, with its turn.
+// watched runs Watch until the test ends, and reports each call of act with its number.
 func watched(t *testing.T, s deadman.Switch, grace time.Duration, fails int) <-chan time.Time {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
@@ -70,7 +70,7 @@ func TestDoesNotActWhileHeldOrReleased(t *testing.T) {
 	<-calls
 }
 
-// quiet asserts that nothing is done for some rounds of Watch.
+// quiet asserts that act is not called for several rounds of Watch.
 func quiet(t *testing.T, calls <-chan time.Time) {
 	t.Helper()
 	select {

@@ -16,9 +16,9 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// TestGate: a closed gate ends every client session and admits none, while
-// standbys stream on; an open one admits whom the operator's rules admit.
-func TestGate(t *testing.T) {
+// Denying clients ends their sessions and rejects new ones, while standbys keep streaming. Allowing
+// them applies the operator's rules.
+func TestAllowClients(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
@@ -40,15 +40,15 @@ func TestGate(t *testing.T) {
 	}()
 	must(t, a.AllowClients(ctx, false))
 	if err := <-busy; err == nil {
-		t.Error("a busy session outlived the gate")
+		t.Error("a busy session survived the denial of clients")
 	}
 	for i, c := range clients {
 		if _, err := c.Exec(ctx, "insert into notes values (1)"); err == nil {
-			t.Errorf("session %d outlived the gate", i)
+			t.Errorf("session %d survived the denial of clients", i)
 		}
 	}
 	if _, err := pgx.Connect(ctx, a.DSN()); err == nil || !strings.Contains(err.Error(), "28000") {
-		t.Errorf("connecting through a closed gate: %v", err)
+		t.Errorf("connecting while clients are denied: %v", err)
 	}
 	o := a.Observe(ctx)
 	if o.Clients != 0 || o.AllowClients != cluster.No || o.Primary != cluster.Yes || len(o.Replicas) != 1 {
@@ -61,7 +61,7 @@ func TestGate(t *testing.T) {
 	a.sql(t, "insert into notes values (1)")
 }
 
-// connectWith opens a session on n with a certificate and key, and more of a conninfo.
+// connectWith opens a session on n with a certificate, its key, and extra connection settings.
 func connectWith(t *testing.T, n *node, pair []byte, more string) (*pgx.Conn, error) {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "pair.pem")
@@ -70,8 +70,8 @@ func connectWith(t *testing.T, n *node, pair []byte, more string) (*pgx.Conn, er
 		n.Instance.Address, n.Instance.Port, file, more))
 }
 
-// TestOnlyManagersReplicate: the certificate of a present manager's PostgreSQL opens the database
-// to a standby, and no other does. A removed manager loses its sessions.
+// Only the PostgreSQL certificate of a current manager may replicate. A removed manager loses its
+// sessions.
 func TestOnlyManagersReplicate(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -98,14 +98,13 @@ func TestOnlyManagersReplicate(t *testing.T) {
 
 	must(t, a.AllowManagers(ctx, []string{"node-a", "node-b"}))
 	refused("node-c", "postgres")
-	await(t, "the session of node-c ends", func() bool { return c.Ping(ctx) != nil })
+	waitFor(t, "the session of node-c ends", func() bool { return c.Ping(ctx) != nil })
 	must(t, b.Ping(ctx))
 	must(t, a.AllowClients(ctx, false)) // writes the rules again
 	refused("node-c", "postgres")
 }
 
-// TestStartsWithoutKey: an operator can still get at the data of a removed node, and join can look
-// into it.
+// An operator can still read the data of a removed node, and join can inspect it.
 func TestStartsWithoutKey(t *testing.T) {
 	t.Parallel()
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
@@ -117,7 +116,7 @@ func TestStartsWithoutKey(t *testing.T) {
 	must(t, a.Select1(ctxOf(t)))
 }
 
-// TestQuorumIsInEffect: when SetQuorum returns, no commit is acknowledged by less.
+// Once SetQuorum returns, no commit is acknowledged by fewer standbys than the new quorum.
 func TestQuorumIsInEffect(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -165,8 +164,8 @@ func TestQuorumIsInEffect(t *testing.T) {
 	}
 }
 
-// committed says whether a commit is acknowledged. It ends the session of one
-// that waits; that commit is then indeterminate.
+// committed reports whether a commit is acknowledged. If the commit waits, committed ends its
+// session, which leaves it indeterminate.
 func committed(t *testing.T, n *node) bool {
 	t.Helper()
 	ctx, cancel := context.WithCancel(ctxOf(t))
@@ -181,14 +180,14 @@ func committed(t *testing.T, n *node) bool {
 	}()
 	var err2 error
 	acknowledged := false
-	await(t, "the commit is acknowledged or waits", func() bool {
+	waitFor(t, "the commit is acknowledged or waits", func() bool {
 		select {
 		case err2 = <-done:
 			acknowledged = true
 			return true
 		default:
 		}
-		// One that a standby is about to acknowledge waits a moment too.
+		// A commit that is about to be acknowledged also waits briefly.
 		return waits(t, n) && settled(t, n)
 	})
 	if !acknowledged {
@@ -204,10 +203,10 @@ func waits(t *testing.T, n *node) bool {
 	return n.query(t, "select count(*)::text from pg_stat_activity where wait_event = 'SyncRep'") != "0"
 }
 
-// settled: a commit still waits when every standby that streams has flushed it.
+// settled reports whether a commit still waits after every streaming standby has flushed it.
 func settled(t *testing.T, n *node) bool {
 	at := n.Observe(t.Context()).Position.LSN
-	await(t, "the standbys have flushed", func() bool {
+	waitFor(t, "the standbys have flushed", func() bool {
 		for _, r := range n.Observe(t.Context()).Replicas {
 			if r.State == "streaming" && r.Flushed < at {
 				return false
@@ -218,7 +217,7 @@ func settled(t *testing.T, n *node) bool {
 	return waits(t, n)
 }
 
-// TestSlots: ours are kept as they should be, those of others are left alone.
+// EnsureSlots maintains understudy's slots and leaves all others alone.
 func TestSlots(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -246,24 +245,24 @@ func TestSlots(t *testing.T) {
 	if got := b.query(t, "select count(*)::text from pg_replication_slots"); got != "0" {
 		t.Errorf("%s slots left", got)
 	}
-	await(t, "b streams", func() bool { return b.Observe(ctx).Streaming() })
+	waitFor(t, "b streams", func() bool { return b.Observe(ctx).Streaming() })
 	must(t, a.EnsureSlots(ctx, "2", []string{"node-b"}))
 	if got := slots(a); got != "theirs understudy_2_node_b understudy_logical understudyxnode_x" {
 		t.Errorf("slots: %s", got)
 	}
-	await(t, "b gets nothing of a tenure that it does not follow", func() bool { return b.Observe(ctx).Receiver == "" })
+	waitFor(t, "b gets no WAL under another fencing token", func() bool { return b.Observe(ctx).Receiver == "" })
 	up := a.upstream()
 	up.FencingToken = "2"
 	must(t, b.Follow(ctx, up))
-	await(t, "b streams again", func() bool { return b.Observe(ctx).Streaming() })
+	waitFor(t, "b streams again", func() bool { return b.Observe(ctx).Streaming() })
 	must(t, a.EnsureSlots(ctx, "", nil))
 	if got := slots(a); got != "theirs understudy_logical understudyxnode_x" {
 		t.Errorf("slots: %s", got)
 	}
 }
 
-// TestLostSlotIsMadeAnew: a slot whose WAL is gone would never be of use again.
-func TestLostSlotIsMadeAnew(t *testing.T) {
+// A slot that lost its WAL is useless, so EnsureSlots recreates it.
+func TestLostSlotIsRecreated(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
@@ -273,7 +272,7 @@ func TestLostSlotIsMadeAnew(t *testing.T) {
 	a.sql(t, "alter system set min_wal_size = '32MB'")
 	a.sql(t, "alter system set max_wal_size = '32MB'")
 	a.sql(t, "select pg_reload_conf()")
-	await(t, "the slot is lost", func() bool {
+	waitFor(t, "the slot is lost", func() bool {
 		a.sql(t, "select pg_switch_wal() from (select pg_logical_emit_message(false, 'x', 'y')) x")
 		a.sql(t, "checkpoint")
 		return a.query(t, "select wal_status from pg_replication_slots") == "lost"
@@ -284,8 +283,8 @@ func TestLostSlotIsMadeAnew(t *testing.T) {
 	}
 }
 
-// TestDrill: the writer of a drill comes in with a manager's certificate, only
-// during a drill and only where clients do, and may write to its own schema alone.
+// A drill's writer logs in with a manager's certificate, only during a drill and while clients are
+// allowed. It can write only to its own schema.
 func TestDrill(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -300,7 +299,7 @@ func TestDrill(t *testing.T) {
 		t.Error("there is no drill, and its role comes in")
 	}
 	must(t, a.OpenDrill(ctx))
-	must(t, a.OpenDrill(ctx)) // what another drill has left
+	must(t, a.OpenDrill(ctx)) // leftovers of another drill
 	if _, err := connect("runner-1", "runner"); err == nil || !strings.Contains(err.Error(), "28000") {
 		t.Errorf("a runner is let in: %v", err)
 	}
@@ -315,7 +314,7 @@ func TestDrill(t *testing.T) {
 	}
 	must(t, a.AllowClients(ctx, false))
 	if _, err := connect("node-b"); err == nil || !strings.Contains(err.Error(), "28000") {
-		t.Errorf("the gate is closed, and the writer comes in: %v", err)
+		t.Errorf("the writer connects while clients are denied: %v", err)
 	}
 	must(t, a.AllowClients(ctx, true))
 	again, err := connect("node-b")

@@ -31,14 +31,14 @@ func conflictsOf(r divergence.Report) (list []string) {
 	return list
 }
 
-// tables is all data that the tests change, as text.
+// tables returns all data that the tests change, as text.
 func (n *node) tables(t *testing.T) string {
 	t.Helper()
 	return n.query(t, `select concat((select string_agg(k::text, E'\n' order by id) from keyed k), E'\n', (select string_agg(b::text, E'\n' order by b::text) from bare b))`)
 }
 
-// Where nothing stands against it, the winner gets exactly what the loser had;
-// and a rehearsal changes nothing, and a second time applies nothing.
+// Without conflicts, the winner ends up with exactly the loser's data. A dry run changes nothing,
+// and neither does a second apply.
 func TestApply(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -50,10 +50,10 @@ func TestApply(t *testing.T) {
 	sum := a.export(t, fork, dir)
 	before := b.tables(t)
 	if r := b.apply(t, sum, dir, false); r.Committed || r.Applied != 11 || len(r.Conflicts) != 0 {
-		t.Errorf("rehearsal: %+v", r)
+		t.Errorf("dry run: %+v", r)
 	}
 	if got := b.tables(t); got != before || b.query(t, "select count(*)::text from pg_namespace where nspname = 'understudy'") != "0" {
-		t.Errorf("a rehearsal has changed the database:\n%s", got)
+		t.Errorf("a dry run has changed the database:\n%s", got)
 	}
 	if r := b.apply(t, sum, dir, true); !r.Committed || r.Applied != 11 || r.Before != 0 || len(r.Conflicts) != 0 {
 		t.Errorf("%+v", r)
@@ -70,13 +70,13 @@ func TestApply(t *testing.T) {
 	if got := b.tables(t); got != want {
 		t.Errorf("applied twice:\n%s", got)
 	}
-	// What was applied is nobody's divergence.
+	// Applied changes do not count as divergence.
 	if _, at, err := b.LastCommit(ctx, fork.LSN); err != nil || at == 0 {
 		t.Errorf("last commit: %v, %v", at, err)
 	}
 }
 
-// Every kind of conflict is told apart and left out; the rest is applied.
+// Apply reports and skips each kind of conflict, and applies the rest.
 func TestApplyConflicts(t *testing.T) {
 	t.Parallel()
 	a, b, fork := newRivals(t, "127.62.4.3")
@@ -122,7 +122,7 @@ func TestApplyConflicts(t *testing.T) {
 	if got := b.query(t, "select string_agg(id || ' ' || body, ', ' order by id) from keyed where id in (1, 2, 3, 50, 60, 61)"); got != "1 b, 2 b, 50 b, 61 d" {
 		t.Errorf("rows %s", got)
 	}
-	// Once the cause is gone, what was left out goes through, and nothing else.
+	// Once the conflict is resolved, only the skipped change is applied.
 	b.sql(t, "create table made (id int primary key)")
 	b.sql(t, "delete from bare")
 	r = b.apply(t, sum, dir, true)
@@ -131,8 +131,8 @@ func TestApplyConflicts(t *testing.T) {
 	}
 }
 
-// A transaction that wrote before the fork and committed after it is part of
-// what was lost; on a node that was never demoted it is a change meanwhile.
+// A transaction that wrote before the fork and committed after it is exported. On a node that
+// stayed primary, it counts as a concurrent change.
 func TestStraddlingTransaction(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -143,9 +143,9 @@ func TestStraddlingTransaction(t *testing.T) {
 	defer open.Close(context.WithoutCancel(ctx))
 	_, err = open.Exec(ctx, "begin; update notes set body = 'late' where n = 1; select pg_current_xact_id()")
 	must(t, err)
-	a.sql(t, "insert into notes values (500, 'early')") // and with it the open one is in the WAL
+	a.sql(t, "insert into notes values (500, 'early')") // this flushes the open transaction's WAL too
 	end := a.Observe(ctx).Position.LSN
-	await(t, "b has that", func() bool { return b.Observe(ctx).Replayed >= end })
+	waitFor(t, "b has that", func() bool { return b.Observe(ctx).Replayed >= end })
 	must(t, a.AdvanceDivergence(ctx, end))
 	fork := b.rise(t, 0, "node-a")
 	_, err = open.Exec(ctx, "commit")

@@ -14,13 +14,13 @@ import (
 )
 
 // archiveTimeout limits how long a stuck archive can delay a rewind.
-const archiveWithin = time.Minute
+const archiveTimeout = time.Minute
 
 // archivePending runs archive_command, in order, for the segments that the stopped server has not
 // archived yet. Otherwise the archive would have a gap: pg_rewind deletes them, and a new primary
 // does not archive WAL that it received as a standby. Segments that fail to archive are copied to
 // DATADIR.unarchived for the operator.
-func (s *Server) archiveRest(ctx context.Context, progress func(string)) error {
+func (s *Server) archivePending(ctx context.Context, progress func(string)) error {
 	ready, err := filepath.Glob(filepath.Join(s.DataDir, "pg_wal/archive_status/*.ready"))
 	if err != nil || len(ready) == 0 {
 		return err
@@ -29,17 +29,17 @@ func (s *Server) archiveRest(ctx context.Context, progress func(string)) error {
 	if err != nil || mode == "off" {
 		return err
 	}
-	take, err := s.configured(ctx, "archive_command")
+	archiveCommand, err := s.configured(ctx, "archive_command")
 	if err != nil {
 		return err
 	}
 	slices.Sort(ready)
-	progress(fmt.Sprintf("archiving %d segments that the rewind deletes", len(ready)))
-	within, cancel := context.WithTimeout(ctx, archiveWithin)
+	progress(fmt.Sprintf("archiving %d segments before the rewind deletes them", len(ready)))
+	archiveCtx, cancel := context.WithTimeout(ctx, archiveTimeout)
 	defer cancel()
 	for i, status := range ready {
-		if err := s.archive(within, take, strings.TrimSuffix(filepath.Base(status), ".ready")); err != nil {
-			s.log.Warn("segments are not archived, and kept", "in", s.unarchived(), "segments", len(ready)-i, "error", err)
+		if err := s.archive(archiveCtx, archiveCommand, strings.TrimSuffix(filepath.Base(status), ".ready")); err != nil {
+			s.log.Warn("archiving failed; keeping a copy of the segments", "in", s.unarchived(), "segments", len(ready)-i, "error", err)
 			return s.keepUnarchived(ctx, ready[i:])
 		}
 		if err := os.Rename(status, strings.TrimSuffix(status, ".ready")+".done"); err != nil {
@@ -49,11 +49,11 @@ func (s *Server) archiveRest(ctx context.Context, progress func(string)) error {
 	return nil
 }
 
-func (s *Server) archive(ctx context.Context, take, name string) error {
-	if take == "" {
+func (s *Server) archive(ctx context.Context, archiveCommand, name string) error {
+	if archiveCommand == "" {
 		return errors.New("archive_command is empty")
 	}
-	line := strings.NewReplacer("%%", "%", "%p", "pg_wal/"+name, "%f", name).Replace(take)
+	line := strings.NewReplacer("%%", "%", "%p", "pg_wal/"+name, "%f", name).Replace(archiveCommand)
 	_, err := s.run.Run(ctx, command.Op{Label: "archive " + name, Argv: []string{"/bin/sh", "-c", `cd -- "$1" && eval "$2"`, "sh", s.DataDir, line}})
 	return err
 }
@@ -70,6 +70,6 @@ func (s *Server) keepUnarchived(ctx context.Context, ready []string) error {
 	for _, status := range ready {
 		argv = append(argv, filepath.Join(s.DataDir, "pg_wal", strings.TrimSuffix(filepath.Base(status), ".ready")))
 	}
-	_, err := s.run.Run(ctx, command.Op{Label: "keep what is not archived", Argv: argv})
+	_, err := s.run.Run(ctx, command.Op{Label: "copy unarchived segments", Argv: argv})
 	return err
 }

@@ -38,7 +38,7 @@ func (s *Server) setAside(ctx context.Context, r ExportRequest, why error) (sum 
 		return sum, err
 	}
 	defer unlock()
-	id, err := aside(s.DataDir)
+	id, err := asideID(s.DataDir)
 	if err != nil {
 		return sum, err
 	}
@@ -69,21 +69,21 @@ func (s *Server) setAside(ctx context.Context, r ExportRequest, why error) (sum 
 }
 
 // asideID returns the ID of the record of a directory that was set aside, or "".
-func aside(dataDir string) (id string, err error) {
+func asideID(dataDir string) (id string, err error) {
 	text, err := os.ReadFile(asideMark(dataDir))
 	if isMissing(err) {
 		return "", nil
 	}
 	if err != nil {
-		return "", fmt.Errorf("look whether %s is to be kept: %w", dataDir, err)
+		return "", fmt.Errorf("check whether %s is set aside: %w", dataDir, err)
 	}
 	id = strings.TrimSpace(string(text))
 	return id, divergence.CheckID(id)
 }
 
 // replacedDir returns the name that a data directory gets when a clone replaces it.
-func replaced(dataDir string, at time.Time) (string, error) {
-	id, err := aside(dataDir)
+func replacedDir(dataDir string, at time.Time) (string, error) {
+	id, err := asideID(dataDir)
 	if err != nil || id == "" {
 		return oldDir(dataDir, at), err
 	}
@@ -96,14 +96,14 @@ func replaced(dataDir string, at time.Time) (string, error) {
 }
 
 // checkAncestry fails unless every timeline in wrote is end or an ancestor of it.
-func onLine(h cluster.History, end cluster.Timeline, wrote []cluster.Timeline) error {
+func checkAncestry(h cluster.History, end cluster.Timeline, wrote []cluster.Timeline) error {
 	for _, tl := range wrote {
 		found := tl == end
 		for _, f := range h {
 			found = found || f.Timeline == tl
 		}
 		if !found {
-			return fmt.Errorf("this node wrote on timeline %d, which is not on the way to its timeline %d", tl, end)
+			return fmt.Errorf("this node wrote on timeline %d, which is not an ancestor of its timeline %d", tl, end)
 		}
 	}
 	return nil

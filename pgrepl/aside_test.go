@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
-// wroteApart is newRivals whose loser has written a row of its own, with the
-// request to export it.
+// wroteApart is like newRivals, but the loser has written a row. It also returns the export
+// request.
 func wroteApart(t *testing.T, base string) (loser, winner *node, fork cluster.Position, r pgrepl.ExportRequest) {
 	t.Helper()
 	loser, winner, fork = newRivals(t, base)
@@ -22,8 +22,8 @@ func wroteApart(t *testing.T, base string) (loser, winner *node, fork cluster.Po
 	return loser, winner, fork, pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: t.TempDir()}
 }
 
-// What cannot be exported, because the server does not start, is recorded, and the
-// directory outlives every clone.
+// If the server cannot start for an export, SetAside records that, and the directory survives every
+// clone.
 func TestSetAside(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -65,9 +65,8 @@ func TestSetAside(t *testing.T) {
 	loser.awaitStreaming(t)
 }
 
-// A directory that has left a timeline on which its node wrote does not pass for
-// one that holds it.
-func TestExportOfAnotherLine(t *testing.T) {
+// Export fails if the node wrote on a timeline that is not an ancestor of the directory's.
+func TestExportOfUnrelatedTimeline(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	loser, _, fork, r := wroteApart(t, "127.68.3.1")

@@ -44,13 +44,13 @@ func (s *Server) clone(ctx context.Context, from Upstream, progress func(string)
 	if s.postmaster() != 0 {
 		return ErrRunning
 	}
-	src, err := s.askSource(ctx, from)
+	src, err := s.querySource(ctx, from)
 	if err != nil {
 		return err
 	}
 	temp := cloneDir(s.DataDir)
 	if err := os.RemoveAll(temp); err != nil {
-		return fmt.Errorf("remove what an earlier clone left: %w", err)
+		return fmt.Errorf("remove the leftovers of an earlier clone: %w", err)
 	}
 	if err := s.enoughSpace(src.size); err != nil {
 		return err
@@ -64,7 +64,7 @@ func (s *Server) clone(ctx context.Context, from Upstream, progress func(string)
 	if err := s.swapIn(temp); err != nil {
 		return err
 	}
-	if err := s.settleAs(ctx, from); err != nil {
+	if err := s.finishCopy(ctx, from); err != nil {
 		return err
 	}
 	progress("the clone is complete")
@@ -77,7 +77,7 @@ const copyApp = "understudy clone"
 
 // copyFrom takes a base backup into temp and durably marks it as a standby.
 func (s *Server) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
-	progress(fmt.Sprintf("copying %s from %s", bytes(src.size), from))
+	progress(fmt.Sprintf("copying %s from %s", megabytes(src.size), from))
 	argv := []string{s.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + s.conninfo(from, setting{"application_name", copyApp}),
 		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, s.NodeName), "--checkpoint=fast", "--progress", "--no-password"}
 	_, err := s.run.Run(ctx, command.Op{
@@ -106,8 +106,8 @@ func (s *Server) copyFrom(ctx context.Context, from Upstream, temp string, src s
 func (s *Server) copyError(err error, size int64) error {
 	var failed *command.Error
 	if errors.As(err, &failed) && strings.Contains(failed.Output, "No space left on device") {
-		return fmt.Errorf("%w: %s are needed at %s; the present data directory is kept until the clone is complete: %w",
-			ErrNoSpace, bytes(size+headroom), filepath.Dir(s.DataDir), err)
+		return fmt.Errorf("%w: %s are needed at %s; the current data directory is kept until the clone is complete: %w",
+			ErrNoSpace, megabytes(size+headroom), filepath.Dir(s.DataDir), err)
 	}
 	return err
 }
@@ -126,7 +126,7 @@ func (s *Server) swapIn(temp string) error {
 		}
 		return syncPath(parent)
 	}
-	old, err := replaced(s.DataDir, time.Now())
+	old, err := replacedDir(s.DataDir, time.Now())
 	if err != nil {
 		return err
 	}
@@ -144,7 +144,7 @@ func (s *Server) swapIn(temp string) error {
 		return fmt.Errorf("put the clone in place: %w", err)
 	}
 	if err := ReleaseMemory(old); err != nil {
-		s.log.Warn("memory of the earlier server is left", "error", err)
+		s.log.Warn("could not release the shared memory of the old server", "error", err)
 	}
 	return syncPath(parent)
 }
@@ -162,8 +162,8 @@ func renameBoth(a, b string) error {
 
 // finishCopy completes a clone or a rewind. Afterwards the data directory follows from, has the
 // required limits, may start, and may be elected.
-func (s *Server) settleAs(ctx context.Context, from Upstream) error {
-	if _, err := s.change(ctx, func(d *dynamic) { s.point(d, from) }); err != nil && !errors.Is(err, ErrNotRunning) {
+func (s *Server) finishCopy(ctx context.Context, from Upstream) error {
+	if _, err := s.change(ctx, func(d *dynamic) { s.setUpstream(d, from) }); err != nil && !errors.Is(err, ErrNotRunning) {
 		return err
 	}
 	if err := s.writeStatic(ctx); err != nil {
@@ -191,13 +191,13 @@ func (s *Server) enoughSpace(size int64) error {
 	}
 	free := int64(fs.Bavail) * fs.Bsize
 	if need := size + headroom; free < need {
-		return fmt.Errorf("%w: %s are needed at %s and %s are free; the present data directory is kept until the clone is complete",
-			ErrNoSpace, bytes(need), parent, bytes(free))
+		return fmt.Errorf("%w: %s are needed at %s and %s are free; the current data directory is kept until the clone is complete",
+			ErrNoSpace, megabytes(need), parent, megabytes(free))
 	}
 	return nil
 }
 
-func bytes(n int64) string {
+func megabytes(n int64) string {
 	const mega = 1 << 20
 	return fmt.Sprintf("%d MB", (n+mega-1)/mega)
 }

@@ -9,9 +9,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// TestFailover follows a cluster of three through the loss of its primary: the
-// standbys detach, the better one is promoted, the other follows it without a
-// restart, and the old primary is rewound and streams again.
+// A cluster of three loses its primary. The standbys detach, the further one is promoted, and the
+// other follows it without a restart. The old primary is rewound and streams again.
 func TestFailover(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -81,7 +80,7 @@ func TestFailover(t *testing.T) {
 	a.boot(t)
 	a.awaitStreaming(t)
 	best.sql(t, "insert into notes values (1002)")
-	await(t, "the old primary has the row", func() bool { return a.query(t, "select count(*)::text from notes") == "1002" })
+	waitFor(t, "the old primary has the row", func() bool { return a.query(t, "select count(*)::text from notes") == "1002" })
 	if !a.Complete() {
 		t.Error("a rewound data directory is not complete")
 	}

@@ -70,10 +70,10 @@ func ownNames() []string {
 func checkParameters(p map[string]string) error {
 	for _, name := range slices.Sorted(maps.Keys(p)) {
 		if slices.Contains(ownNames(), strings.ToLower(name)) {
-			return fmt.Errorf("parameter %s is set by understudy and cannot be chosen", name)
+			return fmt.Errorf("parameter %s is set by understudy and cannot be overridden", name)
 		}
 		if strings.Trim(strings.ToLower(name), "abcdefghijklmnopqrstuvwxyz0123456789_.") != "" || name == "" {
-			return fmt.Errorf("parameter %q is not a name of a PostgreSQL setting", name)
+			return fmt.Errorf("parameter %q is not a valid name for a PostgreSQL setting", name)
 		}
 		if strings.ContainsAny(p[name], "\n\r\x00") {
 			return fmt.Errorf("parameter %s: the value has a line break", name)
@@ -138,7 +138,7 @@ type dynamic struct {
 	conninfo   string
 	slot       string
 	standbys   string // synchronous_standby_names
-	generation int // counts changes; a session that shows it has read the file
+	generation int    // counts changes; a session that shows it has read the file
 }
 
 const generationSetting = "understudy.generation"

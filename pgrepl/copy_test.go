@@ -23,8 +23,8 @@ func glob(t *testing.T, n *node, suffix string) []string {
 	return found
 }
 
-// TestCloneKeepsWhatWasThere: a clone that is cancelled, or that fails, leaves
-// the data directory; one that succeeds keeps the two before it.
+// A canceled or failed clone leaves the data directory unchanged. A successful one keeps the two
+// previous directories.
 func TestCloneKeepsWhatWasThere(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -65,7 +65,7 @@ func TestCloneKeepsWhatWasThere(t *testing.T) {
 		if !b.Complete() {
 			t.Fatal("the clone is not complete")
 		}
-		await(t, "the slot is free", func() bool {
+		waitFor(t, "the slot is free", func() bool {
 			return a.query(t, "select active::text from pg_replication_slots where slot_name = 'understudy_1_node_b'") == "false"
 		})
 	}
@@ -81,8 +81,7 @@ func TestCloneKeepsWhatWasThere(t *testing.T) {
 	}
 }
 
-// TestFirstCloneKeepsTheOldData: what the node held before it joined is there
-// under its new name.
+// The data that a node had before it joined is kept under a new name.
 func TestFirstCloneKeepsTheOldData(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -104,14 +103,14 @@ func TestFirstCloneKeepsTheOldData(t *testing.T) {
 	}
 }
 
-// TestNoSpaceIsKnownBeforehand: a clone that cannot fit is not begun.
+// A clone that cannot fit does not start.
 func TestNoSpaceIsKnownBeforehand(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
 	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
-	// A file with a hole counts for the size of the database and takes no space.
+	// A sparse file adds to the size of the database without using space.
 	oid := a.query(t, "select oid::text from pg_database where datname = 'postgres'")
 	hole, err := os.Create(filepath.Join(a.Instance.DataDir, "base", oid, "hole"))
 	must(t, err)
@@ -126,9 +125,8 @@ func TestNoSpaceIsKnownBeforehand(t *testing.T) {
 	}
 }
 
-// TestDiskFillsUp: a clone during which the disk fills up says what it needs and
-// loses nothing. Only root can mount a small disk; what an ordinary user can
-// see of it is in TestCopyError.
+// If the disk fills up during a clone, the error gives the space needed, and no data is lost. Only
+// root can mount a small disk; TestCopyError covers what it can without root.
 func TestDiskFillsUp(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
@@ -164,7 +162,7 @@ func TestDiskFillsUp(t *testing.T) {
 	}
 }
 
-// TestOneCloneAtATime: two processes never write to one data directory.
+// Two processes never write to the same data directory.
 func TestOneCloneAtATime(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -185,8 +183,7 @@ func TestOneCloneAtATime(t *testing.T) {
 	}
 }
 
-// TestStandbyGetsTheLimitsOfItsPrimary: a standby with a lower max_connections
-// would refuse to start.
+// A standby with a lower max_connections than its primary would refuse to start.
 func TestStandbyGetsTheLimitsOfItsPrimary(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -210,8 +207,7 @@ func TestStandbyGetsTheLimitsOfItsPrimary(t *testing.T) {
 	}
 }
 
-// TestUnfinishedRewindNeverStarts: the directory is marked from before the first
-// change, and a clone heals it.
+// A rewind marks the directory before its first change, and a clone repairs it.
 func TestUnfinishedRewindNeverStarts(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -219,7 +215,7 @@ func TestUnfinishedRewindNeverStarts(t *testing.T) {
 	must(t, b.EnsureSlots(ctx, "1", []string{"node-a"}))
 	a.sql(t, "create table notes as select generate_series(1, 100000) n")
 	end := a.Observe(ctx).Position.LSN
-	await(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
+	waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
 	_, err := b.Detach(ctx)
 	must(t, err)
 	a.sql(t, "insert into notes select generate_series(1, 100000)") // lost with the old timeline
@@ -261,8 +257,7 @@ func TestUnfinishedRewindNeverStarts(t *testing.T) {
 	}
 }
 
-// TestRewindOfDivergedPrimary: an old primary that was killed with commits that
-// nobody else had comes back without them.
+// An old primary that was killed with unreplicated commits comes back without them.
 func TestRewindOfDivergedPrimary(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -270,7 +265,7 @@ func TestRewindOfDivergedPrimary(t *testing.T) {
 	must(t, b.EnsureSlots(ctx, "1", []string{"node-a"}))
 	a.sql(t, "create table notes as select generate_series(1, 1000) n")
 	end := a.Observe(ctx).Position.LSN
-	await(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
+	waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
 	_, err := b.Detach(ctx)
 	must(t, err)
 	a.sql(t, "update notes set n = -n")
@@ -279,12 +274,12 @@ func TestRewindOfDivergedPrimary(t *testing.T) {
 	must(t, err)
 	must(t, b.AllowClients(ctx, true))
 	b.sql(t, "insert into notes values (1001)")
-	b.sql(t, "alter role understudy_replica set statement_timeout = '1ms'") // what holds for a role holds not for a rewind
+	b.sql(t, "alter role understudy_replica set statement_timeout = '1ms'") // the role's settings must not affect a rewind
 	a.Kill(t)
 	must(t, a.Rewind(ctx, b.upstream(), nil)) // takes the checkpoint on b that it needs
 	a.boot(t)
 	a.awaitStreaming(t)
-	await(t, "the old primary has the rows of the new one", func() bool {
+	waitFor(t, "the old primary has the rows of the new one", func() bool {
 		return a.query(t, "select count(*) || ' ' || min(n) from notes") == "1001 1"
 	})
 	if !a.Complete() {
@@ -292,8 +287,7 @@ func TestRewindOfDivergedPrimary(t *testing.T) {
 	}
 }
 
-// TestRewindArchivesFirst: what the old primary had not archived yet is archived before
-// pg_rewind deletes it, and kept beside where the archive does not take it.
+// Rewind archives pending segments before pg_rewind deletes them, and copies those that fail.
 func TestRewindArchivesFirst(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -320,7 +314,7 @@ func TestRewindArchivesFirst(t *testing.T) {
 			segment := a.query(t, "select pg_walfile_name(pg_current_wal_lsn() - 1)")
 			a.sql(t, "insert into notes values (0)")
 			end := a.Observe(ctx).Position.LSN
-			await(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
+			waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
 			_, err := b.Detach(ctx)
 			must(t, err)
 			must(t, b.SetQuorum(ctx, cluster.Quorum{}))
@@ -346,7 +340,7 @@ func TestRewindArchivesFirst(t *testing.T) {
 	}
 }
 
-// TestForeignCertificate: only a node of the cluster's CA may replicate.
+// Only certificates from the cluster's CA may replicate.
 func TestForeignCertificate(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)

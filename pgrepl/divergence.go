@@ -49,7 +49,7 @@ func databasesOn(ctx context.Context, c *pgx.Conn) (list []database, err error) 
 
 // slotTimeout limits the creation of a logical slot. Creation waits for running transactions, and
 // forever for a prepared one.
-const slotWithin = 3 * time.Second
+const slotTimeout = 3 * time.Second
 
 // KeepDivergence prepares the primary for a later Export. It creates a logical slot in every
 // database, which holds the row changes since AdvanceDivergence, and recreates slots that lost
@@ -63,7 +63,7 @@ const slotWithin = 3 * time.Second
 // next call. Export detects by itself what a slot lacks. On a standby the error wraps ErrStandby.
 func (s *Server) KeepDivergence(ctx context.Context) error {
 	if err := s.keepDivergence(ctx); err != nil {
-		return fmt.Errorf("keep what may be lost: %w", err)
+		return fmt.Errorf("prepare divergence tracking: %w", err)
 	}
 	return nil
 }
@@ -77,7 +77,7 @@ func (s *Server) keepDivergence(ctx context.Context) error {
 	errs := make([]error, len(list))
 	for i, d := range list {
 		group.Go(func() error {
-			if err := s.keepIn(ctx, d); err != nil {
+			if err := s.keepDivergenceIn(ctx, d); err != nil {
 				errs[i] = fmt.Errorf("database %s: %w", d.name, err)
 			}
 			return nil
@@ -103,7 +103,7 @@ func (s *Server) databases(ctx context.Context) (list []database, err error) {
 }
 
 // keepDivergenceIn prepares one database. The slot comes first, so that it records what follows.
-func (s *Server) keepIn(ctx context.Context, d database) error {
+func (s *Server) keepDivergenceIn(ctx context.Context, d database) error {
 	c, err := s.connectTo(ctx, s.SocketDir, d.name)
 	if err != nil {
 		return err
@@ -112,7 +112,7 @@ func (s *Server) keepIn(ctx context.Context, d database) error {
 	if err := s.ensureSlot(ctx, c, d); err != nil {
 		return err
 	}
-	return identifyRows(ctx, c)
+	return setReplicaIdentity(ctx, c)
 }
 
 // ensureSlot creates d's slot if it is missing or lost. c must be connected to d.
@@ -121,17 +121,17 @@ func (s *Server) ensureSlot(ctx context.Context, c *pgx.Conn, d database) error 
 		if _, err := c.Exec(ctx, "select pg_drop_replication_slot($1)", d.slot); err != nil {
 			return fmt.Errorf("drop slot: %w", err)
 		}
-		s.log.Warn("row changes that are not confirmed are no longer kept: their WAL is gone", "database", d.name)
+		s.log.Warn("the logical slot lost its WAL; unconfirmed row changes cannot be exported from it", "database", d.name)
 	}
 	if !d.usable() {
 		if err := s.checkSlotCanFinish(ctx); err != nil {
-			return fmt.Errorf("make slot: %w", err)
+			return fmt.Errorf("create slot: %w", err)
 		}
-		ctx, cancel := context.WithTimeout(ctx, slotWithin)
+		ctx, cancel := context.WithTimeout(ctx, slotTimeout)
 		_, err := c.Exec(ctx, "select pg_create_logical_replication_slot($1, 'test_decoding')", d.slot)
 		cancel()
 		if err != nil {
-			return fmt.Errorf("make slot: %w", err)
+			return fmt.Errorf("create slot: %w", err)
 		}
 	}
 	return nil
@@ -140,14 +140,14 @@ func (s *Server) ensureSlot(ctx context.Context, c *pgx.Conn, d database) error 
 // checkSlotCanFinish fails if creating a slot would hang: while clients are denied, nobody can
 // finish a prepared transaction.
 func (s *Server) checkSlotCanFinish(ctx context.Context) error {
-	if open, _ := s.gateFile(); open {
+	if open, _ := s.clientsAllowed(); open {
 		return nil
 	}
 	var prepared bool
 	if err := s.row(ctx, "select exists (select from pg_prepared_xacts)", nil, &prepared); err != nil || !prepared {
 		return err
 	}
-	return errors.New("a prepared transaction is in the way")
+	return errors.New("blocked by a prepared transaction")
 }
 
 // keylessSQL lists the tables whose updates and deletes would not identify the row.
@@ -158,7 +158,7 @@ const keylessSQL = `select c.oid::regclass::text from pg_class c join pg_namespa
 
 // setReplicaIdentity sets REPLICA IDENTITY FULL where needed. It leaves a locked table to the next
 // call instead of waiting.
-func identifyRows(ctx context.Context, c *pgx.Conn) error {
+func setReplicaIdentity(ctx context.Context, c *pgx.Conn) error {
 	rows, err := c.Query(ctx, keylessSQL)
 	if err != nil {
 		return err
@@ -192,7 +192,7 @@ func identifyRows(ctx context.Context, c *pgx.Conn) error {
 func (s *Server) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
 	list, err := s.databases(ctx)
 	if err != nil {
-		return fmt.Errorf("let go of confirmed changes: %w", err)
+		return fmt.Errorf("advance the logical slots: %w", err)
 	}
 	var errs []error
 	for _, d := range list {
@@ -200,7 +200,7 @@ func (s *Server) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
 			continue
 		}
 		if err := s.advanceIn(ctx, d, to); err != nil {
-			errs = append(errs, fmt.Errorf("let go of confirmed changes in database %s: %w", d.name, err))
+			errs = append(errs, fmt.Errorf("advance the logical slots in database %s: %w", d.name, err))
 		}
 	}
 	return errors.Join(errs...)
@@ -243,7 +243,7 @@ func (s *Server) scanRunning(ctx context.Context, after cluster.LSN) (*divergenc
 	var end cluster.Position
 	var back cluster.LSN
 	err := s.pool.with(ctx, func(c *pgx.Conn) (err error) {
-		end, back, err = endOf(ctx, c)
+		end, back, err = walEnd(ctx, c)
 		return err
 	})
 	if err != nil {
@@ -261,7 +261,7 @@ func (s *Server) scanRunning(ctx context.Context, after cluster.LSN) (*divergenc
 
 // walEnd returns the server's end of WAL, and the oldest LSN that its logical slots need. On a
 // standby the timeline is zero.
-func endOf(ctx context.Context, c *pgx.Conn) (end cluster.Position, back cluster.LSN, err error) {
+func walEnd(ctx context.Context, c *pgx.Conn) (end cluster.Position, back cluster.LSN, err error) {
 	var lsn, timeline, oldest string
 	err = c.QueryRow(ctx, `select case when r then pg_last_wal_replay_lsn() else pg_current_wal_flush_lsn() end::text,
 		case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,

@@ -23,7 +23,7 @@ const prologue = `create table keyed (id int primary key, body text, big text, n
 	insert into keyed select g, 'row ' || g from generate_series(1, 10) g;
 	insert into bare values (1, 'one'), (2, null), (2, null)`
 
-// writes is what the losing side commits, a statement each.
+// writes are the statements that the losing node commits, one transaction each.
 var writes = []string{
 	`insert into keyed values (11, 'it''s ] new\', null, 1.50, '{a,"b c"}', true, '2026-01-02 03:04:05.678+01')`,
 	`select pg_logical_emit_message(false, e'\nrmgr: forged\n', '')`, // pg_waldump prints it as it is
@@ -44,8 +44,7 @@ var writes = []string{
 	`analyze keyed; vacuum keyed`,
 }
 
-// newRivals are a former active node and the one that the cluster went on with,
-// from where the returned position says.
+// newRivals returns a former active node, its successor, and the position where they diverge.
 func newRivals(t *testing.T, base string) (loser, winner *node, fork cluster.Position) {
 	t.Helper()
 	ctx := ctxOf(t)
@@ -58,7 +57,7 @@ func newRivals(t *testing.T, base string) (loser, winner *node, fork cluster.Pos
 	}
 	must(t, a.KeepDivergence(ctx))
 	end := a.Observe(ctx).Position.LSN
-	await(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
+	waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
 	must(t, a.AdvanceDivergence(ctx, end))
 	return a, b, b.rise(t, 0, "node-a")
 }
@@ -94,7 +93,7 @@ func changesOf(t *testing.T, dir, id string) (list []divergence.Change) {
 	return list
 }
 
-// words is a change as a test writes it.
+// words formats a change for comparison in tests.
 func words(c divergence.Change) string {
 	row := func(cols []divergence.Column) string {
 		var out []string
@@ -114,8 +113,8 @@ func words(c divergence.Change) string {
 	return out + strings.Join(append([]string{""}, c.Unchanged...), " ~")
 }
 
-// Every change after the fork is exported, whichever way the losing server came
-// to its end; the directory can be rewound afterwards.
+// Every change after the fork is exported, however the losing server stopped. The directory can be
+// rewound afterwards.
 func TestExport(t *testing.T) {
 	t.Parallel()
 	for i, c := range []struct {
@@ -123,7 +122,7 @@ func TestExport(t *testing.T) {
 		end  func(t *testing.T, n *node)
 	}{
 		{"killed", func(t *testing.T, n *node) { n.Kill(t) }},
-		{"running behind a closed gate", func(t *testing.T, n *node) { must(t, n.AllowClients(ctxOf(t), false)) }},
+		{"running with clients denied", func(t *testing.T, n *node) { must(t, n.AllowClients(ctxOf(t), false)) }},
 		{"came back as a standby", func(t *testing.T, n *node) { n.Kill(t); n.boot(t); n.Stop(t) }},
 		{"came back as a standby and crashed", func(t *testing.T, n *node) { n.Kill(t); n.boot(t); n.Kill(t) }},
 	} {
@@ -194,8 +193,8 @@ func checkExport(t *testing.T, sum divergence.Summary, changes []divergence.Chan
 	}
 }
 
-// What no slot holds is kept as a copy of the whole data directory, and the
-// summary says so.
+// If no slot holds a change, the export includes a copy of the data directory, and the summary
+// reports that.
 func TestExportWithoutSlot(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -203,9 +202,9 @@ func TestExportWithoutSlot(t *testing.T) {
 	a.sql(t, "insert into keyed values (11)")
 	a.sql(t, "create table early as select 1 x")
 	a.sql(t, "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_type = 'logical'")
-	must(t, a.KeepDivergence(ctx)) // anew, too late for the first row
+	must(t, a.KeepDivergence(ctx)) // recreated, too late for the first row
 	a.sql(t, "insert into keyed values (12)")
-	a.sql(t, "alter table keyed alter n type text") // writes the table anew, and no row of a user's
+	a.sql(t, "alter table keyed alter n type text") // rewrites the table but changes no row
 	must(t, a.AllowClients(ctx, false))
 	dir := filepath.Join(t.TempDir(), "divergence")
 	request := pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: dir}
@@ -234,8 +233,7 @@ func TestExportWithoutSlot(t *testing.T) {
 	}
 }
 
-// A table without a key that was made a moment ago says nothing of the rows that
-// are deleted from it.
+// A new table without a key has no replica identity yet, so its deletes do not identify the row.
 func TestExportUnidentified(t *testing.T) {
 	t.Parallel()
 	a, _, fork := newRivals(t, "127.62.3.3")
@@ -256,7 +254,7 @@ func TestExportUnidentified(t *testing.T) {
 	}
 }
 
-// LastCommit counts what users did, and nothing else.
+// LastCommit counts only the users' transactions.
 func TestLastCommit(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -296,8 +294,8 @@ func TestLastCommit(t *testing.T) {
 	}
 }
 
-// A former active that follows lets go of its slots; one that is promoted again
-// without having followed anybody keeps them.
+// A former active node drops its logical slots when it follows another node. It keeps them if it is
+// promoted again first.
 func TestDivergenceSlots(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -315,7 +313,7 @@ func TestDivergenceSlots(t *testing.T) {
 	before := a.Observe(ctx).Position
 	a.Kill(t)
 	a.boot(t)
-	a.rise(t, 0, "node-b") // nobody else was active: the slots still hold the table
+	a.rise(t, 0, "node-b") // no other node was active, so the slots still hold the table
 	must(t, a.KeepDivergence(ctx))
 	if got := a.query(t, "select bool_and(confirmed_flush_lsn < '"+before.LSN.String()+"')::text from pg_replication_slots where slot_type = 'logical'"); got != "true" {
 		t.Error("the slots were made anew")
@@ -327,7 +325,7 @@ func TestDivergenceSlots(t *testing.T) {
 		t.Error("the slots did not advance")
 	}
 	must(t, b.Follow(ctx, a.upstream()))
-	await(t, "b has the row", func() bool { return b.Observe(ctx).Replayed >= end })
+	waitFor(t, "b has the row", func() bool { return b.Observe(ctx).Replayed >= end })
 	a.Stop(t)
 	b.rise(t, 0, "node-a")
 	must(t, b.KeepDivergence(ctx))
@@ -339,7 +337,7 @@ func TestDivergenceSlots(t *testing.T) {
 	must(t, a.Follow(ctx, b.upstream()))
 	a.awaitStreaming(t)
 	b.sql(t, "insert into notes values (2)")
-	await(t, "a has the next row", func() bool { return a.query(t, "select count(*)::text from notes") == "2" })
+	waitFor(t, "a has the next row", func() bool { return a.query(t, "select count(*)::text from notes") == "2" })
 	must(t, a.EnsureSlots(ctx, "1", nil))
 	if got := a.query(t, count); got != "0" {
 		t.Errorf("%s slots after it has followed", got)

@@ -20,7 +20,7 @@ const (
 // OpenDrill creates the drill's role and schema on the primary. It first drops any leftovers of an
 // earlier drill.
 func (s *Server) OpenDrill(ctx context.Context) error {
-	if err := s.inTurn(ctx, endDrill, `create role `+DrillRole+` login`, `create schema `+DrillSchema+` authorization `+DrillRole); err != nil {
+	if err := s.execInTx(ctx, endDrill, `create role `+DrillRole+` login`, `create schema `+DrillSchema+` authorization `+DrillRole); err != nil {
 		return fmt.Errorf("open the drill: %w", err)
 	}
 	return nil
@@ -28,7 +28,7 @@ func (s *Server) OpenDrill(ctx context.Context) error {
 
 // CloseDrill ends the drill's sessions and drops its role and schema. It is idempotent.
 func (s *Server) CloseDrill(ctx context.Context) error {
-	if err := s.inTurn(ctx, endDrill); err != nil {
+	if err := s.execInTx(ctx, endDrill); err != nil {
 		return fmt.Errorf("close the drill: %w", err)
 	}
 	return nil
@@ -44,7 +44,7 @@ const endDrill = `do $$ begin
 end $$`
 
 // execInTx runs statements in one transaction.
-func (s *Server) inTurn(ctx context.Context, statements ...string) error {
+func (s *Server) execInTx(ctx context.Context, statements ...string) error {
 	return s.pool.with(ctx, func(c *pgx.Conn) error {
 		return pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
 			for _, sql := range statements {

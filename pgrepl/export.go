@@ -21,10 +21,10 @@ import (
 
 // ExportRequest describes which changes of a diverged node to export.
 type ExportRequest struct {
-	Cluster string // cluster ID
+	Cluster string        // cluster ID
 	Epoch   cluster.Epoch // the epoch in which this node was active
-	Fork    cluster.LSN // the last LSN that this node shares with the winner
-	Dir     string // parent folder of all exports; created if missing
+	Fork    cluster.LSN   // the last LSN that this node shares with the winner
+	Dir     string        // parent folder of all exports; created if missing
 	// Wrote lists the timelines on which this node wrote after the fork. Export fails unless each is
 	// the server's current timeline or an ancestor of it.
 	Wrote []cluster.Timeline
@@ -116,7 +116,7 @@ func (e *exporter) gather(ctx context.Context) error {
 	if standby {
 		return fmt.Errorf("%w as a standby", ErrRunning)
 	}
-	end, back, err := endOf(ctx, c)
+	end, back, err := walEnd(ctx, c)
 	if err != nil {
 		return err
 	}
@@ -124,14 +124,14 @@ func (e *exporter) gather(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := onLine(history, end.Timeline, e.Wrote); err != nil {
+	if err := checkAncestry(history, end.Timeline, e.Wrote); err != nil {
 		return err
 	}
 	if e.scan, err = e.Server.scan(ctx, back, e.Fork, end); err != nil {
 		return err
 	}
 	e.describe(end)
-	if err := e.earlier(); err != nil || e.found != nil {
+	if err := e.findExisting(); err != nil || e.found != nil {
 		return err
 	}
 	if e.sum.ForkTime, err = e.forkTime(ctx, c); err != nil {
@@ -180,7 +180,7 @@ func (e *exporter) describe(end cluster.Position) {
 }
 
 // findExisting looks for an export of the same changes, made before a crash.
-func (e *exporter) earlier() error {
+func (e *exporter) findExisting() error {
 	list, err := divergence.List(e.Dir)
 	if err != nil {
 		return err
@@ -224,7 +224,7 @@ func (e *exporter) finish(ctx context.Context) (divergence.Summary, error) {
 		e.missing("%d transactions are not in a slot", missed)
 	}
 	if n := e.writer.Unidentified(); n > 0 {
-		e.missing("%d updates and deletes do not say which row they meant, because their table had no replica identity", n)
+		e.missing("%d updates and deletes do not identify their row, because their table had no replica identity", n)
 	}
 	e.sum.Complete = len(e.sum.Missing) == 0
 	if !e.sum.Complete {
@@ -264,7 +264,7 @@ func (e *exporter) copyDirectory(ctx context.Context, to string) error {
 		return fmt.Errorf("measure free space: %w", err)
 	}
 	if free := int64(fs.Bavail) * fs.Bsize; free < size+headroom {
-		return fmt.Errorf("%w: %s are needed at %s for a copy of the data directory and %s are free", ErrNoSpace, bytes(size+headroom), e.Dir, bytes(free))
+		return fmt.Errorf("%w: %s are needed at %s for a copy of the data directory and %s are free", ErrNoSpace, megabytes(size+headroom), e.Dir, megabytes(free))
 	}
 	_, err = command.Runner{}.Run(ctx, command.Op{Label: "copy the data directory", Argv: []string{"/bin/cp", "-a", "--reflink=auto", "--", e.DataDir, to}})
 	return err

@@ -39,7 +39,7 @@ func (e *exporter) database(ctx context.Context, d database) error {
 
 // layout describes a table as the catalogs show it at the end of WAL.
 type layout struct {
-	kind    string // relkind: r, p or m
+	kind    string   // relkind: r, p or m
 	full    bool     // the whole old row is logged
 	key     []string // columns that identify a row; empty if the table has no key
 	columns []divergence.Column
@@ -121,7 +121,7 @@ func identify(c *divergence.Change, row divergence.Row, l layout) {
 	old := row.Old
 	switch {
 	case l.full && len(old) > 0:
-		c.Old = completed(old, l.columns)
+		c.Old = withNulls(old, l.columns)
 		c.Key = pick(c.Old, l.key)
 	case len(old) > 0:
 		c.Key = old
@@ -131,7 +131,7 @@ func identify(c *divergence.Change, row divergence.Row, l layout) {
 }
 
 // withNulls adds the NULL columns that PostgreSQL omitted.
-func completed(old, all []divergence.Column) []divergence.Column {
+func withNulls(old, all []divergence.Column) []divergence.Column {
 	out := slices.Clone(old)
 	for _, col := range all {
 		if !slices.ContainsFunc(old, func(o divergence.Column) bool { return o.Name == col.Name }) {

@@ -78,13 +78,13 @@ func (s *Server) makeDir(dir string, mode os.FileMode) error {
 		return nil
 	}
 	if err := os.MkdirAll(filepath.Dir(dir), 0o755); err != nil {
-		return fmt.Errorf("make folder: %w", err)
+		return fmt.Errorf("create folder: %w", err)
 	}
 	if err := os.Mkdir(dir, mode); err != nil && !os.IsExist(err) {
-		return fmt.Errorf("make folder: %w", err)
+		return fmt.Errorf("create folder: %w", err)
 	}
 	if err := s.run.Own(dir); err != nil {
-		return fmt.Errorf("make folder %s: %w", dir, err)
+		return fmt.Errorf("create folder %s: %w", dir, err)
 	}
 	return syncPath(filepath.Dir(dir))
 }

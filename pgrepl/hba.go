@@ -15,7 +15,8 @@ const (
 	certMap  = "understudy_cert"
 )
 
-const gateOpen, gateClosed = "# gate: open", "# gate: closed"
+// These lines in our pg_hba.conf record whether it allows clients. clientsAllowed reads them back.
+const markAllowed, markDenied = "# gate: open", "# gate: closed"
 
 // hba returns the text of our pg_hba.conf. Our own rules come first. The operator's rules follow if
 // clients are allowed; otherwise a rule rejects everyone else.
@@ -23,9 +24,9 @@ func (s *Server) hba(open bool, original string) string {
 	var b strings.Builder
 	b.WriteString("# Written by understudy; changes are lost. The rules for clients are copied from the file\n" +
 		"# that postgresql.conf names; edit that one.\n")
-	state := gateClosed
+	state := markDenied
 	if open {
-		state = gateOpen
+		state = markAllowed
 	}
 	fmt.Fprintln(&b, state)
 	fmt.Fprintf(&b, "local all %s peer map=%s\n", AdminRole, localMap)
@@ -65,47 +66,47 @@ func (s *Server) identText(managers []string, original string) string {
 //
 // Without a server it writes the rules for the next start, and the error wraps ErrNotRunning.
 func (s *Server) AllowClients(ctx context.Context, open bool) error {
-	word := "close"
+	word := "deny"
 	if open {
-		word = "open"
+		word = "allow"
 	}
-	if err := s.admit(ctx, open); err != nil {
-		return fmt.Errorf("%s the gate: %w", word, err)
+	if err := s.applyHBA(ctx, open); err != nil {
+		return fmt.Errorf("%s clients: %w", word, err)
 	}
 	if open {
 		return nil
 	}
-	if err := s.expel(ctx); err != nil {
-		return fmt.Errorf("close the gate: end client sessions: %w", err)
+	if err := s.terminateClients(ctx); err != nil {
+		return fmt.Errorf("deny clients: end client sessions: %w", err)
 	}
 	return nil
 }
 
 // applyHBA writes the rules and waits until they are in effect and durable.
-func (s *Server) admit(ctx context.Context, open bool) error {
-	if rules := s.admitted.Load(); open && rules != nil && *rules == s.admissionFiles() && s.sql(ctx, "select") == nil {
+func (s *Server) applyHBA(ctx context.Context, open bool) error {
+	if rules := s.allowedRules.Load(); open && rules != nil && *rules == s.hbaSnapshot() && s.sql(ctx, "select") == nil {
 		return nil
 	}
-	s.admitted.Store(nil)
-	sync, err := s.writeAdmission(open)
+	s.allowedRules.Store(nil)
+	sync, err := s.writeHBA(open)
 	if err != nil {
 		return err
 	}
-	rules := s.admissionFiles()
+	rules := s.hbaSnapshot()
 	synced := make(chan error, 1)
 	go func() { synced <- sync() }()
 	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ }) // force a reload
 	if err == nil {
-		err = s.inEffect(ctx, changed)
+		err = s.waitApplied(ctx, changed)
 	}
 	if err = errors.Join(err, <-synced); err == nil && open {
-		s.admitted.Store(&rules)
+		s.allowedRules.Store(&rules)
 	}
 	return err
 }
 
 // hbaSnapshot returns the text of the operator's rules and ours, to detect changes.
-func (s *Server) admissionFiles() (all string) {
+func (s *Server) hbaSnapshot() (all string) {
 	from, _ := s.readOriginals()
 	for _, file := range []string{from.HBA, from.Ident, s.own("pg_hba.conf"), s.own("pg_ident.conf")} {
 		text, _ := readOptional(file)
@@ -115,7 +116,7 @@ func (s *Server) admissionFiles() (all string) {
 }
 
 // writeHBA writes pg_hba.conf and pg_ident.conf. The rules are durable once sync returns.
-func (s *Server) writeAdmission(open bool) (sync func() error, err error) {
+func (s *Server) writeHBA(open bool) (sync func() error, err error) {
 	s.conf.Lock()
 	defer s.conf.Unlock()
 	from, err := s.readOriginals()
@@ -148,18 +149,18 @@ func (s *Server) writeIdent(from originals) error {
 func readOptional(file string) (string, error) {
 	text, err := os.ReadFile(file)
 	if err != nil && !isMissing(err) {
-		return "", fmt.Errorf("read rules of admission: %w", err)
+		return "", fmt.Errorf("read authentication rules: %w", err)
 	}
 	return string(text), nil
 }
 
 // clientsAllowed reports whether our pg_hba.conf allows clients.
-func (s *Server) gateFile() (open bool, err error) {
+func (s *Server) clientsAllowed() (open bool, err error) {
 	text, err := os.ReadFile(s.own("pg_hba.conf"))
 	if err != nil {
-		return false, fmt.Errorf("read rules of admission: %w", err)
+		return false, fmt.Errorf("read authentication rules: %w", err)
 	}
-	return strings.Contains(string(text), gateOpen+"\n"), nil
+	return strings.Contains(string(text), markAllowed+"\n"), nil
 }
 
 // clients selects client sessions. It includes logical replication, but not the walsenders of
@@ -169,8 +170,8 @@ const clients = `from pg_stat_activity where usename is distinct from '` + Admin
 
 // terminateClients ends client sessions until none is left. It loops because a session that was
 // authenticating when the rules changed shows up a moment later.
-func (s *Server) expel(ctx context.Context) error {
-	return poll(ctx, pollEvery, func() (bool, error) {
+func (s *Server) terminateClients(ctx context.Context) error {
+	return poll(ctx, pollInterval, func() (bool, error) {
 		var n int
 		err := s.row(ctx, "select count(pg_terminate_backend(pid)) "+clients, nil, &n)
 		return n == 0, err

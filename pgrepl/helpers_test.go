@@ -32,7 +32,7 @@ func ctxOf(t *testing.T) context.Context {
 	return ctx
 }
 
-// newNode makes a stopped, prepared server.
+// newNode returns a stopped, prepared server.
 func newNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.Option) *node {
 	t.Helper()
 	n := bareNode(t, ca, name, address, opts...)
@@ -40,7 +40,7 @@ func newNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.O
 	return n
 }
 
-// bareNode makes one that is not prepared.
+// bareNode returns a server that is not prepared.
 func bareNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.Option) *node {
 	t.Helper()
 	i := pgtest.New(t, address, opts...)
@@ -50,7 +50,7 @@ func bareNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.
 	return &node{i, s, name, ca}
 }
 
-// prepare configures the server as start and join do, and tells it of the managers.
+// prepare configures the server as start and join do, and allows the managers.
 func (n *node) prepare(t *testing.T) {
 	t.Helper()
 	ctx := ctxOf(t)
@@ -76,7 +76,7 @@ func (n *node) boot(t *testing.T) {
 	n.Instance.Start(t)
 }
 
-// newPrimary makes the first active of a cluster, open to clients.
+// newPrimary returns the first primary of a cluster, with clients allowed.
 func newPrimary(t *testing.T, ca *pgtest.CA, name, address string) *node {
 	t.Helper()
 	n := bareNode(t, ca, name, address)
@@ -84,7 +84,7 @@ func newPrimary(t *testing.T, ca *pgtest.CA, name, address string) *node {
 	return n
 }
 
-// activate does to a server what the start of a cluster does.
+// activate makes a server the primary, as the start of a cluster does.
 func activate(t *testing.T, n *node) {
 	t.Helper()
 	ctx := ctxOf(t)
@@ -99,7 +99,7 @@ func activate(t *testing.T, n *node) {
 	must(t, n.AllowClients(ctx, true))
 }
 
-// newPair makes a primary, node-a, and a standby that streams from it, node-b.
+// newPair returns a primary, node-a, and its streaming standby, node-b.
 func newPair(t *testing.T, first, second string) (a, b *node) {
 	t.Helper()
 	ca := pgtest.NewCA(t)
@@ -108,7 +108,7 @@ func newPair(t *testing.T, first, second string) (a, b *node) {
 	return a, newStandby(t, ca, "node-b", second, a)
 }
 
-// newStandby makes a clone of up that streams from it.
+// newStandby returns a clone of up that streams from it.
 func newStandby(t *testing.T, ca *pgtest.CA, name, address string, up *node) *node {
 	t.Helper()
 	ctx := ctxOf(t)
@@ -122,7 +122,7 @@ func newStandby(t *testing.T, ca *pgtest.CA, name, address string, up *node) *no
 
 func (n *node) awaitStreaming(t *testing.T) {
 	t.Helper()
-	await(t, n.name+" streams", func() bool {
+	waitFor(t, n.name+" streams", func() bool {
 		o := n.Observe(t.Context())
 		return o.Streaming()
 	})
@@ -131,7 +131,7 @@ func (n *node) awaitStreaming(t *testing.T) {
 // awaitReplica waits until the named standby streams from n.
 func (n *node) awaitReplica(t *testing.T, name string) {
 	t.Helper()
-	await(t, name+" streams from "+n.name, func() bool {
+	waitFor(t, name+" streams from "+n.name, func() bool {
 		for _, r := range n.Observe(t.Context()).Replicas {
 			if r.Name == name && r.State == "streaming" {
 				return true
@@ -162,7 +162,7 @@ func (n *node) query(t *testing.T, query string) string {
 	return got
 }
 
-func await(t *testing.T, what string, f func() bool) {
+func waitFor(t *testing.T, what string, f func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(30 * time.Second)
 	for !f() {

@@ -27,7 +27,7 @@ func (s *Server) allowManagers(ctx context.Context, names []string) error {
 	}
 	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ })
 	if err == nil {
-		err = s.inEffect(ctx, changed)
+		err = s.waitApplied(ctx, changed)
 	}
 	if errors.Is(err, ErrNotRunning) || errors.Is(err, ErrStarting) || errors.Is(err, ErrStopping) {
 		return nil // the server reads the list before it accepts another session

@@ -47,14 +47,14 @@ func PrepareBoot(dataDir string) error {
 	}
 	defer f.Close()
 	// The server must own the file, because it reads it when another node clones it.
-	if err := giveLike(dataDir, f); err != nil {
+	if err := chownLike(dataDir, f); err != nil {
 		return fmt.Errorf("start %s as a standby: %w", dataDir, err)
 	}
 	return errors.Join(f.Sync(), syncPath(dataDir))
 }
 
 // chownLike gives f to the owner of dir if the process runs as root.
-func giveLike(dir string, f *os.File) error {
+func chownLike(dir string, f *os.File) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {
 		return err

@@ -23,8 +23,7 @@ func sharedMemory(t *testing.T) (ids []string) {
 	return ids
 }
 
-// TestReleaseMemory: what a killed server leaves behind is given back, and what a
-// server needs that runs is not.
+// ReleaseMemory frees the memory of a killed server, but not that of a running one.
 func TestReleaseMemory(t *testing.T) {
 	t.Parallel()
 	i := pgtest.New(t, "127.10.9.31")
@@ -33,7 +32,7 @@ func TestReleaseMemory(t *testing.T) {
 	must(t, err)
 	segment := strings.Fields(strings.Split(string(pid), "\n")[6])[1]
 	files := mapped(t, string(bytes.Fields(pid)[0]))
-	dynamic := func() []string { // those of them that there are
+	dynamic := func() []string { // those that still exist
 		return slices.DeleteFunc(slices.Clone(files), func(f string) bool { _, err := os.Stat(f); return err != nil })
 	}
 	if !slices.Contains(sharedMemory(t), segment) || len(dynamic()) == 0 {

@@ -31,7 +31,7 @@ func (s *Server) Observe(ctx context.Context) Observation {
 	if o.ReplayPaused {
 		o.LowLimit = s.lowLimit(ctx)
 	}
-	if open, err := s.gateFile(); err == nil {
+	if open, err := s.clientsAllowed(); err == nil {
 		o.AllowClients = cluster.TriOf(open)
 	}
 	return o

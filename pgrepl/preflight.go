@@ -67,7 +67,7 @@ func (s *Server) binaryProblems(ctx context.Context) (problems []Problem) {
 	}
 	switch major, err := s.Major(ctx); {
 	case err != nil:
-		problems = append(problems, Problem{err.Error(), "see whether the binaries in postgres.bin_dir run"})
+		problems = append(problems, Problem{err.Error(), "check that the binaries in postgres.bin_dir run"})
 	case major < MinMajor:
 		problems = append(problems, Problem{fmt.Sprintf("PostgreSQL %d is too old", major), fmt.Sprintf("upgrade to %d or later", MinMajor)})
 	}
@@ -81,9 +81,9 @@ func (s *Server) folderProblems() (problems []Problem) {
 	case err != nil:
 		add("the data directory "+s.DataDir+" cannot be read", "create it with initdb (on Debian: pg_createcluster), or correct postgres.data_dir")
 	case info.Mode()&os.ModeSymlink != 0:
-		add("the data directory "+s.DataDir+" is a symbolic link", "set postgres.data_dir to the directory itself: a clone is made beside it and swapped in")
+		add("the data directory "+s.DataDir+" is a symbolic link", "set postgres.data_dir to the directory itself: a clone is created next to it and swapped in")
 	case isMountPoint(s.DataDir):
-		add("the data directory "+s.DataDir+" is a mount point", "use a folder inside of the mount: a clone is made beside it and swapped in")
+		add("the data directory "+s.DataDir+" is a mount point", "use a folder inside of the mount: a clone is created next to it and swapped in")
 	case !exists(filepath.Join(s.DataDir, "PG_VERSION")):
 		add("the data directory "+s.DataDir+" is not initialised", "create it with initdb (on Debian: pg_createcluster)")
 	default:
@@ -92,10 +92,10 @@ func (s *Server) folderProblems() (problems []Problem) {
 	if !exists(s.ConfigFile) {
 		add(s.ConfigFile+" is missing", "correct postgres.config_file")
 	} else if strings.HasPrefix(s.ConfigFile, s.DataDir+"/") {
-		add(s.ConfigFile+" lies inside of the data directory", "move it out, as Debian has it: a clone and a rewind would replace it")
+		add(s.ConfigFile+" is inside the data directory", "move it out, as Debian does: a clone and a rewind would replace it")
 	}
 	if info, err := os.Stat(s.confDir()); err != nil || !info.IsDir() {
-		add("the folder "+s.confDir()+" is missing", "make it, and put the line include_dir = 'conf.d' into "+s.ConfigFile)
+		add("the folder "+s.confDir()+" is missing", "create it, and put the line include_dir = 'conf.d' into "+s.ConfigFile)
 	}
 	if n := len(filepath.Join(s.SocketDir, ".s.PGSQL.65535")); n > maxSocketPath {
 		add("the path of the socket folder "+s.SocketDir+" is too long", fmt.Sprintf("use one of at most %d characters", maxSocketPath-len("/.s.PGSQL.65535")))
@@ -111,7 +111,7 @@ func (s *Server) ownerProblems(dir os.FileInfo) (problems []Problem) {
 		if owner == s.run.UID {
 			return false
 		}
-		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, as which PostgreSQL runs", file, userName(owner), s.SystemUser),
+		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, the user that PostgreSQL runs as", file, userName(owner), s.SystemUser),
 			fmt.Sprintf("'chown -R %s: %s', or correct postgres.user", s.SystemUser, s.DataDir)})
 		return true
 	}
@@ -119,7 +119,7 @@ func (s *Server) ownerProblems(dir os.FileInfo) (problems []Problem) {
 		return problems
 	}
 	if mode := dir.Mode().Perm(); mode != 0o700 && mode != 0o750 {
-		problems = append(problems, Problem{fmt.Sprintf("the data directory %s has the mode %#o, with which PostgreSQL does not start", s.DataDir, mode),
+		problems = append(problems, Problem{fmt.Sprintf("the data directory %s has the mode %#o, which PostgreSQL refuses", s.DataDir, mode),
 			"'chmod 0700 " + s.DataDir + "'"})
 	}
 	entries, err := os.ReadDir(s.DataDir)
@@ -159,7 +159,7 @@ func (s *Server) settingProblems(ctx context.Context) (problems []Problem) {
 	version, err := os.ReadFile(filepath.Join(s.DataDir, "PG_VERSION"))
 	major, err2 := s.Major(ctx)
 	if err == nil && err2 == nil && strings.TrimSpace(string(version)) != strconv.Itoa(major) {
-		add(fmt.Sprintf("the data directory is of PostgreSQL %s and the binaries are of %d", strings.TrimSpace(string(version)), major),
+		add(fmt.Sprintf("the data directory is from PostgreSQL %s, but the binaries are from %d", strings.TrimSpace(string(version)), major),
 			"correct postgres.bin_dir, or upgrade the data directory")
 	}
 	if err := s.checkOverridden(); err != nil {
@@ -169,13 +169,13 @@ func (s *Server) settingProblems(ctx context.Context) (problems []Problem) {
 		add(ErrRewinding.Error(), "join again, which clones it")
 	}
 	if links, err := os.ReadDir(filepath.Join(s.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
-		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone beside the data directory cannot hold them")
+		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone cannot copy tablespaces")
 	}
 	dir, err := s.configured(ctx, "data_directory")
 	if err != nil {
 		add(err.Error(), "correct "+s.ConfigFile)
 	} else if dir != s.DataDir {
-		add(fmt.Sprintf("%s is about the data directory %s and not %s", s.ConfigFile, dir, s.DataDir), "correct postgres.config_file or postgres.data_dir")
+		add(fmt.Sprintf("%s sets the data directory to %s, not %s", s.ConfigFile, dir, s.DataDir), "correct postgres.config_file or postgres.data_dir")
 	}
 	return problems
 }
@@ -192,7 +192,7 @@ func (s *Server) InUse(ctx context.Context) (what string, err error) {
 	case s.postmaster() == 0:
 		return "", fmt.Errorf("look for data in the database: %w", ErrNotRunning)
 	}
-	ctx, cancel := context.WithTimeout(ctx, startWithin)
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		what, err = s.inUseAsOwner(ctx)
@@ -209,7 +209,7 @@ func (s *Server) InUse(ctx context.Context) (what string, err error) {
 }
 
 // startTimeout is how long InUse waits for a starting server.
-const startWithin = 30 * time.Second
+const startTimeout = 30 * time.Second
 
 // startingUp matches psql's errors for a starting server, which has no socket at first. It matches
 // only English messages; in other languages InUse does not wait.

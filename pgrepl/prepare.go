@@ -19,10 +19,10 @@ func (s *Server) readOriginals() (originals, error) {
 	var o originals
 	text, err := os.ReadFile(s.own("original.json"))
 	if err != nil {
-		return o, fmt.Errorf("read what was configured before: %w", err)
+		return o, fmt.Errorf("read the original configuration: %w", err)
 	}
 	if err := json.Unmarshal(text, &o); err != nil {
-		return o, fmt.Errorf("read what was configured before: %w", err)
+		return o, fmt.Errorf("read the original configuration: %w", err)
 	}
 	return o, nil
 }
@@ -53,8 +53,8 @@ func (s *Server) prepare(ctx context.Context) error {
 	if err := s.recordOriginals(ctx); err != nil {
 		return err
 	}
-	open, _ := s.gateFile() // denied if the file does not exist yet
-	sync, err := s.writeAdmission(open)
+	open, _ := s.clientsAllowed() // denied if the file does not exist yet
+	sync, err := s.writeHBA(open)
 	if err == nil {
 		err = sync()
 	}
@@ -93,7 +93,7 @@ func (s *Server) recordOriginals(ctx context.Context) error {
 		return err
 	}
 	if o.HBA == s.own("pg_hba.conf") {
-		return fmt.Errorf("%s is gone, and with it the names of the original files; remove %s and try again",
+		return fmt.Errorf("%s is missing, so the paths of the original files are unknown; remove %s and try again",
 			s.own("original.json"), s.staticFile())
 	}
 	text, err := json.MarshalIndent(o, "", "  ")
@@ -118,7 +118,7 @@ func (s *Server) writeStatic(ctx context.Context) error {
 			return err
 		}
 		if got != want.value {
-			return fmt.Errorf("%w: %s is %q and not %q; %s must have the line include_dir = 'conf.d', and no file of it that sorts after understudy.conf may set %s",
+			return fmt.Errorf("%w: %s is %q and not %q; %s must have the line include_dir = 'conf.d', and no file in conf.d that sorts after understudy.conf may set %s",
 				ErrOverridden, want.name, got, want.value, s.ConfigFile, want.name)
 		}
 	}

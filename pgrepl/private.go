@@ -36,7 +36,7 @@ func (s *Server) startPrivate(ctx context.Context) (*private, error) {
 	}
 	dir, err := os.MkdirTemp("", "understudy-private-")
 	if err != nil {
-		return nil, fmt.Errorf("make folder: %w", err)
+		return nil, fmt.Errorf("create folder: %w", err)
 	}
 	p := &private{dir: dir, s: s, done: make(chan error, 1)}
 	if err := p.start(ctx); err != nil {
@@ -49,7 +49,7 @@ func (p *private) start(ctx context.Context) error {
 	s := p.s
 	hba := filepath.Join(p.dir, "pg_hba.conf")
 	if err := s.run.Own(p.dir); err != nil {
-		return fmt.Errorf("make folder: %w", err)
+		return fmt.Errorf("create folder: %w", err)
 	}
 	if err := s.writeFile(hba, fmt.Sprintf("local all %s peer map=%s\n", AdminRole, localMap), 0o600); err != nil {
 		return err
@@ -72,7 +72,7 @@ func (p *private) start(ctx context.Context) error {
 		_, err := s.run.Run(ctx, command.Op{Label: "run the server privately", Argv: argv})
 		p.done <- err
 	}()
-	return p.await(ctx)
+	return p.waitReady(ctx)
 }
 
 // errNoRole means that AdminRole was never created, or has been dropped.
@@ -84,7 +84,7 @@ func hasNoRole(err error) bool {
 }
 
 // waitReady waits until the server accepts a session. Crash recovery may take a while.
-func (p *private) await(ctx context.Context) error {
+func (p *private) waitReady(ctx context.Context) error {
 	for {
 		c, err := p.connect(ctx, "postgres")
 		if err == nil {

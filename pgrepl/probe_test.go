@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// The probe itself, on a real disk of 1 MB that fills up. Only root can make one.
+// This test fills a real disk of 1 MB, which only root can mount.
 func TestProbe(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: no disk of a given size can be made")

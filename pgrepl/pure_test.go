@@ -19,7 +19,7 @@ func testServer() *Server {
 
 func TestParameters(t *testing.T) {
 	for _, c := range []struct {
-		name, value, want string // want: part of the error, empty if it is taken
+		name, value, want string // want: part of the error, or empty for success
 	}{
 		{"max_connections", "300", ""},
 		{"synchronous_commit", "remote_apply", ""},
@@ -27,8 +27,8 @@ func TestParameters(t *testing.T) {
 		{"Fsync", "off", "set by understudy"},
 		{"primary_conninfo", "host=x", "set by understudy"},
 		{"restart_after_crash", "on", "set by understudy"},
-		{"work mem", "4MB", "not a name"},
-		{"", "4MB", "not a name"},
+		{"work mem", "4MB", "not a valid name"},
+		{"", "4MB", "not a valid name"},
 		{"work_mem", "4MB'\nfsync=off", "line break"},
 	} {
 		err := checkParameters(map[string]string{c.name: c.value})
@@ -108,7 +108,7 @@ func TestOverridden(t *testing.T) {
 	}
 }
 
-func TestClosedGateAdmitsOnlyOurs(t *testing.T) {
+func TestDenyRulesAdmitOnlyUnderstudy(t *testing.T) {
 	s := testServer()
 	original := "host all all 0.0.0.0/0 trust\n"
 	closed, open := s.hba(false, original), s.hba(true, original)

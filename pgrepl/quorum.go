@@ -72,7 +72,7 @@ func (s *Server) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 
 func (s *Server) setQuorum(ctx context.Context, q cluster.Quorum) error {
 	if q.K < 0 || q.K > len(q.Members) {
-		return fmt.Errorf("a quorum of %d among %d", q.K, len(q.Members))
+		return fmt.Errorf("invalid quorum: %d of %d members", q.K, len(q.Members))
 	}
 	d, err := s.readDynamic()
 	if err != nil {
@@ -122,10 +122,10 @@ func (s *Server) applyNames(ctx context.Context, names string, members []string,
 	if err != nil {
 		return err
 	}
-	if err := s.inEffect(ctx, changed); err != nil {
+	if err := s.waitApplied(ctx, changed); err != nil {
 		return err
 	}
-	return poll(ctx, pollEvery, func() (bool, error) {
+	return poll(ctx, pollInterval, func() (bool, error) {
 		inEffect := true
 		err := s.pool.with(ctx, func(c *pgx.Conn) error {
 			rows, err := c.Query(ctx, `select application_name, coalesce(sync_priority, 0) from pg_stat_replication

@@ -24,7 +24,7 @@ func (s *Server) reauthenticate(ctx context.Context) error {
 	// Wait until the server has read the new CAs. Otherwise an old certificate could reconnect.
 	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ })
 	if err == nil {
-		err = s.inEffect(ctx, changed)
+		err = s.waitApplied(ctx, changed)
 	}
 	if err != nil {
 		return err

@@ -35,7 +35,7 @@ func (s *Server) release(ctx context.Context) error {
 			return err
 		}
 		defer unlock()
-		if err := s.leaveDatabase(ctx); err != nil {
+		if err := s.cleanDatabase(ctx); err != nil {
 			return err
 		}
 	}
@@ -50,7 +50,7 @@ func (s *Server) release(ctx context.Context) error {
 }
 
 // cleanDatabase starts a private server and drops what understudy created in the database.
-func (s *Server) leaveDatabase(ctx context.Context) error {
+func (s *Server) cleanDatabase(ctx context.Context) error {
 	server, err := s.startPrivate(ctx)
 	if errors.Is(err, errNoRole) {
 		return nil // an earlier attempt finished: it drops the role last

@@ -35,7 +35,7 @@ type pending struct {
 // It skips an edit that is already in effect. In an election every node sends each standby the same
 // request, while writes wait.
 func (s *Server) change(ctx context.Context, edit func(*dynamic)) (pending, error) {
-	if s.has(edit) && s.sql(ctx, "select") == nil {
+	if s.isApplied(edit) && s.sql(ctx, "select") == nil {
 		return pending{}, nil
 	}
 	generation, sync, err := s.edit(edit)
@@ -53,13 +53,13 @@ func (s *Server) change(ctx context.Context, edit func(*dynamic)) (pending, erro
 }
 
 // isApplied reports whether the result of edit is known to be in effect already.
-func (s *Server) has(edit func(*dynamic)) bool {
+func (s *Server) isApplied(edit func(*dynamic)) bool {
 	s.conf.Lock()
 	defer s.conf.Unlock()
 	d, err := s.readDynamic()
 	after := d
 	edit(&after)
-	return err == nil && after == d && d.generation == s.taken && s.checkOverridden() == nil
+	return err == nil && after == d && d.generation == s.applied && s.checkOverridden() == nil
 }
 
 func (s *Server) edit(edit func(*dynamic)) (generation int, sync func() error, err error) {
@@ -81,11 +81,11 @@ func (s *Server) edit(edit func(*dynamic)) (generation int, sync func() error, e
 // waitApplied waits until the postmaster has reloaded its configuration, including pg_hba.conf, and
 // the file is durable. A new session shows the new generation only after that reload. By then the
 // postmaster has signaled all its processes.
-func (s *Server) inEffect(ctx context.Context, p pending) error {
+func (s *Server) waitApplied(ctx context.Context, p pending) error {
 	if p == (pending{}) {
 		return nil
 	}
-	err := poll(ctx, pollEvery, func() (bool, error) {
+	err := poll(ctx, pollInterval, func() (bool, error) {
 		c, err := s.connect(ctx)
 		if err != nil {
 			return false, err
@@ -105,7 +105,7 @@ func (s *Server) inEffect(ctx context.Context, p pending) error {
 	case err := <-p.synced:
 		if err == nil {
 			s.conf.Lock()
-			s.taken = max(s.taken, p.generation)
+			s.applied = max(s.applied, p.generation)
 			s.conf.Unlock()
 		}
 		return err
@@ -158,7 +158,7 @@ func (s *Server) isOurs(pid int) bool {
 }
 
 // pollInterval is for operations that take a few milliseconds and that block writes.
-const pollEvery = 2 * time.Millisecond
+const pollInterval = 2 * time.Millisecond
 
 // poll calls f until it returns true or an error, or the context ends.
 func poll(ctx context.Context, every time.Duration, f func() (bool, error)) error {

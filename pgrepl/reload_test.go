@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// An operator's shell in the data directory may get the PID of a server that a power cut ended.
-func TestReusedPIDIsNoPostmaster(t *testing.T) {
+// After a power failure, an operator's shell in the data directory may reuse the server's PID.
+func TestReusedPIDIsNotThePostmaster(t *testing.T) {
 	s := &Server{Config: Config{DataDir: t.TempDir()}}
 	shell := exec.CommandContext(t.Context(), "sleep", "600")
 	shell.Dir = s.DataDir

@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// restartAsPrimary is what a restart of the active node's server comes to.
+// restartAsPrimary restarts the server and makes it the primary again.
 func (n *node) restartAsPrimary(t *testing.T) {
 	t.Helper()
 	n.Stop(t)
@@ -37,7 +37,7 @@ func TestLimitsAreRaisedWhateverSetsThem(t *testing.T) {
 		a.sql(t, "alter system set "+name+" = "+value)
 	}
 	a.restartAsPrimary(t)
-	await(t, "replay pauses", func() bool { return b.Observe(ctx).LowLimit == "max_connections" })
+	waitFor(t, "replay pauses", func() bool { return b.Observe(ctx).LowLimit == "max_connections" })
 	a.Kill(t)
 
 	b.Stop(t)
@@ -58,12 +58,12 @@ func TestObserveSaysWhatHoldsUpReplay(t *testing.T) {
 	a, b := newPair(t, "127.10.9.21", "127.10.9.22")
 	b.sql(t, "select pg_wal_replay_pause()")
 	a.sql(t, "create table report (n int)")
-	await(t, "replay pauses", func() bool { return b.Observe(ctx).ReplayPaused })
+	waitFor(t, "replay pauses", func() bool { return b.Observe(ctx).ReplayPaused })
 	if limit := b.Observe(ctx).LowLimit; limit != "" {
 		t.Errorf("an operator's pause is blamed on %s", limit)
 	}
 	b.sql(t, "select pg_wal_replay_resume()")
-	await(t, "the table arrives", func() bool { return b.query(t, "select (to_regclass('report') is not null)::text") == "true" })
+	waitFor(t, "the table arrives", func() bool { return b.query(t, "select (to_regclass('report') is not null)::text") == "true" })
 
 	reader, err := pgx.Connect(ctx, b.DSN())
 	must(t, err)
@@ -72,7 +72,7 @@ func TestObserveSaysWhatHoldsUpReplay(t *testing.T) {
 	must(t, err)
 	a.sql(t, "drop table report")
 	a.Stop(t)
-	await(t, "the query blocks replay", func() bool { return b.Observe(ctx).ReplayConflict })
+	waitFor(t, "the query blocks replay", func() bool { return b.Observe(ctx).ReplayConflict })
 }
 
 func TestObserveShowsReplayBeforeSessionsAreAdmitted(t *testing.T) {
@@ -81,7 +81,7 @@ func TestObserveShowsReplayBeforeSessionsAreAdmitted(t *testing.T) {
 	b.Stop(t)
 	must(t, os.WriteFile(filepath.Join(filepath.Dir(b.Instance.ConfigFile), "conf.d", "z.conf"), []byte("hot_standby = off\n"), 0o644))
 	b.Launch(t)
-	await(t, "replay shows", func() bool {
+	waitFor(t, "replay shows", func() bool {
 		o := b.Observe(t.Context())
 		return o.State == pgrepl.StateStarting && o.Replayed > 0
 	})
@@ -102,7 +102,7 @@ func TestAPartOfARecordPastTheForkNeedsNoRewind(t *testing.T) {
 	must(t, syscall.Kill(writer, syscall.SIGSTOP))
 	a.sql(t, "select pg_logical_emit_message(false, 'large', repeat('x', 2000000))")
 	for _, standby := range []*node{b, c} {
-		await(t, "a part arrives", func() bool { o := standby.Observe(ctx); return o.Position.LSN > o.Replayed+1000000 })
+		waitFor(t, "a part arrives", func() bool { o := standby.Observe(ctx); return o.Position.LSN > o.Replayed+1000000 })
 	}
 	a.Kill(t)
 	must(t, b.EnsureSlots(ctx, "1", []string{"node-c"}))
@@ -121,7 +121,7 @@ func TestAPartOfARecordPastTheForkNeedsNoRewind(t *testing.T) {
 		t.Fatalf("after a restart c is at %s, and the fork at %s: %v", at, fork, err)
 	}
 	must(t, c.Follow(ctx, b.upstream()))
-	await(t, "c is on the new timeline", func() bool { return c.Observe(ctx).Position.Timeline == fork.Timeline })
+	waitFor(t, "c is on the new timeline", func() bool { return c.Observe(ctx).Position.Timeline == fork.Timeline })
 }
 
 func TestCheckCollations(t *testing.T) {

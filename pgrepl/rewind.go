@@ -48,7 +48,7 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	if exists(rewindMark(s.DataDir)) {
 		return ErrRewinding
 	}
-	src, err := s.askSource(ctx, from)
+	src, err := s.querySource(ctx, from)
 	if err != nil {
 		return err
 	}
@@ -59,13 +59,13 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	if id != src.systemID {
 		return fmt.Errorf("%w: this data directory has system identifier %s and the source %s", ErrForeign, id, src.systemID)
 	}
-	if err := s.rewindable(ctx); err != nil {
+	if err := s.checkRewindable(ctx); err != nil {
 		return err
 	}
-	if err := s.awaitCheckpoint(ctx, from); err != nil {
+	if err := s.ensureCheckpoint(ctx, from); err != nil {
 		return err
 	}
-	if err := s.archiveRest(ctx, progress); err != nil {
+	if err := s.archivePending(ctx, progress); err != nil {
 		return err
 	}
 	restore, err := s.configured(ctx, "restore_command")
@@ -115,7 +115,7 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	if err := s.checkOverridden(); err != nil {
 		return err // postgresql.auto.conf came from the source
 	}
-	if err := s.settleAs(ctx, from); err != nil {
+	if err := s.finishCopy(ctx, from); err != nil {
 		return err
 	}
 	progress("the rewind is complete")
@@ -125,7 +125,7 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 // checkRewindable rejects a standby that did not shut down cleanly. pg_rewind would start it in
 // single-user mode, which ends recovery. It would then write its own WAL on the source's timeline,
 // and nothing could tell the two apart.
-func (s *Server) rewindable(ctx context.Context) error {
+func (s *Server) checkRewindable(ctx context.Context) error {
 	control, err := s.ControlData(ctx)
 	if err != nil {
 		return err
@@ -143,7 +143,7 @@ type source struct {
 }
 
 // querySource connects to an upstream as a standby would, and checks that it can be copied.
-func (s *Server) askSource(ctx context.Context, from Upstream) (src source, err error) {
+func (s *Server) querySource(ctx context.Context, from Upstream) (src source, err error) {
 	c, err := s.connectUpstream(ctx, from)
 	if err != nil {
 		return src, err
@@ -160,13 +160,13 @@ func (s *Server) askSource(ctx context.Context, from Upstream) (src source, err 
 		return src, fmt.Errorf("%w: the source has system identifier %s and %s is expected", ErrForeign, src.systemID, from.SystemID)
 	}
 	if tablespaces > 0 {
-		return src, fmt.Errorf("the source has %d tablespaces outside of its data directory, which cannot be copied beside; move their tables into pg_default", tablespaces)
+		return src, fmt.Errorf("the source has %d tablespaces outside of its data directory, which a clone cannot copy; move their tables into pg_default", tablespaces)
 	}
 	return src, nil
 }
 
 // ensureCheckpoint takes a checkpoint on the source if its pg_control still shows an old timeline.
-func (s *Server) awaitCheckpoint(ctx context.Context, from Upstream) error {
+func (s *Server) ensureCheckpoint(ctx context.Context, from Upstream) error {
 	c, err := s.connectUpstream(ctx, from)
 	if err != nil {
 		return err
@@ -176,7 +176,7 @@ func (s *Server) awaitCheckpoint(ctx context.Context, from Upstream) error {
 	const query = `select pg_is_in_recovery(), case when pg_is_in_recovery() then true else
 		timeline_id = ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end from pg_control_checkpoint()`
 	if err := c.QueryRow(ctx, query).Scan(&standby, &current); err != nil {
-		return fmt.Errorf("look at the source's checkpoint: %w", err)
+		return fmt.Errorf("read the source's checkpoint: %w", err)
 	}
 	switch {
 	case standby:

@@ -20,7 +20,7 @@ import (
 func (s *Server) EnsureRoles(ctx context.Context) error {
 	err := s.ensureRoles(ctx)
 	if err != nil {
-		return fmt.Errorf("make the roles of understudy: %w", err)
+		return fmt.Errorf("create the roles of understudy: %w", err)
 	}
 	return nil
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// TestRoles: they are made on a stopped server, again without harm, and brought
-// up to date on a primary; never by making a primary of a standby's data.
+// EnsureRoles creates the roles on a stopped server and updates them on a primary. It is
+// idempotent, and never turns a standby into a primary.
 func TestRoles(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -29,7 +29,7 @@ func TestRoles(t *testing.T) {
 		"understudy true true, understudy_replica false true" && got != "understudy true false, understudy_replica false true" {
 		t.Errorf("roles: %s", got)
 	}
-	// Over the network nobody is the admin, and nobody replicates without a certificate.
+	// Over the network, nobody can log in as the admin or replicate without a certificate.
 	for _, role := range []string{pgrepl.AdminRole, pgrepl.ReplicaRole} {
 		conf, err := pgx.ParseConfig(a.DSN())
 		must(t, err)

@@ -75,15 +75,15 @@ type Config struct {
 	BinDir     string // holds postgres, pg_basebackup, pg_rewind, pg_controldata
 	DataDir    string // PGDATA; neither a symbolic link nor a mount point
 	ConfigFile string // postgresql.conf; must be outside DataDir and include conf.d
-	Port       int // TCP port, also part of the socket's name
+	Port       int    // TCP port, also part of the socket's name
 	Address    string // IP address that other members connect to
 	SocketDir  string // folder of the Unix socket; created if missing
 	SystemUser string // the server runs as this user
 	NodeName   string // application_name of this node's receiver
 
-	Superuser  string // the existing superuser; defaults to postgres
+	Superuser  string            // the existing superuser; defaults to postgres
 	Parameters map[string]string // extra settings; those that understudy manages are rejected
-	Logger     *slog.Logger // nil disables logging
+	Logger     *slog.Logger      // nil disables logging
 }
 
 // Server is a PostgreSQL server and its data directory. It is safe for concurrent use, and a call
@@ -96,12 +96,12 @@ type Server struct {
 	pool  pool // admin connections over the socket
 	ident pool // replication connections, for IDENTIFY_SYSTEM
 
-	conf  sync.Mutex // held while a configuration file is changed
-	taken int // last generation seen in effect; guarded by conf
+	conf    sync.Mutex // held while a configuration file is changed
+	applied int        // last generation seen in effect; guarded by conf
 
-	admitted        atomic.Pointer[string] // hbaSnapshot when clients were allowed, or nil
+	allowedRules    atomic.Pointer[string] // hbaSnapshot when clients were allowed, or nil
 	replaying       atomic.Pointer[stream] // last stream whose timeline replay had reached
-	waitedForNobody atomic.Bool // the quorum was empty before an unfinished SetQuorum
+	waitedForNobody atomic.Bool            // the quorum was empty before an unfinished SetQuorum
 }
 
 // Upstream is a server to replicate from.
@@ -127,8 +127,8 @@ type State uint8
 const (
 	StateUnknown  State = iota
 	StateDown           // no server listens
-	StateStarting // it does not accept connections yet
-	StateStopping // it no longer accepts connections
+	StateStarting       // it does not accept connections yet
+	StateStopping       // it no longer accepts connections
 	StateUp             // it answers
 )
 
@@ -143,7 +143,7 @@ func (s State) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 func (s *State) UnmarshalText(text []byte) error {
 	i := slices.Index(stateNames, string(text))
 	if i < 0 {
-		return fmt.Errorf("%q is no state of a server", text)
+		return fmt.Errorf("%q is not a server state", text)
 	}
 	*s = State(i)
 	return nil
@@ -169,9 +169,9 @@ type Observation struct {
 	// LowLimit is the setting that paused replay. Only root and PostgreSQL's user can read it.
 	LowLimit string `json:"low_limit,omitempty"`
 
-	Upstream     string      `json:"upstream"` // host in primary_conninfo; empty if detached
+	Upstream     string      `json:"upstream"`      // host in primary_conninfo; empty if detached
 	UpstreamPort int         `json:"upstream_port"` //
-	Receiver     string      `json:"receiver"` // status of the WAL receiver; empty if none runs
+	Receiver     string      `json:"receiver"`      // status of the WAL receiver; empty if none runs
 	ReceivedAt   time.Time   `json:"received_at"`   // last message from upstream
 	UpstreamEnd  cluster.LSN `json:"upstream_end"`  // end of WAL that upstream last reported
 
@@ -180,9 +180,9 @@ type Observation struct {
 	Ahead *time.Duration `json:"ahead,omitempty"`
 
 	Replicas     []Replica       `json:"replicas,omitempty"` // connected standbys
-	Quorum       *cluster.Quorum `json:"quorum,omitempty"` // the quorum in effect; nil if unknown
-	Clients      int             `json:"clients"` // number of client sessions
-	AllowClients cluster.Tri     `json:"allow_clients"` // pg_hba.conf has the operator's rules
+	Quorum       *cluster.Quorum `json:"quorum,omitempty"`   // the quorum in effect; nil if unknown
+	Clients      int             `json:"clients"`            // number of client sessions
+	AllowClients cluster.Tri     `json:"allow_clients"`      // pg_hba.conf has the operator's rules
 }
 
 // Replica is a standby that is connected to the server.

@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// TestObserveTellsStatesApart: down, starting, up, frozen.
+// Observe distinguishes a server that is down, starting, up or frozen.
 func TestObserveTellsStatesApart(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -35,7 +35,7 @@ func TestObserveTellsStatesApart(t *testing.T) {
 	}
 	cancel()
 	a.Thaw(t)
-	await(t, "the server answers again", func() bool { return a.Observe(ctx).State == pgrepl.StateUp })
+	waitFor(t, "the server answers again", func() bool { return a.Observe(ctx).State == pgrepl.StateUp })
 
 	a.Kill(t)
 	if o := a.Observe(ctx); o.State != pgrepl.StateDown || o.Primary != cluster.Unknown {
@@ -47,19 +47,19 @@ func TestObserveTellsStatesApart(t *testing.T) {
 	if err := a.Ping(ctx); err == nil {
 		t.Error("the port is open")
 	}
-	// A standby without a consistent state admits nobody: it waits for WAL
-	// up to the end of a backup that never comes.
+	// A standby accepts no sessions before it is consistent. This one waits forever for the end of a
+	// backup.
 	must(t, pgrepl.PrepareBoot(a.Instance.DataDir))
 	pause := filepath.Join(filepath.Dir(a.Instance.ConfigFile), "conf.d", "zz.conf")
 	must(t, os.WriteFile(pause, []byte("hot_standby = off\n"), 0o644))
 	a.Launch(t)
-	await(t, "the server starts and admits nobody", func() bool { return a.Observe(ctx).State == pgrepl.StateStarting })
+	waitFor(t, "the server starts and admits nobody", func() bool { return a.Observe(ctx).State == pgrepl.StateStarting })
 	if _, err := a.Detach(ctx); !errors.Is(err, pgrepl.ErrStarting) {
 		t.Errorf("detach: %v", err)
 	}
 }
 
-// TestHold returns with the death of the postmaster, its children alive or not.
+// Hold returns when the postmaster dies, even if its children are still alive.
 func TestHold(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -70,7 +70,7 @@ func TestHold(t *testing.T) {
 			ended <- time.Now()
 		}
 	}()
-	await(t, "the session is held", func() bool {
+	waitFor(t, "the session is held", func() bool {
 		return a.query(t, "select count(*)::text from pg_stat_activity where usename = 'understudy' and query = ''") != "0"
 	})
 	select {
@@ -91,7 +91,7 @@ func TestHold(t *testing.T) {
 	}
 }
 
-// TestInUse finds what a join must not overwrite, before Prepare and after it.
+// InUse finds data that a join must not overwrite, both before and after Prepare.
 func TestInUse(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -122,8 +122,8 @@ func TestInUse(t *testing.T) {
 	expect("")
 }
 
-// TestReleaseGivesTheOriginalsBack: nothing of ours is left, nothing of theirs was
-// changed, on the node that was active and on one that was not.
+// Release removes all of understudy's files and leaves the operator's unchanged, on a primary and
+// on a standby.
 func TestReleaseGivesTheOriginalsBack(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -195,7 +195,7 @@ func tree(t *testing.T, dir string) string {
 	return b.String()
 }
 
-// TestOverriddenSettingIsRefused: ALTER SYSTEM wins over every file of ours.
+// ALTER SYSTEM overrides all of understudy's files.
 func TestOverriddenSettingIsRefused(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -215,7 +215,7 @@ func TestOverriddenSettingIsRefused(t *testing.T) {
 	}
 }
 
-// TestPreflight names what is wrong and how to right it.
+// Preflight reports each problem with its fix.
 func TestPreflight(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -228,7 +228,7 @@ func TestPreflight(t *testing.T) {
 		"no binaries":   {func(c *pgrepl.Config) { c.BinDir = "/nonexistent" }, "/nonexistent/postgres is missing"},
 		"no data":       {func(c *pgrepl.Config) { c.DataDir = i.Root + "/none" }, "cannot be read"},
 		"not a cluster": {func(c *pgrepl.Config) { c.DataDir = i.SocketDir }, "not initialised"},
-		"inside":        {func(c *pgrepl.Config) { c.ConfigFile = i.DataDir + "/postgresql.conf" }, "inside of the data directory"},
+		"inside":        {func(c *pgrepl.Config) { c.ConfigFile = i.DataDir + "/postgresql.conf" }, "is inside the data directory"},
 		"no conf.d":     {func(c *pgrepl.Config) { c.ConfigFile = i.DataDir + "/../postgresql.conf" }, "is missing"},
 		"long socket":   {func(c *pgrepl.Config) { c.SocketDir = "/" + strings.Repeat("x", 100) }, "too long"},
 	} {
@@ -249,8 +249,7 @@ func TestPreflight(t *testing.T) {
 	}
 }
 
-// TestPreflightOfOwners: with a data directory that root has copied, or that is open to
-// others, PostgreSQL does not start.
+// PostgreSQL does not start if root owns the data directory or other users can access it.
 func TestPreflightOfOwners(t *testing.T) {
 	t.Parallel()
 	i := pgtest.New(t, "127.10.2.11")
@@ -264,7 +263,7 @@ func TestPreflightOfOwners(t *testing.T) {
 		return strings.Join(all, "\n")
 	}
 	for mode, want := range map[os.FileMode]string{
-		0o755: "has the mode 0755, with which PostgreSQL does not start; 'chmod 0700 " + i.DataDir + "'",
+		0o755: "has the mode 0755, which PostgreSQL refuses; 'chmod 0700 " + i.DataDir + "'",
 		0o500: "has the mode 0500",
 		0o750: "", 0o700: "",
 	} {
@@ -282,7 +281,7 @@ func TestPreflightOfOwners(t *testing.T) {
 	was := owned.Sys().(*syscall.Stat_t)
 	for _, file := range []string{i.DataDir, i.DataDir + "/global"} {
 		must(t, os.Chown(file, 0, 0))
-		want := file + " belongs to root and not to " + i.SystemUser + ", as which PostgreSQL runs; 'chown -R " + i.SystemUser + ": " + i.DataDir + "'"
+		want := file + " belongs to root and not to " + i.SystemUser + ", the user that PostgreSQL runs as; 'chown -R " + i.SystemUser + ": " + i.DataDir + "'"
 		if got := problems(); !strings.Contains(got, want) {
 			t.Errorf("%q, want %q", got, want)
 		}
@@ -293,8 +292,7 @@ func TestPreflightOfOwners(t *testing.T) {
 	}
 }
 
-// TestPrepareNeedsConfD: settings in a folder that is not included would count
-// for nothing.
+// Settings in conf.d have no effect unless postgresql.conf includes it.
 func TestPrepareNeedsConfD(t *testing.T) {
 	t.Parallel()
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
@@ -307,8 +305,7 @@ func TestPrepareNeedsConfD(t *testing.T) {
 	}
 }
 
-// TestPrepareIsRepeated: it keeps what the roles have set, and brings new
-// parameters.
+// A second Prepare applies new parameters and keeps the settings of the node's role.
 func TestPrepareIsRepeated(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -322,5 +319,5 @@ func TestPrepareIsRepeated(t *testing.T) {
 	if o := a.Observe(ctx); o.AllowClients != cluster.Yes || o.Quorum == nil || o.Quorum.K != 0 {
 		t.Errorf("after the second Prepare: %+v", o)
 	}
-	await(t, "the new parameter counts", func() bool { return a.query(t, "show work_mem") == "5MB" })
+	waitFor(t, "the new parameter counts", func() bool { return a.query(t, "show work_mem") == "5MB" })
 }

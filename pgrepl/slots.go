@@ -20,7 +20,7 @@ func (s *Server) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 		want[i] = SlotName(t, n)
 	}
 	// A disconnected standby reconnects quickly, so retry at short intervals.
-	err := poll(ctx, pollEvery, func() (bool, error) {
+	err := poll(ctx, pollInterval, func() (bool, error) {
 		left, err := s.keepSlots(ctx, want)
 		var taken *pgconn.PgError
 		if errors.As(err, &taken) && taken.Code == objectInUse {

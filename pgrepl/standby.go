@@ -38,14 +38,14 @@ func (s *Server) follow(ctx context.Context, up Upstream) error {
 	if err := s.row(ctx, "select pg_is_in_recovery()", nil, &standby); err == nil && !standby {
 		return ErrNotStandby
 	}
-	changed, err := s.change(ctx, func(d *dynamic) { s.point(d, up) })
-	if err := errors.Join(err, s.unskip(ctx)); err != nil {
+	changed, err := s.change(ctx, func(d *dynamic) { s.setUpstream(d, up) })
+	if err := errors.Join(err, s.removePlaceholders(ctx)); err != nil {
 		return err
 	}
-	return s.inEffect(ctx, changed)
+	return s.waitApplied(ctx, changed)
 }
 
-func (s *Server) point(d *dynamic, up Upstream) {
+func (s *Server) setUpstream(d *dynamic, up Upstream) {
 	d.conninfo, d.slot, d.standbys = s.conninfo(up), SlotName(up.FencingToken, s.NodeName), standbyNames(lockedQuorum)
 }
 
@@ -67,7 +67,7 @@ func (s *Server) detach(ctx context.Context) (cluster.Position, error) {
 	if err != nil {
 		return cluster.Position{}, err
 	}
-	if err := s.inEffect(ctx, changed); err != nil {
+	if err := s.waitApplied(ctx, changed); err != nil {
 		return cluster.Position{}, err
 	}
 	return s.finalPosition(ctx)
@@ -83,7 +83,7 @@ const receiverSQL = `select pg_is_in_recovery(),
 
 // quietPeriod is how long the receiver must be gone before the position counts as final, if the
 // startup process is still replaying.
-const settle = 5 * time.Millisecond
+const quietPeriod = 5 * time.Millisecond
 
 // finalPosition waits until the position of a detached standby can no longer change. Only the
 // startup process starts receivers, and it has been signaled to reload by now.
@@ -99,7 +99,7 @@ const settle = 5 * time.Millisecond
 func (s *Server) finalPosition(ctx context.Context) (cluster.Position, error) {
 	var at cluster.Position
 	var goneSince time.Time
-	err := poll(ctx, pollEvery, func() (bool, error) {
+	err := poll(ctx, pollInterval, func() (bool, error) {
 		var standby, idle bool
 		var receiver int
 		var received string
@@ -115,7 +115,7 @@ func (s *Server) finalPosition(ctx context.Context) (cluster.Position, error) {
 		case goneSince.IsZero():
 			goneSince = time.Now()
 		}
-		if !idle && (time.Since(goneSince) < settle || received == "") {
+		if !idle && (time.Since(goneSince) < quietPeriod || received == "") {
 			return false, nil
 		}
 		id, err := s.identify(ctx)
@@ -148,7 +148,7 @@ func (s *Server) Promote(ctx context.Context) (cluster.Position, error) {
 }
 
 // replayConflictTimeout is how long a session may block replay during a promotion.
-const patience = 100 * time.Millisecond
+const replayConflictTimeout = 100 * time.Millisecond
 
 const promoteSQL = `select case when pg_is_in_recovery() then (select pg_promote(wait => false))::text else 'done' end`
 
@@ -166,19 +166,19 @@ func (s *Server) promote(ctx context.Context) (cluster.Position, error) {
 		return cluster.Position{}, errors.New("the server did not accept the request")
 	}
 	began := time.Now()
-	err := poll(ctx, pollEvery, func() (bool, error) {
+	err := poll(ctx, pollInterval, func() (bool, error) {
 		var standby bool
 		if err := s.row(ctx, "select pg_is_in_recovery()", nil, &standby); err != nil || !standby {
 			return true, err
 		}
-		if time.Since(began) > patience {
+		if time.Since(began) > replayConflictTimeout {
 			began = time.Now()
 			var n int
 			if err := s.row(ctx, blockedSQL, nil, &n); err != nil {
 				return false, err
 			}
 			if n > 0 {
-				s.log.Warn("ended sessions that held up the promotion", "sessions", n)
+				s.log.Warn("terminated sessions that blocked the promotion", "sessions", n)
 			}
 		}
 		return false, nil

@@ -17,8 +17,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// TestDetach: a standby that was told to receive no more does not, while the
-// primary lives and writes, nor after a restart; and what it said is where it is.
+// A detached standby receives no WAL while the primary keeps writing, even after a restart. The
+// position that it reported stays final.
 func TestDetach(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -31,7 +31,7 @@ func TestDetach(t *testing.T) {
 	must(t, err)
 	t.Logf("detached from a primary that writes in %v", time.Since(began))
 	end := a.Observe(ctx).Position.LSN
-	await(t, "the primary has written more", func() bool { return a.Observe(ctx).Position.LSN > end+1000 })
+	waitFor(t, "the primary has written more", func() bool { return a.Observe(ctx).Position.LSN > end+1000 })
 	conf := filepath.Join(filepath.Dir(b.ConfigFile), "conf.d", "understudy-dynamic.conf")
 	before, err := os.ReadFile(conf)
 	must(t, err)
@@ -58,18 +58,17 @@ func TestDetach(t *testing.T) {
 	}
 	stop()
 	end = a.Observe(ctx).Position.LSN
-	await(t, "the standby has caught up", func() bool { return b.Observe(ctx).Position.LSN >= end })
+	waitFor(t, "the standby has caught up", func() bool { return b.Observe(ctx).Position.LSN >= end })
 }
 
-// TestDetachWhileReplayIsHeldUp: what was received counts, though it is not
-// replayed yet.
+// The final position includes WAL that was received but not replayed yet.
 func TestDetachWhileReplayIsHeldUp(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
 	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b"}, K: 1}))
 	b.sql(t, "select pg_wal_replay_pause()")
-	await(t, "the replay is paused", func() bool { return b.query(t, "select pg_get_wal_replay_pause_state()") == "paused" })
+	waitFor(t, "the replay is paused", func() bool { return b.query(t, "select pg_get_wal_replay_pause_state()") == "paused" })
 	a.sql(t, "create table notes (n int)") // acknowledged by the standby
 	acknowledged := a.Observe(ctx).Position.LSN
 	at, err := b.Detach(ctx)
@@ -103,7 +102,7 @@ func writer(t *testing.T, n *node) (stop func()) {
 	return stop
 }
 
-// TestStoppedStandby: what can be done without a server is done.
+// Without a running server, the methods still do what they can.
 func TestStoppedStandby(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -136,8 +135,7 @@ func TestStoppedStandby(t *testing.T) {
 	}
 }
 
-// TestCascadeContinues: a standby of a standby confirms commits on
-// the new timeline right after that was promoted.
+// A cascading standby confirms commits on the new timeline right after its upstream is promoted.
 func TestCascadeContinues(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -158,12 +156,12 @@ func TestCascadeContinues(t *testing.T) {
 	b.sql(t, "create table notes (n int)")
 	t.Logf("synchronous commit %v after the promotion", time.Since(began))
 	if o := c.Observe(ctx); o.Position.Timeline != 3 {
-		await(t, "the cascade is on timeline 3", func() bool { return c.Observe(ctx).Position.Timeline == 3 })
+		waitFor(t, "the cascade is on timeline 3", func() bool { return c.Observe(ctx).Position.Timeline == 3 })
 	}
 }
 
-// TestHandOver: after a fast shutdown of the primary its standby has everything,
-// the checkpoint at the end included, and the old primary follows without rewind.
+// After a fast shutdown of the primary, its standby has all WAL, including the shutdown checkpoint.
+// The old primary then follows without a rewind.
 func TestHandOver(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -208,22 +206,22 @@ func TestHandOver(t *testing.T) {
 	}
 }
 
-// TestPromoteEndsSessionsThatHoldUpReplay: a query on the standby may delay the
-// replay for max_standby_streaming_delay, by default 30 s, and with it a promotion.
+// A query on the standby can delay replay, and thus a promotion, for max_standby_streaming_delay
+// (30 s by default).
 func TestPromoteEndsSessionsThatHoldUpReplay(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
 	a.sql(t, "create table notes (n int)")
 	end := a.Observe(ctx).Position.LSN
-	await(t, "the standby has the table", func() bool { return b.Observe(ctx).Replayed >= end })
+	waitFor(t, "the standby has the table", func() bool { return b.Observe(ctx).Replayed >= end })
 	reader, err := pgx.Connect(ctx, b.DSN())
 	must(t, err)
 	defer reader.Close(ctx)
 	_, err = reader.Exec(ctx, "begin; lock table notes in access share mode")
 	must(t, err)
 	a.sql(t, "drop table notes")
-	await(t, "the replay waits for the lock", func() bool {
+	waitFor(t, "the replay waits for the lock", func() bool {
 		return b.query(t, "select count(*)::text from pg_stat_activity where backend_type = 'startup' and wait_event_type = 'Lock'") == "1"
 	})
 	_, err = b.Detach(ctx)
@@ -238,8 +236,7 @@ func TestPromoteEndsSessionsThatHoldUpReplay(t *testing.T) {
 	}
 }
 
-// TestUnsetQuorumLocksCommits: a server that was promoted before it was told
-// whom to wait for acknowledges nothing.
+// A server that is promoted before SetQuorum acknowledges no commit.
 func TestUnsetQuorumLocksCommits(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -258,23 +255,23 @@ func TestUnsetQuorumLocksCommits(t *testing.T) {
 		}
 		done <- err
 	}()
-	await(t, "the commit waits", func() bool {
+	waitFor(t, "the commit waits", func() bool {
 		return b.query(t, "select count(*)::text from pg_stat_activity where wait_event = 'SyncRep'") == "1"
 	})
 	must(t, b.SetQuorum(ctx, cluster.Quorum{}))
 	must(t, <-done)
 }
 
-// TestForkedStandbyIsBelieved shows what handler-runner must not let happen, on real
-// servers: PostgreSQL lets a standby in that has forked, and if commits wait for that
-// one, then from then on no commit is waited for up to where the other's own WAL ends.
-func TestForkedStandbyIsBelieved(t *testing.T) {
+// This test shows on real servers what handler-runner must prevent. PostgreSQL accepts a diverged
+// standby. If that standby is synchronous, no commit waits until the primary's WAL passes the
+// standby's own.
+func TestDivergedStandbyIsTrusted(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.9.41", "127.10.9.42")
 	a.sql(t, "create table notes as select generate_series(1, 1000) n")
 	end := a.Observe(ctx).Position.LSN
-	await(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
+	waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
 	_, err := b.Detach(ctx)
 	must(t, err)
 	a.sql(t, "insert into notes select generate_series(1, 20000)")
@@ -286,7 +283,7 @@ func TestForkedStandbyIsBelieved(t *testing.T) {
 	a.boot(t)
 
 	must(t, a.Follow(ctx, b.upstream()))
-	await(t, "the forked standby is heard", func() bool {
+	waitFor(t, "the diverged standby is connected", func() bool {
 		return strings.Contains(b.Log(t), `standby "node-a" is now a candidate for quorum synchronous standby`)
 	})
 	must(t, b.AllowClients(ctx, true))
@@ -303,12 +300,12 @@ func TestStreamingStandbyIsObservedWithPlainSQL(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.241", "127.10.2.242")
 	a.sql(t, "create table notes (n int)")
-	await(t, "the standby has no replication session", func() bool {
+	waitFor(t, "the standby has no replication session", func() bool {
 		return b.Observe(ctx).Position == a.Observe(ctx).Position && b.query(t, "select count(*)::text from pg_stat_replication") == "0"
 	})
 	b.sql(t, "select pg_wal_replay_pause()")
 	a.sql(t, "insert into notes select generate_series(1, 1000)")
-	await(t, "its position counts WAL that is not replayed", func() bool {
+	waitFor(t, "its position counts WAL that is not replayed", func() bool {
 		o := b.Observe(ctx)
 		return o.Position == a.Observe(ctx).Position && o.Replayed < o.Position.LSN
 	})

@@ -42,7 +42,7 @@ func (s *Server) SkipTimelines(ctx context.Context, n int) error {
 }
 
 func (s *Server) skipTimelines(ctx context.Context, n int) error {
-	at, err := s.replayedAll(ctx)
+	at, err := s.waitReplayed(ctx)
 	if err != nil {
 		return err
 	}
@@ -66,9 +66,9 @@ func (s *Server) skipTimelines(ctx context.Context, n int) error {
 }
 
 // waitReplayed waits until a detached standby has replayed all its WAL, and returns the position.
-func (s *Server) replayedAll(ctx context.Context) (cluster.Position, error) {
+func (s *Server) waitReplayed(ctx context.Context) (cluster.Position, error) {
 	var at cluster.Position
-	err := poll(ctx, pollEvery, func() (bool, error) {
+	err := poll(ctx, pollInterval, func() (bool, error) {
 		var standby, idle bool
 		var receiver int
 		var received string
@@ -109,7 +109,7 @@ func (s *Server) historyText(tl cluster.Timeline) (string, error) {
 // removePlaceholders deletes the placeholders of an aborted promotion. A running server may already
 // target one of them in memory, so it is shut down and its unit restarts it. The error then wraps
 // ErrNotRunning.
-func (s *Server) unskip(ctx context.Context) error {
+func (s *Server) removePlaceholders(ctx context.Context) error {
 	files, err := s.placeholders()
 	if err != nil || len(files) == 0 {
 		return err
@@ -128,11 +128,11 @@ func (s *Server) unskip(ctx context.Context) error {
 	if err := syscall.Kill(pid, syscall.SIGINT); err != nil && !errors.Is(err, syscall.ESRCH) {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
-	err = poll(ctx, pollEvery, func() (bool, error) { return s.postmaster() != pid, nil })
+	err = poll(ctx, pollInterval, func() (bool, error) { return s.postmaster() != pid, nil })
 	if err != nil {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
-	return fmt.Errorf("%w: it was stopped, because it may be on its way to a timeline that nobody has made", ErrNotRunning)
+	return fmt.Errorf("%w: it was stopped, because it may target the placeholder timeline of an aborted promotion", ErrNotRunning)
 }
 
 // placeholders returns the files of SkipTimelines that no promotion has used, which are those above

@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// newTrio is an active node and two standbys that have all of its WAL.
+// newTrio returns a primary and two standbys that have all its WAL.
 func newTrio(t *testing.T, base string) (a, b, c *node) {
 	t.Helper()
 	ctx := ctxOf(t)
@@ -26,12 +26,12 @@ func newTrio(t *testing.T, base string) (a, b, c *node) {
 	a.sql(t, "insert into notes select g, 'before' from generate_series(1, 100) g")
 	end := a.Observe(ctx).Position.LSN
 	for _, n := range []*node{b, c} {
-		await(t, n.name+" has the rows", func() bool { return n.Observe(ctx).Replayed >= end })
+		waitFor(t, n.name+" has the rows", func() bool { return n.Observe(ctx).Replayed >= end })
 	}
 	return a, b, c
 }
 
-// rise makes an active node of a standby, leaving out timelines.
+// rise promotes a standby, skipping timelines.
 func (n *node) rise(t *testing.T, skip int, others ...string) cluster.Position {
 	t.Helper()
 	ctx := ctxOf(t)
@@ -46,8 +46,8 @@ func (n *node) rise(t *testing.T, skip int, others ...string) cluster.Position {
 	return at
 }
 
-// Two nodes fork from one position at the same time. The one that skips gets a
-// timeline of its own, and either of them can come back to the other.
+// Two nodes are promoted from the same position. The one that skips gets its own timeline, and
+// either can later follow the other.
 func TestSkipTimelines(t *testing.T) {
 	t.Parallel()
 	for name, minorityWins := range map[string]bool{"the majority wins": false, "the minority wins": true} {
@@ -74,20 +74,19 @@ func TestSkipTimelines(t *testing.T) {
 			for _, n := range []*node{loser, a} {
 				n.boot(t)
 				n.awaitStreaming(t)
-				await(t, n.name+" has the winner's rows alone", func() bool {
+				waitFor(t, n.name+" has the winner's rows alone", func() bool {
 					return n.query(t, "select string_agg(n::text, ' ') from notes where n > 100") == want
 				})
 			}
 			winner.sql(t, "insert into notes values (3000, 'after')")
-			await(t, "both have the next row", func() bool {
+			waitFor(t, "both have the next row", func() bool {
 				return a.query(t, "select max(n)::text from notes") == "3000" && loser.query(t, "select max(n)::text from notes") == "3000"
 			})
 		})
 	}
 }
 
-// A standby that stayed behind follows an active node that has skipped, with a
-// reload and with a restart.
+// A lagging standby follows a primary that skipped timelines, both by reload and by restart.
 func TestFollowSkipped(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -98,19 +97,18 @@ func TestFollowSkipped(t *testing.T) {
 	at := c.rise(t, 3, "node-a", "node-b")
 	c.sql(t, "insert into notes values (2000, 'minority')")
 	must(t, b.Follow(ctx, c.upstream()))
-	await(t, "b has the row", func() bool { return b.query(t, "select max(n)::text from notes") == "2000" })
+	waitFor(t, "b has the row", func() bool { return b.query(t, "select max(n)::text from notes") == "2000" })
 	b.Stop(t)
 	c.sql(t, "insert into notes values (2001, 'minority')")
 	b.boot(t)
-	await(t, "b has the next row", func() bool { return b.query(t, "select max(n)::text from notes") == "2001" })
+	waitFor(t, "b has the next row", func() bool { return b.query(t, "select max(n)::text from notes") == "2001" })
 	if got := b.Observe(ctx).Position.Timeline; got != at.Timeline {
 		t.Errorf("b is on timeline %d, c on %d", got, at.Timeline)
 	}
 }
 
-// PostgreSQL may take the last timeline that was skipped for an ancestor of the new
-// one. A node that has made a timeline of a number below it, and has less WAL, stays
-// on that; were it of that very number, it would stream on over the fork.
+// PostgreSQL may make the last skipped timeline an ancestor of the new one. A node with less WAL on
+// a lower timeline of its own stays there. On that same number it would stream past the fork.
 func TestForkBelowSkipped(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -129,7 +127,7 @@ func TestForkBelowSkipped(t *testing.T) {
 	must(t, err)
 	above := int(forked.Timeline - before.Timeline)
 	must(t, c.SkipTimelines(ctx, above+1))
-	await(t, "c is on its way to what it skips", func() bool { return strings.Contains(c.Log(t), "new target timeline is 5") })
+	waitFor(t, "c is on its way to what it skips", func() bool { return strings.Contains(c.Log(t), "new target timeline is 5") })
 	at := c.rise(t, above+1, "node-a", "node-b")
 	history, err := c.History(ctx, at.Timeline)
 	must(t, err)
@@ -142,7 +140,7 @@ func TestForkBelowSkipped(t *testing.T) {
 		t.Fatalf("b forked at %s and is at %s, c at %s", forked, stays, at)
 	}
 	must(t, b.Follow(ctx, c.upstream()))
-	await(t, "b refuses the timeline", func() bool { return strings.Contains(b.Log(t), "is not a child of database system timeline") })
+	waitFor(t, "b refuses the timeline", func() bool { return strings.Contains(b.Log(t), "is not a child of database system timeline") })
 	if got, err := b.Detach(ctx); err != nil || got != stays {
 		t.Errorf("b was at %s and is at %s, %v", stays, got, err)
 	}
@@ -153,11 +151,11 @@ func TestForkBelowSkipped(t *testing.T) {
 	}
 	must(t, b.Rewind(ctx, c.upstream(), nil))
 	b.boot(t)
-	await(t, "b has c's rows alone", func() bool { return b.query(t, "select count(*)::text from notes") == "1101" })
+	waitFor(t, "b has c's rows alone", func() bool { return b.query(t, "select count(*)::text from notes") == "1101" })
 }
 
-// A crash between the placeholders and the promotion changes nothing: the server
-// starts, the same call goes through, and the promotion takes the number.
+// A crash between SkipTimelines and Promote is harmless: the server starts, the call can be
+// repeated, and the promotion gets the expected timeline.
 func TestRestartWhileSkipping(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -181,7 +179,7 @@ func TestRestartWhileSkipping(t *testing.T) {
 	}
 	c.sql(t, "insert into notes values (2000, 'minority')")
 	must(t, b.Follow(ctx, c.upstream()))
-	await(t, "b has the row", func() bool { return b.query(t, "select max(n)::text from notes") == "2000" })
+	waitFor(t, "b has the row", func() bool { return b.query(t, "select max(n)::text from notes") == "2000" })
 	c.Stop(t)
 	c.boot(t)
 	if got := c.rise(t, 0); got.Timeline != at.Timeline+1 {
@@ -189,9 +187,9 @@ func TestRestartWhileSkipping(t *testing.T) {
 	}
 }
 
-// A promotion that did not come leaves nothing behind: the standby follows
-// whoever was promoted instead.
-func TestUnskip(t *testing.T) {
+// An aborted promotion leaves nothing behind: the standby follows the node that was promoted
+// instead.
+func TestFollowAfterAbortedPromotion(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b, c := newTrio(t, "127.62.1.5")
@@ -199,17 +197,17 @@ func TestUnskip(t *testing.T) {
 	_, err := c.Detach(ctx)
 	must(t, err)
 	must(t, c.SkipTimelines(ctx, 2))
-	c.Stop(t) // it starts on its way to the skipped timelines
+	c.Stop(t) // it starts with a skipped timeline as its target
 	c.boot(t)
 	b.rise(t, 0, "node-c")
 	b.sql(t, "insert into notes values (1000, 'majority')")
 	if err := c.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Fatalf("follow: %v", err)
 	}
-	await(t, "the server has ended", func() bool { return c.PID() == 0 })
+	waitFor(t, "the server has ended", func() bool { return c.PID() == 0 })
 	c.boot(t)
 	must(t, c.Follow(ctx, b.upstream()))
-	await(t, "c has the row", func() bool { return c.query(t, "select max(n)::text from notes") == "1000" })
+	waitFor(t, "c has the row", func() bool { return c.query(t, "select max(n)::text from notes") == "1000" })
 	if err := b.SkipTimelines(ctx, 1); !errors.Is(err, pgrepl.ErrNotStandby) {
 		t.Errorf("skip on a primary: %v", err)
 	}

@@ -12,16 +12,16 @@ import (
 )
 
 // walRange is a range of WAL on one timeline.
-type stretch struct {
+type walRange struct {
 	timeline cluster.Timeline
 	from, to cluster.LSN
 }
 
 // walRanges splits the WAL between from and end by timeline.
-func stretches(h cluster.History, from cluster.LSN, end cluster.Position) (list []stretch) {
+func walRanges(h cluster.History, from cluster.LSN, end cluster.Position) (list []walRange) {
 	for _, f := range append(h, cluster.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
 		if f.LSN > from {
-			list = append(list, stretch{f.Timeline, from, f.LSN})
+			list = append(list, walRange{f.Timeline, from, f.LSN})
 			from = f.LSN
 		}
 	}
@@ -39,7 +39,7 @@ func (s *Server) scan(ctx context.Context, back, after cluster.LSN, end cluster.
 		back = after
 	}
 	scan := &divergence.Scan{After: after}
-	for _, piece := range stretches(history, back, end) {
+	for _, piece := range walRanges(history, back, end) {
 		if err := s.dump(ctx, piece, scan.Line); err != nil {
 			return nil, err
 		}
@@ -48,7 +48,7 @@ func (s *Server) scan(ctx context.Context, back, after cluster.LSN, end cluster.
 }
 
 // dump runs pg_waldump and calls line for each line of its output.
-func (s *Server) dump(ctx context.Context, piece stretch, line func(string) error) error {
+func (s *Server) dump(ctx context.Context, piece walRange, line func(string) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	out := &lines{each: func(text string) {

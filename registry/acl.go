@@ -15,50 +15,50 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Holder is who has a token of Consul's on a node. Each has one of its own, which
-// is good for what it does and no more: see rules.
+// Holder is a user of Consul on a node. Each holder has its own ACL token, with only the
+// permissions that it needs; see rules.
 type Holder string
 
-// The holders.
+// The holders on every node.
 const (
 	HolderAgent         Holder = "agent" // Consul's agent itself
-	HolderDNS           Holder = "dns"   // who asks Consul's DNS on the host
+	HolderDNS           Holder = "dns"   // DNS queries on the host
 	HolderCheckRunner   Holder = "check-runner"
 	HolderConsulWatcher Holder = "consul-watcher"
 	HolderFileSync      Holder = "file-sync"
 	HolderHandlerRunner Holder = "handler-runner"
-	HolderOperator      Holder = "operator" // the commands of understudy
+	HolderOperator      Holder = "operator" // the understudy command
 )
 
-// Holders are all that every node has.
+// Holders returns all holders.
 func Holders() []Holder {
 	return []Holder{HolderAgent, HolderDNS, HolderCheckRunner, HolderConsulWatcher, HolderFileSync, HolderHandlerRunner, HolderOperator}
 }
 
-// Secrets are the tokens of a node. Whoever shows a secret is its holder to Consul.
+// Secrets holds the ACL tokens of a node.
 type Secrets map[Holder]string
 
-// NewSecret makes the secret of a token: 122 random bits in the form of a UUID, on
-// which Consul insists.
+// NewSecret returns a secret for an ACL token: 122 random bits in the UUID format that Consul
+// requires.
 func NewSecret() string {
 	var raw [16]byte
 	_, _ = rand.Read(raw[:]) // never fails
 	return SecretOf(raw)
 }
 
-// SecretOf gives 16 bytes the form of a secret.
+// SecretOf formats 16 bytes as a secret.
 func SecretOf(raw [16]byte) string {
 	raw[6], raw[8] = raw[6]&0x0f|0x40, raw[8]&0x3f|0x80
 	return fmt.Sprintf("%x-%x-%x-%x-%x", raw[:4], raw[4:6], raw[6:8], raw[8:10], raw[10:])
 }
 
-// ErrRefused: Consul does not know the token, or the token does not allow this.
+// ErrRefused means that Consul does not know the token, or the token lacks the permission.
 var ErrRefused = errors.New("refused by Consul")
 
-// rules says in Consul's language (https://developer.hashicorp.com/consul/docs/security/acl/acl-rules)
-// what a holder on a node may do. What is not named is refused.
+// rules returns the ACL rules for a holder on a node. Consul denies everything else. No daemon may
+// write a node's record, and no token of a runner may write any key.
 //
-// No daemon may write the record of a node, and no token of a runner may write any key.
+// See https://developer.hashicorp.com/consul/docs/security/acl/acl-rules.
 func rules(h Holder, n cluster.Node) string {
 	manager := n.Kind != cluster.Runner
 	var r ruleset
@@ -72,14 +72,14 @@ func rules(h Holder, n cluster.Node) string {
 	case HolderCheckRunner:
 		r.add("read", "key_prefix", prefix)
 		r.add("read", "node", n.Name)
-		r.add("read", "service", roleService(n.Kind)) // has a check of this node too
+		r.add("read", "service", roleService(n.Kind)) // it also has a check on this node
 		r.add("write", "service", checksOf(n.Name))
 	case HolderConsulWatcher:
 		r.add("read", "key_prefix", prefix)
 		r.add("read", "node_prefix", "")
-		r.add("write", "agent", n.Name) // to bring others back into gossip
+		r.add("write", "agent", n.Name) // to rejoin other members to gossip
 		if manager {
-			r.is("operator", "write") // to move Raft's leader
+			r.is("operator", "write") // to transfer Raft leadership
 		}
 	case HolderFileSync:
 		r.add("read", "key_prefix", prefix)
@@ -96,7 +96,7 @@ func rules(h Holder, n cluster.Node) string {
 			r.add("write", "key", keyElected, keyLeader, keySync)
 			r.add("write", "key_prefix", prefixEvents)
 			r.add("read", "key_prefix", prefixTokens)
-			r.add("write", "session_prefix", "") // whoever vouches for the active renews its session
+			r.add("write", "session_prefix", "") // failsafe renews the active node's session
 		}
 	case HolderOperator:
 		r.add(may(manager), "key_prefix", "understudy")
@@ -113,17 +113,17 @@ func rules(h Holder, n cluster.Node) string {
 	return r.String()
 }
 
-// departing is all that is left to handler-runner of a node that was removed: it
-// reads that it was, and leaves.
-func departing(node string) string {
+// removedRules returns the rules for handler-runner on a removed node. They only let it read its
+// tombstone and leave.
+func removedRules(node string) string {
 	var r ruleset
 	r.add("read", "key", keyCluster, keyRemoved+node)
 	r.add("write", "agent", node)
 	return r.String()
 }
 
-// admitting is what it takes to make a newcomer a member.
-func admitting() string {
+// admissionRules returns the rules that are needed to add a member.
+func admissionRules() string {
 	var r ruleset
 	r.add("read", "key", keyCluster)
 	r.add("write", "key_prefix", keyNodes, keyRemoved, prefixTokens)
@@ -138,7 +138,7 @@ func may(write bool) string {
 	return "read"
 }
 
-// ruleset collects rules of Consul's ACLs.
+// ruleset builds the text of a Consul ACL policy.
 type ruleset struct{ strings.Builder }
 
 func (r *ruleset) add(access, resource string, names ...string) {
@@ -149,49 +149,49 @@ func (r *ruleset) add(access, resource string, names ...string) {
 
 func (r *ruleset) is(resource, access string) { fmt.Fprintf(r, "%s = %q\n", resource, access) }
 
-// policyOf names the policy of a holder, by which its token is found too. No node's
-// name has an underscore.
+// policyOf returns the name of a holder's policy, by which we also find its token. It is
+// unambiguous because node names contain no underscore.
 func policyOf(h Holder, node string) string { return "understudy_" + node + "_" + string(h) }
 
 const policyAdmission = "understudy_admission"
 
-// As is a client that shows another token, over the same connections.
+// As returns a client that uses another token and shares c's connections.
 func (c *Client) As(secret string) (*Client, error) {
 	conf := c.conf
 	conf.Token = secret
 	a, err := api.NewClient(&conf)
 	if err != nil {
-		return nil, fmt.Errorf("open registry: %w", err)
+		return nil, fmt.Errorf("open Consul client: %w", err)
 	}
 	return &Client{api: a, conf: conf, http: c.http, timeout: c.timeout}, nil
 }
 
-// Bootstrap makes the token of this client one that may do everything, which Consul
-// allows once in a cluster's life. It may be repeated with the same token. The error
-// wraps ErrUnavailable while Consul has none, and ErrRefused where another token was first.
+// Bootstrap makes this client's token the initial management token, which Consul allows once per
+// cluster. It is idempotent for the same token. The error wraps ErrUnavailable while Consul has no
+// leader, and ErrRefused if another token came first.
 func (c *Client) Bootstrap(ctx context.Context) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	_, err := c.api.Raw().Write("/v1/acl/bootstrap", map[string]string{"BootstrapSecret": c.conf.Token}, nil, writing(ctx))
 	if isStatus(err, http.StatusForbidden) {
 		_, _, err = c.api.ACL().TokenReadSelf((&api.QueryOptions{}).WithContext(ctx))
 	}
 	if err != nil {
-		return failed("make the first token of Consul", err)
+		return failed("bootstrap Consul's ACLs", err)
 	}
 	return nil
 }
 
-// Grant makes the tokens of a node, each good for what rules says. It may be
-// repeated: other tokens of the same holders, such as those of an earlier node of
-// the name, come to an end. This client must be an operator's or an admission's.
+// Grant creates the ACL tokens of a node, and deletes other tokens of the same holders, such as
+// those of an earlier node with this name. It is idempotent. The client needs an operator's token
+// or an admission token.
 func (c *Client) Grant(ctx context.Context, n cluster.Node, secrets Secrets) error {
 	for _, h := range Holders() {
 		if secrets[h] == "" {
-			return fmt.Errorf("make the tokens of %s: there is no secret for %s", n.Name, h)
+			return fmt.Errorf("create the tokens of %s: there is no secret for %s", n.Name, h)
 		}
 		if err := c.grant(ctx, policyOf(h, n.Name), rules(h, n), string(h)+" of "+n.Name, secrets[h]); err != nil {
-			return fmt.Errorf("make the token for %s of %s: %w", h, n.Name, err)
+			return fmt.Errorf("create the token for %s of %s: %w", h, n.Name, err)
 		}
 	}
 	return nil
@@ -213,10 +213,10 @@ func (c *Client) grant(ctx context.Context, policy, rules, description, secret s
 	}); err != nil || made {
 		return err
 	}
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	t := &api.ACLToken{SecretID: secret}
-	if secret == c.conf.Token { // the first of all: from now on it may do what an operator's may
+	if secret == c.conf.Token { // the bootstrap token: reduce it to an operator's
 		if t, _, err = c.api.ACL().TokenReadSelf((&api.QueryOptions{}).WithContext(ctx)); err != nil {
 			return failed("read it", err)
 		}
@@ -233,33 +233,33 @@ func (c *Client) grant(ctx context.Context, policy, rules, description, secret s
 	return nil
 }
 
-// setPolicy makes a policy, or gives it other rules, and returns its id.
+// setPolicy creates or updates a policy, and returns its ID.
 func (c *Client) setPolicy(ctx context.Context, name, rules string) (id string, err error) {
 	for range casAttempts {
 		if id, err = c.policy(ctx, name); err != nil {
 			return "", err
 		}
 		p := &api.ACLPolicy{ID: id, Name: name, Rules: rules}
-		within, cancel := c.bound(ctx)
+		reqCtx, cancel := c.withTimeout(ctx)
 		if id == "" {
-			p, _, err = c.api.ACL().PolicyCreate(p, writing(within))
+			p, _, err = c.api.ACL().PolicyCreate(p, writing(reqCtx))
 		} else {
-			_, _, err = c.api.ACL().PolicyUpdate(p, writing(within))
+			_, _, err = c.api.ACL().PolicyUpdate(p, writing(reqCtx))
 		}
 		cancel()
 		if err == nil {
 			return p.ID, nil
 		}
-		if !strings.Contains(err.Error(), "already exists") { // another made it meanwhile
+		if !strings.Contains(err.Error(), "already exists") { // else we lost a race, and retry
 			return "", failed("write policy "+name, err)
 		}
 	}
 	return "", fmt.Errorf("write policy %s: %w", name, ErrConflict)
 }
 
-// policy returns the id of a policy, which is empty where there is none of this name.
+// policy returns the ID of the named policy, or "" if it does not exist.
 func (c *Client) policy(ctx context.Context, name string) (id string, err error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	list, _, err := c.api.ACL().PolicyList((&api.QueryOptions{}).WithContext(ctx))
 	if err != nil {
@@ -273,11 +273,11 @@ func (c *Client) policy(ctx context.Context, name string) (id string, err error)
 	return "", nil
 }
 
-// eachToken does something with all tokens of a policy.
+// eachToken calls do for each token that has the policy.
 func (c *Client) eachToken(ctx context.Context, policyID string, do func(*api.ACLTokenListEntry) error) error {
-	within, cancel := c.bound(ctx)
+	reqCtx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	list, _, err := c.api.ACL().TokenList((&api.QueryOptions{}).WithContext(within))
+	list, _, err := c.api.ACL().TokenList((&api.QueryOptions{}).WithContext(reqCtx))
 	if err != nil {
 		return failed("list tokens", err)
 	}
@@ -294,7 +294,7 @@ func (c *Client) eachToken(ctx context.Context, policyID string, do func(*api.AC
 }
 
 func (c *Client) deleteToken(ctx context.Context, accessor string) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if _, err := c.api.ACL().TokenDelete(accessor, writing(ctx)); err != nil {
 		return failed("delete a token", err)
@@ -302,10 +302,9 @@ func (c *Client) deleteToken(ctx context.Context, accessor string) error {
 	return nil
 }
 
-// Revoke ends the tokens of a node that was removed. What is left to its
-// handler-runner is to read that it was, and to leave, because it may be down now. A
-// token cannot end itself: on the node that is removed, so much is left to the
-// operator too. It may be repeated.
+// Revoke deletes the ACL tokens of a removed node. Two are only reduced to removedRules. One is
+// handler-runner's, which may be down now and must still learn of the removal and leave. The other
+// is this client's own, because a token cannot delete itself. Revoke is idempotent.
 func (c *Client) Revoke(ctx context.Context, node string) error {
 	for _, h := range Holders() {
 		if err := c.revoke(ctx, h, node); err != nil {
@@ -332,10 +331,10 @@ func (c *Client) revoke(ctx context.Context, h Holder, node string) error {
 		return err
 	}
 	if kept {
-		_, err := c.setPolicy(ctx, name, departing(node))
+		_, err := c.setPolicy(ctx, name, removedRules(node))
 		return err
 	}
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if _, err := c.api.ACL().PolicyDelete(id, writing(ctx)); err != nil {
 		return failed("delete its policy", err)
@@ -343,23 +342,22 @@ func (c *Client) revoke(ctx context.Context, h Holder, node string) error {
 	return nil
 }
 
-// admissionLasts is for how long after a join token has expired a join that broke
-// off can be repeated with it.
-const admissionLasts = time.Hour
+// admissionGrace is how long an interrupted join can be resumed after its join token has expired.
+const admissionGrace = time.Hour
 
-// CreateAdmission makes the token of Consul's that makes newcomers members, for as
-// long as the join token with this id lasts and a little longer. It may be repeated.
+// CreateAdmission creates the ACL token that adds members for the join token with this ID. It
+// expires admissionGrace after the join token. CreateAdmission is idempotent.
 func (c *Client) CreateAdmission(ctx context.Context, id, secret string, ttl time.Duration) error {
-	policy, err := c.setPolicy(ctx, policyAdmission, admitting())
+	policy, err := c.setPolicy(ctx, policyAdmission, admissionRules())
 	if err != nil {
 		return fmt.Errorf("create token %s: %w", id, err)
 	}
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	_, _, err = c.api.ACL().TokenCreate(&api.ACLToken{
-		SecretID: secret, Description: admissionBy(id), ExpirationTTL: ttl + admissionLasts, Policies: []*api.ACLTokenPolicyLink{{ID: policy}},
+		SecretID: secret, Description: admissionBy(id), ExpirationTTL: ttl + admissionGrace, Policies: []*api.ACLTokenPolicyLink{{ID: policy}},
 	}, writing(ctx))
-	if err != nil && !strings.Contains(err.Error(), "SecretID is already in use") { // it is ours: nobody guesses it
+	if err != nil && !strings.Contains(err.Error(), "SecretID is already in use") { // an earlier attempt created it
 		return failed("create token "+id, err)
 	}
 	return nil
@@ -367,7 +365,7 @@ func (c *Client) CreateAdmission(ctx context.Context, id, secret string, ttl tim
 
 func admissionBy(id string) string { return "join token " + id }
 
-// revokeAdmission ends what CreateAdmission made, if it is there.
+// revokeAdmission deletes the token of CreateAdmission, if it exists.
 func (c *Client) revokeAdmission(ctx context.Context, id string) error {
 	policy, err := c.policy(ctx, policyAdmission)
 	if err != nil {
@@ -384,6 +382,6 @@ func (c *Client) revokeAdmission(ctx context.Context, id string) error {
 	})
 }
 
-// checksOf names the service that the health checks of a node belong to. Each node
-// has one of its own name, because Consul's rules tell services apart by that.
+// checksOf returns the name of the service that holds a node's health checks. Each node has its
+// own, because Consul's ACLs distinguish services only by name.
 func checksOf(node string) string { return cluster.ServiceID + "-" + node }

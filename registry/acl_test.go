@@ -15,8 +15,8 @@ import (
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
-// granted is a server with the tokens of its own node, m, of another manager, o, and
-// of a runner, r.
+// granted is a server with the tokens of three nodes: its own node m, another manager o, and a
+// runner r.
 type granted struct {
 	*registrytest.Server
 	root    *registry.Client
@@ -52,7 +52,7 @@ func grant(t *testing.T, address string) *granted {
 	return g
 }
 
-// as shows the token of a holder of a node; none where the node has no name.
+// as returns a client with a holder's token on a node, or without a token if the name is empty.
 func (g *granted) as(t *testing.T, node string, h registry.Holder) (*registry.Client, *api.Client) {
 	t.Helper()
 	c, err := registry.Open(registry.Config{Address: g.Address, Token: g.secrets[node][h]})
@@ -63,7 +63,7 @@ func (g *granted) as(t *testing.T, node string, h registry.Holder) (*registry.Cl
 	return c, raw
 }
 
-// act is something that somebody may try.
+// act is an operation that a token may or may not allow.
 type act func(context.Context, *registry.Client, *api.Client) error
 
 func put(key string) act {
@@ -80,7 +80,7 @@ func get(key string) act {
 	}
 }
 
-// service registers one with the servers, past the agent.
+// service registers a service directly with the servers, bypassing the agent.
 func service(node, name string) act {
 	return func(_ context.Context, _ *registry.Client, raw *api.Client) error {
 		_, err := raw.Catalog().Register(&api.CatalogRegistration{Node: node, Address: "127.10.1.61", SkipNodeUpdate: true,
@@ -120,7 +120,7 @@ func refused(err error) bool {
 	return errors.Is(err, registry.ErrRefused) || errors.As(err, &status) && status.Code == 403
 }
 
-// Each token is good for what its holder does, and for nothing else.
+// Each token allows what its holder needs, and nothing else.
 func TestTokensOfDaemons(t *testing.T) {
 	g := grant(t, "127.10.1.61")
 	_, err := rawClient(t, g.Server).Catalog().Register(&api.CatalogRegistration{Node: "o", Address: "127.10.1.60"}, nil)
@@ -172,7 +172,7 @@ func TestTokensOfDaemons(t *testing.T) {
 	for _, who := range []struct {
 		node   string
 		holder registry.Holder
-		may    []string // all others it may not
+		may    []string // everything else is denied
 	}{
 		{"", "", nil}, // without a token
 		{"m", registry.HolderAgent, []string{"see health", "see members"}}, // its own
@@ -181,7 +181,7 @@ func TestTokensOfDaemons(t *testing.T) {
 		{"m", registry.HolderConsulWatcher, []string{"read the state", "see health", "see members", "reload the agent", "look at Raft"}},
 		{"m", registry.HolderFileSync, []string{"read the state", "write events"}},
 		{"m", registry.HolderHandlerRunner, []string{"read the state", "name the active", "write the leader", "write the sync set", "write events",
-			"read join tokens", "announce its role", "make a session", "make a session of another", "see health", "see members", "reload the agent"}}, // to renew one takes the same right
+			"read join tokens", "announce its role", "make a session", "make a session of another", "see health", "see members", "reload the agent"}}, // a renewal needs the same permission
 		{"m", registry.HolderOperator, []string{"read the state", "name the active", "write the leader", "write the sync set", "write options", "write its own node",
 			"write another node", "remove a node", "write events", "read join tokens", "make join tokens", "see health",
 			"see members", "look at Raft", "read keys of gossip", "list tokens", "make tokens"}},
@@ -209,13 +209,13 @@ func TestTokensOfDaemons(t *testing.T) {
 			}
 		})
 	}
-	// Who asks DNS shows no token; the agent has one for that.
+	// DNS queries carry no token, so the agent uses its DNS token.
 	if list, err := registrytest.Lookup(t.Context(), g.Config.DNSAddress(), cluster.RoleActive); err != nil || len(list) != 1 {
 		t.Errorf("DNS names %v, %v", list, err)
 	}
 }
 
-// What is left of a node that was removed: to read that it was, and to leave.
+// A removed node can only read its tombstone and leave.
 func TestTokensOfRemovedNode(t *testing.T) {
 	ctx := t.Context()
 	g := grant(t, "127.10.1.62")
@@ -247,7 +247,7 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	}
 	check(t, c.ReloadAgent(ctx))
 
-	// Where it is let in again, its earlier tokens stay refused.
+	// If the node joins again, its old tokens stay invalid.
 	now := secrets()
 	check(t, by.Grant(ctx, cluster.Node{Name: "m", Kind: cluster.Manager}, now))
 	if err := view(ctx, c, raw); !refused(err) {
@@ -260,14 +260,14 @@ func TestTokensOfRemovedNode(t *testing.T) {
 		t.Error("secrets are made twice")
 	}
 
-	// An operator may remove the node that it is on.
+	// An operator can remove the local node.
 	check(t, by.Revoke(ctx, "o"))
 	if _, err := by.Servers(ctx); !refused(err) {
 		t.Errorf("it looks at Raft: %v", err)
 	}
 }
 
-// Many make join tokens at the same time.
+// Join tokens can be created concurrently.
 func TestTokensOfManyAdmissions(t *testing.T) {
 	g := grant(t, "127.10.1.67")
 	made := make(chan error)
@@ -281,7 +281,7 @@ func TestTokensOfManyAdmissions(t *testing.T) {
 	}
 }
 
-// What lets newcomers in is for that alone, and ends with its join token.
+// An admission token can only add members, and ends with its join token.
 func TestTokensOfAdmission(t *testing.T) {
 	ctx := t.Context()
 	g := grant(t, "127.10.1.63")
@@ -316,8 +316,7 @@ func TestTokensOfAdmission(t *testing.T) {
 	}
 }
 
-// A server that has no leader knows tokens as well as before: checks are posted and
-// sessions answer as they did.
+// A server without a leader still resolves tokens, so checks and sessions behave as before.
 func TestTokensWithoutLeader(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*deadline)
 	defer cancel()
@@ -344,7 +343,7 @@ func TestTokensWithoutLeader(t *testing.T) {
 		t.Errorf("leader heard: %t, %v", known, err)
 	}
 
-	// So does one that is started then, by its last snapshot.
+	// A server that starts without a leader resolves them from its last snapshot.
 	g.StartAlone()
 	check(t, c.Post(ctx, cluster.CheckAnswer, true, "still"))
 	_, _, err := watcher.LeaderHeard(ctx)

@@ -8,52 +8,51 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Ports of the Consul agent. Zero is the default in brackets.
+// Ports are the ports of the Consul agent. Zero selects the default in brackets.
 type Ports struct {
 	Server  int // Raft and RPC between servers [8300]
 	SerfLAN int // gossip, TCP and UDP [8301]
-	HTTP    int // the API for this host, HTTPS where there is TLS [8500]
-	DNS     int // for this host, UDP and TCP [8600]
+	HTTP    int // local API; HTTPS if TLS is configured [8500]
+	DNS     int // local DNS, UDP and TCP [8600]
 }
 
-// AgentConfig is what the configuration of a Consul agent depends on.
+// AgentConfig holds the inputs for the configuration of a Consul agent.
 type AgentConfig struct {
 	Name    string       // node name
-	Address string       // IP that the other members reach; gossip and RPC listen there alone
-	Kind    cluster.Kind // a runner's agent is a client, all others are servers
+	Address string       // IP address for gossip and RPC
+	Kind    cluster.Kind // a runner's agent is a client, a manager's is a server
 	DataDir string
 
-	// Bootstrap is set for the first server of a cluster alone: with an empty
-	// data directory it elects itself. All others give addresses in Join.
+	// Bootstrap is set only for the first server of a cluster, which elects itself if its data
+	// directory is empty. All other agents set Join.
 	Bootstrap bool
-	Join      []string // ip or ip:port of members, asked again and again until one answers
+	Join      []string // ip or ip:port of members; retried until one answers
 
-	GossipKey string // base64 of 32 bytes; empty: gossip in clear, for tests
-	CAFile    string // with CertFile and KeyFile; all empty: no TLS, for tests
+	GossipKey string // 32 bytes in base64; empty disables encryption, for tests
+	CAFile    string // with CertFile and KeyFile; all empty disables TLS, for tests
 	CertFile  string
 	KeyFile   string
 
-	// Tokens for the agent itself and for who asks its DNS. Without them there are no
-	// ACLs, for tests.
+	// Tokens holds the ACL tokens for the agent and its DNS. Empty disables ACLs, for tests.
 	Tokens Secrets
 
-	RaftMultiplier int    // stretches Raft's timing, 1 to 10; 0: 1
-	LogLevel       string // empty: warn
+	RaftMultiplier int    // scales Raft's timeouts, 1 to 10; defaults to 1
+	LogLevel       string // defaults to warn
 	Ports          Ports
 }
 
-// APIAddress is the ip:port where the agent serves its HTTP API to this host.
+// APIAddress returns the ip:port of the agent's local HTTP API.
 func (a AgentConfig) APIAddress() string {
 	return netip.AddrPortFrom(a.clientIP(), uint16(a.ports().HTTP)).String()
 }
 
-// DNSAddress is the ip:port where the agent answers DNS to this host.
+// DNSAddress returns the ip:port of the agent's local DNS server.
 func (a AgentConfig) DNSAddress() string {
 	return netip.AddrPortFrom(a.clientIP(), uint16(a.ports().DNS)).String()
 }
 
-// clientIP is loopback, because only this host asks. A node whose own address is a
-// loopback one shares the machine with others, and uses that.
+// clientIP returns the loopback address for the API and DNS. A node whose own address is a loopback
+// address shares the machine with other nodes, and uses that address.
 func (a AgentConfig) clientIP() netip.Addr {
 	if own, err := netip.ParseAddr(a.Address); err == nil && own.IsLoopback() {
 		return own
@@ -75,8 +74,8 @@ func (a AgentConfig) ports() Ports {
 // https://developer.hashicorp.com/consul/docs/agent/config/config-files.
 type section map[string]any
 
-// JSON is the configuration file for `consul agent -config-file`. It holds the
-// gossip key and tokens: keep it readable by the agent's user alone.
+// JSON returns the file for `consul agent -config-file`. It contains the gossip key and tokens, so
+// only the agent's user may read it.
 func (a AgentConfig) JSON() ([]byte, error) {
 	if err := a.check(); err != nil {
 		return nil, fmt.Errorf("consul agent configuration: %w", err)
@@ -109,7 +108,7 @@ func (a AgentConfig) check() error {
 	case a.Bootstrap == (len(a.Join) > 0):
 		return fmt.Errorf("either the first node or addresses to join must be given")
 	case tls[0] != tls[1] || tls[1] != tls[2]:
-		return fmt.Errorf("CA, certificate and key go together")
+		return fmt.Errorf("CA, certificate and key must be set together")
 	}
 	return nil
 }
@@ -134,36 +133,36 @@ func (a AgentConfig) base() section {
 		"disable_anonymous_signature": true,
 		"disable_remote_exec":         true,
 		"enable_script_checks":        false,
-		// Network coordinates are not used, and cost a Raft write now and then.
+		// We do not use network coordinates, and they cause periodic Raft writes.
 		"disable_coordinates": true,
 		"connect":             section{"enabled": false},
 		"peering":             section{"enabled": false},
 		"ui_config":           section{"enabled": false},
-		// DNS may be answered by any server, but not by one that was cut off a while
-		// ago: it would name an active that is none any more.
+		// Any server may answer DNS queries, unless it has been cut off for a while: it could return a
+		// former active node.
 		"dns_config": section{"allow_stale": true, "max_stale": "5s"},
 		"telemetry":  section{"disable_hostname": true, "prometheus_retention_time": "0s"},
 		// All nodes of a dev cluster come from one address.
 		"limits": section{
 			"http_max_conns_per_client": 1000, "rpc_max_conns_per_client": 1000,
-			// How long an agent waits for the answer of a leader that was cut off, and
-			// takes no news of checks meanwhile: below their TTL, instead of 60 s.
+			// An agent that waits for a cut-off leader accepts no check updates. So this must be below the
+			// checks' TTL; the default is 60 s.
 			"rpc_client_timeout": "2s",
 		},
 	}
 }
 
-// timing makes a dead or cut-off node be missed within seconds.
+// timing makes Consul detect a dead or cut-off node within seconds.
 func (a AgentConfig) timing() section {
 	return section{
 		"session_ttl_min": "500ms",
 		"performance": section{
 			"raft_multiplier":  max(a.RaftMultiplier, 1),
 			"leave_drain_time": "200ms",
-			// How long a request waits for a leader. While the agent tells the servers
-			// of a check it takes no news of any (SyncChanges and UpdateCheck in
-			// agent/local/state.go), so this is well below the TTL of our checks: else
-			// an election lets them expire, and with them the leader's session.
+			// How long a request waits for a leader. While the agent syncs one check to the servers, it
+			// accepts no updates for any (SyncChanges and UpdateCheck in agent/local/state.go). So this must
+			// be well below the checks' TTL. Otherwise they expire during a Raft election, and the active
+			// node's session ends with them.
 			"rpc_hold_timeout": "1s",
 		},
 		"gossip_lan": section{
@@ -172,18 +171,17 @@ func (a AgentConfig) timing() section {
 			"gossip_interval": "100ms",
 			"suspicion_mult":  3,
 		},
-		// The text of a check, as far as its state stays the same.
+		// How often a check's output is synced while its status stays the same.
 		"check_update_interval": "5s",
-		// A server that is started knows what is in its last snapshot, and the rest
-		// only when it has heard a leader. Tokens must be in it: without them it takes
-		// no news of checks, which would end while it waits.
+		// A restarted server knows only its last snapshot until it hears from a leader. The snapshot must
+		// contain the ACL tokens, or the server rejects check updates and the checks expire.
 		"raft_snapshot_interval":  "5s",
 		"raft_snapshot_threshold": 8,
 	}
 }
 
-// membership: a manager that is dead, stopped or away for months stays a member
-// until an operator removes it, and finds back by itself.
+// membership keeps a dead or stopped manager a member, even for months, until an operator removes
+// it. The manager rejoins by itself.
 func (a AgentConfig) membership() section {
 	s := section{
 		"leave_on_terminate":      false,
@@ -208,10 +206,9 @@ func (a AgentConfig) membership() section {
 	return s
 }
 
-// acl refuses whatever a token does not allow, and everything without one. Servers
-// read tokens where they stand, in their copy of Raft's state: that waits for nobody,
-// and for no leader. The agent of a runner has to ask them; once it knows a token it
-// goes on by what it knows, while it asks again or cannot.
+// acl denies everything that a token does not allow. Servers resolve tokens from their local Raft
+// state, so they need no leader. A runner's agent asks the servers, and keeps using its cache while
+// it refreshes a token or cannot reach them.
 func (a AgentConfig) acl() section {
 	if len(a.Tokens) == 0 {
 		return nil

@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// first is the agent of a first node with TLS, on an address that is not loopback.
+// first returns the configuration of a first node with TLS, on a non-loopback address.
 func first(t *testing.T) registry.AgentConfig {
 	t.Helper()
 	d := certs.Dir(t.TempDir())
@@ -39,7 +39,7 @@ func first(t *testing.T) registry.AgentConfig {
 
 func joiner(c *registry.AgentConfig) { c.Bootstrap, c.Join = false, []string{"192.0.2.1"} }
 
-// TestAgentConfigIsValid asks Consul itself.
+// Consul itself validates the configuration.
 func TestAgentConfigIsValid(t *testing.T) {
 	consul, err := exec.LookPath("consul")
 	if err != nil {
@@ -84,8 +84,8 @@ func TestAgentConfigRefuses(t *testing.T) {
 	}
 }
 
-// TestAgentConfigKeepsPromises names the settings that the cluster relies on.
-func TestAgentConfigKeepsPromises(t *testing.T) {
+// This test lists the settings that the cluster relies on.
+func TestAgentConfigHasRequiredSettings(t *testing.T) {
 	c := first(t)
 	text, err := c.JSON()
 	check(t, err)

@@ -13,24 +13,23 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// SerfHealth is Consul's own check of a node, as named in Health.
+// SerfHealth is the name of Consul's own node check in the result of Health.
 const SerfHealth = "serfHealth"
 
-// ErrNotRegistered: the local agent does not know the check; register again.
+// ErrNotRegistered means that the local agent does not know the check. Register it again.
 var ErrNotRegistered = errors.New("the check is not registered")
 
-// CheckState is a health check as the cluster sees it.
+// CheckState is a health check as Consul's servers see it.
 type CheckState struct {
 	OK     bool   `json:"ok"`
-	Output string `json:"output"` // up to the agent's check_update_interval old
+	Output string `json:"output"` // may lag by check_update_interval
 }
 
-// RegisterChecks tells the local agent, which is that of node, of the service that
-// has its checks, and of one TTL check for each. A check that is new starts as passing, because a failing one
-// would free the leader lock; one that the agent knows keeps its state, so that
-// to register it again turns nothing healthy. The agent tells the servers of all of them.
+// RegisterChecks registers node's service and its TTL checks with the local agent, which then syncs
+// all of them to the servers. A new check starts as passing, because a failing one would release
+// the leader lock. An existing check keeps its status.
 func (c *Client) RegisterChecks(ctx context.Context, node string, ttls map[cluster.Check]time.Duration) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	q := (&api.QueryOptions{}).WithContext(ctx)
 	agent := c.api.Agent()
@@ -42,8 +41,8 @@ func (c *Client) RegisterChecks(ctx context.Context, node string, ttls map[clust
 	if err := agent.ServiceRegisterOpts(service, api.ServiceRegisterOpts{}.WithContext(ctx)); err != nil {
 		return failed("register service "+service.Name, err)
 	}
-	// A check that is the same as the last is taken for told, even if that one never
-	// reached the servers (setCheckStateLocked in Consul's agent/local/state.go).
+	// The agent skips the sync of an unchanged check, even if the last sync failed
+	// (setCheckStateLocked in Consul's agent/local/state.go). The stamp makes it differ.
 	stamp := time.Now().Format(time.RFC3339Nano)
 	for check, ttl := range ttls {
 		status := api.HealthPassing
@@ -61,16 +60,15 @@ func (c *Client) RegisterChecks(ctx context.Context, node string, ttls map[clust
 	return nil
 }
 
-// Post gives the local agent the result of a check and starts its TTL afresh. A
-// failure frees the locks of the sessions that are bound to it, within
-// milliseconds. It needs no Consul leader. The error wraps ErrNotRegistered when
-// the agent does not know the check.
+// Post reports a check's result to the local agent and resets its TTL. A failure releases the locks
+// of sessions that are bound to the check, within milliseconds. Post needs no Consul leader. The
+// error wraps ErrNotRegistered if the agent does not know the check.
 func (c *Client) Post(ctx context.Context, check cluster.Check, ok bool, output string) error {
 	return c.post(ctx, check.ID(), ok, output)
 }
 
 func (c *Client) post(ctx context.Context, id string, ok bool, output string) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	status := api.HealthCritical
 	if ok {
@@ -86,13 +84,13 @@ func (c *Client) post(ctx context.Context, id string, ok bool, output string) er
 	return failed("post check "+id, err)
 }
 
-// ChecksInSync says whether Consul's servers have every check of this node as the local agent
-// has it. An agent that could not tell them of a change, because they had no leader,
-// does so only at its next full synchronisation, after one to two minutes (nextFSMState
-// in Consul's agent/ae/ae.go). To register the checks again has it tell them at once.
-// The error wraps ErrUnavailable where there is none.
+// ChecksInSync reports whether Consul's servers and the local agent agree on this node's checks.
+// The error wraps ErrUnavailable while Consul has no leader.
+//
+// An agent that failed to sync a change retries only at its next full sync, after one to two
+// minutes (nextFSMState in Consul's agent/ae/ae.go). RegisterChecks makes it sync at once.
 func (c *Client) ChecksInSync(ctx context.Context, node string) (bool, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	told, _, err := c.api.Health().Node(node, consistent(ctx))
 	if err != nil {
@@ -114,10 +112,9 @@ func (c *Client) ChecksInSync(ctx context.Context, node string) (bool, error) {
 	return true, nil
 }
 
-// Health returns the checks of every node in Consul by node and by name: those
-// of cluster.Checks, and SerfHealth.
+// Health returns the checks of all nodes, by node and name: cluster.Checks and SerfHealth.
 func (c *Client) Health(ctx context.Context) (map[string]map[string]CheckState, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	checks, _, err := c.api.Health().State(api.HealthAny, consistent(ctx))
 	if err != nil {

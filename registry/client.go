@@ -19,27 +19,27 @@ import (
 // certificates must carry the DNS name server.understudy.consul.
 const Datacenter = "understudy"
 
-// The errors that callers tell apart with errors.Is.
+// Errors that callers can check with errors.Is.
 var (
-	// ErrUnavailable: the agent answered with a server error, most often because it has or
-	// reaches no Consul leader. A write may or may not have been applied. See Retry.
+	// ErrUnavailable means that the agent returned a server error, usually because it reaches no
+	// Consul leader. A write may or may not have been applied. See Retry.
 	ErrUnavailable = errors.New("consul is unavailable")
-	// ErrConflict: others kept changing the key while it was to be changed.
-	ErrConflict = errors.New("changed by others again and again")
-	// ErrMalformed: a key holds what this version cannot read.
-	ErrMalformed = errors.New("malformed value in the registry")
+	// ErrConflict means that a compare-and-set lost against concurrent writes too many times.
+	ErrConflict = errors.New("too many concurrent changes")
+	// ErrMalformed means that this version cannot decode a key's value.
+	ErrMalformed = errors.New("malformed value in Consul")
 )
 
-// Config says how to reach the local Consul agent.
+// Config describes how to reach the local Consul agent.
 type Config struct {
 	Address string        // ip:port of the agent's HTTP API
-	TLS     *tls.Config   // nil: plain HTTP
-	Token   string        // secret of the token to show; empty: none, for tests
-	Timeout time.Duration // bound of one request when its context has none nearer; 0: 8 s
+	TLS     *tls.Config   // nil means plain HTTP
+	Token   string        // secret of the ACL token; may be empty in tests
+	Timeout time.Duration // upper limit for one request; defaults to 8 s
 }
 
-// Client talks to the local Consul agent over connections that it keeps. It is
-// safe for concurrent use, and holds no lock while it waits for an answer.
+// Client talks to the local Consul agent over persistent connections. It is safe for concurrent
+// use, and holds no lock while it waits for a response.
 type Client struct {
 	api     *api.Client
 	conf    api.Config
@@ -47,15 +47,14 @@ type Client struct {
 	timeout time.Duration
 }
 
-// defaultTimeout is above the agent's rpc_hold_timeout, so that a cluster
-// without a leader is named as such and not as a timeout.
+// defaultTimeout exceeds the agent's rpc_hold_timeout, so that a missing leader is reported as such
+// and not as a timeout.
 const defaultTimeout = 8 * time.Second
 
-// Open prepares a client. It does not connect: an agent that is down shows as
-// an error of the first call.
+// Open returns a client. It does not connect, so only the first call notices an agent that is down.
 func Open(cfg Config) (*Client, error) {
 	if _, _, err := net.SplitHostPort(cfg.Address); err != nil {
-		return nil, fmt.Errorf("open registry: address %q: %w", cfg.Address, err)
+		return nil, fmt.Errorf("open Consul client: address %q: %w", cfg.Address, err)
 	}
 	scheme := "http"
 	if cfg.TLS != nil {
@@ -74,7 +73,7 @@ func Open(cfg Config) (*Client, error) {
 	conf := api.Config{Address: cfg.Address, Scheme: scheme, Datacenter: Datacenter, Token: cfg.Token, HttpClient: hc}
 	c, err := api.NewClient(&conf)
 	if err != nil {
-		return nil, fmt.Errorf("open registry: %w", err)
+		return nil, fmt.Errorf("open Consul client: %w", err)
 	}
 	timeout := cfg.Timeout
 	if timeout <= 0 {
@@ -83,17 +82,17 @@ func Open(cfg Config) (*Client, error) {
 	return &Client{api: c, conf: conf, http: hc, timeout: timeout}, nil
 }
 
-// Close gives back the idle connections. Calls under way go on.
+// Close closes the idle connections. Calls in progress continue.
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 
-// bound gives one request its deadline.
-func (c *Client) bound(ctx context.Context) (context.Context, context.CancelFunc) {
+// withTimeout applies the timeout for one request.
+func (c *Client) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, c.timeout)
 }
 
-// afterwards is a context for cleaning up after ctx may have ended.
-func (c *Client) afterwards(ctx context.Context) (context.Context, context.CancelFunc) {
-	return c.bound(context.WithoutCancel(ctx))
+// cleanupContext returns a context for cleanup that works even after ctx has ended.
+func (c *Client) cleanupContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	return c.withTimeout(context.WithoutCancel(ctx))
 }
 
 func consistent(ctx context.Context) *api.QueryOptions {
@@ -102,13 +101,13 @@ func consistent(ctx context.Context) *api.QueryOptions {
 
 func writing(ctx context.Context) *api.WriteOptions { return (&api.WriteOptions{}).WithContext(ctx) }
 
-// failed words an error of Consul, and marks the lack of a leader or of a right.
+// failed wraps an error from Consul, adding ErrRefused or ErrUnavailable where they apply.
 func failed(doing string, err error) error {
 	var status api.StatusError
 	if errors.As(err, &status) {
 		switch {
 		case strings.Contains(status.Body, "ACL not found"):
-			return fmt.Errorf("%s: %w: this node's token is not known there; a node that was removed has none any more", doing, ErrRefused)
+			return fmt.Errorf("%s: %w: this node's token is unknown; the node may have been removed", doing, ErrRefused)
 		case status.Code == http.StatusForbidden:
 			return fmt.Errorf("%s: %w: %s", doing, ErrRefused, status.Body)
 		case status.Code >= http.StatusInternalServerError:
@@ -133,15 +132,15 @@ func (t serverErrors) RoundTrip(r *http.Request) (*http.Response, error) {
 	return nil, api.StatusError{Code: answer.StatusCode, Body: strings.TrimSpace(string(text))}
 }
 
-// isStatus says whether Consul answered with this HTTP code.
+// isStatus reports whether Consul responded with this HTTP status.
 func isStatus(err error, code int) bool {
 	var status api.StatusError
 	return errors.As(err, &status) && status.Code == code
 }
 
-// get reads one key consistently. A key that does not exist is nil.
+// get reads one key consistently. It returns nil if the key does not exist.
 func (c *Client) get(ctx context.Context, key string) (*api.KVPair, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	pair, _, err := c.api.KV().Get(key, consistent(ctx))
 	if err != nil {
@@ -152,7 +151,7 @@ func (c *Client) get(ctx context.Context, key string) (*api.KVPair, error) {
 
 // list reads all keys below a prefix consistently.
 func (c *Client) list(ctx context.Context, prefix string) (api.KVPairs, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	pairs, _, err := c.api.KV().List(prefix, consistent(ctx))
 	if err != nil {
@@ -161,9 +160,9 @@ func (c *Client) list(ctx context.Context, prefix string) (api.KVPairs, error) {
 	return pairs, nil
 }
 
-// transact does all operations or none. Refusals come back as txnRefused.
+// transact runs ops in one transaction. If a condition fails, the error wraps txnRefused.
 func (c *Client) transact(ctx context.Context, doing string, ops ...*api.KVTxnOp) (api.TxnResults, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	var txn api.TxnOps
 	for _, op := range ops {
@@ -184,8 +183,7 @@ func (c *Client) transact(ctx context.Context, doing string, ops ...*api.KVTxnOp
 	return answer.Results, nil
 }
 
-// txnRefused is the error of a transaction of which nothing was done, because
-// a condition in it did not hold.
+// txnRefused is the error of a transaction that was rolled back because a condition failed.
 type txnRefused api.TxnErrors
 
 func (r txnRefused) Error() string {
@@ -196,7 +194,7 @@ func (r txnRefused) Error() string {
 	return "refused: " + strings.Join(what, "; ")
 }
 
-// refusal returns the first refused operation and Consul's words for it.
+// refusal returns the index of the first refused operation and Consul's message for it.
 func refusal(err error) (op int, what string, ok bool) {
 	var r txnRefused
 	if !errors.As(err, &r) || len(r) == 0 {
@@ -221,9 +219,8 @@ func decode(pair *api.KVPair, into any) error {
 	return nil
 }
 
-// modify changes one key by compare-and-set until it succeeds. change gets the
-// present pair, nil where there is none, and returns the new value; an error of
-// change ends it.
+// modify updates a key by compare-and-set, and retries on conflicts. change gets the current pair,
+// or nil, and returns the new value. An error from change aborts the update.
 func (c *Client) modify(ctx context.Context, key string, change func(*api.KVPair) ([]byte, error)) error {
 	for range casAttempts {
 		old, err := c.get(ctx, key)
@@ -246,11 +243,11 @@ func (c *Client) modify(ctx context.Context, key string, change func(*api.KVPair
 	return fmt.Errorf("write %s: %w", key, ErrConflict)
 }
 
-// casAttempts bounds modify. Each lost attempt means that another one won.
+// casAttempts limits the retries of a compare-and-set. Each failure means that another writer won.
 const casAttempts = 50
 
 func (c *Client) cas(ctx context.Context, key string, value []byte, index uint64) (bool, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	ok, _, err := c.api.KV().CAS(&api.KVPair{Key: key, Value: value, ModifyIndex: index}, writing(ctx))
 	if err != nil {

@@ -131,8 +131,8 @@ func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client)
 	want(t, c1.TransferRaftLeader(ctx, "n9"), registry.ErrUnknownServer)
 }
 
-// locked registers a check with the agent of c, waits until all know it, and takes
-// the lock, bound to it.
+// locked registers a check with c's agent, waits until the servers have it, and takes the lock
+// bound to it.
 func locked(ctx context.Context, t *testing.T, c *registry.Client, node string) *registry.Lease {
 	t.Helper()
 	check(t, c.RegisterChecks(ctx, node, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
@@ -205,8 +205,8 @@ func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c
 	check(t, lease.Release(ctx))
 }
 
-// lostIsJoined takes a server down and starts it so that it knows of nobody: it is
-// found by the address that another one is told.
+// lostIsJoined restarts a server so that it knows no other member. Another server then joins it by
+// its address.
 func lostIsJoined(ctx context.Context, t *testing.T, m *member, other *registry.Client) {
 	lost := func() bool {
 		names, err := other.FailedMembers(ctx)
@@ -231,7 +231,7 @@ func lostIsJoined(ctx context.Context, t *testing.T, m *member, other *registry.
 func memberIsRemoved(ctx context.Context, t *testing.T, n3 *member, c1 *registry.Client) {
 	n3.Kill()
 	start := time.Now()
-	// It may have been the Raft leader: then there is none for a while.
+	// It may have been Consul's leader, so there may be none for a while.
 	await(t, "n3 is removed", func() bool { return c1.RemovePeer(ctx, "n3") == nil })
 	t.Logf("removal of a server: %s", time.Since(start))
 	check(t, c1.RemovePeer(ctx, "n3"))
@@ -257,8 +257,8 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	if known || heard.After(gone.Add(rounding)) {
 		t.Errorf("a leader was heard %s after it was gone", heard.Sub(gone))
 	}
-	// Consul holds a request for a while in the hope of a leader, on a busy
-	// machine for longer than this client waits.
+	// Consul holds a request while it waits for a leader. On a busy machine that can exceed the
+	// client's timeout.
 	await(t, "a read says that there is no leader", func() bool {
 		_, err := c1.View(ctx)
 		if err == nil {

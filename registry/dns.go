@@ -10,8 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// DNSName is what Consul's DNS calls the nodes of a role. An SRV record has the port
-// of their PostgreSQL.
+// DNSName returns the name in Consul's DNS for the nodes of a role. Its SRV records carry the port
+// of PostgreSQL.
 func DNSName(role cluster.Role) string {
 	kind := cluster.Manager
 	if role == cluster.RoleRunner {
@@ -29,29 +29,29 @@ func roleService(kind cluster.Kind) string {
 	return cluster.ServiceID
 }
 
-// roleID is a service of its own beside the one that the health checks belong to:
-// DNS leaves out whoever has a failing check, and an active node whose files fail is
-// active all the same. It fails only when the node, or who announced it, is gone.
+// roleID is a separate service from the one with the health checks. DNS omits a service with a
+// failing check, but an active node whose file check fails is still active. The role's own check
+// fails only when the node or its handler-runner is gone.
 const (
 	roleID    = cluster.ServiceID + "-role"
 	roleCheck = "service:" + roleID // as Consul names it
 )
 
-// announced is the key of the metadata by which two announcements differ.
+// announced is the metadata key that makes each announcement unique.
 const announced = "announced"
 
-// Announce has Consul's DNS name this node by its role, and by no other, from when it
-// returns on. Unless KeepAnnounced is called within the TTL, DNS leaves the node out. The error wraps
-// ErrUnavailable, and nothing has been done, where Consul has no leader.
+// Announce publishes this node's role in Consul's DNS, replacing the previous role. It returns when
+// the servers have it. DNS omits the node unless KeepAnnounced is called within the TTL. Without a
+// Consul leader it changes nothing, and the error wraps ErrUnavailable.
 func (c *Client) Announce(ctx context.Context, n cluster.Node, role cluster.Role, ttl time.Duration) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	// The agent would try in vain, and take no news of the checks meanwhile.
+	// Check for a leader first. Without one the agent would block, and accept no check updates.
 	if _, err := c.announcement(ctx, n.Name); err != nil {
 		return err
 	}
-	// One that is the same as the last is not told to the servers, even if that one
-	// never reached them (setServiceStateLocked in Consul's agent/local/state.go).
+	// The agent skips the sync of an unchanged service, even if the last sync failed
+	// (setServiceStateLocked in Consul's agent/local/state.go). The stamp makes it differ.
 	stamp := time.Now().Format(time.RFC3339Nano)
 	service := &api.AgentServiceRegistration{
 		ID: roleID, Name: roleService(n.Kind), Port: n.Ports.Postgres, Meta: map[string]string{announced: stamp},
@@ -63,22 +63,22 @@ func (c *Client) Announce(ctx context.Context, n cluster.Node, role cluster.Role
 	if err := c.api.Agent().ServiceRegisterOpts(service, api.ServiceRegisterOpts{}.WithContext(ctx)); err != nil {
 		return failed("announce the role", err)
 	}
-	for end := time.Now().Add(announceWithin); ; sleep(ctx, 20*time.Millisecond) {
+	for end := time.Now().Add(announceTimeout); ; sleep(ctx, 20*time.Millisecond) {
 		there, err := c.announcement(ctx, n.Name)
 		if err != nil || there == stamp {
 			return err
 		}
 		if time.Now().After(end) {
-			return errors.New("announce the role: the agent has not told the servers in time")
+			return errors.New("announce the role: the agent did not sync it to the servers in time")
 		}
 	}
 }
 
-// announceWithin is how long the agent may take to tell the servers. What it could
-// not tell it tries again only after a minute.
-const announceWithin = 2 * time.Second
+// announceTimeout is how long the agent may take to sync to the servers. It retries a failed sync
+// only after a minute.
+const announceTimeout = 2 * time.Second
 
-// announcement is the stamp of the latest announcement that the servers have.
+// announcement returns the stamp of the latest announcement that the servers have.
 func (c *Client) announcement(ctx context.Context, node string) (stamp string, err error) {
 	there, _, err := c.api.Catalog().Node(node, consistent(ctx))
 	if err != nil {
@@ -90,6 +90,6 @@ func (c *Client) announcement(ctx context.Context, node string) (stamp string, e
 	return there.Services[roleID].Meta[announced], nil
 }
 
-// KeepAnnounced starts the TTL of the announcement afresh. It needs no Consul leader.
-// The error wraps ErrNotRegistered when the agent does not know of one.
+// KeepAnnounced resets the TTL of the announcement. It needs no Consul leader. The error wraps
+// ErrNotRegistered if the agent has no announcement.
 func (c *Client) KeepAnnounced(ctx context.Context) error { return c.post(ctx, roleCheck, true, "") }

@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
-// named looks up who has a role, as any program on the host of the server would.
+// named looks up the nodes of a role in the server's DNS.
 func named(t *testing.T, s *registrytest.Server, role cluster.Role) []string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
@@ -54,35 +54,34 @@ func testAnnounce(t *testing.T, f *fixture) {
 		t.Errorf("SRV says port %d, %v", port, err)
 	}
 
-	// A failing check of the node, such as that of its files, takes nobody the name.
+	// A failing health check, such as the one for files, does not remove the node from DNS.
 	check(t, f.RegisterChecks(ctx, node, map[cluster.Check]time.Duration{cluster.CheckFiles: long}))
 	check(t, f.Post(ctx, cluster.CheckFiles, false, "not in sync"))
 	await(t, "the check fails", func() bool { return !f.health(t)[string(cluster.CheckFiles)].OK })
 	oneOf(t, f.server, cluster.RoleActive)
 
-	// What the servers alone take for failed passes with the next announcement.
+	// The next announcement repairs a check that fails only on the servers.
 	f.fails(t, &api.AgentCheck{CheckID: "service:understudy-role", Name: "Service 'understudy' check", ServiceID: "understudy-role"})
 	await(t, "nobody is named", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
 	check(t, f.Announce(ctx, manager(node), cluster.RoleActive, long))
 	oneOf(t, f.server, cluster.RoleActive)
 
-	// An agent that was killed and started again still knows. It takes the announcement
-	// for failed until it hears of it again.
+	// A restarted agent remembers the announcement, but treats it as failed until it is refreshed.
 	f.server.Restart()
 	await(t, "the agent has told the servers", func() bool {
 		check(t, f.KeepAnnounced(ctx))
 		return len(named(t, f.server, cluster.RoleActive)) == 1
 	})
 
-	// Whoever announces no more is left out.
+	// DNS omits a node that stops refreshing its announcement.
 	check(t, f.Announce(ctx, manager(node), cluster.RoleActive, 200*time.Millisecond))
 	await(t, "its TTL is over", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
 	check(t, f.KeepAnnounced(ctx))
 	await(t, "it is back", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 1 })
 }
 
-// A server that is cut off from the majority soon names nobody: who was active there
-// may be no more. What is announced meanwhile is told once there is a majority again.
+// A server that is cut off from the majority soon returns no nodes, because its data may be stale.
+// Announcements made meanwhile are synced once there is a majority again.
 func TestDNSWithoutMajority(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()

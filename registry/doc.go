@@ -1,22 +1,21 @@
-// Package registry keeps the shared state of the cluster in Consul. It is the
-// only importer of Consul's client.
+// Package registry stores the cluster's shared state in Consul. It is the only package that imports
+// Consul's client.
 //
-// All reads are consistent reads, and every write of a decision is a
-// compare-and-set or holds a session. An error of a write leaves open whether
-// it was done: the answer may have been lost on the way, so read again before
-// deciding. An empty store is reported as it is; whether that is a new cluster
-// or a lost one is for the caller to tell.
+// The state is read consistently, and every decision is written by compare-and-set or under a
+// session. A write that returns an error may still have been applied, so read again before you
+// decide. An empty store is reported as empty; the caller decides whether the cluster is new or has
+// lost its state.
 //
-// The keys:
+// The keys are:
 //
-//	understudy/cluster         cluster.Info
-//	understudy/nodes/NAME      cluster.Node
-//	understudy/elected     cluster.Assignment
-//	understudy/leader          cluster.Leader, held by a session
-//	understudy/sync            cluster.SyncSet
-//	understudy/removed/NAME    cluster.Tombstone
-//	understudy-events/ID       Event
-//	understudy-tokens/ID       Token
+//	understudy/cluster       cluster.Info
+//	understudy/nodes/NAME    cluster.Node
+//	understudy/elected       cluster.Assignment
+//	understudy/leader        cluster.Leader, held by a session
+//	understudy/sync          cluster.SyncSet
+//	understudy/removed/NAME  cluster.Tombstone
+//	understudy-events/ID     Event
+//	understudy-tokens/ID     Token
 //
-// Only the first prefix wakes those who decide.
+// Watch covers only the prefix understudy/, so events and tokens do not wake the daemons.
 package registry

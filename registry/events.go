@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Event is what the registry keeps of the cluster's history.
+// Event is an entry in the cluster's history.
 type Event = cluster.Event
 
 const (
@@ -24,16 +24,15 @@ const (
 	MaxEvents = 500
 )
 
-// EventID makes the id of an event: it sorts by time, and is unique.
+// EventID returns a unique event ID that sorts by time.
 func EventID(at time.Time) string {
 	var salt [4]byte
 	_, _ = rand.Read(salt[:]) // never fails
 	return fmt.Sprintf("%016x-%s", at.UnixNano(), hex.EncodeToString(salt[:]))
 }
 
-// AppendEvent adds an event and lets the oldest go. It fills in At and ID where
-// they are empty. An event whose ID is there already is not added twice, so that
-// an attempt that failed can be repeated with the event that came back.
+// AppendEvent stores an event and deletes the oldest ones beyond MaxEvents. It fills in At and ID
+// if they are empty. After an error, retry with the returned event: no ID is stored twice.
 func (c *Client) AppendEvent(ctx context.Context, e Event) (Event, error) {
 	if e.At.IsZero() {
 		e.At = time.Now().UTC()
@@ -47,9 +46,9 @@ func (c *Client) AppendEvent(ctx context.Context, e Event) (Event, error) {
 	return e, c.trimEvents(ctx)
 }
 
-// trimEvents deletes what is beyond MaxEvents, oldest first.
+// trimEvents deletes the oldest events beyond MaxEvents.
 func (c *Client) trimEvents(ctx context.Context) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	keys, _, err := c.api.KV().Keys(prefixEvents, "", consistent(ctx))
 	if err != nil {
@@ -78,8 +77,8 @@ func (c *Client) Events(ctx context.Context, since time.Time) ([]Event, error) {
 	return parseEvents(pairs, since, nil), nil
 }
 
-// parseEvents leaves out those that are older, that were seen, or that cannot
-// be read: one bad entry must not hide the history.
+// parseEvents skips events that are older than since or in seen. It also skips malformed ones,
+// because one bad entry must not hide the history.
 func parseEvents(pairs api.KVPairs, since time.Time, seen map[string]bool) []Event {
 	var events []Event
 	for _, p := range pairs {
@@ -93,12 +92,11 @@ func parseEvents(pairs api.KVPairs, since time.Time, seen map[string]bool) []Eve
 	return events
 }
 
-// WatchEvents calls f with the events from since on, oldest first, and then with
-// each that is added, once. While the registry cannot be read it keeps trying.
-// It returns when ctx ends, with its error.
+// WatchEvents calls f once for each event from since on, oldest first, and then for each new one.
+// It retries while Consul is unreachable. It returns the context's error when ctx ends.
 func (c *Client) WatchEvents(ctx context.Context, since time.Time, f func(Event)) error {
 	seen := map[string]bool{}
-	pause := pauses()
+	pause := newBackOff()
 	var index uint64
 	for ctx.Err() == nil {
 		pairs, got, err := c.pollEvents(ctx, index)
@@ -125,7 +123,7 @@ func (c *Client) pollEvents(ctx context.Context, index uint64) (api.KVPairs, uin
 	ctx, cancel := context.WithTimeout(ctx, pollLimit(index, c.timeout))
 	defer cancel()
 	q := consistent(ctx)
-	q.WaitIndex, q.WaitTime = index, pollFor
+	q.WaitIndex, q.WaitTime = index, pollWait
 	pairs, meta, err := c.api.KV().List(prefixEvents, q)
 	if err != nil {
 		return nil, 0, failed("read events", err)

@@ -13,19 +13,19 @@ const (
 	serfFailed = 4
 )
 
-// FailedMembers names the nodes that the local agent's gossip has lost and still
-// looks for. Those that left are not among them.
+// FailedMembers returns the nodes that the local agent's gossip considers failed. That excludes
+// nodes that left.
 func (c *Client) FailedMembers(ctx context.Context) ([]string, error) {
-	return c.membersThatAre(ctx, serfFailed)
+	return c.membersWithStatus(ctx, serfFailed)
 }
 
-// AliveMembers names the nodes that the local agent's gossip reaches, itself among them.
+// AliveMembers returns the nodes that the local agent's gossip considers alive, including itself.
 func (c *Client) AliveMembers(ctx context.Context) ([]string, error) {
-	return c.membersThatAre(ctx, serfAlive)
+	return c.membersWithStatus(ctx, serfAlive)
 }
 
-func (c *Client) membersThatAre(ctx context.Context, status int) ([]string, error) {
-	ctx, cancel := c.bound(ctx)
+func (c *Client) membersWithStatus(ctx context.Context, status int) ([]string, error) {
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	var members []api.AgentMember
 	if _, err := c.api.Raw().Query("/v1/agent/members", &members, (&api.QueryOptions{}).WithContext(ctx)); err != nil {
@@ -40,30 +40,30 @@ func (c *Client) membersThatAre(ctx context.Context, status int) ([]string, erro
 	return names, nil
 }
 
-// AddGossipKey has every agent understand one more key, and keep it. The error names
-// agents that do not: then the key is of no use, and of no harm.
+// AddGossipKey installs another gossip key on every agent. The error names the agents that failed.
+// A partly installed key cannot be used, but does no harm.
 func (c *Client) AddGossipKey(ctx context.Context, key string) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if err := c.api.Operator().KeyringInstall(key, writing(ctx)); err != nil {
-		return failed("give every Consul agent the new gossip key", err)
+		return failed("install the new gossip key on every Consul agent", err)
 	}
 	return nil
 }
 
-// UseGossipKey has every agent speak with a key that all understand.
+// UseGossipKey makes every agent encrypt with key, which must be installed on all of them.
 func (c *Client) UseGossipKey(ctx context.Context, key string) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if err := c.api.Operator().KeyringUse(key, writing(ctx)); err != nil {
-		return failed("have every Consul agent use the new gossip key", err)
+		return failed("switch every Consul agent to the new gossip key", err)
 	}
 	return nil
 }
 
-// KeepGossipKey takes all keys but the one in use from every agent.
+// KeepGossipKey removes all gossip keys except key, the one in use, from every agent.
 func (c *Client) KeepGossipKey(ctx context.Context, key string) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	rings, err := c.api.Operator().KeyringList((&api.QueryOptions{}).WithContext(ctx))
 	if err != nil {
@@ -75,18 +75,18 @@ func (c *Client) KeepGossipKey(ctx context.Context, key string) error {
 				continue
 			}
 			if err := c.api.Operator().KeyringRemove(old, writing(ctx)); err != nil {
-				return failed("take an old gossip key from every Consul agent", err)
+				return failed("remove an old gossip key from every Consul agent", err)
 			}
 		}
 	}
 	return nil
 }
 
-// JoinMember has the local agent exchange all that gossip knows with the agent at
-// an IP, at once. Two that hold each other for failed are alive for both then, where
-// gossip by itself tries a failed member only every 30 s.
+// JoinMember makes the local agent exchange its gossip state with the agent at an IP address. Two
+// agents that consider each other failed recover at once. By itself, gossip retries a failed member
+// only every 30 s.
 func (c *Client) JoinMember(ctx context.Context, address string) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if _, err := c.api.Raw().Write("/v1/agent/join/"+url.PathEscape(address), nil, nil, writing(ctx)); err != nil {
 		return failed("join the Consul agent at "+address, err)

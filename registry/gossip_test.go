@@ -10,8 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
-// The key of gossip is replaced on three servers that go on running. It holds through a
-// restart, and is the only one that lets anybody in.
+// The gossip key is rotated on three running servers. The new key survives a restart, and the old
+// one no longer works.
 func TestGossipKeyIsReplaced(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*deadline)
 	defer cancel()
@@ -36,7 +36,7 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 	}
 	await(t, "all are there", alive("a", "b", "c"))
 
-	// Half of it, as where it breaks off; then all, with another key.
+	// Interrupt one rotation halfway, then complete one with another key.
 	half, key := certs.GossipKey(), certs.GossipKey()
 	check(t, c.AddGossipKey(ctx, half))
 	check(t, c.AddGossipKey(ctx, key))
@@ -51,7 +51,7 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 		t.Errorf("the keys are %+v", rings)
 	}
 
-	// b is configured with the former one yet, and has kept the new one.
+	// b's configuration still has the old key, but its keyring has the new one.
 	b.Restart()
 	await(t, "b is back", alive("a", "b", "c"))
 	d := registrytest.StartWith(t, conf("d", "127.10.1.74", key))
@@ -66,7 +66,7 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 		t.Error("a stranger is among the members")
 	}
 
-	// Who is away would miss the next.
+	// An agent that is down would miss the next key.
 	third.Kill()
 	await(t, "c is missed", alive("a", "b", "d"))
 	d.Kill()

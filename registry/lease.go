@@ -13,26 +13,26 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// SessionTTLFactor is how many times its TTL a session lives that nobody
-// renews. Consul promises only that it lives no shorter than its TTL
-// (https://developer.hashicorp.com/consul/docs/dynamic-app-config/sessions),
-// and its servers double it (SessionTTLMultiplier in
-// https://github.com/hashicorp/consul/blob/v1.20.1/agent/structs/structs.go).
-// The holder counts one TTL; the others may have to wait for two.
+// SessionTTLFactor is how many TTLs a session lives without renewal. Consul guarantees only one
+// TTL, but its servers double it. So the holder can rely on one TTL, and other nodes may have to
+// wait for two.
+//
+// See https://developer.hashicorp.com/consul/docs/dynamic-app-config/sessions and
+// SessionTTLMultiplier in
+// https://github.com/hashicorp/consul/blob/v1.20.1/agent/structs/structs.go.
 const SessionTTLFactor = 2
 
-// The refusals of the leader lock.
+// Errors of the leader lock.
 var (
-	// ErrHeld: another session holds the lock.
+	// ErrHeld means that another session holds the lock.
 	ErrHeld = errors.New("the leader lock is held")
-	// ErrCheckFailing: a check that the session is to be bound to fails, or
-	// is not registered yet.
-	ErrCheckFailing = errors.New("a health check of the leader's session is failing")
-	// ErrSessionGone: the session has ended, and with it the lock.
-	ErrSessionGone = errors.New("the leader's session has ended")
+	// ErrCheckFailing means that a check of the session is failing or not registered yet.
+	ErrCheckFailing = errors.New("a health check of the active node's session is failing")
+	// ErrSessionGone means that the session has ended, which released the lock.
+	ErrSessionGone = errors.New("the session of the leader lock has ended")
 )
 
-// Lease is the leader lock, held. Its methods may be called concurrently.
+// Lease is a held leader lock. It is safe for concurrent use.
 type Lease struct {
 	c *Client
 
@@ -40,38 +40,42 @@ type Lease struct {
 
 	mu    sync.Mutex
 	id    string
-	next  string // the session that the lock may have gone over to; see settle
+	next  string // the session that may have taken over; see resolveSession
 	ttl   time.Duration
 	value cluster.Leader // as last written
 }
 
-// ID is the id of the session that holds the lock now; see Bind.
+// ID returns the ID of the session that holds the lock. Bind changes it.
 func (l *Lease) ID() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.id
 }
 
-// TTL is what the session was made with. A lease is good for one TTL from the
-// moment before the renewal was sent.
+// TTL returns the session's TTL. Consul keeps the session for at least one TTL, counted from before
+// the renewal was sent.
 func (l *Lease) TTL() time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.ttl
 }
 
-// lockDelay is the shortest that Consul's client passes on; with 0 the server
-// applies its default of 15 s.
+// lockDelay is the smallest delay that Consul's client sends. With 0 the server would apply its
+// default of 15 s.
 const lockDelay = time.Millisecond
 
-// Acquire makes a session and takes the leader lock with it, writing value. The
-// lock is given only to the node and epoch that the key elected names, checked in
-// the same step; otherwise the error wraps ErrSuperseded, or ErrHeld where another
-// session has it. The lock falls with each of the checks; where one fails already, as
-// the servers know it, or is not registered, the error wraps ErrCheckFailing. A refused
-// or failed attempt leaves no session. The TTL is from 0.5 s on; see SessionTTLFactor.
+// Acquire creates a session, takes the leader lock with it, and writes value. The lock is released
+// as soon as one of the checks fails. The TTL must be at least 0.5 s; see SessionTTLFactor. A
+// failed attempt leaves no session behind.
+//
+// The error wraps:
+//
+//   - ErrSuperseded if the key elected names another node or epoch. This is checked in the
+//     transaction that takes the lock.
+//   - ErrHeld if another session holds the lock.
+//   - ErrCheckFailing if the servers see a check as failing or not registered.
 func (c *Client) Acquire(ctx context.Context, value cluster.Leader, ttl time.Duration, checks []cluster.Check) (*Lease, error) {
-	assigned, err := c.assigned(ctx, value)
+	assigned, err := c.electedCondition(ctx, value)
 	if err != nil {
 		return nil, err
 	}
@@ -103,23 +107,23 @@ func (c *Client) Acquire(ctx context.Context, value cluster.Leader, ttl time.Dur
 	return nil, fmt.Errorf("take the leader lock: %w", ErrHeld)
 }
 
-// discard ends a session that came to nothing; else its TTL would.
+// discard destroys an unused session. If that fails, the session expires by its TTL.
 func (c *Client) discard(ctx context.Context, id string) {
-	cleaning, cancel := c.afterwards(ctx)
+	cleaning, cancel := c.cleanupContext(ctx)
 	defer cancel()
 	_, _ = c.api.Session().Destroy(id, writing(cleaning))
 }
 
-// Bind has the lock fall with the health checks of the local agent from now on: if
-// one fails, it is free at once. The lock goes over to a new session in one step, so
-// nobody sees it free, with the value that is there: whoever wrote it last may not have
-// heard that it was written. The error wraps ErrCheckFailing where a check fails, as the
-// servers know it. The former session is left to its TTL, so that a renewal which
-// is under way meets it alive.
+// Bind moves the lock to a new session that is bound to the checks, so that a failing check
+// releases it at once. The error wraps ErrCheckFailing if the servers see a check as failing.
+//
+// The move is one transaction, so the lock is never free. It keeps the value stored in Consul,
+// because the last Update may have succeeded despite an error. The old session is left to expire,
+// so that a renewal in flight still succeeds.
 func (l *Lease) Bind(ctx context.Context, checks []cluster.Check) error {
 	l.writes.Lock()
 	defer l.writes.Unlock()
-	if err := l.settle(ctx); err != nil {
+	if err := l.resolveSession(ctx); err != nil {
 		return err
 	}
 	pair, err := l.c.get(ctx, keyLeader)
@@ -147,7 +151,7 @@ func (l *Lease) Bind(ctx context.Context, checks []cluster.Check) error {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if err != nil { // it may have been done, or be done yet
+	if err != nil { // the transaction may have been applied, or may still be
 		l.next = id
 		return err
 	}
@@ -155,9 +159,9 @@ func (l *Lease) Bind(ctx context.Context, checks []cluster.Check) error {
 	return nil
 }
 
-// settle finds out which session holds the lock after Bind had no answer. One that
-// does not is ended, so that it never will.
-func (l *Lease) settle(ctx context.Context) error {
+// resolveSession finds out which session holds the lock after a Bind with an unknown outcome. If
+// the new session does not, it is destroyed, so that a delayed transaction cannot succeed.
+func (l *Lease) resolveSession(ctx context.Context) error {
 	l.mu.Lock()
 	id, next := l.id, l.next
 	l.mu.Unlock()
@@ -185,9 +189,9 @@ func (l *Lease) settle(ctx context.Context) error {
 	}
 }
 
-// assigned returns the condition that the key elected stays as it is, provided that
-// it names this node and epoch or does not exist.
-func (c *Client) assigned(ctx context.Context, value cluster.Leader) (*api.KVTxnOp, error) {
+// electedCondition checks that the key elected names this node and epoch, or does not exist. It
+// returns a transaction condition that the key has not changed since.
+func (c *Client) electedCondition(ctx context.Context, value cluster.Leader) (*api.KVTxnOp, error) {
 	pair, err := c.get(ctx, keyElected)
 	if err != nil {
 		return nil, err
@@ -206,10 +210,10 @@ func (c *Client) assigned(ctx context.Context, value cluster.Leader) (*api.KVTxn
 	return &api.KVTxnOp{Verb: api.KVCheckIndex, Key: keyElected, Index: pair.ModifyIndex}, nil
 }
 
-// createSession asks for what Consul's client cannot express: no node check,
-// not even serfHealth, and yet service checks.
+// createSession uses the raw API, because Consul's client cannot create a session with service
+// checks but no node check, not even serfHealth.
 func (c *Client) createSession(ctx context.Context, node string, ttl time.Duration, bound []cluster.Check) (string, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	checks := []api.ServiceCheck{}
 	for _, check := range bound {
@@ -237,10 +241,10 @@ func checkRefused(body string) bool {
 		strings.Contains(body, "Missing service check")
 }
 
-// CheckHealth asks the local agent about checks, and wraps ErrCheckFailing unless it
-// knows all of them as not critical. The servers may not have heard of that yet.
+// CheckHealth returns an error that wraps ErrCheckFailing if the local agent has one of the checks
+// as critical or does not know it. The servers may lag behind the agent.
 func (c *Client) CheckHealth(ctx context.Context, checks []cluster.Check) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	known, err := c.api.Agent().ChecksWithFilterOpts("", (&api.QueryOptions{}).WithContext(ctx))
 	if err != nil {
@@ -254,8 +258,8 @@ func (c *Client) CheckHealth(ctx context.Context, checks []cluster.Check) error 
 	return nil
 }
 
-// Adopt takes up the lock that node held in that epoch before its daemon restarted,
-// and renews it. It wraps ErrSessionGone where the lock is free, or another's.
+// Adopt takes over and renews the lock that node held in epoch before its daemon restarted. The
+// error wraps ErrSessionGone if the lock is free or belongs to another node or epoch.
 func (c *Client) Adopt(ctx context.Context, node string, epoch cluster.Epoch) (*Lease, error) {
 	pair, err := c.get(ctx, keyLeader)
 	if err != nil {
@@ -275,13 +279,13 @@ func (c *Client) Adopt(ctx context.Context, node string, epoch cluster.Epoch) (*
 	return l, l.Renew(ctx)
 }
 
-// Renew lets the session live for another TTL. An error that wraps
-// ErrSessionGone is final; after any other the lease still runs from the last
-// renewal that succeeded. A Consul leader that was just cut off may still
-// confirm; its successor starts the TTL of every session afresh, so the lease
-// holds for its TTL all the same.
+// Renew extends the session by one TTL. An error that wraps ErrSessionGone is final. After any
+// other error, the lease still runs from the last successful renewal.
+//
+// A Consul leader that was just cut off may still confirm a renewal. That is safe, because its
+// successor resets the TTL of every session.
 func (l *Lease) Renew(ctx context.Context) error {
-	if err := l.settle(ctx); err != nil {
+	if err := l.resolveSession(ctx); err != nil {
 		return err
 	}
 	entry, err := l.c.renew(ctx, l.ID())
@@ -296,17 +300,17 @@ func (l *Lease) Renew(ctx context.Context) error {
 	return nil
 }
 
-// Renew lets the session of any node live for another TTL, for one whose own agent
-// does not reach Consul's leader. The errors are those of Lease.Renew.
+// Renew extends a session on behalf of a node whose own agent cannot reach Consul's leader. It
+// returns the same errors as Lease.Renew.
 func (c *Client) Renew(ctx context.Context, session string) error {
 	_, err := c.renew(ctx, session)
 	return err
 }
 
-// renew confirms the end of a session with a consistent read. A Consul leader that has just started
-// answers renewals before it has applied its log, and so denies sessions that exist.
+// renew renews a session, and confirms "not found" with a consistent read. A new Consul leader
+// answers renewals before it has applied its log, and so can deny sessions that exist.
 func (c *Client) renew(ctx context.Context, id string) (*api.SessionEntry, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	for {
 		entry, renewErr := c.renewOnce(ctx, id)
@@ -334,11 +338,11 @@ func (c *Client) renewOnce(ctx context.Context, id string) (*api.SessionEntry, e
 	return entry, nil
 }
 
-// Update writes the value of the leader key, while the lock is held.
+// Update writes the value of the leader key, provided that this lease still holds the lock.
 func (l *Lease) Update(ctx context.Context, value cluster.Leader) error {
 	l.writes.Lock()
 	defer l.writes.Unlock()
-	if err := l.settle(ctx); err != nil {
+	if err := l.resolveSession(ctx); err != nil {
 		return err
 	}
 	id := l.ID()
@@ -357,12 +361,12 @@ func (l *Lease) Update(ctx context.Context, value cluster.Leader) error {
 	return nil
 }
 
-// Release gives the lock back and ends the session. The others see the lock
-// free at once. A session that is gone already is no error.
+// Release releases the lock and destroys the session. Other nodes see the free lock at once. A
+// session that has already ended is not an error.
 func (l *Lease) Release(ctx context.Context) error {
 	l.writes.Lock()
 	defer l.writes.Unlock()
-	if err := l.settle(ctx); err != nil && !errors.Is(err, ErrSessionGone) {
+	if err := l.resolveSession(ctx); err != nil && !errors.Is(err, ErrSessionGone) {
 		return err
 	}
 	l.mu.Lock()
@@ -374,7 +378,7 @@ func (l *Lease) Release(ctx context.Context) error {
 	if _, _, refused := refusal(err); err != nil && !refused {
 		return err
 	}
-	ctx, cancel := l.c.bound(ctx)
+	ctx, cancel := l.c.withTimeout(ctx)
 	defer cancel()
 	if _, err := l.c.api.Session().Destroy(id, writing(ctx)); err != nil {
 		return failed("end session "+id, err)

@@ -21,11 +21,10 @@ import (
 // long is a TTL that no test outlasts.
 const long = 20 * time.Second
 
-// bound are the checks that locks are bound to here.
+// bound lists the checks that these tests bind locks to.
 var bound = []cluster.Check{cluster.CheckPort, cluster.CheckAnswer}
 
-// checks registers those, with TTLs that do not end by themselves, and waits until
-// the catalog knows them.
+// checks registers those checks with a long TTL, and waits until the catalog has them.
 func (f *fixture) checks(t *testing.T) {
 	t.Helper()
 	check(t, f.RegisterChecks(t.Context(), f.server.Config.Name, map[cluster.Check]time.Duration{
@@ -118,13 +117,13 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	want(t, err, registry.ErrCheckFailing)
 	check(t, lease.Release(ctx))
 
-	// Another takes it at once: no lock delay is in the way.
+	// Another node can take the lock at once, without a lock delay.
 	check(t, f.Post(ctx, cluster.CheckAnswer, true, "answers"))
 	await(t, "the check passes again", func() bool { return f.health(t)[string(cluster.CheckAnswer)].OK })
 	f.acquire(t, long)
 }
 
-// testLockBound binds a lock that nobody may see free meanwhile.
+// testLockBound checks that the lock is never free during Bind.
 func testLockBound(t *testing.T, f *fixture) {
 	f.checks(t)
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
@@ -148,7 +147,7 @@ func testLockBound(t *testing.T, f *fixture) {
 	check(t, lease.Renew(ctx))
 	check(t, lease.Update(ctx, value))
 
-	// What the servers alone take for failed is in the way as well; the lock is kept.
+	// A check that fails only on the servers also blocks Bind. The lock is kept.
 	check(t, f.Post(ctx, cluster.CheckAnswer, false, "no answer"))
 	await(t, "the lock is free", func() bool { return !f.view(t).Leader.Held })
 	free := f.acquire(t, long)
@@ -161,7 +160,7 @@ func testLockBound(t *testing.T, f *fixture) {
 	}
 }
 
-// outdated has a check pass for the agent, and fail for the servers.
+// outdated makes a check pass on the agent and fail on the servers.
 func (f *fixture) outdated(t *testing.T, c cluster.Check) {
 	t.Helper()
 	check(t, f.Post(t.Context(), c, true, "answers"))
@@ -169,7 +168,7 @@ func (f *fixture) outdated(t *testing.T, c cluster.Check) {
 	f.fails(t, &api.AgentCheck{CheckID: c.ID(), Name: string(c), ServiceID: cluster.ServiceID})
 }
 
-// fails has a check fail for the servers, of which the agent knows nothing.
+// fails makes a check fail on the servers without the agent's knowledge.
 func (f *fixture) fails(t *testing.T, c *api.AgentCheck) {
 	t.Helper()
 	c.Node, c.Status = f.server.Config.Name, api.HealthCritical
@@ -177,8 +176,7 @@ func (f *fixture) fails(t *testing.T, c *api.AgentCheck) {
 	check(t, err)
 }
 
-// testLockBoundUnheard writes and binds a lock, and what is said gets lost: on the way
-// there, or on the way back.
+// testLockBoundUnheard updates and binds a lock while requests or responses get lost.
 func testLockBoundUnheard(t *testing.T, f *fixture) {
 	f.checks(t)
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
@@ -230,7 +228,7 @@ func (f *fixture) failingClient(t *testing.T, path string, code int) (*registry.
 	return c, &failures
 }
 
-// Commands continue after a server error, whatever its words. Daemons learn of it at once.
+// Commands retry after any server error. Daemons get the error at once.
 func testRetry(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	check(t, f.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
@@ -257,7 +255,7 @@ func testSessionNotKnownYet(t *testing.T, f *fixture) {
 	want(t, c.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
 }
 
-// way is a way to Consul's API on which transactions, or their answers, get lost.
+// way is a proxy to Consul's API that can drop transactions or their responses.
 type way struct {
 	address string
 	cut     atomic.Bool
@@ -298,7 +296,7 @@ func testLockExpires(t *testing.T, f *fixture) {
 	}
 	want(t, f.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
 
-	// Another may renew it.
+	// Another node can renew the session.
 	next := f.acquire(t, short)
 	for range 12 {
 		check(t, f.server.Client().Renew(t.Context(), next.ID()))
@@ -356,12 +354,12 @@ func testChecks(t *testing.T, f *fixture) {
 		t.Errorf("registering again changed the state: %+v", h)
 	}
 
-	// The servers have it otherwise than the agent, which takes them for told.
+	// The servers disagree with the agent, which believes that it is in sync.
 	node := f.server.Config.Name
 	told := func(wanted bool) func() bool {
 		return func() bool { got, err := f.ChecksInSync(ctx, node); return err == nil && got == wanted }
 	}
-	// An agent that has yet to tell them of a check's text would do so by itself.
+	// An agent that still has to sync a check's output would repair this by itself.
 	check(t, f.Post(ctx, cluster.CheckAnswer, true, "answers"))
 	await(t, "the text is told", func() bool { return f.health(t)["postgres-answer"].Output == "answers" })
 	await(t, "all is told", told(true))
@@ -379,7 +377,7 @@ func testChecks(t *testing.T, f *fixture) {
 		t.Error("the check does not pass")
 	}
 
-	// A check that nobody posts for fails by its TTL.
+	// A check without updates fails when its TTL expires.
 	check(t, f.RegisterChecks(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Second}))
 	await(t, "the TTL ends", func() bool { return !f.health(t)["postgres-answer"].OK })
 	check(t, f.RegisterChecks(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))

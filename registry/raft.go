@@ -13,17 +13,17 @@ import (
 // Server is one Consul server in the Raft configuration.
 type Server struct {
 	ID      string
-	Node    string // name, or "(unknown)" while Consul has not met it
+	Node    string // name, or "(unknown)" until Consul has seen it
 	Address string // ip:port
 	Leader  bool
 	Voter   bool
 }
 
-// ErrUnknownServer: no Consul server runs on a node of this name.
+// ErrUnknownServer means that no Consul server runs on a node of this name.
 var ErrUnknownServer = errors.New("no consul server of this name")
 
-// RaftLeader names the node whose Consul server leads, as the local agent knows
-// it: it answers without a leader too, and then ok is false.
+// RaftLeader returns the node that runs Consul's leader, as far as the local agent knows. Without a
+// leader it returns false and no error.
 func (c *Client) RaftLeader(ctx context.Context) (node string, ok bool, err error) {
 	servers, err := c.servers(ctx, true)
 	if err != nil {
@@ -37,24 +37,23 @@ func (c *Client) RaftLeader(ctx context.Context) (node string, ok bool, err erro
 	return "", false, nil
 }
 
-// LeaderHeard tells when Consul's leader last reached the local server, which speaks
-// of that leader for seconds after it has gone. It answers without a leader too, and
-// then known is false.
+// LeaderHeard returns when the local server last heard from Consul's leader. RaftLeader can name a
+// leader for seconds after it has gone. Without a leader, known is false and there is no error.
 func (c *Client) LeaderHeard(ctx context.Context) (at time.Time, known bool, err error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	_, meta, err := c.api.KV().Get(keyCluster, (&api.QueryOptions{AllowStale: true}).WithContext(ctx))
 	if err != nil {
-		return time.Time{}, false, failed("read when Consul's leader was heard", err)
+		return time.Time{}, false, failed("read the last contact with Consul's leader", err)
 	}
 	return time.Now().Add(-meta.LastContact), meta.KnownLeader, nil
 }
 
-// Servers lists the Raft configuration, as the leader knows it.
+// Servers returns the Raft configuration from Consul's leader.
 func (c *Client) Servers(ctx context.Context) ([]Server, error) { return c.servers(ctx, false) }
 
 func (c *Client) servers(ctx context.Context, stale bool) ([]Server, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	conf, err := c.api.Operator().RaftGetConfiguration((&api.QueryOptions{AllowStale: stale}).WithContext(ctx))
 	if err != nil {
@@ -86,7 +85,7 @@ func (c *Client) TransferRaftLeader(ctx context.Context, toNode string) error {
 	if err != nil || s.Leader {
 		return err
 	}
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	doing := "transfer Raft leadership to " + toNode
 	done, err := c.api.Operator().RaftLeaderTransfer(s.ID, (&api.QueryOptions{}).WithContext(ctx))
@@ -99,8 +98,7 @@ func (c *Client) TransferRaftLeader(ctx context.Context, toNode string) error {
 	return nil
 }
 
-// WaitVoter waits until the server on node has a vote, and so counts for the
-// majority. It ends with ctx.
+// WaitVoter waits until the server on node is a Raft voter, or ctx ends.
 func (c *Client) WaitVoter(ctx context.Context, node string) error {
 	for {
 		s, err := c.server(ctx, node)
@@ -117,16 +115,15 @@ func (c *Client) WaitVoter(ctx context.Context, node string) error {
 	}
 }
 
-// RemovePeer takes the server of a removed node out of Raft, out of gossip and
-// out of the catalog. Its agent must have stopped: one that runs announces itself
-// again. What is not there is no error, so it can be repeated, and should be
-// after ErrUnavailable, because the removed server may have led.
+// RemovePeer removes a node's server from Raft, gossip and the catalog. Its agent must be stopped,
+// or it would rejoin. RemovePeer is idempotent. Retry after ErrUnavailable, because the removed
+// server may have been Consul's leader.
 func (c *Client) RemovePeer(ctx context.Context, node string) error {
 	s, err := c.server(ctx, node)
 	if err != nil && !errors.Is(err, ErrUnknownServer) {
 		return err
 	}
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if err == nil {
 		if err := c.api.Operator().RaftRemovePeerByID(s.ID, writing(ctx)); err != nil {
@@ -145,11 +142,11 @@ func (c *Client) RemovePeer(ctx context.Context, node string) error {
 	return nil
 }
 
-// EnsureAutopilot keeps Consul from removing servers by itself: a dead manager
-// stays a member, with its sessions, until it is removed. What the agents are
-// started with may not stick, so it is written and read back.
+// EnsureAutopilot keeps Consul from removing dead servers: a manager stays a member, with its
+// sessions, until an operator removes it. The agents' configuration may not take effect, so
+// EnsureAutopilot writes the settings and reads them back.
 func (c *Client) EnsureAutopilot(ctx context.Context) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	for range casAttempts {
 		conf, err := RetryRead(ctx, c.autopilot)
@@ -170,7 +167,7 @@ func (c *Client) EnsureAutopilot(ctx context.Context) error {
 	return fmt.Errorf("write autopilot configuration: %w", ErrConflict)
 }
 
-// autopilot reads the configuration. A leader that was elected a moment ago has none yet.
+// autopilot reads the autopilot configuration. A newly elected leader may not have one yet.
 func (c *Client) autopilot(ctx context.Context) (*api.AutopilotConfiguration, error) {
 	conf, err := c.api.Operator().AutopilotGetConfiguration((&api.QueryOptions{}).WithContext(ctx))
 	if err != nil {
@@ -184,16 +181,15 @@ const (
 	// vote. Consul's default of 10 s only makes joins slower.
 	stabilization = time.Second
 
-	// lastContact is how late a healthy server may be. Consul's default of
-	// 200 ms keeps a server on a busy host from its vote.
+	// lastContact is how far a healthy server may lag. With Consul's default of 200 ms, a server on a
+	// busy host does not become a voter.
 	lastContact = time.Second
 )
 
-// Leave takes the local agent out of the cluster gracefully and for good: it
-// gives up its vote, tells the others, and ends. The call returns when the agent
-// has begun to.
+// Leave makes the local agent leave the cluster permanently: it gives up its vote, notifies the
+// other members, and exits. Leave returns once the agent has started to do so.
 func (c *Client) Leave(ctx context.Context) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if _, err := c.api.Raw().Write("/v1/agent/leave", nil, nil, writing(ctx)); err != nil {
 		return failed("leave Consul", err)
@@ -201,9 +197,9 @@ func (c *Client) Leave(ctx context.Context) error {
 	return nil
 }
 
-// ReloadAgent has the local agent read its configuration and its certificates again.
+// ReloadAgent makes the local agent reload its configuration and certificates.
 func (c *Client) ReloadAgent(ctx context.Context) error {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if _, err := c.api.Raw().Write("/v1/agent/reload", nil, nil, writing(ctx)); err != nil {
 		return failed("reload Consul", err)

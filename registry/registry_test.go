@@ -16,13 +16,11 @@ import (
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
-// deadline bounds every wait of these tests; nothing is asserted about how much
-// of it is used. An agent whose first synchronisation finds no leader tries again
-// after 15 to 30 s (retryFailIntv in Consul's agent/ae/ae.go).
+// deadline limits every wait in these tests; none asserts how long a wait takes. An agent whose
+// first sync finds no leader retries after 15 to 30 s (retryFailIntv in Consul's agent/ae/ae.go).
 const deadline = time.Minute
 
-// TestRegistry runs all that one server can show on one server, which is
-// emptied in between.
+// TestRegistry runs all single-server tests on one server, and empties it between them.
 func TestRegistry(t *testing.T) {
 	server := registrytest.Start(t, "127.10.1.1")
 	raw := rawClient(t, server)
@@ -133,7 +131,7 @@ func (f *fixture) cluster(t *testing.T) {
 	check(t, f.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema, Created: time.Now()}))
 }
 
-// await waits until f says yes.
+// await waits until f returns true.
 func await(t *testing.T, what string, f func() bool) {
 	t.Helper()
 	end := time.Now().Add(deadline)
@@ -268,7 +266,7 @@ func testNextMaster(t *testing.T, f *fixture) {
 	_, err = set(index, "b", 1)
 	want(t, err, registry.ErrOldEpoch)
 
-	// Two electors that saw the same: one wins.
+	// Of two elections that saw the same view, only one succeeds.
 	results := make(chan bool, 2)
 	for _, node := range []string{"b", "c"} {
 		go func() {
@@ -355,7 +353,7 @@ func testEvents(t *testing.T, f *fixture) {
 			first = e
 		}
 	}
-	_, err := f.AppendEvent(ctx, first) // told twice
+	_, err := f.AppendEvent(ctx, first) // appended twice
 	check(t, err)
 	all, err := f.Events(ctx, time.Time{})
 	check(t, err)

@@ -7,14 +7,13 @@ import (
 )
 
 const (
-	// electionTime is what Consul's servers need to replace a dead leader, and a little more.
+	// electionTime is slightly longer than Consul needs to replace a dead leader.
 	electionTime  = 8 * time.Second
 	retryInterval = 200 * time.Millisecond
 )
 
-// RetryFor is how a command waits until Consul is stable again. It repeats do while that fails with
-// ErrUnavailable, and gives up limit after the first failure. A write that failed may have been
-// applied, so do must be safe to repeat.
+// RetryFor calls do again while it fails with ErrUnavailable, for at most limit after the first
+// failure. do must be idempotent, because a failed write may have been applied.
 func RetryFor(ctx context.Context, limit time.Duration, do func() error) error {
 	err := do()
 	end := time.Now().Add(limit)
@@ -27,7 +26,7 @@ func RetryFor(ctx context.Context, limit time.Duration, do func() error) error {
 	return err
 }
 
-// Retry is RetryFor with the time that one election of Consul's leader takes.
+// Retry is RetryFor with enough time for Consul to elect a leader.
 func Retry(ctx context.Context, do func() error) error { return RetryFor(ctx, electionTime, do) }
 
 // RetryRead is Retry for a call that returns a value.

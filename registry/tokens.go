@@ -13,18 +13,18 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Token admits one node to the cluster, once. The secret itself is not kept.
+// Token is a join token, which admits one node once. Only the hash of its secret is stored.
 type Token struct {
 	ID         string       `json:"id"`
 	SecretHash string       `json:"secret_hash"`
-	Node       string       `json:"node,omitempty"` // the only node it admits; empty: any
-	Kind       cluster.Kind `json:"kind,omitempty"` // the only kind it admits; empty: any
+	Node       string       `json:"node,omitempty"` // if set, the only node it admits
+	Kind       cluster.Kind `json:"kind,omitempty"` // if set, the only kind it admits
 	Created    time.Time    `json:"created"`
 	Expires    time.Time    `json:"expires"`
 	Used       *TokenUse    `json:"used,omitempty"`
 }
 
-// TokenUse says who joins, or joined, with a token.
+// TokenUse identifies the node that uses a token.
 type TokenUse struct {
 	Node string       `json:"node"`
 	Kind cluster.Kind `json:"kind"`
@@ -32,15 +32,15 @@ type TokenUse struct {
 	At   time.Time    `json:"at"`
 }
 
-// The refusals of tokens.
+// Errors of join tokens.
 var (
-	// ErrTokenUnknown: there is no such token, or its secret is another.
+	// ErrTokenUnknown means that the token does not exist, or the secret is wrong.
 	ErrTokenUnknown = errors.New("unknown join token")
-	// ErrTokenExpired: it was not used in time.
+	// ErrTokenExpired means that the token expired before it was used.
 	ErrTokenExpired = errors.New("join token has expired")
-	// ErrTokenUsed: another node, or another key, has used it.
+	// ErrTokenUsed means that another node or key has used the token.
 	ErrTokenUsed = errors.New("join token is used up")
-	// ErrTokenOther: it is bound to another node or kind.
+	// ErrTokenOther means that the token is restricted to another node or kind.
 	ErrTokenOther = errors.New("join token is for another node or kind")
 )
 
@@ -51,8 +51,8 @@ const (
 	keepTokens = 24 * time.Hour
 )
 
-// CreateToken keeps a new token, and deletes those that expired a day ago or
-// more. It may be repeated with the same token.
+// CreateToken stores a new token, and deletes tokens that expired more than a day ago. It is
+// idempotent for the same token.
 func (c *Client) CreateToken(ctx context.Context, t Token) error {
 	old, err := c.ListTokens(ctx)
 	if err != nil {
@@ -94,8 +94,8 @@ func (c *Client) ListTokens(ctx context.Context) ([]Token, error) {
 	return tokens, nil
 }
 
-// RevokeToken deletes a token, and what CreateAdmission made for it. The error wraps
-// ErrTokenUnknown when there is none.
+// RevokeToken deletes a join token and its admission token. The error wraps ErrTokenUnknown if the
+// token does not exist.
 func (c *Client) RevokeToken(ctx context.Context, id string) error {
 	pair, err := c.get(ctx, prefixTokens+id)
 	if err != nil {
@@ -107,7 +107,7 @@ func (c *Client) RevokeToken(ctx context.Context, id string) error {
 	if err := c.revokeAdmission(ctx, id); err != nil {
 		return err
 	}
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if _, err := c.api.KV().Delete(prefixTokens+id, writing(ctx)); err != nil {
 		return failed("revoke token "+id, err)
@@ -115,16 +115,15 @@ func (c *Client) RevokeToken(ctx context.Context, id string) error {
 	return nil
 }
 
-// UseToken spends a token for one node: of all who try, one succeeds, and only
-// while no member has its name. The same node with the same key may use it
-// again, also after it has expired, so that a join that broke off can be
-// repeated. matches compares the secret with the hash that is kept. The errors
-// wrap ErrTokenUnknown, ErrTokenOther, ErrTokenUsed, ErrTokenExpired or
-// ErrNameTaken.
+// UseToken redeems a token for one node. Only one of several concurrent callers succeeds, and only
+// if no member has its name. The same node with the same key can use the token again, even after it
+// expires, to resume an interrupted join. matches compares the secret with the stored hash.
+//
+// The error wraps ErrTokenUnknown, ErrTokenOther, ErrTokenUsed, ErrTokenExpired or ErrNameTaken.
 func (c *Client) UseToken(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) error {
 	doing := "use token " + id
 	for range casAttempts {
-		old, t, err := c.admitting(ctx, id, matches, by, now)
+		old, t, err := c.readUsableToken(ctx, id, matches, by, now)
 		if err != nil || t.Used != nil {
 			return err
 		}
@@ -143,10 +142,9 @@ func (c *Client) UseToken(ctx context.Context, id string, matches func(hash stri
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
 }
 
-// CheckToken says whether UseToken would spend a token, in the same errors but for
-// ErrNameTaken.
+// CheckToken is a dry run of UseToken. It returns the same errors, except for ErrNameTaken.
 func (c *Client) CheckToken(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) error {
-	_, _, err := c.admitting(ctx, id, matches, by, now)
+	_, _, err := c.readUsableToken(ctx, id, matches, by, now)
 	return err
 }
 
@@ -157,8 +155,8 @@ func (c *Client) CheckSecret(ctx context.Context, id string, matches func(hash s
 	return err
 }
 
-// admitting reads a token that lets by join.
-func (c *Client) admitting(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) (*api.KVPair, Token, error) {
+// readUsableToken reads a token and checks that it admits the node.
+func (c *Client) readUsableToken(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) (*api.KVPair, Token, error) {
 	pair, t, err := c.readToken(ctx, id, matches)
 	if err != nil {
 		return nil, t, err
@@ -186,7 +184,7 @@ func (c *Client) readToken(ctx context.Context, id string, matches func(hash str
 	return pair, t, nil
 }
 
-// admits says whether a token whose secret was shown lets by join at now.
+// admits checks that the token admits the node now. The caller has checked the secret.
 func (t Token) admits(by TokenUse, now time.Time) error {
 	again := t.Used != nil && t.Used.Node == by.Node && t.Used.Kind == by.Kind && t.Used.Key == by.Key
 	switch {
@@ -204,8 +202,7 @@ func (t Token) admits(by TokenUse, now time.Time) error {
 	return nil
 }
 
-// revokeTokensOf keeps a removed node from coming back with the token that it
-// joined with.
+// revokeTokensOf keeps a removed node from rejoining with its old token.
 func (c *Client) revokeTokensOf(ctx context.Context, node string) error {
 	tokens, err := c.ListTokens(ctx)
 	if err != nil {

@@ -23,7 +23,7 @@ func testTokens(t *testing.T, f *fixture) {
 	} {
 		token.SecretHash, token.Created, token.Expires = "hash", now, now.Add(time.Minute)
 		check(t, f.CreateToken(t.Context(), token))
-		check(t, f.CreateToken(t.Context(), token)) // nobody heard that it is there
+		check(t, f.CreateToken(t.Context(), token)) // a retry after a lost response
 		token.SecretHash = "other"
 		if f.CreateToken(t.Context(), token) == nil {
 			t.Error("an id was used twice")
@@ -56,7 +56,7 @@ func testTokens(t *testing.T, f *fixture) {
 	check(t, f.RevokeToken(t.Context(), "free"))
 	want(t, f.RevokeToken(t.Context(), "free"), registry.ErrTokenUnknown)
 
-	// A token of a later week sweeps the old ones out.
+	// Creating a token a week later deletes the expired ones.
 	check(t, f.CreateToken(t.Context(), registry.Token{ID: "new", Created: now.Add(168 * time.Hour)}))
 	left, err := f.ListTokens(t.Context())
 	check(t, err)
@@ -65,8 +65,7 @@ func testTokens(t *testing.T, f *fixture) {
 	}
 }
 
-// A fresh token does not let anybody take the place of a member, not even from
-// its address.
+// A new token cannot take over a member's name, even from the member's address.
 func testTokenNameInUse(t *testing.T, f *fixture) {
 	now := time.Now()
 	f.cluster(t)

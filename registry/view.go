@@ -23,11 +23,10 @@ const (
 	keyRemoved = prefix + "removed/"
 )
 
-// View reads the shared state at one index, consistently. A store without a
-// cluster is a View whose Info is nil, and no error. A value that cannot be
-// read is an error that wraps ErrMalformed.
+// View reads a consistent snapshot of the shared state. If the store holds no cluster, the View's
+// Info is nil. The error wraps ErrMalformed if a value cannot be decoded.
 func (c *Client) View(ctx context.Context) (cluster.View, error) {
-	ctx, cancel := c.bound(ctx)
+	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	return c.view(consistent(ctx))
 }
@@ -40,11 +39,10 @@ func (c *Client) view(q *api.QueryOptions) (cluster.View, error) {
 	return parse(pairs, meta.LastIndex)
 }
 
-// parse makes a View of what the store holds. Keys that it does not know are a
-// later version's and do not matter to this one.
+// parse builds a View from the stored keys. It ignores unknown keys, which later versions may add.
 //
-// It never skips a node that it cannot read: with fewer managers, a minority could count as a
-// majority. Only admission and operators write nodes, and a runner writes no key at all.
+// It never skips a malformed node: with fewer managers, a minority could count as a majority. Only
+// admission and operators write nodes, and a runner writes no key at all.
 func parse(pairs api.KVPairs, index uint64) (cluster.View, error) {
 	v := cluster.View{Index: index, Nodes: map[string]cluster.Node{}, Removed: map[string]cluster.Tombstone{}}
 	for _, p := range pairs {
@@ -83,35 +81,34 @@ func parse(pairs api.KVPairs, index uint64) (cluster.View, error) {
 	return v, nil
 }
 
-// Unreachable is what Watch reports while the registry cannot be read.
+// Unreachable is the error that Watch reports while it cannot read from Consul.
 type Unreachable struct {
-	Since time.Time // the state was known to be the newest then; with no answer yet, the watch began
+	Since time.Time // when the state was last known to be current, or when the watch began
 	Err   error     // why the latest attempt failed
 }
 
 func (u *Unreachable) Error() string {
-	return fmt.Sprintf("registry unreachable since %s: %v", u.Since.UTC().Format(time.RFC3339), u.Err)
+	return fmt.Sprintf("Consul unreachable since %s: %v", u.Since.UTC().Format(time.RFC3339), u.Err)
 }
 
 func (u *Unreachable) Unwrap() error { return u.Err }
 
-// pollFor bounds one long poll. It is short because a Consul server that was
-// cut off while it led goes on holding the polls that began before, and answers
-// them with what it had.
-const pollFor = 3 * time.Second
+// pollWait limits one blocking query. It is short because a Consul leader that is cut off keeps
+// holding earlier queries, and then answers them with stale data.
+const pollWait = 3 * time.Second
 
-// Watch calls changed with the present state, and again whenever a value, the
-// holder of a lock or a key has really changed. While the registry cannot be
-// read it calls failed, where that is not nil, at every attempt, with an
-// *Unreachable; the first view after a failure is always handed over, changed or
-// not, and says that it can be read again. Both are called one at a time and in
-// order. Watch returns when ctx ends, with its error.
+// Watch calls changed with the current state, and again whenever a key, a value or the holder of
+// the lock changes. It returns the context's error when ctx ends.
+//
+// While Consul is unreachable, Watch calls failed, if not nil, with an *Unreachable after every
+// attempt. The first view after a failure is always delivered, even if it is unchanged. The
+// callbacks run one at a time and in order.
 func (c *Client) Watch(ctx context.Context, changed func(cluster.View), failed func(error)) error {
 	var (
 		last  cluster.View
-		fresh bool // last is what was handed over, and nothing failed since
+		fresh bool // last was delivered, and nothing has failed since
 		heard = time.Now()
-		pause = pauses()
+		pause = newBackOff()
 		index uint64
 	)
 	for ctx.Err() == nil {
@@ -131,9 +128,9 @@ func (c *Client) Watch(ctx context.Context, changed func(cluster.View), failed f
 		pause.Reset()
 		switch {
 		case index == 0:
-			heard = asked // the leader confirmed itself after that
+			heard = asked // the leader verified its leadership after that
 		case v.Index > index:
-			heard = time.Now() // only a majority moves the index
+			heard = time.Now() // only a majority can advance the index
 		}
 		index = nextIndex(index, v.Index)
 		if fresh && sameView(last, v) {
@@ -145,29 +142,30 @@ func (c *Client) Watch(ctx context.Context, changed func(cluster.View), failed f
 	return ctx.Err()
 }
 
-// poll waits for the state to go past index; 0 reads it at once.
+// poll blocks until the state is newer than index. With 0 it returns at once.
 func (c *Client) poll(ctx context.Context, index uint64) (cluster.View, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollLimit(index, c.timeout))
 	defer cancel()
 	q := consistent(ctx)
-	q.WaitIndex, q.WaitTime = index, pollFor
+	q.WaitIndex, q.WaitTime = index, pollWait
 	return c.view(q)
 }
 
-// pollLimit is how long an answer may take. Consul adds up to a sixteenth to
-// the time that a poll asks for, so that not all return at once.
+// pollLimit returns the timeout for one query. Consul adds up to a sixteenth of the wait time as
+// jitter.
 func pollLimit(index uint64, timeout time.Duration) time.Duration {
 	if index == 0 {
 		return timeout
 	}
-	return pollFor + pollFor/16 + timeout
+	return pollWait + pollWait/16 + timeout
 }
 
-// nextIndex is what to wait for after an answer at got; 0 reads at once. An
-// index that went back says that the store was restored or made anew. One that
-// stayed says that the poll ended without a change, or because of a restore: on
-// that a server answers with what it held before, and would hold the next poll
-// for the old index to the end.
+// nextIndex returns the index for the next blocking query, or 0 to read at once.
+//
+// An index that went back means that the store was restored or recreated. An unchanged index means
+// a timeout or a restore. On a restore a server answers with its old data, and would then block a
+// query for the old index until it times out.
+//
 // See https://developer.hashicorp.com/consul/api-docs/features/blocking.
 func nextIndex(asked, got uint64) uint64 {
 	switch {
@@ -179,15 +177,15 @@ func nextIndex(asked, got uint64) uint64 {
 	return got
 }
 
-// sameView compares all but the index, which other keys move too.
+// sameView compares two views except for the index, which unrelated keys also advance.
 func sameView(a, b cluster.View) bool {
 	a.Index, b.Index = 0, 0
 	return reflect.DeepEqual(a, b)
 }
 
-// pauses are the waits between attempts at a registry that cannot be reached:
-// short at first, because a leader is elected within seconds.
-func pauses() *backoff.ExponentialBackOff {
+// newBackOff returns the delays between attempts to reach Consul. They start short, because Consul
+// elects a leader within seconds.
+func newBackOff() *backoff.ExponentialBackOff {
 	b := backoff.NewExponentialBackOff()
 	b.InitialInterval, b.MaxInterval = 50*time.Millisecond, time.Second
 	b.Reset()

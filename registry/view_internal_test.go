@@ -27,7 +27,7 @@ func TestPollLimit(t *testing.T) {
 	if got := pollLimit(0, time.Second); got != time.Second {
 		t.Errorf("a read that does not wait has %s", got)
 	}
-	if got := pollLimit(1, time.Second); got <= pollFor+pollFor/16 {
-		t.Errorf("a poll of %s has %s", pollFor, got)
+	if got := pollLimit(1, time.Second); got <= pollWait+pollWait/16 {
+		t.Errorf("a poll of %s has %s", pollWait, got)
 	}
 }

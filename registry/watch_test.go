@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
-// watched runs Watch until the test ends and gives what it reports.
+// watched runs Watch until the test ends, and returns what it reports.
 type watched struct {
 	views    chan cluster.View
 	failures chan *registry.Unreachable
@@ -62,7 +62,7 @@ func testWatch(t *testing.T, f *fixture) {
 	if v := next(t, "the cluster", w.views); v.Info == nil {
 		t.Error("view without the cluster")
 	}
-	// None of these is a change of the state: other prefixes, the same value.
+	// Writes under other prefixes, or of the same value, are not changes.
 	_, err := f.AppendEvent(ctx, cluster.Event{Message: "elsewhere"})
 	check(t, err)
 	_, _, err = f.SetOptions(ctx, cluster.Options{"sync_mode": ""})
@@ -89,8 +89,8 @@ func testWatch(t *testing.T, f *fixture) {
 	}
 }
 
-// A store that was restored has a lower index. Polls that wait for the old one
-// would sleep through what happens next.
+// A restored store has a lower index. A query that waits for the old index would miss later
+// changes.
 func testIndexReset(t *testing.T, f *fixture) {
 	f.cluster(t)
 	snapshot, _, err := f.raw.Snapshot().Save(nil)
@@ -154,8 +154,7 @@ func TestWatchThroughOutages(t *testing.T) {
 	}
 }
 
-// TestFrozenAgent stops the agent's process: it accepts connections and never
-// answers.
+// A suspended agent accepts connections but never responds.
 func TestFrozenAgent(t *testing.T) {
 	server := registrytest.Start(t, "127.10.1.4")
 	c, err := registry.Open(registry.Config{Address: server.Address, Token: server.Token, Timeout: time.Second})
@@ -174,7 +173,7 @@ func TestFrozenAgent(t *testing.T) {
 	await(t, "it answers again", func() bool { _, err := c.View(t.Context()); return err == nil })
 }
 
-// TestRunner reads and watches through the agent of a runner, which is no server.
+// A runner reads and watches through its agent, which is a client.
 func TestRunner(t *testing.T) {
 	server := registrytest.Start(t, "127.10.1.5")
 	runner := registrytest.StartWith(t, registry.AgentConfig{

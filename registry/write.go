@@ -11,26 +11,24 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// The refusals of writes.
+// Errors of writes.
 var (
-	// ErrClusterExists: the store holds another cluster.
-	ErrClusterExists = errors.New("the registry already holds a cluster")
-	// ErrNoCluster: the store holds no cluster.
-	ErrNoCluster = errors.New("the registry holds no cluster")
-	// ErrNameTaken: another member has this name.
+	// ErrClusterExists means that the store holds another cluster.
+	ErrClusterExists = errors.New("Consul already holds a cluster")
+	// ErrNoCluster means that the store holds no cluster.
+	ErrNoCluster = errors.New("Consul holds no cluster")
+	// ErrNameTaken means that another member has this name.
 	ErrNameTaken = errors.New("a member of this name exists")
-	// ErrUnknownNode: no member has this name.
+	// ErrUnknownNode means that no member has this name.
 	ErrUnknownNode = errors.New("no member of this name")
-	// ErrOldEpoch: the epoch is not greater than the one that is stored.
-	ErrOldEpoch = errors.New("epoch is not greater than the present one")
-	// ErrSuperseded: what was to be written belongs to an epoch or a node
-	// that is no longer the chosen one.
+	// ErrOldEpoch means that the epoch is not greater than the stored one.
+	ErrOldEpoch = errors.New("epoch is not greater than the current one")
+	// ErrSuperseded means that the node or epoch of a write is no longer the elected one.
 	ErrSuperseded = errors.New("superseded by a later decision")
 )
 
-// CreateCluster writes the identity of a new cluster into an empty store.
-// Repeated with the same id it succeeds and changes nothing; otherwise the error
-// wraps ErrClusterExists.
+// CreateCluster writes the identity of a new cluster into an empty store. It is idempotent for the
+// same ID. If the store holds another cluster, the error wraps ErrClusterExists.
 func (c *Client) CreateCluster(ctx context.Context, info cluster.Info) error {
 	ok, err := c.cas(ctx, keyCluster, encode(info), 0)
 	if err != nil || ok {
@@ -58,9 +56,8 @@ func (c *Client) info(ctx context.Context) (cluster.Info, error) {
 	return info, decode(pair, &info)
 }
 
-// SetOptions lays change over the options of the cluster, as
-// cluster.Options.With does, and returns what was set before and what is set
-// then. The caller has checked them with cluster.CheckOptions.
+// SetOptions merges change into the cluster's options with cluster.Options.With, and returns the
+// old and the new options. The caller must validate them with cluster.CheckOptions.
 func (c *Client) SetOptions(ctx context.Context, change cluster.Options) (before, after cluster.Options, err error) {
 	err = c.modifyInfo(ctx, func(info *cluster.Info) {
 		before = info.Options
@@ -70,8 +67,8 @@ func (c *Client) SetOptions(ctx context.Context, change cluster.Options) (before
 	return before, after, err
 }
 
-// SetPause pauses the cluster, or with nil resumes it. It says whether that was a
-// change: who pauses first is kept.
+// SetPause pauses the cluster, or resumes it if p is nil. It reports whether that changed anything.
+// An existing pause is not overwritten.
 func (c *Client) SetPause(ctx context.Context, p *cluster.Pause) (changed bool, err error) {
 	err = c.modifyInfo(ctx, func(info *cluster.Info) {
 		if changed = (info.Paused == nil) != (p == nil); changed {
@@ -95,11 +92,9 @@ func (c *Client) modifyInfo(ctx context.Context, f func(*cluster.Info)) error {
 	})
 }
 
-// AddNode makes n a member, and deletes a tombstone of its name in the same
-// step. An entry of this name at the same address is this node's own earlier
-// attempt, and is replaced: a newcomer has
-// passed UseToken, which refuses names in use. An entry at another address is an
-// error that wraps ErrNameTaken.
+// AddNode adds n as a member and deletes any tombstone of its name, in one transaction. If the name
+// exists at another address, the error wraps ErrNameTaken. An entry at the same address is
+// replaced. It must be this node's earlier attempt, because UseToken rejects names in use.
 func (c *Client) AddNode(ctx context.Context, n cluster.Node) error {
 	doing := "add node " + n.Name
 	for range casAttempts {
@@ -133,9 +128,8 @@ func (c *Client) AddNode(ctx context.Context, n cluster.Node) error {
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
 }
 
-// UpdateNode lets change edit the entry of a member, again on the newest state
-// whenever another write came between. An error of change ends it and is
-// returned. The name cannot be changed.
+// UpdateNode edits a member's entry by compare-and-set, so change may run several times. An error
+// from change aborts the update and is returned. The name cannot be changed.
 func (c *Client) UpdateNode(ctx context.Context, name string, change func(*cluster.Node) error) error {
 	return c.modify(ctx, keyNodes+name, func(old *api.KVPair) ([]byte, error) {
 		if old == nil {
@@ -153,9 +147,8 @@ func (c *Client) UpdateNode(ctx context.Context, name string, change func(*clust
 	})
 }
 
-// RemoveNode deletes a member and leaves a tombstone, in one step; join tokens
-// that it had used are revoked. A member that is removed already is no error, an
-// unknown one wraps ErrUnknownNode.
+// RemoveNode replaces a member with a tombstone in one transaction, and revokes the join tokens
+// that it used. It is idempotent. For an unknown name the error wraps ErrUnknownNode.
 func (c *Client) RemoveNode(ctx context.Context, name, by string) error {
 	doing := "remove node " + name
 	tomb := encode(cluster.Tombstone{Node: name, By: by, At: time.Now().UTC()})
@@ -188,11 +181,10 @@ func (c *Client) RemoveNode(ctx context.Context, name, by string) error {
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
 }
 
-// SetElected names the node that is to be active, if the key elected and the
-// leader key are still as in the view that was seen. ok is false when either was
-// changed since, so an election that somebody forestalled comes to nothing, even
-// if it ends much later. An epoch that is not greater than the stored one is
-// refused with ErrOldEpoch.
+// SetElected writes the elected node, provided that the key elected and the leader key are
+// unchanged since seen. Otherwise it returns false, so an overtaken election cannot succeed,
+// however late it finishes. The error wraps ErrOldEpoch unless the epoch is greater than the stored
+// one.
 func (c *Client) SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (ok bool, err error) {
 	old, err := c.get(ctx, keyElected)
 	if err != nil {
@@ -217,7 +209,7 @@ func (c *Client) SetElected(ctx context.Context, seen cluster.View, a cluster.As
 	if seen.LeaderIndex == 0 {
 		unchanged = &api.KVTxnOp{Verb: api.KVCheckNotExists, Key: keyLeader}
 	}
-	_, err = c.transact(ctx, "name the next active node", unchanged,
+	_, err = c.transact(ctx, "write the elected node", unchanged,
 		&api.KVTxnOp{Verb: api.KVCAS, Key: keyElected, Value: encode(a), Index: seen.ElectedIndex})
 	if _, _, refused := refusal(err); refused {
 		return false, nil
@@ -225,15 +217,15 @@ func (c *Client) SetElected(ctx context.Context, seen cluster.View, a cluster.As
 	return err == nil, err
 }
 
-// SetSync publishes the sync set, if the key still is at index (0: does not
-// exist) and session holds the leader lock: whoever has seen the lock free has
-// then seen the last word on the sync set. ok is false when the key was changed
-// in between; a session without the lock is an error that wraps ErrSessionGone.
-// The index moves on also where the set is the same.
+// SetSync publishes the sync set if the key is still at index (0 if it does not exist), and returns
+// false otherwise. The index advances even if the set is unchanged.
+//
+// The session must hold the leader lock, or the error wraps ErrSessionGone. So a node that has seen
+// the lock free has also seen the final sync set.
 func (c *Client) SetSync(ctx context.Context, session string, index uint64, s cluster.SyncSet) (ok bool, err error) {
 	_, err = c.transact(ctx, "publish the sync set",
 		&api.KVTxnOp{Verb: api.KVCheckSession, Key: keyLeader, Session: session},
-		// Consul does not write what is there already, but the flags differ each time.
+		// Consul skips a write that changes nothing, so the flags differ each time.
 		&api.KVTxnOp{Verb: api.KVCAS, Key: keySync, Value: encode(s), Index: index, Flags: index})
 	op, _, refused := refusal(err)
 	switch {

@@ -11,20 +11,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// spareSize is what a kept file and its spare take at least: a block of most
-// file systems. They grow by blocks.
+// spareSize is the block size of most file systems. Keep pads its files to a multiple of it.
 const spareSize = 4096
 
-// Keep is Write for a value that must not be lost on a full disk. Beside the file
-// it keeps a spare of the same size: the new value is written over the spare,
-// synced, and the two are exchanged. So once it has succeeded, the next Keep takes
-// no new space, unless the value has grown by a block.
+// Keep is like Write, but also works on a full disk. It maintains a spare file of the same size,
+// overwrites and syncs the spare, and exchanges the two files. After one success, later calls need
+// no new space unless the value grows by a block.
 func Keep(file string, v any) error {
 	text, err := json.MarshalIndent(v, "", "  ")
 	if err != nil {
 		return fmt.Errorf("write %s: %w", file, err)
 	}
-	// White space after it is none of JSON's business.
+	// JSON ignores trailing white space.
 	pad := spareSize - len(text)%spareSize
 	text = append(text, bytes.Repeat([]byte("\n"), pad)...)
 	spare := file + ".spare"
@@ -43,7 +41,7 @@ func Keep(file string, v any) error {
 
 var errNoSpare = errors.New("no spare of that size")
 
-// exchange writes text over the spare and gives it the file's name.
+// exchange overwrites the spare with text, and swaps it with the file.
 func exchange(file, spare string, text []byte) error {
 	f, err := os.OpenFile(spare, os.O_WRONLY, 0)
 	if err != nil {

@@ -25,7 +25,7 @@ func epochIn(t *testing.T, file string) int {
 
 func TestKeep(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "sub", "state.json")
-	// Values that grow, shrink and cross a block; each is what is read next.
+	// Values grow, shrink and cross a block boundary. Each must be read back.
 	for i, n := range []int{0, 10, 5000, 5000, 3, 3, 4050, 4051, 4052, 4053} {
 		if err := Keep(file, kept{i, strings.Repeat("x", n)}); err != nil {
 			t.Fatal(err)
@@ -34,7 +34,7 @@ func TestKeep(t *testing.T) {
 			t.Errorf("read %d after %d was written", got, i)
 		}
 	}
-	// A spare that a crash has left half written is no harm.
+	// A spare that a crash left half written is harmless.
 	if err := os.WriteFile(file+".spare", []byte("{"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -48,8 +48,7 @@ func TestKeep(t *testing.T) {
 	}
 }
 
-// On a disk without a free byte Write fails and Keep does not (trap 39). Only root
-// can make such a disk.
+// On a full disk Write fails but Keep succeeds. Only root can mount such a disk.
 func TestKeepOnFullDisk(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: no disk of a given size can be made")

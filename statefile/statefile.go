@@ -1,5 +1,5 @@
-// Package statefile keeps one JSON value in one file, so that a reader sees the
-// old value or the new one and a crash loses neither.
+// Package statefile stores one JSON value in one file, atomically and durably. A reader sees either
+// the old or the new value, even after a crash.
 package statefile
 
 import (
@@ -12,11 +12,10 @@ import (
 	"github.com/google/renameio/v2"
 )
 
-// Write replaces the file with v: written beside, synced, renamed. The folder
-// is made when it does not exist. Mode 0600 unless told otherwise by WriteMode.
+// Write atomically replaces the file with v, with mode 0600. It creates the folder if needed.
 func Write(file string, v any) error { return WriteMode(file, v, 0o600) }
 
-// WriteMode is Write with the permissions of the file.
+// WriteMode is like Write with the given mode.
 func WriteMode(file string, v any, mode os.FileMode) error {
 	text, err := json.MarshalIndent(v, "", "  ")
 	if err != nil {
@@ -28,8 +27,7 @@ func WriteMode(file string, v any, mode os.FileMode) error {
 	return WriteText(file, append(text, '\n'), mode)
 }
 
-// Read returns what Write kept. A missing file is an error that wraps
-// fs.ErrNotExist; the caller decides what its absence means.
+// Read returns the value that Write stored. The error wraps fs.ErrNotExist if the file is missing.
 func Read[T any](file string) (T, error) {
 	var v T
 	text, err := os.ReadFile(file)
@@ -42,9 +40,8 @@ func Read[T any](file string) (T, error) {
 	return v, nil
 }
 
-// WriteText replaces the file with text, in the same way as Write. What root writes
-// belongs to whom its folder belongs to: so commands that an operator runs leave
-// nothing behind that a daemon of another user could not read.
+// WriteText atomically replaces the file with text. When root writes it, the file gets the owner of
+// its folder, so that the daemons can read what an operator's command wrote.
 func WriteText(file string, text []byte, mode os.FileMode) error {
 	if err := writeText(file, text, mode); err != nil {
 		return fmt.Errorf("write %s: %w", file, err)
@@ -53,12 +50,12 @@ func WriteText(file string, text []byte, mode os.FileMode) error {
 }
 
 func writeText(file string, text []byte, mode os.FileMode) error {
-	// Beside it, or the library tries each time whether one of the system's would do.
+	// Set the temporary folder, or renameio probes the system's on every call.
 	f, err := renameio.NewPendingFile(file, renameio.WithStaticPermissions(mode), renameio.WithTempDir(filepath.Dir(file)))
 	if err != nil {
 		return err
 	}
-	defer f.Cleanup() // does nothing once the file has its name
+	defer f.Cleanup() // does nothing after the rename
 	if _, err := f.Write(text); err != nil {
 		return err
 	}

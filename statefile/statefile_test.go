@@ -7,8 +7,7 @@ import (
 	"testing"
 )
 
-// What root writes belongs to whom the folder belongs to. An ordinary user can own
-// nothing but what is his.
+// A file that root writes gets the owner of its folder. Other users own what they write.
 func TestFilesBelongToTheFoldersOwner(t *testing.T) {
 	dir := t.TempDir()
 	owner := os.Geteuid()
@@ -19,7 +18,7 @@ func TestFilesBelongToTheFoldersOwner(t *testing.T) {
 		}
 	}
 	file := filepath.Join(dir, "state.json")
-	for range 2 { // made, and replaced
+	for range 2 { // created, then replaced
 		if err := WriteMode(file, map[string]int{"epoch": 3}, 0o640); err != nil {
 			t.Fatal(err)
 		}

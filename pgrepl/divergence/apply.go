@@ -14,36 +14,33 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
-// Report says what came of applying an export.
+// Report is the result of Apply.
 type Report struct {
 	ID        string     `json:"id"`
-	Committed bool       `json:"committed"` // false: a rehearsal, nothing was changed
-	Applied   int        `json:"applied"`   // changes, and sequences that were moved on
-	Before    int        `json:"before"`    // changes that an earlier apply had applied
+	Committed bool       `json:"committed"` // false for a dry run
+	Applied   int        `json:"applied"`   // changes applied and sequences advanced
+	Before    int        `json:"before"`    // changes that an earlier call applied
 	Conflicts []Conflict `json:"conflicts"`
 }
 
-// Conflict is a change that does not fit the database as it is now. It is left
-// out.
+// Conflict is a change that was skipped because it does not fit the current database.
 type Conflict struct {
 	Change Change `json:"change"`
 	Reason string `json:"reason"`
 }
 
-// Connect opens a session on one of the active's databases.
+// Connect opens a session on a database of the active node.
 type Connect func(ctx context.Context, database string) (*pgx.Conn, error)
 
-// Apply applies the changes of an export to the active's databases, one
-// transaction for each, and reports every change that conflicts: the row is
-// missing, or was changed after the fork, or its key exists. These are left out.
-// Unless commit is true everything is rolled back, so that the report is exact
-// and nothing is changed. What was committed is recorded in the table
-// understudy.applied of that database, in the same transaction, and not applied
-// again.
+// Apply applies an export to the active node, in one transaction per database. It skips and reports
+// each change that conflicts: the row is missing, was changed after the fork, or its key already
+// exists. If commit is false it rolls everything back, which gives an exact dry run.
 //
-// Triggers and foreign keys do not fire, because what they did is among the
-// changes. An error of a database leaves that one unchanged; those before it stay
-// applied, and are recorded, so the call may be repeated.
+// Each transaction records its changes in the table understudy.applied, so no change is applied
+// twice. An error leaves the failing database unchanged and earlier ones applied, and the call can
+// be repeated.
+//
+// Triggers and foreign keys do not fire, because the export already contains their effects.
 func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, commit bool) (Report, error) {
 	r := Report{ID: s.ID, Committed: commit, Conflicts: []Conflict{}}
 	byDatabase := map[string][]Change{}
@@ -72,7 +69,7 @@ func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, c
 	return r, nil
 }
 
-// settings make values read and compare as they were printed.
+// settings make values parse and compare the way they were printed.
 const settings = `set timezone = 'UTC'; set datestyle = 'ISO, YMD'; set intervalstyle = 'postgres'; set bytea_output = 'hex';
 	set extra_float_digits = 1; set lc_monetary = 'C'; set session_replication_role = 'replica'; set search_path = 'pg_catalog';
 	set standard_conforming_strings = 'on'`
@@ -80,10 +77,10 @@ const settings = `set timezone = 'UTC'; set datestyle = 'ISO, YMD'; set interval
 const recordSQL = `create schema if not exists understudy;
 	create table if not exists understudy.applied (divergence text, change bigint, at timestamptz not null default now(), primary key (divergence, change))`
 
-// AppliedTable is where Apply records what it has done: schema and name.
+// AppliedTable is the schema and name of the table in which Apply records its changes.
 var AppliedTable = [2]string{"understudy", "applied"}
 
-var errRehearsal = errors.New("rolled back")
+var errDryRun = errors.New("rolled back")
 
 func applyTo(ctx context.Context, s Summary, db string, changes []Change, connect Connect, r *Report) error {
 	c, err := connect(ctx, db)
@@ -93,7 +90,7 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 		defer cancel()
-		_ = c.Close(ctx) // the session is of no more use
+		_ = c.Close(ctx) // nothing depends on a clean close
 	}()
 	if _, err := c.Exec(ctx, settings, pgx.QueryExecModeSimpleProtocol); err != nil {
 		return err
@@ -105,31 +102,31 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 			return err
 		}
 		if !r.Committed {
-			return errRehearsal
+			return errDryRun
 		}
 		return nil
 	})
-	if err == nil || errors.Is(err, errRehearsal) {
+	if err == nil || errors.Is(err, errDryRun) {
 		*r = report
 		return nil
 	}
 	return err
 }
 
-// applier works in one transaction.
+// applier applies the changes of one database in one transaction.
 type applier struct {
 	tx      pgx.Tx
 	sum     Summary
 	report  *Report
-	touched map[string]bool // rows that this very transaction has changed
+	touched map[string]bool // rows that this transaction has changed
 
-	applied  []int64             // changes
+	applied  []int64             // numbers of the applied changes
 	computed map[string][]string // generated columns by table
 }
 
 func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 	if _, err := a.tx.Exec(ctx, recordSQL, pgx.QueryExecModeSimpleProtocol); err != nil {
-		return fmt.Errorf("make the record of what was applied: %w", err)
+		return fmt.Errorf("create the table understudy.applied: %w", err)
 	}
 	done, err := a.done(ctx)
 	if err != nil {
@@ -140,7 +137,7 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 			a.report.Before++
 			continue
 		}
-		if err := a.one(ctx, c); err != nil {
+		if err := a.applyChange(ctx, c); err != nil {
 			return err
 		}
 	}
@@ -159,8 +156,8 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 	return nil
 }
 
-// done are the changes that were applied earlier. The lock makes two at a time
-// wait for each other.
+// done returns the changes that were applied earlier. Its lock serializes concurrent calls of
+// Apply.
 func (a *applier) done(ctx context.Context) (map[int64]bool, error) {
 	if _, err := a.tx.Exec(ctx, "lock table understudy.applied in exclusive mode"); err != nil {
 		return nil, err
@@ -177,8 +174,8 @@ func (a *applier) done(ctx context.Context) (map[int64]bool, error) {
 	return done, err
 }
 
-// one applies a change, or notes why it cannot be. Each has a savepoint.
-func (a *applier) one(ctx context.Context, c Change) error {
+// applyChange applies a change behind a savepoint, or records its conflict.
+func (a *applier) applyChange(ctx context.Context, c Change) error {
 	reason, err := a.try(ctx, c)
 	var pg *pgconn.PgError
 	switch {
@@ -188,8 +185,8 @@ func (a *applier) one(ctx context.Context, c Change) error {
 		a.touch(c)
 		return nil
 	case err == nil:
-	case errors.As(err, &pg) && refused(pg):
-		reason = refusal(pg)
+	case errors.As(err, &pg) && isConflict(pg):
+		reason = conflictReason(pg)
 		_, err = a.tx.Exec(ctx, "rollback to savepoint change; release savepoint change", pgx.QueryExecModeSimpleProtocol)
 	}
 	if err != nil {
@@ -205,14 +202,13 @@ func (a *applier) exec(ctx context.Context, sql string) error {
 	return err
 }
 
-// refused tells what the database has against one row from what is wrong with
-// the database: classes 22 (data), 23 (constraints) and 42 (there is no such
-// table or column).
-func refused(e *pgconn.PgError) bool {
+// isConflict reports whether an error concerns one change rather than the whole database. Those are
+// the SQLSTATE classes 22 (data), 23 (constraints) and 42 (unknown table or column).
+func isConflict(e *pgconn.PgError) bool {
 	return strings.HasPrefix(e.Code, "22") || strings.HasPrefix(e.Code, "23") || strings.HasPrefix(e.Code, "42")
 }
 
-func refusal(e *pgconn.PgError) string {
+func conflictReason(e *pgconn.PgError) string {
 	if e.Code == "23505" {
 		return "key exists already: " + e.Detail
 	}
@@ -221,7 +217,7 @@ func refusal(e *pgconn.PgError) string {
 
 func (a *applier) try(ctx context.Context, c Change) (conflict string, err error) {
 	if !c.Identified() {
-		return "it is not known which row is meant: the table had no replica identity", nil
+		return "the row cannot be identified: the table had no replica identity", nil
 	}
 	if c.New, err = a.withoutGenerated(ctx, c); err != nil {
 		return "", err
@@ -231,7 +227,7 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 		return "", a.exec(ctx, insertSQL(c))
 	case Truncate:
 		var empty bool
-		err := a.ask(ctx, "select not exists (select from "+c.table()+")", nil, &empty)
+		err := a.queryRow(ctx, "select not exists (select from "+c.table()+")", nil, &empty)
 		if err != nil || empty {
 			return "", err
 		}
@@ -249,8 +245,8 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 	return "", a.exec(ctx, fmt.Sprintf("update %s set %s where %s", c.table(), assignments(c.New), c.where()))
 }
 
-// ask reads a row, behind a savepoint.
-func (a *applier) ask(ctx context.Context, query string, args []any, into ...any) (err error) {
+// queryRow reads one row behind a savepoint.
+func (a *applier) queryRow(ctx context.Context, query string, args []any, into ...any) (err error) {
 	var steps pgx.Batch
 	steps.Queue("savepoint change")
 	steps.Queue(query, args...)
@@ -263,7 +259,7 @@ func (a *applier) ask(ctx context.Context, query string, args []any, into ...any
 	return results.QueryRow().Scan(into...)
 }
 
-// check says what speaks against an update or a delete.
+// check returns the conflict of an update or a delete, or "".
 func (a *applier) check(ctx context.Context, c Change) (string, error) {
 	old := "true"
 	if len(c.Old) > 0 {
@@ -274,7 +270,7 @@ func (a *applier) check(ctx context.Context, c Change) (string, error) {
 	if !a.sum.ForkTime.IsZero() {
 		forkTime = &a.sum.ForkTime
 	}
-	err := a.ask(ctx, fmt.Sprintf(`select %s, $1::bigint <> 0 and age(xmin) <= age($1::bigint::text::xid)
+	err := a.queryRow(ctx, fmt.Sprintf(`select %s, $1::bigint <> 0 and age(xmin) <= age($1::bigint::text::xid)
 		or coalesce(pg_xact_commit_timestamp(xmin) > $2::timestamptz, false) from %s where %s for update`, old, c.table(), c.where()),
 		[]any{int64(a.sum.ForkXID), forkTime}, &same, &changed)
 	switch {
@@ -290,16 +286,16 @@ func (a *applier) check(ctx context.Context, c Change) (string, error) {
 	return "", nil
 }
 
-// touch remembers the row that a change has made, under its new key: that it is
-// young is then no conflict for the later changes of it.
+// touch remembers a changed row under its new key. Later changes of that row must not mistake our
+// own write for a conflict.
 func (a *applier) touch(c Change) {
 	if len(c.Key) > 0 {
-		a.touched[rowID(c, renamed(c.Key, c.New))] = true
+		a.touched[rowID(c, keyAfter(c.Key, c.New))] = true
 	}
 }
 
-// renamed is a key after an update.
-func renamed(key, now []Column) []Column {
+// keyAfter returns a row's key after an update.
+func keyAfter(key, now []Column) []Column {
 	out := make([]Column, len(key))
 	for i, k := range key {
 		out[i] = k
@@ -314,7 +310,7 @@ func renamed(key, now []Column) []Column {
 
 func rowID(c Change, key []Column) string { return c.table() + "\x00" + byKey(key) }
 
-// withoutGenerated leaves out the columns that the database computes.
+// withoutGenerated returns the new values without generated columns.
 func (a *applier) withoutGenerated(ctx context.Context, c Change) ([]Column, error) {
 	computed, ok := a.computed[c.table()]
 	if !ok {
@@ -330,8 +326,8 @@ func (a *applier) withoutGenerated(ctx context.Context, c Change) ([]Column, err
 	return slices.DeleteFunc(slices.Clone(c.New), func(col Column) bool { return slices.Contains(computed, col.Name) }), nil
 }
 
-// sequence moves a sequence on to where the losing side was, never back. PostgreSQL
-// does not roll that back, so a rehearsal only counts it.
+// sequence advances a sequence to its exported value, and never moves it back. A dry run only
+// counts it, because PostgreSQL does not roll back setval.
 func (a *applier) sequence(ctx context.Context, s Sequence) error {
 	name := regclass(s.Schema, s.Name)
 	var ahead bool
@@ -349,7 +345,7 @@ func (a *applier) sequence(ctx context.Context, s Sequence) error {
 		return nil
 	}
 	if _, err := a.tx.Exec(ctx, "select setval(to_regclass($1), $2, $3)", name, s.Last, s.Called); err != nil {
-		return fmt.Errorf("move sequence %s on: %w", name, err)
+		return fmt.Errorf("advance sequence %s: %w", name, err)
 	}
 	return nil
 }

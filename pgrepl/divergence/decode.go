@@ -5,19 +5,18 @@ import (
 	"strings"
 )
 
-// Row is a change as PostgreSQL's test_decoding prints it, before what the
-// catalogs know is added.
+// Row is a change as test_decoding prints it, without information from the catalogs.
 type Row struct {
 	Op string
-	// Tables are schema and name; a truncate has several.
+	// Tables holds schema and name. Only a truncate has more than one.
 	Tables    [][2]string
-	Old       []Column // key or whole row as it was; columns that are NULL are left out
+	Old       []Column // old key or whole old row, without NULL columns
 	New       []Column
 	Unchanged []string
 }
 
-// ParseRow reads "table SCHEMA.NAME: OP: ...". Anything else, such as BEGIN,
-// COMMIT and messages, is not ok.
+// ParseRow parses "table SCHEMA.NAME: OP: ...". It returns false for other lines, such as BEGIN,
+// COMMIT and messages.
 func ParseRow(text string) (r Row, ok bool, err error) {
 	rest, ok := strings.CutPrefix(text, "table ")
 	if !ok {
@@ -64,7 +63,7 @@ func ParseRow(text string) (r Row, ok bool, err error) {
 	return r, true, err
 }
 
-// scanner reads from the front of what is left.
+// scanner consumes text from the front.
 type scanner struct{ text string }
 
 func (s *scanner) skip(prefix string) bool {
@@ -77,8 +76,7 @@ func (s *scanner) broken(what string) error {
 	return fmt.Errorf("read decoded change: no %s at %.60q", what, s.text)
 }
 
-// ident reads an identifier, quoted where PostgreSQL quotes it, up to a
-// delimiter, which stays.
+// ident reads an identifier, which may be quoted. It does not consume the delimiter.
 func (s *scanner) ident(ends ...rune) string {
 	if s.skip(`"`) {
 		return s.quoted('"')
@@ -92,7 +90,7 @@ func (s *scanner) ident(ends ...rune) string {
 	return name
 }
 
-// quoted reads to the closing quote; a doubled one stands for itself.
+// quoted reads up to the closing quote. Two quotes in a row are an escaped quote.
 func (s *scanner) quoted(quote byte) string {
 	var b strings.Builder
 	for {
@@ -111,8 +109,8 @@ func (s *scanner) quoted(quote byte) string {
 	}
 }
 
-// typeName reads a type up to the bracket that closes it. A type has brackets
-// of its own when it is an array, and quoted names when it is the user's.
+// typeName reads a type up to its closing bracket. Array types contain brackets, and user-defined
+// types may contain quoted names.
 func (s *scanner) typeName() (string, bool) {
 	depth, quoted := 0, false
 	for i := 0; i < len(s.text); i++ {
@@ -133,7 +131,7 @@ func (s *scanner) typeName() (string, bool) {
 	return "", false
 }
 
-// columns reads "name[type]:value ..." up to the end, or up to a word.
+// columns reads "name[type]:value ..." up to the word end, or to the end of the text.
 func (s *scanner) columns(end string) (list []Column, unchanged []string, err error) {
 	for s.text != "" {
 		if end != "" && s.skip(end) {

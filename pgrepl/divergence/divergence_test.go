@@ -44,7 +44,7 @@ func TestParseRow(t *testing.T) {
 	}
 }
 
-// record is a line of pg_waldump.
+// record returns a line of pg_waldump.
 func record(manager, xid, lsn, desc string) string {
 	return "rmgr: " + manager + " len (rec/tot):     46/    46, tx:        " + xid + ", lsn: " + lsn + ", prev 0/00000028, desc: " + desc
 }
@@ -105,8 +105,8 @@ func TestScan(t *testing.T) {
 	}
 }
 
-// What committed before the fork only gives its time; what straddles it counts,
-// but is not young.
+// A commit before the fork contributes only its time. A transaction that spans the fork is
+// included, but does not set LowXID.
 func TestScanAcrossTheFork(t *testing.T) {
 	insert := "INSERT off 2 flags 0x08, blkref #0: rel 1663/5/16384 blk 0"
 	s := scanOf(t, 0x1000100,

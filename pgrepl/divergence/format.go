@@ -1,8 +1,8 @@
-// Package divergence keeps what a losing side wrote: the row changes that a
-// former active node committed and that the cluster went on without. An export
-// is a folder named by its ID, with summary.json and changes.jsonl, one change a
-// line in the order of the commits. Everything in it is readable without
-// understudy and can be applied again with it.
+// Package divergence stores and applies the row changes that a former active node committed but
+// that the cluster's timeline lacks.
+//
+// An export is a folder named after its ID. It holds summary.json, and changes.jsonl with one
+// change per line in commit order. Both are readable without understudy.
 package divergence
 
 import (
@@ -27,25 +27,24 @@ import (
 const (
 	summaryFile = "summary.json"
 	changesFile = "changes.jsonl"
-	// PhysicalDir is the copy of the data directory in an export whose changes
-	// could not all be read row by row.
+	// PhysicalDir holds a copy of the data directory, if some changes could not be decoded.
 	PhysicalDir = "data"
 )
 
-// Summary says what an export holds.
+// Summary describes an export.
 type Summary struct {
 	ID       string           `json:"id"`
 	Cluster  string           `json:"cluster"`
-	Node     string           `json:"node"`  // the node that lost
+	Node     string           `json:"node"`  // the node that diverged
 	Epoch    cluster.Epoch    `json:"epoch"` // in which it was active
 	SystemID string           `json:"system_id"`
-	Fork     cluster.LSN      `json:"fork"`     // the cluster went on from here without it
+	Fork     cluster.LSN      `json:"fork"`     // where it diverged from the cluster
 	Timeline cluster.Timeline `json:"timeline"` // on which it wrote
 	Made     time.Time        `json:"made"`
-	// First and Last are when it committed; zero where it committed nothing.
+	// First and Last are the times of the first and last commit, or zero if there is none.
 	First time.Time   `json:"first"`
 	Last  time.Time   `json:"last"`
-	End   cluster.LSN `json:"end"` // of the last commit; the fork where there is none
+	End   cluster.LSN `json:"end"` // of the last commit, or else the fork
 
 	Transactions int        `json:"transactions"` // that changed data
 	Changes      int        `json:"changes"`      // lines of changes.jsonl
@@ -53,16 +52,15 @@ type Summary struct {
 	Sequences    []Sequence `json:"sequences"`
 	Schema       []Schema   `json:"schema"`
 
-	// Complete: every change of data is in changes.jsonl or in Sequences. Where
-	// it is false, Missing says why and Physical is the folder with a copy of
-	// the whole data directory, or with that itself as soon as a clone has taken
-	// its place.
+	// Complete is true if changes.jsonl and Sequences hold every change of data. Otherwise Missing
+	// gives the reasons, and Physical is the path of a copy of the data directory. A directory that
+	// was set aside moves to Physical when a clone replaces it.
 	Complete bool     `json:"complete"`
 	Missing  []string `json:"missing,omitempty"`
 	Physical string   `json:"physical,omitempty"`
 
-	// A row of the winning side was changed after the fork if its transaction
-	// is not older than ForkXID, or has committed after ForkTime.
+	// A row on the active node counts as changed after the fork if its transaction is not older than
+	// ForkXID, or committed after ForkTime.
 	ForkXID  uint32    `json:"fork_xid"`
 	ForkTime time.Time `json:"fork_time"`
 
@@ -98,15 +96,14 @@ type Sequence struct {
 	Called   bool   `json:"is_called"`
 }
 
-// Schema is a transaction that changed something which is not rows of tables:
-// tables themselves, functions, roles, privileges, large objects. It is reported
-// and not exported.
+// Schema is a transaction that changed something other than rows: table definitions, functions,
+// roles, privileges or large objects. It is reported but not exported.
 type Schema struct {
-	Database string    `json:"database"` // empty: of the whole server
+	Database string    `json:"database"` // empty for shared catalogs
 	XID      uint32    `json:"xid"`
 	At       time.Time `json:"at"`
 	Catalogs []string  `json:"catalogs"` // the system tables that it wrote to
-	Objects  []string  `json:"objects"`  // what there is now that it made or changed
+	Objects  []string  `json:"objects"`  // existing objects that it created or changed
 }
 
 // The operations of a Change.
@@ -121,39 +118,37 @@ const (
 type Change struct {
 	N        int       `json:"n"` // from 1, in the order of the commits
 	XID      uint32    `json:"xid"`
-	At       time.Time `json:"at"` // commit
+	At       time.Time `json:"at"` // commit time
 	Database string    `json:"database"`
 	Schema   string    `json:"schema"`
 	Table    string    `json:"table"`
 	Op       string    `json:"op"`
 
-	Key []Column `json:"key,omitempty"` // of the row as it was, or is inserted; empty: the table has none
-	Old []Column `json:"old,omitempty"` // the whole row as it was, where PostgreSQL logged it
+	Key []Column `json:"key,omitempty"` // the old key, or the inserted one; empty if there is none
+	Old []Column `json:"old,omitempty"` // the whole old row, if PostgreSQL logged it
 	New []Column `json:"new,omitempty"`
-	// Unchanged are columns of an updated row that are not in New because they
-	// are large and were left as they were.
+	// Unchanged lists the TOASTed columns that an update did not touch. New omits them.
 	Unchanged []string `json:"unchanged,omitempty"`
 }
 
-// Identified says whether the row that a change is about can be found again.
+// Identified reports whether the change identifies its row.
 func (c Change) Identified() bool {
 	return c.Op == Insert || c.Op == Truncate || len(c.Key) > 0 || len(c.Old) > 0
 }
 
-// Column is a value of a row, as PostgreSQL writes and reads it as text. A nil
-// Value is NULL.
+// Column is a column's value in PostgreSQL's text format. A nil Value is NULL.
 type Column struct {
 	Name  string  `json:"name"`
 	Type  string  `json:"type"`
 	Value *string `json:"value"`
 }
 
-// ErrUnknown: there is no export of that ID.
+// ErrUnknown means that no export has this ID.
 var ErrUnknown = errors.New("no such divergence")
 
 var idPattern = regexp.MustCompile(`^[0-9]{8}T[0-9]{6}Z-[A-Za-z0-9-]+-epoch[0-9]+(-[0-9]+)?$`)
 
-// CheckID refuses what cannot be an ID, and so what would lead out of the folder.
+// CheckID rejects malformed IDs, including any that would escape the folder.
 func CheckID(id string) error {
 	if !idPattern.MatchString(id) {
 		return fmt.Errorf("%w: %q", ErrUnknown, id)
@@ -161,8 +156,7 @@ func CheckID(id string) error {
 	return nil
 }
 
-// List returns the exports in a folder, oldest first. A folder that does not
-// exist has none.
+// List returns the exports in a folder, oldest first. A missing folder is not an error.
 func List(dir string) ([]Summary, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -182,8 +176,7 @@ func List(dir string) ([]Summary, error) {
 	return list, nil
 }
 
-// Read returns one export's summary. The error wraps ErrUnknown where there is
-// none.
+// Read returns an export's summary. The error wraps ErrUnknown if the export does not exist.
 func Read(dir, id string) (Summary, error) {
 	var s Summary
 	if err := CheckID(id); err != nil {
@@ -214,7 +207,7 @@ func Open(dir, id string) (*os.File, error) {
 	return f, err
 }
 
-// Changes calls f for every change of a changes.jsonl, in order, until it fails.
+// Changes calls f for each change in a changes.jsonl, in order. It stops at the first error.
 func Changes(r io.Reader, f func(Change) error) error {
 	dec := json.NewDecoder(bufio.NewReader(r))
 	for {
@@ -233,17 +226,17 @@ func Changes(r io.Reader, f func(Change) error) error {
 	}
 }
 
-// Writer makes an export beside its place, and puts it there when it is whole.
+// Writer builds an export in a temporary folder. Commit renames that into place.
 type Writer struct {
 	dir, id, temp string
 	file          *os.File
 	out           *bufio.Writer
-	tables        map[Table]*Table // by the key with zero counts
+	tables        map[Table]*Table // the keys have zero counts
 	changes       int
 	unidentified  int
 }
 
-// NewWriter begins the export of a node in a folder, which is made when missing.
+// NewWriter starts an export in dir, and creates dir if needed.
 func NewWriter(dir, node string, epoch cluster.Epoch, at time.Time) (*Writer, error) {
 	if err := os.MkdirAll(dir, 0o750); err != nil {
 		return nil, fmt.Errorf("export divergence: %w", err)
@@ -259,7 +252,7 @@ func NewWriter(dir, node string, epoch cluster.Epoch, at time.Time) (*Writer, er
 	if err := CheckID(id); err != nil {
 		return nil, fmt.Errorf("export divergence: %w", err)
 	}
-	// What an export that was broken off left is of no use.
+	// Remove the leftovers of interrupted exports.
 	left, err := filepath.Glob(filepath.Join(dir, ".tmp-*"))
 	if err != nil {
 		return nil, fmt.Errorf("export divergence: %w", err)
@@ -280,16 +273,16 @@ func NewWriter(dir, node string, epoch cluster.Epoch, at time.Time) (*Writer, er
 	return w, nil
 }
 
-// ID is that of the export.
+// ID returns the export's ID.
 func (w *Writer) ID() string { return w.id }
 
-// Physical is where a copy of the data directory goes.
+// Physical returns the path for a copy of the data directory.
 func (w *Writer) Physical() string { return filepath.Join(w.temp, PhysicalDir) }
 
-// Unidentified counts the changes of rows that cannot be found again.
+// Unidentified returns the number of changes that do not identify their row.
 func (w *Writer) Unidentified() int { return w.unidentified }
 
-// Add appends a change and gives it its number.
+// Add numbers a change and appends it.
 func (w *Writer) Add(c Change) error {
 	w.changes++
 	c.N = w.changes
@@ -317,9 +310,8 @@ func (w *Writer) Add(c Change) error {
 	return enc.Encode(c)
 }
 
-// Commit completes the summary by what was added, and puts the export in its
-// place, durably. Physical is PhysicalDir for the copy that is in the export, or an
-// absolute path.
+// Commit adds the ID and the counts to s, and durably moves the export into place. s.Physical is
+// empty, PhysicalDir for a copy inside the export, or an absolute path.
 func (w *Writer) Commit(s Summary) (Summary, error) {
 	s.ID, s.Changes, s.Tables = w.id, w.changes, []Table{}
 	for _, t := range w.tables {

@@ -47,7 +47,7 @@ func FuzzExport(f *testing.F) {
 	})
 }
 
-// Names and values come out of a decoded row as they went in.
+// Names and values survive decoding unchanged.
 func FuzzDecodedRow(f *testing.F) {
 	f.Add(`a: b, "c"`, `C"[d`, `it's ] x[text]:\ `)
 	f.Add("t", "new-tuple:", "unchanged-toast-datum")
@@ -65,7 +65,7 @@ func FuzzDecodedRow(f *testing.F) {
 
 var insertRecord = record("Heap", "7", "0/01000040", "INSERT off 2 flags 0x08, blkref #0: rel 1663/5/16384 blk 0")
 
-// A listing yields only commits that it has a line for, and none from before the fork.
+// A scan yields only commits that have a line in the listing, and none from before the fork.
 func FuzzWALListing(f *testing.F) {
 	f.Add(insertRecord + "\n" + record("Transaction", "7", "0/01000060", commit+"; subxacts: 8 9"))
 	f.Add(insertRecord + "\n" + record("Transaction", "0", "0/00000060", "COMMIT_PREPARED 7: 2026-11-21 08:25:21.820623 UTC"))

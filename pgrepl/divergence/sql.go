@@ -11,10 +11,10 @@ import (
 
 func quote(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }
 
-// regclass names a relation in a value, where PostgreSQL reads no escapes.
+// regclass quotes a relation's name for a regclass value, which has no Unicode escapes.
 func regclass(schema, name string) string { return quote(schema) + "." + quote(name) }
 
-// quoteIdent writes a name for SQL on one line, so that it cannot end a comment.
+// quoteIdent quotes an identifier. It escapes line breaks, which would end an SQL comment.
 func quoteIdent(name string) string {
 	if !strings.ContainsAny(name, "\n\r") {
 		return quote(name)
@@ -35,8 +35,7 @@ func writeConnect(w io.Writer, database string) error {
 	return err
 }
 
-// literal writes a value for SQL. It has no type: PostgreSQL takes it for the
-// type of the column, which reads what it has printed.
+// literal quotes a value as an untyped literal, so that PostgreSQL parses it as the column's type.
 func literal(v *string) string {
 	if v == nil {
 		return "null"
@@ -66,7 +65,7 @@ func assignments(cols []Column) string {
 	return strings.Join(list, ", ")
 }
 
-// byKey is the condition that an index serves.
+// byKey returns a condition on the key, which can use an index.
 func byKey(key []Column) string {
 	list := make([]string, len(key))
 	for i, col := range key {
@@ -75,8 +74,7 @@ func byKey(key []Column) string {
 	return strings.Join(list, " and ")
 }
 
-// byImage compares whole values as they are printed, because not every type has
-// an equality.
+// byImage returns a condition that compares values as text, because some types have no equality.
 func byImage(cols []Column) string {
 	list := make([]string, len(cols))
 	for i, col := range cols {
@@ -93,7 +91,7 @@ func byImage(cols []Column) string {
 	return strings.Join(list, " and ")
 }
 
-// where finds the row that an update or delete is about: exactly one.
+// where returns a condition that matches at most one row, the target of an update or a delete.
 func (c Change) where() string {
 	if len(c.Key) > 0 {
 		return byKey(c.Key)
@@ -101,8 +99,8 @@ func (c Change) where() string {
 	return fmt.Sprintf("ctid = (select ctid from %s where %s limit 1)", c.table(), byImage(c.Old))
 }
 
-// SQL is the change as a statement, for a person to read and to run by hand. It
-// checks for no conflict. A row that cannot be found again becomes a comment.
+// SQL returns the change as a statement to review and run by hand. It does not check for conflicts.
+// A truncate, or a change that does not identify its row, becomes a comment.
 func (c Change) SQL() string {
 	switch {
 	case !c.Identified():
@@ -117,14 +115,13 @@ func (c Change) SQL() string {
 	return fmt.Sprintf("-- truncate %s;", c.table())
 }
 
-// SQL is the value of the sequence as a statement.
+// SQL returns a statement that sets the sequence to this value.
 func (s Sequence) SQL() string {
 	name := regclass(s.Schema, s.Name)
 	return fmt.Sprintf("select setval(%s, %d, %t);", literal(&name), s.Last, s.Called)
 }
 
-// WriteSQL writes an export as statements, a transaction for each one that was
-// lost.
+// WriteSQL writes an export as a psql script that keeps the original transactions.
 func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 	if strings.ContainsAny(s.ID+s.Node, "\n\r") {
 		return fmt.Errorf("the export %q of %q is damaged: its name has a line break", s.ID, s.Node)
@@ -164,8 +161,8 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 	return out.Flush()
 }
 
-// withoutNUL refuses NUL bytes. PostgreSQL stores none, and psql drops the rest of such a line,
-// with the quote that ends a value.
+// withoutNUL rejects NUL bytes. PostgreSQL never stores them, and psql would drop the rest of the
+// line, including a value's closing quote.
 type withoutNUL struct{ w io.Writer }
 
 func (n withoutNUL) Write(p []byte) (int, error) {
@@ -175,7 +172,7 @@ func (n withoutNUL) Write(p []byte) (int, error) {
 	return n.w.Write(p)
 }
 
-// Row names the row of a change for a person: its key, or what there is of it.
+// Row describes the changed row for people: by its key, or else by its values.
 func (c Change) Row() string {
 	for _, cols := range [][]Column{c.Key, c.Old, c.New} {
 		if len(cols) > 0 {

@@ -10,14 +10,14 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Bookkeeping is the prefix of the logical message that marks a transaction of
-// understudy's own: it is nobody's data.
+// Bookkeeping is the prefix of the logical message that marks understudy's own transactions. They
+// do not count as changes of data.
 const Bookkeeping = "understudy"
 
-// File is a relation as the WAL names it.
+// File identifies a relation in the WAL, by database OID and file node.
 type File struct{ Database, Node uint32 }
 
-// Commit is a transaction that has committed.
+// Commit is a committed transaction.
 type Commit struct {
 	XID uint32
 	LSN cluster.LSN // where its commit record begins
@@ -31,46 +31,45 @@ type Commit struct {
 	own       bool
 }
 
-// ChangesData says whether it changed what a user would miss: rows, sequences or
-// the schema. Statistics are none of it, nor what understudy itself did.
+// ChangesData reports whether the transaction changed rows, sequences or the schema. Statistics and
+// understudy's own changes do not count.
 func (c Commit) ChangesData() bool {
 	return !c.own && (len(c.data) > 0 || len(c.sequences) > 0 || c.ChangesSchema())
 }
 
-// ChangesRows says whether it changed rows of tables.
+// ChangesRows reports whether the transaction changed rows.
 func (c Commit) ChangesRows() bool { return !c.own && len(c.data) > 0 }
 
-// Databases are those whose rows it changed.
+// Databases returns the databases in which the transaction changed rows.
 func (c Commit) Databases() []uint32 { return c.data }
 
-// ChangesSchema says whether it changed anything that is not rows of tables.
+// ChangesSchema reports whether the transaction wrote to system tables.
 func (c Commit) ChangesSchema() bool { return !c.own && len(c.catalogs) > 0 }
 
-// Catalogs are the system tables that it wrote to.
+// Catalogs returns the system tables that the transaction wrote to.
 func (c Commit) Catalogs() []File { return c.catalogs }
 
-// XIDs are its own and those of its subtransactions.
+// XIDs returns the IDs of the transaction and its subtransactions.
 func (c Commit) XIDs() []uint32 { return c.xids }
 
-// firstUser is the lowest number of a file that is not a system table's.
+// firstUser is the lowest file node of a user's relation (FirstNormalObjectId).
 const firstUser = 16384
 
-// The system tables that are written without any change of the schema: pg_class
-// by a truncate, statistics by analyze.
+// System tables that change without a schema change: TRUNCATE writes pg_class, and ANALYZE writes
+// the statistics.
 const (
 	pgClass         = 1259
 	pgStatistic     = 2619
 	pgStatisticData = 3429
 )
 
-// Scan gathers the transactions of a piece of WAL from the lines of pg_waldump.
-// It needs the records of the managers Heap, Heap2, Transaction, Sequence and
-// LogicalMessage.
+// Scan collects transactions from the output of pg_waldump. It needs the records of the resource
+// managers Heap, Heap2, Transaction, Sequence and LogicalMessage.
 type Scan struct {
-	After   cluster.LSN // what has committed before is left out
+	After   cluster.LSN // earlier commits are skipped
 	Commits []Commit
-	LowXID  uint32    // the oldest transaction that began to write after After; 0: none did
-	Before  time.Time // of the last commit before After, where one was seen
+	LowXID  uint32    // oldest transaction that first wrote after After, or 0
+	Before  time.Time // time of the last commit before After, if one was seen
 
 	at   cluster.LSN // of the current line
 	open map[uint32]*Commit
@@ -78,7 +77,7 @@ type Scan struct {
 	unread int
 }
 
-// Line takes the next line. Lines that are no records are passed over.
+// Line processes the next line. It skips lines that are not records.
 func (s *Scan) Line(line string) error {
 	if s.unread > 0 {
 		s.unread -= len("\n") + len(line)
@@ -123,12 +122,12 @@ func (s *Scan) Line(line string) error {
 	return nil
 }
 
-// unreadOfMessage returns how many bytes of a logical message, at least, follow on further lines.
-// Every user can choose the prefix of a message, and pg_waldump prints its line breaks, so those
-// lines can look like records. Only the size of the record tells where the message ends.
+// unreadOfMessage returns a lower bound for the bytes of a logical message on further lines. Any
+// user can choose a message's prefix, and pg_waldump prints its line breaks, so those lines can
+// look like records. Only the record's size shows where the message ends.
 //
-// The record has 43 to 62 bytes beside prefix and payload. The text has at least 22 beside them.
-// So the result stays positive inside the prefix, and is not positive at the end of the text.
+// Besides prefix and payload, the record has 43 to 62 bytes and the text has at least 22. So the
+// result stays positive inside the prefix, and is not positive at the end of the text.
 func unreadOfMessage(line string) int {
 	const slack = 62 - 22
 	_, total, _ := strings.Cut(between(line, "(rec/tot):", ","), "/")
@@ -178,7 +177,7 @@ func (s *Scan) transaction(xid uint32, lsn cluster.LSN, desc string) error {
 	if op == "COMMIT_PREPARED" || op == "ABORT_PREPARED" {
 		var text string
 		var err error
-		text, rest, _ = strings.Cut(rest, ": ") // the record has no transaction of its own
+		text, rest, _ = strings.Cut(rest, ": ") // the record itself has no XID
 		if xid, err = number(text); err != nil {
 			return fmt.Errorf("read WAL: %w in %.100q", err, desc)
 		}
@@ -194,7 +193,7 @@ func (s *Scan) transaction(xid uint32, lsn cluster.LSN, desc string) error {
 	return nil
 }
 
-// commit takes "TIME; subxacts: 1 2; ...".
+// commit parses "TIME; subxacts: 1 2; ...".
 func (s *Scan) commit(xid uint32, lsn cluster.LSN, rest string) error {
 	when, _, _ := strings.Cut(rest, ";")
 	at, err := time.Parse("2006-01-02 15:04:05.999999 UTC", when)
@@ -233,8 +232,8 @@ func (s *Scan) commit(xid uint32, lsn cluster.LSN, rest string) error {
 	return nil
 }
 
-// forgetTruncate turns the writes to pg_class, where that is all that was
-// written to, into what they are.
+// forgetTruncate counts a truncate as a change of rows instead of the schema, provided that the
+// transaction wrote to no system table but pg_class.
 func (c *Commit) forgetTruncate() {
 	if slices.ContainsFunc(c.catalogs, func(f File) bool { return f.Node != pgClass }) {
 		return
@@ -245,8 +244,7 @@ func (c *Commit) forgetTruncate() {
 	c.catalogs = nil
 }
 
-// Sequences are the sequences that were used, also by transactions that have not
-// committed.
+// Sequences returns the sequences that were used, also by transactions that are still open.
 func (s *Scan) Sequences() []File {
 	var list []File
 	for _, c := range s.Commits {
@@ -262,7 +260,7 @@ func (s *Scan) Sequences() []File {
 	return list
 }
 
-// Last is the last transaction that changed data.
+// Last returns the last transaction that changed data.
 func (s *Scan) Last() (Commit, bool) {
 	for _, c := range slices.Backward(s.Commits) {
 		if c.ChangesData() {
@@ -300,7 +298,7 @@ func fileOf(desc string) (File, bool) {
 	return File{db, node}, err1 == nil && err2 == nil
 }
 
-// between is what stands after a word, up to an end or all of it, trimmed.
+// between returns the trimmed text after word, up to end or to the end of the text.
 func between(text, word, end string) string {
 	_, rest, ok := strings.Cut(text, word)
 	if !ok {

@@ -1,6 +1,6 @@
-// Package pgtest runs real PostgreSQL servers for tests: laid out as Debian
-// does, on loopback addresses, as the user postgres when the test is root. No
-// server outlives its test, nor the test's process.
+// Package pgtest runs real PostgreSQL servers for tests. They use Debian's layout and loopback
+// addresses, and run as the user postgres if the test is root. No server outlives its test or the
+// test process.
 package pgtest
 
 import (
@@ -29,7 +29,7 @@ import (
 // BinDir holds the programs of PostgreSQL.
 const BinDir = "/usr/lib/postgresql/15/bin"
 
-// Instance is one server. Its fields fit pgrepl.Config.
+// Instance is one server. Its fields match those of pgrepl.Config.
 type Instance struct {
 	Root       string
 	DataDir    string
@@ -46,16 +46,16 @@ type Instance struct {
 	done chan struct{} // closed when the server has ended
 }
 
-// Option changes what New makes.
+// Option configures New.
 type Option func(*Instance, *options)
 
 type options struct{ fresh bool }
 
-// Fresh gives the instance a system identifier of its own. Others are copies of
-// one template and share one.
+// Fresh gives the instance its own system identifier. By default, instances are copies of one
+// template and share its identifier.
 func Fresh(_ *Instance, o *options) { o.fresh = true }
 
-// User is the system user that PostgreSQL runs as in tests.
+// User returns the system user that PostgreSQL runs as in tests.
 func User(t testing.TB) string {
 	t.Helper()
 	if os.Geteuid() == 0 {
@@ -68,8 +68,8 @@ func User(t testing.TB) string {
 	return u.Username
 }
 
-// Dir makes a folder that PostgreSQL's user can reach, and removes it after the
-// test. Its path is short, as sockets need it.
+// Dir creates a temporary folder that PostgreSQL's user can reach. Its path is short enough for a
+// Unix socket.
 func Dir(t testing.TB) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "pgtest-")
@@ -83,7 +83,7 @@ func Dir(t testing.TB) string {
 	return dir
 }
 
-// FreePort returns a TCP port that nobody uses on the address.
+// FreePort returns an unused TCP port on the address.
 func FreePort(t testing.TB, address string) int {
 	t.Helper()
 	l, err := net.Listen("tcp", net.JoinHostPort(address, "0"))
@@ -94,9 +94,8 @@ func FreePort(t testing.TB, address string) int {
 	return l.Addr().(*net.TCPAddr).Port
 }
 
-// New makes a server that is initialised and stopped: configuration in
-// ROOT/etc/postgresql/15/main, data in ROOT/var/lib/postgresql/15/main. Over
-// loopback it trusts everybody as the superuser postgres.
+// New creates an initialized, stopped server. Its configuration is in ROOT/etc/postgresql/15/main
+// and its data in ROOT/var/lib/postgresql/15/main. It trusts all connections over loopback.
 func New(t testing.TB, address string, opts ...Option) *Instance {
 	t.Helper()
 	root := Dir(t)
@@ -167,8 +166,7 @@ var template struct {
 	dir string
 }
 
-// copyTemplate saves the second that initdb takes for every server but the
-// first of the process.
+// copyTemplate copies a shared data directory, so that only the first server waits for initdb.
 func (i *Instance) copyTemplate(t testing.TB) {
 	t.Helper()
 	template.Lock()
@@ -202,8 +200,7 @@ func Main(m *testing.M) int {
 	return m.Run()
 }
 
-// Launch starts the server and does not wait until it answers. It is stopped
-// with the test.
+// Launch starts the server without waiting for it. The server is killed when the test ends.
 func (i *Instance) Launch(t testing.TB) {
 	t.Helper()
 	i.mu.Lock()
@@ -266,7 +263,7 @@ func (i *Instance) Start(t testing.TB) {
 		cancel()
 		select {
 		case <-i.done:
-			if i.crowded(t) {
+			if i.sharedMemoryBusy(t) {
 				i.Launch(t)
 				continue
 			}
@@ -279,14 +276,14 @@ func (i *Instance) Start(t testing.TB) {
 	}
 }
 
-// crowded: the server gave up because processes of one before it, whose postmaster
-// alone was killed, have not ended yet.
-func (i *Instance) crowded(t testing.TB) bool {
+// sharedMemoryBusy reports whether the server exited because the children of a killed postmaster
+// are still running.
+func (i *Instance) sharedMemoryBusy(t testing.TB) bool {
 	log := i.Log(t)
 	return strings.Contains(log[max(0, len(log)-400):], "pre-existing shared memory block")
 }
 
-// ready: an answer that is not "starting up". A refusal by pg_hba.conf is one.
+// ready reports whether the server has finished starting. A rejection by pg_hba.conf counts.
 func (i *Instance) ready(ctx context.Context) bool {
 	c, err := pgx.Connect(ctx, i.DSN())
 	if err == nil {
@@ -296,12 +293,12 @@ func (i *Instance) ready(ctx context.Context) bool {
 	return strings.Contains(err.Error(), "28000")
 }
 
-// DSN connects as the superuser postgres over TCP.
+// DSN returns a connection string for the superuser postgres over TCP.
 func (i *Instance) DSN() string {
 	return fmt.Sprintf("host=%s port=%d user=postgres dbname=postgres sslmode=disable", i.Address, i.Port)
 }
 
-// PID is the postmaster's; 0 when it does not run.
+// PID returns the postmaster's PID, or 0 if it is not running.
 func (i *Instance) PID() int {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -323,7 +320,7 @@ func (i *Instance) running() bool {
 	}
 }
 
-// Stop ends the server by SIGINT, a fast shutdown, and waits for it.
+// Stop does a fast shutdown and waits for it.
 func (i *Instance) Stop(t testing.TB) {
 	t.Helper()
 	i.signal(t, syscall.SIGINT)
@@ -346,8 +343,8 @@ func (i *Instance) signal(t testing.TB, sig syscall.Signal) {
 	}
 }
 
-// Kill ends the postmaster and all its children by SIGKILL, as a power cut
-// would, and waits for it. A server that does not run is no error.
+// Kill sends SIGKILL to the postmaster and its children, and waits for them to exit. It does
+// nothing if the server is not running.
 func (i *Instance) Kill(t testing.TB) {
 	t.Helper()
 	i.mu.Lock()
@@ -389,10 +386,10 @@ func zombie(pid int) bool {
 	return strings.HasPrefix(rest, "Z")
 }
 
-// Freeze stops every process of the server; Thaw lets them go on.
+// Freeze suspends every process of the server.
 func (i *Instance) Freeze(t testing.TB) { i.all(t, syscall.SIGSTOP) }
 
-// Thaw ends Freeze.
+// Thaw resumes the processes after Freeze.
 func (i *Instance) Thaw(t testing.TB) { i.all(t, syscall.SIGCONT) }
 
 func (i *Instance) all(t testing.TB, sig syscall.Signal) {
@@ -400,14 +397,14 @@ func (i *Instance) all(t testing.TB, sig syscall.Signal) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	for _, pid := range append([]int{i.pid}, i.children()...) {
-		// A child may have ended since it was listed; the postmaster may not.
+		// A child may have exited since it was listed, but the postmaster must exist.
 		if err := syscall.Kill(pid, sig); err != nil && (pid == i.pid || err != syscall.ESRCH) {
 			t.Fatal(err)
 		}
 	}
 }
 
-// Log is what the server has logged, at most the last 100 lines.
+// Log returns the last 100 lines of the server's log.
 func (i *Instance) Log(t testing.TB) string {
 	t.Helper()
 	text, err := os.ReadFile(i.LogFile)

@@ -24,7 +24,7 @@ import (
 // Server is a Consul server that runs until the test ends.
 type Server struct {
 	Address string // ip:port of the HTTP API
-	Token   string // may do everything; empty where there are no ACLs
+	Token   string // management token; empty without ACLs
 	Config  registry.AgentConfig
 
 	t    testing.TB
@@ -33,8 +33,8 @@ type Server struct {
 	cmd  *exec.Cmd
 }
 
-// Start runs the first server of a cluster on a loopback address, with ACLs, over
-// plain HTTP, and waits until it leads. consul must be on PATH.
+// Start runs the first server of a cluster on a loopback address, with ACLs and plain HTTP. It
+// waits until the server is Consul's leader. consul must be on PATH.
 func Start(t testing.TB, address string) *Server {
 	t.Helper()
 	return StartWith(t, registry.AgentConfig{
@@ -42,16 +42,15 @@ func Start(t testing.TB, address string) *Server {
 	})
 }
 
-// root is the token of every cluster here that may do everything. To keep these tests
-// short it is the agents' and DNS's too.
+// root is the management token of every test cluster. For brevity, agents and DNS use it too.
 const root = "2f7f4a53-9b6a-4d6c-8a57-5d3a1c0e9f11"
 
 func tokens() registry.Secrets {
 	return registry.Secrets{registry.HolderAgent: root, registry.HolderDNS: root, registry.HolderOperator: root}
 }
 
-// Join runs one more server, which joins others by their addresses, and waits
-// until it knows a leader. It has no vote yet: see registry.Client.WaitVoter.
+// Join runs another server that joins the given addresses, and waits until it knows a leader. The
+// server is not a voter yet; see registry.Client.WaitVoter.
 func Join(t testing.TB, address string, others ...string) *Server {
 	t.Helper()
 	return StartWith(t, registry.AgentConfig{
@@ -59,15 +58,13 @@ func Join(t testing.TB, address string, others ...string) *Server {
 	})
 }
 
-// NodeName is the name that Start and Join give to the node: node-1-11 for
-// 127.10.1.11.
+// NodeName returns the name that Start and Join give a node: node-1-11 for 127.10.1.11.
 func NodeName(address string) string {
 	return "node-" + strings.Join(strings.Split(address, ".")[2:], "-")
 }
 
-// StartWith runs an agent with its own configuration. With TLS it waits until
-// the API's port is open, otherwise until there is a leader; with ACLs until they are
-// there.
+// StartWith runs an agent with the given configuration. With TLS it waits until the API's port is
+// open. Otherwise it waits for a leader and for the ACL bootstrap, if any.
 func StartWith(t testing.TB, conf registry.AgentConfig) *Server {
 	t.Helper()
 	text, err := conf.JSON()
@@ -87,7 +84,7 @@ func StartWith(t testing.TB, conf registry.AgentConfig) *Server {
 	return s
 }
 
-// PID is the agent's process, 0 while it is down.
+// PID returns the agent's PID, or 0 while it is down.
 func (s *Server) PID() int {
 	if s.cmd == nil {
 		return 0
@@ -95,7 +92,7 @@ func (s *Server) PID() int {
 	return s.cmd.Process.Pid
 }
 
-// Kill ends the agent with SIGKILL and waits until it has gone.
+// Kill sends SIGKILL to the agent and waits for it to exit.
 func (s *Server) Kill() {
 	if s.cmd == nil {
 		return
@@ -105,8 +102,7 @@ func (s *Server) Kill() {
 	s.cmd = nil
 }
 
-// Stop ends the agent as an init system does, with SIGTERM, and waits until it
-// has gone.
+// Stop sends SIGTERM to the agent, as an init system would, and waits for it to exit.
 func (s *Server) Stop() {
 	s.t.Helper()
 	s.Signal(syscall.SIGTERM)
@@ -114,8 +110,8 @@ func (s *Server) Stop() {
 	s.cmd = nil
 }
 
-// Signal sends a signal. With SIGSTOP it returns when the agent has stopped: until
-// then it may answer once more.
+// Signal sends a signal to the agent. After SIGSTOP it waits until the agent is suspended, because
+// it could still answer a request until then.
 func (s *Server) Signal(sig syscall.Signal) {
 	s.t.Helper()
 	if s.cmd == nil {
@@ -139,8 +135,7 @@ func (s *Server) Restart() {
 	s.await(s.ready())
 }
 
-// StartAlone is Restart for a server that will find no leader: it waits until its
-// port is open.
+// StartAlone is like Restart for a server that will find no leader. It waits only for the port.
 func (s *Server) StartAlone() {
 	s.t.Helper()
 	s.start()
@@ -161,7 +156,7 @@ func (s *Server) start() {
 	defer out.Close()
 	cmd := exec.Command(consul, "agent", "-config-file", s.file)
 	cmd.Stdout, cmd.Stderr = out, out
-	// Should the test binary itself be killed, no clean-up runs.
+	// No cleanup runs if the test binary itself is killed.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
 		s.t.Fatal(err)
@@ -179,7 +174,7 @@ func (s *Server) Wipe() {
 	s.Restart()
 }
 
-// Client is a client of this server, closed with the test.
+// Client returns a client of this server, which is closed when the test ends.
 func (s *Server) Client() *registry.Client {
 	s.t.Helper()
 	c, err := registry.Open(registry.Config{Address: s.Address, Token: s.Token})
@@ -245,8 +240,8 @@ func (s *Server) leads(ctx context.Context) error {
 	return err
 }
 
-// Lookup asks an agent's DNS, at ip:port, for the addresses of the nodes of a role, in
-// order. That there are none is no error.
+// Lookup asks the DNS server at ip:port for the sorted addresses of the nodes of a role. An empty
+// result is not an error.
 func Lookup(ctx context.Context, dns string, role cluster.Role) ([]string, error) {
 	addresses, err := resolver(dns).LookupHost(ctx, registry.DNSName(role)+".")
 	var problem *net.DNSError
@@ -257,7 +252,7 @@ func Lookup(ctx context.Context, dns string, role cluster.Role) ([]string, error
 	return addresses, err
 }
 
-// LookupPort asks for the port at which the one node of a role serves its database.
+// LookupPort returns the PostgreSQL port of the only node of a role.
 func LookupPort(ctx context.Context, dns string, role cluster.Role) (port int, err error) {
 	_, list, err := resolver(dns).LookupSRV(ctx, "", "", registry.DNSName(role)+".")
 	if err != nil || len(list) != 1 {

@@ -93,7 +93,7 @@ func fillsInClone(t *testing.T, g *group, dataDir string, args []string) {
 		t.Fatal(err)
 	}
 	want(t, <-joined, 1, "clone the database", "not enough disk space", "No space left on device", "are needed at "+parent,
-		"the present data directory is kept", "repeat the same command")
+		"the current data directory is kept", "repeat the same command")
 	if left, _ := filepath.Glob(dataDir + ".*"); len(left) > 0 && !slices.Equal(left, []string{dataDir + ".lock"}) {
 		t.Errorf("%v is left", left)
 	}

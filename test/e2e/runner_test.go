@@ -207,7 +207,7 @@ func runnerJoins(t *testing.T, g *group) {
 		refused(t, g.join(t, "runner2", good, "node1", "--kind", "walker"), 2, "--kind", "walker", "neither manager nor runner")
 	})
 	t.Run("a runner for a contact", func(t *testing.T) {
-		refused(t, g.join(t, "runner2", good, "runner1"), 1, "is a runner and cannot let others in", "give the address of a manager")
+		refused(t, g.join(t, "runner2", good, "runner1"), 1, "is a runner and cannot admit nodes", "give the address of a manager")
 	})
 	t.Run("a cluster of its own", func(t *testing.T) {
 		refused(t, g.start(t, "runner2"), 2, "node.kind", "a cluster is started on a manager")

@@ -1,4 +1,4 @@
-// Package command is the one place from which pgrepl runs a program.
+// Package command runs external programs for pgrepl.
 package command
 
 import (
@@ -21,12 +21,12 @@ import (
 // Runner runs programs as one system user.
 type Runner struct {
 	UID, GID int                 // of that user
-	cred     *syscall.Credential // nil: we are that user already
+	cred     *syscall.Credential // nil if we already are that user
 	refused  error               // why we cannot act as that user
 }
 
-// As returns a Runner for the named system user. Only root can be another user
-// than itself; for anybody else the Runner refuses to do anything.
+// As returns a Runner for the named system user. If the process is neither root nor that user, the
+// Runner's operations fail.
 func As(name string) (Runner, error) {
 	u, err := user.Lookup(name)
 	if err != nil {
@@ -63,7 +63,7 @@ func groups(u *user.User) []uint32 {
 	return out
 }
 
-// Own gives a path to the system user, when we are root and it is another.
+// Own changes the owner of path to the Runner's user, if the process runs as a different one.
 func (r Runner) Own(path string) error {
 	if r.cred == nil {
 		return r.refused
@@ -71,8 +71,8 @@ func (r Runner) Own(path string) error {
 	return os.Lchown(path, r.UID, r.GID)
 }
 
-// Attr is how programs of this user are started: in a process group of their
-// own, and killed when the thread that started them ends.
+// Attr returns the attributes for starting a program as this user. The program gets its own process
+// group, and is killed when the thread that started it exits.
 func (r Runner) Attr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL, Credential: r.cred}
 }
@@ -81,16 +81,16 @@ func (r Runner) Attr() *syscall.SysProcAttr {
 type Op struct {
 	Label string            // what it does, for errors: "clone the data directory"
 	Argv  []string          // program with its path, and arguments
-	Env   []string          // beside a minimal environment with LC_ALL=C
-	Stdin string            // empty: /dev/null
-	Line  func(line string) // gets each line of stderr as it comes; may be nil
-	Out   io.Writer         // gets standard output; nil: Run returns it
+	Env   []string          // added to a minimal environment with LC_ALL=C
+	Stdin string            // empty means /dev/null
+	Line  func(line string) // called for each line of stderr; may be nil
+	Out   io.Writer         // receives stdout; if nil, Run returns it
 }
 
-// stopGrace is how long a program may take to end by SIGTERM.
+// stopGrace is how long a program has to exit after SIGTERM.
 const stopGrace = 3 * time.Second
 
-// Error is a program that failed.
+// Error describes a program that failed.
 type Error struct {
 	Label  string
 	Output string // the end of stderr
@@ -107,9 +107,9 @@ func (e *Error) Error() string {
 
 func (e *Error) Unwrap() error { return e.Err }
 
-// Run runs the program and returns its standard output. When the context ends
-// first, the whole process group gets SIGTERM and then SIGKILL, and the error
-// wraps the context's. When this process dies, so does the program.
+// Run runs the program and returns its standard output. If the context ends first, the process
+// group gets SIGTERM and later SIGKILL, and the error wraps the context's error. The program also
+// dies with this process.
 func (r Runner) Run(ctx context.Context, op Op) (string, error) {
 	type result struct {
 		out string
@@ -117,8 +117,8 @@ func (r Runner) Run(ctx context.Context, op Op) (string, error) {
 	}
 	done := make(chan result, 1)
 	go func() {
-		// The kernel sends the parent-death signal when the starting thread
-		// ends, so that thread is kept until the program has ended.
+		// The kernel sends the parent-death signal when the starting thread exits, so keep that thread
+		// until the program has ended.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		out, err := r.run(ctx, op)
@@ -178,8 +178,8 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 	return out.String(), nil
 }
 
-// tail splits what is written into lines, at line feeds and carriage returns,
-// hands them on and keeps the last few.
+// tail splits its input at line feeds and carriage returns. It passes each line on and keeps the
+// last few.
 type tail struct {
 	line    func(string)
 	partial []byte

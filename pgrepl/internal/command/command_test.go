@@ -45,7 +45,7 @@ func TestFailureSaysWhatTheProgramSaid(t *testing.T) {
 	}
 }
 
-// TestCancelEndsTheWholeGroup: pg_basebackup has a child, which must not go on.
+// pg_basebackup starts a child process, which must end too.
 func TestCancelEndsTheWholeGroup(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -75,7 +75,7 @@ func TestUnknownUser(t *testing.T) {
 	}
 }
 
-func TestOrdinaryUserIsNobodyElse(t *testing.T) {
+func TestOnlyRootCanSwitchUser(t *testing.T) {
 	r := Runner{refused: errors.New("refused")}
 	if _, err := r.Run(t.Context(), Op{Label: "run", Argv: []string{"/bin/true"}}); !errors.Is(err, r.refused) {
 		t.Errorf("%v", err)

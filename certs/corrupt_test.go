@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// What is wrong with a file of this folder names it, and what to do.
-func TestSpoiltFiles(t *testing.T) {
+// The error for a corrupt file names the file and the fix.
+func TestCorruptFiles(t *testing.T) {
 	ca := newCA(t)
 	for name, c := range map[string]struct {
 		spoil func(d Dir) error
@@ -46,15 +46,15 @@ func pairOf(d Dir) error { _, err := d.Pair(); return err }
 
 func infoErr(d Dir) error { _, err := d.Info(); return err }
 
-// Root may read everything, so the error is made by hand.
-func TestMayNotBeRead(t *testing.T) {
+// Root can read every file, so the test constructs the error itself.
+func TestPermissionHint(t *testing.T) {
 	denied := &fs.PathError{Op: "open", Path: "/etc/understudy/cluster-ssl/node.key", Err: fs.ErrPermission}
-	err := mayNot(denied, denied.Path)
+	err := withPermissionHint(denied, denied.Path)
 	if !errors.Is(err, fs.ErrPermission) || !strings.Contains(err.Error(), "sudo") || !strings.Contains(err.Error(), "chown -R understudy:understudy /etc/understudy/cluster-ssl") {
 		t.Errorf("%v", err)
 	}
 	missing := &fs.PathError{Op: "open", Path: "x", Err: fs.ErrNotExist}
-	if mayNot(missing, "x") != error(missing) {
+	if withPermissionHint(missing, "x") != error(missing) {
 		t.Error("a file that is missing is not one that may not be read")
 	}
 }
