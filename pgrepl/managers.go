@@ -12,8 +12,8 @@ import (
 // managersFile lists the names of the managers, one on each line.
 func (s *Server) managersFile() string { return s.own("managers") }
 
-// AllowManagers lets these managers replicate and drill, and nobody else. It ends the sessions of
-// all others. The list lasts across restarts, and is empty at first.
+// AllowManagers lets only these managers replicate and run drills, and ends such sessions of all
+// other nodes. The list survives restarts and starts out empty.
 func (s *Server) AllowManagers(ctx context.Context, names []string) error {
 	if err := s.allowManagers(ctx, names); err != nil {
 		return fmt.Errorf("allow replication from %v: %w", names, err)
@@ -27,7 +27,7 @@ func (s *Server) allowManagers(ctx context.Context, names []string) error {
 	}
 	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ })
 	if err == nil {
-		err = s.inEffect(ctx, changed)
+		err = s.waitApplied(ctx, changed)
 	}
 	if errors.Is(err, ErrNotRunning) || errors.Is(err, ErrStarting) || errors.Is(err, ErrStopping) {
 		return nil // the server reads the list before it accepts another session

@@ -18,9 +18,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// MinMajor is the oldest version of PostgreSQL that is supported: the first whose
-// client library checks an IP address in a certificate, and whose pg_rewind
-// takes a configuration file outside the data directory.
+// MinMajor is the oldest supported version of PostgreSQL. Since this version, libpq verifies IP
+// addresses in certificates, and pg_rewind accepts a configuration file outside the data directory.
 const MinMajor = 15
 
 // Major returns the major version of the server's binaries.
@@ -32,7 +31,7 @@ func (s *Server) Major(ctx context.Context) (int, error) {
 	return parseMajor(out)
 }
 
-// parseMajor reads "postgres (PostgreSQL) 15.18 (Debian ...)".
+// parseMajor parses "postgres (PostgreSQL) 15.18 (Debian ...)".
 func parseMajor(out string) (int, error) {
 	_, version, _ := strings.Cut(out, ") ")
 	digits := strings.IndexFunc(version+" ", func(r rune) bool { return r < '0' || r > '9' })
@@ -43,8 +42,8 @@ func parseMajor(out string) (int, error) {
 	return n, nil
 }
 
-// Preflight returns every precondition that is not met; none is good. It neither
-// needs the server nor Prepare.
+// Preflight returns the preconditions that are not met. It needs neither a running server nor
+// Prepare.
 func (s *Server) Preflight(ctx context.Context) []Problem {
 	problems := s.binaryProblems(ctx)
 	if len(problems) > 0 {
@@ -68,7 +67,7 @@ func (s *Server) binaryProblems(ctx context.Context) (problems []Problem) {
 	}
 	switch major, err := s.Major(ctx); {
 	case err != nil:
-		problems = append(problems, Problem{err.Error(), "see whether the binaries in postgres.bin_dir run"})
+		problems = append(problems, Problem{err.Error(), "check that the binaries in postgres.bin_dir run"})
 	case major < MinMajor:
 		problems = append(problems, Problem{fmt.Sprintf("PostgreSQL %d is too old", major), fmt.Sprintf("upgrade to %d or later", MinMajor)})
 	}
@@ -82,9 +81,9 @@ func (s *Server) folderProblems() (problems []Problem) {
 	case err != nil:
 		add("the data directory "+s.DataDir+" cannot be read", "create it with initdb (on Debian: pg_createcluster), or correct postgres.data_dir")
 	case info.Mode()&os.ModeSymlink != 0:
-		add("the data directory "+s.DataDir+" is a symbolic link", "set postgres.data_dir to the directory itself: a clone is made beside it and swapped in")
+		add("the data directory "+s.DataDir+" is a symbolic link", "set postgres.data_dir to the directory itself: a clone is created next to it and swapped in")
 	case isMountPoint(s.DataDir):
-		add("the data directory "+s.DataDir+" is a mount point", "use a folder inside of the mount: a clone is made beside it and swapped in")
+		add("the data directory "+s.DataDir+" is a mount point", "use a folder inside of the mount: a clone is created next to it and swapped in")
 	case !exists(filepath.Join(s.DataDir, "PG_VERSION")):
 		add("the data directory "+s.DataDir+" is not initialised", "create it with initdb (on Debian: pg_createcluster)")
 	default:
@@ -93,10 +92,10 @@ func (s *Server) folderProblems() (problems []Problem) {
 	if !exists(s.ConfigFile) {
 		add(s.ConfigFile+" is missing", "correct postgres.config_file")
 	} else if strings.HasPrefix(s.ConfigFile, s.DataDir+"/") {
-		add(s.ConfigFile+" lies inside of the data directory", "move it out, as Debian has it: a clone and a rewind would replace it")
+		add(s.ConfigFile+" is inside the data directory", "move it out, as Debian does: a clone and a rewind would replace it")
 	}
 	if info, err := os.Stat(s.confDir()); err != nil || !info.IsDir() {
-		add("the folder "+s.confDir()+" is missing", "make it, and put the line include_dir = 'conf.d' into "+s.ConfigFile)
+		add("the folder "+s.confDir()+" is missing", "create it, and put the line include_dir = 'conf.d' into "+s.ConfigFile)
 	}
 	if n := len(filepath.Join(s.SocketDir, ".s.PGSQL.65535")); n > maxSocketPath {
 		add("the path of the socket folder "+s.SocketDir+" is too long", fmt.Sprintf("use one of at most %d characters", maxSocketPath-len("/.s.PGSQL.65535")))
@@ -104,15 +103,15 @@ func (s *Server) folderProblems() (problems []Problem) {
 	return problems
 }
 
-// ownerProblems are those for which PostgreSQL would not start. It looks no deeper than
-// into the data directory itself, where the first file of another user tells enough.
+// ownerProblems checks the owner and mode that PostgreSQL needs to start. It checks only the top
+// level of the data directory, and stops at the first file with another owner.
 func (s *Server) ownerProblems(dir os.FileInfo) (problems []Problem) {
 	others := func(file string, info os.FileInfo) bool {
 		owner := int(info.Sys().(*syscall.Stat_t).Uid)
 		if owner == s.run.UID {
 			return false
 		}
-		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, as which PostgreSQL runs", file, userName(owner), s.SystemUser),
+		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, the user that PostgreSQL runs as", file, userName(owner), s.SystemUser),
 			fmt.Sprintf("'chown -R %s: %s', or correct postgres.user", s.SystemUser, s.DataDir)})
 		return true
 	}
@@ -120,7 +119,7 @@ func (s *Server) ownerProblems(dir os.FileInfo) (problems []Problem) {
 		return problems
 	}
 	if mode := dir.Mode().Perm(); mode != 0o700 && mode != 0o750 {
-		problems = append(problems, Problem{fmt.Sprintf("the data directory %s has the mode %#o, with which PostgreSQL does not start", s.DataDir, mode),
+		problems = append(problems, Problem{fmt.Sprintf("the data directory %s has the mode %#o, which PostgreSQL refuses", s.DataDir, mode),
 			"'chmod 0700 " + s.DataDir + "'"})
 	}
 	entries, err := os.ReadDir(s.DataDir)
@@ -135,7 +134,7 @@ func (s *Server) ownerProblems(dir os.FileInfo) (problems []Problem) {
 	return problems
 }
 
-// userName is how ls names a user.
+// userName returns a user's name, or the number if it has none.
 func userName(uid int) string {
 	if u, err := user.LookupId(strconv.Itoa(uid)); err == nil {
 		return u.Username
@@ -143,7 +142,7 @@ func userName(uid int) string {
 	return strconv.Itoa(uid)
 }
 
-// maxSocketPath is what the kernel takes as the path of a Unix socket.
+// maxSocketPath is the kernel's limit for the path of a Unix socket.
 const maxSocketPath = 107
 
 func isMountPoint(dir string) bool {
@@ -160,7 +159,7 @@ func (s *Server) settingProblems(ctx context.Context) (problems []Problem) {
 	version, err := os.ReadFile(filepath.Join(s.DataDir, "PG_VERSION"))
 	major, err2 := s.Major(ctx)
 	if err == nil && err2 == nil && strings.TrimSpace(string(version)) != strconv.Itoa(major) {
-		add(fmt.Sprintf("the data directory is of PostgreSQL %s and the binaries are of %d", strings.TrimSpace(string(version)), major),
+		add(fmt.Sprintf("the data directory is from PostgreSQL %s, but the binaries are from %d", strings.TrimSpace(string(version)), major),
 			"correct postgres.bin_dir, or upgrade the data directory")
 	}
 	if err := s.checkOverridden(); err != nil {
@@ -170,20 +169,19 @@ func (s *Server) settingProblems(ctx context.Context) (problems []Problem) {
 		add(ErrRewinding.Error(), "join again, which clones it")
 	}
 	if links, err := os.ReadDir(filepath.Join(s.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
-		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone beside the data directory cannot hold them")
+		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone cannot copy tablespaces")
 	}
 	dir, err := s.configured(ctx, "data_directory")
 	if err != nil {
 		add(err.Error(), "correct "+s.ConfigFile)
 	} else if dir != s.DataDir {
-		add(fmt.Sprintf("%s is about the data directory %s and not %s", s.ConfigFile, dir, s.DataDir), "correct postgres.config_file or postgres.data_dir")
+		add(fmt.Sprintf("%s sets the data directory to %s, not %s", s.ConfigFile, dir, s.DataDir), "correct postgres.config_file or postgres.data_dir")
 	}
 	return problems
 }
 
-// InUse says what there is in the database beside an empty installation: the
-// first thing found, or nothing. The error wraps ErrNotRunning when the server
-// has to be started first. It does not need Prepare.
+// InUse describes the first thing it finds that an empty installation lacks, or returns "". The
+// error wraps ErrNotRunning if the server is stopped. It does not need Prepare.
 func (s *Server) InUse(ctx context.Context) (what string, err error) {
 	err = s.row(ctx, inUseSQL, nil, &what)
 	switch {
@@ -194,7 +192,7 @@ func (s *Server) InUse(ctx context.Context) (what string, err error) {
 	case s.postmaster() == 0:
 		return "", fmt.Errorf("look for data in the database: %w", ErrNotRunning)
 	}
-	ctx, cancel := context.WithTimeout(ctx, startWithin)
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		what, err = s.inUseAsOwner(ctx)
@@ -210,15 +208,15 @@ func (s *Server) InUse(ctx context.Context) (what string, err error) {
 	}
 }
 
-// startWithin is how long a server that is starting is waited for.
-const startWithin = 30 * time.Second
+// startTimeout is how long InUse waits for a starting server.
+const startTimeout = 30 * time.Second
 
-// startingUp is what psql says of such a server, which at first has no socket. In another language than English
-// it is not recognized, and not waited for.
+// startingUp matches psql's errors for a starting server, which has no socket at first. It matches
+// only English messages; in other languages InUse does not wait.
 var startingUp = regexp.MustCompile(`the database system is (starting up|not yet accepting connections)|socket .* failed: No such file or directory`)
 
-// inUseAsOwner asks as the system user that owns the database, whom it lets in
-// as it was installed, at the socket of the original configuration.
+// inUseAsOwner runs inUseSQL as PostgreSQL's system user on the originally configured socket. A
+// default installation accepts that login.
 func (s *Server) inUseAsOwner(ctx context.Context) (string, error) {
 	dirs, err := s.configured(ctx, "unix_socket_directories")
 	if err != nil {

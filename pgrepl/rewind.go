@@ -17,16 +17,15 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// Rewind brings a data directory that has diverged from source, a primary, back
-// to their common past, and leaves it configured to follow source. The server
-// must be stopped; a crash of it is recovered from first. Whether a rewind is
-// needed at all says cluster.History.Contains.
+// Rewind runs pg_rewind on a data directory that has diverged from a primary, and configures it to
+// follow that primary. The server must be stopped; if it crashed, pg_rewind recovers it first. Use
+// cluster.History.Contains to decide whether a rewind is needed.
 //
-// From its begin to its end DATADIR.rewinding keeps the server from starting.
-// After an error other than ErrNotDiverged the data directory is lost as it is: Clone.
+// DATADIR.rewinding keeps the server from starting until the rewind is complete. After any error
+// other than ErrNotDiverged, treat the data directory as unusable and call Clone.
 //
-// It waits until source has had a checkpoint since its promotion: before that
-// pg_rewind sees the old timeline in its pg_control and finds nothing to do.
+// Rewind first makes sure that the source has taken a checkpoint since its promotion. Otherwise
+// pg_rewind sees the old timeline in the source's pg_control and does nothing.
 func (s *Server) Rewind(ctx context.Context, from Upstream, progress func(string)) error {
 	unlock, err := s.lock()
 	if err != nil {
@@ -49,7 +48,7 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	if exists(rewindMark(s.DataDir)) {
 		return ErrRewinding
 	}
-	src, err := s.askSource(ctx, from)
+	src, err := s.querySource(ctx, from)
 	if err != nil {
 		return err
 	}
@@ -60,13 +59,13 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	if id != src.systemID {
 		return fmt.Errorf("%w: this data directory has system identifier %s and the source %s", ErrForeign, id, src.systemID)
 	}
-	if err := s.rewindable(ctx); err != nil {
+	if err := s.checkRewindable(ctx); err != nil {
 		return err
 	}
-	if err := s.awaitCheckpoint(ctx, from); err != nil {
+	if err := s.ensureCheckpoint(ctx, from); err != nil {
 		return err
 	}
-	if err := s.archiveRest(ctx, progress); err != nil {
+	if err := s.archivePending(ctx, progress); err != nil {
 		return err
 	}
 	restore, err := s.configured(ctx, "restore_command")
@@ -79,8 +78,7 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 	if err := removeFiles(completeMark(s.DataDir)); err != nil {
 		return err
 	}
-	// pg_rewind recovers from a crash in single-user mode, which refuses to
-	// start a standby.
+	// pg_rewind runs crash recovery in single-user mode, which refuses to start a standby.
 	signal := filepath.Join(s.DataDir, standbySignal)
 	if err := removeFiles(signal, filepath.Join(s.DataDir, "recovery.signal")); err != nil {
 		return err
@@ -103,31 +101,31 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 		return err
 	}
 	if sameTimeline {
-		// Whoever asks for a rewind has seen two lines of WAL. If pg_rewind
-		// sees one, both bear the same timeline number.
+		// The caller has seen the WAL diverge. If pg_rewind sees a single timeline, this is a timeline
+		// collision.
 		return fmt.Errorf("pg_rewind finds nothing to rewind in a directory that has diverged")
 	}
 	if err := s.writeFile(signal, "", 0o600); err != nil {
 		return err
 	}
 	if idle {
-		// It gets no upstream: WAL that it has not replayed yet may still lie past the fork.
+		// Set no upstream: WAL that is not replayed yet may still be past the fork.
 		return cmp.Or(removeFiles(rewindMark(s.DataDir)), s.MarkComplete(ctx), ErrNotDiverged)
 	}
 	if err := s.checkOverridden(); err != nil {
 		return err // postgresql.auto.conf came from the source
 	}
-	if err := s.settleAs(ctx, from); err != nil {
+	if err := s.finishCopy(ctx, from); err != nil {
 		return err
 	}
 	progress("the rewind is complete")
 	return nil
 }
 
-// rewindable refuses a standby that was not shut down cleanly. pg_rewind would
-// recover it in single-user mode, which ends recovery: it would write WAL of its
-// own on the timeline of the source, and nothing could tell the two apart.
-func (s *Server) rewindable(ctx context.Context) error {
+// checkRewindable rejects a standby that did not shut down cleanly. pg_rewind would start it in
+// single-user mode, which ends recovery. It would then write its own WAL on the source's timeline,
+// and nothing could tell the two apart.
+func (s *Server) checkRewindable(ctx context.Context) error {
 	control, err := s.ControlData(ctx)
 	if err != nil {
 		return err
@@ -138,15 +136,14 @@ func (s *Server) rewindable(ctx context.Context) error {
 	return nil
 }
 
-// source is what an upstream says of itself.
+// source describes the upstream of a clone or a rewind.
 type source struct {
 	systemID string
-	size     int64 // bytes of all databases and of its WAL
+	size     int64 // bytes of all databases plus WAL
 }
 
-// askSource connects to an upstream as this node's standby would, and checks
-// that it is the right one.
-func (s *Server) askSource(ctx context.Context, from Upstream) (src source, err error) {
+// querySource connects to an upstream as a standby would, and checks that it can be copied.
+func (s *Server) querySource(ctx context.Context, from Upstream) (src source, err error) {
 	c, err := s.connectUpstream(ctx, from)
 	if err != nil {
 		return src, err
@@ -163,14 +160,13 @@ func (s *Server) askSource(ctx context.Context, from Upstream) (src source, err 
 		return src, fmt.Errorf("%w: the source has system identifier %s and %s is expected", ErrForeign, src.systemID, from.SystemID)
 	}
 	if tablespaces > 0 {
-		return src, fmt.Errorf("the source has %d tablespaces outside of its data directory, which cannot be copied beside; move their tables into pg_default", tablespaces)
+		return src, fmt.Errorf("the source has %d tablespaces outside of its data directory, which a clone cannot copy; move their tables into pg_default", tablespaces)
 	}
 	return src, nil
 }
 
-// awaitCheckpoint sees to it that the source's pg_control shows the timeline
-// that it writes on.
-func (s *Server) awaitCheckpoint(ctx context.Context, from Upstream) error {
+// ensureCheckpoint takes a checkpoint on the source if its pg_control still shows an old timeline.
+func (s *Server) ensureCheckpoint(ctx context.Context, from Upstream) error {
 	c, err := s.connectUpstream(ctx, from)
 	if err != nil {
 		return err
@@ -180,7 +176,7 @@ func (s *Server) awaitCheckpoint(ctx context.Context, from Upstream) error {
 	const query = `select pg_is_in_recovery(), case when pg_is_in_recovery() then true else
 		timeline_id = ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end from pg_control_checkpoint()`
 	if err := c.QueryRow(ctx, query).Scan(&standby, &current); err != nil {
-		return fmt.Errorf("look at the source's checkpoint: %w", err)
+		return fmt.Errorf("read the source's checkpoint: %w", err)
 	}
 	switch {
 	case standby:
@@ -194,8 +190,7 @@ func (s *Server) awaitCheckpoint(ctx context.Context, from Upstream) error {
 	return nil
 }
 
-// connectUpstream opens a session on another node as ReplicaRole, with the
-// certificate of this one.
+// connectUpstream opens a session on another node as ReplicaRole, with this server's certificate.
 func (s *Server) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn, error) {
 	ca, err := os.ReadFile(s.own("ca.crt"))
 	if err != nil {

@@ -11,26 +11,25 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// stretch is a piece of one timeline.
-type stretch struct {
+// walRange is a range of WAL on one timeline.
+type walRange struct {
 	timeline cluster.Timeline
 	from, to cluster.LSN
 }
 
-// stretches are the pieces of WAL that lead from an LSN to the end.
-func stretches(h cluster.History, from cluster.LSN, end cluster.Position) (list []stretch) {
+// walRanges splits the WAL between from and end by timeline.
+func walRanges(h cluster.History, from cluster.LSN, end cluster.Position) (list []walRange) {
 	for _, f := range append(h, cluster.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
 		if f.LSN > from {
-			list = append(list, stretch{f.Timeline, from, f.LSN})
+			list = append(list, walRange{f.Timeline, from, f.LSN})
 			from = f.LSN
 		}
 	}
 	return list
 }
 
-// scan reads the transactions that have committed between an LSN and the end of
-// the server's WAL. It reads from back on, where it is earlier: a transaction may
-// have written before and committed after.
+// scan returns the transactions that committed between after and end. It starts to read at back if
+// that is earlier, because a transaction may write before that LSN and commit after it.
 func (s *Server) scan(ctx context.Context, back, after cluster.LSN, end cluster.Position) (*divergence.Scan, error) {
 	history, err := s.History(ctx, end.Timeline)
 	if err != nil {
@@ -40,7 +39,7 @@ func (s *Server) scan(ctx context.Context, back, after cluster.LSN, end cluster.
 		back = after
 	}
 	scan := &divergence.Scan{After: after}
-	for _, piece := range stretches(history, back, end) {
+	for _, piece := range walRanges(history, back, end) {
 		if err := s.dump(ctx, piece, scan.Line); err != nil {
 			return nil, err
 		}
@@ -48,8 +47,8 @@ func (s *Server) scan(ctx context.Context, back, after cluster.LSN, end cluster.
 	return scan, nil
 }
 
-// dump gives the lines of pg_waldump to a function.
-func (s *Server) dump(ctx context.Context, piece stretch, line func(string) error) error {
+// dump runs pg_waldump and calls line for each line of its output.
+func (s *Server) dump(ctx context.Context, piece walRange, line func(string) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	out := &lines{each: func(text string) {
@@ -69,12 +68,12 @@ func (s *Server) dump(ctx context.Context, piece stretch, line func(string) erro
 		return cause
 	}
 	if err != nil && strings.Contains(err.Error(), "could not find a valid record after") {
-		return nil // nothing but the rest of a page
+		return nil // the range is only the unused end of a page
 	}
 	return err
 }
 
-// lines splits what is written to it.
+// lines is an io.Writer that calls each for every complete line.
 type lines struct {
 	each    func(string)
 	partial string
