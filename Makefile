@@ -13,7 +13,7 @@ export PATH := $(BIN):$(PATH)
 
 PROGRAMS := understudy check-runner handler-runner consul-watcher file-sync postgres-helper
 
-.PHONY: help setup build package test e2e lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
+.PHONY: help setup build package check test e2e lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -30,8 +30,17 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do $(BUILD) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
 	packaging/package $(DIST) $(VERSION) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
+# The packages whose tests are fast and need no server.
+FAST := api certs cli/... cluster/... cmd/... config drill filesync/folders filesync/tree \
+	filesync/versions history membership pgrepl/divergence services/unitfile statefile
+
+check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a report of long lines
+	$(GO) test -tags $(TAGS) $(addprefix ./,$(FAST))
+	@$(MAKE) --no-print-directory sim SEED= SEEDS=200
+	@packaging/long-lines
+
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
-test e2e chaos: export TMPDIR ?= $(shell packaging/tmpdir)
+check test e2e chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
 test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./config/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
