@@ -21,7 +21,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// newCA is the folder of a first node, which signs.
+// newCA returns the certificate directory of a first node, which holds the CA.
 func newCA(t *testing.T) certs.Dir {
 	t.Helper()
 	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
@@ -29,7 +29,7 @@ func newCA(t *testing.T) certs.Dir {
 	return d
 }
 
-// joined is the folder of a node with a certificate of ca. n4 is a runner.
+// joined returns the certificate directory of a node that ca has signed. n4 is a runner.
 func joined(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
 	t.Helper()
 	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
@@ -53,7 +53,7 @@ func (a admitter) Admit(_ context.Context, r api.JoinRequest) (api.JoinReply, er
 	return api.JoinReply{Active: "n1", GossipKey: r.TokenID}, a.err
 }
 
-// exports is one export.
+// exports is a fake that holds one export.
 type exports struct{}
 
 func (exports) List() (any, error) { return []map[string]string{{"id": "d1"}}, nil }
@@ -87,7 +87,7 @@ func serve(t *testing.T, node *fakeNode, admit api.Admitter) *service {
 	return serveAs(t, newCA(t), node, admit)
 }
 
-// serveAs is serve, of the cluster with this CA.
+// serveAs is like serve, for the cluster with this CA.
 func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *service {
 	t.Helper()
 	s := &service{node: node, ca: ca, view: cluster.View{
@@ -126,7 +126,7 @@ func (s *service) as(t *testing.T, name string) *tls.Config {
 	return conf
 }
 
-// mustBe fails unless err is an answer of this status and code.
+// mustBe fails unless err is a response with this status and code.
 func mustBe(t *testing.T, err error, status int, code string) {
 	t.Helper()
 	var e *api.Error
@@ -147,12 +147,12 @@ func TestMembersAreServed(t *testing.T) {
 	if err != nil || s.node.by != "n2" || a.Epoch != 8 || a.Node != "n1" || a.Complete != cluster.Yes || a.Position != (cluster.Position{Timeline: 2, LSN: 0x3000060}) {
 		t.Errorf("answer %+v, %v", a, err)
 	}
-	if l, err := c.OfferWAL(t.Context(), s.self, 8); err != nil || l.FencingToken != "l8" || len(s.node.lent) != 1 || s.node.lent[0] != "n2" {
-		t.Errorf("loan %+v, %v, to %v", l, err, s.node.lent)
+	if l, err := c.OfferWAL(t.Context(), s.self, 8); err != nil || l.FencingToken != "l8" || len(s.node.offered) != 1 || s.node.offered[0] != "n2" {
+		t.Errorf("offer %+v, %v, to %v", l, err, s.node.offered)
 	}
-	renewed, err := c.ConfirmActive(t.Context(), s.self, "n9", 8) // the certificate tells who asks
-	if err != nil || !renewed || len(s.node.vouched) != 1 || s.node.vouched[0] != "n2" {
-		t.Errorf("vouched for %v, renewed %v, %v", s.node.vouched, renewed, err)
+	renewed, err := c.ConfirmActive(t.Context(), s.self, "n9", 8) // the certificate identifies the caller
+	if err != nil || !renewed || len(s.node.confirmed) != 1 || s.node.confirmed[0] != "n2" {
+		t.Errorf("confirmed %v, renewed %v, %v", s.node.confirmed, renewed, err)
 	}
 	if a, err := c.MinorityVote(t.Context(), s.self); err != nil || !a.Serving || a.Verdict != cluster.Minority {
 		t.Errorf("minority-vote: %+v, %v", a, err)
@@ -183,7 +183,7 @@ func TestMembersAreServed(t *testing.T) {
 	}
 }
 
-// Exports are told to members whole, however long they are.
+// Members get exports in full, whatever their size.
 func TestDivergences(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	c := api.NewClient(s.as(t, "n2"))
@@ -260,11 +260,11 @@ func TestWhoIsRefused(t *testing.T) {
 	for _, vote := range []string{"detach", "offer-wal", "confirm-active", "minority-vote", "claim", "last-write", "drill", "trust", "gossip", "force", "divergence", "changes"} {
 		mustBe(t, calls[vote](runner), 403, api.CodeForbidden)
 	}
-	if len(s.node.asked)+len(s.node.lent)+len(s.node.targets)+len(s.node.vouched)+len(s.node.claims)+s.node.forced != 0 {
-		t.Errorf("something was done: %v, %v, %v, %v", s.node.asked, s.node.targets, s.node.vouched, s.node.claims)
+	if len(s.node.asked)+len(s.node.offered)+len(s.node.targets)+len(s.node.confirmed)+len(s.node.claims)+s.node.forced != 0 {
+		t.Errorf("something was done: %v, %v, %v, %v", s.node.asked, s.node.targets, s.node.confirmed, s.node.claims)
 	}
 	check(t, calls["report"](runner))
-	check(t, calls["set-active"](runner)) // an operator's wish
+	check(t, calls["set-active"](runner)) // operators may switch over from a runner
 }
 
 func TestJoinNeedsNoCertificate(t *testing.T) {
@@ -346,8 +346,8 @@ func TestBadRequests(t *testing.T) {
 	}
 }
 
-// What is not one of our answers is told by its HTTP status, and a node that
-// cannot be reached by its name and address.
+// An error names the HTTP status of a foreign response, or the name and address of an unreachable
+// node.
 func TestClientErrors(t *testing.T) {
 	for name, c := range map[string]struct {
 		handler http.HandlerFunc

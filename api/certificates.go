@@ -7,19 +7,17 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Certificates are those of the node that is asked. What it tells and signs is
-// encoded as it is.
+// Certificates manages the certificates of the node that serves the API. Results are sent as JSON.
 type Certificates interface {
-	// Describe tells of the node's own and of the CA's.
+	// Describe returns the node's certificate and the CAs that it trusts.
 	Describe() (any, error)
-	// Renew has the node's own signed anew, and puts it to use.
+	// Renew gets the node a new certificate and puts it to use.
 	Renew(ctx context.Context) (any, error)
-	// Trust has the node trust these CAs alone, with the key of one on a manager, and
-	// puts that to use.
+	// Trust makes the node trust only these CAs. A manager also gets the key of one of them.
 	Trust(ctx context.Context, cas, key []byte) error
-	// Sign makes the certificate that a member asks for, as PEM, by a CSR.
+	// Sign signs a member's certificate request, and returns the certificate as PEM.
 	Sign(member cluster.Node, csr []byte) ([]byte, error)
-	// KeepGossipKey keeps the key of Consul's gossip on the node.
+	// KeepGossipKey saves Consul's gossip key on the node.
 	KeepGossipKey(key string) error
 }
 
@@ -33,14 +31,14 @@ type SignRequest struct {
 	CSR []byte `json:"csr"`
 }
 
-// TrustRequest is the body of POST /api/v1/certificates/trust: the CAs, as PEM, the one
-// that signs first, and the key of one of them, which a manager is given.
+// TrustRequest is the body of POST /api/v1/certificates/trust. It holds the CAs as PEM, with the
+// signing one first. For a manager it also holds the key of one of them.
 type TrustRequest struct {
 	CAs []byte `json:"cas"`
 	Key []byte `json:"key,omitempty"`
 }
 
-// SignReply answers it.
+// SignReply is the reply to a SignRequest.
 type SignReply struct {
 	Certificate []byte `json:"certificate"`
 }
@@ -76,22 +74,22 @@ func (b Backend) certificates(mux *http.ServeMux) {
 	}))
 }
 
-// KeepGossipKey has the node keep the key of Consul's gossip.
+// KeepGossipKey makes the node save Consul's gossip key.
 func (c *Client) KeepGossipKey(ctx context.Context, n cluster.Node, key string) error {
 	return c.call(ctx, http.MethodPost, n, "gossip-key", GossipKeyRequest{key}, nil)
 }
 
-// Certificates asks the node for its own and the CA's; out is decoded into.
+// Certificates decodes the node's certificate and CAs into out.
 func (c *Client) Certificates(ctx context.Context, n cluster.Node, out any) error {
 	return c.call(ctx, http.MethodGet, n, "certificates", nil, out)
 }
 
-// Renew has the node renew its certificate; out is decoded into.
+// Renew makes the node renew its certificate, and decodes the result into out.
 func (c *Client) Renew(ctx context.Context, n cluster.Node, out any) error {
 	return c.call(ctx, http.MethodPost, n, "certificates/renew", struct{}{}, out)
 }
 
-// Trust has the node trust these CAs.
+// Trust makes the node trust only these CAs.
 func (c *Client) Trust(ctx context.Context, n cluster.Node, cas, key []byte) error {
 	return c.call(ctx, http.MethodPost, n, "certificates/trust", TrustRequest{cas, key}, nil)
 }

@@ -18,15 +18,14 @@ import (
 // an election does not wait for handshakes.
 type Client struct{ http *http.Client }
 
-// NewClient returns a client that shows and checks certificates as conf says.
-// The address of a node is a name of its certificate.
+// NewClient returns a client that uses conf for TLS. A node's certificate must name its address.
 func NewClient(conf *tls.Config) *Client {
 	return newClient(&http.Transport{TLSClientConfig: conf})
 }
 
-// NewMemberClient returns a client that lives long: conf is asked for each connection,
-// and told the address (IP) that is to be called. The server must have the member's key. The client
-// connects from own, this node's address, because a Server reserves capacity for members' addresses.
+// NewMemberClient returns a long-lived client. It calls conf with the server's IP address for each
+// new connection. The server must have the member's key. The client connects from own, this node's
+// address, because a Server reserves capacity for members' addresses.
 func NewMemberClient(own string, conf func(host string) *tls.Config) *Client {
 	return newClient(&http.Transport{DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 		host, _, err := net.SplitHostPort(address)
@@ -37,7 +36,7 @@ func NewMemberClient(own string, conf func(host string) *tls.Config) *Client {
 		if err != nil {
 			return nil, err
 		}
-		ctx, cancel := context.WithTimeout(ctx, handshakeWithin)
+		ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 		defer cancel()
 		conn := tls.Client(raw, conf(host))
 		if err = conn.HandshakeContext(ctx); err == nil {
@@ -65,93 +64,91 @@ func dialerFor(own, host string) *net.Dialer {
 // maxAnswer has room for the versions of some 300,000 files.
 const maxAnswer = 128 << 20
 
-const handshakeWithin = 5 * time.Second
+const handshakeTimeout = 5 * time.Second
 
 func newClient(t *http.Transport) *Client {
-	t.DialContext, t.TLSHandshakeTimeout = dialer.DialContext, handshakeWithin
+	t.DialContext, t.TLSHandshakeTimeout = dialer.DialContext, handshakeTimeout
 	t.MaxIdleConnsPerHost, t.IdleConnTimeout = 2, 5*time.Minute
 	return &Client{&http.Client{
 		Transport: t,
-		// The node that is called is the one that is meant: should another have
-		// become active, that one is not to hand over in its place.
+		// Do not follow redirects. If another node has become active, it must not hand over in place of
+		// the node that was called.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}
 }
 
-// Ping asks whether the node's daemons answer.
+// Ping checks that the node's API answers.
 func (c *Client) Ping(ctx context.Context, n cluster.Node) error {
 	return c.call(ctx, http.MethodGet, n, "ping", nil, nil)
 }
 
-// Report asks what the node tells of itself.
+// Report returns the node's report of its own state.
 func (c *Client) Report(ctx context.Context, n cluster.Node) (r cluster.Report, err error) {
 	err = c.call(ctx, http.MethodGet, n, "node", nil, &r)
 	return r, err
 }
 
-// Detach asks the node to promise and to tell its final position.
+// Detach asks the node to promise the epoch, stop receiving WAL and return its final position.
 func (c *Client) Detach(ctx context.Context, n cluster.Node, epoch cluster.Epoch, seen uint64) (a cluster.Answer, err error) {
 	err = c.call(ctx, http.MethodPost, n, "detach", DetachRequest{epoch, seen}, &a)
 	return a, err
 }
 
-// OfferWAL asks the node, which has promised the epoch, for its WAL.
+// OfferWAL asks a node that has promised the epoch to let this node catch up from its WAL.
 func (c *Client) OfferWAL(ctx context.Context, n cluster.Node, epoch cluster.Epoch) (l cluster.WALOffer, err error) {
 	err = c.call(ctx, http.MethodPost, n, "offer-wal", OfferWALRequest{epoch}, &l)
 	return l, err
 }
 
-// ConfirmActive asks the node to stand by this one, the active of the epoch. Who asks is
-// told by the certificate.
+// ConfirmActive asks the node for a failsafe confirmation that this node is active in the epoch.
+// The client certificate identifies the caller.
 func (c *Client) ConfirmActive(ctx context.Context, n cluster.Node, _ string, epoch cluster.Epoch) (renewed bool, err error) {
 	var r ConfirmReply
 	err = c.call(ctx, http.MethodPost, n, "confirm-active", ConfirmRequest{epoch}, &r)
 	return r.Renewed, err
 }
 
-// MinorityVote asks a node that is cut off with this one where it stands.
+// MinorityVote asks a node of the same minority partition for its answer in a minority election.
 func (c *Client) MinorityVote(ctx context.Context, n cluster.Node) (a cluster.Answer, err error) {
 	err = c.call(ctx, http.MethodPost, n, "minority-vote", struct{}{}, &a)
 	return a, err
 }
 
-// Claim asks the active node to hand over to this one, whose part of the cluster
-// was written last. An *Error with CodeKept is final.
+// Claim asks the active node to hand over to this node, whose partition has the latest write. An
+// *Error with CodeClaimRefused is final.
 func (c *Client) Claim(ctx context.Context, active cluster.Node, a cluster.Answer) error {
 	return c.call(ctx, http.MethodPost, active, "claim", a, nil)
 }
 
-// LastWrite asks when data on the node was last changed after an LSN.
+// LastWrite returns the time of the node's last data change after an LSN.
 func (c *Client) LastWrite(ctx context.Context, n cluster.Node, after cluster.LSN) (w cluster.LastWrite, err error) {
 	err = c.call(ctx, http.MethodPost, n, "last-write", LastWriteRequest{after}, &w)
 	return w, err
 }
 
-// SetActive asks the active node to hand over, or whether it would.
+// SetActive asks the active node to hand over, or only checks that it can.
 func (c *Client) SetActive(ctx context.Context, active cluster.Node, in SetActiveRequest) error {
 	return c.call(ctx, http.MethodPost, active, "set-active", in, nil)
 }
 
-// Drill asks the active node to make, or to drop, what the writer of a drill
-// needs.
+// Drill asks the active node to create or drop the database objects of a drill.
 func (c *Client) Drill(ctx context.Context, active cluster.Node, open bool) error {
 	return c.call(ctx, http.MethodPost, active, "drill", DrillRequest{open}, nil)
 }
 
-// Force asks the node to become active although acknowledged commits may be
-// missing there.
+// Force asks the node to become active even if it lacks acknowledged commits.
 func (c *Client) Force(ctx context.Context, n cluster.Node) error {
 	return c.call(ctx, http.MethodPost, n, "force", struct{}{}, nil)
 }
 
-// Join asks the manager at address (IP:port) to let this node in.
+// Join asks the manager at address (IP:port) to admit this node.
 func (c *Client) Join(ctx context.Context, address string, in JoinRequest) (out JoinReply, err error) {
 	err = c.do(ctx, http.MethodPost, "https://"+address+"/api/v1/join", address, in, &out)
 	return out, err
 }
 
-// Clock asks what the clock of the member at address (IP:port) shows, which needs no
-// certificate. By what it took to find out, and half a second, the time may be wrong.
+// Clock reads the clock of the member at address (IP:port). It needs no client certificate. The
+// result can be off by took plus half a second.
 func (c *Client) Clock(ctx context.Context, address string) (shows time.Time, took time.Duration, err error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+address+"/api/v1/ping", nil)
 	if err != nil {
@@ -163,10 +160,10 @@ func (c *Client) Clock(ctx context.Context, address string) (shows time.Time, to
 		return shows, 0, fmt.Errorf("ask %s: %w", address, err)
 	}
 	defer resp.Body.Close()
-	// It is sent with every answer, in whole seconds.
+	// Every response has a Date header, in whole seconds.
 	shows, err = http.ParseTime(resp.Header.Get("Date"))
 	if err != nil {
-		return shows, 0, fmt.Errorf("ask %s what its clock shows: %w", address, err)
+		return shows, 0, fmt.Errorf("read the clock of %s: %w", address, err)
 	}
 	return shows.Add(time.Second / 2), time.Since(began), nil
 }
@@ -176,8 +173,7 @@ func (c *Client) call(ctx context.Context, method string, n cluster.Node, path s
 	return c.do(expect(ctx, n), method, "https://"+host+"/api/v1/"+path, n.Name+" ("+host+")", in, out)
 }
 
-// do sends in as JSON and decodes the answer into out. An answer that is not
-// 2xx becomes an *Error.
+// do sends in as JSON and decodes the response into out. A status other than 2xx becomes an *Error.
 func (c *Client) do(ctx context.Context, method, url, who string, in, out any) error {
 	var body bytes.Buffer
 	if in != nil {
@@ -207,7 +203,7 @@ func (c *Client) do(ctx context.Context, method, url, who string, in, out any) e
 	return nil
 }
 
-// open asks for something of any length.
+// open returns the body of a response of any length.
 func (c *Client) open(ctx context.Context, url, who string) (io.ReadCloser, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
@@ -216,7 +212,7 @@ func (c *Client) open(ctx context.Context, url, who string) (io.ReadCloser, erro
 	return c.send(req, who)
 }
 
-// send returns the body of an answer that is 2xx; any other becomes an *Error.
+// send returns the body of a 2xx response. Any other status becomes an *Error.
 func (c *Client) send(req *http.Request, who string) (io.ReadCloser, error) {
 	resp, err := c.roundTrip(req)
 	if err != nil {

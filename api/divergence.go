@@ -11,13 +11,13 @@ import (
 
 // Divergences are the exports that a node holds.
 type Divergences interface {
-	// List returns their summaries, to be told as JSON.
+	// List returns their summaries, which are sent as JSON.
 	List() (any, error)
-	// Open returns the changes of one, as lines of JSON, and their length.
+	// Open returns the changes of one export as JSON lines, and their size in bytes.
 	Open(id string) (io.ReadCloser, int64, error)
 }
 
-// divergences tells managers what this node holds.
+// divergences serves this node's exports to managers.
 func (b Backend) divergences(mux *http.ServeMux) {
 	mux.Handle("GET /api/v1/divergence", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		list, err := b.Divergences.List()
@@ -35,19 +35,19 @@ func (b Backend) divergences(mux *http.ServeMux) {
 		}
 		defer f.Close()
 		w.Header().Set("Content-Type", "application/jsonl")
-		// The reader sees by it when this was not all.
+		// The length lets the client detect a truncated response.
 		w.Header().Set("Content-Length", strconv.FormatInt(size, 10))
 		_, _ = io.Copy(w, f)
 	}))
 }
 
-// Divergences asks which exports the node holds; out gets a list of summaries.
+// Divergences decodes the summaries of the node's exports into out.
 func (c *Client) Divergences(ctx context.Context, n cluster.Node, out any) error {
 	return c.call(ctx, http.MethodGet, n, "divergence", nil, out)
 }
 
-// DivergenceChanges reads the changes of an export that the node holds. The
-// caller closes what is returned; an answer that is cut off is an error of Read.
+// DivergenceChanges opens the changes of an export on the node. The caller must close the reader.
+// Read fails if the response is truncated.
 func (c *Client) DivergenceChanges(ctx context.Context, n cluster.Node, id string) (io.ReadCloser, error) {
 	host := hostPort(n.Address, n.Ports.API)
 	return c.open(expect(ctx, n), "https://"+host+"/api/v1/divergence/"+id+"/changes", n.Name+" ("+host+")")

@@ -18,7 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Files is what file-sync does for others. filesync.Engine documents the methods.
+// Files is the API of file-sync. filesync.Engine documents the methods.
 type Files interface {
 	Wait(ctx context.Context, w cluster.FilesWait) error
 	DecideRemoval(ctx context.Context, folder cluster.FilePath, confirm bool) (files int, err error)
@@ -133,8 +133,8 @@ func (c *Client) Forward() http.Handler {
 	})
 }
 
-// WaitFiles returns when other nodes have what was written on n so far. It gives up shortly before
-// the deadline of ctx, so that the error can say what is missing.
+// WaitFiles waits until other nodes have the files written on n so far. It times out shortly before
+// the deadline of ctx, so that the error can name what is missing.
 func (c *Client) WaitFiles(ctx context.Context, n cluster.Node, w cluster.FilesWait) error {
 	in := waitRequest{w, 24 * time.Hour}
 	if deadline, ok := ctx.Deadline(); ok {
@@ -162,7 +162,7 @@ func (c *Client) WrittenFiles(ctx context.Context, n cluster.Node, limit int) (l
 	return list, err
 }
 
-// FileVersions lists what a node has kept of a path.
+// FileVersions lists the versions of a path that a node keeps.
 func (c *Client) FileVersions(ctx context.Context, n cluster.Node, path cluster.FilePath) (list []cluster.FileVersion, err error) {
 	err = c.call(ctx, http.MethodPost, n, "files/versions", path, &list)
 	return list, err
@@ -229,7 +229,7 @@ func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) erro
 			defer waiters.Release(1)
 			err = wait(ctx, cluster.FilesWait{Count: count})
 		}
-		// The error may name files, which is not for everybody to see.
+		// The error may name files, and this port is open to anyone.
 		const advice = "too few standbys have the files; 'understudy files wait' says why"
 		switch {
 		case errors.Is(err, context.DeadlineExceeded):

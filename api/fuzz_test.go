@@ -58,7 +58,7 @@ func FuzzRequestBody(f *testing.F) {
 			if !allowed || !json.Valid(body) || !json.Valid(w.Body.Bytes()) {
 				t.Errorf("%s from %q was answered with %s", path, caller.Name, w.Body)
 			}
-			names := slices.Concat(node.lent, node.vouched, []string{node.by})
+			names := slices.Concat(node.offered, node.confirmed, []string{node.by})
 			for _, claim := range node.claims {
 				names = append(names, claim.Node)
 			}

@@ -10,15 +10,15 @@ import (
 	"time"
 )
 
-// The most connections that one listener keeps open. A connection over a limit is never refused,
-// because then idle connections would lock everybody out. It replaces an older one instead.
+// The limits on a listener's open connections. A new connection over a limit replaces an older one.
+// Refusing it would let idle connections lock everybody out.
 const (
 	maxPerSource = 256
 	maxStrangers = 1024 // from all addresses that belong to no member
 	maxClosing   = 128  // replaced, and not closed yet
 )
 
-// work is something that a caller can ask for without a certificate.
+// work is a kind of work that a caller can cause without a certificate.
 type work int
 
 const (
@@ -135,7 +135,7 @@ func (l *limitListener) remove(c *limitedConn) {
 	}
 }
 
-// surplus removes and returns the connection to close after grown got a new one, or nil. The
+// surplus removes and returns the connection to close now that grown has a new one, or nil. The
 // stranger with the most connections loses its oldest, so a load balancer keeps its few.
 func (l *limitListener) surplus(grown *source) *limitedConn {
 	loser := grown

@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Limits for callers that show no member's certificate. docs/security.md lists them.
+// Limits for callers without a member's certificate. docs/security.md lists them.
 const (
 	maxHeader       = 16 << 10
 	maxStrangerBody = 32 << 10 // a join request has about 2 KiB
@@ -33,7 +33,7 @@ const (
 type Server struct {
 	Handler http.Handler
 	TLS     *tls.Config // nil: plain HTTP. Its GetConfigForClient must supply ClientCAs.
-	// Caller and View tell members from strangers, as in Backend.
+	// Caller and View distinguish members from strangers, as in Backend.
 	Caller func(*tls.ConnectionState) cluster.Node
 	View   func() cluster.View
 	Log    *slog.Logger

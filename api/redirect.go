@@ -10,9 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// redirect answers a request that is meant for the active node with where that is: 307,
-// which has the client repeat its method and body there. The scheme stays as it is. While
-// nobody is active, as far as this node knows, the answer is 503.
+// redirect sends a request to the active node, with the same scheme. Status 307 makes the client
+// repeat its method and body. If this node knows of no active node, the status is 503.
 func redirect(w http.ResponseWriter, r *http.Request, n Node, code, path string) {
 	active, ok := n.Active()
 	if !ok {
@@ -23,7 +22,7 @@ func redirect(w http.ResponseWriter, r *http.Request, n Node, code, path string)
 	if r.TLS != nil {
 		to.Scheme, to.Host = "https", hostPort(active.Address, active.Ports.API)
 	}
-	// Without this, //host would be another host's.
+	// A path that begins with // would name another host.
 	if to.Path = "/" + strings.TrimLeft(path, "/"); to.Path == "/" {
 		to.Path = "/status"
 	}
@@ -38,7 +37,7 @@ func (b Backend) activeOnly(next http.HandlerFunc) http.HandlerFunc {
 		case cluster.MajorityMode:
 			next(w, r)
 		case cluster.AtRiskMode:
-			fail(w, Errorf(http.StatusConflict, CodeNotActive, "this node serves a part of the cluster that is cut off"))
+			fail(w, Errorf(http.StatusConflict, CodeNotActive, "this node serves a minority partition"))
 		default:
 			redirect(w, r, b.Node, CodeNotActive, r.URL.Path)
 		}

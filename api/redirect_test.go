@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// What is meant for the active node is sent on to it, with the scheme it came by.
+// Requests for the active node are redirected to it, with the same scheme.
 func TestActiveIsFoundFromAnyNode(t *testing.T) {
 	n := standby()
 	n.active = cluster.Node{Name: "n1", Address: "10.0.0.1", Ports: cluster.Ports{API: 8009, Status: 8008}}
@@ -54,7 +54,7 @@ func TestActiveIsFoundFromAnyNode(t *testing.T) {
 	}
 }
 
-// The password guards who is active, too.
+// The password also protects the identity of the active node.
 func TestActiveAsksForThePassword(t *testing.T) {
 	n := standby()
 	n.active = cluster.Node{Name: "n1", Address: "10.0.0.1"}
@@ -65,9 +65,9 @@ func TestActiveAsksForThePassword(t *testing.T) {
 	}
 }
 
-// An order to the active node that reaches another one is sent on, method and body and
-// all, where the client follows. Our own client does not: it means the node that it calls.
-func TestOrdersAreSentOn(t *testing.T) {
+// A command for the active node is redirected with its method and body. Our own client does not
+// follow redirects: it means the node that it calls.
+func TestCommandsAreRedirected(t *testing.T) {
 	first := serve(t, active(), admitter{})
 	second := serveAs(t, first.ca, standby(), admitter{})
 	second.node.active, second.view = first.self, first.view

@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Admitter lets new members in.
+// Admitter admits new members.
 type Admitter interface {
 	// Admit checks the token, registers the node and signs its certificate.
 	// Errors are *Error.
@@ -21,14 +21,16 @@ type Admitter interface {
 
 // Voter takes part in elections.
 type Voter interface {
-	// Detach answers the election that the node by holds.
+	// Detach answers an election that the node named by holds.
 	Detach(ctx context.Context, by string, epoch cluster.Epoch, seen uint64) (cluster.Answer, error)
-	// OfferWAL lets the node to take this one's WAL, which has promised the epoch.
+	// OfferWAL lets the node named to catch up from this node's WAL. This node must have promised the
+	// epoch.
 	OfferWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error)
 	ConfirmActive(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error)
-	// MinorityVote tells a node of the same part that is cut off where this one stands.
+	// MinorityVote answers a minority election in this node's partition.
 	MinorityVote(ctx context.Context) (cluster.Answer, error)
-	// Claim hears a node whose part was cut off. An *Error with CodeKept is final.
+	// Claim handles the claim of a node that served a minority partition. An *Error with
+	// CodeClaimRefused is final.
 	Claim(ctx context.Context, a cluster.Answer) error
 	LastWrite(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error)
 }
@@ -43,11 +45,11 @@ type Backend struct {
 	Divergences Divergences
 	// Files forwards to the FilesHandler of file-sync.
 	Files http.Handler
-	// Drill makes, or drops, what the writer of a drill needs on the active node.
+	// Drill creates or drops the database objects of a drill on the active node.
 	Drill func(ctx context.Context, open bool) error
-	// Certificates are this node's.
+	// Certificates manages this node's certificates.
 	Certificates Certificates
-	// Caller returns what the verified certificate of a connection says; without one, no name.
+	// Caller returns the node of a connection's verified certificate. Without one, Name is empty.
 	Caller func(*tls.ConnectionState) cluster.Node
 }
 
@@ -56,8 +58,7 @@ const (
 	joinPath = "/api/v1/join"
 )
 
-// Handler is the API. Everything but joining asks for the certificate of a
-// member.
+// Handler serves the API. Every call except join requires a member's certificate.
 func Handler(b Backend) http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST "+joinPath, func(w http.ResponseWriter, r *http.Request) {
@@ -129,20 +130,20 @@ type DetachRequest struct {
 	Seen  uint64        `json:"seen"` // index at which the leader key was free
 }
 
-// OfferWALRequest is the body of POST /api/v1/offer-wal, of a node that could be active in
-// that epoch if it had the WAL of the one that it asks; the reply is a cluster.Loan.
+// OfferWALRequest is the body of POST /api/v1/offer-wal. The caller could become active in the
+// epoch after a WAL catch-up. The reply is a cluster.WALOffer.
 type OfferWALRequest struct {
 	Epoch cluster.Epoch `json:"epoch"`
 }
 
-// ConfirmRequest is the body of POST /api/v1/confirm-active: the caller is active in that
-// epoch, and Consul does not hear it.
+// ConfirmRequest is the body of POST /api/v1/confirm-active. The caller is active in the epoch and
+// cannot reach Consul.
 type ConfirmRequest struct {
 	Epoch cluster.Epoch `json:"epoch"`
 }
 
-// ConfirmReply says that the node stands by the caller, and whether Consul has let it
-// renew the caller's session.
+// ConfirmReply is a failsafe confirmation. It reports whether the node also renewed the caller's
+// session in Consul.
 type ConfirmReply struct {
 	Renewed bool `json:"renewed"`
 }
@@ -156,20 +157,20 @@ type LastWriteRequest struct {
 // SetActiveRequest is the body of POST /api/v1/set-active.
 type SetActiveRequest struct {
 	Node  string `json:"node"`            // empty: the best standby
-	Check bool   `json:"check,omitempty"` // only say whether it would be refused
-	Why   string `json:"why,omitempty"`   // for the history; empty: an operator asked
+	Check bool   `json:"check,omitempty"` // only check that the hand-over would be accepted
+	Why   string `json:"why,omitempty"`   // for the event; empty: an operator asked
 
 	SkipFiles bool `json:"skip_files,omitempty"` // do not wait until the successor has every file
 }
 
 // DrillRequest is the body of POST /api/v1/drill.
 type DrillRequest struct {
-	Open bool `json:"open"` // false: drop it
+	Open bool `json:"open"` // false: drop the objects
 }
 
-// members lets only present members through. The certificate must match the member's record,
-// because a certificate outlives the membership, and a removed manager can sign any certificate.
-// A node that has no view yet refuses everybody.
+// members admits only current members. The certificate must match the member's record, because a
+// certificate outlives the membership, and a removed manager can sign any certificate. A node that
+// has no view yet refuses everybody.
 func (b Backend) members(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		caller := b.Caller(r.TLS)
@@ -197,7 +198,7 @@ func (b Backend) members(next http.HandlerFunc) http.Handler {
 	})
 }
 
-// managers is members without runners.
+// managers is like members, but refuses runners.
 func (b Backend) managers(next http.HandlerFunc) http.Handler {
 	return b.members(func(w http.ResponseWriter, r *http.Request) {
 		if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager {

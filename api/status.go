@@ -11,30 +11,30 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Node is what the HTTP surfaces need of the handler.
+// Node is the part of the handler that the HTTP servers use.
 type Node interface {
 	Mode() cluster.Mode // without I/O
 	Report(ctx context.Context) cluster.Report
 	// Active returns the active node, as far as this one knows.
 	Active() (cluster.Node, bool)
-	// MayHandOver returns the reason for which HandOver would be refused.
+	// MayHandOver returns the error with which HandOver would refuse, or nil.
 	MayHandOver(ctx context.Context, target string) error
 	HandOver(ctx context.Context, target, why string, skipFiles bool) error
-	// Force makes the node active although acknowledged commits may be missing.
+	// Force makes the node active even if it lacks acknowledged commits.
 	Force(ctx context.Context) error
 }
 
-// StatusOptions shape the plain HTTP port.
+// StatusOptions configures the plain HTTP port.
 type StatusOptions struct {
 	Paths     []string // aliases of /status
-	BasicAuth string   // user:password; empty: none is asked for
+	BasicAuth string   // user:password; empty: no authentication
 	// WaitFiles waits until standbys have the files of this node.
 	WaitFiles func(context.Context, cluster.FilesWait) error
 }
 
-// StatusHandler answers load balancers: /status with 200 on the active node and
-// 400 elsewhere, and the paths that users of Patroni know with 200 or 503. What
-// comes after /active is redirected to the active node, to /status by default.
+// StatusHandler serves load balancers. /status returns 200 on the active node and 400 elsewhere.
+// Patroni's health paths return 200 or 503. /active/PATH redirects to PATH on the active node, and
+// /active to its /status.
 func StatusHandler(n Node, o StatusOptions) http.Handler {
 	mux := http.NewServeMux()
 	status := func(w http.ResponseWriter, r *http.Request) { serveStatus(w, r, n) }
@@ -75,7 +75,7 @@ func StatusHandler(n Node, o StatusOptions) http.Handler {
 	return basicAuth(mux, o.BasicAuth)
 }
 
-// serves says that a node does what members of its kind are for.
+// serves reports whether a node is working in one of the roles of its kind.
 func serves(r cluster.Report) bool {
 	return r.Mode != cluster.Closed || r.Role() != cluster.RoleNone
 }
@@ -91,8 +91,7 @@ func serveStatus(w http.ResponseWriter, r *http.Request, n Node) {
 	reply(w, code, statusOf(report))
 }
 
-// reportOf is what the node says of itself. The report takes its time, so
-// whether it is open is looked at once more.
+// reportOf returns the node's report. That takes time, so it reads the mode again afterwards.
 func reportOf(r *http.Request, n Node) cluster.Report {
 	report := n.Report(r.Context())
 	if now := n.Mode(); now != report.Mode {
@@ -117,7 +116,7 @@ func statusOf(r cluster.Report) Status {
 	return s
 }
 
-// readOnly lets GET and HEAD through, answers OPTIONS, and refuses the rest.
+// readOnly reports whether the method is GET or HEAD. It answers OPTIONS and rejects the rest.
 func readOnly(w http.ResponseWriter, r *http.Request) bool {
 	switch r.Method {
 	case http.MethodGet, http.MethodHead:
@@ -149,7 +148,7 @@ func reply(w http.ResponseWriter, code int, body any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Cache-Control", "no-store")
 	w.WriteHeader(code)
-	// The client may have gone; there is nobody to tell.
+	// An error means that the client has gone.
 	_ = json.NewEncoder(w).Encode(body)
 }
 

@@ -17,20 +17,20 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// fakeNode is a node that reports and answers as the test says.
+// fakeNode is a node whose reports and answers the test sets.
 type fakeNode struct {
-	mode    cluster.Mode
-	report  cluster.Report
-	active  cluster.Node // empty: nobody that it knows of
-	asked   []cluster.Epoch
-	targets []string
-	drilled []bool
-	lent    []string // to whom
-	vouched []string // for whom
-	claims  []cluster.Answer
-	forced  int
-	by      string // who asked
-	err     error
+	mode      cluster.Mode
+	report    cluster.Report
+	active    cluster.Node // empty: none is known
+	asked     []cluster.Epoch
+	targets   []string
+	drilled   []bool
+	offered   []string // to whom
+	confirmed []string // for whom
+	claims    []cluster.Answer
+	forced    int
+	by        string // who asked
+	err       error
 }
 
 var (
@@ -48,12 +48,12 @@ func (n *fakeNode) Detach(_ context.Context, by string, epoch cluster.Epoch, _ u
 }
 
 func (n *fakeNode) OfferWAL(_ context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error) {
-	n.lent = append(n.lent, to)
+	n.offered = append(n.offered, to)
 	return cluster.WALOffer{FencingToken: cluster.CatchUpToken(epoch)}, n.err
 }
 
 func (n *fakeNode) ConfirmActive(_ context.Context, active string, epoch cluster.Epoch) (bool, error) {
-	n.vouched = append(n.vouched, active)
+	n.confirmed = append(n.confirmed, active)
 	return n.err == nil, n.err
 }
 
@@ -99,7 +99,7 @@ func active() *fakeNode {
 	}}
 }
 
-// atRisk serves a part that is cut off.
+// atRisk returns a node that serves a minority partition.
 func atRisk() *fakeNode {
 	return &fakeNode{mode: cluster.AtRiskMode, report: cluster.Report{
 		Node: "n1", Cluster: "c1", State: cluster.ActiveMinority, Mode: cluster.AtRiskMode, Epoch: 7, Partition: &cluster.Partition{Leader: "n1"},
@@ -258,8 +258,7 @@ func TestStatusBasicAuth(t *testing.T) {
 	}
 }
 
-// An alias that stands twice, or that is one of the paths there are, is no
-// reason not to serve.
+// An alias may repeat another alias or a built-in path.
 func TestStatusAliasesMayRepeat(t *testing.T) {
 	h := api.StatusHandler(standby(), api.StatusOptions{Paths: []string{"/status", "/mine", "/mine", "/live"}})
 	for path, want := range map[string]int{"/status": 400, "/mine": 400, "/live": 200} {
@@ -271,7 +270,7 @@ func TestStatusAliasesMayRepeat(t *testing.T) {
 	}
 }
 
-// A load balancer can ask for the node that the majority stands behind.
+// A load balancer can ask for only the active node of the majority.
 func TestStatusOfAMode(t *testing.T) {
 	for _, c := range []struct {
 		node     *fakeNode

@@ -1,5 +1,5 @@
-// Package api is what a node says over HTTP: the status that load balancers
-// ask for, and the API between nodes and for operators, over mutual TLS.
+// Package api implements a node's HTTP interfaces: the status port for load balancers, and the
+// mutual TLS API for other nodes and operators.
 package api
 
 import (
@@ -9,7 +9,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Error codes, in the field error_code of an answer that is not 2xx.
+// Error codes, in the field error_code of a response that is not 2xx.
 const (
 	CodeNotActive    = "not_cluster_master"   // the node is not the active one
 	CodeNoActive     = "no_active_node"       // no node is the active one
@@ -21,12 +21,12 @@ const (
 	CodeNameTaken    = "name_in_use"
 	CodeBadRequest   = "bad_request"
 	CodeNotFound     = "not_found"
-	CodeClaimRefused = "database_kept" // the claimant's database is not the one that goes on
+	CodeClaimRefused = "database_kept" // the active node's database is kept
 	CodeTimeout      = "timeout"
 	CodeFailed       = "failed"
 )
 
-// Error is an answer that is not 2xx.
+// Error is a response that is not 2xx.
 type Error struct {
 	Status  int    `json:"-"` // HTTP status
 	Code    string `json:"error_code"`
@@ -40,7 +40,7 @@ func (e *Error) Is(target error) bool {
 	return e.Code == CodeTimeout && target == context.DeadlineExceeded
 }
 
-// Errorf makes an Error.
+// Errorf returns an Error with a formatted message.
 func Errorf(status int, code, format string, args ...any) *Error {
 	return &Error{status, code, fmt.Sprintf(format, args...)}
 }
@@ -52,21 +52,20 @@ type Status struct {
 	Cluster  string         `json:"cluster"`
 	Role     cluster.State  `json:"role"`
 	Mode     cluster.Mode   `json:"mode"`              // majority or minority
-	AtRisk   bool           `json:"at_risk,omitempty"` // what was written here in a minority is not the cluster's yet
+	AtRisk   bool           `json:"at_risk,omitempty"` // has minority writes that may be lost
 	Epoch    cluster.Epoch  `json:"epoch"`
 	Paused   bool           `json:"paused,omitempty"`
 	Services []cluster.Unit `json:"services"`
 	Removed  bool           `json:"removed_from_cluster,omitempty"`
 }
 
-// JoinRequest asks to become a member. The token alone lets it in.
+// JoinRequest asks to become a member. Only the token authenticates it.
 type JoinRequest struct {
 	TokenID string       `json:"token_id"`
 	Secret  string       `json:"secret"`
-	CSR     []byte       `json:"csr"` // PEM; the key stays where it was made
+	CSR     []byte       `json:"csr"` // PEM; the private key never leaves the node
 	Node    cluster.Node `json:"node"`
-	// Secrets are those of the tokens that the new member is to have in Consul, by
-	// whom each is for.
+	// Secrets holds the secrets of the new member's Consul tokens, by holder.
 	Secrets map[string]string `json:"secrets"`
 }
 

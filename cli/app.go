@@ -1,5 +1,4 @@
-// Package cli holds the commands of understudy: their flags, what they print,
-// and which exit code their errors have.
+// Package cli implements the understudy command: its flags, output and exit codes.
 package cli
 
 import (
@@ -28,14 +27,14 @@ const (
 
 var errNoActive = errors.New("the cluster has no active node")
 
-// usageError is a wrong command line.
+// usageError marks an invalid command line.
 type usageError struct{ error }
 
 func (u usageError) Unwrap() error { return u.error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// ExitCode tells with which code a command ends that returned err.
+// ExitCode returns the exit code of a command that returned err.
 func ExitCode(err error) int {
 	var usage usageError
 	var coded urfave.ExitCoder
@@ -54,23 +53,23 @@ func ExitCode(err error) int {
 	return exitFailed
 }
 
-// App is the whole command line.
+// App returns the understudy command with all its subcommands.
 func App() *urfave.App {
 	app := &urfave.App{
 		Name:                 "understudy",
-		Usage:                "one active and several hot standbys of an application made of PostgreSQL, files and services",
+		Usage:                "fail over PostgreSQL, files and services as one, from an active node to a hot standby",
 		Version:              node.Version,
 		EnableBashCompletion: true,
 		Suggest:              true,
 		HideHelpCommand:      true,
-		// An option's value may have commas.
+		// An option's value may contain commas.
 		DisableSliceFlagSeparator: true,
 		Flags: []urfave.Flag{
 			&urfave.StringFlag{Name: "root", Value: "/", EnvVars: []string{"UNDERSTUDY_ROOT"},
-				Usage: "act as on the node whose paths are all under `DIR`"},
+				Usage: "act on the node whose files are under `DIR`"},
 		},
 		Commands: []*urfave.Command{clusterCommand(), filesCommand(), divergenceCommand(), certsCommand(), haproxyCommand(), permissionsCommand(), dev.Commands()},
-		// The error is printed once, by main.
+		// main prints the error, once.
 		ExitErrHandler: func(*urfave.Context, error) {},
 		OnUsageError:   onUsageError,
 		Action:         unknownCommand,
@@ -96,8 +95,7 @@ func onUsageError(c *urfave.Context, err error, _ bool) error {
 	return usagef("%w; see '%s --help'", err, c.Command.HelpName)
 }
 
-// unknownCommand prints the help where nothing was asked for, and refuses what
-// does not exist.
+// unknownCommand rejects an unknown subcommand. Without a subcommand it prints the help.
 func unknownCommand(c *urfave.Context) error {
 	if c.Args().Present() {
 		return usagef("there is no command %q; see '%s --help'", c.Args().First(), c.Command.HelpName)
@@ -108,9 +106,8 @@ func unknownCommand(c *urfave.Context) error {
 	return urfave.ShowSubcommandHelp(c)
 }
 
-// exactly returns the arguments, as many as are named. Flags may stand behind
-// them too.
-func exactly(c *urfave.Context, names ...string) ([]string, error) {
+// exactArgs returns one argument for each name, or a usage error. Flags may follow the arguments.
+func exactArgs(c *urfave.Context, names ...string) ([]string, error) {
 	args, err := lateflags.Args(c)
 	if err != nil {
 		return nil, usagef("%w; see '%s --help'", err, c.Command.HelpName)

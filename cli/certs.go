@@ -19,19 +19,19 @@ import (
 
 func certsCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "certs", Usage: "the certificates of the members",
+		Name: "certs", Usage: "show and rotate certificates",
 		Subcommands: []*urfave.Command{
-			{Name: "show", Usage: "until when the certificate of each member, and the CA's, is valid", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showCerts),
+			{Name: "show", Usage: "show when the certificates of the members and the CA expire", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showCerts),
 				UsageText: "understudy certs show [--json]\n\nexample: understudy certs show"},
 			{Name: "rotate", Usage: "give members new certificates, without a restart or a failover", ArgsUsage: "[NAME...]",
 				Flags: []urfave.Flag{
-					&urfave.BoolFlag{Name: "ca", Usage: "the CA too: all members trust both, then get certificates of the new one, then trust that alone"},
-					&urfave.BoolFlag{Name: "gossip", Usage: "replace the key of Consul's gossip instead, which all members share"},
-					&urfave.BoolFlag{Name: "offline", Usage: "of this host alone, where its certificate has expired or its key is lost"},
+					&urfave.BoolFlag{Name: "ca", Usage: "also replace the CA; members trust both CAs until all have new certificates"},
+					&urfave.BoolFlag{Name: "gossip", Usage: "replace Consul's gossip key instead of the certificates"},
+					&urfave.BoolFlag{Name: "offline", Usage: "renew only this host's certificate, after it has expired or its key was lost"},
 					timeoutFlag(120 * time.Second)},
 				Action: rotateCerts,
-				UsageText: "understudy certs rotate [options] [NAME...]\n\nWithout a name, of every member, one after the other. Members renew theirs by themselves when two thirds of its life are over.\n\n" +
-					"With --ca the cluster gets a new CA first. Every member must answer; existing join tokens are no longer valid afterwards.\n\n" +
+				UsageText: "understudy certs rotate [options] [NAME...]\n\nWithout NAME, the command rotates the certificates of all members in turn.\nMembers also renew their certificates automatically, after two thirds of the lifetime.\n\n" +
+					"With --ca the cluster gets a new CA first. Every member must answer.\nExisting join tokens are no longer valid afterwards.\n\n" +
 					"example: understudy certs rotate alpha\n         understudy certs rotate --ca\n         understudy certs rotate --gossip\n         sudo understudy certs rotate --offline"},
 		},
 	}
@@ -39,7 +39,7 @@ func certsCommand() *urfave.Command {
 
 // certRow is one line of certs show, and one object of its JSON.
 type certRow struct {
-	Node  string      `json:"node"` // empty: the CA, and then the other one while it is replaced
+	Node  string      `json:"node"` // empty for a CA; there are two during a rotation
 	Valid *certs.Info `json:"certificate"`
 	Error string      `json:"error,omitempty"`
 }
@@ -54,17 +54,17 @@ func showCerts(c *urfave.Context, m *member, _ []string) error {
 		rows = append(rows, certRow{Valid: &ca})
 	}
 	view, err := m.view(c.Context)
-	if err != nil { // as where all have expired
+	if err != nil { // for example, because all certificates have expired
 		rows = append(rows, certRow{Node: m.host.Record.Node.Name, Valid: &has.Own})
 	}
 	for _, name := range slices.Sorted(maps.Keys(view.Nodes)) {
 		row := certRow{Node: name}
-		ctx, cancel := context.WithTimeout(c.Context, askWithin)
-		var told certs.Trusted
-		if err := m.peers.Certificates(ctx, view.Nodes[name], &told); err != nil {
+		ctx, cancel := context.WithTimeout(c.Context, certsTimeout)
+		var trusted certs.Trusted
+		if err := m.peers.Certificates(ctx, view.Nodes[name], &trusted); err != nil {
 			row.Error = err.Error()
 		} else {
-			row.Valid = &told.Own
+			row.Valid = &trusted.Own
 		}
 		cancel()
 		rows = append(rows, row)
@@ -73,13 +73,13 @@ func showCerts(c *urfave.Context, m *member, _ []string) error {
 		return err
 	}
 	if err != nil {
-		fmt.Fprintf(c.App.ErrWriter, "the other members are not known: %v\n", err)
+		fmt.Fprintf(c.App.ErrWriter, "cannot list the other members: %v\n", err)
 	}
 	return nil
 }
 
-// askWithin bounds the question to one member.
-const askWithin = 5 * time.Second
+// certsTimeout limits the request for one member's certificates.
+const certsTimeout = 5 * time.Second
 
 func printCerts(w io.Writer, rows []certRow, now time.Time) {
 	var lines [][]string
@@ -87,7 +87,7 @@ func printCerts(w io.Writer, rows []certRow, now time.Time) {
 		line := []string{orDash(r.Node), "-", "-", "-", "-"}
 		if r.Node == "" {
 			line[0] = "(CA)"
-			if i > 0 { // while it is replaced; the first one signs
+			if i > 0 { // during a rotation; the first CA signs
 				line[0] = "(other CA)"
 			}
 		}
@@ -112,24 +112,24 @@ func printCerts(w io.Writer, rows []certRow, now time.Time) {
 	}
 }
 
-// warnOfCertificate says why nobody believes this host, where that is so: what a command
-// runs into by itself does not tell.
+// warnOfCertificate warns if this host's certificate is not valid now. The TLS errors that follow
+// would not explain the cause.
 func warnOfCertificate(w io.Writer, h *node.Host, now time.Time) {
 	has, err := h.Certs.Info()
 	if err != nil {
-		return // whatever needs it has said so
+		return // the code that needs the certificate reports the error
 	}
 	own := has.Own
 	name := h.Record.Node.Name
 	switch {
 	case now.Before(own.NotBefore):
-		fmt.Fprintf(w, "The certificate of %s is not valid before %s UTC: is the clock of this host right?\n", name, own.NotBefore.UTC().Format(time.DateTime))
+		fmt.Fprintf(w, "The certificate of %s is not valid before %s UTC. Check the clock of this host.\n", name, own.NotBefore.UTC().Format(time.DateTime))
 	case now.Before(own.NotAfter):
 	case h.Record.Node.Kind == cluster.Runner:
-		fmt.Fprintf(w, "The certificate of %s expired on %s: remove it with 'understudy cluster nodes remove %s' on another member, and let it join again.\n",
+		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'understudy cluster nodes remove %s' on a manager, then join this host again.\n",
 			name, own.NotAfter.Format(time.DateOnly), name)
 	default:
-		fmt.Fprintf(w, "The certificate of %s expired on %s: 'sudo understudy certs rotate --offline' makes a new one.\n", name, own.NotAfter.Format(time.DateOnly))
+		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'sudo understudy certs rotate --offline' to renew it.\n", name, own.NotAfter.Format(time.DateOnly))
 	}
 }
 
@@ -138,18 +138,18 @@ func rotateCerts(c *urfave.Context) error {
 	defer cancel()
 	if c.Bool("gossip") {
 		if c.Args().Present() || c.Bool("offline") || c.Bool("ca") {
-			return usagef("--gossip is of all members and of that key alone, and takes neither a name nor --offline nor --ca")
+			return usagef("--gossip applies to all members and cannot be combined with NAME, --offline or --ca")
 		}
 		return rotateGossip(ctx, c)
 	}
 	if c.Bool("ca") && (c.Bool("offline") || c.Args().Present()) {
-		return usagef("--ca is of all members, and takes neither a name nor --offline")
+		return usagef("--ca applies to all members and cannot be combined with NAME or --offline")
 	}
 	if c.Bool("offline") {
 		if c.Args().Present() {
-			return usagef("--offline is of this host alone, and takes no name")
+			return usagef("--offline applies to this host and cannot be combined with NAME")
 		}
-		return revive(ctx, c)
+		return renewOffline(ctx, c)
 	}
 	m, err := openMember(c)
 	if err != nil {
@@ -161,7 +161,7 @@ func rotateCerts(c *urfave.Context) error {
 	}
 	view, err := m.view(ctx)
 	if err != nil {
-		return fmt.Errorf("%w; where certificates have expired, 'understudy certs rotate --offline' on each host", err)
+		return fmt.Errorf("%w; if certificates have expired, run 'understudy certs rotate --offline' on each host", err)
 	}
 	names := c.Args().Slice()
 	if len(names) == 0 {
@@ -187,7 +187,7 @@ func rotateCerts(c *urfave.Context) error {
 // replaceCA gives the cluster a new CA.
 func (m *member) replaceCA(ctx context.Context, c *urfave.Context) error {
 	say := func(line string) { fmt.Fprintln(out(c), line) }
-	if err := (membership.Succession{Host: m.host, Peers: m.peers, View: m.view, Say: say}).Run(ctx); err != nil {
+	if err := (membership.CARotation{Host: m.host, Peers: m.peers, View: m.view, Say: say}).Run(ctx); err != nil {
 		return err
 	}
 	say("The cluster has a new CA. Existing join tokens are no longer valid.")
@@ -213,16 +213,16 @@ func (m *member) replaceGossipKey(ctx context.Context, c *urfave.Context) error 
 	if err := (membership.GossipRotation{Registry: m.reg, Peers: m.peers}).Rotate(ctx, view, newProgress(c).step); err != nil {
 		return err
 	}
-	says := "Consul's gossip has a new key"
-	if err := m.tell(ctx, cluster.EventCertificate, says, nil); err != nil {
+	message := "Consul's gossip has a new key"
+	if err := m.recordEvent(ctx, cluster.EventCertificate, message, nil); err != nil {
 		return err
 	}
-	fmt.Fprintf(out(c), "%s, on %d members.\n", says, len(view.Nodes))
+	fmt.Fprintf(out(c), "%s, on %d members.\n", message, len(view.Nodes))
 	return nil
 }
 
-// revive renews the certificate of this host without help from another member.
-func revive(ctx context.Context, c *urfave.Context) error {
+// renewOffline renews this host's certificate without help from another member.
+func renewOffline(ctx context.Context, c *urfave.Context) error {
 	h, err := node.OpenQuiet(c.String("root"))
 	if err != nil {
 		return err
@@ -231,7 +231,7 @@ func revive(ctx context.Context, c *urfave.Context) error {
 	case !h.Record.Member, h.Record.Removed:
 		return node.ErrNotMember
 	case h.Record.Node.Kind == cluster.Runner:
-		return fmt.Errorf("%s is a runner, and does not hold the key of the CA: remove it, and let it join again", h.Record.Node.Name)
+		return fmt.Errorf("%s is a runner and does not hold the CA's key; remove it, then join it again", h.Record.Node.Name)
 	}
 	pg, err := h.Postgres()
 	if err != nil {

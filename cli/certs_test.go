@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 )
 
-// A command says why nobody believes its host, and what to do.
+// A command warns if its host's certificate is not valid, and says what to do.
 func TestWarnOfCertificate(t *testing.T) {
 	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
 	if err := d.NewCA("c1"); err != nil {
@@ -38,9 +38,9 @@ func TestWarnOfCertificate(t *testing.T) {
 		want string
 	}{
 		"valid":              {cluster.Manager, 0, ""},
-		"the clock went":     {cluster.Manager, -2 * time.Hour, "is the clock of this host right?"},
-		"expired":            {cluster.Manager, 3 * 365 * 24 * time.Hour, "certs rotate --offline' makes a new one"},
-		"expired, on runner": {cluster.Runner, 3 * 365 * 24 * time.Hour, "nodes remove alpha' on another member"},
+		"the clock went":     {cluster.Manager, -2 * time.Hour, "Check the clock of this host."},
+		"expired":            {cluster.Manager, 3 * 365 * 24 * time.Hour, "certs rotate --offline' to renew it"},
+		"expired, on runner": {cluster.Runner, 3 * 365 * 24 * time.Hour, "nodes remove alpha' on a manager"},
 	} {
 		var said strings.Builder
 		h := &node.Host{Certs: d, Record: node.Record{Node: cluster.Node{Name: "alpha", Kind: c.kind}}}

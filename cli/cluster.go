@@ -19,7 +19,7 @@ import (
 
 func clusterCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "cluster", Usage: "make, join, watch and steer a cluster, from one of its nodes",
+		Name: "cluster", Usage: "create, join, inspect and manage a cluster",
 		Subcommands: []*urfave.Command{
 			startCommand(), joinCommand(), teardownCommand(), statusCommand(), nodesCommand(), setActiveCommand(), optionsCommand(), tokenCommand(), pauseCommand(), resumeCommand(), eventsCommand(), explainCommand(), drillCommand(),
 		},
@@ -28,27 +28,27 @@ func clusterCommand() *urfave.Command {
 
 func identityFlags() []urfave.Flag {
 	return []urfave.Flag{
-		&urfave.StringFlag{Name: "cluster-host-ip", Usage: "the `IP` address that the other members reach this host at (default: node.address of understudy.yaml)"},
-		&urfave.StringFlag{Name: "cluster-node-name", Usage: "the `NAME` of this node (default: made of its address)"},
+		&urfave.StringFlag{Name: "cluster-host-ip", Usage: "the `IP` address at which the other members reach this host (default: node.address of understudy.yaml)"},
+		&urfave.StringFlag{Name: "cluster-node-name", Usage: "the `NAME` of this node (default: derived from its address)"},
 		optionsFlag(),
 		timeoutFlag(900 * time.Second),
 	}
 }
 
 func timeoutFlag(d time.Duration) urfave.Flag {
-	return &urfave.DurationFlag{Name: "timeout", Value: d, Usage: "give up after this `TIME`; the command can be repeated"}
+	return &urfave.DurationFlag{Name: "timeout", Value: d, Usage: "give up after this `TIME`; you can safely run the command again"}
 }
 
 func startCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "start", Usage: "make this host, with its data, the active node of a new cluster",
+		Name: "start", Usage: "create a cluster with this host and its data as the active node",
 		UsageText: "understudy cluster start [options]\n\nexample: understudy cluster start --cluster-host-ip 10.0.0.1 --cluster-node-name alpha",
 		Flags:     identityFlags(),
 		Action: func(c *urfave.Context) error {
-			if _, err := exactly(c); err != nil {
+			if _, err := exactArgs(c); err != nil {
 				return err
 			}
-			o, err := checked(c.StringSlice("options"), false)
+			o, err := validOptions(c.StringSlice("options"), false)
 			if err != nil {
 				return err
 			}
@@ -59,9 +59,9 @@ func startCommand() *urfave.Command {
 			ctx, cancel := withTimeout(c)
 			defer cancel()
 			if err := membership.Start(ctx, h, r, newProgress(c).step); err != nil {
-				return explain(err, "start", h)
+				return withNextStep(err, "start", h)
 			}
-			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\nNext: 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on the other hosts.\n",
+			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\nNext, run 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on each other host.\n",
 				h.Record.Node.Name, h.Record.Info.ID, h.Record.Node.Address)
 			return nil
 		},
@@ -70,8 +70,8 @@ func startCommand() *urfave.Command {
 
 func joinCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "join", Usage: "make this empty host a standby, or a runner, of an existing cluster", ArgsUsage: "ADDRESS",
-		UsageText: "understudy cluster join [options] --token-file FILE ADDRESS\n\nADDRESS is the IP of any manager of the cluster; the token comes from 'understudy cluster token create' there.\n\n" +
+		Name: "join", Usage: "add this empty host to a cluster, as a standby or a runner", ArgsUsage: "ADDRESS",
+		UsageText: "understudy cluster join [options] --token-file FILE ADDRESS\n\nADDRESS is the IP address of any manager. Run 'understudy cluster token create' there to get a token.\n\n" +
 			"example: understudy cluster join --cluster-host-ip 10.0.0.2 --cluster-node-name beta --token-file - 10.0.0.1\n" +
 			"         understudy cluster join --cluster-host-ip 10.0.0.4 --kind runner --token-file /root/token 10.0.0.1",
 		Flags: append(identityFlags(),
@@ -79,7 +79,7 @@ func joinCommand() *urfave.Command {
 			&urfave.StringFlag{Name: "token", Usage: "the join `TOKEN`; every user of this host can read command lines, so prefer --token-file", EnvVars: []string{"UNDERSTUDY_TOKEN"}},
 			&urfave.StringFlag{Name: "kind", Usage: "`KIND` of member: manager, or runner, which has no database (default: node.kind of understudy.yaml)"}),
 		Action: func(c *urfave.Context) error {
-			args, err := exactly(c, "ADDRESS")
+			args, err := exactArgs(c, "ADDRESS")
 			if err != nil {
 				return err
 			}
@@ -87,7 +87,7 @@ func joinCommand() *urfave.Command {
 			if err != nil {
 				return err
 			}
-			o, err := checked(c.StringSlice("options"), true)
+			o, err := validOptions(c.StringSlice("options"), true)
 			if err != nil {
 				return err
 			}
@@ -100,7 +100,7 @@ func joinCommand() *urfave.Command {
 			defer cancel()
 			p := newProgress(c)
 			if err := membership.Join(ctx, h, r, p.step, p.note); err != nil {
-				return explain(err, "join", h)
+				return withNextStep(err, "join", h)
 			}
 			became := "standby"
 			if h.Record.Node.Kind == cluster.Runner {
@@ -155,15 +155,15 @@ func withTimeout(c *urfave.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(c.Context, c.Duration("timeout"))
 }
 
-// explain adds what to do to an error of start or join.
-func explain(err error, command string, h *node.Host) error {
+// withNextStep adds advice to an error of start or join.
+func withNextStep(err error, command string, h *node.Host) error {
 	switch {
 	case errors.Is(err, membership.ErrMember), errors.Is(err, membership.ErrNotEmpty):
 		return err
 	case errors.Is(err, context.Canceled):
-		return fmt.Errorf("interrupted; 'understudy cluster %s' with the same options goes on from here", command)
+		return fmt.Errorf("interrupted; run 'understudy cluster %s' with the same options to continue", command)
 	case len(h.Record.Done) > 1:
-		return fmt.Errorf("%w\nWhat was done is kept: remove the cause and repeat the same command, it goes on from here.", err)
+		return fmt.Errorf("%w\nCompleted steps are kept. Fix the cause and repeat the same command to continue.", err)
 	}
 	return err
 }
@@ -199,8 +199,8 @@ func openMember(c *urfave.Context) (*member, error) {
 	return m, nil
 }
 
-// openManager is openMember for what changes the cluster's state in Consul, which a
-// runner may not.
+// openManager is openMember for commands that change the cluster's state in Consul. It refuses to
+// run on a runner.
 func openManager(c *urfave.Context) (*member, error) {
 	m, err := openMember(c)
 	if err != nil || m.host.Record.Node.Kind == cluster.Manager {
@@ -211,25 +211,24 @@ func openManager(c *urfave.Context) (*member, error) {
 	if err != nil {
 		return nil, err
 	}
-	return nil, fmt.Errorf("%s is a runner, and may not change the cluster; do it on a manager: %s", m.host.Record.Node.Name, strings.Join(view.Managers(), ", "))
+	return nil, fmt.Errorf("%s is a runner and may not change the cluster; run the command on a manager: %s", m.host.Record.Node.Name, strings.Join(view.Managers(), ", "))
 }
 
 func (m *member) close() { m.reg.Close() }
 
-// onMember makes the action of a command that takes these arguments, on a host that is
-// a member.
+// onMember returns the action of a command that runs on a member and takes the named arguments.
 func onMember(do func(c *urfave.Context, m *member, args []string) error, args ...string) urfave.ActionFunc {
 	return on(openMember, do, args)
 }
 
-// onManager is onMember for what only a manager may do.
+// onManager is onMember for commands that only a manager may run.
 func onManager(do func(c *urfave.Context, m *member, args []string) error, args ...string) urfave.ActionFunc {
 	return on(openManager, do, args)
 }
 
 func on(open func(*urfave.Context) (*member, error), do func(c *urfave.Context, m *member, args []string) error, args []string) urfave.ActionFunc {
 	return func(c *urfave.Context) error {
-		given, err := exactly(c, args...)
+		given, err := exactArgs(c, args...)
 		if err != nil {
 			return err
 		}
@@ -242,7 +241,7 @@ func on(open func(*urfave.Context) (*member, error), do func(c *urfave.Context, 
 	}
 }
 
-// retrying reads from the registry, and waits while Consul elects a leader.
+// retrying reads from Consul, and retries while Consul elects a leader.
 type retrying struct{ reg *registry.Client }
 
 // View reads the cluster's state.
@@ -257,7 +256,7 @@ func (r retrying) Events(ctx context.Context, since time.Time) ([]cluster.Event,
 	})
 }
 
-// view reads the cluster's state. While Consul elects a leader it waits.
+// view reads the cluster's state. It retries while Consul elects a leader.
 func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 	v, err = registry.RetryRead(ctx, m.reg.View)
 	if err == nil {
@@ -273,7 +272,7 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 	return v, nil
 }
 
-// active returns the node that holds the lock, ready.
+// active returns the active node, or an error that wraps errNoActive.
 func active(v cluster.View) (cluster.Node, error) {
 	n, ok := v.Active()
 	if !ok {

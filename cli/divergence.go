@@ -21,41 +21,41 @@ import (
 
 func divergenceCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "divergence", Usage: "what a losing side wrote: list it, read it, and apply it again",
+		Name: "divergence", Usage: "list, export and reapply writes that were lost when a node diverged",
 		Subcommands: []*urfave.Command{
-			{Name: "list", Usage: "the exports on this node and on every node that answers", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(listDivergences),
+			{Name: "list", Usage: "list the exports on all reachable nodes", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(listDivergences),
 				UsageText: "understudy divergence list [--json]\n\nexample: understudy divergence list"},
-			{Name: "show", Usage: "what one export holds: counts for each table, sequences, changes of the schema", ArgsUsage: "ID",
+			{Name: "show", Usage: "summarize an export: changes per table, sequences and schema changes", ArgsUsage: "ID",
 				Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showDivergence, "ID"),
 				UsageText: "understudy divergence show [--json] ID\n\nexample: understudy divergence show 20261121T081500Z-beta-epoch5"},
-			{Name: "export", Usage: "every change, one a line", ArgsUsage: "ID", Action: exportDivergence,
+			{Name: "export", Usage: "print every change of an export, one per line", ArgsUsage: "ID", Action: exportDivergence,
 				Flags: []urfave.Flag{
-					&urfave.StringFlag{Name: "format", Value: "jsonl", Usage: "`FORMAT`: jsonl, or sql to be read and run by hand; sql looks for no conflicts"},
+					&urfave.StringFlag{Name: "format", Value: "jsonl", Usage: "`FORMAT`: jsonl, or sql to review and run by hand; sql does not check for conflicts"},
 					&urfave.StringFlag{Name: "output", Usage: "write to a new `FILE` (default: standard output)"}},
 				UsageText: "understudy divergence export [--format jsonl|sql] [--output FILE] ID\n\n" +
 					"example: understudy divergence export --format sql --output lost.sql 20261121T081500Z-beta-epoch5"},
-			{Name: "apply", Usage: "say which changes fit the active's database and which conflict; with --yes apply those that fit", ArgsUsage: "ID",
+			{Name: "apply", Usage: "check an export for conflicts with the primary; with --yes, apply the other changes", ArgsUsage: "ID",
 				Flags: []urfave.Flag{jsonFlag(),
-					&urfave.BoolFlag{Name: "yes", Usage: "change the database; without it nothing is changed"},
+					&urfave.BoolFlag{Name: "yes", Usage: "apply the changes (default: dry run)"},
 					timeoutFlag(900 * time.Second)},
 				Action: onMember(applyDivergence, "ID"),
-				UsageText: "understudy divergence apply [--yes] [--json] ID\n\nIt is run on the active node. Changes that conflict are left out; exit code 1 when there are any with --yes.\n\n" +
+				UsageText: "understudy divergence apply [--yes] [--json] ID\n\nRun this on the active node. The command skips changes that conflict.\nWith --yes, the exit code is 1 if it skipped any.\n\n" +
 					"example: understudy divergence apply 20261121T081500Z-beta-epoch5"},
 		},
 	}
 }
 
-// held is an export and the node that holds it.
-type held struct {
+// heldExport is an export and the node that holds it.
+type heldExport struct {
 	divergence.Summary
 	HeldBy string `json:"held_by"`
 
 	on cluster.Node // empty: this host
 }
 
-// exports gathers what this node and the others hold, and the names of those
-// that did not answer. Without Consul it is this node's.
-func (m *member) exports(ctx context.Context) (list []held, silent []string, err error) {
+// exports lists the exports of all nodes, and the nodes that did not answer. Without Consul it
+// lists only this node's exports.
+func (m *member) exports(ctx context.Context) (list []heldExport, silent []string, err error) {
 	self := m.host.Record.Node.Name
 	if m.host.Record.Node.Kind == cluster.Runner {
 		return nil, nil, fmt.Errorf("%s is a runner and may not read exports; run the command on a manager", self)
@@ -64,9 +64,9 @@ func (m *member) exports(ctx context.Context) (list []held, silent []string, err
 	if err != nil {
 		return nil, nil, err
 	}
-	list = []held{}
+	list = []heldExport{}
 	for _, s := range own {
-		list = append(list, held{Summary: s, HeldBy: self})
+		list = append(list, heldExport{Summary: s, HeldBy: self})
 	}
 	view, err := m.view(ctx)
 	if err != nil {
@@ -79,7 +79,7 @@ func (m *member) exports(ctx context.Context) (list []held, silent []string, err
 			continue
 		}
 		wait.Go(func() {
-			try, cancel := context.WithTimeout(ctx, reportWithin)
+			try, cancel := context.WithTimeout(ctx, reportTimeout)
 			defer cancel()
 			var theirs []divergence.Summary
 			err := m.peers.Divergences(try, n, &theirs)
@@ -89,36 +89,38 @@ func (m *member) exports(ctx context.Context) (list []held, silent []string, err
 				silent = append(silent, name)
 			}
 			for _, s := range theirs {
-				list = append(list, held{Summary: s, HeldBy: name, on: n})
+				list = append(list, heldExport{Summary: s, HeldBy: name, on: n})
 			}
 		})
 	}
 	wait.Wait()
-	slices.SortFunc(list, func(a, b held) int { return cmp.Or(strings.Compare(a.ID, b.ID), strings.Compare(a.HeldBy, b.HeldBy)) })
+	slices.SortFunc(list, func(a, b heldExport) int {
+		return cmp.Or(strings.Compare(a.ID, b.ID), strings.Compare(a.HeldBy, b.HeldBy))
+	})
 	slices.Sort(silent)
 	return list, silent, nil
 }
 
 // find returns one export.
-func (m *member) find(ctx context.Context, id string) (held, error) {
+func (m *member) find(ctx context.Context, id string) (heldExport, error) {
 	if err := divergence.CheckID(id); err != nil {
-		return held{}, usagef("%w; see 'understudy divergence list'", err)
+		return heldExport{}, usagef("%w; see 'understudy divergence list'", err)
 	}
 	list, silent, err := m.exports(ctx)
 	if err != nil {
-		return held{}, err
+		return heldExport{}, err
 	}
-	if i := slices.IndexFunc(list, func(h held) bool { return h.ID == id }); i >= 0 {
+	if i := slices.IndexFunc(list, func(h heldExport) bool { return h.ID == id }); i >= 0 {
 		return list[i], nil
 	}
 	if len(silent) > 0 {
-		return held{}, fmt.Errorf("%w: %q; not asked, because they do not answer: %s", divergence.ErrUnknown, id, strings.Join(silent, ", "))
+		return heldExport{}, fmt.Errorf("%w: %q; these nodes do not answer: %s", divergence.ErrUnknown, id, strings.Join(silent, ", "))
 	}
-	return held{}, fmt.Errorf("%w: %q; see 'understudy divergence list'", divergence.ErrUnknown, id)
+	return heldExport{}, fmt.Errorf("%w: %q; see 'understudy divergence list'", divergence.ErrUnknown, id)
 }
 
-// changes opens the changes of an export, wherever it is.
-func (m *member) changes(ctx context.Context, h held) (io.ReadCloser, error) {
+// changes opens the changes of a local or remote export.
+func (m *member) changes(ctx context.Context, h heldExport) (io.ReadCloser, error) {
 	if h.on.Name == "" {
 		return divergence.Open(m.host.Layout.Divergence(), h.ID)
 	}
@@ -131,7 +133,7 @@ func listDivergences(c *urfave.Context, m *member, _ []string) error {
 		return err
 	}
 	if len(silent) > 0 {
-		fmt.Fprintf(c.App.ErrWriter, "not asked, because they do not answer: %s\n", strings.Join(silent, ", "))
+		fmt.Fprintf(c.App.ErrWriter, "the list may be incomplete; these nodes do not answer: %s\n", strings.Join(silent, ", "))
 	}
 	return show(c, list, func(w io.Writer) {
 		var lines [][]string
@@ -164,7 +166,7 @@ func showDivergence(c *urfave.Context, m *member, args []string) error {
 	return show(c, h, func(w io.Writer) { printDivergence(w, h) })
 }
 
-func printDivergence(w io.Writer, h held) {
+func printDivergence(w io.Writer, h heldExport) {
 	fmt.Fprintf(w, "divergence    %s, held by %s\n", h.ID, h.HeldBy)
 	fmt.Fprintf(w, "written by    %s in epoch %d, on timeline %d after %s\n", h.Node, h.Epoch, h.Timeline, h.Fork)
 	fmt.Fprintf(w, "committed     %d transactions that changed data, from %s to %s\n", h.Transactions, clock(h.First), clock(h.Last))
@@ -180,7 +182,7 @@ func printDivergence(w io.Writer, h held) {
 		table(w, "DATABASE TABLE INSERTS UPDATES DELETES TRUNCATES", lines)
 	}
 	for _, s := range h.Sequences {
-		fmt.Fprintf(w, "\nsequence %s.%s of database %s has come to %d", s.Schema, s.Name, s.Database, s.Last)
+		fmt.Fprintf(w, "\nsequence %s.%s of database %s reached %d", s.Schema, s.Name, s.Database, s.Last)
 	}
 	if len(h.Sequences) > 0 {
 		fmt.Fprintln(w)
@@ -202,7 +204,7 @@ func printDivergence(w io.Writer, h held) {
 }
 
 func exportDivergence(c *urfave.Context) error {
-	args, err := exactly(c, "ID")
+	args, err := exactArgs(c, "ID")
 	if err != nil {
 		return err
 	}
@@ -280,7 +282,7 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 		return err
 	}
 	if n := len(r.Conflicts); n > 0 && r.Committed {
-		return fmt.Errorf("%d changes conflict and were left out; remove the causes and repeat the command, or change the rows by hand", n)
+		return fmt.Errorf("%d changes conflict and were left out; resolve the conflicts and repeat the command, or change the rows by hand", n)
 	}
 	return nil
 }
@@ -296,5 +298,5 @@ func printReport(w io.Writer, r divergence.Report) {
 		fmt.Fprintf(w, "%d applied, %d conflicts\n", r.Applied, len(r.Conflicts))
 		return
 	}
-	fmt.Fprintf(w, "%d would be applied, %d conflicts; nothing was changed, --yes applies them\n", r.Applied, len(r.Conflicts))
+	fmt.Fprintf(w, "%d would be applied, %d conflicts; nothing was changed, add --yes to apply them\n", r.Applied, len(r.Conflicts))
 }

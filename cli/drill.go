@@ -16,17 +16,17 @@ import (
 
 func drillCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "drill", Usage: "a rehearsal: hand over to a standby and back under a writer, and report the outage and the loss",
-		UsageText: "understudy cluster drill [--to NAME] [--timeout 120s] [--json]\n\nClients lose their sessions twice, as with set-active. The exit code is 1 if anything acknowledged was lost.\n\nexample: understudy cluster drill --to beta",
+		Name: "drill", Usage: "switch over to a standby and back while writing, and report the outage and any loss",
+		UsageText: "understudy cluster drill [--to NAME] [--timeout 120s] [--json]\n\nClients lose their sessions twice, as with set-active. The exit code is 1 if an acknowledged write was lost.\n\nexample: understudy cluster drill --to beta",
 		Flags: []urfave.Flag{jsonFlag(), timeoutFlag(120 * time.Second),
-			&urfave.StringFlag{Name: "to", Usage: "the `NAME` of the node that takes over for a while (default: the best standby)"}},
+			&urfave.StringFlag{Name: "to", Usage: "the `NAME` of the node that takes over during the drill (default: the best standby)"}},
 		Action: onMember(runDrill),
 	}
 }
 
 func runDrill(c *urfave.Context, m *member, _ []string) error {
 	if m.host.Record.Node.Kind != cluster.Manager {
-		return fmt.Errorf("%s is a runner, and its certificate does not open the database; drill on a manager", m.host.Record.Node.Name)
+		return fmt.Errorf("%s is a runner and has no access to the database; run the drill on a manager", m.host.Record.Node.Name)
 	}
 	ctx, cancel := withTimeout(c)
 	defer cancel()
@@ -54,8 +54,8 @@ func runDrill(c *urfave.Context, m *member, _ []string) error {
 	return err
 }
 
-// drillDSN is how the writer of a drill connects: as a client does, with the
-// certificate of this host.
+// drillDSN returns the connection string of the drill's writer. The writer connects like a client,
+// with this host's certificate.
 func (m *member) drillDSN(n cluster.Node) string {
 	var b strings.Builder
 	d := m.host.Certs
@@ -91,8 +91,8 @@ func printDrill(w io.Writer, r drill.Report) {
 	}
 	fmt.Fprintf(w, "\nwrites    %d sent, %d acknowledged, %d indeterminate\n", r.Written, r.Acknowledged, r.Indeterminate)
 	if len(nodes) == 0 {
-		fmt.Fprintln(w, "lost      not known: the rows were not looked for")
+		fmt.Fprintln(w, "lost      unknown: the rows were not checked")
 		return
 	}
-	fmt.Fprintf(w, "lost      %d, looked for row by row on %s\n", r.Lost, strings.Join(nodes, ", "))
+	fmt.Fprintf(w, "lost      %d, checked row by row on %s\n", r.Lost, strings.Join(nodes, ", "))
 }

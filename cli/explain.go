@@ -17,8 +17,8 @@ import (
 
 func explainCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "explain", Usage: "one change of active: what was observed, who answered, who won and why, and how long each step took", ArgsUsage: "[EPOCH]",
-		UsageText: "understudy cluster explain [--json] [EPOCH]\n\nWithout EPOCH it is the last change.\n\nexample: understudy cluster explain",
+		Name: "explain", Usage: "explain a failover or switchover: its cause, the election and the time of each step", ArgsUsage: "[EPOCH]",
+		UsageText: "understudy cluster explain [--json] [EPOCH]\n\nWithout EPOCH the command explains the last change of the active node.\n\nexample: understudy cluster explain",
 		Flags:     []urfave.Flag{jsonFlag()},
 		Action:    explainChange,
 	}
@@ -27,13 +27,13 @@ func explainCommand() *urfave.Command {
 func explainChange(c *urfave.Context) error {
 	args, err := lateflags.Args(c)
 	if err != nil || len(args) > 1 {
-		return usagef("at most one EPOCH is wanted, and --json; see '%s --help'", c.Command.HelpName)
+		return usagef("expected at most one EPOCH and no flag other than --json; see '%s --help'", c.Command.HelpName)
 	}
 	var epoch cluster.Epoch
 	if len(args) == 1 {
 		n, err := strconv.ParseUint(args[0], 10, 64)
 		if err != nil || n == 0 {
-			return usagef("%q is no epoch; 'understudy cluster events' shows them", args[0])
+			return usagef("%q is not an epoch; see 'understudy cluster events'", args[0])
 		}
 		epoch = cluster.Epoch(n)
 	}
@@ -57,10 +57,10 @@ func explainChange(c *urfave.Context) error {
 	return show(c, change, func(w io.Writer) { printChange(w, change) })
 }
 
-// pick finds the change to an epoch, or the last one for zero.
+// pick returns the change to an epoch, or the last change if epoch is zero.
 func pick(changes []history.Change, epoch cluster.Epoch) (history.Change, error) {
 	if len(changes) == 0 {
-		return history.Change{}, fmt.Errorf("no change of active is among the events that are kept; see 'understudy cluster events'")
+		return history.Change{}, fmt.Errorf("the retained events contain no change of the active node; see 'understudy cluster events'")
 	}
 	if epoch == 0 {
 		return changes[len(changes)-1], nil
@@ -71,12 +71,12 @@ func pick(changes []history.Change, epoch cluster.Epoch) (history.Change, error)
 			return c, nil
 		}
 	}
-	return history.Change{}, fmt.Errorf("no change to epoch %d is among the events that are kept, which reach from epoch %d to %d", epoch, changes[0].Epoch, changes[len(changes)-1].Epoch)
+	return history.Change{}, fmt.Errorf("no change to epoch %d is in the retained events, which cover epochs %d to %d", epoch, changes[0].Epoch, changes[len(changes)-1].Epoch)
 }
 
 const withMillis = "15:04:05.000"
 
-// printChange tells a change so that it can be read by somebody who was asleep.
+// printChange describes a change for a reader who did not watch it.
 func printChange(w io.Writer, c history.Change) {
 	at := ""
 	if len(c.Steps) > 0 {
@@ -87,17 +87,17 @@ func printChange(w io.Writer, c history.Change) {
 		fmt.Fprintf(w, "%-10s %s\n", label, strings.TrimRight(fmt.Sprintf(format, args...), " "))
 	}
 	line("why", "%s", c.Why)
-	for i, s := range together(c.Seen) {
-		line(once("seen", i), "%s by %s: %s", s.At.Local().Format(withMillis), s.Node, s.What)
+	for i, s := range mergeSightings(c.Seen) {
+		line(firstLabel("seen", i), "%s by %s: %s", s.At.Local().Format(withMillis), s.Node, s.What)
 	}
 	for i, a := range c.Answers {
-		line(once("answered", i), "%-10s %s  %s", a.Node, a.Position, c.Fate(a.Node))
+		line(firstLabel("answered", i), "%-10s %s  %s", a.Node, a.Position, c.Fate(a.Node))
 	}
 	for i, p := range c.Silent {
-		line(once("silent", i), "%-10s %s", p.Node, p.Reason)
+		line(firstLabel("silent", i), "%-10s %s", p.Node, p.Reason)
 	}
 	for i, a := range c.Attempts {
-		line(once("before", i), "epoch %d was given to %s, which did not become writable (%s)", a.Epoch, a.Winner, a.Reason)
+		line(firstLabel("before", i), "epoch %d was given to %s, which did not become writable (%s)", a.Epoch, a.Winner, a.Reason)
 	}
 	if c.Reason != "" {
 		line("because", "%s, says %s", c.Reason, c.By)
@@ -120,14 +120,14 @@ func printChange(w io.Writer, c history.Change) {
 	table(w, "STEP AT SINCE NODE", rows)
 	fmt.Fprintln(w)
 	if _, writable := c.At(history.Writable); !writable {
-		line("outage", "goes on: no node has become writable")
+		line("outage", "ongoing: no node has become writable")
 	} else if c.From != "" {
 		line("outage", "%d ms from the first sign until %s accepted writes; clients may have waited before that sign", c.OutageMs, c.Winner)
 	}
 }
 
-// together makes one line of what several nodes observed alike.
-func together(seen []history.Sighting) (list []history.Sighting) {
+// mergeSightings merges equal observations of several nodes into one line.
+func mergeSightings(seen []history.Sighting) (list []history.Sighting) {
 	for _, s := range seen {
 		i := slices.IndexFunc(list, func(o history.Sighting) bool { return o.What == s.What })
 		if i < 0 {
@@ -139,8 +139,8 @@ func together(seen []history.Sighting) (list []history.Sighting) {
 	return list
 }
 
-// once is the label of the first line of several.
-func once(label string, i int) string {
+// firstLabel returns label for the first line of a group, and "" for the others.
+func firstLabel(label string, i int) string {
 	if i > 0 {
 		return ""
 	}

@@ -14,7 +14,7 @@ import (
 
 var update = flag.Bool("update", false, "write the golden text anew")
 
-// recorded are the changes of a recorded cluster.
+// recorded returns the changes in a recorded history.
 func recorded(t *testing.T) []history.Change {
 	t.Helper()
 	text, err := os.ReadFile("../history/testdata/events.json")
@@ -40,7 +40,7 @@ func TestPick(t *testing.T) {
 			t.Errorf("epoch %d: %d, %v", epoch, c.Epoch, err)
 		}
 	}
-	if _, err := pick(changes, 7); err == nil || !strings.Contains(err.Error(), "from epoch 1 to 6") {
+	if _, err := pick(changes, 7); err == nil || !strings.Contains(err.Error(), "cover epochs 1 to 6") {
 		t.Errorf("%v", err)
 	}
 	if _, err := pick(nil, 0); err == nil {

@@ -19,17 +19,17 @@ import (
 
 func filesCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "files", Usage: "the synced folders: their state, earlier versions, conflicts and held removals",
+		Name: "files", Usage: "manage the synced folders: status, versions, conflicts and held removals",
 		Subcommands: []*urfave.Command{
 			{Name: "status", Usage: "show what each node lacks, and what needs your decision", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showFiles),
 				UsageText: "understudy files status [--json]\n\nexample: understudy files status"},
 			{Name: "wait", Usage: "wait until standbys have everything that was written on the active node so far", Action: onMember(waitFiles),
 				Flags:     []urfave.Flag{&urfave.IntFlag{Name: "standbys", Value: 1, Usage: "the `NUMBER` of standbys that must have it"}, timeoutFlag(5 * time.Minute)},
-				UsageText: "understudy files wait [--standbys 1] [--timeout 5m]\n\nThe exit code is 4 when the time is up.\n\nexample: understudy files wait --standbys 2"},
+				UsageText: "understudy files wait [--standbys 1] [--timeout 5m]\n\nThe exit code is 4 on timeout.\n\nexample: understudy files wait --standbys 2"},
 			{Name: "versions", Usage: "list the kept versions of a file, or of everything in a directory", ArgsUsage: "PATH",
 				Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listVersions, "PATH"),
 				UsageText: "understudy files versions [--json] PATH\n\nexample: understudy files versions /srv/app/files/report.pdf"},
-			{Name: "restore", Usage: "bring back what was replaced or removed", ArgsUsage: "PATH", Action: onManager(restoreFiles, "PATH"),
+			{Name: "restore", Usage: "restore files that were replaced or removed", ArgsUsage: "PATH", Action: onManager(restoreFiles, "PATH"),
 				Flags: []urfave.Flag{&urfave.StringFlag{Name: "at", Usage: "restore the state at this `TIME`: \"2026-12-24 17:00\", or 2h for two hours ago"}},
 				UsageText: "understudy files restore [--at TIME] PATH\n\nWithout --at, a file gets its previous version, and a directory gets back its removed files.\n" +
 					"The command removes nothing, and keeps a version of every file that it overwrites.\n\nexample: understudy files restore --at 2h /srv/app/files/2026"},
@@ -85,7 +85,7 @@ func printFileNotes(w io.Writer, rows []nodeRow) {
 }
 
 func showFiles(c *urfave.Context, m *member, _ []string) error {
-	o, err := m.look(c.Context)
+	o, err := m.overview(c.Context)
 	if err != nil {
 		return err
 	}
@@ -105,7 +105,7 @@ func showFiles(c *urfave.Context, m *member, _ []string) error {
 	})
 }
 
-// activeNode returns the active node, and the view that names it.
+// activeNode returns the active node and the current view.
 func (m *member) activeNode(ctx context.Context) (cluster.Node, cluster.View, error) {
 	view, err := m.view(ctx)
 	if err != nil {
@@ -132,7 +132,7 @@ func waitFiles(c *urfave.Context, m *member, _ []string) error {
 	})
 }
 
-// waitForFiles waits until other nodes have the files of one, and shows meanwhile what they lack.
+// waitForFiles waits until other nodes have the files of from. Meanwhile it shows what they lack.
 func (m *member) waitForFiles(ctx context.Context, p *progress, from cluster.Node, w cluster.FilesWait) error {
 	done := make(chan error, 1)
 	go func() { done <- m.peers.WaitFiles(ctx, from, w) }()
@@ -160,13 +160,13 @@ func (m *member) waitForSuccessor(ctx context.Context, p *progress, from cluster
 	return nil
 }
 
-// warnOfUnmerged says so if a node that is to be removed may hold the only copy of some files.
+// warnOfUnmerged warns if the node to be removed may hold the only copy of some files.
 func (m *member) warnOfUnmerged(c *urfave.Context, view cluster.View, name string) {
 	on, ok := view.Active()
 	if !ok {
 		return
 	}
-	ctx, cancel := context.WithTimeout(c.Context, reportWithin)
+	ctx, cancel := context.WithTimeout(c.Context, reportTimeout)
 	defer cancel()
 	if report, _ := m.peers.Report(ctx, on); slices.Contains(report.Files.Unmerged, name) {
 		fmt.Fprintf(c.App.ErrWriter, "warning: the last files that were written on %s may be only on its disk. "+
@@ -180,7 +180,7 @@ func (m *member) filePath(arg string) (cluster.FilePath, error) {
 	return m.host.Layout.FilePath(abs), err
 }
 
-// printable quotes a path that a terminal would garble or obey.
+// printable quotes a path that contains control characters or other unprintable ones.
 func printable(p cluster.FilePath) string {
 	if quoted := strconv.Quote(string(p)); quoted[1:len(quoted)-1] != string(p) {
 		return quoted

@@ -11,29 +11,29 @@ import (
 
 func haproxyCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "haproxy-config", Usage: "print a configuration for HAProxy, which sends clients to the active node",
+		Name: "haproxy-config", Usage: "print an HAProxy configuration that sends clients to the active node",
 		UsageText: "understudy haproxy-config [options]\n\n" +
-			"It is a whole /etc/haproxy/haproxy.cfg, for HAProxy 2.6 or newer. Clients that connect to a port of the application, or to\n" +
-			"PostgreSQL's, reach the active node; a node that serves a part of the cluster that is cut off only while no other active node\n" +
-			"is seen. Password and paths of /status are those in this host's understudy.yaml.\n\n" +
+			"The output is a complete /etc/haproxy/haproxy.cfg for HAProxy 2.6 or newer. It sends clients of the\n" +
+			"application and of PostgreSQL to the active node. A node that serves a minority partition gets clients\n" +
+			"only while HAProxy sees no other active node. The password and path of /status come from understudy.yaml.\n\n" +
 			"example: understudy haproxy-config --port 80:8080 --port 443\n" +
 			"         understudy haproxy-config --port 443 --postgres-port 0 --read-only-port 0 --tls",
 		Flags: []urfave.Flag{
-			&urfave.StringSliceFlag{Name: "port", Usage: "a TCP `PORT` of the application; 80:8080 where clients connect to 80 and the nodes listen on 8080; may be repeated"},
-			&urfave.IntFlag{Name: "postgres-port", Value: 5432, Usage: "`PORT` for PostgreSQL on the active node; 0: none"},
-			&urfave.IntFlag{Name: "read-only-port", Value: 5433, Usage: "`PORT` for PostgreSQL on the standbys; 0: none"},
+			&urfave.StringSliceFlag{Name: "port", Usage: "a TCP `PORT` of the application; 80:8080 forwards port 80 to port 8080 of the nodes; may be repeated"},
+			&urfave.IntFlag{Name: "postgres-port", Value: 5432, Usage: "`PORT` for PostgreSQL on the active node; 0 disables it"},
+			&urfave.IntFlag{Name: "read-only-port", Value: 5433, Usage: "`PORT` for PostgreSQL on the standbys; 0 disables it"},
 			&urfave.StringFlag{Name: "bind", Value: "*", Usage: "`IP` that clients connect to"},
 			&urfave.BoolFlag{Name: "tls", Usage: "ask the nodes for /status over HTTPS and verify them with the cluster's CA"},
-			&urfave.StringFlag{Name: "ca-file", Value: "/etc/haproxy/understudy-ca.crt", Usage: "with --tls, where the load balancer has a copy of the cluster's ca.crt: a `FILE`"},
-			&urfave.BoolFlag{Name: "majority-only", Usage: "never send clients to a node that serves a part that is cut off"},
-			&urfave.BoolFlag{Name: "plain", Usage: "only check /status of every node, at HAProxy's own pace: a failover takes seconds longer, and sessions with the former active are not ended"},
+			&urfave.StringFlag{Name: "ca-file", Value: "/etc/haproxy/understudy-ca.crt", Usage: "with --tls, the `FILE` on the load balancer that holds a copy of the cluster's ca.crt"},
+			&urfave.BoolFlag{Name: "majority-only", Usage: "never send clients to a node that serves a minority partition"},
+			&urfave.BoolFlag{Name: "plain", Usage: "only check /status, at HAProxy's default interval; failovers take seconds longer, and sessions to the former active node stay open"},
 		},
 		Action: printHAProxy,
 	}
 }
 
 func printHAProxy(c *urfave.Context) error {
-	if _, err := exactly(c); err != nil {
+	if _, err := exactArgs(c); err != nil {
 		return err
 	}
 	conf, err := haproxyConfig(c)
@@ -45,7 +45,7 @@ func printHAProxy(c *urfave.Context) error {
 		return err
 	}
 	defer m.close()
-	view, _, err := m.known(c.Context)
+	view, _, err := m.knownView(c.Context)
 	if err != nil {
 		return err
 	}
@@ -72,7 +72,7 @@ func printHAProxy(c *urfave.Context) error {
 	return nil
 }
 
-// haproxyConfig is what the command line says.
+// haproxyConfig builds the configuration from the flags.
 func haproxyConfig(c *urfave.Context) (haproxy.Config, error) {
 	conf := haproxy.Config{Bind: c.String("bind"), MajorityOnly: c.Bool("majority-only")}
 	for _, text := range c.StringSlice("port") {
@@ -93,12 +93,12 @@ func haproxyConfig(c *urfave.Context) (haproxy.Config, error) {
 	if c.Bool("tls") {
 		conf.CAFile = c.String("ca-file")
 	} else if c.IsSet("ca-file") {
-		return conf, usagef("--ca-file is for --tls, which is not given")
+		return conf, usagef("--ca-file requires --tls")
 	}
 	if c.Bool("plain") {
 		for _, name := range []string{"tls", "majority-only", "read-only-port"} {
 			if c.IsSet(name) {
-				return conf, usagef("--plain has no --%s", name)
+				return conf, usagef("--plain cannot be combined with --%s", name)
 			}
 		}
 		conf.ReadOnly = 0

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// A wrong command line is named before anything is looked at.
+// Invalid flags are rejected before the command reads anything.
 func TestHAProxyConfigRefuses(t *testing.T) {
 	for line, words := range map[string]string{
 		"--port http":                    `--port: "http" is neither a port nor two`,
@@ -13,10 +13,10 @@ func TestHAProxyConfigRefuses(t *testing.T) {
 		"--postgres-port 70000":          "--postgres-port: 70000 is not a port",
 		"--read-only-port -1":            "--read-only-port: -1 is not a port",
 		"--bind lb.example":              `--bind: "lb.example" is not an IP address`,
-		"--ca-file ca.crt":               "--ca-file is for --tls",
-		"--plain --tls":                  "--plain has no --tls",
-		"--plain --majority-only":        "--plain has no --majority-only",
-		"--plain --read-only-port 5433":  "--plain has no --read-only-port",
+		"--ca-file ca.crt":               "--ca-file requires --tls",
+		"--plain --tls":                  "--plain cannot be combined with --tls",
+		"--plain --majority-only":        "--plain cannot be combined with --majority-only",
+		"--plain --read-only-port 5433":  "--plain cannot be combined with --read-only-port",
 		"alpha":                          "1 arguments given, 0 wanted",
 		"--postgres-port 5432 --ports 1": "see 'understudy haproxy-config --help'",
 	} {

@@ -34,7 +34,7 @@ type nodeRow struct {
 	Warning  string            `json:"warning,omitempty"` // why elections avoid it
 }
 
-// columns are the checks of nodes list, and which Consul checks each sums up.
+// columns lists the health columns of nodes list, each with the Consul checks that it sums up.
 var columns = []column{
 	{"consul", []string{"serfHealth"}},
 	{"services", []string{string(cluster.CheckServices)}},
@@ -48,23 +48,23 @@ type column struct {
 	checks []string
 }
 
-// of says whether a member of this kind has the column: a runner has no database.
+// of reports whether the column applies to a kind of member. A runner has no database.
 func (c column) of(kind cluster.Kind) bool { return kind == cluster.Manager || c.name != "database" }
 
 func nodesCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "nodes", Usage: "the members of the cluster",
+		Name: "nodes", Usage: "list and manage the members of the cluster",
 		Subcommands: []*urfave.Command{
-			{Name: "list", Usage: "every member with its state and health", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(listNodes),
+			{Name: "list", Usage: "list all members with their state and health", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(listNodes),
 				UsageText: "understudy cluster nodes list [--json]\n\nexample: understudy cluster nodes list"},
-			{Name: "get", Usage: "one member, with its options and what each check says", ArgsUsage: "NAME", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(getNode, "NAME"),
+			{Name: "get", Usage: "show one member with its options and the result of each check", ArgsUsage: "NAME", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(getNode, "NAME"),
 				UsageText: "understudy cluster nodes get [--json] NAME\n\nexample: understudy cluster nodes get alpha"},
-			{Name: "update", Usage: "change the options of one member; an empty value takes one back to the cluster's", ArgsUsage: "NAME",
+			{Name: "update", Usage: "change the options of one member; an empty value restores the cluster's setting", ArgsUsage: "NAME",
 				Flags: []urfave.Flag{optionsFlag()}, Action: updateNode,
 				UsageText: "understudy cluster nodes update --options O NAME\n\nexample: understudy cluster nodes update --options priority=200 alpha"},
-			{Name: "remove", Usage: "take a member out for good; the active one hands over first", ArgsUsage: "NAME",
+			{Name: "remove", Usage: "remove a member permanently; an active node hands over first", ArgsUsage: "NAME",
 				Flags: []urfave.Flag{
-					&urfave.BoolFlag{Name: "force", Usage: "remove an active node although no other can take over"},
+					&urfave.BoolFlag{Name: "force", Usage: "remove the active node even if no other node can take over"},
 					&urfave.BoolFlag{Name: "rotate-keys", Usage: "then replace the CA and the gossip key, for a host that is lost or not trusted"},
 					skipFilesFlag(), timeoutFlag(120 * time.Second)},
 				Action:    onManager(removeNode, "NAME"),
@@ -75,7 +75,7 @@ func nodesCommand() *urfave.Command {
 }
 
 func listNodes(c *urfave.Context, m *member, _ []string) error {
-	o, err := m.look(c.Context)
+	o, err := m.overview(c.Context)
 	if err != nil {
 		return err
 	}
@@ -84,13 +84,13 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 		if o.cutOff != "" {
 			fmt.Fprintf(w, "\n%s is cut off from the majority, and shows what it last knew: %s.\n", m.host.Record.Node.Name, o.cutOff)
 			if serving := o.serving(); serving != "" {
-				fmt.Fprintf(w, "AT RISK: what is written on %s may give way to what the majority writes.\n", serving)
+				fmt.Fprintf(w, "AT RISK: writes on %s may be lost if the majority also accepts writes.\n", serving)
 			}
 		} else if _, err := active(o.view); err != nil {
 			fmt.Fprintln(w, "\nNo node is active at the moment.")
 		}
 		if o.view.Paused() {
-			fmt.Fprintln(w, "\nThe cluster is paused: nobody takes over by itself.")
+			fmt.Fprintln(w, "\nThe cluster is paused: automatic failover is off.")
 		}
 	})
 }
@@ -127,21 +127,20 @@ func timelineOf(t cluster.Timeline) string {
 	return strconv.Itoa(int(t))
 }
 
-// reportWithin bounds the time that a node has to tell of itself; nodes that do
-// not are offline.
-const reportWithin = 2 * time.Second
+// reportTimeout limits the request for a node's report. A node that misses it counts as offline.
+const reportTimeout = 2 * time.Second
 
 // overview is the cluster as this host sees it.
 type overview struct {
 	view   cluster.View
 	rows   []nodeRow
 	health map[string]map[string]registry.CheckState
-	// cutOff says why this host is cut off from the majority; then the view
-	// is what it last knew, and Consul's checks are not known.
+	// cutOff is the reason why this host is cut off from the majority, or "". If it is set, view is
+	// the last known one and health is empty.
 	cutOff string
 }
 
-// serving is the name of the node that serves the part that is cut off.
+// serving returns the name of the node that serves this minority partition, or "".
 func (o overview) serving() string {
 	for _, r := range o.rows {
 		if r.State == string(cluster.ActiveMinority) {
@@ -151,10 +150,10 @@ func (o overview) serving() string {
 	return ""
 }
 
-// look gathers what nodes list shows, asking all nodes at the same time.
-func (m *member) look(ctx context.Context) (o overview, err error) {
+// overview collects what nodes list shows. It asks all nodes concurrently.
+func (m *member) overview(ctx context.Context) (o overview, err error) {
 	seen, _ := statefile.Read[cluster.View](m.host.Layout.Known()) // empty if there is none
-	if o.view, o.cutOff, err = m.known(ctx); err != nil {
+	if o.view, o.cutOff, err = m.knownView(ctx); err != nil {
 		return o, err
 	}
 	if err := o.view.CheckNotOlder(seen); err != nil {
@@ -171,12 +170,12 @@ func (m *member) look(ctx context.Context) (o overview, err error) {
 	var wait sync.WaitGroup
 	for i, name := range names {
 		wait.Go(func() {
-			try, cancel := context.WithTimeout(ctx, reportWithin)
+			try, cancel := context.WithTimeout(ctx, reportTimeout)
 			defer cancel()
 			r, err := m.peers.Report(try, o.view.Nodes[name])
 			o.rows[i], files[i] = rowOf(o.view, o.view.Nodes[name], r, err == nil), r.Files
 			if o.cutOff == "" {
-				o.rows[i].judge(o.health[name])
+				o.rows[i].setChecks(o.health[name])
 			}
 		})
 	}
@@ -191,9 +190,9 @@ func (m *member) look(ctx context.Context) (o overview, err error) {
 	return o, nil
 }
 
-// known reads the cluster's state, or what this host last knew of it where its
-// watcher finds it cut off.
-func (m *member) known(ctx context.Context) (v cluster.View, cutOff string, err error) {
+// knownView reads the cluster's state. If consul-watcher finds this host cut off, it returns the
+// last known state and the reason.
+func (m *member) knownView(ctx context.Context) (v cluster.View, cutOff string, err error) {
 	if w := m.host.Verdict(); w.Verdict == cluster.Minority || w.Verdict == cluster.Isolated {
 		if v, err := statefile.Read[cluster.View](m.host.Layout.Known()); err == nil {
 			return v, w.Reason, nil
@@ -218,21 +217,21 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 	return row
 }
 
-// judge fills in the checks, by what Consul says of them.
-func (row *nodeRow) judge(health map[string]registry.CheckState) {
+// setChecks fills in the health columns from Consul's checks.
+func (row *nodeRow) setChecks(health map[string]registry.CheckState) {
 	for _, col := range columns {
 		if !col.of(row.Kind) {
 			continue
 		}
 		row.Checks[col.name] = sumUp(health, col.checks)
 		if !health["serfHealth"].OK {
-			// Its TTL checks are judged by its own agent, and that is not heard.
+			// The node's own agent expires its TTL checks, so they are stale while it is down.
 			row.Checks[col.name] = "FAIL"
 		}
 	}
 }
 
-// sumUp is OK when all checks are, and FAIL when one is not or is missing.
+// sumUp returns OK if all checks pass, and FAIL if one fails or is missing.
 func sumUp(health map[string]registry.CheckState, checks []string) string {
 	for _, name := range checks {
 		if state, ok := health[name]; !ok || !state.OK {
@@ -243,7 +242,7 @@ func sumUp(health map[string]registry.CheckState, checks []string) string {
 }
 
 func getNode(c *urfave.Context, m *member, args []string) error {
-	o, err := m.look(c.Context)
+	o, err := m.overview(c.Context)
 	if err != nil {
 		return err
 	}
@@ -283,25 +282,25 @@ func getNode(c *urfave.Context, m *member, args []string) error {
 	})
 }
 
-// tellRemoved writes the removal to the history. A node that removed itself has
-// left Consul and cannot: its tombstone says it.
-func (m *member) tellRemoved(ctx context.Context, name string) error {
+// recordRemoval records the removal as an event. A node that removed itself has left Consul, so
+// only its tombstone records the removal.
+func (m *member) recordRemoval(ctx context.Context, name string) error {
 	if name == m.host.Record.Node.Name {
 		return nil
 	}
-	return m.tell(ctx, cluster.EventRemoved, name+" is no member any more", nil)
+	return m.recordEvent(ctx, cluster.EventRemoved, name+" is no longer a member", nil)
 }
 
 func unknownNode(name string) error {
-	return fmt.Errorf("%s is not a member of the cluster; 'understudy cluster nodes list' shows those that are", name)
+	return fmt.Errorf("%s is not a member of the cluster; see 'understudy cluster nodes list'", name)
 }
 
 func updateNode(c *urfave.Context) error {
-	args, err := exactly(c, "NAME")
+	args, err := exactArgs(c, "NAME")
 	if err != nil {
 		return err
 	}
-	o, err := checked(c.StringSlice("options"), true)
+	o, err := validOptions(c.StringSlice("options"), true)
 	if err != nil {
 		return err
 	}
@@ -323,7 +322,7 @@ func updateNode(c *urfave.Context) error {
 	}
 	changed, err := m.change(c.Context, name, o)
 	if err == nil {
-		err = m.tellOptions(c.Context, changed)
+		err = m.recordOptions(c.Context, changed)
 	}
 	if err == nil {
 		fmt.Fprintf(out(c), "%s updated\n", name)
@@ -357,12 +356,12 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	if err := r.Remove(ctx, view, name, p.step); err != nil {
 		return err
 	}
-	if err := m.tellRemoved(ctx, name); err != nil {
+	if err := m.recordRemoval(ctx, name); err != nil {
 		return err
 	}
-	fmt.Fprintf(out(c), "%s is no member any more\n", name)
+	fmt.Fprintf(out(c), "%s is no longer a member\n", name)
 	if !c.Bool("rotate-keys") {
-		fmt.Fprintf(out(c), "It deletes its keys when it learns of that, but a copy of them would still work.\n"+
+		fmt.Fprintf(out(c), "The node deletes its keys when it learns of the removal, but a copy of them would still work.\n"+
 			"If the host is lost or not trusted, run: understudy cluster nodes remove --rotate-keys %s\n", name)
 		return nil
 	}
@@ -370,8 +369,8 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	return m.rotateKeys(ctx, c, name)
 }
 
-// rotateKeys replaces the secrets that a removed node knew. The CA comes first: its key opens
-// more, and the removed node cannot hold up its rotation by staying in gossip.
+// rotateKeys replaces the secrets that a removed node knew. The CA comes first: its key grants more
+// access, and the removed node cannot delay its rotation by staying in gossip.
 func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
 	err := m.replaceCA(ctx, c)
 	if err == nil {

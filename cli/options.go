@@ -25,7 +25,7 @@ func optionsFlag() urfave.Flag {
 		Usage: "settings: a YAML or JSON `FILE`, JSON text, or 'k=v;k2=v2'; may be repeated, the last one wins"}
 }
 
-// parseOptions reads every --options in its order. Nothing is checked yet.
+// parseOptions merges all --options in order. It does not validate them.
 func parseOptions(given []string) (cluster.Options, error) {
 	all := cluster.Options{}
 	for _, text := range given {
@@ -61,7 +61,7 @@ func parseOption(text string) (cluster.Options, error) {
 	return o, nil
 }
 
-// parseMap reads YAML, and so JSON. Values are taken as they are written.
+// parseMap parses YAML or JSON, and converts the values to strings.
 func parseMap(text []byte) (cluster.Options, error) {
 	raw := map[string]any{}
 	if err := yaml.Unmarshal(text, &raw); err != nil {
@@ -87,21 +87,21 @@ func parseMap(text []byte) (cluster.Options, error) {
 	return o, nil
 }
 
-// checked parses and checks; what is wrong is wrong usage.
-func checked(given []string, perNode bool) (cluster.Options, error) {
+// validOptions parses and validates options. It returns usage errors.
+func validOptions(given []string, perNode bool) (cluster.Options, error) {
 	o, err := parseOptions(given)
 	if err != nil {
 		return nil, err
 	}
-	if err := cluster.CheckOptions(removable(o), perNode); err != nil {
+	if err := cluster.CheckOptions(withDefaults(o), perNode); err != nil {
 		return nil, usageError{err}
 	}
 	return o, nil
 }
 
-// removable leaves out options with an empty value: it takes them away, so that
-// the default is in force again. Their names must exist all the same.
-func removable(o cluster.Options) cluster.Options {
+// withDefaults replaces empty values with the defaults, for validation. An empty value resets an
+// option, but the option must still exist.
+func withDefaults(o cluster.Options) cluster.Options {
 	rest := maps.Clone(o)
 	for name, value := range o {
 		if value == "" {
@@ -119,12 +119,12 @@ type optionRow struct {
 
 func optionsCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "options", Usage: "settings of the whole cluster",
+		Name: "options", Usage: "show and change the cluster's options",
 		Subcommands: []*urfave.Command{
-			{Name: "list", Usage: "every option: what is in force, its default, unit and effect",
+			{Name: "list", Usage: "list all options with their value, default, unit and effect",
 				UsageText: "understudy cluster options list [--json]\n\nexample: understudy cluster options list",
 				Flags:     []urfave.Flag{jsonFlag()}, Action: onMember(listOptions)},
-			{Name: "set", Usage: "change options; an empty value takes one back to its default", ArgsUsage: "OPTIONS",
+			{Name: "set", Usage: "change options; an empty value restores the default", ArgsUsage: "OPTIONS",
 				UsageText: "understudy cluster options set O...\n\nexample: understudy cluster options set 'check_ttl_multiplier=3;check_fail_fast=false'",
 				Action:    setOptions},
 			optionsLogCommand(), rollbackCommand(),
@@ -163,7 +163,7 @@ func setOptions(c *urfave.Context) error {
 	if len(args) == 0 {
 		return usagef("nothing to set; see '%s --help'", c.Command.HelpName)
 	}
-	o, err := checked(args, false)
+	o, err := validOptions(args, false)
 	if err != nil {
 		return err
 	}
@@ -176,7 +176,7 @@ func setOptions(c *urfave.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := m.tellOptions(c.Context, changed); err != nil {
+	if err := m.recordOptions(c.Context, changed); err != nil {
 		return err
 	}
 	for name := range o {
@@ -185,8 +185,7 @@ func setOptions(c *urfave.Context) error {
 	return nil
 }
 
-// change sets options of a node, or of the cluster where node is empty, and returns
-// what that has changed.
+// change sets the options of a node, or of the cluster if node is empty. It returns what changed.
 func (m *member) change(ctx context.Context, node string, o cluster.Options) (changed []cluster.OptionChange, err error) {
 	err = registry.Retry(ctx, func() error {
 		if node == "" {
@@ -204,17 +203,16 @@ func (m *member) change(ctx context.Context, node string, o cluster.Options) (ch
 	return changed, err
 }
 
-// tellOptions writes to the history who changed which options.
-func (m *member) tellOptions(ctx context.Context, changes []cluster.OptionChange) error {
+// recordOptions records who changed which options.
+func (m *member) recordOptions(ctx context.Context, changes []cluster.OptionChange) error {
 	if len(changes) == 0 {
 		return nil
 	}
-	return m.tell(ctx, cluster.EventOptions, revision{Changes: changes}.String(), changes)
+	return m.recordEvent(ctx, cluster.EventOptions, revision{Changes: changes}.String(), changes)
 }
 
-// tell writes an event of what an operator has done on this host, which is done
-// whether or not the event can be written.
-func (m *member) tell(ctx context.Context, kind, message string, data any) error {
+// recordEvent records an operator's action on this host. The action stands even if this fails.
+func (m *member) recordEvent(ctx context.Context, kind, message string, data any) error {
 	by := m.host.Record.Node.Name
 	e := cluster.Event{At: time.Now(), Node: by, Kind: kind, Message: message + ", by an operator on " + by}
 	if data != nil {
@@ -228,12 +226,12 @@ func (m *member) tell(ctx context.Context, kind, message string, data any) error
 	if err == nil {
 		e.Epoch = view.Elected.Epoch
 		err = registry.Retry(ctx, func() (err error) {
-			e, err = m.reg.AppendEvent(ctx, e) // has its ID from then on, and is added once
+			e, err = m.reg.AppendEvent(ctx, e) // e keeps its ID, so a retry adds no duplicate
 			return err
 		})
 	}
 	if err != nil {
-		return fmt.Errorf("%s, but the event is not written: %w", message, err)
+		return fmt.Errorf("%s, but recording the event failed: %w", message, err)
 	}
 	return nil
 }

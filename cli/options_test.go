@@ -27,7 +27,7 @@ func TestOptionsInEveryForm(t *testing.T) {
 		{[]string{"priority=5", "priority=6"}, cluster.Options{"priority": "6"}},
 		{[]string{file, "check_ttl_multiplier="}, cluster.Options{"check_ttl_multiplier": "", "check_fail_fast": "false", "ping_targets": "10.0.0.1,10.0.0.2"}},
 	} {
-		got, err := checked(c.given, false)
+		got, err := validOptions(c.given, false)
 		if err != nil || !maps.Equal(got, c.want) {
 			t.Errorf("%q: %v, %v, want %v", c.given, got, err, c.want)
 		}
@@ -44,13 +44,13 @@ func TestBadOptionsAreWrongUsage(t *testing.T) {
 		"{not json":               "--options",
 		`{"a": {"b": 1}}`:         "has a mapping as its value",
 	} {
-		_, err := checked([]string{given}, false)
+		_, err := validOptions([]string{given}, false)
 		var usage usageError
 		if err == nil || !strings.Contains(err.Error(), want) || !errors.As(err, &usage) || ExitCode(err) != exitUsage {
 			t.Errorf("%q: %v (exit %d), want %q", given, err, ExitCode(err), want)
 		}
 	}
-	if _, err := checked([]string{"sync_mode=strict"}, true); err == nil || !strings.Contains(err.Error(), "of the whole cluster") {
+	if _, err := validOptions([]string{"sync_mode=strict"}, true); err == nil || !strings.Contains(err.Error(), "of the whole cluster") {
 		t.Errorf("an option of the cluster was set for one node: %v", err)
 	}
 }

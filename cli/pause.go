@@ -12,12 +12,12 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// heardWithin is how long pause and resume wait for every node to hear of it.
-const heardWithin = 10 * time.Second
+// pauseTimeout is how long pause and resume wait for all managers to see the change.
+const pauseTimeout = 10 * time.Second
 
 func pauseCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "pause", Usage: "leave PostgreSQL to the operator: nobody takes over by itself until 'resume'",
+		Name: "pause", Usage: "turn off automatic failover and leave PostgreSQL to the operator, until 'resume'",
 		UsageText: "understudy cluster pause\n\nexample: understudy cluster pause",
 		Action: func(c *urfave.Context) error {
 			return changePause(c, func(m *member, _ cluster.View) (*cluster.Pause, error) {
@@ -29,18 +29,18 @@ func pauseCommand() *urfave.Command {
 
 func resumeCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "resume", Usage: "end a pause; refused while the node that is active cannot be told",
+		Name: "resume", Usage: "turn automatic failover back on; the active node must be reachable",
 		UsageText: "understudy cluster resume [--force]\n\nexample: understudy cluster resume",
 		Flags: []urfave.Flag{&urfave.BoolFlag{Name: "force",
-			Usage: "although the node that is active does not answer: it must be down, or two databases may be open to clients"}},
+			Usage: "resume even if the active node does not answer; it must be down, or two databases may accept clients"}},
 		Action: func(c *urfave.Context) error {
 			force := c.Bool("force")
 			return changePause(c, func(m *member, view cluster.View) (*cluster.Pause, error) {
-				named := view.Elected.Node
-				ctx, cancel := context.WithTimeout(c.Context, reportWithin)
+				elected := view.Elected.Node
+				ctx, cancel := context.WithTimeout(c.Context, reportTimeout)
 				defer cancel()
-				if _, err := m.peers.Report(ctx, view.Nodes[named]); err != nil && !force {
-					return nil, fmt.Errorf("resume: %s, which is active, does not answer: %w; if it is only cut off, another node would become active beside it. See that it is down, then repeat with --force", named, err)
+				if _, err := m.peers.Report(ctx, view.Nodes[elected]); err != nil && !force {
+					return nil, fmt.Errorf("resume: %s, which is active, does not answer: %w; if it is only cut off, another node would become active beside it. Make sure that it is down, then repeat with --force", elected, err)
 				}
 				return nil, nil
 			})
@@ -48,10 +48,9 @@ func resumeCommand() *urfave.Command {
 	}
 }
 
-// changePause writes the pause that a command wants, and waits until every node
-// has heard of it.
+// changePause stores the pause that want returns, and waits until all managers have seen it.
 func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.Pause, error)) error {
-	if _, err := exactly(c); err != nil {
+	if _, err := exactArgs(c); err != nil {
 		return err
 	}
 	m, err := openManager(c)
@@ -75,27 +74,27 @@ func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.P
 	}); err != nil {
 		return err
 	}
-	kind, says := cluster.EventPause, "the cluster is paused"
+	kind, message := cluster.EventPause, "the cluster is paused"
 	if p == nil {
-		kind, says = cluster.EventResume, "the cluster is not paused"
+		kind, message = cluster.EventResume, "the cluster is not paused"
 	}
 	if !changed {
-		fmt.Fprintln(out(c), says+" already")
+		fmt.Fprintln(out(c), message+" already")
 		return nil
 	}
-	if err := m.tell(c.Context, kind, says, nil); err != nil {
+	if err := m.recordEvent(c.Context, kind, message, nil); err != nil {
 		return err
 	}
-	if deaf := m.deaf(c.Context, view, p != nil); len(deaf) > 0 {
-		says += "; not told yet, because they do not answer: " + strings.Join(deaf, ", ")
+	if late := m.unconfirmed(c.Context, view, p != nil); len(late) > 0 {
+		message += "; these nodes have not confirmed it yet: " + strings.Join(late, ", ")
 	}
-	fmt.Fprintln(out(c), says)
+	fmt.Fprintln(out(c), message)
 	return nil
 }
 
-// deaf names the nodes that have not heard in time whether the cluster is paused.
-func (m *member) deaf(ctx context.Context, view cluster.View, paused bool) []string {
-	ctx, cancel := context.WithTimeout(ctx, heardWithin)
+// unconfirmed returns the managers that do not report the new pause state in time.
+func (m *member) unconfirmed(ctx context.Context, view cluster.View, paused bool) []string {
+	ctx, cancel := context.WithTimeout(ctx, pauseTimeout)
 	defer cancel()
 	var names []string
 	for _, name := range view.Managers() {

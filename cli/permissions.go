@@ -18,12 +18,12 @@ import (
 func permissionsCommand() *urfave.Command {
 	return &urfave.Command{
 		Name:  "install-permissions",
-		Usage: "let the daemons of this host start and stop the units that understudy.yaml names, and no others",
-		Description: "Writes a rule for polkit. The unit of handler-runner does this, as root, whenever it starts; so after a change of\n" +
-			"services in understudy.yaml it is enough to restart that. On a member that was upgraded it also renews what start or\n" +
-			"join has laid over the unit of PostgreSQL. It also lets file-sync write to the folders of understudy.yaml.\n\nExample:\n  sudo understudy install-permissions",
+		Usage: "allow the daemons to start and stop the units in understudy.yaml, and no others",
+		Description: "Writes a polkit rule, and lets file-sync write to the folders in understudy.yaml. After an upgrade it also\n" +
+			"updates the drop-in for PostgreSQL's unit. handler-runner's unit runs this command as root at every start,\n" +
+			"so restarting that unit is enough after you change the services in understudy.yaml.\n\nExample:\n  sudo understudy install-permissions",
 		Action: func(c *urfave.Context) error {
-			if _, err := exactly(c); err != nil {
+			if _, err := exactArgs(c); err != nil {
 				return err
 			}
 			h, err := node.OpenQuiet(c.String("root"))
@@ -42,7 +42,7 @@ func permissionsCommand() *urfave.Command {
 			}
 			renewed, err := membership.RenewGuard(c.Context, h)
 			if renewed {
-				fmt.Fprintf(out(c), "the drop-in of %s is that of this version\n", h.Config.Postgres.Unit)
+				fmt.Fprintf(out(c), "updated the drop-in of %s\n", h.Config.Postgres.Unit)
 			}
 			return err
 		},

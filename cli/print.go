@@ -17,7 +17,7 @@ import (
 
 func jsonFlag() urfave.Flag { return &urfave.BoolFlag{Name: "json", Usage: "print JSON"} }
 
-// show prints v as JSON where that was asked for, else what text writes.
+// show prints v as JSON if --json is set. Otherwise it calls text.
 func show(c *urfave.Context, v any, text func(io.Writer)) error {
 	if c.Bool("json") {
 		enc := json.NewEncoder(out(c))
@@ -38,8 +38,8 @@ func table(w io.Writer, heading string, rows [][]string) {
 	t.Flush()
 }
 
-// progress shows the steps of a command on standard error: a line that counts
-// the seconds on a terminal, a plain line per step elsewhere.
+// progress shows the steps of a command on standard error. On a terminal it counts the seconds of
+// the current step. Elsewhere it prints one line per step.
 type progress struct {
 	w        io.Writer
 	terminal bool
@@ -66,7 +66,7 @@ func (p *progress) step(name string, done bool, err error) {
 	p.end(name, err)
 }
 
-// run shows one step while it is done.
+// run shows do as one step.
 func (p *progress) run(name string, do func() error) error {
 	p.begin(name)
 	err := do()

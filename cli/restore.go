@@ -100,7 +100,7 @@ func restoreFiles(c *urfave.Context, m *member, args []string) error {
 	}
 	chosen := cluster.VersionsToRestore(all, path, at)
 	if len(chosen) == 0 {
-		return fmt.Errorf("there is no such version of %s; 'understudy files versions %[1]s' lists those that are kept", printable(path))
+		return fmt.Errorf("there is no such version of %s; see 'understudy files versions %[1]s'", printable(path))
 	}
 	p, files, noted := newProgress(c), 0, time.Now()
 	err = p.run("restore "+printable(path)+" on "+on.Name, func() error {

@@ -23,7 +23,7 @@ type revision struct {
 
 func optionsLogCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "log", Usage: "who changed which options, and when; the oldest first",
+		Name: "log", Usage: "list who changed which options and when, oldest first",
 		UsageText: "understudy cluster options log [--json]\n\nexample: understudy cluster options log",
 		Flags:     []urfave.Flag{jsonFlag()},
 		Action:    onMember(listRevisions),
@@ -44,8 +44,8 @@ func listRevisions(c *urfave.Context, m *member, _ []string) error {
 
 func rollbackCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "rollback", Usage: "undo one change of options, the last one unless another is named", ArgsUsage: "[REVISION]",
-		UsageText: "understudy cluster options rollback [REVISION]\n\nREVISION is one of 'understudy cluster options log', or the beginning of it. An option that has been changed\nsince is not touched. What is undone is a change like any other, and can be undone.\n\nexample: understudy cluster options rollback",
+		Name: "rollback", Usage: "undo a change of options (default: the last one)", ArgsUsage: "[REVISION]",
+		UsageText: "understudy cluster options rollback [REVISION]\n\nREVISION is an ID from 'understudy cluster options log', or a prefix of one. The command does not\noverwrite an option that has changed since. A rollback is itself a revision that you can undo.\n\nexample: understudy cluster options rollback",
 		Action:    rollback,
 	}
 }
@@ -53,7 +53,7 @@ func rollbackCommand() *urfave.Command {
 func rollback(c *urfave.Context) error {
 	args, err := lateflags.Args(c)
 	if err != nil || len(args) > 1 {
-		return usagef("at most one REVISION is wanted; see '%s --help'", c.Command.HelpName)
+		return usagef("expected at most one REVISION; see '%s --help'", c.Command.HelpName)
 	}
 	id := "" // the last one
 	if len(args) == 1 {
@@ -91,10 +91,10 @@ func rollback(c *urfave.Context) error {
 	for _, o := range changed {
 		fmt.Fprintln(out(c), o)
 	}
-	return m.tellOptions(c.Context, changed)
+	return m.recordOptions(c.Context, changed)
 }
 
-// revisions are the changes of options among the events that are kept.
+// revisions returns the changes of options in the retained events.
 func (m *member) revisions(c *urfave.Context) ([]revision, error) {
 	events, err := retrying{m.reg}.Events(c.Context, time.Time{})
 	if err != nil {
@@ -107,7 +107,7 @@ func (m *member) revisions(c *urfave.Context) ([]revision, error) {
 		}
 		r := revision{ID: e.ID, At: e.At, By: e.Node}
 		if err := json.Unmarshal(e.Data, &r.Changes); err != nil {
-			fmt.Fprintf(c.App.ErrWriter, "event %s cannot be read, and is left out: %v\n", e.ID, err)
+			fmt.Fprintf(c.App.ErrWriter, "skipping unreadable event %s: %v\n", e.ID, err)
 			continue
 		}
 		all = append(all, r)
@@ -115,7 +115,7 @@ func (m *member) revisions(c *urfave.Context) ([]revision, error) {
 	return all, nil
 }
 
-// pickRevision finds the one whose ID begins so, or the last one.
+// pickRevision returns the revision whose ID begins with id, or the last one if id is empty.
 func pickRevision(all []revision, id string) (revision, error) {
 	var found []revision
 	for _, r := range all {
@@ -125,11 +125,11 @@ func pickRevision(all []revision, id string) (revision, error) {
 	}
 	switch {
 	case len(all) == 0:
-		return revision{}, fmt.Errorf("no option has been changed, as far as the events that are kept tell")
+		return revision{}, fmt.Errorf("no option has been changed within the retained events")
 	case len(found) == 0:
-		return revision{}, fmt.Errorf("there is no revision %s; 'understudy cluster options log' shows those there are", id)
+		return revision{}, fmt.Errorf("there is no revision %s; see 'understudy cluster options log'", id)
 	case id != "" && len(found) > 1:
-		return revision{}, fmt.Errorf("%d revisions begin with %s; give more of it", len(found), id)
+		return revision{}, fmt.Errorf("%d revisions begin with %s; give a longer prefix", len(found), id)
 	}
 	return found[len(found)-1], nil
 }

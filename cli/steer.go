@@ -19,17 +19,17 @@ type clusterStatus struct {
 	Active   string          `json:"active"` // empty: none
 	Epoch    cluster.Epoch   `json:"epoch"`
 	Timeline uint32          `json:"timeline"`
-	Named    string          `json:"next_master"`
+	Elected  string          `json:"next_master"`
 	Reason   string          `json:"reason"`
 	Paused   *cluster.Pause  `json:"paused,omitempty"`
 	Sync     cluster.SyncSet `json:"sync"`
-	CutOff   string          `json:"cut_off,omitempty"` // why this host is not in the majority; what is shown is what it last knew
+	CutOff   string          `json:"cut_off,omitempty"` // why this host is cut off; the rest may be stale
 	Nodes    []nodeRow       `json:"nodes"`
 }
 
 func statusCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "status", Usage: "who is active, since which epoch, and how safe the data is; exit code 3 when nobody is active",
+		Name: "status", Usage: "show the active node, its epoch and how safe the data is; exit code 3 if no node is active",
 		UsageText: "understudy cluster status [--json]\n\nexample: understudy cluster status",
 		Flags:     []urfave.Flag{jsonFlag()},
 		Action:    onMember(showCluster),
@@ -37,14 +37,14 @@ func statusCommand() *urfave.Command {
 }
 
 func showCluster(c *urfave.Context, m *member, _ []string) error {
-	o, err := m.look(c.Context)
+	o, err := m.overview(c.Context)
 	if err != nil {
 		return err
 	}
 	view := o.view
 	s := clusterStatus{
 		ID: view.Info.ID, Created: view.Info.Created, Epoch: view.Elected.Epoch, Timeline: uint32(view.Leader.Timeline),
-		Named: view.Elected.Node, Reason: view.Elected.Reason, Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
+		Elected: view.Elected.Node, Reason: view.Elected.Reason, Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
 	}
 	_, none := active(view)
 	if none == nil {
@@ -53,7 +53,7 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 	if o.cutOff != "" {
 		s.Active, none = o.serving(), nil
 		if s.Active == "" {
-			none = fmt.Errorf("%w in the part of the cluster that %s is in", errNoActive, m.host.Record.Node.Name)
+			none = fmt.Errorf("%w in the minority partition of %s", errNoActive, m.host.Record.Node.Name)
 		}
 	}
 	if err := show(c, s, func(w io.Writer) { printStatus(w, s) }); err != nil {
@@ -67,10 +67,10 @@ func printStatus(w io.Writer, s clusterStatus) {
 	fmt.Fprintf(w, "active    %s, epoch %d, timeline %d\n", orDash(s.Active), s.Epoch, s.Timeline)
 	fmt.Fprintf(w, "because   %s\n", s.Reason)
 	if s.Paused != nil {
-		fmt.Fprintf(w, "paused    since %s, on %s: nobody takes over by itself; 'understudy cluster resume' ends it\n", s.Paused.At.Local().Format(time.DateTime), s.Paused.By)
+		fmt.Fprintf(w, "paused    since %s, on %s: automatic failover is off; 'understudy cluster resume' ends it\n", s.Paused.At.Local().Format(time.DateTime), s.Paused.By)
 	}
 	if s.CutOff != "" {
-		fmt.Fprintf(w, "safety    AT RISK: this part of the cluster is cut off from the majority, and what is written here may give way to what is written there: %s\n\n", s.CutOff)
+		fmt.Fprintf(w, "safety    AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: %s\n\n", s.CutOff)
 	} else if s.Sync.K > 0 {
 		fmt.Fprintf(w, "safety    every acknowledged commit is on %s and on %d of %v\n\n", s.Sync.Leader, s.Sync.K, s.Sync.Members)
 	} else {
@@ -81,10 +81,10 @@ func printStatus(w io.Writer, s clusterStatus) {
 
 func setActiveCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "set-active", Usage: "make another node the active one", ArgsUsage: "NAME",
+		Name: "set-active", Usage: "switch over to another node", ArgsUsage: "NAME",
 		UsageText: "understudy cluster set-active [--timeout 60s] [--skip-files] [--allow-data-loss] NAME\n\nexample: understudy cluster set-active beta",
 		Flags: []urfave.Flag{timeoutFlag(60 * time.Second), skipFilesFlag(),
-			&urfave.BoolFlag{Name: "allow-data-loss", Usage: "when no node is active and none is elected: promote NAME, although commits that were acknowledged may be missing there"}},
+			&urfave.BoolFlag{Name: "allow-data-loss", Usage: "if no node is active and none can be elected, promote NAME even if it lacks acknowledged commits"}},
 		Action: onMember(setActive, "NAME"),
 	}
 }
@@ -105,9 +105,9 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	step, name := func() error { return m.handOver(ctx, p, from, target, c.Bool("skip-files")) }, "hand over from "+from.Name+" to "+target
 	switch {
 	case err != nil && c.Bool("allow-data-loss"):
-		step, name = func() error { return m.peers.Force(ctx, view.Nodes[target]) }, "promote "+target+", whatever it lacks"
+		step, name = func() error { return m.peers.Force(ctx, view.Nodes[target]) }, "promote "+target+" and allow data loss"
 	case err != nil:
-		return fmt.Errorf("%w\nA node is elected by itself when enough members are there. If those that are not are lost for good, --allow-data-loss promotes %s all the same", err, target)
+		return fmt.Errorf("%w\nThe cluster elects a node when enough members are reachable. If the missing members are permanently lost, add --allow-data-loss to promote %s anyway", err, target)
 	case from.Name == target:
 		fmt.Fprintf(out(c), "%s is the active node already\n", target)
 		return nil
@@ -115,7 +115,7 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	began := time.Now()
 	p.begin(name)
 	if err = step(); err == nil {
-		err = m.awaitActive(ctx, target)
+		err = m.waitUntilActive(ctx, target)
 	}
 	p.end(name, err)
 	if err != nil {
@@ -126,7 +126,7 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		fmt.Fprintf(out(c), "Warning for %s: %s.\n", target, r.Warning)
 	}
 	if p := view.Options("").Get("preferred_primary"); p != "" && p != target && !view.Paused() {
-		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is well; see 'understudy cluster options list'\n", p)
+		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is healthy; see 'understudy cluster options list'\n", p)
 	}
 	return nil
 }
@@ -148,11 +148,11 @@ func (m *member) handOver(ctx context.Context, p *progress, from cluster.Node, t
 // eventsCommand shows the history that the daemons keep.
 func eventsCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "events", Usage: "what happened: elections, promotions, changes of state",
+		Name: "events", Usage: "list elections, promotions and state changes",
 		UsageText: "understudy cluster events [--since 1h] [--follow] [--json]\n\nexample: understudy cluster events --since 10m",
 		Flags: []urfave.Flag{jsonFlag(),
-			&urfave.DurationFlag{Name: "since", Value: 24 * time.Hour, Usage: "not older than this `TIME`"},
-			&urfave.BoolFlag{Name: "follow", Usage: "go on with what happens from now on"}},
+			&urfave.DurationFlag{Name: "since", Value: 24 * time.Hour, Usage: "show the events of this last `TIME`"},
+			&urfave.BoolFlag{Name: "follow", Usage: "keep printing new events"}},
 		Action: onMember(showEvents),
 	}
 }

@@ -13,17 +13,17 @@ import (
 
 func teardownCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "teardown", Usage: "make the last member, or one that was removed, a host that belongs to no cluster",
-		UsageText: "understudy cluster teardown [options] --yes\n\nThe database stays, with the configuration that it had before, and the folders stay. On the last member PostgreSQL runs again in the end.\n" +
-			"What understudy has made on this host goes: daemons, certificates, roles, replication slots. What a losing side wrote and kept versions of files stay, and are named.\n\n" +
+		Name: "teardown", Usage: "undo the cluster setup on the last member, or on a removed one",
+		UsageText: "understudy cluster teardown [options] --yes\n\nThe command keeps the database and the folders, and restores PostgreSQL's original configuration.\nOn the last member it then starts PostgreSQL.\n" +
+			"It disables the daemons and deletes understudy's certificates, roles and replication slots.\nIt keeps divergence exports and file versions, and prints their paths.\n\n" +
 			"example: understudy cluster teardown --yes",
 		Flags: []urfave.Flag{
-			&urfave.BoolFlag{Name: "yes", Usage: "do it: there is no way back but to start a new cluster"},
-			&urfave.BoolFlag{Name: "force", Usage: "do not ask the cluster who else is a member: too many of its hosts are lost for good"},
+			&urfave.BoolFlag{Name: "yes", Usage: "confirm the teardown, which cannot be undone"},
+			&urfave.BoolFlag{Name: "force", Usage: "skip the check for other members, if too many hosts are permanently lost"},
 			timeoutFlag(300 * time.Second),
 		},
 		Action: func(c *urfave.Context) error {
-			if _, err := exactly(c); err != nil {
+			if _, err := exactArgs(c); err != nil {
 				return err
 			}
 			h, err := node.OpenQuiet(c.String("root"))
@@ -31,21 +31,21 @@ func teardownCommand() *urfave.Command {
 				return err
 			}
 			if !c.Bool("yes") && h.Record.Node.Name != "" {
-				return usagef("%s would belong to no cluster any more; --yes says that this is meant", h.Record.Node.Name)
+				return usagef("this removes %s from its cluster; add --yes to confirm", h.Record.Node.Name)
 			}
 			ctx, cancel := withTimeout(c)
 			defer cancel()
 			name, unit, removed := h.Record.Node.Name, h.Config.Postgres.Unit, h.Record.Removed || h.Record.Node.Kind == cluster.Runner
 			left, err := membership.Teardown(ctx, h, c.Bool("force"), newProgress(c).step)
 			for _, dir := range left {
-				fmt.Fprintf(out(c), "left, because it may be all there is of it: %s\n", dir)
+				fmt.Fprintf(out(c), "kept, because it may be the only copy: %s\n", dir)
 			}
 			if err != nil {
-				return fmt.Errorf("tear %s down: %w", name, err)
+				return fmt.Errorf("tear down %s: %w", name, err)
 			}
-			fmt.Fprintf(out(c), "%s belongs to no cluster any more.\n", name)
+			fmt.Fprintf(out(c), "%s no longer belongs to a cluster.\n", name)
 			if !removed {
-				fmt.Fprintf(out(c), "%s runs as it was found; see to it that your own units are enabled.\n", unit)
+				fmt.Fprintf(out(c), "%s runs with its original configuration. Check that your own units are enabled.\n", unit)
 			}
 			return nil
 		},

@@ -19,25 +19,25 @@ import (
 
 func tokenCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "token", Usage: "join tokens: each lets one host in, once",
+		Name: "token", Usage: "manage join tokens; each admits one host, once",
 		Subcommands: []*urfave.Command{
-			{Name: "create", Usage: "make a token and print it",
+			{Name: "create", Usage: "create a token and print it",
 				UsageText: "understudy cluster token create [--ttl 30m] [--node NAME] [--kind KIND] [--json]\n\nexample: understudy cluster token create --node beta\n         understudy cluster token create --kind runner",
 				Flags: []urfave.Flag{jsonFlag(),
-					&urfave.DurationFlag{Name: "ttl", Value: 30 * time.Minute, Usage: "it must be used within this `TIME`"},
-					&urfave.StringFlag{Name: "node", Usage: "only for the host that joins as `NAME`"},
-					&urfave.StringFlag{Name: "kind", Value: string(cluster.Manager), Usage: "only for this `KIND` of member: manager or runner"}},
+					&urfave.DurationFlag{Name: "ttl", Value: 30 * time.Minute, Usage: "the token expires after this `TIME`"},
+					&urfave.StringFlag{Name: "node", Usage: "admit only the host that joins as `NAME`"},
+					&urfave.StringFlag{Name: "kind", Value: string(cluster.Manager), Usage: "admit only this `KIND` of member: manager or runner"}},
 				Action: createToken},
-			{Name: "list", Usage: "the tokens there are, without their secrets", Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listTokens),
+			{Name: "list", Usage: "list the tokens, without their secrets", Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listTokens),
 				UsageText: "understudy cluster token list [--json]\n\nexample: understudy cluster token list"},
-			{Name: "revoke", Usage: "make a token useless", ArgsUsage: "ID", Action: onManager(revokeToken, "ID"),
+			{Name: "revoke", Usage: "revoke a token", ArgsUsage: "ID", Action: onManager(revokeToken, "ID"),
 				UsageText: "understudy cluster token revoke ID\n\nexample: understudy cluster token revoke 4be1c2d09a3f5d77"},
 		},
 	}
 }
 
 func createToken(c *urfave.Context) error {
-	if _, err := exactly(c); err != nil {
+	if _, err := exactArgs(c); err != nil {
 		return err
 	}
 	if name := c.String("node"); name != "" {
@@ -93,7 +93,7 @@ func createToken(c *urfave.Context) error {
 	})
 }
 
-// joinHint is the command that uses a token.
+// joinHint returns the command line that uses a token.
 func joinHint(t registry.Token, manager string) string {
 	hint := "sudo understudy cluster join --cluster-host-ip IP"
 	if t.Node != "" {
@@ -114,7 +114,7 @@ func joinToken(c *urfave.Context) (string, error) {
 	case token != "":
 		return token, nil
 	case file == "":
-		return "", usagef("--token-file is missing: 'understudy cluster token create' on a manager makes a token")
+		return "", usagef("--token-file is missing; run 'understudy cluster token create' on a manager to get a token")
 	case file == "-":
 		return readTokenFromInput(c)
 	}
@@ -185,19 +185,19 @@ func revokeToken(c *urfave.Context, m *member, args []string) error {
 	return nil
 }
 
-// awaitActive waits until target is open to clients.
-func (m *member) awaitActive(ctx context.Context, target string) error {
+// waitUntilActive waits until target accepts clients.
+func (m *member) waitUntilActive(ctx context.Context, target string) error {
 	for {
 		view, err := m.view(ctx)
 		if err == nil && view.Leader.Held && view.Leader.Ready && view.Leader.Node == target {
 			return nil
 		}
 		if err == nil && view.Elected.Node != target {
-			return fmt.Errorf("%s is to be active instead of %s: %s", view.Elected.Node, target, view.Elected.Reason)
+			return fmt.Errorf("%s was elected instead of %s: %s", view.Elected.Node, target, view.Elected.Reason)
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%s was named, but is not active yet: %w; see 'understudy cluster nodes list'", target, ctx.Err())
+			return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, ctx.Err())
 		case <-time.After(20 * time.Millisecond):
 		}
 	}

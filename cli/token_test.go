@@ -9,7 +9,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 )
 
-// Every user of a host can read the command line, so the token must not have to stand there.
+// Every user of a host can read command lines, so the token must not have to be on one.
 func TestJoinTokenStaysOffTheCommandLine(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "token")
 	if err := os.WriteFile(file, []byte("from-file"), 0o600); err != nil {

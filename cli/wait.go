@@ -17,8 +17,8 @@ import (
 
 func waitCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "wait", Usage: "wait until members have all that the active node has now: its data and every file", ArgsUsage: "[NAME]...",
-		UsageText: "understudy cluster nodes wait [--timeout 5m] [NAME]...\n\nWithout NAME it waits for all members. For scripts: after files were written on the active node, and before\nsomething on another one needs them. Exit code 4 when the time is up.\n\nexample: understudy cluster nodes wait beta",
+		Name: "wait", Usage: "wait until members have caught up with the active node's data and files", ArgsUsage: "[NAME]...",
+		UsageText: "understudy cluster nodes wait [--timeout 5m] [NAME]...\n\nWithout NAME the command waits for all members. Use it in scripts that write on the active node\nand then need the result on another node. The exit code is 4 on timeout.\n\nexample: understudy cluster nodes wait beta",
 		Flags:     []urfave.Flag{timeoutFlag(5 * time.Minute)},
 		Action:    waitNodes,
 	}
@@ -54,7 +54,7 @@ func waitNodes(c *urfave.Context) error {
 	}
 	p := newProgress(c)
 	return p.run("wait for "+strings.Join(names, ", "), func() error {
-		if err := m.awaitAll(ctx, view, from, names); err != nil {
+		if err := m.waitForCatchUp(ctx, view, from, names); err != nil {
 			return err
 		}
 		others := slices.DeleteFunc(names, func(name string) bool { return name == from.Name })
@@ -62,9 +62,9 @@ func waitNodes(c *urfave.Context) error {
 	})
 }
 
-// awaitAll waits until all of the nodes have the WAL that the active one has now, and keep up with
-// its files.
-func (m *member) awaitAll(ctx context.Context, view cluster.View, active cluster.Node, names []string) error {
+// waitForCatchUp waits until the nodes have the active node's current WAL and keep up with its
+// files.
+func (m *member) waitForCatchUp(ctx context.Context, view cluster.View, active cluster.Node, names []string) error {
 	now, err := m.peers.Report(ctx, active)
 	if err != nil {
 		return fmt.Errorf("ask %s, the active node: %w", active.Name, err)
@@ -86,13 +86,13 @@ func (m *member) awaitAll(ctx context.Context, view cluster.View, active cluster
 	}
 }
 
-// lacking says what each of the nodes lacks, of WAL up to an LSN and of files.
+// lacking describes each node that lacks files, or WAL up to upTo.
 func (m *member) lacking(ctx context.Context, view cluster.View, upTo cluster.LSN, names []string) []string {
 	each := make([]string, len(names))
 	var all sync.WaitGroup
 	for i, name := range names {
 		all.Go(func() {
-			try, cancel := context.WithTimeout(ctx, reportWithin)
+			try, cancel := context.WithTimeout(ctx, reportTimeout)
 			defer cancel()
 			r, err := m.peers.Report(try, view.Nodes[name])
 			if err != nil {
@@ -106,7 +106,7 @@ func (m *member) lacking(ctx context.Context, view cluster.View, upTo cluster.LS
 	return slices.DeleteFunc(each, func(s string) bool { return s == "" })
 }
 
-// lacks says what a node lacks; empty: nothing.
+// lacks describes what a node lacks, or returns "".
 func lacks(kind cluster.Kind, r cluster.Report, upTo cluster.LSN) string {
 	switch {
 	case kind == cluster.Manager && !r.Open && !r.Streaming:

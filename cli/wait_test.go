@@ -19,7 +19,7 @@ func TestLacks(t *testing.T) {
 		"a standby behind":                 {cluster.Manager, cluster.Report{Streaming: true, Position: at(70), Files: cluster.FilesReport{Complete: cluster.Yes}}, "is 30 bytes behind"},
 		"a standby that lacks a file":      {cluster.Manager, cluster.Report{Streaming: true, Position: at(100), Files: cluster.FilesReport{Complete: cluster.No}}, "every file"},
 		"a standby that does not know yet": {cluster.Manager, cluster.Report{Streaming: true, Position: at(100)}, "every file"},
-		"one that is mended":               {cluster.Manager, cluster.Report{State: cluster.Rejoining, Position: at(100), Files: cluster.FilesReport{Complete: cluster.Yes}}, "is rejoining"},
+		"one that is rebuilt":              {cluster.Manager, cluster.Report{State: cluster.Rejoining, Position: at(100), Files: cluster.FilesReport{Complete: cluster.Yes}}, "is rejoining"},
 		"a runner":                         {cluster.Runner, cluster.Report{Files: cluster.FilesReport{Complete: cluster.Yes}}, ""},
 		"a runner that lacks a file":       {cluster.Runner, cluster.Report{Files: cluster.FilesReport{Complete: cluster.No}}, "every file"},
 	} {

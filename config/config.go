@@ -1,5 +1,4 @@
-// Package config reads a host's understudy.yaml and knows where on the host
-// everything lies.
+// Package config reads a host's understudy.yaml, and defines its paths and ports.
 package config
 
 import (
@@ -17,8 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Config is understudy.yaml: what is true of this host alone. Settings that all
-// members share are options of the cluster.
+// Config is understudy.yaml, the settings of this host. Settings that all members share are options
+// of the cluster.
 type Config struct {
 	Node     Node     `yaml:"node"`
 	Postgres Postgres `yaml:"postgres"`
@@ -28,26 +27,26 @@ type Config struct {
 	API      API      `yaml:"api"`
 }
 
-// Node names this host in the cluster. Name and Address are filled in by
-// cluster start and cluster join when they are not given here.
+// Node identifies this host in the cluster. Name and Address are optional: cluster start and
+// cluster join also take them as flags.
 type Node struct {
 	Name    string       `yaml:"name"`
 	Address string       `yaml:"address"` // IP
 	Kind    cluster.Kind `yaml:"kind"`
 }
 
-// Postgres says which server on this host belongs to the manager.
+// Postgres locates the PostgreSQL server that understudy manages on this host.
 type Postgres struct {
 	BinDir     string            `yaml:"bin_dir"`     // holds postgres, pg_basebackup, pg_rewind
 	DataDir    string            `yaml:"data_dir"`    // PGDATA
-	ConfigFile string            `yaml:"config_file"` // postgresql.conf; its folder has a conf.d that it includes
+	ConfigFile string            `yaml:"config_file"` // postgresql.conf; must include conf.d
 	Port       int               `yaml:"port"`
 	User       string            `yaml:"user"` // the system user that PostgreSQL runs as
 	Unit       string            `yaml:"unit"` // the unit that runs it
 	Parameters map[string]string `yaml:"parameters"`
 }
 
-// Services are the units that make up the manager.
+// Services lists the application's units.
 type Services struct {
 	Manager string   `yaml:"manager"` // systemd, or exec in dev mode
 	Always  []string `yaml:"always"`  // run on every member
@@ -62,19 +61,19 @@ type Folder struct {
 	AllowMassRemoval bool `yaml:"allow_mass_removal"`
 }
 
-// Status is the plain HTTP port that load balancers ask.
+// Status configures the plain HTTP port for load balancers.
 type Status struct {
 	Listen        string   `yaml:"listen"`          // host:port; no host: the node's address
 	Paths         []string `yaml:"paths"`           // aliases of /status
-	BasicAuthFile string   `yaml:"basic_auth_file"` // user:password; empty: none asked for
+	BasicAuthFile string   `yaml:"basic_auth_file"` // holds user:password; empty: no password
 }
 
-// API is the HTTPS port between nodes and for operators.
+// API configures the HTTPS port for other nodes and operators.
 type API struct {
 	Listen string `yaml:"listen"` // host:port; no host: the node's address
 }
 
-// Defaults is the configuration of a Debian 12 host that says nothing else.
+// Defaults returns the default configuration, which fits Debian 12.
 func Defaults() Config {
 	return Config{
 		Node: Node{Kind: cluster.Manager},
@@ -92,9 +91,9 @@ func Defaults() Config {
 	}
 }
 
-// Load reads root/etc/understudy/understudy.yaml over the defaults. A key that
-// is not known, or a value that does not fit, is an error with its line. A file
-// that does not exist is an error that wraps fs.ErrNotExist.
+// Load reads root/etc/understudy/understudy.yaml on top of the defaults. An unknown key or a value
+// of the wrong type is an error that names its line. If the file is missing, the error wraps
+// fs.ErrNotExist.
 func Load(root string) (Config, error) {
 	file := Paths(root).Config
 	text, err := os.ReadFile(file)
@@ -148,7 +147,7 @@ func (c *Config) check() error {
 	return c.checkFolders()
 }
 
-// checkFolders refuses folders that overlap each other, or what belongs to this host alone.
+// checkFolders rejects folders that overlap each other or this host's own state.
 func (c *Config) checkFolders() error {
 	l := Paths("/")
 	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log}
@@ -170,8 +169,7 @@ func (c *Config) checkFolders() error {
 	return nil
 }
 
-// rebase puts every path of the host under root. The binaries of PostgreSQL are
-// the machine's and stay.
+// rebase moves the host's paths under root, except for PostgreSQL's binaries.
 func (c *Config) rebase(root string) {
 	for _, p := range []*string{&c.Postgres.DataDir, &c.Postgres.ConfigFile, &c.Status.BasicAuthFile} {
 		if *p != "" {
@@ -195,13 +193,13 @@ func port(listen string) (int, error) {
 	return n, nil
 }
 
-// StatusPort and APIPort are the ports that other members are told.
+// StatusPort returns the port of /status.
 func (c Config) StatusPort() int { p, _ := port(c.Status.Listen); return p }
 
-// APIPort is the port of the API.
+// APIPort returns the port of the API.
 func (c Config) APIPort() int { p, _ := port(c.API.Listen); return p }
 
-// ListenOn puts the node's address before a listen setting that names only a port.
+// ListenOn adds the node's address to a listen setting that has only a port.
 func ListenOn(address, listen string) string {
 	host, p, _ := net.SplitHostPort(listen)
 	if host == "" {
@@ -210,9 +208,8 @@ func ListenOn(address, listen string) string {
 	return net.JoinHostPort(host, p)
 }
 
-// FileSyncPort is where Syncthing listens on the node's address.
+// FileSyncPort is the port on which file-sync listens.
 const FileSyncPort = 22000
 
-// StaleAfter is the age from which on a file in the run directory is no longer
-// believed: what it says is unknown.
+// StaleAfter is the age at which a report in the run directory counts as unknown.
 const StaleAfter = 10 * time.Second

@@ -7,14 +7,14 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Layout is where a host keeps what belongs to understudy.
+// Layout holds the paths of understudy's files on a host.
 type Layout struct {
 	Root   string // "/" on a real host
 	Config string // understudy.yaml
 	SSL    string // cluster-ssl: certificates and keys
 	Units  string // unit files, in dev mode
-	State  string // what must survive a reboot
-	Run    string // what must not
+	State  string // state that survives a reboot
+	Run    string // state that must not survive a reboot
 	Log    string // cluster.log
 }
 
@@ -35,26 +35,26 @@ func Paths(root string) Layout {
 	}
 }
 
-// Verdict is where consul-watcher writes what it judged.
+// Verdict is the file of consul-watcher's connectivity verdict.
 func (l Layout) Verdict() string { return filepath.Join(l.Run, "verdict.json") }
 
-// Files is where file-sync writes how complete the folders are.
+// Files is the file of file-sync's report.
 func (l Layout) Files() string { return filepath.Join(l.Run, "files.json") }
 
-// Storage is where check-runner writes whether the database's disk takes writes.
+// Storage is the file in which check-runner reports whether the database's disk accepts writes.
 func (l Layout) Storage() string { return filepath.Join(l.Run, "storage.json") }
 
-// Lease is the switch that handler-runner holds while PostgreSQL may be open, and
-// consul-watcher watches.
+// Lease is the dead man's switch. handler-runner holds it while PostgreSQL may accept clients, and
+// consul-watcher watches it.
 func (l Layout) Lease() string { return filepath.Join(l.Run, "lease") }
 
-// Helper is where postgres-helper answers.
+// Helper is the socket of postgres-helper.
 func (l Layout) Helper() string { return filepath.Join(l.Run, "postgres-helper.sock") }
 
-// FileSyncSocket is where file-sync answers.
+// FileSyncSocket is the socket of file-sync.
 func (l Layout) FileSyncSocket() string { return filepath.Join(l.Run, "file-sync.sock") }
 
-// FilePath takes the root off a path, so that it is the same on all nodes.
+// FilePath strips the root from a path, so that it is the same on all nodes.
 func (l Layout) FilePath(path string) cluster.FilePath {
 	if rest, below := strings.CutPrefix(path, l.Root+"/"); below {
 		path = "/" + rest
@@ -62,27 +62,27 @@ func (l Layout) FilePath(path string) cluster.FilePath {
 	return cluster.FilePath(path)
 }
 
-// InitSocket is where the supervisor of a dev node answers.
+// InitSocket is the socket of a dev node's supervisor.
 func (l Layout) InitSocket() string { return filepath.Join(l.Run, "init.sock") }
 
 // Handler is the durable state of handler-runner: its state, promise and epoch.
 func (l Layout) Handler() string { return filepath.Join(l.State, "handler.json") }
 
-// Known is the cluster as handler-runner last saw it in Consul.
+// Known is handler-runner's last view of the cluster.
 func (l Layout) Known() string { return filepath.Join(l.State, "cluster.json") }
 
-// Members is what consul-watcher must know without Consul.
+// Members holds what consul-watcher needs to know while Consul is unreachable.
 func (l Layout) Members() string { return filepath.Join(l.State, "members.json") }
 
-// Membership is how far start or join has come on this host.
+// Membership holds the host's identity and the progress of start or join.
 func (l Layout) Membership() string { return filepath.Join(l.State, "membership.json") }
 
-// Operator holds the token by which the commands of understudy act in Consul. It is
-// root's, and not in the daemons' folder.
+// Operator holds the Consul token of the understudy command. It belongs to root, and is outside the
+// daemons' directory.
 func (l Layout) Operator() string { return filepath.Join(filepath.Dir(l.Config), "operator.token") }
 
-// Removed is a mark that the node was removed: no unit of it starts any more, but for
-// handler-runner, which goes on telling that.
+// Removed marks a removed node. It keeps all units from starting except handler-runner, which
+// reports the removal.
 func (l Layout) Removed() string { return filepath.Join(l.State, "removed") }
 
 // Polkit is the rule that says which units the daemons may start and stop.
@@ -90,7 +90,7 @@ func (l Layout) Polkit() string {
 	return filepath.Join(l.Root, "etc/polkit-1/rules.d/50-understudy.rules")
 }
 
-// ConsulData and ConsulConfig belong to the local Consul agent.
+// ConsulData is the data directory of the local Consul agent.
 func (l Layout) ConsulData() string { return filepath.Join(l.State, "consul") }
 
 // ConsulConfig is the agent's configuration file, written by start and join.
@@ -99,5 +99,5 @@ func (l Layout) ConsulConfig() string { return filepath.Join(l.State, "consul.js
 // FileSync holds the indexes of the folders and the kept versions.
 func (l Layout) FileSync() string { return filepath.Join(l.State, "file-sync") }
 
-// Divergence is where the exports of what this node wrote in vain are kept.
+// Divergence holds the exports of the writes that this node lost when it diverged.
 func (l Layout) Divergence() string { return filepath.Join(l.State, "divergence") }

@@ -5,12 +5,12 @@ import (
 	"strconv"
 )
 
-// Port is one that something listens on, on every member or on managers.
+// Port is a port on which a member listens.
 type Port struct {
 	Of       string // as messages name it: "the API"
 	Number   int
-	UDP      bool // on UDP beside TCP
-	Local    bool // for programs of this host alone, on loopback
+	UDP      bool // UDP as well as TCP
+	Local    bool // only on loopback
 	Managers bool // not on runners
 
 	listen string // host:port; no host: the node's address
@@ -28,8 +28,7 @@ const (
 	PortSyncthing    = "Syncthing"
 )
 
-// Ports are all that a member listens on; what the services of the manager open
-// comes on top.
+// Ports returns the ports on which a member listens, not counting those of the application.
 func (c Config) Ports() []Port {
 	at := func(p Port, number int) Port {
 		p.Number, p.listen = number, ":"+strconv.Itoa(number)
@@ -47,9 +46,8 @@ func (c Config) Ports() []Port {
 	}
 }
 
-// On is the host:port that is listened on by the node at an address. A node whose
-// address is a loopback one shares the machine with others, and uses that for its own
-// programs too.
+// On returns the host:port on which the node with the given address listens. A node with a loopback
+// address shares the machine with other nodes, so it uses that address for local ports too.
 func (p Port) On(address string) string {
 	own, err := netip.ParseAddr(address)
 	if p.Local && (err != nil || !own.IsLoopback()) {

@@ -2,8 +2,7 @@ package config
 
 import "testing"
 
-// What is for the host's own programs is on loopback; the rest is where the members
-// reach it, or where the configuration says.
+// Local ports are on loopback. The others are on the node's address, or on the configured one.
 func TestPortsOn(t *testing.T) {
 	c := Defaults()
 	c.Status.Listen = "10.9.0.1:80"

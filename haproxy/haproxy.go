@@ -1,5 +1,4 @@
-// Package haproxy writes the configuration of a HAProxy that sends the clients of a
-// cluster to its active node.
+// Package haproxy generates an HAProxy configuration that sends clients to the active node.
 package haproxy
 
 import (
@@ -15,26 +14,25 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Config is what a configuration depends on.
+// Config holds the inputs of a configuration.
 type Config struct {
-	Cluster string         // its id
+	Cluster string         // the cluster's ID
 	Nodes   []cluster.Node // the managers
-	Bind    string         // IP that clients connect to; "*": every one
+	Bind    string         // IP that clients connect to; "*": all
 	Ports   []Port         // of the application
 	// Postgres and ReadOnly are the ports for the database on the active node and on
 	// the standbys; 0: none.
 	Postgres, ReadOnly int
 	BasicAuth          string // user:password that /status asks for; empty: none
-	// CAFile is where the load balancer has the cluster's CA: the nodes are asked over
-	// HTTPS and verified. Empty: over plain HTTP.
+	// CAFile is the path of the cluster's CA on the load balancer. If it is set, health checks use
+	// HTTPS and verify the nodes. Otherwise they use plain HTTP.
 	CAFile string
-	// MajorityOnly leaves out nodes that serve a part that is cut off.
+	// MajorityOnly excludes nodes that serve a minority partition.
 	MajorityOnly bool
-	Path         string // of /status in the plain form, which may be an alias
+	Path         string // /status or an alias, for Plain
 }
 
-// Port is a TCP port of the application: where clients connect, and where the nodes
-// listen.
+// Port is a TCP port of the application. Clients connect to Bind, and the nodes listen on Node.
 type Port struct{ Bind, Node int }
 
 // ParsePort reads PORT, or BIND:NODE where the two differ.
@@ -56,11 +54,11 @@ var texts embed.FS
 
 var forms = template.Must(template.New("").Funcs(template.FuncMap{"join": join, "quote": quote}).ParseFS(texts, "*.cfg"))
 
-// Full is the configuration that does all that the cluster can. Its health checks
-// notice a change of active within a second.
+// Full returns the complete configuration. Its health checks notice a new active node within a
+// second.
 func (c Config) Full() (string, error) { return c.write("full.cfg") }
 
-// Plain asks every node for one path, at HAProxy's own pace, and no more.
+// Plain returns a minimal configuration that checks one path at HAProxy's default interval.
 func (c Config) Plain() (string, error) { return c.write("plain.cfg") }
 
 func (c Config) write(form string) (string, error) {
@@ -98,10 +96,10 @@ type Listen struct {
 	port func(cluster.Node) int
 }
 
-// On is the port of a node that it leads to.
+// On returns the port on n to which l forwards.
 func (l Listen) On(n cluster.Node) int { return l.port(n) }
 
-// Listens are the ports that lead to the active node.
+// Listens returns the ports that forward to the active node.
 func (c Config) Listens() (all []Listen) {
 	if c.Postgres > 0 {
 		all = append(all, Listen{"postgres", c.Postgres, postgres})
@@ -121,7 +119,7 @@ func (c Config) readOnly() []Listen {
 
 func postgres(n cluster.Node) int { return n.Ports.Postgres }
 
-// StatusPort is where a node is asked how it is.
+// StatusPort returns the port of a node's health check.
 func (c Config) StatusPort(n cluster.Node) int {
 	if c.CAFile != "" {
 		return n.Ports.API
@@ -129,8 +127,8 @@ func (c Config) StatusPort(n cluster.Node) int {
 	return n.Ports.Status
 }
 
-// VerifyHost holds a health check over HTTPS to the node's name, because HAProxy looks
-// for no addresses in certificates.
+// VerifyHost makes an HTTPS health check verify the node's name, because HAProxy ignores IP
+// addresses in certificates.
 func (c Config) VerifyHost(n cluster.Node) string {
 	if c.CAFile == "" {
 		return ""
@@ -138,7 +136,7 @@ func (c Config) VerifyHost(n cluster.Node) string {
 	return " verifyhost " + n.Name
 }
 
-// Authorization is the value of the header, empty where none is asked for.
+// Authorization returns the value of that header, or "" if /status needs none.
 func (c Config) Authorization() string {
 	if c.BasicAuth == "" {
 		return ""
@@ -146,7 +144,7 @@ func (c Config) Authorization() string {
 	return "Basic " + base64.StdEncoding.EncodeToString([]byte(c.BasicAuth))
 }
 
-// quote makes any text one word of a configuration.
+// quote quotes s as one word of a configuration.
 func quote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
 
 func join(address string, port int) string {

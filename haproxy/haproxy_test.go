@@ -27,7 +27,7 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// soon bounds every wait; nothing is asserted about how much of it is used.
+// soon limits every wait. No test asserts how long a wait takes.
 const soon = 30 * time.Second
 
 // The ports of the hosts, and of the load balancer.
@@ -36,8 +36,8 @@ const (
 	portWeb, portReadOnly                              = 8081, 5433
 )
 
-// host stands for a node: it has the real /status, and a database and an application
-// that say its name to whoever connects and again for every line they get.
+// host is a fake node with the real /status. Its database and application send the host's name on
+// connect, and again for every line that they receive.
 type host struct {
 	api.Node
 	name, address string
@@ -49,7 +49,7 @@ func (h *host) Report(context.Context) cluster.Report { return *h.is.Load() }
 
 func (h *host) become(r cluster.Report) { h.is.Store(&r) }
 
-// What a host may be.
+// The states of a host.
 var (
 	active  = cluster.Report{State: cluster.Active, Mode: cluster.MajorityMode}
 	atRisk  = cluster.Report{State: cluster.ActiveMinority, Mode: cluster.AtRiskMode}
@@ -89,8 +89,7 @@ func (h *host) greet(l net.Listener) {
 	}
 }
 
-// trio is three hosts below an address like 127.21.1., fenced all, and the
-// configuration for them.
+// trio returns three fenced hosts under an address prefix like 127.21.1., and their configuration.
 func trio(t *testing.T, network, basicAuth string) ([]*host, haproxy.Config) {
 	t.Helper()
 	c := haproxy.Config{Cluster: "c1", Bind: network + "9", Ports: []haproxy.Port{{Bind: portWeb, Node: portApplication}},
@@ -115,7 +114,7 @@ type session struct {
 	name  string // of the host at the other end
 }
 
-// connect connects to a port of the load balancer and hears who is there.
+// connect connects to a port of the load balancer and reads which host answers.
 func connect(t *testing.T, c haproxy.Config, port int) (*session, error) {
 	conn, err := net.DialTimeout("tcp", fmt.Sprintf("%s:%d", c.Bind, port), soon)
 	if err != nil {
@@ -133,7 +132,7 @@ func (s *session) hear() error {
 	return err
 }
 
-// lives says that the session goes on with the same host.
+// lives checks that the session continues with the same host.
 func (s *session) lives(t *testing.T) {
 	t.Helper()
 	was := s.name
@@ -156,8 +155,8 @@ func (s *session) ends(t *testing.T) {
 	}
 }
 
-// leads waits until a port leads to one of the hosts and to no other, and returns a
-// session with each of them. With no hosts it leads nowhere.
+// leads waits until a port forwards to exactly these hosts, and returns a session with each.
+// Without hosts, it waits until the port forwards nowhere.
 func leads(t *testing.T, c haproxy.Config, port int, to ...string) (sessions map[string]*session) {
 	t.Helper()
 	const inARow = 8
@@ -207,13 +206,13 @@ func TestFollowsTheActive(t *testing.T) {
 	database := leads(t, c, portDatabase, "alpha")["alpha"]
 	reader := leads(t, c, portReadOnly, "beta", "gamma")["gamma"]
 
-	// Beta serves a part that is cut off, and is left alone.
+	// Beta serves a minority partition, and gets no clients.
 	beta.become(atRisk)
 	leads(t, c, portReadOnly, "gamma")
 	leads(t, c, portDatabase, "alpha")
 	web.lives(t)
 
-	// Now no active of a majority is seen.
+	// Now no active node of a majority is visible.
 	alpha.become(fenced)
 	web.ends(t)
 	database.ends(t)
@@ -221,13 +220,13 @@ func TestFollowsTheActive(t *testing.T) {
 	leads(t, c, portDatabase, "beta")
 	reader.lives(t)
 
-	// There is one again, and the sessions with beta are ended although beta still serves.
+	// The majority has an active node again. Sessions with beta end, although beta still serves.
 	gamma.become(active)
 	risky.ends(t)
 	leads(t, c, portWeb, "gamma")
 	leads(t, c, portDatabase, "gamma")
 
-	// Without standbys the active serves the readers.
+	// Without standbys, the active node serves the readers.
 	leads(t, c, portReadOnly, "gamma")
 	beta.become(standby)
 	leads(t, c, portReadOnly, "beta")
@@ -249,7 +248,7 @@ func TestMajorityOnly(t *testing.T) {
 	leads(t, c, portWeb, "alpha")
 }
 
-// The checks carry the password, and believe nobody but the node that they mean to ask.
+// Health checks send the password and verify the node's identity.
 func TestChecksAreVerified(t *testing.T) {
 	t.Parallel()
 	const auth = `lb:se"cr' et#\`
@@ -323,7 +322,7 @@ func TestPlain(t *testing.T) {
 	leads(t, c, portWeb, "gamma")
 }
 
-// HAProxy takes every form without a warning.
+// HAProxy accepts every form without a warning.
 func TestForms(t *testing.T) {
 	six := cluster.Node{Name: "six", Address: "fd00::6", Ports: cluster.Ports{API: portAPI, Status: portStatus, Postgres: portDatabase}}
 	for name, change := range map[string]func(*haproxy.Config){

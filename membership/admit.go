@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// Admitter lets new members in, on any manager.
+// Admitter admits new members. It runs on every manager.
 type Admitter struct {
 	Kind     cluster.Kind // of this node
 	Certs    certs.Dir
@@ -24,9 +24,9 @@ type Admitter struct {
 	Log      *slog.Logger
 }
 
-// Admit checks the token and the newcomer, signs its certificate and makes it a
-// member. The same newcomer may ask again with the same token. Where the last one has
-// just been let in, Consul's leader often changes.
+// Admit checks the token and the joining node, signs its certificate and makes it a member. The
+// same node may ask again with the same token. Admit retries, because Consul's leader often changes
+// just after another node has joined.
 func (a Admitter) Admit(ctx context.Context, r api.JoinRequest) (reply api.JoinReply, err error) {
 	err = registry.Retry(ctx, func() error {
 		reply, err = a.admit(ctx, r)
@@ -39,7 +39,7 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	if a.Kind == cluster.Runner {
 		return api.JoinReply{}, api.Errorf(http.StatusConflict, api.CodeForbidden, "%v", certs.ErrNotManager)
 	}
-	// Anybody can call this. Look at nothing else, and tell nothing, before the secret is right.
+	// This endpoint is open to anyone. Read and reveal nothing before the secret is verified.
 	if !certs.IsTokenID(r.TokenID) {
 		return api.JoinReply{}, tokenError(registry.ErrTokenUnknown)
 	}
@@ -59,7 +59,7 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	if err != nil {
 		return api.JoinReply{}, err
 	}
-	if err := a.fits(view, r.Node); err != nil {
+	if err := a.validate(view, r.Node); err != nil {
 		return api.JoinReply{}, err
 	}
 	admission, err := a.admission(r)
@@ -84,14 +84,14 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	if err := admission.Grant(ctx, r.Node, secretsOf(r)); err != nil {
 		return api.JoinReply{}, err
 	}
-	a.tell(ctx, view, r.Node)
+	a.recordEvent(ctx, view, r.Node)
 	a.Log.Info("admitted", "newcomer", r.Node.Name, "address", r.Node.Address, "kind", string(r.Node.Kind))
 	return reply, nil
 }
 
-// admission is the registry as somebody who may make newcomers members. No daemon may
-// by itself: 'token create', which an operator runs, has made a token of Consul's for
-// it, that only the join token and the CA's key together lead to.
+// admission returns a Consul client that may add members. No daemon has that right by itself.
+// 'token create' creates a Consul token for it, whose secret derives from both the join token and
+// the CA's key.
 func (a Admitter) admission(r api.JoinRequest) (*registry.Client, error) {
 	secret, err := AdmissionSecret(a.Certs, r.TokenID, r.Secret)
 	if err != nil {
@@ -100,7 +100,7 @@ func (a Admitter) admission(r api.JoinRequest) (*registry.Client, error) {
 	return a.Registry.As(secret)
 }
 
-// AdmissionSecret is the secret of the token of Consul's that goes with a join token.
+// AdmissionSecret derives the secret of the Consul token that belongs to a join token.
 func AdmissionSecret(d certs.Dir, id, secret string) (string, error) {
 	raw, err := d.Derive("admission " + id + " " + secret)
 	return registry.SecretOf(raw), err
@@ -114,23 +114,22 @@ func secretsOf(r api.JoinRequest) registry.Secrets {
 	return secrets
 }
 
-// tell writes the admission to the history. The newcomer is a member also where
-// that fails.
-func (a Admitter) tell(ctx context.Context, view cluster.View, n cluster.Node) {
+// recordEvent records the admission. The node is a member even if this fails.
+func (a Admitter) recordEvent(ctx context.Context, view cluster.View, n cluster.Node) {
 	_, err := a.Registry.AppendEvent(ctx, cluster.Event{
 		At: time.Now(), Node: n.Name, Epoch: view.Elected.Epoch, Kind: cluster.EventJoined,
-		Message: n.Name + " (" + n.Address + ") is let in as a " + string(n.Kind),
+		Message: n.Name + " (" + n.Address + ") joined as a " + string(n.Kind),
 	})
 	if err != nil {
-		a.Log.Warn("event not kept", "kind", cluster.EventJoined, "error", err)
+		a.Log.Warn("cannot record event", "kind", cluster.EventJoined, "error", err)
 	}
 }
 
 // maxOptionsSize keeps a newcomer from bloating its record, which every daemon reads all the time.
 const maxOptionsSize = 4096
 
-// fits refuses a newcomer that could not work with the members there are.
-func (a Admitter) fits(view cluster.View, n cluster.Node) error {
+// validate rejects a node that is invalid or incompatible with the current members.
+func (a Admitter) validate(view cluster.View, n cluster.Node) error {
 	if err := cluster.CheckName(n.Name); err != nil {
 		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
@@ -138,7 +137,7 @@ func (a Admitter) fits(view cluster.View, n cluster.Node) error {
 		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
 	if n.Kind != cluster.Manager && n.Kind != cluster.Runner {
-		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%q is no kind of member", n.Kind)
+		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "unknown kind of member %q", n.Kind)
 	}
 	if size := len(fmt.Sprint(n.Options)); size > maxOptionsSize {
 		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "the options have %d bytes; at most %d are allowed", size, maxOptionsSize)
@@ -170,7 +169,7 @@ func nameTaken(name string) error {
 	return api.Errorf(http.StatusConflict, api.CodeNameTaken, "the name %s is in use by another member; give another with --cluster-node-name", name)
 }
 
-// sign gathers what the newcomer gets. A runner gets no CA key.
+// sign signs the certificate and builds the reply. A runner does not get the CA's key.
 func (a Admitter) sign(view cluster.View, r api.JoinRequest) (reply api.JoinReply, err error) {
 	if reply.Certificate, err = a.Certs.Sign(r.CSR, r.Node.Name, r.Node.Address, r.Node.Kind); err != nil {
 		return reply, api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
@@ -195,16 +194,16 @@ func (a Admitter) sign(view cluster.View, r api.JoinRequest) (reply api.JoinRepl
 	return reply, nil
 }
 
-// tokenError says in the API's words why a token does not let anybody in.
+// tokenError turns the rejection of a token into an API error.
 func tokenError(err error) error {
 	for _, known := range []error{registry.ErrTokenUnknown, registry.ErrTokenExpired, registry.ErrTokenUsed, registry.ErrTokenOther} {
 		if errors.Is(err, known) {
-			return api.Errorf(http.StatusForbidden, api.CodeToken, "%v; 'understudy cluster token create' on a member makes a new one", err)
+			return api.Errorf(http.StatusForbidden, api.CodeToken, "%v; run 'understudy cluster token create' on a manager to get a new one", err)
 		}
 	}
 	if errors.Is(err, registry.ErrRefused) {
 		return api.Errorf(http.StatusForbidden, api.CodeToken,
-			"the join token lets nobody in any more: %v; where the host is a member already, 'understudy cluster nodes remove' it first, and 'understudy cluster token create' makes a new token", err)
+			"the join token is no longer valid: %v; if the host is already a member, remove it with 'understudy cluster nodes remove', then get a new token with 'understudy cluster token create'", err)
 	}
 	return err
 }

@@ -14,8 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// A manager whose clock is off, as seen from here. Ours cannot be set in a test, so it
-// is the other's that is.
+// Join checks the clock difference. A test cannot set the local clock, so it skews the manager's.
 func TestClocks(t *testing.T) {
 	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
 	if err := d.NewCA("c1"); err != nil {
@@ -69,9 +68,9 @@ func TestClocks(t *testing.T) {
 			defer manager.Close()
 			said := ""
 			j := joining{contact: manager.Listener.Addr().String(), pin: pin, progress: func(s string) { said += s }}
-			err = j.clocks(t.Context())
+			err = j.checkClock(t.Context())
 			switch {
-			case c.err == "" && err != nil, c.err != "" && (!errors.Is(err, ErrClock) || !strings.Contains(err.Error(), c.err) || !strings.Contains(err.Error(), "set it")):
+			case c.err == "" && err != nil, c.err != "" && (!errors.Is(err, ErrClock) || !strings.Contains(err.Error(), c.err) || !strings.Contains(err.Error(), "correct this clock")):
 				t.Errorf("%v", err)
 			case (c.warned == "") != (said == "") || !strings.Contains(said, c.warned):
 				t.Errorf("it said %q", said)

@@ -11,8 +11,8 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on.
-// Its unit makes everything else read-only. It may be repeated.
+// PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on. Its
+// unit makes everything else read-only. PermitFolders is idempotent.
 func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) {
 	if h.Config.Services.Manager == "exec" || h.Record.Node.Name == "" {
 		return false, nil

@@ -31,7 +31,7 @@ func FuzzJoinRequest(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var r api.JoinRequest
-		if json.Unmarshal(body, &r) != nil || a.fits(view, r.Node) != nil {
+		if json.Unmarshal(body, &r) != nil || a.validate(view, r.Node) != nil {
 			return
 		}
 		var err error

@@ -15,27 +15,27 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// GossipRotation gives Consul's gossip another key, while everything goes on running.
+// GossipRotation replaces Consul's gossip key without downtime.
 type GossipRotation struct {
-	Registry *registry.Client // an operator's
+	Registry *registry.Client // with the operator's token
 	Peers    *api.Client
 }
 
-// ErrAway is the error of what takes all members, while one is not there.
-var ErrAway = errors.New("not every member is there")
+// ErrAway means that an operation needs all members and one is unreachable.
+var ErrAway = errors.New("not every member is reachable")
 
-// Rotate does so on all members of view. Until the last step every agent understands
-// the former key too, so that nobody falls out wherever it breaks off. It may be
-// repeated: each time makes another key, and takes away whatever there was before.
+// Rotate replaces the key on all members of view. Every agent accepts the old key until the last
+// step, so an interruption locks out no member. Rotate is safe to repeat: each run creates a new
+// key and removes all older ones.
 func (r GossipRotation) Rotate(ctx context.Context, view cluster.View, show Progress) error {
 	key := certs.GossipKey()
 	err := inTurn(ctx, []step{
-		{"look for every member", func(ctx context.Context) error { return r.allThere(ctx, view) }},
+		{"check that all members are reachable", func(ctx context.Context) error { return r.checkReachable(ctx, view) }},
 		{"give every agent the new key", func(ctx context.Context) error { return r.Registry.AddGossipKey(ctx, key) }},
-		// Before it is used: an agent that has lost its data begins with what is kept here.
-		{"keep it on every member", func(ctx context.Context) error { return r.keep(ctx, view, key) }},
-		{"use it", func(ctx context.Context) error { return r.Registry.UseGossipKey(ctx, key) }},
-		{"take the old one away", func(ctx context.Context) error { return r.Registry.KeepGossipKey(ctx, key) }},
+		// Save the key before using it: an agent that has lost its data starts with the saved key.
+		{"save the new key on every member", func(ctx context.Context) error { return r.keep(ctx, view, key) }},
+		{"switch to the new key", func(ctx context.Context) error { return r.Registry.UseGossipKey(ctx, key) }},
+		{"remove the old key", func(ctx context.Context) error { return r.Registry.KeepGossipKey(ctx, key) }},
 	}, show)
 	if err == nil {
 		err = r.onlyMembers(ctx, view) // an agent may have joined meanwhile
@@ -44,13 +44,13 @@ func (r GossipRotation) Rotate(ctx context.Context, view cluster.View, show Prog
 	case errors.Is(err, ErrAway), errors.Is(err, errStranger):
 		return fmt.Errorf("replace the gossip key: %w", err)
 	case err != nil:
-		return fmt.Errorf("replace the gossip key: %w; the former one is understood as long as it was not taken away everywhere: repeat the command", err)
+		return fmt.Errorf("replace the gossip key: %w; the old key stays valid until it is removed everywhere, so repeat the command", err)
 	}
 	return nil
 }
 
-// allThere refuses while a member would miss the new key: it could not come back.
-func (r GossipRotation) allThere(ctx context.Context, view cluster.View) error {
+// checkReachable fails if a member would miss the new key, because that member could not return.
+func (r GossipRotation) checkReachable(ctx context.Context, view cluster.View) error {
 	alive, err := r.Registry.AliveMembers(ctx)
 	if err != nil {
 		return err
@@ -62,14 +62,14 @@ func (r GossipRotation) allThere(ctx context.Context, view cluster.View) error {
 		}
 	}
 	if len(away) > 0 {
-		return fmt.Errorf("%w: %s; bring it up, or take it out with 'understudy cluster nodes remove', and repeat the command", ErrAway, strings.Join(away, ", "))
+		return fmt.Errorf("%w: %s; start it, or remove it with 'understudy cluster nodes remove', and repeat the command", ErrAway, strings.Join(away, ", "))
 	}
 	return r.onlyMembers(ctx, view)
 }
 
 var errStranger = errors.New("a Consul agent that is not a member would learn the new key")
 
-// onlyMembers refuses while another agent takes part in gossip, which carries the new key.
+// onlyMembers fails if a non-member's agent takes part in gossip, which carries the new key.
 func (r GossipRotation) onlyMembers(ctx context.Context, view cluster.View) error {
 	alive, err := registry.RetryRead(ctx, r.Registry.AliveMembers)
 	if err != nil {
@@ -91,8 +91,8 @@ func (r GossipRotation) keep(ctx context.Context, view cluster.View, key string)
 	return errors.Join(failed...)
 }
 
-// KeepGossipKey keeps the key on this host: for the next start of an agent that has
-// lost its data, and for hosts that join.
+// KeepGossipKey saves the key on this host. Joining hosts need it, and so does an agent that has
+// lost its data.
 func KeepGossipKey(h *node.Host, key string) error {
 	if err := h.Certs.InstallGossipKey(key); err != nil {
 		return err

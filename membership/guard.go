@@ -18,10 +18,9 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// guard lays the drop-in of a member over the unit of PostgreSQL. Before a host is a
-// member its unit is Debian's own, whatever is installed. The server must be
-// stopped, and systemd reads the drop-in when it next reads unit files. On a dev node
-// the unit has all of it from the beginning. It may be repeated.
+// guard installs a member's drop-in for PostgreSQL's unit. Until then the unit is Debian's own. The
+// server must be stopped, and the drop-in takes effect when systemd next reloads. A dev node needs
+// no drop-in. guard is idempotent.
 func guard(h *node.Host) error {
 	if h.Config.Services.Manager == "exec" {
 		return nil
@@ -32,21 +31,20 @@ func guard(h *node.Host) error {
 	}
 	file := guardFile(h)
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return fmt.Errorf("guard PostgreSQL's unit: %w", err)
+		return fmt.Errorf("install the drop-in for PostgreSQL's unit: %w", err)
 	}
 	return statefile.WriteText(file, text, 0o644)
 }
 
-// RenewGuard lays the drop-in of this version over that of another one, so that it is
-// in force the next time that PostgreSQL starts. A host without one, which is no
-// member, gets none.
+// RenewGuard updates the drop-in to this version's. It takes effect when PostgreSQL next starts. A
+// host without a drop-in is not a member and gets none.
 func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
 	old, err := os.ReadFile(guardFile(h))
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil
 	}
 	if err != nil {
-		return false, fmt.Errorf("read the guard of PostgreSQL's unit: %w", err)
+		return false, fmt.Errorf("read the drop-in for PostgreSQL's unit: %w", err)
 	}
 	text, err := guardText(h)
 	if err != nil || bytes.Equal(old, text) {
@@ -64,7 +62,7 @@ func unguard(h *node.Host) error {
 		if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("remove a drop-in: %w", err)
 		}
-		_ = os.Remove(filepath.Dir(file)) // which may hold drop-ins of the operator
+		_ = os.Remove(filepath.Dir(file)) // fails if it holds the operator's drop-ins
 	}
 	return nil
 }
@@ -79,18 +77,17 @@ func guardText(h *node.Host) ([]byte, error) {
 		return nil, err
 	}
 	if text, err = adapt(text, h.Config.Postgres); err != nil {
-		return nil, fmt.Errorf("guard PostgreSQL's unit: %w", err)
+		return nil, fmt.Errorf("build the drop-in for PostgreSQL's unit: %w", err)
 	}
 	return []byte(text), nil
 }
 
-// adapt puts the paths and the user of this host into the text of the drop-in, which
-// has those of Debian 12.
+// adapt replaces Debian 12's paths and user in the drop-in with those of this host.
 func adapt(text string, is config.Postgres) (string, error) {
 	was := config.Defaults().Postgres
 	for _, path := range []string{is.BinDir, is.DataDir, is.ConfigFile, is.User} {
 		if unitfile.Quote(path) != path {
-			return "", fmt.Errorf("%q of understudy.yaml cannot stand in a unit file", path)
+			return "", fmt.Errorf("%q in understudy.yaml contains characters that a unit file cannot hold", path)
 		}
 	}
 	return strings.NewReplacer(

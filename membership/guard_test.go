@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// The drop-in has the paths of the host, and goes without a trace.
+// The drop-in has the host's paths, and its removal leaves nothing behind.
 func TestGuard(t *testing.T) {
 	h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
 	plain, err := packaging.Unit(packaging.PostgresDropIn)

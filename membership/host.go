@@ -24,7 +24,7 @@ const (
 	helperUnit  = "understudy-postgres-helper.service"
 )
 
-// preflight finds what would make a later step fail, before anything is changed.
+// preflight finds problems that would make a later step fail. It changes nothing on the host.
 func preflight(ctx context.Context, h *node.Host) error {
 	ports := portsOf(h)
 	var problems []error
@@ -37,7 +37,7 @@ func preflight(ctx context.Context, h *node.Host) error {
 	problems = append(problems, freePorts(h, ports)...)
 	for _, f := range h.Config.Files {
 		if s, err := os.Stat(f.Path); err != nil || !s.IsDir() {
-			problems = append(problems, fmt.Errorf("the folder %s of understudy.yaml does not exist; make it, or take it out", f.Path))
+			problems = append(problems, fmt.Errorf("the folder %s of understudy.yaml does not exist; create it, or remove it from that file", f.Path))
 		} else if real, err := filepath.EvalSymlinks(f.Path); err == nil && real != f.Path {
 			problems = append(problems, fmt.Errorf("the path of the folder %s has a symbolic link; write %s in understudy.yaml", f.Path, real))
 		}
@@ -45,8 +45,8 @@ func preflight(ctx context.Context, h *node.Host) error {
 	return errors.Join(problems...)
 }
 
-// preflightDatabase is the part of preflight for a host with a PostgreSQL. One that
-// runs has its port already.
+// preflightDatabase is the part of preflight for a manager. It also reports whether PostgreSQL is
+// running, and so already holds its port.
 func preflightDatabase(ctx context.Context, h *node.Host) (running bool, problems []error) {
 	pg, err := h.Postgres()
 	if err != nil {
@@ -65,7 +65,7 @@ func preflightDatabase(ctx context.Context, h *node.Host) (running bool, problem
 	return unit.Active == cluster.Yes, problems
 }
 
-// portsOf are those that are listened on by what runs on a node.
+// portsOf returns the ports on which this kind of node listens.
 func portsOf(h *node.Host) (ports []config.Port) {
 	for _, p := range h.Config.Ports() {
 		if !p.Managers || h.Record.Node.Kind == cluster.Manager {
@@ -75,8 +75,8 @@ func portsOf(h *node.Host) (ports []config.Port) {
 	return ports
 }
 
-// freePorts tries every port that the daemons are going to listen on. After an
-// interrupted attempt they may already: then a unit of ours has it.
+// freePorts checks that the daemons' ports are free. It skips the check after an interrupted
+// attempt, when our own units may hold them.
 func freePorts(h *node.Host, ports []config.Port) []error {
 	if len(h.Record.Done) > 0 {
 		return nil
@@ -84,15 +84,15 @@ func freePorts(h *node.Host, ports []config.Port) []error {
 	var taken []error
 	for _, p := range ports {
 		address := p.On(h.Record.Node.Address)
-		if err := try(address, p.UDP); err != nil {
-			taken = append(taken, fmt.Errorf("%s cannot listen on %s: %w; end what listens there, or change the port in understudy.yaml", p.Of, address, err))
+		if err := tryListen(address, p.UDP); err != nil {
+			taken = append(taken, fmt.Errorf("%s cannot listen on %s: %w; stop the process that listens there, or change the port in understudy.yaml", p.Of, address, err))
 		}
 	}
 	return taken
 }
 
-// try says why an address cannot be listened on.
-func try(address string, udp bool) error {
+// tryListen returns an error if it cannot listen on address.
+func tryListen(address string, udp bool) error {
 	l, err := net.Listen("tcp", address)
 	if err != nil {
 		return err
@@ -122,11 +122,11 @@ func ConfigureConsul(h *node.Host) error {
 	return statefile.WriteText(h.Layout.ConsulConfig(), text, 0o640)
 }
 
-// startConsul configures the agent and waits until it votes; that of a runner, which
-// never does, until it has found the servers.
+// startConsul configures and starts the agent, and waits until it is a voter. A runner's agent
+// never votes, so it only has to find the servers.
 func startConsul(ctx context.Context, h *node.Host) error {
 	if err := os.MkdirAll(h.Layout.ConsulData(), 0o750); err != nil {
-		return fmt.Errorf("make Consul's data folder: %w", err)
+		return fmt.Errorf("create Consul's data directory: %w", err)
 	}
 	if err := ConfigureConsul(h); err != nil {
 		return err
@@ -143,7 +143,7 @@ func startConsul(ctx context.Context, h *node.Host) error {
 		return err
 	}
 	defer reg.Close()
-	err = await(ctx, func(ctx context.Context) (bool, string) {
+	err = waitFor(ctx, func(ctx context.Context) (bool, string) {
 		if h.Record.Command == "start" {
 			if err := reg.Bootstrap(ctx); err != nil {
 				return false, fmt.Sprintf("Consul is not ready yet: %v; see the log of %s", err, consulUnit)
@@ -161,7 +161,7 @@ func startConsul(ctx context.Context, h *node.Host) error {
 			return true, ""
 		}
 		if err := reg.WaitVoter(ctx, h.Record.Node.Name); err != nil {
-			return false, fmt.Sprintf("Consul on this host is no voter yet, its leader is %s: %v", leader, err)
+			return false, fmt.Sprintf("Consul on this host is not a voter yet, its leader is %s: %v", leader, err)
 		}
 		return true, ""
 	})
@@ -185,7 +185,7 @@ func syncNodeID(dataDir string) error {
 	return nil
 }
 
-// startDaemons enables and starts everything of ours but Consul.
+// startDaemons enables and starts all our units except Consul.
 func startDaemons(ctx context.Context, h *node.Host) error {
 	if _, err := PermitFolders(ctx, h); err != nil {
 		return err
@@ -198,8 +198,7 @@ func startDaemons(ctx context.Context, h *node.Host) error {
 		if err := units.Enable(ctx, u); err != nil {
 			return err
 		}
-		// Whoever connects to its socket starts it, maybe before understudy.yaml was as
-		// it is now.
+		// Socket activation may have started the helper with an older understudy.yaml.
 		if u == helperUnit {
 			if err := units.Stop(ctx, u); err != nil {
 				return err
@@ -212,13 +211,13 @@ func startDaemons(ctx context.Context, h *node.Host) error {
 	return nil
 }
 
-// awaitState waits until the local handler-runner has reached a state.
-func awaitState(ctx context.Context, h *node.Host, want func(cluster.Report) bool) error {
+// waitForState waits until the report of the local handler-runner satisfies want.
+func waitForState(ctx context.Context, h *node.Host, want func(cluster.Report) bool) error {
 	peers, err := h.Peers()
 	if err != nil {
 		return err
 	}
-	return await(ctx, func(ctx context.Context) (bool, string) {
+	return waitFor(ctx, func(ctx context.Context) (bool, string) {
 		r, err := peers.Report(ctx, h.Record.Node)
 		if err != nil {
 			return false, fmt.Sprintf("handler-runner does not answer: %v", err)
@@ -227,13 +226,13 @@ func awaitState(ctx context.Context, h *node.Host, want func(cluster.Report) boo
 	})
 }
 
-// emptyFolders refuses folders that hold anything: a member that joins takes
-// the cluster's files, and would have to lose its own.
+// emptyFolders fails unless the synced folders are empty. A joining member takes the cluster's
+// files and would lose its own.
 func emptyFolders(h *node.Host) error {
 	for _, f := range h.Config.Files {
 		entries, err := os.ReadDir(f.Path)
 		if err != nil {
-			return fmt.Errorf("look into %s: %w", f.Path, err)
+			return fmt.Errorf("read %s: %w", f.Path, err)
 		}
 		for _, e := range entries {
 			if !strings.HasPrefix(e.Name(), ".st") {
@@ -244,5 +243,5 @@ func emptyFolders(h *node.Host) error {
 	return nil
 }
 
-// ErrNotEmpty is the error of join on a host that has data of its own.
+// ErrNotEmpty is returned by Join on a host that has data of its own.
 var ErrNotEmpty = errors.New("this host is not empty")

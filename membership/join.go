@@ -16,9 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
-// Join makes this host, which must be empty, a standby or a runner of the cluster
-// that the manager at r.Contact belongs to. It may be repeated with the same token until
-// it has ended well; after that it is refused with ErrMember.
+// Join makes this empty host a standby or a runner of the cluster of the manager at r.Contact. It
+// is safe to repeat with the same token until it succeeds. After that it returns ErrMember.
 func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress func(string)) error {
 	if err := cluster.CheckOptions(r.Options, true); err != nil {
 		return err
@@ -31,7 +30,7 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 	if err != nil {
 		return err
 	}
-	free, err := alone(h)
+	free, err := lockHost(h)
 	if err != nil {
 		return err
 	}
@@ -44,7 +43,7 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 	return run(ctx, h, j.steps(), show)
 }
 
-// contactAddress takes an IP, or IP:port, of a member.
+// contactAddress turns a member's IP or IP:port into the address of its API.
 func contactAddress(h *node.Host, s string) (string, error) {
 	host, port, err := net.SplitHostPort(s)
 	if err != nil {
@@ -68,26 +67,25 @@ func (j *joining) contactIP() string {
 	return ip
 }
 
-// steps are those of the host's kind: a runner's PostgreSQL, if it has one, is not
-// the cluster's.
+// steps returns the steps for the host's kind. If a runner has a PostgreSQL, they leave it alone.
 func (j *joining) steps() []step {
 	consul := step{"start Consul", func(ctx context.Context) error { return startConsul(ctx, j.h) }}
 	daemons := step{"start the daemons", func(ctx context.Context) error { return startDaemons(ctx, j.h) }}
 	reach := func(name string, there func(cluster.Report) bool) step {
-		return step{name, func(ctx context.Context) error { return awaitState(ctx, j.h, there) }}
+		return step{name, func(ctx context.Context) error { return waitForState(ctx, j.h, there) }}
 	}
 	if j.h.Record.Node.Kind == cluster.Runner {
 		return []step{
 			{"check this host", j.check},
-			{"ask to be let in", j.admission},
+			{"request admission", j.admission},
 			consul,
 			daemons,
-			reach("take up the work of a runner", func(r cluster.Report) bool { return r.State == cluster.RunnerState }),
+			reach("become a runner", func(r cluster.Report) bool { return r.State == cluster.RunnerState }),
 		}
 	}
 	return []step{
 		{"check this host", j.check},
-		{"ask to be let in", j.admission},
+		{"request admission", j.admission},
 		{"configure PostgreSQL", j.postgres},
 		consul,
 		{"clone the database", j.clone},
@@ -98,7 +96,7 @@ func (j *joining) steps() []step {
 	}
 }
 
-// check refuses a host that has anything to lose.
+// check rejects a host that has data to lose.
 func (j *joining) check(ctx context.Context) error {
 	if err := preflight(ctx, j.h); err != nil {
 		return err
@@ -116,7 +114,7 @@ func (j *joining) check(ctx context.Context) error {
 		if err := j.h.Units().Start(ctx, j.h.Config.Postgres.Unit); err != nil {
 			return err
 		}
-		err = await(ctx, func(ctx context.Context) (bool, string) {
+		err = waitFor(ctx, func(ctx context.Context) (bool, string) {
 			what, err = pg.InUse(ctx)
 			return err == nil, fmt.Sprint(err)
 		})
@@ -125,14 +123,14 @@ func (j *joining) check(ctx context.Context) error {
 		return err
 	}
 	if what != "" {
-		return fmt.Errorf("%w: its PostgreSQL holds %s; joining would replace it. Save it, make the database new, and join again", ErrNotEmpty, what)
+		return fmt.Errorf("%w: its PostgreSQL holds %s; joining would replace it. Back it up, create an empty database, and join again", ErrNotEmpty, what)
 	}
 	return nil
 }
 
-// admission shows the token, and keeps the certificate and what goes with it.
+// admission presents the token, and saves the certificate and keys from the reply.
 func (j *joining) admission(ctx context.Context) error {
-	if err := j.clocks(ctx); err != nil {
+	if err := j.checkClock(ctx); err != nil {
 		return err
 	}
 	d, rec := j.h.Certs, &j.h.Record
@@ -176,16 +174,16 @@ func (j *joining) admission(ctx context.Context) error {
 	return nil
 }
 
-// clockApart is how far the clocks of two members may be apart. Certificates are valid
-// from an hour before they are made, and a clock that nobody sets goes on drifting.
+// clockApart is the largest clock difference that Join accepts. Certificates are backdated by one
+// hour, and an unsynchronized clock keeps drifting.
 const clockApart = 5 * time.Minute
 
-// clocks refuses a host whose clock is far from that of the cluster: certificates are
-// valid by it, and by it the sides of a partition are compared.
-func (j *joining) clocks(ctx context.Context) error {
+// checkClock rejects a host whose clock is far from the cluster's. Certificate validity depends on
+// the clocks, and so does the choice between partitions after a split.
+func (j *joining) checkClock(ctx context.Context) error {
 	theirs, took, err := node.Clock(j.pin, j.contactIP()).Clock(ctx, j.contact)
 	if errors.Is(err, certs.ErrWrongPin) {
-		return fmt.Errorf("%w; take a token that 'understudy cluster token create' makes on a member of the very cluster", err)
+		return fmt.Errorf("%w; run 'understudy cluster token create' on a manager of this cluster, and use that token", err)
 	}
 	if err != nil {
 		return err
@@ -194,17 +192,17 @@ func (j *joining) clocks(ctx context.Context) error {
 	apart := ours.Sub(theirs)
 	switch sure := apart.Abs() - took; {
 	case sure > clockApart:
-		return fmt.Errorf("%w: %s; set it, as with 'timedatectl set-ntp true', or that of %s, and repeat the command", ErrClock, difference(apart, j.contact), j.contact)
+		return fmt.Errorf("%w: %s; correct this clock ('timedatectl set-ntp true') or that of %s, and repeat the command", ErrClock, difference(apart, j.contact), j.contact)
 	case sure > cluster.ClockSkew:
-		j.progress(difference(apart, j.contact) + "; set one of them, as with 'timedatectl set-ntp true': after a partition the clocks tell which side was written last")
+		j.progress(difference(apart, j.contact) + "; correct it ('timedatectl set-ntp true'): after a partition, the clocks decide which node wrote last")
 	}
 	return nil
 }
 
-// ErrClock is the error of a join on a host whose clock is far from the cluster's.
+// ErrClock is returned by Join on a host whose clock is far from the cluster's.
 var ErrClock = errors.New("the clocks differ")
 
-// difference says by how much this host's clock is before or behind another's.
+// difference describes how far this host's clock is ahead of or behind another host's.
 func difference(apart time.Duration, of string) string {
 	where := "ahead of"
 	if apart < 0 {
@@ -235,7 +233,7 @@ func (j *joining) postgres(ctx context.Context) error {
 	return j.h.Units().Enable(ctx, unit)
 }
 
-// clone copies the database of whoever is active by now.
+// clone copies the database of the node that is active now.
 func (j *joining) clone(ctx context.Context) error {
 	pg, err := j.h.Postgres()
 	if err != nil {
@@ -262,7 +260,7 @@ func (j *joining) clone(ctx context.Context) error {
 	}
 	active := view.Upstream()
 	if active.Name == "" || !view.Leader.Held {
-		return errors.New("the cluster has no active node at the moment to clone from; repeat the command when it has")
+		return errors.New("the cluster has no active node to clone from; repeat the command when a node is active")
 	}
 	if err := retry(ctx, time.Minute, func(ctx context.Context) error {
 		return pg.Clone(ctx, j.h.Upstream(active), j.progress)
@@ -272,14 +270,14 @@ func (j *joining) clone(ctx context.Context) error {
 	return j.h.Units().Start(ctx, j.h.Config.Postgres.Unit)
 }
 
-// slotBusy says that the slot of this node is still held on the active by the
-// clone of an attempt that was killed. It falls free when that is noticed there.
+// slotBusy reports whether the clone of a killed attempt still holds this node's replication slot.
+// The primary frees the slot when it notices the dead connection.
 func slotBusy(err error) bool {
 	return strings.Contains(err.Error(), "replication slot") && strings.Contains(err.Error(), "is active for PID")
 }
 
 // notAllowedYet reports whether the active node's PostgreSQL has yet to learn of this manager.
-// handler-runner tells it when the new member appears in its view.
+// handler-runner allows it when the new member appears in its view.
 func notAllowedYet(err error) bool {
 	return strings.Contains(err.Error(), "SQLSTATE 28000") // invalid authorization
 }

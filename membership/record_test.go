@@ -7,11 +7,11 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// A join request is the only way in which a runner has a say in its record.
+// A join request is a runner's only way to influence its record.
 func TestJoinRequestWithForgedRecord(t *testing.T) {
 	view := cluster.View{Nodes: map[string]cluster.Node{"m": {Name: "m", Address: "10.0.0.1"}}}
 	honest := cluster.Node{Name: "r", Address: "10.0.0.2", Kind: cluster.Runner}
-	must(t, Admitter{}.fits(view, honest))
+	must(t, Admitter{}.validate(view, honest))
 	for name, forge := range map[string]func(*cluster.Node){
 		"a member's address in IPv6 notation": func(n *cluster.Node) { n.Address = "::ffff:10.0.0.1" },
 		"an option of the cluster":            func(n *cluster.Node) { n.Options = cluster.Options{"sync_mode": "async"} },
@@ -21,7 +21,7 @@ func TestJoinRequestWithForgedRecord(t *testing.T) {
 	} {
 		n := honest
 		forge(&n)
-		if (Admitter{}).fits(view, n) == nil {
+		if (Admitter{}).validate(view, n) == nil {
 			t.Errorf("%s is accepted", name)
 		}
 	}

@@ -16,23 +16,23 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// Removal takes a member out of the cluster.
+// Removal removes a member from the cluster.
 type Removal struct {
 	Registry *registry.Client
 	Peers    *api.Client
-	By       string // who removes, for the tombstone
-	Force    bool   // although the member is active and nobody can take over
+	By       string // the node that runs the removal, for the tombstone
+	Force    bool   // remove an active node even if no other can take over
 
 	// WaitFiles waits until one of the nodes to, or any manager, has the files of from. If it is
 	// nil, the removal does not wait for files.
 	WaitFiles func(ctx context.Context, from cluster.Node, to ...string) error
 }
 
-// ErrLast is the error of removing the only manager.
-var ErrLast = errors.New("it is the last member that can be active; a cluster of none cannot be kept")
+// ErrLast is returned by Remove for the only manager.
+var ErrLast = errors.New("it is the last member that can be active; use 'understudy cluster teardown' instead")
 
-// Remove takes name out for good. The active node hands over first. It may be
-// repeated when it was interrupted.
+// Remove removes a member permanently. An active node hands over first. Remove is safe to repeat
+// after an interruption.
 func (r Removal) Remove(ctx context.Context, view cluster.View, name string, show Progress) error {
 	n, member := view.Nodes[name]
 	if slices.Equal(view.Managers(), []string{name}) {
@@ -40,17 +40,17 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	}
 	saveFiles := func(ctx context.Context) error { return r.saveFiles(ctx, n) }
 	revoke := step{"revoke its tokens", func(ctx context.Context) error { return r.Registry.Revoke(ctx, name) }}
-	expel := step{"take it out of Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
+	expel := step{"remove it from Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
 	steps := []step{
 		{"wait for its files", saveFiles},
 		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, view, name) }},
 		{"wait for its last files", saveFiles},
 		{"write the tombstone", func(ctx context.Context) error { return r.Registry.RemoveNode(ctx, name, r.By) }},
 		revoke,
-		{"let the node withdraw", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
+		{"wait for the node to stop", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
 		expel,
 	}
-	if !member { // the tombstone is there
+	if !member { // an earlier attempt wrote the tombstone
 		steps = []step{revoke, expel}
 	}
 	if err := inTurn(ctx, steps, show); err != nil {
@@ -59,7 +59,7 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	return nil
 }
 
-// handOver moves activity to the best other manager.
+// handOver switches over to the best other manager if name is active.
 func (r Removal) handOver(ctx context.Context, view cluster.View, name string) error {
 	if view.Leader.Node != name || !view.Leader.Held {
 		return nil
@@ -71,7 +71,7 @@ func (r Removal) handOver(ctx context.Context, view cluster.View, name string) e
 	case err == nil || ctx.Err() != nil:
 		return err
 	case !r.Force:
-		return fmt.Errorf("%s is active and no other node can take over: %w; --force removes it all the same", name, err)
+		return fmt.Errorf("%s is active and no other node can take over: %w; add --force to remove it anyway", name, err)
 	}
 	return nil
 }
@@ -79,8 +79,8 @@ func (r Removal) handOver(ctx context.Context, view cluster.View, name string) e
 const (
 	// maxHandOvers bounds the outages that one removal causes.
 	maxHandOvers = 3
-	// followWithin is how long standbys have to follow a node that was elected again.
-	followWithin = 30 * time.Second
+	// followTimeout is how long standbys have to follow a node that was elected again.
+	followTimeout = 30 * time.Second
 )
 
 // replaceActive hands over until another node than name is active. When the successor does not take
@@ -99,7 +99,7 @@ func replaceActive(ctx context.Context, name string,
 			return fmt.Errorf("it was elected again after each of %d hand-overs", done)
 		}
 		// The active node refuses until a standby follows it again.
-		if err := retry(ctx, followWithin, handOver, func(error) bool { return true }); err != nil {
+		if err := retry(ctx, followTimeout, handOver, func(error) bool { return true }); err != nil {
 			return err
 		}
 	}
@@ -107,7 +107,7 @@ func replaceActive(ctx context.Context, name string,
 
 // waitForActive waits until a node is active, and returns its name.
 func (r Removal) waitForActive(ctx context.Context) (name string, err error) {
-	err = await(ctx, func(ctx context.Context) (bool, string) {
+	err = waitFor(ctx, func(ctx context.Context) (bool, string) {
 		view, err := r.Registry.View(ctx)
 		if err != nil {
 			return false, err.Error()
@@ -139,14 +139,13 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	return r.WaitFiles(ctx, n, view.Leader.Node)
 }
 
-// withdrawWithin is how long a removed node that answers has to stop its part.
-const withdrawWithin = 30 * time.Second
+// withdrawTimeout is how long a reachable removed node has to stop its services.
+const withdrawTimeout = 30 * time.Second
 
-// withdraw waits until a node that can be reached has seen its removal and
-// stopped, so that Consul is not taken from under it. One that cannot be
-// reached is told when it comes back.
+// withdraw waits until a reachable node has seen its removal and stopped, because it needs Consul
+// until then. An unreachable node learns of its removal when it returns.
 func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
-	ctx, cancel := context.WithTimeout(ctx, withdrawWithin)
+	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
 	defer cancel()
 	for missed := 0; missed < 3; {
 		report, err := r.Peers.Report(ctx, n)
@@ -165,8 +164,8 @@ func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
 	return nil
 }
 
-// expel takes a node out of Consul that may have been too dead to leave. The node
-// on which the command runs cannot do that to itself, and has left gracefully.
+// expel forces a node out of Consul, in case it was down and could not leave. The node that runs
+// the command cannot expel itself, and has already left gracefully.
 func (r Removal) expel(ctx context.Context, name string) error {
 	if name == r.By {
 		return nil
@@ -174,24 +173,24 @@ func (r Removal) expel(ctx context.Context, name string) error {
 	return r.Registry.RemovePeer(ctx, name)
 }
 
-// WaitUntilGone gives a removed node time to leave Consul's gossip, so that it is not locked out
-// in the middle of its departure. A node that stays is no error.
+// WaitUntilGone gives a removed node time to leave Consul's gossip, so that it is not locked out in
+// the middle of its departure. It is not an error if the node stays.
 func (r Removal) WaitUntilGone(ctx context.Context, name string) {
-	ctx, cancel := context.WithTimeout(ctx, withdrawWithin)
+	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
 	defer cancel()
-	_ = await(ctx, func(ctx context.Context) (bool, string) {
+	_ = waitFor(ctx, func(ctx context.Context) (bool, string) {
 		alive, err := r.Registry.AliveMembers(ctx)
 		return err == nil && !slices.Contains(alive, name), ""
 	})
 }
 
-// Depart is the removed node's own part: it leaves Consul gracefully, so that it
-// counts for no majority any more, and stops PostgreSQL and the daemons for good but
-// handler-runner, which goes on telling that the node was removed. It deletes the node's
-// keys; Consul's unit deletes Consul's data. The database stays as it is. It may be repeated.
+// Depart runs on the removed node. It stops PostgreSQL and the daemons, and leaves Consul
+// gracefully so that the node no longer counts towards a quorum. Only handler-runner keeps running,
+// to report the removal. Depart deletes the node's keys, and Consul's unit deletes Consul's data.
+// The database stays as it is. Depart is idempotent.
 //
-// The units stay enabled, because only root may change that. A mark in whose presence
-// they do not start keeps them down.
+// The units stay enabled, because only root can disable them. A marker file keeps them from
+// starting.
 func Depart(ctx context.Context, h *node.Host, reg *registry.Client) error {
 	if h.Record.Removed {
 		return h.DeleteKeys()
@@ -231,8 +230,8 @@ func Depart(ctx context.Context, h *node.Host, reg *registry.Client) error {
 	return h.DeleteKeys() // last, because handler-runner needs them to start until then
 }
 
-// deletePostgresKey must run before the mark is written, which keeps postgres-helper from starting.
-// A failure does not hold up the departure: the other managers refuse that key by now.
+// deletePostgresKey must run before the marker file is written, which keeps postgres-helper from
+// starting. A failure does not stop the departure: the other managers already reject that key.
 func deletePostgresKey(ctx context.Context, h *node.Host) {
 	if _, err := os.Stat(h.Layout.Removed()); err == nil || h.Record.Node.Kind != cluster.Manager {
 		return

@@ -13,20 +13,18 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// Renewal replaces the certificate of a node, while it and everything that uses it go
-// on running. The node's key stays. The API, the connections of the daemons and
-// file-sync look at the certificate's file by themselves.
+// Renewal replaces a node's certificate without downtime. The node keeps its key. The API, the
+// daemons' connections and file-sync reload the certificate file by themselves.
 type Renewal struct {
 	Host *node.Host
-	// Sign has a certificate signed by another node; nil where this one is a manager,
-	// which holds the CA's key.
+	// Sign asks another node to sign a certificate. It is nil on a manager, which holds the CA's key.
 	Sign func(ctx context.Context, csr []byte) ([]byte, error)
-	// Uses have what does not look by itself take the new certificate. They may be
-	// repeated.
+	// Uses pass the new certificate to the programs that do not reload it by themselves. They must be
+	// idempotent.
 	Uses []func(context.Context) error
 }
 
-// Renew has a new certificate signed and puts it to use. It may be repeated.
+// Renew gets a new certificate and puts it to use. It is safe to repeat.
 func (r Renewal) Renew(ctx context.Context) (certs.Info, error) {
 	if err := r.install(ctx); err != nil {
 		return certs.Info{}, fmt.Errorf("renew the certificate of %s: %w", r.Host.Record.Node.Name, err)
@@ -60,19 +58,19 @@ func (r Renewal) install(ctx context.Context) error {
 	return d.Install(ca, cert)
 }
 
-// Use puts the certificate that is there to use.
+// Use passes the installed certificate to all of r.Uses.
 func (r Renewal) Use(ctx context.Context) error {
 	var failed []error
 	for _, use := range r.Uses {
 		failed = append(failed, use(ctx))
 	}
 	if err := errors.Join(failed...); err != nil {
-		return fmt.Errorf("what is new of the certificates of %s is there, and not in use everywhere: %w; repeat the command", r.Host.Record.Node.Name, err)
+		return fmt.Errorf("the new certificates of %s are installed but not in use everywhere: %w; repeat the command", r.Host.Record.Node.Name, err)
 	}
 	return nil
 }
 
-// SignedByManagers asks the managers of a view, one after the other.
+// SignedByManagers returns a Renewal.Sign that asks the managers in turn until one signs.
 func SignedByManagers(peers *api.Client, view func() cluster.View) func(context.Context, []byte) ([]byte, error) {
 	return func(ctx context.Context, csr []byte) ([]byte, error) {
 		v, failed := view(), []error{errors.New("no manager has signed it")}
@@ -87,8 +85,8 @@ func SignedByManagers(peers *api.Client, view func() cluster.View) func(context.
 	}
 }
 
-// ReloadConsul has the agent read its certificate again. One whose certificate has
-// expired is believed by nobody, so that it is started again instead.
+// ReloadConsul makes the agent reload its certificate. An agent with an expired certificate cannot
+// be reached, so it is restarted instead.
 func ReloadConsul(h *node.Host, reg *registry.Client) func(context.Context) error {
 	return func(ctx context.Context) error {
 		err := reg.ReloadAgent(ctx)
@@ -129,8 +127,8 @@ func CertifyPostgres(h *node.Host, pg CertificateInstaller) func(context.Context
 	}
 }
 
-// RegisterKey makes the other members accept a manager whose key was lost and made anew. It needs
-// the operator's token. If the key is unchanged, it does nothing and needs no Consul.
+// RegisterKey makes the other members accept a manager's new key after the old one was lost. It
+// needs the operator's token. If the key is unchanged, it does nothing and needs no Consul.
 func RegisterKey(h *node.Host) func(context.Context) error {
 	return func(ctx context.Context) error {
 		key, err := h.Certs.KeyID()
@@ -142,8 +140,8 @@ func RegisterKey(h *node.Host) func(context.Context) error {
 			return err
 		}
 		defer reg.Close()
-		// The agent has just been restarted, so any error may pass.
-		err = retry(ctx, stableWithin, func(ctx context.Context) error {
+		// The agent has just restarted, so any error may be temporary.
+		err = retry(ctx, consulTimeout, func(ctx context.Context) error {
 			return reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) error {
 				n.Key = key
 				return nil

@@ -15,14 +15,13 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// Start makes this host, with the data that it has, the first and active member
-// of a new cluster. It may be repeated until it has ended well; after that it is
-// refused with ErrMember.
+// Start creates a cluster with this host and its data as the active node. It is safe to repeat
+// until it succeeds. After that it returns ErrMember.
 func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 	if err := cluster.CheckOptions(r.Options, false); err != nil {
 		return err
 	}
-	free, err := alone(h)
+	free, err := lockHost(h)
 	if err != nil {
 		return err
 	}
@@ -33,13 +32,13 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 	s := starting{h}
 	return run(ctx, h, []step{
 		{"check this host", s.check},
-		{"make the cluster's CA and this node's certificate", s.authority},
-		{"make PostgreSQL ready to replicate", s.postgres},
+		{"create the cluster's CA and this node's certificate", s.authority},
+		{"prepare PostgreSQL for replication", s.postgres},
 		{"start Consul", func(ctx context.Context) error { return startConsul(ctx, h) }},
 		{"record the cluster", func(ctx context.Context) error { return s.record(ctx, r.Options) }},
 		{"start the daemons", func(ctx context.Context) error { return startDaemons(ctx, h) }},
 		{"become active", func(ctx context.Context) error {
-			return awaitState(ctx, h, func(r cluster.Report) bool { return r.Open })
+			return waitForState(ctx, h, func(r cluster.Report) bool { return r.Open })
 		}},
 	}, show)
 }
@@ -88,8 +87,8 @@ func (s starting) authority(context.Context) error {
 	return d.Install(ca, cert)
 }
 
-// postgres turns the running server into one that boots as a standby and waits
-// to be promoted: from here on only the cluster decides who accepts writes.
+// postgres reconfigures the server to start as a standby and wait for promotion. From then on only
+// the cluster decides which node accepts writes.
 func (s starting) postgres(ctx context.Context) error {
 	pg, err := s.h.Postgres()
 	if err != nil {
@@ -108,8 +107,7 @@ func (s starting) postgres(ctx context.Context) error {
 	if err := guard(s.h); err != nil {
 		return err
 	}
-	// In this order, because a server that is prepared boots as a standby, in
-	// which no role can be made any more.
+	// Create the roles first: a prepared server starts as a standby, which is read-only.
 	if !pg.Complete() {
 		if err := retry(ctx, 10*time.Second, pg.EnsureRoles, dataDirBusy); err != nil {
 			return err
@@ -130,8 +128,7 @@ func (s starting) postgres(ctx context.Context) error {
 	return units.Start(ctx, unit)
 }
 
-// dataDirBusy says that the single-user server of an attempt that was killed has
-// not ended yet.
+// dataDirBusy reports whether the single-user server of a killed attempt is still running.
 func dataDirBusy(err error) bool { return strings.Contains(err.Error(), "postmaster.pid") }
 
 func (s starting) record(ctx context.Context, o cluster.Options) error {
@@ -160,7 +157,7 @@ func (s starting) record(ctx context.Context, o cluster.Options) error {
 		return err
 	}
 	if view.Info.ID != info.ID {
-		return fmt.Errorf("Consul on this host holds another cluster, %s; is its data folder a leftover?", view.Info.ID)
+		return fmt.Errorf("Consul on this host holds another cluster, %s; check whether its data directory is left over from that cluster", view.Info.ID)
 	}
 	s.h.Record.Info = *view.Info
 	if err := reg.AddNode(ctx, s.h.Record.Node); err != nil {

@@ -1,7 +1,7 @@
-// Package membership makes a host a member of a cluster and takes it out again.
-// Each command is a list of steps. A step may be repeated, and how far a command
-// came is on disk, so the same command goes on where it was interrupted. The
-// code is the same for real hosts and for dev mode.
+// Package membership adds a host to a cluster and removes it again.
+//
+// Each command is a list of idempotent steps. Start and Join save their progress on disk, so a
+// repeated command continues where it was interrupted. Real hosts and dev mode use the same code.
 package membership
 
 import (
@@ -21,27 +21,27 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// ErrMember is the error of start and join on a host that is a member already.
+// ErrMember is returned by Start and Join on a host that is already a member.
 var ErrMember = errors.New("this host is already a member of a cluster")
 
 // Progress shows a step when it begins, and again when it is done.
 type Progress func(step string, done bool, err error)
 
 type step struct {
-	name string                          // as people read it: "clone the database"
-	do   func(ctx context.Context) error // may be repeated
+	name string                          // shown to the operator: "clone the database"
+	do   func(ctx context.Context) error // must be idempotent
 }
 
-// stableWithin is how long a step waits for Consul. When a server joins or leaves, the leader may
-// change more than once.
-const stableWithin = time.Minute
+// consulTimeout is how long a step waits for Consul. When a server joins or leaves, Consul's leader
+// may change more than once.
+const consulTimeout = time.Minute
 
-// run does the step, and repeats it until Consul is stable.
+// run runs the step, and retries while Consul is unstable.
 func (s step) run(ctx context.Context) error {
-	return registry.RetryFor(ctx, stableWithin, func() error { return s.do(ctx) })
+	return registry.RetryFor(ctx, consulTimeout, func() error { return s.do(ctx) })
 }
 
-// run does the steps that are not done yet and keeps the record after each.
+// run runs the steps that are not done yet, and saves the record after each.
 func run(ctx context.Context, h *node.Host, steps []step, show Progress) error {
 	for _, s := range steps {
 		if slices.Contains(h.Record.Done, s.name) {
@@ -52,7 +52,7 @@ func run(ctx context.Context, h *node.Host, steps []step, show Progress) error {
 		if err == nil {
 			err = s.run(ctx)
 		}
-		// Whatever a step says that was cut off: that is the reason.
+		// If ctx has ended, report that as the cause, whatever the step returned.
 		if cut := ctx.Err(); err != nil && cut != nil && !errors.Is(err, cut) {
 			err = fmt.Errorf("%w: %w", cut, err)
 		}
@@ -69,7 +69,7 @@ func run(ctx context.Context, h *node.Host, steps []step, show Progress) error {
 	return h.Record.Save(h.Layout.Membership())
 }
 
-// inTurn does steps of which no record is kept: all of them, each time.
+// inTurn runs all steps in order, without saving progress.
 func inTurn(ctx context.Context, steps []step, show Progress) error {
 	for _, s := range steps {
 		show(s.name, false, nil)
@@ -84,7 +84,7 @@ func inTurn(ctx context.Context, steps []step, show Progress) error {
 
 // Request is what an operator asked for. Empty fields have defaults.
 type Request struct {
-	Name    string       // default: made of the address
+	Name    string       // default: derived from the address
 	Address string       // IP that the other members reach; default: node.address
 	Kind    cluster.Kind // join
 	Options cluster.Options
@@ -92,30 +92,29 @@ type Request struct {
 	Contact string // join: IP, or IP:port of the API, of a member
 }
 
-// alone keeps other runs of start and join off this host until free. The kernel
-// frees it when the process dies.
-func alone(h *node.Host) (free func(), err error) {
+// lockHost keeps other runs of start, join and teardown off this host until free is called. The
+// kernel releases the lock when the process dies.
+func lockHost(h *node.Host) (free func(), err error) {
 	file := h.Layout.Membership() + ".busy"
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return nil, fmt.Errorf("keep others off this host: %w", err)
+		return nil, fmt.Errorf("lock this host: %w", err)
 	}
 	f, err := os.OpenFile(file, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
-		return nil, fmt.Errorf("keep others off this host: %w", err)
+		return nil, fmt.Errorf("lock this host: %w", err)
 	}
 	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
 		f.Close()
-		return nil, errors.New("another 'understudy cluster start' or 'join' is at work on this host; wait for its end")
+		return nil, errors.New("another 'understudy cluster start' or 'join' is running on this host; wait until it finishes")
 	}
 	return func() { f.Close() }, nil
 }
 
-// ErrUsage is the error of a request that can work on no host.
+// ErrUsage means that a request is invalid on any host.
 var ErrUsage = errors.New("wrong usage")
 
-// begin fills the record of a host on which start or join has not come far, and
-// refuses what does not go with what was begun. As long as nothing but the host
-// was looked at, nothing was begun: another command, name or address may follow.
+// begin initializes the host's record, or rejects a request that differs from an unfinished one. An
+// attempt that only checked the host does not count: another command, name or address may follow.
 func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 	rec := &h.Record
 	if rec.Removed {
@@ -145,10 +144,10 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 	return nil
 }
 
-// forget makes a host that was removed one that knows of no cluster. Its database
-// and its files stay as they are, and join refuses them until they are emptied.
+// forget erases a removed host's cluster state. Its database and files stay, and Join rejects the
+// host until they are emptied.
 func forget(ctx context.Context, h *node.Host) error {
-	if err := unguard(h); err != nil { // systemd hears of it by Disable
+	if err := unguard(h); err != nil { // Disable reloads systemd
 		return fmt.Errorf("forget the former cluster: %w", err)
 	}
 	units := h.Units()
@@ -161,7 +160,7 @@ func forget(ctx context.Context, h *node.Host) error {
 			return fmt.Errorf("forget the former cluster: %w", err)
 		}
 	}
-	sync := h.Layout.FileSync() // but for the versions that it keeps
+	sync := h.Layout.FileSync() // the file versions stay
 	for _, old := range []string{
 		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.Operator(), h.Layout.Handler(), h.Layout.Known(),
 		filepath.Join(sync, "index"), filepath.Join(sync, "folders"),
@@ -177,7 +176,7 @@ func forget(ctx context.Context, h *node.Host) error {
 	return h.Record.Save(h.Layout.Membership())
 }
 
-// identity works out what this host is called and where it is reached.
+// identity determines this host's name, address and kind.
 func identity(h *node.Host, command string, r Request) (cluster.Node, error) {
 	n := cluster.Node{
 		Name: r.Name, Address: r.Address, Kind: h.Config.Node.Kind, Version: node.Version,
@@ -190,7 +189,7 @@ func identity(h *node.Host, command string, r Request) (cluster.Node, error) {
 	case n.Kind != cluster.Manager && n.Kind != cluster.Runner:
 		return n, fmt.Errorf("%w: --kind %q is neither manager nor runner", ErrUsage, n.Kind)
 	case n.Kind == cluster.Runner && command == "start":
-		return n, fmt.Errorf("%w: node.kind of understudy.yaml is runner: a cluster is started on a manager, which has the data", ErrUsage)
+		return n, fmt.Errorf("%w: node.kind of understudy.yaml is runner; start the cluster on a manager, which has the data", ErrUsage)
 	case n.Kind == cluster.Runner:
 		n.Ports.Postgres = 0
 	}
@@ -212,7 +211,7 @@ func identity(h *node.Host, command string, r Request) (cluster.Node, error) {
 	return n, cluster.CheckName(n.Name)
 }
 
-// nameOf makes a name up that is the same whenever it is made up again.
+// nameOf derives a stable node name from an address.
 func nameOf(address string) string {
 	name := []byte("node-" + address)
 	for i, c := range name {
@@ -223,8 +222,8 @@ func nameOf(address string) string {
 	return string(name)
 }
 
-// await polls until done says so, and tells its last word when ctx ends first.
-func await(ctx context.Context, done func(ctx context.Context) (bool, string)) error {
+// waitFor polls until done returns true. If ctx ends first, the error includes the last status.
+func waitFor(ctx context.Context, done func(ctx context.Context) (bool, string)) error {
 	tick := time.NewTicker(100 * time.Millisecond)
 	defer tick.Stop()
 	for {
@@ -234,19 +233,19 @@ func await(ctx context.Context, done func(ctx context.Context) (bool, string)) e
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%w; at last: %s", context.Cause(ctx), status)
+			return fmt.Errorf("%w; last status: %s", context.Cause(ctx), status)
 		case <-tick.C:
 		}
 	}
 }
 
-// retry repeats what fails with a passing error until it works, or for a time,
-// and returns the last error.
-func retry(ctx context.Context, atMost time.Duration, do func(context.Context) error, passing func(error) bool) error {
+// retry repeats do while it fails with a temporary error, for up to atMost. It returns the last
+// error.
+func retry(ctx context.Context, atMost time.Duration, do func(context.Context) error, temporary func(error) bool) error {
 	end := time.Now().Add(atMost)
 	for {
 		err := do(ctx)
-		if err == nil || !passing(err) || ctx.Err() != nil || time.Now().After(end) {
+		if err == nil || !temporary(err) || ctx.Err() != nil || time.Now().After(end) {
 			return err
 		}
 		select {

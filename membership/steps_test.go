@@ -14,14 +14,14 @@ import (
 	"github.com/understudy-ha/understudy/node"
 )
 
-// host is one that nothing was done on yet.
+// host returns a fresh host.
 func host(t *testing.T) *node.Host {
 	return &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
 }
 
 func TestBegin(t *testing.T) {
 	alpha := Request{Name: "alpha", Address: "10.0.0.1"}
-	begun := node.Record{Command: "join", Node: cluster.Node{Name: "alpha", Address: "10.0.0.1"}, Done: []string{"check this host", "ask to be let in"}}
+	begun := node.Record{Command: "join", Node: cluster.Node{Name: "alpha", Address: "10.0.0.1"}, Done: []string{"check this host", "request admission"}}
 	refused := begun
 	refused.Done = begun.Done[:1]
 	member := begun
@@ -48,7 +48,7 @@ func TestBegin(t *testing.T) {
 		"a bad name":                          {command: "start", request: Request{Address: "10.0.0.1", Name: "Not Good"}, err: "Not Good"},
 		"a runner":                            {command: "join", request: Request{Name: "alpha", Address: "10.0.0.1", Kind: cluster.Runner}, is: "alpha"},
 		"no such kind":                        {command: "join", request: Request{Address: "10.0.0.1", Kind: "walker"}, err: `--kind "walker" is neither manager nor runner`},
-		"a cluster of runners":                {command: "start", request: Request{Address: "10.0.0.1", Kind: cluster.Runner}, err: "started on a manager"},
+		"a cluster of runners":                {command: "start", request: Request{Address: "10.0.0.1", Kind: cluster.Runner}, err: "start the cluster on a manager"},
 		"begun, then as another kind":         {begun, "join", Request{Address: "10.0.0.1", Kind: cluster.Runner}, "", "repeat it with that kind"},
 		"refused as another version, renewed": {refused, "join", alpha, "alpha", ""},
 	} {
@@ -71,7 +71,7 @@ func TestBegin(t *testing.T) {
 	}
 }
 
-// A command that was interrupted goes on behind what is done.
+// An interrupted command continues after its last completed step.
 func TestRun(t *testing.T) {
 	h := host(t)
 	var did, shown []string
@@ -115,7 +115,7 @@ func TestRun(t *testing.T) {
 	}
 }
 
-// An interrupted step is one, whatever error it gives.
+// An interrupted step reports the interruption, whatever error it returns.
 func TestRunInterrupted(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	steps := []step{{"one", func(context.Context) error {
@@ -155,18 +155,18 @@ func TestRetry(t *testing.T) {
 	}
 }
 
-// Of two runs at the same time one is refused.
-func TestAlone(t *testing.T) {
+// The second of two concurrent runs is refused.
+func TestLockHost(t *testing.T) {
 	h := host(t)
-	free, err := alone(h)
+	free, err := lockHost(h)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := alone(h); err == nil || !strings.Contains(err.Error(), "is at work on this host") {
+	if _, err := lockHost(h); err == nil || !strings.Contains(err.Error(), "is running on this host") {
 		t.Errorf("the second: %v", err)
 	}
 	free()
-	again, err := alone(h)
+	again, err := lockHost(h)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,22 +17,21 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// ErrNotLast is the error of a teardown while the cluster has other members.
+// ErrNotLast is returned by Teardown while the cluster has other members.
 var ErrNotLast = errors.New("the cluster has other members")
 
-// Teardown makes the last member of a cluster, or one that was removed from its, a host
-// that belongs to none. The database stays, with its original configuration, and so do
-// the folders; on the last member it runs again in the end. What a losing side wrote
-// and versions of files that were kept stay too: the paths of these are returned.
+// Teardown undoes the cluster setup on the last member, or on a removed one. It keeps the folders
+// and the database, and restores PostgreSQL's original configuration. On the last member it then
+// starts PostgreSQL. It also keeps divergence exports and file versions, and returns their paths.
 //
-// force is for a member that cannot ask the others, because too many hosts are lost. A
-// teardown may be repeated until it has ended well.
+// force skips the check for other members, for when too many hosts are lost. Teardown is safe to
+// repeat until it succeeds.
 func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (left []string, err error) {
 	rec := &h.Record
 	if rec.Node.Name == "" {
 		return nil, node.ErrNotMember
 	}
-	free, err := alone(h)
+	free, err := lockHost(h)
 	if err != nil {
 		return nil, err
 	}
@@ -48,8 +47,8 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 	}
 	if err := inTurn(ctx, []step{
 		{"stop the daemons", func(ctx context.Context) error { return stopDaemons(ctx, h) }},
-		{"give PostgreSQL back", func(ctx context.Context) error { return giveBack(ctx, h) }},
-		{"remove what is understudy's", func(context.Context) error { return sweep(h) }},
+		{"restore PostgreSQL's configuration", func(ctx context.Context) error { return restorePostgres(ctx, h) }},
+		{"delete understudy's files", func(context.Context) error { return sweep(h) }},
 	}, show); err != nil {
 		return nil, err
 	}
@@ -64,7 +63,7 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 
 const teardown = "teardown" // of Record.Command
 
-// mayTearDown refuses a member that is not the last.
+// mayTearDown fails if the cluster has other members.
 func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 	if h.Record.Removed || force {
 		return nil
@@ -76,21 +75,21 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 	defer reg.Close()
 	view, err := registry.RetryRead(ctx, reg.View)
 	if err != nil {
-		return fmt.Errorf("ask who else is a member: %w; where the other hosts are lost for good, --force does without an answer", err)
+		return fmt.Errorf("list the other members: %w; if their hosts are permanently lost, add --force to skip this check", err)
 	}
 	delete(view.Nodes, h.Record.Node.Name)
 	if others := slices.Sorted(maps.Keys(view.Nodes)); len(others) > 0 {
-		return fmt.Errorf("%w: %s; 'understudy cluster nodes remove NAME' takes each out", ErrNotLast, strings.Join(others, ", "))
+		return fmt.Errorf("%w: %s; remove each with 'understudy cluster nodes remove NAME'", ErrNotLast, strings.Join(others, ", "))
 	}
 	return nil
 }
 
-// stopDaemons stops and disables them. The dead man's switch of consul-watcher comes
-// first: it would take the end of handler-runner for a failure.
+// stopDaemons stops and disables the daemons. consul-watcher stops before handler-runner, or its
+// dead man's switch would treat that stop as a failure.
 func stopDaemons(ctx context.Context, h *node.Host) error {
 	units := h.Units()
 	order := packaging.Daemons()
-	slices.SortStableFunc(order, func(a, b string) int { return last(a) - last(b) })
+	slices.SortStableFunc(order, func(a, b string) int { return stopRank(a) - stopRank(b) })
 	for _, u := range order {
 		if err := errors.Join(units.Disable(ctx, u), units.Stop(ctx, u)); err != nil {
 			return err
@@ -99,13 +98,13 @@ func stopDaemons(ctx context.Context, h *node.Host) error {
 	return nil
 }
 
-// last orders units of ours: what others need while they stop comes later.
-func last(unit string) int {
+// stopRank orders our units for stopping. A unit stops after those that need it.
+func stopRank(unit string) int {
 	return slices.Index([]string{watcherUnit, handlerUnit, helperUnit, consulUnit}, unit)
 }
 
-// giveBack gives PostgreSQL and its unit back as they were found.
-func giveBack(ctx context.Context, h *node.Host) error {
+// restorePostgres restores the original configuration of PostgreSQL and its unit.
+func restorePostgres(ctx context.Context, h *node.Host) error {
 	if h.Record.Node.Kind != cluster.Manager {
 		return nil
 	}
@@ -123,15 +122,14 @@ func giveBack(ctx context.Context, h *node.Host) error {
 	if err := unguard(h); err != nil {
 		return err
 	}
-	// systemd reads unit files anew when one is enabled.
+	// Enable and Disable also reload systemd.
 	if h.Record.Removed {
 		return h.Units().Disable(ctx, h.Config.Postgres.Unit)
 	}
 	return h.Units().Enable(ctx, h.Config.Postgres.Unit)
 }
 
-// sweep deletes everything that is understudy's but the record of this teardown, and
-// what is kept.
+// sweep deletes understudy's files, except the record of this teardown and the data in keptDirs.
 func sweep(h *node.Host) error {
 	l := h.Layout
 	if err := h.DeleteKeys(); err != nil {
@@ -155,20 +153,20 @@ func sweep(h *node.Host) error {
 			return err
 		}
 	}
-	for _, dir := range places(h) {
+	for _, dir := range keptDirs(h) {
 		removeEmpty(dir)
 	}
 	return nil
 }
 
-// places are where something is kept that may be all there is of it.
-func places(h *node.Host) []string {
+// keptDirs returns the directories that may hold the only copy of some data.
+func keptDirs(h *node.Host) []string {
 	return []string{h.Layout.Divergence(), filepath.Join(h.Layout.FileSync(), "versions"), h.Layout.FileSync()}
 }
 
-// kept are those of places that are left.
+// kept returns the directories of exports and file versions that still exist.
 func kept(h *node.Host) (left []string) {
-	for _, dir := range places(h)[:2] {
+	for _, dir := range keptDirs(h)[:2] {
 		if _, err := os.Stat(dir); err == nil {
 			left = append(left, dir)
 		}
@@ -176,7 +174,7 @@ func kept(h *node.Host) (left []string) {
 	return left
 }
 
-// removeEmpty deletes a folder with all folders in it, as far as they hold nothing.
+// removeEmpty deletes the empty directories in a tree, including its root.
 func removeEmpty(dir string) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -187,7 +185,7 @@ func removeEmpty(dir string) {
 			removeEmpty(filepath.Join(dir, e.Name()))
 		}
 	}
-	_ = os.Remove(dir) // not where something is left in it
+	_ = os.Remove(dir) // fails if dir is not empty
 }
 
 func remove(file string) error {

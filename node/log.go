@@ -9,9 +9,8 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// logger writes to the cluster's log file and to standard error or, where that is
-// the journal's, to journald with one field for each attribute: NODE, COMPONENT,
-// EPOCH, EVENT and so on.
+// logger writes to cluster.log and to standard error. If standard error is the journal, it writes
+// to journald instead, with one field for each attribute: NODE, COMPONENT, EPOCH, EVENT and so on.
 func (h *Host) logger() *slog.Logger {
 	var out slog.Handler = slog.NewTextHandler(os.Stderr, nil)
 	if journal, ok := services.Journal(); ok {
@@ -23,8 +22,8 @@ func (h *Host) logger() *slog.Logger {
 	return slog.New(out)
 }
 
-// logFile is cluster.log, or nil where it cannot be written. That is so for postgres-helper on a
-// real host, because PostgreSQL's user is not in the group understudy.
+// logFile opens cluster.log, or returns nil if it is not writable. That is the case for
+// postgres-helper on a real host, because PostgreSQL's user is not in the group understudy.
 func (h *Host) logFile() io.Writer {
 	if err := os.MkdirAll(h.Layout.Log, 0o755); err != nil {
 		return nil

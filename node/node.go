@@ -1,6 +1,5 @@
-// Package node is one host: its configuration, its paths, who it is in the
-// cluster, and the adapters to what runs on it. The commands and daemons open it
-// and hand its adapters on.
+// Package node represents one host: its configuration, its paths, its identity in the cluster, and
+// the adapters to the programs that run on it. Every command and daemon opens a Host.
 package node
 
 import (
@@ -26,10 +25,10 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// Version of understudy, set when it is built.
+// Version is the version of understudy, set at build time.
 var Version = "dev"
 
-// Host is one host.
+// Host is the host on which this process runs.
 type Host struct {
 	Config config.Config
 	Layout config.Layout
@@ -37,11 +36,11 @@ type Host struct {
 	Record Record // empty on a host that is not a member
 	Log    *slog.Logger
 
-	holder registry.Holder // whose token is shown to Consul
+	holder registry.Holder // selects the Consul token
 }
 
-// Open reads the configuration and the membership of the host under root, for one of
-// the daemons. The log goes to standard error, for journald, and to the cluster's log file.
+// Open reads the configuration and membership record of the host under root, for a daemon. The log
+// goes to standard error or journald, and to cluster.log.
 func Open(root, component string) (*Host, error) {
 	h, err := read(root)
 	if err != nil {
@@ -63,8 +62,7 @@ func OpenQuiet(root string) (*Host, error) {
 	return h, nil
 }
 
-// OpenMember is Open for what makes sense on a member only: anywhere else the
-// error wraps ErrNotMember.
+// OpenMember is like Open, but fails with ErrNotMember on a host that is not a member.
 func OpenMember(root, component string) (*Host, error) {
 	h, err := Open(root, component)
 	if err == nil && h.Record.Node.Name == "" {
@@ -84,7 +82,7 @@ func read(root string) (*Host, error) {
 	return h, err
 }
 
-// Agent is the configuration of the local Consul agent.
+// Agent returns the configuration of the local Consul agent.
 func (h *Host) Agent() (registry.AgentConfig, error) {
 	gossip, err := h.Certs.GossipKey()
 	if err != nil {
@@ -105,8 +103,7 @@ func (h *Host) Agent() (registry.AgentConfig, error) {
 	}, nil
 }
 
-// Registry connects to the local Consul agent, with the token of whom the host was
-// opened for.
+// Registry connects to the local Consul agent, with the token of this daemon or of the operator.
 func (h *Host) Registry() (*registry.Client, error) {
 	agent := registry.AgentConfig{Address: h.Record.Node.Address}
 	conf, err := h.Certs.ClientTLS(h.Record.Node.Name)
@@ -120,7 +117,7 @@ func (h *Host) Registry() (*registry.Client, error) {
 	return registry.Open(registry.Config{Address: agent.APIAddress(), TLS: conf, Token: token})
 }
 
-// Postgres is the server on this host.
+// Postgres returns the PostgreSQL server of this host.
 func (h *Host) Postgres() (*pgrepl.Server, error) {
 	c, n := h.Config.Postgres, h.Record.Node
 	return pgrepl.New(pgrepl.Config{
@@ -130,14 +127,13 @@ func (h *Host) Postgres() (*pgrepl.Server, error) {
 	})
 }
 
-// Helper asks postgres-helper to do what only PostgreSQL's own user may do.
+// Helper returns a client of postgres-helper.
 func (h *Host) Helper() *helper.Client { return helper.NewClient(h.Layout.Helper()) }
 
-// SocketDir is where PostgreSQL makes its socket. The path of a socket is
-// limited to 107 bytes, so a node under a long root uses a short one elsewhere.
+// SocketDir returns the directory of PostgreSQL's socket. A socket's path is limited to 107 bytes.
 func (h *Host) SocketDir() string { return filepath.Join(h.Layout.Run, "postgresql") }
 
-// Upstream is a member as PostgreSQL connects to it.
+// Upstream returns the parameters with which PostgreSQL connects to a member.
 func (h *Host) Upstream(n cluster.Upstream) pgrepl.Upstream {
 	return pgrepl.Upstream{Name: n.Name, Address: n.Address, Port: n.Ports.Postgres, FencingToken: n.FencingToken, SystemID: h.Record.Info.SystemID}
 }
@@ -151,7 +147,7 @@ type Units interface {
 	Enable(ctx context.Context, units ...string) error
 	Disable(ctx context.Context, units ...string) error
 	Reload(ctx context.Context) error
-	// OnShutdown calls back when the host begins to go down, and holds that up.
+	// OnShutdown calls changed when the host begins to shut down, and delays the shutdown.
 	OnShutdown(ctx context.Context, changed func(ctx context.Context, down bool)) error
 }
 
@@ -163,7 +159,7 @@ func (h *Host) Units() Units {
 	return services.NewSystemd()
 }
 
-// Peers calls the other members' API.
+// Peers returns a client for the other members' API.
 func (h *Host) Peers() (*api.Client, error) {
 	conf, err := h.Certs.Clients()
 	if err != nil {
@@ -172,16 +168,18 @@ func (h *Host) Peers() (*api.Client, error) {
 	return api.NewMemberClient(h.Record.Node.Address, conf), nil
 }
 
-// Contact is a client for the manager at address (IP), which only the pin of a token vouches for.
+// Contact returns a client for the manager at address (IP). It verifies the manager only against
+// the CA pin of a join token.
 func Contact(pin, address string) *api.Client { return api.NewClient(certs.BootstrapTLS(pin, address)) }
 
-// Clock is such a client that asks what the manager's clock shows, whatever ours does.
+// Clock is like Contact, but works even if this host's clock is wrong. Use it to read the manager's
+// clock.
 func Clock(pin, address string) *api.Client { return api.NewClient(certs.ClockTLS(pin, address)) }
 
-// ServerTLS is for this node's API.
+// ServerTLS returns the TLS configuration of this node's API.
 func (h *Host) ServerTLS() (*tls.Config, error) { return h.Certs.ServerTLS() }
 
-// Verdict is what consul-watcher judged lately; unknown where it is old.
+// Verdict returns consul-watcher's last verdict, or an unknown one if that is stale.
 func (h *Host) Verdict() cluster.VerdictReport {
 	v, err := statefile.Read[cluster.VerdictReport](h.Layout.Verdict())
 	if err != nil || time.Since(v.At) > config.StaleAfter {
@@ -202,8 +200,8 @@ func (h *Host) Files() (cluster.FilesReport, error) {
 	return f, err
 }
 
-// Storage is what check-runner found of the database's disk lately; empty where
-// that is missing or old.
+// Storage returns check-runner's report on the database's disk, or an empty one if that is missing
+// or stale.
 func (h *Host) Storage() cluster.StorageReport {
 	s, err := statefile.Read[cluster.StorageReport](h.Layout.Storage())
 	if err != nil || time.Since(s.At) > max(config.StaleAfter, h.Record.Options().Stretch(cluster.Checks()[cluster.CheckStorage])) {
@@ -212,7 +210,7 @@ func (h *Host) Storage() cluster.StorageReport {
 	return s
 }
 
-// BasicAuth is the user:password that /status asks for, empty for none.
+// BasicAuth returns the user:password that /status requires, or "".
 func (h *Host) BasicAuth() (string, error) {
 	if h.Config.Status.BasicAuthFile == "" {
 		return "", nil

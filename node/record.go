@@ -11,22 +11,20 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// Record is what a host knows of its own membership: how far start or join has
-// come, and who it is. It holds no secret.
+// Record holds a host's identity and the progress of start or join. It contains no secret.
 type Record struct {
 	Command string       `json:"command"` // start or join: how it became a member
 	Node    cluster.Node `json:"node"`
 	Info    cluster.Info `json:"cluster"`
 	Active  cluster.Node `json:"active"`  // the active node when it joined
 	Members []string     `json:"members"` // addresses of members that Consul joins
-	Done    []string     `json:"done"`    // steps of the command
-	Member  bool         `json:"member"`  // the command has ended well
-	Removed bool         `json:"removed"` // taken out of the cluster since
+	Done    []string     `json:"done"`    // completed steps of the command
+	Member  bool         `json:"member"`  // the command has succeeded
+	Removed bool         `json:"removed"` // removed from the cluster since
 }
 
-// ErrNotMember is the error of a host that no cluster was started on and that
-// has joined none.
-var ErrNotMember = errors.New("this host is not a member of a cluster; 'understudy cluster start' makes it the first, 'understudy cluster join' adds it to one")
+// ErrNotMember means that the host has neither started nor joined a cluster.
+var ErrNotMember = errors.New("this host is not a member of a cluster; create one with 'understudy cluster start', or join one with 'understudy cluster join'")
 
 // LoadRecord reads the record. A host that has none gets an empty one.
 func LoadRecord(file string) (Record, error) {
@@ -37,22 +35,22 @@ func LoadRecord(file string) (Record, error) {
 	return r, err
 }
 
-// Options are those that were in force when the record was last written.
+// Options returns the options that applied when the record was last written.
 func (r Record) Options() cluster.Options { return r.Info.Options.With(r.Node.Options) }
 
-// Save keeps the record, readable by every user of the host.
+// Save writes the record. Every user of the host can read it.
 func (r Record) Save(file string) error { return statefile.WriteMode(file, r, 0o644) }
 
-// UpdateRecord changes the record on disk, whatever a process has of it in
-// memory. An error of change leaves it as it is, and is returned.
+// UpdateRecord reads, changes and writes the record on disk under a lock. If change fails,
+// UpdateRecord writes nothing and returns that error.
 func UpdateRecord(file string, change func(*Record) error) error {
 	lock, err := os.OpenFile(file+".lock", os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
-		return fmt.Errorf("update the record of membership: %w", err)
+		return fmt.Errorf("update the membership record: %w", err)
 	}
 	defer lock.Close()
 	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX); err != nil {
-		return fmt.Errorf("update the record of membership: %w", err)
+		return fmt.Errorf("update the membership record: %w", err)
 	}
 	r, err := LoadRecord(file)
 	if err != nil {
@@ -64,16 +62,14 @@ func UpdateRecord(file string, change func(*Record) error) error {
 	return r.Save(file)
 }
 
-// ErrUnfinished is the error of what must wait until start or join has ended:
-// until then the record is theirs.
+// ErrUnfinished means that start or join has not finished, and still owns the record.
 var ErrUnfinished = errors.New("start or join has not ended yet")
 
-// ErrOtherCluster is the error of a registry that holds another cluster than
-// the one this host is a member of, or none at all: it may have been wiped, and
-// must not be taken for a new one.
+// ErrOtherCluster means that Consul holds another cluster than this host's, or none. Consul's data
+// may have been wiped, which must not be mistaken for a new cluster.
 var ErrOtherCluster = errors.New("Consul does not hold this host's cluster")
 
-// SameCluster compares the registry with what the host knows.
+// SameCluster checks that a view from Consul belongs to the cluster in the host's record.
 func SameCluster(r Record, v cluster.View) error {
 	switch {
 	case v.Info == nil:

@@ -12,8 +12,8 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// secretFile is where the secret of a token of Consul's is kept. Their own are with
-// the certificates, where the daemons may read them and root alone has the operator's.
+// secretFile returns the path of a Consul token's secret. The daemons' secrets are next to the
+// certificates. Only root can read the operator's.
 func (h *Host) secretFile(holder registry.Holder) string {
 	if holder == registry.HolderOperator {
 		return h.Layout.Operator()
@@ -28,15 +28,15 @@ func (h *Host) Secret(holder registry.Holder) (string, error) {
 	case errors.Is(err, fs.ErrPermission):
 		return "", fmt.Errorf("read the token for Consul: %w; run it as root, for instance with sudo", err)
 	case errors.Is(err, fs.ErrNotExist):
-		return "", fmt.Errorf("read the token for Consul: %w; 'understudy cluster start' and 'join' make it: where it was lost, remove this node, and let it join again", err)
+		return "", fmt.Errorf("read the token for Consul: %w; 'understudy cluster start' and 'join' create it; if it was lost, remove this node and join it again", err)
 	case err != nil:
 		return "", fmt.Errorf("read the token for Consul: %w", err)
 	}
 	return strings.TrimSpace(string(text)), nil
 }
 
-// MakeSecrets returns the secrets of this node's tokens, and makes those that there
-// are not yet. They are good for nothing before Consul hears of them.
+// MakeSecrets returns the secrets of this node's Consul tokens, and creates any that are missing.
+// They grant nothing until they are registered in Consul.
 func (h *Host) MakeSecrets() (registry.Secrets, error) {
 	all := registry.Secrets{}
 	for _, holder := range registry.Holders() {
@@ -53,10 +53,10 @@ func (h *Host) MakeSecrets() (registry.Secrets, error) {
 	return all, nil
 }
 
-// DeleteKeys deletes the keys, certificates and tokens that the daemons own, and Consul's
-// configuration, which repeats some of them. It may be repeated.
+// DeleteKeys deletes the daemons' keys, certificates and tokens. It also deletes Consul's
+// configuration, which repeats some of them. It is idempotent.
 func (h *Host) DeleteKeys() error {
-	// The folder stays: it is the package's, with an owner and a mode that the next cluster needs.
+	// Keep the directory: the package set its owner and mode, and the next cluster needs them.
 	files, err := filepath.Glob(filepath.Join(h.Layout.SSL, "*"))
 	if err != nil {
 		return fmt.Errorf("delete the keys of this node: %w", err)

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// What systemd-analyze thinks of each unit: 10 is one that may do anything.
+// systemd-analyze rates the exposure of each unit. 10 means unrestricted.
 func TestUnitsAreConfined(t *testing.T) {
 	const most = 2.0
 	level := regexp.MustCompile(`Overall exposure level for .*: ([0-9.]+) `)
@@ -33,7 +33,7 @@ func TestUnitsAreConfined(t *testing.T) {
 	}
 }
 
-// The rule names the units whole, and nothing else is let through.
+// The rule matches full unit names and allows nothing else.
 func TestPolkitRule(t *testing.T) {
 	rule, err := PolkitRule([]string{"postgresql@15-main.service", "notes-web.service"})
 	if err != nil {

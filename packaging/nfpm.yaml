@@ -1,5 +1,5 @@
-# The Debian and the RPM package, made by "make package" from the folder STAGE,
-# which stands for / and which packaging/package fills.
+# The Debian and RPM packages. "make package" builds them from the staging directory STAGE, which
+# packaging/package fills.
 name: understudy
 version: ${VERSION}
 version_schema: none
@@ -11,11 +11,10 @@ maintainer: understudy maintainers <maintainers@understudy.invalid>
 license: Apache-2.0 and BUSL-1.1
 description: |-
   one active and several hot standbys of an application
-  understudy makes one active and several hot-standby copies of an
-  application out of two or more plain hosts. The application is anything that
-  consists of a PostgreSQL database, folders of files, and systemd services.
-  When the active host dies, another one takes over within seconds, with
-  every write that was acknowledged.
+  understudy runs an application on two or more plain hosts, with one active
+  node and hot standbys. The application can consist of a PostgreSQL database,
+  folders of files and systemd services. When the active node fails, a standby
+  takes over within seconds, with every acknowledged write.
   .
   Nothing runs until 'understudy cluster start' or 'join'.
 
@@ -40,7 +39,7 @@ overrides:
 
 deb:
   triggers:
-    # PostgreSQL may be installed later; its user then gets its folders.
+    # PostgreSQL may be installed later. The trigger then creates the directories of its user.
     interest_noawait: [/usr/lib/postgresql]
 
 rpm:

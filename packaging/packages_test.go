@@ -19,8 +19,8 @@ import (
 	"github.com/understudy-ha/understudy/test/lab"
 )
 
-// The packages are made as an operator makes them, and judged by Debian's own
-// programs: lintian, dpkg and apt, the last two on a whole machine with systemd.
+// The test builds the packages as an operator would, and checks them with lintian, dpkg and apt.
+// dpkg and apt run on a full machine with systemd.
 func TestPackages(t *testing.T) {
 	dir := t.TempDir()
 	said := command(t, "make", "-C", "..", "package", "VERSION=1.0.0", "DIST="+dir)
@@ -37,8 +37,8 @@ func TestPackages(t *testing.T) {
 	})
 }
 
-// contents: both packages have the same files, among them all units, and none that
-// would be in somebody's way.
+// contents checks that both packages have the same files, including all units, and none that could
+// conflict with other software.
 func contents(t *testing.T, deb, rpm string) {
 	t.Log(command(t, "rpm", "--checksig", rpm))
 	var files []string
@@ -73,7 +73,7 @@ func contents(t *testing.T, deb, rpm string) {
 	}
 }
 
-// host is the machine that a package is tried on.
+// host is the machine on which a package is tested.
 type host struct {
 	t *testing.T
 	m *lab.Machine
@@ -122,8 +122,8 @@ func onMachine(t *testing.T, deb string) {
 	h.withoutPostgres(deb)
 }
 
-// install: nothing of understudy runs, also after a boot, and Debian's PostgreSQL is
-// as it was.
+// install checks that no unit of understudy runs, even after a reboot, and that Debian's PostgreSQL
+// is unchanged.
 func (h *host) install(deb string) {
 	h.t.Helper()
 	const unit = "systemctl cat " + postgres + "; systemctl show --property=Type,MainPID,DropInPaths,NeedDaemonReload " + postgres
@@ -159,7 +159,7 @@ echo "${COMPREPLY[@]}"`), "start status\n")
 	h.await("pg_isready --quiet")
 }
 
-// idle: no unit of understudy was started or will be by a boot.
+// idle checks that no unit of understudy is started or enabled.
 func (h *host) idle() {
 	h.t.Helper()
 	for _, unit := range packaging.Daemons() {
@@ -175,9 +175,8 @@ func (h *host) member() {
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+postgres), "exec\n")
 }
 
-// upgrade: every daemon is restarted, Consul, which is the same, and PostgreSQL are
-// not, and the node is active all along. What lies over the unit of PostgreSQL is
-// renewed.
+// upgrade checks that an upgrade restarts every daemon, but neither the unchanged Consul nor
+// PostgreSQL. The node stays active, and the drop-in for PostgreSQL's unit is updated.
 func (h *host) upgrade(deb string) {
 	h.t.Helper()
 	const guard = "/etc/systemd/system/" + postgres + ".d/understudy.conf"
@@ -216,7 +215,7 @@ func (h *host) pids(units []string) map[string]string {
 	return pids
 }
 
-// refuses: a member is not removed, and all goes on.
+// refuses checks that the package cannot be removed from a member, which keeps running.
 func (h *host) refuses() {
 	h.t.Helper()
 	before := h.pids(packaging.Daemons())
@@ -232,7 +231,7 @@ func (h *host) refuses() {
 	}
 }
 
-// apart takes the cluster apart. PostgreSQL runs as before there was one.
+// apart tears the cluster down, and checks that PostgreSQL runs as it did before.
 func (h *host) apart() {
 	h.t.Helper()
 	h.do(`mkdir -p /var/lib/understudy/divergence/one /var/lib/understudy/file-sync/versions/data/replaced
@@ -245,7 +244,7 @@ echo file >/var/lib/understudy/file-sync/versions/data/replaced/file`)
 	h.sql("insert into kept values ('after the teardown')")
 }
 
-// purge: what is not to be had anywhere else is left, and named. PostgreSQL runs on.
+// purge checks that irreplaceable data is kept and listed, and that PostgreSQL keeps running.
 func (h *host) purge() {
 	h.t.Helper()
 	h.apt("remove", "understudy")
@@ -265,8 +264,7 @@ func (h *host) purge() {
 	h.is("the data", h.sql("select what from kept"), "before understudy\nafter the upgrade\nafter the teardown\n")
 }
 
-// withoutPostgres: a host on which PostgreSQL is not installed, as a runner, and then
-// is.
+// withoutPostgres installs the package on a host without PostgreSQL, then adds PostgreSQL.
 func (h *host) withoutPostgres(deb string) {
 	h.t.Helper()
 	h.do("rm -r /var/lib/understudy; systemctl stop " + postgres + "; userdel postgres")
@@ -318,7 +316,7 @@ func (h *host) sql(text string) string {
 	return h.do(`cd /; runuser --user=postgres -- psql --quiet --no-align --tuples-only --command="` + text + `"`)
 }
 
-// await waits until shell text ends with 0.
+// await waits until a shell command succeeds.
 func (h *host) await(text string) {
 	h.t.Helper()
 	ctx, cancel := context.WithTimeout(h.t.Context(), time.Minute)
@@ -335,7 +333,7 @@ func (h *host) is(what, got, want string) {
 	}
 }
 
-// nextVersion makes a package of the same files with a higher version beside one.
+// nextVersion builds a package with the same files and a higher version.
 func nextVersion(t *testing.T, deb string) string {
 	t.Helper()
 	tree := filepath.Join(t.TempDir(), "tree")

@@ -1,6 +1,5 @@
-// Package packaging holds the files that an installation puts on a host. The
-// unit files are those of a real host, with its paths; package dev renders its
-// own from the same text.
+// Package packaging holds the files that an installation puts on a host. The unit files have the
+// paths of a real host. Package dev derives its own units from them.
 package packaging
 
 import (
@@ -19,12 +18,11 @@ var files embed.FS
 //go:embed setup
 var Setup string
 
-// PostgresDropIn is the unit file that start and join lay over Debian's
-// postgresql@15-main.service. It is no part of the package.
+// PostgresDropIn is the drop-in that start and join install for Debian's
+// postgresql@15-main.service. The package does not install it.
 const PostgresDropIn = "postgresql@15-main.service.d/understudy.conf"
 
-// Daemons are the units of understudy itself, in the order in which a host that
-// joins has a use for them.
+// Daemons returns understudy's own units, in the order in which a joining host starts them.
 func Daemons() []string {
 	return []string{
 		"understudy-consul.service",
@@ -36,8 +34,8 @@ func Daemons() []string {
 	}
 }
 
-// Unit returns the text of a unit file, named by its path below a folder of
-// systemd's units. An unknown name is an error that wraps fs.ErrNotExist.
+// Unit returns the text of a unit file, by its path below systemd's unit directory. If there is no
+// such file, the error wraps fs.ErrNotExist.
 func Unit(name string) (string, error) {
 	text, err := fs.ReadFile(files, path.Join("systemd", name))
 	if err != nil {

@@ -5,10 +5,10 @@ import (
 	"fmt"
 )
 
-// PolkitRule is a rule for polkit by which the user understudy may start, stop and
-// kill these units, stop those of understudy itself, which a node does that is
-// removed, and start Consul, whose certificate may have expired. Anything else that manage-units allows is refused. Names are whole, with
-// ".service".
+// PolkitRule returns a polkit rule that lets the user understudy start, stop and kill the given
+// units. The user may also stop understudy's own units, which a removed node does, and start
+// Consul, whose certificate may have expired. The rule denies every other use of manage-units. Unit
+// names must include their suffix, such as ".service".
 func PolkitRule(units []string) (string, error) {
 	may := map[string][]string{}
 	for _, u := range Daemons() {

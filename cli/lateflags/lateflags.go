@@ -1,5 +1,5 @@
-// Package lateflags lets flags stand behind arguments: the parser of flags
-// stops at the first argument.
+// Package lateflags parses flags that follow arguments. The standard parser stops at the first
+// argument.
 package lateflags
 
 import (
@@ -11,14 +11,13 @@ import (
 	"github.com/urfave/cli/v2"
 )
 
-// ErrFlag is the error of a flag that does not exist, that lacks its value, or
-// whose value does not fit.
+// ErrFlag means that a flag is unknown, or that its value is missing or invalid.
 var ErrFlag = errors.New("wrong flag")
 
-// Args sets the flags of the command that stand behind its first argument, and
-// returns the arguments without them. After "--" everything is an argument. A
-// required flag is asked for by the parser before that, and so must not be marked
-// as such. The error wraps ErrFlag.
+// Args sets the flags that follow the command's first argument, and returns the arguments.
+// Everything after "--" is an argument. The error wraps ErrFlag.
+//
+// Do not mark such flags as required: the standard parser checks those before Args runs.
 func Args(c *cli.Context) ([]string, error) {
 	var args []string
 	rest := c.Args().Slice()
@@ -40,7 +39,7 @@ func Args(c *cli.Context) ([]string, error) {
 	return args, nil
 }
 
-// set sets the flag that word names, and returns the words behind its value.
+// set sets the flag that word names, and returns the words after its value.
 func set(c *cli.Context, word string, rest []string) ([]string, error) {
 	name, value, given := strings.Cut(strings.TrimLeft(word, "-"), "=")
 	i := slices.IndexFunc(c.Command.Flags, func(f cli.Flag) bool { return slices.Contains(f.Names(), name) })
@@ -56,7 +55,7 @@ func set(c *cli.Context, word string, rest []string) ([]string, error) {
 	if !given {
 		value, rest = rest[0], rest[1:]
 	}
-	// The first name is the one that the command asks for.
+	// Commands look a flag up by its first name.
 	if err := c.Set(c.Command.Flags[i].Names()[0], value); err != nil {
 		return rest, fmt.Errorf("%s: %w", word, err)
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// consul is the registry, as long as it holds this host's cluster.
+// consul is a Consul client that ignores views of another cluster.
 type consul struct {
 	host *node.Host
 	*registry.Client
@@ -41,7 +41,7 @@ func (c consul) Watch(ctx context.Context, changed func(cluster.View)) error {
 	}, nil)
 }
 
-// postgres is the local server, in check-runner's words.
+// postgres adapts the local server to check-runner's interface.
 type postgres struct{ *pgrepl.Server }
 
 func (p postgres) Role(ctx context.Context) (checkrunner.Role, error) {
@@ -57,10 +57,10 @@ func (p postgres) Role(ctx context.Context) (checkrunner.Role, error) {
 	return r, nil
 }
 
-// units is the unit manager, in check-runner's words.
+// units adapts the unit manager to check-runner's interface.
 type units struct{ node.Units }
 
-// State tells a unit that is down for good from one that is on its way.
+// State distinguishes a unit that is down from one that is changing state.
 func (u units) State(ctx context.Context, unit string) (cluster.Tri, string, error) {
 	s, err := u.Units.State(ctx, unit)
 	switch {
@@ -98,8 +98,8 @@ var (
 	_ checkrunner.UnitEvents = units{}
 )
 
-// filesReport also looks for the marker of each folder. file-sync sees its folders through bind
-// mounts, which hide from it that a file system above a folder was unmounted.
+// filesReport returns file-sync's report, and checks the marker of each folder. file-sync sees its
+// folders through bind mounts, so it misses the unmounting of a file system above a folder.
 func filesReport(host *node.Host) (cluster.FilesReport, error) {
 	report, err := host.Files()
 	if err != nil || report.Problem != "" || report.Complete == cluster.Unknown {

@@ -1,5 +1,4 @@
-// Command check-runner measures this node and posts what it finds to the health
-// checks of the local Consul agent.
+// Command check-runner checks this node's health and posts the results to the local Consul agent.
 package main
 
 import (

@@ -9,8 +9,7 @@ import (
 	"github.com/understudy-ha/understudy/watcher"
 )
 
-// consul is the registry, as long as it holds this host's cluster, and Consul's
-// own leader.
+// consul adapts the Consul client to the watcher. It ignores views of another cluster.
 type consul struct {
 	host *node.Host
 	*registry.Client

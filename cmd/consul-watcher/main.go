@@ -1,6 +1,5 @@
-// Command consul-watcher judges how well this node is connected, keeps Consul's
-// Raft leader off the active node, and ends PostgreSQL when handler-runner, frozen
-// or dead, lets the lease run out.
+// Command consul-watcher monitors this node's connectivity and keeps Consul's leader off the active
+// node. It kills PostgreSQL if the lease expires while handler-runner is frozen or dead.
 package main
 
 import (
@@ -38,7 +37,7 @@ func run(ctx context.Context, host *node.Host) error {
 		Logger: host.Log,
 	}
 	if a, err := netip.ParseAddr(host.Record.Node.Address); err == nil && a.IsLoopback() {
-		// The cluster lives on one machine; no gateway lies between its nodes.
+		// All nodes run on one machine, with no gateway between them.
 		o.Gateway = func() (netip.Addr, bool) { return netip.Addr{}, false }
 	}
 	group, ctx := errgroup.WithContext(ctx)
@@ -50,7 +49,7 @@ func run(ctx context.Context, host *node.Host) error {
 	return group.Wait()
 }
 
-// grace is what handler-runner has to see by itself that its lease is over.
+// grace is how long handler-runner has to react to its expired lease by itself.
 const grace = 150 * time.Millisecond
 
 func endPostgres(ctx context.Context, host *node.Host) error {

@@ -48,7 +48,7 @@ func options(h *node.Host, journal *daemon.Journal) (filesync.Options, error) {
 
 // serve answers handler-runner on a socket until ctx ends.
 func serve(ctx context.Context, socket string, engine *filesync.Engine) error {
-	_ = os.Remove(socket) // of a process that was killed
+	_ = os.Remove(socket) // left by a killed process
 	// Linux gives the file the mode of the socket, so it is never open to others.
 	private := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) (err error) {
 		closed := c.Control(func(fd uintptr) { err = unix.Fchmod(int(fd), 0o600) })
@@ -66,8 +66,8 @@ func serve(ctx context.Context, socket string, engine *filesync.Engine) error {
 	return nil
 }
 
-// mayChown says whether files can be given to their owners: as root, or with the
-// capability that the unit of this daemon has.
+// mayChown reports whether this process can change the owner of files. Root can, and this daemon's
+// unit grants the capability.
 func mayChown() bool {
 	var data [2]unix.CapUserData // version 3 has two words
 	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}

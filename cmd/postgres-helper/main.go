@@ -1,5 +1,5 @@
-// Command postgres-helper does what only PostgreSQL's own system user may do, for
-// the other daemons of this node. It runs as that user.
+// Command postgres-helper runs as PostgreSQL's system user. It performs the operations that need
+// that user for the other daemons of this node.
 package main
 
 import (
@@ -36,14 +36,14 @@ func run(ctx context.Context, host *node.Host) error {
 	return s.Serve(ctx, l)
 }
 
-// listen returns the socket that systemd has made for the user understudy, or, on a
-// node of dev mode, whose daemons run as one user, one for that user.
+// listen returns the socket that systemd created for the user understudy. In dev mode all daemons
+// run as one user, and listen creates the socket.
 func listen(socket string) (net.Listener, error) {
 	if given, err := services.Given(); given != nil || err != nil {
 		return given, err
 	}
 	if err := os.Remove(socket); err != nil && !os.IsNotExist(err) {
-		return nil, fmt.Errorf("make the socket: %w", err)
+		return nil, fmt.Errorf("create the socket: %w", err)
 	}
 	defer syscall.Umask(syscall.Umask(0o177))
 	return net.Listen("unix", socket)

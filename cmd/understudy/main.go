@@ -1,4 +1,4 @@
-// Command understudy is what operators type: see 'understudy --help'.
+// Command understudy is the command line for operators. See 'understudy --help'.
 package main
 
 import (

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// Binary is HAProxy. Debian installs it where not every user's PATH leads.
+// Binary returns the path of HAProxy. Debian installs it outside the PATH of ordinary users.
 func Binary(t testing.TB) string {
 	t.Helper()
 	for _, name := range []string{"haproxy", "/usr/sbin/haproxy"} {
@@ -22,8 +22,7 @@ func Binary(t testing.TB) string {
 	return ""
 }
 
-// Check has HAProxy check a configuration; a warning fails the test as an error does.
-// It returns the file that holds the configuration.
+// Check validates a configuration with HAProxy, and returns its file. Warnings fail the test too.
 func Check(t testing.TB, config string) (file string) {
 	t.Helper()
 	if os.Geteuid() != 0 {
@@ -45,7 +44,7 @@ func Start(t testing.TB, config string) {
 	t.Helper()
 	command := exec.Command(Binary(t), "-db", "-f", Check(t, config))
 	command.Stdout, command.Stderr = t.Output(), t.Output()
-	// Should the test binary itself be killed, no clean-up runs.
+	// Cleanups do not run if the test binary is killed.
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := command.Start(); err != nil {
 		t.Fatal(err)

@@ -1,4 +1,4 @@
-# Completion of understudy in bash: the command says itself what may follow.
+# bash completion for understudy. The command itself lists the candidates.
 _understudy() {
 	local words=("${COMP_WORDS[@]:0:COMP_CWORD}") current=${COMP_WORDS[COMP_CWORD]}
 	[[ $current != -* ]] || words+=("$current")

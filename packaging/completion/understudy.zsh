@@ -1,6 +1,6 @@
 #compdef understudy
-# Completion of understudy in zsh: the command says itself what may follow. The
-# variable 0 has it add descriptions.
+# zsh completion for understudy. The command itself lists the candidates. The variable 0 makes it
+# add descriptions.
 local -a asked answers
 asked=("${(@)words[1,CURRENT-1]}")
 [[ $words[CURRENT] != -* ]] || asked+=("$words[CURRENT]")

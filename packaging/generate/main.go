@@ -1,6 +1,5 @@
-// Command generate writes what a package has that follows from the code and the
-// documentation: man pages, completion for fish, and the examples. It is run from
-// the root of the repository; its argument is the folder that stands for /.
+// Command generate derives the package's man pages, fish completion and examples from the code and
+// the documentation. Run it from the root of the repository. Its argument is the staging directory.
 package main
 
 import (
@@ -64,16 +63,16 @@ func generate(root string) error {
 	return err
 }
 
-// commandEnd is what the page of the command has beside its description.
+// commandEnd holds the sections that follow the commands in understudy(1).
 const commandEnd = `
 # EXIT STATUS
 
-0: done. 1: failed; standard error says what was tried, on which node, why it failed and what to do. 2: wrong usage. 3: the cluster has no active
-node. 4: timed out; the command can be repeated.
+0: success. 1: failure; standard error says what failed, why, and what to do. 2: wrong usage.
+3: the cluster has no active node. 4: timeout; you can safely run the command again.
 
 # FILES
 
-**/etc/understudy/understudy.yaml**: this host's configuration; /usr/share/doc/understudy/examples has one.
+**/etc/understudy/understudy.yaml**: this host's configuration; /usr/share/doc/understudy/examples has an example.
 
 # SEE ALSO
 
@@ -88,7 +87,7 @@ func only(markdown, language string) (string, error) {
 	before, after, _ := strings.Cut(markdown, "\n```"+language+"\n")
 	text, rest, closed := strings.Cut(after, "\n```\n")
 	if before == "" || !closed || strings.Contains(rest, "\n```"+language+"\n") {
-		return "", fmt.Errorf("there is not one block in %s", language)
+		return "", fmt.Errorf("expected exactly one %s code block", language)
 	}
 	return text + "\n", nil
 }

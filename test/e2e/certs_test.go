@@ -58,7 +58,7 @@ func TestCertificates(t *testing.T) {
 	}
 	for _, node := range both {
 		g.expire(t, node)
-		want(t, g.command(t, node, "certs", "show"), 0, "EXPIRED", "The certificate of "+node+" expired on", "certs rotate --offline", "the other members are not known")
+		want(t, g.command(t, node, "certs", "show"), 0, "EXPIRED", "The certificate of "+node+" expired on", "certs rotate --offline", "cannot list the other members")
 	}
 	for _, node := range both {
 		g.must(t, "start", node)
@@ -95,7 +95,7 @@ func (g *group) spoilt(t *testing.T, node string) {
 	if err := os.WriteFile(file, text[:len(text)/2], 0o644); err != nil {
 		t.Fatal(err)
 	}
-	words := []string{file, "'sudo understudy certs rotate --offline' makes a new one"}
+	words := []string{file, "'sudo understudy certs rotate --offline' to renew it"}
 	want(t, g.cluster(t, node, "status"), 1, words...)
 	g.healthy(t, "node1", 2)
 	g.must(t, "kill", node, "handler-runner")

@@ -53,7 +53,7 @@ func drilled(t *testing.T, g *group) {
 		t.Errorf("explain 1: %+v", c)
 	}
 	want(t, g.cluster(t, to, "explain", "4711"), 1, "no change to epoch 4711")
-	want(t, g.cluster(t, to, "explain", "last"), 2, `"last" is no epoch`)
+	want(t, g.cluster(t, to, "explain", "last"), 2, `"last" is not an epoch`)
 	want(t, g.cluster(t, to, "events"), 0, "options   no_failover of "+before.Active+": default -> true, by an operator on "+to)
 
 	g.drillInterrupted(t, to)

@@ -55,7 +55,7 @@ func startTogether(t *testing.T, g *group, node string) {
 	second := g.start(t, node)
 	r := <-first
 	want(t, r, 0, node+" is the active node of cluster")
-	if second.code != 1 || !strings.Contains(second.err, "is at work on this host") && !strings.Contains(second.err, "already a member") {
+	if second.code != 1 || !strings.Contains(second.err, "is running on this host") && !strings.Contains(second.err, "already a member") {
 		t.Error(second)
 	}
 }
@@ -180,7 +180,7 @@ func startRefuses(t *testing.T, g *group) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			want(t, g.start(t, "node1"), 1, what+" cannot listen on "+n.Address+":"+port, "in use", "end what listens there")
+			want(t, g.start(t, "node1"), 1, what+" cannot listen on "+n.Address+":"+port, "in use", "stop the process that listens there")
 			untouched(t, n)
 			if err := l.Close(); err != nil {
 				t.Fatal(err)
@@ -195,7 +195,7 @@ func startRefuses(t *testing.T, g *group) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		want(t, g.start(t, "node1"), 1, "PostgreSQL cannot listen on "+n.Address+":5432", "in use", "end what listens there")
+		want(t, g.start(t, "node1"), 1, "PostgreSQL cannot listen on "+n.Address+":5432", "in use", "stop the process that listens there")
 		untouched(t, n)
 		if err := l.Close(); err != nil {
 			t.Fatal(err)

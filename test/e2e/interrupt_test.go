@@ -19,8 +19,8 @@ import (
 
 // The steps of start and of join, as they are shown.
 var (
-	startSteps = []string{"check this host", "make the cluster's CA", "make PostgreSQL ready", "start Consul", "record the cluster", "start the daemons", "become active"}
-	joinSteps  = []string{"check this host", "ask to be let in", "configure PostgreSQL", "start Consul", "clone the database", "start the daemons", "follow the active"}
+	startSteps = []string{"check this host", "create the cluster's CA", "prepare PostgreSQL", "start Consul", "record the cluster", "start the daemons", "become active"}
+	joinSteps  = []string{"check this host", "request admission", "configure PostgreSQL", "start Consul", "clone the database", "start the daemons", "follow the active"}
 )
 
 // TestInterrupts ends start and join at every step, by Ctrl-C and by SIGKILL. The
@@ -61,7 +61,7 @@ func (g *group) interrupted(t *testing.T, node string, sig syscall.Signal, steps
 			r := g.until(t, node, args, steps[:i], after, sig)
 			switch {
 			case r.code == 0: // it was quicker
-			case sig == syscall.SIGINT && r.code == 1 && strings.Contains(r.err, "interrupted; 'understudy cluster "+args[0]+"' with the same options goes on from here"):
+			case sig == syscall.SIGINT && r.code == 1 && strings.Contains(r.err, "interrupted; run 'understudy cluster "+args[0]+"' with the same options to continue"):
 			case sig == syscall.SIGKILL && r.code == -1:
 			case r.code == -1 && r.err == "": // before it minded signals
 			default:

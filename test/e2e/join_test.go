@@ -62,7 +62,7 @@ func joinRefusesWords(t *testing.T, g *group, n dev.NodeInfo, good string, refus
 
 func joinRefusesTokens(t *testing.T, g *group, refused refusal) {
 	t.Run("a token of another cluster", func(t *testing.T) {
-		refused(t, g.join(t, "node3", g.token(t, "node2"), "node1"), 1, "ask to be let in", "the cluster's CA is not the one that the token was made for", "token create")
+		refused(t, g.join(t, "node3", g.token(t, "node2"), "node1"), 1, "request admission", "the cluster's CA is not the one that the token was made for", "token create")
 	})
 	t.Run("an expired token", func(t *testing.T) {
 		token := g.token(t, "node1", "--ttl", "1ms")

@@ -38,8 +38,8 @@ func TestNewCA(t *testing.T) {
 	if now := g.cas(t, "node1"); fmt.Sprint(now) != fmt.Sprint(was) {
 		t.Errorf("the CAs were %v, and are %v", was, now)
 	}
-	want(t, g.command(t, "runner1", "certs", "rotate", "--ca"), 1, "is a runner", "use a manager")
-	want(t, g.command(t, "node1", "certs", "rotate", "--ca", "node2"), 2, "neither a name")
+	want(t, g.command(t, "runner1", "certs", "rotate", "--ca"), 1, "is a runner", "run the command on a manager")
+	want(t, g.command(t, "node1", "certs", "rotate", "--ca", "node2"), 2, "cannot be combined with NAME")
 
 	open := g.keepOpen(t, "node1", old, ofPostgres)
 	var begun []certs.Info // by the first attempt

@@ -37,7 +37,7 @@ func oneOfTwoDies(t *testing.T, g *group) {
 	after := g.underWrites(t, func() {
 		g.must(t, "kill", dies)
 		g.serves(t, stays)
-		want(t, g.cluster(t, stays, "nodes", "list"), 0, "AT RISK: what is written on "+stays)
+		want(t, g.cluster(t, stays, "nodes", "list"), 0, "AT RISK: writes on "+stays)
 		g.acknowledges(t, stays)
 		// A power cut soon after a join leaves this file empty.
 		keyring := filepath.Join(g.dir, dies, "var/lib/understudy/consul/serf/local.keyring")

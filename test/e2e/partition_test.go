@@ -253,7 +253,7 @@ func (g *group) showsRisk(t *testing.T, node string) {
 		t.Errorf("/status says %v", body)
 	}
 	list := g.within(t, node, "cluster", "nodes", "list")
-	want(t, list, 0, node+" is cut off from the majority", "AT RISK: what is written on "+node)
+	want(t, list, 0, node+" is cut off from the majority", "AT RISK: writes on "+node)
 	for line := range strings.Lines(list.out) {
 		if f := strings.Fields(line); len(f) > 2 && strings.HasPrefix(f[0], "node") && len(f) < 15 && f[1] == g.address(t, f[0]) {
 			if f[0] == node && f[2] != "minority" || f[0] != node && f[2] != "offline" {

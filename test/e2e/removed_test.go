@@ -22,16 +22,16 @@ func removed(t *testing.T, g *group) {
 
 	// A member that is down is told when it comes back.
 	g.must(t, "kill", down)
-	want(t, g.cluster(t, stays, "nodes", "remove", down, "--timeout", "55s"), 0, down+" is no member any more")
+	want(t, g.cluster(t, stays, "nodes", "remove", down, "--timeout", "55s"), 0, down+" is no longer a member")
 	g.healthy(t, stays, 2)
 	g.must(t, "start", down)
 	g.told(t, down, s.Active)
 	g.healthy(t, stays, 2)
-	want(t, g.cluster(t, stays, "nodes", "remove", down), 0, down+" is no member any more") // once more
+	want(t, g.cluster(t, stays, "nodes", "remove", down), 0, down+" is no longer a member") // once more
 
 	// The active hands over first.
 	g.underTwo(t, func() {
-		want(t, g.cluster(t, s.Active, "nodes", "remove", s.Active), 0, "hand over", s.Active+" is no member any more")
+		want(t, g.cluster(t, s.Active, "nodes", "remove", s.Active), 0, "hand over", s.Active+" is no longer a member")
 	})
 	after := g.healthy(t, stays, 1)
 	if after.Active != stays || after.Epoch <= s.Epoch {

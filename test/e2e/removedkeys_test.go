@@ -146,7 +146,7 @@ func (g *group) removeLostHost(t *testing.T, lost string, others ...string) copi
 		})
 		g.refusesRemoved(t, member, keys)
 	}
-	want(t, r, 0, lost+" is no member any more", "nodes remove --rotate-keys "+lost)
+	want(t, r, 0, lost+" is no longer a member", "nodes remove --rotate-keys "+lost)
 	return keys
 }
 
@@ -156,7 +156,7 @@ func (g *group) removeWithRotation(t *testing.T, runner, by string, lost copiedK
 	t.Helper()
 	keys := g.copyKeys(t, runner)
 	want(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", by), 2, "another manager")
-	want(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", runner), 0, runner+" is no member any more", "a new CA and a new gossip key")
+	want(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", runner), 0, runner+" is no longer a member", "a new CA and a new gossip key")
 	g.must(t, "start", lost.name)
 	h := g.host(t, lost.name)
 	due := time.Now().Add(h.Record.Options().Duration("minority_after") + 2*time.Second)

@@ -91,7 +91,7 @@ func runnerRefuses(t *testing.T, g *group) {
 	want(t, g.join(t, "runner1", g.token(t, "node2", "--kind", "runner"), "node1"), 1, "already a member of a cluster: it is runner1")
 	for _, c := range [][]string{{"token", "create"}, {"token", "list"}, {"options", "set", "sync_mode=strict"}, {"nodes", "update", "node1", "--options", "priority=3"},
 		{"nodes", "remove", "runner1"}, {"pause"}} {
-		want(t, g.cluster(t, "runner1", c...), 1, "runner1 is a runner, and may not change the cluster; do it on a manager: node1, node2, node3")
+		want(t, g.cluster(t, "runner1", c...), 1, "runner1 is a runner and may not change the cluster; run the command on a manager: node1, node2, node3")
 	}
 	// What the active node does for who asks, it does for a runner too.
 	target := before.Standbys()[0]
@@ -171,7 +171,7 @@ func runnerDies(t *testing.T, g *group) {
 func runnerRemoved(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 5)
 	keys := g.copyKeys(t, "runner2")
-	want(t, g.cluster(t, "node1", "nodes", "remove", "runner2"), 0, "runner2 is no member any more")
+	want(t, g.cluster(t, "node1", "nodes", "remove", "runner2"), 0, "runner2 is no longer a member")
 	g.told(t, "runner2", "node1")
 	g.refusesRemoved(t, before.Active, keys)
 	if after := g.healthy(t, "runner1", 4); after.Epoch != before.Epoch || after.Active != before.Active {
@@ -210,7 +210,7 @@ func runnerJoins(t *testing.T, g *group) {
 		refused(t, g.join(t, "runner2", good, "runner1"), 1, "is a runner and cannot let others in", "give the address of a manager")
 	})
 	t.Run("a cluster of its own", func(t *testing.T) {
-		refused(t, g.start(t, "runner2"), 2, "node.kind", "a cluster is started on a manager")
+		refused(t, g.start(t, "runner2"), 2, "node.kind", "start the cluster on a manager")
 	})
 	// It waits while Consul elects a leader.
 	active := g.healthy(t, "node1", 4).Active
@@ -225,7 +225,7 @@ func managersRemoved(t *testing.T, g *group) {
 	s := g.healthy(t, "runner1", 5)
 	second := s.Standbys()[1]
 	lost := g.removeLostHost(t, s.Standbys()[0], s.Active, second)
-	want(t, g.cluster(t, s.Active, "nodes", "remove", second), 0, second+" is no member any more")
+	want(t, g.cluster(t, s.Active, "nodes", "remove", second), 0, second+" is no longer a member")
 	want(t, g.cluster(t, s.Active, "nodes", "remove", s.Active, "--force"), 1, "it is the last member that can be active")
 	eventually(t, "the last manager serves", func() error {
 		after := ask[rig.Status](t, g, "runner2", "status")

@@ -49,11 +49,11 @@ func TestSecrets(t *testing.T) {
 	}
 	g.nobodyIsRefused(t, "node1", "node2", "node3")
 
-	want(t, g.command(t, "node1", "certs", "rotate", "--gossip", "node2"), 2, "--gossip is of all members")
+	want(t, g.command(t, "node1", "certs", "rotate", "--gossip", "node2"), 2, "--gossip applies to all members")
 	standby := after.Standbys()[0]
 	g.must(t, "kill", standby)
 	r := g.command(t, after.Active, "certs", "rotate", "--gossip")
-	want(t, r, 1, "not every member is there: "+standby, "bring it up, or take it out with 'understudy cluster nodes remove'")
+	want(t, r, 1, "not every member is reachable: "+standby, "start it, or remove it with 'understudy cluster nodes remove'")
 
 	// Whoever took the tokens of a removed node has no more use of them.
 	for _, h := range registry.Holders() {
@@ -61,7 +61,7 @@ func TestSecrets(t *testing.T) {
 			t.Errorf("%s of %s, before its removal: %v", h, standby, err)
 		}
 	}
-	want(t, g.cluster(t, after.Active, "nodes", "remove", standby), 0, "revoke its tokens", standby+" is no member any more")
+	want(t, g.cluster(t, after.Active, "nodes", "remove", standby), 0, "revoke its tokens", standby+" is no longer a member")
 	g.healthy(t, after.Active, 2)
 	for _, h := range registry.Holders() {
 		if err := g.reads(t, after.Active, standby, h); h != registry.HolderHandlerRunner && !errors.Is(err, registry.ErrRefused) {

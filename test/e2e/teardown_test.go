@@ -32,12 +32,12 @@ func TestTeardown(t *testing.T) {
 	g.write(t, "node1", "kept.txt", "as it is")
 	g.arrives(t, "kept.txt", "as it is", "node2")
 
-	want(t, g.cluster(t, "node1", "teardown"), 2, "node1 would belong to no cluster any more; --yes says that this is meant")
+	want(t, g.cluster(t, "node1", "teardown"), 2, "this removes node1 from its cluster; add --yes to confirm")
 	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "other members: node2", "nodes remove NAME")
 	want(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0)
 	g.told(t, "node2", "node1")
-	want(t, g.cluster(t, "node2", "teardown", "--yes"), 0, "node2 belongs to no cluster any more")
-	want(t, g.cluster(t, "node1", "teardown", "--yes"), 0, "node1 belongs to no cluster any more", "runs as it was found")
+	want(t, g.cluster(t, "node2", "teardown", "--yes"), 0, "node2 no longer belongs to a cluster")
+	want(t, g.cluster(t, "node1", "teardown", "--yes"), 0, "node1 no longer belongs to a cluster", "runs with its original configuration")
 	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "not a member of a cluster")
 
 	for query, result := range map[string]string{

@@ -1,4 +1,4 @@
-// Package daemon is what the mains of all daemons have in common.
+// Package daemon holds the code that the main functions of all daemons share.
 package daemon
 
 import (
@@ -13,11 +13,11 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// Main runs the named daemon on the member whose paths are under --root, until
-// SIGTERM or Ctrl-C ends ctx, and exits: with code 0, or 1 after an error, which
-// goes to standard error. systemd is told that it runs, and that it is not frozen.
+// Main runs the named daemon on the member under --root, until SIGTERM or Ctrl-C ends ctx. If run
+// fails, Main prints the error and exits with code 1. It sends systemd the readiness and watchdog
+// notifications.
 func Main(name string, run func(ctx context.Context, h *node.Host) error) {
-	root := flag.String("root", "/", "directory that all paths of the node are under")
+	root := flag.String("root", "/", "root directory of the node's files")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	host, err := node.OpenMember(*root, name)

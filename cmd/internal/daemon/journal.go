@@ -10,9 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// Journal writes events to the registry in the background, in order, so that
-// nothing that is urgent waits for its history. A runner may not write to the registry, so its
-// events go only to its log.
+// Journal writes events to Consul in order and in the background, so that urgent work never waits
+// for them. A runner may not write to Consul, so its events go only to its log.
 type Journal struct {
 	reg   *registry.Client
 	node  cluster.Node
@@ -20,8 +19,7 @@ type Journal struct {
 	queue chan cluster.Event
 }
 
-// queueLength is more than a node says in a registry outage; what does not fit
-// is in the log.
+// queueLength covers the events of a Consul outage. Further events go only to the log.
 const queueLength = 256
 
 // NewJournal returns the journal of a node. The caller must run it.
@@ -29,13 +27,13 @@ func NewJournal(reg *registry.Client, node cluster.Node, log *slog.Logger) *Jour
 	return &Journal{reg, node, log, make(chan cluster.Event, queueLength)}
 }
 
-// Write queues an event with the time of now.
+// Write queues an event with the current time.
 func (j *Journal) Write(kind string, epoch cluster.Epoch, message string, data any) {
 	e := cluster.Event{At: time.Now(), Node: j.node.Name, Epoch: epoch, Kind: kind, Message: message}
 	if data != nil {
 		text, err := json.Marshal(data)
 		if err != nil {
-			j.log.Error("event not encoded", "kind", kind, "error", err)
+			j.log.Error("cannot encode event", "kind", kind, "error", err)
 		}
 		e.Data = text
 	}
@@ -46,7 +44,7 @@ func (j *Journal) Write(kind string, epoch cluster.Epoch, message string, data a
 	select {
 	case j.queue <- e:
 	default:
-		j.log.Warn("event not kept: the registry cannot be written", "kind", kind)
+		j.log.Warn("event dropped: cannot write to Consul", "kind", kind)
 	}
 }
 

@@ -12,33 +12,32 @@ import (
 	"github.com/understudy-ha/understudy/node"
 )
 
-// Succession gives a cluster a new CA, while everything goes on running: all members
-// learn to trust it beside the old one, then it signs, then each member gets a
-// certificate of it, then the old one is trusted no more. At every moment each member
-// trusts the CA of every certificate that is in use.
-type Succession struct {
+// CARotation replaces the cluster's CA without downtime, in four phases. All members trust both
+// CAs; the new CA starts signing; each member gets a new certificate; all members drop the old CA.
+// At every moment each member trusts the CA of every certificate in use.
+type CARotation struct {
 	Host  *node.Host // a manager
-	Peers Successors
+	Peers CAPeers
 	View  func(context.Context) (cluster.View, error)
 	Say   func(string)
 }
 
-// Successors are the members, this one among them.
-type Successors interface {
-	// Certificates asks a member what it has; out is a *certs.Trusted.
+// CAPeers calls the members, including this one.
+type CAPeers interface {
+	// Certificates returns a member's certificate and CAs; out is a *certs.Trusted.
 	Certificates(ctx context.Context, n cluster.Node, out any) error
 	Trust(ctx context.Context, n cluster.Node, cas, key []byte) error
-	// Renew has a member renew its certificate; out is a *certs.Info.
+	// Renew makes a member renew its certificate; out is a *certs.Info.
 	Renew(ctx context.Context, n cluster.Node, out any) error
 }
 
-var _ Successors = (*api.Client)(nil)
+var _ CAPeers = (*api.Client)(nil)
 
-// Run may be repeated until it has ended well, on the same manager: it goes on where it
-// was. It changes nothing while a member does not answer.
-func (s Succession) Run(ctx context.Context) error {
+// Run rotates the CA. After a failure, repeat it on the same manager to continue. It does not start
+// while a member is unreachable.
+func (s CARotation) Run(ctx context.Context) error {
 	if n := s.Host.Record.Node; n.Kind == cluster.Runner {
-		return fmt.Errorf("%s is a runner, and does not hold the key of the CA: use a manager", n.Name)
+		return fmt.Errorf("%s is a runner and does not hold the CA's key; run the command on a manager", n.Name)
 	}
 	_, has, err := s.ask(ctx)
 	if err != nil {
@@ -50,14 +49,14 @@ func (s Succession) Run(ctx context.Context) error {
 	}
 	for _, name := range slices.Sorted(maps.Keys(has)) {
 		if !ca.Begun && len(has[name].CAs) > 1 {
-			return fmt.Errorf("a rotation of the CA was begun from another manager, which %s knows of and this one does not; repeat the command on %s", name, name)
+			return fmt.Errorf("another manager began a rotation of the CA, which %s knows of and this node does not; repeat the command on %s", name, name)
 		}
 	}
 	both, next := slices.Concat(ca.Old, ca.New), slices.Concat(ca.New, ca.Old)
 	if err := s.all(ctx, "trusts both CAs", func(n cluster.Node) error { return s.trust(ctx, n, both, ca.Key) }); err != nil {
 		return err
 	}
-	if err := s.all(ctx, "has the new CA sign", func(n cluster.Node) error { return s.trust(ctx, n, next, ca.Key) }); err != nil {
+	if err := s.all(ctx, "switches to the new CA", func(n cluster.Node) error { return s.trust(ctx, n, next, ca.Key) }); err != nil {
 		return err
 	}
 	if err := s.all(ctx, "has a new certificate", func(n cluster.Node) error {
@@ -69,10 +68,10 @@ func (s Succession) Run(ctx context.Context) error {
 	return s.end(ctx, ca, next)
 }
 
-// end has every member trust the new CA alone: this one last, so that an attempt that
-// broke off is known of. Who was let in meanwhile may have a certificate of the old one,
+// end makes every member trust only the new CA. This node comes last, so that it can detect an
+// interrupted attempt. A member that joined meanwhile may still have a certificate of the old CA,
 // or trust both.
-func (s Succession) end(ctx context.Context, ca certs.Succession, next []byte) error {
+func (s CARotation) end(ctx context.Context, ca certs.Succession, next []byte) error {
 	signer, err := certs.Fingerprint(ca.New)
 	if err != nil {
 		return err
@@ -111,24 +110,24 @@ func (s Succession) end(ctx context.Context, ca certs.Succession, next []byte) e
 	}
 }
 
-// ask hears every member. It fails where one does not answer.
-func (s Succession) ask(ctx context.Context) (view cluster.View, has map[string]certs.Trusted, err error) {
+// ask collects every member's certificates. It fails if a member does not answer.
+func (s CARotation) ask(ctx context.Context) (view cluster.View, has map[string]certs.Trusted, err error) {
 	if view, err = s.View(ctx); err != nil {
 		return view, nil, err
 	}
 	has = map[string]certs.Trusted{}
 	for _, name := range s.order(view) {
-		var told certs.Trusted
-		if err := s.Peers.Certificates(ctx, view.Nodes[name], &told); err != nil {
+		var trusted certs.Trusted
+		if err := s.Peers.Certificates(ctx, view.Nodes[name], &trusted); err != nil {
 			return view, nil, fmt.Errorf("%s does not answer, and every member must learn of the new CA: bring it back, or remove it with 'understudy cluster nodes remove %s', and repeat the command: %w", name, name, err)
 		}
-		has[name] = told
+		has[name] = trusted
 	}
 	return view, has, nil
 }
 
-// all does something to every member there is by then.
-func (s Succession) all(ctx context.Context, what string, do func(cluster.Node) error) error {
+// all calls do for every current member.
+func (s CARotation) all(ctx context.Context, what string, do func(cluster.Node) error) error {
 	view, err := s.View(ctx)
 	if err != nil {
 		return err
@@ -136,19 +135,19 @@ func (s Succession) all(ctx context.Context, what string, do func(cluster.Node) 
 	return s.inTurn(view, s.order(view), what, do)
 }
 
-func (s Succession) inTurn(view cluster.View, names []string, what string, do func(cluster.Node) error) error {
+func (s CARotation) inTurn(view cluster.View, names []string, what string, do func(cluster.Node) error) error {
 	for _, name := range names {
 		if err := do(view.Nodes[name]); err != nil {
-			return fmt.Errorf("%w; the members trust both CAs, or the one that is in use: repeat the command on %s", err, s.Host.Record.Node.Name)
+			return fmt.Errorf("%w; the members still trust each other; repeat the command on %s", err, s.Host.Record.Node.Name)
 		}
 		s.Say(name + " " + what + ".")
 	}
 	return nil
 }
 
-// order begins with this node, so that what was begun is known here, and goes on with
-// the managers, who sign for the runners.
-func (s Succession) order(view cluster.View) []string {
+// order puts this node first, so that it knows of a rotation in progress. The managers follow,
+// because they sign for the runners.
+func (s CARotation) order(view cluster.View) []string {
 	names := slices.Sorted(maps.Keys(view.Nodes))
 	rank := func(name string) int {
 		switch {
@@ -163,8 +162,8 @@ func (s Succession) order(view cluster.View) []string {
 	return names
 }
 
-// trust sends the key of the CA to managers alone.
-func (s Succession) trust(ctx context.Context, n cluster.Node, cas, key []byte) error {
+// trust sends the CAs to a member. Only managers get the CA's key.
+func (s CARotation) trust(ctx context.Context, n cluster.Node, cas, key []byte) error {
 	if n.Kind == cluster.Runner {
 		key = nil
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 )
 
-// members are nodes that do what they are told, until a call of them is to fail.
+// members is a fake cluster in which one chosen call fails.
 type members struct {
 	t     *testing.T
 	nodes map[string]cluster.Node
@@ -26,7 +26,7 @@ type members struct {
 
 	calls  int
 	failAt int  // this call fails; 0: none
-	done   bool // after it has had its effect
+	done   bool // fail after the call has taken effect
 	away   string
 	each   func() // after each call
 }
@@ -44,7 +44,7 @@ func newMembers(t *testing.T) *members {
 	return m
 }
 
-// admit lets a node in, as n1 does.
+// admit admits a node through n1.
 func (m *members) admit(name string, kind cluster.Kind) {
 	m.t.Helper()
 	d, by := certs.Dir(filepath.Join(m.t.TempDir(), name)), m.dirs["n1"]
@@ -61,7 +61,7 @@ func (m *members) admit(name string, kind cluster.Kind) {
 	}
 }
 
-// sign gives a node a certificate. A newcomer gets the CAs of who signs it.
+// sign gives a node a certificate. A new node also gets the signer's CAs.
 func (m *members) sign(by certs.Dir, name string) error {
 	n, d := m.nodes[name], m.dirs[name]
 	csr, err := d.Request(name, n.Address)
@@ -113,16 +113,16 @@ func (m *members) Renew(_ context.Context, n cluster.Node, _ any) error {
 	})
 }
 
-// run has a manager give the cluster a new CA.
+// run rotates the CA from a manager.
 func (m *members) run(from string) error {
 	h := &node.Host{Certs: m.dirs[from], Record: node.Record{Node: m.nodes[from], Info: cluster.Info{ID: "c1"}}}
-	return Succession{Host: h, Peers: m, Say: func(string) {},
+	return CARotation{Host: h, Peers: m, Say: func(string) {},
 		View: func(context.Context) (cluster.View, error) { return cluster.View{Nodes: maps.Clone(m.nodes)}, nil },
 	}.Run(m.t.Context())
 }
 
-// believed fails unless every member believes every other, as it has to at any moment.
-func (m *members) believed(where string) {
+// mustTrustEachOther fails unless every member trusts every other. That must hold at all times.
+func (m *members) mustTrustEachOther(where string) {
 	m.t.Helper()
 	for a, from := range m.dirs {
 		text, err := from.Cert()
@@ -142,7 +142,8 @@ func (m *members) believed(where string) {
 	}
 }
 
-// ended fails unless all trust one CA alone, another than was, and managers sign by it.
+// ended fails unless all members trust only one CA, which differs from was, and managers sign with
+// it.
 func (m *members) ended(where string, was certs.Info) {
 	m.t.Helper()
 	var is string
@@ -162,7 +163,7 @@ func (m *members) ended(where string, was certs.Info) {
 			must(m.t, m.sign(d, name))
 		}
 	}
-	m.believed(where)
+	m.mustTrustEachOther(where)
 }
 
 func (m *members) ca() certs.Info {
@@ -171,9 +172,8 @@ func (m *members) ca() certs.Info {
 	return has.CAs[0]
 }
 
-// Wherever the command is broken off, all members believe each other then, and it can be
-// repeated.
-func TestSuccessionBrokenOffAnywhere(t *testing.T) {
+// Wherever the rotation is interrupted, all members still trust each other, and it can be repeated.
+func TestCARotationInterruptedAnywhere(t *testing.T) {
 	whole := newMembers(t)
 	was := whole.ca()
 	must(t, whole.run("n1"))
@@ -187,11 +187,11 @@ func TestSuccessionBrokenOffAnywhere(t *testing.T) {
 			m := newMembers(t)
 			was := m.ca()
 			m.failAt, m.done = at, done
-			m.each = func() { m.believed(where) }
+			m.each = func() { m.mustTrustEachOther(where) }
 			if err := m.run("n1"); !errors.Is(err, errBroken) {
 				t.Errorf("%s: %v", where, err)
 			}
-			m.believed(where)
+			m.mustTrustEachOther(where)
 			m.failAt = 0
 			if err := m.run("n1"); err != nil {
 				t.Errorf("%s, repeated: %v", where, err)
@@ -201,8 +201,8 @@ func TestSuccessionBrokenOffAnywhere(t *testing.T) {
 	}
 }
 
-// Who is let in while the CA is replaced has the new one in the end.
-func TestSuccessionWithNewcomer(t *testing.T) {
+// A node that joins during the rotation ends up with the new CA.
+func TestCARotationWithNewcomer(t *testing.T) {
 	for at := 4; at <= 20; at++ {
 		m := newMembers(t)
 		was := m.ca()
@@ -218,7 +218,7 @@ func TestSuccessionWithNewcomer(t *testing.T) {
 	}
 }
 
-func TestSuccessionRefuses(t *testing.T) {
+func TestCARotationRefuses(t *testing.T) {
 	m := newMembers(t)
 	was := m.ca()
 	refused := func(from string, words ...string) {
@@ -230,17 +230,17 @@ func TestSuccessionRefuses(t *testing.T) {
 			}
 		}
 	}
-	refused("r1", "r1 is a runner", "use a manager")
+	refused("r1", "r1 is a runner", "run the command on a manager")
 	m.away = "r1"
 	refused("n1", "r1 does not answer", "nodes remove r1")
 	m.away = ""
 	if has, err := m.dirs["n1"].Info(); err != nil || !slices.Equal(has.CAs, []certs.Info{was}) {
 		t.Errorf("something was changed: %+v, %v", has, err)
 	}
-	m.failAt, m.done, m.calls = 4, true, 0 // n1 trusts both, and nobody else
+	m.failAt, m.done, m.calls = 4, true, 0 // only n1 trusts both
 	refused("n1", errBroken.Error(), "repeat the command on n1")
 	m.failAt = 0
-	refused("n2", "begun from another manager", "repeat the command on n1")
+	refused("n2", "another manager began a rotation", "repeat the command on n1")
 	must(t, m.run("n1"))
 	m.ended("repeated", was)
 }
