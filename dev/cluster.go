@@ -1,6 +1,5 @@
-// Package dev keeps a whole cluster on one machine: real servers and the real
-// daemons, each node on its own loopback address and below its own folder, with
-// an init of its own in place of systemd.
+// Package dev runs a whole cluster on one machine, with real servers and the real daemons. Each
+// node has its own loopback address, its own folder, and a small init in place of systemd.
 package dev
 
 import (
@@ -25,7 +24,7 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// Cluster is what a dev cluster's folder remembers, in dev.json.
+// Cluster describes a dev cluster. It is stored in dev.json in the cluster's folder.
 type Cluster struct {
 	Dir         string   `json:"dir"`
 	Bin         string   `json:"bin"`          // folder of our binaries
@@ -40,13 +39,13 @@ type Node struct {
 	Name    string       `json:"name"`
 	Address string       `json:"address"`
 	Kind    cluster.Kind `json:"kind,omitempty"` // empty: a manager
-	Root    string       `json:"root"`           // what --root of the other commands wants
-	Member  bool         `json:"member"`         // start or join has been done
+	Root    string       `json:"root"` // the value for --root of the other commands
+	Member  bool         `json:"member"` // cluster start or join has succeeded
 }
 
 func (n Node) runner() bool { return n.Kind == cluster.Runner }
 
-// managers are the addresses of the nodes that have a database.
+// managers returns the addresses of the nodes that have a database.
 func (c *Cluster) managers() (addresses []string) {
 	for _, n := range c.Nodes {
 		if !n.runner() {
@@ -65,16 +64,16 @@ const (
 
 const clusterFile = "dev.json"
 
-// ErrNoCluster is the error of a folder that holds no dev cluster.
+// ErrNoCluster means that a folder holds no dev cluster.
 var ErrNoCluster = errors.New("no dev cluster here; 'understudy dev up' makes one")
 
-// ErrNoNode is the error of a node, or a component of it, that does not exist.
+// ErrNoNode means that a node or one of its components does not exist.
 var ErrNoNode = errors.New("no such thing in this dev cluster")
 
-// ErrDown is the error of a node that would have to be up.
+// ErrDown means that an operation needs a running node.
 var ErrDown = errors.New("the node is down")
 
-// DefaultDir is the folder that is used when none is given. Every user has one.
+// DefaultDir returns the default folder of a dev cluster. Each user has a different one.
 func DefaultDir() string {
 	parent := "/var/tmp"
 	if tmp := os.Getenv("TMPDIR"); tmp != "" {
@@ -120,7 +119,7 @@ func (c *Cluster) node(name string) (Node, error) {
 	return c.Nodes[i], nil
 }
 
-// openNode is Open and node.
+// openNode opens the cluster in dir and returns one of its nodes.
 func openNode(dir, name string) (*Cluster, Node, error) {
 	c, err := Open(dir)
 	if err != nil {
@@ -130,7 +129,7 @@ func openNode(dir, name string) (*Cluster, Node, error) {
 	return c, n, err
 }
 
-// hash tells dev clusters on one machine apart, where a name must be short.
+// hash returns a short identifier that distinguishes dev clusters on one machine.
 func (c *Cluster) hash() string {
 	sum := sha256.Sum256([]byte(c.Dir))
 	return hex.EncodeToString(sum[:4])
@@ -140,7 +139,7 @@ func (n Node) layout() config.Layout { return config.Paths(n.Root) }
 
 func (n Node) init() *services.Exec { return services.NewExec(n.layout().InitSocket()) }
 
-// record tells the processes of a node; false when it is down.
+// record returns the PIDs of a node's guard and init, and reports whether the node is up.
 func (n Node) record() (supervisor.Record, bool) {
 	r, err := statefile.Read[supervisor.Record](recordFile(n.layout()))
 	return r, err == nil && r.Guard.Alive()
@@ -148,14 +147,13 @@ func (n Node) record() (supervisor.Record, bool) {
 
 func recordFile(l config.Layout) string { return filepath.Join(l.Run, "init.json") }
 
-// frozen says whether a node that is up is stopped by Freeze.
+// frozen reports whether Freeze has stopped a node that is up.
 func frozen(r supervisor.Record) bool {
 	p, ok := proctree.Read(r.Init.PID)
 	return ok && p.State == 'T'
 }
 
-// newNodes names managers, then runners, and gives them addresses, one after the
-// other.
+// newNodes returns the managers and then the runners, with consecutive addresses.
 func newNodes(dir string, managers, runners int, first string) ([]Node, error) {
 	address, err := netip.ParseAddr(first)
 	if err != nil || !address.Is4() || !address.IsLoopback() {
@@ -177,10 +175,10 @@ func newNodes(dir string, managers, runners int, first string) ([]Node, error) {
 	return nodes, nil
 }
 
-// ErrUsage is the error of arguments that cannot be.
+// ErrUsage means that the arguments are invalid.
 var ErrUsage = errors.New("wrong usage")
 
-// states asks the init of a node for its units; nil when it does not answer.
+// states returns the states of a node's units, or nil if its init does not answer.
 func (n Node) states(ctx context.Context) map[string]services.State {
 	states, err := n.init().States(ctx)
 	if err != nil {
@@ -189,7 +187,7 @@ func (n Node) states(ctx context.Context) map[string]services.State {
 	return states
 }
 
-// unitOf maps the names that people use to units.
+// unitOf returns the unit of a component, such as "postgres" or "consul".
 func unitOf(component string) string {
 	switch component {
 	case "postgres":
@@ -200,7 +198,7 @@ func unitOf(component string) string {
 	return services.UnitName(component)
 }
 
-// componentOf is the other way round.
+// componentOf is the inverse of unitOf.
 func componentOf(unit string) string {
 	if unit == PostgresUnit {
 		return "postgres"

@@ -26,7 +26,7 @@ const (
 	exitTimeout = 4
 )
 
-// Commands returns "understudy dev" with all that is below it.
+// Commands returns "understudy dev" and its subcommands.
 func Commands() *cli.Command {
 	return &cli.Command{
 		Name:  "dev",
@@ -55,8 +55,8 @@ func example(lines ...string) string {
 	return "Example:\n   " + strings.Join(lines, "\n   ")
 }
 
-// action checks how many arguments there are and gives an error its exit code.
-// Flags may come after the arguments too.
+// action wraps a command: it checks the number of arguments and maps errors to exit codes. Flags
+// may also follow the arguments.
 func action(least, most int, do func(c *cli.Context, args []string) error) cli.ActionFunc {
 	return func(c *cli.Context) error {
 		args, err := lateflags.Args(c)
@@ -186,7 +186,7 @@ func startCommand() *cli.Command {
 	return nodeCommand("start", "bring a node that is down back up", "understudy dev start node1", Start)
 }
 
-// nodeCommand is a command that does one thing to one node.
+// nodeCommand returns a command that applies one operation to one node.
 func nodeCommand(name, usage, line string, do func(ctx context.Context, dir, node string) error) *cli.Command {
 	return &cli.Command{
 		Name: name, Usage: usage, ArgsUsage: "NODE", Description: example(line),

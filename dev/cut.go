@@ -17,14 +17,13 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// Who sends a packet on a loopback interface cannot be told by its address: a
-// client that binds none sends from 127.0.0.1. So the processes of each node are
-// in a control group of their own. A packet is marked where it goes out with the
-// node that its socket is of, and dropped where it comes in when the receiving
-// socket is of the other node. Packets that the kernel sends without a socket (a
-// reset, the end of a connection in TIME_WAIT), and those for which there is none
-// on the receiving side, are told by the address of the node, which all that
-// listens on a node has.
+// On a loopback interface, the source address does not identify the sender: a client that binds no
+// address sends from 127.0.0.1. So each node's processes run in their own control group. The output
+// chain marks a packet with the sending socket's node. The input chain drops it if the receiving
+// socket belongs to the other node.
+//
+// Some packets have no socket: the kernel sends resets and TIME_WAIT replies without one, and there
+// may be no receiver. These are matched by address, because every server binds its node's address.
 
 // cut is a direction in which no packet gets through.
 type cut struct {
@@ -32,15 +31,14 @@ type cut struct {
 	To   string `json:"to"`
 }
 
-// ErrCannotCut is the error of a machine, or a user, that cannot cut.
+// ErrCannotCut means that this machine or user cannot drop packets between nodes.
 var ErrCannotCut = errors.New("packets between nodes cannot be dropped here")
 
 const cutsFile = "cuts.json"
 
-// Cut drops every packet from node a to node b and, unless oneWay, those from b to
-// a. It adds to the cuts that there are. Connections that exist stall; nothing is told
-// to either side. The error wraps ErrCannotCut when this user is not root, or
-// nftables or control groups (version 2) are missing.
+// Cut drops every packet from node a to node b and, unless oneWay is set, from b to a. Earlier cuts
+// stay in place. Open connections stall, and neither end is notified. The error wraps ErrCannotCut
+// if the user is not root, or if nftables or cgroup v2 is missing.
 func Cut(ctx context.Context, dir, a, b string, oneWay bool) error {
 	c, err := Open(dir)
 	if err != nil {
@@ -130,16 +128,15 @@ func (c *Cluster) canCut() error {
 
 func (c *Cluster) table() string { return "understudy_dev_" + c.hash() }
 
-// withoutTable deletes the table, whether it is there or not.
+// withoutTable returns nft commands that delete the table if it exists.
 func (c *Cluster) withoutTable() string {
 	return fmt.Sprintf("table inet %[1]s\ndelete table inet %[1]s\n", c.table())
 }
 
-// markBase is the upper part of the marks, so that they are nobody else's.
+// markBase is the upper part of our packet marks. It keeps them apart from other programs' marks.
 const markBase = 0x5d000000
 
-// rules is the whole table for a list of cuts; it takes the place of the one
-// before in one step.
+// rules returns nft commands that atomically replace the table with one for the given cuts.
 func (c *Cluster) rules(cuts []cut) (string, error) {
 	mount := cgroupMount()
 	group := func(name string) (string, Node, error) {
@@ -148,7 +145,7 @@ func (c *Cluster) rules(cuts []cut) (string, error) {
 			return "", Node{}, err
 		}
 		dir := c.cgroup(n)
-		// The rule needs the group; a node that is down gets into it later.
+		// The rule needs the control group to exist. A node that is down joins it when it starts.
 		if err := os.MkdirAll(dir, 0o755); err != nil {
 			return "", Node{}, fmt.Errorf("make control group: %w", err)
 		}
@@ -203,8 +200,7 @@ func nft(ctx context.Context, rules string) error {
 // cgroupBase is where nft looks for control groups.
 const cgroupBase = "/sys/fs/cgroup"
 
-// cgroupMount is where control groups of version 2 are mounted; empty when they
-// are not.
+// cgroupMount returns the mount point of cgroup v2, or "" if it is not mounted.
 func cgroupMount() string {
 	text, err := os.ReadFile("/proc/self/mounts")
 	if err != nil {
@@ -218,8 +214,8 @@ func cgroupMount() string {
 	return ""
 }
 
-// cgroup is the folder of a node's control group; empty where this user cannot
-// have one. Only cuts need it.
+// cgroup returns the path of a node's control group, or "" if this user cannot create one. Only
+// cuts need it.
 func (c *Cluster) cgroup(n Node) string {
 	mount := cgroupMount()
 	if os.Geteuid() != 0 || mount == "" {
@@ -232,8 +228,7 @@ func (c *Cluster) cgroup(n Node) string {
 	return filepath.Join(parent, n.Name)
 }
 
-// dropCgroups deletes the control groups. That one is empty also shows that no
-// process of the node is left.
+// dropCgroups deletes the nodes' control groups. Success also proves that no process is left.
 func (c *Cluster) dropCgroups(ctx context.Context) error {
 	parent := ""
 	for _, n := range c.Nodes {
@@ -249,8 +244,7 @@ func (c *Cluster) dropCgroups(ctx context.Context) error {
 	return removeCgroup(ctx, parent)
 }
 
-// removeCgroup deletes a control group, once the last process that is ending in
-// it has ended.
+// removeCgroup deletes a control group. It waits for processes that are still exiting.
 func removeCgroup(ctx context.Context, dir string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()

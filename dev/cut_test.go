@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// talkers are two nodes that talk to each other all the time.
+// talkers are two nodes that send to each other continuously.
 func talkers(t *testing.T, first string) *Cluster {
 	t.Helper()
 	peers, err := newNodes("", 2, 0, first)
@@ -41,7 +41,7 @@ func hear(t *testing.T, n Node) (h heard) {
 	return h
 }
 
-// heardAll waits until a node hears its peer in every way again.
+// heardAll waits until a node receives from its peer in all three ways again.
 func heardAll(t *testing.T, n Node, before heard) {
 	t.Helper()
 	eventually(t, n.Name+" hears its peer", func() bool {
@@ -77,7 +77,7 @@ func TestCutBothWays(t *testing.T) {
 	if err := Cut(t.Context(), c.Dir, a.Name, b.Name, false); err != nil {
 		t.Fatal(err)
 	}
-	hasSent(t, a, 5) // what was under way has arrived
+	hasSent(t, a, 5) // packets in flight have arrived
 	hasSent(t, b, 5)
 	atA, atB := hear(t, a), hear(t, b)
 	hasSent(t, a, 60)
@@ -114,13 +114,12 @@ func TestCutOneWay(t *testing.T) {
 	if after := hear(t, b); after.Datagram != atB.Datagram || after.Stream != atB.Stream {
 		t.Errorf("node2 has heard node1 through the cut: %+v, then %+v", atB, after)
 	}
-	// A connection stalls, for want of acknowledgements; datagrams do not.
+	// A connection stalls without acknowledgements. Datagrams still arrive.
 	if after := hear(t, a); after.Datagram < atA.Datagram+30 {
 		t.Errorf("node1 has not heard node2: %+v, then %+v", atA, after)
 	}
 
-	// The other direction is cut in addition, and a node that comes back is
-	// behind the cut again.
+	// Cut the other direction too. The cut also applies to a node that restarts.
 	if err := Cut(t.Context(), c.Dir, b.Name, a.Name, true); err != nil {
 		t.Fatal(err)
 	}

@@ -26,7 +26,7 @@ type NodeInfo struct {
 	Name      string         `json:"name"`
 	Kind      cluster.Kind   `json:"kind"`
 	Address   string         `json:"address"`
-	State     string         `json:"state"` // see the State constants; else what /status says
+	State     string         `json:"state"` // a State constant, or the role from /status
 	Root      string         `json:"root"`
 	StatusURL string         `json:"status_url"`
 	APIURL    string         `json:"api_url"`
@@ -37,14 +37,14 @@ type NodeInfo struct {
 	Pids      map[string]int `json:"pids"` // of init and of the components that run
 }
 
-// PostgresInfo says how to reach a node's PostgreSQL.
+// PostgresInfo describes how to reach a node's PostgreSQL.
 type PostgresInfo struct {
 	DSN     string `json:"dsn"` // as superuser
 	Port    int    `json:"port"`
 	DataDir string `json:"data_dir"`
 }
 
-// The states of NodeInfo that do not come from the node itself.
+// The values of NodeInfo.State, other than the roles that /status reports.
 const (
 	StateDown   = "down"   // no process
 	StateFrozen = "frozen" // stopped by Freeze
@@ -55,7 +55,8 @@ const (
 // statusTimeout bounds how long Describe waits for a node's /status.
 const statusTimeout = time.Second
 
-// Describe looks at a dev cluster. The error wraps ErrNoCluster.
+// Describe returns the current state of a dev cluster. The error wraps ErrNoCluster if dir has
+// none.
 func Describe(ctx context.Context, dir string) (Info, error) {
 	c, err := Open(dir)
 	if err != nil {
@@ -113,7 +114,7 @@ func (n Node) describe(ctx context.Context) (NodeInfo, error) {
 	return info, nil
 }
 
-// status asks a node what it is.
+// status returns a node's state according to its /status endpoint.
 func status(ctx context.Context, url string) string {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()

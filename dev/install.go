@@ -21,27 +21,27 @@ import (
 	"github.com/understudy-ha/understudy/services/supervisor"
 )
 
-// NodeSpec is what Install needs to know.
+// NodeSpec describes a node for Install.
 type NodeSpec struct {
 	Root        string // the node's folder
 	Name        string
-	Address     string       // of 127.0.0.0/8
+	Address     string // in 127.0.0.0/8
 	Kind        cluster.Kind // empty: a manager
-	Managers    []string     // addresses of the nodes that a runner finds a database on
+	Managers    []string // addresses where a runner finds a database
 	Bin         string       // folder of our binaries
 	Consul      string       // the consul binary
 	PostgresBin string       // folder of PostgreSQL's binaries
 }
 
-// longestRoot leaves room for the sockets below it: a unix socket's path has at
-// most 107 bytes.
+// longestRoot is the maximum length of a node's root. It leaves room for the sockets below it,
+// because the path of a unix socket is limited to 107 bytes.
 const longestRoot = 60
 
-// Install does below spec.Root what the packages do on a host: folders, an empty
-// PostgreSQL with Debian's layout, understudy.yaml, the unit files, the example
-// manager. Nothing is started but PostgreSQL is enabled, as it is on a host.
-// A runner gets no PostgreSQL. It may be repeated: what is there already is left
-// alone, and the rest is done.
+// Install creates below spec.Root what the packages create on a host: folders, an empty PostgreSQL
+// with Debian's layout, understudy.yaml, the unit files and the example application. A runner gets
+// no PostgreSQL.
+//
+// Install starts nothing, but enables PostgreSQL, as on a host. It is idempotent.
 func Install(ctx context.Context, spec NodeSpec) error {
 	if len(spec.Root) > longestRoot {
 		return fmt.Errorf("install %s: %w: the path %s is longer than %d bytes, too long for the sockets below it; choose a shorter --dir", spec.Name, ErrUsage, spec.Root, longestRoot)
@@ -80,7 +80,7 @@ func Install(ctx context.Context, spec NodeSpec) error {
 // NotesFiles is the synced folder of the example application.
 const NotesFiles = "/var/lib/notes/files"
 
-// makeRun makes the folders of /run anew, as a boot does.
+// makeRun creates the folders of /run, as a boot does.
 func makeRun(l config.Layout) error {
 	if err := os.MkdirAll(l.Run, 0o755); err != nil {
 		return fmt.Errorf("make run directory: %w", err)
@@ -96,7 +96,7 @@ func makeRun(l config.Layout) error {
 	return nil
 }
 
-// writeConfig writes understudy.yaml, unless there is one.
+// writeConfig writes understudy.yaml if it does not exist.
 func writeConfig(spec NodeSpec, major int) error {
 	file := config.Paths(spec.Root).Config
 	if _, err := os.Stat(file); err == nil {
@@ -125,7 +125,7 @@ func writeConfig(spec NodeSpec, major int) error {
 	return replaceFile(file, "# The name and the address are set by 'understudy cluster start' and 'join'.\n"+string(text))
 }
 
-// replaceFile writes a file so that a crash leaves all of it or nothing.
+// replaceFile replaces a file atomically.
 func replaceFile(file, text string) error {
 	if old, err := os.ReadFile(file); err == nil && string(old) == text {
 		return nil
@@ -140,9 +140,9 @@ func replaceFile(file, text string) error {
 	return nil
 }
 
-// FindBinaries returns where everything is that a dev cluster runs: our binaries
-// in bin, or beside this one when bin is empty; consul there or on PATH; the
-// newest PostgreSQL. The error names everything that is missing and what to do.
+// FindBinaries locates the programs that a dev cluster runs. It looks for our binaries in bin, or
+// next to this executable if bin is empty. It looks for consul there and on PATH, and picks the
+// newest PostgreSQL. The error lists everything that is missing and how to get it.
 func FindBinaries(bin string) (Cluster, error) {
 	if bin == "" {
 		self, err := os.Executable()
@@ -177,11 +177,11 @@ func FindBinaries(bin string) (Cluster, error) {
 	return c, errors.Join(missing...)
 }
 
-// oldestPostgres is the first major version that understudy works with.
+// oldestPostgres is the oldest supported major version.
 const oldestPostgres = 15
 
-// findPostgres returns the binaries of the newest PostgreSQL, as Debian lays
-// them out, or those on PATH.
+// findPostgres returns the bin folder of the newest PostgreSQL in Debian's layout. It falls back to
+// PATH.
 func findPostgres(debian string) (string, error) {
 	entries, err := os.ReadDir(debian)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -225,8 +225,7 @@ func postgresMajor(ctx context.Context, bin string) (int, error) {
 	return major, nil
 }
 
-// traversable says whether the user that PostgreSQL runs as can come down to a
-// folder, of which the lower part may not exist yet.
+// traversable returns an error if PostgreSQL's user cannot reach dir. dir need not exist yet.
 func traversable(dir string) error {
 	cred, err := postgresCredential()
 	if err != nil || cred == nil {

@@ -11,15 +11,14 @@ import (
 	"time"
 )
 
-// followEvery is how often Logs looks for new lines.
+// followEvery is how often Logs checks for new lines.
 const followEvery = 200 * time.Millisecond
 
-// tailBytes bounds how far back in a file the last lines are looked for.
+// tailBytes limits how far back Logs searches a file for its last lines.
 const tailBytes = 256 << 10
 
-// Logs writes the last lines of every log of a node, or of all when node is
-// empty, each line after the node's and the component's name. With follow it goes
-// on with what is added until ctx ends.
+// Logs writes the last lines of every log of a node, or of all nodes if node is empty. It prefixes
+// each line with the node and the component. With follow, it prints new lines until ctx ends.
 func Logs(ctx context.Context, w io.Writer, dir, node string, lines int, follow bool) error {
 	c, err := Open(dir)
 	if err != nil {
@@ -66,14 +65,14 @@ func Logs(ctx context.Context, w io.Writer, dir, node string, lines int, follow 
 	}
 }
 
-// tail is how far a log has been printed.
+// tail tracks how much of a log has been printed.
 type tail struct {
 	file, label string
 	offset      int64
 }
 
-// print writes the whole lines that have come since the last time; at most the
-// last ones, unless last is negative.
+// print writes the complete lines added since the previous call. Unless last is negative, it writes
+// at most that many, from the end.
 func (t *tail) print(w io.Writer, last int) error {
 	f, err := os.Open(t.file)
 	if err != nil {
@@ -85,7 +84,7 @@ func (t *tail) print(w io.Writer, last int) error {
 		return err
 	}
 	if info.Size() < t.offset {
-		t.offset = 0 // it was begun anew
+		t.offset = 0 // the file was truncated
 	}
 	if last >= 0 {
 		t.offset = max(t.offset, info.Size()-tailBytes)

@@ -19,8 +19,7 @@ import (
 	"github.com/understudy-ha/understudy/services/supervisor"
 )
 
-// This binary stands in for understudy, whose dev commands are run from it, and
-// for the programs of units.
+// The test binary also acts as understudy, to run the dev commands, and as the programs of units.
 func TestMain(m *testing.M) {
 	var err error
 	switch {
@@ -40,8 +39,8 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// standIn takes the operator's commands, writes them down, and fails where a
-// file says so. What they do is tested where they are.
+// standIn fakes the operator's commands. It records them, and fails if a marker file exists. The
+// real commands are tested in their own packages.
 func standIn(root string, args []string) error {
 	dir := filepath.Dir(root)
 	log, err := os.OpenFile(filepath.Join(dir, "commands"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
@@ -64,7 +63,7 @@ func standIn(root string, args []string) error {
 	return nil
 }
 
-// tempDir is a folder that PostgreSQL's user can enter.
+// tempDir returns a folder that PostgreSQL's user can enter.
 func tempDir(t *testing.T) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "us-dev-")
@@ -78,7 +77,7 @@ func tempDir(t *testing.T) string {
 	return dir
 }
 
-// binDir is a folder of our binaries: all of them this one.
+// binDir returns a folder in which each of our binaries is the test binary.
 func binDir(t *testing.T) string {
 	t.Helper()
 	dir := tempDir(t)
@@ -99,8 +98,8 @@ func eventually(t *testing.T, what string, holds func() bool) {
 	}
 }
 
-// bare makes a cluster whose nodes run nothing but the units that are given, by
-// name and text, in which ADDRESS and ROOT stand for the node's.
+// bare creates a cluster whose nodes run only the given units, a map from name to text. ADDRESS and
+// ROOT in the text are replaced with the node's.
 func bare(t *testing.T, first string, nodes int, units func(n Node) map[string]string) *Cluster {
 	t.Helper()
 	dir := tempDir(t)
@@ -145,9 +144,8 @@ func bare(t *testing.T, first string, nodes int, units func(n Node) map[string]s
 // talkPort is where talkers listen.
 const talkPort = "7001"
 
-// heard is what a talker has sent, and what it has heard of the other: the last
-// number by datagram and over one long connection, and how many new connections it
-// has accepted.
+// heard is a talker's record: what it has sent, the last number received by datagram and over one
+// long connection, and how many new connections it has accepted.
 type heard struct {
 	Sent     int `json:"sent"`
 	Datagram int `json:"datagram"`
@@ -155,8 +153,8 @@ type heard struct {
 	Accepted int `json:"accepted"`
 }
 
-// talker is a unit that counts aloud to a peer in three ways, never binding its own
-// address, as PostgreSQL and others do not, and keeps what it hears in a file.
+// talker is a unit that sends increasing numbers to a peer in three ways, and records what it
+// receives in a file. Like PostgreSQL, it does not bind its source address.
 type talker struct {
 	own, peer, file string // addresses with ports
 
@@ -222,7 +220,7 @@ func (k *talker) hearStreams(streams net.Listener) {
 	}
 }
 
-// sayOnStream sends numbers over one connection that it keeps.
+// sendOnStream sends numbers over one long-lived connection.
 func (k *talker) sayOnStream(numbers <-chan int) {
 	for {
 		conn, err := net.Dial("tcp4", k.peer)
@@ -246,7 +244,7 @@ func (k *talker) knock() {
 	}
 }
 
-// count sends ever greater numbers, and keeps what was heard meanwhile.
+// count sends increasing numbers, and saves what was received meanwhile.
 func (k *talker) count(numbers chan<- int) error {
 	socket, err := net.ListenPacket("udp4", ":0")
 	if err != nil {

@@ -16,15 +16,15 @@ import (
 	"github.com/understudy-ha/understudy/services/supervisor"
 )
 
-// How long a node may take to come up, to go down, and to answer a call.
+// Timeouts for a node to start, to stop, and to answer a call.
 const (
 	upTimeout   = 30 * time.Second
 	downTimeout = 30 * time.Second
 	callTimeout = 5 * time.Second
 )
 
-// Start brings up a node that is down, as a boot does: what is enabled is
-// started. It returns when the node's init answers. A node that is up is left alone.
+// Start boots a node, which starts its enabled units. It returns when the node's init answers. It
+// does nothing if the node is already up.
 func Start(ctx context.Context, dir, node string) error {
 	c, n, err := openNode(dir, node)
 	if err != nil {
@@ -64,7 +64,7 @@ func (c *Cluster) start(ctx context.Context, n Node) error {
 	return nil
 }
 
-// await waits until the init of a node answers.
+// waitUp waits until the init of a node answers.
 func (n Node) await(ctx context.Context, ended <-chan error) error {
 	ctx, cancel := context.WithTimeout(ctx, upTimeout)
 	defer cancel()
@@ -86,11 +86,14 @@ func (n Node) await(ctx context.Context, ended <-chan error) error {
 // All is the component that stands for a whole node.
 const All = "all"
 
-// Kill sends SIGKILL to all processes of one component of a node (postgres,
-// consul, file-sync, check-runner, consul-watcher, handler-runner, postgres-helper, or a unit),
-// which its init then restarts; or, for All, to everything on the node at once,
-// which nothing restarts. It returns when the processes of All are gone. A node
-// that is down already is left alone by All. Errors wrap ErrNoNode and ErrDown.
+// Kill sends SIGKILL to all processes of one component of a node: postgres, consul, file-sync,
+// check-runner, consul-watcher, handler-runner, postgres-helper, or a unit. The node's init then
+// restarts the component.
+//
+// With All, Kill ends every process of the node at once and waits until they are gone. Nothing
+// restarts them. All does nothing if the node is already down.
+//
+// Errors wrap ErrNoNode or ErrDown.
 func Kill(ctx context.Context, dir, node, component string) error {
 	if component == "" || component == All {
 		_, n, err := openNode(dir, node)
@@ -102,9 +105,8 @@ func Kill(ctx context.Context, dir, node, component string) error {
 	return Signal(ctx, dir, node, component, syscall.SIGKILL)
 }
 
-// Signal sends a signal to all processes of one component of a node. With SIGSTOP
-// and SIGCONT a component is frozen and thawed while the rest of its node goes on.
-// Errors wrap ErrNoNode and ErrDown.
+// Signal sends a signal to all processes of one component of a node. SIGSTOP and SIGCONT freeze and
+// thaw a component while the rest of the node keeps running. Errors wrap ErrNoNode or ErrDown.
 func Signal(ctx context.Context, dir, node, component string, sig syscall.Signal) error {
 	_, n, err := openNode(dir, node)
 	if err != nil {
@@ -129,8 +131,8 @@ func Signal(ctx context.Context, dir, node, component string, sig syscall.Signal
 	return nil
 }
 
-// killAll is a power cut. The guard, which is not of the node, stays until it
-// has seen that nothing is left.
+// killAll simulates a power cut. The guard is not part of the node, and exits once all other
+// processes are gone.
 func (n Node) killAll(ctx context.Context) error {
 	r, up := n.record()
 	if !up {
@@ -158,8 +160,8 @@ func (n Node) awaitDown(ctx context.Context, r supervisor.Record) error {
 	return nil
 }
 
-// Freeze stops everything on a node, its init included, with SIGSTOP: it holds
-// its connections and says nothing. The error wraps ErrDown when it is down.
+// Freeze stops every process of a node, including its init, with SIGSTOP. The node keeps its
+// connections open but does not answer. The error wraps ErrDown if the node is down.
 func Freeze(_ context.Context, dir, node string) error {
 	return signalNode(dir, node, "freeze", syscall.SIGSTOP)
 }
@@ -184,8 +186,8 @@ func signalNode(dir, node, what string, sig syscall.Signal) error {
 	return nil
 }
 
-// Stop shuts a node down in order, as an operator does with a host: an active one
-// hands over first. A node that is down already is left alone.
+// Stop shuts a node down cleanly, as an operator would shut down a host. An active node hands over
+// first. Stop does nothing if the node is already down.
 func Stop(ctx context.Context, dir, node string) error {
 	_, n, err := openNode(dir, node)
 	if err != nil {
@@ -194,7 +196,7 @@ func Stop(ctx context.Context, dir, node string) error {
 	return n.shutDown(ctx)
 }
 
-// shutDown stops a node in order, and with Kill where that takes too long.
+// shutDown stops a node cleanly, and kills it if that takes too long.
 func (n Node) shutDown(ctx context.Context) error {
 	r, up := n.record()
 	if !up {
@@ -210,9 +212,9 @@ func (n Node) shutDown(ctx context.Context) error {
 	return n.killAll(ctx)
 }
 
-// Down stops all nodes, checks that no process is left and deletes the cluster's
-// files. With keep the nodes are stopped in order, and their files stay, for Up to
-// bring them back. A folder without a cluster is left alone.
+// Down stops all nodes, checks that no process is left, and deletes the cluster's files. With keep,
+// it shuts the nodes down cleanly and keeps their files, so that Up can restart them. It does
+// nothing if dir holds no cluster.
 func Down(ctx context.Context, dir string, keep bool) error {
 	c, err := Open(dir)
 	if errors.Is(err, ErrNoCluster) {
@@ -245,12 +247,12 @@ func Down(ctx context.Context, dir string, keep bool) error {
 	if err := os.Remove(filepath.Join(c.Dir, clusterFile)); err != nil {
 		return fmt.Errorf("delete dev cluster: %w", err)
 	}
-	// What is not ours stays, and the folder with it.
+	// This fails, and keeps the folder, if it contains other files.
 	_ = os.Remove(c.Dir)
 	return nil
 }
 
-// unmountDisks takes away the disks that the chaos test has mounted.
+// unmountDisks unmounts the disks that the chaos test has mounted.
 func (n Node) unmountDisks() error {
 	err := syscall.Unmount(filepath.Join(n.Root, "var/lib"), syscall.MNT_DETACH)
 	if errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENOENT) || errors.Is(err, syscall.EPERM) {
@@ -259,8 +261,7 @@ func (n Node) unmountDisks() error {
 	return err
 }
 
-// releaseMemory lets go of the memory of the killed PostgreSQL, as a host does that
-// loses its power.
+// releaseMemory frees the shared memory of a killed PostgreSQL, as a power cut would.
 func (n Node) releaseMemory() error {
 	servers, err := filepath.Glob(filepath.Join(n.Root, "var/lib/postgresql/*/main*"))
 	for _, dir := range servers {
@@ -269,7 +270,7 @@ func (n Node) releaseMemory() error {
 	return err
 }
 
-// RunInit is the init of the node below root; see supervisor.Run.
+// RunInit runs the init of the node below root. See supervisor.Run.
 func RunInit(ctx context.Context, root string) error {
 	l := config.Paths(root)
 	return supervisor.Run(ctx, supervisor.Options{
@@ -277,8 +278,7 @@ func RunInit(ctx context.Context, root string) error {
 	})
 }
 
-// RunGuard is the guard of the node below root; see supervisor.Guard. argv is
-// the init.
+// RunGuard runs the guard of the node below root. argv is the init's command. See supervisor.Guard.
 func RunGuard(root, cgroup string, argv []string) error {
 	return supervisor.Guard(supervisor.GuardOptions{
 		Argv: argv, Record: recordFile(config.Paths(root)), Cgroup: cgroup, Logger: initLog(),

@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/services/proctree"
 )
 
-// installed makes a cluster of installed nodes, which are up.
+// installed creates a cluster whose nodes are installed and up.
 func installed(t *testing.T, first string, nodes int) *Cluster {
 	t.Helper()
 	dir := tempDir(t)
@@ -102,12 +102,12 @@ func TestInstalledNode(t *testing.T) {
 	if before.State != StateUp || before.Pids["postgres"] == 0 || before.Pids["init"] == 0 {
 		t.Errorf("info: %+v", before)
 	}
-	// Not in a cluster: it starts as it was.
+	// Outside a cluster, PostgreSQL starts unchanged.
 	if got := ask(t, n, "select pg_is_in_recovery()::text"); got != "false" {
 		t.Errorf("in recovery: %s", got)
 	}
 
-	// In a cluster, as understudy.conf says, it starts as a standby.
+	// In a cluster, which understudy.conf indicates, it starts as a standby.
 	ours := filepath.Join(filepath.Dir(conf.Postgres.ConfigFile), "conf.d", "understudy.conf")
 	if err := os.WriteFile(ours, []byte("hot_standby = on\n"), 0o644); err != nil {
 		t.Fatal(err)
@@ -123,7 +123,7 @@ func TestInstalledNode(t *testing.T) {
 		t.Errorf("in recovery: %s", got)
 	}
 
-	// A rewind that has not ended keeps it down.
+	// An unfinished rewind prevents it from starting.
 	mark := conf.Postgres.DataDir + ".rewinding"
 	if err := os.WriteFile(mark, nil, 0o644); err != nil {
 		t.Fatal(err)
@@ -235,7 +235,7 @@ func TestFreezeAndThaw(t *testing.T) {
 func TestDownKeepsOrDeletes(t *testing.T) {
 	c := installed(t, "127.10.4.57", 2)
 	for _, n := range c.Nodes {
-		ask(t, n, "select 'up'") // one that is stopped before it has begun says nothing
+		ask(t, n, "select 'up'") // a server that is stopped too early logs nothing
 	}
 	other := filepath.Join(c.Dir, "somebody's file")
 	if err := os.WriteFile(other, nil, 0o644); err != nil {

@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/config"
 )
 
-// ports are what every node listens on, with the example manager.
+// ports returns the ports that every node listens on, including the example application's.
 func ports() []int {
 	numbers := []int{PortNotes}
 	for _, p := range config.Defaults().Ports() {
@@ -25,8 +25,7 @@ func ports() []int {
 	return numbers
 }
 
-// checkPorts returns an error that names every port of an address that is in
-// use, and by what.
+// checkPorts returns an error that lists the ports in use on an address, and their processes.
 func checkPorts(address string) error {
 	var taken []error
 	for _, port := range ports() {
@@ -60,8 +59,8 @@ func listenerOf(address string, port int) string {
 	return "a process that cannot be seen"
 }
 
-// listening reads a line of /proc/net/tcp: "sl local_address rem_address st ...
-// inode", addresses in hexadecimal, each 32 bits in the machine's order.
+// listening parses a line of /proc/net/tcp: "sl local_address rem_address st ... inode". Addresses
+// are hexadecimal, in 32-bit words of native byte order.
 func listening(line, address string, port int) (inode string, ok bool) {
 	f := strings.Fields(line)
 	if len(f) < 10 || f[3] != "0A" {
@@ -78,7 +77,7 @@ func listening(line, address string, port int) (inode string, ok bool) {
 	if strings.Trim(host, "0") == "" {
 		return f[9], true
 	}
-	// Of an IPv6 address, the last four bytes: it may be an IPv4 one in it.
+	// Use the last four bytes, because an IPv6 address may be a mapped IPv4 address.
 	last := raw[len(raw)-4:]
 	slices.Reverse(last)
 	a, _ := netip.AddrFromSlice(last)

@@ -18,14 +18,13 @@ import (
 // PostgresUnit runs PostgreSQL on a dev node.
 const PostgresUnit = "postgresql.service"
 
-// postgresDirs returns the data directory and the folder of the configuration,
-// as Debian has them.
+// postgresDirs returns the data directory and the configuration folder in Debian's layout.
 func postgresDirs(major int) (data, conf string) {
 	v := strconv.Itoa(major)
 	return filepath.Join("/var/lib/postgresql", v, "main"), filepath.Join("/etc/postgresql", v, "main")
 }
 
-// postgresUser is the user that PostgreSQL runs as: it refuses to run as root.
+// postgresUser returns the user that runs PostgreSQL, which refuses to run as root.
 func postgresUser() string {
 	if os.Geteuid() == 0 {
 		return "postgres"
@@ -36,7 +35,7 @@ func postgresUser() string {
 	return strconv.Itoa(os.Geteuid())
 }
 
-// postgresCredential is that of postgresUser; nil when it is this user.
+// postgresCredential returns the credential of postgresUser, or nil if that is the current user.
 func postgresCredential() (*syscall.Credential, error) {
 	if os.Geteuid() != 0 {
 		return nil, nil
@@ -69,7 +68,7 @@ func canEnter(info fs.FileInfo, uid uint32, groups []uint32) bool {
 	return info.Mode()&0o001 != 0
 }
 
-// giveToPostgres makes a folder, and all in it, postgresUser's own.
+// giveToPostgres makes postgresUser the owner of a folder and its contents.
 func giveToPostgres(dir string) error {
 	cred, err := postgresCredential()
 	if err != nil || cred == nil {
@@ -94,9 +93,9 @@ host    all          all       127.0.0.0/8    trust
 local   replication  all                      trust
 `
 
-// createPostgres makes an empty PostgreSQL, as pg_createcluster does on Debian:
-// the configuration outside the data directory. A data directory that is there is
-// complete, because it gets its name last.
+// createPostgres creates an empty PostgreSQL like Debian's pg_createcluster, with the configuration
+// outside the data directory. The data directory is renamed into place last, so an existing one is
+// always complete.
 func createPostgres(ctx context.Context, spec NodeSpec, major int) error {
 	data, conf := postgresDirs(major)
 	data, conf = filepath.Join(spec.Root, data), filepath.Join(spec.Root, conf)
@@ -116,8 +115,7 @@ func createPostgres(ctx context.Context, spec NodeSpec, major int) error {
 	if err := giveToPostgres(home); err != nil {
 		return err
 	}
-	// Not synced: what a crash of this machine does to a dev cluster that is
-	// being made does not matter.
+	// Skip fsync: a half-created dev cluster need not survive a crash of this machine.
 	initdb := exec.CommandContext(ctx, filepath.Join(spec.PostgresBin, "initdb"),
 		"-D", temp, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync")
 	initdb.Dir = home

@@ -14,9 +14,8 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// writeUnits writes the unit files of a host as they are, and beside each a
-// drop-in, dev.conf, with what is different on this node: its folder, its
-// binaries, its users.
+// writeUnits writes the packaged unit files unchanged. Each gets a drop-in, dev.conf, with this
+// node's folder, binaries and users.
 func writeUnits(spec NodeSpec, major int) error {
 	texts := make(map[string]string)
 	for _, name := range packaging.Daemons() {
@@ -61,7 +60,7 @@ func writeUnits(spec NodeSpec, major int) error {
 	return nil
 }
 
-// override is the drop-in that brings a host's unit to a dev node.
+// override returns the drop-in that adapts a packaged unit to a dev node.
 func override(spec NodeSpec, major int, u unitfile.Unit) string {
 	var b strings.Builder
 	line := func(name, value string) { fmt.Fprintf(&b, "%s=%s\n", name, value) }
@@ -77,7 +76,7 @@ func override(spec NodeSpec, major int, u unitfile.Unit) string {
 		line("ConditionPathExists", not+relocate(spec, major, c.Path))
 	}
 	b.WriteString("[Service]\n")
-	// PostgreSQL alone insists on a user of its own.
+	// Only PostgreSQL needs its own user.
 	if u.Name != PostgresUnit {
 		line("User", "")
 		line("Group", "")
@@ -87,7 +86,7 @@ func override(spec NodeSpec, major int, u unitfile.Unit) string {
 	}
 	for _, c := range u.StartPre {
 		if c.AsRoot {
-			continue // for polkit, which no node of dev mode has
+			continue // sets up polkit, which dev mode does not use
 		}
 		line("ExecStartPre", relocateCommand(spec, major, c))
 	}
@@ -124,7 +123,7 @@ func relocateCommand(spec NodeSpec, major int, c unitfile.Command) string {
 	return line
 }
 
-// Where a host has its binaries.
+// The paths of the binaries on a real host.
 const (
 	hostDaemons  = "/usr/lib/understudy/"
 	hostConsul   = hostDaemons + "consul"
@@ -132,7 +131,7 @@ const (
 	hostPostgres = "/usr/lib/postgresql/15/bin/"
 )
 
-// relocate turns a host's path into the node's. A path may follow a "=".
+// relocate maps a path on a real host to the node's. The path may follow a "=".
 func relocate(spec NodeSpec, major int, word string) string {
 	if name, path, ok := strings.Cut(word, "="); ok && strings.HasPrefix(path, "/") {
 		return name + "=" + relocate(spec, major, path)
@@ -157,8 +156,7 @@ func relocate(spec NodeSpec, major int, word string) string {
 	return word
 }
 
-// dsn lets any client in as superuser. Of several addresses the first that will do
-// is taken.
+// dsn returns a superuser connection string. A client uses the first suitable address.
 func dsn(addresses ...string) string {
 	hosts := make([]string, len(addresses))
 	for i, a := range addresses {
@@ -167,8 +165,8 @@ func dsn(addresses ...string) string {
 	return "postgresql://postgres@" + strings.Join(hosts, ",") + "/postgres"
 }
 
-// database is where the example finds its notes. On a runner it reads from a
-// standby: what it would write into the folder there goes nowhere.
+// database returns the example application's connection string. A runner connects to a standby,
+// because files written on a runner are not replicated.
 func database(spec NodeSpec) string {
 	if spec.Kind == cluster.Runner {
 		return dsn(spec.Managers...) + "?target_session_attrs=standby"

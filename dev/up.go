@@ -19,28 +19,26 @@ import (
 	"time"
 )
 
-// UpOptions say what Up makes.
+// UpOptions configure Up.
 type UpOptions struct {
 	Dir          string   // empty: DefaultDir
-	Nodes        int      // that can be active; 0: 3
-	Runners      int      // beside them
+	Nodes        int // number of managers; 0: 3
+	Runners      int // number of runners
 	FirstAddress string   // empty: 127.0.0.11; the others follow it
-	Options      []string // handed to cluster start, one --options each
-	Bin          string   // folder of our binaries; empty: that of this one
+	Options      []string // passed to cluster start, one --options each
+	Bin          string // folder of our binaries; empty: this executable's folder
 	Progress     io.Writer
 
-	// Prepare, if any, is called for the folder of each node before anything is
-	// put into it.
+	// Prepare, if set, is called for each node before its folder is filled.
 	Prepare func(ctx context.Context, n Node) error
 }
 
 // DefaultFirstAddress is the address of the first node.
 const DefaultFirstAddress = "127.0.0.11"
 
-// Up makes a dev cluster: it installs the nodes, and then runs the commands that
-// an operator would run on real hosts. On a folder that holds a cluster already, or
-// one that was left half made, it goes on where that ended and brings up what is
-// down.
+// Up creates a dev cluster. It installs the nodes, and then runs the commands that an operator
+// would run on real hosts. If the folder already holds a cluster, even a half-created one, Up
+// completes it and starts the nodes that are down.
 func Up(ctx context.Context, opts UpOptions) (*Cluster, error) {
 	steps := &progress{w: opts.Progress, begin: time.Now()}
 	c, err := plan(opts)
@@ -79,8 +77,7 @@ func Up(ctx context.Context, opts UpOptions) (*Cluster, error) {
 	return c, nil
 }
 
-// admit makes a node a member: the first by starting the cluster, the others by
-// joining it.
+// admit makes a node a member. The first node starts the cluster, and the others join it.
 func (c *Cluster) admit(ctx context.Context, i int, steps *progress, saving *sync.Mutex) error {
 	n := c.Nodes[i]
 	if n.Member {
@@ -100,7 +97,7 @@ func (c *Cluster) admit(ctx context.Context, i int, steps *progress, saving *syn
 	return c.save()
 }
 
-// plan takes up the cluster of the folder, or lays out a new one.
+// plan opens the cluster in the folder, or lays out a new one.
 func plan(opts UpOptions) (*Cluster, error) {
 	if opts.Dir == "" {
 		opts.Dir = DefaultDir()
@@ -156,7 +153,7 @@ func plan(opts UpOptions) (*Cluster, error) {
 	return &found, found.save()
 }
 
-// Install is Install for one of the cluster's nodes.
+// Install installs one of the cluster's nodes.
 func (c *Cluster) Install(ctx context.Context, n Node) error {
 	return Install(ctx, NodeSpec{
 		Root: n.Root, Name: n.Name, Address: n.Address, Kind: n.Kind, Managers: c.managers(),
@@ -164,7 +161,7 @@ func (c *Cluster) Install(ctx context.Context, n Node) error {
 	})
 }
 
-// each does the same on all nodes at once, and returns all errors.
+// each calls do for all nodes concurrently, and joins the errors.
 func (c *Cluster) each(do func(Node) error) error {
 	var wg sync.WaitGroup
 	failed := make([]error, len(c.Nodes))
@@ -205,9 +202,8 @@ func (c *Cluster) clusterJoin(ctx context.Context, n Node, steps *progress) erro
 	return err
 }
 
-// command runs understudy as an operator on a node would. What it prints is
-// passed on to steps as it comes, and returned. A context that ends interrupts it
-// like Ctrl-C does.
+// command runs understudy on a node, as an operator would. It streams the output to steps and
+// returns the standard output. Canceling ctx interrupts the command like Ctrl-C.
 func (c *Cluster) command(ctx context.Context, n Node, steps *progress, input string, args ...string) ([]byte, error) {
 	command := exec.CommandContext(ctx, filepath.Join(c.Bin, "understudy"), append([]string{"--root", n.Root}, args...)...)
 	command.Cancel = func() error { return command.Process.Signal(syscall.SIGINT) }
@@ -229,10 +225,10 @@ func (c *Cluster) command(ctx context.Context, n Node, steps *progress, input st
 	return out.Bytes(), nil
 }
 
-// progress prints one line per step with the time since the beginning.
+// progress prints one line per step, with the elapsed time.
 type progress struct {
 	mu    sync.Mutex
-	w     io.Writer // nil: nowhere
+	w     io.Writer // nil discards the output
 	begin time.Time
 }
 
@@ -245,7 +241,7 @@ func (p *progress) say(format string, args ...any) {
 	fmt.Fprintf(p.w, "[%5.1fs] %s\n", time.Since(p.begin).Seconds(), fmt.Sprintf(format, args...))
 }
 
-// lines returns a writer that says each line that is written to it.
+// lines returns a writer that prints each line as progress of the named node.
 func (p *progress) lines(name string) io.Writer { return &lineWriter{p: p, name: name} }
 
 type lineWriter struct {
@@ -266,5 +262,5 @@ func (l *lineWriter) Write(b []byte) (int, error) {
 	}
 }
 
-// initLog is the log of an init and of its guard, which is their output.
+// initLog returns the logger of an init and its guard, which writes to standard error.
 func initLog() *slog.Logger { return slog.New(slog.NewTextHandler(os.Stderr, nil)) }

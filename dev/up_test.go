@@ -28,7 +28,7 @@ func TestUpRunsTheOperatorsCommands(t *testing.T) {
 		}
 		_ = os.Remove(filepath.Join(dir, "commands"))
 	})
-	// The join fails: the same again goes on from there.
+	// The join fails. Running Up again continues from there.
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
@@ -70,7 +70,7 @@ func TestUpRunsTheOperatorsCommands(t *testing.T) {
 	}
 }
 
-// A runner is asked in as one, and gets no PostgreSQL.
+// A runner joins with --kind runner, and gets no PostgreSQL.
 func TestUpWithRunners(t *testing.T) {
 	dir := filepath.Join(tempDir(t), "c")
 	opts := UpOptions{Dir: dir, Nodes: 1, Runners: 1, FirstAddress: "127.61.2.11", Bin: binDir(t)}

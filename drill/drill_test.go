@@ -12,11 +12,11 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// trio is a cluster in memory of which a is active.
+// trio is an in-memory cluster whose active node is a.
 type trio struct {
 	view    cluster.View
-	refuses map[string]error // whom a would not hand over to
-	problem string           // of a
+	refuses map[string]error // the nodes that a refuses to hand over to
+	problem string // a's not-ready reason
 	opened  int
 	checked []string
 }
@@ -66,8 +66,7 @@ func (f *trio) run(to string) (Report, error) {
 	return Run(context.Background(), Options{Nodes: f, Registry: f, To: to, Step: func(string, bool, error) {}})
 }
 
-// A drill that could not be done, or not be undone, is refused before anything
-// is made.
+// If either hand-over would fail, the drill is refused before it creates anything.
 func TestRefused(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*trio)
@@ -94,7 +93,7 @@ func TestRefused(t *testing.T) {
 	}
 }
 
-// The best standby is the first that could take over, by priority.
+// The best standby is the eligible one with the highest priority.
 func TestChoice(t *testing.T) {
 	f := healthy()
 	c := f.view.Nodes["c"]
@@ -107,7 +106,7 @@ func TestChoice(t *testing.T) {
 	}
 }
 
-// What was begun is dropped, though making it failed.
+// The schema is dropped even if creating it failed.
 func TestDropped(t *testing.T) {
 	f := healthy()
 	if _, err := f.run(""); err == nil || !strings.Contains(err.Error(), "no database") || f.opened != 0 {

@@ -10,9 +10,8 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 )
 
-// TellAlive says to the unit manager that this daemon is ready, and then, until ctx
-// ends, often enough for WatchdogSec= of its unit that it lives. Where nobody wants to
-// know, it says nothing.
+// NotifyAlive notifies the unit manager that this daemon is ready. It then sends watchdog pings,
+// often enough for the unit's WatchdogSec=, until ctx ends. Without a watchdog it returns at once.
 func TellAlive(ctx context.Context) {
 	_, _ = daemon.SdNotify(false, daemon.SdNotifyReady)
 	within, err := daemon.SdWatchdogEnabled(false)
@@ -31,8 +30,8 @@ func TellAlive(ctx context.Context) {
 	}
 }
 
-// Given returns the socket that systemd has made for this daemon, by a unit of type
-// socket; nil where there is none.
+// ActivatedListener returns the socket that systemd passed to this daemon through socket
+// activation, or nil if there is none.
 func Given() (net.Listener, error) {
 	given, err := activation.Listeners()
 	if err != nil {

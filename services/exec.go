@@ -10,50 +10,48 @@ import (
 	"syscall"
 )
 
-// Exec speaks to the init of a dev node over its unix socket. Each call is its
-// own connection. A call that ends early, because its context ended, leaves the
-// operation going on.
+// Exec is a client of a dev node's init, which listens on a unix socket. Each call uses its own
+// connection. Canceling a call does not cancel the operation.
 type Exec struct{ socket string }
 
 // NewExec returns a client of the init that listens on the socket.
 func NewExec(socket string) *Exec { return &Exec{socket: socket} }
 
-// Start starts a unit and returns when it runs. A unit that already runs is left
-// alone; one that waits to be restarted is started at once. The error wraps
-// ErrUnknownUnit, ErrFailed or ErrUnreachable.
+// Start starts a unit and waits until it runs. It does nothing if the unit already runs, and skips
+// the rest of a restart delay. The error wraps ErrUnknownUnit, ErrFailed or ErrUnreachable.
 func (e *Exec) Start(ctx context.Context, unit string) error {
 	_, err := e.call(ctx, Request{Op: OpStart, Unit: unit})
 	return err
 }
 
-// Stop stops a unit and returns when no process of it is left. A unit that does
-// not run is left alone. The error wraps ErrUnknownUnit, ErrFailed (processes
-// are left even after FinalKillSignal) or ErrUnreachable.
+// Stop stops a unit and waits until all its processes have exited. It does nothing if the unit does
+// not run. The error wraps ErrUnknownUnit, ErrUnreachable, or ErrFailed if processes survive
+// FinalKillSignal.
 func (e *Exec) Stop(ctx context.Context, unit string) error {
 	_, err := e.call(ctx, Request{Op: OpStop, Unit: unit})
 	return err
 }
 
-// Kill sends a signal to every process of a unit. It does not wait; what then
-// happens is up to Restart=. A unit that has no process is left alone.
+// Kill sends a signal to every process of a unit, if it has any, and does not wait. Restart=
+// decides what happens next.
 func (e *Exec) Kill(ctx context.Context, unit string, sig syscall.Signal) error {
 	_, err := e.call(ctx, Request{Op: OpKill, Unit: unit, Signal: sig})
 	return err
 }
 
-// State returns what is known of a unit. With an error it is unknown.
+// State returns the state of a unit. After an error the state is unknown.
 func (e *Exec) State(ctx context.Context, unit string) (State, error) {
 	r, err := e.call(ctx, Request{Op: OpState, Unit: unit})
 	return r.State, err
 }
 
-// States returns what is known of every unit that has a unit file.
+// States returns the state of every unit that has a unit file.
 func (e *Exec) States(ctx context.Context) (map[string]State, error) {
 	r, err := e.call(ctx, Request{Op: OpStates})
 	return r.States, err
 }
 
-// Enable has units started when the node boots. It does not start them now.
+// Enable makes units start when the node boots. It does not start them now.
 func (e *Exec) Enable(ctx context.Context, units ...string) error {
 	return e.each(ctx, OpEnable, units)
 }
@@ -72,8 +70,7 @@ func (e *Exec) each(ctx context.Context, op Op, units []string) error {
 	return nil
 }
 
-// Reload reads all unit files again. A unit that runs goes on as it is until it
-// is started the next time.
+// Reload reads all unit files again. Changes apply to a running unit at its next start.
 func (e *Exec) Reload(ctx context.Context) error {
 	_, err := e.call(ctx, Request{Op: OpReload})
 	return err
@@ -86,9 +83,8 @@ func (e *Exec) Shutdown(ctx context.Context) error {
 	return err
 }
 
-// Watch calls back with the state of every unit that there is, and then with
-// each change as it happens, none left out. It returns when ctx ends, with
-// ctx.Err(), or when the init is gone, with an error that wraps ErrUnreachable.
+// Watch calls changed with the state of every unit, and then with every change. The error wraps
+// ctx.Err() when ctx ends, or ErrUnreachable when the init is gone.
 func (e *Exec) Watch(ctx context.Context, changed func(unit string, s State)) error {
 	conn, err := e.dial(ctx)
 	if err != nil {
@@ -144,7 +140,7 @@ func (e *Exec) lost(ctx context.Context, err error) error {
 	return fmt.Errorf("call init at %s: %w: %w", e.socket, ErrUnreachable, err)
 }
 
-// err turns an answer into the error that it carries.
+// err returns the error that the response carries, if any.
 func (r Response) err() error {
 	switch r.Code {
 	case CodeOK:
@@ -157,7 +153,7 @@ func (r Response) err() error {
 	return errors.New(r.Error)
 }
 
-// coded is an error whose text has come over the socket and whose kind is known.
+// coded is an error received over the socket. It unwraps to the sentinel for its Code.
 type coded struct {
 	kind error
 	text string

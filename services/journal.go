@@ -9,15 +9,14 @@ import (
 	"github.com/coreos/go-systemd/v22/journal"
 )
 
-// Journal returns a handler that writes to journald, with a field for each attribute:
-// NODE, COMPONENT, EPOCH, EVENT and so on. It is not ok where standard error does not
-// lead there.
+// Journal returns a handler that writes to journald, with a field for each attribute: NODE,
+// COMPONENT, EPOCH, EVENT and so on. ok reports whether standard error is connected to journald.
 func Journal() (h slog.Handler, ok bool) {
 	ours, err := journal.StderrIsJournalStream()
 	return journald{}, err == nil && ours
 }
 
-// journald is a slog.Handler that speaks journald's own protocol.
+// journald is a slog.Handler that uses journald's native protocol.
 type journald struct {
 	prefix string
 	attrs  []slog.Attr
@@ -48,7 +47,7 @@ func (j journald) Handle(_ context.Context, r slog.Record) error {
 	r.Attrs(func(a slog.Attr) bool {
 		a.Key = j.prefix + a.Key
 		note(a)
-		if a.Key != "event" { // which the message tells
+		if a.Key != "event" { // the message already describes the event
 			text += fmt.Sprintf(" %s=%q", a.Key, a.Value.Resolve().String())
 		}
 		return true
@@ -56,8 +55,8 @@ func (j journald) Handle(_ context.Context, r slog.Record) error {
 	return journal.Send(text, priority(r.Level), fields)
 }
 
-// fieldName makes a name of a field as journald wants it: upper-case letters, digits
-// and underscores, and a letter first. MESSAGE is the text's.
+// fieldName converts a key to a valid journald field name: upper-case letters, digits and
+// underscores, starting with a letter. The reserved names MESSAGE and PRIORITY get a prefix.
 func fieldName(key string) string {
 	name := strings.TrimLeft(strings.Map(func(r rune) rune {
 		switch {

@@ -9,11 +9,11 @@ import (
 	"github.com/coreos/go-systemd/v22/login1"
 )
 
-// OnShutdown calls back with true when the host begins to go down, and holds that
-// up until the call has returned, for as long as logind allows
-// (InhibitDelayMaxSec, 5 s by default). It calls back with false when the host
-// stays up after all. It returns when ctx ends, with ctx.Err(), or when a shutdown
-// may be missed, with an error that wraps ErrUnreachable.
+// OnShutdown calls changed with true when the host starts to shut down. It delays the shutdown
+// until the call returns, at most for logind's InhibitDelayMaxSec (5 s by default). If the shutdown
+// is canceled, it calls changed with false.
+//
+// The error wraps ctx.Err() when ctx ends, or ErrUnreachable when a shutdown could be missed.
 func (s *Systemd) OnShutdown(ctx context.Context, changed func(ctx context.Context, down bool)) error {
 	conn, err := login1.New()
 	if err != nil {
@@ -52,7 +52,7 @@ func (s *Systemd) OnShutdown(ctx context.Context, changed func(ctx context.Conte
 	}
 }
 
-// inhibit takes the lock that delays a shutdown until it is closed.
+// inhibit takes an inhibitor lock. Closing the file lets a shutdown continue.
 func inhibit(conn *login1.Conn) (*os.File, error) {
 	lock, err := conn.Inhibit("shutdown", "understudy", "the active node hands over first", "delay")
 	if err != nil {
@@ -61,10 +61,10 @@ func inhibit(conn *login1.Conn) (*os.File, error) {
 	return lock, nil
 }
 
-// OnShutdown calls back when the node begins to go down, and holds that up until
-// the call has returned, or for supervisor.FarewellMax. A shutdown of a dev node is
-// never called off. It returns when ctx ends, with ctx.Err(), or when a shutdown
-// may be missed, with an error that wraps ErrUnreachable.
+// OnShutdown calls changed when the node starts to shut down. It delays the shutdown until the call
+// returns, at most for supervisor.FarewellMax. A dev node never cancels a shutdown.
+//
+// The error wraps ctx.Err() when ctx ends, or ErrUnreachable when a shutdown could be missed.
 func (e *Exec) OnShutdown(ctx context.Context, changed func(ctx context.Context, down bool)) error {
 	conn, err := e.dial(ctx)
 	if err != nil {
@@ -80,7 +80,7 @@ func (e *Exec) OnShutdown(ctx context.Context, changed func(ctx context.Context,
 		return e.lost(ctx, err)
 	}
 	changed(ctx, true)
-	_ = conn.Close() // the word that init waits for
+	_ = conn.Close() // lets init continue the shutdown
 	<-ctx.Done()
 	return fmt.Errorf("wait for a shutdown: %w", ctx.Err())
 }

@@ -14,12 +14,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// logind is a logind by hand on a bus of its own: it gives out delay locks, and
-// sends its signal.
+// logind is a fake logind on a private bus. It hands out delay locks and sends the shutdown signal.
 type logind struct {
 	t     *testing.T
 	conn  *godbus.Conn
-	locks chan [2]*os.File // both ends of each: the reading one sees when the other is given back
+	locks chan [2]*os.File // both ends of each pipe; the read end shows when the lock is released
 }
 
 // Inhibit is the method of org.freedesktop.login1.Manager.
@@ -43,7 +42,7 @@ func (l *logind) tell(down bool) {
 	}
 }
 
-// held says whether a lock is still held.
+// held reports whether a lock is still held.
 func held(t *testing.T, lock *os.File) bool {
 	t.Helper()
 	fds := []unix.PollFd{{Fd: int32(lock.Fd()), Events: unix.POLLIN}}
@@ -53,7 +52,7 @@ func held(t *testing.T, lock *os.File) bool {
 	return fds[0].Revents&unix.POLLHUP == 0
 }
 
-// startLogind makes a bus with a logind the system's bus of this process.
+// startLogind starts a bus with a fake logind and makes it this process's system bus.
 func startLogind(t *testing.T) (l *logind, stop func()) {
 	t.Helper()
 	dir := t.TempDir()
@@ -95,8 +94,8 @@ func startLogind(t *testing.T) (l *logind, stop func()) {
 	return l, stop
 }
 
-// A shutdown is called off, and another is not: each is told, and held up until it
-// was dealt with. The lock of the one that was called off is taken anew.
+// The first shutdown is canceled and the second is not. Each is reported, and delayed until the
+// callback returns. The lock is taken again after the canceled one.
 func TestShutdownByLogind(t *testing.T) {
 	l, stop := startLogind(t)
 	told := make(chan bool)
@@ -139,7 +138,7 @@ func TestShutdownByLogind(t *testing.T) {
 	}
 }
 
-// Without logind a shutdown may be missed, and that is said.
+// Without logind a shutdown could be missed, so OnShutdown returns an error.
 func TestNoLogind(t *testing.T) {
 	t.Setenv("DBUS_SYSTEM_BUS_ADDRESS", "unix:path="+filepath.Join(t.TempDir(), "none"))
 	err := NewSystemd().OnShutdown(t.Context(), func(context.Context, bool) { t.Error("told of a shutdown") })

@@ -15,9 +15,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Systemd speaks to systemd over the system's D-Bus, without sudo or systemctl;
-// polkit rules say which units this user may start and stop. The connection is
-// made when it is needed, and again when it was lost.
+// Systemd is a client of systemd on the system D-Bus. It needs neither sudo nor systemctl: polkit
+// rules decide which units this user may start and stop. It connects on first use, and reconnects
+// when the connection is lost.
 type Systemd struct {
 	mu   sync.Mutex
 	conn *dbus.Conn
@@ -26,7 +26,7 @@ type Systemd struct {
 // NewSystemd returns a client of this host's systemd.
 func NewSystemd() *Systemd { return &Systemd{} }
 
-// Close gives the connection back.
+// Close closes the connection.
 func (s *Systemd) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -46,8 +46,7 @@ func (s *Systemd) connect() (*dbus.Conn, error) {
 		s.conn.Close()
 		s.conn = nil
 	}
-	// The context of a connection ends the connection, so that it must not
-	// be that of a call.
+	// The connection closes when its context ends, so it must not use the context of a call.
 	conn, err := dbus.NewSystemConnectionContext(context.Background())
 	if err != nil {
 		return nil, fmt.Errorf("connect to systemd: %w: %w", ErrUnreachable, err)
@@ -56,21 +55,20 @@ func (s *Systemd) connect() (*dbus.Conn, error) {
 	return conn, nil
 }
 
-// Start starts a unit and returns when it runs, in the sense of its Type=. A
-// unit that already runs is left alone; one that waits to be restarted is started
-// at once. The error wraps ErrUnknownUnit, ErrFailed or ErrUnreachable.
+// Start starts a unit and waits until it runs, as defined by its Type=. It does nothing if the unit
+// already runs, and skips the rest of a restart delay. The error wraps ErrUnknownUnit, ErrFailed or
+// ErrUnreachable.
 func (s *Systemd) Start(ctx context.Context, unit string) error {
 	return s.job(ctx, "start", unit, (*dbus.Conn).StartUnitContext)
 }
 
-// Stop stops a unit and returns when no main process of it is left. A unit that
-// does not run is left alone. The error wraps ErrUnknownUnit, ErrFailed or
-// ErrUnreachable.
+// Stop stops a unit and waits until its main process has exited. It does nothing if the unit does
+// not run. The error wraps ErrUnknownUnit, ErrFailed or ErrUnreachable.
 func (s *Systemd) Stop(ctx context.Context, unit string) error {
 	if err := s.job(ctx, "stop", unit, (*dbus.Conn).StopUnitContext); err != nil {
 		return err
 	}
-	// A job that ends because systemd has given up ends like any other.
+	// The job also succeeds when systemd gives up on the processes, so check the state.
 	state, err := s.State(ctx, unit)
 	if err != nil {
 		return err
@@ -78,7 +76,7 @@ func (s *Systemd) Stop(ctx context.Context, unit string) error {
 	return stopped(unit, state)
 }
 
-// stopped judges the state of a unit whose stop job has ended.
+// stopped returns an error if a unit still runs after its stop job has ended.
 func stopped(unit string, state State) error {
 	if state.MainPID != 0 || state.Active != cluster.No {
 		return fmt.Errorf("stop %s: %w: it is %s, main process %d", unit, ErrFailed, state.Sub, state.MainPID)
@@ -88,7 +86,7 @@ func stopped(unit string, state State) error {
 
 type startJob func(c *dbus.Conn, ctx context.Context, name, mode string, done chan<- string) (int, error)
 
-// job queues a job and waits for its end. When ctx ends the job goes on.
+// job queues a job and waits for its result. Canceling ctx does not cancel the job.
 func (s *Systemd) job(ctx context.Context, what, unit string, start startJob) error {
 	unit = UnitName(unit)
 	conn, err := s.connect()
@@ -107,8 +105,8 @@ func (s *Systemd) job(ctx context.Context, what, unit string, start startJob) er
 	}
 }
 
-// jobError is the error of a job that has ended. The results are those that
-// org.freedesktop.systemd1(5) lists for JobRemoved.
+// jobError converts the result of a job to an error. org.freedesktop.systemd1(5) lists the results
+// under JobRemoved.
 func jobError(what, unit, result string) error {
 	switch result {
 	case "done", "skipped":
@@ -125,7 +123,7 @@ func jobError(what, unit, result string) error {
 	return fmt.Errorf("%s %s: %w: job result %s", what, unit, ErrFailed, result)
 }
 
-// callError sorts the errors of D-Bus calls.
+// callError wraps the error of a D-Bus call in the matching sentinel.
 func callError(what, unit string, err error) error {
 	var d godbus.Error
 	switch {
@@ -139,8 +137,8 @@ func callError(what, unit string, err error) error {
 	return fmt.Errorf("%s %s: %w: %w", what, unit, ErrUnreachable, err)
 }
 
-// Kill sends a signal to every process of a unit. It does not wait; what then
-// happens is up to Restart=. A unit that has no process is left alone.
+// Kill sends a signal to every process of a unit, if it has any, and does not wait. Restart=
+// decides what happens next.
 func (s *Systemd) Kill(ctx context.Context, unit string, sig syscall.Signal) error {
 	unit = UnitName(unit)
 	conn, err := s.connect()
@@ -155,7 +153,7 @@ func (s *Systemd) Kill(ctx context.Context, unit string, sig syscall.Signal) err
 	return callError("kill", unit, err)
 }
 
-// State returns what is known of a unit. With an error it is unknown.
+// State returns the state of a unit. After an error the state is unknown.
 func (s *Systemd) State(ctx context.Context, unit string) (State, error) {
 	unit = UnitName(unit)
 	conn, err := s.connect()
@@ -169,8 +167,8 @@ func (s *Systemd) State(ctx context.Context, unit string) (State, error) {
 	return stateOf(unit, properties)
 }
 
-// stateOf reads the properties of a unit. A property that is missing, or of
-// another type, leaves its field at zero: unknown.
+// stateOf converts a unit's properties to a State. A missing or mistyped property leaves its field
+// at zero, which means unknown.
 func stateOf(unit string, properties map[string]any) (State, error) {
 	load, _ := properties["LoadState"].(string)
 	if load == "not-found" {
@@ -194,7 +192,7 @@ func stateOf(unit string, properties map[string]any) (State, error) {
 	return s, nil
 }
 
-// Enable has units started when the host boots. It does not start them now.
+// Enable makes units start when the host boots. It does not start them now.
 func (s *Systemd) Enable(ctx context.Context, units ...string) error {
 	conn, err := s.connect()
 	if err != nil {
@@ -220,7 +218,7 @@ func (s *Systemd) Disable(ctx context.Context, units ...string) error {
 	return s.Reload(ctx)
 }
 
-// Reload has systemd read all unit files again.
+// Reload makes systemd read all unit files again.
 func (s *Systemd) Reload(ctx context.Context) error {
 	conn, err := s.connect()
 	if err != nil {
@@ -240,13 +238,12 @@ func unitNames(names []string) []string {
 	return full
 }
 
-// watchCheck is how often a watch looks whether its connection still lives.
+// watchCheck is how often Watch checks its connection.
 const watchCheck = time.Second
 
-// Watch calls back with the state of every service that is loaded, and then with
-// each change. Changes that follow each other at once may be told as one. It
-// returns when ctx ends, with ctx.Err(), or when changes may have been missed, with
-// an error that wraps ErrUnreachable.
+// Watch calls changed with the state of every loaded service, and then with each change. Changes in
+// quick succession may be reported as one. The error wraps ctx.Err() when ctx ends, or
+// ErrUnreachable when changes may have been missed.
 func (s *Systemd) Watch(ctx context.Context, changed func(unit string, s State)) error {
 	conn, err := dbus.NewSystemConnectionContext(ctx)
 	if err != nil {
@@ -292,7 +289,7 @@ func (s *Systemd) Watch(ctx context.Context, changed func(unit string, s State))
 	}
 }
 
-// matters says whether a change is one of State.
+// affectsState reports whether any of the changed properties is part of State.
 func matters(changed map[string]godbus.Variant) bool {
 	for _, name := range []string{"ActiveState", "SubState", "MainPID", "Result"} {
 		if _, ok := changed[name]; ok {

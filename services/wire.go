@@ -2,18 +2,20 @@ package services
 
 import "syscall"
 
-// Request is one line that a client sends to a node's init: the operation and
-// what it is about. An answer follows for every request, except for OpWatch,
-// which is answered by one Event for each unit and one for each change, for ever.
-// That to OpInhibit comes when the node is to go down, which then waits until the
-// client hangs up.
+// Request is one line that a client sends to a node's init. The init sends one Response, with two
+// special cases:
+//
+// OpWatch gets one Event for each unit and then one for each change, without end.
+//
+// OpInhibit gets its Response when the node starts to shut down. The shutdown then waits until the
+// client closes the connection.
 type Request struct {
 	Op     Op             `json:"op"`
 	Unit   string         `json:"unit,omitempty"`
-	Signal syscall.Signal `json:"signal,omitempty"` // of OpKill
+	Signal syscall.Signal `json:"signal,omitempty"` // for OpKill
 }
 
-// Op names what a node's init can do.
+// Op is an operation of a node's init.
 type Op string
 
 // The operations.
@@ -22,13 +24,13 @@ const (
 	OpStop     Op = "stop"
 	OpKill     Op = "kill"
 	OpState    Op = "state"
-	OpStates   Op = "states" // of all units that are known
+	OpStates   Op = "states" // of all known units
 	OpEnable   Op = "enable"
 	OpDisable  Op = "disable"
 	OpReload   Op = "reload"   // check all unit files
 	OpShutdown Op = "shutdown" // stop everything in order and exit
 	OpWatch    Op = "watch"
-	OpInhibit  Op = "inhibit" // be told of a shutdown beforehand, and hold it up
+	OpInhibit  Op = "inhibit" // get notice of a shutdown, and delay it
 )
 
 // Response answers a Request.
@@ -39,10 +41,10 @@ type Response struct {
 	States map[string]State `json:"states,omitempty"`
 }
 
-// Code tells errors apart across the socket.
+// Code identifies the kind of an error across the socket.
 type Code string
 
-// The codes of errors.
+// The error codes.
 const (
 	CodeOK      Code = ""
 	CodeUnknown Code = "unknown-unit" // ErrUnknownUnit

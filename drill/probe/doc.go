@@ -1,5 +1,4 @@
-// Package probe measures what the clients of a cluster see. A writer puts one
-// row after the other into whichever node takes writes and remembers what was
-// acknowledged, and when; Verify then looks for every one of these rows on every
-// node.
+// Package probe measures what the clients of a cluster see. A Writer inserts rows one at a time
+// into whichever node accepts writes, and records which were acknowledged and when. Verify then
+// checks that every node has those rows.
 package probe

@@ -9,35 +9,33 @@ import (
 type Ack struct {
 	ID       int64
 	Sent, At time.Time // when it was sent and acknowledged, with monotonic readings
-	Node     string    // that acknowledged it
-	Timeline string    // on which that node wrote then, as PostgreSQL names it
+	Node     string // the node that acknowledged it
+	Timeline string // that node's timeline, as in WAL file names
 }
 
-// Journal is what a writer did. Every id is in exactly one of the three lists,
-// or was under way when the journal was read.
+// Journal records what a writer did. Every id is in exactly one of the three lists, or was in
+// flight when the journal was read.
 type Journal struct {
 	Writer        string    // its name in the rows
-	Began         time.Time // of the first attempt
-	First, Next   int64     // ids from First to below Next were sent
+	Began         time.Time // time of the first attempt
+	First, Next   int64 // the ids in [First, Next) were sent
 	Acks          []Ack     // ascending, by id and by time
-	Indeterminate []int64   // may or may not be there
-	Refused       []int64   // the server said that they are not there
+	Indeterminate []int64 // may or may not have been committed
+	Refused       []int64 // the server reported that they failed
 }
 
-// Gap is a time without an acknowledgement.
+// Gap is an interval without an acknowledgement.
 type Gap struct {
 	From, To      time.Time
-	Before, After string // nodes of the acknowledgements at its ends; empty: there was none
+	Before, After string // the nodes that acknowledged before and after it; empty if none
 }
 
-// Length is how long the gap was.
+// Length returns the duration of the gap.
 func (g Gap) Length() time.Duration { return g.To.Sub(g.From) }
 
-// Longest returns the longest time without an acknowledgement of which at least
-// a part lies between from and to. One that began before from counts in full; the
-// one under way at to ends there, because what comes later is not of this time. The
-// one before the first acknowledgement begins with the journal. It is zero where
-// nothing was measured.
+// Longest returns the longest gap that overlaps the interval between from and to. A gap that began
+// before from counts in full. A gap that is still open at to ends there. The gap before the first
+// acknowledgement starts at Began. The gap is empty if nothing was measured.
 func (j Journal) Longest(from, to time.Time) Gap {
 	longest := Gap{From: from, To: from}
 	if j.Began.IsZero() {
@@ -63,7 +61,7 @@ func (j Journal) Longest(from, to time.Time) Gap {
 	return longest
 }
 
-// Confirmed returns the acknowledged writes, with their times since a moment.
+// Confirmed returns the acknowledged writes, with times relative to since.
 func (j Journal) Confirmed(since time.Time) []Confirmed {
 	var writes []Confirmed
 	for _, a := range j.Acks {
@@ -72,10 +70,9 @@ func (j Journal) Confirmed(since time.Time) []Confirmed {
 	return writes
 }
 
-// Discount makes indeterminate what one node acknowledged between two moments on
-// another timeline than the given one: a part of the cluster that is cut off
-// promises nothing for the time when it is whole again. It returns how many rows
-// that are.
+// Discount marks as indeterminate the writes that node acknowledged between from and to on any
+// timeline but the given one. The writes of a minority partition may be discarded when the cluster
+// heals. It returns the number of affected rows.
 func (j *Journal) Discount(node, timeline string, from, to time.Time) int {
 	before := len(j.Acks)
 	j.Acks = slices.DeleteFunc(j.Acks, func(a Ack) bool {
@@ -88,12 +85,12 @@ func (j *Journal) Discount(node, timeline string, from, to time.Time) int {
 	return before - len(j.Acks)
 }
 
-// Summary are the figures of a series of measurements.
+// Summary describes a series of measurements.
 type Summary struct {
 	Median, Min, Max time.Duration
 }
 
-// Summarize returns the figures of a series; zero for an empty one.
+// Summarize returns the summary of a series, or zero if it is empty.
 func Summarize(series []time.Duration) Summary {
 	if len(series) == 0 {
 		return Summary{}
@@ -101,8 +98,7 @@ func Summarize(series []time.Duration) Summary {
 	return Summary{Median: Median(series), Min: slices.Min(series), Max: slices.Max(series)}
 }
 
-// Median returns the middle of a series, or the mean of the middle two. The
-// series is not empty.
+// Median returns the median of a series, which must not be empty.
 func Median[T time.Duration | float64](series []T) T {
 	s := slices.Sorted(slices.Values(series))
 	n := len(s)

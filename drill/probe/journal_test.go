@@ -13,8 +13,7 @@ var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 
 func at(ms int) time.Time { return noon.Add(time.Duration(ms) * time.Millisecond) }
 
-// acked is a journal that began at noon and got acknowledgements from a at these
-// milliseconds.
+// acked returns a journal that began at noon, with acknowledgements from a at these milliseconds.
 func acked(ms ...int) Journal {
 	j := Journal{Began: noon, First: 1, Next: int64(len(ms)) + 1}
 	for i, m := range ms {
@@ -125,8 +124,8 @@ func TestExamine(t *testing.T) {
 	}
 }
 
-// What a node acknowledged while it was cut off is at risk; what it had
-// acknowledged before, on the cluster's timeline, is not.
+// Writes that a node acknowledged while cut off are at risk. Its earlier writes, on the cluster's
+// timeline, are not.
 func TestDiscount(t *testing.T) {
 	j := Journal{Began: noon, First: 1, Next: 7, Acks: []Ack{
 		{ID: 1, At: at(1), Node: "a", Timeline: "1"}, {ID: 2, At: at(11), Node: "a", Timeline: "1"}, {ID: 3, At: at(12), Node: "b", Timeline: "2"},

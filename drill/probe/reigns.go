@@ -6,23 +6,23 @@ import (
 	"time"
 )
 
-// Confirmed is a write that a database has acknowledged. Both times are since one
-// moment, on the monotonic clock.
+// Confirmed is a write that a database has acknowledged. Both times are offsets from a common start
+// on the monotonic clock.
 type Confirmed struct {
-	Node, Timeline string // the timeline as PostgreSQL names it
+	Node, Timeline string // the timeline as in WAL file names
 	Call, Return   time.Duration
 }
 
-// Reign is the time in which one database acknowledged writes on one timeline.
+// Reign is the interval in which one database acknowledged writes on one timeline.
 type Reign struct {
 	Node, Timeline string
-	First          int           // the write that was acknowledged first, by its place in the list
-	Last           int           // the one that was called last
+	First          int // index of the write that was acknowledged first
+	Last           int // index of the write that was sent last
 	From           time.Duration // the return of First
 	To             time.Duration // the call of Last
 }
 
-// Reigns returns the reigns in a list of writes, by their beginning.
+// Reigns groups writes into reigns, sorted by start.
 func Reigns(writes []Confirmed) []Reign {
 	type key struct{ node, timeline string }
 	all := make(map[key]Reign)
@@ -48,15 +48,14 @@ func Reigns(writes []Confirmed) []Reign {
 	return list
 }
 
-// Overlap is a time in which two databases acknowledged writes: A did so for a
-// write that was called after B, whose reign began later, had acknowledged one.
+// Overlap is an interval in which two databases acknowledged writes. B's reign began later, yet A
+// acknowledged a write that was sent after B's first acknowledgement.
 type Overlap struct {
 	A, B   Reign
 	Lasted time.Duration
 }
 
-// Overlaps returns every overlap of two of the reigns, which are in the order of
-// their beginning.
+// Overlaps returns every overlap between two reigns. The reigns must be sorted by start.
 func Overlaps(reigns []Reign) []Overlap {
 	var found []Overlap
 	for i, a := range reigns {

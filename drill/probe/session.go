@@ -13,37 +13,37 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
-// Target is a node that may take writes.
+// Target is a node that may accept writes.
 type Target struct {
 	Node string
 	DSN  string
 }
 
-// FinderOptions say how a Finder looks.
+// FinderOptions configure a Finder.
 type FinderOptions struct {
 	Targets []Target
-	Connect time.Duration // an attempt to connect that takes longer is given up; 0: 150 ms
-	Pause   time.Duration // between two attempts at a node that took no writes; 0: 5 ms
-	Dial    Dial          // nil: as this process is connected
+	Connect time.Duration // timeout of a connection attempt; 0: 150 ms
+	Pause   time.Duration // delay before retrying a node that accepts no writes; 0: 5 ms
+	Dial    Dial // nil: net.Dialer
 }
 
 // Dial opens a connection, as net.Dialer.DialContext does.
 type Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-// Finder finds the node that takes writes. It may be used by several at once.
+// Finder finds the node that accepts writes. It is safe for concurrent use.
 type Finder struct {
 	opts    FinderOptions
 	nodes   []node
 	seekers sync.WaitGroup
 }
 
-// node is a target that can be connected to.
+// node is a target with a parsed DSN.
 type node struct {
 	name string
 	conf *pgx.ConnConfig
 }
 
-// NewFinder returns a Finder; an address that cannot be is an error.
+// NewFinder returns a Finder, or an error if a DSN is invalid.
 func NewFinder(o FinderOptions) (*Finder, error) {
 	if o.Connect == 0 {
 		o.Connect = 150 * time.Millisecond
@@ -60,15 +60,15 @@ func NewFinder(o FinderOptions) (*Finder, error) {
 		if err != nil {
 			return nil, fmt.Errorf("address of %s: %w", t.Node, err)
 		}
-		// One round trip a statement, and nothing to prepare in a new session.
+		// One round trip per statement, and nothing to prepare in a new session.
 		conf.DefaultQueryExecMode = pgx.QueryExecModeExec
 		f.nodes = append(f.nodes, node{t.Node, conf})
 	}
 	return f, nil
 }
 
-// Find returns a session with the first node that takes writes. All are tried
-// at once, again and again, until ctx ends.
+// Find returns a session with the first node that accepts writes. It tries all nodes concurrently,
+// and retries until ctx ends.
 func (f *Finder) Find(ctx context.Context) (*Session, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -84,12 +84,11 @@ func (f *Finder) Find(ctx context.Context) (*Session, error) {
 	}
 }
 
-// Wait returns when nothing of earlier calls of Find is under way any more.
+// Wait waits for the goroutines of earlier calls of Find.
 func (f *Finder) Wait() { f.seekers.Wait() }
 
-// seek offers a session with one node as soon as it takes writes. The session
-// with a standby is kept and asked again: that is quicker, and costs the node
-// less, than to connect anew.
+// seek sends a session to found as soon as the node accepts writes. It keeps polling a standby over
+// the same session, which is faster and cheaper than reconnecting.
 func (f *Finder) seek(ctx context.Context, n node, found chan<- *Session) {
 	for ctx.Err() == nil {
 		s, err := f.connect(ctx, n)
@@ -105,12 +104,12 @@ func (f *Finder) seek(ctx context.Context, n node, found chan<- *Session) {
 	}
 }
 
-// errOnce is the error of a session's second connection.
+// errOnce is returned when pgx tries to open a second connection for a session.
 var errOnce = errors.New("a session has one connection")
 
-// connect makes a session that cancels only through Cancel: a
-// cancelled wait for standbys makes a commit visible that nobody has confirmed, and
-// pgx would cancel whenever it gives up. It does so over a second connection.
+// connect opens a session whose statements only Cancel can cancel. pgx would send a cancel request,
+// over a second connection, whenever it gives up. Canceling the wait for standbys would make an
+// unconfirmed commit visible.
 func (f *Finder) connect(ctx context.Context, n node) (*Session, error) {
 	ctx, cancel := context.WithTimeout(ctx, f.opts.Connect)
 	defer cancel()
@@ -123,8 +122,8 @@ func (f *Finder) connect(ctx context.Context, n node) (*Session, error) {
 		}
 		return f.opts.Dial(ctx, network, address)
 	}
-	// The warning of a commit that stopped waiting for its standbys has no code
-	// of its own. An insert gives no other one.
+	// The warning for a commit that stopped waiting for standbys has no code of its own, but an insert
+	// causes no other warning.
 	conf.OnNotice = func(_ *pgconn.PgConn, n *pgconn.Notice) {
 		s.unconfirmed = s.unconfirmed || n.SeverityUnlocalized == "WARNING"
 	}
@@ -135,7 +134,7 @@ func (f *Finder) connect(ctx context.Context, n node) (*Session, error) {
 	return s, nil
 }
 
-// writable asks a node until it takes writes, fails, or ctx ends.
+// writable polls a node until it accepts writes. It returns false on an error or when ctx ends.
 func (f *Finder) writable(ctx context.Context, s *Session) bool {
 	for ctx.Err() == nil {
 		yes, err := f.ask(ctx, s)
@@ -159,10 +158,10 @@ type Session struct {
 	Node string
 
 	conn        *pgx.Conn
-	unconfirmed bool // a commit was reported that standbys have not confirmed
+	unconfirmed bool // the server reported a commit that no standby has confirmed
 }
 
-// Do runs one statement or transaction, which is all that f does, and tells what became of it.
+// Do calls f, which must run exactly one statement or transaction, and returns its outcome.
 func (s *Session) Do(ctx context.Context, f func(context.Context, *pgx.Conn) error) (Outcome, error) {
 	s.unconfirmed = false
 	err := f(ctx, s.conn)
@@ -173,13 +172,13 @@ func (s *Session) Do(ctx context.Context, f func(context.Context, *pgx.Conn) err
 func (s *Session) Cancel() {
 	ctx, cancel := context.WithTimeout(context.WithValue(context.Background(), cancelKey{}, true), time.Second)
 	defer cancel()
-	_ = s.conn.PgConn().CancelRequest(ctx) // Do tells what came of it
+	_ = s.conn.PgConn().CancelRequest(ctx) // Do reports the outcome
 }
 
-// cancelKey marks the context of Cancel, which alone may open a second connection.
+// cancelKey marks the context of Cancel, the only caller that may open a second connection.
 type cancelKey struct{}
 
-// End ends a session without waiting for an answer. It may be nil.
+// End closes the session without waiting for the server. s may be nil.
 func (s *Session) End() {
 	if s != nil {
 		at, cancel := context.WithTimeout(context.Background(), 5*time.Millisecond)
@@ -188,8 +187,7 @@ func (s *Session) End() {
 	}
 }
 
-// Outcome is what a client knows about a statement that it sent. The zero value
-// is that it knows nothing.
+// Outcome is what a client knows about a statement that it sent. The zero value is Indeterminate.
 type Outcome int
 
 // The outcomes.
@@ -205,11 +203,10 @@ const (
 	completionUnknown = "40003"
 )
 
-// judge tells what became of a statement. Only an error that the server gave to the
-// statement itself says that it did nothing: one that ends the session may come
-// after the commit, and so may everything that is no answer. A commit that stopped
-// waiting for its standbys is reported as a success with a warning; it is
-// durable on one node only (PostgreSQL: src/backend/replication/syncrep.c).
+// outcomeOf classifies the result of a statement. Only an ERROR for the statement itself proves
+// that it had no effect. A fatal error or a lost connection may come after the commit. A commit
+// that stopped waiting for its standbys succeeds with a warning, and is durable on one node only
+// (PostgreSQL: src/backend/replication/syncrep.c).
 func judge(err error, unconfirmed bool) Outcome {
 	var p *pgconn.PgError
 	switch {

@@ -10,24 +10,24 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// Finding is what one node has of a writer's rows.
+// Finding is the result of checking a writer's rows on one node.
 type Finding struct {
 	Node     string  `json:"node"`
 	Rows     int     `json:"rows"`
-	Lost     []int64 `json:"lost"`     // acknowledged, and not there
-	Twice    []int64 `json:"twice"`    // there more than once
-	Uncalled []int64 `json:"uncalled"` // there, though refused or never sent
-	Landed   int     `json:"landed"`   // indeterminate, and there
+	Lost     []int64 `json:"lost"` // acknowledged, but missing
+	Twice    []int64 `json:"twice"` // present more than once
+	Uncalled []int64 `json:"uncalled"` // present, though refused or never sent
+	Landed   int     `json:"landed"` // indeterminate, and present
 }
 
-// Sound says whether the node has each acknowledged row once, and no row that
-// cannot be.
+// OK reports whether the node has each acknowledged row exactly once, and no unexpected row.
 func (f Finding) Sound() bool { return len(f.Lost)+len(f.Twice)+len(f.Uncalled) == 0 }
 
-// Verify waits until every standby has replayed what the active has now, and
-// looks for the rows of a journal on the active, first, and on the others. The
-// writer must have ended. It waits until ctx ends. The error is of looking, not of
-// what was found; the findings are those of the nodes that could be looked at.
+// Verify checks the rows of a journal on the active node, and then on each standby once it has
+// replayed the active node's current WAL. It waits until ctx ends. The writer must have stopped.
+//
+// An error means that a node could not be checked. Wrong rows appear only in the findings, which
+// cover the nodes that could be checked.
 func Verify(ctx context.Context, j Journal, active Target, others ...Target) ([]Finding, error) {
 	conn, err := pgx.Connect(ctx, active.DSN)
 	if err != nil {
@@ -68,10 +68,10 @@ func replayed(ctx context.Context, t Target, end, writer string) ([]int64, error
 	return rows(ctx, conn, writer)
 }
 
-// pause lies between two looks at how far a standby is.
+// pollInterval is the delay between two checks of a standby's replay position.
 const pause = 5 * time.Millisecond
 
-// AwaitReplay waits until a standby has replayed up to end, an LSN.
+// WaitForReplay waits until a standby has replayed up to the LSN end.
 func AwaitReplay(ctx context.Context, conn *pgx.Conn, end string) error {
 	for {
 		var there bool
@@ -89,7 +89,7 @@ func AwaitReplay(ctx context.Context, conn *pgx.Conn, end string) error {
 	}
 }
 
-// rows reads the ids from the table itself: an index may hide what is double.
+// rows reads the ids with a sequential scan, because an index may hide duplicates.
 func rows(ctx context.Context, conn *pgx.Conn, writer string) ([]int64, error) {
 	tx, err := conn.BeginTx(ctx, pgx.TxOptions{AccessMode: pgx.ReadOnly})
 	if err != nil {

@@ -12,19 +12,19 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
-// Options say how a writer writes.
+// Options configure a Writer.
 type Options struct {
 	Targets []Target
-	Name    string        // goes into the rows; one writer's own
-	Every   time.Duration // from the start of a write to that of the next; 0: 5 ms
-	Limit   time.Duration // a write that takes longer is given up as indeterminate; 0: 1.5 s
-	Connect time.Duration // an attempt to connect that takes longer is given up; 0: 150 ms
-	Pause   time.Duration // between two looks at a node that takes no writes; 0: 5 ms
-	Dial    Dial          // nil: as this process is connected
-	First   int64         // id of the first row, in the table of another writer; 0: after the highest id there is
+	Name    string // stored in each row; unique to the writer
+	Every   time.Duration // interval between the starts of two writes; 0: 5 ms
+	Limit   time.Duration // timeout of a write, which is then indeterminate; 0: 1.5 s
+	Connect time.Duration // timeout of a connection attempt; 0: 150 ms
+	Pause   time.Duration // delay before retrying a node that accepts no writes; 0: 5 ms
+	Dial    Dial // nil: net.Dialer
+	First   int64 // first id, to share another writer's table; 0: highest id + 1
 }
 
-// Writer writes rows, one a transaction and one at a time.
+// Writer inserts rows sequentially, one per transaction.
 type Writer struct {
 	opts   Options
 	finder *Finder
@@ -38,9 +38,8 @@ const (
 	insert = `insert into probe (id, at, writer) values ($1, $2, $3) returning substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8)`
 )
 
-// Open makes the table on the node that takes writes, and a writer that goes on
-// after the highest id in it. It waits for such a node until ctx ends. With First
-// it looks for none.
+// Open creates the table and returns a writer that continues after its highest id. It waits for a
+// node that accepts writes until ctx ends. If First is set, it does not connect.
 func Open(ctx context.Context, o Options) (*Writer, error) {
 	if o.Every == 0 {
 		o.Every = 5 * time.Millisecond
@@ -72,7 +71,7 @@ func Open(ctx context.Context, o Options) (*Writer, error) {
 	return w, nil
 }
 
-// Journal returns what has been done so far.
+// Journal returns a copy of the journal so far.
 func (w *Writer) Journal() Journal {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -81,7 +80,7 @@ func (w *Writer) Journal() Journal {
 	return j
 }
 
-// Last returns the latest acknowledgement, or one of no node.
+// Last returns the latest acknowledgement, or the zero Ack if there is none.
 func (w *Writer) Last() Ack {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -91,11 +90,11 @@ func (w *Writer) Last() Ack {
 	return Ack{}
 }
 
-// ErrTwice is the error of an id that was there before it was written.
+// ErrTwice means that an id already existed when the writer first inserted it.
 var ErrTwice = errors.New("a row of this id is there already, though nobody has written it")
 
-// Run writes until ctx ends. A failed write is never repeated: the next one has a
-// new id. The error, if any, wraps ErrTwice. Run is called once.
+// Run writes until ctx ends. It never retries a failed write: the next one has a new id. The error,
+// if any, wraps ErrTwice. Call Run only once.
 func (w *Writer) Run(ctx context.Context) error {
 	w.mu.Lock()
 	w.journal.Began = time.Now()
@@ -129,7 +128,7 @@ func (w *Writer) Run(ctx context.Context) error {
 	return nil
 }
 
-// write sends one row. What is under way when ctx ends is still waited for.
+// write inserts one row. It waits for the result even if ctx ends.
 func (w *Writer) write(ctx context.Context, s *Session) (Outcome, error) {
 	w.mu.Lock()
 	id := w.journal.Next

@@ -45,7 +45,7 @@ func add(t *testing.T, file, text string) {
 	}
 }
 
-// limit is for everything of one test.
+// limit is the timeout of a whole test.
 func limit(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), 90*time.Second)
 	t.Cleanup(cancel)
@@ -65,8 +65,7 @@ func exec(t *testing.T, i *pgtest.Instance, sql string, args ...any) {
 	}
 }
 
-// run opens a writer on both servers and lets it write until the returned
-// function is called, which gives the journal.
+// run starts a writer on both servers. The returned function stops it and returns the journal.
 func run(t *testing.T, a, b *pgtest.Instance) (w *Writer, finish func() Journal) {
 	t.Helper()
 	w, err := Open(limit(t), Options{
@@ -140,7 +139,7 @@ func TestWriterFollowsTheWritableServer(t *testing.T) {
 	}
 }
 
-// checkIDs sees that every id was written once and is accounted for once.
+// checkIDs checks that every id was written once and is accounted for once.
 func checkIDs(t *testing.T, j Journal) {
 	t.Helper()
 	var ids []int64

@@ -130,7 +130,7 @@ func TestNotes(t *testing.T) {
 		t.Errorf("page: %d %s", code, body)
 	}
 
-	// The record is there before the file: that is not "not found".
+	// The row can arrive before the file. That must not be reported as "not found".
 	kept, err := filepath.Glob(filepath.Join(s.files, "*"))
 	if err != nil || len(kept) != 1 {
 		t.Fatalf("files: %q, %v", kept, err)

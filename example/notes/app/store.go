@@ -1,6 +1,6 @@
-// Package app is the notes example: an application as understudy finds them.
-// Its rows are in PostgreSQL, its attachments in a folder, and it knows nothing of a
-// cluster: it asks its own database whether it may write.
+// Package app is the notes example, a typical application for understudy. It keeps rows in
+// PostgreSQL and attachments in a folder. It knows nothing about the cluster: it asks its local
+// database whether it may write.
 package app
 
 import (
@@ -24,33 +24,32 @@ import (
 type Note struct {
 	ID         int64     `json:"id"`
 	Text       string    `json:"text"`
-	Attachment string    `json:"attachment,omitempty"` // the name that it was sent with
+	Attachment string    `json:"attachment,omitempty"` // the uploaded file's name
 	Created    time.Time `json:"created"`
 
 	file string // its name in the folder
 }
 
-// Digest sums up all notes at one moment.
+// Digest summarizes all notes at one moment.
 type Digest struct {
 	At       time.Time `json:"at"`
 	Notes    int64     `json:"notes"`
 	Checksum string    `json:"checksum"`
 }
 
-// ErrStandby is the error of a write on a node whose database takes none.
+// ErrStandby means that this node's database does not accept writes.
 var ErrStandby = errors.New("this node is a standby; write to the active node")
 
-// ErrUnavailable is the error of a database that does not answer. A write that
-// ends with it may or may not have happened.
+// ErrUnavailable means that the database did not answer. A write may or may not have been applied.
 var ErrUnavailable = errors.New("the database does not answer")
 
-// ErrNotFound is the error of a note, or an attachment, that does not exist.
+// ErrNotFound means that a note or an attachment does not exist.
 var ErrNotFound = errors.New("there is no such note or attachment")
 
-// ErrNotHere is the error of an attachment that exists, but not yet on this node.
+// ErrNotHere means that an attachment exists, but has not reached this node yet.
 var ErrNotHere = errors.New("the attachment has not arrived on this node yet")
 
-// ErrNotCopied is the error of an upload that no standby has confirmed.
+// ErrNotCopied means that no standby has confirmed an upload.
 var ErrNotCopied = errors.New("the attachment could not be copied to a standby")
 
 // Store keeps notes.
@@ -78,7 +77,7 @@ func Open(ctx context.Context, database, files string) (*Store, error) {
 	return &Store{pool: pool, files: files}, nil
 }
 
-// Close gives all connections back.
+// Close closes all connections.
 func (s *Store) Close() { s.pool.Close() }
 
 const schema = `
@@ -96,11 +95,10 @@ create table if not exists notes.digest (
 	checksum text not null
 )`
 
-// createLock keeps two creators of the schema apart.
+// createLock is the advisory lock that serializes schema creation.
 const createLock = 0x6e6f746573
 
-// Create makes the tables where they are missing. On a standby the error wraps
-// ErrStandby unless they are there.
+// Create creates missing tables. If tables are missing on a standby, the error wraps ErrStandby.
 func (s *Store) Create(ctx context.Context) error {
 	return classify(pgx.BeginFunc(ctx, s.pool, func(tx pgx.Tx) error {
 		var there, standby bool
@@ -118,8 +116,8 @@ func (s *Store) Create(ctx context.Context) error {
 	}), "create tables")
 }
 
-// Writable says whether this node takes writes: nil, or an error that wraps
-// ErrStandby or ErrUnavailable.
+// Writable returns nil if this node accepts writes. Otherwise the error wraps ErrStandby or
+// ErrUnavailable.
 func (s *Store) Writable(ctx context.Context) error {
 	var standby bool
 	if err := s.pool.QueryRow(ctx, `select pg_is_in_recovery()`).Scan(&standby); err != nil {
@@ -131,8 +129,8 @@ func (s *Store) Writable(ctx context.Context) error {
 	return nil
 }
 
-// Add keeps a note. The attachment is durable before the row that names it is
-// committed. Errors wrap ErrStandby or ErrUnavailable.
+// Add stores a note. The attachment is durable before the row that refers to it is committed.
+// Errors wrap ErrStandby or ErrUnavailable.
 func (s *Store) Add(ctx context.Context, text, name string, attachment io.Reader) (Note, error) {
 	if err := s.Writable(ctx); err != nil {
 		return Note{}, err
@@ -153,8 +151,8 @@ func (s *Store) Add(ctx context.Context, text, name string, attachment io.Reader
 		n.Text, n.Attachment, n.file).Scan(&n.ID, &n.Created)
 	var refused *pgconn.PgError
 	if errors.As(err, &refused) && n.file != "" {
-		// The server has said no, so that nothing will name the file. After
-		// any other error the row may be there.
+		// The server rejected the row, so nothing refers to the file. After any other error the row may
+		// exist.
 		_ = os.Remove(filepath.Join(s.files, n.file))
 	}
 	return n, classify(err, "keep note")
@@ -180,7 +178,7 @@ func (s *Store) waitForStandby(ctx context.Context) error {
 	return nil
 }
 
-// keepFile writes a file of the folder, synced.
+// keepFile writes a file into the folder and syncs it.
 func (s *Store) keepFile(name string, content io.Reader) (err error) {
 	temp, err := os.CreateTemp(s.files, ".notes-*.tmp")
 	if err != nil {
@@ -243,7 +241,7 @@ func (s *Store) Attachment(ctx context.Context, id int64) (name string, file *os
 	return name, file, nil
 }
 
-// digestsKept is how many digests stay.
+// digestsKept is how many digests are retained.
 const digestsKept = 1000
 
 // Sum writes a digest of all notes and returns it.
@@ -262,10 +260,10 @@ func (s *Store) Sum(ctx context.Context) (Digest, error) {
 	return d, classify(err, "write digest")
 }
 
-// PostgreSQL's code for a write where only reads are allowed.
+// PostgreSQL's error code for a write in a read-only transaction.
 const readOnlyTransaction = "25006"
 
-// classify gives an error of the database its kind.
+// classify wraps a database error in the matching sentinel.
 func classify(err error, what string) error {
 	var p *pgconn.PgError
 	switch {
@@ -276,7 +274,7 @@ func classify(err error, what string) error {
 	case errors.As(err, &p) && p.Code == readOnlyTransaction:
 		return fmt.Errorf("%s: %w", what, ErrStandby)
 	case errors.As(err, &p) && !strings.HasPrefix(p.Code, "57P") && !strings.HasPrefix(p.Code, "28"):
-		// 57P: it goes down or comes up; 28: it lets nobody in at present.
+		// 57P: the server is starting or shutting down. 28: it currently denies clients.
 		return fmt.Errorf("%s: %w", what, err)
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s: %w", what, err)

@@ -26,8 +26,7 @@ const (
 	listed     = 100      // notes on the page and in the list
 )
 
-// Web serves notes until ctx ends. The tables are made as soon as the database
-// takes writes.
+// Web serves notes until ctx ends. It creates the tables as soon as the database accepts writes.
 func Web(ctx context.Context, s *Store, listen string, log *slog.Logger) error {
 	listener, err := net.Listen("tcp", listen)
 	if err != nil {
@@ -50,7 +49,7 @@ func Web(ctx context.Context, s *Store, listen string, log *slog.Logger) error {
 	return nil
 }
 
-// retry is how often something that needs a writable database is tried.
+// retry is the interval between attempts that need a writable database.
 const retry = time.Second
 
 func createLater(ctx context.Context, s *Store, log *slog.Logger) {
@@ -168,7 +167,7 @@ func attachment(s *Store, w http.ResponseWriter, r *http.Request) error {
 func showPage(s *Store, w http.ResponseWriter, r *http.Request) error {
 	view := struct {
 		Notes []Note
-		State string // of this node, empty on the active one
+		State string // this node's state; empty on the active node
 	}{}
 	if err := s.Writable(r.Context()); err != nil {
 		view.State = err.Error()
