@@ -11,20 +11,20 @@ import (
 	"time"
 )
 
-// Process is one process at the moment of a Snapshot.
+// Process describes one process at the time of a Snapshot.
 type Process struct {
 	PID     int    `json:"pid"`
 	Parent  int    `json:"parent"`
 	Session int    `json:"session"`
 	State   byte   `json:"-"`       // R, S, D, T (stopped), Z (a zombie), ...
-	Started uint64 `json:"started"` // ticks since boot: with the PID, the identity of a process
+	Started uint64 `json:"started"` // ticks since boot; with the PID, it identifies the process
 }
 
-// Table is all processes by PID.
+// Table maps PIDs to processes.
 type Table map[int]Process
 
-// Snapshot reads all processes. It is not atomic: one that is forked meanwhile
-// may be missing.
+// Snapshot reads all processes. It is not atomic, so it may miss a process that is forked
+// meanwhile.
 func Snapshot() (Table, error) {
 	dir, err := os.Open("/proc")
 	if err != nil {
@@ -48,13 +48,13 @@ func Snapshot() (Table, error) {
 	return table, nil
 }
 
-// Read returns one process, or false when there is none of that PID.
+// Read returns the process with the given PID, and reports whether it exists.
 func Read(pid int) (Process, bool) {
 	stat, err := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
 	if err != nil {
 		return Process{}, false
 	}
-	// The name in parentheses may hold anything; the fields come after it.
+	// The name in parentheses may contain any character. The other fields follow it.
 	fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
 	if len(fields) < 20 {
 		return Process{}, false
@@ -64,7 +64,7 @@ func Read(pid int) (Process, bool) {
 	return Process{PID: pid, Parent: number(1), Session: number(3), State: fields[0][0], Started: started}, true
 }
 
-// Alive says whether the process still is the one that it was.
+// Alive reports whether the process still runs and its PID has not been reused.
 func (p Process) Alive() bool {
 	now, ok := Read(p.PID)
 	return ok && now.Started == p.Started && now.State != 'Z'
@@ -82,8 +82,8 @@ func (t Table) Children(pid int) []int {
 	return pids
 }
 
-// Descendants returns the PIDs of all processes below pid, parents first. Zombies
-// are left out: nothing can be done to them.
+// Descendants returns the PIDs of all processes below pid, parents first. It omits zombies, which
+// cannot be signalled.
 func (t Table) Descendants(pid int) []int {
 	children := make(map[int][]int)
 	for _, p := range t {
@@ -102,16 +102,16 @@ func (t Table) Descendants(pid int) []int {
 	return pids
 }
 
-// maxRounds bounds how often SignalBelow looks for processes that were forked
-// while it was at work. Every round stops or kills a whole generation.
+// maxRounds limits how often SignalBelow rescans for newly forked processes. Each round stops or
+// kills a whole generation.
 const maxRounds = 100
 
-// SignalBelow sends SIGSTOP or SIGKILL to every process below pid, again until
-// none is left that has not got it. What such a signal has reached forks no more, so
-// that this ends. Another signal is sent once.
+// SignalBelow sends a signal to every process below pid. For SIGSTOP and SIGKILL it repeats until
+// every process has received the signal. This terminates, because such a process cannot fork any
+// more. Other signals are sent once.
 func SignalBelow(pid int, sig syscall.Signal) error {
 	for round := range maxRounds {
-		// What was killed takes a moment to be gone.
+		// A killed process takes a moment to disappear.
 		time.Sleep(min(time.Duration(round)*time.Millisecond, 50*time.Millisecond))
 		table, err := Snapshot()
 		if err != nil {

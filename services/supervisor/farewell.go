@@ -9,16 +9,16 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// FarewellMax is how long a shutdown waits for those who asked to be told of it.
+// FarewellMax is how long inhibitors may delay a shutdown.
 const FarewellMax = 10 * time.Second
 
-// inhibitor is a client that is told of a shutdown before anything is stopped.
+// inhibitor is a client that is notified of a shutdown before any unit stops.
 type inhibitor struct {
 	conn net.Conn
-	gone chan struct{} // closed when it has hung up
+	gone chan struct{} // closed when the client disconnects
 }
 
-// inhibit keeps a client that holds up the shutdown until it hangs up.
+// inhibit registers a client that delays the shutdown until it disconnects.
 func (s *Supervisor) inhibit(conn net.Conn) {
 	i := &inhibitor{conn, make(chan struct{})}
 	s.mu.Lock()
@@ -32,7 +32,7 @@ func (s *Supervisor) inhibit(conn net.Conn) {
 	close(i.gone)
 }
 
-// farewell tells all inhibitors that the node goes down, and waits for them.
+// notifyInhibitors notifies all inhibitors of the shutdown, and waits for them.
 func (s *Supervisor) farewell() {
 	s.mu.Lock()
 	var told []*inhibitor
@@ -42,7 +42,7 @@ func (s *Supervisor) farewell() {
 	s.mu.Unlock()
 	late := time.After(FarewellMax)
 	for _, i := range told {
-		_ = json.NewEncoder(i.conn).Encode(services.Response{}) // one that is gone shows by gone
+		_ = json.NewEncoder(i.conn).Encode(services.Response{}) // a disconnect closes i.gone
 	}
 	for _, i := range told {
 		select {

@@ -12,8 +12,8 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// Whoever asked is told of a shutdown before anything is stopped, and the shutdown
-// waits for that, whether it was asked for or SIGTERM began it.
+// An inhibitor is notified before any unit stops, and the shutdown waits for it. This holds for
+// both a shutdown request and SIGTERM.
 func TestFarewell(t *testing.T) {
 	for name, down := range map[string]func(*node) error{
 		"asked for": func(n *node) error { return n.Shutdown(context.Background()) },
@@ -53,8 +53,8 @@ func TestFarewell(t *testing.T) {
 	}
 }
 
-// One that has asked and hung up holds up nothing; a node that dies unasked is an
-// error, not a shutdown.
+// A disconnected inhibitor delays nothing. A node that dies is reported as an error, not as a
+// shutdown.
 func TestFarewellWithoutAnybody(t *testing.T) {
 	n := newNode(t, map[string]string{"a.service": sleeper})
 	conn, err := net.Dial("unix", filepath.Join(n.dir, "run/init.sock"))

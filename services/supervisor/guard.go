@@ -19,28 +19,27 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// GuardOptions say what a guard starts.
+// GuardOptions configure Guard.
 type GuardOptions struct {
 	Argv   []string // the init, which calls Run
-	Record string   // where the Record is kept; a lock is kept beside it
-	Cgroup string   // folder of the node's control group (version 2), made here and left; empty: none
+	Record string // path of the Record; a lock file is kept next to it
+	Cgroup string // the node's cgroup v2 folder, created but not deleted here; empty: none
 	Logger *slog.Logger
 }
 
-// Record tells the processes of a node that is up.
+// Record identifies the guard and the init of a running node.
 type Record struct {
 	Guard proctree.Process `json:"guard"`
 	Init  proctree.Process `json:"init"`
 }
 
-// ErrRunning is the error of a node that is up already.
+// ErrRunning means that the node is already up.
 var ErrRunning = errors.New("the node is up already")
 
-// Guard starts an init and returns when nothing of the node is left: when the
-// init has ended, however that came about, it kills all that was below it. That
-// needs no help of the dead init, because orphans become children of the guard.
-// SIGTERM is handed on to the init. The error wraps ErrRunning when another
-// guard holds the record.
+// Guard starts an init and returns when no process of the node is left. When the init exits, for
+// any reason, Guard kills all its descendants. It can do so because it is the subreaper of their
+// orphans. Guard forwards SIGTERM to the init. The error wraps ErrRunning if another guard holds
+// the record.
 func Guard(opts GuardOptions) error {
 	lock, err := holdLock(opts.Record + ".lock")
 	if err != nil {
@@ -50,7 +49,7 @@ func Guard(opts GuardOptions) error {
 	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
 		return fmt.Errorf("become the reaper of orphans: %w", err)
 	}
-	// The init dies with the thread that has started it.
+	// The init dies with the thread that started it.
 	runtime.LockOSThread()
 	init := exec.Command(opts.Argv[0], opts.Argv[1:]...)
 	init.Stdout, init.Stderr, init.Dir = os.Stdout, os.Stderr, "/"
@@ -65,7 +64,7 @@ func Guard(opts GuardOptions) error {
 	}
 	terms := make(chan os.Signal, 1)
 	signal.Notify(terms, syscall.SIGTERM)
-	// Not signal.Ignore: that would be handed down to everything on the node.
+	// Do not use signal.Ignore: every process of the node would inherit it.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGHUP, syscall.SIGINT)
 	if err := init.Start(); err != nil {
 		return fmt.Errorf("start init: %w", err)
@@ -109,8 +108,8 @@ func holdLock(file string) (*os.File, error) {
 	return lock, nil
 }
 
-// enterCgroup makes the node's control group, for the init, and puts the guard
-// into the one above it, so that it is out of the node's but still known.
+// enterCgroup creates the node's control group for the init. It moves the guard into the parent
+// group, which keeps it outside the node but still tracked.
 func enterCgroup(dir string) (*os.File, error) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, fmt.Errorf("make control group: %w", err)

@@ -19,8 +19,8 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// The supervisor reaps whatever dies in its process, so that it runs in one of
-// its own: this binary again, told by its environment what to be.
+// The supervisor reaps every child of its process, so it needs its own process. The tests run this
+// binary again, and an environment variable selects its role.
 const (
 	roleVariable = "UNDERSTUDY_TEST_ROLE"
 	dirVariable  = "UNDERSTUDY_TEST_DIR"

@@ -11,8 +11,8 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// readiness is the socket on which a unit of Type=notify says that it is ready.
-// For other types it is nothing.
+// readiness is the socket on which a Type=notify unit reports that it is ready. For other types it
+// does nothing.
 type readiness struct {
 	conn  *net.UnixConn
 	ready chan struct{} // closed at READY=1

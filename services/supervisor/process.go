@@ -17,9 +17,9 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// processes starts and reaps all children of this process. There must be only
-// one of it, and nothing else here may start or wait for a process: it reaps
-// whatever dies, the orphans of its children included.
+// processes starts and reaps all children of this process. It reaps every process that dies,
+// including orphans. So there must be only one instance, and no other code may start or wait for a
+// process.
 type processes struct {
 	start   chan func()
 	started chan struct{}
@@ -39,8 +39,8 @@ func newProcesses() *processes {
 	return p
 }
 
-// starter runs every fork on one thread that lives as long as this process: a
-// child's parent-death signal is sent when the thread that made it ends.
+// starter runs every fork on one thread that lives as long as this process. A child gets its
+// parent-death signal when the thread that forked it exits.
 func (p *processes) starter() {
 	runtime.LockOSThread()
 	for f := range p.start {
@@ -56,7 +56,7 @@ func (p *processes) reaper() {
 		case errors.Is(err, syscall.ECHILD):
 			<-p.started
 		case err != nil:
-			// EINTR: again.
+			// Retry after EINTR.
 		default:
 			p.mu.Lock()
 			died, ours := p.waiting[pid]
@@ -69,7 +69,7 @@ func (p *processes) reaper() {
 	}
 }
 
-// main says whether pid was started here and has not been reaped.
+// isChild reports whether pid was started here and has not been reaped.
 func (p *processes) main(pid int) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -83,7 +83,7 @@ type child struct {
 	died chan syscall.WaitStatus // gets one value
 }
 
-// launch is everything that a child needs.
+// launch holds the parameters for starting a child.
 type launch struct {
 	argv   []string
 	dir    string
@@ -109,8 +109,7 @@ func (p *processes) run(l launch) (child, error) {
 	done := make(chan struct{})
 	p.start <- func() {
 		defer close(done)
-		// Under the lock, so that the reaper cannot look for a child
-		// that is not entered yet.
+		// Hold the lock, so that the reaper cannot look up the child before it is registered.
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if c.pid, err = syscall.ForkExec(l.argv[0], l.argv, attr); err == nil {
@@ -131,8 +130,8 @@ func (p *processes) run(l launch) (child, error) {
 	return c, nil
 }
 
-// limitFiles sets the number of open files of a process, as far as this one is
-// allowed to: an ordinary user cannot go above its hard limit.
+// limitFiles sets a process's limit of open files. For an ordinary user it is capped at the
+// supervisor's hard limit.
 func limitFiles(pid int, n uint64) {
 	limit := unix.Rlimit{Cur: n, Max: n}
 	if unix.Prlimit(pid, unix.RLIMIT_NOFILE, &limit, nil) == nil {

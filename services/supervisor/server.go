@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// serve answers calls until the node is to go down.
+// serve answers requests until the node shuts down.
 func (s *Supervisor) serve(ctx context.Context) error {
 	if err := os.Remove(s.opts.Socket); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("listen at %s: %w", s.opts.Socket, err)
@@ -132,8 +132,7 @@ func (s *Supervisor) do(request services.Request, response *services.Response) e
 	return err
 }
 
-// watcher is a subscriber. Its queue holds what it has not read yet; one that
-// does not read at all is dropped.
+// watcher is a subscriber with a queue of unread events. It is dropped when the queue overflows.
 type watcher struct {
 	queue chan services.Event
 }
@@ -168,7 +167,7 @@ func (s *Supervisor) stream(conn net.Conn) {
 		delete(s.watchers, w)
 		s.mu.Unlock()
 	}()
-	// A client that hangs up is noticed although nothing is written to it.
+	// Notice a disconnected client even when there is nothing to write.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	go func() {

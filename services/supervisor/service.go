@@ -16,9 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// service is one unit. While something is under way, from the first ExecStartPre
-// to the death of the last process and through restarts, it has a run and one
-// goroutine, loop, that alone drives it.
+// service is one unit. From the first ExecStartPre until the last process exits, and across
+// restarts, it has a run. One goroutine, loop, drives that run.
 type service struct {
 	sup  *Supervisor
 	name string
@@ -26,18 +25,18 @@ type service struct {
 	mu      sync.Mutex
 	state   services.State
 	run     *run
-	waiters []chan error // calls of start that wait for the present attempt
+	waiters []chan error // calls of start that wait for the current attempt
 
 	group group // the processes
 }
 
-// run is what others say to a loop, and what they hear of it.
+// run holds the channels that control a loop and report its end.
 type run struct {
-	stop chan struct{} // closed: end it
+	stop chan struct{} // closed to stop the unit
 	once sync.Once
-	kick chan struct{} // start again now, not only after RestartSec
-	done chan struct{} // closed: everything is over
-	err  error         // of the stop; to be read after done
+	kick chan struct{} // restart now, without waiting for RestartSec
+	done chan struct{} // closed when the loop has ended
+	err  error // result of the stop; read it after done
 }
 
 func newService(sup *Supervisor, name string) *service {
@@ -48,7 +47,7 @@ func newService(sup *Supervisor, name string) *service {
 	}
 }
 
-// start returns when the unit runs, or with why it does not.
+// start waits until the unit runs or has failed to start.
 func (s *service) start() error {
 	s.mu.Lock()
 	for s.run != nil && s.run.stopping() {
@@ -108,14 +107,14 @@ func (s *service) busy() bool {
 	return s.run != nil
 }
 
-// now returns the state.
+// currentState returns the unit's state.
 func (s *service) now() services.State {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.state
 }
 
-// become changes the state and tells the watchers.
+// setState changes the state and notifies the watchers.
 func (s *service) become(sub string, pid int, result string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -126,7 +125,7 @@ func (s *service) become(sub string, pid int, result string) {
 	s.sup.publish(services.Event{Unit: s.name, State: s.state})
 }
 
-// attempted answers the calls of start that wait.
+// wakeWaiters returns the result of an attempt to the waiting calls of start.
 func (s *service) attempted(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -136,7 +135,7 @@ func (s *service) attempted(err error) {
 	s.waiters = nil
 }
 
-// loop runs the unit, again and again as Restart= says, until it is stopped.
+// loop runs the unit, and restarts it according to Restart=, until it is stopped.
 func (s *service) loop(r *run) {
 	for {
 		spec, result, err := s.life(r)
@@ -164,7 +163,7 @@ func (s *service) loop(r *run) {
 	s.finish(r)
 }
 
-// finish ends a run. A start that came too late for it begins the next.
+// finish ends a run. A call of start that arrived too late for it begins the next run.
 func (s *service) finish(r *run) {
 	s.mu.Lock()
 	s.run = nil
@@ -177,8 +176,7 @@ func (s *service) finish(r *run) {
 	}
 }
 
-// restarts says whether Restart= asks for another start after a run that ended
-// by itself.
+// restarts reports whether Restart= requires a restart after the unit exited by itself.
 func restarts(restart, result string) bool {
 	switch restart {
 	case "always":
@@ -189,8 +187,8 @@ func restarts(restart, result string) bool {
 	return false
 }
 
-// life takes the unit from its first command to the death of its last process.
-// The error says why it did not come to run; nil when it did.
+// runOnce runs the unit from its first command until its last process exits. It returns an error
+// only if the unit failed to start.
 func (s *service) life(r *run) (spec unitfile.Unit, result string, err error) {
 	spec, err = unitfile.Load(s.sup.opts.Units, s.name)
 	if err != nil {
@@ -250,8 +248,8 @@ func (s *service) prepare(spec unitfile.Unit) (launch, error) {
 	return launch{dir: dir, env: env, cred: cred, nofile: spec.LimitNOFILE, output: output}, nil
 }
 
-// commands runs ExecStartPre or ExecStopPost lines, one after the other, until
-// one fails or, where r is given, the unit is stopped.
+// commands runs ExecStartPre or ExecStopPost lines in order. It stops at the first failure or, if r
+// is not nil, when the unit is stopped.
 func (s *service) commands(r *run, spec unitfile.Unit, l launch, sub string, list []unitfile.Command) (string, error) {
 	var stop chan struct{} // nil: never
 	if r != nil {

@@ -13,13 +13,12 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// group is the processes of a unit: the one that was started, what is below it,
-// and the orphans that were below one that died.
+// group tracks the processes of a unit: the started process, its descendants, and their orphans.
 type group struct {
 	sup *Supervisor
 
 	mu      sync.Mutex
-	lead    int // PID of the process that was started; 0: it is dead
+	lead    int // PID of the started process; 0 after its exit
 	orphans []proctree.Process
 }
 
@@ -34,8 +33,8 @@ func (g *group) run(l launch) (child, error) {
 	return c, err
 }
 
-// dead is to be called when the leading process has been reaped. Its children
-// are children of the init now: it claims those that nobody else has.
+// claimOrphans must be called after the leading process has been reaped. Its children now belong to
+// the init, so the group claims those that no other unit has.
 func (g *group) dead(c child) {
 	g.sup.adopting.Lock()
 	defer g.sup.adopting.Unlock()
@@ -49,7 +48,7 @@ func (g *group) dead(c child) {
 	}
 	for _, pid := range table.Children(syscall.Getpid()) {
 		p := table[pid]
-		// A session that another unit's leading process has made is that unit's.
+		// A process in the session of another unit's leading process belongs to that unit.
 		others := p.Session != c.pid && g.sup.processes.main(p.Session)
 		if p.State == 'Z' || others || g.sup.processes.main(pid) || g.sup.claimed(p) {
 			continue
@@ -60,7 +59,7 @@ func (g *group) dead(c child) {
 	}
 }
 
-// claimed says whether an orphan belongs to a unit already.
+// claimed reports whether an orphan already belongs to a unit.
 func (s *Supervisor) claimed(p proctree.Process) bool {
 	s.mu.Lock()
 	all := slices.Collect(maps.Values(s.services))
@@ -110,17 +109,16 @@ func (g *group) signal(sig syscall.Signal) {
 	}
 }
 
-// send sends a signal, and wakes a process that is stopped so that it can act on
-// it, as systemd does.
+// send sends a signal. Like systemd, it also wakes a stopped process so that it can react.
 func send(pid int, sig syscall.Signal) {
 	if syscall.Kill(pid, sig) == nil && sig != syscall.SIGKILL && sig != syscall.SIGCONT && sig != syscall.SIGSTOP {
 		_ = syscall.Kill(pid, syscall.SIGCONT)
 	}
 }
 
-// terminate stops a unit whose leading process lives: KillSignal, then
-// FinalKillSignal when TimeoutStop is up. It returns when no process is left, or
-// when not even the final signal has helped.
+// terminate stops a unit whose leading process is alive. It sends KillSignal, and FinalKillSignal
+// after TimeoutStop. It returns when no process is left, or when the final signal has timed out
+// too.
 func (s *service) terminate(spec unitfile.Unit, c child) string {
 	s.become(services.SubStop, c.pid, services.ResultSuccess)
 	if spec.KillMode == "mixed" {
@@ -149,8 +147,8 @@ func (s *service) terminate(spec unitfile.Unit, c child) string {
 	return result
 }
 
-// end ends what a dead leading process has left behind, and says whether it
-// could. signalled: the group has got KillSignal already.
+// end stops the processes that remain after the leading process has exited, and reports whether it
+// succeeded. signalled means that the group has already received KillSignal.
 func (g *group) end(spec unitfile.Unit, signalled bool) bool {
 	if !g.any() {
 		return true
@@ -167,7 +165,7 @@ func (g *group) end(spec unitfile.Unit, signalled bool) bool {
 	return g.gone(spec.TimeoutStop)
 }
 
-// gone waits until the group is empty, at most as long as timeout says.
+// waitEmpty waits up to timeout, and reports whether the group has become empty.
 func (g *group) gone(timeout time.Duration) bool {
 	expired := limit(timeout)
 	for pause := time.Millisecond; g.any(); pause = min(2*pause, 50*time.Millisecond) {
@@ -180,7 +178,7 @@ func (g *group) gone(timeout time.Duration) bool {
 	return true
 }
 
-// limit is a timer; 0 never fires.
+// limit is like time.After, except that 0 never fires.
 func limit(d time.Duration) <-chan time.Time {
 	if d == 0 {
 		return nil
@@ -188,8 +186,8 @@ func limit(d time.Duration) <-chan time.Time {
 	return time.After(d)
 }
 
-// ended says how a process died, in the words of services.State.Result. A
-// process that one of the usual signals has ended did as it was told.
+// resultOf converts a wait status to a services.State.Result. As in systemd, death by SIGHUP,
+// SIGINT, SIGTERM or SIGPIPE counts as success.
 func ended(status syscall.WaitStatus) string {
 	switch {
 	case status.Exited() && status.ExitStatus() == 0:

@@ -1,8 +1,8 @@
-// Package supervisor is the init of a dev node: it runs the node's units as
-// systemd would run them on a host, from the same unit files.
+// Package supervisor is the init of a dev node. It runs the node's units from the same unit files
+// as systemd on a host.
 //
-// Guard is the outer process. It starts the init, and when that dies, however
-// it dies, ends everything that is left of the node. Run is the init itself.
+// Run is the init itself. Guard is the outer process: it starts the init, and kills the rest of the
+// node when the init exits.
 package supervisor
 
 import (
@@ -26,11 +26,11 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// Options say what an init runs and where.
+// Options configure Run.
 type Options struct {
 	Units  string // folder of unit files, and of multi-user.target.wants
 	Logs   string // each unit's output goes to UNIT.log here
-	Socket string // where services.Exec calls
+	Socket string // the socket that services.Exec connects to
 	Notify string // folder for the sockets of Type=notify
 	Logger *slog.Logger
 }
@@ -38,8 +38,7 @@ type Options struct {
 // wants is the folder of links to the units that are started at boot.
 const wants = "multi-user.target.wants"
 
-// Supervisor runs the units of one node. Of its locks and those of a service,
-// the service's is taken first.
+// Supervisor runs the units of one node. Lock order: a service's lock before the Supervisor's.
 type Supervisor struct {
 	opts      Options
 	log       *slog.Logger
@@ -55,18 +54,15 @@ type Supervisor struct {
 	closing    bool
 }
 
-// Run starts the enabled units, serves the socket and returns when it was told
-// to shut down, or when ctx ends, after all units are stopped. It must be the only thing
-// in its process that starts or waits for processes.
+// Run starts the enabled units and serves the socket. On a shutdown request, or when ctx ends, it
+// stops all units and returns. Nothing else in its process may start or wait for processes.
 func Run(ctx context.Context, opts Options) error {
-	// Orphans become children of this process, so that nothing of a unit
-	// gets out of reach.
+	// Become the subreaper, so that no process of a unit escapes.
 	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
 		return fmt.Errorf("become the reaper of orphans: %w", err)
 	}
-	// Units get what systemd gives them, whatever this process was started
-	// with: "nohup" and a shell's "&" hand down ignored signals, a handler is not
-	// handed down.
+	// Units must start with default signal handling, as under systemd. Children inherit signals that
+	// "nohup" or a shell's "&" has set to ignored, but they do not inherit a handler.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT)
 	syscall.Umask(0o022)
 	for _, dir := range []string{opts.Logs, opts.Notify, filepath.Dir(opts.Socket), filepath.Join(opts.Units, wants)} {
@@ -81,8 +77,8 @@ func Run(ctx context.Context, opts Options) error {
 	return s.serve(ctx)
 }
 
-// boot starts what is enabled, in the order of After=. A unit that fails is
-// logged; its Restart= says what becomes of it.
+// boot starts the enabled units in the order of After=. A failure is logged, and the unit's
+// Restart= decides what happens next.
 func (s *Supervisor) boot() {
 	enabled, err := s.enabled()
 	if err != nil {
@@ -97,8 +93,7 @@ func (s *Supervisor) boot() {
 	}
 }
 
-// shutdown says farewell, and stops all units in the reverse order. Nothing is
-// started any more.
+// shutdown notifies the inhibitors and stops all units in reverse order. No unit starts afterwards.
 func (s *Supervisor) shutdown() {
 	s.farewells.Do(s.farewell)
 	s.mu.Lock()
@@ -122,7 +117,7 @@ func (s *Supervisor) shutdown() {
 	}
 }
 
-// each does the same with several units at once and waits for all.
+// each calls do for several units concurrently, and waits for all.
 func (s *Supervisor) each(names []string, do func(*service)) {
 	var wg sync.WaitGroup
 	for _, name := range names {
@@ -131,8 +126,7 @@ func (s *Supervisor) each(names []string, do func(*service)) {
 	wg.Wait()
 }
 
-// service returns the unit of that name; whether it has a file shows when it is
-// started.
+// service returns the named unit. It does not check that the unit has a file.
 func (s *Supervisor) service(name string) *service {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -144,7 +138,7 @@ func (s *Supervisor) service(name string) *service {
 	return svc
 }
 
-// load reads units; one that cannot be read is taken as having no order.
+// load reads units. An unreadable unit is treated as having no ordering constraints.
 func (s *Supervisor) load(names []string) []unitfile.Unit {
 	units := make([]unitfile.Unit, len(names))
 	for i, name := range names {
@@ -158,8 +152,8 @@ func (s *Supervisor) load(names []string) []unitfile.Unit {
 	return units
 }
 
-// waves orders units by After=: each wave may be started when the one before it
-// runs. What goes round in a circle is in the last wave.
+// waves groups units by After=. Each wave may start once the previous one runs. Units in a cycle go
+// into the last wave.
 func waves(units []unitfile.Unit) [][]string {
 	left := make(map[string][]string, len(units))
 	for _, u := range units {
@@ -214,9 +208,8 @@ func (s *Supervisor) enabled() ([]string, error) {
 	return names, nil
 }
 
-// Enable has a unit of this folder of unit files started at boot. It can be used
-// while no init runs. The error wraps services.ErrUnknownUnit when the unit has
-// no file.
+// Enable makes a unit in the folder units start at boot. It works without a running init. The error
+// wraps services.ErrUnknownUnit if the unit has no file.
 func Enable(units, name string) error {
 	u, err := unitfile.Load(units, name)
 	if errors.Is(err, fs.ErrNotExist) {

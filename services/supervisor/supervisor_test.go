@@ -102,7 +102,7 @@ func TestRestart(t *testing.T) {
 			return s.Active == cluster.Yes && s.MainPID != before.MainPID
 		})
 	}
-	// A signal that ends a service in order is no failure.
+	// A signal that stops a service cleanly is not a failure.
 	if err := n.Kill(t.Context(), "a", syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
@@ -150,7 +150,7 @@ RestartSec=50ms
 	if _, err := os.Stat(filepath.Join(n.dir, "touched")); err == nil {
 		t.Error("went on after a line that failed")
 	}
-	// As systemd does, it tries again: without the mark it comes up by itself.
+	// Like systemd, the supervisor retries. Once the marker is gone, the unit starts by itself.
 	if err := os.Remove(filepath.Join(n.dir, "mark")); err != nil {
 		t.Fatal(err)
 	}
@@ -192,8 +192,8 @@ func TestStopWakesAStoppedProcess(t *testing.T) {
 	}
 }
 
-// The child of a killed service must be gone before the service starts again:
-// PostgreSQL does not start while backends of the one before it live.
+// The child of a killed service must be gone before the service restarts. PostgreSQL does not start
+// while backends of the previous server are alive.
 func TestLeftBehindChildrenEndBeforeRestart(t *testing.T) {
 	n := newNode(t, map[string]string{"a.service": family})
 	before := n.start("a")
@@ -225,7 +225,7 @@ func TestStopEndsChildrenInOtherSessions(t *testing.T) {
 	}
 }
 
-// Two units die together: each one's orphan is ended, the third unit's is not.
+// Two units die together. Their orphans are killed, but the third unit's orphan is not.
 func TestOrphansOfOthersAreLeftAlone(t *testing.T) {
 	units := map[string]string{}
 	for _, name := range []string{"a", "b", "c"} {

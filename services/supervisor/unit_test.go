@@ -102,8 +102,8 @@ func TestSecondGuardIsRefused(t *testing.T) {
 	}
 }
 
-// A shell that starts something in the background has it ignore SIGINT, and that
-// is inherited; a service must get it all the same.
+// A shell makes background jobs ignore SIGINT, and children inherit that. A service must still
+// receive the signal.
 func TestSignalsAreNotIgnoredByInheritance(t *testing.T) {
 	signal.Ignore(syscall.SIGINT, syscall.SIGHUP)
 	n := newNode(t, map[string]string{"a.service": "[Service]\nExecStart=/bin/sh -c \"grep SigIgn /proc/self/status; umask\"\n"})

@@ -1,7 +1,6 @@
-// Package unitfile reads the part of systemd's service units that the
-// supervisor of a dev node understands. What it does not understand and what
-// would change how a service behaves is an error; what only describes or hardens
-// it is passed over.
+// Package unitfile parses the subset of systemd service units that a dev node's supervisor
+// supports. An unsupported directive is an error if it would change the service's behavior.
+// Directives that only describe or harden a service are ignored.
 package unitfile
 
 import (
@@ -46,24 +45,23 @@ type Unit struct {
 type Command struct {
 	Argv          []string // Argv[0] is an absolute path
 	IgnoreFailure bool     // it was written with a leading "-"
-	AsRoot        bool     // it was written with a leading "+": whatever the unit's user
+	AsRoot        bool // it was written with a leading "+", which overrides User=
 }
 
-// Condition is a ConditionPathExists: where it does not hold the unit is not
-// started, and that is no failure.
+// Condition is a ConditionPathExists. If it does not hold, the unit is skipped without failing.
 type Condition struct {
 	Path string
 	Not  bool
 }
 
-// Holds says whether the unit may be started.
+// Holds reports whether the condition allows the unit to start.
 func (c Condition) Holds() bool {
 	_, err := os.Stat(c.Path)
 	return (err == nil) != c.Not
 }
 
-// Load reads dir/NAME and the drop-ins dir/NAME.d/*.conf over it. A unit that
-// does not exist is an error that wraps fs.ErrNotExist.
+// Load reads dir/NAME and applies the drop-ins dir/NAME.d/*.conf. The error wraps fs.ErrNotExist if
+// the unit does not exist.
 func Load(dir, name string) (Unit, error) {
 	text, err := os.ReadFile(filepath.Join(dir, name))
 	if err != nil {
@@ -113,8 +111,8 @@ func Parse(name string, texts ...string) (Unit, error) {
 	return u, nil
 }
 
-// Directives that describe or harden a service, or that draw in others: the
-// supervisor starts what it is told to start.
+// These directives describe or harden a service, or pull in other units. They are ignored, because
+// the supervisor starts only what is requested.
 var passedOver = []string{
 	"Description", "Documentation", "Wants", "PartOf", "RequiresMountsFor",
 	"SyslogIdentifier", "StandardOutput", "StandardError", "PIDFile", "ExecReload", "OOMScoreAdjust", "UMask",

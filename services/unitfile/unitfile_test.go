@@ -103,8 +103,7 @@ WantedBy=multi-user.target
 	}
 }
 
-// A directive that the supervisor does not follow, although it would change what
-// happens, must not be passed over.
+// An unsupported directive that would change behavior must not be ignored.
 func TestParseRefuses(t *testing.T) {
 	for _, line := range []string{
 		"DynamicUser=yes", "EnvironmentFile=/x", "Type=forking", "Restart=on-abort", "KillMode=process", "KillSignal=SIGNONE",

@@ -11,11 +11,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Split takes a value apart as systemd.syntax(7) says: words are separated by
-// white space, "..." and '...' keep it, backslashes escape as in C. Specifiers
-// are %% and %n (the unit's name); a dollar sign is $$. A lone ";" stands for
-// itself when it is written \; and everything else that systemd would expand is
-// an error.
+// Split splits a value into words according to systemd.syntax(7). White space separates words,
+// except inside "..." or '...', and backslashes escape as in C. It supports %%, %n (the unit's
+// name), $$ for a dollar sign, and \; for a lone semicolon. Anything else that systemd would expand
+// is an error.
 func Split(value, unit string) ([]string, error) {
 	var words []string
 	rest := strings.TrimLeft(value, " \t\n")
@@ -36,12 +35,12 @@ func Split(value, unit string) ([]string, error) {
 	return words, nil
 }
 
-// lone says whether s begins with word as a word of its own.
+// lone reports whether s begins with word as a separate word.
 func lone(s, word string) bool {
 	return strings.HasPrefix(s, word) && (len(s) == len(word) || strings.ContainsRune(" \t\n", rune(s[len(word)])))
 }
 
-// next takes one word off s, which does not begin with white space.
+// next cuts the first word from s, which must not begin with white space.
 func next(s, unit string) (word, rest string, err error) {
 	var b strings.Builder
 	var quote byte
@@ -83,7 +82,7 @@ var simpleEscapes = map[byte]string{
 	'\\': `\`, '"': `"`, '\'': "'", 's': " ",
 }
 
-// escape reads the escape sequence at the beginning of s and says how long it is.
+// escape decodes the escape sequence at the start of s, and also returns its length.
 func escape(s string) (text string, length int, err error) {
 	if len(s) < 2 {
 		return "", 0, errors.New("a backslash at the end of a line")
@@ -120,7 +119,7 @@ func expand(s, unit string) (string, error) {
 	return "", fmt.Errorf("expansion of %q is not supported", s[:min(2, len(s))])
 }
 
-// Quote writes one word so that Split reads it back.
+// Quote quotes one word so that Split returns it unchanged.
 func Quote(word string) string {
 	if word == ";" {
 		return `\;`
@@ -146,8 +145,8 @@ var spanUnits = map[string]time.Duration{
 	"m": time.Minute, "min": time.Minute, "h": time.Hour, "hr": time.Hour, "d": 24 * time.Hour,
 }
 
-// span reads a time span as systemd.time(7) says, of the units up to days. Zero
-// and infinity are 0: no limit.
+// span parses a time span according to systemd.time(7), with units up to days. Zero and infinity
+// both return 0, which means no limit.
 func span(value string) (time.Duration, error) {
 	if value == "infinity" {
 		return 0, nil
@@ -181,7 +180,7 @@ func span(value string) (time.Duration, error) {
 	return sum, nil
 }
 
-// signal reads a signal by name, with or without SIG, or by number.
+// signal parses a signal name, with or without SIG, or a signal number.
 func signal(value string) (syscall.Signal, error) {
 	if n, err := strconv.Atoi(value); err == nil && n > 0 && n < 65 {
 		return syscall.Signal(n), nil

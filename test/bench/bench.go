@@ -1,6 +1,5 @@
-// Package bench measures a cluster on this machine: the outages that its clients
-// see, what its daemons cost at rest, and whether PostgreSQL is as fast in it as
-// without.
+// Package bench measures a cluster on this machine: the outages that clients see, the cost of the
+// idle daemons, and PostgreSQL's throughput with and without understudy.
 package bench
 
 import (
@@ -16,21 +15,21 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// Options say what is measured, and where.
+// Options select what to measure, and where.
 type Options struct {
 	Dir          string
 	FirstAddress string
-	Bin          string // folder of our binaries; empty: that of this one
+	Bin          string // folder of our binaries; empty: this executable's folder
 	Runs         int
 	Cluster      []string      // options of the cluster, as NAME=VALUE
-	Only         []string      // of Parts; empty: all that can be done here but those that need much disk
-	ThawAfter    time.Duration // a node that is frozen is thawed
+	Only         []string // a subset of Parts; empty: all, except those that need much disk
+	ThawAfter    time.Duration // how long a frozen node stays frozen
 	JSON         string        // file; "-" for Out; empty: none
 	Out          io.Writer
 	Progress     io.Writer
 }
 
-// The parts of a measurement that are no fault.
+// The parts of the benchmark that are not in faults.
 const (
 	partMinority = "minority"
 	partIdle     = "idle"
@@ -51,17 +50,17 @@ func Parts() []string {
 	return names
 }
 
-// bench is one measurement under way.
+// bench is a benchmark in progress.
 type bench struct {
 	Options
 	began    time.Time
 	rig      *rig.Rig
 	report   Report
-	watchers int64 // that there have been
+	watchers int64 // number of per-node writers created so far
 }
 
-// Run measures, and prints what was measured, also when it could not be
-// completed. The cluster is taken down in any case. Speed is no error; a loss is.
+// Run runs the benchmark and prints the results, even partial ones. It always takes the cluster
+// down. Lost data is an error, but a missed speed target is not.
 func Run(ctx context.Context, o Options) (err error) {
 	b := &bench{Options: o, began: time.Now()}
 	b.report = Report{At: b.began.UTC(), Machine: machine(), Runs: o.Runs}
@@ -127,7 +126,7 @@ func (b *bench) measure(ctx context.Context) error {
 	return nil
 }
 
-// recoverWithin is how long the cluster has to become as good as new.
+// recoverTimeout is how long the cluster may take to become healthy again.
 const recoverWithin = 60 * time.Second
 
 func (b *bench) healthy(ctx context.Context, after cluster.Epoch) (rig.Status, error) {

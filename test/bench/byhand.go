@@ -19,16 +19,16 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// handSpec says what makeByHand makes.
+// baselineSpec configures newBaseline.
 type handSpec struct {
 	Dir       string
 	Bin       string   // folder of PostgreSQL's binaries
 	Settings  []string // lines of postgresql.conf
-	Addresses []string // of the primary, and of each standby
+	Addresses []string // the primary's first, then the standbys'
 }
 
-// byHand is a primary with standbys, any one of which confirms its commits, as
-// an operator makes them with initdb and pg_basebackup.
+// baseline is a primary with standbys, set up with initdb and pg_basebackup instead of understudy.
+// Any one standby confirms a commit.
 type byHand struct {
 	handSpec
 	primary instance
@@ -36,8 +36,8 @@ type byHand struct {
 	servers []*server
 }
 
-// makeByHand makes and starts the servers. They end with remove, or with this
-// process.
+// newBaseline creates and starts the servers. They run until remove is called or this process
+// exits.
 func makeByHand(ctx context.Context, spec handSpec) (h *byHand, err error) {
 	h = &byHand{handSpec: spec}
 	if h.as, err = postgresCredential(); err != nil {
@@ -87,8 +87,7 @@ func (h *byHand) make(ctx context.Context) error {
 
 func standbyName(i int) string { return "hand" + strconv.Itoa(i) }
 
-// configure writes a file that overrules postgresql.conf, and lets everybody on
-// this machine in.
+// configure writes a file that overrides postgresql.conf.
 func (h *byHand) configure(data string, at instance, i int) error {
 	var standbys []string
 	for s := 1; s < len(h.Addresses); s++ {
@@ -118,7 +117,7 @@ func (h *byHand) run(ctx context.Context, program string, args ...string) error 
 	command.Dir, command.SysProcAttr = h.Dir, &syscall.SysProcAttr{Credential: h.as}
 	command.Env = append(os.Environ(), "LC_ALL=C", "HOME="+h.Dir)
 	if slices.Contains(h.Settings, "ssl = 'on'") {
-		command.Env = append(command.Env, "PGSSLMODE=require") // pg_basebackup -R hands it on to the standby
+		command.Env = append(command.Env, "PGSSLMODE=require") // pg_basebackup -R passes it on
 	}
 	if out, err := command.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w: %s", program, err, strings.TrimSpace(string(out)))
@@ -126,7 +125,7 @@ func (h *byHand) run(ctx context.Context, program string, args ...string) error 
 	return nil
 }
 
-// server is one postmaster, a child of ours.
+// server is a postmaster that runs as a child of this process.
 type server struct {
 	process *os.Process
 	done    chan struct{}
@@ -145,14 +144,13 @@ func (h *byHand) start(ctx context.Context, data string, at instance) error {
 	}
 	command := exec.Command(filepath.Join(h.Bin, "postgres"), "-D", data)
 	command.Dir, command.Stdout, command.Stderr = h.Dir, log, log
-	// Its receivers look for certificates in their home, and do without TLS
-	// where they may not.
+	// A WAL receiver looks for certificates in HOME, and falls back to plain text if it cannot.
 	command.Env = append(os.Environ(), "LC_ALL=C", "HOME="+h.Dir)
-	// It dies with this process. Ctrl-C is for us, who then stop it.
+	// The server dies with this process. Its own process group keeps Ctrl-C away from it.
 	command.SysProcAttr = &syscall.SysProcAttr{Credential: h.as, Setpgid: true, Pdeathsig: syscall.SIGQUIT}
 	s, started := &server{done: make(chan struct{})}, make(chan error, 1)
 	go func() {
-		// The signal comes when the thread ends that started it.
+		// Pdeathsig fires when the thread that started the child exits.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		defer close(s.done)
@@ -186,7 +184,7 @@ func (h *byHand) start(ctx context.Context, data string, at instance) error {
 	}
 }
 
-// awaitQuorum waits until every standby counts for commits.
+// waitForQuorum waits until every standby is in the synchronous quorum.
 func (h *byHand) awaitQuorum(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startWithin)
 	defer cancel()
@@ -230,8 +228,8 @@ func freePort(address string) (int, error) {
 	return l.Addr().(*net.TCPAddr).Port, nil
 }
 
-// postgresCredential is that of the user postgres when this process is root,
-// which PostgreSQL refuses to run as; else nil.
+// postgresCredential returns the credential of the user postgres if this process is root, and nil
+// otherwise. PostgreSQL refuses to run as root.
 func postgresCredential() (*syscall.Credential, error) {
 	if os.Geteuid() != 0 {
 		return nil, nil

@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// Command is "understudy-test bench".
+// Command returns "understudy-test bench".
 func Command() *cli.Command {
 	return &cli.Command{
 		Name:  "bench",

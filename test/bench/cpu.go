@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/services/proctree"
 )
 
-// meterOutage measures the processor time of the cluster from now until another node than active
-// acknowledges a write. The result is zero if that has not happened when it is asked for.
+// meterOutage measures the cluster's CPU time from now until a node other than active acknowledges
+// a write. result returns zero if that has not happened yet.
 func (b *bench) meterOutage(ctx context.Context, w *probe.Writer, active string) (result func() time.Duration) {
 	info, _ := dev.Describe(ctx, b.Dir) // without nodes the result is zero
 	before, began := nodeTimes(info), time.Now()
@@ -24,7 +24,7 @@ func (b *bench) meterOutage(ctx context.Context, w *probe.Writer, active string)
 		var used time.Duration
 		if awaitOther(ctx, w, active, began) == nil {
 			for node, after := range nodeTimes(info) {
-				used += max(0, after-before[node]) // a node that was killed has used nothing
+				used += max(0, after-before[node]) // a killed node counts as zero
 			}
 		}
 		done <- used
@@ -35,7 +35,7 @@ func (b *bench) meterOutage(ctx context.Context, w *probe.Writer, active string)
 	}
 }
 
-// nodeTimes returns the processor time of all processes of each node, also of those that have ended.
+// nodeTimes returns the CPU time of each node, including processes that have exited.
 func nodeTimes(info dev.Info) map[string]time.Duration {
 	times := map[string]time.Duration{}
 	processes, _ := proctree.Snapshot()
@@ -52,7 +52,7 @@ func timeWithChildren(pid int) (sum time.Duration) {
 	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	fields := strings.Fields(string(stat[strings.LastIndex(string(stat), ")")+1:]))
 	if len(fields) < 15 {
-		return 0 // it has ended
+		return 0 // the process has exited
 	}
 	for _, field := range fields[11:15] {
 		ticks, _ := strconv.Atoi(field)

@@ -14,16 +14,16 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// fault is something that interrupts writes.
+// fault is a disruption whose effect on writes is measured.
 type fault struct {
 	Name, Title   string
-	Target, Worst time.Duration // wanted median and maximum; 0: none
-	Others        string        // measured with a lighter client on a machine of this kind
-	calm          bool          // it waits until Consul's leader is on another node
-	strict        bool          // every node gets writes too, and the processor time of the outage is measured
+	Target, Worst time.Duration // target median and maximum; 0: none
+	Others        string // other systems, with a lighter client on a similar machine
+	calm          bool // first wait until Consul's leader is not on the active node
+	strict        bool // also write to every node, and measure the outage's CPU time
 	prepare       func(ctx context.Context, b *bench, s rig.Status) (rig.Status, error)
-	stays         bool // no change of active is called for
-	watched       bool // on every node, for two that acknowledge writes at once
+	stays         bool // the active node should not change
+	watched       bool // watch every node for two concurrent primaries
 	lasts         func(Options) time.Duration
 	do            func(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) error
 }
@@ -53,8 +53,8 @@ func killPostgres(ctx context.Context, b *bench, _ *probe.Writer, s rig.Status) 
 	return dev.Kill(ctx, b.Dir, s.Active, "postgres")
 }
 
-// activateConsulLeader makes the node with Consul's leader active. It first freezes the watcher
-// there, which would move that leader away.
+// activateConsulLeader hands over to the node that runs Consul's leader. It first freezes that
+// node's consul-watcher, which would otherwise move the leadership away.
 func activateConsulLeader(ctx context.Context, b *bench, s rig.Status) (rig.Status, error) {
 	leader, err := b.raftLeader(ctx, true, s)
 	if err != nil || leader == s.Active {
@@ -69,7 +69,7 @@ func activateConsulLeader(ctx context.Context, b *bench, s rig.Status) (rig.Stat
 	return b.healthy(ctx, s.Epoch)
 }
 
-// killNode starts the node again when another one takes writes.
+// killNode kills the active node, and restarts it once another node accepts writes.
 func killNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) error {
 	began := time.Now()
 	if err := dev.Kill(ctx, b.Dir, s.Active, dev.All); err != nil {
@@ -81,8 +81,7 @@ func killNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) erro
 	return dev.Start(ctx, b.Dir, s.Active)
 }
 
-// awaitOther waits until another node than one has acknowledged a write since a
-// moment.
+// waitForOther waits until a different node has acknowledged a write after since.
 func awaitOther(ctx context.Context, w *probe.Writer, node string, since time.Time) error {
 	for w.Last().Node == node || w.Last().At.Before(since) {
 		if err := pause(ctx, 10*time.Millisecond); err != nil {
@@ -92,7 +91,7 @@ func awaitOther(ctx context.Context, w *probe.Writer, node string, since time.Ti
 	return nil
 }
 
-// freezeNode thaws the node in any case.
+// freezeNode freezes the active node. It always thaws the node again.
 func freezeNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) error {
 	began := time.Now()
 	err := dev.Freeze(ctx, b.Dir, s.Active)
@@ -109,8 +108,7 @@ func setActive(ctx context.Context, b *bench, _ *probe.Writer, s rig.Status) err
 	return b.rig.SetActive(ctx, s.Active, s.Standbys()[0])
 }
 
-// stopNode brings the node up again when it is down, by when another one has to
-// take writes.
+// stopNode shuts the active node down, and restarts it once another node accepts writes.
 func stopNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) error {
 	began := time.Now()
 	if err := dev.Stop(ctx, b.Dir, s.Active); err != nil {
@@ -122,7 +120,7 @@ func stopNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) erro
 	return dev.Start(ctx, b.Dir, s.Active)
 }
 
-// nothing is what the faults that last, and should cost nothing, are to be compared with.
+// nothing is the control for the long faults that should cause no outage.
 func nothing(ctx context.Context, b *bench, _ *probe.Writer, _ rig.Status) error {
 	return b.withoutConsul(ctx, func() error { return nil }, func(context.Context) error { return nil })
 }
@@ -137,8 +135,8 @@ func freezeConsul(ctx context.Context, b *bench, _ *probe.Writer, _ rig.Status) 
 		func(ctx context.Context) error { return signal(ctx, syscall.SIGCONT) })
 }
 
-// killConsul has the init of every node stop the unit after the kill: else it
-// would start it again after a second.
+// killConsul kills Consul on every node. It also stops the unit, which would otherwise restart
+// after a second.
 func killConsul(ctx context.Context, b *bench, _ *probe.Writer, _ rig.Status) error {
 	const unit = "understudy-consul.service"
 	inits := func(do func(*services.Exec) error) error {
@@ -153,8 +151,7 @@ func killConsul(ctx context.Context, b *bench, _ *probe.Writer, _ rig.Status) er
 	})
 }
 
-// withoutConsul takes Consul away for a while, brings it back in any case, and
-// waits until what follows from its return has come to rest.
+// withoutConsul takes Consul away for a while, always brings it back, and lets the cluster settle.
 func (b *bench) withoutConsul(ctx context.Context, take func() error, bring func(context.Context) error) error {
 	err := take()
 	if err == nil {

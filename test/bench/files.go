@@ -16,14 +16,14 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// Files is how safely and how fast files reach the standbys.
+// Files reports how safely and how fast files reach the standbys.
 type Files struct {
-	MissingAfterHandOver int     `json:"missing_after_hand_over"` // in all runs together
-	Lost                 int     `json:"lost"`                    // or different, on any node, in the end
+	MissingAfterHandOver int     `json:"missing_after_hand_over"` // total of all runs
+	Lost                 int     `json:"lost"` // missing or wrong at the end
 	Checked              int     `json:"checked"`
-	Latency              Series  `json:"latency"`              // from a write until a standby has the file
-	LatencyLargeFolder   Series  `json:"latency_large_folder"` // across a hand-over and a full scan
-	FirstCopyMs          float64 `json:"first_copy_ms"`        // of manyFiles to two standbys
+	Latency              Series  `json:"latency"` // until a standby has a file
+	LatencyLargeFolder   Series  `json:"latency_large_folder"` // across a hand-over and a rescan
+	FirstCopyMs          float64 `json:"first_copy_ms"` // manyFiles to two standbys
 }
 
 const (
@@ -33,7 +33,7 @@ const (
 	latencySamples        = 100
 )
 
-// filesBench is the measurement of files under way.
+// filesBench is a file benchmark in progress.
 type filesBench struct {
 	*bench
 	Files

@@ -13,17 +13,17 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// Idle is what the daemons cost while nothing happens.
+// Idle is the cost of the daemons in an idle cluster.
 type Idle struct {
 	Seconds   float64    `json:"seconds"`
 	Nodes     []IdleNode `json:"nodes"`
-	CPU       float64    `json:"cpu_percent_worst"` // of one core, all daemons of the worst node
+	CPU       float64    `json:"cpu_percent_worst"` // of one core, on the worst node
 	RSS       float64    `json:"rss_mib_worst"`
 	TargetCPU float64    `json:"target_cpu_percent"`
 	TargetRSS float64    `json:"target_rss_mb"`
 }
 
-// IdleNode are the daemons of one node.
+// IdleNode is the cost of one node's daemons.
 type IdleNode struct {
 	Node    string       `json:"node"`
 	CPU     float64      `json:"cpu_percent"`
@@ -31,7 +31,7 @@ type IdleNode struct {
 	Daemons []IdleDaemon `json:"daemons"`
 }
 
-// IdleDaemon is one daemon.
+// IdleDaemon is the cost of one daemon.
 type IdleDaemon struct {
 	Name string  `json:"name"`
 	CPU  float64 `json:"cpu_percent"` // of one core
@@ -43,13 +43,12 @@ var daemons = []string{"check-runner", "consul-watcher", "file-sync", "handler-r
 const (
 	settle  = 5 * time.Second
 	idleFor = 30 * time.Second
-	// Linux tells processor time in hundredths of a second (USER_HZ), whatever
-	// the kernel's own clock.
+	// Linux reports CPU time in hundredths of a second (USER_HZ), whatever the kernel's tick rate.
 	ticksPerSecond = 100
 	mebibyte       = 1 << 20
 )
 
-// idle watches the daemons of a healthy cluster that nobody writes to.
+// idle measures the daemons of a healthy cluster without writes.
 func (b *bench) idle(ctx context.Context) error {
 	if _, err := b.healthy(ctx, 0); err != nil {
 		return err
@@ -96,7 +95,7 @@ func (b *bench) idle(ctx context.Context) error {
 	return nil
 }
 
-// ticks returns the processor time of every daemon, by PID.
+// ticks returns the CPU time of every daemon, by PID.
 func ticks(info dev.Info) (map[int]int64, error) {
 	used := make(map[int]int64)
 	for _, n := range info.Nodes {
@@ -117,8 +116,8 @@ func ticks(info dev.Info) (map[int]int64, error) {
 	return used, nil
 }
 
-// parseTicks adds utime and stime, fields 14 and 15 of /proc/PID/stat (proc(5)).
-// The name in field 2 may have spaces and brackets.
+// parseTicks adds utime and stime, fields 14 and 15 of /proc/PID/stat. The name in field 2 may
+// contain spaces and parentheses. See proc(5).
 func parseTicks(stat string) (int64, error) {
 	end := strings.LastIndex(stat, ")")
 	fields := strings.Fields(stat[end+1:])
@@ -133,7 +132,7 @@ func parseTicks(stat string) (int64, error) {
 	return user + system, nil
 }
 
-// residentBytes is the memory that a process has in use (proc(5), statm).
+// residentBytes returns the resident memory of a process. See statm in proc(5).
 func residentBytes(pid int) (int64, error) {
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
 	if err != nil {

@@ -13,26 +13,26 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// Minority is what becomes of an active node that is cut off from all others.
+// Minority reports what happens when the active node is cut off from all others.
 type Minority struct {
 	AfterMs  int64  `json:"minority_after_ms"`
-	TargetMs int64  `json:"target_ms"`    // of Serves
-	Serves   Series `json:"serves"`       // from the cut to its first acknowledged write
-	Majority Series `json:"majority"`     // from the cut to the first one of the others
-	Heals    Series `json:"heals"`        // from the heal to one active node that all stream from
-	AtRisk   int    `json:"at_risk_rows"` // acknowledged by the cut-off nodes, all runs
+	TargetMs int64  `json:"target_ms"` // for Serves
+	Serves   Series `json:"serves"` // from the cut to the node's first acknowledged write
+	Majority Series `json:"majority"` // from the cut to the majority's first one
+	Heals    Series `json:"heals"` // from the heal until all stream from one active node
+	AtRisk   int    `json:"at_risk_rows"` // rows that the cut-off nodes acknowledged, in all runs
 }
 
 const minorityAfter = 5 * time.Second
 
-// minority cuts the active node off again and again, while every node is written
-// to for itself. What the node then acknowledges is at risk, and not counted.
+// minority repeatedly cuts off the active node, while each node has its own writer. Writes that the
+// cut-off node acknowledges are at risk, and do not count as lost.
 func (b *bench) minority(ctx context.Context) error {
 	s, err := b.healthy(ctx, 0)
 	if err != nil {
 		return err
 	}
-	if _, err = b.open(ctx, "minority"); err == nil { // it makes the table
+	if _, err = b.open(ctx, "minority"); err == nil { // creates the table
 		err = b.rig.SetOption(ctx, s.Active, "minority_after="+minorityAfter.String())
 	}
 	if err != nil {
@@ -71,14 +71,13 @@ func (b *bench) minority(ctx context.Context) error {
 	return b.verify(ctx, journals)
 }
 
-// severed is a time in which a node was cut off, and the timeline before.
+// isolation is an interval in which a node was cut off, with its timeline before the cut.
 type severed struct {
 	node, timeline string
 	from, to       time.Time
 }
 
-// cutOff cuts the active node off, until both sides take writes and for a while
-// longer.
+// cutOff cuts off the active node until shortly after both partitions accept writes.
 func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *Minority) (rig.Status, severed, error) {
 	cut := severed{node: s.Active, timeline: fmt.Sprintf("%08X", s.Timeline)}
 	if err := pause(ctx, breath); err != nil {
@@ -117,8 +116,8 @@ func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *M
 	return next, cut, nil
 }
 
-// bothSides waits until a node that is cut off, and one of the others, have each
-// acknowledged a write on a new timeline. It returns when each did so first.
+// waitForBothPartitions waits until the cut-off node and one of the others have each acknowledged a
+// write on a new timeline. It returns the time of each one's first such write.
 func (g *writers) bothSides(ctx context.Context, cut severed) (node, others time.Time, err error) {
 	for node.IsZero() || others.IsZero() {
 		if err := pause(ctx, watchEvery); err != nil {

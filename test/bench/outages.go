@@ -12,11 +12,10 @@ import (
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 
-// breath is for writing before a fault and after all is well again.
+// steadyPeriod is how long to write before a fault and after the recovery.
 const breath = time.Second
 
-// outages does the faults that are wanted under one writer, and then looks for
-// every row that was written.
+// outages injects the selected faults under one writer, and then verifies every row.
 func (b *bench) outages(ctx context.Context, s rig.Status) error {
 	if !slices.ContainsFunc(faults, func(f fault) bool { return b.wants(f.Name) }) {
 		return nil
@@ -43,8 +42,8 @@ func (b *bench) outages(ctx context.Context, s rig.Status) error {
 	return errors.Join(failed, err, b.verify(ctx, append(wrote, journals...)))
 }
 
-// repeat does one fault again and again, each time to a cluster that is as good
-// as new. It returns the journals of the writers that watched it.
+// repeat injects one fault repeatedly, each time into a healthy cluster. It returns the journals of
+// the per-node writers.
 func (b *bench) repeat(ctx context.Context, f fault, w *probe.Writer, s rig.Status) (next rig.Status, journals []probe.Journal, err error) {
 	out := newOutage(f)
 	defer func() { b.report.Outages = append(b.report.Outages, *out) }()
@@ -60,7 +59,7 @@ func (b *bench) repeat(ctx context.Context, f fault, w *probe.Writer, s rig.Stat
 	return s, journals, nil
 }
 
-// once does one fault and waits until the cluster is as good as new.
+// once injects one fault and measures it until the cluster is healthy.
 func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status, out *Outage) (next rig.Status, journals []probe.Journal, err error) {
 	if f.prepare != nil {
 		if s, err = f.prepare(ctx, b, s); err != nil {
@@ -118,7 +117,7 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 	return next, journals, nil
 }
 
-// hurt does a fault and waits until the cluster has recovered from it.
+// inject injects a fault and waits until the cluster has recovered.
 func (b *bench) hurt(ctx context.Context, f fault, w *probe.Writer, s rig.Status, lasts time.Duration) (rig.Status, error) {
 	within, cancel := context.WithTimeout(ctx, lasts+recoverWithin)
 	defer cancel()
@@ -132,7 +131,7 @@ func (b *bench) hurt(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 	return b.healthy(ctx, after)
 }
 
-// change reads what became of a fault.
+// change returns the change of active node that followed a fault.
 func (b *bench) change(ctx context.Context, what timeline.Fault) (timeline.Change, error) {
 	events, err := b.rig.Events(ctx, what.At)
 	if err != nil {
@@ -141,14 +140,12 @@ func (b *bench) change(ctx context.Context, what timeline.Fault) (timeline.Chang
 	return timeline.Read(what, events, time.Now())
 }
 
-// calmWithin is how long consul-watcher has to move the leader of Consul off the
-// active node. It does so when the cluster has been calm for a while, as clusters
-// in use are most of the time.
+// calmTimeout is how long consul-watcher may take to move Consul's leader off the active node. It
+// does so after a quiet period, which is the normal state of a production cluster.
 const calmWithin = 20 * time.Second
 
-// raftLeader names the node with the leader of Consul. Where calm is asked for it
-// waits until that is not the active one; when it does not become so, the fault is
-// done all the same, and the run is marked.
+// raftLeader returns the node that runs Consul's leader. With calm, it waits until that is not the
+// active node. After calmTimeout the fault goes ahead anyway, and the report counts the run.
 func (b *bench) raftLeader(ctx context.Context, calm bool, s rig.Status) (string, error) {
 	deadline := time.Now().Add(calmWithin)
 	for {

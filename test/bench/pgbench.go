@@ -18,7 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/drill/probe"
 )
 
-// Pgbench compares PostgreSQL in the cluster with the same one by hand.
+// Pgbench compares PostgreSQL in the cluster with a baseline that is configured by hand.
 type Pgbench struct {
 	Scale    int       `json:"scale"`
 	Clients  int       `json:"clients"`
@@ -27,7 +27,7 @@ type Pgbench struct {
 	ByHand   []float64 `json:"by_hand_tps"`
 	Ratio    float64   `json:"ratio"` // of the medians
 	Target   float64   `json:"target_ratio"`
-	Settings []string  `json:"settings"` // of both
+	Settings []string  `json:"settings"` // used by both
 }
 
 const (
@@ -36,8 +36,8 @@ const (
 	benchSeconds = 20
 )
 
-// pgbench runs pgbench's own script in turn on the cluster's active and on a
-// primary with as many synchronous standbys and the same settings.
+// pgbench runs pgbench's built-in script alternately on the active node and on a baseline with the
+// same settings and the same number of synchronous standbys.
 func (b *bench) pgbench(ctx context.Context) error {
 	status, err := b.healthy(ctx, 0)
 	if err != nil {
@@ -95,7 +95,7 @@ func (b *bench) pgbench(ctx context.Context) error {
 	return nil
 }
 
-// instance is a PostgreSQL that trusts whoever comes over loopback.
+// instance is a PostgreSQL that trusts loopback connections.
 type instance struct {
 	address string
 	port    int
@@ -113,14 +113,13 @@ func addresses(nodes []dev.NodeInfo) []string {
 	return list
 }
 
-// places are settings that say where something is, who talks to whom, or that
-// can only be read: both sides have their own. TLS is not among them: both sides
-// encrypt what they replicate.
+// localSettings matches the settings that the baseline must not copy: paths, addresses, replication
+// topology and read-only values. TLS settings are copied, so that both setups encrypt replication.
 var places = regexp.MustCompile(`^(data_directory|config_file|hba_file|ident_file|external_pid_file|unix_socket_directories|listen_addresses|port|` +
 	`primary_.*|synchronous_standby_names|cluster_name|understudy\..*|log_.*|restart_after_crash)$`)
 
-// settingsOf returns the settings that were made for an instance and that may
-// matter for its speed, as lines of postgresql.conf.
+// settingsOf returns an instance's configured settings that may affect its speed, as lines of
+// postgresql.conf.
 func settingsOf(ctx context.Context, i instance) ([]string, error) {
 	var lines []string
 	err := with(ctx, i, func(c *pgx.Conn) error {

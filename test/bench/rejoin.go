@@ -23,8 +23,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// database is one of a size, to which a node comes back after a crash. The sizes
-// grow: each is what the one before has become.
+// database is a database size at which a rejoin is measured. Each size is grown from the one
+// before.
 type database struct {
 	part string
 	size int64 // bytes
@@ -34,24 +34,23 @@ const gigabyte = 1_000_000_000
 
 var databases = []database{{"rejoin-1gb", gigabyte}, {"rejoin-10gb", 10 * gigabyte}}
 
-// Rejoin is the way back of an active node that was killed whole, while another
-// one took its place and writes.
+// Rejoin measures how a crashed active node returns after another node has taken over.
 type Rejoin struct {
 	Part     string   `json:"part"`
 	Size     int64    `json:"bytes"` // of the database
-	Series            // from the start of the node until all are healthy and stream
-	How      []string `json:"how"`       // rewind or clone; empty: it just followed
-	CopiedMB []int    `json:"copied_mb"` // by the rewind, as pg_rewind says; 0: not known
+	Series // from the node's start until all are healthy
+	How      []string `json:"how"` // rewind or clone; empty: it only followed
+	CopiedMB []int    `json:"copied_mb"` // as reported by pg_rewind; 0: unknown
 }
 
 const (
-	// awayFor is how long others write before the node is started again.
+	// awayFor is how long the new active node takes writes before the old one restarts.
 	awayFor = 5 * time.Second
-	// rejoinWithin is how long the node may take. A clone takes longest.
+	// rejoinTimeout is how long a rejoin may take. A clone takes longest.
 	rejoinWithin = 15 * time.Minute
 )
 
-// rejoins measures it for every database that is wanted.
+// rejoins measures rejoins for every selected database size.
 func (b *bench) rejoins(ctx context.Context) error {
 	var wanted []database
 	for _, d := range databases {
@@ -86,8 +85,7 @@ func (b *bench) rejoins(ctx context.Context) error {
 	return b.verify(ctx, journals)
 }
 
-// room sees to it that the disk holds a database on every node, its WAL, and what
-// else there is.
+// checkSpace checks that the disk has room for each node's database, WAL and other files.
 func (b *bench) room(size int64) error {
 	var fs syscall.Statfs_t
 	if err := syscall.Statfs(b.Dir, &fs); err != nil {
@@ -121,8 +119,7 @@ func (b *bench) rejoin(ctx context.Context, d database, w *probe.Writer, s rig.S
 	return s, nil
 }
 
-// Every row fills a page, of which most stays free: the database is large, and what
-// is written to make it so is not.
+// Each row takes a mostly empty page, so the database grows large with little WAL.
 const (
 	bulkTable = `create table if not exists bulk (id bigint, filler text) with (fillfactor = 10, autovacuum_enabled = off)`
 	bulkRows  = `insert into bulk select n, repeat('x', 600) from generate_series(1, $1::bigint) n`
@@ -130,8 +127,8 @@ const (
 	chunk     = 20000 // rows in a transaction
 )
 
-// fill makes the database as large as size, and has every node write it to disk:
-// what a crash leaves to be recovered is then only what came later.
+// fill grows the database to size and checkpoints every node, so that crash recovery replays only
+// later writes.
 func (b *bench) fill(ctx context.Context, s rig.Status, size int64) (is int64, err error) {
 	active, standbys := b.rig.Sides(s.Active)
 	conn, err := pgx.Connect(ctx, active.DSN)
@@ -157,7 +154,7 @@ func (b *bench) fill(ctx context.Context, s rig.Status, size int64) (is int64, e
 	if err := conn.QueryRow(ctx, `select pg_current_wal_insert_lsn()::text`).Scan(&end); err != nil {
 		return is, fmt.Errorf("fill the database: %w", err)
 	}
-	// A standby's restart point needs a checkpoint of the active to go by.
+	// The active node goes first, because a standby's restartpoint needs its checkpoint.
 	for _, t := range append([]probe.Target{active}, standbys...) {
 		if err := flush(ctx, t, end); err != nil {
 			return is, fmt.Errorf("write the database of %s to disk: %w", t.Node, err)
@@ -185,8 +182,7 @@ func flush(ctx context.Context, t probe.Target, end string) error {
 	return err
 }
 
-// crashAndReturn kills the active node whole, lets the others go on without it,
-// and starts it again.
+// crashAndReturn kills the active node, lets the others continue without it, and restarts it.
 func (b *bench) crashAndReturn(ctx context.Context, w *probe.Writer, s rig.Status, out *Rejoin) (rig.Status, error) {
 	if err := pause(ctx, breath); err != nil {
 		return s, err
@@ -230,13 +226,11 @@ func (b *bench) crashAndReturn(ctx context.Context, w *probe.Writer, s rig.Statu
 	return next, nil
 }
 
-// burst is 64 MB of WAL, which is more than what may still reach a standby from the
-// sockets of a sender that is gone.
+// burst writes 64 MB of WAL, more than the socket buffers of a dead WAL sender can still deliver.
 const burst = `select pg_logical_emit_message(true, 'bench', repeat('x', 8000)) from generate_series(1, 8000)`
 
-// crash kills the active node whole right after a burst of WAL that no standby has
-// got. So it has diverged, as the active of a busy cluster has, and to follow is not
-// enough.
+// crash kills the active node right after a burst of WAL that no standby has received. The node has
+// then diverged, as it would in a busy cluster, and cannot simply follow.
 func (b *bench) crash(ctx context.Context, s rig.Status) error {
 	active, _ := b.rig.Sides(s.Active)
 	conn, err := pgx.Connect(ctx, active.DSN)
@@ -269,15 +263,14 @@ var (
 	copyLine = regexp.MustCompile(`need to copy ([0-9]+) MB`)
 )
 
-// mended reads from a node's log how it became a standby, and how many megabytes
-// the last pg_rewind had to copy. The events of the cluster may come later than the
-// node's health.
+// parseRebuild reads from a node's log whether it was rewound or cloned, and how many megabytes the
+// last pg_rewind copied. It uses the log because events may arrive after the node is healthy.
 func mended(log []byte) (how string, copied int) {
 	if all := mendLine.FindAllSubmatch(log, -1); len(all) > 0 {
 		how = string(all[len(all)-1][1])
 	}
 	if all := copyLine.FindAllSubmatch(log, -1); len(all) > 0 {
-		copied, _ = strconv.Atoi(string(all[len(all)-1][1])) // digits
+		copied, _ = strconv.Atoi(string(all[len(all)-1][1])) // the pattern matches only digits
 	}
 	return how, copied
 }

@@ -16,13 +16,13 @@ import (
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 
-// Report is everything that was measured. Times are in milliseconds.
+// Report holds all results. Times are in milliseconds.
 type Report struct {
 	At      time.Time `json:"at"`
 	Version string    `json:"version"`
 	Machine Machine   `json:"machine"`
 	Runs    int       `json:"runs"`
-	MadeMs  int64     `json:"made_ms"` // until dev up had made the cluster
+	MadeMs  int64     `json:"made_ms"` // duration of dev up
 	Outages []Outage  `json:"outages,omitempty"`
 	Writes  *Writes   `json:"writes,omitempty"`
 
@@ -33,7 +33,7 @@ type Report struct {
 	Files    *Files    `json:"files,omitempty"`
 }
 
-// Machine is where it was measured.
+// Machine describes the machine that ran the benchmark.
 type Machine struct {
 	CPUs   int    `json:"cpus"`
 	Kernel string `json:"kernel"`
@@ -44,7 +44,7 @@ func machine() Machine {
 	return Machine{CPUs: runtime.NumCPU(), Kernel: strings.TrimSpace(string(kernel))}
 }
 
-// Writes is what became of all rows.
+// Writes counts the outcomes of all writes.
 type Writes struct {
 	Acknowledged  int             `json:"acknowledged"`
 	Indeterminate int             `json:"indeterminate"`
@@ -68,7 +68,7 @@ func (w *Writes) add(j probe.Journal, found []probe.Finding) {
 	w.Nodes = append(w.Nodes, found...)
 }
 
-// publish prints the report, and writes it as JSON where that was asked for.
+// publish prints the report, and writes it as JSON if requested.
 func (b *bench) publish() error {
 	b.report.Version = node.Version
 	text, err := json.MarshalIndent(b.report, "", "  ")
@@ -116,7 +116,7 @@ func (r Report) print(w io.Writer) {
 	}
 }
 
-// Series is what was measured in each run, in milliseconds.
+// Series holds one value per run, in milliseconds.
 type Series struct {
 	Ms       []float64 `json:"ms"`
 	MedianMs float64   `json:"median_ms"`
@@ -129,10 +129,10 @@ func (s *Series) add(d time.Duration) {
 	s.MedianMs, s.MinMs, s.MaxMs = probe.Median(s.Ms), slices.Min(s.Ms), slices.Max(s.Ms)
 }
 
-// last is the latest run's.
+// last formats the latest value.
 func (s Series) last() string { return ms(s.Ms[len(s.Ms)-1]) }
 
-// row is RUNS, MEDIAN, MIN and MAX of a table.
+// row formats the columns RUNS, MEDIAN, MIN and MAX.
 func (s Series) row() string {
 	return fmt.Sprintf("%d\t%s\t%s\t%s", len(s.Ms), ms(s.MedianMs), ms(s.MinMs), ms(s.MaxMs))
 }

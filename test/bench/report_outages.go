@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 
-// Outage is what one kind of fault costs.
+// Outage holds the results for one kind of fault.
 type Outage struct {
 	Fault        string             `json:"fault"`
 	Title        string             `json:"title"`
@@ -20,14 +20,14 @@ type Outage struct {
 	WorstMs      int64              `json:"target_worst_ms,omitempty"`
 	Others       string             `json:"others,omitempty"`
 	Series                          // the longest time without an acknowledgement
-	HealthyMs    float64            `json:"healthy_median_ms"`        // until every node was healthy again
-	CPUMs        float64            `json:"cpu_median_ms,omitempty"`  // of all nodes, from the fault to the first write
+	HealthyMs    float64            `json:"healthy_median_ms"` // until all nodes were healthy
+	CPUMs        float64            `json:"cpu_median_ms,omitempty"` // all nodes, until the first write
 	StepsMs      map[string]float64 `json:"steps_median_ms"`          // since the fault
-	RaftLed      int                `json:"raft_leader_runs"`         // in how many runs Consul's leader was on the active node
-	Moved        int                `json:"active_moved_runs"`        // in how many runs the epoch is another one afterwards
-	TwoWritersMs *float64           `json:"two_writers_ms,omitempty"` // two databases acknowledged writes, all runs; absent: not looked for
+	RaftLed      int                `json:"raft_leader_runs"` // runs with Consul's leader on the active node
+	Moved        int                `json:"active_moved_runs"` // runs in which the epoch changed
+	TwoWritersMs *float64           `json:"two_writers_ms,omitempty"` // total overlap of two primaries; nil: unchecked
 
-	last    string // the latest run, in words
+	last    string // description of the latest run
 	cpu     []time.Duration
 	healthy []time.Duration
 	steps   map[string][]time.Duration
@@ -38,7 +38,7 @@ func newOutage(f fault) *Outage {
 		steps: make(map[string][]time.Duration), StepsMs: make(map[string]float64)}
 }
 
-// stepNames are those that are reported.
+// stepNames are the steps that the report shows.
 var stepNames = []string{history.Detected, history.Elected, history.Locked, history.Promoted, history.Writable}
 
 // measurement is one run of a fault.
@@ -47,10 +47,10 @@ type measurement struct {
 	cpu        time.Duration // zero: not measured
 	healthy    time.Duration
 	change     timeline.Change
-	active     string         // before
-	raft       string         // the node with Consul's leader, before
-	moved      bool           // the epoch is another one afterwards
-	twoWriters *time.Duration // nil: not looked for
+	active     string // the active node before the fault
+	raft       string // the node with Consul's leader before the fault
+	moved      bool // the epoch has changed
+	twoWriters *time.Duration // nil: not checked
 }
 
 func (o *Outage) add(m measurement) {

@@ -17,8 +17,7 @@ import (
 
 var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 
-// measured is an outage of these lengths; writes went on right after the node
-// was writable.
+// measured returns an outage with these durations. Writes resume as soon as the node is writable.
 func measured(f fault, lengths ...time.Duration) Outage {
 	o := newOutage(f)
 	for _, d := range lengths {
@@ -85,7 +84,7 @@ func TestPrint(t *testing.T) {
 	}
 }
 
-// series was measured in these milliseconds.
+// series returns a Series of these milliseconds.
 func series(ms ...int) (s Series) {
 	for _, m := range ms {
 		s.add(time.Duration(m) * time.Millisecond)
@@ -106,8 +105,8 @@ func TestTwoWritersOfAllRunsAreAdded(t *testing.T) {
 	}
 }
 
-// Nobody watches for two writers as this does: the old one acknowledges what was
-// sent after the new one had acknowledged.
+// Two writers overlap when the old one acknowledges a write that was sent after the new one's first
+// acknowledgement.
 func TestTwoWriters(t *testing.T) {
 	b := &bench{began: noon, Options: Options{Progress: io.Discard}}
 	ack := func(node, timeline string, sent, at int) probe.Ack {
@@ -150,7 +149,7 @@ func TestWritesCountALossOnce(t *testing.T) {
 	}
 }
 
-// What needs much disk is done only when it is asked for.
+// Parts that need much disk run only on request.
 func TestWants(t *testing.T) {
 	b := &bench{}
 	for _, part := range Parts() {

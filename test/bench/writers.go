@@ -10,14 +10,14 @@ import (
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 
-// writers are writers that run together.
+// writers is a group of concurrent writers.
 type writers struct {
 	list []*probe.Writer
 	stop context.CancelFunc
 	done chan error
 }
 
-// run lets writers write until they are ended.
+// run starts the writers. They write until end is called.
 func run(ctx context.Context, list ...*probe.Writer) *writers {
 	ctx, stop := context.WithCancel(ctx)
 	g := &writers{list: list, stop: stop, done: make(chan error, len(list))}
@@ -27,7 +27,7 @@ func run(ctx context.Context, list ...*probe.Writer) *writers {
 	return g
 }
 
-// end returns what all have done. It may be called on none.
+// end stops the writers and returns their journals. g may be nil.
 func (g *writers) end() (journals []probe.Journal, err error) {
 	if g == nil {
 		return nil, nil
@@ -42,24 +42,21 @@ func (g *writers) end() (journals []probe.Journal, err error) {
 	return journals, err
 }
 
-// open returns the writer whose outages are measured. It goes to whichever node
-// takes writes.
+// open returns the writer whose outages are measured. It follows the node that accepts writes.
 func (b *bench) open(ctx context.Context, name string) (*probe.Writer, error) {
 	return probe.Open(ctx, probe.Options{Targets: b.rig.Targets(), Name: name, Every: 4 * time.Millisecond})
 }
 
 const (
-	// watchEvery is the pause between two writes of one that stays with its node,
-	// and between two looks at a node that takes none.
+	// watchInterval is how often a per-node writer writes, or retries a node that accepts no writes.
 	watchEvery = 50 * time.Millisecond
-	// idsEach is how many ids a writer that stays with its node may use.
+	// idsEach is the size of each per-node writer's id range.
 	idsEach = 1 << 32
 )
 
-// watchAll has every node written to for itself, whatever the others say: in
-// sessions that are given up when they have not answered within each of the given
-// times. A long one finds out what a node does with a session that it has had since
-// before it stood still. The table has to be there.
+// watchAll starts one writer for each node and each write timeout in limits. A writer stays with
+// its node, whichever node is active. A long timeout tests how a thawed node treats a session from
+// before the freeze. The table must exist.
 func (b *bench) watchAll(ctx context.Context, limits ...time.Duration) (*writers, error) {
 	var list []*probe.Writer
 	for _, t := range b.rig.Targets() {
@@ -90,7 +87,7 @@ func (b *bench) twoWriters(journals []probe.Journal) (total time.Duration) {
 	return total
 }
 
-// verify looks for every row of the journals on every node.
+// verify checks that every node has every row of the journals.
 func (b *bench) verify(ctx context.Context, journals []probe.Journal) error {
 	s, err := b.healthy(ctx, 0)
 	if err != nil {

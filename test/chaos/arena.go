@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// arena is the cluster that is hurt.
+// arena is the cluster under test.
 type arena struct {
 	*rig.Rig
 	*history
@@ -32,8 +32,7 @@ type arena struct {
 	last    Look // the one with the greatest index
 }
 
-// watch reads the key elected over the agent of every node, again and again, until
-// ctx ends.
+// watch polls the key "elected" through every node's Consul agent until ctx ends.
 func (a *arena) watch(ctx context.Context) error {
 	var all sync.WaitGroup
 	for _, n := range a.Nodes {
@@ -94,13 +93,13 @@ func (a *arena) allLooks() []Look {
 	return append([]Look(nil), a.looks...)
 }
 
-// momentWithin is how long a moment is waited for.
+// triggerTimeout is how long a fault waits for its trigger.
 const momentWithin = 12 * time.Second
 
-// errMissed is the error of a moment that did not come.
+// errMissed means that a fault's trigger did not occur, so the fault was skipped.
 var errMissed = errors.New("the moment did not come")
 
-// await waits for a moment.
+// waitFor waits for a trigger. The error wraps errMissed after triggerTimeout.
 func await(ctx context.Context, what string, come func() bool) error {
 	return awaitFor(ctx, momentWithin, what, come)
 }
@@ -118,7 +117,7 @@ func awaitFor(ctx context.Context, limit time.Duration, what string, come func()
 	return nil
 }
 
-// others are all nodes but one.
+// others returns all nodes except the named one.
 func (a *arena) others(name string) []dev.NodeInfo {
 	var list []dev.NodeInfo
 	for _, n := range a.Nodes {
@@ -129,8 +128,7 @@ func (a *arena) others(name string) []dev.NodeInfo {
 	return list
 }
 
-// choose returns the node that a step is about. Who is active is what the key elected
-// said last.
+// choose returns the target node of a step. It takes the last elected node to be the active one.
 func (a *arena) choose(s Step) string {
 	active := a.newest().Node
 	if s.Role == OnActive {
@@ -146,7 +144,7 @@ func (a *arena) peer(name string, pick int) string {
 	return others[pick/7%len(others)].Name
 }
 
-// isolate cuts a node from all others; out and in say in which directions.
+// isolate cuts a node off from all others. out and in select the directions.
 func (a *arena) isolate(ctx context.Context, name string, out, in bool) error {
 	for _, n := range a.others(name) {
 		var err error
@@ -165,7 +163,7 @@ func (a *arena) isolate(ctx context.Context, name string, out, in bool) error {
 	return nil
 }
 
-// state is what a node says that it is.
+// state returns the state that a node reports.
 func (a *arena) state(ctx context.Context, name string) string {
 	info, err := dev.Describe(ctx, a.Dir)
 	if err != nil {
@@ -179,7 +177,7 @@ func (a *arena) state(ctx context.Context, name string) string {
 	return ""
 }
 
-// postmaster returns the first process of a node's PostgreSQL.
+// postmaster returns the PID of a node's postmaster.
 func (a *arena) postmaster(ctx context.Context, name string) (int, error) {
 	info, err := dev.Describe(ctx, a.Dir)
 	if err != nil {
@@ -204,7 +202,7 @@ func (a *arena) cutPower(ctx context.Context, name string) error {
 	return disksOf(n.Root).cutPower(context.WithoutCancel(ctx))
 }
 
-// wipe takes away the data directory of a node that is down, as a broken disk does.
+// wipe deletes the data directory of a node that is down, to simulate a broken disk.
 func (a *arena) wipe(name string) error {
 	n, _ := a.Node(name)
 	old := filepath.Join(filepath.Dir(n.Postgres.DataDir), "lost")
@@ -237,7 +235,7 @@ func (a *arena) heal(ctx context.Context) error {
 	return nil
 }
 
-// epochAfter waits for a newer epoch than one and returns it.
+// epochAfter waits for an epoch later than the given one, and returns the read that showed it.
 func (a *arena) epochAfter(ctx context.Context, epoch cluster.Epoch) (Look, error) {
 	err := await(ctx, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
 	return a.newest(), err

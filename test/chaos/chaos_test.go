@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// build makes understudy's binaries as they are now.
+// build builds understudy's binaries from the current source.
 func build(t *testing.T, dir string) string {
 	t.Helper()
 	consul, err := exec.LookPath("consul")
@@ -33,7 +33,7 @@ func build(t *testing.T, dir string) string {
 	return dir
 }
 
-// Two minutes of faults on a real cluster, without a broken promise.
+// A real cluster survives two minutes of faults without a violation.
 func TestChaos(t *testing.T) {
 	dir, err := os.MkdirTemp("", "us-ch-")
 	if err != nil {

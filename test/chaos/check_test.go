@@ -8,7 +8,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// at is an operation from one millisecond to another.
+// at returns an operation with the given start and end, in milliseconds.
 func at(from, to int, o Op) Op {
 	o.Call, o.Return = time.Duration(from)*time.Millisecond, time.Duration(to)*time.Millisecond
 	if o.Key == "" {
@@ -69,7 +69,7 @@ func TestLinearizableChecksEachRegister(t *testing.T) {
 	}
 }
 
-// The part of a long history that is shown holds the operation that does not fit.
+// The excerpt of a long history includes the operation that cannot be linearized.
 func TestStuckShowsTheCulprit(t *testing.T) {
 	var ops []Op
 	for i := range 200 {

@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// Command is "understudy-test chaos".
+// Command returns "understudy-test chaos".
 func Command() *cli.Command {
 	return &cli.Command{
 		Name:  "chaos",

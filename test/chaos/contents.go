@@ -9,9 +9,11 @@ import (
 	"github.com/understudy-ha/understudy/drill/probe"
 )
 
-// contents reads what every node holds, active first, once each standby has replayed
-// what the active node has now: of the windows below upTo. The reads of the registers of keys are returned as
-// operations too: nobody writes these any more, so every node must show the last value.
+// contents reads every node's rows for the windows below upTo, the active node first. It waits for
+// each standby to replay the active node's current WAL.
+//
+// It also returns the reads of the registers in keys as operations. No client writes those
+// registers any more, so every node must show the last value.
 func contents(ctx context.Context, h *history, upTo int64, keys []string, active probe.Target, others []probe.Target) (all []Contents, reads []Op, err error) {
 	conn, err := pgx.Connect(ctx, active.DSN)
 	if err != nil {
@@ -50,7 +52,7 @@ func contents(ctx context.Context, h *history, upTo int64, keys []string, active
 	return all, reads, nil
 }
 
-// holds reads the rows of a node.
+// readContents reads the rows of a node.
 func holds(ctx context.Context, node string, upTo int64, conn *pgx.Conn) (Contents, error) {
 	c := Contents{Node: node, Registers: make(map[string]int64)}
 	rows, err := conn.Query(ctx, `select item from chaos_item where time_window < $1`, upTo)

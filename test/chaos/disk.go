@@ -15,7 +15,7 @@ import (
 // diskSize leaves room for a database, a clone beside it, and the WAL of both.
 const diskSize = 4 << 30
 
-// disk is an ext4 file system in a sparse file. It can be full, and it can lose its power.
+// disk is an ext4 file system in a sparse file. Tests can fill it and cut its power.
 type disk struct{ image, dir string }
 
 // disks are mounted in order.
@@ -93,7 +93,8 @@ func (all disks) each(what string, do func(fd int) error) error {
 	return nil
 }
 
-// with refuses a disk that is not mounted: do would act on the machine's own file system.
+// with calls do with the disk's root. It fails if the disk is not mounted, because do would then
+// act on the machine's own file system.
 func (d disk) with(do func(fd int) error) error {
 	fd, err := unix.Open(d.dir, unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -131,7 +132,7 @@ func (d disk) empty() error {
 	if err := os.RemoveAll(d.ballast()); err != nil {
 		return fmt.Errorf("empty disk: %w", err)
 	}
-	return d.with(unix.Fsync) // or a power cut brings the ballast back
+	return d.with(unix.Fsync) // otherwise a power cut restores the ballast
 }
 
 func execute(ctx context.Context, name string, args ...string) error {

@@ -1,5 +1,5 @@
-// Package chaos hurts a real cluster, again and again, while clients write to it
-// and read from it, and then checks what they saw. Which faults there are and in
-// which order is drawn from a seed. After every round of them everything is healed, the cluster
-// has to recover within a bounded time, and the history has to be linearizable.
+// Package chaos injects faults into a real cluster while clients read and write, and then checks
+// what the clients saw. A seed determines the faults and their order. After each round of faults
+// everything is healed. The cluster must then recover in bounded time, and the history must be
+// linearizable.
 package chaos

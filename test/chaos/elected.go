@@ -9,12 +9,12 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Look is one consistent read of the key elected. Times are since the run began.
+// ElectedRead is one consistent read of the key "elected". Times are since the run began.
 type Look struct {
 	From   string        `json:"from"` // the node whose agent was asked
 	Call   time.Duration `json:"call_ns"`
 	Return time.Duration `json:"return_ns"`
-	Index  uint64        `json:"index"` // of its last change
+	Index  uint64        `json:"index"` // the key's modify index
 	Node   string        `json:"node"`
 	Epoch  cluster.Epoch `json:"epoch"`
 }
@@ -23,10 +23,9 @@ func (l Look) String() string {
 	return fmt.Sprintf("%.4fs - %.4fs by %s: index %d, epoch %d, %s", l.Call.Seconds(), l.Return.Seconds(), l.From, l.Index, l.Epoch, l.Node)
 }
 
-// Register checks the key elected as a register whose every value has an index: an
-// index has one value, a later index a greater epoch, and a read that began when
-// another had ended does not see an earlier index. This is all that it takes to be
-// linearizable, because the indexes say in which order it was written.
+// Register checks that reads of the key "elected" are linearizable. The indexes give the order of
+// the writes, so three rules suffice. An index has only one value. A later index has a greater
+// epoch. A read that starts after another has ended does not see an earlier index.
 func Register(looks []Look) []Violation {
 	var found []Violation
 	bad := func(a, b Look, what string) {
@@ -42,7 +41,7 @@ func Register(looks []Look) []Violation {
 			bad(a, b, "the epoch did not grow")
 		}
 	}
-	// Of all reads that had ended before one began, the greatest index.
+	// Compare each read with the highest index among the reads that ended before it began.
 	calls := slices.SortedStableFunc(slices.Values(looks), func(a, b Look) int { return cmp.Compare(a.Call, b.Call) })
 	ends := slices.SortedStableFunc(slices.Values(looks), func(a, b Look) int { return cmp.Compare(a.Return, b.Return) })
 	var newest Look

@@ -9,12 +9,11 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// act does a step from its beginning to its end, and undoes what does not go
-// by itself. A step whose moment does not come gives an error that wraps errMissed;
-// it is undone all the same.
+// act injects the fault of a step, and undoes whatever does not recover by itself. If the trigger
+// does not occur, it still cleans up, and the error wraps errMissed.
 type act func(ctx context.Context, a *arena, s Step, node string) error
 
-// acts says how each kind is done.
+// acts returns the implementation of each kind of fault.
 func acts() map[Kind]act {
 	all := kills()
 	maps.Copy(all, freezes())
@@ -120,7 +119,7 @@ func others() map[Kind]act {
 			if node == active {
 				node = a.peer(active, s.Pick)
 			}
-			// It is refused where the target could not take over: that is its duty.
+			// The cluster rightly refuses if the target is not eligible.
 			if err := a.Rig.SetActive(ctx, active, node); err != nil {
 				return fmt.Errorf("%w: %w", errMissed, err)
 			}
@@ -136,8 +135,7 @@ func others() map[Kind]act {
 	}
 }
 
-// hold does something, waits, and undoes it, also when it was done in part or ctx
-// has ended meanwhile.
+// hold calls do, waits for s.Hold, and calls undo. It calls undo even if do fails or ctx ends.
 func hold(ctx context.Context, s Step, do func() error, undo func(context.Context) error) error {
 	err := do()
 	if err == nil {
@@ -149,7 +147,7 @@ func hold(ctx context.Context, s Step, do func() error, undo func(context.Contex
 	return err
 }
 
-// cut is hold for what dev.Heal undoes.
+// cut is hold with dev.Heal as the undo.
 func (a *arena) cut(ctx context.Context, s Step, do func() error) error {
 	return hold(ctx, s, do, func(ctx context.Context) error { return dev.Heal(ctx, a.Dir) })
 }
@@ -171,8 +169,7 @@ func killPostmaster(ctx context.Context, a *arena, _ Step, node string) error {
 	return nil
 }
 
-// duringPromotion takes the active node's PostgreSQL away and strikes the node
-// that is named in its place.
+// duringPromotion kills the primary and then strikes the newly elected node.
 func duringPromotion(ctx context.Context, a *arena, s Step, _ string) error {
 	before := a.newest()
 	if err := dev.Kill(ctx, a.Dir, before.Node, "postgres"); err != nil {
@@ -185,8 +182,8 @@ func duringPromotion(ctx context.Context, a *arena, s Step, _ string) error {
 	return a.strike(ctx, s, named.Node, before.Node)
 }
 
-// duringCopy takes a node down, lets the others go on without it, and strikes it
-// when it rewinds or clones after it has come back.
+// duringCopy takes a node down and lets the others continue without it. It then restarts the node,
+// and strikes while the node rewinds or clones.
 func (a *arena) duringCopy(ctx context.Context, s Step, node string, wiped bool) error {
 	before := a.newest()
 	if !wiped {
@@ -221,8 +218,8 @@ func (a *arena) duringCopy(ctx context.Context, s Step, node string, wiped bool)
 	return a.strike(ctx, s, node, a.newest().Node)
 }
 
-// diverge has the active node write WAL that no other node gets: from behind a
-// cut, where this user can cut, else faster than it can be sent.
+// diverge makes the active node write WAL that no other node receives. As root it cuts the node off
+// first. Otherwise it writes faster than the WAL can be sent.
 func (a *arena) diverge(ctx context.Context, node string) error {
 	if a.have.root {
 		if err := a.isolate(ctx, node, true, true); err != nil {
@@ -234,8 +231,7 @@ func (a *arena) diverge(ctx context.Context, node string) error {
 	return nil
 }
 
-// strike does what a step has in store for its moment. Nodes are started and
-// thawed, and links healed, after as long as the step lasts.
+// strike injects a step's second fault after its trigger. The fault is undone after s.Hold.
 func (a *arena) strike(ctx context.Context, s Step, node, source string) error {
 	if err := pause(ctx, s.Delay); err != nil {
 		return err

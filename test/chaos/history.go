@@ -9,21 +9,21 @@ import (
 	"github.com/understudy-ha/understudy/drill/probe"
 )
 
-// Action is what a client asks for.
+// Action is the kind of a client's operation.
 type Action string
 
 // The actions.
 const (
-	Read   Action = "read"   // a register: Value is what it held, 0 when nobody had written it
-	Write  Action = "write"  // a register: Arg into it
-	CAS    Action = "cas"    // a register: Arg into it if it holds Old; Swapped tells
-	Append Action = "append" // Arg to a list, as several rows in one transaction
+	Read   Action = "read" // read a register into Value; 0 if it was never written
+	Write  Action = "write" // write Arg to a register
+	CAS    Action = "cas" // write Arg if the register holds Old; Swapped is the result
+	Append Action = "append" // append Arg to a list, as several rows in one transaction
 )
 
-// Outcome is what a client knows about what it asked for.
+// Outcome is what a client knows about the result of an operation.
 type Outcome string
 
-// The outcomes. An operation that is Info may have happened, or happen later.
+// The outcomes. An Info operation may have taken effect, or may still do so.
 const (
 	OK   Outcome = "ok"
 	Fail Outcome = "fail"
@@ -35,8 +35,8 @@ const (
 type Op struct {
 	Client   string        `json:"client"`
 	Node     string        `json:"node"`
-	Timeline string        `json:"timeline,omitempty"` // of an acknowledged write, as PostgreSQL names it
-	Window   int64         `json:"window"`             // of time, in which its register or list is used
+	Timeline string        `json:"timeline,omitempty"` // of an acknowledged write
+	Window   int64         `json:"window"` // the time window of its register or list
 	Key      string        `json:"key"`
 	Action   Action        `json:"action"`
 	Arg      int64         `json:"arg,omitempty"`
@@ -49,7 +49,7 @@ type Op struct {
 	Err      string        `json:"error,omitempty"`
 }
 
-// String is one line of a printed history.
+// String formats the operation as one line of a history.
 func (o Op) String() string {
 	what := ""
 	switch {
@@ -72,16 +72,16 @@ func (o Op) String() string {
 	return line
 }
 
-// changes says whether the operation may leave something behind.
+// changes reports whether the operation may modify the database.
 func (o Op) changes() bool { return o.Action != Read }
 
-// acknowledged says whether the operation is a write that a database has confirmed.
+// acknowledged reports whether the operation is a write that a database has confirmed.
 func (o Op) acknowledged() bool {
 	return o.Outcome == OK && o.changes() && (o.Action != CAS || o.Swapped)
 }
 
-// outcome is how a client's word is written down. What only reads has not
-// happened when it was not answered.
+// outcome converts a probe's outcome for the history. An unanswered read counts as failed, because
+// it has no effect.
 func outcome(a Action, how probe.Outcome) Outcome {
 	switch {
 	case how == probe.Acknowledged:
@@ -92,12 +92,12 @@ func outcome(a Action, how probe.Outcome) Outcome {
 	return Info
 }
 
-// history is what all clients have done. It may be used by several at once.
+// history records the operations of all clients. It is safe for concurrent use.
 type history struct {
 	began time.Time
 
 	mu  sync.Mutex
-	ops []Op // in the order in which they ended
+	ops []Op // in order of completion
 }
 
 func (h *history) now() time.Duration { return time.Since(h.began) }
@@ -108,17 +108,17 @@ func (h *history) add(o Op) {
 	h.ops = append(h.ops, o)
 }
 
-// all returns what has ended so far.
+// all returns the operations completed so far.
 func (h *history) all() []Op { return h.since(0) }
 
-// since returns what has ended after the first n operations.
+// since returns the operations completed after the first n.
 func (h *history) since(n int) []Op {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return slices.Clone(h.ops[n:])
 }
 
-// within returns the operations of the windows from first to below next.
+// inWindows returns the operations in the windows [first, next).
 func within(ops []Op, first, next int64) []Op {
 	var list []Op
 	for _, o := range ops {

@@ -11,9 +11,8 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// register is what one register does: it holds the last value written. An
-// operation whose end nobody knows takes effect when it is placed; that it never did is
-// the same as that it did after all others.
+// register models a register, which holds the last value written. An operation with an unknown
+// outcome takes effect wherever it is placed. Placing it last is equivalent to it never happening.
 var register = porcupine.Model{
 	Init: func() any { return int64(0) },
 	Step: func(state, in, _ any) (bool, any) {
@@ -37,12 +36,11 @@ var register = porcupine.Model{
 	DescribeOperation: func(in, _ any) string { return in.(Op).String() },
 }
 
-// decideWithin bounds the search for an order of one register's operations.
+// checkTimeout limits the search for a linearization of one register's operations.
 const decideWithin = 60 * time.Second
 
-// Linearizable checks that the operations on every register can be put into one
-// order that each client could have seen: nothing takes effect before it was
-// called or after it returned. It returns a violation for each register without.
+// Linearizable checks that each register's operations have an order in which every operation takes
+// effect between its call and its return. It returns a violation for each register that has none.
 func Linearizable(ops []Op) []Violation {
 	byKey := make(map[string][]Op)
 	for _, o := range ops {
@@ -82,13 +80,11 @@ func operations(ops []Op) []porcupine.Operation {
 	return list
 }
 
-// around is how many operations are shown on either side of the one that does
-// not fit.
+// around is how many operations are shown on either side of the offending one.
 const around = 20
 
-// stuck returns the part of a history in which the longest order that could be
-// found ends: what was called shortly before and after the first operation that
-// no order can hold.
+// excerpt returns the operations called shortly before and after the first one that is missing from
+// the longest partial linearization.
 func stuck(ops []Op, history []porcupine.Operation) []Op {
 	_, info := porcupine.CheckOperationsVerbose(register, history, decideWithin)
 	var longest []porcupine.Operation

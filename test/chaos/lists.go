@@ -12,8 +12,9 @@ type Contents struct {
 	Registers map[string]int64 // by key
 }
 
-// Complete checks that a node holds each acknowledged item once, no part of an item, and none that
-// was refused or that nobody has sent. Items that a split has moved to an export may be missing.
+// Complete checks that a node holds each acknowledged item exactly once. It must hold no partial
+// item, and none that was refused or never sent. Items that a split moved to an export may be
+// missing.
 func Complete(ops []Op, c Contents, exported map[int64]bool) []Violation {
 	count := make(map[int64]int, len(c.Items))
 	for _, item := range c.Items {
@@ -53,7 +54,7 @@ func Complete(ops []Op, c Contents, exported map[int64]bool) []Violation {
 	return found
 }
 
-// Equal checks that all nodes hold the same items, and the same values in some registers.
+// Equal checks that all nodes hold the same items, and the same values in the given registers.
 func Equal(all []Contents, keys []string) (found []Violation) {
 	first := all[0]
 	items := slices.Sorted(slices.Values(first.Items))

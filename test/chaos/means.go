@@ -17,13 +17,13 @@ import (
 // clockLibraries is where Debian puts libfaketime for programs with threads.
 const clockLibraries = "/usr/lib/*/faketime/libfaketimeMT.so.1"
 
-// machine returns what can be done here.
+// machine returns the capabilities of this machine and user.
 func machine() means {
 	libraries, _ := filepath.Glob(clockLibraries)
 	return means{root: os.Geteuid() == 0, clock: len(libraries) > 0}
 }
 
-// prepare readies a node, in which there is nothing yet, for what is to be done.
+// prepare sets up the disks and the clock of a node before it is installed.
 func (m means) prepare(ctx context.Context, n dev.Node) error {
 	if m.root {
 		if err := disksOf(n.Root).create(ctx); err != nil {
@@ -36,14 +36,14 @@ func (m means) prepare(ctx context.Context, n dev.Node) error {
 	return nil
 }
 
-// useWAL has the active node begin new segments of WAL, until those that lie ready
-// are used up, so that a full disk is felt. That it fails is what it is for.
+// useWAL switches WAL segments on the active node until the preallocated ones are used up, so that
+// a full disk takes effect. It is expected to fail.
 func (a *arena) useWAL(ctx context.Context) {
 	target, _ := a.Sides(a.newest().Node)
 	a.onDatabase(ctx, target, 8, `select pg_logical_emit_message(false, 'chaos', ''), pg_switch_wal()`)
 }
 
-// onDatabase does something on a node's database, a few times or until it fails.
+// onDatabase runs a statement on a node's database the given number of times, or until it fails.
 func (a *arena) onDatabase(ctx context.Context, target probe.Target, times int, statement string) {
 	ctx, cancel := context.WithTimeout(ctx, opLimit)
 	defer cancel()
@@ -59,10 +59,10 @@ func (a *arena) onDatabase(ctx context.Context, target probe.Target, times int, 
 	}
 }
 
-// clock is the file that says how far off the clock of a node's PostgreSQL is.
+// clock returns the file that holds the clock offset of a node's PostgreSQL.
 func clock(root string) string { return filepath.Join(root, "clock") }
 
-// wind gives a node's PostgreSQL a clock of its own, which is right at first.
+// installClock gives a node's PostgreSQL a fake clock, with an initial offset of zero.
 func wind(n dev.Node) error {
 	libraries, err := filepath.Glob(clockLibraries)
 	if err != nil || len(libraries) == 0 {
@@ -79,7 +79,7 @@ func wind(n dev.Node) error {
 	return shift(n.Root, 0)
 }
 
-// shift sets how far off a node's clock is.
+// shift sets the offset of a node's clock.
 func shift(root string, by time.Duration) error {
 	file := clock(root)
 	if err := os.WriteFile(file+".new", fmt.Appendf(nil, "%+d\n", int(by.Seconds())), 0o644); err != nil {

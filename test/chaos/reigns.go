@@ -8,8 +8,8 @@ import (
 	"github.com/understudy-ha/understudy/drill/probe"
 )
 
-// reigns returns the times in which databases acknowledged writes, and the
-// operations that their First and Last are places of.
+// reigns returns the intervals in which databases acknowledged writes, and the operations that
+// their First and Last index.
 func reigns(ops []Op) ([]probe.Reign, []Op) {
 	var acknowledged []Op
 	var writes []probe.Confirmed
@@ -22,8 +22,8 @@ func reigns(ops []Op) ([]probe.Reign, []Op) {
 	return probe.Reigns(writes), acknowledged
 }
 
-// TwoWriters returns for how long two databases acknowledged writes, and a
-// violation for each pair of them.
+// TwoWriters returns for how long two databases acknowledged writes at once, and a violation for
+// each overlap.
 func TwoWriters(ops []Op) (total time.Duration, found []Violation) {
 	list, writes := reigns(ops)
 	for _, o := range probe.Overlaps(list) {

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// Violation is something that must not be.
+// Violation is a broken guarantee.
 type Violation struct {
 	Kind    string `json:"kind"`
 	Message string `json:"message"`
@@ -17,20 +17,20 @@ type Violation struct {
 	History []Op   `json:"history,omitempty"`
 }
 
-// Fault is one that was done. Times are since the run began.
+// Fault records an injected fault. Times are since the run began.
 type Fault struct {
 	Round  int           `json:"round"`
 	Kind   string        `json:"kind"`
 	What   string        `json:"what"`
 	Began  time.Duration `json:"began_ns"`
 	Ended  time.Duration `json:"ended_ns"`
-	Missed string        `json:"missed,omitempty"` // why it could not be done
+	Missed string        `json:"missed,omitempty"` // why it was skipped
 }
 
-// Round is a few faults, the healing after them, and what clients saw of it.
+// Round records the effect of a few faults and the recovery from them.
 type Round struct {
 	Number      int   `json:"round"`
-	RecoveredMs int64 `json:"recovered_ms"` // from the healing to a cluster as good as new
+	RecoveredMs int64 `json:"recovered_ms"` // from the heal until the cluster was healthy
 	OutageMs    int64 `json:"outage_ms"`    // the longest time without an acknowledged write
 }
 
@@ -41,8 +41,8 @@ type Report struct {
 	Version  string         `json:"version"`
 	Nodes    int            `json:"nodes"`
 	Seconds  float64        `json:"seconds"`
-	Faults   map[string]int `json:"faults"` // how many of each kind were done
-	Missed   int            `json:"missed"` // faults whose moment did not come
+	Faults   map[string]int `json:"faults"` // number injected, by kind
+	Missed   int            `json:"missed"` // faults whose trigger did not occur
 	Schedule []Fault        `json:"schedule"`
 	Rounds   []Round        `json:"rounds"`
 
@@ -52,18 +52,18 @@ type Report struct {
 	Indeterminate int     `json:"indeterminate"`
 	Refused       int     `json:"refused"`
 	Unconfirmed   int     `json:"unconfirmed"` // commits whose wait for a standby was cancelled
-	Exported      int     `json:"exported"`    // acknowledged items on the losing side of a split
+	Exported      int     `json:"exported"` // acknowledged items in a split's losing partition
 	Uploads       int     `json:"uploads"`     // files that a standby confirmed
-	Looks         int     `json:"looks"`       // at the key elected
-	Epochs        int     `json:"epochs"`      // that were seen
-	Reigns        int     `json:"reigns"`      // of databases that acknowledged writes
-	TwoWritersMs  float64 `json:"two_writers"` // milliseconds in which two databases acknowledged writes
+	Looks         int     `json:"looks"` // reads of the key "elected"
+	Epochs        int     `json:"epochs"` // distinct epochs seen
+	Reigns        int     `json:"reigns"` // see probe.Reign
+	TwoWritersMs  float64 `json:"two_writers"` // overlap of two primaries
 
 	Violations []Violation `json:"violations"`
-	Logs       string      `json:"logs,omitempty"` // where everything is kept after a violation
+	Logs       string      `json:"logs,omitempty"` // where logs are kept after a violation
 }
 
-// count fills in what follows from the history.
+// count fills in the totals from the history.
 func (r *Report) count(ops []Op, looks []Look) {
 	r.Operations, r.Looks = len(ops), len(looks)
 	for _, o := range ops {
@@ -103,7 +103,7 @@ func (r Report) json(w io.Writer) error {
 	return out.Encode(r)
 }
 
-// print is the report for people.
+// print writes the report as text.
 func (r Report) print(w io.Writer) {
 	fmt.Fprintf(w, "\nseed %d: %.0f s, %d nodes, %d rounds\n", r.Seed, r.Seconds, r.Nodes, len(r.Rounds))
 	fmt.Fprintf(w, "  faults         ")

@@ -15,42 +15,40 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// Options say how long a cluster is hurt, and how.
+// Options configure a run.
 type Options struct {
 	Cluster      []string // options of the cluster, as NAME=VALUE
-	Dir          string   // the cluster's folder; what is kept goes beside it
+	Dir          string // the cluster's folder; logs are kept next to it
 	FirstAddress string
-	Bin          string // folder of our binaries; empty: that of this one
+	Bin          string // folder of our binaries; empty: this executable's folder
 	Nodes        int
 	Seed         int64
 	For          time.Duration // no round begins after this
-	Only         []string      // of Kinds
+	Only         []string // a subset of Kinds
 	JSON         bool          // print the report as JSON
 	Out          io.Writer
 	Progress     io.Writer
 }
 
-// recoverWithin is how long a cluster may take, after everything is healed, to
-// become as good as new.
+// recoverTimeout is how long the cluster may take to become healthy after everything is healed.
 const recoverWithin = 120 * time.Second
 
-// ErrViolation is the error of a run that has found what must not be.
+// ErrViolation means that a run found a broken guarantee.
 var ErrViolation = errors.New("the cluster broke a promise")
 
-// run is one run under way.
+// run is a run in progress.
 type run struct {
 	Options
 	*arena
-	splits   map[int64]bool // the windows in which two sides may have taken writes
+	splits   map[int64]bool // windows in which two partitions may have accepted writes
 	exported map[int64]bool // the items of those windows that are in an export
 	checked  int64          // the windows below it are checked
 	report   Report
-	hard     error // that ended the run early and says nothing about the cluster
+	hard     error // a failure of the test itself, which ended the run early
 }
 
-// Run makes a cluster, hurts it and checks what its clients saw. The report is
-// printed in any case. The error wraps ErrViolation when a promise was broken; then
-// all logs are kept.
+// Run creates a cluster, injects faults, checks what the clients saw, and prints the report. If a
+// guarantee was broken, the error wraps ErrViolation and all logs are kept.
 func Run(ctx context.Context, o Options) (report Report, err error) {
 	r := &run{
 		Options: o, splits: map[int64]bool{}, exported: map[int64]bool{},
@@ -96,8 +94,7 @@ func (r *run) up(ctx context.Context) error {
 	return nil
 }
 
-// hurt does rounds until the time is up, a promise is broken, or nothing can be
-// done any more.
+// runRounds runs rounds until the time is up, a guarantee is broken, or an error occurs.
 func (r *run) hurt(ctx context.Context) {
 	status, err := r.recover(ctx)
 	if err == nil && r.have.root { // dev mode installs without fsync
@@ -126,7 +123,7 @@ func (r *run) hurt(ctx context.Context) {
 		return
 	}
 	lots := lots(r.have, r.Only)
-	// The time counts from here, not from when the cluster was begun.
+	// The time for creating the cluster does not count.
 	end := time.Now().Add(r.For)
 	for number := 1; time.Now().Before(end) && len(r.report.Violations) == 0; number++ {
 		if err := r.round(ctx, number, draw(random, lots, r.have)); err != nil {
@@ -136,8 +133,7 @@ func (r *run) hurt(ctx context.Context) {
 	}
 }
 
-// round does a few faults, heals, waits until the cluster has recovered, and
-// checks what was seen.
+// round injects a few faults, heals them, waits for the cluster to recover, and checks the history.
 func (r *run) round(ctx context.Context, number int, steps []Step) error {
 	began, from := r.now(), r.len()
 	if steps[0].Kind == Split {
@@ -171,7 +167,7 @@ func (r *run) round(ctx context.Context, number int, steps []Step) error {
 	return nil
 }
 
-// step does one fault. That its moment does not come is no error.
+// step injects one fault. A missed trigger is not an error.
 func (r *run) step(ctx context.Context, number int, s Step) error {
 	node := r.choose(s)
 	f := Fault{Round: number, Kind: string(s.Kind), What: fmt.Sprintf("%s %s", node, s.detail()), Began: r.now()}
@@ -189,14 +185,14 @@ func (r *run) step(ctx context.Context, number int, s Step) error {
 	return pause(ctx, s.Gap)
 }
 
-// recover waits until the cluster is as good as new.
+// recover waits until the cluster is healthy.
 func (r *run) recover(ctx context.Context) (rig.Status, error) {
 	within, cancel := context.WithTimeout(ctx, recoverWithin)
 	defer cancel()
 	return r.AwaitHealthy(within, 0)
 }
 
-// verify checks everything that a round has left, on every node.
+// verify checks a round's data on every node.
 func (r *run) verify(ctx context.Context, number int, status rig.Status, step Step) error {
 	first := r.checked
 	next, err := r.work.turn(ctx)
@@ -209,7 +205,7 @@ func (r *run) verify(ctx context.Context, number int, status rig.Status, step St
 	defer cancel()
 	active, others := r.Sides(status.Active)
 	held, reads, err := contents(limited, r.history, next, keys, active, others)
-	if err == nil && Equal(held, keys) != nil { // an abandoned transaction may have committed between two reads
+	if err == nil && Equal(held, keys) != nil { // an abandoned transaction may just have committed
 		held, reads, err = contents(limited, r.history, next, keys, active, others)
 	}
 	if err != nil {
@@ -232,8 +228,8 @@ func (r *run) verify(ctx context.Context, number int, status rig.Status, step St
 	return ctx.Err()
 }
 
-// markSplit notes the windows of a split's round: those from first on that were checked, or all if
-// the round has ended the run.
+// markSplit records the windows of a split's round: the checked ones from first on, or all
+// remaining ones if the round has ended the run.
 func (r *run) markSplit(first int64) {
 	end := r.checked
 	if end == first {
@@ -244,14 +240,15 @@ func (r *run) markSplit(first int64) {
 	}
 }
 
-// endSplit notes which of a split's operations are in an export, and stops minorities from serving.
+// endSplit records which of a split's operations are in an export, and stops minorities from
+// serving.
 func (r *run) endSplit(ctx context.Context, s Step, ops []Op) error {
 	exported, err := r.exportedItems()
 	if err != nil {
 		return err
 	}
 	for _, o := range ops {
-		// Earlier commits are at risk only if a lagging standby is cut off, and its side wins.
+		// Earlier commits are at risk only if a lagging standby is cut off and its partition wins.
 		atRisk := o.Return > r.splitAt || s.Role == OnStandby
 		if o.acknowledged() && atRisk && exported[o.Arg] {
 			r.exported[o.Arg] = true
@@ -272,7 +269,7 @@ func keysOf(ops []Op) []string {
 	return slices.Compact(keys)
 }
 
-// found notes violations.
+// addViolations records and prints violations.
 func (r *run) found(number int, list ...Violation) {
 	for _, v := range list {
 		v.Round = number
@@ -281,7 +278,7 @@ func (r *run) found(number int, list ...Violation) {
 	}
 }
 
-// settle checks what is checked over a whole run, and fills in the report.
+// finish runs the checks that span the whole run, and fills in the report.
 func (r *run) settle() {
 	ops, looks := r.all(), r.allLooks()
 	last := 0
@@ -297,7 +294,7 @@ func (r *run) settle() {
 	r.report.count(ops, looks)
 }
 
-// publish keeps everything where a promise was broken, and prints the report.
+// publish prints the report. It first saves the logs if the run has failed.
 func (r *run) publish(ctx context.Context) error {
 	if len(r.report.Violations) > 0 || r.hard != nil && ctx.Err() == nil {
 		r.report.Logs = filepath.Clean(r.Rig.Dir) + fmt.Sprintf("-seed%d-%s", r.Seed, r.report.At.Format("150405"))

@@ -11,35 +11,35 @@ import (
 // Kind is a kind of fault.
 type Kind string
 
-// The kinds of faults. Those that harm a node harm one, which is a minority of it;
-// those whose names say "all" harm every node.
+// The kinds of faults. Those with "all" in their name affect every node. The others affect a
+// minority of the nodes.
 const (
 	KillPostgres    Kind = "kill-postgres"     // all its processes
-	KillPostmaster  Kind = "kill-postmaster"   // its first process alone
+	KillPostmaster  Kind = "kill-postmaster" // only the postmaster
 	KillDaemon      Kind = "kill-daemon"       // one of ours
 	KillConsul      Kind = "kill-consul"       // on any node
-	KillRaftLeader  Kind = "kill-raft-leader"  // the Consul server that leads
-	KillAllConsul   Kind = "kill-all-consul"   // every one at once; they are started again
-	FreezeAllConsul Kind = "freeze-all-consul" // every one at once
+	KillRaftLeader  Kind = "kill-raft-leader" // Consul's leader
+	KillAllConsul   Kind = "kill-all-consul" // all at once; they restart
+	FreezeAllConsul Kind = "freeze-all-consul" // all at once
 	KillNode        Kind = "kill-node"         // a power cut
-	KillAllNodes    Kind = "kill-all-nodes"    // every one at once
+	KillAllNodes    Kind = "kill-all-nodes" // all at once
 	FreezePostgres  Kind = "freeze-postgres"
 	FreezeDaemon    Kind = "freeze-daemon"
 	FreezeNode      Kind = "freeze-node"
 	Isolate         Kind = "isolate"          // a node from all others
-	IsolateOneWay   Kind = "isolate-one-way"  // it hears the others and is not heard, or the other way round
+	IsolateOneWay   Kind = "isolate-one-way" // only incoming or only outgoing packets
 	CutLink         Kind = "cut-link"         // between two nodes; a third reaches both
 	CutLinkOneWay   Kind = "cut-link-one-way" // from one node to another
-	Split           Kind = "split"            // a partition in which both sides take writes
-	DiskFull        Kind = "disk-full"        // that of a node's database
-	ShiftClock      Kind = "shift-clock"      // that of a node's PostgreSQL, up to two hours
+	Split           Kind = "split" // both partitions accept writes
+	DiskFull        Kind = "disk-full" // the disk of a node's database
+	ShiftClock      Kind = "shift-clock" // PostgreSQL's clock, by up to two hours
 	SetActive       Kind = "set-active"
-	DuringPromotion Kind = "during-promotion" // the node that is named is struck
-	DuringRewind    Kind = "during-rewind"    // a former active that comes back is struck, or its source
-	DuringClone     Kind = "during-clone"     // so is a node that has lost its data directory
+	DuringPromotion Kind = "during-promotion" // strikes the elected node
+	DuringRewind    Kind = "during-rewind" // strikes a rewinding node, or its source
+	DuringClone     Kind = "during-clone" // strikes a cloning node, or its source
 )
 
-// Role says which node a fault looks for, when its time has come.
+// Role selects a fault's target node at the time of injection.
 type Role string
 
 // The roles.
@@ -48,7 +48,7 @@ const (
 	OnStandby Role = "a standby"
 )
 
-// Strike is what is done to a node at a moment that was waited for.
+// Strike is the fault that a During kind injects once its trigger occurs.
 type Strike string
 
 // The strikes.
@@ -61,21 +61,21 @@ const (
 	StrikeSource   Strike = "kill the postgres that it copies from"
 )
 
-// Step is one fault of a schedule, with all that is left to chance decided.
+// Step is one fault of a schedule, with all random choices made.
 type Step struct {
 	Kind   Kind
 	Role   Role
-	Pick   int           // which of several nodes
+	Pick   int // selects one of several nodes
 	Daemon string        // of KillDaemon and FreezeDaemon
-	Out    bool          // of one-way cuts: packets from the node are lost, not those to it; of Split: a second node is on its side
+	Out    bool // one-way cuts: drop outgoing packets; Split: cut off a second node too
 	Shift  time.Duration // of the clock
 	Strike Strike        // of the During kinds
-	Delay  time.Duration // from the moment that is waited for to the strike
+	Delay  time.Duration // from the trigger to the strike
 	Hold   time.Duration // how long it lasts
-	Gap    time.Duration // to the next one
+	Gap    time.Duration // pause before the next step
 }
 
-// detail is what a step's name does not say.
+// detail describes a step's parameters.
 func (s Step) detail() string {
 	words := []string{}
 	if s.Daemon != "" {
@@ -93,17 +93,17 @@ func (s Step) detail() string {
 	return strings.Join(words, ", ")
 }
 
-// drawn is how a kind of fault is drawn.
+// faultSpec describes how steps of one kind are generated.
 type drawn struct {
 	kind    Kind
 	weight  int
-	longest time.Duration // of its Hold; 0: it has none
+	longest time.Duration // upper bound for Hold; 0: no Hold
 	needs   means
 	role    Role // empty: any
 	strikes []Strike
 }
 
-// means is what a run needs, or has, beyond an ordinary user's rights.
+// capabilities are what a fault needs, or a machine offers, beyond an ordinary user's rights.
 type means struct {
 	root  bool // for partitions and disks
 	clock bool // libfaketime
@@ -151,8 +151,7 @@ func Kinds() []string {
 	return names
 }
 
-// lots returns the kinds that are wanted and that can be done, each as often as it
-// weighs.
+// weightedFaults returns the selected kinds that are possible here, each repeated by its weight.
 func lots(have means, only []string) []drawn {
 	var list []drawn
 	for _, d := range kinds {
@@ -163,14 +162,14 @@ func lots(have means, only []string) []drawn {
 	return list
 }
 
-// draw makes the faults of one round: one to three, one after the other. The same
-// random numbers make the same round.
+// draw generates the one to three consecutive faults of a round. The same random numbers produce
+// the same round.
 func draw(random *rand.Rand, lots []drawn, have means) []Step {
 	steps := make([]Step, 1+random.IntN(3))
 	for i := range steps {
 		steps[i] = drawStep(random, lots[random.IntN(len(lots))], have)
 		if steps[i].Kind == Split {
-			return steps[i : i+1] // its weaker checks must not hide what another fault does
+			return steps[i : i+1] // a split has weaker checks, which must not hide other faults
 		}
 	}
 	return steps
@@ -199,7 +198,7 @@ func drawStep(random *rand.Rand, d drawn, have means) Step {
 		s.Delay = time.Duration(random.IntN(400)) * time.Millisecond
 	}
 	if d.longest > 0 {
-		// Short ones are drawn more often: what matters happens in the first seconds.
+		// Favor short faults, because most of the action is in the first seconds.
 		f := random.Float64()
 		s.Hold = (200*time.Millisecond + time.Duration(f*f*float64(d.longest))).Round(time.Millisecond)
 	}

@@ -30,8 +30,8 @@ func TestASeedIsASchedule(t *testing.T) {
 	}
 }
 
-// Every kind is drawn sooner or later where it can be done, and nowhere else. Each
-// is one that there is, and ends.
+// Every kind is eventually drawn if it is possible, and never otherwise. Each drawn step is
+// implemented and has a bounded duration.
 func TestDraw(t *testing.T) {
 	for _, have := range []means{all, {root: true}, {clock: true}, {}} {
 		seen := make(map[Kind]int)

@@ -17,11 +17,12 @@ const (
 	// lateMinority is longer than any other fault, so only a Split has two active nodes.
 	lateMinority  = "minority_after=1m"
 	earlyMinority = "minority_after=3s"
-	// optionDelay lets all nodes hear of a new option.
+	// optionDelay gives all nodes time to see a new option.
 	optionDelay = time.Second
 )
 
-// split cuts up to half of the nodes off from the rest, until both sides have acknowledged writes.
+// split cuts up to half of the nodes off from the rest, until both partitions have acknowledged
+// writes.
 func split(ctx context.Context, a *arena, s Step, node string) error {
 	if err := a.setOption(ctx, earlyMinority); err != nil {
 		return err
@@ -46,7 +47,7 @@ func split(ctx context.Context, a *arena, s Step, node string) error {
 		return awaitFor(ctx, 3*momentWithin, "both sides acknowledge writes", func() bool {
 			served := map[bool]bool{}
 			for _, o := range a.since(from) {
-				// The old active node may go on for a moment with a standby on its side.
+				// The old active node may briefly continue if a standby is in its partition.
 				if o.acknowledged() && o.Call > began+3*time.Second {
 					served[slices.Contains(side, o.Node)] = true
 				}
@@ -77,7 +78,7 @@ func (a *arena) setOption(ctx context.Context, option string) error {
 	return pause(ctx, optionDelay)
 }
 
-// exportedItems returns the items of which some divergence export has all rows.
+// exportedItems returns the items whose rows are all in one divergence export.
 func (a *arena) exportedItems() (map[int64]bool, error) {
 	items := map[int64]bool{}
 	for _, n := range a.Nodes {

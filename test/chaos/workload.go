@@ -19,12 +19,12 @@ import (
 
 const (
 	clients     = 4
-	registers   = 3                       // in one window
-	windowFor   = 10 * time.Second        // then other registers take their place: short histories are decided quickly
-	opEvery     = 25 * time.Millisecond   // of one client
-	opLimit     = 1500 * time.Millisecond // then an operation is given up
-	lookEvery   = 50 * time.Millisecond   // of one lookout
-	cancelEvery = 200 * time.Millisecond  // of the client that cancels
+	registers   = 3 // per window
+	windowFor   = 10 * time.Second // short histories per register are quick to check
+	opEvery     = 25 * time.Millisecond // per client
+	opLimit     = 1500 * time.Millisecond // timeout of an operation
+	lookEvery   = 50 * time.Millisecond // per lookout
+	cancelEvery = 200 * time.Millisecond // for the client that cancels
 	rowsPerItem = 3
 )
 
@@ -40,29 +40,28 @@ const (
 	appendSQL  = `insert into chaos_item select $1, $2, $3 from generate_series(1, $4::int) returning ` + onTimeline
 )
 
-// workload are the clients of a cluster: some that follow the node that takes
-// writes, and one lookout on every node, which reads whenever that node does not
-// say that it is a standby.
+// workload is the set of clients. Some follow the node that accepts writes. Each node also has a
+// lookout, which reads whenever the node does not claim to be a standby.
 type workload struct {
 	*history
 	finder *probe.Finder
-	nodes  []way // to each node
+	nodes  []way // one per node
 	seed   int64
 
-	window atomic.Int64 // the registers in use
+	window atomic.Int64 // selects the registers in use
 	last   atomic.Int64 // the greatest value used; every value is written once
 
 	mu   sync.Mutex
-	busy map[int64]int // by window, operations under way
+	busy map[int64]int // operations in flight, by window
 }
 
-// way is how one node is reached.
+// endpoint describes how to reach one node.
 type way struct {
 	finder *probe.Finder
 	status string // URL of /status
 }
 
-// newWorkload makes the tables.
+// newWorkload creates the tables and returns the workload.
 func newWorkload(ctx context.Context, h *history, seed int64, cluster *rig.Rig) (*workload, error) {
 	targets := cluster.Targets()
 	w := &workload{history: h, seed: seed, busy: make(map[int64]int)}
@@ -125,7 +124,7 @@ func (w *workload) run(ctx context.Context) {
 	}
 }
 
-// enter and leave stand around an operation in a window.
+// enter starts an operation in the current window, and leave ends it.
 func (w *workload) enter() int64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -142,8 +141,7 @@ func (w *workload) leave(window int64) {
 	}
 }
 
-// turn goes on to another window and returns it when nothing is under way in the
-// earlier ones any more.
+// nextWindow opens a new window, and returns it once all operations in earlier windows have ended.
 func (w *workload) turn(ctx context.Context) (int64, error) {
 	w.mu.Lock()
 	window := w.window.Add(1)
@@ -166,13 +164,11 @@ func (w *workload) turn(ctx context.Context) (int64, error) {
 	}
 }
 
-// statusWithin is how long a node has to answer /status and then to take a
-// session, for those clients that go by it.
+// statusTimeout is how long a node may take to answer /status and then accept a session.
 const statusWithin = 500 * time.Millisecond
 
-// find returns a session with the node to work on. Clients are of two sorts: one
-// takes any node that says that it takes writes, the other one goes to the node whose
-// /status says that it is active, as a load balancer does.
+// find returns a session for a client. Even-numbered clients use any node that accepts writes.
+// Odd-numbered clients use the node whose /status reports active, like a load balancer.
 func (w *workload) find(ctx context.Context, number int) (*probe.Session, error) {
 	if number%2 == 0 {
 		return w.finder.Find(ctx)
@@ -209,8 +205,8 @@ func answersOK(ctx context.Context, url string) bool {
 	return response.StatusCode == http.StatusOK
 }
 
-// client is one of those that follow the node that takes writes. It never repeats
-// an operation, and leaves a session that has not answered.
+// client runs operations on the node that accepts writes. It never retries an operation, and
+// abandons a session that has not answered.
 func (w *workload) client(ctx context.Context, number int) {
 	name := fmt.Sprintf("client%d", number+1)
 	random := rand.New(rand.NewPCG(uint64(w.seed), uint64(number)))
@@ -251,8 +247,7 @@ func (w *workload) client(ctx context.Context, number int) {
 	}
 }
 
-// draw chooses what to do next. A compare-and-set expects what this client has
-// seen last.
+// draw chooses the next operation. A compare-and-set expects the value that this client saw last.
 func (w *workload) draw(random *rand.Rand, window int64, seen map[string]int64) Op {
 	key := fmt.Sprintf("w%d-%d", window, random.IntN(registers))
 	switch n := random.IntN(100); {
@@ -266,11 +261,10 @@ func (w *workload) draw(random *rand.Rand, window int64, seen map[string]int64) 
 	return Op{Action: Append, Key: fmt.Sprintf("list%d", random.IntN(registers)), Arg: w.last.Add(1)}
 }
 
-// errStandby is the error of a read from a node that says that it is a standby.
+// errStandby means that a read reached a standby.
 var errStandby = errors.New("the node is a standby")
 
-// do does one operation and writes it down. It returns false when the session
-// cannot be gone on with.
+// do runs one operation and records it. It reports whether the session is still usable.
 func (w *workload) do(ctx context.Context, s *probe.Session, o *Op) bool {
 	try, cancel := context.WithTimeout(context.WithoutCancel(ctx), opLimit)
 	defer cancel()
@@ -324,7 +318,7 @@ func (w *workload) appendNext(ctx context.Context, client string, s *probe.Sessi
 	return w.do(ctx, s, &Op{Client: client, Window: window, Action: Append, Key: client, Arg: w.last.Add(1)})
 }
 
-// localWriter appends items on one node, whenever that node takes writes.
+// localWriter appends items on one node, whenever that node accepts writes.
 func (w *workload) localWriter(ctx context.Context, number int) {
 	for {
 		s, err := w.nodes[number].finder.Find(ctx)
@@ -355,8 +349,8 @@ func (w *workload) impatientClient(ctx context.Context) {
 	}
 }
 
-// lookout reads from one node as long as that does not say that it is a standby:
-// a former active node that still answers is found by it.
+// lookout reads from one node as long as the node does not claim to be a standby. This detects a
+// former active node that still answers.
 func (w *workload) lookout(ctx context.Context, number int, f *probe.Finder) {
 	name := fmt.Sprintf("lookout%d", number+1)
 	random := rand.New(rand.NewPCG(uint64(w.seed), uint64(1000+number)))

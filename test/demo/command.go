@@ -10,7 +10,7 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// Command is "understudy-test demo".
+// Command returns "understudy-test demo".
 func Command() *cli.Command {
 	return &cli.Command{
 		Name:  "demo",

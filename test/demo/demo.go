@@ -1,5 +1,5 @@
-// Package demo shows what a cluster is for: it is hurt twice and handed over
-// once, while a writer writes and a note with an attachment lies on it.
+// Package demo shows a cluster through two failures and one hand-over, while a writer inserts rows
+// and the example application holds a note with an attachment.
 package demo
 
 import (
@@ -17,22 +17,22 @@ import (
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 
-// Options say where the demo runs.
+// Options configure the demo.
 type Options struct {
 	Dir          string
 	FirstAddress string
-	Bin          string // folder of our binaries; empty: that of this one
+	Bin          string // folder of our binaries; empty: this executable's folder
 	Keep         bool   // leave the cluster up
 	Out          io.Writer
 }
 
 const (
-	recoverWithin = 45 * time.Second // each fault, until the cluster is as good as new
-	filesWithin   = 20 * time.Second // an attachment, until it is on every node
-	breath        = time.Second      // writing between the faults
+	recoverWithin = 45 * time.Second // until the cluster is healthy after a fault
+	filesWithin   = 20 * time.Second // until an attachment is on every node
+	breath        = time.Second // how long to write between faults
 )
 
-// ErrLost is the error of a demo in which something acknowledged is not there.
+// ErrLost means that acknowledged data is missing after the demo.
 var ErrLost = errors.New("something that was acknowledged is lost")
 
 // show is one run of the demo.
@@ -49,15 +49,15 @@ type show struct {
 	noteID int64
 }
 
-// act is one fault and how long it took to get over it.
+// act is one fault and its recovery time.
 type act struct {
 	fault   timeline.Fault
 	end     time.Time // when the next act began
 	healthy time.Duration
 }
 
-// Run makes a cluster, shows it, and takes it down, also when ctx ends. The error
-// wraps ErrLost, or says what did not recover.
+// Run creates a cluster, runs the demo, and takes the cluster down, even if ctx ends. The error
+// wraps ErrLost, or describes what did not recover.
 func Run(ctx context.Context, o Options) (err error) {
 	s := &show{Options: o, style: timeline.StyleFor(o.Out), began: time.Now(), notes: newNotes()}
 	s.say("making a cluster of three nodes in %s", o.Dir)
@@ -83,7 +83,7 @@ func (s *show) say(format string, args ...any) {
 	fmt.Fprintf(s.Out, "%s %s\n", s.style.Dim(fmt.Sprintf("[%5.1fs]", time.Since(s.began).Seconds())), fmt.Sprintf(format, args...))
 }
 
-// steps passes on the steps of dev up, without what each command on a node says.
+// steps forwards the progress of dev up, without the output of each node's commands.
 type steps struct{ to io.Writer }
 
 func (s *steps) Write(line []byte) (int, error) {
@@ -95,10 +95,10 @@ func (s *steps) Write(line []byte) (int, error) {
 
 const noteText = "Remember the milk."
 
-// attachment is more than one block of Syncthing.
+// attachment is the content of the note's file.
 var attachment = bytes.Repeat([]byte("one litre, semi-skimmed\n"), 16<<10)
 
-// prepare waits until the cluster is healthy and leaves a note on it.
+// prepare waits until the cluster is healthy and then writes a note.
 func (s *show) prepare(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
 	defer cancel()
@@ -124,7 +124,7 @@ func (s *show) prepare(ctx context.Context) error {
 	return nil
 }
 
-// checkNote waits until the note is there, whole, on these nodes.
+// checkNote waits until the note and its attachment are intact on the given nodes.
 func (s *show) checkNote(ctx context.Context, nodes []string) error {
 	ctx, cancel := context.WithTimeout(ctx, filesWithin)
 	defer cancel()
@@ -138,8 +138,8 @@ func (s *show) checkNote(ctx context.Context, nodes []string) error {
 	return nil
 }
 
-// perform runs the faults under a writer, and tells what came of it. What has
-// happened is told also when something did not recover.
+// perform injects the faults under a writer. It prints the results even if the cluster did not
+// recover.
 func (s *show) perform(ctx context.Context) error {
 	var err error
 	if s.writer, err = probe.Open(ctx, probe.Options{Targets: s.rig.Targets(), Name: "demo"}); err != nil {
@@ -191,8 +191,7 @@ func (s *show) killPostgres(ctx context.Context) error {
 	})
 }
 
-// killNode takes the active node down and starts it again when another one has
-// taken over.
+// killNode kills the active node, and restarts it once another node has taken over.
 func (s *show) killNode(ctx context.Context) error {
 	active := s.status.Active
 	return s.act(ctx, "power cut on "+active, func(ctx context.Context, f *timeline.Fault) error {
@@ -216,7 +215,7 @@ func (s *show) handOver(ctx context.Context) error {
 	})
 }
 
-// act does something to the cluster and waits until it is as good as new.
+// act injects a fault and waits until the cluster is healthy.
 func (s *show) act(ctx context.Context, title string, do func(context.Context, *timeline.Fault) error) error {
 	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
 	defer cancel()
@@ -239,13 +238,12 @@ func (s *show) act(ctx context.Context, title string, do func(context.Context, *
 	return nil
 }
 
-// tell prints the story and the sum, after it has looked for every row and for
-// the note on every node.
+// report prints each failover, verifies the rows and the note on every node, and prints a summary.
 func (s *show) tell(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
 	defer cancel()
 	now, j := time.Now(), s.writer.Journal()
-	// Where something did not recover, another node may be active now.
+	// After a failed recovery, another node may be active now.
 	if status, err := s.rig.Status(ctx); err == nil && status.Active != "" {
 		s.status = status
 	}

@@ -94,7 +94,7 @@ func TestStepsLeaveOutWhatCommandsSay(t *testing.T) {
 	}
 }
 
-// manager is the example manager on a database of its own.
+// manager runs the example application on its own database.
 func manager(t *testing.T) (url, files string) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())

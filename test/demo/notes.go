@@ -12,10 +12,10 @@ import (
 	"time"
 )
 
-// notes is a client of the example manager.
+// notes is a client of the example application.
 type notes struct{ client http.Client }
 
-// requestWithin bounds one request.
+// requestTimeout limits one request.
 const requestWithin = 3 * time.Second
 
 func newNotes() *notes { return &notes{http.Client{Timeout: requestWithin}} }
@@ -55,7 +55,7 @@ func (n *notes) add(ctx context.Context, url, text, name string, attachment []by
 	return made.ID, nil
 }
 
-// check says whether a node shows the note and its attachment as they were sent.
+// check returns an error unless a node serves the note and its attachment unchanged.
 func (n *notes) check(ctx context.Context, url string, id int64, text string, attachment []byte) error {
 	list, err := n.get(ctx, url+"/notes")
 	if err != nil {
@@ -109,8 +109,7 @@ func (n *notes) do(request *http.Request, want int) ([]byte, error) {
 	return body, nil
 }
 
-// retry repeats what may have to wait for something, until it succeeds or ctx
-// ends; then the error is that of the last attempt.
+// retry calls a function until it succeeds. If ctx ends first, it returns the last attempt's error.
 func retry(ctx context.Context, try func() error) error {
 	for {
 		err := try()

@@ -10,7 +10,7 @@ import (
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 
-// sum is what came of the whole demo.
+// sum is the result of the whole demo.
 type sum struct {
 	journal     probe.Journal
 	found       []probe.Finding
@@ -30,7 +30,7 @@ func (s sum) lost() int {
 	return len(ids)
 }
 
-// verdict is nil when every one of the nodes was looked at and is sound.
+// verdict returns nil if every node was checked and has all data.
 func (s sum) verdict(nodes int) error {
 	for _, f := range s.found {
 		if !f.Sound() {

@@ -14,8 +14,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// faults happen to the hosts while a client writes through the load balancer. What it
-// saw is reported; no write that it was told of is lost.
+// faults injects faults into the hosts while a client writes through the load balancer. It reports
+// the outages, and checks that no acknowledged write is lost.
 func (h *story) faults() {
 	ctx, cancel := context.WithCancel(h.t.Context())
 	defer cancel()
@@ -53,8 +53,7 @@ func (h *story) faults() {
 	r.write()
 }
 
-// databaseDies kills the active's database: another node takes over, and the journals
-// tell of it.
+// databaseDies kills the primary. Another node takes over, and the journals record it.
 func (h *story) databaseDies(before rig.Status) {
 	h.script(before.Active, "sudo systemctl kill --kill-whom=main --signal=KILL postgresql@15-main.service")
 	after := h.healthyAfter(before)
@@ -70,8 +69,7 @@ func (h *story) databaseDies(before rig.Status) {
 	}
 }
 
-// powerCut takes the whole active host down and boots it again. No command is needed
-// for it to come back.
+// powerCut cuts the power of the active host and boots it again. It rejoins without any command.
 func (h *story) powerCut(r *figures) func(rig.Status) {
 	return func(before rig.Status) {
 		must(h.t, h.ByName[before.Active].PowerCut(h.t.Context()))
@@ -80,7 +78,7 @@ func (h *story) powerCut(r *figures) func(rig.Status) {
 	}
 }
 
-// reboot: a clean shutdown of the active hands over first.
+// reboot checks that a clean shutdown of the active node hands over first.
 func (h *story) reboot(r *figures) func(rig.Status) {
 	return func(before rig.Status) {
 		must(h.t, h.ByName[before.Active].PowerOff(h.t.Context()))
@@ -116,8 +114,7 @@ func (h *story) takenOver(before rig.Status) {
 	})
 }
 
-// back switches the former active on. It was active last, so it must not boot to take
-// writes, and rejoins by itself.
+// back boots the former active node. It must not accept writes, and must rejoin by itself.
 func (h *story) back(r *figures, before rig.Status) {
 	h.t.Helper()
 	began := time.Now()
@@ -134,14 +131,14 @@ func (h *story) back(r *figures, before rig.Status) {
 	h.units(after)
 }
 
-// cutOff drops what the active host hears from the others, or what they hear of it,
-// until another one is active.
+// cutOff drops the active host's packets from or to the other members, until another node is
+// active.
 func (h *story) cutOff(chains ...string) func(rig.Status) {
 	return func(before rig.Status) {
 		m := h.ByName[before.Active]
 		rules := "table inet cut {\n"
 		for _, chain := range chains {
-			// The load balancer is cut off from it, too: it could not tell.
+			// Cut off the load balancer too, because it could not detect the partition.
 			rules += "chain " + chain + " { type filter hook " + chain + " priority 0; "
 			if chain == "input" {
 				rules += "iifname host0 drop; }\n"
@@ -161,9 +158,8 @@ func (h *story) cutOff(chains ...string) func(rig.Status) {
 // next is the version that the hosts are upgraded to.
 const next = "99.0.0"
 
-// upgrade installs another version as operations.md says: one host after the other,
-// standbys first, then a hand-over, and the former active last. Meanwhile the versions
-// differ, and everything goes on.
+// upgrade installs another version as operations.md describes: the standbys one at a time, then a
+// hand-over, then the former active node. The cluster keeps working while the versions differ.
 func (h *story) upgrade(before rig.Status) {
 	home := "/home/" + lab.Admin
 	const maker = "alpha"
@@ -196,7 +192,7 @@ func (h *story) upgrade(before rig.Status) {
 	}
 }
 
-// nothingLost looks for every acknowledged row on every member.
+// nothingLost checks that every member has every acknowledged row.
 func (h *story) nothingLost(j probe.Journal) {
 	h.t.Helper()
 	s := h.healthy()

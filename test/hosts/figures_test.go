@@ -17,14 +17,14 @@ import (
 
 var report = flag.String("report", "", "write the figures to this file with .txt, and with .json")
 
-// targets are what a client of the load balancer may miss, as the median.
+// targets are the goals for the median outage that a client of the load balancer sees.
 var targets = map[string]time.Duration{
 	"PostgreSQL crashes": time.Second,
 	"power cut":          4 * time.Second,
 	"hand-over":          800 * time.Millisecond,
 }
 
-// figures are what the client saw, and what the hosts cost.
+// figures holds the client's outages and the hosts' resource usage.
 type figures struct {
 	h *story
 	w *probe.Writer
@@ -34,11 +34,11 @@ type figures struct {
 	costs  []cost
 }
 
-// cost is what a unit takes at rest.
+// cost is the resource usage of an idle unit.
 type cost struct {
 	Unit    string  `json:"unit"`
 	CPU     float64 `json:"cpu_percent"` // of one core
-	Private float64 `json:"private_mib"` // memory that is its alone
+	Private float64 `json:"private_mib"` // memory that it does not share
 }
 
 func (r *figures) add(name string, took time.Duration) {
@@ -52,8 +52,8 @@ func (r *figures) add(name string, took time.Duration) {
 	r.h.t.Logf("%s: %d ms", name, took.Milliseconds())
 }
 
-// outage adds the longest time that the client went without an acknowledgement while
-// something happened, from a healthy cluster to a healthy cluster.
+// outage records the client's longest time without an acknowledgement, from before a fault until
+// the cluster is healthy again.
 func (r *figures) outage(name string, happens func(before rig.Status)) {
 	r.h.t.Helper()
 	before := r.h.healthy()
@@ -64,7 +64,7 @@ func (r *figures) outage(name string, happens func(before rig.Status)) {
 	r.add(name, r.w.Journal().Longest(began, time.Now()).Length())
 }
 
-// quiet is outage for what must not move activity.
+// quiet is outage for a fault that must not change the active node.
 func (r *figures) quiet(name string, happens func()) {
 	r.h.t.Helper()
 	r.outage(name, func(before rig.Status) {
@@ -75,7 +75,7 @@ func (r *figures) quiet(name string, happens func()) {
 	})
 }
 
-// acknowledged waits for a write from now on.
+// acknowledged waits for the next acknowledged write.
 func (r *figures) acknowledged() {
 	r.h.t.Helper()
 	now := time.Now()
@@ -87,10 +87,10 @@ func (r *figures) acknowledged() {
 	})
 }
 
-// restFor is how long the cluster is watched at rest.
+// restFor is how long the idle cluster is measured.
 const restFor = 20 * time.Second
 
-// rest measures what the daemons of a standby cost while nobody writes.
+// rest measures the resource usage of a standby's daemons while no client writes.
 func (r *figures) rest() {
 	r.h.t.Helper()
 	name := r.h.healthy().Standbys()[0]
@@ -100,14 +100,14 @@ func (r *figures) rest() {
 	time.Sleep(restFor)
 	after := r.h.script(name, text)
 	for i, unit := range packaging.Daemons() {
-		const ticks = 100 // a second, of /proc/PID/stat
+		const ticks = 100 // per second, in /proc/PID/stat
 		was, _ := usage(r.h.t, unit, before, i)
 		is, kib := usage(r.h.t, unit, after, i)
 		r.costs = append(r.costs, cost{unit, (is - was) / ticks / restFor.Seconds() * 100, kib / 1024})
 	}
 }
 
-// usage reads what a line of a look says of a unit.
+// usage parses one unit's line of a usage sample.
 func usage(t *testing.T, unit, look string, line int) (ticks, kib float64) {
 	t.Helper()
 	var of string
@@ -120,7 +120,7 @@ func usage(t *testing.T, unit, look string, line int) (ticks, kib float64) {
 	return 0, 0
 }
 
-// write tells the figures.
+// write reports the figures.
 func (r *figures) write() {
 	r.h.t.Helper()
 	type row struct {

@@ -1,7 +1,6 @@
-// Package hosts makes the cluster of docs/operations.md on whole Debian machines with
-// systemd, from git clone on, by running the blocks of that document as they stand.
-// A fourth machine is the load balancer. It needs root, and what "packaging/setup test"
-// installs.
+// Package hosts builds the cluster of docs/operations.md on Debian machines with systemd. It runs
+// that document's code blocks as written, starting from git clone. A fourth machine is the load
+// balancer. The package needs root, and the tools that "packaging/setup test" installs.
 package hosts
 
 import (
@@ -22,24 +21,24 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// Options say what a cluster of hosts is made from.
+// Options configure a cluster of hosts.
 type Options struct {
-	Tree string // the root of the source tree, which holds bin/ as "make build" leaves it
+	Tree string // root of the source tree, after "make build"
 	Log  *slog.Logger
-	Say  func(format string, args ...any) // reports each step when it begins, and the output of each block
+	Say  func(format string, args ...any) // reports each step and the output of each block
 }
 
-// Hosts are whole machines on one bridge.
+// Hosts is a set of lab machines on one bridge.
 type Hosts struct {
 	Lab    *lab.Lab
 	ByName map[string]*lab.Machine
-	Ran    int // blocks
+	Ran    int // number of blocks run
 
 	opts    Options
 	lent    []lab.Mount
 	adapt   *strings.Replacer
 	copied  docs.Clipboard
-	started bool // there is a cluster
+	started bool // cluster start has run
 }
 
 const (
@@ -50,14 +49,14 @@ const (
 	Balancer        = "front"
 	balancerAddress = network + "100"
 
-	// settleWithin is how long the cluster may take to be as good as new.
+	// healthyTimeout is how long the cluster may take to become healthy.
 	settleWithin = 90 * time.Second
-	// blockWithin bounds a block that builds everything.
+	// blockTimeout limits one block. The slowest one builds everything.
 	blockWithin = 5 * time.Minute
 )
 
-// Raise makes a lab without machines. The error wraps lab.ErrNeedsRoot for an ordinary
-// user. Close must be called.
+// New creates a lab without machines. The error wraps lab.ErrNeedsRoot for an ordinary user. The
+// caller must call Close.
 func Raise(ctx context.Context, o Options) (*Hosts, error) {
 	l, err := lab.Raise(ctx, netip.MustParsePrefix(network+"254/24"), o.Log)
 	if err != nil {
@@ -67,8 +66,8 @@ func Raise(ctx context.Context, o Options) (*Hosts, error) {
 		Lab: l, ByName: map[string]*lab.Machine{}, opts: o,
 		adapt: strings.NewReplacer(
 			"REPOSITORY", repository, "10.0.0.", network,
-			// Debian 12 has one version of PostgreSQL: the way to another one leads to
-			// another database of the same.
+			// Debian 12 has only one version of PostgreSQL, so the major upgrade goes to a second database
+			// of the same version.
 			"pg_upgradecluster --method=upgrade -v 17 15 main", "pg_upgradecluster --method=upgrade -v 15 --rename=next 15 main",
 			"postgresql-17", "postgresql-15", "pg_createcluster 17 main", "pg_createcluster 15 next",
 			"/17/main", "/15/next", "/17/bin", "/15/bin", "@17-main", "@15-next",
@@ -85,7 +84,7 @@ func Raise(ctx context.Context, o Options) (*Hosts, error) {
 // Close deletes the machines. It returns when nothing of them is left.
 func (h *Hosts) Close() error { return h.Lab.Close() }
 
-// Add boots a machine with the address NUMBER of the lab's network.
+// Add boots a machine whose address ends in number.
 func (h *Hosts) Add(ctx context.Context, name string, number int) error {
 	address, err := netip.ParseAddr(fmt.Sprint(network, number))
 	if err != nil {
@@ -105,8 +104,7 @@ func (h *Hosts) Boot(ctx context.Context, name string) error {
 	return h.ByName[name].Boot(ctx)
 }
 
-// Script runs shell text on a machine, in the home of a user with sudo, and returns
-// what it said.
+// Script runs a shell script on a machine, in the home of a user with sudo, and returns its output.
 func (h *Hosts) Script(ctx context.Context, name, text string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, blockWithin)
 	defer cancel()
@@ -117,8 +115,8 @@ func (h *Hosts) Script(ctx context.Context, name, text string) (string, error) {
 	return out, nil
 }
 
-// Run runs blocks, each on the machine that it names; "all" are the members. From the
-// start of the cluster on, each block finds it healthy.
+// Run runs each block on the machines that it names; "all" means the members. Once the cluster has
+// started, Run waits for it to be healthy after each block.
 func (h *Hosts) Run(ctx context.Context, list []docs.Block) error {
 	for _, b := range list {
 		if err := h.runBlock(ctx, b); err != nil {
@@ -160,8 +158,8 @@ func (h *Hosts) runBlock(ctx context.Context, b docs.Block) error {
 	return nil
 }
 
-// carry copies the package that was made on one member to the homes of all, as the
-// text between the blocks says.
+// copyPackage copies the package built on one member to every member's home, as the document's text
+// instructs.
 func (h *Hosts) carry(from string) error {
 	home := "/home/" + lab.Admin
 	made, err := filepath.Glob(h.ByName[from].Path(home + "/understudy/dist/understudy_*.deb"))
@@ -179,8 +177,7 @@ func (h *Hosts) carry(from string) error {
 	return nil
 }
 
-// Install follows operations.md up to where all members have joined, and returns the
-// blocks that are left.
+// Install follows operations.md until all members have joined, and returns the remaining blocks.
 func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 	for i, name := range docs.Members {
 		if err := h.Add(ctx, name, i+1); err != nil {
@@ -212,7 +209,7 @@ func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 	return nil, fmt.Errorf("%s does not start a cluster and have gamma join", document)
 }
 
-// Balance puts HAProxy in front of the members, with what the command prints.
+// Balance puts HAProxy in front of the members, with the output of understudy haproxy-config.
 func (h *Hosts) Balance(ctx context.Context) error {
 	if err := h.Add(ctx, Balancer, 100); err != nil {
 		return err
@@ -228,12 +225,12 @@ func (h *Hosts) Balance(ctx context.Context) error {
 	return err
 }
 
-// Client is how a client of the database reaches it through the load balancer.
+// Client returns the database's target behind the load balancer.
 func (h *Hosts) Client() probe.Target {
 	return probe.Target{Node: Balancer, DSN: "postgresql://notes:notes@" + balancerAddress + ":5432/postgres?sslmode=disable"}
 }
 
-// application puts the notes application on all members, as an operator has his own,
+// installApplication installs the notes application on all members, in place of an operator's own,
 // with the configuration that the document shows.
 func (h *Hosts) application(ctx context.Context, document string) error {
 	blocks, err := docs.Blocks(document)
@@ -269,7 +266,7 @@ END`)
 	return err
 }
 
-// Healthy waits until the cluster is as good as new, in an epoch after before's.
+// Healthy waits until the cluster is healthy in a later epoch than before.
 func (h *Hosts) Healthy(ctx context.Context, before rig.Status) (rig.Status, error) {
 	var s rig.Status
 	err := h.Await(ctx, "the cluster is healthy", func() (err error) {
@@ -277,7 +274,7 @@ func (h *Hosts) Healthy(ctx context.Context, before rig.Status) (rig.Status, err
 			return err
 		}
 		if len(s.Nodes) == 1 && s.Active != "" {
-			return nil // it has nobody yet who could confirm its commits
+			return nil // no standby can confirm its commits yet
 		}
 		if ailing := rig.Ailments(s); len(ailing) > 0 || s.Epoch <= before.Epoch {
 			return fmt.Errorf("epoch %d: %v", s.Epoch, ailing)
@@ -287,7 +284,7 @@ func (h *Hosts) Healthy(ctx context.Context, before rig.Status) (rig.Status, err
 	return s, err
 }
 
-// Status asks a member for the cluster's.
+// Status returns the cluster's status from a member.
 func (h *Hosts) Status(ctx context.Context, name string) (s rig.Status, err error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
@@ -298,7 +295,7 @@ func (h *Hosts) Status(ctx context.Context, name string) (s rig.Status, err erro
 	return s, json.Unmarshal([]byte(out), &s)
 }
 
-// Await asks until nil comes. The error tells what the daemons said last.
+// WaitFor retries ok until it returns nil. On timeout, the error includes the daemons' latest logs.
 func (h *Hosts) Await(ctx context.Context, what string, ok func() error) error {
 	ctx, cancel := context.WithTimeout(ctx, settleWithin)
 	defer cancel()
@@ -315,7 +312,7 @@ func (h *Hosts) Await(ctx context.Context, what string, ok func() error) error {
 	}
 }
 
-// journals are the last words of the members' daemons.
+// journals returns the latest log lines of the members' daemons.
 func (h *Hosts) journals() string {
 	var all strings.Builder
 	for _, name := range docs.Members {

@@ -13,9 +13,9 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// TestHosts is the life of a cluster on whole machines, from git clone to purge: what
-// operations.md says is done as it stands, by a user with sudo, and in between happens
-// what happens to hosts, under a client that writes through the load balancer.
+// TestHosts covers the life of a cluster on lab machines, from git clone to purge. A user with sudo
+// follows operations.md as written. In between, the hosts suffer faults while a client writes
+// through the load balancer.
 func TestHosts(t *testing.T) {
 	ctx := t.Context()
 	h := raise(t)
@@ -36,7 +36,7 @@ func TestHosts(t *testing.T) {
 
 	h.faults()
 	h.allGoDown()
-	if h.healthy().Active != "alpha" { // as operations.md has it from here on
+	if h.healthy().Active != "alpha" { // operations.md assumes this from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
 	}
 	must(t, h.Run(ctx, rest[at:]))
@@ -47,8 +47,8 @@ func TestHosts(t *testing.T) {
 	}
 }
 
-// raise makes a lab that ends with the test. For an ordinary user it checks that the error gives
-// the reason, and returns nil.
+// newHosts creates a lab that is closed with the test. For an ordinary user it checks that the
+// error gives the reason, and returns nil.
 func raise(t *testing.T) *story {
 	t.Helper()
 	hosts, err := Raise(t.Context(), Options{Tree: "../..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Say: t.Logf})
@@ -68,7 +68,7 @@ func raise(t *testing.T) *story {
 	return h
 }
 
-// story is a cluster of hosts of which everything goes well, or the test ends.
+// testCluster wraps a cluster of hosts, and fails the test on any error.
 type story struct {
 	t *testing.T
 	*Hosts
@@ -103,7 +103,7 @@ func (h *story) healthyAfter(before rig.Status) rig.Status {
 	return s
 }
 
-// readme does on a fresh machine what the README says.
+// readme follows the README on a fresh machine.
 func (h *story) readme() {
 	h.t.Helper()
 	must(h.t, h.Add(h.t.Context(), "fresh", 9))
@@ -113,8 +113,8 @@ func (h *story) readme() {
 	must(h.t, h.ByName["fresh"].PowerCut(h.t.Context()))
 }
 
-// adopted: the first host had a database, which is everybody's now, and Debian's
-// configuration of it is as it was.
+// adopted checks that every member has the first host's existing database, and that Debian's
+// configuration of it is unchanged.
 func (h *story) adopted() {
 	h.t.Helper()
 	for _, name := range docs.Members {
@@ -127,7 +127,7 @@ sudo grep --recursive --quiet understudy conf.d
 ! sudo grep --quiet understudy postgresql.conf pg_hba.conf pg_ident.conf`)
 }
 
-// leastPrivilege checks who the daemons of a host are, and what is refused to them.
+// leastPrivilege checks which users the daemons run as, and what those users are denied.
 func (h *story) leastPrivilege(host string) {
 	h.t.Helper()
 	for daemon, user := range map[string]string{
@@ -157,7 +157,7 @@ func (h *story) leastPrivilege(host string) {
 	}
 }
 
-// allGoDown takes all hosts down, two in order and one by a power cut.
+// allGoDown takes all hosts down: two cleanly, and one by a power cut.
 func (h *story) allGoDown() {
 	h.t.Helper()
 	before := h.healthy()
@@ -172,8 +172,7 @@ func (h *story) allGoDown() {
 	h.units(h.healthy())
 }
 
-// units checks what systemd says of the application's units, and that each database
-// runs as the drop-in says.
+// units checks the state of the application's units, and that each database uses the drop-in.
 func (h *story) units(s rig.Status) {
 	h.t.Helper()
 	for _, n := range s.Nodes {
@@ -191,8 +190,8 @@ func (h *story) units(s rig.Status) {
 	}
 }
 
-// apart removes the standbys, then takes the last host's cluster apart, and purges the
-// package. Nothing is left but the database, with Debian's configuration.
+// tearDown removes the standbys, tears down the cluster on the last host, and purges the package.
+// Only the database remains, with Debian's configuration.
 func (h *story) apart() {
 	h.t.Helper()
 	h.t.Log(h.script("alpha", "sudo understudy cluster nodes remove beta; sudo understudy cluster teardown --yes"))

@@ -14,10 +14,9 @@ import (
 	"github.com/understudy-ha/understudy/test/lab"
 )
 
-// lend gathers what the machines have of this host, because they have no way to the
-// network: the repository, Go and its modules, and the tools, which take minutes
-// to build. What Go has built here it need not build again. The notes application is
-// the operator's own.
+// prepareMounts collects what the machines mount from this host, because they have no network
+// access: the repository, Go with its modules and build cache, and the tools that take minutes to
+// build. The notes application stands in for an operator's own.
 func (h *Hosts) lend(ctx context.Context) error {
 	out, err := exec.CommandContext(ctx, "go", "env", "-json", "GOCACHE", "GOMODCACHE", "GOROOT").Output()
 	if err != nil {
@@ -55,8 +54,7 @@ func (h *Hosts) lend(ctx context.Context) error {
 	return nil
 }
 
-// checkout makes a repository with one commit: the tree as it is now, with what is not
-// committed yet.
+// checkout creates a repository whose only commit is the current tree, including uncommitted files.
 func checkout(ctx context.Context, tree, dir string) error {
 	out, err := exec.CommandContext(ctx, "git", "-C", tree, "ls-files", "-z", "--cached", "--others", "--exclude-standard").Output()
 	if err != nil {

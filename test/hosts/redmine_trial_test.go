@@ -226,7 +226,7 @@ func (r *trial) inHome(host, file string) string {
 	return r.ByName[host].Path(filepath.Join("/home", lab.Admin, file))
 }
 
-// copyFromAlpha copies a file between home directories, where the tutorial asks its reader to.
+// copyFromAlpha copies a file between home directories, as the tutorial instructs.
 func (r *trial) copyFromAlpha(file string, hosts ...string) {
 	r.t.Helper()
 	for _, host := range hosts {

@@ -10,10 +10,9 @@ import (
 	"strings"
 )
 
-// systemdGroups are the control groups of this process in the hierarchies in which
-// systemd keeps its units: version 2, and the named one of version 1 where there
-// is one. A machine needs a group of its own in each, because two machines would
-// otherwise take each other's units for their own.
+// systemdGroups returns this process's control groups in the hierarchies that systemd uses: cgroup
+// v2, and the named v1 hierarchy if it exists. A machine needs its own group in each. Otherwise two
+// machines would mistake each other's units for their own.
 func systemdGroups() ([]string, error) {
 	mounts, err := os.ReadFile("/proc/self/mounts")
 	if err != nil {
@@ -55,7 +54,7 @@ func groupPath(text, controllers string) (string, bool) {
 	return "", false
 }
 
-// makeGroups makes a group of this name below each of systemdGroups.
+// makeGroups creates a group with this name below each of systemdGroups.
 func makeGroups(name string) ([]string, error) {
 	groups, err := systemdGroups()
 	if err != nil {
@@ -70,8 +69,8 @@ func makeGroups(name string) ([]string, error) {
 	return groups, nil
 }
 
-// dropGroups deletes groups with all below them, once the last process that is
-// ending in them has ended. That they are empty shows that none is left.
+// dropGroups deletes groups recursively. It waits for processes that are still exiting, so success
+// proves that none is left.
 func dropGroups(ctx context.Context, groups []string) error {
 	var problems []error
 	for _, group := range groups {

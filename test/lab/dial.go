@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Dial connects to a machine as a client beside the machines does, from the address of
-// the gateway. The address is an IP with a port.
+// Dial connects to a machine from the gateway's address, like a client on the same network. The
+// address must be an IP with a port.
 func (l *Lab) Dial(ctx context.Context, network, address string) (net.Conn, error) {
 	type dialled struct {
 		conn net.Conn
@@ -21,8 +21,8 @@ func (l *Lab) Dial(ctx context.Context, network, address string) (net.Conn, erro
 	}
 	done := make(chan dialled, 1)
 	go func() {
-		// A socket belongs to the network that its thread is in when it is made. The
-		// thread is not unlocked, so that it ends with this goroutine.
+		// A socket belongs to the network namespace of the thread that creates it. The thread stays
+		// locked, so that it exits with this goroutine.
 		runtime.LockOSThread()
 		conn, err := l.dialHere(ctx, network, address)
 		done <- dialled{conn, err}

@@ -1,9 +1,7 @@
-// Package lab raises whole Debian machines with systemd, journald and D-Bus on
-// this host, to test what only a real machine can show: unit files, drop-ins,
-// boots and power cuts. It needs root, debootstrap and systemd-nspawn;
-// "packaging/setup test" installs the two.
+// Package lab runs complete Debian machines with systemd, journald and D-Bus on this host. They
+// test what only a real machine can show: unit files, drop-ins, boots and power cuts. The package
+// needs root, debootstrap and systemd-nspawn; "packaging/setup test" installs the last two.
 //
-// A lab is a set of namespaces of its own for processes, mounts and network. All
-// of its machines are in it, on one bridge that leads nowhere else, and nothing of
-// it outlives the process that raised it, however that ends.
+// A lab has its own PID, mount and network namespaces. Its machines share one isolated bridge.
+// Nothing in a lab outlives the process that created it, however that process ends.
 package lab

@@ -10,10 +10,10 @@ import (
 	"time"
 )
 
-// grace is how long the output of a command that was killed may take to end.
+// grace is how long to wait for the output of a killed command.
 const grace = 5 * time.Second
 
-// command is a process of its own group, all of which is killed when ctx ends.
+// command returns a command in its own process group. The whole group is killed when ctx ends.
 func command(ctx context.Context, argv ...string) *exec.Cmd {
 	c := exec.CommandContext(ctx, argv[0], argv[1:]...)
 	c.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
@@ -22,8 +22,7 @@ func command(ctx context.Context, argv ...string) *exec.Cmd {
 	return c
 }
 
-// run runs a command to its end and returns what it said, both outputs in one.
-// The error ends with that text.
+// run runs a command and returns its combined output. The error includes the output too.
 func run(ctx context.Context, what string, argv ...string) (string, error) {
 	c := command(ctx, argv...)
 	var out bytes.Buffer
@@ -37,7 +36,7 @@ func run(ctx context.Context, what string, argv ...string) (string, error) {
 	return out.String(), nil
 }
 
-// until asks again and again until ok, and returns the last reason when ctx ends.
+// retry calls ok until it succeeds. If ctx ends first, it returns the last error.
 func until(ctx context.Context, what string, ok func() error) error {
 	for {
 		err := ok()

@@ -19,18 +19,17 @@ import (
 // Cache is where the image and its layers are kept.
 const Cache = "/var/tmp/understudy-lab"
 
-// Admin is the user of a machine who may use sudo without a password, as the
-// documentation supposes one.
+// Admin is the user who has passwordless sudo on each machine, as the documentation assumes.
 const Admin = "admin"
 
-// imageWithin bounds the making of the image, most of which is downloads.
+// imageTimeout limits an image build, which mostly downloads.
 const imageWithin = 10 * time.Minute
 
 // imageKept is how long an image of another version is kept after its last use.
 const imageKept = 7 * 24 * time.Hour
 
-// included are the packages of a Debian 12 with systemd, and what the README asks
-// for beside Go.
+// included lists the packages of a Debian 12 with systemd, and the README's prerequisites except
+// Go.
 const included = "systemd,systemd-sysv,dbus,sudo,adduser,git,make"
 
 // recipe is what turns debootstrap's tree into the image. It runs inside.
@@ -38,10 +37,9 @@ const included = "systemd,systemd-sysv,dbus,sudo,adduser,git,make"
 //go:embed recipe.sh
 var recipe string
 
-// Image returns the folder of the machines' common root, and makes it first if
-// there is none of this version: a Debian 12 on which packaging/setup has run, which
-// needs the network. Several processes may ask for it at once. Until free is called
-// nobody deletes it.
+// Image returns the folder of the machines' shared root, a Debian 12 on which packaging/setup has
+// run. It builds the image if this version is not cached, which needs the network. Several
+// processes may call Image at once. The image is not deleted until free is called.
 func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err error) {
 	if err := os.MkdirAll(Cache, 0o755); err != nil {
 		return "", nil, fmt.Errorf("make image: %w", err)
@@ -75,7 +73,7 @@ func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err 
 	return dir, free, os.Chtimes(dir, now, now)
 }
 
-// version changes with everything that the image is made of.
+// version returns a hash of the image's inputs.
 func version() string {
 	sum := sha256.Sum256([]byte(included + "\x00" + recipe + "\x00" + packaging.Setup))
 	return hex.EncodeToString(sum[:6])
@@ -94,7 +92,7 @@ func makeImage(ctx context.Context, dir string) error {
 			return err
 		}
 	}
-	// Names are looked up, and packages fetched, as this host does.
+	// Use this host's DNS configuration to fetch packages.
 	if text, err := os.ReadFile("/etc/resolv.conf"); err == nil {
 		if err := os.WriteFile(filepath.Join(dir, "etc/resolv.conf"), text, 0o644); err != nil {
 			return err
@@ -105,7 +103,7 @@ func makeImage(ctx context.Context, dir string) error {
 	return tail(err)
 }
 
-// tail shortens the error of a command that has said a lot.
+// tail shortens the error of a command with long output.
 func tail(err error) error {
 	if err == nil {
 		return nil

@@ -16,29 +16,28 @@ import (
 	"time"
 )
 
-// ErrNeedsRoot: only root can make a lab.
+// ErrNeedsRoot means that a user other than root tried to create a lab.
 var ErrNeedsRoot = errors.New("a lab of whole machines needs root, for instance with sudo")
 
-// bridge is the lab's switch. It is in the lab's own network namespace, so that
-// its name and its addresses meet nobody else's.
+// bridge is the lab's switch. It is in the lab's network namespace, so its name and addresses
+// cannot conflict with others.
 const bridge = "ul-br"
 
 // Lab is a set of namespaces with machines in it.
 type Lab struct {
-	image  string // its layers, top first, as overlayfs takes them
+	image  string // layers, top first, in overlayfs syntax
 	dir    string // the machines' disks
 	prefix netip.Prefix
-	free   []func() // what else is given back at the end
+	free   []func() // cleanups for Close
 
 	keeper   *exec.Cmd
-	stdin    io.Closer // the keeper, and with it all processes of the lab, ends with it
-	init     int       // process that the namespaces are those of
+	stdin    io.Closer // closing it ends the keeper and all processes of the lab
+	init     int // PID of the process that holds the namespaces
 	machines []*Machine
 }
 
-// Raise makes a lab without machines. The bridge has the address of gateway, and its
-// network is that of all machines. The error wraps ErrNeedsRoot for an ordinary user.
-// Close must be called.
+// New creates a lab without machines. gateway gives the bridge's address and the machines' network.
+// The error wraps ErrNeedsRoot for an ordinary user. The caller must call Close.
 func Raise(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, error) {
 	if os.Geteuid() != 0 {
 		return nil, fmt.Errorf("raise lab: %w", ErrNeedsRoot)
@@ -68,15 +67,14 @@ func Raise(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, e
 	return l, nil
 }
 
-// Dir is a folder that is deleted with the lab, or, if this process is killed, when the
-// next one is raised.
+// Dir returns a folder that is deleted with the lab. If this process is killed, the next lab
+// deletes it.
 func (l *Lab) Dir() string { return l.dir }
 
 // diskPattern names the temporary folder that holds the disks of a lab.
 const diskPattern = "understudy-lab-*"
 
-// makeDir makes the folder of the disks, and deletes those of labs whose process
-// was killed.
+// makeDir creates the folder for the disks, and deletes those of labs whose process was killed.
 func (l *Lab) makeDir(ctx context.Context) error {
 	done, err := locked(ctx, filepath.Join(Cache, "lock"))
 	if err != nil {
@@ -99,9 +97,9 @@ func (l *Lab) makeDir(ctx context.Context) error {
 	return nil
 }
 
-// keep starts the process that the namespaces live by. It reads from a pipe whose
-// other end this process holds; when that is closed, by whatever cause, it ends, and
-// as it is the first of its process namespace, the kernel kills all others there.
+// startKeeper starts the process that holds the namespaces. The keeper reads a pipe from this
+// process, and exits when the pipe closes for any reason. It is PID 1 of its namespace, so the
+// kernel then kills all other processes there.
 func (l *Lab) keep(ctx context.Context) error {
 	l.keeper = exec.Command("unshare", "--mount", "--net", "--pid", "--fork", "--mount-proc", "cat")
 	stdin, err := l.keeper.StdinPipe()
@@ -117,7 +115,7 @@ func (l *Lab) keep(ctx context.Context) error {
 		return err
 	}
 	l.stdin = stdin
-	// What comes back has been through the namespaces.
+	// An echo from the keeper proves that the namespaces exist.
 	if _, err := io.WriteString(stdin, "there\n"); err != nil {
 		return err
 	}
@@ -130,12 +128,12 @@ func (l *Lab) keep(ctx context.Context) error {
 	})
 }
 
-// inside is a command line that runs argv in the lab's namespaces.
+// inside returns a command line that runs argv in the lab's namespaces.
 func (l *Lab) inside(argv ...string) []string {
 	return append([]string{"nsenter", "--target", strconv.Itoa(l.init), "--mount", "--net", "--pid", "--"}, argv...)
 }
 
-// onlyChild returns the process that a process has started.
+// onlyChild returns the single child of a process.
 func onlyChild(pid int) (int, error) {
 	p := strconv.Itoa(pid)
 	text, err := os.ReadFile(filepath.Join("/proc", p, "task", p, "children"))
@@ -149,7 +147,7 @@ func onlyChild(pid int) (int, error) {
 	return strconv.Atoi(children[0])
 }
 
-// closeWithin bounds the end of a lab.
+// closeTimeout limits Close.
 const closeWithin = 30 * time.Second
 
 // Close cuts the power of all machines, and deletes them and the namespaces. It
@@ -160,7 +158,7 @@ func (l *Lab) Close() error {
 	var problems []error
 	if l.stdin != nil {
 		problems = append(problems, l.stdin.Close())
-		// Its exit code does not matter: that it has ended does.
+		// Only the keeper's exit matters, not its exit code.
 		_ = l.keeper.Wait()
 	}
 	for _, m := range l.machines {

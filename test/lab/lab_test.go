@@ -18,8 +18,8 @@ import (
 
 var gateway = netip.MustParsePrefix("10.77.9.254/24")
 
-// raise makes a lab for a test, or nil for a user who cannot: then it has tested
-// that the reason is given.
+// newLab creates a lab for a test. For an ordinary user it checks that the error gives the reason,
+// and returns nil.
 func raise(t *testing.T) *Lab {
 	t.Helper()
 	l, err := Raise(t.Context(), gateway, slog.New(slog.NewTextHandler(t.Output(), nil)))
@@ -58,8 +58,8 @@ func do(t *testing.T, m *Machine, user string, argv ...string) string {
 	return out
 }
 
-// Two machines on one bridge: each has its own systemd and its own address, and a
-// disk that outlives an orderly end and a power cut.
+// Two machines share a bridge. Each has its own systemd, its own address, and a disk that survives
+// a clean shutdown and a power cut.
 func TestMachines(t *testing.T) {
 	l := raise(t)
 	if l == nil {
@@ -114,7 +114,8 @@ func TestMachines(t *testing.T) {
 	do(t, b, "root", "systemctl", "--quiet", "is-active", "greet.service")
 }
 
-// cutOff: a client on the bridge reaches what listens on b, unless b's network drops it.
+// cutOff checks that a client on the bridge reaches a server on b, unless b's network drops the
+// packets.
 func cutOff(t *testing.T, l *Lab, b *Machine) {
 	t.Helper()
 	greeted := func() error {
@@ -153,7 +154,7 @@ func cutOff(t *testing.T, l *Lab, b *Machine) {
 	}
 }
 
-// When the process that raised a lab is killed, nothing of it goes on.
+// Nothing of a lab survives when the process that created it is killed.
 func TestKilledOwner(t *testing.T) {
 	if os.Getenv("UNDERSTUDY_LAB_OWNER") != "" {
 		own(t)
@@ -198,7 +199,7 @@ func TestKilledOwner(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	raise(t) // the next one tidies up
+	raise(t) // the next lab cleans up
 	for _, dir := range left {
 		if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("%s is left: %v", dir, err)
@@ -219,7 +220,7 @@ func noProcess(group string) error {
 	})
 }
 
-// own raises a lab and waits to be killed.
+// own creates a lab and waits to be killed.
 func own(t *testing.T) {
 	l := raise(t)
 	if l == nil {

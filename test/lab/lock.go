@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// locked waits for the lock on a file. It falls with the process that holds it.
+// locked waits for an exclusive lock on a file. The lock is released when its process exits.
 func locked(ctx context.Context, file string) (free func(), err error) {
 	f, err := os.OpenFile(file, os.O_CREATE|os.O_RDWR, 0o644)
 	if err != nil {
@@ -25,8 +25,7 @@ func locked(ctx context.Context, file string) (free func(), err error) {
 	return func() { _ = f.Close() }, nil
 }
 
-// inUse marks a folder as used until free is called or this process
-// ends. Several may use one.
+// inUse takes a shared lock on a folder, until free is called or this process exits.
 func inUse(dir string) (free func(), err error) {
 	f, err := os.Open(dir)
 	if err != nil {
@@ -39,9 +38,8 @@ func inUse(dir string) (free func(), err error) {
 	return func() { _ = f.Close() }, nil
 }
 
-// sweep deletes the folders that match, that nobody uses, and that
-// have not changed for so long; with them the control groups of their machines. The
-// caller holds the lock of the cache.
+// sweep deletes the matching folders that are unused and have not changed for the given time. It
+// also deletes the control groups of their machines. The caller holds the cache's lock.
 func sweep(ctx context.Context, pattern string, unchanged time.Duration) error {
 	dirs, err := filepath.Glob(pattern)
 	problems := []error{err}

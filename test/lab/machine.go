@@ -13,31 +13,31 @@ import (
 	"time"
 )
 
-// ErrOff: the machine does not run.
+// ErrOff means that the machine is not running.
 var ErrOff = errors.New("the machine is off")
 
-// Mount lends a folder or a file of this host to a machine.
+// Mount shares a folder or a file of this host with a machine.
 type Mount struct {
 	Host, Inside string // absolute paths
-	// Over lets the machine write: what it writes lies over the host's folder,
-	// for this machine alone, and is gone with it. Any user may write there.
+	// Over makes the mount writable for every user, through an overlay. The changes are private to the
+	// machine and are deleted with it.
 	Over bool
 }
 
-// Machine is one Debian host. Its disk outlives boots and power cuts. Its methods
-// are not for concurrent use, except Run.
+// Machine is one Debian host. Its disk survives reboots and power cuts. Only Run is safe for
+// concurrent use.
 type Machine struct {
 	Name    string
 	Address netip.Addr
 
 	lab    *Lab
-	dir    string // disk: its layer over the image
+	dir    string // its disk, a layer over the image
 	mounts []Mount
 	groups []string // control groups
 
 	nspawn *exec.Cmd
 	exited chan struct{} // closed when nspawn has ended
-	leader int           // the machine's own first process; 0: off
+	leader int // host PID of the machine's init; 0 if it is off
 }
 
 // Machine adds a machine that is off. Its name is its host name, of at most 8
@@ -79,12 +79,12 @@ func (l *Lab) Machine(ctx context.Context, name string, address netip.Addr, moun
 
 func (m *Machine) root() string { return filepath.Join(m.dir, "root") }
 
-// inGroups moves the shell into the control groups before "--" and becomes what
-// comes after. A process cannot be started in a group of version 1.
+// inGroups moves the shell into the control groups listed before "--", and then executes the rest.
+// A process cannot be started directly in a v1 group.
 const inGroups = `while [ "$1" != -- ]; do echo $$ >"$1/cgroup.procs" || exit 1; shift; done; shift; exec "$@"`
 
-// Boot switches the machine on and returns when its systemd has started all units,
-// or ctx ends. A unit that has failed is no error.
+// Boot starts the machine and waits until its systemd has started all units, or until ctx ends. A
+// failed unit is not an error.
 func (m *Machine) Boot(ctx context.Context) error {
 	if m.leader != 0 {
 		return nil
@@ -106,7 +106,7 @@ func (m *Machine) Boot(ctx context.Context) error {
 	}
 	m.exited = make(chan struct{})
 	go func(c *exec.Cmd, exited chan struct{}) {
-		_ = c.Wait() // how a machine ends is asked where it is ended
+		_ = c.Wait() // PowerOff and PowerCut check the outcome
 		close(exited)
 	}(m.nspawn, m.exited)
 	if err := until(ctx, "systemd is up", func() error { return m.up(ctx) }); err != nil {
@@ -133,8 +133,8 @@ func (m *Machine) commandLine() ([]string, error) {
 	return argv, nil
 }
 
-// openToAll makes a layer over a folder in which every user may write, in the
-// folder itself and in those just below.
+// openToAll creates an overlay layer that makes a folder and its direct subfolders writable for
+// every user.
 func openToAll(lower, upper string) error {
 	if err := os.MkdirAll(filepath.Dir(upper), 0o755); err != nil {
 		return err
@@ -167,7 +167,7 @@ func (m *Machine) up(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// Until systemd is there, this is nspawn itself on its way.
+	// Until it executes systemd, the child is still nspawn.
 	name, err := os.ReadFile(filepath.Join("/proc", strconv.Itoa(leader), "comm"))
 	if err != nil || strings.TrimSpace(string(name)) != "systemd" {
 		return fmt.Errorf("process %d is %q: %w", leader, name, errors.Join(err, ErrOff))
@@ -181,14 +181,14 @@ func (m *Machine) up(ctx context.Context) error {
 	return fmt.Errorf("systemd is %q: %w", strings.TrimSpace(state), errors.Join(err, ErrOff))
 }
 
-// Path is how this host sees a file of a machine that is on.
+// Path returns this host's path to a file of a running machine.
 func (m *Machine) Path(inside string) string {
 	return filepath.Join("/proc", strconv.Itoa(m.leader), "root", inside)
 }
 
-// Run runs a command in the machine as a user, in his home, with what a login would
-// set, to its end, and returns what it said, both outputs in one. All of it is
-// killed when ctx ends. The error ends with that text, and wraps ErrOff.
+// Run runs a command in the machine as a user, in that user's home and with a login environment. It
+// returns the combined output, which an error includes too. The command and its children are killed
+// when ctx ends. The error wraps ErrOff if the machine is off.
 func (m *Machine) Run(ctx context.Context, user string, argv ...string) (string, error) {
 	if m.leader == 0 {
 		return "", fmt.Errorf("run %s on %s: %w", argv[0], m.Name, ErrOff)
@@ -213,13 +213,13 @@ func (m *Machine) Network(ctx context.Context, argv ...string) error {
 	return err
 }
 
-// Shell is a command line for root of this host that opens a shell in the machine.
-// The shell starts in the machine's /root; with --wd it would start in this host's.
+// Shell returns a command line with which root on this host opens a shell in the machine. The shell
+// starts in the machine's /root; with --wd it would start in this host's.
 func (m *Machine) Shell() []string {
 	return []string{"nsenter", "--target", strconv.Itoa(m.leader), "--all", "--wdns=/root", "--", "/bin/bash", "--login"}
 }
 
-// PowerOff shuts the machine down in order and waits for its end.
+// PowerOff shuts the machine down cleanly and waits until it is off.
 func (m *Machine) PowerOff(ctx context.Context) error {
 	if m.leader == 0 {
 		return nil
@@ -233,15 +233,14 @@ func (m *Machine) PowerOff(ctx context.Context) error {
 	return nil
 }
 
-// PowerCut ends all processes of the machine in one instant and waits until they
-// are gone. What they had written to files stays, also what was not yet synced: the
-// kernel is this host's and lives on.
+// PowerCut kills all processes of the machine at once and waits until they are gone. Unsynced
+// writes survive, because the machine shares this host's kernel.
 func (m *Machine) PowerCut(ctx context.Context) error {
 	if m.leader == 0 {
 		return nil
 	}
 	if process, err := os.FindProcess(m.leader); err == nil {
-		_ = process.Kill() // an error says that it has ended
+		_ = process.Kill() // fails only if it has already exited
 	}
 	if err := m.ended(ctx); err != nil {
 		return fmt.Errorf("cut the power: %w", err)
@@ -249,7 +248,7 @@ func (m *Machine) PowerCut(ctx context.Context) error {
 	return nil
 }
 
-// ended waits for the end of the machine's processes.
+// waitExit waits until the machine's processes have exited.
 func (m *Machine) ended(ctx context.Context) error {
 	if m.exited == nil {
 		return nil
@@ -263,8 +262,7 @@ func (m *Machine) ended(ctx context.Context) error {
 	return nil
 }
 
-// Wait runs a command in the machine as root, again and again until it exits with
-// 0 or ctx ends.
+// Wait retries a command in the machine, as root, until it succeeds or ctx ends.
 func (m *Machine) Wait(ctx context.Context, what string, argv ...string) error {
 	return until(ctx, what+" on "+m.Name, func() error {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)

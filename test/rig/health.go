@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Status is what cluster status --json says, as far as it is needed here.
+// Status is the subset of cluster status --json that the tests need.
 type Status struct {
 	Active   string          `json:"active"`
 	Epoch    cluster.Epoch   `json:"epoch"`
@@ -32,7 +32,7 @@ type NodeStatus struct {
 	Epoch    cluster.Epoch     `json:"epoch"`
 }
 
-// Standbys are all managers but the active one.
+// Standbys returns all managers except the active node.
 func (s Status) Standbys() []string {
 	var names []string
 	for _, n := range s.Nodes {
@@ -43,9 +43,8 @@ func (s Status) Standbys() []string {
 	return names
 }
 
-// Ailments says what keeps a cluster from being as good as new: one active, all
-// other managers its standbys on its timeline and in its sync set, every check
-// passing. Without any it is empty.
+// Problems lists the reasons why a cluster is not healthy. A healthy cluster has one active node,
+// all other managers are standbys on its timeline and in its sync set, and every check passes.
 func Ailments(s Status) []string {
 	if s.Active == "" {
 		return []string{"no node is active"}
@@ -87,18 +86,18 @@ func Ailments(s Status) []string {
 	return out
 }
 
-// Status asks the nodes, one after the other, until one answers.
+// Status returns the cluster's status from the first node that answers.
 func (r *Rig) Status(ctx context.Context) (Status, error) {
 	var s Status
 	err := r.ask(ctx, &s, "cluster", "status", "--json")
 	return s, err
 }
 
-// lookEvery is the pause between two looks at the cluster's health.
+// pollInterval is the delay between two health checks.
 const lookEvery = 300 * time.Millisecond
 
-// AwaitHealthy waits until the cluster ails from nothing, in an epoch after the
-// given one. The error says what was wrong in the end.
+// WaitHealthy waits until the cluster is healthy in an epoch after the given one. The error
+// describes the last problems seen.
 func (r *Rig) AwaitHealthy(ctx context.Context, after cluster.Epoch) (Status, error) {
 	wrong := errors.New("nobody was asked yet")
 	for {
@@ -113,7 +112,7 @@ func (r *Rig) AwaitHealthy(ctx context.Context, after cluster.Epoch) (Status, er
 			}
 			err = errors.New(strings.Join(ailments, "; "))
 		}
-		// An answer that ctx has cut off says nothing.
+		// Ignore an attempt that ctx has interrupted.
 		if ctx.Err() == nil {
 			wrong = err
 		}

@@ -1,5 +1,4 @@
-// Package rig is a dev cluster under test: it is made, hurt, waited for and
-// taken down by the same commands that people use.
+// Package rig controls a dev cluster for tests, through the same commands that operators use.
 package rig
 
 import (
@@ -29,8 +28,7 @@ type Rig struct {
 	command string // the understudy binary
 }
 
-// Up makes a cluster in a folder that holds none. What is left of one that could
-// not be made is taken down.
+// Up creates a cluster in a folder that holds none. If that fails, it takes down what it created.
 func Up(ctx context.Context, opts dev.UpOptions) (*Rig, error) {
 	if _, err := dev.Open(opts.Dir); err == nil {
 		return nil, fmt.Errorf("%w: %s holds a dev cluster; 'understudy dev down --dir %s' first, or choose another --dir", dev.ErrUsage, opts.Dir, opts.Dir)
@@ -48,12 +46,12 @@ func Up(ctx context.Context, opts dev.UpOptions) (*Rig, error) {
 	return r, nil
 }
 
-// Down takes the cluster down and deletes it, also when ctx has ended.
+// Down takes the cluster down and deletes it, even if ctx has ended.
 func (r *Rig) Down(ctx context.Context) error {
 	return dev.Down(context.WithoutCancel(ctx), r.Dir, false)
 }
 
-// Targets are the databases of the managers. Sessions over loopback are not encrypted.
+// Targets returns the databases of the managers. The connections do not use TLS.
 func (r *Rig) Targets() []probe.Target {
 	var targets []probe.Target
 	for _, n := range r.Nodes {
@@ -86,7 +84,7 @@ func (r *Rig) Node(name string) (dev.NodeInfo, bool) {
 	return dev.NodeInfo{}, false
 }
 
-// OnAll does the same on all nodes at once.
+// OnAll calls do for all nodes concurrently.
 func (r *Rig) OnAll(do func(n dev.NodeInfo) error) error {
 	failed := make([]error, len(r.Nodes))
 	var all sync.WaitGroup
@@ -97,11 +95,11 @@ func (r *Rig) OnAll(do func(n dev.NodeInfo) error) error {
 	return errors.Join(failed...)
 }
 
-// askWithin bounds a question to one node.
+// askTimeout limits a command on one node.
 const askWithin = 5 * time.Second
 
-// ask runs a command on the first node that answers it and reads its JSON. A
-// command that printed JSON has answered, whatever its exit code.
+// ask runs a command on each node in turn until one prints JSON, and decodes that. It ignores the
+// exit code.
 func (r *Rig) ask(ctx context.Context, v any, args ...string) error {
 	var failed []error
 	for _, n := range r.Nodes {
@@ -116,8 +114,7 @@ func (r *Rig) ask(ctx context.Context, v any, args ...string) error {
 	return errors.Join(failed...)
 }
 
-// Run runs understudy as an operator on a node would, and returns what it
-// prints, also with an error.
+// Run runs understudy on a node, as an operator would. It returns the output even on error.
 func (r *Rig) Run(ctx context.Context, n dev.NodeInfo, args ...string) ([]byte, error) {
 	command := exec.CommandContext(ctx, r.command, append([]string{"--root", n.Root}, args...)...)
 	command.Cancel = func() error { return command.Process.Signal(syscall.SIGINT) }
@@ -138,7 +135,7 @@ func (r *Rig) Events(ctx context.Context, since time.Time) ([]cluster.Event, err
 	return events, err
 }
 
-// SetActive hands over to a node, by the command on the active one.
+// SetActive runs cluster set-active on the active node, to hand over to target.
 func (r *Rig) SetActive(ctx context.Context, active, target string) error {
 	n, ok := r.Node(active)
 	if !ok {
@@ -148,7 +145,7 @@ func (r *Rig) SetActive(ctx context.Context, active, target string) error {
 	return err
 }
 
-// SetOption sets one of the cluster's options, NAME=VALUE, by the command on a node.
+// SetOption sets a cluster option, given as NAME=VALUE, by running the command on a node.
 func (r *Rig) SetOption(ctx context.Context, on, option string) error {
 	n, ok := r.Node(on)
 	if !ok {
@@ -158,7 +155,7 @@ func (r *Rig) SetOption(ctx context.Context, on, option string) error {
 	return err
 }
 
-// RaftLeader names the node whose Consul server leads.
+// RaftLeader returns the node that runs Consul's leader.
 func (r *Rig) RaftLeader(ctx context.Context) (string, error) {
 	failed := []error{errors.New("ask for Consul's leader: there is none")}
 	for _, n := range r.Nodes {

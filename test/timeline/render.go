@@ -13,14 +13,14 @@ import (
 	"github.com/understudy-ha/understudy/history"
 )
 
-// Width is the most columns that anything here uses.
+// Width is the maximum width of the output, in columns.
 const Width = 100
 
-// Style says how text is marked. The zero value marks nothing.
+// Style highlights text. The zero value leaves text plain.
 type Style struct{ colour bool }
 
-// StyleFor returns the style for a writer: colours on a terminal only, and none
-// where NO_COLOR is set (https://no-color.org).
+// StyleFor returns the style for a writer. It uses colours only on a terminal, and only if NO_COLOR
+// is not set (https://no-color.org).
 func StyleFor(w io.Writer) Style {
 	f, ok := w.(*os.File)
 	return Style{colour: ok && os.Getenv("NO_COLOR") == "" && os.Getenv("TERM") != "dumb" && term.IsTerminal(int(f.Fd()))}
@@ -33,20 +33,20 @@ func (s Style) mark(code, text string) string {
 	return "\033[" + code + "m" + text + "\033[0m"
 }
 
-// Bold, Dim, Good and Bad mark a text.
+// Bold emphasizes text.
 func (s Style) Bold(text string) string { return s.mark("1", text) }
 
-// Dim marks what is said by the way.
+// Dim marks secondary text.
 func (s Style) Dim(text string) string { return s.mark("2", text) }
 
-// Good marks what is as it should be.
+// Good marks a success.
 func (s Style) Good(text string) string { return s.mark("32", text) }
 
-// Bad marks what is not.
+// Bad marks a failure.
 func (s Style) Bad(text string) string { return s.mark("31", text) }
 
-// Render prints a change: a heading, a waterfall of its steps, and what is worth
-// knowing about them. outage is what a client saw.
+// Render prints a change: a heading, a waterfall of its steps, and details. outage is the gap that
+// a client saw.
 func Render(w io.Writer, s Style, number int, c Change, outage probe.Gap) {
 	title := fmt.Sprintf("%d  %s", number, c.Fault.Title)
 	epochs := c.Fault.At.Format("15:04:05.000")
@@ -69,11 +69,10 @@ func Render(w io.Writer, s Style, number int, c Change, outage probe.Gap) {
 	}
 }
 
-// bars is how wide the waterfall is.
+// bars is the width of the waterfall.
 const bars = 56
 
-// waterfall prints a line a step; its bar begins where that of the step before
-// ends.
+// waterfall prints one line per step. Each bar starts where the previous one ends.
 func waterfall(w io.Writer, s Style, c Change, outage probe.Gap) {
 	steps := c.Steps
 	if outage.After != "" {
@@ -102,7 +101,7 @@ func waterfall(w io.Writer, s Style, c Change, outage probe.Gap) {
 	}
 }
 
-// Millis prints a duration in milliseconds, and long ones in seconds.
+// Millis formats a duration in milliseconds, or in seconds if it is long.
 func Millis(d time.Duration) string {
 	if d.Abs() < 10*time.Second {
 		return fmt.Sprintf("%d ms", d.Round(time.Millisecond).Milliseconds())
@@ -110,14 +109,13 @@ func Millis(d time.Duration) string {
 	return fmt.Sprintf("%.1f s", d.Seconds())
 }
 
-// fact is a line, or more where its text is long; all but the first have hang
-// spaces in front.
+// fact is a labelled line. If its text wraps, the following lines are indented by hang spaces.
 type fact struct {
 	label, text string
 	hang        int
 }
 
-// facts are the lines below the waterfall.
+// facts returns the lines below the waterfall.
 func facts(c Change, outage probe.Gap) []fact {
 	var out []fact
 	add := func(label, format string, args ...any) {
@@ -174,9 +172,8 @@ func facts(c Change, outage probe.Gap) []fact {
 	return out
 }
 
-// wrap breaks a text into lines of at most width columns, at spaces where there
-// are any. Spaces within a line stay as they are; hang of them are put before each
-// line but the first.
+// wrap breaks text into lines of at most width columns, at spaces if possible. It keeps the spaces
+// within a line, and indents all lines but the first by hang spaces.
 func wrap(text string, width, hang int) []string {
 	var lines []string
 	for len(text) > width {

@@ -1,6 +1,5 @@
-// Package timeline tells the record of a change of active as a story: what was
-// detected, who answered, who won and why, and when writes went on, in
-// milliseconds since the fault that was the cause.
+// Package timeline renders a change of the active node: what was detected, which nodes answered,
+// which one won and why, and when writes resumed. Times are in milliseconds since the fault.
 package timeline
 
 import (
@@ -12,26 +11,25 @@ import (
 	"github.com/understudy-ha/understudy/history"
 )
 
-// Fault is what was done to a cluster.
+// Fault is a fault that was injected into a cluster.
 type Fault struct {
 	Title     string
-	At        time.Time // just before it was done
+	At        time.Time // just before the injection
 	Active    string    // the active node at that time
 	Epoch     cluster.Epoch
-	Restarted time.Time // when the node was started again; zero: by itself
+	Restarted time.Time // when the node was restarted; zero if it restarted by itself
 }
 
-// Change is one change of active, and the fault that it followed.
+// Change is one change of the active node, with the fault that caused it.
 type Change struct {
 	Fault Fault
 	history.Change
-	Wasted int // elections before, whose winner did not become writable
-	Later  int // elections after, which nobody asked for
+	Wasted int // earlier elections whose winner did not become writable
+	Later  int // later, unexpected elections
 }
 
-// Read finds the change that followed a fault in the events, oldest first, up to
-// the next fault at until. Events of other kinds are ignored. An error means that
-// an event cannot be understood.
+// Read finds the change that followed a fault. The events must be oldest first, and until is the
+// time of the next fault. Unrelated events are ignored. An error means that an event is malformed.
 func Read(f Fault, events []cluster.Event, until time.Time) (Change, error) {
 	c := Change{Fault: f}
 	changes, err := history.Changes(events)
@@ -54,12 +52,12 @@ func Read(f Fault, events []cluster.Event, until time.Time) (Change, error) {
 			c.Later++
 		}
 	}
-	// What comes after has no place in the waterfall of the outage.
+	// These steps come after the outage, so the waterfall omits them.
 	c.Steps = slices.DeleteFunc(c.Steps, func(s history.Step) bool { return s.Name == history.Active || s.Name == history.Following })
 	return c, nil
 }
 
-// Since returns the time from the fault to a step; false where there is none.
+// Since returns the time from the fault to a step, and reports whether the step happened.
 func (c Change) Since(step string) (time.Duration, bool) {
 	at, ok := c.At(step)
 	return at.Sub(c.Fault.At), ok

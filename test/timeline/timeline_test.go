@@ -17,8 +17,8 @@ import (
 
 var update = flag.Bool("update", false, "write the golden text anew")
 
-// recorded are the events of a cluster of three nodes: its start, the active
-// PostgreSQL killed, the active node killed, and a hand-over.
+// recorded returns the events of a three-node cluster: its start, a kill of the primary, a kill of
+// the active node, and a hand-over.
 func recorded(t *testing.T) []cluster.Event {
 	t.Helper()
 	text, err := os.ReadFile("testdata/events.json")
@@ -104,8 +104,7 @@ func TestReadRecording(t *testing.T) {
 	}
 }
 
-// changed reads the first change of the recording, after f has had its way with
-// the events.
+// changed reads the first change of the recording, after f has modified the events.
 func changed(t *testing.T, f func([]cluster.Event) []cluster.Event) Change {
 	t.Helper()
 	c, err := Read(killed, f(recorded(t)), powerCut.At)

@@ -1,4 +1,4 @@
-// Command understudy-test runs the demo, the benchmark and the chaos test. It is in no package.
+// Command understudy-test runs the demo, the benchmark and the chaos test. It is not shipped.
 package main
 
 import (

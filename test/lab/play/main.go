@@ -1,5 +1,5 @@
-// Command play makes the cluster of docs/operations.md on whole machines, and keeps
-// it for somebody to play with until it is interrupted. "make lab" runs it.
+// Command play creates the cluster of docs/operations.md on lab machines, and keeps it running for
+// experiments until it is interrupted. "make lab" runs it.
 package main
 
 import (
