@@ -89,7 +89,7 @@ func ok(t testing.TB, err error) {
 	}
 }
 
-// A store stands for the registry: one view, watched by all.
+// A store is a fake of Consul: one view that all nodes watch.
 type store struct {
 	mu      sync.Mutex
 	view    cluster.View
@@ -190,8 +190,8 @@ type site struct {
 // subnets gives each test addresses of its own.
 var subnets atomic.Int32
 
-// newSites makes nodes with empty folders on free ports and enters them in the
-// registry; none runs yet.
+// newSites creates nodes with empty folders on free ports, and registers them in the store. None
+// runs yet.
 func newSites(t *testing.T, names ...string) (*store, []*site) {
 	t.Helper()
 	t.Parallel()
@@ -230,7 +230,7 @@ func testLog(name string) *slog.Logger {
 	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug})).With("node", name)
 }
 
-// run opens the engine and follows the registry until the site is halted.
+// run opens the engine and follows the store until the site is halted.
 func (s *site) run() {
 	s.t.Helper()
 	e, err := Open(s.opts)

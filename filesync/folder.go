@@ -88,7 +88,7 @@ func (f *folder) entry(name string) (e *replica.Entry) {
 	return e
 }
 
-// applyRole tells the replica who is active, and returns that name. It is empty if this node
+// applyRole passes the active node's name to the replica, and returns it. It is empty if this node
 // cannot know: in a minority partition, the last view from Consul is out of date.
 func (f *folder) applyRole() (active string) {
 	minority := f.engine.opts.Term().Minority

@@ -24,7 +24,7 @@ const (
 	maxReportInterval = 2 * time.Second
 )
 
-// Follow passes the views of the registry to the engine, writes the engine's report to a file, and
+// Follow passes the views from Consul to the engine, writes the engine's report to a file, and
 // records its events. It returns nil when ctx ends.
 func (e *Engine) Follow(ctx context.Context, reg Registry, reportFile string) error {
 	group, running := errgroup.WithContext(ctx)

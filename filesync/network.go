@@ -50,7 +50,7 @@ type peer struct {
 	heard   atomic.Pointer[heartbeat] // the last one in which all its folders were ready
 }
 
-// heartbeat says that a peer has announced all it had when it knew of an epoch.
+// heartbeat means that a peer has announced everything it had when it learned of an epoch.
 type heartbeat struct {
 	at    time.Time
 	epoch cluster.Epoch

@@ -48,7 +48,7 @@ func (e *Engine) comparePeers() map[string]comparison {
 	return peers
 }
 
-// Report says how complete this node's folders are.
+// Report describes how complete this node's folders are.
 func (e *Engine) Report() cluster.FilesReport {
 	r, _ := e.report()
 	return r

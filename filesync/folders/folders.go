@@ -25,10 +25,9 @@ func ID(root, path string) (string, error) {
 	return fmt.Sprintf("%s-%x", strings.Trim(slug, "-"), sum[:4]), nil
 }
 
-// Marker is the file in a folder that says that the folder is really there. It lies in
-// the folder, and so on the file system that is mounted there. Syncthing touches
-// nothing in a folder without it, and does not make one under a name that is not its
-// own default.
+// Marker is the file whose presence proves that a folder is available. It lies inside the folder,
+// so it is missing if the folder's file system is not mounted. Syncthing does not touch a folder
+// without its marker, and creates a marker only under its own default name.
 func Marker(id string) string { return filepath.Join(".stfolder", id) }
 
 // Forget takes the marker from a folder. What that holds stays.

@@ -2,7 +2,7 @@ package replica
 
 import "slices"
 
-// Action says why an entry is replaced.
+// Action is the reason why an entry is replaced.
 type Action uint8
 
 // The actions. All but the first two come with entries in the Step.

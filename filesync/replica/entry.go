@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// State says whether a name exists.
+// State records whether a name exists.
 type State uint8
 
 // The states of an entry.

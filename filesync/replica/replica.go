@@ -159,7 +159,7 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	}
 }
 
-// Author says who has made a change that a scan finds.
+// Author identifies who made a change that a scan finds.
 type Author uint8
 
 // The authors.

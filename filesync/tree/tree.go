@@ -58,7 +58,7 @@ func (d *Dir) Close() { _ = unix.Close(d.fd) }
 // ProcPath names the open directory for system calls that take only paths.
 func (d *Dir) ProcPath() string { return fmt.Sprintf("/proc/self/fd/%d", d.fd) }
 
-// IsMissing reports whether err says that a name, or a directory above it, does not exist.
+// IsMissing reports whether err means that a name, or a directory above it, does not exist.
 func IsMissing(err error) bool {
 	return errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENOTDIR) || errors.Is(err, unix.ELOOP)
 }

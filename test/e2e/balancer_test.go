@@ -41,8 +41,8 @@ const (
 	balancerArgs = "haproxy-config --bind " + balancer + " --port 8080"
 )
 
-// TestClientsFindTheActive lives through failovers as clients of the cluster do: they
-// find the active node by a real HAProxy, by Consul's DNS, or by asking any node.
+// TestClientsFindTheActive tests failovers from the clients' point of view. They find the active
+// node through a real HAProxy, through Consul's DNS, or by asking any node.
 func TestClientsFindTheActive(t *testing.T) {
 	t.Parallel()
 	g := up(t, "lb", "127.66.7.11", 3, "--runners", "1", "--options", "minority_after=3s")
@@ -63,7 +63,7 @@ func TestClientsFindTheActive(t *testing.T) {
 	}
 }
 
-// balance starts a HAProxy with what the command prints on a node.
+// balance starts HAProxy with the output of haproxy-config on a node.
 func (g *group) balance(t *testing.T, node string, more ...string) {
 	t.Helper()
 	haproxytest.Start(t, g.printed(t, node, more...))
@@ -84,7 +84,7 @@ func (g *group) balancer(t *testing.T, node string, more ...string) result {
 	return understudy(t, filepath.Join(bin, "understudy"), append(args, more...)...)
 }
 
-// printed is the same on every member, and leaves the runner out.
+// printed checks that every member prints the same configuration, without the runner.
 func printed(t *testing.T, g *group) {
 	text := g.printed(t, "node1")
 	for _, n := range g.nodes {
@@ -100,7 +100,7 @@ func printed(t *testing.T, g *group) {
 	want(t, g.balancer(t, "node2", "--port", "5432"), 2, "port 5432 of the load balancer is asked for twice")
 }
 
-// through is the text that a query through the load balancer returns.
+// through runs a query through the load balancer and returns its result as text.
 func through(t *testing.T, dsn, query string) (v string, err error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
@@ -130,7 +130,7 @@ func postTo(t *testing.T, web, text string) error {
 		return err
 	}
 	request.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-	request.Close = true // the plain form leaves a session where it is
+	request.Close = true // the plain configuration does not move open sessions
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return err
@@ -142,8 +142,8 @@ func postTo(t *testing.T, web, text string) error {
 	return nil
 }
 
-// clientsSurvive kills the database of the active under clients of the load balancer: rows
-// are written to PostgreSQL, and notes to the application.
+// clientsSurvive kills the primary while clients write through the load balancer: rows to
+// PostgreSQL, and notes to the application.
 func clientsSurvive(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 4)
 	g.balance(t, "node1")
@@ -200,7 +200,7 @@ func list(t *testing.T, url string) (code int, texts []string) {
 	return response.StatusCode, texts
 }
 
-// readersSpread waits until readers are on every standby and nowhere else.
+// readersSpread waits until readers reach every standby and no other node.
 func (g *group) readersSpread(t *testing.T, s rig.Status) {
 	t.Helper()
 	var standbys []string
@@ -226,8 +226,8 @@ func (g *group) readersSpread(t *testing.T, s rig.Status) {
 	})
 }
 
-// reached waits until the load balancer leads to the database of a node. At first, for a
-// moment, it takes every node for active.
+// reached waits until the load balancer routes to a node's database. Right after its start, it
+// treats every node as active.
 func (g *group) reached(t *testing.T, node string) {
 	t.Helper()
 	eventually(t, "the database of "+node+" is reached", func() error {
@@ -239,7 +239,7 @@ func (g *group) reached(t *testing.T, node string) {
 	})
 }
 
-// dns is where the Consul of a node answers DNS.
+// dns returns the DNS address of a node's Consul.
 func (g *group) dns(node string) string {
 	for _, n := range g.nodes {
 		if n.Name == node {
@@ -249,8 +249,8 @@ func (g *group) dns(node string) string {
 	return ""
 }
 
-// renamedAfter waits until DNS names one active node and not the former one, and returns
-// how long that took.
+// renamedAfter waits until DNS returns a single active node other than former, and returns how long
+// that took.
 func renamedAfter(dns, former string, began time.Time) time.Duration {
 	ctx, cancel := context.WithTimeout(context.Background(), soon)
 	defer cancel()
@@ -263,7 +263,7 @@ func renamedAfter(dns, former string, began time.Time) time.Duration {
 	return time.Since(began)
 }
 
-// found waits until the active node is found from every node, by DNS and by asking it.
+// found waits until every node reports the active node, both in DNS and when asked directly.
 func (g *group) found(t *testing.T, s rig.Status) {
 	t.Helper()
 	roles := map[cluster.Role][]string{}
@@ -299,8 +299,7 @@ func (g *group) found(t *testing.T, s rig.Status) {
 	}
 }
 
-// activeOverHTTPS asks the API of a node for the active one, as a client that trusts the
-// cluster's CA.
+// activeOverHTTPS asks a node's API for the active node, as a client that trusts the cluster's CA.
 func activeOverHTTPS(n dev.NodeInfo) (node string, err error) {
 	ca, err := certs.Dir(config.Paths(n.Root).SSL).CA()
 	if err != nil {
@@ -320,12 +319,12 @@ func activeOverHTTPS(n dev.NodeInfo) (node string, err error) {
 	return said.Node, err
 }
 
-// sessionsEnd freezes the active under a client that waits for an answer: the load
-// balancer ends its session, which the active cannot.
+// sessionsEnd freezes the active node while a client waits for an answer. The load balancer must
+// close the session, because the frozen node cannot.
 func sessionsEnd(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 4)
 	g.balance(t, "node2")
-	g.readersSpread(t, before) // so it has asked every node
+	g.readersSpread(t, before) // proves that it has checked every node
 	ctx, cancel := context.WithTimeout(t.Context(), 3*soon)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, balancerDSN)
@@ -359,8 +358,8 @@ func sessionsEnd(t *testing.T, g *group) {
 	}
 }
 
-// minorityLeft takes two of three nodes down: the last one serves as a minority. Clients
-// reach it, those of a load balancer with --majority-only do not, and DNS names nobody.
+// minorityLeft takes two of three nodes down, so that the last one serves as a minority. Clients
+// reach it, except through a load balancer with --majority-only. DNS returns no active node.
 func minorityLeft(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 4)
 	stays := before.Standbys()[0]
@@ -393,7 +392,7 @@ func minorityLeft(t *testing.T, g *group) {
 	eventually(t, "the application is reached again", func() error { return errors.Join(post(t, "after"), postTo(t, strictWeb, "after")) })
 }
 
-// verified has /status ask for a password, and the load balancer ask over HTTPS.
+// verified protects /status with a password, and makes the load balancer check over HTTPS.
 func verified(t *testing.T, g *group) {
 	s := g.healthy(t, "node1", 4)
 	for _, n := range g.nodes {

@@ -22,8 +22,8 @@ import (
 	"github.com/understudy-ha/understudy/config"
 )
 
-// Certificates are replaced under a running cluster, and one whose certificates have
-// all expired is revived.
+// Certificates are replaced while the cluster runs. A cluster whose certificates have all expired
+// can be recovered.
 func TestCertificates(t *testing.T) {
 	t.Parallel()
 	g := hosts(t, "ce", "127.40.22.", 2)
@@ -82,8 +82,8 @@ func TestCertificates(t *testing.T) {
 	g.healthy(t, "node1", 2)
 }
 
-// spoilt gives a node half of a certificate: what runs goes on with the old one, and
-// what starts says what to do.
+// truncatedCert gives a node half of a certificate. Running daemons keep the old one, and a
+// starting daemon explains what to do.
 func (g *group) spoilt(t *testing.T, node string) {
 	t.Helper()
 	n := g.node(t, node)
@@ -116,7 +116,7 @@ func (g *group) command(t *testing.T, node string, args ...string) result {
 	return understudy(t, filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node)}, args...)...)
 }
 
-// valid is what a node tells of all certificates, by node; the CA's is that of "".
+// valid returns a node's report of all certificates, by node. The CA's is under "".
 func (g *group) valid(t *testing.T, from string) map[string]certs.Info {
 	t.Helper()
 	r := g.command(t, from, "certs", "show", "--json")
@@ -138,7 +138,7 @@ func (g *group) valid(t *testing.T, from string) map[string]certs.Info {
 	return all
 }
 
-// shows waits until the API and Consul of a node show this certificate.
+// shows waits until a node's API and Consul present this certificate.
 func (g *group) shows(t *testing.T, node, fingerprint string) {
 	t.Helper()
 	n := g.node(t, node)
@@ -166,8 +166,8 @@ func (g *group) shows(t *testing.T, node, fingerprint string) {
 	}
 }
 
-// postgresShows waits until the PostgreSQL of a node shows a certificate of its own that the node's
-// CA has signed, and that is not old. It returns that certificate.
+// postgresShows waits until a node's PostgreSQL presents a certificate of its own, other than old,
+// that the node's CA has signed. It returns that certificate.
 func (g *group) postgresShows(t *testing.T, node string, old *x509.Certificate) (shown *x509.Certificate) {
 	t.Helper()
 	n := g.node(t, node)

@@ -16,8 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// consul runs Consul's own command on a member, with its certificate and its
-// operator's token, and returns the lines of the table that it prints.
+// consul runs the consul command on a member, with its certificate and operator token, and returns
+// the lines of the printed table.
 func (g *group) consul(t *testing.T, member string, command ...string) (lines []string) {
 	t.Helper()
 	n := g.node(t, member)
@@ -36,8 +36,7 @@ func (g *group) consul(t *testing.T, member string, command ...string) (lines []
 	return lines
 }
 
-// raftPeers asks a member's Consul for the servers that count: their names, and
-// who leads.
+// raftPeers returns the names of the voting Consul servers and their leader, as a member sees them.
 func (g *group) raftPeers(t *testing.T, member string) (names []string, leader string) {
 	t.Helper()
 	for _, line := range g.consul(t, member, "operator", "raft", "list-peers") {
@@ -50,7 +49,7 @@ func (g *group) raftPeers(t *testing.T, member string) (names []string, leader s
 	return names, leader
 }
 
-// consulMembers are those that a member's Consul gossips with, and itself.
+// consulMembers returns a member's gossip peers, including itself.
 func (g *group) consulMembers(t *testing.T, member string) (names []string) {
 	t.Helper()
 	for _, line := range g.consul(t, member, "members") {
@@ -67,8 +66,8 @@ func (g *group) raftLeader(t *testing.T, member string) string {
 	return leader
 }
 
-// standbyLeadsConsul waits until the watcher has moved Consul's leadership off the
-// active node, and returns who has it.
+// standbyLeadsConsul waits until the watcher has moved Consul's leader off the active node, and
+// returns its new node.
 func (g *group) standbyLeadsConsul(t *testing.T, active string) (leader string) {
 	t.Helper()
 	eventually(t, "a standby leads Consul", func() error {
@@ -80,9 +79,8 @@ func (g *group) standbyLeadsConsul(t *testing.T, active string) (leader string) 
 	return leader
 }
 
-// consulLeaderDies takes down the standby that leads Consul. Until Consul has a
-// leader again no lease is renewed: the other standby vouches for the active, which
-// stays what it is.
+// consulLeaderDies kills the standby that runs Consul's leader. No lease can be renewed until
+// Consul has a leader again. The other standby confirms the active node, which stays active.
 func consulLeaderDies(t *testing.T, g *group) {
 	s := g.healthy(t, "node1", 3)
 	g.standbyLeadsConsul(t, s.Active)
@@ -103,9 +101,8 @@ func consulLeaderDies(t *testing.T, g *group) {
 	}
 }
 
-// cutStandby cuts one standby off from both others until Consul has lost it. When
-// the cut is healed it comes back, although gossip has given it up. Only root
-// can cut.
+// cutStandby cuts one standby off from both other nodes until Consul marks it as failed. After the
+// heal it rejoins, although gossip has given up on it. It needs root.
 func cutStandby(t *testing.T, g *group) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: packets cannot be dropped")
@@ -120,7 +117,7 @@ func cutStandby(t *testing.T, g *group) {
 			r := g.cluster(t, before.Active, "nodes", "get", away, "--json")
 			var n nodeJSON
 			if err := json.Unmarshal([]byte(r.out), &n); err != nil || n.Checks["consul"] != "FAIL" {
-				return errors.New(r.String()) // without a leader, if that was cut off, nothing is known
+				return errors.New(r.String()) // Consul's leader may have been cut off
 			}
 			return nil
 		})

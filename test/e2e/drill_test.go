@@ -17,8 +17,8 @@ import (
 	"github.com/understudy-ha/understudy/history"
 )
 
-// drilled rehearses on a healthy cluster, is refused on one that is not, and is
-// interrupted in the middle. Nothing of it stays.
+// drilled runs a drill on a healthy cluster, sees one refused on an unhealthy cluster, and
+// interrupts one. None leaves anything behind.
 func drilled(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	to := before.Standbys()[1]
@@ -60,7 +60,7 @@ func drilled(t *testing.T, g *group) {
 	g.nothingLeft(t, g.healthy(t, "node1", 3).Active)
 }
 
-// drillInterrupted runs a drill that is given Ctrl-C in its first hand-over.
+// drillInterrupted sends Ctrl-C to a drill during its first hand-over.
 func (g *group) drillInterrupted(t *testing.T, on string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), soon)
@@ -100,7 +100,7 @@ func (g *group) drillInterrupted(t *testing.T, on string) {
 	}
 }
 
-// nothingLeft looks for what a drill has made.
+// nothingLeft checks that a drill has left nothing in the database.
 func (g *group) nothingLeft(t *testing.T, active string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), soon)

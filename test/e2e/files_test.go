@@ -12,13 +12,13 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// files follows what is written into the folders.
+// files checks that files in the synced folders are replicated.
 func files(t *testing.T, g *group) {
 	s := g.healthy(t, "node1", 3)
 	first := s.Active
 	g.write(t, first, "a.txt", "from the first active")
 	g.arrives(t, "a.txt", "from the first active", "node1", "node2", "node3")
-	// A command waits until it is there.
+	// A command waits until the file has arrived.
 	long := strings.Repeat("from the first active, too\n", 1<<20)
 	g.write(t, first, "long.txt", long)
 	want(t, g.cluster(t, "node2", "nodes", "wait"), 0, "wait for node1, node2, node3")
@@ -27,7 +27,7 @@ func files(t *testing.T, g *group) {
 			t.Errorf("%s has %d bytes of long.txt when all have waited: %v", n.Name, len(text), err)
 		}
 	}
-	// What the active wrote before it went down and has not sent is added when it returns.
+	// Files that the active node had not sent before it went down are added when it returns.
 	pid := g.node(t, first).Pids["file-sync"]
 	kill(t, pid, syscall.SIGSTOP)
 	g.write(t, first, "unsent.txt", "never sent")
@@ -60,7 +60,7 @@ func strayFile(t *testing.T, g *group) {
 	}
 }
 
-// at is a file in the folder of a node.
+// at returns the path of a file in a node's folder.
 func (g *group) at(t *testing.T, node, name string) string {
 	t.Helper()
 	return filepath.Join(g.node(t, node).Folders[0], name)
@@ -92,7 +92,7 @@ func (g *group) activeNow(t *testing.T, from string) string {
 	return ask[rig.Status](t, g, from, "status").Active
 }
 
-// kept says whether a file of that text is among the kept versions of a node.
+// kept reports whether one of a node's kept versions has that text.
 func kept(t *testing.T, root, text string) (found bool) {
 	t.Helper()
 	err := filepath.WalkDir(config.Paths(root).FileSync(), func(path string, d os.DirEntry, err error) error {

@@ -13,8 +13,8 @@ import (
 
 const notesFolder = "/var/lib/notes/files"
 
-// TestFiles tries to lose files. It does not run beside other clusters, because it keeps the disk
-// busy that all of them share.
+// TestFiles tries to lose files. It does not run in parallel with other clusters, because it loads
+// the disk that they all share.
 func TestFiles(t *testing.T) {
 	g := up(t, "fs", "127.40.77.11", 3)
 	for _, scenario := range []struct {
@@ -91,7 +91,7 @@ func (u uploads) reach(t *testing.T, nodes ...string) {
 	eventually(t, "the files arrive", func() error { return u.missingOn(nodes...) })
 }
 
-// prints waits until a command of understudy cluster prints a text.
+// prints waits until an understudy cluster command prints a text.
 func (g *group) prints(t *testing.T, node, text string, args ...string) {
 	t.Helper()
 	eventually(t, "the output has "+text, func() error {

@@ -14,8 +14,7 @@ import (
 	"time"
 )
 
-// fullDisk joins node4, whose database lies on a disk that is too small for a
-// second copy beside it. Only root can make such a disk.
+// fullDisk joins node4, whose disk is too small for a second copy of the database. It needs root.
 func fullDisk(t *testing.T, g *group) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: the check of the free space is left to the tests of pgrepl")
@@ -62,9 +61,8 @@ func resize(t *testing.T, dir, size string) {
 	}
 }
 
-// fillsInClone joins with enough space at first, which is gone when the copy has
-// begun. The database that was there before is as it was, and nothing is left of
-// the copy.
+// fillsInClone starts a join with enough space, and fills the disk during the copy. The existing
+// database must be unchanged, and nothing of the copy may remain.
 func fillsInClone(t *testing.T, g *group, dataDir string, args []string) {
 	sql(t, g.node(t, "node1"), "create table bulk as select n, repeat(md5(n::text), 30) as text from generate_series(1, 200000) n")
 	parent := filepath.Dir(dataDir)
@@ -81,7 +79,7 @@ func fillsInClone(t *testing.T, g *group, dataDir string, args []string) {
 		base = strings.Join(found, " ")
 		time.Sleep(time.Millisecond)
 	}
-	// Whoever else is on the disk takes what is free, but for a little.
+	// Another program takes almost all free space.
 	for err = syscall.EINVAL; errors.Is(err, syscall.EINVAL); {
 		var fs syscall.Statfs_t
 		if err = syscall.Statfs(parent, &fs); err == nil {

@@ -17,8 +17,8 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// TestHosts gives start and join what they must refuse. After each refusal the
-// host is as it was, so that the right command goes through in the end.
+// TestHosts checks what start and join must refuse. Each refusal leaves the host unchanged, so the
+// correct command succeeds in the end.
 func TestHosts(t *testing.T) {
 	t.Parallel()
 	g := hosts(t, "h", "127.40.3.", 4)
@@ -43,7 +43,7 @@ func TestHosts(t *testing.T) {
 	t.Run("a full disk", func(t *testing.T) { fullDisk(t, g) })
 }
 
-// startTogether runs a second start while a first one is at work.
+// startTogether runs a second start while the first one is still running.
 func startTogether(t *testing.T, g *group, node string) {
 	first := make(chan result)
 	go func() { first <- g.start(t, node) }()
@@ -60,7 +60,7 @@ func startTogether(t *testing.T, g *group, node string) {
 	}
 }
 
-// without checks that the cluster works although a node is not there yet.
+// without checks that the cluster works before a node has joined.
 func (g *group) without(t *testing.T, from, missing string) {
 	t.Helper()
 	for _, n := range ask[[]nodeJSON](t, g, from, "nodes", "list") {
@@ -164,7 +164,7 @@ func startRefuses(t *testing.T, g *group) {
 		change(os.Chmod(dir, 0o700))
 		untouched(t, n)
 		if os.Geteuid() != 0 {
-			return // only root can give files away
+			return // only root can chown files
 		}
 		owned, err := os.Stat(dir)
 		change(err)
@@ -203,7 +203,7 @@ func startRefuses(t *testing.T, g *group) {
 	})
 }
 
-// untouched checks that a refused command has left nothing of a cluster.
+// untouched checks that a refused command has left no trace of a cluster.
 func untouched(t *testing.T, n dev.NodeInfo) {
 	t.Helper()
 	l := config.Paths(n.Root)
@@ -237,7 +237,7 @@ func withConfig(t *testing.T, n dev.NodeInfo, change func(string) string, do fun
 	do()
 }
 
-// lineOf returns "[N:", as an error begins that is about the line with a word.
+// lineOf returns "[N:", the prefix of an error about the line that contains a word.
 func lineOf(t *testing.T, n dev.NodeInfo, word string) string {
 	t.Helper()
 	text, err := os.ReadFile(config.Paths(n.Root).Config)
@@ -263,7 +263,7 @@ func replaceLine(text, key, with string) string {
 	return strings.Join(lines, "\n")
 }
 
-// sql runs statements on a host's database, once it lets clients in.
+// sql runs statements on a host's database, once it allows clients.
 func sql(t *testing.T, n dev.NodeInfo, statements ...string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), soon)

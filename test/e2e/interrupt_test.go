@@ -17,15 +17,14 @@ import (
 	"github.com/understudy-ha/understudy/config"
 )
 
-// The steps of start and of join, as they are shown.
+// The steps of start and join, as the commands print them.
 var (
 	startSteps = []string{"check this host", "make the cluster's CA", "make PostgreSQL ready", "start Consul", "record the cluster", "start the daemons", "become active"}
 	joinSteps  = []string{"check this host", "ask to be let in", "configure PostgreSQL", "start Consul", "clone the database", "start the daemons", "follow the active"}
 )
 
-// TestInterrupts ends start and join at every step, by Ctrl-C and by SIGKILL. The
-// same command again goes on, and in the end there is a healthy cluster that
-// holds what the first host had.
+// TestInterrupts interrupts start and join at every step, with Ctrl-C and with SIGKILL. Repeating
+// the command resumes it. The result is a healthy cluster with the first host's data.
 func TestInterrupts(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -51,19 +50,18 @@ func TestInterrupts(t *testing.T) {
 	}
 }
 
-// interrupted runs a command again and again, and each time lets it come one
-// step further before it gets the signal, first as the step begins and then in
-// the midst of it. The last run is left alone.
+// interrupted runs a command repeatedly, and signals it one step later each time: first at the
+// start of the step, then in the middle. The last run completes.
 func (g *group) interrupted(t *testing.T, node string, sig syscall.Signal, steps, args []string) {
 	t.Helper()
 	for i := range steps {
 		for _, after := range []time.Duration{0, 150 * time.Millisecond} {
 			r := g.until(t, node, args, steps[:i], after, sig)
 			switch {
-			case r.code == 0: // it was quicker
+			case r.code == 0: // it finished before the signal
 			case sig == syscall.SIGINT && r.code == 1 && strings.Contains(r.err, "interrupted; 'understudy cluster "+args[0]+"' with the same options goes on from here"):
 			case sig == syscall.SIGKILL && r.code == -1:
-			case r.code == -1 && r.err == "": // before it minded signals
+			case r.code == -1 && r.err == "": // killed before it handled signals
 			default:
 				t.Fatalf("%v after %q: %v", sig, steps[:i], r)
 			}
@@ -75,7 +73,7 @@ func (g *group) interrupted(t *testing.T, node string, sig syscall.Signal, steps
 	want(t, g.cluster(t, node, args...), 0, node+" is ")
 }
 
-// done says whether an earlier run has done a step.
+// done reports whether an earlier run has completed a step.
 func (g *group) done(t *testing.T, node, step string) bool {
 	record, err := os.ReadFile(config.Paths(filepath.Join(g.dir, node)).Membership())
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -84,9 +82,8 @@ func (g *group) done(t *testing.T, node, step string) bool {
 	return strings.Contains(string(record), `"`+step)
 }
 
-// until runs a command until the last of some steps is done, waits a moment,
-// sends a signal, and waits for the command's end. Steps that an earlier run has
-// done are not done again, and not waited for.
+// interruptAfter runs a command until the given steps are done, waits briefly, sends a signal, and
+// waits for the command to exit. It does not wait for steps that an earlier run has completed.
 func (g *group) until(t *testing.T, node string, args, steps []string, after time.Duration, sig syscall.Signal) result {
 	t.Helper()
 	words := append([]string{"--root", filepath.Join(g.dir, node), "cluster"}, args...)
@@ -114,7 +111,7 @@ func (g *group) until(t *testing.T, node string, args, steps []string, after tim
 		}
 	}()
 	go func() {
-		_ = command.Wait() // how it ended is in ProcessState
+		_ = command.Wait() // ProcessState has the result
 		_ = write.Close()
 		close(ended)
 	}()

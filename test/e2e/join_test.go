@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// joinRefuses runs on three hosts: node1 and node2 are clusters of their own,
-// node3 is to join the one of node1.
+// joinRefuses uses three hosts. node1 and node2 are separate clusters, and node3 tries to join
+// node1's.
 func joinRefuses(t *testing.T, g *group) {
 	n := g.node(t, "node3")
 	good := g.token(t, "node1")
@@ -34,8 +34,7 @@ func joinRefuses(t *testing.T, g *group) {
 	joinRefusesHosts(t, g, n, good, refused)
 }
 
-// refusal checks that a join was refused, in which words, and that nothing is left
-// of it.
+// refusal checks that a join was refused with the expected message, and left nothing behind.
 type refusal func(t *testing.T, r result, code int, words ...string)
 
 func joinRefusesWords(t *testing.T, g *group, n dev.NodeInfo, good string, refused refusal) {
@@ -131,7 +130,7 @@ func joinRefusesHosts(t *testing.T, g *group, n dev.NodeInfo, good string, refus
 	})
 }
 
-// otherMajor lets a host seem to have PostgreSQL 16.
+// otherMajor makes a host appear to have PostgreSQL 16.
 func otherMajor(t *testing.T, g *group, n dev.NodeInfo, joins func(result)) {
 	real, err := dev.FindBinaries(bin)
 	if err != nil {
@@ -156,7 +155,7 @@ func otherMajor(t *testing.T, g *group, n dev.NodeInfo, joins func(result)) {
 			t.Fatal(err)
 		}
 	}
-	// The server runs, and has read its own version long ago.
+	// The running server has already read its version file.
 	version := filepath.Join(n.Postgres.DataDir, "PG_VERSION")
 	if err := os.WriteFile(version, []byte("16\n"), 0o600); err != nil {
 		t.Fatal(err)

@@ -28,8 +28,8 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// The first byte of a connection to a Consul server says what follows: see
-// agent/pool/conn.go of Consul.
+// The first byte of a connection to a Consul server selects the protocol. See agent/pool/conn.go in
+// Consul.
 const consulRPC, consulRaft, consulTLS = 0, 1, 3
 
 // dialConsul connects to a Consul server with TLS.
@@ -58,7 +58,7 @@ func raft(conn net.Conn) error {
 }
 
 func (v *visitors) knockServers(t *testing.T) {
-	// The net/rpc of Consul in MessagePack: a header, and an empty body.
+	// A request of Consul's net/rpc in MessagePack: a header and an empty body.
 	const ping = "Status.Ping"
 	header := "\x82\xadServiceMethod\xab" + ping + "\xa3Seq\x01" + "\x80"
 	rpc := func(conn net.Conn) error {
@@ -93,7 +93,7 @@ func (v *visitors) knockConsul(t *testing.T) {
 	keptOut(t, "no TLS", v.call(nil, "GET", path, ""), "HTTP request to an HTTPS server")
 }
 
-// token is what the commands on node1 show to Consul.
+// token returns the Consul token of the commands on node1.
 func (v *visitors) token(t *testing.T) string {
 	t.Helper()
 	secret, err := os.ReadFile(config.Paths(v.at.Root).Operator())
@@ -140,7 +140,7 @@ func exchange(network, address string, question []byte) ([]byte, error) {
 		return nil, err
 	}
 	answer := make([]byte, 2048)
-	if network == "tcp" { // its length comes first
+	if network == "tcp" { // TCP messages have a length prefix
 		question = append([]byte{byte(len(question) >> 8), byte(len(question))}, question...)
 	}
 	if _, err := conn.Write(question); err != nil {
@@ -158,7 +158,7 @@ func exchange(network, address string, question []byte) ([]byte, error) {
 	return answer[:n], err
 }
 
-// gossipKey is that of the cluster.
+// gossipKey returns the cluster's gossip key.
 func (v *visitors) gossipKey(t *testing.T) string {
 	t.Helper()
 	key, err := certs.Dir(config.Paths(v.at.Root).SSL).GossipKey()
@@ -178,7 +178,7 @@ func (v *visitors) knockGossip(t *testing.T) {
 	keptOut(t, "an agent with another key", v.agent(t, wrong, nil), "decrypt")
 	keptOut(t, "an agent without a key", v.agent(t, "", nil), "encrypt")
 	letIn(t, "an agent with the key", v.agent(t, good, func(a *agent) error {
-		// It has no certificate: it sees the gossip, and nothing that Consul keeps.
+		// Without a certificate it sees the gossip, but none of Consul's data.
 		var err error
 		eventually(t, "it has found the servers", func() error {
 			if _, err = a.call("GET", "/v1/kv/understudy?keys"); err != nil && strings.Contains(err.Error(), "No known Consul servers") {
@@ -187,7 +187,7 @@ func (v *visitors) knockGossip(t *testing.T) {
 			return nil
 		})
 		keptOut(t, "an agent with the key, by the servers", err, "rpc error")
-		// Gossip would carry a new key to it.
+		// Gossip would also deliver a new key to it.
 		want(t, v.g.command(t, "node1", "certs", "rotate", "--gossip"), 1, "keyholder", "firewall")
 		return nil
 	}))
@@ -202,7 +202,7 @@ func (v *visitors) knockGossip(t *testing.T) {
 	}
 }
 
-// members is what node1 knows of all in the gossip.
+// members returns node1's list of gossip members.
 func (v *visitors) members(t *testing.T) string {
 	t.Helper()
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: v.member, DisableKeepAlives: true}, Timeout: patience}
@@ -218,10 +218,9 @@ func (v *visitors) members(t *testing.T) string {
 	return string(text)
 }
 
-// pingGossip sends the packet by which one member of the gossip looks whether another
-// is there: see net.go and security.go of hashicorp/memberlist.
+// pingGossip sends a gossip ping. See net.go and security.go in hashicorp/memberlist.
 func (v *visitors) pingGossip(key string) error {
-	packet := []byte("\x00\x82\xa5SeqNo\x01\xa4Node\xa5" + v.at.Name) // of five letters
+	packet := []byte("\x00\x82\xa5SeqNo\x01\xa4Node\xa5" + v.at.Name) // the name must have five letters
 	if key != "" {
 		raw, err := base64.StdEncoding.DecodeString(key)
 		if err != nil {
@@ -254,7 +253,7 @@ func (v *visitors) pingGossip(key string) error {
 	return err
 }
 
-// agent is a Consul of somebody else.
+// agent is a stranger's Consul agent.
 type agent struct{ url string }
 
 func (a *agent) call(method, path string) (string, error) {
@@ -274,8 +273,8 @@ func (a *agent) call(method, path string) (string, error) {
 	return string(text), err
 }
 
-// agent runs a Consul agent with a key for the gossip, or none, that joins that of
-// node1, and then does what it is told. It leaves in the end.
+// agent starts a Consul agent, with or without a gossip key, and joins it to node1's. The agent
+// then takes commands from the test, and leaves at the end.
 func (v *visitors) agent(t *testing.T, key string, do func(*agent) error) error {
 	t.Helper()
 	dir := t.TempDir()
@@ -284,7 +283,7 @@ func (v *visitors) agent(t *testing.T, key string, do func(*agent) error) error 
 		name = "keyholder"
 	}
 	conf := registry.AgentConfig{Name: name, Address: "127.40.35.98", Kind: cluster.Runner, DataDir: filepath.Join(dir, "data"),
-		Join: []string{"127.40.35.97"}, GossipKey: key} // nobody is there: we say when to join
+		Join: []string{"127.40.35.97"}, GossipKey: key} // a dead address: the test joins later
 	text, err := conf.JSON()
 	if err != nil {
 		t.Fatal(err)

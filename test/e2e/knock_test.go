@@ -27,16 +27,17 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// visitors knock on the ports of node1, the active node.
+// visitors are clients with various credentials that connect to the ports of node1, the active
+// node.
 type visitors struct {
 	g    *group
 	at   dev.NodeInfo
 	port string
-	// member shows the certificate of node3; runner and foreign those of no member, the
-	// former signed by the cluster's CA, the latter in the name of node3 by another.
-	// All believe the cluster's CA. Of nobody there is none.
+	// member presents node3's certificate. runner presents a non-member's, signed by the cluster's CA.
+	// foreign presents one in node3's name, signed by another CA. nobody presents none. All trust the
+	// cluster's CA.
 	member, runner, foreign, nobody *tls.Config
-	// database shows the key that a superuser can read on node3.
+	// database presents the key that a superuser can read on node3.
 	database *tls.Config
 }
 
@@ -82,13 +83,13 @@ func (g *group) databaseKey(t *testing.T, node string) tls.Certificate {
 	return pair
 }
 
-// showing configures a client that shows cert and trusts every server.
+// showing returns the configuration of a client that presents cert and trusts every server.
 func showing(cert tls.Certificate) *tls.Config {
 	return &tls.Config{InsecureSkipVerify: true,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }}
 }
 
-// issued is the folder of a node with a certificate that a CA has signed.
+// issued returns a node folder with a certificate that a CA has signed.
 func issued(t *testing.T, ca certs.Dir, name, address string, kind cluster.Kind) certs.Dir {
 	t.Helper()
 	d := certs.Dir(t.TempDir())
@@ -110,7 +111,7 @@ func issued(t *testing.T, ca certs.Dir, name, address string, kind cluster.Kind)
 	return d
 }
 
-// letIn fails unless somebody was let in.
+// letIn fails the test unless the client was admitted.
 func letIn(t *testing.T, who string, err error) {
 	t.Helper()
 	if err != nil {
@@ -118,8 +119,8 @@ func letIn(t *testing.T, who string, err error) {
 	}
 }
 
-// keptOut fails unless somebody was kept out, in one of these words, or by the end of the
-// connection, which may be faster than they are.
+// keptOut fails the test unless the client was rejected with one of these messages, or by a closed
+// connection, which may arrive before the message.
 func keptOut(t *testing.T, who string, err error, words ...string) {
 	t.Helper()
 	if err == nil {
@@ -134,7 +135,7 @@ func keptOut(t *testing.T, who string, err error, words ...string) {
 	t.Errorf("%s is kept out, but with %v, not %q", who, err, words)
 }
 
-// What a TLS server says of no certificate, and of one that it does not believe.
+// A TLS server's alerts for a missing and for an untrusted certificate.
 const (
 	certNeeded  = "certificate required"
 	certUnknown = "unknown certificate authority"
@@ -143,7 +144,7 @@ const (
 
 const patience = 5 * time.Second
 
-// dial connects to the port, by TLS where conf is given; then talk has a time.
+// dial connects to the port, with TLS if conf is set, and then runs talk with a deadline.
 func (v *visitors) dial(conf *tls.Config, talk func(net.Conn) error) error {
 	conn, err := net.DialTimeout("tcp", net.JoinHostPort(v.at.Address, v.port), patience)
 	if err != nil {
@@ -159,7 +160,7 @@ func (v *visitors) dial(conf *tls.Config, talk func(net.Conn) error) error {
 	return talk(conn)
 }
 
-// call asks over HTTP, or HTTPS where conf is given. Whatever is not 200 is an error.
+// call sends an HTTP request, or HTTPS if conf is set. Any status but 200 is an error.
 func (v *visitors) call(conf *tls.Config, method, path, body string) error {
 	scheme := "http"
 	if conf != nil {
@@ -183,8 +184,7 @@ func (v *visitors) call(conf *tls.Config, method, path, body string) error {
 	return err
 }
 
-// session opens one on a PostgreSQL, of replication where that is given, and asks it
-// something.
+// session connects to PostgreSQL, optionally for replication, and runs a query.
 func session(t *testing.T, address string, conf *tls.Config, user, replication string) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -262,7 +262,7 @@ func (v *visitors) knockAPI(t *testing.T) {
 	}
 }
 
-// peer says hello to file-sync. A peer that is known then gets the list of folders.
+// peer sends a hello to file-sync. A known peer then gets the list of folders.
 func peer(conn net.Conn) error {
 	if _, err := protocol.ExchangeHello(conn, protocol.Hello{DeviceName: "node3", ClientName: "knock", ClientVersion: "v1", Timestamp: time.Now().UnixNano()}); err != nil {
 		return err
@@ -295,7 +295,7 @@ func (v *visitors) knockSyncthing(t *testing.T) {
 	}
 }
 
-// asUser runs a program as root, or as a user who has nothing to do with the cluster.
+// asUser runs a program as root, or as a user unrelated to the cluster.
 func asUser(t *testing.T, uid uint32, argv ...string) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)

@@ -1,5 +1,5 @@
-// Package e2e tests whole clusters of real components, as an operator meets
-// them: through the understudy command, over HTTP and over SQL.
+// Package e2e tests whole clusters of real components the way an operator uses them: through the
+// understudy command, HTTP and SQL.
 package e2e
 
 import (
@@ -24,11 +24,11 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// soon bounds every wait: what has not come by then does not come.
+// soon is the timeout of every wait.
 const soon = 60 * time.Second
 
 var (
-	scratch string // below it are the clusters, where PostgreSQL's user can come
+	scratch string // parent folder of the clusters; PostgreSQL's user can enter it
 	bin     string // the binaries, built once
 )
 
@@ -73,7 +73,7 @@ func runAll(m *testing.M) (code int, err error) {
 	return m.Run(), nil
 }
 
-// build makes one of our programs, which says that it has the given version.
+// build builds one of our programs with the given version.
 func build(file, pkg, version string) error {
 	out, err := exec.Command("go", "build", "-tags", "noquic", "-ldflags",
 		"-X github.com/understudy-ha/understudy/node.Version="+version, "-o", file, "../../"+pkg).CombinedOutput()
@@ -94,7 +94,7 @@ func (r result) String() string {
 	return fmt.Sprintf("understudy %s: exit code %d\n%s%s", r.line, r.code, r.out, r.err)
 }
 
-// understudy runs the command with the given binary and waits for its end.
+// understudy runs the given binary and waits for it to exit.
 func understudy(t *testing.T, binary string, args ...string) result {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 3*soon)
@@ -121,7 +121,7 @@ func (g *group) dev(t *testing.T, args ...string) result {
 	return understudy(t, filepath.Join(bin, "understudy"), append([]string{"dev", args[0], "--dir", g.dir}, args[1:]...)...)
 }
 
-// must is dev, and the test ends where that fails.
+// must is like dev, but fails the test on error.
 func (g *group) must(t *testing.T, args ...string) string {
 	t.Helper()
 	r := g.dev(t, args...)
@@ -131,7 +131,7 @@ func (g *group) must(t *testing.T, args ...string) string {
 	return r.out
 }
 
-// up makes a cluster of n managers that is taken down with the test.
+// up creates a cluster of n managers that is taken down with the test.
 func up(t *testing.T, name, firstAddress string, n int, more ...string) *group {
 	t.Helper()
 	g := &group{dir: filepath.Join(scratch, name)}
@@ -141,7 +141,7 @@ func up(t *testing.T, name, firstAddress string, n int, more ...string) *group {
 	return g
 }
 
-// hosts makes n hosts on which everything is installed and nothing is clustered.
+// hosts creates n installed hosts that do not form a cluster yet.
 func hosts(t *testing.T, name, network string, n int) *group {
 	t.Helper()
 	g := &group{dir: filepath.Join(scratch, name)}
@@ -175,9 +175,8 @@ func hosts(t *testing.T, name, network string, n int) *group {
 	return g
 }
 
-// takeDownWith takes everything down when the test ends, and checks that no
-// process is left. After a failure it shows the gist of what the daemons said, and
-// where the rest is.
+// takeDownWith takes everything down when the test ends, and checks that no process is left. After
+// a failure it prints an excerpt of the logs, and the path of the full logs.
 func (g *group) takeDownWith(t *testing.T) {
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -204,8 +203,8 @@ func (g *group) takeDownWith(t *testing.T) {
 	})
 }
 
-// gist is the end of what each node did, and the last warnings and errors of each log,
-// without repetitions: of a long output only a part may be kept.
+// gist returns each node's latest events, and each log's latest distinct warnings and errors. It is
+// short because long test output may be truncated.
 func gist(logs string) string {
 	const most = 10
 	last, seen := map[string][]string{}, map[string]bool{}
@@ -268,7 +267,7 @@ func (g *group) cluster(t *testing.T, node string, args ...string) result {
 	return understudy(t, filepath.Join(bin, "understudy"), append([]string{"--root", root, "cluster"}, args...)...)
 }
 
-// ask is cluster, whose JSON it reads.
+// ask runs understudy cluster and decodes its JSON.
 func ask[T any](t *testing.T, g *group, node string, args ...string) (v T) {
 	t.Helper()
 	r := g.cluster(t, node, append(args, "--json")...)
@@ -281,7 +280,7 @@ func ask[T any](t *testing.T, g *group, node string, args ...string) (v T) {
 	return v
 }
 
-// want checks how a command ended and that it said all of the words.
+// want checks a command's exit code, and that its output contains all the words.
 func want(t *testing.T, r result, code int, words ...string) {
 	t.Helper()
 	if r.code != code {
@@ -297,7 +296,7 @@ func want(t *testing.T, r result, code int, words ...string) {
 	}
 }
 
-// eventually waits until problem has none to tell.
+// eventually waits until problem returns nil.
 func eventually(t *testing.T, what string, problem func() error) {
 	t.Helper()
 	end := time.Now().Add(soon)
@@ -313,8 +312,7 @@ func eventually(t *testing.T, what string, problem func() error) {
 	}
 }
 
-// healthy waits until the cluster, as a node sees it, has nothing wrong and as
-// many members as given.
+// healthy waits until a node reports a healthy cluster with the given number of members.
 func (g *group) healthy(t *testing.T, from string, members int) (s rig.Status) {
 	t.Helper()
 	eventually(t, "the cluster is healthy", func() error {
@@ -338,7 +336,7 @@ func (g *group) healthy(t *testing.T, from string, members int) (s rig.Status) {
 	return s
 }
 
-// alone leaves out what is as it must be where there is but one node.
+// alone removes the problem that is expected in a single-node cluster.
 func alone(ailments []string) (rest []string) {
 	for _, a := range ailments {
 		if a != "the sync set is 0 of []" {

@@ -21,8 +21,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
-// A cluster gets a new CA under a writer, by a command that is killed on the way and
-// repeated. Nothing of the old one gets in afterwards.
+// The CA is replaced under a writer, by a command that is killed midway and repeated. Afterwards no
+// certificate of the old CA is accepted.
 func TestNewCA(t *testing.T) {
 	t.Parallel()
 	g := up(t, "ca", "127.40.36.11", 2, "--runners", "1")
@@ -85,14 +85,14 @@ func TestNewCA(t *testing.T) {
 	if err1 != nil || err2 != nil || pin == newPin {
 		t.Errorf("the token made before has the pin %s, a new one %s; %v, %v", pin, newPin, err1, err2)
 	}
-	// Everything connects anew.
+	// Everything reconnects.
 	want(t, g.cluster(t, "node1", "set-active", "node2"), 0)
 	g.healthy(t, "node2", 3)
 	g.write(t, "node2", "later.txt", "by the new CA")
 	g.arrives(t, "later.txt", "by the new CA", "node1")
 }
 
-// cas are the CAs that a node trusts.
+// cas returns the CAs that a node trusts.
 func (g *group) cas(t *testing.T, node string) []certs.Info {
 	t.Helper()
 	has, err := certs.Dir(config.Paths(g.node(t, node).Root).SSL).Info()
@@ -102,7 +102,7 @@ func (g *group) cas(t *testing.T, node string) []certs.Info {
 	return has.CAs
 }
 
-// copied is what a thief has who took the certificate and the key of a node.
+// copied returns the credentials of an attacker who has copied a node's certificate and key.
 func (g *group) copied(t *testing.T, node string) tls.Certificate {
 	t.Helper()
 	pair, err := certs.Dir(config.Paths(g.node(t, node).Root).SSL).Pair()
@@ -143,7 +143,7 @@ func (g *group) keepOpen(t *testing.T, node string, forAPI, forPostgres tls.Cert
 	return open
 }
 
-// refuses waits until no server of a node takes a certificate any more.
+// refuses waits until no server of a node accepts a certificate any more.
 func (g *group) refuses(t *testing.T, node string, cert tls.Certificate) {
 	t.Helper()
 	n := g.node(t, node)
@@ -185,7 +185,7 @@ func (g *group) refuses(t *testing.T, node string, cert tls.Certificate) {
 	}
 }
 
-// breaksOff runs a command and kills it when it says something.
+// killOnOutput runs a command and kills it when it prints a given text.
 func (g *group) breaksOff(t *testing.T, node, says string, args ...string) {
 	t.Helper()
 	command := exec.CommandContext(t.Context(), filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node)}, args...)...)

@@ -15,8 +15,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// TestPair lives through what a cluster of two managers must. A runner beside them
-// is the host outside that they ping. Only root can cut.
+// TestPair runs the scenarios for a cluster of two managers. A runner serves as their ping target.
+// Cuts need root.
 func TestPair(t *testing.T) {
 	t.Parallel()
 	g := up(t, "two", "127.66.2.11", 2, "--runners", "1", "--options", "minority_after=3s")
@@ -29,8 +29,8 @@ func TestPair(t *testing.T) {
 	t.Run("two are parted", func(t *testing.T) { twoAreParted(t, g) })
 }
 
-// oneOfTwoDies takes the active of two down whole. Without it Consul has no
-// majority; the other one serves all the same, and goes on when the dead one is back.
+// oneOfTwoDies kills the active node of two, so that Consul loses its quorum. The other node still
+// takes over, and stays active when the dead one returns.
 func oneOfTwoDies(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	dies, stays := before.Active, before.Standbys()[0]
@@ -52,9 +52,9 @@ func oneOfTwoDies(t *testing.T, g *group) {
 	}
 }
 
-// settles waits until the cluster has been healthy, in one epoch, for some
-// seconds. Checks that missed their TTLs while Consul had no leader are told to its
-// new one late, and can cost one more change of the active.
+// settles waits until the cluster has been healthy in one epoch for several seconds. Checks whose
+// TTL expired while Consul had no leader reach the new leader late, and can cause one more
+// failover.
 func (g *group) settles(t *testing.T) {
 	t.Helper()
 	since, epoch := time.Now(), cluster.Epoch(0)
@@ -71,7 +71,7 @@ func (g *group) settles(t *testing.T) {
 	})
 }
 
-// acknowledges waits until a node takes writes.
+// acknowledges waits until a node accepts writes.
 func (g *group) acknowledges(t *testing.T, node string) {
 	t.Helper()
 	eventually(t, node+" takes writes", func() error {
@@ -86,8 +86,8 @@ func (g *group) acknowledges(t *testing.T, node string) {
 	})
 }
 
-// twoAreParted cuts the link between two. Only the one that reaches the ping target
-// serves.
+// twoArePartitioned cuts the link between the two managers. Only the one that reaches the ping
+// target serves.
 func twoAreParted(t *testing.T, g *group) {
 	want(t, g.cluster(t, "node1", "options", "set", "ping_targets="+g.address(t, "runner1")), 0)
 	g.withoutGateway(t)
@@ -129,8 +129,8 @@ func twoAreParted(t *testing.T, g *group) {
 	}
 }
 
-// withoutGateway keeps answers from beyond the machine from the processes of all
-// nodes, so that the machine's own default gateway does not answer them.
+// withoutGateway drops replies from outside this machine to the nodes' processes, so that they
+// cannot reach its default gateway.
 func (g *group) withoutGateway(t *testing.T) {
 	t.Helper()
 	const table, mark = "understudy_e2e_pair", "0x5e2e"
@@ -150,8 +150,8 @@ func (g *group) withoutGateway(t *testing.T) {
 	t.Cleanup(func() { run(t, "nft", "delete", "table", "inet", table) })
 }
 
-// TestFive cuts two of five off, the active among them. One of the two serves, and
-// the other follows it. Only root can cut.
+// TestFive cuts off two of five nodes, including the active one. One of the two serves, and the
+// other follows it. Cuts need root.
 func TestFive(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {

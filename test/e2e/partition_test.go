@@ -20,8 +20,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// TestPartitions cuts clusters in two while clients write on both sides. Only
-// root can cut. After each story the cluster is whole and healthy again.
+// TestPartitions splits clusters in two while clients write in both partitions. After each scenario
+// the cluster is healthy again. Cuts need root.
 func TestPartitions(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
@@ -45,7 +45,7 @@ func TestPartitions(t *testing.T) {
 	}
 }
 
-// cutOff cuts nodes off from all others, together.
+// cutOff cuts a group of nodes off from all others.
 func (g *group) cutOff(t *testing.T, nodes ...string) {
 	t.Helper()
 	for _, a := range nodes {
@@ -57,7 +57,7 @@ func (g *group) cutOff(t *testing.T, nodes ...string) {
 	}
 }
 
-// within runs understudy as a process of a node, behind the cuts around it.
+// runInside runs understudy in a node's control group, so that the node's cuts apply to it.
 func (g *group) within(t *testing.T, node string, args ...string) result {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), soon)
@@ -75,7 +75,7 @@ func (g *group) within(t *testing.T, node string, args ...string) result {
 	return result{strings.Join(args, " "), out.String(), problem.String(), command.ProcessState.ExitCode()}
 }
 
-// cgroup is the folder of the control group that the processes of a node are in.
+// cgroup returns the path of a node's control group.
 func (g *group) cgroup(t *testing.T, node string) string {
 	t.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/cgroup", g.node(t, node).Pids["handler-runner"]))
@@ -101,7 +101,7 @@ func (g *group) cgroup(t *testing.T, node string) string {
 	return ""
 }
 
-// serves waits until a node serves a part that is cut off.
+// serves waits until a node serves a minority partition.
 func (g *group) serves(t *testing.T, node string) {
 	t.Helper()
 	url := g.node(t, node).StatusURL
@@ -113,8 +113,7 @@ func (g *group) serves(t *testing.T, node string) {
 	})
 }
 
-// apart moves the ids of the next writer on a node away from those that are
-// written elsewhere at the same time.
+// offsetIDs moves the ids of a node's next writer away from those written elsewhere meanwhile.
 func (g *group) apart(t *testing.T, node string, by int) {
 	t.Helper()
 	sql(t, g.node(t, node), fmt.Sprintf("insert into probe select max(id) + %d, now(), 'apart' from probe", by))
@@ -134,9 +133,9 @@ func (g *group) query(t *testing.T, node, statement string) (value string, err e
 	return value, err
 }
 
-// partsWith cuts an active node off, and others with it, waits until the rest has
-// another, and returns what a client that wrote all the time was told until then. Nothing of
-// that is at risk: the part that is cut off serves nobody yet.
+// partitionActive cuts off the active node, together with the nodes in with, and waits until the
+// majority has a new one. It returns the journal of a client that wrote until then. None of those
+// writes is at risk, because the minority does not serve yet.
 func (g *group) partsWith(t *testing.T, before rig.Status, with ...string) (s rig.Status, j probe.Journal) {
 	t.Helper()
 	w := g.writes(t)
@@ -154,7 +153,7 @@ func (g *group) partsWith(t *testing.T, before rig.Status, with ...string) (s ri
 	return g.statusOf(t, before.Standbys()[0]), j
 }
 
-// exportJSON is what divergence list and show tell of an export.
+// exportJSON is an export as divergence list and divergence show print it.
 type exportJSON struct {
 	ID           string `json:"id"`
 	HeldBy       string `json:"held_by"`
@@ -168,7 +167,7 @@ type exportJSON struct {
 	Files []cluster.File `json:"files"`
 }
 
-// exports lists what losing sides have written, and reads each of it.
+// exports lists and reads the exports of losing partitions.
 func (g *group) exports(t *testing.T, from string) (list []exportJSON) {
 	t.Helper()
 	binary, root := filepath.Join(bin, "understudy"), filepath.Join(g.dir, from)
@@ -185,7 +184,7 @@ func (g *group) exports(t *testing.T, from string) (list []exportJSON) {
 	return list
 }
 
-// rows is how many rows of the writers' table an export brings in.
+// rows returns how many rows an export inserts into the writers' table.
 func (e exportJSON) rows() (n int) {
 	for _, table := range e.Tables {
 		if table.Schema+"."+table.Name == "public.probe" {
@@ -195,16 +194,16 @@ func (e exportJSON) rows() (n int) {
 	return n
 }
 
-// bothSidesWrite cuts the active off together with some of its clients. The others
-// elect another; the old one serves its part, at risk. When the cut is healed the
-// majority's database goes on, and all that the other side wrote is kept.
+// bothSidesWrite cuts off the active node together with some of its clients. The majority elects
+// another node, and the old one serves its minority partition, at risk. After the heal, the
+// majority's database is kept and all writes of the minority are exported.
 func bothSidesWrite(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	old := before.Active
 	g.write(t, old, "common.txt", "from before")
 	g.arrives(t, "common.txt", "from before", "node1", "node2", "node3")
 	cut, journal := g.partsWith(t, before)
-	g.apart(t, cut.Active, 1000) // what nobody had confirmed yet is with the old one
+	g.apart(t, cut.Active, 1000) // the old active node has unconfirmed rows
 	majority := g.writes(t, before.Standbys()...)
 	g.serves(t, old)
 	g.showsRisk(t, old)
@@ -241,8 +240,8 @@ func bothSidesWrite(t *testing.T, g *group) {
 	}
 }
 
-// showsRisk checks what an operator and a load balancer see of a node that
-// serves a part that is cut off.
+// showsRisk checks what an operator and a load balancer see of a node that serves a minority
+// partition.
 func (g *group) showsRisk(t *testing.T, node string) {
 	t.Helper()
 	n := g.node(t, node)
@@ -265,8 +264,8 @@ func (g *group) showsRisk(t *testing.T, node string) {
 	want(t, status, 0, "active    "+node, "AT RISK", "cut off from the majority")
 }
 
-// reapplied checks that all that a losing side wrote is in one export, which the
-// loser holds, and writes it again on the active.
+// reapplied checks that the losing node holds one export with all writes of its partition, and
+// reapplies them on the active node.
 func (g *group) reapplied(t *testing.T, s rig.Status, loser string, lost probe.Journal) {
 	t.Helper()
 	list := g.exports(t, s.Active)
@@ -281,8 +280,8 @@ func (g *group) reapplied(t *testing.T, s rig.Status, loser string, lost probe.J
 	g.sound(t, s, lost)
 }
 
-// minorityWrites lets the majority's clients rest. The part that was cut off was
-// written last, so its database goes on, and what the majority wrote is exported.
+// minorityWrites stops the majority's clients. The minority has the latest write, so its database
+// is kept and the majority's writes are exported.
 func minorityWrites(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	// The example's worker writes all the time.
@@ -319,7 +318,7 @@ func minorityWrites(t *testing.T, g *group) {
 	}
 }
 
-// minorityReads lets a part that is cut off serve reads.
+// minorityReads lets a minority partition serve reads.
 func minorityReads(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	want(t, g.cluster(t, "node1", "options", "set", "minority_mode=read-only"), 0)
@@ -340,8 +339,8 @@ func minorityReads(t *testing.T, g *group) {
 	g.sound(t, after, journal)
 }
 
-// staysInMinority waits until a node is judged to be in the minority, where it
-// serves nobody, and its database is as it should be.
+// staysInMinority waits until a node is found to be in a minority that does not serve, and its
+// database is in the expected state.
 func (g *group) staysInMinority(t *testing.T, node, says string, database func() error) {
 	t.Helper()
 	eventually(t, node+" is in the minority: "+says, func() error {
@@ -355,8 +354,8 @@ func (g *group) staysInMinority(t *testing.T, node, says string, database func()
 	})
 }
 
-// minorityOff cuts off one standby, then the other, then the active, each until
-// minority_after is long over. Nobody serves a part, so nothing is lost.
+// minorityOff cuts off each standby and then the active node, each for much longer than
+// minority_after. No minority serves, so nothing is lost.
 func minorityOff(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	want(t, g.cluster(t, "node1", "options", "set", "minority_mode=off"), 0)

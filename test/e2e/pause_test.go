@@ -9,8 +9,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// paused pauses the cluster and does what an operator may do meanwhile, and what
-// may happen.
+// paused pauses the cluster, and tests operator actions and failures during the pause.
 func paused(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	active, standby := before.Active, before.Standbys()[0]
@@ -22,7 +21,7 @@ func paused(t *testing.T, g *group) {
 		t.Errorf("/status says %d %v", code, body)
 	}
 
-	// PostgreSQL of the active is started again: no other takes over.
+	// The primary restarts. No other node takes over.
 	after := g.underWrites(t, func() {
 		g.must(t, "kill", active, "postgres")
 		eventually(t, active+" is active again", func() error { return g.isActive(t, standby, active, before.Epoch+1) })
@@ -42,12 +41,11 @@ func paused(t *testing.T, g *group) {
 		t.Errorf("Consul was down: from %+v to %+v", after, again)
 	}
 
-	// An operator may still choose.
+	// An operator can still hand over.
 	want(t, g.cluster(t, standby, "set-active", standby), 0, standby+" is the active node")
 	chosen := g.healthy(t, "node1", 3)
 
-	// The active goes down whole. Nobody takes over, and the pause cannot be ended
-	// unseen.
+	// The active node goes down. No node takes over, and the pause cannot be ended by accident.
 	g.must(t, "kill", standby)
 	eventually(t, "nobody is active", func() error {
 		if r := g.cluster(t, active, "status"); r.code != 3 {
@@ -73,7 +71,7 @@ func paused(t *testing.T, g *group) {
 	}
 }
 
-// isActive says what keeps a node from being active in an epoch, or a later one.
+// isActive returns an error unless a node is active in the given epoch or a later one.
 func (g *group) isActive(t *testing.T, from, node string, epoch cluster.Epoch) error {
 	t.Helper()
 	s, r := g.tryStatus(t, from)

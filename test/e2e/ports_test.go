@@ -85,7 +85,7 @@ func (g *group) opens(t *testing.T, n dev.NodeInfo, listed map[string][]string) 
 			}
 		}
 	}
-	// What stands for systemd on a dev node, and the example manager.
+	// Skip the init of a dev node and the example application.
 	others := []string{"unix " + filepath.Join(n.Root, "run/understudy/init.sock"), "tcp " + n.Address + ":8080"}
 	got := slices.DeleteFunc(listening(t, n.Pids["init"]), func(s string) bool { return slices.Contains(others, s) })
 	slices.Sort(got)
@@ -95,13 +95,13 @@ func (g *group) opens(t *testing.T, n dev.NodeInfo, listed map[string][]string) 
 	}
 }
 
-// listening is what a process and those that come from it listen on.
+// listening returns what a process and its descendants listen on.
 func listening(t *testing.T, init int) (all []string) {
 	t.Helper()
 	inodes := socketsOf(t, init)
 	for _, protocol := range []string{"tcp", "tcp6", "udp", "udp6"} {
-		// "sl local_address rem_address st ... inode": st is 0A of a TCP socket that
-		// listens, 07 of a UDP socket that takes packets of anybody.
+		// "sl local_address rem_address st ... inode": st is 0A for a listening TCP socket, and 07 for an
+		// unconnected UDP socket.
 		state := map[bool]string{true: "0A", false: "07"}[protocol[:3] == "tcp"]
 		for _, f := range procNet(t, protocol) {
 			if len(f) > 9 && f[3] == state && inodes[f[9]] {
@@ -109,8 +109,8 @@ func listening(t *testing.T, init int) (all []string) {
 			}
 		}
 	}
-	// "Num RefCount Protocol Flags Type St Inode Path": flag 0x10000 is of one that
-	// listens. Abstract sockets begin with "@".
+	// "Num RefCount Protocol Flags Type St Inode Path": flag 0x10000 marks a listening socket.
+	// Abstract sockets begin with "@".
 	for _, f := range procNet(t, "unix") {
 		if len(f) > 7 && f[3] == "00010000" && inodes[f[6]] {
 			all = append(all, "unix "+f[7])
@@ -135,7 +135,7 @@ func procNet(t *testing.T, table string) (rows [][]string) {
 	return rows
 }
 
-// addrPort reads an address of /proc/net, whose 32-bit words are in the machine's order.
+// addrPort parses an address in /proc/net, whose 32-bit words are in native byte order.
 func addrPort(t *testing.T, text string) string {
 	t.Helper()
 	host, port, _ := strings.Cut(text, ":")
@@ -155,7 +155,7 @@ func addrPort(t *testing.T, text string) string {
 	return netip.AddrPortFrom(a.Unmap(), uint16(number)).String()
 }
 
-// socketsOf are the inodes of all sockets of a process and of those that come from it.
+// socketsOf returns the inodes of all sockets of a process and its descendants.
 func socketsOf(t *testing.T, init int) map[string]bool {
 	t.Helper()
 	parents := map[int]int{}
@@ -165,7 +165,7 @@ func socketsOf(t *testing.T, init int) map[string]bool {
 		if err != nil {
 			continue // it has ended
 		}
-		// "pid (name) state ppid ...": the name may hold anything.
+		// "pid (name) state ppid ...": the name may contain any character.
 		_, rest, _ := strings.Cut(string(text[strings.LastIndexByte(string(text), ')'):]), " ")
 		pid, _ := strconv.Atoi(strings.Split(file, "/")[2])
 		parents[pid], _ = strconv.Atoi(strings.Fields(rest)[1])

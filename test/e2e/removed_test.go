@@ -14,13 +14,13 @@ import (
 	"github.com/understudy-ha/understudy/drill/probe"
 )
 
-// removed takes members out until one is left. It is the last story.
+// removed removes members until one is left. It must be the last scenario.
 func removed(t *testing.T, g *group) {
 	s := g.healthy(t, "node1", 3)
 	down, stays := s.Standbys()[0], s.Standbys()[1]
 	want(t, g.cluster(t, stays, "nodes", "remove", "node9"), 1, "node9 is not a member")
 
-	// A member that is down is told when it comes back.
+	// A member that is down learns of its removal when it comes back.
 	g.must(t, "kill", down)
 	want(t, g.cluster(t, stays, "nodes", "remove", down, "--timeout", "55s"), 0, down+" is no member any more")
 	g.healthy(t, stays, 2)
@@ -29,7 +29,7 @@ func removed(t *testing.T, g *group) {
 	g.healthy(t, stays, 2)
 	want(t, g.cluster(t, stays, "nodes", "remove", down), 0, down+" is no member any more") // once more
 
-	// The active hands over first.
+	// The active node hands over first.
 	g.underTwo(t, func() {
 		want(t, g.cluster(t, s.Active, "nodes", "remove", s.Active), 0, "hand over", s.Active+" is no member any more")
 	})
@@ -41,13 +41,13 @@ func removed(t *testing.T, g *group) {
 	want(t, g.cluster(t, stays, "nodes", "remove", stays), 1, "last member")
 	g.healthy(t, stays, 1)
 
-	// It is still told after a boot, and has not come back.
+	// After a reboot it still knows that it was removed, and has not rejoined.
 	g.must(t, "kill", down)
 	g.must(t, "start", down)
 	g.told(t, down, stays)
 	g.healthy(t, stays, 1)
 
-	// With its data it is refused. Emptied, it may join again, with another address.
+	// With its old data it is refused. Once emptied, it may join again with another address.
 	want(t, g.join(t, down, g.token(t, stays), stays), 1, "this host is not empty")
 	const moved = "127.40.1.21"
 	g.empty(t, down, moved)
@@ -58,8 +58,7 @@ func removed(t *testing.T, g *group) {
 	g.healthy(t, stays, 2)
 }
 
-// empty makes a host's database and folders new, as an operator would, who has also
-// given it another address.
+// empty resets a host's database and folders and changes its address, as an operator would.
 func (g *group) empty(t *testing.T, node, address string) {
 	t.Helper()
 	n := g.node(t, node)
@@ -80,7 +79,7 @@ func (g *group) empty(t *testing.T, node, address string) {
 	g.must(t, "start", node)
 }
 
-// underTwo is like underWrites, for what leaves a single node.
+// underTwo is like underWrites, for a change that leaves a single node.
 func (g *group) underTwo(t *testing.T, happens func()) {
 	t.Helper()
 	w := g.writes(t)
@@ -98,7 +97,7 @@ func (g *group) underTwo(t *testing.T, happens func()) {
 	}
 }
 
-// told checks that a removed node says so itself, and that Consul has let it go.
+// knowsRemoval checks that a removed node reports its removal, and has left Consul.
 func (g *group) told(t *testing.T, node, member string) {
 	t.Helper()
 	n := g.node(t, node)

@@ -15,8 +15,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// TestRunners lives through what may happen to members that only execute, beside
-// three managers. After each story all five are healthy again, but for the last.
+// TestRunners runs the scenarios for two runners and three managers. After each scenario but the
+// last, all five nodes are healthy again.
 func TestRunners(t *testing.T) {
 	t.Parallel()
 	g := up(t, "r", "127.61.1.11", 3, "--runners", "2")
@@ -57,7 +57,7 @@ func showRunner(t *testing.T, g *group) {
 		}
 	}
 	want(t, g.cluster(t, "runner1", "nodes", "get", "runner1"), 0, "services", "files", "heartbeat")
-	// Of five members three are managers: a commit is on the active and one more.
+	// Three of the five members are managers, so a commit is on the active node and one standby.
 	want(t, g.cluster(t, "runner1", "status"), 0, "active    node1", "on node1 and on 1 of [node2 node3]")
 	n := g.node(t, "runner1")
 	if code, body := get(t, n.StatusURL, "", ""); code != http.StatusBadRequest || body["role"] != "runner" || body["node"] != "runner1" {
@@ -71,7 +71,7 @@ func showRunner(t *testing.T, g *group) {
 	}
 }
 
-// runnerHolds checks that nothing on a runner would make it more than one.
+// runnerHolds checks that a runner holds nothing that would give it a manager's rights.
 func runnerHolds(t *testing.T, g *group) {
 	l := config.Paths(g.node(t, "runner1").Root)
 	for _, file := range []string{filepath.Join(l.SSL, "ca.key"), filepath.Join(l.Root, "var/lib/postgresql")} {
@@ -93,7 +93,7 @@ func runnerRefuses(t *testing.T, g *group) {
 		{"nodes", "remove", "runner1"}, {"pause"}} {
 		want(t, g.cluster(t, "runner1", c...), 1, "runner1 is a runner, and may not change the cluster; do it on a manager: node1, node2, node3")
 	}
-	// What the active node does for who asks, it does for a runner too.
+	// The active node serves a runner's requests too.
 	target := before.Standbys()[0]
 	want(t, g.cluster(t, "runner1", "set-active", target), 0, target+" is the active node")
 	if after := g.healthy(t, "runner1", 5); after.Epoch != before.Epoch+1 || after.Active != target {
@@ -101,8 +101,8 @@ func runnerRefuses(t *testing.T, g *group) {
 	}
 }
 
-// runnerFollows kills the active under writes. The runners take the files of
-// the one after it, and their units go on all the while.
+// runnerFollows kills the active node under writes. The runners get their files from its successor,
+// and their units keep running.
 func runnerFollows(t *testing.T, g *group) {
 	before := g.healthy(t, "runner1", 5)
 	g.write(t, before.Active, "first.txt", "from the first active")
@@ -124,7 +124,7 @@ func runnerFollows(t *testing.T, g *group) {
 	if n.Pids["notes-web"] != web {
 		t.Errorf("notes-web was process %d and is %d", web, n.Pids["notes-web"])
 	}
-	// What a runner wrote itself goes nowhere, and is kept.
+	// A file written on a runner is not replicated, but is kept.
 	eventually(t, "the runner's own file leaves its folder", func() error {
 		if _, err := os.Stat(g.at(t, "runner1", "stray.txt")); err == nil {
 			return errors.New("it is there")
@@ -139,7 +139,7 @@ func runnerFollows(t *testing.T, g *group) {
 	}
 }
 
-// runnerDies takes a runner down whole, which is nobody else's matter.
+// runnerDies kills a runner. No other node is affected.
 func runnerDies(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 5)
 	g.must(t, "kill", "runner1")
@@ -154,7 +154,7 @@ func runnerDies(t *testing.T, g *group) {
 	g.write(t, before.Active, "meanwhile.txt", "while it was down")
 	g.must(t, "start", "runner1")
 	g.arrives(t, "meanwhile.txt", "while it was down", "runner1")
-	// A daemon of it dies, and is back soon.
+	// One of its daemons dies, and restarts soon.
 	old := g.node(t, "runner1").Pids["handler-runner"]
 	g.must(t, "kill", "runner1", "handler-runner")
 	eventually(t, "its handler-runner is restarted", func() error {
@@ -182,7 +182,7 @@ func runnerRemoved(t *testing.T, g *group) {
 	}
 }
 
-// runnerJoins has the removed runner2 join again, after all that must be refused.
+// runnerJoins lets the removed runner2 join again, after checking the joins that must be refused.
 func runnerJoins(t *testing.T, g *group) {
 	n := g.node(t, "runner2")
 	good := g.token(t, "node1", "--kind", "runner")
@@ -220,7 +220,7 @@ func runnerJoins(t *testing.T, g *group) {
 	g.arrives(t, "meanwhile.txt", "while it was down", "runner2")
 }
 
-// managersRemoved takes managers out until one is left: runners do not count.
+// managersRemoved removes managers until one is left. Runners do not count.
 func managersRemoved(t *testing.T, g *group) {
 	s := g.healthy(t, "runner1", 5)
 	second := s.Standbys()[1]

@@ -16,8 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// TestScenarios lives through what other systems of the kind are accepted by.
-// After each story the cluster is healthy again.
+// TestScenarios runs the acceptance scenarios of comparable systems. After each scenario the
+// cluster is healthy again.
 func TestScenarios(t *testing.T) {
 	t.Parallel()
 	g := up(t, "c", "127.66.4.11", 3)
@@ -44,8 +44,8 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// inTurn makes every node active, the first one last. Rows and files of each are
-// everywhere.
+// inTurn makes each node active in turn, ending with the first. Each one's rows and files reach
+// all.
 func inTurn(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	after := g.underWrites(t, func() {
@@ -62,7 +62,7 @@ func inTurn(t *testing.T, g *group) {
 	}
 }
 
-// tenRounds hands over to and fro between two nodes while the third is down.
+// tenRounds hands over back and forth between two nodes while the third is down.
 func tenRounds(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	here, there, away := before.Active, before.Standbys()[0], before.Standbys()[1]
@@ -70,7 +70,7 @@ func tenRounds(t *testing.T, g *group) {
 		g.must(t, "kill", away)
 		for round := range 10 {
 			eventually(t, fmt.Sprintf("round %d: %s is active", round, there), func() error {
-				// Refused until the former active streams from its successor.
+				// This is refused until the former active node streams from its successor.
 				if r := g.cluster(t, here, "set-active", there); r.code != 0 && !strings.Contains(r.err, "already the active node") {
 					return fmt.Errorf("%v", r)
 				}
@@ -85,8 +85,7 @@ func tenRounds(t *testing.T, g *group) {
 	}
 }
 
-// runs has a unit of a node run another command from its next start on, until the
-// drop-in is removed.
+// overrideCommand adds a drop-in that makes a node's unit run another command from its next start.
 func (g *group) runs(t *testing.T, node, unit, command string) (dropIn string) {
 	t.Helper()
 	dropIn = filepath.Join(config.Paths(g.node(t, node).Root).Units, unit+".service.d", "zz-test.conf")
@@ -96,8 +95,8 @@ func (g *group) runs(t *testing.T, node, unit, command string) (dropIn string) {
 	return dropIn
 }
 
-// servicesFail breaks a unit that every member runs, on the active, then on the
-// one after it. The last one serves, and does not give way to the broken ones.
+// servicesFail breaks a unit that every member runs, first on the active node and then on its
+// successor. The last node serves, and does not hand over to a broken one.
 func servicesFail(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	after := g.underWrites(t, func() {
@@ -162,7 +161,8 @@ func badRelease(t *testing.T, g *group) {
 	})
 }
 
-// limitRaised restarts the primary with a higher limit, for which the standbys pause their replay.
+// limitRaised restarts the primary with a higher limit, which makes the standbys pause their
+// replay.
 func limitRaised(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	other := before.Standbys()[0]
@@ -184,9 +184,8 @@ func limitRaised(t *testing.T, g *group) {
 	})
 }
 
-// slotsSurvive looks at the replication slots before and after PostgreSQL of the
-// active has died: those of the members are there at once, so nobody is cloned,
-// and those of others are left alone.
+// slotsSurvive compares the replication slots before and after the primary dies. The members' slots
+// exist at once, so no node is cloned. Other slots are left alone.
 func slotsSurvive(t *testing.T, g *group) {
 	before, began := g.healthy(t, "node1", 3), time.Now()
 	for _, n := range g.nodes {
@@ -217,9 +216,8 @@ func slotsSurvive(t *testing.T, g *group) {
 	}
 }
 
-// laggard cuts the one link between the active and the standby that operators
-// prefer, which does not lead Consul. What is written then only the other standby
-// has, so that one is elected.
+// laggard cuts the link between the active node and the preferred standby, which is not Consul's
+// leader. Only the other standby receives the later writes, so it is elected.
 func laggard(t *testing.T, g *group) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: packets cannot be dropped")
@@ -253,9 +251,8 @@ func laggard(t *testing.T, g *group) {
 	want(t, g.cluster(t, "node1", "nodes", "update", lags, "--options", "priority="), 0)
 }
 
-// slowPromotion has the next promotion of a node take long, after its timeline is
-// made and before clients could write; begun says that it does. undo makes it as it
-// was.
+// slowPromotion delays a node's next promotion, after the timeline switch and before clients can
+// write. begun reports whether the delay has started, and undo removes it.
 func (g *group) slowPromotion(t *testing.T, node string) (begun func() bool, undo func()) {
 	t.Helper()
 	n := g.node(t, node)
@@ -285,7 +282,7 @@ func (g *group) slowPromotion(t *testing.T, node string) (begun func() bool, und
 	}
 }
 
-// candidateDies kills the node that is to be active whole, while it promotes.
+// candidateDies kills the elected node during its promotion.
 func candidateDies(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	begun, undo := map[string]func() bool{}, map[string]func(){}
@@ -343,8 +340,8 @@ func powerCut(t *testing.T, g *group) {
 	}
 }
 
-// foreignData puts the database of another cluster where that of a standby was. It
-// is not used: the standby is cloned beside it, and it is kept as it is.
+// foreignData replaces a standby's database with one from another cluster. The standby must keep
+// that database unchanged, and clone next to it.
 func foreignData(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	node := before.Standbys()[0]
@@ -392,8 +389,8 @@ func identity(t *testing.T, dataDir string) []byte {
 	return text[:8]
 }
 
-// missesWAL brings a standby back whose WAL the active has thrown away. It is
-// cloned anew.
+// missesWAL restarts a standby after the active node has removed the WAL that it needs. The standby
+// is cloned again.
 func missesWAL(t *testing.T, g *group) {
 	before, began := g.healthy(t, "node1", 3), time.Now()
 	node := before.Standbys()[0]

@@ -14,8 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// The key of gossip is replaced under a running cluster, and the tokens of a node that
-// is removed come to an end.
+// The gossip key is replaced while the cluster runs, and a removed node's tokens are revoked.
 func TestSecrets(t *testing.T) {
 	t.Parallel()
 	g := hosts(t, "se", "127.40.23.", 3)
@@ -55,7 +54,7 @@ func TestSecrets(t *testing.T) {
 	r := g.command(t, after.Active, "certs", "rotate", "--gossip")
 	want(t, r, 1, "not every member is there: "+standby, "bring it up, or take it out with 'understudy cluster nodes remove'")
 
-	// Whoever took the tokens of a removed node has no more use of them.
+	// Stolen tokens of a removed node no longer work.
 	for _, h := range registry.Holders() {
 		if err := g.reads(t, after.Active, standby, h); h != registry.HolderAgent && h != registry.HolderDNS && err != nil {
 			t.Errorf("%s of %s, before its removal: %v", h, standby, err)
@@ -73,7 +72,7 @@ func TestSecrets(t *testing.T) {
 	g.replaceGossipKey(t, after.Active, 2)
 }
 
-// replaceGossipKey does so on all members, from one.
+// replaceGossipKey replaces the key on all members, with a command on one.
 func (g *group) replaceGossipKey(t *testing.T, from string, members int) {
 	t.Helper()
 	was := g.gossipKey(t, from)
@@ -89,7 +88,7 @@ func (g *group) replaceGossipKey(t *testing.T, from string, members int) {
 	}
 }
 
-// gossipKey is the key that a member keeps, of which its Consul is configured with.
+// gossipKey returns the gossip key that a member stores and configures its Consul with.
 func (g *group) gossipKey(t *testing.T, member string) string {
 	t.Helper()
 	l := config.Paths(filepath.Join(g.dir, member))
@@ -104,7 +103,7 @@ func (g *group) gossipKey(t *testing.T, member string) string {
 	return key
 }
 
-// reads has somebody on another member read the cluster's state, with a token of a node.
+// reads tries to read the cluster's state on another member, with a node's token.
 func (g *group) reads(t *testing.T, at, node string, h registry.Holder) error {
 	t.Helper()
 	secret, err := g.host(t, node).Secret(h)
@@ -132,8 +131,7 @@ func (g *group) host(t *testing.T, name string) *node.Host {
 	return h
 }
 
-// nobodyIsRefused checks that the daemons of members, and their Consul, may do all
-// that they have tried.
+// nobodyIsRefused checks that Consul has denied no request of a member's daemons or agent.
 func (g *group) nobodyIsRefused(t *testing.T, members ...string) {
 	t.Helper()
 	for _, member := range members {
@@ -147,7 +145,7 @@ func (g *group) nobodyIsRefused(t *testing.T, members ...string) {
 				t.Fatal(err)
 			}
 			for line := range strings.Lines(string(text)) {
-				// A server that is new knows no tokens at first, in other words.
+				// A new server knows no tokens at first, but logs a different message for that.
 				if strings.Contains(line, "Permission denied: ") || strings.Contains(line, "blocked by ACLs") {
 					t.Errorf("%s, %s: %s", member, filepath.Base(log), line)
 				}

@@ -15,7 +15,7 @@ type eventJSON struct {
 	Message string    `json:"message"`
 }
 
-// eventsSince are the events of a kind on a node since a moment, as another tells them.
+// eventsSince returns a node's events of one kind since a given time, as another node reports them.
 func (g *group) eventsSince(t *testing.T, from, node, kind string, since time.Time) (found []eventJSON) {
 	t.Helper()
 	for _, e := range ask[[]eventJSON](t, g, from, "events", "--since", time.Since(since).String()) {
@@ -26,8 +26,8 @@ func (g *group) eventsSince(t *testing.T, from, node, kind string, since time.Ti
 	return found
 }
 
-// handlerRestarts ends the handler-runner of the active as an upgrade does, with
-// SIGTERM. That is no reason to hand over.
+// handlerRestarts stops the active node's handler-runner with SIGTERM, as an upgrade does. That
+// must not cause a hand-over.
 func handlerRestarts(t *testing.T, g *group) {
 	before, began := g.healthy(t, "node1", 3), time.Now()
 	after := g.underWrites(t, func() {
@@ -48,15 +48,15 @@ func handlerRestarts(t *testing.T, g *group) {
 	}
 }
 
-// shutDown shuts the host of the active down in order. It hands over first, so
-// when it comes back it follows, and nothing has to be mended.
+// shutDown shuts the active host down cleanly. It hands over first, so after its return it follows
+// without a rewind or clone.
 func shutDown(t *testing.T, g *group) {
 	before, began := g.healthy(t, "node1", 3), time.Now()
 	from := before.Standbys()[0]
 	after := g.underWrites(t, func() {
 		fresh := g.upload(t, before.Active, "before-shutdown", 51)
 		g.must(t, "stop", before.Active)
-		// The other one is active already when the node is down.
+		// The successor is already active when the node is down.
 		if s := g.statusOf(t, from); s.Active == "" || s.Epoch != before.Epoch+1 {
 			t.Errorf("%q is active in epoch %d", s.Active, s.Epoch)
 		}
@@ -78,7 +78,7 @@ func shutDown(t *testing.T, g *group) {
 		}
 	}
 
-	// A standby is simply gone, and all at once come back as they were.
+	// A standby just shuts down. After a shutdown of all nodes, they return in the same roles.
 	g.must(t, "stop", after.Standbys()[0])
 	eventually(t, "two nodes go on", func() error {
 		if r := g.cluster(t, after.Active, "status"); r.code != 0 {
@@ -90,8 +90,7 @@ func shutDown(t *testing.T, g *group) {
 	g.healthy(t, "node1", 3)
 }
 
-// preferred makes a standby the preferred primary. When it has been well for a
-// minute it is active.
+// preferred makes a standby the preferred primary. It becomes active after a minute of good health.
 func preferred(t *testing.T, g *group) {
 	before, began := g.healthy(t, "node1", 3), time.Now()
 	comes := before.Standbys()[0]

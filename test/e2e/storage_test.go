@@ -20,8 +20,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// TestStorage gives a node a disk of its own, makes the node active, and lets the
-// disk fill up, and hang. Only root can make disks.
+// TestStorage gives a node its own disk, makes the node active, and lets the disk fill up and hang.
+// It needs root.
 func TestStorage(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
@@ -48,7 +48,7 @@ func TestStorage(t *testing.T) {
 	}
 }
 
-// run runs a command of the machine.
+// run runs a command on this machine.
 func run(t *testing.T, argv ...string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), soon)
@@ -58,8 +58,7 @@ func run(t *testing.T, argv ...string) {
 	}
 }
 
-// ownDisk moves the database of a node to a file system of its own, of 700 MB, and
-// returns where that is mounted.
+// ownDisk moves a node's database to a separate 700 MB file system, and returns the mount point.
 func (g *group) ownDisk(t *testing.T, node string) string {
 	t.Helper()
 	image, disk := filepath.Join(scratch, "disk-"+node), filepath.Dir(g.node(t, node).Postgres.DataDir)
@@ -91,7 +90,7 @@ func (g *group) ownDisk(t *testing.T, node string) string {
 	return disk
 }
 
-// storageFails waits until nodes get says of a node's disk what it should.
+// storageFails waits until nodes get reports the expected problem with a node's disk.
 func (g *group) storageFails(t *testing.T, from, node, says string) {
 	t.Helper()
 	eventually(t, "the storage check of "+node+" fails", func() error {
@@ -109,9 +108,9 @@ func (g *group) storageFails(t *testing.T, from, node, says string) {
 	})
 }
 
-// diskFills leaves not a byte on the disk of the active, and lets PostgreSQL ask
-// for new WAL segments. Whatever is quicker, the check or PostgreSQL's PANIC,
-// another node takes over; the full one comes back by itself when there is room.
+// diskFills fills the active node's disk and makes PostgreSQL request new WAL segments. Another
+// node takes over, whether the check or PostgreSQL's PANIC comes first. The full node rejoins by
+// itself once it has space.
 func diskFills(t *testing.T, g *group, node, disk string) {
 	before := g.healthy(t, "node1", 3)
 	from := before.Standbys()[0]
@@ -133,7 +132,7 @@ func diskFills(t *testing.T, g *group, node, disk string) {
 	}
 }
 
-// fill makes a file that takes all the space there is.
+// fill creates a file that takes all free space.
 func fill(t *testing.T, file string) {
 	t.Helper()
 	f, err := os.Create(file)
@@ -149,7 +148,7 @@ func fill(t *testing.T, file string) {
 	}
 }
 
-// switchWAL has PostgreSQL begin one WAL segment after the other until it cannot.
+// switchWAL makes PostgreSQL switch WAL segments until that fails.
 func switchWAL(t *testing.T, n dev.NodeInfo) {
 	ctx, cancel := context.WithTimeout(t.Context(), soon)
 	defer cancel()
@@ -164,12 +163,11 @@ func switchWAL(t *testing.T, n dev.NodeInfo) {
 	t.Error("PostgreSQL goes on without space for WAL")
 }
 
-// diskHangs freezes the file system: whoever writes to it waits, and cannot even
-// be killed. The other nodes go on, and the hung one follows them when its disk
-// works again.
+// diskHangs freezes the file system, so that writers block and cannot even be killed. The other
+// nodes continue, and the hung node follows them once its disk works again.
 func diskHangs(t *testing.T, g *group, node, disk string) {
 	before := g.healthy(t, "node1", 3)
-	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // fails where it is thawed
+	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // fails if already thawed
 	var took time.Duration
 	after := g.underWrites(t, func() {
 		run(t, "fsfreeze", "--freeze", disk)
@@ -189,15 +187,15 @@ func diskHangs(t *testing.T, g *group, node, disk string) {
 	}
 }
 
-// tryStatus is cluster status as a node tells it, if it does.
+// tryStatus returns a node's cluster status, if the node answers.
 func (g *group) tryStatus(t *testing.T, from string) (s rig.Status, r result) {
 	t.Helper()
 	r = g.cluster(t, from, "status", "--json")
-	_ = json.Unmarshal([]byte(r.out), &s) // what is missing shows
+	_ = json.Unmarshal([]byte(r.out), &s) // the caller notices missing fields
 	return s, r
 }
 
-// statusOf is cluster status as a node tells it, and the test ends where none is active.
+// statusOf returns a node's cluster status. It fails the test if no node is active.
 func (g *group) statusOf(t *testing.T, from string) rig.Status {
 	t.Helper()
 	return ask[rig.Status](t, g, from, "status")

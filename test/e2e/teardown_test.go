@@ -14,8 +14,8 @@ import (
 	"github.com/understudy-ha/understudy/config"
 )
 
-// A cluster is taken apart: the standbys first, then the last, whose database serves
-// on without understudy. A new cluster can then be started on it.
+// A cluster is torn down: first the standbys, then the last node, whose database keeps serving
+// without understudy. A new cluster can then start on it.
 func TestTeardown(t *testing.T) {
 	t.Parallel()
 	g := hosts(t, "td", "127.40.21.", 2)
@@ -82,7 +82,7 @@ func TestTeardown(t *testing.T) {
 	}
 }
 
-// filesIn are the names of the files below a folder, but for locks.
+// filesIn returns the names of the files below a folder, except lock files.
 func filesIn(t *testing.T, dir string) (list []string) {
 	t.Helper()
 	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {

@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// nodeJSON is an object of nodes list --json, as docs and scripts know it.
+// nodeJSON is an object of nodes list --json, as documented for scripts.
 type nodeJSON struct {
 	Name     string            `json:"name"`
 	HostIP   string            `json:"host_ip"`
@@ -32,8 +32,8 @@ type nodeJSON struct {
 	Files    map[string]any    `json:"files"`
 }
 
-// TestTrio lives through what may happen to a cluster of three, one after the
-// other. After each story it is healthy again.
+// TestTrio runs the scenarios for a cluster of three, in order. After each scenario the cluster is
+// healthy again.
 func TestTrio(t *testing.T) {
 	t.Parallel()
 	g := up(t, "t", "127.40.1.11", 3)
@@ -117,8 +117,8 @@ func show(t *testing.T, g *group) {
 	}
 }
 
-// rollbacks undoes the last change of options, that again, and one of a node by its
-// revision; not what has been changed since.
+// rollbacks undoes the last option change, undoes that rollback, and undoes a node's change by
+// revision. A rollback is refused if the option has changed since.
 func rollbacks(t *testing.T, g *group, value func(string) string) {
 	want(t, g.cluster(t, "node3", "options", "rollback"), 0, "check_ttl_multiplier: default -> 2", "ping_targets: default -> 127.40.1.11,127.40.1.13")
 	if m, p := value("check_ttl_multiplier"), value("ping_targets"); m != "2" || p != "127.40.1.11,127.40.1.13" {
@@ -219,7 +219,7 @@ func tokens(t *testing.T, g *group) {
 	want(t, g.cluster(t, "node1", "token", "create", "--node", "No Name"), 2, "--node")
 }
 
-// get asks a status port, as one of the users of the file.
+// get sends a request to a status port, as one of the configured users.
 func get(t *testing.T, url, user, password string) (code int, body map[string]any) {
 	t.Helper()
 	request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
@@ -256,7 +256,7 @@ func statusHTTP(t *testing.T, g *group) {
 			t.Errorf("%s answers %d %v", n.StatusURL, code, body)
 		}
 	}
-	// Aliases and a password come with understudy.yaml, when the daemon starts.
+	// The daemon reads aliases and the password from understudy.yaml when it starts.
 	n := g.node(t, "node3")
 	secret := filepath.Join(n.Root, "etc/understudy/status-password")
 	if err := os.WriteFile(secret, []byte("lb:open sesame\n"), 0o600); err != nil {
@@ -304,7 +304,7 @@ func statusHTTP(t *testing.T, g *group) {
 
 func setActiveRefuses(t *testing.T, g *group) {
 	s := g.healthy(t, "node1", 3)
-	// One whose death leaves Consul its leader.
+	// Pick a node that is not Consul's leader.
 	standby := s.Standbys()[0]
 	if standby == g.standbyLeadsConsul(t, s.Active) {
 		standby = s.Standbys()[1]
@@ -335,8 +335,7 @@ func setActive(t *testing.T, g *group) {
 	}
 }
 
-// daemonsDie kills every daemon of the active. Its init restarts them; that is no
-// reason to fail over.
+// daemonsDie kills every daemon of the active node. The init restarts them without a failover.
 func daemonsDie(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	for _, daemon := range []string{"check-runner", "consul-watcher", "file-sync", "handler-runner", "postgres-helper", "consul"} {
@@ -368,7 +367,7 @@ func postgresDies(t *testing.T, g *group) {
 	}
 }
 
-// epochAfter waits until another node than before is active.
+// epochAfter waits until a different node is active.
 func (g *group) epochAfter(t *testing.T, before rig.Status) {
 	t.Helper()
 	eventually(t, "another node is active", func() error {
@@ -384,8 +383,8 @@ func (g *group) epochAfter(t *testing.T, before rig.Status) {
 	})
 }
 
-// frozen stops everything on the active for longer than its lease. When it goes
-// on it must not acknowledge anything.
+// frozen freezes the active node for longer than its lease. After the thaw it must not acknowledge
+// any write.
 func frozen(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	g.underWrites(t, func() {

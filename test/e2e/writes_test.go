@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// targets are the databases of the managers, for a writer; or of the named ones.
+// targets returns the databases of the named managers, or of all managers.
 func (g *group) targets(names ...string) (all []probe.Target) {
 	for _, n := range g.nodes {
 		if n.Kind == cluster.Manager && (len(names) == 0 || slices.Contains(names, n.Name)) {
@@ -29,14 +29,14 @@ type writing struct {
 	ended chan error
 }
 
-// writes begins to write into whichever of the named managers takes writes, or of
-// all, and waits until some are acknowledged.
+// writes starts a writer on the named managers, or on all, and waits for its first
+// acknowledgements.
 func (g *group) writes(t *testing.T, names ...string) *writing {
 	t.Helper()
 	return writesTo(t, g.targets(names...))
 }
 
-// writesTo is writes, into whichever of the targets takes writes.
+// writesTo is like writes, with explicit targets.
 func writesTo(t *testing.T, targets []probe.Target) *writing {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 3*soon)
@@ -54,7 +54,7 @@ func writesTo(t *testing.T, targets []probe.Target) *writing {
 	return c
 }
 
-// goOn waits until more writes are acknowledged.
+// waitForMore waits until more writes are acknowledged.
 func (c *writing) goOn(t *testing.T) {
 	t.Helper()
 	after := len(c.Journal().Acks)
@@ -66,7 +66,7 @@ func (c *writing) goOn(t *testing.T) {
 	})
 }
 
-// end ends the writing and returns what was done.
+// end stops the writer and returns its journal.
 func (c *writing) end(t *testing.T) probe.Journal {
 	t.Helper()
 	c.stop()
@@ -76,8 +76,8 @@ func (c *writing) end(t *testing.T) probe.Journal {
 	return c.Journal()
 }
 
-// sound checks that every row that was acknowledged is on every manager, and no
-// row that was refused is on any. All of them are up.
+// verifyRows checks that every manager has every acknowledged row and no refused row. All managers
+// must be up.
 func (g *group) sound(t *testing.T, s rig.Status, j probe.Journal) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), soon)
@@ -94,9 +94,8 @@ func (g *group) sound(t *testing.T, s rig.Status, j probe.Journal) {
 	}
 }
 
-// underWrites lets something happen while a client writes, waits until the
-// cluster is healthy again, and checks that every row that was acknowledged is
-// on every manager. All nodes are members.
+// underWrites runs a scenario while a client writes. It then waits until the cluster is healthy,
+// and checks that every manager has every acknowledged row. All nodes must be members.
 func (g *group) underWrites(t *testing.T, happens func()) (s rig.Status) {
 	t.Helper()
 	w := g.writes(t)
