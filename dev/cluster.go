@@ -39,8 +39,8 @@ type Node struct {
 	Name    string       `json:"name"`
 	Address string       `json:"address"`
 	Kind    cluster.Kind `json:"kind,omitempty"` // empty: a manager
-	Root    string       `json:"root"` // the value for --root of the other commands
-	Member  bool         `json:"member"` // cluster start or join has succeeded
+	Root    string       `json:"root"`           // the value for --root of the other commands
+	Member  bool         `json:"member"`         // cluster start or join has succeeded
 }
 
 func (n Node) runner() bool { return n.Kind == cluster.Runner }
@@ -65,10 +65,10 @@ const (
 const clusterFile = "dev.json"
 
 // ErrNoCluster means that a folder holds no dev cluster.
-var ErrNoCluster = errors.New("no dev cluster here; 'understudy dev up' makes one")
+var ErrNoCluster = errors.New("no dev cluster here; 'understudy dev up' creates one")
 
 // ErrNoNode means that a node or one of its components does not exist.
-var ErrNoNode = errors.New("no such thing in this dev cluster")
+var ErrNoNode = errors.New("not found in this dev cluster")
 
 // ErrDown means that an operation needs a running node.
 var ErrDown = errors.New("the node is down")
@@ -162,7 +162,7 @@ func newNodes(dir string, managers, runners int, first string) ([]Node, error) {
 	nodes := make([]Node, managers+runners)
 	for i := range nodes {
 		if !address.IsLoopback() {
-			return nil, fmt.Errorf("%w: %d nodes from %s on are more than 127.0.0.0/8 has", ErrUsage, len(nodes), first)
+			return nil, fmt.Errorf("%w: %d nodes starting at %s do not fit into 127.0.0.0/8", ErrUsage, len(nodes), first)
 		}
 		n := Node{Name: "node" + strconv.Itoa(i+1), Kind: cluster.Manager, Address: address.String()}
 		if i >= managers {

@@ -30,14 +30,14 @@ const (
 func Commands() *cli.Command {
 	return &cli.Command{
 		Name:  "dev",
-		Usage: "a whole cluster of real components on this machine's loopback addresses",
+		Usage: "run a whole cluster on this machine's loopback addresses",
 		Description: "Each node is a folder with its own PostgreSQL, Consul, daemons and init, on its own address.\n" +
 			"Example:\n   understudy dev up --detach && understudy dev info",
 		Subcommands: []*cli.Command{
 			upCommand(), infoCommand(), killCommand(), startCommand(),
-			nodeCommand("stop", "shut a node down in order, as its host would; the active one hands over first", "understudy dev stop node1", Stop),
+			nodeCommand("stop", "shut a node down cleanly; an active node hands over first", "understudy dev stop node1", Stop),
 			nodeCommand("freeze", "stop everything on a node with SIGSTOP", "understudy dev freeze node1", Freeze),
-			nodeCommand("thaw", "let a frozen node go on", "understudy dev thaw node1", Thaw),
+			nodeCommand("thaw", "resume a frozen node", "understudy dev thaw node1", Thaw),
 			cutCommand(), healCommand(), logsCommand(), downCommand(), guardCommand(), initCommand(),
 		},
 	}
@@ -85,18 +85,18 @@ func exit(err error) error {
 func upCommand() *cli.Command {
 	return &cli.Command{
 		Name:  "up",
-		Usage: "make a cluster, or go on with one that is half made or down",
+		Usage: "create a cluster, or resume one that is incomplete or down",
 		Description: "Installs the nodes and runs 'cluster start' on the first and 'cluster join' on the others.\n" +
-			"Without --detach it stays, and Ctrl-C takes the cluster down and deletes it.\n" +
+			"Without --detach it keeps running, and Ctrl-C takes the cluster down and deletes it.\n" +
 			example("understudy dev up --nodes 3 --detach --options sync_mode=strict"),
 		Flags: []cli.Flag{
 			dirFlag(), jsonFlag(),
-			&cli.IntFlag{Name: "nodes", Usage: "how many nodes that can be active", Value: 3},
-			&cli.IntFlag{Name: "runners", Usage: "how many nodes beside them that have no database"},
+			&cli.IntFlag{Name: "nodes", Usage: "number of managers (nodes that can become active)", Value: 3},
+			&cli.IntFlag{Name: "runners", Usage: "number of runners (additional nodes without a database)"},
 			&cli.BoolFlag{Name: "detach", Usage: "return when the cluster is up"},
 			&cli.StringSliceFlag{Name: "options", Usage: "options of the cluster, as for 'cluster start'"},
 			&cli.StringFlag{Name: "first-address", Usage: "address of the first node; the others follow it", Value: DefaultFirstAddress},
-			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "that of this one"},
+			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "the folder of this executable"},
 		},
 		Action: action(0, 0, func(c *cli.Context, _ []string) error { return up(c) }),
 	}
@@ -167,9 +167,9 @@ func (i Info) table(w io.Writer) error {
 
 func killCommand() *cli.Command {
 	return &cli.Command{
-		Name: "kill", Usage: "SIGKILL to a component of a node, or to all of it", ArgsUsage: "NODE [COMPONENT]",
+		Name: "kill", Usage: "send SIGKILL to a component of a node, or to the whole node", ArgsUsage: "NODE [COMPONENT]",
 		Description: "COMPONENT is postgres, consul, file-sync, check-runner, handler-runner, consul-watcher, postgres-helper, a unit, or all (the default).\n" +
-			"A component is started again by its node's init; after 'all' nothing is, until 'understudy dev start NODE'.\n" +
+			"The node's init restarts a killed component. After 'all', the node stays down until 'understudy dev start NODE'.\n" +
 			example("understudy dev kill node1 postgres"),
 		Flags: []cli.Flag{dirFlag()},
 		Action: action(1, 2, func(c *cli.Context, args []string) error {
@@ -183,7 +183,7 @@ func killCommand() *cli.Command {
 }
 
 func startCommand() *cli.Command {
-	return nodeCommand("start", "bring a node that is down back up", "understudy dev start node1", Start)
+	return nodeCommand("start", "start a node that is down", "understudy dev start node1", Start)
 }
 
 // nodeCommand returns a command that applies one operation to one node.
@@ -201,7 +201,7 @@ func cutCommand() *cli.Command {
 	return &cli.Command{
 		Name: "cut", Usage: "drop all packets between two nodes (needs root)", ArgsUsage: "A B [--one-way]",
 		Description: example("sudo understudy dev cut node1 node2 --one-way    only from node1 to node2"),
-		Flags:       []cli.Flag{dirFlag(), &cli.BoolFlag{Name: "one-way", Usage: "only those from A to B"}},
+		Flags:       []cli.Flag{dirFlag(), &cli.BoolFlag{Name: "one-way", Usage: "drop only the packets from A to B"}},
 		Action: action(2, 2, func(c *cli.Context, args []string) error {
 			return Cut(c.Context, c.String("dir"), args[0], args[1], c.Bool("one-way"))
 		}),
@@ -222,8 +222,8 @@ func logsCommand() *cli.Command {
 		Description: example("understudy dev logs --follow node1"),
 		Flags: []cli.Flag{
 			dirFlag(),
-			&cli.BoolFlag{Name: "follow", Aliases: []string{"f"}, Usage: "go on with what is added"},
-			&cli.IntFlag{Name: "lines", Aliases: []string{"n"}, Usage: "how many lines of each log", Value: 20},
+			&cli.BoolFlag{Name: "follow", Aliases: []string{"f"}, Usage: "keep printing new lines"},
+			&cli.IntFlag{Name: "lines", Aliases: []string{"n"}, Usage: "number of lines to show from each log", Value: 20},
 		},
 		Action: action(0, 1, func(c *cli.Context, args []string) error {
 			ctx, cancel := signal.NotifyContext(c.Context, os.Interrupt, syscall.SIGTERM)
@@ -239,8 +239,8 @@ func logsCommand() *cli.Command {
 
 func downCommand() *cli.Command {
 	return &cli.Command{
-		Name: "down", Usage: "stop all nodes and delete the cluster", Description: example("understudy dev down", "understudy dev down --keep    stops only; 'dev up' goes on"),
-		Flags:  []cli.Flag{dirFlag(), &cli.BoolFlag{Name: "keep", Usage: "stop in order and keep the files"}},
+		Name: "down", Usage: "stop all nodes and delete the cluster", Description: example("understudy dev down", "understudy dev down --keep    only stops the nodes; 'dev up' restarts them"),
+		Flags:  []cli.Flag{dirFlag(), &cli.BoolFlag{Name: "keep", Usage: "shut down cleanly and keep the files"}},
 		Action: action(0, 0, func(c *cli.Context, _ []string) error { return Down(c.Context, c.String("dir"), c.Bool("keep")) }),
 	}
 }

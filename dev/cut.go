@@ -117,7 +117,7 @@ func (c *Cluster) canCut() error {
 		return fmt.Errorf("%w: it needs root; start the cluster and this command with sudo", ErrCannotCut)
 	}
 	if _, err := exec.LookPath("nft"); err != nil {
-		return fmt.Errorf("%w: nft is not there; install the package nftables", ErrCannotCut)
+		return fmt.Errorf("%w: nft is missing; install the package nftables", ErrCannotCut)
 	}
 	mount := cgroupMount()
 	if mount != cgroupBase && !strings.HasPrefix(mount, cgroupBase+"/") {

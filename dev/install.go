@@ -25,9 +25,9 @@ import (
 type NodeSpec struct {
 	Root        string // the node's folder
 	Name        string
-	Address     string // in 127.0.0.0/8
+	Address     string       // in 127.0.0.0/8
 	Kind        cluster.Kind // empty: a manager
-	Managers    []string // addresses where a runner finds a database
+	Managers    []string     // addresses where a runner finds a database
 	Bin         string       // folder of our binaries
 	Consul      string       // the consul binary
 	PostgresBin string       // folder of PostgreSQL's binaries
@@ -162,13 +162,13 @@ func FindBinaries(bin string) (Cluster, error) {
 	var missing []error
 	for _, name := range []string{"understudy", "check-runner", "consul-watcher", "handler-runner", "file-sync", "postgres-helper", "notes"} {
 		if _, err := os.Stat(filepath.Join(bin, name)); err != nil {
-			missing = append(missing, fmt.Errorf("find binaries: no %s in %s; 'make build' makes it", name, bin))
+			missing = append(missing, fmt.Errorf("find binaries: no %s in %s; run 'make build'", name, bin))
 		}
 	}
 	c.Consul = filepath.Join(bin, "consul")
 	if _, err := os.Stat(c.Consul); err != nil {
 		if c.Consul, err = exec.LookPath("consul"); err != nil {
-			missing = append(missing, fmt.Errorf("find binaries: no consul in %s nor on PATH; 'make setup' builds it", bin))
+			missing = append(missing, fmt.Errorf("find binaries: no consul in %s or on PATH; run 'make setup'", bin))
 		}
 	}
 	if c.PostgresBin, err = findPostgres("/usr/lib/postgresql"); err != nil {
@@ -216,7 +216,7 @@ func postgresMajor(ctx context.Context, bin string) (int, error) {
 	}
 	m := majorVersion.FindSubmatch(out)
 	if m == nil {
-		return 0, fmt.Errorf("ask PostgreSQL for its version: %q is none", strings.TrimSpace(string(out)))
+		return 0, fmt.Errorf("ask PostgreSQL for its version: unexpected output %q", strings.TrimSpace(string(out)))
 	}
 	major, _ := strconv.Atoi(string(m[1]))
 	if major < oldestPostgres {

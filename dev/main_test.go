@@ -185,7 +185,7 @@ func talk() error {
 	numbers := make(chan int, 1024)
 	go k.hearPackets(packets)
 	go k.hearStreams(streams)
-	go k.sayOnStream(numbers)
+	go k.sendOnStream(numbers)
 	go k.knock()
 	return k.count(numbers)
 }
@@ -221,7 +221,7 @@ func (k *talker) hearStreams(streams net.Listener) {
 }
 
 // sendOnStream sends numbers over one long-lived connection.
-func (k *talker) sayOnStream(numbers <-chan int) {
+func (k *talker) sendOnStream(numbers <-chan int) {
 	for {
 		conn, err := net.Dial("tcp4", k.peer)
 		if err != nil {

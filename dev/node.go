@@ -35,7 +35,7 @@ func Start(ctx context.Context, dir, node string) error {
 
 func (c *Cluster) start(ctx context.Context, n Node) error {
 	if _, up := n.record(); up {
-		return n.await(ctx, nil)
+		return n.waitUp(ctx, nil)
 	}
 	l := n.layout()
 	if err := os.RemoveAll(filepath.Join(l.Root, "run")); err != nil {
@@ -58,14 +58,14 @@ func (c *Cluster) start(ctx context.Context, n Node) error {
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- guard.Wait() }()
-	if err := n.await(ctx, ended); err != nil {
+	if err := n.waitUp(ctx, ended); err != nil {
 		return fmt.Errorf("%w; see %s", err, logFile)
 	}
 	return nil
 }
 
 // waitUp waits until the init of a node answers.
-func (n Node) await(ctx context.Context, ended <-chan error) error {
+func (n Node) waitUp(ctx context.Context, ended <-chan error) error {
 	ctx, cancel := context.WithTimeout(ctx, upTimeout)
 	defer cancel()
 	for pause := 5 * time.Millisecond; ; pause = min(2*pause, 100*time.Millisecond) {
@@ -77,7 +77,7 @@ func (n Node) await(ctx context.Context, ended <-chan error) error {
 		case <-ctx.Done():
 			return fmt.Errorf("start %s: its init does not answer: %w", n.Name, err)
 		case err := <-ended:
-			return fmt.Errorf("start %s: its init has ended: %v", n.Name, err)
+			return fmt.Errorf("start %s: its init exited: %v", n.Name, err)
 		case <-time.After(pause):
 		}
 	}
@@ -121,7 +121,7 @@ func Signal(ctx context.Context, dir, node, component string, sig syscall.Signal
 		return fmt.Errorf("%s %s on %s: %w; 'understudy dev start %s' brings it up", verb, component, node, ErrDown, node)
 	}
 	if frozen(r) {
-		return fmt.Errorf("%s %s on %s: the node is frozen; 'understudy dev thaw %s' first, or kill all", verb, component, node, node)
+		return fmt.Errorf("%s %s on %s: the node is frozen; run 'understudy dev thaw %s' first, or kill all", verb, component, node, node)
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -141,13 +141,13 @@ func (n Node) killAll(ctx context.Context) error {
 	if err := proctree.SignalBelow(r.Guard.PID, syscall.SIGKILL); err != nil {
 		return fmt.Errorf("kill %s: %w", n.Name, err)
 	}
-	if err := n.awaitDown(ctx, r); err != nil {
+	if err := n.waitDown(ctx, r); err != nil {
 		return err
 	}
 	return n.releaseMemory()
 }
 
-func (n Node) awaitDown(ctx context.Context, r supervisor.Record) error {
+func (n Node) waitDown(ctx context.Context, r supervisor.Record) error {
 	ctx, cancel := context.WithTimeout(ctx, downTimeout)
 	defer cancel()
 	for pause := time.Millisecond; r.Guard.Alive(); pause = min(2*pause, 50*time.Millisecond) {
@@ -206,7 +206,7 @@ func (n Node) shutDown(ctx context.Context) error {
 		orderly, cancel := context.WithTimeout(ctx, downTimeout)
 		defer cancel()
 		if err := n.init().Shutdown(orderly); err == nil {
-			return n.awaitDown(ctx, r)
+			return n.waitDown(ctx, r)
 		}
 	}
 	return n.killAll(ctx)

@@ -34,7 +34,7 @@ func checkPorts(address string) error {
 		case err == nil:
 			_ = listener.Close()
 		case errors.Is(err, syscall.EADDRINUSE):
-			taken = append(taken, fmt.Errorf("port %d on %s is in use by %s; stop that, or choose another --first-address", port, address, listenerOf(address, port)))
+			taken = append(taken, fmt.Errorf("port %d on %s is in use by %s; stop it, or choose another --first-address", port, address, listenerOf(address, port)))
 		default:
 			taken = append(taken, fmt.Errorf("port %d on %s cannot be used: %w", port, address, err))
 		}
@@ -56,7 +56,7 @@ func listenerOf(address string, port int) string {
 			}
 		}
 	}
-	return "a process that cannot be seen"
+	return "an unknown process"
 }
 
 // listening parses a line of /proc/net/tcp: "sl local_address rem_address st ... inode". Addresses

@@ -22,11 +22,11 @@ import (
 // UpOptions configure Up.
 type UpOptions struct {
 	Dir          string   // empty: DefaultDir
-	Nodes        int // number of managers; 0: 3
-	Runners      int // number of runners
+	Nodes        int      // number of managers; 0: 3
+	Runners      int      // number of runners
 	FirstAddress string   // empty: 127.0.0.11; the others follow it
 	Options      []string // passed to cluster start, one --options each
-	Bin          string // folder of our binaries; empty: this executable's folder
+	Bin          string   // folder of our binaries; empty: this executable's folder
 	Progress     io.Writer
 
 	// Prepare, if set, is called for each node before its folder is filled.
@@ -45,7 +45,7 @@ func Up(ctx context.Context, opts UpOptions) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	steps.say("dev cluster of %d nodes in %s", len(c.Nodes), c.Dir)
+	steps.printf("dev cluster of %d nodes in %s", len(c.Nodes), c.Dir)
 	if opts.Prepare != nil {
 		if err := c.each(func(n Node) error { return opts.Prepare(ctx, n) }); err != nil {
 			return nil, err
@@ -54,11 +54,11 @@ func Up(ctx context.Context, opts UpOptions) (*Cluster, error) {
 	if err := c.each(func(n Node) error { return c.Install(ctx, n) }); err != nil {
 		return nil, err
 	}
-	steps.say("nodes are installed")
+	steps.printf("nodes are installed")
 	if err := c.each(func(n Node) error { return c.start(ctx, n) }); err != nil {
 		return nil, err
 	}
-	steps.say("nodes are up")
+	steps.printf("nodes are up")
 	var saving sync.Mutex
 	if err := c.admit(ctx, 0, steps, &saving); err != nil {
 		return nil, err
@@ -73,7 +73,7 @@ func Up(ctx context.Context, opts UpOptions) (*Cluster, error) {
 	if err := errors.Join(failed...); err != nil {
 		return nil, err
 	}
-	steps.say("the cluster is up")
+	steps.printf("the cluster is up")
 	return c, nil
 }
 
@@ -81,7 +81,7 @@ func Up(ctx context.Context, opts UpOptions) (*Cluster, error) {
 func (c *Cluster) admit(ctx context.Context, i int, steps *progress, saving *sync.Mutex) error {
 	n := c.Nodes[i]
 	if n.Member {
-		steps.say("%s is a member already", n.Name)
+		steps.printf("%s is a member already", n.Name)
 		return nil
 	}
 	do := c.clusterJoin
@@ -121,7 +121,7 @@ func plan(opts UpOptions) (*Cluster, error) {
 	c, err := Open(dir)
 	if err == nil {
 		if n := len(c.managers()); n != opts.Nodes || len(c.Nodes)-n != opts.Runners {
-			return nil, fmt.Errorf("dev up: %w: %s holds a dev cluster of %d nodes and %d runners; 'understudy dev down --dir %s' first, or ask for as many", ErrUsage, dir, n, len(c.Nodes)-n, dir)
+			return nil, fmt.Errorf("dev up: %w: %s holds a dev cluster of %d nodes and %d runners; run 'understudy dev down --dir %s' first, or pass the same --nodes and --runners", ErrUsage, dir, n, len(c.Nodes)-n, dir)
 		}
 		return c, nil
 	}
@@ -211,7 +211,7 @@ func (c *Cluster) command(ctx context.Context, n Node, steps *progress, input st
 	var out, problem bytes.Buffer
 	command.Stdin, command.Stdout, command.Stderr = strings.NewReader(input), &out, &problem
 	if steps != nil {
-		steps.say("%s: understudy %s", n.Name, strings.Join(args, " "))
+		steps.printf("%s: understudy %s", n.Name, strings.Join(args, " "))
 		command.Stdout = io.MultiWriter(&out, steps.lines(n.Name))
 		command.Stderr = io.MultiWriter(&problem, steps.lines(n.Name))
 	}
@@ -219,7 +219,7 @@ func (c *Cluster) command(ctx context.Context, n Node, steps *progress, input st
 		if ctx.Err() != nil {
 			err = ctx.Err()
 		}
-		return nil, fmt.Errorf("on %s, understudy %s: %w: %s; the same command again goes on from here",
+		return nil, fmt.Errorf("on %s, understudy %s: %w: %s; run the same command again to continue",
 			n.Name, strings.Join(args[:2], " "), err, strings.TrimSpace(problem.String()))
 	}
 	return out.Bytes(), nil
@@ -232,7 +232,7 @@ type progress struct {
 	begin time.Time
 }
 
-func (p *progress) say(format string, args ...any) {
+func (p *progress) printf(format string, args ...any) {
 	if p.w == nil {
 		return
 	}
@@ -257,7 +257,7 @@ func (l *lineWriter) Write(b []byte) (int, error) {
 		if err != nil || n == 0 {
 			return len(b), nil
 		}
-		l.p.say("%s | %s", l.name, line)
+		l.p.printf("%s | %s", l.name, line)
 		l.rest = l.rest[n:]
 	}
 }

@@ -210,7 +210,7 @@ func TestCommands(t *testing.T) {
 			t.Errorf("%s: exit code %d, want %d:\n%s", name, code, test.code, text)
 		}
 	}
-	if text, code := run(t, "info", "--dir", tempDir(t)); code != 1 || !strings.Contains(text, "'understudy dev up' makes one") {
+	if text, code := run(t, "info", "--dir", tempDir(t)); code != 1 || !strings.Contains(text, "'understudy dev up' creates one") {
 		t.Errorf("info without a cluster: %d %s", code, text)
 	}
 	for _, command := range Commands().Subcommands {

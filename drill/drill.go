@@ -42,12 +42,12 @@ type Options struct {
 }
 
 const (
-	breath       = time.Second // how long to write before and after each hand-over
-	closeWithin  = 30 * time.Second // for dropping the schema
-	verifyWithin = time.Minute
-	lookEvery    = 20 * time.Millisecond
-	connectLimit = time.Second
-	writeLimit   = 10 * time.Second
+	steadyPeriod   = time.Second      // how long to write before and after each hand-over
+	dropTimeout    = 30 * time.Second // for dropping the schema
+	verifyTimeout  = time.Minute
+	pollInterval   = 20 * time.Millisecond
+	connectTimeout = time.Second
+	writeTimeout   = 10 * time.Second
 )
 
 // ErrLost means that an acknowledged write is missing after the drill.
@@ -58,7 +58,7 @@ type Leg struct {
 	From      string         `json:"from"`
 	To        string         `json:"to"`
 	OutageMs  int64          `json:"outage_ms"`  // longest time without an acknowledged write
-	StandbyMs int64          `json:"standby_ms"` // until From could have taken over again
+	StandbyMs int64          `json:"standby_ms"` // waitFor From could have taken over again
 	Record    history.Change `json:"record"`
 }
 
@@ -69,8 +69,8 @@ type Report struct {
 	Written       int             `json:"written"`
 	Acknowledged  int             `json:"acknowledged"`
 	Indeterminate int             `json:"indeterminate"` // writes with an unknown outcome
-	Lost          int             `json:"lost"` // acknowledged, but missing on a node in Checked
-	Checked       []probe.Finding `json:"checked"` // the active node first; empty if not verified
+	Lost          int             `json:"lost"`          // acknowledged, but missing on a node
+	Checked       []probe.Finding `json:"checked"`       // active node first; empty if not verified
 }
 
 // run is a drill in progress.
@@ -87,7 +87,7 @@ type run struct {
 // lost.
 func Run(ctx context.Context, o Options) (Report, error) {
 	r := &run{Options: o, report: Report{Began: time.Now()}}
-	view, from, err := r.look(ctx)
+	view, from, err := r.readActive(ctx)
 	if err != nil {
 		return r.report, err
 	}
@@ -95,7 +95,7 @@ func Run(ctx context.Context, o Options) (Report, error) {
 	if err != nil {
 		return r.report, fmt.Errorf("the drill is refused: %w", err)
 	}
-	err = r.step("make a schema for the writer on "+from.Name, func() error { return o.Nodes.Drill(ctx, from, true) })
+	err = r.step("create a schema for the writer on "+from.Name, func() error { return o.Nodes.Drill(ctx, from, true) })
 	if err == nil {
 		err = r.perform(ctx, view, from, to)
 	}
@@ -110,13 +110,13 @@ func (r *run) step(name string, do func() error) error {
 }
 
 // readActive returns the cluster's state and its active node.
-func (r *run) look(ctx context.Context) (v cluster.View, active cluster.Node, err error) {
+func (r *run) readActive(ctx context.Context) (v cluster.View, active cluster.Node, err error) {
 	if v, err = r.Registry.View(ctx); err != nil {
 		return v, active, err
 	}
 	active, ok := v.Nodes[v.Leader.Node]
 	if !ok || !v.Leader.Held || !v.Leader.Ready {
-		return v, active, errors.New("nobody is active; see 'understudy cluster nodes list'")
+		return v, active, errors.New("no node is active; see 'understudy cluster nodes list'")
 	}
 	return v, active, nil
 }
@@ -125,9 +125,9 @@ func (r *run) look(ctx context.Context) (v cluster.View, active cluster.Node, er
 func (r *run) choose(ctx context.Context, v cluster.View, from cluster.Node) (cluster.Node, error) {
 	none := cluster.Node{}
 	if v.Paused() {
-		return none, errors.New("the cluster is paused; 'understudy cluster resume' ends it")
+		return none, errors.New("the cluster is paused; run 'understudy cluster resume' first")
 	}
-	if err := r.couldReturn(ctx, v, from); err != nil {
+	if err := r.checkCanReturn(ctx, v, from); err != nil {
 		return none, err
 	}
 	names := slices.DeleteFunc(v.Managers(), func(n string) bool { return n == from.Name })
@@ -150,13 +150,13 @@ func (r *run) choose(ctx context.Context, v cluster.View, from cluster.Node) (cl
 }
 
 // checkCanReturn returns an error if the active node could not become active again.
-func (r *run) couldReturn(ctx context.Context, v cluster.View, from cluster.Node) error {
+func (r *run) checkCanReturn(ctx context.Context, v cluster.View, from cluster.Node) error {
 	if v.Options(from.Name).Bool("no_failover") {
-		return fmt.Errorf("%s has no_failover set, so it could not be active again", from.Name)
+		return fmt.Errorf("%s has no_failover set, so it could not become active again", from.Name)
 	}
 	report, err := r.Nodes.Report(ctx, from)
 	if err == nil && report.Problem != "" {
-		err = fmt.Errorf("%s could not be active again: %s", from.Name, report.Problem)
+		err = fmt.Errorf("%s could not become active again: %s", from.Name, report.Problem)
 	}
 	return err
 }
@@ -169,7 +169,7 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 		targets[name] = probe.Target{Node: name, DSN: r.DSN(v.Nodes[name])}
 		all = append(all, targets[name])
 	}
-	r.writer, err = probe.Open(ctx, probe.Options{Targets: all, Name: "drill", Connect: connectLimit, Limit: writeLimit})
+	r.writer, err = probe.Open(ctx, probe.Options{Targets: all, Name: "drill", Connect: connectTimeout, Limit: writeTimeout})
 	if err != nil {
 		return err
 	}
@@ -177,7 +177,7 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 	defer stop()
 	wrote := make(chan error, 1)
 	go func() { wrote <- r.writer.Run(writing) }()
-	err = pause(ctx, breath)
+	err = pause(ctx, steadyPeriod)
 	for _, leg := range [][2]cluster.Node{{from, to}, {to, from}} {
 		if err == nil {
 			err = r.leg(ctx, leg[0], leg[1])
@@ -189,7 +189,7 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 	if err != nil {
 		return err
 	}
-	return r.step("look for every row", func() error { return r.verify(ctx, targets, from.Name) })
+	return r.step("verify every row", func() error { return r.verify(ctx, targets, from.Name) })
 }
 
 // leg hands over once.
@@ -202,22 +202,22 @@ func (r *run) leg(ctx context.Context, from, to cluster.Node) error {
 		if err != nil {
 			return err
 		}
-		return until(ctx, to.Name+" takes writes", func() bool { a := r.writer.Last(); return a.Node == to.Name && a.At.After(began) })
+		return waitFor(ctx, to.Name+" takes writes", func() bool { a := r.writer.Last(); return a.Node == to.Name && a.At.After(began) })
 	})
 	if err == nil {
 		err = r.step("wait until "+from.Name+" could take over again", func() error {
-			return until(ctx, from.Name+" could take over", func() bool {
+			return waitFor(ctx, from.Name+" could take over", func() bool {
 				return r.Nodes.SetActive(ctx, to, api.SetActiveRequest{Node: from.Name, Check: true}) == nil
 			})
 		})
 		l.StandbyMs = time.Since(began).Milliseconds()
 	}
 	if err == nil {
-		err = pause(ctx, breath)
+		err = pause(ctx, steadyPeriod)
 	}
 	l.OutageMs = r.writer.Journal().Longest(began, time.Now()).Length().Milliseconds()
 	if err != nil {
-		return fmt.Errorf("%w; see 'understudy cluster status' for who is active now", err)
+		return fmt.Errorf("%w; 'understudy cluster status' shows which node is active now", err)
 	}
 	l.Record, err = r.record(ctx, to.Name)
 	return err
@@ -245,7 +245,7 @@ func (r *run) count() {
 
 // verify checks the rows on the active node and on every streaming standby.
 func (r *run) verify(ctx context.Context, targets map[string]probe.Target, active string) error {
-	ctx, cancel := context.WithTimeout(ctx, verifyWithin)
+	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
 	v, err := r.Registry.View(ctx)
 	if err != nil {
@@ -273,11 +273,11 @@ func (r *run) verify(ctx context.Context, targets map[string]probe.Target, activ
 
 // clean drops the schema on whichever node is active now.
 func (r *run) clean(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeWithin)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), dropTimeout)
 	defer cancel()
 	var last error
-	err := until(ctx, "the schema understudy_drill is dropped", func() bool {
-		_, active, err := r.look(ctx)
+	err := waitFor(ctx, "the schema understudy_drill is dropped", func() bool {
+		_, active, err := r.readActive(ctx)
 		if err == nil {
 			err = r.Nodes.Drill(ctx, active, false)
 		}
@@ -291,9 +291,9 @@ func (r *run) clean(ctx context.Context) error {
 }
 
 // waitFor polls until cond is true or ctx ends.
-func until(ctx context.Context, what string, so func() bool) error {
-	for !so() {
-		if err := pause(ctx, lookEvery); err != nil {
+func waitFor(ctx context.Context, what string, cond func() bool) error {
+	for !cond() {
+		if err := pause(ctx, pollInterval); err != nil {
 			return fmt.Errorf("wait until %s: %w", what, err)
 		}
 	}

@@ -16,7 +16,7 @@ import (
 type trio struct {
 	view    cluster.View
 	refuses map[string]error // the nodes that a refuses to hand over to
-	problem string // a's not-ready reason
+	problem string           // a's not-ready reason
 	opened  int
 	checked []string
 }
@@ -74,10 +74,10 @@ func TestRefused(t *testing.T) {
 		want   string
 	}{
 		"paused":         {func(f *trio) { f.view.Info.Paused = &cluster.Pause{} }, "", "is paused"},
-		"nobody active":  {func(f *trio) { f.view.Leader.Held = false }, "", "nobody is active"},
-		"not yet open":   {func(f *trio) { f.view.Leader.Ready = false }, "", "nobody is active"},
+		"nobody active":  {func(f *trio) { f.view.Leader.Held = false }, "", "no node is active"},
+		"not yet open":   {func(f *trio) { f.view.Leader.Ready = false }, "", "no node is active"},
 		"no way back":    {func(f *trio) { f.view.Info.Options = cluster.Options{"no_failover": "true"} }, "", "a has no_failover set"},
-		"ailing":         {func(f *trio) { f.problem = "its disk is full" }, "", "a could not be active again: its disk is full"},
+		"ailing":         {func(f *trio) { f.problem = "its disk is full" }, "", "a could not become active again: its disk is full"},
 		"target refused": {func(f *trio) { f.refuses["b"] = errors.New("b is behind") }, "b", "b is behind"},
 		"all refused": {func(f *trio) {
 			f.refuses["b"], f.refuses["c"] = errors.New("b is behind"), errors.New("c is offline")

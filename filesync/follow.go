@@ -33,7 +33,8 @@ func (e *Engine) Follow(ctx context.Context, reg Registry, reportFile string) er
 	for running.Err() == nil {
 		changed := e.changed.next()
 		report, conditions := e.report()
-		rest := min(max(minReportInterval, 30*time.Since(report.At)), maxReportInterval) // a large backlog is slow to count
+		// A large backlog is slow to count.
+		rest := min(max(minReportInterval, 30*time.Since(report.At)), maxReportInterval)
 		e.role.save()
 		e.events.update(report, conditions)
 		if err := statefile.WriteMode(reportFile, report, 0o640); err != nil {

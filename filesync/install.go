@@ -230,7 +230,8 @@ const unknownStamp = 2
 
 func (j *job) replace() error {
 	name, exists := j.New.Name, j.Old.State == replica.Present
-	if exists && (j.temp == "" || j.Old.IsDir() || j.New.IsDir()) { // rename replaces only files with files
+	// Rename replaces only files with files.
+	if exists && (j.temp == "" || j.Old.IsDir() || j.New.IsDir()) {
 		for _, gone := range append(j.ignored, name) {
 			if err := j.root.Remove(gone); err != nil {
 				return err

@@ -47,7 +47,7 @@ func (e *Engine) locateOnActive(p cluster.FilePath) (*session, string, error) {
 	}
 }
 
-// DecideRemoval confirms or refuses the held removal of a folder, and returns how many files it has.
+// DecideRemoval confirms or refuses the held removal of a folder, and returns its number of files.
 func (e *Engine) DecideRemoval(ctx context.Context, folder cluster.FilePath, confirm bool) (files int, err error) {
 	s, name, err := e.locateOnActive(folder)
 	if err != nil {

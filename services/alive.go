@@ -14,11 +14,11 @@ import (
 // often enough for the unit's WatchdogSec=, until ctx ends. Without a watchdog it returns at once.
 func TellAlive(ctx context.Context) {
 	_, _ = daemon.SdNotify(false, daemon.SdNotifyReady)
-	within, err := daemon.SdWatchdogEnabled(false)
-	if err != nil || within == 0 {
+	timeout, err := daemon.SdWatchdogEnabled(false)
+	if err != nil || timeout == 0 {
 		return
 	}
-	tick := time.NewTicker(within / 3)
+	tick := time.NewTicker(timeout / 3)
 	defer tick.Stop()
 	for {
 		select {
@@ -33,12 +33,12 @@ func TellAlive(ctx context.Context) {
 // ActivatedListener returns the socket that systemd passed to this daemon through socket
 // activation, or nil if there is none.
 func Given() (net.Listener, error) {
-	given, err := activation.Listeners()
+	listeners, err := activation.Listeners()
 	if err != nil {
 		return nil, fmt.Errorf("take the socket from systemd: %w", err)
 	}
-	if len(given) != 1 {
+	if len(listeners) != 1 {
 		return nil, nil
 	}
-	return given[0], nil
+	return listeners[0], nil
 }

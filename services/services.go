@@ -13,16 +13,16 @@ import (
 // State is a snapshot of a unit's state.
 type State struct {
 	Active  cluster.Tri `json:"active"`   // Yes only while its main process runs and is ready
-	Sub     string      `json:"sub"` // systemd's SubState; see the Sub constants
+	Sub     string      `json:"sub"`      // systemd's SubState; see the Sub constants
 	MainPID int         `json:"main_pid"` // 0 if there is no main process
-	Since   time.Time   `json:"since"` // when the unit entered Sub; zero if it never ran
-	Result  string      `json:"result"` // how the last run ended; see the Result constants
+	Since   time.Time   `json:"since"`    // when the unit entered Sub; zero if it never ran
+	Result  string      `json:"result"`   // how the last run ended; see the Result constants
 }
 
 // The values of State.Sub that the supervisor of a dev node uses. systemd has
 // these and more.
 const (
-	SubDead        = "dead" // never started, stopped, or exited cleanly
+	SubDead        = "dead"         // never started, stopped, or exited cleanly
 	SubStartPre    = "start-pre"    // ExecStartPre
 	SubStart       = "start"        // started, not ready yet (Type=notify)
 	SubRunning     = "running"      // the main process runs

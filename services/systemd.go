@@ -112,13 +112,13 @@ func jobError(what, unit, result string) error {
 	case "done", "skipped":
 		return nil
 	case "canceled":
-		return fmt.Errorf("%s %s: %w: another job took the place of this one", what, unit, ErrFailed)
+		return fmt.Errorf("%s %s: %w: another job replaced this one", what, unit, ErrFailed)
 	case "timeout":
-		return fmt.Errorf("%s %s: %w: it took too long", what, unit, ErrFailed)
+		return fmt.Errorf("%s %s: %w: the job timed out", what, unit, ErrFailed)
 	case "dependency":
-		return fmt.Errorf("%s %s: %w: a unit that it needs failed", what, unit, ErrFailed)
+		return fmt.Errorf("%s %s: %w: a dependency failed", what, unit, ErrFailed)
 	case "failed":
-		return fmt.Errorf("%s %s: %w; 'journalctl -u %s' tells why", what, unit, ErrFailed, unit)
+		return fmt.Errorf("%s %s: %w; see 'journalctl -u %s'", what, unit, ErrFailed, unit)
 	}
 	return fmt.Errorf("%s %s: %w: job result %s", what, unit, ErrFailed, result)
 }
@@ -255,7 +255,7 @@ func (s *Systemd) Watch(ctx context.Context, changed func(unit string, s State))
 	if err := conn.Subscribe(); err != nil {
 		return fmt.Errorf("watch units: %w: %w", ErrUnreachable, err)
 	}
-	tell := func(unit string) {
+	report := func(unit string) {
 		if properties, err := conn.GetAllPropertiesContext(ctx, unit); err == nil {
 			if state, err := stateOf(unit, properties); err == nil {
 				changed(unit, state)
@@ -267,7 +267,7 @@ func (s *Systemd) Watch(ctx context.Context, changed func(unit string, s State))
 		return callError("list", "units", err)
 	}
 	for _, u := range loaded {
-		tell(u.Name)
+		report(u.Name)
 	}
 	check := time.NewTicker(watchCheck)
 	defer check.Stop()
@@ -282,15 +282,15 @@ func (s *Systemd) Watch(ctx context.Context, changed func(unit string, s State))
 				return fmt.Errorf("watch units: %w: the connection was lost", ErrUnreachable)
 			}
 		case u := <-updates:
-			if strings.HasSuffix(u.UnitName, ".service") && matters(u.Changed) {
-				tell(u.UnitName)
+			if strings.HasSuffix(u.UnitName, ".service") && affectsState(u.Changed) {
+				report(u.UnitName)
 			}
 		}
 	}
 }
 
 // affectsState reports whether any of the changed properties is part of State.
-func matters(changed map[string]godbus.Variant) bool {
+func affectsState(changed map[string]godbus.Variant) bool {
 	for _, name := range []string{"ActiveState", "SubState", "MainPID", "Result"} {
 		if _, ok := changed[name]; ok {
 			return true

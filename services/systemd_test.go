@@ -99,11 +99,11 @@ func TestStopped(t *testing.T) {
 	}
 }
 
-func TestMatters(t *testing.T) {
-	if !matters(map[string]godbus.Variant{"SubState": godbus.MakeVariant("dead")}) {
+func TestAffectsState(t *testing.T) {
+	if !affectsState(map[string]godbus.Variant{"SubState": godbus.MakeVariant("dead")}) {
 		t.Error("a change of SubState is passed over")
 	}
-	if matters(map[string]godbus.Variant{"CPUUsageNSec": godbus.MakeVariant(uint64(1))}) {
+	if affectsState(map[string]godbus.Variant{"CPUUsageNSec": godbus.MakeVariant(uint64(1))}) {
 		t.Error("a change of the processor time used is told")
 	}
 }

@@ -9,8 +9,8 @@ import (
 type Ack struct {
 	ID       int64
 	Sent, At time.Time // when it was sent and acknowledged, with monotonic readings
-	Node     string // the node that acknowledged it
-	Timeline string // that node's timeline, as in WAL file names
+	Node     string    // the node that acknowledged it
+	Timeline string    // that node's timeline, as in WAL file names
 }
 
 // Journal records what a writer did. Every id is in exactly one of the three lists, or was in
@@ -18,10 +18,10 @@ type Ack struct {
 type Journal struct {
 	Writer        string    // its name in the rows
 	Began         time.Time // time of the first attempt
-	First, Next   int64 // the ids in [First, Next) were sent
+	First, Next   int64     // the ids in [First, Next) were sent
 	Acks          []Ack     // ascending, by id and by time
-	Indeterminate []int64 // may or may not have been committed
-	Refused       []int64 // the server reported that they failed
+	Indeterminate []int64   // may or may not have been committed
+	Refused       []int64   // the server reported that they failed
 }
 
 // Gap is an interval without an acknowledgement.

@@ -74,7 +74,7 @@ func TestSummarize(t *testing.T) {
 	}
 }
 
-func TestJudge(t *testing.T) {
+func TestOutcomeOf(t *testing.T) {
 	answer := func(severity, code string) error { return &pgconn.PgError{SeverityUnlocalized: severity, Code: code} }
 	for name, c := range map[string]struct {
 		err         error
@@ -91,7 +91,7 @@ func TestJudge(t *testing.T) {
 		"the server crashed":                   {answer("PANIC", "XX000"), false, Indeterminate},
 		"a broken connection":                  {errors.New("unexpected EOF"), false, Indeterminate},
 	} {
-		if got := judge(c.err, c.unconfirmed); got != c.want {
+		if got := outcomeOf(c.err, c.unconfirmed); got != c.want {
 			t.Errorf("%s: %v, not %v", name, got, c.want)
 		}
 	}

@@ -16,8 +16,8 @@ type Confirmed struct {
 // Reign is the interval in which one database acknowledged writes on one timeline.
 type Reign struct {
 	Node, Timeline string
-	First          int // index of the write that was acknowledged first
-	Last           int // index of the write that was sent last
+	First          int           // index of the write that was acknowledged first
+	Last           int           // index of the write that was sent last
 	From           time.Duration // the return of First
 	To             time.Duration // the call of Last
 }

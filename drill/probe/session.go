@@ -24,7 +24,7 @@ type FinderOptions struct {
 	Targets []Target
 	Connect time.Duration // timeout of a connection attempt; 0: 150 ms
 	Pause   time.Duration // delay before retrying a node that accepts no writes; 0: 5 ms
-	Dial    Dial // nil: net.Dialer
+	Dial    Dial          // nil: net.Dialer
 }
 
 // Dial opens a connection, as net.Dialer.DialContext does.
@@ -165,7 +165,7 @@ type Session struct {
 func (s *Session) Do(ctx context.Context, f func(context.Context, *pgx.Conn) error) (Outcome, error) {
 	s.unconfirmed = false
 	err := f(ctx, s.conn)
-	return judge(err, s.unconfirmed), err
+	return outcomeOf(err, s.unconfirmed), err
 }
 
 // Cancel asks the server to cancel the running statement. It may be called during Do.
@@ -207,7 +207,7 @@ const (
 // that it had no effect. A fatal error or a lost connection may come after the commit. A commit
 // that stopped waiting for its standbys succeeds with a warning, and is durable on one node only
 // (PostgreSQL: src/backend/replication/syncrep.c).
-func judge(err error, unconfirmed bool) Outcome {
+func outcomeOf(err error, unconfirmed bool) Outcome {
 	var p *pgconn.PgError
 	switch {
 	case err == nil && !unconfirmed:

@@ -14,10 +14,10 @@ import (
 type Finding struct {
 	Node     string  `json:"node"`
 	Rows     int     `json:"rows"`
-	Lost     []int64 `json:"lost"` // acknowledged, but missing
-	Twice    []int64 `json:"twice"` // present more than once
+	Lost     []int64 `json:"lost"`     // acknowledged, but missing
+	Twice    []int64 `json:"twice"`    // present more than once
 	Uncalled []int64 `json:"uncalled"` // present, though refused or never sent
-	Landed   int     `json:"landed"` // indeterminate, and present
+	Landed   int     `json:"landed"`   // indeterminate, and present
 }
 
 // OK reports whether the node has each acknowledged row exactly once, and no unexpected row.
@@ -69,7 +69,7 @@ func replayed(ctx context.Context, t Target, end, writer string) ([]int64, error
 }
 
 // pollInterval is the delay between two checks of a standby's replay position.
-const pause = 5 * time.Millisecond
+const pollInterval = 5 * time.Millisecond
 
 // WaitForReplay waits until a standby has replayed up to the LSN end.
 func AwaitReplay(ctx context.Context, conn *pgx.Conn, end string) error {
@@ -83,7 +83,7 @@ func AwaitReplay(ctx context.Context, conn *pgx.Conn, end string) error {
 		if there {
 			return nil
 		}
-		if sleep(ctx, pause); ctx.Err() != nil {
+		if sleep(ctx, pollInterval); ctx.Err() != nil {
 			return fmt.Errorf("it has replayed %s of %s: %w", at, end, ctx.Err())
 		}
 	}

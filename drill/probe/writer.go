@@ -15,13 +15,13 @@ import (
 // Options configure a Writer.
 type Options struct {
 	Targets []Target
-	Name    string // stored in each row; unique to the writer
+	Name    string        // stored in each row; unique to the writer
 	Every   time.Duration // interval between the starts of two writes; 0: 5 ms
 	Limit   time.Duration // timeout of a write, which is then indeterminate; 0: 1.5 s
 	Connect time.Duration // timeout of a connection attempt; 0: 150 ms
 	Pause   time.Duration // delay before retrying a node that accepts no writes; 0: 5 ms
-	Dial    Dial // nil: net.Dialer
-	First   int64 // first id, to share another writer's table; 0: highest id + 1
+	Dial    Dial          // nil: net.Dialer
+	First   int64         // first id, to share another writer's table; 0: highest id + 1
 }
 
 // Writer inserts rows sequentially, one per transaction.
@@ -91,7 +91,7 @@ func (w *Writer) Last() Ack {
 }
 
 // ErrTwice means that an id already existed when the writer first inserted it.
-var ErrTwice = errors.New("a row of this id is there already, though nobody has written it")
+var ErrTwice = errors.New("a row with this id already exists, although the writer has not inserted it")
 
 // Run writes until ctx ends. It never retries a failed write: the next one has a new id. The error,
 // if any, wraps ErrTwice. Call Run only once.

@@ -92,7 +92,7 @@ func run(t *testing.T, a, b *pgtest.Instance) (w *Writer, finish func() Journal)
 	return w, finish
 }
 
-func await(t *testing.T, what string, there func() bool) {
+func waitFor(t *testing.T, what string, there func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(60 * time.Second); !there(); time.Sleep(2 * time.Millisecond) {
 		if time.Now().After(deadline) {
@@ -104,14 +104,14 @@ func await(t *testing.T, what string, there func() bool) {
 func TestWriterFollowsTheWritableServer(t *testing.T) {
 	a, b := pair(t)
 	w, finish := run(t, a, b)
-	await(t, "a has acknowledged 20 rows", func() bool { return len(w.Journal().Acks) >= 20 })
+	waitFor(t, "a has acknowledged 20 rows", func() bool { return len(w.Journal().Acks) >= 20 })
 
 	fault := time.Now()
 	a.Kill(t)
 	exec(t, b, "select pg_promote(false)")
-	await(t, "b has acknowledged a row", func() bool { return w.Last().Node == "b" })
+	waitFor(t, "b has acknowledged a row", func() bool { return w.Last().Node == "b" })
 	acks := len(w.Journal().Acks)
-	await(t, "b has acknowledged 20 more", func() bool { return len(w.Journal().Acks) >= acks+20 })
+	waitFor(t, "b has acknowledged 20 more", func() bool { return len(w.Journal().Acks) >= acks+20 })
 	j := finish()
 
 	if gap := j.Longest(fault, time.Now()); gap.Before != "a" || gap.After != "b" {
@@ -160,13 +160,13 @@ func checkIDs(t *testing.T, j Journal) {
 func TestHungWriteIsIndeterminate(t *testing.T) {
 	a, b := pair(t)
 	w, finish := run(t, a, b)
-	await(t, "a has acknowledged 20 rows", func() bool { return len(w.Journal().Acks) >= 20 })
+	waitFor(t, "a has acknowledged 20 rows", func() bool { return len(w.Journal().Acks) >= 20 })
 	// Without its standby a commits locally and acknowledges nothing.
 	b.Freeze(t)
-	await(t, "a write has hung", func() bool { return len(w.Journal().Indeterminate) > 0 })
+	waitFor(t, "a write has hung", func() bool { return len(w.Journal().Indeterminate) > 0 })
 	b.Thaw(t)
 	acks := len(w.Journal().Acks)
-	await(t, "a acknowledges again", func() bool { return len(w.Journal().Acks) > acks })
+	waitFor(t, "a acknowledges again", func() bool { return len(w.Journal().Acks) > acks })
 	j := finish()
 	checkIDs(t, j)
 	found, err := Verify(limit(t), j, Target{"a", a.DSN()}, Target{"b", b.DSN()})
@@ -183,10 +183,10 @@ func TestHungWriteIsIndeterminate(t *testing.T) {
 func TestUnconfirmedCommitIsIndeterminate(t *testing.T) {
 	a, b := pair(t)
 	w, finish := run(t, a, b)
-	await(t, "a has acknowledged 20 rows", func() bool { return len(w.Journal().Acks) >= 20 })
+	waitFor(t, "a has acknowledged 20 rows", func() bool { return len(w.Journal().Acks) >= 20 })
 	b.Freeze(t)
 	// The server itself gives up waiting for the standby, with a warning.
-	await(t, "a waiting commit was cancelled", func() bool {
+	waitFor(t, "a waiting commit was cancelled", func() bool {
 		exec(t, a, "select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'")
 		return len(w.Journal().Indeterminate) > 0
 	})
@@ -213,7 +213,7 @@ func TestCancel(t *testing.T) {
 		})
 		ended <- outcome
 	}()
-	await(t, "the statement has ended", func() bool { s.Cancel(); return len(ended) > 0 })
+	waitFor(t, "the statement has ended", func() bool { s.Cancel(); return len(ended) > 0 })
 	if outcome := <-ended; outcome != Refused {
 		t.Errorf("outcome %d, want %d", outcome, Refused)
 	}
@@ -234,10 +234,10 @@ func TestWriterStopsAtARowOfItsID(t *testing.T) {
 	}
 }
 
-func TestVerifySaysWhichNodeIsBehind(t *testing.T) {
+func TestVerifyReportsWhichNodeIsBehind(t *testing.T) {
 	a, b := pair(t)
 	w, finish := run(t, a, b)
-	await(t, "a has acknowledged 5 rows", func() bool { return len(w.Journal().Acks) >= 5 })
+	waitFor(t, "a has acknowledged 5 rows", func() bool { return len(w.Journal().Acks) >= 5 })
 	j := finish()
 	exec(t, b, "select pg_wal_replay_pause()")
 	exec(t, a, "insert into probe values (1000, now(), 'somebody else')")

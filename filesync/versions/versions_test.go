@@ -28,7 +28,8 @@ func TestPrune(t *testing.T) {
 	}
 	stays := map[string]bool{
 		aged(Replaced, "d/x", 1): true, aged(Replaced, "d/x", 2): false, aged(Replaced, "d/x", 3): false,
-		aged(Replaced, "d/x", 4): true, aged(Replaced, "d/x", 20): true, // the former was current for 16 hours
+		// The former was current for 16 hours.
+		aged(Replaced, "d/x", 4): true, aged(Replaced, "d/x", 20): true,
 		aged(Replaced, "x", 4): true, aged(Replaced, "old/x", 25): false,
 		aged(Local, "d/x", 1000): true, aged(Local, "d/x", 1001): true, aged(Local, "d/x", 1002): true, aged(Local, "d/x", 1003): true,
 		"replaced/" + partial + "1": false, "replaced/e/not a ~version": true,

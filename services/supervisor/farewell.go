@@ -24,7 +24,7 @@ func (s *Supervisor) inhibit(conn net.Conn) {
 	s.mu.Lock()
 	s.inhibitors[i] = struct{}{}
 	s.mu.Unlock()
-	s.log.Info("a shutdown will be told beforehand")
+	s.log.Info("shutdown inhibitor registered")
 	_, _ = io.Copy(io.Discard, conn)
 	s.mu.Lock()
 	delete(s.inhibitors, i)
@@ -33,22 +33,22 @@ func (s *Supervisor) inhibit(conn net.Conn) {
 }
 
 // notifyInhibitors notifies all inhibitors of the shutdown, and waits for them.
-func (s *Supervisor) farewell() {
+func (s *Supervisor) notifyInhibitors() {
 	s.mu.Lock()
-	var told []*inhibitor
+	var inhibitors []*inhibitor
 	for i := range s.inhibitors {
-		told = append(told, i)
+		inhibitors = append(inhibitors, i)
 	}
 	s.mu.Unlock()
 	late := time.After(FarewellMax)
-	for _, i := range told {
+	for _, i := range inhibitors {
 		_ = json.NewEncoder(i.conn).Encode(services.Response{}) // a disconnect closes i.gone
 	}
-	for _, i := range told {
+	for _, i := range inhibitors {
 		select {
 		case <-i.gone:
 		case <-late:
-			s.log.Warn("shutdown does not wait any longer")
+			s.log.Warn("shutdown inhibitors timed out")
 			return
 		}
 	}

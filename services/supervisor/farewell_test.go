@@ -14,7 +14,7 @@ import (
 
 // An inhibitor is notified before any unit stops, and the shutdown waits for it. This holds for
 // both a shutdown request and SIGTERM.
-func TestFarewell(t *testing.T) {
+func TestShutdownInhibitor(t *testing.T) {
 	for name, down := range map[string]func(*node) error{
 		"asked for": func(n *node) error { return n.Shutdown(context.Background()) },
 		"SIGTERM":   func(n *node) error { return n.guard.Process.Signal(syscall.SIGTERM) },
@@ -35,7 +35,7 @@ func TestFarewell(t *testing.T) {
 					close(told)
 				})
 			}()
-			n.logged("a shutdown will be told beforehand")
+			n.logged("shutdown inhibitor registered")
 			if err := down(n); err != nil {
 				t.Fatal(err)
 			}
@@ -55,7 +55,7 @@ func TestFarewell(t *testing.T) {
 
 // A disconnected inhibitor delays nothing. A node that dies is reported as an error, not as a
 // shutdown.
-func TestFarewellWithoutAnybody(t *testing.T) {
+func TestShutdownWithoutInhibitor(t *testing.T) {
 	n := newNode(t, map[string]string{"a.service": sleeper})
 	conn, err := net.Dial("unix", filepath.Join(n.dir, "run/init.sock"))
 	if err != nil {
@@ -64,7 +64,7 @@ func TestFarewellWithoutAnybody(t *testing.T) {
 	if _, err := conn.Write([]byte(`{"op":"inhibit"}` + "\n")); err != nil {
 		t.Fatal(err)
 	}
-	n.logged("a shutdown will be told beforehand")
+	n.logged("shutdown inhibitor registered")
 	if err := conn.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -78,7 +78,7 @@ func TestFarewellWithoutAnybody(t *testing.T) {
 	go func() {
 		ended <- n.OnShutdown(t.Context(), func(context.Context, bool) { t.Error("a death was told as a shutdown") })
 	}()
-	n.logged("a shutdown will be told beforehand")
+	n.logged("shutdown inhibitor registered")
 	n.end()
 	if err := <-ended; !errors.Is(err, services.ErrUnreachable) {
 		t.Errorf("OnShutdown returns %v", err)

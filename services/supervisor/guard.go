@@ -22,8 +22,8 @@ import (
 // GuardOptions configure Guard.
 type GuardOptions struct {
 	Argv   []string // the init, which calls Run
-	Record string // path of the Record; a lock file is kept next to it
-	Cgroup string // the node's cgroup v2 folder, created but not deleted here; empty: none
+	Record string   // path of the Record; a lock file is kept next to it
+	Cgroup string   // the node's cgroup v2 folder, created but not deleted here; empty: none
 	Logger *slog.Logger
 }
 
@@ -80,7 +80,7 @@ func Guard(opts GuardOptions) error {
 		_ = init.Process.Kill()
 	}
 	err = init.Wait()
-	opts.Logger.Warn("init has ended; ending what is left of the node", "status", init.ProcessState.String())
+	opts.Logger.Warn("init exited; killing the node's remaining processes", "status", init.ProcessState.String())
 	if err := reapAll(); err != nil {
 		return err
 	}

@@ -70,7 +70,7 @@ func (p *processes) reaper() {
 }
 
 // isChild reports whether pid was started here and has not been reaped.
-func (p *processes) main(pid int) bool {
+func (p *processes) isChild(pid int) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	_, ok := p.waiting[pid]

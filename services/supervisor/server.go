@@ -103,7 +103,7 @@ func (s *Supervisor) do(request services.Request, response *services.Response) e
 		names, err := s.files()
 		response.States = make(map[string]services.State, len(names))
 		for _, name := range names {
-			response.States[name] = s.service(name).now()
+			response.States[name] = s.service(name).currentState()
 		}
 		return err
 	}
@@ -128,7 +128,7 @@ func (s *Supervisor) do(request services.Request, response *services.Response) e
 	default:
 		err = fmt.Errorf("unknown operation %q", request.Op)
 	}
-	response.State = svc.now()
+	response.State = svc.currentState()
 	return err
 }
 
@@ -176,7 +176,7 @@ func (s *Supervisor) stream(conn net.Conn) {
 	}()
 	out := json.NewEncoder(conn)
 	for _, name := range names {
-		if out.Encode(services.Event{Unit: name, State: s.service(name).now()}) != nil {
+		if out.Encode(services.Event{Unit: name, State: s.service(name).currentState()}) != nil {
 			return
 		}
 	}

@@ -36,7 +36,7 @@ type run struct {
 	once sync.Once
 	kick chan struct{} // restart now, without waiting for RestartSec
 	done chan struct{} // closed when the loop has ended
-	err  error // result of the stop; read it after done
+	err  error         // result of the stop; read it after done
 }
 
 func newService(sup *Supervisor, name string) *service {
@@ -108,14 +108,14 @@ func (s *service) busy() bool {
 }
 
 // currentState returns the unit's state.
-func (s *service) now() services.State {
+func (s *service) currentState() services.State {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.state
 }
 
 // setState changes the state and notifies the watchers.
-func (s *service) become(sub string, pid int, result string) {
+func (s *service) setState(sub string, pid int, result string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.state = services.State{
@@ -126,7 +126,7 @@ func (s *service) become(sub string, pid int, result string) {
 }
 
 // wakeWaiters returns the result of an attempt to the waiting calls of start.
-func (s *service) attempted(err error) {
+func (s *service) wakeWaiters(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range s.waiters {
@@ -138,8 +138,8 @@ func (s *service) attempted(err error) {
 // loop runs the unit, and restarts it according to Restart=, until it is stopped.
 func (s *service) loop(r *run) {
 	for {
-		spec, result, err := s.life(r)
-		s.attempted(err)
+		spec, result, err := s.runOnce(r)
+		s.wakeWaiters(err)
 		if r.stopping() {
 			if result == services.ResultTimeout && s.group.any() {
 				r.err = fmt.Errorf("stop %s: %w: processes are left after the final signal", s.name, services.ErrFailed)
@@ -149,14 +149,14 @@ func (s *service) loop(r *run) {
 		if !restarts(spec.Restart, result) {
 			break
 		}
-		s.become(services.SubAutoRestart, 0, result)
+		s.setState(services.SubAutoRestart, 0, result)
 		select {
 		case <-time.After(spec.RestartSec):
 		case <-r.kick:
 		case <-r.stop:
 		}
 		if r.stopping() {
-			s.become(services.SubDead, 0, result)
+			s.setState(services.SubDead, 0, result)
 			break
 		}
 	}
@@ -189,26 +189,26 @@ func restarts(restart, result string) bool {
 
 // runOnce runs the unit from its first command until its last process exits. It returns an error
 // only if the unit failed to start.
-func (s *service) life(r *run) (spec unitfile.Unit, result string, err error) {
+func (s *service) runOnce(r *run) (spec unitfile.Unit, result string, err error) {
 	spec, err = unitfile.Load(s.sup.opts.Units, s.name)
 	if err != nil {
 		kind := services.ErrFailed
 		if errors.Is(err, fs.ErrNotExist) {
 			kind = services.ErrUnknownUnit
 		}
-		s.become(services.SubFailed, 0, services.ResultResources)
+		s.setState(services.SubFailed, 0, services.ResultResources)
 		return unitfile.Unit{}, services.ResultResources, fmt.Errorf("start %s: %w: %w", s.name, kind, err)
 	}
 	for _, c := range spec.Conditions {
 		if !c.Holds() {
 			s.sup.log.Info("condition does not hold", "unit", s.name, "path", c.Path, "not", c.Not)
-			s.become(services.SubDead, 0, services.ResultSuccess)
+			s.setState(services.SubDead, 0, services.ResultSuccess)
 			return unitfile.Unit{}, services.ResultSuccess, nil
 		}
 	}
 	l, err := s.prepare(spec)
 	if err != nil {
-		s.become(services.SubFailed, 0, services.ResultResources)
+		s.setState(services.SubFailed, 0, services.ResultResources)
 		return spec, services.ResultResources, fmt.Errorf("start %s: %w: %w", s.name, services.ErrFailed, err)
 	}
 	defer l.output.Close()
@@ -225,7 +225,7 @@ func (s *service) life(r *run) (spec unitfile.Unit, result string, err error) {
 		sub = services.SubFailed
 	}
 	if r.stopping() || !restarts(spec.Restart, result) {
-		s.become(sub, 0, result)
+		s.setState(sub, 0, result)
 	}
 	return spec, result, err
 }
@@ -261,11 +261,11 @@ func (s *service) commands(r *run, spec unitfile.Unit, l launch, sub string, lis
 		if err != nil {
 			return services.ResultResources, fmt.Errorf("start %s: %w: %w", s.name, services.ErrFailed, err)
 		}
-		s.become(sub, 0, services.ResultSuccess)
+		s.setState(sub, 0, services.ResultSuccess)
 		var status syscall.WaitStatus
 		select {
 		case status = <-c.died:
-			s.group.dead(c)
+			s.group.claimOrphans(c)
 			s.group.end(spec, false)
 		case <-stop:
 			return s.terminate(spec, c), fmt.Errorf("start %s: %w: it was stopped meanwhile", s.name, services.ErrFailed)
@@ -273,7 +273,7 @@ func (s *service) commands(r *run, spec unitfile.Unit, l launch, sub string, lis
 			s.terminate(spec, c)
 			return services.ResultTimeout, fmt.Errorf("start %s: %w: %s took longer than %s", s.name, services.ErrFailed, command.Argv[0], spec.TimeoutStart)
 		}
-		if result := ended(status); result != services.ResultSuccess && !command.IgnoreFailure {
+		if result := resultOf(status); result != services.ResultSuccess && !command.IgnoreFailure {
 			return result, fmt.Errorf("start %s: %w: %s: %s", s.name, services.ErrFailed, unitfile.Join(command.Argv), describe(status))
 		}
 	}
@@ -293,13 +293,13 @@ func (s *service) main(r *run, spec unitfile.Unit, l launch) (string, error) {
 		return services.ResultResources, fmt.Errorf("start %s: %w: %w", s.name, services.ErrFailed, err)
 	}
 	if spec.Type == "notify" {
-		s.become(services.SubStart, c.pid, services.ResultSuccess)
+		s.setState(services.SubStart, c.pid, services.ResultSuccess)
 		select {
 		case <-ready.ready:
 		case status := <-c.died:
-			s.group.dead(c)
+			s.group.claimOrphans(c)
 			s.group.end(spec, false)
-			return ended(status), fmt.Errorf("start %s: %w: %s before it was ready", s.name, services.ErrFailed, describe(status))
+			return resultOf(status), fmt.Errorf("start %s: %w: %s before it was ready", s.name, services.ErrFailed, describe(status))
 		case <-r.stop:
 			return s.terminate(spec, c), fmt.Errorf("start %s: %w: it was stopped meanwhile", s.name, services.ErrFailed)
 		case <-limit(spec.TimeoutStart):
@@ -307,19 +307,19 @@ func (s *service) main(r *run, spec unitfile.Unit, l launch) (string, error) {
 			return services.ResultTimeout, fmt.Errorf("start %s: %w: not ready after %s", s.name, services.ErrFailed, spec.TimeoutStart)
 		}
 	}
-	s.become(services.SubRunning, c.pid, services.ResultSuccess)
-	s.attempted(nil)
+	s.setState(services.SubRunning, c.pid, services.ResultSuccess)
+	s.wakeWaiters(nil)
 	select {
 	case <-r.stop:
 		return s.terminate(spec, c), nil
 	case status := <-c.died:
-		result := ended(status)
+		result := resultOf(status)
 		if spec.Start.IgnoreFailure {
 			result = services.ResultSuccess
 		}
 		s.sup.log.Warn("unit ended", "unit", s.name, "main_pid", c.pid, "status", describe(status))
-		s.group.dead(c)
-		s.become(services.SubStop, 0, result)
+		s.group.claimOrphans(c)
+		s.setState(services.SubStop, 0, result)
 		if !s.group.end(spec, false) {
 			result = services.ResultTimeout
 		}

@@ -35,7 +35,7 @@ func (g *group) run(l launch) (child, error) {
 
 // claimOrphans must be called after the leading process has been reaped. Its children now belong to
 // the init, so the group claims those that no other unit has.
-func (g *group) dead(c child) {
+func (g *group) claimOrphans(c child) {
 	g.sup.adopting.Lock()
 	defer g.sup.adopting.Unlock()
 	g.mu.Lock()
@@ -49,8 +49,8 @@ func (g *group) dead(c child) {
 	for _, pid := range table.Children(syscall.Getpid()) {
 		p := table[pid]
 		// A process in the session of another unit's leading process belongs to that unit.
-		others := p.Session != c.pid && g.sup.processes.main(p.Session)
-		if p.State == 'Z' || others || g.sup.processes.main(pid) || g.sup.claimed(p) {
+		others := p.Session != c.pid && g.sup.processes.isChild(p.Session)
+		if p.State == 'Z' || others || g.sup.processes.isChild(pid) || g.sup.claimed(p) {
 			continue
 		}
 		g.mu.Lock()
@@ -120,7 +120,7 @@ func send(pid int, sig syscall.Signal) {
 // after TimeoutStop. It returns when no process is left, or when the final signal has timed out
 // too.
 func (s *service) terminate(spec unitfile.Unit, c child) string {
-	s.become(services.SubStop, c.pid, services.ResultSuccess)
+	s.setState(services.SubStop, c.pid, services.ResultSuccess)
 	if spec.KillMode == "mixed" {
 		send(c.pid, spec.KillSignal)
 	} else {
@@ -129,10 +129,10 @@ func (s *service) terminate(spec unitfile.Unit, c child) string {
 	result := services.ResultSuccess
 	select {
 	case status := <-c.died:
-		result = ended(status)
+		result = resultOf(status)
 	case <-limit(spec.TimeoutStop):
 		result = services.ResultTimeout
-		s.become(services.SubFinal, c.pid, result)
+		s.setState(services.SubFinal, c.pid, result)
 		s.group.signal(spec.FinalKillSignal)
 		select {
 		case <-c.died:
@@ -140,7 +140,7 @@ func (s *service) terminate(spec unitfile.Unit, c child) string {
 			return result
 		}
 	}
-	s.group.dead(c)
+	s.group.claimOrphans(c)
 	if !s.group.end(spec, true) {
 		result = services.ResultTimeout
 	}
@@ -157,16 +157,16 @@ func (g *group) end(spec unitfile.Unit, signalled bool) bool {
 		if !signalled {
 			g.signal(spec.KillSignal)
 		}
-		if g.gone(spec.TimeoutStop) {
+		if g.waitEmpty(spec.TimeoutStop) {
 			return true
 		}
 	}
 	g.signal(spec.FinalKillSignal)
-	return g.gone(spec.TimeoutStop)
+	return g.waitEmpty(spec.TimeoutStop)
 }
 
 // waitEmpty waits up to timeout, and reports whether the group has become empty.
-func (g *group) gone(timeout time.Duration) bool {
+func (g *group) waitEmpty(timeout time.Duration) bool {
 	expired := limit(timeout)
 	for pause := time.Millisecond; g.any(); pause = min(2*pause, 50*time.Millisecond) {
 		select {
@@ -188,7 +188,7 @@ func limit(d time.Duration) <-chan time.Time {
 
 // resultOf converts a wait status to a services.State.Result. As in systemd, death by SIGHUP,
 // SIGINT, SIGTERM or SIGPIPE counts as success.
-func ended(status syscall.WaitStatus) string {
+func resultOf(status syscall.WaitStatus) string {
 	switch {
 	case status.Exited() && status.ExitStatus() == 0:
 		return services.ResultSuccess

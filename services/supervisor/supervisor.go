@@ -95,7 +95,7 @@ func (s *Supervisor) boot() {
 
 // shutdown notifies the inhibitors and stops all units in reverse order. No unit starts afterwards.
 func (s *Supervisor) shutdown() {
-	s.farewells.Do(s.farewell)
+	s.farewells.Do(s.notifyInhibitors)
 	s.mu.Lock()
 	s.closing = true
 	all := slices.Collect(maps.Values(s.services))
@@ -219,7 +219,7 @@ func Enable(units, name string) error {
 		return fmt.Errorf("enable %s: %w", name, err)
 	}
 	if !slices.Contains(u.WantedBy, "multi-user.target") {
-		return fmt.Errorf("enable %s: its [Install] section does not say WantedBy=multi-user.target", name)
+		return fmt.Errorf("enable %s: its [Install] section lacks WantedBy=multi-user.target", name)
 	}
 	link := filepath.Join(units, wants, name)
 	if err := os.MkdirAll(filepath.Dir(link), 0o755); err != nil {

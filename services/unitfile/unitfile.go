@@ -45,7 +45,7 @@ type Unit struct {
 type Command struct {
 	Argv          []string // Argv[0] is an absolute path
 	IgnoreFailure bool     // it was written with a leading "-"
-	AsRoot        bool // it was written with a leading "+", which overrides User=
+	AsRoot        bool     // it was written with a leading "+", which overrides User=
 }
 
 // Condition is a ConditionPathExists. If it does not hold, the unit is skipped without failing.
@@ -113,7 +113,7 @@ func Parse(name string, texts ...string) (Unit, error) {
 
 // These directives describe or harden a service, or pull in other units. They are ignored, because
 // the supervisor starts only what is requested.
-var passedOver = []string{
+var ignored = []string{
 	"Description", "Documentation", "Wants", "PartOf", "RequiresMountsFor",
 	"SyslogIdentifier", "StandardOutput", "StandardError", "PIDFile", "ExecReload", "OOMScoreAdjust", "UMask",
 	"NoNewPrivileges", "PrivateTmp", "PrivateDevices", "Slice", "RuntimeDirectoryPreserve", "LockPersonality",
@@ -123,7 +123,7 @@ var passedOver = []string{
 }
 
 func cosmetic(section, name string) bool {
-	return strings.HasPrefix(name, "Protect") || slices.Contains(passedOver, name) || strings.HasPrefix(section, "X-")
+	return strings.HasPrefix(name, "Protect") || slices.Contains(ignored, name) || strings.HasPrefix(section, "X-")
 }
 
 var errUnsupported = errors.New("this directive is not supported in dev mode")

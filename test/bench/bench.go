@@ -22,7 +22,7 @@ type Options struct {
 	Bin          string // folder of our binaries; empty: this executable's folder
 	Runs         int
 	Cluster      []string      // options of the cluster, as NAME=VALUE
-	Only         []string // a subset of Parts; empty: all, except those that need much disk
+	Only         []string      // a subset of Parts; empty: all, except those that need much disk
 	ThawAfter    time.Duration // how long a frozen node stays frozen
 	JSON         string        // file; "-" for Out; empty: none
 	Out          io.Writer
@@ -64,7 +64,7 @@ type bench struct {
 func Run(ctx context.Context, o Options) (err error) {
 	b := &bench{Options: o, began: time.Now()}
 	b.report = Report{At: b.began.UTC(), Machine: machine(), Runs: o.Runs}
-	b.say("making a cluster of three nodes in %s", o.Dir)
+	b.printf("making a cluster of three nodes in %s", o.Dir)
 	b.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Options: o.Cluster})
 	if err != nil {
 		return err
@@ -78,7 +78,7 @@ func Run(ctx context.Context, o Options) (err error) {
 	return errors.Join(measured, b.publish())
 }
 
-func (b *bench) say(format string, args ...any) {
+func (b *bench) printf(format string, args ...any) {
 	fmt.Fprintf(b.Progress, "[%6.1fs] %s\n", time.Since(b.began).Seconds(), fmt.Sprintf(format, args...))
 }
 
@@ -100,7 +100,7 @@ func (b *bench) measure(ctx context.Context) error {
 	if b.wants(partMinority) {
 		err := b.minority(ctx)
 		if errors.Is(err, dev.ErrCannotCut) && len(b.Only) == 0 {
-			b.say("the minority is left out: %v", err)
+			b.printf("the minority is left out: %v", err)
 		} else if err != nil {
 			return fmt.Errorf("measure the minority: %w", err)
 		}
@@ -127,10 +127,10 @@ func (b *bench) measure(ctx context.Context) error {
 }
 
 // recoverTimeout is how long the cluster may take to become healthy again.
-const recoverWithin = 60 * time.Second
+const recoverTimeout = 60 * time.Second
 
 func (b *bench) healthy(ctx context.Context, after cluster.Epoch) (rig.Status, error) {
-	return b.healthyWithin(ctx, recoverWithin, after)
+	return b.healthyWithin(ctx, recoverTimeout, after)
 }
 
 func (b *bench) healthyWithin(ctx context.Context, d time.Duration, after cluster.Epoch) (rig.Status, error) {

@@ -18,20 +18,20 @@ func Command() *cli.Command {
 	return &cli.Command{
 		Name:  "bench",
 		Usage: "measure outages, idle cost and throughput of a cluster on this machine",
-		Description: "Makes a cluster of three nodes and does every fault to it, again and again, under a writer; cuts the\n" +
+		Description: "Creates a cluster of three nodes and injects each fault repeatedly, under a writer; cuts the\n" +
 			"active node off (as root); then measures the daemons at rest, and pgbench beside a PostgreSQL that is\n" +
 			"configured by hand; then how files reach the standbys.\n" +
-			"Only when they are asked for: how a node comes back to a database of 1 GB or 10 GB\n" +
+			"Only on request: how a node rejoins with a database of 1 GB or 10 GB\n" +
 			"after a crash.\n" +
-			"Ends with 0 unless something acknowledged is lost or the cluster does not recover; never for speed.\n" +
+			"Fails if acknowledged data is lost or the cluster does not recover, but never because of speed.\n" +
 			"Example:\n   understudy-test bench --runs 5 --only kill-postgres,idle --json figures.json",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "dir", Usage: "the cluster's folder; it must hold none", Value: dev.DefaultDir() + "-bench"},
+			&cli.StringFlag{Name: "dir", Usage: "the cluster's folder; it must not hold a cluster yet", Value: dev.DefaultDir() + "-bench"},
 			&cli.StringFlag{Name: "first-address", Usage: "address of the first node; the others follow it", Value: dev.DefaultFirstAddress},
-			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "that of this one"},
+			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "the folder of this executable"},
 			&cli.StringSliceFlag{Name: "options", Usage: "options of the cluster, such as check_ttl_multiplier=0.5"},
 			&cli.IntFlag{Name: "runs", Usage: "how often each thing is measured", Value: 5},
-			&cli.StringFlag{Name: "only", Usage: "some of " + strings.Join(Parts(), ","), DefaultText: "all but those of much data"},
+			&cli.StringFlag{Name: "only", Usage: "some of " + strings.Join(Parts(), ","), DefaultText: "all except those that need much disk"},
 			&cli.DurationFlag{Name: "thaw-after", Usage: "how long a frozen node stands still", Value: time.Minute},
 			&cli.StringFlag{Name: "json", Usage: "write the figures to this file as well; - for the output, in place of the tables"},
 		},

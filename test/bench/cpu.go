@@ -22,7 +22,7 @@ func (b *bench) meterOutage(ctx context.Context, w *probe.Writer, active string)
 	done := make(chan time.Duration, 1)
 	go func() {
 		var used time.Duration
-		if awaitOther(ctx, w, active, began) == nil {
+		if waitForOther(ctx, w, active, began) == nil {
 			for node, after := range nodeTimes(info) {
 				used += max(0, after-before[node]) // a killed node counts as zero
 			}

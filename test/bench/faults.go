@@ -18,9 +18,9 @@ import (
 type fault struct {
 	Name, Title   string
 	Target, Worst time.Duration // target median and maximum; 0: none
-	Others        string // other systems, with a lighter client on a similar machine
-	calm          bool // first wait until Consul's leader is not on the active node
-	strict        bool // also write to every node, and measure the outage's CPU time
+	Others        string        // other systems, with a lighter client on a similar machine
+	calm          bool          // first wait until Consul's leader is not on the active node
+	strict        bool          // also write to every node, and measure the outage's CPU time
 	prepare       func(ctx context.Context, b *bench, s rig.Status) (rig.Status, error)
 	stays         bool // the active node should not change
 	watched       bool // watch every node for two concurrent primaries
@@ -75,14 +75,14 @@ func killNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) erro
 	if err := dev.Kill(ctx, b.Dir, s.Active, dev.All); err != nil {
 		return err
 	}
-	if err := awaitOther(ctx, w, s.Active, began); err != nil {
+	if err := waitForOther(ctx, w, s.Active, began); err != nil {
 		return err
 	}
 	return dev.Start(ctx, b.Dir, s.Active)
 }
 
 // waitForOther waits until a different node has acknowledged a write after since.
-func awaitOther(ctx context.Context, w *probe.Writer, node string, since time.Time) error {
+func waitForOther(ctx context.Context, w *probe.Writer, node string, since time.Time) error {
 	for w.Last().Node == node || w.Last().At.Before(since) {
 		if err := pause(ctx, 10*time.Millisecond); err != nil {
 			return fmt.Errorf("no other node takes writes: %w", err)
@@ -96,7 +96,7 @@ func freezeNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) er
 	began := time.Now()
 	err := dev.Freeze(ctx, b.Dir, s.Active)
 	if err == nil {
-		err = awaitOther(ctx, w, s.Active, began)
+		err = waitForOther(ctx, w, s.Active, began)
 	}
 	if err == nil {
 		err = pause(ctx, time.Until(began.Add(b.ThawAfter)))
@@ -114,7 +114,7 @@ func stopNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) erro
 	if err := dev.Stop(ctx, b.Dir, s.Active); err != nil {
 		return err
 	}
-	if err := awaitOther(ctx, w, s.Active, began); err != nil {
+	if err := waitForOther(ctx, w, s.Active, began); err != nil {
 		return err
 	}
 	return dev.Start(ctx, b.Dir, s.Active)
@@ -160,5 +160,5 @@ func (b *bench) withoutConsul(ctx context.Context, take func() error, bring func
 	if err := errors.Join(err, bring(context.WithoutCancel(ctx))); err != nil {
 		return err
 	}
-	return pause(ctx, settle)
+	return pause(ctx, settleTime)
 }

@@ -19,11 +19,11 @@ import (
 // Files reports how safely and how fast files reach the standbys.
 type Files struct {
 	MissingAfterHandOver int     `json:"missing_after_hand_over"` // total of all runs
-	Lost                 int     `json:"lost"` // missing or wrong at the end
+	Lost                 int     `json:"lost"`                    // missing or wrong at the end
 	Checked              int     `json:"checked"`
-	Latency              Series  `json:"latency"` // until a standby has a file
+	Latency              Series  `json:"latency"`              // until a standby has a file
 	LatencyLargeFolder   Series  `json:"latency_large_folder"` // across a hand-over and a rescan
-	FirstCopyMs          float64 `json:"first_copy_ms"` // manyFiles to two standbys
+	FirstCopyMs          float64 `json:"first_copy_ms"`        // manyFiles to two standbys
 }
 
 const (
@@ -113,7 +113,7 @@ func (f *filesBench) handOvers(ctx context.Context) error {
 		}
 		missing := countMissing(f.active, names)
 		f.MissingAfterHandOver += missing
-		f.say("files: %d of %d are missing after a hand-over", missing, len(names))
+		f.printf("files: %d of %d are missing after a hand-over", missing, len(names))
 		if err := f.findRoles(ctx); err != nil {
 			return err
 		}
@@ -135,7 +135,7 @@ func (f *filesBench) sample(ctx context.Context, into *Series, interval time.Dur
 			return err
 		}
 	}
-	f.say("files: a standby has a small file after %s, at worst %s", ms(into.MedianMs), ms(into.MaxMs))
+	f.printf("files: a standby has a small file after %s, at worst %s", ms(into.MedianMs), ms(into.MaxMs))
 	return nil
 }
 
@@ -154,7 +154,7 @@ func (f *filesBench) largeFolder(ctx context.Context) error {
 
 // firstCopy moves the files into the folder at once, so the time includes hashing them.
 func (f *filesBench) firstCopy(ctx context.Context) error {
-	f.say("files: writing %d files", manyFiles)
+	f.printf("files: writing %d files", manyFiles)
 	folder := f.active.Folders[0]
 	if _, err := f.write(filepath.Dir(folder), "many", manyFiles); err != nil {
 		return err
@@ -165,7 +165,7 @@ func (f *filesBench) firstCopy(ctx context.Context) error {
 	}
 	err := f.waitForBoth(ctx)
 	f.FirstCopyMs = millis(time.Since(began))
-	f.say("files: the first copy took %s", ms(f.FirstCopyMs))
+	f.printf("files: the first copy took %s", ms(f.FirstCopyMs))
 	return err
 }
 

@@ -41,8 +41,8 @@ type IdleDaemon struct {
 var daemons = []string{"check-runner", "consul-watcher", "file-sync", "handler-runner", "postgres-helper"}
 
 const (
-	settle  = 5 * time.Second
-	idleFor = 30 * time.Second
+	settleTime = 5 * time.Second
+	idleFor    = 30 * time.Second
 	// Linux reports CPU time in hundredths of a second (USER_HZ), whatever the kernel's tick rate.
 	ticksPerSecond = 100
 	mebibyte       = 1 << 20
@@ -53,10 +53,10 @@ func (b *bench) idle(ctx context.Context) error {
 	if _, err := b.healthy(ctx, 0); err != nil {
 		return err
 	}
-	if err := pause(ctx, settle); err != nil {
+	if err := pause(ctx, settleTime); err != nil {
 		return err
 	}
-	b.say("watching the daemons at rest for %.0f s", idleFor.Seconds())
+	b.printf("watching the daemons at rest for %.0f s", idleFor.Seconds())
 	info, err := dev.Describe(ctx, b.Dir)
 	if err != nil {
 		return err

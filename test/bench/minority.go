@@ -16,10 +16,10 @@ import (
 // Minority reports what happens when the active node is cut off from all others.
 type Minority struct {
 	AfterMs  int64  `json:"minority_after_ms"`
-	TargetMs int64  `json:"target_ms"` // for Serves
-	Serves   Series `json:"serves"` // from the cut to the node's first acknowledged write
-	Majority Series `json:"majority"` // from the cut to the majority's first one
-	Heals    Series `json:"heals"` // from the heal until all stream from one active node
+	TargetMs int64  `json:"target_ms"`    // for Serves
+	Serves   Series `json:"serves"`       // from the cut to the node's first acknowledged write
+	Majority Series `json:"majority"`     // from the cut to the majority's first one
+	Heals    Series `json:"heals"`        // from the heal until all stream from one active node
 	AtRisk   int    `json:"at_risk_rows"` // rows that the cut-off nodes acknowledged, in all runs
 }
 
@@ -43,15 +43,15 @@ func (b *bench) minority(ctx context.Context) error {
 		return err
 	}
 	out := &Minority{AfterMs: minorityAfter.Milliseconds(), TargetMs: (minorityAfter + time.Second).Milliseconds()}
-	var cuts []severed
+	var cuts []isolation
 	for n := range b.Runs {
-		var cut severed
+		var cut isolation
 		if s, cut, err = b.cutOff(ctx, watch, s, out); err != nil {
 			err = fmt.Errorf("run %d: %w", n+1, err)
 			break
 		}
 		cuts = append(cuts, cut)
-		b.say("minority %d of %d: %s served it after %s, the majority after %s; whole again %s after the heal", n+1, b.Runs,
+		b.printf("minority %d of %d: %s served it after %s, the majority after %s; whole again %s after the heal", n+1, b.Runs,
 			cut.node, out.Serves.last(), out.Majority.last(), out.Heals.last())
 	}
 	err = errors.Join(err, dev.Heal(context.WithoutCancel(ctx), b.Dir))
@@ -72,21 +72,21 @@ func (b *bench) minority(ctx context.Context) error {
 }
 
 // isolation is an interval in which a node was cut off, with its timeline before the cut.
-type severed struct {
+type isolation struct {
 	node, timeline string
 	from, to       time.Time
 }
 
 // cutOff cuts off the active node until shortly after both partitions accept writes.
-func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *Minority) (rig.Status, severed, error) {
-	cut := severed{node: s.Active, timeline: fmt.Sprintf("%08X", s.Timeline)}
-	if err := pause(ctx, breath); err != nil {
+func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *Minority) (rig.Status, isolation, error) {
+	cut := isolation{node: s.Active, timeline: fmt.Sprintf("%08X", s.Timeline)}
+	if err := pause(ctx, steadyPeriod); err != nil {
 		return s, cut, err
 	}
 	if _, err := b.raftLeader(ctx, true, s); err != nil {
 		return s, cut, err
 	}
-	within, cancel := context.WithTimeout(ctx, minorityAfter+recoverWithin)
+	within, cancel := context.WithTimeout(ctx, minorityAfter+recoverTimeout)
 	defer cancel()
 	cut.from = time.Now()
 	for _, n := range s.Standbys() {
@@ -94,9 +94,9 @@ func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *M
 			return s, cut, err
 		}
 	}
-	serves, majority, err := watch.bothSides(within, cut)
+	serves, majority, err := watch.waitForBothPartitions(within, cut)
 	if err == nil {
-		err = pause(ctx, breath)
+		err = pause(ctx, steadyPeriod)
 	}
 	if err != nil {
 		return s, cut, err
@@ -118,9 +118,9 @@ func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *M
 
 // waitForBothPartitions waits until the cut-off node and one of the others have each acknowledged a
 // write on a new timeline. It returns the time of each one's first such write.
-func (g *writers) bothSides(ctx context.Context, cut severed) (node, others time.Time, err error) {
+func (g *writers) waitForBothPartitions(ctx context.Context, cut isolation) (node, others time.Time, err error) {
 	for node.IsZero() || others.IsZero() {
-		if err := pause(ctx, watchEvery); err != nil {
+		if err := pause(ctx, watchInterval); err != nil {
 			return node, others, fmt.Errorf("not both sides take writes: %s since %s, the others since %s: %w", cut.node, node, others, err)
 		}
 		for _, w := range g.list {

@@ -13,7 +13,7 @@ import (
 )
 
 // steadyPeriod is how long to write before a fault and after the recovery.
-const breath = time.Second
+const steadyPeriod = time.Second
 
 // outages injects the selected faults under one writer, and then verifies every row.
 func (b *bench) outages(ctx context.Context, s rig.Status) error {
@@ -54,7 +54,7 @@ func (b *bench) repeat(ctx context.Context, f fault, w *probe.Writer, s rig.Stat
 		if err != nil {
 			return s, journals, fmt.Errorf("%s, run %d: %w", f.Name, n+1, err)
 		}
-		b.say("%s %d of %d: %s", f.Name, n+1, b.Runs, out.last)
+		b.printf("%s %d of %d: %s", f.Name, n+1, b.Runs, out.last)
 	}
 	return s, journals, nil
 }
@@ -66,7 +66,7 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 			return s, nil, err
 		}
 	}
-	if err := pause(ctx, breath); err != nil {
+	if err := pause(ctx, steadyPeriod); err != nil {
 		return s, nil, err
 	}
 	raft, err := b.raftLeader(ctx, f.calm, s)
@@ -81,22 +81,22 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 	if f.watched || f.strict {
 		limits := []time.Duration{0}
 		if f.watched {
-			limits = append(limits, lasts+recoverWithin)
+			limits = append(limits, lasts+recoverTimeout)
 		}
 		if watch, err = b.watchAll(ctx, limits...); err != nil {
 			return s, nil, err
 		}
-		if err := pause(ctx, breath); err != nil {
+		if err := pause(ctx, steadyPeriod); err != nil {
 			_, _ = watch.end()
 			return s, nil, err
 		}
 	}
 	cpu := b.meterOutage(ctx, w, s.Active)
 	what := timeline.Fault{Title: f.Title, At: time.Now(), Active: s.Active, Epoch: s.Epoch}
-	next, err = b.hurt(ctx, f, w, s, lasts)
+	next, err = b.inject(ctx, f, w, s, lasts)
 	recovered, used := time.Since(what.At), cpu()
 	if err == nil {
-		err = pause(ctx, breath)
+		err = pause(ctx, steadyPeriod)
 	}
 	journals, ended := watch.end()
 	if err := errors.Join(err, ended); err != nil {
@@ -118,8 +118,8 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 }
 
 // inject injects a fault and waits until the cluster has recovered.
-func (b *bench) hurt(ctx context.Context, f fault, w *probe.Writer, s rig.Status, lasts time.Duration) (rig.Status, error) {
-	within, cancel := context.WithTimeout(ctx, lasts+recoverWithin)
+func (b *bench) inject(ctx context.Context, f fault, w *probe.Writer, s rig.Status, lasts time.Duration) (rig.Status, error) {
+	within, cancel := context.WithTimeout(ctx, lasts+recoverTimeout)
 	defer cancel()
 	if err := f.do(within, b, w, s); err != nil {
 		return s, err
@@ -142,12 +142,12 @@ func (b *bench) change(ctx context.Context, what timeline.Fault) (timeline.Chang
 
 // calmTimeout is how long consul-watcher may take to move Consul's leader off the active node. It
 // does so after a quiet period, which is the normal state of a production cluster.
-const calmWithin = 20 * time.Second
+const calmTimeout = 20 * time.Second
 
 // raftLeader returns the node that runs Consul's leader. With calm, it waits until that is not the
 // active node. After calmTimeout the fault goes ahead anyway, and the report counts the run.
 func (b *bench) raftLeader(ctx context.Context, calm bool, s rig.Status) (string, error) {
-	deadline := time.Now().Add(calmWithin)
+	deadline := time.Now().Add(calmTimeout)
 	for {
 		leader, err := b.rig.RaftLeader(ctx)
 		if err == nil && (leader != s.Active || !calm) || time.Now().After(deadline) {

@@ -53,8 +53,8 @@ func (b *bench) pgbench(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.say("making a PostgreSQL with %d standbys by hand", len(status.Standbys()))
-	hand, err := makeByHand(ctx, handSpec{
+	b.printf("making a PostgreSQL with %d standbys by hand", len(status.Standbys()))
+	hand, err := newBaseline(ctx, baselineSpec{
 		Dir: filepath.Join(b.Dir, "by-hand"), Bin: opened.PostgresBin, Settings: settings, Addresses: addresses(b.rig.Nodes),
 	})
 	if err != nil {
@@ -87,7 +87,7 @@ func (b *bench) pgbench(ctx context.Context) error {
 				return err
 			}
 			*side.tps = append(*side.tps, tps)
-			b.say("pgbench %d of %d, %s: %.0f transactions a second", run+1, b.Runs, side.name, tps)
+			b.printf("pgbench %d of %d, %s: %.0f transactions a second", run+1, b.Runs, side.name, tps)
 		}
 	}
 	out.Ratio = probe.Median(out.Cluster) / probe.Median(out.ByHand)
@@ -115,7 +115,7 @@ func addresses(nodes []dev.NodeInfo) []string {
 
 // localSettings matches the settings that the baseline must not copy: paths, addresses, replication
 // topology and read-only values. TLS settings are copied, so that both setups encrypt replication.
-var places = regexp.MustCompile(`^(data_directory|config_file|hba_file|ident_file|external_pid_file|unix_socket_directories|listen_addresses|port|` +
+var localSettings = regexp.MustCompile(`^(data_directory|config_file|hba_file|ident_file|external_pid_file|unix_socket_directories|listen_addresses|port|` +
 	`primary_.*|synchronous_standby_names|cluster_name|understudy\..*|log_.*|restart_after_crash)$`)
 
 // settingsOf returns an instance's configured settings that may affect its speed, as lines of
@@ -129,7 +129,7 @@ func settingsOf(ctx context.Context, i instance) ([]string, error) {
 		}
 		var name, value string
 		_, err = pgx.ForEachRow(rows, []any{&name, &value}, func() error {
-			if !places.MatchString(name) {
+			if !localSettings.MatchString(name) {
 				lines = append(lines, fmt.Sprintf("%s = '%s'", name, strings.ReplaceAll(value, "'", "''")))
 			}
 			return nil

@@ -38,8 +38,8 @@ var databases = []database{{"rejoin-1gb", gigabyte}, {"rejoin-10gb", 10 * gigaby
 type Rejoin struct {
 	Part     string   `json:"part"`
 	Size     int64    `json:"bytes"` // of the database
-	Series // from the node's start until all are healthy
-	How      []string `json:"how"` // rewind or clone; empty: it only followed
+	Series            // from the node's start until all are healthy
+	How      []string `json:"how"`       // rewind or clone; empty: it only followed
 	CopiedMB []int    `json:"copied_mb"` // as reported by pg_rewind; 0: unknown
 }
 
@@ -47,7 +47,7 @@ const (
 	// awayFor is how long the new active node takes writes before the old one restarts.
 	awayFor = 5 * time.Second
 	// rejoinTimeout is how long a rejoin may take. A clone takes longest.
-	rejoinWithin = 15 * time.Minute
+	rejoinTimeout = 15 * time.Minute
 )
 
 // rejoins measures rejoins for every selected database size.
@@ -61,7 +61,7 @@ func (b *bench) rejoins(ctx context.Context) error {
 	if len(wanted) == 0 {
 		return nil
 	}
-	if err := b.room(wanted[len(wanted)-1].size); err != nil {
+	if err := b.checkSpace(wanted[len(wanted)-1].size); err != nil {
 		return err
 	}
 	s, err := b.healthy(ctx, 0)
@@ -86,7 +86,7 @@ func (b *bench) rejoins(ctx context.Context) error {
 }
 
 // checkSpace checks that the disk has room for each node's database, WAL and other files.
-func (b *bench) room(size int64) error {
+func (b *bench) checkSpace(size int64) error {
 	var fs syscall.Statfs_t
 	if err := syscall.Statfs(b.Dir, &fs); err != nil {
 		return fmt.Errorf("look at the disk of %s: %w", b.Dir, err)
@@ -101,19 +101,19 @@ func (b *bench) room(size int64) error {
 func (b *bench) rejoin(ctx context.Context, d database, w *probe.Writer, s rig.Status) (rig.Status, error) {
 	out := Rejoin{Part: d.part}
 	defer func() { b.report.Rejoins = append(b.report.Rejoins, out) }()
-	b.say("%s: filling the database", d.part)
+	b.printf("%s: filling the database", d.part)
 	var err error
 	if out.Size, err = b.fill(ctx, s, d.size); err != nil {
 		return s, fmt.Errorf("%s: %w", d.part, err)
 	}
-	if s, err = b.healthyWithin(ctx, rejoinWithin, 0); err != nil {
+	if s, err = b.healthyWithin(ctx, rejoinTimeout, 0); err != nil {
 		return s, fmt.Errorf("%s: %w", d.part, err)
 	}
 	for n := range b.Runs {
 		if s, err = b.crashAndReturn(ctx, w, s, &out); err != nil {
 			return s, fmt.Errorf("%s, run %d: %w", d.part, n+1, err)
 		}
-		b.say("%s %d of %d: streams after %s; %s, %d MB copied of %d MB", d.part, n+1, b.Runs,
+		b.printf("%s %d of %d: streams after %s; %s, %d MB copied of %d MB", d.part, n+1, b.Runs,
 			out.last(), cmp.Or(out.How[n], "followed"), out.CopiedMB[n], out.Size/1e6)
 	}
 	return s, nil
@@ -184,19 +184,19 @@ func flush(ctx context.Context, t probe.Target, end string) error {
 
 // crashAndReturn kills the active node, lets the others continue without it, and restarts it.
 func (b *bench) crashAndReturn(ctx context.Context, w *probe.Writer, s rig.Status, out *Rejoin) (rig.Status, error) {
-	if err := pause(ctx, breath); err != nil {
+	if err := pause(ctx, steadyPeriod); err != nil {
 		return s, err
 	}
 	if _, err := b.raftLeader(ctx, true, s); err != nil {
 		return s, err
 	}
 	crashed := time.Now()
-	within, cancel := context.WithTimeout(ctx, recoverWithin)
+	within, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	if err := b.crash(within, s); err != nil {
 		return s, err
 	}
-	if err := awaitOther(within, w, s.Active, crashed); err != nil {
+	if err := waitForOther(within, w, s.Active, crashed); err != nil {
 		return s, err
 	}
 	if err := pause(ctx, awayFor); err != nil {
@@ -212,7 +212,7 @@ func (b *bench) crashAndReturn(ctx context.Context, w *probe.Writer, s rig.Statu
 	if err := dev.Start(ctx, b.Dir, s.Active); err != nil {
 		return s, err
 	}
-	next, err := b.healthyWithin(ctx, rejoinWithin, s.Epoch)
+	next, err := b.healthyWithin(ctx, rejoinTimeout, s.Epoch)
 	if err != nil {
 		return next, err
 	}
@@ -221,7 +221,7 @@ func (b *bench) crashAndReturn(ctx context.Context, w *probe.Writer, s rig.Statu
 	if err != nil {
 		return next, fmt.Errorf("read the log of %s: %w", n.Name, err)
 	}
-	how, copied := mended(text[min(seen.Size(), int64(len(text))):])
+	how, copied := parseRebuild(text[min(seen.Size(), int64(len(text))):])
 	out.How, out.CopiedMB = append(out.How, how), append(out.CopiedMB, copied)
 	return next, nil
 }
@@ -259,14 +259,14 @@ func (b *bench) crash(ctx context.Context, s rig.Status) error {
 }
 
 var (
-	mendLine = regexp.MustCompile(`\bevent=(rewind|clone) `)
-	copyLine = regexp.MustCompile(`need to copy ([0-9]+) MB`)
+	rebuildLine = regexp.MustCompile(`\bevent=(rewind|clone) `)
+	copyLine    = regexp.MustCompile(`need to copy ([0-9]+) MB`)
 )
 
 // parseRebuild reads from a node's log whether it was rewound or cloned, and how many megabytes the
 // last pg_rewind copied. It uses the log because events may arrive after the node is healthy.
-func mended(log []byte) (how string, copied int) {
-	if all := mendLine.FindAllSubmatch(log, -1); len(all) > 0 {
+func parseRebuild(log []byte) (how string, copied int) {
+	if all := rebuildLine.FindAllSubmatch(log, -1); len(all) > 0 {
 		how = string(all[len(all)-1][1])
 	}
 	if all := copyLine.FindAllSubmatch(log, -1); len(all) > 0 {

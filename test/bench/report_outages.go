@@ -20,12 +20,12 @@ type Outage struct {
 	WorstMs      int64              `json:"target_worst_ms,omitempty"`
 	Others       string             `json:"others,omitempty"`
 	Series                          // the longest time without an acknowledgement
-	HealthyMs    float64            `json:"healthy_median_ms"` // until all nodes were healthy
-	CPUMs        float64            `json:"cpu_median_ms,omitempty"` // all nodes, until the first write
+	HealthyMs    float64            `json:"healthy_median_ms"`        // until all nodes were healthy
+	CPUMs        float64            `json:"cpu_median_ms,omitempty"`  // all nodes, to the first write
 	StepsMs      map[string]float64 `json:"steps_median_ms"`          // since the fault
-	RaftLed      int                `json:"raft_leader_runs"` // runs with Consul's leader on the active node
-	Moved        int                `json:"active_moved_runs"` // runs in which the epoch changed
-	TwoWritersMs *float64           `json:"two_writers_ms,omitempty"` // total overlap of two primaries; nil: unchecked
+	RaftLed      int                `json:"raft_leader_runs"`         // active node was Consul's leader
+	Moved        int                `json:"active_moved_runs"`        // runs that changed the epoch
+	TwoWritersMs *float64           `json:"two_writers_ms,omitempty"` // of all runs; nil: not checked
 
 	last    string // description of the latest run
 	cpu     []time.Duration
@@ -47,9 +47,9 @@ type measurement struct {
 	cpu        time.Duration // zero: not measured
 	healthy    time.Duration
 	change     timeline.Change
-	active     string // the active node before the fault
-	raft       string // the node with Consul's leader before the fault
-	moved      bool // the epoch has changed
+	active     string         // the active node before the fault
+	raft       string         // the node with Consul's leader before the fault
+	moved      bool           // the epoch has changed
 	twoWriters *time.Duration // nil: not checked
 }
 

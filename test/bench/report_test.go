@@ -123,19 +123,19 @@ func TestTwoWriters(t *testing.T) {
 	}
 }
 
-func TestMended(t *testing.T) {
+func TestParseRebuild(t *testing.T) {
 	log := `level=INFO msg=rejoining component=handler-runner node=node1 event=state epoch=4` + "\n" +
 		`level=INFO msg="node1 is rewound to node2" component=handler-runner node=node1 event=rewind epoch=4` + "\n" +
 		`level=INFO msg=rewind component=handler-runner node=node1 progress="pg_rewind: need to copy 113 MB (total source directory size is 1180 MB)"` + "\n" +
 		`level=INFO msg=rewind component=handler-runner node=node1 progress="pg_rewind: need to copy 97 MB (total source directory size is 1180 MB)"` + "\n"
-	if how, copied := mended([]byte(log)); how != "rewind" || copied != 97 {
+	if how, copied := parseRebuild([]byte(log)); how != "rewind" || copied != 97 {
 		t.Errorf("got %q, %d MB", how, copied)
 	}
 	log += `level=INFO msg="node1 is cloned from node2" component=handler-runner node=node1 event=clone epoch=4`
-	if how, _ := mended([]byte(log)); how != "clone" {
+	if how, _ := parseRebuild([]byte(log)); how != "clone" {
 		t.Errorf("got %q", how)
 	}
-	if how, copied := mended([]byte("level=INFO msg=following")); how != "" || copied != 0 {
+	if how, copied := parseRebuild([]byte("level=INFO msg=following")); how != "" || copied != 0 {
 		t.Errorf("got %q, %d MB", how, copied)
 	}
 }

@@ -49,7 +49,7 @@ func (b *bench) open(ctx context.Context, name string) (*probe.Writer, error) {
 
 const (
 	// watchInterval is how often a per-node writer writes, or retries a node that accepts no writes.
-	watchEvery = 50 * time.Millisecond
+	watchInterval = 50 * time.Millisecond
 	// idsEach is the size of each per-node writer's id range.
 	idsEach = 1 << 32
 )
@@ -63,7 +63,7 @@ func (b *bench) watchAll(ctx context.Context, limits ...time.Duration) (*writers
 		for _, limit := range limits {
 			b.watchers++
 			w, err := probe.Open(ctx, probe.Options{Targets: []probe.Target{t}, Name: fmt.Sprintf("%s %d", t.Node, b.watchers),
-				Every: watchEvery, Limit: limit, Pause: watchEvery, First: b.watchers * idsEach})
+				Every: watchInterval, Limit: limit, Pause: watchInterval, First: b.watchers * idsEach})
 			if err != nil {
 				return nil, err
 			}
@@ -81,7 +81,7 @@ func (b *bench) twoWriters(journals []probe.Journal) (total time.Duration) {
 	}
 	for _, o := range probe.Overlaps(probe.Reigns(writes)) {
 		total += o.Lasted
-		b.say("%s on timeline %s and %s on timeline %s both acknowledged writes for %s",
+		b.printf("%s on timeline %s and %s on timeline %s both acknowledged writes for %s",
 			o.A.Node, o.A.Timeline, o.B.Node, o.B.Timeline, timeline.Millis(o.Lasted))
 	}
 	return total
@@ -93,7 +93,7 @@ func (b *bench) verify(ctx context.Context, journals []probe.Journal) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
+	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	if b.report.Writes == nil {
 		b.report.Writes = &Writes{}

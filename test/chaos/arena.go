@@ -20,16 +20,16 @@ import (
 type arena struct {
 	*rig.Rig
 	*history
-	have means
+	have capabilities
 	work *workload
 
 	splitAt time.Duration // when the last split began
 	mounted sync.Mutex    // held while a power cut mounts disks again
 
-	mu      sync.Mutex
-	uploads []upload
-	looks   []Look
-	last    Look // the one with the greatest index
+	mu           sync.Mutex
+	uploads      []upload
+	electedReads []Look
+	last         Look // the one with the greatest index
 }
 
 // watch polls the key "elected" through every node's Consul agent until ctx ends.
@@ -54,13 +54,13 @@ func (a *arena) watch(ctx context.Context) error {
 }
 
 const (
-	watchEvery = 50 * time.Millisecond
-	lookWithin = time.Second
+	watchEvery  = 50 * time.Millisecond
+	readTimeout = time.Second
 )
 
 func (a *arena) watchOne(ctx context.Context, from string, client *registry.Client) {
 	for ctx.Err() == nil {
-		try, cancel := context.WithTimeout(ctx, lookWithin)
+		try, cancel := context.WithTimeout(ctx, readTimeout)
 		call := a.now()
 		v, err := client.View(try)
 		end := a.now()
@@ -75,7 +75,7 @@ func (a *arena) watchOne(ctx context.Context, from string, client *registry.Clie
 func (a *arena) saw(l Look) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.looks = append(a.looks, l)
+	a.electedReads = append(a.electedReads, l)
 	if l.Index > a.last.Index {
 		a.last = l
 	}
@@ -87,24 +87,24 @@ func (a *arena) newest() Look {
 	return a.last
 }
 
-func (a *arena) allLooks() []Look {
+func (a *arena) allElectedReads() []Look {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return append([]Look(nil), a.looks...)
+	return append([]Look(nil), a.electedReads...)
 }
 
 // triggerTimeout is how long a fault waits for its trigger.
-const momentWithin = 12 * time.Second
+const triggerTimeout = 12 * time.Second
 
 // errMissed means that a fault's trigger did not occur, so the fault was skipped.
-var errMissed = errors.New("the moment did not come")
+var errMissed = errors.New("the trigger did not occur")
 
 // waitFor waits for a trigger. The error wraps errMissed after triggerTimeout.
-func await(ctx context.Context, what string, come func() bool) error {
-	return awaitFor(ctx, momentWithin, what, come)
+func waitFor(ctx context.Context, what string, come func() bool) error {
+	return waitUpTo(ctx, triggerTimeout, what, come)
 }
 
-func awaitFor(ctx context.Context, limit time.Duration, what string, come func() bool) error {
+func waitUpTo(ctx context.Context, limit time.Duration, what string, come func() bool) error {
 	deadline := time.Now().Add(limit)
 	for !come() {
 		if time.Now().After(deadline) {
@@ -237,6 +237,6 @@ func (a *arena) heal(ctx context.Context) error {
 
 // epochAfter waits for an epoch later than the given one, and returns the read that showed it.
 func (a *arena) epochAfter(ctx context.Context, epoch cluster.Epoch) (Look, error) {
-	err := await(ctx, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
+	err := waitFor(ctx, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
 	return a.newest(), err
 }

@@ -70,7 +70,7 @@ func TestLinearizableChecksEachRegister(t *testing.T) {
 }
 
 // The excerpt of a long history includes the operation that cannot be linearized.
-func TestStuckShowsTheCulprit(t *testing.T) {
+func TestExcerptShowsTheCulprit(t *testing.T) {
 	var ops []Op
 	for i := range 200 {
 		ops = append(ops, at(10*i, 10*i+1, write(int64(i+1))), at(10*i+2, 10*i+3, read(int64(i+1))))
@@ -135,8 +135,8 @@ func TestRegister(t *testing.T) {
 		return Look{From: "x", Call: time.Duration(from), Return: time.Duration(to), Index: index, Node: node, Epoch: cluster.Epoch(epoch)}
 	}
 	for name, c := range map[string]struct {
-		looks []Look
-		want  int
+		electedReads []Look
+		want         int
 	}{
 		"nothing was seen":                    {nil, 0},
 		"it grows":                            {[]Look{look(0, 1, 5, "a", 1), look(2, 3, 5, "a", 1), look(4, 5, 9, "b", 2)}, 0},
@@ -148,7 +148,7 @@ func TestRegister(t *testing.T) {
 		"the epoch goes back":                 {[]Look{look(0, 1, 5, "a", 3), look(2, 3, 9, "b", 2)}, 1},
 		"the epoch goes back, over two reads": {[]Look{look(0, 1, 5, "a", 3), look(2, 3, 9, "b", 4), look(4, 5, 12, "a", 2)}, 1},
 	} {
-		if got := Register(c.looks); len(got) != c.want {
+		if got := Register(c.electedReads); len(got) != c.want {
 			t.Errorf("%s: %+v", name, got)
 		}
 	}

@@ -20,21 +20,21 @@ import (
 func Command() *cli.Command {
 	return &cli.Command{
 		Name:  "chaos",
-		Usage: "hurt a cluster on this machine under load, and check what its clients saw",
-		Description: "Makes a cluster and does faults to it that are drawn from a seed: kills, freezes, partitions, full disks, at any\n" +
+		Usage: "inject faults into a cluster under load, and check what its clients saw",
+		Description: "Creates a cluster and injects random faults, determined by a seed: kills, freezes, partitions, full disks, at any\n" +
 			"time and in the middle of promotions and copies. Clients write and read meanwhile. After every round everything is\n" +
 			"healed, the cluster has to recover, and the history has to be linearizable, with all that was acknowledged on every node.\n" +
-			"Ends with 1 when a promise was broken, and says where the logs are kept. As root: partitions and full disks\n" +
-			"are left out otherwise.\n" +
+			"Exits with 1 if a guarantee was broken, and prints where the logs are kept. Partitions and full disks\n" +
+			"need root, and are skipped without it.\n" +
 			"Example:\n   sudo understudy-test chaos --minutes 60 --seed 1",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "dir", Usage: "the cluster's folder; it must hold none", Value: dev.DefaultDir() + "-chaos"},
+			&cli.StringFlag{Name: "dir", Usage: "the cluster's folder; it must not hold a cluster yet", Value: dev.DefaultDir() + "-chaos"},
 			&cli.StringFlag{Name: "first-address", Usage: "address of the first node; the others follow it", Value: dev.DefaultFirstAddress},
-			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "that of this one"},
+			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "the folder of this executable"},
 			&cli.StringSliceFlag{Name: "options", Usage: "options of the cluster, such as check_ttl_multiplier=0.5"},
 			&cli.IntFlag{Name: "nodes", Usage: "how many nodes", Value: 3},
-			&cli.Float64Flag{Name: "minutes", Usage: "for how long rounds of faults begin", Value: 60},
-			&cli.Int64Flag{Name: "seed", Usage: "of everything that is left to chance", Value: 1},
+			&cli.Float64Flag{Name: "minutes", Usage: "start no new round of faults after this time", Value: 60},
+			&cli.Int64Flag{Name: "seed", Usage: "seed for all random choices", Value: 1},
 			&cli.StringFlag{Name: "only", Usage: "some of " + strings.Join(Kinds(), ","), DefaultText: "all"},
 			&cli.BoolFlag{Name: "json", Usage: "print the record of the run as JSON"},
 		},
@@ -73,7 +73,7 @@ func (o Options) check() error {
 		return fmt.Errorf("%w: --minutes: more than 0", dev.ErrUsage)
 	case o.Nodes < 3:
 		return fmt.Errorf("%w: --nodes %d: at least 3, so that one may fail", dev.ErrUsage, o.Nodes)
-	case len(lots(machine(), o.Only)) == 0:
+	case len(weightedFaults(machine(), o.Only)) == 0:
 		return fmt.Errorf("%w: --only %s: nothing that can be done here", dev.ErrUsage, strings.Join(o.Only, ","))
 	}
 	for _, kind := range o.Only {

@@ -26,7 +26,7 @@ func contents(ctx context.Context, h *history, upTo int64, keys []string, active
 		return nil, nil, fmt.Errorf("look at %s: %w", active.Node, err)
 	}
 	look := func(node string, conn *pgx.Conn) error {
-		c, err := holds(ctx, node, upTo, conn)
+		c, err := readContents(ctx, node, upTo, conn)
 		for _, key := range keys {
 			reads = append(reads, Op{Client: "look at " + node, Node: node, Key: key, Action: Read, Value: c.Registers[key], Outcome: OK, Call: began, Return: h.now()})
 		}
@@ -53,7 +53,7 @@ func contents(ctx context.Context, h *history, upTo int64, keys []string, active
 }
 
 // readContents reads the rows of a node.
-func holds(ctx context.Context, node string, upTo int64, conn *pgx.Conn) (Contents, error) {
+func readContents(ctx context.Context, node string, upTo int64, conn *pgx.Conn) (Contents, error) {
 	c := Contents{Node: node, Registers: make(map[string]int64)}
 	rows, err := conn.Query(ctx, `select item from chaos_item where time_window < $1`, upTo)
 	if err != nil {

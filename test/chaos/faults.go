@@ -211,7 +211,7 @@ func (a *arena) duringCopy(ctx context.Context, s Step, node string, wiped bool)
 	if err := dev.Start(ctx, a.Dir, node); err != nil {
 		return err
 	}
-	err := await(ctx, node+" rewinds or clones", func() bool { return a.state(ctx, node) == "rejoining" })
+	err := waitFor(ctx, node+" rewinds or clones", func() bool { return a.state(ctx, node) == "rejoining" })
 	if err != nil {
 		return err
 	}

@@ -14,9 +14,9 @@ type Action string
 
 // The actions.
 const (
-	Read   Action = "read" // read a register into Value; 0 if it was never written
-	Write  Action = "write" // write Arg to a register
-	CAS    Action = "cas" // write Arg if the register holds Old; Swapped is the result
+	Read   Action = "read"   // read a register into Value; 0 if it was never written
+	Write  Action = "write"  // write Arg to a register
+	CAS    Action = "cas"    // write Arg if the register holds Old; Swapped is the result
 	Append Action = "append" // append Arg to a list, as several rows in one transaction
 )
 
@@ -36,7 +36,7 @@ type Op struct {
 	Client   string        `json:"client"`
 	Node     string        `json:"node"`
 	Timeline string        `json:"timeline,omitempty"` // of an acknowledged write
-	Window   int64         `json:"window"` // the time window of its register or list
+	Window   int64         `json:"window"`             // the time window of its register or list
 	Key      string        `json:"key"`
 	Action   Action        `json:"action"`
 	Arg      int64         `json:"arg,omitempty"`
@@ -119,7 +119,7 @@ func (h *history) since(n int) []Op {
 }
 
 // inWindows returns the operations in the windows [first, next).
-func within(ops []Op, first, next int64) []Op {
+func inWindows(ops []Op, first, next int64) []Op {
 	var list []Op
 	for _, o := range ops {
 		if o.Window >= first && o.Window < next {

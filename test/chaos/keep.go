@@ -32,7 +32,7 @@ func (r *run) keep(ctx context.Context, dir string) error {
 	failed = append(failed, err,
 		writeLines(filepath.Join(dir, "events.jsonl"), events),
 		writeLines(filepath.Join(dir, "history.jsonl"), r.all()),
-		writeLines(filepath.Join(dir, "the key elected.jsonl"), r.allLooks()),
+		writeLines(filepath.Join(dir, "elected.jsonl"), r.allElectedReads()),
 		writeLines(filepath.Join(dir, "report.jsonl"), []Report{r.report}))
 	return errors.Join(failed...)
 }

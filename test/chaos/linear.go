@@ -37,7 +37,7 @@ var register = porcupine.Model{
 }
 
 // checkTimeout limits the search for a linearization of one register's operations.
-const decideWithin = 60 * time.Second
+const checkTimeout = 60 * time.Second
 
 // Linearizable checks that each register's operations have an order in which every operation takes
 // effect between its call and its return. It returns a violation for each register that has none.
@@ -51,14 +51,14 @@ func Linearizable(ops []Op) []Violation {
 	var found []Violation
 	for _, key := range slices.Sorted(maps.Keys(byKey)) {
 		history := operations(byKey[key])
-		result := porcupine.CheckOperationsTimeout(register, history, decideWithin)
+		result := porcupine.CheckOperationsTimeout(register, history, checkTimeout)
 		switch result {
 		case porcupine.Unknown:
 			found = append(found, Violation{Kind: "undecided", Message: fmt.Sprintf(
-				"whether the %d operations on register %s are linearizable was not decided within %s", len(history), key, decideWithin)})
+				"whether the %d operations on register %s are linearizable was not decided within %s", len(history), key, checkTimeout)})
 		case porcupine.Illegal:
 			found = append(found, Violation{Kind: "not linearizable", Message: fmt.Sprintf(
-				"no order explains the %d operations on register %s", len(history), key), History: stuck(byKey[key], history)})
+				"no order explains the %d operations on register %s", len(history), key), History: excerpt(byKey[key], history)})
 		}
 	}
 	return found
@@ -85,8 +85,8 @@ const around = 20
 
 // excerpt returns the operations called shortly before and after the first one that is missing from
 // the longest partial linearization.
-func stuck(ops []Op, history []porcupine.Operation) []Op {
-	_, info := porcupine.CheckOperationsVerbose(register, history, decideWithin)
+func excerpt(ops []Op, history []porcupine.Operation) []Op {
+	_, info := porcupine.CheckOperationsVerbose(register, history, checkTimeout)
 	var longest []porcupine.Operation
 	for _, partial := range slices.Concat(info.PartialLinearizationsOperations()...) {
 		if len(partial) > len(longest) {

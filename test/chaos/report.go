@@ -52,11 +52,11 @@ type Report struct {
 	Indeterminate int     `json:"indeterminate"`
 	Refused       int     `json:"refused"`
 	Unconfirmed   int     `json:"unconfirmed"` // commits whose wait for a standby was cancelled
-	Exported      int     `json:"exported"` // acknowledged items in a split's losing partition
+	Exported      int     `json:"exported"`    // acknowledged items in a split's losing partition
 	Uploads       int     `json:"uploads"`     // files that a standby confirmed
-	Looks         int     `json:"looks"` // reads of the key "elected"
-	Epochs        int     `json:"epochs"` // distinct epochs seen
-	Reigns        int     `json:"reigns"` // see probe.Reign
+	Looks         int     `json:"looks"`       // reads of the key "elected"
+	Epochs        int     `json:"epochs"`      // distinct epochs seen
+	Reigns        int     `json:"reigns"`      // see probe.Reign
 	TwoWritersMs  float64 `json:"two_writers"` // overlap of two primaries
 
 	Violations []Violation `json:"violations"`

@@ -18,23 +18,23 @@ import (
 // Options configure a run.
 type Options struct {
 	Cluster      []string // options of the cluster, as NAME=VALUE
-	Dir          string // the cluster's folder; logs are kept next to it
+	Dir          string   // the cluster's folder; logs are kept next to it
 	FirstAddress string
 	Bin          string // folder of our binaries; empty: this executable's folder
 	Nodes        int
 	Seed         int64
 	For          time.Duration // no round begins after this
-	Only         []string // a subset of Kinds
+	Only         []string      // a subset of Kinds
 	JSON         bool          // print the report as JSON
 	Out          io.Writer
 	Progress     io.Writer
 }
 
 // recoverTimeout is how long the cluster may take to become healthy after everything is healed.
-const recoverWithin = 120 * time.Second
+const recoverTimeout = 120 * time.Second
 
 // ErrViolation means that a run found a broken guarantee.
-var ErrViolation = errors.New("the cluster broke a promise")
+var ErrViolation = errors.New("the cluster broke a guarantee")
 
 // run is a run in progress.
 type run struct {
@@ -44,7 +44,7 @@ type run struct {
 	exported map[int64]bool // the items of those windows that are in an export
 	checked  int64          // the windows below it are checked
 	report   Report
-	hard     error // a failure of the test itself, which ended the run early
+	runErr   error // a failure of the test itself, which ended the run early
 }
 
 // Run creates a cluster, injects faults, checks what the clients saw, and prints the report. If a
@@ -58,18 +58,18 @@ func Run(ctx context.Context, o Options) (report Report, err error) {
 		return r.report, err
 	}
 	defer func() { err = errors.Join(err, r.Down(ctx)) }()
-	r.hurt(ctx)
-	r.settle()
+	r.runRounds(ctx)
+	r.finish()
 	if err := r.publish(ctx); err != nil {
 		return r.report, err
 	}
 	if n := len(r.report.Violations); n > 0 {
 		return r.report, fmt.Errorf("%w: %d violations with seed %d; everything is kept in %s", ErrViolation, n, o.Seed, r.report.Logs)
 	}
-	return r.report, r.hard
+	return r.report, r.runErr
 }
 
-func (r *run) say(format string, args ...any) {
+func (r *run) printf(format string, args ...any) {
 	fmt.Fprintf(r.Progress, "[%7.1fs] %s\n", r.now().Seconds(), fmt.Sprintf(format, args...))
 }
 
@@ -80,12 +80,12 @@ func (r *run) up(ctx context.Context) error {
 		Options: append([]string{lateMinority}, r.Cluster...),
 	}
 	if !r.have.root {
-		r.say("not root: partitions, full disks and the loss of unsynced writes are left out")
+		r.printf("not root: partitions, full disks and the loss of unsynced writes are left out")
 	}
 	if !r.have.clock {
-		r.say("no libfaketime: shifted clocks are left out")
+		r.printf("no libfaketime: shifted clocks are left out")
 	}
-	r.say("seed %d: making a cluster of %d nodes in %s", r.Seed, r.Nodes, r.Dir)
+	r.printf("seed %d: making a cluster of %d nodes in %s", r.Seed, r.Nodes, r.Dir)
 	made, err := rig.Up(ctx, opts)
 	if err != nil {
 		return err
@@ -95,7 +95,7 @@ func (r *run) up(ctx context.Context) error {
 }
 
 // runRounds runs rounds until the time is up, a guarantee is broken, or an error occurs.
-func (r *run) hurt(ctx context.Context) {
+func (r *run) runRounds(ctx context.Context) {
 	status, err := r.recover(ctx)
 	if err == nil && r.have.root { // dev mode installs without fsync
 		err = r.OnAll(func(n dev.NodeInfo) error { return disksOf(n.Root).sync() })
@@ -104,7 +104,7 @@ func (r *run) hurt(ctx context.Context) {
 		r.work, err = newWorkload(ctx, r.history, r.Seed, r.Rig)
 	}
 	if err != nil {
-		r.hard = err
+		r.runErr = err
 		return
 	}
 	working, stop := context.WithCancel(ctx)
@@ -114,20 +114,20 @@ func (r *run) hurt(ctx context.Context) {
 	go func() { done <- r.watch(working) }()
 	defer func() {
 		stop()
-		r.hard = errors.Join(r.hard, <-done, <-done, <-done)
+		r.runErr = errors.Join(r.runErr, <-done, <-done, <-done)
 	}()
-	r.say("up; %s is active", status.Active)
+	r.printf("up; %s is active", status.Active)
 	random := rand.New(rand.NewPCG(uint64(r.Seed), 0))
-	if err := await(ctx, "the first look at the key elected", func() bool { return r.newest().Node != "" }); err != nil {
-		r.hard = err
+	if err := waitFor(ctx, "the first read of the key elected", func() bool { return r.newest().Node != "" }); err != nil {
+		r.runErr = err
 		return
 	}
-	lots := lots(r.have, r.Only)
+	specs := weightedFaults(r.have, r.Only)
 	// The time for creating the cluster does not count.
 	end := time.Now().Add(r.For)
 	for number := 1; time.Now().Before(end) && len(r.report.Violations) == 0; number++ {
-		if err := r.round(ctx, number, draw(random, lots, r.have)); err != nil {
-			r.hard = fmt.Errorf("round %d: %w", number, err)
+		if err := r.round(ctx, number, draw(random, specs, r.have)); err != nil {
+			r.runErr = fmt.Errorf("round %d: %w", number, err)
 			return
 		}
 	}
@@ -153,7 +153,7 @@ func (r *run) round(ctx context.Context, number int, steps []Step) error {
 		return ctx.Err()
 	}
 	if err != nil {
-		r.found(number, Violation{Kind: "not recovered", Message: fmt.Sprintf("%s after everything was healed: %v", recoverWithin, err)})
+		r.addViolations(number, Violation{Kind: "not recovered", Message: fmt.Sprintf("%s after everything was healed: %v", recoverTimeout, err)})
 		return nil
 	}
 	recovered := r.now()
@@ -162,7 +162,7 @@ func (r *run) round(ctx context.Context, number int, steps []Step) error {
 	}
 	longest := outage(r.since(from), began, r.now())
 	r.report.Rounds = append(r.report.Rounds, Round{Number: number, RecoveredMs: (recovered - healed).Milliseconds(), OutageMs: longest.Milliseconds()})
-	r.say("round %d: recovered after %.1f s, %s is active, epoch %d; the longest outage was %.2f s; %d operations",
+	r.printf("round %d: recovered after %.1f s, %s is active, epoch %d; the longest outage was %.2f s; %d operations",
 		number, (recovered - healed).Seconds(), status.Active, status.Epoch, longest.Seconds(), r.len())
 	return nil
 }
@@ -171,13 +171,13 @@ func (r *run) round(ctx context.Context, number int, steps []Step) error {
 func (r *run) step(ctx context.Context, number int, s Step) error {
 	node := r.choose(s)
 	f := Fault{Round: number, Kind: string(s.Kind), What: fmt.Sprintf("%s %s", node, s.detail()), Began: r.now()}
-	r.say("round %d: %s on %s (%s) %s", number, s.Kind, node, s.Role, s.detail())
+	r.printf("round %d: %s on %s (%s) %s", number, s.Kind, node, s.Role, s.detail())
 	err := acts()[s.Kind](ctx, r.arena, s, node)
 	f.Ended = r.now()
 	switch {
 	case errors.Is(err, errMissed):
 		f.Missed = err.Error()
-		r.say("round %d: missed: %v", number, err)
+		r.printf("round %d: missed: %v", number, err)
 	case err != nil:
 		return fmt.Errorf("%s on %s: %w", s.Kind, node, err)
 	}
@@ -187,7 +187,7 @@ func (r *run) step(ctx context.Context, number int, s Step) error {
 
 // recover waits until the cluster is healthy.
 func (r *run) recover(ctx context.Context) (rig.Status, error) {
-	within, cancel := context.WithTimeout(ctx, recoverWithin)
+	within, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	return r.AwaitHealthy(within, 0)
 }
@@ -195,13 +195,13 @@ func (r *run) recover(ctx context.Context) (rig.Status, error) {
 // verify checks a round's data on every node.
 func (r *run) verify(ctx context.Context, number int, status rig.Status, step Step) error {
 	first := r.checked
-	next, err := r.work.turn(ctx)
+	next, err := r.work.nextWindow(ctx)
 	if err != nil {
 		return err
 	}
 	r.checked = next
-	keys := keysOf(within(r.all(), first, next))
-	limited, cancel := context.WithTimeout(ctx, recoverWithin)
+	keys := keysOf(inWindows(r.all(), first, next))
+	limited, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	active, others := r.Sides(status.Active)
 	held, reads, err := contents(limited, r.history, next, keys, active, others)
@@ -213,17 +213,17 @@ func (r *run) verify(ctx context.Context, number int, status rig.Status, step St
 	}
 	all := r.all()
 	if step.Kind != Split {
-		r.found(number, Linearizable(append(within(all, first, next), reads...))...)
-	} else if err := r.endSplit(ctx, step, within(all, first, next)); err != nil {
+		r.addViolations(number, Linearizable(append(inWindows(all, first, next), reads...))...)
+	} else if err := r.endSplit(ctx, step, inWindows(all, first, next)); err != nil {
 		return err
 	}
-	all = within(all, 0, next)
+	all = inWindows(all, 0, next)
 	for _, c := range held {
-		r.found(number, Complete(all, c, r.exported)...)
+		r.addViolations(number, Complete(all, c, r.exported)...)
 	}
-	r.found(number, Equal(held, keys)...)
+	r.addViolations(number, Equal(held, keys)...)
 	if lost := r.checkUploads(limited, status.Active); ctx.Err() == nil {
-		r.found(number, lost...)
+		r.addViolations(number, lost...)
 	}
 	return ctx.Err()
 }
@@ -270,24 +270,24 @@ func keysOf(ops []Op) []string {
 }
 
 // addViolations records and prints violations.
-func (r *run) found(number int, list ...Violation) {
+func (r *run) addViolations(number int, list ...Violation) {
 	for _, v := range list {
 		v.Round = number
 		r.report.Violations = append(r.report.Violations, v)
-		r.say("VIOLATION: %s: %s", v.Kind, v.Message)
+		r.printf("VIOLATION: %s: %s", v.Kind, v.Message)
 	}
 }
 
 // finish runs the checks that span the whole run, and fills in the report.
-func (r *run) settle() {
-	ops, looks := r.all(), r.allLooks()
+func (r *run) finish() {
+	ops, looks := r.all(), r.allElectedReads()
 	last := 0
 	if n := len(r.report.Rounds); n > 0 {
 		last = r.report.Rounds[n-1].Number
 	}
-	r.found(last, Register(looks)...)
+	r.addViolations(last, Register(looks)...)
 	two, found := TwoWriters(slices.DeleteFunc(slices.Clone(ops), func(o Op) bool { return r.splits[o.Window] }))
-	r.found(last, found...)
+	r.addViolations(last, found...)
 	r.report.TwoWritersMs = float64(two.Microseconds()) / 1000
 	r.report.Seconds = r.now().Seconds()
 	r.report.Uploads, r.report.Exported = len(r.uploads), len(r.exported)
@@ -296,10 +296,10 @@ func (r *run) settle() {
 
 // publish prints the report. It first saves the logs if the run has failed.
 func (r *run) publish(ctx context.Context) error {
-	if len(r.report.Violations) > 0 || r.hard != nil && ctx.Err() == nil {
+	if len(r.report.Violations) > 0 || r.runErr != nil && ctx.Err() == nil {
 		r.report.Logs = filepath.Clean(r.Rig.Dir) + fmt.Sprintf("-seed%d-%s", r.Seed, r.report.At.Format("150405"))
 		if err := r.keep(context.WithoutCancel(ctx), r.report.Logs); err != nil {
-			r.say("not everything could be kept: %v", err)
+			r.printf("not everything could be kept: %v", err)
 		}
 	}
 	if r.JSON {

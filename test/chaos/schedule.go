@@ -15,28 +15,28 @@ type Kind string
 // minority of the nodes.
 const (
 	KillPostgres    Kind = "kill-postgres"     // all its processes
-	KillPostmaster  Kind = "kill-postmaster" // only the postmaster
+	KillPostmaster  Kind = "kill-postmaster"   // only the postmaster
 	KillDaemon      Kind = "kill-daemon"       // one of ours
 	KillConsul      Kind = "kill-consul"       // on any node
-	KillRaftLeader  Kind = "kill-raft-leader" // Consul's leader
-	KillAllConsul   Kind = "kill-all-consul" // all at once; they restart
+	KillRaftLeader  Kind = "kill-raft-leader"  // Consul's leader
+	KillAllConsul   Kind = "kill-all-consul"   // all at once; they restart
 	FreezeAllConsul Kind = "freeze-all-consul" // all at once
 	KillNode        Kind = "kill-node"         // a power cut
-	KillAllNodes    Kind = "kill-all-nodes" // all at once
+	KillAllNodes    Kind = "kill-all-nodes"    // all at once
 	FreezePostgres  Kind = "freeze-postgres"
 	FreezeDaemon    Kind = "freeze-daemon"
 	FreezeNode      Kind = "freeze-node"
 	Isolate         Kind = "isolate"          // a node from all others
-	IsolateOneWay   Kind = "isolate-one-way" // only incoming or only outgoing packets
+	IsolateOneWay   Kind = "isolate-one-way"  // only incoming or only outgoing packets
 	CutLink         Kind = "cut-link"         // between two nodes; a third reaches both
 	CutLinkOneWay   Kind = "cut-link-one-way" // from one node to another
-	Split           Kind = "split" // both partitions accept writes
-	DiskFull        Kind = "disk-full" // the disk of a node's database
-	ShiftClock      Kind = "shift-clock" // PostgreSQL's clock, by up to two hours
+	Split           Kind = "split"            // both partitions accept writes
+	DiskFull        Kind = "disk-full"        // the disk of a node's database
+	ShiftClock      Kind = "shift-clock"      // PostgreSQL's clock, by up to two hours
 	SetActive       Kind = "set-active"
 	DuringPromotion Kind = "during-promotion" // strikes the elected node
-	DuringRewind    Kind = "during-rewind" // strikes a rewinding node, or its source
-	DuringClone     Kind = "during-clone" // strikes a cloning node, or its source
+	DuringRewind    Kind = "during-rewind"    // strikes a rewinding node, or its source
+	DuringClone     Kind = "during-clone"     // strikes a cloning node, or its source
 )
 
 // Role selects a fault's target node at the time of injection.
@@ -65,9 +65,9 @@ const (
 type Step struct {
 	Kind   Kind
 	Role   Role
-	Pick   int // selects one of several nodes
+	Pick   int           // selects one of several nodes
 	Daemon string        // of KillDaemon and FreezeDaemon
-	Out    bool // one-way cuts: drop outgoing packets; Split: cut off a second node too
+	Out    bool          // one-way cuts: drop outgoing packets; Split: cut off a second node too
 	Shift  time.Duration // of the clock
 	Strike Strike        // of the During kinds
 	Delay  time.Duration // from the trigger to the strike
@@ -94,17 +94,17 @@ func (s Step) detail() string {
 }
 
 // faultSpec describes how steps of one kind are generated.
-type drawn struct {
+type faultSpec struct {
 	kind    Kind
 	weight  int
 	longest time.Duration // upper bound for Hold; 0: no Hold
-	needs   means
+	needs   capabilities
 	role    Role // empty: any
 	strikes []Strike
 }
 
 // capabilities are what a fault needs, or a machine offers, beyond an ordinary user's rights.
-type means struct {
+type capabilities struct {
 	root  bool // for partitions and disks
 	clock bool // libfaketime
 }
@@ -115,7 +115,7 @@ var (
 	onNode = []Strike{StrikePostgres, StrikeHandler, StrikeNode, StrikeFreeze, StrikeIsolate}
 	onCopy = []Strike{StrikeHandler, StrikeNode, StrikeFreeze, StrikeIsolate, StrikeSource}
 
-	kinds = []drawn{
+	kinds = []faultSpec{
 		{kind: KillPostgres, weight: 3},
 		{kind: KillPostmaster, weight: 2},
 		{kind: KillDaemon, weight: 3},
@@ -128,13 +128,13 @@ var (
 		{kind: FreezePostgres, weight: 2, longest: 8 * time.Second},
 		{kind: FreezeDaemon, weight: 2, longest: 8 * time.Second},
 		{kind: FreezeNode, weight: 3, longest: 10 * time.Second},
-		{kind: Isolate, weight: 3, longest: 10 * time.Second, needs: means{root: true}},
-		{kind: IsolateOneWay, weight: 2, longest: 10 * time.Second, needs: means{root: true}},
-		{kind: CutLink, weight: 2, longest: 10 * time.Second, needs: means{root: true}},
-		{kind: CutLinkOneWay, weight: 2, longest: 10 * time.Second, needs: means{root: true}},
-		{kind: Split, weight: 2, longest: 6 * time.Second, needs: means{root: true}},
-		{kind: DiskFull, weight: 2, longest: 8 * time.Second, needs: means{root: true}},
-		{kind: ShiftClock, weight: 2, longest: 8 * time.Second, needs: means{clock: true}},
+		{kind: Isolate, weight: 3, longest: 10 * time.Second, needs: capabilities{root: true}},
+		{kind: IsolateOneWay, weight: 2, longest: 10 * time.Second, needs: capabilities{root: true}},
+		{kind: CutLink, weight: 2, longest: 10 * time.Second, needs: capabilities{root: true}},
+		{kind: CutLinkOneWay, weight: 2, longest: 10 * time.Second, needs: capabilities{root: true}},
+		{kind: Split, weight: 2, longest: 6 * time.Second, needs: capabilities{root: true}},
+		{kind: DiskFull, weight: 2, longest: 8 * time.Second, needs: capabilities{root: true}},
+		{kind: ShiftClock, weight: 2, longest: 8 * time.Second, needs: capabilities{clock: true}},
 		{kind: SetActive, weight: 3},
 		{kind: DuringPromotion, weight: 3, longest: 6 * time.Second, role: OnActive, strikes: onNode},
 		{kind: DuringRewind, weight: 2, longest: 5 * time.Second, role: OnActive, strikes: onCopy},
@@ -152,11 +152,11 @@ func Kinds() []string {
 }
 
 // weightedFaults returns the selected kinds that are possible here, each repeated by its weight.
-func lots(have means, only []string) []drawn {
-	var list []drawn
+func weightedFaults(have capabilities, only []string) []faultSpec {
+	var list []faultSpec
 	for _, d := range kinds {
 		if (have.root || !d.needs.root) && (have.clock || !d.needs.clock) && slices.Contains(only, string(d.kind)) {
-			list = append(list, slices.Repeat([]drawn{d}, d.weight)...)
+			list = append(list, slices.Repeat([]faultSpec{d}, d.weight)...)
 		}
 	}
 	return list
@@ -164,10 +164,10 @@ func lots(have means, only []string) []drawn {
 
 // draw generates the one to three consecutive faults of a round. The same random numbers produce
 // the same round.
-func draw(random *rand.Rand, lots []drawn, have means) []Step {
+func draw(random *rand.Rand, specs []faultSpec, have capabilities) []Step {
 	steps := make([]Step, 1+random.IntN(3))
 	for i := range steps {
-		steps[i] = drawStep(random, lots[random.IntN(len(lots))], have)
+		steps[i] = drawStep(random, specs[random.IntN(len(specs))], have)
 		if steps[i].Kind == Split {
 			return steps[i : i+1] // a split has weaker checks, which must not hide other faults
 		}
@@ -175,7 +175,7 @@ func draw(random *rand.Rand, lots []drawn, have means) []Step {
 	return steps
 }
 
-func drawStep(random *rand.Rand, d drawn, have means) Step {
+func drawStep(random *rand.Rand, d faultSpec, have capabilities) Step {
 	s := Step{Kind: d.kind, Role: OnActive, Pick: random.IntN(1000), Out: random.IntN(2) == 0}
 	if random.IntN(3) == 0 {
 		s.Role = OnStandby

@@ -11,15 +11,15 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-func rounds(seed uint64, n int, have means) (list [][]Step) {
+func rounds(seed uint64, n int, have capabilities) (list [][]Step) {
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range n {
-		list = append(list, draw(random, lots(have, Kinds()), have))
+		list = append(list, draw(random, weightedFaults(have, Kinds()), have))
 	}
 	return list
 }
 
-var all = means{root: true, clock: true}
+var all = capabilities{root: true, clock: true}
 
 func TestASeedIsASchedule(t *testing.T) {
 	if !reflect.DeepEqual(rounds(7, 50, all), rounds(7, 50, all)) {
@@ -33,7 +33,7 @@ func TestASeedIsASchedule(t *testing.T) {
 // Every kind is eventually drawn if it is possible, and never otherwise. Each drawn step is
 // implemented and has a bounded duration.
 func TestDraw(t *testing.T) {
-	for _, have := range []means{all, {root: true}, {clock: true}, {}} {
+	for _, have := range []capabilities{all, {root: true}, {clock: true}, {}} {
 		seen := make(map[Kind]int)
 		strikes := make(map[Strike]bool)
 		for _, round := range rounds(1, 1000, have) {

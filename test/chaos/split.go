@@ -44,7 +44,7 @@ func split(ctx context.Context, a *arena, s Step, node string) error {
 			writers.Go(func() { a.work.localWriter(ctx, i) })
 		}
 		from, began := a.len(), a.now()
-		return awaitFor(ctx, 3*momentWithin, "both sides acknowledge writes", func() bool {
+		return waitUpTo(ctx, 3*triggerTimeout, "both sides acknowledge writes", func() bool {
 			served := map[bool]bool{}
 			for _, o := range a.since(from) {
 				// The old active node may briefly continue if a standby is in its partition.

@@ -33,7 +33,7 @@ func (a *arena) upload(ctx context.Context) {
 	for number := 0; pause(ctx, uploadEvery) == nil; number++ {
 		n, _ := a.Node(a.newest().Node)
 		u := upload{number, n.Name, a.now()}
-		try, cancel := context.WithTimeout(ctx, opLimit)
+		try, cancel := context.WithTimeout(ctx, opTimeout)
 		if answersOK(try, n.StatusURL) && a.store(u, n) == nil && answersOK(try, strings.TrimSuffix(n.StatusURL, "/status")+"/files/wait") {
 			a.mu.Lock()
 			a.uploads = append(a.uploads, u)
@@ -60,7 +60,7 @@ func (a *arena) checkUploads(ctx context.Context, active string) []Violation {
 	on, _ := a.Node(active)
 	var err error
 	// The cluster counts as healthy while a killed file-sync restarts.
-	if await(ctx, "files wait", func() bool {
+	if waitFor(ctx, "files wait", func() bool {
 		_, err = a.Run(ctx, on, "files", "wait", "--standbys", fmt.Sprint(len(a.Nodes)-1))
 		return err == nil
 	}) != nil {

@@ -18,14 +18,14 @@ import (
 )
 
 const (
-	clients     = 4
-	registers   = 3 // per window
-	windowFor   = 10 * time.Second // short histories per register are quick to check
-	opEvery     = 25 * time.Millisecond // per client
-	opLimit     = 1500 * time.Millisecond // timeout of an operation
-	lookEvery   = 50 * time.Millisecond // per lookout
-	cancelEvery = 200 * time.Millisecond // for the client that cancels
-	rowsPerItem = 3
+	clients      = 4
+	registers    = 3                       // per window
+	windowFor    = 10 * time.Second        // short histories per register are quick to check
+	opEvery      = 25 * time.Millisecond   // per client
+	opTimeout    = 1500 * time.Millisecond // timeout of an operation
+	pollInterval = 50 * time.Millisecond   // per lookout
+	cancelEvery  = 200 * time.Millisecond  // for the client that cancels
+	rowsPerItem  = 3
 )
 
 const schema = `create table if not exists chaos_register (key text primary key, value bigint not null);
@@ -45,7 +45,7 @@ const (
 type workload struct {
 	*history
 	finder *probe.Finder
-	nodes  []way // one per node
+	nodes  []endpoint // one per node
 	seed   int64
 
 	window atomic.Int64 // selects the registers in use
@@ -56,7 +56,7 @@ type workload struct {
 }
 
 // endpoint describes how to reach one node.
-type way struct {
+type endpoint struct {
 	finder *probe.Finder
 	status string // URL of /status
 }
@@ -76,7 +76,7 @@ func newWorkload(ctx context.Context, h *history, seed int64, cluster *rig.Rig) 
 		if err != nil {
 			return nil, err
 		}
-		w.nodes = append(w.nodes, way{f, cluster.Nodes[i].StatusURL})
+		w.nodes = append(w.nodes, endpoint{f, cluster.Nodes[i].StatusURL})
 	}
 	defer w.finder.Wait()
 	s, err := w.finder.Find(ctx)
@@ -142,7 +142,7 @@ func (w *workload) leave(window int64) {
 }
 
 // nextWindow opens a new window, and returns it once all operations in earlier windows have ended.
-func (w *workload) turn(ctx context.Context) (int64, error) {
+func (w *workload) nextWindow(ctx context.Context) (int64, error) {
 	w.mu.Lock()
 	window := w.window.Add(1)
 	w.mu.Unlock()
@@ -165,7 +165,7 @@ func (w *workload) turn(ctx context.Context) (int64, error) {
 }
 
 // statusTimeout is how long a node may take to answer /status and then accept a session.
-const statusWithin = 500 * time.Millisecond
+const statusTimeout = 500 * time.Millisecond
 
 // find returns a session for a client. Even-numbered clients use any node that accepts writes.
 // Odd-numbered clients use the node whose /status reports active, like a load balancer.
@@ -173,7 +173,7 @@ func (w *workload) find(ctx context.Context, number int) (*probe.Session, error)
 	if number%2 == 0 {
 		return w.finder.Find(ctx)
 	}
-	for ; ctx.Err() == nil; _ = pause(ctx, lookEvery) {
+	for ; ctx.Err() == nil; _ = pause(ctx, pollInterval) {
 		for _, n := range w.nodes {
 			if s, err := w.route(ctx, n); err == nil {
 				return s, nil
@@ -183,8 +183,8 @@ func (w *workload) find(ctx context.Context, number int) (*probe.Session, error)
 	return nil, ctx.Err()
 }
 
-func (w *workload) route(ctx context.Context, n way) (*probe.Session, error) {
-	ctx, cancel := context.WithTimeout(ctx, statusWithin)
+func (w *workload) route(ctx context.Context, n endpoint) (*probe.Session, error) {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	if !answersOK(ctx, n.status) {
 		return nil, errStandby
@@ -266,7 +266,7 @@ var errStandby = errors.New("the node is a standby")
 
 // do runs one operation and records it. It reports whether the session is still usable.
 func (w *workload) do(ctx context.Context, s *probe.Session, o *Op) bool {
-	try, cancel := context.WithTimeout(context.WithoutCancel(ctx), opLimit)
+	try, cancel := context.WithTimeout(context.WithoutCancel(ctx), opTimeout)
 	defer cancel()
 	o.Node, o.Call = s.Node, w.now()
 	how, err := s.Do(try, func(ctx context.Context, conn *pgx.Conn) error {
@@ -325,7 +325,7 @@ func (w *workload) localWriter(ctx context.Context, number int) {
 		if err != nil {
 			return
 		}
-		for pause(ctx, lookEvery) == nil && w.appendNext(ctx, fmt.Sprint("local", number+1), s) {
+		for pause(ctx, pollInterval) == nil && w.appendNext(ctx, fmt.Sprint("local", number+1), s) {
 		}
 		s.End()
 	}
@@ -364,7 +364,7 @@ func (w *workload) lookout(ctx context.Context, number int, f *probe.Finder) {
 			o := Op{Client: name, Window: window, Action: Read, Key: fmt.Sprintf("w%d-%d", window, random.IntN(registers))}
 			answered = w.do(ctx, s, &o)
 			w.leave(window)
-			_ = pause(ctx, lookEvery)
+			_ = pause(ctx, pollInterval)
 		}
 		s.End()
 	}

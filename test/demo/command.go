@@ -14,15 +14,15 @@ import (
 func Command() *cli.Command {
 	return &cli.Command{
 		Name:  "demo",
-		Usage: "a cluster under a writer: two kills and a hand-over, and the story of each",
-		Description: "Makes a cluster of three nodes, kills the active PostgreSQL, then the whole active node, then hands\n" +
+		Usage: "show two failovers and a hand-over while a client writes",
+		Description: "Creates a cluster of three nodes, kills the active PostgreSQL, then the whole active node, then hands\n" +
 			"over, while a writer writes; checks every row on every node; prints what happened and takes it down.\n" +
-			"Ends with 0 only if nothing that was acknowledged is lost and every node is back.\n" +
+			"Exits with 0 only if no acknowledged write is lost and every node is back.\n" +
 			"Example:\n   understudy-test demo --keep",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "dir", Usage: "the cluster's folder; it must hold none", Value: dev.DefaultDir() + "-demo"},
+			&cli.StringFlag{Name: "dir", Usage: "the cluster's folder; it must not hold a cluster yet", Value: dev.DefaultDir() + "-demo"},
 			&cli.StringFlag{Name: "first-address", Usage: "address of the first node; the others follow it", Value: dev.DefaultFirstAddress},
-			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "that of this one"},
+			&cli.StringFlag{Name: "bin", Usage: "folder of understudy's binaries", DefaultText: "the folder of this executable"},
 			&cli.BoolFlag{Name: "keep", Usage: "leave the cluster up"},
 		},
 		Action: func(c *cli.Context) error {

@@ -27,9 +27,9 @@ type Options struct {
 }
 
 const (
-	recoverWithin = 45 * time.Second // until the cluster is healthy after a fault
-	filesWithin   = 20 * time.Second // until an attachment is on every node
-	breath        = time.Second // how long to write between faults
+	recoverTimeout = 45 * time.Second // until the cluster is healthy after a fault
+	filesTimeout   = 20 * time.Second // until an attachment is on every node
+	steadyPeriod   = time.Second      // how long to write between faults
 )
 
 // ErrLost means that acknowledged data is missing after the demo.
@@ -60,7 +60,7 @@ type act struct {
 // wraps ErrLost, or describes what did not recover.
 func Run(ctx context.Context, o Options) (err error) {
 	s := &show{Options: o, style: timeline.StyleFor(o.Out), began: time.Now(), notes: newNotes()}
-	s.say("making a cluster of three nodes in %s", o.Dir)
+	s.printf("making a cluster of three nodes in %s", o.Dir)
 	s.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Progress: &steps{to: o.Out}})
 	if err != nil {
 		return err
@@ -70,7 +70,7 @@ func Run(ctx context.Context, o Options) (err error) {
 			fmt.Fprintf(o.Out, "The cluster is left up in %s; 'understudy dev down --dir %s' takes it down.\n", o.Dir, o.Dir)
 			return
 		}
-		s.say("taking the cluster down")
+		s.printf("taking the cluster down")
 		err = errors.Join(err, s.rig.Down(ctx))
 	}()
 	if err := s.prepare(ctx); err != nil {
@@ -79,7 +79,7 @@ func Run(ctx context.Context, o Options) (err error) {
 	return s.perform(ctx)
 }
 
-func (s *show) say(format string, args ...any) {
+func (s *show) printf(format string, args ...any) {
 	fmt.Fprintf(s.Out, "%s %s\n", s.style.Dim(fmt.Sprintf("[%5.1fs]", time.Since(s.began).Seconds())), fmt.Sprintf(format, args...))
 }
 
@@ -100,13 +100,13 @@ var attachment = bytes.Repeat([]byte("one litre, semi-skimmed\n"), 16<<10)
 
 // prepare waits until the cluster is healthy and then writes a note.
 func (s *show) prepare(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
+	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	var err error
 	if s.status, err = s.rig.AwaitHealthy(ctx, 0); err != nil {
 		return err
 	}
-	s.say("%s is active, %s are its standbys, all healthy", s.status.Active, strings.Join(s.status.Standbys(), " and "))
+	s.printf("%s is active, %s are its standbys, all healthy", s.status.Active, strings.Join(s.status.Standbys(), " and "))
 	active, _ := s.rig.Node(s.status.Active)
 	err = retry(ctx, func() (err error) {
 		s.noteID, err = s.notes.add(ctx, active.NotesURL, noteText, "shopping.txt", attachment)
@@ -119,14 +119,14 @@ func (s *show) prepare(ctx context.Context) error {
 	if err := s.checkNote(ctx, s.status.Standbys()); err != nil {
 		return err
 	}
-	s.say("a note with an attachment of %d kB, written on %s, could be read on the standbys %s later",
+	s.printf("a note with an attachment of %d kB, written on %s, could be read on the standbys %s later",
 		len(attachment)>>10, active.Name, timeline.Millis(time.Since(sent)))
 	return nil
 }
 
 // checkNote waits until the note and its attachment are intact on the given nodes.
 func (s *show) checkNote(ctx context.Context, nodes []string) error {
-	ctx, cancel := context.WithTimeout(ctx, filesWithin)
+	ctx, cancel := context.WithTimeout(ctx, filesTimeout)
 	defer cancel()
 	for _, name := range nodes {
 		n, _ := s.rig.Node(name)
@@ -149,23 +149,23 @@ func (s *show) perform(ctx context.Context) error {
 	defer stop()
 	wrote := make(chan error, 1)
 	go func() { wrote <- s.writer.Run(writing) }()
-	s.say("a writer begins: one row a transaction, one every 5 ms, to whichever node takes it")
+	s.printf("a writer begins: one row a transaction, one every 5 ms, to whichever node takes it")
 
 	performed := s.faults(ctx)
 	if performed == nil {
-		performed = pause(ctx, breath)
+		performed = pause(ctx, steadyPeriod)
 	}
 	stop()
 	performed = errors.Join(performed, <-wrote)
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	return errors.Join(performed, s.tell(ctx))
+	return errors.Join(performed, s.report(ctx))
 }
 
 func (s *show) faults(ctx context.Context) error {
 	for _, fault := range []func(context.Context) error{s.killPostgres, s.killNode, s.handOver} {
-		if err := pause(ctx, breath); err != nil {
+		if err := pause(ctx, steadyPeriod); err != nil {
 			return err
 		}
 		if err := fault(ctx); err != nil {
@@ -217,9 +217,9 @@ func (s *show) handOver(ctx context.Context) error {
 
 // act injects a fault and waits until the cluster is healthy.
 func (s *show) act(ctx context.Context, title string, do func(context.Context, *timeline.Fault) error) error {
-	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
+	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
-	s.say("%s", s.style.Bold(title))
+	s.printf("%s", s.style.Bold(title))
 	if n := len(s.acts); n > 0 {
 		s.acts[n-1].end = time.Now()
 	}
@@ -234,13 +234,13 @@ func (s *show) act(ctx context.Context, title string, do func(context.Context, *
 		return fmt.Errorf("after %s: %w", title, err)
 	}
 	s.status, a.healthy = status, time.Since(a.fault.At)
-	s.say("%s is active, epoch %d; every node is healthy again after %s", s.style.Good(status.Active), status.Epoch, timeline.Millis(a.healthy))
+	s.printf("%s is active, epoch %d; every node is healthy again after %s", s.style.Good(status.Active), status.Epoch, timeline.Millis(a.healthy))
 	return nil
 }
 
 // report prints each failover, verifies the rows and the note on every node, and prints a summary.
-func (s *show) tell(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
+func (s *show) report(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	now, j := time.Now(), s.writer.Journal()
 	// After a failed recovery, another node may be active now.

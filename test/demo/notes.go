@@ -16,9 +16,9 @@ import (
 type notes struct{ client http.Client }
 
 // requestTimeout limits one request.
-const requestWithin = 3 * time.Second
+const requestTimeout = 3 * time.Second
 
-func newNotes() *notes { return &notes{http.Client{Timeout: requestWithin}} }
+func newNotes() *notes { return &notes{http.Client{Timeout: requestTimeout}} }
 
 // add writes a note with an attachment and returns its id.
 func (n *notes) add(ctx context.Context, url, text, name string, attachment []byte) (int64, error) {

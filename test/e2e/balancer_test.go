@@ -47,9 +47,9 @@ func TestClientsFindTheActive(t *testing.T) {
 	t.Parallel()
 	g := up(t, "lb", "127.66.7.11", 3, "--runners", "1", "--options", "minority_after=3s")
 	g.healthy(t, "node1", 4)
-	for _, story := range []struct {
+	for _, scenario := range []struct {
 		name string
-		tell func(*testing.T, *group)
+		run  func(*testing.T, *group)
 	}{
 		{"what is printed", printed},
 		{"PostgreSQL of the active dies", clientsSurvive},
@@ -57,7 +57,7 @@ func TestClientsFindTheActive(t *testing.T) {
 		{"only a minority is left", minorityLeft},
 		{"over HTTPS, with a password", verified},
 	} {
-		if !t.Run(story.name, func(t *testing.T) { story.tell(t, g) }) {
+		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g) }) {
 			return
 		}
 	}
@@ -168,10 +168,10 @@ func clientsSurvive(t *testing.T, g *group) {
 	if after.Active == before.Active {
 		t.Errorf("%s is active again", before.Active)
 	}
-	w.goOn(t)
+	w.waitForMore(t)
 	j := w.end(t)
 	t.Logf("no write through HAProxy for %s; DNS names the new active %s after the kill", j.Longest(began, time.Now()).Length().Round(time.Millisecond), (<-renamed).Round(time.Millisecond))
-	g.sound(t, after, j)
+	g.verifyRows(t, after, j)
 	g.found(t, after)
 	g.readersSpread(t, after)
 	_, all := list(t, balancerWeb+"/notes")

@@ -78,13 +78,13 @@ func TestCertificates(t *testing.T) {
 		t.Error("the certificate of node2 is the old one")
 	}
 	g.postgresShows(t, "node2", ofPostgres)
-	g.spoilt(t, "node2")
+	g.truncatedCert(t, "node2")
 	g.healthy(t, "node1", 2)
 }
 
 // truncatedCert gives a node half of a certificate. Running daemons keep the old one, and a
 // starting daemon explains what to do.
-func (g *group) spoilt(t *testing.T, node string) {
+func (g *group) truncatedCert(t *testing.T, node string) {
 	t.Helper()
 	n := g.node(t, node)
 	file := certs.Dir(config.Paths(n.Root).SSL).CertFile()

@@ -56,7 +56,7 @@ func (g *group) interrupted(t *testing.T, node string, sig syscall.Signal, steps
 	t.Helper()
 	for i := range steps {
 		for _, after := range []time.Duration{0, 150 * time.Millisecond} {
-			r := g.until(t, node, args, steps[:i], after, sig)
+			r := g.interruptAfter(t, node, args, steps[:i], after, sig)
 			switch {
 			case r.code == 0: // it finished before the signal
 			case sig == syscall.SIGINT && r.code == 1 && strings.Contains(r.err, "interrupted; 'understudy cluster "+args[0]+"' with the same options goes on from here"):
@@ -84,7 +84,7 @@ func (g *group) done(t *testing.T, node, step string) bool {
 
 // interruptAfter runs a command until the given steps are done, waits briefly, sends a signal, and
 // waits for the command to exit. It does not wait for steps that an earlier run has completed.
-func (g *group) until(t *testing.T, node string, args, steps []string, after time.Duration, sig syscall.Signal) result {
+func (g *group) interruptAfter(t *testing.T, node string, args, steps []string, after time.Duration, sig syscall.Signal) result {
 	t.Helper()
 	words := append([]string{"--root", filepath.Join(g.dir, node), "cluster"}, args...)
 	command := exec.Command(filepath.Join(bin, "understudy"), words...)

@@ -220,7 +220,7 @@ func (v *visitors) members(t *testing.T) string {
 
 // pingGossip sends a gossip ping. See net.go and security.go in hashicorp/memberlist.
 func (v *visitors) pingGossip(key string) error {
-	packet := []byte("\x00\x82\xa5SeqNo\x01\xa4Node\xa5" + v.at.Name) // the name must have five letters
+	packet := []byte("\x00\x82\xa5SeqNo\x01\xa4Node\xa5" + v.at.Name) // a five-letter name
 	if key != "" {
 		raw, err := base64.StdEncoding.DecodeString(key)
 		if err != nil {

@@ -44,7 +44,7 @@ func TestNewCA(t *testing.T) {
 	open := g.keepOpen(t, "node1", old, ofPostgres)
 	var begun []certs.Info // by the first attempt
 	after := g.underWrites(t, func() {
-		g.breaksOff(t, "node1", "node1 trusts both CAs", "certs", "rotate", "--ca")
+		g.killOnOutput(t, "node1", "node1 trusts both CAs", "certs", "rotate", "--ca")
 		if begun = g.cas(t, "node1"); len(begun) != 2 {
 			t.Fatalf("after the attempt that broke off the CAs are %v", begun)
 		}
@@ -186,7 +186,7 @@ func (g *group) refuses(t *testing.T, node string, cert tls.Certificate) {
 }
 
 // killOnOutput runs a command and kills it when it prints a given text.
-func (g *group) breaksOff(t *testing.T, node, says string, args ...string) {
+func (g *group) killOnOutput(t *testing.T, node, says string, args ...string) {
 	t.Helper()
 	command := exec.CommandContext(t.Context(), filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node)}, args...)...)
 	command.Stderr = os.Stderr

@@ -26,7 +26,7 @@ func TestPair(t *testing.T) {
 		t.Log("not root: packets cannot be dropped")
 		return
 	}
-	t.Run("two are parted", func(t *testing.T) { twoAreParted(t, g) })
+	t.Run("two are parted", func(t *testing.T) { twoArePartitioned(t, g) })
 }
 
 // oneOfTwoDies kills the active node of two, so that Consul loses its quorum. The other node still
@@ -88,7 +88,7 @@ func (g *group) acknowledges(t *testing.T, node string) {
 
 // twoArePartitioned cuts the link between the two managers. Only the one that reaches the ping
 // target serves.
-func twoAreParted(t *testing.T, g *group) {
+func twoArePartitioned(t *testing.T, g *group) {
 	want(t, g.cluster(t, "node1", "options", "set", "ping_targets="+g.address(t, "runner1")), 0)
 	g.withoutGateway(t)
 	for _, lonely := range []func(rig.Status) string{
@@ -108,7 +108,7 @@ func twoAreParted(t *testing.T, g *group) {
 			eventually(t, alone+" is isolated and "+serving+" serves", func() error {
 				code, body := get(t, g.node(t, alone).StatusURL, "", "")
 				served = served || code == 200 && body["mode"] == "minority"
-				if r := g.within(t, alone, "cluster", "status"); r.code != 3 || !strings.Contains(r.out, "no answer from") {
+				if r := g.runInside(t, alone, "cluster", "status"); r.code != 3 || !strings.Contains(r.out, "no answer from") {
 					return fmt.Errorf("%v", r)
 				}
 				if code, body := get(t, g.node(t, serving).StatusURL, "", ""); code != 200 || body["mode"] != "minority" {
@@ -160,9 +160,9 @@ func TestFive(t *testing.T) {
 	}
 	g := up(t, "five", "127.66.3.11", 5, "--options", "minority_after=3s")
 	before := g.healthy(t, "node1", 5)
-	majority, journal := g.partsWith(t, before, before.Standbys()[3])
+	majority, journal := g.partitionActive(t, before, before.Standbys()[3])
 	serving, follows := g.servesPair(t, before.Active, before.Standbys()[3])
-	g.apart(t, serving, 1000000)
+	g.offsetIDs(t, serving, 1000000)
 	minority := g.writes(t, serving)
 	eventually(t, follows+" has what "+serving+" wrote", func() error {
 		n, err := g.query(t, follows, "select count(*)::text from probe where id >= "+strconv.FormatInt(minority.Journal().First, 10))
@@ -177,7 +177,7 @@ func TestFive(t *testing.T) {
 	if after.Active != majority.Active || after.Epoch != majority.Epoch {
 		t.Errorf("from %+v to %+v", majority, after)
 	}
-	g.sound(t, after, journal)
+	g.verifyRows(t, after, journal)
 	g.reapplied(t, after, serving, minority.end(t))
 }
 

@@ -30,16 +30,16 @@ func TestPartitions(t *testing.T) {
 	}
 	g := up(t, "p", "127.66.1.11", 3, "--options", "minority_after=3s")
 	g.healthy(t, "node1", 3)
-	for _, story := range []struct {
+	for _, scenario := range []struct {
 		name string
-		tell func(*testing.T, *group)
+		run  func(*testing.T, *group)
 	}{
 		{"both sides write", bothSidesWrite},
 		{"only the minority writes", minorityWrites},
 		{"minority_mode read-only", minorityReads},
 		{"minority_mode off: each node in turn", minorityOff},
 	} {
-		if !t.Run(story.name, func(t *testing.T) { story.tell(t, g) }) {
+		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g) }) {
 			return
 		}
 	}
@@ -58,7 +58,7 @@ func (g *group) cutOff(t *testing.T, nodes ...string) {
 }
 
 // runInside runs understudy in a node's control group, so that the node's cuts apply to it.
-func (g *group) within(t *testing.T, node string, args ...string) result {
+func (g *group) runInside(t *testing.T, node string, args ...string) result {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), soon)
 	defer cancel()
@@ -114,7 +114,7 @@ func (g *group) serves(t *testing.T, node string) {
 }
 
 // offsetIDs moves the ids of a node's next writer away from those written elsewhere meanwhile.
-func (g *group) apart(t *testing.T, node string, by int) {
+func (g *group) offsetIDs(t *testing.T, node string, by int) {
 	t.Helper()
 	sql(t, g.node(t, node), fmt.Sprintf("insert into probe select max(id) + %d, now(), 'apart' from probe", by))
 }
@@ -136,7 +136,7 @@ func (g *group) query(t *testing.T, node, statement string) (value string, err e
 // partitionActive cuts off the active node, together with the nodes in with, and waits until the
 // majority has a new one. It returns the journal of a client that wrote until then. None of those
 // writes is at risk, because the minority does not serve yet.
-func (g *group) partsWith(t *testing.T, before rig.Status, with ...string) (s rig.Status, j probe.Journal) {
+func (g *group) partitionActive(t *testing.T, before rig.Status, with ...string) (s rig.Status, j probe.Journal) {
 	t.Helper()
 	w := g.writes(t)
 	g.cutOff(t, append(with, before.Active)...)
@@ -202,29 +202,29 @@ func bothSidesWrite(t *testing.T, g *group) {
 	old := before.Active
 	g.write(t, old, "common.txt", "from before")
 	g.arrives(t, "common.txt", "from before", "node1", "node2", "node3")
-	cut, journal := g.partsWith(t, before)
-	g.apart(t, cut.Active, 1000) // the old active node has unconfirmed rows
+	cut, journal := g.partitionActive(t, before)
+	g.offsetIDs(t, cut.Active, 1000) // the old active node has unconfirmed rows
 	majority := g.writes(t, before.Standbys()...)
 	g.serves(t, old)
 	g.showsRisk(t, old)
-	g.apart(t, old, 1000000)
+	g.offsetIDs(t, old, 1000000)
 	minority := g.writes(t, old)
 	g.write(t, old, "common.txt", "from the minority")
 	g.write(t, old, "alone.txt", "the minority's alone")
 	g.write(t, cut.Active, "common.txt", "from the majority")
-	minority.goOn(t)
-	majority.goOn(t)
+	minority.waitForMore(t)
+	majority.waitForMore(t)
 	g.must(t, "heal")
 	healed := time.Now()
 	after := g.healthy(t, cut.Active, 3)
 	t.Logf("healthy %.1f s after the cut was healed", time.Since(healed).Seconds())
-	majority.goOn(t)
+	majority.waitForMore(t)
 	went, lost := majority.end(t), minority.end(t)
 	if after.Active != cut.Active || after.Epoch != cut.Epoch {
 		t.Errorf("from %+v to %+v", cut, after)
 	}
-	g.sound(t, after, journal)
-	g.sound(t, after, went)
+	g.verifyRows(t, after, journal)
+	g.verifyRows(t, after, went)
 	g.reapplied(t, after, old, lost)
 	g.arrives(t, "common.txt", "from the majority", "node1", "node2", "node3")
 	g.arrives(t, "alone.txt", "the minority's alone", "node1", "node2", "node3")
@@ -251,7 +251,7 @@ func (g *group) showsRisk(t *testing.T, node string) {
 	if _, body := get(t, n.StatusURL, "", ""); body["at_risk"] != true || body["status"] != "active" {
 		t.Errorf("/status says %v", body)
 	}
-	list := g.within(t, node, "cluster", "nodes", "list")
+	list := g.runInside(t, node, "cluster", "nodes", "list")
 	want(t, list, 0, node+" is cut off from the majority", "AT RISK: what is written on "+node)
 	for line := range strings.Lines(list.out) {
 		if f := strings.Fields(line); len(f) > 2 && strings.HasPrefix(f[0], "node") && len(f) < 15 && f[1] == g.address(t, f[0]) {
@@ -260,7 +260,7 @@ func (g *group) showsRisk(t *testing.T, node string) {
 			}
 		}
 	}
-	status := g.within(t, node, "cluster", "status")
+	status := g.runInside(t, node, "cluster", "status")
 	want(t, status, 0, "active    "+node, "AT RISK", "cut off from the majority")
 }
 
@@ -277,7 +277,7 @@ func (g *group) reapplied(t *testing.T, s rig.Status, loser string, lost probe.J
 	}
 	want(t, apply(), 0, "0 conflicts", "nothing was changed")
 	want(t, apply("--yes"), 0, "applied, 0 conflicts")
-	g.sound(t, s, lost)
+	g.verifyRows(t, s, lost)
 }
 
 // minorityWrites stops the majority's clients. The minority has the latest write, so its database
@@ -286,13 +286,13 @@ func minorityWrites(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	// The example's worker writes all the time.
 	for _, n := range g.nodes {
-		g.runs(t, n.Name, "notes-worker", "/bin/sleep infinity")
+		g.overrideCommand(t, n.Name, "notes-worker", "/bin/sleep infinity")
 	}
 	g.must(t, "kill", before.Active, "notes-worker")
 	old := before.Active
 	exported := len(g.exports(t, old))
-	cut, _ := g.partsWith(t, before)
-	g.apart(t, cut.Active, 1000)
+	cut, _ := g.partitionActive(t, before)
+	g.offsetIDs(t, cut.Active, 1000)
 	rests := time.Now()
 	g.serves(t, old)
 	minority := g.writes(t, old)
@@ -307,8 +307,8 @@ func minorityWrites(t *testing.T, g *group) {
 	eventually(t, old+" is active", func() error { return g.isActive(t, cut.Standbys()[0], old, cut.Epoch+1) })
 	after := g.healthy(t, old, 3)
 	t.Logf("healthy %.1f s after the cut was healed", time.Since(healed).Seconds())
-	minority.goOn(t)
-	g.sound(t, after, minority.end(t))
+	minority.waitForMore(t)
+	g.verifyRows(t, after, minority.end(t))
 	if after.Active != old || after.Epoch != cut.Epoch+1 {
 		t.Errorf("from %+v to %+v", cut, after)
 	}
@@ -323,7 +323,7 @@ func minorityReads(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	want(t, g.cluster(t, "node1", "options", "set", "minority_mode=read-only"), 0)
 	old := before.Active
-	cut, journal := g.partsWith(t, before)
+	cut, journal := g.partitionActive(t, before)
 	g.staysInMinority(t, old, "minority_mode is read-only", func() error {
 		standby, err := g.query(t, old, "select pg_is_in_recovery()::text")
 		if err == nil && standby != "true" {
@@ -336,7 +336,7 @@ func minorityReads(t *testing.T, g *group) {
 	if after.Active != cut.Active || after.Epoch != cut.Epoch {
 		t.Errorf("from %+v to %+v", cut, after)
 	}
-	g.sound(t, after, journal)
+	g.verifyRows(t, after, journal)
 }
 
 // staysInMinority waits until a node is found to be in a minority that does not serve, and its
@@ -344,7 +344,7 @@ func minorityReads(t *testing.T, g *group) {
 func (g *group) staysInMinority(t *testing.T, node, says string, database func() error) {
 	t.Helper()
 	eventually(t, node+" is in the minority: "+says, func() error {
-		if r := g.within(t, node, "cluster", "status"); r.code != 3 || !strings.Contains(r.out, "for 3s Consul has had no leader") {
+		if r := g.runInside(t, node, "cluster", "status"); r.code != 3 || !strings.Contains(r.out, "for 3s Consul has had no leader") {
 			return fmt.Errorf("%v", r)
 		}
 		if code, body := get(t, g.node(t, node).StatusURL, "", ""); code != 400 {

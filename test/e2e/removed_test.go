@@ -25,7 +25,7 @@ func removed(t *testing.T, g *group) {
 	want(t, g.cluster(t, stays, "nodes", "remove", down, "--timeout", "55s"), 0, down+" is no member any more")
 	g.healthy(t, stays, 2)
 	g.must(t, "start", down)
-	g.told(t, down, s.Active)
+	g.knowsRemoval(t, down, s.Active)
 	g.healthy(t, stays, 2)
 	want(t, g.cluster(t, stays, "nodes", "remove", down), 0, down+" is no member any more") // once more
 
@@ -37,14 +37,14 @@ func removed(t *testing.T, g *group) {
 	if after.Active != stays || after.Epoch <= s.Epoch {
 		t.Errorf("%+v", after)
 	}
-	g.told(t, s.Active, stays)
+	g.knowsRemoval(t, s.Active, stays)
 	want(t, g.cluster(t, stays, "nodes", "remove", stays), 1, "last member")
 	g.healthy(t, stays, 1)
 
 	// After a reboot it still knows that it was removed, and has not rejoined.
 	g.must(t, "kill", down)
 	g.must(t, "start", down)
-	g.told(t, down, stays)
+	g.knowsRemoval(t, down, stays)
 	g.healthy(t, stays, 1)
 
 	// With its old data it is refused. Once emptied, it may join again with another address.
@@ -98,7 +98,7 @@ func (g *group) underTwo(t *testing.T, happens func()) {
 }
 
 // knowsRemoval checks that a removed node reports its removal, and has left Consul.
-func (g *group) told(t *testing.T, node, member string) {
+func (g *group) knowsRemoval(t *testing.T, node, member string) {
 	t.Helper()
 	n := g.node(t, node)
 	eventually(t, node+" has withdrawn", func() error {

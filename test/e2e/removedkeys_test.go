@@ -160,7 +160,7 @@ func (g *group) removeWithRotation(t *testing.T, runner, by string, lost copiedK
 	g.must(t, "start", lost.name)
 	h := g.host(t, lost.name)
 	due := time.Now().Add(h.Record.Options().Duration("minority_after") + 2*time.Second)
-	g.told(t, runner, by)
+	g.knowsRemoval(t, runner, by)
 	g.refusesOldKeys(t, by, keys)
 	g.refusesOldKeys(t, by, lost)
 

@@ -21,9 +21,9 @@ func TestRunners(t *testing.T) {
 	t.Parallel()
 	g := up(t, "r", "127.61.1.11", 3, "--runners", "2")
 	g.healthy(t, "runner1", 5)
-	for _, story := range []struct {
+	for _, scenario := range []struct {
 		name string
-		tell func(*testing.T, *group)
+		run  func(*testing.T, *group)
 	}{
 		{"what is shown of a runner", showRunner},
 		{"what a runner holds", runnerHolds},
@@ -34,7 +34,7 @@ func TestRunners(t *testing.T) {
 		{"joins that are refused", runnerJoins},
 		{"managers are removed before runners", managersRemoved},
 	} {
-		if !t.Run(story.name, func(t *testing.T) { story.tell(t, g) }) {
+		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g) }) {
 			return
 		}
 	}
@@ -172,7 +172,7 @@ func runnerRemoved(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 5)
 	keys := g.copyKeys(t, "runner2")
 	want(t, g.cluster(t, "node1", "nodes", "remove", "runner2"), 0, "runner2 is no member any more")
-	g.told(t, "runner2", "node1")
+	g.knowsRemoval(t, "runner2", "node1")
 	g.refusesRemoved(t, before.Active, keys)
 	if after := g.healthy(t, "runner1", 4); after.Epoch != before.Epoch || after.Active != before.Active {
 		t.Errorf("from %+v to %+v", before, after)

@@ -22,9 +22,9 @@ func TestScenarios(t *testing.T) {
 	t.Parallel()
 	g := up(t, "c", "127.66.4.11", 3)
 	g.healthy(t, "node1", 3)
-	for _, story := range []struct {
+	for _, scenario := range []struct {
 		name string
-		tell func(*testing.T, *group)
+		run  func(*testing.T, *group)
 	}{
 		{"each node is active in turn", inTurn},
 		{"ten rounds of set-active while a node is away", tenRounds},
@@ -38,7 +38,7 @@ func TestScenarios(t *testing.T) {
 		{"a foreign data directory", foreignData},
 		{"a standby that misses WAL", missesWAL},
 	} {
-		if !t.Run(story.name, func(t *testing.T) { story.tell(t, g) }) {
+		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g) }) {
 			return
 		}
 	}
@@ -86,7 +86,7 @@ func tenRounds(t *testing.T, g *group) {
 }
 
 // overrideCommand adds a drop-in that makes a node's unit run another command from its next start.
-func (g *group) runs(t *testing.T, node, unit, command string) (dropIn string) {
+func (g *group) overrideCommand(t *testing.T, node, unit, command string) (dropIn string) {
 	t.Helper()
 	dropIn = filepath.Join(config.Paths(g.node(t, node).Root).Units, unit+".service.d", "zz-test.conf")
 	if err := os.WriteFile(dropIn, []byte("[Service]\nExecStart=\nExecStart="+command+"\n"), 0o644); err != nil {
@@ -102,7 +102,7 @@ func servicesFail(t *testing.T, g *group) {
 	after := g.underWrites(t, func() {
 		var broken, dropIns []string
 		for seen := before; len(broken) < 2; seen = g.statusOf(t, "node1") {
-			dropIns, broken = append(dropIns, g.runs(t, seen.Active, "notes-web", "/bin/false")), append(broken, seen.Active)
+			dropIns, broken = append(dropIns, g.overrideCommand(t, seen.Active, "notes-web", "/bin/false")), append(broken, seen.Active)
 			g.must(t, "kill", seen.Active, "notes-web")
 			eventually(t, "another node is active", func() error {
 				s, r := g.tryStatus(t, "node1")
@@ -143,7 +143,7 @@ func badRelease(t *testing.T, g *group) {
 	g.underWrites(t, func() {
 		nodes := append(before.Standbys(), before.Active)
 		for _, node := range nodes {
-			defer os.Remove(g.runs(t, node, "notes-web", "/bin/false"))
+			defer os.Remove(g.overrideCommand(t, node, "notes-web", "/bin/false"))
 			g.must(t, "kill", node, "notes-web")
 		}
 		for _, node := range nodes {

@@ -68,7 +68,7 @@ func TestSecrets(t *testing.T) {
 		}
 	}
 	g.must(t, "start", standby)
-	g.told(t, standby, after.Active)
+	g.knowsRemoval(t, standby, after.Active)
 	g.replaceGossipKey(t, after.Active, 2)
 }
 

@@ -33,16 +33,16 @@ func TestStorage(t *testing.T) {
 	node := before.Standbys()[1]
 	disk := g.ownDisk(t, node)
 	g.healthy(t, "node1", 3)
-	for _, story := range []struct {
+	for _, scenario := range []struct {
 		name string
-		tell func(*testing.T, *group, string, string)
+		run  func(*testing.T, *group, string, string)
 	}{
 		{"the disk of the active fills up", diskFills},
 		{"the disk of the active hangs", diskHangs},
 	} {
 		want(t, g.cluster(t, "node1", "set-active", node), 0, node+" is the active node")
 		g.healthy(t, "node1", 3)
-		if !t.Run(story.name, func(t *testing.T) { story.tell(t, g, node, disk) }) {
+		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g, node, disk) }) {
 			return
 		}
 	}
@@ -167,7 +167,7 @@ func switchWAL(t *testing.T, n dev.NodeInfo) {
 // nodes continue, and the hung node follows them once its disk works again.
 func diskHangs(t *testing.T, g *group, node, disk string) {
 	before := g.healthy(t, "node1", 3)
-	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // fails if already thawed
+	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // may be thawed
 	var took time.Duration
 	after := g.underWrites(t, func() {
 		run(t, "fsfreeze", "--freeze", disk)

@@ -35,7 +35,7 @@ func TestTeardown(t *testing.T) {
 	want(t, g.cluster(t, "node1", "teardown"), 2, "node1 would belong to no cluster any more; --yes says that this is meant")
 	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "other members: node2", "nodes remove NAME")
 	want(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0)
-	g.told(t, "node2", "node1")
+	g.knowsRemoval(t, "node2", "node1")
 	want(t, g.cluster(t, "node2", "teardown", "--yes"), 0, "node2 belongs to no cluster any more")
 	want(t, g.cluster(t, "node1", "teardown", "--yes"), 0, "node1 belongs to no cluster any more", "runs as it was found")
 	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "not a member of a cluster")

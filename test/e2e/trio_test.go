@@ -38,9 +38,9 @@ func TestTrio(t *testing.T) {
 	t.Parallel()
 	g := up(t, "t", "127.40.1.11", 3)
 	g.healthy(t, "node1", 3)
-	for _, story := range []struct {
+	for _, scenario := range []struct {
 		name string
-		tell func(*testing.T, *group)
+		run  func(*testing.T, *group)
 	}{
 		{"what the commands show", show},
 		{"options", options},
@@ -62,7 +62,7 @@ func TestTrio(t *testing.T) {
 		{"the preferred primary comes back", preferred},
 		{"a removed node", removed},
 	} {
-		if !t.Run(story.name, func(t *testing.T) { story.tell(t, g) }) {
+		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g) }) {
 			return
 		}
 	}

@@ -50,12 +50,12 @@ func writesTo(t *testing.T, targets []probe.Target) *writing {
 	c := &writing{w, cancel, make(chan error, 1)}
 	t.Cleanup(cancel)
 	go func() { c.ended <- w.Run(ctx) }()
-	c.goOn(t)
+	c.waitForMore(t)
 	return c
 }
 
 // waitForMore waits until more writes are acknowledged.
-func (c *writing) goOn(t *testing.T) {
+func (c *writing) waitForMore(t *testing.T) {
 	t.Helper()
 	after := len(c.Journal().Acks)
 	eventually(t, "writes are acknowledged", func() error {
@@ -78,7 +78,7 @@ func (c *writing) end(t *testing.T) probe.Journal {
 
 // verifyRows checks that every manager has every acknowledged row and no refused row. All managers
 // must be up.
-func (g *group) sound(t *testing.T, s rig.Status, j probe.Journal) {
+func (g *group) verifyRows(t *testing.T, s rig.Status, j probe.Journal) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), soon)
 	defer cancel()
@@ -101,7 +101,7 @@ func (g *group) underWrites(t *testing.T, happens func()) (s rig.Status) {
 	w := g.writes(t)
 	happens()
 	s = g.healthy(t, g.nodes[0].Name, len(g.nodes))
-	w.goOn(t)
-	g.sound(t, s, w.end(t))
+	w.waitForMore(t)
+	g.verifyRows(t, s, w.end(t))
 	return s
 }

@@ -16,7 +16,7 @@ import (
 
 // faults injects faults into the hosts while a client writes through the load balancer. It reports
 // the outages, and checks that no acknowledged write is lost.
-func (h *story) faults() {
+func (h *testCluster) faults() {
 	ctx, cancel := context.WithCancel(h.t.Context())
 	defer cancel()
 	must(h.t, h.Balance(ctx))
@@ -54,7 +54,7 @@ func (h *story) faults() {
 }
 
 // databaseDies kills the primary. Another node takes over, and the journals record it.
-func (h *story) databaseDies(before rig.Status) {
+func (h *testCluster) databaseDies(before rig.Status) {
 	h.script(before.Active, "sudo systemctl kill --kill-whom=main --signal=KILL postgresql@15-main.service")
 	after := h.healthyAfter(before)
 	if after.Active == before.Active || after.Epoch != before.Epoch+1 {
@@ -70,7 +70,7 @@ func (h *story) databaseDies(before rig.Status) {
 }
 
 // powerCut cuts the power of the active host and boots it again. It rejoins without any command.
-func (h *story) powerCut(r *figures) func(rig.Status) {
+func (h *testCluster) powerCut(r *figures) func(rig.Status) {
 	return func(before rig.Status) {
 		must(h.t, h.ByName[before.Active].PowerCut(h.t.Context()))
 		h.takenOver(before)
@@ -79,7 +79,7 @@ func (h *story) powerCut(r *figures) func(rig.Status) {
 }
 
 // reboot checks that a clean shutdown of the active node hands over first.
-func (h *story) reboot(r *figures) func(rig.Status) {
+func (h *testCluster) reboot(r *figures) func(rig.Status) {
 	return func(before rig.Status) {
 		must(h.t, h.ByName[before.Active].PowerOff(h.t.Context()))
 		h.takenOver(before)
@@ -92,7 +92,7 @@ func (h *story) reboot(r *figures) func(rig.Status) {
 }
 
 // blackout cuts the power of all hosts while the client writes.
-func (h *story) blackout(rig.Status) {
+func (h *testCluster) blackout(rig.Status) {
 	for _, name := range docs.Members {
 		must(h.t, h.ByName[name].PowerCut(h.t.Context()))
 	}
@@ -103,9 +103,9 @@ func (h *story) blackout(rig.Status) {
 }
 
 // takenOver waits until another node is active.
-func (h *story) takenOver(before rig.Status) {
+func (h *testCluster) takenOver(before rig.Status) {
 	h.t.Helper()
-	h.await("another node is active", func() error {
+	h.waitFor("another node is active", func() error {
 		s, err := h.Status(h.t.Context(), before.Standbys()[0])
 		if err == nil && (s.Active == "" || s.Active == before.Active || s.Epoch <= before.Epoch) {
 			err = fmt.Errorf("%q is active in epoch %d", s.Active, s.Epoch)
@@ -115,7 +115,7 @@ func (h *story) takenOver(before rig.Status) {
 }
 
 // back boots the former active node. It must not accept writes, and must rejoin by itself.
-func (h *story) back(r *figures, before rig.Status) {
+func (h *testCluster) back(r *figures, before rig.Status) {
 	h.t.Helper()
 	began := time.Now()
 	must(h.t, h.Boot(h.t.Context(), before.Active))
@@ -133,7 +133,7 @@ func (h *story) back(r *figures, before rig.Status) {
 
 // cutOff drops the active host's packets from or to the other members, until another node is
 // active.
-func (h *story) cutOff(chains ...string) func(rig.Status) {
+func (h *testCluster) cutOff(chains ...string) func(rig.Status) {
 	return func(before rig.Status) {
 		m := h.ByName[before.Active]
 		rules := "table inet cut {\n"
@@ -160,7 +160,7 @@ const next = "99.0.0"
 
 // upgrade installs another version as operations.md describes: the standbys one at a time, then a
 // hand-over, then the former active node. The cluster keeps working while the versions differ.
-func (h *story) upgrade(before rig.Status) {
+func (h *testCluster) upgrade(before rig.Status) {
 	home := "/home/" + lab.Admin
 	const maker = "alpha"
 	h.script(maker, "cd understudy && make package VERSION="+next+" DIST="+home+"/next")
@@ -193,7 +193,7 @@ func (h *story) upgrade(before rig.Status) {
 }
 
 // nothingLost checks that every member has every acknowledged row.
-func (h *story) nothingLost(j probe.Journal) {
+func (h *testCluster) nothingLost(j probe.Journal) {
 	h.t.Helper()
 	s := h.healthy()
 	for _, name := range docs.Members {

@@ -26,7 +26,7 @@ var targets = map[string]time.Duration{
 
 // figures holds the client's outages and the hosts' resource usage.
 type figures struct {
-	h *story
+	h *testCluster
 	w *probe.Writer
 
 	names  []string
@@ -79,7 +79,7 @@ func (r *figures) quiet(name string, happens func()) {
 func (r *figures) acknowledged() {
 	r.h.t.Helper()
 	now := time.Now()
-	r.h.await("a write is acknowledged", func() error {
+	r.h.waitFor("a write is acknowledged", func() error {
 		if last := r.w.Last(); last.Sent.Before(now) {
 			return fmt.Errorf("the last was %d, sent at %s", last.ID, last.Sent.Format(time.StampMilli))
 		}

@@ -35,7 +35,7 @@ type Hosts struct {
 	Ran    int // number of blocks run
 
 	opts    Options
-	lent    []lab.Mount
+	mounts  []lab.Mount
 	adapt   *strings.Replacer
 	copied  docs.Clipboard
 	started bool // cluster start has run
@@ -50,9 +50,9 @@ const (
 	balancerAddress = network + "100"
 
 	// healthyTimeout is how long the cluster may take to become healthy.
-	settleWithin = 90 * time.Second
+	healthyTimeout = 90 * time.Second
 	// blockTimeout limits one block. The slowest one builds everything.
-	blockWithin = 5 * time.Minute
+	blockTimeout = 5 * time.Minute
 )
 
 // New creates a lab without machines. The error wraps lab.ErrNeedsRoot for an ordinary user. The
@@ -75,7 +75,7 @@ func Raise(ctx context.Context, o Options) (*Hosts, error) {
 			"make test", "make test PACKAGES=./config/...",
 		),
 	}
-	if err := h.lend(ctx); err != nil {
+	if err := h.prepareMounts(ctx); err != nil {
 		return nil, errors.Join(err, h.Close())
 	}
 	return h, nil
@@ -91,7 +91,7 @@ func (h *Hosts) Add(ctx context.Context, name string, number int) error {
 		return err
 	}
 	h.opts.Say("booting %s (%s)", name, address)
-	if h.ByName[name], err = h.Lab.Machine(ctx, name, address, h.lent...); err != nil {
+	if h.ByName[name], err = h.Lab.Machine(ctx, name, address, h.mounts...); err != nil {
 		return err
 	}
 	return h.Boot(ctx, name)
@@ -99,14 +99,14 @@ func (h *Hosts) Add(ctx context.Context, name string, number int) error {
 
 // Boot switches a machine on and waits until its systemd is up.
 func (h *Hosts) Boot(ctx context.Context, name string) error {
-	ctx, cancel := context.WithTimeout(ctx, settleWithin)
+	ctx, cancel := context.WithTimeout(ctx, healthyTimeout)
 	defer cancel()
 	return h.ByName[name].Boot(ctx)
 }
 
 // Script runs a shell script on a machine, in the home of a user with sudo, and returns its output.
 func (h *Hosts) Script(ctx context.Context, name, text string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, blockWithin)
+	ctx, cancel := context.WithTimeout(ctx, blockTimeout)
 	defer cancel()
 	out, err := h.ByName[name].Run(ctx, lab.Admin, "bash", "-c", "set -euo pipefail\n"+text)
 	if err != nil {
@@ -149,7 +149,7 @@ func (h *Hosts) runBlock(ctx context.Context, b docs.Block) error {
 		}
 		h.copied.Copy(out)
 		if strings.Contains(text, "make package") {
-			if err := h.carry(name); err != nil {
+			if err := h.copyPackage(name); err != nil {
 				return err
 			}
 		}
@@ -160,7 +160,7 @@ func (h *Hosts) runBlock(ctx context.Context, b docs.Block) error {
 
 // copyPackage copies the package built on one member to every member's home, as the document's text
 // instructs.
-func (h *Hosts) carry(from string) error {
+func (h *Hosts) copyPackage(from string) error {
 	home := "/home/" + lab.Admin
 	made, err := filepath.Glob(h.ByName[from].Path(home + "/understudy/dist/understudy_*.deb"))
 	if err != nil {
@@ -194,7 +194,7 @@ func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 			if err := h.Run(ctx, all[:i]); err != nil {
 				return nil, err
 			}
-			if err := h.application(ctx, document); err != nil {
+			if err := h.installApplication(ctx, document); err != nil {
 				return nil, err
 			}
 			all = all[i:]
@@ -232,7 +232,7 @@ func (h *Hosts) Client() probe.Target {
 
 // installApplication installs the notes application on all members, in place of an operator's own,
 // with the configuration that the document shows.
-func (h *Hosts) application(ctx context.Context, document string) error {
+func (h *Hosts) installApplication(ctx context.Context, document string) error {
 	blocks, err := docs.Blocks(document)
 	if err != nil {
 		return err
@@ -297,7 +297,7 @@ func (h *Hosts) Status(ctx context.Context, name string) (s rig.Status, err erro
 
 // WaitFor retries ok until it returns nil. On timeout, the error includes the daemons' latest logs.
 func (h *Hosts) Await(ctx context.Context, what string, ok func() error) error {
-	ctx, cancel := context.WithTimeout(ctx, settleWithin)
+	ctx, cancel := context.WithTimeout(ctx, healthyTimeout)
 	defer cancel()
 	for {
 		err := ok()

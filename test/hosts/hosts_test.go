@@ -18,7 +18,7 @@ import (
 // through the load balancer.
 func TestHosts(t *testing.T) {
 	ctx := t.Context()
-	h := raise(t)
+	h := newHosts(t)
 	if h == nil {
 		return
 	}
@@ -41,7 +41,7 @@ func TestHosts(t *testing.T) {
 	}
 	must(t, h.Run(ctx, rest[at:]))
 	h.keepsNoKeys("gamma")
-	h.apart()
+	h.tearDown()
 	if h.Ran < 15 {
 		t.Errorf("only %d blocks were run", h.Ran)
 	}
@@ -49,7 +49,7 @@ func TestHosts(t *testing.T) {
 
 // newHosts creates a lab that is closed with the test. For an ordinary user it checks that the
 // error gives the reason, and returns nil.
-func raise(t *testing.T) *story {
+func newHosts(t *testing.T) *testCluster {
 	t.Helper()
 	hosts, err := Raise(t.Context(), Options{Tree: "../..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Say: t.Logf})
 	if os.Geteuid() != 0 {
@@ -59,7 +59,7 @@ func raise(t *testing.T) *story {
 		return nil
 	}
 	must(t, err)
-	h := &story{t, hosts}
+	h := &testCluster{t, hosts}
 	t.Cleanup(func() {
 		if err := h.Close(); err != nil {
 			t.Error(err)
@@ -69,7 +69,7 @@ func raise(t *testing.T) *story {
 }
 
 // testCluster wraps a cluster of hosts, and fails the test on any error.
-type story struct {
+type testCluster struct {
 	t *testing.T
 	*Hosts
 }
@@ -81,22 +81,22 @@ func must(t *testing.T, err error) {
 	}
 }
 
-func (h *story) script(name, text string) string {
+func (h *testCluster) script(name, text string) string {
 	h.t.Helper()
 	out, err := h.Script(h.t.Context(), name, text)
 	must(h.t, err)
 	return out
 }
 
-func (h *story) await(what string, ok func() error) {
+func (h *testCluster) waitFor(what string, ok func() error) {
 	h.t.Helper()
 	must(h.t, h.Await(h.t.Context(), what, ok))
 }
 
-func (h *story) healthy() rig.Status { h.t.Helper(); return h.healthyAfter(rig.Status{}) }
+func (h *testCluster) healthy() rig.Status { h.t.Helper(); return h.healthyAfter(rig.Status{}) }
 
 // healthyAfter is healthy in a later epoch.
-func (h *story) healthyAfter(before rig.Status) rig.Status {
+func (h *testCluster) healthyAfter(before rig.Status) rig.Status {
 	h.t.Helper()
 	s, err := h.Healthy(h.t.Context(), before)
 	must(h.t, err)
@@ -104,7 +104,7 @@ func (h *story) healthyAfter(before rig.Status) rig.Status {
 }
 
 // readme follows the README on a fresh machine.
-func (h *story) readme() {
+func (h *testCluster) readme() {
 	h.t.Helper()
 	must(h.t, h.Add(h.t.Context(), "fresh", 9))
 	blocks, err := docs.ForHosts("../../README.md")
@@ -115,7 +115,7 @@ func (h *story) readme() {
 
 // adopted checks that every member has the first host's existing database, and that Debian's
 // configuration of it is unchanged.
-func (h *story) adopted() {
+func (h *testCluster) adopted() {
 	h.t.Helper()
 	for _, name := range docs.Members {
 		if got := h.script(name, "cd /; sudo -u postgres psql --no-align --tuples-only --command='select what from before_understudy'"); got != "kept\n" {
@@ -128,7 +128,7 @@ sudo grep --recursive --quiet understudy conf.d
 }
 
 // leastPrivilege checks which users the daemons run as, and what those users are denied.
-func (h *story) leastPrivilege(host string) {
+func (h *testCluster) leastPrivilege(host string) {
 	h.t.Helper()
 	for daemon, user := range map[string]string{
 		"consul": "understudy-consul", "consul-watcher": "understudy", "check-runner": "understudy",
@@ -158,7 +158,7 @@ func (h *story) leastPrivilege(host string) {
 }
 
 // allGoDown takes all hosts down: two cleanly, and one by a power cut.
-func (h *story) allGoDown() {
+func (h *testCluster) allGoDown() {
 	h.t.Helper()
 	before := h.healthy()
 	ctx := h.t.Context()
@@ -173,14 +173,14 @@ func (h *story) allGoDown() {
 }
 
 // units checks the state of the application's units, and that each database uses the drop-in.
-func (h *story) units(s rig.Status) {
+func (h *testCluster) units(s rig.Status) {
 	h.t.Helper()
 	for _, n := range s.Nodes {
 		worker := "inactive"
 		if n.Name == s.Active {
 			worker = "active"
 		}
-		h.await("the units of "+n.Name+" are as they should be", func() error {
+		h.waitFor("the units of "+n.Name+" are as they should be", func() error {
 			got, err := h.Script(h.t.Context(), n.Name, "systemctl is-active postgresql@15-main notes-web notes-worker || true; systemctl show --property=Type --value postgresql@15-main")
 			if want := "active\nactive\n" + worker + "\nexec\n"; err == nil && got != want {
 				err = fmt.Errorf("%q, want %q", got, want)
@@ -192,7 +192,7 @@ func (h *story) units(s rig.Status) {
 
 // tearDown removes the standbys, tears down the cluster on the last host, and purges the package.
 // Only the database remains, with Debian's configuration.
-func (h *story) apart() {
+func (h *testCluster) tearDown() {
 	h.t.Helper()
 	h.t.Log(h.script("alpha", "sudo understudy cluster nodes remove beta; sudo understudy cluster teardown --yes"))
 	h.script("alpha", `cd /

@@ -7,7 +7,7 @@ import (
 
 // superuser attacks a manager as a database superuser, who can read files and run programs as the
 // user postgres.
-func (h *story) superuser(host string) {
+func (h *testCluster) superuser(host string) {
 	h.t.Helper()
 	sql := func(query string) string {
 		return `sudo -u postgres psql --no-align --tuples-only --command="` + query + `"`
@@ -40,9 +40,9 @@ sudo -u understudy cat $export/file; sudo rm -r $export`)
 
 // keepsNoKeys checks that a removed manager has deleted the secrets of the cluster, and that its
 // handler-runner starts without them.
-func (h *story) keepsNoKeys(host string) {
+func (h *testCluster) keepsNoKeys(host string) {
 	h.t.Helper()
-	h.await(host+" has deleted its keys", func() error {
+	h.waitFor(host+" has deleted its keys", func() error {
 		left, err := h.Script(h.t.Context(), host, `sudo find /etc/understudy/cluster-ssl /var/lib/understudy/consul -mindepth 1
 sudo find /var/lib/understudy /etc/postgresql -name consul.json -o -name postgres.pem`)
 		if err == nil && left != "" {
@@ -51,7 +51,7 @@ sudo find /var/lib/understudy /etc/postgresql -name consul.json -o -name postgre
 		return err
 	})
 	h.script(host, "sudo systemctl restart understudy-handler-runner")
-	h.await(host+" says that it was removed", func() error {
+	h.waitFor(host+" says that it was removed", func() error {
 		_, err := h.Script(h.t.Context(), host, "curl --silent http://"+network+"3:8008/status | grep removed_from_cluster")
 		return err
 	})

@@ -24,7 +24,7 @@ var redmineLayer string
 // TestRedmine follows docs/tutorial.md with Debian's Redmine, and adds the faults that hosts have.
 // A client creates issues with attachments all the time. None that was acknowledged may be lost.
 func TestRedmine(t *testing.T) {
-	h := raise(t)
+	h := newHosts(t)
 	if h == nil {
 		return
 	}
@@ -79,7 +79,7 @@ func (r *trial) installRedmine() {
 	r.query("alpha", database, `update users set must_change_passwd = false;
 		insert into settings (name, value, updated_on) values ('rest_api_enabled', '1', now())`)
 	r.client.connectTo(network + "1:3000")
-	r.await("Redmine answers", func() error {
+	r.waitFor("Redmine answers", func() error {
 		_, err := r.client.request(ctx, http.MethodGet, "/users/current.json", "", nil)
 		return err
 	})
@@ -103,7 +103,7 @@ func (r *trial) makePackage() (string, error) {
 func (r *trial) joinWithoutFiles() {
 	r.blockFiles("gamma")
 	r.follow("join")
-	r.await("gamma lacks nothing but files", func() error {
+	r.waitFor("gamma lacks nothing but files", func() error {
 		s, err := r.Status(r.t.Context(), "alpha")
 		if problems := rig.Ailments(s); err == nil && !slices.Equal(problems, []string{"files of gamma is FAIL"}) {
 			err = fmt.Errorf("the problems are %q", problems)
@@ -153,7 +153,7 @@ func (r *trial) cutActiveHost() {
 	r.takenOver(before)
 	warning := before.Active + " may be missing"
 	r.waitForFilesEvent(survivor, cut, warning)
-	r.await("files status warns of missing files", func() error {
+	r.waitFor("files status warns of missing files", func() error {
 		out, err := r.Script(ctx, survivor, "sudo understudy files status")
 		if err == nil && !strings.Contains(out, warning) {
 			err = errors.New(out)
@@ -223,7 +223,7 @@ func (r *trial) restoreDump() {
 	_, err := r.client.request(ctx, http.MethodDelete, fmt.Sprintf("/issues/%d.json", deleted[0].issue), "", nil)
 	must(r.t, err)
 	for _, name := range docs.Members {
-		r.await("the deleted attachment is gone from "+name, func() error {
+		r.waitFor("the deleted attachment is gone from "+name, func() error {
 			if r.checkDisk(name, deleted) == nil {
 				return errors.New("it is still there")
 			}

@@ -27,7 +27,7 @@ const (
 
 // trial is a cluster that runs Redmine, with its client.
 type trial struct {
-	*story
+	*testCluster
 	client *redmineClient
 
 	blocks   []docs.Block      // of the tutorial, not yet run
@@ -41,7 +41,7 @@ type trial struct {
 
 type period struct{ began, ended time.Time }
 
-func newTrial(h *story) *trial {
+func newTrial(h *testCluster) *trial {
 	blocks, err := docs.ForHosts("../../docs/tutorial.md")
 	must(h.t, err)
 	transport := &http.Transport{DialContext: h.Lab.Dial, DisableKeepAlives: true}
@@ -51,7 +51,7 @@ func newTrial(h *story) *trial {
 			h.t.Log(latestLogs(h.Hosts))
 		}
 	})
-	return &trial{story: h, client: client, blocks: blocks, followed: map[string]period{}}
+	return &trial{testCluster: h, client: client, blocks: blocks, followed: map[string]period{}}
 }
 
 // latestLogs returns the end of Redmine's and understudy's logs on each machine.
@@ -91,8 +91,8 @@ func (r *trial) scenario(name string, happen func()) {
 	r.waitForIssues(3)
 	all := r.client.acknowledged()
 	for _, n := range members {
-		r.await(n.Name+" has all rows", func() error { return r.checkRows(n.Name, all) })
-		r.await(n.Name+" has all files", func() error { return r.checkDisk(n.Name, all) })
+		r.waitFor(n.Name+" has all rows", func() error { return r.checkRows(n.Name, all) })
+		r.waitFor(n.Name+" has all files", func() error { return r.checkDisk(n.Name, all) })
 	}
 	r.lookUp(all[r.checked:])
 	r.checked = len(all)
@@ -109,7 +109,7 @@ func (r *trial) scenario(name string, happen func()) {
 func (r *trial) waitForIssues(n int) (created []upload) {
 	r.t.Helper()
 	now := time.Now()
-	r.await("Redmine acknowledges issues", func() error {
+	r.waitFor("Redmine acknowledges issues", func() error {
 		if created = withIssue(sentAfter(r.client.acknowledged(), now)); len(created) < n {
 			return fmt.Errorf("%d of %d, last failure: %v", len(created), n, r.client.lastFailure())
 		}
@@ -190,7 +190,7 @@ func (r *trial) query(host, db, sql string) {
 // waitForFilesEvent waits for an event about files that is later than a time and contains text.
 func (r *trial) waitForFilesEvent(host string, after time.Time, text string) {
 	r.t.Helper()
-	r.await("an event says "+text, func() error {
+	r.waitFor("an event says "+text, func() error {
 		out, err := r.Script(r.t.Context(), host, "sudo understudy cluster events --json --since 10m")
 		if err != nil {
 			return err

@@ -74,7 +74,7 @@ func makeGroups(name string) ([]string, error) {
 func dropGroups(ctx context.Context, groups []string) error {
 	var problems []error
 	for _, group := range groups {
-		problems = append(problems, until(ctx, "no process is left in "+group, func() error { return dropGroup(group) }))
+		problems = append(problems, retry(ctx, "no process is left in "+group, func() error { return dropGroup(group) }))
 	}
 	return errors.Join(problems...)
 }

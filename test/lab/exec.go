@@ -37,7 +37,7 @@ func run(ctx context.Context, what string, argv ...string) (string, error) {
 }
 
 // retry calls ok until it succeeds. If ctx ends first, it returns the last error.
-func until(ctx context.Context, what string, ok func() error) error {
+func retry(ctx context.Context, what string, ok func() error) error {
 	for {
 		err := ok()
 		if err == nil {

@@ -23,7 +23,7 @@ const Cache = "/var/tmp/understudy-lab"
 const Admin = "admin"
 
 // imageTimeout limits an image build, which mostly downloads.
-const imageWithin = 10 * time.Minute
+const imageTimeout = 10 * time.Minute
 
 // imageKept is how long an image of another version is kept after its last use.
 const imageKept = 7 * 24 * time.Hour
@@ -51,7 +51,7 @@ func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err 
 	defer done()
 	dir = filepath.Join(Cache, "image-"+version())
 	if _, err := os.Stat(dir); err != nil {
-		ctx, cancel := context.WithTimeout(ctx, imageWithin)
+		ctx, cancel := context.WithTimeout(ctx, imageTimeout)
 		defer cancel()
 		began := time.Now()
 		log.Info("making the image, once", "dir", dir)

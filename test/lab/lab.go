@@ -32,7 +32,7 @@ type Lab struct {
 
 	keeper   *exec.Cmd
 	stdin    io.Closer // closing it ends the keeper and all processes of the lab
-	init     int // PID of the process that holds the namespaces
+	init     int       // PID of the process that holds the namespaces
 	machines []*Machine
 }
 
@@ -50,7 +50,7 @@ func Raise(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, e
 	if err := l.makeDir(ctx); err != nil {
 		return nil, fmt.Errorf("raise lab: %w", errors.Join(err, l.Close()))
 	}
-	if err := l.keep(ctx); err != nil {
+	if err := l.startKeeper(ctx); err != nil {
 		return nil, fmt.Errorf("raise lab: %w", errors.Join(err, l.Close()))
 	}
 	for _, argv := range [][]string{
@@ -81,7 +81,7 @@ func (l *Lab) makeDir(ctx context.Context) error {
 		return err
 	}
 	defer done()
-	ctx, cancel := context.WithTimeout(ctx, closeWithin)
+	ctx, cancel := context.WithTimeout(ctx, closeTimeout)
 	defer cancel()
 	if err := sweep(ctx, filepath.Join(os.TempDir(), diskPattern), 0); err != nil {
 		return err
@@ -100,7 +100,7 @@ func (l *Lab) makeDir(ctx context.Context) error {
 // startKeeper starts the process that holds the namespaces. The keeper reads a pipe from this
 // process, and exits when the pipe closes for any reason. It is PID 1 of its namespace, so the
 // kernel then kills all other processes there.
-func (l *Lab) keep(ctx context.Context) error {
+func (l *Lab) startKeeper(ctx context.Context) error {
 	l.keeper = exec.Command("unshare", "--mount", "--net", "--pid", "--fork", "--mount-proc", "cat")
 	stdin, err := l.keeper.StdinPipe()
 	if err != nil {
@@ -122,7 +122,7 @@ func (l *Lab) keep(ctx context.Context) error {
 	if _, err := bufio.NewReader(stdout).ReadString('\n'); err != nil {
 		return fmt.Errorf("make namespaces: %w", err)
 	}
-	return until(ctx, "the namespaces are there", func() error {
+	return retry(ctx, "the namespaces are there", func() error {
 		l.init, err = onlyChild(l.keeper.Process.Pid)
 		return err
 	})
@@ -148,12 +148,12 @@ func onlyChild(pid int) (int, error) {
 }
 
 // closeTimeout limits Close.
-const closeWithin = 30 * time.Second
+const closeTimeout = 30 * time.Second
 
 // Close cuts the power of all machines, and deletes them and the namespaces. It
 // returns when no process and no control group of the lab is left.
 func (l *Lab) Close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), closeWithin)
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
 	var problems []error
 	if l.stdin != nil {
@@ -162,7 +162,7 @@ func (l *Lab) Close() error {
 		_ = l.keeper.Wait()
 	}
 	for _, m := range l.machines {
-		problems = append(problems, m.ended(ctx), dropGroups(ctx, m.groups))
+		problems = append(problems, m.waitExit(ctx), dropGroups(ctx, m.groups))
 	}
 	if l.dir != "" {
 		problems = append(problems, os.RemoveAll(l.dir))

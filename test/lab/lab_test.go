@@ -20,7 +20,7 @@ var gateway = netip.MustParsePrefix("10.77.9.254/24")
 
 // newLab creates a lab for a test. For an ordinary user it checks that the error gives the reason,
 // and returns nil.
-func raise(t *testing.T) *Lab {
+func newLab(t *testing.T) *Lab {
 	t.Helper()
 	l, err := Raise(t.Context(), gateway, slog.New(slog.NewTextHandler(t.Output(), nil)))
 	if os.Geteuid() != 0 {
@@ -61,7 +61,7 @@ func do(t *testing.T, m *Machine, user string, argv ...string) string {
 // Two machines share a bridge. Each has its own systemd, its own address, and a disk that survives
 // a clean shutdown and a power cut.
 func TestMachines(t *testing.T) {
-	l := raise(t)
+	l := newLab(t)
 	if l == nil {
 		return
 	}
@@ -195,11 +195,11 @@ func TestKilledOwner(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	for _, group := range left[1:] {
-		if err := until(ctx, "no process is left", func() error { return noProcess(group) }); err != nil {
+		if err := retry(ctx, "no process is left", func() error { return noProcess(group) }); err != nil {
 			t.Error(err)
 		}
 	}
-	raise(t) // the next lab cleans up
+	newLab(t) // the next lab cleans up
 	for _, dir := range left {
 		if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("%s is left: %v", dir, err)
@@ -222,7 +222,7 @@ func noProcess(group string) error {
 
 // own creates a lab and waits to be killed.
 func own(t *testing.T) {
-	l := raise(t)
+	l := newLab(t)
 	if l == nil {
 		return
 	}

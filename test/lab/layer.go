@@ -53,7 +53,7 @@ func (l *Lab) AddLayer(ctx context.Context, script string, log *slog.Logger) err
 }
 
 func makeLayer(ctx context.Context, image, dir, script string) error {
-	ctx, cancel := context.WithTimeout(ctx, imageWithin)
+	ctx, cancel := context.WithTimeout(ctx, imageTimeout)
 	defer cancel()
 	unfinished := dir + ".new"
 	if err := errors.Join(sweep(ctx, filepath.Join(Cache, "layer-*"), imageKept), os.RemoveAll(unfinished), os.Mkdir(unfinished, 0o755)); err != nil {

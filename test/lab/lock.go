@@ -15,7 +15,7 @@ func locked(ctx context.Context, file string) (free func(), err error) {
 	if err != nil {
 		return nil, err
 	}
-	err = until(ctx, "nobody else holds "+file, func() error {
+	err = retry(ctx, "nobody else holds "+file, func() error {
 		return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
 	})
 	if err != nil {

@@ -35,9 +35,9 @@ type Machine struct {
 	mounts []Mount
 	groups []string // control groups
 
-	nspawn *exec.Cmd
-	exited chan struct{} // closed when nspawn has ended
-	leader int // host PID of the machine's init; 0 if it is off
+	nspawn  *exec.Cmd
+	exited  chan struct{} // closed when nspawn has ended
+	initPID int           // host PID of the machine's init; 0 if it is off
 }
 
 // Machine adds a machine that is off. Its name is its host name, of at most 8
@@ -86,7 +86,7 @@ const inGroups = `while [ "$1" != -- ]; do echo $$ >"$1/cgroup.procs" || exit 1;
 // Boot starts the machine and waits until its systemd has started all units, or until ctx ends. A
 // failed unit is not an error.
 func (m *Machine) Boot(ctx context.Context) error {
-	if m.leader != 0 {
+	if m.initPID != 0 {
 		return nil
 	}
 	nspawn, err := m.commandLine()
@@ -109,7 +109,7 @@ func (m *Machine) Boot(ctx context.Context) error {
 		_ = c.Wait() // PowerOff and PowerCut check the outcome
 		close(exited)
 	}(m.nspawn, m.exited)
-	if err := until(ctx, "systemd is up", func() error { return m.up(ctx) }); err != nil {
+	if err := retry(ctx, "systemd is up", func() error { return m.up(ctx) }); err != nil {
 		said, _ := os.ReadFile(console.Name())
 		return fmt.Errorf("boot %s: %w: the console says: %s", m.Name, err, said)
 	}
@@ -172,7 +172,7 @@ func (m *Machine) up(ctx context.Context) error {
 	if err != nil || strings.TrimSpace(string(name)) != "systemd" {
 		return fmt.Errorf("process %d is %q: %w", leader, name, errors.Join(err, ErrOff))
 	}
-	m.leader = leader
+	m.initPID = leader
 	state, err := m.Run(ctx, "root", "systemctl", "is-system-running")
 	switch strings.TrimSpace(state) {
 	case "running", "degraded":
@@ -183,14 +183,14 @@ func (m *Machine) up(ctx context.Context) error {
 
 // Path returns this host's path to a file of a running machine.
 func (m *Machine) Path(inside string) string {
-	return filepath.Join("/proc", strconv.Itoa(m.leader), "root", inside)
+	return filepath.Join("/proc", strconv.Itoa(m.initPID), "root", inside)
 }
 
 // Run runs a command in the machine as a user, in that user's home and with a login environment. It
 // returns the combined output, which an error includes too. The command and its children are killed
 // when ctx ends. The error wraps ErrOff if the machine is off.
 func (m *Machine) Run(ctx context.Context, user string, argv ...string) (string, error) {
-	if m.leader == 0 {
+	if m.initPID == 0 {
 		return "", fmt.Errorf("run %s on %s: %w", argv[0], m.Name, ErrOff)
 	}
 	home := "/home/" + user
@@ -198,7 +198,7 @@ func (m *Machine) Run(ctx context.Context, user string, argv ...string) (string,
 	if user == "root" {
 		home, path = "/root", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 	}
-	in := []string{"nsenter", "--target", strconv.Itoa(m.leader), "--all", "--wdns=/", "--",
+	in := []string{"nsenter", "--target", strconv.Itoa(m.initPID), "--all", "--wdns=/", "--",
 		"env", "--ignore-environment", "--chdir=" + home, "HOME=" + home, "USER=" + user, "LOGNAME=" + user, "PATH=" + path, "LANG=C.UTF-8",
 		"/usr/sbin/runuser", "--user=" + user, "--"}
 	return run(ctx, "run on "+m.Name, append(in, argv...)...)
@@ -206,28 +206,28 @@ func (m *Machine) Run(ctx context.Context, user string, argv ...string) (string,
 
 // Network runs a command of this host, such as nft, in the machine's network.
 func (m *Machine) Network(ctx context.Context, argv ...string) error {
-	if m.leader == 0 {
+	if m.initPID == 0 {
 		return fmt.Errorf("run %s in the network of %s: %w", argv[0], m.Name, ErrOff)
 	}
-	_, err := run(ctx, argv[0]+" in the network of "+m.Name, append([]string{"nsenter", "--target", strconv.Itoa(m.leader), "--net", "--"}, argv...)...)
+	_, err := run(ctx, argv[0]+" in the network of "+m.Name, append([]string{"nsenter", "--target", strconv.Itoa(m.initPID), "--net", "--"}, argv...)...)
 	return err
 }
 
 // Shell returns a command line with which root on this host opens a shell in the machine. The shell
 // starts in the machine's /root; with --wd it would start in this host's.
 func (m *Machine) Shell() []string {
-	return []string{"nsenter", "--target", strconv.Itoa(m.leader), "--all", "--wdns=/root", "--", "/bin/bash", "--login"}
+	return []string{"nsenter", "--target", strconv.Itoa(m.initPID), "--all", "--wdns=/root", "--", "/bin/bash", "--login"}
 }
 
 // PowerOff shuts the machine down cleanly and waits until it is off.
 func (m *Machine) PowerOff(ctx context.Context) error {
-	if m.leader == 0 {
+	if m.initPID == 0 {
 		return nil
 	}
 	if out, err := m.Run(ctx, "root", "systemctl", "poweroff", "--no-block"); err != nil {
 		return fmt.Errorf("power off %s: %w: %s", m.Name, err, out)
 	}
-	if err := m.ended(ctx); err != nil {
+	if err := m.waitExit(ctx); err != nil {
 		return fmt.Errorf("power off: %w", err)
 	}
 	return nil
@@ -236,20 +236,20 @@ func (m *Machine) PowerOff(ctx context.Context) error {
 // PowerCut kills all processes of the machine at once and waits until they are gone. Unsynced
 // writes survive, because the machine shares this host's kernel.
 func (m *Machine) PowerCut(ctx context.Context) error {
-	if m.leader == 0 {
+	if m.initPID == 0 {
 		return nil
 	}
-	if process, err := os.FindProcess(m.leader); err == nil {
+	if process, err := os.FindProcess(m.initPID); err == nil {
 		_ = process.Kill() // fails only if it has already exited
 	}
-	if err := m.ended(ctx); err != nil {
+	if err := m.waitExit(ctx); err != nil {
 		return fmt.Errorf("cut the power: %w", err)
 	}
 	return nil
 }
 
 // waitExit waits until the machine's processes have exited.
-func (m *Machine) ended(ctx context.Context) error {
+func (m *Machine) waitExit(ctx context.Context) error {
 	if m.exited == nil {
 		return nil
 	}
@@ -258,13 +258,13 @@ func (m *Machine) ended(ctx context.Context) error {
 	case <-ctx.Done():
 		return fmt.Errorf("wait for the end of %s: %w", m.Name, ctx.Err())
 	}
-	m.leader, m.exited = 0, nil
+	m.initPID, m.exited = 0, nil
 	return nil
 }
 
 // Wait retries a command in the machine, as root, until it succeeds or ctx ends.
 func (m *Machine) Wait(ctx context.Context, what string, argv ...string) error {
-	return until(ctx, what+" on "+m.Name, func() error {
+	return retry(ctx, what+" on "+m.Name, func() error {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()
 		_, err := m.Run(ctx, "root", argv...)

@@ -94,18 +94,18 @@ func (r *Rig) Status(ctx context.Context) (Status, error) {
 }
 
 // pollInterval is the delay between two health checks.
-const lookEvery = 300 * time.Millisecond
+const pollInterval = 300 * time.Millisecond
 
 // WaitHealthy waits until the cluster is healthy in an epoch after the given one. The error
 // describes the last problems seen.
 func (r *Rig) AwaitHealthy(ctx context.Context, after cluster.Epoch) (Status, error) {
-	wrong := errors.New("nobody was asked yet")
+	wrong := errors.New("no node has answered yet")
 	for {
 		s, err := r.Status(ctx)
 		if err == nil {
 			ailments := Ailments(s)
 			if s.Epoch <= after {
-				ailments = append(ailments, fmt.Sprintf("the epoch still is %d", s.Epoch))
+				ailments = append(ailments, fmt.Sprintf("the epoch is still %d", s.Epoch))
 			}
 			if len(ailments) == 0 {
 				return s, nil
@@ -119,7 +119,7 @@ func (r *Rig) AwaitHealthy(ctx context.Context, after cluster.Epoch) (Status, er
 		select {
 		case <-ctx.Done():
 			return s, fmt.Errorf("the cluster did not become healthy: %w: %w", ctx.Err(), wrong)
-		case <-time.After(lookEvery):
+		case <-time.After(pollInterval):
 		}
 	}
 }

@@ -24,7 +24,7 @@ func runner() NodeStatus {
 		Checks: map[string]string{"consul": "OK", "files": "OK", "heartbeat": "OK", "services": "OK"}}
 }
 
-func TestAilments(t *testing.T) {
+func TestProblems(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*Status)
 		want   []string

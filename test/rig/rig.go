@@ -31,7 +31,7 @@ type Rig struct {
 // Up creates a cluster in a folder that holds none. If that fails, it takes down what it created.
 func Up(ctx context.Context, opts dev.UpOptions) (*Rig, error) {
 	if _, err := dev.Open(opts.Dir); err == nil {
-		return nil, fmt.Errorf("%w: %s holds a dev cluster; 'understudy dev down --dir %s' first, or choose another --dir", dev.ErrUsage, opts.Dir, opts.Dir)
+		return nil, fmt.Errorf("%w: %s holds a dev cluster; run 'understudy dev down --dir %s' first, or choose another --dir", dev.ErrUsage, opts.Dir, opts.Dir)
 	}
 	made, err := dev.Up(ctx, opts)
 	if err != nil {
@@ -96,14 +96,14 @@ func (r *Rig) OnAll(do func(n dev.NodeInfo) error) error {
 }
 
 // askTimeout limits a command on one node.
-const askWithin = 5 * time.Second
+const askTimeout = 5 * time.Second
 
 // ask runs a command on each node in turn until one prints JSON, and decodes that. It ignores the
 // exit code.
 func (r *Rig) ask(ctx context.Context, v any, args ...string) error {
 	var failed []error
 	for _, n := range r.Nodes {
-		try, cancel := context.WithTimeout(ctx, askWithin)
+		try, cancel := context.WithTimeout(ctx, askTimeout)
 		out, err := r.Run(try, n, args...)
 		cancel()
 		if json.Unmarshal(out, v) == nil {
@@ -169,7 +169,7 @@ func (r *Rig) RaftLeader(ctx context.Context) (string, error) {
 }
 
 func raftLeader(ctx context.Context, root string) (name string, ok bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
 	host, err := node.OpenQuiet(root)
 	if err != nil {

@@ -65,7 +65,7 @@ func TestRenderRecording(t *testing.T) {
 		}
 		Render(&b, Style{}, i+1, change, c.gap)
 	}
-	const golden = "testdata/story.txt"
+	const golden = "testdata/render.txt"
 	if *update {
 		if err := os.WriteFile(golden, []byte(b.String()), 0o644); err != nil {
 			t.Fatal(err)
@@ -118,7 +118,7 @@ func event(clock, node, kind string, epoch cluster.Epoch, data string) cluster.E
 	return cluster.Event{At: at(clock), Node: node, Kind: kind, Epoch: epoch, Data: json.RawMessage(data)}
 }
 
-func story(c Change, gap probe.Gap) string {
+func rendered(c Change, gap probe.Gap) string {
 	var b strings.Builder
 	Render(&b, Style{}, 1, c, gap)
 	return b.String()
@@ -138,10 +138,10 @@ func TestNobodyBecameWritable(t *testing.T) {
 	if c.Winner != "" || c.Wasted != 1 {
 		t.Errorf("got %+v", c)
 	}
-	expect(t, story(c, probe.Gap{}), "no node has become writable")
+	expect(t, rendered(c, probe.Gap{}), "no node has become writable")
 }
 
-func TestAWinnerThatWasPassedOver(t *testing.T) {
+func TestWinnerThatNeverBecameWritable(t *testing.T) {
 	c := changed(t, func(e []cluster.Event) []cluster.Event {
 		for i := range e {
 			if e[i].Epoch == 2 {
@@ -153,7 +153,7 @@ func TestAWinnerThatWasPassedOver(t *testing.T) {
 	if c.Epoch != 3 || c.Winner != "node2" || c.Wasted != 1 {
 		t.Errorf("got %+v", c)
 	}
-	expect(t, story(c, killedGap), "elections whose winner did not become writable: 1")
+	expect(t, rendered(c, killedGap), "elections whose winner did not become writable: 1")
 }
 
 func TestAnElectionThatNobodyAskedFor(t *testing.T) {
@@ -163,7 +163,7 @@ func TestAnElectionThatNobodyAskedFor(t *testing.T) {
 	if c.Later != 1 {
 		t.Errorf("got %+v", c)
 	}
-	expect(t, story(c, killedGap), "more elections, which nothing here asked for: 1")
+	expect(t, rendered(c, killedGap), "more elections, which nothing here asked for: 1")
 }
 
 func TestRejoinByRewind(t *testing.T) {
@@ -171,21 +171,21 @@ func TestRejoinByRewind(t *testing.T) {
 		return append(e, event("06:21:35.938", "node1", "rewind", 2, ""),
 			event("06:21:36.438", "node1", "state", 2, `{"from":"rejoining","to":"standby"}`))
 	})
-	expect(t, story(c, killedGap), "node1 rewound at 1000 ms, a standby again at 1500 ms")
+	expect(t, rendered(c, killedGap), "node1 rewound at 1000 ms, a standby again at 1500 ms")
 }
 
 func TestNotBackYet(t *testing.T) {
 	c := changed(t, func(e []cluster.Event) []cluster.Event {
 		return append(e, event("06:21:36", "node1", "state", 2, `{"from":"standby","to":"failed"}`))
 	})
-	expect(t, story(c, killedGap), "node1 has not come back")
+	expect(t, rendered(c, killedGap), "node1 has not come back")
 }
 
 func TestOutageThatGoesOn(t *testing.T) {
 	c := changed(t, func(e []cluster.Event) []cluster.Event { return e })
 	gap := killedGap
 	gap.After, gap.To = "", gap.From.Add(12*time.Second)
-	text := story(c, gap)
+	text := rendered(c, gap)
 	expect(t, text, "still going on after 12.0 s")
 	if strings.Contains(text, "first write") {
 		t.Errorf("there was no first write:\n%s", text)

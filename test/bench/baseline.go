@@ -20,7 +20,7 @@ import (
 )
 
 // baselineSpec configures newBaseline.
-type handSpec struct {
+type baselineSpec struct {
 	Dir       string
 	Bin       string   // folder of PostgreSQL's binaries
 	Settings  []string // lines of postgresql.conf
@@ -29,8 +29,8 @@ type handSpec struct {
 
 // baseline is a primary with standbys, set up with initdb and pg_basebackup instead of understudy.
 // Any one standby confirms a commit.
-type byHand struct {
-	handSpec
+type baseline struct {
+	baselineSpec
 	primary instance
 	as      *syscall.Credential
 	servers []*server
@@ -38,8 +38,8 @@ type byHand struct {
 
 // newBaseline creates and starts the servers. They run until remove is called or this process
 // exits.
-func makeByHand(ctx context.Context, spec handSpec) (h *byHand, err error) {
-	h = &byHand{handSpec: spec}
+func newBaseline(ctx context.Context, spec baselineSpec) (h *baseline, err error) {
+	h = &baseline{baselineSpec: spec}
 	if h.as, err = postgresCredential(); err != nil {
 		return nil, fmt.Errorf("configure PostgreSQL by hand: %w", err)
 	}
@@ -50,7 +50,7 @@ func makeByHand(ctx context.Context, spec handSpec) (h *byHand, err error) {
 	return h, nil
 }
 
-func (h *byHand) make(ctx context.Context) error {
+func (h *baseline) make(ctx context.Context) error {
 	if err := os.MkdirAll(h.Dir, 0o755); err != nil {
 		return err
 	}
@@ -82,13 +82,13 @@ func (h *byHand) make(ctx context.Context) error {
 			return err
 		}
 	}
-	return h.awaitQuorum(ctx)
+	return h.waitForQuorum(ctx)
 }
 
 func standbyName(i int) string { return "hand" + strconv.Itoa(i) }
 
 // configure writes a file that overrides postgresql.conf.
-func (h *byHand) configure(data string, at instance, i int) error {
+func (h *baseline) configure(data string, at instance, i int) error {
 	var standbys []string
 	for s := 1; s < len(h.Addresses); s++ {
 		standbys = append(standbys, standbyName(s))
@@ -112,7 +112,7 @@ func (h *byHand) configure(data string, at instance, i int) error {
 }
 
 // run runs one of PostgreSQL's programs.
-func (h *byHand) run(ctx context.Context, program string, args ...string) error {
+func (h *baseline) run(ctx context.Context, program string, args ...string) error {
 	command := exec.CommandContext(ctx, filepath.Join(h.Bin, program), args...)
 	command.Dir, command.SysProcAttr = h.Dir, &syscall.SysProcAttr{Credential: h.as}
 	command.Env = append(os.Environ(), "LC_ALL=C", "HOME="+h.Dir)
@@ -132,12 +132,12 @@ type server struct {
 }
 
 const (
-	startWithin = 30 * time.Second
-	stopWithin  = 10 * time.Second
+	startTimeout = 30 * time.Second
+	stopTimeout  = 10 * time.Second
 )
 
 // start starts a server and waits until it answers.
-func (h *byHand) start(ctx context.Context, data string, at instance) error {
+func (h *baseline) start(ctx context.Context, data string, at instance) error {
 	log, err := os.OpenFile(data+".log", os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return err
@@ -166,7 +166,7 @@ func (h *byHand) start(ctx context.Context, data string, at instance) error {
 	}
 	s.process = command.Process
 	h.servers = append(h.servers, s)
-	ctx, cancel := context.WithTimeout(ctx, startWithin)
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		err := with(ctx, at, func(c *pgx.Conn) error { return c.Ping(ctx) })
@@ -185,8 +185,8 @@ func (h *byHand) start(ctx context.Context, data string, at instance) error {
 }
 
 // waitForQuorum waits until every standby is in the synchronous quorum.
-func (h *byHand) awaitQuorum(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, startWithin)
+func (h *baseline) waitForQuorum(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	return with(ctx, h.primary, func(c *pgx.Conn) error {
 		for {
@@ -205,13 +205,13 @@ func (h *byHand) awaitQuorum(ctx context.Context) error {
 }
 
 // remove stops the servers, the primary last, and deletes them.
-func (h *byHand) remove() {
+func (h *baseline) remove() {
 	for _, s := range slices.Backward(h.servers) {
 		_ = s.process.Signal(syscall.SIGINT)
 		select {
 		case <-s.done:
 			continue
-		case <-time.After(stopWithin):
+		case <-time.After(stopTimeout):
 		}
 		_ = s.process.Signal(syscall.SIGQUIT)
 		<-s.done

@@ -30,10 +30,10 @@ func ask[T any](t *testing.T, i instance, sql string) (v T) {
 	return v
 }
 
-func TestByHand(t *testing.T) {
+func TestBaseline(t *testing.T) {
 	ctx := limit(t)
 	settings := []string{"shared_buffers = '24MB'", "wal_log_hints = 'on'", "max_replication_slots = '7'"}
-	h, err := makeByHand(ctx, handSpec{
+	h, err := newBaseline(ctx, baselineSpec{
 		Dir: filepath.Join(pgtest.Dir(t), "by-hand"), Bin: pgtest.BinDir, Settings: settings,
 		Addresses: []string{"127.10.7.1", "127.10.7.2", "127.10.7.3"},
 	})
@@ -85,9 +85,9 @@ func TestByHand(t *testing.T) {
 	}
 }
 
-func TestByHandThatCannotStart(t *testing.T) {
+func TestBaselineThatCannotStart(t *testing.T) {
 	dir := filepath.Join(pgtest.Dir(t), "by-hand")
-	_, err := makeByHand(limit(t), handSpec{
+	_, err := newBaseline(limit(t), baselineSpec{
 		Dir: dir, Bin: pgtest.BinDir, Settings: []string{"shared_buffers = 'much'"}, Addresses: []string{"127.10.7.4", "127.10.7.5"},
 	})
 	if err == nil {

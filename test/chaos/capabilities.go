@@ -18,20 +18,20 @@ import (
 const clockLibraries = "/usr/lib/*/faketime/libfaketimeMT.so.1"
 
 // machine returns the capabilities of this machine and user.
-func machine() means {
+func machine() capabilities {
 	libraries, _ := filepath.Glob(clockLibraries)
-	return means{root: os.Geteuid() == 0, clock: len(libraries) > 0}
+	return capabilities{root: os.Geteuid() == 0, clock: len(libraries) > 0}
 }
 
 // prepare sets up the disks and the clock of a node before it is installed.
-func (m means) prepare(ctx context.Context, n dev.Node) error {
+func (m capabilities) prepare(ctx context.Context, n dev.Node) error {
 	if m.root {
 		if err := disksOf(n.Root).create(ctx); err != nil {
 			return err
 		}
 	}
 	if m.clock {
-		return wind(n)
+		return installClock(n)
 	}
 	return nil
 }
@@ -45,7 +45,7 @@ func (a *arena) useWAL(ctx context.Context) {
 
 // onDatabase runs a statement on a node's database the given number of times, or until it fails.
 func (a *arena) onDatabase(ctx context.Context, target probe.Target, times int, statement string) {
-	ctx, cancel := context.WithTimeout(ctx, opLimit)
+	ctx, cancel := context.WithTimeout(ctx, opTimeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, target.DSN)
 	if err != nil {
@@ -63,7 +63,7 @@ func (a *arena) onDatabase(ctx context.Context, target probe.Target, times int, 
 func clock(root string) string { return filepath.Join(root, "clock") }
 
 // installClock gives a node's PostgreSQL a fake clock, with an initial offset of zero.
-func wind(n dev.Node) error {
+func installClock(n dev.Node) error {
 	libraries, err := filepath.Glob(clockLibraries)
 	if err != nil || len(libraries) == 0 {
 		return fmt.Errorf("set up a clock for %s: no %s", n.Name, clockLibraries)

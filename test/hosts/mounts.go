@@ -17,7 +17,7 @@ import (
 // prepareMounts collects what the machines mount from this host, because they have no network
 // access: the repository, Go with its modules and build cache, and the tools that take minutes to
 // build. The notes application stands in for an operator's own.
-func (h *Hosts) lend(ctx context.Context) error {
+func (h *Hosts) prepareMounts(ctx context.Context) error {
 	out, err := exec.CommandContext(ctx, "go", "env", "-json", "GOCACHE", "GOMODCACHE", "GOROOT").Output()
 	if err != nil {
 		return fmt.Errorf("find Go: %w", err)
@@ -35,7 +35,7 @@ func (h *Hosts) lend(ctx context.Context) error {
 		return fmt.Errorf("copy the source tree: %w", err)
 	}
 	home := "/home/" + lab.Admin
-	h.lent = []lab.Mount{
+	h.mounts = []lab.Mount{
 		{Host: mirror, Inside: repository},
 		{Host: env.GOROOT, Inside: "/usr/local/go"},
 		{Host: env.GOMODCACHE, Inside: home + "/go/pkg/mod"},
@@ -49,7 +49,7 @@ func (h *Hosts) lend(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("%w: 'make build' and 'packaging/setup test' make it", err)
 		}
-		h.lent = append(h.lent, lab.Mount{Host: file, Inside: inside})
+		h.mounts = append(h.mounts, lab.Mount{Host: file, Inside: inside})
 	}
 	return nil
 }
