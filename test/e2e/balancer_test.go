@@ -226,8 +226,8 @@ func (g *group) readersSpread(t *testing.T, s rig.Status) {
 	})
 }
 
-// reached waits until the load balancer routes to a node's database. Right after its start, it
-// treats every node as active.
+// reached waits until the load balancer routes to a node's database. Right after it starts,
+// HAProxy briefly treats every node as active.
 func (g *group) reached(t *testing.T, node string) {
 	t.Helper()
 	eventually(t, "the database of "+node+" is reached", func() error {

@@ -131,12 +131,12 @@ func (v *visitors) knockDNS(t *testing.T) {
 
 // exchange sends one DNS message and reads one.
 func exchange(network, address string, question []byte) ([]byte, error) {
-	conn, err := net.DialTimeout(network, address, patience)
+	conn, err := net.DialTimeout(network, address, dialTimeout)
 	if err != nil {
 		return nil, err
 	}
 	defer conn.Close()
-	if err := conn.SetDeadline(time.Now().Add(patience)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(dialTimeout)); err != nil {
 		return nil, err
 	}
 	answer := make([]byte, 2048)
@@ -205,7 +205,7 @@ func (v *visitors) knockGossip(t *testing.T) {
 // members returns node1's list of gossip members.
 func (v *visitors) members(t *testing.T) string {
 	t.Helper()
-	client := &http.Client{Transport: &http.Transport{TLSClientConfig: v.member, DisableKeepAlives: true}, Timeout: patience}
+	client := &http.Client{Transport: &http.Transport{TLSClientConfig: v.member, DisableKeepAlives: true}, Timeout: dialTimeout}
 	answer, err := client.Get(v.at.ConsulURL + "/v1/agent/members?token=" + v.token(t))
 	if err != nil {
 		t.Fatal(err)
@@ -261,7 +261,7 @@ func (a *agent) call(method, path string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	answer, err := (&http.Client{Timeout: 2 * patience}).Do(request)
+	answer, err := (&http.Client{Timeout: 2 * dialTimeout}).Do(request)
 	if err != nil {
 		return "", err
 	}

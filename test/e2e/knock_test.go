@@ -142,16 +142,16 @@ const (
 	certBad     = "bad certificate"
 )
 
-const patience = 5 * time.Second
+const dialTimeout = 5 * time.Second
 
 // dial connects to the port, with TLS if conf is set, and then runs talk with a deadline.
 func (v *visitors) dial(conf *tls.Config, talk func(net.Conn) error) error {
-	conn, err := net.DialTimeout("tcp", net.JoinHostPort(v.at.Address, v.port), patience)
+	conn, err := net.DialTimeout("tcp", net.JoinHostPort(v.at.Address, v.port), dialTimeout)
 	if err != nil {
 		return fmt.Errorf("%w: no connection", err)
 	}
 	defer conn.Close()
-	if err := conn.SetDeadline(time.Now().Add(patience)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(dialTimeout)); err != nil {
 		return err
 	}
 	if conf != nil {
@@ -172,7 +172,7 @@ func (v *visitors) call(conf *tls.Config, method, path, body string) error {
 	}
 	transport := &http.Transport{TLSClientConfig: conf}
 	defer transport.CloseIdleConnections()
-	answer, err := (&http.Client{Transport: transport, Timeout: patience}).Do(request)
+	answer, err := (&http.Client{Transport: transport, Timeout: dialTimeout}).Do(request)
 	if err != nil {
 		return err
 	}
@@ -187,7 +187,7 @@ func (v *visitors) call(conf *tls.Config, method, path, body string) error {
 // session connects to PostgreSQL, optionally for replication, and runs a query.
 func session(t *testing.T, address string, conf *tls.Config, user, replication string) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), dialTimeout)
 	defer cancel()
 	c, err := pgconn.ParseConfig(fmt.Sprintf("postgresql://%s@%s/postgres?sslmode=disable", user, address))
 	if err != nil {
@@ -298,7 +298,7 @@ func (v *visitors) knockSyncthing(t *testing.T) {
 // asUser runs a program as root, or as a user unrelated to the cluster.
 func asUser(t *testing.T, uid uint32, argv ...string) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), dialTimeout)
 	defer cancel()
 	command := exec.CommandContext(ctx, argv[0], argv[1:]...)
 	command.Dir = "/"

@@ -150,12 +150,12 @@ func (g *group) refuses(t *testing.T, node string, cert tls.Certificate) {
 	conf := &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"bep/1.0", "http/1.1"},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }}
 	shows := func(port string, first ...byte) error {
-		conn, err := net.DialTimeout("tcp", net.JoinHostPort(n.Address, port), patience)
+		conn, err := net.DialTimeout("tcp", net.JoinHostPort(n.Address, port), dialTimeout)
 		if err != nil {
 			return err
 		}
 		defer conn.Close()
-		if err := conn.SetDeadline(time.Now().Add(patience)); err != nil {
+		if err := conn.SetDeadline(time.Now().Add(dialTimeout)); err != nil {
 			return err
 		}
 		if _, err := conn.Write(first); err != nil {
