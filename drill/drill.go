@@ -1,6 +1,6 @@
-// Package drill rehearses a failover on a running cluster: it hands over to a
-// standby and back while a writer of its own writes, and reports how long no write
-// was acknowledged, and whether any acknowledged write was lost.
+// Package drill rehearses a failover on a running cluster. It hands over to a standby and back
+// while a probe writes. It reports the longest time without an acknowledged write, and whether any
+// acknowledged write was lost.
 package drill
 
 import (
@@ -17,40 +17,40 @@ import (
 	"github.com/understudy-ha/understudy/history"
 )
 
-// Nodes are the members, as they are asked and told.
+// Nodes is the API of the cluster's members.
 type Nodes interface {
 	Report(ctx context.Context, n cluster.Node) (cluster.Report, error)
 	SetActive(ctx context.Context, active cluster.Node, in api.SetActiveRequest) error
-	// Drill makes, or drops, what the writer needs.
+	// Drill creates or drops the writer's schema.
 	Drill(ctx context.Context, active cluster.Node, open bool) error
 }
 
-// Registry is the cluster's state and history.
+// Registry reads the cluster's state and history from Consul.
 type Registry interface {
 	View(ctx context.Context) (cluster.View, error)
 	Events(ctx context.Context, since time.Time) ([]cluster.Event, error)
 }
 
-// Options say what is drilled and how.
+// Options configure a drill.
 type Options struct {
 	Nodes    Nodes
 	Registry Registry
-	// DSN tells where the writer connects to a node.
+	// DSN returns the writer's connection string for a node.
 	DSN  func(cluster.Node) string
-	To   string // who takes over for a while; empty: the best standby
+	To   string // the node that takes over; empty: the best standby
 	Step func(name string, done bool, err error)
 }
 
 const (
-	breath       = time.Second      // of writing before and after each hand-over
-	closeWithin  = 30 * time.Second // to drop what was made
-	verifyWithin = time.Minute
-	lookEvery    = 20 * time.Millisecond
-	connectLimit = time.Second
-	writeLimit   = 10 * time.Second
+	steadyPeriod   = time.Second      // how long to write before and after each hand-over
+	dropTimeout    = 30 * time.Second // for dropping the schema
+	verifyTimeout  = time.Minute
+	pollInterval   = 20 * time.Millisecond
+	connectTimeout = time.Second
+	writeTimeout   = 10 * time.Second
 )
 
-// ErrLost is the error of a drill in which an acknowledged write is not there.
+// ErrLost means that an acknowledged write is missing after the drill.
 var ErrLost = errors.New("acknowledged writes are lost")
 
 // Leg is one hand-over of a drill.
@@ -58,35 +58,36 @@ type Leg struct {
 	From      string         `json:"from"`
 	To        string         `json:"to"`
 	OutageMs  int64          `json:"outage_ms"`  // longest time without an acknowledged write
-	StandbyMs int64          `json:"standby_ms"` // until From could have taken over again
+	StandbyMs int64          `json:"standby_ms"` // waitFor From could have taken over again
 	Record    history.Change `json:"record"`
 }
 
-// Report is what came of a drill.
+// Report is the result of a drill.
 type Report struct {
 	Began         time.Time       `json:"began"`
-	Legs          []Leg           `json:"legs"` // there, and back
+	Legs          []Leg           `json:"legs"` // to the standby, and back
 	Written       int             `json:"written"`
 	Acknowledged  int             `json:"acknowledged"`
-	Indeterminate int             `json:"indeterminate"` // of them nobody was told whether they are there
-	Lost          int             `json:"lost"`          // acknowledged, and not on one of Checked
-	Checked       []probe.Finding `json:"checked"`       // the active node first; none: the rows were not looked for
+	Indeterminate int             `json:"indeterminate"` // writes with an unknown outcome
+	Lost          int             `json:"lost"`          // acknowledged, but missing on a node
+	Checked       []probe.Finding `json:"checked"`       // active node first; empty if not verified
 }
 
-// run is a drill under way.
+// run is a drill in progress.
 type run struct {
 	Options
 	report Report
 	writer *probe.Writer
 }
 
-// Run drills. It is refused, before anything is done, where one of the two
-// hand-overs would be. What it makes in the database it drops again, also when
-// ctx ends; it does not hand back then. The report is of what was done, also with
-// an error, which wraps ErrLost where that is so.
+// Run performs a drill. It refuses to start if either hand-over would be refused. It always drops
+// the schema that it creates, even when ctx ends, but then it does not hand back.
+//
+// The report covers what was done, even after an error. The error wraps ErrLost if writes were
+// lost.
 func Run(ctx context.Context, o Options) (Report, error) {
 	r := &run{Options: o, report: Report{Began: time.Now()}}
-	view, from, err := r.look(ctx)
+	view, from, err := r.readActive(ctx)
 	if err != nil {
 		return r.report, err
 	}
@@ -94,7 +95,7 @@ func Run(ctx context.Context, o Options) (Report, error) {
 	if err != nil {
 		return r.report, fmt.Errorf("the drill is refused: %w", err)
 	}
-	err = r.step("make a schema for the writer on "+from.Name, func() error { return o.Nodes.Drill(ctx, from, true) })
+	err = r.step("create a schema for the writer on "+from.Name, func() error { return o.Nodes.Drill(ctx, from, true) })
 	if err == nil {
 		err = r.perform(ctx, view, from, to)
 	}
@@ -108,26 +109,25 @@ func (r *run) step(name string, do func() error) error {
 	return err
 }
 
-// look reads who is active.
-func (r *run) look(ctx context.Context) (v cluster.View, active cluster.Node, err error) {
+// readActive returns the cluster's state and its active node.
+func (r *run) readActive(ctx context.Context) (v cluster.View, active cluster.Node, err error) {
 	if v, err = r.Registry.View(ctx); err != nil {
 		return v, active, err
 	}
 	active, ok := v.Nodes[v.Leader.Node]
 	if !ok || !v.Leader.Held || !v.Leader.Ready {
-		return v, active, errors.New("nobody is active; see 'understudy cluster nodes list'")
+		return v, active, errors.New("no node is active; see 'understudy cluster nodes list'")
 	}
 	return v, active, nil
 }
 
-// choose finds the node that is to take over, and refuses what could not be done
-// or not be undone.
+// choose returns the node that takes over. It fails if either hand-over would be refused.
 func (r *run) choose(ctx context.Context, v cluster.View, from cluster.Node) (cluster.Node, error) {
 	none := cluster.Node{}
 	if v.Paused() {
-		return none, errors.New("the cluster is paused; 'understudy cluster resume' ends it")
+		return none, errors.New("the cluster is paused; run 'understudy cluster resume' first")
 	}
-	if err := r.couldReturn(ctx, v, from); err != nil {
+	if err := r.checkCanReturn(ctx, v, from); err != nil {
 		return none, err
 	}
 	names := slices.DeleteFunc(v.Managers(), func(n string) bool { return n == from.Name })
@@ -149,20 +149,19 @@ func (r *run) choose(ctx context.Context, v cluster.View, from cluster.Node) (cl
 	return none, errors.Join(refused...)
 }
 
-// couldReturn refuses a drill after which the active node could not be active
-// again.
-func (r *run) couldReturn(ctx context.Context, v cluster.View, from cluster.Node) error {
+// checkCanReturn returns an error if the active node could not become active again.
+func (r *run) checkCanReturn(ctx context.Context, v cluster.View, from cluster.Node) error {
 	if v.Options(from.Name).Bool("no_failover") {
-		return fmt.Errorf("%s has no_failover set, so it could not be active again", from.Name)
+		return fmt.Errorf("%s has no_failover set, so it could not become active again", from.Name)
 	}
 	report, err := r.Nodes.Report(ctx, from)
 	if err == nil && report.Problem != "" {
-		err = fmt.Errorf("%s could not be active again: %s", from.Name, report.Problem)
+		err = fmt.Errorf("%s could not become active again: %s", from.Name, report.Problem)
 	}
 	return err
 }
 
-// perform writes, hands over and back, and looks for every row.
+// perform writes, hands over and back, and verifies every row.
 func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node) (err error) {
 	targets := map[string]probe.Target{}
 	var all []probe.Target
@@ -170,7 +169,7 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 		targets[name] = probe.Target{Node: name, DSN: r.DSN(v.Nodes[name])}
 		all = append(all, targets[name])
 	}
-	r.writer, err = probe.Open(ctx, probe.Options{Targets: all, Name: "drill", Connect: connectLimit, Limit: writeLimit})
+	r.writer, err = probe.Open(ctx, probe.Options{Targets: all, Name: "drill", Connect: connectTimeout, Limit: writeTimeout})
 	if err != nil {
 		return err
 	}
@@ -178,7 +177,7 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 	defer stop()
 	wrote := make(chan error, 1)
 	go func() { wrote <- r.writer.Run(writing) }()
-	err = pause(ctx, breath)
+	err = pause(ctx, steadyPeriod)
 	for _, leg := range [][2]cluster.Node{{from, to}, {to, from}} {
 		if err == nil {
 			err = r.leg(ctx, leg[0], leg[1])
@@ -190,7 +189,7 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 	if err != nil {
 		return err
 	}
-	return r.step("look for every row", func() error { return r.verify(ctx, targets, from.Name) })
+	return r.step("verify every row", func() error { return r.verify(ctx, targets, from.Name) })
 }
 
 // leg hands over once.
@@ -203,34 +202,34 @@ func (r *run) leg(ctx context.Context, from, to cluster.Node) error {
 		if err != nil {
 			return err
 		}
-		return until(ctx, to.Name+" takes writes", func() bool { a := r.writer.Last(); return a.Node == to.Name && a.At.After(began) })
+		return waitFor(ctx, to.Name+" takes writes", func() bool { a := r.writer.Last(); return a.Node == to.Name && a.At.After(began) })
 	})
 	if err == nil {
 		err = r.step("wait until "+from.Name+" could take over again", func() error {
-			return until(ctx, from.Name+" could take over", func() bool {
+			return waitFor(ctx, from.Name+" could take over", func() bool {
 				return r.Nodes.SetActive(ctx, to, api.SetActiveRequest{Node: from.Name, Check: true}) == nil
 			})
 		})
 		l.StandbyMs = time.Since(began).Milliseconds()
 	}
 	if err == nil {
-		err = pause(ctx, breath)
+		err = pause(ctx, steadyPeriod)
 	}
 	l.OutageMs = r.writer.Journal().Longest(began, time.Now()).Length().Milliseconds()
 	if err != nil {
-		return fmt.Errorf("%w; see 'understudy cluster status' for who is active now", err)
+		return fmt.Errorf("%w; 'understudy cluster status' shows which node is active now", err)
 	}
 	l.Record, err = r.record(ctx, to.Name)
 	return err
 }
 
-// record is what the cluster says of the last change.
+// record returns the history's entry for the last change to winner.
 func (r *run) record(ctx context.Context, winner string) (history.Change, error) {
 	events, err := r.Registry.Events(ctx, time.Time{})
 	if err != nil {
 		return history.Change{}, err
 	}
-	changes, _ := history.Changes(events) // what cannot be read is no matter of a drill
+	changes, _ := history.Changes(events) // unreadable events do not fail a drill
 	for _, c := range slices.Backward(changes) {
 		if c.Winner == winner {
 			return c, nil
@@ -244,9 +243,9 @@ func (r *run) count() {
 	r.report.Written, r.report.Acknowledged, r.report.Indeterminate = int(j.Next-j.First), len(j.Acks), len(j.Indeterminate)
 }
 
-// verify looks for the rows on the active node and on every standby that streams.
+// verify checks the rows on the active node and on every streaming standby.
 func (r *run) verify(ctx context.Context, targets map[string]probe.Target, active string) error {
-	ctx, cancel := context.WithTimeout(ctx, verifyWithin)
+	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
 	v, err := r.Registry.View(ctx)
 	if err != nil {
@@ -272,13 +271,13 @@ func (r *run) verify(ctx context.Context, targets map[string]probe.Target, activ
 	return err
 }
 
-// clean drops what was made, wherever it is by now.
+// clean drops the schema on whichever node is active now.
 func (r *run) clean(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeWithin)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), dropTimeout)
 	defer cancel()
 	var last error
-	err := until(ctx, "the schema understudy_drill is dropped", func() bool {
-		_, active, err := r.look(ctx)
+	err := waitFor(ctx, "the schema understudy_drill is dropped", func() bool {
+		_, active, err := r.readActive(ctx)
 		if err == nil {
 			err = r.Nodes.Drill(ctx, active, false)
 		}
@@ -291,10 +290,10 @@ func (r *run) clean(ctx context.Context) error {
 	return nil
 }
 
-// until waits for something to be so.
-func until(ctx context.Context, what string, so func() bool) error {
-	for !so() {
-		if err := pause(ctx, lookEvery); err != nil {
+// waitFor polls until cond is true or ctx ends.
+func waitFor(ctx context.Context, what string, cond func() bool) error {
+	for !cond() {
+		if err := pause(ctx, pollInterval); err != nil {
 			return fmt.Errorf("wait until %s: %w", what, err)
 		}
 	}

@@ -24,7 +24,7 @@ const (
 	maxReportInterval = 2 * time.Second
 )
 
-// Follow passes the views of the registry to the engine, writes the engine's report to a file, and
+// Follow passes the views from Consul to the engine, writes the engine's report to a file, and
 // records its events. It returns nil when ctx ends.
 func (e *Engine) Follow(ctx context.Context, reg Registry, reportFile string) error {
 	group, running := errgroup.WithContext(ctx)
@@ -33,7 +33,8 @@ func (e *Engine) Follow(ctx context.Context, reg Registry, reportFile string) er
 	for running.Err() == nil {
 		changed := e.changed.next()
 		report, conditions := e.report()
-		rest := min(max(minReportInterval, 30*time.Since(report.At)), maxReportInterval) // a large backlog is slow to count
+		// A large backlog is slow to count.
+		rest := min(max(minReportInterval, 30*time.Since(report.At)), maxReportInterval)
 		e.role.save()
 		e.events.update(report, conditions)
 		if err := statefile.WriteMode(reportFile, report, 0o640); err != nil {

@@ -13,8 +13,7 @@ var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 
 func at(ms int) time.Time { return noon.Add(time.Duration(ms) * time.Millisecond) }
 
-// acked is a journal that began at noon and got acknowledgements from a at these
-// milliseconds.
+// acked returns a journal that began at noon, with acknowledgements from a at these milliseconds.
 func acked(ms ...int) Journal {
 	j := Journal{Began: noon, First: 1, Next: int64(len(ms)) + 1}
 	for i, m := range ms {
@@ -75,7 +74,7 @@ func TestSummarize(t *testing.T) {
 	}
 }
 
-func TestJudge(t *testing.T) {
+func TestOutcomeOf(t *testing.T) {
 	answer := func(severity, code string) error { return &pgconn.PgError{SeverityUnlocalized: severity, Code: code} }
 	for name, c := range map[string]struct {
 		err         error
@@ -92,7 +91,7 @@ func TestJudge(t *testing.T) {
 		"the server crashed":                   {answer("PANIC", "XX000"), false, Indeterminate},
 		"a broken connection":                  {errors.New("unexpected EOF"), false, Indeterminate},
 	} {
-		if got := judge(c.err, c.unconfirmed); got != c.want {
+		if got := outcomeOf(c.err, c.unconfirmed); got != c.want {
 			t.Errorf("%s: %v, not %v", name, got, c.want)
 		}
 	}
@@ -125,8 +124,8 @@ func TestExamine(t *testing.T) {
 	}
 }
 
-// What a node acknowledged while it was cut off is at risk; what it had
-// acknowledged before, on the cluster's timeline, is not.
+// Writes that a node acknowledged while cut off are at risk. Its earlier writes, on the cluster's
+// timeline, are not.
 func TestDiscount(t *testing.T) {
 	j := Journal{Began: noon, First: 1, Next: 7, Acks: []Ack{
 		{ID: 1, At: at(1), Node: "a", Timeline: "1"}, {ID: 2, At: at(11), Node: "a", Timeline: "1"}, {ID: 3, At: at(12), Node: "b", Timeline: "2"},

@@ -9,22 +9,22 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// FarewellMax is how long a shutdown waits for those who asked to be told of it.
+// FarewellMax is how long inhibitors may delay a shutdown.
 const FarewellMax = 10 * time.Second
 
-// inhibitor is a client that is told of a shutdown before anything is stopped.
+// inhibitor is a client that is notified of a shutdown before any unit stops.
 type inhibitor struct {
 	conn net.Conn
-	gone chan struct{} // closed when it has hung up
+	gone chan struct{} // closed when the client disconnects
 }
 
-// inhibit keeps a client that holds up the shutdown until it hangs up.
+// inhibit registers a client that delays the shutdown until it disconnects.
 func (s *Supervisor) inhibit(conn net.Conn) {
 	i := &inhibitor{conn, make(chan struct{})}
 	s.mu.Lock()
 	s.inhibitors[i] = struct{}{}
 	s.mu.Unlock()
-	s.log.Info("a shutdown will be told beforehand")
+	s.log.Info("shutdown inhibitor registered")
 	_, _ = io.Copy(io.Discard, conn)
 	s.mu.Lock()
 	delete(s.inhibitors, i)
@@ -32,23 +32,23 @@ func (s *Supervisor) inhibit(conn net.Conn) {
 	close(i.gone)
 }
 
-// farewell tells all inhibitors that the node goes down, and waits for them.
-func (s *Supervisor) farewell() {
+// notifyInhibitors notifies all inhibitors of the shutdown, and waits for them.
+func (s *Supervisor) notifyInhibitors() {
 	s.mu.Lock()
-	var told []*inhibitor
+	var inhibitors []*inhibitor
 	for i := range s.inhibitors {
-		told = append(told, i)
+		inhibitors = append(inhibitors, i)
 	}
 	s.mu.Unlock()
 	late := time.After(FarewellMax)
-	for _, i := range told {
-		_ = json.NewEncoder(i.conn).Encode(services.Response{}) // one that is gone shows by gone
+	for _, i := range inhibitors {
+		_ = json.NewEncoder(i.conn).Encode(services.Response{}) // a disconnect closes i.gone
 	}
-	for _, i := range told {
+	for _, i := range inhibitors {
 		select {
 		case <-i.gone:
 		case <-late:
-			s.log.Warn("shutdown does not wait any longer")
+			s.log.Warn("shutdown inhibitors timed out")
 			return
 		}
 	}

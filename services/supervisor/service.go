@@ -16,9 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// service is one unit. While something is under way, from the first ExecStartPre
-// to the death of the last process and through restarts, it has a run and one
-// goroutine, loop, that alone drives it.
+// service is one unit. From the first ExecStartPre until the last process exits, and across
+// restarts, it has a run. One goroutine, loop, drives that run.
 type service struct {
 	sup  *Supervisor
 	name string
@@ -26,18 +25,18 @@ type service struct {
 	mu      sync.Mutex
 	state   services.State
 	run     *run
-	waiters []chan error // calls of start that wait for the present attempt
+	waiters []chan error // calls of start that wait for the current attempt
 
 	group group // the processes
 }
 
-// run is what others say to a loop, and what they hear of it.
+// run holds the channels that control a loop and report its end.
 type run struct {
-	stop chan struct{} // closed: end it
+	stop chan struct{} // closed to stop the unit
 	once sync.Once
-	kick chan struct{} // start again now, not only after RestartSec
-	done chan struct{} // closed: everything is over
-	err  error         // of the stop; to be read after done
+	kick chan struct{} // restart now, without waiting for RestartSec
+	done chan struct{} // closed when the loop has ended
+	err  error         // result of the stop; read it after done
 }
 
 func newService(sup *Supervisor, name string) *service {
@@ -48,7 +47,7 @@ func newService(sup *Supervisor, name string) *service {
 	}
 }
 
-// start returns when the unit runs, or with why it does not.
+// start waits until the unit runs or has failed to start.
 func (s *service) start() error {
 	s.mu.Lock()
 	for s.run != nil && s.run.stopping() {
@@ -108,15 +107,15 @@ func (s *service) busy() bool {
 	return s.run != nil
 }
 
-// now returns the state.
-func (s *service) now() services.State {
+// currentState returns the unit's state.
+func (s *service) currentState() services.State {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.state
 }
 
-// become changes the state and tells the watchers.
-func (s *service) become(sub string, pid int, result string) {
+// setState changes the state and notifies the watchers.
+func (s *service) setState(sub string, pid int, result string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.state = services.State{
@@ -126,8 +125,8 @@ func (s *service) become(sub string, pid int, result string) {
 	s.sup.publish(services.Event{Unit: s.name, State: s.state})
 }
 
-// attempted answers the calls of start that wait.
-func (s *service) attempted(err error) {
+// wakeWaiters returns the result of an attempt to the waiting calls of start.
+func (s *service) wakeWaiters(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range s.waiters {
@@ -136,11 +135,11 @@ func (s *service) attempted(err error) {
 	s.waiters = nil
 }
 
-// loop runs the unit, again and again as Restart= says, until it is stopped.
+// loop runs the unit, and restarts it according to Restart=, until it is stopped.
 func (s *service) loop(r *run) {
 	for {
-		spec, result, err := s.life(r)
-		s.attempted(err)
+		spec, result, err := s.runOnce(r)
+		s.wakeWaiters(err)
 		if r.stopping() {
 			if result == services.ResultTimeout && s.group.any() {
 				r.err = fmt.Errorf("stop %s: %w: processes are left after the final signal", s.name, services.ErrFailed)
@@ -150,21 +149,21 @@ func (s *service) loop(r *run) {
 		if !restarts(spec.Restart, result) {
 			break
 		}
-		s.become(services.SubAutoRestart, 0, result)
+		s.setState(services.SubAutoRestart, 0, result)
 		select {
 		case <-time.After(spec.RestartSec):
 		case <-r.kick:
 		case <-r.stop:
 		}
 		if r.stopping() {
-			s.become(services.SubDead, 0, result)
+			s.setState(services.SubDead, 0, result)
 			break
 		}
 	}
 	s.finish(r)
 }
 
-// finish ends a run. A start that came too late for it begins the next.
+// finish ends a run. A call of start that arrived too late for it begins the next run.
 func (s *service) finish(r *run) {
 	s.mu.Lock()
 	s.run = nil
@@ -177,8 +176,7 @@ func (s *service) finish(r *run) {
 	}
 }
 
-// restarts says whether Restart= asks for another start after a run that ended
-// by itself.
+// restarts reports whether Restart= requires a restart after the unit exited by itself.
 func restarts(restart, result string) bool {
 	switch restart {
 	case "always":
@@ -189,28 +187,28 @@ func restarts(restart, result string) bool {
 	return false
 }
 
-// life takes the unit from its first command to the death of its last process.
-// The error says why it did not come to run; nil when it did.
-func (s *service) life(r *run) (spec unitfile.Unit, result string, err error) {
+// runOnce runs the unit from its first command until its last process exits. It returns an error
+// only if the unit failed to start.
+func (s *service) runOnce(r *run) (spec unitfile.Unit, result string, err error) {
 	spec, err = unitfile.Load(s.sup.opts.Units, s.name)
 	if err != nil {
 		kind := services.ErrFailed
 		if errors.Is(err, fs.ErrNotExist) {
 			kind = services.ErrUnknownUnit
 		}
-		s.become(services.SubFailed, 0, services.ResultResources)
+		s.setState(services.SubFailed, 0, services.ResultResources)
 		return unitfile.Unit{}, services.ResultResources, fmt.Errorf("start %s: %w: %w", s.name, kind, err)
 	}
 	for _, c := range spec.Conditions {
 		if !c.Holds() {
 			s.sup.log.Info("condition does not hold", "unit", s.name, "path", c.Path, "not", c.Not)
-			s.become(services.SubDead, 0, services.ResultSuccess)
+			s.setState(services.SubDead, 0, services.ResultSuccess)
 			return unitfile.Unit{}, services.ResultSuccess, nil
 		}
 	}
 	l, err := s.prepare(spec)
 	if err != nil {
-		s.become(services.SubFailed, 0, services.ResultResources)
+		s.setState(services.SubFailed, 0, services.ResultResources)
 		return spec, services.ResultResources, fmt.Errorf("start %s: %w: %w", s.name, services.ErrFailed, err)
 	}
 	defer l.output.Close()
@@ -227,7 +225,7 @@ func (s *service) life(r *run) (spec unitfile.Unit, result string, err error) {
 		sub = services.SubFailed
 	}
 	if r.stopping() || !restarts(spec.Restart, result) {
-		s.become(sub, 0, result)
+		s.setState(sub, 0, result)
 	}
 	return spec, result, err
 }
@@ -250,8 +248,8 @@ func (s *service) prepare(spec unitfile.Unit) (launch, error) {
 	return launch{dir: dir, env: env, cred: cred, nofile: spec.LimitNOFILE, output: output}, nil
 }
 
-// commands runs ExecStartPre or ExecStopPost lines, one after the other, until
-// one fails or, where r is given, the unit is stopped.
+// commands runs ExecStartPre or ExecStopPost lines in order. It stops at the first failure or, if r
+// is not nil, when the unit is stopped.
 func (s *service) commands(r *run, spec unitfile.Unit, l launch, sub string, list []unitfile.Command) (string, error) {
 	var stop chan struct{} // nil: never
 	if r != nil {
@@ -263,11 +261,11 @@ func (s *service) commands(r *run, spec unitfile.Unit, l launch, sub string, lis
 		if err != nil {
 			return services.ResultResources, fmt.Errorf("start %s: %w: %w", s.name, services.ErrFailed, err)
 		}
-		s.become(sub, 0, services.ResultSuccess)
+		s.setState(sub, 0, services.ResultSuccess)
 		var status syscall.WaitStatus
 		select {
 		case status = <-c.died:
-			s.group.dead(c)
+			s.group.claimOrphans(c)
 			s.group.end(spec, false)
 		case <-stop:
 			return s.terminate(spec, c), fmt.Errorf("start %s: %w: it was stopped meanwhile", s.name, services.ErrFailed)
@@ -275,7 +273,7 @@ func (s *service) commands(r *run, spec unitfile.Unit, l launch, sub string, lis
 			s.terminate(spec, c)
 			return services.ResultTimeout, fmt.Errorf("start %s: %w: %s took longer than %s", s.name, services.ErrFailed, command.Argv[0], spec.TimeoutStart)
 		}
-		if result := ended(status); result != services.ResultSuccess && !command.IgnoreFailure {
+		if result := resultOf(status); result != services.ResultSuccess && !command.IgnoreFailure {
 			return result, fmt.Errorf("start %s: %w: %s: %s", s.name, services.ErrFailed, unitfile.Join(command.Argv), describe(status))
 		}
 	}
@@ -295,13 +293,13 @@ func (s *service) main(r *run, spec unitfile.Unit, l launch) (string, error) {
 		return services.ResultResources, fmt.Errorf("start %s: %w: %w", s.name, services.ErrFailed, err)
 	}
 	if spec.Type == "notify" {
-		s.become(services.SubStart, c.pid, services.ResultSuccess)
+		s.setState(services.SubStart, c.pid, services.ResultSuccess)
 		select {
 		case <-ready.ready:
 		case status := <-c.died:
-			s.group.dead(c)
+			s.group.claimOrphans(c)
 			s.group.end(spec, false)
-			return ended(status), fmt.Errorf("start %s: %w: %s before it was ready", s.name, services.ErrFailed, describe(status))
+			return resultOf(status), fmt.Errorf("start %s: %w: %s before it was ready", s.name, services.ErrFailed, describe(status))
 		case <-r.stop:
 			return s.terminate(spec, c), fmt.Errorf("start %s: %w: it was stopped meanwhile", s.name, services.ErrFailed)
 		case <-limit(spec.TimeoutStart):
@@ -309,19 +307,19 @@ func (s *service) main(r *run, spec unitfile.Unit, l launch) (string, error) {
 			return services.ResultTimeout, fmt.Errorf("start %s: %w: not ready after %s", s.name, services.ErrFailed, spec.TimeoutStart)
 		}
 	}
-	s.become(services.SubRunning, c.pid, services.ResultSuccess)
-	s.attempted(nil)
+	s.setState(services.SubRunning, c.pid, services.ResultSuccess)
+	s.wakeWaiters(nil)
 	select {
 	case <-r.stop:
 		return s.terminate(spec, c), nil
 	case status := <-c.died:
-		result := ended(status)
+		result := resultOf(status)
 		if spec.Start.IgnoreFailure {
 			result = services.ResultSuccess
 		}
 		s.sup.log.Warn("unit ended", "unit", s.name, "main_pid", c.pid, "status", describe(status))
-		s.group.dead(c)
-		s.become(services.SubStop, 0, result)
+		s.group.claimOrphans(c)
+		s.setState(services.SubStop, 0, result)
 		if !s.group.end(spec, false) {
 			result = services.ResultTimeout
 		}

@@ -13,13 +13,12 @@ import (
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// group is the processes of a unit: the one that was started, what is below it,
-// and the orphans that were below one that died.
+// group tracks the processes of a unit: the started process, its descendants, and their orphans.
 type group struct {
 	sup *Supervisor
 
 	mu      sync.Mutex
-	lead    int // PID of the process that was started; 0: it is dead
+	lead    int // PID of the started process; 0 after its exit
 	orphans []proctree.Process
 }
 
@@ -34,9 +33,9 @@ func (g *group) run(l launch) (child, error) {
 	return c, err
 }
 
-// dead is to be called when the leading process has been reaped. Its children
-// are children of the init now: it claims those that nobody else has.
-func (g *group) dead(c child) {
+// claimOrphans must be called after the leading process has been reaped. Its children now belong to
+// the init, so the group claims those that no other unit has.
+func (g *group) claimOrphans(c child) {
 	g.sup.adopting.Lock()
 	defer g.sup.adopting.Unlock()
 	g.mu.Lock()
@@ -49,9 +48,9 @@ func (g *group) dead(c child) {
 	}
 	for _, pid := range table.Children(syscall.Getpid()) {
 		p := table[pid]
-		// A session that another unit's leading process has made is that unit's.
-		others := p.Session != c.pid && g.sup.processes.main(p.Session)
-		if p.State == 'Z' || others || g.sup.processes.main(pid) || g.sup.claimed(p) {
+		// A process in the session of another unit's leading process belongs to that unit.
+		others := p.Session != c.pid && g.sup.processes.isChild(p.Session)
+		if p.State == 'Z' || others || g.sup.processes.isChild(pid) || g.sup.claimed(p) {
 			continue
 		}
 		g.mu.Lock()
@@ -60,7 +59,7 @@ func (g *group) dead(c child) {
 	}
 }
 
-// claimed says whether an orphan belongs to a unit already.
+// claimed reports whether an orphan already belongs to a unit.
 func (s *Supervisor) claimed(p proctree.Process) bool {
 	s.mu.Lock()
 	all := slices.Collect(maps.Values(s.services))
@@ -110,19 +109,18 @@ func (g *group) signal(sig syscall.Signal) {
 	}
 }
 
-// send sends a signal, and wakes a process that is stopped so that it can act on
-// it, as systemd does.
+// send sends a signal. Like systemd, it also wakes a stopped process so that it can react.
 func send(pid int, sig syscall.Signal) {
 	if syscall.Kill(pid, sig) == nil && sig != syscall.SIGKILL && sig != syscall.SIGCONT && sig != syscall.SIGSTOP {
 		_ = syscall.Kill(pid, syscall.SIGCONT)
 	}
 }
 
-// terminate stops a unit whose leading process lives: KillSignal, then
-// FinalKillSignal when TimeoutStop is up. It returns when no process is left, or
-// when not even the final signal has helped.
+// terminate stops a unit whose leading process is alive. It sends KillSignal, and FinalKillSignal
+// after TimeoutStop. It returns when no process is left, or when the final signal has timed out
+// too.
 func (s *service) terminate(spec unitfile.Unit, c child) string {
-	s.become(services.SubStop, c.pid, services.ResultSuccess)
+	s.setState(services.SubStop, c.pid, services.ResultSuccess)
 	if spec.KillMode == "mixed" {
 		send(c.pid, spec.KillSignal)
 	} else {
@@ -131,10 +129,10 @@ func (s *service) terminate(spec unitfile.Unit, c child) string {
 	result := services.ResultSuccess
 	select {
 	case status := <-c.died:
-		result = ended(status)
+		result = resultOf(status)
 	case <-limit(spec.TimeoutStop):
 		result = services.ResultTimeout
-		s.become(services.SubFinal, c.pid, result)
+		s.setState(services.SubFinal, c.pid, result)
 		s.group.signal(spec.FinalKillSignal)
 		select {
 		case <-c.died:
@@ -142,15 +140,15 @@ func (s *service) terminate(spec unitfile.Unit, c child) string {
 			return result
 		}
 	}
-	s.group.dead(c)
+	s.group.claimOrphans(c)
 	if !s.group.end(spec, true) {
 		result = services.ResultTimeout
 	}
 	return result
 }
 
-// end ends what a dead leading process has left behind, and says whether it
-// could. signalled: the group has got KillSignal already.
+// end stops the processes that remain after the leading process has exited, and reports whether it
+// succeeded. signalled means that the group has already received KillSignal.
 func (g *group) end(spec unitfile.Unit, signalled bool) bool {
 	if !g.any() {
 		return true
@@ -159,16 +157,16 @@ func (g *group) end(spec unitfile.Unit, signalled bool) bool {
 		if !signalled {
 			g.signal(spec.KillSignal)
 		}
-		if g.gone(spec.TimeoutStop) {
+		if g.waitEmpty(spec.TimeoutStop) {
 			return true
 		}
 	}
 	g.signal(spec.FinalKillSignal)
-	return g.gone(spec.TimeoutStop)
+	return g.waitEmpty(spec.TimeoutStop)
 }
 
-// gone waits until the group is empty, at most as long as timeout says.
-func (g *group) gone(timeout time.Duration) bool {
+// waitEmpty waits up to timeout, and reports whether the group has become empty.
+func (g *group) waitEmpty(timeout time.Duration) bool {
 	expired := limit(timeout)
 	for pause := time.Millisecond; g.any(); pause = min(2*pause, 50*time.Millisecond) {
 		select {
@@ -180,7 +178,7 @@ func (g *group) gone(timeout time.Duration) bool {
 	return true
 }
 
-// limit is a timer; 0 never fires.
+// limit is like time.After, except that 0 never fires.
 func limit(d time.Duration) <-chan time.Time {
 	if d == 0 {
 		return nil
@@ -188,9 +186,9 @@ func limit(d time.Duration) <-chan time.Time {
 	return time.After(d)
 }
 
-// ended says how a process died, in the words of services.State.Result. A
-// process that one of the usual signals has ended did as it was told.
-func ended(status syscall.WaitStatus) string {
+// resultOf converts a wait status to a services.State.Result. As in systemd, death by SIGHUP,
+// SIGINT, SIGTERM or SIGPIPE counts as success.
+func resultOf(status syscall.WaitStatus) string {
 	switch {
 	case status.Exited() && status.ExitStatus() == 0:
 		return services.ResultSuccess

@@ -17,8 +17,7 @@ import (
 
 var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 
-// measured is an outage of these lengths; writes went on right after the node
-// was writable.
+// measured returns an outage with these durations. Writes resume as soon as the node is writable.
 func measured(f fault, lengths ...time.Duration) Outage {
 	o := newOutage(f)
 	for _, d := range lengths {
@@ -85,7 +84,7 @@ func TestPrint(t *testing.T) {
 	}
 }
 
-// series was measured in these milliseconds.
+// series returns a Series of these milliseconds.
 func series(ms ...int) (s Series) {
 	for _, m := range ms {
 		s.add(time.Duration(m) * time.Millisecond)
@@ -106,8 +105,8 @@ func TestTwoWritersOfAllRunsAreAdded(t *testing.T) {
 	}
 }
 
-// Nobody watches for two writers as this does: the old one acknowledges what was
-// sent after the new one had acknowledged.
+// Two writers overlap when the old one acknowledges a write that was sent after the new one's first
+// acknowledgement.
 func TestTwoWriters(t *testing.T) {
 	b := &bench{began: noon, Options: Options{Progress: io.Discard}}
 	ack := func(node, timeline string, sent, at int) probe.Ack {
@@ -124,19 +123,19 @@ func TestTwoWriters(t *testing.T) {
 	}
 }
 
-func TestMended(t *testing.T) {
+func TestParseRebuild(t *testing.T) {
 	log := `level=INFO msg=rejoining component=handler-runner node=node1 event=state epoch=4` + "\n" +
 		`level=INFO msg="node1 is rewound to node2" component=handler-runner node=node1 event=rewind epoch=4` + "\n" +
 		`level=INFO msg=rewind component=handler-runner node=node1 progress="pg_rewind: need to copy 113 MB (total source directory size is 1180 MB)"` + "\n" +
 		`level=INFO msg=rewind component=handler-runner node=node1 progress="pg_rewind: need to copy 97 MB (total source directory size is 1180 MB)"` + "\n"
-	if how, copied := mended([]byte(log)); how != "rewind" || copied != 97 {
+	if how, copied := parseRebuild([]byte(log)); how != "rewind" || copied != 97 {
 		t.Errorf("got %q, %d MB", how, copied)
 	}
 	log += `level=INFO msg="node1 is cloned from node2" component=handler-runner node=node1 event=clone epoch=4`
-	if how, _ := mended([]byte(log)); how != "clone" {
+	if how, _ := parseRebuild([]byte(log)); how != "clone" {
 		t.Errorf("got %q", how)
 	}
-	if how, copied := mended([]byte("level=INFO msg=following")); how != "" || copied != 0 {
+	if how, copied := parseRebuild([]byte("level=INFO msg=following")); how != "" || copied != 0 {
 		t.Errorf("got %q, %d MB", how, copied)
 	}
 }
@@ -150,7 +149,7 @@ func TestWritesCountALossOnce(t *testing.T) {
 	}
 }
 
-// What needs much disk is done only when it is asked for.
+// Parts that need much disk run only on request.
 func TestWants(t *testing.T) {
 	b := &bench{}
 	for _, part := range Parts() {

@@ -16,24 +16,23 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// arena is the cluster that is hurt.
+// arena is the cluster under test.
 type arena struct {
 	*rig.Rig
 	*history
-	have means
+	have capabilities
 	work *workload
 
 	splitAt time.Duration // when the last split began
 	mounted sync.Mutex    // held while a power cut mounts disks again
 
-	mu      sync.Mutex
-	uploads []upload
-	looks   []Look
-	last    Look // the one with the greatest index
+	mu           sync.Mutex
+	uploads      []upload
+	electedReads []Look
+	last         Look // the one with the greatest index
 }
 
-// watch reads the key elected over the agent of every node, again and again, until
-// ctx ends.
+// watch polls the key "elected" through every node's Consul agent until ctx ends.
 func (a *arena) watch(ctx context.Context) error {
 	var all sync.WaitGroup
 	for _, n := range a.Nodes {
@@ -55,13 +54,13 @@ func (a *arena) watch(ctx context.Context) error {
 }
 
 const (
-	watchEvery = 50 * time.Millisecond
-	lookWithin = time.Second
+	watchEvery  = 50 * time.Millisecond
+	readTimeout = time.Second
 )
 
 func (a *arena) watchOne(ctx context.Context, from string, client *registry.Client) {
 	for ctx.Err() == nil {
-		try, cancel := context.WithTimeout(ctx, lookWithin)
+		try, cancel := context.WithTimeout(ctx, readTimeout)
 		call := a.now()
 		v, err := client.View(try)
 		end := a.now()
@@ -76,7 +75,7 @@ func (a *arena) watchOne(ctx context.Context, from string, client *registry.Clie
 func (a *arena) saw(l Look) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.looks = append(a.looks, l)
+	a.electedReads = append(a.electedReads, l)
 	if l.Index > a.last.Index {
 		a.last = l
 	}
@@ -88,24 +87,24 @@ func (a *arena) newest() Look {
 	return a.last
 }
 
-func (a *arena) allLooks() []Look {
+func (a *arena) allElectedReads() []Look {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return append([]Look(nil), a.looks...)
+	return append([]Look(nil), a.electedReads...)
 }
 
-// momentWithin is how long a moment is waited for.
-const momentWithin = 12 * time.Second
+// triggerTimeout is how long a fault waits for its trigger.
+const triggerTimeout = 12 * time.Second
 
-// errMissed is the error of a moment that did not come.
-var errMissed = errors.New("the moment did not come")
+// errMissed means that a fault's trigger did not occur, so the fault was skipped.
+var errMissed = errors.New("the trigger did not occur")
 
-// await waits for a moment.
-func await(ctx context.Context, what string, come func() bool) error {
-	return awaitFor(ctx, momentWithin, what, come)
+// waitFor waits for a trigger. The error wraps errMissed after triggerTimeout.
+func waitFor(ctx context.Context, what string, come func() bool) error {
+	return waitUpTo(ctx, triggerTimeout, what, come)
 }
 
-func awaitFor(ctx context.Context, limit time.Duration, what string, come func() bool) error {
+func waitUpTo(ctx context.Context, limit time.Duration, what string, come func() bool) error {
 	deadline := time.Now().Add(limit)
 	for !come() {
 		if time.Now().After(deadline) {
@@ -118,7 +117,7 @@ func awaitFor(ctx context.Context, limit time.Duration, what string, come func()
 	return nil
 }
 
-// others are all nodes but one.
+// others returns all nodes except the named one.
 func (a *arena) others(name string) []dev.NodeInfo {
 	var list []dev.NodeInfo
 	for _, n := range a.Nodes {
@@ -129,8 +128,7 @@ func (a *arena) others(name string) []dev.NodeInfo {
 	return list
 }
 
-// choose returns the node that a step is about. Who is active is what the key elected
-// said last.
+// choose returns the target node of a step. It takes the last elected node to be the active one.
 func (a *arena) choose(s Step) string {
 	active := a.newest().Node
 	if s.Role == OnActive {
@@ -146,7 +144,7 @@ func (a *arena) peer(name string, pick int) string {
 	return others[pick/7%len(others)].Name
 }
 
-// isolate cuts a node from all others; out and in say in which directions.
+// isolate cuts a node off from all others. out and in select the directions.
 func (a *arena) isolate(ctx context.Context, name string, out, in bool) error {
 	for _, n := range a.others(name) {
 		var err error
@@ -165,7 +163,7 @@ func (a *arena) isolate(ctx context.Context, name string, out, in bool) error {
 	return nil
 }
 
-// state is what a node says that it is.
+// state returns the state that a node reports.
 func (a *arena) state(ctx context.Context, name string) string {
 	info, err := dev.Describe(ctx, a.Dir)
 	if err != nil {
@@ -179,7 +177,7 @@ func (a *arena) state(ctx context.Context, name string) string {
 	return ""
 }
 
-// postmaster returns the first process of a node's PostgreSQL.
+// postmaster returns the PID of a node's postmaster.
 func (a *arena) postmaster(ctx context.Context, name string) (int, error) {
 	info, err := dev.Describe(ctx, a.Dir)
 	if err != nil {
@@ -204,7 +202,7 @@ func (a *arena) cutPower(ctx context.Context, name string) error {
 	return disksOf(n.Root).cutPower(context.WithoutCancel(ctx))
 }
 
-// wipe takes away the data directory of a node that is down, as a broken disk does.
+// wipe deletes the data directory of a node that is down, to simulate a broken disk.
 func (a *arena) wipe(name string) error {
 	n, _ := a.Node(name)
 	old := filepath.Join(filepath.Dir(n.Postgres.DataDir), "lost")
@@ -237,8 +235,8 @@ func (a *arena) heal(ctx context.Context) error {
 	return nil
 }
 
-// epochAfter waits for a newer epoch than one and returns it.
+// epochAfter waits for an epoch later than the given one, and returns the read that showed it.
 func (a *arena) epochAfter(ctx context.Context, epoch cluster.Epoch) (Look, error) {
-	err := await(ctx, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
+	err := waitFor(ctx, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
 	return a.newest(), err
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/config"
 )
 
-// keep puts the logs of all nodes, the history, the looks at the key elected, the cluster's
-// events and the report into a folder.
+// keep saves all logs, the history, the reads of the key "elected", the cluster's events and the
+// report in a folder.
 func (r *run) keep(ctx context.Context, dir string) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return fmt.Errorf("keep logs: %w", err)
@@ -32,7 +32,7 @@ func (r *run) keep(ctx context.Context, dir string) error {
 	failed = append(failed, err,
 		writeLines(filepath.Join(dir, "events.jsonl"), events),
 		writeLines(filepath.Join(dir, "history.jsonl"), r.all()),
-		writeLines(filepath.Join(dir, "the key elected.jsonl"), r.allLooks()),
+		writeLines(filepath.Join(dir, "elected.jsonl"), r.allElectedReads()),
 		writeLines(filepath.Join(dir, "report.jsonl"), []Report{r.report}))
 	return errors.Join(failed...)
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/understudy-ha/understudy/config"
 )
 
-// A cluster is taken apart: the standbys first, then the last, whose database serves
-// on without understudy. A new cluster can then be started on it.
+// A cluster is torn down: first the standbys, then the last node, whose database keeps serving
+// without understudy. A new cluster can then start on it.
 func TestTeardown(t *testing.T) {
 	t.Parallel()
 	g := hosts(t, "td", "127.40.21.", 2)
@@ -35,7 +35,7 @@ func TestTeardown(t *testing.T) {
 	want(t, g.cluster(t, "node1", "teardown"), 2, "this removes node1 from its cluster; add --yes to confirm")
 	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "other members: node2", "nodes remove NAME")
 	want(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0)
-	g.told(t, "node2", "node1")
+	g.knowsRemoval(t, "node2", "node1")
 	want(t, g.cluster(t, "node2", "teardown", "--yes"), 0, "node2 no longer belongs to a cluster")
 	want(t, g.cluster(t, "node1", "teardown", "--yes"), 0, "node1 no longer belongs to a cluster", "runs with its original configuration")
 	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "not a member of a cluster")
@@ -82,7 +82,7 @@ func TestTeardown(t *testing.T) {
 	}
 }
 
-// filesIn are the names of the files below a folder, but for locks.
+// filesIn returns the names of the files below a folder, except lock files.
 func filesIn(t *testing.T, dir string) (list []string) {
 	t.Helper()
 	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {

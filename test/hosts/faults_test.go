@@ -14,9 +14,9 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// faults happen to the hosts while a client writes through the load balancer. What it
-// saw is reported; no write that it was told of is lost.
-func (h *story) faults() {
+// faults injects faults into the hosts while a client writes through the load balancer. It reports
+// the outages, and checks that no acknowledged write is lost.
+func (h *testCluster) faults() {
 	ctx, cancel := context.WithCancel(h.t.Context())
 	defer cancel()
 	must(h.t, h.Balance(ctx))
@@ -53,9 +53,8 @@ func (h *story) faults() {
 	r.write()
 }
 
-// databaseDies kills the active's database: another node takes over, and the journals
-// tell of it.
-func (h *story) databaseDies(before rig.Status) {
+// databaseDies kills the primary. Another node takes over, and the journals record it.
+func (h *testCluster) databaseDies(before rig.Status) {
 	h.script(before.Active, "sudo systemctl kill --kill-whom=main --signal=KILL postgresql@15-main.service")
 	after := h.healthyAfter(before)
 	if after.Active == before.Active || after.Epoch != before.Epoch+1 {
@@ -70,9 +69,8 @@ func (h *story) databaseDies(before rig.Status) {
 	}
 }
 
-// powerCut takes the whole active host down and boots it again. No command is needed
-// for it to come back.
-func (h *story) powerCut(r *figures) func(rig.Status) {
+// powerCut cuts the power of the active host and boots it again. It rejoins without any command.
+func (h *testCluster) powerCut(r *figures) func(rig.Status) {
 	return func(before rig.Status) {
 		must(h.t, h.ByName[before.Active].PowerCut(h.t.Context()))
 		h.takenOver(before)
@@ -80,8 +78,8 @@ func (h *story) powerCut(r *figures) func(rig.Status) {
 	}
 }
 
-// reboot: a clean shutdown of the active hands over first.
-func (h *story) reboot(r *figures) func(rig.Status) {
+// reboot checks that a clean shutdown of the active node hands over first.
+func (h *testCluster) reboot(r *figures) func(rig.Status) {
 	return func(before rig.Status) {
 		must(h.t, h.ByName[before.Active].PowerOff(h.t.Context()))
 		h.takenOver(before)
@@ -94,7 +92,7 @@ func (h *story) reboot(r *figures) func(rig.Status) {
 }
 
 // blackout cuts the power of all hosts while the client writes.
-func (h *story) blackout(rig.Status) {
+func (h *testCluster) blackout(rig.Status) {
 	for _, name := range docs.Members {
 		must(h.t, h.ByName[name].PowerCut(h.t.Context()))
 	}
@@ -105,9 +103,9 @@ func (h *story) blackout(rig.Status) {
 }
 
 // takenOver waits until another node is active.
-func (h *story) takenOver(before rig.Status) {
+func (h *testCluster) takenOver(before rig.Status) {
 	h.t.Helper()
-	h.await("another node is active", func() error {
+	h.waitFor("another node is active", func() error {
 		s, err := h.Status(h.t.Context(), before.Standbys()[0])
 		if err == nil && (s.Active == "" || s.Active == before.Active || s.Epoch <= before.Epoch) {
 			err = fmt.Errorf("%q is active in epoch %d", s.Active, s.Epoch)
@@ -116,9 +114,8 @@ func (h *story) takenOver(before rig.Status) {
 	})
 }
 
-// back switches the former active on. It was active last, so it must not boot to take
-// writes, and rejoins by itself.
-func (h *story) back(r *figures, before rig.Status) {
+// back boots the former active node. It must not accept writes, and must rejoin by itself.
+func (h *testCluster) back(r *figures, before rig.Status) {
 	h.t.Helper()
 	began := time.Now()
 	must(h.t, h.Boot(h.t.Context(), before.Active))
@@ -134,14 +131,14 @@ func (h *story) back(r *figures, before rig.Status) {
 	h.units(after)
 }
 
-// cutOff drops what the active host hears from the others, or what they hear of it,
-// until another one is active.
-func (h *story) cutOff(chains ...string) func(rig.Status) {
+// cutOff drops the active host's packets from or to the other members, until another node is
+// active.
+func (h *testCluster) cutOff(chains ...string) func(rig.Status) {
 	return func(before rig.Status) {
 		m := h.ByName[before.Active]
 		rules := "table inet cut {\n"
 		for _, chain := range chains {
-			// The load balancer is cut off from it, too: it could not tell.
+			// Cut off the load balancer too, because it could not detect the partition.
 			rules += "chain " + chain + " { type filter hook " + chain + " priority 0; "
 			if chain == "input" {
 				rules += "iifname host0 drop; }\n"
@@ -161,10 +158,9 @@ func (h *story) cutOff(chains ...string) func(rig.Status) {
 // next is the version that the hosts are upgraded to.
 const next = "99.0.0"
 
-// upgrade installs another version as operations.md says: one host after the other,
-// standbys first, then a hand-over, and the former active last. Meanwhile the versions
-// differ, and everything goes on.
-func (h *story) upgrade(before rig.Status) {
+// upgrade installs another version as operations.md describes: the standbys one at a time, then a
+// hand-over, then the former active node. The cluster keeps working while the versions differ.
+func (h *testCluster) upgrade(before rig.Status) {
 	home := "/home/" + lab.Admin
 	const maker = "alpha"
 	h.script(maker, "cd understudy && make package VERSION="+next+" DIST="+home+"/next")
@@ -196,8 +192,8 @@ func (h *story) upgrade(before rig.Status) {
 	}
 }
 
-// nothingLost looks for every acknowledged row on every member.
-func (h *story) nothingLost(j probe.Journal) {
+// nothingLost checks that every member has every acknowledged row.
+func (h *testCluster) nothingLost(j probe.Journal) {
 	h.t.Helper()
 	s := h.healthy()
 	for _, name := range docs.Members {

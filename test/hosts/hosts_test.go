@@ -13,12 +13,12 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// TestHosts is the life of a cluster on whole machines, from git clone to purge: what
-// operations.md says is done as it stands, by a user with sudo, and in between happens
-// what happens to hosts, under a client that writes through the load balancer.
+// TestHosts covers the life of a cluster on lab machines, from git clone to purge. A user with sudo
+// follows operations.md as written. In between, the hosts suffer faults while a client writes
+// through the load balancer.
 func TestHosts(t *testing.T) {
 	ctx := t.Context()
-	h := raise(t)
+	h := newHosts(t)
 	if h == nil {
 		return
 	}
@@ -36,20 +36,20 @@ func TestHosts(t *testing.T) {
 
 	h.faults()
 	h.allGoDown()
-	if h.healthy().Active != "alpha" { // as operations.md has it from here on
+	if h.healthy().Active != "alpha" { // operations.md assumes this from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
 	}
 	must(t, h.Run(ctx, rest[at:]))
 	h.keepsNoKeys("gamma")
-	h.apart()
+	h.tearDown()
 	if h.Ran < 15 {
 		t.Errorf("only %d blocks were run", h.Ran)
 	}
 }
 
-// raise makes a lab that ends with the test. For an ordinary user it checks that the error gives
-// the reason, and returns nil.
-func raise(t *testing.T) *story {
+// newHosts creates a lab that is closed with the test. For an ordinary user it checks that the
+// error gives the reason, and returns nil.
+func newHosts(t *testing.T) *testCluster {
 	t.Helper()
 	hosts, err := Raise(t.Context(), Options{Tree: "../..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Say: t.Logf})
 	if os.Geteuid() != 0 {
@@ -59,7 +59,7 @@ func raise(t *testing.T) *story {
 		return nil
 	}
 	must(t, err)
-	h := &story{t, hosts}
+	h := &testCluster{t, hosts}
 	t.Cleanup(func() {
 		if err := h.Close(); err != nil {
 			t.Error(err)
@@ -68,8 +68,8 @@ func raise(t *testing.T) *story {
 	return h
 }
 
-// story is a cluster of hosts of which everything goes well, or the test ends.
-type story struct {
+// testCluster wraps a cluster of hosts, and fails the test on any error.
+type testCluster struct {
 	t *testing.T
 	*Hosts
 }
@@ -81,30 +81,30 @@ func must(t *testing.T, err error) {
 	}
 }
 
-func (h *story) script(name, text string) string {
+func (h *testCluster) script(name, text string) string {
 	h.t.Helper()
 	out, err := h.Script(h.t.Context(), name, text)
 	must(h.t, err)
 	return out
 }
 
-func (h *story) await(what string, ok func() error) {
+func (h *testCluster) waitFor(what string, ok func() error) {
 	h.t.Helper()
 	must(h.t, h.Await(h.t.Context(), what, ok))
 }
 
-func (h *story) healthy() rig.Status { h.t.Helper(); return h.healthyAfter(rig.Status{}) }
+func (h *testCluster) healthy() rig.Status { h.t.Helper(); return h.healthyAfter(rig.Status{}) }
 
 // healthyAfter is healthy in a later epoch.
-func (h *story) healthyAfter(before rig.Status) rig.Status {
+func (h *testCluster) healthyAfter(before rig.Status) rig.Status {
 	h.t.Helper()
 	s, err := h.Healthy(h.t.Context(), before)
 	must(h.t, err)
 	return s
 }
 
-// readme does on a fresh machine what the README says.
-func (h *story) readme() {
+// readme follows the README on a fresh machine.
+func (h *testCluster) readme() {
 	h.t.Helper()
 	must(h.t, h.Add(h.t.Context(), "fresh", 9))
 	blocks, err := docs.ForHosts("../../README.md")
@@ -113,9 +113,9 @@ func (h *story) readme() {
 	must(h.t, h.ByName["fresh"].PowerCut(h.t.Context()))
 }
 
-// adopted: the first host had a database, which is everybody's now, and Debian's
-// configuration of it is as it was.
-func (h *story) adopted() {
+// adopted checks that every member has the first host's existing database, and that Debian's
+// configuration of it is unchanged.
+func (h *testCluster) adopted() {
 	h.t.Helper()
 	for _, name := range docs.Members {
 		if got := h.script(name, "cd /; sudo -u postgres psql --no-align --tuples-only --command='select what from before_understudy'"); got != "kept\n" {
@@ -127,8 +127,8 @@ sudo grep --recursive --quiet understudy conf.d
 ! sudo grep --quiet understudy postgresql.conf pg_hba.conf pg_ident.conf`)
 }
 
-// leastPrivilege checks who the daemons of a host are, and what is refused to them.
-func (h *story) leastPrivilege(host string) {
+// leastPrivilege checks which users the daemons run as, and what those users are denied.
+func (h *testCluster) leastPrivilege(host string) {
 	h.t.Helper()
 	for daemon, user := range map[string]string{
 		"consul": "understudy-consul", "consul-watcher": "understudy", "check-runner": "understudy",
@@ -157,8 +157,8 @@ func (h *story) leastPrivilege(host string) {
 	}
 }
 
-// allGoDown takes all hosts down, two in order and one by a power cut.
-func (h *story) allGoDown() {
+// allGoDown takes all hosts down: two cleanly, and one by a power cut.
+func (h *testCluster) allGoDown() {
 	h.t.Helper()
 	before := h.healthy()
 	ctx := h.t.Context()
@@ -172,16 +172,15 @@ func (h *story) allGoDown() {
 	h.units(h.healthy())
 }
 
-// units checks what systemd says of the application's units, and that each database
-// runs as the drop-in says.
-func (h *story) units(s rig.Status) {
+// units checks the state of the application's units, and that each database uses the drop-in.
+func (h *testCluster) units(s rig.Status) {
 	h.t.Helper()
 	for _, n := range s.Nodes {
 		worker := "inactive"
 		if n.Name == s.Active {
 			worker = "active"
 		}
-		h.await("the units of "+n.Name+" are as they should be", func() error {
+		h.waitFor("the units of "+n.Name+" are as they should be", func() error {
 			got, err := h.Script(h.t.Context(), n.Name, "systemctl is-active postgresql@15-main notes-web notes-worker || true; systemctl show --property=Type --value postgresql@15-main")
 			if want := "active\nactive\n" + worker + "\nexec\n"; err == nil && got != want {
 				err = fmt.Errorf("%q, want %q", got, want)
@@ -191,9 +190,9 @@ func (h *story) units(s rig.Status) {
 	}
 }
 
-// apart removes the standbys, then takes the last host's cluster apart, and purges the
-// package. Nothing is left but the database, with Debian's configuration.
-func (h *story) apart() {
+// tearDown removes the standbys, tears down the cluster on the last host, and purges the package.
+// Only the database remains, with Debian's configuration.
+func (h *testCluster) tearDown() {
 	h.t.Helper()
 	h.t.Log(h.script("alpha", "sudo understudy cluster nodes remove beta; sudo understudy cluster teardown --yes"))
 	h.script("alpha", `cd /

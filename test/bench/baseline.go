@@ -19,27 +19,27 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// handSpec says what makeByHand makes.
-type handSpec struct {
+// baselineSpec configures newBaseline.
+type baselineSpec struct {
 	Dir       string
 	Bin       string   // folder of PostgreSQL's binaries
 	Settings  []string // lines of postgresql.conf
-	Addresses []string // of the primary, and of each standby
+	Addresses []string // the primary's first, then the standbys'
 }
 
-// byHand is a primary with standbys, any one of which confirms its commits, as
-// an operator makes them with initdb and pg_basebackup.
-type byHand struct {
-	handSpec
+// baseline is a primary with standbys, set up with initdb and pg_basebackup instead of understudy.
+// Any one standby confirms a commit.
+type baseline struct {
+	baselineSpec
 	primary instance
 	as      *syscall.Credential
 	servers []*server
 }
 
-// makeByHand makes and starts the servers. They end with remove, or with this
-// process.
-func makeByHand(ctx context.Context, spec handSpec) (h *byHand, err error) {
-	h = &byHand{handSpec: spec}
+// newBaseline creates and starts the servers. They run until remove is called or this process
+// exits.
+func newBaseline(ctx context.Context, spec baselineSpec) (h *baseline, err error) {
+	h = &baseline{baselineSpec: spec}
 	if h.as, err = postgresCredential(); err != nil {
 		return nil, fmt.Errorf("configure PostgreSQL by hand: %w", err)
 	}
@@ -50,7 +50,7 @@ func makeByHand(ctx context.Context, spec handSpec) (h *byHand, err error) {
 	return h, nil
 }
 
-func (h *byHand) make(ctx context.Context) error {
+func (h *baseline) make(ctx context.Context) error {
 	if err := os.MkdirAll(h.Dir, 0o755); err != nil {
 		return err
 	}
@@ -82,14 +82,13 @@ func (h *byHand) make(ctx context.Context) error {
 			return err
 		}
 	}
-	return h.awaitQuorum(ctx)
+	return h.waitForQuorum(ctx)
 }
 
 func standbyName(i int) string { return "hand" + strconv.Itoa(i) }
 
-// configure writes a file that overrules postgresql.conf, and lets everybody on
-// this machine in.
-func (h *byHand) configure(data string, at instance, i int) error {
+// configure writes a file that overrides postgresql.conf.
+func (h *baseline) configure(data string, at instance, i int) error {
 	var standbys []string
 	for s := 1; s < len(h.Addresses); s++ {
 		standbys = append(standbys, standbyName(s))
@@ -113,12 +112,12 @@ func (h *byHand) configure(data string, at instance, i int) error {
 }
 
 // run runs one of PostgreSQL's programs.
-func (h *byHand) run(ctx context.Context, program string, args ...string) error {
+func (h *baseline) run(ctx context.Context, program string, args ...string) error {
 	command := exec.CommandContext(ctx, filepath.Join(h.Bin, program), args...)
 	command.Dir, command.SysProcAttr = h.Dir, &syscall.SysProcAttr{Credential: h.as}
 	command.Env = append(os.Environ(), "LC_ALL=C", "HOME="+h.Dir)
 	if slices.Contains(h.Settings, "ssl = 'on'") {
-		command.Env = append(command.Env, "PGSSLMODE=require") // pg_basebackup -R hands it on to the standby
+		command.Env = append(command.Env, "PGSSLMODE=require") // pg_basebackup -R passes it on
 	}
 	if out, err := command.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w: %s", program, err, strings.TrimSpace(string(out)))
@@ -126,33 +125,32 @@ func (h *byHand) run(ctx context.Context, program string, args ...string) error 
 	return nil
 }
 
-// server is one postmaster, a child of ours.
+// server is a postmaster that runs as a child of this process.
 type server struct {
 	process *os.Process
 	done    chan struct{}
 }
 
 const (
-	startWithin = 30 * time.Second
-	stopWithin  = 10 * time.Second
+	startTimeout = 30 * time.Second
+	stopTimeout  = 10 * time.Second
 )
 
 // start starts a server and waits until it answers.
-func (h *byHand) start(ctx context.Context, data string, at instance) error {
+func (h *baseline) start(ctx context.Context, data string, at instance) error {
 	log, err := os.OpenFile(data+".log", os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return err
 	}
 	command := exec.Command(filepath.Join(h.Bin, "postgres"), "-D", data)
 	command.Dir, command.Stdout, command.Stderr = h.Dir, log, log
-	// Its receivers look for certificates in their home, and do without TLS
-	// where they may not.
+	// A WAL receiver looks for certificates in HOME, and falls back to plain text if it cannot.
 	command.Env = append(os.Environ(), "LC_ALL=C", "HOME="+h.Dir)
-	// It dies with this process. Ctrl-C is for us, who then stop it.
+	// The server dies with this process. Its own process group keeps Ctrl-C away from it.
 	command.SysProcAttr = &syscall.SysProcAttr{Credential: h.as, Setpgid: true, Pdeathsig: syscall.SIGQUIT}
 	s, started := &server{done: make(chan struct{})}, make(chan error, 1)
 	go func() {
-		// The signal comes when the thread ends that started it.
+		// Pdeathsig fires when the thread that started the child exits.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		defer close(s.done)
@@ -168,7 +166,7 @@ func (h *byHand) start(ctx context.Context, data string, at instance) error {
 	}
 	s.process = command.Process
 	h.servers = append(h.servers, s)
-	ctx, cancel := context.WithTimeout(ctx, startWithin)
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		err := with(ctx, at, func(c *pgx.Conn) error { return c.Ping(ctx) })
@@ -186,9 +184,9 @@ func (h *byHand) start(ctx context.Context, data string, at instance) error {
 	}
 }
 
-// awaitQuorum waits until every standby counts for commits.
-func (h *byHand) awaitQuorum(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, startWithin)
+// waitForQuorum waits until every standby is in the synchronous quorum.
+func (h *baseline) waitForQuorum(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	return with(ctx, h.primary, func(c *pgx.Conn) error {
 		for {
@@ -207,13 +205,13 @@ func (h *byHand) awaitQuorum(ctx context.Context) error {
 }
 
 // remove stops the servers, the primary last, and deletes them.
-func (h *byHand) remove() {
+func (h *baseline) remove() {
 	for _, s := range slices.Backward(h.servers) {
 		_ = s.process.Signal(syscall.SIGINT)
 		select {
 		case <-s.done:
 			continue
-		case <-time.After(stopWithin):
+		case <-time.After(stopTimeout):
 		}
 		_ = s.process.Signal(syscall.SIGQUIT)
 		<-s.done
@@ -230,8 +228,8 @@ func freePort(address string) (int, error) {
 	return l.Addr().(*net.TCPAddr).Port, nil
 }
 
-// postgresCredential is that of the user postgres when this process is root,
-// which PostgreSQL refuses to run as; else nil.
+// postgresCredential returns the credential of the user postgres if this process is root, and nil
+// otherwise. PostgreSQL refuses to run as root.
 func postgresCredential() (*syscall.Credential, error) {
 	if os.Geteuid() != 0 {
 		return nil, nil
