@@ -16,8 +16,8 @@ func write(t *testing.T, file, text string) {
 	}
 }
 
-// Both standbys hold an election at the same time. They name the same node for
-// the same epoch, and one of them is the first to write it.
+// Both standbys hold an election at the same time. They elect the same node for the same epoch, and
+// one of them writes it first.
 func TestElectorsAgree(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
@@ -35,7 +35,7 @@ func TestElectorsAgree(t *testing.T) {
 		by := map[string]bool{}
 		for _, a := range w.names {
 			if a.Epoch != 2 || a.Node != w.names[0].Node {
-				t.Errorf("%s named %s for epoch %d, %s named %s", a.By, a.Node, a.Epoch, w.names[0].By, w.names[0].Node)
+				t.Errorf("%s elected %s for epoch %d, %s elected %s", a.By, a.Node, a.Epoch, w.names[0].By, w.names[0].Node)
 			}
 			by[a.By] = true
 		}
@@ -45,8 +45,8 @@ func TestElectorsAgree(t *testing.T) {
 	})
 }
 
-// An active that loses its lock is not open any more when another one is, on
-// whatever moment of the renewal the network goes.
+// An active node that loses its lock is closed before another one opens, no matter when during a
+// renewal the network fails.
 func TestOneIsOpenAtATime(t *testing.T) {
 	for _, wait := range []time.Duration{0, 50, 100, 150, 200, 250, 300} {
 		synctest.Test(t, func(t *testing.T) {
@@ -77,7 +77,7 @@ func TestOneIsOpenAtATime(t *testing.T) {
 				t.Errorf("b sees %+v and %+v", v.Elected, v.Leader)
 			}
 			r := b.Report(t.Context())
-			if !r.Open || r.State != cluster.Active || r.Epoch != 2 || r.Cluster != "story" || r.LagBytes == nil || len(r.History) != 2 || len(r.Services) != 2 {
+			if !r.Open || r.State != cluster.Active || r.Epoch != 2 || r.Cluster != "scenario" || r.LagBytes == nil || len(r.History) != 2 || len(r.Services) != 2 {
 				t.Errorf("b reports %+v", r)
 			}
 			if r := a.Report(t.Context()); r.Open || r.Epoch != 1 {

@@ -58,7 +58,7 @@ func (a *ancestry) fetch(ctx context.Context, v cluster.View) (t activeTimeline,
 }
 
 // hasDiverged reports whether this node has WAL that the active node lacks.
-func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db Database) cluster.Tri {
+func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cluster.Database) cluster.Tri {
 	active, state := o.View.Leader, a.state.get()
 	if !active.Serves() || active.Node == a.Node {
 		return cluster.Unknown
@@ -86,7 +86,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db Da
 	if !known {
 		return cluster.Unknown
 	}
-	history, err := a.Replication.History(ctx, db.Position.Timeline)
+	history, err := a.Postgres.History(ctx, db.Position.Timeline)
 	if err != nil {
 		return cluster.Unknown
 	}
@@ -106,14 +106,14 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 	if !otherPromotion && db.Streaming && db.Upstream == v.Nodes[active.Node].Address {
 		return true, nil
 	}
-	at, err := a.Replication.Detach(ctx)
+	at, err := a.Postgres.Detach(ctx)
 	if err != nil {
 		return false, err
 	}
 	if otherPromotion && own.collide(active, at.Timeline) {
 		return false, nil
 	}
-	history, err := a.Replication.History(ctx, at.Timeline)
+	history, err := a.Postgres.History(ctx, at.Timeline)
 	if err != nil {
 		return false, err
 	}
@@ -128,7 +128,7 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 // not help a standby that only lacks WAL.
 func (a *ancestry) needsRewind(ctx context.Context, p cluster.Position) bool {
 	t := a.cached()
-	history, err := a.Replication.History(ctx, p.Timeline)
+	history, err := a.Postgres.History(ctx, p.Timeline)
 	return err == nil && p.LSN > 0 && !t.descendsFrom(p, history)
 }
 

@@ -8,7 +8,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// A timeline's number does not say whose it is: the epoch that made it does.
+// A timeline's number does not identify it. The epoch that created it does.
 func TestTimelineCollisions(t *testing.T) {
 	first, second, third := cluster.Origin{Timeline: 2, Epoch: 1}, cluster.Origin{Timeline: 3, Epoch: 2}, cluster.Origin{Timeline: 3, Epoch: 3}
 	for name, c := range map[string]struct {
@@ -18,31 +18,31 @@ func TestTimelineCollisions(t *testing.T) {
 		want   bool
 	}{
 		"nothing that broke off":                   {nil, 3, []cluster.Origin{third}, false},
-		"the same line":                            {[]cluster.Origin{first}, 2, []cluster.Origin{first, third}, false},
-		"its own line, which the leader knows not": {[]cluster.Origin{first, second}, 3, []cluster.Origin{first, third}, true},
+		"the same origin":                          {[]cluster.Origin{first}, 2, []cluster.Origin{first, third}, false},
+		"an origin that the active node lacks":     {[]cluster.Origin{first, second}, 3, []cluster.Origin{first, third}, true},
 		"followed, but nothing was received of it": {[]cluster.Origin{first, second}, 2, []cluster.Origin{first, third}, false},
-		"an older one, far behind the leader":      {[]cluster.Origin{{Timeline: 2, Epoch: 2}}, 2, []cluster.Origin{first, third}, true},
+		"an older one, far behind the active node": {[]cluster.Origin{{Timeline: 2, Epoch: 2}}, 2, []cluster.Origin{first, third}, true},
 	} {
 		if got := origins(c.lines).collide(cluster.Leader{Epoch: 3, Origins: c.leader}, c.tl); got != c.want {
 			t.Errorf("%s: collide %v, want %v", name, got, c.want)
 		}
 	}
-	// Who followed a promotion and has none of its WAL does not claim to know it.
+	// A node that followed a promotion, and has none of its WAL, does not claim that timeline.
 	if on := (origins{first, second}).upTo(2); !slices.Equal(on, []cluster.Origin{first}) {
 		t.Errorf("on %v, want %v alone", on, first)
 	}
 }
 
-// A mended directory waits for the WAL of a promotion that the leader knows nothing of:
-// it is mended anew.
+// A rebuilt data directory needs the WAL of a promotion that the active node does not know. It is
+// rebuilt again.
 func TestRebuiltFromAnUnknownTimeline(t *testing.T) {
 	first, second, third := cluster.Origin{Timeline: 2, Epoch: 1}, cluster.Origin{Timeline: 3, Epoch: 2}, cluster.Origin{Timeline: 4, Epoch: 3}
 	for name, c := range map[string]struct {
 		lines, leader []cluster.Origin
 		want          cluster.Tri
 	}{
-		"mended from the leader":                     {[]cluster.Origin{first, third}, []cluster.Origin{first, third}, cluster.Unknown},
-		"from one that it goes on from":              {[]cluster.Origin{first, second}, []cluster.Origin{second, third}, cluster.Unknown},
+		"rebuilt from the active node":               {[]cluster.Origin{first, third}, []cluster.Origin{first, third}, cluster.Unknown},
+		"rebuilt from an ancestor":                   {[]cluster.Origin{first, second}, []cluster.Origin{second, third}, cluster.Unknown},
 		"from one that it knows nothing of":          {[]cluster.Origin{first, second}, []cluster.Origin{first, third}, cluster.Yes},
 		"from one that every election knew of since": {nil, []cluster.Origin{third}, cluster.Unknown},
 	} {
@@ -50,14 +50,13 @@ func TestRebuiltFromAnUnknownTimeline(t *testing.T) {
 		h.state.state.Origins = c.lines
 		o := cluster.Observation{Rebuilt: cluster.Yes}
 		o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true, Timeline: 4, Origins: c.leader}
-		if got := h.ancestry.hasDiverged(t.Context(), o, Database{}); got != c.want {
+		if got := h.ancestry.hasDiverged(t.Context(), o, cluster.Database{}); got != c.want {
 			t.Errorf("%s: diverged %v, want %v", name, got, c.want)
 		}
 	}
 }
 
-// A standby whose WAL is gone, and which was seen to stream for a moment now and then,
-// lacks WAL all the same.
+// A standby whose WAL is gone lacks WAL, even if it appears to stream now and then.
 func TestLacksWAL(t *testing.T) {
 	o := cluster.Observation{}
 	o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true}
@@ -73,7 +72,7 @@ func TestLacksWAL(t *testing.T) {
 		h := newHandler(t, Options{Node: "b"})
 		now, got := time.Unix(0, 0), cluster.Unknown
 		for look := range 2*int(missingWALAfter/time.Second) + 2 {
-			got = h.follower.lacksWAL(now, o, Database{Running: cluster.Yes, Streaming: c.streams(look)})
+			got = h.follower.lacksWAL(now, o, cluster.Database{Running: cluster.Yes, Streaming: c.streams(look)})
 			now = now.Add(time.Second / 2)
 		}
 		if got != c.want {

@@ -37,7 +37,7 @@ func (h *Handler) Active() (cluster.Node, bool) {
 func (h *Handler) Report(ctx context.Context) cluster.Report {
 	r := h.ReportWithoutHistory()
 	if r.Position.Timeline > 0 {
-		if history, err := h.Replication.History(ctx, r.Position.Timeline); err == nil {
+		if history, err := h.Postgres.History(ctx, r.Position.Timeline); err == nil {
 			r.History = history
 		}
 	}
@@ -85,14 +85,15 @@ func (h *Handler) HandOver(ctx context.Context, target, why string, skipFiles bo
 	return h.handOver.to(ctx, request{target: target, why: why, skipFiles: skipFiles})
 }
 
-// Force elects this node even if it lacks acknowledged commits. It is for an operator who knows that
-// the nodes with those commits are lost. It fails while a node is active.
+// Force elects this node even if it lacks acknowledged commits. It is for an operator who knows
+// that the nodes with those commits are lost. It fails while a node is active.
 func (h *Handler) Force(ctx context.Context) error {
 	return h.handOver.submit(ctx, request{target: h.Node, forced: true})
 }
 
-// PrepareShutdown prepares for a shutdown of the host; down is false if the shutdown is cancelled. The node
-// is no longer eligible. If it is active, it hands over and waits until its successor is open.
+// PrepareShutdown prepares for a shutdown of the host; down is false if the shutdown is cancelled.
+// The node is no longer eligible. If it is active, it hands over and waits until its successor is
+// open.
 func (h *Handler) PrepareShutdown(ctx context.Context, down bool) {
 	h.eligibility.setShuttingDown(down)
 	h.Log.Info("host", "going_down", down)
@@ -115,15 +116,15 @@ func (h *Handler) OfferWAL(ctx context.Context, to string, epoch cluster.Epoch) 
 	return h.voter.offerWAL(ctx, to, epoch)
 }
 
-// ConfirmActive confirms the active node of an epoch: this node refuses elections for the lifetime of a
-// lease. It fails if this node has promised a later epoch, or knows that the lock is lost. If this
-// node reaches Consul, it also renews the active node's session.
+// ConfirmActive confirms the active node of an epoch: this node refuses elections for the lifetime
+// of a lease. It fails if this node has promised a later epoch, or knows that the lock is lost. If
+// this node reaches Consul, it also renews the active node's session.
 func (h *Handler) ConfirmActive(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error) {
 	return h.failsafe.confirm(ctx, active, epoch)
 }
 
-// MinorityVote answers a minority election. A node that is cut off too stops receiving WAL, so that its
-// position is final. It promises nothing. Any other node only returns its verdict.
+// MinorityVote answers a minority election. A node that is cut off too stops receiving WAL, so that
+// its position is final. It promises nothing. Any other node only returns its verdict.
 func (h *Handler) MinorityVote(ctx context.Context) (cluster.Answer, error) {
 	return h.minority.answer(ctx)
 }

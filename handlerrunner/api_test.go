@@ -9,8 +9,8 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// Who is active is told as far as a node can know it: never itself without a lease, and
-// nobody else while it is cut off.
+// A node reports the active node only as far as it can know: never itself without a lease, and no
+// other node while it is cut off.
 func TestActive(t *testing.T) {
 	ready := cluster.Leader{Node: "b", Epoch: 3, Held: true, Ready: true}
 	for name, c := range map[string]struct {
@@ -42,7 +42,7 @@ func TestActive(t *testing.T) {
 	}
 }
 
-// What a node is to clients follows from its state and from whether it is open.
+// A node's role follows from its state and from whether it accepts clients.
 func TestRole(t *testing.T) {
 	for _, c := range []struct {
 		state     cluster.State

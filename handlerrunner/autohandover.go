@@ -62,19 +62,20 @@ func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, pre
 	if !due {
 		return next
 	}
-	why := fmt.Sprintf("%s is the preferred primary and has been well for %s", preferred, next.Wait(delay))
+	why := fmt.Sprintf("%s is the preferred primary and has been healthy for %s", preferred, next.Wait(delay))
 	a.Journal.Write(cluster.EventFailback, view.Elected.Epoch, why, nil)
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
 	if err := a.handOver.to(ctx, request{target: preferred, why: why}); err != nil {
 		next = next.Failed()
-		a.Log.Warn("the preferred primary does not come back", "node", preferred, "error", err, "next_try_after", next.Wait(delay))
+		a.Log.Warn("failback to the preferred primary failed", "node", preferred, "error", err, "next_try_after", next.Wait(delay))
 		return next
 	}
 	return next.Named(time.Now())
 }
 
-// isHealthy reports whether a node streams, confirms commits, keeps up with the files, and has no warning.
+// isHealthy reports whether a node streams, confirms commits, keeps up with the files, and has no
+// warning.
 func (a *autoHandOver) isHealthy(ctx context.Context, view cluster.View, node string) bool {
 	if view.SyncMode() != cluster.Async && !slices.Contains(view.Sync.Members, node) {
 		return false
@@ -106,7 +107,7 @@ func (a *autoHandOver) watchUnits(ctx context.Context) {
 		err := a.handOver.to(try, request{target: target, why: why, skipFiles: true})
 		cancel()
 		if err != nil {
-			a.Log.Warn("the application fails here, and the hand-over has failed too", "target", target, "error", err)
+			a.Log.Warn("the application is failing, and the hand-over failed too", "target", target, "error", err)
 			_ = sleep(ctx, steadyAfter)
 		}
 		if always == "" && a.lock.mode() != cluster.MajorityMode {
@@ -115,8 +116,8 @@ func (a *autoHandOver) watchUnits(ctx context.Context) {
 	}
 }
 
-// betterStandby returns the output of this node's services check, and a standby that would do better.
-// It returns no standby while the check passes: check-runner gives units time to restart.
+// betterStandby returns the output of this node's services check, and a standby that would do
+// better. It returns no standby while the check passes: check-runner gives units time to restart.
 func (a *autoHandOver) betterStandby(ctx context.Context, alwaysFails bool) (output, target string) {
 	try, cancel := context.WithTimeout(ctx, requestTimeout)
 	failing, err := a.Failing(try, a.Node)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -26,13 +25,13 @@ type localDatabase struct {
 	replay replayProgress
 
 	mu       sync.Mutex
-	last     Database
+	last     cluster.Database
 	position cluster.Position // the last known one, since the data directory was rebuilt
 	followed cluster.Epoch    // of the active node that the server is pointed at; zero: none
 }
 
 // observe asks the server for its state, and caches the answer. What fails stays unknown.
-func (d *localDatabase) observe(ctx context.Context) Database {
+func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 	try, cancel := context.WithTimeout(ctx, observeTimeout)
 	db, err := d.Postgres.Observe(try)
 	cancel()
@@ -58,7 +57,7 @@ func (d *localDatabase) observe(ctx context.Context) Database {
 
 // writerClockOffset returns how far the clock of the node that wrote the latest WAL is ahead of
 // this node's. That is zero on a primary. A standby keeps the last value while it does not stream.
-func writerClockOffset(now, past Database) *time.Duration {
+func writerClockOffset(now, past cluster.Database) *time.Duration {
 	switch {
 	case now.Primary == cluster.Yes:
 		return new(time.Duration)
@@ -69,7 +68,7 @@ func writerClockOffset(now, past Database) *time.Duration {
 }
 
 // cached returns the driver's last observation.
-func (d *localDatabase) cached() Database {
+func (d *localDatabase) cached() cluster.Database {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.last
@@ -111,7 +110,7 @@ func (d *localDatabase) streamsFromActive(o cluster.Observation) bool {
 
 // isComplete reports whether the data directory is a whole copy of the database.
 func (d *localDatabase) isComplete(ctx context.Context) cluster.Tri {
-	complete, err := d.Directory.Complete(ctx)
+	complete, err := d.Postgres.Complete(ctx)
 	if err != nil {
 		return cluster.Unknown
 	}
@@ -124,7 +123,7 @@ func (d *localDatabase) start(ctx context.Context) error {
 	if running, _ := d.Units.Running(ctx, d.PostgresUnit); running == cluster.Yes {
 		return nil // it does not listen yet
 	}
-	if err := d.Directory.RaiseLimits(ctx); err != nil {
+	if err := d.Postgres.RaiseLimits(ctx); err != nil {
 		d.Log.Warn("starting PostgreSQL without checking its limits", "error", err)
 	}
 	return d.Units.Start(ctx, d.PostgresUnit)
@@ -142,7 +141,7 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 		}
 		if running, err := d.Units.Running(ctx, d.PostgresUnit); err == nil && running == cluster.No {
 			if restarts++; restarts > recoveryRestarts {
-				return errors.New("PostgreSQL ends again and again before it is consistent")
+				return errors.New("PostgreSQL keeps exiting before it is consistent")
 			}
 			if err := d.start(ctx); err != nil {
 				return err
@@ -156,7 +155,8 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 }
 
 // fence stops PostgreSQL with a fast shutdown, which ends every session and sends all WAL to the
-// connected standbys. After timeout it kills the server. It returns nil only when the server is gone.
+// connected standbys. After timeout it kills the server. It returns nil only when the server is
+// gone.
 func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error {
 	if d.Kind == cluster.Runner {
 		return nil
@@ -166,7 +166,7 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 	err := d.Units.Stop(fast, d.PostgresUnit)
 	cancel()
 	if err != nil {
-		d.Log.Warn("fast shutdown did not end; killing PostgreSQL", "error", err)
+		d.Log.Warn("fast shutdown did not finish; killing PostgreSQL", "error", err)
 		if err := d.Units.Kill(ctx, d.PostgresUnit); err != nil {
 			return fmt.Errorf("fence: %w", err)
 		}
@@ -183,32 +183,20 @@ func (d *localDatabase) detach(ctx context.Context) (cluster.Position, error) {
 	d.state.changing.Lock()
 	defer d.state.changing.Unlock()
 	d.setFollowedEpoch(0)
-	return d.Replication.Detach(ctx)
+	return d.Postgres.Detach(ctx)
 }
 
 // attach points a server that is not consistent yet at the source of the WAL that it needs. Such a
 // server refuses the call, but uses the setting. The caller holds changing.
 func (d *localDatabase) attach(ctx context.Context, source cluster.Upstream) {
-	err := d.Replication.Follow(ctx, source)
-	d.Log.Debug("not consistent yet: takes WAL from", "source", source.Name, "tenure", source.FencingToken, "error", err)
+	err := d.Postgres.Follow(ctx, source)
+	d.Log.Debug("not consistent yet; fetching WAL", "source", source.Name, "fencing_token", source.FencingToken, "error", err)
 }
 
 // keepChanges keeps row changes for an export, and releases those up to confirmed. Without them an
 // export copies the data directory, so a failure is only logged.
 func (d *localDatabase) keepChanges(ctx context.Context, confirmed cluster.LSN) {
-	if err := d.Divergence.Keep(ctx, confirmed); err != nil && ctx.Err() == nil {
-		d.Log.Warn("row changes are not all kept; an export would copy the directory", "error", err)
+	if err := d.Postgres.KeepChanges(ctx, confirmed); err != nil && ctx.Err() == nil {
+		d.Log.Warn("cannot retain row changes; an export would copy the data directory", "error", err)
 	}
-}
-
-// flushedUpTo returns the sorted names of the standbys that have flushed WAL up to lsn.
-func (db Database) flushedUpTo(lsn cluster.LSN) []string {
-	var names []string
-	for _, s := range db.Standbys {
-		if s.Flushed >= lsn {
-			names = append(names, s.Name)
-		}
-	}
-	slices.Sort(names)
-	return slices.Compact(names)
 }

@@ -15,7 +15,8 @@ import (
 const (
 	// answerGrace is how long an election waits for the remaining nodes, if it has enough answers.
 	answerGrace = 300 * time.Millisecond
-	// urgentAfter is how long elections wait for a node without a warning to fetch the WAL that it lacks.
+	// urgentAfter is how long elections wait for a node without a warning to fetch the WAL that it
+	// lacks.
 	urgentAfter = 10 * time.Second
 )
 
@@ -40,7 +41,7 @@ type elector struct {
 func (e *elector) start(ctx context.Context, vacant cluster.Epoch) {
 	e.job.startIfDue(ctx, cluster.HoldElection, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
 		if err != nil {
-			e.Log.Warn("undecided", "error", err)
+			e.Log.Warn("election undecided", "error", err)
 			e.job.backOff(retryAfter)
 		}
 	})
@@ -90,22 +91,22 @@ func (e *elector) hold(ctx context.Context, b cluster.Ballot, began time.Time) e
 	if out.Winner == "" {
 		for _, a := range b.Answers {
 			if a.Epoch > b.Epoch {
-				return fmt.Errorf("election for epoch %d: %s has promised epoch %d already", b.Epoch, a.Node, a.Epoch)
+				return fmt.Errorf("election for epoch %d: %s has already promised epoch %d", b.Epoch, a.Node, a.Epoch)
 			}
 		}
 		if out.CatchUpNode == e.Node {
 			if err := e.catchUp(b, out.CatchUpSource); err != nil {
-				e.Log.Warn("WAL not borrowed", "from", out.CatchUpSource, "epoch", b.Epoch, "error", err)
+				e.Log.Warn("WAL catch-up failed", "from", out.CatchUpSource, "epoch", b.Epoch, "error", err)
 			}
 		}
-		return fmt.Errorf("election for epoch %d: nobody is named: %s (%v)", b.Epoch, out.Reason, out.Rejected)
+		return fmt.Errorf("election for epoch %d: no winner: %s (%v)", b.Epoch, out.Reason, out.Rejected)
 	}
 	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{
 		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),
 		Above: cluster.Above(b), Past: b.Past(out.Winner),
 	})
 	if err != nil {
-		return fmt.Errorf("name %s for epoch %d: %w", out.Winner, b.Epoch, err)
+		return fmt.Errorf("elect %s for epoch %d: %w", out.Winner, b.Epoch, err)
 	}
 	if ok {
 		e.Log.Info("elected", "winner", out.Winner, "epoch", b.Epoch, "reason", out.Reason, "asked", asked, "took", time.Since(began))
@@ -197,7 +198,7 @@ func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []
 	}
 	slices.SortFunc(answers, func(x, y cluster.Answer) int { return strings.Compare(x.Node, y.Node) })
 	for _, name := range missing {
-		silent = append(silent, cluster.Rejected{Node: name, Reason: "it had not answered when the answers were enough"})
+		silent = append(silent, cluster.Rejected{Node: name, Reason: "the election was decided before it answered"})
 	}
 	return answers, silent
 }
@@ -218,10 +219,11 @@ func (e *elector) ask(node cluster.Node, b cluster.Ballot) reply {
 }
 
 // catchUp fetches WAL from a standby that has more than this node, but cannot be active. That
-// standby may be the only one with all acknowledged commits. This node can then win the next election.
+// standby may be the only one with all acknowledged commits. This node can then win the next
+// election.
 //
-// Both nodes have promised the epoch. So the source's WAL is final, and neither confirms a commit of
-// the former active node.
+// Both nodes have promised the epoch. So the source's WAL is final, and neither confirms a commit
+// of the former active node.
 func (e *elector) catchUp(b cluster.Ballot, source string) error {
 	goal := b.Answers[slices.IndexFunc(b.Answers, func(a cluster.Answer) bool { return a.Node == source })].Position
 	ctx, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
@@ -240,20 +242,20 @@ func (e *elector) catchUp(b cluster.Ballot, source string) error {
 		return err
 	}
 	began := time.Now()
-	err = e.Replication.Follow(ctx, cluster.Upstream{Node: node, FencingToken: offer.FencingToken})
+	err = e.Postgres.Follow(ctx, cluster.Upstream{Node: node, FencingToken: offer.FencingToken})
 	for at := cluster.LSN(0); err == nil && at < goal.LSN; {
-		var db Database
+		var db cluster.Database
 		if db, err = e.Postgres.Observe(ctx); err == nil {
 			at = db.Position.LSN
 			err = sleep(ctx, walPoll)
 		}
 	}
-	e.Log.Info("borrowed WAL", "from", source, "epoch", b.Epoch, "took", time.Since(began), "error", err)
+	e.Log.Info("WAL catch-up", "from", source, "epoch", b.Epoch, "took", time.Since(began), "error", err)
 	if err == nil {
-		e.Journal.Write(cluster.EventCatchUp, b.Epoch, fmt.Sprintf("%s took the WAL up to %s from %s, which cannot be active", e.Node, goal, source), nil)
+		e.Journal.Write(cluster.EventCatchUp, b.Epoch, fmt.Sprintf("%s fetched the WAL up to %s from %s, which cannot be active", e.Node, goal, source), nil)
 	}
 	end, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
 	defer cancel()
-	_, detachErr := e.Replication.Detach(end)
+	_, detachErr := e.Postgres.Detach(end)
 	return errors.Join(err, detachErr)
 }

@@ -11,7 +11,8 @@ import (
 )
 
 const (
-	// The periods differ from the driver's tick, so that the simulator's order never depends on chance.
+	// The periods differ from the driver's tick, so that the simulator's order never depends on
+	// chance.
 	unitsPeriod      = tick - 13*time.Millisecond - time.Nanosecond
 	collationsPeriod = time.Minute + time.Nanosecond
 
@@ -20,8 +21,8 @@ const (
 	leaderUnitMemory = 30 * time.Minute
 )
 
-// eligibility knows why this node cannot be active, or should not be. A node with a not-ready reason
-// is never elected. A node with a warning is elected only if no other node can be.
+// eligibility knows why this node cannot be active, or should not be. A node with a not-ready
+// reason is never elected. A node with a warning is elected only if no other node can be.
 type eligibility struct {
 	*Options
 	view  *viewCache
@@ -48,7 +49,7 @@ func (e *eligibility) notReadyReason() string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.shuttingDown {
-		return "its host is going down"
+		return "its host is shutting down"
 	}
 	return ""
 }

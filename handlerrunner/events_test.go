@@ -11,8 +11,8 @@ import (
 	"github.com/understudy-ha/understudy/history"
 )
 
-// tale plays commands on a trio and returns the history that was written.
-func tale(t *testing.T, commands ...string) (events []cluster.Event) {
+// eventsOf runs commands on three nodes and returns the recorded events.
+func eventsOf(t *testing.T, commands ...string) (events []cluster.Event) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
@@ -40,10 +40,9 @@ func kinds(events []cluster.Event, kind string) (list []cluster.Event) {
 	return list
 }
 
-// The record of a failover says which check failed, by whom that was seen, and
-// when everybody followed.
+// The events of a failover show which check failed, who saw that, and when each standby followed.
 func TestFailoverIsExplained(t *testing.T) {
-	list, err := history.Changes(tale(t, "kill-postgres a", "wait 5s"))
+	list, err := history.Changes(eventsOf(t, "kill-postgres a", "wait 5s"))
 	if err != nil || len(list) != 2 {
 		t.Fatalf("%d changes, %v", len(list), err)
 	}
@@ -70,7 +69,7 @@ func TestFailoverIsExplained(t *testing.T) {
 }
 
 func TestHandOverIsExplained(t *testing.T) {
-	list, err := history.Changes(tale(t, "set-active a b", "wait 5s"))
+	list, err := history.Changes(eventsOf(t, "set-active a b", "wait 5s"))
 	if err != nil || len(list) != 2 {
 		t.Fatalf("%d changes, %v", len(list), err)
 	}
@@ -79,26 +78,26 @@ func TestHandOverIsExplained(t *testing.T) {
 	}
 }
 
-// A standby tells that it streams once, and once more when it has lost the stream.
-func TestStandbyTellsThatItIsBack(t *testing.T) {
-	events := kinds(tale(t, "wait 5s", "kill-postgres c", "wait 10s"), cluster.EventFollowing)
+// A standby records once that it streams, and again after it has lost the stream.
+func TestStandbyRecordsThatItStreams(t *testing.T) {
+	events := kinds(eventsOf(t, "wait 5s", "kill-postgres c", "wait 10s"), cluster.EventFollowing)
 	var of []string
 	for _, e := range events {
 		of = append(of, e.Node)
 	}
 	slices.Sort(of)
 	if !slices.Equal(of, []string{"b", "c", "c"}) {
-		t.Errorf("streaming was told by %v", of)
+		t.Errorf("streaming was recorded by %v", of)
 	}
 }
 
-// A node tells when it is cut off and when it is not any more, once each.
-func TestPartitionIsTold(t *testing.T) {
-	events := kinds(tale(t, "verdict c minority", "wait 5s", "verdict c majority", "wait 5s"), cluster.EventVerdict)
+// A node records one event when it is cut off, and one when it is back.
+func TestPartitionIsRecorded(t *testing.T) {
+	events := kinds(eventsOf(t, "verdict c minority", "wait 5s", "verdict c majority", "wait 5s"), cluster.EventVerdict)
 	if len(events) != 2 || events[0].Node != "c" || !strings.HasPrefix(events[0].Message, "c is cut off (minority): ") || events[1].Message != "c is in the majority again" {
 		t.Errorf("%+v", events)
 	}
 	if at := events[1].At.Sub(events[0].At); at < 4*time.Second {
-		t.Errorf("told %v apart", at)
+		t.Errorf("recorded %v apart", at)
 	}
 }

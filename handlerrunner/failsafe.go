@@ -10,9 +10,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// failsafe keeps the active node's lease alive while Consul does not answer, like Patroni's failsafe
-// mode. The active node asks its standbys to confirm it. A standby that confirms refuses elections
-// for the lifetime of a lease.
+// failsafe keeps the active node's lease alive while Consul does not answer, like Patroni's
+// failsafe mode. The active node asks its standbys to confirm it. A standby that confirms refuses
+// elections for the lifetime of a lease.
 type failsafe struct {
 	*Options
 	state *stateStore
@@ -63,7 +63,7 @@ func (f *failsafe) collect(ctx context.Context, epoch cluster.Epoch) (confirmed,
 			renewals++
 		}
 	}
-	f.Log.Info("Consul is silent", "confirmed_by", confirmations, "needed", needed, "renewed_by", renewals, "epoch", epoch)
+	f.Log.Info("Consul does not answer; using failsafe confirmations", "confirmed_by", confirmations, "needed", needed, "renewed_by", renewals, "epoch", epoch)
 	return confirmations >= needed, renewals > 0
 }
 
@@ -77,9 +77,9 @@ func (f *failsafe) confirm(ctx context.Context, active string, epoch cluster.Epo
 	view, promise := f.view.status(), f.state.get().Promise
 	switch elected := view.Elected; {
 	case f.Kind == cluster.Runner:
-		return renewed, fmt.Errorf("vouch for %s: %w", active, errNoDatabase)
+		return renewed, fmt.Errorf("confirm %s as active: %w", active, cluster.ErrNoDatabase)
 	case promise > epoch:
-		return renewed, fmt.Errorf("%s has promised itself to epoch %d", f.Node, promise)
+		return renewed, fmt.Errorf("%s has promised epoch %d", f.Node, promise)
 	case elected.Node != active || elected.Epoch != epoch:
 		return renewed, fmt.Errorf("%s knows %s as the active node of epoch %d", f.Node, elected.Node, elected.Epoch)
 	case view.Fresh == cluster.Yes && !view.Leader.Held:
@@ -108,7 +108,7 @@ func (f *failsafe) renewSession(ctx context.Context, active string, epoch cluste
 	defer cancel()
 	err := f.Locks.Renew(ctx, lock.Session)
 	if errors.Is(err, ErrSessionGone) {
-		return false, fmt.Errorf("vouch for %s: %w", active, err)
+		return false, fmt.Errorf("confirm %s as active: %w", active, err)
 	}
 	return err == nil, nil
 }

@@ -19,17 +19,16 @@ var (
 )
 
 var (
-	errUnreachable   = errors.New("the registry cannot be reached")
-	errForeign       = errors.New("the registry holds another cluster")
+	errUnreachable   = errors.New("Consul is unreachable")
+	errForeign       = errors.New("Consul holds another cluster")
 	errLaterElection = errors.New("superseded by a later decision")
 	errLocked        = errors.New("the leader lock is held")
 	errCheckFails    = errors.New("a health check of the leader's session is failing")
 )
 
-// registry is the shared state: keys with an index for compare-and-set, and
-// sessions that fall when they are not renewed for twice their TTL, when a
-// check of their node fails, or when the story says so. The world's lock guards
-// it.
+// registry is a fake Consul. Its keys have an index for compare-and-set. A session ends when it is
+// not renewed for twice its TTL, when a check of its node fails, or when the scenario says so. The
+// world's lock guards it.
 type registry struct {
 	w        *world
 	view     cluster.View
@@ -37,11 +36,11 @@ type registry struct {
 	sessions map[string]*session
 	made     int
 	changed  chan struct{} // closed at the next change
-	foreign  bool          // what is there is not this cluster
+	foreign  bool          // it holds another cluster's state
 	down     bool          // it has no leader, and ends no sessions
 	lingers  bool          // the next publication of the sync set is not answered
 	snapshot cluster.View
-	late     func() // carries it out
+	late     func() // applies that publication
 }
 
 type session struct {
@@ -54,12 +53,12 @@ type session struct {
 
 func newRegistry(w *world) *registry {
 	return &registry{w: w, sessions: map[string]*session{}, changed: make(chan struct{}), view: cluster.View{
-		Info:  &cluster.Info{ID: "story", SystemID: systemID, Options: cluster.Options{}},
+		Info:  &cluster.Info{ID: "scenario", SystemID: systemID, Options: cluster.Options{}},
 		Nodes: map[string]cluster.Node{}, Removed: map[string]cluster.Tombstone{},
 	}}
 }
 
-// touch makes a change known to whoever watches.
+// touch notifies the watchers of a change.
 func (r *registry) touch() uint64 {
 	r.index++
 	close(r.changed)
@@ -67,7 +66,7 @@ func (r *registry) touch() uint64 {
 	return r.index
 }
 
-// copy is the view as a reader gets it: what comes later does not change it.
+// copy returns a snapshot of the view.
 func (r *registry) copy() cluster.View {
 	v := r.view
 	v.Index = r.index
@@ -99,19 +98,18 @@ func (r *registry) drop(id string) {
 	}
 }
 
-// checks ends the sessions of nodes whose PostgreSQL was seen to be gone, or
-// whose disk fails, where they are bound to that. A node that is dead, frozen or cut
-// off tells nothing.
+// checks ends the bound sessions of nodes whose PostgreSQL or disk has failed. A node that is dead,
+// frozen or cut off reports nothing.
 func (r *registry) checks() {
 	for _, id := range slices.Sorted(maps.Keys(r.sessions)) {
-		if s := r.sessions[id]; s.bound && r.w.hosts[s.node].speaks() && !r.w.hosts[s.node].fit() {
+		if s := r.sessions[id]; s.bound && r.w.hosts[s.node].reachesConsul() && !r.w.hosts[s.node].fit() {
 			r.drop(id)
 		}
 	}
 }
 
-// tellLate ends the sessions that are bound to the checks of a host that passes them.
-func (r *registry) tellLate(h *host) {
+// reportLate ends the bound sessions of a host whose checks pass by now, as a late report does.
+func (r *registry) reportLate(h *host) {
 	for _, id := range slices.Sorted(maps.Keys(r.sessions)) {
 		if s := r.sessions[id]; s.bound && s.node == h.name {
 			r.drop(id)
@@ -119,10 +117,10 @@ func (r *registry) tellLate(h *host) {
 	}
 }
 
-// fit says that no health check of the host fails, by its agent's word.
+// fit reports whether the host's agent sees all health checks pass.
 func (h *host) fit() bool { return h.pg.running && h.pg.disk == "" && !h.expired }
 
-// failing is what the health checks say.
+// failing returns the failing health checks.
 func (h *host) failing(ctx context.Context, node string) (map[string]string, error) {
 	r, err := (&fakeStore{h}).reach(ctx)
 	if err != nil {
@@ -130,7 +128,7 @@ func (h *host) failing(ctx context.Context, node string) (map[string]string, err
 	}
 	defer h.w.mu.Unlock()
 	fails := map[string]string{}
-	if o := r.w.hosts[node]; o.speaks() && !o.pg.running {
+	if o := r.w.hosts[node]; o.reachesConsul() && !o.pg.running {
 		fails[string(cluster.CheckAnswer)] = "connection refused"
 	}
 	if u := r.w.hosts[node].units; u.stuck[alwaysUnit] && !u.up[alwaysUnit] || u.stuck[leaderUnit] && !u.up[leaderUnit] {
@@ -139,7 +137,7 @@ func (h *host) failing(ctx context.Context, node string) (map[string]string, err
 	return fails, nil
 }
 
-// fakeStore is the registry as one host reaches it.
+// fakeStore is Consul as one host sees it.
 type fakeStore struct{ h *host }
 
 // reach waits for the network and takes the world's lock. Without an error the
@@ -152,7 +150,7 @@ func (s *fakeStore) reach(ctx context.Context) (*registry, error) {
 	w.mu.Lock()
 	var err error
 	switch {
-	case w.sim == nil && !s.h.speaks():
+	case w.sim == nil && !s.h.reachesConsul():
 		err = errUnreachable
 	case w.reg.foreign:
 		err = errForeign
@@ -273,7 +271,7 @@ func (l *fakeLocks) Acquire(ctx context.Context, value cluster.Leader, ttl time.
 	return newFakeLease(l.h, s.id), nil
 }
 
-// session makes one.
+// session creates a session.
 func (r *registry) session(node string, ttl time.Duration) *session {
 	r.made++
 	s := &session{id: fmt.Sprintf("session-%d", r.made), node: node, ttl: ttl}
@@ -375,8 +373,8 @@ func (l *fakeLease) Release(ctx context.Context) error {
 	return nil
 }
 
-// Bind leaves the former session, which holds nothing any more, to its end. The lease
-// knows of it even where the answer is lost: finding out is registry's, and tested there.
+// Bind lets the former session expire, since it no longer holds the lock. The lease knows the new
+// session even if the answer is lost. Package registry does that, and tests it.
 func (l *fakeLease) Bind(ctx context.Context) error {
 	r, s, err := l.held(ctx)
 	if err != nil {

@@ -12,7 +12,7 @@ type fakePeers struct{ h *host }
 
 var _ Peers = (*fakePeers)(nil)
 
-// reach waits for a host that answers. Silence lasts until the caller gives up.
+// reach waits until the host answers or the caller gives up.
 func (p *fakePeers) reach(ctx context.Context, name string) (*Handler, error) {
 	if err := p.h.pause(ctx, p.h.latency); err != nil {
 		return nil, err

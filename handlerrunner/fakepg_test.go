@@ -10,11 +10,14 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-var (
-	_ Postgres    = (*fakePG)(nil)
-	_ Replication = (*fakePG)(nil)
-	_ Directory   = (*fakePG)(nil)
-)
+var _ Postgres = (*fakePG)(nil)
+
+// runnerPG is the Postgres of a runner. Any call other than Observe panics.
+type runnerPG struct{ Postgres }
+
+func (runnerPG) Observe(context.Context) (cluster.Database, error) {
+	return cluster.Database{Running: cluster.No, Primary: cluster.No}, nil
+}
 
 const (
 	systemID   = "7000000000000000001"
@@ -22,16 +25,15 @@ const (
 	nobody     = "nobody"
 )
 
-// errStarting: the server has not read enough WAL to be consistent.
+// errStarting means that the server has not replayed enough WAL to be consistent.
 var errStarting = errors.New("the server is starting up")
 
 var errNotStandby = errors.New("the server is not a standby")
 
-// fakePG is a data directory and the server on it. WAL is a list of records
-// that bear the number of the commit they are; records that are no commits, such
-// as the end of a recovery, have a number of their own. The world's lock guards
-// it. Methods that a Handler calls while it holds its lock moving do not wait:
-// a mutex that is waited for holds up the time of a synctest bubble.
+// fakePG is a data directory and its server. WAL is a list of records, each the number of its
+// commit. Other records, such as the end of a recovery, have negative numbers. The world's lock
+// guards it. Methods that a Handler calls under a lock do not wait, because waiting for a mutex
+// stops the clock of a synctest bubble.
 type fakePG struct {
 	slowDetach time.Duration // how long Detach takes
 
@@ -46,33 +48,33 @@ type fakePG struct {
 	history  cluster.History
 	complete bool
 
-	running  bool
-	primary  bool
-	gate     bool
-	upstream string               // name; of a standby that may receive
-	through  cluster.FencingToken // of the upstream
-	slots    []string             // who may take WAL
-	tenure   cluster.FencingToken // of the slots
-	pending  []int                // commits that wait for their quorum
-	sealed   bool                 // was shut down cleanly
+	running       bool
+	primary       bool
+	allowsClients bool
+	upstream      string               // name; of a standby that may receive
+	through       cluster.FencingToken // of the upstream
+	slots         []string             // who may take WAL
+	slotToken     cluster.FencingToken // of the slots
+	pending       []int                // commits that wait for their quorum
+	sealed        bool                 // was shut down cleanly
 
 	unflushed int // records at the end of wal that are not on disk yet; only in simulations
 	streams       // and who gets the others; only in simulations
 
-	unplugged bool // its receiver cannot connect
-	stalled   bool // its receiver is connected and gets nothing
-	stranded  bool // the WAL it needs is gone; a clone mends it
+	unplugged  bool // its receiver cannot connect
+	stalled    bool // its receiver is connected and gets nothing
+	walRemoved bool // the WAL that it needs is gone, until it is cloned
 
-	disk string // what is wrong with it
+	disk string // the disk's problem, if any
 
-	failRewinds, failClones int // so many of the next ones fail
+	failRewinds, failClones int // this many of the next ones fail
 	wasteRewinds            int
 	hangs                   bool          // a fast shutdown does not end
 	checkpoints             time.Duration // how long one takes
 	failPromotes            int
 	failStarts              int
-	mending                 bool             // was copied, and cannot tell where it is before it streams
-	skip                    cluster.Timeline // so many timelines are passed over by the next promotion
+	inconsistent            bool             // was rebuilt, and has no position until it streams
+	skip                    cluster.Timeline // the next promotion skips this many timelines
 }
 
 func newPG(h *host) *fakePG {
@@ -83,12 +85,12 @@ func newPG(h *host) *fakePG {
 func (p *fakePG) lsn() cluster.LSN { return cluster.LSN(p.durable() * recordSize) }
 
 func (p *fakePG) position() cluster.Position {
-	return cluster.Position{Timeline: p.lineAt(p.durable()), LSN: p.lsn()}
+	return cluster.Position{Timeline: p.timelineAt(p.durable()), LSN: p.lsn()}
 }
 
 // commit accepts a write, if it is open, and leaves it pending.
 func (p *fakePG) commit(id int) bool {
-	if !p.running || !p.primary || !p.gate || p.h.frozen() || p.h.dead || len(p.pending) > 0 {
+	if !p.running || !p.primary || !p.allowsClients || p.h.frozen() || p.h.dead || len(p.pending) > 0 {
 		return false
 	}
 	p.wal = append(p.wal, id)
@@ -136,22 +138,22 @@ func (p *fakePG) start() {
 	p.h.w.flow()
 }
 
-func (p *fakePG) Observe(ctx context.Context) (Database, error) {
+func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	if err := p.h.pause(ctx, 300*time.Microsecond); err != nil {
-		return Database{}, err
+		return cluster.Database{}, err
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	complete := cluster.TriOf(p.complete)
 	switch {
 	case !p.running:
-		return Database{Complete: complete}, ErrNotRunning
+		return cluster.Database{Complete: complete}, cluster.ErrNotRunning
 	case p.stopping:
-		return Database{Complete: complete}, errors.New("the database system is shutting down")
-	case p.mending:
-		return Database{Complete: complete}, errStarting
+		return cluster.Database{Complete: complete}, errors.New("the database system is shutting down")
+	case p.inconsistent:
+		return cluster.Database{Complete: complete}, errStarting
 	}
-	db := Database{
+	db := cluster.Database{
 		Complete: complete,
 		Running:  cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.received(), SystemID: systemID, InEffect: p.setting,
 	}
@@ -182,7 +184,7 @@ func (p *fakePG) Promote(ctx context.Context) (cluster.Position, error) {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if !p.running {
-		return cluster.Position{}, ErrNotRunning
+		return cluster.Position{}, cluster.ErrNotRunning
 	}
 	if p.failPromotes > 0 {
 		p.failPromotes--
@@ -210,7 +212,7 @@ func (p *fakePG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if !p.running {
-		return ErrNotRunning
+		return cluster.ErrNotRunning
 	}
 	defer p.h.w.flow()
 	return p.change(q, p.primary)
@@ -220,23 +222,23 @@ func (p *fakePG) AllowClients(_ context.Context, open bool) error {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if !p.running {
-		return ErrNotRunning
+		return cluster.ErrNotRunning
 	}
-	if p.gate = open; !open {
+	if p.allowsClients = open; !open {
 		p.pending, p.waiting = nil, nil
 	}
 	p.h.w.flow()
 	return nil
 }
 
-func (p *fakePG) checkpoint(ctx context.Context) error {
+func (p *fakePG) Checkpoint(ctx context.Context) error {
 	if err := p.h.pause(ctx, 5*time.Millisecond+p.checkpoints); err != nil {
 		return err
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if !p.running {
-		return ErrNotRunning
+		return cluster.ErrNotRunning
 	}
 	p.quorum = p.walsenders
 	return nil
@@ -262,8 +264,8 @@ func (p *fakePG) Detach(ctx context.Context) (cluster.Position, error) {
 	p.hangUp()
 	switch {
 	case !p.running:
-		return cluster.Position{}, ErrNotRunning
-	case p.mending:
+		return cluster.Position{}, cluster.ErrNotRunning
+	case p.inconsistent:
 		return cluster.Position{}, errStarting
 	}
 	return p.received(), nil
@@ -275,32 +277,33 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 	if p.running && p.primary {
 		return errNotStandby
 	}
-	if p.skip > 0 { // it must not be on its way to a timeline that nobody has made
+	if p.skip > 0 { // it must not head for a timeline that does not exist
 		p.skip = 0
 		p.stop(true)
 	}
-	// An active node that is open may be asked by one of which nobody knows where it is, which it does not count: see recruits.
+	// A standby with an unknown position may connect to an open active node, if that node does not
+	// count its confirmations.
 	l := p.h.w.reg.view.Leader
-	if u := p.h.w.hosts[upstream.Name]; p.running && u != nil && l.Held && l.Node == u.name && slices.Contains(u.pg.quorum.Members, p.h.name) && p.forked(u.pg) {
+	if u := p.h.w.hosts[upstream.Name]; p.running && u != nil && l.Held && l.Node == u.name && slices.Contains(u.pg.quorum.Members, p.h.name) && p.divergedFrom(u.pg) {
 		p.h.w.fault("%s, at %s, is pointed at %s, at %s, which would count what it has as confirmed", p.h.name, p.position(), u.name, u.pg.position())
 	}
 	p.upstream, p.through = upstream.Name, upstream.FencingToken
 	_ = p.change(cluster.Quorum{Members: []string{nobody}, K: 1}, false) // it fails only on a primary
 	p.h.w.note(p.h.name, "follows %s", upstream.Name)
 	if !p.running {
-		return ErrNotRunning
+		return cluster.ErrNotRunning
 	}
 	p.h.w.flow()
 	return nil
 }
 
-func (p *fakePG) Slots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
+func (p *fakePG) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	if err := p.h.pause(ctx, time.Millisecond); err != nil {
 		return err
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
-	p.slots, p.tenure = slices.Clone(nodes), t
+	p.slots, p.slotToken = slices.Clone(nodes), t
 	for name, st := range p.out {
 		if !p.sendsTo(st.to) {
 			st.gone = true
@@ -326,7 +329,7 @@ func (p *fakePG) Complete(context.Context) (bool, error) {
 	return p.complete, nil
 }
 
-func (p *fakePG) Final(ctx context.Context) (cluster.Position, error) {
+func (p *fakePG) FinalPosition(ctx context.Context) (cluster.Position, error) {
 	if err := p.h.pause(ctx, time.Millisecond); err != nil {
 		return cluster.Position{}, err
 	}
@@ -338,13 +341,13 @@ func (p *fakePG) Final(ctx context.Context) (cluster.Position, error) {
 	return p.position(), nil
 }
 
-// begin starts a copy from node. That node must have told that it is ready: one
-// that is still on its way may yet be passed over.
+// begin starts a copy from node. That node must have published that it is ready, because a node
+// that is still promoting may yet be replaced.
 func (p *fakePG) begin(node cluster.Upstream, rewind bool) {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if l := p.h.w.reg.view.Leader; p.h.w.sim == nil && (l.Node != node.Name || !l.Serves()) {
-		p.h.w.fault("%s is mended from %q, which serves nobody", p.h.name, node.Name)
+		p.h.w.fault("%s is rebuilt from %q, which serves nobody", p.h.name, node.Name)
 	}
 	if rewind {
 		p.complete = false
@@ -364,10 +367,10 @@ func (p *fakePG) take(from *fakePG, in cluster.FencingToken) {
 	p.slots = nil // neither pg_basebackup nor pg_rewind brings any, or leaves any
 	p.wal, p.timeline, p.history = slices.Clone(from.wal[:len(from.wal)-from.unflushed]), from.timeline, slices.Clone(from.history)
 	p.unflushed, p.replay = 0, replay{}
-	p.complete, p.stranded, p.upstream, p.through = true, false, from.h.name, in
+	p.complete, p.walRemoved, p.upstream, p.through = true, false, from.h.name, in
 }
 
-func (p *fakePG) Rewind(ctx context.Context, source cluster.Upstream) error {
+func (p *fakePG) Rewind(ctx context.Context, source cluster.Upstream, _ func(string)) error {
 	p.begin(source, true)
 	if err := p.h.pause(ctx, 200*time.Millisecond); err != nil {
 		return err
@@ -375,7 +378,7 @@ func (p *fakePG) Rewind(ctx context.Context, source cluster.Upstream) error {
 	return p.rewound(source)
 }
 
-// rewound ends a rewind, for better or worse.
+// rewound finishes a rewind, which may fail.
 func (p *fakePG) rewound(source cluster.Upstream) error {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
@@ -394,15 +397,15 @@ func (p *fakePG) rewound(source cluster.Upstream) error {
 		return nil
 	case p.timeline == from.timeline:
 		return errors.New("nothing to rewind in a directory that has diverged")
-	case !p.forked(from):
+	case !p.divergedFrom(from):
 		p.complete, p.notDiverged = true, true
-		return ErrNotDiverged
+		return cluster.ErrNotDiverged
 	}
 	if p.h.w.sim != nil {
-		p.h.w.sim.mends(p, from)
+		p.h.w.sim.checkRewind(p, from)
 	}
 	p.take(from, source.FencingToken)
-	p.mending = p.h.w.sim == nil
+	p.inconsistent = p.h.w.sim == nil
 	return nil
 }
 
@@ -415,7 +418,7 @@ func (p *fakePG) Clone(ctx context.Context, source cluster.Upstream, progress fu
 	return p.cloned(source)
 }
 
-// cloned puts a clone in the place of the directory.
+// cloned replaces the data directory with the clone.
 func (p *fakePG) cloned(source cluster.Upstream) error {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
@@ -431,9 +434,9 @@ func (p *fakePG) cloned(source cluster.Upstream) error {
 	}
 	if p.h.w.sim != nil {
 		p.h.w.sim.checkCloneIsNeeded(p, from)
-		p.h.w.sim.lays(p)
+		p.h.w.sim.setAside(p)
 	}
 	p.take(from, source.FencingToken)
-	p.mending = p.h.w.sim == nil
+	p.inconsistent = p.h.w.sim == nil
 	return nil
 }

@@ -52,7 +52,7 @@ func (p *fakePG) received() cluster.Position {
 	return at
 }
 
-func (p *fakePG) observeReplay(db *Database) {
+func (p *fakePG) observeReplay(db *cluster.Database) {
 	db.Replayed = p.lsn() - cluster.LSN(p.remaining()/(10*time.Millisecond))
 	db.ReplayBlocked = p.conflict || p.needsStart
 	if p.needsStart {
@@ -99,15 +99,16 @@ func (p *fakePG) CheckCollations(context.Context) (string, error) {
 // quorums are the stages in which synchronous_standby_names takes effect.
 type quorums struct {
 	setting    cluster.Quorum // what the server shows
-	walsenders cluster.Quorum // what they count by
+	walsenders cluster.Quorum // what the WAL senders use
 	quorum     cluster.Quorum // what commits wait for
 
 	checkpointHangs bool // only in simulations
-	failQuorums     int  // so many of the next changes time out after the setting has changed
+	failQuorums     int  // this many of the next changes time out after the setting has changed
 	priorityList    bool // a change of k has ended at its FIRST list, which reads like no quorum
 }
 
-// change is as late as PostgreSQL may be. Only the checkpointer tells sessions to begin waiting.
+// change takes effect as late as it may in PostgreSQL, where only the checkpointer makes sessions
+// begin to wait.
 func (q *quorums) change(to cluster.Quorum, primary bool) error {
 	changesK := to.K > 0 && q.walsenders.K > 0 && to.K != q.walsenders.K
 	if q.setting, q.priorityList = to, false; primary && q.failQuorums > 0 {

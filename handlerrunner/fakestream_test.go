@@ -1,15 +1,19 @@
 package handlerrunner
 
-import "slices"
+import (
+	"slices"
 
-// source is the server that p streams from now, or nil. As in PostgreSQL, what
-// counts is the timeline and the LSN, not what the WAL says.
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// source returns the server that p streams from, or nil. As in PostgreSQL, only the timeline and
+// the LSN count, not the content of the WAL.
 func (p *fakePG) source() *fakePG {
 	if p.h.w.sim != nil {
 		return p.connected()
 	}
 	u := p.h.w.hosts[p.upstream]
-	if u == nil || !p.running || p.primary || p.unplugged || p.stranded || p.remaining() > 0 || p.conflict || p.h.frozen() {
+	if u == nil || !p.running || p.primary || p.unplugged || p.walRemoved || p.remaining() > 0 || p.conflict || p.h.frozen() {
 		return nil
 	}
 	s := u.pg
@@ -20,16 +24,16 @@ func (p *fakePG) source() *fakePG {
 	return s
 }
 
-// sendsTo says that s has the slot that p reads through.
+// sendsTo reports whether the server has the slot that the standby uses.
 func (s *fakePG) sendsTo(p *fakePG) bool {
-	return s.tenure == p.through && slices.Contains(s.slots, p.h.name)
+	return s.slotToken == p.through && slices.Contains(s.slots, p.h.name)
 }
 
 // receive takes what the upstream has.
 func (p *fakePG) receive() (moved bool) {
 	s := p.source()
 	if s != nil {
-		p.mending = false
+		p.inconsistent = false
 	}
 	if s == nil || p.stalled || p.lsn() == s.lsn() && p.timeline == s.timeline {
 		return false
@@ -39,20 +43,20 @@ func (p *fakePG) receive() (moved bool) {
 	return true
 }
 
-func (p *fakePG) standbys() (out []Downstream) {
+func (p *fakePG) standbys() (out []cluster.Downstream) {
 	if p.h.w.sim != nil {
 		return p.downstreams()
 	}
 	for _, name := range p.h.w.sorted() {
 		if s := p.h.w.hosts[name].pg; s.source() == p {
-			out = append(out, Downstream{name, s.lsn()})
+			out = append(out, cluster.Downstream{name, s.lsn()})
 		}
 	}
 	return out
 }
 
-// forked says that p has WAL that u has not.
-func (p *fakePG) forked(u *fakePG) bool {
+// divergedFrom reports whether p has WAL that u lacks.
+func (p *fakePG) divergedFrom(u *fakePG) bool {
 	last := len(p.wal) - 1
 	return last >= len(u.wal) || last >= 0 && p.wal[last] != u.wal[last]
 }

@@ -17,8 +17,8 @@ type fakeUnits struct {
 	up    map[string]bool
 	stuck map[string]bool          // can be neither started nor stopped
 	flaps map[string]bool          // runs for 0.4 s whenever it is started
-	drags time.Duration            // how much longer a start takes, for which somebody waits
-	slow  map[string]time.Duration // starts last so long, whether anybody waits or not
+	drags time.Duration            // extra time for a start that a caller waits for
+	slow  map[string]time.Duration // how long a start takes, even if no caller waits
 	began map[string]bool          // such a start is under way
 }
 
@@ -121,7 +121,7 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 	return nil
 }
 
-// run says whether a unit runs, under the world's lock.
+// run reports whether a unit runs. The caller holds the world's lock.
 func (u *fakeUnits) run(unit string) bool {
 	if unit == pgUnit {
 		return u.h.pg.running

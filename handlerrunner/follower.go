@@ -58,10 +58,10 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 		return nil
 	}
 	// Slots would keep WAL for ever, and would let other nodes stream from this standby.
-	if err := f.Replication.Slots(ctx, "", nil); err != nil {
+	if err := f.Postgres.EnsureSlots(ctx, "", nil); err != nil {
 		return err
 	}
-	if err := f.Replication.Follow(ctx, o.View.Upstream()); err != nil {
+	if err := f.Postgres.Follow(ctx, o.View.Upstream()); err != nil {
 		return err
 	}
 	// Clients may read from a standby.
@@ -74,7 +74,8 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 }
 
 // prepare reports whether this node may receive the active node's WAL, and if so saves the origins
-// of that WAL. It may not if it has promised a later epoch or has diverged. The caller holds changing.
+// of that WAL. It may not if it has promised a later epoch or has diverged. The caller holds
+// changing.
 func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, error) {
 	active, state := o.View.Leader, f.state.get()
 	if active.Epoch < state.Promise {
@@ -100,7 +101,7 @@ func admitsUnknownPositions(v cluster.View) bool {
 }
 
 // lacksWAL reports whether the standby has made no progress for so long that it must be cloned.
-func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db Database) cluster.Tri {
+func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Database) cluster.Tri {
 	// A standby whose WAL is gone connects and is dropped five times a second. So a single
 	// observation may find it streaming.
 	streams := db.Streaming && f.wasStreaming

@@ -1,6 +1,6 @@
-// Package handlerrunner drives one node. Its loop observes the node, lets cluster.Decide choose, and
-// acts: it promotes, follows, fences, and starts and stops units. It also answers the elections of
-// other nodes.
+// Package handlerrunner drives one node. Its loop observes the node, lets cluster.Decide choose,
+// and acts: it promotes, follows, fences, and starts and stops units. It also answers the elections
+// of other nodes.
 //
 // Each concern is a type in a file of its own. New lists them all, and shows who calls whom.
 package handlerrunner
@@ -68,7 +68,7 @@ type Handler struct {
 func New(options Options) (*Handler, error) {
 	o := &options
 	if o.Kind == cluster.Runner {
-		o.Postgres, o.Replication, o.Directory, o.PostgresUnit = noDatabase{}, noDatabase{}, noDatabase{}, ""
+		o.PostgresUnit = ""
 	}
 	state, err := openStateStore(o.State, o.Log)
 	if err != nil {
@@ -108,7 +108,7 @@ func New(options Options) (*Handler, error) {
 	return h, nil
 }
 
-// HoldElection drives the node until ctx ends. It leaves PostgreSQL, the units and the lock as they are, for
+// Run drives the node until ctx ends. It leaves PostgreSQL, the units and the lock as they are, for
 // the next process.
 func (h *Handler) Run(ctx context.Context) error {
 	h.resume(ctx)
@@ -332,6 +332,6 @@ func (h *Handler) depart(ctx context.Context) error {
 		return err
 	}
 	h.departed.Store(true)
-	h.Log.Info("left the cluster for good")
+	h.Log.Info("left the cluster")
 	return nil
 }

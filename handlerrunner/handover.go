@@ -16,7 +16,8 @@ const (
 	// lastFilesTimeout bounds the wait for the last uploads. It is part of the outage, and must end
 	// well before the standbys start an election of their own (lockTimeout).
 	lastFilesTimeout = 500 * time.Millisecond
-	// shutdownPrepareTimeout is the time for a checkpoint and for unsent files when the host shuts down.
+	// shutdownPrepareTimeout is the time for a checkpoint and for unsent files when the host shuts
+	// down.
 	shutdownPrepareTimeout = 2 * time.Second
 	// successorTimeout is how long a host that shuts down waits for its successor to open. Until
 	// then the successor may need it as a standby.
@@ -71,7 +72,7 @@ func (h *handOver) to(ctx context.Context, r request) error {
 	}
 	// A checkpoint now shortens the one at shutdown, which is part of the outage. It may take long,
 	// so it must not run in the driver, which watches the lease.
-	if err := h.Checkpoint(ctx); err != nil {
+	if err := h.Postgres.Checkpoint(ctx); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
 	if err := retryWithoutConsul(ctx, func() error { return h.submit(ctx, r) }); err != nil || r.target == "" {
@@ -85,14 +86,14 @@ func (h *handOver) to(ctx context.Context, r request) error {
 
 // beforeShutdown hands over to the best standby in the few seconds that logind allows.
 func (h *handOver) beforeShutdown(ctx context.Context) {
-	r := request{why: "the host of " + h.Node + " is shut down"}
+	r := request{why: "the host of " + h.Node + " is shutting down"}
 	if err := h.check(ctx, r); err != nil {
-		h.Log.Warn("nothing is handed over before the shutdown", "error", err)
+		h.Log.Warn("cannot hand over before the shutdown", "error", err)
 		return
 	}
 	prepare, cancel := context.WithTimeout(ctx, shutdownPrepareTimeout)
 	defer cancel()
-	if err := h.Checkpoint(prepare); err != nil && !errors.Is(err, context.DeadlineExceeded) {
+	if err := h.Postgres.Checkpoint(prepare); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 		h.Log.Warn("no checkpoint before the hand-over", "error", err)
 	}
 	// file-sync delays the shutdown itself until the rest is sent.
@@ -100,7 +101,7 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 		h.Log.Warn("handing over before all files are sent", "error", err)
 	}
 	if err := h.submit(ctx, r); err != nil {
-		h.Log.Warn("not handed over before the shutdown", "error", err)
+		h.Log.Warn("hand-over before the shutdown failed", "error", err)
 		return
 	}
 	ctx, cancel = context.WithTimeout(ctx, successorTimeout)
@@ -218,7 +219,7 @@ func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	if last, err := h.lastWrites.local(ctx, c.upTo); err == nil {
 		own.Last = &last
 	} else {
-		h.Log.Warn("when this node was last written is not known", "error", err)
+		h.Log.Warn("cannot read this node's last write", "error", err)
 	}
 	_, kept := h.lastWrites.judge(own, *c)
 	if kept == nil {
@@ -235,14 +236,15 @@ func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	return kept
 }
 
-// electSuccessor holds the election, unless the shutdown took so long that another node has held one.
+// electSuccessor holds the election, unless the shutdown took so long that another node has held
+// one.
 func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Time) error {
 	view, err := h.Store.View(ctx)
 	if err != nil {
 		return err
 	}
 	if l := view.Leader; view.Elected.Epoch != h.state.get().LockEpoch || l.Held && l.Node != h.Node {
-		return fmt.Errorf("%s was named meanwhile", view.Elected.Node)
+		return fmt.Errorf("%s was elected meanwhile", view.Elected.Node)
 	}
 	own, err := h.voter.answerAfterShutdown(ctx, h.elector.nextEpoch(view), view.LeaderIndex)
 	if err != nil {
@@ -276,14 +278,14 @@ func (h *handOver) check(ctx context.Context, r request) error {
 	}
 	db, err := h.Postgres.Observe(ctx)
 	if err != nil {
-		return fmt.Errorf("look at PostgreSQL on %s: %w", h.Node, err)
+		return fmt.Errorf("observe PostgreSQL on %s: %w", h.Node, err)
 	}
 	if r.target != "" {
 		_, err := h.checkTarget(ctx, view, db, r.target)
 		return err
 	}
 	if view.Paused() {
-		return errors.New("the cluster is paused: name the node that is to be active with 'understudy cluster set-active', or 'understudy cluster resume' first")
+		return errors.New("the cluster is paused: choose the next active node with 'understudy cluster set-active', or run 'understudy cluster resume' first")
 	}
 	refused := []error{fmt.Errorf("no standby of %s can take over", h.Node)}
 	for _, other := range h.otherManagers(view) {
@@ -297,7 +299,7 @@ func (h *handOver) check(ctx context.Context, r request) error {
 }
 
 // checkTarget returns the report of a node that can take over, or why it cannot.
-func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db Database, target string) (r cluster.Report, err error) {
+func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluster.Database, target string) (r cluster.Report, err error) {
 	node, member := view.Nodes[target]
 	switch {
 	case !member:
@@ -307,7 +309,7 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db Databa
 	case node.Kind != cluster.Manager:
 		return r, fmt.Errorf("%s is a runner and cannot be active", target)
 	case view.Options(target).Bool("no_failover"):
-		return r, fmt.Errorf("%s has no_failover set; 'understudy cluster nodes update %s --options no_failover=false' lifts it", target, target)
+		return r, fmt.Errorf("%s has no_failover set; clear it with 'understudy cluster nodes update %s --options no_failover=false'", target, target)
 	}
 	r, err = h.Peers.Report(ctx, node)
 	if err != nil {

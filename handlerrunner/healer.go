@@ -29,7 +29,7 @@ type healer struct {
 func (h *healer) start(ctx context.Context) {
 	h.job.startIfDue(ctx, cluster.Claim, h.sendClaim, func(err error) {
 		if err != nil {
-			h.Log.Warn("claim", "error", err)
+			h.Log.Warn("claim failed", "error", err)
 			h.job.backOff(time.Second)
 		}
 	})
@@ -44,7 +44,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 	if state.Minority == nil {
 		return nil // healed meanwhile
 	}
-	history, err := h.Replication.History(ctx, at.Timeline)
+	history, err := h.Postgres.History(ctx, at.Timeline)
 	if err != nil {
 		return err
 	}
@@ -56,7 +56,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 	if !errors.Is(err, ErrClaimRefused) {
 		return err
 	}
-	h.Journal.Write(cluster.EventHeal, view.Leader.Epoch, fmt.Sprintf("%s gives way to %s: %v", h.Node, view.Leader.Node, err), nil)
+	h.Journal.Write(cluster.EventHeal, view.Leader.Epoch, fmt.Sprintf("%s yields to %s: %v", h.Node, view.Leader.Node, err), nil)
 	h.state.changing.Lock()
 	defer h.state.changing.Unlock()
 	return h.state.update(func(n *nodeState) { n.MinorityLost = true })
@@ -85,7 +85,7 @@ func (h *healer) receiveClaim(ctx context.Context, a cluster.Answer) error {
 		return errors.New("the claim names no minority")
 	}
 	view, at := h.view.get(), h.db.cached().Position
-	history, err := h.Replication.History(ctx, at.Timeline)
+	history, err := h.Postgres.History(ctx, at.Timeline)
 	if err != nil {
 		return err
 	}
@@ -93,19 +93,19 @@ func (h *healer) receiveClaim(ctx context.Context, a cluster.Answer) error {
 	both := []cluster.Answer{{Node: h.Node, Position: at, History: history}, a}
 	h.lastWrites.addTo(ctx, view, both)
 	if both[1].Last == nil {
-		return fmt.Errorf("when %s was last written is not known", a.Node) // it will ask again
+		return fmt.Errorf("the last write of %s is unknown", a.Node) // it will ask again
 	}
 	c := claim{both[1], time.Now(), at.LSN}
 	why, err := h.lastWrites.judge(both[0], c)
 	if err != nil {
 		return err
 	}
-	why = "the database that " + a.Node + " has served goes on: " + why
+	why = "the database that " + a.Node + " has served is kept: " + why
 	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})
 }
 
-// forgetMinority drops the saved minority once this node's WAL is the cluster's again: when the node
-// is active, or streams from the active node.
+// forgetMinority drops the saved minority once this node's WAL is the cluster's again: when the
+// node is active, or streams from the active node.
 func (h *healer) forgetMinority(o cluster.Observation) {
 	l := o.View.Leader
 	active := l.Held && l.Ready && l.Node == h.Node && o.Fresh == cluster.Yes && o.Lease == cluster.Yes && o.LeaseEpoch == l.Epoch

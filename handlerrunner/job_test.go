@@ -47,7 +47,7 @@ func TestCancelWaitsForTheJob(t *testing.T) {
 		ended := false
 		j.start(t.Context(), cluster.Promote, func(ctx context.Context) error {
 			<-ctx.Done()
-			time.Sleep(time.Second) // it cannot be let go at once
+			time.Sleep(time.Second) // it does not stop at once
 			ended = true
 			return ctx.Err()
 		}, func(error) { t.Error("a job that was cancelled has a result") })

@@ -11,7 +11,7 @@ import (
 )
 
 // ErrClaimRefused means that the cluster keeps the active node's database, and not the minority's.
-var ErrClaimRefused = errors.New("the majority's database goes on")
+var ErrClaimRefused = errors.New("the majority's database is kept")
 
 // lastWriteTimeout bounds the search for the last commit in the WAL.
 const lastWriteTimeout = 20 * time.Second
@@ -30,7 +30,7 @@ func (l *lastWrites) local(ctx context.Context, after cluster.LSN) (cluster.Last
 	ctx, cancel := context.WithTimeout(ctx, lastWriteTimeout)
 	defer cancel()
 	began := time.Now()
-	w, err := l.Divergence.LastCommit(ctx, after)
+	w, err := l.Postgres.LastCommit(ctx, after)
 	if err != nil {
 		return w, err
 	}
@@ -78,7 +78,7 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []clu
 	all.Wait()
 	for i, a := range answers {
 		if errs[i] != nil {
-			l.Log.Warn("when a node was last written is not known", "node", a.Node, "error", errs[i])
+			l.Log.Warn("cannot get a node's last write", "node", a.Node, "error", errs[i])
 		} else if !arrived[i].IsZero() { // the clocks must show the same moment
 			*a.Last = a.Last.Later(time.Since(arrived[i]))
 		}
@@ -98,7 +98,7 @@ func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a cluster.Ans
 	case err != nil:
 		return nil, err
 	case w.Partition != a.Partition.Of():
-		return nil, fmt.Errorf("it has served a part since, that of %s", w.Partition)
+		return nil, fmt.Errorf("it has since served another minority, that of %s", w.Partition)
 	}
 	return &w, nil
 }

@@ -23,19 +23,19 @@ func newHandler(t *testing.T, o Options) *Handler {
 	return h
 }
 
-// silentParts never answer.
-type silentParts struct{ MinorityPeers }
+// silentMinority never answer.
+type silentMinority struct{ MinorityPeers }
 
-func (silentParts) LastWrite(ctx context.Context, _ cluster.Node, _ cluster.LSN) (cluster.LastWrite, error) {
+func (silentMinority) LastWrite(ctx context.Context, _ cluster.Node, _ cluster.LSN) (cluster.LastWrite, error) {
 	<-ctx.Done()
 	return cluster.LastWrite{}, ctx.Err()
 }
 
-// The driver of a node that hands over weighs by itself: a node that was cut off
-// again must not hold it up for ever.
+// A node that hands over compares the last writes in its driver. A peer that is cut off again must
+// not block it forever.
 func TestLastWritesGiveUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := newHandler(t, Options{Node: "a", MinorityPeers: silentParts{}})
+		h := newHandler(t, Options{Node: "a", MinorityPeers: silentMinority{}})
 		answers := []cluster.Answer{{Node: "b", Partition: &cluster.Partition{Leader: "b"}}}
 		began := time.Now()
 		h.lastWrites.addTo(context.Background(), cluster.View{}, answers)
@@ -48,8 +48,8 @@ func TestLastWritesGiveUp(t *testing.T) {
 	})
 }
 
-// noonCommit was made at noon, which this node's clock shows still.
-type noonCommit struct{ Divergence }
+// noonCommit has a commit from noon, and its clock still shows noon.
+type noonCommit struct{ Postgres }
 
 var noon = time.Date(2026, 6, 1, 12, 0, 0, 0, time.UTC)
 
@@ -57,24 +57,24 @@ func (noonCommit) LastCommit(context.Context, cluster.LSN) (cluster.LastWrite, e
 	return cluster.LastWrite{At: noon, Clock: noon}, nil
 }
 
-// A time in the WAL is by the clock of who wrote it, so that one is told with it: not
-// that of the standby which is asked.
-func TestLastWriteTellsTheClockOfWhoWrote(t *testing.T) {
+// A time in the WAL comes from the writer's clock. So the answer reports the writer's clock, not
+// that of the standby that is asked.
+func TestLastWriteReportsTheWritersClock(t *testing.T) {
 	behind := -30 * time.Second
 	for name, c := range map[string]struct {
 		leader string
 		side   *cluster.Partition
-		db     Database
+		db     cluster.Database
 		clock  time.Time
 	}{
-		"a primary":                             {"b", nil, Database{Primary: cluster.Yes, Ahead: &behind}, noon},
-		"the last active, a standby now":        {"b", nil, Database{Primary: cluster.No, Ahead: &behind}, noon},
-		"who served a part, its server is down": {"a", &cluster.Partition{Leader: "b"}, Database{}, noon},
-		"a standby of a part":                   {"a", &cluster.Partition{Leader: "c"}, Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
-		"a standby":                             {"a", nil, Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
-		"a standby that has heard of nobody":    {"a", nil, Database{Primary: cluster.No}, time.Time{}},
+		"a primary":                          {"b", nil, cluster.Database{Primary: cluster.Yes, Ahead: &behind}, noon},
+		"the last active, a standby now":     {"b", nil, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon},
+		"a minority's stopped primary":       {"a", &cluster.Partition{Leader: "b"}, cluster.Database{}, noon},
+		"a standby in a minority":            {"a", &cluster.Partition{Leader: "c"}, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
+		"a standby":                          {"a", nil, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
+		"a standby that has heard of nobody": {"a", nil, cluster.Database{Primary: cluster.No}, time.Time{}},
 	} {
-		h := newHandler(t, Options{Node: "b", Divergence: noonCommit{}})
+		h := newHandler(t, Options{Node: "b", Postgres: noonCommit{}})
 		h.view.latest.Leader.Node, h.state.state.Minority, h.db.last = c.leader, c.side, c.db
 		got, err := h.LastWrite(t.Context(), 0)
 		got.Took = 0
@@ -84,20 +84,19 @@ func TestLastWriteTellsTheClockOfWhoWrote(t *testing.T) {
 	}
 }
 
-// A node that was active, and follows nobody yet, is not told by the clock of the node
-// that it had followed before.
+// A formerly active node that follows nobody yet does not use the clock of its earlier upstream.
 func TestWriterClockOffset(t *testing.T) {
 	fast := 30 * time.Second
-	standby := Database{Primary: cluster.No, Ahead: &fast}
-	alone := Database{Primary: cluster.No}
-	was := Database{Ahead: writerClockOffset(Database{Primary: cluster.Yes}, standby)}
+	standby := cluster.Database{Primary: cluster.No, Ahead: &fast}
+	alone := cluster.Database{Primary: cluster.No}
+	was := cluster.Database{Ahead: writerClockOffset(cluster.Database{Primary: cluster.Yes}, standby)}
 	for name, c := range map[string]struct {
-		now, past Database
+		now, past cluster.Database
 		want      *time.Duration
 	}{
 		"streams":                         {standby, alone, &fast},
 		"streamed":                        {alone, standby, &fast},
-		"its server is down":              {Database{}, standby, &fast},
+		"its server is down":              {cluster.Database{}, standby, &fast},
 		"was active since":                {alone, was, new(time.Duration)},
 		"was active, and streams again":   {standby, was, &fast},
 		"has heard of nobody since it is": {alone, alone, nil},
@@ -109,9 +108,9 @@ func TestWriterClockOffset(t *testing.T) {
 	}
 }
 
-// A claim is judged as an election would judge: who builds upon a promotion that broke
-// off is not named, however late it was written.
-func TestClaimOfABrokenPromotion(t *testing.T) {
+// A claim is judged like an election. A node that builds on an aborted promotion is not elected,
+// however recent its last write is.
+func TestClaimAfterAbortedPromotion(t *testing.T) {
 	late := cluster.LastWrite{At: noon.Add(time.Hour), Clock: noon}
 	for name, c := range map[string]struct {
 		line cluster.Epoch
@@ -121,7 +120,7 @@ func TestClaimOfABrokenPromotion(t *testing.T) {
 		"of a promotion that broke off":     {1, ErrClaimRefused},
 		"of one that the cluster has since": {2, nil},
 	} {
-		h := newHandler(t, Options{Node: "b", Divergence: noonCommit{}})
+		h := newHandler(t, Options{Node: "b", Postgres: noonCommit{}})
 		h.view.latest.Sync, h.db.last.Primary = cluster.SyncSet{Epoch: 2, Leader: "b"}, cluster.Yes
 		a := cluster.Answer{Node: "a", Origin: c.line, Partition: &cluster.Partition{Leader: "a"}, Last: &late}
 		own := cluster.Answer{Node: "b", Last: &cluster.LastWrite{At: noon, Clock: noon}}
@@ -131,20 +130,20 @@ func TestClaimOfABrokenPromotion(t *testing.T) {
 	}
 }
 
-// partsThatWent answer from the part of a node that the election has not heard of.
-type partsThatWent struct{ MinorityPeers }
+// movedMinority answer from a minority that the election does not know.
+type movedMinority struct{ MinorityPeers }
 
-func (partsThatWent) LastWrite(_ context.Context, n cluster.Node, _ cluster.LSN) (cluster.LastWrite, error) {
+func (movedMinority) LastWrite(_ context.Context, n cluster.Node, _ cluster.LSN) (cluster.LastWrite, error) {
 	return cluster.LastWrite{At: noon, Clock: noon, Partition: n.Name}, nil
 }
 
-// What a node has written since it answered is not on the line that it answered with.
+// Writes that a node made after it answered do not belong to the WAL that it answered with.
 func TestLastWriteBelongsToTheAnswer(t *testing.T) {
-	h := newHandler(t, Options{Node: "a", MinorityPeers: partsThatWent{}})
+	h := newHandler(t, Options{Node: "a", MinorityPeers: movedMinority{}})
 	answers := []cluster.Answer{{Node: "b", Partition: &cluster.Partition{Leader: "b"}}, {Node: "c", Partition: &cluster.Partition{Leader: "b"}}, {Node: "d"}}
 	nodes := map[string]cluster.Node{"b": {Name: "b"}, "c": {Name: "c"}, "d": {Name: "d"}}
 	h.lastWrites.addTo(t.Context(), cluster.View{Nodes: nodes}, answers)
 	if answers[0].Last == nil || answers[1].Last != nil || answers[2].Last != nil {
-		t.Errorf("b was last written at %v, c, which serves a part of its own by now, at %v, d at %v", answers[0].Last, answers[1].Last, answers[2].Last)
+		t.Errorf("b was last written at %v, c, which serves a minority of its own by now, at %v, d at %v", answers[0].Last, answers[1].Last, answers[2].Last)
 	}
 }

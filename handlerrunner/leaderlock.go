@@ -100,7 +100,7 @@ func (l *leaderLock) reacquire(ctx context.Context, epoch cluster.Epoch, checksM
 	last, db, state := l.view.get().Leader, l.db.cached(), l.state.get()
 	open := (state.State == cluster.Active || state.State == cluster.Maintenance) && db.Primary == cluster.Yes && !last.HandingOver
 	if !open || last.Node != l.Node || last.Epoch != epoch || state.LockEpoch != epoch || db.Position.Timeline != last.Timeline {
-		return nil, errors.New("take the lock again: it was last held for another epoch, or PostgreSQL is closed or on another timeline")
+		return nil, errors.New("retake the lock: it was last held for another epoch, or PostgreSQL is closed or on another timeline")
 	}
 	value := cluster.Leader{Node: l.Node, Epoch: epoch, Ready: true, Timeline: last.Timeline, Origins: last.Origins}
 	lease, err := l.Locks.Acquire(ctx, value, l.ttl(), false)

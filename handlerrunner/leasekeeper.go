@@ -12,8 +12,8 @@ import (
 )
 
 // Consul promises that a session lives for its TTL after a renewal, and in practice keeps it twice
-// as long (SessionTTLMultiplier in agent/structs/structs.go). The lease lasts leaseFactor TTLs. A late
-// fence costs only stale reads: a commit needs standbys that have promised no later epoch.
+// as long (SessionTTLMultiplier in agent/structs/structs.go). The lease lasts leaseFactor TTLs. A
+// late fence costs only stale reads: a commit needs standbys that have promised no later epoch.
 const (
 	leaseTTL    = time.Second
 	leaseFactor = 1.8
@@ -51,8 +51,8 @@ func lifetime(ttl time.Duration) time.Duration {
 	return time.Duration(float64(ttl) * leaseFactor)
 }
 
-// leaseKeeper renews the leader lock, and knows until when this node may accept writes. It counts on
-// the monotonic clock, from before each renewal was sent.
+// leaseKeeper renews the leader lock, and knows until when this node may accept writes. It counts
+// on the monotonic clock, from before each renewal was sent.
 type leaseKeeper struct {
 	log  *slog.Logger
 	wake func() // called when the lease has ended, or may have to end
@@ -164,7 +164,7 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 			r.lease = again
 		}
 	case !r.aloneSince.IsZero() && time.Since(r.aloneSince) >= maxFailsafe:
-		r.err = fmt.Errorf("Consul has heard other nodes for %s, but not this one; they are not asked to vouch any more: %w", maxFailsafe, r.err)
+		r.err = fmt.Errorf("other nodes have reached Consul for %s, but this one has not; failsafe mode ends: %w", maxFailsafe, r.err)
 	default:
 		// Consul does not answer. That alone proves neither a partition nor another active node.
 		confirmed, consulReached := k.confirm(try, k.epoch)

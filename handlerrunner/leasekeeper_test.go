@@ -19,7 +19,7 @@ type scriptedLease struct {
 	renew    func(ctx context.Context) error
 	bind     func() error
 	released int
-	fit      atomic.Pointer[error] // what this node's checks say; nil: all pass
+	fit      atomic.Pointer[error] // the result of this node's checks; nil: all pass
 }
 
 var _ Lease = (*scriptedLease)(nil)
@@ -45,20 +45,20 @@ func (l *scriptedLease) says(context.Context) error {
 	return nil
 }
 
-// begun returns a lease of epoch 7 that was asked for at asked; woken is closed
-// when it has ended, or a check fails.
+// begun returns a lease of epoch 7 that was requested at asked. woken is closed when the lease ends
+// or a check fails.
 func begun(l scripted, asked time.Time) (t *leaseKeeper, woken chan struct{}) {
-	return vouchedFor(l, asked, false, false)
+	return begunInFailsafe(l, asked, false, false)
 }
 
-// vouchedFor is begun where the standbys vouch, or do not, while Consul is silent, and
-// Consul hears them, or does not.
-func vouchedFor(l scripted, asked time.Time, vouched, heard bool) (t *leaseKeeper, woken chan struct{}) {
+// begunInFailsafe is like begun. It also sets whether the standbys confirm this node while Consul is
+// silent, and whether they reach Consul.
+func begunInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (t *leaseKeeper, woken chan struct{}) {
 	woken = make(chan struct{})
 	t = &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.says,
-		confirm: func(context.Context, cluster.Epoch) (bool, bool) { return vouched, heard }, armDeadman: func(time.Time) {},
+		confirm: func(context.Context, cluster.Epoch) (bool, bool) { return confirmed, heard }, armDeadman: func(time.Time) {},
 		reacquire: func(context.Context, cluster.Epoch, bool) (Lease, error) {
-			return nil, errors.New("another was named")
+			return nil, errors.New("another node was elected")
 		}}
 	t.begin(l, 7, asked, ttl, false)
 	return t, woken
@@ -74,7 +74,7 @@ func mustBe(t *testing.T, x *leaseKeeper, want bool) {
 func TestLeaseCountsFromBeforeItWasAskedFor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		asked := time.Now()
-		time.Sleep(400 * time.Millisecond) // the answer was long in coming
+		time.Sleep(400 * time.Millisecond) // the answer was slow
 		x, woken := begun(&scriptedLease{renew: func(context.Context) error { return errors.New("no leader") }}, asked)
 		defer x.stopRenewing()
 		time.Sleep(lifetime(ttl) - 400*time.Millisecond - 1)
@@ -118,7 +118,7 @@ func TestLeaseEndsWhileRenewHangs(t *testing.T) {
 		defer x.stopRenewing()
 		<-woken
 		mustBe(t, x, false)
-		// The driver is woken with the renewal that finds it over, not much later.
+		// The renewal that finds the lease over wakes the driver at once.
 		if late := time.Since(began) - lifetime(ttl); late < 0 || late > ttl/2 {
 			t.Errorf("woken %s after the end", late)
 		}
@@ -137,7 +137,7 @@ func TestLeaseEndsAtOnceWithItsSession(t *testing.T) {
 	})
 }
 
-func TestLeaseGoesOnWhileItIsRenewed(t *testing.T) {
+func TestLeaseLastsWhileItIsRenewed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := 0
 		l := &scriptedLease{renew: func(context.Context) error {
@@ -173,8 +173,7 @@ func TestLeaseIsLeftToTheNextHandler(t *testing.T) {
 	})
 }
 
-// forgetful is Consul that is silent, then back, and after so many renewals more
-// without the session.
+// forgetful is a Consul that is silent, comes back, and loses the session some renewals later.
 func forgetful(silences, renewed int) func(context.Context) error {
 	n := 0
 	return func(context.Context) error {
@@ -188,11 +187,11 @@ func forgetful(silences, renewed int) func(context.Context) error {
 	}
 }
 
-// Where Consul was silent until now, the checks do not count. Else they do: one may
+// If Consul was silent until now, the checks are ignored. Otherwise they count, because one may
 // have failed.
-func TestLeaseTakesTheLockAgain(t *testing.T)            { takesAgain(t, forgetful(20, 0), false) }
-func TestLeaseTakesTheLockAgainAWhileLater(t *testing.T) { takesAgain(t, forgetful(20, 4), false) }
-func TestLeaseTakesTheLockAgainIfFit(t *testing.T)       { takesAgain(t, forgetful(0, 4), true) }
+func TestLeaseTakesTheLockAgain(t *testing.T)             { takesAgain(t, forgetful(20, 0), false) }
+func TestLeaseTakesTheLockAgainAWhileLater(t *testing.T)  { takesAgain(t, forgetful(20, 4), false) }
+func TestLeaseTakesTheLockAgainIfChecksPass(t *testing.T) { takesAgain(t, forgetful(0, 4), true) }
 
 func takesAgain(t *testing.T, consul func(context.Context) error, wantFit bool) {
 	synctest.Test(t, func(t *testing.T) {
@@ -222,20 +221,20 @@ func takesAgain(t *testing.T, consul func(context.Context) error, wantFit bool) 
 	})
 }
 
-func TestLeaseIsNotTakenAgainWhereAnotherWasNamed(t *testing.T) {
+func TestLeaseIsNotRetakenAfterAnElection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		x, woken := vouchedFor(&scriptedLease{renew: forgetful(1, 0)}, time.Now(), true, false)
+		x, woken := begunInFailsafe(&scriptedLease{renew: forgetful(1, 0)}, time.Now(), true, false)
 		<-woken
 		mustBe(t, x, false)
 	})
 }
 
-// Consul may be silent for as long as it will, if it is for all. If it hears the
-// others, something is wrong with this node.
+// Consul may be silent indefinitely if it is silent for all nodes. If it hears the others,
+// something is wrong with this node.
 func TestLeaseAloneWithoutConsulEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		x, woken := vouchedFor(&scriptedLease{renew: forgetful(1000, 0)}, began, true, true)
+		x, woken := begunInFailsafe(&scriptedLease{renew: forgetful(1000, 0)}, began, true, true)
 		defer x.stopRenewing()
 		time.Sleep(maxFailsafe)
 		mustBe(t, x, true)
@@ -247,9 +246,9 @@ func TestLeaseAloneWithoutConsulEnds(t *testing.T) {
 	})
 }
 
-func TestLeaseWithoutConsulGoesOn(t *testing.T) {
+func TestLeaseSurvivesConsulOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		x, woken := vouchedFor(&scriptedLease{renew: forgetful(1000, 0)}, time.Now(), true, false)
+		x, woken := begunInFailsafe(&scriptedLease{renew: forgetful(1000, 0)}, time.Now(), true, false)
 		for range 200 {
 			time.Sleep(ttl / 4)
 			mustBe(t, x, true)
@@ -259,8 +258,8 @@ func TestLeaseWithoutConsulGoesOn(t *testing.T) {
 	})
 }
 
-// A tenure is bound when it has gone on for a while, once; after Consul was silent, again
-// after a while, if it was lost.
+// A lease is bound to the checks once, after it has lasted a while. If an outage of Consul loses
+// the binding, it is bound again after a while.
 func TestLeaseIsBound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		bound := 0
@@ -308,7 +307,7 @@ func TestLeaseIsBound(t *testing.T) {
 	})
 }
 
-// Right after Consul was silent for all, the agent's word on the checks does not count.
+// Right after an outage of Consul, the agent's report on the checks is ignored.
 func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var n atomic.Int32
@@ -318,7 +317,7 @@ func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 			}
 			return nil
 		}}
-		x, woken := vouchedFor(l, time.Now(), true, false)
+		x, woken := begunInFailsafe(l, time.Now(), true, false)
 		for n.Load() < 11 {
 			time.Sleep(ttl / 10)
 		}

@@ -88,15 +88,16 @@ func (m *minority) answer(ctx context.Context) (cluster.Answer, error) {
 		return m.describe(ctx, a)
 	}
 	m.db.setFollowedEpoch(0)
-	at, err := m.Replication.Detach(ctx)
+	at, err := m.Postgres.Detach(ctx)
 	if err != nil {
-		return a, fmt.Errorf("rally: %w", err)
+		return a, fmt.Errorf("minority election: %w", err)
 	}
 	a.Position = at
 	return m.describe(ctx, a)
 }
 
-// streamsFromPrimary reports whether this node streams from the minority's primary, and where it is.
+// streamsFromPrimary reports whether this node streams from the minority's primary, and where it
+// is.
 func (m *minority) streamsFromPrimary(ctx context.Context) (cluster.Position, bool) {
 	view, own := m.view.get(), m.state.get().Minority
 	if own == nil || !slices.Contains(m.Verdict().Reached, own.Leader) {
@@ -119,7 +120,7 @@ func (m *minority) describe(ctx context.Context, a cluster.Answer) (cluster.Answ
 	a.Serving = state.servesMinority() || m.candidate || m.elected == cluster.Yes
 	m.mu.Unlock()
 	var err error
-	if a.History, err = m.Replication.History(ctx, a.Position.Timeline); err != nil {
+	if a.History, err = m.Postgres.History(ctx, a.Position.Timeline); err != nil {
 		return a, err
 	}
 	a.Complete = m.db.isComplete(ctx)
@@ -143,7 +144,7 @@ func (m *minority) startElection(ctx context.Context) {
 		m.lastError = text
 		m.mu.Unlock()
 		if changed && err != nil {
-			m.Log.Warn("rally", "error", err)
+			m.Log.Warn("minority election failed", "error", err)
 		}
 		switch {
 		case err != nil:
@@ -157,7 +158,8 @@ func (m *minority) startElection(ctx context.Context) {
 // elect chooses the minority's primary among the nodes that this one reaches. The others follow it.
 //
 // Answers may change between the elections of two nodes, so that each would choose itself. A winner
-// therefore marks itself as a candidate and asks again. Of two candidates, at least one sees the other.
+// therefore marks itself as a candidate and asks again. Of two candidates, at least one sees the
+// other.
 func (m *minority) elect(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -170,7 +172,7 @@ func (m *minority) elect(ctx context.Context) error {
 		defer m.setCandidate(false)
 		answers, silent = m.collect(ctx, view)
 		if rival := slices.IndexFunc(answers, func(a cluster.Answer) bool { return a.Serving && a.Node != m.Node }); rival >= 0 {
-			return fmt.Errorf("%s steps up, too", answers[rival].Node)
+			return fmt.Errorf("%s is also a candidate", answers[rival].Node)
 		}
 		out = cluster.ElectInMinority(view, answers)
 	}
@@ -181,7 +183,7 @@ func (m *minority) elect(ctx context.Context) error {
 		m.setElected(cluster.TriOf(out.Winner == m.Node))
 	}
 	if out.Winner == "" {
-		return fmt.Errorf("nobody serves this part: %s (%v)", out.Reason, out.Rejected)
+		return fmt.Errorf("no node can serve this minority: %s (%v)", out.Reason, out.Rejected)
 	}
 	if out.Winner == m.Node {
 		return nil
@@ -196,7 +198,8 @@ func (m *minority) elect(ctx context.Context) error {
 	return m.follow(ctx, view, answers[find(out.Winner)], answers[own])
 }
 
-// collect asks every node that consul-watcher reaches. silent is the error of one that did not answer.
+// collect asks every node that consul-watcher reaches. silent is the error of one that did not
+// answer.
 func (m *minority) collect(ctx context.Context, view cluster.View) (answers []cluster.Answer, silent error) {
 	reached := m.Verdict().Reached
 	type reply struct {
@@ -217,7 +220,7 @@ func (m *minority) collect(ctx context.Context, view cluster.View) (answers []cl
 	}
 	for range reached {
 		if r := <-replies; r.err != nil {
-			silent = fmt.Errorf("rally: %w", r.err)
+			silent = fmt.Errorf("minority election: %w", r.err)
 		} else {
 			answers = append(answers, r.Answer)
 		}
@@ -240,16 +243,16 @@ func (m *minority) follow(ctx context.Context, view cluster.View, primary, own c
 	if err := m.state.recordOrigins(primary.Origins); err != nil {
 		return err
 	}
-	if err := m.Replication.Follow(ctx, cluster.Upstream{Node: view.Nodes[primary.Node], FencingToken: primary.Partition.FencingToken()}); err != nil {
+	if err := m.Postgres.Follow(ctx, cluster.Upstream{Node: view.Nodes[primary.Node], FencingToken: primary.Partition.FencingToken()}); err != nil {
 		return err
 	}
 	m.Log.Info("following in the minority", "upstream", primary.Node)
 	return m.Postgres.AllowClients(ctx, true)
 }
 
-// canFollow reports whether a node's WAL leads to that of the minority's primary, without a timeline
-// collision. A primary that has not been promoted yet answers with its old timeline, and the other
-// node may be further on that.
+// canFollow reports whether a node's WAL leads to that of the minority's primary, without a
+// timeline collision. A primary that has not been promoted yet answers with its old timeline, and
+// the other node may be further on that.
 func canFollow(primary, own cluster.Answer) bool {
 	ahead := own.Position.Timeline == primary.Position.Timeline && own.Position.LSN > primary.Position.LSN
 	sameOrigins := slices.Equal(own.Origins, origins(primary.Origins).upTo(own.Position.Timeline))
@@ -286,8 +289,8 @@ func (m *minority) serve(ctx context.Context) error {
 	}
 	m.promoter.finish(nil)
 	m.Journal.Write(cluster.EventMinority, view.Elected.Epoch,
-		fmt.Sprintf("%s serves the minority: what is written there is at risk until the cluster is whole", m.Node), m.Verdict())
-	if err := m.Checkpoint(ctx); err != nil { // for pg_rewind; see promoter.promote
+		fmt.Sprintf("%s serves the minority: its writes are at risk until the partition heals", m.Node), m.Verdict())
+	if err := m.Postgres.Checkpoint(ctx); err != nil { // for pg_rewind; see promoter.promote
 		m.Log.Warn("no checkpoint after the promotion", "error", err)
 	}
 	return nil
@@ -305,7 +308,7 @@ func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	if own.Fork = at; earlier != nil {
 		own.Fork = earlier.Fork // no WAL of the cluster has come since
 	}
-	if err := m.Replication.Slots(ctx, own.FencingToken(), m.otherManagers(view)); err != nil {
+	if err := m.Postgres.EnsureSlots(ctx, own.FencingToken(), m.otherManagers(view)); err != nil {
 		return err
 	}
 	gap := view.Gap(m.Node, at.Timeline, m.state.get().MinorityTimeline)
@@ -316,7 +319,7 @@ func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	if err != nil {
 		return err
 	}
-	if err := m.Divergence.SkipTimelines(ctx, gap); err != nil {
+	if err := m.Postgres.SkipTimelines(ctx, gap); err != nil {
 		return err
 	}
 	_, err = m.Postgres.Promote(ctx)

@@ -6,9 +6,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// A node follows the one that serves its part only if nothing of its own WAL is in
-// the way: else it would take that side for its own, and its rows would be rewound
-// away without an export.
+// A node follows its minority's primary only if it has not diverged from it. Otherwise it would
+// take that minority for its own, and a rewind would drop its rows without an export.
 func TestCanFollow(t *testing.T) {
 	history := cluster.History{{Timeline: 1, LSN: 0x10}, {Timeline: 2, LSN: 0x37}}
 	for _, tc := range []struct {
@@ -16,10 +15,10 @@ func TestCanFollow(t *testing.T) {
 		change func(there, own *cluster.Answer)
 		want   bool
 	}{
-		{"on the line of the one that serves", func(_, _ *cluster.Answer) {}, true},
-		{"beyond where it left the line", func(_, own *cluster.Answer) { own.Position.LSN = 0x3b }, false},
+		{"on the primary's timeline", func(_, _ *cluster.Answer) {}, true},
+		{"beyond the fork point", func(_, own *cluster.Answer) { own.Position.LSN = 0x3b }, false},
 		{"it serves nobody", func(there, _ *cluster.Answer) { there.Serving = false }, false},
-		{"it has not written its side down", func(there, _ *cluster.Answer) { there.Partition = nil }, false},
+		{"the primary has not saved its minority", func(there, _ *cluster.Answer) { there.Partition = nil }, false},
 		{"it is about to promote, where this one was", func(there, _ *cluster.Answer) {
 			there.Position, there.History = cluster.Position{Timeline: 35, LSN: 0x3a}, history
 		}, true},

@@ -35,13 +35,8 @@ type Options struct {
 	// frozen or died. The zero time disarms it.
 	Hold func(until time.Time)
 
-	// PostgreSQL on this node. A runner leaves these empty.
 	Postgres     Postgres
-	Replication  Replication
-	Directory    Directory
-	Divergence   Divergence
-	Checkpoint   func(context.Context) error
-	PostgresUnit string
+	PostgresUnit string // ignored on a runner
 
 	AlwaysUnits []string
 	LeaderUnits []string

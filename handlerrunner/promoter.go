@@ -53,7 +53,7 @@ func (p *promoter) promote(ctx context.Context) error {
 		return fmt.Errorf("promote: %w", err)
 	}
 	// Until a checkpoint, pg_rewind on other nodes would see the old timeline in pg_control.
-	return p.Checkpoint(ctx)
+	return p.Postgres.Checkpoint(ctx)
 }
 
 // open takes the lock, ends recovery, waits for standbys, publishes the sync set, and lets clients
@@ -117,7 +117,7 @@ func (p *promoter) prepare(ctx context.Context, view cluster.View, value cluster
 		lease, err = p.lock.acquire(ctx, value)
 		return err
 	})
-	group.Go(func() error { return p.Replication.Slots(ctx, value.Epoch.FencingToken(), p.otherManagers(view)) })
+	group.Go(func() error { return p.Postgres.EnsureSlots(ctx, value.Epoch.FencingToken(), p.otherManagers(view)) })
 	group.Go(func() error { return p.Postgres.SetQuorum(ctx, want) })
 	group.Go(func() error { return p.Postgres.AllowClients(ctx, false) })
 	err = group.Wait()
@@ -127,7 +127,7 @@ func (p *promoter) prepare(ctx context.Context, view cluster.View, value cluster
 // endRecovery promotes PostgreSQL, and returns where its new timeline begins.
 func (p *promoter) endRecovery(ctx context.Context, skip int) (cluster.Position, error) {
 	if skip > 0 {
-		if err := p.Divergence.SkipTimelines(ctx, skip); err != nil {
+		if err := p.Postgres.SkipTimelines(ctx, skip); err != nil {
 			return cluster.Position{}, err
 		}
 	}
@@ -145,8 +145,8 @@ func timelinesToSkip(tl, above cluster.Timeline) int {
 }
 
 // waitForStandbys waits until k standbys have the start of the new timeline, and returns the quorum
-// that is then in effect. After standbysTimeout, sync_mode available continues with the standbys that
-// are there. sync_mode strict calls onDelay and keeps waiting.
+// that is then in effect. After standbysTimeout, sync_mode available continues with the standbys
+// that are there. sync_mode strict calls onDelay and keeps waiting.
 func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, want cluster.Quorum, start cluster.Position, onDelay func() error) (cluster.Quorum, error) {
 	deadline := time.Now().Add(p.view.stretch(standbysTimeout))
 	delayed := false
@@ -155,7 +155,7 @@ func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, w
 		if err != nil {
 			return want, err
 		}
-		ready := db.flushedUpTo(start.LSN + 1) // see savedState.Origins
+		ready := db.FlushedUpTo(start.LSN + 1) // see savedState.Origins
 		late := !time.Now().Before(deadline)
 		if len(ready) < want.K && late && mode == cluster.Strict && !delayed {
 			if err := onDelay(); err != nil {
@@ -178,10 +178,11 @@ func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, w
 	return want, nil
 }
 
-// allowRejoins publishes the new timeline before this node opens to clients, so that other nodes can
-// rewind to it. In sync_mode strict it opens only with standbys, and all of them may have diverged.
+// allowRejoins publishes the new timeline before this node opens to clients, so that other nodes
+// can rewind to it. In sync_mode strict it opens only with standbys, and all of them may have
+// diverged.
 func (p *promoter) allowRejoins(ctx context.Context, lease Lease, value cluster.Leader) error {
-	if err := p.Checkpoint(ctx); err != nil { // for pg_rewind; see promote
+	if err := p.Postgres.Checkpoint(ctx); err != nil { // for pg_rewind; see promote
 		return err
 	}
 	return lease.Update(ctx, value)

@@ -41,7 +41,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	view, state := r.view.get(), r.state.get()
 	active, source := view.Leader, view.Upstream()
 	at := r.db.lastPosition() // an earlier attempt may have stopped the server
-	complete, err := r.Directory.Complete(ctx)
+	complete, err := r.Postgres.Complete(ctx)
 	if err != nil {
 		return err
 	}
@@ -59,7 +59,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	}
 	if complete { // otherwise a rewind was interrupted, and the export came before it
 		if err := r.export(ctx, view, state, at); errors.Is(err, ErrSetAside) {
-			r.Log.Error("cloned beside", "error", err)
+			r.Log.Error("export failed; cloning and keeping the old data directory", "error", err)
 			clone = true
 		} else if err != nil {
 			return err
@@ -67,14 +67,14 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	}
 	if clone {
 		r.Journal.Write(cluster.EventClone, active.Epoch, fmt.Sprintf("%s is cloned from %s", r.Node, source.Name), nil)
-		err = r.Directory.Clone(ctx, source, func(s string) { r.Log.Info("clone", "progress", s) })
+		err = r.Postgres.Clone(ctx, source, func(s string) { r.Log.Info("clone", "progress", s) })
 	} else {
 		r.Journal.Write(cluster.EventRewind, active.Epoch, fmt.Sprintf("%s is rewound to %s", r.Node, source.Name), nil)
 		r.rewound = active.Epoch
-		err = r.Directory.Rewind(ctx, source)
+		err = r.Postgres.Rewind(ctx, source, func(s string) { r.Log.Info("rewind", "progress", s) })
 	}
 	switch {
-	case errors.Is(err, ErrNotDiverged):
+	case errors.Is(err, cluster.ErrNotDiverged):
 		// Only a part of a record lay past the fork. A restart drops it.
 		r.db.forgetPosition()
 		return r.restartDetached(ctx)
@@ -101,9 +101,9 @@ func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, 
 	}
 	t, known := r.ancestry.fetch(ctx, v)
 	if !known || at.LSN == 0 {
-		return fmt.Errorf("where the lines of %s and %s part is not known yet", r.Node, v.Leader.Node)
+		return fmt.Errorf("the fork point of %s and %s is not known yet", r.Node, v.Leader.Node)
 	}
-	history, err := r.Replication.History(ctx, at.Timeline)
+	history, err := r.Postgres.History(ctx, at.Timeline)
 	if err != nil {
 		return err
 	}
@@ -115,7 +115,7 @@ func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, 
 	if len(wrote) == 0 && (!ledMinority || at.LSN <= fork) {
 		return nil
 	}
-	if err := r.Divergence.Export(ctx, epoch, fork, wrote); err != nil {
+	if err := r.Postgres.Export(ctx, epoch, fork, wrote); err != nil {
 		return fmt.Errorf("export what was written after %s: %w", fork, err)
 	}
 	return nil
@@ -137,7 +137,7 @@ func timelinesAfter(fork cluster.LSN, timelines []cluster.Timeline, history clus
 // restartDetached starts the stopped server without an upstream, and waits until it answers. It
 // gets one when its position has been checked.
 func (r *rejoiner) restartDetached(ctx context.Context) error {
-	if _, err := r.db.detach(ctx); err != nil && !errors.Is(err, ErrNotRunning) {
+	if _, err := r.db.detach(ctx); err != nil && !errors.Is(err, cluster.ErrNotRunning) {
 		return err
 	}
 	if err := r.db.start(ctx); err != nil {
@@ -161,15 +161,15 @@ func (r *rejoiner) recordRebuilt(ctx context.Context, source cluster.Leader) err
 	if err != nil || r.state.get().Promise <= source.Epoch {
 		return err
 	}
-	if _, err := r.Replication.Detach(ctx); err != nil && !errors.Is(err, ErrNotRunning) {
+	if _, err := r.Postgres.Detach(ctx); err != nil && !errors.Is(err, cluster.ErrNotRunning) {
 		return err
 	}
 	return nil
 }
 
 // waitUntilConsistent waits until the rebuilt server runs as a standby. It needs WAL for that, but
-// an election may detach it meanwhile. It is then attached to the new active node, or to source again
-// if the election has failed.
+// an election may detach it meanwhile. It is then attached to the new active node, or to source
+// again if the election has failed.
 func (r *rejoiner) waitUntilConsistent(ctx context.Context, source cluster.Upstream, epoch cluster.Epoch) error {
 	detached := false
 	return r.db.waitForStandby(ctx, func() {
@@ -192,9 +192,9 @@ func (r *rejoiner) reattach(ctx context.Context, source cluster.Upstream, epoch 
 	}
 }
 
-// isInconsistent reports whether the data directory was rebuilt and no server has been consistent on
-// it yet. It saves the end of that state.
-func (r *rejoiner) isInconsistent(db Database) bool {
+// isInconsistent reports whether the data directory was rebuilt and no server has been consistent
+// on it yet. It saves the end of that state.
+func (r *rejoiner) isInconsistent(db cluster.Database) bool {
 	if r.state.get().Rebuilt && db.Running == cluster.Yes {
 		r.state.changing.Lock()
 		defer r.state.changing.Unlock()

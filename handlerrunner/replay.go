@@ -8,7 +8,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// replayProgress tells a standby that is slow from one that is stuck.
+// replayProgress distinguishes a slow standby from a stuck one.
 type replayProgress struct {
 	mu       sync.Mutex
 	lsn      cluster.LSN
@@ -16,7 +16,7 @@ type replayProgress struct {
 }
 
 // observe reports whether replay has advanced since the last observation.
-func (r *replayProgress) observe(db Database) bool {
+func (r *replayProgress) observe(db cluster.Database) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	advanced := db.Replayed > r.lsn
@@ -30,7 +30,7 @@ func (r *replayProgress) observe(db Database) bool {
 	return advanced
 }
 
-// reset is for a data directory that was rewound or replaced.
+// reset forgets the progress after the data directory was rebuilt.
 func (r *replayProgress) reset() {
 	r.mu.Lock()
 	defer r.mu.Unlock()

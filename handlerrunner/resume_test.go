@@ -26,9 +26,9 @@ type noJournal struct{}
 
 func (noJournal) Write(string, cluster.Epoch, string, any) {}
 
-// A handler that was killed while it was active does not wait for long to hear
-// whether it still is: PostgreSQL may be open without a lease.
-func TestResumeDoesNotWaitForASilentRegistry(t *testing.T) {
+// A handler that was killed while active waits only briefly to learn whether it still is, because
+// PostgreSQL may be open without a lease.
+func TestResumeDoesNotWaitForSilentConsul(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "state.json")
 	if err := statefile.Write(file, savedState{State: cluster.Active, LockEpoch: 3}); err != nil {
 		t.Fatal(err)
@@ -49,7 +49,7 @@ func TestResumeDoesNotWaitForASilentRegistry(t *testing.T) {
 	})
 }
 
-// silentLease is renewed, and cannot be given back.
+// silentLease can be renewed but not released.
 type silentLease struct{ scriptedLease }
 
 func (*silentLease) Release(ctx context.Context) error {
@@ -57,8 +57,7 @@ func (*silentLease) Release(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// A lock whose release is not answered does not keep the driver for longer than
-// the session can live.
+// An unanswered release blocks the driver no longer than the session can live.
 func TestLeaseEndsWithoutAnAnswer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		x, _ := begun(&silentLease{scriptedLease{renew: func(context.Context) error { return nil }}}, time.Now())
@@ -70,8 +69,8 @@ func TestLeaseEndsWithoutAnAnswer(t *testing.T) {
 	})
 }
 
-// Where Consul was silent until the lease was over, the session is about to end by
-// itself, and the release is given up sooner.
+// If Consul was silent until the lease ended, the session is about to expire, so the release gives
+// up sooner.
 func TestLeaseEndsWhileConsulIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		x, woken := begun(&silentLease{scriptedLease{renew: func(context.Context) error { return errors.New("no leader") }}}, time.Now())
@@ -84,8 +83,8 @@ func TestLeaseEndsWhileConsulIsSilent(t *testing.T) {
 	})
 }
 
-// A promise that the disk has refused is not given when it is asked for again.
-func TestPromiseIsKeptBeforeItIsGiven(t *testing.T) {
+// A promise that could not be saved is not given on a second request either.
+func TestPromiseIsSavedBeforeItIsGiven(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "state")
 	h, err := New(Options{Node: "a", State: filepath.Join(dir, "a.json"), Log: slog.New(slog.DiscardHandler)})
 	if err != nil {

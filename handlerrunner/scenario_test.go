@@ -16,18 +16,18 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-var update = flag.Bool("update", false, "write the transcripts of testdata/*.txt anew")
+var update = flag.Bool("update", false, "rewrite the transcripts in testdata/*.txt")
 
-// healthy is how things stand after "trio".
+// healthy is the summary line after "trio".
 const healthy = "=> a active (open), b standby (from a), c standby (from a); epoch 1; writes on a"
 
-// TestScenarios plays testdata/*.txt. Lines of a story that begin with # are for
-// the reader. Commands stand in blocks; "----" and the transcript of what they
-// led to follow each. Every story also keeps the invariants of world.
+// TestScenarios runs testdata/*.txt. Lines that begin with # are comments. Each block of commands
+// is followed by "----" and the transcript of what happened. Every scenario also checks the
+// invariants of world.
 func TestScenarios(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {
-		t.Fatalf("no stories: %v", err)
+		t.Fatalf("no scenarios: %v", err)
 	}
 	for _, file := range files {
 		t.Run(strings.TrimSuffix(filepath.Base(file), ".txt"), func(t *testing.T) {
@@ -42,13 +42,13 @@ func TestScenarios(t *testing.T) {
 					t.Fatal(err)
 				}
 			} else if got != string(text) {
-				t.Errorf("the story went otherwise:\n%s", difference(string(text), got))
+				t.Errorf("the transcript differs:\n%s", difference(string(text), got))
 			}
 		})
 	}
 }
 
-// play runs a story and returns it with the transcript that came of it.
+// play runs a scenario and returns its text with the actual transcripts.
 func play(t *testing.T, text string) string {
 	w := newWorld(t)
 	go w.client()
@@ -67,7 +67,7 @@ func play(t *testing.T, text string) string {
 		case strings.TrimSpace(line) == "----":
 			transcript = true
 			synctest.Wait()
-			out.WriteString(line + w.tell())
+			out.WriteString(line + w.transcript())
 			continue
 		case !strings.HasPrefix(line, "#") && strings.TrimSpace(line) != "":
 			if err := w.do(strings.Fields(line)); err != nil {
@@ -105,7 +105,7 @@ func (w *world) end() {
 	}
 }
 
-// do carries out one command: a verb, nodes and settings.
+// do runs one command: a verb, nodes and settings.
 func (w *world) do(words []string) error {
 	verb, args := words[0], words[1:]
 	if verb == "wait" {
@@ -132,12 +132,12 @@ func (w *world) do(words []string) error {
 			time.Sleep(3 * time.Second)
 		}
 		synctest.Wait()
-		if got := w.tell(); !strings.Contains(got, healthy) {
+		if got := w.transcript(); !strings.Contains(got, healthy) {
 			return fmt.Errorf("the trio did not come about:\n%s", got)
 		}
 		return nil
 	}
-	if verb == "runner" { // a host joins as one
+	if verb == "runner" { // a host joins as a runner
 		h := w.add(args[0], cluster.Runner)
 		h.pg.complete = false
 		h.start()
@@ -164,25 +164,25 @@ func (w *world) do(words []string) error {
 	return err
 }
 
-// slow are commands that take their time.
+// slow are the commands that take time.
 var slow = map[string]func(*world, *host, []string) error{
 	"kill-handler": func(_ *world, h *host, _ []string) error { h.halt(); return nil },
 	"set-active-later": func(w *world, h *host, args []string) error { // does not wait for the answer
 		w.asked.Go(func() { _ = h.handler.HandOver(w.ctx, args[0], "asked for", false) })
 		return nil
 	},
-	"shut-down": func(_ *world, h *host, _ []string) error { // the host goes down in order
+	"shut-down": func(_ *world, h *host, _ []string) error { // a clean shutdown of the host
 		h.handler.PrepareShutdown(h.w.ctx, true)
 		h.w.mu.Lock()
 		defer h.w.mu.Unlock()
 		h.lose()
 		return nil
 	},
-	"retire": func(_ *world, h *host, _ []string) error { // it is about to
+	"prepare-shutdown": func(_ *world, h *host, _ []string) error { // a shutdown is announced
 		h.handler.PrepareShutdown(h.w.ctx, true)
 		return nil
 	},
-	"stay": func(_ *world, h *host, _ []string) error { // it does not, after all
+	"cancel-shutdown": func(_ *world, h *host, _ []string) error { // the shutdown is canceled
 		h.handler.PrepareShutdown(h.w.ctx, false)
 		return nil
 	},
@@ -199,7 +199,7 @@ var slow = map[string]func(*world, *host, []string) error{
 		}
 		return nil
 	},
-	"force": func(w *world, h *host, _ []string) error { // an operator insists
+	"force": func(w *world, h *host, _ []string) error { // an operator forces a promotion
 		err := h.handler.Force(context.Background())
 		w.mu.Lock()
 		defer w.mu.Unlock()
@@ -208,8 +208,8 @@ var slow = map[string]func(*world, *host, []string) error{
 		}
 		return nil
 	},
-	// A request that was on its way for long: of an election that can still
-	// name somebody, or with "late", of one that was forestalled meanwhile.
+	// A delayed request from an election that can still succeed, or with "late", from one that was
+	// superseded meanwhile.
 	"detach": func(w *world, h *host, args []string) error {
 		epoch, err := strconv.ParseUint(args[0], 10, 64)
 		if err != nil {
@@ -233,7 +233,7 @@ var slow = map[string]func(*world, *host, []string) error{
 	},
 }
 
-// quick are commands that are done at once, under the world's lock.
+// quick are the commands that finish at once, under the world's lock.
 var quick = map[string]func(*world, *host, []string) error{
 	"kill":          func(_ *world, h *host, _ []string) error { h.lose(); return nil },
 	"kill-at":       func(_ *world, h *host, args []string) error { h.dieAt = args[0]; return nil },
@@ -244,7 +244,7 @@ var quick = map[string]func(*world, *host, []string) error{
 	"mute":          func(_ *world, h *host, _ []string) error { h.mute = true; return nil },
 	"isolate-at":    func(_ *world, h *host, args []string) error { h.isolateAt = args[0]; return nil },
 	"idle":          func(_ *world, h *host, _ []string) error { h.idle = true; return nil },
-	"part": func(w *world, h *host, args []string) error { // from the rest, and from the registry
+	"partition": func(w *world, h *host, args []string) error { // cut off from the other hosts and from Consul
 		h.part = h.name
 		for _, name := range args {
 			w.hosts[name].part = h.name
@@ -286,11 +286,11 @@ var quick = map[string]func(*world, *host, []string) error{
 		return nil
 	},
 	"linger": func(w *world, _ *host, _ []string) error { w.reg.lingers = true; return nil },
-	"arrive": func(w *world, _ *host, _ []string) error { w.reg.late(); return nil }, // what lingered
+	"arrive": func(w *world, _ *host, _ []string) error { w.reg.late(); return nil }, // the delayed publication
 	"unplug": func(_ *world, h *host, _ []string) error { h.pg.unplugged = true; return nil },
 	"stall":  func(_ *world, h *host, _ []string) error { h.pg.stalled = true; return nil },
 	"pause": func(w *world, _ *host, _ []string) error {
-		w.reg.view.Info.Paused = &cluster.Pause{By: "story"}
+		w.reg.view.Info.Paused = &cluster.Pause{By: "scenario"}
 		return nil
 	},
 	"resume":         func(w *world, _ *host, _ []string) error { w.reg.view.Info.Paused = nil; return nil },
@@ -298,14 +298,14 @@ var quick = map[string]func(*world, *host, []string) error{
 	"start-postgres": func(_ *world, h *host, _ []string) error { h.pg.start(); return nil },
 	"fill-disk":      func(_ *world, h *host, _ []string) error { h.pg.disk = "is full: 3 MB are free"; return nil },
 	"free-disk":      func(_ *world, h *host, _ []string) error { h.pg.disk = ""; return nil },
-	"strand":         func(_ *world, h *host, _ []string) error { h.pg.stranded = true; return nil },
+	"lose-wal":       func(_ *world, h *host, _ []string) error { h.pg.walRemoved = true; return nil },
 	"incomplete":     func(_ *world, h *host, _ []string) error { h.pg.complete = false; return nil },
 	"hang":           func(_ *world, h *host, _ []string) error { h.pg.hangs = true; return nil },
 	"fail-rewinds": func(_ *world, h *host, args []string) (err error) {
 		h.pg.failRewinds, err = strconv.Atoi(args[0])
 		return err
 	},
-	"waste-rewinds": func(_ *world, h *host, args []string) (err error) { // they end well and change nothing
+	"waste-rewinds": func(_ *world, h *host, args []string) (err error) { // they succeed and change nothing
 		h.pg.wasteRewinds, err = strconv.Atoi(args[0])
 		return err
 	},
@@ -369,12 +369,12 @@ var quick = map[string]func(*world, *host, []string) error{
 		return err
 	},
 	"verdict": func(_ *world, h *host, args []string) error { h.verdict = cluster.Verdict(args[0]); return nil },
-	// The registry hears of a failed check that passes again.
-	"tell-late": func(w *world, h *host, _ []string) error { w.reg.tellLate(h); return nil },
-	// The agent takes the checks for expired: it stood still, and has not heard of them yet.
+	// Consul learns late of a failed check that passes again.
+	"report-late": func(w *world, h *host, _ []string) error { w.reg.reportLate(h); return nil },
+	// The agent was frozen, and considers the checks expired until their next update.
 	"expire":       func(_ *world, h *host, _ []string) error { h.expired = true; return nil },
 	"drop-session": func(w *world, _ *host, _ []string) error { w.reg.drop(w.reg.view.Leader.Session); return nil },
-	// A hand-over that wrote its intent and never learnt that it had.
+	// A hand-over that wrote its intent and lost the answer.
 	"yield": func(w *world, _ *host, _ []string) error {
 		w.reg.view.Leader.Ready, w.reg.view.Leader.HandingOver = false, true
 		w.reg.view.LeaderIndex = w.reg.index + 1

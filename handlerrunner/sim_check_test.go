@@ -8,18 +8,17 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// openWithin bounds how long a node may stay open to clients without its lease
-// while nothing keeps its handler from closing it: a look at PostgreSQL, a fast
-// shutdown that does not end, a kill.
+// openWithin bounds how long a node may accept clients without its lease, if nothing blocks its
+// handler. It covers one observation, a fast shutdown that hangs, and a kill.
 const openWithin = 8 * time.Second
 
-// async says that commits are not confirmed, so that some may be lost.
+// async reports whether commits go unconfirmed, so that some may be lost.
 func (s *simulation) async() bool {
 	return s.reg.view.SyncMode() == cluster.Async
 }
 
-// acknowledged is the moment in which a client is told that its commit is safe.
-// From then on every node that is named must have it.
+// acknowledged is called when a client learns that its commit is safe. Every node that is elected
+// later must have the commit.
 func (s *simulation) acknowledged(p *fakePG, c commit) {
 	name := p.h.name
 	epoch := s.epochs[name]
@@ -30,7 +29,7 @@ func (s *simulation) acknowledged(p *fakePG, c commit) {
 	s.ackedBy[name] = time.Now()
 	s.acks++
 	s.promised = append(s.promised, c)
-	if c.after > epoch { // confirmations that were on their way may still be heard, of what is on the line
+	if c.after > epoch { // confirmations in flight may still arrive for WAL that the cluster kept
 		s.violate("two acknowledge: %s commit %d in epoch %d, after another one did in epoch %d", name, c.id, epoch, s.acking)
 	}
 	s.acking = max(s.acking, epoch)
@@ -38,11 +37,11 @@ func (s *simulation) acknowledged(p *fakePG, c commit) {
 		s.violate("unconfirmed: %s acknowledges commit %d, which %d others have, and waits for %s", name, c.id, have, p.quorum)
 	}
 	if named := s.hosts[s.reg.view.Elected.Node]; named != p.h && !named.pg.has(c) {
-		s.tell(name, "acknowledges commit %d, which %s lacks", c.id, named.name)
-		s.heals() // its standbys may have confirmed it before the election that gave it up
+		s.record(name, "acknowledges commit %d, which %s lacks", c.id, named.name)
+		s.heals() // its standbys may have confirmed it before the election discarded it
 	}
 	if s.recording && s.acks%50 == 1 {
-		s.tell(name, "acknowledges commit %d in epoch %d", c.id, epoch)
+		s.record(name, "acknowledges commit %d in epoch %d", c.id, epoch)
 	}
 }
 
@@ -56,7 +55,7 @@ func (s *simulation) holders(p *fakePG, c commit) (n int) {
 	return n
 }
 
-// lacks returns an acknowledged commit that is not on disk there.
+// lacks returns an acknowledged commit that the host does not have on disk.
 func (s *simulation) lacks(p *fakePG) (commit, bool) {
 	i := slices.IndexFunc(s.promised, func(c commit) bool { return !p.has(c) })
 	if i < 0 || s.async() {
@@ -65,14 +64,13 @@ func (s *simulation) lacks(p *fakePG) (commit, bool) {
 	return s.promised[i], true
 }
 
-// named is called when an election has named somebody, with the leader key that
-// it has seen.
+// named is called when an election has a winner, with the leader key that the election saw.
 func (s *simulation) named(before cluster.Leader) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	a, last := s.reg.view.Elected, s.naming.Assignment
 	if a.Epoch <= last.Epoch && !reflect.DeepEqual(a, last) {
-		s.violate("the epoch goes back: %s is named for %d after %s for %d", a.Node, a.Epoch, last.Node, last.Epoch)
+		s.violate("the epoch goes back: %s is elected for %d after %s for %d", a.Node, a.Epoch, last.Node, last.Epoch)
 	}
 	winner := s.hosts[a.Node].pg
 	s.naming = naming{a, before, slices.Clone(winner.wal)}
@@ -86,14 +84,14 @@ func (s *simulation) locked(l cluster.Leader) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.epochs[l.Node] = l.Epoch
-	s.tell(l.Node, "holds the lock for epoch %d", l.Epoch)
+	s.record(l.Node, "holds the lock for epoch %d", l.Epoch)
 }
 
-// updated is called when the holder of the lock has said something new.
+// updated is called when the holder of the lock has changed the leader key.
 func (s *simulation) updated(l cluster.Leader) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.tell(l.Node, "leader key: ready %v, timeline %d", l.Ready, l.Timeline)
+	s.record(l.Node, "leader key: ready %v, timeline %d", l.Ready, l.Timeline)
 	if !l.Ready || l.Epoch == s.ready.Epoch {
 		return
 	}
@@ -108,24 +106,24 @@ func (s *simulation) updated(l cluster.Leader) {
 func (s *simulation) opened(h *host) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !h.pg.running || !h.pg.primary || !h.pg.gate {
+	if !h.pg.running || !h.pg.primary || !h.pg.allowsClients {
 		return
 	}
-	s.tell(h.name, "is open to writes at %s", h.pg.position())
+	s.record(h.name, "is open to writes at %s", h.pg.position())
 	if c, bad := s.lacks(h.pg); bad && !h.pg.part && s.epochs[h.name] == s.reg.view.Elected.Epoch {
 		s.violate("a commit is lost: %s opens in epoch %d and lacks acknowledged commit %d", h.name, s.epochs[h.name], c.id)
 	}
 }
 
-// copying is called when a directory is no whole copy any more, or has lost WAL.
+// copying is called when a data directory has become incomplete or has lost WAL.
 func (s *simulation) copying(h *host) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.whole()
 }
 
-// whole asserts that one whole directory holds all that was acknowledged, and
-// that nothing has vanished of what was written at risk.
+// whole asserts that one complete data directory holds every acknowledged commit, and that no
+// commit of a minority has vanished.
 func (s *simulation) whole() {
 	s.spare()
 	for _, name := range s.names {
@@ -140,33 +138,32 @@ func (s *simulation) whole() {
 func (s *simulation) copied(h *host, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.tell(h.name, "copy ends: %v", err)
+	s.record(h.name, "copy ends: %v", err)
 	s.whole()
 }
 
-// answered notes who has promised what to whom.
+// answered records a promise.
 func (s *simulation) answered(by, node string, epoch cluster.Epoch, seen uint64, a cluster.Answer, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err != nil {
-		s.tell(node, "gives %s no answer for epoch %d: %v", by, epoch, err)
+		s.record(node, "gives %s no answer for epoch %d: %v", by, epoch, err)
 		return
 	}
-	s.tell(node, "promises %s epoch %d at %s", by, a.Epoch, a.Position)
+	s.record(node, "promises %s epoch %d at %s", by, a.Epoch, a.Position)
 	if w := s.words[node]; a.Epoch > w.epoch || a.Epoch == w.epoch && seen > w.seen {
 		s.words[node] = word{a.Epoch, seen}
 	}
 }
 
-// word is a promise that was given, and what its election had seen of the leader
-// key.
+// word is a promise, with the leader key that its election saw.
 type word struct {
 	epoch cluster.Epoch
 	seen  uint64
 }
 
-// keepsPromise asserts that a handler that starts knows what it has promised,
-// unless the election can name nobody any more.
+// keepsPromise asserts that a restarted handler remembers its promise, unless that election can no
+// longer succeed.
 func (s *simulation) keepsPromise(h *host, handler *Handler) {
 	d := handler.state.get()
 	if w := s.words[h.name]; d.Promise < w.epoch && s.reg.view.LeaderIndex <= w.seen {
@@ -174,8 +171,8 @@ func (s *simulation) keepsPromise(h *host, handler *Handler) {
 	}
 }
 
-// fenced asserts that a node without a lease does not stay open, unless it serves
-// a part or the cluster is paused.
+// fenced asserts that a node without a lease does not stay open, unless it serves a minority or the
+// cluster is paused.
 func (s *simulation) fenced() {
 	for _, name := range s.names {
 		h := s.hosts[name]
@@ -202,7 +199,7 @@ func (s *simulation) check() {
 	lock, published := s.reg.view.Leader, s.reg.view.Sync
 	for _, name := range s.names {
 		p := s.hosts[name].pg
-		if !p.running || !p.primary || !p.gate || p.part { // a part publishes nothing
+		if !p.running || !p.primary || !p.allowsClients || p.part { // a minority publishes nothing
 			continue
 		}
 		if lock.Held && lock.Node == name && s.epochs[name] == lock.Epoch && (published.Leader != name || published.Epoch != lock.Epoch) {
@@ -214,8 +211,8 @@ func (s *simulation) check() {
 	}
 }
 
-// converged says what is missing until all members stream from one active node
-// that acknowledges commits; nothing, if they do.
+// converged returns "" if all members stream from one active node that acknowledges commits.
+// Otherwise it returns what is missing.
 func (s *simulation) converged() string {
 	v := s.reg.view
 	l := v.Leader
@@ -224,7 +221,7 @@ func (s *simulation) converged() string {
 	switch {
 	case !l.Held || !l.Ready || l.Epoch != v.Elected.Epoch:
 		return "nobody holds the lock and is ready"
-	case active.handler == nil || active.handler.Mode() != cluster.MajorityMode || !active.pg.gate || !active.pg.primary:
+	case active.handler == nil || active.handler.Mode() != cluster.MajorityMode || !active.pg.allowsClients || !active.pg.primary:
 		return l.Node + " is not active"
 	case time.Since(s.ackedBy[l.Node]) > 500*time.Millisecond:
 		return l.Node + " acknowledges nothing"
@@ -245,7 +242,7 @@ func (s *simulation) converged() string {
 	}
 	for _, name := range v.Managers() {
 		if d := s.hosts[name].handler.state.get(); d.Minority != nil {
-			return name + " still thinks of a part that was served"
+			return name + " has not forgotten its minority"
 		}
 	}
 	return ""

@@ -16,7 +16,7 @@ func (d *dice) next() uint64 {
 // below returns a number from 0 to n-1.
 func (d *dice) below(n int) int { return int(d.next() % uint64(n)) }
 
-// upTo returns a time below t, to the nanosecond: no two things happen at once.
+// upTo returns a duration below t. Nanosecond precision keeps two events from coinciding.
 func (d *dice) upTo(t time.Duration) time.Duration { return time.Duration(d.next() % uint64(t)) }
 
 func (d *dice) between(least, most time.Duration) time.Duration {
@@ -25,8 +25,7 @@ func (d *dice) between(least, most time.Duration) time.Duration {
 
 func (d *dice) chance(p float64) bool { return float64(d.next()>>11)/(1<<53) < p }
 
-// diceOf are dice for one purpose: who throws them first does not matter to the
-// others.
+// diceOf returns independent dice for one purpose, so that the order of calls does not matter.
 func diceOf(seed uint64, purpose string, n uint64) *dice {
 	h := uint64(14695981039346656037)
 	for i := range len(purpose) {

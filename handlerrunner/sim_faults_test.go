@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// fault is something bad that happens to a host, or to the cluster. It runs under
-// the world's lock. It is over after some time, if it is of that kind.
+// fault is a failure of a host or of the cluster. It runs under the world's lock. Some faults end
+// after a while.
 type fault struct {
 	name   string
 	weight int
@@ -44,8 +44,8 @@ func hostFaults() []fault {
 		}},
 		{"registry down", 6, func(s *simulation, _ *host, _ *dice) func() { s.raft.stops++; return func() { s.raft.stops-- } }},
 		{"session dropped", 5, func(s *simulation, _ *host, _ *dice) func() { s.reg.drop(s.reg.view.Leader.Session); return nil }},
-		{"a failed check is told late", 3, func(s *simulation, h *host, _ *dice) func() { s.reg.tellLate(h); return nil }},
-		{"checks expire", 4, func(_ *simulation, h *host, _ *dice) func() { // the agent stood still
+		{"a failed check is told late", 3, func(s *simulation, h *host, _ *dice) func() { s.reg.reportLate(h); return nil }},
+		{"checks expire", 4, func(_ *simulation, h *host, _ *dice) func() { // the agent was frozen
 			h.expired = true
 			return func() { h.expired = false }
 		}},
@@ -59,11 +59,11 @@ func hostFaults() []fault {
 		{"promotion fails", 4, func(s *simulation, h *host, d *dice) func() { h.pg.failPromotes += 1 + d.below(2); return nil }},
 		{"rewind fails", 3, func(s *simulation, h *host, _ *dice) func() { h.pg.failRewinds++; return nil }},
 		{"clone fails", 3, func(s *simulation, h *host, _ *dice) func() { h.pg.failClones++; return nil }},
-		{"clock jumps", 3, func(s *simulation, h *host, _ *dice) func() { // what is dated is too old, or from the future
+		{"clock jumps", 3, func(s *simulation, h *host, _ *dice) func() { // timestamps become too old, or lie in the future
 			s.blind[h.name] = true
 			return func() { s.blind[h.name] = false }
 		}},
-		{"one standby is away, the others lag", 3, func(s *simulation, h *host, _ *dice) func() { return s.dwindle(h) }},
+		{"one standby is away, the others lag", 3, func(s *simulation, h *host, _ *dice) func() { return s.shrinkSyncSet(h) }},
 		{"handler freezes, another hears nothing of it", 3, func(s *simulation, h *host, d *dice) func() {
 			other := s.names[d.below(len(s.names))]
 			wake, heal := s.nap(h), s.cut(link{other, consul}, link{consul, other})
@@ -91,7 +91,7 @@ func hostFaults() []fault {
 	}
 }
 
-// moments are the calls at which a fault may lie in wait.
+// moments are the calls at which an ambush may strike.
 var moments = []string{
 	"SetNextMaster", "Acquire", "Bind", "SetSync", "Update", "Renew", "Release", "View", "watch",
 	"Slots", "SetQuorum", "Gate", "Promote", "Checkpoint", "PG.Detach", "Follow", "History", "Final", "Observe",
@@ -100,13 +100,13 @@ var moments = []string{
 	"journal lock", "journal promoted", "journal writable", "journal elected", "journal state", "journal handover",
 }
 
-// partMoments are those of a part that is cut off, and of what comes after.
-var partMoments = []string{
+// minorityMoments are the calls during and after a partition.
+var minorityMoments = []string{
 	"Rally a", "Rally b", "Rally c", "SkipTimelines", "Keep", "journal minority", "Claim a", "Claim b", "LastCommit", "LastWrite b", "LastWrite c",
 	"journal heal", "Export", "journal rewind", "journal clone", "journal failback",
 }
 
-// ambush is a fault that strikes when a handler comes to a certain call.
+// ambush is a fault that strikes when a handler reaches a certain call.
 type ambush struct {
 	moment string
 	on     string // host; empty: any
@@ -132,12 +132,12 @@ func faultOf(name string) fault {
 	return faults()[slices.IndexFunc(faults(), func(f fault) bool { return f.name == name })]
 }
 
-// nemesis brings on one fault after the other, and lays ambushes for more.
+// nemesis injects one fault after another, and sets ambushes.
 func (s *simulation) nemesis() {
 	d := diceOf(s.seed, "nemesis", 0)
 	_ = sleep(s.ctx, d.upTo(3*time.Second))
 	over := time.Now()
-	if d.chance(0.5) { // a partition that lasts; everything else happens in it
+	if d.chance(0.5) { // a long partition, during which all other faults happen
 		s.mu.Lock()
 		lasts := s.reg.view.Options("").Duration("minority_after") + d.between(2*time.Second, 14*time.Second)
 		s.begin(faultOf("parted"), s.hosts[s.names[0]], lasts, d)
@@ -163,11 +163,11 @@ func (s *simulation) nemesis() {
 		if d.chance(0.5) {
 			at := moments
 			if d.chance(0.3) {
-				at = partMoments
+				at = minorityMoments
 			}
 			a := ambush{[]string{"before ", "after "}[d.below(2)] + at[d.below(len(at))], "", f, lasts}
 			s.ambushes = append(s.ambushes, a)
-			s.tell("", "ambush: %s %s", f.name, a.moment)
+			s.record("", "ambush: %s %s", f.name, a.moment)
 		} else {
 			s.begin(f, on, lasts, d)
 		}
@@ -178,24 +178,24 @@ func (s *simulation) nemesis() {
 	}
 }
 
-// begin starts a fault and sees to its end. The world is locked.
+// begin starts a fault and schedules its end. The world is locked.
 func (s *simulation) begin(f fault, on *host, lasts time.Duration, d *dice) {
 	if s.calm {
 		return
 	}
-	s.tell(on.name, "FAULT: %s, for %s", f.name, lasts.Round(ms))
+	s.record(on.name, "FAULT: %s, for %s", f.name, lasts.Round(ms))
 	s.count("fault: " + f.name)
 	end := f.begin(s, on, d)
 	if end == nil {
 		return
 	}
 	s.after(lasts, func() {
-		s.tell(on.name, "over: %s", f.name)
+		s.record(on.name, "over: %s", f.name)
 		end()
 	})
 }
 
-// strike springs the ambush that waits for a call, if there is one.
+// strike triggers the ambush that waits for a call, if there is one.
 func (s *simulation) strike(p *proc, moment string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -210,15 +210,15 @@ func (s *simulation) strike(p *proc, moment string) {
 	}
 	a := s.ambushes[i]
 	s.ambushes = slices.Delete(s.ambushes, i, i+1)
-	s.tell(p.name, "%s:", moment)
+	s.record(p.name, "%s:", moment)
 	s.begin(a.fault, p.host, a.lasts, diceOf(s.seed, moment, uint64(i)))
 }
 
-// relax ends all faults and brings everything back that is a member.
+// relax ends all faults and restarts every member.
 func (s *simulation) relax() {
 	s.mu.Lock()
 	s.calm, s.ambushes = true, nil
-	s.tell("", "the faults are over")
+	s.record("", "the faults are over")
 	for id := 1; id <= s.nth; id++ {
 		if end := s.ends[id]; end != nil {
 			delete(s.ends, id)
@@ -251,16 +251,16 @@ func (s *simulation) cutPower(h *host) {
 	s.whole()
 }
 
-// powerOn starts what does not run on a host.
+// powerOn starts whatever is down on a host.
 func (s *simulation) powerOn(h *host) {
 	if h.handler == nil && s.ctx.Err() == nil {
 		s.bootLocked(h)
 	}
 }
 
-// dwindle makes the sync set shrink to standbys that have not caught up, and ends
-// the active just when that is published.
-func (s *simulation) dwindle(away *host) func() {
+// shrinkSyncSet shrinks the sync set to standbys that have not caught up, and kills the active node as
+// soon as that set is published.
+func (s *simulation) shrinkSyncSet(away *host) func() {
 	active := s.reg.view.Leader.Node
 	if away.name == active || s.hosts[active] == nil {
 		return nil
@@ -327,8 +327,8 @@ func (s *simulation) isolate(name string, out, in bool) func() {
 	return s.cut(links...)
 }
 
-// part cuts a few hosts off from the others, which keep the registry where it is
-// not on the hosts. Sometimes nobody writes on one side.
+// part cuts a few hosts off. If Consul runs elsewhere, the others still reach it. Sometimes one
+// side gets no writes.
 func (s *simulation) part(d *dice) func() {
 	rest := slices.Clone(s.names)
 	var part []string
@@ -348,7 +348,7 @@ func (s *simulation) part(d *dice) func() {
 	for _, name := range idle {
 		s.hosts[name].idle = true
 	}
-	s.tell("", "%v is cut off from %v; idle: %v", part, rest, idle)
+	s.record("", "%v is cut off from %v; idle: %v", part, rest, idle)
 	heal, quiet := s.cut(links...), d.upTo(8*time.Second)
 	return func() {
 		heal()

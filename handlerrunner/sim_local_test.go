@@ -14,20 +14,18 @@ const (
 	ms = time.Millisecond
 )
 
-// simPG is the server and the directory of a host, with time and faults.
+// simPG is a host's fakePG with latency and faults.
 type simPG struct {
 	*fakePG
 	p *proc
 }
 
 var (
-	_ Postgres    = simPG{}
-	_ Replication = simPG{}
-	_ Directory   = simPG{}
-	_ Units       = simUnits{}
+	_ Postgres = simPG{}
+	_ Units    = simUnits{}
 )
 
-// call does something with the server that gives a value.
+// call runs one operation on the server, with latency and faults.
 func call[T any](ctx context.Context, g simPG, op string, least, most time.Duration, do func(context.Context) (T, error)) (T, error) {
 	var none T
 	d, err := g.p.pass(ctx, op, least, most)
@@ -41,7 +39,7 @@ func call[T any](ctx context.Context, g simPG, op string, least, most time.Durat
 	return v, err
 }
 
-func (g simPG) Observe(ctx context.Context) (Database, error) {
+func (g simPG) Observe(ctx context.Context) (cluster.Database, error) {
 	return call(ctx, g, "Observe", 200*us, 2*ms, g.fakePG.Observe)
 }
 
@@ -77,7 +75,7 @@ func (g simPG) Promote(ctx context.Context) (cluster.Position, error) {
 
 func (g simPG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	_, err := call(ctx, g, "SetQuorum", 1*ms, 10*ms, func(ctx context.Context) (bool, error) {
-		g.p.s.tell(g.p.name, "waits for %s", q)
+		g.p.s.record(g.p.name, "waits for %s", q)
 		return true, g.fakePG.SetQuorum(ctx, q)
 	})
 	return err
@@ -92,11 +90,11 @@ func (g simPG) AllowClients(ctx context.Context, open bool) error {
 	return err
 }
 
-func (g simPG) checkpoint(ctx context.Context) error {
+func (g simPG) Checkpoint(ctx context.Context) error {
 	if err := g.p.s.waitUntil(ctx, func() bool { return !g.checkpointHangs }); err != nil {
 		return err
 	}
-	_, err := call(ctx, g, "Checkpoint", 2*ms, 200*ms, func(ctx context.Context) (bool, error) { return true, g.fakePG.checkpoint(ctx) })
+	_, err := call(ctx, g, "Checkpoint", 2*ms, 200*ms, func(ctx context.Context) (bool, error) { return true, g.fakePG.Checkpoint(ctx) })
 	return err
 }
 
@@ -114,8 +112,8 @@ func (g simPG) Follow(ctx context.Context, up cluster.Upstream) error {
 	return err
 }
 
-func (g simPG) Slots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
-	_, err := call(ctx, g, "Slots", 1*ms, 10*ms, func(ctx context.Context) (bool, error) { return true, g.fakePG.Slots(ctx, t, nodes) })
+func (g simPG) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
+	_, err := call(ctx, g, "Slots", 1*ms, 10*ms, func(ctx context.Context) (bool, error) { return true, g.fakePG.EnsureSlots(ctx, t, nodes) })
 	return err
 }
 
@@ -125,15 +123,15 @@ func (g simPG) History(ctx context.Context, tl cluster.Timeline) (cluster.Histor
 	})
 }
 
-func (g simPG) Final(ctx context.Context) (cluster.Position, error) {
-	return call(ctx, g, "Final", 1*ms, 20*ms, g.fakePG.Final)
+func (g simPG) FinalPosition(ctx context.Context) (cluster.Position, error) {
+	return call(ctx, g, "Final", 1*ms, 20*ms, g.fakePG.FinalPosition)
 }
 
-func (g simPG) Rewind(ctx context.Context, source cluster.Upstream) error {
+func (g simPG) Rewind(ctx context.Context, source cluster.Upstream, _ func(string)) error {
 	if _, err := g.p.pass(ctx, "Rewind", 1*ms, 20*ms); err != nil {
 		return err
 	}
-	g.p.s.tell(g.p.name, "rewind from %s begins", source.Name)
+	g.p.s.record(g.p.name, "rewind from %s begins", source.Name)
 	g.begin(source, true)
 	g.p.s.copying(g.p.host)
 	_, err := call(ctx, g, "rewinding", 50*ms, 600*ms, func(context.Context) (bool, error) { return true, g.rewound(source) })
@@ -148,14 +146,14 @@ func (g simPG) Clone(ctx context.Context, source cluster.Upstream, progress func
 	return err
 }
 
-// of is the handler that this process is.
+// of returns the Handler of this process.
 func (p *proc) of() *Handler {
 	p.s.mu.Lock()
 	defer p.s.mu.Unlock()
 	return p.handler
 }
 
-// simUnits are the units of a host, with time and faults.
+// simUnits is a host's fakeUnits with latency and faults.
 type simUnits struct {
 	*fakeUnits
 	p *proc
@@ -166,7 +164,7 @@ func (u simUnits) Start(ctx context.Context, unit string) error {
 	if err != nil {
 		return err
 	}
-	u.p.s.tell(u.p.name, "starts %s", unit)
+	u.p.s.record(u.p.name, "starts %s", unit)
 	if err := u.fakeUnits.Start(ctx, unit); err != nil {
 		return err
 	}
@@ -189,8 +187,8 @@ func (u simUnits) Stop(ctx context.Context, unit string) error {
 	return err
 }
 
-// shutDown is a fast shutdown: no client stays, and the server waits until every
-// standby that is connected has all WAL, or until it is killed.
+// shutDown is a fast shutdown. It ends all sessions, then waits until every connected standby has
+// all WAL or the server is killed.
 func (u simUnits) shutDown(ctx context.Context, d *dice) error {
 	s, pg := u.p.s, u.h.pg
 	for {
@@ -201,14 +199,14 @@ func (u simUnits) shutDown(ctx context.Context, d *dice) error {
 			<-ctx.Done()
 			return fmt.Errorf("unit %s does not stop", pgUnit)
 		case pg.running && pg.primary && !pg.stopping:
-			pg.stopping, pg.gate, pg.waiting = true, false, nil
+			pg.stopping, pg.allowsClients, pg.waiting = true, false, nil
 			s.records--
 			pg.wal = append(pg.wal, s.records)
 			pg.unflushed++
 		case pg.running && (!pg.primary || pg.sent()):
 			pg.unflushed = 0
 			pg.stop(true)
-			s.tell(u.p.name, "PostgreSQL has stopped")
+			s.record(u.p.name, "PostgreSQL has stopped")
 		}
 		running := pg.running
 		s.mu.Unlock()
@@ -224,7 +222,7 @@ func (u simUnits) shutDown(ctx context.Context, d *dice) error {
 	}
 }
 
-// sent says that every standby that is connected has all WAL.
+// sent reports whether every connected standby has all WAL.
 func (p *fakePG) sent() bool {
 	for _, st := range p.out {
 		if !st.left && st.confirmed < len(p.wal) {
@@ -239,7 +237,7 @@ func (u simUnits) Kill(ctx context.Context, unit string) error {
 	if err != nil {
 		return err
 	}
-	u.p.s.tell(u.p.name, "kills %s", unit)
+	u.p.s.record(u.p.name, "kills %s", unit)
 	if err := u.fakeUnits.Kill(ctx, unit); err != nil {
 		return err
 	}

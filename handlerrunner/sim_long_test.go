@@ -27,7 +27,7 @@ func (s *simulation) playOneOf(d *dice, chance float64, plays ...func(*dice)) {
 // step changes the world, and lets time pass.
 func (s *simulation) step(name string, wait time.Duration, change func(active *host, standbys []*host)) {
 	s.mu.Lock()
-	s.tell("", "FAULT: %s", name)
+	s.record("", "FAULT: %s", name)
 	s.count("long fault: " + name)
 	var standbys []*host
 	for _, name := range without(s.reg.view.Managers(), s.reg.view.Leader.Node) {
@@ -38,7 +38,7 @@ func (s *simulation) step(name string, wait time.Duration, change func(active *h
 	s.wait(wait)
 }
 
-// untilRelaxed has relax call end. The world is locked.
+// untilRelaxed registers end for relax to call. The world is locked.
 func (s *simulation) untilRelaxed(end func()) {
 	s.nth++
 	s.ends[s.nth] = end
@@ -111,11 +111,11 @@ func (s *simulation) forcePromotion(d *dice) {
 }
 
 func (s *simulation) force(h *host) {
-	s.tell(h.name, "forced promotion: %v", s.procs[h.name].of().Force(s.ctx))
+	s.record(h.name, "forced promotion: %v", s.procs[h.name].of().Force(s.ctx))
 }
 
-// restoreConsul cuts the power of all hosts after a hand-over. Consul comes back from a snapshot of
-// before, and the former active node boots first.
+// restoreConsul cuts the power of all hosts after a hand-over. Consul comes back from an earlier
+// snapshot, and the former active node boots first.
 func (s *simulation) restoreConsul(d *dice) {
 	var former, last *host
 	s.step("a snapshot of Consul and a hand-over", 3*time.Second, func(active *host, _ []*host) {
@@ -149,7 +149,7 @@ func (s *simulation) handOverToAny(limit time.Duration) bool {
 	ctx, cancel := context.WithTimeout(s.ctx, limit)
 	defer cancel()
 	from := s.lastElected()
-	s.tell(from.name, "hand-over to any standby: %v", from.handler.HandOver(ctx, "", "", false))
+	s.record(from.name, "hand-over to any standby: %v", from.handler.HandOver(ctx, "", "", false))
 	return ctx.Err() == nil
 }
 

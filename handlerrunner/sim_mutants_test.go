@@ -18,22 +18,21 @@ import (
 
 var simMutants = flag.Uint64("sim.mutants", 0, "seeds in which the simulator must catch every mutant of testdata/mutants.json; 0: 1500, and only the quick ones")
 
-// mutant is one safety measure, switched off in the real source. Old stands
-// exactly once in the file.
+// mutant switches off one safety measure in the real source. Old must occur exactly once in the
+// file.
 type mutant struct {
 	Name  string `json:"name"`
 	Quick bool   `json:"quick"`
 	File  string `json:"file"` // from the top of the repository
 	Old   string `json:"old"`
 	New   string `json:"new"`
-	Nodes int    `json:"nodes"` // of the clusters that show it; 0: 3
-	First uint64 `json:"first"` // the seed to begin with, because it showed it last time; 0: 1
+	Nodes int    `json:"nodes"` // cluster size that catches it; 0: 3
+	First uint64 `json:"first"` // the seed that caught it last time; 0: 1
 }
 
 var caught = regexp.MustCompile(`seed (\d+), \d+ nodes, is the (\d+)\. of this run: (.*)`)
 
-// Without any one of its safety measures the code breaks an invariant, and the
-// simulator sees it.
+// Removing any one safety measure must break an invariant in the simulator.
 func TestMutants(t *testing.T) {
 	text, err := os.ReadFile("testdata/mutants.json")
 	if err != nil {
@@ -66,7 +65,7 @@ func TestMutants(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			// What breaks the code as it is says nothing of the mutant.
+			// A seed that also fails without the mutation proves nothing.
 			if broken, _, _ := simulate(t, dir, seed, nodes, false); broken != "" {
 				t.Fatalf("seed %d breaks the code as it is, too: %s", seed, broken)
 			}
@@ -75,7 +74,7 @@ func TestMutants(t *testing.T) {
 	}
 }
 
-// overlay writes the mutated file and what the compiler must be told.
+// overlay writes the mutated file and the compiler's overlay file.
 func (m mutant) overlay(t *testing.T) string {
 	file, err := filepath.Abs(filepath.Join("..", m.File))
 	if err != nil {
@@ -103,7 +102,7 @@ func (m mutant) overlay(t *testing.T) string {
 	return overlay
 }
 
-// runMutant simulates the mutated code and returns what the test said.
+// runMutant simulates the mutated code and returns the test's output.
 func runMutant(t *testing.T, overlay string, first, seeds uint64, nodes int) string {
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Minute)
 	defer cancel()
@@ -114,6 +113,6 @@ func runMutant(t *testing.T, overlay string, first, seeds uint64, nodes int) str
 	}
 	run := exec.CommandContext(ctx, binary, "-test.run", "^TestSimulation$", "-sim.nodes", strconv.Itoa(nodes),
 		"-sim.first", fmt.Sprint(first), "-sim.seeds", fmt.Sprint(seeds))
-	out, _ := run.CombinedOutput() // that it fails is wanted
+	out, _ := run.CombinedOutput() // it is expected to fail
 	return string(out)
 }

@@ -8,13 +8,13 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// arrives waits for a message on its way, and says whether it comes.
+// arrives waits while a message travels, and reports whether it arrives.
 func (s *simulation) arrives(d *dice, from, to string) bool {
 	took := d.between(200*time.Microsecond, 3*time.Millisecond)
 	s.mu.Lock()
 	lost, passes := s.loss > 0 && d.chance(s.loss), s.linked(from, to)
 	if s.loss > 0 && d.chance(0.3) {
-		took += d.upTo(3 * time.Second) // sent again and again, or through a long queue
+		took += d.upTo(3 * time.Second) // retransmitted, or delayed in a long queue
 	}
 	s.mu.Unlock()
 	if lost || !passes || sleep(s.ctx, took) != nil {
@@ -25,9 +25,8 @@ func (s *simulation) arrives(d *dice, from, to string) bool {
 	return s.linked(from, to)
 }
 
-// exchange sends a request to another end and waits for its reply, for as long
-// as the caller does. The request is served whether or not anybody waits still,
-// sometimes twice, and the reply has a way of its own.
+// exchange sends a request and waits for the reply until ctx ends. The request is served even if
+// the caller has given up, and sometimes twice. The reply travels independently.
 func exchange[T any](ctx context.Context, p *proc, to, op string, serve func(*dice) (T, error)) (T, error) {
 	type reply struct {
 		value T
@@ -68,7 +67,7 @@ func exchange[T any](ctx context.Context, p *proc, to, op string, serve func(*di
 	return got.value, got.err
 }
 
-// errSilent: the other end does not answer.
+// errSilent means that the other end does not answer.
 var errSilent = errors.New("no answer")
 
 // simPeers are the other nodes across the network.
@@ -76,8 +75,7 @@ type simPeers struct{ p *proc }
 
 var _ Peers = simPeers{}
 
-// ask lets the handler of another host serve a request. A host that stands still
-// serves it when it goes on.
+// ask has another host's handler serve a request. A frozen host serves it when it thaws.
 func ask[T any](ctx context.Context, p *proc, to, op string, serve func(context.Context, *Handler) (T, error)) (T, error) {
 	return exchange(ctx, p, to, op+" "+to, func(d *dice) (T, error) {
 		var none T
@@ -141,15 +139,14 @@ func (n simPeers) Report(ctx context.Context, node cluster.Node) (cluster.Report
 	})
 }
 
-// simStore is the registry across the network.
+// simStore is Consul across the network.
 type simStore struct{ p *proc }
 
 var _ Store = (*simStore)(nil)
 
-// consult sends a request to the registry, which does not answer while it is
-// down.
+// consult sends a request to Consul, which does not answer while it is down.
 func consult[T any](ctx context.Context, p *proc, op string, serve func() (T, error)) (T, error) {
-	ctx, cancel := context.WithTimeout(ctx, 8*time.Second) // as the client of the registry does
+	ctx, cancel := context.WithTimeout(ctx, 8*time.Second) // like the real client
 	defer cancel()
 	return exchange(ctx, p, consul, op, func(*dice) (T, error) {
 		p.s.mu.Lock()
@@ -169,7 +166,7 @@ func (c *simStore) View(ctx context.Context) (cluster.View, error) {
 	return consult(ctx, c.p, "View", func() (cluster.View, error) { return c.inner().View(c.p.s.ctx) })
 }
 
-// Watch reads again when something has changed, and while nothing can be read.
+// Watch reads again after every change, and retries while reads fail.
 func (c *simStore) Watch(ctx context.Context, see func(cluster.View, bool)) error {
 	s, was := c.p.s, cluster.Unknown
 	var seen uint64
@@ -197,7 +194,7 @@ func (c *simStore) Watch(ctx context.Context, see func(cluster.View, bool)) erro
 	}
 }
 
-// wait is the long poll: it ends with a change that this host can hear of.
+// wait is the blocking query. It ends with a change that this host can see.
 func (c *simStore) wait(ctx context.Context, d *dice, changed chan struct{}, failing bool) error {
 	patience := d.between(2*time.Second, 5*time.Second)
 	if failing {
@@ -214,7 +211,7 @@ func (c *simStore) wait(ctx context.Context, d *dice, changed chan struct{}, fai
 	}
 	s := c.p.s
 	s.mu.Lock()
-	hears := s.speaks(c.p.host)
+	hears := s.reachesConsul(c.p.host)
 	s.mu.Unlock()
 	if hears {
 		return nil
@@ -241,7 +238,7 @@ func (c *simStore) SetSync(ctx context.Context, session string, index uint64, se
 	return consult(ctx, c.p, "SetSync", func() (bool, error) { return c.inner().SetSync(c.p.s.ctx, session, index, set) })
 }
 
-// simLocks gives out the lock of the registry across the network.
+// simLocks is Consul's leader lock across the network.
 type simLocks struct{ p *proc }
 
 var _ Locks = (*simLocks)(nil)
@@ -281,7 +278,7 @@ func (l *simLocks) Renew(ctx context.Context, session string) error {
 	return err
 }
 
-// simLease is the lock in the hands of a host.
+// simLease is the lock while a host holds it.
 type simLease struct {
 	*fakeLease
 	p *proc

@@ -11,7 +11,7 @@ import (
 
 // This file holds what operators do.
 
-// handOver is an operator who asks the active node to make another one active.
+// handOver asks the active node to hand over.
 func (s *simulation) handOver(d *dice) {
 	from := s.hosts[s.reg.view.Leader.Node]
 	target := s.names[d.below(len(s.names))]
@@ -24,7 +24,7 @@ func (s *simulation) handOver(d *dice) {
 		ctx, cancel := context.WithTimeout(s.ctx, 20*time.Second)
 		defer cancel()
 		err := handler.HandOver(ctx, target, "", false)
-		s.tell(from.name, "hand-over to %s: %v", target, err)
+		s.record(from.name, "hand-over to %s: %v", target, err)
 	})
 }
 
@@ -49,7 +49,7 @@ func (s *simulation) setOption(h *host, d *dice) func() {
 	return func() { set(nil) }
 }
 
-// remove is an operator who takes a standby out of the cluster, once.
+// remove takes a standby out of the cluster, once.
 func (s *simulation) remove(h *host) {
 	v := s.reg.view
 	if len(v.Nodes) < 3 || len(v.Removed) > 0 || slices.Contains([]string{v.Elected.Node, v.Leader.Node, v.Sync.Leader}, h.name) {
@@ -64,7 +64,7 @@ func (s *simulation) removeMember(name string) {
 	s.reg.touch()
 }
 
-// addOne is an operator who joins a new node to an active one, once.
+// addOne joins a new node through the active node, once.
 func (s *simulation) addOne() {
 	l := s.reg.view.Leader
 	if source := s.hosts[l.Node]; len(s.names) > s.nodes || !l.Held || !l.Ready || !source.pg.primary || source.dead {
@@ -77,8 +77,7 @@ func (s *simulation) addOne() {
 	s.reg.touch()
 }
 
-// pause is an operator who pauses the cluster, and resumes it later; in some seeds
-// never.
+// pause pauses the cluster. Most seeds resume it later.
 func (s *simulation) pause() func() {
 	if s.reg.down || s.reg.view.Info.Paused != nil {
 		return nil
@@ -98,8 +97,8 @@ func (s *simulation) setPause(p *cluster.Pause) {
 	s.reg.touch()
 }
 
-// shutDown is a host that goes down in order, and then comes up again; or that
-// does not go down after all, where that took too long.
+// shutDown shuts a host down cleanly and boots it again. If the preparation takes too long, the
+// shutdown is canceled.
 func (s *simulation) shutDown(h *host) func() {
 	handler, p, stays := h.handler, s.procs[h.name], false
 	if handler == nil {
@@ -113,7 +112,7 @@ func (s *simulation) shutDown(h *host) func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if !stays && !p.gone {
-			s.tell(h.name, "goes down")
+			s.record(h.name, "goes down")
 			s.cutPower(h)
 		}
 	})

@@ -39,7 +39,7 @@ func postgresFaults() []fault {
 	}
 }
 
-// cutInsideRecord cuts the power of a host when its standbys have only a part of a record.
+// cutInsideRecord cuts the power of a host while its standbys have an incomplete record.
 func (s *simulation) cutInsideRecord(h *host, _ *dice) func() {
 	for _, other := range s.hosts {
 		if other.pg.connected() == h.pg {
@@ -52,7 +52,7 @@ func (s *simulation) cutInsideRecord(h *host, _ *dice) func() {
 
 // checkCloneIsNeeded fails for a clone of a standby that only has WAL left to replay.
 func (s *simulation) checkCloneIsNeeded(p, from *fakePG) {
-	if p.complete && !p.forked(from) && (p.remaining() > 0 && p.backlog > missingWALAfter || p.tornRecord && p.notDiverged) {
+	if p.complete && !p.divergedFrom(from) && (p.remaining() > 0 && p.backlog > missingWALAfter || p.tornRecord && p.notDiverged) {
 		s.violate("a needless clone: %s had only WAL left to replay, or a part of a record", p.h.name)
 	}
 }

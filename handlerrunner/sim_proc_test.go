@@ -16,18 +16,18 @@ import (
 
 var errGone = errors.New("the handler was killed")
 
-// proc is one run of a handler: from its start until it is killed. What a killed
-// one still does has no effect, not even on its state file.
+// proc is one run of a handler, from its start until it is killed. After that its calls have no
+// effect, not even on its state file.
 type proc struct {
 	*host
 	s     *simulation
-	run   int // the how manieth on this host
+	run   int // counts the runs on this host
 	calls map[string]uint64
 	gone  bool
 	state string // its own state file
 }
 
-// boot starts a handler with what the last one had written down.
+// boot starts a handler with the state that the previous one saved.
 func (s *simulation) boot(h *host) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -42,12 +42,11 @@ func (s *simulation) bootLocked(h *host) {
 	p.state = s.stateFile(h.name, p.run)
 	handler, err := New(Options{
 		Node: h.name, Version: "simulation", State: p.state, Known: p.state + known,
-		Store: &simStore{p}, Locks: &simLocks{p}, Postgres: simPG{h.pg, p}, Replication: simPG{h.pg, p}, Directory: simPG{h.pg, p},
+		Store: &simStore{p}, Locks: &simLocks{p}, Postgres: simPG{h.pg, p},
 		Units: simUnits{h.units, p}, Peers: simPeers{p}, MinorityPeers: simPeers{p}, Journal: simJournal{p},
-		Divergence: simDivergence{&fakeDivergence{h}, p}, Storage: p.storage,
+		Storage: p.storage,
 		Verdict: p.verdict, Files: p.files, WaitFiles: filesArrive,
-		Checkpoint: simPG{h.pg, p}.checkpoint,
-		Hold:       func(time.Time) {},
+		Hold: func(time.Time) {},
 		Failing: func(ctx context.Context, node string) (map[string]string, error) {
 			failing := map[string]string{}
 			return failing, p.local(ctx, "Failing", time.Millisecond, 20*time.Millisecond, func() error {
@@ -63,7 +62,7 @@ func (s *simulation) bootLocked(h *host) {
 		PostgresUnit: pgUnit, AlwaysUnits: []string{alwaysUnit}, LeaderUnits: []string{leaderUnit}, Log: p.log(),
 	})
 	if err != nil && s.refused[h.name] {
-		s.tell(h.name, "handler cannot start: %v", err)
+		s.record(h.name, "handler cannot start: %v", err)
 		h.dead = false
 		return
 	}
@@ -76,7 +75,7 @@ func (s *simulation) bootLocked(h *host) {
 	ctx, cancel := context.WithCancel(context.Background())
 	h.dead, h.handler, h.stop = false, handler, cancel
 	s.procs[h.name] = p
-	s.tell(h.name, "handler starts")
+	s.record(h.name, "handler starts")
 	s.running.Go(func() {
 		if err := handler.Run(ctx); err != nil {
 			s.mu.Lock()
@@ -103,7 +102,7 @@ func (s *simulation) stateFile(node string, run int) string {
 	return filepath.Join(s.dir, node, strconv.Itoa(run)+".json")
 }
 
-// away is where a state file is while its folder cannot be written.
+// away returns where a state file is kept while its folder is unwritable.
 func (s *simulation) away(file string) string {
 	return filepath.Join(filepath.Dir(file)+".away", filepath.Base(file))
 }
@@ -131,7 +130,7 @@ func (s *simulation) kill(h *host) {
 	h.stop()
 }
 
-// known ends the name of the file with the last view of the cluster.
+// known is the suffix of the file with the last view of the cluster.
 const known = ".view"
 
 // roll returns the dice of the next call of that name. The world is locked.
@@ -140,8 +139,8 @@ func (p *proc) roll(op string) *dice {
 	return diceOf(p.s.seed, p.name+op, uint64(p.run)<<32|p.calls[op])
 }
 
-// awake waits while the host, or its handler, stands still. When it goes on, not
-// everything does so in the same instant.
+// awake waits while the host or its handler is frozen. After a thaw, goroutines resume at slightly
+// different times.
 func (p *proc) awake(d *dice) error {
 	for {
 		p.s.mu.Lock()
@@ -161,8 +160,8 @@ func (p *proc) awake(d *dice) error {
 	}
 }
 
-// local is a call of something on this host: it takes its time, and before and
-// after it is done anything may happen. do runs under the world's lock.
+// local is a call on this host. It takes time, and a fault may strike before or after it. do runs
+// under the world's lock.
 func (p *proc) local(ctx context.Context, op string, least, most time.Duration, do func() error) error {
 	d, err := p.pass(ctx, op, least, most)
 	if err != nil {
@@ -174,8 +173,7 @@ func (p *proc) local(ctx context.Context, op string, least, most time.Duration, 
 	return errors.Join(p.after(d, op), err)
 }
 
-// pass is the way to a call; after is the way back. Both throw the dice of the
-// call.
+// pass simulates the way to a call, and after the way back. Both use the call's dice.
 func (p *proc) pass(ctx context.Context, op string, least, most time.Duration) (*dice, error) {
 	// The driver and its job may make the same call in the same instant, in either order.
 	job, _ := pprof.Label(ctx, jobLabel)
@@ -220,7 +218,7 @@ func (p *proc) storage() cluster.StorageReport {
 	return cluster.StorageReport{Problem: p.pg.disk}
 }
 
-// log tells the history of what a handler warns of.
+// log copies a handler's warnings to the simulation's history.
 func (p *proc) log() *slog.Logger {
 	if !p.s.recording {
 		return slog.New(slog.DiscardHandler)
@@ -239,7 +237,7 @@ func (w said) Write(b []byte) (int, error) {
 	w.p.s.mu.Lock()
 	defer w.p.s.mu.Unlock()
 	if !w.p.gone {
-		w.p.s.tell(w.p.name, "%s", strings.TrimSpace(string(b)))
+		w.p.s.record(w.p.name, "%s", strings.TrimSpace(string(b)))
 	}
 	return len(b), nil
 }
@@ -252,7 +250,7 @@ func (j simJournal) Write(kind string, epoch cluster.Epoch, message string, _ an
 	s := j.p.s
 	s.mu.Lock()
 	if !j.p.gone {
-		s.tell(j.p.name, "journal: %s (epoch %d)", message, epoch)
+		s.record(j.p.name, "journal: %s (epoch %d)", message, epoch)
 		s.count("journal: " + kind)
 		s.check()
 	}

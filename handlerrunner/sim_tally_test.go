@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// tally counts what happened in all seeds of a run, by what it was.
+// tally counts events by kind, over all seeds of a run.
 type tally map[string]int
 
-// count notes that something happened that a run is to show.
+// count records an event for the run's summary.
 func (s *simulation) count(what string) {
 	s.telling.Lock()
 	defer s.telling.Unlock()
@@ -23,7 +23,7 @@ func (t tally) add(o tally) {
 	}
 }
 
-// String is one line for each, as packaging/simulate sums them up.
+// String returns one line per kind, in the format that packaging/simulate sums up.
 func (t tally) String() string {
 	var b strings.Builder
 	for _, what := range slices.Sorted(maps.Keys(t)) {

@@ -26,19 +26,17 @@ var (
 )
 
 const (
-	// healsWithin bounds the time from the end of all faults until everybody
-	// streams from one active node that takes writes: a claim whose answer was
-	// lost is made again after claimTimeout, and a standby that is stranded waits
-	// for 30 s before it is cloned.
+	// healsWithin bounds the time from the last fault until all nodes stream from one active node that
+	// accepts writes. A claim whose answer was lost is repeated after claimTimeout, and a standby that
+	// lacks WAL waits 30 s before it is cloned.
 	healsWithin = claimTimeout + 90*time.Second
 	maxHistory  = 4000 // lines
-	// maxSkew is how far apart clocks are that are kept well: clearly less than
-	// cluster.ClockSkew.
+	// maxSkew is the offset between well synchronized clocks. It is well below cluster.ClockSkew.
 	maxSkew = 4 * time.Second
 )
 
-// simulation is a world that a seed drives: the handlers as they are, on a
-// network, disks and a registry that fail as the dice say.
+// simulation is a world that a seed drives: real handlers, with a network, disks and a Consul that
+// fail at random.
 type simulation struct {
 	*world
 	seed    uint64
@@ -50,11 +48,11 @@ type simulation struct {
 
 	cuts     map[link]int // how many faults cut a link
 	loss     float64
-	naps     map[string]chan struct{} // handlers that stand still alone
+	naps     map[string]chan struct{} // handlers that are frozen while their host runs
 	slow     map[string]bool          // disks
 	lags     map[string]bool          // standbys that stream, but have much to receive first
 	refused  map[string]bool          // hosts whose state cannot be written
-	blind    map[string]bool          // hosts whose watcher says nothing of use
+	blind    map[string]bool          // hosts whose watcher has no verdict
 	raft     raft
 	watches  map[string]*watch
 	ends     map[int]func()
@@ -71,13 +69,13 @@ type simulation struct {
 	words    map[string]word
 	loose    map[string]time.Time // since when a host has been open without a lease
 
-	risky       []commit           // acknowledged at risk, or given up by a heal: to be kept or exported
+	risky       []commit           // acknowledged at risk, or discarded by a heal; must be kept or exported
 	wrote       map[int]written    // who wrote a commit, and when
-	served      map[int]string     // records with which a part began, and who served it
+	served      map[int]string     // records with which a minority began, and who served it
 	exportedAll map[int]bool       // commits
-	copies      map[string][][]int // WAL of directories beside which a clone was made
+	copies      map[string][][]int // WAL of data directories that a clone set aside
 	timelines   map[made]maker
-	// Since when two hosts have reached each other; both been open; both as the active node.
+	// Since when two hosts have reached each other, have both been open, and have both been active.
 	met, rivals, doubles map[pair]time.Time
 	paused               bool // stays so until the end
 	tally                tally
@@ -86,7 +84,7 @@ type simulation struct {
 	recording bool
 	began     time.Time
 	history   []string
-	broken    string // the first thing that did not hold
+	broken    string // the first violated invariant
 }
 
 func newSimulation(seed uint64, nodes int, dir string, recording bool) *simulation {
@@ -105,8 +103,8 @@ func newSimulation(seed uint64, nodes int, dir string, recording bool) *simulati
 	return s
 }
 
-// tell adds to the history.
-func (s *simulation) tell(node, format string, args ...any) {
+// record adds a line to the history.
+func (s *simulation) record(node, format string, args ...any) {
 	if !s.recording {
 		return
 	}
@@ -117,10 +115,10 @@ func (s *simulation) tell(node, format string, args ...any) {
 	}
 }
 
-// violate ends the seed: something that must always hold does not.
+// violate fails the seed, because an invariant does not hold.
 func (s *simulation) violate(format string, args ...any) {
 	if s.failed() == "" {
-		s.tell("", "VIOLATION: "+format, args...)
+		s.record("", "VIOLATION: "+format, args...)
 		s.telling.Lock()
 		defer s.telling.Unlock()
 		s.broken = fmt.Sprintf(format, args...)
@@ -147,7 +145,7 @@ func (s *simulation) newHost(name string) *host {
 	return h
 }
 
-// play runs the seed: a cluster comes about, suffers, and must recover.
+// play runs the seed: a cluster starts, suffers faults, and must recover.
 func (s *simulation) play() {
 	d := diceOf(s.seed, "begin", 0)
 	s.draw(d)
@@ -168,7 +166,7 @@ func (s *simulation) play() {
 	s.wait(d.upTo(2 * time.Second))
 	s.relax()
 	s.mu.Lock()
-	if s.ready.Epoch == 0 { // nothing can be said of a cluster that never was
+	if s.ready.Epoch == 0 { // the cluster never started
 		s.paused = false
 		s.setPause(nil)
 	}
@@ -178,12 +176,12 @@ func (s *simulation) play() {
 		s.recover()
 		s.longFault(d)
 	} else {
-		s.wait(10 * time.Second) // nobody asks for more than that nothing is lost
+		s.wait(10 * time.Second) // only check that nothing is lost
 	}
 	s.finish()
 }
 
-// draw chooses what the cluster is like.
+// draw chooses the cluster's configuration.
 func (s *simulation) draw(d *dice) {
 	s.reg.view.Info.Options = cluster.Options{
 		"sync_mode":      []string{"available", "available", "strict", "async"}[d.below(8)/2],
@@ -203,9 +201,9 @@ func (s *simulation) draw(d *dice) {
 	if d.chance(0.3) {
 		s.reg.view.Info.Options["preferred_primary"] = s.names[d.below(s.nodes)]
 	}
-	s.tell("", "seed %d, %d nodes, %v", s.seed, s.nodes, s.reg.view.Info.Options)
+	s.record("", "seed %d, %d nodes, %v", s.seed, s.nodes, s.reg.view.Info.Options)
 	for _, name := range s.names {
-		s.tell(name, "its clock is fast by %s", s.hosts[name].fast)
+		s.record(name, "its clock is fast by %s", s.hosts[name].fast)
 	}
 }
 
@@ -216,7 +214,7 @@ func (s *simulation) wait(d time.Duration) {
 	}
 }
 
-// recover asserts that the cluster does, and stays so.
+// recover asserts that the cluster recovers and stays healthy.
 func (s *simulation) recover() {
 	end := time.Now().Add(healsWithin)
 	for good := 0; good < 5 && s.failed() == ""; {
@@ -261,8 +259,7 @@ func (s *simulation) finish() {
 	s.running.Wait()
 }
 
-// simulate runs one seed and returns what did not hold, and the history if it was
-// recorded.
+// simulate runs one seed. It returns the violated invariant, and the history if it was recorded.
 func simulate(t *testing.T, dir string, seed uint64, nodes int, recording bool) (broken string, history []string, counts tally) {
 	if err := os.RemoveAll(dir); err != nil {
 		t.Fatal(err)
@@ -275,7 +272,7 @@ func simulate(t *testing.T, dir string, seed uint64, nodes int, recording bool) 
 	return broken, history, counts
 }
 
-// simDir is a folder in memory, where there is one: state files are synced.
+// simDir returns a folder in memory if possible, because state files are synced.
 func simDir(t *testing.T) string {
 	dir, err := os.MkdirTemp("/dev/shm", "understudy-sim-")
 	if err != nil {

@@ -8,31 +8,31 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// streams is what a server of a simulation sends and receives. Stories need none
-// of it: their WAL is everywhere at once.
+// streams is the replication state of a simulated server. Scenarios do not use it: their WAL
+// arrives instantly.
 type streams struct {
 	waiting  []commit           // for their quorum, oldest first
-	released int                // no commit up to here is waited for
-	in       *stream            // what a standby receives by
-	out      map[string]*stream // who receives from this server
-	stopping bool               // clients are gone, standbys get the rest
-	part     bool               // it is a primary for a part that is cut off
+	released int                // commits up to here no longer wait
+	in       *stream            // a standby's connection to its upstream
+	out      map[string]*stream // the connections of this server's standbys
+	stopping bool               // clients are gone, and standbys get the remaining WAL
+	part     bool               // it is a minority's primary
 
-	failExports int // so many of the next ones fail
+	failExports int // this many of the next exports fail
 }
 
-// commit is a transaction, the number of records that hold it, and the latest
-// epoch in which somebody had acknowledged when it began.
+// commit is a transaction, the number of records up to it, and the latest epoch with an
+// acknowledged commit when it began.
 type commit struct {
 	id, end int
 	after   cluster.Epoch
 }
 
-// stream is a replication connection. Both sides notice its end by themselves.
+// stream is a replication connection. Each end notices a disconnect on its own.
 type stream struct {
 	from, to        *fakePG
-	sent, confirmed int       // records that the standby has on disk: as it said last, as was heard last
-	left, gone      bool      // by the standby; by the sender
+	sent, confirmed int       // records on the standby's disk: as last reported, and as last received
+	left, gone      bool      // closed by the standby; closed by the sender
 	heard           time.Time // when it last worked both ways
 }
 
@@ -42,8 +42,8 @@ const silence = 3 * time.Second
 // durable is the number of records that are on disk.
 func (p *fakePG) durable() int { return len(p.wal) - p.unflushed }
 
-// lineAt is the timeline that the first n records end on.
-func (p *fakePG) lineAt(n int) cluster.Timeline {
+// timelineAt returns the timeline on which the first n records end.
+func (p *fakePG) timelineAt(n int) cluster.Timeline {
 	for _, f := range p.history {
 		if cluster.LSN(n*recordSize) <= f.LSN {
 			return f.Timeline
@@ -54,7 +54,7 @@ func (p *fakePG) lineAt(n int) cluster.Timeline {
 
 // cutTo forgets the records after the first n.
 func (p *fakePG) cutTo(n int) {
-	p.timeline = p.lineAt(n)
+	p.timeline = p.timelineAt(n)
 	p.wal, p.unflushed = p.wal[:n:n], 0
 	p.history = before(p.history, p.timeline)
 }
@@ -67,7 +67,7 @@ func before(h cluster.History, tl cluster.Timeline) cluster.History {
 	return slices.Clone(h[:i])
 }
 
-// has says that the commit is on disk here.
+// has reports whether the commit is on disk here.
 func (p *fakePG) has(c commit) bool { return c.end <= p.durable() && p.wal[c.end-1] == c.id }
 
 // connected is the server that p receives from, as far as p knows.
@@ -79,14 +79,14 @@ func (p *fakePG) connected() *fakePG {
 }
 
 // downstreams are the standbys that p sends to, as far as p knows.
-func (p *fakePG) downstreams() (out []Downstream) {
+func (p *fakePG) downstreams() (out []cluster.Downstream) {
 	for _, name := range slices.Sorted(maps.Keys(p.out)) {
-		out = append(out, Downstream{name, cluster.LSN(p.out[name].confirmed * recordSize)})
+		out = append(out, cluster.Downstream{name, cluster.LSN(p.out[name].confirmed * recordSize)})
 	}
 	return out
 }
 
-// hangUp ends what p receives by.
+// hangUp closes p's connection to its upstream.
 func (p *fakePG) hangUp() {
 	if p.in != nil {
 		p.in.left, p.in = true, nil
@@ -102,7 +102,7 @@ func (p *fakePG) closeStreams() {
 	p.out, p.waiting, p.stopping, p.part, p.released = nil, nil, false, false, 0
 }
 
-// pump lets WAL pass, in steps of about 10 ms, as the dice say.
+// pump moves WAL in random steps of about 10 ms.
 func (s *simulation) pump() {
 	for sleep(s.ctx, 8*time.Millisecond+s.dice.upTo(4*time.Millisecond)) == nil {
 		s.mu.Lock()
@@ -120,14 +120,14 @@ func (s *simulation) pump() {
 				s.receive(h.pg)
 			}
 			s.send(h.pg)
-			if h.pg.stopping && h.pg.sent() { // whoever asked for it may be gone
+			if h.pg.stopping && h.pg.sent() { // the caller of the shutdown may be gone
 				h.pg.stop(true)
 			}
 		}
 		if s.dice.chance(0.5) && !s.reg.down {
 			s.reg.checks()
 		}
-		s.govern()
+		s.electConsulLeader()
 		s.watchers()
 		s.pairs()
 		s.fenced()
@@ -136,12 +136,12 @@ func (s *simulation) pump() {
 	}
 }
 
-// serve lets clients commit and tells them of what is confirmed.
+// serve lets clients commit, and acknowledges the commits that are confirmed.
 func (s *simulation) serve(p *fakePG) {
 	if p.stopping {
 		return
 	}
-	if p.gate && !p.h.idle && len(p.waiting) < 3 && s.dice.chance(0.4) {
+	if p.allowsClients && !p.h.idle && len(p.waiting) < 3 && s.dice.chance(0.4) {
 		s.commits++
 		s.wrote[s.commits] = written{time.Now(), p.h.name}
 		s.madeAt[s.commits] = p.h.at(time.Now())
@@ -160,10 +160,8 @@ func (p *fakePG) confirmed(c commit) bool {
 	return c.end <= p.durable() && (p.quorum.K == 0 || c.end <= p.released)
 }
 
-// hear counts what the standbys of the quorum say that they hold, and what one more
-// does, whose connection is about to end. As in PostgreSQL (syncrep.c) what has once
-// been confirmed is never taken back: it is not waited for any more, until the server
-// is started again.
+// hear counts the positions that the quorum's standbys report, including one whose connection is
+// about to end. As in PostgreSQL (syncrep.c), a confirmation stands until the server restarts.
 func (p *fakePG) hear(more string, upTo int) {
 	said := make([]int, 0, 8)
 	for _, name := range p.quorum.Members {
@@ -182,7 +180,7 @@ func (p *fakePG) hear(more string, upTo int) {
 	}
 }
 
-// receive connects a standby, or takes some of what its upstream has on disk.
+// receive connects a standby, or fetches some of its upstream's durable WAL.
 func (s *simulation) receive(p *fakePG) {
 	if p.in == nil {
 		s.connect(p)
@@ -206,7 +204,7 @@ func (s *simulation) receive(p *fakePG) {
 		p.tornRecord = false
 		p.unflushed += n - len(p.wal)
 		p.wal = append(p.wal, up.wal[len(p.wal):n]...)
-		if tl := up.lineAt(n); tl != p.timeline {
+		if tl := up.timelineAt(n); tl != p.timeline {
 			p.timeline, p.history = tl, before(up.history, tl)
 		}
 	}
@@ -218,8 +216,7 @@ func (s *simulation) receive(p *fakePG) {
 	}
 }
 
-// connect makes a connection where PostgreSQL would: there is a slot, and the
-// WAL of the standby is on the way to that of its upstream.
+// connect connects if PostgreSQL would: there is a slot, and the standby has not diverged.
 func (s *simulation) connect(p *fakePG) {
 	u := s.hosts[p.upstream]
 	if u == nil || u == p.h || p.replaying() || u.dead || u.frozen() || !u.pg.running || u.pg.stopping || !s.dice.chance(0.3) ||
@@ -231,10 +228,10 @@ func (s *simulation) connect(p *fakePG) {
 		return
 	}
 	if !u.pg.history.Contains(u.pg.timeline, here) || len(p.wal) > u.pg.durable() {
-		// It is let in all the same, says where it is, and ends where the lines part.
+		// It is admitted anyway, reports its position, and stops at the fork point.
 		if begins := p.timeline == u.pg.timeline || slices.ContainsFunc(u.pg.history, func(f cluster.Fork) bool { return f.Timeline == p.timeline }); begins && u.pg.primary {
 			u.pg.hear(p.h.name, p.durable())
-			s.count("standbys with forked WAL let in")
+			s.count("standbys admitted with diverged WAL")
 		}
 		return
 	}
@@ -245,7 +242,7 @@ func (s *simulation) connect(p *fakePG) {
 	u.pg.out[p.h.name] = p.in
 }
 
-// send notices who has left. The last word of a standby may arrive after it.
+// send notices standbys that have left. A standby's last report may arrive after that.
 func (s *simulation) send(p *fakePG) {
 	for _, name := range s.names {
 		st, connected := p.out[name]

@@ -7,22 +7,22 @@ import (
 )
 
 const (
-	consul  = "consul"  // the registry as an end of links
+	consul  = "consul"  // Consul as an endpoint of links
 	outside = "outside" // the default gateway
 )
 
-// The times of consul-watcher.
+// The timings of consul-watcher.
 const (
 	probeEvery = 500 * time.Millisecond
 	probeLimit = time.Second
 	probeFresh = 3*probeEvery + probeLimit
-	staleAfter = 10 * time.Second // a verdict that is older is not believed
+	staleAfter = 10 * time.Second // an older verdict is ignored
 )
 
 type link struct{ from, to string }
 
-// linked says that packets pass from one end to another. Where the registry is
-// on the hosts, they take the way over the one that leads it.
+// linked reports whether packets pass from one end to another. If Consul runs on the hosts, packets
+// to it go to the host of Consul's leader.
 func (s *simulation) linked(from, to string) bool {
 	if s.cuts[link{from, to}] > 0 {
 		return false
@@ -42,21 +42,21 @@ func (s *simulation) between(a, b string) bool { return s.linked(a, b) && s.link
 
 func (s *simulation) works(h *host) bool { return !h.dead && !h.frozen() }
 
-func (s *simulation) speaks(h *host) bool {
+func (s *simulation) reachesConsul(h *host) bool {
 	return s.works(h) && s.between(h.name, consul) && !s.reg.down
 }
 
-// raft is the registry as its servers make it: on the hosts, where a majority of
-// them must reach one that leads, or somewhere else.
+// raft models Consul's servers. They run elsewhere, or on the hosts, where a majority must reach
+// Consul's leader.
 type raft struct {
 	hosted bool
 	leader string
 	stops  int       // faults that keep it down
-	elects time.Time // when it has a new leader, at the earliest
+	elects time.Time // earliest time for a new leader
 }
 
-// govern lets the registry lose its leader and find another one.
-func (s *simulation) govern() {
+// electConsulLeader makes Consul lose its leader and elect another.
+func (s *simulation) electConsulLeader() {
 	r := &s.raft
 	if r.hosted && !s.rules(r.leader) {
 		if r.leader != "" || r.elects.IsZero() {
@@ -81,7 +81,7 @@ func (s *simulation) govern() {
 	s.reg.down = down
 }
 
-// rules says that the registry's server on a host can lead it.
+// rules reports whether the server on a host can be Consul's leader.
 func (s *simulation) rules(name string) bool {
 	h := s.hosts[name]
 	if h == nil || !s.works(h) || s.reg.view.Nodes[name].Name == "" {
@@ -96,8 +96,8 @@ func (s *simulation) rules(name string) bool {
 	return near > len(s.reg.view.Nodes)/2
 }
 
-// watch is the consul-watcher of a host: it probes the others over the links
-// that there are, and judges by cluster.Connectivity as the real one does.
+// watch is a host's consul-watcher. It probes the other hosts over the simulated links, and decides
+// with cluster.Connectivity like the real one.
 type watch struct {
 	judged   cluster.Judgement
 	report   cluster.VerdictReport
@@ -105,12 +105,12 @@ type watch struct {
 	asked    map[string]time.Time // probes that have no answer yet
 	managers []string
 	next     time.Time
-	heard    time.Time     // when the registry's leader last reached this host
-	recalls  time.Duration // how long the host's agent speaks of a leader that has gone
+	heard    time.Time     // when Consul's leader last reached this host
+	recalls  time.Duration // how long the host's agent still reports a leader that is gone
 	killed   int           // faults that keep it from running
 }
 
-// watchers lets every watcher probe that is due.
+// watchers runs every probe that is due.
 func (s *simulation) watchers() {
 	now := time.Now()
 	for _, name := range s.names {
@@ -134,7 +134,7 @@ func (s *simulation) watchers() {
 }
 
 func (w *watch) probe(s *simulation, h *host, now time.Time) {
-	if s.speaks(h) {
+	if s.reachesConsul(h) {
 		w.managers = s.reg.view.Managers()
 	}
 	for _, name := range w.managers {
@@ -164,7 +164,7 @@ func (w *watch) probe(s *simulation, h *host, now time.Time) {
 }
 
 func (w *watch) judge(s *simulation, h *host, now time.Time) {
-	if s.speaks(h) {
+	if s.reachesConsul(h) {
 		w.heard = now
 	}
 	c := cluster.Connectivity{
@@ -176,11 +176,11 @@ func (w *watch) judge(s *simulation, h *host, now time.Time) {
 	w.judged = c.Judge(now, s.reg.view.Options(h.name).Duration("minority_after"), w.judged)
 	w.report = w.judged.Report(now)
 	if w.judged.Verdict != before {
-		s.tell(h.name, "verdict: %s, %s", w.judged.Verdict, w.judged.Reason)
+		s.record(h.name, "verdict: %s, %s", w.judged.Verdict, w.judged.Reason)
 	}
 }
 
-// killWatcher ends the watcher of a host. The next one takes up its verdict.
+// killWatcher kills a host's watcher. The next one resumes from its verdict.
 func (s *simulation) killWatcher(h *host) func() {
 	w := s.watches[h.name]
 	if w == nil {
@@ -200,7 +200,7 @@ func (s *simulation) killWatcher(h *host) func() {
 	}
 }
 
-// verdict is what the handler reads of the watcher.
+// verdict returns the watcher's verdict as the handler reads it.
 func (p *proc) verdict() cluster.VerdictReport {
 	p.s.mu.Lock()
 	defer p.s.mu.Unlock()

@@ -159,7 +159,7 @@ func (s *stateStore) save() error {
 	s.dirty = err != nil
 	s.mu.Unlock()
 	if err != nil {
-		s.log.Error("state not written", "error", err)
+		s.log.Error("cannot write the state file", "error", err)
 	}
 	return err
 }
@@ -199,7 +199,7 @@ func (s *stateStore) promise(epoch cluster.Epoch, leaderIndex uint64) (cluster.E
 		save = s.saveIfDirty
 	}
 	if err := save(); err != nil {
-		return 0, fmt.Errorf("keep the promise for epoch %d: %w", epoch, err)
+		return 0, fmt.Errorf("save the promise for epoch %d: %w", epoch, err)
 	}
 	return promised, nil
 }

@@ -42,8 +42,8 @@ type syncSet struct {
 // reset is for a change of the node's state.
 func (s *syncSet) reset() { s.connected, s.slots, s.applied = lastConnected{}, nil, nil }
 
-// maintain is the active node's work in each round. It keeps a slot for every manager and the leader
-// key up to date, and takes one step of cluster.PlanSync.
+// maintain is the active node's work in each round. It keeps a slot for every manager and the
+// leader key up to date, and takes one step of cluster.PlanSync.
 func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	// After that time the lease may have ended, and the driver must react.
 	ctx, cancel := context.WithTimeout(ctx, lifetime(s.lock.ttl()))
@@ -51,7 +51,7 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	s.lock.lease.bind(ctx)
 	db, others := s.db.cached(), s.otherManagers(o.View)
 	if !slices.Equal(others, s.slots) {
-		if err := s.Replication.Slots(ctx, o.LeaseEpoch.FencingToken(), others); err != nil {
+		if err := s.Postgres.EnsureSlots(ctx, o.LeaseEpoch.FencingToken(), others); err != nil {
 			return err
 		}
 		s.slots = others
@@ -72,7 +72,7 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 }
 
 // desired returns the quorum that sync_mode asks for, with the standbys that stream now.
-func (s *syncSet) desired(view cluster.View, db Database) cluster.Quorum {
+func (s *syncSet) desired(view cluster.View, db cluster.Database) cluster.Quorum {
 	others := s.otherManagers(view)
 	standbys := s.connected.update(time.Now(), db, view.Sync.Members, view.Options("").Stretch(dropAfter))
 	standbys = slices.DeleteFunc(standbys, func(n string) bool { return !slices.Contains(others, n) })
@@ -83,7 +83,7 @@ func (s *syncSet) desired(view cluster.View, db Database) cluster.Quorum {
 }
 
 // step brings either PostgreSQL or the sync key closer to want.
-func (s *syncSet) step(ctx context.Context, o cluster.Observation, db Database, want cluster.Quorum) error {
+func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Database, want cluster.Quorum) error {
 	inEffect := s.applied.inEffect(db)
 	caught := inEffect.Equal(want) && s.caughtUp(db)
 	step := cluster.PlanSync(o.View.Sync, inEffect, want, caught)
@@ -154,10 +154,10 @@ func (s *syncSet) republish(ctx context.Context, epoch cluster.Epoch) error {
 }
 
 // releaseChanges releases, now and then, the row changes that every standby has.
-func (s *syncSet) releaseChanges(db Database, others []string) {
+func (s *syncSet) releaseChanges(db cluster.Database, others []string) {
 	all := db.Position.LSN
 	for _, name := range others {
-		i := slices.IndexFunc(db.Standbys, func(d Downstream) bool { return d.Name == name })
+		i := slices.IndexFunc(db.Standbys, func(d cluster.Downstream) bool { return d.Name == name })
 		if i < 0 {
 			return
 		}
@@ -175,7 +175,7 @@ func (s *syncSet) releaseChanges(db Database, others []string) {
 
 // caughtUp reports whether k members of the applied quorum have every commit that did not wait for
 // them. db was observed after the quorum was applied.
-func (s *syncSet) caughtUp(db Database) bool {
+func (s *syncSet) caughtUp(db cluster.Database) bool {
 	q := s.applied
 	if !q.needsCheckpoint {
 		q.since.CompareAndSwap(0, uint64(db.Position.LSN))
@@ -185,14 +185,14 @@ func (s *syncSet) caughtUp(db Database) bool {
 		s.startCheckpoint(q)
 		return false
 	}
-	flushed := db.flushedUpTo(since)
+	flushed := db.FlushedUpTo(since)
 	return len(flushed)-len(without(flushed, q.Members...)) >= q.K
 }
 
 // startCheckpoint finds q.since in the background, because a checkpoint may take minutes.
 func (s *syncSet) startCheckpoint(q *appliedQuorum) {
 	s.job.startIfDue(s.background.ctx, cluster.Maintain, func(ctx context.Context) error {
-		if err := s.Checkpoint(ctx); err != nil {
+		if err := s.Postgres.Checkpoint(ctx); err != nil {
 			return err
 		}
 		db, err := s.Postgres.Observe(ctx)
@@ -219,7 +219,7 @@ type appliedQuorum struct {
 
 // inEffect returns the quorum that commits wait for. The server's setting alone does not tell,
 // because it changes first. q may be nil.
-func (q *appliedQuorum) inEffect(db Database) cluster.Quorum {
+func (q *appliedQuorum) inEffect(db cluster.Database) cluster.Quorum {
 	if q == nil || !q.Equal(db.InEffect) {
 		return cluster.UnknownQuorum()
 	}
@@ -231,7 +231,7 @@ type lastConnected map[string]time.Time
 
 // update notes who streams now. It returns who belongs in the sync set: standbys that have caught
 // up, and members that have been away for less than grace.
-func (c lastConnected) update(now time.Time, db Database, members []string, grace time.Duration) []string {
+func (c lastConnected) update(now time.Time, db cluster.Database, members []string, grace time.Duration) []string {
 	var standbys []string
 	for _, s := range db.Standbys {
 		if s.Flushed > db.Position.LSN {

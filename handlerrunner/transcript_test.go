@@ -13,11 +13,11 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// fakeJournal tells the world what a host wrote into the history.
+// fakeJournal passes a host's events to the world.
 type fakeJournal struct{ h *host }
 
-// untold are the events whose matter the story tells in other words.
-var untold = []string{cluster.EventElected, cluster.EventLost, cluster.EventFollowing, cluster.EventVerdict}
+// hiddenEvents are the events that the transcript already shows in other words.
+var hiddenEvents = []string{cluster.EventElected, cluster.EventLost, cluster.EventFollowing, cluster.EventVerdict}
 
 var _ Journal = (*fakeJournal)(nil)
 
@@ -28,7 +28,7 @@ func scrub(s string) string {
 	return bytesOf.ReplaceAllString(changing.ReplaceAllString(s, "LSN"), "N bytes")
 }
 
-// Write keeps what is not told by the keys themselves.
+// Write records an event, and adds it to the transcript unless it is hidden.
 func (j *fakeJournal) Write(kind string, epoch cluster.Epoch, message string, data any) {
 	w := j.h.w
 	w.mu.Lock()
@@ -39,7 +39,7 @@ func (j *fakeJournal) Write(kind string, epoch cluster.Epoch, message string, da
 	e := cluster.Event{ID: fmt.Sprintf("%06d", len(w.events)), At: time.Now(), Node: j.h.name, Epoch: epoch, Kind: kind, Message: message}
 	e.Data, _ = json.Marshal(data) // what cannot be encoded fails the test that reads it
 	w.events = append(w.events, e)
-	if !slices.Contains(untold, kind) || w.sim != nil {
+	if !slices.Contains(hiddenEvents, kind) || w.sim != nil {
 		w.note(j.h.name, "%s", strings.TrimPrefix(message, j.h.name+" "))
 	}
 	w.check()
@@ -52,7 +52,7 @@ func (j *fakeJournal) Write(kind string, epoch cluster.Epoch, message string, da
 	}
 }
 
-// synced is the log of the world, shown when a story fails.
+// synced is the world's log, shown when a scenario fails.
 type synced struct{ w *world }
 
 var logMu sync.Mutex
@@ -63,9 +63,9 @@ func (s *synced) Write(b []byte) (int, error) {
 	return s.w.log.Write(b)
 }
 
-// tell returns the transcript since it was last asked for: what happened to the
-// cluster, then on each node, then how things stand.
-func (w *world) tell() string {
+// transcript returns the transcript since the last call: what happened to the cluster, then on each node,
+// then a summary.
+func (w *world) transcript() string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.checkData()
@@ -81,12 +81,12 @@ func (w *world) tell() string {
 		}
 	}
 	w.notes = nil
-	fmt.Fprintln(&out, "=> "+w.standing())
+	fmt.Fprintln(&out, "=> "+w.summary())
 	return out.String()
 }
 
-// standing is one line on how things stand.
-func (w *world) standing() string {
+// summary returns a one-line summary of the cluster.
+func (w *world) summary() string {
 	var parts []string
 	for _, name := range w.sorted() {
 		h := w.hosts[name]
@@ -105,12 +105,12 @@ func (w *world) standing() string {
 		case h.kind == cluster.Runner:
 		case !h.pg.running:
 			state += " (stopped)"
-		case h.pg.primary && h.pg.gate:
+		case h.pg.primary && h.pg.allowsClients:
 			state += " (open)"
 		case h.pg.primary:
 			state += " (primary)"
-		case s != nil && !h.pg.gate:
-			state += " (from " + s.h.name + ", shut)"
+		case s != nil && !h.pg.allowsClients:
+			state += " (from " + s.h.name + ", closed)"
 		case s != nil:
 			state += " (from " + s.h.name + ")"
 		default:

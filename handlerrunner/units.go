@@ -115,7 +115,7 @@ func (u *appUnits) problem(units []string, running func(unit string) cluster.Tri
 		failedAt := u.failedAt[unit]
 		u.mu.Unlock()
 		if time.Since(failedAt) < steadyAfter {
-			return fmt.Sprintf("its unit %s has failed less than %s ago", unit, steadyAfter)
+			return fmt.Sprintf("its unit %s failed less than %s ago", unit, steadyAfter)
 		}
 	}
 	return ""

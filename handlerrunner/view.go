@@ -74,7 +74,7 @@ func (c *viewCache) set(v cluster.View, ok bool) (before, after cluster.View) {
 	}
 	if fresh := cluster.TriOf(ok); fresh != s.Fresh {
 		s.Fresh = fresh
-		c.Log.Info("registry", "reachable", ok)
+		c.Log.Info("Consul", "reachable", ok)
 	}
 	return before, s.View
 }
@@ -87,7 +87,7 @@ func (c *viewCache) save(before, v cluster.View) {
 		return
 	}
 	if err := statefile.Write(c.Known, v); err != nil {
-		c.Log.Warn("the view of the cluster is not kept", "error", err)
+		c.Log.Warn("cannot save the view of the cluster", "error", err)
 	}
 }
 

@@ -22,7 +22,7 @@ type voter struct {
 // answer implements Handler.Detach.
 func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (cluster.Answer, error) {
 	if v.Kind == cluster.Runner {
-		return cluster.Answer{}, fmt.Errorf("detach %s: %w", v.Node, errNoDatabase)
+		return cluster.Answer{}, fmt.Errorf("detach %s: %w", v.Node, cluster.ErrNoDatabase)
 	}
 	v.state.changing.Lock()
 	defer v.state.changing.Unlock()
@@ -36,13 +36,13 @@ func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, lead
 	case valid:
 		return cluster.Answer{}, fmt.Errorf("%s is active and holds the lease of epoch %d", v.Node, held)
 	case confirmed != "" && confirmed != by:
-		return cluster.Answer{}, fmt.Errorf("%s stands by the active node, %s, which Consul did not hear", v.Node, confirmed)
+		return cluster.Answer{}, fmt.Errorf("%s has confirmed %s as active in failsafe mode", v.Node, confirmed)
 	case view.Restored && by != v.Node: // this node itself holds only forced elections then
 		return cluster.Answer{Node: v.Node, Veto: true}, nil
 	case followed >= epoch:
-		return cluster.Answer{}, fmt.Errorf("%s follows the active of epoch %d already", v.Node, followed)
+		return cluster.Answer{}, fmt.Errorf("%s already follows the active node of epoch %d", v.Node, followed)
 	case view.Leader.Epoch >= epoch: // a delayed request must not detach a node that is rejoining
-		return cluster.Answer{}, fmt.Errorf("the election for epoch %d is over: %s has had the lock for epoch %d", epoch, view.Leader.Node, view.Leader.Epoch)
+		return cluster.Answer{}, fmt.Errorf("the election for epoch %d is over: %s took the lock for epoch %d", epoch, view.Leader.Node, view.Leader.Epoch)
 	}
 	promised, err := v.state.promise(epoch, leaderIndex)
 	if err != nil {
@@ -63,12 +63,12 @@ func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (cluster.Ans
 	db, state := v.db.cached(), v.state.get()
 	a := cluster.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Seen: db.Seen, Partition: state.Minority}
 	a.Files, a.Lacks = v.Files().ForElection()
-	at, err := v.Replication.Detach(ctx)
+	at, err := v.Postgres.Detach(ctx)
 	if err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
 	a.Position, a.Origin = at, state.Origins.epochOf(at.Timeline)
-	if a.History, err = v.Replication.History(ctx, at.Timeline); err != nil {
+	if a.History, err = v.Postgres.History(ctx, at.Timeline); err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
 	a.Complete = v.db.isComplete(ctx)
@@ -79,11 +79,11 @@ func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (cluster.Ans
 // answerAfterShutdown is this node's answer in its own hand-over. Its position is the end of WAL of
 // the server that it has shut down cleanly.
 func (v *voter) answerAfterShutdown(ctx context.Context, epoch cluster.Epoch, leaderIndex uint64) (cluster.Answer, error) {
-	at, err := v.Directory.Final(ctx)
+	at, err := v.Postgres.FinalPosition(ctx)
 	if err != nil {
 		return cluster.Answer{}, err
 	}
-	history, err := v.Replication.History(ctx, at.Timeline)
+	history, err := v.Postgres.History(ctx, at.Timeline)
 	if err != nil {
 		return cluster.Answer{}, err
 	}
@@ -105,11 +105,11 @@ func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (c
 	view, db, state := v.view.get(), v.db.cached(), v.state.get()
 	if v.Kind == cluster.Runner || state.Promise != epoch || state.Minority != nil ||
 		view.Leader.Epoch >= epoch || v.db.followedEpoch() != 0 {
-		return cluster.WALOffer{}, fmt.Errorf("%s does not stand still for epoch %d", v.Node, epoch)
+		return cluster.WALOffer{}, fmt.Errorf("%s is not detached for epoch %d", v.Node, epoch)
 	}
 	token := cluster.CatchUpToken(epoch)
-	if err := v.Replication.Slots(ctx, token, []string{to}); err != nil {
-		return cluster.WALOffer{}, fmt.Errorf("lend WAL to %s: %w", to, err)
+	if err := v.Postgres.EnsureSlots(ctx, token, []string{to}); err != nil {
+		return cluster.WALOffer{}, fmt.Errorf("offer WAL to %s: %w", to, err)
 	}
 	return cluster.WALOffer{FencingToken: token, Origins: state.Origins.upTo(db.Position.Timeline)}, nil
 }

@@ -22,24 +22,23 @@ const (
 	leaderUnit = "web"
 )
 
-// world is a cluster in memory: Handlers as they are, everything that they hold
-// on to a fake, and a client that writes to whatever takes its writes. After
-// every change it checks what must always hold.
+// world is a cluster in memory: real Handlers with fake adapters, and a client that writes to every
+// node that accepts writes. It checks the invariants after every change.
 type world struct {
 	t      *testing.T
 	dir    string
-	ctx    context.Context // ends with the story
+	ctx    context.Context // ends with the scenario
 	cancel context.CancelFunc
 	asked  sync.WaitGroup // operators that wait for an answer
 
 	mu    sync.Mutex
 	reg   *registry
 	hosts map[string]*host
-	names []cluster.Assignment // all that electors wanted to name
+	names []cluster.Assignment // every assignment that an election tried to write
 	notes []note
 
 	events []cluster.Event
-	seen   map[string]bool // faults, each told once
+	seen   map[string]bool // violations, each reported once
 	log    bytes.Buffer
 
 	records int // grows downwards: WAL records that are no commits
@@ -51,7 +50,7 @@ type world struct {
 	risky    []int // acknowledged in a minority: may end in an export
 	exported []int // by a node that was rewound
 
-	sim *simulation // not nil: a seed drives this world, and what is said of stories does not hold
+	sim *simulation // set if a seed drives this world instead of a scenario
 }
 
 type note struct{ node, text string }
@@ -66,21 +65,21 @@ type host struct {
 	units     *fakeUnits
 	verdict   cluster.Verdict
 	departs   int
-	dieAt     string // the kind of journal entry at which it loses power
-	isolateAt string // the same, at which nobody reaches it any more
+	dieAt     string // the kind of event at which it loses power
+	isolateAt string // the kind of event at which it becomes unreachable
 
 	dead     bool          // no power
-	thaw     chan struct{} // not nil: everything on it stands still until it is closed
+	thaw     chan struct{} // if set, the host is frozen until this is closed
 	isolated bool          // its network is gone
-	mute     bool          // it cannot reach the registry
-	expired  bool          // its agent takes the checks for failed
-	part     string        // not empty: it reaches only the hosts of the same part
+	mute     bool          // it cannot reach Consul
+	expired  bool          // its agent considers the checks failed
+	part     string        // if set, it reaches only hosts in the same partition
 	idle     bool          // no client writes here
-	fast     time.Duration // by so much its clock is; of commits only in simulations
-	lag      time.Duration // between a change in the registry and its view of it
+	fast     time.Duration // how far its clock is ahead; applies to commits only in simulations
+	lag      time.Duration // how late it sees a change in Consul
 
 	leaderUnitHangs  bool      // it ends only when it is killed
-	noLastWriteUntil time.Time // until then its PostgreSQL cannot tell its last commit
+	noLastWriteUntil time.Time // until then its PostgreSQL cannot report its last commit
 
 	handler *Handler
 	stop    context.CancelFunc // of the handler
@@ -96,16 +95,16 @@ func newWorld(t *testing.T) *world {
 
 func (w *world) sorted() []string { return slices.Sorted(maps.Keys(w.hosts)) }
 
-// note tells the transcript what happened on a node, or to the cluster.
+// note adds an event of a node, or of the cluster, to the transcript.
 func (w *world) note(node, format string, args ...any) {
 	if w.sim != nil {
-		w.sim.tell(node, format, args...)
+		w.sim.record(node, format, args...)
 		return
 	}
 	w.notes = append(w.notes, note{node, fmt.Sprintf(format, args...)})
 }
 
-// fault reports that what must always hold does not.
+// fault reports a violated invariant.
 func (w *world) fault(format string, args ...any) {
 	if w.sim != nil {
 		w.sim.violate(format, args...)
@@ -117,9 +116,9 @@ func (w *world) fault(format string, args ...any) {
 	}
 }
 
-// flow moves WAL, acknowledges commits, lets checks fail, and checks.
+// flow moves WAL, acknowledges commits, runs the health checks, and checks the invariants.
 func (w *world) flow() {
-	if w.sim != nil { // WAL takes its time there: see pump
+	if w.sim != nil { // WAL has latency there; see pump
 		w.sim.check()
 		return
 	}
@@ -152,14 +151,14 @@ func (w *world) check() {
 		if h.handler != nil && !h.dead && h.handler.Mode() == cluster.MajorityMode {
 			active = append(active, name)
 		}
-		if !h.pg.running || !h.pg.primary || !h.pg.gate {
+		if !h.pg.running || !h.pg.primary || !h.pg.allowsClients {
 			continue
 		}
 		if lock.Held && lock.Node == name && (sync.Leader != name || sync.Epoch != lock.Epoch) {
 			w.fault("%s is open in epoch %d and the sync set is still that of epoch %d", name, lock.Epoch, sync.Epoch)
 		}
 		if lock.Held && lock.Node == name && h.handler != nil && h.handler.state.get().undecidedMinority(name) != nil {
-			w.fault("%s is open to the whole cluster and counts as the node of a part", name)
+			w.fault("%s is open to the whole cluster and counts as a minority's primary", name)
 		}
 		restored := w.reg.view.SyncIndex == w.reg.snapshot.SyncIndex // that is the fault itself
 		if sync.Leader == name && !restored && !sync.Covered(h.pg.quorum) {
@@ -171,12 +170,12 @@ func (w *world) check() {
 	}
 }
 
-// checkData asserts that whoever takes writes holds all that was acknowledged,
-// unless commits are not confirmed, and that those who stream from it have nothing else.
+// checkData asserts that a node that accepts writes has every acknowledged commit, unless sync_mode
+// is async, and that its standbys have nothing else.
 func (w *world) checkData() {
 	for _, name := range w.sorted() {
 		p := w.hosts[name].pg
-		if p.running && p.primary && p.gate && w.reg.view.Leader.Node == name && w.reg.view.Leader.Ready {
+		if p.running && p.primary && p.allowsClients && w.reg.view.Leader.Node == name && w.reg.view.Leader.Ready {
 			has := map[int]bool{}
 			for _, r := range p.wal {
 				has[r] = true
@@ -187,7 +186,7 @@ func (w *world) checkData() {
 		}
 		if h := w.hosts[name]; h.handler != nil && w.reg.view.Leader.Node == name && w.reg.view.Leader.Ready && h.handler.Mode() == cluster.MajorityMode {
 			if d := h.handler.state.get(); d.Minority != nil {
-				w.fault("%s is active and still thinks of a part that it has served", name)
+				w.fault("%s is active and has not forgotten its minority", name)
 			}
 		}
 		if s := p.source(); s != nil && !slices.Equal(p.wal, s.wal[:len(p.wal)]) {
@@ -210,8 +209,8 @@ func (w *world) client() {
 	}
 }
 
-// add makes a machine that is a member. Its data directory is a clone of that of
-// the active, if there is one. A runner has none that its handler could use.
+// add creates a member. Its data directory is a clone of the active node's, if there is one. A
+// runner's handler does not use it.
 func (w *world) add(name string, kind cluster.Kind) *host {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -221,7 +220,7 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 	h.units = &fakeUnits{h, map[string]bool{}, map[string]bool{}, map[string]bool{}, 0, map[string]time.Duration{}, map[string]bool{}}
 	for _, other := range w.hosts {
 		if other.pg.running && other.pg.primary {
-			h.pg.take(other.pg, other.pg.tenure)
+			h.pg.take(other.pg, other.pg.slotToken)
 		}
 	}
 	w.hosts[name] = h
@@ -237,18 +236,21 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 // start runs the handler of a host.
 func (h *host) start() {
 	log := slog.New(slog.NewTextHandler(&synced{w: h.w}, &slog.HandlerOptions{Level: slog.LevelDebug})).With("node", h.name)
+	var pg Postgres = h.pg
+	if h.kind == cluster.Runner {
+		pg = runnerPG{}
+	}
 	handler, err := New(Options{
-		Node: h.name, Kind: h.kind, Version: "story", State: filepath.Join(h.w.dir, h.name+".json"),
-		Store: &fakeStore{h}, Locks: &fakeLocks{h}, Postgres: h.pg, Replication: h.pg, Directory: h.pg, Units: h.units,
+		Node: h.name, Kind: h.kind, Version: "scenario", State: filepath.Join(h.w.dir, h.name+".json"),
+		Store: &fakeStore{h}, Locks: &fakeLocks{h}, Postgres: pg, Units: h.units,
 		Known: filepath.Join(h.w.dir, h.name+".view.json"),
-		Peers: &fakePeers{h}, MinorityPeers: &fakePeers{h}, Divergence: &fakeDivergence{h}, Journal: &fakeJournal{h},
-		Verdict:    h.report,
-		WaitFiles:  filesArrive,
-		Files:      func() cluster.FilesReport { return cluster.FilesReport{Complete: cluster.Yes} },
-		Failing:    h.failing,
-		Storage:    func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
-		Checkpoint: h.pg.checkpoint,
-		Hold:       func(time.Time) {},
+		Peers: &fakePeers{h}, MinorityPeers: &fakePeers{h}, Journal: &fakeJournal{h},
+		Verdict:   h.report,
+		WaitFiles: filesArrive,
+		Files:     func() cluster.FilesReport { return cluster.FilesReport{Complete: cluster.Yes} },
+		Failing:   h.failing,
+		Storage:   func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
+		Hold:      func(time.Time) {},
 		Depart: func(context.Context) error {
 			h.w.mu.Lock()
 			defer h.w.mu.Unlock()
@@ -274,7 +276,7 @@ func (h *host) start() {
 	}()
 }
 
-// halt ends the handler alone.
+// halt kills only the handler.
 func (h *host) halt() {
 	h.stop()
 	<-h.done
@@ -283,7 +285,7 @@ func (h *host) halt() {
 	h.handler = nil
 }
 
-// lose takes the power away. The caller holds the world's lock.
+// lose cuts the power. The caller holds the world's lock.
 func (h *host) lose() {
 	h.dead, h.dieAt, h.handler = true, "", nil
 	h.pg.stop(false)
@@ -293,21 +295,21 @@ func (h *host) lose() {
 
 func (h *host) frozen() bool { return h.thaw != nil }
 
-// speaks says that the host works and reaches the registry.
-func (h *host) speaks() bool {
+// reachesConsul reports whether the host runs and reaches Consul.
+func (h *host) reachesConsul() bool {
 	if h.w.sim != nil {
-		return h.w.sim.speaks(h)
+		return h.w.sim.reachesConsul(h)
 	}
 	return !h.dead && !h.frozen() && !h.isolated && !h.mute && h.part == ""
 }
 
-// reaches says that the network between two hosts works.
+// reaches reports whether the network between two hosts works.
 func (h *host) reaches(o *host) bool { return !h.isolated && !o.isolated && h.part == o.part }
 
-// pause lets time pass on a host: none passes while it is frozen.
+// pause lets time pass on a host. None passes while it is frozen.
 func (h *host) pause(ctx context.Context, d time.Duration) error {
 	if h.w.sim != nil {
-		return nil // it has passed already: see proc.enter
+		return nil // the simulator has waited already; see proc.pass
 	}
 	if err := sleep(ctx, d); err != nil {
 		return err

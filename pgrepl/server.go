@@ -43,7 +43,7 @@ const Nobody = "understudy nobody"
 var (
 	// ErrNotRunning: there is no server to do it. What could be done without
 	// one has been done; the method says what.
-	ErrNotRunning = errors.New("postgresql is not running")
+	ErrNotRunning = cluster.ErrNotRunning
 	// ErrStarting: the server runs and does not admit connections yet.
 	ErrStarting = errors.New("postgresql is starting up")
 	// ErrStopping: the server runs and admits no connections any more.
@@ -70,7 +70,7 @@ var (
 	// down cleanly. It can be started, or cloned anew, but not rewound.
 	ErrRecovering = errors.New("the data directory is in recovery and cannot be rewound")
 	// ErrNotDiverged: nothing was replayed past the fork. The data directory is unchanged.
-	ErrNotDiverged = errors.New("there is nothing to rewind")
+	ErrNotDiverged = cluster.ErrNotDiverged
 	// ErrForeign: the system identifier is not the one that was expected.
 	ErrForeign = errors.New("the data belongs to another database cluster")
 )

@@ -20,17 +20,17 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// adapters is everything that the handler of this host works with.
+// adapters connects the Handler to this host and to the cluster.
 type adapters struct {
 	host    *node.Host
-	self    cluster.Node // as of the start
+	self    cluster.Node // as it was at startup
 	reg     *registry.Client
 	pg      *helper.Client // nil on a runner
 	peers   *api.Client
 	files   *api.Client // file-sync on this host
 	journal *daemon.Journal
-	cutOff  chan struct{} // signalled when the watcher finds that this node is
-	newView chan struct{} // signalled when the handler has got a view
+	cutOff  chan struct{} // signaled when consul-watcher finds this node cut off
+	newView chan struct{} // signaled when the handler has received a view
 }
 
 func open(h *node.Host) (*adapters, error) {
@@ -42,6 +42,7 @@ func open(h *node.Host) (*adapters, error) {
 	}
 	if h.Record.Node.Kind == cluster.Manager {
 		a.pg = h.Helper()
+		a.pg.SystemID = h.Record.Info.SystemID
 	}
 	if a.peers, err = h.Peers(); err != nil {
 		return nil, err
@@ -55,8 +56,8 @@ func (a *adapters) options() handlerrunner.Options {
 	return handlerrunner.Options{
 		Node: a.host.Record.Node.Name, Kind: a.host.Record.Node.Kind, Version: node.Version,
 		State: a.host.Layout.Handler(), Known: a.host.Layout.Known(),
-		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg}, Replication: replication{a},
-		Directory: directory{a}, Divergence: losses{a}, Units: units{a.host.Units()}, Peers: a.peers, MinorityPeers: parts{a.peers}, Journal: a.journal,
+		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units()},
+		Peers: a.peers, MinorityPeers: minorityPeers{a.peers}, Journal: a.journal,
 		Verdict: a.host.Verdict, Storage: a.host.Storage,
 		Files: func() cluster.FilesReport {
 			f, err := a.host.Files()
@@ -67,7 +68,6 @@ func (a *adapters) options() handlerrunner.Options {
 		},
 		WaitFiles:    a.waitFiles,
 		Hold:         a.hold,
-		Checkpoint:   a.pg.Checkpoint,
 		Failing:      a.failing,
 		Depart:       func(ctx context.Context) error { return membership.Depart(ctx, a.host, a.reg) },
 		PostgresUnit: c.Postgres.Unit, AlwaysUnits: c.Services.Always, LeaderUnits: c.Services.Leader,
@@ -79,7 +79,7 @@ func (a *adapters) waitFiles(ctx context.Context, w cluster.FilesWait) error {
 	return a.files.WaitFiles(ctx, a.self, w)
 }
 
-// announcer names this node in DNS, by its role.
+// announcer returns what publishes this node's role in DNS.
 func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	n := a.host.Record.Node
 	ttl := func() time.Duration { return h.View().Options(n.Name).Stretch(roleTTL) }
@@ -91,7 +91,7 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	}
 }
 
-// hold tells consul-watcher until when PostgreSQL may be open.
+// hold tells consul-watcher until when PostgreSQL may accept writes.
 func (a *adapters) hold(until time.Time) {
 	s := deadman.Switch(a.host.Layout.Lease())
 	var err error
@@ -101,11 +101,11 @@ func (a *adapters) hold(until time.Time) {
 		err = s.Hold(until)
 	}
 	if err != nil {
-		a.host.Log.Error("nobody ends PostgreSQL should this process freeze", "error", err)
+		a.host.Log.Error("dead man's switch not set; PostgreSQL would keep running if this process froze", "error", err)
 	}
 }
 
-// failing reads which checks of a node fail in Consul.
+// failing returns the failing Consul checks of a node, with their output.
 func (a *adapters) failing(ctx context.Context, node string) (map[string]string, error) {
 	all, err := a.reg.Health(ctx)
 	if err != nil {
@@ -120,94 +120,83 @@ func (a *adapters) failing(ctx context.Context, node string) (map[string]string,
 	return fails, nil
 }
 
-// parts are the peers, asked about a part of the cluster.
-type parts struct{ *api.Client }
+// minorityPeers turns the API code of a refused claim into handlerrunner.ErrClaimRefused.
+type minorityPeers struct{ *api.Client }
 
-func (p parts) Claim(ctx context.Context, n cluster.Node, a cluster.Answer) error {
+func (p minorityPeers) Claim(ctx context.Context, n cluster.Node, a cluster.Answer) error {
 	err := p.Client.Claim(ctx, n, a)
 	var refused *api.Error
 	if errors.As(err, &refused) && refused.Code == api.CodeClaimRefused {
-		return kept(refused.Message)
+		return claimRefused(refused.Message)
 	}
 	return err
 }
 
-// kept is handlerrunner.ErrKept in the words of the node that said it.
-type kept string
+// claimRefused is handlerrunner.ErrClaimRefused with the peer's message.
+type claimRefused string
 
-func (k kept) Error() string        { return string(k) }
-func (k kept) Is(target error) bool { return target == handlerrunner.ErrClaimRefused }
+func (c claimRefused) Error() string        { return string(c) }
+func (c claimRefused) Is(target error) bool { return target == handlerrunner.ErrClaimRefused }
 
-// losses keeps and exports what a losing side wrote.
-type losses struct{ *adapters }
-
-func (d losses) LastCommit(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
-	at, _, err := d.pg.LastCommit(ctx, after)
-	return cluster.LastWrite{At: at, Clock: time.Now()}, err
+// postgres is the helper's client, with an Export that adds what only this process knows.
+type postgres struct {
+	*helper.Client
+	*adapters
 }
 
-func (d losses) SkipTimelines(ctx context.Context, n int) error {
-	return d.pg.SkipTimelines(ctx, n)
-}
-
-func (d losses) Keep(ctx context.Context, confirmed cluster.LSN) error {
-	if confirmed == 0 { // at a promotion
-		return d.pg.KeepDivergence(ctx)
-	}
-	return d.pg.AdvanceDivergence(ctx, confirmed)
-}
-
-func (d losses) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error {
-	r := d.host.Record
-	q := pgrepl.ExportRequest{Cluster: r.Info.ID, Epoch: epoch, Fork: fork, Wrote: wrote, Files: d.writtenFiles(ctx)}
-	s, err := d.pg.Export(ctx, q)
+// Export exports the changes, or sets the data directory aside if that fails. Either way it records
+// an event.
+func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error {
+	r := p.host.Record
+	q := pgrepl.ExportRequest{Cluster: r.Info.ID, Epoch: epoch, Fork: fork, Wrote: wrote, Files: p.writtenFiles(ctx)}
+	s, err := p.Client.Export(ctx, q)
 	if err != nil && ctx.Err() == nil {
-		var kept error
-		if s, kept = d.pg.SetAside(ctx, q, err); kept != nil {
-			return errors.Join(err, kept)
+		var asideErr error
+		if s, asideErr = p.SetAside(ctx, q, err); asideErr != nil {
+			return errors.Join(err, asideErr)
 		}
 		err = fmt.Errorf("%w: %w", handlerrunner.ErrSetAside, err)
 	}
 	if s.ID != "" {
 		s.Files = nil // too many for an event
-		d.journal.Write(cluster.EventDivergence, epoch, fmt.Sprintf("%s keeps what only it had: 'understudy divergence show %s'", r.Node.Name, s.ID), s)
+		p.journal.Write(cluster.EventDivergence, epoch, fmt.Sprintf("%s saved the writes that only it had: 'understudy divergence show %s'", r.Node.Name, s.ID), s)
 	}
 	return err
 }
 
 // writtenFiles returns the files that an export may have to list. The export does not depend on
 // them, because the files are merged in any case.
-func (d losses) writtenFiles(ctx context.Context) []cluster.File {
+func (p postgres) writtenFiles(ctx context.Context) []cluster.File {
 	const limit, timeout = 10_000, 3 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	files, err := d.files.WrittenFiles(ctx, d.self, limit)
+	files, err := p.files.WrittenFiles(ctx, p.self, limit)
 	if err != nil {
-		d.host.Log.Warn("the export will not list files", "error", err)
+		p.host.Log.Warn("the export will not list files", "error", err)
 	}
 	return files
 }
 
-// askAgain is the pause before the unit manager is asked anew to tell of a shutdown.
-const askAgain = 5 * time.Second
+// shutdownRetry is the pause before watchShutdown subscribes again.
+const shutdownRetry = 5 * time.Second
 
-// awaitShutdown lets the handler retire before the host goes down. That the
-// daemon itself is stopped is no reason to hand over.
-func (a *adapters) awaitShutdown(ctx context.Context, h *handlerrunner.Handler) error {
+// watchShutdown lets the Handler hand over before the host shuts down. Stopping only this daemon
+// causes no hand-over.
+func (a *adapters) watchShutdown(ctx context.Context, h *handlerrunner.Handler) error {
 	for {
 		err := a.host.Units().OnShutdown(ctx, h.PrepareShutdown)
 		if ctx.Err() == nil {
-			a.host.Log.Warn("a shutdown of the host would be a failover", "error", err)
+			a.host.Log.Warn("cannot watch for a host shutdown; it would cause a failover instead of a hand-over", "error", err)
 		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(askAgain):
+		case <-time.After(shutdownRetry):
 		}
 	}
 }
 
-// store is the registry, as long as it holds this host's cluster.
+// store reads and writes Consul. It rejects a view that belongs to another cluster.
 type store struct{ *adapters }
 
 func (s store) Watch(ctx context.Context, see func(cluster.View, bool)) error {
@@ -218,7 +207,7 @@ func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
 	return s.reg.Watch(ctx, func(v cluster.View) {
 		err := node.SameCluster(s.host.Record, v)
 		if err != nil {
-			s.host.Log.Error("registry", "error", err)
+			s.host.Log.Error("ignoring the state in Consul", "error", err)
 		}
 		s.reconfigure(v)
 		see(v, err == nil)
@@ -227,13 +216,13 @@ func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
 		default:
 		}
 	}, func(err error) {
-		s.host.Log.Debug("registry", "error", err)
+		s.host.Log.Debug("cannot read Consul", "error", err)
 		see(cluster.View{}, false)
 	})
 }
 
-// reconfigure keeps the options where what starts before the registry can be read
-// finds them: the record, and Consul's configuration.
+// reconfigure copies changed options to the membership record and to Consul's configuration, for
+// what starts before Consul can be read.
 func (s store) reconfigure(v cluster.View) {
 	now, rec := v.Options(s.host.Record.Node.Name), &s.host.Record
 	if v.Info == nil || maps.Equal(now, rec.Options()) {
@@ -248,7 +237,7 @@ func (s store) reconfigure(v cluster.View) {
 		return nil
 	})
 	if errors.Is(err, node.ErrUnfinished) {
-		return // the next view brings it
+		return // retry with the next view
 	}
 	rec.Info.Options, rec.Node.Options = info, own
 	if err == nil {
@@ -273,15 +262,15 @@ func (s store) SetSync(ctx context.Context, session string, index uint64, set cl
 	return s.reg.SetSync(ctx, session, index, set)
 }
 
-// locks gives out the leader lock.
+// locks adapts the Consul client to handlerrunner.Locks.
 type locks struct{ *adapters }
 
 func (l locks) CheckHealth(ctx context.Context) error {
-	return unfit(l.reg.CheckHealth(ctx, cluster.SessionChecks()))
+	return wrapCheckFailing(l.reg.CheckHealth(ctx, cluster.SessionChecks()))
 }
 
 func (l locks) Renew(ctx context.Context, session string) error {
-	return gone(l.reg.Renew(ctx, session))
+	return wrapSessionGone(l.reg.Renew(ctx, session))
 }
 
 func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration, bound bool) (handlerrunner.Lease, error) {
@@ -291,130 +280,40 @@ func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration,
 	}
 	lease, err := l.reg.Acquire(ctx, v, ttl, checks)
 	if err != nil {
-		return nil, unfit(err)
+		return nil, wrapCheckFailing(err)
 	}
-	return held{lease}, nil
+	return heldLease{lease}, nil
 }
 
 func (l locks) Adopt(ctx context.Context, epoch cluster.Epoch) (handlerrunner.Lease, error) {
 	lease, err := l.reg.Adopt(ctx, l.host.Record.Node.Name, epoch)
 	if err != nil {
-		return nil, gone(err)
+		return nil, wrapSessionGone(err)
 	}
-	return held{lease}, nil
+	return heldLease{lease}, nil
 }
 
-type held struct{ *registry.Lease }
+type heldLease struct{ *registry.Lease }
 
-func (h held) Renew(ctx context.Context) error { return gone(h.Lease.Renew(ctx)) }
+func (h heldLease) Renew(ctx context.Context) error { return wrapSessionGone(h.Lease.Renew(ctx)) }
 
-func (h held) Bind(ctx context.Context) error { return h.Lease.Bind(ctx, cluster.SessionChecks()) }
+func (h heldLease) Bind(ctx context.Context) error { return h.Lease.Bind(ctx, cluster.SessionChecks()) }
 
-func unfit(err error) error {
+func wrapCheckFailing(err error) error {
 	if errors.Is(err, registry.ErrCheckFailing) {
 		return fmt.Errorf("%w: %w", handlerrunner.ErrCheckFailing, err)
 	}
 	return err
 }
 
-func gone(err error) error {
+func wrapSessionGone(err error) error {
 	if errors.Is(err, registry.ErrSessionGone) {
 		return fmt.Errorf("%w: %w", handlerrunner.ErrSessionGone, err)
 	}
 	return err
 }
 
-// postgres is the local server, in the handler's words.
-type postgres struct{ *helper.Client }
-
-func (p postgres) Observe(ctx context.Context) (handlerrunner.Database, error) {
-	o := p.Client.Observe(ctx)
-	d := handlerrunner.Database{
-		Primary: o.Primary, Complete: o.Complete, Position: o.Position, SystemID: o.SystemID,
-		Upstream: o.Upstream, Streaming: o.Streaming(), Seen: o.UpstreamEnd, Ahead: o.Ahead,
-		Replayed: o.Replayed, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
-	}
-	switch o.State {
-	case pgrepl.StateUp:
-		d.Running = cluster.Yes
-	case pgrepl.StateDown:
-		d.Running = cluster.No
-	}
-	if o.Quorum != nil {
-		d.InEffect = *o.Quorum
-	}
-	if d.Streaming && o.UpstreamEnd > o.Replayed {
-		d.Lag = int64(o.UpstreamEnd - o.Replayed)
-	}
-	for _, r := range o.Replicas {
-		if r.State == "streaming" {
-			d.Standbys = append(d.Standbys, handlerrunner.Downstream{Name: r.Name, Flushed: r.Flushed})
-		}
-	}
-	if o.State != pgrepl.StateUp {
-		return d, fmt.Errorf("PostgreSQL is %s: %s", o.State, o.Problem)
-	}
-	return d, nil
-}
-
-// replication moves the local server between upstreams.
-type replication struct{ *adapters }
-
-func (r replication) Detach(ctx context.Context) (cluster.Position, error) {
-	pos, err := r.pg.Detach(ctx)
-	if errors.Is(err, pgrepl.ErrNotRunning) {
-		err = fmt.Errorf("%w: %w", handlerrunner.ErrNotRunning, err)
-	}
-	return pos, err
-}
-
-func (r replication) Follow(ctx context.Context, up cluster.Upstream) error {
-	return r.pg.Follow(ctx, r.host.Upstream(up))
-}
-
-func (r replication) Slots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
-	return r.pg.EnsureSlots(ctx, t, nodes)
-}
-
-func (r replication) History(ctx context.Context, tl cluster.Timeline) (cluster.History, error) {
-	return r.pg.History(ctx, tl)
-}
-
-// directory is the local data directory.
-type directory struct{ *adapters }
-
-func (d directory) Complete(ctx context.Context) (bool, error) { return d.pg.Complete(ctx) }
-
-func (d directory) Final(ctx context.Context) (cluster.Position, error) {
-	c, err := d.pg.ControlData(ctx)
-	if err != nil {
-		return cluster.Position{}, err
-	}
-	if c.State != "shut down" {
-		return cluster.Position{}, fmt.Errorf("PostgreSQL was not shut down cleanly: it is %q", c.State)
-	}
-	return cluster.Position{Timeline: c.Timeline, LSN: c.Checkpoint}, nil
-}
-
-func (d directory) Rewind(ctx context.Context, source cluster.Upstream) error {
-	err := d.pg.Rewind(ctx, d.host.Upstream(source), d.progress("rewind"))
-	if errors.Is(err, pgrepl.ErrNotDiverged) {
-		return handlerrunner.ErrNotDiverged
-	}
-	return err
-}
-
-func (d directory) RaiseLimits(ctx context.Context) error { return d.pg.RaiseLimits(ctx) }
-
-func (d directory) Clone(ctx context.Context, source cluster.Upstream, progress func(string)) error {
-	return d.pg.Clone(ctx, d.host.Upstream(source), progress)
-}
-
-func (d directory) progress(what string) func(string) {
-	return func(s string) { d.host.Log.Info(what, "progress", s) }
-}
-
-// units is the unit manager, in the handler's words.
+// units adapts the unit manager to handlerrunner.Units.
 type units struct{ node.Units }
 
 func (u units) Kill(ctx context.Context, unit string) error {

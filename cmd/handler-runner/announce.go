@@ -11,34 +11,33 @@ import (
 )
 
 const (
-	// roleEvery is how often the node's role is looked at, which takes no I/O.
+	// roleEvery is how often the node's role is checked. That takes no I/O.
 	roleEvery = 200 * time.Millisecond
-	// roleTTL is for how long the node keeps its name in DNS when this process does
-	// not run, before check_ttl_multiplier: longer than a restart takes.
+	// roleTTL is how long the DNS name outlives this process, before check_ttl_multiplier. It is
+	// longer than a restart.
 	roleTTL = 10 * time.Second
-	// announceAgain is the pause after an announcement that has failed.
+	// announceAgain is the pause after a failed announcement.
 	announceAgain = time.Second
-	// turnsWithin is how long a standby may take to turn from one active node to
-	// another, and be a standby all the same.
-	turnsWithin = 2 * time.Second
+	// switchGrace is how long a standby keeps its DNS name while it switches to another active node.
+	switchGrace = 2 * time.Second
 )
 
-// announcer keeps Consul's DNS naming this node by its role.
+// announcer keeps this node's role up to date in Consul's DNS.
 type announcer struct {
 	role     func() cluster.Role
 	announce func(context.Context, cluster.Role) error
-	keep     func(context.Context) error // wraps registry.ErrNotRegistered where nothing is announced
+	keep     func(context.Context) error // wraps registry.ErrNotRegistered if nothing is announced
 	ttl      func() time.Duration
 	log      *slog.Logger
 
-	said      cluster.Role
-	known     bool      // said is what DNS has
-	since     time.Time // when said was last the role
-	kept      time.Time // when the TTL last began
+	announced cluster.Role
+	known     bool      // DNS has the announced role
+	since     time.Time // when the node last had the announced role
+	kept      time.Time // when the TTL was last renewed
 	notBefore time.Time // of the next announcement
 }
 
-// run does so until ctx ends.
+// run announces the role until ctx ends.
 func (n *announcer) run(ctx context.Context) error {
 	tick := time.NewTicker(roleEvery)
 	defer tick.Stop()
@@ -54,12 +53,12 @@ func (n *announcer) run(ctx context.Context) error {
 
 func (n *announcer) step(ctx context.Context, now time.Time) {
 	role := n.role()
-	if role == n.said {
+	if role == n.announced {
 		n.since = now
 	}
-	turning := n.said == cluster.RoleStandby && role == cluster.RoleNone && now.Sub(n.since) < turnsWithin
+	switching := n.announced == cluster.RoleStandby && role == cluster.RoleNone && now.Sub(n.since) < switchGrace
 	switch {
-	case (!n.known || role != n.said) && !turning:
+	case (!n.known || role != n.announced) && !switching:
 		if now.Before(n.notBefore) {
 			return
 		}
@@ -70,14 +69,14 @@ func (n *announcer) step(ctx context.Context, now time.Time) {
 			return
 		}
 		n.log.Info("announced in DNS", "role", string(role))
-		n.said, n.known, n.since, n.kept = role, true, now, now
+		n.announced, n.known, n.since, n.kept = role, true, now, now
 	case now.Sub(n.kept) >= n.ttl()/4:
 		err := n.keep(ctx)
 		if errors.Is(err, registry.ErrNotRegistered) {
 			n.known = false // the agent has lost it
 		}
 		if err != nil {
-			n.log.Debug("announcement not kept", "error", err)
+			n.log.Debug("announcement not renewed", "error", err)
 			return
 		}
 		n.kept = now

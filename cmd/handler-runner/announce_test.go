@@ -60,7 +60,7 @@ func TestAnnouncements(t *testing.T) {
 			d.role = cluster.RoleStandby
 			pass(roleTTL)
 			d.role = cluster.RoleNone // detached, and promoted
-			pass(turnsWithin / 2)
+			pass(switchGrace / 2)
 			d.role = cluster.RoleActive
 			pass(roleEvery)
 		}, []string{`"standby"`, `"active"`}},
@@ -68,7 +68,7 @@ func TestAnnouncements(t *testing.T) {
 			d.role = cluster.RoleStandby
 			pass(time.Second)
 			d.role = cluster.RoleNone
-			pass(turnsWithin / 2)
+			pass(switchGrace / 2)
 			d.role = cluster.RoleStandby
 			pass(time.Minute)
 		}, []string{`"standby"`}},
@@ -76,7 +76,7 @@ func TestAnnouncements(t *testing.T) {
 			d.role = cluster.RoleStandby
 			pass(time.Minute)
 			d.role = cluster.RoleNone
-			pass(turnsWithin + time.Second)
+			pass(switchGrace + time.Second)
 		}, []string{`"standby"`, `""`}},
 		"an active is fenced": {func(d *dns, pass func(time.Duration)) {
 			d.role = cluster.RoleActive

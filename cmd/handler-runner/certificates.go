@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/membership"
 )
 
-// certificates are those of this host.
+// certificates manages this host's certificates.
 type certificates struct {
 	*adapters
 	handler *handlerrunner.Handler
@@ -20,10 +20,10 @@ type certificates struct {
 
 func (c certificates) Describe() (any, error) { return c.host.Certs.Info() }
 
-// Trust puts other CAs to use, of which file-sync learns by itself.
+// Trust switches to other CAs. file-sync notices the change by itself.
 func (c certificates) Trust(ctx context.Context, cas, key []byte) error {
 	if c.pg == nil && len(key) > 0 {
-		return fmt.Errorf("%s is a runner, and holds no key of a CA", c.host.Record.Node.Name)
+		return fmt.Errorf("%s is a runner and must not hold a CA key", c.host.Record.Node.Name)
 	}
 	if err := c.host.Certs.Trust(cas, key); err != nil {
 		return err
@@ -71,21 +71,21 @@ func (c certificates) renewal() membership.Renewal {
 }
 
 const (
-	// lookEvery is how often a daemon looks whether its certificate grows old.
-	lookEvery = time.Hour
-	// renewAgain is when it tries again what did not work.
+	// certCheckEvery is how often the certificate's age is checked.
+	certCheckEvery = time.Hour
+	// renewAgain is the pause after a failed renewal.
 	renewAgain = 10 * time.Second
 )
 
-// keepFresh renews the node's certificate when two thirds of its life are over, also
-// where it has expired while the host was off.
+// keepFresh renews the node's certificate after two thirds of its lifetime, even if it has expired
+// while the host was off.
 func (c certificates) keepFresh(ctx context.Context) error {
-	unused := false // a new one is there, and not in use everywhere
+	unused := false // a new certificate exists but is not in use everywhere
 	for {
 		if _, removed := c.handler.View().Removed[c.self.Name]; removed {
 			return nil // it deletes its keys
 		}
-		pause := lookEvery
+		pause := certCheckEvery
 		d, err := c.host.Certs.Info()
 		switch {
 		case err == nil && d.Own.Due(time.Now()):
@@ -96,7 +96,7 @@ func (c certificates) keepFresh(ctx context.Context) error {
 			unused = err != nil
 		}
 		if err != nil && ctx.Err() == nil {
-			c.host.Log.Error("certificate not renewed; it is tried again", "valid_until", d.Own.NotAfter, "error", err)
+			c.host.Log.Error("certificate not renewed; retrying", "valid_until", d.Own.NotAfter, "error", err)
 			pause = renewAgain
 		}
 		select {

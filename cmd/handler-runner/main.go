@@ -31,7 +31,7 @@ func run(ctx context.Context, host *node.Host) error {
 	group.Go(func() error { return a.journal.Run(ctx) })
 	group.Go(func() error { return a.serve(ctx, handler) })
 	group.Go(func() error { return a.announcer(handler).run(ctx) })
-	group.Go(func() error { return a.awaitShutdown(ctx, handler) })
+	group.Go(func() error { return a.watchShutdown(ctx, handler) })
 	group.Go(func() error { return certificates{a, handler}.keepFresh(ctx) })
 	group.Go(func() error { return a.noticeVerdicts(ctx, handler.Notice) })
 	group.Go(func() error { return a.allowManagers(ctx, handler.View) })

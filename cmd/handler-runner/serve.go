@@ -84,7 +84,7 @@ type fromMemory struct{ *handlerrunner.Handler }
 
 func (n fromMemory) Report(context.Context) cluster.Report { return n.ReportWithoutHistory() }
 
-// voter gives the refusal of a claim its code.
+// voter adds the API code to a refused claim.
 type voter struct{ *handlerrunner.Handler }
 
 func (v voter) Claim(ctx context.Context, a cluster.Answer) error {

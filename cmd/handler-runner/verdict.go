@@ -8,12 +8,12 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// verdictEvery is how often the watcher's verdict is looked at, between the times
-// at which the driver looks around anyway.
+// verdictEvery is how often consul-watcher's verdict is polled, in addition to the driver's own
+// rounds.
 const verdictEvery = 250 * time.Millisecond
 
-// noticeVerdicts calls back when the watcher has written another verdict, until ctx
-// ends. When this node is found to be cut off, the registry is to be read anew.
+// noticeVerdicts calls changed whenever consul-watcher's verdict changes, until ctx ends. If this
+// node is cut off, it also restarts the watch of Consul.
 func (a *adapters) noticeVerdicts(ctx context.Context, changed func()) error {
 	tick := time.NewTicker(verdictEvery)
 	defer tick.Stop()
@@ -46,10 +46,9 @@ func (a *adapters) noticeVerdicts(ctx context.Context, changed func()) error {
 	}
 }
 
-// rewatch watches the registry until ctx ends. Whenever this node is found to be
-// cut off, what was read before is not known to be the newest any more: lost is
-// called, and the watch begins anew. By itself a watch takes many seconds to find
-// that out, because Consul holds a request in the hope of a leader.
+// rewatch watches Consul until ctx ends. When this node is cut off, earlier reads may be stale, so
+// it calls lost and restarts the watch. The watch alone would take many seconds to notice, because
+// Consul blocks a request while it has no leader.
 func rewatch(ctx context.Context, cutOff <-chan struct{}, watch func(context.Context) error, lost func()) error {
 	for {
 		attempt, end := context.WithCancel(ctx)

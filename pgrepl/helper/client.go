@@ -14,20 +14,30 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
-// Client asks the helper. Its methods are those of pgrepl.Server, with the same
-// errors; beside them the error may wrap ErrUnreachable. They may be called from
-// several goroutines.
-type Client struct{ socket string }
+// Client calls the helper. Its methods return the errors of pgrepl.Server, or an error that wraps
+// ErrUnreachable. They are safe for concurrent use.
+//
+// A nil Client is that of a runner: Observe reports a stopped server, and all other methods return
+// cluster.ErrNoDatabase.
+type Client struct {
+	// SystemID is the system identifier that an upstream must have. If empty, it is not checked.
+	SystemID string
+
+	socket string
+}
 
 // NewClient returns a client of the helper that listens on a Unix socket.
-func NewClient(socket string) *Client { return &Client{socket} }
+func NewClient(socket string) *Client { return &Client{socket: socket} }
 
-// lastWord is how long a caller that gives up waits to be told that what it has
-// asked for has ended. A helper that is frozen must not hold it up.
-const lastWord = 5 * time.Second
+// cancelTimeout is how long a canceled call waits for the helper to confirm that the work has
+// stopped. A frozen helper must not block the caller.
+const cancelTimeout = 5 * time.Second
 
-// call asks for a verb, and waits for its end.
+// call sends one request and waits for its result.
 func call[R any](ctx context.Context, c *Client, verb string, args any, progress func(string)) (result R, err error) {
+	if c == nil {
+		return result, cluster.ErrNoDatabase
+	}
 	lost := func(err error) (R, error) {
 		if cut := ctx.Err(); cut != nil {
 			err = cut
@@ -46,7 +56,7 @@ func call[R any](ctx context.Context, c *Client, verb string, args any, progress
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() {
 		_ = conn.(*net.UnixConn).CloseWrite()
-		_ = conn.SetReadDeadline(time.Now().Add(lastWord))
+		_ = conn.SetReadDeadline(time.Now().Add(cancelTimeout))
 	})()
 	if err := json.NewEncoder(conn).Encode(request{verb, text}); err != nil {
 		return lost(err)
@@ -73,20 +83,63 @@ func call[R any](ctx context.Context, c *Client, verb string, args any, progress
 
 func quiet(string) {}
 
-// tell is call for what has no result.
-func tell(ctx context.Context, c *Client, verb string, args any, progress func(string)) error {
+// run is call for a verb without a result.
+func run(ctx context.Context, c *Client, verb string, args any, progress func(string)) error {
 	_, err := call[none](ctx, c, verb, args, progress)
 	return err
 }
 
-// Observe looks at the server: see pgrepl.Server.Observe. Of a helper that does not
-// answer nothing is known.
-func (c *Client) Observe(ctx context.Context) pgrepl.Observation {
+// Observe returns the server's state, and an error unless the server is up. If the helper does not
+// answer, everything is unknown.
+func (c *Client) Observe(ctx context.Context) (cluster.Database, error) {
+	if c == nil {
+		return cluster.Database{Running: cluster.No, Primary: cluster.No}, nil
+	}
 	o, err := call[pgrepl.Observation](ctx, c, "observe", none{}, quiet)
 	if err != nil {
-		return pgrepl.Observation{Problem: err.Error()}
+		o = pgrepl.Observation{Problem: err.Error()}
 	}
-	return o
+	if o.State != pgrepl.StateUp {
+		return databaseOf(o), fmt.Errorf("PostgreSQL is %s: %s", o.State, o.Problem)
+	}
+	return databaseOf(o), nil
+}
+
+func databaseOf(o pgrepl.Observation) cluster.Database {
+	d := cluster.Database{
+		Primary: o.Primary, Complete: o.Complete, Position: o.Position, SystemID: o.SystemID,
+		Upstream: o.Upstream, Streaming: o.Streaming(), Seen: o.UpstreamEnd, Ahead: o.Ahead,
+		Replayed: o.Replayed, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
+	}
+	switch o.State {
+	case pgrepl.StateUp:
+		d.Running = cluster.Yes
+	case pgrepl.StateDown:
+		d.Running = cluster.No
+	}
+	if o.Quorum != nil {
+		d.InEffect = *o.Quorum
+	}
+	if d.Streaming && o.UpstreamEnd > o.Replayed {
+		d.Lag = int64(o.UpstreamEnd - o.Replayed)
+	}
+	for _, r := range o.Replicas {
+		if r.State == "streaming" {
+			d.Standbys = append(d.Standbys, cluster.Downstream{Name: r.Name, Flushed: r.Flushed})
+		}
+	}
+	return d
+}
+
+// callUpstream runs a verb whose argument is an upstream.
+func (c *Client) callUpstream(ctx context.Context, verb string, up cluster.Upstream, progress func(string)) error {
+	if c == nil {
+		return cluster.ErrNoDatabase
+	}
+	return run(ctx, c, verb, pgrepl.Upstream{
+		Name: up.Name, Address: up.Address, Port: up.Ports.Postgres,
+		FencingToken: up.FencingToken, SystemID: c.SystemID,
+	}, progress)
 }
 
 // Promote makes the standby a primary.
@@ -94,34 +147,34 @@ func (c *Client) Promote(ctx context.Context) (cluster.Position, error) {
 	return call[cluster.Position](ctx, c, "promote", none{}, quiet)
 }
 
-// Checkpoint takes a checkpoint at once.
+// Checkpoint takes an immediate checkpoint.
 func (c *Client) Checkpoint(ctx context.Context) error {
-	return tell(ctx, c, "checkpoint", none{}, quiet)
+	return run(ctx, c, "checkpoint", none{}, quiet)
 }
 
-// SetQuorum sets whom commits wait for, and sees it in effect.
+// SetQuorum sets synchronous_standby_names and waits until the setting is in effect.
 func (c *Client) SetQuorum(ctx context.Context, q cluster.Quorum) error {
-	return tell(ctx, c, "set-quorum", q, quiet)
+	return run(ctx, c, "set-quorum", q, quiet)
 }
 
-// AllowClients lets clients in, or ends their sessions and keeps them out.
+// AllowClients admits clients, or ends their sessions and denies new ones.
 func (c *Client) AllowClients(ctx context.Context, open bool) error {
-	return tell(ctx, c, "allow-clients", open, quiet)
+	return run(ctx, c, "allow-clients", open, quiet)
 }
 
-// Detach ends the reception of WAL and returns the final position.
+// Detach stops receiving WAL and returns the final position.
 func (c *Client) Detach(ctx context.Context) (cluster.Position, error) {
 	return call[cluster.Position](ctx, c, "detach", none{}, quiet)
 }
 
 // Follow points the server at an upstream.
-func (c *Client) Follow(ctx context.Context, up pgrepl.Upstream) error {
-	return tell(ctx, c, "follow", up, quiet)
+func (c *Client) Follow(ctx context.Context, up cluster.Upstream) error {
+	return c.callUpstream(ctx, "follow", up, quiet)
 }
 
 // EnsureSlots keeps a replication slot for each of the nodes.
 func (c *Client) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
-	return tell(ctx, c, "slots", slots{t, nodes}, quiet)
+	return run(ctx, c, "slots", slots{t, nodes}, quiet)
 }
 
 // History returns the ancestors of a timeline.
@@ -129,14 +182,14 @@ func (c *Client) History(ctx context.Context, tl cluster.Timeline) (cluster.Hist
 	return call[cluster.History](ctx, c, "history", tl, quiet)
 }
 
-// Complete says whether the data directory is a whole copy of the database.
+// Complete reports whether the data directory is a whole copy of the database.
 func (c *Client) Complete(ctx context.Context) (bool, error) {
 	return call[bool](ctx, c, "complete", none{}, quiet)
 }
 
 // RaiseLimits raises the settings that a standby must not have lower than its primary.
 func (c *Client) RaiseLimits(ctx context.Context) error {
-	return tell(ctx, c, "raise-limits", none{}, quiet)
+	return run(ctx, c, "raise-limits", none{}, quiet)
 }
 
 // CheckCollations describes the collations that differ from those of the indexes.
@@ -144,88 +197,94 @@ func (c *Client) CheckCollations(ctx context.Context) (string, error) {
 	return call[string](ctx, c, "check-collations", none{}, quiet)
 }
 
-// ControlData reads pg_control.
-func (c *Client) ControlData(ctx context.Context) (pgrepl.ControlData, error) {
-	return call[pgrepl.ControlData](ctx, c, "control-data", none{}, quiet)
+// FinalPosition returns the end of WAL of a server that was shut down cleanly.
+func (c *Client) FinalPosition(ctx context.Context) (cluster.Position, error) {
+	data, err := call[pgrepl.ControlData](ctx, c, "control-data", none{}, quiet)
+	if err != nil {
+		return cluster.Position{}, err
+	}
+	if data.State != "shut down" {
+		return cluster.Position{}, fmt.Errorf("PostgreSQL was not shut down cleanly: it is %q", data.State)
+	}
+	return cluster.Position{Timeline: data.Timeline, LSN: data.Checkpoint}, nil
 }
 
-// Rewind makes the data directory fit to follow an upstream.
-func (c *Client) Rewind(ctx context.Context, from pgrepl.Upstream, progress func(string)) error {
-	return tell(ctx, c, "rewind", from, progress)
+// Rewind rewinds the data directory so that it can follow an upstream.
+func (c *Client) Rewind(ctx context.Context, from cluster.Upstream, progress func(string)) error {
+	return c.callUpstream(ctx, "rewind", from, progress)
 }
 
 // Clone replaces the data directory by a copy of an upstream's.
-func (c *Client) Clone(ctx context.Context, from pgrepl.Upstream, progress func(string)) error {
-	return tell(ctx, c, "clone", from, progress)
+func (c *Client) Clone(ctx context.Context, from cluster.Upstream, progress func(string)) error {
+	return c.callUpstream(ctx, "clone", from, progress)
 }
 
-// LastCommit is when data was last changed after an LSN, and where.
-func (c *Client) LastCommit(ctx context.Context, after cluster.LSN) (time.Time, cluster.LSN, error) {
+// LastCommit returns the time of the last change of data after an LSN, and the current time.
+func (c *Client) LastCommit(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
 	r, err := call[commit](ctx, c, "last-commit", after, quiet)
-	return r.At, r.LSN, err
+	return cluster.LastWrite{At: r.At, Clock: time.Now()}, err
 }
 
-// SkipTimelines makes the next promotion pass over n timelines.
+// SkipTimelines makes the next promotion skip n timelines.
 func (c *Client) SkipTimelines(ctx context.Context, n int) error {
-	return tell(ctx, c, "skip-timelines", n, quiet)
+	return run(ctx, c, "skip-timelines", n, quiet)
 }
 
-// KeepDivergence makes a primary keep its row changes from now on.
-func (c *Client) KeepDivergence(ctx context.Context) error {
-	return tell(ctx, c, "keep-divergence", none{}, quiet)
+// KeepChanges makes a primary retain its row changes for an export. Zero starts that, and any
+// other LSN releases the changes up to it.
+func (c *Client) KeepChanges(ctx context.Context, confirmed cluster.LSN) error {
+	if confirmed == 0 {
+		return run(ctx, c, "keep-divergence", none{}, quiet)
+	}
+	return run(ctx, c, "advance-divergence", confirmed, quiet)
 }
 
-// AdvanceDivergence lets go of the row changes up to an LSN.
-func (c *Client) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
-	return tell(ctx, c, "advance-divergence", to, quiet)
-}
-
-// Export writes down what was committed after a fork, in the host's own folder.
+// Export saves what was committed after a fork in this host's folder of exports.
 func (c *Client) Export(ctx context.Context, r pgrepl.ExportRequest) (divergence.Summary, error) {
 	return call[divergence.Summary](ctx, c, "export", r, quiet)
 }
 
-// SetAside records what Export could not write down, and why.
+// SetAside records that Export has failed, and why. A clone then keeps the old data directory.
 func (c *Client) SetAside(ctx context.Context, r pgrepl.ExportRequest, why error) (divergence.Summary, error) {
 	return call[divergence.Summary](ctx, c, "set-aside", aside{r, why.Error()}, quiet)
 }
 
 // InstallCertificates gives the server the CAs to trust, and its own certificate and key.
 func (c *Client) InstallCertificates(ctx context.Context, cas, pair []byte) error {
-	return tell(ctx, c, "install-certificates", certificates{cas, pair}, quiet)
+	return run(ctx, c, "install-certificates", certificates{cas, pair}, quiet)
 }
 
 // DeleteKey deletes the server's key and turns TLS off.
 func (c *Client) DeleteKey(ctx context.Context) error {
-	return tell(ctx, c, "delete-key", none{}, quiet)
+	return run(ctx, c, "delete-key", none{}, quiet)
 }
 
 // AllowManagers lets these managers replicate, and ends the sessions of all others.
 func (c *Client) AllowManagers(ctx context.Context, names []string) error {
-	return tell(ctx, c, "allow-managers", names, quiet)
+	return run(ctx, c, "allow-managers", names, quiet)
 }
 
 // Reauthenticate ends the connections to and from other members.
 func (c *Client) Reauthenticate(ctx context.Context) error {
-	return tell(ctx, c, "reauthenticate", none{}, quiet)
+	return run(ctx, c, "reauthenticate", none{}, quiet)
 }
 
-// OpenDrill and CloseDrill make and drop what a drill writes to.
+// OpenDrill creates the database objects that a drill writes to.
 func (c *Client) OpenDrill(ctx context.Context) error {
-	return tell(ctx, c, "open-drill", none{}, quiet)
+	return run(ctx, c, "open-drill", none{}, quiet)
 }
 
 // CloseDrill drops what OpenDrill has made.
 func (c *Client) CloseDrill(ctx context.Context) error {
-	return tell(ctx, c, "close-drill", none{}, quiet)
+	return run(ctx, c, "close-drill", none{}, quiet)
 }
 
-// askAgain is how long Probe waits for a helper that is being started again.
-const askAgain = 100 * time.Millisecond
+// probeRetry is how long Probe waits between attempts while the helper restarts.
+const probeRetry = 100 * time.Millisecond
 
-// Probe writes a block to the disk of the data directory and returns how many bytes
-// are free there. It hangs where the disk does, and while there is no helper, of
-// which it is not known either whether it could write.
+// Probe writes a block to the data directory's disk and returns the number of free bytes. It blocks
+// if the disk hangs. It also blocks while no helper answers, because the state of the disk is then
+// unknown.
 func (c *Client) Probe(ctx context.Context) (free int64, err error) {
 	for {
 		free, err = call[int64](ctx, c, "probe", none{}, quiet)
@@ -234,7 +293,7 @@ func (c *Client) Probe(ctx context.Context) (free int64, err error) {
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(askAgain):
+		case <-time.After(probeRetry):
 		}
 	}
 }

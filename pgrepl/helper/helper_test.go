@@ -21,7 +21,7 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Main(m)) }
 
-// rig is a server with a helper, and a client of that.
+// rig is a server, its helper, and a client of the helper.
 type rig struct {
 	*helper.Client
 	*pgtest.Instance
@@ -63,7 +63,7 @@ func (r *rig) serve(t *testing.T) {
 	}
 }
 
-// boot starts the server as that of a member.
+// boot starts the server as a cluster member's.
 func (r *rig) boot(t *testing.T) {
 	t.Helper()
 	must(t, r.direct.EnsureRoles(t.Context()))
@@ -80,13 +80,13 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// What a handler does to a database in its life, by the helper.
+// TestVerbs takes a database through its life cycle by way of the helper.
 func TestVerbs(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	ca := pgtest.NewCA(t)
 	a := newRig(t, ca, "node-a", "127.10.7.1")
-	if o := a.Observe(ctx); o.State != pgrepl.StateDown || o.Primary != cluster.Unknown {
+	if o, err := a.Observe(ctx); err == nil || o.Running != cluster.No || o.Primary != cluster.Unknown {
 		t.Errorf("of a stopped server: %+v", o)
 	}
 	a.boot(t)
@@ -97,8 +97,12 @@ func TestVerbs(t *testing.T) {
 	must(t, a.direct.MarkComplete(ctx))
 	must(t, a.AllowClients(ctx, true))
 	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
-	o := a.Observe(ctx)
-	if o.State != pgrepl.StateUp || o.Primary != cluster.Yes || o.AllowClients != cluster.Yes || o.Position.Timeline != began.Timeline || o.Position.LSN <= began.LSN || o.Quorum == nil {
+	if o := a.direct.Observe(ctx); o.AllowClients != cluster.Yes || o.Quorum == nil {
+		t.Errorf("%+v", o)
+	}
+	o, err := a.Observe(ctx)
+	must(t, err)
+	if o.Running != cluster.Yes || o.Primary != cluster.Yes || o.Position.Timeline != began.Timeline || o.Position.LSN <= began.LSN {
 		t.Errorf("began at %s: %+v", began, o)
 	}
 	if history, err := a.History(ctx, began.Timeline); err != nil || len(history) != int(began.Timeline)-1 {
@@ -113,18 +117,19 @@ func TestVerbs(t *testing.T) {
 
 	b := newRig(t, ca, "node-b", "127.10.7.2")
 	must(t, b.direct.Prepare(ctx))
-	if _, err := b.Detach(ctx); !errors.Is(err, pgrepl.ErrNotRunning) || !strings.Contains(err.Error(), "detach") {
+	if _, err := b.Detach(ctx); !errors.Is(err, cluster.ErrNotRunning) || !strings.Contains(err.Error(), "detach") {
 		t.Errorf("detach a stopped server: %v", err)
 	}
 	var said []string
-	up := pgrepl.Upstream{Name: "node-a", Address: a.Address, Port: a.Port, FencingToken: "1", SystemID: o.SystemID}
+	up := cluster.Upstream{Node: cluster.Node{Name: "node-a", Address: a.Address}, FencingToken: "1"}
+	up.Ports.Postgres, b.SystemID = a.Port, o.SystemID
 	must(t, b.Clone(ctx, up, func(s string) { said = append(said, s) }))
 	if len(said) == 0 {
-		t.Error("a clone tells no progress")
+		t.Error("a clone reports no progress")
 	}
 	must(t, pgrepl.PrepareBoot(b.DataDir))
 	b.Start(t)
-	for now := b.Observe(ctx); !now.Streaming() || now.Ahead == nil; now = b.Observe(ctx) {
+	for now, _ := b.Observe(ctx); !now.Streaming || now.Ahead == nil; now, _ = b.Observe(ctx) {
 		if time.Sleep(20 * time.Millisecond); ctx.Err() != nil {
 			t.Fatalf("it does not stream: %+v", now)
 		}
@@ -133,14 +138,14 @@ func TestVerbs(t *testing.T) {
 	if err != nil || end.Timeline != began.Timeline {
 		t.Errorf("detached at %s: %v", end, err)
 	}
-	up.SystemID = "1"
+	b.SystemID = "1"
 	if err := b.Rewind(ctx, up, func(string) {}); !errors.Is(err, pgrepl.ErrRunning) {
 		t.Errorf("rewind under a running server: %v", err)
 	}
 }
 
-// A caller that gives up is told when the work has ended, which it has soon, and one
-// that dies ends it, too.
+// A canceled call returns soon, once the work has stopped. The work also stops when the caller
+// dies.
 func TestCallersGiveUp(t *testing.T) {
 	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.3")
 	a.boot(t)
@@ -160,21 +165,21 @@ func TestCallersGiveUp(t *testing.T) {
 	select {
 	case <-ended:
 	case <-time.After(time.Minute):
-		t.Error("a call goes on")
+		t.Error("a call is still running")
 	}
 	a.Thaw(t)
 }
 
-// Nothing is known of what nobody answers for; and a helper that is started again is
-// waited for by a look at the disk alone, because one that fails frees the lock.
+// Without a helper everything is unknown. Only Probe waits for a helper that restarts, because a
+// failed probe would release the leader lock.
 func TestNobodyAnswers(t *testing.T) {
 	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.4")
 	a.stop()
-	if o := a.Observe(t.Context()); o.State != pgrepl.StateUnknown || o.Problem == "" {
+	if o, err := a.Observe(t.Context()); o.Running != cluster.Unknown || err == nil {
 		t.Errorf("%+v", o)
 	}
 	if err := a.AllowClients(t.Context(), false); !errors.Is(err, helper.ErrUnreachable) {
-		t.Errorf("close the gate: %v", err)
+		t.Errorf("deny clients: %v", err)
 	}
 	type look struct {
 		free int64
@@ -196,7 +201,21 @@ func TestNobodyAnswers(t *testing.T) {
 	}
 }
 
-// A caller chooses among the verbs, and no path.
+// A runner has no helper, and its client is nil.
+func TestNilClient(t *testing.T) {
+	var c *helper.Client
+	if db, err := c.Observe(t.Context()); err != nil || db.Running != cluster.No || db.Primary != cluster.No {
+		t.Errorf("observe: %+v, %v", db, err)
+	}
+	_, detach := c.Detach(t.Context())
+	for _, err := range []error{detach, c.Follow(t.Context(), cluster.Upstream{})} {
+		if !errors.Is(err, cluster.ErrNoDatabase) {
+			t.Errorf("got %v, want %v", err, cluster.ErrNoDatabase)
+		}
+	}
+}
+
+// A caller can choose only a known verb, and never a path.
 func TestCallersAreNotTrusted(t *testing.T) {
 	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.5")
 	a.boot(t)

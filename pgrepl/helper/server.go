@@ -21,8 +21,8 @@ type Server struct {
 	Log        *slog.Logger
 }
 
-// Serve answers every call that comes in, each in a goroutine of its own, until ctx
-// ends. It then ends what is being done, and closes l.
+// Serve answers each call in its own goroutine until ctx ends. It then cancels the running calls
+// and closes l.
 func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var calls sync.WaitGroup
@@ -44,32 +44,32 @@ func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 	}
 }
 
-// answer does what one caller asks for.
+// answer serves one connection.
 func (s *Server) answer(ctx context.Context, conn net.Conn) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	in, out := bufio.NewReader(conn), json.NewEncoder(conn)
 	var q request
 	if line, err := in.ReadBytes('\n'); err != nil || json.Unmarshal(line, &q) != nil {
-		s.Log.Warn("a call that is none", "error", err)
+		s.Log.Warn("invalid request", "error", err)
 		return
 	}
-	go func() { // the caller says no more; that it has gone away ends the call
+	go func() { // the caller sends nothing more, so EOF cancels the call
 		_, _ = io.Copy(io.Discard, in)
 		cancel()
 	}()
 	var mu sync.Mutex
-	say := func(r response) {
+	send := func(r response) {
 		mu.Lock()
 		defer mu.Unlock()
-		_ = out.Encode(r) // to a caller that has gone away there is nothing to say
+		_ = out.Encode(r) // fails only if the caller has gone
 	}
-	result, err := s.do(ctx, q, func(p string) { say(response{Progress: p}) })
+	result, err := s.do(ctx, q, func(p string) { send(response{Progress: p}) })
 	r := response{Done: true, Result: result}
 	if err != nil {
 		r.Error, r.Kinds = err.Error(), kindsOf(err)
 	}
-	say(r)
+	send(r)
 }
 
 func (s *Server) do(ctx context.Context, q request, progress func(string)) (json.RawMessage, error) {

@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
-// The arguments and results that are no single value.
+// Arguments and results that are not a single value.
 type (
 	none  struct{}
 	slots struct {
@@ -34,7 +34,7 @@ type (
 
 type verb func(ctx context.Context, s *Server, args json.RawMessage, progress func(string)) (any, error)
 
-// with is a verb that takes an A.
+// with makes a verb from a function that takes an A.
 func with[A any](do func(ctx context.Context, s *Server, a A, progress func(string)) (any, error)) verb {
 	return func(ctx context.Context, s *Server, args json.RawMessage, progress func(string)) (any, error) {
 		var a A
@@ -45,39 +45,39 @@ func with[A any](do func(ctx context.Context, s *Server, a A, progress func(stri
 	}
 }
 
-// of is a verb that takes an A and tells no progress.
+// of makes a verb from a method that takes an A.
 func of[A any](do func(pg *pgrepl.Server, ctx context.Context, a A) error) verb {
 	return with(func(ctx context.Context, s *Server, a A, _ func(string)) (any, error) {
 		return none{}, do(s.Postgres, ctx, a)
 	})
 }
 
-// plain is a verb that takes nothing.
+// plain makes a verb from a method without arguments.
 func plain(do func(pg *pgrepl.Server, ctx context.Context) error) verb {
 	return with(func(ctx context.Context, s *Server, _ none, _ func(string)) (any, error) {
 		return none{}, do(s.Postgres, ctx)
 	})
 }
 
-// asking is a verb that takes nothing and returns an R.
-func asking[R any](do func(pg *pgrepl.Server, ctx context.Context) (R, error)) verb {
+// returning makes a verb from a method that takes no arguments and returns an R.
+func returning[R any](do func(pg *pgrepl.Server, ctx context.Context) (R, error)) verb {
 	return with(func(ctx context.Context, s *Server, _ none, _ func(string)) (any, error) {
 		return do(s.Postgres, ctx)
 	})
 }
 
-// verbs are all that a caller can ask for.
+// verbs lists everything that a caller can request.
 var verbs = map[string]verb{
 	"observe": with(func(ctx context.Context, s *Server, _ none, _ func(string)) (any, error) {
 		o := s.Postgres.Observe(ctx)
 		o.Complete = cluster.TriOf(s.Postgres.Complete())
 		return o, nil
 	}),
-	"promote":       asking((*pgrepl.Server).Promote),
+	"promote":       returning((*pgrepl.Server).Promote),
 	"checkpoint":    plain((*pgrepl.Server).Checkpoint),
 	"set-quorum":    of((*pgrepl.Server).SetQuorum),
 	"allow-clients": of((*pgrepl.Server).AllowClients),
-	"detach":        asking((*pgrepl.Server).Detach),
+	"detach":        returning((*pgrepl.Server).Detach),
 	"follow":        of((*pgrepl.Server).Follow),
 	"slots": of(func(pg *pgrepl.Server, ctx context.Context, a slots) error {
 		return pg.EnsureSlots(ctx, a.FencingToken, a.Nodes)
@@ -89,8 +89,8 @@ var verbs = map[string]verb{
 		return s.Postgres.Complete(), nil
 	}),
 	"raise-limits":     plain((*pgrepl.Server).RaiseLimits),
-	"check-collations": asking((*pgrepl.Server).CheckCollations),
-	"control-data":     asking((*pgrepl.Server).ControlData),
+	"check-collations": returning((*pgrepl.Server).CheckCollations),
+	"control-data":     returning((*pgrepl.Server).ControlData),
 	"rewind": with(func(ctx context.Context, s *Server, from pgrepl.Upstream, progress func(string)) (any, error) {
 		return none{}, s.Postgres.Rewind(ctx, from, progress)
 	}),

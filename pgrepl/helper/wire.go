@@ -1,14 +1,12 @@
-// Package helper has one process do what only PostgreSQL's own system user may do:
-// write its configuration, signal its processes, and clone, rewind and export its
-// data directory. handler-runner and check-runner run as a user who may do nothing
-// of that. They ask the helper over a Unix socket, with one of a fixed list of verbs
-// whose arguments name no path: where everything is, the helper reads from the
-// configuration of the host, as they do.
+// Package helper runs the operations that only PostgreSQL's system user may perform: writing its
+// configuration, signaling its processes, and cloning, rewinding and exporting its data directory.
+// handler-runner and check-runner run as a user without those rights. They call the helper over a
+// Unix socket, with a verb from a fixed list. No argument names a path: the helper reads all paths
+// from the host's configuration.
 //
-// Whoever may connect is said by the owner and the mode of the socket alone. Each
-// call is a connection of its own: a request, any number of lines of progress, and
-// an answer. A caller that gives up closes its half of the connection. The helper
-// then ends what it was doing, as it does when the caller dies.
+// Only the socket's owner and mode control access. Each call uses its own connection: one request,
+// any number of progress lines, and one answer. A caller cancels by closing its half of the
+// connection. The helper then stops the work, as it does when the caller dies.
 package helper
 
 import (
@@ -19,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
-// ErrUnreachable: no helper answers. Whether it did anything is not known.
+// ErrUnreachable means that the helper did not answer. The call may or may not have taken effect.
 var ErrUnreachable = errors.New("postgres-helper does not answer")
 
 type request struct {
@@ -33,10 +31,10 @@ type response struct {
 	Done     bool            `json:"done,omitempty"`
 	Result   json.RawMessage `json:"result,omitempty"`
 	Error    string          `json:"error,omitempty"`
-	Kinds    []string        `json:"kinds,omitempty"` // of kinds: what the error wraps
+	Kinds    []string        `json:"kinds,omitempty"` // keys of kinds that the error wraps
 }
 
-// kinds are the errors that callers tell apart, also across the socket.
+// kinds names the errors that errors.Is still recognizes after they have crossed the socket.
 var kinds = map[string]error{
 	"not-running":  pgrepl.ErrNotRunning,
 	"starting":     pgrepl.ErrStarting,
@@ -64,7 +62,7 @@ func kindsOf(err error) (names []string) {
 	return names
 }
 
-// remote is an error that the helper has met.
+// remote is an error that the helper returned.
 type remote struct {
 	text  string
 	kinds []string

@@ -9,17 +9,14 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-var (
-	_ MinorityPeers = (*fakePeers)(nil)
-	_ Divergence    = (*fakeDivergence)(nil)
-)
+var _ MinorityPeers = (*fakePeers)(nil)
 
-// report is what the watcher of a host says: which members it reaches, and what
-// that means by the story.
+// report is the verdict of a host's watcher: the members that it reaches, and the verdict that the
+// scenario has set.
 func (h *host) report() cluster.VerdictReport {
 	h.w.mu.Lock()
 	defer h.w.mu.Unlock()
-	r := cluster.VerdictReport{Verdict: h.verdict, Reason: "story"}
+	r := cluster.VerdictReport{Verdict: h.verdict, Reason: "scenario"}
 	for _, name := range h.w.sorted() {
 		o := h.w.hosts[name]
 		if _, member := h.w.reg.view.Nodes[name]; member && (o == h || h.reaches(o) && !o.dead && !o.frozen()) {
@@ -45,10 +42,6 @@ func (p *fakePeers) Claim(ctx context.Context, node cluster.Node, a cluster.Answ
 	return handler.Claim(ctx, a)
 }
 
-// fakeDivergence knows when each commit was made, and keeps what is exported in
-// the world.
-type fakeDivergence struct{ h *host }
-
 func (p *fakePeers) LastWrite(ctx context.Context, node cluster.Node, after cluster.LSN) (cluster.LastWrite, error) {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
@@ -57,18 +50,18 @@ func (p *fakePeers) LastWrite(ctx context.Context, node cluster.Node, after clus
 	return handler.LastWrite(ctx, after)
 }
 
-func (d *fakeDivergence) LastCommit(_ context.Context, after cluster.LSN) (cluster.LastWrite, error) {
-	d.h.w.mu.Lock()
-	defer d.h.w.mu.Unlock()
-	if time.Now().Before(d.h.noLastWriteUntil) {
-		return cluster.LastWrite{}, ErrNotRunning
+func (p *fakePG) LastCommit(_ context.Context, after cluster.LSN) (cluster.LastWrite, error) {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	if time.Now().Before(p.h.noLastWriteUntil) {
+		return cluster.LastWrite{}, cluster.ErrNotRunning
 	}
-	last := cluster.LastWrite{Clock: time.Now().Add(d.h.fast)}
-	for i, id := range slices.Backward(d.h.pg.wal) {
+	last := cluster.LastWrite{Clock: time.Now().Add(p.h.fast)}
+	for i, id := range slices.Backward(p.wal) {
 		if i < int(after/recordSize) {
 			break
 		}
-		if at, ok := d.h.w.madeAt[id]; ok {
+		if at, ok := p.h.w.madeAt[id]; ok {
 			last.At = at
 			break
 		}
@@ -76,21 +69,21 @@ func (d *fakeDivergence) LastCommit(_ context.Context, after cluster.LSN) (clust
 	return last, nil
 }
 
-func (d *fakeDivergence) SkipTimelines(_ context.Context, n int) error {
-	d.h.w.mu.Lock()
-	defer d.h.w.mu.Unlock()
-	if d.h.pg.source() != nil {
+func (p *fakePG) SkipTimelines(_ context.Context, n int) error {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	if p.source() != nil {
 		return errors.New("the standby still receives WAL")
 	}
-	d.h.pg.skip = cluster.Timeline(n)
+	p.skip = cluster.Timeline(n)
 	return nil
 }
 
-func (d *fakeDivergence) Export(ctx context.Context, _ cluster.Epoch, fork cluster.LSN, _ []cluster.Timeline) error {
-	if err := d.h.pause(ctx, 100*time.Millisecond); err != nil {
+func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork cluster.LSN, _ []cluster.Timeline) error {
+	if err := p.h.pause(ctx, 100*time.Millisecond); err != nil {
 		return err
 	}
-	w, p := d.h.w, d.h.pg
+	w := p.h.w
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var commits []int
@@ -101,20 +94,20 @@ func (d *fakeDivergence) Export(ctx context.Context, _ cluster.Epoch, fork clust
 	}
 	if len(commits) > 0 {
 		w.exported = append(w.exported, commits...)
-		w.note(d.h.name, "exports what only it has")
+		w.note(p.h.name, "exports what only it has")
 	}
 	return nil
 }
 
-func (d *fakeDivergence) Keep(ctx context.Context, confirmed cluster.LSN) error {
+func (p *fakePG) KeepChanges(ctx context.Context, confirmed cluster.LSN) error {
 	if confirmed == 0 {
 		return nil
 	}
-	if err := d.h.pause(ctx, 10*time.Millisecond); err != nil {
+	if err := p.h.pause(ctx, 10*time.Millisecond); err != nil {
 		return err
 	}
-	d.h.w.mu.Lock()
-	defer d.h.w.mu.Unlock()
-	d.h.pg.keptFrom = confirmed
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	p.keptFrom = confirmed
 	return nil
 }

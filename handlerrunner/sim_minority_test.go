@@ -10,25 +10,24 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// This file holds what must be true of parts of the cluster that are cut off and
-// served, and of what becomes of their commits.
+// This file holds the invariants of minority partitions and of their commits.
 
 var errExport = fmt.Errorf("the disk for exports is full: %w", ErrSetAside)
 
-// partsSettle bounds how long two nodes that reach each other may both take
-// writes, beyond minority_after.
-const partsSettle = 10 * time.Second
+// minoritySettleTime bounds how long two nodes that reach each other may both accept writes, beyond
+// minority_after.
+const minoritySettleTime = 10 * time.Second
 
 // keptCopies is how many earlier data directories a clone leaves.
 const keptCopies = 2
 
-// written is what the simulator knows of a commit, in true time.
+// written is what the simulator knows about a commit. Its time is free of clock skew.
 type written struct {
 	at time.Time
 	by string
 }
 
-// made tells one timeline from another as PostgreSQL does.
+// made identifies a timeline the way PostgreSQL does.
 type made struct {
 	timeline cluster.Timeline
 	fork     cluster.Fork
@@ -54,34 +53,34 @@ func (s *simulation) makes(h *host, part bool) {
 		return
 	}
 	s.served[p.wal[len(p.wal)-1]] = h.name
-	s.count("parts served")
-	s.tell(h.name, "serves a part on timeline %d, from %s on", key.timeline, key.fork.LSN)
+	s.count("minorities served")
+	s.record(h.name, "serves a minority on timeline %d, from %s on", key.timeline, key.fork.LSN)
 	for _, name := range s.names {
 		o := s.hosts[name]
 		if o != h && o.pg.part && o.pg.primary && o.pg.running {
-			s.count("parts served at the same time")
+			s.count("minorities served at the same time")
 		}
-		if o != h && s.open(o) && s.able(o) && s.able(h) && s.loss == 0 && s.near(o, h) > partsSettle {
-			s.violate("two in a part: %s begins to serve beside %s, which it has reached for %s", h.name, name, partsSettle)
+		if o != h && s.open(o) && s.able(o) && s.able(h) && s.loss == 0 && s.near(o, h) > minoritySettleTime {
+			s.violate("two in a minority: %s begins to serve beside %s, which it has reached for %s", h.name, name, minoritySettleTime)
 		}
 	}
 }
 
-func (s *simulation) open(h *host) bool { return h.pg.running && h.pg.primary && h.pg.gate }
+func (s *simulation) open(h *host) bool { return h.pg.running && h.pg.primary && h.pg.allowsClients }
 
-// able says that nothing keeps the daemons of a host from doing their work.
+// able reports whether the daemons of a host can do their work.
 func (s *simulation) able(h *host) bool {
 	w := s.watches[h.name]
 	return h.handler != nil && s.works(h) && s.naps[h.name] == nil && !h.units.stuck[pgUnit] && !s.slow[h.name] &&
 		!s.blind[h.name] && !s.refused[h.name] && w != nil && w.killed == 0
 }
 
-// pair are two hosts, in the order of their names.
+// pair is two hosts, sorted by name.
 type pair [2]string
 
 func pairOf(a, b *host) pair { return pair{min(a.name, b.name), max(a.name, b.name)} }
 
-// near is for how long two hosts have reached each other without a break.
+// near records how long two hosts have reached each other without a break.
 func (s *simulation) near(a, b *host) time.Duration {
 	if since := s.met[pairOf(a, b)]; !since.IsZero() {
 		return time.Since(since)
@@ -89,8 +88,7 @@ func (s *simulation) near(a, b *host) time.Duration {
 	return 0
 }
 
-// pairs notes who reaches whom, and asserts that of two that do, one takes
-// writes.
+// pairs records who reaches whom, and asserts that only one of two such hosts accepts writes.
 func (s *simulation) pairs() {
 	hosts, able := make([]*host, 0, 8), make([]bool, 0, 8)
 	for i, name := range s.names {
@@ -121,14 +119,14 @@ func (s *simulation) pairs() {
 			case s.doubles[key].IsZero():
 				s.doubles[key] = time.Now()
 			case time.Since(s.doubles[key]) > openWithin:
-				s.violate("two are active: %s and %s, and neither says that it serves a part", name, other)
+				s.violate("two are active: %s and %s, and neither says that it serves a minority", name, other)
 			}
 		}
 	}
 }
 
-// leads says that a host takes writes as the active node of the whole cluster, and that
-// nothing keeps its handler from closing it.
+// leads reports whether a host accepts writes as the cluster's active node, and nothing keeps its
+// handler from fencing it.
 func (s *simulation) leads(h *host) bool {
 	if !s.open(h) || h.pg.part || !s.able(h) {
 		return false
@@ -138,11 +136,11 @@ func (s *simulation) leads(h *host) bool {
 }
 
 func (s *simulation) settles() time.Duration {
-	return s.reg.view.Options("").Duration("minority_after") + partsSettle
+	return s.reg.view.Options("").Duration("minority_after") + minoritySettleTime
 }
 
-// risked is the moment in which a client of a part is told that its commit is
-// done: it must be on the winner or in an export in the end.
+// risked is called when a minority acknowledges a commit. The commit must end up on the winner or
+// in an export.
 func (s *simulation) risked(p *fakePG, c commit) {
 	s.acks++
 	s.ackedBy[p.h.name] = time.Now()
@@ -150,7 +148,7 @@ func (s *simulation) risked(p *fakePG, c commit) {
 	s.count("commits at risk")
 }
 
-// secured says that a commit is on a whole directory, or in an export.
+// secured reports whether a commit is in a complete data directory or in an export.
 func (s *simulation) secured(c commit) bool {
 	if s.kept(c) {
 		return true
@@ -163,8 +161,7 @@ func (s *simulation) secured(c commit) bool {
 	return false
 }
 
-// kept says that a commit is in an export, or in a directory beside which a
-// clone was made.
+// kept reports whether a commit is in an export, or in a data directory that a clone set aside.
 func (s *simulation) kept(c commit) bool {
 	if s.exportedAll[c.id] {
 		return true
@@ -177,7 +174,7 @@ func (s *simulation) kept(c commit) bool {
 	return false
 }
 
-// spare asserts that nothing at risk has vanished.
+// spare asserts that no commit of a minority has vanished.
 func (s *simulation) spare() {
 	i := slices.IndexFunc(s.risky, func(c commit) bool { return !s.secured(c) })
 	if i >= 0 {
@@ -185,7 +182,7 @@ func (s *simulation) spare() {
 	}
 }
 
-// exports is called when a host has exported what lies after an LSN.
+// exports is called when a host has exported its changes after an LSN.
 func (s *simulation) exports(h *host, after cluster.LSN) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -197,23 +194,21 @@ func (s *simulation) exports(h *host, after cluster.LSN) {
 	}
 }
 
-// lays keeps the directory that a clone replaces.
-func (s *simulation) lays(p *fakePG) {
+// setAside keeps the data directory that a clone replaces.
+func (s *simulation) setAside(p *fakePG) {
 	old := append(s.copies[p.h.name], slices.Clone(p.wal[:p.durable()]))
 	s.copies[p.h.name] = old[max(0, len(old)-keptCopies):]
 }
 
-// naming is the outcome of an election: the leader key that it had seen, and the
-// records that the winner had then.
+// naming is the outcome of an election: the leader key that it saw, and the winner's WAL then.
 type naming struct {
 	cluster.Assignment
 	before cluster.Leader
 	wal    []int
 }
 
-// ofPart is the number of records up to where a part was served last; zero where
-// they are those of no part.
-func (s *simulation) ofPart(wal []int) int {
+// minorityEnd returns the number of records up to where a minority was last served, or zero if none was.
+func (s *simulation) minorityEnd(wal []int) int {
 	for i, id := range slices.Backward(wal) {
 		if s.served[id] != "" {
 			return i + 1
@@ -222,13 +217,12 @@ func (s *simulation) ofPart(wal []int) int {
 	return 0
 }
 
-// heals is called when the node that was named last lacks what was acknowledged,
-// before or since. That is right where its part had been written later when it
-// was named; then what it lacks is exported.
+// heals is called when the last elected node lacks an acknowledged commit. That is correct if its
+// minority had the later write at the election. The missing commits must then be exported.
 func (s *simulation) heals() {
 	a := s.naming
 	winner := s.hosts[a.Node].pg
-	begun := s.ofPart(a.wal)
+	begun := s.minorityEnd(a.wal)
 	var rest []commit
 	var lost []commit
 	for _, c := range s.promised {
@@ -245,26 +239,26 @@ func (s *simulation) heals() {
 	}
 	switch mode := cluster.HealMode(s.reg.view.Options("").Get("heal")); {
 	case begun == 0:
-		s.violate("a commit is lost: %s is named for epoch %d and lacks acknowledged commit %d", a.Node, a.Epoch, lost[0].id)
+		s.violate("a commit is lost: %s is elected for epoch %d and lacks acknowledged commit %d", a.Node, a.Epoch, lost[0].id)
 		return
 	case mode == cluster.HealMajority:
-		s.violate("a commit is lost: %s is named for epoch %d and lacks acknowledged commit %d, although heal is majority", a.Node, a.Epoch, lost[0].id)
+		s.violate("a commit is lost: %s is elected for epoch %d and lacks acknowledged commit %d, although heal is majority", a.Node, a.Epoch, lost[0].id)
 		return
 	}
-	from := min(begun, lost[0].end-1) // it may have served more than once since it left the line of what it lacks
+	from := min(begun, lost[0].end-1) // it may have served several minorities since it diverged
 	ours, theirs := s.latest(ids(lost)), s.latest(a.wal[from:])
 	handed := a.By == a.before.Node && ours.by == a.By && theirs.by == a.Node
 	apart := (s.clockOf(ours.by) - s.clockOf(theirs.by)).Abs()
 	switch {
 	case handed && apart > cluster.ClockSkew:
-		s.violate("heal: the clocks of %s and %s are %s apart, and %s gives way", a.By, a.Node, apart, a.By)
+		s.violate("heal: the clocks of %s and %s are %s apart, and %s yields", a.By, a.Node, apart, a.By)
 	case !theirs.at.After(ours.at) && (handed || apart <= cluster.ClockSkew):
-		s.violate("heal: %s is named for epoch %d, was written last %s before %s, and lacks acknowledged commit %d",
+		s.violate("heal: %s is elected for epoch %d, was written last %s before %s, and lacks acknowledged commit %d",
 			a.Node, a.Epoch, ours.at.Sub(theirs.at), ours.by, lost[0].id)
 	}
 	s.promised, s.risky = rest, append(s.risky, lost...)
 	s.count("heals that gave up acknowledged commits of the majority")
-	s.tell(a.Node, "wins with its part, without %d acknowledged commits", len(lost))
+	s.record(a.Node, "wins with its minority, without %d acknowledged commits", len(lost))
 }
 
 func (s *simulation) clockOf(host string) time.Duration {
@@ -281,7 +275,7 @@ func ids(commits []commit) (ids []int) {
 	return ids
 }
 
-// latest is the commit that was written last, in true time.
+// latest returns the commit that was written last, without clock skew.
 func (s *simulation) latest(ids []int) (last written) {
 	for _, id := range ids {
 		if w := s.wrote[id]; w.at.After(last.at) {
@@ -291,8 +285,8 @@ func (s *simulation) latest(ids []int) (last written) {
 	return last
 }
 
-// settled asserts of a cluster that has recovered that every commit that anybody
-// was told of is on the active node or in an export.
+// settled asserts that after recovery every acknowledged commit is on the active node or in an
+// export.
 func (s *simulation) settled(active *fakePG) {
 	removed := func(c commit) bool {
 		for name := range s.reg.view.Removed {
@@ -304,9 +298,9 @@ func (s *simulation) settled(active *fakePG) {
 	}
 	for record := range s.served {
 		if slices.Contains(active.wal, record) {
-			s.count("heals: the part's database went on")
+			s.count("heals: the minority's database was kept")
 		} else {
-			s.count("heals: the part gave way")
+			s.count("heals: the minority yielded")
 		}
 	}
 	for _, c := range slices.Concat(s.promised, s.risky) {
@@ -317,9 +311,9 @@ func (s *simulation) settled(active *fakePG) {
 	}
 }
 
-// mends asserts of a rewind that what PostgreSQL takes for common, by the numbers
-// of timelines and where they begin, is.
-func (s *simulation) mends(p, from *fakePG) {
+// checkRewind asserts that the WAL which pg_rewind takes for common really is. pg_rewind compares only
+// timeline numbers and switch points.
+func (s *simulation) checkRewind(p, from *fakePG) {
 	at := cluster.Position{Timeline: p.timeline, LSN: cluster.LSN(len(p.wal) * recordSize)}
 	n := int(from.history.Fork(from.timeline, p.history, at).LSN / recordSize)
 	if n > len(from.wal) || !slices.Equal(p.wal[:n], from.wal[:n]) {
@@ -327,24 +321,24 @@ func (s *simulation) mends(p, from *fakePG) {
 	}
 }
 
-// The active node a froze with commit 3 pending, which b had confirmed. Then c was
-// named, which had served a part, beginning with record 48, and written 10 there. When
-// a goes on, it acknowledges 3.
+// The active node a froze with commit 3 pending, which b had confirmed. Then c was elected. It had
+// served a minority from record 48 on, and written commit 10 there. When a thaws, it acknowledges
+// 3.
 func TestWhatIsAcknowledgedAfterAHeal(t *testing.T) {
 	t0 := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	for _, c := range []struct {
 		name  string
 		heal  cluster.HealMode
-		wal   []int // of c, when it was named
-		later []int // and since
+		wal   []int // of c, when it was elected
+		later []int // written since
 		at    time.Duration
 		lost  bool
 	}{
-		{"the part was written later", cluster.HealMostRecent, []int{0, 1, 48, 10}, nil, time.Second, false},
-		{"the part was written earlier", cluster.HealMostRecent, []int{0, 1, 48, 10}, nil, -time.Second, true},
+		{"the minority was written later", cluster.HealMostRecent, []int{0, 1, 48, 10}, nil, time.Second, false},
+		{"the minority was written earlier", cluster.HealMostRecent, []int{0, 1, 48, 10}, nil, -time.Second, true},
 		{"only the new active node was written later", cluster.HealMostRecent, []int{0, 1, 48}, []int{10}, time.Second, true},
 		{"the majority is to win", cluster.HealMajority, []int{0, 1, 48, 10}, nil, time.Second, true},
-		{"no part was served", cluster.HealMostRecent, []int{0, 1, 7, 10}, nil, time.Second, true},
+		{"no minority was served", cluster.HealMostRecent, []int{0, 1, 7, 10}, nil, time.Second, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newSimulation(1, 3, t.TempDir(), false)

@@ -1,0 +1,59 @@
+package cluster
+
+import (
+	"errors"
+	"slices"
+	"time"
+)
+
+// Errors of the local PostgreSQL server that the driver tells apart.
+var (
+	// ErrNotRunning means that no server runs. A method that does part of its work without a
+	// server says so.
+	ErrNotRunning = errors.New("postgresql is not running")
+	// ErrNotDiverged means that there was nothing to rewind. The data directory is unchanged.
+	ErrNotDiverged = errors.New("there is nothing to rewind")
+	// ErrNoDatabase is a runner's answer to any request that needs a database.
+	ErrNoDatabase = errors.New("this node is a runner and has no database")
+)
+
+// Database is the observed state of PostgreSQL on one node.
+type Database struct {
+	Running  Tri
+	Primary  Tri
+	Complete Tri      // the data directory is a whole copy; also known while no server runs
+	Position Position // durable end of WAL; zero while unknown
+	SystemID string
+	InEffect Quorum       // synchronous_standby_names
+	Standbys []Downstream // on a primary
+
+	// The remaining fields describe a standby.
+	Streaming     bool   // the WAL receiver runs
+	Upstream      string // address that it streams from, or empty
+	Seen          LSN    // the end of WAL that the upstream last reported
+	Lag           int64  // bytes by which replay is behind Seen
+	Replayed      LSN    // also known while the server starts; zero while unknown
+	ReplayBlocked bool   // by a query or by a pause
+	// LowLimit names a setting that is lower than on the primary. Replay then needs a restart.
+	LowLimit string
+	// Ahead is how far the upstream's clock is ahead of this node's, or nil if that is unknown.
+	Ahead *time.Duration
+}
+
+// Downstream is a standby that streams from this node.
+type Downstream struct {
+	Name    string
+	Flushed LSN
+}
+
+// FlushedUpTo returns the sorted names of the standbys that have flushed WAL up to lsn.
+func (db Database) FlushedUpTo(lsn LSN) []string {
+	var names []string
+	for _, s := range db.Standbys {
+		if s.Flushed >= lsn {
+			names = append(names, s.Name)
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}

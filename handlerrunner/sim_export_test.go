@@ -1,0 +1,86 @@
+package handlerrunner
+
+import (
+	"context"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+var _ MinorityPeers = simPeers{}
+
+func (g simPG) LastCommit(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
+	w, err := call(ctx, g, "LastCommit", 5*ms, 300*ms, func(ctx context.Context) (cluster.LastWrite, error) {
+		if g.position().Timeline == 0 || !g.p.pgRuns() {
+			return cluster.LastWrite{}, cluster.ErrNotRunning
+		}
+		return g.fakePG.LastCommit(ctx, after)
+	})
+	if err == nil { // the clock is read when the commit has been found
+		w.Clock = time.Now().Add(g.h.fast)
+	}
+	return w, err
+}
+
+func (p *proc) pgRuns() bool {
+	p.s.mu.Lock()
+	defer p.s.mu.Unlock()
+	return p.pg.running
+}
+
+func (g simPG) SkipTimelines(ctx context.Context, n int) error {
+	_, err := call(ctx, g, "SkipTimelines", 1*ms, 30*ms, func(ctx context.Context) (bool, error) {
+		if !g.p.pgRuns() {
+			return false, cluster.ErrNotRunning
+		}
+		return true, g.fakePG.SkipTimelines(ctx, n)
+	})
+	return err
+}
+
+func (g simPG) KeepChanges(ctx context.Context, _ cluster.LSN) error {
+	return g.p.local(ctx, "Keep", 200*us, 5*ms, func() error { return nil })
+}
+
+// Export takes time, and has no effect until it has finished.
+func (g simPG) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error {
+	_, err := call(ctx, g, "Export", 20*ms, 800*ms, func(ctx context.Context) (bool, error) {
+		g.p.s.mu.Lock()
+		refused := g.failExports > 0
+		if refused {
+			g.failExports--
+		}
+		g.p.s.mu.Unlock()
+		if refused {
+			return false, errExport
+		}
+		g.p.s.record(g.p.name, "exports what lies after %s", fork)
+		if err := g.fakePG.Export(ctx, epoch, fork, wrote); err != nil {
+			return false, err
+		}
+		g.p.s.exports(g.h, fork)
+		return true, nil
+	})
+	return err
+}
+
+func (s simPeers) MinorityVote(ctx context.Context, node cluster.Node) (cluster.Answer, error) {
+	return ask(ctx, s.p, node.Name, "Rally", func(ctx context.Context, h *Handler) (cluster.Answer, error) { return h.MinorityVote(ctx) })
+}
+
+func (s simPeers) Claim(ctx context.Context, node cluster.Node, a cluster.Answer) error {
+	_, err := ask(ctx, s.p, node.Name, "Claim", func(ctx context.Context, h *Handler) (bool, error) {
+		err := h.Claim(ctx, a)
+		s.p.s.record(h.Node, "answers the claim of %s: %v", a.Node, err)
+		s.p.s.count("claims")
+		return true, err
+	})
+	return err
+}
+
+func (s simPeers) LastWrite(ctx context.Context, node cluster.Node, after cluster.LSN) (cluster.LastWrite, error) {
+	return ask(ctx, s.p, node.Name, "LastWrite", func(ctx context.Context, h *Handler) (cluster.LastWrite, error) { return h.LastWrite(ctx, after) })
+}
+
+// at converts a time to the host's clock.
+func (h *host) at(t time.Time) time.Time { return t.Add(h.fast) }
