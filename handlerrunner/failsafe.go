@@ -67,7 +67,7 @@ func (f *failsafe) collect(ctx context.Context, epoch cluster.Epoch) (confirmed,
 	return confirmations >= needed, renewals > 0
 }
 
-// confirm implements Handler.Vouch.
+// confirm implements Handler.ConfirmActive.
 func (f *failsafe) confirm(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error) {
 	if renewed, err = f.renewSession(ctx, active, epoch); err != nil {
 		return false, err

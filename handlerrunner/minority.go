@@ -69,7 +69,7 @@ func (m *minority) setCandidate(candidate bool) {
 	m.candidate = candidate
 }
 
-// answer implements Handler.Rally.
+// answer implements Handler.MinorityVote.
 func (m *minority) answer(ctx context.Context) (cluster.Answer, error) {
 	m.state.changing.Lock()
 	defer m.state.changing.Unlock()

@@ -98,7 +98,7 @@ func (v *voter) answerAfterShutdown(ctx context.Context, epoch cluster.Epoch, le
 	}, nil
 }
 
-// offerWAL implements Handler.Lend.
+// offerWAL implements Handler.OfferWAL.
 func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error) {
 	v.state.changing.Lock()
 	defer v.state.changing.Unlock()
