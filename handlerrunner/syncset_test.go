@@ -13,7 +13,9 @@ import (
 func TestLastConnected(t *testing.T) {
 	const here = 1 << 30
 	began := time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
-	streams := func(name string, flushed cluster.LSN) cluster.Downstream { return cluster.Downstream{name, flushed} }
+	streams := func(name string, flushed cluster.LSN) cluster.Downstream {
+		return cluster.Downstream{Name: name, Flushed: flushed}
+	}
 	for name, c := range map[string]struct {
 		standbys []cluster.Downstream
 		members  []string
@@ -55,18 +57,18 @@ func TestCaughtUp(t *testing.T) {
 	if h.applied.inEffect(at(100, cluster.Quorum{})).Equal(want) {
 		t.Error("the quorum is not in effect yet")
 	}
-	if h.caughtUp(at(200, want, cluster.Downstream{"b", 199}, cluster.Downstream{"d", 200})) {
+	if h.caughtUp(at(200, want, cluster.Downstream{Name: "b", Flushed: 199}, cluster.Downstream{Name: "d", Flushed: 200})) {
 		t.Error("only one that is not asked for has flushed what came before")
 	}
-	if h.caughtUp(at(900, want, cluster.Downstream{"b", 199})) {
+	if h.caughtUp(at(900, want, cluster.Downstream{Name: "b", Flushed: 199})) {
 		t.Error("nobody has flushed what came before")
 	}
-	if !h.caughtUp(at(900, want, cluster.Downstream{"b", 200})) {
+	if !h.caughtUp(at(900, want, cluster.Downstream{Name: "b", Flushed: 200})) {
 		t.Error("b has flushed everything up to where the quorum was first seen; what came later does not matter")
 	}
 	two := cluster.Quorum{Members: []string{"b", "c"}, K: 2}
 	h.applied = &appliedQuorum{Quorum: two}
-	if h.caughtUp(at(200, two, cluster.Downstream{"b", 200})) {
+	if h.caughtUp(at(200, two, cluster.Downstream{Name: "b", Flushed: 200})) {
 		t.Error("one of two has flushed")
 	}
 }
