@@ -41,7 +41,7 @@ const Nobody = "understudy nobody"
 // Errors that callers can check with errors.Is.
 var (
 	// ErrNotRunning means that no server runs. Each method documents what it has done anyway.
-	ErrNotRunning = errors.New("postgresql is not running")
+	ErrNotRunning = cluster.ErrNotRunning
 	// ErrStarting means that the server does not accept connections yet.
 	ErrStarting = errors.New("postgresql is starting up")
 	// ErrStopping means that the server no longer accepts connections.
@@ -65,7 +65,7 @@ var (
 	// not rewound.
 	ErrRecovering = errors.New("the data directory is in recovery and cannot be rewound")
 	// ErrNotDiverged means that nothing was replayed past the fork. The data directory is unchanged.
-	ErrNotDiverged = errors.New("there is nothing to rewind")
+	ErrNotDiverged = cluster.ErrNotDiverged
 	// ErrForeign means that the system identifier is not the expected one.
 	ErrForeign = errors.New("the data belongs to another database cluster")
 )
