@@ -190,13 +190,13 @@ func (m *member) change(ctx context.Context, node string, o cluster.Options) (ch
 	err = registry.Retry(ctx, func() error {
 		if node == "" {
 			before, after, err := m.reg.SetOptions(ctx, o)
-			changed = cluster.Changed("", before, after)
+			changed = cluster.DiffOptions("", before, after)
 			return err
 		}
 		return m.reg.UpdateNode(ctx, node, func(n *cluster.Node) error {
 			before := n.Options
 			n.Options = before.With(o)
-			changed = cluster.Changed(node, before, n.Options)
+			changed = cluster.DiffOptions(node, before, n.Options)
 			return nil
 		})
 	})

@@ -227,7 +227,7 @@ func (b Ballot) Past(node string) History {
 
 // StalledWinner returns the winner of the last election if it never opened to clients, because it
 // did not take the lock or its promotion failed. Otherwise it returns nil.
-func Unconfirmed(v View) []string {
+func StalledWinner(v View) []string {
 	if v.Elected.Node != "" && (v.Elected.Epoch > v.Leader.Epoch || v.Leader.Timeline == 0) {
 		return []string{v.Elected.Node}
 	}

@@ -119,19 +119,19 @@ var elections = map[string]struct {
 	}, "", ""},
 	"a winner that never took the lock is avoided": {func(b *Ballot) {
 		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "a", Epoch: 5, Timeline: 1}
-		b.Avoid, b.Answers[1].Position.LSN = Unconfirmed(b.View), 200
+		b.Avoid, b.Answers[1].Position.LSN = StalledWinner(b.View), 200
 	}, "c", ""},
 	"a winner whose promotion failed is avoided": {func(b *Ballot) {
 		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "b", Epoch: 6}
-		b.Avoid, b.Answers[1].Position.LSN = Unconfirmed(b.View), 200
+		b.Avoid, b.Answers[1].Position.LSN = StalledWinner(b.View), 200
 	}, "c", ""},
 	"an avoided node wins if no other can": {func(b *Ballot) {
 		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "a", Epoch: 5, Timeline: 1}
-		b.Avoid = Unconfirmed(b.View)
+		b.Avoid = StalledWinner(b.View)
 	}, "b", ""},
 	"a winner that became active is not avoided": {func(b *Ballot) {
 		b.View.Leader = Leader{Node: "a", Epoch: 5, Timeline: 1}
-		b.Answers, b.Avoid = []Answer{answerAt("a", 200), answerAt("c", 100)}, Unconfirmed(b.View)
+		b.Answers, b.Avoid = []Answer{answerAt("a", 200), answerAt("c", 100)}, StalledWinner(b.View)
 	}, "a", ""},
 	"before the first epoch anybody will do":    {func(b *Ballot) { b.View.Sync = SyncSet{}; b.Answers = b.Answers[1:] }, "c", ""},
 	"forced: the target wins":                   {func(b *Ballot) { b.Forced, b.Target, b.Answers = true, "c", b.Answers[1:] }, "c", "may be missing"},

@@ -98,7 +98,7 @@ func (c OptionChange) String() string {
 
 // DiffOptions returns the options that differ between before and after, sorted by name. node is
 // empty for cluster options.
-func Changed(node string, before, after Options) (list []OptionChange) {
+func DiffOptions(node string, before, after Options) (list []OptionChange) {
 	names := slices.Collect(maps.Keys(before))
 	names = slices.AppendSeq(names, maps.Keys(after))
 	slices.Sort(names)

@@ -24,7 +24,7 @@ func TestWhyLost(t *testing.T) {
 }
 
 func TestDiffOptions(t *testing.T) {
-	got := Changed("n1", Options{"priority": "5", "heal": "majority", "no_failover": "true"}, Options{"priority": "6", "heal": "majority", "ping_targets": "10.0.0.1"})
+	got := DiffOptions("n1", Options{"priority": "5", "heal": "majority", "no_failover": "true"}, Options{"priority": "6", "heal": "majority", "ping_targets": "10.0.0.1"})
 	var lines []string
 	for _, c := range got {
 		lines = append(lines, c.String())

@@ -51,7 +51,7 @@ func (f Failback) Wait(delay time.Duration) time.Duration {
 
 // Elected records that the preferred primary has just been elected. Next alone would miss a term
 // that ends before the next observation.
-func (f Failback) Named(now time.Time) Failback {
+func (f Failback) Elected(now time.Time) Failback {
 	f.ReadySince, f.ElectedSince = time.Time{}, now
 	return f
 }

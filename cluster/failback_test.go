@@ -72,7 +72,7 @@ func TestFailbackNeverFlaps(t *testing.T) {
 		}
 	}
 	strikes := f.Strikes
-	f = f.Named(now) // and replaced before the next observation
+	f = f.Elected(now) // and replaced before the next observation
 	if step(false, true) || f.Strikes != strikes+1 {
 		t.Errorf("after a short term: %+v", f)
 	}

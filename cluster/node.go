@@ -155,7 +155,7 @@ type Assignment struct {
 	At     time.Time `json:"at"` // wall clock of By; never compared
 	// MaxTimeline is the latest timeline that the cluster is known to have used. The elected node
 	// creates a later one, even if its own history has lower numbers.
-	Above Timeline `json:"above,omitempty"`
+	MaxTimeline Timeline `json:"above,omitempty"`
 	// Past is the end of the history of the timeline that the elected node will create. Its last fork
 	// is that node's position. A node with WAL beyond it has diverged. Past is empty if unknown.
 	Past History `json:"past,omitempty"`
@@ -190,7 +190,7 @@ type Origin struct {
 
 // HasPromoted reports whether the holder of the lock has promoted and published its timeline, so
 // that other nodes can rewind or clone from it. It is open to clients only once it is Ready.
-func (l Leader) Serves() bool { return l.Held && (l.Ready || l.Timeline > 0 && !l.HandingOver) }
+func (l Leader) HasPromoted() bool { return l.Held && (l.Ready || l.Timeline > 0 && !l.HandingOver) }
 
 // Tombstone marks a removed node. It is stored under the key removed/NAME.
 type Tombstone struct {

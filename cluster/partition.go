@@ -51,7 +51,7 @@ type Partition struct {
 // Each manager owns one number in every block of TimelineGap*(managers+1) numbers. Two minorities
 // therefore never create the same timeline, even if they start from different ones. A removed node
 // keeps its numbers, because it may be serving a minority right now.
-func (v View) Gap(node string, current, used Timeline) int {
+func (v View) TimelinesToSkip(node string, current, used Timeline) int {
 	managers := v.Managers()
 	for name := range v.Removed {
 		if !slices.Contains(managers, name) {
@@ -125,7 +125,7 @@ func trueFirst(x, y bool) int {
 }
 
 // ServedBy returns the node that served the partition, or "" if s is nil.
-func (s *Partition) Of() string {
+func (s *Partition) ServedBy() string {
 	if s == nil {
 		return ""
 	}
@@ -146,7 +146,7 @@ type LastWrite struct {
 
 // Received sets Off from the times at which the request was sent and the answer arrived. Both are
 // read from the caller's monotonic clock.
-func (w LastWrite) Heard(sent, arrived time.Time) LastWrite {
+func (w LastWrite) Received(sent, arrived time.Time) LastWrite {
 	w.Off = max(0, arrived.Sub(sent)-w.Took)
 	return w
 }
@@ -231,7 +231,7 @@ func (a Answer) lastWrite() (w LastWrite) {
 
 // EarliestFork returns the earliest LSN at which the histories of the answers diverge. ok is false
 // if no answer comes from a minority.
-func Forked(answers []Answer) (at LSN, ok bool) {
+func EarliestFork(answers []Answer) (at LSN, ok bool) {
 	at = ^LSN(0)
 	for i, a := range answers {
 		if a.Partition != nil {
@@ -337,8 +337,8 @@ func clearRejoined(b Ballot) []Answer {
 
 // MaxTimeline returns the latest timeline that the cluster or one of its minorities is known to
 // have used. See Assignment.MaxTimeline.
-func Above(b Ballot) Timeline {
-	last := max(b.View.Elected.Above, b.View.Leader.Timeline)
+func MaxTimeline(b Ballot) Timeline {
+	last := max(b.View.Elected.MaxTimeline, b.View.Leader.Timeline)
 	for _, a := range b.withoutUnpublished().Answers {
 		if invalidReason(b, a) == "" {
 			last = max(last, a.Position.Timeline)

@@ -62,7 +62,7 @@ func TestTransitTimeCountsAsClockError(t *testing.T) {
 		{-5100 * time.Millisecond, 0, 0, 0, false},
 	} {
 		sent := LastWrite{At: asked.Add(-30 * time.Second), Clock: asked.Add(c.ahead), Took: c.took}
-		received := sent.Heard(asked, asked.Add(c.took+c.transit)).Later(c.later)
+		received := sent.Received(asked, asked.Add(c.took+c.transit)).Later(c.later)
 		mine := own.Later(c.later)
 		if wins, reason := MinorityWins(HealMostRecent, Answer{Node: "own", Last: &mine}, Answer{Node: "minority", Last: &received}); wins != c.wins {
 			t.Errorf("%+v: %t because %q", c, wins, reason)
@@ -154,12 +154,12 @@ var electedAfterAPartition = map[string]struct {
 	"the minority's node is elected again after it missed the lock": {func(b *Ballot) {
 		b.View.Leader.Epoch, b.View.Elected = 5, Assignment{Node: "c", Epoch: 6}
 		b.View.Sync.Members, b.Answers[0].Position.LSN = []string{"b", "c"}, 100
-		b.Avoid = Unconfirmed(b.View)
+		b.Avoid = StalledWinner(b.View)
 	}, "c", ""},
 	"the minority's node is avoided after it missed the lock too often": {func(b *Ballot) {
 		b.View.Leader.Epoch, b.View.Elected = 5, Assignment{Node: "c", Epoch: 11}
 		b.View.Sync.Leader, b.Answers[0].Position.LSN = "b", 100
-		b.Avoid = Unconfirmed(b.View)
+		b.Avoid = StalledWinner(b.View)
 	}, "b", ""},
 	"what the majority wrote later was not acknowledged": {func(b *Ballot) {
 		b.View.Sync.Members = []string{"c"}
@@ -368,12 +368,12 @@ func checkSkips(t *testing.T, v View, of map[Timeline]string) {
 	for _, node := range v.Managers() {
 		made := Timeline(0)
 		for on := range Timeline(200) {
-			next := on + Timeline(v.Gap(node, on, 0)) + 1
+			next := on + Timeline(v.TimelinesToSkip(node, on, 0)) + 1
 			if by := of[next]; next <= on+TimelineGap || by != "" && by != node {
 				t.Fatalf("%s makes timeline %d from %d, as %q does", node, next, on, by)
 			}
 			of[next] = node
-			if again := on + Timeline(v.Gap(node, on, made)) + 1; again <= made || again > made+on+200 {
+			if again := on + Timeline(v.TimelinesToSkip(node, on, made)) + 1; again <= made || again > made+on+200 {
 				t.Fatalf("%s makes timeline %d from %d after %d", node, again, on, made)
 			} else {
 				made = again
@@ -397,7 +397,7 @@ func TestEarliestFork(t *testing.T) {
 		"the majority's history comes from an earlier minority": {[]Answer{kept, later}, 100, true},
 		"one that still serves":                                 {[]Answer{later, {Node: "c", Partition: &Partition{Fork: Position{1, 300}}}}, 250, true},
 	} {
-		if at, ok := Forked(c.answers); ok != c.ok || ok && at != c.at {
+		if at, ok := EarliestFork(c.answers); ok != c.ok || ok && at != c.at {
 			t.Errorf("%s: %s, %t", name, at, ok)
 		}
 	}
@@ -405,15 +405,15 @@ func TestEarliestFork(t *testing.T) {
 
 func TestMaxTimeline(t *testing.T) {
 	b := afterPartition()
-	if got := Above(b); got != 50 {
+	if got := MaxTimeline(b); got != 50 {
 		t.Errorf("got %d, want the minority's timeline 50", got)
 	}
-	b.View.Elected.Above = 60
-	if got := Above(b); got != 60 {
+	b.View.Elected.MaxTimeline = 60
+	if got := MaxTimeline(b); got != 60 {
 		t.Errorf("got %d, want 60 from the previous election", got)
 	}
-	b.View.Elected.Above, b.View.Leader.Timeline = 0, 70
-	if got := Above(b); got != 70 {
+	b.View.Elected.MaxTimeline, b.View.Leader.Timeline = 0, 70
+	if got := MaxTimeline(b); got != 70 {
 		t.Errorf("got %d, want the last active node's timeline 70", got)
 	}
 }

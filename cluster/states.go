@@ -140,7 +140,7 @@ func (o Observation) electionDue() bool {
 // This node can then rewind or clone from it.
 func (o Observation) hasActivePeer() bool {
 	l := o.View.Leader
-	return o.Fresh == Yes && l.Serves() && l.Node != o.Self && l.Epoch == o.View.Elected.Epoch
+	return o.Fresh == Yes && l.HasPromoted() && l.Node != o.Self && l.Epoch == o.View.Elected.Epoch
 }
 
 // inMinorityWith reports whether the node is known to be in a minority and should act on the given

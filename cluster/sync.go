@@ -63,7 +63,7 @@ func (s SyncSet) Covered(q Quorum) bool {
 // DesiredQuorum returns the quorum for a cluster with that many managers. standbys are the nodes
 // that stream and have caught up. K standbys and the active node together form a majority. In mode
 // Available, K shrinks to the number of standbys.
-func Desired(mode SyncMode, managers int, standbys []string) Quorum {
+func DesiredQuorum(mode SyncMode, managers int, standbys []string) Quorum {
 	k := managers / 2
 	if mode == Available {
 		k = min(k, len(standbys))
@@ -77,10 +77,10 @@ func Desired(mode SyncMode, managers int, standbys []string) Quorum {
 // InitialQuorum returns the quorum that a new active node starts with, given its possible standbys.
 // In mode Available it leaves out the former active node, unless that lowers K. That node returns
 // late, and leaving it out avoids a change of quorum while writes are waiting.
-func Opening(v View, standbys []string) Quorum {
+func InitialQuorum(v View, standbys []string) Quorum {
 	mode, managers := v.SyncMode(), len(v.Managers())
-	all := Desired(mode, managers, standbys)
-	if rest := Desired(mode, managers, without(standbys, v.Sync.Leader)); mode == Available && rest.K == all.K {
+	all := DesiredQuorum(mode, managers, standbys)
+	if rest := DesiredQuorum(mode, managers, without(standbys, v.Sync.Leader)); mode == Available && rest.K == all.K {
 		return rest
 	}
 	return all

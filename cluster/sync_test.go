@@ -113,7 +113,7 @@ func TestDesiredQuorum(t *testing.T) {
 		"async":                        {Async, 3, []string{"b", "c"}, Quorum{}},
 		"a single manager never waits": {Strict, 1, nil, Quorum{}},
 	} {
-		if got := Desired(c.mode, c.managers, c.standbys); !got.Equal(c.want) {
+		if got := DesiredQuorum(c.mode, c.managers, c.standbys); !got.Equal(c.want) {
 			t.Errorf("%s: %s, want %s", name, got, c.want)
 		}
 	}
@@ -140,7 +140,7 @@ func TestInitialQuorum(t *testing.T) {
 		for _, n := range c.standbys {
 			v.Nodes[n] = Node{Name: n, Kind: Manager}
 		}
-		if got := Opening(v, c.standbys); !got.Equal(c.want) {
+		if got := InitialQuorum(v, c.standbys); !got.Equal(c.want) {
 			t.Errorf("%s: %s, want %s", name, got, c.want)
 		}
 	}

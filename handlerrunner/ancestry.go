@@ -60,7 +60,7 @@ func (a *ancestry) fetch(ctx context.Context, v cluster.View) (t activeTimeline,
 // hasDiverged reports whether this node has WAL that the active node lacks.
 func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cluster.Database) cluster.Tri {
 	active, state := o.View.Leader, a.state.get()
-	if !active.Serves() || active.Node == a.Node {
+	if !active.HasPromoted() || active.Node == a.Node {
 		return cluster.Unknown
 	}
 	// A directory that was rebuilt from a former active node may wait for WAL that nobody has.

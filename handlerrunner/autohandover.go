@@ -71,7 +71,7 @@ func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, pre
 		a.Log.Warn("failback to the preferred primary failed", "node", preferred, "error", err, "next_try_after", next.Wait(delay))
 		return next
 	}
-	return next.Named(time.Now())
+	return next.Elected(time.Now())
 }
 
 // isHealthy reports whether a node streams, confirms commits, keeps up with the files, and has no

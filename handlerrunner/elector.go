@@ -57,7 +57,7 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 		return nil // another node was faster; the watch will deliver the result
 	}
 	return e.hold(ctx, cluster.Ballot{
-		View: view, Epoch: e.nextEpoch(view), Avoid: cluster.Unconfirmed(view),
+		View: view, Epoch: e.nextEpoch(view), Avoid: cluster.StalledWinner(view),
 		Urgent: time.Since(e.view.status().ChangedAt) > urgentAfter,
 	}, began)
 }
@@ -103,7 +103,7 @@ func (e *elector) hold(ctx context.Context, b cluster.Ballot, began time.Time) e
 	}
 	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{
 		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),
-		Above: cluster.Above(b), Past: b.Past(out.Winner),
+		MaxTimeline: cluster.MaxTimeline(b), Past: b.Past(out.Winner),
 	})
 	if err != nil {
 		return fmt.Errorf("elect %s for epoch %d: %w", out.Winner, b.Epoch, err)

@@ -346,7 +346,7 @@ func (p *fakePG) FinalPosition(ctx context.Context) (cluster.Position, error) {
 func (p *fakePG) begin(node cluster.Upstream, rewind bool) {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
-	if l := p.h.w.reg.view.Leader; p.h.w.sim == nil && (l.Node != node.Name || !l.Serves()) {
+	if l := p.h.w.reg.view.Leader; p.h.w.sim == nil && (l.Node != node.Name || !l.HasPromoted()) {
 		p.h.w.fault("%s is rebuilt from %q, which serves nobody", p.h.name, node.Name)
 	}
 	if rewind {

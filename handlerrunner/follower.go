@@ -108,7 +108,7 @@ func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Dat
 	f.wasStreaming = db.Streaming
 	// PostgreSQL connects only when it has replayed the WAL that it has.
 	replays := f.db.replay.observe(db) || db.ReplayBlocked
-	if db.Running != cluster.Yes && o.Rebuilt != cluster.Yes || streams || replays || !o.View.Leader.Serves() {
+	if db.Running != cluster.Yes && o.Rebuilt != cluster.Yes || streams || replays || !o.View.Leader.HasPromoted() {
 		f.stalledSince = time.Time{}
 		return cluster.No
 	}

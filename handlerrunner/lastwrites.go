@@ -36,7 +36,7 @@ func (l *lastWrites) local(ctx context.Context, after cluster.LSN) (cluster.Last
 	}
 	w.Took = time.Since(began)
 	view, db := l.view.get(), l.db.cached()
-	w.Partition = l.state.get().Minority.Of()
+	w.Partition = l.state.get().Minority.ServedBy()
 	switch {
 	case db.Primary == cluster.Yes, view.Leader.Node == l.Node, w.Partition == l.Node: // this node wrote it
 	case db.Ahead == nil:
@@ -53,13 +53,13 @@ func (l *lastWrites) of(ctx context.Context, node cluster.Node, after cluster.LS
 	}
 	asked := time.Now()
 	w, err := l.MinorityPeers.LastWrite(ctx, node, after)
-	return w.Heard(asked, time.Now()), err
+	return w.Received(asked, time.Now()), err
 }
 
 // addTo adds its node's last write to each answer. Reading the WAL is slow, so it does that only if
 // a minority is involved.
 func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []cluster.Answer) {
-	fork, forked := cluster.Forked(answers)
+	fork, forked := cluster.EarliestFork(answers)
 	if !forked {
 		return
 	}
@@ -97,7 +97,7 @@ func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a cluster.Ans
 	switch {
 	case err != nil:
 		return nil, err
-	case w.Partition != a.Partition.Of():
+	case w.Partition != a.Partition.ServedBy():
 		return nil, fmt.Errorf("it has since served another minority, that of %s", w.Partition)
 	}
 	return &w, nil

@@ -78,7 +78,7 @@ func TestLastWriteReportsTheWritersClock(t *testing.T) {
 		h.view.latest.Leader.Node, h.state.state.Minority, h.db.last = c.leader, c.side, c.db
 		got, err := h.LastWrite(t.Context(), 0)
 		got.Took = 0
-		if err != nil || got != (cluster.LastWrite{At: noon, Clock: c.clock, Partition: c.side.Of()}) {
+		if err != nil || got != (cluster.LastWrite{At: noon, Clock: c.clock, Partition: c.side.ServedBy()}) {
 			t.Errorf("%s: %v, %v, want the clock %s", name, got, err, c.clock)
 		}
 	}

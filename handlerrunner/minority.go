@@ -311,7 +311,7 @@ func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	if err := m.Postgres.EnsureSlots(ctx, own.FencingToken(), m.otherManagers(view)); err != nil {
 		return err
 	}
-	gap := view.Gap(m.Node, at.Timeline, m.state.get().MinorityTimeline)
+	gap := view.TimelinesToSkip(m.Node, at.Timeline, m.state.get().MinorityTimeline)
 	err = m.state.exclusively(func() error {
 		m.state.set(func(n *nodeState) { n.MinorityTimeline = at.Timeline + cluster.Timeline(gap) + 1 })
 		return m.state.setMinority(&own)

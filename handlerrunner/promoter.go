@@ -60,10 +60,10 @@ func (p *promoter) promote(ctx context.Context) error {
 // in. They stay out until then, so that they cannot read commits that no standby has.
 func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	epoch, tl := view.Elected.Epoch, p.db.cached().Position.Timeline
-	skip := timelinesToSkip(tl, view.Elected.Above)
+	skip := timelinesToSkip(tl, view.Elected.MaxTimeline)
 	origin := cluster.Origin{Timeline: tl + cluster.Timeline(skip) + 1, Epoch: epoch}
 	value := cluster.Leader{Node: p.Node, Epoch: epoch, Origins: append(p.state.get().Origins.upTo(tl), origin)}
-	want := cluster.Opening(view, p.otherManagers(view))
+	want := cluster.InitialQuorum(view, p.otherManagers(view))
 	lease, err := p.prepare(ctx, view, value, want)
 	if err != nil {
 		return err

@@ -217,7 +217,7 @@ func (s *simulation) converged() string {
 	v := s.reg.view
 	l := v.Leader
 	active := s.hosts[l.Node]
-	want := cluster.Desired(v.SyncMode(), len(v.Managers()), v.Managers())
+	want := cluster.DesiredQuorum(v.SyncMode(), len(v.Managers()), v.Managers())
 	switch {
 	case !l.Held || !l.Ready || l.Epoch != v.Elected.Epoch:
 		return "nobody holds the lock and is ready"

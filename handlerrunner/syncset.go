@@ -79,7 +79,7 @@ func (s *syncSet) desired(view cluster.View, db cluster.Database) cluster.Quorum
 	if view.SyncMode() == cluster.Strict {
 		standbys = others
 	}
-	return cluster.Desired(view.SyncMode(), len(view.Managers()), standbys)
+	return cluster.DesiredQuorum(view.SyncMode(), len(view.Managers()), standbys)
 }
 
 // step brings either PostgreSQL or the sync key closer to want.

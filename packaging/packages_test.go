@@ -86,7 +86,7 @@ const (
 )
 
 func onMachine(t *testing.T, deb string) {
-	l, err := lab.Raise(t.Context(), netip.MustParsePrefix("10.77.8.254/24"), slog.New(slog.NewTextHandler(t.Output(), nil)))
+	l, err := lab.New(t.Context(), netip.MustParsePrefix("10.77.8.254/24"), slog.New(slog.NewTextHandler(t.Output(), nil)))
 	if os.Geteuid() != 0 {
 		if !errors.Is(err, lab.ErrNeedsRoot) {
 			t.Errorf("raise a lab as an ordinary user: %v, want %v", err, lab.ErrNeedsRoot)

@@ -12,7 +12,7 @@ import (
 
 // NotifyAlive notifies the unit manager that this daemon is ready. It then sends watchdog pings,
 // often enough for the unit's WatchdogSec=, until ctx ends. Without a watchdog it returns at once.
-func TellAlive(ctx context.Context) {
+func NotifyAlive(ctx context.Context) {
 	_, _ = daemon.SdNotify(false, daemon.SdNotifyReady)
 	timeout, err := daemon.SdWatchdogEnabled(false)
 	if err != nil || timeout == 0 {
@@ -32,7 +32,7 @@ func TellAlive(ctx context.Context) {
 
 // ActivatedListener returns the socket that systemd passed to this daemon through socket
 // activation, or nil if there is none.
-func Given() (net.Listener, error) {
+func ActivatedListener() (net.Listener, error) {
 	listeners, err := activation.Listeners()
 	if err != nil {
 		return nil, fmt.Errorf("take the socket from systemd: %w", err)

@@ -39,7 +39,7 @@ func run(ctx context.Context, host *node.Host) error {
 // listen returns the socket that systemd created for the user understudy. In dev mode all daemons
 // run as one user, and listen creates the socket.
 func listen(socket string) (net.Listener, error) {
-	if given, err := services.Given(); given != nil || err != nil {
+	if given, err := services.ActivatedListener(); given != nil || err != nil {
 		return given, err
 	}
 	if err := os.Remove(socket); err != nil && !os.IsNotExist(err) {

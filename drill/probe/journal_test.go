@@ -118,8 +118,8 @@ func TestExamine(t *testing.T) {
 			!slices.Equal(got.Twice, c.want.Twice) || !slices.Equal(got.Uncalled, c.want.Uncalled) {
 			t.Errorf("%s: %+v, not %+v", name, got, c.want)
 		}
-		if sound := c.want.Lost == nil && c.want.Twice == nil && c.want.Uncalled == nil; got.Sound() != sound {
-			t.Errorf("%s: sound is %v", name, got.Sound())
+		if sound := c.want.Lost == nil && c.want.Twice == nil && c.want.Uncalled == nil; got.OK() != sound {
+			t.Errorf("%s: sound is %v", name, got.OK())
 		}
 	}
 }

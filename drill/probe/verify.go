@@ -21,7 +21,7 @@ type Finding struct {
 }
 
 // OK reports whether the node has each acknowledged row exactly once, and no unexpected row.
-func (f Finding) Sound() bool { return len(f.Lost)+len(f.Twice)+len(f.Uncalled) == 0 }
+func (f Finding) OK() bool { return len(f.Lost)+len(f.Twice)+len(f.Uncalled) == 0 }
 
 // Verify checks the rows of a journal on the active node, and then on each standby once it has
 // replayed the active node's current WAL. It waits until ctx ends. The writer must have stopped.
@@ -62,7 +62,7 @@ func replayed(ctx context.Context, t Target, end, writer string) ([]int64, error
 		return nil, err
 	}
 	defer conn.Close(context.WithoutCancel(ctx))
-	if err := AwaitReplay(ctx, conn, end); err != nil {
+	if err := WaitForReplay(ctx, conn, end); err != nil {
 		return nil, err
 	}
 	return rows(ctx, conn, writer)
@@ -72,7 +72,7 @@ func replayed(ctx context.Context, t Target, end, writer string) ([]int64, error
 const pollInterval = 5 * time.Millisecond
 
 // WaitForReplay waits until a standby has replayed up to the LSN end.
-func AwaitReplay(ctx context.Context, conn *pgx.Conn, end string) error {
+func WaitForReplay(ctx context.Context, conn *pgx.Conn, end string) error {
 	for {
 		var there bool
 		var at string

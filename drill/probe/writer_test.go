@@ -123,7 +123,7 @@ func TestWriterFollowsTheWritableServer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !found[0].Sound() || found[0].Rows < len(j.Acks) {
+	if !found[0].OK() || found[0].Rows < len(j.Acks) {
 		t.Errorf("after a failover without loss: %+v", found)
 	}
 
@@ -174,7 +174,7 @@ func TestHungWriteIsIndeterminate(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, f := range found {
-		if !f.Sound() || f.Landed == 0 {
+		if !f.OK() || f.Landed == 0 {
 			t.Errorf("rows that hung were committed locally, and sent to the standby later: %+v", f)
 		}
 	}

@@ -136,7 +136,7 @@ func (b *bench) healthy(ctx context.Context, after cluster.Epoch) (rig.Status, e
 func (b *bench) healthyWithin(ctx context.Context, d time.Duration, after cluster.Epoch) (rig.Status, error) {
 	ctx, cancel := context.WithTimeout(ctx, d)
 	defer cancel()
-	return b.rig.AwaitHealthy(ctx, after)
+	return b.rig.WaitHealthy(ctx, after)
 }
 
 func pause(ctx context.Context, d time.Duration) error {

@@ -174,7 +174,7 @@ func flush(ctx context.Context, t probe.Target, end string) error {
 		return err
 	}
 	if standby {
-		if err := probe.AwaitReplay(ctx, conn, end); err != nil {
+		if err := probe.WaitForReplay(ctx, conn, end); err != nil {
 			return err
 		}
 	}

@@ -106,7 +106,7 @@ func (b *bench) verify(ctx context.Context, journals []probe.Journal) error {
 			return err
 		}
 		for _, f := range found {
-			if !f.Sound() {
+			if !f.OK() {
 				return fmt.Errorf("acknowledged writes are lost, or others are there: of %q on %s %d are lost, %d there twice, %d should not be there",
 					j.Writer, f.Node, len(f.Lost), len(f.Twice), len(f.Uncalled))
 			}

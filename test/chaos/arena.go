@@ -28,8 +28,8 @@ type arena struct {
 
 	mu           sync.Mutex
 	uploads      []upload
-	electedReads []Look
-	last         Look // the one with the greatest index
+	electedReads []ElectedRead
+	last         ElectedRead // the one with the greatest index
 }
 
 // watch polls the key "elected" through every node's Consul agent until ctx ends.
@@ -66,13 +66,13 @@ func (a *arena) watchOne(ctx context.Context, from string, client *registry.Clie
 		end := a.now()
 		cancel()
 		if err == nil && v.ElectedIndex > 0 {
-			a.saw(Look{From: from, Call: call, Return: end, Index: v.ElectedIndex, Node: v.Elected.Node, Epoch: v.Elected.Epoch})
+			a.saw(ElectedRead{From: from, Call: call, Return: end, Index: v.ElectedIndex, Node: v.Elected.Node, Epoch: v.Elected.Epoch})
 		}
 		_ = pause(ctx, watchEvery)
 	}
 }
 
-func (a *arena) saw(l Look) {
+func (a *arena) saw(l ElectedRead) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.electedReads = append(a.electedReads, l)
@@ -81,16 +81,16 @@ func (a *arena) saw(l Look) {
 	}
 }
 
-func (a *arena) newest() Look {
+func (a *arena) newest() ElectedRead {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.last
 }
 
-func (a *arena) allElectedReads() []Look {
+func (a *arena) allElectedReads() []ElectedRead {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return append([]Look(nil), a.electedReads...)
+	return append([]ElectedRead(nil), a.electedReads...)
 }
 
 // triggerTimeout is how long a fault waits for its trigger.
@@ -236,7 +236,7 @@ func (a *arena) heal(ctx context.Context) error {
 }
 
 // epochAfter waits for an epoch later than the given one, and returns the read that showed it.
-func (a *arena) epochAfter(ctx context.Context, epoch cluster.Epoch) (Look, error) {
+func (a *arena) epochAfter(ctx context.Context, epoch cluster.Epoch) (ElectedRead, error) {
 	err := waitFor(ctx, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
 	return a.newest(), err
 }

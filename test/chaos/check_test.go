@@ -131,22 +131,22 @@ func TestEqual(t *testing.T) {
 }
 
 func TestRegister(t *testing.T) {
-	look := func(from, to int, index uint64, node string, epoch uint64) Look {
-		return Look{From: "x", Call: time.Duration(from), Return: time.Duration(to), Index: index, Node: node, Epoch: cluster.Epoch(epoch)}
+	look := func(from, to int, index uint64, node string, epoch uint64) ElectedRead {
+		return ElectedRead{From: "x", Call: time.Duration(from), Return: time.Duration(to), Index: index, Node: node, Epoch: cluster.Epoch(epoch)}
 	}
 	for name, c := range map[string]struct {
-		electedReads []Look
+		electedReads []ElectedRead
 		want         int
 	}{
 		"nothing was seen":                    {nil, 0},
-		"it grows":                            {[]Look{look(0, 1, 5, "a", 1), look(2, 3, 5, "a", 1), look(4, 5, 9, "b", 2)}, 0},
-		"an older value after a newer":        {[]Look{look(0, 1, 5, "a", 1), look(2, 3, 9, "b", 2), look(4, 5, 5, "a", 1)}, 1},
-		"an older value beside a newer":       {[]Look{look(0, 1, 5, "a", 1), look(2, 6, 9, "b", 2), look(4, 5, 5, "a", 1)}, 0},
-		"a read that took long saw the old":   {[]Look{look(0, 9, 5, "a", 1), look(2, 3, 9, "b", 2)}, 0},
-		"two nodes at one index":              {[]Look{look(0, 1, 5, "a", 1), look(0, 1, 5, "b", 1)}, 1},
-		"two nodes of one epoch":              {[]Look{look(0, 1, 5, "a", 1), look(2, 3, 9, "b", 1)}, 1},
-		"the epoch goes back":                 {[]Look{look(0, 1, 5, "a", 3), look(2, 3, 9, "b", 2)}, 1},
-		"the epoch goes back, over two reads": {[]Look{look(0, 1, 5, "a", 3), look(2, 3, 9, "b", 4), look(4, 5, 12, "a", 2)}, 1},
+		"it grows":                            {[]ElectedRead{look(0, 1, 5, "a", 1), look(2, 3, 5, "a", 1), look(4, 5, 9, "b", 2)}, 0},
+		"an older value after a newer":        {[]ElectedRead{look(0, 1, 5, "a", 1), look(2, 3, 9, "b", 2), look(4, 5, 5, "a", 1)}, 1},
+		"an older value beside a newer":       {[]ElectedRead{look(0, 1, 5, "a", 1), look(2, 6, 9, "b", 2), look(4, 5, 5, "a", 1)}, 0},
+		"a read that took long saw the old":   {[]ElectedRead{look(0, 9, 5, "a", 1), look(2, 3, 9, "b", 2)}, 0},
+		"two nodes at one index":              {[]ElectedRead{look(0, 1, 5, "a", 1), look(0, 1, 5, "b", 1)}, 1},
+		"two nodes of one epoch":              {[]ElectedRead{look(0, 1, 5, "a", 1), look(2, 3, 9, "b", 1)}, 1},
+		"the epoch goes back":                 {[]ElectedRead{look(0, 1, 5, "a", 3), look(2, 3, 9, "b", 2)}, 1},
+		"the epoch goes back, over two reads": {[]ElectedRead{look(0, 1, 5, "a", 3), look(2, 3, 9, "b", 4), look(4, 5, 12, "a", 2)}, 1},
 	} {
 		if got := Register(c.electedReads); len(got) != c.want {
 			t.Errorf("%s: %+v", name, got)

@@ -41,7 +41,7 @@ func contents(ctx context.Context, h *history, upTo int64, keys []string, active
 		if err != nil {
 			return nil, nil, fmt.Errorf("look at %s: %w", t.Node, err)
 		}
-		if err = probe.AwaitReplay(ctx, standby, end); err == nil {
+		if err = probe.WaitForReplay(ctx, standby, end); err == nil {
 			err = look(t.Node, standby)
 		}
 		_ = standby.Close(context.WithoutCancel(ctx))

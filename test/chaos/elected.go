@@ -10,7 +10,7 @@ import (
 )
 
 // ElectedRead is one consistent read of the key "elected". Times are since the run began.
-type Look struct {
+type ElectedRead struct {
 	From   string        `json:"from"` // the node whose agent was asked
 	Call   time.Duration `json:"call_ns"`
 	Return time.Duration `json:"return_ns"`
@@ -19,19 +19,19 @@ type Look struct {
 	Epoch  cluster.Epoch `json:"epoch"`
 }
 
-func (l Look) String() string {
+func (l ElectedRead) String() string {
 	return fmt.Sprintf("%.4fs - %.4fs by %s: index %d, epoch %d, %s", l.Call.Seconds(), l.Return.Seconds(), l.From, l.Index, l.Epoch, l.Node)
 }
 
 // Register checks that reads of the key "elected" are linearizable. The indexes give the order of
 // the writes, so three rules suffice. An index has only one value. A later index has a greater
 // epoch. A read that starts after another has ended does not see an earlier index.
-func Register(looks []Look) []Violation {
+func Register(looks []ElectedRead) []Violation {
 	var found []Violation
-	bad := func(a, b Look, what string) {
+	bad := func(a, b ElectedRead, what string) {
 		found = append(found, Violation{Kind: "elected", Message: fmt.Sprintf("%s: %s; then %s", what, a, b)})
 	}
-	byIndex := slices.SortedStableFunc(slices.Values(looks), func(a, b Look) int { return cmp.Compare(a.Index, b.Index) })
+	byIndex := slices.SortedStableFunc(slices.Values(looks), func(a, b ElectedRead) int { return cmp.Compare(a.Index, b.Index) })
 	for i := 1; i < len(byIndex); i++ {
 		a, b := byIndex[i-1], byIndex[i]
 		switch {
@@ -42,9 +42,9 @@ func Register(looks []Look) []Violation {
 		}
 	}
 	// Compare each read with the highest index among the reads that ended before it began.
-	calls := slices.SortedStableFunc(slices.Values(looks), func(a, b Look) int { return cmp.Compare(a.Call, b.Call) })
-	ends := slices.SortedStableFunc(slices.Values(looks), func(a, b Look) int { return cmp.Compare(a.Return, b.Return) })
-	var newest Look
+	calls := slices.SortedStableFunc(slices.Values(looks), func(a, b ElectedRead) int { return cmp.Compare(a.Call, b.Call) })
+	ends := slices.SortedStableFunc(slices.Values(looks), func(a, b ElectedRead) int { return cmp.Compare(a.Return, b.Return) })
+	var newest ElectedRead
 	for _, l := range calls {
 		for len(ends) > 0 && ends[0].Return < l.Call {
 			if ends[0].Index > newest.Index {

@@ -64,7 +64,7 @@ type Report struct {
 }
 
 // count fills in the totals from the history.
-func (r *Report) count(ops []Op, looks []Look) {
+func (r *Report) count(ops []Op, looks []ElectedRead) {
 	r.Operations, r.Looks = len(ops), len(looks)
 	for _, o := range ops {
 		switch {

@@ -189,7 +189,7 @@ func (r *run) step(ctx context.Context, number int, s Step) error {
 func (r *run) recover(ctx context.Context) (rig.Status, error) {
 	within, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
-	return r.AwaitHealthy(within, 0)
+	return r.WaitHealthy(within, 0)
 }
 
 // verify checks a round's data on every node.

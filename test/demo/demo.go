@@ -103,7 +103,7 @@ func (s *show) prepare(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	var err error
-	if s.status, err = s.rig.AwaitHealthy(ctx, 0); err != nil {
+	if s.status, err = s.rig.WaitHealthy(ctx, 0); err != nil {
 		return err
 	}
 	s.printf("%s is active, %s are its standbys, all healthy", s.status.Active, strings.Join(s.status.Standbys(), " and "))
@@ -229,7 +229,7 @@ func (s *show) act(ctx context.Context, title string, do func(context.Context, *
 	if err := do(ctx, &a.fault); err != nil {
 		return fmt.Errorf("%s: %w", title, err)
 	}
-	status, err := s.rig.AwaitHealthy(ctx, before)
+	status, err := s.rig.WaitHealthy(ctx, before)
 	if err != nil {
 		return fmt.Errorf("after %s: %w", title, err)
 	}

@@ -33,7 +33,7 @@ func (s sum) lost() int {
 // verdict returns nil if every node was checked and has all data.
 func (s sum) verdict(nodes int) error {
 	for _, f := range s.found {
-		if !f.Sound() {
+		if !f.OK() {
 			return fmt.Errorf("%w: on %s %d rows are lost, %d are there twice, %d should not be there",
 				ErrLost, f.Node, len(f.Lost), len(f.Twice), len(f.Uncalled))
 		}

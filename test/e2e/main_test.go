@@ -321,7 +321,7 @@ func (g *group) healthy(t *testing.T, from string, members int) (s rig.Status) {
 		if err := json.Unmarshal([]byte(r.out), &s); err != nil {
 			return fmt.Errorf("%v", r)
 		}
-		ailments := rig.Ailments(s)
+		ailments := rig.Problems(s)
 		if members == 1 {
 			ailments = alone(ailments)
 		}

@@ -60,7 +60,7 @@ func (g *group) settles(t *testing.T) {
 	since, epoch := time.Now(), cluster.Epoch(0)
 	eventually(t, "the cluster settles", func() error {
 		s, r := g.tryStatus(t, g.nodes[0].Name)
-		if ailments := rig.Ailments(s); len(ailments) > 0 || s.Epoch != epoch {
+		if ailments := rig.Problems(s); len(ailments) > 0 || s.Epoch != epoch {
 			since, epoch = time.Now(), s.Epoch
 			return fmt.Errorf("epoch %d: %v: %v", s.Epoch, ailments, r)
 		}

@@ -92,7 +92,7 @@ func (g *group) underTwo(t *testing.T, happens func()) {
 	})
 	j := w.end(t)
 	findings, err := probe.Verify(t.Context(), j, g.targets(w.Last().Node)[0])
-	if err != nil || len(findings) != 1 || !findings[0].Sound() {
+	if err != nil || len(findings) != 1 || !findings[0].OK() {
 		t.Errorf("%+v, %v", findings, err)
 	}
 }

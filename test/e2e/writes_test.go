@@ -87,7 +87,7 @@ func (g *group) verifyRows(t *testing.T, s rig.Status, j probe.Journal) {
 		t.Errorf("%d nodes looked at: %v", len(findings), err)
 	}
 	for _, f := range findings {
-		if !f.Sound() {
+		if !f.OK() {
 			t.Errorf("%s has %d rows: %d lost, %d twice, %d that cannot be: the first are %v", f.Node, f.Rows, len(f.Lost), len(f.Twice), len(f.Uncalled),
 				slices.Concat(f.Lost, f.Twice, f.Uncalled)[:1])
 		}

@@ -57,8 +57,8 @@ const (
 
 // New creates a lab without machines. The error wraps lab.ErrNeedsRoot for an ordinary user. The
 // caller must call Close.
-func Raise(ctx context.Context, o Options) (*Hosts, error) {
-	l, err := lab.Raise(ctx, netip.MustParsePrefix(network+"254/24"), o.Log)
+func New(ctx context.Context, o Options) (*Hosts, error) {
+	l, err := lab.New(ctx, netip.MustParsePrefix(network+"254/24"), o.Log)
 	if err != nil {
 		return nil, err
 	}
@@ -269,14 +269,14 @@ END`)
 // Healthy waits until the cluster is healthy in a later epoch than before.
 func (h *Hosts) Healthy(ctx context.Context, before rig.Status) (rig.Status, error) {
 	var s rig.Status
-	err := h.Await(ctx, "the cluster is healthy", func() (err error) {
+	err := h.WaitFor(ctx, "the cluster is healthy", func() (err error) {
 		if s, err = h.Status(ctx, docs.Members[0]); err != nil {
 			return err
 		}
 		if len(s.Nodes) == 1 && s.Active != "" {
 			return nil // no standby can confirm its commits yet
 		}
-		if ailing := rig.Ailments(s); len(ailing) > 0 || s.Epoch <= before.Epoch {
+		if ailing := rig.Problems(s); len(ailing) > 0 || s.Epoch <= before.Epoch {
 			return fmt.Errorf("epoch %d: %v", s.Epoch, ailing)
 		}
 		return nil
@@ -296,7 +296,7 @@ func (h *Hosts) Status(ctx context.Context, name string) (s rig.Status, err erro
 }
 
 // WaitFor retries ok until it returns nil. On timeout, the error includes the daemons' latest logs.
-func (h *Hosts) Await(ctx context.Context, what string, ok func() error) error {
+func (h *Hosts) WaitFor(ctx context.Context, what string, ok func() error) error {
 	ctx, cancel := context.WithTimeout(ctx, healthyTimeout)
 	defer cancel()
 	for {

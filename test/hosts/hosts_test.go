@@ -51,7 +51,7 @@ func TestHosts(t *testing.T) {
 // error gives the reason, and returns nil.
 func newHosts(t *testing.T) *testCluster {
 	t.Helper()
-	hosts, err := Raise(t.Context(), Options{Tree: "../..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Say: t.Logf})
+	hosts, err := New(t.Context(), Options{Tree: "../..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Say: t.Logf})
 	if os.Geteuid() != 0 {
 		if !errors.Is(err, lab.ErrNeedsRoot) {
 			t.Errorf("raise hosts as an ordinary user: %v, want %v", err, lab.ErrNeedsRoot)
@@ -90,7 +90,7 @@ func (h *testCluster) script(name, text string) string {
 
 func (h *testCluster) waitFor(what string, ok func() error) {
 	h.t.Helper()
-	must(h.t, h.Await(h.t.Context(), what, ok))
+	must(h.t, h.WaitFor(h.t.Context(), what, ok))
 }
 
 func (h *testCluster) healthy() rig.Status { h.t.Helper(); return h.healthyAfter(rig.Status{}) }

@@ -105,7 +105,7 @@ func (r *trial) joinWithoutFiles() {
 	r.follow("join")
 	r.waitFor("gamma lacks nothing but files", func() error {
 		s, err := r.Status(r.t.Context(), "alpha")
-		if problems := rig.Ailments(s); err == nil && !slices.Equal(problems, []string{"files of gamma is FAIL"}) {
+		if problems := rig.Problems(s); err == nil && !slices.Equal(problems, []string{"files of gamma is FAIL"}) {
 			err = fmt.Errorf("the problems are %q", problems)
 		}
 		return err

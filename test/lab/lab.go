@@ -38,7 +38,7 @@ type Lab struct {
 
 // New creates a lab without machines. gateway gives the bridge's address and the machines' network.
 // The error wraps ErrNeedsRoot for an ordinary user. The caller must call Close.
-func Raise(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, error) {
+func New(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, error) {
 	if os.Geteuid() != 0 {
 		return nil, fmt.Errorf("raise lab: %w", ErrNeedsRoot)
 	}

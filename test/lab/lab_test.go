@@ -22,7 +22,7 @@ var gateway = netip.MustParsePrefix("10.77.9.254/24")
 // and returns nil.
 func newLab(t *testing.T) *Lab {
 	t.Helper()
-	l, err := Raise(t.Context(), gateway, slog.New(slog.NewTextHandler(t.Output(), nil)))
+	l, err := New(t.Context(), gateway, slog.New(slog.NewTextHandler(t.Output(), nil)))
 	if os.Geteuid() != 0 {
 		if !errors.Is(err, ErrNeedsRoot) {
 			t.Errorf("raise as an ordinary user: %v, want %v", err, ErrNeedsRoot)

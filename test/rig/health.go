@@ -45,7 +45,7 @@ func (s Status) Standbys() []string {
 
 // Problems lists the reasons why a cluster is not healthy. A healthy cluster has one active node,
 // all other managers are standbys on its timeline and in its sync set, and every check passes.
-func Ailments(s Status) []string {
+func Problems(s Status) []string {
 	if s.Active == "" {
 		return []string{"no node is active"}
 	}
@@ -98,12 +98,12 @@ const pollInterval = 300 * time.Millisecond
 
 // WaitHealthy waits until the cluster is healthy in an epoch after the given one. The error
 // describes the last problems seen.
-func (r *Rig) AwaitHealthy(ctx context.Context, after cluster.Epoch) (Status, error) {
+func (r *Rig) WaitHealthy(ctx context.Context, after cluster.Epoch) (Status, error) {
 	wrong := errors.New("no node has answered yet")
 	for {
 		s, err := r.Status(ctx)
 		if err == nil {
-			ailments := Ailments(s)
+			ailments := Problems(s)
 			if s.Epoch <= after {
 				ailments = append(ailments, fmt.Sprintf("the epoch is still %d", s.Epoch))
 			}

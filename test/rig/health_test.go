@@ -45,7 +45,7 @@ func TestProblems(t *testing.T) {
 	} {
 		s := healthyTrio()
 		c.change(&s)
-		if got := Ailments(s); !slices.Equal(got, c.want) {
+		if got := Problems(s); !slices.Equal(got, c.want) {
 			t.Errorf("%s: %q, not %q", name, got, c.want)
 		}
 	}

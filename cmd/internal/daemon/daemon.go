@@ -22,7 +22,7 @@ func Main(name string, run func(ctx context.Context, h *node.Host) error) {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	host, err := node.OpenMember(*root, name)
 	if err == nil {
-		go services.TellAlive(ctx)
+		go services.NotifyAlive(ctx)
 		err = run(ctx, host)
 	}
 	stop()
