@@ -19,7 +19,7 @@ type clusterStatus struct {
 	Active   string          `json:"active"` // empty: none
 	Epoch    cluster.Epoch   `json:"epoch"`
 	Timeline uint32          `json:"timeline"`
-	Elected  string          `json:"next_master"`
+	Elected  string          `json:"elected"`
 	Reason   string          `json:"reason"`
 	Paused   *cluster.Pause  `json:"paused,omitempty"`
 	Sync     cluster.SyncSet `json:"sync"`

@@ -34,7 +34,7 @@ func TestRegistry(t *testing.T) {
 		{"a pause is kept until it ends", testPause},
 		{"nodes are added, updated and removed", testNodes},
 		{"concurrent updates of a node all count", testConcurrentUpdates},
-		{"the key elected only moves forward", testNextMaster},
+		{"the key elected only moves forward", testElected},
 		{"sync set is compare-and-set", testSync},
 		{"values of later versions", testMalformed},
 		{"watch reports only changes", testWatch},
@@ -249,7 +249,7 @@ func testConcurrentUpdates(t *testing.T, f *fixture) {
 	}
 }
 
-func testNextMaster(t *testing.T, f *fixture) {
+func testElected(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	set := func(index uint64, node string, e cluster.Epoch) (bool, error) {
 		return f.SetElected(ctx, cluster.View{ElectedIndex: index}, cluster.Assignment{Node: node, Epoch: e})
