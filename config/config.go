@@ -99,7 +99,7 @@ func Load(root string) (Config, error) {
 	file := Paths(root).Config
 	text, err := os.ReadFile(file)
 	if errors.Is(err, fs.ErrNotExist) {
-		return Config{}, fmt.Errorf("read configuration: %w; the host must be prepared first, see docs/operations.md", err)
+		return Config{}, fmt.Errorf("read configuration: %w; the host must be prepared first, see docs/guides/install.md", err)
 	}
 	if err != nil {
 		return Config{}, fmt.Errorf("read configuration: %w", err)

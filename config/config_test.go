@@ -63,7 +63,7 @@ func TestLoadNamesWhatIsWrong(t *testing.T) {
 }
 
 func TestLoadWithoutAFile(t *testing.T) {
-	if _, err := Load(t.TempDir()); !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "docs/operations.md") {
+	if _, err := Load(t.TempDir()); !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "docs/guides/install.md") {
 		t.Errorf("%v does not say what to do", err)
 	}
 }

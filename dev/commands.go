@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-ha/understudy/cli/lateflags"
 )
 
-// The exit codes of the dev commands; see docs/operations.md.
+// The exit codes of the dev commands; see docs/reference/exit-codes.md.
 const (
 	exitFailed  = 1
 	exitUsage   = 2

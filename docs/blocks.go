@@ -8,8 +8,37 @@ import (
 	"strings"
 )
 
-// Members are the hosts that operations.md speaks of.
+// Members are the managers in the guides.
 var Members = []string{"alpha", "beta", "gamma"}
+
+// The pages with the examples that the package installs, relative to docs/.
+const (
+	ConfigPage  = "reference/configuration.md"
+	HAProxyPage = "guides/load-balancer.md"
+)
+
+// Runbook returns the paths of the pages with commands for hosts, in the order in which tests run
+// them. dir is the path of docs/. The pages share one cluster: each starts where the last one ended.
+func Runbook(dir string) []string {
+	pages := []string{
+		"guides/install.md",
+		"guides/join.md",
+		"guides/runners.md",
+		"guides/monitor.md",
+		"guides/options.md",
+		"guides/maintenance.md",
+		"guides/certificates.md",
+		"guides/remove.md", // removes gamma
+		"guides/partitions.md",
+		"guides/load-balancer.md",
+		"guides/upgrade.md",
+		"reference/paths.md",
+	}
+	for i, page := range pages {
+		pages[i] = filepath.Join(dir, page)
+	}
+	return pages
+}
 
 // Block is a fenced block of a document.
 type Block struct {
@@ -21,8 +50,8 @@ type Block struct {
 
 // Languages of blocks with command lines.
 const (
-	LangRun  = "sh"   // run on nodes of dev mode, and for hosts on whole machines too
-	LangHost = "bash" // run on whole machines alone: nothing less will do
+	LangRun  = "sh"   // runs in dev mode, and also on whole machines if it names a host
+	LangHost = "bash" // runs only on whole machines
 )
 
 // Blocks returns the fenced blocks of a document, in their order.
@@ -60,12 +89,16 @@ func Blocks(file string) (list []Block, err error) {
 	return list, nil
 }
 
-// ForHosts are the blocks of a document for whole hosts, in their order. Those that
-// are shown again, and those about delta, the runner, are left out.
-func ForHosts(file string) ([]Block, error) {
-	all, err := Blocks(file)
-	if err != nil {
-		return nil, err
+// ForHosts returns the blocks of files that run on whole machines, in order. It leaves out blocks
+// that are marked "again", and those about the runner delta.
+func ForHosts(files ...string) ([]Block, error) {
+	var all []Block
+	for _, file := range files {
+		blocks, err := Blocks(file)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, blocks...)
 	}
 	var list []Block
 	for _, b := range all {
@@ -81,7 +114,7 @@ func ForHosts(file string) ([]Block, error) {
 	return list, nil
 }
 
-// Clipboard is what a person would copy from the output of one block for later ones.
+// Clipboard holds what a reader would copy from the output of one block into a later one.
 type Clipboard struct {
 	token   string // the last join token that was printed
 	tokenID string // the last open one that was listed
@@ -92,7 +125,7 @@ var (
 	openToken = regexp.MustCompile(`(?m)^([0-9a-f]{16}) .* open$`)
 )
 
-// Copy takes what is needed later from the output of a block.
+// Copy remembers the join token or token ID in the output of a block.
 func (c *Clipboard) Copy(out string) {
 	if w := tokenWord.FindString(out); w != "" {
 		c.token = w
@@ -102,7 +135,7 @@ func (c *Clipboard) Copy(out string) {
 	}
 }
 
-// Paste fills it in where a block says TOKEN or TOKEN_ID.
+// Paste replaces TOKEN and TOKEN_ID in text.
 func (c *Clipboard) Paste(text string) string {
 	return strings.NewReplacer("TOKEN_ID", c.tokenID, "TOKEN", c.token).Replace(text)
 }

@@ -55,9 +55,14 @@ func helps(t *testing.T, path []string) {
 	}
 }
 
-// Every command that there is stands in operations.md.
+// Every command appears in a guide, not only in the generated reference.
 func TestCommandsAreDocumented(t *testing.T) {
-	text := read(t, "operations.md")
+	var text string
+	for _, file := range documents {
+		if strings.HasPrefix(file, "guides/") {
+			text += read(t, file)
+		}
+	}
 	var walk func(prefix string, list []*urfave.Command)
 	walk = func(prefix string, list []*urfave.Command) {
 		for _, c := range list {
@@ -67,7 +72,7 @@ func TestCommandsAreDocumented(t *testing.T) {
 			case len(c.Subcommands) > 0:
 				walk(name, c.Subcommands)
 			case !strings.Contains(text, name):
-				t.Errorf("operations.md does not mention %q", name)
+				t.Errorf("no guide mentions %q", name)
 			}
 		}
 	}

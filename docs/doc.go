@@ -1,5 +1,5 @@
-// Package docs holds the documentation and keeps it true: its tests write the
-// tables and diagrams that follow from the code, and run every command line.
+// Package docs holds the documentation. Its tests generate the reference tables from the code,
+// check links and numbers, and run the commands in the pages. See CONTRIBUTING.md.
 package docs
 
 //go:generate go test . -run ^TestGenerated$ -update

@@ -29,6 +29,7 @@ var generated = map[string]func() string{
 	"defaults":      portTable,
 	"doors":         doorTable,
 	"haproxy":       haproxySample,
+	"commands":      commandReference,
 }
 
 // The generated parts of the documents are what the code says today.
@@ -114,14 +115,14 @@ func label(s string) string {
 }
 
 func stateTable() string {
-	rows := [][]string{{"From", "To", "When", "What is done"}}
+	rows := [][]string{{"From", "To", "When", "Actions"}}
 	var done []string
 	for _, t := range cluster.Transitions() {
 		from := string(t.From)
 		if alike(t) >= manyFrom {
 			from = fmt.Sprintf("any of %d states", alike(t))
 		}
-		do := "nothing more"
+		do := "none"
 		if len(t.Do) > 0 {
 			var words []string
 			for _, a := range t.Do {
@@ -160,7 +161,7 @@ func checkTable() string {
 func seconds(d time.Duration) string { return fmt.Sprintf("%g s", d.Seconds()) }
 
 func optionTable() string {
-	rows := [][]string{{"Option", "Default", "Values", "May be set for one node", "Effect"}}
+	rows := [][]string{{"Option", "Default", "Values", "Per node", "Effect"}}
 	for _, o := range cluster.KnownOptions() {
 		standard, perNode := "none", "no"
 		if o.Default != "" {
@@ -175,7 +176,7 @@ func optionTable() string {
 }
 
 // haproxySample is what 'understudy haproxy-config --port 80:8080' prints on the hosts of
-// operations.md.
+// the guides.
 func haproxySample() string {
 	d := config.Defaults()
 	c := haproxy.Config{Cluster: "1a68782f7081dced", Bind: "*", Ports: []haproxy.Port{{Bind: 80, Node: 8080}}, Postgres: d.Postgres.Port, ReadOnly: d.Postgres.Port + 1}

@@ -4,12 +4,40 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
 
-// documents are all that is checked, by their path from here.
-var documents = []string{"../README.md", "architecture.md", "files.md", "operations.md", "reliability.md", "security.md", "tutorial.md"}
+// runnable lists the pages with commands that tests run, in that order.
+var runnable = slices.Concat(
+	[]string{"../README.md", "guides/tour.md"},
+	Runbook("."),
+	[]string{"guides/dev-mode.md", "tutorial.md"},
+)
+
+// documents lists all pages that are checked, the runnable ones first.
+var documents = func() []string {
+	all := slices.Concat(runnable, []string{"README.md", "../CONTRIBUTING.md", "../CHANGELOG.md"})
+	pages, _ := filepath.Glob("*/*.md") // fails only for a bad pattern
+	for _, page := range pages {
+		if !slices.Contains(all, page) {
+			all = append(all, page)
+		}
+	}
+	return all
+}()
+
+// A page with commands has a place in the order. Otherwise "make e2e" would skip it.
+func TestPagesWithCommandsAreRun(t *testing.T) {
+	for _, file := range documents {
+		for _, b := range blocks(t, file) {
+			if (b.Lang == LangRun || b.Lang == LangHost) && !slices.Contains(runnable, file) {
+				t.Errorf("%s: add the page to Runbook, or mark the block as text", b.Where)
+			}
+		}
+	}
+}
 
 func read(t *testing.T, file string) string {
 	t.Helper()
@@ -50,9 +78,9 @@ func spans(t *testing.T, file string) (list []string) {
 	return list
 }
 
-var link = regexp.MustCompile(`\]\(([^)#]+)(#[^)]*)?\)`)
+var link = regexp.MustCompile(`\]\(([^)#]*)(?:#([^)]*))?\)`)
 
-// Links to files of the tree lead somewhere.
+// Every relative link leads to a file, and to a heading if it names one.
 func TestLinks(t *testing.T) {
 	seen := 0
 	for _, file := range documents {
@@ -61,12 +89,32 @@ func TestLinks(t *testing.T) {
 				continue
 			}
 			seen++
-			if _, err := os.Stat(filepath.Join(filepath.Dir(file), m[1])); err != nil {
+			target := file
+			if m[1] != "" {
+				target = filepath.Join(filepath.Dir(file), m[1])
+			}
+			if _, err := os.Stat(target); err != nil {
 				t.Errorf("%s: %v", file, err)
+			} else if m[2] != "" && !slices.Contains(anchors(read(t, target)), m[2]) {
+				t.Errorf("%s: %s has no heading #%s", file, target, m[2])
 			}
 		}
 	}
 	if seen < 5 {
 		t.Errorf("only %d links found", seen)
 	}
+}
+
+var (
+	heading     = regexp.MustCompile(`(?m)^#+ (.*)$`)
+	punctuation = regexp.MustCompile(`[^\w -]`)
+)
+
+// anchors returns the link targets of the headings in a page.
+func anchors(text string) (list []string) {
+	for _, m := range heading.FindAllStringSubmatch(text, -1) {
+		plain := punctuation.ReplaceAllString(strings.ToLower(m[1]), "")
+		list = append(list, strings.ReplaceAll(plain, " ", "-"))
+	}
+	return list
 }

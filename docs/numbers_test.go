@@ -5,35 +5,35 @@ import (
 	"testing"
 )
 
-// A number in the prose stands in the source too. Both sides are looked for as
-// text: who changes one is told to look at the other.
+// The numbers in the pages match the source. The test looks for both as text, so changing one
+// fails until you have checked the other.
 func TestNumbers(t *testing.T) {
 	for _, n := range []struct{ doc, says, file, source string }{
-		{"architecture.md", "older than 10 s is taken for *unknown*", "../config/config.go", "StaleAfter = 10 * time.Second"},
-		{"operations.md", "not believed after 10 s", "../config/config.go", "StaleAfter = 10 * time.Second"},
-		{"architecture.md", "a TTL of 1 s and is renewed three times", "../handlerrunner/leasekeeper.go", "leaseTTL    = time.Second\n\tleaseFactor = 1.8\n\trenewals    = 3"},
-		{"architecture.md", "for 1.8 TTL", "../handlerrunner/leasekeeper.go", "leaseFactor = 1.8"},
-		{"architecture.md", "after a standby has been away for 2 s", "../handlerrunner/syncset.go", "dropAfter = 2 * time.Second"},
-		{"architecture.md", "without its active's WAL for 30 s", "../handlerrunner/follower.go", "missingWALAfter = 30 * time.Second"},
-		{"architecture.md", "has not taken the lock within 2 s", "../handlerrunner/handler.go", "lockTimeout = 2 * time.Second"},
-		{"architecture.md", "API, twice a second", "../watcher/watcher.go", "probeEvery = 500 * time.Millisecond"},
-		{"architecture.md", "calm for 1.5 s", "../watcher/watcher.go", "calmFor = 1500 * time.Millisecond"},
-		{"architecture.md", "after a fifth of `minority_after`", "../cluster/verdict.go", "after/5"},
-		{"architecture.md", "the newest 500 are kept", "../registry/events.go", "MaxEvents = 500"},
-		{"operations.md", "The newest 500 are kept", "../registry/events.go", "MaxEvents = 500"},
-		{"operations.md", "it begins anew after 5 s", "../handlerrunner/rejoiner.go", "rejoinRetry = 5 * time.Second"},
-		{"operations.md", "The two newest earlier directories are kept", "../pgrepl/marks.go", "keptOld = 2"},
-		{"operations.md", "The CA is valid for ten years, a node's certificate for two", "../certs/ca.go", "lifeOfCA   = 10 * 365 * 24 * time.Hour\n\tlifeOfNode = 2 * 365 * 24 * time.Hour"},
-		{"operations.md", "from an hour before they were made", "../certs/ca.go", "backdate = time.Hour"},
-		{"operations.md", "refuses a host whose clock is 5 minutes off", "../membership/join.go", "clockApart = 5 * time.Minute"},
-		{"operations.md", "warns from 5 s on", "../cluster/side.go", "ClockSkew = 5 * time.Second"},
-		{"operations.md", "has 1 to 40 lower-case letters", "../cluster/node.go", "has 1 to 40 lower-case letters"},
-		{"operations.md", "`make bench` does every fault five times", "../test/bench/command.go", "Usage: \"how often each thing is measured\", Value: 5"},
-		{"operations.md", "node is thawed after 60 s", "../test/bench/command.go", "Usage: \"how long a frozen node stands still\", Value: time.Minute"},
-		{"operations.md", "Consul is away for 30 s", "../test/bench/faults.go", "withoutConsulFor(Options) time.Duration { return 30 * time.Second }"},
-		{"operations.md", "with a `minority_after` of 5 s", "../test/bench/minority.go", "minorityAfter = 5 * time.Second"},
-		{"operations.md", "when it has 64 MB of WAL", "../test/bench/rejoin.go", "repeat('x', 8000)) from generate_series(1, 8000)"},
-		{"operations.md", "when the others have written for 5 s", "../test/bench/rejoin.go", "awayFor = 5 * time.Second"},
+		{"explanation/architecture.md", "older than 10 s counts as *unknown*", "../config/config.go", "StaleAfter = 10 * time.Second"},
+		{"reference/paths.md", "ignored after 10 s", "../config/config.go", "StaleAfter = 10 * time.Second"},
+		{"explanation/failover.md", "a TTL of 1 s and is renewed three times", "../handlerrunner/leasekeeper.go", "leaseTTL    = time.Second\n\tleaseFactor = 1.8\n\trenewals    = 3"},
+		{"explanation/failover.md", "for 1.8 TTL", "../handlerrunner/leasekeeper.go", "leaseFactor = 1.8"},
+		{"explanation/safety.md", "after a standby has been away for 2 s", "../handlerrunner/syncset.go", "dropAfter = 2 * time.Second"},
+		{"explanation/failover.md", "no WAL from the active node for 30 s", "../handlerrunner/follower.go", "missingWALAfter = 30 * time.Second"},
+		{"explanation/failover.md", "has not taken the lock within 2 s", "../handlerrunner/handler.go", "lockTimeout = 2 * time.Second"},
+		{"explanation/partitions.md", "API twice a second", "../watcher/watcher.go", "probeEvery = 500 * time.Millisecond"},
+		{"explanation/partitions.md", "calm for 1.5 s", "../watcher/watcher.go", "calmFor = 1500 * time.Millisecond"},
+		{"explanation/partitions.md", "after a fifth of `minority_after`", "../cluster/verdict.go", "after/5"},
+		{"reference/paths.md", "the newest 500 are kept", "../registry/events.go", "MaxEvents = 500"},
+		{"reference/events.md", "The newest 500 are kept", "../registry/events.go", "MaxEvents = 500"},
+		{"guides/troubleshooting.md", "the node retries after 5 s", "../handlerrunner/rejoiner.go", "rejoinRetry = 5 * time.Second"},
+		{"guides/troubleshooting.md", "The two newest earlier directories are kept", "../pgrepl/marks.go", "keptOld = 2"},
+		{"guides/certificates.md", "The CA is valid for ten years, a node's certificate for two", "../certs/ca.go", "lifeOfCA   = 10 * 365 * 24 * time.Hour\n\tlifeOfNode = 2 * 365 * 24 * time.Hour"},
+		{"guides/certificates.md", "from an hour before they were made", "../certs/ca.go", "backdate = time.Hour"},
+		{"guides/install.md", "refuses a host whose clock is 5 minutes off", "../membership/join.go", "clockApart = 5 * time.Minute"},
+		{"guides/install.md", "warns from 5 s on", "../cluster/partition.go", "ClockSkew = 5 * time.Second"},
+		{"guides/join.md", "has 1 to 40 lower-case letters", "../cluster/node.go", "has 1 to 40 lower-case letters"},
+		{"guides/testing.md", "`make bench` injects every fault five times", "../test/bench/command.go", "Usage: \"how often each thing is measured\", Value: 5"},
+		{"guides/testing.md", "node is thawed after 60 s", "../test/bench/command.go", "Usage: \"how long a frozen node stands still\", Value: time.Minute"},
+		{"guides/testing.md", "Consul is down for 30 s", "../test/bench/faults.go", "withoutConsulFor(Options) time.Duration { return 30 * time.Second }"},
+		{"guides/testing.md", "with a `minority_after` of 5 s", "../test/bench/minority.go", "minorityAfter = 5 * time.Second"},
+		{"guides/testing.md", "when it has 64 MB of WAL", "../test/bench/rejoin.go", "repeat('x', 8000)) from generate_series(1, 8000)"},
+		{"guides/testing.md", "when the others have written for 5 s", "../test/bench/rejoin.go", "awayFor = 5 * time.Second"},
 	} {
 		if !strings.Contains(oneLine(read(t, n.doc)), n.says) {
 			t.Errorf("%s does not say %q any more; take that out of this test, or put it back", n.doc, n.says)

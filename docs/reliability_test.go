@@ -16,10 +16,10 @@ var named = regexp.MustCompile("`([a-z][a-z/]*)\\.(Test[A-Za-z]+)(?:/([^`]+))?`"
 
 var trapRow = regexp.MustCompile(`(?m)^\| (\d+) \|`)
 
-// Every test that reliability.md names exists, with its case: a story of that
+// Every test that reliability.md names exists, with its case: a scenario of that
 // name, or those words in the tests of the package. No trap is left out.
 func TestTrapsAreTested(t *testing.T) {
-	text := read(t, "reliability.md")
+	text := read(t, "explanation/reliability.md")
 	found := named.FindAllStringSubmatch(text, -1)
 	if len(found) < 80 {
 		t.Errorf("only %d tests are named", len(found))
@@ -69,10 +69,10 @@ func testsOf(t *testing.T, where string) string {
 	return all.String()
 }
 
-// The load balancer that operations.md shows notices a failover in less than a
-// second, and does not keep sessions with a node that is active no more (trap 56).
+// The load balancer in the guide notices a failover in less than a
+// second, and does not keep sessions with a node that is no longer active (trap 56).
 func TestLoadBalancerIsQuick(t *testing.T) {
-	for _, b := range blocks(t, "operations.md") {
+	for _, b := range blocks(t, HAProxyPage) {
 		if b.Lang != "haproxy" {
 			continue
 		}

@@ -23,8 +23,7 @@ import (
 	"github.com/understudy-ha/understudy/statefile"
 )
 
-// The README's tour, and the commands of dev mode in operations.md, are run as
-// they stand, on a dev cluster of real components.
+// TestTour runs the tour and the guide to dev mode on a dev cluster.
 func TestTour(t *testing.T) {
 	t.Parallel()
 	s := newSession(t, "tour", "127.50.1.11", strings.NewReplacer(
@@ -41,9 +40,8 @@ func TestTour(t *testing.T) {
 	s.atLeast(12)
 }
 
-// The commands for real hosts are run on four nodes that are installed and that
-// no cluster is made of yet; delta is to be a runner. A block marked "again" shows lines that another one
-// has, which is the one that is run.
+// TestHosts runs the commands for real hosts on four freshly installed dev nodes; delta becomes a
+// runner. A block marked "again" does not run, and may only repeat lines of a block that does.
 func TestHosts(t *testing.T) {
 	t.Parallel()
 	s := newSession(t, "hosts", "127.50.1.21", strings.NewReplacer("10.0.0.1", "127.50.1.21", "10.0.0.2", "127.50.1.22", "10.0.0.3", "127.50.1.23", "10.0.0.4", "127.50.1.24"))
@@ -74,7 +72,7 @@ func TestHosts(t *testing.T) {
 	}
 }
 
-// The configuration in the documents is one that is accepted.
+// Every configuration in the documents is valid.
 func TestConfiguration(t *testing.T) {
 	found := 0
 	for _, file := range documents {

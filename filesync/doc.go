@@ -12,5 +12,5 @@
 //	wait.go     the peer announces the entry back, which proves that it has the file
 //
 // All managers are connected to each other all the time. A change of the active node therefore
-// needs no scan and no new connection. docs/files.md describes the behavior for operators.
+// needs no scan and no new connection. docs/guides/files.md describes the behavior for operators.
 package filesync

@@ -13,6 +13,7 @@ import (
 	"github.com/cpuguy83/go-md2man/v2/md2man"
 
 	"github.com/understudy-ha/understudy/cli"
+	"github.com/understudy-ha/understudy/docs"
 )
 
 func main() {
@@ -47,16 +48,19 @@ func generate(root string) error {
 		}
 		files["usr/share/man/man8/"+strings.TrimSuffix(filepath.Base(page), ".md")] = man(string(text))
 	}
-	operations, err := os.ReadFile("docs/operations.md")
-	if err != nil {
-		return err
-	}
-	for name, language := range map[string]string{"understudy.yaml": "yaml", "haproxy.cfg": "haproxy"} {
-		text, err := only(string(operations), language)
+	for _, example := range []struct{ name, page, language string }{
+		{"understudy.yaml", docs.ConfigPage, "yaml"},
+		{"haproxy.cfg", docs.HAProxyPage, "haproxy"},
+	} {
+		markdown, err := os.ReadFile(filepath.Join("docs", example.page))
 		if err != nil {
-			return fmt.Errorf("docs/operations.md: %w", err)
+			return err
 		}
-		files["usr/share/doc/understudy/examples/"+name] = text
+		text, err := only(string(markdown), example.language)
+		if err != nil {
+			return fmt.Errorf("docs/%s: %w", example.page, err)
+		}
+		files["usr/share/doc/understudy/examples/"+example.name] = text
 	}
 	for name, text := range files {
 		err = errors.Join(err, write(filepath.Join(root, name), text))
@@ -78,7 +82,7 @@ node. 4: timed out; the command can be repeated.
 # SEE ALSO
 
 **understudy-handler-runner**(8), **understudy-check-runner**(8), **understudy-consul-watcher**(8), **understudy-file-sync**(8), **understudy-postgres-helper**(8),
-**understudy-consul**(8), */usr/share/doc/understudy/operations.md.gz*
+**understudy-consul**(8), */usr/share/doc/understudy/README.md*
 `
 
 func man(markdown string) string { return string(md2man.Render([]byte(markdown))) }

@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// TestPorts knocks on every door that docs/security.md lists, as somebody whom it must
+// TestPorts knocks on every door that docs/explanation/security.md lists, as somebody whom it must
 // not let in and as a member, and looks whether there are others.
 func TestPorts(t *testing.T) {
 	t.Parallel()
@@ -55,7 +55,7 @@ var doorRow = regexp.MustCompile("(?m)^\\| `?([0-9]+|/[^`|]+)`? \\| ([^|]+) \\|"
 // socket.
 func doors(t *testing.T) map[string][]string {
 	t.Helper()
-	text, err := os.ReadFile("../../docs/security.md")
+	text, err := os.ReadFile("../../docs/explanation/security.md")
 	if err != nil {
 		t.Fatal(err)
 	}
