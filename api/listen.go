@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Limits for callers that show no member's certificate. docs/explanation/security.md lists them.
+// Limits for callers that show no member's certificate. docs/security.md lists them.
 const (
 	maxHeader       = 16 << 10
 	maxStrangerBody = 32 << 10 // a join request has about 2 KiB

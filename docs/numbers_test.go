@@ -16,7 +16,7 @@ func TestNumbers(t *testing.T) {
 		{"explanation/safety.md", "after a standby has been away for 2 s", "../handlerrunner/syncset.go", "dropAfter = 2 * time.Second"},
 		{"explanation/failover.md", "no WAL from the active node for 30 s", "../handlerrunner/follower.go", "missingWALAfter = 30 * time.Second"},
 		{"explanation/failover.md", "has not taken the lock within 2 s", "../handlerrunner/handler.go", "lockTimeout = 2 * time.Second"},
-		{"explanation/partitions.md", "API twice a second", "../watcher/watcher.go", "probeEvery = 500 * time.Millisecond"},
+		{"explanation/partitions.md", "API twice a second", "../watcher/watcher.go", "probeEvery   = 500 * time.Millisecond"},
 		{"explanation/partitions.md", "calm for 1.5 s", "../watcher/watcher.go", "calmFor = 1500 * time.Millisecond"},
 		{"explanation/partitions.md", "after a fifth of `minority_after`", "../cluster/verdict.go", "after/5"},
 		{"reference/paths.md", "the newest 500 are kept", "../registry/events.go", "MaxEvents = 500"},

@@ -161,7 +161,7 @@ func (h *story) cutOff(chains ...string) func(rig.Status) {
 // next is the version that the hosts are upgraded to.
 const next = "99.0.0"
 
-// upgrade installs another version as the guide says: one host after the other,
+// upgrade installs another version as operations.md says: one host after the other,
 // standbys first, then a hand-over, and the former active last. Meanwhile the versions
 // differ, and everything goes on.
 func (h *story) upgrade(before rig.Status) {

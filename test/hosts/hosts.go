@@ -1,5 +1,5 @@
-// Package hosts makes the cluster of docs/guides on whole Debian machines with
-// systemd, from git clone on, by running the blocks of those pages as they stand.
+// Package hosts makes the cluster of docs/operations.md on whole Debian machines with
+// systemd, from git clone on, by running the blocks of that document as they stand.
 // A fourth machine is the load balancer. It needs root, and what "packaging/setup test"
 // installs.
 package hosts
@@ -179,7 +179,7 @@ func (h *Hosts) carry(from string) error {
 	return nil
 }
 
-// Install follows the guides up to where all members have joined, and returns the
+// Install follows operations.md up to where all members have joined, and returns the
 // blocks that are left.
 func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 	for i, name := range docs.Members {
@@ -187,6 +187,7 @@ func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 			return nil, err
 		}
 	}
+	document := filepath.Join(h.opts.Tree, "docs", docs.ConfigPage)
 	all, err := docs.ForHosts(docs.Runbook(filepath.Join(h.opts.Tree, "docs"))...)
 	if err != nil {
 		return nil, err
@@ -196,7 +197,7 @@ func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 			if err := h.Run(ctx, all[:i]); err != nil {
 				return nil, err
 			}
-			if err := h.application(ctx, filepath.Join(h.opts.Tree, "docs", docs.ConfigPage)); err != nil {
+			if err := h.application(ctx, document); err != nil {
 				return nil, err
 			}
 			all = all[i:]

@@ -14,7 +14,7 @@ import (
 )
 
 // TestHosts is the life of a cluster on whole machines, from git clone to purge: what
-// the guides say is done as it stands, by a user with sudo, and in between happens
+// operations.md says is done as it stands, by a user with sudo, and in between happens
 // what happens to hosts, under a client that writes through the load balancer.
 func TestHosts(t *testing.T) {
 	ctx := t.Context()
@@ -36,7 +36,7 @@ func TestHosts(t *testing.T) {
 
 	h.faults()
 	h.allGoDown()
-	if h.healthy().Active != "alpha" { // as the guides have it from here on
+	if h.healthy().Active != "alpha" { // as operations.md has it from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
 	}
 	must(t, h.Run(ctx, rest[at:]))
