@@ -184,8 +184,8 @@ func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 			return nil, err
 		}
 	}
-	document := filepath.Join(h.opts.Tree, "docs/operations.md")
-	all, err := docs.ForHosts(document)
+	document := filepath.Join(h.opts.Tree, "docs", docs.ConfigPage)
+	all, err := docs.ForHosts(docs.Runbook(filepath.Join(h.opts.Tree, "docs"))...)
 	if err != nil {
 		return nil, err
 	}
@@ -206,7 +206,7 @@ func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 			return all[i+1:], h.Run(ctx, all[:i+1])
 		}
 	}
-	return nil, fmt.Errorf("%s does not start a cluster and have gamma join", document)
+	return nil, errors.New("the guides do not start a cluster and join gamma")
 }
 
 // Balance puts HAProxy in front of the members, with the output of understudy haproxy-config.
