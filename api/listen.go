@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Limits for callers without a member's certificate. docs/security.md lists them.
+// Limits for callers without a member's certificate. See docs/explanation/security.md.
 const (
 	maxHeader       = 16 << 10
 	maxStrangerBody = 32 << 10 // a join request has about 2 KiB

@@ -158,7 +158,7 @@ func (h *testCluster) cutOff(chains ...string) func(rig.Status) {
 // next is the version that the hosts are upgraded to.
 const next = "99.0.0"
 
-// upgrade installs another version as operations.md describes: the standbys one at a time, then a
+// upgrade installs another version as the guides describe: the standbys one at a time, then a
 // hand-over, then the former active node. The cluster keeps working while the versions differ.
 func (h *testCluster) upgrade(before rig.Status) {
 	home := "/home/" + lab.Admin

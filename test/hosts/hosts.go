@@ -1,5 +1,5 @@
-// Package hosts builds the cluster of docs/operations.md on Debian machines with systemd. It runs
-// that document's code blocks as written, starting from git clone. A fourth machine is the load
+// Package hosts builds the cluster of docs/guides on Debian machines with systemd. It runs
+// their code blocks as written, starting from git clone. A fourth machine is the load
 // balancer. The package needs root, and the tools that "packaging/setup test" installs.
 package hosts
 
@@ -177,7 +177,7 @@ func (h *Hosts) copyPackage(from string) error {
 	return nil
 }
 
-// Install follows operations.md until all members have joined, and returns the remaining blocks.
+// Install follows the guides until all members have joined, and returns the remaining blocks.
 func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 	for i, name := range docs.Members {
 		if err := h.Add(ctx, name, i+1); err != nil {

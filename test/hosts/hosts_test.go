@@ -14,7 +14,7 @@ import (
 )
 
 // TestHosts covers the life of a cluster on lab machines, from git clone to purge. A user with sudo
-// follows operations.md as written. In between, the hosts suffer faults while a client writes
+// follows the guides as written. In between, the hosts suffer faults while a client writes
 // through the load balancer.
 func TestHosts(t *testing.T) {
 	ctx := t.Context()
@@ -36,7 +36,7 @@ func TestHosts(t *testing.T) {
 
 	h.faults()
 	h.allGoDown()
-	if h.healthy().Active != "alpha" { // operations.md assumes this from here on
+	if h.healthy().Active != "alpha" { // the guides assume this from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
 	}
 	must(t, h.Run(ctx, rest[at:]))

@@ -1,4 +1,4 @@
-// Command play creates the cluster of docs/operations.md on lab machines, and keeps it running for
+// Command play creates the cluster of docs/guides on lab machines, and keeps it running for
 // experiments until it is interrupted. "make lab" runs it.
 package main
 
@@ -62,7 +62,7 @@ func every(ctx context.Context, interval time.Duration, do func()) {
 }
 
 func play(ctx context.Context) (err error) {
-	fmt.Println("Setting up four machines as docs/operations.md describes. This takes a few minutes.")
+	fmt.Println("Setting up four machines as docs/guides describes. This takes a few minutes.")
 	began := time.Now()
 	setup, endSetup := context.WithCancel(ctx)
 	defer endSetup()
