@@ -170,7 +170,7 @@ func assign(ctx context.Context, t *testing.T, client *registry.Client, name str
 		t.Fatal(err)
 	}
 	if ok, err := client.SetElected(ctx, cluster.View{}, cluster.Assignment{Node: name, Epoch: 1, Reason: "test"}); !ok || err != nil {
-		t.Fatalf("set the key elected: %v %v", ok, err)
+		t.Fatalf("set the elected key: %v %v", ok, err)
 	}
 }
 

@@ -145,7 +145,7 @@ type Pause struct {
 // Schema is the version of the key layout that this code writes and reads.
 const Schema = 1
 
-// Assignment is the value of the key elected: the node that should be active. It is replaced only
+// Assignment is the value of the "elected" key: the node that should be active. It is replaced only
 // by compare-and-set, and only with a greater epoch.
 type Assignment struct {
 	Node   string    `json:"node"`

@@ -15,7 +15,7 @@ const (
 	Async     SyncMode = "async"
 )
 
-// SyncSet is the value of the key sync. It tells an election which nodes may hold acknowledged
+// SyncSet is the value of the sync key. It tells an election which nodes may hold acknowledged
 // commits. Each such commit was flushed by K of Members, and by Leader, the active node of Epoch.
 // If K is 0, only Leader is known to have them.
 type SyncSet struct {
@@ -89,7 +89,7 @@ func InitialQuorum(v View, standbys []string) Quorum {
 // SyncStep is the next step towards the wanted quorum. At most one of Publish, Apply and Wait is
 // set.
 type SyncStep struct {
-	Publish *SyncSet // write the key sync
+	Publish *SyncSet // write the sync key
 	Apply   *Quorum  // set synchronous_standby_names, and verify that it is in effect
 	Wait    bool     // wait until K of the wanted members have flushed past the change
 	Reason  string

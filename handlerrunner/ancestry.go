@@ -75,7 +75,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 	}
 	// A timeline that this node made for a minority is never the cluster's, even if the active node
 	// has made one of the same number at the same LSN.
-	lost := state.MinorityLost && state.ledMinority(a.Node) && db.Position.Timeline != state.Minority.Fork.Timeline
+	lost := state.MinorityLost && state.wasMinorityPrimary(a.Node) && db.Position.Timeline != state.Minority.Fork.Timeline
 	if lost || state.Origins.collide(active, db.Position.Timeline) {
 		return cluster.Yes
 	}

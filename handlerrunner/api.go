@@ -136,7 +136,7 @@ func (h *Handler) LastWrite(ctx context.Context, after cluster.LSN) (cluster.Las
 }
 
 // Claim asks the active node to keep the database of a minority, and to hand over to its primary.
-// If the active node keeps its own database, the error wraps ErrKept.
+// If the active node keeps its own database, the error wraps ErrClaimRefused.
 func (h *Handler) Claim(ctx context.Context, a cluster.Answer) error {
 	return h.healer.receiveClaim(ctx, a)
 }

@@ -85,7 +85,7 @@ func (f *failsafe) confirm(ctx context.Context, active string, epoch cluster.Epo
 	case view.Fresh == cluster.Yes && !view.Leader.Held:
 		return renewed, fmt.Errorf("%s sees that nobody holds the lock", f.Node)
 	}
-	now, ttl := time.Now(), sessionTTL(view.View, f.Node)
+	now, ttl := time.Now(), sessionTTL(view.View, active)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.confirmed, f.until = active, now.Add(lifetime(ttl))
@@ -104,7 +104,7 @@ func (f *failsafe) renewSession(ctx context.Context, active string, epoch cluste
 		return false, nil
 	}
 	// The active node waits half a TTL for the answer.
-	ctx, cancel := context.WithTimeout(ctx, sessionTTL(view.View, f.Node)/5)
+	ctx, cancel := context.WithTimeout(ctx, sessionTTL(view.View, active)/5)
 	defer cancel()
 	err := f.Locks.Renew(ctx, lock.Session)
 	if errors.Is(err, ErrSessionGone) {
@@ -117,7 +117,7 @@ func (f *failsafe) renewSession(ctx context.Context, active string, epoch cluste
 // recovers may drop that node's session, so the node gets half a TTL to take the lock again.
 func (f *failsafe) confirmedNode() string {
 	view, now := f.view.status(), time.Now()
-	justFreed := !view.Leader.Held && now.Sub(view.ChangedAt) < sessionTTL(view.View, f.Node)/2
+	justFreed := !view.Leader.Held && now.Sub(view.ChangedAt) < sessionTTL(view.View, view.Elected.Node)/2
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if view.Elected.Node == f.confirmed && (now.Before(f.until) || justFreed && now.Before(f.recoveryUntil)) {

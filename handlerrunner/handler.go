@@ -233,9 +233,10 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 		Lease: cluster.TriOf(valid), LeaseEpoch: state.LockEpoch, JustFailed: now.Sub(h.failedAt) < failoverTime,
 		Running: db.Running, Primary: db.Primary, Complete: db.Complete, NeedsRestart: db.LowLimit != "",
 		Overdue: cluster.TriOf(!view.ChangedAt.IsZero() && now.Sub(view.ChangedAt) > view.Options(h.Node).Stretch(lockTimeout)),
-		// A minority whose data directory is gone has nothing left to claim.
-		MinorityUndecided: cluster.TriOf(state.undecidedMinority(h.Node) != nil && db.Complete != cluster.No),
 	}
+	// A minority whose data directory is gone has nothing left to claim.
+	gone := db.Complete == cluster.No && db.Running == cluster.No
+	o.MinorityUndecided = cluster.TriOf(state.undecidedMinority(h.Node) != nil && !gone)
 	if view.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != view.Info.SystemID)
 	}

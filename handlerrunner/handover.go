@@ -170,10 +170,10 @@ func (h *handOver) run(ctx context.Context, r request) error {
 		fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby")), cluster.HandOver{To: r.target, Why: r.why})
 	// Stopping PostgreSQL fails the checks and frees the lock, so the key must say why before that.
 	// The driver must not wait for the answer beyond its lease.
-	try, cancel := context.WithTimeout(ctx, leaseTTL)
+	try, cancel := context.WithTimeout(ctx, min(leaseTTL, sessionTTL(view, h.Node)))
 	defer cancel()
-	yielding := cluster.Leader{Node: h.Node, Epoch: state.LockEpoch, Timeline: db.Position.Timeline, HandingOver: true, Origins: view.Leader.Origins}
-	if err := h.lease.held().Update(try, yielding); err != nil {
+	handingOver := cluster.Leader{Node: h.Node, Epoch: state.LockEpoch, Timeline: db.Position.Timeline, HandingOver: true, Origins: view.Leader.Origins}
+	if err := h.lease.held().Update(try, handingOver); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
 	for _, unit := range h.LeaderUnits {

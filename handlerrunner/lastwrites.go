@@ -111,7 +111,7 @@ type claim struct {
 }
 
 // judge returns why the claimant's database is kept, and not this node's. If it is not, the error
-// wraps ErrKept.
+// wraps ErrClaimRefused.
 func (l *lastWrites) judge(own cluster.Answer, c claim) (why string, err error) {
 	view := l.view.get()
 	if why := cluster.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it

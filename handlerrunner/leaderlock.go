@@ -47,7 +47,7 @@ func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, 
 // gives up after one TTL, because PostgreSQL may be open without a lease meanwhile.
 func (l *leaderLock) adopt(ctx context.Context, epoch cluster.Epoch) error {
 	asked := time.Now()
-	ctx, cancel := context.WithTimeout(ctx, leaseTTL)
+	ctx, cancel := context.WithTimeout(ctx, min(leaseTTL, l.ttl()))
 	defer cancel()
 	lease, err := l.Locks.Adopt(ctx, epoch)
 	for err != nil && !errors.Is(err, ErrSessionGone) && ctx.Err() == nil {

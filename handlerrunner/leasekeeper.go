@@ -62,7 +62,7 @@ type leaseKeeper struct {
 	// reacquire takes the lock again in a new session; see leaderLock.reacquire.
 	reacquire   func(ctx context.Context, epoch cluster.Epoch, checksMustPass bool) (Lease, error)
 	armDeadman  func(until time.Time)
-	checkHealth func(ctx context.Context) error // wraps ErrUnfit if a check of this node fails
+	checkHealth func(ctx context.Context) error // wraps ErrCheckFailing if a check of this node fails
 
 	mu          sync.Mutex
 	lease       Lease // nil before begin and after release

@@ -26,7 +26,7 @@ type Store interface {
 	Watch(ctx context.Context, see func(v cluster.View, ok bool)) error
 	// View does a consistent read of the current state.
 	View(ctx context.Context) (cluster.View, error)
-	// SetElected replaces the key elected, if neither it nor the leader key has changed since seen.
+	// SetElected replaces the "elected" key, if neither it nor the leader key has changed since seen.
 	SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (bool, error)
 	// SetSync replaces the published sync set, if it still has that index and the session holds
 	// the leader lock. An election that sees a free lock has therefore seen the final sync set.

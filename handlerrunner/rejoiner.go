@@ -22,7 +22,9 @@ type rejoiner struct {
 	ancestry *ancestry
 	job      *job
 
-	rewound cluster.Epoch // in which a rewind was last tried; only the job uses it
+	// Only the job uses these:
+	rewound  cluster.Epoch // in which a rewind was last tried
+	restarts int           // how often the restart after a needless rewind was repeated
 }
 
 // start runs a rejoin as the job.
@@ -46,7 +48,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		return err
 	}
 	rewound := r.rewound == active.Epoch
-	if rewound && complete && !state.Rebuilt && at.LSN == 0 {
+	if rewound && complete && !state.Rebuilt && at.LSN == 0 && r.restarts < recoveryRestarts {
+		r.restarts++
 		return r.restartDetached(ctx) // the rewind found nothing to do, and only the restart has failed
 	}
 	clone := !complete || !r.ancestry.needsRewind(ctx, at) || rewound || state.Origins.collide(active, at.Timeline)
@@ -65,12 +68,16 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 			return err
 		}
 	}
+	if !complete && state.undecidedMinority(r.Node) != nil {
+		r.Journal.Write(cluster.EventHeal, active.Epoch, r.Node+" served a minority, but its data directory is "+
+			"incomplete; its writes cannot be exported, and the clone keeps what is left as DATADIR.old-TIME", nil)
+	}
 	if clone {
 		r.Journal.Write(cluster.EventClone, active.Epoch, fmt.Sprintf("%s is cloned from %s", r.Node, source.Name), nil)
 		err = r.Postgres.Clone(ctx, source, func(s string) { r.Log.Info("clone", "progress", s) })
 	} else {
 		r.Journal.Write(cluster.EventRewind, active.Epoch, fmt.Sprintf("%s is rewound to %s", r.Node, source.Name), nil)
-		r.rewound = active.Epoch
+		r.rewound, r.restarts = active.Epoch, 0
 		err = r.Postgres.Rewind(ctx, source, func(s string) { r.Log.Info("rewind", "progress", s) })
 	}
 	switch {
@@ -95,8 +102,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 // the error wraps ErrSetAside, a clone loses nothing. After any other error the data directory must
 // stay as it is.
 func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, at cluster.Position) error {
-	ledMinority := state.ledMinority(r.Node)
-	if !ledMinority && len(state.Opened) == 0 {
+	wasMinorityPrimary := state.wasMinorityPrimary(r.Node)
+	if !wasMinorityPrimary && len(state.Opened) == 0 {
 		return nil
 	}
 	t, known := r.ancestry.fetch(ctx, v)
@@ -108,11 +115,11 @@ func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, 
 		return err
 	}
 	fork, epoch := t.forkPoint(v.Leader, state.Origins, history, at), state.LockEpoch
-	if ledMinority {
+	if wasMinorityPrimary {
 		fork, epoch = min(fork, state.Minority.Fork.LSN), state.Minority.Epoch
 	}
 	wrote := timelinesAfter(fork, state.Opened, history, at)
-	if len(wrote) == 0 && (!ledMinority || at.LSN <= fork) {
+	if len(wrote) == 0 && (!wasMinorityPrimary || at.LSN <= fork) {
 		return nil
 	}
 	if err := r.Postgres.Export(ctx, epoch, fork, wrote); err != nil {

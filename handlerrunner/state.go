@@ -45,15 +45,15 @@ type savedState struct {
 	MinorityTimeline cluster.Timeline `json:"minority_timeline,omitempty"`
 }
 
-// ledMinority reports whether node was the primary of the minority whose WAL this is.
-func (s savedState) ledMinority(node string) bool {
+// wasMinorityPrimary reports whether node was the primary of the minority whose WAL this is.
+func (s savedState) wasMinorityPrimary(node string) bool {
 	return s.Minority != nil && s.Minority.Leader == node
 }
 
 // undecidedMinority returns the minority that node serves or has served, until the cluster has
 // decided which database it keeps. Otherwise it returns nil.
 func (s savedState) undecidedMinority(node string) *cluster.Partition {
-	if !s.ledMinority(node) || s.MinorityLost {
+	if !s.wasMinorityPrimary(node) || s.MinorityLost {
 		return nil
 	}
 	return s.Minority

@@ -49,11 +49,9 @@ func (c *viewCache) status() watchStatus {
 }
 
 // set takes a view from the watch; ok is false if Consul could not be read. It returns the cached
-// view before and after the change.
+// view before and after the change. Only the watch calls it.
 func (c *viewCache) set(v cluster.View, ok bool) (before, after cluster.View) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	s := &c.latest
+	s := c.status()
 	before = s.View
 	// A removed node may read its tombstone, but no epoch.
 	if _, removed := v.Removed[c.Node]; ok && (!removed || v.Elected.Epoch > 0) {
@@ -76,6 +74,9 @@ func (c *viewCache) set(v cluster.View, ok bool) (before, after cluster.View) {
 		s.Fresh = fresh
 		c.Log.Info("Consul", "reachable", ok)
 	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.latest = s
 	return before, s.View
 }
 

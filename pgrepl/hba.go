@@ -16,7 +16,7 @@ const (
 )
 
 // These lines in our pg_hba.conf record whether it allows clients. clientsAllowed reads them back.
-const markAllowed, markDenied = "# gate: open", "# gate: closed"
+const markAllowed, markDenied = "# clients: allowed", "# clients: denied"
 
 // hba returns the text of our pg_hba.conf. Our own rules come first. The operator's rules follow if
 // clients are allowed; otherwise a rule rejects everyone else.

@@ -70,7 +70,7 @@ const lockDelay = time.Millisecond
 //
 // The error wraps:
 //
-//   - ErrSuperseded if the key elected names another node or epoch. This is checked in the
+//   - ErrSuperseded if the "elected" key names another node or epoch. This is checked in the
 //     transaction that takes the lock.
 //   - ErrHeld if another session holds the lock.
 //   - ErrCheckFailing if the servers see a check as failing or not registered.
@@ -189,7 +189,7 @@ func (l *Lease) resolveSession(ctx context.Context) error {
 	}
 }
 
-// electedCondition checks that the key elected names this node and epoch, or does not exist. It
+// electedCondition checks that the "elected" key names this node and epoch, or does not exist. It
 // returns a transaction condition that the key has not changed since.
 func (c *Client) electedCondition(ctx context.Context, value cluster.Leader) (*api.KVTxnOp, error) {
 	pair, err := c.get(ctx, keyElected)

@@ -34,7 +34,7 @@ func TestRegistry(t *testing.T) {
 		{"a pause is kept until it ends", testPause},
 		{"nodes are added, updated and removed", testNodes},
 		{"concurrent updates of a node all count", testConcurrentUpdates},
-		{"the key elected only moves forward", testElected},
+		{"the elected key only moves forward", testElected},
 		{"sync set is compare-and-set", testSync},
 		{"values of later versions", testMalformed},
 		{"watch reports only changes", testWatch},

@@ -181,7 +181,7 @@ func (c *Client) RemoveNode(ctx context.Context, name, by string) error {
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
 }
 
-// SetElected writes the elected node, provided that the key elected and the leader key are
+// SetElected writes the elected node, provided that the "elected" key and the leader key are
 // unchanged since seen. Otherwise it returns false, so an overtaken election cannot succeed,
 // however late it finishes. The error wraps ErrOldEpoch unless the epoch is greater than the stored
 // one.

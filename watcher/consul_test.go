@@ -124,7 +124,7 @@ func fill(ctx context.Context, t *testing.T, client *registry.Client, addresses 
 		}
 	}
 	if ok, err := client.SetElected(ctx, cluster.View{}, cluster.Assignment{Node: active, Epoch: 1, Reason: "test"}); !ok || err != nil {
-		t.Fatalf("set the key elected: %v %v", ok, err)
+		t.Fatalf("set the elected key: %v %v", ok, err)
 	}
 	if _, err := client.Acquire(ctx, cluster.Leader{Node: active, Epoch: 1, Ready: true}, time.Hour, nil); err != nil {
 		t.Fatal(err)

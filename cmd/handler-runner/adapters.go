@@ -97,8 +97,8 @@ func (a *adapters) hold(until time.Time) {
 	var err error
 	if until.IsZero() {
 		err = s.Release()
-	} else {
-		err = s.Hold(until)
+	} else if err = s.Hold(until); err != nil {
+		err = errors.Join(err, s.Release()) // the former deadline would kill a healthy primary
 	}
 	if err != nil {
 		a.host.Log.Error("dead man's switch not set; PostgreSQL would keep running if this process froze", "error", err)
@@ -147,8 +147,7 @@ type postgres struct {
 // Export exports the changes, or sets the data directory aside if that fails. Either way it records
 // an event.
 func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error {
-	r := p.host.Record
-	q := pgrepl.ExportRequest{Cluster: r.Info.ID, Epoch: epoch, Fork: fork, Wrote: wrote, Files: p.writtenFiles(ctx)}
+	q := pgrepl.ExportRequest{Cluster: p.host.Record.Info.ID, Epoch: epoch, Fork: fork, Wrote: wrote, Files: p.writtenFiles(ctx)}
 	s, err := p.Client.Export(ctx, q)
 	if err != nil && ctx.Err() == nil {
 		var asideErr error
@@ -159,7 +158,7 @@ func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.
 	}
 	if s.ID != "" {
 		s.Files = nil // too many for an event
-		p.journal.Write(cluster.EventDivergence, epoch, fmt.Sprintf("%s saved the writes that only it had: 'understudy divergence show %s'", r.Node.Name, s.ID), s)
+		p.journal.Write(cluster.EventDivergence, epoch, fmt.Sprintf("%s saved the writes that only it had: 'understudy divergence show %s'", p.self.Name, s.ID), s)
 	}
 	return err
 }

@@ -29,7 +29,7 @@ func (a *adapters) allowManagers(ctx context.Context, view func() cluster.View) 
 			err := a.pg.AllowManagers(try, names)
 			cancel()
 			if err != nil && !failing && ctx.Err() == nil {
-				a.host.Log.Warn("cannot tell PostgreSQL who may replicate; retrying", "error", err)
+				a.host.Log.Warn("cannot set who may replicate; retrying", "error", err)
 			}
 			if allowed, failing = names, err != nil; failing {
 				again = time.After(allowAgain)

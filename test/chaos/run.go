@@ -118,7 +118,7 @@ func (r *run) runRounds(ctx context.Context) {
 	}()
 	r.printf("up; %s is active", status.Active)
 	random := rand.New(rand.NewPCG(uint64(r.Seed), 0))
-	if err := waitFor(ctx, "the first read of the key elected", func() bool { return r.newest().Node != "" }); err != nil {
+	if err := waitFor(ctx, "the first read of the elected key", func() bool { return r.newest().Node != "" }); err != nil {
 		r.runErr = err
 		return
 	}
