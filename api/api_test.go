@@ -257,7 +257,7 @@ func TestWhoIsRefused(t *testing.T) {
 		})
 	}
 	runner := api.NewClient(s.as(t, "n4"))
-	for _, vote := range []string{"detach", "offer-wal", "confirm-active", "minority-vote", "claim", "last-write", "drill", "trust", "gossip", "force", "divergence", "changes"} {
+	for _, vote := range []string{"detach", "offer-wal", "confirm-active", "minority-vote", "claim", "last-write", "drill", "trust", "gossip", "force", "divergence", "changes", "renew"} {
 		mustBe(t, calls[vote](runner), 403, api.CodeForbidden)
 	}
 	if len(s.node.asked)+len(s.node.offered)+len(s.node.targets)+len(s.node.confirmed)+len(s.node.claims)+s.node.forced != 0 {

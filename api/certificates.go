@@ -53,6 +53,10 @@ func (b Backend) certificates(mux *http.ServeMux) {
 		reply(w, http.StatusOK, out)
 	}))
 	mux.Handle("POST /api/v1/certificates/renew", b.members(func(w http.ResponseWriter, r *http.Request) {
+		if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager && caller.Name != b.Node.Report(r.Context()).Node {
+			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "a runner can renew only its own certificate; run the command on a manager"))
+			return
+		}
 		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return b.Certificates.Renew(ctx) })
 	}))
 	mux.Handle("POST /api/v1/certificates/trust", b.managers(func(w http.ResponseWriter, r *http.Request) {

@@ -11,7 +11,7 @@ import (
 
 // Error codes, in the field error_code of a response that is not 2xx.
 const (
-	CodeNotActive    = "not_active"   // the node is not the active one
+	CodeNotActive    = "not_active"           // the node is not the active one
 	CodeNoActive     = "no_active_node"       // no node is the active one
 	CodeRedirect     = "redirect"             // the answer is at Location
 	CodeRemoved      = "removed_from_cluster" // the node, or the caller, was removed

@@ -38,7 +38,7 @@ func (s *Server) installCertificates(ctx context.Context, cas, pair []byte) erro
 // DeleteKey deletes the server's key and certificate. It turns TLS off until the next Prepare, so
 // that the server can still start. It may be repeated.
 func (s *Server) DeleteKey() error {
-	conf, err := readOptional(s.staticFile())
+	conf, err := s.readOptional(s.staticFile())
 	if err == nil {
 		conf = strings.Replace(conf, "\nssl = 'on'\n", "\nssl = 'off'\n", 1)
 		err = s.refreshFile(s.staticFile(), conf, 0o640)

@@ -109,7 +109,7 @@ func (s *Server) applyHBA(ctx context.Context, open bool) error {
 func (s *Server) hbaSnapshot() (all string) {
 	from, _ := s.readOriginals()
 	for _, file := range []string{from.HBA, from.Ident, s.own("pg_hba.conf"), s.own("pg_ident.conf")} {
-		text, _ := readOptional(file)
+		text, _ := s.readOptional(file)
 		all += text + "\x00"
 	}
 	return all
@@ -123,7 +123,7 @@ func (s *Server) writeHBA(open bool) (sync func() error, err error) {
 	if err != nil {
 		return nil, err
 	}
-	hba, err := readOptional(from.HBA)
+	hba, err := s.readOptional(from.HBA)
 	if err != nil {
 		return nil, err
 	}
@@ -135,19 +135,19 @@ func (s *Server) writeHBA(open bool) (sync func() error, err error) {
 
 // writeIdent brings pg_ident.conf up to date. The caller holds s.conf.
 func (s *Server) writeIdent(from originals) error {
-	ident, err := readOptional(from.Ident)
+	ident, err := s.readOptional(from.Ident)
 	if err != nil {
 		return err
 	}
-	managers, err := readOptional(s.managersFile())
+	managers, err := s.readOptional(s.managersFile())
 	if err != nil {
 		return err
 	}
 	return s.refreshFile(s.own("pg_ident.conf"), s.identText(strings.Fields(managers), ident), 0o640)
 }
 
-func readOptional(file string) (string, error) {
-	text, err := os.ReadFile(file)
+func (s *Server) readOptional(file string) (string, error) {
+	text, err := s.run.ReadFile(file)
 	if err != nil && !isMissing(err) {
 		return "", fmt.Errorf("read authentication rules: %w", err)
 	}

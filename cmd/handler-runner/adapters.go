@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"sync"
 	"syscall"
 	"time"
 
@@ -31,6 +32,9 @@ type adapters struct {
 	journal *daemon.Journal
 	cutOff  chan struct{} // signaled when consul-watcher finds this node cut off
 	newView chan struct{} // signaled when the handler has received a view
+
+	// changingCerts keeps a renewal from writing back the CAs that a rotation has just replaced.
+	changingCerts sync.Mutex
 }
 
 func open(h *node.Host) (*adapters, error) {

@@ -22,6 +22,8 @@ func (c certificates) Describe() (any, error) { return c.host.Certs.Info() }
 
 // Trust switches to other CAs. file-sync notices the change by itself.
 func (c certificates) Trust(ctx context.Context, cas, key []byte) error {
+	c.changingCerts.Lock()
+	defer c.changingCerts.Unlock()
 	if c.pg == nil && len(key) > 0 {
 		return fmt.Errorf("%s is a runner and must not hold a CA key", c.host.Record.Node.Name)
 	}
@@ -47,6 +49,8 @@ func (c certificates) KeepGossipKey(key string) error { return membership.KeepGo
 func (c certificates) Renew(ctx context.Context) (any, error) { return c.renew(ctx) }
 
 func (c certificates) renew(ctx context.Context) (certs.Info, error) {
+	c.changingCerts.Lock()
+	defer c.changingCerts.Unlock()
 	// A renewal would make a new key, which the other members refuse until root registers it.
 	if _, err := os.Stat(c.host.Certs.KeyFile()); err != nil {
 		return certs.Info{}, fmt.Errorf("renew the certificate: %w; on a manager run "+
@@ -92,7 +96,9 @@ func (c certificates) keepFresh(ctx context.Context) error {
 			_, err = c.renew(ctx)
 			unused = err != nil
 		case err == nil && unused:
+			c.changingCerts.Lock()
 			err = c.renewal().Use(ctx)
+			c.changingCerts.Unlock()
 			unused = err != nil
 		}
 		if err != nil && ctx.Err() == nil {

@@ -71,6 +71,22 @@ func (r Runner) Own(path string) error {
 	return os.Lchown(path, r.UID, r.GID)
 }
 
+// ReadFile reads a file with the rights of the Runner's user. That user controls PostgreSQL's
+// configuration, and could otherwise point root at a secret.
+func (r Runner) ReadFile(name string) ([]byte, error) {
+	if r.cred == nil {
+		return os.ReadFile(name)
+	}
+	runtime.LockOSThread() // the file system IDs belong to the thread
+	defer runtime.UnlockOSThread()
+	defer syscall.Setfsgid(os.Getegid())
+	defer syscall.Setfsuid(os.Geteuid())
+	if err := errors.Join(syscall.Setfsgid(r.GID), syscall.Setfsuid(r.UID)); err != nil {
+		return nil, fmt.Errorf("read %s as user %d: %w", name, r.UID, err)
+	}
+	return os.ReadFile(name)
+}
+
 // Attr returns the attributes for starting a program as this user. The program gets its own process
 // group, and is killed when the thread that started it exits.
 func (r Runner) Attr() *syscall.SysProcAttr {
