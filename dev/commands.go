@@ -44,7 +44,8 @@ func Commands() *cli.Command {
 }
 
 func dirFlag() cli.Flag {
-	return &cli.StringFlag{Name: "dir", Usage: "the cluster's folder", EnvVars: []string{"UNDERSTUDY_DEV_DIR"}, Value: DefaultDir()}
+	return &cli.StringFlag{Name: "dir", Usage: "the cluster's folder", EnvVars: []string{"UNDERSTUDY_DEV_DIR"}, Value: DefaultDir(),
+		DefaultText: "understudy-dev in $TMPDIR or /var/tmp, with -UID unless you are root"}
 }
 
 func jsonFlag() cli.Flag {

@@ -95,7 +95,7 @@ func (g *group) truncatedCert(t *testing.T, node string) {
 	if err := os.WriteFile(file, text[:len(text)/2], 0o644); err != nil {
 		t.Fatal(err)
 	}
-	words := []string{file, "'sudo understudy certs rotate --offline' to renew it"}
+	words := []string{file, "'sudo understudy certs rotate --offline' makes a new one"}
 	want(t, g.cluster(t, node, "status"), 1, words...)
 	g.healthy(t, "node1", 2)
 	g.must(t, "kill", node, "handler-runner")

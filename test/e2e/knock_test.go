@@ -238,7 +238,7 @@ func (v *visitors) knockStatus(t *testing.T) {
 func (v *visitors) knockAPI(t *testing.T) {
 	calls := map[string]string{
 		"GET ping": "", "GET node": "", "GET certificates": "", "GET divergence": "", "GET divergence/x/changes": "",
-		"POST detach": `{"epoch":99}`, "POST lend": `{"epoch":99}`, "POST vouch": `{"epoch":99}`, "POST rally": `{}`, "POST claim": `{}`,
+		"POST detach": `{"epoch":99}`, "POST offer-wal": `{"epoch":99}`, "POST confirm-active": `{"epoch":99}`, "POST minority-vote": `{}`, "POST claim": `{}`,
 		"POST last-write": `{}`, "POST set-active": `{"node":"node3"}`, "POST drill": `{"open":true}`, "POST force": `{}`,
 		"POST files/wait": `{}`, "POST files/read": `{}`, "POST files/restore": `{}`, "POST files/removal": `{}`,
 		"POST certificates/renew": `{}`, "POST certificates/sign": `{}`, "POST certificates/trust": `{}`,
