@@ -18,7 +18,8 @@ const (
 )
 
 // Runbook returns the paths of the pages with commands for hosts, in the order in which tests run
-// them. dir is the path of docs/. The pages share one cluster: each starts where the last one ended.
+// them. dir is the path of docs/. The pages share one cluster: each starts where the last one
+// ended.
 func Runbook(dir string) []string {
 	pages := []string{
 		"guides/install.md",

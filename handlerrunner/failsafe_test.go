@@ -8,8 +8,8 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// A confirmation extends the active node's lease. So it must last as long as that lease, even if the
-// standby has a shorter TTL.
+// A confirmation extends the active node's lease. So it must last as long as that lease, even if
+// the standby has a shorter TTL.
 func TestConfirmationLastsAsLongAsTheLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHandler(t, Options{Node: "b"})

@@ -51,8 +51,8 @@ func begun(l scripted, asked time.Time) (t *leaseKeeper, woken chan struct{}) {
 	return begunInFailsafe(l, asked, false, false)
 }
 
-// begunInFailsafe is like begun. It also sets whether the standbys confirm this node while Consul is
-// silent, and whether they reach Consul.
+// begunInFailsafe is like begun. It also sets whether the standbys confirm this node while Consul
+// is silent, and whether they reach Consul.
 func begunInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (t *leaseKeeper, woken chan struct{}) {
 	woken = make(chan struct{})
 	t = &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.says,

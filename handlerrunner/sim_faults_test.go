@@ -258,8 +258,8 @@ func (s *simulation) powerOn(h *host) {
 	}
 }
 
-// shrinkSyncSet shrinks the sync set to standbys that have not caught up, and kills the active node as
-// soon as that set is published.
+// shrinkSyncSet shrinks the sync set to standbys that have not caught up, and kills the active node
+// as soon as that set is published.
 func (s *simulation) shrinkSyncSet(away *host) func() {
 	active := s.reg.view.Leader.Node
 	if away.name == active || s.hosts[active] == nil {

@@ -153,7 +153,8 @@ func (s *simulation) handOverToAny(limit time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// handOverWithOtherLibc expects that a node which sorts text differently loses to a healthy standby.
+// handOverWithOtherLibc expects that a node which sorts text differently loses to a healthy
+// standby.
 func (s *simulation) handOverWithOtherLibc(*dice) {
 	var odd, healthy *host
 	s.step("a standby gets another C library", 3*time.Second, func(_ *host, standbys []*host) {

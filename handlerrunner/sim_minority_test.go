@@ -207,7 +207,8 @@ type naming struct {
 	wal    []int
 }
 
-// minorityEnd returns the number of records up to where a minority was last served, or zero if none was.
+// minorityEnd returns the number of records up to where a minority was last served, or zero if none
+// was.
 func (s *simulation) minorityEnd(wal []int) int {
 	for i, id := range slices.Backward(wal) {
 		if s.served[id] != "" {
@@ -311,8 +312,8 @@ func (s *simulation) settled(active *fakePG) {
 	}
 }
 
-// checkRewind asserts that the WAL which pg_rewind takes for common really is. pg_rewind compares only
-// timeline numbers and switch points.
+// checkRewind asserts that the WAL which pg_rewind takes for common really is. pg_rewind compares
+// only timeline numbers and switch points.
 func (s *simulation) checkRewind(p, from *fakePG) {
 	at := cluster.Position{Timeline: p.timeline, LSN: cluster.LSN(len(p.wal) * recordSize)}
 	n := int(from.history.Fork(from.timeline, p.history, at).LSN / recordSize)

@@ -63,8 +63,8 @@ func (s *synced) Write(b []byte) (int, error) {
 	return s.w.log.Write(b)
 }
 
-// transcript returns the transcript since the last call: what happened to the cluster, then on each node,
-// then a summary.
+// transcript returns the transcript since the last call: what happened to the cluster, then on each
+// node, then a summary.
 func (w *world) transcript() string {
 	w.mu.Lock()
 	defer w.mu.Unlock()

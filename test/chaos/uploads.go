@@ -27,8 +27,9 @@ func (u upload) path(on dev.NodeInfo) string {
 
 func (u upload) data() []byte { return bytes.Repeat(fmt.Appendln(nil, u.number), 1+u.number*997%4000) }
 
-// upload does what docs/guides/files.md asks of an application that must not lose a file: it writes the
-// file on the active node and calls /files/wait. Like most applications, it does not call fsync.
+// upload does what docs/guides/files.md asks of an application that must not lose a file: it writes
+// the file on the active node and calls /files/wait. Like most applications, it does not call
+// fsync.
 func (a *arena) upload(ctx context.Context) {
 	for number := 0; pause(ctx, uploadEvery) == nil; number++ {
 		n, _ := a.Node(a.newest().Node)
