@@ -31,8 +31,8 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 	packaging/package $(DIST) $(VERSION) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
 # The packages whose tests are fast and need no server.
-FAST := api certs cli/... cluster/... cmd/... config drill filesync/folders filesync/tree \
-	filesync/versions history membership pgrepl/divergence services/unitfile statefile
+FAST := api certs cli/... cluster/... cmd/... drill filesync/folders filesync/tree \
+	filesync/versions membership node/config node/statefile pgrepl/divergence services/unitfile
 
 check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a report of long lines
 	$(GO) test -tags $(TAGS) $(addprefix ./,$(FAST))
@@ -42,7 +42,7 @@ check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a re
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
 check test e2e chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
-test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./config/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
+test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./node/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
 	@# What failed is told once more at the end, below the logs of whole clusters.
 	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \

@@ -19,6 +19,8 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // newCA returns the certificate directory of a first node, which holds the CA.
@@ -144,7 +146,7 @@ func TestMembersAreServed(t *testing.T) {
 		t.Errorf("report %+v, %v", r, err)
 	}
 	a, err := c.Detach(t.Context(), s.self, 8, 1)
-	if err != nil || s.node.by != "n2" || a.Epoch != 8 || a.Node != "n1" || a.Complete != cluster.Yes || a.Position != (cluster.Position{Timeline: 2, LSN: 0x3000060}) {
+	if err != nil || s.node.by != "n2" || a.Epoch != 8 || a.Node != "n1" || a.Complete != cluster.Yes || a.Position != (wal.Position{Timeline: 2, LSN: 0x3000060}) {
 		t.Errorf("answer %+v, %v", a, err)
 	}
 	if l, err := c.OfferWAL(t.Context(), s.self, 8); err != nil || l.FencingToken != "l8" || len(s.node.offered) != 1 || s.node.offered[0] != "n2" {
@@ -163,7 +165,7 @@ func TestMembersAreServed(t *testing.T) {
 	if check(t, c.Force(t.Context(), s.self)); s.node.forced != 1 {
 		t.Errorf("forced %d times", s.node.forced)
 	}
-	check(t, c.Claim(t.Context(), s.self, cluster.Answer{Node: "n9", Partition: &cluster.Partition{Leader: "n9"}}))
+	check(t, c.Claim(t.Context(), s.self, election.Answer{Node: "n9", Partition: &cluster.Partition{Active: "n9"}}))
 	if len(s.node.claims) != 1 || s.node.claims[0].Node != "n2" || s.node.claims[0].Partition == nil {
 		t.Errorf("claimed by %+v", s.node.claims)
 	}
@@ -220,7 +222,7 @@ func TestWhoIsRefused(t *testing.T) {
 		"minority-vote":  func(c *api.Client) error { _, err := c.MinorityVote(t.Context(), s.self); return err },
 		"force":          func(c *api.Client) error { return c.Force(t.Context(), s.self) },
 		"last-write":     func(c *api.Client) error { _, err := c.LastWrite(t.Context(), s.self, 1); return err },
-		"claim":          func(c *api.Client) error { return c.Claim(t.Context(), s.self, cluster.Answer{Node: "n2"}) },
+		"claim":          func(c *api.Client) error { return c.Claim(t.Context(), s.self, election.Answer{Node: "n2"}) },
 		"set-active":     func(c *api.Client) error { return c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}) },
 		"drill":          func(c *api.Client) error { return c.Drill(t.Context(), s.self, true) },
 		"divergence":     func(c *api.Client) error { return c.Divergences(t.Context(), s.self, nil) },

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Client calls the API of other nodes. It keeps its connections open, so that
@@ -89,7 +91,7 @@ func (c *Client) Report(ctx context.Context, n cluster.Node) (r cluster.Report, 
 }
 
 // Detach asks the node to promise the epoch, stop receiving WAL and return its final position.
-func (c *Client) Detach(ctx context.Context, n cluster.Node, epoch cluster.Epoch, seen uint64) (a cluster.Answer, err error) {
+func (c *Client) Detach(ctx context.Context, n cluster.Node, epoch cluster.Epoch, seen uint64) (a election.Answer, err error) {
 	err = c.call(ctx, http.MethodPost, n, "detach", DetachRequest{epoch, seen}, &a)
 	return a, err
 }
@@ -109,19 +111,19 @@ func (c *Client) ConfirmActive(ctx context.Context, n cluster.Node, _ string, ep
 }
 
 // MinorityVote asks a node of the same minority partition for its answer in a minority election.
-func (c *Client) MinorityVote(ctx context.Context, n cluster.Node) (a cluster.Answer, err error) {
+func (c *Client) MinorityVote(ctx context.Context, n cluster.Node) (a election.Answer, err error) {
 	err = c.call(ctx, http.MethodPost, n, "minority-vote", struct{}{}, &a)
 	return a, err
 }
 
 // Claim asks the active node to hand over to this node, whose partition has the latest write. An
 // *Error with CodeClaimRefused is final.
-func (c *Client) Claim(ctx context.Context, active cluster.Node, a cluster.Answer) error {
+func (c *Client) Claim(ctx context.Context, active cluster.Node, a election.Answer) error {
 	return c.call(ctx, http.MethodPost, active, "claim", a, nil)
 }
 
 // LastWrite returns the time of the node's last data change after an LSN.
-func (c *Client) LastWrite(ctx context.Context, n cluster.Node, after cluster.LSN) (w cluster.LastWrite, err error) {
+func (c *Client) LastWrite(ctx context.Context, n cluster.Node, after wal.LSN) (w election.LastWrite, err error) {
 	err = c.call(ctx, http.MethodPost, n, "last-write", LastWriteRequest{after}, &w)
 	return w, err
 }

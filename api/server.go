@@ -10,6 +10,8 @@ import (
 	"net/http"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Admitter admits new members.
@@ -22,17 +24,17 @@ type Admitter interface {
 // Voter takes part in elections.
 type Voter interface {
 	// Detach answers an election that the node named by holds.
-	Detach(ctx context.Context, by string, epoch cluster.Epoch, seen uint64) (cluster.Answer, error)
+	Detach(ctx context.Context, by string, epoch cluster.Epoch, seen uint64) (election.Answer, error)
 	// OfferWAL lets the node named to catch up from this node's WAL. This node must have promised the
 	// epoch.
 	OfferWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error)
 	ConfirmActive(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error)
 	// MinorityVote answers a minority election in this node's partition.
-	MinorityVote(ctx context.Context) (cluster.Answer, error)
+	MinorityVote(ctx context.Context) (election.Answer, error)
 	// Claim handles the claim of a node that served a minority partition. An *Error with
 	// CodeClaimRefused is final.
-	Claim(ctx context.Context, a cluster.Answer) error
-	LastWrite(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error)
+	Claim(ctx context.Context, a election.Answer) error
+	LastWrite(ctx context.Context, after wal.LSN) (election.LastWrite, error)
 }
 
 // Backend is what the API serves.
@@ -91,7 +93,7 @@ func Handler(b Backend) http.Handler {
 		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return b.Voter.MinorityVote(ctx) })
 	}))
 	mux.Handle("POST /api/v1/claim", b.managers(func(w http.ResponseWriter, r *http.Request) {
-		answer(w, r, func(ctx context.Context, in cluster.Answer) (any, error) {
+		answer(w, r, func(ctx context.Context, in election.Answer) (any, error) {
 			in.Node = b.Caller(r.TLS).Name
 			return struct{}{}, b.Voter.Claim(ctx, in)
 		})
@@ -151,7 +153,7 @@ type ConfirmReply struct {
 // LastWriteRequest is the body of POST /api/v1/last-write; the reply is a
 // cluster.LastWrite.
 type LastWriteRequest struct {
-	After cluster.LSN `json:"after"`
+	After wal.LSN `json:"after"`
 }
 
 // SetActiveRequest is the body of POST /api/v1/set-active.

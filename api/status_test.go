@@ -15,6 +15,8 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // fakeNode is a node whose reports and answers the test sets.
@@ -27,7 +29,7 @@ type fakeNode struct {
 	drilled   []bool
 	offered   []string // to whom
 	confirmed []string // for whom
-	claims    []cluster.Answer
+	claims    []election.Answer
 	forced    int
 	by        string // who asked
 	err       error
@@ -42,9 +44,9 @@ func (n *fakeNode) Mode() cluster.Mode                    { return n.mode }
 func (n *fakeNode) Report(context.Context) cluster.Report { return n.report }
 func (n *fakeNode) Active() (cluster.Node, bool)          { return n.active, n.active.Name != "" }
 
-func (n *fakeNode) Detach(_ context.Context, by string, epoch cluster.Epoch, _ uint64) (cluster.Answer, error) {
+func (n *fakeNode) Detach(_ context.Context, by string, epoch cluster.Epoch, _ uint64) (election.Answer, error) {
 	n.asked, n.by = append(n.asked, epoch), by
-	return cluster.Answer{Node: n.report.Node, Epoch: epoch, Complete: cluster.Yes, Position: cluster.Position{Timeline: 2, LSN: 0x3000060}}, n.err
+	return election.Answer{Node: n.report.Node, Epoch: epoch, Complete: cluster.Yes, Position: wal.Position{Timeline: 2, LSN: 0x3000060}}, n.err
 }
 
 func (n *fakeNode) OfferWAL(_ context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error) {
@@ -57,11 +59,11 @@ func (n *fakeNode) ConfirmActive(_ context.Context, active string, epoch cluster
 	return n.err == nil, n.err
 }
 
-func (n *fakeNode) MinorityVote(context.Context) (cluster.Answer, error) {
-	return cluster.Answer{Node: n.report.Node, Verdict: cluster.Minority, Serving: true}, n.err
+func (n *fakeNode) MinorityVote(context.Context) (election.Answer, error) {
+	return election.Answer{Node: n.report.Node, Verdict: cluster.Minority, Serving: true}, n.err
 }
 
-func (n *fakeNode) Claim(_ context.Context, a cluster.Answer) error {
+func (n *fakeNode) Claim(_ context.Context, a election.Answer) error {
 	n.claims = append(n.claims, a)
 	return n.err
 }
@@ -71,8 +73,8 @@ func (n *fakeNode) Force(context.Context) error {
 	return n.err
 }
 
-func (n *fakeNode) LastWrite(_ context.Context, after cluster.LSN) (cluster.LastWrite, error) {
-	return cluster.LastWrite{At: time.Unix(int64(after), 0)}, n.err
+func (n *fakeNode) LastWrite(_ context.Context, after wal.LSN) (election.LastWrite, error) {
+	return election.LastWrite{At: time.Unix(int64(after), 0)}, n.err
 }
 
 func (n *fakeNode) HandOver(_ context.Context, target, why string, _ bool) error {
@@ -102,7 +104,7 @@ func active() *fakeNode {
 // atRisk returns a node that serves a minority partition.
 func atRisk() *fakeNode {
 	return &fakeNode{mode: cluster.AtRiskMode, report: cluster.Report{
-		Node: "n1", Cluster: "c1", State: cluster.ActiveMinority, Mode: cluster.AtRiskMode, Epoch: 7, Partition: &cluster.Partition{Leader: "n1"},
+		Node: "n1", Cluster: "c1", State: cluster.ActiveMinority, Mode: cluster.AtRiskMode, Epoch: 7, Partition: &cluster.Partition{Active: "n1"},
 	}}
 }
 

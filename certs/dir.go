@@ -20,7 +20,7 @@ import (
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // Dir is a node's cluster-ssl folder. Its files are replaced atomically. Only the owner can read

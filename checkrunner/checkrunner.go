@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Poster maintains this node's TTL checks in the local Consul agent.
@@ -50,7 +51,7 @@ type Role struct {
 	Streaming    bool        // a standby's WAL receiver streams
 	ReplayPaused bool
 	LagBytes     int64 // how far a standby is behind its upstream; negative if unknown
-	Timeline     cluster.Timeline
+	Timeline     wal.Timeline
 }
 
 // Units provides the state of systemd units.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/history"
+	"github.com/understudy-ha/understudy/cluster/history"
 )
 
 func explainCommand() *urfave.Command {

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/history"
+	"github.com/understudy-ha/understudy/cluster/history"
 )
 
 var update = flag.Bool("update", false, "write the golden text anew")
@@ -17,7 +17,7 @@ var update = flag.Bool("update", false, "write the golden text anew")
 // recorded returns the changes in a recorded history.
 func recorded(t *testing.T) []history.Change {
 	t.Helper()
-	text, err := os.ReadFile("../history/testdata/events.json")
+	text, err := os.ReadFile("../cluster/history/testdata/events.json")
 	if err != nil {
 		t.Fatal(err)
 	}

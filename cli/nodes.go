@@ -13,9 +13,10 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/membership"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/registry"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 // nodeRow is one line of nodes list, and one object of its JSON.
@@ -26,7 +27,7 @@ type nodeRow struct {
 	State    string            `json:"state"`
 	Checks   map[string]string `json:"checks"`
 	LagBytes *int64            `json:"lag_bytes"` // null: not known
-	Timeline cluster.Timeline  `json:"timeline"`
+	Timeline wal.Timeline      `json:"timeline"`
 	Epoch    cluster.Epoch     `json:"epoch"`
 	Version  string            `json:"version"`
 	Options  cluster.Options   `json:"options"`
@@ -120,7 +121,7 @@ func bytesOf(n *int64) string {
 	return cluster.FormatBytes(*n)
 }
 
-func timelineOf(t cluster.Timeline) string {
+func timelineOf(t wal.Timeline) string {
 	if t == 0 {
 		return "-"
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/services"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 func permissionsCommand() *urfave.Command {

@@ -72,9 +72,9 @@ func printStatus(w io.Writer, s clusterStatus) {
 	if s.CutOff != "" {
 		fmt.Fprintf(w, "safety    AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: %s\n\n", s.CutOff)
 	} else if s.Sync.K > 0 {
-		fmt.Fprintf(w, "safety    every acknowledged commit is on %s and on %d of %v\n\n", s.Sync.Leader, s.Sync.K, s.Sync.Members)
+		fmt.Fprintf(w, "safety    every acknowledged commit is on %s and on %d of %v\n\n", s.Sync.Active, s.Sync.K, s.Sync.Members)
 	} else {
-		fmt.Fprintf(w, "safety    AT RISK: acknowledged commits are on %s alone, and no other node is promoted automatically\n\n", orDash(s.Sync.Leader))
+		fmt.Fprintf(w, "safety    AT RISK: acknowledged commits are on %s alone, and no other node is promoted automatically\n\n", orDash(s.Sync.Active))
 	}
 	printNodes(w, s.Nodes)
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 func waitCommand() *urfave.Command {
@@ -87,7 +88,7 @@ func (m *member) waitForCatchUp(ctx context.Context, view cluster.View, active c
 }
 
 // lacking describes each node that lacks files, or WAL up to upTo.
-func (m *member) lacking(ctx context.Context, view cluster.View, upTo cluster.LSN, names []string) []string {
+func (m *member) lacking(ctx context.Context, view cluster.View, upTo wal.LSN, names []string) []string {
 	each := make([]string, len(names))
 	var all sync.WaitGroup
 	for i, name := range names {
@@ -107,7 +108,7 @@ func (m *member) lacking(ctx context.Context, view cluster.View, upTo cluster.LS
 }
 
 // lacks describes what a node lacks, or returns "".
-func lacks(kind cluster.Kind, r cluster.Report, upTo cluster.LSN) string {
+func lacks(kind cluster.Kind, r cluster.Report, upTo wal.LSN) string {
 	switch {
 	case kind == cluster.Manager && !r.Open && !r.Streaming:
 		return fmt.Sprintf("is %s, and does not stream: %s", r.State, r.Reason)

@@ -5,10 +5,11 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 func TestLacks(t *testing.T) {
-	at := func(lsn cluster.LSN) cluster.Position { return cluster.Position{Timeline: 2, LSN: lsn} }
+	at := func(lsn wal.LSN) wal.Position { return wal.Position{Timeline: 2, LSN: lsn} }
 	for name, c := range map[string]struct {
 		kind cluster.Kind
 		r    cluster.Report

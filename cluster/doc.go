@@ -1,4 +1,5 @@
-// Package cluster defines understudy's shared types and makes all of its decisions.
+// Package cluster defines understudy's shared types and, with its sub-packages, makes all
+// of its decisions.
 //
 // The package is pure: it has no I/O, clock, goroutine or logger. The daemons observe, call a
 // function here, and act on the result. Each decision carries its reason, in the words that logs,
@@ -9,10 +10,11 @@
 //
 //   - node.go: [View], the cluster's state in Consul.
 //   - states.go: [Decide], the state machine of one node.
-//   - elect.go: [Elect], which chooses the next active node.
-//   - sync.go: [PlanSync], which changes the synchronous standbys safely.
-//   - verdict.go: [Connectivity.Judge], which finds out whether a node is cut off.
-//   - partition.go: [ElectInMinority] during a network partition, and [MinorityWins] after it.
+//   - election/: chooses the next active node, also during and after a network partition.
+//   - quorum/: changes the synchronous standbys safely.
+//   - connectivity/: finds out whether a node is cut off.
+//   - wal/: positions and timelines in PostgreSQL's write-ahead log.
+//   - history/: turns events into one record for each failover.
 //
 // # Terms
 //

@@ -63,17 +63,6 @@ type Loss struct {
 	Why  string    `json:"why"`
 }
 
-// Election is the Data of EventElected.
-type Election struct {
-	From     string     `json:"from"` // the previously elected node
-	Winner   string     `json:"winner"`
-	Rejected []Rejected `json:"rejected"`
-	Answers  []Answer   `json:"answers"`
-	Silent   []Rejected `json:"silent,omitempty"` // nodes that did not answer, and why
-	Detected time.Time  `json:"detected"`         // when the election began
-	AskedMs  int64      `json:"asked_ms"`         // time until enough answers had arrived
-}
-
 // HandOver is the Data of EventHandOver.
 type HandOver struct {
 	To  string `json:"to,omitempty"` // empty: the best standby

@@ -19,20 +19,19 @@ var rules = map[string]struct {
 	may []string
 	why string
 }{
-	"cluster":       {nil, "decisions are pure: they know no adapter"},
-	"statefile":     {nil, "it stores values of any type"},
-	"history":       {[]string{"cluster"}, "it reads events, wherever they are kept"},
-	"config":        {[]string{"cluster"}, "it describes a host in the cluster's words"},
-	"haproxy":       {[]string{"cluster"}, "it only renders a configuration"},
-	"registry":      {[]string{"cluster"}, "adapters do not know each other"},
-	"pgrepl":        {[]string{"cluster", "pgrepl"}, "adapters do not know each other"},
-	"filesync":      {[]string{"cluster", "statefile", "filesync"}, "adapters do not know each other"},
-	"services":      {[]string{"cluster", "services", "statefile"}, "adapters do not know each other"},
-	"certs":         {[]string{"cluster", "statefile"}, "adapters do not know each other"},
-	"checkrunner":   {[]string{"cluster", "config"}, "a daemon gets its adapters from cmd"},
-	"handlerrunner": {[]string{"cluster", "statefile"}, "a daemon gets its adapters from cmd"},
-	"watcher":       {[]string{"cluster", "statefile", "config"}, "a daemon gets its adapters from cmd"},
-	"api":           {[]string{"cluster"}, "it serves what it is given"},
+	"cluster":        {[]string{"cluster"}, "decisions are pure: they know no adapter"},
+	"node/statefile": {nil, "it stores values of any type"},
+	"node/config":    {[]string{"cluster"}, "it describes a host in the cluster's words"},
+	"haproxy":        {[]string{"cluster"}, "it only renders a configuration"},
+	"registry":       {[]string{"cluster"}, "adapters do not know each other"},
+	"pgrepl":         {[]string{"cluster", "pgrepl"}, "adapters do not know each other"},
+	"filesync":       {[]string{"cluster", "node/statefile", "filesync"}, "adapters do not know each other"},
+	"services":       {[]string{"cluster", "services", "node/statefile"}, "adapters do not know each other"},
+	"certs":          {[]string{"cluster", "node/statefile"}, "adapters do not know each other"},
+	"checkrunner":    {[]string{"cluster", "node/config"}, "a daemon gets its adapters from cmd"},
+	"handlerrunner":  {[]string{"cluster", "node/statefile"}, "a daemon gets its adapters from cmd"},
+	"watcher":        {[]string{"cluster", "node/statefile", "node/config"}, "a daemon gets its adapters from cmd"},
+	"api":            {[]string{"cluster"}, "it serves what it is given"},
 }
 
 // only lists the folders that may import a module, so that knowledge of it stays in one place.
@@ -89,10 +88,19 @@ func checkImport(t *testing.T, path, folder, name string) {
 			t.Errorf("%s imports %s; only %v may", path, name, who)
 		}
 	}
-	rule, ruled := rules[folder]
+	rule, ruled := rules[unitOf(strings.TrimPrefix(filepath.Dir(path), "../"))]
 	ours, isOurs := strings.CutPrefix(name, module)
 	test := strings.HasSuffix(filepath.Dir(path), "test") // registrytest and the like
-	if ruled && isOurs && !test && !slices.Contains(rule.may, strings.Split(ours, "/")[0]) {
+	if ruled && isOurs && !test && !slices.Contains(rule.may, unitOf(ours)) {
 		t.Errorf("%s imports %s: %s", path, name, rule.why)
 	}
+}
+
+// unitOf returns the name under which rules lists a package. That is its top folder, except below
+// node, whose packages have nothing in common but the host.
+func unitOf(pkg string) string {
+	if top, _, _ := strings.Cut(pkg, "/"); top != "node" {
+		return top
+	}
+	return pkg
 }

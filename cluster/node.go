@@ -4,9 +4,13 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"regexp"
+	"slices"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Epoch counts elections, like a term in Raft. It grows with every change of the active node and
@@ -155,15 +159,15 @@ type Assignment struct {
 	At     time.Time `json:"at"` // wall clock of By; never compared
 	// MaxTimeline is the latest timeline that the cluster is known to have used. The elected node
 	// creates a later one, even if its own history has lower numbers.
-	MaxTimeline Timeline `json:"above,omitempty"`
+	MaxTimeline wal.Timeline `json:"above,omitempty"`
 	// Past is the end of the history of the timeline that the elected node will create. Its last fork
 	// is that node's position. A node with WAL beyond it has diverged. Past is empty if unknown.
-	Past History `json:"past,omitempty"`
+	Past wal.History `json:"past,omitempty"`
 }
 
 // Follows reports whether a data directory at p, with the history own, is known to be an ancestor
 // of the timeline that the elected node will create.
-func (a Assignment) Follows(p Position, own History) bool {
+func (a Assignment) Follows(p wal.Position, own wal.History) bool {
 	const next = 0 // that timeline has no number yet, so no p is on it
 	return a.Past.IsAncestor(next, p, own)
 }
@@ -171,21 +175,21 @@ func (a Assignment) Follows(p Position, own History) bool {
 // Leader is the value of the leader key. If no session holds the lock, the value only shows which
 // node was active last.
 type Leader struct {
-	Node        string   `json:"node"`
-	Epoch       Epoch    `json:"epoch"`
-	Ready       bool     `json:"ready"` // open to clients
-	Timeline    Timeline `json:"timeline"`
-	HandingOver bool     `json:"handing_over,omitempty"` // the node runs the next election itself
-	Origins     []Origin `json:"origins,omitempty"`      // oldest first; the last is its own
-	Held        bool     `json:"-"`                      // a session holds the lock
-	Session     string   `json:"-"`                      // the Consul session that holds the lock
+	Node        string       `json:"node"`
+	Epoch       Epoch        `json:"epoch"`
+	Ready       bool         `json:"ready"` // open to clients
+	Timeline    wal.Timeline `json:"timeline"`
+	HandingOver bool         `json:"handing_over,omitempty"` // the node runs the next election itself
+	Origins     []Origin     `json:"origins,omitempty"`      // oldest first; the last is its own
+	Held        bool         `json:"-"`                      // a session holds the lock
+	Session     string       `json:"-"`                      // the Consul session that holds the lock
 }
 
 // Origin records which epoch's promotion created a timeline. It reveals timeline collisions: two
 // promotions that do not know of each other may use the same number.
 type Origin struct {
-	Timeline Timeline `json:"timeline"`
-	Epoch    Epoch    `json:"epoch"`
+	Timeline wal.Timeline `json:"timeline"`
+	Epoch    Epoch        `json:"epoch"`
 }
 
 // HasPromoted reports whether the holder of the lock has promoted and published its timeline, so
@@ -249,5 +253,6 @@ func (v View) SyncMode() SyncMode { return SyncMode(v.Options("").Get("sync_mode
 
 // Managers returns the sorted names of the members that can be active.
 func (v View) Managers() []string {
-	return sortedKeys(v.Nodes, func(n Node) bool { return n.Kind == Manager })
+	names := slices.Sorted(maps.Keys(v.Nodes))
+	return slices.DeleteFunc(names, func(name string) bool { return v.Nodes[name].Kind != Manager })
 }

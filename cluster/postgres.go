@@ -4,6 +4,8 @@ import (
 	"errors"
 	"slices"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Errors of the local PostgreSQL server that the driver tells apart.
@@ -21,19 +23,19 @@ var (
 type Database struct {
 	Running  Tri
 	Primary  Tri
-	Complete Tri      // the data directory is a whole copy; also known while no server runs
-	Position Position // durable end of WAL; zero while unknown
+	Complete Tri          // the data directory is a whole copy; also known while no server runs
+	Position wal.Position // durable end of WAL; zero while unknown
 	SystemID string
 	InEffect Quorum       // synchronous_standby_names
 	Standbys []Downstream // on a primary
 
 	// The remaining fields describe a standby.
-	Streaming     bool   // the WAL receiver runs
-	Upstream      string // address that it streams from, or empty
-	Seen          LSN    // the end of WAL that the upstream last reported
-	Lag           int64  // bytes by which replay is behind Seen
-	Replayed      LSN    // also known while the server starts; zero while unknown
-	ReplayBlocked bool   // by a query or by a pause
+	Streaming     bool    // the WAL receiver runs
+	Upstream      string  // address that it streams from, or empty
+	Seen          wal.LSN // the end of WAL that the upstream last reported
+	Lag           int64   // bytes by which replay is behind Seen
+	Replayed      wal.LSN // also known while the server starts; zero while unknown
+	ReplayBlocked bool    // by a query or by a pause
 	// LowLimit names a setting that is lower than on the primary. Replay then needs a restart.
 	LowLimit string
 	// Ahead is how far the upstream's clock is ahead of this node's, or nil if that is unknown.
@@ -43,11 +45,11 @@ type Database struct {
 // Downstream is a standby that streams from this node.
 type Downstream struct {
 	Name    string
-	Flushed LSN
+	Flushed wal.LSN
 }
 
 // FlushedUpTo returns the sorted names of the standbys that have flushed WAL up to lsn.
-func (db Database) FlushedUpTo(lsn LSN) []string {
+func (db Database) FlushedUpTo(lsn wal.LSN) []string {
 	var names []string
 	for _, s := range db.Standbys {
 		if s.Flushed >= lsn {

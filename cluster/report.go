@@ -1,6 +1,10 @@
 package cluster
 
-import "time"
+import (
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
+)
 
 // Verdict is consul-watcher's assessment of this node's connectivity.
 type Verdict string
@@ -89,30 +93,30 @@ const (
 
 // Report is the status that a node gives to its peers and to operators.
 type Report struct {
-	Node      string     `json:"node"`
-	Cluster   string     `json:"cluster"`
-	State     State      `json:"state"`
-	Reason    string     `json:"reason"`
-	Since     time.Time  `json:"since"`
-	Epoch     Epoch      `json:"epoch"`
-	Promise   Epoch      `json:"promise"`
-	Open      bool       `json:"open"` // has a valid lease, or is a paused primary
-	Mode      Mode       `json:"mode,omitempty"`
-	Position  Position   `json:"position"`
-	History   History    `json:"history,omitempty"`
-	Upstream  string     `json:"upstream,omitempty"`
-	LagBytes  *int64     `json:"lag_bytes"` // null: unknown
-	Quorum    Quorum     `json:"quorum"`
-	Version   string     `json:"version"`
-	Services  []Unit     `json:"services"`
-	SystemID  string     `json:"system_id"`
-	Streaming bool       `json:"streaming"`
-	Follows   Epoch      `json:"follows,omitempty"`   // the epoch it follows, once it allows clients
-	Partition *Partition `json:"partition,omitempty"` // set while it holds a minority's writes
-	Departed  bool       `json:"departed,omitempty"`  // removed, and withdrawn from Consul
-	Paused    bool       `json:"paused,omitempty"`    // knows that the cluster is paused
-	Problem   string     `json:"problem,omitempty"`   // why no node may hand over to it now
-	Warning   string     `json:"warning,omitempty"`   // why another node is a better choice
+	Node      string       `json:"node"`
+	Cluster   string       `json:"cluster"`
+	State     State        `json:"state"`
+	Reason    string       `json:"reason"`
+	Since     time.Time    `json:"since"`
+	Epoch     Epoch        `json:"epoch"`
+	Promise   Epoch        `json:"promise"`
+	Open      bool         `json:"open"` // has a valid lease, or is a paused primary
+	Mode      Mode         `json:"mode,omitempty"`
+	Position  wal.Position `json:"position"`
+	History   wal.History  `json:"history,omitempty"`
+	Upstream  string       `json:"upstream,omitempty"`
+	LagBytes  *int64       `json:"lag_bytes"` // null: unknown
+	Quorum    Quorum       `json:"quorum"`
+	Version   string       `json:"version"`
+	Services  []Unit       `json:"services"`
+	SystemID  string       `json:"system_id"`
+	Streaming bool         `json:"streaming"`
+	Follows   Epoch        `json:"follows,omitempty"`   // the epoch it follows, once it allows clients
+	Partition *Partition   `json:"partition,omitempty"` // set while it holds a minority's writes
+	Departed  bool         `json:"departed,omitempty"`  // removed, and withdrawn from Consul
+	Paused    bool         `json:"paused,omitempty"`    // knows that the cluster is paused
+	Problem   string       `json:"problem,omitempty"`   // why no node may hand over to it now
+	Warning   string       `json:"warning,omitempty"`   // why another node is a better choice
 
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
 

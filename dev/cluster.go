@@ -17,11 +17,11 @@ import (
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/services/proctree"
 	"github.com/understudy-ha/understudy/services/supervisor"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 // Cluster describes a dev cluster. It is stored in dev.json in the cluster's folder.

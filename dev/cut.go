@@ -14,7 +14,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // On a loopback interface, the source address does not identify the sender: a client that binds no

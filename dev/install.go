@@ -16,8 +16,8 @@ import (
 	"github.com/goccy/go-yaml"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/example/notes/units"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services/supervisor"
 )
 

@@ -9,7 +9,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services/unitfile"
 )
 

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/services/proctree"
 	"github.com/understudy-ha/understudy/services/supervisor"

@@ -11,7 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services/proctree"
 )
 

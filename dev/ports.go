@@ -13,7 +13,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // ports returns the ports that every node listens on, including the example application's.

@@ -8,8 +8,8 @@ import (
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/example/notes/units"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/services/unitfile"
 )

@@ -15,7 +15,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 func TestUpRunsTheOperatorsCommands(t *testing.T) {

@@ -9,8 +9,8 @@ import (
 // fails until you have checked the other.
 func TestNumbers(t *testing.T) {
 	for _, n := range []struct{ doc, says, file, source string }{
-		{"explanation/architecture.md", "older than 10 s counts as *unknown*", "../config/config.go", "StaleAfter = 10 * time.Second"},
-		{"reference/paths.md", "ignored after 10 s", "../config/config.go", "StaleAfter = 10 * time.Second"},
+		{"explanation/architecture.md", "older than 10 s counts as *unknown*", "../node/config/config.go", "StaleAfter = 10 * time.Second"},
+		{"reference/paths.md", "ignored after 10 s", "../node/config/config.go", "StaleAfter = 10 * time.Second"},
 		{"explanation/failover.md", "a TTL of 1 s and is renewed three times", "../handlerrunner/leasekeeper.go", "leaseTTL    = time.Second\n\tleaseFactor = 1.8\n\trenewals    = 3"},
 		{"explanation/failover.md", "for 1.8 TTL", "../handlerrunner/leasekeeper.go", "leaseFactor = 1.8"},
 		{"explanation/safety.md", "after a standby has been away for 2 s", "../handlerrunner/syncset.go", "dropAfter = 2 * time.Second"},
@@ -18,7 +18,7 @@ func TestNumbers(t *testing.T) {
 		{"explanation/failover.md", "has not taken the lock within 2 s", "../handlerrunner/handler.go", "lockTimeout = 2 * time.Second"},
 		{"explanation/partitions.md", "API twice a second", "../watcher/watcher.go", "probeEvery   = 500 * time.Millisecond"},
 		{"explanation/partitions.md", "calm for 1.5 s", "../watcher/watcher.go", "calmFor = 1500 * time.Millisecond"},
-		{"explanation/partitions.md", "after a fifth of `minority_after`", "../cluster/verdict.go", "after/5"},
+		{"explanation/partitions.md", "after a fifth of `minority_after`", "../cluster/connectivity/connectivity.go", "after/5"},
 		{"reference/paths.md", "the newest 500 are kept", "../registry/events.go", "MaxEvents = 500"},
 		{"reference/events.md", "The newest 500 are kept", "../registry/events.go", "MaxEvents = 500"},
 		{"guides/troubleshooting.md", "the node retries after 5 s", "../handlerrunner/rejoiner.go", "rejoinRetry = 5 * time.Second"},
@@ -26,7 +26,7 @@ func TestNumbers(t *testing.T) {
 		{"guides/certificates.md", "The CA is valid for ten years, a node's certificate for two", "../certs/ca.go", "lifeOfCA   = 10 * 365 * 24 * time.Hour\n\tlifeOfNode = 2 * 365 * 24 * time.Hour"},
 		{"guides/certificates.md", "from an hour before they were made", "../certs/ca.go", "backdate = time.Hour"},
 		{"guides/install.md", "refuses a host whose clock is 5 minutes off", "../membership/join.go", "clockApart = 5 * time.Minute"},
-		{"guides/install.md", "warns from 5 s on", "../cluster/partition.go", "ClockSkew = 5 * time.Second"},
+		{"guides/install.md", "warns from 5 s on", "../cluster/election/partition.go", "ClockSkew = 5 * time.Second"},
 		{"guides/join.md", "has 1 to 40 lower-case letters", "../cluster/node.go", "has 1 to 40 lower-case letters"},
 		{"guides/testing.md", "`make bench` injects every fault five times", "../test/bench/command.go", "Usage: \"how often each thing is measured\", Value: 5"},
 		{"guides/testing.md", "node is thawed after 60 s", "../test/bench/command.go", "Usage: \"how long a frozen node stands still\", Value: time.Minute"},

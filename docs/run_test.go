@@ -17,10 +17,10 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/node"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // TestTour runs the tour and the guide to dev mode on a dev cluster.

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // Registry is what Follow needs of the cluster's shared state.

@@ -6,17 +6,18 @@ import (
 	"sync"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // activeTimeline is the timeline of an active node, with its ancestors.
 type activeTimeline struct {
 	epoch    cluster.Epoch
-	timeline cluster.Timeline
-	history  cluster.History
+	timeline wal.Timeline
+	history  wal.History
 }
 
 // descendsFrom reports whether WAL that ends at p, with that history, leads to this timeline.
-func (t activeTimeline) descendsFrom(p cluster.Position, history cluster.History) bool {
+func (t activeTimeline) descendsFrom(p wal.Position, history wal.History) bool {
 	return t.history.IsAncestor(t.timeline, p, history)
 }
 
@@ -126,7 +127,7 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 
 // needsRewind reports whether WAL that ends at p has left the active node's history. A rewind does
 // not help a standby that only lacks WAL.
-func (a *ancestry) needsRewind(ctx context.Context, p cluster.Position) bool {
+func (a *ancestry) needsRewind(ctx context.Context, p wal.Position) bool {
 	t := a.cached()
 	history, err := a.Postgres.History(ctx, p.Timeline)
 	return err == nil && p.LSN > 0 && !t.descendsFrom(p, history)
@@ -134,7 +135,7 @@ func (a *ancestry) needsRewind(ctx context.Context, p cluster.Position) bool {
 
 // forkPoint returns where WAL that ends at p left the active node's history. A colliding timeline
 // left it at its start.
-func (t activeTimeline) forkPoint(active cluster.Leader, own origins, history cluster.History, p cluster.Position) cluster.LSN {
+func (t activeTimeline) forkPoint(active cluster.Leader, own origins, history wal.History, p wal.Position) wal.LSN {
 	fork := t.history.Fork(t.timeline, history, p).LSN
 	for _, origin := range own.upTo(p.Timeline) {
 		if origin.Epoch < active.Epoch && !slices.Contains(active.Origins, origin) {

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // View returns the cluster's state as this node last saw it.
@@ -107,7 +109,7 @@ func (h *Handler) PrepareShutdown(ctx context.Context, down bool) {
 // leaderIndex, and cannot succeed once that key has changed.
 //
 // A runner refuses. So does a node that holds the lease, or that has confirmed another active node.
-func (h *Handler) Detach(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (cluster.Answer, error) {
+func (h *Handler) Detach(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (election.Answer, error) {
 	return h.voter.answer(ctx, by, epoch, leaderIndex)
 }
 
@@ -125,18 +127,18 @@ func (h *Handler) ConfirmActive(ctx context.Context, active string, epoch cluste
 
 // MinorityVote answers a minority election. A node that is cut off too stops receiving WAL, so that
 // its position is final. It promises nothing. Any other node only returns its verdict.
-func (h *Handler) MinorityVote(ctx context.Context) (cluster.Answer, error) {
+func (h *Handler) MinorityVote(ctx context.Context) (election.Answer, error) {
 	return h.minority.answer(ctx)
 }
 
 // LastWrite returns when data on this node was last changed after an LSN. The result includes the
 // clock of the node that wrote it: this one, or the upstream of a standby.
-func (h *Handler) LastWrite(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
+func (h *Handler) LastWrite(ctx context.Context, after wal.LSN) (election.LastWrite, error) {
 	return h.lastWrites.local(ctx, after)
 }
 
 // Claim asks the active node to keep the database of a minority, and to hand over to its primary.
 // If the active node keeps its own database, the error wraps ErrClaimRefused.
-func (h *Handler) Claim(ctx context.Context, a cluster.Answer) error {
+func (h *Handler) Claim(ctx context.Context, a election.Answer) error {
 	return h.healer.receiveClaim(ctx, a)
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // A node reports the active node only as far as it can know: never itself without a lease, and no

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 )
 
 const (
@@ -37,7 +38,7 @@ func (a *autoHandOver) watchPreferred(ctx context.Context) {
 	tick := time.NewTicker(failbackPeriod)
 	defer tick.Stop()
 	var preferred string
-	var past cluster.Failback
+	var past election.Failback
 	for {
 		select {
 		case <-ctx.Done():
@@ -46,7 +47,7 @@ func (a *autoHandOver) watchPreferred(ctx context.Context) {
 		}
 		view := a.view.get()
 		if p := view.Options("").Get("preferred_primary"); p != preferred {
-			preferred, past = p, cluster.Failback{}
+			preferred, past = p, election.Failback{}
 		}
 		if preferred != "" {
 			past = a.failBackIfDue(ctx, view, preferred, past)
@@ -54,7 +55,7 @@ func (a *autoHandOver) watchPreferred(ctx context.Context) {
 	}
 }
 
-func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, preferred string, past cluster.Failback) cluster.Failback {
+func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, preferred string, past election.Failback) election.Failback {
 	delay := view.Options("").Stretch(failbackAfter)
 	elected := view.Elected.Node == preferred
 	possible := !elected && !view.Paused() && a.lock.mode() == cluster.MajorityMode && a.isHealthy(ctx, view, preferred)
@@ -127,7 +128,7 @@ func (a *autoHandOver) betterStandby(ctx context.Context, alwaysFails bool) (out
 		return "", ""
 	}
 	view, db := a.view.get(), a.db.cached()
-	for _, name := range view.ByPreference(a.otherManagers(view)) {
+	for _, name := range election.ByPreference(view, a.otherManagers(view)) {
 		try, cancel := context.WithTimeout(ctx, requestTimeout)
 		r, err := a.handOver.checkTarget(try, view, db, name)
 		cancel()

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 const (
@@ -26,8 +27,8 @@ type localDatabase struct {
 
 	mu       sync.Mutex
 	last     cluster.Database
-	position cluster.Position // the last known one, since the data directory was rebuilt
-	followed cluster.Epoch    // of the active node that the server is pointed at; zero: none
+	position wal.Position  // the last known one, since the data directory was rebuilt
+	followed cluster.Epoch // of the active node that the server is pointed at; zero: none
 }
 
 // observe asks the server for its state, and caches the answer. What fails stays unknown.
@@ -75,7 +76,7 @@ func (d *localDatabase) cached() cluster.Database {
 }
 
 // lastPosition returns the last known WAL position, also when the server has stopped.
-func (d *localDatabase) lastPosition() cluster.Position {
+func (d *localDatabase) lastPosition() wal.Position {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.position
@@ -86,7 +87,7 @@ func (d *localDatabase) forgetPosition() {
 	d.replay.reset()
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.position = cluster.Position{}
+	d.position = wal.Position{}
 }
 
 func (d *localDatabase) followedEpoch() cluster.Epoch {
@@ -179,7 +180,7 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 }
 
 // detach stops receiving WAL and returns the final position.
-func (d *localDatabase) detach(ctx context.Context) (cluster.Position, error) {
+func (d *localDatabase) detach(ctx context.Context) (wal.Position, error) {
 	d.state.changing.Lock()
 	defer d.state.changing.Unlock()
 	d.setFollowedEpoch(0)
@@ -195,7 +196,7 @@ func (d *localDatabase) attach(ctx context.Context, source cluster.Upstream) {
 
 // keepChanges keeps row changes for an export, and releases those up to confirmed. Without them an
 // export copies the data directory, so a failure is only logged.
-func (d *localDatabase) keepChanges(ctx context.Context, confirmed cluster.LSN) {
+func (d *localDatabase) keepChanges(ctx context.Context, confirmed wal.LSN) {
 	if err := d.Postgres.KeepChanges(ctx, confirmed); err != nil && ctx.Err() == nil {
 		d.Log.Warn("cannot retain row changes; an export would copy the data directory", "error", err)
 	}

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 const (
@@ -56,8 +58,8 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 	if view.Leader.Held || view.Elected.Epoch != vacant || view.CheckNotOlder(seen) != nil {
 		return nil // another node was faster; the watch will deliver the result
 	}
-	return e.hold(ctx, cluster.Ballot{
-		View: view, Epoch: e.nextEpoch(view), Avoid: cluster.StalledWinner(view),
+	return e.hold(ctx, election.Ballot{
+		View: view, Epoch: e.nextEpoch(view), Avoid: election.StalledWinner(view),
 		Urgent: time.Since(e.view.status().ChangedAt) > urgentAfter,
 	}, began)
 }
@@ -73,7 +75,7 @@ func (e *elector) force(ctx context.Context) error {
 		return fmt.Errorf("force: %s holds the leader lock", view.Leader.Node)
 	}
 	epoch := max(e.nextEpoch(view), e.nextEpoch(e.view.get())) // Consul may have been restored
-	return e.hold(ctx, cluster.Ballot{View: view, Epoch: epoch, Target: e.Node, Forced: true}, began)
+	return e.hold(ctx, election.Ballot{View: view, Epoch: epoch, Target: e.Node, Forced: true}, began)
 }
 
 // nextEpoch returns an epoch above the current one, and not below this node's promise.
@@ -82,11 +84,11 @@ func (e *elector) nextEpoch(view cluster.View) cluster.Epoch {
 }
 
 // hold holds one election and writes its result. b may have some answers already.
-func (e *elector) hold(ctx context.Context, b cluster.Ballot, began time.Time) error {
+func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) error {
 	answers, silent := e.collect(b)
 	b.Answers = e.dropOverdueMinorities(append(b.Answers, answers...))
 	e.lastWrites.addTo(ctx, b.View, b.Answers)
-	out := cluster.Elect(b)
+	out := election.Elect(b)
 	asked := time.Since(began)
 	if out.Winner == "" {
 		for _, a := range b.Answers {
@@ -103,14 +105,14 @@ func (e *elector) hold(ctx context.Context, b cluster.Ballot, began time.Time) e
 	}
 	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{
 		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),
-		MaxTimeline: cluster.MaxTimeline(b), Past: b.Past(out.Winner),
+		MaxTimeline: election.MaxTimeline(b), Past: b.Past(out.Winner),
 	})
 	if err != nil {
 		return fmt.Errorf("elect %s for epoch %d: %w", out.Winner, b.Epoch, err)
 	}
 	if ok {
 		e.Log.Info("elected", "winner", out.Winner, "epoch", b.Epoch, "reason", out.Reason, "asked", asked, "took", time.Since(began))
-		e.Journal.Write(cluster.EventElected, b.Epoch, fmt.Sprintf("%s is to be active: %s", out.Winner, out.Reason), cluster.Election{
+		e.Journal.Write(cluster.EventElected, b.Epoch, fmt.Sprintf("%s is to be active: %s", out.Winner, out.Reason), election.Record{
 			From: b.View.Elected.Node, Winner: out.Winner, Rejected: out.Rejected, Answers: b.Answers, Silent: silent,
 			Detected: began, AskedMs: asked.Milliseconds(),
 		})
@@ -131,8 +133,8 @@ func (e *elector) suspectsMinority() bool {
 
 // dropOverdueMinorities drops the answers of nodes that may still serve a minority, once elections
 // have waited minorityTimeout for them. With such an answer, nobody is elected.
-func (e *elector) dropOverdueMinorities(answers []cluster.Answer) []cluster.Answer {
-	final := cluster.FinalAnswers(answers)
+func (e *elector) dropOverdueMinorities(answers []election.Answer) []election.Answer {
+	final := election.FinalAnswers(answers)
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	switch now := time.Now(); {
@@ -148,7 +150,7 @@ func (e *elector) dropOverdueMinorities(answers []cluster.Answer) []cluster.Answ
 
 // reply is the result of asking one node.
 type reply struct {
-	cluster.Answer
+	election.Answer
 	from string
 	err  error
 }
@@ -161,9 +163,9 @@ type reply struct {
 //
 // It never stops before the target of a hand-over has answered. If it suspects a minority, it waits
 // for all nodes, and counts a silent node as one that serves it.
-func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []cluster.Rejected) {
+func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent []election.Rejected) {
 	missing := slices.DeleteFunc(b.View.Managers(), func(name string) bool {
-		return slices.ContainsFunc(b.Answers, func(a cluster.Answer) bool { return a.Node == name })
+		return slices.ContainsFunc(b.Answers, func(a election.Answer) bool { return a.Node == name })
 	})
 	replies := make(chan reply, len(missing))
 	for _, name := range missing {
@@ -178,13 +180,13 @@ func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []
 		case r := <-replies:
 			missing = without(missing, r.from)
 			if r.err != nil {
-				silent = append(silent, cluster.Rejected{Node: r.from, Reason: r.err.Error()})
+				silent = append(silent, election.Rejected{Node: r.from, Reason: r.err.Error()})
 			}
 			switch {
 			case r.err == nil:
 				answers = append(answers, r.Answer)
 			case waitForAll:
-				answers = append(answers, cluster.Answer{Node: r.from, Serving: true})
+				answers = append(answers, election.Answer{Node: r.from, Serving: true})
 			}
 		case <-grace.C:
 			late = true
@@ -192,18 +194,18 @@ func (e *elector) collect(b cluster.Ballot) (answers []cluster.Answer, silent []
 		soFar := b
 		soFar.Answers = slices.Concat(b.Answers, answers)
 		late = late || wasOpen && slices.Equal(missing, []string{b.View.Elected.Node})
-		if late && !waitForAll && !slices.Contains(missing, b.Target) && cluster.Elect(soFar).Winner != "" {
+		if late && !waitForAll && !slices.Contains(missing, b.Target) && election.Elect(soFar).Winner != "" {
 			break
 		}
 	}
-	slices.SortFunc(answers, func(x, y cluster.Answer) int { return strings.Compare(x.Node, y.Node) })
+	slices.SortFunc(answers, func(x, y election.Answer) int { return strings.Compare(x.Node, y.Node) })
 	for _, name := range missing {
-		silent = append(silent, cluster.Rejected{Node: name, Reason: "the election was decided before it answered"})
+		silent = append(silent, election.Rejected{Node: name, Reason: "the election was decided before it answered"})
 	}
 	return answers, silent
 }
 
-func (e *elector) ask(node cluster.Node, b cluster.Ballot) reply {
+func (e *elector) ask(node cluster.Node, b election.Ballot) reply {
 	ctx, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
 	defer cancel()
 	r := reply{from: node.Name}
@@ -224,8 +226,8 @@ func (e *elector) ask(node cluster.Node, b cluster.Ballot) reply {
 //
 // Both nodes have promised the epoch. So the source's WAL is final, and neither confirms a commit
 // of the former active node.
-func (e *elector) catchUp(b cluster.Ballot, source string) error {
-	goal := b.Answers[slices.IndexFunc(b.Answers, func(a cluster.Answer) bool { return a.Node == source })].Position
+func (e *elector) catchUp(b election.Ballot, source string) error {
+	goal := b.Answers[slices.IndexFunc(b.Answers, func(a election.Answer) bool { return a.Node == source })].Position
 	ctx, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
 	defer cancel()
 	node := b.View.Nodes[source]
@@ -243,7 +245,7 @@ func (e *elector) catchUp(b cluster.Ballot, source string) error {
 	}
 	began := time.Now()
 	err = e.Postgres.Follow(ctx, cluster.Upstream{Node: node, FencingToken: offer.FencingToken})
-	for at := cluster.LSN(0); err == nil && at < goal.LSN; {
+	for at := wal.LSN(0); err == nil && at < goal.LSN; {
 		var db cluster.Database
 		if db, err = e.Postgres.Observe(ctx); err == nil {
 			at = db.Position.LSN

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/history"
+	"github.com/understudy-ha/understudy/cluster/history"
 )
 
 // eventsOf runs commands on three nodes and returns the recorded events.

@@ -31,7 +31,7 @@ type failsafe struct {
 // finds this node cut off. In sync_mode async any node can be elected, so all must confirm.
 func (f *failsafe) collect(ctx context.Context, epoch cluster.Epoch) (confirmed, consulReached bool) {
 	view := f.view.get()
-	if view.Sync.Epoch != epoch || view.Sync.Leader != f.Node {
+	if view.Sync.Epoch != epoch || view.Sync.Active != f.Node {
 		return false, false
 	}
 	members, needed := view.Sync.Members, view.Sync.K

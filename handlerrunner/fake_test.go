@@ -225,7 +225,7 @@ func (s *fakeStore) SetSync(ctx context.Context, session string, index uint64, s
 			return false
 		}
 		r.view.Sync, r.view.SyncIndex = set, r.touch()
-		s.h.w.note("", "sync set of %s: %d of %v", set.Leader, set.K, set.Members)
+		s.h.w.note("", "sync set of %s: %d of %v", set.Active, set.K, set.Members)
 		s.h.w.flow()
 		return true
 	}

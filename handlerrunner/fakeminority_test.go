@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 var _ MinorityPeers = (*fakePeers)(nil)
@@ -26,15 +28,15 @@ func (h *host) report() cluster.VerdictReport {
 	return r
 }
 
-func (p *fakePeers) MinorityVote(ctx context.Context, node cluster.Node) (cluster.Answer, error) {
+func (p *fakePeers) MinorityVote(ctx context.Context, node cluster.Node) (election.Answer, error) {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
-		return cluster.Answer{}, err
+		return election.Answer{}, err
 	}
 	return handler.MinorityVote(ctx)
 }
 
-func (p *fakePeers) Claim(ctx context.Context, node cluster.Node, a cluster.Answer) error {
+func (p *fakePeers) Claim(ctx context.Context, node cluster.Node, a election.Answer) error {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
 		return err
@@ -42,21 +44,21 @@ func (p *fakePeers) Claim(ctx context.Context, node cluster.Node, a cluster.Answ
 	return handler.Claim(ctx, a)
 }
 
-func (p *fakePeers) LastWrite(ctx context.Context, node cluster.Node, after cluster.LSN) (cluster.LastWrite, error) {
+func (p *fakePeers) LastWrite(ctx context.Context, node cluster.Node, after wal.LSN) (election.LastWrite, error) {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
-		return cluster.LastWrite{}, err
+		return election.LastWrite{}, err
 	}
 	return handler.LastWrite(ctx, after)
 }
 
-func (p *fakePG) LastCommit(_ context.Context, after cluster.LSN) (cluster.LastWrite, error) {
+func (p *fakePG) LastCommit(_ context.Context, after wal.LSN) (election.LastWrite, error) {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if time.Now().Before(p.h.noLastWriteUntil) {
-		return cluster.LastWrite{}, cluster.ErrNotRunning
+		return election.LastWrite{}, cluster.ErrNotRunning
 	}
-	last := cluster.LastWrite{Clock: time.Now().Add(p.h.fast)}
+	last := election.LastWrite{Clock: time.Now().Add(p.h.fast)}
 	for i, id := range slices.Backward(p.wal) {
 		if i < int(after/recordSize) {
 			break
@@ -75,11 +77,11 @@ func (p *fakePG) SkipTimelines(_ context.Context, n int) error {
 	if p.source() != nil {
 		return errors.New("the standby still receives WAL")
 	}
-	p.skip = cluster.Timeline(n)
+	p.skip = wal.Timeline(n)
 	return nil
 }
 
-func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork cluster.LSN, _ []cluster.Timeline) error {
+func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork wal.LSN, _ []wal.Timeline) error {
 	if err := p.h.pause(ctx, 100*time.Millisecond); err != nil {
 		return err
 	}
@@ -99,7 +101,7 @@ func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork cluster.LSN, 
 	return nil
 }
 
-func (p *fakePG) KeepChanges(ctx context.Context, confirmed cluster.LSN) error {
+func (p *fakePG) KeepChanges(ctx context.Context, confirmed wal.LSN) error {
 	if confirmed == 0 {
 		return nil
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 )
 
 // fakePeers is the network between the hosts.
@@ -35,10 +36,10 @@ func (p *fakePeers) reach(ctx context.Context, name string) (*Handler, error) {
 	return handler, nil
 }
 
-func (p *fakePeers) Detach(ctx context.Context, node cluster.Node, epoch cluster.Epoch, seen uint64) (cluster.Answer, error) {
+func (p *fakePeers) Detach(ctx context.Context, node cluster.Node, epoch cluster.Epoch, seen uint64) (election.Answer, error) {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
-		return cluster.Answer{}, err
+		return election.Answer{}, err
 	}
 	return handler.Detach(ctx, p.h.name, epoch, seen)
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 var _ Postgres = (*fakePG)(nil)
@@ -39,13 +40,13 @@ type fakePG struct {
 
 	replay
 	quorums
-	collations string      // which of them differ
-	keptFrom   cluster.LSN // row changes before it are released
+	collations string  // which of them differ
+	keptFrom   wal.LSN // row changes before it are released
 
 	h        *host
 	wal      []int
-	timeline cluster.Timeline
-	history  cluster.History
+	timeline wal.Timeline
+	history  wal.History
 	complete bool
 
 	running       bool
@@ -73,8 +74,8 @@ type fakePG struct {
 	checkpoints             time.Duration // how long one takes
 	failPromotes            int
 	failStarts              int
-	inconsistent            bool             // was rebuilt, and has no position until it streams
-	skip                    cluster.Timeline // the next promotion skips this many timelines
+	inconsistent            bool         // was rebuilt, and has no position until it streams
+	skip                    wal.Timeline // the next promotion skips this many timelines
 }
 
 func newPG(h *host) *fakePG {
@@ -82,10 +83,10 @@ func newPG(h *host) *fakePG {
 }
 
 // lsn is the durable end of WAL.
-func (p *fakePG) lsn() cluster.LSN { return cluster.LSN(p.durable() * recordSize) }
+func (p *fakePG) lsn() wal.LSN { return wal.LSN(p.durable() * recordSize) }
 
-func (p *fakePG) position() cluster.Position {
-	return cluster.Position{Timeline: p.timelineAt(p.durable()), LSN: p.lsn()}
+func (p *fakePG) position() wal.Position {
+	return wal.Position{Timeline: p.timelineAt(p.durable()), LSN: p.lsn()}
 }
 
 // commit accepts a write, if it is open, and leaves it pending.
@@ -172,29 +173,29 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	return db, nil
 }
 
-func (p *fakePG) Promote(ctx context.Context) (cluster.Position, error) {
+func (p *fakePG) Promote(ctx context.Context) (wal.Position, error) {
 	if p.h.w.sim == nil { // the simulator has waited already
 		if err := p.finishReplay(ctx); err != nil {
-			return cluster.Position{}, err
+			return wal.Position{}, err
 		}
 	}
 	if err := p.h.pause(ctx, 40*time.Millisecond); err != nil {
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if !p.running {
-		return cluster.Position{}, cluster.ErrNotRunning
+		return wal.Position{}, cluster.ErrNotRunning
 	}
 	if p.failPromotes > 0 {
 		p.failPromotes--
-		return cluster.Position{}, errors.New("the server did not accept the request")
+		return wal.Position{}, errors.New("the server did not accept the request")
 	}
 	if !p.primary {
 		p.unflushed = 0
-		p.history = append(slices.Clone(p.history), cluster.Fork{Timeline: p.timeline, LSN: p.lsn()})
+		p.history = append(slices.Clone(p.history), wal.Fork{Timeline: p.timeline, LSN: p.lsn()})
 		if p.timeline += p.skip; p.skip > 0 { // as happens in PostgreSQL, the last one that was skipped is an ancestor
-			p.history = append(p.history, cluster.Fork{Timeline: p.timeline, LSN: p.lsn()})
+			p.history = append(p.history, wal.Fork{Timeline: p.timeline, LSN: p.lsn()})
 		}
 		p.timeline++
 		p.primary, p.skip, p.replay = true, 0, replay{}
@@ -202,7 +203,7 @@ func (p *fakePG) Promote(ctx context.Context) (cluster.Position, error) {
 		p.wal = append(p.wal, p.h.w.records)
 		p.h.w.flow()
 	}
-	return cluster.Position{Timeline: p.timeline, LSN: p.history[len(p.history)-1].LSN}, nil
+	return wal.Position{Timeline: p.timeline, LSN: p.history[len(p.history)-1].LSN}, nil
 }
 
 func (p *fakePG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
@@ -244,29 +245,29 @@ func (p *fakePG) Checkpoint(ctx context.Context) error {
 	return nil
 }
 
-func (p *fakePG) Detach(ctx context.Context) (cluster.Position, error) {
+func (p *fakePG) Detach(ctx context.Context) (wal.Position, error) {
 	if p.slowDetach > 0 {
 		if err := p.h.pause(ctx, p.slowDetach); err != nil {
-			return cluster.Position{}, err
+			return wal.Position{}, err
 		}
 	}
 	if p.h.isolated { // the receiver waits for its upstream
 		if err := p.h.pause(ctx, 50*time.Millisecond); err != nil {
-			return cluster.Position{}, err
+			return wal.Position{}, err
 		}
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if p.running && p.primary {
-		return cluster.Position{}, errNotStandby
+		return wal.Position{}, errNotStandby
 	}
 	p.upstream, p.unflushed = "", 0
 	p.hangUp()
 	switch {
 	case !p.running:
-		return cluster.Position{}, cluster.ErrNotRunning
+		return wal.Position{}, cluster.ErrNotRunning
 	case p.inconsistent:
-		return cluster.Position{}, errStarting
+		return wal.Position{}, errStarting
 	}
 	return p.received(), nil
 }
@@ -314,7 +315,7 @@ func (p *fakePG) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 	return nil
 }
 
-func (p *fakePG) History(_ context.Context, tl cluster.Timeline) (cluster.History, error) {
+func (p *fakePG) History(_ context.Context, tl wal.Timeline) (wal.History, error) {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if tl != p.timeline {
@@ -329,14 +330,14 @@ func (p *fakePG) Complete(context.Context) (bool, error) {
 	return p.complete, nil
 }
 
-func (p *fakePG) FinalPosition(ctx context.Context) (cluster.Position, error) {
+func (p *fakePG) FinalPosition(ctx context.Context) (wal.Position, error) {
 	if err := p.h.pause(ctx, time.Millisecond); err != nil {
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if p.running || !p.sealed {
-		return cluster.Position{}, errors.New("the server was not shut down cleanly")
+		return wal.Position{}, errors.New("the server was not shut down cleanly")
 	}
 	return p.position(), nil
 }

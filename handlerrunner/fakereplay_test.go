@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // replay is how a standby lags behind the WAL that it has received.
@@ -44,7 +45,7 @@ func (w *world) raiseLimit() {
 }
 
 // received is the position that the server reports.
-func (p *fakePG) received() cluster.Position {
+func (p *fakePG) received() wal.Position {
 	at := p.position()
 	if p.tornRecord {
 		at.LSN += recordSize / 2
@@ -53,7 +54,7 @@ func (p *fakePG) received() cluster.Position {
 }
 
 func (p *fakePG) observeReplay(db *cluster.Database) {
-	db.Replayed = p.lsn() - cluster.LSN(p.remaining()/(10*time.Millisecond))
+	db.Replayed = p.lsn() - wal.LSN(p.remaining()/(10*time.Millisecond))
 	db.ReplayBlocked = p.conflict || p.needsStart
 	if p.needsStart {
 		db.LowLimit = "max_connections"

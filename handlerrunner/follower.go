@@ -23,7 +23,6 @@ type follower struct {
 	ancestry *ancestry
 
 	stalledSince time.Time // zero while the standby makes progress
-	wasStreaming bool      // at the last observation
 }
 
 // follow points PostgreSQL at the node that holds the lock for the current epoch. That node creates
@@ -41,7 +40,7 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 		return nil
 	}
 	minority := f.state.get().Minority
-	if minority != nil && minority.Leader != active.Node && o.Diverged != cluster.No {
+	if minority != nil && minority.Active != active.Node && o.Diverged != cluster.No {
 		return nil
 	}
 	if may, err := f.prepare(ctx, o); err != nil || !may {
@@ -102,13 +101,9 @@ func admitsUnknownPositions(v cluster.View) bool {
 
 // lacksWAL reports whether the standby has made no progress for so long that it must be cloned.
 func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Database) cluster.Tri {
-	// A standby whose WAL is gone connects and is dropped five times a second. So a single
-	// observation may find it streaming.
-	streams := db.Streaming && f.wasStreaming
-	f.wasStreaming = db.Streaming
 	// PostgreSQL connects only when it has replayed the WAL that it has.
 	replays := f.db.replay.observe(db) || db.ReplayBlocked
-	if db.Running != cluster.Yes && o.Rebuilt != cluster.Yes || streams || replays || !o.View.Leader.HasPromoted() {
+	if db.Running != cluster.Yes && o.Rebuilt != cluster.Yes || db.Streaming || replays || !o.View.Leader.HasPromoted() {
 		f.stalledSince = time.Time{}
 		return cluster.No
 	}

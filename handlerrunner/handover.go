@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 )
 
 const (
@@ -215,9 +216,9 @@ func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	if err := h.Postgres.AllowClients(ctx, false); err != nil {
 		return err
 	}
-	own := cluster.Answer{Node: h.Node}
+	own := election.Answer{Node: h.Node}
 	if last, err := h.lastWrites.local(ctx, c.upTo); err == nil {
-		own.Last = &last
+		own.LastWrite = &last
 	} else {
 		h.Log.Warn("cannot read this node's last write", "error", err)
 	}
@@ -251,10 +252,10 @@ func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Tim
 		return err
 	}
 	if r.claim != nil {
-		own.Last = &cluster.LastWrite{Clock: time.Now()} // recheckClaim has found no write that counts
+		own.LastWrite = &election.LastWrite{Clock: time.Now()} // recheckClaim has found no write that counts
 	}
-	return h.elector.hold(ctx, cluster.Ballot{
-		View: view, Epoch: own.Epoch, Answers: []cluster.Answer{own}, Target: r.target, Exclude: []string{h.Node},
+	return h.elector.hold(ctx, election.Ballot{
+		View: view, Epoch: own.Epoch, Answers: []election.Answer{own}, Target: r.target, Exclude: []string{h.Node},
 	}, began)
 }
 

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // claimTimeout bounds a claim: two searches in the WAL, and a hand-over.
@@ -48,7 +50,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	own := cluster.Answer{Node: h.Node, Position: at, History: history, Origin: state.Origins.epochOf(at.Timeline), Partition: state.Minority}
+	own := election.Answer{Node: h.Node, Position: at, History: history, PromotedIn: state.Origins.epochOf(at.Timeline), Partition: state.Minority}
 	err = h.MinorityPeers.Claim(ctx, view.Nodes[view.Leader.Node], own)
 	if err != nil && !errors.Is(err, ErrClaimRefused) && h.lastWriteIsUnreadable(ctx, state.Minority.Fork.LSN) {
 		err = fmt.Errorf("%w: %s cannot read its last write", ErrClaimRefused, h.Node)
@@ -64,7 +66,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 
 // lastWriteIsUnreadable reports whether the running PostgreSQL fails to report its last write for
 // lastWriteTimeout, while another node is active. No claim of this node can succeed then.
-func (h *healer) lastWriteIsUnreadable(ctx context.Context, after cluster.LSN) bool {
+func (h *healer) lastWriteIsUnreadable(ctx context.Context, after wal.LSN) bool {
 	for end := time.Now().Add(lastWriteTimeout); time.Now().Before(end); {
 		if _, err := h.lastWrites.local(ctx, after); err == nil || sleep(ctx, retryAfter) != nil {
 			return false
@@ -77,7 +79,7 @@ func (h *healer) lastWriteIsUnreadable(ctx context.Context, after cluster.LSN) b
 }
 
 // receiveClaim implements Handler.Claim.
-func (h *healer) receiveClaim(ctx context.Context, a cluster.Answer) error {
+func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	if valid, _ := h.lease.valid(time.Now()); !valid {
 		return fmt.Errorf("%s is not the active node", h.Node)
 	}
@@ -90,9 +92,9 @@ func (h *healer) receiveClaim(ctx context.Context, a cluster.Answer) error {
 		return err
 	}
 	// This node's history may come from another minority, which was cut off earlier.
-	both := []cluster.Answer{{Node: h.Node, Position: at, History: history}, a}
+	both := []election.Answer{{Node: h.Node, Position: at, History: history}, a}
 	h.lastWrites.addTo(ctx, view, both)
-	if both[1].Last == nil {
+	if both[1].LastWrite == nil {
 		return fmt.Errorf("the last write of %s is unknown", a.Node) // it will ask again
 	}
 	c := claim{both[1], time.Now(), at.LSN}

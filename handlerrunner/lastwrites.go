@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // ErrClaimRefused means that the cluster keeps the active node's database, and not the minority's.
@@ -26,7 +28,7 @@ type lastWrites struct {
 }
 
 // local implements Handler.LastWrite.
-func (l *lastWrites) local(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
+func (l *lastWrites) local(ctx context.Context, after wal.LSN) (election.LastWrite, error) {
 	ctx, cancel := context.WithTimeout(ctx, lastWriteTimeout)
 	defer cancel()
 	began := time.Now()
@@ -36,9 +38,9 @@ func (l *lastWrites) local(ctx context.Context, after cluster.LSN) (cluster.Last
 	}
 	w.Took = time.Since(began)
 	view, db := l.view.get(), l.db.cached()
-	w.Partition = l.state.get().Minority.ServedBy()
+	w.ServedBy = l.state.get().Minority.ServedBy()
 	switch {
-	case db.Primary == cluster.Yes, view.Leader.Node == l.Node, w.Partition == l.Node: // this node wrote it
+	case db.Primary == cluster.Yes, view.Leader.Node == l.Node, w.ServedBy == l.Node: // this node wrote it
 	case db.Ahead == nil:
 		w.Clock = time.Time{}
 	default:
@@ -47,7 +49,7 @@ func (l *lastWrites) local(ctx context.Context, after cluster.LSN) (cluster.Last
 	return w, nil
 }
 
-func (l *lastWrites) of(ctx context.Context, node cluster.Node, after cluster.LSN) (cluster.LastWrite, error) {
+func (l *lastWrites) of(ctx context.Context, node cluster.Node, after wal.LSN) (election.LastWrite, error) {
 	if node.Name == l.Node {
 		return l.local(ctx, after)
 	}
@@ -58,8 +60,8 @@ func (l *lastWrites) of(ctx context.Context, node cluster.Node, after cluster.LS
 
 // addTo adds its node's last write to each answer. Reading the WAL is slow, so it does that only if
 // a minority is involved.
-func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []cluster.Answer) {
-	fork, forked := cluster.EarliestFork(answers)
+func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []election.Answer) {
+	fork, forked := election.EarliestFork(answers)
 	if !forked {
 		return
 	}
@@ -68,9 +70,9 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []clu
 	errs, arrived := make([]error, len(answers)), make([]time.Time, len(answers))
 	var all sync.WaitGroup
 	for i, a := range answers {
-		if a.Last == nil {
+		if a.LastWrite == nil {
 			all.Go(func() {
-				answers[i].Last, errs[i] = l.fetch(ctx, view.Nodes[a.Node], a, fork)
+				answers[i].LastWrite, errs[i] = l.fetch(ctx, view.Nodes[a.Node], a, fork)
 				arrived[i] = time.Now()
 			})
 		}
@@ -80,7 +82,7 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []clu
 		if errs[i] != nil {
 			l.Log.Warn("cannot get a node's last write", "node", a.Node, "error", errs[i])
 		} else if !arrived[i].IsZero() { // the clocks must show the same moment
-			*a.Last = a.Last.Later(time.Since(arrived[i]))
+			*a.LastWrite = a.LastWrite.Later(time.Since(arrived[i]))
 		}
 	}
 }
@@ -88,7 +90,7 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []clu
 // fetch returns the last write that belongs to an answer. An unknown last write gives up the
 // minority's database, so it waits for a PostgreSQL that restarts. The election itself waits for a
 // node that may still serve.
-func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a cluster.Answer, fork cluster.LSN) (*cluster.LastWrite, error) {
+func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a election.Answer, fork wal.LSN) (*election.LastWrite, error) {
 	end := time.Now().Add(minorityTimeout)
 	w, err := l.of(ctx, node, fork)
 	for err != nil && !a.Serving && time.Now().Before(end) && sleep(ctx, retryAfter) == nil {
@@ -97,31 +99,31 @@ func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a cluster.Ans
 	switch {
 	case err != nil:
 		return nil, err
-	case w.Partition != a.Partition.ServedBy():
-		return nil, fmt.Errorf("it has since served another minority, that of %s", w.Partition)
+	case w.ServedBy != a.Partition.ServedBy():
+		return nil, fmt.Errorf("it has since served another minority, that of %s", w.ServedBy)
 	}
 	return &w, nil
 }
 
 // claim is a request by a minority's primary to become the active node.
 type claim struct {
-	cluster.Answer
-	at   time.Time   // when its last write was read
-	upTo cluster.LSN // the active node's position at that time
+	election.Answer
+	at   time.Time // when its last write was read
+	upTo wal.LSN   // the active node's position at that time
 }
 
 // judge returns why the claimant's database is kept, and not this node's. If it is not, the error
 // wraps ErrClaimRefused.
-func (l *lastWrites) judge(own cluster.Answer, c claim) (why string, err error) {
+func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error) {
 	view := l.view.get()
-	if why := cluster.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it
+	if why := election.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it
 		return "", fmt.Errorf("%w: %s", ErrClaimRefused, why)
 	}
-	if c.Last != nil {
-		last := c.Last.Later(time.Since(c.at))
-		c.Last = &last
+	if c.LastWrite != nil {
+		last := c.LastWrite.Later(time.Since(c.at))
+		c.LastWrite = &last
 	}
-	wins, reason := cluster.MinorityWins(cluster.HealMode(view.Options("").Get("heal")), own, c.Answer)
+	wins, reason := election.MinorityWins(cluster.HealMode(view.Options("").Get("heal")), own, c.Answer)
 	if !wins {
 		return "", fmt.Errorf("%w: %s", ErrClaimRefused, reason)
 	}

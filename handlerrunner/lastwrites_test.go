@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // newHandler returns the Handler of a new node, without running it.
@@ -26,9 +28,9 @@ func newHandler(t *testing.T, o Options) *Handler {
 // silentMinority never answer.
 type silentMinority struct{ MinorityPeers }
 
-func (silentMinority) LastWrite(ctx context.Context, _ cluster.Node, _ cluster.LSN) (cluster.LastWrite, error) {
+func (silentMinority) LastWrite(ctx context.Context, _ cluster.Node, _ wal.LSN) (election.LastWrite, error) {
 	<-ctx.Done()
-	return cluster.LastWrite{}, ctx.Err()
+	return election.LastWrite{}, ctx.Err()
 }
 
 // A node that hands over compares the last writes in its driver. A peer that is cut off again must
@@ -36,14 +38,14 @@ func (silentMinority) LastWrite(ctx context.Context, _ cluster.Node, _ cluster.L
 func TestLastWritesGiveUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHandler(t, Options{Node: "a", MinorityPeers: silentMinority{}})
-		answers := []cluster.Answer{{Node: "b", Partition: &cluster.Partition{Leader: "b"}}}
+		answers := []election.Answer{{Node: "b", Partition: &cluster.Partition{Active: "b"}}}
 		began := time.Now()
 		h.lastWrites.addTo(context.Background(), cluster.View{}, answers)
 		if took := time.Since(began); took > lastWriteTimeout+requestTimeout {
 			t.Errorf("took %s, want at most %s", took, lastWriteTimeout+requestTimeout)
 		}
-		if answers[0].Last != nil {
-			t.Errorf("b was last written at %v, want nothing known", answers[0].Last)
+		if answers[0].LastWrite != nil {
+			t.Errorf("b was last written at %v, want nothing known", answers[0].LastWrite)
 		}
 	})
 }
@@ -53,8 +55,8 @@ type noonCommit struct{ Postgres }
 
 var noon = time.Date(2026, 6, 1, 12, 0, 0, 0, time.UTC)
 
-func (noonCommit) LastCommit(context.Context, cluster.LSN) (cluster.LastWrite, error) {
-	return cluster.LastWrite{At: noon, Clock: noon}, nil
+func (noonCommit) LastCommit(context.Context, wal.LSN) (election.LastWrite, error) {
+	return election.LastWrite{At: noon, Clock: noon}, nil
 }
 
 // A time in the WAL comes from the writer's clock. So the answer reports the writer's clock, not
@@ -69,8 +71,8 @@ func TestLastWriteReportsTheWritersClock(t *testing.T) {
 	}{
 		"a primary":                          {"b", nil, cluster.Database{Primary: cluster.Yes, Ahead: &behind}, noon},
 		"the last active, a standby now":     {"b", nil, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon},
-		"a minority's stopped primary":       {"a", &cluster.Partition{Leader: "b"}, cluster.Database{}, noon},
-		"a standby in a minority":            {"a", &cluster.Partition{Leader: "c"}, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
+		"a minority's stopped primary":       {"a", &cluster.Partition{Active: "b"}, cluster.Database{}, noon},
+		"a standby in a minority":            {"a", &cluster.Partition{Active: "c"}, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
 		"a standby":                          {"a", nil, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
 		"a standby that has heard of nobody": {"a", nil, cluster.Database{Primary: cluster.No}, time.Time{}},
 	} {
@@ -78,7 +80,7 @@ func TestLastWriteReportsTheWritersClock(t *testing.T) {
 		h.view.latest.Leader.Node, h.state.state.Minority, h.db.last = c.leader, c.side, c.db
 		got, err := h.LastWrite(t.Context(), 0)
 		got.Took = 0
-		if err != nil || got != (cluster.LastWrite{At: noon, Clock: c.clock, Partition: c.side.ServedBy()}) {
+		if err != nil || got != (election.LastWrite{At: noon, Clock: c.clock, ServedBy: c.side.ServedBy()}) {
 			t.Errorf("%s: %v, %v, want the clock %s", name, got, err, c.clock)
 		}
 	}
@@ -111,7 +113,7 @@ func TestWriterClockOffset(t *testing.T) {
 // A claim is judged like an election. A node that builds on an aborted promotion is not elected,
 // however recent its last write is.
 func TestClaimAfterAbortedPromotion(t *testing.T) {
-	late := cluster.LastWrite{At: noon.Add(time.Hour), Clock: noon}
+	late := election.LastWrite{At: noon.Add(time.Hour), Clock: noon}
 	for name, c := range map[string]struct {
 		line cluster.Epoch
 		want error
@@ -121,9 +123,9 @@ func TestClaimAfterAbortedPromotion(t *testing.T) {
 		"of one that the cluster has since": {2, nil},
 	} {
 		h := newHandler(t, Options{Node: "b", Postgres: noonCommit{}})
-		h.view.latest.Sync, h.db.last.Primary = cluster.SyncSet{Epoch: 2, Leader: "b"}, cluster.Yes
-		a := cluster.Answer{Node: "a", Origin: c.line, Partition: &cluster.Partition{Leader: "a"}, Last: &late}
-		own := cluster.Answer{Node: "b", Last: &cluster.LastWrite{At: noon, Clock: noon}}
+		h.view.latest.Sync, h.db.last.Primary = cluster.SyncSet{Epoch: 2, Active: "b"}, cluster.Yes
+		a := election.Answer{Node: "a", PromotedIn: c.line, Partition: &cluster.Partition{Active: "a"}, LastWrite: &late}
+		own := election.Answer{Node: "b", LastWrite: &election.LastWrite{At: noon, Clock: noon}}
 		if _, err := h.lastWrites.judge(own, claim{Answer: a, at: time.Now()}); !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
@@ -133,17 +135,17 @@ func TestClaimAfterAbortedPromotion(t *testing.T) {
 // movedMinority answer from a minority that the election does not know.
 type movedMinority struct{ MinorityPeers }
 
-func (movedMinority) LastWrite(_ context.Context, n cluster.Node, _ cluster.LSN) (cluster.LastWrite, error) {
-	return cluster.LastWrite{At: noon, Clock: noon, Partition: n.Name}, nil
+func (movedMinority) LastWrite(_ context.Context, n cluster.Node, _ wal.LSN) (election.LastWrite, error) {
+	return election.LastWrite{At: noon, Clock: noon, ServedBy: n.Name}, nil
 }
 
 // Writes that a node made after it answered do not belong to the WAL that it answered with.
 func TestLastWriteBelongsToTheAnswer(t *testing.T) {
 	h := newHandler(t, Options{Node: "a", MinorityPeers: movedMinority{}})
-	answers := []cluster.Answer{{Node: "b", Partition: &cluster.Partition{Leader: "b"}}, {Node: "c", Partition: &cluster.Partition{Leader: "b"}}, {Node: "d"}}
+	answers := []election.Answer{{Node: "b", Partition: &cluster.Partition{Active: "b"}}, {Node: "c", Partition: &cluster.Partition{Active: "b"}}, {Node: "d"}}
 	nodes := map[string]cluster.Node{"b": {Name: "b"}, "c": {Name: "c"}, "d": {Name: "d"}}
 	h.lastWrites.addTo(t.Context(), cluster.View{Nodes: nodes}, answers)
-	if answers[0].Last == nil || answers[1].Last != nil || answers[2].Last != nil {
-		t.Errorf("b was last written at %v, c, which serves a minority of its own by now, at %v, d at %v", answers[0].Last, answers[1].Last, answers[2].Last)
+	if answers[0].LastWrite == nil || answers[1].LastWrite != nil || answers[2].LastWrite != nil {
+		t.Errorf("b was last written at %v, c, which serves a minority of its own by now, at %v, d at %v", answers[0].LastWrite, answers[1].LastWrite, answers[2].LastWrite)
 	}
 }

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 const (
@@ -70,10 +72,10 @@ func (m *minority) setCandidate(candidate bool) {
 }
 
 // answer implements Handler.MinorityVote.
-func (m *minority) answer(ctx context.Context) (cluster.Answer, error) {
+func (m *minority) answer(ctx context.Context) (election.Answer, error) {
 	m.state.changing.Lock()
 	defer m.state.changing.Unlock()
-	a := cluster.Answer{Node: m.Node, Verdict: m.Verdict().Verdict}
+	a := election.Answer{Node: m.Node, Verdict: m.Verdict().Verdict}
 	if valid, _ := m.lease.valid(time.Now()); valid || m.failsafe.confirmedNode() != "" {
 		a.Verdict = cluster.Majority // failsafe confirmations keep a lease alive
 	}
@@ -98,17 +100,17 @@ func (m *minority) answer(ctx context.Context) (cluster.Answer, error) {
 
 // streamsFromPrimary reports whether this node streams from the minority's primary, and where it
 // is.
-func (m *minority) streamsFromPrimary(ctx context.Context) (cluster.Position, bool) {
+func (m *minority) streamsFromPrimary(ctx context.Context) (wal.Position, bool) {
 	view, own := m.view.get(), m.state.get().Minority
-	if own == nil || !slices.Contains(m.Verdict().Reached, own.Leader) {
-		return cluster.Position{}, false
+	if own == nil || !slices.Contains(m.Verdict().Reached, own.Active) {
+		return wal.Position{}, false
 	}
 	db, err := m.Postgres.Observe(ctx)
-	return db.Position, err == nil && db.Streaming && db.Upstream == view.Nodes[own.Leader].Address
+	return db.Position, err == nil && db.Streaming && db.Upstream == view.Nodes[own.Active].Address
 }
 
 // describe completes an answer.
-func (m *minority) describe(ctx context.Context, a cluster.Answer) (cluster.Answer, error) {
+func (m *minority) describe(ctx context.Context, a election.Answer) (election.Answer, error) {
 	view, db, state := m.view.get(), m.db.cached(), m.state.get()
 	a.Partition, a.SystemID = state.Minority, db.SystemID
 	a.Files, a.Lacks = m.Files().ForElection()
@@ -165,16 +167,16 @@ func (m *minority) elect(ctx context.Context) error {
 	defer cancel()
 	view := m.view.get()
 	answers, silent := m.collect(ctx, view)
-	out := cluster.ElectInMinority(view, answers)
+	out := election.ElectInMinority(view, answers)
 	serving := m.state.get().servesMinority()
 	if silent == nil && !serving && out.Winner == m.Node {
 		m.setCandidate(true)
 		defer m.setCandidate(false)
 		answers, silent = m.collect(ctx, view)
-		if rival := slices.IndexFunc(answers, func(a cluster.Answer) bool { return a.Serving && a.Node != m.Node }); rival >= 0 {
+		if rival := slices.IndexFunc(answers, func(a election.Answer) bool { return a.Serving && a.Node != m.Node }); rival >= 0 {
 			return fmt.Errorf("%s is also a candidate", answers[rival].Node)
 		}
-		out = cluster.ElectInMinority(view, answers)
+		out = election.ElectInMinority(view, answers)
 	}
 	if silent != nil && !serving {
 		return silent
@@ -189,7 +191,7 @@ func (m *minority) elect(ctx context.Context) error {
 		return nil
 	}
 	find := func(name string) int {
-		return slices.IndexFunc(answers, func(a cluster.Answer) bool { return a.Node == name })
+		return slices.IndexFunc(answers, func(a election.Answer) bool { return a.Node == name })
 	}
 	own := find(m.Node)
 	if own < 0 {
@@ -200,10 +202,10 @@ func (m *minority) elect(ctx context.Context) error {
 
 // collect asks every node that consul-watcher reaches. silent is the error of one that did not
 // answer.
-func (m *minority) collect(ctx context.Context, view cluster.View) (answers []cluster.Answer, silent error) {
+func (m *minority) collect(ctx context.Context, view cluster.View) (answers []election.Answer, silent error) {
 	reached := m.Verdict().Reached
 	type reply struct {
-		cluster.Answer
+		election.Answer
 		err error
 	}
 	replies := make(chan reply, len(reached))
@@ -230,7 +232,7 @@ func (m *minority) collect(ctx context.Context, view cluster.View) (answers []cl
 
 // follow makes this node a standby of the minority's primary, if its WAL allows that. Nothing is
 // rewound during a partition.
-func (m *minority) follow(ctx context.Context, view cluster.View, primary, own cluster.Answer) error {
+func (m *minority) follow(ctx context.Context, view cluster.View, primary, own election.Answer) error {
 	own.Origins = m.state.get().Origins.upTo(own.Position.Timeline)
 	if m.db.cached().Streaming || !canFollow(primary, own) {
 		return nil
@@ -253,7 +255,7 @@ func (m *minority) follow(ctx context.Context, view cluster.View, primary, own c
 // canFollow reports whether a node's WAL leads to that of the minority's primary, without a
 // timeline collision. A primary that has not been promoted yet answers with its old timeline, and
 // the other node may be further on that.
-func canFollow(primary, own cluster.Answer) bool {
+func canFollow(primary, own election.Answer) bool {
 	ahead := own.Position.Timeline == primary.Position.Timeline && own.Position.LSN > primary.Position.LSN
 	sameOrigins := slices.Equal(own.Origins, origins(primary.Origins).upTo(own.Position.Timeline))
 	return primary.Serving && primary.Partition != nil && !ahead && sameOrigins &&
@@ -300,7 +302,7 @@ func (m *minority) serve(ctx context.Context) error {
 // that moment on, so the minority is saved first.
 func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	earlier := m.state.get().Minority
-	own := cluster.Partition{Leader: m.Node, Epoch: view.Elected.Epoch, Since: time.Now()}
+	own := cluster.Partition{Active: m.Node, Epoch: view.Elected.Epoch, Since: time.Now()}
 	at, err := m.db.detach(ctx) // the standby may have connected again since the election
 	if err != nil {
 		return err
@@ -313,7 +315,7 @@ func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	}
 	gap := view.TimelinesToSkip(m.Node, at.Timeline, m.state.get().MinorityTimeline)
 	err = m.state.exclusively(func() error {
-		m.state.set(func(n *nodeState) { n.MinorityTimeline = at.Timeline + cluster.Timeline(gap) + 1 })
+		m.state.set(func(n *nodeState) { n.MinorityTimeline = at.Timeline + wal.Timeline(gap) + 1 })
 		return m.state.setMinority(&own)
 	})
 	if err != nil {

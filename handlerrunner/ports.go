@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Errors that adapters wrap. Those that PostgreSQL returns are in package cluster.
@@ -65,7 +67,7 @@ type Postgres interface {
 	// Observe returns the server's state. After an error, the fields that are set are still valid.
 	Observe(ctx context.Context) (cluster.Database, error)
 	// History returns the ancestors of a timeline that this server knows.
-	History(ctx context.Context, tl cluster.Timeline) (cluster.History, error)
+	History(ctx context.Context, tl wal.Timeline) (wal.History, error)
 	// CheckCollations describes the collations whose version on this host is not the one that the
 	// indexes were built with. It returns "" if there are none.
 	CheckCollations(ctx context.Context) (string, error)
@@ -78,12 +80,12 @@ type Postgres interface {
 	Follow(ctx context.Context, up cluster.Upstream) error
 	// Detach stops receiving WAL until the next Follow, and returns the final position. If the
 	// error wraps cluster.ErrNotRunning, the server will not receive WAL when it starts either.
-	Detach(ctx context.Context) (cluster.Position, error)
+	Detach(ctx context.Context) (wal.Position, error)
 	// SkipTimelines makes the next promotion skip n timelines.
 	SkipTimelines(ctx context.Context, n int) error
 	// Promote ends recovery and returns the start of the new timeline. On a primary it changes
 	// nothing.
-	Promote(ctx context.Context) (cluster.Position, error)
+	Promote(ctx context.Context) (wal.Position, error)
 	// SetQuorum sets synchronous_standby_names. On a primary that waited for nobody, sessions are
 	// sure to wait only after the next checkpoint. After an error either quorum may be in effect.
 	SetQuorum(ctx context.Context, q cluster.Quorum) error
@@ -93,7 +95,7 @@ type Postgres interface {
 	// Complete reports whether the data directory is a whole copy of the database.
 	Complete(ctx context.Context) (bool, error)
 	// FinalPosition returns the end of WAL of a server that was shut down cleanly.
-	FinalPosition(ctx context.Context) (cluster.Position, error)
+	FinalPosition(ctx context.Context) (wal.Position, error)
 	// RaiseLimits raises the settings that a standby must not have lower than its primary.
 	RaiseLimits(ctx context.Context) error
 	// Rewind runs pg_rewind. If there is nothing to do, the error wraps cluster.ErrNotDiverged.
@@ -103,14 +105,14 @@ type Postgres interface {
 
 	// LastCommit returns the time of the last change of data after an LSN, by the clock of the
 	// node that made it, and the current time on this node.
-	LastCommit(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error)
+	LastCommit(ctx context.Context, after wal.LSN) (election.LastWrite, error)
 	// KeepChanges makes a primary retain its row changes for an export. Zero starts that. Any
 	// other LSN releases the changes up to it, which every member must have confirmed.
-	KeepChanges(ctx context.Context, confirmed cluster.LSN) error
+	KeepChanges(ctx context.Context, confirmed wal.LSN) error
 	// Export saves every change that the stopped server made after fork: as the active node of
 	// an epoch on the timelines in wrote, or as a minority's primary. It is safe to repeat. If the
 	// error wraps ErrSetAside, a clone now preserves the changes.
-	Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error
+	Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline) error
 }
 
 // Units runs systemd units, or their stand-ins in dev mode.
@@ -125,7 +127,7 @@ type Units interface {
 type Peers interface {
 	// Detach asks for the node's promise and final position. seen is the index at which the leader
 	// key was free.
-	Detach(ctx context.Context, node cluster.Node, epoch cluster.Epoch, seen uint64) (cluster.Answer, error)
+	Detach(ctx context.Context, node cluster.Node, epoch cluster.Epoch, seen uint64) (election.Answer, error)
 	// OfferWAL asks a node that has promised the epoch for a WAL catch-up.
 	OfferWAL(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.WALOffer, error)
 	// ConfirmActive asks for a failsafe confirmation of an epoch's active node. It reports whether
@@ -138,11 +140,11 @@ type Peers interface {
 // MinorityPeers calls other nodes during and after a partition.
 type MinorityPeers interface {
 	// MinorityVote asks a node in the same minority for its position.
-	MinorityVote(ctx context.Context, node cluster.Node) (cluster.Answer, error)
+	MinorityVote(ctx context.Context, node cluster.Node) (election.Answer, error)
 	// Claim asks the active node to hand over to this one. A final refusal wraps ErrClaimRefused.
-	Claim(ctx context.Context, node cluster.Node, a cluster.Answer) error
+	Claim(ctx context.Context, node cluster.Node, a election.Answer) error
 	// LastWrite asks when the node's data was last changed after an LSN.
-	LastWrite(ctx context.Context, node cluster.Node, after cluster.LSN) (cluster.LastWrite, error)
+	LastWrite(ctx context.Context, node cluster.Node, after wal.LSN) (election.LastWrite, error)
 }
 
 // Journal records the cluster's events. Write does not block.

@@ -9,6 +9,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/quorum"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 const (
@@ -61,9 +63,9 @@ func (p *promoter) promote(ctx context.Context) error {
 func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	epoch, tl := view.Elected.Epoch, p.db.cached().Position.Timeline
 	skip := timelinesToSkip(tl, view.Elected.MaxTimeline)
-	origin := cluster.Origin{Timeline: tl + cluster.Timeline(skip) + 1, Epoch: epoch}
+	origin := cluster.Origin{Timeline: tl + wal.Timeline(skip) + 1, Epoch: epoch}
 	value := cluster.Leader{Node: p.Node, Epoch: epoch, Origins: append(p.state.get().Origins.upTo(tl), origin)}
-	want := cluster.InitialQuorum(view, p.otherManagers(view))
+	want := quorum.Initial(view, p.otherManagers(view))
 	lease, err := p.prepare(ctx, view, value, want)
 	if err != nil {
 		return err
@@ -94,7 +96,7 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
-	set := cluster.SyncSet{Epoch: epoch, Leader: p.Node, Members: quorum.Members, K: quorum.K}
+	set := cluster.SyncSet{Epoch: epoch, Active: p.Node, Members: quorum.Members, K: quorum.K}
 	if err := p.sync.publish(ctx, current, set); err != nil {
 		return err
 	}
@@ -125,10 +127,10 @@ func (p *promoter) prepare(ctx context.Context, view cluster.View, value cluster
 }
 
 // endRecovery promotes PostgreSQL, and returns where its new timeline begins.
-func (p *promoter) endRecovery(ctx context.Context, skip int) (cluster.Position, error) {
+func (p *promoter) endRecovery(ctx context.Context, skip int) (wal.Position, error) {
 	if skip > 0 {
 		if err := p.Postgres.SkipTimelines(ctx, skip); err != nil {
-			return cluster.Position{}, err
+			return wal.Position{}, err
 		}
 	}
 	return p.Postgres.Promote(ctx)
@@ -137,7 +139,7 @@ func (p *promoter) endRecovery(ctx context.Context, skip int) (cluster.Position,
 // timelinesToSkip returns how many numbers a promotion from tl skips, when other nodes have used
 // those up to above. It skips one more, because PostgreSQL may list the last skipped timeline as an
 // ancestor. A node with WAL on that number would get it overwritten.
-func timelinesToSkip(tl, above cluster.Timeline) int {
+func timelinesToSkip(tl, above wal.Timeline) int {
 	if above <= tl {
 		return 0
 	}
@@ -147,7 +149,7 @@ func timelinesToSkip(tl, above cluster.Timeline) int {
 // waitForStandbys waits until k standbys have the start of the new timeline, and returns the quorum
 // that is then in effect. After standbysTimeout, sync_mode available continues with the standbys
 // that are there. sync_mode strict calls onDelay and keeps waiting.
-func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, want cluster.Quorum, start cluster.Position, onDelay func() error) (cluster.Quorum, error) {
+func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, want cluster.Quorum, start wal.Position, onDelay func() error) (cluster.Quorum, error) {
 	deadline := time.Now().Add(p.view.stretch(standbysTimeout))
 	delayed := false
 	for want.K > 0 {

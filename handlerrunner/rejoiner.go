@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // rejoinRetry is the pause after a failed rewind or clone.
@@ -101,7 +102,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 // export writes down what clients wrote on this node after it left the active node's history. If
 // the error wraps ErrSetAside, a clone loses nothing. After any other error the data directory must
 // stay as it is.
-func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, at cluster.Position) error {
+func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, at wal.Position) error {
 	wasMinorityPrimary := state.wasMinorityPrimary(r.Node)
 	if !wasMinorityPrimary && len(state.Opened) == 0 {
 		return nil
@@ -130,10 +131,10 @@ func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, 
 
 // timelinesAfter returns those of the timelines that may have WAL after fork. The local WAL has the
 // given history and ends at end.
-func timelinesAfter(fork cluster.LSN, timelines []cluster.Timeline, history cluster.History, end cluster.Position) (after []cluster.Timeline) {
-	ends := append(slices.Clone(history), cluster.Fork{Timeline: end.Timeline, LSN: end.LSN})
+func timelinesAfter(fork wal.LSN, timelines []wal.Timeline, history wal.History, end wal.Position) (after []wal.Timeline) {
+	ends := append(slices.Clone(history), wal.Fork{Timeline: end.Timeline, LSN: end.LSN})
 	for _, tl := range timelines {
-		i := slices.IndexFunc(ends, func(f cluster.Fork) bool { return f.Timeline == tl })
+		i := slices.IndexFunc(ends, func(f wal.Fork) bool { return f.Timeline == tl })
 		if i < 0 || ends[i].LSN > fork {
 			after = append(after, tl)
 		}

@@ -6,12 +6,13 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // replayProgress distinguishes a slow standby from a stuck one.
 type replayProgress struct {
 	mu       sync.Mutex
-	lsn      cluster.LSN
+	lsn      wal.LSN
 	advanced time.Time
 }
 

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/quorum"
 )
 
 // openWithin bounds how long a node may accept clients without its lease, if nothing blocks its
@@ -143,7 +145,7 @@ func (s *simulation) copied(h *host, err error) {
 }
 
 // answered records a promise.
-func (s *simulation) answered(by, node string, epoch cluster.Epoch, seen uint64, a cluster.Answer, err error) {
+func (s *simulation) answered(by, node string, epoch cluster.Epoch, seen uint64, a election.Answer, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err != nil {
@@ -202,10 +204,10 @@ func (s *simulation) check() {
 		if !p.running || !p.primary || !p.allowsClients || p.part { // a minority publishes nothing
 			continue
 		}
-		if lock.Held && lock.Node == name && s.epochs[name] == lock.Epoch && (published.Leader != name || published.Epoch != lock.Epoch) {
+		if lock.Held && lock.Node == name && s.epochs[name] == lock.Epoch && (published.Active != name || published.Epoch != lock.Epoch) {
 			s.violate("unpublished: %s is open in epoch %d and the sync set is still that of epoch %d", name, lock.Epoch, published.Epoch)
 		}
-		if published.Leader == name && !published.Covered(p.quorum) {
+		if published.Active == name && !quorum.Covers(published, p.quorum) {
 			s.violate("not covered: %s waits for %s, which the published set %v does not cover", name, p.quorum, published)
 		}
 	}
@@ -217,7 +219,7 @@ func (s *simulation) converged() string {
 	v := s.reg.view
 	l := v.Leader
 	active := s.hosts[l.Node]
-	want := cluster.DesiredQuorum(v.SyncMode(), len(v.Managers()), v.Managers())
+	want := quorum.Desired(v.SyncMode(), len(v.Managers()), v.Managers())
 	switch {
 	case !l.Held || !l.Ready || l.Epoch != v.Elected.Epoch:
 		return "nobody holds the lock and is ready"

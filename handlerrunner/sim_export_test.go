@@ -5,14 +5,16 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 var _ MinorityPeers = simPeers{}
 
-func (g simPG) LastCommit(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
-	w, err := call(ctx, g, "LastCommit", 5*ms, 300*ms, func(ctx context.Context) (cluster.LastWrite, error) {
+func (g simPG) LastCommit(ctx context.Context, after wal.LSN) (election.LastWrite, error) {
+	w, err := call(ctx, g, "LastCommit", 5*ms, 300*ms, func(ctx context.Context) (election.LastWrite, error) {
 		if g.position().Timeline == 0 || !g.p.pgRuns() {
-			return cluster.LastWrite{}, cluster.ErrNotRunning
+			return election.LastWrite{}, cluster.ErrNotRunning
 		}
 		return g.fakePG.LastCommit(ctx, after)
 	})
@@ -38,12 +40,12 @@ func (g simPG) SkipTimelines(ctx context.Context, n int) error {
 	return err
 }
 
-func (g simPG) KeepChanges(ctx context.Context, _ cluster.LSN) error {
+func (g simPG) KeepChanges(ctx context.Context, _ wal.LSN) error {
 	return g.p.local(ctx, "Keep", 200*us, 5*ms, func() error { return nil })
 }
 
 // Export takes time, and has no effect until it has finished.
-func (g simPG) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error {
+func (g simPG) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline) error {
 	_, err := call(ctx, g, "Export", 20*ms, 800*ms, func(ctx context.Context) (bool, error) {
 		g.p.s.mu.Lock()
 		refused := g.failExports > 0
@@ -64,11 +66,11 @@ func (g simPG) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN
 	return err
 }
 
-func (s simPeers) MinorityVote(ctx context.Context, node cluster.Node) (cluster.Answer, error) {
-	return ask(ctx, s.p, node.Name, "Rally", func(ctx context.Context, h *Handler) (cluster.Answer, error) { return h.MinorityVote(ctx) })
+func (s simPeers) MinorityVote(ctx context.Context, node cluster.Node) (election.Answer, error) {
+	return ask(ctx, s.p, node.Name, "Rally", func(ctx context.Context, h *Handler) (election.Answer, error) { return h.MinorityVote(ctx) })
 }
 
-func (s simPeers) Claim(ctx context.Context, node cluster.Node, a cluster.Answer) error {
+func (s simPeers) Claim(ctx context.Context, node cluster.Node, a election.Answer) error {
 	_, err := ask(ctx, s.p, node.Name, "Claim", func(ctx context.Context, h *Handler) (bool, error) {
 		err := h.Claim(ctx, a)
 		s.p.s.record(h.Node, "answers the claim of %s: %v", a.Node, err)
@@ -78,8 +80,8 @@ func (s simPeers) Claim(ctx context.Context, node cluster.Node, a cluster.Answer
 	return err
 }
 
-func (s simPeers) LastWrite(ctx context.Context, node cluster.Node, after cluster.LSN) (cluster.LastWrite, error) {
-	return ask(ctx, s.p, node.Name, "LastWrite", func(ctx context.Context, h *Handler) (cluster.LastWrite, error) { return h.LastWrite(ctx, after) })
+func (s simPeers) LastWrite(ctx context.Context, node cluster.Node, after wal.LSN) (election.LastWrite, error) {
+	return ask(ctx, s.p, node.Name, "LastWrite", func(ctx context.Context, h *Handler) (election.LastWrite, error) { return h.LastWrite(ctx, after) })
 }
 
 // at converts a time to the host's clock.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 const (
@@ -43,15 +44,15 @@ func (g simPG) Observe(ctx context.Context) (cluster.Database, error) {
 	return call(ctx, g, "Observe", 200*us, 2*ms, g.fakePG.Observe)
 }
 
-func (g simPG) Promote(ctx context.Context) (cluster.Position, error) {
+func (g simPG) Promote(ctx context.Context) (wal.Position, error) {
 	began := time.Now()
 	if err := g.finishReplay(ctx); err != nil {
 		if errors.Is(err, context.DeadlineExceeded) && time.Since(began) > promoteTimeout/2 {
 			g.p.s.violate("the promotion of %s times out while it replays", g.p.name)
 		}
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
-	return call(ctx, g, "Promote", 10*ms, 150*ms, func(ctx context.Context) (cluster.Position, error) {
+	return call(ctx, g, "Promote", 10*ms, 150*ms, func(ctx context.Context) (wal.Position, error) {
 		g.p.s.mu.Lock()
 		g.hangUp()
 		g.p.s.mu.Unlock()
@@ -98,7 +99,7 @@ func (g simPG) Checkpoint(ctx context.Context) error {
 	return err
 }
 
-func (g simPG) Detach(ctx context.Context) (cluster.Position, error) {
+func (g simPG) Detach(ctx context.Context) (wal.Position, error) {
 	return call(ctx, g, "PG.Detach", 1*ms, 60*ms, g.fakePG.Detach)
 }
 
@@ -117,13 +118,13 @@ func (g simPG) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []
 	return err
 }
 
-func (g simPG) History(ctx context.Context, tl cluster.Timeline) (cluster.History, error) {
-	return call(ctx, g, "History", 50*us, 500*us, func(ctx context.Context) (cluster.History, error) {
+func (g simPG) History(ctx context.Context, tl wal.Timeline) (wal.History, error) {
+	return call(ctx, g, "History", 50*us, 500*us, func(ctx context.Context) (wal.History, error) {
 		return g.fakePG.History(ctx, tl)
 	})
 }
 
-func (g simPG) FinalPosition(ctx context.Context) (cluster.Position, error) {
+func (g simPG) FinalPosition(ctx context.Context) (wal.Position, error) {
 	return call(ctx, g, "Final", 1*ms, 20*ms, g.fakePG.FinalPosition)
 }
 

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // This file holds the invariants of minority partitions and of their commits.
@@ -29,8 +31,8 @@ type written struct {
 
 // made identifies a timeline the way PostgreSQL does.
 type made struct {
-	timeline cluster.Timeline
-	fork     cluster.Fork
+	timeline wal.Timeline
+	fork     wal.Fork
 }
 
 type maker struct {
@@ -183,7 +185,7 @@ func (s *simulation) spare() {
 }
 
 // exports is called when a host has exported its changes after an LSN.
-func (s *simulation) exports(h *host, after cluster.LSN) {
+func (s *simulation) exports(h *host, after wal.LSN) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, id := range h.pg.wal[after/recordSize:] {
@@ -251,9 +253,9 @@ func (s *simulation) heals() {
 	handed := a.By == a.before.Node && ours.by == a.By && theirs.by == a.Node
 	apart := (s.clockOf(ours.by) - s.clockOf(theirs.by)).Abs()
 	switch {
-	case handed && apart > cluster.ClockSkew:
+	case handed && apart > election.ClockSkew:
 		s.violate("heal: the clocks of %s and %s are %s apart, and %s yields", a.By, a.Node, apart, a.By)
-	case !theirs.at.After(ours.at) && (handed || apart <= cluster.ClockSkew):
+	case !theirs.at.After(ours.at) && (handed || apart <= election.ClockSkew):
 		s.violate("heal: %s is elected for epoch %d, was written last %s before %s, and lacks acknowledged commit %d",
 			a.Node, a.Epoch, ours.at.Sub(theirs.at), ours.by, lost[0].id)
 	}
@@ -315,10 +317,10 @@ func (s *simulation) settled(active *fakePG) {
 // checkRewind asserts that the WAL which pg_rewind takes for common really is. pg_rewind compares
 // only timeline numbers and switch points.
 func (s *simulation) checkRewind(p, from *fakePG) {
-	at := cluster.Position{Timeline: p.timeline, LSN: cluster.LSN(len(p.wal) * recordSize)}
+	at := wal.Position{Timeline: p.timeline, LSN: wal.LSN(len(p.wal) * recordSize)}
 	n := int(from.history.Fork(from.timeline, p.history, at).LSN / recordSize)
 	if n > len(from.wal) || !slices.Equal(p.wal[:n], from.wal[:n]) {
-		s.violate("a rewind mixes two histories: %s has other WAL than %s before %s", p.h.name, from.h.name, cluster.LSN(n*recordSize))
+		s.violate("a rewind mixes two histories: %s has other WAL than %s before %s", p.h.name, from.h.name, wal.LSN(n*recordSize))
 	}
 }
 

@@ -52,7 +52,7 @@ func (s *simulation) setOption(h *host, d *dice) func() {
 // remove takes a standby out of the cluster, once.
 func (s *simulation) remove(h *host) {
 	v := s.reg.view
-	if len(v.Nodes) < 3 || len(v.Removed) > 0 || slices.Contains([]string{v.Elected.Node, v.Leader.Node, v.Sync.Leader}, h.name) {
+	if len(v.Nodes) < 3 || len(v.Removed) > 0 || slices.Contains([]string{v.Elected.Node, v.Leader.Node, v.Sync.Active}, h.name) {
 		return
 	}
 	s.removeMember(h.name)

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 var (
@@ -150,7 +151,7 @@ func (s *simulation) play() {
 	d := diceOf(s.seed, "begin", 0)
 	s.draw(d)
 	s.reg.view.Elected, s.reg.view.ElectedIndex = cluster.Assignment{
-		Node: "a", Epoch: 1, Reason: "the cluster is started on it", Past: cluster.History{{Timeline: 1, LSN: s.hosts["a"].pg.lsn()}},
+		Node: "a", Epoch: 1, Reason: "the cluster is started on it", Past: wal.History{{Timeline: 1, LSN: s.hosts["a"].pg.lsn()}},
 	}, 1
 	s.naming.Assignment = s.reg.view.Elected
 	s.reg.touch()

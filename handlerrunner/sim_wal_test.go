@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // streams is the replication state of a simulated server. Scenarios do not use it: their WAL
@@ -43,9 +44,9 @@ const silence = 3 * time.Second
 func (p *fakePG) durable() int { return len(p.wal) - p.unflushed }
 
 // timelineAt returns the timeline on which the first n records end.
-func (p *fakePG) timelineAt(n int) cluster.Timeline {
+func (p *fakePG) timelineAt(n int) wal.Timeline {
 	for _, f := range p.history {
-		if cluster.LSN(n*recordSize) <= f.LSN {
+		if wal.LSN(n*recordSize) <= f.LSN {
 			return f.Timeline
 		}
 	}
@@ -59,8 +60,8 @@ func (p *fakePG) cutTo(n int) {
 	p.history = before(p.history, p.timeline)
 }
 
-func before(h cluster.History, tl cluster.Timeline) cluster.History {
-	i := slices.IndexFunc(h, func(f cluster.Fork) bool { return f.Timeline >= tl })
+func before(h wal.History, tl wal.Timeline) wal.History {
+	i := slices.IndexFunc(h, func(f wal.Fork) bool { return f.Timeline >= tl })
 	if i < 0 {
 		i = len(h)
 	}
@@ -81,7 +82,7 @@ func (p *fakePG) connected() *fakePG {
 // downstreams are the standbys that p sends to, as far as p knows.
 func (p *fakePG) downstreams() (out []cluster.Downstream) {
 	for _, name := range slices.Sorted(maps.Keys(p.out)) {
-		out = append(out, cluster.Downstream{Name: name, Flushed: cluster.LSN(p.out[name].confirmed * recordSize)})
+		out = append(out, cluster.Downstream{Name: name, Flushed: wal.LSN(p.out[name].confirmed * recordSize)})
 	}
 	return out
 }
@@ -223,13 +224,13 @@ func (s *simulation) connect(p *fakePG) {
 		!s.linked(p.h.name, u.name) || !s.linked(u.name, p.h.name) {
 		return
 	}
-	here := cluster.Position{Timeline: p.timeline, LSN: cluster.LSN(len(p.wal) * recordSize)}
+	here := wal.Position{Timeline: p.timeline, LSN: wal.LSN(len(p.wal) * recordSize)}
 	if !u.pg.sendsTo(p) {
 		return
 	}
 	if !u.pg.history.Contains(u.pg.timeline, here) || len(p.wal) > u.pg.durable() {
 		// It is admitted anyway, reports its position, and stops at the fork point.
-		if begins := p.timeline == u.pg.timeline || slices.ContainsFunc(u.pg.history, func(f cluster.Fork) bool { return f.Timeline == p.timeline }); begins && u.pg.primary {
+		if begins := p.timeline == u.pg.timeline || slices.ContainsFunc(u.pg.history, func(f wal.Fork) bool { return f.Timeline == p.timeline }); begins && u.pg.primary {
 			u.pg.hear(p.h.name, p.durable())
 			s.count("standbys admitted with diverged WAL")
 		}

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
 const (
@@ -99,9 +100,9 @@ func (s *simulation) rules(name string) bool {
 // watch is a host's consul-watcher. It probes the other hosts over the simulated links, and decides
 // with cluster.Connectivity like the real one.
 type watch struct {
-	judged   cluster.Judgement
+	judged   connectivity.Judgement
 	report   cluster.VerdictReport
-	contacts map[string]cluster.Contact
+	contacts map[string]connectivity.Contact
 	asked    map[string]time.Time // probes that have no answer yet
 	managers []string
 	next     time.Time
@@ -116,11 +117,11 @@ func (s *simulation) watchers() {
 	for _, name := range s.names {
 		h, w := s.hosts[name], s.watches[name]
 		if w == nil {
-			w = &watch{contacts: map[string]cluster.Contact{}, asked: map[string]time.Time{}, recalls: s.dice.upTo(3 * time.Second)}
+			w = &watch{contacts: map[string]connectivity.Contact{}, asked: map[string]time.Time{}, recalls: s.dice.upTo(3 * time.Second)}
 			s.watches[name] = w
 		}
 		if h.dead { // the run directory is gone with the power
-			w.judged, w.report = cluster.Judgement{}, cluster.VerdictReport{}
+			w.judged, w.report = connectivity.Judgement{}, cluster.VerdictReport{}
 			clear(w.contacts)
 			clear(w.asked)
 		}
@@ -139,17 +140,17 @@ func (w *watch) probe(s *simulation, h *host, now time.Time) {
 	}
 	for _, name := range w.managers {
 		other := s.hosts[name]
-		result := cluster.ProbeSilent
+		result := connectivity.ProbeSilent
 		switch {
 		case other == h:
 			continue
 		case !s.works(other) || !s.between(h.name, name) || s.naps[name] != nil || s.loss > 0 && s.dice.chance(s.loss):
 		case other.handler == nil:
-			result = cluster.ProbeRefused
+			result = connectivity.ProbeRefused
 		default:
-			result = cluster.ProbeAnswered
+			result = connectivity.ProbeAnswered
 		}
-		if result == cluster.ProbeSilent {
+		if result == connectivity.ProbeSilent {
 			since, waits := w.asked[name]
 			if !waits {
 				w.asked[name] = now
@@ -167,9 +168,9 @@ func (w *watch) judge(s *simulation, h *host, now time.Time) {
 	if s.reachesConsul(h) {
 		w.heard = now
 	}
-	c := cluster.Connectivity{
+	c := connectivity.Observation{
 		Self: h.name, Managers: w.managers, RaftLeader: cluster.TriOf(now.Sub(w.heard) <= w.recalls), Contacts: w.contacts, Fresh: probeFresh,
-		Outside:     []cluster.Outside{{Name: "gateway", Reached: cluster.TriOf(s.between(h.name, outside))}},
+		Outside:     []connectivity.Outside{{Name: "gateway", Reached: cluster.TriOf(s.between(h.name, outside))}},
 		LeaderHeard: w.heard,
 	}
 	before := w.judged.Verdict
@@ -189,9 +190,9 @@ func (s *simulation) killWatcher(h *host) func() {
 	w.killed++
 	return func() {
 		if w.killed--; w.killed == 0 {
-			w.judged = cluster.Judgement{}
+			w.judged = connectivity.Judgement{}
 			if time.Since(w.report.At) < staleAfter {
-				w.judged = cluster.Resume(w.report, time.Now(), s.reg.view.Options(h.name).Duration("minority_after"))
+				w.judged = connectivity.Resume(w.report, time.Now(), s.reg.view.Options(h.name).Duration("minority_after"))
 			}
 			clear(w.contacts)
 			clear(w.asked)

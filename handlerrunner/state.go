@@ -10,7 +10,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // savedState is the content of the state file: what a node must know after a crash.
@@ -32,7 +33,7 @@ type savedState struct {
 	Origins origins `json:"origins,omitempty"`
 	// Opened are the timelines on which this node accepted writes as the active node, since its
 	// data directory was last rebuilt. Their WAL may exist nowhere else.
-	Opened []cluster.Timeline `json:"opened,omitempty"`
+	Opened []wal.Timeline `json:"opened,omitempty"`
 	// Rebuilt is true from a rewind or a clone until the server is consistent. Until then it needs
 	// WAL, and cannot report its position.
 	Rebuilt bool `json:"rebuilt,omitempty"`
@@ -42,12 +43,12 @@ type savedState struct {
 	// MinorityLost is true once the cluster has decided against that minority's database.
 	MinorityLost bool `json:"minority_lost,omitempty"`
 	// MinorityTimeline is the last timeline that this node made for a minority.
-	MinorityTimeline cluster.Timeline `json:"minority_timeline,omitempty"`
+	MinorityTimeline wal.Timeline `json:"minority_timeline,omitempty"`
 }
 
 // wasMinorityPrimary reports whether node was the primary of the minority whose WAL this is.
 func (s savedState) wasMinorityPrimary(node string) bool {
-	return s.Minority != nil && s.Minority.Leader == node
+	return s.Minority != nil && s.Minority.Active == node
 }
 
 // undecidedMinority returns the minority that node serves or has served, until the cluster has
@@ -66,7 +67,7 @@ const maxTimelines = 16
 type origins []cluster.Origin
 
 // upTo returns the promotions that WAL on timeline tl contains.
-func (o origins) upTo(tl cluster.Timeline) (found origins) {
+func (o origins) upTo(tl wal.Timeline) (found origins) {
 	for _, origin := range o {
 		if origin.Timeline <= tl {
 			found = append(found, origin)
@@ -76,7 +77,7 @@ func (o origins) upTo(tl cluster.Timeline) (found origins) {
 }
 
 // epochOf returns the epoch of the last promotion that WAL on timeline tl contains, or zero.
-func (o origins) epochOf(tl cluster.Timeline) (epoch cluster.Epoch) {
+func (o origins) epochOf(tl wal.Timeline) (epoch cluster.Epoch) {
 	for _, origin := range o.upTo(tl) {
 		epoch = origin.Epoch
 	}
@@ -85,7 +86,7 @@ func (o origins) epochOf(tl cluster.Timeline) (epoch cluster.Epoch) {
 
 // collide reports whether WAL on timeline tl comes from a promotion that the active node does not
 // know. The active node may then have another timeline with the same number.
-func (o origins) collide(active cluster.Leader, tl cluster.Timeline) bool {
+func (o origins) collide(active cluster.Leader, tl wal.Timeline) bool {
 	own := o.upTo(tl)
 	if len(own) == 0 {
 		return false
@@ -96,7 +97,7 @@ func (o origins) collide(active cluster.Leader, tl cluster.Timeline) bool {
 
 // mayCollide is collide for a data directory whose timeline is unknown.
 func (o origins) mayCollide(active cluster.Leader) bool {
-	return o.collide(active, ^cluster.Timeline(0))
+	return o.collide(active, ^wal.Timeline(0))
 }
 
 // nodeState is the saved state, and what belongs to it only in memory.
@@ -238,7 +239,7 @@ func (s *stateStore) clearOrigins() error {
 }
 
 // recordOpened saves that clients are about to write on a timeline. The caller holds changing.
-func (s *stateStore) recordOpened(tl cluster.Timeline) error {
+func (s *stateStore) recordOpened(tl wal.Timeline) error {
 	return s.update(func(n *nodeState) {
 		earlier := without(n.Opened, tl)
 		n.Opened = append(earlier[max(0, len(earlier)-maxTimelines+1):], tl)

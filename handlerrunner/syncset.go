@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/quorum"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 const (
@@ -43,7 +45,7 @@ type syncSet struct {
 func (s *syncSet) reset() { s.connected, s.slots, s.applied = lastConnected{}, nil, nil }
 
 // maintain is the active node's work in each round. It keeps a slot for every manager and the
-// leader key up to date, and takes one step of cluster.PlanSync.
+// leader key up to date, and takes one step of quorum.Plan.
 func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	// After that time the lease may have ended, and the driver must react.
 	ctx, cancel := context.WithTimeout(ctx, lifetime(s.lock.ttl()))
@@ -79,14 +81,14 @@ func (s *syncSet) desired(view cluster.View, db cluster.Database) cluster.Quorum
 	if view.SyncMode() == cluster.Strict {
 		standbys = others
 	}
-	return cluster.DesiredQuorum(view.SyncMode(), len(view.Managers()), standbys)
+	return quorum.Desired(view.SyncMode(), len(view.Managers()), standbys)
 }
 
 // step brings either PostgreSQL or the sync key closer to want.
 func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Database, want cluster.Quorum) error {
 	inEffect := s.applied.inEffect(db)
 	caught := inEffect.Equal(want) && s.caughtUp(db)
-	step := cluster.PlanSync(o.View.Sync, inEffect, want, caught)
+	step := quorum.Plan(o.View.Sync, inEffect, want, caught)
 	if step.Apply == nil && step.Publish == nil {
 		return nil
 	}
@@ -95,7 +97,7 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 	if err != nil {
 		return fmt.Errorf("change the sync set: %w", err)
 	}
-	switch step = cluster.PlanSync(view.Sync, inEffect, want, caught); {
+	switch step = quorum.Plan(view.Sync, inEffect, want, caught); {
 	case view.Sync.Epoch != o.LeaseEpoch:
 		return errSuperseded
 	case step.Apply != nil:
@@ -180,7 +182,7 @@ func (s *syncSet) caughtUp(db cluster.Database) bool {
 	if !q.needsCheckpoint {
 		q.since.CompareAndSwap(0, uint64(db.Position.LSN))
 	}
-	since := cluster.LSN(q.since.Load())
+	since := wal.LSN(q.since.Load())
 	if since == 0 {
 		s.startCheckpoint(q)
 		return false

@@ -8,12 +8,13 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 func TestLastConnected(t *testing.T) {
 	const here = 1 << 30
 	began := time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
-	streams := func(name string, flushed cluster.LSN) cluster.Downstream {
+	streams := func(name string, flushed wal.LSN) cluster.Downstream {
 		return cluster.Downstream{Name: name, Flushed: flushed}
 	}
 	for name, c := range map[string]struct {
@@ -35,8 +36,8 @@ func TestLastConnected(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := lastConnected{}
-			r.update(began, cluster.Database{Position: cluster.Position{Timeline: 1, LSN: here}, Standbys: []cluster.Downstream{streams("b", here), streams("c", here)}}, nil, dropAfter)
-			got := r.update(began.Add(c.after), cluster.Database{Position: cluster.Position{Timeline: 1, LSN: here}, Standbys: c.standbys}, c.members, dropAfter)
+			r.update(began, cluster.Database{Position: wal.Position{Timeline: 1, LSN: here}, Standbys: []cluster.Downstream{streams("b", here), streams("c", here)}}, nil, dropAfter)
+			got := r.update(began.Add(c.after), cluster.Database{Position: wal.Position{Timeline: 1, LSN: here}, Standbys: c.standbys}, c.members, dropAfter)
 			if !slices.Equal(got, c.want) {
 				t.Errorf("got %v, want %v", got, c.want)
 			}
@@ -46,8 +47,8 @@ func TestLastConnected(t *testing.T) {
 
 func TestCaughtUp(t *testing.T) {
 	want := cluster.Quorum{Members: []string{"b", "c"}, K: 1}
-	at := func(lsn cluster.LSN, q cluster.Quorum, standbys ...cluster.Downstream) cluster.Database {
-		return cluster.Database{Position: cluster.Position{Timeline: 1, LSN: lsn}, InEffect: q, Standbys: standbys}
+	at := func(lsn wal.LSN, q cluster.Quorum, standbys ...cluster.Downstream) cluster.Database {
+		return cluster.Database{Position: wal.Position{Timeline: 1, LSN: lsn}, InEffect: q, Standbys: standbys}
 	}
 	h := &syncSet{}
 	if h.applied.inEffect(at(100, want)).Equal(want) {

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // watchStatus is the latest view from Consul, and how far it can be trusted.

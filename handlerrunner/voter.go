@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 )
 
 // voter answers elections: those of other nodes, and this node's own.
@@ -20,33 +21,33 @@ type voter struct {
 }
 
 // answer implements Handler.Detach.
-func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (cluster.Answer, error) {
+func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (election.Answer, error) {
 	if v.Kind == cluster.Runner {
-		return cluster.Answer{}, fmt.Errorf("detach %s: %w", v.Node, cluster.ErrNoDatabase)
+		return election.Answer{}, fmt.Errorf("detach %s: %w", v.Node, cluster.ErrNoDatabase)
 	}
 	v.state.changing.Lock()
 	defer v.state.changing.Unlock()
 	valid, held := v.lease.valid(time.Now())
 	view, state := v.view.status(), v.state.get()
 	minority := state.undecidedMinority(v.Node)
-	notFinal := cluster.Answer{Node: v.Node, Partition: minority, Serving: true}
+	notFinal := election.Answer{Node: v.Node, Partition: minority, Serving: true}
 	switch confirmed, followed := v.failsafe.confirmedNode(), v.db.followedEpoch(); {
 	case minority != nil && (valid || state.servesMinority()):
 		return notFinal, nil
 	case valid:
-		return cluster.Answer{}, fmt.Errorf("%s is active and holds the lease of epoch %d", v.Node, held)
+		return election.Answer{}, fmt.Errorf("%s is active and holds the lease of epoch %d", v.Node, held)
 	case confirmed != "" && confirmed != by:
-		return cluster.Answer{}, fmt.Errorf("%s has confirmed %s as active in failsafe mode", v.Node, confirmed)
+		return election.Answer{}, fmt.Errorf("%s has confirmed %s as active in failsafe mode", v.Node, confirmed)
 	case view.Restored && by != v.Node: // this node itself holds only forced elections then
-		return cluster.Answer{Node: v.Node, Veto: true}, nil
+		return election.Answer{Node: v.Node, Veto: true}, nil
 	case followed >= epoch:
-		return cluster.Answer{}, fmt.Errorf("%s already follows the active node of epoch %d", v.Node, followed)
+		return election.Answer{}, fmt.Errorf("%s already follows the active node of epoch %d", v.Node, followed)
 	case view.Leader.Epoch >= epoch: // a delayed request must not detach a node that is rejoining
-		return cluster.Answer{}, fmt.Errorf("the election for epoch %d is over: %s took the lock for epoch %d", epoch, view.Leader.Node, view.Leader.Epoch)
+		return election.Answer{}, fmt.Errorf("the election for epoch %d is over: %s took the lock for epoch %d", epoch, view.Leader.Node, view.Leader.Epoch)
 	}
 	promised, err := v.state.promise(epoch, leaderIndex)
 	if err != nil {
-		return cluster.Answer{}, err
+		return election.Answer{}, err
 	}
 	v.db.setFollowedEpoch(0)
 	a, err := v.detach(ctx, promised)
@@ -59,15 +60,15 @@ func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, lead
 
 // detach stops receiving WAL, and describes this node with its final position. The caller holds
 // changing, and has saved the promise.
-func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (cluster.Answer, error) {
+func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (election.Answer, error) {
 	db, state := v.db.cached(), v.state.get()
-	a := cluster.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Seen: db.Seen, Partition: state.Minority}
+	a := election.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Seen: db.Seen, Partition: state.Minority}
 	a.Files, a.Lacks = v.Files().ForElection()
 	at, err := v.Postgres.Detach(ctx)
 	if err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
-	a.Position, a.Origin = at, state.Origins.epochOf(at.Timeline)
+	a.Position, a.PromotedIn = at, state.Origins.epochOf(at.Timeline)
 	if a.History, err = v.Postgres.History(ctx, at.Timeline); err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
@@ -78,21 +79,21 @@ func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (cluster.Ans
 
 // answerAfterShutdown is this node's answer in its own hand-over. Its position is the end of WAL of
 // the server that it has shut down cleanly.
-func (v *voter) answerAfterShutdown(ctx context.Context, epoch cluster.Epoch, leaderIndex uint64) (cluster.Answer, error) {
+func (v *voter) answerAfterShutdown(ctx context.Context, epoch cluster.Epoch, leaderIndex uint64) (election.Answer, error) {
 	at, err := v.Postgres.FinalPosition(ctx)
 	if err != nil {
-		return cluster.Answer{}, err
+		return election.Answer{}, err
 	}
 	history, err := v.Postgres.History(ctx, at.Timeline)
 	if err != nil {
-		return cluster.Answer{}, err
+		return election.Answer{}, err
 	}
 	v.state.changing.Lock()
 	defer v.state.changing.Unlock()
 	if _, err := v.state.promise(epoch, leaderIndex); err != nil {
-		return cluster.Answer{}, err
+		return election.Answer{}, err
 	}
-	return cluster.Answer{
+	return election.Answer{
 		Node: v.Node, Epoch: epoch, Position: at, History: history,
 		SystemID: v.db.cached().SystemID, Complete: cluster.Yes, Files: v.Files().Complete,
 	}, nil

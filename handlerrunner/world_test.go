@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/quorum"
 )
 
 const (
@@ -154,14 +155,14 @@ func (w *world) check() {
 		if !h.pg.running || !h.pg.primary || !h.pg.allowsClients {
 			continue
 		}
-		if lock.Held && lock.Node == name && (sync.Leader != name || sync.Epoch != lock.Epoch) {
+		if lock.Held && lock.Node == name && (sync.Active != name || sync.Epoch != lock.Epoch) {
 			w.fault("%s is open in epoch %d and the sync set is still that of epoch %d", name, lock.Epoch, sync.Epoch)
 		}
 		if lock.Held && lock.Node == name && h.handler != nil && h.handler.state.get().undecidedMinority(name) != nil {
 			w.fault("%s is open to the whole cluster and counts as a minority's primary", name)
 		}
 		restored := w.reg.view.SyncIndex == w.reg.snapshot.SyncIndex // that is the fault itself
-		if sync.Leader == name && !restored && !sync.Covered(h.pg.quorum) {
+		if sync.Active == name && !restored && !quorum.Covers(sync, h.pg.quorum) {
 			w.fault("%s waits for %s, which the published set %v does not cover", name, h.pg.quorum, sync)
 		}
 	}

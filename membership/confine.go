@@ -7,8 +7,8 @@ import (
 	"path/filepath"
 
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/services/unitfile"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 // PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on. Its

@@ -10,12 +10,12 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/services/unitfile"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 // guard installs a member's drop-in for PostgreSQL's unit. Until then the unit is Debian's own. The

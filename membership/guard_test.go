@@ -8,8 +8,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/services/unitfile"
 )

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
@@ -193,7 +194,7 @@ func (j *joining) checkClock(ctx context.Context) error {
 	switch sure := apart.Abs() - took; {
 	case sure > clockApart:
 		return fmt.Errorf("%w: %s; correct this clock ('timedatectl set-ntp true') or that of %s, and repeat the command", ErrClock, difference(apart, j.contact), j.contact)
-	case sure > cluster.ClockSkew:
+	case sure > election.ClockSkew:
 		j.progress(difference(apart, j.contact) + "; correct it ('timedatectl set-ntp true'): after a partition, the clocks decide which node wrote last")
 	}
 	return nil

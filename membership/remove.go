@@ -11,9 +11,9 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/registry"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 // Removal removes a member from the cluster.

@@ -8,7 +8,7 @@ import (
 	"syscall"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // Record holds a host's identity and the progress of start or join. It contains no secret.

@@ -8,8 +8,8 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/registry"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 // secretFile returns the path of a Consul token's secret. The daemons' secrets are next to the

@@ -267,6 +267,16 @@ func TestLostSlotIsRecreated(t *testing.T) {
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	loseSlot(t, a)
+	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	if got := a.query(t, "select wal_status from pg_replication_slots"); got != "reserved" {
+		t.Errorf("the slot is %s", got)
+	}
+}
+
+// loseSlot makes a primary remove WAL that its only slot still needs.
+func loseSlot(t *testing.T, a *node) {
+	t.Helper()
 	a.sql(t, "alter system set wal_keep_size = 0")
 	a.sql(t, "alter system set max_slot_wal_keep_size = '16MB'")
 	a.sql(t, "alter system set min_wal_size = '32MB'")
@@ -277,10 +287,30 @@ func TestLostSlotIsRecreated(t *testing.T) {
 		a.sql(t, "checkpoint")
 		return a.query(t, "select wal_status from pg_replication_slots") == "lost"
 	})
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
-	if got := a.query(t, "select wal_status from pg_replication_slots"); got != "reserved" {
-		t.Errorf("the slot is %s", got)
-	}
+}
+
+// A standby whose WAL is gone connects and is dropped five times a second. PostgreSQL shows each
+// attempt as "streaming", but the standby must never look healthy.
+func TestStandbyWithoutWALNeverStreams(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	b.Instance.Stop(t)
+	loseSlot(t, a)
+	b.boot(t)
+	attempts := 0
+	waitFor(t, "ten attempts were observed", func() bool {
+		for range 1000 {
+			o := b.Observe(ctx)
+			if o.Streaming() {
+				t.Fatalf("it streams: %+v", o)
+			}
+			if o.Receiver != "" {
+				attempts++
+			}
+		}
+		return attempts >= 10
+	})
 }
 
 // A drill's writer logs in with a manager's certificate, only during a drill and while clients are

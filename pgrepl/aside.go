@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
@@ -96,7 +96,7 @@ func replacedDir(dataDir string, at time.Time) (string, error) {
 }
 
 // checkAncestry fails unless every timeline in wrote is end or an ancestor of it.
-func checkAncestry(h cluster.History, end cluster.Timeline, wrote []cluster.Timeline) error {
+func checkAncestry(h wal.History, end wal.Timeline, wrote []wal.Timeline) error {
 	for _, tl := range wrote {
 		found := tl == end
 		for _, f := range h {

@@ -8,14 +8,14 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
 // wroteApart is like newRivals, but the loser has written a row. It also returns the export
 // request.
-func wroteApart(t *testing.T, base string) (loser, winner *node, fork cluster.Position, r pgrepl.ExportRequest) {
+func wroteApart(t *testing.T, base string) (loser, winner *node, fork wal.Position, r pgrepl.ExportRequest) {
 	t.Helper()
 	loser, winner, fork = newRivals(t, base)
 	loser.sql(t, "insert into keyed values (100)")
@@ -71,7 +71,7 @@ func TestExportOfUnrelatedTimeline(t *testing.T) {
 	ctx := ctxOf(t)
 	loser, _, fork, r := wroteApart(t, "127.68.3.1")
 	loser.Stop(t)
-	r.Wrote = []cluster.Timeline{fork.Timeline - 1, 9}
+	r.Wrote = []wal.Timeline{fork.Timeline - 1, 9}
 	if _, err := loser.Export(ctx, r); err == nil || !strings.Contains(err.Error(), "timeline 9") {
 		t.Errorf("exported: %v", err)
 	}

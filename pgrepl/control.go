@@ -14,13 +14,13 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
 type identity struct {
 	systemID string
-	at       cluster.Position
+	at       wal.Position
 }
 
 // identifyOn runs IDENTIFY_SYSTEM on a replication connection.
@@ -37,16 +37,16 @@ func identifyOn(ctx context.Context, c *pgx.Conn) (identity, error) {
 	if err != nil {
 		return identity{}, fmt.Errorf("identify system: timeline %q", row[1])
 	}
-	lsn, err := cluster.ParseLSN(string(row[2]))
+	lsn, err := wal.ParseLSN(string(row[2]))
 	if err != nil {
 		return identity{}, fmt.Errorf("identify system: %w", err)
 	}
-	return identity{string(row[0]), cluster.Position{Timeline: cluster.Timeline(tl), LSN: lsn}}, nil
+	return identity{string(row[0]), wal.Position{Timeline: wal.Timeline(tl), LSN: lsn}}, nil
 }
 
 // History returns the ancestors of a timeline. Timeline 1 has none. The error wraps fs.ErrNotExist
 // if the data directory does not know the timeline. It needs no running server.
-func (s *Server) History(ctx context.Context, tl cluster.Timeline) (cluster.History, error) {
+func (s *Server) History(ctx context.Context, tl wal.Timeline) (wal.History, error) {
 	if tl <= 1 {
 		return nil, nil
 	}
@@ -54,10 +54,10 @@ func (s *Server) History(ctx context.Context, tl cluster.Timeline) (cluster.Hist
 	if err != nil {
 		return nil, fmt.Errorf("read history of timeline %d: %w", tl, err)
 	}
-	return cluster.ParseHistory(string(text))
+	return wal.ParseHistory(string(text))
 }
 
-func historyFile(tl cluster.Timeline) string { return fmt.Sprintf("%08X.history", uint32(tl)) }
+func historyFile(tl wal.Timeline) string { return fmt.Sprintf("%08X.history", uint32(tl)) }
 
 // ControlData reads pg_control, which lags behind a running server.
 func (s *Server) ControlData(ctx context.Context) (ControlData, error) {
@@ -85,8 +85,8 @@ var limitNames = map[string]string{
 func parseControlData(text string) (ControlData, error) {
 	d := ControlData{limits: map[string]int{}}
 	var errs []error
-	lsn := func(v string) cluster.LSN {
-		l, err := cluster.ParseLSN(v)
+	lsn := func(v string) wal.LSN {
+		l, err := wal.ParseLSN(v)
 		errs = append(errs, err)
 		return l
 	}
@@ -108,11 +108,11 @@ func parseControlData(text string) (ControlData, error) {
 		case "Latest checkpoint's REDO location":
 			d.Redo = lsn(value)
 		case "Latest checkpoint's TimeLineID":
-			d.Timeline = cluster.Timeline(number(value))
+			d.Timeline = wal.Timeline(number(value))
 		case "Minimum recovery ending location":
 			d.MinRecoveryEnd.LSN = lsn(value)
 		case "Min recovery ending loc's timeline":
-			d.MinRecoveryEnd.Timeline = cluster.Timeline(number(value))
+			d.MinRecoveryEnd.Timeline = wal.Timeline(number(value))
 		case "Data page checksum version":
 			d.Checksums = value != "0"
 		case "wal_log_hints setting":

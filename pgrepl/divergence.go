@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
@@ -189,7 +189,7 @@ func setReplicaIdentity(ctx context.Context, c *pgx.Conn) error {
 // AdvanceDivergence advances the logical slots to an LSN that every member has confirmed. Earlier
 // changes can no longer be lost, so their WAL is released. It also creates missing slots. On a
 // standby the error wraps ErrStandby.
-func (s *Server) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
+func (s *Server) AdvanceDivergence(ctx context.Context, to wal.LSN) error {
 	list, err := s.databases(ctx)
 	if err != nil {
 		return fmt.Errorf("advance the logical slots: %w", err)
@@ -207,7 +207,7 @@ func (s *Server) AdvanceDivergence(ctx context.Context, to cluster.LSN) error {
 }
 
 // advanceIn advances one slot, which requires a session in the slot's own database.
-func (s *Server) advanceIn(ctx context.Context, d database, to cluster.LSN) error {
+func (s *Server) advanceIn(ctx context.Context, d database, to wal.LSN) error {
 	c, err := s.connectTo(ctx, s.SocketDir, d.name)
 	if err != nil {
 		return err
@@ -227,7 +227,7 @@ func (s *Server) advanceIn(ctx context.Context, d database, to cluster.LSN) erro
 //
 // It reads all WAL after that LSN, so it can be slow. It works on a primary and on a standby.
 // Without a server the error wraps ErrNotRunning.
-func (s *Server) LastCommit(ctx context.Context, after cluster.LSN) (time.Time, cluster.LSN, error) {
+func (s *Server) LastCommit(ctx context.Context, after wal.LSN) (time.Time, wal.LSN, error) {
 	scan, err := s.scanRunning(ctx, after)
 	if err != nil {
 		return time.Time{}, 0, fmt.Errorf("look for the last commit after %s: %w", after, err)
@@ -239,9 +239,9 @@ func (s *Server) LastCommit(ctx context.Context, after cluster.LSN) (time.Time, 
 	return last.At, last.LSN, nil
 }
 
-func (s *Server) scanRunning(ctx context.Context, after cluster.LSN) (*divergence.Scan, error) {
-	var end cluster.Position
-	var back cluster.LSN
+func (s *Server) scanRunning(ctx context.Context, after wal.LSN) (*divergence.Scan, error) {
+	var end wal.Position
+	var back wal.LSN
 	err := s.pool.with(ctx, func(c *pgx.Conn) (err error) {
 		end, back, err = walEnd(ctx, c)
 		return err
@@ -261,12 +261,12 @@ func (s *Server) scanRunning(ctx context.Context, after cluster.LSN) (*divergenc
 
 // walEnd returns the server's end of WAL, and the oldest LSN that its logical slots need. On a
 // standby the timeline is zero.
-func walEnd(ctx context.Context, c *pgx.Conn) (end cluster.Position, back cluster.LSN, err error) {
+func walEnd(ctx context.Context, c *pgx.Conn) (end wal.Position, back wal.LSN, err error) {
 	var lsn, timeline, oldest string
 	err = c.QueryRow(ctx, `select case when r then pg_last_wal_replay_lsn() else pg_current_wal_flush_lsn() end::text,
 		case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,
 		coalesce((select min(restart_lsn)::text `+divergenceSlots+`), '') from pg_is_in_recovery() r`).Scan(&lsn, &timeline, &oldest)
-	return cluster.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(lsn)}, lsnOrZero(oldest), err
+	return wal.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(lsn)}, lsnOrZero(oldest), err
 }
 
 // Writer opens a session whose commits wait for the sync set, unlike understudy's other sessions.

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -45,7 +45,7 @@ var writes = []string{
 }
 
 // newRivals returns a former active node, its successor, and the position where they diverge.
-func newRivals(t *testing.T, base string) (loser, winner *node, fork cluster.Position) {
+func newRivals(t *testing.T, base string) (loser, winner *node, fork wal.Position) {
 	t.Helper()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
@@ -77,7 +77,7 @@ func (n *node) writeAll(t *testing.T, statements []string) {
 	}
 }
 
-func (n *node) export(t *testing.T, fork cluster.Position, dir string) divergence.Summary {
+func (n *node) export(t *testing.T, fork wal.Position, dir string) divergence.Summary {
 	t.Helper()
 	s, err := n.Export(ctxOf(t), pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: dir})
 	must(t, err)

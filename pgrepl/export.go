@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
@@ -23,11 +24,11 @@ import (
 type ExportRequest struct {
 	Cluster string        // cluster ID
 	Epoch   cluster.Epoch // the epoch in which this node was active
-	Fork    cluster.LSN   // the last LSN that this node shares with the winner
+	Fork    wal.LSN       // the last LSN that this node shares with the winner
 	Dir     string        // parent folder of all exports; created if missing
 	// Wrote lists the timelines on which this node wrote after the fork. Export fails unless each is
 	// the server's current timeline or an ancestor of it.
-	Wrote []cluster.Timeline
+	Wrote []wal.Timeline
 	// Files lists the files last written on this node. The export keeps those since the fork.
 	Files []cluster.File
 }
@@ -69,7 +70,7 @@ func (s *Server) export(ctx context.Context, r ExportRequest) (sum divergence.Su
 		}
 		connect = server.connect
 	}
-	e := &exporter{Server: s, ExportRequest: r, connect: connect, byXID: map[uint32]divergence.Commit{}, seen: map[uint32]bool{}, held: map[uint32]cluster.LSN{}}
+	e := &exporter{Server: s, ExportRequest: r, connect: connect, byXID: map[uint32]divergence.Commit{}, seen: map[uint32]bool{}, held: map[uint32]wal.LSN{}}
 	err = e.gather(ctx)
 	if server != nil {
 		err = errors.Join(err, server.end())
@@ -97,8 +98,8 @@ type exporter struct {
 	found  *divergence.Summary // an earlier export of the same changes
 	writer *divergence.Writer
 	sum    divergence.Summary
-	seen   map[uint32]bool        // transactions that were decoded
-	held   map[uint32]cluster.LSN // by database: the LSN from which its slot holds commits
+	seen   map[uint32]bool    // transactions that were decoded
+	held   map[uint32]wal.LSN // by database: the LSN from which its slot holds commits
 }
 
 // gather reads everything that needs a running server.
@@ -161,7 +162,7 @@ func (e *exporter) gather(ctx context.Context) error {
 }
 
 // describe fills in the summary from the WAL scan.
-func (e *exporter) describe(end cluster.Position) {
+func (e *exporter) describe(end wal.Position) {
 	s := &e.sum
 	s.Cluster, s.Node, s.Epoch = e.Cluster, e.NodeName, e.Epoch
 	s.Fork, s.Timeline, s.Made, s.End = e.Fork, end.Timeline, time.Now().UTC(), e.Fork

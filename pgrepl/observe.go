@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Observe returns the server's current state, usually in one round trip on a pooled session. It
@@ -37,13 +38,19 @@ func (s *Server) Observe(ctx context.Context) Observation {
 	return o
 }
 
+// unansweredSQL holds for a new WAL receiver that has not received a message: both of its times are
+// still its start time. PostgreSQL calls it "streaming", although the upstream may be about to
+// refuse it. A receiver that lives for a second was accepted, and has nothing to receive.
+const unansweredSQL = `w.last_msg_send_time = w.last_msg_receipt_time and w.last_msg_receipt_time > now() - interval '1s'`
+
 // observeSQL reads the end of WAL last, so a standby that reports more has diverged.
 const observeSQL = `select r, current_setting('transaction_read_only') = 'on',
 	(select system_identifier::text from pg_control_system()),
 	case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,
 	case when r then coalesce(pg_last_wal_replay_lsn()::text, '') else '' end,
 	current_setting('synchronous_standby_names'), current_setting('primary_conninfo'),
-	coalesce(w.status, ''), w.last_msg_receipt_time, w.last_msg_send_time, coalesce(w.latest_end_lsn::text, ''),
+	case when ` + unansweredSQL + ` then 'starting' else coalesce(w.status, '') end,
+	w.last_msg_receipt_time, w.last_msg_send_time, coalesce(w.latest_end_lsn::text, ''),
 	(select count(*) ` + clients + `),
 	(select coalesce(array_agg(concat_ws(' ', case when sync_priority > 0 then 'sync' else 'async' end, coalesce(state, 'startup'),
 		coalesce(flush_lsn, '0/0'), coalesce(replay_lsn, '0/0'), coalesce(host(client_addr), 'local'), application_name)
@@ -69,9 +76,6 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 	}
 	o.Primary, o.ReadOnly = cluster.TriOf(!standby), cluster.TriOf(readOnly)
 	o.Upstream, o.UpstreamPort = upstreamOf(conninfo)
-	if receivedAt != nil {
-		o.ReceivedAt = *receivedAt
-	}
 	if receivedAt != nil && sentAt != nil {
 		ahead := sentAt.Sub(*receivedAt)
 		o.Ahead = &ahead
@@ -84,14 +88,14 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 	}
 	o.Replayed, o.UpstreamEnd = lsnOrZero(replayed), lsnOrZero(upstreamEnd)
 	if !standby {
-		o.Position = cluster.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(flushed)}
+		o.Position = wal.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(flushed)}
 		// A primary needs no replication connections from its time as a standby, and PostgreSQL wakes
 		// each of them on every commit.
 		s.ident.drain()
 		return o, nil
 	}
 	if last := s.replaying.Load(); o.Streaming() && last != nil && *last == now {
-		o.Position = cluster.Position{Timeline: now.timeline, LSN: max(lsnOrZero(flushed), o.Replayed)}
+		o.Position = wal.Position{Timeline: now.timeline, LSN: max(lsnOrZero(flushed), o.Replayed)}
 		s.ident.drain()
 		return o, nil
 	}
@@ -106,14 +110,14 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 // the same position as IDENTIFY_SYSTEM.
 type stream struct {
 	receiver int // PID
-	timeline cluster.Timeline
+	timeline wal.Timeline
 }
 
 var recoveringTitle = regexp.MustCompile(`startup +recovering [0-9A-F]{8}([0-9A-F]{8})([0-9A-F]{8})`)
 
 // recoveringAt returns the start of the WAL segment that a starting server replays, or zero. Until
 // the server accepts sessions, only the title of its startup process shows this.
-func (s *Server) recoveringAt() cluster.LSN {
+func (s *Server) recoveringAt() wal.LSN {
 	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", s.postmaster()))
 	for pid := range strings.FieldsSeq(string(children)) {
 		title, _ := os.ReadFile("/proc/" + pid + "/cmdline")
@@ -132,7 +136,7 @@ func parseReplica(text string) Replica {
 }
 
 // lsnOrZero parses an LSN that PostgreSQL printed. An empty text gives zero, which means unknown.
-func lsnOrZero(text string) cluster.LSN {
-	lsn, _ := cluster.ParseLSN(text)
+func lsnOrZero(text string) wal.LSN {
+	lsn, _ := wal.ParseLSN(text)
 	return lsn
 }

@@ -25,6 +25,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
@@ -161,19 +162,18 @@ type Observation struct {
 
 	// Position is the durable end of WAL. On a primary it is the flush position. On a standby it is
 	// the later of the flush and the replay position, on the timeline of the last replayed record.
-	Position cluster.Position `json:"position"`
-	Replayed cluster.LSN      `json:"replayed"` // on a standby; approximate during startup
+	Position wal.Position `json:"position"`
+	Replayed wal.LSN      `json:"replayed"` // on a standby; approximate during startup
 
 	ReplayPaused   bool `json:"replay_paused"`
 	ReplayConflict bool `json:"replay_conflict"` // no receiver runs: replay waits for a query
 	// LowLimit is the setting that paused replay. Only root and PostgreSQL's user can read it.
 	LowLimit string `json:"low_limit,omitempty"`
 
-	Upstream     string      `json:"upstream"`      // host in primary_conninfo; empty if detached
-	UpstreamPort int         `json:"upstream_port"` //
-	Receiver     string      `json:"receiver"`      // status of the WAL receiver; empty if none runs
-	ReceivedAt   time.Time   `json:"received_at"`   // last message from upstream
-	UpstreamEnd  cluster.LSN `json:"upstream_end"`  // end of WAL that upstream last reported
+	Upstream     string  `json:"upstream"` // host in primary_conninfo; empty if detached
+	UpstreamPort int     `json:"upstream_port"`
+	Receiver     string  `json:"receiver"`     // status of the WAL receiver; empty if none runs
+	UpstreamEnd  wal.LSN `json:"upstream_end"` // end of WAL that upstream last reported
 
 	// Ahead is how far the upstream's clock is ahead of this server's, minus the network delay. It is
 	// nil while no receiver runs.
@@ -187,12 +187,12 @@ type Observation struct {
 
 // Replica is a standby that is connected to the server.
 type Replica struct {
-	Name     string      `json:"name"`    // application_name: the node
-	Address  string      `json:"address"` // client address
-	State    string      `json:"state"`   // startup, catchup, streaming, backup, stopping
-	Flushed  cluster.LSN `json:"flushed"`
-	Replayed cluster.LSN `json:"replayed"`
-	Sync     bool        `json:"sync"` // its walsender can confirm commits
+	Name     string  `json:"name"`    // application_name: the node
+	Address  string  `json:"address"` // client address
+	State    string  `json:"state"`   // startup, catchup, streaming, backup, stopping
+	Flushed  wal.LSN `json:"flushed"`
+	Replayed wal.LSN `json:"replayed"`
+	Sync     bool    `json:"sync"` // its walsender can confirm commits
 }
 
 // Streaming reports whether the server is receiving WAL from its upstream.
@@ -202,10 +202,10 @@ func (o Observation) Streaming() bool { return o.Receiver == "streaming" }
 type ControlData struct {
 	SystemID       string
 	State          string // such as "in production", "shut down", "in archive recovery"
-	Checkpoint     cluster.LSN
-	Redo           cluster.LSN
-	Timeline       cluster.Timeline // of the latest checkpoint
-	MinRecoveryEnd cluster.Position // zero if there is none
+	Checkpoint     wal.LSN
+	Redo           wal.LSN
+	Timeline       wal.Timeline // of the latest checkpoint
+	MinRecoveryEnd wal.Position // zero if there is none
 	Checksums      bool
 	WALLogHints    bool
 

@@ -8,12 +8,12 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
-func timelineOf(hex string) cluster.Timeline {
+func timelineOf(hex string) wal.Timeline {
 	n, _ := strconv.ParseUint(hex, 16, 32)
-	return cluster.Timeline(n)
+	return wal.Timeline(n)
 }
 
 // Follow makes the standby replicate from up, by a reload. It returns when the setting is in
@@ -54,21 +54,21 @@ func (s *Server) setUpstream(d *dynamic, up Upstream) {
 //
 // The error wraps ErrNotRunning or ErrStarting if the server cannot report its position. It will
 // still receive no WAL once it is up. On a primary the error wraps ErrNotStandby.
-func (s *Server) Detach(ctx context.Context) (cluster.Position, error) {
+func (s *Server) Detach(ctx context.Context) (wal.Position, error) {
 	p, err := s.detach(ctx)
 	if err != nil {
-		return cluster.Position{}, fmt.Errorf("detach: %w", err)
+		return wal.Position{}, fmt.Errorf("detach: %w", err)
 	}
 	return p, nil
 }
 
-func (s *Server) detach(ctx context.Context) (cluster.Position, error) {
+func (s *Server) detach(ctx context.Context) (wal.Position, error) {
 	changed, err := s.change(ctx, func(d *dynamic) { d.conninfo, d.slot = "", "" })
 	if err != nil {
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
 	if err := s.waitApplied(ctx, changed); err != nil {
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
 	return s.finalPosition(ctx)
 }
@@ -96,8 +96,8 @@ const quietPeriod = 5 * time.Millisecond
 //   - The startup process is replaying, and reloads between two records. The final position is the
 //     received LSN. If that is on a later timeline, IDENTIFY_SYSTEM reports less until replay gets
 //     there.
-func (s *Server) finalPosition(ctx context.Context) (cluster.Position, error) {
-	var at cluster.Position
+func (s *Server) finalPosition(ctx context.Context) (wal.Position, error) {
+	var at wal.Position
 	var goneSince time.Time
 	err := poll(ctx, pollInterval, func() (bool, error) {
 		var standby, idle bool
@@ -139,7 +139,7 @@ func (s *Server) endReceiver(pid int) error {
 // Promote makes the standby a primary and waits for recovery to end. It terminates sessions that
 // block the remaining replay. It returns the new timeline and the LSN where it begins; on a primary
 // it does only that. Call Checkpoint afterwards, which need not finish quickly.
-func (s *Server) Promote(ctx context.Context) (cluster.Position, error) {
+func (s *Server) Promote(ctx context.Context) (wal.Position, error) {
 	p, err := s.promote(ctx)
 	if err != nil {
 		return p, fmt.Errorf("promote: %w", err)
@@ -157,13 +157,13 @@ const replayConflictSQL = `exists (select from pg_stat_activity where backend_ty
 
 const blockedSQL = `select count(pg_terminate_backend(pid)) ` + clients + ` and ` + replayConflictSQL
 
-func (s *Server) promote(ctx context.Context) (cluster.Position, error) {
+func (s *Server) promote(ctx context.Context) (wal.Position, error) {
 	var asked string
 	if err := s.row(ctx, promoteSQL, nil, &asked); err != nil {
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
 	if asked == "false" {
-		return cluster.Position{}, errors.New("the server did not accept the request")
+		return wal.Position{}, errors.New("the server did not accept the request")
 	}
 	began := time.Now()
 	err := poll(ctx, pollInterval, func() (bool, error) {
@@ -184,13 +184,13 @@ func (s *Server) promote(ctx context.Context) (cluster.Position, error) {
 		return false, nil
 	})
 	if err != nil {
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
 	var timeline string
 	if err := s.row(ctx, "select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)", nil, &timeline); err != nil {
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
-	p := cluster.Position{Timeline: timelineOf(timeline)}
+	p := wal.Position{Timeline: timelineOf(timeline)}
 	history, err := s.History(ctx, p.Timeline)
 	if err != nil {
 		return p, err

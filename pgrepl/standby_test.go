@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -193,7 +194,7 @@ func TestHandOver(t *testing.T) {
 	t.Logf("promote %v", time.Since(began))
 	history, err := b.History(ctx, fork.Timeline)
 	must(t, err)
-	if !history.Contains(fork.Timeline, cluster.Position{Timeline: control.Timeline, LSN: control.Checkpoint}) {
+	if !history.Contains(fork.Timeline, wal.Position{Timeline: control.Timeline, LSN: control.Checkpoint}) {
 		t.Errorf("%v does not contain the final checkpoint %v", history, control.Checkpoint)
 	}
 	if err := a.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // skipped is the reason in the last line of a placeholder history file. PostgreSQL ignores it. We
@@ -53,7 +53,7 @@ func (s *Server) skipTimelines(ctx context.Context, n int) error {
 	text := fmt.Sprintf("%s%d\t%s\t%s\n", history, at.Timeline, at.LSN, skipped)
 	// Write the highest number first. PostgreSQL searches upwards and stops at the first free number,
 	// so it sees all files or none.
-	for tl := at.Timeline + cluster.Timeline(n); tl > at.Timeline; tl-- {
+	for tl := at.Timeline + wal.Timeline(n); tl > at.Timeline; tl-- {
 		file := filepath.Join(s.DataDir, "pg_wal", historyFile(tl))
 		if exists(file) {
 			continue
@@ -66,8 +66,8 @@ func (s *Server) skipTimelines(ctx context.Context, n int) error {
 }
 
 // waitReplayed waits until a detached standby has replayed all its WAL, and returns the position.
-func (s *Server) waitReplayed(ctx context.Context) (cluster.Position, error) {
-	var at cluster.Position
+func (s *Server) waitReplayed(ctx context.Context) (wal.Position, error) {
+	var at wal.Position
 	err := poll(ctx, pollInterval, func() (bool, error) {
 		var standby, idle bool
 		var receiver int
@@ -89,13 +89,13 @@ func (s *Server) waitReplayed(ctx context.Context) (cluster.Position, error) {
 		}
 		var replayed string
 		err = s.row(ctx, "select coalesce(pg_last_wal_replay_lsn()::text, '')", nil, &replayed)
-		at = cluster.Position{Timeline: id.at.Timeline, LSN: lsnOrZero(replayed)}
+		at = wal.Position{Timeline: id.at.Timeline, LSN: lsnOrZero(replayed)}
 		return at.LSN != 0, err
 	})
 	return at, err
 }
 
-func (s *Server) historyText(tl cluster.Timeline) (string, error) {
+func (s *Server) historyText(tl wal.Timeline) (string, error) {
 	if tl <= 1 {
 		return "", nil
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -32,7 +33,7 @@ func newTrio(t *testing.T, base string) (a, b, c *node) {
 }
 
 // rise promotes a standby, skipping timelines.
-func (n *node) rise(t *testing.T, skip int, others ...string) cluster.Position {
+func (n *node) rise(t *testing.T, skip int, others ...string) wal.Position {
 	t.Helper()
 	ctx := ctxOf(t)
 	_, err := n.Detach(ctx)

@@ -6,20 +6,20 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
 // walRange is a range of WAL on one timeline.
 type walRange struct {
-	timeline cluster.Timeline
-	from, to cluster.LSN
+	timeline wal.Timeline
+	from, to wal.LSN
 }
 
 // walRanges splits the WAL between from and end by timeline.
-func walRanges(h cluster.History, from cluster.LSN, end cluster.Position) (list []walRange) {
-	for _, f := range append(h, cluster.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
+func walRanges(h wal.History, from wal.LSN, end wal.Position) (list []walRange) {
+	for _, f := range append(h, wal.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
 		if f.LSN > from {
 			list = append(list, walRange{f.Timeline, from, f.LSN})
 			from = f.LSN
@@ -30,7 +30,7 @@ func walRanges(h cluster.History, from cluster.LSN, end cluster.Position) (list 
 
 // scan returns the transactions that committed between after and end. It starts to read at back if
 // that is earlier, because a transaction may write before that LSN and commit after it.
-func (s *Server) scan(ctx context.Context, back, after cluster.LSN, end cluster.Position) (*divergence.Scan, error) {
+func (s *Server) scan(ctx context.Context, back, after wal.LSN, end wal.Position) (*divergence.Scan, error) {
 	history, err := s.History(ctx, end.Timeline)
 	if err != nil {
 		return nil, err

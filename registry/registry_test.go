@@ -284,7 +284,7 @@ func testElected(t *testing.T, f *fixture) {
 
 func testSync(t *testing.T, f *fixture) {
 	ctx := t.Context()
-	set := cluster.SyncSet{Epoch: 1, Leader: "a", Members: []string{"b"}, K: 1}
+	set := cluster.SyncSet{Epoch: 1, Active: "a", Members: []string{"b"}, K: 1}
 	_, err := f.SetSync(ctx, "5f3a6e5c-0000-0000-0000-000000000000", 0, set)
 	want(t, err, registry.ErrSessionGone)
 	lease := f.acquire(t, long)

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
-	"github.com/understudy-ha/understudy/statefile"
 	"github.com/understudy-ha/understudy/watcher"
 )
 

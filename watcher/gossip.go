@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
 // rejoinEvery is the interval between searches for lost members, before check_ttl_multiplier.
@@ -38,7 +39,7 @@ func (w *watcher) answering(now time.Time) (nodes []cluster.Node) {
 	fresh := w.members.Options.Stretch(freshFor)
 	for _, n := range w.members.Managers {
 		c := w.contacts[n.Name]
-		if n.Name != w.Node && c.Result == cluster.ProbeAnswered && now.Sub(c.At) <= fresh {
+		if n.Name != w.Node && c.Result == connectivity.ProbeAnswered && now.Sub(c.At) <= fresh {
 			nodes = append(nodes, n)
 		}
 	}

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // network is a fake of the network and of Consul, as node1 sees them.

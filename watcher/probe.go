@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
 // probe starts a round of probes twice a second. A probe that hangs does not delay the others, and
@@ -120,17 +121,17 @@ func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
 
 // resultOf classifies the error of a probe. A reset, a TLS error or an error response proves
 // neither that the manager works nor that it is unreachable.
-func resultOf(err error) cluster.ProbeResult {
+func resultOf(err error) connectivity.ProbeResult {
 	var timeout net.Error
 	switch {
 	case err == nil:
-		return cluster.ProbeAnswered
+		return connectivity.ProbeAnswered
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return cluster.ProbeRefused
+		return connectivity.ProbeRefused
 	case errors.As(err, &timeout) && timeout.Timeout(), errors.Is(err, context.DeadlineExceeded), noRoute(err):
-		return cluster.ProbeSilent
+		return connectivity.ProbeSilent
 	}
-	return cluster.ProbeUnknown
+	return connectivity.ProbeUnknown
 }
 
 func noRoute(err error) bool {
@@ -204,9 +205,9 @@ func pingTargets(gateway netip.Addr, o cluster.Options) []netip.Addr {
 
 // outsideStatus returns what is known about the outside hosts, and whether any of them needs more
 // pings. The caller holds w.mu.
-func (w *watcher) outsideStatus(now time.Time, fresh time.Duration) (out []cluster.Outside, asking bool) {
+func (w *watcher) outsideStatus(now time.Time, fresh time.Duration) (out []connectivity.Outside, asking bool) {
 	for _, host := range pingTargets(w.gateway, w.members.Options) {
-		point := cluster.Outside{Name: host.String()}
+		point := connectivity.Outside{Name: host.String()}
 		if host == w.gateway {
 			point.Name = "gateway " + point.Name
 		}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
 var noon = time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
@@ -23,19 +24,19 @@ func TestResultOf(t *testing.T) {
 	}
 	for _, tc := range []struct {
 		err  error
-		want cluster.ProbeResult
+		want connectivity.ProbeResult
 	}{
-		{nil, cluster.ProbeAnswered},
-		{dial(syscall.ECONNREFUSED), cluster.ProbeRefused},
-		{dial(syscall.EHOSTUNREACH), cluster.ProbeSilent},
-		{dial(syscall.ENETUNREACH), cluster.ProbeSilent},
-		{dial(syscall.ETIMEDOUT), cluster.ProbeSilent},
-		{fmt.Errorf("ping node2: %w", context.DeadlineExceeded), cluster.ProbeSilent},
-		{&net.OpError{Op: "read", Err: os.ErrDeadlineExceeded}, cluster.ProbeSilent},
-		{dial(syscall.ECONNRESET), cluster.ProbeUnknown},
-		{dial(syscall.EMFILE), cluster.ProbeUnknown},
-		{errors.New("tls: unknown certificate authority"), cluster.ProbeUnknown},
-		{errors.New("answered 500"), cluster.ProbeUnknown},
+		{nil, connectivity.ProbeAnswered},
+		{dial(syscall.ECONNREFUSED), connectivity.ProbeRefused},
+		{dial(syscall.EHOSTUNREACH), connectivity.ProbeSilent},
+		{dial(syscall.ENETUNREACH), connectivity.ProbeSilent},
+		{dial(syscall.ETIMEDOUT), connectivity.ProbeSilent},
+		{fmt.Errorf("ping node2: %w", context.DeadlineExceeded), connectivity.ProbeSilent},
+		{&net.OpError{Op: "read", Err: os.ErrDeadlineExceeded}, connectivity.ProbeSilent},
+		{dial(syscall.ECONNRESET), connectivity.ProbeUnknown},
+		{dial(syscall.EMFILE), connectivity.ProbeUnknown},
+		{errors.New("tls: unknown certificate authority"), connectivity.ProbeUnknown},
+		{errors.New("answered 500"), connectivity.ProbeUnknown},
 	} {
 		if got := resultOf(tc.err); got != tc.want {
 			t.Errorf("%v: got %s, want %s", tc.err, got, tc.want)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
 const (
@@ -80,7 +81,7 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	}
 	for _, n := range w.members.Managers {
 		contact := w.contacts[n.Name]
-		if n.Name != w.Node && contact.Result == cluster.ProbeAnswered && now.Sub(contact.At) <= o.Stretch(freshFor) {
+		if n.Name != w.Node && contact.Result == connectivity.ProbeAnswered && now.Sub(contact.At) <= o.Stretch(freshFor) {
 			l.others = append(l.others, n.Name)
 		}
 	}

@@ -13,8 +13,9 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
-	"github.com/understudy-ha/understudy/statefile"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // Prober probes another manager directly, without Consul.
@@ -104,12 +105,12 @@ type watcher struct {
 	mu       sync.Mutex // guards the fields below; never held during a network call
 	members  membership
 	inFlight map[string]bool
-	contacts map[string]cluster.Contact
+	contacts map[string]connectivity.Contact
 	raft     raftSeen
 	outside  map[netip.Addr]outsideSeen
 	gateway  netip.Addr // the last one that was known
 	active   activeSeen
-	verdict  cluster.Judgement
+	verdict  connectivity.Judgement
 	moves    moves
 }
 
@@ -160,7 +161,7 @@ func newWatcher(o Options) *watcher {
 		Options:  o,
 		wake:     make(chan struct{}, 1),
 		inFlight: map[string]bool{},
-		contacts: map[string]cluster.Contact{},
+		contacts: map[string]connectivity.Contact{},
 		outside:  map[netip.Addr]outsideSeen{},
 	}
 }
@@ -175,7 +176,7 @@ func (w *watcher) restore() {
 	report, err := statefile.Read[cluster.VerdictReport](w.Verdict)
 	now := time.Now()
 	if age := now.Sub(report.At); err == nil && age >= 0 && age < config.StaleAfter {
-		w.verdict = cluster.Resume(report, now, members.Options.Duration("minority_after"))
+		w.verdict = connectivity.Resume(report, now, members.Options.Duration("minority_after"))
 	}
 }
 
@@ -272,12 +273,12 @@ func (w *watcher) allProbed() bool {
 }
 
 // decide updates the verdict from the latest observations.
-func (w *watcher) decide(now time.Time) (before, after cluster.Judgement) {
+func (w *watcher) decide(now time.Time) (before, after connectivity.Judgement) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	o := w.members.Options
 	fresh := o.Stretch(freshFor)
-	c := cluster.Connectivity{
+	c := connectivity.Observation{
 		Self:        w.Node,
 		LeaderHeard: w.raft.heard,
 		Contacts:    maps.Clone(w.contacts),

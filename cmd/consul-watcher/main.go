@@ -12,8 +12,8 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
-	"github.com/understudy-ha/understudy/deadman"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/deadman"
 	"github.com/understudy-ha/understudy/watcher"
 )
 

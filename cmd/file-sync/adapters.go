@@ -15,11 +15,11 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/filesync"
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // options describe this host's folders and identity.

@@ -11,11 +11,13 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
-	"github.com/understudy-ha/understudy/deadman"
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/deadman"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/helper"
 	"github.com/understudy-ha/understudy/registry"
@@ -127,7 +129,7 @@ func (a *adapters) failing(ctx context.Context, node string) (map[string]string,
 // minorityPeers turns the API code of a refused claim into handlerrunner.ErrClaimRefused.
 type minorityPeers struct{ *api.Client }
 
-func (p minorityPeers) Claim(ctx context.Context, n cluster.Node, a cluster.Answer) error {
+func (p minorityPeers) Claim(ctx context.Context, n cluster.Node, a election.Answer) error {
 	err := p.Client.Claim(ctx, n, a)
 	var refused *api.Error
 	if errors.As(err, &refused) && refused.Code == api.CodeClaimRefused {
@@ -150,7 +152,7 @@ type postgres struct {
 
 // Export exports the changes, or sets the data directory aside if that fails. Either way it records
 // an event.
-func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork cluster.LSN, wrote []cluster.Timeline) error {
+func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline) error {
 	q := pgrepl.ExportRequest{Cluster: p.host.Record.Info.ID, Epoch: epoch, Fork: fork, Wrote: wrote, Files: p.writtenFiles(ctx)}
 	s, err := p.Client.Export(ctx, q)
 	if err != nil && ctx.Err() == nil {

@@ -13,10 +13,11 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
@@ -87,7 +88,7 @@ func (n fromMemory) Report(context.Context) cluster.Report { return n.ReportWith
 // voter adds the API code to a refused claim.
 type voter struct{ *handlerrunner.Handler }
 
-func (v voter) Claim(ctx context.Context, a cluster.Answer) error {
+func (v voter) Claim(ctx context.Context, a election.Answer) error {
 	err := v.Handler.Claim(ctx, a)
 	if errors.Is(err, handlerrunner.ErrClaimRefused) {
 		return api.Errorf(http.StatusConflict, api.CodeClaimRefused, "%v", err)

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 func col(name, typ, value string) Column { return Column{name, typ, &value} }
@@ -49,7 +49,7 @@ func record(manager, xid, lsn, desc string) string {
 	return "rmgr: " + manager + " len (rec/tot):     46/    46, tx:        " + xid + ", lsn: " + lsn + ", prev 0/00000028, desc: " + desc
 }
 
-func scanOf(t *testing.T, after cluster.LSN, lines ...string) *Scan {
+func scanOf(t *testing.T, after wal.LSN, lines ...string) *Scan {
 	t.Helper()
 	s := &Scan{After: after}
 	for _, l := range lines {

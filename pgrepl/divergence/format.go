@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // The files of an export.
@@ -33,18 +34,18 @@ const (
 
 // Summary describes an export.
 type Summary struct {
-	ID       string           `json:"id"`
-	Cluster  string           `json:"cluster"`
-	Node     string           `json:"node"`  // the node that diverged
-	Epoch    cluster.Epoch    `json:"epoch"` // in which it was active
-	SystemID string           `json:"system_id"`
-	Fork     cluster.LSN      `json:"fork"`     // where it diverged from the cluster
-	Timeline cluster.Timeline `json:"timeline"` // on which it wrote
-	Made     time.Time        `json:"made"`
+	ID       string        `json:"id"`
+	Cluster  string        `json:"cluster"`
+	Node     string        `json:"node"`  // the node that diverged
+	Epoch    cluster.Epoch `json:"epoch"` // in which it was active
+	SystemID string        `json:"system_id"`
+	Fork     wal.LSN       `json:"fork"`     // where it diverged from the cluster
+	Timeline wal.Timeline  `json:"timeline"` // on which it wrote
+	Made     time.Time     `json:"made"`
 	// First and Last are the times of the first and last commit, or zero if there is none.
-	First time.Time   `json:"first"`
-	Last  time.Time   `json:"last"`
-	End   cluster.LSN `json:"end"` // of the last commit, or else the fork
+	First time.Time `json:"first"`
+	Last  time.Time `json:"last"`
+	End   wal.LSN   `json:"end"` // of the last commit, or else the fork
 
 	Transactions int        `json:"transactions"` // that changed data
 	Changes      int        `json:"changes"`      // lines of changes.jsonl

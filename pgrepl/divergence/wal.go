@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Bookkeeping is the prefix of the logical message that marks understudy's own transactions. They
@@ -20,7 +20,7 @@ type File struct{ Database, Node uint32 }
 // Commit is a committed transaction.
 type Commit struct {
 	XID uint32
-	LSN cluster.LSN // where its commit record begins
+	LSN wal.LSN // where its commit record begins
 	At  time.Time
 
 	data      []uint32 // databases whose tables it changed
@@ -66,12 +66,12 @@ const (
 // Scan collects transactions from the output of pg_waldump. It needs the records of the resource
 // managers Heap, Heap2, Transaction, Sequence and LogicalMessage.
 type Scan struct {
-	After   cluster.LSN // earlier commits are skipped
+	After   wal.LSN // earlier commits are skipped
 	Commits []Commit
 	LowXID  uint32    // oldest transaction that first wrote after After, or 0
 	Before  time.Time // time of the last commit before After, if one was seen
 
-	at   cluster.LSN // of the current line
+	at   wal.LSN // of the current line
 	open map[uint32]*Commit
 	// unread is positive while the lines continue a logical message: see unreadOfMessage.
 	unread int
@@ -92,7 +92,7 @@ func (s *Scan) Line(line string) error {
 	if err != nil {
 		return fmt.Errorf("read WAL: %w in %.100q", err, line)
 	}
-	lsn, err := cluster.ParseLSN(between(rest, "lsn:", ","))
+	lsn, err := wal.ParseLSN(between(rest, "lsn:", ","))
 	if err != nil {
 		return fmt.Errorf("read WAL: %w", err)
 	}
@@ -172,7 +172,7 @@ func (s *Scan) heap(xid uint32, desc string) error {
 	return nil
 }
 
-func (s *Scan) transaction(xid uint32, lsn cluster.LSN, desc string) error {
+func (s *Scan) transaction(xid uint32, lsn wal.LSN, desc string) error {
 	op, rest, _ := strings.Cut(desc, " ")
 	if op == "COMMIT_PREPARED" || op == "ABORT_PREPARED" {
 		var text string
@@ -194,7 +194,7 @@ func (s *Scan) transaction(xid uint32, lsn cluster.LSN, desc string) error {
 }
 
 // commit parses "TIME; subxacts: 1 2; ...".
-func (s *Scan) commit(xid uint32, lsn cluster.LSN, rest string) error {
+func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 	when, _, _ := strings.Cut(rest, ";")
 	at, err := time.Parse("2006-01-02 15:04:05.999999 UTC", when)
 	if err != nil {

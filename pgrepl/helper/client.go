@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
@@ -143,8 +145,8 @@ func (c *Client) callUpstream(ctx context.Context, verb string, up cluster.Upstr
 }
 
 // Promote makes the standby a primary.
-func (c *Client) Promote(ctx context.Context) (cluster.Position, error) {
-	return call[cluster.Position](ctx, c, "promote", none{}, quiet)
+func (c *Client) Promote(ctx context.Context) (wal.Position, error) {
+	return call[wal.Position](ctx, c, "promote", none{}, quiet)
 }
 
 // Checkpoint takes an immediate checkpoint.
@@ -163,8 +165,8 @@ func (c *Client) AllowClients(ctx context.Context, open bool) error {
 }
 
 // Detach stops receiving WAL and returns the final position.
-func (c *Client) Detach(ctx context.Context) (cluster.Position, error) {
-	return call[cluster.Position](ctx, c, "detach", none{}, quiet)
+func (c *Client) Detach(ctx context.Context) (wal.Position, error) {
+	return call[wal.Position](ctx, c, "detach", none{}, quiet)
 }
 
 // Follow points the server at an upstream.
@@ -178,8 +180,8 @@ func (c *Client) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 }
 
 // History returns the ancestors of a timeline.
-func (c *Client) History(ctx context.Context, tl cluster.Timeline) (cluster.History, error) {
-	return call[cluster.History](ctx, c, "history", tl, quiet)
+func (c *Client) History(ctx context.Context, tl wal.Timeline) (wal.History, error) {
+	return call[wal.History](ctx, c, "history", tl, quiet)
 }
 
 // Complete reports whether the data directory is a whole copy of the database.
@@ -198,15 +200,15 @@ func (c *Client) CheckCollations(ctx context.Context) (string, error) {
 }
 
 // FinalPosition returns the end of WAL of a server that was shut down cleanly.
-func (c *Client) FinalPosition(ctx context.Context) (cluster.Position, error) {
+func (c *Client) FinalPosition(ctx context.Context) (wal.Position, error) {
 	data, err := call[pgrepl.ControlData](ctx, c, "control-data", none{}, quiet)
 	if err != nil {
-		return cluster.Position{}, err
+		return wal.Position{}, err
 	}
 	if data.State != "shut down" {
-		return cluster.Position{}, fmt.Errorf("PostgreSQL was not shut down cleanly: it is %q", data.State)
+		return wal.Position{}, fmt.Errorf("PostgreSQL was not shut down cleanly: it is %q", data.State)
 	}
-	return cluster.Position{Timeline: data.Timeline, LSN: data.Checkpoint}, nil
+	return wal.Position{Timeline: data.Timeline, LSN: data.Checkpoint}, nil
 }
 
 // Rewind rewinds the data directory so that it can follow an upstream.
@@ -220,9 +222,9 @@ func (c *Client) Clone(ctx context.Context, from cluster.Upstream, progress func
 }
 
 // LastCommit returns the time of the last change of data after an LSN, and the current time.
-func (c *Client) LastCommit(ctx context.Context, after cluster.LSN) (cluster.LastWrite, error) {
+func (c *Client) LastCommit(ctx context.Context, after wal.LSN) (election.LastWrite, error) {
 	r, err := call[commit](ctx, c, "last-commit", after, quiet)
-	return cluster.LastWrite{At: r.At, Clock: time.Now()}, err
+	return election.LastWrite{At: r.At, Clock: time.Now()}, err
 }
 
 // SkipTimelines makes the next promotion skip n timelines.
@@ -232,7 +234,7 @@ func (c *Client) SkipTimelines(ctx context.Context, n int) error {
 
 // KeepChanges makes a primary retain its row changes for an export. Zero starts that, and any
 // other LSN releases the changes up to it.
-func (c *Client) KeepChanges(ctx context.Context, confirmed cluster.LSN) error {
+func (c *Client) KeepChanges(ctx context.Context, confirmed wal.LSN) error {
 	if confirmed == 0 {
 		return run(ctx, c, "keep-divergence", none{}, quiet)
 	}

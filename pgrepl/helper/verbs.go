@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
@@ -27,8 +28,8 @@ type (
 		Pair []byte `json:"pair"`
 	}
 	commit struct {
-		At  time.Time   `json:"at"`
-		LSN cluster.LSN `json:"lsn"`
+		At  time.Time `json:"at"`
+		LSN wal.LSN   `json:"lsn"`
 	}
 )
 
@@ -82,7 +83,7 @@ var verbs = map[string]verb{
 	"slots": of(func(pg *pgrepl.Server, ctx context.Context, a slots) error {
 		return pg.EnsureSlots(ctx, a.FencingToken, a.Nodes)
 	}),
-	"history": with(func(ctx context.Context, s *Server, tl cluster.Timeline, _ func(string)) (any, error) {
+	"history": with(func(ctx context.Context, s *Server, tl wal.Timeline, _ func(string)) (any, error) {
 		return s.Postgres.History(ctx, tl)
 	}),
 	"complete": with(func(_ context.Context, s *Server, _ none, _ func(string)) (any, error) {
@@ -97,7 +98,7 @@ var verbs = map[string]verb{
 	"clone": with(func(ctx context.Context, s *Server, from pgrepl.Upstream, progress func(string)) (any, error) {
 		return none{}, s.Postgres.Clone(ctx, from, progress)
 	}),
-	"last-commit": with(func(ctx context.Context, s *Server, after cluster.LSN, _ func(string)) (any, error) {
+	"last-commit": with(func(ctx context.Context, s *Server, after wal.LSN, _ func(string)) (any, error) {
 		at, lsn, err := s.Postgres.LastCommit(ctx, after)
 		return commit{at, lsn}, err
 	}),

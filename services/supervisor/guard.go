@@ -15,8 +15,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/services/proctree"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 // GuardOptions configure Guard.

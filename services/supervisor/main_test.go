@@ -13,10 +13,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/services/proctree"
 	"github.com/understudy-ha/understudy/services/supervisor"
-	"github.com/understudy-ha/understudy/statefile"
 )
 
 // The supervisor reaps every child of its process, so it needs its own process. The tests run this

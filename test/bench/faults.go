@@ -7,9 +7,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/test/rig"
 )

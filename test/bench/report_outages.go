@@ -7,8 +7,8 @@ import (
 	"text/tabwriter"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/history"
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 

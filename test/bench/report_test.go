@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/history"
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 

@@ -9,9 +9,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // clockLibraries is where Debian puts libfaketime for programs with threads.

@@ -10,7 +10,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // keep saves all logs, the history, the reads of the key "elected", the cluster's events and the

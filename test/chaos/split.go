@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 

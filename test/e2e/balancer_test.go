@@ -22,10 +22,10 @@ import (
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
 	"github.com/understudy-ha/understudy/haproxy/haproxytest"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 	"github.com/understudy-ha/understudy/test/rig"

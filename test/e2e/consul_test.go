@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // consul runs the consul command on a member, with its certificate and operator token, and returns

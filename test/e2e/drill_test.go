@@ -13,8 +13,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/drill"
-	"github.com/understudy-ha/understudy/history"
 )
 
 // drilled runs a drill on a healthy cluster, sees one refused on an unhealthy cluster, and

@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 

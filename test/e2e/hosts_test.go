@@ -12,8 +12,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services"
 )
 

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // The steps of start and join, as the commands print them.

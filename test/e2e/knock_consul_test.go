@@ -24,7 +24,7 @@ import (
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry"
 )
 

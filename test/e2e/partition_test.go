@@ -16,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/drill/probe"
 	"github.com/understudy-ha/understudy/test/rig"
 )
@@ -297,7 +298,7 @@ func minorityWrites(t *testing.T, g *group) {
 	g.serves(t, old)
 	minority := g.writes(t, old)
 	eventually(t, "the minority is ahead by more than clocks may differ", func() error {
-		if ahead := minority.Last().At.Sub(rests); ahead < cluster.ClockSkew+2*time.Second {
+		if ahead := minority.Last().At.Sub(rests); ahead < election.ClockSkew+2*time.Second {
 			return fmt.Errorf("it is by %s", ahead)
 		}
 		return nil

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // TestScenarios runs the acceptance scenarios of comparable systems. After each scenario the

@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/certs"
-	"github.com/understudy-ha/understudy/config"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry"
 )
 

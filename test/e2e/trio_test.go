@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/understudy-ha/understudy/config"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 

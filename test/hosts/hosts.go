@@ -72,7 +72,7 @@ func New(ctx context.Context, o Options) (*Hosts, error) {
 			"postgresql-17", "postgresql-15", "pg_createcluster 17 main", "pg_createcluster 15 next",
 			"/17/main", "/15/next", "/17/bin", "/15/bin", "@17-main", "@15-next",
 			// One package of tests shows that the command works on a fresh host.
-			"make test", "make test PACKAGES=./config/...",
+			"make test", "make test PACKAGES=./node/...",
 		),
 	}
 	if err := h.prepareMounts(ctx); err != nil {

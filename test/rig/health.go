@@ -78,7 +78,7 @@ func Problems(s Status) []string {
 	standbys := s.Standbys()
 	slices.Sort(standbys)
 	switch {
-	case s.Sync.Epoch != s.Epoch || s.Sync.Leader != s.Active:
+	case s.Sync.Epoch != s.Epoch || s.Sync.Active != s.Active:
 		add("the sync set is of epoch %d", s.Sync.Epoch)
 	case !slices.Equal(s.Sync.Members, standbys) || s.Sync.K < 1:
 		add("the sync set is %d of %v", s.Sync.K, s.Sync.Members)

@@ -14,7 +14,7 @@ func healthyTrio() Status {
 			Checks: map[string]string{"consul": "OK", "database": "OK", "files": "OK", "heartbeat": "OK", "services": "OK"}}
 	}
 	return Status{
-		Active: "b", Epoch: 4, Timeline: 3, Sync: cluster.SyncSet{Epoch: 4, Leader: "b", Members: []string{"a", "c"}, K: 1},
+		Active: "b", Epoch: 4, Timeline: 3, Sync: cluster.SyncSet{Epoch: 4, Active: "b", Members: []string{"a", "c"}, K: 1},
 		Nodes: []NodeStatus{node("a", "standby"), node("b", "active"), node("c", "standby")},
 	}
 }

@@ -9,8 +9,8 @@ import (
 
 	"golang.org/x/term"
 
+	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/history"
 )
 
 // Width is the maximum width of the output, in columns.

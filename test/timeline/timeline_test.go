@@ -11,8 +11,9 @@ import (
 	"unicode/utf8"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/history"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/history"
 )
 
 var update = flag.Bool("update", false, "write the golden text anew")
@@ -93,7 +94,7 @@ func TestReadRecording(t *testing.T) {
 	if c.Epoch != 3 || c.Winner != "node1" || c.By != "node3" || c.Wasted != 0 || c.Later != 0 || c.Asked {
 		t.Errorf("got %+v", c)
 	}
-	if len(c.Answers) != 2 || c.Answers[0].Node != "node1" || c.Start != (cluster.Position{Timeline: 4, LSN: 0x504ACA8}) || c.Quorum.K != 1 {
+	if len(c.Answers) != 2 || c.Answers[0].Node != "node1" || c.Start != (wal.Position{Timeline: 4, LSN: 0x504ACA8}) || c.Quorum.K != 1 {
 		t.Errorf("got answers %+v, start %v, quorum %v", c.Answers, c.Start, c.Quorum)
 	}
 	if d, ok := c.Since(history.Writable); !ok || d.Round(time.Millisecond) != 5800*time.Millisecond {

@@ -1,30 +1,33 @@
-package cluster
+package election
 
 import (
 	"strings"
 	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // healthyTrio returns the ballot of three nodes whose active node, a, has died. b is ahead of c,
 // and either of them may have confirmed the last commit.
 func healthyTrio() Ballot {
-	v := trio()
-	v.Elected = Assignment{Node: "a", Epoch: 5}
-	v.Sync = SyncSet{Epoch: 5, Leader: "a", Members: []string{"b", "c"}, K: 1}
+	v := threeManagers()
+	v.Elected = cluster.Assignment{Node: "a", Epoch: 5}
+	v.Sync = cluster.SyncSet{Epoch: 5, Active: "a", Members: []string{"b", "c"}, K: 1}
 	return Ballot{Epoch: 6, View: v, Answers: []Answer{answerAt("b", 200), answerAt("c", 100)}}
 }
 
-func answerAt(node string, lsn LSN) Answer {
-	return Answer{Node: node, Epoch: 6, Position: Position{1, lsn}, SystemID: "1", Complete: Yes}
+func answerAt(node string, lsn wal.LSN) Answer {
+	return Answer{Node: node, Epoch: 6, Position: wal.Position{Timeline: 1, LSN: lsn}, SystemID: "1", Complete: cluster.Yes}
 }
 
 func setOption(b Ballot, node, name, value string) {
 	if node == "" {
-		b.View.Info.Options = Options{name: value}
+		b.View.Info.Options = cluster.Options{name: value}
 		return
 	}
 	n := b.View.Nodes[node]
-	n.Options = Options{name: value}
+	n.Options = cluster.Options{name: value}
 	b.View.Nodes[node] = n
 }
 
@@ -33,13 +36,15 @@ func TestElectRequestsWALCatchUp(t *testing.T) {
 		change func(*Ballot)
 		want   string
 	}{
-		"the furthest cannot be active":                    {func(b *Ballot) { b.Answers[0].Problem = "not ready" }, "c from b"},
-		"the furthest can be active":                       {func(*Ballot) {}, " from "},
-		"no eligible node":                                 {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].Problem = "not ready", "not ready" }, " from "},
-		"too few answers":                                  {func(b *Ballot) { b.Answers = b.Answers[:1] }, " from "},
-		"the WAL comes from a minority":                    {func(b *Ballot) { b.Answers[0].Problem, b.Answers[0].Partition = "not ready", &Partition{} }, " from "},
-		"the timelines may collide":                        {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].Origin = "not ready", 5 }, " from "},
-		"both are on the timeline of the latest promotion": {func(b *Ballot) { b.Answers[0].Problem, b.Answers[0].Origin, b.Answers[1].Origin = "not ready", 5, 5 }, "c from b"},
+		"the furthest cannot be active": {func(b *Ballot) { b.Answers[0].Problem = "not ready" }, "c from b"},
+		"the furthest can be active":    {func(*Ballot) {}, " from "},
+		"no eligible node":              {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].Problem = "not ready", "not ready" }, " from "},
+		"too few answers":               {func(b *Ballot) { b.Answers = b.Answers[:1] }, " from "},
+		"the WAL comes from a minority": {func(b *Ballot) { b.Answers[0].Problem, b.Answers[0].Partition = "not ready", &cluster.Partition{} }, " from "},
+		"the timelines may collide":     {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].PromotedIn = "not ready", 5 }, " from "},
+		"both are on the timeline of the latest promotion": {func(b *Ballot) {
+			b.Answers[0].Problem, b.Answers[0].PromotedIn, b.Answers[1].PromotedIn = "not ready", 5, 5
+		}, "c from b"},
 	} {
 		b := healthyTrio()
 		c.change(&b)
@@ -58,12 +63,12 @@ var elections = map[string]struct {
 	"the furthest wins": {func(*Ballot) {}, "b", "furthest"},
 	"one of two members of the sync set is not enough": {func(b *Ballot) { b.Answers = b.Answers[:1] }, "", "2 must answer"},
 	"the last active node is enough by itself":         {func(b *Ballot) { b.Answers = []Answer{answerAt("a", 200), answerAt("c", 100)} }, "a", "furthest"},
-	"an incomplete copy does not count":                {func(b *Ballot) { b.Answers[1].Complete = No }, "", "2 must answer"},
-	"a copy that may be incomplete does not count":     {func(b *Ballot) { b.Answers[1].Complete = Unknown }, "", "2 must answer"},
+	"an incomplete copy does not count":                {func(b *Ballot) { b.Answers[1].Complete = cluster.No }, "", "2 must answer"},
+	"a copy that may be incomplete does not count":     {func(b *Ballot) { b.Answers[1].Complete = cluster.Unknown }, "", "2 must answer"},
 	"a promise for another epoch does not count":       {func(b *Ballot) { b.Answers[1].Epoch = 7 }, "", "2 must answer"},
 	"another database does not count":                  {func(b *Ballot) { b.Answers[1].SystemID = "2" }, "", "2 must answer"},
 	"an elected node without a sync set is enough by itself": {func(b *Ballot) {
-		b.View.Elected, b.Answers = Assignment{Node: "c", Epoch: 6}, []Answer{answerAt("c", 100)}
+		b.View.Elected, b.Answers = cluster.Assignment{Node: "c", Epoch: 6}, []Answer{answerAt("c", 100)}
 	}, "c", "furthest"},
 	"nobody answered": {func(b *Ballot) { b.Answers = nil }, "", "no node with a complete copy"},
 	"the furthest is not eligible, and the rest may lack commits": {func(b *Ballot) { b.Answers[0].Problem = "its unit x does not run" }, "", "that no eligible node has"},
@@ -80,17 +85,17 @@ var elections = map[string]struct {
 	"preferred_primary breaks a tie": {func(b *Ballot) { setOption(*b, "", "preferred_primary", "c"); b.Answers[1].Position.LSN = 200 }, "c", ""},
 	"preferred, but behind":          {func(b *Ballot) { setOption(*b, "", "preferred_primary", "c") }, "b", ""},
 	"priority breaks a tie":          {func(b *Ballot) { setOption(*b, "c", "priority", "200"); b.Answers[1].Position.LSN = 200 }, "c", ""},
-	"complete files break a tie":     {func(b *Ballot) { b.Answers[1].Files = Yes; b.Answers[1].Position.LSN = 200 }, "c", ""},
+	"complete files break a tie":     {func(b *Ballot) { b.Answers[1].Files = cluster.Yes; b.Answers[1].Position.LSN = 200 }, "c", ""},
 	"all files weigh more than priority and preference": {func(b *Ballot) {
 		setOption(*b, "b", "priority", "200")
 		setOption(*b, "", "preferred_primary", "b")
-		b.Answers[1].Files, b.Answers[1].Position.LSN = Yes, 200
+		b.Answers[1].Files, b.Answers[1].Position.LSN = cluster.Yes, 200
 	}, "c", ""},
 	"under uploads, the one that lacks fewer files": {func(b *Ballot) {
 		setOption(*b, "b", "priority", "200")
 		b.Answers[0].Lacks, b.Answers[1].Lacks, b.Answers[1].Position.LSN = 3000, 1, 200
 	}, "c", ""},
-	"the newest WAL wins without all files":             {func(b *Ballot) { b.Answers[1].Files = Yes }, "b", ""},
+	"the newest WAL wins without all files":             {func(b *Ballot) { b.Answers[1].Files = cluster.Yes }, "b", ""},
 	"the name breaks a tie":                             {func(b *Ballot) { b.Answers[1].Position.LSN = 200 }, "b", ""},
 	"a hand-over goes to its target":                    {func(b *Ballot) { b.Target = "c"; b.Answers[1].Position.LSN = 200 }, "c", ""},
 	"a hand-over never goes to a target that is behind": {func(b *Ballot) { b.Target = "c" }, "b", ""},
@@ -98,48 +103,58 @@ var elections = map[string]struct {
 		b.Exclude = []string{"a"}
 		b.Answers = []Answer{answerAt("a", 200), answerAt("b", 200)}
 	}, "b", ""},
-	"an empty sync set: nobody but its leader":    {func(b *Ballot) { b.View.Sync = SyncSet{Epoch: 5, Leader: "a"} }, "", "only a is known"},
-	"an empty sync set: its leader":               {func(b *Ballot) { b.View.Sync = SyncSet{Epoch: 5, Leader: "a"}; b.Answers = []Answer{answerAt("a", 1)} }, "a", ""},
-	"async: as far as max_lag_on_failover allows": {func(b *Ballot) { setOption(*b, "", "sync_mode", "async"); b.View.Sync = SyncSet{Epoch: 5, Leader: "a"} }, "b", ""},
-	"async: too far behind":                       {func(b *Ballot) { setOption(*b, "", "sync_mode", "async"); b.Answers[0].Seen = 200 + 1<<20 + 1 }, "", "max_lag_on_failover"},
-	"paused: nobody but the last active":          {func(b *Ballot) { b.View.Info.Paused = &Pause{}; b.View.Elected.Node = "a" }, "", "no node that has answered can be active"},
-	"paused: the last active":                     {func(b *Ballot) { b.View.Info.Paused = &Pause{}; b.View.Elected.Node = "b" }, "b", "furthest"},
-	"paused: the target of a hand-over":           {func(b *Ballot) { b.View.Info.Paused = &Pause{}; b.Target = "c"; b.Answers[1].Position.LSN = 200 }, "c", ""},
-	"a removed node does not count":               {func(b *Ballot) { delete(b.View.Nodes, "c") }, "", "2 must answer"},
+	"an empty sync set: nobody but its leader": {func(b *Ballot) { b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"} }, "", "only a is known"},
+	"an empty sync set: its leader": {func(b *Ballot) {
+		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"}
+		b.Answers = []Answer{answerAt("a", 1)}
+	}, "a", ""},
+	"async: as far as max_lag_on_failover allows": {func(b *Ballot) {
+		setOption(*b, "", "sync_mode", "async")
+		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"}
+	}, "b", ""},
+	"async: too far behind":              {func(b *Ballot) { setOption(*b, "", "sync_mode", "async"); b.Answers[0].Seen = 200 + 1<<20 + 1 }, "", "max_lag_on_failover"},
+	"paused: nobody but the last active": {func(b *Ballot) { b.View.Info.Paused = &cluster.Pause{}; b.View.Elected.Node = "a" }, "", "no node that has answered can be active"},
+	"paused: the last active":            {func(b *Ballot) { b.View.Info.Paused = &cluster.Pause{}; b.View.Elected.Node = "b" }, "b", "furthest"},
+	"paused: the target of a hand-over": {func(b *Ballot) {
+		b.View.Info.Paused = &cluster.Pause{}
+		b.Target = "c"
+		b.Answers[1].Position.LSN = 200
+	}, "c", ""},
+	"a removed node does not count": {func(b *Ballot) { delete(b.View.Nodes, "c") }, "", "2 must answer"},
 	"an aborted promotion without a sync set is ignored": {func(b *Ballot) {
 		b.Answers = []Answer{answerAt("a", 300), answerAt("b", 200), answerAt("c", 300)}
-		b.Answers[1].Position, b.Answers[1].Origin = Position{2, 300}, 6
-		b.Answers[1].History = History{{1, 200}}
-		b.View.Sync.Epoch, b.View.Sync.Leader = 5, "a"
+		b.Answers[1].Position, b.Answers[1].PromotedIn = wal.Position{Timeline: 2, LSN: 300}, 6
+		b.Answers[1].History = wal.History{{Timeline: 1, LSN: 200}}
+		b.View.Sync.Epoch, b.View.Sync.Active = 5, "a"
 	}, "a", "furthest"},
 	"a promotion with a sync set is not ignored": {func(b *Ballot) {
 		b.Answers = []Answer{answerAt("b", 200), answerAt("c", 300)}
-		b.Answers[0].Position, b.Answers[0].Origin = Position{2, 300}, 5
-		b.Answers[0].History = History{{1, 200}}
+		b.Answers[0].Position, b.Answers[0].PromotedIn = wal.Position{Timeline: 2, LSN: 300}, 5
+		b.Answers[0].History = wal.History{{Timeline: 1, LSN: 200}}
 	}, "", ""},
 	"a winner that never took the lock is avoided": {func(b *Ballot) {
-		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "a", Epoch: 5, Timeline: 1}
+		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
 		b.Avoid, b.Answers[1].Position.LSN = StalledWinner(b.View), 200
 	}, "c", ""},
 	"a winner whose promotion failed is avoided": {func(b *Ballot) {
-		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "b", Epoch: 6}
+		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "b", Epoch: 6}
 		b.Avoid, b.Answers[1].Position.LSN = StalledWinner(b.View), 200
 	}, "c", ""},
 	"an avoided node wins if no other can": {func(b *Ballot) {
-		b.View.Elected, b.View.Leader = Assignment{Node: "b", Epoch: 6}, Leader{Node: "a", Epoch: 5, Timeline: 1}
+		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
 		b.Avoid = StalledWinner(b.View)
 	}, "b", ""},
 	"a winner that became active is not avoided": {func(b *Ballot) {
-		b.View.Leader = Leader{Node: "a", Epoch: 5, Timeline: 1}
+		b.View.Leader = cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
 		b.Answers, b.Avoid = []Answer{answerAt("a", 200), answerAt("c", 100)}, StalledWinner(b.View)
 	}, "a", ""},
-	"before the first epoch anybody will do":    {func(b *Ballot) { b.View.Sync = SyncSet{}; b.Answers = b.Answers[1:] }, "c", ""},
+	"before the first epoch anybody will do":    {func(b *Ballot) { b.View.Sync = cluster.SyncSet{}; b.Answers = b.Answers[1:] }, "c", ""},
 	"forced: the target wins":                   {func(b *Ballot) { b.Forced, b.Target, b.Answers = true, "c", b.Answers[1:] }, "c", "may be missing"},
 	"forced: the target did not answer":         {func(b *Ballot) { b.Forced, b.Target = true, "a" }, "", "an operator chose a"},
-	"forced: the target has an incomplete copy": {func(b *Ballot) { b.Forced, b.Target, b.Answers[1].Complete = true, "c", No }, "", "an operator chose c"},
+	"forced: the target has an incomplete copy": {func(b *Ballot) { b.Forced, b.Target, b.Answers[1].Complete = true, "c", cluster.No }, "", "an operator chose c"},
 	"a runner is not made active": {func(b *Ballot) {
 		n := b.View.Nodes["b"]
-		n.Kind = Runner
+		n.Kind = cluster.Runner
 		b.View.Nodes["b"] = n
 		b.Answers[1].Position.LSN = 200
 	}, "c", ""},
@@ -164,14 +179,14 @@ func TestElect(t *testing.T) {
 }
 
 // promoteB puts b on timeline 2, which left timeline 1 at fork. c stays at 100 on timeline 1.
-func promoteB(b *Ballot, fork LSN) {
-	b.Answers[0].Position = Position{2, 300}
-	b.Answers[0].History = History{{1, fork}}
+func promoteB(b *Ballot, fork wal.LSN) {
+	b.Answers[0].Position = wal.Position{Timeline: 2, LSN: 300}
+	b.Answers[0].History = wal.History{{Timeline: 1, LSN: fork}}
 }
 
 // Every node elects the same winner, whatever the order of the answers.
 func TestElectDoesNotDependOnOrder(t *testing.T) {
-	lsns := []LSN{100, 200}
+	lsns := []wal.LSN{100, 200}
 	for i := range 8 {
 		b := healthyTrio()
 		b.Answers = []Answer{answerAt("a", lsns[i&1]), answerAt("b", lsns[i>>1&1]), answerAt("c", lsns[i>>2&1])}
@@ -181,4 +196,12 @@ func TestElectDoesNotDependOnOrder(t *testing.T) {
 			t.Errorf("%v: %q or %q", b.Answers, x.Winner, y.Winner)
 		}
 	}
+}
+
+func threeManagers() cluster.View {
+	v := cluster.View{Info: &cluster.Info{ID: "x", SystemID: "1"}, Nodes: map[string]cluster.Node{}}
+	for _, n := range []string{"a", "b", "c"} {
+		v.Nodes[n] = cluster.Node{Name: n, Kind: cluster.Manager}
+	}
+	return v
 }

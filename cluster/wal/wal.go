@@ -1,4 +1,5 @@
-package cluster
+// Package wal describes positions and timelines in PostgreSQL's write-ahead log.
+package wal
 
 import (
 	"fmt"

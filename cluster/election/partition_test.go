@@ -1,10 +1,15 @@
-package cluster
+package election
 
 import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
+
+var noon = time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
 
 // written returns a last write that many seconds after noon, or no write if seconds is negative.
 // All clocks agree.
@@ -20,26 +25,26 @@ func TestMinorityWins(t *testing.T) {
 	ahead := written(100)
 	ahead.Clock = ahead.Clock.Add(ClockSkew + time.Second)
 	for name, c := range map[string]struct {
-		mode          HealMode
+		mode          cluster.HealMode
 		own, minority *LastWrite
 		wins          bool
 		reason        string
 	}{
-		"the minority was written last":         {HealMostRecent, written(0), written(60), true, "the last commit on own"},
-		"the majority was written last":         {HealMostRecent, written(60), written(0), false, "the last commit on own"},
-		"only the minority was written":         {HealMostRecent, written(-1), written(1), true, "nothing was written on own"},
-		"only the majority was written":         {HealMostRecent, written(1), written(-1), false, "nothing was written on minority"},
-		"neither was written":                   {HealMostRecent, written(-1), written(-1), false, "nothing was written on minority"},
-		"too close to tell":                     {HealMostRecent, written(0), written(5), false, ""},
-		"just far enough":                       {HealMostRecent, written(0), written(6), true, ""},
-		"heal is majority":                      {HealMajority, written(0), written(60), false, "heal is majority"},
-		"the minority's time is not known":      {HealMostRecent, written(0), nil, false, "not known"},
-		"the majority's time is not known":      {HealMostRecent, nil, written(60), false, "not known"},
-		"the clocks are apart":                  {HealMostRecent, written(0), ahead, false, "apart"},
-		"apart, but the majority wrote nothing": {HealMostRecent, written(-1), ahead, true, ""},
-		"apart, and heal is majority":           {HealMajority, written(-1), ahead, false, ""},
+		"the minority was written last":         {cluster.HealMostRecent, written(0), written(60), true, "the last commit on own"},
+		"the majority was written last":         {cluster.HealMostRecent, written(60), written(0), false, "the last commit on own"},
+		"only the minority was written":         {cluster.HealMostRecent, written(-1), written(1), true, "nothing was written on own"},
+		"only the majority was written":         {cluster.HealMostRecent, written(1), written(-1), false, "nothing was written on minority"},
+		"neither was written":                   {cluster.HealMostRecent, written(-1), written(-1), false, "nothing was written on minority"},
+		"too close to tell":                     {cluster.HealMostRecent, written(0), written(5), false, ""},
+		"just far enough":                       {cluster.HealMostRecent, written(0), written(6), true, ""},
+		"heal is majority":                      {cluster.HealMajority, written(0), written(60), false, "heal is majority"},
+		"the minority's time is not known":      {cluster.HealMostRecent, written(0), nil, false, "not known"},
+		"the majority's time is not known":      {cluster.HealMostRecent, nil, written(60), false, "not known"},
+		"the clocks are apart":                  {cluster.HealMostRecent, written(0), ahead, false, "apart"},
+		"apart, but the majority wrote nothing": {cluster.HealMostRecent, written(-1), ahead, true, ""},
+		"apart, and heal is majority":           {cluster.HealMajority, written(-1), ahead, false, ""},
 	} {
-		wins, reason := MinorityWins(c.mode, Answer{Node: "own", Last: c.own}, Answer{Node: "minority", Last: c.minority})
+		wins, reason := MinorityWins(c.mode, Answer{Node: "own", LastWrite: c.own}, Answer{Node: "minority", LastWrite: c.minority})
 		if wins != c.wins || !strings.Contains(reason, c.reason) || reason == "" {
 			t.Errorf("%s: %t because %q", name, wins, reason)
 		}
@@ -64,7 +69,7 @@ func TestTransitTimeCountsAsClockError(t *testing.T) {
 		sent := LastWrite{At: asked.Add(-30 * time.Second), Clock: asked.Add(c.ahead), Took: c.took}
 		received := sent.Received(asked, asked.Add(c.took+c.transit)).Later(c.later)
 		mine := own.Later(c.later)
-		if wins, reason := MinorityWins(HealMostRecent, Answer{Node: "own", Last: &mine}, Answer{Node: "minority", Last: &received}); wins != c.wins {
+		if wins, reason := MinorityWins(cluster.HealMostRecent, Answer{Node: "own", LastWrite: &mine}, Answer{Node: "minority", LastWrite: &received}); wins != c.wins {
 			t.Errorf("%+v: %t because %q", c, wins, reason)
 		}
 	}
@@ -78,14 +83,14 @@ func TestTransitTimeCountsAsClockError(t *testing.T) {
 func afterPartition() Ballot {
 	b := healthyTrio()
 	b.Answers = []Answer{answerAt("b", 200), minorityAnswer("c", 300)}
-	b.Answers[0].Last, b.Answers[1].Last = written(10), written(60)
+	b.Answers[0].LastWrite, b.Answers[1].LastWrite = written(10), written(60)
 	return b
 }
 
-func minorityAnswer(node string, lsn LSN) Answer {
+func minorityAnswer(node string, lsn wal.LSN) Answer {
 	a := answerAt(node, lsn)
-	a.Position.Timeline, a.History = 50, History{{1, 100}}
-	a.Partition = &Partition{Leader: node, Epoch: 5, Fork: Position{1, 100}}
+	a.Position.Timeline, a.History = 50, wal.History{{Timeline: 1, LSN: 100}}
+	a.Partition = &cluster.Partition{Active: node, Epoch: 5, Fork: wal.Position{Timeline: 1, LSN: 100}}
 	return a
 }
 
@@ -96,11 +101,11 @@ var electedAfterAPartition = map[string]struct {
 	reason string
 }{
 	"the minority was written last":        {func(*Ballot) {}, "c", "furthest"},
-	"the majority was written last":        {func(b *Ballot) { b.Answers[0].Last = written(90) }, "b", "furthest"},
+	"the majority was written last":        {func(b *Ballot) { b.Answers[0].LastWrite = written(90) }, "b", "furthest"},
 	"heal is majority":                     {func(b *Ballot) { setOption(*b, "", "heal", "majority") }, "b", "furthest"},
-	"the minority's last write is unknown": {func(b *Ballot) { b.Answers[1].Last = nil }, "b", "furthest"},
+	"the minority's last write is unknown": {func(b *Ballot) { b.Answers[1].LastWrite = nil }, "b", "furthest"},
 	"a node that was cut off counts for the commits that it confirmed": {func(b *Ballot) {
-		b.Answers[0].Last = written(90)
+		b.Answers[0].LastWrite = written(90)
 		b.View.Sync.Members = []string{"b", "c"}
 	}, "b", ""},
 	"the minority has more of the majority's WAL than the rest": {func(b *Ballot) {
@@ -117,65 +122,65 @@ var electedAfterAPartition = map[string]struct {
 		b.Answers = FinalAnswers(append(b.Answers[:1], answerAt("a", 150), Answer{Node: "c", Serving: true}))
 	}, "b", ""},
 	"another standby of the majority knows the time": {func(b *Ballot) {
-		b.Answers[0].Last = nil
+		b.Answers[0].LastWrite = nil
 		a := answerAt("a", 150)
-		a.Last = written(90)
+		a.LastWrite = written(90)
 		b.Answers = append(b.Answers, a)
 	}, "b", ""},
 	"the writer's clock counts": {func(b *Ballot) {
 		a := answerAt("a", 200)
-		a.Last = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(time.Minute)}
+		a.LastWrite = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(time.Minute)}
 		b.View.Leader.Node, b.Answers = "a", append(b.Answers, a)
 	}, "a", ""},
 	"the writer's clock counts even if it served a minority later": {func(b *Ballot) {
 		a := minorityAnswer("a", 170)
 		a.Position.Timeline, a.Partition.Fork.LSN = 34, 150
-		a.Last = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(time.Minute)}
+		a.LastWrite = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(time.Minute)}
 		b.View.Leader.Node, b.Answers = "a", append(b.Answers, a)
 	}, "b", ""},
 	"the writer answered without its last write": {func(b *Ballot) {
 		b.View.Leader.Node, b.Answers = "a", append(b.Answers, answerAt("a", 200))
 	}, "a", ""},
 	"the writer did not answer, and its clock is unknown": {func(b *Ballot) {
-		b.View.Leader.Node, b.Answers[0].Last = "a", &LastWrite{At: written(10).At}
+		b.View.Leader.Node, b.Answers[0].LastWrite = "a", &LastWrite{At: written(10).At}
 	}, "b", ""},
 	"the minority's clock is unknown": {func(b *Ballot) {
-		b.Answers[1].Last.Clock = time.Time{}
+		b.Answers[1].LastWrite.Clock = time.Time{}
 	}, "b", ""},
 	"an unknown clock does not matter if nothing was written": {func(b *Ballot) {
-		b.Answers[0].Last = &LastWrite{}
+		b.Answers[0].LastWrite = &LastWrite{}
 	}, "c", ""},
 	"a minority standby without any of the minority's WAL is merely behind": {func(b *Ballot) {
 		a := answerAt("a", 100)
-		a.Partition, a.Last = b.Answers[1].Partition, &LastWrite{Clock: written(0).Clock}
-		b.Answers[1].Last = a.Last
+		a.Partition, a.LastWrite = b.Answers[1].Partition, &LastWrite{Clock: written(0).Clock}
+		b.Answers[1].LastWrite = a.LastWrite
 		b.Answers = append(b.Answers, a)
 	}, "b", "furthest"},
 	"the minority's node is elected again after it missed the lock": {func(b *Ballot) {
-		b.View.Leader.Epoch, b.View.Elected = 5, Assignment{Node: "c", Epoch: 6}
+		b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: 6}
 		b.View.Sync.Members, b.Answers[0].Position.LSN = []string{"b", "c"}, 100
 		b.Avoid = StalledWinner(b.View)
 	}, "c", ""},
 	"the minority's node is avoided after it missed the lock too often": {func(b *Ballot) {
-		b.View.Leader.Epoch, b.View.Elected = 5, Assignment{Node: "c", Epoch: 11}
-		b.View.Sync.Leader, b.Answers[0].Position.LSN = "b", 100
+		b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: 11}
+		b.View.Sync.Active, b.Answers[0].Position.LSN = "b", 100
 		b.Avoid = StalledWinner(b.View)
 	}, "b", ""},
 	"what the majority wrote later was not acknowledged": {func(b *Ballot) {
 		b.View.Sync.Members = []string{"c"}
-		b.Answers[0].Last = written(90)
+		b.Answers[0].LastWrite = written(90)
 	}, "c", ""},
 	"a later minority may have confirmed the majority's writes": {func(b *Ballot) {
 		b.View.Sync.Members = []string{"a", "c"}
-		b.Answers[0].Last = written(90)
+		b.Answers[0].LastWrite = written(90)
 		late := minorityAnswer("a", 170)
-		late.Position.Timeline, late.Last, late.Partition.Fork.LSN = 34, &LastWrite{Clock: written(0).Clock}, 150
+		late.Position.Timeline, late.LastWrite, late.Partition.Fork.LSN = 34, &LastWrite{Clock: written(0).Clock}, 150
 		b.Answers = append(b.Answers, late)
 	}, "b", ""},
 	"async: the majority's writes count without confirmation": {func(b *Ballot) {
 		setOption(*b, "", "sync_mode", "async")
 		b.View.Sync.Members = []string{"c"}
-		b.Answers[0].Last = written(90)
+		b.Answers[0].LastWrite = written(90)
 	}, "b", ""},
 	"the minority alone is too few of the sync set": {func(b *Ballot) { b.Answers = b.Answers[1:] }, "", "2 must answer"},
 	"the minority alone is enough in a pair": {func(b *Ballot) {
@@ -185,64 +190,64 @@ var electedAfterAPartition = map[string]struct {
 	"two minorities, and heal is majority: the later fork wins": {func(b *Ballot) {
 		setOption(*b, "", "heal", "majority")
 		b.Answers[0] = minorityAnswer("b", 300)
-		b.Answers[0].Position.Timeline, b.Answers[0].Last, b.Answers[0].Partition.Fork.LSN = 34, written(30), 150
+		b.Answers[0].Position.Timeline, b.Answers[0].LastWrite, b.Answers[0].Partition.Fork.LSN = 34, written(30), 150
 	}, "b", ""},
 	"two minorities, and heal is most-recent: the one written last": {func(b *Ballot) {
 		b.Answers[0] = minorityAnswer("b", 200)
-		b.Answers[0].Position.Timeline, b.Answers[0].Last, b.Answers[0].Partition.Fork.LSN = 34, written(50), 150
+		b.Answers[0].Position.Timeline, b.Answers[0].LastWrite, b.Answers[0].Partition.Fork.LSN = 34, written(50), 150
 	}, "c", ""},
 	"two minorities with close commits: the later fork wins": {func(b *Ballot) {
 		b.Answers[0] = minorityAnswer("b", 200)
-		b.Answers[0].Position.Timeline, b.Answers[0].Last, b.Answers[0].Partition.Fork.LSN = 34, written(59), 150
+		b.Answers[0].Position.Timeline, b.Answers[0].LastWrite, b.Answers[0].Partition.Fork.LSN = 34, written(59), 150
 	}, "b", ""},
 	"two minorities with clocks apart: the later fork wins": {func(b *Ballot) {
 		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Partition.Fork.LSN = 34, 150
-		b.Answers[0].Last = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(-time.Minute)}
+		b.Answers[0].LastWrite = &LastWrite{At: written(10).At, Clock: written(10).Clock.Add(-time.Minute)}
 	}, "b", ""},
 	"two minorities with unknown clocks: the later fork wins": {func(b *Ballot) {
 		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Partition.Fork.LSN = 34, 150
-		b.Answers[0].Last, b.Answers[1].Last = &LastWrite{At: written(10).At}, &LastWrite{At: written(60).At}
+		b.Answers[0].LastWrite, b.Answers[1].LastWrite = &LastWrite{At: written(10).At}, &LastWrite{At: written(60).At}
 	}, "b", ""},
 	"two minorities: the one without writes loses": {func(b *Ballot) {
 		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].Partition.Fork.LSN = 34, 150
-		b.Answers[0].Last = &LastWrite{Clock: written(10).Clock.Add(-time.Minute)}
+		b.Answers[0].LastWrite = &LastWrite{Clock: written(10).Clock.Add(-time.Minute)}
 	}, "c", ""},
 	"a third node has less of the majority's WAL than one minority": {func(b *Ballot) {
-		b.View.Sync = SyncSet{Epoch: 5, Leader: "a", Members: []string{"b"}, K: 1}
+		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a", Members: []string{"b"}, K: 1}
 		b.Answers[0] = minorityAnswer("b", 200)
-		b.Answers[0].Position.Timeline, b.Answers[0].Last, b.Answers[0].Partition.Fork.LSN = 34, written(10), 150
-		b.Answers[0].History = History{{1, 150}}
+		b.Answers[0].Position.Timeline, b.Answers[0].LastWrite, b.Answers[0].Partition.Fork.LSN = 34, written(10), 150
+		b.Answers[0].History = wal.History{{Timeline: 1, LSN: 150}}
 		a := answerAt("a", 120)
-		a.Last = written(-1)
+		a.LastWrite = written(-1)
 		b.Answers = append(b.Answers, a)
 	}, "c", ""},
 	"the minority forked from a later timeline than the majority's node has": {func(b *Ballot) {
-		b.View.Sync = SyncSet{Epoch: 5, Leader: "a", Members: []string{"c"}, K: 1}
-		b.Answers[1].Partition.Fork.Timeline, b.Answers[1].History = 2, History{{1, 50}, {2, 100}}
-		b.Answers[1].Last = written(-1)
+		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a", Members: []string{"c"}, K: 1}
+		b.Answers[1].Partition.Fork.Timeline, b.Answers[1].History = 2, wal.History{{Timeline: 1, LSN: 50}, {Timeline: 2, LSN: 100}}
+		b.Answers[1].LastWrite = written(-1)
 	}, "c", ""},
 	"a node that has rejoined is no longer a minority": {func(b *Ballot) {
-		b.View.Sync = SyncSet{Epoch: 6, Leader: "c", Members: []string{"a"}, K: 1}
+		b.View.Sync = cluster.SyncSet{Epoch: 6, Active: "c", Members: []string{"a"}, K: 1}
 		setOption(*b, "", "heal", "majority")
 		a := minorityAnswer("a", 400)
-		a.Origin = 6
+		a.PromotedIn = 6
 		b.Answers = []Answer{a, b.Answers[0]}
 	}, "a", "furthest"},
 	"two minorities: the one that was written last": {func(b *Ballot) {
 		b.Answers[0] = minorityAnswer("b", 500)
-		b.Answers[0].Position.Timeline, b.Answers[0].Last = 34, written(30)
+		b.Answers[0].Position.Timeline, b.Answers[0].LastWrite = 34, written(30)
 	}, "c", ""},
 	"a standby of the minority counts with it": {func(b *Ballot) {
 		a := minorityAnswer("a", 290)
-		a.Partition, a.Last = b.Answers[1].Partition, written(60)
+		a.Partition, a.LastWrite = b.Answers[1].Partition, written(60)
 		b.Answers = append(b.Answers, a)
 	}, "c", ""},
 	"timelines with the same number and different starts collide": {func(b *Ballot) {
-		b.Answers[0].Position.Timeline, b.Answers[0].History = 50, History{{1, 110}}
-		b.Answers[0].Last = written(90)
+		b.Answers[0].Position.Timeline, b.Answers[0].History = 50, wal.History{{Timeline: 1, LSN: 110}}
+		b.Answers[0].LastWrite = written(90)
 	}, "b", ""},
 }
 
@@ -260,69 +265,69 @@ func TestElectAfterAPartition(t *testing.T) {
 // Assignment.Past lets a standby check whether it can follow the winner, before the winner has
 // published its timeline.
 func TestPast(t *testing.T) {
-	long := History{}
-	for tl := Timeline(1); tl < 40; tl++ {
-		long = append(long, Fork{tl, LSN(tl) * 10})
+	long := wal.History{}
+	for tl := wal.Timeline(1); tl < 40; tl++ {
+		long = append(long, wal.Fork{Timeline: tl, LSN: wal.LSN(tl) * 10})
 	}
 	b := Ballot{Answers: []Answer{
-		{Node: "a", Position: Position{3, 300}, History: History{{1, 100}, {2, 200}}},
-		{Node: "b", Position: Position{40, 400}, History: long},
-		{Node: "c", Position: Position{1, 50}},
+		{Node: "a", Position: wal.Position{Timeline: 3, LSN: 300}, History: wal.History{{Timeline: 1, LSN: 100}, {Timeline: 2, LSN: 200}}},
+		{Node: "b", Position: wal.Position{Timeline: 40, LSN: 400}, History: long},
+		{Node: "c", Position: wal.Position{Timeline: 1, LSN: 50}},
 	}}
 	for _, c := range []struct {
 		winner string
-		p      Position
-		own    History
+		p      wal.Position
+		own    wal.History
 		want   bool
 	}{
-		{"a", Position{3, 300}, History{{1, 100}, {2, 200}}, true},
-		{"a", Position{3, 301}, History{{1, 100}, {2, 200}}, false}, // ahead of the winner
-		{"a", Position{2, 200}, History{{1, 100}}, true},
-		{"a", Position{2, 201}, History{{1, 100}}, false},
-		{"a", Position{2, 150}, History{{1, 90}}, false}, // a timeline collision
-		{"a", Position{1, 100}, nil, true},
-		{"a", Position{4, 250}, History{{1, 100}, {2, 200}, {3, 240}}, false},
-		{"b", Position{39, 390}, long[:38], true},
-		{"b", Position{5, 20}, long[:4], false}, // older than maxPastForks
-		{"c", Position{1, 50}, nil, true},
-		{"d", Position{1, 50}, nil, false}, // did not answer
+		{"a", wal.Position{Timeline: 3, LSN: 300}, wal.History{{Timeline: 1, LSN: 100}, {Timeline: 2, LSN: 200}}, true},
+		{"a", wal.Position{Timeline: 3, LSN: 301}, wal.History{{Timeline: 1, LSN: 100}, {Timeline: 2, LSN: 200}}, false}, // ahead of the winner
+		{"a", wal.Position{Timeline: 2, LSN: 200}, wal.History{{Timeline: 1, LSN: 100}}, true},
+		{"a", wal.Position{Timeline: 2, LSN: 201}, wal.History{{Timeline: 1, LSN: 100}}, false},
+		{"a", wal.Position{Timeline: 2, LSN: 150}, wal.History{{Timeline: 1, LSN: 90}}, false}, // a timeline collision
+		{"a", wal.Position{Timeline: 1, LSN: 100}, nil, true},
+		{"a", wal.Position{Timeline: 4, LSN: 250}, wal.History{{Timeline: 1, LSN: 100}, {Timeline: 2, LSN: 200}, {Timeline: 3, LSN: 240}}, false},
+		{"b", wal.Position{Timeline: 39, LSN: 390}, long[:38], true},
+		{"b", wal.Position{Timeline: 5, LSN: 20}, long[:4], false}, // older than maxPastForks
+		{"c", wal.Position{Timeline: 1, LSN: 50}, nil, true},
+		{"d", wal.Position{Timeline: 1, LSN: 50}, nil, false}, // did not answer
 	} {
-		if got := (Assignment{Past: b.Past(c.winner)}).Follows(c.p, c.own); got != c.want {
+		if got := (cluster.Assignment{Past: b.Past(c.winner)}).Follows(c.p, c.own); got != c.want {
 			t.Errorf("%v leads to %s: %v, want %v", c.p, c.winner, got, c.want)
 		}
 	}
 }
 
 func TestElectInMinority(t *testing.T) {
-	v := trio()
-	in := func(node string, lsn LSN, verdict Verdict) Answer {
+	v := threeManagers()
+	in := func(node string, lsn wal.LSN, verdict cluster.Verdict) Answer {
 		a := answerAt(node, lsn)
 		a.Verdict = verdict
 		return a
 	}
-	serving := in("c", 100, Minority)
+	serving := in("c", 100, cluster.Minority)
 	serving.Serving = true
 	struggling := serving
 	struggling.Problem = "its unit x does not run"
-	notReady := in("b", 200, Minority)
+	notReady := in("b", 200, cluster.Minority)
 	notReady.Problem = "its unit x does not run"
 	for name, c := range map[string]struct {
 		answers []Answer
 		winner  string
 		reason  string
 	}{
-		"alone":                               {[]Answer{in("b", 100, Minority)}, "b", "furthest"},
-		"the furthest":                        {[]Answer{in("b", 100, Minority), in("c", 200, Minority)}, "c", "furthest"},
-		"a node that already serves stays":    {[]Answer{in("b", 200, Minority), serving}, "c", ""},
-		"also with a unit that fails":         {[]Answer{in("b", 200, Minority), struggling}, "c", ""},
-		"one of them is in the majority":      {[]Answer{in("b", 200, Minority), in("c", 100, Majority)}, "", "c is in the majority"},
-		"one of them does not know yet":       {[]Answer{in("b", 200, Minority), in("c", 100, Undecided)}, "", "not known to be in the minority"},
+		"alone":                               {[]Answer{in("b", 100, cluster.Minority)}, "b", "furthest"},
+		"the furthest":                        {[]Answer{in("b", 100, cluster.Minority), in("c", 200, cluster.Minority)}, "c", "furthest"},
+		"a node that already serves stays":    {[]Answer{in("b", 200, cluster.Minority), serving}, "c", ""},
+		"also with a unit that fails":         {[]Answer{in("b", 200, cluster.Minority), struggling}, "c", ""},
+		"one of them is in the majority":      {[]Answer{in("b", 200, cluster.Minority), in("c", 100, cluster.Majority)}, "", "c is in the majority"},
+		"one of them does not know yet":       {[]Answer{in("b", 200, cluster.Minority), in("c", 100, cluster.Undecided)}, "", "not known to be in the minority"},
 		"no node is eligible":                 {[]Answer{notReady}, "", "no node in this minority"},
-		"the furthest is not eligible":        {[]Answer{notReady, in("c", 100, Minority)}, "c", ""},
-		"no_failover holds in a minority too": {[]Answer{in("a", 100, Minority)}, "", "no node"},
+		"the furthest is not eligible":        {[]Answer{notReady, in("c", 100, cluster.Minority)}, "c", ""},
+		"no_failover holds in a minority too": {[]Answer{in("a", 100, cluster.Minority)}, "", "no node"},
 	} {
 		n := v.Nodes["a"]
-		n.Options = Options{"no_failover": "true"}
+		n.Options = cluster.Options{"no_failover": "true"}
 		v.Nodes["a"] = n
 		out := ElectInMinority(v, c.answers)
 		if out.Winner != c.winner || !strings.Contains(out.Reason, c.reason) {
@@ -331,71 +336,20 @@ func TestElectInMinority(t *testing.T) {
 	}
 }
 
-func TestFork(t *testing.T) {
-	line := History{{1, 100}, {2, 200}}
-	for name, c := range map[string]struct {
-		other History
-		at    Position
-		want  Position
-	}{
-		"an ancestor":              {nil, Position{1, 90}, Position{1, 90}},
-		"too far on an old one":    {nil, Position{1, 130}, Position{1, 100}},
-		"another second timeline":  {History{{1, 80}}, Position{2, 150}, Position{1, 80}},
-		"another third timeline":   {History{{1, 100}, {2, 150}}, Position{50, 300}, Position{2, 150}},
-		"beyond the end of second": {History{{1, 100}}, Position{2, 250}, Position{2, 200}},
-		"the same history":         {line, Position{3, 400}, Position{3, 400}},
-	} {
-		if got := line.Fork(3, c.other, c.at); got != c.want {
-			t.Errorf("%s: %v, want %v", name, got, c.want)
-		}
-	}
-}
-
-// Two managers never create the same timeline in a minority, whichever timelines they start from.
-// They also avoid the majority's next timelines and their own earlier ones. This still holds after
-// one of them is removed.
-func TestTimelinesToSkip(t *testing.T) {
-	v := trio()
-	of := map[Timeline]string{}
-	checkSkips(t, v, of)
-	delete(v.Nodes, "b")
-	v.Removed = map[string]Tombstone{"b": {}}
-	checkSkips(t, v, of)
-}
-
-func checkSkips(t *testing.T, v View, of map[Timeline]string) {
-	t.Helper()
-	for _, node := range v.Managers() {
-		made := Timeline(0)
-		for on := range Timeline(200) {
-			next := on + Timeline(v.TimelinesToSkip(node, on, 0)) + 1
-			if by := of[next]; next <= on+TimelineGap || by != "" && by != node {
-				t.Fatalf("%s makes timeline %d from %d, as %q does", node, next, on, by)
-			}
-			of[next] = node
-			if again := on + Timeline(v.TimelinesToSkip(node, on, made)) + 1; again <= made || again > made+on+200 {
-				t.Fatalf("%s makes timeline %d from %d after %d", node, again, on, made)
-			} else {
-				made = again
-			}
-		}
-	}
-}
-
 func TestEarliestFork(t *testing.T) {
 	later := minorityAnswer("a", 300)
-	later.Position.Timeline, later.History, later.Partition.Fork.LSN = 60, History{{1, 250}}, 250
+	later.Position.Timeline, later.History, later.Partition.Fork.LSN = 60, wal.History{{Timeline: 1, LSN: 250}}, 250
 	kept := minorityAnswer("c", 240) // a minority's history that the cluster kept
 	kept.Partition = nil
 	for name, c := range map[string]struct {
 		answers []Answer
-		at      LSN
+		at      wal.LSN
 		ok      bool
 	}{
 		"no minority":                 {[]Answer{answerAt("a", 100), answerAt("b", 200)}, 0, false},
 		"a minority and the majority": {[]Answer{answerAt("b", 200), minorityAnswer("c", 300)}, 100, true},
 		"the majority's history comes from an earlier minority": {[]Answer{kept, later}, 100, true},
-		"one that still serves":                                 {[]Answer{later, {Node: "c", Partition: &Partition{Fork: Position{1, 300}}}}, 250, true},
+		"one that still serves":                                 {[]Answer{later, {Node: "c", Partition: &cluster.Partition{Fork: wal.Position{Timeline: 1, LSN: 300}}}}, 250, true},
 	} {
 		if at, ok := EarliestFork(c.answers); ok != c.ok || ok && at != c.at {
 			t.Errorf("%s: %s, %t", name, at, ok)

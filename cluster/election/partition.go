@@ -1,4 +1,4 @@
-package cluster
+package election
 
 import (
 	"cmp"
@@ -6,66 +6,14 @@ import (
 	"slices"
 	"strings"
 	"time"
-)
 
-// MinorityMode selects what a node does while it is cut off from the majority.
-type MinorityMode string
-
-// The minority modes: see the option minority_mode.
-const (
-	MinorityActive   MinorityMode = "active"
-	MinorityReadOnly MinorityMode = "read-only"
-	MinorityOff      MinorityMode = "off"
-)
-
-// HealMode selects which database is kept after a partition: see the option heal.
-type HealMode string
-
-// The heal modes.
-const (
-	HealMostRecent HealMode = "most-recent"
-	HealMajority   HealMode = "majority"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // ClockSkew is the largest difference between two clocks at which commit times are still compared.
 // A commit must also be later than another by more than this to count as the later one.
 const ClockSkew = 5 * time.Second
-
-// TimelineGap is the least number of timelines that a node skips when it serves a minority.
-// PostgreSQL identifies a timeline only by its number, so the minority must avoid the numbers that
-// the majority may use in the meantime.
-const TimelineGap = 16
-
-// Partition describes a minority that was cut off and had its own active node. Its writes are at
-// risk until the partition heals.
-type Partition struct {
-	Leader string    `json:"leader"` // the node that served it
-	Epoch  Epoch     `json:"epoch"`  // the cluster's epoch when the minority was cut off
-	Fork   Position  `json:"fork"`   // where its WAL leaves the cluster's
-	Since  time.Time `json:"since"`
-}
-
-// TimelinesToSkip returns how many timeline numbers a node skips when it promotes in a minority.
-// The node is on timeline current, and used is the latest that it has created in a minority.
-//
-// Each manager owns one number in every block of TimelineGap*(managers+1) numbers. Two minorities
-// therefore never create the same timeline, even if they start from different ones. A removed node
-// keeps its numbers, because it may be serving a minority right now.
-func (v View) TimelinesToSkip(node string, current, used Timeline) int {
-	managers := v.Managers()
-	for name := range v.Removed {
-		if !slices.Contains(managers, name) {
-			managers = append(managers, name)
-		}
-	}
-	slices.Sort(managers)
-	block := Timeline(TimelineGap * (len(managers) + 1))
-	next := Timeline(TimelineGap * (slices.Index(managers, node) + 1))
-	if past := max(current+TimelineGap, used); next <= past {
-		next += ((past-next)/block + 1) * block
-	}
-	return int(next - current - 1)
-}
 
 // ElectInMinority chooses the node that serves a minority partition. It needs the answers of all
 // nodes in that partition. A node that already serves stays; otherwise the furthest node wins.
@@ -73,13 +21,13 @@ func (v View) TimelinesToSkip(node string, current, used Timeline) int {
 //
 // Unlike Elect, it does not require the acknowledged commits. The minority's writes are at risk
 // whichever node serves it.
-func ElectInMinority(v View, answers []Answer) Outcome {
+func ElectInMinority(v cluster.View, answers []Answer) Outcome {
 	e := &electorate{}
 	for _, a := range answers {
 		switch reason := minorityRejectReason(v, a); {
-		case a.Verdict == Majority:
+		case a.Verdict == cluster.Majority:
 			return Outcome{Reason: a.Node + " is in the majority", Majority: a.Node}
-		case a.Verdict != Minority:
+		case a.Verdict != cluster.Minority:
 			return Outcome{Reason: fmt.Sprintf("%s is not known to be in the minority: %s", a.Node, a.Verdict)}
 		case reason != "" && !a.Serving:
 			e.reject(a.Node, reason)
@@ -93,7 +41,7 @@ func ElectInMinority(v View, answers []Answer) Outcome {
 	b := Ballot{View: v}
 	slices.SortFunc(e.eligible, func(x, y Answer) int {
 		if x.Serving || y.Serving {
-			return cmp.Or(trueFirst(x.Serving, y.Serving), trueFirst(x.leadsMinority(), y.leadsMinority()), lastWrittenFirst(x, y), strings.Compare(x.Node, y.Node))
+			return cmp.Or(trueFirst(x.Serving, y.Serving), trueFirst(x.servesMinority(), y.servesMinority()), lastWrittenFirst(x, y), strings.Compare(x.Node, y.Node))
 		}
 		return cmp.Or(trueFirst(x.Warning == "", y.Warning == ""), cmp.Compare(y.Position.Timeline, x.Position.Timeline), bestFirst(b, x, y))
 	})
@@ -105,13 +53,13 @@ func ElectInMinority(v View, answers []Answer) Outcome {
 }
 
 // minorityRejectReason returns why a node cannot serve its minority, or "".
-func minorityRejectReason(v View, a Answer) string {
+func minorityRejectReason(v cluster.View, a Answer) string {
 	b := Ballot{View: v, Epoch: a.Epoch} // there is no promise to compare
 	return cmp.Or(invalidReason(b, a), ineligibleReason(b, a))
 }
 
-// leadsMinority reports whether the node already serves its minority, rather than preparing to.
-func (a Answer) leadsMinority() bool { return a.Partition != nil && a.Partition.Leader == a.Node }
+// servesMinority reports whether the node already serves its minority, rather than preparing to.
+func (a Answer) servesMinority() bool { return a.Partition != nil && a.Partition.Active == a.Node }
 
 // trueFirst orders true before false.
 func trueFirst(x, y bool) int {
@@ -124,30 +72,22 @@ func trueFirst(x, y bool) int {
 	return 1
 }
 
-// ServedBy returns the node that served the partition, or "" if s is nil.
-func (s *Partition) ServedBy() string {
-	if s == nil {
-		return ""
-	}
-	return s.Leader
-}
-
 // LastWrite records when data on a node last changed after a fork.
 type LastWrite struct {
-	At        time.Time `json:"at"`                  // commit time; zero if nothing was written
-	Clock     time.Time `json:"clock"`               // the writer's clock now; zero if unknown
-	Partition string    `json:"partition,omitempty"` // who served the minority; empty in the majority
+	At       time.Time `json:"at"`                  // commit time; zero if nothing was written
+	Clock    time.Time `json:"clock"`               // the writer's clock now; zero if unknown
+	ServedBy string    `json:"served_by,omitempty"` // who served the minority; empty in the majority
 
-	// Took is how long the node needed to find the commit, until it read Clock. Off is the possible
-	// error of Clock: the time that the answer may have spent in transit.
-	Took time.Duration `json:"took_ns"`
-	Off  time.Duration `json:"off_ns,omitempty"`
+	// Took is how long the node needed to find the commit, until it read Clock. ClockError is the
+	// possible error of Clock: the time that the answer may have spent in transit.
+	Took       time.Duration `json:"took_ns"`
+	ClockError time.Duration `json:"clock_error_ns,omitempty"`
 }
 
-// Received sets Off from the times at which the request was sent and the answer arrived. Both are
+// Received sets ClockError from when the request was sent and the answer arrived. Both times are
 // read from the caller's monotonic clock.
 func (w LastWrite) Received(sent, arrived time.Time) LastWrite {
-	w.Off = max(0, arrived.Sub(sent)-w.Took)
+	w.ClockError = max(0, arrived.Sub(sent)-w.Took)
 	return w
 }
 
@@ -161,48 +101,48 @@ func (w LastWrite) Later(by time.Duration) LastWrite {
 
 // clockDistance returns the largest possible difference between the clocks of two writers.
 func (w LastWrite) clockDistance(o LastWrite) time.Duration {
-	return w.Clock.Sub(o.Clock).Abs() + w.Off + o.Off
+	return w.Clock.Sub(o.Clock).Abs() + w.ClockError + o.ClockError
 }
 
 // MinorityWins reports whether the minority's database is kept after a partition in which both
 // sides may have been written, and why. The side with the later commit wins. The majority wins
 // whenever the order is uncertain: a time is unknown, the commits are too close, or the clocks
 // differ too much.
-func MinorityWins(mode HealMode, majority, minority Answer) (bool, string) {
+func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, string) {
 	switch {
-	case mode == HealMajority:
+	case mode == cluster.HealMajority:
 		return false, "the option heal is majority"
-	case majority.Last == nil || minority.Last == nil:
+	case majority.LastWrite == nil || minority.LastWrite == nil:
 		return false, fmt.Sprintf("the time of the last commit on %s or %s is not known", majority.Node, minority.Node)
-	case minority.Last.At.IsZero():
+	case minority.LastWrite.At.IsZero():
 		return false, "nothing was written on " + minority.Node
 	}
-	apart, later := majority.Last.clockDistance(*minority.Last), minority.Last.At.Sub(majority.Last.At)
+	apart, later := majority.LastWrite.clockDistance(*minority.LastWrite), minority.LastWrite.At.Sub(majority.LastWrite.At)
 	switch {
-	case majority.Last.At.IsZero():
+	case majority.LastWrite.At.IsZero():
 		return true, "nothing was written on " + majority.Node
-	case majority.Last.Clock.IsZero() || minority.Last.Clock.IsZero():
+	case majority.LastWrite.Clock.IsZero() || minority.LastWrite.Clock.IsZero():
 		return false, fmt.Sprintf("the clock of %s or %s is not known, so their commits cannot be compared", majority.Node, minority.Node)
 	case apart > ClockSkew:
 		return false, fmt.Sprintf("the clocks of %s and %s may be %s apart, so their commits cannot be compared", majority.Node, minority.Node, apart.Round(100*time.Millisecond))
 	}
-	return later > ClockSkew, fmt.Sprintf("the last commit on %s was at %s, on %s at %s", majority.Node, formatTime(majority.Last.At), minority.Node, formatTime(minority.Last.At))
+	return later > ClockSkew, fmt.Sprintf("the last commit on %s was at %s, on %s at %s", majority.Node, formatTime(majority.LastWrite.At), minority.Node, formatTime(minority.LastWrite.At))
 }
 
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05.000") }
 
 // rankMinorities sorts minorities by their last write, the latest first. If the order is uncertain,
 // or heal is majority, the one that forked last comes first: it has the most of the majority's WAL.
-func rankMinorities(mode HealMode, minorities []Answer) {
+func rankMinorities(mode cluster.HealMode, minorities []Answer) {
 	if len(minorities) == 0 {
 		return
 	}
 	first := slices.MinFunc(minorities, func(x, y Answer) int { return cmp.Or(lastWrittenFirst(x, y), furthestFirst(x, y)) })
 	mayBeLatest := func(a Answer) bool {
 		switch {
-		case mode == HealMajority, a.Last == nil:
+		case mode == cluster.HealMajority, a.LastWrite == nil:
 			return true
-		case a.Last.At.IsZero():
+		case a.LastWrite.At.IsZero():
 			return false // nothing was written, so its clock does not matter
 		}
 		known := !first.clock().IsZero() && !a.clock().IsZero()
@@ -223,16 +163,16 @@ func (a Answer) writtenAt() time.Time { return a.lastWrite().At }
 func (a Answer) clock() time.Time { return a.lastWrite().Clock }
 
 func (a Answer) lastWrite() (w LastWrite) {
-	if a.Last != nil {
-		w = *a.Last
+	if a.LastWrite != nil {
+		w = *a.LastWrite
 	}
 	return w
 }
 
 // EarliestFork returns the earliest LSN at which the histories of the answers diverge. ok is false
 // if no answer comes from a minority.
-func EarliestFork(answers []Answer) (at LSN, ok bool) {
-	at = ^LSN(0)
+func EarliestFork(answers []Answer) (at wal.LSN, ok bool) {
+	at = ^wal.LSN(0)
 	for i, a := range answers {
 		if a.Partition != nil {
 			at, ok = min(at, a.Partition.Fork.LSN), true
@@ -263,9 +203,9 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 	}
 	slices.SortFunc(majority, furthestFirst)
 	if len(majority) > 0 {
-		majority[0].Last = b.lastWriteOf(majority)
+		majority[0].LastWrite = b.lastWriteOf(majority)
 	}
-	mode := HealMode(b.View.Options("").Get("heal"))
+	mode := cluster.HealMode(b.View.Options("").Get("heal"))
 	rankMinorities(mode, minorities)
 	switch {
 	case len(majority)+len(minorities) == 0:
@@ -275,8 +215,8 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 	case len(majority) == 0 || slices.ContainsFunc(minorities, func(s Answer) bool { return s.supersedes(majority[0]) }):
 		return minorities[0], true // it has all of the majority's WAL, or outranks one that has
 	}
-	if majority[0].Last != nil && b.majorityUnacknowledged(minorities) {
-		majority[0].Last = &LastWrite{Clock: majority[0].Last.Clock, Off: majority[0].Last.Off}
+	if majority[0].LastWrite != nil && b.majorityUnacknowledged(minorities) {
+		majority[0].LastWrite = &LastWrite{Clock: majority[0].LastWrite.Clock, ClockError: majority[0].LastWrite.ClockError}
 	}
 	if wins, _ := MinorityWins(mode, majority[0], minorities[0]); wins && !majority[0].descendsFrom(minorities[0]) {
 		return minorities[0], true
@@ -300,7 +240,7 @@ func (b Ballot) majorityUnacknowledged(minorities []Answer) bool {
 			others = slices.DeleteFunc(slices.Clone(others), func(m string) bool { return m == minority.Node })
 		}
 	}
-	return b.View.SyncMode() != Async && len(others) < b.View.Sync.K
+	return b.View.SyncMode() != cluster.Async && len(others) < b.View.Sync.K
 }
 
 // lastWriteOf returns the last write on the history of majority[0], which is the furthest answer.
@@ -308,18 +248,18 @@ func (b Ballot) majorityUnacknowledged(minorities []Answer) bool {
 // so that node's own clock reading is used if it has answered.
 func (b Ballot) lastWriteOf(majority []Answer) (last *LastWrite) {
 	for _, o := range majority {
-		if majority[0].descendsFrom(o) && o.Last != nil && (last == nil || o.Last.At.After(last.At)) {
-			last = o.Last
+		if majority[0].descendsFrom(o) && o.LastWrite != nil && (last == nil || o.LastWrite.At.After(last.At)) {
+			last = o.LastWrite
 		}
 	}
 	i := slices.IndexFunc(b.Answers, func(a Answer) bool { return a.Node == b.View.Leader.Node })
 	switch {
 	case i < 0 || last == nil:
 		return last
-	case b.Answers[i].Last == nil:
+	case b.Answers[i].LastWrite == nil:
 		return nil
 	}
-	return &LastWrite{At: last.At, Clock: b.Answers[i].Last.Clock, Off: b.Answers[i].Last.Off}
+	return &LastWrite{At: last.At, Clock: b.Answers[i].LastWrite.Clock, ClockError: b.Answers[i].LastWrite.ClockError}
 }
 
 // clearRejoined returns the answers, with Partition cleared for nodes that have rejoined the
@@ -328,7 +268,7 @@ func (b Ballot) lastWriteOf(majority []Answer) (last *LastWrite) {
 func clearRejoined(b Ballot) []Answer {
 	answers := slices.Clone(b.Answers)
 	for i, a := range answers {
-		if a.Partition != nil && a.Origin > a.Partition.Epoch && a.Origin == b.View.Sync.Epoch {
+		if a.Partition != nil && a.PromotedIn > a.Partition.Epoch && a.PromotedIn == b.View.Sync.Epoch {
 			answers[i].Partition = nil
 		}
 	}
@@ -337,7 +277,7 @@ func clearRejoined(b Ballot) []Answer {
 
 // MaxTimeline returns the latest timeline that the cluster or one of its minorities is known to
 // have used. See Assignment.MaxTimeline.
-func MaxTimeline(b Ballot) Timeline {
+func MaxTimeline(b Ballot) wal.Timeline {
 	last := max(b.View.Elected.MaxTimeline, b.View.Leader.Timeline)
 	for _, a := range b.withoutUnpublished().Answers {
 		if invalidReason(b, a) == "" {

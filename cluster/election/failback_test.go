@@ -1,4 +1,4 @@
-package cluster
+package election
 
 import (
 	"testing"
@@ -71,15 +71,15 @@ func TestFailbackNeverFlaps(t *testing.T) {
 			t.Errorf("round %d: back after %s, want %s", round, took, want)
 		}
 	}
-	strikes := f.Strikes
+	strikes := f.Failures
 	f = f.Elected(now) // and replaced before the next observation
-	if step(false, true) || f.Strikes != strikes+1 {
+	if step(false, true) || f.Failures != strikes+1 {
 		t.Errorf("after a short term: %+v", f)
 	}
 	step(true, false)
 	now = now.Add(10 * delay)
 	step(false, false)
-	if f.Strikes != 0 {
+	if f.Failures != 0 {
 		t.Errorf("after a long term: %+v", f)
 	}
 }

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // recorded returns the events of a real three-node cluster: its start, a drill, a killed primary, a
@@ -138,14 +140,14 @@ func state(s int, n string, epoch cluster.Epoch, from, to cluster.State) cluster
 // firstTerm returns the events with which a becomes active.
 func firstTerm() []cluster.Event {
 	return []cluster.Event{
-		event(0, "a", 1, cluster.EventLock, nil), event(0, "a", 1, cluster.EventPromoted, cluster.Position{Timeline: 2}),
+		event(0, "a", 1, cluster.EventLock, nil), event(0, "a", 1, cluster.EventPromoted, wal.Position{Timeline: 2}),
 		event(0, "a", 1, cluster.EventWritable, cluster.Quorum{}), state(1, "a", 1, cluster.Promoting, cluster.Active),
 	}
 }
 
 func elected(s int, by, winner string, epoch cluster.Epoch) cluster.Event {
 	at := time.Date(2026, 1, 1, 12, 0, s-1, 0, time.UTC)
-	return event(s, by, epoch, cluster.EventElected, cluster.Election{From: "a", Winner: winner, Detected: at})
+	return event(s, by, epoch, cluster.EventElected, election.Record{From: "a", Winner: winner, Detected: at})
 }
 
 func TestNobodyIsWritableYet(t *testing.T) {
@@ -204,7 +206,7 @@ func TestWALCatchUpIsRecorded(t *testing.T) {
 func TestReturnByRewind(t *testing.T) {
 	list := changes(t, append(firstTerm(), elected(5, "b", "b", 2), event(6, "b", 2, cluster.EventWritable, cluster.Quorum{}),
 		state(7, "a", 2, cluster.Active, cluster.Fenced), event(8, "a", 2, cluster.EventRewind, nil), state(9, "a", 2, cluster.Rejoining, cluster.Standby),
-		event(10, "a", 2, cluster.EventFollowing, cluster.Position{}), event(12, "a", 2, cluster.EventFollowing, cluster.Position{})))
+		event(10, "a", 2, cluster.EventFollowing, wal.Position{}), event(12, "a", 2, cluster.EventFollowing, wal.Position{})))
 	c := changeTo(t, list, 2)
 	r := c.Return("a")
 	if r.How != cluster.EventRewind || r.Standby.Sub(r.Began) != time.Second {

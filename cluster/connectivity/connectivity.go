@@ -1,10 +1,14 @@
-package cluster
+// Package connectivity decides whether a node is cut off from the majority. Start with
+// [Observation.Judge].
+package connectivity
 
 import (
 	"fmt"
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // ProbeResult is the result of a direct probe of another manager.
@@ -55,16 +59,16 @@ const minMisses = 2
 // gateway or a ping target.
 type Outside struct {
 	Name    string // for messages, such as "gateway 10.0.0.1"
-	Reached Tri
+	Reached cluster.Tri
 }
 
-// Connectivity is what one node has observed about its connections.
-type Connectivity struct {
+// Observation is what one node has observed about its connections.
+type Observation struct {
 	Self     string
 	Managers []string // all managers, which may include Self; empty if unknown
 	// RaftLeader is whether Consul has a leader, according to the local agent. It is Unknown if the
 	// agent gave no usable answer, because a dead agent proves nothing about the network.
-	RaftLeader Tri
+	RaftLeader cluster.Tri
 	// LeaderHeard is when Consul's leader last contacted the local server, or zero if unknown. The
 	// agent keeps reporting a leader for seconds after losing it.
 	LeaderHeard time.Time
@@ -77,7 +81,7 @@ type Connectivity struct {
 // Judgement is a verdict, together with the state that the next call of Judge needs. Start with the
 // zero value.
 type Judgement struct {
-	Verdict Verdict
+	Verdict cluster.Verdict
 	Reason  string
 	Reached []string // managers that answered, sorted, Self included
 	Missing []string // managers that did not, sorted
@@ -102,16 +106,16 @@ type Judgement struct {
 //
 // A Consul leader ends a minority at once, because its Raft election has already taken time. Direct
 // answers alone end it once they have lasted a fifth of after. Until then the verdict is Undecided.
-func (c Connectivity) Judge(now time.Time, after time.Duration, before Judgement) Judgement {
+func (c Observation) Judge(now time.Time, after time.Duration, before Judgement) Judgement {
 	j := c.judge(now, after, before)
-	j.wasCutOff = j.Verdict != Majority && (before.wasCutOff || j.cutOff())
+	j.wasCutOff = j.Verdict != cluster.Majority && (before.wasCutOff || j.cutOff())
 	return j
 }
 
-func (c Connectivity) judge(now time.Time, after time.Duration, before Judgement) Judgement {
+func (c Observation) judge(now time.Time, after time.Duration, before Judgement) Judgement {
 	j := Judgement{}
 	var refused, unknown int
-	for _, name := range union(c.Managers, nil) {
+	for _, name := range slices.Sorted(slices.Values(c.Managers)) {
 		switch result := c.result(now, name); result {
 		case ProbeAnswered:
 			j.Reached = append(j.Reached, name)
@@ -130,34 +134,34 @@ func (c Connectivity) judge(now time.Time, after time.Duration, before Judgement
 	j.judgedAt, j.lastMajority = now, c.lastMajorityContact(now, needed, before)
 
 	switch {
-	case c.RaftLeader == Yes:
-		return j.as(Majority, "Consul has a leader")
+	case c.RaftLeader == cluster.Yes:
+		return j.as(cluster.Majority, "Consul has a leader")
 	case all == 0:
 		j.lastMajority = now
-		return j.as(Undecided, "Consul has no leader and the members are not known")
+		return j.as(cluster.Undecided, "Consul has no leader and the members are not known")
 	case reached >= needed:
 		return j.majorityAnswers(now, after/5, before, answer)
-	case c.RaftLeader == Unknown:
+	case c.RaftLeader == cluster.Unknown:
 		j.lastMajority = now
-		return j.as(Undecided, answer+", and the local Consul agent cannot be asked for a leader")
+		return j.as(cluster.Undecided, answer+", and the local Consul agent cannot be asked for a leader")
 	case reached+unknown >= needed:
 		j.lastMajority = now
-		return j.as(Undecided, fmt.Sprintf("Consul has no leader, %s, and %d are not known", answer, unknown))
+		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader, %s, and %d are not known", answer, unknown))
 	case now.Sub(j.lastMajority) < after:
 		j.Due = j.lastMajority.Add(after)
-		return j.as(Undecided, fmt.Sprintf("Consul has no leader and %s; the verdict changes if this lasts %s", answer, after))
+		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; the verdict changes if this lasts %s", answer, after))
 	case !before.cutOff() && c.mayBeBack(j.Missing, needed-reached):
-		return j.as(Undecided, fmt.Sprintf("Consul has no leader and %s; waiting for a second probe to confirm it", answer))
+		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; waiting for a second probe to confirm it", answer))
 	}
 	return j.minorityOrIsolated(c, before, reached <= 1 && refused == 0, fmt.Sprintf("for %s Consul has had no leader and %s", after, answer))
 }
 
 // lastMajorityContact returns the latest time at which this node may have reached the majority:
 // when enough managers last answered, or when Consul's leader was last heard.
-func (c Connectivity) lastMajorityContact(now time.Time, needed int, before Judgement) time.Time {
+func (c Observation) lastMajorityContact(now time.Time, needed int, before Judgement) time.Time {
 	last := before.lastMajority
 	var answered []time.Time
-	for _, name := range union(c.Managers, nil) {
+	for _, name := range slices.Sorted(slices.Values(c.Managers)) {
 		if name == c.Self {
 			needed--
 		} else {
@@ -168,11 +172,11 @@ func (c Connectivity) lastMajorityContact(now time.Time, needed int, before Judg
 	if needed > 0 && needed <= len(answered) {
 		last = laterOf(last, answered[needed-1])
 	}
-	if c.RaftLeader == Yes {
+	if c.RaftLeader == cluster.Yes {
 		last = laterOf(last, c.LeaderHeard)
 	}
 	missedRounds := !before.judgedAt.IsZero() && now.Sub(before.judgedAt) > c.Fresh
-	if missedRounds || before.lastMajority.IsZero() || last.After(now) || c.RaftLeader == Yes && c.LeaderHeard.IsZero() {
+	if missedRounds || before.lastMajority.IsZero() || last.After(now) || c.RaftLeader == cluster.Yes && c.LeaderHeard.IsZero() {
 		return now
 	}
 	return last
@@ -187,7 +191,7 @@ func laterOf(a, b time.Time) time.Time {
 
 // mayBeBack reports whether enough of the missing managers have failed fewer than minMisses probes,
 // so that a majority may still be reachable.
-func (c Connectivity) mayBeBack(missing []string, enough int) bool {
+func (c Observation) mayBeBack(missing []string, enough int) bool {
 	for _, name := range missing {
 		if c.Contacts[name].Misses < minMisses {
 			enough--
@@ -198,14 +202,14 @@ func (c Connectivity) mayBeBack(missing []string, enough int) bool {
 
 // minorityOrIsolated returns the verdict for a node that is cut off. The verdict does not get worse
 // until the outside hosts have been pinged often enough.
-func (j Judgement) minorityOrIsolated(c Connectivity, before Judgement, alone bool, reason string) Judgement {
+func (j Judgement) minorityOrIsolated(c Observation, before Judgement, alone bool, reason string) Judgement {
 	switch {
 	case alone && c.nothingOutside():
-		return j.as(Isolated, reason+"; no answer from "+c.outsideNames())
+		return j.as(cluster.Isolated, reason+"; no answer from "+c.outsideNames())
 	case alone && c.Asking && before.cutOff() && !c.reachesOutside():
 		return j.as(before.Verdict, before.Reason)
 	case alone && c.Asking && !c.reachesOutside():
-		return j.as(Undecided, reason+"; still waiting for pings to "+c.outsideNames())
+		return j.as(cluster.Undecided, reason+"; still waiting for pings to "+c.outsideNames())
 	}
 	return j.notIsolated(c, before, reason)
 }
@@ -213,48 +217,50 @@ func (j Judgement) minorityOrIsolated(c Connectivity, before Judgement, alone bo
 // notIsolated returns the verdict for a node that is cut off but not isolated. Whatever ended an
 // isolation may have brought the managers back too. So they are probed again before the node counts
 // as a minority and starts to serve.
-func (j Judgement) notIsolated(c Connectivity, before Judgement, reason string) Judgement {
+func (j Judgement) notIsolated(c Observation, before Judgement, reason string) Judgement {
 	j.outsideSince = before.outsideSince
-	if before.Verdict == Isolated {
+	if before.Verdict == cluster.Isolated {
 		j.outsideSince = j.judgedAt
 	}
-	if before.Verdict != Minority && !j.outsideSince.IsZero() && j.judgedAt.Sub(j.outsideSince) <= c.Fresh {
+	if before.Verdict != cluster.Minority && !j.outsideSince.IsZero() && j.judgedAt.Sub(j.outsideSince) <= c.Fresh {
 		j.Due = j.outsideSince.Add(c.Fresh)
-		return j.as(Undecided, reason+"; an outside host answers again, so the managers are probed again")
+		return j.as(cluster.Undecided, reason+"; an outside host answers again, so the managers are probed again")
 	}
-	return j.as(Minority, reason)
+	return j.as(cluster.Minority, reason)
 }
 
 // majorityAnswers returns the verdict while most managers answer but Consul has no leader.
 func (j Judgement) majorityAnswers(now time.Time, stableFor time.Duration, before Judgement, answer string) Judgement {
 	if !before.wasCutOff {
-		return j.as(Majority, "Consul has no leader, but "+answer)
+		return j.as(cluster.Majority, "Consul has no leader, but "+answer)
 	}
 	j.healingSince = before.healingSince
 	if j.healingSince.IsZero() || now.Before(j.healingSince) {
 		j.healingSince = now
 	}
 	if now.Sub(j.healingSince) < stableFor {
-		return j.as(Undecided, fmt.Sprintf("%s again; the verdict changes if this lasts %s", answer, stableFor))
+		return j.as(cluster.Undecided, fmt.Sprintf("%s again; the verdict changes if this lasts %s", answer, stableFor))
 	}
-	return j.as(Majority, "Consul has no leader, but "+answer)
+	return j.as(cluster.Majority, "Consul has no leader, but "+answer)
 }
 
-func (j Judgement) cutOff() bool { return j.Verdict == Minority || j.Verdict == Isolated }
+func (j Judgement) cutOff() bool {
+	return j.Verdict == cluster.Minority || j.Verdict == cluster.Isolated
+}
 
-func (j Judgement) as(v Verdict, reason string) Judgement {
+func (j Judgement) as(v cluster.Verdict, reason string) Judgement {
 	j.Verdict, j.Reason = v, reason
 	return j
 }
 
 // Report returns the judgement in the form that the other daemons read.
-func (j Judgement) Report(now time.Time) VerdictReport {
-	return VerdictReport{Verdict: j.Verdict, Reason: j.Reason, Reached: j.Reached, Missing: j.Missing, At: now}
+func (j Judgement) Report(now time.Time) cluster.VerdictReport {
+	return cluster.VerdictReport{Verdict: j.Verdict, Reason: j.Reason, Reached: j.Reached, Missing: j.Missing, At: now}
 }
 
 // Resume restores a judgement from a recent report after a restart. A node that was cut off stays
 // so. Any other verdict is judged from scratch.
-func Resume(r VerdictReport, now time.Time, after time.Duration) Judgement {
+func Resume(r cluster.VerdictReport, now time.Time, after time.Duration) Judgement {
 	j := Judgement{Verdict: r.Verdict, Reason: r.Reason, Reached: r.Reached, Missing: r.Missing}
 	if j.cutOff() {
 		j.wasCutOff, j.lastMajority = true, now.Add(-after)
@@ -267,7 +273,7 @@ func (j Judgement) Same(o Judgement) bool {
 	return j.Verdict == o.Verdict && slices.Equal(j.Reached, o.Reached) && slices.Equal(j.Missing, o.Missing)
 }
 
-func (c Connectivity) result(now time.Time, name string) ProbeResult {
+func (c Observation) result(now time.Time, name string) ProbeResult {
 	if name == c.Self {
 		return ProbeAnswered
 	}
@@ -280,16 +286,16 @@ func (c Connectivity) result(now time.Time, name string) ProbeResult {
 
 // nothingOutside reports whether there are outside hosts and all of them are known to be
 // unreachable.
-func (c Connectivity) nothingOutside() bool {
+func (c Observation) nothingOutside() bool {
 	return len(c.Outside) > 0 &&
-		!slices.ContainsFunc(c.Outside, func(o Outside) bool { return o.Reached != No })
+		!slices.ContainsFunc(c.Outside, func(o Outside) bool { return o.Reached != cluster.No })
 }
 
-func (c Connectivity) reachesOutside() bool {
-	return slices.ContainsFunc(c.Outside, func(o Outside) bool { return o.Reached == Yes })
+func (c Observation) reachesOutside() bool {
+	return slices.ContainsFunc(c.Outside, func(o Outside) bool { return o.Reached == cluster.Yes })
 }
 
-func (c Connectivity) outsideNames() string {
+func (c Observation) outsideNames() string {
 	var names []string
 	for _, o := range c.Outside {
 		names = append(names, o.Name)

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/deadman"
+	"github.com/understudy-ha/understudy/node/deadman"
 )
 
 // watched runs Watch until the test ends, and reports each call of act with its number.

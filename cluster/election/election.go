@@ -1,47 +1,54 @@
-package cluster
+// Package election decides which node becomes active. [Elect] does so in the majority, and
+// [ElectInMinority] during a network partition. [MinorityWins] decides which database is kept
+// afterwards, and [Failback] when the preferred primary returns.
+package election
 
 import (
 	"cmp"
 	"fmt"
 	"slices"
 	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Answer is a node's reply to an election. The node has durably promised to accept no WAL from an
 // earlier epoch. Its position is therefore final: a former active node cannot get another
 // acknowledgement from it.
 type Answer struct {
-	Node     string   `json:"node"`
-	Epoch    Epoch    `json:"epoch"`    // the promised epoch
-	Position Position `json:"position"` // durable end of its WAL
-	History  History  `json:"history,omitempty"`
-	SystemID string   `json:"system_id"`
-	Complete Tri      `json:"complete"`          // its data directory is a complete copy
-	Problem  string   `json:"problem,omitempty"` // why it cannot be active now; empty if it can
-	Warning  string   `json:"warning,omitempty"` // why it should win only if no other node can
-	Files    Tri      `json:"files"`             // it has every file of the last active node
-	Lacks    int      `json:"lacks,omitempty"`   // how many file changes it lacks
-	Seen     LSN      `json:"seen,omitempty"`    // last known end of the active node's WAL
+	Node     string        `json:"node"`
+	Epoch    cluster.Epoch `json:"epoch"`    // the promised epoch
+	Position wal.Position  `json:"position"` // durable end of its WAL
+	History  wal.History   `json:"history,omitempty"`
+	SystemID string        `json:"system_id"`
+	Complete cluster.Tri   `json:"complete"`          // its data directory is a complete copy
+	Problem  string        `json:"problem,omitempty"` // why it cannot be active now; empty if it can
+	Warning  string        `json:"warning,omitempty"` // why it should win only if no other node can
+	Files    cluster.Tri   `json:"files"`             // it has every file of the last active node
+	Lacks    int           `json:"lacks,omitempty"`   // how many file changes it lacks
+	Seen     wal.LSN       `json:"seen,omitempty"`    // last known end of the active node's WAL
 
-	// Origin is the epoch of the promotion that created the node's timeline. It is zero once that
+	// PromotedIn is the epoch of the promotion that created the node's timeline. It is zero once that
 	// promotion is known to have opened to clients.
-	Origin Epoch `json:"origin,omitempty"`
+	PromotedIn cluster.Epoch `json:"promoted_in,omitempty"`
 
 	// Veto is set if the node has seen a newer state than Consul has now. Only Node is valid then.
 	Veto bool `json:"veto,omitempty"`
 
-	Partition *Partition `json:"partition,omitempty"`  // set if its WAL comes from a minority
-	Last      *LastWrite `json:"last_write,omitempty"` // read only after a partition; nil if unknown
+	Partition *cluster.Partition `json:"partition,omitempty"`  // set if its WAL comes from a minority
+	LastWrite *LastWrite         `json:"last_write,omitempty"` // read only after a partition; nil if unknown
 
-	Origins []Origin `json:"origins,omitempty"` // minority election: origins of all its timelines
-	Verdict Verdict  `json:"verdict,omitempty"` // minority election: its connectivity
-	Serving bool     `json:"serving,omitempty"` // it may serve a minority, so Position is not final
+	Origins []cluster.Origin `json:"origins,omitempty"` // minority election: origins of all its timelines
+	Verdict cluster.Verdict  `json:"verdict,omitempty"` // minority election: its connectivity
+	Serving bool             `json:"serving,omitempty"` // it may serve a minority, so Position is not final
 }
 
 // Ballot is the input of an election.
 type Ballot struct {
-	Epoch   Epoch // the epoch that the winner gets
-	View    View
+	Epoch   cluster.Epoch // the epoch that the winner gets
+	View    cluster.View
 	Answers []Answer
 	Target  string   // the target of a hand-over, which wins a tie
 	Exclude []string // nodes that must not win, such as the one that hands over
@@ -128,8 +135,8 @@ func (b Ballot) nodesToAvoid() []string {
 // sync set. No commit was acknowledged on such a timeline. The other nodes may have continued on
 // the old timeline, so that neither history contains the other.
 func (b Ballot) withoutUnpublished() Ballot {
-	if b.View.SyncMode() != Async {
-		b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool { return a.Origin > b.View.Sync.Epoch })
+	if b.View.SyncMode() != cluster.Async {
+		b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool { return a.PromotedIn > b.View.Sync.Epoch })
 	}
 	return b
 }
@@ -168,7 +175,7 @@ func chooseFurthest(b Ballot) Outcome {
 	if len(v.valid) == 0 {
 		return v.undecided("no node with a complete copy of the database has answered")
 	}
-	async := b.View.SyncMode() == Async
+	async := b.View.SyncMode() == cluster.Async
 	if !async && !b.holdsAllCommits(v.counted) {
 		return v.undecided(missingAnswersReason(b.View.Sync, v.counted))
 	}
@@ -184,7 +191,7 @@ func chooseFurthest(b Ballot) Outcome {
 		}
 	case behind > 0 && !b.holdsAllCommits(v.notAheadOf(best)):
 		out := v.undecided(fmt.Sprintf("%s has %d bytes of WAL that no eligible node has, and they may hold acknowledged commits", top.Node, behind))
-		if best.Partition == nil && top.Partition == nil && (best.Origin == 0 || best.Origin == top.Origin) {
+		if best.Partition == nil && top.Partition == nil && (best.PromotedIn == 0 || best.PromotedIn == top.PromotedIn) {
 			out.CatchUpNode, out.CatchUpSource = best.Node, top.Node
 		}
 		return out
@@ -215,10 +222,10 @@ const maxPastForks = 16
 
 // Past returns Assignment.Past for a node: its latest forks, ending with its current position. It
 // returns nil if the node has not answered.
-func (b Ballot) Past(node string) History {
+func (b Ballot) Past(node string) wal.History {
 	for _, a := range b.Answers {
 		if a.Node == node {
-			forks := append(slices.Clone(a.History), Fork{a.Position.Timeline, a.Position.LSN})
+			forks := append(slices.Clone(a.History), wal.Fork{Timeline: a.Position.Timeline, LSN: a.Position.LSN})
 			return forks[max(0, len(forks)-maxPastForks):]
 		}
 	}
@@ -227,7 +234,7 @@ func (b Ballot) Past(node string) History {
 
 // StalledWinner returns the winner of the last election if it never opened to clients, because it
 // did not take the lock or its promotion failed. Otherwise it returns nil.
-func StalledWinner(v View) []string {
+func StalledWinner(v cluster.View) []string {
 	if v.Elected.Node != "" && (v.Elected.Epoch > v.Leader.Epoch || v.Leader.Timeline == 0) {
 		return []string{v.Elected.Node}
 	}
@@ -291,7 +298,7 @@ func (v *electorate) notAheadOf(a Answer) (names []string) {
 }
 
 // lastKnownLSN returns the furthest position that the last active node is known to have reached.
-func (v *electorate) lastKnownLSN() (lsn LSN) {
+func (v *electorate) lastKnownLSN() (lsn wal.LSN) {
 	for _, a := range v.valid {
 		lsn = max(lsn, a.Seen, a.Position.LSN)
 	}
@@ -314,7 +321,7 @@ func invalidReason(b Ballot, a Answer) string {
 		return "it is not a member"
 	case a.Epoch != b.Epoch:
 		return fmt.Sprintf("it promised epoch %d, not %d", a.Epoch, b.Epoch)
-	case a.Complete != Yes:
+	case a.Complete != cluster.Yes:
 		return "its data directory is not a complete copy"
 	case aborted != "":
 		return aborted
@@ -326,9 +333,9 @@ func invalidReason(b Ballot, a Answer) string {
 
 // AbortedPromotion describes the aborted promotion that a node's WAL comes from, or returns "". The
 // number of such a timeline may collide with one in the cluster's history.
-func AbortedPromotion(v View, a Answer) string {
-	if a.Origin > 0 && a.Origin < v.Sync.Epoch && v.SyncMode() != Async {
-		return fmt.Sprintf("its timeline %d comes from an aborted promotion in epoch %d", a.Position.Timeline, a.Origin)
+func AbortedPromotion(v cluster.View, a Answer) string {
+	if a.PromotedIn > 0 && a.PromotedIn < v.Sync.Epoch && v.SyncMode() != cluster.Async {
+		return fmt.Sprintf("its timeline %d comes from an aborted promotion in epoch %d", a.Position.Timeline, a.PromotedIn)
 	}
 	return ""
 }
@@ -338,7 +345,7 @@ func ineligibleReason(b Ballot, a Answer) string {
 	switch {
 	case a.Problem != "":
 		return a.Problem
-	case b.View.Nodes[a.Node].Kind != Manager:
+	case b.View.Nodes[a.Node].Kind != cluster.Manager:
 		return "it is a runner"
 	case b.View.Options(a.Node).Bool("no_failover"):
 		return "it has no_failover set"
@@ -356,14 +363,16 @@ func furthestFirst(x, y Answer) int {
 }
 
 // laterFirst orders positions along one timeline history.
-func laterFirst(x, y Position) int {
+func laterFirst(x, y wal.Position) int {
 	return cmp.Or(cmp.Compare(y.Timeline, x.Timeline), cmp.Compare(y.LSN, x.LSN))
 }
 
 // bestFirst orders eligible nodes: by WAL position, then the target of a hand-over, then by files,
 // preferred_primary, priority and name.
 func bestFirst(b Ballot, x, y Answer) int {
-	first := func(node string) int { return cmp.Compare(TriOf(y.Node == node), TriOf(x.Node == node)) }
+	first := func(node string) int {
+		return cmp.Compare(cluster.TriOf(y.Node == node), cluster.TriOf(x.Node == node))
+	}
 	return cmp.Or(
 		cmp.Compare(y.Position.LSN, x.Position.LSN),
 		first(b.Target),
@@ -375,7 +384,7 @@ func bestFirst(b Ballot, x, y Answer) int {
 }
 
 // ByPreference sorts nodes by the operator's options, the best first.
-func (v View) ByPreference(nodes []string) []string {
+func ByPreference(v cluster.View, nodes []string) []string {
 	return slices.SortedFunc(slices.Values(nodes), func(x, y string) int {
 		return bestFirst(Ballot{View: v}, Answer{Node: x}, Answer{Node: y})
 	})
@@ -396,10 +405,21 @@ func lossReason(b Ballot, won, lost Answer) string {
 }
 
 // missingAnswersReason explains which answers an election still needs.
-func missingAnswersReason(s SyncSet, answered []string) string {
+func missingAnswersReason(s cluster.SyncSet, answered []string) string {
 	if s.K == 0 {
-		return fmt.Sprintf("only %s is known to hold every acknowledged commit, and it has not answered", s.Leader)
+		return fmt.Sprintf("only %s is known to hold every acknowledged commit, and it has not answered", s.Active)
 	}
 	return fmt.Sprintf("acknowledged commits could be lost: of the sync set %v, %d must answer, but only %v did",
 		s.Members, s.Needed(), answered)
+}
+
+// Record is the Data of EventElected.
+type Record struct {
+	From     string     `json:"from"` // the previously elected node
+	Winner   string     `json:"winner"`
+	Rejected []Rejected `json:"rejected"`
+	Answers  []Answer   `json:"answers"`
+	Silent   []Rejected `json:"silent,omitempty"` // nodes that did not answer, and why
+	Detected time.Time  `json:"detected"`         // when the election began
+	AskedMs  int64      `json:"asked_ms"`         // time until enough answers had arrived
 }

@@ -1,4 +1,4 @@
-package cluster
+package election
 
 import "time"
 
@@ -8,7 +8,7 @@ import "time"
 type Failback struct {
 	ReadySince   time.Time // since when it has been able to take over; zero if it is not
 	ElectedSince time.Time // since when it has been the elected node; zero if it is not
-	Strikes      int       // short terms and failed hand-overs in a row
+	Failures     int       // short terms and failed hand-overs in a row
 }
 
 const (
@@ -20,17 +20,17 @@ const (
 
 // Next records one observation of the preferred primary: whether it is the elected node, and
 // whether it is ready to take over. A hand-over is due once it has been ready for Wait(delay)
-// without a break. A term shorter than ten times delay adds a strike, and a longer one clears all
-// strikes.
+// without a break. A term shorter than ten times delay counts as a failure, and a longer one
+// resets the count.
 func (f Failback) Next(now time.Time, elected, ready bool, delay time.Duration) (next Failback, due bool) {
 	switch {
 	case elected && f.ElectedSince.IsZero():
 		f.ElectedSince = now
 	case !elected && !f.ElectedSince.IsZero():
 		if now.Sub(f.ElectedSince) < stableFactor*delay {
-			f.Strikes++
+			f.Failures++
 		} else {
-			f.Strikes = 0
+			f.Failures = 0
 		}
 		f.ElectedSince = time.Time{}
 	}
@@ -44,9 +44,9 @@ func (f Failback) Next(now time.Time, elected, ready bool, delay time.Duration) 
 	return f, now.Sub(f.ReadySince) >= f.Wait(delay)
 }
 
-// Wait returns how long the preferred primary must be ready: delay, doubled for each strike.
+// Wait returns how long the preferred primary must be ready: delay, doubled for each failure.
 func (f Failback) Wait(delay time.Duration) time.Duration {
-	return delay << min(f.Strikes, maxDoubling)
+	return delay << min(f.Failures, maxDoubling)
 }
 
 // Elected records that the preferred primary has just been elected. Next alone would miss a term
@@ -59,6 +59,6 @@ func (f Failback) Elected(now time.Time) Failback {
 // Failed records a failed hand-over.
 func (f Failback) Failed() Failback {
 	f.ReadySince = time.Time{}
-	f.Strikes++
+	f.Failures++
 	return f
 }

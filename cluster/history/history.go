@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // The names of the steps, in order.
@@ -58,23 +60,23 @@ type Attempt struct {
 
 // Change is one change of the active node.
 type Change struct {
-	Epoch    cluster.Epoch      `json:"epoch"`            // the winner's epoch
-	From     string             `json:"from,omitempty"`   // the old active node, if any
-	Winner   string             `json:"winner,omitempty"` // empty until a node is writable
-	Asked    bool               `json:"handed_over"`      // From handed over
-	Why      string             `json:"why"`              // why From is no longer active
-	Seen     []Sighting         `json:"seen,omitempty"`
-	By       string             `json:"by,omitempty"` // the node that ran the election
-	Reason   string             `json:"reason,omitempty"`
-	Answers  []cluster.Answer   `json:"answers,omitempty"` // sorted by node
-	Rejected []cluster.Rejected `json:"rejected,omitempty"`
-	Silent   []cluster.Rejected `json:"silent,omitempty"` // nodes that did not answer, and why
-	Attempts []Attempt          `json:"attempts,omitempty"`
-	Steps    []Step             `json:"steps"`
-	Start    cluster.Position   `json:"start,omitzero"`  // where the new timeline began
-	Quorum   cluster.Quorum     `json:"quorum,omitzero"` // who confirms commits from then on
-	Returns  []Return           `json:"returns,omitempty"`
-	OutageMs int64              `json:"outage_ms"` // Detected to Writable; clients may wait longer
+	Epoch    cluster.Epoch       `json:"epoch"`            // the winner's epoch
+	From     string              `json:"from,omitempty"`   // the old active node, if any
+	Winner   string              `json:"winner,omitempty"` // empty until a node is writable
+	Asked    bool                `json:"handed_over"`      // From handed over
+	Why      string              `json:"why"`              // why From is no longer active
+	Seen     []Sighting          `json:"seen,omitempty"`
+	By       string              `json:"by,omitempty"` // the node that ran the election
+	Reason   string              `json:"reason,omitempty"`
+	Answers  []election.Answer   `json:"answers,omitempty"` // sorted by node
+	Rejected []election.Rejected `json:"rejected,omitempty"`
+	Silent   []election.Rejected `json:"silent,omitempty"` // nodes that did not answer, and why
+	Attempts []Attempt           `json:"attempts,omitempty"`
+	Steps    []Step              `json:"steps"`
+	Start    wal.Position        `json:"start,omitzero"`  // where the new timeline began
+	Quorum   cluster.Quorum      `json:"quorum,omitzero"` // who confirms commits from then on
+	Returns  []Return            `json:"returns,omitempty"`
+	OutageMs int64               `json:"outage_ms"` // Detected to Writable; clients may wait longer
 }
 
 // At returns when a step first happened, and whether it did.
@@ -147,7 +149,7 @@ func split(events []cluster.Event) (list []window) {
 	for _, e := range events {
 		switch {
 		case e.Kind == cluster.EventElected && e.Epoch > last.epoch:
-			var d cluster.Election
+			var d election.Record
 			if pending.elected.IsZero() {
 				pending.elected = e.At
 				if json.Unmarshal(e.Data, &d) == nil && !d.Detected.IsZero() {
@@ -232,7 +234,7 @@ func (r *reader) readProgress(e cluster.Event) error {
 }
 
 func (r *reader) readElection(e cluster.Event) error {
-	var d cluster.Election
+	var d election.Record
 	if err := json.Unmarshal(e.Data, &d); err != nil {
 		return err
 	}
@@ -245,7 +247,7 @@ func (r *reader) readElection(e cluster.Event) error {
 		return nil
 	}
 	r.By, r.Reason, r.Answers, r.Rejected, r.Silent = e.Node, electionReason(e.Message), d.Answers, d.Rejected, d.Silent
-	slices.SortFunc(r.Answers, func(a, b cluster.Answer) int { return strings.Compare(a.Node, b.Node) })
+	slices.SortFunc(r.Answers, func(a, b election.Answer) int { return strings.Compare(a.Node, b.Node) })
 	r.step(Elected, e)
 	return nil
 }
@@ -367,7 +369,7 @@ func (r *reader) step(name string, e cluster.Event) {
 }
 
 func (r *reader) finish() {
-	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || slices.ContainsFunc(r.Rejected, func(p cluster.Rejected) bool { return p.Node == r.From }))
+	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || slices.ContainsFunc(r.Rejected, func(p election.Rejected) bool { return p.Node == r.From }))
 	switch {
 	case r.Asked:
 		r.Why = cmp.Or(r.handOver.Why, r.From+" handed over")

@@ -1,0 +1,410 @@
+package connectivity
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+var noon = time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
+
+const after = 10 * time.Second
+
+// unreachable returns the contact of a manager that has failed many probes.
+func unreachable(r ProbeResult, at time.Time) Contact { return Contact{Result: r, At: at, Misses: 9} }
+
+// cutOffTrio returns node1 of three managers, cut off from the others for minority_after.
+func cutOffTrio() (Observation, Judgement) {
+	c := Observation{
+		Self:       "node1",
+		Managers:   []string{"node1", "node2", "node3"},
+		RaftLeader: cluster.No,
+		Contacts: map[string]Contact{
+			"node2": unreachable(ProbeSilent, noon),
+			"node3": unreachable(ProbeSilent, noon),
+		},
+		Fresh:   2 * time.Second,
+		Outside: []Outside{{"gateway 10.0.0.1", cluster.Yes}},
+	}
+	return c, Judgement{Verdict: cluster.Undecided, lastMajority: noon.Add(-after)}
+}
+
+// judged lists changes to cutOffTrio, each with the expected verdict.
+var judged = []struct {
+	name   string
+	change func(*Observation, *Judgement)
+	want   cluster.Verdict
+	reason string
+}{
+	{"cut off for long enough", func(*Observation, *Judgement) {}, cluster.Minority,
+		"for 10s Consul has had no leader and 1 of 3 managers answer"},
+	{"cut off since now", func(_ *Observation, b *Judgement) { *b = Judgement{Verdict: cluster.Majority} }, cluster.Undecided,
+		"Consul has no leader and 1 of 3 managers answer; the verdict changes if this lasts 10s"},
+	{"one instant too early", func(_ *Observation, b *Judgement) { b.lastMajority = b.lastMajority.Add(1) }, cluster.Undecided, ""},
+	{"the clock was set back", func(_ *Observation, b *Judgement) { b.lastMajority = noon.Add(time.Hour) }, cluster.Undecided, ""},
+	{"Consul has a leader, nobody answers", func(c *Observation, _ *Judgement) { c.RaftLeader = cluster.Yes }, cluster.Majority, "Consul has a leader"},
+	{"the local agent refuses or answers 500", func(c *Observation, _ *Judgement) { c.RaftLeader = cluster.Unknown }, cluster.Undecided,
+		"1 of 3 managers answer, and the local Consul agent cannot be asked for a leader"},
+	{"Consul is down everywhere, one peer answers", func(c *Observation, b *Judgement) {
+		c.Contacts["node2"] = Contact{}.Next(noon, ProbeAnswered)
+		*b = Judgement{Verdict: cluster.Majority}
+	}, cluster.Majority, "Consul has no leader, but 2 of 3 managers answer"},
+	{"a peer that was not probed lately", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"] = unreachable(ProbeSilent, noon.Add(-3*time.Second))
+	}, cluster.Undecided, "Consul has no leader, 1 of 3 managers answer, and 1 are not known"},
+	{"an old answer is no answer", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"] = Contact{}.Next(noon.Add(-3*time.Second), ProbeAnswered)
+	}, cluster.Undecided, ""},
+	{"a peer that refuses is not there", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"] = unreachable(ProbeRefused, noon)
+	}, cluster.Minority, ""},
+	{"nothing outside answers", func(c *Observation, _ *Judgement) {
+		c.Outside = []Outside{{"gateway 10.0.0.1", cluster.No}, {"10.9.9.9", cluster.No}}
+	}, cluster.Isolated, "for 10s Consul has had no leader and 1 of 3 managers answer; no answer from gateway 10.0.0.1, 10.9.9.9"},
+	{"too few pings", func(c *Observation, _ *Judgement) {
+		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", cluster.Unknown}}, true
+	}, cluster.Undecided, "for 10s Consul has had no leader and 1 of 3 managers answer; still waiting for pings to gateway 10.0.0.1"},
+	{"too few pings since a restart in the minority", func(c *Observation, b *Judgement) {
+		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", cluster.Unknown}}, true
+		*b = Judgement{Verdict: cluster.Minority, Reason: "as before", lastMajority: noon.Add(-after)}
+	}, cluster.Minority, "as before"},
+	{"too few pings since a restart while isolated", func(c *Observation, b *Judgement) {
+		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", cluster.Unknown}}, true
+		*b = Judgement{Verdict: cluster.Isolated, Reason: "as before", lastMajority: noon.Add(-after)}
+	}, cluster.Isolated, "as before"},
+	{"pings are pending, and one answers", func(c *Observation, _ *Judgement) { c.Asking = true }, cluster.Minority, ""},
+	{"pings are pending, but the node is not alone", func(c *Observation, _ *Judgement) {
+		c.Managers = []string{"node1", "node2", "node3", "node4"}
+		c.Contacts["node2"], c.Contacts["node4"] = Contact{}.Next(noon, ProbeAnswered), c.Contacts["node3"]
+		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", cluster.Unknown}}, true
+	}, cluster.Minority, ""},
+	{"one manager has left a single probe unanswered", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"] = Contact{Result: ProbeSilent, At: noon, Misses: 1}
+	}, cluster.Undecided, "Consul has no leader and 1 of 3 managers answer; waiting for a second probe to confirm it"},
+	{"one manager has left a single probe unanswered since a restart in the minority", func(c *Observation, b *Judgement) {
+		c.Contacts["node2"] = Contact{Result: ProbeSilent, At: noon, Misses: 1}
+		b.Verdict = cluster.Minority
+	}, cluster.Minority, ""},
+	{"one manager answered just before", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"] = Contact{ProbeSilent, noon, noon.Add(-after + 1), 9}
+	}, cluster.Undecided, ""},
+	{"Consul's leader was heard just before", func(c *Observation, b *Judgement) {
+		c.RaftLeader, c.LeaderHeard = cluster.Yes, noon.Add(-after+1)
+		*b = c.Judge(noon, after, *b)
+		c.RaftLeader = cluster.No
+	}, cluster.Undecided, ""},
+	{"Consul's leader is remembered, and was heard long ago", func(c *Observation, b *Judgement) {
+		c.RaftLeader, c.LeaderHeard = cluster.Yes, noon.Add(-after)
+		*b = c.Judge(noon, after, *b)
+		c.RaftLeader = cluster.No
+	}, cluster.Minority, ""},
+	{"Consul had a leader, and it is unknown when that ended", func(c *Observation, b *Judgement) {
+		c.RaftLeader = cluster.Yes
+		*b = c.Judge(noon, after, *b)
+		c.RaftLeader = cluster.No
+	}, cluster.Undecided, ""},
+	{"Judge was not called for a while", func(_ *Observation, b *Judgement) { b.judgedAt = noon.Add(-2*time.Second - 1) }, cluster.Undecided, ""},
+	{"Judge was not called for a moment", func(_ *Observation, b *Judgement) { b.judgedAt = noon.Add(-2 * time.Second) }, cluster.Minority, ""},
+	{"one ping target answers", func(c *Observation, _ *Judgement) {
+		c.Outside = []Outside{{"gateway 10.0.0.1", cluster.No}, {"10.9.9.9", cluster.Yes}}
+	}, cluster.Minority, ""},
+	{"one ping target is not known", func(c *Observation, _ *Judgement) {
+		c.Outside = []Outside{{"gateway 10.0.0.1", cluster.No}, {"10.9.9.9", cluster.Unknown}}
+	}, cluster.Minority, ""},
+	{"no gateway is known and there is no target", func(c *Observation, _ *Judgement) { c.Outside = nil }, cluster.Minority, ""},
+	{"nothing outside answers, but a peer's host refuses", func(c *Observation, _ *Judgement) {
+		c.Outside = []Outside{{"gateway 10.0.0.1", cluster.No}}
+		c.Contacts["node2"] = unreachable(ProbeRefused, noon)
+	}, cluster.Minority, ""},
+	{"a cluster of one", func(c *Observation, b *Judgement) {
+		c.Managers, *b = []string{"node1"}, Judgement{}
+	}, cluster.Majority, "Consul has no leader, but 1 of 1 managers answer"},
+	{"one of two is lost", func(c *Observation, _ *Judgement) { c.Managers = []string{"node1", "node2"} }, cluster.Minority, ""},
+	{"a runner does not count itself", func(c *Observation, _ *Judgement) {
+		c.Self = "runner1"
+		c.Contacts["node1"] = Contact{}.Next(noon, ProbeAnswered)
+	}, cluster.Minority, "for 10s Consul has had no leader and 1 of 3 managers answer"},
+	{"the members are not known", func(c *Observation, _ *Judgement) { c.Managers = nil }, cluster.Undecided,
+		"Consul has no leader and the members are not known"},
+}
+
+func TestJudgeNamedCases(t *testing.T) {
+	for _, tc := range judged {
+		t.Run(tc.name, func(t *testing.T) {
+			c, before := cutOffTrio()
+			tc.change(&c, &before)
+			got := c.Judge(noon, after, before)
+			if got.Verdict != tc.want || tc.reason != "" && got.Reason != tc.reason {
+				t.Errorf("got %s (%s), want %s (%s)", got.Verdict, got.Reason, tc.want, tc.reason)
+			}
+		})
+	}
+}
+
+// A flapping link must not end a minority. The other managers have to answer for a fifth of
+// minority_after without a break.
+func TestJudgeHealing(t *testing.T) {
+	c, j := cutOffTrio()
+	at := func(d time.Duration, node2 ProbeResult) Judgement {
+		c.Contacts["node2"] = c.Contacts["node2"].Next(noon.Add(d), node2)
+		c.Contacts["node3"] = unreachable(ProbeSilent, noon.Add(d))
+		j = c.Judge(noon.Add(d), after, j)
+		return j
+	}
+	for _, step := range []struct {
+		d     time.Duration
+		node2 ProbeResult
+		want  cluster.Verdict
+	}{
+		{0, ProbeSilent, cluster.Minority},
+		{1 * time.Second, ProbeAnswered, cluster.Undecided},
+		{2 * time.Second, ProbeSilent, cluster.Undecided},
+		{3 * time.Second, ProbeAnswered, cluster.Undecided},
+		{4900 * time.Millisecond, ProbeAnswered, cluster.Undecided},
+		{5 * time.Second, ProbeAnswered, cluster.Majority},
+		{6 * time.Second, ProbeSilent, cluster.Undecided},
+		{7 * time.Second, ProbeAnswered, cluster.Majority}, // a short gap does not matter in the majority
+		{8 * time.Second, ProbeSilent, cluster.Undecided},
+		{10 * time.Second, ProbeSilent, cluster.Undecided},
+		{12 * time.Second, ProbeSilent, cluster.Undecided},
+		{14 * time.Second, ProbeSilent, cluster.Undecided},
+		{16 * time.Second, ProbeSilent, cluster.Undecided},
+		{16999 * time.Millisecond, ProbeSilent, cluster.Undecided},
+		{17 * time.Second, ProbeSilent, cluster.Minority}, // counted from the last answer
+	} {
+		if got := at(step.d, step.node2); got.Verdict != step.want {
+			t.Fatalf("at %s: got %s (%s), want %s", step.d, got.Verdict, got.Reason, step.want)
+		}
+	}
+	c.RaftLeader = cluster.Yes
+	if got := at(19*time.Second, ProbeSilent); got.Verdict != cluster.Majority {
+		t.Errorf("with a Consul leader: got %s (%s), want majority at once", got.Verdict, got.Reason)
+	}
+}
+
+// When the network returns, the gateway may answer before the managers do. A node that was isolated
+// must not serve a minority in between.
+func TestJudgeAfterIsolation(t *testing.T) {
+	c, j := cutOffTrio()
+	c.Outside = []Outside{{"gateway 10.0.0.1", cluster.No}}
+	for _, step := range []struct {
+		d       time.Duration
+		outside cluster.Tri
+		want    cluster.Verdict
+	}{
+		{0, cluster.No, cluster.Isolated},
+		{1 * time.Second, cluster.Yes, cluster.Undecided},
+		{2 * time.Second, cluster.No, cluster.Isolated},
+		{3 * time.Second, cluster.Yes, cluster.Undecided},
+		{4 * time.Second, cluster.Yes, cluster.Undecided},
+		{5 * time.Second, cluster.Yes, cluster.Undecided},
+		{5*time.Second + 1, cluster.Yes, cluster.Minority}, // all were probed since
+		{6 * time.Second, cluster.Yes, cluster.Minority},
+	} {
+		now := noon.Add(step.d)
+		c.Outside[0].Reached = step.outside
+		c.Contacts["node2"], c.Contacts["node3"] = unreachable(ProbeSilent, now), unreachable(ProbeSilent, now)
+		if j = c.Judge(now, after, j); j.Verdict != step.want {
+			t.Fatalf("at %s: got %s (%s), want %s", step.d, j.Verdict, j.Reason, step.want)
+		}
+	}
+}
+
+// worse orders the verdicts from best to worst. A better input never gives a worse verdict.
+var worse = []cluster.Verdict{cluster.Majority, cluster.Undecided, cluster.Minority, cluster.Isolated}
+
+// TestJudgeEnumerated checks Judge's invariants for every observation of one to four managers,
+// after every kind of previous judgement.
+func TestJudgeEnumerated(t *testing.T) {
+	pasts := map[string]Judgement{
+		"start":                 {},
+		"majority":              {Verdict: cluster.Majority},
+		"cut for less":          {Verdict: cluster.Undecided, lastMajority: noon.Add(-after + 1)},
+		"cut for long":          {Verdict: cluster.Undecided, lastMajority: noon.Add(-after)},
+		"minority":              {Verdict: cluster.Minority, lastMajority: noon.Add(-time.Hour), wasCutOff: true},
+		"isolated":              {Verdict: cluster.Isolated, lastMajority: noon.Add(-time.Hour), wasCutOff: true},
+		"healing":               {Verdict: cluster.Undecided, healingSince: noon.Add(-after/5 + 1), wasCutOff: true},
+		"healed":                {Verdict: cluster.Undecided, healingSince: noon.Add(-after / 5), wasCutOff: true},
+		"cut off, then unknown": {Verdict: cluster.Undecided, wasCutOff: true},
+	}
+	outsides := [][]Outside{nil, {{"gw", cluster.Unknown}}, {{"gw", cluster.No}}, {{"gw", cluster.Yes}},
+		{{"gw", cluster.No}, {"t", cluster.Unknown}}, {{"gw", cluster.No}, {"t", cluster.No}}, {{"gw", cluster.No}, {"t", cluster.Yes}}}
+	seen := 0
+	for past, before := range pasts {
+		for _, leader := range []cluster.Tri{cluster.Unknown, cluster.No, cluster.Yes} {
+			for _, outside := range outsides {
+				for peers := range 4 {
+					results := make([]ProbeResult, peers)
+					for {
+						seen++
+						checkJudgement(t, past, before, leader, outside, results)
+						if !next(results) {
+							break
+						}
+					}
+				}
+			}
+		}
+	}
+	if want := len(pasts) * 3 * len(outsides) * (1 + 4 + 16 + 64); seen != want {
+		t.Errorf("walked %d observations, want %d", seen, want)
+	}
+}
+
+// next increments results as a number in base 4, and reports whether it did not overflow.
+func next(results []ProbeResult) bool {
+	for i := range results {
+		if results[i] < ProbeSilent {
+			results[i]++
+			return true
+		}
+		results[i] = ProbeUnknown
+	}
+	return false
+}
+
+func observed(leader cluster.Tri, outside []Outside, results []ProbeResult) Observation {
+	c := Observation{Self: "node0", Managers: []string{"node0"}, RaftLeader: leader,
+		Contacts: map[string]Contact{}, Fresh: time.Second, Outside: outside}
+	for i, r := range results {
+		name := fmt.Sprintf("node%d", i+1)
+		c.Managers = append(c.Managers, name)
+		c.Contacts[name] = unreachable(r, noon)
+		if r == ProbeAnswered {
+			c.Contacts[name] = Contact{}.Next(noon, r)
+		}
+	}
+	return c
+}
+
+func checkJudgement(t *testing.T, past string, before Judgement, leader cluster.Tri, outside []Outside, results []ProbeResult) {
+	t.Helper()
+	got := observed(leader, outside, results).Judge(noon, after, before)
+	at := fmt.Sprintf("after %s, leader %s, outside %v, peers %v: %s (%s)", past, leader, outside, results, got.Verdict, got.Reason)
+
+	count := func(r ProbeResult) (n int) {
+		for _, x := range results {
+			if x == r {
+				n++
+			}
+		}
+		return n
+	}
+	answered, unknown := 1+count(ProbeAnswered), count(ProbeUnknown)
+	majority := answered*2 > len(results)+1
+	wasCutOff := got.Verdict == cluster.Minority || got.Verdict == cluster.Isolated
+
+	if !slices.Contains(worse, got.Verdict) || got.Reason == "" {
+		t.Errorf("%s: no verdict or no reason", at)
+	}
+	if len(got.Reached) != answered || len(got.Reached)+len(got.Missing) != len(results)+1 {
+		t.Errorf("%s: reached %v, missing %v", at, got.Reached, got.Missing)
+	}
+	if wasCutOff && (before.lastMajority.IsZero() || noon.Sub(before.lastMajority) < after) {
+		t.Errorf("%s: minority_after has not passed", at)
+	}
+	if wasCutOff && (majority || leader != cluster.No) {
+		t.Errorf("%s: a majority answers, or Consul may have a leader", at)
+	}
+	if wasCutOff && (answered+unknown)*2 > len(results)+1 {
+		t.Errorf("%s: the unknown managers could be a majority", at)
+	}
+	if got.Verdict == cluster.Majority && !majority && leader != cluster.Yes {
+		t.Errorf("%s: there is no majority", at)
+	}
+	if got.Verdict == cluster.Isolated && (len(outside) == 0 || answered > 1 || count(ProbeRefused) > 0 ||
+		slices.ContainsFunc(outside, func(o Outside) bool { return o.Reached != cluster.No })) {
+		t.Errorf("%s: something was reached, or may have been", at)
+	}
+	if got.wasCutOff != (got.Verdict != cluster.Majority && (before.wasCutOff || wasCutOff)) {
+		t.Errorf("%s: forgot, or made up, a minority", at)
+	}
+	rank := slices.Index(worse, got.Verdict)
+	for i := range results {
+		better := slices.Clone(results)
+		better[i] = ProbeAnswered
+		if b := observed(leader, outside, better).Judge(noon, after, before); slices.Index(worse, b.Verdict) > rank {
+			t.Errorf("%s: is %s when node%d answers", at, b.Verdict, i+1)
+		}
+	}
+	if b := observed(cluster.Yes, outside, results).Judge(noon, after, before); b.Verdict != cluster.Majority {
+		t.Errorf("%s: is %s when Consul has a leader", at, b.Verdict)
+	}
+}
+
+// round is one round of observations by one of three nodes: the results of its probes, whether
+// Consul has a leader, and how many rounds ago that leader was heard.
+type round struct {
+	node2, node3 ProbeResult
+	leader       cluster.Tri
+	heard        int
+}
+
+// TestJudgeSequences compares Judge with a simple model, for every sequence of six one-second
+// rounds. In the model, a node is in the minority if it is cut off now, has seen two probes fail in
+// a row, and has had no contact with the majority for three seconds.
+func TestJudgeSequences(t *testing.T) {
+	const rounds, lasts = 6, 3
+	kinds := []round{
+		{ProbeAnswered, ProbeSilent, cluster.No, 0},
+		{ProbeSilent, ProbeSilent, cluster.No, 0},
+		{ProbeUnknown, ProbeSilent, cluster.No, 0},
+		{ProbeSilent, ProbeSilent, cluster.Yes, 0},
+		{ProbeSilent, ProbeSilent, cluster.Yes, 2}, // the leader is gone, but the agent has not noticed
+		{ProbeSilent, ProbeSilent, cluster.Unknown, 0},
+	}
+	played, fell := 0, 0
+	sequence := make([]int, rounds)
+	for {
+		j, contacts, sign, silent := Judgement{}, map[string]Contact{}, -1, 0
+		for i, kind := range sequence {
+			r, now := kinds[kind], noon.Add(time.Duration(i)*time.Second)
+			contacts["node2"], contacts["node3"] = contacts["node2"].Next(now, r.node2), contacts["node3"].Next(now, r.node3)
+			c := Observation{Self: "node1", Managers: []string{"node1", "node2", "node3"}, RaftLeader: r.leader,
+				LeaderHeard: now.Add(-time.Duration(r.heard) * time.Second), Contacts: contacts, Fresh: 2 * time.Second}
+			j = c.Judge(now, lasts*time.Second, j)
+
+			isCut := r.leader == cluster.No && r.node2 != ProbeAnswered && r.node2 != ProbeUnknown
+			switch {
+			case r.leader == cluster.Yes:
+				sign = max(sign, i-r.heard)
+			case !isCut || i == 0:
+				sign = i
+			}
+			if i == 0 {
+				sign = 0 // contact before the first round is possible
+			}
+			if silent++; r.node2 == ProbeAnswered {
+				silent = 0
+			}
+			want := isCut && i-sign >= lasts && silent >= 2
+			if got := j.Verdict == cluster.Minority; got != want {
+				t.Fatalf("round %d of %v: %s (%s), want in the minority: %v", i, sequence, j.Verdict, j.Reason, want)
+			}
+			if want {
+				fell++
+			}
+		}
+		played++
+		if !countUp(sequence, len(kinds)) {
+			break
+		}
+	}
+	if played != 6*6*6*6*6*6 || fell == 0 {
+		t.Errorf("played %d sequences, %d times in the minority", played, fell)
+	}
+}
+
+// countUp increments digits as a number in base, and reports whether it did not overflow.
+func countUp(digits []int, base int) bool {
+	for i := range digits {
+		if digits[i]++; digits[i] < base {
+			return true
+		}
+		digits[i] = 0
+	}
+	return false
+}

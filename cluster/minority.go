@@ -1,0 +1,71 @@
+package cluster
+
+import (
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
+)
+
+// MinorityMode selects what a node does while it is cut off from the majority.
+type MinorityMode string
+
+// The minority modes: see the option minority_mode.
+const (
+	MinorityActive   MinorityMode = "active"
+	MinorityReadOnly MinorityMode = "read-only"
+	MinorityOff      MinorityMode = "off"
+)
+
+// HealMode selects which database is kept after a partition: see the option heal.
+type HealMode string
+
+// The heal modes.
+const (
+	HealMostRecent HealMode = "most-recent"
+	HealMajority   HealMode = "majority"
+)
+
+// TimelineGap is the least number of timelines that a node skips when it serves a minority.
+// PostgreSQL identifies a timeline only by its number, so the minority must avoid the numbers that
+// the majority may use in the meantime.
+const TimelineGap = 16
+
+// Partition describes a minority that was cut off and had its own active node. Its writes are at
+// risk until the partition heals.
+type Partition struct {
+	Active string       `json:"active"` // the node that served it
+	Epoch  Epoch        `json:"epoch"`  // the cluster's epoch when the minority was cut off
+	Fork   wal.Position `json:"fork"`   // where its WAL leaves the cluster's
+	Since  time.Time    `json:"since"`
+}
+
+// TimelinesToSkip returns how many timeline numbers a node skips when it promotes in a minority.
+// The node is on timeline current, and used is the latest that it has created in a minority.
+//
+// Each manager owns one number in every block of TimelineGap*(managers+1) numbers. Two minorities
+// therefore never create the same timeline, even if they start from different ones. A removed node
+// keeps its numbers, because it may be serving a minority right now.
+func (v View) TimelinesToSkip(node string, current, used wal.Timeline) int {
+	managers := v.Managers()
+	for name := range v.Removed {
+		if !slices.Contains(managers, name) {
+			managers = append(managers, name)
+		}
+	}
+	slices.Sort(managers)
+	block := wal.Timeline(TimelineGap * (len(managers) + 1))
+	next := wal.Timeline(TimelineGap * (slices.Index(managers, node) + 1))
+	if past := max(current+TimelineGap, used); next <= past {
+		next += ((past-next)/block + 1) * block
+	}
+	return int(next - current - 1)
+}
+
+// ServedBy returns the node that served the partition, or "" if s is nil.
+func (s *Partition) ServedBy() string {
+	if s == nil {
+		return ""
+	}
+	return s.Active
+}

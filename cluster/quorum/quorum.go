@@ -1,0 +1,102 @@
+// Package quorum decides which standbys must confirm a commit, and how to change them so that the
+// next election still finds every acknowledged commit. Start with [Plan].
+package quorum
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Covers reports whether it is safe to publish s while PostgreSQL uses q. It is safe if every
+// group that satisfies an election under s overlaps every group that can acknowledge a commit under
+// q. Formally, each subset of q.Members of size q.K intersects each subset of s.Members of size
+// len(s.Members)-s.K+1.
+//
+// This is the invariant of Patroni's quorum commit
+// (https://patroni.readthedocs.io/en/latest/replication_modes.html), extended to sets that change.
+func Covers(s cluster.SyncSet, q cluster.Quorum) bool {
+	outside := len(without(q.Members, s.Members...))
+	return q.K-outside >= s.K
+}
+
+// Desired returns the quorum for a cluster with that many managers. standbys are the nodes
+// that stream and have caught up. K standbys and the active node together form a majority. In mode
+// Available, K shrinks to the number of standbys.
+func Desired(mode cluster.SyncMode, managers int, standbys []string) cluster.Quorum {
+	k := managers / 2
+	if mode == cluster.Available {
+		k = min(k, len(standbys))
+	}
+	if mode == cluster.Async || k == 0 {
+		return cluster.Quorum{}
+	}
+	return cluster.Quorum{Members: union(standbys, nil), K: k}
+}
+
+// Initial returns the quorum that a new active node starts with, given its possible standbys.
+// In mode Available it leaves out the former active node, unless that lowers K. That node returns
+// late, and leaving it out avoids a change of quorum while writes are waiting.
+func Initial(v cluster.View, standbys []string) cluster.Quorum {
+	mode, managers := v.SyncMode(), len(v.Managers())
+	all := Desired(mode, managers, standbys)
+	if rest := Desired(mode, managers, without(standbys, v.Sync.Active)); mode == cluster.Available && rest.K == all.K {
+		return rest
+	}
+	return all
+}
+
+// Step is the next step towards the wanted quorum. At most one of Publish, Apply and Wait is
+// set.
+type Step struct {
+	Publish *cluster.SyncSet // write the sync key
+	Apply   *cluster.Quorum  // set synchronous_standby_names, and verify that it is in effect
+	Wait    bool             // wait until K of the wanted members have flushed past the change
+	Reason  string
+}
+
+// Plan returns the next step of a change of quorum. The published set covers PostgreSQL's
+// quorum at every moment, even if the active node dies between two steps:
+//
+//  1. Publish the union of the old and new members, with the lower K. An election then asks every
+//     node that may have confirmed a commit under either quorum.
+//  2. Change the quorum in PostgreSQL.
+//  3. Publish the new set, once K of its members have flushed all WAL from before the change.
+//
+// flushed reports whether the condition of step 3 holds.
+func Plan(published cluster.SyncSet, inEffect, want cluster.Quorum, flushed bool) Step {
+	goal := published
+	goal.Members, goal.K = want.Members, want.K
+	if inEffect.Equal(want) {
+		switch {
+		case equal(published, goal):
+			return Step{Reason: "the sync set is up to date"}
+		case want.K > 0 && !flushed:
+			return Step{Wait: true, Reason: fmt.Sprintf("waiting until %s have flushed the WAL from before the change", want)}
+		}
+		return Step{Publish: &goal, Reason: fmt.Sprintf("commits are confirmed by %s", want)}
+	}
+	bridge := published
+	bridge.Members, bridge.K = union(published.Members, want.Members), min(published.K, want.K)
+	if !Covers(published, want) {
+		return Step{Publish: &bridge, Reason: fmt.Sprintf("commits will be confirmed by %s", want)}
+	}
+	return Step{Apply: &want, Reason: fmt.Sprintf("making commits wait for %s", want)}
+}
+
+func equal(s, o cluster.SyncSet) bool {
+	return s.Epoch == o.Epoch && s.Active == o.Active && s.K == o.K && slices.Equal(union(s.Members, nil), union(o.Members, nil))
+}
+
+// without returns the names that are not in drop, in their original order.
+func without(names []string, drop ...string) []string {
+	return slices.DeleteFunc(slices.Clone(names), func(n string) bool { return slices.Contains(drop, n) })
+}
+
+// union returns the names in a or b, sorted and without duplicates.
+func union(a, b []string) []string {
+	u := slices.Concat(a, b)
+	slices.Sort(u)
+	return slices.Compact(u)
+}

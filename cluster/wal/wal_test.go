@@ -1,0 +1,23 @@
+package wal
+
+import "testing"
+
+func TestFork(t *testing.T) {
+	line := History{{1, 100}, {2, 200}}
+	for name, c := range map[string]struct {
+		other History
+		at    Position
+		want  Position
+	}{
+		"an ancestor":              {nil, Position{1, 90}, Position{1, 90}},
+		"too far on an old one":    {nil, Position{1, 130}, Position{1, 100}},
+		"another second timeline":  {History{{1, 80}}, Position{2, 150}, Position{1, 80}},
+		"another third timeline":   {History{{1, 100}, {2, 150}}, Position{50, 300}, Position{2, 150}},
+		"beyond the end of second": {History{{1, 100}}, Position{2, 250}, Position{2, 200}},
+		"the same history":         {line, Position{3, 400}, Position{3, 400}},
+	} {
+		if got := line.Fork(3, c.other, c.at); got != c.want {
+			t.Errorf("%s: %v, want %v", name, got, c.want)
+		}
+	}
+}
