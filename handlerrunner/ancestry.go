@@ -125,6 +125,12 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 	return t.epoch == active.Epoch && t.descendsFrom(at, history), nil
 }
 
+// admitsUnknownPositions reports whether a standby may connect before its WAL position is known. It
+// may if the active node is open, and adds standbys to its quorum only after it has seen them.
+func admitsUnknownPositions(v cluster.View) bool {
+	return v.Leader.Ready && v.SyncMode() != cluster.Strict
+}
+
 // needsRewind reports whether WAL that ends at p has left the active node's history. A rewind does
 // not help a standby that only lacks WAL.
 func (a *ancestry) needsRewind(ctx context.Context, p wal.Position) bool {

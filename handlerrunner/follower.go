@@ -93,12 +93,6 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 	return true, f.state.recordOrigins(active.Origins)
 }
 
-// admitsUnknownPositions reports whether a standby may connect before its WAL position is known. It
-// may if the active node is open, and adds standbys to its quorum only after it has seen them.
-func admitsUnknownPositions(v cluster.View) bool {
-	return v.Leader.Ready && v.SyncMode() != cluster.Strict
-}
-
 // lacksWAL reports whether the standby has made no progress for so long that it must be cloned.
 func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Database) cluster.Tri {
 	// PostgreSQL connects only when it has replayed the WAL that it has.

@@ -63,8 +63,9 @@ type Handler struct {
 	departed   atomic.Bool // this node has left Consul
 }
 
-// New reads the state file and returns a Handler for Run. Each part calls only parts above it. The
-// exception is the lease keeper, which gets callbacks for when a renewal fails.
+// New reads the state file and returns a Handler for Run. A part calls only the parts that it is
+// given here, and those are made before it. Two kinds of callbacks lead back: wake wakes the
+// driver, and the lease keeper calls the lock and the failsafe when it renews.
 func New(options Options) (*Handler, error) {
 	o := &options
 	if o.Kind == cluster.Runner {
@@ -90,7 +91,8 @@ func New(options Options) (*Handler, error) {
 
 	h.follower = &follower{Options: o, state: state, db: db, ancestry: h.ancestry}
 	h.rejoiner = &rejoiner{Options: o, state: state, view: view, db: db, job: job, ancestry: h.ancestry}
-	h.sync = &syncSet{Options: o, view: view, db: db, job: job, background: h.background, lock: h.lock, connected: lastConnected{}}
+	h.sync = &syncSet{Options: o, view: view, db: db, lease: lease, job: job, background: h.background,
+		lock: h.lock, connected: lastConnected{}}
 	h.promoter = &promoter{Options: o, state: state, view: view, db: db, job: job, lock: h.lock, sync: h.sync}
 	h.voter = &voter{Options: o, state: state, view: view, db: db, lease: lease,
 		failsafe: h.failsafe, eligibility: h.eligibility}

@@ -16,8 +16,6 @@ import (
 const (
 	// dropAfter is how long a member of the sync set may be disconnected before it is dropped.
 	dropAfter = 2 * time.Second
-	// maxLag is how many bytes a standby may be behind to join the sync set or to take over.
-	maxLag = 16 << 20
 	// releaseEvery is how often the row changes that all standbys have are released.
 	releaseEvery = 15 * time.Second
 )
@@ -30,6 +28,7 @@ type syncSet struct {
 	*Options
 	view       *viewCache
 	db         *localDatabase
+	lease      *leaseKeeper
 	lock       *leaderLock
 	job        *job
 	background *background
@@ -50,7 +49,7 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	// After that time the lease may have ended, and the driver must react.
 	ctx, cancel := context.WithTimeout(ctx, lifetime(s.lock.ttl()))
 	defer cancel()
-	s.lock.lease.bind(ctx)
+	s.lease.bind(ctx)
 	db, others := s.db.cached(), s.otherManagers(o.View)
 	if !slices.Equal(others, s.slots) {
 		if err := s.Postgres.EnsureSlots(ctx, o.LeaseEpoch.FencingToken(), others); err != nil {
@@ -119,7 +118,7 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 
 // publish writes the sync key, if it is still as in view.
 func (s *syncSet) publish(ctx context.Context, view cluster.View, set cluster.SyncSet) error {
-	lease := s.lock.lease.held()
+	lease := s.lease.held()
 	if lease == nil {
 		return fmt.Errorf("publish the sync set: %w", errSuperseded)
 	}
