@@ -226,7 +226,8 @@ func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	if kept == nil {
 		return nil
 	}
-	ready := cluster.Leader{Node: h.Node, Epoch: h.state.get().LockEpoch, Ready: true, Timeline: h.db.cached().Position.Timeline}
+	ready := cluster.Leader{Node: h.Node, Epoch: h.state.get().LockEpoch, Ready: true,
+		Timeline: h.db.cached().Position.Timeline, Origins: h.view.get().Leader.Origins}
 	if err := h.Postgres.AllowClients(ctx, true); err != nil {
 		return err
 	}
