@@ -20,6 +20,7 @@ var rules = map[string]struct {
 	why string
 }{
 	"cluster":        {[]string{"cluster"}, "decisions are pure: they know no adapter"},
+	"internal":       {nil, "all other packages may import it"},
 	"node/statefile": {nil, "it stores values of any type"},
 	"node/config":    {[]string{"cluster"}, "it describes a host in the cluster's words"},
 	"haproxy":        {[]string{"cluster"}, "it only renders a configuration"},
@@ -90,6 +91,9 @@ func checkImport(t *testing.T, path, folder, name string) {
 	}
 	rule, ruled := rules[unitOf(strings.TrimPrefix(filepath.Dir(path), "../"))]
 	ours, isOurs := strings.CutPrefix(name, module)
+	if ours == "internal/wait" && folder != "cluster" { // only decisions have no clock
+		return
+	}
 	test := strings.HasSuffix(filepath.Dir(path), "test") // registrytest and the like
 	if ruled && isOurs && !test && !slices.Contains(rule.may, unitOf(ours)) {
 		t.Errorf("%s imports %s: %s", path, name, rule.why)

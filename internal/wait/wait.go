@@ -1,0 +1,46 @@
+// Package wait is the one place for waiting and retrying. Every wait ends with its context.
+package wait
+
+import (
+	"context"
+	"time"
+)
+
+// Sleep waits for d. It returns ctx.Err(), which is nil unless the context has ended.
+func Sleep(ctx context.Context, d time.Duration) error {
+	return SleepOrWake(ctx, d, nil)
+}
+
+// SleepOrWake is like Sleep, but also returns when it receives from wake. wake may be nil.
+func SleepOrWake(ctx context.Context, d time.Duration, wake <-chan struct{}) error {
+	select {
+	case <-ctx.Done():
+	case <-wake:
+	case <-time.After(d):
+	}
+	return ctx.Err()
+}
+
+// Until calls try until it reports done or returns an error, and sleeps for every between two
+// calls. The first call is made at once, even if the context has ended. Until returns the error of
+// try, or else that of the context.
+func Until(ctx context.Context, every time.Duration, try func() (done bool, err error)) error {
+	for {
+		if done, err := try(); done || err != nil {
+			return err
+		}
+		if err := Sleep(ctx, every); err != nil {
+			return err
+		}
+	}
+}
+
+// Retry calls try until it succeeds, and sleeps for every between two calls. If the context ends
+// first, Retry returns the last error of try, which says more than that of the context.
+func Retry(ctx context.Context, every time.Duration, try func() error) error {
+	for {
+		if err := try(); err == nil || Sleep(ctx, every) != nil {
+			return err
+		}
+	}
+}
