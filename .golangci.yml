@@ -31,7 +31,6 @@ linters:
       # Test tools, dev mode and the example. None of them runs on a member of a real cluster.
       - ^(dev|docs|example|test)/
       - ^(haproxy/haproxytest|packaging/generate|pgrepl/pgtest|registry/registrytest)/
-      - ^services/supervisor/
     rules:
       # InsecureSkipVerify. VerifyConnection verifies instead, because the CAs change at run time.
       - path: ^(certs|filesync)/tls\.go$

@@ -32,7 +32,7 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 
 # The packages whose tests are fast and need no server.
 FAST := api certs cli/... cluster/... cmd/... drill filesync/folders filesync/tree \
-	filesync/versions membership node/config node/statefile pgrepl/divergence services/unitfile
+	filesync/versions membership node/config node/statefile pgrepl/divergence
 
 check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a report of long lines
 	$(GO) test -tags $(TAGS) $(addprefix ./,$(FAST))

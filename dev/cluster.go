@@ -3,7 +3,6 @@
 package dev
 
 import (
-	"context"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
@@ -17,11 +16,10 @@ import (
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/services"
-	"github.com/understudy-ha/understudy/services/proctree"
-	"github.com/understudy-ha/understudy/services/supervisor"
 )
 
 // Cluster describes a dev cluster. It is stored in dev.json in the cluster's folder.
@@ -139,19 +137,13 @@ func (n Node) layout() config.Layout { return config.Paths(n.Root) }
 
 func (n Node) init() *services.Exec { return services.NewExec(n.layout().InitSocket()) }
 
-// record returns the PIDs of a node's guard and init, and reports whether the node is up.
-func (n Node) record() (supervisor.Record, bool) {
-	r, err := statefile.Read[supervisor.Record](recordFile(n.layout()))
-	return r, err == nil && r.Guard.Alive()
+// process returns the init of a node, and reports whether the node is up.
+func (n Node) process() (procs.Process, bool) {
+	p, err := statefile.Read[procs.Process](recordFile(n.layout()))
+	return p, err == nil && p.Alive()
 }
 
 func recordFile(l config.Layout) string { return filepath.Join(l.Run, "init.json") }
-
-// frozen reports whether Freeze has stopped a node that is up.
-func frozen(r supervisor.Record) bool {
-	p, ok := proctree.Read(r.Init.PID)
-	return ok && p.State == 'T'
-}
 
 // newNodes returns the managers and then the runners, with consecutive addresses.
 func newNodes(dir string, managers, runners int, first string) ([]Node, error) {
@@ -177,15 +169,6 @@ func newNodes(dir string, managers, runners int, first string) ([]Node, error) {
 
 // ErrUsage means that the arguments are invalid.
 var ErrUsage = errors.New("wrong usage")
-
-// states returns the states of a node's units, or nil if its init does not answer.
-func (n Node) states(ctx context.Context) map[string]services.State {
-	states, err := n.init().States(ctx)
-	if err != nil {
-		return nil
-	}
-	return states
-}
 
 // unitOf returns the unit of a component, such as "postgres" or "consul".
 func unitOf(component string) string {

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"os/signal"
 	"slices"
@@ -17,6 +18,8 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cli/lateflags"
+	"github.com/understudy-ha/understudy/dev/procs"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // The exit codes of the dev commands; see docs/reference/exit-codes.md.
@@ -34,11 +37,12 @@ func Commands() *cli.Command {
 		Description: "Each node is a folder with its own PostgreSQL, Consul, daemons and init, on its own address.\n" +
 			"Example:\n   understudy dev up --detach && understudy dev info",
 		Subcommands: []*cli.Command{
-			upCommand(), infoCommand(), killCommand(), startCommand(),
+			upCommand(), infoCommand(), killCommand(),
+			nodeCommand("start", "start a node that is down", "understudy dev start node1", Start),
 			nodeCommand("stop", "shut a node down cleanly; an active node hands over first", "understudy dev stop node1", Stop),
 			nodeCommand("freeze", "stop everything on a node with SIGSTOP", "understudy dev freeze node1", Freeze),
 			nodeCommand("thaw", "resume a frozen node", "understudy dev thaw node1", Thaw),
-			cutCommand(), healCommand(), logsCommand(), downCommand(), guardCommand(), initCommand(),
+			cutCommand(), healCommand(), logsCommand(), downCommand(), initCommand(),
 		},
 	}
 }
@@ -156,11 +160,7 @@ func (i Info) table(w io.Writer) error {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(t, "NAME\tADDRESS\tSTATE\tSTATUS\tPOSTGRESQL\tRUNS")
 	for _, n := range i.Nodes {
-		var runs []string
-		for name := range n.Pids {
-			runs = append(runs, name)
-		}
-		slices.Sort(runs)
+		runs := slices.Sorted(maps.Keys(n.Pids))
 		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%s\n", n.Name, n.Address, n.State, n.StatusURL, cmp.Or(n.Postgres.DSN, "-"), strings.Join(runs, " "))
 	}
 	return t.Flush()
@@ -181,10 +181,6 @@ func killCommand() *cli.Command {
 			return Kill(c.Context, c.String("dir"), args[0], component)
 		}),
 	}
-}
-
-func startCommand() *cli.Command {
-	return nodeCommand("start", "start a node that is down", "understudy dev start node1", Start)
 }
 
 // nodeCommand returns a command that applies one operation to one node.
@@ -246,29 +242,13 @@ func downCommand() *cli.Command {
 	}
 }
 
-func guardCommand() *cli.Command {
-	return &cli.Command{
-		Name: "guard", Usage: "the outer process of a node", Hidden: true,
-		Flags: []cli.Flag{&cli.StringFlag{Name: "root", Required: true}, &cli.StringFlag{Name: "cgroup"}},
-		Action: action(0, 0, func(c *cli.Context, _ []string) error {
-			self, err := os.Executable()
-			if err != nil {
-				return fmt.Errorf("find this binary: %w", err)
-			}
-			root := c.String("root")
-			return RunGuard(root, c.String("cgroup"), []string{self, "dev", "init", "--root", root})
-		}),
-	}
-}
-
 func initCommand() *cli.Command {
 	return &cli.Command{
 		Name: "init", Usage: "the init of a node", Hidden: true,
 		Flags: []cli.Flag{&cli.StringFlag{Name: "root", Required: true}},
 		Action: action(0, 0, func(c *cli.Context, _ []string) error {
-			ctx, cancel := signal.NotifyContext(c.Context, syscall.SIGTERM)
-			defer cancel()
-			return RunInit(ctx, c.String("root"))
+			l := config.Paths(c.String("root"))
+			return procs.Run(procs.Options{List: Units(l.Root), Logs: l.Log, Socket: l.InitSocket(), Record: recordFile(l)})
 		}),
 	}
 }

@@ -12,8 +12,10 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 
+	"github.com/prometheus/procfs"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
@@ -189,10 +191,8 @@ func (c *Cluster) rules(cuts []cut) (string, error) {
 func nft(ctx context.Context, rules string) error {
 	command := exec.CommandContext(ctx, "nft", "-f", "-")
 	command.Stdin = strings.NewReader(rules)
-	var out bytes.Buffer
-	command.Stdout, command.Stderr = &out, &out
-	if err := command.Run(); err != nil {
-		return fmt.Errorf("set rules with nft: %w: %s", err, strings.TrimSpace(out.String()))
+	if out, err := command.CombinedOutput(); err != nil {
+		return fmt.Errorf("set rules with nft: %w: %s", err, bytes.TrimSpace(out))
 	}
 	return nil
 }
@@ -202,13 +202,10 @@ const cgroupBase = "/sys/fs/cgroup"
 
 // cgroupMount returns the mount point of cgroup v2, or "" if it is not mounted.
 func cgroupMount() string {
-	text, err := os.ReadFile("/proc/self/mounts")
-	if err != nil {
-		return ""
-	}
-	for line := range strings.Lines(string(text)) {
-		if f := strings.Fields(line); len(f) > 2 && f[2] == "cgroup2" {
-			return f[1]
+	mounts, _ := procfs.GetMounts()
+	for _, m := range mounts {
+		if m.FSType == "cgroup2" {
+			return m.MountPoint
 		}
 	}
 	return ""
@@ -248,19 +245,14 @@ func (c *Cluster) dropCgroups(ctx context.Context) error {
 func removeCgroup(ctx context.Context, dir string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	for {
-		err := os.Remove(dir)
-		if err == nil || errors.Is(err, fs.ErrNotExist) {
-			return nil
-		}
-		if !errors.Is(err, syscall.EBUSY) {
-			return fmt.Errorf("delete control group: %w", err)
-		}
-		select {
-		case <-ctx.Done():
-			procs, _ := os.ReadFile(filepath.Join(dir, "cgroup.procs"))
-			return fmt.Errorf("delete control group: processes %q are left in %s", strings.Fields(string(procs)), dir)
-		case <-time.After(5 * time.Millisecond):
-		}
+	var err error
+	_ = wait.Until(ctx, pollEvery, func() (bool, error) {
+		err = os.Remove(dir)
+		return !errors.Is(err, syscall.EBUSY), nil
+	})
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		left, _ := os.ReadFile(filepath.Join(dir, "cgroup.procs"))
+		return fmt.Errorf("delete control group: %w; its processes are %q", err, strings.Fields(string(left)))
 	}
+	return nil
 }

@@ -3,10 +3,11 @@ package dev
 import (
 	"encoding/json"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
+
+	"github.com/understudy-ha/understudy/dev/procs"
 )
 
 // talkers are two nodes that send to each other continuously.
@@ -16,15 +17,14 @@ func talkers(t *testing.T, first string) *Cluster {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := bare(t, first, 2, func(n Node) map[string]string {
+	c := bare(t, first, 2, "talk", func(n Node) procs.Spec {
 		peer := peers[0].Address
 		if n.Address == peer {
 			peer = peers[1].Address
 		}
-		return map[string]string{"talk.service": fmt.Sprintf(`[Service]
-ExecStart=%s
-Environment=UNDERSTUDY_TEST_ROLE=talk TALK_OWN=ADDRESS TALK_PEER=%s TALK_FILE=ROOT/heard
-`, os.Args[0], peer)}
+		return procs.Spec{Command: os.Args[:1], Env: map[string]string{
+			"UNDERSTUDY_TEST_ROLE": "talk", "TALK_OWN": n.Address, "TALK_PEER": peer, "TALK_FILE": filepath.Join(n.Root, "heard"),
+		}}
 	})
 	for _, n := range c.Nodes {
 		heardAll(t, n, hear(t, n))
@@ -145,7 +145,9 @@ func TestCutOneWay(t *testing.T) {
 }
 
 func TestCutRefuses(t *testing.T) {
-	c := bare(t, "127.10.4.45", 2, func(Node) map[string]string { return nil })
+	c := bare(t, "127.10.4.45", 2, "idle", func(Node) procs.Spec {
+		return procs.Spec{Command: []string{"/bin/true"}}
+	})
 	if err := Cut(t.Context(), c.Dir, "node1", "node1", false); !errors.Is(err, ErrUsage) {
 		t.Errorf("a node from itself: %v", err)
 	}

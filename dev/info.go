@@ -6,8 +6,7 @@ import (
 	"encoding/json"
 	"net"
 	"net/http"
-	"os"
-	"path/filepath"
+	"slices"
 	"strconv"
 	"time"
 
@@ -63,13 +62,9 @@ func Describe(ctx context.Context, dir string) (Info, error) {
 		return Info{}, err
 	}
 	info := Info{Dir: c.Dir, Nodes: make([]NodeInfo, len(c.Nodes))}
-	index := make(map[string]int)
-	for i, n := range c.Nodes {
-		index[n.Name] = i
-	}
 	err = c.each(func(n Node) error {
 		var err error
-		info.Nodes[index[n.Name]], err = n.describe(ctx)
+		info.Nodes[slices.Index(c.Nodes, n)], err = n.describe(ctx)
 		return err
 	})
 	return info, err
@@ -94,18 +89,19 @@ func (n Node) describe(ctx context.Context) (NodeInfo, error) {
 	for _, f := range conf.Files {
 		info.Folders = append(info.Folders, f.Path)
 	}
-	r, up := n.record()
+	init, up := n.process()
 	if !up {
 		return info, nil
 	}
-	info.Pids["init"] = r.Init.PID
-	if frozen(r) {
+	info.Pids["init"] = init.PID
+	if init.Frozen() {
 		info.State = StateFrozen
 		return info, nil
 	}
 	call, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	for unit, state := range n.states(call) {
+	states, _ := n.init().States(call) // none if the init does not answer
+	for unit, state := range states {
 		if state.MainPID != 0 {
 			info.Pids[componentOf(unit)] = state.MainPID
 		}
@@ -137,19 +133,4 @@ func status(ctx context.Context, url string) string {
 		return StateUp
 	}
 	return said.Role
-}
-
-// logFiles returns the logs of a node.
-func (n Node) logFiles() ([]string, error) {
-	entries, err := os.ReadDir(n.layout().Log)
-	if err != nil {
-		return nil, err
-	}
-	var files []string
-	for _, e := range entries {
-		if filepath.Ext(e.Name()) == ".log" {
-			files = append(files, filepath.Join(n.layout().Log, e.Name()))
-		}
-	}
-	return files, nil
 }

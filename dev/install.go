@@ -16,65 +16,62 @@ import (
 	"github.com/goccy/go-yaml"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/example/notes/units"
 	"github.com/understudy-ha/understudy/node/config"
-	"github.com/understudy-ha/understudy/services/supervisor"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
-
-// NodeSpec describes a node for Install.
-type NodeSpec struct {
-	Root        string // the node's folder
-	Name        string
-	Address     string       // in 127.0.0.0/8
-	Kind        cluster.Kind // empty: a manager
-	Managers    []string     // addresses where a runner finds a database
-	Bin         string       // folder of our binaries
-	Consul      string       // the consul binary
-	PostgresBin string       // folder of PostgreSQL's binaries
-}
 
 // longestRoot is the maximum length of a node's root. It leaves room for the sockets below it,
 // because the path of a unix socket is limited to 107 bytes.
 const longestRoot = 60
 
-// Install creates below spec.Root what the packages create on a host: folders, an empty PostgreSQL
-// with Debian's layout, understudy.yaml, the unit files and the example application. A runner gets
-// no PostgreSQL.
+// Install creates below n.Root what the packages create on a host: folders, an empty PostgreSQL
+// with Debian's layout, understudy.yaml, the units and the example application. A runner gets no
+// PostgreSQL.
 //
 // Install starts nothing, but enables PostgreSQL, as on a host. It is idempotent.
-func Install(ctx context.Context, spec NodeSpec) error {
-	if len(spec.Root) > longestRoot {
-		return fmt.Errorf("install %s: %w: the path %s is longer than %d bytes, too long for the sockets below it; choose a shorter --dir", spec.Name, ErrUsage, spec.Root, longestRoot)
+func (c *Cluster) Install(ctx context.Context, n Node) error {
+	if err := c.install(ctx, n); err != nil {
+		return fmt.Errorf("install %s: %w", n.Name, err)
 	}
-	major, err := postgresMajor(ctx, spec.PostgresBin)
+	return nil
+}
+
+func (c *Cluster) install(ctx context.Context, n Node) error {
+	if len(n.Root) > longestRoot {
+		return fmt.Errorf("%w: the path %s is longer than %d bytes, too long for the sockets below it; choose a shorter --dir", ErrUsage, n.Root, longestRoot)
+	}
+	major, err := postgresMajor(ctx, c.PostgresBin)
 	if err != nil {
-		return fmt.Errorf("install %s: %w", spec.Name, err)
+		return err
 	}
-	if err := traversable(spec.Root); err != nil {
-		return fmt.Errorf("install %s: %w", spec.Name, err)
+	postgres, err := postgresCredential()
+	if err != nil {
+		return err
 	}
-	l := config.Paths(spec.Root)
-	for _, dir := range []string{l.State, l.Log, l.SSL, l.Units, filepath.Join(l.Root, NotesFiles)} {
+	if err := traversable(n.Root); err != nil {
+		return err
+	}
+	l := n.layout()
+	for _, dir := range []string{l.State, l.Log, l.SSL, filepath.Join(l.Root, NotesFiles)} {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
-			return fmt.Errorf("install %s: %w", spec.Name, err)
+			return err
 		}
 	}
 	if err := makeRun(l); err != nil {
-		return fmt.Errorf("install %s: %w", spec.Name, err)
+		return err
 	}
-	if err := writeUnits(spec, major); err != nil {
-		return fmt.Errorf("install %s: %w", spec.Name, err)
+	for name, spec := range c.units(n, major, postgres) {
+		if err := Units(n.Root).Add(name, spec); err != nil {
+			return err
+		}
 	}
-	if err := writeConfig(spec, major); err != nil {
-		return fmt.Errorf("install %s: %w", spec.Name, err)
+	if err := c.writeConfig(n, major); err != nil || n.runner() {
+		return err
 	}
-	if spec.Kind == cluster.Runner {
-		return nil
+	if err := c.createPostgres(ctx, n, major, postgres); err != nil {
+		return err
 	}
-	if err := createPostgres(ctx, spec, major); err != nil {
-		return fmt.Errorf("install %s: %w", spec.Name, err)
-	}
-	return supervisor.Enable(l.Units, PostgresUnit)
+	return Units(n.Root).Enable(PostgresUnit)
 }
 
 // NotesFiles is the synced folder of the example application.
@@ -82,10 +79,7 @@ const NotesFiles = "/var/lib/notes/files"
 
 // makeRun creates the folders of /run, as a boot does.
 func makeRun(l config.Layout) error {
-	if err := os.MkdirAll(l.Run, 0o755); err != nil {
-		return fmt.Errorf("make run directory: %w", err)
-	}
-	for _, sockets := range []string{filepath.Join(l.Root, "run/postgresql"), filepath.Join(l.Run, "postgresql")} {
+	for _, sockets := range socketDirs(l) {
 		if err := os.MkdirAll(sockets, 0o755); err != nil {
 			return fmt.Errorf("make run directory: %w", err)
 		}
@@ -96,48 +90,36 @@ func makeRun(l config.Layout) error {
 	return nil
 }
 
+// socketDirs returns the folders of PostgreSQL's socket: Debian's, and that of a member.
+func socketDirs(l config.Layout) []string {
+	return []string{filepath.Join(l.Root, "run/postgresql"), filepath.Join(l.Run, "postgresql")}
+}
+
 // writeConfig writes understudy.yaml if it does not exist.
-func writeConfig(spec NodeSpec, major int) error {
-	file := config.Paths(spec.Root).Config
+func (c *Cluster) writeConfig(n Node, major int) error {
+	file := n.layout().Config
 	if _, err := os.Stat(file); err == nil {
 		return nil
 	}
-	c := config.Defaults()
-	c.Services = config.Services{Manager: "exec", Always: []string{units.Web}}
-	if spec.Kind == cluster.Runner {
-		c.Node.Kind = cluster.Runner
+	conf := config.Defaults()
+	conf.Services = config.Services{Manager: "exec", Always: []string{notesWeb}}
+	if n.runner() {
+		conf.Node.Kind = cluster.Runner
 	} else {
-		home, conf := postgresDirs(major)
-		c.Postgres = config.Postgres{
-			BinDir: spec.PostgresBin, DataDir: home, ConfigFile: filepath.Join(conf, "postgresql.conf"),
+		data, etc := postgresDirs("/", major)
+		conf.Postgres = config.Postgres{
+			BinDir: c.PostgresBin, DataDir: data, ConfigFile: filepath.Join(etc, "postgresql.conf"),
 			Port: PortPostgres, User: postgresUser(), Unit: PostgresUnit,
 		}
-		c.Services.Leader = []string{units.Worker}
+		conf.Services.Leader = []string{notesWorker}
 	}
-	c.Files = []config.Folder{{Path: NotesFiles}}
-	text, err := yaml.Marshal(c)
+	conf.Files = []config.Folder{{Path: NotesFiles}}
+	text, err := yaml.Marshal(conf)
 	if err != nil {
 		return fmt.Errorf("write configuration: %w", err)
 	}
-	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return fmt.Errorf("write configuration: %w", err)
-	}
-	return replaceFile(file, "# The name and the address are set by 'understudy cluster start' and 'join'.\n"+string(text))
-}
-
-// replaceFile replaces a file atomically.
-func replaceFile(file, text string) error {
-	if old, err := os.ReadFile(file); err == nil && string(old) == text {
-		return nil
-	}
-	temp := file + ".new"
-	if err := os.WriteFile(temp, []byte(text), 0o644); err != nil {
-		return fmt.Errorf("write file: %w", err)
-	}
-	if err := os.Rename(temp, file); err != nil {
-		return fmt.Errorf("write file: %w", err)
-	}
-	return nil
+	const header = "# The name and the address are set by 'understudy cluster start' and 'join'.\n"
+	return statefile.WriteText(file, append([]byte(header), text...), 0o644)
 }
 
 // FindBinaries locates the programs that a dev cluster runs. It looks for our binaries in bin, or

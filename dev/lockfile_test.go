@@ -8,9 +8,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-
-	"github.com/understudy-ha/understudy/node/config"
-	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
 // After a power cut, the PID in PostgreSQL's lock files may belong to another process of its user.
@@ -30,10 +27,10 @@ func TestPostgresStartsAfterItsPIDWasReused(t *testing.T) {
 	}
 
 	// The lock files of a running server stay: the loop below reads them.
-	unit, err := unitfile.Load(config.Paths(n.Root).Units, PostgresUnit)
+	unit, err := Units(n.Root).Load(PostgresUnit)
 	check(err)
-	for _, pre := range unit.StartPre {
-		check(commandAsOwner(t, dataDir, pre.Argv...).Run())
+	for _, argv := range append(unit.Require, unit.Before) {
+		check(commandAsOwner(t, dataDir, argv...).Run())
 	}
 
 	check(Kill(t.Context(), c.Dir, n.Name, All))

@@ -5,10 +5,13 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // followEvery is how often Logs checks for new lines.
@@ -35,14 +38,15 @@ func Logs(ctx context.Context, w io.Writer, dir, node string, lines int, follow 
 	tails := make(map[string]*tail)
 	for first := true; ; first = false {
 		for _, n := range nodes {
-			files, err := n.logFiles()
+			files, err := fs.Glob(os.DirFS(n.layout().Log), "*.log")
 			if err != nil {
 				return fmt.Errorf("read logs of %s: %w", n.Name, err)
 			}
-			for _, file := range files {
+			for _, name := range files {
+				file := filepath.Join(n.layout().Log, name)
 				t := tails[file]
 				if t == nil {
-					t = &tail{file: file, label: fmt.Sprintf("%s %-15s ", n.Name, strings.TrimPrefix(strings.TrimSuffix(filepath.Base(file), ".log"), "understudy-"))}
+					t = &tail{file: file, label: fmt.Sprintf("%s %-15s ", n.Name, strings.TrimPrefix(strings.TrimSuffix(name, ".log"), "understudy-"))}
 					tails[file] = t
 				}
 				last := lines
@@ -54,13 +58,8 @@ func Logs(ctx context.Context, w io.Writer, dir, node string, lines int, follow 
 				}
 			}
 		}
-		if !follow {
+		if !follow || wait.Sleep(ctx, followEvery) != nil {
 			return nil
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(followEvery):
 		}
 	}
 }

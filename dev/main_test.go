@@ -16,7 +16,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/understudy-ha/understudy/services/supervisor"
+	"github.com/understudy-ha/understudy/dev/procs"
 )
 
 // The test binary also acts as understudy, to run the dev commands, and as the programs of units.
@@ -98,9 +98,8 @@ func eventually(t *testing.T, what string, holds func() bool) {
 	}
 }
 
-// bare creates a cluster whose nodes run only the given units, a map from name to text. ADDRESS and
-// ROOT in the text are replaced with the node's.
-func bare(t *testing.T, first string, nodes int, units func(n Node) map[string]string) *Cluster {
+// bare creates a cluster whose nodes run only one unit.
+func bare(t *testing.T, first string, nodes int, unit string, spec func(n Node) procs.Spec) *Cluster {
 	t.Helper()
 	dir := tempDir(t)
 	list, err := newNodes(dir, nodes, 0, first)
@@ -112,20 +111,9 @@ func bare(t *testing.T, first string, nodes int, units func(n Node) map[string]s
 		t.Fatal(err)
 	}
 	for _, n := range list {
-		l := n.layout()
-		for _, d := range []string{l.Units, l.Log} {
-			if err := os.MkdirAll(d, 0o755); err != nil {
-				t.Fatal(err)
-			}
-		}
-		for name, text := range units(n) {
-			text = strings.NewReplacer("ADDRESS", n.Address, "ROOT", n.Root).Replace(text)
-			if err := os.WriteFile(filepath.Join(l.Units, name), []byte(text+"[Install]\nWantedBy=multi-user.target\n"), 0o644); err != nil {
-				t.Fatal(err)
-			}
-			if err := supervisor.Enable(l.Units, name); err != nil {
-				t.Fatal(err)
-			}
+		units := Units(n.Root)
+		if err := errors.Join(os.MkdirAll(n.layout().Log, 0o755), units.Add(unit, spec(n)), units.Enable(unit)); err != nil {
+			t.Fatal(err)
 		}
 	}
 	t.Cleanup(func() {

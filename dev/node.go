@@ -10,10 +10,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/dev/procs"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl"
-	"github.com/understudy-ha/understudy/services/proctree"
-	"github.com/understudy-ha/understudy/services/supervisor"
 )
 
 // Timeouts for a node to start, to stop, and to answer a call.
@@ -22,6 +21,9 @@ const (
 	downTimeout = 30 * time.Second
 	callTimeout = 5 * time.Second
 )
+
+// pollEvery is how often we check whether a node has started or stopped.
+const pollEvery = 5 * time.Millisecond
 
 // Start boots a node, which starts its enabled units. It returns when the node's init answers. It
 // does nothing if the node is already up.
@@ -34,53 +36,60 @@ func Start(ctx context.Context, dir, node string) error {
 }
 
 func (c *Cluster) start(ctx context.Context, n Node) error {
-	if _, up := n.record(); up {
-		return n.waitUp(ctx, nil)
+	ctx, cancel := context.WithTimeout(ctx, upTimeout)
+	defer cancel()
+	var exited <-chan error // nil if the node is up already
+	var err error
+	if _, up := n.process(); !up {
+		if exited, err = c.boot(n); err != nil {
+			return fmt.Errorf("start %s: %w", n.Name, err)
+		}
 	}
-	l := n.layout()
-	if err := os.RemoveAll(filepath.Join(l.Root, "run")); err != nil {
-		return fmt.Errorf("start %s: %w", n.Name, err)
-	}
-	if err := makeRun(l); err != nil {
-		return fmt.Errorf("start %s: %w", n.Name, err)
-	}
-	logFile := filepath.Join(l.Log, "init.log")
-	out, err := os.OpenFile(logFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+	err = wait.Until(ctx, pollEvery, func() (bool, error) {
+		if len(exited) > 0 {
+			return false, fmt.Errorf("it has exited: %v", <-exited)
+		}
+		_, err := n.init().States(ctx)
+		return err == nil, nil
+	})
 	if err != nil {
-		return fmt.Errorf("start %s: %w", n.Name, err)
-	}
-	defer out.Close()
-	guard := exec.Command(filepath.Join(c.Bin, "understudy"), "dev", "guard", "--root", n.Root, "--cgroup", c.cgroup(n))
-	guard.Stdout, guard.Stderr, guard.Dir = out, out, "/"
-	guard.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
-	if err := guard.Start(); err != nil {
-		return fmt.Errorf("start %s: %w", n.Name, err)
-	}
-	ended := make(chan error, 1)
-	go func() { ended <- guard.Wait() }()
-	if err := n.waitUp(ctx, ended); err != nil {
-		return fmt.Errorf("%w; see %s", err, logFile)
+		return fmt.Errorf("start %s: its init does not answer: %w; see %s", n.Name, err, n.initLog())
 	}
 	return nil
 }
 
-// waitUp waits until the init of a node answers.
-func (n Node) waitUp(ctx context.Context, ended <-chan error) error {
-	ctx, cancel := context.WithTimeout(ctx, upTimeout)
-	defer cancel()
-	for pause := 5 * time.Millisecond; ; pause = min(2*pause, 100*time.Millisecond) {
-		_, err := n.init().States(ctx)
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("start %s: its init does not answer: %w", n.Name, err)
-		case err := <-ended:
-			return fmt.Errorf("start %s: its init exited: %v", n.Name, err)
-		case <-time.After(pause):
-		}
+func (n Node) initLog() string { return filepath.Join(n.layout().Log, "init.log") }
+
+// boot empties a node's /run, and starts its init in the node's control group.
+func (c *Cluster) boot(n Node) (exited <-chan error, err error) {
+	if err := errors.Join(os.RemoveAll(filepath.Join(n.Root, "run")), makeRun(n.layout())); err != nil {
+		return nil, err
 	}
+	out, err := os.OpenFile(n.initLog(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+	if err != nil {
+		return nil, err
+	}
+	defer out.Close()
+	init := exec.Command(filepath.Join(c.Bin, "understudy"), "dev", "init", "--root", n.Root)
+	init.Stdout, init.Stderr, init.Dir = out, out, "/"
+	init.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	if dir := c.cgroup(n); dir != "" {
+		if err := os.MkdirAll(dir, 0o755); err != nil {
+			return nil, err
+		}
+		group, err := os.Open(dir)
+		if err != nil {
+			return nil, err
+		}
+		defer group.Close()
+		init.SysProcAttr.UseCgroupFD, init.SysProcAttr.CgroupFD = true, int(group.Fd())
+	}
+	if err := init.Start(); err != nil {
+		return nil, err
+	}
+	result := make(chan error, 1)
+	go func() { result <- init.Wait() }()
+	return result, nil
 }
 
 // All is the component that stands for a whole node.
@@ -108,19 +117,15 @@ func Kill(ctx context.Context, dir, node, component string) error {
 // Signal sends a signal to all processes of one component of a node. SIGSTOP and SIGCONT freeze and
 // thaw a component while the rest of the node keeps running. Errors wrap ErrNoNode or ErrDown.
 func Signal(ctx context.Context, dir, node, component string, sig syscall.Signal) error {
-	_, n, err := openNode(dir, node)
-	if err != nil {
-		return err
-	}
 	verb := "signal"
 	if sig == syscall.SIGKILL {
 		verb = "kill"
 	}
-	r, up := n.record()
-	if !up {
-		return fmt.Errorf("%s %s on %s: %w; 'understudy dev start %s' brings it up", verb, component, node, ErrDown, node)
+	n, init, err := openRunning(dir, node, verb+" "+component+" on")
+	if err != nil {
+		return err
 	}
-	if frozen(r) {
+	if init.Frozen() {
 		return fmt.Errorf("%s %s on %s: the node is frozen; run 'understudy dev thaw %s' first, or kill all", verb, component, node, node)
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
@@ -131,31 +136,41 @@ func Signal(ctx context.Context, dir, node, component string, sig syscall.Signal
 	return nil
 }
 
-// killAll simulates a power cut. The guard is not part of the node, and exits once all other
-// processes are gone.
+// openRunning returns a node and its init. If the node is down, the error begins with what.
+func openRunning(dir, node, what string) (Node, procs.Process, error) {
+	_, n, err := openNode(dir, node)
+	if err != nil {
+		return n, procs.Process{}, err
+	}
+	init, up := n.process()
+	if !up {
+		err = fmt.Errorf("%s %s: %w; 'understudy dev start %s' brings it up", what, node, ErrDown, node)
+	}
+	return n, init, err
+}
+
+// killAll simulates a power cut.
 func (n Node) killAll(ctx context.Context) error {
-	r, up := n.record()
+	init, up := n.process()
 	if !up {
 		return nil
 	}
-	if err := proctree.SignalBelow(r.Guard.PID, syscall.SIGKILL); err != nil {
-		return fmt.Errorf("kill %s: %w", n.Name, err)
-	}
-	if err := n.waitDown(ctx, r); err != nil {
+	if err := n.end(ctx, init, procs.PowerCut); err != nil {
 		return err
 	}
 	return n.releaseMemory()
 }
 
-func (n Node) waitDown(ctx context.Context, r supervisor.Record) error {
+// end signals the init of a node, and waits until it has exited. It is the last process to exit.
+func (n Node) end(ctx context.Context, init procs.Process, sig syscall.Signal) error {
 	ctx, cancel := context.WithTimeout(ctx, downTimeout)
 	defer cancel()
-	for pause := time.Millisecond; r.Guard.Alive(); pause = min(2*pause, 50*time.Millisecond) {
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("take down %s: processes below %d are left: %w", n.Name, r.Guard.PID, ctx.Err())
-		case <-time.After(pause):
-		}
+	if err := syscall.Kill(init.PID, sig); err != nil && init.Alive() {
+		return fmt.Errorf("take down %s: %w", n.Name, err)
+	}
+	_ = syscall.Kill(init.PID, syscall.SIGCONT) // it may be frozen
+	if err := wait.Until(ctx, pollEvery, func() (bool, error) { return !init.Alive(), nil }); err != nil {
+		return fmt.Errorf("take down %s: processes below %d are left: %w", n.Name, init.PID, err)
 	}
 	return nil
 }
@@ -172,15 +187,11 @@ func Thaw(_ context.Context, dir, node string) error {
 }
 
 func signalNode(dir, node, what string, sig syscall.Signal) error {
-	_, n, err := openNode(dir, node)
+	_, init, err := openRunning(dir, node, what)
 	if err != nil {
 		return err
 	}
-	r, up := n.record()
-	if !up {
-		return fmt.Errorf("%s %s: %w; 'understudy dev start %s' brings it up", what, node, ErrDown, node)
-	}
-	if err := proctree.SignalBelow(r.Guard.PID, sig); err != nil {
+	if err := procs.SignalTree(init.PID, sig); err != nil {
 		return fmt.Errorf("%s %s: %w", what, node, err)
 	}
 	return nil
@@ -198,16 +209,8 @@ func Stop(ctx context.Context, dir, node string) error {
 
 // shutDown stops a node cleanly, and kills it if that takes too long.
 func (n Node) shutDown(ctx context.Context) error {
-	r, up := n.record()
-	if !up {
+	if init, up := n.process(); up && !init.Frozen() && n.end(ctx, init, procs.Shutdown) == nil {
 		return nil
-	}
-	if !frozen(r) {
-		orderly, cancel := context.WithTimeout(ctx, downTimeout)
-		defer cancel()
-		if err := n.init().Shutdown(orderly); err == nil {
-			return n.waitDown(ctx, r)
-		}
 	}
 	return n.killAll(ctx)
 }
@@ -268,19 +271,4 @@ func (n Node) releaseMemory() error {
 		err = errors.Join(err, pgrepl.ReleaseMemory(dir))
 	}
 	return err
-}
-
-// RunInit runs the init of the node below root. See supervisor.Run.
-func RunInit(ctx context.Context, root string) error {
-	l := config.Paths(root)
-	return supervisor.Run(ctx, supervisor.Options{
-		Units: l.Units, Logs: l.Log, Socket: l.InitSocket(), Notify: filepath.Join(l.Run, "notify"), Logger: initLog(),
-	})
-}
-
-// RunGuard runs the guard of the node below root. argv is the init's command. See supervisor.Guard.
-func RunGuard(root, cgroup string, argv []string) error {
-	return supervisor.Guard(supervisor.GuardOptions{
-		Argv: argv, Record: recordFile(config.Paths(root)), Cgroup: cgroup, Logger: initLog(),
-	})
 }

@@ -11,8 +11,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/node/config"
-	"github.com/understudy-ha/understudy/services/proctree"
 )
 
 // installed creates a cluster whose nodes are installed and up.
@@ -94,9 +94,6 @@ func TestInstalledNode(t *testing.T) {
 	if got := ask(t, n, "select rolsuper::text from pg_roles where rolname = current_user"); got != "true" {
 		t.Errorf("superuser: %s", got)
 	}
-	if err := n.init().Reload(t.Context()); err != nil {
-		t.Errorf("unit files: %v", err)
-	}
 
 	before := describe(t, c, "node1")
 	if before.State != StateUp || before.Pids["postgres"] == 0 || before.Pids["init"] == 0 {
@@ -146,15 +143,12 @@ func TestKillAllAndStart(t *testing.T) {
 	c := installed(t, "127.10.4.53", 1)
 	n := c.Nodes[0]
 	ask(t, n, "select 'up'")
-	r, up := n.record()
+	r, up := n.process()
 	if !up {
 		t.Fatal("the node is not up")
 	}
-	table, err := proctree.Snapshot()
-	if err != nil {
-		t.Fatal(err)
-	}
-	all := table.Descendants(r.Guard.PID)
+	table := procs.Snapshot()
+	all := table.Tree(r.PID)
 	if len(all) < 5 {
 		t.Fatalf("want init, postmaster and its children, got %d", all)
 	}
@@ -164,7 +158,7 @@ func TestKillAllAndStart(t *testing.T) {
 		}
 	}
 	for _, pid := range all {
-		if table[pid].Alive() {
+		if (procs.Process{PID: pid, Started: table[pid].Starttime}).Alive() {
 			t.Errorf("process %d has outlived its node", pid)
 		}
 	}
@@ -200,14 +194,11 @@ func TestFreezeAndThaw(t *testing.T) {
 	if err := Freeze(t.Context(), c.Dir, "node1"); err != nil {
 		t.Fatal(err)
 	}
-	r, _ := n.record()
-	table, err := proctree.Snapshot()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, pid := range table.Descendants(r.Guard.PID) {
-		if table[pid].State != 'T' {
-			t.Errorf("process %d is not stopped: %c", pid, table[pid].State)
+	r, _ := n.process()
+	table := procs.Snapshot()
+	for _, pid := range table.Tree(r.PID) {
+		if table[pid].State != "T" {
+			t.Errorf("process %d is not stopped: %s", pid, table[pid].State)
 		}
 	}
 	if got := describe(t, c, "node1").State; got != StateFrozen {
@@ -247,7 +238,7 @@ func TestDownKeepsOrDeletes(t *testing.T) {
 		}
 	}
 	for _, n := range c.Nodes {
-		if _, up := n.record(); up {
+		if _, up := n.process(); up {
 			t.Errorf("%s is up", n.Name)
 		}
 		log, err := os.ReadFile(filepath.Join(n.layout().Log, "postgresql.log"))
@@ -274,8 +265,8 @@ func TestDownKeepsOrDeletes(t *testing.T) {
 }
 
 func TestLogs(t *testing.T) {
-	c := bare(t, "127.10.4.59", 2, func(n Node) map[string]string {
-		return map[string]string{"say.service": "[Service]\nExecStart=/usr/bin/printf \"one\\\\ntwo\\\\nthree of ADDRESS\\\\n\"\n"}
+	c := bare(t, "127.10.4.59", 2, "say", func(n Node) procs.Spec {
+		return procs.Spec{Command: []string{"/usr/bin/printf", `one\ntwo\nthree of %s\n`, n.Address}}
 	})
 	var out bytes.Buffer
 	eventually(t, "both have spoken", func() bool {

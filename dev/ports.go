@@ -1,17 +1,14 @@
 package dev
 
 import (
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"net"
-	"net/netip"
-	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
-	"strings"
 	"syscall"
+
+	"github.com/prometheus/procfs"
 
 	"github.com/understudy-ha/understudy/node/config"
 )
@@ -42,55 +39,29 @@ func checkPorts(address string) error {
 	return errors.Join(taken...)
 }
 
-// listenerOf describes the process that listens on a port of an address, or of
-// all addresses.
+// listenerOf describes the process that listens on a port of an address, or of all addresses.
 func listenerOf(address string, port int) string {
-	for _, table := range []string{"/proc/net/tcp", "/proc/net/tcp6"} {
-		text, err := os.ReadFile(table)
-		if err != nil {
-			continue
-		}
-		for line := range strings.Lines(string(text)) {
-			if inode, ok := listening(line, address, port); ok {
-				return processWithSocket(inode)
-			}
+	const listening = 0x0A // TCP_LISTEN
+	proc, err := procfs.NewDefaultFS()
+	if err != nil {
+		return "an unknown process"
+	}
+	v4, _ := proc.NetTCP()
+	v6, _ := proc.NetTCP6()
+	for _, s := range append(v4, v6...) {
+		if s.St == listening && int(s.LocalPort) == port && (s.LocalAddr.IsUnspecified() || s.LocalAddr.String() == address) {
+			return processWithSocket(s.Inode)
 		}
 	}
 	return "an unknown process"
 }
 
-// listening parses a line of /proc/net/tcp: "sl local_address rem_address st ... inode". Addresses
-// are hexadecimal, in 32-bit words of native byte order.
-func listening(line, address string, port int) (inode string, ok bool) {
-	f := strings.Fields(line)
-	if len(f) < 10 || f[3] != "0A" {
-		return "", false
-	}
-	host, hexPort, _ := strings.Cut(f[1], ":")
-	if n, err := strconv.ParseUint(hexPort, 16, 16); err != nil || int(n) != port {
-		return "", false
-	}
-	raw, err := hex.DecodeString(host)
-	if err != nil {
-		return "", false
-	}
-	if strings.Trim(host, "0") == "" {
-		return f[9], true
-	}
-	// Use the last four bytes, because an IPv6 address may be a mapped IPv4 address.
-	last := raw[len(raw)-4:]
-	slices.Reverse(last)
-	a, _ := netip.AddrFromSlice(last)
-	return f[9], a.String() == address
-}
-
-func processWithSocket(inode string) string {
-	links, _ := filepath.Glob("/proc/[0-9]*/fd/*")
-	for _, link := range links {
-		if to, err := os.Readlink(link); err == nil && to == "socket:["+inode+"]" {
-			pid := strings.Split(link, "/")[2]
-			name, _ := os.ReadFile("/proc/" + pid + "/comm")
-			return fmt.Sprintf("process %s (%s)", pid, strings.TrimSpace(string(name)))
+func processWithSocket(inode uint64) string {
+	all, _ := procfs.AllProcs()
+	for _, p := range all {
+		if files, _ := p.FileDescriptorTargets(); slices.Contains(files, fmt.Sprintf("socket:[%d]", inode)) {
+			name, _ := p.Comm()
+			return fmt.Sprintf("process %d (%s)", p.PID, name)
 		}
 	}
 	return "a process of another user"

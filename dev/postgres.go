@@ -19,9 +19,9 @@ import (
 const PostgresUnit = "postgresql.service"
 
 // postgresDirs returns the data directory and the configuration folder in Debian's layout.
-func postgresDirs(major int) (data, conf string) {
+func postgresDirs(root string, major int) (data, conf string) {
 	v := strconv.Itoa(major)
-	return filepath.Join("/var/lib/postgresql", v, "main"), filepath.Join("/etc/postgresql", v, "main")
+	return filepath.Join(root, "var/lib/postgresql", v, "main"), filepath.Join(root, "etc/postgresql", v, "main")
 }
 
 // postgresUser returns the user that runs PostgreSQL, which refuses to run as root.
@@ -96,9 +96,8 @@ local   replication  all                      trust
 // createPostgres creates an empty PostgreSQL like Debian's pg_createcluster, with the configuration
 // outside the data directory. The data directory is renamed into place last, so an existing one is
 // always complete.
-func createPostgres(ctx context.Context, spec NodeSpec, major int) error {
-	data, conf := postgresDirs(major)
-	data, conf = filepath.Join(spec.Root, data), filepath.Join(spec.Root, conf)
+func (c *Cluster) createPostgres(ctx context.Context, n Node, major int, cred *syscall.Credential) error {
+	data, conf := postgresDirs(n.Root, major)
 	if _, err := os.Stat(data); err == nil {
 		return nil
 	}
@@ -116,24 +115,18 @@ func createPostgres(ctx context.Context, spec NodeSpec, major int) error {
 		return err
 	}
 	// Skip fsync: a half-created dev cluster need not survive a crash of this machine.
-	initdb := exec.CommandContext(ctx, filepath.Join(spec.PostgresBin, "initdb"),
+	initdb := exec.CommandContext(ctx, filepath.Join(c.PostgresBin, "initdb"),
 		"-D", temp, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync")
 	initdb.Dir = home
-	cred, err := postgresCredential()
-	if err != nil {
-		return err
-	}
 	initdb.SysProcAttr = &syscall.SysProcAttr{Credential: cred, Setpgid: true}
 	initdb.Cancel = func() error { return syscall.Kill(-initdb.Process.Pid, syscall.SIGKILL) }
-	var out bytes.Buffer
-	initdb.Stdout, initdb.Stderr = &out, &out
-	if err := initdb.Run(); err != nil {
-		return fmt.Errorf("create database: initdb: %w: %s", err, strings.TrimSpace(out.String()))
+	if out, err := initdb.CombinedOutput(); err != nil {
+		return fmt.Errorf("create database: initdb: %w: %s", err, bytes.TrimSpace(out))
 	}
-	text := strings.NewReplacer("ROOT", quoteSetting(spec.Root), "DATA", quoteSetting(data), "CONF", quoteSetting(conf), "ADDRESS", spec.Address,
+	text := strings.NewReplacer("ROOT", quoteSetting(n.Root), "DATA", quoteSetting(data), "CONF", quoteSetting(conf), "ADDRESS", n.Address,
 		"PORT", strconv.Itoa(PortPostgres), "MAJOR", strconv.Itoa(major)).Replace(postgresqlConf)
 	for name, content := range map[string]string{"postgresql.conf": text, "pg_hba.conf": pgHBA, "pg_ident.conf": "# MAPNAME  SYSTEM-USERNAME  PG-USERNAME\n"} {
-		if err := replaceFile(filepath.Join(conf, name), content); err != nil {
+		if err := os.WriteFile(filepath.Join(conf, name), []byte(content), 0o644); err != nil {
 			return err
 		}
 	}

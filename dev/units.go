@@ -1,159 +1,93 @@
 package dev
 
 import (
-	"fmt"
-	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
+	"syscall"
+	"time"
 
-	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/example/notes/units"
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/node/config"
-	"github.com/understudy-ha/understudy/packaging"
-	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
-// writeUnits writes the packaged unit files unchanged. Each gets a drop-in, dev.conf, with this
-// node's folder, binaries and users.
-func writeUnits(spec NodeSpec, major int) error {
-	texts := make(map[string]string)
-	for _, name := range packaging.Daemons() {
-		text, err := packaging.Unit(name)
-		if err != nil {
-			return err
-		}
-		texts[name] = text
-	}
-	payload := []string{units.Web}
-	if spec.Kind != cluster.Runner {
-		guard, err := packaging.Unit(packaging.PostgresDropIn)
-		if err != nil {
-			return err
-		}
-		texts[PostgresUnit] = "[Install]\nWantedBy=multi-user.target\n\n" + guard
-		payload = append(payload, units.Worker)
-	}
-	for _, name := range payload {
-		text, err := units.Files.ReadFile(name)
-		if err != nil {
-			return fmt.Errorf("read unit file: %w", err)
-		}
-		texts[name] = string(text)
-	}
-	dir := config.Paths(spec.Root).Units
-	for name, text := range texts {
-		u, err := unitfile.Parse(name, text)
-		if err != nil {
-			return err
-		}
-		if err := os.MkdirAll(filepath.Join(dir, name+".d"), 0o755); err != nil {
-			return fmt.Errorf("write unit file: %w", err)
-		}
-		if err := replaceFile(filepath.Join(dir, name), text); err != nil {
-			return err
-		}
-		if err := replaceFile(filepath.Join(dir, name+".d", "dev.conf"), override(spec, major, u)); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// override returns the drop-in that adapts a packaged unit to a dev node.
-func override(spec NodeSpec, major int, u unitfile.Unit) string {
-	var b strings.Builder
-	line := func(name, value string) { fmt.Fprintf(&b, "%s=%s\n", name, value) }
-	b.WriteString("# Written by understudy dev.\n[Unit]\n")
-	if len(u.Conditions) > 0 {
-		line("ConditionPathExists", "")
-	}
-	for _, c := range u.Conditions {
-		not := ""
-		if c.Not {
-			not = "!"
-		}
-		line("ConditionPathExists", not+relocate(spec, major, c.Path))
-	}
-	b.WriteString("[Service]\n")
-	// Only PostgreSQL needs its own user.
-	if u.Name != PostgresUnit {
-		line("User", "")
-		line("Group", "")
-	}
-	if len(u.StartPre) > 0 {
-		line("ExecStartPre", "")
-	}
-	for _, c := range u.StartPre {
-		if c.AsRoot {
-			continue // sets up polkit, which dev mode does not use
-		}
-		line("ExecStartPre", relocateCommand(spec, major, c))
-	}
-	if len(u.StopPost) > 0 {
-		line("ExecStopPost", "")
-	}
-	for _, c := range u.StopPost {
-		line("ExecStopPost", relocateCommand(spec, major, c))
-	}
-	line("ExecStart", "")
-	line("ExecStart", relocateCommand(spec, major, u.Start))
-	if strings.HasPrefix(u.Name, "notes-") {
-		line("Environment", "")
-		line("Environment", "NOTES_LISTEN="+spec.Address+":"+strconv.Itoa(PortNotes))
-		line("Environment", unitfile.Quote("NOTES_DATABASE="+database(spec)))
-		line("Environment", unitfile.Quote("NOTES_FILES="+filepath.Join(spec.Root, NotesFiles)))
-		line("Environment", "NOTES_FILES_WAIT=http://"+spec.Address+":"+strconv.Itoa(config.Defaults().StatusPort())+"/files/wait")
-	}
-	return b.String()
-}
-
-func relocateCommand(spec NodeSpec, major int, c unitfile.Command) string {
-	argv := make([]string, len(c.Argv))
-	for i, word := range c.Argv {
-		argv[i] = relocate(spec, major, word)
-	}
-	if strings.HasPrefix(c.Argv[0], hostDaemons) && c.Argv[0] != hostConsul {
-		argv = append(argv, "--root", spec.Root)
-	}
-	line := unitfile.Join(argv)
-	if c.IgnoreFailure {
-		line = "-" + line
-	}
-	return line
-}
-
-// The paths of the binaries on a real host.
+// The units of the example application.
 const (
-	hostDaemons  = "/usr/lib/understudy/"
-	hostConsul   = hostDaemons + "consul"
-	hostNotes    = "/usr/bin/notes"
-	hostPostgres = "/usr/lib/postgresql/15/bin/"
+	notesWeb    = "notes-web.service"    // runs on every node
+	notesWorker = "notes-worker.service" // runs on the active node
 )
 
-// relocate maps a path on a real host to the node's. The path may follow a "=".
-func relocate(spec NodeSpec, major int, word string) string {
-	if name, path, ok := strings.Cut(word, "="); ok && strings.HasPrefix(path, "/") {
-		return name + "=" + relocate(spec, major, path)
+// Units returns the list of units of the node below root.
+func Units(root string) procs.List { return procs.List(filepath.Join(root, "etc/units")) }
+
+// units returns what a node runs, by unit name. It mirrors packaging/systemd, and a test compares
+// the two. Only PostgreSQL has its own user.
+func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[string]procs.Spec {
+	l := n.layout()
+	units := map[string]procs.Spec{unitOf("consul"): c.consulUnit(l)}
+	for name, s := range map[string]procs.Spec{
+		"check-runner":    {UnlessExists: l.Removed()},
+		"consul-watcher":  {UnlessExists: l.Removed()},
+		"file-sync":       {UnlessExists: l.Removed(), StopTimeout: 130 * time.Second},
+		"handler-runner":  {StopTimeout: 30 * time.Second},
+		"postgres-helper": {UnlessExists: l.Removed(), StopTimeout: 10 * time.Second, RestartDelay: 100 * time.Millisecond, Early: true},
+	} {
+		s.Command, s.IfExists, s.RestartAlways = []string{filepath.Join(c.Bin, name), "--root", n.Root}, l.Config, true
+		units[unitOf(name)] = s
 	}
-	switch word {
-	case hostConsul:
-		return spec.Consul
-	case hostNotes:
-		return filepath.Join(spec.Bin, "notes")
+	notes := filepath.Join(c.Bin, "notes")
+	env := map[string]string{
+		"NOTES_LISTEN":     n.Address + ":" + strconv.Itoa(PortNotes),
+		"NOTES_DATABASE":   dsn(n.Address),
+		"NOTES_FILES":      filepath.Join(n.Root, NotesFiles),
+		"NOTES_FILES_WAIT": "http://" + n.Address + ":" + strconv.Itoa(config.Defaults().StatusPort()) + "/files/wait",
 	}
-	if name, ok := strings.CutPrefix(word, hostDaemons); ok {
-		return filepath.Join(spec.Bin, name)
+	if n.runner() {
+		// A runner reads from a standby, because files written on a runner are not replicated.
+		env["NOTES_DATABASE"] = dsn(c.managers()...) + "?target_session_attrs=standby"
+	} else {
+		units[PostgresUnit] = c.postgresUnit(l, major, postgres)
+		units[notesWorker] = procs.Spec{Command: []string{notes, "worker"}, Env: env}
 	}
-	if name, ok := strings.CutPrefix(word, hostPostgres); ok {
-		return filepath.Join(spec.PostgresBin, name)
+	units[notesWeb] = procs.Spec{Command: []string{notes, "web"}, Env: env}
+	return units
+}
+
+// consulUnit mirrors understudy-consul.service, which explains the commands.
+func (c *Cluster) consulUnit(l config.Layout) procs.Spec {
+	return procs.Spec{
+		IfExists: l.ConsulConfig(), UnlessExists: l.Removed(), Early: true,
+		Before:  find("-maxdepth 2 ( -name node-id -o -name local.keyring ) -empty -delete", l.ConsulData()),
+		Command: []string{c.Consul, "agent", "-config-file=" + l.ConsulConfig()},
+		After:   append(find("-maxdepth 1 -name removed -exec", l.State), find("-mindepth 1 -delete ;", l.ConsulData())...),
 	}
-	for _, top := range []string{"/etc/", "/var/", "/run/"} {
-		if strings.HasPrefix(word, top) {
-			return filepath.Join(spec.Root, strings.Replace(word, "/postgresql/15/", "/postgresql/"+strconv.Itoa(major)+"/", 1))
-		}
+}
+
+// staleLock is a script that succeeds unless the lock file $0 belongs to a running server.
+const staleLock = `{ read -r pid && read -r dir; } < "$0" && cd "/proc/${pid#-}" 2> /dev/null &&
+read -r name < comm && case $name in postgres|postmaster) test -e cwd && test ! cwd -ef "$dir";; esac`
+
+// postgresUnit mirrors the drop-in for PostgreSQL's unit, which explains the commands.
+func (c *Cluster) postgresUnit(l config.Layout, major int, user *syscall.Credential) procs.Spec {
+	data, conf := postgresDirs(l.Root, major)
+	standby := filepath.Join(data, "standby.signal")
+	locks := find("-maxdepth 1 ( -name postmaster.pid -o -name .s.PGSQL.*.lock ) -readable",
+		append([]string{data}, socketDirs(l)...)...)
+	return procs.Spec{
+		UnlessExists: l.Removed(), User: user, Early: true, StopSignal: syscall.SIGINT, StopTimeout: 20 * time.Second,
+		Require: [][]string{
+			{"/usr/bin/test", "!", "-e", data + ".rewinding"},
+			append(find("-maxdepth 1 -name understudy.conf -exec touch", filepath.Join(conf, "conf.d")), standby, ";"),
+			{"/usr/bin/test", "!", "-e", filepath.Join(conf, "conf.d/understudy.conf"), "-o", "-e", standby},
+		},
+		Before:  append(locks, "-exec", "/bin/sh", "-c", staleLock, "{}", ";", "-delete"),
+		Command: []string{filepath.Join(c.PostgresBin, "postgres"), "-D", data, "-c", "config_file=" + filepath.Join(conf, "postgresql.conf")},
 	}
-	return word
+}
+
+// find returns the command that evaluates an expression in some folders.
+func find(expression string, dirs ...string) []string {
+	return append(append([]string{"/usr/bin/find"}, dirs...), strings.Fields(expression)...)
 }
 
 // dsn returns a superuser connection string. A client uses the first suitable address.
@@ -163,13 +97,4 @@ func dsn(addresses ...string) string {
 		hosts[i] = a + ":" + strconv.Itoa(PortPostgres)
 	}
 	return "postgresql://postgres@" + strings.Join(hosts, ",") + "/postgres"
-}
-
-// database returns the example application's connection string. A runner connects to a standby,
-// because files written on a runner are not replicated.
-func database(spec NodeSpec) string {
-	if spec.Kind == cluster.Runner {
-		return dsn(spec.Managers...) + "?target_session_attrs=standby"
-	}
-	return dsn(spec.Address)
 }

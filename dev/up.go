@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -153,14 +152,6 @@ func plan(opts UpOptions) (*Cluster, error) {
 	return &found, found.save()
 }
 
-// Install installs one of the cluster's nodes.
-func (c *Cluster) Install(ctx context.Context, n Node) error {
-	return Install(ctx, NodeSpec{
-		Root: n.Root, Name: n.Name, Address: n.Address, Kind: n.Kind, Managers: c.managers(),
-		Bin: c.Bin, Consul: c.Consul, PostgresBin: c.PostgresBin,
-	})
-}
-
 // each calls do for all nodes concurrently, and joins the errors.
 func (c *Cluster) each(do func(Node) error) error {
 	var wg sync.WaitGroup
@@ -261,6 +252,3 @@ func (l *lineWriter) Write(b []byte) (int, error) {
 		l.rest = l.rest[n:]
 	}
 }
-
-// initLog returns the logger of an init and its guard, which writes to standard error.
-func initLog() *slog.Logger { return slog.New(slog.NewTextHandler(os.Stderr, nil)) }

@@ -150,8 +150,8 @@ func TestInstallRefuses(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	long := NodeSpec{Root: "/tmp/" + strings.Repeat("x", longestRoot), Name: "node1", PostgresBin: postgres}
-	if err := Install(t.Context(), long); !errors.Is(err, ErrUsage) || !strings.Contains(err.Error(), "too long") {
+	long := Node{Root: "/tmp/" + strings.Repeat("x", longestRoot), Name: "node1"}
+	if err := (&Cluster{PostgresBin: postgres}).Install(t.Context(), long); !errors.Is(err, ErrUsage) || !strings.Contains(err.Error(), "too long") {
 		t.Errorf("a long path: %v", err)
 	}
 	closed := tempDir(t)

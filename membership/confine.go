@@ -8,7 +8,7 @@ import (
 
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/statefile"
-	"github.com/understudy-ha/understudy/services/unitfile"
+	"github.com/understudy-ha/understudy/services"
 )
 
 // PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on. Its
@@ -19,7 +19,7 @@ func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) 
 	}
 	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Service]\n"
 	for _, f := range h.Config.Files {
-		text += "ReadWritePaths=" + unitfile.Quote("-"+f.Path) + "\n"
+		text += "ReadWritePaths=" + services.Quote("-"+f.Path) + "\n"
 	}
 	file := foldersDropIn(h)
 	if old, err := os.ReadFile(file); err == nil && string(old) == text {

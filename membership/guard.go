@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/services"
-	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
 // guard installs a member's drop-in for PostgreSQL's unit. Until then the unit is Debian's own. The
@@ -86,7 +85,7 @@ func guardText(h *node.Host) ([]byte, error) {
 func adapt(text string, is config.Postgres) (string, error) {
 	was := config.Defaults().Postgres
 	for _, path := range []string{is.BinDir, is.DataDir, is.ConfigFile, is.User} {
-		if unitfile.Quote(path) != path {
+		if services.Quote(path) != path {
 			return "", fmt.Errorf("%q in understudy.yaml contains characters that a unit file cannot hold", path)
 		}
 	}

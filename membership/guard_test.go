@@ -8,10 +8,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coreos/go-systemd/v22/unit"
+
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/packaging"
-	"github.com/understudy-ha/understudy/services/unitfile"
 )
 
 // The drop-in has the host's paths, and its removal leaves nothing behind.
@@ -37,12 +38,16 @@ func TestGuard(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	u, err := unitfile.Parse("postgresql@16-own.service", string(text))
+	options, err := unit.DeserializeOptions(strings.NewReader(string(text)))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := strings.Join(u.Start.Argv, " "); got != "/opt/pg/bin/postgres -D /srv/pg/data -c config_file=/srv/pg/conf/postgresql.conf" || u.User != "pg" || u.Group != "pg" {
-		t.Errorf("%s as %s:%s", got, u.User, u.Group)
+	u := map[string]string{} // the last value of each setting
+	for _, o := range options {
+		u[o.Name] = o.Value
+	}
+	if got := u["ExecStart"]; got != "/opt/pg/bin/postgres -D /srv/pg/data -c config_file=/srv/pg/conf/postgresql.conf" || u["User"] != "pg" || u["Group"] != "pg" {
+		t.Errorf("%s as %s:%s", got, u["User"], u["Group"])
 	}
 	for _, left := range []string{"/15/", "/var/lib/postgresql", "/etc/postgresql", "=postgres\n"} {
 		if strings.Contains(string(text), left) {

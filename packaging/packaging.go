@@ -1,5 +1,5 @@
 // Package packaging holds the files that an installation puts on a host. The unit files have the
-// paths of a real host. Package dev derives its own units from them.
+// paths of a real host. Package dev mirrors them in a list of its own.
 package packaging
 
 import (

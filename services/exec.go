@@ -1,14 +1,43 @@
 package services
 
 import (
-	"bufio"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net"
 	"syscall"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
+
+// Request is the one line that a client sends to a dev node's init.
+type Request struct {
+	Op     Op             `json:"op"`
+	Unit   string         `json:"unit,omitempty"`
+	Signal syscall.Signal `json:"signal,omitempty"` // for OpKill
+}
+
+// Op is an operation of a dev node's init.
+type Op string
+
+// The operations. Each gets one Response, except OpWatch.
+const (
+	OpStart   Op = "start"
+	OpStop    Op = "stop"
+	OpKill    Op = "kill"
+	OpEnable  Op = "enable"
+	OpDisable Op = "disable"
+	OpStates  Op = "states"
+	OpWatch   Op = "watch"   // like OpStates, and again after each change
+	OpInhibit Op = "inhibit" // answered at shutdown, which then waits for the client to disconnect
+)
+
+// Response answers a Request.
+type Response struct {
+	Error       string           `json:"error,omitempty"`
+	UnknownUnit bool             `json:"unknown_unit,omitempty"`
+	States      map[string]State `json:"states,omitempty"`
+}
 
 // Exec is a client of a dev node's init, which listens on a unix socket. Each call uses its own
 // connection. Canceling a call does not cancel the operation.
@@ -20,117 +49,114 @@ func NewExec(socket string) *Exec { return &Exec{socket: socket} }
 // Start starts a unit and waits until it runs. It does nothing if the unit already runs, and skips
 // the rest of a restart delay. The error wraps ErrUnknownUnit, ErrFailed or ErrUnreachable.
 func (e *Exec) Start(ctx context.Context, unit string) error {
-	_, err := e.call(ctx, Request{Op: OpStart, Unit: unit})
-	return err
+	return e.apply(ctx, Request{Op: OpStart}, unit)
 }
 
 // Stop stops a unit and waits until all its processes have exited. It does nothing if the unit does
-// not run. The error wraps ErrUnknownUnit, ErrUnreachable, or ErrFailed if processes survive
-// FinalKillSignal.
+// not run. The error wraps ErrUnknownUnit or ErrUnreachable.
 func (e *Exec) Stop(ctx context.Context, unit string) error {
-	_, err := e.call(ctx, Request{Op: OpStop, Unit: unit})
-	return err
+	return e.apply(ctx, Request{Op: OpStop}, unit)
 }
 
-// Kill sends a signal to every process of a unit, if it has any, and does not wait. Restart=
-// decides what happens next.
+// Kill sends a signal to every process of a unit, if it has any, and does not wait. The init
+// restarts a unit that dies of it.
 func (e *Exec) Kill(ctx context.Context, unit string, sig syscall.Signal) error {
-	_, err := e.call(ctx, Request{Op: OpKill, Unit: unit, Signal: sig})
-	return err
-}
-
-// State returns the state of a unit. After an error the state is unknown.
-func (e *Exec) State(ctx context.Context, unit string) (State, error) {
-	r, err := e.call(ctx, Request{Op: OpState, Unit: unit})
-	return r.State, err
-}
-
-// States returns the state of every unit that has a unit file.
-func (e *Exec) States(ctx context.Context) (map[string]State, error) {
-	r, err := e.call(ctx, Request{Op: OpStates})
-	return r.States, err
+	return e.apply(ctx, Request{Op: OpKill, Signal: sig}, unit)
 }
 
 // Enable makes units start when the node boots. It does not start them now.
 func (e *Exec) Enable(ctx context.Context, units ...string) error {
-	return e.each(ctx, OpEnable, units)
+	return e.apply(ctx, Request{Op: OpEnable}, units...)
 }
 
 // Disable undoes Enable. It does not stop the units.
 func (e *Exec) Disable(ctx context.Context, units ...string) error {
-	return e.each(ctx, OpDisable, units)
+	return e.apply(ctx, Request{Op: OpDisable}, units...)
 }
 
-func (e *Exec) each(ctx context.Context, op Op, units []string) error {
-	for _, unit := range units {
-		if _, err := e.call(ctx, Request{Op: op, Unit: unit}); err != nil {
+// Reload does nothing, because the init reads a unit at every start.
+func (e *Exec) Reload(context.Context) error { return nil }
+
+// State returns the state of a unit. After an error the state is unknown.
+func (e *Exec) State(ctx context.Context, unit string) (State, error) {
+	states, err := e.States(ctx)
+	state, known := states[UnitName(unit)]
+	if err == nil && !known {
+		return State{Active: cluster.No, Sub: "not-found"}, fmt.Errorf("observe %s: %w", UnitName(unit), ErrUnknownUnit)
+	}
+	return state, err
+}
+
+// States returns the state of every unit.
+func (e *Exec) States(ctx context.Context) (states map[string]State, err error) {
+	err = e.call(ctx, Request{Op: OpStates}, func(r Response) { states = r.States })
+	return states, err
+}
+
+// Watch calls changed with the state of every unit, and then with each change. Changes in quick
+// succession may be reported as one. The error wraps ctx.Err() when ctx ends, or ErrUnreachable
+// when the init is gone.
+func (e *Exec) Watch(ctx context.Context, changed func(unit string, s State)) error {
+	var last map[string]State
+	return e.call(ctx, Request{Op: OpWatch}, func(r Response) {
+		for unit, s := range r.States {
+			if was, seen := last[unit]; !seen || !was.Since.Equal(s.Since) {
+				changed(unit, s)
+			}
+		}
+		last = r.States
+	})
+}
+
+// OnShutdown calls changed when the node starts to shut down. It delays the shutdown until the call
+// returns, at most for 10 s. A dev node never cancels a shutdown.
+//
+// The error wraps ctx.Err() when ctx ends, or ErrUnreachable when a shutdown could be missed.
+func (e *Exec) OnShutdown(ctx context.Context, changed func(ctx context.Context, down bool)) error {
+	if err := e.call(ctx, Request{Op: OpInhibit}, func(Response) { changed(ctx, true) }); err != nil {
+		return err
+	}
+	<-ctx.Done()
+	return fmt.Errorf("wait for a shutdown: %w", ctx.Err())
+}
+
+// apply sends a request for each unit, and stops at the first error.
+func (e *Exec) apply(ctx context.Context, request Request, units ...string) error {
+	for _, request.Unit = range unitNames(units) {
+		var response Response
+		switch err := e.call(ctx, request, func(r Response) { response = r }); {
+		case err != nil:
 			return err
+		case response.UnknownUnit:
+			return fmt.Errorf("%s %s: %w", request.Op, request.Unit, ErrUnknownUnit)
+		case response.Error != "":
+			return fmt.Errorf("%s %s: %w: %s", request.Op, request.Unit, ErrFailed, response.Error)
 		}
 	}
 	return nil
 }
 
-// Reload reads all unit files again. Changes apply to a running unit at its next start.
-func (e *Exec) Reload(ctx context.Context) error {
-	_, err := e.call(ctx, Request{Op: OpReload})
-	return err
-}
-
-// Shutdown stops all units in order and then the init itself. It returns when
-// all units are stopped.
-func (e *Exec) Shutdown(ctx context.Context) error {
-	_, err := e.call(ctx, Request{Op: OpShutdown})
-	return err
-}
-
-// Watch calls changed with the state of every unit, and then with every change. The error wraps
-// ctx.Err() when ctx ends, or ErrUnreachable when the init is gone.
-func (e *Exec) Watch(ctx context.Context, changed func(unit string, s State)) error {
-	conn, err := e.dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	if err := json.NewEncoder(conn).Encode(Request{Op: OpWatch}); err != nil {
-		return e.lost(ctx, err)
-	}
-	lines := json.NewDecoder(bufio.NewReader(conn))
-	for {
-		var event Event
-		if err := lines.Decode(&event); err != nil {
-			return e.lost(ctx, err)
-		}
-		changed(event.Unit, event.State)
-	}
-}
-
-func (e *Exec) dial(ctx context.Context) (net.Conn, error) {
+// call sends a request and passes each response to handle. It disconnects only after that.
+func (e *Exec) call(ctx context.Context, request Request, handle func(Response)) error {
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", e.socket)
 	if err != nil {
-		return nil, e.lost(ctx, err)
-	}
-	return conn, nil
-}
-
-func (e *Exec) call(ctx context.Context, request Request) (Response, error) {
-	if request.Unit != "" {
-		request.Unit = UnitName(request.Unit)
-	}
-	conn, err := e.dial(ctx)
-	if err != nil {
-		return Response{}, err
+		return e.lost(ctx, err)
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	if err := json.NewEncoder(conn).Encode(request); err != nil {
-		return Response{}, e.lost(ctx, err)
+		return e.lost(ctx, err)
 	}
-	var r Response
-	if err := json.NewDecoder(conn).Decode(&r); err != nil {
-		return Response{}, e.lost(ctx, err)
+	for in := json.NewDecoder(conn); ; {
+		var r Response
+		if err := in.Decode(&r); err != nil {
+			return e.lost(ctx, err)
+		}
+		handle(r)
+		if request.Op != OpWatch {
+			return nil
+		}
 	}
-	return r, r.err()
 }
 
 func (e *Exec) lost(ctx context.Context, err error) error {
@@ -139,25 +165,3 @@ func (e *Exec) lost(ctx context.Context, err error) error {
 	}
 	return fmt.Errorf("call init at %s: %w: %w", e.socket, ErrUnreachable, err)
 }
-
-// err returns the error that the response carries, if any.
-func (r Response) err() error {
-	switch r.Code {
-	case CodeOK:
-		return nil
-	case CodeUnknown:
-		return coded{ErrUnknownUnit, r.Error}
-	case CodeFailed:
-		return coded{ErrFailed, r.Error}
-	}
-	return errors.New(r.Error)
-}
-
-// coded is an error received over the socket. It unwraps to the sentinel for its Code.
-type coded struct {
-	kind error
-	text string
-}
-
-func (c coded) Error() string { return c.text }
-func (c coded) Unwrap() error { return c.kind }

@@ -16,33 +16,20 @@ type State struct {
 	Sub     string      `json:"sub"`      // systemd's SubState; see the Sub constants
 	MainPID int         `json:"main_pid"` // 0 if there is no main process
 	Since   time.Time   `json:"since"`    // when the unit entered Sub; zero if it never ran
-	Result  string      `json:"result"`   // how the last run ended; see the Result constants
+	Result  string      `json:"result"`   // systemd's Result: how the last run ended
 }
 
-// The values of State.Sub that the supervisor of a dev node uses. systemd has
-// these and more.
+// The values of State.Sub that we use. systemd has more.
 const (
 	SubDead        = "dead"         // never started, stopped, or exited cleanly
-	SubStartPre    = "start-pre"    // ExecStartPre
-	SubStart       = "start"        // started, not ready yet (Type=notify)
+	SubStartPre    = "start-pre"    // the commands before the main one run
 	SubRunning     = "running"      // the main process runs
-	SubStop        = "stop-sigterm" // KillSignal was sent
-	SubFinal       = "final-sigkill"
-	SubStopPost    = "stop-post"    // ExecStopPost
-	SubAutoRestart = "auto-restart" // dead, restarts after RestartSec
+	SubStop        = "stop-sigterm" // its processes are ending
+	SubAutoRestart = "auto-restart" // dead, and restarts after a delay
 	SubFailed      = "failed"
 )
 
-// The values of State.Result that the supervisor of a dev node uses.
-const (
-	ResultSuccess   = "success"
-	ResultExit      = "exit-code"
-	ResultSignal    = "signal"
-	ResultTimeout   = "timeout"
-	ResultResources = "resources" // it could not be started at all
-)
-
-// ErrUnknownUnit means that a unit has no unit file.
+// ErrUnknownUnit means that systemd or the node's init does not know a unit.
 var ErrUnknownUnit = errors.New("no such unit")
 
 // ErrFailed means that a unit failed to start, or did not stop in time.
@@ -57,4 +44,13 @@ func UnitName(name string) string {
 		return name
 	}
 	return name + ".service"
+}
+
+// Quote quotes one word for a unit file. It returns a word without special characters unchanged.
+func Quote(word string) string {
+	escaped := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`, "\t", `\t`, "%", "%%", "$", "$$").Replace(word)
+	if escaped == "" || strings.ContainsAny(word, " \t\n'\"\\;") {
+		return `"` + escaped + `"`
+	}
+	return escaped
 }

@@ -2,7 +2,6 @@ package services
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"os"
 
@@ -59,28 +58,4 @@ func inhibit(conn *login1.Conn) (*os.File, error) {
 		return nil, fmt.Errorf("delay shutdowns: %w: %w", ErrUnreachable, err)
 	}
 	return lock, nil
-}
-
-// OnShutdown calls changed when the node starts to shut down. It delays the shutdown until the call
-// returns, at most for supervisor.FarewellMax. A dev node never cancels a shutdown.
-//
-// The error wraps ctx.Err() when ctx ends, or ErrUnreachable when a shutdown could be missed.
-func (e *Exec) OnShutdown(ctx context.Context, changed func(ctx context.Context, down bool)) error {
-	conn, err := e.dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	if err := json.NewEncoder(conn).Encode(Request{Op: OpInhibit}); err != nil {
-		return e.lost(ctx, err)
-	}
-	var going Response
-	if err := json.NewDecoder(conn).Decode(&going); err != nil {
-		return e.lost(ctx, err)
-	}
-	changed(ctx, true)
-	_ = conn.Close() // lets init continue the shutdown
-	<-ctx.Done()
-	return fmt.Errorf("wait for a shutdown: %w", ctx.Err())
 }

@@ -12,7 +12,7 @@ type Layout struct {
 	Root   string // "/" on a real host
 	Config string // understudy.yaml
 	SSL    string // cluster-ssl: certificates and keys
-	Units  string // unit files, in dev mode
+	Units  string // unit files and their drop-ins
 	State  string // state that survives a reboot
 	Run    string // state that must not survive a reboot
 	Log    string // cluster.log
@@ -62,7 +62,7 @@ func (l Layout) FilePath(path string) cluster.FilePath {
 	return cluster.FilePath(path)
 }
 
-// InitSocket is the socket of a dev node's supervisor.
+// InitSocket is the socket of a dev node's init.
 func (l Layout) InitSocket() string { return filepath.Join(l.Run, "init.sock") }
 
 // Handler is the durable state of handler-runner: its state, promise and epoch.

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/services/proctree"
 )
 
 // meterOutage measures the cluster's CPU time from now until a node other than active acknowledges
@@ -38,9 +38,9 @@ func (b *bench) meterOutage(ctx context.Context, w *probe.Writer, active string)
 // nodeTimes returns the CPU time of each node, including processes that have exited.
 func nodeTimes(info dev.Info) map[string]time.Duration {
 	times := map[string]time.Duration{}
-	processes, _ := proctree.Snapshot()
+	processes := procs.Snapshot()
 	for _, n := range info.Nodes {
-		for _, pid := range append(processes.Descendants(n.Pids["init"]), n.Pids["init"]) {
+		for _, pid := range processes.Tree(n.Pids["init"]) {
 			times[n.Name] += timeWithChildren(pid)
 		}
 	}

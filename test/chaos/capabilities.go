@@ -10,8 +10,8 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/node/config"
 )
 
 // clockLibraries is where Debian puts libfaketime for programs with threads.
@@ -68,12 +68,10 @@ func installClock(n dev.Node) error {
 	if err != nil || len(libraries) == 0 {
 		return fmt.Errorf("set up a clock for %s: no %s", n.Name, clockLibraries)
 	}
-	dropIns := filepath.Join(config.Paths(n.Root).Units, dev.PostgresUnit+".d")
-	if err := os.MkdirAll(dropIns, 0o755); err != nil {
-		return fmt.Errorf("set up a clock for %s: %w", n.Name, err)
-	}
-	text := fmt.Sprintf("[Service]\nEnvironment=LD_PRELOAD=%s FAKETIME_TIMESTAMP_FILE=%s FAKETIME_CACHE_DURATION=1 DONT_FAKE_MONOTONIC=1\n", libraries[0], clock(n.Root))
-	if err := os.WriteFile(filepath.Join(dropIns, "clock.conf"), []byte(text), 0o644); err != nil {
+	fake := procs.Spec{Env: map[string]string{
+		"LD_PRELOAD": libraries[0], "FAKETIME_TIMESTAMP_FILE": clock(n.Root), "FAKETIME_CACHE_DURATION": "1", "DONT_FAKE_MONOTONIC": "1",
+	}}
+	if _, err := dev.Units(n.Root).Override(dev.PostgresUnit, fake); err != nil {
 		return fmt.Errorf("set up a clock for %s: %w", n.Name, err)
 	}
 	return shift(n.Root, 0)

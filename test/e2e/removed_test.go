@@ -72,8 +72,7 @@ func (g *group) empty(t *testing.T, node, address string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	spec := dev.NodeSpec{Root: n.Root, Name: n.Name, Address: address, Bin: c.Bin, Consul: c.Consul, PostgresBin: c.PostgresBin}
-	if err := dev.Install(t.Context(), spec); err != nil {
+	if err := c.Install(t.Context(), dev.Node{Root: n.Root, Name: n.Name, Address: address}); err != nil {
 		t.Fatal(err)
 	}
 	g.must(t, "start", node)

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/dev"
-	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/dev/procs"
 )
 
 // TestScenarios runs the acceptance scenarios of comparable systems. After each scenario the
@@ -85,14 +85,15 @@ func tenRounds(t *testing.T, g *group) {
 	}
 }
 
-// overrideCommand adds a drop-in that makes a node's unit run another command from its next start.
-func (g *group) overrideCommand(t *testing.T, node, unit, command string) (dropIn string) {
+// overrideCommand makes a node's unit run another command from its next start. Deleting the file
+// undoes that.
+func (g *group) overrideCommand(t *testing.T, node, unit, command string) (file string) {
 	t.Helper()
-	dropIn = filepath.Join(config.Paths(g.node(t, node).Root).Units, unit+".service.d", "zz-test.conf")
-	if err := os.WriteFile(dropIn, []byte("[Service]\nExecStart=\nExecStart="+command+"\n"), 0o644); err != nil {
+	file, err := dev.Units(g.node(t, node).Root).Override(unit, procs.Spec{Command: []string{command}})
+	if err != nil {
 		t.Fatal(err)
 	}
-	return dropIn
+	return file
 }
 
 // servicesFail breaks a unit that every member runs, first on the active node and then on its
@@ -100,9 +101,9 @@ func (g *group) overrideCommand(t *testing.T, node, unit, command string) (dropI
 func servicesFail(t *testing.T, g *group) {
 	before := g.healthy(t, "node1", 3)
 	after := g.underWrites(t, func() {
-		var broken, dropIns []string
+		var broken, overrides []string
 		for seen := before; len(broken) < 2; seen = g.statusOf(t, "node1") {
-			dropIns, broken = append(dropIns, g.overrideCommand(t, seen.Active, "notes-web", "/bin/false")), append(broken, seen.Active)
+			overrides, broken = append(overrides, g.overrideCommand(t, seen.Active, "notes-web", "/bin/false")), append(broken, seen.Active)
 			g.must(t, "kill", seen.Active, "notes-web")
 			eventually(t, "another node is active", func() error {
 				s, r := g.tryStatus(t, "node1")
@@ -126,7 +127,7 @@ func servicesFail(t *testing.T, g *group) {
 		if now := g.statusOf(t, "node1"); now.Active != last.Active || now.Epoch != last.Epoch {
 			t.Errorf("from %+v to %+v", last, now)
 		}
-		for _, file := range dropIns {
+		for _, file := range overrides {
 			if err := os.Remove(file); err != nil {
 				t.Fatal(err)
 			}
