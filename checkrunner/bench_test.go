@@ -238,8 +238,8 @@ func during(t *testing.T, prepare func(*bench), f func(*bench)) {
 
 func asIs(*bench) {}
 
-// wait advances the fake clock by d, and waits until all goroutines are idle.
-func wait(d time.Duration) {
+// advance advances the fake clock by d, and waits until all goroutines are idle.
+func advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }

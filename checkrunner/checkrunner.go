@@ -12,6 +12,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Poster maintains this node's TTL checks in the local Consul agent.
@@ -203,7 +204,7 @@ func (r *runner) watch(ctx context.Context) {
 			r.onView(v)
 		})
 		r.online.report(ctx, "watch", err)
-		sleep(ctx, nil, retryEvery)
+		_ = wait.Sleep(ctx, retryEvery)
 	}
 }
 
@@ -244,7 +245,7 @@ func (r *runner) register(ctx context.Context, first chan struct{}) {
 		cancel()
 		r.online.report(ctx, "register", err)
 		if err != nil {
-			sleep(ctx, nil, retryEvery)
+			_ = wait.Sleep(ctx, retryEvery)
 			continue
 		}
 		if first != nil {
@@ -267,7 +268,7 @@ func (r *runner) watchSync(ctx context.Context) {
 		if outOfSync {
 			every = syncCheckSoon
 		}
-		sleep(ctx, nil, every)
+		_ = wait.Sleep(ctx, every)
 		call, cancel := context.WithTimeout(ctx, postTimeout)
 		inSync, err := r.Poster.ChecksInSync(call)
 		cancel()
@@ -299,7 +300,7 @@ func (r *runner) hold(ctx context.Context) {
 		} else {
 			r.Logger.Debug("no connection to the database", "error", err, "retry_in", delay)
 		}
-		sleep(ctx, r.revived, delay)
+		_ = wait.SleepOrWake(ctx, delay, r.revived)
 		delay = min(2*delay, r.ttl(cluster.CheckAnswer)/3)
 	}
 }
@@ -311,17 +312,6 @@ func (r *runner) listen(ctx context.Context, events UnitEvents) {
 		if err != nil && ctx.Err() == nil {
 			r.Logger.Debug("no events from the unit manager", "error", err)
 		}
-		sleep(ctx, nil, retryEvery)
-	}
-}
-
-// sleep returns after d, on a signal on wake, or when ctx ends.
-func sleep(ctx context.Context, wake <-chan struct{}, d time.Duration) {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-	case <-wake:
-	case <-timer.C:
+		_ = wait.Sleep(ctx, retryEvery)
 	}
 }

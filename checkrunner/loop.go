@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -45,7 +46,7 @@ func (r *runner) loop(ctx context.Context, c *check) {
 	c.past = history{good: time.Now()}
 	for ctx.Err() == nil {
 		d := r.step(ctx, c)
-		sleep(ctx, c.kick, c.delay(time.Now(), d, r.interval(c.name)))
+		_ = wait.SleepOrWake(ctx, c.delay(time.Now(), d, r.interval(c.name)), c.kick)
 	}
 }
 

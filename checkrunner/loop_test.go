@@ -13,7 +13,7 @@ import (
 // A healthy node renews every check in time, and does little else.
 func TestHealthyNode(t *testing.T) {
 	during(t, asIs, func(b *bench) {
-		wait(time.Minute)
+		advance(time.Minute)
 		for check, ttl := range cluster.Checks() {
 			posts := b.agent.since(check, 0)
 			for i, p := range posts {
@@ -44,15 +44,15 @@ func TestHealthyNode(t *testing.T) {
 // same.
 func TestServersOutOfSync(t *testing.T) {
 	during(t, asIs, func(b *bench) {
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		b.agent.mu.Lock()
 		b.agent.outOfSync = true
 		b.agent.mu.Unlock()
-		wait(syncCheckEvery + syncCheckSoon)
+		advance(syncCheckEvery + syncCheckSoon)
 		if told, _ := b.agent.ChecksInSync(t.Context()); !told {
 			t.Error("nobody had the agent tell them")
 		}
-		wait(time.Minute)
+		advance(time.Minute)
 		if n := len(b.agent.registered); n != 2 {
 			t.Errorf("registered %d times, want twice", n)
 		}
@@ -63,7 +63,7 @@ func TestServersOutOfSync(t *testing.T) {
 // They pass soon after the database is back.
 func TestLostConnectionIsNoticedAtOnce(t *testing.T) {
 	during(t, asIs, func(b *bench) {
-		wait(10*time.Second + 123*time.Millisecond)
+		advance(10*time.Second + 123*time.Millisecond)
 		died := time.Since(b.agent.start)
 		b.database.die()
 		synctest.Wait()
@@ -76,17 +76,17 @@ func TestLostConnectionIsNoticedAtOnce(t *testing.T) {
 		if posts := b.agent.since(cluster.CheckServices, died); len(posts) != 0 {
 			t.Errorf("services were posted: %v", posts)
 		}
-		wait(3 * time.Second)
+		advance(3 * time.Second)
 		b.database.rise()
 		rose := time.Since(b.agent.start)
-		wait(200 * time.Millisecond)
+		advance(200 * time.Millisecond)
 		for _, check := range []cluster.Check{cluster.CheckPort, cluster.CheckAnswer, cluster.CheckRole} {
 			if posts := b.agent.since(check, rose); len(posts) != 1 || !posts[0].ok {
 				t.Errorf("%s: %v, want one pass within 200 ms", check, posts)
 			}
 		}
 		// The held connection is back as well: a second death is seen at once.
-		wait(2*time.Second + 77*time.Millisecond)
+		advance(2*time.Second + 77*time.Millisecond)
 		died = time.Since(b.agent.start)
 		b.database.die()
 		synctest.Wait()
@@ -99,11 +99,11 @@ func TestLostConnectionIsNoticedAtOnce(t *testing.T) {
 // No check fails if only the idle connection is terminated.
 func TestTerminatedConnectionAlone(t *testing.T) {
 	during(t, asIs, func(b *bench) {
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		close(b.database.lost)
 		synctest.Wait()
 		b.database.rise()
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		for _, p := range b.agent.since(cluster.CheckPort, 0) {
 			if !p.ok {
 				t.Errorf("port fails at %s: %s", p.at, p.output)
@@ -118,14 +118,14 @@ func TestWithoutFailFast(t *testing.T) {
 	during(t, func(b *bench) {
 		b.views <- withOptions(<-b.views, cluster.Options{"check_fail_fast": "false"})
 	}, func(b *bench) {
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		died := time.Since(b.agent.start)
 		b.database.die()
-		wait(3 * time.Second)
+		advance(3 * time.Second)
 		if posts := b.agent.since(cluster.CheckPort, died); len(posts) > 1 || len(posts) == 1 && !posts[0].ok {
 			t.Errorf("posted within the TTL: %v", posts)
 		}
-		wait(3 * time.Second)
+		advance(3 * time.Second)
 		posts := b.agent.since(cluster.CheckPort, died+time.Second)
 		if len(posts) == 0 || posts[0].ok || posts[0].output != "does not accept connections: connection refused" {
 			t.Errorf("after the TTL: %v", posts)
@@ -137,19 +137,19 @@ func TestWithoutFailFast(t *testing.T) {
 // and the checks that do not need the database continue.
 func TestFrozenServer(t *testing.T) {
 	during(t, asIs, func(b *bench) {
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		b.database.mu.Lock()
 		b.database.hang = true
 		b.database.mu.Unlock()
 		b.units.mu.Lock()
 		b.units.hang = true
 		b.units.mu.Unlock()
-		wait(ttl/3 + 1100*time.Millisecond)
+		advance(ttl/3 + 1100*time.Millisecond)
 		posts := b.agent.since(cluster.CheckAnswer, 10*time.Second+1)
 		if len(posts) == 0 || posts[len(posts)-1].ok || posts[len(posts)-1].output != "does not answer select 1: no answer in time" {
 			t.Errorf("answer: %v", posts)
 		}
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		for _, check := range []cluster.Check{cluster.CheckPort, cluster.CheckFiles} {
 			posts := b.agent.since(check, 15*time.Second)
 			if len(posts) < 2 || !posts[0].ok {
@@ -166,15 +166,15 @@ func TestFrozenServer(t *testing.T) {
 // A change of check_ttl_multiplier changes the TTLs and intervals without a restart.
 func TestMultiplierChanges(t *testing.T) {
 	during(t, asIs, func(b *bench) {
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		s, _ := followingTrio()
 		b.views <- withOptions(s.view, cluster.Options{"check_ttl_multiplier": "3"})
-		wait(time.Second)
+		advance(time.Second)
 		last := b.agent.registered[len(b.agent.registered)-1]
 		if len(b.agent.registered) != 2 || last[cluster.CheckPort] != 15*time.Second || last[cluster.CheckHeartbeat] != 105*time.Second {
 			t.Errorf("registered: %v", b.agent.registered)
 		}
-		wait(time.Minute)
+		advance(time.Minute)
 		if n := len(b.agent.since(cluster.CheckPort, 12*time.Second)); n < 11 || n > 13 {
 			t.Errorf("port was posted %d times in a minute, want 12", n)
 		}
@@ -185,17 +185,17 @@ func TestMultiplierChanges(t *testing.T) {
 func TestConsulAway(t *testing.T) {
 	during(t, func(b *bench) { b.agent.down = errors.New("connection refused") }, func(b *bench) {
 		set := func(err error) { b.agent.mu.Lock(); b.agent.down = err; b.agent.mu.Unlock() }
-		wait(5 * time.Second)
+		advance(5 * time.Second)
 		set(nil)
-		wait(2 * time.Second)
+		advance(2 * time.Second)
 		if len(b.agent.registered) != 1 || len(b.agent.since(cluster.CheckPort, 0)) == 0 {
 			t.Errorf("after the start without Consul: registered %v", b.agent.registered)
 		}
 		set(errors.New("connection refused"))
-		wait(20 * time.Second)
+		advance(20 * time.Second)
 		set(nil)
 		back := time.Since(b.agent.start)
-		wait(3 * time.Second)
+		advance(3 * time.Second)
 		if len(b.agent.registered) < 2 {
 			t.Error("the checks were not registered again")
 		}
@@ -211,20 +211,20 @@ func TestConsulAway(t *testing.T) {
 func TestRegularFailoverDoesNotFlap(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		role := func(change func(*Role)) { b.database.mu.Lock(); change(&b.database.role); b.database.mu.Unlock() }
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		role(func(r *Role) { r.Streaming = false }) // the active died
-		wait(time.Second)
+		advance(time.Second)
 		s, _ := followingTrio()
 		s.view.Elected = cluster.Assignment{Node: "node3", Epoch: 5}
 		s.view.Leader.Held = false
 		b.views <- s.view
 		role(func(r *Role) { r.UpstreamHost = "" })
-		wait(2 * time.Second)
+		advance(2 * time.Second)
 		s.view.Leader = cluster.Leader{Node: "node3", Epoch: 5, Held: true, Ready: true}
 		b.views <- s.view
-		wait(2 * time.Second)
+		advance(2 * time.Second)
 		role(func(r *Role) { r.UpstreamHost, r.Streaming, r.Timeline = "10.0.0.3", true, 4 })
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		posts := b.agent.since(cluster.CheckRole, 0)
 		for i, p := range posts {
 			if !p.ok || i > 0 && p.at-posts[i-1].at >= ttl {
@@ -240,7 +240,7 @@ func TestRegularFailoverDoesNotFlap(t *testing.T) {
 // Leader units count only on the active node, and a unit that dies is noticed at once.
 func TestLeaderUnits(t *testing.T) {
 	during(t, func(b *bench) { b.units.set("worker.service", cluster.No) }, func(b *bench) {
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		for _, p := range b.agent.since(cluster.CheckServices, 0) {
 			if !p.ok {
 				t.Errorf("a standby misses a leader unit: %s", p.output)
@@ -249,9 +249,9 @@ func TestLeaderUnits(t *testing.T) {
 		s, _ := followingTrio()
 		s.view.Leader.Node = "node2"
 		b.views <- s.view
-		wait(time.Second) // it may take a moment to start
+		advance(time.Second) // it may take a moment to start
 		b.units.set("worker.service", cluster.Yes)
-		wait(10*time.Second + 321*time.Millisecond)
+		advance(10*time.Second + 321*time.Millisecond)
 		for _, p := range b.agent.since(cluster.CheckServices, 0) {
 			if !p.ok {
 				t.Errorf("the new active fails while its leader unit starts: %s", p.output)
@@ -270,7 +270,7 @@ func TestLeaderUnits(t *testing.T) {
 
 func TestRunnerHasNoChecksOfADatabase(t *testing.T) {
 	during(t, func(b *bench) { b.Kind, b.Database, b.Disk, b.Storage = cluster.Runner, nil, nil, nil }, func(b *bench) {
-		wait(20 * time.Second)
+		advance(20 * time.Second)
 		want := map[cluster.Check]time.Duration{
 			cluster.CheckServices: 5 * time.Second, cluster.CheckFiles: 10 * time.Second, cluster.CheckHeartbeat: 35 * time.Second,
 		}

@@ -79,7 +79,7 @@ func TestStorage(t *testing.T) {
 			{func(d *disk) { d.free = 200 << 20 }, true, "takes writes, 200 MB are free"},
 		} {
 			b.disk.set(step.change)
-			wait(4 * time.Second)
+			advance(4 * time.Second)
 			p, problem := b.last(t)
 			if p.ok != step.ok || p.output != step.output || step.ok != (problem == "") {
 				t.Errorf("%+v and %q, want %v %q", p, problem, step.ok, step.output)
@@ -94,19 +94,19 @@ func TestHangingDisk(t *testing.T) {
 	during(t, asIs, func(b *bench) {
 		hang := func() { b.disk.set(func(d *disk) { d.hangs = make(chan struct{}) }) }
 		release := func() { b.disk.set(func(d *disk) { close(d.hangs); d.hangs = nil }) }
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		hang()
-		wait(6 * time.Second)
+		advance(6 * time.Second)
 		if p, problem := b.last(t); !p.ok || problem != "" {
 			t.Errorf("within the TTL: %+v, %q", p, problem)
 		}
 		release()
-		wait(10 * time.Second)
+		advance(10 * time.Second)
 		if p, problem := b.last(t); !p.ok || problem != "" {
 			t.Errorf("after a moment: %+v, %q", p, problem)
 		}
 		hang()
-		wait(20 * time.Second)
+		advance(20 * time.Second)
 		if p, problem := b.last(t); p.ok || !strings.HasPrefix(p.output, "hangs: a write has not ended for ") || problem != p.output {
 			t.Errorf("after the TTL: %+v, %q", p, problem)
 		}
@@ -115,7 +115,7 @@ func TestHangingDisk(t *testing.T) {
 			t.Errorf("the port was held up: %v", port)
 		}
 		release()
-		wait(2 * time.Second)
+		advance(2 * time.Second)
 		if p, problem := b.last(t); !p.ok || problem != "" {
 			t.Errorf("released: %+v, %q", p, problem)
 		}

@@ -9,6 +9,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -98,19 +99,11 @@ func (m *member) unconfirmed(ctx context.Context, view cluster.View, paused bool
 	defer cancel()
 	var names []string
 	for _, name := range view.Managers() {
-		for {
+		if wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
 			r, err := m.peers.Report(ctx, view.Nodes[name])
-			if err == nil && r.Paused == paused {
-				break
-			}
-			if err != nil || ctx.Err() != nil {
-				names = append(names, name)
-				break
-			}
-			select {
-			case <-ctx.Done():
-			case <-time.After(50 * time.Millisecond):
-			}
+			return r.Paused == paused, err
+		}) != nil {
+			names = append(names, name)
 		}
 	}
 	return names

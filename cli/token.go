@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -195,10 +196,8 @@ func (m *member) waitUntilActive(ctx context.Context, target string) error {
 		if err == nil && view.Elected.Node != target {
 			return fmt.Errorf("%s was elected instead of %s: %s", view.Elected.Node, target, view.Elected.Reason)
 		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, ctx.Err())
-		case <-time.After(20 * time.Millisecond):
+		if err := wait.Sleep(ctx, 20*time.Millisecond); err != nil {
+			return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, err)
 		}
 	}
 }

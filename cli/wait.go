@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 func waitCommand() *urfave.Command {
@@ -71,20 +72,16 @@ func (m *member) waitForCatchUp(ctx context.Context, view cluster.View, active c
 		return fmt.Errorf("ask %s, the active node: %w", active.Name, err)
 	}
 	lacking := []string{"no node has answered"}
-	for pause := time.Duration(0); ; pause = 250 * time.Millisecond {
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("%w: %s", ctx.Err(), strings.Join(lacking, "; "))
-		case <-time.After(pause):
-		}
-		found := m.lacking(ctx, view, now.Position.LSN, names)
-		if ctx.Err() == nil {
+	err = wait.Until(ctx, 250*time.Millisecond, func() (bool, error) {
+		if found := m.lacking(ctx, view, now.Position.LSN, names); ctx.Err() == nil {
 			lacking = found
 		}
-		if len(lacking) == 0 {
-			return nil
-		}
+		return len(lacking) == 0, nil
+	})
+	if err != nil {
+		return fmt.Errorf("%w: %s", err, strings.Join(lacking, "; "))
 	}
+	return nil
 }
 
 // lacking describes each node that lacks files, or WAL up to upTo.

@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Nodes is the API of the cluster's members.
@@ -177,7 +178,7 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 	defer stop()
 	wrote := make(chan error, 1)
 	go func() { wrote <- r.writer.Run(writing) }()
-	err = pause(ctx, steadyPeriod)
+	err = wait.Sleep(ctx, steadyPeriod)
 	for _, leg := range [][2]cluster.Node{{from, to}, {to, from}} {
 		if err == nil {
 			err = r.leg(ctx, leg[0], leg[1])
@@ -213,7 +214,7 @@ func (r *run) leg(ctx context.Context, from, to cluster.Node) error {
 		l.StandbyMs = time.Since(began).Milliseconds()
 	}
 	if err == nil {
-		err = pause(ctx, steadyPeriod)
+		err = wait.Sleep(ctx, steadyPeriod)
 	}
 	l.OutageMs = r.writer.Journal().Longest(began, time.Now()).Length().Milliseconds()
 	if err != nil {
@@ -292,19 +293,8 @@ func (r *run) clean(ctx context.Context) error {
 
 // waitFor polls until cond is true or ctx ends.
 func waitFor(ctx context.Context, what string, cond func() bool) error {
-	for !cond() {
-		if err := pause(ctx, pollInterval); err != nil {
-			return fmt.Errorf("wait until %s: %w", what, err)
-		}
+	if err := wait.Until(ctx, pollInterval, func() (bool, error) { return cond(), nil }); err != nil {
+		return fmt.Errorf("wait until %s: %w", what, err)
 	}
 	return nil
-}
-
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
 }

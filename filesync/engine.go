@@ -120,13 +120,3 @@ func (b *broadcast) waitFor(ctx context.Context, done func() bool) error {
 	}
 	return nil
 }
-
-// sleep waits for d, or until wake yields. It reports false if ctx has ended.
-func sleep(ctx context.Context, d time.Duration, wake <-chan struct{}) bool {
-	select {
-	case <-ctx.Done():
-	case <-wake:
-	case <-time.After(d):
-	}
-	return ctx.Err() == nil
-}

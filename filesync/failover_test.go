@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 func TestAnActiveNodeThatLacksFilesMergesThem(t *testing.T) {
@@ -169,7 +170,7 @@ func TestWaitEndsWhileFilesKeepChanging(t *testing.T) {
 	ok(t, err)
 	defer counter.Close()
 	go func() {
-		for sleep(t.Context(), time.Millisecond, nil) {
+		for wait.Sleep(t.Context(), time.Millisecond) == nil {
 			_, _ = log.WriteString("one more line\n")
 			_, _ = counter.WriteAt([]byte(time.Now().String()), 0)
 		}

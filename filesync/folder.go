@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/versions"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // folder is the state of one synced folder. It outlives the sessions that work on it.
@@ -55,7 +56,7 @@ func newFolder(e *Engine, config Folder) *folder {
 
 // run syncs the folder until ctx ends. After a failure it starts a new session.
 func (f *folder) run(ctx context.Context) {
-	for pause := time.Duration(0); sleep(ctx, pause, nil); pause = time.Second {
+	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; pause = time.Second {
 		f.setState(nil, runSession(ctx, f))
 	}
 }

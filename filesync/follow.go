@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
@@ -40,8 +41,8 @@ func (e *Engine) Follow(ctx context.Context, reg Registry, reportFile string) er
 		if err := statefile.WriteMode(reportFile, report, 0o640); err != nil {
 			e.opts.Logger.Error("cannot write the report", "error", err)
 		}
-		sleep(running, rest, nil)
-		sleep(running, maxReportInterval-rest, changed)
+		_ = wait.Sleep(running, rest)
+		_ = wait.SleepOrWake(running, maxReportInterval-rest, changed)
 	}
 	if err := group.Wait(); ctx.Err() == nil {
 		return err

@@ -15,6 +15,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -170,7 +171,7 @@ func (n *network) accept(listener net.Listener) {
 	for n.ctx.Err() == nil {
 		raw, err := listener.Accept()
 		if err != nil {
-			sleep(n.ctx, dialEvery, nil)
+			_ = wait.Sleep(n.ctx, dialEvery)
 			continue
 		}
 		n.engine.running.Go(func() {

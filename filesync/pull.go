@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // errOutdated means that a file changed, here or on the peer, while a step was under way, or that
@@ -52,13 +53,13 @@ func (s *session) pull(large bool) error {
 			return err
 		}
 		if !worked { // many names may wait for the other puller or for a peer: do not spin on them
-			sleep(s.ctx, min(4*time.Since(began), time.Second), nil)
+			_ = wait.Sleep(s.ctx, min(4*time.Since(began), time.Second))
 		}
 		idle := time.Second
 		if len(p.retries) > 0 {
 			idle = minRetry
 		}
-		if !sleep(s.ctx, idle, changed) {
+		if wait.SleepOrWake(s.ctx, idle, changed) != nil {
 			return s.ctx.Err()
 		}
 	}

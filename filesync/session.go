@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -122,7 +123,7 @@ func (s *session) firstScan() error {
 }
 
 func (s *session) every(interval time.Duration, do func() error) error {
-	for sleep(s.ctx, interval, nil) {
+	for wait.Sleep(s.ctx, interval) == nil {
 		if err := do(); err != nil {
 			return err
 		}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
@@ -62,7 +63,7 @@ func (t *terms) isOpen(term cluster.Term) bool { return term.Serving || term.ID 
 // followTerms closes this node's term when another node has been active for LateWrites.
 func (s *session) followTerms() error {
 	opts, lastActive := s.engine.opts, time.Now()
-	for pause := time.Duration(0); sleep(s.ctx, pause, nil); pause = time.Second {
+	for pause := time.Duration(0); wait.Sleep(s.ctx, pause) == nil; pause = time.Second {
 		term, active, state := opts.Term(), s.applyRole(), s.terms.get()
 		if term.Serving || term.ID != state.Seen || active == "" || active == opts.Name {
 			lastActive = time.Now()

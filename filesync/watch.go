@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // collectFor is how long changes are collected before they are scanned together.
@@ -82,7 +83,7 @@ func (w *watcher) run(ctx context.Context) error {
 		return err
 	}
 	return conn.Read(func(uintptr) (done bool) { // called whenever there is something to read
-		sleep(ctx, collectFor, nil)
+		_ = wait.Sleep(ctx, collectFor)
 		w.drain()
 		return false
 	})

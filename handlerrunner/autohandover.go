@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -93,7 +94,7 @@ func (a *autoHandOver) isHealthy(ctx context.Context, view cluster.View, node st
 // watchUnits hands over when the application fails on the active node and a standby is better.
 // Otherwise the node stays active: its database still works.
 func (a *autoHandOver) watchUnits(ctx context.Context) {
-	for sleep(ctx, unitsPeriod) == nil {
+	for wait.Sleep(ctx, unitsPeriod) == nil {
 		always, leader := a.units.lastProblem(a.AlwaysUnits), a.units.lastProblem(a.LeaderUnits)
 		if always == "" && leader == "" || a.lock.mode() != cluster.MajorityMode || a.view.get().Paused() {
 			continue
@@ -109,7 +110,7 @@ func (a *autoHandOver) watchUnits(ctx context.Context) {
 		cancel()
 		if err != nil {
 			a.Log.Warn("the application is failing, and the hand-over failed too", "target", target, "error", err)
-			_ = sleep(ctx, steadyAfter)
+			_ = wait.Sleep(ctx, steadyAfter)
 		}
 		if always == "" && a.lock.mode() != cluster.MajorityMode {
 			a.eligibility.recordLeaderUnitFailure()

@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -151,7 +152,7 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 			}
 		}
 		onPoll()
-		if err := sleep(ctx, 50*time.Millisecond); err != nil {
+		if err := wait.Sleep(ctx, 50*time.Millisecond); err != nil {
 			return fmt.Errorf("wait for PostgreSQL to run as a standby: %w", err)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -249,7 +250,7 @@ func (e *elector) catchUp(b election.Ballot, source string) error {
 		var db cluster.Database
 		if db, err = e.Postgres.Observe(ctx); err == nil {
 			at = db.Position.LSN
-			err = sleep(ctx, walPoll)
+			err = wait.Sleep(ctx, walPoll)
 		}
 	}
 	e.Log.Info("WAL catch-up", "from", source, "epoch", b.Epoch, "took", time.Since(began), "error", err)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -89,7 +90,7 @@ func (e *eligibility) recordLeaderUnitFailure() {
 
 // watchCollations notices when this host sorts text in another order than the indexes do.
 func (e *eligibility) watchCollations(ctx context.Context) {
-	for pause := unitsPeriod / 2; sleep(ctx, pause) == nil; {
+	for pause := unitsPeriod / 2; wait.Sleep(ctx, pause) == nil; {
 		epoch := e.view.get().Elected.Epoch
 		if pause = unitsPeriod; e.db.cached().Running != cluster.Yes {
 			continue

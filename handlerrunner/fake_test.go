@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 var (
@@ -179,7 +180,7 @@ func (s *fakeStore) Watch(ctx context.Context, see func(cluster.View, bool)) err
 		s.h.w.mu.Unlock()
 		v, err := s.View(ctx)
 		if s.h.lag > 0 {
-			_ = sleep(ctx, s.h.lag)
+			_ = wait.Sleep(ctx, s.h.lag)
 		}
 		if ctx.Err() != nil {
 			return ctx.Err()

@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // replay is how a standby lags behind the WAL that it has received.
@@ -78,7 +79,7 @@ func (w *world) waitUntil(ctx context.Context, done func() bool) error {
 		if ok {
 			return nil
 		}
-		if err := sleep(ctx, 47*time.Millisecond); err != nil {
+		if err := wait.Sleep(ctx, 47*time.Millisecond); err != nil {
 			return err
 		}
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -109,7 +110,7 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 	defer cancel()
 	for {
 		l := h.view.get().Leader
-		if l.Held && l.Ready && l.Node != h.Node || sleep(ctx, 20*time.Millisecond) != nil {
+		if l.Held && l.Ready && l.Node != h.Node || wait.Sleep(ctx, 20*time.Millisecond) != nil {
 			return
 		}
 	}
@@ -119,12 +120,8 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 // wait that long itself, because it watches the lease.
 func retryWithoutConsul(ctx context.Context, do func() error) error {
 	const electionTime = 8 * time.Second
-	end := time.Now().Add(electionTime)
-	err := do()
-	for errors.Is(err, errNoConsul) && time.Now().Before(end) && sleep(ctx, consulRetry) == nil {
-		err = do()
-	}
-	return err
+	noConsul := func(err error) bool { return errors.Is(err, errNoConsul) }
+	return wait.RetryIf(ctx, consulRetry, electionTime, noConsul, do)
 }
 
 // submit passes a request to the driver, and waits for the result.
@@ -272,7 +269,7 @@ func (h *handOver) check(ctx context.Context, r request) error {
 	defer cancel()
 	// The cached view and observation may miss an option or a standby that has just come.
 	view, err := h.Store.View(ctx)
-	for err != nil && sleep(ctx, consulRetry) == nil {
+	for err != nil && wait.Sleep(ctx, consulRetry) == nil {
 		view, err = h.Store.View(ctx)
 	}
 	if err != nil {

@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // claimTimeout bounds a claim: two searches in the WAL, and a hand-over.
@@ -68,7 +69,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 // lastWriteTimeout, while another node is active. No claim of this node can succeed then.
 func (h *healer) lastWriteIsUnreadable(ctx context.Context, after wal.LSN) bool {
 	for end := time.Now().Add(lastWriteTimeout); time.Now().Before(end); {
-		if _, err := h.lastWrites.local(ctx, after); err == nil || sleep(ctx, retryAfter) != nil {
+		if _, err := h.lastWrites.local(ctx, after); err == nil || wait.Sleep(ctx, retryAfter) != nil {
 			return false
 		}
 		if h.db.cached().Running != cluster.Yes || !h.view.get().Leader.Held {

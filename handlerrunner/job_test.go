@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 func TestJobsAreDoneOneAtATime(t *testing.T) {
@@ -16,7 +17,7 @@ func TestJobsAreDoneOneAtATime(t *testing.T) {
 		var results []error
 		failed := errors.New("failed")
 		do := func(ctx context.Context) error {
-			if err := sleep(ctx, time.Second); err != nil {
+			if err := wait.Sleep(ctx, time.Second); err != nil {
 				return err
 			}
 			return failed

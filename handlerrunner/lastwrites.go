@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // ErrClaimRefused means that the cluster keeps the active node's database, and not the minority's.
@@ -93,7 +94,7 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []ele
 func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a election.Answer, fork wal.LSN) (*election.LastWrite, error) {
 	end := time.Now().Add(minorityTimeout)
 	w, err := l.of(ctx, node, fork)
-	for err != nil && !a.Serving && time.Now().Before(end) && sleep(ctx, retryAfter) == nil {
+	for err != nil && !a.Serving && time.Now().Before(end) && wait.Sleep(ctx, retryAfter) == nil {
 		w, err = l.of(ctx, node, fork)
 	}
 	switch {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // leaderLock takes the leader lock in Consul, and hands it to the leaseKeeper.
@@ -51,7 +52,7 @@ func (l *leaderLock) adopt(ctx context.Context, epoch cluster.Epoch) error {
 	defer cancel()
 	lease, err := l.Locks.Adopt(ctx, epoch)
 	for err != nil && !errors.Is(err, ErrSessionGone) && ctx.Err() == nil {
-		_ = sleep(ctx, leaseTTL/10) // Consul's agent may have restarted too
+		_ = wait.Sleep(ctx, leaseTTL/10) // Consul's agent may have restarted too
 		lease, err = l.Locks.Adopt(ctx, epoch)
 	}
 	if err != nil {

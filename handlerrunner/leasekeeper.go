@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Consul promises that a session lives for its TTL after a renewal, and in practice keeps it twice
@@ -259,7 +260,7 @@ func (k *leaseKeeper) bind(ctx context.Context) {
 // pollChecks wakes the driver when a check fails while the session is not bound. See bind.
 func (k *leaseKeeper) pollChecks(ctx context.Context) {
 	failing, pause := false, checkPoll
-	for sleep(ctx, pause) == nil {
+	for wait.Sleep(ctx, pause) == nil {
 		k.mu.Lock()
 		bound := k.bound
 		k.mu.Unlock()

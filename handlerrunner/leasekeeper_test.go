@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // scriptedLease renews as the test says.
@@ -94,7 +95,7 @@ func TestLeaseCountsFromBeforeTheRenewalWasSent(t *testing.T) {
 				return errors.New("no leader")
 			}
 			sent = time.Now()
-			return sleep(ctx, 450*time.Millisecond)
+			return wait.Sleep(ctx, 450*time.Millisecond)
 		}}, time.Now())
 		defer x.stopRenewing()
 		<-woken

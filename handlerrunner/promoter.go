@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/quorum"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -166,7 +167,7 @@ func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, w
 			delayed = true
 		}
 		if len(ready) < want.K && (mode == cluster.Strict || !late) {
-			if err := sleep(ctx, walPoll); err != nil {
+			if err := wait.Sleep(ctx, walPoll); err != nil {
 				return want, fmt.Errorf("wait for standbys to catch up: %w", err)
 			}
 			continue

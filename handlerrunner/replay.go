@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // replayProgress distinguishes a slow standby from a stuck one.
@@ -43,7 +44,7 @@ func (r *replayProgress) withTimeout(ctx context.Context, timeout time.Duration)
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
 		defer cancel()
-		for left := timeout; left > 0 && sleep(ctx, left) == nil; {
+		for left := timeout; left > 0 && wait.Sleep(ctx, left) == nil; {
 			r.mu.Lock()
 			left = timeout - time.Since(r.advanced)
 			r.mu.Unlock()

@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"slices"
 	"time"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // fault is a failure of a host or of the cluster. It runs under the world's lock. Some faults end
@@ -135,7 +137,7 @@ func faultOf(name string) fault {
 // nemesis injects one fault after another, and sets ambushes.
 func (s *simulation) nemesis() {
 	d := diceOf(s.seed, "nemesis", 0)
-	_ = sleep(s.ctx, d.upTo(3*time.Second))
+	_ = wait.Sleep(s.ctx, d.upTo(3*time.Second))
 	over := time.Now()
 	if d.chance(0.5) { // a long partition, during which all other faults happen
 		s.mu.Lock()
@@ -143,11 +145,11 @@ func (s *simulation) nemesis() {
 		s.begin(faultOf("parted"), s.hosts[s.names[0]], lasts, d)
 		over = time.Now().Add(lasts)
 		s.mu.Unlock()
-		_ = sleep(s.ctx, d.upTo(lasts))
+		_ = wait.Sleep(s.ctx, d.upTo(lasts))
 	}
 	defer func() {
 		if d.chance(0.7) {
-			_ = sleep(s.ctx, time.Until(over)+d.upTo(time.Second))
+			_ = wait.Sleep(s.ctx, time.Until(over)+d.upTo(time.Second))
 		}
 	}()
 	for range 2 + d.below(8) {
@@ -172,7 +174,7 @@ func (s *simulation) nemesis() {
 			s.begin(f, on, lasts, d)
 		}
 		s.mu.Unlock()
-		if sleep(s.ctx, d.upTo([]time.Duration{100 * ms, time.Second, 3 * time.Second}[d.below(3)])) != nil {
+		if wait.Sleep(s.ctx, d.upTo([]time.Duration{100 * ms, time.Second, 3 * time.Second}[d.below(3)])) != nil {
 			return
 		}
 	}
@@ -361,7 +363,7 @@ func (s *simulation) part(d *dice) func() {
 }
 
 // after does something later, or when the faults are over. The world is locked.
-func (s *simulation) after(wait time.Duration, do func()) {
+func (s *simulation) after(delay time.Duration, do func()) {
 	if s.calm {
 		do()
 		return
@@ -370,7 +372,7 @@ func (s *simulation) after(wait time.Duration, do func()) {
 	id := s.nth
 	s.ends[id] = do
 	s.running.Go(func() {
-		_ = sleep(s.ctx, wait)
+		_ = wait.Sleep(s.ctx, delay)
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if do := s.ends[id]; do != nil {

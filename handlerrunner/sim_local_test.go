@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -214,7 +215,7 @@ func (u simUnits) shutDown(ctx context.Context, d *dice) error {
 		if !running {
 			return nil
 		}
-		if err := sleep(ctx, 3*ms); err != nil {
+		if err := wait.Sleep(ctx, 3*ms); err != nil {
 			return err
 		}
 		if err := u.p.awake(d); err != nil {

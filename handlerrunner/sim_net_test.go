@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // arrives waits while a message travels, and reports whether it arrives.
@@ -18,7 +19,7 @@ func (s *simulation) arrives(d *dice, from, to string) bool {
 		took += d.upTo(3 * time.Second) // retransmitted, or delayed in a long queue
 	}
 	s.mu.Unlock()
-	if lost || !passes || sleep(s.ctx, took) != nil {
+	if lost || !passes || wait.Sleep(s.ctx, took) != nil {
 		return false
 	}
 	s.mu.Lock()
@@ -49,7 +50,7 @@ func exchange[T any](ctx context.Context, p *proc, to, op string, serve func(*di
 			return
 		}
 		v, err := serve(d)
-		if twice && sleep(s.ctx, d.upTo(2*time.Second)) == nil {
+		if twice && wait.Sleep(s.ctx, d.upTo(2*time.Second)) == nil {
 			_, _ = serve(d)
 		}
 		if !errors.Is(err, errSilent) && s.arrives(back, to, p.name) {

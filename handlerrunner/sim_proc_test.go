@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 var errGone = errors.New("the handler was killed")
@@ -156,7 +157,7 @@ func (p *proc) awake(d *dice) error {
 			return nil
 		}
 		<-thaw
-		_ = sleep(p.s.ctx, d.upTo(ms))
+		_ = wait.Sleep(p.s.ctx, d.upTo(ms))
 	}
 }
 
@@ -185,7 +186,7 @@ func (p *proc) pass(ctx context.Context, op string, least, most time.Duration) (
 	if slow && d.chance(0.3) {
 		took *= 10
 	}
-	if err := sleep(ctx, took); err != nil {
+	if err := wait.Sleep(ctx, took); err != nil {
 		return nil, errors.Join(err, p.awake(d))
 	}
 	if err := p.awake(d); err != nil {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // streams is the replication state of a simulated server. Scenarios do not use it: their WAL
@@ -105,7 +106,7 @@ func (p *fakePG) closeStreams() {
 
 // pump moves WAL in random steps of about 10 ms.
 func (s *simulation) pump() {
-	for sleep(s.ctx, 8*time.Millisecond+s.dice.upTo(4*time.Millisecond)) == nil {
+	for wait.Sleep(s.ctx, 8*time.Millisecond+s.dice.upTo(4*time.Millisecond)) == nil {
 		s.mu.Lock()
 		for _, name := range s.names {
 			h := s.hosts[name]

@@ -1,7 +1,6 @@
 package handlerrunner
 
 import (
-	"context"
 	"time"
 )
 
@@ -23,12 +22,3 @@ const (
 	// minorityTimeout is how long an election waits for a node that may still serve a minority.
 	minorityTimeout = 10 * time.Second
 )
-
-func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
-}

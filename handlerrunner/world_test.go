@@ -15,6 +15,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/quorum"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -198,7 +199,7 @@ func (w *world) checkData() {
 
 // client writes to every host that takes writes, one commit at a time.
 func (w *world) client() {
-	for sleep(w.ctx, 10*time.Millisecond) == nil {
+	for wait.Sleep(w.ctx, 10*time.Millisecond) == nil {
 		w.mu.Lock()
 		for _, name := range w.sorted() {
 			if h := w.hosts[name]; !h.idle && h.pg.commit(w.commits+1) {
@@ -312,7 +313,7 @@ func (h *host) pause(ctx context.Context, d time.Duration) error {
 	if h.w.sim != nil {
 		return nil // the simulator has waited already; see proc.pass
 	}
-	if err := sleep(ctx, d); err != nil {
+	if err := wait.Sleep(ctx, d); err != nil {
 		return err
 	}
 	for {

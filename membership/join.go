@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
@@ -263,9 +264,10 @@ func (j *joining) clone(ctx context.Context) error {
 	if active.Name == "" || !view.Leader.Held {
 		return errors.New("the cluster has no active node to clone from; repeat the command when a node is active")
 	}
-	if err := retry(ctx, time.Minute, func(ctx context.Context) error {
+	temporary := func(err error) bool { return slotBusy(err) || notAllowedYet(err) }
+	if err := wait.RetryIf(ctx, retryEvery, time.Minute, temporary, func() error {
 		return pg.Clone(ctx, j.h.Upstream(active), j.progress)
-	}, func(err error) bool { return slotBusy(err) || notAllowedYet(err) }); err != nil {
+	}); err != nil {
 		return err
 	}
 	return j.h.Units().Start(ctx, j.h.Config.Postgres.Unit)

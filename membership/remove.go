@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
@@ -99,7 +100,7 @@ func replaceActive(ctx context.Context, name string,
 			return fmt.Errorf("it was elected again after each of %d hand-overs", done)
 		}
 		// The active node refuses until a standby follows it again.
-		if err := retry(ctx, followTimeout, handOver, func(error) bool { return true }); err != nil {
+		if err := wait.RetryIf(ctx, retryEvery, followTimeout, anyError, func() error { return handOver(ctx) }); err != nil {
 			return err
 		}
 	}
@@ -155,10 +156,8 @@ func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
 		case report.Departed:
 			return nil
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, 200*time.Millisecond) != nil {
 			return nil
-		case <-time.After(200 * time.Millisecond):
 		}
 	}
 	return nil

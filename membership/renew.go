@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -141,12 +142,12 @@ func RegisterKey(h *node.Host) func(context.Context) error {
 		}
 		defer reg.Close()
 		// The agent has just restarted, so any error may be temporary.
-		err = retry(ctx, consulTimeout, func(ctx context.Context) error {
+		err = wait.RetryIf(ctx, retryEvery, consulTimeout, anyError, func() error {
 			return reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) error {
 				n.Key = key
 				return nil
 			})
-		}, func(error) bool { return true })
+		})
 		if err != nil {
 			return fmt.Errorf("register the new key: %w", err)
 		}

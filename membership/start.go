@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -109,7 +110,7 @@ func (s starting) postgres(ctx context.Context) error {
 	}
 	// Create the roles first: a prepared server starts as a standby, which is read-only.
 	if !pg.Complete() {
-		if err := retry(ctx, 10*time.Second, pg.EnsureRoles, dataDirBusy); err != nil {
+		if err := wait.RetryIf(ctx, retryEvery, 10*time.Second, dataDirBusy, func() error { return pg.EnsureRoles(ctx) }); err != nil {
 			return err
 		}
 		if err := pg.MarkComplete(ctx); err != nil {

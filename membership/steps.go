@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/packaging"
@@ -224,33 +225,17 @@ func nameOf(address string) string {
 
 // waitFor polls until done returns true. If ctx ends first, the error includes the last status.
 func waitFor(ctx context.Context, done func(ctx context.Context) (bool, string)) error {
-	tick := time.NewTicker(100 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		ok, status := done(ctx)
-		if ok {
-			return nil
-		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("%w; last status: %s", context.Cause(ctx), status)
-		case <-tick.C:
-		}
+	var status string
+	if wait.Until(ctx, 100*time.Millisecond, func() (ok bool, _ error) {
+		ok, status = done(ctx)
+		return ok, nil
+	}) != nil {
+		return fmt.Errorf("%w; last status: %s", context.Cause(ctx), status)
 	}
+	return nil
 }
 
-// retry repeats do while it fails with a temporary error, for up to atMost. It returns the last
-// error.
-func retry(ctx context.Context, atMost time.Duration, do func(context.Context) error, temporary func(error) bool) error {
-	end := time.Now().Add(atMost)
-	for {
-		err := do(ctx)
-		if err == nil || !temporary(err) || ctx.Err() != nil || time.Now().After(end) {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(200 * time.Millisecond):
-		}
-	}
-}
+// retryEvery is the pause before a step repeats a call that failed.
+const retryEvery = 200 * time.Millisecond
+
+func anyError(error) bool { return true }

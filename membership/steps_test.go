@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
@@ -125,33 +123,6 @@ func TestRunInterrupted(t *testing.T) {
 	err := run(ctx, host(t), steps, func(string, bool, error) {})
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("run: %v", err)
-	}
-}
-
-func TestRetry(t *testing.T) {
-	busy, broken := errors.New("busy"), errors.New("broken")
-	passing := func(err error) bool { return errors.Is(err, busy) }
-	for name, c := range map[string]struct {
-		says  func(try int) error
-		tries int
-		err   error
-	}{
-		"works":                 {func(int) error { return nil }, 1, nil},
-		"passes":                {func(try int) error { return map[bool]error{true: busy}[try < 4] }, 4, nil},
-		"stays":                 {func(int) error { return busy }, 7, busy},
-		"fails for good":        {func(int) error { return broken }, 1, broken},
-		"passes and then fails": {func(try int) error { return map[bool]error{true: busy, false: broken}[try < 3] }, 3, broken},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			tries := 0
-			err := retry(t.Context(), time.Second+time.Millisecond, func(context.Context) error {
-				tries++
-				return c.says(tries)
-			}, passing)
-			if tries != c.tries || !errors.Is(err, c.err) {
-				t.Errorf("%s: %d tries, %v", name, tries, err)
-			}
-		})
 	}
 }
 

@@ -7,6 +7,8 @@ import (
 	"os"
 	"slices"
 	"strings"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Our two user name maps in pg_ident.conf.
@@ -171,7 +173,7 @@ const clients = `from pg_stat_activity where usename is distinct from '` + Admin
 // terminateClients ends client sessions until none is left. It loops because a session that was
 // authenticating when the rules changed shows up a moment later.
 func (s *Server) terminateClients(ctx context.Context) error {
-	return poll(ctx, pollInterval, func() (bool, error) {
+	return wait.Until(ctx, pollInterval, func() (bool, error) {
 		var n int
 		err := s.row(ctx, "select count(pg_terminate_backend(pid)) "+clients, nil, &n)
 		return n == 0, err

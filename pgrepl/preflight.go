@@ -15,6 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
@@ -200,10 +201,8 @@ func (s *Server) InUse(ctx context.Context) (what string, err error) {
 		if !errors.As(err, &failed) || !startingUp.MatchString(failed.Output) {
 			return what, err
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, 100*time.Millisecond) != nil {
 			return "", err
-		case <-time.After(100 * time.Millisecond):
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // lockedQuorum is the quorum of every standby. No commit can meet it; see Nobody.
@@ -125,7 +126,7 @@ func (s *Server) applyNames(ctx context.Context, names string, members []string,
 	if err := s.waitApplied(ctx, changed); err != nil {
 		return err
 	}
-	return poll(ctx, pollInterval, func() (bool, error) {
+	return wait.Until(ctx, pollInterval, func() (bool, error) {
 		inEffect := true
 		err := s.pool.with(ctx, func(c *pgx.Conn) error {
 			rows, err := c.Query(ctx, `select application_name, coalesce(sync_priority, 0) from pg_stat_replication

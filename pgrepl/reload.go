@@ -11,6 +11,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // readDynamic reads the dynamic configuration from its file.
@@ -85,7 +87,7 @@ func (s *Server) waitApplied(ctx context.Context, p pending) error {
 	if p == (pending{}) {
 		return nil
 	}
-	err := poll(ctx, pollInterval, func() (bool, error) {
+	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		c, err := s.connect(ctx)
 		if err != nil {
 			return false, err
@@ -159,23 +161,6 @@ func (s *Server) isOurs(pid int) bool {
 
 // pollInterval is for operations that take a few milliseconds and that block writes.
 const pollInterval = 2 * time.Millisecond
-
-// poll calls f until it returns true or an error, or the context ends.
-func poll(ctx context.Context, every time.Duration, f func() (bool, error)) error {
-	tick := time.NewTicker(every)
-	defer tick.Stop()
-	for {
-		done, err := f()
-		if done || err != nil {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-tick.C:
-		}
-	}
-}
 
 // checkOverridden fails if postgresql.auto.conf contains one of our settings. That file overrides
 // all others.

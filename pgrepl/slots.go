@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // EnsureSlots creates a physical slot for each node under fencing token t, and reserves WAL from
@@ -20,7 +21,7 @@ func (s *Server) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 		want[i] = SlotName(t, n)
 	}
 	// A disconnected standby reconnects quickly, so retry at short intervals.
-	err := poll(ctx, pollInterval, func() (bool, error) {
+	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		left, err := s.keepSlots(ctx, want)
 		var taken *pgconn.PgError
 		if errors.As(err, &taken) && taken.Code == objectInUse {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 func timelineOf(hex string) wal.Timeline {
@@ -99,7 +100,7 @@ const quietPeriod = 5 * time.Millisecond
 func (s *Server) finalPosition(ctx context.Context) (wal.Position, error) {
 	var at wal.Position
 	var goneSince time.Time
-	err := poll(ctx, pollInterval, func() (bool, error) {
+	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		var standby, idle bool
 		var receiver int
 		var received string
@@ -166,7 +167,7 @@ func (s *Server) promote(ctx context.Context) (wal.Position, error) {
 		return wal.Position{}, errors.New("the server did not accept the request")
 	}
 	began := time.Now()
-	err := poll(ctx, pollInterval, func() (bool, error) {
+	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		var standby bool
 		if err := s.row(ctx, "select pg_is_in_recovery()", nil, &standby); err != nil || !standby {
 			return true, err

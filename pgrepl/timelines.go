@@ -10,6 +10,7 @@ import (
 	"syscall"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // skipped is the reason in the last line of a placeholder history file. PostgreSQL ignores it. We
@@ -68,7 +69,7 @@ func (s *Server) skipTimelines(ctx context.Context, n int) error {
 // waitReplayed waits until a detached standby has replayed all its WAL, and returns the position.
 func (s *Server) waitReplayed(ctx context.Context) (wal.Position, error) {
 	var at wal.Position
-	err := poll(ctx, pollInterval, func() (bool, error) {
+	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		var standby, idle bool
 		var receiver int
 		var received string
@@ -128,7 +129,7 @@ func (s *Server) removePlaceholders(ctx context.Context) error {
 	if err := syscall.Kill(pid, syscall.SIGINT); err != nil && !errors.Is(err, syscall.ESRCH) {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
-	err = poll(ctx, pollInterval, func() (bool, error) { return s.postmaster() != pid, nil })
+	err = wait.Until(ctx, pollInterval, func() (bool, error) { return s.postmaster() != pid, nil })
 	if err != nil {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // DNSName returns the name in Consul's DNS for the nodes of a role. Its SRV records carry the port
@@ -63,7 +64,7 @@ func (c *Client) Announce(ctx context.Context, n cluster.Node, role cluster.Role
 	if err := c.api.Agent().ServiceRegisterOpts(service, api.ServiceRegisterOpts{}.WithContext(ctx)); err != nil {
 		return failed("announce the role", err)
 	}
-	for end := time.Now().Add(announceTimeout); ; sleep(ctx, 20*time.Millisecond) {
+	for end := time.Now().Add(announceTimeout); ; {
 		there, err := c.announcement(ctx, n.Name)
 		if err != nil || there == stamp {
 			return err
@@ -71,6 +72,7 @@ func (c *Client) Announce(ctx context.Context, n cluster.Node, role cluster.Role
 		if time.Now().After(end) {
 			return errors.New("announce the role: the agent did not sync it to the servers in time")
 		}
+		_ = wait.Sleep(ctx, 20*time.Millisecond) // the next read fails if ctx has ended
 	}
 }
 

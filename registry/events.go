@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Event is an entry in the cluster's history.
@@ -102,7 +103,7 @@ func (c *Client) WatchEvents(ctx context.Context, since time.Time, f func(Event)
 		pairs, got, err := c.pollEvents(ctx, index)
 		if err != nil {
 			index = 0
-			sleep(ctx, pause.NextBackOff())
+			_ = wait.Sleep(ctx, pause.NextBackOff())
 			continue
 		}
 		pause.Reset()

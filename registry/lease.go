@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/consul/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // SessionTTLFactor is how many TTLs a session lives without renewal. Consul guarantees only one
@@ -92,7 +93,7 @@ func (c *Client) Acquire(ctx context.Context, value cluster.Leader, ttl time.Dur
 		if _, what, _ := refusal(err); !strings.Contains(what, "lock delay") || attempt == 5 {
 			break
 		}
-		sleep(ctx, lockDelay)
+		_ = wait.Sleep(ctx, lockDelay)
 	}
 	c.discard(ctx, id)
 	op, what, refused := refusal(err)

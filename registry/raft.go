@@ -1,6 +1,7 @@
 package registry
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/consul/api"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Server is one Consul server in the Raft configuration.
@@ -105,12 +108,8 @@ func (c *Client) WaitVoter(ctx context.Context, node string) error {
 		if err == nil && s.Voter {
 			return nil
 		}
-		sleep(ctx, 100*time.Millisecond)
-		if ctx.Err() != nil {
-			if err == nil {
-				err = ctx.Err()
-			}
-			return fmt.Errorf("wait for %s to become a voter: %w", node, err)
+		if wait.Sleep(ctx, 100*time.Millisecond) != nil {
+			return fmt.Errorf("wait for %s to become a voter: %w", node, cmp.Or(err, ctx.Err()))
 		}
 	}
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"time"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -17,10 +19,7 @@ const (
 func RetryFor(ctx context.Context, limit time.Duration, do func() error) error {
 	err := do()
 	end := time.Now().Add(limit)
-	for errors.Is(err, ErrUnavailable) && time.Now().Before(end) {
-		if sleep(ctx, retryInterval); ctx.Err() != nil {
-			break
-		}
+	for errors.Is(err, ErrUnavailable) && time.Now().Before(end) && wait.Sleep(ctx, retryInterval) == nil {
 		err = do()
 	}
 	return err

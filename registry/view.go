@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -122,7 +123,7 @@ func (c *Client) Watch(ctx context.Context, changed func(cluster.View), failed f
 			if failed != nil {
 				failed(&Unreachable{Since: heard, Err: err})
 			}
-			sleep(ctx, pause.NextBackOff())
+			_ = wait.Sleep(ctx, pause.NextBackOff())
 			continue
 		}
 		pause.Reset()
@@ -190,13 +191,4 @@ func newBackOff() *backoff.ExponentialBackOff {
 	b.InitialInterval, b.MaxInterval = 50*time.Millisecond, time.Second
 	b.Reset()
 	return b
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-ctx.Done():
-	case <-t.C:
-	}
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/connectivity"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // rejoinEvery is the interval between searches for lost members, before check_ttl_multiplier.
@@ -49,7 +50,7 @@ func (w *watcher) answering(now time.Time) (nodes []cluster.Node) {
 // gossip rejoins lost members periodically, until ctx ends.
 func (w *watcher) gossip(ctx context.Context) {
 	for ctx.Err() == nil {
-		sleep(ctx, nil, jitter(w.stretch(rejoinEvery)))
+		_ = wait.Sleep(ctx, jitter(w.stretch(rejoinEvery)))
 		limit, cancel := context.WithTimeout(ctx, w.stretch(rejoinEvery))
 		w.rejoin(limit)
 		cancel()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/connectivity"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // probe starts a round of probes twice a second. A probe that hangs does not delay the others, and
@@ -18,7 +19,7 @@ import (
 func (w *watcher) probe(ctx context.Context) {
 	for ctx.Err() == nil {
 		w.round(ctx)
-		sleep(ctx, nil, jitter(w.stretch(probeEvery)))
+		_ = wait.Sleep(ctx, jitter(w.stretch(probeEvery)))
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/connectivity"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
@@ -186,7 +187,7 @@ func (w *watcher) watch(ctx context.Context) {
 		if err := w.Views.Watch(ctx, w.onView); err != nil && ctx.Err() == nil {
 			w.Logger.Debug("cannot watch the cluster's state", "error", err)
 		}
-		sleep(ctx, nil, retryEvery)
+		_ = wait.Sleep(ctx, retryEvery)
 	}
 }
 
@@ -249,7 +250,7 @@ func (w *watcher) judge(ctx context.Context) {
 		if !j.Due.IsZero() {
 			next = min(next, time.Until(j.Due))
 		}
-		sleep(ctx, w.wake, next)
+		_ = wait.SleepOrWake(ctx, next, w.wake)
 	}
 }
 
@@ -257,7 +258,7 @@ func (w *watcher) judge(ctx context.Context) {
 func (w *watcher) waitForFirstRound(ctx context.Context) {
 	end := time.Now().Add(w.stretch(2 * probeTimeout))
 	for ctx.Err() == nil && time.Now().Before(end) && !w.allProbed() {
-		sleep(ctx, w.wake, probeEvery)
+		_ = wait.SleepOrWake(ctx, probeEvery, w.wake)
 	}
 }
 
@@ -305,15 +306,4 @@ func (w *watcher) stretch(d time.Duration) time.Duration {
 // jitter returns d plus or minus up to a tenth, so that nodes do not probe in step.
 func jitter(d time.Duration) time.Duration {
 	return d - d/10 + rand.N(d/5+1)
-}
-
-// sleep returns after d, on a signal on wake, or when ctx ends.
-func sleep(ctx context.Context, wake <-chan struct{}, d time.Duration) {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-	case <-wake:
-	case <-timer.C:
-	}
 }

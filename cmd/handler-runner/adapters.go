@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/handlerrunner"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/deadman"
@@ -193,10 +194,8 @@ func (a *adapters) watchShutdown(ctx context.Context, h *handlerrunner.Handler) 
 		if ctx.Err() == nil {
 			a.host.Log.Warn("cannot watch for a host shutdown; it would cause a failover instead of a hand-over", "error", err)
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, shutdownRetry) != nil {
 			return nil
-		case <-time.After(shutdownRetry):
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/handlerrunner"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/membership"
 )
 
@@ -105,10 +106,8 @@ func (c certificates) keepFresh(ctx context.Context) error {
 			c.host.Log.Error("certificate not renewed; retrying", "valid_until", d.Own.NotAfter, "error", err)
 			pause = renewAgain
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, pause) != nil {
 			return nil
-		case <-time.After(pause):
 		}
 	}
 }

@@ -11,6 +11,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Target is a node that may accept writes.
@@ -100,7 +102,7 @@ func (f *Finder) seek(ctx context.Context, n node, found chan<- *Session) {
 			}
 		}
 		s.End()
-		sleep(ctx, f.opts.Pause)
+		_ = wait.Sleep(ctx, f.opts.Pause)
 	}
 }
 
@@ -141,7 +143,7 @@ func (f *Finder) writable(ctx context.Context, s *Session) bool {
 		if err != nil || yes {
 			return err == nil
 		}
-		sleep(ctx, f.opts.Pause)
+		_ = wait.Sleep(ctx, f.opts.Pause)
 	}
 	return false
 }
@@ -216,11 +218,4 @@ func outcomeOf(err error, unconfirmed bool) Outcome {
 		return Refused
 	}
 	return Indeterminate
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }

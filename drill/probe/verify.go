@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Finding is the result of checking a writer's rows on one node.
@@ -83,7 +85,7 @@ func WaitForReplay(ctx context.Context, conn *pgx.Conn, end string) error {
 		if there {
 			return nil
 		}
-		if sleep(ctx, pollInterval); ctx.Err() != nil {
+		if wait.Sleep(ctx, pollInterval) != nil {
 			return fmt.Errorf("it has replayed %s of %s: %w", at, end, ctx.Err())
 		}
 	}

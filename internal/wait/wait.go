@@ -44,3 +44,14 @@ func Retry(ctx context.Context, every time.Duration, try func() error) error {
 		}
 	}
 }
+
+// RetryIf is like Retry, but retries only the errors that temporary accepts, and only until limit
+// has passed. The limit does not interrupt a call.
+func RetryIf(ctx context.Context, every, limit time.Duration, temporary func(error) bool, try func() error) error {
+	for end := time.Now().Add(limit); ; {
+		err := try()
+		if err == nil || !temporary(err) || !time.Now().Before(end) || Sleep(ctx, every) != nil {
+			return err
+		}
+	}
+}

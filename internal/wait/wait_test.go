@@ -68,3 +68,30 @@ func TestWaits(t *testing.T) {
 		})
 	}
 }
+
+func TestRetryIf(t *testing.T) {
+	busy, broken := errors.New("busy"), errors.New("broken")
+	temporary := func(err error) bool { return errors.Is(err, busy) }
+	for name, c := range map[string]struct {
+		says  func(try int) error
+		tries int
+		err   error
+	}{
+		"works":                 {func(int) error { return nil }, 1, nil},
+		"passes":                {func(try int) error { return map[bool]error{true: busy}[try < 4] }, 4, nil},
+		"stays":                 {func(int) error { return busy }, 7, busy},
+		"fails for good":        {func(int) error { return broken }, 1, broken},
+		"passes and then fails": {func(try int) error { return map[bool]error{true: busy, false: broken}[try < 3] }, 3, broken},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			tries := 0
+			err := wait.RetryIf(t.Context(), 200*time.Millisecond, time.Second+time.Millisecond, temporary, func() error {
+				tries++
+				return c.says(tries)
+			})
+			if tries != c.tries || !errors.Is(err, c.err) {
+				t.Errorf("%s: %d tries, %v", name, tries, err)
+			}
+		})
+	}
+}

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Switch is the path of the file that both processes share. Put it on a tmpfs such as /run, because
@@ -56,23 +58,18 @@ func (s Switch) Release() error {
 // Watch calls act when the deadline has passed by more than grace. It retries until act succeeds,
 // and then releases the switch. It returns when ctx ends.
 func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context.Context) error) {
-	for wait := time.Duration(0); ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(wait):
-		}
-		wait = pollInterval
+	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; {
+		pause = pollInterval
 		until, held, err := s.read()
 		now, clockErr := sinceBoot()
 		if err != nil || clockErr != nil || !held {
 			continue
 		}
 		if left := until + grace - now; left > 0 {
-			wait = min(left, pollInterval)
+			pause = min(left, pollInterval)
 			continue
 		}
-		wait = retryInterval
+		pause = retryInterval
 		if act(ctx) == nil {
 			_ = s.Release() // if this fails, act runs again
 		}

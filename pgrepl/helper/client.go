@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
@@ -290,12 +291,8 @@ const probeRetry = 100 * time.Millisecond
 func (c *Client) Probe(ctx context.Context) (free int64, err error) {
 	for {
 		free, err = call[int64](ctx, c, "probe", none{}, quiet)
-		if !errors.Is(err, ErrUnreachable) || ctx.Err() != nil {
+		if !errors.Is(err, ErrUnreachable) || wait.Sleep(ctx, probeRetry) != nil {
 			return free, err
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(probeRetry):
 		}
 	}
 }

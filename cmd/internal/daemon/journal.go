@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -57,15 +58,10 @@ func (j *Journal) Run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case e := <-j.queue:
-			for ctx.Err() == nil {
-				if _, err := j.reg.AppendEvent(ctx, e); err == nil {
-					break
-				}
-				select {
-				case <-ctx.Done():
-				case <-time.After(retryEvent):
-				}
-			}
+			_ = wait.Retry(ctx, retryEvent, func() error { // fails only when ctx ends
+				_, err := j.reg.AppendEvent(ctx, e)
+				return err
+			})
 		}
 	}
 }
