@@ -11,8 +11,9 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"syscall"
 	"time"
+
+	"github.com/gofrs/flock"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -100,15 +101,14 @@ func lockHost(h *node.Host) (free func(), err error) {
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
 		return nil, fmt.Errorf("lock this host: %w", err)
 	}
-	f, err := os.OpenFile(file, os.O_CREATE|os.O_RDWR, 0o600)
-	if err != nil {
+	lock := flock.New(file)
+	switch ok, err := lock.TryLock(); {
+	case err != nil:
 		return nil, fmt.Errorf("lock this host: %w", err)
-	}
-	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
-		f.Close()
+	case !ok:
 		return nil, errors.New("another 'understudy cluster start' or 'join' is running on this host; wait until it finishes")
 	}
-	return func() { f.Close() }, nil
+	return func() { lock.Close() }, nil
 }
 
 // ErrUsage means that a request is invalid on any host.

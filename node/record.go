@@ -4,8 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
-	"syscall"
+
+	"github.com/gofrs/flock"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node/statefile"
@@ -44,14 +44,11 @@ func (r Record) Save(file string) error { return statefile.WriteMode(file, r, 0o
 // UpdateRecord reads, changes and writes the record on disk under a lock. If change fails,
 // UpdateRecord writes nothing and returns that error.
 func UpdateRecord(file string, change func(*Record) error) error {
-	lock, err := os.OpenFile(file+".lock", os.O_CREATE|os.O_RDWR, 0o600)
-	if err != nil {
+	lock := flock.New(file + ".lock")
+	if err := lock.Lock(); err != nil {
 		return fmt.Errorf("update the membership record: %w", err)
 	}
 	defer lock.Close()
-	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX); err != nil {
-		return fmt.Errorf("update the membership record: %w", err)
-	}
 	r, err := LoadRecord(file)
 	if err != nil {
 		return err

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"syscall"
 	"time"
+
+	"github.com/gofrs/flock"
 )
 
 // These files and folders are next to a data directory D:
@@ -100,26 +102,20 @@ func (s *Server) MarkComplete(ctx context.Context) error {
 // lock excludes other clones and rewinds of the data directory, also in other processes. The kernel
 // releases the lock if the process dies.
 func (s *Server) lock() (unlock func(), err error) {
-	f, err := os.OpenFile(s.DataDir+".lock", os.O_CREATE|os.O_RDWR, 0o600)
-	if err != nil {
-		return nil, fmt.Errorf("lock data directory: %w", err)
+	// PostgreSQL's user owns the folder, and must not make root create a file elsewhere.
+	lock := flock.New(s.DataDir+".lock", flock.SetFlag(os.O_CREATE|os.O_RDWR|syscall.O_NOFOLLOW))
+	ok, err := lock.TryLock()
+	if err == nil {
+		err = s.run.Own(lock.Path()) // the next caller may not be root
 	}
-	if err := s.run.Own(f.Name()); err != nil { // the next caller may not be root
-		f.Close()
+	switch {
+	case err != nil:
+		lock.Close()
 		return nil, fmt.Errorf("lock data directory: %w", err)
+	case !ok:
+		return nil, ErrBusy
 	}
-	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
-		f.Close()
-		if errors.Is(err, syscall.EWOULDBLOCK) {
-			return nil, ErrBusy
-		}
-		return nil, fmt.Errorf("lock data directory: %w", err)
-	}
-	return func() {
-		// Closing is not enough: a child process shares the file between fork and exec.
-		_ = syscall.Flock(int(f.Fd()), syscall.LOCK_UN)
-		f.Close()
-	}, nil
+	return func() { lock.Close() }, nil
 }
 
 // keptOld is the number of old data directories to keep.

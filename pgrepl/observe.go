@@ -118,9 +118,10 @@ var recoveringTitle = regexp.MustCompile(`startup +recovering [0-9A-F]{8}([0-9A-
 // recoveringAt returns the start of the WAL segment that a starting server replays, or zero. Until
 // the server accepts sessions, only the title of its startup process shows this.
 func (s *Server) recoveringAt() wal.LSN {
+	// procfs cannot list the children of a process, except by reading all processes.
 	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", s.postmaster()))
-	for pid := range strings.FieldsSeq(string(children)) {
-		title, _ := os.ReadFile("/proc/" + pid + "/cmdline")
+	for child := range strings.FieldsSeq(string(children)) {
+		title, _ := os.ReadFile("/proc/" + child + "/cmdline")
 		if m := recoveringTitle.FindStringSubmatch(string(title)); m != nil {
 			const segmentSize = 16 << 20 // the default; another size still shows progress
 			return lsnOrZero(m[1]+"/0") + lsnOrZero("0/"+m[2])*segmentSize

@@ -12,6 +12,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/prometheus/procfs"
+
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -150,10 +152,14 @@ func (s *Server) postmaster() int {
 
 // isOurs reports whether pid is a PostgreSQL process that runs in the data directory.
 func (s *Server) isOurs(pid int) bool {
-	name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", pid))
-	if string(name) != "postgres\n" && string(name) != "postmaster\n" {
+	process, err := procfs.NewProc(pid)
+	if err != nil {
 		return false
 	}
+	if name, _ := process.Comm(); name != "postgres" && name != "postmaster" {
+		return false
+	}
+	// Compare inodes. The path that procfs reads may be that of another mount namespace.
 	cwd, err1 := os.Stat(fmt.Sprintf("/proc/%d/cwd", pid))
 	dir, err2 := os.Stat(s.DataDir)
 	return err1 == nil && err2 == nil && os.SameFile(cwd, dir)

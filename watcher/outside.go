@@ -123,7 +123,8 @@ func dialDiscard(ctx context.Context, host netip.Addr) cluster.Tri {
 	return cluster.Unknown
 }
 
-// defaultGateway reads the kernel's routing tables, IPv4 before IPv6.
+// defaultGateway reads the kernel's routing tables, IPv4 before IPv6. It does not use procfs,
+// which lacks the IPv6 table and rejects the whole IPv4 table for one line that it cannot parse.
 func defaultGateway() (netip.Addr, bool) {
 	if text, err := os.ReadFile("/proc/net/route"); err == nil {
 		if gateway, ok := gateway4(string(text)); ok {
