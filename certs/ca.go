@@ -149,18 +149,6 @@ func hasPin(ca *x509.Certificate, pin string) bool {
 	return ca.IsCA && subtle.ConstantTimeCompare([]byte(pinOf(ca)), []byte(pin)) == 1
 }
 
-// CheckPin returns an error that wraps ErrWrongPin unless caPEM is a CA with that pin.
-func CheckPin(caPEM []byte, pin string) error {
-	ca, err := parseCert(caPEM)
-	if err != nil {
-		return fmt.Errorf("check pin: %w", err)
-	}
-	if !hasPin(ca, pin) {
-		return fmt.Errorf("check pin: %w", ErrWrongPin)
-	}
-	return nil
-}
-
 // Request returns a CSR for this node as PEM. It creates the node's key if there is none.
 func (d Dir) Request(name, ip string) ([]byte, error) {
 	addr, err := checkIdentity(name, ip)

@@ -267,8 +267,12 @@ func TestPin(t *testing.T) {
 	ca, other := newCA(t), newCA(t)
 	pin, err := ca.Pin()
 	check(t, err)
-	text, _ := ca.CA()
-	check(t, CheckPin(text, pin))
-	text, _ = other.CA()
-	want(t, CheckPin(text, pin), ErrWrongPin)
+	for d, want := range map[*Dir]bool{&ca: true, &other: false} {
+		text, _ := d.CA()
+		cert, err := parseCert(text)
+		check(t, err)
+		if hasPin(cert, pin) != want {
+			t.Errorf("the CA has the pin: %v, want %v", !want, want)
+		}
+	}
 }

@@ -27,19 +27,23 @@ type consul struct {
 }
 
 func (c consul) ChecksInSync(ctx context.Context) (bool, error) {
-	return c.Client.ChecksInSync(ctx, c.node)
+	return c.Client.Checks.InSync(ctx, c.node)
 }
 
 func (c consul) Register(ctx context.Context, ttls map[cluster.Check]time.Duration) error {
-	return c.RegisterChecks(ctx, c.node, ttls)
+	return c.Checks.Register(ctx, c.node, ttls)
+}
+
+func (c consul) Post(ctx context.Context, check cluster.Check, ok bool, output string) error {
+	return c.Checks.Post(ctx, check, ok, output)
 }
 
 func (c consul) Watch(ctx context.Context, changed func(cluster.View)) error {
-	return c.Client.Watch(ctx, changed, nil)
+	return c.Client.Store.Watch(ctx, changed, nil)
 }
 
 // postgres adapts a real PostgreSQL server for check-runner.
-type postgres struct{ *pgrepl.Server }
+type postgres struct{ *pgrepl.Monitor }
 
 func (p postgres) Role(ctx context.Context) (checkrunner.Role, error) {
 	o := p.Observe(ctx)
@@ -77,12 +81,12 @@ func newPrimary(ctx context.Context, t *testing.T, name, address string) (*pgtes
 	t.Cleanup(s.Close)
 	ca := pgtest.NewCA(t)
 	certify := func(ctx context.Context) error {
-		return s.InstallCertificates(ctx, ca.PEM(), ca.Issue(t, name, address, "postgres"))
+		return s.Access.InstallCertificates(ctx, ca.PEM(), ca.Issue(t, name, address, "postgres"))
 	}
-	promote := func(ctx context.Context) error { _, err := s.Promote(ctx); return err }
+	promote := func(ctx context.Context) error { _, err := s.Replication.Promote(ctx); return err }
 	start := func(context.Context) error { i.Start(t); return nil }
-	boot := func(context.Context) error { return pgrepl.PrepareBoot(i.DataDir) }
-	for n, step := range []func(context.Context) error{certify, s.Prepare, s.EnsureRoles, boot, start, promote} {
+	boot := func(context.Context) error { return pgtest.PrepareBoot(i.DataDir) }
+	for n, step := range []func(context.Context) error{certify, s.Setup.Prepare, s.Setup.EnsureRoles, boot, start, promote} {
 		if err := step(ctx); err != nil {
 			t.Fatalf("step %d: %v", n, err)
 		}
@@ -102,11 +106,11 @@ func TestDeathOfTheDatabase(t *testing.T) {
 
 	stop := run(ctx, t, checkrunner.Options{
 		Node: name, Kind: cluster.Manager, Always: []string{"web.service"},
-		Poster: consul{client, name}, Views: consul{client, name}, Database: postgres{database}, Units: noUnits{},
+		Poster: consul{client, name}, Views: consul{client, name}, Database: postgres{database.Monitor}, Units: noUnits{},
 		Files: func() (cluster.FilesReport, error) {
 			return cluster.FilesReport{Sending: true, Complete: cluster.Yes, At: time.Now()}, nil
 		},
-		Disk:    database.Probe,
+		Disk:    database.Data.Probe,
 		Storage: func(cluster.StorageReport) error { return nil },
 		Logger:  slog.New(slog.NewTextHandler(t.Output(), nil)),
 	})
@@ -117,7 +121,7 @@ func TestDeathOfTheDatabase(t *testing.T) {
 	held := make(chan time.Time, 16)
 	freed := make(chan time.Time, 16)
 	go func() {
-		_ = client.Watch(ctx, func(v cluster.View) {
+		_ = client.Store.Watch(ctx, func(v cluster.View) {
 			if v.Leader.Held {
 				held <- time.Now()
 			} else if v.Leader.Node != "" {
@@ -128,7 +132,7 @@ func TestDeathOfTheDatabase(t *testing.T) {
 	const rounds = 3
 	for round := range rounds {
 		value := cluster.Leader{Node: name, Epoch: 1, Ready: true}
-		if _, err := client.Acquire(ctx, value, 30*time.Second, cluster.SessionChecks()); err != nil {
+		if _, err := client.Lock.Acquire(ctx, value, 30*time.Second, cluster.SessionChecks()); err != nil {
 			t.Fatal(err)
 		}
 		receive(ctx, t, "the lock is held", held)
@@ -163,13 +167,13 @@ func TestDeathOfTheDatabase(t *testing.T) {
 // assign makes a cluster of one node, which is to be active.
 func assign(ctx context.Context, t *testing.T, client *registry.Client, name string) {
 	t.Helper()
-	if err := client.CreateCluster(ctx, cluster.Info{ID: "checks-test", Schema: cluster.Schema}); err != nil {
+	if err := client.Store.CreateCluster(ctx, cluster.Info{ID: "checks-test", Schema: cluster.Schema}); err != nil {
 		t.Fatal(err)
 	}
-	if err := client.AddNode(ctx, cluster.Node{Name: name, Address: "127.10.5.1", Kind: cluster.Manager}); err != nil {
+	if err := client.Store.AddNode(ctx, cluster.Node{Name: name, Address: "127.10.5.1", Kind: cluster.Manager}); err != nil {
 		t.Fatal(err)
 	}
-	if ok, err := client.SetElected(ctx, cluster.View{}, cluster.Assignment{Node: name, Epoch: 1, Reason: "test"}); !ok || err != nil {
+	if ok, err := client.Store.SetElected(ctx, cluster.View{}, cluster.Assignment{Node: name, Epoch: 1, Reason: "test"}); !ok || err != nil {
 		t.Fatalf("set the elected key: %v %v", ok, err)
 	}
 }
@@ -188,7 +192,7 @@ func run(ctx context.Context, t *testing.T, o checkrunner.Options) (stop func())
 }
 
 func healthIs(ctx context.Context, client *registry.Client, node string, ok bool, checks ...cluster.Check) error {
-	health, err := client.Health(ctx)
+	health, err := client.Checks.Health(ctx)
 	if err != nil {
 		return err
 	}

@@ -238,7 +238,7 @@ func renewOffline(ctx context.Context, c *urfave.Context) error {
 		return err
 	}
 	defer pg.Close()
-	uses := []func(context.Context) error{membership.CertifyPostgres(h, pg), membership.RestartConsul(h), membership.RegisterKey(h)}
+	uses := []func(context.Context) error{membership.CertifyPostgres(h, pg.Access), membership.RestartConsul(h), membership.RegisterKey(h)}
 	now, err := membership.Renewal{Host: h, Uses: uses}.Renew(ctx)
 	if err != nil {
 		return err

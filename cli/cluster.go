@@ -125,7 +125,7 @@ func collationWarning(ctx context.Context, h *node.Host) string {
 		return err.Error()
 	}
 	defer pg.Close()
-	mismatch, err := pg.CheckCollations(ctx)
+	mismatch, err := pg.Monitor.CheckCollations(ctx)
 	if err != nil {
 		return err.Error()
 	}
@@ -246,19 +246,19 @@ type retrying struct{ reg *registry.Client }
 
 // View reads the cluster's state.
 func (r retrying) View(ctx context.Context) (cluster.View, error) {
-	return registry.RetryRead(ctx, r.reg.View)
+	return registry.RetryRead(ctx, r.reg.Store.View)
 }
 
 // Events reads the cluster's history.
 func (r retrying) Events(ctx context.Context, since time.Time) ([]cluster.Event, error) {
 	return registry.RetryRead(ctx, func(ctx context.Context) ([]cluster.Event, error) {
-		return r.reg.Events(ctx, since)
+		return r.reg.Events.List(ctx, since)
 	})
 }
 
 // view reads the cluster's state. It retries while Consul elects a leader.
 func (m *member) view(ctx context.Context) (v cluster.View, err error) {
-	v, err = registry.RetryRead(ctx, m.reg.View)
+	v, err = registry.RetryRead(ctx, m.reg.Store.View)
 	if err == nil {
 		err = node.SameCluster(m.host.Record, v)
 	}

@@ -274,7 +274,7 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 		return err
 	}
 	defer pg.Close()
-	r, err := divergence.Apply(ctx, h.Summary, changes, pg.Writer, c.Bool("yes"))
+	r, err := divergence.Apply(ctx, h.Summary, changes, pg.Divergence.Writer, c.Bool("yes"))
 	if err != nil {
 		return err
 	}

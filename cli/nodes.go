@@ -161,7 +161,7 @@ func (m *member) overview(ctx context.Context) (o overview, err error) {
 		return o, err
 	}
 	if o.cutOff == "" {
-		if o.health, err = registry.RetryRead(ctx, m.reg.Health); err != nil {
+		if o.health, err = registry.RetryRead(ctx, m.reg.Checks.Health); err != nil {
 			return o, err
 		}
 	}

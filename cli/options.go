@@ -189,11 +189,11 @@ func setOptions(c *urfave.Context) error {
 func (m *member) change(ctx context.Context, node string, o cluster.Options) (changed []cluster.OptionChange, err error) {
 	err = registry.Retry(ctx, func() error {
 		if node == "" {
-			before, after, err := m.reg.SetOptions(ctx, o)
+			before, after, err := m.reg.Store.SetOptions(ctx, o)
 			changed = cluster.DiffOptions("", before, after)
 			return err
 		}
-		return m.reg.UpdateNode(ctx, node, func(n *cluster.Node) error {
+		return m.reg.Store.UpdateNode(ctx, node, func(n *cluster.Node) error {
 			before := n.Options
 			n.Options = before.With(o)
 			changed = cluster.DiffOptions(node, before, n.Options)
@@ -226,7 +226,7 @@ func (m *member) recordEvent(ctx context.Context, kind, message string, data any
 	if err == nil {
 		e.Epoch = view.Elected.Epoch
 		err = registry.Retry(ctx, func() (err error) {
-			e, err = m.reg.AppendEvent(ctx, e) // e keeps its ID, so a retry adds no duplicate
+			e, err = m.reg.Events.Append(ctx, e) // e keeps its ID, so a retry adds no duplicate
 			return err
 		})
 	}

@@ -69,7 +69,7 @@ func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.P
 	}
 	var changed bool
 	if err := registry.Retry(c.Context, func() error {
-		now, err := m.reg.SetPause(c.Context, p)
+		now, err := m.reg.Store.SetPause(c.Context, p)
 		changed = changed || now
 		return err
 	}); err != nil {

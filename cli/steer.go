@@ -160,7 +160,7 @@ func eventsCommand() *urfave.Command {
 func showEvents(c *urfave.Context, m *member, _ []string) error {
 	since := time.Now().Add(-c.Duration("since"))
 	if c.Bool("follow") {
-		return m.reg.WatchEvents(c.Context, since, func(e cluster.Event) { printEvents(out(c), []cluster.Event{e}) })
+		return m.reg.Events.Watch(c.Context, since, func(e cluster.Event) { printEvents(out(c), []cluster.Event{e}) })
 	}
 	events, err := retrying{m.reg}.Events(c.Context, since)
 	if err != nil {

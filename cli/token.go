@@ -75,10 +75,10 @@ func createToken(c *urfave.Context) error {
 		return err
 	}
 	if err := registry.Retry(c.Context, func() error {
-		if err := m.reg.CreateToken(c.Context, t); err != nil {
+		if err := m.reg.Tokens.Create(c.Context, t); err != nil {
 			return err
 		}
-		return m.reg.CreateAdmission(c.Context, id, admission, c.Duration("ttl"))
+		return m.reg.ACL.CreateAdmission(c.Context, id, admission, c.Duration("ttl"))
 	}); err != nil {
 		return err
 	}
@@ -158,7 +158,7 @@ type tokenRow struct {
 }
 
 func listTokens(c *urfave.Context, m *member, _ []string) error {
-	tokens, err := registry.RetryRead(c.Context, m.reg.ListTokens)
+	tokens, err := registry.RetryRead(c.Context, m.reg.Tokens.List)
 	if err != nil {
 		return err
 	}
@@ -178,7 +178,7 @@ func listTokens(c *urfave.Context, m *member, _ []string) error {
 }
 
 func revokeToken(c *urfave.Context, m *member, args []string) error {
-	revoke := func() error { return m.reg.RevokeToken(c.Context, args[0]) }
+	revoke := func() error { return m.reg.Tokens.Revoke(c.Context, args[0]) }
 	if err := registry.Retry(c.Context, revoke); err != nil {
 		return err
 	}

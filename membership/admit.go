@@ -44,7 +44,7 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 		return api.JoinReply{}, tokenError(registry.ErrTokenUnknown)
 	}
 	matches := func(hash string) bool { return certs.SecretMatches(hash, r.Secret) }
-	if err := a.Registry.CheckSecret(ctx, r.TokenID, matches); err != nil {
+	if err := a.Registry.Tokens.CheckSecret(ctx, r.TokenID, matches); err != nil {
 		return api.JoinReply{}, tokenError(err)
 	}
 	key, err := certs.RequestKey(r.CSR)
@@ -52,10 +52,10 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 		return api.JoinReply{}, api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
 	use := registry.TokenUse{Node: r.Node.Name, Kind: r.Node.Kind, Key: key}
-	if err := a.Registry.CheckToken(ctx, r.TokenID, matches, use, time.Now()); err != nil {
+	if err := a.Registry.Tokens.Check(ctx, r.TokenID, matches, use, time.Now()); err != nil {
 		return api.JoinReply{}, tokenError(err)
 	}
-	view, err := a.Registry.View(ctx)
+	view, err := a.Registry.Store.View(ctx)
 	if err != nil {
 		return api.JoinReply{}, err
 	}
@@ -66,7 +66,7 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	if err != nil {
 		return api.JoinReply{}, err
 	}
-	if err := admission.UseToken(ctx, r.TokenID, matches, use, time.Now()); errors.Is(err, registry.ErrNameTaken) {
+	if err := admission.Tokens.Use(ctx, r.TokenID, matches, use, time.Now()); errors.Is(err, registry.ErrNameTaken) {
 		return api.JoinReply{}, nameTaken(r.Node.Name)
 	} else if err != nil {
 		return api.JoinReply{}, tokenError(err)
@@ -76,12 +76,12 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 		return api.JoinReply{}, err
 	}
 	r.Node.Key = key
-	if err := admission.AddNode(ctx, r.Node); errors.Is(err, registry.ErrNameTaken) {
+	if err := admission.Store.AddNode(ctx, r.Node); errors.Is(err, registry.ErrNameTaken) {
 		return api.JoinReply{}, nameTaken(r.Node.Name)
 	} else if err != nil {
 		return api.JoinReply{}, err
 	}
-	if err := admission.Grant(ctx, r.Node, secretsOf(r)); err != nil {
+	if err := admission.ACL.Grant(ctx, r.Node, secretsOf(r)); err != nil {
 		return api.JoinReply{}, err
 	}
 	a.recordEvent(ctx, view, r.Node)
@@ -116,7 +116,7 @@ func secretsOf(r api.JoinRequest) registry.Secrets {
 
 // recordEvent records the admission. The node is a member even if this fails.
 func (a Admitter) recordEvent(ctx context.Context, view cluster.View, n cluster.Node) {
-	_, err := a.Registry.AppendEvent(ctx, cluster.Event{
+	_, err := a.Registry.Events.Append(ctx, cluster.Event{
 		At: time.Now(), Node: n.Name, Epoch: view.Elected.Epoch, Kind: cluster.EventJoined,
 		Message: n.Name + " (" + n.Address + ") joined as a " + string(n.Kind),
 	})

@@ -31,11 +31,11 @@ func (r GossipRotation) Rotate(ctx context.Context, view cluster.View, show Prog
 	key := certs.GossipKey()
 	err := inTurn(ctx, []step{
 		{"check that all members are reachable", func(ctx context.Context) error { return r.checkReachable(ctx, view) }},
-		{"give every agent the new key", func(ctx context.Context) error { return r.Registry.AddGossipKey(ctx, key) }},
+		{"give every agent the new key", func(ctx context.Context) error { return r.Registry.Gossip.AddKey(ctx, key) }},
 		// Save the key before using it: an agent that has lost its data starts with the saved key.
 		{"save the new key on every member", func(ctx context.Context) error { return r.keep(ctx, view, key) }},
-		{"switch to the new key", func(ctx context.Context) error { return r.Registry.UseGossipKey(ctx, key) }},
-		{"remove the old key", func(ctx context.Context) error { return r.Registry.KeepGossipKey(ctx, key) }},
+		{"switch to the new key", func(ctx context.Context) error { return r.Registry.Gossip.UseKey(ctx, key) }},
+		{"remove the old key", func(ctx context.Context) error { return r.Registry.Gossip.KeepKey(ctx, key) }},
 	}, show)
 	if err == nil {
 		err = r.onlyMembers(ctx, view) // an agent may have joined meanwhile
@@ -51,7 +51,7 @@ func (r GossipRotation) Rotate(ctx context.Context, view cluster.View, show Prog
 
 // checkReachable fails if a member would miss the new key, because that member could not return.
 func (r GossipRotation) checkReachable(ctx context.Context, view cluster.View) error {
-	alive, err := r.Registry.AliveMembers(ctx)
+	alive, err := r.Registry.Gossip.Alive(ctx)
 	if err != nil {
 		return err
 	}
@@ -71,7 +71,7 @@ var errStranger = errors.New("a Consul agent that is not a member would learn th
 
 // onlyMembers fails if a non-member's agent takes part in gossip, which carries the new key.
 func (r GossipRotation) onlyMembers(ctx context.Context, view cluster.View) error {
-	alive, err := registry.RetryRead(ctx, r.Registry.AliveMembers)
+	alive, err := registry.RetryRead(ctx, r.Registry.Gossip.Alive)
 	if err != nil {
 		return err
 	}

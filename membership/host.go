@@ -52,10 +52,10 @@ func preflightDatabase(ctx context.Context, h *node.Host) (running bool, problem
 	if err != nil {
 		return false, []error{err}
 	}
-	for _, p := range pg.Preflight(ctx) {
+	for _, p := range pg.Setup.Preflight(ctx) {
 		problems = append(problems, fmt.Errorf("%s; %s", p.What, p.Remedy))
 	}
-	if major, err := pg.Major(ctx); err == nil {
+	if major, err := pg.Setup.Major(ctx); err == nil {
 		h.Record.Node.PostgresVer = major
 	}
 	unit, err := h.Units().State(ctx, h.Config.Postgres.Unit)
@@ -145,22 +145,22 @@ func startConsul(ctx context.Context, h *node.Host) error {
 	defer reg.Close()
 	err = waitFor(ctx, func(ctx context.Context) (bool, string) {
 		if h.Record.Command == "start" {
-			if err := reg.Bootstrap(ctx); err != nil {
+			if err := reg.ACL.Bootstrap(ctx); err != nil {
 				return false, fmt.Sprintf("Consul is not ready yet: %v; see the log of %s", err, consulUnit)
 			}
 		}
 		if h.Record.Node.Kind == cluster.Runner {
-			_, err := reg.View(ctx)
+			_, err := reg.Store.View(ctx)
 			return err == nil, fmt.Sprintf("Consul on this host has not found the servers yet (%v); see the log of %s", err, consulUnit)
 		}
-		leader, ok, err := reg.RaftLeader(ctx)
+		leader, ok, err := reg.Raft.Leader(ctx)
 		if err != nil || !ok {
 			return false, fmt.Sprintf("Consul has no leader yet (%v); see the log of %s", err, consulUnit)
 		}
 		if h.Record.Command == "start" {
 			return true, ""
 		}
-		if err := reg.WaitVoter(ctx, h.Record.Node.Name); err != nil {
+		if err := reg.Raft.WaitVoter(ctx, h.Record.Node.Name); err != nil {
 			return false, fmt.Sprintf("Consul on this host is not a voter yet, its leader is %s: %v", leader, err)
 		}
 		return true, ""

@@ -111,13 +111,13 @@ func (j *joining) check(ctx context.Context) error {
 		return err
 	}
 	defer pg.Close()
-	what, err := pg.InUse(ctx)
+	what, err := pg.Setup.InUse(ctx)
 	if errors.Is(err, pgrepl.ErrNotRunning) {
 		if err := j.h.Units().Start(ctx, j.h.Config.Postgres.Unit); err != nil {
 			return err
 		}
 		err = waitFor(ctx, func(ctx context.Context) (bool, string) {
-			what, err = pg.InUse(ctx)
+			what, err = pg.Setup.InUse(ctx)
 			return err == nil, fmt.Sprint(err)
 		})
 	}
@@ -226,10 +226,10 @@ func (j *joining) postgres(ctx context.Context) error {
 	if err := guard(j.h); err != nil {
 		return err
 	}
-	if err := CertifyPostgres(j.h, pg)(ctx); err != nil {
+	if err := CertifyPostgres(j.h, pg.Access)(ctx); err != nil {
 		return err
 	}
-	if err := pg.Prepare(ctx); err != nil {
+	if err := pg.Setup.Prepare(ctx); err != nil {
 		return err
 	}
 	return j.h.Units().Enable(ctx, unit)
@@ -242,7 +242,7 @@ func (j *joining) clone(ctx context.Context) error {
 		return err
 	}
 	defer pg.Close()
-	if pg.Complete() {
+	if pg.Data.Complete() {
 		return nil
 	}
 	if err := j.h.Units().Stop(ctx, j.h.Config.Postgres.Unit); err != nil {
@@ -253,7 +253,7 @@ func (j *joining) clone(ctx context.Context) error {
 		return err
 	}
 	defer reg.Close()
-	view, err := reg.View(ctx)
+	view, err := reg.Store.View(ctx)
 	if err != nil {
 		return err
 	}
@@ -266,7 +266,7 @@ func (j *joining) clone(ctx context.Context) error {
 	}
 	temporary := func(err error) bool { return slotBusy(err) || notAllowedYet(err) }
 	if err := wait.RetryIf(ctx, retryEvery, time.Minute, temporary, func() error {
-		return pg.Clone(ctx, j.h.Upstream(active), j.progress)
+		return pg.Copier.Clone(ctx, j.h.Upstream(active), j.progress)
 	}); err != nil {
 		return err
 	}

@@ -40,13 +40,13 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 		return fmt.Errorf("remove %s: %w", name, ErrLast)
 	}
 	saveFiles := func(ctx context.Context) error { return r.saveFiles(ctx, n) }
-	revoke := step{"revoke its tokens", func(ctx context.Context) error { return r.Registry.Revoke(ctx, name) }}
+	revoke := step{"revoke its tokens", func(ctx context.Context) error { return r.Registry.ACL.Revoke(ctx, name) }}
 	expel := step{"remove it from Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
 	steps := []step{
 		{"wait for its files", saveFiles},
 		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, view, name) }},
 		{"wait for its last files", saveFiles},
-		{"write the tombstone", func(ctx context.Context) error { return r.Registry.RemoveNode(ctx, name, r.By) }},
+		{"write the tombstone", func(ctx context.Context) error { return r.Registry.Store.RemoveNode(ctx, name, r.By) }},
 		revoke,
 		{"wait for the node to stop", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
 		expel,
@@ -109,7 +109,7 @@ func replaceActive(ctx context.Context, name string,
 // waitForActive waits until a node is active, and returns its name.
 func (r Removal) waitForActive(ctx context.Context) (name string, err error) {
 	err = waitFor(ctx, func(ctx context.Context) (bool, string) {
-		view, err := r.Registry.View(ctx)
+		view, err := r.Registry.Store.View(ctx)
 		if err != nil {
 			return false, err.Error()
 		}
@@ -125,7 +125,7 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	if r.WaitFiles == nil || n.Kind != cluster.Manager {
 		return nil
 	}
-	view, err := r.Registry.View(ctx)
+	view, err := r.Registry.Store.View(ctx)
 	if err != nil {
 		return err
 	}
@@ -169,7 +169,7 @@ func (r Removal) expel(ctx context.Context, name string) error {
 	if name == r.By {
 		return nil
 	}
-	return r.Registry.RemovePeer(ctx, name)
+	return r.Registry.Raft.RemovePeer(ctx, name)
 }
 
 // WaitUntilGone gives a removed node time to leave Consul's gossip, so that it is not locked out in
@@ -178,7 +178,7 @@ func (r Removal) WaitUntilGone(ctx context.Context, name string) {
 	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
 	defer cancel()
 	_ = waitFor(ctx, func(ctx context.Context) (bool, string) {
-		alive, err := r.Registry.AliveMembers(ctx)
+		alive, err := r.Registry.Gossip.Alive(ctx)
 		return err == nil && !slices.Contains(alive, name), ""
 	})
 }
@@ -212,7 +212,7 @@ func Depart(ctx context.Context, h *node.Host, reg *registry.Client) error {
 		}
 	}
 	if s, err := units.State(ctx, consulUnit); err != nil || s.Active != cluster.No {
-		if err := reg.Leave(ctx); err != nil {
+		if err := reg.Agent.Leave(ctx); err != nil {
 			return err
 		}
 	}

@@ -90,7 +90,7 @@ func SignedByManagers(peers *api.Client, view func() cluster.View) func(context.
 // be reached, so it is restarted instead.
 func ReloadConsul(h *node.Host, reg *registry.Client) func(context.Context) error {
 	return func(ctx context.Context) error {
-		err := reg.ReloadAgent(ctx)
+		err := reg.Agent.Reload(ctx)
 		var refused *tls.CertificateVerificationError
 		if errors.As(err, &refused) {
 			return RestartConsul(h)(ctx)
@@ -143,7 +143,7 @@ func RegisterKey(h *node.Host) func(context.Context) error {
 		defer reg.Close()
 		// The agent has just restarted, so any error may be temporary.
 		err = wait.RetryIf(ctx, retryEvery, consulTimeout, anyError, func() error {
-			return reg.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) error {
+			return reg.Store.UpdateNode(ctx, h.Record.Node.Name, func(n *cluster.Node) error {
 				n.Key = key
 				return nil
 			})

@@ -96,7 +96,7 @@ func (s starting) postgres(ctx context.Context) error {
 		return err
 	}
 	defer pg.Close()
-	control, err := pg.ControlData(ctx)
+	control, err := pg.Data.ControlData(ctx)
 	if err != nil {
 		return err
 	}
@@ -109,18 +109,18 @@ func (s starting) postgres(ctx context.Context) error {
 		return err
 	}
 	// Create the roles first: a prepared server starts as a standby, which is read-only.
-	if !pg.Complete() {
-		if err := wait.RetryIf(ctx, retryEvery, 10*time.Second, dataDirBusy, func() error { return pg.EnsureRoles(ctx) }); err != nil {
+	if !pg.Data.Complete() {
+		if err := wait.RetryIf(ctx, retryEvery, 10*time.Second, dataDirBusy, func() error { return pg.Setup.EnsureRoles(ctx) }); err != nil {
 			return err
 		}
-		if err := pg.MarkComplete(ctx); err != nil {
+		if err := pg.Data.MarkComplete(ctx); err != nil {
 			return err
 		}
 	}
-	if err := CertifyPostgres(s.h, pg)(ctx); err != nil {
+	if err := CertifyPostgres(s.h, pg.Access)(ctx); err != nil {
 		return err
 	}
-	if err := pg.Prepare(ctx); err != nil {
+	if err := pg.Setup.Prepare(ctx); err != nil {
 		return err
 	}
 	if err := units.Enable(ctx, unit); err != nil {
@@ -142,18 +142,18 @@ func (s starting) record(ctx context.Context, o cluster.Options) error {
 	if err != nil {
 		return err
 	}
-	if err := reg.Grant(ctx, s.h.Record.Node, secrets); err != nil {
+	if err := reg.ACL.Grant(ctx, s.h.Record.Node, secrets); err != nil {
 		return err
 	}
-	if err := reg.EnsureAutopilot(ctx); err != nil {
+	if err := reg.Raft.EnsureAutopilot(ctx); err != nil {
 		return err
 	}
 	info := s.h.Record.Info
 	info.Options = o
-	if err := reg.CreateCluster(ctx, info); err != nil && !errors.Is(err, registry.ErrClusterExists) {
+	if err := reg.Store.CreateCluster(ctx, info); err != nil && !errors.Is(err, registry.ErrClusterExists) {
 		return err
 	}
-	view, err := reg.View(ctx)
+	view, err := reg.Store.View(ctx)
 	if err != nil {
 		return err
 	}
@@ -161,13 +161,13 @@ func (s starting) record(ctx context.Context, o cluster.Options) error {
 		return fmt.Errorf("Consul on this host holds another cluster, %s; check whether its data directory is left over from that cluster", view.Info.ID)
 	}
 	s.h.Record.Info = *view.Info
-	if err := reg.AddNode(ctx, s.h.Record.Node); err != nil {
+	if err := reg.Store.AddNode(ctx, s.h.Record.Node); err != nil {
 		return err
 	}
 	if view.Elected.Epoch > 0 {
 		return nil
 	}
 	first := cluster.Assignment{Node: s.h.Record.Node.Name, Epoch: 1, Reason: "the cluster is started on it", By: "cluster start", At: time.Now().UTC()}
-	_, err = reg.SetElected(ctx, view, first)
+	_, err = reg.Store.SetElected(ctx, view, first)
 	return err
 }

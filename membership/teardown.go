@@ -73,7 +73,7 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 		return err
 	}
 	defer reg.Close()
-	view, err := registry.RetryRead(ctx, reg.View)
+	view, err := registry.RetryRead(ctx, reg.Store.View)
 	if err != nil {
 		return fmt.Errorf("list the other members: %w; if their hosts are permanently lost, add --force to skip this check", err)
 	}
@@ -116,7 +116,7 @@ func restorePostgres(ctx context.Context, h *node.Host) error {
 		return err
 	}
 	defer pg.Close()
-	if err := pg.Release(ctx); err != nil {
+	if err := pg.Setup.Release(ctx); err != nil {
 		return err
 	}
 	if err := unguard(h); err != nil {

@@ -30,7 +30,7 @@ func TestAllowClients(t *testing.T) {
 		defer c.Close(ctx)
 		clients = append(clients, c)
 	}
-	if o := a.Observe(ctx); o.Clients != 5 || o.AllowClients != cluster.Yes {
+	if o := a.Monitor.Observe(ctx); o.Clients != 5 || o.AllowClients != cluster.Yes {
 		t.Errorf("open: %+v", o)
 	}
 	busy := make(chan error, 1)
@@ -38,7 +38,7 @@ func TestAllowClients(t *testing.T) {
 		_, err := clients[0].Exec(ctx, "select pg_sleep(60)")
 		busy <- err
 	}()
-	must(t, a.AllowClients(ctx, false))
+	must(t, a.Access.AllowClients(ctx, false))
 	if err := <-busy; err == nil {
 		t.Error("a busy session survived the denial of clients")
 	}
@@ -50,14 +50,14 @@ func TestAllowClients(t *testing.T) {
 	if _, err := pgx.Connect(ctx, a.DSN()); err == nil || !strings.Contains(err.Error(), "28000") {
 		t.Errorf("connecting while clients are denied: %v", err)
 	}
-	o := a.Observe(ctx)
+	o := a.Monitor.Observe(ctx)
 	if o.Clients != 0 || o.AllowClients != cluster.No || o.Primary != cluster.Yes || len(o.Replicas) != 1 {
 		t.Errorf("closed: %+v", o)
 	}
-	if !b.Observe(ctx).Streaming() {
+	if !b.Monitor.Observe(ctx).Streaming() {
 		t.Error("the standby was cut off")
 	}
-	must(t, a.AllowClients(ctx, true))
+	must(t, a.Access.AllowClients(ctx, true))
 	a.sql(t, "insert into notes values (1)")
 }
 
@@ -96,11 +96,11 @@ func TestOnlyManagersReplicate(t *testing.T) {
 	must(t, err)
 	defer c.Close(ctx)
 
-	must(t, a.AllowManagers(ctx, []string{"node-a", "node-b"}))
+	must(t, a.Access.AllowManagers(ctx, []string{"node-a", "node-b"}))
 	refused("node-c", "postgres")
 	waitFor(t, "the session of node-c ends", func() bool { return c.Ping(ctx) != nil })
 	must(t, b.Ping(ctx))
-	must(t, a.AllowClients(ctx, false)) // writes the rules again
+	must(t, a.Access.AllowClients(ctx, false)) // writes the rules again
 	refused("node-c", "postgres")
 }
 
@@ -108,12 +108,12 @@ func TestOnlyManagersReplicate(t *testing.T) {
 func TestStartsWithoutKey(t *testing.T) {
 	t.Parallel()
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	must(t, a.EnsureRoles(ctxOf(t)))
+	must(t, a.Setup.EnsureRoles(ctxOf(t)))
 	a.prepare(t)
-	must(t, a.DeleteKey())
-	must(t, a.DeleteKey())
+	must(t, a.Access.DeleteKey())
+	must(t, a.Access.DeleteKey())
 	a.boot(t)
-	must(t, a.Select1(ctxOf(t)))
+	must(t, a.Monitor.Select1(ctxOf(t)))
 }
 
 // Once SetQuorum returns, no commit is acknowledged by fewer standbys than the new quorum.
@@ -122,44 +122,44 @@ func TestQuorumIsInEffect(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
 	c := newStandby(t, ca, "node-c", "127.10.2.13", a)
 	a.sql(t, "create table notes (n int)")
 	both := []string{"node-b", "node-c"}
 
-	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: both, K: 1}))
-	_, err := c.Detach(ctx)
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: both, K: 1}))
+	_, err := c.Replication.Detach(ctx)
 	must(t, err)
 	a.sql(t, "insert into notes values (1)") // b alone is enough
 
 	began := time.Now()
-	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: both, K: 2}))
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: both, K: 2}))
 	t.Logf("raised to two in %v", time.Since(began))
 	if committed(t, a) {
 		t.Error("a commit was acknowledged by one of two")
 	}
-	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b"}, K: 1}))
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b"}, K: 1}))
 	if !committed(t, a) {
 		t.Error("b alone is not enough")
 	}
-	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
 	if committed(t, a) {
 		t.Error("b acknowledged a commit for c")
 	}
-	must(t, a.SetQuorum(ctx, cluster.Quorum{}))
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{}))
 	if !committed(t, a) {
 		t.Error("a commit waits for nobody")
 	}
-	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
-	must(t, a.Checkpoint(ctx))
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
+	must(t, a.Replication.Checkpoint(ctx))
 	if committed(t, a) {
 		t.Error("a commit did not wait after there was nobody")
 	}
-	if _, err := b.Detach(ctx); err != nil {
+	if _, err := b.Replication.Detach(ctx); err != nil {
 		t.Error(err)
 	}
-	if err := a.SetQuorum(ctx, cluster.Quorum{Members: both, K: 3}); err == nil {
+	if err := a.Replication.SetQuorum(ctx, cluster.Quorum{Members: both, K: 3}); err == nil {
 		t.Error("three of two were taken")
 	}
 }
@@ -205,9 +205,9 @@ func waits(t *testing.T, n *node) bool {
 
 // settled reports whether a commit still waits after every streaming standby has flushed it.
 func settled(t *testing.T, n *node) bool {
-	at := n.Observe(t.Context()).Position.LSN
+	at := n.Monitor.Observe(t.Context()).Position.LSN
 	waitFor(t, "the standbys have flushed", func() bool {
-		for _, r := range n.Observe(t.Context()).Replicas {
+		for _, r := range n.Monitor.Observe(t.Context()).Replicas {
 			if r.State == "streaming" && r.Flushed < at {
 				return false
 			}
@@ -231,31 +231,31 @@ func TestSlots(t *testing.T) {
 		return n.query(t, `select string_agg(slot_name || case when restart_lsn is null then '?' else '' end, ' ' order by slot_name collate "C") from pg_replication_slots`)
 	}
 	for range 2 {
-		must(t, a.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
+		must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
 		if got := slots(a); got != "theirs understudy_1_node_b understudy_1_node_c understudy_logical understudyxnode_x" {
 			t.Errorf("slots: %s", got)
 		}
 	}
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
-	must(t, b.EnsureSlots(ctx, "1", []string{"node-a", "node-c"}))
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a", "node-c"}))
 	if got := slots(b); got != "understudy_1_node_a understudy_1_node_c" {
 		t.Errorf("slots of the standby: %s", got)
 	}
-	must(t, b.EnsureSlots(ctx, "1", nil))
+	must(t, b.Replication.EnsureSlots(ctx, "1", nil))
 	if got := b.query(t, "select count(*)::text from pg_replication_slots"); got != "0" {
 		t.Errorf("%s slots left", got)
 	}
-	waitFor(t, "b streams", func() bool { return b.Observe(ctx).Streaming() })
-	must(t, a.EnsureSlots(ctx, "2", []string{"node-b"}))
+	waitFor(t, "b streams", func() bool { return b.Monitor.Observe(ctx).Streaming() })
+	must(t, a.Replication.EnsureSlots(ctx, "2", []string{"node-b"}))
 	if got := slots(a); got != "theirs understudy_2_node_b understudy_logical understudyxnode_x" {
 		t.Errorf("slots: %s", got)
 	}
-	waitFor(t, "b gets no WAL under another fencing token", func() bool { return b.Observe(ctx).Receiver == "" })
+	waitFor(t, "b gets no WAL under another fencing token", func() bool { return b.Monitor.Observe(ctx).Receiver == "" })
 	up := a.upstream()
 	up.FencingToken = "2"
-	must(t, b.Follow(ctx, up))
-	waitFor(t, "b streams again", func() bool { return b.Observe(ctx).Streaming() })
-	must(t, a.EnsureSlots(ctx, "", nil))
+	must(t, b.Replication.Follow(ctx, up))
+	waitFor(t, "b streams again", func() bool { return b.Monitor.Observe(ctx).Streaming() })
+	must(t, a.Replication.EnsureSlots(ctx, "", nil))
 	if got := slots(a); got != "theirs understudy_logical understudyxnode_x" {
 		t.Errorf("slots: %s", got)
 	}
@@ -266,9 +266,9 @@ func TestLostSlotIsRecreated(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	loseSlot(t, a)
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	if got := a.query(t, "select wal_status from pg_replication_slots"); got != "reserved" {
 		t.Errorf("the slot is %s", got)
 	}
@@ -301,7 +301,7 @@ func TestStandbyWithoutWALNeverStreams(t *testing.T) {
 	attempts := 0
 	waitFor(t, "ten attempts were observed", func() bool {
 		for range 1000 {
-			o := b.Observe(ctx)
+			o := b.Monitor.Observe(ctx)
 			if o.Streaming() {
 				t.Fatalf("it streams: %+v", o)
 			}
@@ -328,8 +328,8 @@ func TestDrill(t *testing.T) {
 	if _, err := connect("node-b"); err == nil {
 		t.Error("there is no drill, and its role comes in")
 	}
-	must(t, a.OpenDrill(ctx))
-	must(t, a.OpenDrill(ctx)) // leftovers of another drill
+	must(t, a.Access.OpenDrill(ctx))
+	must(t, a.Access.OpenDrill(ctx)) // leftovers of another drill
 	if _, err := connect("runner-1", "runner"); err == nil || !strings.Contains(err.Error(), "28000") {
 		t.Errorf("a runner is let in: %v", err)
 	}
@@ -342,16 +342,16 @@ func TestDrill(t *testing.T) {
 	if _, err := c.Exec(ctx, "insert into public.notes values (1)"); err == nil || !strings.Contains(err.Error(), "42501") {
 		t.Errorf("the writer may write elsewhere: %v", err)
 	}
-	must(t, a.AllowClients(ctx, false))
+	must(t, a.Access.AllowClients(ctx, false))
 	if _, err := connect("node-b"); err == nil || !strings.Contains(err.Error(), "28000") {
 		t.Errorf("the writer connects while clients are denied: %v", err)
 	}
-	must(t, a.AllowClients(ctx, true))
+	must(t, a.Access.AllowClients(ctx, true))
 	again, err := connect("node-b")
 	must(t, err)
 	defer again.Close(ctx)
-	must(t, a.CloseDrill(ctx))
-	must(t, a.CloseDrill(ctx))
+	must(t, a.Access.CloseDrill(ctx))
+	must(t, a.Access.CloseDrill(ctx))
 	if _, err := again.Exec(ctx, "select 1"); err == nil {
 		t.Error("a session outlived the drill")
 	}

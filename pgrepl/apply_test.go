@@ -19,7 +19,7 @@ func (n *node) apply(t *testing.T, sum divergence.Summary, dir string, commit bo
 	f, err := divergence.Open(dir, sum.ID)
 	must(t, err)
 	defer f.Close()
-	r, err := divergence.Apply(ctxOf(t), sum, f, n.Writer, commit)
+	r, err := divergence.Apply(ctxOf(t), sum, f, n.Divergence.Writer, commit)
 	must(t, err)
 	return r
 }
@@ -71,7 +71,7 @@ func TestApply(t *testing.T) {
 		t.Errorf("applied twice:\n%s", got)
 	}
 	// Applied changes do not count as divergence.
-	if _, at, err := b.LastCommit(ctx, fork.LSN); err != nil || at == 0 {
+	if _, at, err := b.Divergence.LastCommit(ctx, fork.LSN); err != nil || at == 0 {
 		t.Errorf("last commit: %v, %v", at, err)
 	}
 }
@@ -137,20 +137,20 @@ func TestStraddlingTransaction(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b, _ := newTrio(t, "127.62.4.1"+"5")
-	must(t, a.KeepDivergence(ctx))
+	must(t, a.Divergence.Keep(ctx))
 	open, err := pgx.Connect(ctx, a.DSN())
 	must(t, err)
 	defer open.Close(context.WithoutCancel(ctx))
 	_, err = open.Exec(ctx, "begin; update notes set body = 'late' where n = 1; select pg_current_xact_id()")
 	must(t, err)
 	a.sql(t, "insert into notes values (500, 'early')") // this flushes the open transaction's WAL too
-	end := a.Observe(ctx).Position.LSN
-	waitFor(t, "b has that", func() bool { return b.Observe(ctx).Replayed >= end })
-	must(t, a.AdvanceDivergence(ctx, end))
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "b has that", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	must(t, a.Divergence.Advance(ctx, end))
 	fork := b.rise(t, 0, "node-a")
 	_, err = open.Exec(ctx, "commit")
 	must(t, err)
-	at, _, err := a.LastCommit(ctx, fork.LSN)
+	at, _, err := a.Divergence.LastCommit(ctx, fork.LSN)
 	if err != nil || at.IsZero() {
 		t.Errorf("last commit %s, %v", at, err)
 	}
@@ -161,7 +161,7 @@ func TestStraddlingTransaction(t *testing.T) {
 	if !sum.Complete || len(changes) != 1 || words(changes[0]) != "update notes n=1 |  | n=1,body=late" {
 		t.Errorf("%v of %+v", changes, sum)
 	}
-	must(t, b.AllowClients(ctx, true))
+	must(t, b.Access.AllowClients(ctx, true))
 	if r := b.apply(t, sum, dir, true); r.Applied != 1 || len(r.Conflicts) != 0 {
 		t.Errorf("%+v", r)
 	}

@@ -24,21 +24,14 @@ func asideDir(dataDir, id string) string { return dataDir + ".divergence-" + id 
 // Summary.Physical, and nothing deletes it. Until then, a repeated call returns the same record.
 //
 // It needs no running server. It returns ErrBusy during a clone or a rewind.
-func (s *Server) SetAside(ctx context.Context, r ExportRequest, why error) (divergence.Summary, error) {
-	sum, err := s.setAside(ctx, r, why)
-	if err != nil {
-		return sum, fmt.Errorf("set the data directory aside: %w", err)
-	}
-	return sum, nil
-}
-
-func (s *Server) setAside(ctx context.Context, r ExportRequest, why error) (sum divergence.Summary, err error) {
-	unlock, err := s.lock()
+func (dv *Divergence) SetAside(ctx context.Context, r ExportRequest, why error) (sum divergence.Summary, err error) {
+	defer wrap(&err, "set the data directory aside")
+	unlock, err := dv.data.lock()
 	if err != nil {
 		return sum, err
 	}
 	defer unlock()
-	id, err := asideID(s.DataDir)
+	id, err := asideID(dv.cfg.DataDir)
 	if err != nil {
 		return sum, err
 	}
@@ -47,24 +40,24 @@ func (s *Server) setAside(ctx context.Context, r ExportRequest, why error) (sum 
 			return sum, nil
 		} // else an earlier call stopped before it wrote the record
 	}
-	sum = divergence.Summary{Cluster: r.Cluster, Node: s.NodeName, Epoch: r.Epoch, Fork: r.Fork, End: r.Fork, Made: time.Now().UTC(),
+	sum = divergence.Summary{Cluster: r.Cluster, Node: dv.cfg.NodeName, Epoch: r.Epoch, Fork: r.Fork, End: r.Fork, Made: time.Now().UTC(),
 		Sequences: []divergence.Sequence{}, Schema: []divergence.Schema{}, Missing: []string{"nothing could be read: " + why.Error()}}
-	if sum.SystemID, err = systemID(s.DataDir); err != nil {
+	if sum.SystemID, err = systemID(dv.cfg.DataDir); err != nil {
 		return sum, err
 	}
-	control, err := s.ControlData(ctx)
+	control, err := dv.data.ControlData(ctx)
 	if err != nil {
 		return sum, err
 	}
 	sum.Timeline = max(control.Timeline, control.MinRecoveryEnd.Timeline)
-	w, err := divergence.NewWriter(r.Dir, s.NodeName, r.Epoch, sum.Made)
+	w, err := divergence.NewWriter(r.Dir, dv.cfg.NodeName, r.Epoch, sum.Made)
 	if err != nil {
 		return sum, err
 	}
-	if err := s.writeFile(asideMark(s.DataDir), w.ID()+"\n", 0o600); err != nil {
+	if err := dv.user.writeFile(asideMark(dv.cfg.DataDir), w.ID()+"\n", 0o600); err != nil {
 		return sum, err
 	}
-	sum.Physical = asideDir(s.DataDir, w.ID())
+	sum.Physical = asideDir(dv.cfg.DataDir, w.ID())
 	return w.Commit(sum)
 }
 

@@ -31,24 +31,24 @@ func TestSetAside(t *testing.T) {
 	loser.Kill(t)
 	wrote := loser.Instance.DataDir
 	must(t, os.Rename(filepath.Join(wrote, "pg_xact"), filepath.Join(wrote, "pg_xact.gone")))
-	_, why := loser.Export(ctx, r)
+	_, why := loser.Divergence.Export(ctx, r)
 	if why == nil {
 		t.Fatal("a server that does not start was exported")
 	}
-	first, err := loser.SetAside(ctx, r, why)
+	first, err := loser.Divergence.SetAside(ctx, r, why)
 	must(t, err)
-	again, err := loser.SetAside(ctx, r, why)
+	again, err := loser.Divergence.SetAside(ctx, r, why)
 	if err != nil || !reflect.DeepEqual(first, again) {
 		t.Errorf("once more: %+v, %v", again, err)
 	}
 	if first.Complete || first.Node != "node-a" || first.Timeline != fork.Timeline-1 || len(first.Missing) != 1 || !strings.Contains(first.Missing[0], "the server ended") {
 		t.Errorf("the record is %+v", first)
 	}
-	if _, err := os.Stat(first.Physical); err == nil || !loser.Complete() {
+	if _, err := os.Stat(first.Physical); err == nil || !loser.Data.Complete() {
 		t.Error("the directory is not in its place any more")
 	}
 	for range 4 {
-		must(t, loser.Clone(ctx, winner.upstream(), nil))
+		must(t, loser.Copier.Clone(ctx, winner.upstream(), nil))
 	}
 	if _, err := os.Stat(filepath.Join(first.Physical, "pg_xact.gone")); err != nil {
 		t.Errorf("the directory was not kept: %v", err)
@@ -72,15 +72,15 @@ func TestExportOfUnrelatedTimeline(t *testing.T) {
 	loser, _, fork, r := wroteApart(t, "127.68.3.1")
 	loser.Stop(t)
 	r.Wrote = []wal.Timeline{fork.Timeline - 1, 9}
-	if _, err := loser.Export(ctx, r); err == nil || !strings.Contains(err.Error(), "timeline 9") {
+	if _, err := loser.Divergence.Export(ctx, r); err == nil || !strings.Contains(err.Error(), "timeline 9") {
 		t.Errorf("exported: %v", err)
 	}
 	r.Wrote = r.Wrote[:1]
-	sum, err := loser.Export(ctx, r)
+	sum, err := loser.Divergence.Export(ctx, r)
 	if err != nil || sum.Changes != 1 || !sum.Complete {
 		t.Errorf("the export is %+v, %v", sum, err)
 	}
-	_, err = loser.SetAside(ctx, pgrepl.ExportRequest{Dir: filepath.Join(r.Dir, sum.ID, "changes.jsonl")}, errors.New("no reason"))
+	_, err = loser.Divergence.SetAside(ctx, pgrepl.ExportRequest{Dir: filepath.Join(r.Dir, sum.ID, "changes.jsonl")}, errors.New("no reason"))
 	if err == nil {
 		t.Error("a record was made in a file")
 	}

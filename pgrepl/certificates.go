@@ -8,43 +8,37 @@ import (
 
 // pairFile holds the server's certificate and its key. They share a file, so that a crash cannot
 // leave one without the other.
-func (s *Server) pairFile() string { return s.own("postgres.pem") }
+func (c *Config) pairFile() string { return c.own("postgres.pem") }
 
 // InstallCertificates stores the CAs that the server trusts, and its own certificate and key, all
 // as PEM. A running server uses them for new connections.
-func (s *Server) InstallCertificates(ctx context.Context, cas, pair []byte) error {
-	if err := s.installCertificates(ctx, cas, pair); err != nil {
-		return fmt.Errorf("install certificates: %w", err)
-	}
-	return nil
-}
-
-func (s *Server) installCertificates(ctx context.Context, cas, pair []byte) error {
-	if err := s.makeDir(s.own(""), 0o750); err != nil {
+func (a *Access) InstallCertificates(ctx context.Context, cas, pair []byte) (err error) {
+	defer wrap(&err, "install certificates")
+	if err := a.user.makeDir(a.cfg.own(""), 0o750); err != nil {
 		return err
 	}
-	if err := s.refreshFile(s.own("ca.crt"), string(cas), 0o600); err != nil {
+	if err := a.user.refreshFile(a.cfg.own("ca.crt"), string(cas), 0o600); err != nil {
 		return err
 	}
-	if err := s.writeFile(s.pairFile(), string(pair), 0o600); err != nil {
+	if err := a.user.writeFile(a.cfg.pairFile(), string(pair), 0o600); err != nil {
 		return err
 	}
-	if s.postmaster() == 0 {
+	if a.data.postmaster() == 0 {
 		return nil
 	}
-	return s.reload(ctx)
+	return a.settings.reload(ctx)
 }
 
 // DeleteKey deletes the server's key and certificate. It turns TLS off until the next Prepare, so
 // that the server can still start. It may be repeated.
-func (s *Server) DeleteKey() error {
-	conf, err := s.readOptional(s.staticFile())
+func (a *Access) DeleteKey() error {
+	conf, err := a.user.readOptional(a.cfg.staticFile())
 	if err == nil {
 		conf = strings.Replace(conf, "\nssl = 'on'\n", "\nssl = 'off'\n", 1)
-		err = s.refreshFile(s.staticFile(), conf, 0o640)
+		err = a.user.refreshFile(a.cfg.staticFile(), conf, 0o640)
 	}
 	if err == nil {
-		err = removeFiles(s.pairFile())
+		err = removeFiles(a.cfg.pairFile())
 	}
 	if err != nil {
 		return fmt.Errorf("delete the key of postgresql: %w", err)

@@ -15,6 +15,15 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
+// Copier brings the data directory of a stopped server in line with another node, by a clone or a
+// rewind.
+type Copier struct {
+	cfg      *Config
+	user     *systemUser
+	data     *DataDir
+	settings *Settings
+}
+
 // Clone replaces the data directory with a copy from a primary or a standby, and configures it to
 // follow that upstream. The server must be stopped. progress may be nil.
 //
@@ -25,50 +34,44 @@ import (
 //
 // It returns ErrRunning, ErrBusy, ErrNoSpace, or ErrForeign if the upstream's system identifier is
 // not from.SystemID.
-func (s *Server) Clone(ctx context.Context, from Upstream, progress func(string)) error {
-	unlock, err := s.lock()
+func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string)) (err error) {
+	defer wrap(&err, "clone %s", from)
+	unlock, err := cp.data.lock()
 	if err != nil {
-		return fmt.Errorf("clone %s: %w", from, err)
+		return err
 	}
 	defer unlock()
 	if progress == nil {
 		progress = func(string) {}
 	}
-	if err := s.clone(ctx, from, progress); err != nil {
-		return fmt.Errorf("clone %s: %w", from, err)
-	}
-	return nil
-}
-
-func (s *Server) clone(ctx context.Context, from Upstream, progress func(string)) error {
-	if s.postmaster() != 0 {
+	if cp.data.postmaster() != 0 {
 		return ErrRunning
 	}
-	src, err := s.querySource(ctx, from)
+	src, err := cp.querySource(ctx, from)
 	if err != nil {
 		return err
 	}
-	temp := cloneDir(s.DataDir)
+	temp := cloneDir(cp.cfg.DataDir)
 	if err := os.RemoveAll(temp); err != nil {
 		return fmt.Errorf("remove the leftovers of an earlier clone: %w", err)
 	}
-	if err := s.enoughSpace(src.size); err != nil {
+	if err := cp.enoughSpace(src.size); err != nil {
 		return err
 	}
-	if err := s.makeDir(temp, 0o700); err != nil {
+	if err := cp.user.makeDir(temp, 0o700); err != nil {
 		return err
 	}
-	if err := s.copyFrom(ctx, from, temp, src, progress); err != nil {
+	if err := cp.copyFrom(ctx, from, temp, src, progress); err != nil {
 		return errors.Join(err, os.RemoveAll(temp))
 	}
-	if err := s.swapIn(temp); err != nil {
+	if err := cp.swapIn(temp); err != nil {
 		return err
 	}
-	if err := s.finishCopy(ctx, from); err != nil {
+	if err := cp.finishCopy(ctx, from); err != nil {
 		return err
 	}
 	progress("the clone is complete")
-	return s.prune()
+	return cp.data.prune()
 }
 
 // copyApp is the application_name of a base backup. A base backup reports what it has flushed, so
@@ -76,19 +79,19 @@ func (s *Server) clone(ctx context.Context, from Upstream, progress func(string)
 const copyApp = "understudy clone"
 
 // copyFrom takes a base backup into temp and durably marks it as a standby.
-func (s *Server) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
+func (cp *Copier) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
 	progress(fmt.Sprintf("copying %s from %s", megabytes(src.size), from))
-	argv := []string{s.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + s.conninfo(from, setting{"application_name", copyApp}),
-		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, s.NodeName), "--checkpoint=fast", "--progress", "--no-password"}
-	_, err := s.run.Run(ctx, command.Op{
+	argv := []string{cp.cfg.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + cp.cfg.conninfo(from, setting{"application_name", copyApp}),
+		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, cp.cfg.NodeName), "--checkpoint=fast", "--progress", "--no-password"}
+	_, err := cp.user.Run(ctx, command.Op{
 		Label: "copy the database", Argv: argv,
 		Env:  []string{"PGOPTIONS=-c statement_timeout=0 -c wal_sender_timeout=60s"},
 		Line: progress,
 	})
 	if err != nil {
-		return s.copyError(err, src.size)
+		return cp.copyError(err, src.size)
 	}
-	control, err := s.controlData(ctx, temp)
+	control, err := cp.data.controlData(ctx, temp)
 	if err != nil {
 		return err
 	}
@@ -96,18 +99,18 @@ func (s *Server) copyFrom(ctx context.Context, from Upstream, temp string, src s
 		return fmt.Errorf("%w: the copy has system identifier %s and its source %s", ErrForeign, control.SystemID, src.systemID)
 	}
 	signal := filepath.Join(temp, standbySignal)
-	if err := s.writeFile(signal, "", 0o600); err != nil {
+	if err := cp.user.writeFile(signal, "", 0o600); err != nil {
 		return err
 	}
 	return ctx.Err()
 }
 
 // copyError wraps the error of a base backup in ErrNoSpace if the disk was full.
-func (s *Server) copyError(err error, size int64) error {
+func (cp *Copier) copyError(err error, size int64) error {
 	var failed *command.Error
 	if errors.As(err, &failed) && strings.Contains(failed.Output, "No space left on device") {
 		return fmt.Errorf("%w: %s are needed at %s; the current data directory is kept until the clone is complete: %w",
-			ErrNoSpace, megabytes(size+headroom), filepath.Dir(s.DataDir), err)
+			ErrNoSpace, megabytes(size+headroom), filepath.Dir(cp.cfg.DataDir), err)
 	}
 	return err
 }
@@ -115,18 +118,18 @@ func (s *Server) copyError(err error, size int64) error {
 // swapIn replaces the data directory with a finished clone. It renames the clone to the name for
 // the old directory first, and then exchanges the two. So a crash never leaves a complete directory
 // under the temporary name, which the next clone deletes.
-func (s *Server) swapIn(temp string) error {
-	parent := filepath.Dir(s.DataDir)
-	if err := removeFiles(completeMark(s.DataDir)); err != nil {
+func (cp *Copier) swapIn(temp string) error {
+	parent := filepath.Dir(cp.cfg.DataDir)
+	if err := removeFiles(completeMark(cp.cfg.DataDir)); err != nil {
 		return err
 	}
-	if !exists(s.DataDir) {
-		if err := os.Rename(temp, s.DataDir); err != nil {
+	if !exists(cp.cfg.DataDir) {
+		if err := os.Rename(temp, cp.cfg.DataDir); err != nil {
 			return fmt.Errorf("put the clone in place: %w", err)
 		}
 		return syncPath(parent)
 	}
-	old, err := replacedDir(s.DataDir, time.Now())
+	old, err := replacedDir(cp.cfg.DataDir, time.Now())
 	if err != nil {
 		return err
 	}
@@ -136,15 +139,15 @@ func (s *Server) swapIn(temp string) error {
 	if err := syncPath(parent); err != nil {
 		return err
 	}
-	err = unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, s.DataDir, unix.RENAME_EXCHANGE)
+	err = unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, cp.cfg.DataDir, unix.RENAME_EXCHANGE)
 	if errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENOSYS) {
-		err = renameBoth(old, s.DataDir) // the file system has no atomic exchange
+		err = renameBoth(old, cp.cfg.DataDir) // the file system has no atomic exchange
 	}
 	if err != nil {
 		return fmt.Errorf("put the clone in place: %w", err)
 	}
 	if err := ReleaseMemory(old); err != nil {
-		s.log.Warn("could not release the shared memory of the old server", "error", err)
+		cp.cfg.Logger.Warn("could not release the shared memory of the old server", "error", err)
 	}
 	return syncPath(parent)
 }
@@ -162,34 +165,33 @@ func renameBoth(a, b string) error {
 
 // finishCopy completes a clone or a rewind. Afterwards the data directory follows from, has the
 // required limits, may start, and may be elected.
-func (s *Server) finishCopy(ctx context.Context, from Upstream) error {
-	if _, err := s.change(ctx, func(d *dynamic) { s.setUpstream(d, from) }); err != nil && !errors.Is(err, ErrNotRunning) {
+func (cp *Copier) finishCopy(ctx context.Context, from Upstream) error {
+	if _, err := cp.settings.change(ctx, func(d *dynamic) { cp.cfg.setUpstream(d, from) }); err != nil && !errors.Is(err, ErrNotRunning) {
 		return err
 	}
-	if err := s.writeStatic(ctx); err != nil {
+	if err := cp.settings.writeStatic(ctx); err != nil {
 		return err
 	}
 	// The copy may include the source's own aside mark.
-	if err := removeFiles(rewindMark(s.DataDir), asideMark(s.DataDir)); err != nil {
+	if err := removeFiles(rewindMark(cp.cfg.DataDir), asideMark(cp.cfg.DataDir)); err != nil {
 		return err
 	}
-	if err := syncPath(filepath.Dir(s.DataDir)); err != nil {
+	if err := syncPath(filepath.Dir(cp.cfg.DataDir)); err != nil {
 		return err
 	}
-	return s.MarkComplete(ctx)
+	return cp.data.MarkComplete(ctx)
 }
 
 // headroom is the free space that a clone needs beyond the size of the database, for WAL that is
 // streamed meanwhile and for file system overhead.
 const headroom = 256 << 20
 
-func (s *Server) enoughSpace(size int64) error {
-	var fs unix.Statfs_t
-	parent := filepath.Dir(s.DataDir)
-	if err := unix.Statfs(parent, &fs); err != nil {
-		return fmt.Errorf("measure free space at %s: %w", parent, err)
+func (cp *Copier) enoughSpace(size int64) error {
+	parent := filepath.Dir(cp.cfg.DataDir)
+	free, err := freeSpace(parent)
+	if err != nil {
+		return err
 	}
-	free := int64(fs.Bavail) * fs.Bsize
 	if need := size + headroom; free < need {
 		return fmt.Errorf("%w: %s are needed at %s and %s are free; the current data directory is kept until the clone is complete",
 			ErrNoSpace, megabytes(need), parent, megabytes(free))

@@ -16,15 +16,15 @@ func TestFailover(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
 	c := newStandby(t, ca, "node-c", "127.10.2.13", a)
-	must(t, b.EnsureSlots(ctx, "1", []string{"node-a", "node-c"}))
-	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b", "node-c"}, K: 1}))
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a", "node-c"}))
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b", "node-c"}, K: 1}))
 	a.sql(t, "create table notes (n int primary key)")
 	a.sql(t, "insert into notes select generate_series(1, 1000)")
 
-	o := a.Observe(ctx)
+	o := a.Monitor.Observe(ctx)
 	if o.State != pgrepl.StateUp || o.Primary != cluster.Yes || o.ReadOnly != cluster.No || o.Position.Timeline != 2 || len(o.Replicas) != 2 {
 		t.Errorf("primary: %+v", o)
 	}
@@ -34,11 +34,11 @@ func TestFailover(t *testing.T) {
 
 	a.Kill(t)
 	began := time.Now()
-	atB, err := b.Detach(ctx)
+	atB, err := b.Replication.Detach(ctx)
 	must(t, err)
 	t.Logf("detached b in %v", time.Since(began))
 	began = time.Now()
-	atC, err := c.Detach(ctx)
+	atC, err := c.Replication.Detach(ctx)
 	must(t, err)
 	t.Logf("detached c in %v", time.Since(began))
 	t.Logf("b is at %v, c at %v", atB, atC)
@@ -48,14 +48,14 @@ func TestFailover(t *testing.T) {
 	}
 
 	began = time.Now()
-	must(t, best.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-a", other.name}, K: 1}))
+	must(t, best.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-a", other.name}, K: 1}))
 	t.Logf("set quorum in %v", time.Since(began))
-	must(t, best.EnsureSlots(ctx, "1", []string{"node-a", other.name}))
+	must(t, best.Replication.EnsureSlots(ctx, "1", []string{"node-a", other.name}))
 	began = time.Now()
-	must(t, other.Follow(ctx, best.upstream()))
+	must(t, other.Replication.Follow(ctx, best.upstream()))
 	t.Logf("follow took %v", time.Since(began))
 	began = time.Now()
-	fork, err := best.Promote(ctx)
+	fork, err := best.Replication.Promote(ctx)
 	must(t, err)
 	t.Logf("promoted in %v, fork at %v", time.Since(began), fork)
 	best.sql(t, "insert into notes values (1001)")
@@ -66,22 +66,22 @@ func TestFailover(t *testing.T) {
 	if fork.Timeline != 3 {
 		t.Errorf("new timeline %d", fork.Timeline)
 	}
-	must(t, best.Checkpoint(ctx))
+	must(t, best.Replication.Checkpoint(ctx))
 
-	history, err := best.History(ctx, fork.Timeline)
+	history, err := best.Data.History(ctx, fork.Timeline)
 	must(t, err)
 	if !history.Contains(fork.Timeline, atC) || !history.Contains(fork.Timeline, atB) {
 		t.Errorf("history %v does not contain the positions of the standbys", history)
 	}
 
 	began = time.Now()
-	must(t, a.Rewind(ctx, best.upstream(), nil))
+	must(t, a.Copier.Rewind(ctx, best.upstream(), nil))
 	t.Logf("rewound in %v", time.Since(began))
 	a.boot(t)
 	a.awaitStreaming(t)
 	best.sql(t, "insert into notes values (1002)")
 	waitFor(t, "the old primary has the row", func() bool { return a.query(t, "select count(*)::text from notes") == "1002" })
-	if !a.Complete() {
+	if !a.Data.Complete() {
 		t.Error("a rewound data directory is not complete")
 	}
 }

@@ -21,9 +21,9 @@ const collationsSQL = `with used as materialized (
 
 // CheckCollations describes the collations whose sort order on this host may differ from the
 // indexes, and how to fix that. It returns "" if there are none.
-func (s *Server) CheckCollations(ctx context.Context) (string, error) {
+func (m *Monitor) CheckCollations(ctx context.Context) (string, error) {
 	var list []database
-	err := s.pool.with(ctx, func(c *pgx.Conn) (err error) {
+	err := m.sessions.pool.with(ctx, func(c *pgx.Conn) (err error) {
 		list, err = databasesOn(ctx, c)
 		return err
 	})
@@ -32,7 +32,7 @@ func (s *Server) CheckCollations(ctx context.Context) (string, error) {
 	}
 	var all []string
 	for _, d := range list {
-		found, err := s.collationMismatches(ctx, d.name)
+		found, err := m.collationMismatches(ctx, d.name)
 		if err != nil {
 			return "", fmt.Errorf("check the collations of database %s: %w", d.name, err)
 		}
@@ -46,8 +46,8 @@ func (s *Server) CheckCollations(ctx context.Context) (string, error) {
 		"active node, then ALTER DATABASE ... REFRESH COLLATION VERSION and ALTER COLLATION ... REFRESH VERSION", nil
 }
 
-func (s *Server) collationMismatches(ctx context.Context, database string) ([]string, error) {
-	c, err := s.connectTo(ctx, s.SocketDir, database)
+func (m *Monitor) collationMismatches(ctx context.Context, database string) ([]string, error) {
+	c, err := m.sessions.connectTo(ctx, m.cfg.SocketDir, database)
 	if err != nil {
 		return nil, err
 	}

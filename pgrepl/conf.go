@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"net"
@@ -11,11 +12,11 @@ import (
 	"strings"
 )
 
-func (s *Server) staticFile() string  { return filepath.Join(s.confDir(), "understudy.conf") }
-func (s *Server) dynamicFile() string { return filepath.Join(s.confDir(), "understudy-dynamic.conf") }
-func (s *Server) confDir() string     { return filepath.Join(filepath.Dir(s.ConfigFile), "conf.d") }
-func (s *Server) own(name string) string {
-	return filepath.Join(filepath.Dir(s.ConfigFile), "understudy", name)
+func (c *Config) staticFile() string  { return filepath.Join(c.confDir(), "understudy.conf") }
+func (c *Config) dynamicFile() string { return filepath.Join(c.confDir(), "understudy-dynamic.conf") }
+func (c *Config) confDir() string     { return filepath.Join(filepath.Dir(c.ConfigFile), "conf.d") }
+func (c *Config) own(name string) string {
+	return filepath.Join(filepath.Dir(c.ConfigFile), "understudy", name)
 }
 
 type setting struct{ name, value string }
@@ -87,20 +88,20 @@ func checkParameters(p map[string]string) error {
 
 // staticConf returns the text of conf.d/understudy.conf. sockets lists the folders where other
 // programs on the host expect the server's socket.
-func (s *Server) staticConf(sockets string) string {
+func (c *Config) staticConf(sockets string) string {
 	all := []setting{
-		{"listen_addresses", listenAddresses(s.Address)},
-		{"port", strconv.Itoa(s.Port)},
-		{"unix_socket_directories", socketDirs(s.SocketDir, sockets)},
-		{"hba_file", s.own("pg_hba.conf")},
-		{"ident_file", s.own("pg_ident.conf")},
-		{"ssl_ca_file", s.own("ca.crt")},
-		{"ssl_cert_file", s.pairFile()},
-		{"ssl_key_file", s.pairFile()},
+		{"listen_addresses", listenAddresses(c.Address)},
+		{"port", strconv.Itoa(c.Port)},
+		{"unix_socket_directories", socketDirs(c.SocketDir, sockets)},
+		{"hba_file", c.own("pg_hba.conf")},
+		{"ident_file", c.own("pg_ident.conf")},
+		{"ssl_ca_file", c.own("ca.crt")},
+		{"ssl_cert_file", c.pairFile()},
+		{"ssl_key_file", c.pairFile()},
 	}
 	all = slices.Concat(all, required, defaults)
-	for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
-		all = append(all, setting{strings.ToLower(name), s.Parameters[name]})
+	for _, name := range slices.Sorted(maps.Keys(c.Parameters)) {
+		all = append(all, setting{strings.ToLower(name), c.Parameters[name]})
 	}
 	var b strings.Builder
 	b.WriteString("# Written by understudy; changes are lost. Use postgres.parameters in understudy.yaml.\n")
@@ -175,16 +176,16 @@ func parseDynamic(text string) dynamic {
 
 // conninfo returns the connection string for connecting to up as ReplicaRole. The server and its
 // tools read the certificates as SystemUser.
-func (s *Server) conninfo(up Upstream, more ...setting) string {
+func (c *Config) conninfo(up Upstream, more ...setting) string {
 	all := append([]setting{
 		{"host", up.Address},
 		{"port", strconv.Itoa(up.Port)},
 		{"user", ReplicaRole},
-		{"application_name", s.NodeName},
+		{"application_name", c.NodeName},
 		{"sslmode", "verify-full"},
-		{"sslrootcert", s.own("ca.crt")},
-		{"sslcert", s.pairFile()},
-		{"sslkey", s.pairFile()},
+		{"sslrootcert", c.own("ca.crt")},
+		{"sslcert", c.pairFile()},
+		{"sslkey", c.pairFile()},
 		{"gssencmode", "disable"},
 		{"connect_timeout", "2"},
 		{"keepalives", "1"},
@@ -222,4 +223,29 @@ func upstreamOf(conninfo string) (address string, port int) {
 
 func (u Upstream) String() string {
 	return fmt.Sprintf("%s (%s)", u.Name, net.JoinHostPort(u.Address, strconv.Itoa(u.Port)))
+}
+
+// writeStatic writes conf.d/understudy.conf, checks that it takes effect, and raises the limits.
+func (s *Settings) writeStatic(ctx context.Context) error {
+	before, err := s.readOriginals()
+	if err != nil {
+		return err
+	}
+	if err := s.user.writeFile(s.cfg.staticFile(), s.cfg.staticConf(before.Sockets), 0o640); err != nil {
+		return err
+	}
+	for _, want := range []setting{{"hba_file", s.cfg.own("pg_hba.conf")}, {"restart_after_crash", "off"}, {"data_directory", s.cfg.DataDir}} {
+		got, err := s.data.configured(ctx, want.name)
+		if err != nil {
+			return err
+		}
+		if got != want.value {
+			return fmt.Errorf("%w: %s is %q and not %q; %s must have the line include_dir = 'conf.d', and no file in conf.d that sorts after understudy.conf may set %s",
+				ErrOverridden, want.name, got, want.value, s.cfg.ConfigFile, want.name)
+		}
+	}
+	if err := removeFiles(s.cfg.limitsFile()); err != nil { // Parameters may be higher now
+		return err
+	}
+	return s.RaiseLimits(ctx)
 }

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -13,6 +11,14 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 )
+
+// sessions opens and pools understudy's own connections to the local server.
+type sessions struct {
+	cfg *Config
+
+	pool  pool // admin connections over the socket
+	ident pool // replication connections, for IDENTIFY_SYSTEM
+}
 
 // ownApp is the application_name of our sessions. It is not a valid node name, so our own
 // walsenders never count as standbys.
@@ -23,29 +29,29 @@ const connectTimeout = 5 * time.Second
 
 // connect opens an admin session over the local socket. Its commits do not wait for standbys, which
 // may not be connected yet.
-func (s *Server) connect(ctx context.Context) (*pgx.Conn, error) {
-	return s.connectTo(ctx, s.SocketDir, "postgres")
+func (s *sessions) connect(ctx context.Context) (*pgx.Conn, error) {
+	return s.connectTo(ctx, s.cfg.SocketDir, "postgres")
 }
 
 // connectTo is like connect, for a given socket folder and database.
-func (s *Server) connectTo(ctx context.Context, dir, database string) (*pgx.Conn, error) {
+func (s *sessions) connectTo(ctx context.Context, dir, database string) (*pgx.Conn, error) {
 	return s.dial(ctx, dir, database, map[string]string{
 		"synchronous_commit": "local", "statement_timeout": "0", "lock_timeout": "0",
 		"idle_session_timeout": "0", "search_path": "pg_catalog",
 	})
 }
 
-func (s *Server) connectReplication(ctx context.Context) (*pgx.Conn, error) {
-	return s.dial(ctx, s.SocketDir, "postgres", map[string]string{"replication": "database"})
+func (s *sessions) connectReplication(ctx context.Context) (*pgx.Conn, error) {
+	return s.dial(ctx, s.cfg.SocketDir, "postgres", map[string]string{"replication": "database"})
 }
 
 // dial opens a session as AdminRole.
-func (s *Server) dial(ctx context.Context, dir, database string, params map[string]string) (*pgx.Conn, error) {
+func (s *sessions) dial(ctx context.Context, dir, database string, params map[string]string) (*pgx.Conn, error) {
 	conf, err := pgx.ParseConfig("sslmode=disable")
 	if err != nil {
 		return nil, fmt.Errorf("connect to postgresql: %w", err)
 	}
-	conf.Host, conf.Port, conf.User, conf.Database = dir, uint16(s.Port), AdminRole, database
+	conf.Host, conf.Port, conf.User, conf.Database = dir, uint16(s.cfg.Port), AdminRole, database
 	conf.Password, conf.TLSConfig, conf.Fallbacks = "", nil, nil
 	conf.ConnectTimeout = connectTimeout
 	conf.RuntimeParams = map[string]string{"application_name": ownApp}
@@ -92,48 +98,8 @@ func stateOf(err error) State {
 	return StateUnknown
 }
 
-// Ping opens and closes a TCP connection to the server's port on the node's address.
-func (s *Server) Ping(ctx context.Context) error {
-	var d net.Dialer
-	c, err := d.DialContext(ctx, "tcp", net.JoinHostPort(s.Address, strconv.Itoa(s.Port)))
-	if err != nil {
-		return fmt.Errorf("connect to the port of postgresql: %w", err)
-	}
-	return c.Close()
-}
-
-// Select1 checks that the server answers a trivial query.
-func (s *Server) Select1(ctx context.Context) error {
-	err := s.pool.with(ctx, func(c *pgx.Conn) error {
-		_, err := c.Exec(ctx, "select 1")
-		return err
-	})
-	if err != nil {
-		return fmt.Errorf("select 1: %w", err)
-	}
-	return nil
-}
-
-// Hold opens a session and blocks until it ends, because the postmaster or its own backend exits.
-// It always returns an error: the context's, if that ends first.
-func (s *Server) Hold(ctx context.Context) error {
-	c, err := s.connect(ctx)
-	if err != nil {
-		return err
-	}
-	defer discard(c)
-	for {
-		if _, err := c.WaitForNotification(ctx); err != nil {
-			if ctx.Err() != nil {
-				return ctx.Err()
-			}
-			return fmt.Errorf("the held session ended: %w", err)
-		}
-	}
-}
-
 // sql runs a statement on an admin session.
-func (s *Server) sql(ctx context.Context, statement string, args ...any) error {
+func (s *sessions) sql(ctx context.Context, statement string, args ...any) error {
 	return s.pool.with(ctx, func(c *pgx.Conn) error {
 		_, err := c.Exec(ctx, statement, args...)
 		return err
@@ -141,7 +107,7 @@ func (s *Server) sql(ctx context.Context, statement string, args ...any) error {
 }
 
 // row reads one row on an admin session.
-func (s *Server) row(ctx context.Context, query string, args []any, into ...any) error {
+func (s *sessions) row(ctx context.Context, query string, args []any, into ...any) error {
 	return s.pool.with(ctx, func(c *pgx.Conn) error {
 		return c.QueryRow(ctx, query, args...).Scan(into...)
 	})
@@ -152,10 +118,30 @@ func (s *Server) row(ctx context.Context, query string, args []any, into ...any)
 //
 // The views cannot replace it. received_tli runs ahead of what is durable, and pg_control lags at
 // the last restartpoint, even after crash recovery.
-func (s *Server) identify(ctx context.Context) (p identity, err error) {
+func (s *sessions) identify(ctx context.Context) (p identity, err error) {
 	err = s.ident.with(ctx, func(c *pgx.Conn) error {
 		p, err = identifyOn(ctx, c)
 		return err
 	})
 	return p, err
+}
+
+// execInTx runs statements in one transaction.
+func (s *sessions) execInTx(ctx context.Context, statements ...string) error {
+	return s.pool.with(ctx, func(c *pgx.Conn) error {
+		return pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
+			for _, sql := range statements {
+				if _, err := tx.Exec(ctx, sql); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	})
+}
+
+// drain closes the idle connections.
+func (s *sessions) drain() {
+	s.pool.drain()
+	s.ident.drain()
 }

@@ -46,11 +46,11 @@ func identifyOn(ctx context.Context, c *pgx.Conn) (identity, error) {
 
 // History returns the ancestors of a timeline. Timeline 1 has none. The error wraps fs.ErrNotExist
 // if the data directory does not know the timeline. It needs no running server.
-func (s *Server) History(ctx context.Context, tl wal.Timeline) (wal.History, error) {
+func (d *DataDir) History(ctx context.Context, tl wal.Timeline) (wal.History, error) {
 	if tl <= 1 {
 		return nil, nil
 	}
-	text, err := os.ReadFile(filepath.Join(s.DataDir, "pg_wal", historyFile(tl)))
+	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", historyFile(tl)))
 	if err != nil {
 		return nil, fmt.Errorf("read history of timeline %d: %w", tl, err)
 	}
@@ -60,12 +60,12 @@ func (s *Server) History(ctx context.Context, tl wal.Timeline) (wal.History, err
 func historyFile(tl wal.Timeline) string { return fmt.Sprintf("%08X.history", uint32(tl)) }
 
 // ControlData reads pg_control, which lags behind a running server.
-func (s *Server) ControlData(ctx context.Context) (ControlData, error) {
-	return s.controlData(ctx, s.DataDir)
+func (d *DataDir) ControlData(ctx context.Context) (ControlData, error) {
+	return d.controlData(ctx, d.cfg.DataDir)
 }
 
-func (s *Server) controlData(ctx context.Context, dir string) (ControlData, error) {
-	out, err := s.run.Run(ctx, command.Op{Label: "read pg_control", Argv: []string{s.bin("pg_controldata"), "-D", dir}})
+func (d *DataDir) controlData(ctx context.Context, dir string) (ControlData, error) {
+	out, err := d.user.Run(ctx, command.Op{Label: "read pg_control", Argv: []string{d.cfg.bin("pg_controldata"), "-D", dir}})
 	if err != nil {
 		return ControlData{}, err
 	}
@@ -147,12 +147,23 @@ func systemID(dataDir string) (string, error) {
 }
 
 // configured returns a setting's value in the configuration files. It needs no running server.
-func (s *Server) configured(ctx context.Context, name string) (string, error) {
-	out, err := s.run.Run(ctx, command.Op{
+func (d *DataDir) configured(ctx context.Context, name string) (string, error) {
+	out, err := d.user.Run(ctx, command.Op{
 		Label: "read setting " + name,
-		Argv:  []string{s.bin("postgres"), "-D", s.DataDir, "-c", "config_file=" + s.ConfigFile, "-C", name},
+		Argv:  []string{d.cfg.bin("postgres"), "-D", d.cfg.DataDir, "-c", "config_file=" + d.cfg.ConfigFile, "-C", name},
 	})
 	return strings.TrimSpace(out), err
 }
 
 func isMissing(err error) bool { return errors.Is(err, fs.ErrNotExist) }
+
+func (d *DataDir) historyText(tl wal.Timeline) (string, error) {
+	if tl <= 1 {
+		return "", nil
+	}
+	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", historyFile(tl)))
+	if err != nil {
+		return "", fmt.Errorf("read history of timeline %d: %w", tl, err)
+	}
+	return strings.TrimRight(string(text), "\n") + "\n", nil
+}

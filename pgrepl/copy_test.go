@@ -32,21 +32,21 @@ func TestCloneKeepsWhatWasThere(t *testing.T) {
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
 	a.sql(t, "create table notes as select generate_series(1, 200000) n")
 	b := newNode(t, ca, "node-b", "127.10.2.12", pgtest.Fresh)
-	before, err := b.ControlData(ctx)
+	before, err := b.Data.ControlData(ctx)
 	must(t, err)
 
-	if err := b.Clone(ctx, a.upstream(), nil); err == nil || !strings.Contains(err.Error(), "understudy_1_node_b") {
+	if err := b.Copier.Clone(ctx, a.upstream(), nil); err == nil || !strings.Contains(err.Error(), "understudy_1_node_b") {
 		t.Errorf("clone without a slot: %v", err)
 	}
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	wrong := a.upstream()
 	wrong.SystemID = "1"
-	if err := b.Clone(ctx, wrong, nil); !errors.Is(err, pgrepl.ErrForeign) {
+	if err := b.Copier.Clone(ctx, wrong, nil); !errors.Is(err, pgrepl.ErrForeign) {
 		t.Errorf("clone of another cluster: %v", err)
 	}
 	stopped, cancel := context.WithCancel(ctx)
 	copying := false
-	err = b.Clone(stopped, a.upstream(), func(line string) {
+	err = b.Copier.Clone(stopped, a.upstream(), func(line string) {
 		copying = copying || strings.HasPrefix(line, "copying")
 		if strings.Contains(line, "kB") {
 			cancel()
@@ -55,14 +55,14 @@ func TestCloneKeepsWhatWasThere(t *testing.T) {
 	if !errors.Is(err, context.Canceled) || !copying {
 		t.Errorf("cancelled clone: %v", err)
 	}
-	if after, err := b.ControlData(ctx); err != nil || after.SystemID != before.SystemID || b.Complete() {
+	if after, err := b.Data.ControlData(ctx); err != nil || after.SystemID != before.SystemID || b.Data.Complete() {
 		t.Errorf("a clone that failed changed the data directory: %v %v", after, err)
 	}
 	must(t, os.MkdirAll(b.Instance.DataDir+".clone/left", 0o700)) // by a process that was killed
 
 	for range 4 {
-		must(t, b.Clone(ctx, a.upstream(), nil))
-		if !b.Complete() {
+		must(t, b.Copier.Clone(ctx, a.upstream(), nil))
+		if !b.Data.Complete() {
 			t.Fatal("the clone is not complete")
 		}
 		waitFor(t, "the slot is free", func() bool {
@@ -76,7 +76,7 @@ func TestCloneKeepsWhatWasThere(t *testing.T) {
 		t.Errorf("left: %v", left)
 	}
 	b.boot(t)
-	if err := b.Clone(ctx, a.upstream(), nil); !errors.Is(err, pgrepl.ErrRunning) {
+	if err := b.Copier.Clone(ctx, a.upstream(), nil); !errors.Is(err, pgrepl.ErrRunning) {
 		t.Errorf("clone over a running server: %v", err)
 	}
 }
@@ -87,11 +87,11 @@ func TestFirstCloneKeepsTheOldData(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	b := newNode(t, ca, "node-b", "127.10.2.12", pgtest.Fresh)
-	before, err := b.ControlData(ctx)
+	before, err := b.Data.ControlData(ctx)
 	must(t, err)
-	must(t, b.Clone(ctx, a.upstream(), nil))
+	must(t, b.Copier.Clone(ctx, a.upstream(), nil))
 	old := glob(t, b, ".old-*")
 	if len(old) != 1 {
 		t.Fatalf("earlier directories: %v", old)
@@ -109,18 +109,18 @@ func TestNoSpaceIsKnownBeforehand(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	// A sparse file adds to the size of the database without using space.
 	oid := a.query(t, "select oid::text from pg_database where datname = 'postgres'")
 	hole, err := os.Create(filepath.Join(a.Instance.DataDir, "base", oid, "hole"))
 	must(t, err)
 	must(t, errors.Join(hole.Truncate(8<<40), hole.Close()))
 	b := newNode(t, ca, "node-b", "127.10.2.12")
-	err = b.Clone(ctx, a.upstream(), nil)
+	err = b.Copier.Clone(ctx, a.upstream(), nil)
 	if !errors.Is(err, pgrepl.ErrNoSpace) || !strings.Contains(err.Error(), "MB are needed") || !strings.Contains(err.Error(), "MB are free") {
 		t.Errorf("clone of 8 TB: %v", err)
 	}
-	if _, err := b.ControlData(ctx); err != nil {
+	if _, err := b.Data.ControlData(ctx); err != nil {
 		t.Errorf("the data directory: %v", err)
 	}
 }
@@ -135,7 +135,7 @@ func TestDiskFillsUp(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	b := newNode(t, ca, "node-b", "127.10.2.12")
 	parent, kept := filepath.Dir(b.Instance.DataDir), b.Instance.Root+"/kept"
 	must(t, os.Rename(b.Instance.DataDir, kept))
@@ -145,7 +145,7 @@ func TestDiskFillsUp(t *testing.T) {
 		t.Fatalf("copy: %v: %s", err, out)
 	}
 	filled := false
-	err := b.Clone(ctx, a.upstream(), func(string) {
+	err := b.Copier.Clone(ctx, a.upstream(), func(string) {
 		if !filled {
 			filled = true
 			out, err := exec.Command("dd", "if=/dev/zero", "of="+parent+"/other", "bs=1M").CombinedOutput()
@@ -157,7 +157,7 @@ func TestDiskFillsUp(t *testing.T) {
 	if !errors.Is(err, pgrepl.ErrNoSpace) || !strings.Contains(err.Error(), "MB are needed") {
 		t.Errorf("clone on a full disk: %v", err)
 	}
-	if _, err := b.ControlData(ctx); err != nil || len(glob(t, b, ".clone")) > 0 {
+	if _, err := b.Data.ControlData(ctx); err != nil || len(glob(t, b, ".clone")) > 0 {
 		t.Errorf("the data directory: %v; left: %v", err, glob(t, b, ".clone"))
 	}
 }
@@ -168,14 +168,14 @@ func TestOneCloneAtATime(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	b := newNode(t, ca, "node-b", "127.10.2.12")
 	other, err := pgrepl.New(configOf(b.Instance, "node-b"))
 	must(t, err)
 	var second error
-	must(t, b.Clone(ctx, a.upstream(), func(string) {
+	must(t, b.Copier.Clone(ctx, a.upstream(), func(string) {
 		if second == nil {
-			second = other.Clone(ctx, a.upstream(), nil)
+			second = other.Copier.Clone(ctx, a.upstream(), nil)
 		}
 	}))
 	if !errors.Is(second, pgrepl.ErrBusy) {
@@ -194,12 +194,12 @@ func TestStandbyGetsTheLimitsOfItsPrimary(t *testing.T) {
 	_, err = f.WriteString("max_connections = 150\n")
 	must(t, errors.Join(err, f.Close()))
 	activate(t, a)
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
 	if got := b.query(t, "show max_connections"); got != "150" {
 		t.Errorf("max_connections %s", got)
 	}
-	must(t, b.Prepare(ctx)) // again
+	must(t, b.Setup.Prepare(ctx)) // again
 	b.Instance.Stop(t)
 	b.boot(t)
 	if got := b.query(t, "show max_connections"); got != "150" {
@@ -212,44 +212,44 @@ func TestUnfinishedRewindNeverStarts(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
-	must(t, b.EnsureSlots(ctx, "1", []string{"node-a"}))
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a"}))
 	a.sql(t, "create table notes as select generate_series(1, 100000) n")
-	end := a.Observe(ctx).Position.LSN
-	waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
-	_, err := b.Detach(ctx)
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the rows", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	_, err := b.Replication.Detach(ctx)
 	must(t, err)
 	a.sql(t, "insert into notes select generate_series(1, 100000)") // lost with the old timeline
-	must(t, b.SetQuorum(ctx, cluster.Quorum{}))
-	fork, err := b.Promote(ctx)
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{}))
+	fork, err := b.Replication.Promote(ctx)
 	must(t, err)
-	at := a.Observe(ctx).Position
-	history, err := b.History(ctx, fork.Timeline)
+	at := a.Monitor.Observe(ctx).Position
+	history, err := b.Data.History(ctx, fork.Timeline)
 	must(t, err)
 	if history.Contains(fork.Timeline, at) {
 		t.Fatalf("%v is not seen as diverged from %v", at, history)
 	}
-	if err := a.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrRunning) {
+	if err := a.Copier.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrRunning) {
 		t.Errorf("rewind of a running server: %v", err)
 	}
 	a.Kill(t)
 
 	stopped, cancel := context.WithCancel(ctx)
-	if err := a.Rewind(stopped, b.upstream(), func(string) { cancel() }); !errors.Is(err, context.Canceled) {
+	if err := a.Copier.Rewind(stopped, b.upstream(), func(string) { cancel() }); !errors.Is(err, context.Canceled) {
 		t.Errorf("interrupted rewind: %v", err)
 	}
-	if err := pgrepl.PrepareBoot(a.Instance.DataDir); !errors.Is(err, pgrepl.ErrRewinding) {
+	if err := pgtest.PrepareBoot(a.Instance.DataDir); !errors.Is(err, pgrepl.ErrRewinding) {
 		t.Errorf("boot after an interrupted rewind: %v", err)
 	}
 	if _, err := os.Stat(a.Instance.DataDir + ".rewinding"); err != nil {
 		t.Errorf("the unit's guard sees nothing: %v", err)
 	}
-	if a.Complete() {
+	if a.Data.Complete() {
 		t.Error("a half rewound directory is complete")
 	}
-	if err := a.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrRewinding) {
+	if err := a.Copier.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrRewinding) {
 		t.Errorf("second rewind: %v", err)
 	}
-	must(t, a.Clone(ctx, b.upstream(), nil))
+	must(t, a.Copier.Clone(ctx, b.upstream(), nil))
 	a.boot(t)
 	a.awaitStreaming(t)
 	if got := b.query(t, "select count(*)::text from notes"); got != "100000" {
@@ -262,27 +262,27 @@ func TestRewindOfDivergedPrimary(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
-	must(t, b.EnsureSlots(ctx, "1", []string{"node-a"}))
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a"}))
 	a.sql(t, "create table notes as select generate_series(1, 1000) n")
-	end := a.Observe(ctx).Position.LSN
-	waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
-	_, err := b.Detach(ctx)
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the rows", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	_, err := b.Replication.Detach(ctx)
 	must(t, err)
 	a.sql(t, "update notes set n = -n")
-	must(t, b.SetQuorum(ctx, cluster.Quorum{}))
-	_, err = b.Promote(ctx)
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{}))
+	_, err = b.Replication.Promote(ctx)
 	must(t, err)
-	must(t, b.AllowClients(ctx, true))
+	must(t, b.Access.AllowClients(ctx, true))
 	b.sql(t, "insert into notes values (1001)")
 	b.sql(t, "alter role understudy_replica set statement_timeout = '1ms'") // the role's settings must not affect a rewind
 	a.Kill(t)
-	must(t, a.Rewind(ctx, b.upstream(), nil)) // takes the checkpoint on b that it needs
+	must(t, a.Copier.Rewind(ctx, b.upstream(), nil)) // takes the checkpoint on b that it needs
 	a.boot(t)
 	a.awaitStreaming(t)
 	waitFor(t, "the old primary has the rows of the new one", func() bool {
 		return a.query(t, "select count(*) || ' ' || min(n) from notes") == "1001 1"
 	})
-	if !a.Complete() {
+	if !a.Data.Complete() {
 		t.Error("a rewound directory is not complete")
 	}
 }
@@ -307,26 +307,26 @@ func TestRewindArchivesFirst(t *testing.T) {
 			broken := filepath.Join(filepath.Dir(a.ConfigFile), "conf.d", "archive.conf")
 			must(t, os.WriteFile(broken, []byte("archive_mode = on\narchive_command = 'false'\n"), 0o644))
 			activate(t, a)
-			must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+			must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 			b := newStandby(t, ca, "node-b", c.address+"2", a)
 			a.sql(t, "create table notes as select generate_series(1, 1000) n")
 			a.sql(t, "select pg_switch_wal()")
 			segment := a.query(t, "select pg_walfile_name(pg_current_wal_lsn() - 1)")
 			a.sql(t, "insert into notes values (0)")
-			end := a.Observe(ctx).Position.LSN
-			waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
-			_, err := b.Detach(ctx)
+			end := a.Monitor.Observe(ctx).Position.LSN
+			waitFor(t, "the standby has the rows", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+			_, err := b.Replication.Detach(ctx)
 			must(t, err)
-			must(t, b.SetQuorum(ctx, cluster.Quorum{}))
-			_, err = b.Promote(ctx)
+			must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{}))
+			_, err = b.Replication.Promote(ctx)
 			must(t, err)
-			must(t, b.AllowClients(ctx, true))
+			must(t, b.Access.AllowClients(ctx, true))
 			a.sql(t, "update notes set n = -n")
 			a.Kill(t)
 			finished, err := os.ReadFile(filepath.Join(a.Instance.DataDir, "pg_wal", segment))
 			must(t, err)
 			must(t, os.WriteFile(broken, []byte("archive_mode = on\narchive_command = '"+strings.ReplaceAll(c.archive, "ARCHIVE", archive)+"'\n"), 0o644))
-			must(t, a.Rewind(ctx, b.upstream(), nil))
+			must(t, a.Copier.Rewind(ctx, b.upstream(), nil))
 			where := archive
 			if c.archive == "false" {
 				where = a.Instance.DataDir + ".unarchived"
@@ -345,9 +345,9 @@ func TestForeignCertificate(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	b := newNode(t, pgtest.NewCA(t), "node-b", "127.10.2.12")
-	if err := b.Clone(ctx, a.upstream(), nil); err == nil || !strings.Contains(err.Error(), "certificate") {
+	if err := b.Copier.Clone(ctx, a.upstream(), nil); err == nil || !strings.Contains(err.Error(), "certificate") {
 		t.Errorf("clone with a foreign certificate: %v", err)
 	}
 }

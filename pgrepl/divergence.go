@@ -13,6 +13,15 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
+// Divergence tracks the writes that a failover may discard, and exports them if it does.
+type Divergence struct {
+	cfg      *Config
+	user     *systemUser
+	sessions *sessions
+	data     *DataDir
+	access   *Access
+}
+
 // divergencePrefix plus a database's OID names that database's logical slot. The two underscores
 // keep it apart from the slots of nodes.
 const divergencePrefix = slotPrefix + "_divergence_"
@@ -51,8 +60,8 @@ func databasesOn(ctx context.Context, c *pgx.Conn) (list []database, err error) 
 // forever for a prepared one.
 const slotTimeout = 3 * time.Second
 
-// KeepDivergence prepares the primary for a later Export. It creates a logical slot in every
-// database, which holds the row changes since AdvanceDivergence, and recreates slots that lost
+// Keep prepares the primary for a later Export. It creates a logical slot in every
+// database, which holds the row changes since Advance, and recreates slots that lost
 // their WAL. It sets REPLICA IDENTITY FULL on tables that have the default identity and no primary
 // key, so that their updates and deletes identify the row.
 //
@@ -61,15 +70,9 @@ const slotTimeout = 3 * time.Second
 //
 // It is idempotent. If a transaction blocks a step, it returns an error and leaves that step to the
 // next call. Export detects by itself what a slot lacks. On a standby the error wraps ErrStandby.
-func (s *Server) KeepDivergence(ctx context.Context) error {
-	if err := s.keepDivergence(ctx); err != nil {
-		return fmt.Errorf("prepare divergence tracking: %w", err)
-	}
-	return nil
-}
-
-func (s *Server) keepDivergence(ctx context.Context) error {
-	list, err := s.databases(ctx)
+func (dv *Divergence) Keep(ctx context.Context) (err error) {
+	defer wrap(&err, "prepare divergence tracking")
+	list, err := dv.databases(ctx)
 	if err != nil {
 		return err
 	}
@@ -77,7 +80,7 @@ func (s *Server) keepDivergence(ctx context.Context) error {
 	errs := make([]error, len(list))
 	for i, d := range list {
 		group.Go(func() error {
-			if err := s.keepDivergenceIn(ctx, d); err != nil {
+			if err := dv.keepIn(ctx, d); err != nil {
 				errs[i] = fmt.Errorf("database %s: %w", d.name, err)
 			}
 			return nil
@@ -87,8 +90,8 @@ func (s *Server) keepDivergence(ctx context.Context) error {
 }
 
 // databases lists the databases of a primary, or returns ErrStandby.
-func (s *Server) databases(ctx context.Context) (list []database, err error) {
-	err = s.pool.with(ctx, func(c *pgx.Conn) error {
+func (dv *Divergence) databases(ctx context.Context) (list []database, err error) {
+	err = dv.sessions.pool.with(ctx, func(c *pgx.Conn) error {
 		var standby bool
 		if err := c.QueryRow(ctx, "select pg_is_in_recovery()").Scan(&standby); err != nil {
 			return err
@@ -102,29 +105,29 @@ func (s *Server) databases(ctx context.Context) (list []database, err error) {
 	return list, err
 }
 
-// keepDivergenceIn prepares one database. The slot comes first, so that it records what follows.
-func (s *Server) keepDivergenceIn(ctx context.Context, d database) error {
-	c, err := s.connectTo(ctx, s.SocketDir, d.name)
+// keepIn prepares one database. The slot comes first, so that it records what follows.
+func (dv *Divergence) keepIn(ctx context.Context, d database) error {
+	c, err := dv.sessions.connectTo(ctx, dv.cfg.SocketDir, d.name)
 	if err != nil {
 		return err
 	}
 	defer discard(c)
-	if err := s.ensureSlot(ctx, c, d); err != nil {
+	if err := dv.ensureSlot(ctx, c, d); err != nil {
 		return err
 	}
 	return setReplicaIdentity(ctx, c)
 }
 
 // ensureSlot creates d's slot if it is missing or lost. c must be connected to d.
-func (s *Server) ensureSlot(ctx context.Context, c *pgx.Conn, d database) error {
+func (dv *Divergence) ensureSlot(ctx context.Context, c *pgx.Conn, d database) error {
 	if d.status == "lost" {
 		if _, err := c.Exec(ctx, "select pg_drop_replication_slot($1)", d.slot); err != nil {
 			return fmt.Errorf("drop slot: %w", err)
 		}
-		s.log.Warn("the logical slot lost its WAL; unconfirmed row changes cannot be exported from it", "database", d.name)
+		dv.cfg.Logger.Warn("the logical slot lost its WAL; unconfirmed row changes cannot be exported from it", "database", d.name)
 	}
 	if !d.usable() {
-		if err := s.checkSlotCanFinish(ctx); err != nil {
+		if err := dv.checkSlotCanFinish(ctx); err != nil {
 			return fmt.Errorf("create slot: %w", err)
 		}
 		ctx, cancel := context.WithTimeout(ctx, slotTimeout)
@@ -139,12 +142,12 @@ func (s *Server) ensureSlot(ctx context.Context, c *pgx.Conn, d database) error 
 
 // checkSlotCanFinish fails if creating a slot would hang: while clients are denied, nobody can
 // finish a prepared transaction.
-func (s *Server) checkSlotCanFinish(ctx context.Context) error {
-	if open, _ := s.clientsAllowed(); open {
+func (dv *Divergence) checkSlotCanFinish(ctx context.Context) error {
+	if open, _ := dv.access.clientsAllowed(); open {
 		return nil
 	}
 	var prepared bool
-	if err := s.row(ctx, "select exists (select from pg_prepared_xacts)", nil, &prepared); err != nil || !prepared {
+	if err := dv.sessions.row(ctx, "select exists (select from pg_prepared_xacts)", nil, &prepared); err != nil || !prepared {
 		return err
 	}
 	return errors.New("blocked by a prepared transaction")
@@ -186,11 +189,11 @@ func setReplicaIdentity(ctx context.Context, c *pgx.Conn) error {
 	return errors.Join(errs...)
 }
 
-// AdvanceDivergence advances the logical slots to an LSN that every member has confirmed. Earlier
+// Advance advances the logical slots to an LSN that every member has confirmed. Earlier
 // changes can no longer be lost, so their WAL is released. It also creates missing slots. On a
 // standby the error wraps ErrStandby.
-func (s *Server) AdvanceDivergence(ctx context.Context, to wal.LSN) error {
-	list, err := s.databases(ctx)
+func (dv *Divergence) Advance(ctx context.Context, to wal.LSN) error {
+	list, err := dv.databases(ctx)
 	if err != nil {
 		return fmt.Errorf("advance the logical slots: %w", err)
 	}
@@ -199,7 +202,7 @@ func (s *Server) AdvanceDivergence(ctx context.Context, to wal.LSN) error {
 		if d.usable() && lsnOrZero(d.confirmed) >= to {
 			continue
 		}
-		if err := s.advanceIn(ctx, d, to); err != nil {
+		if err := dv.advanceIn(ctx, d, to); err != nil {
 			errs = append(errs, fmt.Errorf("advance the logical slots in database %s: %w", d.name, err))
 		}
 	}
@@ -207,14 +210,14 @@ func (s *Server) AdvanceDivergence(ctx context.Context, to wal.LSN) error {
 }
 
 // advanceIn advances one slot, which requires a session in the slot's own database.
-func (s *Server) advanceIn(ctx context.Context, d database, to wal.LSN) error {
-	c, err := s.connectTo(ctx, s.SocketDir, d.name)
+func (dv *Divergence) advanceIn(ctx context.Context, d database, to wal.LSN) error {
+	c, err := dv.sessions.connectTo(ctx, dv.cfg.SocketDir, d.name)
 	if err != nil {
 		return err
 	}
 	defer discard(c)
 	if !d.usable() {
-		return s.ensureSlot(ctx, c, d)
+		return dv.ensureSlot(ctx, c, d)
 	}
 	_, err = c.Exec(ctx, `select pg_replication_slot_advance(slot_name, least($2::text::pg_lsn, pg_current_wal_flush_lsn()))
 		from pg_replication_slots where slot_name = $1 and not active`, d.slot, to.String())
@@ -227,8 +230,8 @@ func (s *Server) advanceIn(ctx context.Context, d database, to wal.LSN) error {
 //
 // It reads all WAL after that LSN, so it can be slow. It works on a primary and on a standby.
 // Without a server the error wraps ErrNotRunning.
-func (s *Server) LastCommit(ctx context.Context, after wal.LSN) (time.Time, wal.LSN, error) {
-	scan, err := s.scanRunning(ctx, after)
+func (dv *Divergence) LastCommit(ctx context.Context, after wal.LSN) (time.Time, wal.LSN, error) {
+	scan, err := dv.scanRunning(ctx, after)
 	if err != nil {
 		return time.Time{}, 0, fmt.Errorf("look for the last commit after %s: %w", after, err)
 	}
@@ -239,10 +242,10 @@ func (s *Server) LastCommit(ctx context.Context, after wal.LSN) (time.Time, wal.
 	return last.At, last.LSN, nil
 }
 
-func (s *Server) scanRunning(ctx context.Context, after wal.LSN) (*divergence.Scan, error) {
+func (dv *Divergence) scanRunning(ctx context.Context, after wal.LSN) (*divergence.Scan, error) {
 	var end wal.Position
 	var back wal.LSN
-	err := s.pool.with(ctx, func(c *pgx.Conn) (err error) {
+	err := dv.sessions.pool.with(ctx, func(c *pgx.Conn) (err error) {
 		end, back, err = walEnd(ctx, c)
 		return err
 	})
@@ -250,13 +253,13 @@ func (s *Server) scanRunning(ctx context.Context, after wal.LSN) (*divergence.Sc
 		return nil, err
 	}
 	if end.Timeline == 0 {
-		id, err := s.identify(ctx)
+		id, err := dv.sessions.identify(ctx)
 		if err != nil {
 			return nil, err
 		}
 		end.Timeline = id.at.Timeline
 	}
-	return s.scan(ctx, back, after, end)
+	return dv.data.scan(ctx, back, after, end)
 }
 
 // walEnd returns the server's end of WAL, and the oldest LSN that its logical slots need. On a
@@ -271,6 +274,6 @@ func walEnd(ctx context.Context, c *pgx.Conn) (end wal.Position, back wal.LSN, e
 
 // Writer opens a session whose commits wait for the sync set, unlike understudy's other sessions.
 // It connects even while clients are denied, so the caller must check that this node is active.
-func (s *Server) Writer(ctx context.Context, database string) (*pgx.Conn, error) {
-	return s.dial(ctx, s.SocketDir, database, map[string]string{"statement_timeout": "0", "lock_timeout": "10s"})
+func (dv *Divergence) Writer(ctx context.Context, database string) (*pgx.Conn, error) {
+	return dv.sessions.dial(ctx, dv.cfg.SocketDir, database, map[string]string{"statement_timeout": "0", "lock_timeout": "10s"})
 }

@@ -50,15 +50,15 @@ func newRivals(t *testing.T, base string) (loser, winner *node, fork wal.Positio
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", base+"1")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	b := newStandby(t, ca, "node-b", base+"2", a)
 	for s := range strings.SplitSeq(prologue, ";") {
 		a.sql(t, s)
 	}
-	must(t, a.KeepDivergence(ctx))
-	end := a.Observe(ctx).Position.LSN
-	waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
-	must(t, a.AdvanceDivergence(ctx, end))
+	must(t, a.Divergence.Keep(ctx))
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the rows", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	must(t, a.Divergence.Advance(ctx, end))
 	return a, b, b.rise(t, 0, "node-a")
 }
 
@@ -79,7 +79,7 @@ func (n *node) writeAll(t *testing.T, statements []string) {
 
 func (n *node) export(t *testing.T, fork wal.Position, dir string) divergence.Summary {
 	t.Helper()
-	s, err := n.Export(ctxOf(t), pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: dir})
+	s, err := n.Divergence.Export(ctxOf(t), pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: dir})
 	must(t, err)
 	return s
 }
@@ -122,7 +122,7 @@ func TestExport(t *testing.T) {
 		end  func(t *testing.T, n *node)
 	}{
 		{"killed", func(t *testing.T, n *node) { n.Kill(t) }},
-		{"running with clients denied", func(t *testing.T, n *node) { must(t, n.AllowClients(ctxOf(t), false)) }},
+		{"running with clients denied", func(t *testing.T, n *node) { must(t, n.Access.AllowClients(ctxOf(t), false)) }},
 		{"came back as a standby", func(t *testing.T, n *node) { n.Kill(t); n.boot(t); n.Stop(t) }},
 		{"came back as a standby and crashed", func(t *testing.T, n *node) { n.Kill(t); n.boot(t); n.Kill(t) }},
 	} {
@@ -131,7 +131,7 @@ func TestExport(t *testing.T) {
 			ctx := ctxOf(t)
 			a, b, fork := newRivals(t, fmt.Sprintf("127.62.2.%d", i+1))
 			a.writeAll(t, writes)
-			last, _, err := a.LastCommit(ctx, fork.LSN)
+			last, _, err := a.Divergence.LastCommit(ctx, fork.LSN)
 			must(t, err)
 			c.end(t, a)
 			dir := filepath.Join(t.TempDir(), "divergence")
@@ -145,9 +145,9 @@ func TestExport(t *testing.T) {
 			if again.ID != sum.ID {
 				t.Errorf("exported again as %s", again.ID)
 			}
-			must(t, a.Rewind(ctx, b.upstream(), nil))
+			must(t, a.Copier.Rewind(ctx, b.upstream(), nil))
 			a.boot(t)
-			must(t, a.AllowClients(ctx, true))
+			must(t, a.Access.AllowClients(ctx, true))
 			a.awaitStreaming(t)
 			if got := a.query(t, "select count(*)::text from pg_replication_slots where slot_type = 'logical'"); got != "0" {
 				t.Errorf("%s logical slots left", got)
@@ -202,13 +202,13 @@ func TestExportWithoutSlot(t *testing.T) {
 	a.sql(t, "insert into keyed values (11)")
 	a.sql(t, "create table early as select 1 x")
 	a.sql(t, "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_type = 'logical'")
-	must(t, a.KeepDivergence(ctx)) // recreated, too late for the first row
+	must(t, a.Divergence.Keep(ctx)) // recreated, too late for the first row
 	a.sql(t, "insert into keyed values (12)")
 	a.sql(t, "alter table keyed alter n type text") // rewrites the table but changes no row
-	must(t, a.AllowClients(ctx, false))
+	must(t, a.Access.AllowClients(ctx, false))
 	dir := filepath.Join(t.TempDir(), "divergence")
 	request := pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: dir}
-	if _, err := a.Export(ctx, request); !errors.Is(err, pgrepl.ErrRunning) {
+	if _, err := a.Divergence.Export(ctx, request); !errors.Is(err, pgrepl.ErrRunning) {
 		t.Errorf("copied while it runs: %v", err)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 0 {
@@ -239,7 +239,7 @@ func TestExportUnidentified(t *testing.T) {
 	a, _, fork := newRivals(t, "127.62.3.3")
 	a.sql(t, "create table fresh as select 1 x")
 	a.sql(t, "delete from fresh")
-	must(t, a.KeepDivergence(ctxOf(t)))
+	must(t, a.Divergence.Keep(ctxOf(t)))
 	a.sql(t, "insert into fresh values (2)")
 	a.sql(t, "delete from fresh")
 	a.Kill(t)
@@ -271,7 +271,7 @@ func TestLastCommit(t *testing.T) {
 	moveToCET(t, a)
 	none := func(n *node, what string) {
 		t.Helper()
-		if at, lsn, err := n.LastCommit(ctx, fork.LSN); err != nil || !at.IsZero() || lsn != 0 {
+		if at, lsn, err := n.Divergence.LastCommit(ctx, fork.LSN); err != nil || !at.IsZero() || lsn != 0 {
 			t.Errorf("after %s: %s at %s, %v", what, lsn, at, err)
 		}
 	}
@@ -280,26 +280,26 @@ func TestLastCommit(t *testing.T) {
 		a.sql(t, s)
 		none(a, s)
 	}
-	must(t, a.KeepDivergence(ctx))
+	must(t, a.Divergence.Keep(ctx))
 	none(a, "KeepDivergence")
 	none(b, "its promotion")
 	for _, s := range []string{"insert into keyed values (20)", "select nextval('numbers')", "create table later (x int)", "truncate bare"} {
 		before := time.Now().Add(-time.Millisecond)
 		a.sql(t, s)
 		a.sql(t, "analyze keyed")
-		at, lsn, err := a.LastCommit(ctx, fork.LSN)
+		at, lsn, err := a.Divergence.LastCommit(ctx, fork.LSN)
 		if err != nil || at.Before(before) || at.After(time.Now()) || lsn <= fork.LSN {
 			t.Errorf("after %s: %s at %s, %v", s, lsn, at, err)
 		}
 	}
-	want, _, err := a.LastCommit(ctx, fork.LSN)
+	want, _, err := a.Divergence.LastCommit(ctx, fork.LSN)
 	must(t, err)
 	a.Kill(t)
-	if _, _, err := a.LastCommit(ctx, fork.LSN); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if _, _, err := a.Divergence.LastCommit(ctx, fork.LSN); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("without a server: %v", err)
 	}
 	a.boot(t)
-	if got, _, err := a.LastCommit(ctx, fork.LSN); err != nil || !got.Equal(want) {
+	if got, _, err := a.Divergence.LastCommit(ctx, fork.LSN); err != nil || !got.Equal(want) {
 		t.Errorf("as a standby: %s, not %s; %v", got, want, err)
 	}
 }
@@ -310,45 +310,45 @@ func TestDivergenceSlots(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.62.3.7", "127.62.3.8")
-	if err := b.KeepDivergence(ctx); !errors.Is(err, pgrepl.ErrStandby) {
+	if err := b.Divergence.Keep(ctx); !errors.Is(err, pgrepl.ErrStandby) {
 		t.Errorf("on a standby: %v", err)
 	}
 	a.sql(t, "create database other")
-	must(t, a.KeepDivergence(ctx))
+	must(t, a.Divergence.Keep(ctx))
 	const count = "select count(*)::text from pg_replication_slots where slot_type = 'logical'"
 	if got := a.query(t, count); got != "2" {
 		t.Errorf("%s slots", got)
 	}
 	a.sql(t, "create table notes (n int)")
-	before := a.Observe(ctx).Position
+	before := a.Monitor.Observe(ctx).Position
 	a.Kill(t)
 	a.boot(t)
 	a.rise(t, 0, "node-b") // no other node was active, so the slots still hold the table
-	must(t, a.KeepDivergence(ctx))
+	must(t, a.Divergence.Keep(ctx))
 	if got := a.query(t, "select bool_and(confirmed_flush_lsn < '"+before.LSN.String()+"')::text from pg_replication_slots where slot_type = 'logical'"); got != "true" {
 		t.Error("the slots were made anew")
 	}
 	a.sql(t, "insert into notes values (1)")
-	end := a.Observe(ctx).Position.LSN
-	must(t, a.AdvanceDivergence(ctx, end))
+	end := a.Monitor.Observe(ctx).Position.LSN
+	must(t, a.Divergence.Advance(ctx, end))
 	if got := a.query(t, "select bool_and(confirmed_flush_lsn = '"+end.String()+"')::text from pg_replication_slots where slot_type = 'logical'"); got != "true" {
 		t.Error("the slots did not advance")
 	}
-	must(t, b.Follow(ctx, a.upstream()))
-	waitFor(t, "b has the row", func() bool { return b.Observe(ctx).Replayed >= end })
+	must(t, b.Replication.Follow(ctx, a.upstream()))
+	waitFor(t, "b has the row", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
 	a.Stop(t)
 	b.rise(t, 0, "node-a")
-	must(t, b.KeepDivergence(ctx))
+	must(t, b.Divergence.Keep(ctx))
 	a.boot(t)
-	must(t, a.EnsureSlots(ctx, "1", nil))
+	must(t, a.Replication.EnsureSlots(ctx, "1", nil))
 	if got := a.query(t, count); got != "2" {
 		t.Errorf("%s slots before it has followed", got)
 	}
-	must(t, a.Follow(ctx, b.upstream()))
+	must(t, a.Replication.Follow(ctx, b.upstream()))
 	a.awaitStreaming(t)
 	b.sql(t, "insert into notes values (2)")
 	waitFor(t, "a has the next row", func() bool { return a.query(t, "select count(*)::text from notes") == "2" })
-	must(t, a.EnsureSlots(ctx, "1", nil))
+	must(t, a.Replication.EnsureSlots(ctx, "1", nil))
 	if got := a.query(t, count); got != "0" {
 		t.Errorf("%s slots after it has followed", got)
 	}

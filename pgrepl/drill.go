@@ -3,8 +3,6 @@ package pgrepl
 import (
 	"context"
 	"fmt"
-
-	"github.com/jackc/pgx/v5"
 )
 
 // A drill's writer logs in as DrillRole and may write only to DrillSchema. Both exist only during a
@@ -19,16 +17,16 @@ const (
 
 // OpenDrill creates the drill's role and schema on the primary. It first drops any leftovers of an
 // earlier drill.
-func (s *Server) OpenDrill(ctx context.Context) error {
-	if err := s.execInTx(ctx, endDrill, `create role `+DrillRole+` login`, `create schema `+DrillSchema+` authorization `+DrillRole); err != nil {
+func (a *Access) OpenDrill(ctx context.Context) error {
+	if err := a.sessions.execInTx(ctx, endDrill, `create role `+DrillRole+` login`, `create schema `+DrillSchema+` authorization `+DrillRole); err != nil {
 		return fmt.Errorf("open the drill: %w", err)
 	}
 	return nil
 }
 
 // CloseDrill ends the drill's sessions and drops its role and schema. It is idempotent.
-func (s *Server) CloseDrill(ctx context.Context) error {
-	if err := s.execInTx(ctx, endDrill); err != nil {
+func (a *Access) CloseDrill(ctx context.Context) error {
+	if err := a.sessions.execInTx(ctx, endDrill); err != nil {
 		return fmt.Errorf("close the drill: %w", err)
 	}
 	return nil
@@ -42,17 +40,3 @@ const endDrill = `do $$ begin
 	drop schema if exists ` + DrillSchema + ` cascade;
 	drop role if exists ` + DrillRole + `;
 end $$`
-
-// execInTx runs statements in one transaction.
-func (s *Server) execInTx(ctx context.Context, statements ...string) error {
-	return s.pool.with(ctx, func(c *pgx.Conn) error {
-		return pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
-			for _, sql := range statements {
-				if _, err := tx.Exec(ctx, sql); err != nil {
-					return err
-				}
-			}
-			return nil
-		})
-	})
-}

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -46,31 +45,24 @@ type ExportRequest struct {
 //
 // After an error nothing is left behind: retry, or call SetAside to keep the directory. A repeated
 // call for the same changes returns the existing export.
-func (s *Server) Export(ctx context.Context, r ExportRequest) (divergence.Summary, error) {
-	summary, err := s.export(ctx, r)
-	if err != nil {
-		return summary, fmt.Errorf("export divergence: %w", err)
-	}
-	return summary, nil
-}
-
-func (s *Server) export(ctx context.Context, r ExportRequest) (sum divergence.Summary, err error) {
-	unlock, err := s.lock()
+func (dv *Divergence) Export(ctx context.Context, r ExportRequest) (sum divergence.Summary, err error) {
+	defer wrap(&err, "export divergence")
+	unlock, err := dv.data.lock()
 	if err != nil {
 		return sum, err
 	}
 	defer unlock()
 	connect := func(ctx context.Context, database string) (*pgx.Conn, error) {
-		return s.connectTo(ctx, s.SocketDir, database)
+		return dv.sessions.connectTo(ctx, dv.cfg.SocketDir, database)
 	}
 	var server *private
-	if s.postmaster() == 0 {
-		if server, err = s.startPrivate(ctx); err != nil {
+	if dv.data.postmaster() == 0 {
+		if server, err = startPrivate(ctx, dv.data, dv.sessions); err != nil {
 			return sum, err
 		}
 		connect = server.connect
 	}
-	e := &exporter{Server: s, ExportRequest: r, connect: connect, byXID: map[uint32]divergence.Commit{}, seen: map[uint32]bool{}, held: map[uint32]wal.LSN{}}
+	e := &exporter{cfg: dv.cfg, data: dv.data, ExportRequest: r, connect: connect, byXID: map[uint32]divergence.Commit{}, seen: map[uint32]bool{}, held: map[uint32]wal.LSN{}}
 	err = e.gather(ctx)
 	if server != nil {
 		err = errors.Join(err, server.end())
@@ -89,8 +81,9 @@ func (s *Server) export(ctx context.Context, r ExportRequest) (sum divergence.Su
 
 // exporter holds the state of one export.
 type exporter struct {
-	*Server
 	ExportRequest
+	cfg     *Config
+	data    *DataDir
 	connect func(ctx context.Context, database string) (*pgx.Conn, error)
 
 	scan   *divergence.Scan
@@ -121,14 +114,14 @@ func (e *exporter) gather(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	history, err := e.History(ctx, end.Timeline)
+	history, err := e.data.History(ctx, end.Timeline)
 	if err != nil {
 		return err
 	}
 	if err := checkAncestry(history, end.Timeline, e.Wrote); err != nil {
 		return err
 	}
-	if e.scan, err = e.Server.scan(ctx, back, e.Fork, end); err != nil {
+	if e.scan, err = e.data.scan(ctx, back, e.Fork, end); err != nil {
 		return err
 	}
 	e.describe(end)
@@ -146,7 +139,7 @@ func (e *exporter) gather(ctx context.Context) error {
 		e.missing("the prepared transactions %q are neither committed nor rolled back", prepared)
 	}
 	e.sum.ListFiles(e.Files)
-	if e.writer, err = divergence.NewWriter(e.Dir, e.NodeName, e.Epoch, time.Now()); err != nil {
+	if e.writer, err = divergence.NewWriter(e.Dir, e.cfg.NodeName, e.Epoch, time.Now()); err != nil {
 		return err
 	}
 	list, err := databasesOn(ctx, c)
@@ -164,7 +157,7 @@ func (e *exporter) gather(ctx context.Context) error {
 // describe fills in the summary from the WAL scan.
 func (e *exporter) describe(end wal.Position) {
 	s := &e.sum
-	s.Cluster, s.Node, s.Epoch = e.Cluster, e.NodeName, e.Epoch
+	s.Cluster, s.Node, s.Epoch = e.Cluster, e.cfg.NodeName, e.Epoch
 	s.Fork, s.Timeline, s.Made, s.End = e.Fork, end.Timeline, time.Now().UTC(), e.Fork
 	s.Sequences, s.Schema, s.ForkXID = []divergence.Sequence{}, []divergence.Schema{}, e.scan.LowXID
 	for _, c := range e.scan.Commits {
@@ -253,21 +246,21 @@ func (e *exporter) missing(format string, args ...any) {
 
 // copyDirectory copies the data directory, with reflinks if the file system supports them.
 func (e *exporter) copyDirectory(ctx context.Context, to string) error {
-	if e.postmaster() != 0 {
+	if e.data.postmaster() != 0 {
 		return fmt.Errorf("%w, and the data directory must be copied: %s", ErrRunning, strings.Join(e.sum.Missing, "; "))
 	}
-	size, err := sizeOf(e.DataDir)
+	size, err := sizeOf(e.cfg.DataDir)
 	if err != nil {
 		return err
 	}
-	var fs unix.Statfs_t
-	if err := unix.Statfs(filepath.Dir(to), &fs); err != nil {
-		return fmt.Errorf("measure free space: %w", err)
+	free, err := freeSpace(filepath.Dir(to))
+	if err != nil {
+		return err
 	}
-	if free := int64(fs.Bavail) * fs.Bsize; free < size+headroom {
+	if free < size+headroom {
 		return fmt.Errorf("%w: %s are needed at %s for a copy of the data directory and %s are free", ErrNoSpace, megabytes(size+headroom), e.Dir, megabytes(free))
 	}
-	_, err = command.Runner{}.Run(ctx, command.Op{Label: "copy the data directory", Argv: []string{"/bin/cp", "-a", "--reflink=auto", "--", e.DataDir, to}})
+	_, err = command.Runner{}.Run(ctx, command.Op{Label: "copy the data directory", Argv: []string{"/bin/cp", "-a", "--reflink=auto", "--", e.cfg.DataDir, to}})
 	return err
 }
 

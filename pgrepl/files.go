@@ -5,11 +5,18 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+
+	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
+
+// systemUser is the user that PostgreSQL runs as. It runs programs, and owns the files it writes.
+type systemUser struct {
+	command.Runner
+}
 
 // replaceFile replaces a file atomically. It returns before the file is durable, so that the caller
 // can use the file meanwhile. The caller must call sync, which waits for the disk.
-func (s *Server) replaceFile(file, text string, mode os.FileMode) (sync func() error, err error) {
+func (u *systemUser) replaceFile(file, text string, mode os.FileMode) (sync func() error, err error) {
 	fail := func(err error) (func() error, error) { return nil, fmt.Errorf("write %s: %w", file, err) }
 	f, err := os.CreateTemp(filepath.Dir(file), ".understudy-*")
 	if err != nil {
@@ -23,7 +30,7 @@ func (s *Server) replaceFile(file, text string, mode os.FileMode) (sync func() e
 		if err := f.Chmod(mode); err != nil {
 			return err
 		}
-		if err := s.run.Own(name); err != nil {
+		if err := u.Own(name); err != nil {
 			return err
 		}
 		return os.Rename(name, file)
@@ -43,8 +50,8 @@ func (s *Server) replaceFile(file, text string, mode os.FileMode) (sync func() e
 }
 
 // writeFile replaces a file atomically and durably.
-func (s *Server) writeFile(file, text string, mode os.FileMode) error {
-	sync, err := s.replaceFile(file, text, mode)
+func (u *systemUser) writeFile(file, text string, mode os.FileMode) error {
+	sync, err := u.replaceFile(file, text, mode)
 	if err != nil {
 		return err
 	}
@@ -52,11 +59,11 @@ func (s *Server) writeFile(file, text string, mode os.FileMode) error {
 }
 
 // refreshFile is like writeFile, but does nothing if the file already has that text.
-func (s *Server) refreshFile(file, text string, mode os.FileMode) error {
+func (u *systemUser) refreshFile(file, text string, mode os.FileMode) error {
 	if now, err := os.ReadFile(file); err == nil && string(now) == text {
 		return nil
 	}
-	return s.writeFile(file, text, mode)
+	return u.writeFile(file, text, mode)
 }
 
 // syncPath makes the entries of a folder, or the content of a file, durable.
@@ -73,7 +80,7 @@ func syncPath(path string) error {
 }
 
 // makeDir durably creates a folder that PostgreSQL's user owns.
-func (s *Server) makeDir(dir string, mode os.FileMode) error {
+func (u *systemUser) makeDir(dir string, mode os.FileMode) error {
 	if _, err := os.Stat(dir); err == nil {
 		return nil
 	}
@@ -83,7 +90,7 @@ func (s *Server) makeDir(dir string, mode os.FileMode) error {
 	if err := os.Mkdir(dir, mode); err != nil && !os.IsExist(err) {
 		return fmt.Errorf("create folder: %w", err)
 	}
-	if err := s.run.Own(dir); err != nil {
+	if err := u.Own(dir); err != nil {
 		return fmt.Errorf("create folder %s: %w", dir, err)
 	}
 	return syncPath(filepath.Dir(dir))
@@ -106,3 +113,11 @@ func exists(path string) bool {
 
 // confQuote quotes a value for a PostgreSQL configuration file.
 func confQuote(v string) string { return "'" + strings.ReplaceAll(v, "'", "''") + "'" }
+
+func (u *systemUser) readOptional(file string) (string, error) {
+	text, err := u.ReadFile(file)
+	if err != nil && !isMissing(err) {
+		return "", fmt.Errorf("read authentication rules: %w", err)
+	}
+	return string(text), nil
+}

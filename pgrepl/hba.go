@@ -7,9 +7,24 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 
 	"github.com/understudy-ha/understudy/internal/wait"
 )
+
+// Access controls who may connect: clients, other managers and drills. It writes the authentication
+// rules and the certificates.
+type Access struct {
+	cfg      *Config
+	user     *systemUser
+	sessions *sessions
+	data     *DataDir
+	settings *Settings
+
+	mu           sync.Mutex             // held while the rules are written
+	allowedRules atomic.Pointer[string] // hbaSnapshot when clients were allowed, or nil
+}
 
 // Our two user name maps in pg_ident.conf.
 const (
@@ -22,7 +37,7 @@ const markAllowed, markDenied = "# clients: allowed", "# clients: denied"
 
 // hba returns the text of our pg_hba.conf. Our own rules come first. The operator's rules follow if
 // clients are allowed; otherwise a rule rejects everyone else.
-func (s *Server) hba(open bool, original string) string {
+func (c *Config) hba(open bool, original string) string {
 	var b strings.Builder
 	b.WriteString("# Written by understudy; changes are lost. The rules for clients are copied from the file\n" +
 		"# that postgresql.conf names; edit that one.\n")
@@ -46,8 +61,8 @@ func (s *Server) hba(open bool, original string) string {
 // identText returns the text of our pg_ident.conf: the local users that may log in as AdminRole,
 // the managers, and the operator's maps. A manager replicates with the certificate of its
 // PostgreSQL, and runs drills with the certificate of the node.
-func (s *Server) identText(managers []string, original string) string {
-	users := []string{"root", "understudy", s.SystemUser}
+func (c *Config) identText(managers []string, original string) string {
+	users := []string{"root", "understudy", c.SystemUser}
 	slices.Sort(users)
 	var b strings.Builder
 	b.WriteString("# Written by understudy; changes are lost.\n")
@@ -67,98 +82,87 @@ func (s *Server) identText(managers []string, original string) string {
 // call that denies them returns when no client session is left.
 //
 // Without a server it writes the rules for the next start, and the error wraps ErrNotRunning.
-func (s *Server) AllowClients(ctx context.Context, open bool) error {
+func (a *Access) AllowClients(ctx context.Context, open bool) error {
 	word := "deny"
 	if open {
 		word = "allow"
 	}
-	if err := s.applyHBA(ctx, open); err != nil {
+	if err := a.applyHBA(ctx, open); err != nil {
 		return fmt.Errorf("%s clients: %w", word, err)
 	}
 	if open {
 		return nil
 	}
-	if err := s.terminateClients(ctx); err != nil {
+	if err := a.terminateClients(ctx); err != nil {
 		return fmt.Errorf("deny clients: end client sessions: %w", err)
 	}
 	return nil
 }
 
 // applyHBA writes the rules and waits until they are in effect and durable.
-func (s *Server) applyHBA(ctx context.Context, open bool) error {
-	if rules := s.allowedRules.Load(); open && rules != nil && *rules == s.hbaSnapshot() && s.sql(ctx, "select") == nil {
+func (a *Access) applyHBA(ctx context.Context, open bool) error {
+	if rules := a.allowedRules.Load(); open && rules != nil && *rules == a.hbaSnapshot() && a.sessions.sql(ctx, "select") == nil {
 		return nil
 	}
-	s.allowedRules.Store(nil)
-	sync, err := s.writeHBA(open)
+	a.allowedRules.Store(nil)
+	sync, err := a.writeHBA(open)
 	if err != nil {
 		return err
 	}
-	rules := s.hbaSnapshot()
+	rules := a.hbaSnapshot()
 	synced := make(chan error, 1)
 	go func() { synced <- sync() }()
-	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ }) // force a reload
-	if err == nil {
-		err = s.waitApplied(ctx, changed)
-	}
+	err = a.settings.apply(ctx, forceReload)
 	if err = errors.Join(err, <-synced); err == nil && open {
-		s.allowedRules.Store(&rules)
+		a.allowedRules.Store(&rules)
 	}
 	return err
 }
 
 // hbaSnapshot returns the text of the operator's rules and ours, to detect changes.
-func (s *Server) hbaSnapshot() (all string) {
-	from, _ := s.readOriginals()
-	for _, file := range []string{from.HBA, from.Ident, s.own("pg_hba.conf"), s.own("pg_ident.conf")} {
-		text, _ := s.readOptional(file)
+func (a *Access) hbaSnapshot() (all string) {
+	from, _ := a.settings.readOriginals()
+	for _, file := range []string{from.HBA, from.Ident, a.cfg.own("pg_hba.conf"), a.cfg.own("pg_ident.conf")} {
+		text, _ := a.user.readOptional(file)
 		all += text + "\x00"
 	}
 	return all
 }
 
 // writeHBA writes pg_hba.conf and pg_ident.conf. The rules are durable once sync returns.
-func (s *Server) writeHBA(open bool) (sync func() error, err error) {
-	s.conf.Lock()
-	defer s.conf.Unlock()
-	from, err := s.readOriginals()
+func (a *Access) writeHBA(open bool) (sync func() error, err error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	from, err := a.settings.readOriginals()
 	if err != nil {
 		return nil, err
 	}
-	hba, err := s.readOptional(from.HBA)
+	hba, err := a.user.readOptional(from.HBA)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.writeIdent(from); err != nil {
+	if err := a.writeIdent(from); err != nil {
 		return nil, err
 	}
-	return s.replaceFile(s.own("pg_hba.conf"), s.hba(open, hba), 0o640)
+	return a.user.replaceFile(a.cfg.own("pg_hba.conf"), a.cfg.hba(open, hba), 0o640)
 }
 
-// writeIdent brings pg_ident.conf up to date. The caller holds s.conf.
-func (s *Server) writeIdent(from originals) error {
-	ident, err := s.readOptional(from.Ident)
+// writeIdent brings pg_ident.conf up to date. The caller holds a.mu.
+func (a *Access) writeIdent(from originals) error {
+	ident, err := a.user.readOptional(from.Ident)
 	if err != nil {
 		return err
 	}
-	managers, err := s.readOptional(s.managersFile())
+	managers, err := a.user.readOptional(a.cfg.managersFile())
 	if err != nil {
 		return err
 	}
-	return s.refreshFile(s.own("pg_ident.conf"), s.identText(strings.Fields(managers), ident), 0o640)
-}
-
-func (s *Server) readOptional(file string) (string, error) {
-	text, err := s.run.ReadFile(file)
-	if err != nil && !isMissing(err) {
-		return "", fmt.Errorf("read authentication rules: %w", err)
-	}
-	return string(text), nil
+	return a.user.refreshFile(a.cfg.own("pg_ident.conf"), a.cfg.identText(strings.Fields(managers), ident), 0o640)
 }
 
 // clientsAllowed reports whether our pg_hba.conf allows clients.
-func (s *Server) clientsAllowed() (open bool, err error) {
-	text, err := os.ReadFile(s.own("pg_hba.conf"))
+func (a *Access) clientsAllowed() (open bool, err error) {
+	text, err := os.ReadFile(a.cfg.own("pg_hba.conf"))
 	if err != nil {
 		return false, fmt.Errorf("read authentication rules: %w", err)
 	}
@@ -172,10 +176,10 @@ const clients = `from pg_stat_activity where usename is distinct from '` + Admin
 
 // terminateClients ends client sessions until none is left. It loops because a session that was
 // authenticating when the rules changed shows up a moment later.
-func (s *Server) terminateClients(ctx context.Context) error {
+func (a *Access) terminateClients(ctx context.Context) error {
 	return wait.Until(ctx, pollInterval, func() (bool, error) {
 		var n int
-		err := s.row(ctx, "select count(pg_terminate_backend(pid)) "+clients, nil, &n)
+		err := a.sessions.row(ctx, "select count(pg_terminate_backend(pid)) "+clients, nil, &n)
 		return n == 0, err
 	})
 }

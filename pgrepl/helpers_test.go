@@ -54,9 +54,9 @@ func bareNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.
 func (n *node) prepare(t *testing.T) {
 	t.Helper()
 	ctx := ctxOf(t)
-	must(t, n.InstallCertificates(ctx, n.ca.PEM(), n.ca.Issue(t, n.name, n.Instance.Address, "postgres")))
-	must(t, n.Prepare(ctx))
-	must(t, n.AllowManagers(ctx, []string{"node-a", "node-b", "node-c"}))
+	must(t, n.Access.InstallCertificates(ctx, n.ca.PEM(), n.ca.Issue(t, n.name, n.Instance.Address, "postgres")))
+	must(t, n.Setup.Prepare(ctx))
+	must(t, n.Access.AllowManagers(ctx, []string{"node-a", "node-b", "node-c"}))
 }
 
 func configOf(i *pgtest.Instance, name string) pgrepl.Config {
@@ -72,7 +72,7 @@ func (n *node) upstream() pgrepl.Upstream {
 // boot starts the server as its unit would, with the guard.
 func (n *node) boot(t *testing.T) {
 	t.Helper()
-	must(t, pgrepl.PrepareBoot(n.Instance.DataDir))
+	must(t, pgtest.PrepareBoot(n.Instance.DataDir))
 	n.Instance.Start(t)
 }
 
@@ -88,15 +88,15 @@ func newPrimary(t *testing.T, ca *pgtest.CA, name, address string) *node {
 func activate(t *testing.T, n *node) {
 	t.Helper()
 	ctx := ctxOf(t)
-	must(t, n.EnsureRoles(ctx))
+	must(t, n.Setup.EnsureRoles(ctx))
 	n.prepare(t)
 	n.boot(t)
-	must(t, n.SetQuorum(ctx, cluster.Quorum{}))
-	_, err := n.Promote(ctx)
+	must(t, n.Replication.SetQuorum(ctx, cluster.Quorum{}))
+	_, err := n.Replication.Promote(ctx)
 	must(t, err)
-	must(t, n.Checkpoint(ctx))
-	must(t, n.MarkComplete(ctx))
-	must(t, n.AllowClients(ctx, true))
+	must(t, n.Replication.Checkpoint(ctx))
+	must(t, n.Data.MarkComplete(ctx))
+	must(t, n.Access.AllowClients(ctx, true))
 }
 
 // newPair returns a primary, node-a, and its streaming standby, node-b.
@@ -104,7 +104,7 @@ func newPair(t *testing.T, first, second string) (a, b *node) {
 	t.Helper()
 	ca := pgtest.NewCA(t)
 	a = newPrimary(t, ca, "node-a", first)
-	must(t, a.EnsureSlots(ctxOf(t), "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctxOf(t), "1", []string{"node-b"}))
 	return a, newStandby(t, ca, "node-b", second, a)
 }
 
@@ -113,9 +113,9 @@ func newStandby(t *testing.T, ca *pgtest.CA, name, address string, up *node) *no
 	t.Helper()
 	ctx := ctxOf(t)
 	n := newNode(t, ca, name, address)
-	must(t, n.Clone(ctx, up.upstream(), nil))
+	must(t, n.Copier.Clone(ctx, up.upstream(), nil))
 	n.boot(t)
-	must(t, n.AllowClients(ctx, true))
+	must(t, n.Access.AllowClients(ctx, true))
 	n.awaitStreaming(t)
 	return n
 }
@@ -123,7 +123,7 @@ func newStandby(t *testing.T, ca *pgtest.CA, name, address string, up *node) *no
 func (n *node) awaitStreaming(t *testing.T) {
 	t.Helper()
 	waitFor(t, n.name+" streams", func() bool {
-		o := n.Observe(t.Context())
+		o := n.Monitor.Observe(t.Context())
 		return o.Streaming()
 	})
 }
@@ -132,7 +132,7 @@ func (n *node) awaitStreaming(t *testing.T) {
 func (n *node) awaitReplica(t *testing.T, name string) {
 	t.Helper()
 	waitFor(t, name+" streams from "+n.name, func() bool {
-		for _, r := range n.Observe(t.Context()).Replicas {
+		for _, r := range n.Monitor.Observe(t.Context()).Replicas {
 			if r.Name == name && r.State == "streaming" {
 				return true
 			}

@@ -11,42 +11,36 @@ import (
 )
 
 // limitsFile sorts after staticFile, so it also overrides Parameters.
-func (s *Server) limitsFile() string { return filepath.Join(s.confDir(), "understudy.limits.conf") }
+func (c *Config) limitsFile() string { return filepath.Join(c.confDir(), "understudy.limits.conf") }
 
 // RaiseLimits raises max_connections and the four other settings that must be at least as high on a
 // standby as on its primary. It reads the primary's values from pg_control. Call it before each
 // start.
-func (s *Server) RaiseLimits(ctx context.Context) error {
-	if err := s.raiseLimits(ctx); err != nil {
-		return fmt.Errorf("raise the limits to those of the primary: %w", err)
-	}
-	return nil
-}
-
-func (s *Server) raiseLimits(ctx context.Context) error {
-	control, err := s.ControlData(ctx)
+func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
+	defer wrap(&err, "raise the limits to those of the primary")
+	control, err := s.data.ControlData(ctx)
 	if err != nil {
 		return err
 	}
 	// Our values must not hide higher ones that the operator has set since. In all other cases keep
 	// the file, because a starting server may be reading it.
-	if isNewer(s.ConfigFile, s.limitsFile()) {
-		if err := removeFiles(s.limitsFile()); err != nil {
+	if isNewer(s.cfg.ConfigFile, s.cfg.limitsFile()) {
+		if err := removeFiles(s.cfg.limitsFile()); err != nil {
 			return err
 		}
 	}
 	// ALTER SYSTEM or a later file may override our file. The end of postgresql.auto.conf always wins.
-	for _, file := range []string{s.limitsFile(), filepath.Join(s.DataDir, "postgresql.auto.conf")} {
+	for _, file := range []string{s.cfg.limitsFile(), filepath.Join(s.cfg.DataDir, "postgresql.auto.conf")} {
 		lines, err := s.missingLimits(ctx, control)
 		if err != nil || lines == "" {
 			return err
 		}
-		s.log.Info("raising limits to those of the primary", "file", file, "settings", lines)
+		s.cfg.Logger.Info("raising limits to those of the primary", "file", file, "settings", lines)
 		text, err := os.ReadFile(file)
 		if err != nil && !isMissing(err) {
 			return err
 		}
-		if err := s.writeFile(file, string(text)+"\n# Raised by understudy to the limits of the primary.\n"+lines, 0o640); err != nil {
+		if err := s.user.writeFile(file, string(text)+"\n# Raised by understudy to the limits of the primary.\n"+lines, 0o640); err != nil {
 			return err
 		}
 	}
@@ -60,9 +54,9 @@ func isNewer(file, other string) bool {
 }
 
 // missingLimits returns a line of configuration for each limit that the files set too low.
-func (s *Server) missingLimits(ctx context.Context, control ControlData) (lines string, err error) {
+func (s *Settings) missingLimits(ctx context.Context, control ControlData) (lines string, err error) {
 	for _, name := range slices.Sorted(maps.Keys(control.limits)) {
-		configured, err := s.configured(ctx, name)
+		configured, err := s.data.configured(ctx, name)
 		if err != nil {
 			return "", err
 		}
@@ -71,16 +65,4 @@ func (s *Server) missingLimits(ctx context.Context, control ControlData) (lines 
 		}
 	}
 	return lines, nil
-}
-
-// lowLimit returns the name of a limit that is too low in the running server, or "".
-func (s *Server) lowLimit(ctx context.Context) string {
-	control, _ := s.ControlData(ctx) // on error there are no limits to check
-	for _, name := range slices.Sorted(maps.Keys(control.limits)) {
-		var n int
-		if s.row(ctx, "select current_setting($1)::int", []any{name}, &n) == nil && n < control.limits[name] {
-			return name
-		}
-	}
-	return ""
 }

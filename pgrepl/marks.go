@@ -3,7 +3,6 @@ package pgrepl
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -23,7 +22,8 @@ import (
 //	D.divergence-ID  an earlier D with changes that were not exported; see SetAside
 //	D.lock           held during a clone or a rewind
 //
-// The server's unit does the same as PrepareBoot with these lines, as PostgreSQL's user:
+// The server's unit boots it as a standby, because a former primary must not accept writes before
+// it learns of the new one. These lines run as PostgreSQL's user:
 //
 //	ExecStartPre=/usr/bin/test ! -e D.rewinding
 //	ExecStartPre=/usr/bin/touch D/standby.signal
@@ -36,35 +36,6 @@ func oldDir(dataDir string, at time.Time) string {
 
 const standbySignal = "standby.signal"
 
-// PrepareBoot makes the server start as a standby, because a former primary must not accept writes
-// before it learns of the new one. After an unfinished rewind the server must not start at all, and
-// the error wraps ErrRewinding.
-func PrepareBoot(dataDir string) error {
-	if exists(rewindMark(dataDir)) {
-		return fmt.Errorf("start %s: %w", dataDir, ErrRewinding)
-	}
-	f, err := os.OpenFile(filepath.Join(dataDir, standbySignal), os.O_CREATE|os.O_WRONLY, 0o600)
-	if err != nil {
-		return fmt.Errorf("start %s as a standby: %w", dataDir, err)
-	}
-	defer f.Close()
-	// The server must own the file, because it reads it when another node clones it.
-	if err := chownLike(dataDir, f); err != nil {
-		return fmt.Errorf("start %s as a standby: %w", dataDir, err)
-	}
-	return errors.Join(f.Sync(), syncPath(dataDir))
-}
-
-// chownLike gives f to the owner of dir if the process runs as root.
-func chownLike(dir string, f *os.File) error {
-	info, err := os.Stat(dir)
-	if err != nil || os.Geteuid() != 0 {
-		return err
-	}
-	owner := info.Sys().(*syscall.Stat_t)
-	return f.Chown(int(owner.Uid), int(owner.Gid))
-}
-
 // completeness is the content of D.complete.
 type completeness struct {
 	SystemID string    `json:"system_id"`
@@ -73,22 +44,22 @@ type completeness struct {
 
 // Complete reports whether the data directory is a complete copy of the database that its mark
 // names. Clone, Rewind and MarkComplete write that mark.
-func (s *Server) Complete() bool {
+func (d *DataDir) Complete() bool {
 	var c completeness
-	text, err := os.ReadFile(completeMark(s.DataDir))
-	if err != nil || json.Unmarshal(text, &c) != nil || exists(rewindMark(s.DataDir)) {
+	text, err := os.ReadFile(completeMark(d.cfg.DataDir))
+	if err != nil || json.Unmarshal(text, &c) != nil || exists(rewindMark(d.cfg.DataDir)) {
 		return false
 	}
-	id, err := systemID(s.DataDir)
+	id, err := systemID(d.cfg.DataDir)
 	return err == nil && id == c.SystemID
 }
 
 // MarkComplete marks the data directory as complete. A new cluster calls it for its first node.
-func (s *Server) MarkComplete(ctx context.Context) error {
-	if exists(rewindMark(s.DataDir)) {
+func (d *DataDir) MarkComplete(ctx context.Context) error {
+	if exists(rewindMark(d.cfg.DataDir)) {
 		return fmt.Errorf("mark data directory as complete: %w", ErrRewinding)
 	}
-	id, err := systemID(s.DataDir)
+	id, err := systemID(d.cfg.DataDir)
 	if err != nil {
 		return fmt.Errorf("mark data directory as complete: %w", err)
 	}
@@ -96,17 +67,17 @@ func (s *Server) MarkComplete(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("mark data directory as complete: %w", err)
 	}
-	return s.writeFile(completeMark(s.DataDir), string(text)+"\n", 0o644)
+	return d.user.writeFile(completeMark(d.cfg.DataDir), string(text)+"\n", 0o644)
 }
 
 // lock excludes other clones and rewinds of the data directory, also in other processes. The kernel
 // releases the lock if the process dies.
-func (s *Server) lock() (unlock func(), err error) {
+func (d *DataDir) lock() (unlock func(), err error) {
 	// PostgreSQL's user owns the folder, and must not make root create a file elsewhere.
-	lock := flock.New(s.DataDir+".lock", flock.SetFlag(os.O_CREATE|os.O_RDWR|syscall.O_NOFOLLOW))
+	lock := flock.New(d.cfg.DataDir+".lock", flock.SetFlag(os.O_CREATE|os.O_RDWR|syscall.O_NOFOLLOW))
 	ok, err := lock.TryLock()
 	if err == nil {
-		err = s.run.Own(lock.Path()) // the next caller may not be root
+		err = d.user.Own(lock.Path()) // the next caller may not be root
 	}
 	switch {
 	case err != nil:
@@ -123,14 +94,14 @@ const keptOld = 2
 
 // prune deletes all but the newest old data directories, whose names sort by time. Call it only
 // after the new one is complete.
-func (s *Server) prune() error {
-	old, err := filepath.Glob(globQuote(s.DataDir) + ".old-*")
+func (d *DataDir) prune() error {
+	old, err := filepath.Glob(globQuote(d.cfg.DataDir) + ".old-*")
 	if err != nil {
 		return fmt.Errorf("find earlier data directories: %w", err)
 	}
 	slices.Sort(old)
 	for _, dir := range old[:max(0, len(old)-keptOld)] {
-		s.log.Info("deleting an earlier data directory", "dir", dir)
+		d.cfg.Logger.Info("deleting an earlier data directory", "dir", dir)
 		if err := os.RemoveAll(dir); err != nil {
 			return fmt.Errorf("delete earlier data directory: %w", err)
 		}

@@ -3,9 +3,14 @@ package pgrepl
 import (
 	"context"
 	"fmt"
+	"maps"
+	"net"
 	"os"
 	"regexp"
+	"slices"
+	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -14,25 +19,35 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
+// Monitor observes the server and changes nothing.
+type Monitor struct {
+	cfg      *Config
+	sessions *sessions
+	data     *DataDir
+	access   *Access
+
+	replaying atomic.Pointer[stream] // last stream whose timeline replay had reached
+}
+
 // Observe returns the server's current state, usually in one round trip on a pooled session. It
 // never fails: what it cannot read is unknown, and Problem gives the reason. It waits for a hung
 // server until ctx ends, so set a deadline.
-func (s *Server) Observe(ctx context.Context) Observation {
-	o, err := s.observe(ctx)
+func (m *Monitor) Observe(ctx context.Context) Observation {
+	o, err := m.observe(ctx)
 	if err != nil {
-		s.replaying.Store(nil)
+		m.replaying.Store(nil)
 		// Discard a partial result, because the server may have changed between the queries.
 		o = Observation{State: stateOf(err), Problem: err.Error()}
 	} else {
 		o.State = StateUp
 	}
 	if o.State == StateStarting {
-		o.Replayed = s.recoveringAt()
+		o.Replayed = m.recoveringAt()
 	}
 	if o.ReplayPaused {
-		o.LowLimit = s.lowLimit(ctx)
+		o.LowLimit = m.lowLimit(ctx)
 	}
-	if open, err := s.clientsAllowed(); err == nil {
+	if open, err := m.access.clientsAllowed(); err == nil {
 		o.AllowClients = cluster.TriOf(open)
 	}
 	return o
@@ -61,7 +76,7 @@ const observeSQL = `select r, current_setting('transaction_read_only') = 'on',
 	case when r then coalesce(w.flushed_lsn::text, '') else pg_current_wal_flush_lsn()::text end
 	from (select pg_is_in_recovery()) t(r) left join pg_stat_wal_receiver w on true`
 
-func (s *Server) observe(ctx context.Context) (Observation, error) {
+func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	var o Observation
 	var standby, readOnly bool
 	var timeline, flushed, replayed, names, conninfo, upstreamEnd string
@@ -69,7 +84,7 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 	var replicas []string
 	var now stream
 	// Planning this query costs more than running it, so each session prepares it once.
-	err := s.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &readOnly, &o.SystemID, &timeline, &replayed, &names, &conninfo,
+	err := m.sessions.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &readOnly, &o.SystemID, &timeline, &replayed, &names, &conninfo,
 		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict, &now.receiver, &now.timeline, &flushed)
 	if err != nil {
 		return o, err
@@ -91,17 +106,17 @@ func (s *Server) observe(ctx context.Context) (Observation, error) {
 		o.Position = wal.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(flushed)}
 		// A primary needs no replication connections from its time as a standby, and PostgreSQL wakes
 		// each of them on every commit.
-		s.ident.drain()
+		m.sessions.ident.drain()
 		return o, nil
 	}
-	if last := s.replaying.Load(); o.Streaming() && last != nil && *last == now {
+	if last := m.replaying.Load(); o.Streaming() && last != nil && *last == now {
 		o.Position = wal.Position{Timeline: now.timeline, LSN: max(lsnOrZero(flushed), o.Replayed)}
-		s.ident.drain()
+		m.sessions.ident.drain()
 		return o, nil
 	}
-	id, err := s.identify(ctx)
+	id, err := m.sessions.identify(ctx)
 	if o.Position = id.at; err == nil && id.at.Timeline == now.timeline {
-		s.replaying.Store(&now)
+		m.replaying.Store(&now)
 	}
 	return o, err
 }
@@ -117,9 +132,9 @@ var recoveringTitle = regexp.MustCompile(`startup +recovering [0-9A-F]{8}([0-9A-
 
 // recoveringAt returns the start of the WAL segment that a starting server replays, or zero. Until
 // the server accepts sessions, only the title of its startup process shows this.
-func (s *Server) recoveringAt() wal.LSN {
+func (m *Monitor) recoveringAt() wal.LSN {
 	// procfs cannot list the children of a process, except by reading all processes.
-	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", s.postmaster()))
+	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", m.data.postmaster()))
 	for child := range strings.FieldsSeq(string(children)) {
 		title, _ := os.ReadFile("/proc/" + child + "/cmdline")
 		if m := recoveringTitle.FindStringSubmatch(string(title)); m != nil {
@@ -140,4 +155,50 @@ func parseReplica(text string) Replica {
 func lsnOrZero(text string) wal.LSN {
 	lsn, _ := wal.ParseLSN(text)
 	return lsn
+}
+
+// Ping opens and closes a TCP connection to the server's port on the node's address.
+func (m *Monitor) Ping(ctx context.Context) error {
+	var d net.Dialer
+	c, err := d.DialContext(ctx, "tcp", net.JoinHostPort(m.cfg.Address, strconv.Itoa(m.cfg.Port)))
+	if err != nil {
+		return fmt.Errorf("connect to the port of postgresql: %w", err)
+	}
+	return c.Close()
+}
+
+// Select1 checks that the server answers a trivial query.
+func (m *Monitor) Select1(ctx context.Context) (err error) {
+	defer wrap(&err, "select 1")
+	return m.sessions.sql(ctx, "select 1")
+}
+
+// Hold opens a session and blocks until it ends, because the postmaster or its own backend exits.
+// It always returns an error: the context's, if that ends first.
+func (m *Monitor) Hold(ctx context.Context) error {
+	c, err := m.sessions.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer discard(c)
+	for {
+		if _, err := c.WaitForNotification(ctx); err != nil {
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+			return fmt.Errorf("the held session ended: %w", err)
+		}
+	}
+}
+
+// lowLimit returns the name of a limit that is too low in the running server, or "".
+func (m *Monitor) lowLimit(ctx context.Context) string {
+	control, _ := m.data.ControlData(ctx) // on error there are no limits to check
+	for _, name := range slices.Sorted(maps.Keys(control.limits)) {
+		var n int
+		if m.sessions.row(ctx, "select current_setting($1)::int", []any{name}, &n) == nil && n < control.limits[name] {
+			return name
+		}
+	}
+	return ""
 }

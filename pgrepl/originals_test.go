@@ -20,7 +20,7 @@ func TestRootCopiesNoSecretForPostgres(t *testing.T) {
 	ident := filepath.Join(filepath.Dir(n.Instance.ConfigFile), "pg_ident.conf")
 	must(t, os.Remove(ident))
 	must(t, os.Symlink(secret, ident))
-	if err := n.Prepare(ctxOf(t)); !errors.Is(err, fs.ErrPermission) {
+	if err := n.Setup.Prepare(ctxOf(t)); !errors.Is(err, fs.ErrPermission) {
 		t.Errorf("got %v, want a permission error", err)
 	}
 }

@@ -24,8 +24,8 @@ import (
 const MinMajor = 15
 
 // Major returns the major version of the server's binaries.
-func (s *Server) Major(ctx context.Context) (int, error) {
-	out, err := s.run.Run(ctx, command.Op{Label: "ask for the version of postgresql", Argv: []string{s.bin("postgres"), "--version"}})
+func (s *Setup) Major(ctx context.Context) (int, error) {
+	out, err := s.user.Run(ctx, command.Op{Label: "ask for the version of postgresql", Argv: []string{s.cfg.bin("postgres"), "--version"}})
 	if err != nil {
 		return 0, err
 	}
@@ -45,7 +45,7 @@ func parseMajor(out string) (int, error) {
 
 // Preflight returns the preconditions that are not met. It needs neither a running server nor
 // Prepare.
-func (s *Server) Preflight(ctx context.Context) []Problem {
+func (s *Setup) Preflight(ctx context.Context) []Problem {
 	problems := s.binaryProblems(ctx)
 	if len(problems) > 0 {
 		return problems
@@ -56,10 +56,10 @@ func (s *Server) Preflight(ctx context.Context) []Problem {
 	return s.settingProblems(ctx)
 }
 
-func (s *Server) binaryProblems(ctx context.Context) (problems []Problem) {
+func (s *Setup) binaryProblems(ctx context.Context) (problems []Problem) {
 	for _, name := range []string{"postgres", "pg_basebackup", "pg_rewind", "pg_controldata", "pg_waldump", "psql"} {
-		if info, err := os.Stat(s.bin(name)); err != nil || info.Mode()&0o111 == 0 {
-			problems = append(problems, Problem{s.bin(name) + " is missing",
+		if info, err := os.Stat(s.cfg.bin(name)); err != nil || info.Mode()&0o111 == 0 {
+			problems = append(problems, Problem{s.cfg.bin(name) + " is missing",
 				fmt.Sprintf("install PostgreSQL %d or later with its client programs, or correct postgres.bin_dir", MinMajor)})
 		}
 	}
@@ -75,60 +75,60 @@ func (s *Server) binaryProblems(ctx context.Context) (problems []Problem) {
 	return problems
 }
 
-func (s *Server) folderProblems() (problems []Problem) {
+func (s *Setup) folderProblems() (problems []Problem) {
 	add := func(what, remedy string) { problems = append(problems, Problem{what, remedy}) }
-	info, err := os.Lstat(s.DataDir)
+	info, err := os.Lstat(s.cfg.DataDir)
 	switch {
 	case err != nil:
-		add("the data directory "+s.DataDir+" cannot be read", "create it with initdb (on Debian: pg_createcluster), or correct postgres.data_dir")
+		add("the data directory "+s.cfg.DataDir+" cannot be read", "create it with initdb (on Debian: pg_createcluster), or correct postgres.data_dir")
 	case info.Mode()&os.ModeSymlink != 0:
-		add("the data directory "+s.DataDir+" is a symbolic link", "set postgres.data_dir to the directory itself: a clone is created next to it and swapped in")
-	case isMountPoint(s.DataDir):
-		add("the data directory "+s.DataDir+" is a mount point", "use a folder inside of the mount: a clone is created next to it and swapped in")
-	case !exists(filepath.Join(s.DataDir, "PG_VERSION")):
-		add("the data directory "+s.DataDir+" is not initialised", "create it with initdb (on Debian: pg_createcluster)")
+		add("the data directory "+s.cfg.DataDir+" is a symbolic link", "set postgres.data_dir to the directory itself: a clone is created next to it and swapped in")
+	case isMountPoint(s.cfg.DataDir):
+		add("the data directory "+s.cfg.DataDir+" is a mount point", "use a folder inside of the mount: a clone is created next to it and swapped in")
+	case !exists(filepath.Join(s.cfg.DataDir, "PG_VERSION")):
+		add("the data directory "+s.cfg.DataDir+" is not initialised", "create it with initdb (on Debian: pg_createcluster)")
 	default:
 		problems = append(problems, s.ownerProblems(info)...)
 	}
-	if !exists(s.ConfigFile) {
-		add(s.ConfigFile+" is missing", "correct postgres.config_file")
-	} else if strings.HasPrefix(s.ConfigFile, s.DataDir+"/") {
-		add(s.ConfigFile+" is inside the data directory", "move it out, as Debian does: a clone and a rewind would replace it")
+	if !exists(s.cfg.ConfigFile) {
+		add(s.cfg.ConfigFile+" is missing", "correct postgres.config_file")
+	} else if strings.HasPrefix(s.cfg.ConfigFile, s.cfg.DataDir+"/") {
+		add(s.cfg.ConfigFile+" is inside the data directory", "move it out, as Debian does: a clone and a rewind would replace it")
 	}
-	if info, err := os.Stat(s.confDir()); err != nil || !info.IsDir() {
-		add("the folder "+s.confDir()+" is missing", "create it, and put the line include_dir = 'conf.d' into "+s.ConfigFile)
+	if info, err := os.Stat(s.cfg.confDir()); err != nil || !info.IsDir() {
+		add("the folder "+s.cfg.confDir()+" is missing", "create it, and put the line include_dir = 'conf.d' into "+s.cfg.ConfigFile)
 	}
-	if n := len(filepath.Join(s.SocketDir, ".s.PGSQL.65535")); n > maxSocketPath {
-		add("the path of the socket folder "+s.SocketDir+" is too long", fmt.Sprintf("use one of at most %d characters", maxSocketPath-len("/.s.PGSQL.65535")))
+	if n := len(filepath.Join(s.cfg.SocketDir, ".s.PGSQL.65535")); n > maxSocketPath {
+		add("the path of the socket folder "+s.cfg.SocketDir+" is too long", fmt.Sprintf("use one of at most %d characters", maxSocketPath-len("/.s.PGSQL.65535")))
 	}
 	return problems
 }
 
 // ownerProblems checks the owner and mode that PostgreSQL needs to start. It checks only the top
 // level of the data directory, and stops at the first file with another owner.
-func (s *Server) ownerProblems(dir os.FileInfo) (problems []Problem) {
+func (s *Setup) ownerProblems(dir os.FileInfo) (problems []Problem) {
 	others := func(file string, info os.FileInfo) bool {
 		owner := int(info.Sys().(*syscall.Stat_t).Uid)
-		if owner == s.run.UID {
+		if owner == s.user.UID {
 			return false
 		}
-		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, the user that PostgreSQL runs as", file, userName(owner), s.SystemUser),
-			fmt.Sprintf("'chown -R %s: %s', or correct postgres.user", s.SystemUser, s.DataDir)})
+		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, the user that PostgreSQL runs as", file, userName(owner), s.cfg.SystemUser),
+			fmt.Sprintf("'chown -R %s: %s', or correct postgres.user", s.cfg.SystemUser, s.cfg.DataDir)})
 		return true
 	}
-	if others(s.DataDir, dir) {
+	if others(s.cfg.DataDir, dir) {
 		return problems
 	}
 	if mode := dir.Mode().Perm(); mode != 0o700 && mode != 0o750 {
-		problems = append(problems, Problem{fmt.Sprintf("the data directory %s has the mode %#o, which PostgreSQL refuses", s.DataDir, mode),
-			"'chmod 0700 " + s.DataDir + "'"})
+		problems = append(problems, Problem{fmt.Sprintf("the data directory %s has the mode %#o, which PostgreSQL refuses", s.cfg.DataDir, mode),
+			"'chmod 0700 " + s.cfg.DataDir + "'"})
 	}
-	entries, err := os.ReadDir(s.DataDir)
+	entries, err := os.ReadDir(s.cfg.DataDir)
 	if err != nil {
 		return append(problems, Problem{err.Error(), "run the command as root"})
 	}
 	for _, e := range entries {
-		if info, err := e.Info(); err == nil && others(filepath.Join(s.DataDir, e.Name()), info) {
+		if info, err := e.Info(); err == nil && others(filepath.Join(s.cfg.DataDir, e.Name()), info) {
 			break
 		}
 	}
@@ -155,42 +155,42 @@ func isMountPoint(dir string) bool {
 	return a.Sys().(*syscall.Stat_t).Dev != b.Sys().(*syscall.Stat_t).Dev
 }
 
-func (s *Server) settingProblems(ctx context.Context) (problems []Problem) {
+func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	add := func(what, remedy string) { problems = append(problems, Problem{what, remedy}) }
-	version, err := os.ReadFile(filepath.Join(s.DataDir, "PG_VERSION"))
+	version, err := os.ReadFile(filepath.Join(s.cfg.DataDir, "PG_VERSION"))
 	major, err2 := s.Major(ctx)
 	if err == nil && err2 == nil && strings.TrimSpace(string(version)) != strconv.Itoa(major) {
 		add(fmt.Sprintf("the data directory is from PostgreSQL %s, but the binaries are from %d", strings.TrimSpace(string(version)), major),
 			"correct postgres.bin_dir, or upgrade the data directory")
 	}
-	if err := s.checkOverridden(); err != nil {
+	if err := s.data.checkOverridden(); err != nil {
 		add(err.Error(), "ALTER SYSTEM RESET that setting")
 	}
-	if exists(rewindMark(s.DataDir)) {
+	if exists(rewindMark(s.cfg.DataDir)) {
 		add(ErrRewinding.Error(), "join again, which clones it")
 	}
-	if links, err := os.ReadDir(filepath.Join(s.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
+	if links, err := os.ReadDir(filepath.Join(s.cfg.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
 		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone cannot copy tablespaces")
 	}
-	dir, err := s.configured(ctx, "data_directory")
+	dir, err := s.data.configured(ctx, "data_directory")
 	if err != nil {
-		add(err.Error(), "correct "+s.ConfigFile)
-	} else if dir != s.DataDir {
-		add(fmt.Sprintf("%s sets the data directory to %s, not %s", s.ConfigFile, dir, s.DataDir), "correct postgres.config_file or postgres.data_dir")
+		add(err.Error(), "correct "+s.cfg.ConfigFile)
+	} else if dir != s.cfg.DataDir {
+		add(fmt.Sprintf("%s sets the data directory to %s, not %s", s.cfg.ConfigFile, dir, s.cfg.DataDir), "correct postgres.config_file or postgres.data_dir")
 	}
 	return problems
 }
 
 // InUse describes the first thing it finds that an empty installation lacks, or returns "". The
 // error wraps ErrNotRunning if the server is stopped. It does not need Prepare.
-func (s *Server) InUse(ctx context.Context) (what string, err error) {
-	err = s.row(ctx, inUseSQL, nil, &what)
+func (s *Setup) InUse(ctx context.Context) (what string, err error) {
+	err = s.sessions.row(ctx, inUseSQL, nil, &what)
 	switch {
 	case err == pgx.ErrNoRows:
 		return "", nil
 	case err == nil:
 		return what, nil
-	case s.postmaster() == 0:
+	case s.data.postmaster() == 0:
 		return "", fmt.Errorf("look for data in the database: %w", ErrNotRunning)
 	}
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
@@ -216,20 +216,20 @@ var startingUp = regexp.MustCompile(`the database system is (starting up|not yet
 
 // inUseAsOwner runs inUseSQL as PostgreSQL's system user on the originally configured socket. A
 // default installation accepts that login.
-func (s *Server) inUseAsOwner(ctx context.Context) (string, error) {
-	dirs, err := s.configured(ctx, "unix_socket_directories")
+func (s *Setup) inUseAsOwner(ctx context.Context) (string, error) {
+	dirs, err := s.data.configured(ctx, "unix_socket_directories")
 	if err != nil {
 		return "", err
 	}
-	port, err := s.configured(ctx, "port")
+	port, err := s.data.configured(ctx, "port")
 	if err != nil {
 		return "", err
 	}
 	dir, _, _ := strings.Cut(dirs, ",")
-	out, err := s.run.Run(ctx, command.Op{
+	out, err := s.user.Run(ctx, command.Op{
 		Label: "look for data in the database",
-		Argv: []string{s.bin("psql"), "-XAtw", "-v", "ON_ERROR_STOP=1", "-h", strings.TrimSpace(dir), "-p", port,
-			"-U", s.Superuser, "-d", "postgres", "-c", inUseSQL},
+		Argv: []string{s.cfg.bin("psql"), "-XAtw", "-v", "ON_ERROR_STOP=1", "-h", strings.TrimSpace(dir), "-p", port,
+			"-U", s.cfg.Superuser, "-d", "postgres", "-c", inUseSQL},
 	})
 	return strings.TrimSpace(out), err
 }

@@ -18,27 +18,28 @@ import (
 // private is a server that only understudy can reach. It has no TCP port, its own socket folder,
 // and no background workers.
 type private struct {
-	dir  string // holds the socket
-	s    *Server
-	stop context.CancelFunc
-	done chan error // receives the result of the process
+	dir      string // holds the socket
+	data     *DataDir
+	sessions *sessions
+	stop     context.CancelFunc
+	done     chan error // receives the result of the process
 }
 
 // startPrivate starts the stopped server as a primary on its current timeline, because logical
 // decoding needs a primary before PostgreSQL 16. The server runs crash recovery and may write WAL,
 // so the directory cannot follow another node afterwards without a rewind.
-func (s *Server) startPrivate(ctx context.Context) (*private, error) {
-	if exists(rewindMark(s.DataDir)) {
+func startPrivate(ctx context.Context, data *DataDir, sessions *sessions) (*private, error) {
+	if exists(rewindMark(data.cfg.DataDir)) {
 		return nil, ErrRewinding
 	}
-	if exists(filepath.Join(s.DataDir, "backup_label")) {
+	if exists(filepath.Join(data.cfg.DataDir, "backup_label")) {
 		return nil, fmt.Errorf("%w: it is a copy that was never started", ErrRecovering)
 	}
 	dir, err := os.MkdirTemp("", "understudy-private-")
 	if err != nil {
 		return nil, fmt.Errorf("create folder: %w", err)
 	}
-	p := &private{dir: dir, s: s, done: make(chan error, 1)}
+	p := &private{dir: dir, data: data, sessions: sessions, done: make(chan error, 1)}
 	if err := p.start(ctx); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
@@ -46,21 +47,21 @@ func (s *Server) startPrivate(ctx context.Context) (*private, error) {
 }
 
 func (p *private) start(ctx context.Context) error {
-	s := p.s
+	cfg, user := p.data.cfg, p.data.user
 	hba := filepath.Join(p.dir, "pg_hba.conf")
-	if err := s.run.Own(p.dir); err != nil {
+	if err := user.Own(p.dir); err != nil {
 		return fmt.Errorf("create folder: %w", err)
 	}
-	if err := s.writeFile(hba, fmt.Sprintf("local all %s peer map=%s\n", AdminRole, localMap), 0o600); err != nil {
+	if err := user.writeFile(hba, fmt.Sprintf("local all %s peer map=%s\n", AdminRole, localMap), 0o600); err != nil {
 		return err
 	}
 	// The signal file would make it a standby. The server's unit creates the file again.
-	if err := removeFiles(filepath.Join(s.DataDir, standbySignal)); err != nil {
+	if err := removeFiles(filepath.Join(cfg.DataDir, standbySignal)); err != nil {
 		return err
 	}
-	argv := []string{s.bin("postgres"), "-D", s.DataDir, "-c", "config_file=" + s.ConfigFile}
+	argv := []string{cfg.bin("postgres"), "-D", cfg.DataDir, "-c", "config_file=" + cfg.ConfigFile}
 	for _, set := range []setting{
-		{"listen_addresses", ""}, {"unix_socket_directories", p.dir}, {"hba_file", hba}, {"ident_file", s.own("pg_ident.conf")},
+		{"listen_addresses", ""}, {"unix_socket_directories", p.dir}, {"hba_file", hba}, {"ident_file", cfg.own("pg_ident.conf")},
 		{"ssl", "off"}, {"archive_mode", "off"}, {"synchronous_standby_names", ""}, {"max_slot_wal_keep_size", "-1"},
 		{"autovacuum", "off"}, {"max_worker_processes", "0"}, {"max_logical_replication_workers", "0"},
 		{"logging_collector", "off"}, {"log_destination", "stderr"},
@@ -69,7 +70,7 @@ func (p *private) start(ctx context.Context) error {
 	}
 	ctx, p.stop = context.WithCancel(ctx)
 	go func() {
-		_, err := s.run.Run(ctx, command.Op{Label: "run the server privately", Argv: argv})
+		_, err := user.Run(ctx, command.Op{Label: "run the server privately", Argv: argv})
 		p.done <- err
 	}()
 	return p.waitReady(ctx)
@@ -106,13 +107,13 @@ func (p *private) waitReady(ctx context.Context) error {
 }
 
 func (p *private) connect(ctx context.Context, database string) (*pgx.Conn, error) {
-	return p.s.connectTo(ctx, p.dir, database)
+	return p.sessions.connectTo(ctx, p.dir, database)
 }
 
 // end shuts the server down and waits for it to exit.
 func (p *private) end() error {
 	defer p.stop()
-	if pid := p.s.postmaster(); pid != 0 {
+	if pid := p.data.postmaster(); pid != 0 {
 		if err := syscall.Kill(pid, syscall.SIGINT); err != nil && !errors.Is(err, syscall.ESRCH) {
 			return fmt.Errorf("stop the private server: %w", err)
 		}

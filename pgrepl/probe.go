@@ -13,7 +13,7 @@ const probeSize = 4096
 
 // Probe writes, syncs and removes a small file next to the data directory. It returns the free
 // bytes that unprivileged users have on that file system. It hangs if the disk hangs.
-func (s *Server) Probe() (free int64, err error) { return probe(s.DataDir + ".probe") }
+func (d *DataDir) Probe() (free int64, err error) { return probe(d.cfg.DataDir + ".probe") }
 
 func probe(file string) (free int64, err error) {
 	f, err := os.OpenFile(file, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
@@ -28,9 +28,14 @@ func probe(file string) (free int64, err error) {
 	if err := f.Sync(); err != nil {
 		return 0, fmt.Errorf("probe the disk: %w", err)
 	}
+	return freeSpace(filepath.Dir(file))
+}
+
+// freeSpace returns the bytes that unprivileged users may still write to the file system of dir.
+func freeSpace(dir string) (int64, error) {
 	var fs unix.Statfs_t
-	if err := unix.Statfs(filepath.Dir(file), &fs); err != nil {
-		return 0, fmt.Errorf("measure free space: %w", err)
+	if err := unix.Statfs(dir, &fs); err != nil {
+		return 0, fmt.Errorf("measure free space at %s: %w", dir, err)
 	}
 	return int64(fs.Bavail) * fs.Bsize, nil
 }

@@ -13,8 +13,8 @@ import (
 )
 
 func testServer() *Server {
-	return &Server{Config: Config{ConfigFile: "/etc/pg/postgresql.conf", SocketDir: "/run/pg", Address: "10.0.0.1", Port: 5432,
-		NodeName: "node-a", SystemUser: "postgres", Parameters: map[string]string{}}}
+	return assemble(Config{ConfigFile: "/etc/pg/postgresql.conf", SocketDir: "/run/pg", Address: "10.0.0.1", Port: 5432,
+		NodeName: "node-a", SystemUser: "postgres", Parameters: map[string]string{}}, nil)
 }
 
 func TestParameters(t *testing.T) {
@@ -159,10 +159,10 @@ func TestClassify(t *testing.T) {
 func TestSpaceForAClone(t *testing.T) {
 	s := testServer()
 	s.DataDir = t.TempDir() + "/main"
-	if err := s.enoughSpace(1); err != nil {
+	if err := s.Copier.enoughSpace(1); err != nil {
 		t.Errorf("one byte: %v", err)
 	}
-	err := s.enoughSpace(1 << 60)
+	err := s.Copier.enoughSpace(1 << 60)
 	if !errors.Is(err, ErrNoSpace) || !strings.Contains(err.Error(), "MB are needed") {
 		t.Errorf("an exabyte: %v", err)
 	}
@@ -172,11 +172,11 @@ func TestCopyError(t *testing.T) {
 	s := testServer()
 	s.DataDir = "/data/main"
 	full := &command.Error{Label: "copy", Output: `pg_basebackup: error: could not write to file "x": No space left on device`, Err: errors.New("exit status 1")}
-	if err := s.copyError(full, 1<<20); !errors.Is(err, ErrNoSpace) || !strings.Contains(err.Error(), "257 MB are needed at /data") {
+	if err := s.Copier.copyError(full, 1<<20); !errors.Is(err, ErrNoSpace) || !strings.Contains(err.Error(), "257 MB are needed at /data") {
 		t.Errorf("full disk: %v", err)
 	}
 	other := &command.Error{Label: "copy", Output: "connection refused", Err: errors.New("exit status 1")}
-	if err := s.copyError(other, 1<<20); errors.Is(err, ErrNoSpace) || !errors.Is(err, other) {
+	if err := s.Copier.copyError(other, 1<<20); errors.Is(err, ErrNoSpace) || !errors.Is(err, other) {
 		t.Errorf("another failure: %v", err)
 	}
 }

@@ -64,28 +64,22 @@ func parseStandbyNames(text string) (q cluster.Quorum, ok bool) {
 // minutes, so the caller must take the checkpoint.
 //
 // Retry after an error. Without a server it writes the file, and the error wraps ErrNotRunning.
-func (s *Server) SetQuorum(ctx context.Context, q cluster.Quorum) error {
-	if err := s.setQuorum(ctx, q); err != nil {
-		return fmt.Errorf("set synchronous standbys to %s: %w", q, err)
-	}
-	return nil
-}
-
-func (s *Server) setQuorum(ctx context.Context, q cluster.Quorum) error {
+func (r *Replication) SetQuorum(ctx context.Context, q cluster.Quorum) (err error) {
+	defer wrap(&err, "set synchronous standbys to %s", q)
 	if q.K < 0 || q.K > len(q.Members) {
 		return fmt.Errorf("invalid quorum: %d of %d members", q.K, len(q.Members))
 	}
-	d, err := s.readDynamic()
+	d, err := r.settings.readDynamic()
 	if err != nil {
 		return err
 	}
 	before, known := parseStandbyNames(d.standbys)
 	if known && before.K == 0 {
-		s.waitedForNobody.Store(true)
+		r.waitedForNobody.Store(true)
 	}
 	var standby bool
-	if err := s.row(ctx, "select pg_is_in_recovery()", nil, &standby); err != nil {
-		_, failed := s.change(ctx, func(d *dynamic) { d.standbys = standbyNames(q) })
+	if err := r.sessions.row(ctx, "select pg_is_in_recovery()", nil, &standby); err != nil {
+		_, failed := r.settings.change(ctx, func(d *dynamic) { d.standbys = standbyNames(q) })
 		if failed != nil {
 			return failed
 		}
@@ -96,7 +90,7 @@ func (s *Server) setQuorum(ctx context.Context, q cluster.Quorum) error {
 		// invisible. Go through a priority list that starts with Nobody. It changes every priority, and
 		// requires no fewer confirmations than q.
 		first := fmt.Sprintf("FIRST %d (%s)", q.K, quotedNames(append([]string{Nobody}, q.Members...)))
-		if err := s.applyNames(ctx, first, q.Members, func(priority int) bool { return priority > 1 }); err != nil {
+		if err := r.applyNames(ctx, first, q.Members, func(priority int) bool { return priority > 1 }); err != nil {
 			return err
 		}
 	}
@@ -104,31 +98,27 @@ func (s *Server) setQuorum(ctx context.Context, q cluster.Quorum) error {
 	if standby || q.K == 0 {
 		members = nil
 	}
-	if err := s.applyNames(ctx, standbyNames(q), members, func(priority int) bool { return priority == 1 }); err != nil {
+	if err := r.applyNames(ctx, standbyNames(q), members, func(priority int) bool { return priority == 1 }); err != nil {
 		return err
 	}
-	if standby && q.K > 0 && s.waitedForNobody.Load() {
-		if err := s.sql(ctx, "checkpoint"); err != nil {
+	if standby && q.K > 0 && r.waitedForNobody.Load() {
+		if err := r.sessions.sql(ctx, "checkpoint"); err != nil {
 			return err
 		}
 	}
-	s.waitedForNobody.Store(false)
+	r.waitedForNobody.Store(false)
 	return nil
 }
 
 // applyNames sets synchronous_standby_names. It waits until the walsenders of members show a
 // priority that seen accepts, and all other walsenders show none.
-func (s *Server) applyNames(ctx context.Context, names string, members []string, seen func(priority int) bool) error {
-	changed, err := s.change(ctx, func(d *dynamic) { d.standbys = names })
-	if err != nil {
-		return err
-	}
-	if err := s.waitApplied(ctx, changed); err != nil {
+func (r *Replication) applyNames(ctx context.Context, names string, members []string, seen func(priority int) bool) error {
+	if err := r.settings.apply(ctx, func(d *dynamic) { d.standbys = names }); err != nil {
 		return err
 	}
 	return wait.Until(ctx, pollInterval, func() (bool, error) {
 		inEffect := true
-		err := s.pool.with(ctx, func(c *pgx.Conn) error {
+		err := r.sessions.pool.with(ctx, func(c *pgx.Conn) error {
 			rows, err := c.Query(ctx, `select application_name, coalesce(sync_priority, 0) from pg_stat_replication
 				where state in ('streaming', 'catchup')`)
 			if err != nil {

@@ -12,27 +12,23 @@ const certificateSessions = `from pg_stat_activity where usename in ('` + Replic
 // Reauthenticate ends the connections to and from other members, because a CA is no longer
 // trusted. Call it after InstallCertificates. Standbys reconnect within
 // wal_retrieve_retry_interval, and synchronous commits wait for them. Clients stay connected.
-func (s *Server) Reauthenticate(ctx context.Context) error {
-	err := s.reauthenticate(ctx)
+func (a *Access) Reauthenticate(ctx context.Context) error {
+	err := a.reauthenticate(ctx)
 	if err != nil && !errors.Is(err, ErrNotRunning) && !errors.Is(err, ErrStarting) {
 		return fmt.Errorf("end replication connections: %w", err)
 	}
 	return nil
 }
 
-func (s *Server) reauthenticate(ctx context.Context) error {
+func (a *Access) reauthenticate(ctx context.Context) error {
 	// Wait until the server has read the new CAs. Otherwise an old certificate could reconnect.
-	changed, err := s.change(ctx, func(d *dynamic) { d.generation++ })
-	if err == nil {
-		err = s.waitApplied(ctx, changed)
-	}
-	if err != nil {
+	if err := a.settings.apply(ctx, forceReload); err != nil {
 		return err
 	}
 	var ended, receiver int
 	const query = `select count(pg_terminate_backend(pid)), coalesce((select pid from pg_stat_wal_receiver), 0) `
-	if err := s.row(ctx, query+certificateSessions, nil, &ended, &receiver); err != nil || receiver == 0 {
+	if err := a.sessions.row(ctx, query+certificateSessions, nil, &ended, &receiver); err != nil || receiver == 0 {
 		return err
 	}
-	return s.endReceiver(receiver)
+	return a.data.endReceiver(receiver)
 }

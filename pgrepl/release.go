@@ -17,20 +17,14 @@ import (
 //
 // It is idempotent. It returns ErrRunning if the server runs, and ErrRewinding after an unfinished
 // rewind.
-func (s *Server) Release(ctx context.Context) error {
-	if err := s.release(ctx); err != nil {
-		return fmt.Errorf("release postgresql: %w", err)
-	}
-	return nil
-}
-
-func (s *Server) release(ctx context.Context) error {
-	if s.postmaster() != 0 {
+func (s *Setup) Release(ctx context.Context) (err error) {
+	defer wrap(&err, "release postgresql")
+	if s.data.postmaster() != 0 {
 		return ErrRunning
 	}
-	s.Close()
-	if exists(s.staticFile()) && exists(s.DataDir) {
-		unlock, err := s.lock()
+	s.sessions.drain()
+	if exists(s.cfg.staticFile()) && exists(s.cfg.DataDir) {
+		unlock, err := s.data.lock()
 		if err != nil {
 			return err
 		}
@@ -40,18 +34,18 @@ func (s *Server) release(ctx context.Context) error {
 		}
 	}
 	// In this order, no remaining file refers to a deleted one.
-	if err := removeFiles(s.limitsFile(), s.staticFile(), s.dynamicFile()); err != nil {
+	if err := removeFiles(s.cfg.limitsFile(), s.cfg.staticFile(), s.cfg.dynamicFile()); err != nil {
 		return err
 	}
-	if err := os.RemoveAll(s.own("")); err != nil {
+	if err := os.RemoveAll(s.cfg.own("")); err != nil {
 		return err
 	}
-	return removeFiles(filepath.Join(s.DataDir, standbySignal), completeMark(s.DataDir), s.DataDir+".lock", s.DataDir+".probe")
+	return removeFiles(filepath.Join(s.cfg.DataDir, standbySignal), completeMark(s.cfg.DataDir), s.cfg.DataDir+".lock", s.cfg.DataDir+".probe")
 }
 
 // cleanDatabase starts a private server and drops what understudy created in the database.
-func (s *Server) cleanDatabase(ctx context.Context) error {
-	server, err := s.startPrivate(ctx)
+func (s *Setup) cleanDatabase(ctx context.Context) error {
+	server, err := startPrivate(ctx, s.data, s.sessions)
 	if errors.Is(err, errNoRole) {
 		return nil // an earlier attempt finished: it drops the role last
 	}
@@ -61,7 +55,7 @@ func (s *Server) cleanDatabase(ctx context.Context) error {
 	return errors.Join(s.dropOwn(ctx, server), server.end())
 }
 
-func (s *Server) dropOwn(ctx context.Context, server *private) error {
+func (s *Setup) dropOwn(ctx context.Context, server *private) error {
 	c, err := server.connect(ctx, "postgres")
 	if err != nil {
 		return err
@@ -87,7 +81,7 @@ func (s *Server) dropOwn(ctx context.Context, server *private) error {
 		}
 	}
 	// A session cannot drop its own role.
-	for _, sql := range []string{"set session authorization " + pgx.Identifier{s.Superuser}.Sanitize(), "drop role if exists " + ReplicaRole, "drop role if exists " + AdminRole} {
+	for _, sql := range []string{"set session authorization " + pgx.Identifier{s.cfg.Superuser}.Sanitize(), "drop role if exists " + ReplicaRole, "drop role if exists " + AdminRole} {
 		if _, err := c.Exec(ctx, sql); err != nil {
 			return err
 		}
@@ -97,13 +91,13 @@ func (s *Server) dropOwn(ctx context.Context, server *private) error {
 
 // disown reassigns what understudy's roles own in a database to the superuser, and drops their
 // privileges.
-func (s *Server) disown(ctx context.Context, server *private, database string) error {
+func (s *Setup) disown(ctx context.Context, server *private, database string) error {
 	c, err := server.connect(ctx, database)
 	if err != nil {
 		return err
 	}
 	defer discard(c)
-	heir := pgx.Identifier{s.Superuser}.Sanitize()
+	heir := pgx.Identifier{s.cfg.Superuser}.Sanitize()
 	_, err = c.Exec(ctx, strings.NewReplacer("HEIR", heir, "OURS", AdminRole+", "+ReplicaRole).
 		Replace("reassign owned by OURS to HEIR; drop owned by OURS"))
 	return err

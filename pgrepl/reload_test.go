@@ -10,7 +10,7 @@ import (
 
 // After a power failure, an operator's shell in the data directory may reuse the server's PID.
 func TestReusedPIDIsNotThePostmaster(t *testing.T) {
-	s := &Server{Config: Config{DataDir: t.TempDir()}}
+	s := assemble(Config{DataDir: t.TempDir()}, nil)
 	shell := exec.CommandContext(t.Context(), "sleep", "600")
 	shell.Dir = s.DataDir
 	if err := shell.Start(); err != nil {
@@ -21,7 +21,7 @@ func TestReusedPIDIsNotThePostmaster(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(s.DataDir, "postmaster.pid"), text, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if pid := s.postmaster(); pid != 0 {
+	if pid := s.Data.postmaster(); pid != 0 {
 		t.Errorf("process %d counts as the postmaster", pid)
 	}
 }

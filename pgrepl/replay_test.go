@@ -20,7 +20,7 @@ func (n *node) restartAsPrimary(t *testing.T) {
 	t.Helper()
 	n.Stop(t)
 	n.boot(t)
-	_, err := n.Promote(ctxOf(t))
+	_, err := n.Replication.Promote(ctxOf(t))
 	must(t, err)
 }
 
@@ -30,20 +30,20 @@ func TestLimitsAreRaisedWhateverSetsThem(t *testing.T) {
 	a, b := newPair(t, "127.10.9.11", "127.10.9.12")
 	b.sql(t, "alter system set max_connections = 110")
 	b.Parameters = map[string]string{"max_locks_per_transaction": "64"}
-	must(t, b.Prepare(ctx))
+	must(t, b.Setup.Prepare(ctx))
 	limits := map[string]string{"max_connections": "300", "max_locks_per_transaction": "70", "max_wal_senders": "21",
 		"max_prepared_transactions": "2", "max_worker_processes": "9"}
 	for name, value := range limits {
 		a.sql(t, "alter system set "+name+" = "+value)
 	}
 	a.restartAsPrimary(t)
-	waitFor(t, "replay pauses", func() bool { return b.Observe(ctx).LowLimit == "max_connections" })
+	waitFor(t, "replay pauses", func() bool { return b.Monitor.Observe(ctx).LowLimit == "max_connections" })
 	a.Kill(t)
 
 	b.Stop(t)
-	must(t, b.RaiseLimits(ctx))
+	must(t, b.Settings.RaiseLimits(ctx))
 	b.boot(t)
-	_, err := b.Promote(ctx)
+	_, err := b.Replication.Promote(ctx)
 	must(t, err)
 	for name, want := range limits {
 		if got := b.query(t, "show "+name); got != want {
@@ -58,8 +58,8 @@ func TestObserveSaysWhatHoldsUpReplay(t *testing.T) {
 	a, b := newPair(t, "127.10.9.21", "127.10.9.22")
 	b.sql(t, "select pg_wal_replay_pause()")
 	a.sql(t, "create table report (n int)")
-	waitFor(t, "replay pauses", func() bool { return b.Observe(ctx).ReplayPaused })
-	if limit := b.Observe(ctx).LowLimit; limit != "" {
+	waitFor(t, "replay pauses", func() bool { return b.Monitor.Observe(ctx).ReplayPaused })
+	if limit := b.Monitor.Observe(ctx).LowLimit; limit != "" {
 		t.Errorf("an operator's pause is blamed on %s", limit)
 	}
 	b.sql(t, "select pg_wal_replay_resume()")
@@ -72,7 +72,7 @@ func TestObserveSaysWhatHoldsUpReplay(t *testing.T) {
 	must(t, err)
 	a.sql(t, "drop table report")
 	a.Stop(t)
-	waitFor(t, "the query blocks replay", func() bool { return b.Observe(ctx).ReplayConflict })
+	waitFor(t, "the query blocks replay", func() bool { return b.Monitor.Observe(ctx).ReplayConflict })
 }
 
 func TestObserveShowsReplayBeforeSessionsAreAdmitted(t *testing.T) {
@@ -82,7 +82,7 @@ func TestObserveShowsReplayBeforeSessionsAreAdmitted(t *testing.T) {
 	must(t, os.WriteFile(filepath.Join(filepath.Dir(b.Instance.ConfigFile), "conf.d", "z.conf"), []byte("hot_standby = off\n"), 0o644))
 	b.Launch(t)
 	waitFor(t, "replay shows", func() bool {
-		o := b.Observe(t.Context())
+		o := b.Monitor.Observe(t.Context())
 		return o.State == pgrepl.StateStarting && o.Replayed > 0
 	})
 }
@@ -92,7 +92,7 @@ func TestAPartOfARecordPastTheForkNeedsNoRewind(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.9.41")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
 	b, c := newStandby(t, ca, "node-b", "127.10.9.42", a), newStandby(t, ca, "node-c", "127.10.9.43", a)
 	// The WAL writer flushes only whole pages of this record. Nothing else may flush the rest.
 	a.sql(t, "alter system set autovacuum = off")
@@ -102,26 +102,26 @@ func TestAPartOfARecordPastTheForkNeedsNoRewind(t *testing.T) {
 	must(t, syscall.Kill(writer, syscall.SIGSTOP))
 	a.sql(t, "select pg_logical_emit_message(false, 'large', repeat('x', 2000000))")
 	for _, standby := range []*node{b, c} {
-		waitFor(t, "a part arrives", func() bool { o := standby.Observe(ctx); return o.Position.LSN > o.Replayed+1000000 })
+		waitFor(t, "a part arrives", func() bool { o := standby.Monitor.Observe(ctx); return o.Position.LSN > o.Replayed+1000000 })
 	}
 	a.Kill(t)
-	must(t, b.EnsureSlots(ctx, "1", []string{"node-c"}))
-	fork, err := b.Promote(ctx)
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-c"}))
+	fork, err := b.Replication.Promote(ctx)
 	must(t, err)
-	if at, err := c.Detach(ctx); err != nil || at.LSN <= fork.LSN {
+	if at, err := c.Replication.Detach(ctx); err != nil || at.LSN <= fork.LSN {
 		t.Fatalf("c is at %s, and the fork at %s: %v", at, fork, err)
 	}
 
 	c.Stop(t)
-	if err := c.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrNotDiverged) || !c.Complete() {
-		t.Fatalf("rewind: %v; complete: %v", err, c.Complete())
+	if err := c.Copier.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrNotDiverged) || !c.Data.Complete() {
+		t.Fatalf("rewind: %v; complete: %v", err, c.Data.Complete())
 	}
 	c.boot(t)
-	if at, err := c.Detach(ctx); err != nil || at.LSN > fork.LSN {
+	if at, err := c.Replication.Detach(ctx); err != nil || at.LSN > fork.LSN {
 		t.Fatalf("after a restart c is at %s, and the fork at %s: %v", at, fork, err)
 	}
-	must(t, c.Follow(ctx, b.upstream()))
-	waitFor(t, "c is on the new timeline", func() bool { return c.Observe(ctx).Position.Timeline == fork.Timeline })
+	must(t, c.Replication.Follow(ctx, b.upstream()))
+	waitFor(t, "c is on the new timeline", func() bool { return c.Monitor.Observe(ctx).Position.Timeline == fork.Timeline })
 }
 
 func TestCheckCollations(t *testing.T) {
@@ -129,7 +129,7 @@ func TestCheckCollations(t *testing.T) {
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.51")
 	check := func() string {
-		mismatch, err := a.CheckCollations(ctx)
+		mismatch, err := a.Monitor.CheckCollations(ctx)
 		must(t, err)
 		return mismatch
 	}
@@ -157,10 +157,10 @@ func TestPreparedTransactions(t *testing.T) {
 	a.sql(t, "alter system set max_prepared_transactions = 2")
 	a.restartAsPrimary(t)
 	a.sql(t, "create table orders (id int primary key)")
-	fork := a.Observe(ctx).Position
+	fork := a.Monitor.Observe(ctx).Position
 	a.sql(t, "begin; insert into orders values (1); prepare transaction 'order-1'")
-	must(t, a.AllowClients(ctx, false))
-	if err := a.KeepDivergence(ctx); err == nil || !strings.Contains(err.Error(), "prepared transaction") {
+	must(t, a.Access.AllowClients(ctx, false))
+	if err := a.Divergence.Keep(ctx); err == nil || !strings.Contains(err.Error(), "prepared transaction") {
 		t.Errorf("a promotion must not wait for a slot: %v", err)
 	}
 	a.Stop(t)

@@ -26,65 +26,59 @@ import (
 //
 // Rewind first makes sure that the source has taken a checkpoint since its promotion. Otherwise
 // pg_rewind sees the old timeline in the source's pg_control and does nothing.
-func (s *Server) Rewind(ctx context.Context, from Upstream, progress func(string)) error {
-	unlock, err := s.lock()
+func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(string)) (err error) {
+	defer wrap(&err, "rewind to %s", from)
+	unlock, err := cp.data.lock()
 	if err != nil {
-		return fmt.Errorf("rewind to %s: %w", from, err)
+		return err
 	}
 	defer unlock()
 	if progress == nil {
 		progress = func(string) {}
 	}
-	if err := s.rewind(ctx, from, progress); err != nil {
-		return fmt.Errorf("rewind to %s: %w", from, err)
-	}
-	return nil
-}
-
-func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string)) error {
-	if s.postmaster() != 0 {
+	if cp.data.postmaster() != 0 {
 		return ErrRunning
 	}
-	if exists(rewindMark(s.DataDir)) {
+	if exists(rewindMark(cp.cfg.DataDir)) {
 		return ErrRewinding
 	}
-	src, err := s.querySource(ctx, from)
+	src, err := cp.querySource(ctx, from)
 	if err != nil {
 		return err
 	}
-	id, err := systemID(s.DataDir)
+	id, err := systemID(cp.cfg.DataDir)
 	if err != nil {
 		return err
 	}
 	if id != src.systemID {
 		return fmt.Errorf("%w: this data directory has system identifier %s and the source %s", ErrForeign, id, src.systemID)
 	}
-	if err := s.checkRewindable(ctx); err != nil {
+	if err := cp.checkRewindable(ctx); err != nil {
 		return err
 	}
-	if err := s.ensureCheckpoint(ctx, from); err != nil {
+	if err := cp.ensureCheckpoint(ctx, from); err != nil {
 		return err
 	}
-	if err := s.archivePending(ctx, progress); err != nil {
+	if err := cp.archivePending(ctx, progress); err != nil {
 		return err
 	}
-	restore, err := s.configured(ctx, "restore_command")
+	restore, err := cp.data.configured(ctx, "restore_command")
 	if err != nil {
 		return err
 	}
-	if err := s.writeFile(rewindMark(s.DataDir), time.Now().UTC().Format(time.RFC3339)+"\n", 0o644); err != nil {
+	if err := cp.user.writeFile(rewindMark(cp.cfg.DataDir), time.Now().UTC().Format(time.RFC3339)+"\n", 0o644); err != nil {
 		return err
 	}
-	if err := removeFiles(completeMark(s.DataDir)); err != nil {
+	if err := removeFiles(completeMark(cp.cfg.DataDir)); err != nil {
 		return err
 	}
 	// pg_rewind runs crash recovery in single-user mode, which refuses to start a standby.
-	signal := filepath.Join(s.DataDir, standbySignal)
-	if err := removeFiles(signal, filepath.Join(s.DataDir, "recovery.signal")); err != nil {
+	signal := filepath.Join(cp.cfg.DataDir, standbySignal)
+	if err := removeFiles(signal, filepath.Join(cp.cfg.DataDir, "recovery.signal")); err != nil {
 		return err
 	}
-	argv := []string{s.bin("pg_rewind"), "--target-pgdata=" + s.DataDir, "--config-file=" + s.ConfigFile,
-		"--source-server=" + s.conninfo(from, setting{"dbname", "postgres"}, setting{"application_name", copyApp}), "--progress"}
+	argv := []string{cp.cfg.bin("pg_rewind"), "--target-pgdata=" + cp.cfg.DataDir, "--config-file=" + cp.cfg.ConfigFile,
+		"--source-server=" + cp.cfg.conninfo(from, setting{"dbname", "postgres"}, setting{"application_name", copyApp}), "--progress"}
 	if restore != "" {
 		argv = append(argv, "--restore-target-wal")
 	}
@@ -95,7 +89,7 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 		sameTimeline = sameTimeline || strings.Contains(text, "on the same timeline")
 		progress(text)
 	}
-	_, err = s.run.Run(ctx, command.Op{Label: "rewind the data directory", Argv: argv, Line: line,
+	_, err = cp.user.Run(ctx, command.Op{Label: "rewind the data directory", Argv: argv, Line: line,
 		Env: []string{"PGOPTIONS=-c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0"}})
 	if err != nil {
 		return err
@@ -105,17 +99,17 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 		// collision.
 		return fmt.Errorf("pg_rewind finds nothing to rewind in a directory that has diverged")
 	}
-	if err := s.writeFile(signal, "", 0o600); err != nil {
+	if err := cp.user.writeFile(signal, "", 0o600); err != nil {
 		return err
 	}
 	if idle {
 		// Set no upstream: WAL that is not replayed yet may still be past the fork.
-		return cmp.Or(removeFiles(rewindMark(s.DataDir)), s.MarkComplete(ctx), ErrNotDiverged)
+		return cmp.Or(removeFiles(rewindMark(cp.cfg.DataDir)), cp.data.MarkComplete(ctx), ErrNotDiverged)
 	}
-	if err := s.checkOverridden(); err != nil {
+	if err := cp.data.checkOverridden(); err != nil {
 		return err // postgresql.auto.conf came from the source
 	}
-	if err := s.finishCopy(ctx, from); err != nil {
+	if err := cp.finishCopy(ctx, from); err != nil {
 		return err
 	}
 	progress("the rewind is complete")
@@ -125,12 +119,12 @@ func (s *Server) rewind(ctx context.Context, from Upstream, progress func(string
 // checkRewindable rejects a standby that did not shut down cleanly. pg_rewind would start it in
 // single-user mode, which ends recovery. It would then write its own WAL on the source's timeline,
 // and nothing could tell the two apart.
-func (s *Server) checkRewindable(ctx context.Context) error {
-	control, err := s.ControlData(ctx)
+func (cp *Copier) checkRewindable(ctx context.Context) error {
+	control, err := cp.data.ControlData(ctx)
 	if err != nil {
 		return err
 	}
-	if control.State == "in archive recovery" || exists(filepath.Join(s.DataDir, "backup_label")) {
+	if control.State == "in archive recovery" || exists(filepath.Join(cp.cfg.DataDir, "backup_label")) {
 		return fmt.Errorf("%w: it is %q", ErrRecovering, control.State)
 	}
 	return nil
@@ -143,8 +137,8 @@ type source struct {
 }
 
 // querySource connects to an upstream as a standby would, and checks that it can be copied.
-func (s *Server) querySource(ctx context.Context, from Upstream) (src source, err error) {
-	c, err := s.connectUpstream(ctx, from)
+func (cp *Copier) querySource(ctx context.Context, from Upstream) (src source, err error) {
+	c, err := cp.connectUpstream(ctx, from)
 	if err != nil {
 		return src, err
 	}
@@ -166,8 +160,8 @@ func (s *Server) querySource(ctx context.Context, from Upstream) (src source, er
 }
 
 // ensureCheckpoint takes a checkpoint on the source if its pg_control still shows an old timeline.
-func (s *Server) ensureCheckpoint(ctx context.Context, from Upstream) error {
-	c, err := s.connectUpstream(ctx, from)
+func (cp *Copier) ensureCheckpoint(ctx context.Context, from Upstream) error {
+	c, err := cp.connectUpstream(ctx, from)
 	if err != nil {
 		return err
 	}
@@ -191,12 +185,12 @@ func (s *Server) ensureCheckpoint(ctx context.Context, from Upstream) error {
 }
 
 // connectUpstream opens a session on another node as ReplicaRole, with this server's certificate.
-func (s *Server) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn, error) {
-	ca, err := os.ReadFile(s.own("ca.crt"))
+func (cp *Copier) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn, error) {
+	ca, err := os.ReadFile(cp.cfg.own("ca.crt"))
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", from, err)
 	}
-	cert, err := tls.LoadX509KeyPair(s.pairFile(), s.pairFile())
+	cert, err := tls.LoadX509KeyPair(cp.cfg.pairFile(), cp.cfg.pairFile())
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", from, err)
 	}

@@ -17,19 +17,12 @@ import (
 // A new cluster calls it on a stopped server, before the first boot as a standby. It then uses
 // single-user mode, which needs no password and runs crash recovery first. On a running primary
 // that has AdminRole, it updates ReplicaRole. On a standby it fails if anything is missing.
-func (s *Server) EnsureRoles(ctx context.Context) error {
-	err := s.ensureRoles(ctx)
-	if err != nil {
-		return fmt.Errorf("create the roles of understudy: %w", err)
-	}
-	return nil
-}
-
-func (s *Server) ensureRoles(ctx context.Context) error {
-	if s.postmaster() == 0 {
+func (s *Setup) EnsureRoles(ctx context.Context) (err error) {
+	defer wrap(&err, "create the roles of understudy")
+	if s.data.postmaster() == 0 {
 		return s.singleUser(ctx, rolesSQL)
 	}
-	return s.pool.with(ctx, func(c *pgx.Conn) error {
+	return s.sessions.pool.with(ctx, func(c *pgx.Conn) error {
 		var made bool
 		if err := c.QueryRow(ctx, "select "+rolesMade).Scan(&made); err != nil || made {
 			return err
@@ -41,13 +34,13 @@ func (s *Server) ensureRoles(ctx context.Context) error {
 
 // singleUser runs statements on a stopped server in single-user mode. It refuses the directory of a
 // standby, which that mode would turn into a primary.
-func (s *Server) singleUser(ctx context.Context, statements string) error {
-	if exists(filepath.Join(s.DataDir, standbySignal)) {
+func (s *Setup) singleUser(ctx context.Context, statements string) error {
+	if exists(filepath.Join(s.cfg.DataDir, standbySignal)) {
 		return fmt.Errorf("%w, and its data directory is a standby's; start it first", ErrNotRunning)
 	}
-	out, err := s.run.Run(ctx, command.Op{
+	out, err := s.user.Run(ctx, command.Op{
 		Label: "run single-user mode",
-		Argv: []string{s.bin("postgres"), "--single", "-j", "-D", s.DataDir, "-c", "config_file=" + s.ConfigFile,
+		Argv: []string{s.cfg.bin("postgres"), "--single", "-j", "-D", s.cfg.DataDir, "-c", "config_file=" + s.cfg.ConfigFile,
 			"-c", "log_destination=stderr", "-c", "logging_collector=off", "-c", "exit_on_error=on", "-c", "synchronous_commit=local", "postgres"},
 		Stdin: statements + ";\n\n",
 	})

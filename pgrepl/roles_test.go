@@ -16,12 +16,12 @@ func TestRoles(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	must(t, a.EnsureRoles(ctx))
-	must(t, a.EnsureRoles(ctx))
+	must(t, a.Setup.EnsureRoles(ctx))
+	must(t, a.Setup.EnsureRoles(ctx))
 	activate(t, a)
-	must(t, a.EnsureRoles(ctx))
+	must(t, a.Setup.EnsureRoles(ctx))
 	a.sql(t, "revoke execute on function pg_read_binary_file(text) from understudy_replica")
-	must(t, a.EnsureRoles(ctx))
+	must(t, a.Setup.EnsureRoles(ctx))
 	if got := a.query(t, "select has_function_privilege('understudy_replica', 'pg_read_binary_file(text)', 'execute')::text"); got != "true" {
 		t.Errorf("after the repair: %s", got)
 	}
@@ -40,8 +40,8 @@ func TestRoles(t *testing.T) {
 		}
 	}
 	a.Instance.Stop(t)
-	must(t, pgrepl.PrepareBoot(a.Instance.DataDir))
-	if err := a.EnsureRoles(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
+	must(t, pgtest.PrepareBoot(a.Instance.DataDir))
+	if err := a.Setup.EnsureRoles(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("on the data of a stopped standby: %v", err)
 	}
 }

@@ -9,8 +9,8 @@
 // "understudy" next to postgresql.conf. All of these are outside the data directory, because a base
 // backup or a rewind copies its contents.
 //
-// The process must run as root or as PostgreSQL's system user. The user "understudy" can only
-// observe (Observe, Select1, Ping, Hold).
+// The process must run as root or as PostgreSQL's system user. The user "understudy" can use only
+// the Monitor.
 package pgrepl
 
 import (
@@ -20,8 +20,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -87,22 +85,20 @@ type Config struct {
 	Logger     *slog.Logger      // nil disables logging
 }
 
-// Server is a PostgreSQL server and its data directory. It is safe for concurrent use, and a call
-// that waits for the server does not block other calls.
+// Server holds the parts that work on one PostgreSQL server. They are safe for concurrent use, and
+// a call that waits for the server does not block other calls. A part uses only parts above it.
 type Server struct {
 	Config
+	sessions *sessions
 
-	log   *slog.Logger
-	run   command.Runner
-	pool  pool // admin connections over the socket
-	ident pool // replication connections, for IDENTIFY_SYSTEM
-
-	conf    sync.Mutex // held while a configuration file is changed
-	applied int        // last generation seen in effect; guarded by conf
-
-	allowedRules    atomic.Pointer[string] // hbaSnapshot when clients were allowed, or nil
-	replaying       atomic.Pointer[stream] // last stream whose timeline replay had reached
-	waitedForNobody atomic.Bool            // the quorum was empty before an unfinished SetQuorum
+	Data        *DataDir     // pg_control, WAL, marks, the lock
+	Settings    *Settings    // configuration files and reloads
+	Access      *Access      // authentication rules and certificates
+	Monitor     *Monitor     // observations and health checks
+	Replication *Replication // follow, detach, promote, the quorum, slots
+	Copier      *Copier      // clone and rewind
+	Divergence  *Divergence  // export of diverged writes
+	Setup       *Setup       // preflight, prepare, release
 }
 
 // Upstream is a server to replicate from.
@@ -158,7 +154,7 @@ type Observation struct {
 	Primary  cluster.Tri `json:"primary"`           // yes: out of recovery
 	ReadOnly cluster.Tri `json:"read_only"`         // a new session cannot write
 	SystemID string      `json:"system_id"`
-	Complete cluster.Tri `json:"complete"` // Server.Complete; set by postgres-helper
+	Complete cluster.Tri `json:"complete"` // DataDir.Complete; set by postgres-helper
 
 	// Position is the durable end of WAL. On a primary it is the flush position. On a standby it is
 	// the later of the flush and the replay position, on the timeline of the last replayed record.
@@ -246,16 +242,35 @@ func New(c Config) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("configure postgresql: %w", err)
 	}
-	s := &Server{Config: c, log: c.Logger, run: run}
-	s.pool.connect = s.connect
-	s.ident.connect = s.connectReplication
-	return s, nil
+	return assemble(c, &systemUser{run}), nil
+}
+
+// assemble creates the parts of a server and connects them.
+func assemble(c Config, user *systemUser) *Server {
+	s := &Server{Config: c}
+	cfg := &s.Config
+	s.sessions = &sessions{cfg: cfg}
+	s.sessions.pool.connect = s.sessions.connect
+	s.sessions.ident.connect = s.sessions.connectReplication
+	s.Data = &DataDir{cfg: cfg, user: user}
+	s.Settings = &Settings{cfg: cfg, user: user, sessions: s.sessions, data: s.Data}
+	s.Access = &Access{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
+	s.Monitor = &Monitor{cfg: cfg, sessions: s.sessions, data: s.Data, access: s.Access}
+	s.Replication = &Replication{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
+	s.Copier = &Copier{cfg: cfg, user: user, data: s.Data, settings: s.Settings}
+	s.Divergence = &Divergence{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, access: s.Access}
+	s.Setup = &Setup{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings, access: s.Access}
+	return s
 }
 
 // Close closes the idle connections. The Server remains usable.
-func (s *Server) Close() {
-	s.pool.drain()
-	s.ident.drain()
-}
+func (s *Server) Close() { s.sessions.drain() }
 
-func (s *Server) bin(name string) string { return filepath.Join(s.BinDir, name) }
+func (c *Config) bin(name string) string { return filepath.Join(c.BinDir, name) }
+
+// wrap prefixes *err, unless it is nil, with what was being done. Call it with defer.
+func wrap(err *error, format string, args ...any) {
+	if *err != nil {
+		*err = fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), *err)
+	}
+}

@@ -21,40 +21,40 @@ func TestObserveTellsStatesApart(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	o := a.Observe(ctx)
-	if o.State != pgrepl.StateUp || o.Primary != cluster.Yes || o.Position.LSN == 0 || o.SystemID == "" || !a.Complete() {
+	o := a.Monitor.Observe(ctx)
+	if o.State != pgrepl.StateUp || o.Primary != cluster.Yes || o.Position.LSN == 0 || o.SystemID == "" || !a.Data.Complete() {
 		t.Errorf("up: %+v", o)
 	}
-	must(t, a.Ping(ctx))
-	must(t, a.Select1(ctx))
+	must(t, a.Monitor.Ping(ctx))
+	must(t, a.Monitor.Select1(ctx))
 
 	a.Freeze(t)
 	short, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
-	if o := a.Observe(short); o.State != pgrepl.StateUnknown || o.Primary != cluster.Unknown || o.Problem == "" {
+	if o := a.Monitor.Observe(short); o.State != pgrepl.StateUnknown || o.Primary != cluster.Unknown || o.Problem == "" {
 		t.Errorf("frozen: %+v", o)
 	}
 	cancel()
 	a.Thaw(t)
-	waitFor(t, "the server answers again", func() bool { return a.Observe(ctx).State == pgrepl.StateUp })
+	waitFor(t, "the server answers again", func() bool { return a.Monitor.Observe(ctx).State == pgrepl.StateUp })
 
 	a.Kill(t)
-	if o := a.Observe(ctx); o.State != pgrepl.StateDown || o.Primary != cluster.Unknown {
+	if o := a.Monitor.Observe(ctx); o.State != pgrepl.StateDown || o.Primary != cluster.Unknown {
 		t.Errorf("killed: %+v", o)
 	}
-	if err := a.Select1(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if err := a.Monitor.Select1(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("select 1: %v", err)
 	}
-	if err := a.Ping(ctx); err == nil {
+	if err := a.Monitor.Ping(ctx); err == nil {
 		t.Error("the port is open")
 	}
 	// A standby accepts no sessions before it is consistent. This one waits forever for the end of a
 	// backup.
-	must(t, pgrepl.PrepareBoot(a.Instance.DataDir))
+	must(t, pgtest.PrepareBoot(a.Instance.DataDir))
 	pause := filepath.Join(filepath.Dir(a.Instance.ConfigFile), "conf.d", "zz.conf")
 	must(t, os.WriteFile(pause, []byte("hot_standby = off\n"), 0o644))
 	a.Launch(t)
-	waitFor(t, "the server starts and admits nobody", func() bool { return a.Observe(ctx).State == pgrepl.StateStarting })
-	if _, err := a.Detach(ctx); !errors.Is(err, pgrepl.ErrStarting) {
+	waitFor(t, "the server starts and admits nobody", func() bool { return a.Monitor.Observe(ctx).State == pgrepl.StateStarting })
+	if _, err := a.Replication.Detach(ctx); !errors.Is(err, pgrepl.ErrStarting) {
 		t.Errorf("detach: %v", err)
 	}
 }
@@ -66,7 +66,7 @@ func TestHold(t *testing.T) {
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	ended := make(chan time.Time, 1)
 	go func() {
-		if err := a.Hold(ctx); err != nil && ctx.Err() == nil {
+		if err := a.Monitor.Hold(ctx); err != nil && ctx.Err() == nil {
 			ended <- time.Now()
 		}
 	}()
@@ -86,7 +86,7 @@ func TestHold(t *testing.T) {
 
 	stopped, cancel := context.WithCancel(ctx)
 	cancel()
-	if err := a.Hold(stopped); err == nil {
+	if err := a.Monitor.Hold(stopped); err == nil {
 		t.Error("holding without a server")
 	}
 }
@@ -96,13 +96,13 @@ func TestInUse(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	if _, err := a.InUse(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if _, err := a.Setup.InUse(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("stopped: %v", err)
 	}
 	a.Instance.Start(t)
 	expect := func(want string) {
 		t.Helper()
-		if got, err := a.InUse(ctx); err != nil || got != want {
+		if got, err := a.Setup.InUse(ctx); err != nil || got != want {
 			t.Errorf("in use: %q %v, want %q", got, err, want)
 		}
 	}
@@ -140,20 +140,20 @@ func TestReleaseGivesTheOriginalsBack(t *testing.T) {
 			t.Errorf("%s = %q, want %q", name, got, want)
 		}
 	}
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	a.sql(t, "select pg_create_physical_replication_slot('theirs', true)")
-	must(t, a.KeepDivergence(ctx))
-	must(t, a.OpenDrill(ctx))
+	must(t, a.Divergence.Keep(ctx))
+	must(t, a.Access.OpenDrill(ctx))
 	a.sql(t, "create table notes as select 1 n")
 	a.sql(t, "create schema understudy authorization understudy")
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
-	if err := a.Release(ctx); !errors.Is(err, pgrepl.ErrRunning) {
+	if err := a.Setup.Release(ctx); !errors.Is(err, pgrepl.ErrRunning) {
 		t.Errorf("release a server that runs: %v", err)
 	}
 	for _, n := range []*node{b, a} {
 		n.Instance.Stop(t)
-		must(t, n.Release(ctx))
-		must(t, n.Release(ctx)) // again
+		must(t, n.Setup.Release(ctx))
+		must(t, n.Setup.Release(ctx)) // again
 		if after := tree(t, filepath.Dir(n.Instance.ConfigFile)); n == a && after != before {
 			t.Errorf("before:\n%s\nafter:\n%s", before, after)
 		}
@@ -201,16 +201,16 @@ func TestOverriddenSettingIsRefused(t *testing.T) {
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	a.sql(t, "alter system set synchronous_standby_names = '*'")
-	err := a.SetQuorum(ctx, cluster.Quorum{})
+	err := a.Replication.SetQuorum(ctx, cluster.Quorum{})
 	if !errors.Is(err, pgrepl.ErrOverridden) || !strings.Contains(err.Error(), "ALTER SYSTEM RESET synchronous_standby_names") {
 		t.Errorf("set quorum: %v", err)
 	}
-	if problems := a.Preflight(ctx); len(problems) != 1 {
+	if problems := a.Setup.Preflight(ctx); len(problems) != 1 {
 		t.Errorf("preflight: %v", problems)
 	}
 	a.sql(t, "alter system reset synchronous_standby_names")
-	must(t, a.SetQuorum(ctx, cluster.Quorum{}))
-	if problems := a.Preflight(ctx); len(problems) != 0 {
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{}))
+	if problems := a.Setup.Preflight(ctx); len(problems) != 0 {
 		t.Errorf("preflight: %v", problems)
 	}
 }
@@ -237,7 +237,7 @@ func TestPreflight(t *testing.T) {
 		s, err := pgrepl.New(conf)
 		must(t, err)
 		var words []string
-		for _, p := range s.Preflight(ctx) {
+		for _, p := range s.Setup.Preflight(ctx) {
 			if p.Remedy == "" {
 				t.Errorf("%s: no remedy for %q", name, p.What)
 			}
@@ -257,7 +257,7 @@ func TestPreflightOfOwners(t *testing.T) {
 	must(t, err)
 	problems := func() string {
 		var all []string
-		for _, p := range s.Preflight(ctxOf(t)) {
+		for _, p := range s.Setup.Preflight(ctxOf(t)) {
 			all = append(all, p.What+"; "+p.Remedy)
 		}
 		return strings.Join(all, "\n")
@@ -299,7 +299,7 @@ func TestPrepareNeedsConfD(t *testing.T) {
 	text, err := os.ReadFile(a.Instance.ConfigFile)
 	must(t, err)
 	must(t, os.WriteFile(a.Instance.ConfigFile, []byte(strings.ReplaceAll(string(text), "include_dir = 'conf.d'", "")), 0o644))
-	err = a.Prepare(ctxOf(t))
+	err = a.Setup.Prepare(ctxOf(t))
 	if !errors.Is(err, pgrepl.ErrOverridden) || !strings.Contains(err.Error(), "include_dir = 'conf.d'") {
 		t.Errorf("prepare: %v", err)
 	}
@@ -315,8 +315,8 @@ func TestPrepareIsRepeated(t *testing.T) {
 	again, err := pgrepl.New(conf)
 	must(t, err)
 	defer again.Close()
-	must(t, again.Prepare(ctx))
-	if o := a.Observe(ctx); o.AllowClients != cluster.Yes || o.Quorum == nil || o.Quorum.K != 0 {
+	must(t, again.Setup.Prepare(ctx))
+	if o := a.Monitor.Observe(ctx); o.AllowClients != cluster.Yes || o.Quorum == nil || o.Quorum.K != 0 {
 		t.Errorf("after the second Prepare: %+v", o)
 	}
 	waitFor(t, "the new parameter counts", func() bool { return a.query(t, "show work_mem") == "5MB" })

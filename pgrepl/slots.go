@@ -15,14 +15,14 @@ import (
 // EnsureSlots creates a physical slot for each node under fencing token t, and reserves WAL from
 // now on. It recreates slots that lost their WAL. It drops understudy's other physical slots, after
 // ending their walsenders. It never touches slots that understudy did not create.
-func (s *Server) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
+func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	want := make([]string, len(nodes))
 	for i, n := range nodes {
 		want[i] = SlotName(t, n)
 	}
 	// A disconnected standby reconnects quickly, so retry at short intervals.
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
-		left, err := s.keepSlots(ctx, want)
+		left, err := r.keepSlots(ctx, want)
 		var taken *pgconn.PgError
 		if errors.As(err, &taken) && taken.Code == objectInUse {
 			return false, nil
@@ -37,9 +37,9 @@ func (s *Server) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 
 // keepSlots makes one attempt, in a single round trip. It returns how many unwanted slots remain
 // because they were in use.
-func (s *Server) keepSlots(ctx context.Context, want []string) (left int, err error) {
+func (r *Replication) keepSlots(ctx context.Context, want []string) (left int, err error) {
 	const others = ourSlots + ` and slot_name <> all($1::text[])`
-	err = s.pool.with(ctx, func(c *pgx.Conn) error {
+	err = r.sessions.pool.with(ctx, func(c *pgx.Conn) error {
 		var b pgx.Batch
 		b.Queue(`select pg_terminate_backend(active_pid) `+others+` and active`, want)
 		b.Queue(`select pg_drop_replication_slot(slot_name) `+others+` and not active`, want)

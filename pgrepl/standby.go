@@ -5,12 +5,23 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
-	"syscall"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
+
+// Replication changes the role of a running server: its upstream, quorum, slots and timeline.
+type Replication struct {
+	cfg      *Config
+	user     *systemUser
+	sessions *sessions
+	data     *DataDir
+	settings *Settings
+
+	waitedForNobody atomic.Bool // the quorum was empty before an unfinished SetQuorum
+}
 
 func timelineOf(hex string) wal.Timeline {
 	n, _ := strconv.ParseUint(hex, 16, 32)
@@ -27,27 +38,21 @@ func timelineOf(hex string) wal.Timeline {
 //   - ErrNotRunning if the standby skipped timelines for an aborted promotion. Follow stops it.
 //   - ErrStarting if the server is starting. It still picks up the setting.
 //   - ErrNotStandby on a primary. Nothing is changed.
-func (s *Server) Follow(ctx context.Context, up Upstream) error {
-	if err := s.follow(ctx, up); err != nil {
-		return fmt.Errorf("follow %s: %w", up, err)
-	}
-	return nil
-}
-
-func (s *Server) follow(ctx context.Context, up Upstream) error {
+func (r *Replication) Follow(ctx context.Context, up Upstream) (err error) {
+	defer wrap(&err, "follow %s", up)
 	var standby bool
-	if err := s.row(ctx, "select pg_is_in_recovery()", nil, &standby); err == nil && !standby {
+	if err := r.sessions.row(ctx, "select pg_is_in_recovery()", nil, &standby); err == nil && !standby {
 		return ErrNotStandby
 	}
-	changed, err := s.change(ctx, func(d *dynamic) { s.setUpstream(d, up) })
-	if err := errors.Join(err, s.removePlaceholders(ctx)); err != nil {
+	changed, err := r.settings.change(ctx, func(d *dynamic) { r.cfg.setUpstream(d, up) })
+	if err := errors.Join(err, r.removePlaceholders(ctx)); err != nil {
 		return err
 	}
-	return s.waitApplied(ctx, changed)
+	return r.settings.waitApplied(ctx, changed)
 }
 
-func (s *Server) setUpstream(d *dynamic, up Upstream) {
-	d.conninfo, d.slot, d.standbys = s.conninfo(up), SlotName(up.FencingToken, s.NodeName), standbyNames(lockedQuorum)
+func (c *Config) setUpstream(d *dynamic, up Upstream) {
+	d.conninfo, d.slot, d.standbys = c.conninfo(up), SlotName(up.FencingToken, c.NodeName), standbyNames(lockedQuorum)
 }
 
 // Detach stops the standby from receiving WAL and returns its final position. All received WAL is
@@ -55,23 +60,12 @@ func (s *Server) setUpstream(d *dynamic, up Upstream) {
 //
 // The error wraps ErrNotRunning or ErrStarting if the server cannot report its position. It will
 // still receive no WAL once it is up. On a primary the error wraps ErrNotStandby.
-func (s *Server) Detach(ctx context.Context) (wal.Position, error) {
-	p, err := s.detach(ctx)
-	if err != nil {
-		return wal.Position{}, fmt.Errorf("detach: %w", err)
-	}
-	return p, nil
-}
-
-func (s *Server) detach(ctx context.Context) (wal.Position, error) {
-	changed, err := s.change(ctx, func(d *dynamic) { d.conninfo, d.slot = "", "" })
-	if err != nil {
+func (r *Replication) Detach(ctx context.Context) (_ wal.Position, err error) {
+	defer wrap(&err, "detach")
+	if err := r.settings.apply(ctx, func(d *dynamic) { d.conninfo, d.slot = "", "" }); err != nil {
 		return wal.Position{}, err
 	}
-	if err := s.waitApplied(ctx, changed); err != nil {
-		return wal.Position{}, err
-	}
-	return s.finalPosition(ctx)
+	return r.finalPosition(ctx)
 }
 
 // receiverSQL returns whether the server is a standby, the receiver's PID, whether the startup
@@ -81,6 +75,15 @@ const receiverSQL = `select pg_is_in_recovery(),
 	coalesce((select pid from pg_stat_activity where backend_type = 'walreceiver' limit 1), 0),
 	coalesce((select wait_event = 'RecoveryRetrieveRetryInterval' from pg_stat_activity where backend_type = 'startup'), false),
 	coalesce(pg_last_wal_receive_lsn()::text, '')`
+
+// receiving runs receiverSQL. It returns ErrNotStandby on a primary.
+func (r *Replication) receiving(ctx context.Context) (receiver int, idle bool, received string, err error) {
+	var standby bool
+	if err = r.sessions.row(ctx, receiverSQL, nil, &standby, &receiver, &idle, &received); err == nil && !standby {
+		err = ErrNotStandby
+	}
+	return receiver, idle, received, err
+}
 
 // quietPeriod is how long the receiver must be gone before the position counts as final, if the
 // startup process is still replaying.
@@ -97,53 +100,77 @@ const quietPeriod = 5 * time.Millisecond
 //   - The startup process is replaying, and reloads between two records. The final position is the
 //     received LSN. If that is on a later timeline, IDENTIFY_SYSTEM reports less until replay gets
 //     there.
-func (s *Server) finalPosition(ctx context.Context) (wal.Position, error) {
+func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 	var at wal.Position
 	var goneSince time.Time
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
-		var standby, idle bool
-		var receiver int
-		var received string
-		if err := s.row(ctx, receiverSQL, nil, &standby, &receiver, &idle, &received); err != nil {
-			return false, err
-		}
+		receiver, idle, received, err := r.receiving(ctx)
 		switch {
-		case !standby:
-			return false, ErrNotStandby
+		case err != nil:
+			return false, err
 		case receiver != 0:
 			goneSince = time.Time{}
-			return false, s.endReceiver(receiver)
+			return false, r.data.endReceiver(receiver)
 		case goneSince.IsZero():
 			goneSince = time.Now()
 		}
 		if !idle && (time.Since(goneSince) < quietPeriod || received == "") {
 			return false, nil
 		}
-		id, err := s.identify(ctx)
+		id, err := r.sessions.identify(ctx)
 		at = id.at
 		return idle || at.LSN >= lsnOrZero(received), err
 	})
-	return at, err
-}
-
-// endReceiver terminates a WAL receiver by signal, because no SQL function can.
-func (s *Server) endReceiver(pid int) error {
-	if !s.isOurs(pid) {
-		return nil // it has already exited
+	if err != nil {
+		return wal.Position{}, err
 	}
-	if err := syscall.Kill(pid, syscall.SIGTERM); err != nil && err != syscall.ESRCH {
-		return fmt.Errorf("end WAL receiver %d: %w", pid, err)
-	}
-	return nil
+	return at, nil
 }
 
 // Promote makes the standby a primary and waits for recovery to end. It terminates sessions that
 // block the remaining replay. It returns the new timeline and the LSN where it begins; on a primary
 // it does only that. Call Checkpoint afterwards, which need not finish quickly.
-func (s *Server) Promote(ctx context.Context) (wal.Position, error) {
-	p, err := s.promote(ctx)
+func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
+	defer wrap(&err, "promote")
+	var asked string
+	if err := r.sessions.row(ctx, promoteSQL, nil, &asked); err != nil {
+		return wal.Position{}, err
+	}
+	if asked == "false" {
+		return wal.Position{}, errors.New("the server did not accept the request")
+	}
+	began := time.Now()
+	err = wait.Until(ctx, pollInterval, func() (bool, error) {
+		var standby bool
+		if err := r.sessions.row(ctx, "select pg_is_in_recovery()", nil, &standby); err != nil || !standby {
+			return true, err
+		}
+		if time.Since(began) > replayConflictTimeout {
+			began = time.Now()
+			var n int
+			if err := r.sessions.row(ctx, blockedSQL, nil, &n); err != nil {
+				return false, err
+			}
+			if n > 0 {
+				r.cfg.Logger.Warn("terminated sessions that blocked the promotion", "sessions", n)
+			}
+		}
+		return false, nil
+	})
 	if err != nil {
-		return p, fmt.Errorf("promote: %w", err)
+		return wal.Position{}, err
+	}
+	var timeline string
+	if err := r.sessions.row(ctx, "select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)", nil, &timeline); err != nil {
+		return wal.Position{}, err
+	}
+	p := wal.Position{Timeline: timelineOf(timeline)}
+	history, err := r.data.History(ctx, p.Timeline)
+	if err != nil {
+		return p, err
+	}
+	if n := len(history); n > 0 {
+		p.LSN = history[n-1].LSN
 	}
 	return p, nil
 }
@@ -158,54 +185,10 @@ const replayConflictSQL = `exists (select from pg_stat_activity where backend_ty
 
 const blockedSQL = `select count(pg_terminate_backend(pid)) ` + clients + ` and ` + replayConflictSQL
 
-func (s *Server) promote(ctx context.Context) (wal.Position, error) {
-	var asked string
-	if err := s.row(ctx, promoteSQL, nil, &asked); err != nil {
-		return wal.Position{}, err
-	}
-	if asked == "false" {
-		return wal.Position{}, errors.New("the server did not accept the request")
-	}
-	began := time.Now()
-	err := wait.Until(ctx, pollInterval, func() (bool, error) {
-		var standby bool
-		if err := s.row(ctx, "select pg_is_in_recovery()", nil, &standby); err != nil || !standby {
-			return true, err
-		}
-		if time.Since(began) > replayConflictTimeout {
-			began = time.Now()
-			var n int
-			if err := s.row(ctx, blockedSQL, nil, &n); err != nil {
-				return false, err
-			}
-			if n > 0 {
-				s.log.Warn("terminated sessions that blocked the promotion", "sessions", n)
-			}
-		}
-		return false, nil
-	})
-	if err != nil {
-		return wal.Position{}, err
-	}
-	var timeline string
-	if err := s.row(ctx, "select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)", nil, &timeline); err != nil {
-		return wal.Position{}, err
-	}
-	p := wal.Position{Timeline: timelineOf(timeline)}
-	history, err := s.History(ctx, p.Timeline)
-	if err != nil {
-		return p, err
-	}
-	if n := len(history); n > 0 {
-		p.LSN = history[n-1].LSN
-	}
-	return p, nil
-}
-
 // Checkpoint takes an immediate checkpoint. After a promotion it writes the new timeline to
 // pg_control, where pg_rewind on other nodes looks for it.
-func (s *Server) Checkpoint(ctx context.Context) error {
-	if err := s.sql(ctx, "checkpoint"); err != nil {
+func (r *Replication) Checkpoint(ctx context.Context) error {
+	if err := r.sessions.sql(ctx, "checkpoint"); err != nil {
 		return fmt.Errorf("take a checkpoint: %w", err)
 	}
 	return nil

@@ -28,38 +28,38 @@ func TestDetach(t *testing.T) {
 	stop := writer(t, a)
 
 	began := time.Now()
-	at, err := b.Detach(ctx)
+	at, err := b.Replication.Detach(ctx)
 	must(t, err)
 	t.Logf("detached from a primary that writes in %v", time.Since(began))
-	end := a.Observe(ctx).Position.LSN
-	waitFor(t, "the primary has written more", func() bool { return a.Observe(ctx).Position.LSN > end+1000 })
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the primary has written more", func() bool { return a.Monitor.Observe(ctx).Position.LSN > end+1000 })
 	conf := filepath.Join(filepath.Dir(b.ConfigFile), "conf.d", "understudy-dynamic.conf")
 	before, err := os.ReadFile(conf)
 	must(t, err)
-	if again, err := b.Detach(ctx); err != nil || again != at {
+	if again, err := b.Replication.Detach(ctx); err != nil || again != at {
 		t.Errorf("first at %v, then at %v: %v", at, again, err)
 	}
 	if after, err := os.ReadFile(conf); err != nil || !bytes.Equal(before, after) {
 		t.Errorf("a standby that is detached is told so again: %s, %v", after, err)
 	}
-	o := b.Observe(ctx)
+	o := b.Monitor.Observe(ctx)
 	if o.Position != at || o.Receiver != "" || o.Upstream != "" || o.Ahead != nil {
 		t.Errorf("after the detach: %+v", o)
 	}
 
 	b.Instance.Stop(t)
 	b.boot(t)
-	if again, err := b.Detach(ctx); err != nil || again.Timeline != at.Timeline || again.LSN > at.LSN || o.Replayed > again.LSN {
+	if again, err := b.Replication.Detach(ctx); err != nil || again.Timeline != at.Timeline || again.LSN > at.LSN || o.Replayed > again.LSN {
 		t.Errorf("after a restart at %v instead of %v: %v", again, at, err)
 	}
-	must(t, b.Follow(ctx, a.upstream()))
+	must(t, b.Replication.Follow(ctx, a.upstream()))
 	b.awaitStreaming(t)
-	if ahead := b.Observe(ctx).Ahead; ahead == nil || ahead.Abs() > time.Minute {
+	if ahead := b.Monitor.Observe(ctx).Ahead; ahead == nil || ahead.Abs() > time.Minute {
 		t.Errorf("on one machine the upstream's clock is before by %v", ahead)
 	}
 	stop()
-	end = a.Observe(ctx).Position.LSN
-	waitFor(t, "the standby has caught up", func() bool { return b.Observe(ctx).Position.LSN >= end })
+	end = a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has caught up", func() bool { return b.Monitor.Observe(ctx).Position.LSN >= end })
 }
 
 // The final position includes WAL that was received but not replayed yet.
@@ -67,17 +67,17 @@ func TestDetachWhileReplayIsHeldUp(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
-	must(t, a.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b"}, K: 1}))
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b"}, K: 1}))
 	b.sql(t, "select pg_wal_replay_pause()")
 	waitFor(t, "the replay is paused", func() bool { return b.query(t, "select pg_get_wal_replay_pause_state()") == "paused" })
 	a.sql(t, "create table notes (n int)") // acknowledged by the standby
-	acknowledged := a.Observe(ctx).Position.LSN
-	at, err := b.Detach(ctx)
+	acknowledged := a.Monitor.Observe(ctx).Position.LSN
+	at, err := b.Replication.Detach(ctx)
 	must(t, err)
 	if at.LSN < acknowledged {
 		t.Errorf("final position %v is before %v, which the standby has acknowledged", at, acknowledged)
 	}
-	if replayed := b.Observe(ctx).Replayed; replayed >= acknowledged {
+	if replayed := b.Monitor.Observe(ctx).Replayed; replayed >= acknowledged {
 		t.Errorf("replayed to %v in spite of the pause", replayed)
 	}
 }
@@ -109,29 +109,29 @@ func TestStoppedStandby(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
 	b.Instance.Stop(t)
-	if _, err := b.Detach(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if _, err := b.Replication.Detach(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("detach: %v", err)
 	}
-	if err := b.SetQuorum(ctx, cluster.Quorum{}); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if err := b.Replication.SetQuorum(ctx, cluster.Quorum{}); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("set quorum: %v", err)
 	}
 	b.boot(t)
-	if o := b.Observe(ctx); o.Upstream != "" || o.Receiver != "" || o.Quorum.K != 0 {
+	if o := b.Monitor.Observe(ctx); o.Upstream != "" || o.Receiver != "" || o.Quorum.K != 0 {
 		t.Errorf("booted as %+v", o)
 	}
 	b.Instance.Stop(t)
-	if err := b.Follow(ctx, a.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if err := b.Replication.Follow(ctx, a.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("follow: %v", err)
 	}
 	b.boot(t)
 	b.awaitStreaming(t)
-	if err := a.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotStandby) {
+	if err := a.Replication.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotStandby) {
 		t.Errorf("a primary follows: %v", err)
 	}
-	if _, err := a.Detach(ctx); !errors.Is(err, pgrepl.ErrNotStandby) {
+	if _, err := a.Replication.Detach(ctx); !errors.Is(err, pgrepl.ErrNotStandby) {
 		t.Errorf("a primary detaches: %v", err)
 	}
-	if o := a.Observe(ctx); o.Quorum.K != 0 {
+	if o := a.Monitor.Observe(ctx); o.Quorum.K != 0 {
 		t.Errorf("the refused follow changed the quorum of the primary to %v", o.Quorum)
 	}
 }
@@ -142,22 +142,22 @@ func TestCascadeContinues(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
-	must(t, b.EnsureSlots(ctx, "1", []string{"node-c"}))
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-c"}))
 	c := newStandby(t, ca, "node-c", "127.10.2.13", b) // cloned from a standby
 	b.awaitReplica(t, "node-c")
 	a.Kill(t)
-	_, err := b.Detach(ctx)
+	_, err := b.Replication.Detach(ctx)
 	must(t, err)
-	must(t, b.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
-	_, err = b.Promote(ctx)
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
+	_, err = b.Replication.Promote(ctx)
 	must(t, err)
 	began := time.Now()
 	b.sql(t, "create table notes (n int)")
 	t.Logf("synchronous commit %v after the promotion", time.Since(began))
-	if o := c.Observe(ctx); o.Position.Timeline != 3 {
-		waitFor(t, "the cascade is on timeline 3", func() bool { return c.Observe(ctx).Position.Timeline == 3 })
+	if o := c.Monitor.Observe(ctx); o.Position.Timeline != 3 {
+		waitFor(t, "the cascade is on timeline 3", func() bool { return c.Monitor.Observe(ctx).Position.Timeline == 3 })
 	}
 }
 
@@ -167,42 +167,42 @@ func TestHandOver(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
-	must(t, b.EnsureSlots(ctx, "1", []string{"node-a"}))
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a"}))
 	a.sql(t, "create table notes (n int)")
 	writer(t, a)
 	began := time.Now()
-	must(t, a.Checkpoint(ctx))
+	must(t, a.Replication.Checkpoint(ctx))
 	t.Logf("checkpoint %v", time.Since(began))
-	must(t, a.AllowClients(ctx, false))
+	must(t, a.Access.AllowClients(ctx, false))
 	began = time.Now()
 	a.Instance.Stop(t)
 	t.Logf("fast stop %v", time.Since(began))
-	control, err := a.ControlData(ctx)
+	control, err := a.Data.ControlData(ctx)
 	must(t, err)
 	if control.State != "shut down" {
 		t.Errorf("the primary is %q", control.State)
 	}
-	at, err := b.Detach(ctx)
+	at, err := b.Replication.Detach(ctx)
 	must(t, err)
 	if at.LSN <= control.Checkpoint {
 		t.Errorf("the standby is at %v and lacks the final checkpoint at %v", at, control.Checkpoint)
 	}
-	must(t, b.SetQuorum(ctx, cluster.Quorum{}))
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{}))
 	began = time.Now()
-	fork, err := b.Promote(ctx)
+	fork, err := b.Replication.Promote(ctx)
 	must(t, err)
 	t.Logf("promote %v", time.Since(began))
-	history, err := b.History(ctx, fork.Timeline)
+	history, err := b.Data.History(ctx, fork.Timeline)
 	must(t, err)
 	if !history.Contains(fork.Timeline, wal.Position{Timeline: control.Timeline, LSN: control.Checkpoint}) {
 		t.Errorf("%v does not contain the final checkpoint %v", history, control.Checkpoint)
 	}
-	if err := a.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if err := a.Replication.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("follow: %v", err)
 	}
 	a.boot(t)
 	a.awaitStreaming(t)
-	if again, err := b.Promote(ctx); err != nil || again != fork {
+	if again, err := b.Replication.Promote(ctx); err != nil || again != fork {
 		t.Errorf("promoting a primary gave %v instead of %v: %v", again, fork, err)
 	}
 }
@@ -214,8 +214,8 @@ func TestPromoteEndsSessionsThatHoldUpReplay(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
 	a.sql(t, "create table notes (n int)")
-	end := a.Observe(ctx).Position.LSN
-	waitFor(t, "the standby has the table", func() bool { return b.Observe(ctx).Replayed >= end })
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the table", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
 	reader, err := pgx.Connect(ctx, b.DSN())
 	must(t, err)
 	defer reader.Close(ctx)
@@ -225,11 +225,11 @@ func TestPromoteEndsSessionsThatHoldUpReplay(t *testing.T) {
 	waitFor(t, "the replay waits for the lock", func() bool {
 		return b.query(t, "select count(*)::text from pg_stat_activity where backend_type = 'startup' and wait_event_type = 'Lock'") == "1"
 	})
-	_, err = b.Detach(ctx)
+	_, err = b.Replication.Detach(ctx)
 	must(t, err)
-	must(t, b.SetQuorum(ctx, cluster.Quorum{}))
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{}))
 	began := time.Now()
-	_, err = b.Promote(ctx)
+	_, err = b.Replication.Promote(ctx)
 	must(t, err)
 	t.Logf("promoted in %v", time.Since(began))
 	if _, err := reader.Exec(ctx, "select 1"); err == nil {
@@ -243,9 +243,9 @@ func TestUnsetQuorumLocksCommits(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
 	a.Kill(t)
-	_, err := b.Detach(ctx)
+	_, err := b.Replication.Detach(ctx)
 	must(t, err)
-	_, err = b.Promote(ctx)
+	_, err = b.Replication.Promote(ctx)
 	must(t, err)
 	done := make(chan error, 1)
 	go func() {
@@ -259,7 +259,7 @@ func TestUnsetQuorumLocksCommits(t *testing.T) {
 	waitFor(t, "the commit waits", func() bool {
 		return b.query(t, "select count(*)::text from pg_stat_activity where wait_event = 'SyncRep'") == "1"
 	})
-	must(t, b.SetQuorum(ctx, cluster.Quorum{}))
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{}))
 	must(t, <-done)
 }
 
@@ -271,26 +271,26 @@ func TestDivergedStandbyIsTrusted(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.9.41", "127.10.9.42")
 	a.sql(t, "create table notes as select generate_series(1, 1000) n")
-	end := a.Observe(ctx).Position.LSN
-	waitFor(t, "the standby has the rows", func() bool { return b.Observe(ctx).Replayed >= end })
-	_, err := b.Detach(ctx)
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the rows", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	_, err := b.Replication.Detach(ctx)
 	must(t, err)
 	a.sql(t, "insert into notes select generate_series(1, 20000)")
-	must(t, b.EnsureSlots(ctx, "1", []string{"node-a"}))
-	must(t, b.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-a"}, K: 1}))
-	_, err = b.Promote(ctx)
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a"}))
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-a"}, K: 1}))
+	_, err = b.Replication.Promote(ctx)
 	must(t, err)
 	a.Instance.Stop(t)
 	a.boot(t)
 
-	must(t, a.Follow(ctx, b.upstream()))
+	must(t, a.Replication.Follow(ctx, b.upstream()))
 	waitFor(t, "the diverged standby is connected", func() bool {
 		return strings.Contains(b.Log(t), `standby "node-a" is now a candidate for quorum synchronous standby`)
 	})
-	must(t, b.AllowClients(ctx, true))
+	must(t, b.Access.AllowClients(ctx, true))
 	a.Instance.Stop(t)
 	b.sql(t, "insert into notes values (0)") // waits for nobody
-	if o := b.Observe(ctx); len(o.Replicas) != 0 || o.Quorum.K != 1 {
+	if o := b.Monitor.Observe(ctx); len(o.Replicas) != 0 || o.Quorum.K != 1 {
 		t.Errorf("committed with the standbys %v and the quorum %v", o.Replicas, o.Quorum)
 	}
 }
@@ -302,12 +302,12 @@ func TestStreamingStandbyIsObservedWithPlainSQL(t *testing.T) {
 	a, b := newPair(t, "127.10.2.241", "127.10.2.242")
 	a.sql(t, "create table notes (n int)")
 	waitFor(t, "the standby has no replication session", func() bool {
-		return b.Observe(ctx).Position == a.Observe(ctx).Position && b.query(t, "select count(*)::text from pg_stat_replication") == "0"
+		return b.Monitor.Observe(ctx).Position == a.Monitor.Observe(ctx).Position && b.query(t, "select count(*)::text from pg_stat_replication") == "0"
 	})
 	b.sql(t, "select pg_wal_replay_pause()")
 	a.sql(t, "insert into notes select generate_series(1, 1000)")
 	waitFor(t, "its position counts WAL that is not replayed", func() bool {
-		o := b.Observe(ctx)
-		return o.Position == a.Observe(ctx).Position && o.Replayed < o.Position.LSN
+		o := b.Monitor.Observe(ctx)
+		return o.Position == a.Monitor.Observe(ctx).Position && o.Replayed < o.Position.LSN
 	})
 }

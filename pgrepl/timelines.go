@@ -32,22 +32,16 @@ const skipped = "skipped by understudy"
 // over its own, and shut down.
 //
 // It is idempotent. The error wraps ErrNotStandby on a primary, and ErrNotRunning without a server.
-func (s *Server) SkipTimelines(ctx context.Context, n int) error {
+func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 	if n <= 0 {
 		return nil
 	}
-	if err := s.skipTimelines(ctx, n); err != nil {
-		return fmt.Errorf("skip %d timelines: %w", n, err)
-	}
-	return nil
-}
-
-func (s *Server) skipTimelines(ctx context.Context, n int) error {
-	at, err := s.waitReplayed(ctx)
+	defer wrap(&err, "skip %d timelines", n)
+	at, err := r.waitReplayed(ctx)
 	if err != nil {
 		return err
 	}
-	history, err := s.historyText(at.Timeline)
+	history, err := r.data.historyText(at.Timeline)
 	if err != nil {
 		return err
 	}
@@ -55,11 +49,11 @@ func (s *Server) skipTimelines(ctx context.Context, n int) error {
 	// Write the highest number first. PostgreSQL searches upwards and stops at the first free number,
 	// so it sees all files or none.
 	for tl := at.Timeline + wal.Timeline(n); tl > at.Timeline; tl-- {
-		file := filepath.Join(s.DataDir, "pg_wal", historyFile(tl))
+		file := filepath.Join(r.cfg.DataDir, "pg_wal", historyFile(tl))
 		if exists(file) {
 			continue
 		}
-		if err := s.writeFile(file, text, 0o600); err != nil {
+		if err := r.user.writeFile(file, text, 0o600); err != nil {
 			return err
 		}
 	}
@@ -67,69 +61,53 @@ func (s *Server) skipTimelines(ctx context.Context, n int) error {
 }
 
 // waitReplayed waits until a detached standby has replayed all its WAL, and returns the position.
-func (s *Server) waitReplayed(ctx context.Context) (wal.Position, error) {
+func (r *Replication) waitReplayed(ctx context.Context) (wal.Position, error) {
 	var at wal.Position
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
-		var standby, idle bool
-		var receiver int
-		var received string
-		if err := s.row(ctx, receiverSQL, nil, &standby, &receiver, &idle, &received); err != nil {
-			return false, err
-		}
+		receiver, idle, _, err := r.receiving(ctx)
 		switch {
-		case !standby:
-			return false, ErrNotStandby
+		case err != nil:
+			return false, err
 		case receiver != 0:
 			return false, errors.New("the standby still receives WAL; detach it first")
 		case !idle:
 			return false, nil
 		}
-		id, err := s.identify(ctx)
+		id, err := r.sessions.identify(ctx)
 		if err != nil {
 			return false, err
 		}
 		var replayed string
-		err = s.row(ctx, "select coalesce(pg_last_wal_replay_lsn()::text, '')", nil, &replayed)
+		err = r.sessions.row(ctx, "select coalesce(pg_last_wal_replay_lsn()::text, '')", nil, &replayed)
 		at = wal.Position{Timeline: id.at.Timeline, LSN: lsnOrZero(replayed)}
 		return at.LSN != 0, err
 	})
 	return at, err
 }
 
-func (s *Server) historyText(tl wal.Timeline) (string, error) {
-	if tl <= 1 {
-		return "", nil
-	}
-	text, err := os.ReadFile(filepath.Join(s.DataDir, "pg_wal", historyFile(tl)))
-	if err != nil {
-		return "", fmt.Errorf("read history of timeline %d: %w", tl, err)
-	}
-	return strings.TrimRight(string(text), "\n") + "\n", nil
-}
-
 // removePlaceholders deletes the placeholders of an aborted promotion. A running server may already
 // target one of them in memory, so it is shut down and its unit restarts it. The error then wraps
 // ErrNotRunning.
-func (s *Server) removePlaceholders(ctx context.Context) error {
-	files, err := s.placeholders()
+func (r *Replication) removePlaceholders(ctx context.Context) error {
+	files, err := r.placeholders()
 	if err != nil || len(files) == 0 {
 		return err
 	}
 	if err := removeFiles(files...); err != nil {
 		return err
 	}
-	if err := syncPath(filepath.Join(s.DataDir, "pg_wal")); err != nil {
+	if err := syncPath(filepath.Join(r.cfg.DataDir, "pg_wal")); err != nil {
 		return err
 	}
-	pid := s.postmaster()
+	pid := r.data.postmaster()
 	if pid == 0 {
 		return nil
 	}
-	s.log.Warn("restarting a standby that was about to skip timelines", "files", len(files))
+	r.cfg.Logger.Warn("restarting a standby that was about to skip timelines", "files", len(files))
 	if err := syscall.Kill(pid, syscall.SIGINT); err != nil && !errors.Is(err, syscall.ESRCH) {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
-	err = wait.Until(ctx, pollInterval, func() (bool, error) { return s.postmaster() != pid, nil })
+	err = wait.Until(ctx, pollInterval, func() (bool, error) { return r.data.postmaster() != pid, nil })
 	if err != nil {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
@@ -138,8 +116,8 @@ func (s *Server) removePlaceholders(ctx context.Context) error {
 
 // placeholders returns the files of SkipTimelines that no promotion has used, which are those above
 // the highest real timeline.
-func (s *Server) placeholders() ([]string, error) {
-	all, err := filepath.Glob(filepath.Join(globQuote(s.DataDir), "pg_wal", "*.history"))
+func (r *Replication) placeholders() ([]string, error) {
+	all, err := filepath.Glob(filepath.Join(globQuote(r.cfg.DataDir), "pg_wal", "*.history"))
 	if err != nil {
 		return nil, fmt.Errorf("look for timelines: %w", err)
 	}

@@ -20,14 +20,14 @@ func newTrio(t *testing.T, base string) (a, b, c *node) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a = newPrimary(t, ca, "node-a", base+"1")
-	must(t, a.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
 	b = newStandby(t, ca, "node-b", base+"2", a)
 	c = newStandby(t, ca, "node-c", base+"3", a)
 	a.sql(t, "create table notes (n int primary key, body text)")
 	a.sql(t, "insert into notes select g, 'before' from generate_series(1, 100) g")
-	end := a.Observe(ctx).Position.LSN
+	end := a.Monitor.Observe(ctx).Position.LSN
 	for _, n := range []*node{b, c} {
-		waitFor(t, n.name+" has the rows", func() bool { return n.Observe(ctx).Replayed >= end })
+		waitFor(t, n.name+" has the rows", func() bool { return n.Monitor.Observe(ctx).Replayed >= end })
 	}
 	return a, b, c
 }
@@ -36,14 +36,14 @@ func newTrio(t *testing.T, base string) (a, b, c *node) {
 func (n *node) rise(t *testing.T, skip int, others ...string) wal.Position {
 	t.Helper()
 	ctx := ctxOf(t)
-	_, err := n.Detach(ctx)
+	_, err := n.Replication.Detach(ctx)
 	must(t, err)
-	must(t, n.EnsureSlots(ctx, "1", others))
-	must(t, n.SetQuorum(ctx, cluster.Quorum{}))
-	must(t, n.SkipTimelines(ctx, skip))
-	at, err := n.Promote(ctx)
+	must(t, n.Replication.EnsureSlots(ctx, "1", others))
+	must(t, n.Replication.SetQuorum(ctx, cluster.Quorum{}))
+	must(t, n.Replication.SkipTimelines(ctx, skip))
+	at, err := n.Replication.Promote(ctx)
 	must(t, err)
-	must(t, n.AllowClients(ctx, true))
+	must(t, n.Access.AllowClients(ctx, true))
 	return at
 }
 
@@ -70,8 +70,8 @@ func TestSkipTimelines(t *testing.T) {
 				winner, loser, want = c, b, "2000"
 			}
 			loser.Kill(t)
-			must(t, loser.Rewind(ctx, winner.upstream(), nil))
-			must(t, a.Rewind(ctx, winner.upstream(), nil))
+			must(t, loser.Copier.Rewind(ctx, winner.upstream(), nil))
+			must(t, a.Copier.Rewind(ctx, winner.upstream(), nil))
 			for _, n := range []*node{loser, a} {
 				n.boot(t)
 				n.awaitStreaming(t)
@@ -93,17 +93,17 @@ func TestFollowSkipped(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b, c := newTrio(t, "127.62.1.3")
 	a.Kill(t)
-	_, err := b.Detach(ctx)
+	_, err := b.Replication.Detach(ctx)
 	must(t, err)
 	at := c.rise(t, 3, "node-a", "node-b")
 	c.sql(t, "insert into notes values (2000, 'minority')")
-	must(t, b.Follow(ctx, c.upstream()))
+	must(t, b.Replication.Follow(ctx, c.upstream()))
 	waitFor(t, "b has the row", func() bool { return b.query(t, "select max(n)::text from notes") == "2000" })
 	b.Stop(t)
 	c.sql(t, "insert into notes values (2001, 'minority')")
 	b.boot(t)
 	waitFor(t, "b has the next row", func() bool { return b.query(t, "select max(n)::text from notes") == "2001" })
-	if got := b.Observe(ctx).Position.Timeline; got != at.Timeline {
+	if got := b.Monitor.Observe(ctx).Position.Timeline; got != at.Timeline {
 		t.Errorf("b is on timeline %d, c on %d", got, at.Timeline)
 	}
 }
@@ -116,7 +116,7 @@ func TestForkBelowSkipped(t *testing.T) {
 	a, b, c := newTrio(t, "127.68.1.1")
 	a.Kill(t)
 	forked := b.rise(t, 1, "node-a", "node-c")
-	must(t, b.KeepDivergence(ctx))
+	must(t, b.Divergence.Keep(ctx))
 	c.rise(t, 0, "node-a", "node-b")
 	b.sql(t, "insert into notes values (1000, 'one side')")
 	c.sql(t, "insert into notes select g, repeat('other side', 1000) from generate_series(2000, 3000) g")
@@ -124,25 +124,25 @@ func TestForkBelowSkipped(t *testing.T) {
 		n.Stop(t)
 		n.boot(t)
 	}
-	before, err := c.Detach(ctx)
+	before, err := c.Replication.Detach(ctx)
 	must(t, err)
 	above := int(forked.Timeline - before.Timeline)
-	must(t, c.SkipTimelines(ctx, above+1))
+	must(t, c.Replication.SkipTimelines(ctx, above+1))
 	waitFor(t, "c is on its way to what it skips", func() bool { return strings.Contains(c.Log(t), "new target timeline is 5") })
 	at := c.rise(t, above+1, "node-a", "node-b")
-	history, err := c.History(ctx, at.Timeline)
+	history, err := c.Data.History(ctx, at.Timeline)
 	must(t, err)
 	if parent := history[len(history)-1]; parent.Timeline != forked.Timeline+1 || at.Timeline != forked.Timeline+2 {
 		t.Errorf("c is on %s by %v", at, history)
 	}
-	stays, err := b.Detach(ctx)
+	stays, err := b.Replication.Detach(ctx)
 	must(t, err)
 	if stays.Timeline != forked.Timeline || stays.LSN >= at.LSN {
 		t.Fatalf("b forked at %s and is at %s, c at %s", forked, stays, at)
 	}
-	must(t, b.Follow(ctx, c.upstream()))
+	must(t, b.Replication.Follow(ctx, c.upstream()))
 	waitFor(t, "b refuses the timeline", func() bool { return strings.Contains(b.Log(t), "is not a child of database system timeline") })
-	if got, err := b.Detach(ctx); err != nil || got != stays {
+	if got, err := b.Replication.Detach(ctx); err != nil || got != stays {
 		t.Errorf("b was at %s and is at %s, %v", stays, got, err)
 	}
 	b.Stop(t)
@@ -150,7 +150,7 @@ func TestForkBelowSkipped(t *testing.T) {
 	if !sum.Complete || sum.Changes != 1 {
 		t.Errorf("the export is %+v", sum)
 	}
-	must(t, b.Rewind(ctx, c.upstream(), nil))
+	must(t, b.Copier.Rewind(ctx, c.upstream(), nil))
 	b.boot(t)
 	waitFor(t, "b has c's rows alone", func() bool { return b.query(t, "select count(*)::text from notes") == "1101" })
 }
@@ -162,13 +162,13 @@ func TestRestartWhileSkipping(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b, c := newTrio(t, "127.62.1.4")
 	a.Kill(t)
-	before, err := c.Detach(ctx)
+	before, err := c.Replication.Detach(ctx)
 	must(t, err)
-	must(t, c.SkipTimelines(ctx, 2))
+	must(t, c.Replication.SkipTimelines(ctx, 2))
 	for _, end := range []func(testing.TB){c.Kill, c.Stop} {
 		end(t)
 		c.boot(t)
-		at, err := c.Detach(ctx)
+		at, err := c.Replication.Detach(ctx)
 		must(t, err)
 		if at != before {
 			t.Fatalf("at %s after the restart and at %s before", at, before)
@@ -179,7 +179,7 @@ func TestRestartWhileSkipping(t *testing.T) {
 		t.Errorf("promoted at %s, %s before", at, before)
 	}
 	c.sql(t, "insert into notes values (2000, 'minority')")
-	must(t, b.Follow(ctx, c.upstream()))
+	must(t, b.Replication.Follow(ctx, c.upstream()))
 	waitFor(t, "b has the row", func() bool { return b.query(t, "select max(n)::text from notes") == "2000" })
 	c.Stop(t)
 	c.boot(t)
@@ -195,21 +195,21 @@ func TestFollowAfterAbortedPromotion(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b, c := newTrio(t, "127.62.1.5")
 	a.Kill(t)
-	_, err := c.Detach(ctx)
+	_, err := c.Replication.Detach(ctx)
 	must(t, err)
-	must(t, c.SkipTimelines(ctx, 2))
+	must(t, c.Replication.SkipTimelines(ctx, 2))
 	c.Stop(t) // it starts with a skipped timeline as its target
 	c.boot(t)
 	b.rise(t, 0, "node-c")
 	b.sql(t, "insert into notes values (1000, 'majority')")
-	if err := c.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if err := c.Replication.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Fatalf("follow: %v", err)
 	}
 	waitFor(t, "the server has ended", func() bool { return c.PID() == 0 })
 	c.boot(t)
-	must(t, c.Follow(ctx, b.upstream()))
+	must(t, c.Replication.Follow(ctx, b.upstream()))
 	waitFor(t, "c has the row", func() bool { return c.query(t, "select max(n)::text from notes") == "1000" })
-	if err := b.SkipTimelines(ctx, 1); !errors.Is(err, pgrepl.ErrNotStandby) {
+	if err := b.Replication.SkipTimelines(ctx, 1); !errors.Is(err, pgrepl.ErrNotStandby) {
 		t.Errorf("skip on a primary: %v", err)
 	}
 	left, err := filepath.Glob(filepath.Join(c.Instance.DataDir, "pg_wal", "*.history"))
@@ -219,7 +219,7 @@ func TestFollowAfterAbortedPromotion(t *testing.T) {
 	}
 	dead, cancel := context.WithCancel(ctx)
 	cancel()
-	if err := c.SkipTimelines(dead, 1); !errors.Is(err, context.Canceled) {
+	if err := c.Replication.SkipTimelines(dead, 1); !errors.Is(err, context.Canceled) {
 		t.Errorf("skip without time: %v", err)
 	}
 }

@@ -30,8 +30,8 @@ func walRanges(h wal.History, from wal.LSN, end wal.Position) (list []walRange) 
 
 // scan returns the transactions that committed between after and end. It starts to read at back if
 // that is earlier, because a transaction may write before that LSN and commit after it.
-func (s *Server) scan(ctx context.Context, back, after wal.LSN, end wal.Position) (*divergence.Scan, error) {
-	history, err := s.History(ctx, end.Timeline)
+func (d *DataDir) scan(ctx context.Context, back, after wal.LSN, end wal.Position) (*divergence.Scan, error) {
+	history, err := d.History(ctx, end.Timeline)
 	if err != nil {
 		return nil, err
 	}
@@ -40,7 +40,7 @@ func (s *Server) scan(ctx context.Context, back, after wal.LSN, end wal.Position
 	}
 	scan := &divergence.Scan{After: after}
 	for _, piece := range walRanges(history, back, end) {
-		if err := s.dump(ctx, piece, scan.Line); err != nil {
+		if err := d.dump(ctx, piece, scan.Line); err != nil {
 			return nil, err
 		}
 	}
@@ -48,7 +48,7 @@ func (s *Server) scan(ctx context.Context, back, after wal.LSN, end wal.Position
 }
 
 // dump runs pg_waldump and calls line for each line of its output.
-func (s *Server) dump(ctx context.Context, piece walRange, line func(string) error) error {
+func (d *DataDir) dump(ctx context.Context, piece walRange, line func(string) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	out := &lines{each: func(text string) {
@@ -56,9 +56,9 @@ func (s *Server) dump(ctx context.Context, piece walRange, line func(string) err
 			cancel(err)
 		}
 	}}
-	_, err := s.run.Run(ctx, command.Op{
+	_, err := d.user.Run(ctx, command.Op{
 		Label: "read WAL",
-		Argv: []string{s.bin("pg_waldump"), "--path=" + filepath.Join(s.DataDir, "pg_wal"), fmt.Sprintf("--timeline=%d", piece.timeline),
+		Argv: []string{d.cfg.bin("pg_waldump"), "--path=" + filepath.Join(d.cfg.DataDir, "pg_wal"), fmt.Sprintf("--timeline=%d", piece.timeline),
 			"--start=" + piece.from.String(), "--end=" + piece.to.String(),
 			"--rmgr=Heap", "--rmgr=Heap2", "--rmgr=Transaction", "--rmgr=Sequence", "--rmgr=LogicalMessage"},
 		Env: []string{"TZ=UTC"}, // it prints commit times in the host's time zone

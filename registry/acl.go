@@ -15,6 +15,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
+// ACL manages Consul's ACL tokens and policies.
+type ACL struct{ *conn }
+
 // Holder is a user of Consul on a node. Each holder has its own ACL token, with only the
 // permissions that it needs; see rules.
 type Holder string
@@ -155,26 +158,15 @@ func policyOf(h Holder, node string) string { return "understudy_" + node + "_" 
 
 const policyAdmission = "understudy_admission"
 
-// As returns a client that uses another token and shares c's connections.
-func (c *Client) As(secret string) (*Client, error) {
-	conf := c.conf
-	conf.Token = secret
-	a, err := api.NewClient(&conf)
-	if err != nil {
-		return nil, fmt.Errorf("open Consul client: %w", err)
-	}
-	return &Client{api: a, conf: conf, http: c.http, timeout: c.timeout}, nil
-}
-
 // Bootstrap makes this client's token the initial management token, which Consul allows once per
 // cluster. It is idempotent for the same token. The error wraps ErrUnavailable while Consul has no
 // leader, and ErrRefused if another token came first.
-func (c *Client) Bootstrap(ctx context.Context) error {
+func (c *ACL) Bootstrap(ctx context.Context) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	_, err := c.api.Raw().Write("/v1/acl/bootstrap", map[string]string{"BootstrapSecret": c.conf.Token}, nil, writing(ctx))
 	if isStatus(err, http.StatusForbidden) {
-		_, _, err = c.api.ACL().TokenReadSelf((&api.QueryOptions{}).WithContext(ctx))
+		_, _, err = c.api.ACL().TokenReadSelf(reading(ctx))
 	}
 	if err != nil {
 		return failed("bootstrap Consul's ACLs", err)
@@ -185,7 +177,7 @@ func (c *Client) Bootstrap(ctx context.Context) error {
 // Grant creates the ACL tokens of a node, and deletes other tokens of the same holders, such as
 // those of an earlier node with this name. It is idempotent. The client needs an operator's token
 // or an admission token.
-func (c *Client) Grant(ctx context.Context, n cluster.Node, secrets Secrets) error {
+func (c *ACL) Grant(ctx context.Context, n cluster.Node, secrets Secrets) error {
 	for _, h := range Holders() {
 		if secrets[h] == "" {
 			return fmt.Errorf("create the tokens of %s: there is no secret for %s", n.Name, h)
@@ -197,7 +189,7 @@ func (c *Client) Grant(ctx context.Context, n cluster.Node, secrets Secrets) err
 	return nil
 }
 
-func (c *Client) grant(ctx context.Context, policy, rules, description, secret string) error {
+func (c *ACL) grant(ctx context.Context, policy, rules, description, secret string) error {
 	id, err := c.setPolicy(ctx, policy, rules)
 	if err != nil {
 		return err
@@ -217,7 +209,7 @@ func (c *Client) grant(ctx context.Context, policy, rules, description, secret s
 	defer cancel()
 	t := &api.ACLToken{SecretID: secret}
 	if secret == c.conf.Token { // the bootstrap token: reduce it to an operator's
-		if t, _, err = c.api.ACL().TokenReadSelf((&api.QueryOptions{}).WithContext(ctx)); err != nil {
+		if t, _, err = c.api.ACL().TokenReadSelf(reading(ctx)); err != nil {
 			return failed("read it", err)
 		}
 	}
@@ -234,7 +226,7 @@ func (c *Client) grant(ctx context.Context, policy, rules, description, secret s
 }
 
 // setPolicy creates or updates a policy, and returns its ID.
-func (c *Client) setPolicy(ctx context.Context, name, rules string) (id string, err error) {
+func (c *ACL) setPolicy(ctx context.Context, name, rules string) (id string, err error) {
 	for range casAttempts {
 		if id, err = c.policy(ctx, name); err != nil {
 			return "", err
@@ -258,10 +250,10 @@ func (c *Client) setPolicy(ctx context.Context, name, rules string) (id string, 
 }
 
 // policy returns the ID of the named policy, or "" if it does not exist.
-func (c *Client) policy(ctx context.Context, name string) (id string, err error) {
+func (c *ACL) policy(ctx context.Context, name string) (id string, err error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	list, _, err := c.api.ACL().PolicyList((&api.QueryOptions{}).WithContext(ctx))
+	list, _, err := c.api.ACL().PolicyList(reading(ctx))
 	if err != nil {
 		return "", failed("list policies", err)
 	}
@@ -274,10 +266,10 @@ func (c *Client) policy(ctx context.Context, name string) (id string, err error)
 }
 
 // eachToken calls do for each token that has the policy.
-func (c *Client) eachToken(ctx context.Context, policyID string, do func(*api.ACLTokenListEntry) error) error {
+func (c *ACL) eachToken(ctx context.Context, policyID string, do func(*api.ACLTokenListEntry) error) error {
 	reqCtx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	list, _, err := c.api.ACL().TokenList((&api.QueryOptions{}).WithContext(reqCtx))
+	list, _, err := c.api.ACL().TokenList(reading(reqCtx))
 	if err != nil {
 		return failed("list tokens", err)
 	}
@@ -293,7 +285,7 @@ func (c *Client) eachToken(ctx context.Context, policyID string, do func(*api.AC
 	return nil
 }
 
-func (c *Client) deleteToken(ctx context.Context, accessor string) error {
+func (c *ACL) deleteToken(ctx context.Context, accessor string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if _, err := c.api.ACL().TokenDelete(accessor, writing(ctx)); err != nil {
@@ -305,7 +297,7 @@ func (c *Client) deleteToken(ctx context.Context, accessor string) error {
 // Revoke deletes the ACL tokens of a removed node. Two are only reduced to removedRules. One is
 // handler-runner's, which may be down now and must still learn of the removal and leave. The other
 // is this client's own, because a token cannot delete itself. Revoke is idempotent.
-func (c *Client) Revoke(ctx context.Context, node string) error {
+func (c *ACL) Revoke(ctx context.Context, node string) error {
 	for _, h := range Holders() {
 		if err := c.revoke(ctx, h, node); err != nil {
 			return fmt.Errorf("revoke the token for %s of %s: %w", h, node, err)
@@ -314,7 +306,7 @@ func (c *Client) Revoke(ctx context.Context, node string) error {
 	return nil
 }
 
-func (c *Client) revoke(ctx context.Context, h Holder, node string) error {
+func (c *ACL) revoke(ctx context.Context, h Holder, node string) error {
 	name := policyOf(h, node)
 	id, err := c.policy(ctx, name)
 	if err != nil || id == "" {
@@ -347,7 +339,7 @@ const admissionGrace = time.Hour
 
 // CreateAdmission creates the ACL token that adds members for the join token with this ID. It
 // expires admissionGrace after the join token. CreateAdmission is idempotent.
-func (c *Client) CreateAdmission(ctx context.Context, id, secret string, ttl time.Duration) error {
+func (c *ACL) CreateAdmission(ctx context.Context, id, secret string, ttl time.Duration) error {
 	policy, err := c.setPolicy(ctx, policyAdmission, admissionRules())
 	if err != nil {
 		return fmt.Errorf("create token %s: %w", id, err)
@@ -366,7 +358,7 @@ func (c *Client) CreateAdmission(ctx context.Context, id, secret string, ttl tim
 func admissionBy(id string) string { return "join token " + id }
 
 // revokeAdmission deletes the token of CreateAdmission, if it exists.
-func (c *Client) revokeAdmission(ctx context.Context, id string) error {
+func (c *ACL) revokeAdmission(ctx context.Context, id string) error {
 	policy, err := c.policy(ctx, policyAdmission)
 	if err != nil {
 		return fmt.Errorf("revoke token %s: %w", id, err)

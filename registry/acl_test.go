@@ -44,11 +44,11 @@ func grant(t *testing.T, address string) *granted {
 		if name == "r" {
 			n.Kind = cluster.Runner
 		}
-		check(t, g.root.Grant(t.Context(), n, s))
-		check(t, g.root.Grant(t.Context(), n, s)) // once more
+		check(t, g.root.ACL.Grant(t.Context(), n, s))
+		check(t, g.root.ACL.Grant(t.Context(), n, s)) // once more
 	}
-	check(t, g.root.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema}))
-	check(t, g.root.AddNode(t.Context(), cluster.Node{Name: "m", Address: address}))
+	check(t, g.root.Store.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	check(t, g.root.Store.AddNode(t.Context(), cluster.Node{Name: "m", Address: address}))
 	return g
 }
 
@@ -97,14 +97,14 @@ func session(node string) act {
 }
 
 func checks(ctx context.Context, c *registry.Client, _ *api.Client) error {
-	if err := c.RegisterChecks(ctx, "m", map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}); err != nil {
+	if err := c.Checks.Register(ctx, "m", map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}); err != nil {
 		return err
 	}
-	return c.Post(ctx, cluster.CheckAnswer, true, "")
+	return c.Checks.Post(ctx, cluster.CheckAnswer, true, "")
 }
 
 func view(ctx context.Context, c *registry.Client, _ *api.Client) error {
-	v, err := c.View(ctx)
+	v, err := c.Store.View(ctx)
 	if err == nil && v.Info == nil {
 		err = fmt.Errorf("view: %w", registry.ErrRefused) // Consul leaves out what may not be read
 	}
@@ -112,7 +112,7 @@ func view(ctx context.Context, c *registry.Client, _ *api.Client) error {
 }
 
 func announce(ctx context.Context, c *registry.Client, _ *api.Client) error {
-	return c.Announce(ctx, manager("m"), cluster.RoleActive, time.Minute)
+	return c.Agent.Announce(ctx, manager("m"), cluster.RoleActive, time.Minute)
 }
 
 func refused(err error) bool {
@@ -135,7 +135,7 @@ func TestTokensOfDaemons(t *testing.T) {
 		"announce its role": announce, "announce a runner": service("m", "runners"), "serve something": service("m", "web"),
 		"make a session": session("m"), "make a session of another": session("o"),
 		"see health": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
-			h, err := c.Health(ctx)
+			h, err := c.Checks.Health(ctx)
 			if err == nil && len(h) == 0 {
 				err = registry.ErrRefused
 			}
@@ -148,9 +148,9 @@ func TestTokensOfDaemons(t *testing.T) {
 			}
 			return err
 		},
-		"reload the agent": func(ctx context.Context, c *registry.Client, _ *api.Client) error { return c.ReloadAgent(ctx) },
+		"reload the agent": func(ctx context.Context, c *registry.Client, _ *api.Client) error { return c.Agent.Reload(ctx) },
 		"look at Raft": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
-			_, err := c.Servers(ctx)
+			_, err := c.Raft.Servers(ctx)
 			return err
 		},
 		"read keys of gossip": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
@@ -222,9 +222,9 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	before := g.secrets["m"]
 	g.secrets["operator"] = g.secrets["o"] // of the node on which the command runs
 	by, _ := g.as(t, "operator", registry.HolderOperator)
-	check(t, by.RemoveNode(ctx, "m", "o"))
+	check(t, by.Store.RemoveNode(ctx, "m", "o"))
 	for range 2 { // it may be repeated
-		check(t, by.Revoke(ctx, "m"))
+		check(t, by.ACL.Revoke(ctx, "m"))
 	}
 	for _, h := range registry.Holders() {
 		c, raw := g.as(t, "m", h)
@@ -240,16 +240,16 @@ func TestTokensOfRemovedNode(t *testing.T) {
 		}
 	}
 	c, raw := g.as(t, "m", registry.HolderHandlerRunner)
-	v, err := c.View(ctx)
+	v, err := c.Store.View(ctx)
 	check(t, err)
 	if v.Removed["m"].By != "o" || len(v.Nodes) != 0 {
 		t.Errorf("it reads %+v", v)
 	}
-	check(t, c.ReloadAgent(ctx))
+	check(t, c.Agent.Reload(ctx))
 
 	// If the node joins again, its old tokens stay invalid.
 	now := secrets()
-	check(t, by.Grant(ctx, cluster.Node{Name: "m", Kind: cluster.Manager}, now))
+	check(t, by.ACL.Grant(ctx, cluster.Node{Name: "m", Kind: cluster.Manager}, now))
 	if err := view(ctx, c, raw); !refused(err) {
 		t.Errorf("with the token from before: %v", err)
 	}
@@ -261,8 +261,8 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	}
 
 	// An operator can remove the local node.
-	check(t, by.Revoke(ctx, "o"))
-	if _, err := by.Servers(ctx); !refused(err) {
+	check(t, by.ACL.Revoke(ctx, "o"))
+	if _, err := by.Raft.Servers(ctx); !refused(err) {
 		t.Errorf("it looks at Raft: %v", err)
 	}
 }
@@ -273,7 +273,7 @@ func TestTokensOfManyAdmissions(t *testing.T) {
 	made := make(chan error)
 	for i := range 8 {
 		go func() {
-			made <- g.root.CreateAdmission(t.Context(), fmt.Sprint(i), registry.NewSecret(), time.Minute)
+			made <- g.root.ACL.CreateAdmission(t.Context(), fmt.Sprint(i), registry.NewSecret(), time.Minute)
 		}()
 	}
 	for range 8 {
@@ -287,31 +287,31 @@ func TestTokensOfAdmission(t *testing.T) {
 	g := grant(t, "127.10.1.63")
 	secret := registry.NewSecret()
 	now := time.Now()
-	check(t, g.root.CreateToken(ctx, registry.Token{ID: "j", Created: now, Expires: now.Add(time.Hour)}))
+	check(t, g.root.Tokens.Create(ctx, registry.Token{ID: "j", Created: now, Expires: now.Add(time.Hour)}))
 	for range 2 {
-		check(t, g.root.CreateAdmission(ctx, "j", secret, time.Hour))
+		check(t, g.root.ACL.CreateAdmission(ctx, "j", secret, time.Hour))
 	}
 	handler, _ := g.as(t, "m", registry.HolderHandlerRunner)
 	admission, err := handler.As(secret)
 	check(t, err)
 	all, by := func(string) bool { return true }, registry.TokenUse{Node: "n", Kind: cluster.Manager, Key: "k"}
-	check(t, handler.CheckToken(ctx, "j", all, by, now))
-	want(t, handler.UseToken(ctx, "j", all, by, now), registry.ErrRefused)
-	check(t, admission.UseToken(ctx, "j", all, by, now))
+	check(t, handler.Tokens.Check(ctx, "j", all, by, now))
+	want(t, handler.Tokens.Use(ctx, "j", all, by, now), registry.ErrRefused)
+	check(t, admission.Tokens.Use(ctx, "j", all, by, now))
 	n, made := cluster.Node{Name: "n", Address: "127.10.1.64", Kind: cluster.Manager}, secrets()
-	want(t, handler.AddNode(ctx, n), registry.ErrRefused)
-	want(t, handler.Grant(ctx, n, made), registry.ErrRefused)
-	check(t, admission.AddNode(ctx, n))
-	check(t, admission.Grant(ctx, n, made))
+	want(t, handler.Store.AddNode(ctx, n), registry.ErrRefused)
+	want(t, handler.ACL.Grant(ctx, n, made), registry.ErrRefused)
+	check(t, admission.Store.AddNode(ctx, n))
+	check(t, admission.ACL.Grant(ctx, n, made))
 	delete(made, registry.HolderDNS)
-	if err := admission.Grant(ctx, n, made); err == nil {
+	if err := admission.ACL.Grant(ctx, n, made); err == nil {
 		t.Error("a node without all tokens is let in")
 	}
-	if _, err := admission.View(ctx); err != nil {
+	if _, err := admission.Store.View(ctx); err != nil {
 		t.Error(err)
 	}
-	check(t, g.root.RemoveNode(ctx, "n", "m")) // and with it the join token that it has used
-	if _, err := admission.Events(ctx, now); !refused(err) {
+	check(t, g.root.Store.RemoveNode(ctx, "n", "m")) // and with it the join token that it has used
+	if _, err := admission.Events.List(ctx, now); !refused(err) {
 		t.Errorf("after its end: %v", err)
 	}
 }
@@ -322,7 +322,7 @@ func TestTokensWithoutLeader(t *testing.T) {
 	defer cancel()
 	g := grant(t, "127.10.1.65")
 	other := registrytest.StartWith(t, registry.AgentConfig{Name: "o", Address: "127.10.1.66", Join: []string{"127.10.1.65"}, DataDir: t.TempDir(), Tokens: g.secrets["o"]})
-	check(t, g.root.WaitVoter(ctx, "o"))
+	check(t, g.root.Raft.WaitVoter(ctx, "o"))
 	c, raw := g.as(t, "m", registry.HolderCheckRunner)
 	check(t, checks(ctx, c, raw))
 	await(t, "there is a snapshot", func() bool {
@@ -330,24 +330,24 @@ func TestTokensWithoutLeader(t *testing.T) {
 		return err == nil && len(list) > 0
 	})
 	other.Kill()
-	await(t, "there is no leader", func() bool { _, err := g.root.View(ctx); return errors.Is(err, registry.ErrUnavailable) })
+	await(t, "there is no leader", func() bool { _, err := g.root.Store.View(ctx); return errors.Is(err, registry.ErrUnavailable) })
 	start := time.Now()
 	for range 100 {
-		check(t, c.Post(ctx, cluster.CheckAnswer, true, "still"))
+		check(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
 	}
 	if took := time.Since(start); took > time.Second {
 		t.Errorf("100 posts took %s", took)
 	}
 	watcher, _ := g.as(t, "m", registry.HolderConsulWatcher)
-	if _, known, err := watcher.LeaderHeard(ctx); err != nil || known {
+	if _, known, err := watcher.Raft.LeaderHeard(ctx); err != nil || known {
 		t.Errorf("leader heard: %t, %v", known, err)
 	}
 
 	// A server that starts without a leader resolves them from its last snapshot.
 	g.StartAlone()
-	check(t, c.Post(ctx, cluster.CheckAnswer, true, "still"))
-	_, _, err := watcher.LeaderHeard(ctx)
+	check(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
+	_, _, err := watcher.Raft.LeaderHeard(ctx)
 	want(t, err, registry.ErrUnavailable)
 	other.Restart()
-	await(t, "there is a leader", func() bool { _, err := g.root.View(ctx); return err == nil })
+	await(t, "there is a leader", func() bool { _, err := g.root.Store.View(ctx); return err == nil })
 }

@@ -1,12 +1,29 @@
 package registry
 
 import (
+	"cmp"
+	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/netip"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
+
+// Agent controls the local Consul agent, and the role that it announces in DNS.
+type Agent struct{ *conn }
+
+// Leave makes the local agent leave the cluster permanently: it gives up its vote, notifies the
+// other members, and exits. Leave returns once the agent has started to do so.
+func (c *Agent) Leave(ctx context.Context) error {
+	return c.command(ctx, "leave Consul", "/v1/agent/leave")
+}
+
+// Reload makes the local agent reload its configuration and certificates.
+func (c *Agent) Reload(ctx context.Context) error {
+	return c.command(ctx, "reload Consul", "/v1/agent/reload")
+}
 
 // Ports are the ports of the Consul agent. Zero selects the default in brackets.
 type Ports struct {
@@ -61,13 +78,8 @@ func (a AgentConfig) clientIP() netip.Addr {
 }
 
 func (a AgentConfig) ports() Ports {
-	or := func(p, otherwise int) int {
-		if p == 0 {
-			return otherwise
-		}
-		return p
-	}
-	return Ports{Server: or(a.Ports.Server, 8300), SerfLAN: or(a.Ports.SerfLAN, 8301), HTTP: or(a.Ports.HTTP, 8500), DNS: or(a.Ports.DNS, 8600)}
+	p := a.Ports
+	return Ports{Server: cmp.Or(p.Server, 8300), SerfLAN: cmp.Or(p.SerfLAN, 8301), HTTP: cmp.Or(p.HTTP, 8500), DNS: cmp.Or(p.DNS, 8600)}
 }
 
 // section is one object of Consul's configuration. Its keys are documented at
@@ -82,9 +94,7 @@ func (a AgentConfig) JSON() ([]byte, error) {
 	}
 	conf := a.base()
 	for _, part := range []section{a.timing(), a.membership(), a.security(), a.acl()} {
-		for key, value := range part {
-			conf[key] = value
-		}
+		maps.Copy(conf, part)
 	}
 	text, err := json.MarshalIndent(conf, "", "  ")
 	if err != nil {
@@ -116,10 +126,6 @@ func (a AgentConfig) check() error {
 func (a AgentConfig) client() bool { return a.Kind == cluster.Runner }
 
 func (a AgentConfig) base() section {
-	level := a.LogLevel
-	if level == "" {
-		level = "warn"
-	}
 	return section{
 		"node_name":                   a.Name,
 		"datacenter":                  Datacenter,
@@ -128,7 +134,7 @@ func (a AgentConfig) base() section {
 		"bind_addr":                   a.Address,
 		"advertise_addr":              a.Address,
 		"client_addr":                 a.clientIP().String(),
-		"log_level":                   level,
+		"log_level":                   cmp.Or(a.LogLevel, "warn"),
 		"disable_update_check":        true,
 		"disable_anonymous_signature": true,
 		"disable_remote_exec":         true,

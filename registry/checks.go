@@ -13,6 +13,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
+// Checks registers, posts and reads the health checks of nodes.
+type Checks struct{ *conn }
+
 // SerfHealth is the name of Consul's own node check in the result of Health.
 const SerfHealth = "serfHealth"
 
@@ -25,13 +28,13 @@ type CheckState struct {
 	Output string `json:"output"` // may lag by check_update_interval
 }
 
-// RegisterChecks registers node's service and its TTL checks with the local agent, which then syncs
+// Register registers node's service and its TTL checks with the local agent, which then syncs
 // all of them to the servers. A new check starts as passing, because a failing one would release
 // the leader lock. An existing check keeps its status.
-func (c *Client) RegisterChecks(ctx context.Context, node string, ttls map[cluster.Check]time.Duration) error {
+func (c *Checks) Register(ctx context.Context, node string, ttls map[cluster.Check]time.Duration) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	q := (&api.QueryOptions{}).WithContext(ctx)
+	q := reading(ctx)
 	agent := c.api.Agent()
 	known, err := agent.ChecksWithFilterOpts("", q)
 	if err != nil {
@@ -63,18 +66,19 @@ func (c *Client) RegisterChecks(ctx context.Context, node string, ttls map[clust
 // Post reports a check's result to the local agent and resets its TTL. A failure releases the locks
 // of sessions that are bound to the check, within milliseconds. Post needs no Consul leader. The
 // error wraps ErrNotRegistered if the agent does not know the check.
-func (c *Client) Post(ctx context.Context, check cluster.Check, ok bool, output string) error {
+func (c *Checks) Post(ctx context.Context, check cluster.Check, ok bool, output string) error {
 	return c.post(ctx, check.ID(), ok, output)
 }
 
-func (c *Client) post(ctx context.Context, id string, ok bool, output string) error {
+// post sets the status of a TTL check.
+func (c *conn) post(ctx context.Context, id string, ok bool, output string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	status := api.HealthCritical
 	if ok {
 		status = api.HealthPassing
 	}
-	err := c.api.Agent().UpdateTTLOpts(id, output, status, (&api.QueryOptions{}).WithContext(ctx))
+	err := c.api.Agent().UpdateTTLOpts(id, output, status, reading(ctx))
 	switch {
 	case err == nil:
 		return nil
@@ -84,19 +88,19 @@ func (c *Client) post(ctx context.Context, id string, ok bool, output string) er
 	return failed("post check "+id, err)
 }
 
-// ChecksInSync reports whether Consul's servers and the local agent agree on this node's checks.
+// InSync reports whether Consul's servers and the local agent agree on this node's checks.
 // The error wraps ErrUnavailable while Consul has no leader.
 //
 // An agent that failed to sync a change retries only at its next full sync, after one to two
-// minutes (nextFSMState in Consul's agent/ae/ae.go). RegisterChecks makes it sync at once.
-func (c *Client) ChecksInSync(ctx context.Context, node string) (bool, error) {
+// minutes (nextFSMState in Consul's agent/ae/ae.go). Register makes it sync at once.
+func (c *Checks) InSync(ctx context.Context, node string) (bool, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	told, _, err := c.api.Health().Node(node, consistent(ctx))
 	if err != nil {
 		return false, failed("read the checks of "+node, err)
 	}
-	known, err := c.api.Agent().ChecksWithFilterOpts("", (&api.QueryOptions{}).WithContext(ctx))
+	known, err := c.api.Agent().ChecksWithFilterOpts("", reading(ctx))
 	if err != nil {
 		return false, failed("read the agent's checks", err)
 	}
@@ -113,7 +117,7 @@ func (c *Client) ChecksInSync(ctx context.Context, node string) (bool, error) {
 }
 
 // Health returns the checks of all nodes, by node and name: cluster.Checks and SerfHealth.
-func (c *Client) Health(ctx context.Context) (map[string]map[string]CheckState, error) {
+func (c *Checks) Health(ctx context.Context) (map[string]map[string]CheckState, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	checks, _, err := c.api.Health().State(api.HealthAny, consistent(ctx))

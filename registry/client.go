@@ -38,12 +38,26 @@ type Config struct {
 	Timeout time.Duration // upper limit for one request; defaults to 8 s
 }
 
-// Client talks to the local Consul agent over persistent connections. It is safe for concurrent
-// use, and holds no lock while it waits for a response.
+// Client talks to the local Consul agent, with one part for each concern. The parts are safe for
+// concurrent use, and hold no lock while they wait for a response.
 type Client struct {
+	Store  *Store  // the cluster's shared state
+	Lock   *Lock   // the leader lock and its sessions
+	Events *Events // the cluster's history
+	Tokens *Tokens // join tokens
+	ACL    *ACL    // who may do what in Consul
+	Checks *Checks // health checks
+	Agent  *Agent  // the local agent and its DNS
+	Gossip *Gossip // members and gossip keys
+	Raft   *Raft   // Consul's servers
+
+	conn *conn
+}
+
+// conn sends requests with one ACL token over persistent connections. All parts share it.
+type conn struct {
 	api     *api.Client
 	conf    api.Config
-	http    *http.Client
 	timeout time.Duration
 }
 
@@ -71,33 +85,44 @@ func Open(cfg Config) (*Client, error) {
 		IdleConnTimeout:     5 * time.Minute,
 	}}}
 	conf := api.Config{Address: cfg.Address, Scheme: scheme, Datacenter: Datacenter, Token: cfg.Token, HttpClient: hc}
-	c, err := api.NewClient(&conf)
+	if cfg.Timeout <= 0 {
+		cfg.Timeout = defaultTimeout
+	}
+	return newClient(conf, cfg.Timeout)
+}
+
+// As returns a client that uses another token and shares c's connections.
+func (c *Client) As(secret string) (*Client, error) {
+	conf := c.conn.conf
+	conf.Token = secret
+	return newClient(conf, c.conn.timeout)
+}
+
+func newClient(conf api.Config, timeout time.Duration) (*Client, error) {
+	a, err := api.NewClient(&conf)
 	if err != nil {
 		return nil, fmt.Errorf("open Consul client: %w", err)
 	}
-	timeout := cfg.Timeout
-	if timeout <= 0 {
-		timeout = defaultTimeout
-	}
-	return &Client{api: c, conf: conf, http: hc, timeout: timeout}, nil
+	c := &conn{api: a, conf: conf, timeout: timeout}
+	acl := &ACL{c}
+	tokens := &Tokens{c, acl}
+	return &Client{Store: &Store{c, tokens}, Lock: &Lock{c}, Events: &Events{c}, Tokens: tokens, ACL: acl,
+		Checks: &Checks{c}, Agent: &Agent{c}, Gossip: &Gossip{c}, Raft: &Raft{c}, conn: c}, nil
 }
 
 // Close closes the idle connections. Calls in progress continue.
-func (c *Client) Close() { c.http.CloseIdleConnections() }
+func (c *Client) Close() { c.conn.conf.HttpClient.CloseIdleConnections() }
 
 // withTimeout applies the timeout for one request.
-func (c *Client) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+func (c *conn) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, c.timeout)
-}
-
-// cleanupContext returns a context for cleanup that works even after ctx has ended.
-func (c *Client) cleanupContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	return c.withTimeout(context.WithoutCancel(ctx))
 }
 
 func consistent(ctx context.Context) *api.QueryOptions {
 	return (&api.QueryOptions{RequireConsistent: true}).WithContext(ctx)
 }
+
+func reading(ctx context.Context) *api.QueryOptions { return (&api.QueryOptions{}).WithContext(ctx) }
 
 func writing(ctx context.Context) *api.WriteOptions { return (&api.WriteOptions{}).WithContext(ctx) }
 
@@ -138,8 +163,18 @@ func isStatus(err error, code int) bool {
 	return errors.As(err, &status) && status.Code == code
 }
 
+// command sends the agent a request that has no body and no result.
+func (c *conn) command(ctx context.Context, doing, path string) error {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	if _, err := c.api.Raw().Write(path, nil, nil, writing(ctx)); err != nil {
+		return failed(doing, err)
+	}
+	return nil
+}
+
 // get reads one key consistently. It returns nil if the key does not exist.
-func (c *Client) get(ctx context.Context, key string) (*api.KVPair, error) {
+func (c *conn) get(ctx context.Context, key string) (*api.KVPair, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	pair, _, err := c.api.KV().Get(key, consistent(ctx))
@@ -150,7 +185,7 @@ func (c *Client) get(ctx context.Context, key string) (*api.KVPair, error) {
 }
 
 // list reads all keys below a prefix consistently.
-func (c *Client) list(ctx context.Context, prefix string) (api.KVPairs, error) {
+func (c *conn) list(ctx context.Context, prefix string) (api.KVPairs, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	pairs, _, err := c.api.KV().List(prefix, consistent(ctx))
@@ -161,14 +196,14 @@ func (c *Client) list(ctx context.Context, prefix string) (api.KVPairs, error) {
 }
 
 // transact runs ops in one transaction. If a condition fails, the error wraps txnRefused.
-func (c *Client) transact(ctx context.Context, doing string, ops ...*api.KVTxnOp) (api.TxnResults, error) {
+func (c *conn) transact(ctx context.Context, doing string, ops ...*api.KVTxnOp) (api.TxnResults, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	var txn api.TxnOps
 	for _, op := range ops {
 		txn = append(txn, &api.TxnOp{KV: op})
 	}
-	ok, answer, _, err := c.api.Txn().Txn(txn, (&api.QueryOptions{}).WithContext(ctx))
+	ok, answer, _, err := c.api.Txn().Txn(txn, reading(ctx))
 	if err != nil {
 		return nil, failed(doing, err)
 	}
@@ -221,7 +256,7 @@ func decode(pair *api.KVPair, into any) error {
 
 // modify updates a key by compare-and-set, and retries on conflicts. change gets the current pair,
 // or nil, and returns the new value. An error from change aborts the update.
-func (c *Client) modify(ctx context.Context, key string, change func(*api.KVPair) ([]byte, error)) error {
+func (c *conn) modify(ctx context.Context, key string, change func(*api.KVPair) ([]byte, error)) error {
 	for range casAttempts {
 		old, err := c.get(ctx, key)
 		if err != nil {
@@ -246,7 +281,7 @@ func (c *Client) modify(ctx context.Context, key string, change func(*api.KVPair
 // casAttempts limits the retries of a compare-and-set. Each failure means that another writer won.
 const casAttempts = 50
 
-func (c *Client) cas(ctx context.Context, key string, value []byte, index uint64) (bool, error) {
+func (c *conn) cas(ctx context.Context, key string, value []byte, index uint64) (bool, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	ok, _, err := c.api.KV().CAS(&api.KVPair{Key: key, Value: value, ModifyIndex: index}, writing(ctx))

@@ -69,23 +69,23 @@ func TestThreeServersWithTLS(t *testing.T) {
 
 	n1 := newMember(t, ca, "n1", "127.10.1.11", nil)
 	c1 := n1.client(t)
-	await(t, "the first server leads", func() bool { _, err := c1.View(ctx); return err == nil })
-	check(t, c1.EnsureAutopilot(ctx))
-	check(t, c1.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	await(t, "the first server leads", func() bool { _, err := c1.Store.View(ctx); return err == nil })
+	check(t, c1.Raft.EnsureAutopilot(ctx))
+	check(t, c1.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
 
 	start := time.Now()
 	n2 := newMember(t, ca, "n2", "127.10.1.12", n1)
 	n3 := newMember(t, ca, "n3", "127.10.1.13", n1)
-	check(t, c1.WaitVoter(ctx, "n2"))
-	check(t, c1.WaitVoter(ctx, "n3"))
+	check(t, c1.Raft.WaitVoter(ctx, "n2"))
+	check(t, c1.Raft.WaitVoter(ctx, "n3"))
 	t.Logf("from the start of two servers to three voters: %s", time.Since(start))
-	servers, err := c1.Servers(ctx)
+	servers, err := c1.Raft.Servers(ctx)
 	check(t, err)
 	if len(servers) != 3 {
 		t.Fatalf("servers: %+v", servers)
 	}
 	c2, c3 := n2.client(t), n3.client(t)
-	if v, err := c3.View(ctx); err != nil || v.Info == nil {
+	if v, err := c3.Store.View(ctx); err != nil || v.Info == nil {
 		t.Fatalf("view from the third: %+v, %v", v, err)
 	}
 
@@ -115,33 +115,36 @@ func strangerIsRefused(t *testing.T, n *member) {
 	c, err := registry.Open(registry.Config{Address: n.Address, TLS: tls})
 	check(t, err)
 	defer c.Close()
-	if _, err := c.View(t.Context()); err == nil {
+	if _, err := c.Store.View(t.Context()); err == nil {
 		t.Error("a certificate of another CA was let in")
 	}
 }
 
 func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client) {
-	check(t, c1.TransferRaftLeader(ctx, "n2"))
-	await(t, "n2 leads", func() bool { who, ok, _ := c3.RaftLeader(ctx); return ok && who == "n2" })
+	check(t, c1.Raft.Transfer(ctx, "n2"))
+	await(t, "n2 leads", func() bool { who, ok, _ := c3.Raft.Leader(ctx); return ok && who == "n2" })
 	for _, c := range []*registry.Client{c1, c3} {
 		since := time.Now()
-		await(t, "n2 is heard from then on", func() bool { heard, known, err := c.LeaderHeard(ctx); return err == nil && known && heard.After(since) })
+		await(t, "n2 is heard from then on", func() bool {
+			heard, known, err := c.Raft.LeaderHeard(ctx)
+			return err == nil && known && heard.After(since)
+		})
 	}
-	check(t, c1.TransferRaftLeader(ctx, "n2"))
-	want(t, c1.TransferRaftLeader(ctx, "n9"), registry.ErrUnknownServer)
+	check(t, c1.Raft.Transfer(ctx, "n2"))
+	want(t, c1.Raft.Transfer(ctx, "n9"), registry.ErrUnknownServer)
 }
 
 // locked registers a check with c's agent, waits until the servers have it, and takes the lock
 // bound to it.
 func locked(ctx context.Context, t *testing.T, c *registry.Client, node string) *registry.Lease {
 	t.Helper()
-	check(t, c.RegisterChecks(ctx, node, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
+	check(t, c.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
 	await(t, "the check is known", func() bool {
-		h, err := c.Health(ctx)
+		h, err := c.Checks.Health(ctx)
 		return err == nil && h[node][string(cluster.CheckAnswer)].OK
 	})
 	asked := time.Now()
-	lease, err := c.Acquire(ctx, cluster.Leader{Node: node, Epoch: 1}, long, []cluster.Check{cluster.CheckAnswer})
+	lease, err := c.Lock.Acquire(ctx, cluster.Leader{Node: node, Epoch: 1}, long, []cluster.Check{cluster.CheckAnswer})
 	check(t, err)
 	t.Logf("taking the lock: %s", time.Since(asked))
 	return lease
@@ -154,12 +157,12 @@ func checkFreesLock(ctx context.Context, t *testing.T, holder, other *registry.C
 		t.Fatalf("leader: %+v", v.Leader)
 	}
 	start := time.Now()
-	check(t, holder.Post(ctx, cluster.CheckAnswer, false, "killed"))
+	check(t, holder.Checks.Post(ctx, cluster.CheckAnswer, false, "killed"))
 	if v := next(t, "the free lock", w.views); v.Leader.Held {
 		t.Errorf("leader: %+v", v.Leader)
 	}
 	t.Logf("from the failed check to another node's watch: %s", time.Since(start))
-	check(t, holder.Post(ctx, cluster.CheckAnswer, true, "back"))
+	check(t, holder.Checks.Post(ctx, cluster.CheckAnswer, true, "back"))
 }
 
 func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other *registry.Client) {
@@ -168,14 +171,14 @@ func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other 
 		end()
 		n1.Restart()
 		await(t, "the lease is adopted after the agent was "+what, func() bool {
-			_, err := c1.Adopt(ctx, "n1", 1)
+			_, err := c1.Lock.Adopt(ctx, "n1", 1)
 			if errors.Is(err, registry.ErrSessionGone) {
 				t.Fatal(err)
 			}
 			return err == nil
 		})
 	}
-	v, err := other.View(ctx)
+	v, err := other.Store.View(ctx)
 	check(t, err)
 	if v.Leader.Session != lease.ID() {
 		t.Errorf("leader: %+v", v.Leader)
@@ -184,8 +187,8 @@ func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other 
 }
 
 func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c3 *registry.Client) {
-	check(t, c1.TransferRaftLeader(ctx, "n2"))
-	await(t, "n2 leads", func() bool { who, ok, _ := c1.RaftLeader(ctx); return ok && who == "n2" })
+	check(t, c1.Raft.Transfer(ctx, "n2"))
+	await(t, "n2 leads", func() bool { who, ok, _ := c1.Raft.Leader(ctx); return ok && who == "n2" })
 	lease := locked(ctx, t, c1, "n1")
 	w := watch(t, c3)
 	next(t, "first view", w.views)
@@ -200,8 +203,8 @@ func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c
 		}
 	}
 	n2.Restart()
-	check(t, c1.WaitVoter(ctx, "n2"))
-	await(t, "n2 answers", func() bool { _, err := n2.client(t).View(ctx); return err == nil })
+	check(t, c1.Raft.WaitVoter(ctx, "n2"))
+	await(t, "n2 answers", func() bool { _, err := n2.client(t).Store.View(ctx); return err == nil })
 	check(t, lease.Release(ctx))
 }
 
@@ -209,7 +212,7 @@ func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c
 // its address.
 func lostIsJoined(ctx context.Context, t *testing.T, m *member, other *registry.Client) {
 	lost := func() bool {
-		names, err := other.FailedMembers(ctx)
+		names, err := other.Gossip.Failed(ctx)
 		check(t, err)
 		return slices.Contains(names, m.name)
 	}
@@ -218,26 +221,26 @@ func lostIsJoined(ctx context.Context, t *testing.T, m *member, other *registry.
 	}
 	m.Kill()
 	await(t, m.name+" is lost", lost)
-	if err := other.JoinMember(ctx, m.Config.Address); err == nil {
+	if err := other.Gossip.Join(ctx, m.Config.Address); err == nil {
 		t.Error("a member was joined that does not run")
 	}
 	conf := m.Config
 	check(t, os.RemoveAll(filepath.Join(conf.DataDir, "serf")))
 	conf.Join = []string{"127.10.1.99"}
 	m.Server = registrytest.StartWith(t, conf)
-	await(t, m.name+" is a member again", func() bool { return other.JoinMember(ctx, conf.Address) == nil && !lost() })
+	await(t, m.name+" is a member again", func() bool { return other.Gossip.Join(ctx, conf.Address) == nil && !lost() })
 }
 
 func memberIsRemoved(ctx context.Context, t *testing.T, n3 *member, c1 *registry.Client) {
 	n3.Kill()
 	start := time.Now()
 	// It may have been Consul's leader, so there may be none for a while.
-	await(t, "n3 is removed", func() bool { return c1.RemovePeer(ctx, "n3") == nil })
+	await(t, "n3 is removed", func() bool { return c1.Raft.RemovePeer(ctx, "n3") == nil })
 	t.Logf("removal of a server: %s", time.Since(start))
-	check(t, c1.RemovePeer(ctx, "n3"))
-	servers, err := c1.Servers(ctx)
+	check(t, c1.Raft.RemovePeer(ctx, "n3"))
+	servers, err := c1.Raft.Servers(ctx)
 	check(t, err)
-	health, err := c1.Health(ctx)
+	health, err := c1.Checks.Health(ctx)
 	check(t, err)
 	if len(servers) != 2 || len(health) != 2 {
 		t.Errorf("left: %+v, health of %d nodes", servers, len(health))
@@ -249,9 +252,9 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	w := watch(t, c1)
 	next(t, "first view", w.views)
 	n2.Kill()
-	await(t, "n1 has no leader", func() bool { _, ok, err := c1.RaftLeader(ctx); return !ok && err == nil })
+	await(t, "n1 has no leader", func() bool { _, ok, err := c1.Raft.Leader(ctx); return !ok && err == nil })
 	gone := time.Now()
-	heard, known, err := c1.LeaderHeard(ctx)
+	heard, known, err := c1.Raft.LeaderHeard(ctx)
 	check(t, err)
 	const rounding = time.Second / 4 // of milliseconds, and of how long the answer took
 	if known || heard.After(gone.Add(rounding)) {
@@ -260,14 +263,14 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	// Consul holds a request while it waits for a leader. On a busy machine that can exceed the
 	// client's timeout.
 	await(t, "a read says that there is no leader", func() bool {
-		_, err := c1.View(ctx)
+		_, err := c1.Store.View(ctx)
 		if err == nil {
 			t.Fatal("read without a leader")
 		}
 		return errors.Is(err, registry.ErrUnavailable)
 	})
-	check(t, c1.Post(ctx, cluster.CheckAnswer, true, "posted without a leader"))
-	again, known, err := c1.LeaderHeard(ctx)
+	check(t, c1.Checks.Post(ctx, cluster.CheckAnswer, true, "posted without a leader"))
+	again, known, err := c1.Raft.LeaderHeard(ctx)
 	check(t, err)
 	if known || again.After(gone.Add(rounding)) {
 		t.Errorf("a leader was heard %s after it was gone", again.Sub(gone))

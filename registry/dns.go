@@ -44,7 +44,7 @@ const announced = "announced"
 // Announce publishes this node's role in Consul's DNS, replacing the previous role. It returns when
 // the servers have it. DNS omits the node unless KeepAnnounced is called within the TTL. Without a
 // Consul leader it changes nothing, and the error wraps ErrUnavailable.
-func (c *Client) Announce(ctx context.Context, n cluster.Node, role cluster.Role, ttl time.Duration) error {
+func (c *Agent) Announce(ctx context.Context, n cluster.Node, role cluster.Role, ttl time.Duration) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	// Check for a leader first. Without one the agent would block, and accept no check updates.
@@ -81,7 +81,7 @@ func (c *Client) Announce(ctx context.Context, n cluster.Node, role cluster.Role
 const announceTimeout = 2 * time.Second
 
 // announcement returns the stamp of the latest announcement that the servers have.
-func (c *Client) announcement(ctx context.Context, node string) (stamp string, err error) {
+func (c *Agent) announcement(ctx context.Context, node string) (stamp string, err error) {
 	there, _, err := c.api.Catalog().Node(node, consistent(ctx))
 	if err != nil {
 		return "", failed("read what "+node+" announces", err)
@@ -94,4 +94,4 @@ func (c *Client) announcement(ctx context.Context, node string) (stamp string, e
 
 // KeepAnnounced resets the TTL of the announcement. It needs no Consul leader. The error wraps
 // ErrNotRegistered if the agent has no announcement.
-func (c *Client) KeepAnnounced(ctx context.Context) error { return c.post(ctx, roleCheck, true, "") }
+func (c *Agent) KeepAnnounced(ctx context.Context) error { return c.post(ctx, roleCheck, true, "") }

@@ -41,13 +41,13 @@ func testAnnounce(t *testing.T, f *fixture) {
 	ctx, node := t.Context(), f.server.Config.Name
 	const long = time.Minute
 	oneOf(t, f.server, cluster.RoleNone)
-	want(t, f.KeepAnnounced(ctx), registry.ErrNotRegistered)
+	want(t, f.Agent.KeepAnnounced(ctx), registry.ErrNotRegistered)
 	for _, role := range []cluster.Role{cluster.RoleStandby, cluster.RoleActive, cluster.RoleActive, cluster.RoleNone, cluster.RoleRunner, cluster.RoleActive} {
 		n := manager(node)
 		if role == cluster.RoleRunner {
 			n.Kind = cluster.Runner
 		}
-		check(t, f.Announce(ctx, n, role, long))
+		check(t, f.Agent.Announce(ctx, n, role, long))
 		oneOf(t, f.server, role)
 	}
 	if port, err := registrytest.LookupPort(ctx, f.server.Config.DNSAddress(), cluster.RoleActive); err != nil || port != 5432 {
@@ -55,28 +55,28 @@ func testAnnounce(t *testing.T, f *fixture) {
 	}
 
 	// A failing health check, such as the one for files, does not remove the node from DNS.
-	check(t, f.RegisterChecks(ctx, node, map[cluster.Check]time.Duration{cluster.CheckFiles: long}))
-	check(t, f.Post(ctx, cluster.CheckFiles, false, "not in sync"))
+	check(t, f.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckFiles: long}))
+	check(t, f.Checks.Post(ctx, cluster.CheckFiles, false, "not in sync"))
 	await(t, "the check fails", func() bool { return !f.health(t)[string(cluster.CheckFiles)].OK })
 	oneOf(t, f.server, cluster.RoleActive)
 
 	// The next announcement repairs a check that fails only on the servers.
 	f.fails(t, &api.AgentCheck{CheckID: "service:understudy-role", Name: "Service 'understudy' check", ServiceID: "understudy-role"})
 	await(t, "nobody is named", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
-	check(t, f.Announce(ctx, manager(node), cluster.RoleActive, long))
+	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, long))
 	oneOf(t, f.server, cluster.RoleActive)
 
 	// A restarted agent remembers the announcement, but treats it as failed until it is refreshed.
 	f.server.Restart()
 	await(t, "the agent has told the servers", func() bool {
-		check(t, f.KeepAnnounced(ctx))
+		check(t, f.Agent.KeepAnnounced(ctx))
 		return len(named(t, f.server, cluster.RoleActive)) == 1
 	})
 
 	// DNS omits a node that stops refreshing its announcement.
-	check(t, f.Announce(ctx, manager(node), cluster.RoleActive, 200*time.Millisecond))
+	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, 200*time.Millisecond))
 	await(t, "its TTL is over", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
-	check(t, f.KeepAnnounced(ctx))
+	check(t, f.Agent.KeepAnnounced(ctx))
 	await(t, "it is back", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 1 })
 }
 
@@ -88,8 +88,8 @@ func TestDNSWithoutMajority(t *testing.T) {
 	first := registrytest.Start(t, "127.10.1.31")
 	other := registrytest.Join(t, "127.10.1.32", "127.10.1.31")
 	c, node := first.Client(), first.Config.Name
-	check(t, c.WaitVoter(ctx, other.Config.Name))
-	check(t, c.Announce(ctx, manager(node), cluster.RoleActive, time.Minute))
+	check(t, c.Raft.WaitVoter(ctx, other.Config.Name))
+	check(t, c.Agent.Announce(ctx, manager(node), cluster.RoleActive, time.Minute))
 	oneOf(t, first, cluster.RoleActive)
 	oneOf(t, other, cluster.RoleNone)
 	other.Kill()
@@ -99,8 +99,8 @@ func TestDNSWithoutMajority(t *testing.T) {
 		_, err := registrytest.Lookup(try, first.Config.DNSAddress(), cluster.RoleActive)
 		return err != nil
 	})
-	want(t, c.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute), registry.ErrUnavailable)
+	want(t, c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute), registry.ErrUnavailable)
 	other.Restart()
-	await(t, "there is a majority", func() bool { return c.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute) == nil })
+	await(t, "there is a majority", func() bool { return c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute) == nil })
 	oneOf(t, first, cluster.RoleStandby)
 }

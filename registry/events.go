@@ -15,6 +15,9 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
+// Events stores the cluster's history.
+type Events struct{ *conn }
+
 // Event is an entry in the cluster's history.
 type Event = cluster.Event
 
@@ -32,9 +35,9 @@ func EventID(at time.Time) string {
 	return fmt.Sprintf("%016x-%s", at.UnixNano(), hex.EncodeToString(salt[:]))
 }
 
-// AppendEvent stores an event and deletes the oldest ones beyond MaxEvents. It fills in At and ID
+// Append stores an event and deletes the oldest ones beyond MaxEvents. It fills in At and ID
 // if they are empty. After an error, retry with the returned event: no ID is stored twice.
-func (c *Client) AppendEvent(ctx context.Context, e Event) (Event, error) {
+func (c *Events) Append(ctx context.Context, e Event) (Event, error) {
 	if e.At.IsZero() {
 		e.At = time.Now().UTC()
 	}
@@ -48,7 +51,7 @@ func (c *Client) AppendEvent(ctx context.Context, e Event) (Event, error) {
 }
 
 // trimEvents deletes the oldest events beyond MaxEvents.
-func (c *Client) trimEvents(ctx context.Context) error {
+func (c *Events) trimEvents(ctx context.Context) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	keys, _, err := c.api.KV().Keys(prefixEvents, "", consistent(ctx))
@@ -69,8 +72,8 @@ func (c *Client) trimEvents(ctx context.Context) error {
 	return nil
 }
 
-// Events returns the events from since on, oldest first.
-func (c *Client) Events(ctx context.Context, since time.Time) ([]Event, error) {
+// List returns the events from since on, oldest first.
+func (c *Events) List(ctx context.Context, since time.Time) ([]Event, error) {
 	pairs, err := c.list(ctx, prefixEvents)
 	if err != nil {
 		return nil, err
@@ -93,9 +96,9 @@ func parseEvents(pairs api.KVPairs, since time.Time, seen map[string]bool) []Eve
 	return events
 }
 
-// WatchEvents calls f once for each event from since on, oldest first, and then for each new one.
+// Watch calls f once for each event from since on, oldest first, and then for each new one.
 // It retries while Consul is unreachable. It returns the context's error when ctx ends.
-func (c *Client) WatchEvents(ctx context.Context, since time.Time, f func(Event)) error {
+func (c *Events) Watch(ctx context.Context, since time.Time, f func(Event)) error {
 	seen := map[string]bool{}
 	pause := newBackOff()
 	var index uint64
@@ -120,7 +123,7 @@ func (c *Client) WatchEvents(ctx context.Context, since time.Time, f func(Event)
 	return ctx.Err()
 }
 
-func (c *Client) pollEvents(ctx context.Context, index uint64) (api.KVPairs, uint64, error) {
+func (c *Events) pollEvents(ctx context.Context, index uint64) (api.KVPairs, uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollLimit(index, c.timeout))
 	defer cancel()
 	q := consistent(ctx)

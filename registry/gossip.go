@@ -7,28 +7,31 @@ import (
 	"github.com/hashicorp/consul/api"
 )
 
+// Gossip manages the members and the encryption keys of Consul's gossip.
+type Gossip struct{ *conn }
+
 // The states of members, as in https://pkg.go.dev/github.com/hashicorp/serf/serf#MemberStatus.
 const (
 	serfAlive  = 1
 	serfFailed = 4
 )
 
-// FailedMembers returns the nodes that the local agent's gossip considers failed. That excludes
+// Failed returns the nodes that the local agent's gossip considers failed. That excludes
 // nodes that left.
-func (c *Client) FailedMembers(ctx context.Context) ([]string, error) {
+func (c *Gossip) Failed(ctx context.Context) ([]string, error) {
 	return c.membersWithStatus(ctx, serfFailed)
 }
 
-// AliveMembers returns the nodes that the local agent's gossip considers alive, including itself.
-func (c *Client) AliveMembers(ctx context.Context) ([]string, error) {
+// Alive returns the nodes that the local agent's gossip considers alive, including itself.
+func (c *Gossip) Alive(ctx context.Context) ([]string, error) {
 	return c.membersWithStatus(ctx, serfAlive)
 }
 
-func (c *Client) membersWithStatus(ctx context.Context, status int) ([]string, error) {
+func (c *Gossip) membersWithStatus(ctx context.Context, status int) ([]string, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	var members []api.AgentMember
-	if _, err := c.api.Raw().Query("/v1/agent/members", &members, (&api.QueryOptions{}).WithContext(ctx)); err != nil {
+	if _, err := c.api.Raw().Query("/v1/agent/members", &members, reading(ctx)); err != nil {
 		return nil, failed("read the members of Consul's gossip", err)
 	}
 	var names []string
@@ -40,9 +43,9 @@ func (c *Client) membersWithStatus(ctx context.Context, status int) ([]string, e
 	return names, nil
 }
 
-// AddGossipKey installs another gossip key on every agent. The error names the agents that failed.
+// AddKey installs another gossip key on every agent. The error names the agents that failed.
 // A partly installed key cannot be used, but does no harm.
-func (c *Client) AddGossipKey(ctx context.Context, key string) error {
+func (c *Gossip) AddKey(ctx context.Context, key string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if err := c.api.Operator().KeyringInstall(key, writing(ctx)); err != nil {
@@ -51,8 +54,8 @@ func (c *Client) AddGossipKey(ctx context.Context, key string) error {
 	return nil
 }
 
-// UseGossipKey makes every agent encrypt with key, which must be installed on all of them.
-func (c *Client) UseGossipKey(ctx context.Context, key string) error {
+// UseKey makes every agent encrypt with key, which must be installed on all of them.
+func (c *Gossip) UseKey(ctx context.Context, key string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if err := c.api.Operator().KeyringUse(key, writing(ctx)); err != nil {
@@ -61,11 +64,11 @@ func (c *Client) UseGossipKey(ctx context.Context, key string) error {
 	return nil
 }
 
-// KeepGossipKey removes all gossip keys except key, the one in use, from every agent.
-func (c *Client) KeepGossipKey(ctx context.Context, key string) error {
+// KeepKey removes all gossip keys except key, the one in use, from every agent.
+func (c *Gossip) KeepKey(ctx context.Context, key string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	rings, err := c.api.Operator().KeyringList((&api.QueryOptions{}).WithContext(ctx))
+	rings, err := c.api.Operator().KeyringList(reading(ctx))
 	if err != nil {
 		return failed("list the gossip keys", err)
 	}
@@ -82,14 +85,9 @@ func (c *Client) KeepGossipKey(ctx context.Context, key string) error {
 	return nil
 }
 
-// JoinMember makes the local agent exchange its gossip state with the agent at an IP address. Two
+// Join makes the local agent exchange its gossip state with the agent at an IP address. Two
 // agents that consider each other failed recover at once. By itself, gossip retries a failed member
 // only every 30 s.
-func (c *Client) JoinMember(ctx context.Context, address string) error {
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
-	if _, err := c.api.Raw().Write("/v1/agent/join/"+url.PathEscape(address), nil, nil, writing(ctx)); err != nil {
-		return failed("join the Consul agent at "+address, err)
-	}
-	return nil
+func (c *Gossip) Join(ctx context.Context, address string) error {
+	return c.command(ctx, "join the Consul agent at "+address, "/v1/agent/join/"+url.PathEscape(address))
 }

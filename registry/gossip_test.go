@@ -25,11 +25,11 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 	b := registrytest.StartWith(t, conf("b", "127.10.1.72", former))
 	third := registrytest.StartWith(t, conf("c", "127.10.1.73", former))
 	c := a.Client()
-	check(t, c.WaitVoter(ctx, "b"))
-	check(t, c.WaitVoter(ctx, "c"))
+	check(t, c.Raft.WaitVoter(ctx, "b"))
+	check(t, c.Raft.WaitVoter(ctx, "c"))
 	alive := func(names ...string) func() bool {
 		return func() bool {
-			got, err := c.AliveMembers(ctx)
+			got, err := c.Gossip.Alive(ctx)
 			slices.Sort(got)
 			return err == nil && slices.Equal(got, names)
 		}
@@ -38,12 +38,12 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 
 	// Interrupt one rotation halfway, then complete one with another key.
 	half, key := certs.GossipKey(), certs.GossipKey()
-	check(t, c.AddGossipKey(ctx, half))
-	check(t, c.AddGossipKey(ctx, key))
-	check(t, c.AddGossipKey(ctx, key))
-	check(t, c.UseGossipKey(ctx, key))
+	check(t, c.Gossip.AddKey(ctx, half))
+	check(t, c.Gossip.AddKey(ctx, key))
+	check(t, c.Gossip.AddKey(ctx, key))
+	check(t, c.Gossip.UseKey(ctx, key))
 	for range 2 {
-		check(t, c.KeepGossipKey(ctx, key))
+		check(t, c.Gossip.KeepKey(ctx, key))
 	}
 	rings, err := rawClient(t, a).Operator().KeyringList(nil)
 	check(t, err)
@@ -59,7 +59,7 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 	e := conf("e", "127.10.1.75", former)
 	e.Bootstrap, e.Join = true, nil // a cluster of its own, for want of a better way to see it start
 	stranger := registrytest.StartWith(t, e)
-	if err := stranger.Client().JoinMember(ctx, a.Config.Address); err == nil {
+	if err := stranger.Client().Gossip.Join(ctx, a.Config.Address); err == nil {
 		t.Error("the former key lets in")
 	}
 	if !alive("a", "b", "c", "d")() {
@@ -70,7 +70,7 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 	third.Kill()
 	await(t, "c is missed", alive("a", "b", "d"))
 	d.Kill()
-	if err := c.UseGossipKey(ctx, certs.GossipKey()); err == nil {
+	if err := c.Gossip.UseKey(ctx, certs.GossipKey()); err == nil {
 		t.Error("a key that nobody has is used")
 	}
 }

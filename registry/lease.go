@@ -14,6 +14,9 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
+// Lock takes the leader lock, and manages the sessions that hold it.
+type Lock struct{ *conn }
+
 // SessionTTLFactor is how many TTLs a session lives without renewal. Consul guarantees only one
 // TTL, but its servers double it. So the holder can rely on one TTL, and other nodes may have to
 // wait for two.
@@ -35,7 +38,7 @@ var (
 
 // Lease is a held leader lock. It is safe for concurrent use.
 type Lease struct {
-	c *Client
+	c *Lock
 
 	writes sync.Mutex // held while the leader key is written
 
@@ -75,7 +78,7 @@ const lockDelay = time.Millisecond
 //     transaction that takes the lock.
 //   - ErrHeld if another session holds the lock.
 //   - ErrCheckFailing if the servers see a check as failing or not registered.
-func (c *Client) Acquire(ctx context.Context, value cluster.Leader, ttl time.Duration, checks []cluster.Check) (*Lease, error) {
+func (c *Lock) Acquire(ctx context.Context, value cluster.Leader, ttl time.Duration, checks []cluster.Check) (*Lease, error) {
 	assigned, err := c.electedCondition(ctx, value)
 	if err != nil {
 		return nil, err
@@ -109,8 +112,8 @@ func (c *Client) Acquire(ctx context.Context, value cluster.Leader, ttl time.Dur
 }
 
 // discard destroys an unused session. If that fails, the session expires by its TTL.
-func (c *Client) discard(ctx context.Context, id string) {
-	cleaning, cancel := c.cleanupContext(ctx)
+func (c *Lock) discard(ctx context.Context, id string) {
+	cleaning, cancel := c.withTimeout(context.WithoutCancel(ctx))
 	defer cancel()
 	_, _ = c.api.Session().Destroy(id, writing(cleaning))
 }
@@ -192,7 +195,7 @@ func (l *Lease) resolveSession(ctx context.Context) error {
 
 // electedCondition checks that the "elected" key names this node and epoch, or does not exist. It
 // returns a transaction condition that the key has not changed since.
-func (c *Client) electedCondition(ctx context.Context, value cluster.Leader) (*api.KVTxnOp, error) {
+func (c *Lock) electedCondition(ctx context.Context, value cluster.Leader) (*api.KVTxnOp, error) {
 	pair, err := c.get(ctx, keyElected)
 	if err != nil {
 		return nil, err
@@ -213,7 +216,7 @@ func (c *Client) electedCondition(ctx context.Context, value cluster.Leader) (*a
 
 // createSession uses the raw API, because Consul's client cannot create a session with service
 // checks but no node check, not even serfHealth.
-func (c *Client) createSession(ctx context.Context, node string, ttl time.Duration, bound []cluster.Check) (string, error) {
+func (c *Lock) createSession(ctx context.Context, node string, ttl time.Duration, bound []cluster.Check) (string, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	checks := []api.ServiceCheck{}
@@ -244,10 +247,10 @@ func checkRefused(body string) bool {
 
 // CheckHealth returns an error that wraps ErrCheckFailing if the local agent has one of the checks
 // as critical or does not know it. The servers may lag behind the agent.
-func (c *Client) CheckHealth(ctx context.Context, checks []cluster.Check) error {
+func (c *Lock) CheckHealth(ctx context.Context, checks []cluster.Check) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	known, err := c.api.Agent().ChecksWithFilterOpts("", (&api.QueryOptions{}).WithContext(ctx))
+	known, err := c.api.Agent().ChecksWithFilterOpts("", reading(ctx))
 	if err != nil {
 		return failed("ask the agent for its checks", err)
 	}
@@ -261,7 +264,7 @@ func (c *Client) CheckHealth(ctx context.Context, checks []cluster.Check) error 
 
 // Adopt takes over and renews the lock that node held in epoch before its daemon restarted. The
 // error wraps ErrSessionGone if the lock is free or belongs to another node or epoch.
-func (c *Client) Adopt(ctx context.Context, node string, epoch cluster.Epoch) (*Lease, error) {
+func (c *Lock) Adopt(ctx context.Context, node string, epoch cluster.Epoch) (*Lease, error) {
 	pair, err := c.get(ctx, keyLeader)
 	if err != nil {
 		return nil, err
@@ -303,14 +306,14 @@ func (l *Lease) Renew(ctx context.Context) error {
 
 // Renew extends a session on behalf of a node whose own agent cannot reach Consul's leader. It
 // returns the same errors as Lease.Renew.
-func (c *Client) Renew(ctx context.Context, session string) error {
+func (c *Lock) Renew(ctx context.Context, session string) error {
 	_, err := c.renew(ctx, session)
 	return err
 }
 
 // renew renews a session, and confirms "not found" with a consistent read. A new Consul leader
 // answers renewals before it has applied its log, and so can deny sessions that exist.
-func (c *Client) renew(ctx context.Context, id string) (*api.SessionEntry, error) {
+func (c *Lock) renew(ctx context.Context, id string) (*api.SessionEntry, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	for {
@@ -328,7 +331,7 @@ func (c *Client) renew(ctx context.Context, id string) (*api.SessionEntry, error
 	}
 }
 
-func (c *Client) renewOnce(ctx context.Context, id string) (*api.SessionEntry, error) {
+func (c *Lock) renewOnce(ctx context.Context, id string) (*api.SessionEntry, error) {
 	entry, _, err := c.api.Session().Renew(id, writing(ctx))
 	switch {
 	case err != nil && isStatus(err, http.StatusNotFound), err == nil && entry == nil:

@@ -27,7 +27,7 @@ var bound = []cluster.Check{cluster.CheckPort, cluster.CheckAnswer}
 // checks registers those checks with a long TTL, and waits until the catalog has them.
 func (f *fixture) checks(t *testing.T) {
 	t.Helper()
-	check(t, f.RegisterChecks(t.Context(), f.server.Config.Name, map[cluster.Check]time.Duration{
+	check(t, f.Checks.Register(t.Context(), f.server.Config.Name, map[cluster.Check]time.Duration{
 		cluster.CheckPort: time.Hour, cluster.CheckAnswer: time.Hour,
 	}))
 	await(t, "the checks are in the catalog", func() bool { return len(f.health(t)) == 3 })
@@ -35,14 +35,14 @@ func (f *fixture) checks(t *testing.T) {
 
 func (f *fixture) health(t *testing.T) map[string]registry.CheckState {
 	t.Helper()
-	health, err := f.Health(t.Context())
+	health, err := f.Checks.Health(t.Context())
 	check(t, err)
 	return health[registrytest.NodeName("127.10.1.1")]
 }
 
 func (f *fixture) acquire(t *testing.T, ttl time.Duration) *registry.Lease {
 	t.Helper()
-	lease, err := f.Acquire(t.Context(), cluster.Leader{Node: "a", Epoch: 1}, ttl, nil)
+	lease, err := f.Lock.Acquire(t.Context(), cluster.Leader{Node: "a", Epoch: 1}, ttl, nil)
 	check(t, err)
 	return lease
 }
@@ -56,7 +56,7 @@ func (f *fixture) sessions(t *testing.T) []*api.SessionEntry {
 
 func testLockHeld(t *testing.T, f *fixture) {
 	lease := f.acquire(t, long)
-	_, err := f.Acquire(t.Context(), cluster.Leader{Node: "b", Epoch: 1}, long, nil)
+	_, err := f.Lock.Acquire(t.Context(), cluster.Leader{Node: "b", Epoch: 1}, long, nil)
 	want(t, err, registry.ErrHeld)
 	sessions := f.sessions(t)
 	if len(sessions) != 1 || sessions[0].ID != lease.ID() {
@@ -73,13 +73,13 @@ func testLockHeld(t *testing.T, f *fixture) {
 
 func testLockAssigned(t *testing.T, f *fixture) {
 	f.checks(t)
-	_, err := f.SetElected(t.Context(), cluster.View{}, cluster.Assignment{Node: "b", Epoch: 2})
+	_, err := f.Store.SetElected(t.Context(), cluster.View{}, cluster.Assignment{Node: "b", Epoch: 2})
 	check(t, err)
 	for _, l := range []cluster.Leader{{Node: "a", Epoch: 1}, {Node: "a", Epoch: 2}, {Node: "b", Epoch: 1}} {
-		_, err := f.Acquire(t.Context(), l, long, nil)
+		_, err := f.Lock.Acquire(t.Context(), l, long, nil)
 		want(t, err, registry.ErrSuperseded)
 	}
-	_, err = f.Acquire(t.Context(), cluster.Leader{Node: "b", Epoch: 2}, long, nil)
+	_, err = f.Lock.Acquire(t.Context(), cluster.Leader{Node: "b", Epoch: 2}, long, nil)
 	check(t, err)
 }
 
@@ -87,11 +87,11 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	f.checks(t)
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
-	lease, err := f.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
+	lease, err := f.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
 	check(t, err)
-	check(t, f.CheckHealth(ctx, bound))
+	check(t, f.Lock.CheckHealth(ctx, bound))
 	freed, held := make(chan time.Time, 1), make(chan bool, 1)
-	go f.Watch(ctx, func(v cluster.View) {
+	go f.Store.Watch(ctx, func(v cluster.View) {
 		if v.Leader.Held {
 			held <- true
 		} else {
@@ -100,7 +100,7 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	}, nil)
 	<-held
 	start := time.Now()
-	check(t, f.Post(ctx, cluster.CheckAnswer, false, "no answer"))
+	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, false, "no answer"))
 	select {
 	case at := <-freed:
 		t.Logf("from the failed check to the watch of the free lock: %s", at.Sub(start))
@@ -112,13 +112,13 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	if v := f.view(t); v.Leader.Node != "a" || v.Leader.Ready {
 		t.Errorf("the last leader is not on record: %+v", v.Leader)
 	}
-	want(t, f.CheckHealth(ctx, bound), registry.ErrCheckFailing)
-	_, err = f.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
+	want(t, f.Lock.CheckHealth(ctx, bound), registry.ErrCheckFailing)
+	_, err = f.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
 	want(t, err, registry.ErrCheckFailing)
 	check(t, lease.Release(ctx))
 
 	// Another node can take the lock at once, without a lock delay.
-	check(t, f.Post(ctx, cluster.CheckAnswer, true, "answers"))
+	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
 	await(t, "the check passes again", func() bool { return f.health(t)[string(cluster.CheckAnswer)].OK })
 	f.acquire(t, long)
 }
@@ -132,7 +132,7 @@ func testLockBound(t *testing.T, f *fixture) {
 	value := cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 4}
 	check(t, lease.Update(ctx, value))
 	seen := make(chan cluster.Leader, 16)
-	go f.Watch(ctx, func(v cluster.View) { seen <- v.Leader }, nil)
+	go f.Store.Watch(ctx, func(v cluster.View) { seen <- v.Leader }, nil)
 	first := <-seen
 	check(t, lease.Bind(ctx, bound))
 	last := <-seen
@@ -148,11 +148,11 @@ func testLockBound(t *testing.T, f *fixture) {
 	check(t, lease.Update(ctx, value))
 
 	// A check that fails only on the servers also blocks Bind. The lock is kept.
-	check(t, f.Post(ctx, cluster.CheckAnswer, false, "no answer"))
+	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, false, "no answer"))
 	await(t, "the lock is free", func() bool { return !f.view(t).Leader.Held })
 	free := f.acquire(t, long)
 	f.outdated(t, cluster.CheckAnswer)
-	check(t, f.CheckHealth(ctx, bound))
+	check(t, f.Lock.CheckHealth(ctx, bound))
 	want(t, free.Bind(ctx, bound), registry.ErrCheckFailing)
 	check(t, free.Renew(ctx))
 	if l := f.view(t).Leader; !l.Held || l.Session != free.ID() {
@@ -163,7 +163,7 @@ func testLockBound(t *testing.T, f *fixture) {
 // outdated makes a check pass on the agent and fail on the servers.
 func (f *fixture) outdated(t *testing.T, c cluster.Check) {
 	t.Helper()
-	check(t, f.Post(t.Context(), c, true, "answers"))
+	check(t, f.Checks.Post(t.Context(), c, true, "answers"))
 	await(t, "the check passes", func() bool { return f.health(t)[string(c)].OK })
 	f.fails(t, &api.AgentCheck{CheckID: c.ID(), Name: string(c), ServiceID: cluster.ServiceID})
 }
@@ -185,7 +185,7 @@ func testLockBoundUnheard(t *testing.T, f *fixture) {
 		way := cutter(t, f.server, done)
 		through, err := registry.Open(registry.Config{Address: way.address, Token: f.server.Token})
 		check(t, err)
-		lease, err := through.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, nil)
+		lease, err := through.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, nil)
 		check(t, err)
 		before := lease.ID()
 		way.cut.Store(true)
@@ -231,12 +231,12 @@ func (f *fixture) failingClient(t *testing.T, path string, code int) (*registry.
 // Commands retry after any server error. Daemons get the error at once.
 func testRetry(t *testing.T, f *fixture) {
 	ctx := t.Context()
-	check(t, f.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
-	check(t, f.AddNode(ctx, cluster.Node{Name: "beta", Address: "10.0.0.2", Kind: cluster.Manager}))
+	check(t, f.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	check(t, f.Store.AddNode(ctx, cluster.Node{Name: "beta", Address: "10.0.0.2", Kind: cluster.Manager}))
 	for path, call := range map[string]func(*registry.Client) error{
-		"/v1/health":  func(c *registry.Client) error { _, err := c.Health(ctx); return err },
-		"/v1/catalog": func(c *registry.Client) error { return c.RemovePeer(ctx, "beta") },
-		"/v1/txn":     func(c *registry.Client) error { return c.RemoveNode(ctx, "beta", "alpha") },
+		"/v1/health":  func(c *registry.Client) error { _, err := c.Checks.Health(ctx); return err },
+		"/v1/catalog": func(c *registry.Client) error { return c.Raft.RemovePeer(ctx, "beta") },
+		"/v1/txn":     func(c *registry.Client) error { return c.Store.RemoveNode(ctx, "beta", "alpha") },
 	} {
 		c, failures := f.failingClient(t, path, http.StatusInternalServerError)
 		failures.Store(3)
@@ -250,9 +250,9 @@ func testSessionNotKnownYet(t *testing.T, f *fixture) {
 	lease := f.acquire(t, time.Minute)
 	c, failures := f.failingClient(t, "/v1/session/renew", http.StatusNotFound)
 	failures.Store(1)
-	check(t, c.Renew(t.Context(), lease.ID()))
+	check(t, c.Lock.Renew(t.Context(), lease.ID()))
 	check(t, lease.Release(t.Context()))
-	want(t, c.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
+	want(t, c.Lock.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
 }
 
 // way is a proxy to Consul's API that can drop transactions or their responses.
@@ -294,12 +294,12 @@ func testLockExpires(t *testing.T, f *fixture) {
 	if took < short {
 		t.Errorf("the lock was free after %s, before its TTL was over", took)
 	}
-	want(t, f.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
+	want(t, f.Lock.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
 
 	// Another node can renew the session.
 	next := f.acquire(t, short)
 	for range 12 {
-		check(t, f.server.Client().Renew(t.Context(), next.ID()))
+		check(t, f.server.Client().Lock.Renew(t.Context(), next.ID()))
 		time.Sleep(short / 4)
 	}
 	check(t, next.Update(t.Context(), cluster.Leader{Node: "a", Epoch: 1, Ready: true}))
@@ -308,18 +308,18 @@ func testLockExpires(t *testing.T, f *fixture) {
 func testAdopt(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	lease := f.acquire(t, long)
-	again, err := f.server.Client().Adopt(ctx, "a", 1)
+	again, err := f.server.Client().Lock.Adopt(ctx, "a", 1)
 	check(t, err)
 	if again.ID() != lease.ID() || again.TTL() != long {
 		t.Errorf("adopted %s with TTL %s", again.ID(), again.TTL())
 	}
 	check(t, again.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true}))
-	_, err = f.Adopt(ctx, "b", 1)
+	_, err = f.Lock.Adopt(ctx, "b", 1)
 	want(t, err, registry.ErrSessionGone)
-	_, err = f.Adopt(ctx, "a", 2)
+	_, err = f.Lock.Adopt(ctx, "a", 2)
 	want(t, err, registry.ErrSessionGone)
 	check(t, again.Release(ctx))
-	_, err = f.Adopt(ctx, "a", 1)
+	_, err = f.Lock.Adopt(ctx, "a", 1)
 	want(t, err, registry.ErrSessionGone)
 }
 
@@ -345,9 +345,9 @@ func testRelease(t *testing.T, f *fixture) {
 
 func testChecks(t *testing.T, f *fixture) {
 	ctx := t.Context()
-	want(t, f.Post(ctx, cluster.CheckPort, true, ""), registry.ErrNotRegistered)
+	want(t, f.Checks.Post(ctx, cluster.CheckPort, true, ""), registry.ErrNotRegistered)
 	f.checks(t)
-	check(t, f.Post(ctx, cluster.CheckPort, false, "refused"))
+	check(t, f.Checks.Post(ctx, cluster.CheckPort, false, "refused"))
 	await(t, "the failure is known", func() bool { return f.health(t)["postgres-port"] == registry.CheckState{Output: "refused"} })
 	f.checks(t) // a daemon that restarts
 	if h := f.health(t); h["postgres-port"].OK || !h["postgres-answer"].OK || !h[registry.SerfHealth].OK {
@@ -357,17 +357,17 @@ func testChecks(t *testing.T, f *fixture) {
 	// The servers disagree with the agent, which believes that it is in sync.
 	node := f.server.Config.Name
 	told := func(wanted bool) func() bool {
-		return func() bool { got, err := f.ChecksInSync(ctx, node); return err == nil && got == wanted }
+		return func() bool { got, err := f.Checks.InSync(ctx, node); return err == nil && got == wanted }
 	}
 	// An agent that still has to sync a check's output would repair this by itself.
-	check(t, f.Post(ctx, cluster.CheckAnswer, true, "answers"))
+	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
 	await(t, "the text is told", func() bool { return f.health(t)["postgres-answer"].Output == "answers" })
 	await(t, "all is told", told(true))
 	f.outdated(t, cluster.CheckAnswer)
 	if !told(false)() || f.health(t)["postgres-answer"].OK {
 		t.Errorf("the servers have %+v", f.health(t))
 	}
-	check(t, f.Post(ctx, cluster.CheckAnswer, true, "answers"))
+	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
 	if !told(false)() {
 		t.Error("a post that is the same as the last was told")
 	}
@@ -378,9 +378,9 @@ func testChecks(t *testing.T, f *fixture) {
 	}
 
 	// A check without updates fails when its TTL expires.
-	check(t, f.RegisterChecks(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Second}))
+	check(t, f.Checks.Register(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Second}))
 	await(t, "the TTL ends", func() bool { return !f.health(t)["postgres-answer"].OK })
-	check(t, f.RegisterChecks(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
+	check(t, f.Checks.Register(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
 	await(t, "the port check is still there", func() bool { return len(f.health(t)) == 3 })
 	if f.health(t)["postgres-answer"].OK {
 		t.Error("registering again made a check pass whose TTL had ended")

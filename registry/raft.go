@@ -13,6 +13,9 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
+// Raft manages Consul's servers and their leader.
+type Raft struct{ *conn }
+
 // Server is one Consul server in the Raft configuration.
 type Server struct {
 	ID      string
@@ -25,9 +28,9 @@ type Server struct {
 // ErrUnknownServer means that no Consul server runs on a node of this name.
 var ErrUnknownServer = errors.New("no consul server of this name")
 
-// RaftLeader returns the node that runs Consul's leader, as far as the local agent knows. Without a
+// Leader returns the node that runs Consul's leader, as far as the local agent knows. Without a
 // leader it returns false and no error.
-func (c *Client) RaftLeader(ctx context.Context) (node string, ok bool, err error) {
+func (c *Raft) Leader(ctx context.Context) (node string, ok bool, err error) {
 	servers, err := c.servers(ctx, true)
 	if err != nil {
 		return "", false, err
@@ -40,9 +43,9 @@ func (c *Client) RaftLeader(ctx context.Context) (node string, ok bool, err erro
 	return "", false, nil
 }
 
-// LeaderHeard returns when the local server last heard from Consul's leader. RaftLeader can name a
+// LeaderHeard returns when the local server last heard from Consul's leader. Leader can name a
 // leader for seconds after it has gone. Without a leader, known is false and there is no error.
-func (c *Client) LeaderHeard(ctx context.Context) (at time.Time, known bool, err error) {
+func (c *Raft) LeaderHeard(ctx context.Context) (at time.Time, known bool, err error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	_, meta, err := c.api.KV().Get(keyCluster, (&api.QueryOptions{AllowStale: true}).WithContext(ctx))
@@ -53,9 +56,9 @@ func (c *Client) LeaderHeard(ctx context.Context) (at time.Time, known bool, err
 }
 
 // Servers returns the Raft configuration from Consul's leader.
-func (c *Client) Servers(ctx context.Context) ([]Server, error) { return c.servers(ctx, false) }
+func (c *Raft) Servers(ctx context.Context) ([]Server, error) { return c.servers(ctx, false) }
 
-func (c *Client) servers(ctx context.Context, stale bool) ([]Server, error) {
+func (c *Raft) servers(ctx context.Context, stale bool) ([]Server, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	conf, err := c.api.Operator().RaftGetConfiguration((&api.QueryOptions{AllowStale: stale}).WithContext(ctx))
@@ -69,7 +72,7 @@ func (c *Client) servers(ctx context.Context, stale bool) ([]Server, error) {
 	return servers, nil
 }
 
-func (c *Client) server(ctx context.Context, node string) (Server, error) {
+func (c *Raft) server(ctx context.Context, node string) (Server, error) {
 	servers, err := c.Servers(ctx)
 	if err != nil {
 		return Server{}, err
@@ -82,8 +85,8 @@ func (c *Client) server(ctx context.Context, node string) (Server, error) {
 	return Server{}, fmt.Errorf("server on %s: %w", node, ErrUnknownServer)
 }
 
-// TransferRaftLeader hands Consul's leadership to the server on toNode.
-func (c *Client) TransferRaftLeader(ctx context.Context, toNode string) error {
+// Transfer hands Consul's leadership to the server on toNode.
+func (c *Raft) Transfer(ctx context.Context, toNode string) error {
 	s, err := c.server(ctx, toNode)
 	if err != nil || s.Leader {
 		return err
@@ -91,7 +94,7 @@ func (c *Client) TransferRaftLeader(ctx context.Context, toNode string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	doing := "transfer Raft leadership to " + toNode
-	done, err := c.api.Operator().RaftLeaderTransfer(s.ID, (&api.QueryOptions{}).WithContext(ctx))
+	done, err := c.api.Operator().RaftLeaderTransfer(s.ID, reading(ctx))
 	if err != nil {
 		return failed(doing, err)
 	}
@@ -102,7 +105,7 @@ func (c *Client) TransferRaftLeader(ctx context.Context, toNode string) error {
 }
 
 // WaitVoter waits until the server on node is a Raft voter, or ctx ends.
-func (c *Client) WaitVoter(ctx context.Context, node string) error {
+func (c *Raft) WaitVoter(ctx context.Context, node string) error {
 	for {
 		s, err := c.server(ctx, node)
 		if err == nil && s.Voter {
@@ -117,7 +120,7 @@ func (c *Client) WaitVoter(ctx context.Context, node string) error {
 // RemovePeer removes a node's server from Raft, gossip and the catalog. Its agent must be stopped,
 // or it would rejoin. RemovePeer is idempotent. Retry after ErrUnavailable, because the removed
 // server may have been Consul's leader.
-func (c *Client) RemovePeer(ctx context.Context, node string) error {
+func (c *Raft) RemovePeer(ctx context.Context, node string) error {
 	s, err := c.server(ctx, node)
 	if err != nil && !errors.Is(err, ErrUnknownServer) {
 		return err
@@ -129,7 +132,7 @@ func (c *Client) RemovePeer(ctx context.Context, node string) error {
 			return failed("remove Raft peer "+node, err)
 		}
 	}
-	q := (&api.QueryOptions{}).WithContext(ctx)
+	q := reading(ctx)
 	err = c.api.Agent().ForceLeaveOptions(node, api.ForceLeaveOpts{}, q)
 	if err != nil && !isStatus(err, http.StatusNotFound) && !isStatus(err, http.StatusInternalServerError) {
 		return failed("force "+node+" to leave", err)
@@ -144,7 +147,7 @@ func (c *Client) RemovePeer(ctx context.Context, node string) error {
 // EnsureAutopilot keeps Consul from removing dead servers: a manager stays a member, with its
 // sessions, until an operator removes it. The agents' configuration may not take effect, so
 // EnsureAutopilot writes the settings and reads them back.
-func (c *Client) EnsureAutopilot(ctx context.Context) error {
+func (c *Raft) EnsureAutopilot(ctx context.Context) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	for range casAttempts {
@@ -167,8 +170,8 @@ func (c *Client) EnsureAutopilot(ctx context.Context) error {
 }
 
 // autopilot reads the autopilot configuration. A newly elected leader may not have one yet.
-func (c *Client) autopilot(ctx context.Context) (*api.AutopilotConfiguration, error) {
-	conf, err := c.api.Operator().AutopilotGetConfiguration((&api.QueryOptions{}).WithContext(ctx))
+func (c *Raft) autopilot(ctx context.Context) (*api.AutopilotConfiguration, error) {
+	conf, err := c.api.Operator().AutopilotGetConfiguration(reading(ctx))
 	if err != nil {
 		return nil, failed("read autopilot configuration", err)
 	}
@@ -184,24 +187,3 @@ const (
 	// busy host does not become a voter.
 	lastContact = time.Second
 )
-
-// Leave makes the local agent leave the cluster permanently: it gives up its vote, notifies the
-// other members, and exits. Leave returns once the agent has started to do so.
-func (c *Client) Leave(ctx context.Context) error {
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
-	if _, err := c.api.Raw().Write("/v1/agent/leave", nil, nil, writing(ctx)); err != nil {
-		return failed("leave Consul", err)
-	}
-	return nil
-}
-
-// ReloadAgent makes the local agent reload its configuration and certificates.
-func (c *Client) ReloadAgent(ctx context.Context) error {
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
-	if _, err := c.api.Raw().Write("/v1/agent/reload", nil, nil, writing(ctx)); err != nil {
-		return failed("reload Consul", err)
-	}
-	return nil
-}

@@ -121,14 +121,14 @@ func want(t *testing.T, err, target error) {
 
 func (f *fixture) view(t *testing.T) cluster.View {
 	t.Helper()
-	v, err := f.View(t.Context())
+	v, err := f.Store.View(t.Context())
 	check(t, err)
 	return v
 }
 
 func (f *fixture) cluster(t *testing.T) {
 	t.Helper()
-	check(t, f.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema, Created: time.Now()}))
+	check(t, f.Store.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema, Created: time.Now()}))
 }
 
 // await waits until f returns true.
@@ -148,15 +148,15 @@ func testEmptyStore(t *testing.T, f *fixture) {
 	if v.Info != nil || len(v.Nodes) != 0 || v.Leader.Held || v.ElectedIndex != 0 || v.Index == 0 {
 		t.Errorf("view of an empty store: %+v", v)
 	}
-	_, _, err := f.SetOptions(t.Context(), cluster.Options{"sync_mode": "strict"})
+	_, _, err := f.Store.SetOptions(t.Context(), cluster.Options{"sync_mode": "strict"})
 	want(t, err, registry.ErrNoCluster)
-	want(t, f.AddNode(t.Context(), cluster.Node{Name: "n1"}), registry.ErrNoCluster)
+	want(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n1"}), registry.ErrNoCluster)
 }
 
 func testCreateCluster(t *testing.T, f *fixture) {
 	f.cluster(t)
 	f.cluster(t) // the same start, repeated
-	err := f.CreateCluster(t.Context(), cluster.Info{ID: "c2"})
+	err := f.Store.CreateCluster(t.Context(), cluster.Info{ID: "c2"})
 	want(t, err, registry.ErrClusterExists)
 	if v := f.view(t); v.Info.ID != "c1" {
 		t.Errorf("cluster: %+v", v.Info)
@@ -165,10 +165,10 @@ func testCreateCluster(t *testing.T, f *fixture) {
 
 func testPause(t *testing.T, f *fixture) {
 	ctx := t.Context()
-	if _, err := f.SetPause(ctx, &cluster.Pause{By: "a"}); !errors.Is(err, registry.ErrNoCluster) {
+	if _, err := f.Store.SetPause(ctx, &cluster.Pause{By: "a"}); !errors.Is(err, registry.ErrNoCluster) {
 		t.Errorf("without a cluster: %v", err)
 	}
-	if err := f.CreateCluster(ctx, cluster.Info{ID: "x", Options: cluster.Options{"priority": "1"}}); err != nil {
+	if err := f.Store.CreateCluster(ctx, cluster.Info{ID: "x", Options: cluster.Options{"priority": "1"}}); err != nil {
 		t.Fatal(err)
 	}
 	for _, step := range []struct {
@@ -178,11 +178,11 @@ func testPause(t *testing.T, f *fixture) {
 	}{
 		{nil, false, ""}, {&cluster.Pause{By: "a"}, true, "a"}, {&cluster.Pause{By: "b"}, false, "a"}, {nil, true, ""}, {&cluster.Pause{By: "b"}, true, "b"},
 	} {
-		changed, err := f.SetPause(ctx, step.pause)
+		changed, err := f.Store.SetPause(ctx, step.pause)
 		if err != nil || changed != step.changed {
 			t.Errorf("%v: changed %v, %v", step.pause, changed, err)
 		}
-		v, err := f.View(ctx)
+		v, err := f.Store.View(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -194,9 +194,9 @@ func testPause(t *testing.T, f *fixture) {
 
 func testOptions(t *testing.T, f *fixture) {
 	f.cluster(t)
-	_, _, err := f.SetOptions(t.Context(), cluster.Options{"sync_mode": "strict", "priority": "5"})
+	_, _, err := f.Store.SetOptions(t.Context(), cluster.Options{"sync_mode": "strict", "priority": "5"})
 	check(t, err)
-	_, got, err := f.SetOptions(t.Context(), cluster.Options{"priority": ""})
+	_, got, err := f.Store.SetOptions(t.Context(), cluster.Options{"priority": ""})
 	check(t, err)
 	if len(got) != 1 || f.view(t).Info.Options["sync_mode"] != "strict" {
 		t.Errorf("options: %v", got)
@@ -207,25 +207,25 @@ func testNodes(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	f.cluster(t)
 	n := cluster.Node{Name: "n1", Address: "10.0.0.1", Kind: cluster.Manager, Key: "aa"}
-	check(t, f.AddNode(ctx, n))
+	check(t, f.Store.AddNode(ctx, n))
 	n.Version = "2" // the join was repeated after an upgrade
-	check(t, f.AddNode(ctx, n))
-	want(t, f.AddNode(ctx, cluster.Node{Name: "n1", Address: "10.0.0.2", Key: "bb"}), registry.ErrNameTaken)
-	want(t, f.UpdateNode(ctx, "n2", func(*cluster.Node) error { return nil }), registry.ErrUnknownNode)
+	check(t, f.Store.AddNode(ctx, n))
+	want(t, f.Store.AddNode(ctx, cluster.Node{Name: "n1", Address: "10.0.0.2", Key: "bb"}), registry.ErrNameTaken)
+	want(t, f.Store.UpdateNode(ctx, "n2", func(*cluster.Node) error { return nil }), registry.ErrUnknownNode)
 	refused := errors.New("refused")
-	want(t, f.UpdateNode(ctx, "n1", func(*cluster.Node) error { return refused }), refused)
-	check(t, f.UpdateNode(ctx, "n1", func(n *cluster.Node) error { n.Name, n.Key = "other", "ab"; return nil }))
+	want(t, f.Store.UpdateNode(ctx, "n1", func(*cluster.Node) error { return refused }), refused)
+	check(t, f.Store.UpdateNode(ctx, "n1", func(n *cluster.Node) error { n.Name, n.Key = "other", "ab"; return nil }))
 	if got := f.view(t).Nodes["n1"]; got.Name != "n1" || got.Key != "ab" {
 		t.Errorf("node: %+v", got)
 	}
-	want(t, f.RemoveNode(ctx, "n2", "op"), registry.ErrUnknownNode)
-	check(t, f.RemoveNode(ctx, "n1", "op"))
-	check(t, f.RemoveNode(ctx, "n1", "op"))
+	want(t, f.Store.RemoveNode(ctx, "n2", "op"), registry.ErrUnknownNode)
+	check(t, f.Store.RemoveNode(ctx, "n1", "op"))
+	check(t, f.Store.RemoveNode(ctx, "n1", "op"))
 	v := f.view(t)
 	if len(v.Nodes) != 0 || v.Removed["n1"].By != "op" {
 		t.Errorf("after the removal: %+v", v)
 	}
-	check(t, f.AddNode(ctx, n))
+	check(t, f.Store.AddNode(ctx, n))
 	if v := f.view(t); len(v.Removed) != 0 || v.Nodes["n1"].Address != "10.0.0.1" {
 		t.Errorf("after it came back: %+v", v)
 	}
@@ -233,11 +233,11 @@ func testNodes(t *testing.T, f *fixture) {
 
 func testConcurrentUpdates(t *testing.T, f *fixture) {
 	f.cluster(t)
-	check(t, f.AddNode(t.Context(), cluster.Node{Name: "n1"}))
+	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n1"}))
 	var all sync.WaitGroup
 	for range 8 {
 		all.Go(func() {
-			err := f.UpdateNode(t.Context(), "n1", func(n *cluster.Node) error { n.PostgresVer++; return nil })
+			err := f.Store.UpdateNode(t.Context(), "n1", func(n *cluster.Node) error { n.PostgresVer++; return nil })
 			if err != nil {
 				t.Error(err)
 			}
@@ -252,7 +252,7 @@ func testConcurrentUpdates(t *testing.T, f *fixture) {
 func testElected(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	set := func(index uint64, node string, e cluster.Epoch) (bool, error) {
-		return f.SetElected(ctx, cluster.View{ElectedIndex: index}, cluster.Assignment{Node: node, Epoch: e})
+		return f.Store.SetElected(ctx, cluster.View{ElectedIndex: index}, cluster.Assignment{Node: node, Epoch: e})
 	}
 	_, err := set(0, "a", 0)
 	want(t, err, registry.ErrOldEpoch)
@@ -285,11 +285,11 @@ func testElected(t *testing.T, f *fixture) {
 func testSync(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	set := cluster.SyncSet{Epoch: 1, Active: "a", Members: []string{"b"}, K: 1}
-	_, err := f.SetSync(ctx, "5f3a6e5c-0000-0000-0000-000000000000", 0, set)
+	_, err := f.Store.SetSync(ctx, "5f3a6e5c-0000-0000-0000-000000000000", 0, set)
 	want(t, err, registry.ErrSessionGone)
 	lease := f.acquire(t, long)
 	write := func(index uint64) bool {
-		ok, err := f.SetSync(ctx, lease.ID(), index, set)
+		ok, err := f.Store.SetSync(ctx, lease.ID(), index, set)
 		check(t, err)
 		return ok
 	}
@@ -309,7 +309,7 @@ func testSync(t *testing.T, f *fixture) {
 		t.Error("the same set does not stand in the way of a write that was begun before")
 	}
 	check(t, lease.Release(ctx))
-	_, err = f.SetSync(ctx, lease.ID(), f.view(t).SyncIndex, set)
+	_, err = f.Store.SetSync(ctx, lease.ID(), f.view(t).SyncIndex, set)
 	want(t, err, registry.ErrSessionGone)
 }
 
@@ -322,21 +322,21 @@ func testMalformed(t *testing.T, f *fixture) {
 	put("understudy/of-tomorrow", "anything")
 	f.view(t)
 	put("understudy/cluster", `{"id":"c1","schema":99}`)
-	_, err := f.View(t.Context())
+	_, err := f.Store.View(t.Context())
 	want(t, err, registry.ErrMalformed)
 	put("understudy/cluster", `{`)
-	_, err = f.View(t.Context())
+	_, err = f.Store.View(t.Context())
 	want(t, err, registry.ErrMalformed)
 }
 
 func testAutopilot(t *testing.T, f *fixture) {
-	check(t, f.EnsureAutopilot(t.Context()))
+	check(t, f.Raft.EnsureAutopilot(t.Context()))
 	conf, err := f.raw.Operator().AutopilotGetConfiguration(nil)
 	check(t, err)
 	if conf.CleanupDeadServers {
 		t.Error("dead servers would be removed")
 	}
-	node, ok, err := f.RaftLeader(t.Context())
+	node, ok, err := f.Raft.Leader(t.Context())
 	if node != registrytest.NodeName("127.10.1.1") || !ok || err != nil {
 		t.Errorf("raft leader: %q %v %v", node, ok, err)
 	}
@@ -347,21 +347,21 @@ func testEvents(t *testing.T, f *fixture) {
 	start := time.Now().UTC()
 	var first cluster.Event
 	for i := range registry.MaxEvents + 3 {
-		e, err := f.AppendEvent(ctx, cluster.Event{At: start.Add(time.Duration(i) * time.Second), Message: fmt.Sprint(i)})
+		e, err := f.Events.Append(ctx, cluster.Event{At: start.Add(time.Duration(i) * time.Second), Message: fmt.Sprint(i)})
 		check(t, err)
 		if i == registry.MaxEvents {
 			first = e
 		}
 	}
-	_, err := f.AppendEvent(ctx, first) // appended twice
+	_, err := f.Events.Append(ctx, first) // appended twice
 	check(t, err)
-	all, err := f.Events(ctx, time.Time{})
+	all, err := f.Events.List(ctx, time.Time{})
 	check(t, err)
 	sorted := slices.IsSortedFunc(all, func(a, b cluster.Event) int { return a.At.Compare(b.At) })
 	if len(all) != registry.MaxEvents || !sorted || all[0].Message != "3" {
 		t.Errorf("%d events, sorted %v, from %q", len(all), sorted, all[0].Message)
 	}
-	late, err := f.Events(ctx, first.At)
+	late, err := f.Events.List(ctx, first.At)
 	check(t, err)
 	if len(late) != 3 {
 		t.Errorf("%d events since the third last", len(late))
@@ -373,11 +373,11 @@ func testWatchEvents(t *testing.T, f *fixture) {
 	defer cancel()
 	got := make(chan cluster.Event, 10)
 	append := func(e cluster.Event) {
-		_, err := f.AppendEvent(ctx, e)
+		_, err := f.Events.Append(ctx, e)
 		check(t, err)
 	}
 	append(cluster.Event{Message: "before"})
-	go f.WatchEvents(ctx, time.Time{}, func(e cluster.Event) { got <- e })
+	go f.Events.Watch(ctx, time.Time{}, func(e cluster.Event) { got <- e })
 	now := time.Now()
 	for _, e := range []cluster.Event{
 		{Message: "before"}, {Message: "now", At: now}, {Message: "from a slow clock", At: now.Add(-time.Minute)},

@@ -36,11 +36,11 @@ func TestRunnerIsTakenOver(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			_, err := rawClient(t, g.Server).KV().Delete("understudy/nodes/r", nil)
 			check(t, err)
-			check(t, g.root.AddNode(t.Context(), runner))
-			before, err := g.root.View(t.Context())
+			check(t, g.root.Store.AddNode(t.Context(), runner))
+			before, err := g.root.Store.View(t.Context())
 			check(t, err)
 			write("understudy/nodes/r", record)
-			after, err := g.root.View(t.Context())
+			after, err := g.root.Store.View(t.Context())
 			check(t, err)
 			if !reflect.DeepEqual(after.Nodes, before.Nodes) {
 				t.Errorf("the members are now %.200s", fmt.Sprint(after.Nodes))
@@ -50,11 +50,11 @@ func TestRunnerIsTakenOver(t *testing.T) {
 
 	// 'options rollback' applies the old values of the last change that the history lists.
 	t.Run("it rewrites the history", func(t *testing.T) {
-		genuine, err := g.root.AppendEvent(t.Context(), cluster.Event{Node: "m", Kind: cluster.EventPause})
+		genuine, err := g.root.Events.Append(t.Context(), cluster.Event{Node: "m", Kind: cluster.EventPause})
 		check(t, err)
 		withEveryToken(func(raw *api.Client) { _, _ = raw.KV().DeleteTree("understudy-events/", nil) })
 		write("understudy-events/f", `{"id": "f", "node": "m", "kind": "options", "data": [{"name": "sync_mode", "old": "async"}]}`)
-		events, err := g.root.Events(t.Context(), time.Time{})
+		events, err := g.root.Events.List(t.Context(), time.Time{})
 		check(t, err)
 		if len(events) != 1 || events[0].ID != genuine.ID {
 			t.Errorf("the history is now %+v", events)

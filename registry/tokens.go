@@ -13,6 +13,12 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
+// Tokens stores and redeems join tokens.
+type Tokens struct {
+	*conn
+	acl *ACL
+}
+
 // Token is a join token, which admits one node once. Only the hash of its secret is stored.
 type Token struct {
 	ID         string       `json:"id"`
@@ -51,16 +57,16 @@ const (
 	keepTokens = 24 * time.Hour
 )
 
-// CreateToken stores a new token, and deletes tokens that expired more than a day ago. It is
+// Create stores a new token, and deletes tokens that expired more than a day ago. It is
 // idempotent for the same token.
-func (c *Client) CreateToken(ctx context.Context, t Token) error {
-	old, err := c.ListTokens(ctx)
+func (c *Tokens) Create(ctx context.Context, t Token) error {
+	old, err := c.List(ctx)
 	if err != nil {
 		return err
 	}
 	for _, o := range old {
 		if o.Expires.Add(keepTokens).Before(t.Created) {
-			if err := c.RevokeToken(ctx, o.ID); err != nil && !errors.Is(err, ErrTokenUnknown) {
+			if err := c.Revoke(ctx, o.ID); err != nil && !errors.Is(err, ErrTokenUnknown) {
 				return err
 			}
 		}
@@ -76,8 +82,8 @@ func (c *Client) CreateToken(ctx context.Context, t Token) error {
 	return err
 }
 
-// ListTokens returns all tokens, oldest first.
-func (c *Client) ListTokens(ctx context.Context) ([]Token, error) {
+// List returns all tokens, oldest first.
+func (c *Tokens) List(ctx context.Context) ([]Token, error) {
 	pairs, err := c.list(ctx, prefixTokens)
 	if err != nil {
 		return nil, err
@@ -94,9 +100,9 @@ func (c *Client) ListTokens(ctx context.Context) ([]Token, error) {
 	return tokens, nil
 }
 
-// RevokeToken deletes a join token and its admission token. The error wraps ErrTokenUnknown if the
+// Revoke deletes a join token and its admission token. The error wraps ErrTokenUnknown if the
 // token does not exist.
-func (c *Client) RevokeToken(ctx context.Context, id string) error {
+func (c *Tokens) Revoke(ctx context.Context, id string) error {
 	pair, err := c.get(ctx, prefixTokens+id)
 	if err != nil {
 		return err
@@ -104,7 +110,7 @@ func (c *Client) RevokeToken(ctx context.Context, id string) error {
 	if pair == nil {
 		return fmt.Errorf("revoke token %s: %w", id, ErrTokenUnknown)
 	}
-	if err := c.revokeAdmission(ctx, id); err != nil {
+	if err := c.acl.revokeAdmission(ctx, id); err != nil {
 		return err
 	}
 	ctx, cancel := c.withTimeout(ctx)
@@ -115,12 +121,12 @@ func (c *Client) RevokeToken(ctx context.Context, id string) error {
 	return nil
 }
 
-// UseToken redeems a token for one node. Only one of several concurrent callers succeeds, and only
+// Use redeems a token for one node. Only one of several concurrent callers succeeds, and only
 // if no member has its name. The same node with the same key can use the token again, even after it
 // expires, to resume an interrupted join. matches compares the secret with the stored hash.
 //
 // The error wraps ErrTokenUnknown, ErrTokenOther, ErrTokenUsed, ErrTokenExpired or ErrNameTaken.
-func (c *Client) UseToken(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) error {
+func (c *Tokens) Use(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) error {
 	doing := "use token " + id
 	for range casAttempts {
 		old, t, err := c.readUsableToken(ctx, id, matches, by, now)
@@ -142,21 +148,21 @@ func (c *Client) UseToken(ctx context.Context, id string, matches func(hash stri
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
 }
 
-// CheckToken is a dry run of UseToken. It returns the same errors, except for ErrNameTaken.
-func (c *Client) CheckToken(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) error {
+// Check is a dry run of Use. It returns the same errors, except for ErrNameTaken.
+func (c *Tokens) Check(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) error {
 	_, _, err := c.readUsableToken(ctx, id, matches, by, now)
 	return err
 }
 
 // CheckSecret returns an error that wraps ErrTokenUnknown unless the token exists and its secret
 // matches. The token may be expired or used.
-func (c *Client) CheckSecret(ctx context.Context, id string, matches func(hash string) bool) error {
+func (c *Tokens) CheckSecret(ctx context.Context, id string, matches func(hash string) bool) error {
 	_, _, err := c.readToken(ctx, id, matches)
 	return err
 }
 
 // readUsableToken reads a token and checks that it admits the node.
-func (c *Client) readUsableToken(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) (*api.KVPair, Token, error) {
+func (c *Tokens) readUsableToken(ctx context.Context, id string, matches func(hash string) bool, by TokenUse, now time.Time) (*api.KVPair, Token, error) {
 	pair, t, err := c.readToken(ctx, id, matches)
 	if err != nil {
 		return nil, t, err
@@ -165,7 +171,7 @@ func (c *Client) readUsableToken(ctx context.Context, id string, matches func(ha
 }
 
 // readToken reads a token whose secret matches.
-func (c *Client) readToken(ctx context.Context, id string, matches func(hash string) bool) (*api.KVPair, Token, error) {
+func (c *Tokens) readToken(ctx context.Context, id string, matches func(hash string) bool) (*api.KVPair, Token, error) {
 	var t Token
 	pair, err := c.get(ctx, prefixTokens+id)
 	if err != nil {
@@ -202,9 +208,9 @@ func (t Token) admits(by TokenUse, now time.Time) error {
 	return nil
 }
 
-// revokeTokensOf keeps a removed node from rejoining with its old token.
-func (c *Client) revokeTokensOf(ctx context.Context, node string) error {
-	tokens, err := c.ListTokens(ctx)
+// revokeUsedBy keeps a removed node from rejoining with its old token.
+func (c *Tokens) revokeUsedBy(ctx context.Context, node string) error {
+	tokens, err := c.List(ctx)
 	if err != nil {
 		return err
 	}
@@ -212,7 +218,7 @@ func (c *Client) revokeTokensOf(ctx context.Context, node string) error {
 		if t.Used == nil || t.Used.Node != node {
 			continue
 		}
-		if err := c.RevokeToken(ctx, t.ID); err != nil && !errors.Is(err, ErrTokenUnknown) {
+		if err := c.Revoke(ctx, t.ID); err != nil && !errors.Is(err, ErrTokenUnknown) {
 			return err
 		}
 	}

@@ -22,10 +22,10 @@ func testTokens(t *testing.T, f *fixture) {
 		{ID: "free"}, {ID: "late"}, {ID: "for-b", Node: "b"}, {ID: "runners", Kind: cluster.Runner},
 	} {
 		token.SecretHash, token.Created, token.Expires = "hash", now, now.Add(time.Minute)
-		check(t, f.CreateToken(t.Context(), token))
-		check(t, f.CreateToken(t.Context(), token)) // a retry after a lost response
+		check(t, f.Tokens.Create(t.Context(), token))
+		check(t, f.Tokens.Create(t.Context(), token)) // a retry after a lost response
 		token.SecretHash = "other"
-		if f.CreateToken(t.Context(), token) == nil {
+		if f.Tokens.Create(t.Context(), token) == nil {
 			t.Error("an id was used twice")
 		}
 	}
@@ -48,17 +48,17 @@ func testTokens(t *testing.T, f *fixture) {
 		{"bound to another kind", "runners", "hash", a, now, registry.ErrTokenOther},
 		{"bound to this kind", "runners", "hash", b, now, nil},
 	} {
-		err := f.UseToken(t.Context(), step.id, secret(step.secret), step.by, step.at)
+		err := f.Tokens.Use(t.Context(), step.id, secret(step.secret), step.by, step.at)
 		if !errors.Is(err, step.want) || (step.want == nil && err != nil) {
 			t.Errorf("%s: %v, want %v", step.what, err, step.want)
 		}
 	}
-	check(t, f.RevokeToken(t.Context(), "free"))
-	want(t, f.RevokeToken(t.Context(), "free"), registry.ErrTokenUnknown)
+	check(t, f.Tokens.Revoke(t.Context(), "free"))
+	want(t, f.Tokens.Revoke(t.Context(), "free"), registry.ErrTokenUnknown)
 
 	// Creating a token a week later deletes the expired ones.
-	check(t, f.CreateToken(t.Context(), registry.Token{ID: "new", Created: now.Add(168 * time.Hour)}))
-	left, err := f.ListTokens(t.Context())
+	check(t, f.Tokens.Create(t.Context(), registry.Token{ID: "new", Created: now.Add(168 * time.Hour)}))
+	left, err := f.Tokens.List(t.Context())
 	check(t, err)
 	if len(left) != 1 || left[0].ID != "new" {
 		t.Errorf("tokens: %+v", left)
@@ -71,14 +71,14 @@ func testTokenNameInUse(t *testing.T, f *fixture) {
 	f.cluster(t)
 	by := registry.TokenUse{Node: "a", Kind: cluster.Manager, Key: "k1"}
 	for _, id := range []string{"first", "second"} {
-		check(t, f.CreateToken(t.Context(), registry.Token{ID: id, Created: now, Expires: now.Add(time.Hour)}))
+		check(t, f.Tokens.Create(t.Context(), registry.Token{ID: id, Created: now, Expires: now.Add(time.Hour)}))
 	}
-	check(t, f.UseToken(t.Context(), "first", secret(""), by, now))
-	check(t, f.AddNode(t.Context(), cluster.Node{Name: "a"}))
-	check(t, f.UseToken(t.Context(), "first", secret(""), by, now))
+	check(t, f.Tokens.Use(t.Context(), "first", secret(""), by, now))
+	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "a"}))
+	check(t, f.Tokens.Use(t.Context(), "first", secret(""), by, now))
 	by.Key = "k2"
-	want(t, f.UseToken(t.Context(), "second", secret(""), by, now), registry.ErrNameTaken)
-	tokens, err := f.ListTokens(t.Context())
+	want(t, f.Tokens.Use(t.Context(), "second", secret(""), by, now), registry.ErrNameTaken)
+	tokens, err := f.Tokens.List(t.Context())
 	check(t, err)
 	if tokens[1].Used != nil {
 		t.Error("the refused attempt spent the token")
@@ -89,17 +89,17 @@ func testTokenNameInUse(t *testing.T, f *fixture) {
 func testTokensOfRemoved(t *testing.T, f *fixture) {
 	now := time.Now()
 	f.cluster(t)
-	check(t, f.CreateToken(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
+	check(t, f.Tokens.Create(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
 	by := registry.TokenUse{Node: "a", Kind: cluster.Manager, Key: "k"}
-	check(t, f.UseToken(t.Context(), "x", secret(""), by, now))
-	check(t, f.AddNode(t.Context(), cluster.Node{Name: "a"}))
-	check(t, f.RemoveNode(t.Context(), "a", "op"))
-	want(t, f.UseToken(t.Context(), "x", secret(""), by, now), registry.ErrTokenUnknown)
+	check(t, f.Tokens.Use(t.Context(), "x", secret(""), by, now))
+	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "a"}))
+	check(t, f.Store.RemoveNode(t.Context(), "a", "op"))
+	want(t, f.Tokens.Use(t.Context(), "x", secret(""), by, now), registry.ErrTokenUnknown)
 }
 
 func testTokenRace(t *testing.T, f *fixture) {
 	now := time.Now()
-	check(t, f.CreateToken(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
+	check(t, f.Tokens.Create(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
 	var (
 		all  sync.WaitGroup
 		mu   sync.Mutex
@@ -107,7 +107,7 @@ func testTokenRace(t *testing.T, f *fixture) {
 	)
 	for _, node := range []string{"a", "b", "c", "d"} {
 		all.Go(func() {
-			err := f.UseToken(t.Context(), "x", secret(""), registry.TokenUse{Node: node, Kind: cluster.Manager}, now)
+			err := f.Tokens.Use(t.Context(), "x", secret(""), registry.TokenUse{Node: node, Kind: cluster.Manager}, now)
 			mu.Lock()
 			defer mu.Unlock()
 			if err == nil {

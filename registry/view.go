@@ -14,6 +14,12 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
+// Store reads, watches and writes the keys under understudy/.
+type Store struct {
+	*conn
+	tokens *Tokens
+}
+
 const (
 	prefix     = "understudy/"
 	keyCluster = prefix + "cluster"
@@ -26,13 +32,13 @@ const (
 
 // View reads a consistent snapshot of the shared state. If the store holds no cluster, the View's
 // Info is nil. The error wraps ErrMalformed if a value cannot be decoded.
-func (c *Client) View(ctx context.Context) (cluster.View, error) {
+func (c *Store) View(ctx context.Context) (cluster.View, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	return c.view(consistent(ctx))
 }
 
-func (c *Client) view(q *api.QueryOptions) (cluster.View, error) {
+func (c *Store) view(q *api.QueryOptions) (cluster.View, error) {
 	pairs, meta, err := c.api.KV().List(prefix, q)
 	if err != nil {
 		return cluster.View{}, failed("read the cluster's state", err)
@@ -104,7 +110,7 @@ const pollWait = 3 * time.Second
 // While Consul is unreachable, Watch calls failed, if not nil, with an *Unreachable after every
 // attempt. The first view after a failure is always delivered, even if it is unchanged. The
 // callbacks run one at a time and in order.
-func (c *Client) Watch(ctx context.Context, changed func(cluster.View), failed func(error)) error {
+func (c *Store) Watch(ctx context.Context, changed func(cluster.View), failed func(error)) error {
 	var (
 		last  cluster.View
 		fresh bool // last was delivered, and nothing has failed since
@@ -144,7 +150,7 @@ func (c *Client) Watch(ctx context.Context, changed func(cluster.View), failed f
 }
 
 // poll blocks until the state is newer than index. With 0 it returns at once.
-func (c *Client) poll(ctx context.Context, index uint64) (cluster.View, error) {
+func (c *Store) poll(ctx context.Context, index uint64) (cluster.View, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollLimit(index, c.timeout))
 	defer cancel()
 	q := consistent(ctx)

@@ -26,7 +26,7 @@ func watch(t *testing.T, c *registry.Client) watched {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error)
 	go func() {
-		done <- c.Watch(ctx, func(v cluster.View) { w.views <- v }, func(err error) {
+		done <- c.Store.Watch(ctx, func(v cluster.View) { w.views <- v }, func(err error) {
 			var u *registry.Unreachable
 			if !errors.As(err, &u) {
 				t.Errorf("reported %T", err)
@@ -63,11 +63,11 @@ func testWatch(t *testing.T, f *fixture) {
 		t.Error("view without the cluster")
 	}
 	// Writes under other prefixes, or of the same value, are not changes.
-	_, err := f.AppendEvent(ctx, cluster.Event{Message: "elsewhere"})
+	_, err := f.Events.Append(ctx, cluster.Event{Message: "elsewhere"})
 	check(t, err)
-	_, _, err = f.SetOptions(ctx, cluster.Options{"sync_mode": ""})
+	_, _, err = f.Store.SetOptions(ctx, cluster.Options{"sync_mode": ""})
 	check(t, err)
-	check(t, f.AddNode(ctx, cluster.Node{Name: "n1"}))
+	check(t, f.Store.AddNode(ctx, cluster.Node{Name: "n1"}))
 	if v := next(t, "the node", w.views); len(v.Nodes) != 1 || len(v.Info.Options) != 0 {
 		t.Errorf("a view without a change came before the node: %+v", v)
 	}
@@ -80,7 +80,7 @@ func testWatch(t *testing.T, f *fixture) {
 	if v := next(t, "the lock, bound", w.views); !v.Leader.Held || v.Leader.Session != lease.ID() {
 		t.Errorf("leader: %+v", v.Leader)
 	}
-	check(t, f.Post(ctx, cluster.CheckPort, false, "down"))
+	check(t, f.Checks.Post(ctx, cluster.CheckPort, false, "down"))
 	if v := next(t, "the free lock", w.views); v.Leader.Held || v.Leader.Node != "a" {
 		t.Errorf("leader after %s ended: %+v", lease.ID(), v.Leader)
 	}
@@ -96,7 +96,7 @@ func testIndexReset(t *testing.T, f *fixture) {
 	snapshot, _, err := f.raw.Snapshot().Save(nil)
 	check(t, err)
 	defer snapshot.Close()
-	check(t, f.AddNode(t.Context(), cluster.Node{Name: "n1"}))
+	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n1"}))
 	for range 20 {
 		_, err := f.raw.KV().Put(&api.KVPair{Key: "elsewhere", Value: []byte(time.Now().String())}, nil)
 		check(t, err)
@@ -111,7 +111,7 @@ func testIndexReset(t *testing.T, f *fixture) {
 			break
 		}
 	}
-	check(t, f.AddNode(t.Context(), cluster.Node{Name: "n2"}))
+	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n2"}))
 	for {
 		if v := next(t, "a node added later", w.views); v.Nodes["n2"].Name == "n2" {
 			return
@@ -133,7 +133,7 @@ func TestWatchThroughOutages(t *testing.T) {
 	if !first.Since.Equal(second.Since) || first.Err == nil {
 		t.Errorf("unreachable since %s, then since %s: %v", first.Since, second.Since, first.Err)
 	}
-	if _, err := f.View(t.Context()); err == nil {
+	if _, err := f.Store.View(t.Context()); err == nil {
 		t.Error("a view of a server that is down")
 	}
 	if len(w.views) != 0 {
@@ -160,17 +160,17 @@ func TestFrozenAgent(t *testing.T) {
 	c, err := registry.Open(registry.Config{Address: server.Address, Token: server.Token, Timeout: time.Second})
 	check(t, err)
 	defer c.Close()
-	_, err = c.View(t.Context())
+	_, err = c.Store.View(t.Context())
 	check(t, err)
 	server.Signal(syscall.SIGSTOP)
-	_, err = c.View(t.Context())
+	_, err = c.Store.View(t.Context())
 	want(t, err, context.DeadlineExceeded)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	_, err = c.View(ctx)
+	_, err = c.Store.View(ctx)
 	want(t, err, context.Canceled)
 	server.Signal(syscall.SIGCONT)
-	await(t, "it answers again", func() bool { _, err := c.View(t.Context()); return err == nil })
+	await(t, "it answers again", func() bool { _, err := c.Store.View(t.Context()); return err == nil })
 }
 
 // A runner reads and watches through its agent, which is a client.
@@ -186,7 +186,7 @@ func TestRunner(t *testing.T) {
 	if v := next(t, "the cluster", w.views); v.Info == nil {
 		t.Errorf("view: %+v", v)
 	}
-	servers, err := c.Servers(t.Context())
+	servers, err := c.Raft.Servers(t.Context())
 	check(t, err)
 	if len(servers) != 1 || servers[0].Node != registrytest.NodeName("127.10.1.5") {
 		t.Errorf("servers: %+v", servers)

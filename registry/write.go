@@ -29,7 +29,7 @@ var (
 
 // CreateCluster writes the identity of a new cluster into an empty store. It is idempotent for the
 // same ID. If the store holds another cluster, the error wraps ErrClusterExists.
-func (c *Client) CreateCluster(ctx context.Context, info cluster.Info) error {
+func (c *Store) CreateCluster(ctx context.Context, info cluster.Info) error {
 	ok, err := c.cas(ctx, keyCluster, encode(info), 0)
 	if err != nil || ok {
 		return err
@@ -44,7 +44,7 @@ func (c *Client) CreateCluster(ctx context.Context, info cluster.Info) error {
 	return nil
 }
 
-func (c *Client) info(ctx context.Context) (cluster.Info, error) {
+func (c *Store) info(ctx context.Context) (cluster.Info, error) {
 	var info cluster.Info
 	pair, err := c.get(ctx, keyCluster)
 	if err != nil {
@@ -58,7 +58,7 @@ func (c *Client) info(ctx context.Context) (cluster.Info, error) {
 
 // SetOptions merges change into the cluster's options with cluster.Options.With, and returns the
 // old and the new options. The caller must validate them with cluster.CheckOptions.
-func (c *Client) SetOptions(ctx context.Context, change cluster.Options) (before, after cluster.Options, err error) {
+func (c *Store) SetOptions(ctx context.Context, change cluster.Options) (before, after cluster.Options, err error) {
 	err = c.modifyInfo(ctx, func(info *cluster.Info) {
 		before = info.Options
 		info.Options = before.With(change)
@@ -69,7 +69,7 @@ func (c *Client) SetOptions(ctx context.Context, change cluster.Options) (before
 
 // SetPause pauses the cluster, or resumes it if p is nil. It reports whether that changed anything.
 // An existing pause is not overwritten.
-func (c *Client) SetPause(ctx context.Context, p *cluster.Pause) (changed bool, err error) {
+func (c *Store) SetPause(ctx context.Context, p *cluster.Pause) (changed bool, err error) {
 	err = c.modifyInfo(ctx, func(info *cluster.Info) {
 		if changed = (info.Paused == nil) != (p == nil); changed {
 			info.Paused = p
@@ -78,7 +78,7 @@ func (c *Client) SetPause(ctx context.Context, p *cluster.Pause) (changed bool, 
 	return changed, err
 }
 
-func (c *Client) modifyInfo(ctx context.Context, f func(*cluster.Info)) error {
+func (c *Store) modifyInfo(ctx context.Context, f func(*cluster.Info)) error {
 	return c.modify(ctx, keyCluster, func(old *api.KVPair) ([]byte, error) {
 		if old == nil {
 			return nil, ErrNoCluster
@@ -94,8 +94,8 @@ func (c *Client) modifyInfo(ctx context.Context, f func(*cluster.Info)) error {
 
 // AddNode adds n as a member and deletes any tombstone of its name, in one transaction. If the name
 // exists at another address, the error wraps ErrNameTaken. An entry at the same address is
-// replaced. It must be this node's earlier attempt, because UseToken rejects names in use.
-func (c *Client) AddNode(ctx context.Context, n cluster.Node) error {
+// replaced. It must be this node's earlier attempt, as Tokens.Use rejects names in use.
+func (c *Store) AddNode(ctx context.Context, n cluster.Node) error {
 	doing := "add node " + n.Name
 	for range casAttempts {
 		old, err := c.get(ctx, keyNodes+n.Name)
@@ -130,7 +130,7 @@ func (c *Client) AddNode(ctx context.Context, n cluster.Node) error {
 
 // UpdateNode edits a member's entry by compare-and-set, so change may run several times. An error
 // from change aborts the update and is returned. The name cannot be changed.
-func (c *Client) UpdateNode(ctx context.Context, name string, change func(*cluster.Node) error) error {
+func (c *Store) UpdateNode(ctx context.Context, name string, change func(*cluster.Node) error) error {
 	return c.modify(ctx, keyNodes+name, func(old *api.KVPair) ([]byte, error) {
 		if old == nil {
 			return nil, fmt.Errorf("update node %s: %w", name, ErrUnknownNode)
@@ -149,7 +149,7 @@ func (c *Client) UpdateNode(ctx context.Context, name string, change func(*clust
 
 // RemoveNode replaces a member with a tombstone in one transaction, and revokes the join tokens
 // that it used. It is idempotent. For an unknown name the error wraps ErrUnknownNode.
-func (c *Client) RemoveNode(ctx context.Context, name, by string) error {
+func (c *Store) RemoveNode(ctx context.Context, name, by string) error {
 	doing := "remove node " + name
 	tomb := encode(cluster.Tombstone{Node: name, By: by, At: time.Now().UTC()})
 	for range casAttempts {
@@ -165,7 +165,7 @@ func (c *Client) RemoveNode(ctx context.Context, name, by string) error {
 			if gone == nil {
 				return fmt.Errorf("%s: %w", doing, ErrUnknownNode)
 			}
-			return c.revokeTokensOf(ctx, name)
+			return c.tokens.revokeUsedBy(ctx, name)
 		}
 		_, err = c.transact(ctx, doing,
 			&api.KVTxnOp{Verb: api.KVDeleteCAS, Key: keyNodes + name, Index: old.ModifyIndex},
@@ -176,7 +176,7 @@ func (c *Client) RemoveNode(ctx context.Context, name, by string) error {
 		if err != nil {
 			return err
 		}
-		return c.revokeTokensOf(ctx, name)
+		return c.tokens.revokeUsedBy(ctx, name)
 	}
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
 }
@@ -185,7 +185,7 @@ func (c *Client) RemoveNode(ctx context.Context, name, by string) error {
 // unchanged since seen. Otherwise it returns false, so an overtaken election cannot succeed,
 // however late it finishes. The error wraps ErrOldEpoch unless the epoch is greater than the stored
 // one.
-func (c *Client) SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (ok bool, err error) {
+func (c *Store) SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (ok bool, err error) {
 	old, err := c.get(ctx, keyElected)
 	if err != nil {
 		return false, err
@@ -222,7 +222,7 @@ func (c *Client) SetElected(ctx context.Context, seen cluster.View, a cluster.As
 //
 // The session must hold the leader lock, or the error wraps ErrSessionGone. So a node that has seen
 // the lock free has also seen the final sync set.
-func (c *Client) SetSync(ctx context.Context, session string, index uint64, s cluster.SyncSet) (ok bool, err error) {
+func (c *Store) SetSync(ctx context.Context, session string, index uint64, s cluster.SyncSet) (ok bool, err error) {
 	_, err = c.transact(ctx, "publish the sync set",
 		&api.KVTxnOp{Verb: api.KVCheckSession, Key: keyLeader, Session: session},
 		// Consul skips a write that changes nothing, so the flags differ each time.

@@ -20,16 +20,8 @@ import (
 // consul adapts a real Consul client for the watcher.
 type consul struct{ *registry.Client }
 
-func (c consul) Leader(ctx context.Context) (string, bool, error) { return c.RaftLeader(ctx) }
-
-func (c consul) Transfer(ctx context.Context, to string) error { return c.TransferRaftLeader(ctx, to) }
-
-func (c consul) Failed(ctx context.Context) ([]string, error) { return c.FailedMembers(ctx) }
-
-func (c consul) Join(ctx context.Context, address string) error { return c.JoinMember(ctx, address) }
-
 func (c consul) Watch(ctx context.Context, changed func(cluster.View)) error {
-	return c.Client.Watch(ctx, changed, nil)
+	return c.Client.Store.Watch(ctx, changed, nil)
 }
 
 // serfPort stands in for a manager's API. The port is open while the manager's agent runs.
@@ -44,9 +36,7 @@ func (serfPort) Ping(ctx context.Context, n cluster.Node) error {
 }
 
 var (
-	_ watcher.Raft   = consul{}
 	_ watcher.Views  = consul{}
-	_ watcher.Gossip = consul{}
 	_ watcher.Prober = serfPort{}
 )
 
@@ -60,12 +50,12 @@ func TestWatcherOnRealConsul(t *testing.T) {
 	defer cancel()
 	for _, a := range addresses[1:] {
 		servers = append(servers, registrytest.Join(t, a, addresses[0]))
-		if err := client.WaitVoter(ctx, registrytest.NodeName(a)); err != nil {
+		if err := client.Raft.WaitVoter(ctx, registrytest.NodeName(a)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	active := registrytest.NodeName(addresses[0])
-	if node, ok, err := client.RaftLeader(ctx); node != active || !ok || err != nil {
+	if node, ok, err := client.Raft.Leader(ctx); node != active || !ok || err != nil {
 		t.Fatalf("the Raft leader is %q %v %v, want %s", node, ok, err, active)
 	}
 	fill(ctx, t, client, addresses, active)
@@ -73,7 +63,7 @@ func TestWatcherOnRealConsul(t *testing.T) {
 	dir := t.TempDir()
 	options := watcher.Options{
 		Node: active, Verdict: filepath.Join(dir, "verdict.json"), Members: filepath.Join(dir, "members.json"),
-		Views: consul{client}, Raft: consul{client}, Gossip: consul{client}, Prober: serfPort{},
+		Views: consul{client}, Raft: client.Raft, Gossip: client.Gossip, Prober: serfPort{},
 		Gateway: func() (netip.Addr, bool) { return netip.Addr{}, false }, // tests stay on this machine
 		Logger:  slog.New(slog.NewTextHandler(t.Output(), nil)),
 	}
@@ -89,7 +79,7 @@ func TestWatcherOnRealConsul(t *testing.T) {
 
 	start := time.Now()
 	until(ctx, t, "the Raft leader leaves the active node", func() error {
-		node, ok, err := client.RaftLeader(ctx)
+		node, ok, err := client.Raft.Leader(ctx)
 		if err == nil && (!ok || node == active) {
 			err = errors.New("it is " + node)
 		}
@@ -114,19 +104,19 @@ func TestWatcherOnRealConsul(t *testing.T) {
 func fill(ctx context.Context, t *testing.T, client *registry.Client, addresses []string, active string) {
 	t.Helper()
 	info := cluster.Info{ID: "watcher-test", Schema: cluster.Schema, Options: cluster.Options{"minority_after": "2s"}}
-	if err := client.CreateCluster(ctx, info); err != nil {
+	if err := client.Store.CreateCluster(ctx, info); err != nil {
 		t.Fatal(err)
 	}
 	for _, a := range addresses {
 		n := cluster.Node{Name: registrytest.NodeName(a), Address: a, Kind: cluster.Manager}
-		if err := client.AddNode(ctx, n); err != nil {
+		if err := client.Store.AddNode(ctx, n); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if ok, err := client.SetElected(ctx, cluster.View{}, cluster.Assignment{Node: active, Epoch: 1, Reason: "test"}); !ok || err != nil {
+	if ok, err := client.Store.SetElected(ctx, cluster.View{}, cluster.Assignment{Node: active, Epoch: 1, Reason: "test"}); !ok || err != nil {
 		t.Fatalf("set the elected key: %v %v", ok, err)
 	}
-	if _, err := client.Acquire(ctx, cluster.Leader{Node: active, Epoch: 1, Ready: true}, time.Hour, nil); err != nil {
+	if _, err := client.Lock.Acquire(ctx, cluster.Leader{Node: active, Epoch: 1, Ready: true}, time.Hour, nil); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -17,32 +17,20 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// consul is a Consul client that ignores views of another cluster.
-type consul struct {
-	host *node.Host
-	*registry.Client
+// checks adapts Consul's health checks to check-runner's interface.
+type checks struct {
+	*registry.Checks
+	node string
 }
 
-func (c consul) Register(ctx context.Context, ttls map[cluster.Check]time.Duration) error {
-	return c.RegisterChecks(ctx, c.host.Record.Node.Name, ttls)
+func (c checks) Register(ctx context.Context, ttls map[cluster.Check]time.Duration) error {
+	return c.Checks.Register(ctx, c.node, ttls)
 }
 
-func (c consul) ChecksInSync(ctx context.Context) (bool, error) {
-	return c.Client.ChecksInSync(ctx, c.host.Record.Node.Name)
-}
-
-func (c consul) Watch(ctx context.Context, changed func(cluster.View)) error {
-	return c.Client.Watch(ctx, func(v cluster.View) {
-		if err := node.SameCluster(c.host.Record, v); err != nil {
-			c.host.Log.Error("registry", "error", err)
-			return
-		}
-		changed(v)
-	}, nil)
-}
+func (c checks) ChecksInSync(ctx context.Context) (bool, error) { return c.InSync(ctx, c.node) }
 
 // postgres adapts the local server to check-runner's interface.
-type postgres struct{ *pgrepl.Server }
+type postgres struct{ *pgrepl.Monitor }
 
 func (p postgres) Role(ctx context.Context) (checkrunner.Role, error) {
 	o := p.Observe(ctx)
@@ -90,13 +78,7 @@ func (u units) Events(ctx context.Context, changed func(unit string)) error {
 	return manager.Watch(ctx, func(unit string, _ services.State) { changed(unit) })
 }
 
-var (
-	_ checkrunner.Poster     = consul{}
-	_ checkrunner.Views      = consul{}
-	_ checkrunner.Database   = postgres{}
-	_ checkrunner.Units      = units{}
-	_ checkrunner.UnitEvents = units{}
-)
+var _ checkrunner.UnitEvents = units{}
 
 // filesReport returns file-sync's report, and checks the marker of each folder. file-sync sees its
 // folders through bind mounts, so it misses the unmounting of a file system above a folder.

@@ -22,7 +22,7 @@ func run(ctx context.Context, host *node.Host) error {
 	o := checkrunner.Options{
 		Node: host.Record.Node.Name, Kind: host.Record.Node.Kind,
 		Always: host.Config.Services.Always, Leader: host.Config.Services.Leader,
-		Poster: consul{host, reg}, Views: consul{host, reg}, Units: units{host.Units()},
+		Poster: checks{reg.Checks, host.Record.Node.Name}, Views: daemon.Views{Host: host, Store: reg.Store}, Units: units{host.Units()},
 		Files:   func() (cluster.FilesReport, error) { return filesReport(host) },
 		Disk:    func() (int64, error) { return host.Helper().Probe(ctx) },
 		Storage: func(s cluster.StorageReport) error { return statefile.Write(host.Layout.Storage(), s) },
@@ -34,7 +34,7 @@ func run(ctx context.Context, host *node.Host) error {
 			return err
 		}
 		defer pg.Close()
-		o.Database = postgres{pg}
+		o.Database = postgres{pg.Monitor}
 	}
 	return checkrunner.Run(ctx, o)
 }

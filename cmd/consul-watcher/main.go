@@ -33,7 +33,7 @@ func run(ctx context.Context, host *node.Host) error {
 		Node:    host.Record.Node.Name,
 		Verdict: host.Layout.Verdict(),
 		Members: host.Layout.Members(),
-		Views:   consul{host, reg}, Raft: consul{host, reg}, Gossip: consul{host, reg}, Prober: peers,
+		Views:   daemon.Views{Host: host, Store: reg.Store}, Raft: reg.Raft, Gossip: reg.Gossip, Prober: peers,
 		Logger: host.Log,
 	}
 	if a, err := netip.ParseAddr(host.Record.Node.Address); err == nil && a.IsLoopback() {

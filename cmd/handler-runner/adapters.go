@@ -91,9 +91,9 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	n := a.host.Record.Node
 	ttl := func() time.Duration { return h.View().Options(n.Name).Stretch(roleTTL) }
 	return &announcer{
-		role: h.Role, keep: a.reg.KeepAnnounced, ttl: ttl, log: a.host.Log,
+		role: h.Role, keep: a.reg.Agent.KeepAnnounced, ttl: ttl, log: a.host.Log,
 		announce: func(ctx context.Context, r cluster.Role) error {
-			return a.reg.Announce(ctx, n, r, ttl())
+			return a.reg.Agent.Announce(ctx, n, r, ttl())
 		},
 	}
 }
@@ -114,7 +114,7 @@ func (a *adapters) hold(until time.Time) {
 
 // failing returns the failing Consul checks of a node, with their output.
 func (a *adapters) failing(ctx context.Context, node string) (map[string]string, error) {
-	all, err := a.reg.Health(ctx)
+	all, err := a.reg.Checks.Health(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -208,7 +208,7 @@ func (s store) Watch(ctx context.Context, see func(cluster.View, bool)) error {
 }
 
 func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
-	return s.reg.Watch(ctx, func(v cluster.View) {
+	return s.reg.Store.Watch(ctx, func(v cluster.View) {
 		err := node.SameCluster(s.host.Record, v)
 		if err != nil {
 			s.host.Log.Error("ignoring the state in Consul", "error", err)
@@ -251,7 +251,7 @@ func (s store) reconfigure(v cluster.View) {
 }
 
 func (s store) View(ctx context.Context) (cluster.View, error) {
-	v, err := s.reg.View(ctx)
+	v, err := s.reg.Store.View(ctx)
 	if err == nil {
 		err = node.SameCluster(s.host.Record, v)
 	}
@@ -259,22 +259,22 @@ func (s store) View(ctx context.Context) (cluster.View, error) {
 }
 
 func (s store) SetElected(ctx context.Context, seen cluster.View, n cluster.Assignment) (bool, error) {
-	return s.reg.SetElected(ctx, seen, n)
+	return s.reg.Store.SetElected(ctx, seen, n)
 }
 
 func (s store) SetSync(ctx context.Context, session string, index uint64, set cluster.SyncSet) (bool, error) {
-	return s.reg.SetSync(ctx, session, index, set)
+	return s.reg.Store.SetSync(ctx, session, index, set)
 }
 
 // locks adapts the Consul client to handlerrunner.Locks.
 type locks struct{ *adapters }
 
 func (l locks) CheckHealth(ctx context.Context) error {
-	return wrapCheckFailing(l.reg.CheckHealth(ctx, cluster.SessionChecks()))
+	return wrapCheckFailing(l.reg.Lock.CheckHealth(ctx, cluster.SessionChecks()))
 }
 
 func (l locks) Renew(ctx context.Context, session string) error {
-	return wrapSessionGone(l.reg.Renew(ctx, session))
+	return wrapSessionGone(l.reg.Lock.Renew(ctx, session))
 }
 
 func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration, bound bool) (handlerrunner.Lease, error) {
@@ -282,7 +282,7 @@ func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration,
 	if bound {
 		checks = cluster.SessionChecks()
 	}
-	lease, err := l.reg.Acquire(ctx, v, ttl, checks)
+	lease, err := l.reg.Lock.Acquire(ctx, v, ttl, checks)
 	if err != nil {
 		return nil, wrapCheckFailing(err)
 	}
@@ -290,7 +290,7 @@ func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration,
 }
 
 func (l locks) Adopt(ctx context.Context, epoch cluster.Epoch) (handlerrunner.Lease, error) {
-	lease, err := l.reg.Adopt(ctx, l.host.Record.Node.Name, epoch)
+	lease, err := l.reg.Lock.Adopt(ctx, l.host.Record.Node.Name, epoch)
 	if err != nil {
 		return nil, wrapSessionGone(err)
 	}

@@ -66,10 +66,10 @@ func (r *rig) serve(t *testing.T) {
 // boot starts the server as a cluster member's.
 func (r *rig) boot(t *testing.T) {
 	t.Helper()
-	must(t, r.direct.EnsureRoles(t.Context()))
-	must(t, r.direct.Prepare(t.Context()))
+	must(t, r.direct.Setup.EnsureRoles(t.Context()))
+	must(t, r.direct.Setup.Prepare(t.Context()))
 	must(t, r.AllowManagers(t.Context(), []string{"node-a", "node-b"}))
-	must(t, pgrepl.PrepareBoot(r.DataDir))
+	must(t, pgtest.PrepareBoot(r.DataDir))
 	r.Start(t)
 }
 
@@ -94,10 +94,10 @@ func TestVerbs(t *testing.T) {
 	began, err := a.Promote(ctx)
 	must(t, err)
 	must(t, a.Checkpoint(ctx))
-	must(t, a.direct.MarkComplete(ctx))
+	must(t, a.direct.Data.MarkComplete(ctx))
 	must(t, a.AllowClients(ctx, true))
 	must(t, a.EnsureSlots(ctx, "1", []string{"node-b"}))
-	if o := a.direct.Observe(ctx); o.AllowClients != cluster.Yes || o.Quorum == nil {
+	if o := a.direct.Monitor.Observe(ctx); o.AllowClients != cluster.Yes || o.Quorum == nil {
 		t.Errorf("%+v", o)
 	}
 	o, err := a.Observe(ctx)
@@ -116,7 +116,7 @@ func TestVerbs(t *testing.T) {
 	}
 
 	b := newRig(t, ca, "node-b", "127.10.7.2")
-	must(t, b.direct.Prepare(ctx))
+	must(t, b.direct.Setup.Prepare(ctx))
 	if _, err := b.Detach(ctx); !errors.Is(err, cluster.ErrNotRunning) || !strings.Contains(err.Error(), "detach") {
 		t.Errorf("detach a stopped server: %v", err)
 	}
@@ -127,7 +127,7 @@ func TestVerbs(t *testing.T) {
 	if len(said) == 0 {
 		t.Error("a clone reports no progress")
 	}
-	must(t, pgrepl.PrepareBoot(b.DataDir))
+	must(t, pgtest.PrepareBoot(b.DataDir))
 	b.Start(t)
 	for now, _ := b.Observe(ctx); !now.Streaming || now.Ahead == nil; now, _ = b.Observe(ctx) {
 		if time.Sleep(20 * time.Millisecond); ctx.Err() != nil {

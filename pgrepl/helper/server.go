@@ -73,11 +73,11 @@ func (s *Server) answer(ctx context.Context, conn net.Conn) {
 }
 
 func (s *Server) do(ctx context.Context, q request, progress func(string)) (json.RawMessage, error) {
-	verb, known := verbs[q.Verb]
+	verb, known := s.verbs()[q.Verb]
 	if !known {
 		return nil, errors.New("there is no verb " + q.Verb)
 	}
-	result, err := verb(ctx, s, q.Args, progress)
+	result, err := verb(ctx, q.Args, progress)
 	text, bad := json.Marshal(result)
 	return text, errors.Join(err, bad)
 }

@@ -33,95 +33,96 @@ type (
 	}
 )
 
-type verb func(ctx context.Context, s *Server, args json.RawMessage, progress func(string)) (any, error)
+type verb func(ctx context.Context, args json.RawMessage, progress func(string)) (any, error)
 
 // with makes a verb from a function that takes an A.
-func with[A any](do func(ctx context.Context, s *Server, a A, progress func(string)) (any, error)) verb {
-	return func(ctx context.Context, s *Server, args json.RawMessage, progress func(string)) (any, error) {
+func with[A any](do func(ctx context.Context, a A, progress func(string)) (any, error)) verb {
+	return func(ctx context.Context, args json.RawMessage, progress func(string)) (any, error) {
 		var a A
 		if err := json.Unmarshal(args, &a); err != nil {
 			return nil, fmt.Errorf("arguments: %w", err)
 		}
-		return do(ctx, s, a, progress)
+		return do(ctx, a, progress)
 	}
 }
 
 // of makes a verb from a method that takes an A.
-func of[A any](do func(pg *pgrepl.Server, ctx context.Context, a A) error) verb {
-	return with(func(ctx context.Context, s *Server, a A, _ func(string)) (any, error) {
-		return none{}, do(s.Postgres, ctx, a)
-	})
+func of[A any](do func(context.Context, A) error) verb {
+	return with(func(ctx context.Context, a A, _ func(string)) (any, error) { return none{}, do(ctx, a) })
 }
 
 // plain makes a verb from a method without arguments.
-func plain(do func(pg *pgrepl.Server, ctx context.Context) error) verb {
-	return with(func(ctx context.Context, s *Server, _ none, _ func(string)) (any, error) {
-		return none{}, do(s.Postgres, ctx)
-	})
+func plain(do func(context.Context) error) verb {
+	return of(func(ctx context.Context, _ none) error { return do(ctx) })
 }
 
 // returning makes a verb from a method that takes no arguments and returns an R.
-func returning[R any](do func(pg *pgrepl.Server, ctx context.Context) (R, error)) verb {
-	return with(func(ctx context.Context, s *Server, _ none, _ func(string)) (any, error) {
-		return do(s.Postgres, ctx)
+func returning[R any](do func(context.Context) (R, error)) verb {
+	return with(func(ctx context.Context, _ none, _ func(string)) (any, error) { return do(ctx) })
+}
+
+// copying makes a verb from Clone or Rewind.
+func copying(do func(context.Context, pgrepl.Upstream, func(string)) error) verb {
+	return with(func(ctx context.Context, from pgrepl.Upstream, progress func(string)) (any, error) {
+		return none{}, do(ctx, from, progress)
 	})
 }
 
 // verbs lists everything that a caller can request.
-var verbs = map[string]verb{
-	"observe": with(func(ctx context.Context, s *Server, _ none, _ func(string)) (any, error) {
-		o := s.Postgres.Observe(ctx)
-		o.Complete = cluster.TriOf(s.Postgres.Complete())
-		return o, nil
-	}),
-	"promote":       returning((*pgrepl.Server).Promote),
-	"checkpoint":    plain((*pgrepl.Server).Checkpoint),
-	"set-quorum":    of((*pgrepl.Server).SetQuorum),
-	"allow-clients": of((*pgrepl.Server).AllowClients),
-	"detach":        returning((*pgrepl.Server).Detach),
-	"follow":        of((*pgrepl.Server).Follow),
-	"slots": of(func(pg *pgrepl.Server, ctx context.Context, a slots) error {
-		return pg.EnsureSlots(ctx, a.FencingToken, a.Nodes)
-	}),
-	"history": with(func(ctx context.Context, s *Server, tl wal.Timeline, _ func(string)) (any, error) {
-		return s.Postgres.History(ctx, tl)
-	}),
-	"complete": with(func(_ context.Context, s *Server, _ none, _ func(string)) (any, error) {
-		return s.Postgres.Complete(), nil
-	}),
-	"raise-limits":     plain((*pgrepl.Server).RaiseLimits),
-	"check-collations": returning((*pgrepl.Server).CheckCollations),
-	"control-data":     returning((*pgrepl.Server).ControlData),
-	"rewind": with(func(ctx context.Context, s *Server, from pgrepl.Upstream, progress func(string)) (any, error) {
-		return none{}, s.Postgres.Rewind(ctx, from, progress)
-	}),
-	"clone": with(func(ctx context.Context, s *Server, from pgrepl.Upstream, progress func(string)) (any, error) {
-		return none{}, s.Postgres.Clone(ctx, from, progress)
-	}),
-	"last-commit": with(func(ctx context.Context, s *Server, after wal.LSN, _ func(string)) (any, error) {
-		at, lsn, err := s.Postgres.LastCommit(ctx, after)
-		return commit{at, lsn}, err
-	}),
-	"skip-timelines":     of((*pgrepl.Server).SkipTimelines),
-	"keep-divergence":    plain((*pgrepl.Server).KeepDivergence),
-	"advance-divergence": of((*pgrepl.Server).AdvanceDivergence),
-	"export": with(func(ctx context.Context, s *Server, r pgrepl.ExportRequest, _ func(string)) (any, error) {
-		r.Dir = s.Divergence
-		return s.Postgres.Export(ctx, r)
-	}),
-	"set-aside": with(func(ctx context.Context, s *Server, a aside, _ func(string)) (any, error) {
-		a.Request.Dir = s.Divergence
-		return s.Postgres.SetAside(ctx, a.Request, errors.New(a.Why))
-	}),
-	"install-certificates": of(func(pg *pgrepl.Server, ctx context.Context, a certificates) error {
-		return pg.InstallCertificates(ctx, a.CAs, a.Pair)
-	}),
-	"delete-key":     plain(func(pg *pgrepl.Server, _ context.Context) error { return pg.DeleteKey() }),
-	"allow-managers": of((*pgrepl.Server).AllowManagers),
-	"open-drill":     plain((*pgrepl.Server).OpenDrill),
-	"close-drill":    plain((*pgrepl.Server).CloseDrill),
-	"reauthenticate": plain((*pgrepl.Server).Reauthenticate),
-	"probe": with(func(_ context.Context, s *Server, _ none, _ func(string)) (any, error) {
-		return s.Postgres.Probe()
-	}),
+func (s *Server) verbs() map[string]verb {
+	pg := s.Postgres
+	return map[string]verb{
+		"observe": returning(func(ctx context.Context) (pgrepl.Observation, error) {
+			o := pg.Monitor.Observe(ctx)
+			o.Complete = cluster.TriOf(pg.Data.Complete())
+			return o, nil
+		}),
+		"check-collations": returning(pg.Monitor.CheckCollations),
+
+		"history": with(func(ctx context.Context, tl wal.Timeline, _ func(string)) (any, error) {
+			return pg.Data.History(ctx, tl)
+		}),
+		"complete":     returning(func(context.Context) (bool, error) { return pg.Data.Complete(), nil }),
+		"probe":        returning(func(context.Context) (int64, error) { return pg.Data.Probe() }),
+		"control-data": returning(pg.Data.ControlData),
+		"raise-limits": plain(pg.Settings.RaiseLimits),
+
+		"promote":        returning(pg.Replication.Promote),
+		"checkpoint":     plain(pg.Replication.Checkpoint),
+		"set-quorum":     of(pg.Replication.SetQuorum),
+		"detach":         returning(pg.Replication.Detach),
+		"follow":         of(pg.Replication.Follow),
+		"skip-timelines": of(pg.Replication.SkipTimelines),
+		"slots": of(func(ctx context.Context, a slots) error {
+			return pg.Replication.EnsureSlots(ctx, a.FencingToken, a.Nodes)
+		}),
+
+		"rewind": copying(pg.Copier.Rewind),
+		"clone":  copying(pg.Copier.Clone),
+
+		"keep-divergence":    plain(pg.Divergence.Keep),
+		"advance-divergence": of(pg.Divergence.Advance),
+		"last-commit": with(func(ctx context.Context, after wal.LSN, _ func(string)) (any, error) {
+			at, lsn, err := pg.Divergence.LastCommit(ctx, after)
+			return commit{at, lsn}, err
+		}),
+		"export": with(func(ctx context.Context, r pgrepl.ExportRequest, _ func(string)) (any, error) {
+			r.Dir = s.Divergence
+			return pg.Divergence.Export(ctx, r)
+		}),
+		"set-aside": with(func(ctx context.Context, a aside, _ func(string)) (any, error) {
+			a.Request.Dir = s.Divergence
+			return pg.Divergence.SetAside(ctx, a.Request, errors.New(a.Why))
+		}),
+
+		"allow-clients":  of(pg.Access.AllowClients),
+		"allow-managers": of(pg.Access.AllowManagers),
+		"open-drill":     plain(pg.Access.OpenDrill),
+		"close-drill":    plain(pg.Access.CloseDrill),
+		"reauthenticate": plain(pg.Access.Reauthenticate),
+		"delete-key":     plain(func(context.Context) error { return pg.Access.DeleteKey() }),
+		"install-certificates": of(func(ctx context.Context, a certificates) error {
+			return pg.Access.InstallCertificates(ctx, a.CAs, a.Pair)
+		}),
+	}
 }

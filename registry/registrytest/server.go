@@ -50,7 +50,7 @@ func tokens() registry.Secrets {
 }
 
 // Join runs another server that joins the given addresses, and waits until it knows a leader. The
-// server is not a voter yet; see registry.Client.WaitVoter.
+// server is not a voter yet; see registry.Raft.WaitVoter.
 func Join(t testing.TB, address string, others ...string) *Server {
 	t.Helper()
 	return StartWith(t, registry.AgentConfig{
@@ -225,18 +225,18 @@ func (s *Server) leads(ctx context.Context) error {
 	}
 	defer c.Close()
 	if s.Token != "" && s.Config.Bootstrap {
-		if err := c.Bootstrap(ctx); err != nil {
+		if err := c.ACL.Bootstrap(ctx); err != nil {
 			return err
 		}
 	}
-	_, ok, err := c.RaftLeader(ctx)
+	_, ok, err := c.Raft.Leader(ctx)
 	if err == nil && !ok {
 		err = errors.New("no leader yet")
 	}
 	if err != nil {
 		return err
 	}
-	_, err = c.View(ctx)
+	_, err = c.Store.View(ctx)
 	return err
 }
 

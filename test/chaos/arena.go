@@ -62,7 +62,7 @@ func (a *arena) watchOne(ctx context.Context, from string, client *registry.Clie
 	for ctx.Err() == nil {
 		try, cancel := context.WithTimeout(ctx, readTimeout)
 		call := a.now()
-		v, err := client.View(try)
+		v, err := client.Store.View(try)
 		end := a.now()
 		cancel()
 		if err == nil && v.ElectedIndex > 0 {

@@ -118,7 +118,7 @@ func (g *group) reads(t *testing.T, at, node string, h registry.Holder) error {
 	if c, err = c.As(secret); err != nil {
 		t.Fatal(err)
 	}
-	_, err = c.View(t.Context())
+	_, err = c.Store.View(t.Context())
 	return err
 }
 

@@ -180,5 +180,5 @@ func raftLeader(ctx context.Context, root string) (name string, ok bool, err err
 		return "", false, err
 	}
 	defer client.Close()
-	return client.RaftLeader(ctx)
+	return client.Raft.Leader(ctx)
 }

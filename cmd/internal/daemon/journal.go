@@ -59,7 +59,7 @@ func (j *Journal) Run(ctx context.Context) error {
 			return nil
 		case e := <-j.queue:
 			_ = wait.Retry(ctx, retryEvent, func() error { // fails only when ctx ends
-				_, err := j.reg.AppendEvent(ctx, e)
+				_, err := j.reg.Events.Append(ctx, e)
 				return err
 			})
 		}

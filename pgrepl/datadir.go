@@ -1,0 +1,86 @@
+package pgrepl
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+
+	"github.com/prometheus/procfs"
+)
+
+// DataDir is the data directory: its control file, WAL, marks and lock, and the processes that run
+// in it. It needs no running server.
+type DataDir struct {
+	cfg  *Config
+	user *systemUser
+}
+
+// postmaster returns the PID of the server on the data directory, or 0. It verifies the PID in
+// postmaster.pid, which another process may have reused.
+func (d *DataDir) postmaster() int {
+	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "postmaster.pid"))
+	if err != nil {
+		return 0
+	}
+	first, _, _ := strings.Cut(string(text), "\n")
+	pid, err := strconv.Atoi(strings.TrimSpace(first))
+	if err != nil || pid <= 0 || !d.isOurs(pid) {
+		return 0
+	}
+	return pid
+}
+
+// isOurs reports whether pid is a PostgreSQL process that runs in the data directory.
+func (d *DataDir) isOurs(pid int) bool {
+	process, err := procfs.NewProc(pid)
+	if err != nil {
+		return false
+	}
+	if name, _ := process.Comm(); name != "postgres" && name != "postmaster" {
+		return false
+	}
+	// Compare inodes. The path that procfs reads may be that of another mount namespace.
+	cwd, err1 := os.Stat(fmt.Sprintf("/proc/%d/cwd", pid))
+	dir, err2 := os.Stat(d.cfg.DataDir)
+	return err1 == nil && err2 == nil && os.SameFile(cwd, dir)
+}
+
+// endReceiver terminates a WAL receiver by signal, because no SQL function can.
+func (d *DataDir) endReceiver(pid int) error {
+	if !d.isOurs(pid) {
+		return nil // it has already exited
+	}
+	if err := syscall.Kill(pid, syscall.SIGTERM); err != nil && err != syscall.ESRCH {
+		return fmt.Errorf("end WAL receiver %d: %w", pid, err)
+	}
+	return nil
+}
+
+// checkOverridden fails if postgresql.auto.conf contains one of our settings. That file overrides
+// all others.
+func (d *DataDir) checkOverridden() error {
+	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "postgresql.auto.conf"))
+	if err != nil {
+		return nil // no data directory yet
+	}
+	if name := overriddenIn(string(text)); name != "" {
+		return fmt.Errorf("%w: %s in %s/postgresql.auto.conf; run ALTER SYSTEM RESET %s, or delete the line while the server is stopped",
+			ErrOverridden, name, d.cfg.DataDir, name)
+	}
+	return nil
+}
+
+func overriddenIn(autoConf string) string {
+	for line := range strings.Lines(autoConf) {
+		name, _, _ := strings.Cut(strings.TrimSpace(line), "=")
+		name = strings.ToLower(strings.TrimSpace(name))
+		if slices.Contains(ownNames(), name) {
+			return name
+		}
+	}
+	return ""
+}
