@@ -10,6 +10,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // sessions opens and pools understudy's own connections to the local server.
@@ -118,7 +120,7 @@ func (s *sessions) row(ctx context.Context, query string, args []any, into ...an
 //
 // The views cannot replace it. received_tli runs ahead of what is durable, and pg_control lags at
 // the last restartpoint, even after crash recovery.
-func (s *sessions) identify(ctx context.Context) (p identity, err error) {
+func (s *sessions) identify(ctx context.Context) (p wal.Position, err error) {
 	err = s.ident.with(ctx, func(c *pgx.Conn) error {
 		p, err = identifyOn(ctx, c)
 		return err

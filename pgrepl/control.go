@@ -18,30 +18,25 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-type identity struct {
-	systemID string
-	at       wal.Position
-}
-
 // identifyOn runs IDENTIFY_SYSTEM on a replication connection.
-func identifyOn(ctx context.Context, c *pgx.Conn) (identity, error) {
+func identifyOn(ctx context.Context, c *pgx.Conn) (wal.Position, error) {
 	res, err := c.PgConn().Exec(ctx, "IDENTIFY_SYSTEM").ReadAll()
 	if err != nil {
-		return identity{}, fmt.Errorf("identify system: %w", err)
+		return wal.Position{}, fmt.Errorf("identify system: %w", err)
 	}
 	if len(res) != 1 || len(res[0].Rows) != 1 || len(res[0].Rows[0]) < 3 {
-		return identity{}, fmt.Errorf("identify system: unexpected answer")
+		return wal.Position{}, fmt.Errorf("identify system: unexpected answer")
 	}
 	row := res[0].Rows[0]
 	tl, err := strconv.ParseUint(string(row[1]), 10, 32)
 	if err != nil {
-		return identity{}, fmt.Errorf("identify system: timeline %q", row[1])
+		return wal.Position{}, fmt.Errorf("identify system: timeline %q", row[1])
 	}
 	lsn, err := wal.ParseLSN(string(row[2]))
 	if err != nil {
-		return identity{}, fmt.Errorf("identify system: %w", err)
+		return wal.Position{}, fmt.Errorf("identify system: %w", err)
 	}
-	return identity{string(row[0]), wal.Position{Timeline: wal.Timeline(tl), LSN: lsn}}, nil
+	return wal.Position{Timeline: wal.Timeline(tl), LSN: lsn}, nil
 }
 
 // History returns the ancestors of a timeline. Timeline 1 has none. The error wraps fs.ErrNotExist
@@ -105,18 +100,12 @@ func parseControlData(text string) (ControlData, error) {
 			d.State = value
 		case "Latest checkpoint location":
 			d.Checkpoint = lsn(value)
-		case "Latest checkpoint's REDO location":
-			d.Redo = lsn(value)
 		case "Latest checkpoint's TimeLineID":
 			d.Timeline = wal.Timeline(number(value))
 		case "Minimum recovery ending location":
 			d.MinRecoveryEnd.LSN = lsn(value)
 		case "Min recovery ending loc's timeline":
 			d.MinRecoveryEnd.Timeline = wal.Timeline(number(value))
-		case "Data page checksum version":
-			d.Checksums = value != "0"
-		case "wal_log_hints setting":
-			d.WALLogHints = value == "on"
 		}
 		if name, ok := limitNames[key]; ok {
 			d.limits[name] = number(value)

@@ -253,11 +253,11 @@ func (dv *Divergence) scanRunning(ctx context.Context, after wal.LSN) (*divergen
 		return nil, err
 	}
 	if end.Timeline == 0 {
-		id, err := dv.sessions.identify(ctx)
+		now, err := dv.sessions.identify(ctx)
 		if err != nil {
 			return nil, err
 		}
-		end.Timeline = id.at.Timeline
+		end.Timeline = now.Timeline
 	}
 	return dv.data.scan(ctx, back, after, end)
 }

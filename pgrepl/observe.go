@@ -114,8 +114,8 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 		m.sessions.ident.drain()
 		return o, nil
 	}
-	id, err := m.sessions.identify(ctx)
-	if o.Position = id.at; err == nil && id.at.Timeline == now.timeline {
+	at, err := m.sessions.identify(ctx)
+	if o.Position = at; err == nil && at.Timeline == now.timeline {
 		m.replaying.Store(&now)
 	}
 	return o, err

@@ -199,11 +199,8 @@ type ControlData struct {
 	SystemID       string
 	State          string // such as "in production", "shut down", "in archive recovery"
 	Checkpoint     wal.LSN
-	Redo           wal.LSN
 	Timeline       wal.Timeline // of the latest checkpoint
 	MinRecoveryEnd wal.Position // zero if there is none
-	Checksums      bool
-	WALLogHints    bool
 
 	limits map[string]int // minimum values of settings on a standby
 }

@@ -117,8 +117,7 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 		if !idle && (time.Since(goneSince) < quietPeriod || received == "") {
 			return false, nil
 		}
-		id, err := r.sessions.identify(ctx)
-		at = id.at
+		at, err = r.sessions.identify(ctx)
 		return idle || at.LSN >= lsnOrZero(received), err
 	})
 	if err != nil {

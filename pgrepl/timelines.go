@@ -73,13 +73,13 @@ func (r *Replication) waitReplayed(ctx context.Context) (wal.Position, error) {
 		case !idle:
 			return false, nil
 		}
-		id, err := r.sessions.identify(ctx)
+		now, err := r.sessions.identify(ctx)
 		if err != nil {
 			return false, err
 		}
 		var replayed string
 		err = r.sessions.row(ctx, "select coalesce(pg_last_wal_replay_lsn()::text, '')", nil, &replayed)
-		at = wal.Position{Timeline: id.at.Timeline, LSN: lsnOrZero(replayed)}
+		at = wal.Position{Timeline: now.Timeline, LSN: lsnOrZero(replayed)}
 		return at.LSN != 0, err
 	})
 	return at, err

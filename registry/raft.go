@@ -18,11 +18,10 @@ type Raft struct{ *conn }
 
 // Server is one Consul server in the Raft configuration.
 type Server struct {
-	ID      string
-	Node    string // name, or "(unknown)" until Consul has seen it
-	Address string // ip:port
-	Leader  bool
-	Voter   bool
+	ID     string
+	Node   string // name, or "(unknown)" until Consul has seen it
+	Leader bool
+	Voter  bool
 }
 
 // ErrUnknownServer means that no Consul server runs on a node of this name.
@@ -67,7 +66,7 @@ func (c *Raft) servers(ctx context.Context, stale bool) ([]Server, error) {
 	}
 	var servers []Server
 	for _, s := range conf.Servers {
-		servers = append(servers, Server{ID: s.ID, Node: s.Node, Address: s.Address, Leader: s.Leader, Voter: s.Voter})
+		servers = append(servers, Server{ID: s.ID, Node: s.Node, Leader: s.Leader, Voter: s.Voter})
 	}
 	return servers, nil
 }
