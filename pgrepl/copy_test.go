@@ -321,6 +321,7 @@ func TestRewindArchivesFirst(t *testing.T) {
 			_, err = b.Replication.Promote(ctx)
 			must(t, err)
 			must(t, b.Access.AllowClients(ctx, true))
+			must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a"}))
 			a.sql(t, "update notes set n = -n")
 			a.Kill(t)
 			finished, err := os.ReadFile(filepath.Join(a.Instance.DataDir, "pg_wal", segment))
