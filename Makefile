@@ -44,7 +44,7 @@ check test e2e chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
 test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./node/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
-	@# What failed is told once more at the end, below the logs of whole clusters.
+	@# What failed is listed again at the end, below the logs of whole clusters.
 	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; grep -E '^ *--- FAIL|^ +[a-z0-9_]+_test\.go:[0-9]+: |^FAIL' $(BIN)/test.txt | cut -c 1-300; fi; exit $$ended
 	@if [ "$(PACKAGES)" = ./... ]; then for n in 3 5; do $(MAKE) --no-print-directory sim SEEDS=2000 NODES=$$n || exit 1; done; fi
@@ -69,7 +69,7 @@ JOBS  ?= $(shell nproc)
 sim: ## play SEEDS=n seeds of NODES=n nodes in the simulator, from FIRST=n on; with SEED=n one, with its history
 	@$(GO) test -c -tags $(TAGS) -o $(BIN)/simulator.test ./handlerrunner
 ifdef SEED
-	@$(BIN)/simulator.test -test.v -test.run '^TestSimulation$$' -sim.tell -sim.nodes $(NODES) -sim.first $(SEED) -sim.seeds 1
+	@$(BIN)/simulator.test -test.v -test.run '^TestSimulation$$' -sim.history -sim.nodes $(NODES) -sim.first $(SEED) -sim.seeds 1
 else
 	@packaging/simulate $(BIN)/simulator.test $(JOBS) $(FIRST) $(SEEDS) $(NODES)
 endif

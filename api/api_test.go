@@ -163,7 +163,7 @@ func TestMembersAreServed(t *testing.T) {
 		t.Errorf("last write: %+v, %v", l, err)
 	}
 	if check(t, c.Force(t.Context(), s.self)); s.node.forced != 1 {
-		t.Errorf("forced %d times", s.node.forced)
+		t.Errorf("Force was called %d times, want once", s.node.forced)
 	}
 	check(t, c.Claim(t.Context(), s.self, election.Answer{Node: "n9", Partition: &cluster.Partition{Active: "n9"}}))
 	if len(s.node.claims) != 1 || s.node.claims[0].Node != "n2" || s.node.claims[0].Partition == nil {
@@ -171,13 +171,13 @@ func TestMembersAreServed(t *testing.T) {
 	}
 	check(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", Check: true}))
 	if len(s.node.targets) != 1 || s.node.targets[0] != "n2?" {
-		t.Errorf("to look is not to do: %v", s.node.targets)
+		t.Errorf("a check must not hand over, got the calls %v", s.node.targets)
 	}
 	s.node.targets = nil
 	check(t, c.Drill(t.Context(), s.self, true))
 	check(t, c.Drill(t.Context(), s.self, false))
 	if !slices.Equal(s.node.drilled, []bool{true, false}) {
-		t.Errorf("drilled: %v", s.node.drilled)
+		t.Errorf("got the drill calls %v, want open and close", s.node.drilled)
 	}
 	check(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}))
 	if len(s.node.targets) != 1 || s.node.targets[0] != "n2: asked for by an operator, on n2" || len(s.node.asked) != 1 || s.node.asked[0] != 8 {
@@ -205,7 +205,7 @@ func TestDivergences(t *testing.T) {
 	check(t, err)
 	defer short.Close()
 	if _, err := io.ReadAll(short); !errors.Is(err, io.ErrUnexpectedEOF) {
-		t.Errorf("an export that is cut off: %v", err)
+		t.Errorf("a truncated export: got %v, want ErrUnexpectedEOF", err)
 	}
 	_, err = c.DivergenceChanges(t.Context(), s.self, "d2")
 	mustBe(t, err, 404, api.CodeNotFound)
@@ -250,11 +250,11 @@ func TestWhoIsRefused(t *testing.T) {
 			mustBe(t, call(api.NewClient(s.as(t, "n3"))), 403, api.CodeRemoved)
 			mustBe(t, call(api.NewClient(s.as(t, "n9"))), 403, api.CodeForbidden)
 			if err := call(api.NewClient(foreign)); err == nil || !strings.Contains(err.Error(), "unknown authority") {
-				t.Errorf("a server of another CA was believed: %v", err)
+				t.Errorf("a server of another CA: got %v, want an unknown authority", err)
 			}
 			var e *api.Error
 			if err := call(api.NewClient(imposter)); err == nil || errors.As(err, &e) {
-				t.Errorf("a certificate of another CA went through the handshake: %v", err)
+				t.Errorf("a certificate of another CA passed the handshake: %v", err)
 			}
 		})
 	}
@@ -263,7 +263,7 @@ func TestWhoIsRefused(t *testing.T) {
 		mustBe(t, calls[vote](runner), 403, api.CodeForbidden)
 	}
 	if len(s.node.asked)+len(s.node.offered)+len(s.node.targets)+len(s.node.confirmed)+len(s.node.claims)+s.node.forced != 0 {
-		t.Errorf("something was done: %v, %v, %v, %v", s.node.asked, s.node.targets, s.node.confirmed, s.node.claims)
+		t.Errorf("a refused request had an effect: %v, %v, %v, %v", s.node.asked, s.node.targets, s.node.confirmed, s.node.claims)
 	}
 	check(t, calls["report"](runner))
 	check(t, calls["set-active"](runner)) // operators may switch over from a runner
@@ -281,7 +281,7 @@ func TestJoinNeedsNoCertificate(t *testing.T) {
 	wrong, err := newCA(t).Pin()
 	check(t, err)
 	if _, err := api.NewClient(certs.BootstrapTLS(wrong, "127.0.0.1")).Join(t.Context(), address, api.JoinRequest{Secret: "s"}); !errors.Is(err, certs.ErrWrongPin) {
-		t.Errorf("the secret was told to a cluster with another CA: %v", err)
+		t.Errorf("a join at a cluster with another CA: got %v, want ErrWrongPin", err)
 	}
 	s = serve(t, active(), admitter{api.Errorf(http.StatusForbidden, api.CodeToken, "the token has expired")})
 	pin, err = s.ca.Pin()
@@ -303,7 +303,7 @@ func TestBackendErrors(t *testing.T) {
 	err := c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"})
 	mustBe(t, err, 409, api.CodeFailed)
 	if !strings.Contains(err.Error(), "n1") || !strings.Contains(err.Error(), "n2 is offline") {
-		t.Errorf("%v does not say who answered what", err)
+		t.Errorf("the error %v lacks the node's name or its message", err)
 	}
 	_, err = c.Detach(t.Context(), s.self, 8, 1)
 	mustBe(t, err, 409, api.CodeFailed)
@@ -324,7 +324,7 @@ func TestBadRequests(t *testing.T) {
 		"negative epoch": {"POST", "detach", `{"epoch": -1}`, 400, api.CodeBadRequest},
 		"empty":          {"POST", "detach", ``, 400, api.CodeBadRequest},
 		"cut off":        {"POST", "set-active", `{"node": "n`, 400, api.CodeBadRequest},
-		"more behind it": {"POST", "set-active", `{"node": "n2"} {"node": "n4"}`, 400, api.CodeBadRequest},
+		"trailing data":  {"POST", "set-active", `{"node": "n2"} {"node": "n4"}`, 400, api.CodeBadRequest},
 		"too large":      {"POST", "set-active", `{"node": "` + strings.Repeat("x", 1<<20) + `"}`, 400, api.CodeBadRequest},
 		"unknown path":   {"GET", "secrets", ``, 404, api.CodeNotFound},
 		"wrong method":   {"GET", "detach", ``, 404, api.CodeNotFound},
@@ -344,7 +344,7 @@ func TestBadRequests(t *testing.T) {
 		})
 	}
 	if len(s.node.asked)+len(s.node.targets)+len(s.node.claims) != 0 {
-		t.Errorf("something was done: %v, %v", s.node.asked, s.node.targets)
+		t.Errorf("a bad request had an effect: %v, %v", s.node.asked, s.node.targets)
 	}
 }
 
@@ -355,10 +355,10 @@ func TestClientErrors(t *testing.T) {
 		handler http.HandlerFunc
 		want    string
 	}{
-		"a proxy in between":  {func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "<html>bad gateway", 502) }, "502 Bad Gateway"},
-		"an error without us": {func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(500); _, _ = w.Write([]byte(`{}`)) }, "500 Internal"},
-		"no JSON":             {func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("hello")) }, "invalid character"},
-		"without an end":      {func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(bytes.Repeat([]byte(" "), 2<<20)) }, "unexpected end"},
+		"a proxy in between":           {func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "<html>bad gateway", 502) }, "502 Bad Gateway"},
+		"an error in a foreign format": {func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(500); _, _ = w.Write([]byte(`{}`)) }, "500 Internal"},
+		"no JSON":                      {func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("hello")) }, "invalid character"},
+		"an endless body":              {func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(bytes.Repeat([]byte(" "), 2<<20)) }, "unexpected end"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			server := httptest.NewTLSServer(c.handler)

@@ -31,7 +31,7 @@ func clientOf(t *testing.T, d certs.Dir) *api.Client {
 	return api.NewMemberClient("", conf)
 }
 
-// Until its first view arrives, a new member cannot tell members from removed nodes.
+// Until its first view arrives, a new member cannot distinguish members from removed nodes.
 func TestNewMemberTrustsNobody(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	s.view = cluster.View{}

@@ -216,7 +216,7 @@ func TestMembersCannotUseUpConnections(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 		if synctest.Wait(); p.open.Load() != 256 {
-			t.Errorf("a member holds %d connections", p.open.Load())
+			t.Errorf("a member holds %d connections, want 256", p.open.Load())
 		}
 	})
 }
@@ -232,7 +232,7 @@ func TestStrangersTakeTurns(t *testing.T) {
 			}
 			time.Sleep(100 * interval)
 			if synctest.Wait(); p.served.Load() != 101 {
-				t.Errorf("%s: %d requests were served in 100 intervals", path, p.served.Load())
+				t.Errorf("%s: %d requests were served in 100 intervals, want 101", path, p.served.Load())
 			}
 			p.caller(memberAddress, "").mustBeServedWithin(t, time.Millisecond)
 			p.caller(balancerAddress, "").mustBeServedWithin(t, 11*time.Millisecond)
@@ -249,7 +249,7 @@ func TestHandshakesTakeTurns(t *testing.T) {
 		}
 		time.Sleep(100 * time.Millisecond)
 		if synctest.Wait(); p.hellos.Load() != 21 {
-			t.Errorf("%d handshakes in 100 ms", p.hellos.Load())
+			t.Errorf("%d handshakes in 100 ms, want 21", p.hellos.Load())
 		}
 		p.caller(memberAddress, "n2").mustBeServedWithin(t, 5*time.Millisecond)
 		p.caller(balancerAddress, "n9").mustBeServedWithin(t, 56*time.Millisecond)
@@ -309,7 +309,7 @@ func TestStrangersCannotFloodTheLog(t *testing.T) {
 		}
 		synctest.Wait()
 		if lines := strings.Count(p.log.String(), "\n"); lines != 1 {
-			t.Errorf("%d lines were logged", lines)
+			t.Errorf("%d lines were logged, want 1", lines)
 		}
 	})
 }

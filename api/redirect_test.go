@@ -80,6 +80,6 @@ func TestCommandsAreRedirected(t *testing.T) {
 	check(t, err)
 	resp.Body.Close()
 	if resp.StatusCode != 200 || len(first.node.targets) != 1 || !strings.HasPrefix(first.node.targets[0], "n2: ") || len(second.node.targets) != 0 {
-		t.Errorf("%d; the active was asked %v, the standby %v", resp.StatusCode, first.node.targets, second.node.targets)
+		t.Errorf("status %d; the active node got %v and the standby %v, want one request on the active node", resp.StatusCode, first.node.targets, second.node.targets)
 	}
 }

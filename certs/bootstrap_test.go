@@ -12,9 +12,9 @@ import (
 func TestJoiningHostRefusesOtherMembers(t *testing.T) {
 	ca := newCA(t)
 	pin, err := ca.Pin()
-	check(t, err)
+	must(t, err)
 	caPEM, err := ca.CA()
-	check(t, err)
+	must(t, err)
 	for name, c := range map[string]struct {
 		kind            cluster.Kind
 		address, called string
@@ -29,14 +29,14 @@ func TestJoiningHostRefusesOtherMembers(t *testing.T) {
 	} {
 		d := Dir(t.TempDir())
 		csr, err := d.Request("n1", c.address)
-		check(t, err)
+		must(t, err)
 		cert, err := ca.Sign(csr, "n1", c.address, c.kind)
-		check(t, err)
-		check(t, d.Install(caPEM, cert))
+		must(t, err)
+		must(t, d.Install(caPEM, cert))
 		server, err := d.ServerTLS()
-		check(t, err)
+		must(t, err)
 		for _, client := range []*tls.Config{BootstrapTLS(pin, c.called), ClockTLS(pin, c.called)} {
-			if _, _, err := shake(t, server, client); !errors.Is(err, c.want) {
+			if _, _, err := handshake(t, server, client); !errors.Is(err, c.want) {
 				t.Errorf("%s: got %v, want %v", name, err, c.want)
 			}
 		}

@@ -16,14 +16,14 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-func check(t *testing.T, err error) {
+func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
 	}
 }
 
-func want(t *testing.T, err, target error) {
+func wantErr(t *testing.T, err, target error) {
 	t.Helper()
 	if !errors.Is(err, target) {
 		t.Fatalf("error %v, want %v", err, target)
@@ -34,12 +34,12 @@ func want(t *testing.T, err, target error) {
 func newCA(t *testing.T) Dir {
 	t.Helper()
 	d := Dir(filepath.Join(t.TempDir(), "cluster-ssl"))
-	check(t, d.NewCA("c1"))
+	must(t, d.NewCA("c1"))
 	return d
 }
 
-// joined returns the folder of a node whose certificate ca signed at the given time.
-func joined(t *testing.T, ca Dir, name, ip string, then time.Time) Dir {
+// issueNodeCerts returns the folder of a node whose certificate ca signed at the given time.
+func issueNodeCerts(t *testing.T, ca Dir, name, ip string, then time.Time) Dir {
 	t.Helper()
 	d := Dir(filepath.Join(t.TempDir(), "cluster-ssl"))
 	renew(t, ca, d, name, ip, then)
@@ -49,65 +49,65 @@ func joined(t *testing.T, ca Dir, name, ip string, then time.Time) Dir {
 func renew(t *testing.T, ca, d Dir, name, ip string, then time.Time) {
 	t.Helper()
 	csr, err := d.Request(name, ip)
-	check(t, err)
+	must(t, err)
 	cert, err := ca.sign(csr, name, ip, cluster.Manager, then)
-	check(t, err)
+	must(t, err)
 	caPEM, err := ca.CA()
-	check(t, err)
+	must(t, err)
 	if since := time.Since(then); since < lifeOfNode && since > -backdate {
-		check(t, d.Install(caPEM, cert))
+		must(t, d.Install(caPEM, cert))
 		return
 	}
 	// Install rejects certificates that have expired or are not valid yet.
-	want(t, d.Install(caPEM, cert), ErrMismatch)
-	check(t, d.write(d.CAFile(), caPEM, public))
-	check(t, d.write(d.CertFile(), cert, public))
+	wantErr(t, d.Install(caPEM, cert), ErrMismatch)
+	must(t, d.write(d.CAFile(), caPEM, public))
+	must(t, d.write(d.CertFile(), cert, public))
 }
 
 func TestFirstNode(t *testing.T) {
 	d := newCA(t)
-	check(t, d.NewGossipKey())
+	must(t, d.NewGossipKey())
 	before := map[string]string{}
 	files := []string{d.CAFile(), d.CAKeyFile(), d.GossipFile()}
 	for _, f := range files {
 		text, err := os.ReadFile(f)
-		check(t, err)
+		must(t, err)
 		before[f] = string(text)
 	}
-	check(t, d.NewCA("c1"))
-	check(t, d.NewGossipKey())
+	must(t, d.NewCA("c1"))
+	must(t, d.NewGossipKey())
 	for _, f := range files {
 		if text, _ := os.ReadFile(f); string(text) != before[f] {
-			t.Errorf("%s was made anew", f)
+			t.Errorf("%s was recreated, want it kept", f)
 		}
 	}
 	key, err := d.GossipKey()
-	check(t, err)
+	must(t, err)
 	if raw, err := base64.StdEncoding.DecodeString(key); err != nil || len(raw) != 32 {
 		t.Errorf("gossip key: %v, %d bytes", err, len(raw))
 	}
 
 	// A start that was killed between key and certificate.
 	pin, err := d.Pin()
-	check(t, err)
-	check(t, os.Remove(d.CAFile()))
-	check(t, d.NewCA("c1"))
+	must(t, err)
+	must(t, os.Remove(d.CAFile()))
+	must(t, d.NewCA("c1"))
 	if again, err := d.Pin(); again != pin || err != nil {
 		t.Errorf("pin %s, then %s, %v", pin, again, err)
 	}
-	check(t, os.Remove(d.CAKeyFile()))
-	want(t, d.NewCA("c1"), ErrNoCA)
+	must(t, os.Remove(d.CAKeyFile()))
+	wantErr(t, d.NewCA("c1"), ErrNoCA)
 }
 
 func TestPermissions(t *testing.T) {
 	d := newCA(t)
-	check(t, d.NewGossipKey())
+	must(t, d.NewGossipKey())
 	renew(t, d, d, "n1", "10.0.0.1", time.Now())
 	for file, mode := range map[string]fs.FileMode{
 		d.CAFile(): 0o644, d.CertFile(): 0o644, d.CAKeyFile(): 0o600, d.KeyFile(): 0o640, d.GossipFile(): 0o600,
 	} {
 		info, err := os.Stat(file)
-		check(t, err)
+		must(t, err)
 		if info.Mode().Perm() != mode {
 			t.Errorf("%s has mode %v, want %v", file, info.Mode(), mode)
 		}
@@ -116,11 +116,11 @@ func TestPermissions(t *testing.T) {
 
 func TestNodeCertificate(t *testing.T) {
 	ca := newCA(t)
-	d := joined(t, ca, "n1", "10.0.0.1", time.Now())
+	d := issueNodeCerts(t, ca, "n1", "10.0.0.1", time.Now())
 	text, err := d.Cert()
-	check(t, err)
+	must(t, err)
 	cert, err := parseCert(text)
-	check(t, err)
+	must(t, err)
 	for _, host := range []string{"n1", "localhost", "server.understudy.consul", "10.0.0.1", "127.0.0.1"} {
 		if err := cert.VerifyHostname(host); err != nil {
 			t.Error(err)
@@ -139,13 +139,13 @@ func TestNodeCertificate(t *testing.T) {
 		t.Errorf("a node that joined has a CA key: %v", err)
 	}
 	key, err := ca.CAKey()
-	check(t, err)
-	check(t, d.InstallCAKey(key))
-	check(t, d.NewCA("c1")) // kept: it is a CA now
+	must(t, err)
+	must(t, d.InstallCAKey(key))
+	must(t, d.NewCA("c1")) // kept: it is a CA now
 
 	other, err := newCA(t).CAKey()
-	check(t, err)
-	want(t, d.InstallCAKey(other), ErrMismatch)
+	must(t, err)
+	wantErr(t, d.InstallCAKey(other), ErrMismatch)
 }
 
 // A runner's certificate passes neither for a Consul server nor for a PostgreSQL standby. A
@@ -154,14 +154,14 @@ func TestRunnerCertificate(t *testing.T) {
 	ca := newCA(t)
 	d := Dir(filepath.Join(t.TempDir(), "cluster-ssl"))
 	csr, err := d.Request("r1", "10.0.0.4")
-	check(t, err)
+	must(t, err)
 	text, err := ca.Sign(csr, "r1", "10.0.0.4", cluster.Runner)
-	check(t, err)
+	must(t, err)
 	caPEM, err := ca.CA()
-	check(t, err)
-	check(t, d.Install(caPEM, text))
+	must(t, err)
+	must(t, d.Install(caPEM, text))
 	cert, err := parseCert(text)
-	check(t, err)
+	must(t, err)
 	for _, host := range []string{"r1", "localhost", "10.0.0.4", "127.0.0.1"} {
 		if err := cert.VerifyHostname(host); err != nil {
 			t.Error(err)
@@ -175,22 +175,22 @@ func TestRunnerCertificate(t *testing.T) {
 func TestRequestKeyIsKept(t *testing.T) {
 	d := Dir(t.TempDir())
 	first, err := d.Request("n1", "10.0.0.1")
-	check(t, err)
+	must(t, err)
 	second, err := d.Request("n1", "10.0.0.1")
-	check(t, err)
+	must(t, err)
 	one, err := RequestKey(first)
-	check(t, err)
+	must(t, err)
 	two, err := RequestKey(second)
-	check(t, err)
+	must(t, err)
 	if one != two {
 		t.Error("a repeated join has another key")
 	}
 	_, err = d.Request("n1", "host.example")
 	if err == nil {
-		t.Error("a host name was taken for an address")
+		t.Error("Request accepted a host name as an address")
 	}
 	_, err = d.Request("N1", "10.0.0.1")
-	want(t, err, cluster.ErrName)
+	wantErr(t, err, cluster.ErrName)
 }
 
 func TestSignRefuses(t *testing.T) {
@@ -202,14 +202,14 @@ func TestSignRefuses(t *testing.T) {
 		}
 	}
 	for what, change := range map[string]func(*x509.CertificateRequest){
-		"another name":         func(r *x509.CertificateRequest) { r.Subject.CommonName = "n2" },
-		"one more subject":     func(r *x509.CertificateRequest) { r.Subject.Organization = []string{"o"} },
-		"one more DNS name":    func(r *x509.CertificateRequest) { r.DNSNames = append(r.DNSNames, "n2") },
-		"another address":      func(r *x509.CertificateRequest) { r.IPAddresses[0] = net.IPv4(10, 0, 0, 2) },
-		"one more address":     func(r *x509.CertificateRequest) { r.IPAddresses = append(r.IPAddresses, net.IPv4(10, 0, 0, 2)) },
-		"a mail address":       func(r *x509.CertificateRequest) { r.EmailAddresses = []string{"a@b.example"} },
-		"one more extension":   func(r *x509.CertificateRequest) { r.ExtraExtensions = []pkix.Extension{{Id: []int{2, 5, 29, 19}}} },
-		"nothing else missing": nil,
+		"another name":       func(r *x509.CertificateRequest) { r.Subject.CommonName = "n2" },
+		"one more subject":   func(r *x509.CertificateRequest) { r.Subject.Organization = []string{"o"} },
+		"one more DNS name":  func(r *x509.CertificateRequest) { r.DNSNames = append(r.DNSNames, "n2") },
+		"another address":    func(r *x509.CertificateRequest) { r.IPAddresses[0] = net.IPv4(10, 0, 0, 2) },
+		"one more address":   func(r *x509.CertificateRequest) { r.IPAddresses = append(r.IPAddresses, net.IPv4(10, 0, 0, 2)) },
+		"a mail address":     func(r *x509.CertificateRequest) { r.EmailAddresses = []string{"a@b.example"} },
+		"one more extension": func(r *x509.CertificateRequest) { r.ExtraExtensions = []pkix.Extension{{Id: []int{2, 5, 29, 19}}} },
+		"unchanged":          nil,
 	} {
 		t.Run(what, func(t *testing.T) {
 			req := good()
@@ -217,47 +217,47 @@ func TestSignRefuses(t *testing.T) {
 				change(req)
 			}
 			key, err := d.key(d.KeyFile(), true)
-			check(t, err)
+			must(t, err)
 			der, err := x509.CreateCertificateRequest(rand.Reader, req, key)
-			check(t, err)
+			must(t, err)
 			_, err = ca.Sign(encodePEM(blockCSR, der), "n1", "10.0.0.1", cluster.Manager)
 			if change == nil {
-				check(t, err)
+				must(t, err)
 				return
 			}
-			want(t, err, ErrBadRequest)
+			wantErr(t, err, ErrBadRequest)
 		})
 	}
 	csr, err := d.Request("n1", "10.0.0.1")
-	check(t, err)
+	must(t, err)
 	t.Run("forged signature", func(t *testing.T) {
 		der, err := decodePEM(blockCSR, csr)
-		check(t, err)
+		must(t, err)
 		der[len(der)-1] ^= 1
 		_, err = ca.Sign(encodePEM(blockCSR, der), "n1", "10.0.0.1", cluster.Manager)
-		want(t, err, ErrBadRequest)
+		wantErr(t, err, ErrBadRequest)
 	})
 	t.Run("not a request", func(t *testing.T) {
 		_, err := ca.Sign([]byte("hello"), "n1", "10.0.0.1", cluster.Manager)
-		want(t, err, ErrBadRequest)
+		wantErr(t, err, ErrBadRequest)
 	})
 	t.Run("no CA key here", func(t *testing.T) {
-		_, err := joined(t, ca, "n2", "10.0.0.2", time.Now()).Sign(csr, "n1", "10.0.0.1", cluster.Manager)
-		want(t, err, ErrNoCA)
+		_, err := issueNodeCerts(t, ca, "n2", "10.0.0.2", time.Now()).Sign(csr, "n1", "10.0.0.1", cluster.Manager)
+		wantErr(t, err, ErrNoCA)
 	})
 }
 
 func TestInstallRefuses(t *testing.T) {
 	ca, foreign := newCA(t), newCA(t)
-	d := joined(t, ca, "n1", "10.0.0.1", time.Now())
+	d := issueNodeCerts(t, ca, "n1", "10.0.0.1", time.Now())
 	caPEM, _ := ca.CA()
 	foreignPEM, _ := foreign.CA()
 	own, err := d.Cert()
-	check(t, err)
-	others, err := joined(t, ca, "n2", "10.0.0.2", time.Now()).Cert()
-	check(t, err)
-	want(t, d.Install(caPEM, others), ErrMismatch)
-	want(t, d.Install(foreignPEM, own), ErrMismatch)
+	must(t, err)
+	others, err := issueNodeCerts(t, ca, "n2", "10.0.0.2", time.Now()).Cert()
+	must(t, err)
+	wantErr(t, d.Install(caPEM, others), ErrMismatch)
+	wantErr(t, d.Install(foreignPEM, own), ErrMismatch)
 	if still, _ := d.CA(); string(still) != string(caPEM) {
 		t.Error("a refused installation replaced the CA")
 	}
@@ -266,11 +266,11 @@ func TestInstallRefuses(t *testing.T) {
 func TestPin(t *testing.T) {
 	ca, other := newCA(t), newCA(t)
 	pin, err := ca.Pin()
-	check(t, err)
+	must(t, err)
 	for d, want := range map[*Dir]bool{&ca: true, &other: false} {
 		text, _ := d.CA()
 		cert, err := parseCert(text)
-		check(t, err)
+		must(t, err)
 		if hasPin(cert, pin) != want {
 			t.Errorf("the CA has the pin: %v, want %v", !want, want)
 		}

@@ -30,8 +30,8 @@ func TestCorruptFiles(t *testing.T) {
 			[]string{"ca.key", "PEM", "copy it from another manager"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			d := joined(t, ca, "n1", "127.0.0.2", time.Now())
-			check(t, c.spoil(d))
+			d := issueNodeCerts(t, ca, "n1", "127.0.0.2", time.Now())
+			must(t, c.spoil(d))
 			err := c.do(d)
 			for _, w := range c.words {
 				if err == nil || !strings.Contains(err.Error(), w) {
@@ -55,6 +55,6 @@ func TestPermissionHint(t *testing.T) {
 	}
 	missing := &fs.PathError{Op: "open", Path: "x", Err: fs.ErrNotExist}
 	if withPermissionHint(missing, "x") != error(missing) {
-		t.Error("a file that is missing is not one that may not be read")
+		t.Error("a missing file got the hint about permissions")
 	}
 }

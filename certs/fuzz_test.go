@@ -64,11 +64,11 @@ func FuzzCertificateRequest(f *testing.F) {
 	f.Fuzz(func(t *testing.T, content []byte) {
 		text, err := ca.Sign(signedRequest(t, key, content), "r1", "10.0.0.4", cluster.Runner)
 		if err != nil {
-			want(t, err, ErrBadRequest)
+			wantErr(t, err, ErrBadRequest)
 			return
 		}
 		cert, err := parseCert(text)
-		check(t, err)
+		must(t, err)
 		got := fmt.Sprint(cert.Subject, cert.DNSNames, cert.IPAddresses, cert.URIs, cert.IsCA, key.PublicKey.Equal(cert.PublicKey))
 		if got != "CN=r1,OU=runner [r1 localhost] [10.0.0.4 127.0.0.1] [] false true" {
 			t.Errorf("the certificate says %s", got)
@@ -80,7 +80,7 @@ func FuzzCertificateRequest(f *testing.F) {
 func signedRequest(t *testing.T, key *ecdsa.PrivateKey, content []byte) []byte {
 	digest := sha256.Sum256(content)
 	signature, err := ecdsa.SignASN1(rand.Reader, key, digest[:])
-	check(t, err)
+	must(t, err)
 	ecdsaWithSHA256 := asn1.ObjectIdentifier{1, 2, 840, 10045, 4, 3, 2}
 	der, err := asn1.Marshal(struct {
 		Content   asn1.RawValue
@@ -91,6 +91,6 @@ func signedRequest(t *testing.T, key *ecdsa.PrivateKey, content []byte) []byte {
 		pkix.AlgorithmIdentifier{Algorithm: ecdsaWithSHA256},
 		asn1.BitString{Bytes: signature, BitLength: 8 * len(signature)},
 	})
-	check(t, err)
+	must(t, err)
 	return encodePEM(blockCSR, der)
 }

@@ -13,31 +13,31 @@ import (
 func TestPostgresCertificateIsNotANode(t *testing.T) {
 	ca := newCA(t)
 	text, err := ca.IssuePostgres("n1", "127.0.0.2")
-	check(t, err)
+	must(t, err)
 	stolen, err := tls.X509KeyPair(text, text)
-	check(t, err)
-	member := joined(t, ca, "n2", "127.0.0.3", time.Now())
+	must(t, err)
+	member := issueNodeCerts(t, ca, "n2", "127.0.0.3", time.Now())
 
 	server, err := member.ServerTLS()
-	check(t, err)
+	must(t, err)
 	thief := &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{stolen}}
-	if name, _, err := shake(t, server, thief); name != "" || err != nil {
+	if name, _, err := handshake(t, server, thief); name != "" || err != nil {
 		t.Errorf("the caller passes for %q; %v", name, err)
 	}
 
 	caPEM, err := ca.CA()
-	check(t, err)
+	must(t, err)
 	block, _ := pem.Decode(caPEM)
 	stolen.Certificate = append(stolen.Certificate, block.Bytes)
 	impostor := &tls.Config{Certificates: []tls.Certificate{stolen}}
 	client, err := member.ClientTLS("127.0.0.2")
-	check(t, err)
-	if _, _, err := shake(t, impostor, client); !errors.Is(err, errPostgresCert) {
+	must(t, err)
+	if _, _, err := handshake(t, impostor, client); !errors.Is(err, errPostgresCert) {
 		t.Errorf("a member calls the impostor: %v", err)
 	}
 	pin, err := ca.Pin()
-	check(t, err)
-	if _, _, err := shake(t, impostor, BootstrapTLS(pin, "127.0.0.2")); !errors.Is(err, errPostgresCert) {
+	must(t, err)
+	if _, _, err := handshake(t, impostor, BootstrapTLS(pin, "127.0.0.2")); !errors.Is(err, errPostgresCert) {
 		t.Errorf("a host joins at the impostor: %v", err)
 	}
 }

@@ -10,9 +10,9 @@ import (
 // Anybody can send a request to /join, and a huge RSA key takes long to verify.
 func TestRequestWithAnotherKeyType(t *testing.T) {
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
-	check(t, err)
+	must(t, err)
 	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{}, key)
-	check(t, err)
+	must(t, err)
 	_, err = RequestKey(encodePEM(blockCSR, der))
-	want(t, err, ErrBadRequest)
+	wantErr(t, err, ErrBadRequest)
 }

@@ -13,11 +13,11 @@ import (
 	"time"
 )
 
-// shake does a handshake over TCP and returns the result of each side.
-func shake(t *testing.T, server, client *tls.Config) (peer string, serverErr, clientErr error) {
+// handshake does a handshake over TCP and returns the results of both ends.
+func handshake(t *testing.T, server, client *tls.Config) (peer string, serverErr, clientErr error) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	check(t, err)
+	must(t, err)
 	defer l.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -40,7 +40,7 @@ func shake(t *testing.T, server, client *tls.Config) (peer string, serverErr, cl
 		done <- err
 	}()
 	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", l.Addr().String())
-	check(t, err)
+	must(t, err)
 	defer conn.Close()
 	c := tls.Client(conn, client)
 	clientErr = c.HandshakeContext(ctx)
@@ -58,13 +58,13 @@ func TestHandshakes(t *testing.T) {
 	expired, ahead := now.Add(-lifeOfNode-time.Hour), now.Add(2*time.Hour)
 	ca, foreign := newCA(t), newCA(t)
 	pin, err := ca.Pin()
-	check(t, err)
+	must(t, err)
 	foreignPin, err := foreign.Pin()
-	check(t, err)
-	node := func(ca Dir, name string, then time.Time) Dir { return joined(t, ca, name, "127.0.0.2", then) }
+	must(t, err)
+	node := func(ca Dir, name string, then time.Time) Dir { return issueNodeCerts(t, ca, name, "127.0.0.2", then) }
 	client := func(d Dir, name string) *tls.Config {
 		c, err := d.ClientTLS(name)
-		check(t, err)
+		must(t, err)
 		return c
 	}
 	unnamed := client(node(ca, "n2", now), "n1")
@@ -74,7 +74,7 @@ func TestHandshakes(t *testing.T) {
 		server Dir
 		client *tls.Config
 		peer   string
-		err    string // part of either side's error; empty means success
+		err    string // part of either end's error; empty means success
 	}{
 		{"members", node(ca, "n1", now), client(node(ca, "n2", now), "n1"), "n2", ""},
 		{"members, by address", node(ca, "n1", now), client(node(ca, "n2", now), "127.0.0.2"), "n2", ""},
@@ -95,11 +95,11 @@ func TestHandshakes(t *testing.T) {
 	} {
 		t.Run(test.what, func(t *testing.T) {
 			server, err := test.server.ServerTLS()
-			check(t, err)
-			peer, serverErr, clientErr := shake(t, server, test.client)
+			must(t, err)
+			peer, serverErr, clientErr := handshake(t, server, test.client)
 			err = errors.Join(serverErr, clientErr)
 			if test.err == "" {
-				check(t, err)
+				must(t, err)
 				if peer != test.peer {
 					t.Errorf("peer %q, want %q", peer, test.peer)
 				}
@@ -115,11 +115,11 @@ func TestHandshakes(t *testing.T) {
 		// An attacker has the CA's certificate, which is public, but not its key.
 		leaf := node(foreign, "n1", now)
 		own, err := tls.LoadX509KeyPair(leaf.CertFile(), leaf.KeyFile())
-		check(t, err)
+		must(t, err)
 		real, err := ca.ca()
-		check(t, err)
+		must(t, err)
 		own.Certificate = append(own.Certificate, real.Raw)
-		_, _, err = shake(t, &tls.Config{Certificates: []tls.Certificate{own}}, BootstrapTLS(pin, "127.0.0.2"))
+		_, _, err = handshake(t, &tls.Config{Certificates: []tls.Certificate{own}}, BootstrapTLS(pin, "127.0.0.2"))
 		var unknown x509.UnknownAuthorityError
 		if !errors.As(err, &unknown) {
 			t.Errorf("error %v", err)
@@ -132,9 +132,9 @@ func TestHandshakes(t *testing.T) {
 func foreignClient(t *testing.T, ca, d Dir) *tls.Config {
 	t.Helper()
 	root, err := ca.ca()
-	check(t, err)
+	must(t, err)
 	own, err := tls.LoadX509KeyPair(d.CertFile(), d.KeyFile())
-	check(t, err)
+	must(t, err)
 	roots := x509.NewCertPool()
 	roots.AddCert(root)
 	return &tls.Config{
@@ -149,32 +149,32 @@ func TestPeerNameNeedsVerification(t *testing.T) {
 	}
 	cert := &x509.Certificate{Subject: pkix.Name{CommonName: "n1"}}
 	if Peer(&tls.ConnectionState{PeerCertificates: []*x509.Certificate{cert}}).Kind != "" {
-		t.Error("a certificate that nobody verified has a name")
+		t.Error("an unverified certificate yields a peer")
 	}
 }
 
 func TestReload(t *testing.T) {
 	ca := newCA(t)
-	n1 := joined(t, ca, "n1", "127.0.0.2", time.Now())
-	n2 := joined(t, ca, "n2", "127.0.0.3", time.Now())
+	n1 := issueNodeCerts(t, ca, "n1", "127.0.0.2", time.Now())
+	n2 := issueNodeCerts(t, ca, "n2", "127.0.0.3", time.Now())
 	server, err := n1.ServerTLS()
-	check(t, err)
+	must(t, err)
 	client, err := n2.ClientTLS("n1")
-	check(t, err)
+	must(t, err)
 	var seen []string
 	client.VerifyConnection = func(c tls.ConnectionState) error {
 		seen = append(seen, hexSum(c.PeerCertificates[0].Raw))
 		return nil
 	}
-	hands := func() {
-		_, serverErr, clientErr := shake(t, server, client)
-		check(t, errors.Join(serverErr, clientErr))
+	connect := func() {
+		_, serverErr, clientErr := handshake(t, server, client)
+		must(t, errors.Join(serverErr, clientErr))
 	}
-	hands()
+	connect()
 	renew(t, ca, n1, "n1", "127.0.0.2", time.Now())
-	hands()
-	check(t, os.WriteFile(n1.CertFile(), []byte("half a certif"), 0o644))
-	hands()
+	connect()
+	must(t, os.WriteFile(n1.CertFile(), []byte("half a certif"), 0o644))
+	connect()
 	if seen[0] == seen[1] || seen[1] != seen[2] {
 		t.Errorf("certificates shown: %v", seen)
 	}

@@ -10,7 +10,7 @@ func TestTokens(t *testing.T) {
 	id, secret := NewSecret()
 	pin := "sha256:" + strings.Repeat("5a", 32)
 	word, err := EncodeToken(id, secret, pin)
-	check(t, err)
+	must(t, err)
 	for _, text := range []string{word, "  " + word + "\n", strings.ToUpper(word), word[:40] + "\n" + word[40:]} {
 		gotID, gotSecret, gotPin, err := DecodeToken(text)
 		if err != nil || gotID != id || gotSecret != secret || gotPin != pin {
@@ -47,6 +47,6 @@ func TestSecrets(t *testing.T) {
 		t.Errorf("secrets %q and %q", a, b)
 	}
 	if !SecretMatches(HashSecret(a), a) || SecretMatches(HashSecret(a), b) || SecretMatches("", "") {
-		t.Error("secrets are not told apart")
+		t.Error("SecretMatches must accept only the hashed secret")
 	}
 }

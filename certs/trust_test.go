@@ -14,10 +14,10 @@ import (
 // manager returns a node that has the CA's key.
 func manager(t *testing.T, ca Dir, name, ip string) Dir {
 	t.Helper()
-	d := joined(t, ca, name, ip, time.Now())
+	d := issueNodeCerts(t, ca, name, ip, time.Now())
 	key, err := ca.CAKey()
-	check(t, err)
-	check(t, d.InstallCAKey(key))
+	must(t, err)
+	must(t, d.InstallCAKey(key))
 	return d
 }
 
@@ -25,30 +25,30 @@ func manager(t *testing.T, ca Dir, name, ip string) Dir {
 // trust each other.
 func TestSuccession(t *testing.T) {
 	ca := newCA(t)
-	a, b := manager(t, ca, "n1", "127.0.0.2"), joined(t, ca, "n2", "127.0.0.3", time.Now())
+	a, b := manager(t, ca, "n1", "127.0.0.2"), issueNodeCerts(t, ca, "n2", "127.0.0.3", time.Now())
 	server, err := a.ServerTLS()
-	check(t, err)
+	must(t, err)
 	client, err := b.ClientTLS("n1")
-	check(t, err)
+	must(t, err)
 	meet := func(step string) {
 		t.Helper()
-		if peer, serverErr, clientErr := shake(t, server, client); peer != "n2" || serverErr != nil || clientErr != nil {
+		if peer, serverErr, clientErr := handshake(t, server, client); peer != "n2" || serverErr != nil || clientErr != nil {
 			t.Errorf("%s: %q, %v, %v", step, peer, serverErr, clientErr)
 		}
 	}
 	was, err := a.Info()
-	check(t, err)
+	must(t, err)
 	stolen := a.copyOf(t)
 
 	s, err := a.Succession("c1")
-	check(t, err)
+	must(t, err)
 	if s.Begun {
-		t.Error("nothing was begun")
+		t.Error("Begun is true before any rotation")
 	}
 	other, err := a.Succession("c1")
-	check(t, err)
+	must(t, err)
 	if bytes.Equal(s.New, other.New) {
-		t.Error("what was only looked at is kept")
+		t.Error("Succession saved a new CA, want a fresh one each time")
 	}
 	both, next := slices.Concat(s.Old, s.New), slices.Concat(s.New, s.Old)
 	for _, step := range []struct {
@@ -62,33 +62,33 @@ func TestSuccession(t *testing.T) {
 		{"a's certificate is renewed before", func() error { return reissue(t, a, a, "n1", "127.0.0.2") }, "old", true},
 		{"the new one signs", func() error { return a.Trust(next, s.Key) }, "old", true},
 		{"again", func() error { return a.Trust(next, s.Key) }, "old", true},
-		{"b hears of it", func() error { return b.Trust(next, nil) }, "old", true},
+		{"b trusts the new order", func() error { return b.Trust(next, nil) }, "old", true},
 		{"b's certificate", func() error { return reissue(t, a, b, "n2", "127.0.0.3") }, "old", true},
 		{"a's certificate", func() error { return reissue(t, a, a, "n1", "127.0.0.2") }, "new", true},
 		{"b trusts the new one alone", func() error { return b.Trust(s.New, nil) }, "new", true},
 		{"a trusts the new one alone", func() error { return a.Trust(s.New, s.Key) }, "new", false},
 	} {
-		check(t, step.do())
+		must(t, step.do())
 		meet(step.name)
 		has, err := a.Info()
-		check(t, err)
+		must(t, err)
 		if (has.Signer == was.Signer) != (step.signer == "old") {
 			t.Errorf("%s: a's is signed by %s", step.name, has.Signer)
 		}
 		found, err := a.Succession("c1")
-		check(t, err)
+		must(t, err)
 		if found.Begun != step.begun || step.begun && !(bytes.Equal(found.New, s.New) && bytes.Equal(found.Old, s.Old) && bytes.Equal(found.Key, s.Key)) {
-			t.Errorf("%s: it is not found again: begun %v", step.name, found.Begun)
+			t.Errorf("%s: Succession does not resume the same rotation: begun %v", step.name, found.Begun)
 		}
 	}
 	if _, err := os.Stat(a.NextCAKeyFile()); err == nil {
-		t.Error("the key is there twice")
+		t.Error("the next CA's key file still exists after the rotation")
 	}
 	conf, err := stolen.ClientTLS("n1")
-	check(t, err)
+	must(t, err)
 	conf.VerifyConnection = nil // the server must refuse
-	if _, serverErr, _ := shake(t, server, conf); serverErr == nil {
-		t.Error("what the old CA signed is believed")
+	if _, serverErr, _ := handshake(t, server, conf); serverErr == nil {
+		t.Error("the server accepts a certificate of the old CA")
 	}
 	if pin, err := a.Pin(); err != nil || pin == pinOfOnly(t, s.Old) {
 		t.Errorf("tokens name the old CA: %v", err)
@@ -101,22 +101,22 @@ func TestTrustRefuses(t *testing.T) {
 	ca := newCA(t)
 	d := manager(t, ca, "n1", "127.0.0.2")
 	s, err := d.Succession("c1")
-	check(t, err)
+	must(t, err)
 	foreign, err := newCA(t).CAKey()
-	check(t, err)
+	must(t, err)
 	before, err := d.CA()
-	check(t, err)
-	want(t, d.Trust(s.New, s.Key), ErrMismatch)
-	want(t, d.Trust(slices.Concat(s.Old, s.New), foreign), ErrMismatch)
+	must(t, err)
+	wantErr(t, d.Trust(s.New, s.Key), ErrMismatch)
+	wantErr(t, d.Trust(slices.Concat(s.Old, s.New), foreign), ErrMismatch)
 	for _, text := range []string{"", "no PEM", string(s.Key), string(s.Old) + "rest"} {
 		if err := d.Trust([]byte(text), nil); err == nil {
-			t.Errorf("%q was taken for CAs", text)
+			t.Errorf("Trust accepted %q as CAs", text)
 		}
 	}
 	if now, err := d.CA(); err != nil || !bytes.Equal(before, now) {
 		t.Errorf("ca.crt was changed, %v", err)
 	}
-	if _, err := joined(t, ca, "n2", "127.0.0.3", time.Now()).Succession("c1"); !errors.Is(err, ErrNoCA) {
+	if _, err := issueNodeCerts(t, ca, "n2", "127.0.0.3", time.Now()).Succession("c1"); !errors.Is(err, ErrNoCA) {
 		t.Errorf("without the key: %v", err)
 	}
 }
@@ -124,24 +124,24 @@ func TestTrustRefuses(t *testing.T) {
 func reissue(t *testing.T, by, d Dir, name, ip string) error {
 	t.Helper()
 	csr, err := d.Request(name, ip)
-	check(t, err)
+	must(t, err)
 	cert, err := by.Sign(csr, name, ip, cluster.Manager)
-	check(t, err)
+	must(t, err)
 	cas, err := d.CA()
-	check(t, err)
+	must(t, err)
 	return d.Install(cas, cert)
 }
 
 func (d Dir) copyOf(t *testing.T) Dir {
 	t.Helper()
 	c := Dir(t.TempDir())
-	check(t, os.CopyFS(string(c), os.DirFS(string(d))))
+	must(t, os.CopyFS(string(c), os.DirFS(string(d))))
 	return c
 }
 
 func pinOfOnly(t *testing.T, text []byte) string {
 	t.Helper()
 	ca, err := parseCert(text)
-	check(t, err)
+	must(t, err)
 	return pinOf(ca)
 }

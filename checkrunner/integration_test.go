@@ -116,7 +116,7 @@ func TestDeathOfTheDatabase(t *testing.T) {
 	})
 	defer stop()
 	passing := func() error { return healthIs(ctx, client, name, true, cluster.SessionChecks()...) }
-	until(ctx, t, "all checks pass", passing)
+	waitUntil(ctx, t, "all checks pass", passing)
 
 	held := make(chan time.Time, 16)
 	freed := make(chan time.Time, 16)
@@ -136,7 +136,7 @@ func TestDeathOfTheDatabase(t *testing.T) {
 			t.Fatal(err)
 		}
 		receive(ctx, t, "the lock is held", held)
-		until(ctx, t, "the node passes as the primary", func() error { return healthIs(ctx, client, name, true, cluster.CheckRole) })
+		waitUntil(ctx, t, "the node passes as the primary", func() error { return healthIs(ctx, client, name, true, cluster.CheckRole) })
 
 		killed := time.Now()
 		if err := syscall.Kill(instance.PID(), syscall.SIGKILL); err != nil {
@@ -144,20 +144,20 @@ func TestDeathOfTheDatabase(t *testing.T) {
 		}
 		at := receive(ctx, t, "the lock is free", freed)
 		t.Logf("round %d: the lock was free %s after the postmaster was killed", round, at.Sub(killed).Round(10*time.Microsecond))
-		until(ctx, t, "all checks of the database fail", func() error {
+		waitUntil(ctx, t, "all checks of the database fail", func() error {
 			return healthIs(ctx, client, name, false, cluster.CheckPort, cluster.CheckAnswer, cluster.CheckRole)
 		})
 		instance.Kill(t)
 		instance.Start(t)
 		up := time.Now()
-		until(ctx, t, "the checks pass again", passing)
+		waitUntil(ctx, t, "the checks pass again", passing)
 		t.Logf("round %d: they passed %s after it was up", round, time.Since(up).Round(time.Millisecond))
 	}
 
 	froze := time.Now()
 	instance.Freeze(t)
 	defer instance.Thaw(t)
-	until(ctx, t, "the answer fails", func() error { return healthIs(ctx, client, name, false, cluster.CheckAnswer) })
+	waitUntil(ctx, t, "the answer fails", func() error { return healthIs(ctx, client, name, false, cluster.CheckAnswer) })
 	t.Logf("a frozen server failed its check after %s", time.Since(froze).Round(time.Millisecond))
 	if err := healthIs(ctx, client, name, true, cluster.CheckPort, cluster.CheckServices, cluster.CheckHeartbeat); err != nil {
 		t.Errorf("while it is frozen: %v", err)
@@ -210,13 +210,13 @@ func receive(ctx context.Context, t *testing.T, what string, ch chan time.Time) 
 	case at := <-ch:
 		return at
 	case <-ctx.Done():
-		t.Fatalf("waited in vain: %s", what)
+		t.Fatalf("timed out waiting until %s", what)
 		return time.Time{}
 	}
 }
 
-// until waits for a condition.
-func until(ctx context.Context, t *testing.T, what string, holds func() error) {
+// waitUntil waits for a condition.
+func waitUntil(ctx context.Context, t *testing.T, what string, holds func() error) {
 	t.Helper()
 	for {
 		err := holds()
@@ -225,7 +225,7 @@ func until(ctx context.Context, t *testing.T, what string, holds func() error) {
 		}
 		select {
 		case <-ctx.Done():
-			t.Fatalf("waited in vain: %s: %v", what, err)
+			t.Fatalf("timed out waiting until %s: %v", what, err)
 		case <-time.After(5 * time.Millisecond):
 		}
 	}

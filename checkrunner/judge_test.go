@@ -22,10 +22,10 @@ func TestDecideEnumerated(t *testing.T) {
 					d, after := decide(noon, rules{ttl, failFast}, before, finding{h, "why"})
 					at := []any{h, age, failFast, failing, d.post}
 					if h == good != d.good || h == good && d.post != pass {
-						t.Errorf("a good measurement, and no other, passes as good: %v", at)
+						t.Errorf("exactly a good measurement must pass as good: %v", at)
 					}
 					if d.post == pass && h != good && (h != tolerated || failing) {
-						t.Errorf("passes what is not good: %v", at)
+						t.Errorf("a measurement that is not good passes: %v", at)
 					}
 					if d.post == fail && age < ttl && (h != bad || !failFast) {
 						t.Errorf("fails before the TTL has passed: %v", at)
@@ -37,10 +37,10 @@ func TestDecideEnumerated(t *testing.T) {
 						t.Errorf("does not fail after the TTL: %v", at)
 					}
 					if after.failing != (d.post == fail || failing && d.post != pass) {
-						t.Errorf("forgot, or made up, a failure: %v", at)
+						t.Errorf("the recorded failure state is wrong: %v", at)
 					}
 					if h != good && !after.good.Equal(before.good) {
-						t.Errorf("remembers as good what was not: %v", at)
+						t.Errorf("a measurement that is not good was recorded as good: %v", at)
 					}
 				}
 			}
@@ -131,31 +131,31 @@ func TestJudgeRole(t *testing.T) {
 }
 
 func TestJudgeServices(t *testing.T) {
-	type look struct {
+	type sample struct {
 		after  time.Duration
 		active cluster.Tri
 		want   health
 	}
 	const second = time.Second
 	for _, tc := range []struct {
-		name  string
-		looks []look
+		name    string
+		samples []sample
 	}{
-		{"runs", []look{{0, cluster.Yes, good}}},
-		{"dead", []look{{0, cluster.Yes, good}, {second, cluster.No, bad}, {2 * second, cluster.Yes, good}}},
-		{"a restart is no failover", []look{{0, cluster.Yes, good}, {second, cluster.Unknown, transient},
+		{"runs", []sample{{0, cluster.Yes, good}}},
+		{"dead", []sample{{0, cluster.Yes, good}, {second, cluster.No, bad}, {2 * second, cluster.Yes, good}}},
+		{"a restart is no failover", []sample{{0, cluster.Yes, good}, {second, cluster.Unknown, transient},
 			{2 * second, cluster.Unknown, transient}, {3 * second, cluster.Yes, good}, {time.Hour, cluster.Yes, good}}},
-		{"a restart that takes too long", []look{{0, cluster.Unknown, transient}, {ttl - 1, cluster.Unknown, transient},
+		{"a restart that takes too long", []sample{{0, cluster.Unknown, transient}, {ttl - 1, cluster.Unknown, transient},
 			{ttl, cluster.Unknown, bad}}},
-		{"dies over and over", []look{{0, cluster.Unknown, transient}, {second, cluster.Yes, good},
+		{"dies over and over", []sample{{0, cluster.Unknown, transient}, {second, cluster.Yes, good},
 			{2 * second, cluster.Unknown, transient}, {4 * second, cluster.Yes, good}, {6 * second, cluster.Unknown, bad},
 			{7 * second, cluster.Yes, transient}, {11 * second, cluster.Yes, transient}, {12 * second, cluster.Yes, good}}},
-		{"two restarts far apart", []look{{0, cluster.Unknown, transient}, {second, cluster.Yes, good},
+		{"two restarts far apart", []sample{{0, cluster.Unknown, transient}, {second, cluster.Yes, good},
 			{10 * second, cluster.Yes, good}, {11 * second, cluster.Unknown, transient}, {12 * second, cluster.Yes, good}}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			var troubles map[string]trouble
-			for _, l := range tc.looks {
+			for _, l := range tc.samples {
 				var f finding
 				units := []unitState{{"web.service", cluster.Yes, "running"}, {"worker.service", l.active, "seen"}}
 				f, troubles = judgeServices(noon.Add(l.after), ttl, units, troubles)

@@ -12,7 +12,7 @@ import (
 
 // A healthy node renews every check in time, and does little else.
 func TestHealthyNode(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		advance(time.Minute)
 		for check, ttl := range cluster.Checks() {
 			posts := b.agent.since(check, 0)
@@ -21,7 +21,7 @@ func TestHealthyNode(t *testing.T) {
 					t.Errorf("%s fails at %s: %s", check, p.at, p.output)
 				}
 				if i > 0 && p.at-posts[i-1].at >= ttl {
-					t.Errorf("%s was left alone from %s to %s, its TTL is %s", check, posts[i-1].at, p.at, ttl)
+					t.Errorf("%s was not posted from %s to %s, longer than its TTL of %s", check, posts[i-1].at, p.at, ttl)
 				}
 			}
 			if n, most := len(posts), int(time.Minute/(ttl/3))+3; n == 0 || n > most {
@@ -43,14 +43,14 @@ func TestHealthyNode(t *testing.T) {
 // check-runner registers again when Consul's servers miss an update of a check that then stays the
 // same.
 func TestServersOutOfSync(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		advance(10 * time.Second)
 		b.agent.mu.Lock()
 		b.agent.outOfSync = true
 		b.agent.mu.Unlock()
 		advance(syncCheckEvery + syncCheckSoon)
-		if told, _ := b.agent.ChecksInSync(t.Context()); !told {
-			t.Error("nobody had the agent tell them")
+		if inSync, _ := b.agent.ChecksInSync(t.Context()); !inSync {
+			t.Error("check-runner did not register again to sync the servers")
 		}
 		advance(time.Minute)
 		if n := len(b.agent.registered); n != 2 {
@@ -62,7 +62,7 @@ func TestServersOutOfSync(t *testing.T) {
 // When the idle connection breaks between two ticks, the port and answer checks fail without delay.
 // They pass soon after the database is back.
 func TestLostConnectionIsNoticedAtOnce(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		advance(10*time.Second + 123*time.Millisecond)
 		died := time.Since(b.agent.start)
 		b.database.die()
@@ -77,11 +77,11 @@ func TestLostConnectionIsNoticedAtOnce(t *testing.T) {
 			t.Errorf("services were posted: %v", posts)
 		}
 		advance(3 * time.Second)
-		b.database.rise()
-		rose := time.Since(b.agent.start)
+		b.database.restart()
+		restarted := time.Since(b.agent.start)
 		advance(200 * time.Millisecond)
 		for _, check := range []cluster.Check{cluster.CheckPort, cluster.CheckAnswer, cluster.CheckRole} {
-			if posts := b.agent.since(check, rose); len(posts) != 1 || !posts[0].ok {
+			if posts := b.agent.since(check, restarted); len(posts) != 1 || !posts[0].ok {
 				t.Errorf("%s: %v, want one pass within 200 ms", check, posts)
 			}
 		}
@@ -98,11 +98,11 @@ func TestLostConnectionIsNoticedAtOnce(t *testing.T) {
 
 // No check fails if only the idle connection is terminated.
 func TestTerminatedConnectionAlone(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		advance(10 * time.Second)
 		close(b.database.lost)
 		synctest.Wait()
-		b.database.rise()
+		b.database.restart()
 		advance(10 * time.Second)
 		for _, p := range b.agent.since(cluster.CheckPort, 0) {
 			if !p.ok {
@@ -115,9 +115,9 @@ func TestTerminatedConnectionAlone(t *testing.T) {
 // Without check_fail_fast, nothing is posted for the 5 s of the TTL. Then the check fails with its
 // reason.
 func TestWithoutFailFast(t *testing.T) {
-	during(t, func(b *bench) {
+	withCheckRunner(t, func(b *fixture) {
 		b.views <- withOptions(<-b.views, cluster.Options{"check_fail_fast": "false"})
-	}, func(b *bench) {
+	}, func(b *fixture) {
 		advance(10 * time.Second)
 		died := time.Since(b.agent.start)
 		b.database.die()
@@ -136,7 +136,7 @@ func TestWithoutFailFast(t *testing.T) {
 // The kernel still accepts connections for a frozen server. The answer check fails after a second,
 // and the checks that do not need the database continue.
 func TestFrozenServer(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		advance(10 * time.Second)
 		b.database.mu.Lock()
 		b.database.hang = true
@@ -165,7 +165,7 @@ func TestFrozenServer(t *testing.T) {
 
 // A change of check_ttl_multiplier changes the TTLs and intervals without a restart.
 func TestMultiplierChanges(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		advance(10 * time.Second)
 		s, _ := followingTrio()
 		b.views <- withOptions(s.view, cluster.Options{"check_ttl_multiplier": "3"})
@@ -183,7 +183,7 @@ func TestMultiplierChanges(t *testing.T) {
 
 // After a Consul outage, the checks are registered again.
 func TestConsulAway(t *testing.T) {
-	during(t, func(b *bench) { b.agent.down = errors.New("connection refused") }, func(b *bench) {
+	withCheckRunner(t, func(b *fixture) { b.agent.down = errors.New("connection refused") }, func(b *fixture) {
 		set := func(err error) { b.agent.mu.Lock(); b.agent.down = err; b.agent.mu.Unlock() }
 		advance(5 * time.Second)
 		set(nil)
@@ -209,7 +209,7 @@ func TestConsulAway(t *testing.T) {
 
 // A standby's role check does not fail in a failover in which it needs two seconds to reconnect.
 func TestRegularFailoverDoesNotFlap(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		role := func(change func(*Role)) { b.database.mu.Lock(); change(&b.database.role); b.database.mu.Unlock() }
 		advance(10 * time.Second)
 		role(func(r *Role) { r.Streaming = false }) // the active died
@@ -239,11 +239,11 @@ func TestRegularFailoverDoesNotFlap(t *testing.T) {
 
 // Leader units count only on the active node, and a unit that dies is noticed at once.
 func TestLeaderUnits(t *testing.T) {
-	during(t, func(b *bench) { b.units.set("worker.service", cluster.No) }, func(b *bench) {
+	withCheckRunner(t, func(b *fixture) { b.units.set("worker.service", cluster.No) }, func(b *fixture) {
 		advance(10 * time.Second)
 		for _, p := range b.agent.since(cluster.CheckServices, 0) {
 			if !p.ok {
-				t.Errorf("a standby misses a leader unit: %s", p.output)
+				t.Errorf("a standby's check fails for a leader unit: %s", p.output)
 			}
 		}
 		s, _ := followingTrio()
@@ -269,7 +269,7 @@ func TestLeaderUnits(t *testing.T) {
 }
 
 func TestRunnerHasNoChecksOfADatabase(t *testing.T) {
-	during(t, func(b *bench) { b.Kind, b.Database, b.Disk, b.Storage = cluster.Runner, nil, nil, nil }, func(b *bench) {
+	withCheckRunner(t, func(b *fixture) { b.Kind, b.Database, b.Disk, b.Storage = cluster.Runner, nil, nil, nil }, func(b *fixture) {
 		advance(20 * time.Second)
 		want := map[cluster.Check]time.Duration{
 			cluster.CheckServices: 5 * time.Second, cluster.CheckFiles: 10 * time.Second, cluster.CheckHeartbeat: 35 * time.Second,

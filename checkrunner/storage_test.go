@@ -17,22 +17,22 @@ type disk struct {
 	free    int64
 	err     error
 	hangs   chan struct{} // if not nil, writes block until it is closed
-	looks   int           // under way
+	samples int           // under way
 	most    int           // of them at the same time
 	reports []cluster.StorageReport
 }
 
-func (d *disk) look() (int64, error) {
+func (d *disk) sample() (int64, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.looks++
-	d.most = max(d.most, d.looks)
+	d.samples++
+	d.most = max(d.most, d.samples)
 	if hangs := d.hangs; hangs != nil {
 		d.mu.Unlock()
 		<-hangs
 		d.mu.Lock()
 	}
-	d.looks--
+	d.samples--
 	return d.free, d.err
 }
 
@@ -50,7 +50,7 @@ func (d *disk) set(change func(*disk)) {
 }
 
 // last returns the latest post and the latest report.
-func (b *bench) last(t *testing.T) (post, string) {
+func (b *fixture) last(t *testing.T) (post, string) {
 	t.Helper()
 	posts := b.agent.since(cluster.CheckStorage, 0)
 	b.disk.mu.Lock()
@@ -63,7 +63,7 @@ func (b *bench) last(t *testing.T) (post, string) {
 
 // The disk fills up, gains a little space, refuses writes, and recovers.
 func TestStorage(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		for _, step := range []struct {
 			change func(*disk)
 			ok     bool
@@ -91,7 +91,7 @@ func TestStorage(t *testing.T) {
 // A short hang is tolerated, and a long one fails the check after its TTL. The other checks
 // continue, and no second write starts.
 func TestHangingDisk(t *testing.T) {
-	during(t, asIs, func(b *bench) {
+	withCheckRunner(t, asIs, func(b *fixture) {
 		hang := func() { b.disk.set(func(d *disk) { d.hangs = make(chan struct{}) }) }
 		release := func() { b.disk.set(func(d *disk) { close(d.hangs); d.hangs = nil }) }
 		advance(10 * time.Second)
@@ -120,7 +120,7 @@ func TestHangingDisk(t *testing.T) {
 			t.Errorf("released: %+v, %q", p, problem)
 		}
 		if b.disk.most != 1 {
-			t.Errorf("%d writes at the same time", b.disk.most)
+			t.Errorf("%d probes ran at the same time, want 1", b.disk.most)
 		}
 	})
 }

@@ -37,15 +37,15 @@ func TestWarnOfCertificate(t *testing.T) {
 		off  time.Duration // from now
 		want string
 	}{
-		"valid":              {cluster.Manager, 0, ""},
-		"the clock went":     {cluster.Manager, -2 * time.Hour, "Check the clock of this host."},
-		"expired":            {cluster.Manager, 3 * 365 * 24 * time.Hour, "certs rotate --offline' to renew it"},
-		"expired, on runner": {cluster.Runner, 3 * 365 * 24 * time.Hour, "nodes remove alpha' on a manager"},
+		"valid":               {cluster.Manager, 0, ""},
+		"the clock is behind": {cluster.Manager, -2 * time.Hour, "Check the clock of this host."},
+		"expired":             {cluster.Manager, 3 * 365 * 24 * time.Hour, "certs rotate --offline' to renew it"},
+		"expired, on runner":  {cluster.Runner, 3 * 365 * 24 * time.Hour, "nodes remove alpha' on a manager"},
 	} {
-		var said strings.Builder
+		var output strings.Builder
 		h := &node.Host{Certs: d, Record: node.Record{Node: cluster.Node{Name: "alpha", Kind: c.kind}}}
-		warnOfCertificate(&said, h, time.Now().Add(c.off))
-		if got := said.String(); !strings.Contains(got, c.want) || c.want == "" && got != "" || c.want != "" && !strings.Contains(got, "alpha") {
+		warnOfCertificate(&output, h, time.Now().Add(c.off))
+		if got := output.String(); !strings.Contains(got, c.want) || c.want == "" && got != "" || c.want != "" && !strings.Contains(got, "alpha") {
 			t.Errorf("%s: %q, want %q", name, got, c.want)
 		}
 	}

@@ -58,7 +58,7 @@ type StateChange struct {
 
 // Loss is the Data of EventLost.
 type Loss struct {
-	Node string    `json:"node"` // the former holder of the lock
+	Node string    `json:"node"` // the node that held the lock
 	Seen time.Time `json:"seen"` // when the lock was seen to be free
 	Why  string    `json:"why"`
 }

@@ -192,7 +192,7 @@ type Origin struct {
 	Epoch    Epoch        `json:"epoch"`
 }
 
-// HasPromoted reports whether the holder of the lock has promoted and published its timeline, so
+// HasPromoted reports whether the node with the lock has promoted and published its timeline, so
 // that other nodes can rewind or clone from it. It is open to clients only once it is Ready.
 func (l Leader) HasPromoted() bool { return l.Held && (l.Ready || l.Timeline > 0 && !l.HandingOver) }
 

@@ -13,7 +13,7 @@ type Verdict string
 const (
 	VerdictUnknown Verdict = ""
 	Majority       Verdict = "majority"  // Consul has a leader, or most managers answer directly
-	Undecided      Verdict = "undecided" // too early to tell
+	Undecided      Verdict = "undecided" // too early to decide
 	Minority       Verdict = "minority"  // cut off from most managers for minority_after
 	Isolated       Verdict = "isolated"  // cut off, and no gateway or ping target answers
 )
@@ -113,9 +113,9 @@ type Report struct {
 	Streaming bool         `json:"streaming"`
 	Follows   Epoch        `json:"follows,omitempty"`   // the epoch it follows, once it allows clients
 	Partition *Partition   `json:"partition,omitempty"` // set while it holds a minority's writes
-	Departed  bool         `json:"departed,omitempty"`  // removed, and withdrawn from Consul
+	HasLeft   bool         `json:"has_left,omitempty"`  // removed, and withdrawn from Consul
 	Paused    bool         `json:"paused,omitempty"`    // knows that the cluster is paused
-	Problem   string       `json:"problem,omitempty"`   // why no node may hand over to it now
+	NotReady  string       `json:"not_ready,omitempty"` // why no node may hand over to it now
 	Warning   string       `json:"warning,omitempty"`   // why another node is a better choice
 
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how

@@ -109,7 +109,7 @@ func ForHosts(files ...string) ([]Block, error) {
 		case on != "" && on != "dev" && !again && !runner:
 			list = append(list, b)
 		case on == "" && b.Lang == LangHost && !runner:
-			return nil, fmt.Errorf("%s: no host is named that runs it", b.Where)
+			return nil, fmt.Errorf("%s: the block names no host", b.Where)
 		}
 	}
 	return list, nil

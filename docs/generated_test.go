@@ -22,14 +22,14 @@ var update = flag.Bool("update", false, "write what follows from the code into t
 // generated are the parts of documents that follow from the code, by name. In a
 // document each stands between two comments: begin NAME and end NAME.
 var generated = map[string]func() string{
-	"state diagram": stateDiagram,
-	"state table":   stateTable,
-	"checks":        checkTable,
-	"options":       optionTable,
-	"defaults":      portTable,
-	"doors":         doorTable,
-	"haproxy":       haproxySample,
-	"commands":      commandReference,
+	"state diagram":  stateDiagram,
+	"state table":    stateTable,
+	"checks":         checkTable,
+	"options":        optionTable,
+	"defaults":       portTable,
+	"security ports": securityPortTable,
+	"haproxy":        haproxySample,
+	"commands":       commandReference,
 }
 
 // The generated parts of the documents are what the code says today.
@@ -191,9 +191,9 @@ func haproxySample() string {
 	return "```haproxy\n" + text + "```\n"
 }
 
-// doors say of each port what config.Ports does not: the protocol, who connects, by
+// portDetails say of each port what config.Ports does not: the protocol, who connects, by
 // which setting it is chosen, who gets in, and what everybody else gets.
-var doors = map[string]struct{ protocol, who, what, set, in, out string }{
+var portDetails = map[string]struct{ protocol, who, what, set, in, out string }{
 	config.PortPostgres: {"TCP", "clients, the other nodes", "PostgreSQL", "`postgres.port`",
 		"as `" + pgrepl.ReplicaRole + "`, which replicates, the certificate of a present manager's PostgreSQL; as `" + pgrepl.AdminRole + "` nobody; clients as your `pg_hba.conf` says, while the node lets clients in",
 		"no session"},
@@ -229,17 +229,17 @@ func listensOn(p config.Port) string {
 func portTable() string {
 	rows := [][]string{{"Port", "Protocol", "Listens on", "Who connects", "What", "Set by"}}
 	for _, p := range config.Defaults().Ports() {
-		d := doors[p.Of]
+		d := portDetails[p.Of]
 		rows = append(rows, []string{fmt.Sprint(p.Number), d.protocol, listensOn(p), d.who, d.what, d.set})
 	}
 	return table(rows)
 }
 
-// doorTable is also what e2e.TestPorts reads, knocks on, and compares with what is open.
-func doorTable() string {
+// securityPortTable is also what e2e.TestPorts reads, and compares with the open ports.
+func securityPortTable() string {
 	rows := [][]string{{"Port", "Protocol", "Listens on", "What", "Who gets in", "Everybody else"}}
 	for _, p := range config.Defaults().Ports() {
-		d := doors[p.Of]
+		d := portDetails[p.Of]
 		rows = append(rows, []string{fmt.Sprint(p.Number), d.protocol, listensOn(p), d.what, d.in, d.out})
 	}
 	l, d := config.Paths("/"), config.Defaults()

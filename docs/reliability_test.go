@@ -44,11 +44,11 @@ func TestTrapsAreTested(t *testing.T) {
 	}
 	for i, n := range traps {
 		if want := i + 1; n != strconv.Itoa(want) {
-			t.Fatalf("trap %s stands where %d should", n, want)
+			t.Fatalf("got trap %s, want %d", n, want)
 		}
 	}
 	if len(traps) != 60 {
-		t.Errorf("%d traps, not 60", len(traps))
+		t.Errorf("%d traps, want 60", len(traps))
 	}
 }
 

@@ -244,7 +244,7 @@ func (s *session) run(b Block) {
 	}
 	s.copied.Copy(out)
 	s.ran++
-	s.settle()
+	s.waitHealthy()
 }
 
 // scriptWithin bounds one block.
@@ -277,34 +277,34 @@ func (s *session) script(text string) (string, error) {
 	return out.String(), err
 }
 
-// settleWithin bounds how long the cluster may take to be whole again between
+// healthyWithin bounds how long the cluster may take to be healthy again between
 // two blocks.
-const settleWithin = time.Minute
+const healthyWithin = time.Minute
 
 // looks is how often in a row the cluster must be seen to be whole: the active
 // node's own picture of its standbys is a moment older than theirs.
 const looks = 10
 
-// settle waits until one member is active and all others that are up follow it:
+// waitHealthy waits until one member is active and all others that are up follow it:
 // a person reads for longer than that. Before the cluster is made, and after it
 // was taken down, there is nothing to wait for.
-func (s *session) settle() {
+func (s *session) waitHealthy() {
 	s.t.Helper()
-	deadline := time.Now().Add(settleWithin)
+	deadline := time.Now().Add(healthyWithin)
 	for seen := 0; seen < looks; time.Sleep(100 * time.Millisecond) {
-		whole, now := s.whole()
+		whole, now := s.unhealthy()
 		switch {
 		case whole:
 			seen++
 		case time.Now().After(deadline):
-			s.t.Fatalf("the cluster is not whole %s after the block: %s", settleWithin, now)
+			s.t.Fatalf("the cluster is not healthy %s after the block: %s", healthyWithin, now)
 		default:
 			seen = 0
 		}
 	}
 }
 
-func (s *session) whole() (bool, string) {
+func (s *session) unhealthy() (bool, string) {
 	if _, err := os.Stat(filepath.Join(s.cluster, "dev.json")); err != nil {
 		return true, ""
 	}

@@ -156,8 +156,8 @@ func (r *run) checkCanReturn(ctx context.Context, v cluster.View, from cluster.N
 		return fmt.Errorf("%s has no_failover set, so it could not become active again", from.Name)
 	}
 	report, err := r.Nodes.Report(ctx, from)
-	if err == nil && report.Problem != "" {
-		err = fmt.Errorf("%s could not become active again: %s", from.Name, report.Problem)
+	if err == nil && report.NotReady != "" {
+		err = fmt.Errorf("%s could not become active again: %s", from.Name, report.NotReady)
 	}
 	return err
 }

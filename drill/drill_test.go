@@ -14,11 +14,11 @@ import (
 
 // trio is an in-memory cluster whose active node is a.
 type trio struct {
-	view    cluster.View
-	refuses map[string]error // the nodes that a refuses to hand over to
-	problem string           // a's not-ready reason
-	opened  int
-	checked []string
+	view     cluster.View
+	refuses  map[string]error // the nodes that a refuses to hand over to
+	notReady string           // a's not-ready reason
+	opened   int
+	checked  []string
 }
 
 var (
@@ -42,7 +42,7 @@ func (f *trio) View(context.Context) (cluster.View, error) { return f.view, nil 
 func (f *trio) Events(context.Context, time.Time) ([]cluster.Event, error) { return nil, nil }
 
 func (f *trio) Report(context.Context, cluster.Node) (cluster.Report, error) {
-	return cluster.Report{Problem: f.problem}, nil
+	return cluster.Report{NotReady: f.notReady}, nil
 }
 
 func (f *trio) SetActive(_ context.Context, _ cluster.Node, in api.SetActiveRequest) error {
@@ -74,10 +74,10 @@ func TestRefused(t *testing.T) {
 		want   string
 	}{
 		"paused":         {func(f *trio) { f.view.Info.Paused = &cluster.Pause{} }, "", "is paused"},
-		"nobody active":  {func(f *trio) { f.view.Leader.Held = false }, "", "no node is active"},
+		"no active node": {func(f *trio) { f.view.Leader.Held = false }, "", "no node is active"},
 		"not yet open":   {func(f *trio) { f.view.Leader.Ready = false }, "", "no node is active"},
 		"no way back":    {func(f *trio) { f.view.Info.Options = cluster.Options{"no_failover": "true"} }, "", "a has no_failover set"},
-		"ailing":         {func(f *trio) { f.problem = "its disk is full" }, "", "a could not become active again: its disk is full"},
+		"not ready":      {func(f *trio) { f.notReady = "its disk is full" }, "", "a could not become active again: its disk is full"},
 		"target refused": {func(f *trio) { f.refuses["b"] = errors.New("b is behind") }, "b", "b is behind"},
 		"all refused": {func(f *trio) {
 			f.refuses["b"], f.refuses["c"] = errors.New("b is behind"), errors.New("c is offline")
@@ -102,7 +102,7 @@ func TestChoice(t *testing.T) {
 	f.refuses["c"] = errors.New("c is behind")
 	got, err := (&run{Options: Options{Nodes: f, Registry: f}}).choose(context.Background(), f.view, f.view.Nodes["a"])
 	if err != nil || got.Name != "b" || !slices.Equal(f.checked, []string{"c", "b"}) {
-		t.Errorf("%s, %v, looked at %v", got.Name, err, f.checked)
+		t.Errorf("got %s, %v after checking %v; want b", got.Name, err, f.checked)
 	}
 }
 

@@ -24,8 +24,8 @@ func isRoot(t *testing.T) bool {
 // mount puts a small file system on a directory. It needs root.
 func mount(t *testing.T, dir string, flags uintptr, options string) {
 	t.Helper()
-	ok(t, os.MkdirAll(dir, 0o755))
-	ok(t, syscall.Mount("tmpfs", dir, "tmpfs", flags, options))
+	must(t, os.MkdirAll(dir, 0o755))
+	must(t, syscall.Mount("tmpfs", dir, "tmpfs", flags, options))
 	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
 }
 
@@ -33,7 +33,7 @@ func TestAFullFolder(t *testing.T) {
 	if !isRoot(t) {
 		return
 	}
-	st, s := newSites(t, "a", "b")
+	st, s := newTestNodes(t, "a", "b")
 	a, b := s[0], s[1]
 	mount(t, b.path("."), 0, "size=1m")
 	st.activate("a", 1)
@@ -58,7 +58,7 @@ func TestAReadOnlyFolderDoesNotStopTheOthers(t *testing.T) {
 	if !isRoot(t) {
 		return
 	}
-	st, s := newSites(t, "a", "b")
+	st, s := newTestNodes(t, "a", "b")
 	a, b := s[0], s[1]
 	mount(t, b.path("../etc"), syscall.MS_RDONLY, "")
 	st.activate("a", 1)
@@ -74,7 +74,7 @@ func TestAReadOnlyFolderDoesNotStopTheOthers(t *testing.T) {
 	has(t, "../etc/y", "2", b)
 	inSync(t, 1, a, b)
 
-	ok(t, syscall.Unmount(b.path("../etc"), syscall.MNT_DETACH))
+	must(t, syscall.Unmount(b.path("../etc"), syscall.MNT_DETACH))
 	b.fails("marker")
 	has(t, "../etc/y", "2", a)
 }
@@ -85,15 +85,15 @@ func TestOddNamesAndSpecialFiles(t *testing.T) {
 		a.write(name, name)
 	}
 	long := strings.Repeat("n", 255)
-	ok(t, os.WriteFile(a.path(long), nil, 0o644))
+	must(t, os.WriteFile(a.path(long), nil, 0o644))
 	want := a.contents()
 	socket, err := net.Listen("unix", a.path("socket"))
-	ok(t, err)
+	must(t, err)
 	defer socket.Close()
-	ok(t, syscall.Mkfifo(a.path("pipe"), 0o644))
+	must(t, syscall.Mkfifo(a.path("pipe"), 0o644))
 	a.sendTo(b)
 	allHave(t, want, b)
-	ok(t, errors.Join(os.Remove(a.path(long)), os.RemoveAll(a.path("latin1-\xe4"))))
+	must(t, errors.Join(os.Remove(a.path(long)), os.RemoveAll(a.path("latin1-\xe4"))))
 	a.sendTo(b)
 	if len(b.kept("", long)) != 1 || len(b.kept("", "latin1-\xe4/\xff")) != 1 || a.report().Problem != "" {
 		t.Errorf("a version is missing, or a reports a problem: %q", a.report().Problem)
@@ -106,15 +106,15 @@ func TestFilesAndDirectoriesTradePlaces(t *testing.T) {
 	a.write("two", "2")
 	a.writeMany("many", 50)
 	a.sendTo(b)
-	ok(t, os.WriteFile(b.path("one/cache.ignored"), []byte("only on b"), 0o644))
+	must(t, os.WriteFile(b.path("one/cache.ignored"), []byte("only on b"), 0o644))
 	for _, move := range [][2]string{{"one", "three"}, {"two", "one"}, {"three", "two"}, {"many", "renamed"}} {
-		ok(t, os.Rename(a.path(move[0]), a.path(move[1])))
+		must(t, os.Rename(a.path(move[0]), a.path(move[1])))
 	}
 	a.sendTo(b)
 	a.write("two/deep/y", "the moved directory is still watched")
 	allHave(t, a.contents(), b)
 	if len(b.kept("", "one/cache.ignored")) == 0 {
-		t.Error("an ignored file went with its directory and was not kept")
+		t.Error("an ignored file was deleted with its directory, and no version was kept")
 	}
 }
 
@@ -123,15 +123,15 @@ func TestASparseFileOf10GB(t *testing.T) {
 	_, a, b := pair(t)
 	marks := map[int64]string{0: "first", 5<<30 - 2: "across two blocks", size - 4: "last"}
 	file, err := os.Create(a.path("disk.ignored"))
-	ok(t, err)
+	must(t, err)
 	for offset, text := range marks {
 		_, err := file.WriteAt([]byte(text), offset)
-		ok(t, err)
+		must(t, err)
 	}
-	ok(t, errors.Join(file.Close(), os.Rename(file.Name(), a.path("disk"))))
+	must(t, errors.Join(file.Close(), os.Rename(file.Name(), a.path("disk"))))
 	a.sendTo(b)
 	file, err = os.Open(b.path("disk"))
-	ok(t, err)
+	must(t, err)
 	defer file.Close()
 	for offset, text := range marks {
 		got := make([]byte, len(text))
@@ -139,7 +139,7 @@ func TestASparseFileOf10GB(t *testing.T) {
 			t.Errorf("at %d: %q, %v", offset, got, err)
 		}
 	}
-	ok(t, os.Remove(a.path("disk")))
+	must(t, os.Remove(a.path("disk")))
 	a.sendTo(b)
 	kept, err := b.engine.folders[0].versions.List(func(string) bool { return true })
 	if err != nil || len(kept) != 1 || kept[0].Size != size || kept[0].Allocated > size/100 {
@@ -154,7 +154,7 @@ func TestAMassRemovalIsHeld(t *testing.T) {
 	want := a.contents()
 	removeAll := func() {
 		t.Helper()
-		ok(t, os.Rename(a.path("uploads"), filepath.Join(t.TempDir(), "trash")))
+		must(t, os.Rename(a.path("uploads"), filepath.Join(t.TempDir(), "trash")))
 		a.sendTo(b)
 		if !maps.Equal(b.contents(), want) || len(a.report().Warnings) != 1 {
 			t.Fatalf("the removal is not held: %+v", a.report())
@@ -190,10 +190,10 @@ func TestTheFolderItselfIsRemoved(t *testing.T) {
 	a.writeMany("uploads", 50)
 	a.sendTo(b)
 	want := a.contents()
-	ok(t, os.RemoveAll(a.path(".")))
+	must(t, os.RemoveAll(a.path(".")))
 	a.fails("touch " + a.path(".stfolder/data"))
-	ok(t, os.MkdirAll(a.path(".stfolder"), 0o755))
-	ok(t, os.WriteFile(a.path(".stfolder/data"), nil, 0o644))
+	must(t, os.MkdirAll(a.path(".stfolder"), 0o755))
+	must(t, os.WriteFile(a.path(".stfolder/data"), nil, 0o644))
 	allHave(t, want, a, b)
 }
 
@@ -205,7 +205,7 @@ func TestOwnersAreReplicatedAndSetuidIsNot(t *testing.T) {
 	a.write("dir/x", "1")
 	a.sendTo(b)
 	for _, name := range []string{"dir", "dir/x"} {
-		ok(t, errors.Join(os.Chown(a.path(name), 65534, 54321), os.Chmod(a.path(name), os.ModeSetuid|os.ModeSticky|0o750)))
+		must(t, errors.Join(os.Chown(a.path(name), 65534, 54321), os.Chmod(a.path(name), os.ModeSetuid|os.ModeSticky|0o750)))
 		a.sendTo(b)
 		var s syscall.Stat_t
 		if err := syscall.Stat(b.path(name), &s); err != nil || s.Uid != 65534 || s.Gid != 54321 || s.Mode&0o7777 != 0o1750 {
@@ -219,27 +219,27 @@ func TestSymbolicLinksAreNeverFollowed(t *testing.T) {
 	_, a, b := pair(t)
 	outside := t.TempDir()
 	victim := filepath.Join(outside, "key")
-	ok(t, os.WriteFile(victim, []byte("root's"), 0o600))
+	must(t, os.WriteFile(victim, []byte("root's"), 0o600))
 	a.write("dir/key", "old")
 	a.write("file", "attack")
 	a.sendTo(b)
 	b.stop()
-	ok(t, os.RemoveAll(b.path("dir")))
-	ok(t, errors.Join(os.Symlink(outside, b.path("dir")), os.Symlink(victim, b.path("renamed")), os.Symlink(victim, b.path(".syncthing.renamed.tmp"))))
+	must(t, os.RemoveAll(b.path("dir")))
+	must(t, errors.Join(os.Symlink(outside, b.path("dir")), os.Symlink(victim, b.path("renamed")), os.Symlink(victim, b.path(".syncthing.renamed.tmp"))))
 	a.write("dir/key", "attack")
-	ok(t, os.Rename(a.path("file"), a.path("renamed")))
+	must(t, os.Rename(a.path("file"), a.path("renamed")))
 	b.run()
 	a.sendTo(b)
 	if describe(victim) != "root's" || describe(b.path("dir")) != "(directory)" || b.read("renamed") != "attack" {
 		t.Errorf("the file outside holds %q, the folder %v", describe(victim), b.contents())
 	}
-	ok(t, errors.Join(os.Rename(b.path("."), outside+"/folder"), os.Symlink(outside+"/folder", b.path("."))))
+	must(t, errors.Join(os.Rename(b.path("."), outside+"/folder"), os.Symlink(outside+"/folder", b.path("."))))
 	b.fails("symbolic links are not followed")
 }
 
 // The runner was taken over: it claims to be a manager and to have been active.
 func TestNothingIsTakenFromARunner(t *testing.T) {
-	st, s := newSites(t, "a", "b", "runner")
+	st, s := newTestNodes(t, "a", "b", "runner")
 	a, b, runner := s[0], s[1], s[2]
 	runner.opts.Term = func() cluster.Term { return cluster.Term{Serving: true} }
 	st.change(func(v *cluster.View) {
@@ -255,7 +255,7 @@ func TestNothingIsTakenFromARunner(t *testing.T) {
 	a.sendTo(b, runner)
 	runner.write("x", "attack")
 	runner.write("new", "attack")
-	for _, target := range []*site{a, b} { // b is attacked while nobody is active
+	for _, target := range []*testNode{a, b} { // b is attacked while nobody is active
 		eventually(t, "the offer arrives", func() bool { return target.engine.comparePeers()["runner"].here.Files == 2 })
 		if runner.wait(time.Second, target) == nil || !maps.Equal(target.contents(), map[string]string{"x": "right"}) {
 			t.Errorf("%s has %v", target.name, target.contents())
@@ -267,13 +267,13 @@ func TestNothingIsTakenFromARunner(t *testing.T) {
 func TestAnOldCopyOfTheFolderRevertsNothing(t *testing.T) {
 	st, a, b := pair(t)
 	a.write("x", "old")
-	ok(t, os.CopyFS(a.path("../copy"), os.DirFS(a.path("."))))
+	must(t, os.CopyFS(a.path("../copy"), os.DirFS(a.path("."))))
 	a.write("x", "new")
 	a.write("later", "upload")
 	a.sendTo(b)
 	want := a.contents()
 	a.stop()
-	ok(t, errors.Join(os.Rename(a.path("."), a.path("../unmounted")), os.Rename(a.path("../copy"), a.path("."))))
+	must(t, errors.Join(os.Rename(a.path("."), a.path("../unmounted")), os.Rename(a.path("../copy"), a.path("."))))
 	a.run()
 	st.recorded(t, "was replaced")
 	allHave(t, want, a, b)

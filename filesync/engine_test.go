@@ -13,8 +13,8 @@ import (
 )
 
 // running makes sites that run, of which the first is active.
-func running(t *testing.T, names ...string) (*store, []*site) {
-	st, s := newSites(t, names...)
+func running(t *testing.T, names ...string) (*store, []*testNode) {
+	st, s := newTestNodes(t, names...)
 	st.activate(names[0], 1)
 	for _, x := range s {
 		x.run()
@@ -26,12 +26,12 @@ func running(t *testing.T, names ...string) (*store, []*site) {
 	return st, s
 }
 
-func pair(t *testing.T) (*store, *site, *site) {
+func pair(t *testing.T) (*store, *testNode, *testNode) {
 	st, s := running(t, "a", "b")
 	return st, s[0], s[1]
 }
 
-func trio(t *testing.T) (*store, *site, *site, *site) {
+func trio(t *testing.T) (*store, *testNode, *testNode, *testNode) {
 	st, s := running(t, "a", "b", "c")
 	return st, s[0], s[1], s[2]
 }
@@ -42,8 +42,8 @@ func TestChangesOfTheActiveReachAll(t *testing.T) {
 	a.write("two.txt", "two")
 	a.write("big.bin", strings.Repeat("0123456789abcdef", 1<<16))
 	a.write("scratch.ignored", "stays here")
-	ok(t, os.Symlink("two.txt", a.path("link")))
-	ok(t, os.Chmod(a.path("two.txt"), 0o640))
+	must(t, os.Symlink("two.txt", a.path("link")))
+	must(t, os.Chmod(a.path("two.txt"), 0o640))
 	has(t, "notes/one.txt", "one", b, c)
 	has(t, "two.txt", "two", b, c)
 	has(t, "big.bin", a.read("big.bin"), b, c)
@@ -51,12 +51,12 @@ func TestChangesOfTheActiveReachAll(t *testing.T) {
 
 	a.sendTo(b, c)
 	a.write("notes/one.txt", "one, changed")
-	ok(t, os.Rename(a.path("two.txt"), a.path("renamed.txt")))
-	ok(t, os.Remove(a.path("link")))
+	must(t, os.Rename(a.path("two.txt"), a.path("renamed.txt")))
+	must(t, os.Remove(a.path("link")))
 	has(t, "notes/one.txt", "one, changed", b, c)
 	has(t, "renamed.txt", "two", b, c)
 	has(t, "two.txt", "-", b, c)
-	for _, s := range []*site{b, c} {
+	for _, s := range []*testNode{b, c} {
 		eventually(t, "mode follows", func() bool {
 			info, err := os.Stat(s.path("renamed.txt"))
 			return err == nil && info.Mode().Perm() == 0o640
@@ -69,11 +69,11 @@ func TestChangesOfTheActiveReachAll(t *testing.T) {
 			t.Errorf("%s received an ignored file", s.name)
 		}
 		if _, err := os.Lstat(s.path(".stignore")); err == nil {
-			t.Errorf("%s: patterns lie in the folder", s.name)
+			t.Errorf("%s: the ignore patterns were written into the folder", s.name)
 		}
 	}
-	ok(t, os.RemoveAll(a.path("notes")))
-	for _, s := range []*site{b, c} {
+	must(t, os.RemoveAll(a.path("notes")))
+	for _, s := range []*testNode{b, c} {
 		eventually(t, "directory goes", func() bool { _, err := os.Lstat(s.path("notes")); return os.IsNotExist(err) })
 		if got := s.kept("", "notes/one.txt"); !slices.Equal(got, []string{"one", "one, changed"}) {
 			t.Errorf("%s kept %q", s.name, got)
@@ -105,7 +105,7 @@ func TestRoleMovesAndFormerActiveFollows(t *testing.T) {
 	a.write("x", "too late")
 	eventually(t, "a keeps its edit", func() bool { return slices.Contains(a.kept(versions.Local, "x"), "too late") })
 	has(t, "x", "from b", a)
-	for _, s := range []*site{b, c} {
+	for _, s := range []*testNode{b, c} {
 		if s.read("x") != "from b" || slices.Contains(s.kept("", "x"), "too late") {
 			t.Errorf("%s took the former active's edit", s.name)
 		}
@@ -122,14 +122,14 @@ func TestEditsOnAStandbyAreKeptAndReverted(t *testing.T) {
 
 	b.write("x", "edited on b")
 	b.write("dir/new", "made on b")
-	ok(t, os.Remove(b.path("gone")))
+	must(t, os.Remove(b.path("gone")))
 	eventually(t, "the edit is kept", func() bool { return slices.Contains(b.kept(versions.Local, "x"), "edited on b") })
 	eventually(t, "the new file is kept", func() bool { return slices.Contains(b.kept(versions.Local, "dir/new"), "made on b") })
 	has(t, "x", "right", b)
 	has(t, "dir/new", "-", b)
 	has(t, "gone", "right", b)
 	inSync(t, 1, a, b, c)
-	for _, s := range []*site{a, c} {
+	for _, s := range []*testNode{a, c} {
 		if s.read("x") != "right" || s.read("dir/new") != "-" || s.read("gone") != "right" {
 			t.Errorf("%s took an edit of a standby", s.name)
 		}
@@ -144,7 +144,7 @@ func TestPromotionDoesNotPublishEditsOfTheStandby(t *testing.T) {
 	a.sendTo(b, c)
 	a.stop()
 	b.write("x", "edited on b")
-	ok(t, os.Remove(b.path("gone")))
+	must(t, os.Remove(b.path("gone")))
 	b.sendTo()
 	st.activate("b", 2)
 	has(t, "x", "right", b, c)
@@ -174,8 +174,8 @@ func TestAnUnmountedFolderDeletesNothing(t *testing.T) {
 	inSync(t, 1, a, b, c)
 
 	folder := a.opts.Folders[0].Path
-	ok(t, os.Rename(folder, folder+".mounted"))
-	ok(t, os.Mkdir(folder, 0o755))
+	must(t, os.Rename(folder, folder+".mounted"))
+	must(t, os.Mkdir(folder, 0o755))
 	problem := func() bool {
 		r := a.report()
 		return r.Complete == cluster.No && strings.Contains(r.Problem, "marker") && strings.Contains(r.Problem, folder)
@@ -188,9 +188,9 @@ func TestAnUnmountedFolderDeletesNothing(t *testing.T) {
 	a.run() // a restart neither makes a marker nor forgets
 	eventually(t, "the active still says so", problem)
 	if names, _ := os.ReadDir(folder); len(names) > 0 {
-		t.Errorf("something was made in the empty folder: %v", names)
+		t.Errorf("files were created in the empty folder: %v", names)
 	}
-	for _, s := range []*site{b, c} {
+	for _, s := range []*testNode{b, c} {
 		if s.read("x") != "1" || s.read("y") != "2" {
 			t.Errorf("%s lost a file", s.name)
 		}
@@ -202,8 +202,8 @@ func TestAnUnmountedFolderDeletesNothing(t *testing.T) {
 	if a.read("z") != "-" {
 		t.Error("files were put into an empty mount point")
 	}
-	ok(t, os.Remove(folder))
-	ok(t, os.Rename(folder+".mounted", folder))
+	must(t, os.Remove(folder))
+	must(t, os.Rename(folder+".mounted", folder))
 	has(t, "z", "3", a)
 	inSync(t, 2, a, b, c)
 }
@@ -218,7 +218,7 @@ func TestARestartKeepsTheIndex(t *testing.T) {
 	version := a.engine.folders[0].entry("same").Version
 	a.stop()
 	a.write("meanwhile", "2") // written by the manager while file-sync was away
-	ok(t, os.Remove(a.path("x")))
+	must(t, os.Remove(a.path("x")))
 	a.run()
 	has(t, "meanwhile", "2", b, c)
 	has(t, "x", "-", b, c)
@@ -227,7 +227,7 @@ func TestARestartKeepsTheIndex(t *testing.T) {
 		t.Errorf("the version of an unchanged file went from %v to %v", version, got)
 	}
 	if got := a.kept("", "meanwhile"); len(got) > 0 {
-		t.Errorf("the active took back its own file: %q", got)
+		t.Errorf("the active node reverted its own file: %q", got)
 	}
 }
 
@@ -236,12 +236,12 @@ func TestFilesFlowWithoutConsul(t *testing.T) {
 	a.write("x", "1")
 	a.sendTo(b)
 	st.fail(true)
-	for _, s := range []*site{a, b} {
+	for _, s := range []*testNode{a, b} {
 		eventually(t, "the role is unknown", func() bool { return s.engine.folders[0].applyRole() == "" })
 	}
 	b.write("new", "made on b")
 	b.sendTo()
-	ok(t, os.Remove(a.path("x")))
+	must(t, os.Remove(a.path("x")))
 	a.write("y", "still flows")
 	a.sendTo(b)
 	if b.read("y") != "still flows" || b.read("new") == "-" || b.read("x") == "-" {
@@ -253,20 +253,20 @@ func TestFilesFlowWithoutConsul(t *testing.T) {
 
 func TestVersionsMayLieOnAnotherFileSystem(t *testing.T) {
 	const shm = "/dev/shm"
-	st, s := newSites(t, "a", "b")
+	st, s := newTestNodes(t, "a", "b")
 	a, b := s[0], s[1]
 	dir, err := os.MkdirTemp(shm, "filesync")
-	ok(t, err)
+	must(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	b.opts.StateDir = filepath.Join(dir, "state")
 	st.activate("a", 1)
 	a.run()
 	b.run()
 	a.write("d/x", "1")
-	ok(t, os.Symlink("x", a.path("d/l")))
+	must(t, os.Symlink("x", a.path("d/l")))
 	has(t, "d/l", "1", b)
 	has(t, "d/x", "1", b)
-	ok(t, os.RemoveAll(a.path("d")))
+	must(t, os.RemoveAll(a.path("d")))
 	eventually(t, "all is kept", func() bool {
 		return slices.Equal(b.kept("", "d/x"), []string{"1"}) && slices.Equal(b.kept("", "d/l"), []string{"-> x"}) &&
 			slices.Equal(b.kept("", "d"), []string{"(directory)"})

@@ -21,7 +21,7 @@ func TestAnActiveNodeThatLacksFilesMergesThem(t *testing.T) {
 	a.sendTo(b, c)
 	c.stop()
 	a.writeMany("uploads", 300)
-	ok(t, os.Remove(a.path("deleted")))
+	must(t, os.Remove(a.path("deleted")))
 	a.sendTo(b)
 	want := a.contents()
 	if lag := a.report().Peers["c"]; lag.Files != 300 || lag.Bytes == 0 {
@@ -85,7 +85,7 @@ func TestUnsentFilesOfAFormerActiveNodeAreMerged(t *testing.T) {
 			}
 			for _, name := range []string{"edited", "both.txt", "deleted on b", "dir/new"} {
 				a.write(name, "unsent "+name)
-				ok(t, os.Chtimes(a.path(name), time.Time{}, time.Now().Add(24*time.Hour)))
+				must(t, os.Chtimes(a.path(name), time.Time{}, time.Now().Add(24*time.Hour)))
 			}
 			if scanned {
 				a.sendTo()
@@ -96,7 +96,7 @@ func TestUnsentFilesOfAFormerActiveNodeAreMerged(t *testing.T) {
 			c.run()
 			inSync(t, 2, b, c)
 			b.write("both.txt", "from b")
-			ok(t, errors.Join(os.Remove(b.path("deleted on b")), os.RemoveAll(b.path("dir"))))
+			must(t, errors.Join(os.Remove(b.path("deleted on b")), os.RemoveAll(b.path("dir"))))
 			b.sendTo(c)
 
 			a.run()
@@ -152,22 +152,22 @@ func TestWaitCoversEverythingBeforeTheCall(t *testing.T) {
 	}
 	s[1].stop()
 	s[0].write("x", "1")
-	ok(t, s[0].engine.Wait(t.Context(), cluster.FilesWait{Count: 1}))
+	must(t, s[0].engine.Wait(t.Context(), cluster.FilesWait{Count: 1}))
 	if err := s[0].wait(time.Second, s[1], s[2]); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("a wait for a node that is down: %v", err)
 	}
 	if err := s[0].engine.Wait(t.Context(), cluster.FilesWait{Count: 3}); err == nil {
-		t.Error("three of two standbys have confirmed")
+		t.Error("a wait for three of two standbys succeeded")
 	}
 }
 
 func TestWaitEndsWhileFilesKeepChanging(t *testing.T) {
 	_, a, b := pair(t)
 	log, err := os.Create(a.path("log"))
-	ok(t, err)
+	must(t, err)
 	defer log.Close()
 	counter, err := os.Create(a.path("counter"))
-	ok(t, err)
+	must(t, err)
 	defer counter.Close()
 	go func() {
 		for wait.Sleep(t.Context(), time.Millisecond) == nil {
@@ -189,7 +189,7 @@ func TestAShutdownSendsTheLastFiles(t *testing.T) {
 	for i, active := range []string{"a", "b"} { // without and with a hand-over
 		a.writeMany(active, 100)
 		st.activate(active, cluster.Epoch(i+1))
-		ok(t, a.engine.Drain(t.Context()))
+		must(t, a.engine.Drain(t.Context()))
 		if !maps.Equal(a.contents(), b.contents()) {
 			t.Errorf("a would stop before b has its files, with %s active", active)
 		}
@@ -201,9 +201,9 @@ func TestALostIndexCostsNoFile(t *testing.T) {
 	a.writeMany("uploads", 20)
 	a.sendTo(b)
 	want := a.contents()
-	for _, s := range []*site{a, b} {
+	for _, s := range []*testNode{a, b} {
 		s.stop()
-		ok(t, os.RemoveAll(s.opts.StateDir))
+		must(t, os.RemoveAll(s.opts.StateDir))
 		s.run()
 		inSync(t, 1, a, b)
 		a.sendTo(b)
@@ -221,7 +221,7 @@ func TestFilesThatAStandbyLostAreNotDeletions(t *testing.T) {
 	a.write("y", "right")
 	a.sendTo(b)
 	b.stop()
-	ok(t, os.Remove(b.path("x")))
+	must(t, os.Remove(b.path("x")))
 	b.write("y", "by mistake, or by the application")
 	st.activate("b", 2)
 	b.run()

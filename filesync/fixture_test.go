@@ -49,9 +49,9 @@ func newAuthority(t testing.TB) *authority {
 		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
-	ok(t, err)
+	must(t, err)
 	cert, err := x509.ParseCertificate(der)
-	ok(t, err)
+	must(t, err)
 	a := &authority{cert: cert, key: key, pool: x509.NewCertPool()}
 	a.pool.AddCert(cert)
 	return a
@@ -62,7 +62,7 @@ func (a *authority) roots() (*x509.CertPool, error) { return a.pool, nil }
 func newKey(t testing.TB) *ecdsa.PrivateKey {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	ok(t, err)
+	must(t, err)
 	return key
 }
 
@@ -76,13 +76,13 @@ func (a *authority) issue(t testing.TB, name string, until time.Time) (tls.Certi
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, a.cert, key.Public(), a.key)
-	ok(t, err)
+	must(t, err)
 	leaf, err := x509.ParseCertificate(der)
-	ok(t, err)
+	must(t, err)
 	return tls.Certificate{Certificate: [][]byte{der, a.cert.Raw}, PrivateKey: key}, cluster.KeyID(leaf.RawSubjectPublicKeyInfo)
 }
 
-func ok(t testing.TB, err error) {
+func must(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -178,7 +178,7 @@ func (s *store) activate(name string, epoch cluster.Epoch) {
 }
 
 // A site is one node of a test.
-type site struct {
+type testNode struct {
 	t      testing.TB
 	name   string
 	opts   Options
@@ -190,22 +190,22 @@ type site struct {
 // subnets gives each test addresses of its own.
 var subnets atomic.Int32
 
-// newSites creates nodes with empty folders on free ports, and registers them in the store. None
+// newTestNodes creates nodes with empty folders on free ports, and registers them in the store. None
 // runs yet.
-func newSites(t *testing.T, names ...string) (*store, []*site) {
+func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 	t.Helper()
 	t.Parallel()
 	subnet := subnets.Add(1)
 	ca, st := newAuthority(t), newStore()
 	base, err := os.MkdirTemp("", "filesync")
-	ok(t, err)
+	must(t, err)
 	t.Cleanup(func() { os.RemoveAll(base) })
-	var sites []*site
+	var sites []*testNode
 	for i, name := range names {
 		cert, id := ca.issue(t, name, time.Now().Add(time.Hour))
 		ip := fmt.Sprintf("127.10.%d.%d", subnet%250, i+1)
 		const port = 22100
-		s := &site{t: t, name: name, store: st, opts: Options{
+		s := &testNode{t: t, name: name, store: st, opts: Options{
 			Name: name, Listen: fmt.Sprintf("%s:%d", ip, port), CAs: ca.roots,
 			Certificate: func() (tls.Certificate, error) { return cert, nil },
 			StateDir:    filepath.Join(base, name, "state"),
@@ -230,11 +230,11 @@ func testLog(name string) *slog.Logger {
 	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug})).With("node", name)
 }
 
-// run opens the engine and follows the store until the site is halted.
-func (s *site) run() {
+// run opens the engine and follows the store until the node is stopped.
+func (s *testNode) run() {
 	s.t.Helper()
 	e, err := Open(s.opts)
-	ok(s.t, err)
+	must(s.t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- e.Follow(ctx, s.store, s.reportFile()) }()
@@ -249,23 +249,23 @@ func (s *site) run() {
 	s.t.Cleanup(s.stop)
 }
 
-func (s *site) reportFile() string { return filepath.Join(s.opts.StateDir, "files.json") }
+func (s *testNode) reportFile() string { return filepath.Join(s.opts.StateDir, "files.json") }
 
-func (s *site) report() cluster.FilesReport { return s.engine.Report() }
+func (s *testNode) report() cluster.FilesReport { return s.engine.Report() }
 
-func (s *site) path(name string) string { return filepath.Join(s.opts.Folders[0].Path, name) }
+func (s *testNode) path(name string) string { return filepath.Join(s.opts.Folders[0].Path, name) }
 
 // write replaces a file at one stroke, so that no half of it is synchronised.
-func (s *site) write(name, text string) {
+func (s *testNode) write(name, text string) {
 	s.t.Helper()
 	beside := s.path(name) + ".ignored"
-	ok(s.t, os.MkdirAll(filepath.Dir(beside), 0o755))
-	ok(s.t, os.WriteFile(beside, []byte(text), 0o644))
-	ok(s.t, os.Rename(beside, s.path(name)))
+	must(s.t, os.MkdirAll(filepath.Dir(beside), 0o755))
+	must(s.t, os.WriteFile(beside, []byte(text), 0o644))
+	must(s.t, os.Rename(beside, s.path(name)))
 }
 
 // read returns a file's content, or "-" where there is none.
-func (s *site) read(name string) string {
+func (s *testNode) read(name string) string {
 	text, err := os.ReadFile(s.path(name))
 	if err != nil {
 		return "-"
@@ -274,10 +274,10 @@ func (s *site) read(name string) string {
 }
 
 // kept returns the contents of the kept versions of a name, oldest first. An empty origin is any.
-func (s *site) kept(origin, name string) (texts []string) {
+func (s *testNode) kept(origin, name string) (texts []string) {
 	store := s.engine.folders[0].versions
 	list, err := store.List(func(n string) bool { return n == name })
-	ok(s.t, err)
+	must(s.t, err)
 	for _, v := range list {
 		if origin == "" || v.Origin == origin {
 			texts = append(texts, describe(filepath.Join(store.Dir, v.ID)))
@@ -298,7 +298,7 @@ func describe(file string) string {
 }
 
 // contents describes everything in the folder that is synced.
-func (s *site) contents() map[string]string {
+func (s *testNode) contents() map[string]string {
 	all := map[string]string{}
 	_ = filepath.WalkDir(s.path("."), func(file string, _ fs.DirEntry, _ error) error {
 		if name, below := strings.CutPrefix(file, s.path(".")+"/"); below && !strings.HasPrefix(name, ".stfolder") {
@@ -310,7 +310,7 @@ func (s *site) contents() map[string]string {
 }
 
 // writeMany writes files with different contents into a directory.
-func (s *site) writeMany(dir string, n int) {
+func (s *testNode) writeMany(dir string, n int) {
 	for i := range n {
 		name := fmt.Sprintf("%s/%d/%d", dir, i/100, i)
 		s.write(name, name)
@@ -318,7 +318,7 @@ func (s *site) writeMany(dir string, n int) {
 }
 
 // wait calls Wait for all the peers. Without peers it returns when the site has scanned.
-func (s *site) wait(timeout time.Duration, peers ...*site) error {
+func (s *testNode) wait(timeout time.Duration, peers ...*testNode) error {
 	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
 	defer cancel()
 	w := cluster.FilesWait{Count: len(peers), Full: true}
@@ -328,13 +328,13 @@ func (s *site) wait(timeout time.Duration, peers ...*site) error {
 	return s.engine.Wait(ctx, w)
 }
 
-func (s *site) sendTo(peers ...*site) {
+func (s *testNode) sendTo(peers ...*testNode) {
 	s.t.Helper()
-	ok(s.t, s.wait(5*time.Minute, peers...))
+	must(s.t, s.wait(5*time.Minute, peers...))
 }
 
 // fails waits until the site reports a problem with the text.
-func (s *site) fails(text string) {
+func (s *testNode) fails(text string) {
 	s.t.Helper()
 	eventually(s.t, s.name+" reports "+text, func() bool {
 		r := s.report()
@@ -343,7 +343,7 @@ func (s *site) fails(text string) {
 }
 
 // allHave waits until the folders of the sites have exactly these contents.
-func allHave(t testing.TB, want map[string]string, sites ...*site) {
+func allHave(t testing.TB, want map[string]string, sites ...*testNode) {
 	t.Helper()
 	for _, s := range sites {
 		eventually(t, fmt.Sprintf("%s has the %d entries", s.name, len(want)), func() bool { return maps.Equal(s.contents(), want) })
@@ -355,13 +355,13 @@ func eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
 	for end := time.Now().Add(60 * time.Second); !cond(); time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("did not happen: %s", what)
+			t.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
 
 // inSync waits until the sites report to have everything, as of the epoch.
-func inSync(t testing.TB, epoch cluster.Epoch, sites ...*site) {
+func inSync(t testing.TB, epoch cluster.Epoch, sites ...*testNode) {
 	t.Helper()
 	for _, s := range sites {
 		eventually(t, fmt.Sprintf("%s complete in epoch %d", s.name, epoch), func() bool {
@@ -372,7 +372,7 @@ func inSync(t testing.TB, epoch cluster.Epoch, sites ...*site) {
 }
 
 // has waits until a file reads as given at all sites.
-func has(t testing.TB, name, text string, sites ...*site) {
+func has(t testing.TB, name, text string, sites ...*testNode) {
 	t.Helper()
 	for _, s := range sites {
 		eventually(t, fmt.Sprintf("%s has %s = %q", s.name, name, text), func() bool { return s.read(name) == text })

@@ -22,7 +22,7 @@ type proxy struct {
 func newProxy(t *testing.T, ip, to string) (*proxy, int) {
 	t.Helper()
 	l, err := net.Listen("tcp", ip+":0")
-	ok(t, err)
+	must(t, err)
 	p := &proxy{to: to, frozen: make(chan struct{})}
 	var running sync.WaitGroup
 	t.Cleanup(func() {
@@ -85,8 +85,8 @@ func (p *proxy) freeze() {
 }
 
 // The old connection of a peer that vanished stays open and silent.
-func TestAPeerThatVanishedIsLetInAgain(t *testing.T) {
-	st, s := newSites(t, "a", "b")
+func TestAPeerThatVanishedIsAcceptedAgain(t *testing.T) {
+	st, s := newTestNodes(t, "a", "b")
 	a, b := s[0], s[1]
 	var proxies []*proxy
 	for _, x := range s {

@@ -48,7 +48,7 @@ type takeover struct {
 func openRole(file string, log *slog.Logger) *role {
 	history, err := statefile.Read[roleHistory](file)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		log.Warn("cannot tell whose files may be missing", "error", err)
+		log.Warn("cannot determine whose files may be missing", "error", err)
 	}
 	if history.Unmerged == nil {
 		history.Unmerged = map[string]takeover{}

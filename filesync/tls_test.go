@@ -15,7 +15,7 @@ import (
 
 // handshake dials a site with a certificate and returns how it ended. In TLS
 // 1.3 the server's refusal reaches the client with the first read.
-func handshake(t *testing.T, s *site, cert tls.Certificate) error {
+func handshake(t *testing.T, s *testNode, cert tls.Certificate) error {
 	t.Helper()
 	cert.Certificate = cert.Certificate[:1]
 	var conn *tls.Conn
@@ -28,13 +28,13 @@ func handshake(t *testing.T, s *site, cert tls.Certificate) error {
 		return err == nil
 	})
 	defer conn.Close()
-	ok(t, conn.SetReadDeadline(time.Now().Add(30*time.Second)))
+	must(t, conn.SetReadDeadline(time.Now().Add(30*time.Second)))
 	_, err := conn.Read(make([]byte, 1))
 	return err
 }
 
 func TestPeersOfAnotherAuthorityOrOutOfDateAreRefused(t *testing.T) {
-	_, s := newSites(t, "a")
+	_, s := newTestNodes(t, "a")
 	a := s[0]
 	a.run()
 	ours := &authority{}
@@ -64,7 +64,7 @@ func TestOnlyTheRegisteredDeviceMayTakePart(t *testing.T) {
 		"another name":   nil,
 	} {
 		t.Run(name, func(t *testing.T) {
-			st, s := newSites(t, "a", "b", "c")
+			st, s := newTestNodes(t, "a", "b", "c")
 			a, b, c := s[0], s[1], s[2]
 			st.change(func(v *cluster.View) {
 				other := v.Nodes["c"].Key
@@ -109,7 +109,7 @@ func TestOnlyTheRegisteredDeviceMayTakePart(t *testing.T) {
 
 // A hand-over right after a change of keys waits for files while the nodes reconnect.
 func TestWaitSurvivesNewCertificates(t *testing.T) {
-	st, sites := newSites(t, "a", "b")
+	st, sites := newTestNodes(t, "a", "b")
 	ca := newAuthority(t)
 	var current [2]atomic.Pointer[tls.Certificate]
 	renew := func(i int) {
@@ -137,7 +137,7 @@ func TestWaitSurvivesNewCertificates(t *testing.T) {
 		go func() { waited <- a.wait(30*time.Second, b) }()
 		time.Sleep(time.Duration(round) * 5 * time.Millisecond)
 		renew(round % 2)
-		ok(t, <-waited)
+		must(t, <-waited)
 		if !maps.Equal(a.contents(), b.contents()) {
 			t.Fatalf("round %d: the folders differ after the wait", round)
 		}
@@ -145,11 +145,11 @@ func TestWaitSurvivesNewCertificates(t *testing.T) {
 }
 
 func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
-	st, sites := newSites(t, "a", "b")
+	st, sites := newTestNodes(t, "a", "b")
 	a, b := sites[0], sites[1]
 	var trusted atomic.Pointer[x509.CertPool]
 	old, err := a.opts.CAs()
-	ok(t, err)
+	must(t, err)
 	trusted.Store(old)
 	a.opts.CAs = func() (*x509.CertPool, error) { return trusted.Load(), nil }
 	st.activate("a", 1)

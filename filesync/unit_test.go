@@ -10,7 +10,7 @@ import (
 )
 
 func TestOptionsAreChecked(t *testing.T) {
-	_, s := newSites(t, "a")
+	_, s := newTestNodes(t, "a")
 	for name, spoil := range map[string]func(*Options){
 		"host name":       func(o *Options) { o.Listen = "localhost:22000" },
 		"no port":         func(o *Options) { o.Listen = "127.0.0.1" },

@@ -33,9 +33,9 @@ func TestElectorsAgree(t *testing.T) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		by := map[string]bool{}
-		for _, a := range w.names {
-			if a.Epoch != 2 || a.Node != w.names[0].Node {
-				t.Errorf("%s elected %s for epoch %d, %s elected %s", a.By, a.Node, a.Epoch, w.names[0].By, w.names[0].Node)
+		for _, a := range w.assignments {
+			if a.Epoch != 2 || a.Node != w.assignments[0].Node {
+				t.Errorf("%s elected %s for epoch %d and %s elected %s, want the same node for epoch 2", a.By, a.Node, a.Epoch, w.assignments[0].By, w.assignments[0].Node)
 			}
 			by[a.By] = true
 		}
@@ -71,17 +71,17 @@ func TestOneIsOpenAtATime(t *testing.T) {
 				}
 			}
 			if closed.IsZero() || opened.IsZero() || !closed.Before(opened) {
-				t.Errorf("a closed at %s and b opened at %s", closed, opened)
+				t.Errorf("a closed at %s and b opened at %s, want a to close first", closed, opened)
 			}
 			if v := b.View(); v.Elected.Epoch != 2 || v.Leader.Node != "b" || !v.Leader.Ready {
-				t.Errorf("b sees %+v and %+v", v.Elected, v.Leader)
+				t.Errorf("b sees %+v and %+v, want itself active in epoch 2", v.Elected, v.Leader)
 			}
 			r := b.Report(t.Context())
 			if !r.Open || r.State != cluster.Active || r.Epoch != 2 || r.Cluster != "scenario" || r.LagBytes == nil || len(r.History) != 2 || len(r.Services) != 2 {
-				t.Errorf("b reports %+v", r)
+				t.Errorf("b reports %+v, want it open and active in epoch 2", r)
 			}
 			if r := a.Report(t.Context()); r.Open || r.Epoch != 1 {
-				t.Errorf("a reports %+v", r)
+				t.Errorf("a reports %+v, want it closed in epoch 1", r)
 			}
 		})
 	}

@@ -13,18 +13,18 @@ import (
 func TestTimelineCollisions(t *testing.T) {
 	first, second, third := cluster.Origin{Timeline: 2, Epoch: 1}, cluster.Origin{Timeline: 3, Epoch: 2}, cluster.Origin{Timeline: 3, Epoch: 3}
 	for name, c := range map[string]struct {
-		lines  []cluster.Origin
+		own    []cluster.Origin
 		tl     wal.Timeline
-		leader []cluster.Origin
+		active []cluster.Origin
 		want   bool
 	}{
-		"nothing that broke off":                   {nil, 3, []cluster.Origin{third}, false},
+		"no aborted promotion":                     {nil, 3, []cluster.Origin{third}, false},
 		"the same origin":                          {[]cluster.Origin{first}, 2, []cluster.Origin{first, third}, false},
 		"an origin that the active node lacks":     {[]cluster.Origin{first, second}, 3, []cluster.Origin{first, third}, true},
-		"followed, but nothing was received of it": {[]cluster.Origin{first, second}, 2, []cluster.Origin{first, third}, false},
+		"followed, but no WAL was received":        {[]cluster.Origin{first, second}, 2, []cluster.Origin{first, third}, false},
 		"an older one, far behind the active node": {[]cluster.Origin{{Timeline: 2, Epoch: 2}}, 2, []cluster.Origin{first, third}, true},
 	} {
-		if got := origins(c.lines).collide(cluster.Leader{Epoch: 3, Origins: c.leader}, c.tl); got != c.want {
+		if got := origins(c.own).collide(cluster.Leader{Epoch: 3, Origins: c.active}, c.tl); got != c.want {
 			t.Errorf("%s: collide %v, want %v", name, got, c.want)
 		}
 	}
@@ -39,18 +39,18 @@ func TestTimelineCollisions(t *testing.T) {
 func TestRebuiltFromAnUnknownTimeline(t *testing.T) {
 	first, second, third := cluster.Origin{Timeline: 2, Epoch: 1}, cluster.Origin{Timeline: 3, Epoch: 2}, cluster.Origin{Timeline: 4, Epoch: 3}
 	for name, c := range map[string]struct {
-		lines, leader []cluster.Origin
-		want          cluster.Tri
+		own, active []cluster.Origin
+		want        cluster.Tri
 	}{
-		"rebuilt from the active node":               {[]cluster.Origin{first, third}, []cluster.Origin{first, third}, cluster.Unknown},
-		"rebuilt from an ancestor":                   {[]cluster.Origin{first, second}, []cluster.Origin{second, third}, cluster.Unknown},
-		"from one that it knows nothing of":          {[]cluster.Origin{first, second}, []cluster.Origin{first, third}, cluster.Yes},
-		"from one that every election knew of since": {nil, []cluster.Origin{third}, cluster.Unknown},
+		"rebuilt from the active node":                                {[]cluster.Origin{first, third}, []cluster.Origin{first, third}, cluster.Unknown},
+		"rebuilt from an ancestor":                                    {[]cluster.Origin{first, second}, []cluster.Origin{second, third}, cluster.Unknown},
+		"rebuilt from a promotion that the active node does not know": {[]cluster.Origin{first, second}, []cluster.Origin{first, third}, cluster.Yes},
+		"rebuilt from a promotion that every later election knows":    {nil, []cluster.Origin{third}, cluster.Unknown},
 	} {
 		h := newHandler(t, Options{Node: "b"})
-		h.state.state.Origins = c.lines
+		h.state.state.Origins = c.own
 		o := cluster.Observation{Rebuilt: cluster.Yes}
-		o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true, Timeline: 4, Origins: c.leader}
+		o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true, Timeline: 4, Origins: c.active}
 		if got := h.ancestry.hasDiverged(t.Context(), o, cluster.Database{}); got != c.want {
 			t.Errorf("%s: diverged %v, want %v", name, got, c.want)
 		}
@@ -62,17 +62,17 @@ func TestLacksWAL(t *testing.T) {
 	o := cluster.Observation{}
 	o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true}
 	for name, c := range map[string]struct {
-		streams func(look int) bool
+		streams func(tick int) bool
 		want    cluster.Tri
 	}{
 		"it never streams": {func(int) bool { return false }, cluster.Yes},
 		"it streams":       {func(int) bool { return true }, cluster.No},
-		"it streams again": {func(look int) bool { return look > 40 }, cluster.No},
+		"it streams again": {func(tick int) bool { return tick > 40 }, cluster.No},
 	} {
 		h := newHandler(t, Options{Node: "b"})
 		now, got := time.Unix(0, 0), cluster.Unknown
-		for look := range 2*int(missingWALAfter/time.Second) + 2 {
-			got = h.follower.lacksWAL(now, o, cluster.Database{Running: cluster.Yes, Streaming: c.streams(look)})
+		for tick := range 2*int(missingWALAfter/time.Second) + 2 {
+			got = h.follower.lacksWAL(now, o, cluster.Database{Running: cluster.Yes, Streaming: c.streams(tick)})
 			now = now.Add(time.Second / 2)
 		}
 		if got != c.want {

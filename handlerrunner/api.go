@@ -51,7 +51,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	view, db, state := h.view.get(), h.db.cached(), h.state.get()
 	_, epoch := h.lease.valid(time.Now())
 	r := cluster.Report{
-		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Files: h.Files(), Departed: h.departed.Load(),
+		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Files: h.Files(), HasLeft: h.hasLeft.Load(),
 		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Partition: state.Minority,
 		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming,
 	}
@@ -65,7 +65,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 		r.LagBytes = &db.Lag
 	}
 	r.Follows = h.db.followedEpoch()
-	r.Problem = cmp.Or(h.eligibility.notReadyReason(), h.units.lastProblem(h.AlwaysUnits))
+	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.lastProblem(h.AlwaysUnits))
 	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationsDiffer()
 	for _, u := range h.AlwaysUnits {
 		r.Services = append(r.Services, cluster.Unit{Name: u, Running: h.units.wasRunning(u)})

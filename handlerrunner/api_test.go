@@ -18,13 +18,13 @@ func TestActive(t *testing.T) {
 		verdict cluster.Verdict
 		want    string
 	}{
-		"another one":                {func(*cluster.Leader) {}, cluster.Majority, "b"},
+		"another node":               {func(*cluster.Leader) {}, cluster.Majority, "b"},
 		"Consul is away":             {func(*cluster.Leader) {}, cluster.Undecided, "b"},
 		"this node is cut off":       {func(*cluster.Leader) {}, cluster.Minority, ""},
-		"it reaches nobody":          {func(*cluster.Leader) {}, cluster.Isolated, ""},
+		"this node is isolated":      {func(*cluster.Leader) {}, cluster.Isolated, ""},
 		"not open yet":               {func(l *cluster.Leader) { l.Ready = false }, cluster.Majority, ""},
 		"the lock is free":           {func(l *cluster.Leader) { l.Held = false }, cluster.Majority, ""},
-		"no member any more":         {func(l *cluster.Leader) { l.Node = "d" }, cluster.Majority, ""},
+		"the node was removed":       {func(l *cluster.Leader) { l.Node = "d" }, cluster.Majority, ""},
 		"this node, without a lease": {func(l *cluster.Leader) { l.Node = "a" }, cluster.Majority, ""},
 	} {
 		dir := t.TempDir()

@@ -56,7 +56,7 @@ func TestFailoverIsExplained(t *testing.T) {
 	}
 	slices.Sort(witnesses)
 	if !slices.Equal(slices.Compact(witnesses), []string{"a", "b", "c"}) {
-		t.Errorf("seen by %v", witnesses)
+		t.Errorf("the failure was seen by %v, want a, b and c", witnesses)
 	}
 	for _, step := range []string{history.Detected, history.Elected, history.Locked, history.Promoted, history.Writable, history.Active, history.Following} {
 		if _, ok := c.At(step); !ok {
@@ -64,7 +64,7 @@ func TestFailoverIsExplained(t *testing.T) {
 		}
 	}
 	if r := c.Return("a"); r.Standby.IsZero() {
-		t.Errorf("a came back: %+v", c.Returns)
+		t.Errorf("a did not rejoin as a standby: %+v", c.Returns)
 	}
 }
 
@@ -87,7 +87,7 @@ func TestStandbyRecordsThatItStreams(t *testing.T) {
 	}
 	slices.Sort(of)
 	if !slices.Equal(of, []string{"b", "c", "c"}) {
-		t.Errorf("streaming was recorded by %v", of)
+		t.Errorf("streaming was recorded by %v, want b once and c twice", of)
 	}
 }
 
@@ -98,6 +98,6 @@ func TestPartitionIsRecorded(t *testing.T) {
 		t.Errorf("%+v", events)
 	}
 	if at := events[1].At.Sub(events[0].At); at < 4*time.Second {
-		t.Errorf("recorded %v apart", at)
+		t.Errorf("the events are %v apart, want at least 4s", at)
 	}
 }

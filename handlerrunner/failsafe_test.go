@@ -20,11 +20,11 @@ func TestConfirmationLastsAsLongAsTheLease(t *testing.T) {
 		}
 		time.Sleep(lifetime(leaseTTL) - 1)
 		if got := h.failsafe.confirmedNode(); got != "a" {
-			t.Errorf("during the lease, b confirms %q", got)
+			t.Errorf("during the lease, b confirms %q, want a", got)
 		}
 		time.Sleep(1)
 		if got := h.failsafe.confirmedNode(); got != "" {
-			t.Errorf("after the lease, b confirms %q", got)
+			t.Errorf("after the lease, b confirms %q, want no node", got)
 		}
 	})
 }

@@ -31,17 +31,17 @@ var (
 // not renewed for twice its TTL, when a check of its node fails, or when the scenario says so. The
 // world's lock guards it.
 type registry struct {
-	w        *world
-	view     cluster.View
-	index    uint64
-	sessions map[string]*session
-	made     int
-	changed  chan struct{} // closed at the next change
-	foreign  bool          // it holds another cluster's state
-	down     bool          // it has no leader, and ends no sessions
-	lingers  bool          // the next publication of the sync set is not answered
-	snapshot cluster.View
-	late     func() // applies that publication
+	w             *world
+	view          cluster.View
+	index         uint64
+	sessions      map[string]*session
+	made          int
+	changed       chan struct{} // closed at the next change
+	foreign       bool          // it holds another cluster's state
+	down          bool          // it has no leader, and ends no sessions
+	delayNextSync bool          // the next publication of the sync set is not answered
+	snapshot      cluster.View
+	late          func() // applies that publication
 }
 
 type session struct {
@@ -103,7 +103,7 @@ func (r *registry) drop(id string) {
 // frozen or cut off reports nothing.
 func (r *registry) checks() {
 	for _, id := range slices.Sorted(maps.Keys(r.sessions)) {
-		if s := r.sessions[id]; s.bound && r.w.hosts[s.node].reachesConsul() && !r.w.hosts[s.node].fit() {
+		if s := r.sessions[id]; s.bound && r.w.hosts[s.node].reachesConsul() && !r.w.hosts[s.node].checksPass() {
 			r.drop(id)
 		}
 	}
@@ -118,8 +118,8 @@ func (r *registry) reportLate(h *host) {
 	}
 }
 
-// fit reports whether the host's agent sees all health checks pass.
-func (h *host) fit() bool { return h.pg.running && h.pg.disk == "" && !h.expired }
+// checksPass reports whether the host's agent sees all health checks pass.
+func (h *host) checksPass() bool { return h.pg.running && h.pg.disk == "" && !h.expired }
 
 // failing returns the failing health checks.
 func (h *host) failing(ctx context.Context, node string) (map[string]string, error) {
@@ -144,7 +144,7 @@ type fakeStore struct{ h *host }
 // reach waits for the network and takes the world's lock. Without an error the
 // caller unlocks it.
 func (s *fakeStore) reach(ctx context.Context) (*registry, error) {
-	if err := s.h.pause(ctx, s.h.latency); err != nil {
+	if err := s.h.elapse(ctx, s.h.latency); err != nil {
 		return nil, err
 	}
 	w := s.h.w
@@ -203,7 +203,7 @@ func (s *fakeStore) SetElected(ctx context.Context, seen cluster.View, a cluster
 		return false, err
 	}
 	defer s.h.w.mu.Unlock()
-	s.h.w.names = append(s.h.w.names, a)
+	s.h.w.assignments = append(s.h.w.assignments, a)
 	if seen.ElectedIndex != r.view.ElectedIndex || seen.LeaderIndex != r.view.LeaderIndex {
 		return false, nil
 	}
@@ -230,8 +230,8 @@ func (s *fakeStore) SetSync(ctx context.Context, session string, index uint64, s
 		s.h.w.flow()
 		return true
 	}
-	if r.lingers {
-		r.lingers, r.late = false, func() { write() }
+	if r.delayNextSync {
+		r.delayNextSync, r.late = false, func() { write() }
 		s.h.w.mu.Unlock()
 		<-ctx.Done()
 		s.h.w.mu.Lock()
@@ -245,7 +245,7 @@ type fakeLocks struct{ h *host }
 func (l *fakeLocks) CheckHealth(context.Context) error {
 	l.h.w.mu.Lock()
 	defer l.h.w.mu.Unlock()
-	if !l.h.fit() {
+	if !l.h.checksPass() {
 		return ErrCheckFailing
 	}
 	return nil
@@ -257,12 +257,12 @@ func (l *fakeLocks) Acquire(ctx context.Context, value cluster.Leader, ttl time.
 		return nil, err
 	}
 	defer l.h.w.mu.Unlock()
-	switch named := r.view.Elected; {
-	case named.Node != value.Node || named.Epoch != value.Epoch:
+	switch elected := r.view.Elected; {
+	case elected.Node != value.Node || elected.Epoch != value.Epoch:
 		return nil, errLaterElection
 	case r.view.Leader.Held:
 		return nil, errLocked
-	case bound && !l.h.fit():
+	case bound && !l.h.checksPass():
 		return nil, ErrCheckFailing
 	}
 	s := r.session(l.h.name, ttl)
@@ -318,7 +318,7 @@ func newFakeLease(h *host, session string) *fakeLease {
 
 func (l *fakeLease) ID() string { return l.id.Load().(string) }
 
-// held is reach for the holder of the lock.
+// held is like reach, but fails unless this lease holds the lock.
 func (l *fakeLease) held(ctx context.Context) (*registry, *session, error) {
 	r, err := (&fakeStore{l.h}).reach(ctx)
 	if errors.Is(err, errForeign) {
@@ -367,7 +367,7 @@ func (l *fakeLease) Release(ctx context.Context) error {
 	}
 	defer l.h.w.mu.Unlock()
 	if l.h.pg.running && l.h.pg.primary {
-		l.h.w.fault("%s gives the lock back before its primary has stopped", l.h.name)
+		l.h.w.violation("%s gives the lock back before its primary has stopped", l.h.name)
 	}
 	r.view.Leader.Ready = false
 	r.drop(l.ID())
@@ -382,7 +382,7 @@ func (l *fakeLease) Bind(ctx context.Context) error {
 		return err
 	}
 	defer l.h.w.mu.Unlock()
-	if !l.h.fit() {
+	if !l.h.checksPass() {
 		return errCheckFails
 	}
 	next := r.session(s.node, s.ttl)

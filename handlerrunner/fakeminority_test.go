@@ -58,7 +58,7 @@ func (p *fakePG) LastCommit(_ context.Context, after wal.LSN) (election.LastWrit
 	if time.Now().Before(p.h.noLastWriteUntil) {
 		return election.LastWrite{}, cluster.ErrNotRunning
 	}
-	last := election.LastWrite{Clock: time.Now().Add(p.h.fast)}
+	last := election.LastWrite{Clock: time.Now().Add(p.h.clockOffset)}
 	for i, id := range slices.Backward(p.wal) {
 		if i < int(after/recordSize) {
 			break
@@ -82,7 +82,7 @@ func (p *fakePG) SkipTimelines(_ context.Context, n int) error {
 }
 
 func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork wal.LSN, _ []wal.Timeline) error {
-	if err := p.h.pause(ctx, 100*time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, 100*time.Millisecond); err != nil {
 		return err
 	}
 	w := p.h.w
@@ -105,7 +105,7 @@ func (p *fakePG) KeepChanges(ctx context.Context, confirmed wal.LSN) error {
 	if confirmed == 0 {
 		return nil
 	}
-	if err := p.h.pause(ctx, 10*time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, 10*time.Millisecond); err != nil {
 		return err
 	}
 	p.h.w.mu.Lock()

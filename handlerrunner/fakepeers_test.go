@@ -15,7 +15,7 @@ var _ Peers = (*fakePeers)(nil)
 
 // reach waits until the host answers or the caller gives up.
 func (p *fakePeers) reach(ctx context.Context, name string) (*Handler, error) {
-	if err := p.h.pause(ctx, p.h.latency); err != nil {
+	if err := p.h.elapse(ctx, p.h.latency); err != nil {
 		return nil, err
 	}
 	p.h.w.mu.Lock()

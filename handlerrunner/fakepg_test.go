@@ -57,7 +57,7 @@ type fakePG struct {
 	slots         []string             // who may take WAL
 	slotToken     cluster.FencingToken // of the slots
 	pending       []int                // commits that wait for their quorum
-	sealed        bool                 // was shut down cleanly
+	cleanShutdown bool                 // was shut down cleanly
 
 	unflushed int // records at the end of wal that are not on disk yet; only in simulations
 	streams       // and who gets the others; only in simulations
@@ -126,21 +126,21 @@ func (p *fakePG) stop(clean bool) {
 		return
 	}
 	p.h.w.flow()
-	p.running, p.primary, p.pending, p.sealed = false, false, nil, clean
+	p.running, p.primary, p.pending, p.cleanShutdown = false, false, nil, clean
 	p.closeStreams()
 	p.h.w.flow()
 }
 
 // start always starts a standby.
 func (p *fakePG) start() {
-	p.running, p.primary, p.sealed, p.unflushed = true, false, false, 0
+	p.running, p.primary, p.cleanShutdown, p.unflushed = true, false, false, 0
 	p.walsenders, p.quorum = p.setting, p.setting
 	p.restartReplay()
 	p.h.w.flow()
 }
 
 func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
-	if err := p.h.pause(ctx, 300*time.Microsecond); err != nil {
+	if err := p.h.elapse(ctx, 300*time.Microsecond); err != nil {
 		return cluster.Database{}, err
 	}
 	p.h.w.mu.Lock()
@@ -167,7 +167,7 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	if p.primary {
 		db.Standbys = p.standbys()
 	} else if s := p.source(); s != nil {
-		ahead := s.h.fast - p.h.fast
+		ahead := s.h.clockOffset - p.h.clockOffset
 		db.Streaming, db.Upstream, db.Lag, db.Ahead = true, p.upstream, int64(s.lsn()-p.lsn()), &ahead
 	}
 	return db, nil
@@ -179,7 +179,7 @@ func (p *fakePG) Promote(ctx context.Context) (wal.Position, error) {
 			return wal.Position{}, err
 		}
 	}
-	if err := p.h.pause(ctx, 40*time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, 40*time.Millisecond); err != nil {
 		return wal.Position{}, err
 	}
 	p.h.w.mu.Lock()
@@ -207,7 +207,7 @@ func (p *fakePG) Promote(ctx context.Context) (wal.Position, error) {
 }
 
 func (p *fakePG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
-	if err := p.h.pause(ctx, 2*time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, 2*time.Millisecond); err != nil {
 		return err
 	}
 	p.h.w.mu.Lock()
@@ -233,7 +233,7 @@ func (p *fakePG) AllowClients(_ context.Context, open bool) error {
 }
 
 func (p *fakePG) Checkpoint(ctx context.Context) error {
-	if err := p.h.pause(ctx, 5*time.Millisecond+p.checkpoints); err != nil {
+	if err := p.h.elapse(ctx, 5*time.Millisecond+p.checkpoints); err != nil {
 		return err
 	}
 	p.h.w.mu.Lock()
@@ -247,12 +247,12 @@ func (p *fakePG) Checkpoint(ctx context.Context) error {
 
 func (p *fakePG) Detach(ctx context.Context) (wal.Position, error) {
 	if p.slowDetach > 0 {
-		if err := p.h.pause(ctx, p.slowDetach); err != nil {
+		if err := p.h.elapse(ctx, p.slowDetach); err != nil {
 			return wal.Position{}, err
 		}
 	}
 	if p.h.isolated { // the receiver waits for its upstream
-		if err := p.h.pause(ctx, 50*time.Millisecond); err != nil {
+		if err := p.h.elapse(ctx, 50*time.Millisecond); err != nil {
 			return wal.Position{}, err
 		}
 	}
@@ -286,7 +286,7 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 	// count its confirmations.
 	l := p.h.w.reg.view.Leader
 	if u := p.h.w.hosts[upstream.Name]; p.running && u != nil && l.Held && l.Node == u.name && slices.Contains(u.pg.quorum.Members, p.h.name) && p.divergedFrom(u.pg) {
-		p.h.w.fault("%s, at %s, is pointed at %s, at %s, which would count what it has as confirmed", p.h.name, p.position(), u.name, u.pg.position())
+		p.h.w.violation("%s, at %s, is pointed at %s, at %s, which would count what it has as confirmed", p.h.name, p.position(), u.name, u.pg.position())
 	}
 	p.upstream, p.through = upstream.Name, upstream.FencingToken
 	_ = p.change(cluster.Quorum{Members: []string{nobody}, K: 1}, false) // it fails only on a primary
@@ -299,7 +299,7 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 }
 
 func (p *fakePG) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
-	if err := p.h.pause(ctx, time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, time.Millisecond); err != nil {
 		return err
 	}
 	p.h.w.mu.Lock()
@@ -331,12 +331,12 @@ func (p *fakePG) Complete(context.Context) (bool, error) {
 }
 
 func (p *fakePG) FinalPosition(ctx context.Context) (wal.Position, error) {
-	if err := p.h.pause(ctx, time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, time.Millisecond); err != nil {
 		return wal.Position{}, err
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
-	if p.running || !p.sealed {
+	if p.running || !p.cleanShutdown {
 		return wal.Position{}, errors.New("the server was not shut down cleanly")
 	}
 	return p.position(), nil
@@ -348,7 +348,7 @@ func (p *fakePG) begin(node cluster.Upstream, rewind bool) {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if l := p.h.w.reg.view.Leader; p.h.w.sim == nil && (l.Node != node.Name || !l.HasPromoted()) {
-		p.h.w.fault("%s is rebuilt from %q, which serves nobody", p.h.name, node.Name)
+		p.h.w.violation("%s is rebuilt from %q, which is not a ready active node", p.h.name, node.Name)
 	}
 	if rewind {
 		p.complete = false
@@ -373,7 +373,7 @@ func (p *fakePG) take(from *fakePG, in cluster.FencingToken) {
 
 func (p *fakePG) Rewind(ctx context.Context, source cluster.Upstream, _ func(string)) error {
 	p.begin(source, true)
-	if err := p.h.pause(ctx, 200*time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, 200*time.Millisecond); err != nil {
 		return err
 	}
 	return p.rewound(source)
@@ -413,7 +413,7 @@ func (p *fakePG) rewound(source cluster.Upstream) error {
 func (p *fakePG) Clone(ctx context.Context, source cluster.Upstream, progress func(string)) error {
 	p.begin(source, false)
 	progress("cloning from " + source.Name)
-	if err := p.h.pause(ctx, time.Second); err != nil {
+	if err := p.h.elapse(ctx, time.Second); err != nil {
 		return err
 	}
 	return p.cloned(source)

@@ -35,7 +35,7 @@ func (u *fakeUnits) set(unit string, run bool) {
 }
 
 func (u *fakeUnits) Start(ctx context.Context, unit string) error {
-	if err := u.h.pause(ctx, 20*time.Millisecond+u.drags); err != nil {
+	if err := u.h.elapse(ctx, 20*time.Millisecond+u.drags); err != nil {
 		return err
 	}
 	u.h.w.mu.Lock()
@@ -81,7 +81,7 @@ func (u *fakeUnits) startSlowly(ctx context.Context, unit string) error {
 }
 
 func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
-	if err := u.h.pause(ctx, 10*time.Millisecond); err != nil {
+	if err := u.h.elapse(ctx, 10*time.Millisecond); err != nil {
 		return err
 	}
 	if err := u.h.w.waitUntil(ctx, func() bool { return unit != leaderUnit || !u.up[unit] || !u.h.leaderUnitHangs }); err != nil {
@@ -105,7 +105,7 @@ func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
 }
 
 func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
-	if err := u.h.pause(ctx, time.Millisecond); err != nil {
+	if err := u.h.elapse(ctx, time.Millisecond); err != nil {
 		return err
 	}
 	u.h.w.mu.Lock()

@@ -60,7 +60,7 @@ type Handler struct {
 	background *background
 	wakeup     chan struct{}
 	failedAt   time.Time   // when this node last stopped being active without a hand-over
-	departed   atomic.Bool // this node has left Consul
+	hasLeft    atomic.Bool // this node has left Consul
 }
 
 // New reads the state file and returns a Handler for Run. A part calls only the parts that it is
@@ -311,7 +311,7 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	case cluster.Release:
 		h.lease.release(short)
 	case cluster.LeaveConsul:
-		return h.depart(short)
+		return h.leaveConsul(short)
 	case cluster.StartAlwaysUnits:
 		return h.units.start(short, h.AlwaysUnits)
 	case cluster.StartLeaderUnits:
@@ -326,15 +326,15 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	return nil
 }
 
-// depart leaves Consul, once. The Handler keeps running, to report that this node was removed.
-func (h *Handler) depart(ctx context.Context) error {
-	if h.departed.Load() {
+// leaveConsul runs once. The Handler keeps running, to report that this node was removed.
+func (h *Handler) leaveConsul(ctx context.Context) error {
+	if h.hasLeft.Load() {
 		return nil
 	}
-	if err := h.Depart(ctx); err != nil {
+	if err := h.Leave(ctx); err != nil {
 		return err
 	}
-	h.departed.Store(true)
+	h.hasLeft.Store(true)
 	h.Log.Info("left the cluster")
 	return nil
 }

@@ -317,8 +317,8 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if r.State != cluster.Standby || !r.Streaming {
 		return r, fmt.Errorf("%s is %s and does not stream from %s; wait until it is a standby again", target, r.State, h.Node)
 	}
-	if r.Problem != "" {
-		return r, fmt.Errorf("%s cannot be active: %s", target, r.Problem)
+	if r.NotReady != "" {
+		return r, fmt.Errorf("%s cannot be active: %s", target, r.NotReady)
 	}
 	for _, s := range db.Standbys {
 		if s.Name == target && s.Flushed+maxLag >= db.Position.LSN {

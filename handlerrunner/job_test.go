@@ -24,19 +24,22 @@ func TestJobsAreDoneOneAtATime(t *testing.T) {
 		}
 		then := func(err error) { results = append(results, err) }
 		j.start(t.Context(), cluster.Promote, do, then)
-		j.start(t.Context(), cluster.Rejoin, func(context.Context) error { t.Error("two at once"); return nil }, then)
+		j.start(t.Context(), cluster.Rejoin, func(context.Context) error { t.Error("a second job started while the first was running"); return nil }, then)
 		time.Sleep(2 * time.Second)
 		synctest.Wait()
 		if len(results) != 1 || results[0] != failed {
-			t.Fatalf("results %v", results)
+			t.Fatalf("got the results %v, want only the first job's error", results)
 		}
-		j.start(t.Context(), cluster.Promote, func(context.Context) error { t.Error("decided before the first had ended"); return nil }, then)
+		j.start(t.Context(), cluster.Promote, func(context.Context) error {
+			t.Error("a job started from an observation older than the last job's end")
+			return nil
+		}, then)
 		j.observe()
 		j.start(t.Context(), cluster.Rejoin, do, then)
 		time.Sleep(2 * time.Second)
 		synctest.Wait()
 		if len(results) != 2 {
-			t.Errorf("after the first had ended, none was started: %v", results)
+			t.Errorf("no job started after the first had ended: %v", results)
 		}
 	})
 }
@@ -51,7 +54,7 @@ func TestCancelWaitsForTheJob(t *testing.T) {
 			time.Sleep(time.Second) // it does not stop at once
 			ended = true
 			return ctx.Err()
-		}, func(error) { t.Error("a job that was cancelled has a result") })
+		}, func(error) { t.Error("a cancelled job reported a result") })
 		j.cancel()
 		if !ended {
 			t.Error("cancel did not wait")
@@ -61,7 +64,7 @@ func TestCancelWaitsForTheJob(t *testing.T) {
 		j.start(t.Context(), cluster.Rejoin, func(context.Context) error { return nil }, func(error) { done = true })
 		synctest.Wait()
 		if !done {
-			t.Error("nothing can be started after cancel")
+			t.Error("no job started after cancel")
 		}
 		j.cancel()
 	})

@@ -45,7 +45,7 @@ func TestLastWritesGiveUp(t *testing.T) {
 			t.Errorf("took %s, want at most %s", took, lastWriteTimeout+requestTimeout)
 		}
 		if answers[0].LastWrite != nil {
-			t.Errorf("b was last written at %v, want nothing known", answers[0].LastWrite)
+			t.Errorf("b's last write is %v, want it unknown", answers[0].LastWrite)
 		}
 	})
 }
@@ -64,23 +64,23 @@ func (noonCommit) LastCommit(context.Context, wal.LSN) (election.LastWrite, erro
 func TestLastWriteReportsTheWritersClock(t *testing.T) {
 	behind := -30 * time.Second
 	for name, c := range map[string]struct {
-		leader string
-		side   *cluster.Partition
-		db     cluster.Database
-		clock  time.Time
+		leader    string
+		partition *cluster.Partition
+		db        cluster.Database
+		clock     time.Time
 	}{
-		"a primary":                          {"b", nil, cluster.Database{Primary: cluster.Yes, Ahead: &behind}, noon},
-		"the last active, a standby now":     {"b", nil, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon},
-		"a minority's stopped primary":       {"a", &cluster.Partition{Active: "b"}, cluster.Database{}, noon},
-		"a standby in a minority":            {"a", &cluster.Partition{Active: "c"}, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
-		"a standby":                          {"a", nil, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
-		"a standby that has heard of nobody": {"a", nil, cluster.Database{Primary: cluster.No}, time.Time{}},
+		"a primary":                         {"b", nil, cluster.Database{Primary: cluster.Yes, Ahead: &behind}, noon},
+		"the last active, a standby now":    {"b", nil, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon},
+		"a minority's stopped primary":      {"a", &cluster.Partition{Active: "b"}, cluster.Database{}, noon},
+		"a standby in a minority":           {"a", &cluster.Partition{Active: "c"}, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
+		"a standby":                         {"a", nil, cluster.Database{Primary: cluster.No, Ahead: &behind}, noon.Add(behind)},
+		"a standby that has never streamed": {"a", nil, cluster.Database{Primary: cluster.No}, time.Time{}},
 	} {
 		h := newHandler(t, Options{Node: "b", Postgres: noonCommit{}})
-		h.view.latest.Leader.Node, h.state.state.Minority, h.db.last = c.leader, c.side, c.db
+		h.view.latest.Leader.Node, h.state.state.Minority, h.db.last = c.leader, c.partition, c.db
 		got, err := h.LastWrite(t.Context(), 0)
 		got.Took = 0
-		if err != nil || got != (election.LastWrite{At: noon, Clock: c.clock, ServedBy: c.side.ServedBy()}) {
+		if err != nil || got != (election.LastWrite{At: noon, Clock: c.clock, ServedBy: c.partition.ServedBy()}) {
 			t.Errorf("%s: %v, %v, want the clock %s", name, got, err, c.clock)
 		}
 	}
@@ -96,12 +96,12 @@ func TestWriterClockOffset(t *testing.T) {
 		now, past cluster.Database
 		want      *time.Duration
 	}{
-		"streams":                         {standby, alone, &fast},
-		"streamed":                        {alone, standby, &fast},
-		"its server is down":              {cluster.Database{}, standby, &fast},
-		"was active since":                {alone, was, new(time.Duration)},
-		"was active, and streams again":   {standby, was, &fast},
-		"has heard of nobody since it is": {alone, alone, nil},
+		"streams":                       {standby, alone, &fast},
+		"streamed":                      {alone, standby, &fast},
+		"its server is down":            {cluster.Database{}, standby, &fast},
+		"was active since":              {alone, was, new(time.Duration)},
+		"was active, and streams again": {standby, was, &fast},
+		"has never streamed":            {alone, alone, nil},
 	} {
 		got := writerClockOffset(c.now, c.past)
 		if (got == nil) != (c.want == nil) || got != nil && *got != *c.want {
@@ -118,9 +118,9 @@ func TestClaimAfterAbortedPromotion(t *testing.T) {
 		line cluster.Epoch
 		want error
 	}{
-		"of the cluster's own":              {0, nil},
-		"of a promotion that broke off":     {1, ErrClaimRefused},
-		"of one that the cluster has since": {2, nil},
+		"no promotion of its own":                  {0, nil},
+		"after an aborted promotion":               {1, ErrClaimRefused},
+		"after a promotion that the cluster knows": {2, nil},
 	} {
 		h := newHandler(t, Options{Node: "b", Postgres: noonCommit{}})
 		h.view.latest.Sync, h.db.last.Primary = cluster.SyncSet{Epoch: 2, Active: "b"}, cluster.Yes
@@ -146,6 +146,6 @@ func TestLastWriteBelongsToTheAnswer(t *testing.T) {
 	nodes := map[string]cluster.Node{"b": {Name: "b"}, "c": {Name: "c"}, "d": {Name: "d"}}
 	h.lastWrites.addTo(t.Context(), cluster.View{Nodes: nodes}, answers)
 	if answers[0].LastWrite == nil || answers[1].LastWrite != nil || answers[2].LastWrite != nil {
-		t.Errorf("b was last written at %v, c, which serves a minority of its own by now, at %v, d at %v", answers[0].LastWrite, answers[1].LastWrite, answers[2].LastWrite)
+		t.Errorf("got the last writes b %v, c %v, d %v; want only b's", answers[0].LastWrite, answers[1].LastWrite, answers[2].LastWrite)
 	}
 }

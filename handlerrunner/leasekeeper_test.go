@@ -20,7 +20,7 @@ type scriptedLease struct {
 	renew    func(ctx context.Context) error
 	bind     func() error
 	released int
-	fit      atomic.Pointer[error] // the result of this node's checks; nil: all pass
+	checkErr atomic.Pointer[error] // the result of this node's checks; nil: all pass
 }
 
 var _ Lease = (*scriptedLease)(nil)
@@ -36,27 +36,27 @@ const ttl = time.Second
 // scripted is a scriptedLease, or one that embeds it.
 type scripted interface {
 	Lease
-	says(ctx context.Context) error
+	checkHealth(ctx context.Context) error
 }
 
-func (l *scriptedLease) says(context.Context) error {
-	if err := l.fit.Load(); err != nil {
+func (l *scriptedLease) checkHealth(context.Context) error {
+	if err := l.checkErr.Load(); err != nil {
 		return *err
 	}
 	return nil
 }
 
-// begun returns a lease of epoch 7 that was requested at asked. woken is closed when the lease ends
-// or a check fails.
-func begun(l scripted, asked time.Time) (t *leaseKeeper, woken chan struct{}) {
-	return begunInFailsafe(l, asked, false, false)
+// startKeeper returns a lease of epoch 7 that was requested at asked. woken is closed when the
+// lease ends or a check fails.
+func startKeeper(l scripted, asked time.Time) (t *leaseKeeper, woken chan struct{}) {
+	return startKeeperInFailsafe(l, asked, false, false)
 }
 
-// begunInFailsafe is like begun. It also sets whether the standbys confirm this node while Consul
-// is silent, and whether they reach Consul.
-func begunInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (t *leaseKeeper, woken chan struct{}) {
+// startKeeperInFailsafe is like startKeeper. It also sets whether the standbys confirm this node
+// while Consul is silent, and whether they reach Consul.
+func startKeeperInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (t *leaseKeeper, woken chan struct{}) {
 	woken = make(chan struct{})
-	t = &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.says,
+	t = &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.checkHealth,
 		confirm: func(context.Context, cluster.Epoch) (bool, bool) { return confirmed, heard }, armDeadman: func(time.Time) {},
 		reacquire: func(context.Context, cluster.Epoch, bool) (Lease, error) {
 			return nil, errors.New("another node was elected")
@@ -65,7 +65,7 @@ func begunInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (t *lea
 	return t, woken
 }
 
-func mustBe(t *testing.T, x *leaseKeeper, want bool) {
+func expectValid(t *testing.T, x *leaseKeeper, want bool) {
 	t.Helper()
 	if valid, epoch := x.valid(time.Now()); valid != want || epoch != 7 {
 		t.Errorf("valid %v for epoch %d, want %v for 7", valid, epoch, want)
@@ -76,12 +76,12 @@ func TestLeaseCountsFromBeforeItWasAskedFor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		asked := time.Now()
 		time.Sleep(400 * time.Millisecond) // the answer was slow
-		x, woken := begun(&scriptedLease{renew: func(context.Context) error { return errors.New("no leader") }}, asked)
+		x, woken := startKeeper(&scriptedLease{renew: func(context.Context) error { return errors.New("no leader") }}, asked)
 		defer x.stopRenewing()
 		time.Sleep(lifetime(ttl) - 400*time.Millisecond - 1)
-		mustBe(t, x, true)
+		expectValid(t, x, true)
 		time.Sleep(1)
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		<-woken
 	})
 }
@@ -90,7 +90,7 @@ func TestLeaseCountsFromBeforeTheRenewalWasSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var sent time.Time
 		answers := 0
-		x, woken := begun(&scriptedLease{renew: func(ctx context.Context) error {
+		x, woken := startKeeper(&scriptedLease{renew: func(ctx context.Context) error {
 			if answers++; answers > 1 {
 				return errors.New("no leader")
 			}
@@ -99,15 +99,15 @@ func TestLeaseCountsFromBeforeTheRenewalWasSent(t *testing.T) {
 		}}, time.Now())
 		defer x.stopRenewing()
 		<-woken
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		if late := time.Since(sent) - lifetime(ttl); late < 0 || late > ttl/renewals {
-			t.Errorf("ended %s after its lifetime", late)
+			t.Errorf("the lease ended %s after its lifetime, want within one renewal interval", late)
 		}
 		if valid, _ := x.valid(sent.Add(lifetime(ttl) - 1)); !valid {
 			t.Error("the renewal did not count")
 		}
 		if valid, _ := x.valid(sent.Add(lifetime(ttl))); valid {
-			t.Error("the renewal counted for longer than from when it was sent")
+			t.Error("the renewal counted from its answer, want from when it was sent")
 		}
 	})
 }
@@ -115,13 +115,13 @@ func TestLeaseCountsFromBeforeTheRenewalWasSent(t *testing.T) {
 func TestLeaseEndsWhileRenewHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		x, woken := begun(&scriptedLease{renew: func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }}, began)
+		x, woken := startKeeper(&scriptedLease{renew: func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }}, began)
 		defer x.stopRenewing()
 		<-woken
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		// The renewal that finds the lease over wakes the driver at once.
 		if late := time.Since(began) - lifetime(ttl); late < 0 || late > ttl/2 {
-			t.Errorf("woken %s after the end", late)
+			t.Errorf("the driver woke %s after the lease ended, want within half a TTL", late)
 		}
 	})
 }
@@ -129,9 +129,9 @@ func TestLeaseEndsWhileRenewHangs(t *testing.T) {
 func TestLeaseEndsAtOnceWithItsSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		x, woken := begun(&scriptedLease{renew: func(context.Context) error { return fmt.Errorf("renew: %w", ErrSessionGone) }}, began)
+		x, woken := startKeeper(&scriptedLease{renew: func(context.Context) error { return fmt.Errorf("renew: %w", ErrSessionGone) }}, began)
 		<-woken
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		if since := time.Since(began); since != ttl/renewals {
 			t.Errorf("noticed after %s, want with the first renewal, after %s", since, ttl/renewals)
 		}
@@ -147,14 +147,14 @@ func TestLeaseLastsWhileItIsRenewed(t *testing.T) {
 			}
 			return nil
 		}}
-		x, woken := begun(l, time.Now())
+		x, woken := startKeeper(l, time.Now())
 		for range 100 {
 			time.Sleep(ttl / 4)
-			mustBe(t, x, true)
+			expectValid(t, x, true)
 		}
 		x.release(t.Context())
 		<-woken
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		x.release(t.Context())
 		if l.released != 1 || x.held() != nil {
 			t.Errorf("released %d times, want once", l.released)
@@ -165,17 +165,17 @@ func TestLeaseLastsWhileItIsRenewed(t *testing.T) {
 func TestLeaseIsLeftToTheNextHandler(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := &scriptedLease{renew: func(context.Context) error { return nil }}
-		x, woken := begun(l, time.Now())
+		x, woken := startKeeper(l, time.Now())
 		x.stopRenewing()
 		<-woken
 		if l.released != 0 {
-			t.Error("the lock was given back")
+			t.Error("the lock was released, want it left for the next handler")
 		}
 	})
 }
 
-// forgetful is a Consul that is silent, comes back, and loses the session some renewals later.
-func forgetful(silences, renewed int) func(context.Context) error {
+// losesSession is a Consul that is silent, returns, and loses the session a few renewals later.
+func losesSession(silences, renewed int) func(context.Context) error {
 	n := 0
 	return func(context.Context) error {
 		switch n++; {
@@ -190,43 +190,47 @@ func forgetful(silences, renewed int) func(context.Context) error {
 
 // If Consul was silent until now, the checks are ignored. Otherwise they count, because one may
 // have failed.
-func TestLeaseTakesTheLockAgain(t *testing.T)             { takesAgain(t, forgetful(20, 0), false) }
-func TestLeaseTakesTheLockAgainAWhileLater(t *testing.T)  { takesAgain(t, forgetful(20, 4), false) }
-func TestLeaseTakesTheLockAgainIfChecksPass(t *testing.T) { takesAgain(t, forgetful(0, 4), true) }
+func TestLeaseTakesTheLockAgain(t *testing.T) { checkReacquires(t, losesSession(20, 0), false) }
+func TestLeaseTakesTheLockAgainAWhileLater(t *testing.T) {
+	checkReacquires(t, losesSession(20, 4), false)
+}
+func TestLeaseTakesTheLockAgainIfChecksPass(t *testing.T) {
+	checkReacquires(t, losesSession(0, 4), true)
+}
 
-func takesAgain(t *testing.T, consul func(context.Context) error, wantFit bool) {
+func checkReacquires(t *testing.T, consul func(context.Context) error, wantChecked bool) {
 	synctest.Test(t, func(t *testing.T) {
 		var held time.Time
 		first, second := &scriptedLease{renew: consul}, &scriptedLease{renew: func(context.Context) error { return nil }}
-		x := &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: func() {}, checkHealth: first.says, armDeadman: func(until time.Time) { held = until },
+		x := &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: func() {}, checkHealth: first.checkHealth, armDeadman: func(until time.Time) { held = until },
 			confirm: func(context.Context, cluster.Epoch) (bool, bool) { return true, false },
-			reacquire: func(_ context.Context, epoch cluster.Epoch, fit bool) (Lease, error) {
-				if epoch != 7 || fit != wantFit {
-					t.Errorf("taken again for epoch %d, must be fit: %v", epoch, fit)
+			reacquire: func(_ context.Context, epoch cluster.Epoch, checked bool) (Lease, error) {
+				if epoch != 7 || checked != wantChecked {
+					t.Errorf("reacquired for epoch %d with checks %v, want epoch 7 and %v", epoch, checked, wantChecked)
 				}
 				return second, nil
 			}}
 		x.begin(first, 7, time.Now(), ttl, false)
 		for range 40 {
 			time.Sleep(ttl / 4)
-			mustBe(t, x, true)
+			expectValid(t, x, true)
 		}
 		if left := time.Until(held); left < ttl || left > lifetime(ttl) {
-			t.Errorf("the guard is held for %s", left)
+			t.Errorf("the dead man's switch is armed for %s, want between the TTL and the lease's lifetime", left)
 		}
 		x.release(t.Context())
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		if first.released != 0 || second.released != 1 {
-			t.Errorf("released %d and %d times", first.released, second.released)
+			t.Errorf("released the first lease %d times and the second %d times, want 0 and 1", first.released, second.released)
 		}
 	})
 }
 
 func TestLeaseIsNotRetakenAfterAnElection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		x, woken := begunInFailsafe(&scriptedLease{renew: forgetful(1, 0)}, time.Now(), true, false)
+		x, woken := startKeeperInFailsafe(&scriptedLease{renew: losesSession(1, 0)}, time.Now(), true, false)
 		<-woken
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 	})
 }
 
@@ -235,24 +239,24 @@ func TestLeaseIsNotRetakenAfterAnElection(t *testing.T) {
 func TestLeaseAloneWithoutConsulEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		x, woken := begunInFailsafe(&scriptedLease{renew: forgetful(1000, 0)}, began, true, true)
+		x, woken := startKeeperInFailsafe(&scriptedLease{renew: losesSession(1000, 0)}, began, true, true)
 		defer x.stopRenewing()
 		time.Sleep(maxFailsafe)
-		mustBe(t, x, true)
+		expectValid(t, x, true)
 		<-woken
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		if late := time.Since(began) - maxFailsafe - lifetime(ttl); late < 0 || late > ttl {
-			t.Errorf("ended %s after its time", late)
+			t.Errorf("the lease ended %s after the failsafe limit, want within one TTL", late)
 		}
 	})
 }
 
 func TestLeaseSurvivesConsulOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		x, woken := begunInFailsafe(&scriptedLease{renew: forgetful(1000, 0)}, time.Now(), true, false)
+		x, woken := startKeeperInFailsafe(&scriptedLease{renew: losesSession(1000, 0)}, time.Now(), true, false)
 		for range 200 {
 			time.Sleep(ttl / 4)
-			mustBe(t, x, true)
+			expectValid(t, x, true)
 		}
 		x.stopRenewing()
 		<-woken
@@ -266,7 +270,7 @@ func TestLeaseIsBound(t *testing.T) {
 		bound := 0
 		answer := error(nil)
 		l := &scriptedLease{renew: func(context.Context) error { return nil }, bind: func() error { bound++; return answer }}
-		x, woken := begun(l, time.Now())
+		x, woken := startKeeper(l, time.Now())
 		bindFor := func(d time.Duration, want int) {
 			t.Helper()
 			for range d / (100 * time.Millisecond) {
@@ -277,30 +281,30 @@ func TestLeaseIsBound(t *testing.T) {
 				t.Errorf("tried %d times to bind it, want %d", bound, want)
 			}
 		}
-		fit := errors.New("the agent does not answer")
-		l.fit.Store(&fit)
+		checkErr := errors.New("the agent does not answer")
+		l.checkErr.Store(&checkErr)
 		bindFor(bindAfter, 0)
-		l.fit.Store(nil)
+		l.checkErr.Store(nil)
 		answer = fmt.Errorf("the servers have not heard: %w", ErrCheckFailing)
 		bindFor(bindAfter/2, 1)
 		bindFor(bindAfter, 2)
-		mustBe(t, x, true)
+		expectValid(t, x, true)
 		answer = nil
 		bindFor(10*bindAfter, 3)
 		x.stopRenewing()
 		<-woken
 
-		x, woken = begun(l, time.Now())
-		bound, fit = 0, fmt.Errorf("a check: %w", ErrCheckFailing)
-		l.fit.Store(&fit)
+		x, woken = startKeeper(l, time.Now())
+		bound, checkErr = 0, fmt.Errorf("a check: %w", ErrCheckFailing)
+		l.checkErr.Store(&checkErr)
 		failed := time.Now()
 		<-woken
 		if took := time.Since(failed); took > checkPoll {
-			t.Errorf("woken after %s", took)
+			t.Errorf("the driver woke %s after the check failed, want within checkPoll", took)
 		}
-		mustBe(t, x, true)
+		expectValid(t, x, true)
 		bindFor(ttl, 0)
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		x.release(t.Context())
 		if l.released != 1 {
 			t.Errorf("released %d times, want once", l.released)
@@ -318,19 +322,19 @@ func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 			}
 			return nil
 		}}
-		x, woken := begunInFailsafe(l, time.Now(), true, false)
+		x, woken := startKeeperInFailsafe(l, time.Now(), true, false)
 		for n.Load() < 11 {
 			time.Sleep(ttl / 10)
 		}
-		l.fit.Store(&ErrCheckFailing)
+		l.checkErr.Store(&ErrCheckFailing)
 		for range trustChecksAfter / ttl {
 			x.bind(t.Context())
-			mustBe(t, x, true)
+			expectValid(t, x, true)
 			time.Sleep(ttl - ttl/renewals)
 		}
 		time.Sleep(ttl)
 		x.bind(t.Context())
-		mustBe(t, x, false)
+		expectValid(t, x, false)
 		<-woken
 		x.release(t.Context())
 	})

@@ -127,7 +127,7 @@ func (m *minority) describe(ctx context.Context, a election.Answer) (election.An
 	}
 	a.Complete = m.db.isComplete(ctx)
 	if mode := view.Options(m.Node).Get("minority_mode"); mode != string(cluster.MinorityActive) {
-		a.Problem = "its minority_mode is " + mode
+		a.NotReady = "its minority_mode is " + mode
 	} else {
 		a.Warning = m.eligibility.electionWarning(ctx)
 	}

@@ -19,7 +19,7 @@ func TestCanFollow(t *testing.T) {
 	}{
 		{"on the primary's timeline", func(_, _ *election.Answer) {}, true},
 		{"beyond the fork point", func(_, own *election.Answer) { own.Position.LSN = 0x3b }, false},
-		{"it serves nobody", func(there, _ *election.Answer) { there.Serving = false }, false},
+		{"the primary does not serve", func(there, _ *election.Answer) { there.Serving = false }, false},
 		{"the primary has not saved its minority", func(there, _ *election.Answer) { there.Partition = nil }, false},
 		{"it is about to promote, where this one was", func(there, _ *election.Answer) {
 			there.Position, there.History = wal.Position{Timeline: 35, LSN: 0x3a}, history

@@ -26,7 +26,7 @@ type Options struct {
 	Verdict       func() cluster.VerdictReport // from consul-watcher; unknown when it is old
 	Files         func() cluster.FilesReport   // from file-sync
 	Storage       func() cluster.StorageReport // from check-runner; empty when it is old
-	Depart        func(context.Context) error  // leaves Consul for good; may be repeated
+	Leave         func(context.Context) error  // leaves Consul for good; may be repeated
 	// WaitFiles waits until other nodes have the files of this one.
 	WaitFiles func(context.Context, cluster.FilesWait) error
 	// Failing returns the failing health checks of a node, with their output.

@@ -90,7 +90,7 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 		p.db.keepChanges(all, 0)
 		return p.state.exclusively(func() error { return p.state.recordOpened(start.Timeline) })
 	})
-	group.Go(func() (err error) { // this view stays valid, because only the lock's holder writes the sync key
+	group.Go(func() (err error) { // this view stays valid, because only the node with the lock writes the sync key
 		current, err = p.Store.View(all)
 		return err
 	})

@@ -44,7 +44,7 @@ func TestResumeDoesNotWaitForSilentConsul(t *testing.T) {
 			t.Errorf("gave up after %s, want %s", took, leaseTTL)
 		}
 		if d := h.state.get(); d.State != cluster.Fenced {
-			t.Errorf("is %s, want fenced", d.State)
+			t.Errorf("the state is %s, want fenced", d.State)
 		}
 	})
 }
@@ -60,7 +60,7 @@ func (*silentLease) Release(ctx context.Context) error {
 // An unanswered release blocks the driver no longer than the session can live.
 func TestLeaseEndsWithoutAnAnswer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		x, _ := begun(&silentLease{scriptedLease{renew: func(context.Context) error { return nil }}}, time.Now())
+		x, _ := startKeeper(&silentLease{scriptedLease{renew: func(context.Context) error { return nil }}}, time.Now())
 		began := time.Now()
 		x.release(t.Context())
 		if took := time.Since(began); took != 2*leaseTTL {
@@ -73,7 +73,7 @@ func TestLeaseEndsWithoutAnAnswer(t *testing.T) {
 // up sooner.
 func TestLeaseEndsWhileConsulIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		x, woken := begun(&silentLease{scriptedLease{renew: func(context.Context) error { return errors.New("no leader") }}}, time.Now())
+		x, woken := startKeeper(&silentLease{scriptedLease{renew: func(context.Context) error { return errors.New("no leader") }}}, time.Now())
 		<-woken
 		began := time.Now()
 		x.release(t.Context())
@@ -93,7 +93,7 @@ func TestPromiseIsSavedBeforeItIsGiven(t *testing.T) {
 	write(t, dir, "a file where the folder should be")
 	for range 2 {
 		if e, err := h.state.promise(7, 1); err == nil {
-			t.Errorf("promised epoch %d without a disk", e)
+			t.Errorf("promised epoch %d although the state could not be saved", e)
 		}
 	}
 	if err := os.Remove(dir); err != nil {

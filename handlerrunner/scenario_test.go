@@ -90,7 +90,7 @@ func (w *world) end() {
 			h.thaw = nil
 		}
 		if h.stop != nil && !h.dead {
-			h.lose()
+			h.cutPower()
 		}
 	}
 	for id := range w.reg.sessions {
@@ -133,7 +133,7 @@ func (w *world) do(words []string) error {
 		}
 		synctest.Wait()
 		if got := w.transcript(); !strings.Contains(got, healthy) {
-			return fmt.Errorf("the trio did not come about:\n%s", got)
+			return fmt.Errorf("the three nodes did not become healthy:\n%s", got)
 		}
 		return nil
 	}
@@ -143,10 +143,10 @@ func (w *world) do(words []string) error {
 		h.start()
 		return nil
 	}
-	if act, ok := slow[verb]; ok {
+	if act, ok := slowCommands[verb]; ok {
 		return act(w, w.hosts[args[0]], args[1:])
 	}
-	act, ok := quick[verb]
+	act, ok := quickCommands[verb]
 	if !ok {
 		return fmt.Errorf("no such command")
 	}
@@ -164,9 +164,9 @@ func (w *world) do(words []string) error {
 	return err
 }
 
-// slow are the commands that take time.
-var slow = map[string]func(*world, *host, []string) error{
-	"kill-handler": func(_ *world, h *host, _ []string) error { h.halt(); return nil },
+// slowCommands are the commands that take time.
+var slowCommands = map[string]func(*world, *host, []string) error{
+	"kill-handler": func(_ *world, h *host, _ []string) error { h.killHandler(); return nil },
 	"set-active-later": func(w *world, h *host, args []string) error { // does not wait for the answer
 		w.asked.Go(func() { _ = h.handler.HandOver(w.ctx, args[0], "asked for", false) })
 		return nil
@@ -175,7 +175,7 @@ var slow = map[string]func(*world, *host, []string) error{
 		h.handler.PrepareShutdown(h.w.ctx, true)
 		h.w.mu.Lock()
 		defer h.w.mu.Unlock()
-		h.lose()
+		h.cutPower()
 		return nil
 	},
 	"prepare-shutdown": func(_ *world, h *host, _ []string) error { // a shutdown is announced
@@ -233,9 +233,9 @@ var slow = map[string]func(*world, *host, []string) error{
 	},
 }
 
-// quick are the commands that finish at once, under the world's lock.
-var quick = map[string]func(*world, *host, []string) error{
-	"kill":          func(_ *world, h *host, _ []string) error { h.lose(); return nil },
+// quickCommands are the commands that finish at once, under the world's lock.
+var quickCommands = map[string]func(*world, *host, []string) error{
+	"kill":          func(_ *world, h *host, _ []string) error { h.cutPower(); return nil },
 	"kill-at":       func(_ *world, h *host, args []string) error { h.dieAt = args[0]; return nil },
 	"kill-postgres": func(_ *world, h *host, _ []string) error { h.pg.stop(false); return nil },
 	"freeze":        func(_ *world, h *host, _ []string) error { h.thaw = make(chan struct{}); return nil },
@@ -245,9 +245,9 @@ var quick = map[string]func(*world, *host, []string) error{
 	"isolate-at":    func(_ *world, h *host, args []string) error { h.isolateAt = args[0]; return nil },
 	"idle":          func(_ *world, h *host, _ []string) error { h.idle = true; return nil },
 	"partition": func(w *world, h *host, args []string) error { // cut off from the other hosts and from Consul
-		h.part = h.name
+		h.partition = h.name
 		for _, name := range args {
-			w.hosts[name].part = h.name
+			w.hosts[name].partition = h.name
 		}
 		return nil
 	},
@@ -261,7 +261,7 @@ var quick = map[string]func(*world, *host, []string) error{
 	},
 	"heal": func(w *world, _ *host, _ []string) error {
 		for _, h := range w.hosts {
-			h.isolated, h.mute, h.part, h.expired, h.pg.unplugged, h.pg.stalled = false, false, "", false, false, false
+			h.isolated, h.mute, h.partition, h.expired, h.pg.unplugged, h.pg.stalled = false, false, "", false, false, false
 			h.verdict = cluster.Majority
 		}
 		w.reg.foreign = false
@@ -285,10 +285,10 @@ var quick = map[string]func(*world, *host, []string) error{
 		w.note(h.name, "has released most of its WAL: %v", h.pg.keptFrom > h.pg.lsn()/2)
 		return nil
 	},
-	"linger": func(w *world, _ *host, _ []string) error { w.reg.lingers = true; return nil },
-	"arrive": func(w *world, _ *host, _ []string) error { w.reg.late(); return nil }, // the delayed publication
-	"unplug": func(_ *world, h *host, _ []string) error { h.pg.unplugged = true; return nil },
-	"stall":  func(_ *world, h *host, _ []string) error { h.pg.stalled = true; return nil },
+	"delay-publication":   func(w *world, _ *host, _ []string) error { w.reg.delayNextSync = true; return nil },
+	"deliver-publication": func(w *world, _ *host, _ []string) error { w.reg.late(); return nil },
+	"unplug":              func(_ *world, h *host, _ []string) error { h.pg.unplugged = true; return nil },
+	"stall":               func(_ *world, h *host, _ []string) error { h.pg.stalled = true; return nil },
 	"pause": func(w *world, _ *host, _ []string) error {
 		w.reg.view.Info.Paused = &cluster.Pause{By: "scenario"}
 		return nil
@@ -346,11 +346,11 @@ var quick = map[string]func(*world, *host, []string) error{
 		h.pg.failStarts, err = strconv.Atoi(args[0])
 		return err
 	},
-	"stick-unit": func(_ *world, h *host, args []string) error { h.units.stuck[args[0]] = true; return nil },
-	"immortal":   func(_ *world, h *host, _ []string) error { h.units.stuck[pgUnit] = true; return nil },
-	"mortal":     func(_ *world, h *host, _ []string) error { h.units.stuck[pgUnit] = false; return nil },
-	"stop-unit":  func(_ *world, h *host, args []string) error { h.units.up[args[0]] = false; return nil },
-	"run-unit":   func(_ *world, h *host, args []string) error { h.units.up[args[0]] = true; return nil },
+	"stick-unit":       func(_ *world, h *host, args []string) error { h.units.stuck[args[0]] = true; return nil },
+	"stick-postgres":   func(_ *world, h *host, _ []string) error { h.units.stuck[pgUnit] = true; return nil },
+	"unstick-postgres": func(_ *world, h *host, _ []string) error { h.units.stuck[pgUnit] = false; return nil },
+	"stop-unit":        func(_ *world, h *host, args []string) error { h.units.up[args[0]] = false; return nil },
+	"run-unit":         func(_ *world, h *host, args []string) error { h.units.up[args[0]] = true; return nil },
 	"fail-promotes": func(_ *world, h *host, args []string) (err error) {
 		h.pg.failPromotes, err = strconv.Atoi(args[0])
 		return err
@@ -375,7 +375,7 @@ var quick = map[string]func(*world, *host, []string) error{
 	"expire":       func(_ *world, h *host, _ []string) error { h.expired = true; return nil },
 	"drop-session": func(w *world, _ *host, _ []string) error { w.reg.drop(w.reg.view.Leader.Session); return nil },
 	// A hand-over that wrote its intent and lost the answer.
-	"yield": func(w *world, _ *host, _ []string) error {
+	"begin-hand-over": func(w *world, _ *host, _ []string) error {
 		w.reg.view.Leader.Ready, w.reg.view.Leader.HandingOver = false, true
 		w.reg.view.LeaderIndex = w.reg.index + 1
 		return nil

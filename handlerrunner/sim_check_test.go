@@ -19,36 +19,36 @@ func (s *simulation) async() bool {
 	return s.reg.view.SyncMode() == cluster.Async
 }
 
-// acknowledged is called when a client learns that its commit is safe. Every node that is elected
+// onAcknowledged is called when a client learns that its commit is safe. Every node that is elected
 // later must have the commit.
-func (s *simulation) acknowledged(p *fakePG, c commit) {
+func (s *simulation) onAcknowledged(p *fakePG, c commit) {
 	name := p.h.name
 	epoch := s.epochs[name]
-	if p.part || s.async() {
-		s.risked(p, c)
+	if p.inMinority || s.async() {
+		s.onAcknowledgedAtRisk(p, c)
 		return
 	}
 	s.ackedBy[name] = time.Now()
 	s.acks++
-	s.promised = append(s.promised, c)
+	s.mustKeep = append(s.mustKeep, c)
 	if c.after > epoch { // confirmations in flight may still arrive for WAL that the cluster kept
-		s.violate("two acknowledge: %s commit %d in epoch %d, after another one did in epoch %d", name, c.id, epoch, s.acking)
+		s.violate("two primaries acknowledge: %s acknowledges commit %d in epoch %d, after another node did in epoch %d", name, c.id, epoch, s.acking)
 	}
 	s.acking = max(s.acking, epoch)
-	if have := s.holders(p, c); have < p.quorum.K {
+	if have := s.countCopies(p, c); have < p.quorum.K {
 		s.violate("unconfirmed: %s acknowledges commit %d, which %d others have, and waits for %s", name, c.id, have, p.quorum)
 	}
-	if named := s.hosts[s.reg.view.Elected.Node]; named != p.h && !named.pg.has(c) {
-		s.record(name, "acknowledges commit %d, which %s lacks", c.id, named.name)
-		s.heals() // its standbys may have confirmed it before the election discarded it
+	if elected := s.hosts[s.reg.view.Elected.Node]; elected != p.h && !elected.pg.has(c) {
+		s.record(name, "acknowledges commit %d, which %s lacks", c.id, elected.name)
+		s.checkHeal() // its standbys may have confirmed it before the election discarded it
 	}
 	if s.recording && s.acks%50 == 1 {
 		s.record(name, "acknowledges commit %d in epoch %d", c.id, epoch)
 	}
 }
 
-// holders counts the other nodes that have a commit on disk.
-func (s *simulation) holders(p *fakePG, c commit) (n int) {
+// countCopies counts the other nodes that have a commit on disk.
+func (s *simulation) countCopies(p *fakePG, c commit) (n int) {
 	for _, h := range s.hosts {
 		if h.pg != p && h.pg.has(c) {
 			n++
@@ -59,38 +59,38 @@ func (s *simulation) holders(p *fakePG, c commit) (n int) {
 
 // lacks returns an acknowledged commit that the host does not have on disk.
 func (s *simulation) lacks(p *fakePG) (commit, bool) {
-	i := slices.IndexFunc(s.promised, func(c commit) bool { return !p.has(c) })
+	i := slices.IndexFunc(s.mustKeep, func(c commit) bool { return !p.has(c) })
 	if i < 0 || s.async() {
 		return commit{}, false
 	}
-	return s.promised[i], true
+	return s.mustKeep[i], true
 }
 
-// named is called when an election has a winner, with the leader key that the election saw.
-func (s *simulation) named(before cluster.Leader) {
+// onElected is called when an election has a winner, with the leader key that the election saw.
+func (s *simulation) onElected(before cluster.Leader) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	a, last := s.reg.view.Elected, s.naming.Assignment
+	a, last := s.reg.view.Elected, s.lastElection.Assignment
 	if a.Epoch <= last.Epoch && !reflect.DeepEqual(a, last) {
 		s.violate("the epoch goes back: %s is elected for %d after %s for %d", a.Node, a.Epoch, last.Node, last.Epoch)
 	}
 	winner := s.hosts[a.Node].pg
-	s.naming = naming{a, before, slices.Clone(winner.wal)}
+	s.lastElection = electionResult{a, before, slices.Clone(winner.wal)}
 	if _, bad := s.lacks(winner); bad {
-		s.heals()
+		s.checkHeal()
 	}
 }
 
-// locked is called when a host has taken the lock.
-func (s *simulation) locked(l cluster.Leader) {
+// onLocked is called when a host has taken the lock.
+func (s *simulation) onLocked(l cluster.Leader) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.epochs[l.Node] = l.Epoch
 	s.record(l.Node, "holds the lock for epoch %d", l.Epoch)
 }
 
-// updated is called when the holder of the lock has changed the leader key.
-func (s *simulation) updated(l cluster.Leader) {
+// onLeaderKeyUpdated is called when the node with the lock has changed the leader key.
+func (s *simulation) onLeaderKeyUpdated(l cluster.Leader) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.record(l.Node, "leader key: ready %v, timeline %d", l.Ready, l.Timeline)
@@ -104,48 +104,48 @@ func (s *simulation) updated(l cluster.Leader) {
 	s.ready = l
 }
 
-// opened is called when a host may have become open to writes.
-func (s *simulation) opened(h *host) {
+// onOpened is called when a host may have become open to writes.
+func (s *simulation) onOpened(h *host) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !h.pg.running || !h.pg.primary || !h.pg.allowsClients {
 		return
 	}
 	s.record(h.name, "is open to writes at %s", h.pg.position())
-	if c, bad := s.lacks(h.pg); bad && !h.pg.part && s.epochs[h.name] == s.reg.view.Elected.Epoch {
+	if c, bad := s.lacks(h.pg); bad && !h.pg.inMinority && s.epochs[h.name] == s.reg.view.Elected.Epoch {
 		s.violate("a commit is lost: %s opens in epoch %d and lacks acknowledged commit %d", h.name, s.epochs[h.name], c.id)
 	}
 }
 
-// copying is called when a data directory has become incomplete or has lost WAL.
-func (s *simulation) copying(h *host) {
+// onCopyBegun is called when a data directory has become incomplete or has lost WAL.
+func (s *simulation) onCopyBegun(h *host) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.whole()
+	s.checkNothingLost()
 }
 
-// whole asserts that one complete data directory holds every acknowledged commit, and that no
+// checkNothingLost asserts that one complete data directory holds every acknowledged commit, and that no
 // commit of a minority has vanished.
-func (s *simulation) whole() {
-	s.spare()
+func (s *simulation) checkNothingLost() {
+	s.checkAtRiskKept()
 	for _, name := range s.names {
 		p := s.hosts[name].pg
 		if _, bad := s.lacks(p); p.complete && !bad {
 			return
 		}
 	}
-	s.violate("no whole data directory holds every acknowledged commit")
+	s.violate("no complete data directory holds every acknowledged commit")
 }
 
-func (s *simulation) copied(h *host, err error) {
+func (s *simulation) onCopyEnded(h *host, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.record(h.name, "copy ends: %v", err)
-	s.whole()
+	s.checkNothingLost()
 }
 
-// answered records a promise.
-func (s *simulation) answered(by, node string, epoch cluster.Epoch, seen uint64, a election.Answer, err error) {
+// onAnswered records a promise.
+func (s *simulation) onAnswered(by, node string, epoch cluster.Epoch, seen uint64, a election.Answer, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err != nil {
@@ -153,44 +153,44 @@ func (s *simulation) answered(by, node string, epoch cluster.Epoch, seen uint64,
 		return
 	}
 	s.record(node, "promises %s epoch %d at %s", by, a.Epoch, a.Position)
-	if w := s.words[node]; a.Epoch > w.epoch || a.Epoch == w.epoch && seen > w.seen {
-		s.words[node] = word{a.Epoch, seen}
+	if w := s.promises[node]; a.Epoch > w.epoch || a.Epoch == w.epoch && seen > w.seen {
+		s.promises[node] = promiseRecord{a.Epoch, seen}
 	}
 }
 
-// word is a promise, with the leader key that its election saw.
-type word struct {
+// promiseRecord is a promise, with the leader key that its election saw.
+type promiseRecord struct {
 	epoch cluster.Epoch
 	seen  uint64
 }
 
-// keepsPromise asserts that a restarted handler remembers its promise, unless that election can no
+// checkPromiseKept asserts that a restarted handler remembers its promise, unless that election can no
 // longer succeed.
-func (s *simulation) keepsPromise(h *host, handler *Handler) {
+func (s *simulation) checkPromiseKept(h *host, handler *Handler) {
 	d := handler.state.get()
-	if w := s.words[h.name]; d.Promise < w.epoch && s.reg.view.LeaderIndex <= w.seen {
+	if w := s.promises[h.name]; d.Promise < w.epoch && s.reg.view.LeaderIndex <= w.seen {
 		s.violate("a promise is forgotten: %s promised epoch %d and starts with %d", h.name, w.epoch, d.Promise)
 	}
 }
 
-// fenced asserts that a node without a lease does not stay open, unless it serves a minority or the
+// checkFenced asserts that a node without a lease does not stay open, unless it serves a minority or the
 // cluster is paused.
-func (s *simulation) fenced() {
+func (s *simulation) checkFenced() {
 	for _, name := range s.names {
 		h := s.hosts[name]
-		loose := s.open(h) && s.able(h)
+		loose := s.open(h) && s.daemonsWork(h)
 		if loose {
 			valid, _ := h.handler.lease.valid(time.Now())
 			verdict := s.watches[name].judged.Verdict
 			alone := valid && verdict == cluster.Minority && len(h.pg.out) == 0
-			loose = !valid && h.handler.Mode() == cluster.Closed || h.pg.part && verdict == cluster.Majority || alone
+			loose = !valid && h.handler.Mode() == cluster.Closed || h.pg.inMinority && verdict == cluster.Majority || alone
 		}
 		switch {
 		case !loose:
-			s.loose[name] = time.Time{}
-		case s.loose[name].IsZero():
-			s.loose[name] = time.Now()
-		case time.Since(s.loose[name]) > openWithin:
+			s.unfencedSince[name] = time.Time{}
+		case s.unfencedSince[name].IsZero():
+			s.unfencedSince[name] = time.Now()
+		case time.Since(s.unfencedSince[name]) > openWithin:
 			s.violate("no fence: %s has been open without a lease for %s", name, openWithin)
 		}
 	}
@@ -201,7 +201,7 @@ func (s *simulation) check() {
 	lock, published := s.reg.view.Leader, s.reg.view.Sync
 	for _, name := range s.names {
 		p := s.hosts[name].pg
-		if !p.running || !p.primary || !p.allowsClients || p.part { // a minority publishes nothing
+		if !p.running || !p.primary || !p.allowsClients || p.inMinority { // a minority publishes nothing
 			continue
 		}
 		if lock.Held && lock.Node == name && s.epochs[name] == lock.Epoch && (published.Active != name || published.Epoch != lock.Epoch) {
@@ -213,22 +213,22 @@ func (s *simulation) check() {
 	}
 }
 
-// converged returns "" if all members stream from one active node that acknowledges commits.
+// notConverged returns "" if all members stream from one active node that acknowledges commits.
 // Otherwise it returns what is missing.
-func (s *simulation) converged() string {
+func (s *simulation) notConverged() string {
 	v := s.reg.view
 	l := v.Leader
 	active := s.hosts[l.Node]
 	want := quorum.Desired(v.SyncMode(), len(v.Managers()), v.Managers())
 	switch {
 	case !l.Held || !l.Ready || l.Epoch != v.Elected.Epoch:
-		return "nobody holds the lock and is ready"
+		return "no ready node holds the lock"
 	case active.handler == nil || active.handler.Mode() != cluster.MajorityMode || !active.pg.allowsClients || !active.pg.primary:
 		return l.Node + " is not active"
 	case time.Since(s.ackedBy[l.Node]) > 500*time.Millisecond:
 		return l.Node + " acknowledges nothing"
 	case v.Sync.K != want.K || v.Sync.Epoch != l.Epoch:
-		return "the sync set is not whole"
+		return "the sync set is not complete"
 	}
 	for _, name := range v.Managers() {
 		h := s.hosts[name]

@@ -19,7 +19,7 @@ func (g simPG) LastCommit(ctx context.Context, after wal.LSN) (election.LastWrit
 		return g.fakePG.LastCommit(ctx, after)
 	})
 	if err == nil { // the clock is read when the commit has been found
-		w.Clock = time.Now().Add(g.h.fast)
+		w.Clock = time.Now().Add(g.h.clockOffset)
 	}
 	return w, err
 }
@@ -60,14 +60,14 @@ func (g simPG) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wr
 		if err := g.fakePG.Export(ctx, epoch, fork, wrote); err != nil {
 			return false, err
 		}
-		g.p.s.exports(g.h, fork)
+		g.p.s.onExported(g.h, fork)
 		return true, nil
 	})
 	return err
 }
 
 func (s simPeers) MinorityVote(ctx context.Context, node cluster.Node) (election.Answer, error) {
-	return ask(ctx, s.p, node.Name, "Rally", func(ctx context.Context, h *Handler) (election.Answer, error) { return h.MinorityVote(ctx) })
+	return ask(ctx, s.p, node.Name, "MinorityVote", func(ctx context.Context, h *Handler) (election.Answer, error) { return h.MinorityVote(ctx) })
 }
 
 func (s simPeers) Claim(ctx context.Context, node cluster.Node, a election.Answer) error {
@@ -85,4 +85,4 @@ func (s simPeers) LastWrite(ctx context.Context, node cluster.Node, after wal.LS
 }
 
 // at converts a time to the host's clock.
-func (h *host) at(t time.Time) time.Time { return t.Add(h.fast) }
+func (h *host) at(t time.Time) time.Time { return t.Add(h.clockOffset) }

@@ -21,12 +21,12 @@ func faults() []fault { return slices.Concat(hostFaults(), postgresFaults(), ope
 
 func hostFaults() []fault {
 	return []fault{
-		{"power", 12, func(s *simulation, h *host, _ *dice) func() { s.cutPower(h); return func() { s.powerOn(h) } }},
+		{"power cut", 12, func(s *simulation, h *host, _ *dice) func() { s.cutPower(h); return func() { s.powerOn(h) } }},
 		{"handler killed", 8, func(s *simulation, h *host, _ *dice) func() { s.kill(h); return func() { s.powerOn(h) } }},
 		{"PostgreSQL killed", 8, func(s *simulation, h *host, _ *dice) func() { h.pg.stop(false); return nil }},
 		{"freeze", 12, func(s *simulation, h *host, _ *dice) func() { return s.freeze(h) }},
-		{"handler freezes", 8, func(s *simulation, h *host, _ *dice) func() { return s.nap(h) }},
-		{"cut to one", 8, func(s *simulation, h *host, d *dice) func() {
+		{"handler freezes", 8, func(s *simulation, h *host, _ *dice) func() { return s.freezeHandler(h) }},
+		{"one-way cut", 8, func(s *simulation, h *host, d *dice) func() {
 			return s.cut(link{h.name, s.names[d.below(len(s.names))]})
 		}},
 		{"cut between two", 5, func(s *simulation, h *host, d *dice) func() {
@@ -35,18 +35,18 @@ func hostFaults() []fault {
 		}},
 		{"isolated", 8, func(s *simulation, h *host, _ *dice) func() { return s.isolate(h.name, true, true) }},
 		{"sends nothing", 4, func(s *simulation, h *host, _ *dice) func() { return s.isolate(h.name, true, false) }},
-		{"hears nothing", 4, func(s *simulation, h *host, _ *dice) func() { return s.isolate(h.name, false, true) }},
-		{"cut from the registry", 8, func(s *simulation, h *host, _ *dice) func() {
+		{"receives nothing", 4, func(s *simulation, h *host, _ *dice) func() { return s.isolate(h.name, false, true) }},
+		{"cut off from Consul", 8, func(s *simulation, h *host, _ *dice) func() {
 			return s.cut(link{h.name, consul}, link{consul, h.name})
 		}},
-		{"replies of the registry are lost", 4, func(s *simulation, h *host, _ *dice) func() { return s.cut(link{consul, h.name}) }},
+		{"Consul's replies are lost", 4, func(s *simulation, h *host, _ *dice) func() { return s.cut(link{consul, h.name}) }},
 		{"bad network", 8, func(s *simulation, _ *host, d *dice) func() {
 			s.loss += 0.2
 			return func() { s.loss = max(0, s.loss-0.2) }
 		}},
-		{"registry down", 6, func(s *simulation, _ *host, _ *dice) func() { s.raft.stops++; return func() { s.raft.stops-- } }},
+		{"Consul is down", 6, func(s *simulation, _ *host, _ *dice) func() { s.raft.stops++; return func() { s.raft.stops-- } }},
 		{"session dropped", 5, func(s *simulation, _ *host, _ *dice) func() { s.reg.drop(s.reg.view.Leader.Session); return nil }},
-		{"a failed check is told late", 3, func(s *simulation, h *host, _ *dice) func() { s.reg.reportLate(h); return nil }},
+		{"a failed check is reported late", 3, func(s *simulation, h *host, _ *dice) func() { s.reg.reportLate(h); return nil }},
 		{"checks expire", 4, func(_ *simulation, h *host, _ *dice) func() { // the agent was frozen
 			h.expired = true
 			return func() { h.expired = false }
@@ -62,13 +62,13 @@ func hostFaults() []fault {
 		{"rewind fails", 3, func(s *simulation, h *host, _ *dice) func() { h.pg.failRewinds++; return nil }},
 		{"clone fails", 3, func(s *simulation, h *host, _ *dice) func() { h.pg.failClones++; return nil }},
 		{"clock jumps", 3, func(s *simulation, h *host, _ *dice) func() { // timestamps become too old, or lie in the future
-			s.blind[h.name] = true
-			return func() { s.blind[h.name] = false }
+			s.noVerdict[h.name] = true
+			return func() { s.noVerdict[h.name] = false }
 		}},
 		{"one standby is away, the others lag", 3, func(s *simulation, h *host, _ *dice) func() { return s.shrinkSyncSet(h) }},
-		{"handler freezes, another hears nothing of it", 3, func(s *simulation, h *host, d *dice) func() {
+		{"handler freezes, another is cut off from Consul", 3, func(s *simulation, h *host, d *dice) func() {
 			other := s.names[d.below(len(s.names))]
-			wake, heal := s.nap(h), s.cut(link{other, consul}, link{consul, other})
+			wake, heal := s.freezeHandler(h), s.cut(link{other, consul}, link{consul, other})
 			return func() {
 				if wake != nil {
 					wake()
@@ -76,7 +76,7 @@ func hostFaults() []fault {
 				heal()
 			}
 		}},
-		{"parted", 14, func(s *simulation, _ *host, d *dice) func() { return s.part(d) }},
+		{"partition", 14, func(s *simulation, _ *host, d *dice) func() { return s.partition(d) }},
 		{"clients are idle", 4, func(s *simulation, h *host, _ *dice) func() { h.idle = true; return func() { h.idle = false } }},
 		{"watcher killed", 4, func(s *simulation, h *host, _ *dice) func() { return s.killWatcher(h) }},
 		{"disk full", 4, func(s *simulation, h *host, _ *dice) func() {
@@ -85,7 +85,7 @@ func hostFaults() []fault {
 		}},
 		{"export fails", 3, func(s *simulation, h *host, _ *dice) func() { h.pg.failExports++; return nil }},
 		{"paused", 5, func(s *simulation, _ *host, _ *dice) func() { return s.pause() }},
-		{"shut down in order", 5, func(s *simulation, h *host, _ *dice) func() { return s.shutDown(h) }},
+		{"clean shutdown", 5, func(s *simulation, h *host, _ *dice) func() { return s.shutDown(h) }},
 		{"hand-over", 8, func(s *simulation, _ *host, d *dice) func() { s.handOver(d); return nil }},
 		{"option", 4, func(s *simulation, h *host, d *dice) func() { return s.setOption(h, d) }},
 		{"removed", 2, func(s *simulation, h *host, _ *dice) func() { s.remove(h); return nil }},
@@ -93,23 +93,24 @@ func hostFaults() []fault {
 	}
 }
 
-// moments are the calls at which an ambush may strike.
+// moments are the calls at which a timed fault may begin.
 var moments = []string{
-	"SetNextMaster", "Acquire", "Bind", "SetSync", "Update", "Renew", "Release", "View", "watch",
-	"Slots", "SetQuorum", "Gate", "Promote", "Checkpoint", "PG.Detach", "Follow", "History", "Final", "Observe",
+	"SetElected", "Acquire", "Bind", "SetSync", "Update", "Renew", "Release", "View", "watch",
+	"Slots", "SetQuorum", "AllowClients", "Promote", "Checkpoint", "PG.Detach", "Follow", "History", "Final", "Observe",
 	"Rewind", "rewinding", "cloning", "Start " + pgUnit, "Stop " + pgUnit, "Kill " + pgUnit,
-	"Detach a", "Detach b", "Detach c", "Report a", "Report b", "Vouch b", "Vouch c",
+	"Detach a", "Detach b", "Detach c", "Report a", "Report b", "ConfirmActive b", "ConfirmActive c",
 	"journal lock", "journal promoted", "journal writable", "journal elected", "journal state", "journal handover",
 }
 
 // minorityMoments are the calls during and after a partition.
 var minorityMoments = []string{
-	"Rally a", "Rally b", "Rally c", "SkipTimelines", "Keep", "journal minority", "Claim a", "Claim b", "LastCommit", "LastWrite b", "LastWrite c",
+	"MinorityVote a", "MinorityVote b", "MinorityVote c", "SkipTimelines", "Keep", "journal minority",
+	"Claim a", "Claim b", "LastCommit", "LastWrite b", "LastWrite c",
 	"journal heal", "Export", "journal rewind", "journal clone", "journal failback",
 }
 
-// ambush is a fault that strikes when a handler reaches a certain call.
-type ambush struct {
+// timedFault is a fault that begins when a handler reaches a certain call.
+type timedFault struct {
 	moment string
 	on     string // host; empty: any
 	fault  fault
@@ -134,7 +135,7 @@ func faultOf(name string) fault {
 	return faults()[slices.IndexFunc(faults(), func(f fault) bool { return f.name == name })]
 }
 
-// nemesis injects one fault after another, and sets ambushes.
+// nemesis injects one fault after another, and arms timed faults.
 func (s *simulation) nemesis() {
 	d := diceOf(s.seed, "nemesis", 0)
 	_ = wait.Sleep(s.ctx, d.upTo(3*time.Second))
@@ -142,7 +143,7 @@ func (s *simulation) nemesis() {
 	if d.chance(0.5) { // a long partition, during which all other faults happen
 		s.mu.Lock()
 		lasts := s.reg.view.Options("").Duration("minority_after") + d.between(2*time.Second, 14*time.Second)
-		s.begin(faultOf("parted"), s.hosts[s.names[0]], lasts, d)
+		s.begin(faultOf("partition"), s.hosts[s.names[0]], lasts, d)
 		over = time.Now().Add(lasts)
 		s.mu.Unlock()
 		_ = wait.Sleep(s.ctx, d.upTo(lasts))
@@ -159,7 +160,7 @@ func (s *simulation) nemesis() {
 		if active := s.hosts[s.reg.view.Elected.Node]; d.chance(0.4) && active != nil {
 			on = active
 		}
-		if f.name == "parted" || f.name == "clients are idle" || f.name == "leader unit does not stop" {
+		if f.name == "partition" || f.name == "clients are idle" || f.name == "leader unit does not stop" {
 			lasts = d.between(time.Second, 16*time.Second)
 		}
 		if d.chance(0.5) {
@@ -167,9 +168,9 @@ func (s *simulation) nemesis() {
 			if d.chance(0.3) {
 				at = minorityMoments
 			}
-			a := ambush{[]string{"before ", "after "}[d.below(2)] + at[d.below(len(at))], "", f, lasts}
-			s.ambushes = append(s.ambushes, a)
-			s.record("", "ambush: %s %s", f.name, a.moment)
+			a := timedFault{[]string{"before ", "after "}[d.below(2)] + at[d.below(len(at))], "", f, lasts}
+			s.timedFaults = append(s.timedFaults, a)
+			s.record("", "armed: %s %s", f.name, a.moment)
 		} else {
 			s.begin(f, on, lasts, d)
 		}
@@ -182,7 +183,7 @@ func (s *simulation) nemesis() {
 
 // begin starts a fault and schedules its end. The world is locked.
 func (s *simulation) begin(f fault, on *host, lasts time.Duration, d *dice) {
-	if s.calm {
+	if s.faultsOver {
 		return
 	}
 	s.record(on.name, "FAULT: %s, for %s", f.name, lasts.Round(ms))
@@ -197,29 +198,29 @@ func (s *simulation) begin(f fault, on *host, lasts time.Duration, d *dice) {
 	})
 }
 
-// strike triggers the ambush that waits for a call, if there is one.
-func (s *simulation) strike(p *proc, moment string) {
+// trigger begins the timed fault that waits for a call, if there is one.
+func (s *simulation) trigger(p *proc, moment string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.ambushes) == 0 || p.gone || s.calm {
+	if len(s.timedFaults) == 0 || p.gone || s.faultsOver {
 		return
 	}
-	i := slices.IndexFunc(s.ambushes, func(a ambush) bool {
+	i := slices.IndexFunc(s.timedFaults, func(a timedFault) bool {
 		return a.moment == moment && (a.on == "" || a.on == p.name)
 	})
 	if i < 0 {
 		return
 	}
-	a := s.ambushes[i]
-	s.ambushes = slices.Delete(s.ambushes, i, i+1)
+	a := s.timedFaults[i]
+	s.timedFaults = slices.Delete(s.timedFaults, i, i+1)
 	s.record(p.name, "%s:", moment)
 	s.begin(a.fault, p.host, a.lasts, diceOf(s.seed, moment, uint64(i)))
 }
 
-// relax ends all faults and restarts every member.
-func (s *simulation) relax() {
+// endFaults ends all faults and restarts every member.
+func (s *simulation) endFaults() {
 	s.mu.Lock()
-	s.calm, s.ambushes = true, nil
+	s.faultsOver, s.timedFaults = true, nil
 	s.record("", "the faults are over")
 	for id := 1; id <= s.nth; id++ {
 		if end := s.ends[id]; end != nil {
@@ -250,7 +251,7 @@ func (s *simulation) cutPower(h *host) {
 	h.pg.cutTo(h.pg.durable())
 	h.pg.stop(false)
 	clear(h.units.up)
-	s.whole()
+	s.checkNothingLost()
 }
 
 // powerOn starts whatever is down on a host.
@@ -271,7 +272,7 @@ func (s *simulation) shrinkSyncSet(away *host) func() {
 	for _, name := range s.names {
 		s.lags[name] = name != active && name != away.name
 	}
-	s.ambushes = append(s.ambushes, ambush{"after SetSync", active, faultOf("power"), 3 * time.Second})
+	s.timedFaults = append(s.timedFaults, timedFault{"after SetSync", active, faultOf("power cut"), 3 * time.Second})
 	return func() {
 		heal()
 		clear(s.lags)
@@ -292,13 +293,13 @@ func (s *simulation) freeze(h *host) func() {
 	}
 }
 
-func (s *simulation) nap(h *host) func() {
-	if s.naps[h.name] != nil {
+func (s *simulation) freezeHandler(h *host) func() {
+	if s.frozenHandlers[h.name] != nil {
 		return nil
 	}
 	thaw := make(chan struct{})
-	s.naps[h.name] = thaw
-	return func() { close(thaw); delete(s.naps, h.name) }
+	s.frozenHandlers[h.name] = thaw
+	return func() { close(thaw); delete(s.frozenHandlers, h.name) }
 }
 
 func (s *simulation) cut(links ...link) func() {
@@ -329,28 +330,28 @@ func (s *simulation) isolate(name string, out, in bool) func() {
 	return s.cut(links...)
 }
 
-// part cuts a few hosts off. If Consul runs elsewhere, the others still reach it. Sometimes one
-// side gets no writes.
-func (s *simulation) part(d *dice) func() {
+// partition cuts a few hosts off. If Consul runs elsewhere, the others still reach it. Sometimes one
+// partition gets no writes.
+func (s *simulation) partition(d *dice) func() {
 	rest := slices.Clone(s.names)
-	var part []string
+	var minority []string
 	for range 1 + d.below(max(1, len(rest)/2)) {
 		i := d.below(len(rest))
-		part, rest = append(part, rest[i]), slices.Delete(rest, i, i+1)
+		minority, rest = append(minority, rest[i]), slices.Delete(rest, i, i+1)
 	}
 	var links []link
-	for _, name := range part {
+	for _, name := range minority {
 		for _, other := range append(slices.Clone(rest), consul) {
 			if other != consul || !s.raft.hosted {
 				links = append(links, link{name, other}, link{other, name})
 			}
 		}
 	}
-	idle := [][]string{rest, rest, part, nil, nil, nil}[d.below(6)]
+	idle := [][]string{rest, rest, minority, nil, nil, nil}[d.below(6)]
 	for _, name := range idle {
 		s.hosts[name].idle = true
 	}
-	s.record("", "%v is cut off from %v; idle: %v", part, rest, idle)
+	s.record("", "%v is cut off from %v; idle: %v", minority, rest, idle)
 	heal, quiet := s.cut(links...), d.upTo(8*time.Second)
 	return func() {
 		heal()
@@ -364,7 +365,7 @@ func (s *simulation) part(d *dice) func() {
 
 // after does something later, or when the faults are over. The world is locked.
 func (s *simulation) after(delay time.Duration, do func()) {
-	if s.calm {
+	if s.faultsOver {
 		do()
 		return
 	}

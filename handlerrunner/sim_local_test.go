@@ -30,12 +30,12 @@ var (
 // call runs one operation on the server, with latency and faults.
 func call[T any](ctx context.Context, g simPG, op string, least, most time.Duration, do func(context.Context) (T, error)) (T, error) {
 	var none T
-	d, err := g.p.pass(ctx, op, least, most)
+	d, err := g.p.enter(ctx, op, least, most)
 	if err != nil {
 		return none, err
 	}
 	v, err := do(ctx)
-	if err := g.p.after(d, op); err != nil {
+	if err := g.p.leave(d, op); err != nil {
 		return none, err
 	}
 	return v, err
@@ -57,20 +57,20 @@ func (g simPG) Promote(ctx context.Context) (wal.Position, error) {
 		g.p.s.mu.Lock()
 		g.hangUp()
 		g.p.s.mu.Unlock()
-		part := false
-		if handler := g.p.of(); handler != nil {
+		inMinority := false
+		if handler := g.p.currentHandler(); handler != nil {
 			d := handler.state.get()
-			part = d.State == cluster.ActiveMinority
+			inMinority = d.State == cluster.ActiveMinority
 		}
 		g.p.s.mu.Lock()
 		already := g.primary
-		g.part = part
+		g.inMinority = inMinority
 		g.p.s.mu.Unlock()
 		pos, err := g.fakePG.Promote(ctx)
 		if err == nil && !already {
-			g.p.s.makes(g.p.host, part)
+			g.p.s.onPromoted(g.p.host, inMinority)
 		}
-		g.p.s.opened(g.p.host)
+		g.p.s.onOpened(g.p.host)
 		return pos, err
 	})
 }
@@ -84,9 +84,9 @@ func (g simPG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 }
 
 func (g simPG) AllowClients(ctx context.Context, open bool) error {
-	_, err := call(ctx, g, "Gate", 1*ms, 10*ms, func(ctx context.Context) (bool, error) {
+	_, err := call(ctx, g, "AllowClients", 1*ms, 10*ms, func(ctx context.Context) (bool, error) {
 		err := g.fakePG.AllowClients(ctx, open)
-		g.p.s.opened(g.p.host)
+		g.p.s.onOpened(g.p.host)
 		return true, err
 	})
 	return err
@@ -130,26 +130,26 @@ func (g simPG) FinalPosition(ctx context.Context) (wal.Position, error) {
 }
 
 func (g simPG) Rewind(ctx context.Context, source cluster.Upstream, _ func(string)) error {
-	if _, err := g.p.pass(ctx, "Rewind", 1*ms, 20*ms); err != nil {
+	if _, err := g.p.enter(ctx, "Rewind", 1*ms, 20*ms); err != nil {
 		return err
 	}
 	g.p.s.record(g.p.name, "rewind from %s begins", source.Name)
 	g.begin(source, true)
-	g.p.s.copying(g.p.host)
+	g.p.s.onCopyBegun(g.p.host)
 	_, err := call(ctx, g, "rewinding", 50*ms, 600*ms, func(context.Context) (bool, error) { return true, g.rewound(source) })
-	g.p.s.copied(g.p.host, err)
+	g.p.s.onCopyEnded(g.p.host, err)
 	return err
 }
 
 func (g simPG) Clone(ctx context.Context, source cluster.Upstream, progress func(string)) error {
 	progress("cloning from " + source.Name)
 	_, err := call(ctx, g, "cloning", 300*ms, 3*time.Second, func(context.Context) (bool, error) { return true, g.cloned(source) })
-	g.p.s.copied(g.p.host, err)
+	g.p.s.onCopyEnded(g.p.host, err)
 	return err
 }
 
-// of returns the Handler of this process.
-func (p *proc) of() *Handler {
+// currentHandler returns the Handler of this process.
+func (p *proc) currentHandler() *Handler {
 	p.s.mu.Lock()
 	defer p.s.mu.Unlock()
 	return p.handler
@@ -162,7 +162,7 @@ type simUnits struct {
 }
 
 func (u simUnits) Start(ctx context.Context, unit string) error {
-	d, err := u.p.pass(ctx, "Start "+unit, 10*ms, 200*ms)
+	d, err := u.p.enter(ctx, "Start "+unit, 10*ms, 200*ms)
 	if err != nil {
 		return err
 	}
@@ -170,11 +170,11 @@ func (u simUnits) Start(ctx context.Context, unit string) error {
 	if err := u.fakeUnits.Start(ctx, unit); err != nil {
 		return err
 	}
-	return u.p.after(d, "Start "+unit)
+	return u.p.leave(d, "Start "+unit)
 }
 
 func (u simUnits) Stop(ctx context.Context, unit string) error {
-	d, err := u.p.pass(ctx, "Stop "+unit, 2*ms, 30*ms)
+	d, err := u.p.enter(ctx, "Stop "+unit, 2*ms, 30*ms)
 	if err != nil {
 		return err
 	}
@@ -183,7 +183,7 @@ func (u simUnits) Stop(ctx context.Context, unit string) error {
 	} else {
 		err = u.fakeUnits.Stop(ctx, unit)
 	}
-	if err := u.p.after(d, "Stop "+unit); err != nil {
+	if err := u.p.leave(d, "Stop "+unit); err != nil {
 		return err
 	}
 	return err
@@ -218,7 +218,7 @@ func (u simUnits) shutDown(ctx context.Context, d *dice) error {
 		if err := wait.Sleep(ctx, 3*ms); err != nil {
 			return err
 		}
-		if err := u.p.awake(d); err != nil {
+		if err := u.p.waitUnfrozen(d); err != nil {
 			return err
 		}
 	}
@@ -235,7 +235,7 @@ func (p *fakePG) sent() bool {
 }
 
 func (u simUnits) Kill(ctx context.Context, unit string) error {
-	d, err := u.p.pass(ctx, "Kill "+unit, 1*ms, 10*ms)
+	d, err := u.p.enter(ctx, "Kill "+unit, 1*ms, 10*ms)
 	if err != nil {
 		return err
 	}
@@ -243,5 +243,5 @@ func (u simUnits) Kill(ctx context.Context, unit string) error {
 	if err := u.fakeUnits.Kill(ctx, unit); err != nil {
 		return err
 	}
-	return u.p.after(d, "Kill "+unit)
+	return u.p.leave(d, "Kill "+unit)
 }

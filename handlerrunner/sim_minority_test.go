@@ -16,9 +16,9 @@ import (
 
 var errExport = fmt.Errorf("the disk for exports is full: %w", ErrSetAside)
 
-// minoritySettleTime bounds how long two nodes that reach each other may both accept writes, beyond
+// minorityGrace bounds how long two nodes that reach each other may both accept writes, beyond
 // minority_after.
-const minoritySettleTime = 10 * time.Second
+const minorityGrace = 10 * time.Second
 
 // keptCopies is how many earlier data directories a clone leaves.
 const keptCopies = 2
@@ -29,29 +29,29 @@ type written struct {
 	by string
 }
 
-// made identifies a timeline the way PostgreSQL does.
-type made struct {
+// timelineKey identifies a timeline the way PostgreSQL does.
+type timelineKey struct {
 	timeline wal.Timeline
 	fork     wal.Fork
 }
 
-type maker struct {
-	node string
-	part bool
+type timelineCreator struct {
+	node       string
+	inMinority bool
 }
 
-// makes is called when a host has promoted.
-func (s *simulation) makes(h *host, part bool) {
+// onPromoted is called when a host has promoted.
+func (s *simulation) onPromoted(h *host, inMinority bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	p := h.pg
-	key := made{p.timeline, p.history[len(p.history)-1]}
-	m := maker{h.name, part}
-	if other, twice := s.timelines[key]; twice && (part || other.part) {
-		s.violate("a timeline is made twice: %s and %s both made timeline %d at %s", other.node, h.name, key.timeline, key.fork.LSN)
+	key := timelineKey{p.timeline, p.history[len(p.history)-1]}
+	m := timelineCreator{h.name, inMinority}
+	if other, twice := s.timelines[key]; twice && (inMinority || other.inMinority) {
+		s.violate("timeline collision: %s and %s both created timeline %d at %s", other.node, h.name, key.timeline, key.fork.LSN)
 	}
 	s.timelines[key] = m
-	if !part {
+	if !inMinority {
 		return
 	}
 	s.served[p.wal[len(p.wal)-1]] = h.name
@@ -59,22 +59,22 @@ func (s *simulation) makes(h *host, part bool) {
 	s.record(h.name, "serves a minority on timeline %d, from %s on", key.timeline, key.fork.LSN)
 	for _, name := range s.names {
 		o := s.hosts[name]
-		if o != h && o.pg.part && o.pg.primary && o.pg.running {
+		if o != h && o.pg.inMinority && o.pg.primary && o.pg.running {
 			s.count("minorities served at the same time")
 		}
-		if o != h && s.open(o) && s.able(o) && s.able(h) && s.loss == 0 && s.near(o, h) > minoritySettleTime {
-			s.violate("two in a minority: %s begins to serve beside %s, which it has reached for %s", h.name, name, minoritySettleTime)
+		if o != h && s.open(o) && s.daemonsWork(o) && s.daemonsWork(h) && s.loss == 0 && s.connectedFor(o, h) > minorityGrace {
+			s.violate("two in a minority: %s begins to serve beside %s, which it has reached for %s", h.name, name, minorityGrace)
 		}
 	}
 }
 
 func (s *simulation) open(h *host) bool { return h.pg.running && h.pg.primary && h.pg.allowsClients }
 
-// able reports whether the daemons of a host can do their work.
-func (s *simulation) able(h *host) bool {
+// daemonsWork reports whether the daemons of a host can do their work.
+func (s *simulation) daemonsWork(h *host) bool {
 	w := s.watches[h.name]
-	return h.handler != nil && s.works(h) && s.naps[h.name] == nil && !h.units.stuck[pgUnit] && !s.slow[h.name] &&
-		!s.blind[h.name] && !s.refused[h.name] && w != nil && w.killed == 0
+	return h.handler != nil && s.works(h) && s.frozenHandlers[h.name] == nil && !h.units.stuck[pgUnit] && !s.slow[h.name] &&
+		!s.noVerdict[h.name] && !s.refused[h.name] && w != nil && w.killed == 0
 }
 
 // pair is two hosts, sorted by name.
@@ -82,20 +82,20 @@ type pair [2]string
 
 func pairOf(a, b *host) pair { return pair{min(a.name, b.name), max(a.name, b.name)} }
 
-// near records how long two hosts have reached each other without a break.
-func (s *simulation) near(a, b *host) time.Duration {
-	if since := s.met[pairOf(a, b)]; !since.IsZero() {
+// connectedFor records how long two hosts have reached each other without a break.
+func (s *simulation) connectedFor(a, b *host) time.Duration {
+	if since := s.connectedSince[pairOf(a, b)]; !since.IsZero() {
 		return time.Since(since)
 	}
 	return 0
 }
 
-// pairs records who reaches whom, and asserts that only one of two such hosts accepts writes.
-func (s *simulation) pairs() {
+// checkPairs records who reaches whom, and asserts that only one of two such hosts accepts writes.
+func (s *simulation) checkPairs() {
 	hosts, able := make([]*host, 0, 8), make([]bool, 0, 8)
 	for i, name := range s.names {
 		hosts = append(hosts, s.hosts[name])
-		able = append(able, s.able(hosts[i]))
+		able = append(able, s.daemonsWork(hosts[i]))
 	}
 	for i, a := range hosts {
 		for j := i + 1; j < len(hosts); j++ {
@@ -103,47 +103,47 @@ func (s *simulation) pairs() {
 			key := pairOf(a, b)
 			switch meet := s.loss == 0 && able[i] && able[j] && s.between(name, other); {
 			case !meet:
-				delete(s.met, key)
-			case s.met[key].IsZero():
-				s.met[key] = time.Now()
+				delete(s.connectedSince, key)
+			case s.connectedSince[key].IsZero():
+				s.connectedSince[key] = time.Now()
 			}
-			switch rivals := s.open(a) && s.open(b) && s.near(a, b) > 0; {
+			switch rivals := s.open(a) && s.open(b) && s.connectedFor(a, b) > 0; {
 			case !rivals:
-				delete(s.rivals, key)
-			case s.rivals[key].IsZero():
-				s.rivals[key] = time.Now()
-			case time.Since(s.rivals[key]) > s.settles():
-				s.violate("two take writes: %s and %s, which have reached each other for %s", name, other, s.settles())
+				delete(s.bothOpenSince, key)
+			case s.bothOpenSince[key].IsZero():
+				s.bothOpenSince[key] = time.Now()
+			case time.Since(s.bothOpenSince[key]) > s.twoWritersLimit():
+				s.violate("two accept writes: %s and %s, which have reached each other for %s", name, other, s.twoWritersLimit())
 			}
-			switch both := s.leads(a) && s.leads(b); {
+			switch both := s.actsAsActive(a) && s.actsAsActive(b); {
 			case !both:
-				delete(s.doubles, key)
-			case s.doubles[key].IsZero():
-				s.doubles[key] = time.Now()
-			case time.Since(s.doubles[key]) > openWithin:
+				delete(s.bothActiveSince, key)
+			case s.bothActiveSince[key].IsZero():
+				s.bothActiveSince[key] = time.Now()
+			case time.Since(s.bothActiveSince[key]) > openWithin:
 				s.violate("two are active: %s and %s, and neither says that it serves a minority", name, other)
 			}
 		}
 	}
 }
 
-// leads reports whether a host accepts writes as the cluster's active node, and nothing keeps its
+// actsAsActive reports whether a host accepts writes as the cluster's active node, and nothing keeps its
 // handler from fencing it.
-func (s *simulation) leads(h *host) bool {
-	if !s.open(h) || h.pg.part || !s.able(h) {
+func (s *simulation) actsAsActive(h *host) bool {
+	if !s.open(h) || h.pg.inMinority || !s.daemonsWork(h) {
 		return false
 	}
 	d := h.handler.state.get()
 	return !d.Paused
 }
 
-func (s *simulation) settles() time.Duration {
-	return s.reg.view.Options("").Duration("minority_after") + minoritySettleTime
+func (s *simulation) twoWritersLimit() time.Duration {
+	return s.reg.view.Options("").Duration("minority_after") + minorityGrace
 }
 
-// risked is called when a minority acknowledges a commit. The commit must end up on the winner or
+// onAcknowledgedAtRisk is called when a minority acknowledges a commit. The commit must end up on the winner or
 // in an export.
-func (s *simulation) risked(p *fakePG, c commit) {
+func (s *simulation) onAcknowledgedAtRisk(p *fakePG, c commit) {
 	s.acks++
 	s.ackedBy[p.h.name] = time.Now()
 	s.risky = append(s.risky, c)
@@ -176,16 +176,16 @@ func (s *simulation) kept(c commit) bool {
 	return false
 }
 
-// spare asserts that no commit of a minority has vanished.
-func (s *simulation) spare() {
+// checkAtRiskKept asserts that no commit of a minority has vanished.
+func (s *simulation) checkAtRiskKept() {
 	i := slices.IndexFunc(s.risky, func(c commit) bool { return !s.secured(c) })
 	if i >= 0 {
-		s.violate("a commit has vanished: %d, written on %s, is on no whole directory and in no export", s.risky[i].id, s.wrote[s.risky[i].id].by)
+		s.violate("a commit has vanished: %d, written on %s, is in no complete data directory and in no export", s.risky[i].id, s.wrote[s.risky[i].id].by)
 	}
 }
 
-// exports is called when a host has exported its changes after an LSN.
-func (s *simulation) exports(h *host, after wal.LSN) {
+// onExported is called when a host has exported its changes after an LSN.
+func (s *simulation) onExported(h *host, after wal.LSN) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, id := range h.pg.wal[after/recordSize:] {
@@ -202,8 +202,8 @@ func (s *simulation) setAside(p *fakePG) {
 	s.copies[p.h.name] = old[max(0, len(old)-keptCopies):]
 }
 
-// naming is the outcome of an election: the leader key that it saw, and the winner's WAL then.
-type naming struct {
+// electionResult is the outcome of an election: the leader key that it saw, and the winner's WAL then.
+type electionResult struct {
 	cluster.Assignment
 	before cluster.Leader
 	wal    []int
@@ -220,15 +220,15 @@ func (s *simulation) minorityEnd(wal []int) int {
 	return 0
 }
 
-// heals is called when the last elected node lacks an acknowledged commit. That is correct if its
+// checkHeal is called when the last elected node lacks an acknowledged commit. That is correct if its
 // minority had the later write at the election. The missing commits must then be exported.
-func (s *simulation) heals() {
-	a := s.naming
+func (s *simulation) checkHeal() {
+	a := s.lastElection
 	winner := s.hosts[a.Node].pg
 	begun := s.minorityEnd(a.wal)
 	var rest []commit
 	var lost []commit
-	for _, c := range s.promised {
+	for _, c := range s.mustKeep {
 		if winner.has(c) {
 			rest = append(rest, c)
 		} else {
@@ -236,7 +236,7 @@ func (s *simulation) heals() {
 		}
 	}
 	if strings.HasPrefix(a.Reason, "an operator chose") { // these must end in an export too
-		s.promised, s.risky = rest, append(s.risky, lost...)
+		s.mustKeep, s.risky = rest, append(s.risky, lost...)
 		s.count("forced promotions that gave up acknowledged commits")
 		return
 	}
@@ -259,14 +259,14 @@ func (s *simulation) heals() {
 		s.violate("heal: %s is elected for epoch %d, was written last %s before %s, and lacks acknowledged commit %d",
 			a.Node, a.Epoch, ours.at.Sub(theirs.at), ours.by, lost[0].id)
 	}
-	s.promised, s.risky = rest, append(s.risky, lost...)
+	s.mustKeep, s.risky = rest, append(s.risky, lost...)
 	s.count("heals that gave up acknowledged commits of the majority")
 	s.record(a.Node, "wins with its minority, without %d acknowledged commits", len(lost))
 }
 
 func (s *simulation) clockOf(host string) time.Duration {
 	if h := s.hosts[host]; h != nil {
-		return h.fast
+		return h.clockOffset
 	}
 	return 0
 }
@@ -288,9 +288,9 @@ func (s *simulation) latest(ids []int) (last written) {
 	return last
 }
 
-// settled asserts that after recovery every acknowledged commit is on the active node or in an
+// checkAfterRecovery asserts that after recovery every acknowledged commit is on the active node or in an
 // export.
-func (s *simulation) settled(active *fakePG) {
+func (s *simulation) checkAfterRecovery(active *fakePG) {
 	removed := func(c commit) bool {
 		for name := range s.reg.view.Removed {
 			if s.hosts[name].pg.has(c) {
@@ -306,7 +306,7 @@ func (s *simulation) settled(active *fakePG) {
 			s.count("heals: the minority yielded")
 		}
 	}
-	for _, c := range slices.Concat(s.promised, s.risky) {
+	for _, c := range slices.Concat(s.mustKeep, s.risky) {
 		if !active.has(c) && !s.kept(c) && !removed(c) {
 			s.violate("a commit is lost: %d, written on %s, is neither on %s nor in an export", c.id, s.wrote[c.id].by, active.h.name)
 			return
@@ -327,7 +327,7 @@ func (s *simulation) checkRewind(p, from *fakePG) {
 // The active node a froze with commit 3 pending, which b had confirmed. Then c was elected. It had
 // served a minority from record 48 on, and written commit 10 there. When a thaws, it acknowledges
 // 3.
-func TestWhatIsAcknowledgedAfterAHeal(t *testing.T) {
+func TestAcknowledgementAfterAHeal(t *testing.T) {
 	t0 := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	for _, c := range []struct {
 		name  string
@@ -354,19 +354,19 @@ func TestWhatIsAcknowledgedAfterAHeal(t *testing.T) {
 			active, standby, winner := s.hosts["a"].pg, s.hosts["b"].pg, s.hosts["c"].pg
 			active.wal, standby.wal, winner.wal = []int{0, 1, 3}, []int{0, 1, 3}, c.wal
 			active.quorum = cluster.Quorum{K: 1, Members: []string{"b"}}
-			s.promised = []commit{{id: 1, end: 2}}
+			s.mustKeep = []commit{{id: 1, end: 2}}
 			s.reg.view.Elected = cluster.Assignment{Node: "c", Epoch: 2, By: "b"}
-			s.named(cluster.Leader{Node: "a", Epoch: 1})
+			s.onElected(cluster.Leader{Node: "a", Epoch: 1})
 			if s.failed() != "" {
-				t.Fatalf("nothing is lost yet, and %s", s.failed())
+				t.Fatalf("got a violation before anything was lost: %s", s.failed())
 			}
 			winner.wal = append(slices.Clone(c.wal), c.later...)
-			s.acknowledged(active, commit{id: 3, end: 3})
+			s.onAcknowledged(active, commit{id: 3, end: 3})
 			if (s.failed() != "") != c.lost {
-				t.Errorf("it says %q", s.failed())
+				t.Errorf("got the violation %q, want one: %v", s.failed(), c.lost)
 			}
 			if !c.lost && !slices.ContainsFunc(s.risky, func(c commit) bool { return c.id == 3 }) {
-				t.Errorf("the commit is forgotten: %v", s.risky)
+				t.Errorf("commit 3 is not among the commits at risk: %v", s.risky)
 			}
 		})
 	}

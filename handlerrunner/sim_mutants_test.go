@@ -59,7 +59,7 @@ func TestMutants(t *testing.T) {
 			out := runMutant(t, overlay, cmp.Or(m.First, 1), seeds, nodes)
 			found := caught.FindStringSubmatch(out)
 			if found == nil {
-				t.Fatalf("survives %d seeds:\n%s", seeds, out)
+				t.Fatalf("the mutant survives %d seeds:\n%s", seeds, out)
 			}
 			seed, err := strconv.ParseUint(found[1], 10, 64)
 			if err != nil {
@@ -67,7 +67,7 @@ func TestMutants(t *testing.T) {
 			}
 			// A seed that also fails without the mutation proves nothing.
 			if broken, _, _ := simulate(t, dir, seed, nodes, false); broken != "" {
-				t.Fatalf("seed %d breaks the code as it is, too: %s", seed, broken)
+				t.Fatalf("seed %d fails without the mutation too: %s", seed, broken)
 			}
 			t.Logf("| %s | %s | %s | %.0f s |", m.Name, found[3], found[2], time.Since(began).Seconds())
 		})

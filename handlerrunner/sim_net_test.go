@@ -35,7 +35,7 @@ func exchange[T any](ctx context.Context, p *proc, to, op string, serve func(*di
 		err   error
 	}
 	var none T
-	own, err := p.pass(ctx, op, 20*time.Microsecond, 200*time.Microsecond)
+	own, err := p.enter(ctx, op, 20*time.Microsecond, 200*time.Microsecond)
 	if err != nil {
 		return none, err
 	}
@@ -63,7 +63,7 @@ func exchange[T any](ctx context.Context, p *proc, to, op string, serve func(*di
 	case <-ctx.Done():
 		got.err = ctx.Err()
 	}
-	if err := p.after(own, op); err != nil {
+	if err := p.leave(own, op); err != nil {
 		return none, err
 	}
 	return got.value, got.err
@@ -96,13 +96,13 @@ func ask[T any](ctx context.Context, p *proc, to, op string, serve func(context.
 		case h == nil:
 			return none, errors.New("connection refused")
 		}
-		if other.awake(d) != nil {
+		if other.waitUnfrozen(d) != nil {
 			return none, errSilent
 		}
 		ctx, cancel := context.WithTimeout(s.ctx, actionTimeout)
 		defer cancel()
 		v, err := serve(ctx, h)
-		if other.awake(d) != nil {
+		if other.waitUnfrozen(d) != nil {
 			return none, errSilent
 		}
 		return v, err
@@ -112,25 +112,25 @@ func ask[T any](ctx context.Context, p *proc, to, op string, serve func(context.
 func (n simPeers) Detach(ctx context.Context, node cluster.Node, epoch cluster.Epoch, seen uint64) (election.Answer, error) {
 	return ask(ctx, n.p, node.Name, "Detach", func(ctx context.Context, h *Handler) (election.Answer, error) {
 		a, err := h.Detach(ctx, n.p.name, epoch, seen)
-		n.p.s.answered(n.p.name, h.Node, epoch, seen, a, err)
+		n.p.s.onAnswered(n.p.name, h.Node, epoch, seen, a, err)
 		return a, err
 	})
 }
 
 func (n simPeers) OfferWAL(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.WALOffer, error) {
-	return ask(ctx, n.p, node.Name, "Lend", func(ctx context.Context, h *Handler) (cluster.WALOffer, error) {
-		loan, err := h.OfferWAL(ctx, n.p.name, epoch)
+	return ask(ctx, n.p, node.Name, "OfferWAL", func(ctx context.Context, h *Handler) (cluster.WALOffer, error) {
+		offer, err := h.OfferWAL(ctx, n.p.name, epoch)
 		if err == nil {
 			n.p.s.mu.Lock()
-			n.p.s.count("loans")
+			n.p.s.count("WAL offers")
 			n.p.s.mu.Unlock()
 		}
-		return loan, err
+		return offer, err
 	})
 }
 
 func (n simPeers) ConfirmActive(ctx context.Context, node cluster.Node, active string, epoch cluster.Epoch) (bool, error) {
-	return ask(ctx, n.p, node.Name, "Vouch", func(ctx context.Context, h *Handler) (bool, error) {
+	return ask(ctx, n.p, node.Name, "ConfirmActive", func(ctx context.Context, h *Handler) (bool, error) {
 		return h.ConfirmActive(ctx, active, epoch)
 	})
 }
@@ -146,8 +146,8 @@ type simStore struct{ p *proc }
 
 var _ Store = (*simStore)(nil)
 
-// consult sends a request to Consul, which does not answer while it is down.
-func consult[T any](ctx context.Context, p *proc, op string, serve func() (T, error)) (T, error) {
+// askConsul sends a request to Consul, which does not answer while it is down.
+func askConsul[T any](ctx context.Context, p *proc, op string, serve func() (T, error)) (T, error) {
 	ctx, cancel := context.WithTimeout(ctx, 8*time.Second) // like the real client
 	defer cancel()
 	return exchange(ctx, p, consul, op, func(*dice) (T, error) {
@@ -165,7 +165,7 @@ func consult[T any](ctx context.Context, p *proc, op string, serve func() (T, er
 func (c *simStore) inner() *fakeStore { return &fakeStore{c.p.host} }
 
 func (c *simStore) View(ctx context.Context) (cluster.View, error) {
-	return consult(ctx, c.p, "View", func() (cluster.View, error) { return c.inner().View(c.p.s.ctx) })
+	return askConsul(ctx, c.p, "View", func() (cluster.View, error) { return c.inner().View(c.p.s.ctx) })
 }
 
 // Watch reads again after every change, and retries while reads fail.
@@ -178,7 +178,7 @@ func (c *simStore) Watch(ctx context.Context, see func(cluster.View, bool)) erro
 		d := c.p.roll("Watch")
 		s.mu.Unlock()
 		try, cancel := context.WithTimeout(ctx, time.Second)
-		v, err := consult(try, c.p, "watch", func() (cluster.View, error) { return c.inner().View(s.ctx) })
+		v, err := askConsul(try, c.p, "watch", func() (cluster.View, error) { return c.inner().View(s.ctx) })
 		cancel()
 		if ctx.Err() != nil {
 			return ctx.Err()
@@ -198,11 +198,11 @@ func (c *simStore) Watch(ctx context.Context, see func(cluster.View, bool)) erro
 
 // wait is the blocking query. It ends with a change that this host can see.
 func (c *simStore) wait(ctx context.Context, d *dice, changed chan struct{}, failing bool) error {
-	patience := d.between(2*time.Second, 5*time.Second)
+	timeout := d.between(2*time.Second, 5*time.Second)
 	if failing {
-		patience = d.between(100*time.Millisecond, 400*time.Millisecond)
+		timeout = d.between(100*time.Millisecond, 400*time.Millisecond)
 	}
-	end := time.NewTimer(patience)
+	end := time.NewTimer(timeout)
 	defer end.Stop()
 	select {
 	case <-ctx.Done():
@@ -227,17 +227,17 @@ func (c *simStore) wait(ctx context.Context, d *dice, changed chan struct{}, fai
 }
 
 func (c *simStore) SetElected(ctx context.Context, seen cluster.View, a cluster.Assignment) (bool, error) {
-	return consult(ctx, c.p, "SetNextMaster", func() (bool, error) {
+	return askConsul(ctx, c.p, "SetElected", func() (bool, error) {
 		ok, err := c.inner().SetElected(c.p.s.ctx, seen, a)
 		if ok {
-			c.p.s.named(seen.Leader)
+			c.p.s.onElected(seen.Leader)
 		}
 		return ok, err
 	})
 }
 
 func (c *simStore) SetSync(ctx context.Context, session string, index uint64, set cluster.SyncSet) (bool, error) {
-	return consult(ctx, c.p, "SetSync", func() (bool, error) { return c.inner().SetSync(c.p.s.ctx, session, index, set) })
+	return askConsul(ctx, c.p, "SetSync", func() (bool, error) { return c.inner().SetSync(c.p.s.ctx, session, index, set) })
 }
 
 // simLocks is Consul's leader lock across the network.
@@ -246,25 +246,25 @@ type simLocks struct{ p *proc }
 var _ Locks = (*simLocks)(nil)
 
 func (l *simLocks) Acquire(ctx context.Context, value cluster.Leader, ttl time.Duration, bound bool) (Lease, error) {
-	return consult(ctx, l.p, "Acquire", func() (Lease, error) {
+	return askConsul(ctx, l.p, "Acquire", func() (Lease, error) {
 		lease, err := (&fakeLocks{l.p.host}).Acquire(l.p.s.ctx, value, ttl, bound)
 		if err != nil {
 			return nil, err
 		}
-		l.p.s.locked(value)
+		l.p.s.onLocked(value)
 		return &simLease{lease.(*fakeLease), l.p}, nil
 	})
 }
 
 func (l *simLocks) CheckHealth(ctx context.Context) error {
-	if _, err := l.p.pass(ctx, "Fit", 20*time.Microsecond, 200*time.Microsecond); err != nil {
+	if _, err := l.p.enter(ctx, "CheckHealth", 20*time.Microsecond, 200*time.Microsecond); err != nil {
 		return err
 	}
 	return (&fakeLocks{l.p.host}).CheckHealth(ctx)
 }
 
 func (l *simLocks) Adopt(ctx context.Context, epoch cluster.Epoch) (Lease, error) {
-	return consult(ctx, l.p, "Adopt", func() (Lease, error) {
+	return askConsul(ctx, l.p, "Adopt", func() (Lease, error) {
 		lease, err := (&fakeLocks{l.p.host}).Adopt(l.p.s.ctx, epoch)
 		if err != nil {
 			return nil, err
@@ -274,7 +274,7 @@ func (l *simLocks) Adopt(ctx context.Context, epoch cluster.Epoch) (Lease, error
 }
 
 func (l *simLocks) Renew(ctx context.Context, session string) error {
-	_, err := consult(ctx, l.p, "Renew", func() (bool, error) {
+	_, err := askConsul(ctx, l.p, "Renew", func() (bool, error) {
 		return true, (&fakeLocks{l.p.host}).Renew(l.p.s.ctx, session)
 	})
 	return err
@@ -287,7 +287,7 @@ type simLease struct {
 }
 
 func (l *simLease) change(ctx context.Context, op string, do func() error) error {
-	_, err := consult(ctx, l.p, op, func() (bool, error) { return true, do() })
+	_, err := askConsul(ctx, l.p, op, func() (bool, error) { return true, do() })
 	return err
 }
 
@@ -303,7 +303,7 @@ func (l *simLease) Update(ctx context.Context, value cluster.Leader) error {
 	return l.change(ctx, "Update", func() error {
 		err := l.fakeLease.Update(l.p.s.ctx, value)
 		if err == nil {
-			l.p.s.updated(value)
+			l.p.s.onLeaderKeyUpdated(value)
 		}
 		return err
 	})

@@ -20,7 +20,7 @@ func (s *simulation) handOver(d *dice) {
 	}
 	handler := from.handler
 	s.running.Go(func() {
-		time.Sleep(time.Nanosecond) // after the call that an ambush has interrupted
+		time.Sleep(time.Nanosecond) // after the call that a timed fault has interrupted
 		ctx, cancel := context.WithTimeout(s.ctx, 20*time.Second)
 		defer cancel()
 		err := handler.HandOver(ctx, target, "", false)
@@ -105,7 +105,7 @@ func (s *simulation) shutDown(h *host) func() {
 		return nil
 	}
 	s.running.Go(func() {
-		time.Sleep(time.Nanosecond) // after the call that an ambush has interrupted
+		time.Sleep(time.Nanosecond) // after the call that a timed fault has interrupted
 		ctx, cancel := context.WithTimeout(s.ctx, 20*time.Second)
 		defer cancel()
 		handler.PrepareShutdown(ctx, true)

@@ -30,7 +30,7 @@ func postgresFaults() []fault {
 			h.leaderUnitHangs = true
 			return func() { h.leaderUnitHangs = false }
 		}},
-		{"a bad release, for good", 2, func(s *simulation, _ *host, _ *dice) func() {
+		{"a bad release that stays", 2, func(s *simulation, _ *host, _ *dice) func() {
 			for _, h := range s.hosts {
 				s.breakUnit(h, alwaysUnit)
 			}
@@ -68,7 +68,7 @@ func operatorFaults() []fault {
 			return nil
 		}},
 		{"active node removed", 3, func(s *simulation, _ *host, _ *dice) func() {
-			if v := s.reg.view; s.converged() == "" && len(v.Sync.Members) == len(v.Nodes)-1 && len(v.Nodes) > 2 && len(v.Removed) == 0 {
+			if v := s.reg.view; s.notConverged() == "" && len(v.Sync.Members) == len(v.Nodes)-1 && len(v.Nodes) > 2 && len(v.Removed) == 0 {
 				s.count("active nodes removed")
 				s.removeMember(v.Leader.Node)
 			}

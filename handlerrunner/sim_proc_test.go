@@ -57,8 +57,8 @@ func (s *simulation) bootLocked(h *host) {
 				return nil
 			})
 		},
-		Depart: func(ctx context.Context) error {
-			return p.local(ctx, "Depart", 5*time.Millisecond, 50*time.Millisecond, func() error { h.departs++; return nil })
+		Leave: func(ctx context.Context) error {
+			return p.local(ctx, "Leave", 5*time.Millisecond, 50*time.Millisecond, func() error { h.leaves++; return nil })
 		},
 		PostgresUnit: pgUnit, AlwaysUnits: []string{alwaysUnit}, LeaderUnits: []string{leaderUnit}, Log: p.log(),
 	})
@@ -72,7 +72,7 @@ func (s *simulation) bootLocked(h *host) {
 		return
 	}
 	handler.state.changing = orderedLatch{make(latch, 1)}
-	s.keepsPromise(h, handler)
+	s.checkPromiseKept(h, handler)
 	ctx, cancel := context.WithCancel(context.Background())
 	h.dead, h.handler, h.stop = false, handler, cancel
 	s.procs[h.name] = p
@@ -140,14 +140,14 @@ func (p *proc) roll(op string) *dice {
 	return diceOf(p.s.seed, p.name+op, uint64(p.run)<<32|p.calls[op])
 }
 
-// awake waits while the host or its handler is frozen. After a thaw, goroutines resume at slightly
+// waitUnfrozen waits while the host or its handler is frozen. After a thaw, goroutines resume at slightly
 // different times.
-func (p *proc) awake(d *dice) error {
+func (p *proc) waitUnfrozen(d *dice) error {
 	for {
 		p.s.mu.Lock()
 		gone, thaw := p.gone, p.thaw
 		if thaw == nil {
-			thaw = p.s.naps[p.name]
+			thaw = p.s.frozenHandlers[p.name]
 		}
 		p.s.mu.Unlock()
 		switch {
@@ -161,21 +161,21 @@ func (p *proc) awake(d *dice) error {
 	}
 }
 
-// local is a call on this host. It takes time, and a fault may strike before or after it. do runs
+// local is a call on this host. It takes time, and a fault may begin before or after it. do runs
 // under the world's lock.
 func (p *proc) local(ctx context.Context, op string, least, most time.Duration, do func() error) error {
-	d, err := p.pass(ctx, op, least, most)
+	d, err := p.enter(ctx, op, least, most)
 	if err != nil {
 		return err
 	}
 	p.s.mu.Lock()
 	err = do()
 	p.s.mu.Unlock()
-	return errors.Join(p.after(d, op), err)
+	return errors.Join(p.leave(d, op), err)
 }
 
-// pass simulates the way to a call, and after the way back. Both use the call's dice.
-func (p *proc) pass(ctx context.Context, op string, least, most time.Duration) (*dice, error) {
+// enter simulates the way to a call, and leave the way back. Both use the call's dice.
+func (p *proc) enter(ctx context.Context, op string, least, most time.Duration) (*dice, error) {
 	// The driver and its job may make the same call in the same instant, in either order.
 	job, _ := pprof.Label(ctx, jobLabel)
 	p.s.mu.Lock()
@@ -187,27 +187,27 @@ func (p *proc) pass(ctx context.Context, op string, least, most time.Duration) (
 		took *= 10
 	}
 	if err := wait.Sleep(ctx, took); err != nil {
-		return nil, errors.Join(err, p.awake(d))
+		return nil, errors.Join(err, p.waitUnfrozen(d))
 	}
-	if err := p.awake(d); err != nil {
+	if err := p.waitUnfrozen(d); err != nil {
 		return nil, err
 	}
-	p.s.strike(p, "before "+op)
-	if err := p.awake(d); err != nil {
+	p.s.trigger(p, "before "+op)
+	if err := p.waitUnfrozen(d); err != nil {
 		return nil, err
 	}
 	return d, ctx.Err()
 }
 
-func (p *proc) after(d *dice, op string) error {
-	p.s.strike(p, "after "+op)
-	return p.awake(d)
+func (p *proc) leave(d *dice, op string) error {
+	p.s.trigger(p, "after "+op)
+	return p.waitUnfrozen(d)
 }
 
 func (p *proc) files() cluster.FilesReport {
 	p.s.mu.Lock()
 	defer p.s.mu.Unlock()
-	if p.s.blind[p.name] {
+	if p.s.noVerdict[p.name] {
 		return cluster.FilesReport{}
 	}
 	return cluster.FilesReport{Complete: cluster.Yes}
@@ -224,7 +224,7 @@ func (p *proc) log() *slog.Logger {
 	if !p.s.recording {
 		return slog.New(slog.DiscardHandler)
 	}
-	return slog.New(slog.NewTextHandler(said{p}, &slog.HandlerOptions{Level: slog.LevelWarn, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
+	return slog.New(slog.NewTextHandler(historyWriter{p}, &slog.HandlerOptions{Level: slog.LevelWarn, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
 		if a.Key == slog.TimeKey || a.Key == slog.LevelKey {
 			return slog.Attr{}
 		}
@@ -232,9 +232,9 @@ func (p *proc) log() *slog.Logger {
 	}}))
 }
 
-type said struct{ p *proc }
+type historyWriter struct{ p *proc }
 
-func (w said) Write(b []byte) (int, error) {
+func (w historyWriter) Write(b []byte) (int, error) {
 	w.p.s.mu.Lock()
 	defer w.p.s.mu.Unlock()
 	if !w.p.gone {
@@ -256,5 +256,5 @@ func (j simJournal) Write(kind string, epoch cluster.Epoch, message string, _ an
 		s.check()
 	}
 	s.mu.Unlock()
-	s.strike(j.p, "after journal "+kind)
+	s.trigger(j.p, "after journal "+kind)
 }

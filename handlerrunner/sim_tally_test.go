@@ -12,8 +12,8 @@ type tally map[string]int
 
 // count records an event for the run's summary.
 func (s *simulation) count(what string) {
-	s.telling.Lock()
-	defer s.telling.Unlock()
+	s.historyMu.Lock()
+	defer s.historyMu.Unlock()
 	s.tally[what]++
 }
 

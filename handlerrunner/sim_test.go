@@ -19,11 +19,11 @@ import (
 )
 
 var (
-	simFirst = flag.Uint64("sim.first", 1, "first seed of the simulator")
-	simSeeds = flag.Uint64("sim.seeds", 20, "how many seeds to run, for 3, 5 and 2 nodes unless sim.nodes is given")
-	simStep  = flag.Uint64("sim.step", 1, "from one seed to the next: several processes share the work")
-	simNodes = flag.Int("sim.nodes", 0, "how many nodes; 0: 3, 5 and 2")
-	simTell  = flag.Bool("sim.tell", false, "print the history of every seed")
+	simFirst   = flag.Uint64("sim.first", 1, "first seed of the simulator")
+	simSeeds   = flag.Uint64("sim.seeds", 20, "how many seeds to run, for 3, 5 and 2 nodes unless sim.nodes is given")
+	simStep    = flag.Uint64("sim.step", 1, "from one seed to the next: several processes share the work")
+	simNodes   = flag.Int("sim.nodes", 0, "how many nodes; 0: 3, 5 and 2")
+	simHistory = flag.Bool("sim.history", false, "print the history of every seed")
 )
 
 const (
@@ -47,41 +47,41 @@ type simulation struct {
 	procs   map[string]*proc
 	running sync.WaitGroup // everything that must end before the bubble can
 
-	cuts     map[link]int // how many faults cut a link
-	loss     float64
-	naps     map[string]chan struct{} // handlers that are frozen while their host runs
-	slow     map[string]bool          // disks
-	lags     map[string]bool          // standbys that stream, but have much to receive first
-	refused  map[string]bool          // hosts whose state cannot be written
-	blind    map[string]bool          // hosts whose watcher has no verdict
-	raft     raft
-	watches  map[string]*watch
-	ends     map[int]func()
-	nth      int // ends are numbered in order
-	ambushes []ambush
-	calm     bool
+	cuts           map[link]int // how many faults cut a link
+	loss           float64
+	frozenHandlers map[string]chan struct{} // handlers that are frozen while their host runs
+	slow           map[string]bool          // disks
+	lags           map[string]bool          // standbys that stream, but have much to receive first
+	refused        map[string]bool          // hosts whose state cannot be written
+	noVerdict      map[string]bool          // hosts whose watcher has no verdict
+	raft           raft
+	watches        map[string]*watch
+	ends           map[int]func()
+	nth            int // ends are numbered in order
+	timedFaults    []timedFault
+	faultsOver     bool
 
-	promised []commit                 // acknowledged, and to be kept
-	acks     int                      // including those of sync_mode async
-	epochs   map[string]cluster.Epoch // for which each host took the lock last
-	acking   cluster.Epoch            // the latest in which somebody acknowledged
-	naming   naming                   // the latest
-	ready    cluster.Leader
-	words    map[string]word
-	loose    map[string]time.Time // since when a host has been open without a lease
+	mustKeep      []commit                 // acknowledged, and to be kept
+	acks          int                      // including those of sync_mode async
+	epochs        map[string]cluster.Epoch // for which each host took the lock last
+	acking        cluster.Epoch            // the latest in which somebody acknowledged
+	lastElection  electionResult           // the latest
+	ready         cluster.Leader
+	promises      map[string]promiseRecord
+	unfencedSince map[string]time.Time // since when a host has been open without a lease
 
 	risky       []commit           // acknowledged at risk, or discarded by a heal; must be kept or exported
 	wrote       map[int]written    // who wrote a commit, and when
 	served      map[int]string     // records with which a minority began, and who served it
 	exportedAll map[int]bool       // commits
 	copies      map[string][][]int // WAL of data directories that a clone set aside
-	timelines   map[made]maker
+	timelines   map[timelineKey]timelineCreator
 	// Since when two hosts have reached each other, have both been open, and have both been active.
-	met, rivals, doubles map[pair]time.Time
-	paused               bool // stays so until the end
-	tally                tally
+	connectedSince, bothOpenSince, bothActiveSince map[pair]time.Time
+	paused                                         bool // stays so until the end
+	tally                                          tally
 
-	telling   sync.Mutex
+	historyMu sync.Mutex
 	recording bool
 	began     time.Time
 	history   []string
@@ -94,11 +94,11 @@ func newSimulation(seed uint64, nodes int, dir string, recording bool) *simulati
 	w.ctx, w.cancel = context.WithCancel(context.Background())
 	s := &simulation{
 		world: w, seed: seed, nodes: nodes, dice: diceOf(seed, "pump", 0), procs: map[string]*proc{},
-		cuts: map[link]int{}, naps: map[string]chan struct{}{}, slow: map[string]bool{}, lags: map[string]bool{}, refused: map[string]bool{}, blind: map[string]bool{},
-		watches: map[string]*watch{}, ends: map[int]func(){}, epochs: map[string]cluster.Epoch{}, words: map[string]word{},
-		loose: map[string]time.Time{}, recording: recording, began: time.Now(),
+		cuts: map[link]int{}, frozenHandlers: map[string]chan struct{}{}, slow: map[string]bool{}, lags: map[string]bool{}, refused: map[string]bool{}, noVerdict: map[string]bool{},
+		watches: map[string]*watch{}, ends: map[int]func(){}, epochs: map[string]cluster.Epoch{}, promises: map[string]promiseRecord{},
+		unfencedSince: map[string]time.Time{}, recording: recording, began: time.Now(),
 		wrote: map[int]written{}, served: map[int]string{}, exportedAll: map[int]bool{}, copies: map[string][][]int{},
-		timelines: map[made]maker{}, met: map[pair]time.Time{}, rivals: map[pair]time.Time{}, doubles: map[pair]time.Time{}, tally: tally{},
+		timelines: map[timelineKey]timelineCreator{}, connectedSince: map[pair]time.Time{}, bothOpenSince: map[pair]time.Time{}, bothActiveSince: map[pair]time.Time{}, tally: tally{},
 	}
 	w.sim = s
 	return s
@@ -109,8 +109,8 @@ func (s *simulation) record(node, format string, args ...any) {
 	if !s.recording {
 		return
 	}
-	s.telling.Lock()
-	defer s.telling.Unlock()
+	s.historyMu.Lock()
+	defer s.historyMu.Unlock()
 	if len(s.history) < maxHistory {
 		s.history = append(s.history, fmt.Sprintf("%9.4f %-2s %s", time.Since(s.began).Seconds(), node, fmt.Sprintf(format, args...)))
 	}
@@ -120,15 +120,15 @@ func (s *simulation) record(node, format string, args ...any) {
 func (s *simulation) violate(format string, args ...any) {
 	if s.failed() == "" {
 		s.record("", "VIOLATION: "+format, args...)
-		s.telling.Lock()
-		defer s.telling.Unlock()
+		s.historyMu.Lock()
+		defer s.historyMu.Unlock()
 		s.broken = fmt.Sprintf(format, args...)
 	}
 }
 
 func (s *simulation) failed() string {
-	s.telling.Lock()
-	defer s.telling.Unlock()
+	s.historyMu.Lock()
+	defer s.historyMu.Unlock()
 	return s.broken
 }
 
@@ -149,11 +149,11 @@ func (s *simulation) newHost(name string) *host {
 // play runs the seed: a cluster starts, suffers faults, and must recover.
 func (s *simulation) play() {
 	d := diceOf(s.seed, "begin", 0)
-	s.draw(d)
+	s.chooseConfig(d)
 	s.reg.view.Elected, s.reg.view.ElectedIndex = cluster.Assignment{
 		Node: "a", Epoch: 1, Reason: "the cluster is started on it", Past: wal.History{{Timeline: 1, LSN: s.hosts["a"].pg.lsn()}},
 	}, 1
-	s.naming.Assignment = s.reg.view.Elected
+	s.lastElection.Assignment = s.reg.view.Elected
 	s.reg.touch()
 	for _, name := range s.names {
 		s.boot(s.hosts[name])
@@ -165,7 +165,7 @@ func (s *simulation) play() {
 	}
 	s.nemesis()
 	s.wait(d.upTo(2 * time.Second))
-	s.relax()
+	s.endFaults()
 	s.mu.Lock()
 	if s.ready.Epoch == 0 { // the cluster never started
 		s.paused = false
@@ -174,7 +174,7 @@ func (s *simulation) play() {
 	paused := s.reg.view.Info.Paused != nil
 	s.mu.Unlock()
 	if !paused {
-		s.recover()
+		s.checkRecovers()
 		s.longFault(d)
 	} else {
 		s.wait(10 * time.Second) // only check that nothing is lost
@@ -182,8 +182,8 @@ func (s *simulation) play() {
 	s.finish()
 }
 
-// draw chooses the cluster's configuration.
-func (s *simulation) draw(d *dice) {
+// chooseConfig chooses the cluster's configuration.
+func (s *simulation) chooseConfig(d *dice) {
 	s.reg.view.Info.Options = cluster.Options{
 		"sync_mode":      []string{"available", "available", "strict", "async"}[d.below(8)/2],
 		"minority_mode":  []string{"active", "active", "active", "active", "active", "active", "read-only", "off"}[d.below(8)],
@@ -194,17 +194,17 @@ func (s *simulation) draw(d *dice) {
 	s.paused = d.chance(0.05)
 	for i := range s.nodes {
 		h := s.newHost(string(rune('a' + i)))
-		h.fast = d.upTo(maxSkew) - maxSkew/2
+		h.clockOffset = d.upTo(maxSkew) - maxSkew/2
 	}
 	if d.chance(0.2) {
-		s.hosts[s.names[d.below(s.nodes)]].fast += d.upTo(time.Minute) - 30*time.Second
+		s.hosts[s.names[d.below(s.nodes)]].clockOffset += d.upTo(time.Minute) - 30*time.Second
 	}
 	if d.chance(0.3) {
 		s.reg.view.Info.Options["preferred_primary"] = s.names[d.below(s.nodes)]
 	}
 	s.record("", "seed %d, %d nodes, %v", s.seed, s.nodes, s.reg.view.Info.Options)
 	for _, name := range s.names {
-		s.record(name, "its clock is fast by %s", s.hosts[name].fast)
+		s.record(name, "its clock is fast by %s", s.hosts[name].clockOffset)
 	}
 }
 
@@ -215,13 +215,13 @@ func (s *simulation) wait(d time.Duration) {
 	}
 }
 
-// recover asserts that the cluster recovers and stays healthy.
-func (s *simulation) recover() {
+// checkRecovers asserts that the cluster recovers and stays healthy.
+func (s *simulation) checkRecovers() {
 	end := time.Now().Add(healsWithin)
 	for good := 0; good < 5 && s.failed() == ""; {
 		s.wait(201 * time.Millisecond)
 		s.mu.Lock()
-		missing := s.converged()
+		missing := s.notConverged()
 		if good++; missing != "" {
 			good = 0
 		}
@@ -229,7 +229,7 @@ func (s *simulation) recover() {
 			s.violate("no recovery within %s: %s", healsWithin, missing)
 		}
 		if good == 5 {
-			s.settled(s.hosts[s.reg.view.Leader.Node].pg)
+			s.checkAfterRecovery(s.hosts[s.reg.view.Leader.Node].pg)
 		}
 		s.mu.Unlock()
 	}
@@ -240,16 +240,16 @@ func (s *simulation) finish() {
 	s.cancel()
 	s.mu.Lock()
 	if s.ready.Epoch == 0 {
-		s.violate("the generator: nobody was ever active")
+		s.violate("the seed tests nothing: no node was ever active")
 	}
 	for _, name := range s.names {
 		if h := s.hosts[name]; h.thaw != nil {
 			close(h.thaw)
 			h.thaw = nil
 		}
-		if nap := s.naps[name]; nap != nil {
+		if nap := s.frozenHandlers[name]; nap != nil {
 			close(nap)
-			delete(s.naps, name)
+			delete(s.frozenHandlers, name)
 		}
 		s.kill(s.hosts[name])
 	}
@@ -305,9 +305,9 @@ func TestSimulation(t *testing.T) {
 		began, counts := time.Now(), tally{}
 		for i := range *simSeeds {
 			seed := *simFirst + i**simStep
-			broken, history, drawn := simulate(t, dir, seed, nodes, *simTell)
+			broken, history, drawn := simulate(t, dir, seed, nodes, *simHistory)
 			counts.add(drawn)
-			if *simTell {
+			if *simHistory {
 				t.Log(strings.Join(history, "\n"))
 			}
 			if broken != "" {
@@ -331,10 +331,10 @@ func TestSimulationIsDeterministic(t *testing.T) {
 		_, first, _ := simulate(t, dir, seed, 3, true)
 		_, second, _ := simulate(t, dir, seed, 3, true)
 		if len(first) < 20 {
-			t.Errorf("seed %d: a history of %d lines", seed, len(first))
+			t.Errorf("seed %d: the history has only %d lines, want at least 20", seed, len(first))
 		}
 		if !slices.Equal(first, second) {
-			t.Errorf("seed %d went otherwise the second time:\n%s", seed, difference(strings.Join(first, "\n"), strings.Join(second, "\n")))
+			t.Errorf("seed %d had a different history the second time:\n%s", seed, difference(strings.Join(first, "\n"), strings.Join(second, "\n")))
 		}
 	}
 }

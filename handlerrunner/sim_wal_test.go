@@ -13,12 +13,12 @@ import (
 // streams is the replication state of a simulated server. Scenarios do not use it: their WAL
 // arrives instantly.
 type streams struct {
-	waiting  []commit           // for their quorum, oldest first
-	released int                // commits up to here no longer wait
-	in       *stream            // a standby's connection to its upstream
-	out      map[string]*stream // the connections of this server's standbys
-	stopping bool               // clients are gone, and standbys get the remaining WAL
-	part     bool               // it is a minority's primary
+	waiting    []commit           // for their quorum, oldest first
+	released   int                // commits up to here no longer wait
+	in         *stream            // a standby's connection to its upstream
+	out        map[string]*stream // the connections of this server's standbys
+	stopping   bool               // clients are gone, and standbys get the remaining WAL
+	inMinority bool               // it is a minority's primary
 
 	failExports int // this many of the next exports fail
 }
@@ -101,7 +101,7 @@ func (p *fakePG) closeStreams() {
 	for _, st := range p.out {
 		st.gone = true
 	}
-	p.out, p.waiting, p.stopping, p.part, p.released = nil, nil, false, false, 0
+	p.out, p.waiting, p.stopping, p.inMinority, p.released = nil, nil, false, false, 0
 }
 
 // pump moves WAL in random steps of about 10 ms.
@@ -131,8 +131,8 @@ func (s *simulation) pump() {
 		}
 		s.electConsulLeader()
 		s.watchers()
-		s.pairs()
-		s.fenced()
+		s.checkPairs()
+		s.checkFenced()
 		s.check()
 		s.mu.Unlock()
 	}
@@ -151,9 +151,9 @@ func (s *simulation) serve(p *fakePG) {
 		p.unflushed++
 		p.waiting = append(p.waiting, commit{s.commits, len(p.wal), s.acking})
 	}
-	p.hear("", 0)
+	p.countConfirmations("", 0)
 	for len(p.waiting) > 0 && p.confirmed(p.waiting[0]) {
-		s.acknowledged(p, p.waiting[0])
+		s.onAcknowledged(p, p.waiting[0])
 		p.waiting = p.waiting[1:]
 	}
 }
@@ -162,9 +162,9 @@ func (p *fakePG) confirmed(c commit) bool {
 	return c.end <= p.durable() && (p.quorum.K == 0 || c.end <= p.released)
 }
 
-// hear counts the positions that the quorum's standbys report, including one whose connection is
+// countConfirmations counts the positions that the quorum's standbys report, including one whose connection is
 // about to end. As in PostgreSQL (syncrep.c), a confirmation stands until the server restarts.
-func (p *fakePG) hear(more string, upTo int) {
+func (p *fakePG) countConfirmations(more string, upTo int) {
 	said := make([]int, 0, 8)
 	for _, name := range p.quorum.Members {
 		switch st, connected := p.out[name]; {
@@ -232,7 +232,7 @@ func (s *simulation) connect(p *fakePG) {
 	if !u.pg.history.Contains(u.pg.timeline, here) || len(p.wal) > u.pg.durable() {
 		// It is admitted anyway, reports its position, and stops at the fork point.
 		if begins := p.timeline == u.pg.timeline || slices.ContainsFunc(u.pg.history, func(f wal.Fork) bool { return f.Timeline == p.timeline }); begins && u.pg.primary {
-			u.pg.hear(p.h.name, p.durable())
+			u.pg.countConfirmations(p.h.name, p.durable())
 			s.count("standbys admitted with diverged WAL")
 		}
 		return

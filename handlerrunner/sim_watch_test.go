@@ -59,13 +59,13 @@ type raft struct {
 // electConsulLeader makes Consul lose its leader and elect another.
 func (s *simulation) electConsulLeader() {
 	r := &s.raft
-	if r.hosted && !s.rules(r.leader) {
+	if r.hosted && !s.canLeadRaft(r.leader) {
 		if r.leader != "" || r.elects.IsZero() {
 			r.leader, r.elects = "", time.Now().Add(s.dice.between(150*ms, 1200*ms))
 		}
 		if first := s.dice.below(len(s.names)); time.Now().After(r.elects) {
 			for i := range s.names {
-				if name := s.names[(first+i)%len(s.names)]; s.rules(name) {
+				if name := s.names[(first+i)%len(s.names)]; s.canLeadRaft(name) {
 					r.leader, r.elects = name, time.Time{}
 					break
 				}
@@ -82,8 +82,8 @@ func (s *simulation) electConsulLeader() {
 	s.reg.down = down
 }
 
-// rules reports whether the server on a host can be Consul's leader.
-func (s *simulation) rules(name string) bool {
+// canLeadRaft reports whether the server on a host can be Consul's leader.
+func (s *simulation) canLeadRaft(name string) bool {
 	h := s.hosts[name]
 	if h == nil || !s.works(h) || s.reg.view.Nodes[name].Name == "" {
 		return false
@@ -144,7 +144,7 @@ func (w *watch) probe(s *simulation, h *host, now time.Time) {
 		switch {
 		case other == h:
 			continue
-		case !s.works(other) || !s.between(h.name, name) || s.naps[name] != nil || s.loss > 0 && s.dice.chance(s.loss):
+		case !s.works(other) || !s.between(h.name, name) || s.frozenHandlers[name] != nil || s.loss > 0 && s.dice.chance(s.loss):
 		case other.handler == nil:
 			result = connectivity.ProbeRefused
 		default:
@@ -206,7 +206,7 @@ func (p *proc) verdict() cluster.VerdictReport {
 	p.s.mu.Lock()
 	defer p.s.mu.Unlock()
 	w := p.s.watches[p.name]
-	if w == nil || p.s.blind[p.name] || time.Since(w.report.At) > staleAfter {
+	if w == nil || p.s.noVerdict[p.name] || time.Since(w.report.At) > staleAfter {
 		return cluster.VerdictReport{}
 	}
 	return w.report

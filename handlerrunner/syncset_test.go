@@ -23,16 +23,16 @@ func TestLastConnected(t *testing.T) {
 		after    time.Duration // since b and c were last seen
 		want     []string
 	}{
-		"a standby that has caught up is admitted":         {[]cluster.Downstream{streams("b", here-maxLag)}, nil, 0, []string{"b"}},
-		"one that is too far behind is not":                {[]cluster.Downstream{streams("b", here-maxLag-1)}, nil, 0, nil},
-		"a member may fall behind while it streams":        {[]cluster.Downstream{streams("b", 1)}, []string{"b"}, 0, []string{"b"}},
-		"a member that has just gone is kept":              {nil, []string{"b"}, dropAfter - 1, []string{"b"}},
-		"a member that is gone for long is not":            {nil, []string{"b"}, dropAfter, nil},
-		"who was no member and has gone is not":            {nil, nil, 0, nil},
-		"a member that was not seen yet has its time, too": {nil, []string{"d"}, time.Hour, []string{"d"}},
-		"one that holds more than there is has diverged":   {[]cluster.Downstream{streams("b", here+1)}, nil, 0, nil},
-		"nor does it stay a member":                        {[]cluster.Downstream{streams("b", here+1)}, []string{"b"}, dropAfter, nil},
-		"sorted":                                           {[]cluster.Downstream{streams("c", here), streams("b", here)}, nil, 0, []string{"b", "c"}},
+		"a standby that has caught up is admitted":               {[]cluster.Downstream{streams("b", here-maxLag)}, nil, 0, []string{"b"}},
+		"one that is too far behind is not":                      {[]cluster.Downstream{streams("b", here-maxLag-1)}, nil, 0, nil},
+		"a member may fall behind while it streams":              {[]cluster.Downstream{streams("b", 1)}, []string{"b"}, 0, []string{"b"}},
+		"a member that has just gone is kept":                    {nil, []string{"b"}, dropAfter - 1, []string{"b"}},
+		"a member that is gone for long is not":                  {nil, []string{"b"}, dropAfter, nil},
+		"a non-member that has gone is not kept":                 {nil, nil, 0, nil},
+		"a member that was never seen gets the grace period too": {nil, []string{"d"}, time.Hour, []string{"d"}},
+		"a standby that is ahead of the primary has diverged":    {[]cluster.Downstream{streams("b", here+1)}, nil, 0, nil},
+		"a diverged member is dropped":                           {[]cluster.Downstream{streams("b", here+1)}, []string{"b"}, dropAfter, nil},
+		"sorted":                                                 {[]cluster.Downstream{streams("c", here), streams("b", here)}, nil, 0, []string{"b", "c"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := lastConnected{}
@@ -52,25 +52,25 @@ func TestCaughtUp(t *testing.T) {
 	}
 	h := &syncSet{}
 	if h.applied.inEffect(at(100, want)).Equal(want) {
-		t.Error("the setting alone was believed")
+		t.Error("a quorum counts as in effect although this node never applied it")
 	}
 	h.applied = &appliedQuorum{Quorum: want}
 	if h.applied.inEffect(at(100, cluster.Quorum{})).Equal(want) {
-		t.Error("the quorum is not in effect yet")
+		t.Error("a quorum counts as in effect before PostgreSQL shows it")
 	}
 	if h.caughtUp(at(200, want, cluster.Downstream{Name: "b", Flushed: 199}, cluster.Downstream{Name: "d", Flushed: 200})) {
-		t.Error("only one that is not asked for has flushed what came before")
+		t.Error("caught up, although only a non-member has flushed the earlier WAL")
 	}
 	if h.caughtUp(at(900, want, cluster.Downstream{Name: "b", Flushed: 199})) {
-		t.Error("nobody has flushed what came before")
+		t.Error("caught up, although no member has flushed the earlier WAL")
 	}
 	if !h.caughtUp(at(900, want, cluster.Downstream{Name: "b", Flushed: 200})) {
-		t.Error("b has flushed everything up to where the quorum was first seen; what came later does not matter")
+		t.Error("not caught up, although b has flushed all WAL from before the quorum")
 	}
 	two := cluster.Quorum{Members: []string{"b", "c"}, K: 2}
 	h.applied = &appliedQuorum{Quorum: two}
 	if h.caughtUp(at(200, two, cluster.Downstream{Name: "b", Flushed: 200})) {
-		t.Error("one of two has flushed")
+		t.Error("caught up, although only one of two members has flushed")
 	}
 }
 
@@ -84,7 +84,7 @@ func TestNewRefusesABrokenState(t *testing.T) {
 	}
 	write(t, file, `{"state": "act`)
 	if _, err := New(o); err == nil {
-		t.Error("a state that was cut off was accepted")
+		t.Error("New accepted a truncated state file")
 	}
 	write(t, file, `{"state": "standby", "promise": 9}`)
 	h, err = New(o)

@@ -48,16 +48,16 @@ func (j *fakeJournal) Write(kind string, epoch cluster.Epoch, message string, da
 	}
 	if kind == j.h.dieAt {
 		w.note(j.h.name, "loses power")
-		j.h.lose()
+		j.h.cutPower()
 	}
 }
 
-// synced is the world's log, shown when a scenario fails.
-type synced struct{ w *world }
+// lockedLog is the world's log, shown when a scenario fails.
+type lockedLog struct{ w *world }
 
 var logMu sync.Mutex
 
-func (s *synced) Write(b []byte) (int, error) {
+func (s *lockedLog) Write(b []byte) (int, error) {
 	logMu.Lock()
 	defer logMu.Unlock()
 	return s.w.log.Write(b)

@@ -73,7 +73,7 @@ func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (election.An
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
 	a.Complete = v.db.isComplete(ctx)
-	a.Problem, a.Warning = v.eligibility.notReadyReason(), v.eligibility.electionWarning(ctx)
+	a.NotReady, a.Warning = v.eligibility.notReadyReason(), v.eligibility.electionWarning(ctx)
 	return a, nil
 }
 

@@ -33,11 +33,11 @@ type world struct {
 	cancel context.CancelFunc
 	asked  sync.WaitGroup // operators that wait for an answer
 
-	mu    sync.Mutex
-	reg   *registry
-	hosts map[string]*host
-	names []cluster.Assignment // every assignment that an election tried to write
-	notes []note
+	mu          sync.Mutex
+	reg         *registry
+	hosts       map[string]*host
+	assignments []cluster.Assignment // every assignment that an election tried to write
+	notes       []note
 
 	events []cluster.Event
 	seen   map[string]bool // violations, each reported once
@@ -66,19 +66,19 @@ type host struct {
 	pg        *fakePG
 	units     *fakeUnits
 	verdict   cluster.Verdict
-	departs   int
+	leaves    int
 	dieAt     string // the kind of event at which it loses power
 	isolateAt string // the kind of event at which it becomes unreachable
 
-	dead     bool          // no power
-	thaw     chan struct{} // if set, the host is frozen until this is closed
-	isolated bool          // its network is gone
-	mute     bool          // it cannot reach Consul
-	expired  bool          // its agent considers the checks failed
-	part     string        // if set, it reaches only hosts in the same partition
-	idle     bool          // no client writes here
-	fast     time.Duration // how far its clock is ahead; applies to commits only in simulations
-	lag      time.Duration // how late it sees a change in Consul
+	dead        bool          // no power
+	thaw        chan struct{} // if set, the host is frozen until this is closed
+	isolated    bool          // its network is gone
+	mute        bool          // it cannot reach Consul
+	expired     bool          // its agent considers the checks failed
+	partition   string        // if set, it reaches only hosts in the same partition
+	idle        bool          // no client writes here
+	clockOffset time.Duration // how far its clock is ahead; applies to commits only in simulations
+	lag         time.Duration // how late it sees a change in Consul
 
 	leaderUnitHangs  bool      // it ends only when it is killed
 	noLastWriteUntil time.Time // until then its PostgreSQL cannot report its last commit
@@ -106,8 +106,8 @@ func (w *world) note(node, format string, args ...any) {
 	w.notes = append(w.notes, note{node, fmt.Sprintf(format, args...)})
 }
 
-// fault reports a violated invariant.
-func (w *world) fault(format string, args ...any) {
+// violation reports a violated invariant.
+func (w *world) violation(format string, args ...any) {
 	if w.sim != nil {
 		w.sim.violate(format, args...)
 		return
@@ -157,18 +157,18 @@ func (w *world) check() {
 			continue
 		}
 		if lock.Held && lock.Node == name && (sync.Active != name || sync.Epoch != lock.Epoch) {
-			w.fault("%s is open in epoch %d and the sync set is still that of epoch %d", name, lock.Epoch, sync.Epoch)
+			w.violation("%s is open in epoch %d and the sync set is still that of epoch %d", name, lock.Epoch, sync.Epoch)
 		}
 		if lock.Held && lock.Node == name && h.handler != nil && h.handler.state.get().undecidedMinority(name) != nil {
-			w.fault("%s is open to the whole cluster and counts as a minority's primary", name)
+			w.violation("%s is open to the whole cluster and counts as a minority's primary", name)
 		}
 		restored := w.reg.view.SyncIndex == w.reg.snapshot.SyncIndex // that is the fault itself
 		if sync.Active == name && !restored && !quorum.Covers(sync, h.pg.quorum) {
-			w.fault("%s waits for %s, which the published set %v does not cover", name, h.pg.quorum, sync)
+			w.violation("%s waits for %s, which the published set %v does not cover", name, h.pg.quorum, sync)
 		}
 	}
 	if len(active) > 1 {
-		w.fault("%v are active at the same time", active)
+		w.violation("%v are active at the same time", active)
 	}
 }
 
@@ -183,16 +183,16 @@ func (w *world) checkData() {
 				has[r] = true
 			}
 			if i := slices.IndexFunc(w.acked, func(id int) bool { return !has[id] && !slices.Contains(w.exported, id) }); i >= 0 && w.reg.view.SyncMode() != cluster.Async {
-				w.fault("commit %d was acknowledged and is not on %s", w.acked[i], name)
+				w.violation("commit %d was acknowledged and is not on %s", w.acked[i], name)
 			}
 		}
 		if h := w.hosts[name]; h.handler != nil && w.reg.view.Leader.Node == name && w.reg.view.Leader.Ready && h.handler.Mode() == cluster.MajorityMode {
 			if d := h.handler.state.get(); d.Minority != nil {
-				w.fault("%s is active and has not forgotten its minority", name)
+				w.violation("%s is active and has not forgotten its minority", name)
 			}
 		}
 		if s := p.source(); s != nil && !slices.Equal(p.wal, s.wal[:len(p.wal)]) {
-			w.fault("%s streams from %s and has other WAL", name, s.h.name)
+			w.violation("%s streams from %s and has other WAL", name, s.h.name)
 		}
 	}
 }
@@ -237,7 +237,7 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 
 // start runs the handler of a host.
 func (h *host) start() {
-	log := slog.New(slog.NewTextHandler(&synced{w: h.w}, &slog.HandlerOptions{Level: slog.LevelDebug})).With("node", h.name)
+	log := slog.New(slog.NewTextHandler(&lockedLog{w: h.w}, &slog.HandlerOptions{Level: slog.LevelDebug})).With("node", h.name)
 	var pg Postgres = h.pg
 	if h.kind == cluster.Runner {
 		pg = runnerPG{}
@@ -253,10 +253,10 @@ func (h *host) start() {
 		Failing:   h.failing,
 		Storage:   func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
 		Hold:      func(time.Time) {},
-		Depart: func(context.Context) error {
+		Leave: func(context.Context) error {
 			h.w.mu.Lock()
 			defer h.w.mu.Unlock()
-			h.departs++
+			h.leaves++
 			h.w.note(h.name, "leaves Consul")
 			return nil
 		},
@@ -278,8 +278,8 @@ func (h *host) start() {
 	}()
 }
 
-// halt kills only the handler.
-func (h *host) halt() {
+// killHandler kills only the handler.
+func (h *host) killHandler() {
 	h.stop()
 	<-h.done
 	h.w.mu.Lock()
@@ -287,8 +287,8 @@ func (h *host) halt() {
 	h.handler = nil
 }
 
-// lose cuts the power. The caller holds the world's lock.
-func (h *host) lose() {
+// cutPower cuts the power. The caller holds the world's lock.
+func (h *host) cutPower() {
 	h.dead, h.dieAt, h.handler = true, "", nil
 	h.pg.stop(false)
 	clear(h.units.up)
@@ -302,16 +302,16 @@ func (h *host) reachesConsul() bool {
 	if h.w.sim != nil {
 		return h.w.sim.reachesConsul(h)
 	}
-	return !h.dead && !h.frozen() && !h.isolated && !h.mute && h.part == ""
+	return !h.dead && !h.frozen() && !h.isolated && !h.mute && h.partition == ""
 }
 
 // reaches reports whether the network between two hosts works.
-func (h *host) reaches(o *host) bool { return !h.isolated && !o.isolated && h.part == o.part }
+func (h *host) reaches(o *host) bool { return !h.isolated && !o.isolated && h.partition == o.partition }
 
-// pause lets time pass on a host. None passes while it is frozen.
-func (h *host) pause(ctx context.Context, d time.Duration) error {
+// elapse lets time pass on a host. None passes while it is frozen.
+func (h *host) elapse(ctx context.Context, d time.Duration) error {
 	if h.w.sim != nil {
-		return nil // the simulator has waited already; see proc.pass
+		return nil // the simulator has waited already; see proc.enter
 	}
 	if err := wait.Sleep(ctx, d); err != nil {
 		return err

@@ -151,7 +151,7 @@ func (s *session) ends(t *testing.T) {
 	err := s.hear()
 	var timeout net.Error
 	if err == nil || errors.As(err, &timeout) && timeout.Timeout() {
-		t.Fatalf("the session with %s goes on: %v", was, err)
+		t.Fatalf("the session with %s is still open: %v", was, err)
 	}
 }
 
@@ -185,7 +185,7 @@ func leads(t *testing.T, c haproxy.Config, port int, to ...string) (sessions map
 			s.Close()
 		}
 	}
-	t.Fatalf("port %d is to lead to %v, and leads to%s", port, to, seen)
+	t.Fatalf("port %d must route to %v, but routes to%s", port, to, seen)
 	return nil
 }
 

@@ -136,7 +136,7 @@ func (m *members) mustTrustEachOther(where string) {
 			roots := x509.NewCertPool()
 			roots.AppendCertsFromPEM(cas)
 			if _, err := cert.Verify(x509.VerifyOptions{Roots: roots}); err != nil {
-				m.t.Errorf("%s: %s does not believe %s: %v", where, b, a, err)
+				m.t.Errorf("%s: %s does not trust %s: %v", where, b, a, err)
 			}
 		}
 	}
@@ -212,9 +212,9 @@ func TestCARotationWithNewcomer(t *testing.T) {
 			}
 		}
 		if err := m.run("n1"); err != nil {
-			t.Errorf("let in at call %d: %v", at, err)
+			t.Errorf("admitted at call %d: %v", at, err)
 		}
-		m.ended(fmt.Sprintf("let in at call %d", at), was)
+		m.ended(fmt.Sprintf("admitted at call %d", at), was)
 	}
 }
 
@@ -235,7 +235,7 @@ func TestCARotationRefuses(t *testing.T) {
 	refused("n1", "r1 does not answer", "nodes remove r1")
 	m.away = ""
 	if has, err := m.dirs["n1"].Info(); err != nil || !slices.Equal(has.CAs, []certs.Info{was}) {
-		t.Errorf("something was changed: %+v, %v", has, err)
+		t.Errorf("a refused rotation changed the CAs: %+v, %v", has, err)
 	}
 	m.failAt, m.done, m.calls = 4, true, 0 // only n1 trusts both
 	refused("n1", errBroken.Error(), "repeat the command on n1")

@@ -44,8 +44,8 @@ func TestClocks(t *testing.T) {
 		err    string
 		warned string
 	}{
-		"in step":                {0, "", ""},
-		"within what may be":     {-2 * time.Second, "", ""},
+		"in sync":                {0, "", ""},
+		"within the tolerance":   {-2 * time.Second, "", ""},
 		"a minute ahead":         {-time.Minute, "", "the clock of this host is 1m"},
 		"a minute behind":        {time.Minute, "", " behind that of "},
 		"just within":            {4*time.Minute + 50*time.Second, "", " behind that of "},
@@ -73,7 +73,7 @@ func TestClocks(t *testing.T) {
 			case c.err == "" && err != nil, c.err != "" && (!errors.Is(err, ErrClock) || !strings.Contains(err.Error(), c.err) || !strings.Contains(err.Error(), "correct this clock")):
 				t.Errorf("%v", err)
 			case (c.warned == "") != (said == "") || !strings.Contains(said, c.warned):
-				t.Errorf("it said %q", said)
+				t.Errorf("unexpected output: %q", said)
 			}
 		})
 	}

@@ -153,7 +153,7 @@ func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
 		switch {
 		case err != nil:
 			missed++
-		case report.Departed:
+		case report.HasLeft:
 			return nil
 		}
 		if wait.Sleep(ctx, 200*time.Millisecond) != nil {
@@ -173,7 +173,7 @@ func (r Removal) expel(ctx context.Context, name string) error {
 }
 
 // WaitUntilGone gives a removed node time to leave Consul's gossip, so that it is not locked out in
-// the middle of its departure. It is not an error if the node stays.
+// the middle of its removal. It is not an error if the node stays.
 func (r Removal) WaitUntilGone(ctx context.Context, name string) {
 	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
 	defer cancel()
@@ -183,14 +183,14 @@ func (r Removal) WaitUntilGone(ctx context.Context, name string) {
 	})
 }
 
-// Depart runs on the removed node. It stops PostgreSQL and the daemons, and leaves Consul
+// Leave runs on the removed node. It stops PostgreSQL and the daemons, and leaves Consul
 // gracefully so that the node no longer counts towards a quorum. Only handler-runner keeps running,
-// to report the removal. Depart deletes the node's keys, and Consul's unit deletes Consul's data.
-// The database stays as it is. Depart is idempotent.
+// to report the removal. Leave deletes the node's keys, and Consul's unit deletes Consul's data.
+// The database stays as it is. Leave is idempotent.
 //
 // The units stay enabled, because only root can disable them. A marker file keeps them from
 // starting.
-func Depart(ctx context.Context, h *node.Host, reg *registry.Client) error {
+func Leave(ctx context.Context, h *node.Host, reg *registry.Client) error {
 	if h.Record.Removed {
 		return h.DeleteKeys()
 	}
@@ -230,7 +230,7 @@ func Depart(ctx context.Context, h *node.Host, reg *registry.Client) error {
 }
 
 // deletePostgresKey must run before the marker file is written, which keeps postgres-helper from
-// starting. A failure does not stop the departure: the other managers already reject that key.
+// starting. A failure does not stop the removal: the other managers already reject that key.
 func deletePostgresKey(ctx context.Context, h *node.Host) {
 	if _, err := os.Stat(h.Layout.Removed()); err == nil || h.Record.Node.Kind != cluster.Manager {
 		return

@@ -31,7 +31,7 @@ func TestAllowClients(t *testing.T) {
 		clients = append(clients, c)
 	}
 	if o := a.Monitor.Observe(ctx); o.Clients != 5 || o.AllowClients != cluster.Yes {
-		t.Errorf("open: %+v", o)
+		t.Errorf("with clients allowed: got %+v, want 5 clients", o)
 	}
 	busy := make(chan error, 1)
 	go func() {
@@ -48,14 +48,14 @@ func TestAllowClients(t *testing.T) {
 		}
 	}
 	if _, err := pgx.Connect(ctx, a.DSN()); err == nil || !strings.Contains(err.Error(), "28000") {
-		t.Errorf("connecting while clients are denied: %v", err)
+		t.Errorf("connecting while clients are denied: got %v, want SQLSTATE 28000", err)
 	}
 	o := a.Monitor.Observe(ctx)
 	if o.Clients != 0 || o.AllowClients != cluster.No || o.Primary != cluster.Yes || len(o.Replicas) != 1 {
-		t.Errorf("closed: %+v", o)
+		t.Errorf("with clients denied: got %+v, want a primary with no clients and one replica", o)
 	}
 	if !b.Monitor.Observe(ctx).Streaming() {
-		t.Error("the standby was cut off")
+		t.Error("denying clients disconnected the standby")
 	}
 	must(t, a.Access.AllowClients(ctx, true))
 	a.sql(t, "insert into notes values (1)")
@@ -83,7 +83,7 @@ func TestOnlyManagersReplicate(t *testing.T) {
 	refused := func(name string, units ...string) {
 		t.Helper()
 		if _, err := connect(name, units...); err == nil || !strings.Contains(err.Error(), "28000") {
-			t.Errorf("%s %v is let in: %v", name, units, err)
+			t.Errorf("connecting as %s %v: got %v, want SQLSTATE 28000", name, units, err)
 		}
 	}
 	refused("node-b")
@@ -137,34 +137,34 @@ func TestQuorumIsInEffect(t *testing.T) {
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: both, K: 2}))
 	t.Logf("raised to two in %v", time.Since(began))
 	if committed(t, a) {
-		t.Error("a commit was acknowledged by one of two")
+		t.Error("a commit was acknowledged with one standby, want it to wait for two")
 	}
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b"}, K: 1}))
 	if !committed(t, a) {
-		t.Error("b alone is not enough")
+		t.Error("a commit waits although b, the only member, streams")
 	}
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
 	if committed(t, a) {
-		t.Error("b acknowledged a commit for c")
+		t.Error("a commit was acknowledged although c, the only member, is detached")
 	}
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{}))
 	if !committed(t, a) {
-		t.Error("a commit waits for nobody")
+		t.Error("a commit waits although the quorum is empty")
 	}
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
 	must(t, a.Replication.Checkpoint(ctx))
 	if committed(t, a) {
-		t.Error("a commit did not wait after there was nobody")
+		t.Error("a commit did not wait after the quorum changed from empty to c")
 	}
 	if _, err := b.Replication.Detach(ctx); err != nil {
 		t.Error(err)
 	}
 	if err := a.Replication.SetQuorum(ctx, cluster.Quorum{Members: both, K: 3}); err == nil {
-		t.Error("three of two were taken")
+		t.Error("SetQuorum accepted 3 of 2 members")
 	}
 }
 
-// committed reports whether a commit is acknowledged. If the commit waits, committed ends its
+// committed reports whether a commit is acknowledged. If the commit waits, it ends the
 // session, which leaves it indeterminate.
 func committed(t *testing.T, n *node) bool {
 	t.Helper()
@@ -233,22 +233,22 @@ func TestSlots(t *testing.T) {
 	for range 2 {
 		must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
 		if got := slots(a); got != "theirs understudy_1_node_b understudy_1_node_c understudy_logical understudyxnode_x" {
-			t.Errorf("slots: %s", got)
+			t.Errorf("unexpected slots: %s", got)
 		}
 	}
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
 	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a", "node-c"}))
 	if got := slots(b); got != "understudy_1_node_a understudy_1_node_c" {
-		t.Errorf("slots of the standby: %s", got)
+		t.Errorf("unexpected slots on the standby: %s", got)
 	}
 	must(t, b.Replication.EnsureSlots(ctx, "1", nil))
 	if got := b.query(t, "select count(*)::text from pg_replication_slots"); got != "0" {
-		t.Errorf("%s slots left", got)
+		t.Errorf("%s slots are left, want 0", got)
 	}
 	waitFor(t, "b streams", func() bool { return b.Monitor.Observe(ctx).Streaming() })
 	must(t, a.Replication.EnsureSlots(ctx, "2", []string{"node-b"}))
 	if got := slots(a); got != "theirs understudy_2_node_b understudy_logical understudyxnode_x" {
-		t.Errorf("slots: %s", got)
+		t.Errorf("unexpected slots: %s", got)
 	}
 	waitFor(t, "b gets no WAL under another fencing token", func() bool { return b.Monitor.Observe(ctx).Receiver == "" })
 	up := a.upstream()
@@ -257,7 +257,7 @@ func TestSlots(t *testing.T) {
 	waitFor(t, "b streams again", func() bool { return b.Monitor.Observe(ctx).Streaming() })
 	must(t, a.Replication.EnsureSlots(ctx, "", nil))
 	if got := slots(a); got != "theirs understudy_logical understudyxnode_x" {
-		t.Errorf("slots: %s", got)
+		t.Errorf("unexpected slots: %s", got)
 	}
 }
 
@@ -270,7 +270,7 @@ func TestLostSlotIsRecreated(t *testing.T) {
 	loseSlot(t, a)
 	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	if got := a.query(t, "select wal_status from pg_replication_slots"); got != "reserved" {
-		t.Errorf("the slot is %s", got)
+		t.Errorf("the slot's wal_status is %s, want reserved", got)
 	}
 }
 
@@ -303,7 +303,7 @@ func TestStandbyWithoutWALNeverStreams(t *testing.T) {
 		for range 1000 {
 			o := b.Monitor.Observe(ctx)
 			if o.Streaming() {
-				t.Fatalf("it streams: %+v", o)
+				t.Fatalf("a standby without its WAL is observed as streaming: %+v", o)
 			}
 			if o.Receiver != "" {
 				attempts++
@@ -326,12 +326,12 @@ func TestDrill(t *testing.T) {
 			fmt.Sprintf("user=%s dbname=%s search_path=%s", pgrepl.DrillRole, pgrepl.DrillDatabase, pgrepl.DrillSchema))
 	}
 	if _, err := connect("node-b"); err == nil {
-		t.Error("there is no drill, and its role comes in")
+		t.Error("the drill's role could connect although no drill is open")
 	}
 	must(t, a.Access.OpenDrill(ctx))
 	must(t, a.Access.OpenDrill(ctx)) // leftovers of another drill
 	if _, err := connect("runner-1", "runner"); err == nil || !strings.Contains(err.Error(), "28000") {
-		t.Errorf("a runner is let in: %v", err)
+		t.Errorf("connecting with a runner's certificate: got %v, want SQLSTATE 28000", err)
 	}
 	c, err := connect("node-b")
 	must(t, err)
@@ -340,11 +340,11 @@ func TestDrill(t *testing.T) {
 		t.Error(err)
 	}
 	if _, err := c.Exec(ctx, "insert into public.notes values (1)"); err == nil || !strings.Contains(err.Error(), "42501") {
-		t.Errorf("the writer may write elsewhere: %v", err)
+		t.Errorf("writing outside the drill's schema: got %v, want SQLSTATE 42501", err)
 	}
 	must(t, a.Access.AllowClients(ctx, false))
 	if _, err := connect("node-b"); err == nil || !strings.Contains(err.Error(), "28000") {
-		t.Errorf("the writer connects while clients are denied: %v", err)
+		t.Errorf("connecting while clients are denied: got %v, want SQLSTATE 28000", err)
 	}
 	must(t, a.Access.AllowClients(ctx, true))
 	again, err := connect("node-b")
@@ -356,6 +356,6 @@ func TestDrill(t *testing.T) {
 		t.Error("a session outlived the drill")
 	}
 	if left := a.query(t, "select ((select count(*) from pg_roles where rolname = '"+pgrepl.DrillRole+"') + (select count(*) from pg_namespace where nspname = '"+pgrepl.DrillSchema+"'))::text"); left != "0" {
-		t.Errorf("%s things are left", left)
+		t.Errorf("the drill left %s roles or schemas behind, want 0", left)
 	}
 }

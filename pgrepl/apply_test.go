@@ -50,7 +50,7 @@ func TestApply(t *testing.T) {
 	sum := a.export(t, fork, dir)
 	before := b.tables(t)
 	if r := b.apply(t, sum, dir, false); r.Committed || r.Applied != 11 || len(r.Conflicts) != 0 {
-		t.Errorf("dry run: %+v", r)
+		t.Errorf("dry run: got %+v, want 11 changes applied and not committed", r)
 	}
 	if got := b.tables(t); got != before || b.query(t, "select count(*)::text from pg_namespace where nspname = 'understudy'") != "0" {
 		t.Errorf("a dry run has changed the database:\n%s", got)
@@ -62,13 +62,13 @@ func TestApply(t *testing.T) {
 		t.Errorf("applied:\n%s\nwant:\n%s", got, want)
 	}
 	if got := b.query(t, "select (nextval('numbers') > 2)::text"); got != "true" {
-		t.Error("the sequence was not moved on")
+		t.Error("Apply did not advance the sequence")
 	}
 	if r := b.apply(t, sum, dir, true); r.Applied != 0 || r.Before != 10 || len(r.Conflicts) != 0 {
-		t.Errorf("the second time: %+v", r)
+		t.Errorf("second Apply: got %+v, want nothing applied and 10 applied before", r)
 	}
 	if got := b.tables(t); got != want {
-		t.Errorf("applied twice:\n%s", got)
+		t.Errorf("a second Apply changed the data:\n%s", got)
 	}
 	// Applied changes do not count as divergence.
 	if _, at, err := b.Divergence.LastCommit(ctx, fork.LSN); err != nil || at == 0 {
@@ -120,7 +120,7 @@ func TestApplyConflicts(t *testing.T) {
 		t.Errorf("%d applied, conflicts:\n%s\nwant:\n%s", r.Applied, strings.Join(got, "\n"), strings.Join(want, "\n"))
 	}
 	if got := b.query(t, "select string_agg(id || ' ' || body, ', ' order by id) from keyed where id in (1, 2, 3, 50, 60, 61)"); got != "1 b, 2 b, 50 b, 61 d" {
-		t.Errorf("rows %s", got)
+		t.Errorf("unexpected rows after Apply: %s", got)
 	}
 	// Once the conflict is resolved, only the skipped change is applied.
 	b.sql(t, "create table made (id int primary key)")
@@ -145,7 +145,7 @@ func TestStraddlingTransaction(t *testing.T) {
 	must(t, err)
 	a.sql(t, "insert into notes values (500, 'early')") // this flushes the open transaction's WAL too
 	end := a.Monitor.Observe(ctx).Position.LSN
-	waitFor(t, "b has that", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	waitFor(t, "b has replayed the insert", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
 	must(t, a.Divergence.Advance(ctx, end))
 	fork := b.rise(t, 0, "node-a")
 	_, err = open.Exec(ctx, "commit")
@@ -166,6 +166,6 @@ func TestStraddlingTransaction(t *testing.T) {
 		t.Errorf("%+v", r)
 	}
 	if got := b.query(t, "select body from notes where n = 1"); got != "late" {
-		t.Errorf("row is %s", got)
+		t.Errorf("the row's body is %s, want late", got)
 	}
 }

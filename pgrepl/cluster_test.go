@@ -61,10 +61,10 @@ func TestFailover(t *testing.T) {
 	best.sql(t, "insert into notes values (1001)")
 	t.Logf("first synchronous commit %v after asking for the promotion", time.Since(began))
 	if got := best.query(t, "select count(*)::text from notes"); got != "1001" {
-		t.Errorf("%s rows after the failover", got)
+		t.Errorf("%s rows after the failover, want 1001", got)
 	}
 	if fork.Timeline != 3 {
-		t.Errorf("new timeline %d", fork.Timeline)
+		t.Errorf("the new timeline is %d, want 3", fork.Timeline)
 	}
 	must(t, best.Replication.Checkpoint(ctx))
 

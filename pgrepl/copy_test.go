@@ -70,10 +70,10 @@ func TestCloneKeepsWhatWasThere(t *testing.T) {
 		})
 	}
 	if old := glob(t, b, ".old-*"); len(old) != 2 {
-		t.Errorf("earlier directories: %v", old)
+		t.Errorf("unexpected number of old directories: %v", old)
 	}
 	if left := glob(t, b, ".clone"); len(left) > 0 {
-		t.Errorf("left: %v", left)
+		t.Errorf("temporary directories remain: %v", left)
 	}
 	b.boot(t)
 	if err := b.Copier.Clone(ctx, a.upstream(), nil); !errors.Is(err, pgrepl.ErrRunning) {
@@ -94,12 +94,12 @@ func TestFirstCloneKeepsTheOldData(t *testing.T) {
 	must(t, b.Copier.Clone(ctx, a.upstream(), nil))
 	old := glob(t, b, ".old-*")
 	if len(old) != 1 {
-		t.Fatalf("earlier directories: %v", old)
+		t.Fatalf("unexpected number of old directories: %v", old)
 	}
 	out, err := exec.Command(filepath.Join(pgtest.BinDir, "pg_controldata"), old[0]).Output()
 	must(t, err)
 	if !strings.Contains(string(out), before.SystemID) {
-		t.Errorf("%s is not what was there before:\n%s", old[0], out)
+		t.Errorf("%s is not the former data directory:\n%s", old[0], out)
 	}
 }
 
@@ -197,13 +197,13 @@ func TestStandbyGetsTheLimitsOfItsPrimary(t *testing.T) {
 	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
 	if got := b.query(t, "show max_connections"); got != "150" {
-		t.Errorf("max_connections %s", got)
+		t.Errorf("max_connections is %s, want 150", got)
 	}
 	must(t, b.Setup.Prepare(ctx)) // again
 	b.Instance.Stop(t)
 	b.boot(t)
 	if got := b.query(t, "show max_connections"); got != "150" {
-		t.Errorf("max_connections %s after the second Prepare", got)
+		t.Errorf("max_connections is %s after the second Prepare, want 150", got)
 	}
 }
 
@@ -241,10 +241,10 @@ func TestUnfinishedRewindNeverStarts(t *testing.T) {
 		t.Errorf("boot after an interrupted rewind: %v", err)
 	}
 	if _, err := os.Stat(a.Instance.DataDir + ".rewinding"); err != nil {
-		t.Errorf("the unit's guard sees nothing: %v", err)
+		t.Errorf("the marker for the unit's guard is missing: %v", err)
 	}
 	if a.Data.Complete() {
-		t.Error("a half rewound directory is complete")
+		t.Error("a half-rewound directory counts as complete")
 	}
 	if err := a.Copier.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrRewinding) {
 		t.Errorf("second rewind: %v", err)
@@ -253,7 +253,7 @@ func TestUnfinishedRewindNeverStarts(t *testing.T) {
 	a.boot(t)
 	a.awaitStreaming(t)
 	if got := b.query(t, "select count(*)::text from notes"); got != "100000" {
-		t.Errorf("%s rows", got)
+		t.Errorf("%s rows, want 100000", got)
 	}
 }
 
@@ -333,7 +333,7 @@ func TestRewindArchivesFirst(t *testing.T) {
 				where = a.Instance.DataDir + ".unarchived"
 			}
 			if got, err := os.ReadFile(filepath.Join(where, segment)); err != nil || !bytes.Equal(got, finished) {
-				t.Errorf("%s is not in %s as it was: %d bytes, %v", segment, where, len(got), err)
+				t.Errorf("segment %s in %s is missing or differs: %d bytes, %v", segment, where, len(got), err)
 			}
 			a.boot(t)
 			a.awaitStreaming(t)

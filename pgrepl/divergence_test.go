@@ -138,19 +138,19 @@ func TestExport(t *testing.T) {
 			sum := a.export(t, fork, dir)
 			checkExport(t, sum, changesOf(t, dir, sum.ID))
 			if !sum.Last.Equal(last) {
-				t.Errorf("last commit at %s, and LastCommit said %s", sum.Last, last)
+				t.Errorf("the export's last commit is at %s, but LastCommit returned %s", sum.Last, last)
 			}
 			a.Stop(t)
 			again := a.export(t, fork, dir)
 			if again.ID != sum.ID {
-				t.Errorf("exported again as %s", again.ID)
+				t.Errorf("a second Export created %s, want the first export again", again.ID)
 			}
 			must(t, a.Copier.Rewind(ctx, b.upstream(), nil))
 			a.boot(t)
 			must(t, a.Access.AllowClients(ctx, true))
 			a.awaitStreaming(t)
 			if got := a.query(t, "select count(*)::text from pg_replication_slots where slot_type = 'logical'"); got != "0" {
-				t.Errorf("%s logical slots left", got)
+				t.Errorf("%s logical slots are left, want 0", got)
 			}
 		})
 	}
@@ -209,7 +209,7 @@ func TestExportWithoutSlot(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "divergence")
 	request := pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: dir}
 	if _, err := a.Divergence.Export(ctx, request); !errors.Is(err, pgrepl.ErrRunning) {
-		t.Errorf("copied while it runs: %v", err)
+		t.Errorf("Export of a running server: got %v, want ErrRunning", err)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 0 {
 		t.Errorf("left behind: %v, %v", left, err)
@@ -224,7 +224,7 @@ func TestExportWithoutSlot(t *testing.T) {
 		t.Errorf("changes %v", changes)
 	}
 	if _, err := os.Stat(filepath.Join(sum.Physical, "PG_VERSION")); err != nil {
-		t.Errorf("no copy: %v", err)
+		t.Errorf("the export has no copy of the data directory: %v", err)
 	}
 	for path, mode := range map[string]os.FileMode{dir: 0o750, filepath.Join(dir, sum.ID): 0o750, filepath.Join(dir, sum.ID, "changes.jsonl"): 0o640} {
 		if info, err := os.Stat(path); err != nil || info.Mode().Perm() != mode {
@@ -317,7 +317,7 @@ func TestDivergenceSlots(t *testing.T) {
 	must(t, a.Divergence.Keep(ctx))
 	const count = "select count(*)::text from pg_replication_slots where slot_type = 'logical'"
 	if got := a.query(t, count); got != "2" {
-		t.Errorf("%s slots", got)
+		t.Errorf("%s logical slots, want 2", got)
 	}
 	a.sql(t, "create table notes (n int)")
 	before := a.Monitor.Observe(ctx).Position
@@ -326,7 +326,7 @@ func TestDivergenceSlots(t *testing.T) {
 	a.rise(t, 0, "node-b") // no other node was active, so the slots still hold the table
 	must(t, a.Divergence.Keep(ctx))
 	if got := a.query(t, "select bool_and(confirmed_flush_lsn < '"+before.LSN.String()+"')::text from pg_replication_slots where slot_type = 'logical'"); got != "true" {
-		t.Error("the slots were made anew")
+		t.Error("the logical slots were recreated, want them kept")
 	}
 	a.sql(t, "insert into notes values (1)")
 	end := a.Monitor.Observe(ctx).Position.LSN
@@ -342,7 +342,7 @@ func TestDivergenceSlots(t *testing.T) {
 	a.boot(t)
 	must(t, a.Replication.EnsureSlots(ctx, "1", nil))
 	if got := a.query(t, count); got != "2" {
-		t.Errorf("%s slots before it has followed", got)
+		t.Errorf("%s logical slots before Follow, want 2", got)
 	}
 	must(t, a.Replication.Follow(ctx, b.upstream()))
 	a.awaitStreaming(t)
@@ -350,6 +350,6 @@ func TestDivergenceSlots(t *testing.T) {
 	waitFor(t, "a has the next row", func() bool { return a.query(t, "select count(*)::text from notes") == "2" })
 	must(t, a.Replication.EnsureSlots(ctx, "1", nil))
 	if got := a.query(t, count); got != "0" {
-		t.Errorf("%s slots after it has followed", got)
+		t.Errorf("%s logical slots after Follow, want 0", got)
 	}
 }

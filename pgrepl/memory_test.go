@@ -36,26 +36,26 @@ func TestReleaseMemory(t *testing.T) {
 		return slices.DeleteFunc(slices.Clone(files), func(f string) bool { _, err := os.Stat(f); return err != nil })
 	}
 	if !slices.Contains(sharedMemory(t), segment) || len(dynamic()) == 0 {
-		t.Fatalf("the server runs with segment %s and %v", segment, dynamic())
+		t.Fatalf("want shared memory of the running server, got segment %s and files %v", segment, dynamic())
 	}
 	must(t, pgrepl.ReleaseMemory(i.DataDir))
 	if !slices.Contains(sharedMemory(t), segment) || len(dynamic()) == 0 {
-		t.Fatal("the memory of a server that runs is gone")
+		t.Fatal("ReleaseMemory freed the memory of a running server")
 	}
 	i.Kill(t)
 	if !slices.Contains(sharedMemory(t), segment) {
-		t.Fatal("a killed server leaves nothing behind; what is this for?")
+		t.Fatal("a killed server left no shared memory, so this test checks nothing")
 	}
 	other := i.DataDir + ".old"
 	must(t, os.Mkdir(other, 0o700))
 	must(t, os.WriteFile(filepath.Join(other, "postmaster.pid"), pid, 0o600))
 	must(t, pgrepl.ReleaseMemory(other))
 	if !slices.Contains(sharedMemory(t), segment) {
-		t.Error("the memory of another directory is gone")
+		t.Error("ReleaseMemory freed the memory of another data directory")
 	}
 	must(t, pgrepl.ReleaseMemory(i.DataDir))
 	if slices.Contains(sharedMemory(t), segment) || len(dynamic()) > 0 {
-		t.Errorf("segment %s or %v is left", segment, dynamic())
+		t.Errorf("ReleaseMemory left segment %s or the files %v", segment, dynamic())
 	}
 	must(t, pgrepl.ReleaseMemory(i.DataDir))
 	i.Start(t)

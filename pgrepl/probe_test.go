@@ -11,7 +11,7 @@ import (
 // This test fills a real disk of 1 MB, which only root can mount.
 func TestProbe(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Log("not root: no disk of a given size can be made")
+		t.Log("not root: cannot mount a small disk")
 		return
 	}
 	dir := t.TempDir()
@@ -31,7 +31,7 @@ func TestProbe(t *testing.T) {
 		t.Errorf("on a full disk: %v", err)
 	}
 	if _, err := os.Stat(file); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("the probe is left: %v", err)
+		t.Errorf("the probe file still exists: %v", err)
 	}
 	if err := os.Remove(filler); err != nil {
 		t.Fatal(err)

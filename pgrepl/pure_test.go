@@ -46,7 +46,7 @@ func TestStaticConfHasEverySettingOnce(t *testing.T) {
 	for line := range strings.Lines(text) {
 		if name, value, ok := strings.Cut(strings.TrimSpace(line), " = "); ok {
 			if _, twice := seen[name]; twice {
-				t.Errorf("%s is there twice", name)
+				t.Errorf("%s is set twice", name)
 			}
 			seen[name] = value
 		}
@@ -61,7 +61,7 @@ func TestStaticConfHasEverySettingOnce(t *testing.T) {
 
 func TestNodesOnOneMachineListenOnTheirOwnLoopbackOnly(t *testing.T) {
 	if got := listenAddresses("127.0.0.12"); got != "127.0.0.12" {
-		t.Errorf("listens on %s", got)
+		t.Errorf("listens on %s, want only 127.0.0.12", got)
 	}
 }
 
@@ -77,7 +77,7 @@ func TestDynamicConf(t *testing.T) {
 	}
 	empty := parseDynamic("")
 	if empty.conninfo != "" || empty.standbys != `ANY 1 ("understudy nobody")` {
-		t.Errorf("an empty file replicates: %+v", empty)
+		t.Errorf("an empty file parses as %+v, want no upstream and a locked quorum", empty)
 	}
 }
 
@@ -128,14 +128,14 @@ func TestMajor(t *testing.T) {
 		}
 	}
 	if _, err := parseMajor("no such thing"); err == nil {
-		t.Error("nonsense has a version")
+		t.Error("parseMajor accepted text without a version")
 	}
 }
 
 func TestControlDataRefusesNonsense(t *testing.T) {
 	for _, text := range []string{"", "Database system identifier: 1\n", "Latest checkpoint location: zero\n"} {
 		if _, err := parseControlData(text); err == nil {
-			t.Errorf("%q is taken", text)
+			t.Errorf("parseControlData accepted %q", text)
 		}
 	}
 }
@@ -184,7 +184,7 @@ func TestCopyError(t *testing.T) {
 func TestEveryRequiredSettingIsOurs(t *testing.T) {
 	for _, r := range required {
 		if !slices.Contains(ownNames(), r.name) {
-			t.Errorf("%s could be changed", r.name)
+			t.Errorf("%s is required, but an operator could override it", r.name)
 		}
 	}
 }

@@ -60,7 +60,7 @@ func TestObserveSaysWhatHoldsUpReplay(t *testing.T) {
 	a.sql(t, "create table report (n int)")
 	waitFor(t, "replay pauses", func() bool { return b.Monitor.Observe(ctx).ReplayPaused })
 	if limit := b.Monitor.Observe(ctx).LowLimit; limit != "" {
-		t.Errorf("an operator's pause is blamed on %s", limit)
+		t.Errorf("LowLimit is %s after an operator's pause, want it empty", limit)
 	}
 	b.sql(t, "select pg_wal_replay_resume()")
 	waitFor(t, "the table arrives", func() bool { return b.query(t, "select (to_regclass('report') is not null)::text") == "true" })
@@ -81,7 +81,7 @@ func TestObserveShowsReplayBeforeSessionsAreAdmitted(t *testing.T) {
 	b.Stop(t)
 	must(t, os.WriteFile(filepath.Join(filepath.Dir(b.Instance.ConfigFile), "conf.d", "z.conf"), []byte("hot_standby = off\n"), 0o644))
 	b.Launch(t)
-	waitFor(t, "replay shows", func() bool {
+	waitFor(t, "the replay position is visible", func() bool {
 		o := b.Monitor.Observe(t.Context())
 		return o.State == pgrepl.StateStarting && o.Replayed > 0
 	})
@@ -102,7 +102,7 @@ func TestAPartOfARecordPastTheForkNeedsNoRewind(t *testing.T) {
 	must(t, syscall.Kill(writer, syscall.SIGSTOP))
 	a.sql(t, "select pg_logical_emit_message(false, 'large', repeat('x', 2000000))")
 	for _, standby := range []*node{b, c} {
-		waitFor(t, "a part arrives", func() bool { o := standby.Monitor.Observe(ctx); return o.Position.LSN > o.Replayed+1000000 })
+		waitFor(t, "a part of the record arrives", func() bool { o := standby.Monitor.Observe(ctx); return o.Position.LSN > o.Replayed+1000000 })
 	}
 	a.Kill(t)
 	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-c"}))
@@ -135,7 +135,7 @@ func TestCheckCollations(t *testing.T) {
 	}
 	a.sql(t, "create collation old (provider = icu, locale = 'de', version = '1.0')")
 	if got := check(); got != "" {
-		t.Errorf("no index uses the collation: %s", got)
+		t.Errorf("got a mismatch although no index uses the collation: %s", got)
 	}
 	a.sql(t, "create table names (name text collate old primary key)")
 	a.sql(t, "create database shop template template0 locale_provider icu icu_locale 'de' collation_version '2.0'")
@@ -146,7 +146,7 @@ func TestCheckCollations(t *testing.T) {
 	}
 	a.sql(t, "alter collation old refresh version; alter database shop refresh collation version")
 	if got := check(); got != "" {
-		t.Errorf("after the remedy: %s", got)
+		t.Errorf("got a mismatch after the refresh: %s", got)
 	}
 }
 

@@ -23,7 +23,7 @@ func TestRoles(t *testing.T) {
 	a.sql(t, "revoke execute on function pg_read_binary_file(text) from understudy_replica")
 	must(t, a.Setup.EnsureRoles(ctx))
 	if got := a.query(t, "select has_function_privilege('understudy_replica', 'pg_read_binary_file(text)', 'execute')::text"); got != "true" {
-		t.Errorf("after the repair: %s", got)
+		t.Errorf("the privilege is %s after EnsureRoles, want true", got)
 	}
 	if got := a.query(t, "select string_agg(rolname || ' ' || rolsuper || ' ' || rolreplication, ', ' order by rolname) from pg_roles where rolname like 'understudy%'"); got !=
 		"understudy true true, understudy_replica false true" && got != "understudy true false, understudy_replica false true" {
@@ -36,7 +36,7 @@ func TestRoles(t *testing.T) {
 		conf.User = role
 		if c, err := pgx.ConnectConfig(ctx, conf); err == nil {
 			c.Close(ctx)
-			t.Errorf("%s was let in by the rules for clients", role)
+			t.Errorf("%s could connect through the rules for clients", role)
 		}
 	}
 	a.Instance.Stop(t)

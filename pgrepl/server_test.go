@@ -45,7 +45,7 @@ func TestObserveTellsStatesApart(t *testing.T) {
 		t.Errorf("select 1: %v", err)
 	}
 	if err := a.Monitor.Ping(ctx); err == nil {
-		t.Error("the port is open")
+		t.Error("Ping succeeded on a killed server")
 	}
 	// A standby accepts no sessions before it is consistent. This one waits forever for the end of a
 	// backup.
@@ -53,7 +53,7 @@ func TestObserveTellsStatesApart(t *testing.T) {
 	pause := filepath.Join(filepath.Dir(a.Instance.ConfigFile), "conf.d", "zz.conf")
 	must(t, os.WriteFile(pause, []byte("hot_standby = off\n"), 0o644))
 	a.Launch(t)
-	waitFor(t, "the server starts and admits nobody", func() bool { return a.Monitor.Observe(ctx).State == pgrepl.StateStarting })
+	waitFor(t, "the server is starting and accepts no sessions", func() bool { return a.Monitor.Observe(ctx).State == pgrepl.StateStarting })
 	if _, err := a.Replication.Detach(ctx); !errors.Is(err, pgrepl.ErrStarting) {
 		t.Errorf("detach: %v", err)
 	}
@@ -87,7 +87,7 @@ func TestHold(t *testing.T) {
 	stopped, cancel := context.WithCancel(ctx)
 	cancel()
 	if err := a.Monitor.Hold(stopped); err == nil {
-		t.Error("holding without a server")
+		t.Error("Hold succeeded without a server")
 	}
 }
 
@@ -132,7 +132,7 @@ func TestReleaseGivesTheOriginalsBack(t *testing.T) {
 	before := tree(t, filepath.Dir(a.Instance.ConfigFile))
 	activate(t, a)
 	if got := a.query(t, "show hba_file"); !strings.Contains(got, "/understudy/") {
-		t.Errorf("hba_file %s", got)
+		t.Errorf("hba_file is %s, want understudy's file", got)
 	}
 	for name, want := range map[string]string{"wal_level": "logical", "restart_after_crash": "off", "ssl": "on", "wal_log_hints": "on",
 		"track_commit_timestamp": "on", "synchronous_standby_names": "", "full_page_writes": "on"} {
@@ -148,7 +148,7 @@ func TestReleaseGivesTheOriginalsBack(t *testing.T) {
 	a.sql(t, "create schema understudy authorization understudy")
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
 	if err := a.Setup.Release(ctx); !errors.Is(err, pgrepl.ErrRunning) {
-		t.Errorf("release a server that runs: %v", err)
+		t.Errorf("Release of a running server: got %v, want ErrRunning", err)
 	}
 	for _, n := range []*node{b, a} {
 		n.Instance.Stop(t)
@@ -288,7 +288,7 @@ func TestPreflightOfOwners(t *testing.T) {
 		must(t, os.Chown(file, int(was.Uid), int(was.Gid)))
 	}
 	if got := problems(); got != "" {
-		t.Errorf("all is right, but %q", got)
+		t.Errorf("got the problems %q, want none", got)
 	}
 }
 
@@ -319,5 +319,5 @@ func TestPrepareIsRepeated(t *testing.T) {
 	if o := a.Monitor.Observe(ctx); o.AllowClients != cluster.Yes || o.Quorum == nil || o.Quorum.K != 0 {
 		t.Errorf("after the second Prepare: %+v", o)
 	}
-	waitFor(t, "the new parameter counts", func() bool { return a.query(t, "show work_mem") == "5MB" })
+	waitFor(t, "the new parameter is in effect", func() bool { return a.query(t, "show work_mem") == "5MB" })
 }

@@ -37,10 +37,10 @@ func TestDetach(t *testing.T) {
 	before, err := os.ReadFile(conf)
 	must(t, err)
 	if again, err := b.Replication.Detach(ctx); err != nil || again != at {
-		t.Errorf("first at %v, then at %v: %v", at, again, err)
+		t.Errorf("the detached standby moved from %v to %v: %v", at, again, err)
 	}
 	if after, err := os.ReadFile(conf); err != nil || !bytes.Equal(before, after) {
-		t.Errorf("a standby that is detached is told so again: %s, %v", after, err)
+		t.Errorf("a second Detach rewrote the configuration: %s, %v", after, err)
 	}
 	o := b.Monitor.Observe(ctx)
 	if o.Position != at || o.Receiver != "" || o.Upstream != "" || o.Ahead != nil {
@@ -50,12 +50,12 @@ func TestDetach(t *testing.T) {
 	b.Instance.Stop(t)
 	b.boot(t)
 	if again, err := b.Replication.Detach(ctx); err != nil || again.Timeline != at.Timeline || again.LSN > at.LSN || o.Replayed > again.LSN {
-		t.Errorf("after a restart at %v instead of %v: %v", again, at, err)
+		t.Errorf("after a restart the position is %v, want %v: %v", again, at, err)
 	}
 	must(t, b.Replication.Follow(ctx, a.upstream()))
 	b.awaitStreaming(t)
 	if ahead := b.Monitor.Observe(ctx).Ahead; ahead == nil || ahead.Abs() > time.Minute {
-		t.Errorf("on one machine the upstream's clock is before by %v", ahead)
+		t.Errorf("the upstream's clock offset is %v, want about zero on one machine", ahead)
 	}
 	stop()
 	end = a.Monitor.Observe(ctx).Position.LSN
@@ -117,7 +117,7 @@ func TestStoppedStandby(t *testing.T) {
 	}
 	b.boot(t)
 	if o := b.Monitor.Observe(ctx); o.Upstream != "" || o.Receiver != "" || o.Quorum.K != 0 {
-		t.Errorf("booted as %+v", o)
+		t.Errorf("after the boot: got %+v, want no upstream and an empty quorum", o)
 	}
 	b.Instance.Stop(t)
 	if err := b.Replication.Follow(ctx, a.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
@@ -126,10 +126,10 @@ func TestStoppedStandby(t *testing.T) {
 	b.boot(t)
 	b.awaitStreaming(t)
 	if err := a.Replication.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotStandby) {
-		t.Errorf("a primary follows: %v", err)
+		t.Errorf("Follow on a primary: got %v, want ErrNotStandby", err)
 	}
 	if _, err := a.Replication.Detach(ctx); !errors.Is(err, pgrepl.ErrNotStandby) {
-		t.Errorf("a primary detaches: %v", err)
+		t.Errorf("Detach on a primary: got %v, want ErrNotStandby", err)
 	}
 	if o := a.Monitor.Observe(ctx); o.Quorum.K != 0 {
 		t.Errorf("the refused follow changed the quorum of the primary to %v", o.Quorum)
@@ -180,7 +180,7 @@ func TestHandOver(t *testing.T) {
 	control, err := a.Data.ControlData(ctx)
 	must(t, err)
 	if control.State != "shut down" {
-		t.Errorf("the primary is %q", control.State)
+		t.Errorf("the primary's state is %q, want shut down", control.State)
 	}
 	at, err := b.Replication.Detach(ctx)
 	must(t, err)
@@ -233,7 +233,7 @@ func TestPromoteEndsSessionsThatHoldUpReplay(t *testing.T) {
 	must(t, err)
 	t.Logf("promoted in %v", time.Since(began))
 	if _, err := reader.Exec(ctx, "select 1"); err == nil {
-		t.Error("the session that held up the replay lives")
+		t.Error("the session that blocked replay survived the promotion")
 	}
 }
 

@@ -118,8 +118,8 @@ func TestForkBelowSkipped(t *testing.T) {
 	forked := b.rise(t, 1, "node-a", "node-c")
 	must(t, b.Divergence.Keep(ctx))
 	c.rise(t, 0, "node-a", "node-b")
-	b.sql(t, "insert into notes values (1000, 'one side')")
-	c.sql(t, "insert into notes select g, repeat('other side', 1000) from generate_series(2000, 3000) g")
+	b.sql(t, "insert into notes values (1000, 'on node b')")
+	c.sql(t, "insert into notes select g, repeat('on node c ', 1000) from generate_series(2000, 3000) g")
 	for _, n := range []*node{b, c} {
 		n.Stop(t)
 		n.boot(t)
@@ -128,12 +128,12 @@ func TestForkBelowSkipped(t *testing.T) {
 	must(t, err)
 	above := int(forked.Timeline - before.Timeline)
 	must(t, c.Replication.SkipTimelines(ctx, above+1))
-	waitFor(t, "c is on its way to what it skips", func() bool { return strings.Contains(c.Log(t), "new target timeline is 5") })
+	waitFor(t, "c targets the skipped timeline", func() bool { return strings.Contains(c.Log(t), "new target timeline is 5") })
 	at := c.rise(t, above+1, "node-a", "node-b")
 	history, err := c.Data.History(ctx, at.Timeline)
 	must(t, err)
 	if parent := history[len(history)-1]; parent.Timeline != forked.Timeline+1 || at.Timeline != forked.Timeline+2 {
-		t.Errorf("c is on %s by %v", at, history)
+		t.Errorf("c is at %s with the history %v, want the last skipped timeline as its parent", at, history)
 	}
 	stays, err := b.Replication.Detach(ctx)
 	must(t, err)
@@ -210,16 +210,16 @@ func TestFollowAfterAbortedPromotion(t *testing.T) {
 	must(t, c.Replication.Follow(ctx, b.upstream()))
 	waitFor(t, "c has the row", func() bool { return c.query(t, "select max(n)::text from notes") == "1000" })
 	if err := b.Replication.SkipTimelines(ctx, 1); !errors.Is(err, pgrepl.ErrNotStandby) {
-		t.Errorf("skip on a primary: %v", err)
+		t.Errorf("SkipTimelines on a primary: got %v, want ErrNotStandby", err)
 	}
 	left, err := filepath.Glob(filepath.Join(c.Instance.DataDir, "pg_wal", "*.history"))
 	must(t, err)
 	if _, err := os.Stat(filepath.Join(c.Instance.DataDir, "pg_wal", "00000004.history")); err == nil {
-		t.Errorf("histories left: %v", left)
+		t.Errorf("history files of skipped timelines remain: %v", left)
 	}
 	dead, cancel := context.WithCancel(ctx)
 	cancel()
 	if err := c.Replication.SkipTimelines(dead, 1); !errors.Is(err, context.Canceled) {
-		t.Errorf("skip without time: %v", err)
+		t.Errorf("SkipTimelines with a cancelled context: got %v, want context.Canceled", err)
 	}
 }

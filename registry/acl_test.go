@@ -126,14 +126,14 @@ func TestTokensOfDaemons(t *testing.T) {
 	_, err := rawClient(t, g.Server).Catalog().Register(&api.CatalogRegistration{Node: "o", Address: "127.10.1.60"}, nil)
 	check(t, err)
 	acts := map[string]act{
-		"read the state":  view,
-		"name the active": put("understudy/elected"), "write the leader": put("understudy/leader"), "write the sync set": put("understudy/sync"),
+		"read the state":        view,
+		"write the elected key": put("understudy/elected"), "write the leader key": put("understudy/leader"), "write the sync set": put("understudy/sync"),
 		"write options": put("understudy/cluster"), "write its own node": put("understudy/nodes/m"), "write another node": put("understudy/nodes/o"),
 		"remove a node": put("understudy/removed/o"), "write events": put("understudy-events/x"),
-		"read join tokens": get("understudy-tokens/x"), "make join tokens": put("understudy-tokens/x"), "write elsewhere": put("elsewhere"),
-		"post its checks": checks, "pass for the checks of another": service("m", "understudy-o"),
-		"announce its role": announce, "announce a runner": service("m", "runners"), "serve something": service("m", "web"),
-		"make a session": session("m"), "make a session of another": session("o"),
+		"read join tokens": get("understudy-tokens/x"), "create join tokens": put("understudy-tokens/x"), "write elsewhere": put("elsewhere"),
+		"post its checks": checks, "register another node's checks": service("m", "understudy-o"),
+		"announce its role": announce, "announce a runner": service("m", "runners"), "register any service": service("m", "web"),
+		"create a session": session("m"), "create another node's session": session("o"),
 		"see health": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
 			h, err := c.Checks.Health(ctx)
 			if err == nil && len(h) == 0 {
@@ -149,11 +149,11 @@ func TestTokensOfDaemons(t *testing.T) {
 			return err
 		},
 		"reload the agent": func(ctx context.Context, c *registry.Client, _ *api.Client) error { return c.Agent.Reload(ctx) },
-		"look at Raft": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
+		"read the Raft configuration": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
 			_, err := c.Raft.Servers(ctx)
 			return err
 		},
-		"read keys of gossip": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
+		"read the gossip keys": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
 			_, err := raw.Operator().KeyringList(nil)
 			if err != nil && !refused(err) {
 				err = nil // there is no keyring without encryption
@@ -164,7 +164,7 @@ func TestTokensOfDaemons(t *testing.T) {
 			_, _, err := raw.ACL().TokenList(nil)
 			return err
 		},
-		"make tokens": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
+		"create tokens": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
 			_, _, err := raw.ACL().TokenCreate(&api.ACLToken{}, nil)
 			return err
 		},
@@ -178,40 +178,40 @@ func TestTokensOfDaemons(t *testing.T) {
 		{"m", registry.HolderAgent, []string{"see health", "see members"}}, // its own
 		{"m", registry.HolderDNS, []string{"see health", "see members"}},
 		{"m", registry.HolderCheckRunner, []string{"read the state", "post its checks", "see health", "see members"}},
-		{"m", registry.HolderConsulWatcher, []string{"read the state", "see health", "see members", "reload the agent", "look at Raft"}},
+		{"m", registry.HolderConsulWatcher, []string{"read the state", "see health", "see members", "reload the agent", "read the Raft configuration"}},
 		{"m", registry.HolderFileSync, []string{"read the state", "write events"}},
-		{"m", registry.HolderHandlerRunner, []string{"read the state", "name the active", "write the leader", "write the sync set", "write events",
-			"read join tokens", "announce its role", "make a session", "make a session of another", "see health", "see members", "reload the agent"}}, // a renewal needs the same permission
-		{"m", registry.HolderOperator, []string{"read the state", "name the active", "write the leader", "write the sync set", "write options", "write its own node",
-			"write another node", "remove a node", "write events", "read join tokens", "make join tokens", "see health",
-			"see members", "look at Raft", "read keys of gossip", "list tokens", "make tokens"}},
+		{"m", registry.HolderHandlerRunner, []string{"read the state", "write the elected key", "write the leader key", "write the sync set", "write events",
+			"read join tokens", "announce its role", "create a session", "create another node's session", "see health", "see members", "reload the agent"}}, // a renewal needs the same permission
+		{"m", registry.HolderOperator, []string{"read the state", "write the elected key", "write the leader key", "write the sync set", "write options", "write its own node",
+			"write another node", "remove a node", "write events", "read join tokens", "create join tokens", "see health",
+			"see members", "read the Raft configuration", "read the gossip keys", "list tokens", "create tokens"}},
 		{"r", registry.HolderHandlerRunner, []string{"read the state", "announce a runner", "see health", "see members"}},
 		{"r", registry.HolderConsulWatcher, []string{"read the state", "see health", "see members"}},
 		{"r", registry.HolderFileSync, []string{"read the state"}},
-		{"r", registry.HolderOperator, []string{"read the state", "see health", "see members", "look at Raft"}},
+		{"r", registry.HolderOperator, []string{"read the state", "see health", "see members", "read the Raft configuration"}},
 	} {
 		t.Run(who.node+" "+string(who.holder), func(t *testing.T) {
 			c, raw := g.as(t, who.node, who.holder)
 			allowed := map[string]bool{}
 			for _, what := range who.may {
 				if acts[what] == nil {
-					t.Fatalf("there is no act %q", what)
+					t.Fatalf("unknown operation %q", what)
 				}
 				allowed[what] = true
 			}
 			for what, try := range acts {
 				switch err := try(t.Context(), c, raw); {
 				case allowed[what] && err != nil:
-					t.Errorf("may not %s: %v", what, err)
+					t.Errorf("%s: got %v, want it allowed", what, err)
 				case !allowed[what] && !refused(err):
-					t.Errorf("may %s: %v", what, err)
+					t.Errorf("%s: got %v, want it refused", what, err)
 				}
 			}
 		})
 	}
 	// DNS queries carry no token, so the agent uses its DNS token.
 	if list, err := registrytest.Lookup(t.Context(), g.Config.DNSAddress(), cluster.RoleActive); err != nil || len(list) != 1 {
-		t.Errorf("DNS names %v, %v", list, err)
+		t.Errorf("DNS returned %v, %v; want one active node", list, err)
 	}
 }
 
@@ -243,7 +243,7 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	v, err := c.Store.View(ctx)
 	check(t, err)
 	if v.Removed["m"].By != "o" || len(v.Nodes) != 0 {
-		t.Errorf("it reads %+v", v)
+		t.Errorf("the removed node reads %+v, want its tombstone and no members", v)
 	}
 	check(t, c.Agent.Reload(ctx))
 
@@ -251,19 +251,19 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	now := secrets()
 	check(t, by.ACL.Grant(ctx, cluster.Node{Name: "m", Kind: cluster.Manager}, now))
 	if err := view(ctx, c, raw); !refused(err) {
-		t.Errorf("with the token from before: %v", err)
+		t.Errorf("the old token: got %v, want it refused", err)
 	}
 	g.secrets["m"] = now
 	c, raw = g.as(t, "m", registry.HolderHandlerRunner)
 	check(t, put("understudy/leader")(ctx, c, raw))
 	if before[registry.HolderAgent] == now[registry.HolderAgent] {
-		t.Error("secrets are made twice")
+		t.Error("the new secret equals the old one")
 	}
 
 	// An operator can remove the local node.
 	check(t, by.ACL.Revoke(ctx, "o"))
 	if _, err := by.Raft.Servers(ctx); !refused(err) {
-		t.Errorf("it looks at Raft: %v", err)
+		t.Errorf("a revoked operator token: got %v, want it refused", err)
 	}
 }
 
@@ -305,14 +305,14 @@ func TestTokensOfAdmission(t *testing.T) {
 	check(t, admission.ACL.Grant(ctx, n, made))
 	delete(made, registry.HolderDNS)
 	if err := admission.ACL.Grant(ctx, n, made); err == nil {
-		t.Error("a node without all tokens is let in")
+		t.Error("Grant accepted a node without all its tokens")
 	}
 	if _, err := admission.Store.View(ctx); err != nil {
 		t.Error(err)
 	}
 	check(t, g.root.Store.RemoveNode(ctx, "n", "m")) // and with it the join token that it has used
 	if _, err := admission.Events.List(ctx, now); !refused(err) {
-		t.Errorf("after its end: %v", err)
+		t.Errorf("after the join token was deleted: got %v, want the admission token refused", err)
 	}
 }
 
@@ -336,7 +336,7 @@ func TestTokensWithoutLeader(t *testing.T) {
 		check(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
 	}
 	if took := time.Since(start); took > time.Second {
-		t.Errorf("100 posts took %s", took)
+		t.Errorf("100 posts took %s, want at most 1s", took)
 	}
 	watcher, _ := g.as(t, "m", registry.HolderConsulWatcher)
 	if _, known, err := watcher.Raft.LeaderHeard(ctx); err != nil || known {

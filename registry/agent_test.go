@@ -119,24 +119,24 @@ func TestAgentConfigHasRequiredSettings(t *testing.T) {
 	no := func(b *bool) bool { return b != nil && !*b }
 	for what, kept := range map[string]bool{
 		"the API is for this host alone":    got.ClientAddr == "127.0.0.1" && c.APIAddress() == "127.0.0.1:8500",
-		"only DNS speaks in clear":          got.Ports.HTTP == -1 && got.Ports.DNS == 8600 && got.Ports.GRPC == -1,
+		"only DNS is unencrypted":           got.Ports.HTTP == -1 && got.Ports.DNS == 8600 && got.Ports.GRPC == -1,
 		"the API speaks HTTPS":              got.Ports.HTTPS == 8500,
-		"both sides are verified":           got.TLS.Defaults.In && got.TLS.Defaults.Out && got.TLS.RPC.Hostname,
+		"client and server are verified":    got.TLS.Defaults.In && got.TLS.Defaults.Out && got.TLS.RPC.Hostname,
 		"a stop does not leave the cluster": no(got.LeaveOnTerminate),
 		"a dead server stays a member":      no(got.Autopilot.Cleanup),
 		"sessions may end within seconds":   got.SessionTTLMin == "500ms",
-		"the first node waits for nobody":   got.BootstrapExpect == 1,
-		"no check ends in a mere election":  hold > 0 && hold < shortest,
+		"the first node bootstraps alone":   got.BootstrapExpect == 1,
+		"a Raft election expires no check":  hold > 0 && hold < shortest,
 	} {
 		if !kept {
-			t.Errorf("broken: %s:\n%s", what, text)
+			t.Errorf("the configuration does not ensure that %s:\n%s", what, text)
 		}
 	}
 	joiner(&c)
 	text, err = c.JSON()
 	check(t, err)
 	if strings.Contains(string(text), "bootstrap") {
-		t.Errorf("a joining node could make a cluster of its own:\n%s", text)
+		t.Errorf("a joining node could bootstrap its own cluster:\n%s", text)
 	}
 	c.Address = "127.0.0.12"
 	if a := c.APIAddress(); a != "127.0.0.12:8500" {

@@ -69,7 +69,7 @@ func TestThreeServersWithTLS(t *testing.T) {
 
 	n1 := newMember(t, ca, "n1", "127.10.1.11", nil)
 	c1 := n1.client(t)
-	await(t, "the first server leads", func() bool { _, err := c1.Store.View(ctx); return err == nil })
+	await(t, "the first server is Consul's leader", func() bool { _, err := c1.Store.View(ctx); return err == nil })
 	check(t, c1.Raft.EnsureAutopilot(ctx))
 	check(t, c1.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
 
@@ -94,7 +94,7 @@ func TestThreeServersWithTLS(t *testing.T) {
 	t.Run("a failed check frees the lock for the others", func(t *testing.T) { checkFreesLock(ctx, t, c1, c3) })
 	t.Run("the lock outlives a restart of the agent", func(t *testing.T) { lockOutlivesAgent(ctx, t, n1, c1, c2) })
 	t.Run("the lock outlives the Raft leader", func(t *testing.T) { lockOutlivesRaftLeader(ctx, t, n2, c1, c3) })
-	t.Run("a lost member is joined anew", func(t *testing.T) { lostIsJoined(ctx, t, n3, c1) })
+	t.Run("a failed member is joined again", func(t *testing.T) { lostIsJoined(ctx, t, n3, c1) })
 	t.Run("a member is removed", func(t *testing.T) { memberIsRemoved(ctx, t, n3, c1) })
 	t.Run("without a majority", func(t *testing.T) { withoutMajority(ctx, t, n2, c1) })
 }
@@ -116,16 +116,16 @@ func strangerIsRefused(t *testing.T, n *member) {
 	check(t, err)
 	defer c.Close()
 	if _, err := c.Store.View(t.Context()); err == nil {
-		t.Error("a certificate of another CA was let in")
+		t.Error("a certificate of another CA was accepted")
 	}
 }
 
 func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client) {
 	check(t, c1.Raft.Transfer(ctx, "n2"))
-	await(t, "n2 leads", func() bool { who, ok, _ := c3.Raft.Leader(ctx); return ok && who == "n2" })
+	await(t, "n2 is Consul's leader", func() bool { who, ok, _ := c3.Raft.Leader(ctx); return ok && who == "n2" })
 	for _, c := range []*registry.Client{c1, c3} {
 		since := time.Now()
-		await(t, "n2 is heard from then on", func() bool {
+		await(t, "the leader n2 is heard again", func() bool {
 			heard, known, err := c.Raft.LeaderHeard(ctx)
 			return err == nil && known && heard.After(since)
 		})
@@ -150,19 +150,19 @@ func locked(ctx context.Context, t *testing.T, c *registry.Client, node string) 
 	return lease
 }
 
-func checkFreesLock(ctx context.Context, t *testing.T, holder, other *registry.Client) {
-	locked(ctx, t, holder, "n1")
+func checkFreesLock(ctx context.Context, t *testing.T, owner, other *registry.Client) {
+	locked(ctx, t, owner, "n1")
 	w := watch(t, other)
 	if v := next(t, "first view", w.views); !v.Leader.Held {
-		t.Fatalf("leader: %+v", v.Leader)
+		t.Fatalf("unexpected leader key: %+v", v.Leader)
 	}
 	start := time.Now()
-	check(t, holder.Checks.Post(ctx, cluster.CheckAnswer, false, "killed"))
+	check(t, owner.Checks.Post(ctx, cluster.CheckAnswer, false, "killed"))
 	if v := next(t, "the free lock", w.views); v.Leader.Held {
-		t.Errorf("leader: %+v", v.Leader)
+		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
 	t.Logf("from the failed check to another node's watch: %s", time.Since(start))
-	check(t, holder.Checks.Post(ctx, cluster.CheckAnswer, true, "back"))
+	check(t, owner.Checks.Post(ctx, cluster.CheckAnswer, true, "back"))
 }
 
 func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other *registry.Client) {
@@ -181,14 +181,14 @@ func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other 
 	v, err := other.Store.View(ctx)
 	check(t, err)
 	if v.Leader.Session != lease.ID() {
-		t.Errorf("leader: %+v", v.Leader)
+		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
 	check(t, lease.Release(ctx))
 }
 
 func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c3 *registry.Client) {
 	check(t, c1.Raft.Transfer(ctx, "n2"))
-	await(t, "n2 leads", func() bool { who, ok, _ := c1.Raft.Leader(ctx); return ok && who == "n2" })
+	await(t, "n2 is Consul's leader", func() bool { who, ok, _ := c1.Raft.Leader(ctx); return ok && who == "n2" })
 	lease := locked(ctx, t, c1, "n1")
 	w := watch(t, c3)
 	next(t, "first view", w.views)
@@ -217,12 +217,12 @@ func lostIsJoined(ctx context.Context, t *testing.T, m *member, other *registry.
 		return slices.Contains(names, m.name)
 	}
 	if lost() {
-		t.Fatal(m.name + " is lost although it runs")
+		t.Fatal(m.name + " counts as failed although it runs")
 	}
 	m.Kill()
-	await(t, m.name+" is lost", lost)
+	await(t, m.name+" counts as failed", lost)
 	if err := other.Gossip.Join(ctx, m.Config.Address); err == nil {
-		t.Error("a member was joined that does not run")
+		t.Error("JoinMember succeeded for a member that is down")
 	}
 	conf := m.Config
 	check(t, os.RemoveAll(filepath.Join(conf.DataDir, "serf")))
@@ -243,7 +243,7 @@ func memberIsRemoved(ctx context.Context, t *testing.T, n3 *member, c1 *registry
 	health, err := c1.Checks.Health(ctx)
 	check(t, err)
 	if len(servers) != 2 || len(health) != 2 {
-		t.Errorf("left: %+v, health of %d nodes", servers, len(health))
+		t.Errorf("got the servers %+v and the health of %d nodes, want two each", servers, len(health))
 	}
 }
 
@@ -265,7 +265,7 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	await(t, "a read says that there is no leader", func() bool {
 		_, err := c1.Store.View(ctx)
 		if err == nil {
-			t.Fatal("read without a leader")
+			t.Fatal("View succeeded without a leader")
 		}
 		return errors.Is(err, registry.ErrUnavailable)
 	})

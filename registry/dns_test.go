@@ -51,7 +51,7 @@ func testAnnounce(t *testing.T, f *fixture) {
 		oneOf(t, f.server, role)
 	}
 	if port, err := registrytest.LookupPort(ctx, f.server.Config.DNSAddress(), cluster.RoleActive); err != nil || port != 5432 {
-		t.Errorf("SRV says port %d, %v", port, err)
+		t.Errorf("SRV returned port %d, %v; want 5432", port, err)
 	}
 
 	// A failing health check, such as the one for files, does not remove the node from DNS.
@@ -62,22 +62,22 @@ func testAnnounce(t *testing.T, f *fixture) {
 
 	// The next announcement repairs a check that fails only on the servers.
 	f.fails(t, &api.AgentCheck{CheckID: "service:understudy-role", Name: "Service 'understudy' check", ServiceID: "understudy-role"})
-	await(t, "nobody is named", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
+	await(t, "DNS returns no active node", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
 	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, long))
 	oneOf(t, f.server, cluster.RoleActive)
 
 	// A restarted agent remembers the announcement, but treats it as failed until it is refreshed.
 	f.server.Restart()
-	await(t, "the agent has told the servers", func() bool {
+	await(t, "the agent has synced with the servers", func() bool {
 		check(t, f.Agent.KeepAnnounced(ctx))
 		return len(named(t, f.server, cluster.RoleActive)) == 1
 	})
 
 	// DNS omits a node that stops refreshing its announcement.
 	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, 200*time.Millisecond))
-	await(t, "its TTL is over", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
+	await(t, "the announcement expires", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
 	check(t, f.Agent.KeepAnnounced(ctx))
-	await(t, "it is back", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 1 })
+	await(t, "the node is back in DNS", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 1 })
 }
 
 // A server that is cut off from the majority soon returns no nodes, because its data may be stale.
@@ -93,7 +93,7 @@ func TestDNSWithoutMajority(t *testing.T) {
 	oneOf(t, first, cluster.RoleActive)
 	oneOf(t, other, cluster.RoleNone)
 	other.Kill()
-	await(t, "the one that is left names nobody", func() bool {
+	await(t, "the remaining server answers no DNS query", func() bool {
 		try, cancel := context.WithTimeout(ctx, deadline)
 		defer cancel()
 		_, err := registrytest.Lookup(try, first.Config.DNSAddress(), cluster.RoleActive)

@@ -34,7 +34,7 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 			return err == nil && slices.Equal(got, names)
 		}
 	}
-	await(t, "all are there", alive("a", "b", "c"))
+	await(t, "all three are alive", alive("a", "b", "c"))
 
 	// Interrupt one rotation halfway, then complete one with another key.
 	half, key := certs.GossipKey(), certs.GossipKey()
@@ -48,19 +48,19 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 	rings, err := rawClient(t, a).Operator().KeyringList(nil)
 	check(t, err)
 	if len(rings) != 1 || len(rings[0].Keys) != 1 || rings[0].Keys[key] != 3 || rings[0].PrimaryKeys[key] != 3 {
-		t.Errorf("the keys are %+v", rings)
+		t.Errorf("got the keyrings %+v, want only the new key on three members", rings)
 	}
 
 	// b's configuration still has the old key, but its keyring has the new one.
 	b.Restart()
 	await(t, "b is back", alive("a", "b", "c"))
 	d := registrytest.StartWith(t, conf("d", "127.10.1.74", key))
-	await(t, "whoever has the new key gets in", alive("a", "b", "c", "d"))
+	await(t, "an agent with the new key joins", alive("a", "b", "c", "d"))
 	e := conf("e", "127.10.1.75", former)
 	e.Bootstrap, e.Join = true, nil // a cluster of its own, for want of a better way to see it start
 	stranger := registrytest.StartWith(t, e)
 	if err := stranger.Client().Gossip.Join(ctx, a.Config.Address); err == nil {
-		t.Error("the former key lets in")
+		t.Error("an agent with the old key could join")
 	}
 	if !alive("a", "b", "c", "d")() {
 		t.Error("a stranger is among the members")
@@ -68,9 +68,9 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 
 	// An agent that is down would miss the next key.
 	third.Kill()
-	await(t, "c is missed", alive("a", "b", "d"))
+	await(t, "c counts as failed", alive("a", "b", "d"))
 	d.Kill()
 	if err := c.Gossip.UseKey(ctx, certs.GossipKey()); err == nil {
-		t.Error("a key that nobody has is used")
+		t.Error("UseGossipKey accepted a key that no member has")
 	}
 }

@@ -67,7 +67,7 @@ func testLockHeld(t *testing.T, f *fixture) {
 		t.Errorf("session: %+v", s)
 	}
 	if v := f.view(t); !v.Leader.Held || v.Leader.Node != "a" || v.Leader.Session != lease.ID() {
-		t.Errorf("leader: %+v", v.Leader)
+		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
 }
 
@@ -110,7 +110,7 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	want(t, lease.Renew(ctx), registry.ErrSessionGone)
 	want(t, lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true}), registry.ErrSessionGone)
 	if v := f.view(t); v.Leader.Node != "a" || v.Leader.Ready {
-		t.Errorf("the last leader is not on record: %+v", v.Leader)
+		t.Errorf("the leader key must name the former active node as not ready: %+v", v.Leader)
 	}
 	want(t, f.Lock.CheckHealth(ctx, bound), registry.ErrCheckFailing)
 	_, err = f.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
@@ -156,7 +156,7 @@ func testLockBound(t *testing.T, f *fixture) {
 	want(t, free.Bind(ctx, bound), registry.ErrCheckFailing)
 	check(t, free.Renew(ctx))
 	if l := f.view(t).Leader; !l.Held || l.Session != free.ID() {
-		t.Errorf("leader: %+v", l)
+		t.Errorf("unexpected leader key: %+v", l)
 	}
 }
 
@@ -182,17 +182,17 @@ func testLockBoundUnheard(t *testing.T, f *fixture) {
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
 	for _, done := range []bool{false, true} {
-		way := cutter(t, f.server, done)
-		through, err := registry.Open(registry.Config{Address: way.address, Token: f.server.Token})
+		proxy := cutter(t, f.server, done)
+		through, err := registry.Open(registry.Config{Address: proxy.address, Token: f.server.Token})
 		check(t, err)
 		lease, err := through.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, nil)
 		check(t, err)
 		before := lease.ID()
-		way.cut.Store(true)
+		proxy.cut.Store(true)
 		if lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 4}) == nil || lease.Bind(ctx, bound) == nil {
 			t.Fatal("the answer was not lost")
 		}
-		way.cut.Store(false)
+		proxy.cut.Store(false)
 		check(t, lease.Renew(ctx))
 		l := f.view(t).Leader
 		if !l.Held || l.Session != lease.ID() || (l.Session != before) != done {
@@ -200,11 +200,11 @@ func testLockBoundUnheard(t *testing.T, f *fixture) {
 		}
 		check(t, lease.Bind(ctx, bound))
 		if bound := f.view(t).Leader; bound.Ready != done || (bound.Timeline == 4) != done {
-			t.Errorf("done %v: what was written has become %+v", done, bound)
+			t.Errorf("done %v: Bind changed the leader key to %+v", done, bound)
 		}
 		check(t, lease.Release(ctx))
 		if f.view(t).Leader.Held {
-			t.Error("held after its release")
+			t.Error("the lock is still held after Release")
 		}
 	}
 }
@@ -255,7 +255,7 @@ func testSessionNotKnownYet(t *testing.T, f *fixture) {
 	want(t, c.Lock.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
 }
 
-// way is a proxy to Consul's API that can drop transactions or their responses.
+// lossyProxy is a proxy to Consul's API that can drop transactions or their responses.
 type way struct {
 	address string
 	cut     atomic.Bool
@@ -286,7 +286,7 @@ func testLockExpires(t *testing.T, f *fixture) {
 	start := time.Now()
 	lease := f.acquire(t, short)
 	if lease.TTL() != time.Second {
-		t.Errorf("TTL %s", lease.TTL())
+		t.Errorf("the TTL is %s, want 1s", lease.TTL())
 	}
 	await(t, "the session expires", func() bool { return !f.view(t).Leader.Held })
 	took := time.Since(start)
@@ -329,7 +329,7 @@ func testRelease(t *testing.T, f *fixture) {
 	check(t, lease.Renew(ctx))
 	check(t, lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 4}))
 	if l := f.view(t).Leader; !l.Ready || !l.Held || l.Timeline != 4 {
-		t.Errorf("leader: %+v", l)
+		t.Errorf("unexpected leader key: %+v", l)
 	}
 	check(t, lease.Release(ctx))
 	check(t, lease.Release(ctx))
@@ -338,7 +338,7 @@ func testRelease(t *testing.T, f *fixture) {
 	}
 	want(t, lease.Update(ctx, cluster.Leader{Node: "a"}), registry.ErrSessionGone)
 	if n := len(f.sessions(t)); n != 0 {
-		t.Errorf("%d sessions are left", n)
+		t.Errorf("%d sessions are left, want 0", n)
 	}
 	f.acquire(t, long)
 }
@@ -356,23 +356,23 @@ func testChecks(t *testing.T, f *fixture) {
 
 	// The servers disagree with the agent, which believes that it is in sync.
 	node := f.server.Config.Name
-	told := func(wanted bool) func() bool {
+	inSync := func(wanted bool) func() bool {
 		return func() bool { got, err := f.Checks.InSync(ctx, node); return err == nil && got == wanted }
 	}
 	// An agent that still has to sync a check's output would repair this by itself.
 	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
-	await(t, "the text is told", func() bool { return f.health(t)["postgres-answer"].Output == "answers" })
-	await(t, "all is told", told(true))
+	await(t, "the servers have the output", func() bool { return f.health(t)["postgres-answer"].Output == "answers" })
+	await(t, "the checks are in sync", inSync(true))
 	f.outdated(t, cluster.CheckAnswer)
-	if !told(false)() || f.health(t)["postgres-answer"].OK {
-		t.Errorf("the servers have %+v", f.health(t))
+	if !inSync(false)() || f.health(t)["postgres-answer"].OK {
+		t.Errorf("the servers have %+v, want a failing check that is out of sync", f.health(t))
 	}
 	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
-	if !told(false)() {
-		t.Error("a post that is the same as the last was told")
+	if !inSync(false)() {
+		t.Error("an unchanged post was synced to the servers")
 	}
 	f.checks(t)
-	await(t, "registering again tells them", told(true))
+	await(t, "registering again syncs the checks", inSync(true))
 	if !f.health(t)["postgres-answer"].OK {
 		t.Error("the check does not pass")
 	}

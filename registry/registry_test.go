@@ -30,7 +30,7 @@ func TestRegistry(t *testing.T) {
 	}{
 		{"empty store is no cluster", testEmptyStore},
 		{"cluster is created once", testCreateCluster},
-		{"options are laid over", testOptions},
+		{"options are merged", testOptions},
 		{"a pause is kept until it ends", testPause},
 		{"nodes are added, updated and removed", testNodes},
 		{"concurrent updates of a node all count", testConcurrentUpdates},
@@ -43,14 +43,14 @@ func TestRegistry(t *testing.T) {
 		{"lock is only for the assigned", testLockAssigned},
 		{"lock frees when a check fails", testLockFailedCheck},
 		{"lock is bound without being free", testLockBound},
-		{"lock is bound unheard", testLockBoundUnheard},
+		{"lock is bound although the answer is lost", testLockBoundUnheard},
 		{"lock frees when the session expires", testLockExpires},
 		{"commands retry", testRetry},
 		{"a session is not known yet", testSessionNotKnownYet},
 		{"lock can be adopted", testAdopt},
 		{"lock is written and released", testRelease},
 		{"checks keep their state", testChecks},
-		{"DNS names the node by its role", testAnnounce},
+		{"DNS returns the node by its role", testAnnounce},
 		{"events are bounded", testEvents},
 		{"events are watched", testWatchEvents},
 		{"tokens", testTokens},
@@ -137,7 +137,7 @@ func await(t *testing.T, what string, f func() bool) {
 	end := time.Now().Add(deadline)
 	for !f() {
 		if time.Now().After(end) {
-			t.Fatalf("waited %s in vain: %s", deadline, what)
+			t.Fatalf("timed out after %s waiting for: %s", deadline, what)
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
@@ -245,7 +245,7 @@ func testConcurrentUpdates(t *testing.T, f *fixture) {
 	}
 	all.Wait()
 	if got := f.view(t).Nodes["n1"].PostgresVer; got != 8 {
-		t.Errorf("%d of 8 updates are there", got)
+		t.Errorf("only %d of 8 updates were applied", got)
 	}
 }
 
@@ -260,7 +260,7 @@ func testElected(t *testing.T, f *fixture) {
 		t.Fatal(ok, err)
 	}
 	if ok, err := set(0, "b", 2); ok || err != nil {
-		t.Fatalf("an assignment that was not known was replaced: %v %v", ok, err)
+		t.Fatalf("SetElected replaced an assignment that it had not seen: %v %v", ok, err)
 	}
 	index := f.view(t).ElectedIndex
 	_, err = set(index, "b", 1)
@@ -278,7 +278,7 @@ func testElected(t *testing.T, f *fixture) {
 		}()
 	}
 	if first, second := <-results, <-results; first == second {
-		t.Errorf("both electors were told %v", first)
+		t.Errorf("both elections returned %v, want exactly one to succeed", first)
 	}
 }
 
@@ -294,19 +294,19 @@ func testSync(t *testing.T, f *fixture) {
 		return ok
 	}
 	if !write(0) || f.view(t).Sync.K != 1 {
-		t.Error("not written")
+		t.Error("SetSync did not write the first set")
 	}
 	index := f.view(t).SyncIndex
 	set.K = 0
 	if write(0) || write(index-1) {
-		t.Error("overwritten unseen")
+		t.Error("SetSync succeeded with a stale index")
 	}
 	if !write(index) || f.view(t).Sync.K != 0 {
-		t.Error("not changed")
+		t.Error("SetSync did not change the set")
 	}
 	again := f.view(t).SyncIndex
 	if !write(again) || write(again) {
-		t.Error("the same set does not stand in the way of a write that was begun before")
+		t.Error("rewriting the same set must advance the index, so that an older write fails")
 	}
 	check(t, lease.Release(ctx))
 	_, err = f.Store.SetSync(ctx, lease.ID(), f.view(t).SyncIndex, set)
@@ -364,7 +364,7 @@ func testEvents(t *testing.T, f *fixture) {
 	late, err := f.Events.List(ctx, first.At)
 	check(t, err)
 	if len(late) != 3 {
-		t.Errorf("%d events since the third last", len(late))
+		t.Errorf("%d events since the third last, want 3", len(late))
 	}
 }
 

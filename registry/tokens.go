@@ -121,7 +121,7 @@ func (c *Tokens) Revoke(ctx context.Context, id string) error {
 	return nil
 }
 
-// Use redeems a token for one node. Only one of several concurrent callers succeeds, and only
+// Use uses up a token for one node. Only one of several concurrent callers succeeds, and only
 // if no member has its name. The same node with the same key can use the token again, even after it
 // expires, to resume an interrupted join. matches compares the secret with the stored hash.
 //

@@ -26,7 +26,7 @@ func testTokens(t *testing.T, f *fixture) {
 		check(t, f.Tokens.Create(t.Context(), token)) // a retry after a lost response
 		token.SecretHash = "other"
 		if f.Tokens.Create(t.Context(), token) == nil {
-			t.Error("an id was used twice")
+			t.Error("CreateToken accepted the same ID with another secret")
 		}
 	}
 	for _, step := range []struct {
@@ -81,7 +81,7 @@ func testTokenNameInUse(t *testing.T, f *fixture) {
 	tokens, err := f.Tokens.List(t.Context())
 	check(t, err)
 	if tokens[1].Used != nil {
-		t.Error("the refused attempt spent the token")
+		t.Error("the refused attempt used up the token")
 	}
 }
 
@@ -119,6 +119,6 @@ func testTokenRace(t *testing.T, f *fixture) {
 	}
 	all.Wait()
 	if wins != 1 {
-		t.Errorf("%d nodes were let in", wins)
+		t.Errorf("%d nodes used the token, want 1", wins)
 	}
 }

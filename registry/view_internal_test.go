@@ -11,9 +11,9 @@ func TestNextIndex(t *testing.T) {
 		asked, got, want uint64
 	}{
 		{"first answer", 0, 7, 7},
-		{"it moved on", 7, 9, 9},
-		{"it stayed: perhaps a restore ended the poll", 7, 7, 0},
-		{"it went back: the store was made anew", 7, 3, 0},
+		{"the index grew", 7, 9, 9},
+		{"the index is unchanged: perhaps a restore ended the poll", 7, 7, 0},
+		{"the index went back: the store was recreated", 7, 3, 0},
 		{"no index at all must not end in a busy loop", 0, 0, 1},
 	} {
 		if got := nextIndex(test.asked, test.got); got != test.want {
@@ -25,9 +25,9 @@ func TestNextIndex(t *testing.T) {
 // A long poll must end by itself before its deadline does.
 func TestPollLimit(t *testing.T) {
 	if got := pollLimit(0, time.Second); got != time.Second {
-		t.Errorf("a read that does not wait has %s", got)
+		t.Errorf("a non-blocking read has the limit %s, want 1s", got)
 	}
 	if got := pollLimit(1, time.Second); got <= pollWait+pollWait/16 {
-		t.Errorf("a poll of %s has %s", pollWait, got)
+		t.Errorf("a poll of %s has the limit %s, want more than the poll and its jitter", pollWait, got)
 	}
 }

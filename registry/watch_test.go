@@ -29,7 +29,7 @@ func watch(t *testing.T, c *registry.Client) watched {
 		done <- c.Store.Watch(ctx, func(v cluster.View) { w.views <- v }, func(err error) {
 			var u *registry.Unreachable
 			if !errors.As(err, &u) {
-				t.Errorf("reported %T", err)
+				t.Errorf("Watch reported %T, want *registry.Unreachable", err)
 			}
 			w.failures <- u
 		})
@@ -47,7 +47,7 @@ func next[T any](t *testing.T, what string, c <-chan T) T {
 	case v := <-c:
 		return v
 	case <-time.After(deadline):
-		t.Fatalf("waited %s in vain: %s", deadline, what)
+		t.Fatalf("timed out after %s waiting for: %s", deadline, what)
 		panic("unreachable")
 	}
 }
@@ -74,11 +74,11 @@ func testWatch(t *testing.T, f *fixture) {
 	f.checks(t)
 	lease := f.acquire(t, long)
 	if v := next(t, "the lock", w.views); !v.Leader.Held {
-		t.Errorf("leader: %+v", v.Leader)
+		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
 	check(t, lease.Bind(ctx, bound))
 	if v := next(t, "the lock, bound", w.views); !v.Leader.Held || v.Leader.Session != lease.ID() {
-		t.Errorf("leader: %+v", v.Leader)
+		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
 	check(t, f.Checks.Post(ctx, cluster.CheckPort, false, "down"))
 	if v := next(t, "the free lock", w.views); v.Leader.Held || v.Leader.Node != "a" {
@@ -134,10 +134,10 @@ func TestWatchThroughOutages(t *testing.T) {
 		t.Errorf("unreachable since %s, then since %s: %v", first.Since, second.Since, first.Err)
 	}
 	if _, err := f.Store.View(t.Context()); err == nil {
-		t.Error("a view of a server that is down")
+		t.Error("View succeeded although the server is down")
 	}
 	if len(w.views) != 0 {
-		t.Error("a view was handed over while the server was down")
+		t.Error("Watch delivered a view while the server was down")
 	}
 	server.Restart()
 	if v := next(t, "the view after the restart", w.views); v.Info == nil || v.Info.ID != start.Info.ID {
@@ -149,7 +149,7 @@ func TestWatchThroughOutages(t *testing.T) {
 		t.Errorf("view of the wiped store: %+v", v)
 	}
 	f.cluster(t)
-	if v := next(t, "what is written there", w.views); v.Info == nil {
+	if v := next(t, "the cluster in the wiped store", w.views); v.Info == nil {
 		t.Errorf("view after the wipe: %+v", v)
 	}
 }

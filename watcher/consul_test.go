@@ -78,7 +78,7 @@ func TestWatcherOnRealConsul(t *testing.T) {
 	}()
 
 	start := time.Now()
-	until(ctx, t, "the Raft leader leaves the active node", func() error {
+	waitUntil(ctx, t, "the Raft leader leaves the active node", func() error {
 		node, ok, err := client.Raft.Leader(ctx)
 		if err == nil && (!ok || node == active) {
 			err = errors.New("it is " + node)
@@ -86,12 +86,12 @@ func TestWatcherOnRealConsul(t *testing.T) {
 		return err
 	})
 	t.Logf("the Raft leader was moved after %s", time.Since(start).Round(10*time.Millisecond))
-	until(ctx, t, "majority", verdictIs(options.Verdict, cluster.Majority))
+	waitUntil(ctx, t, "majority", verdictIs(options.Verdict, cluster.Majority))
 
 	servers[1].Kill()
 	servers[2].Kill()
 	start = time.Now()
-	until(ctx, t, "minority", verdictIs(options.Verdict, cluster.Minority))
+	waitUntil(ctx, t, "minority", verdictIs(options.Verdict, cluster.Minority))
 	// The last contact was at most two rounds of probes before the kill.
 	if took := time.Since(start); took < time.Second {
 		t.Errorf("in the minority after %s, minority_after is 2s", took)
@@ -131,8 +131,8 @@ func verdictIs(file string, want cluster.Verdict) func() error {
 	}
 }
 
-// until waits for a condition.
-func until(ctx context.Context, t *testing.T, what string, holds func() error) {
+// waitUntil waits for a condition.
+func waitUntil(ctx context.Context, t *testing.T, what string, holds func() error) {
 	t.Helper()
 	for {
 		err := holds()
@@ -141,7 +141,7 @@ func until(ctx context.Context, t *testing.T, what string, holds func() error) {
 		}
 		select {
 		case <-ctx.Done():
-			t.Fatalf("waited in vain: %s: %v", what, err)
+			t.Fatalf("timed out waiting until %s: %v", what, err)
 		case <-time.After(20 * time.Millisecond):
 		}
 	}

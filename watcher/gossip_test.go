@@ -21,7 +21,7 @@ func TestLostMembersAreRejoined(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		if got := joined(); len(got) != 0 {
-			t.Errorf("joined %v, and nobody was lost", got)
+			t.Errorf("joined %v although no member had failed", got)
 		}
 		b.network.change(func() { b.network.failed = []string{"node1", "node2", "node3", "removed9"} })
 		time.Sleep(3 * time.Second)
@@ -38,7 +38,7 @@ func TestLostMembersAreRejoined(t *testing.T) {
 		joined()
 		time.Sleep(10 * time.Second)
 		if got := joined(); len(got) != 0 {
-			t.Errorf("joined %v, and nobody answers", got)
+			t.Errorf("joined %v although no member answers", got)
 		}
 	})
 }

@@ -126,7 +126,7 @@ func trio() cluster.View {
 	return v
 }
 
-type bench struct {
+type fixture struct {
 	Options
 	network *network
 	views   views
@@ -135,10 +135,10 @@ type bench struct {
 
 // healthyTrio returns node1 of three connected nodes. node2 is active, and node3 is Consul's
 // leader.
-func healthyTrio(t *testing.T) *bench {
+func healthyTrio(t *testing.T) *fixture {
 	dir := t.TempDir()
 	n := &network{peers: map[string]error{}, hang: map[string]bool{}, pass: map[string]bool{}, leader: "node3", outside: cluster.Yes}
-	b := &bench{network: n, views: make(views, 1), t: t}
+	b := &fixture{network: n, views: make(views, 1), t: t}
 	b.views <- trio()
 	b.Options = Options{
 		Node: "node1", Verdict: filepath.Join(dir, "verdict.json"), Members: filepath.Join(dir, "members.json"),
@@ -150,7 +150,7 @@ func healthyTrio(t *testing.T) *bench {
 }
 
 // run runs the watcher in the bubble until the function that it returns is called.
-func (b *bench) run() (stop func()) {
+func (b *fixture) run() (stop func()) {
 	ctx, cancel := context.WithCancel(b.t.Context())
 	ended := make(chan error)
 	go func() { ended <- Run(ctx, b.Options) }()
@@ -163,7 +163,7 @@ func (b *bench) run() (stop func()) {
 }
 
 // expect reads the verdict that the other daemons see.
-func (b *bench) expect(want cluster.Verdict) cluster.VerdictReport {
+func (b *fixture) expect(want cluster.Verdict) cluster.VerdictReport {
 	b.t.Helper()
 	got := b.report()
 	if got.Verdict != want {
@@ -175,7 +175,7 @@ func (b *bench) expect(want cluster.Verdict) cluster.VerdictReport {
 	return got
 }
 
-func (b *bench) report() cluster.VerdictReport {
+func (b *fixture) report() cluster.VerdictReport {
 	b.t.Helper()
 	synctest.Wait()
 	got, err := statefile.Read[cluster.VerdictReport](b.Verdict)
@@ -185,14 +185,14 @@ func (b *bench) report() cluster.VerdictReport {
 	return got
 }
 
-func (b *bench) cut() {
+func (b *fixture) cut() {
 	b.network.change(func() {
 		b.network.leader = ""
 		b.network.hang["node2"], b.network.hang["node3"] = true, true
 	})
 }
 
-func (b *bench) heal() {
+func (b *fixture) heal() {
 	b.network.change(func() { b.network.leader = "node3"; clear(b.network.hang) })
 }
 
@@ -354,7 +354,7 @@ func TestRaftLeaderIsMovedOffTheActive(t *testing.T) {
 			return slices.Clone(b.network.transfers)
 		}
 		if got := moved(); len(got) != 0 {
-			t.Fatalf("moved to %v off a standby", got)
+			t.Fatalf("moved Consul's leader to %v although it was on a standby", got)
 		}
 		v := trio()
 		v.Elected = cluster.Assignment{Node: "node1", Epoch: 2}
@@ -374,7 +374,7 @@ func TestRaftLeaderIsMovedOffTheActive(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 		if got := moved(); len(got) != 1 {
-			t.Errorf("moved again: %v", got)
+			t.Errorf("moved Consul's leader again: %v", got)
 		}
 	})
 }

@@ -10,7 +10,7 @@ import (
 
 // The agent reports a leader for three seconds after the cut, but minority_after counts from the
 // cut.
-func TestCountsFromTheLastSign(t *testing.T) {
+func TestCountsFromTheLastContact(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyTrio(t)
 		defer b.run()()

@@ -57,10 +57,10 @@ func TestOutsideNeedsSeveralMisses(t *testing.T) {
 	}
 }
 
-// leadingActive returns an active node that has long been Consul's leader, with two reachable
+// activeRaftLeader returns an active node that has long been Consul's leader, with two reachable
 // peers.
-func leadingActive() leadership {
-	return leadership{leads: true, active: true, since: noon.Add(-time.Hour), others: []string{"node2", "node3"}}
+func activeRaftLeader() leadership {
+	return leadership{isLeader: true, active: true, since: noon.Add(-time.Hour), others: []string{"node2", "node3"}}
 }
 
 func TestTarget(t *testing.T) {
@@ -69,8 +69,8 @@ func TestTarget(t *testing.T) {
 		change func(*leadership)
 		want   string
 	}{
-		{"leads and is active", func(*leadership) {}, "node2"},
-		{"does not lead", func(l *leadership) { l.leads = false }, ""},
+		{"Consul's leader is on the active node", func(*leadership) {}, "node2"},
+		{"not Consul's leader", func(l *leadership) { l.isLeader = false }, ""},
 		{"is not active", func(l *leadership) { l.active = false }, ""},
 		{"nobody else answers", func(l *leadership) { l.others = nil }, ""},
 		{"the active node has just changed", func(l *leadership) { l.since = noon.Add(-calmFor + 1) }, ""},
@@ -86,7 +86,7 @@ func TestTarget(t *testing.T) {
 			l.others, l.moves = []string{"node2"}, moves{noon.Add(-time.Hour), "node2", 1}
 		}, "node2"},
 	} {
-		l := leadingActive()
+		l := activeRaftLeader()
 		tc.change(&l)
 		if got := l.target(noon, calmFor); got != tc.want {
 			t.Errorf("%s: got %q, want %q", tc.name, got, tc.want)
@@ -162,12 +162,12 @@ func TestReachLoopback(t *testing.T) {
 		t.Errorf("reach %s: %s, want yes", host, got)
 	}
 	if got := dialDiscard(ctx, host); got != cluster.Yes {
-		t.Errorf("knock at %s: %s, want yes, because the connection is refused", host, got)
+		t.Errorf("probe of %s: %s, want yes, because the connection is refused", host, got)
 	}
 	past, cancel := context.WithDeadline(t.Context(), time.Now().Add(-time.Second))
 	defer cancel()
 	if got := dialDiscard(past, host); got != cluster.Unknown {
-		t.Errorf("knock without time: %s, want unknown", got)
+		t.Errorf("probe with an expired context: %s, want unknown", got)
 	}
 	if got := reachability(os.NewSyscallError("sendto", syscall.ENETUNREACH)); got != cluster.No {
 		t.Errorf("no route: %s, want no", got)

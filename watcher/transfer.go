@@ -24,11 +24,11 @@ type moves struct {
 
 // leadership is the input of the decision to move the Raft leader.
 type leadership struct {
-	leads  bool      // the local Consul server is the Raft leader
-	active bool      // this node is active and open to clients
-	since  time.Time // when the Raft leader or the active node last changed
-	others []string  // managers that answer, sorted
-	moves  moves
+	isLeader bool      // the local Consul server is the Raft leader
+	active   bool      // this node is active and open to clients
+	since    time.Time // when the Raft leader or the active node last changed
+	others   []string  // managers that answer, sorted
+	moves    moves
 }
 
 // target returns the manager to move the Raft leader to, or "" to leave it.
@@ -38,7 +38,7 @@ type leadership struct {
 // So it waits until nothing has changed for calm, backs off if it does not help, and tries the
 // managers in turn.
 func (l leadership) target(now time.Time, calm time.Duration) string {
-	if !l.leads || !l.active || len(l.others) == 0 || now.Sub(l.since) < calm {
+	if !l.isLeader || !l.active || len(l.others) == 0 || now.Sub(l.since) < calm {
 		return ""
 	}
 	if l.moves.count > 0 && now.Sub(l.moves.last) < backoff(l.moves.count) {
@@ -74,10 +74,10 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	defer w.mu.Unlock()
 	o := w.members.Options
 	l := leadership{
-		leads:  w.raft.has == cluster.Yes && w.raft.node == w.Node && now.Sub(w.raft.at) <= o.Stretch(freshFor),
-		active: w.active.self,
-		since:  latest(w.raft.from, w.active.from),
-		moves:  w.moves,
+		isLeader: w.raft.has == cluster.Yes && w.raft.node == w.Node && now.Sub(w.raft.at) <= o.Stretch(freshFor),
+		active:   w.active.self,
+		since:    latest(w.raft.from, w.active.from),
+		moves:    w.moves,
 	}
 	for _, n := range w.members.Managers {
 		contact := w.contacts[n.Name]

@@ -58,7 +58,7 @@ var judged = []struct {
 	{"an old answer is no answer", func(c *Observation, _ *Judgement) {
 		c.Contacts["node2"] = Contact{}.Next(noon.Add(-3*time.Second), ProbeAnswered)
 	}, cluster.Undecided, ""},
-	{"a peer that refuses is not there", func(c *Observation, _ *Judgement) {
+	{"a peer that refuses does not count", func(c *Observation, _ *Judgement) {
 		c.Contacts["node2"] = unreachable(ProbeRefused, noon)
 	}, cluster.Minority, ""},
 	{"nothing outside answers", func(c *Observation, _ *Judgement) {
@@ -320,7 +320,7 @@ func checkJudgement(t *testing.T, past string, before Judgement, leader cluster.
 		t.Errorf("%s: something was reached, or may have been", at)
 	}
 	if got.wasCutOff != (got.Verdict != cluster.Majority && (before.wasCutOff || wasCutOff)) {
-		t.Errorf("%s: forgot, or made up, a minority", at)
+		t.Errorf("%s: wasCutOff is wrong", at)
 	}
 	rank := slices.Index(worse, got.Verdict)
 	for i := range results {
@@ -356,10 +356,10 @@ func TestJudgeSequences(t *testing.T) {
 		{ProbeSilent, ProbeSilent, cluster.Yes, 2}, // the leader is gone, but the agent has not noticed
 		{ProbeSilent, ProbeSilent, cluster.Unknown, 0},
 	}
-	played, fell := 0, 0
+	played, minorities := 0, 0
 	sequence := make([]int, rounds)
 	for {
-		j, contacts, sign, silent := Judgement{}, map[string]Contact{}, -1, 0
+		j, contacts, lastContact, silent := Judgement{}, map[string]Contact{}, -1, 0
 		for i, kind := range sequence {
 			r, now := kinds[kind], noon.Add(time.Duration(i)*time.Second)
 			contacts["node2"], contacts["node3"] = contacts["node2"].Next(now, r.node2), contacts["node3"].Next(now, r.node3)
@@ -370,22 +370,22 @@ func TestJudgeSequences(t *testing.T) {
 			isCut := r.leader == cluster.No && r.node2 != ProbeAnswered && r.node2 != ProbeUnknown
 			switch {
 			case r.leader == cluster.Yes:
-				sign = max(sign, i-r.heard)
+				lastContact = max(lastContact, i-r.heard)
 			case !isCut || i == 0:
-				sign = i
+				lastContact = i
 			}
 			if i == 0 {
-				sign = 0 // contact before the first round is possible
+				lastContact = 0 // contact before the first round is possible
 			}
 			if silent++; r.node2 == ProbeAnswered {
 				silent = 0
 			}
-			want := isCut && i-sign >= lasts && silent >= 2
+			want := isCut && i-lastContact >= lasts && silent >= 2
 			if got := j.Verdict == cluster.Minority; got != want {
 				t.Fatalf("round %d of %v: %s (%s), want in the minority: %v", i, sequence, j.Verdict, j.Reason, want)
 			}
 			if want {
-				fell++
+				minorities++
 			}
 		}
 		played++
@@ -393,8 +393,8 @@ func TestJudgeSequences(t *testing.T) {
 			break
 		}
 	}
-	if played != 6*6*6*6*6*6 || fell == 0 {
-		t.Errorf("played %d sequences, %d times in the minority", played, fell)
+	if played != 6*6*6*6*6*6 || minorities == 0 {
+		t.Errorf("played %d sequences, %d times in the minority", played, minorities)
 	}
 }
 

@@ -23,12 +23,12 @@ type Answer struct {
 	Position wal.Position  `json:"position"` // durable end of its WAL
 	History  wal.History   `json:"history,omitempty"`
 	SystemID string        `json:"system_id"`
-	Complete cluster.Tri   `json:"complete"`          // its data directory is a complete copy
-	Problem  string        `json:"problem,omitempty"` // why it cannot be active now; empty if it can
-	Warning  string        `json:"warning,omitempty"` // why it should win only if no other node can
-	Files    cluster.Tri   `json:"files"`             // it has every file of the last active node
-	Lacks    int           `json:"lacks,omitempty"`   // how many file changes it lacks
-	Seen     wal.LSN       `json:"seen,omitempty"`    // last known end of the active node's WAL
+	Complete cluster.Tri   `json:"complete"`            // its data directory is a complete copy
+	NotReady string        `json:"not_ready,omitempty"` // why it cannot be active now; empty if it can
+	Warning  string        `json:"warning,omitempty"`   // why it should win only if no other node can
+	Files    cluster.Tri   `json:"files"`               // it has every file of the last active node
+	Lacks    int           `json:"lacks,omitempty"`     // how many file changes it lacks
+	Seen     wal.LSN       `json:"seen,omitempty"`      // last known end of the active node's WAL
 
 	// PromotedIn is the epoch of the promotion that created the node's timeline. It is zero once that
 	// promotion is known to have opened to clients.
@@ -157,7 +157,7 @@ func choose(b Ballot) Outcome {
 	strict.Answers = slices.Clone(b.Answers)
 	for i, a := range b.Answers {
 		if a.Node != b.Target && a.Partition == nil {
-			strict.Answers[i].Problem = cmp.Or(a.Problem, a.Warning)
+			strict.Answers[i].NotReady = cmp.Or(a.NotReady, a.Warning)
 		}
 	}
 	if out := chooseFurthest(strict); out.Winner != "" || out.CatchUpNode != "" && !b.Urgent {
@@ -343,8 +343,8 @@ func AbortedPromotion(v cluster.View, a Answer) string {
 // ineligibleReason returns why a node must not become active, or "".
 func ineligibleReason(b Ballot, a Answer) string {
 	switch {
-	case a.Problem != "":
-		return a.Problem
+	case a.NotReady != "":
+		return a.NotReady
 	case b.View.Nodes[a.Node].Kind != cluster.Manager:
 		return "it is a runner"
 	case b.View.Options(a.Node).Bool("no_failover"):

@@ -36,14 +36,14 @@ func TestElectRequestsWALCatchUp(t *testing.T) {
 		change func(*Ballot)
 		want   string
 	}{
-		"the furthest cannot be active": {func(b *Ballot) { b.Answers[0].Problem = "not ready" }, "c from b"},
+		"the furthest cannot be active": {func(b *Ballot) { b.Answers[0].NotReady = "not ready" }, "c from b"},
 		"the furthest can be active":    {func(*Ballot) {}, " from "},
-		"no eligible node":              {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].Problem = "not ready", "not ready" }, " from "},
+		"no eligible node":              {func(b *Ballot) { b.Answers[0].NotReady, b.Answers[1].NotReady = "not ready", "not ready" }, " from "},
 		"too few answers":               {func(b *Ballot) { b.Answers = b.Answers[:1] }, " from "},
-		"the WAL comes from a minority": {func(b *Ballot) { b.Answers[0].Problem, b.Answers[0].Partition = "not ready", &cluster.Partition{} }, " from "},
-		"the timelines may collide":     {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].PromotedIn = "not ready", 5 }, " from "},
+		"the WAL comes from a minority": {func(b *Ballot) { b.Answers[0].NotReady, b.Answers[0].Partition = "not ready", &cluster.Partition{} }, " from "},
+		"the timelines may collide":     {func(b *Ballot) { b.Answers[0].NotReady, b.Answers[1].PromotedIn = "not ready", 5 }, " from "},
 		"both are on the timeline of the latest promotion": {func(b *Ballot) {
-			b.Answers[0].Problem, b.Answers[0].PromotedIn, b.Answers[1].PromotedIn = "not ready", 5, 5
+			b.Answers[0].NotReady, b.Answers[0].PromotedIn, b.Answers[1].PromotedIn = "not ready", 5, 5
 		}, "c from b"},
 	} {
 		b := healthyTrio()
@@ -71,15 +71,15 @@ var elections = map[string]struct {
 		b.View.Elected, b.Answers = cluster.Assignment{Node: "c", Epoch: 6}, []Answer{answerAt("c", 100)}
 	}, "c", "furthest"},
 	"nobody answered": {func(b *Ballot) { b.Answers = nil }, "", "no node with a complete copy"},
-	"the furthest is not eligible, and the rest may lack commits": {func(b *Ballot) { b.Answers[0].Problem = "its unit x does not run" }, "", "that no eligible node has"},
-	"the furthest is not eligible, but another is as far":         {func(b *Ballot) { b.Answers[0].Problem, b.Answers[1].Position.LSN = "not ready", 200 }, "c", "furthest"},
+	"the furthest is not eligible, and the rest may lack commits": {func(b *Ballot) { b.Answers[0].NotReady = "its unit x does not run" }, "", "that no eligible node has"},
+	"the furthest is not eligible, but another is as far":         {func(b *Ballot) { b.Answers[0].NotReady, b.Answers[1].Position.LSN = "not ready", 200 }, "c", "furthest"},
 	"WAL that only the last active node has was never acknowledged": {func(b *Ballot) {
 		b.Answers = []Answer{answerAt("a", 300), answerAt("b", 200), answerAt("c", 100)}
-		b.Answers[0].Problem, b.Answers[2].Problem = "its unit x does not run", "its unit x does not run"
+		b.Answers[0].NotReady, b.Answers[2].NotReady = "its unit x does not run", "its unit x does not run"
 	}, "b", "furthest"},
 	"neither the last active node nor the furthest member is eligible": {func(b *Ballot) {
 		b.Answers = []Answer{answerAt("a", 300), answerAt("b", 200), answerAt("c", 100)}
-		b.Answers[0].Problem, b.Answers[1].Problem = "its unit x does not run", "its unit x does not run"
+		b.Answers[0].NotReady, b.Answers[1].NotReady = "its unit x does not run", "its unit x does not run"
 	}, "", "that no eligible node has"},
 	"no_failover is respected":       {func(b *Ballot) { setOption(*b, "b", "no_failover", "true"); b.Answers[1].Position.LSN = 200 }, "c", ""},
 	"preferred_primary breaks a tie": {func(b *Ballot) { setOption(*b, "", "preferred_primary", "c"); b.Answers[1].Position.LSN = 200 }, "c", ""},
@@ -103,8 +103,8 @@ var elections = map[string]struct {
 		b.Exclude = []string{"a"}
 		b.Answers = []Answer{answerAt("a", 200), answerAt("b", 200)}
 	}, "b", ""},
-	"an empty sync set: nobody but its leader": {func(b *Ballot) { b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"} }, "", "only a is known"},
-	"an empty sync set: its leader": {func(b *Ballot) {
+	"an empty sync set: only its active node can win": {func(b *Ballot) { b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"} }, "", "only a is known"},
+	"an empty sync set: its active node wins": {func(b *Ballot) {
 		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"}
 		b.Answers = []Answer{answerAt("a", 1)}
 	}, "a", ""},
@@ -112,9 +112,9 @@ var elections = map[string]struct {
 		setOption(*b, "", "sync_mode", "async")
 		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"}
 	}, "b", ""},
-	"async: too far behind":              {func(b *Ballot) { setOption(*b, "", "sync_mode", "async"); b.Answers[0].Seen = 200 + 1<<20 + 1 }, "", "max_lag_on_failover"},
-	"paused: nobody but the last active": {func(b *Ballot) { b.View.Info.Paused = &cluster.Pause{}; b.View.Elected.Node = "a" }, "", "no node that has answered can be active"},
-	"paused: the last active":            {func(b *Ballot) { b.View.Info.Paused = &cluster.Pause{}; b.View.Elected.Node = "b" }, "b", "furthest"},
+	"async: too far behind":                     {func(b *Ballot) { setOption(*b, "", "sync_mode", "async"); b.Answers[0].Seen = 200 + 1<<20 + 1 }, "", "max_lag_on_failover"},
+	"paused: only the last active node can win": {func(b *Ballot) { b.View.Info.Paused = &cluster.Pause{}; b.View.Elected.Node = "a" }, "", "no node that has answered can be active"},
+	"paused: the last active node wins":         {func(b *Ballot) { b.View.Info.Paused = &cluster.Pause{}; b.View.Elected.Node = "b" }, "b", "furthest"},
 	"paused: the target of a hand-over": {func(b *Ballot) {
 		b.View.Info.Paused = &cluster.Pause{}
 		b.Target = "c"
@@ -148,7 +148,7 @@ var elections = map[string]struct {
 		b.View.Leader = cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
 		b.Answers, b.Avoid = []Answer{answerAt("a", 200), answerAt("c", 100)}, StalledWinner(b.View)
 	}, "a", ""},
-	"before the first epoch anybody will do":    {func(b *Ballot) { b.View.Sync = cluster.SyncSet{}; b.Answers = b.Answers[1:] }, "c", ""},
+	"before the first epoch any node can win":   {func(b *Ballot) { b.View.Sync = cluster.SyncSet{}; b.Answers = b.Answers[1:] }, "c", ""},
 	"forced: the target wins":                   {func(b *Ballot) { b.Forced, b.Target, b.Answers = true, "c", b.Answers[1:] }, "c", "may be missing"},
 	"forced: the target did not answer":         {func(b *Ballot) { b.Forced, b.Target = true, "a" }, "", "an operator chose a"},
 	"forced: the target has an incomplete copy": {func(b *Ballot) { b.Forced, b.Target, b.Answers[1].Complete = true, "c", cluster.No }, "", "an operator chose c"},
@@ -193,7 +193,7 @@ func TestElectDoesNotDependOnOrder(t *testing.T) {
 		r := b
 		r.Answers = []Answer{b.Answers[2], b.Answers[0], b.Answers[1]}
 		if x, y := Elect(b), Elect(r); x.Winner != y.Winner || x.Winner == "" {
-			t.Errorf("%v: %q or %q", b.Answers, x.Winner, y.Winner)
+			t.Errorf("%v: the winner depends on the order: %q or %q", b.Answers, x.Winner, y.Winner)
 		}
 	}
 }

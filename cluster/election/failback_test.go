@@ -19,7 +19,7 @@ func TestFailback(t *testing.T) {
 		{"never ready", "EEEEEEEEEEEE.......", false, -1},
 		{"a break restarts the wait", "EEEEEEEEEEEE.R.R.RR", false, 18},
 		{"it did not stay for ten minutes", "EEEEE..RRRR", false, 9},
-		{"a node that has just started has no strikes", "RR", false, 1},
+		{"a node that has just started has no failures", "RR", false, 1},
 		{"a hand-over that fails doubles the wait", "EEEEEEEEEEEE.RRRRRRR", true, 14},
 	} {
 		var f Failback
@@ -71,9 +71,9 @@ func TestFailbackNeverFlaps(t *testing.T) {
 			t.Errorf("round %d: back after %s, want %s", round, took, want)
 		}
 	}
-	strikes := f.Failures
+	failures := f.Failures
 	f = f.Elected(now) // and replaced before the next observation
-	if step(false, true) || f.Failures != strikes+1 {
+	if step(false, true) || f.Failures != failures+1 {
 		t.Errorf("after a short term: %+v", f)
 	}
 	step(true, false)

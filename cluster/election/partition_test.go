@@ -35,7 +35,7 @@ func TestMinorityWins(t *testing.T) {
 		"only the minority was written":         {cluster.HealMostRecent, written(-1), written(1), true, "nothing was written on own"},
 		"only the majority was written":         {cluster.HealMostRecent, written(1), written(-1), false, "nothing was written on minority"},
 		"neither was written":                   {cluster.HealMostRecent, written(-1), written(-1), false, "nothing was written on minority"},
-		"too close to tell":                     {cluster.HealMostRecent, written(0), written(5), false, ""},
+		"too close to decide":                   {cluster.HealMostRecent, written(0), written(5), false, ""},
 		"just far enough":                       {cluster.HealMostRecent, written(0), written(6), true, ""},
 		"heal is majority":                      {cluster.HealMajority, written(0), written(60), false, "heal is majority"},
 		"the minority's time is not known":      {cluster.HealMostRecent, written(0), nil, false, "not known"},
@@ -46,7 +46,7 @@ func TestMinorityWins(t *testing.T) {
 	} {
 		wins, reason := MinorityWins(c.mode, Answer{Node: "own", LastWrite: c.own}, Answer{Node: "minority", LastWrite: c.minority})
 		if wins != c.wins || !strings.Contains(reason, c.reason) || reason == "" {
-			t.Errorf("%s: %t because %q", name, wins, reason)
+			t.Errorf("%s: unexpected result %t, because %q", name, wins, reason)
 		}
 	}
 }
@@ -257,7 +257,7 @@ func TestElectAfterAPartition(t *testing.T) {
 		c.change(&b)
 		out := Elect(b)
 		if out.Winner != c.winner || !strings.Contains(out.Reason, c.reason) {
-			t.Errorf("%s: %q because %q (%v)", name, out.Winner, out.Reason, out.Rejected)
+			t.Errorf("%s: unexpected winner %q, because %q; rejected: %v", name, out.Winner, out.Reason, out.Rejected)
 		}
 	}
 }
@@ -308,9 +308,9 @@ func TestElectInMinority(t *testing.T) {
 	serving := in("c", 100, cluster.Minority)
 	serving.Serving = true
 	struggling := serving
-	struggling.Problem = "its unit x does not run"
+	struggling.NotReady = "its unit x does not run"
 	notReady := in("b", 200, cluster.Minority)
-	notReady.Problem = "its unit x does not run"
+	notReady.NotReady = "its unit x does not run"
 	for name, c := range map[string]struct {
 		answers []Answer
 		winner  string
@@ -331,7 +331,7 @@ func TestElectInMinority(t *testing.T) {
 		v.Nodes["a"] = n
 		out := ElectInMinority(v, c.answers)
 		if out.Winner != c.winner || !strings.Contains(out.Reason, c.reason) {
-			t.Errorf("%s: %q because %q (%v)", name, out.Winner, out.Reason, out.Rejected)
+			t.Errorf("%s: unexpected winner %q, because %q; rejected: %v", name, out.Winner, out.Reason, out.Rejected)
 		}
 	}
 }

@@ -132,7 +132,7 @@ func TestInitialQuorum(t *testing.T) {
 		"pair: there is no other":               {cluster.Available, []string{"b"}, cluster.Quorum{Members: []string{"b"}, K: 1}},
 		"five":                                  {cluster.Available, []string{"b", "c", "d", "e"}, cluster.Quorum{Members: []string{"c", "d", "e"}, K: 2}},
 		"strict waits for any":                  {cluster.Strict, []string{"b", "c"}, cluster.Quorum{Members: []string{"b", "c"}, K: 1}},
-		"async for nobody":                      {cluster.Async, []string{"b", "c"}, cluster.Quorum{}},
+		"async waits for no standby":            {cluster.Async, []string{"b", "c"}, cluster.Quorum{}},
 	} {
 		v := cluster.View{
 			Info:  &cluster.Info{Options: cluster.Options{"sync_mode": string(c.mode)}},

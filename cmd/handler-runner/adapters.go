@@ -76,7 +76,7 @@ func (a *adapters) options() handlerrunner.Options {
 		WaitFiles:    a.waitFiles,
 		Hold:         a.hold,
 		Failing:      a.failing,
-		Depart:       func(ctx context.Context) error { return membership.Depart(ctx, a.host, a.reg) },
+		Leave:        func(ctx context.Context) error { return membership.Leave(ctx, a.host, a.reg) },
 		PostgresUnit: c.Postgres.Unit, AlwaysUnits: c.Services.Always, LeaderUnits: c.Services.Leader,
 		Log: a.host.Log,
 	}

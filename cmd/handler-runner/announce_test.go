@@ -89,7 +89,7 @@ func TestAnnouncements(t *testing.T) {
 			pass(time.Second)
 			d.role, d.silent = cluster.RoleNone, true
 			pass(time.Minute)
-			// What the agent was told meanwhile may have reached the servers.
+			// What the agent received meanwhile may have reached the servers.
 			d.role, d.silent = cluster.RoleActive, false
 			pass(2 * announceAgain)
 		}, []string{`"active"`, `"active"`}},
@@ -113,7 +113,7 @@ func TestAnnouncementIsKept(t *testing.T) {
 		for range 20 {
 			before := d.kept
 			if pass(roleTTL / 2); d.kept == before {
-				t.Error("not kept for half of its TTL")
+				t.Error("the announcement was not refreshed within half of its TTL")
 			}
 		}
 	})

@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
-// Every change of the verdict is noticed, and that it is written anew is not.
+// Every change of the verdict is noticed. Writing the same verdict again is not a change.
 func TestNoticeVerdicts(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	a := &adapters{host: &node.Host{Layout: config.Layout{Run: t.TempDir()}}, cutOff: make(chan struct{}, 1)}
@@ -38,11 +38,11 @@ func TestNoticeVerdicts(t *testing.T) {
 		t.Error(err)
 	}
 	if len(noticed) > 0 || len(a.cutOff) != 1 {
-		t.Errorf("%d more changes noticed, read anew: %d", len(noticed), len(a.cutOff))
+		t.Errorf("%d more changes noticed, pending restarts of the watch: %d", len(noticed), len(a.cutOff))
 	}
 }
 
-// A node that is found to be cut off takes what it had read for old, and reads anew.
+// A node that is found to be cut off discards what it has read, and reads again.
 func TestRewatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())

@@ -28,15 +28,15 @@ func TestLongest(t *testing.T) {
 		from, to int
 		want     [2]int
 	}{
-		"a gap within":                       {acked(5, 10, 300, 305), 0, 400, [2]int{10, 300}},
-		"one that began before the window":   {acked(5, 10, 300, 305), 100, 310, [2]int{10, 300}},
-		"one that ends after the window":     {acked(5, 10, 300, 305), 8, 100, [2]int{10, 100}},
-		"longer ones outside do not count":   {acked(5, 500, 505, 530, 1500), 502, 530, [2]int{505, 530}},
-		"one under way ends with the window": {acked(5, 10), 8, 900, [2]int{10, 900}},
-		"before the first acknowledgement":   {acked(700, 705), 0, 710, [2]int{0, 700}},
-		"the next fault is not of this one":  {acked(5, 300, 310, 900), 8, 312, [2]int{5, 300}},
-		"no acknowledgement at all":          {acked(), 0, 710, [2]int{0, 710}},
-		"a writer that has not begun":        {Journal{}, 0, 710, [2]int{0, 0}},
+		"a gap within":                        {acked(5, 10, 300, 305), 0, 400, [2]int{10, 300}},
+		"one that began before the window":    {acked(5, 10, 300, 305), 100, 310, [2]int{10, 300}},
+		"one that ends after the window":      {acked(5, 10, 300, 305), 8, 100, [2]int{10, 100}},
+		"longer ones outside do not count":    {acked(5, 500, 505, 530, 1500), 502, 530, [2]int{505, 530}},
+		"one under way ends with the window":  {acked(5, 10), 8, 900, [2]int{10, 900}},
+		"before the first acknowledgement":    {acked(700, 705), 0, 710, [2]int{0, 700}},
+		"the next fault's gap does not count": {acked(5, 300, 310, 900), 8, 312, [2]int{5, 300}},
+		"no acknowledgement at all":           {acked(), 0, 710, [2]int{0, 710}},
+		"a writer that has not begun":         {Journal{}, 0, 710, [2]int{0, 0}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			g := c.journal.Longest(at(c.from), at(c.to))
@@ -105,21 +105,21 @@ func TestExamine(t *testing.T) {
 		want Finding
 	}{
 		"all acknowledged":          {[]int64{2, 1}, Finding{Rows: 2}},
-		"an indeterminate one too":  {[]int64{1, 2, 3}, Finding{Rows: 3, Landed: 1}},
-		"an acknowledged one gone":  {[]int64{1, 3}, Finding{Rows: 2, Landed: 1, Lost: []int64{2}}},
-		"one twice":                 {[]int64{1, 1, 1, 2}, Finding{Rows: 4, Twice: []int64{1}}},
-		"a refused one":             {[]int64{1, 2, 5}, Finding{Rows: 3, Uncalled: []int64{5}}},
-		"one that was never sent":   {[]int64{1, 2, 9}, Finding{Rows: 3, Uncalled: []int64{9}}},
+		"an indeterminate one too":  {[]int64{1, 2, 3}, Finding{Rows: 3, Committed: 1}},
+		"an acknowledged one gone":  {[]int64{1, 3}, Finding{Rows: 2, Committed: 1, Lost: []int64{2}}},
+		"one twice":                 {[]int64{1, 1, 1, 2}, Finding{Rows: 4, Duplicated: []int64{1}}},
+		"a refused one":             {[]int64{1, 2, 5}, Finding{Rows: 3, Unexpected: []int64{5}}},
+		"one that was never sent":   {[]int64{1, 2, 9}, Finding{Rows: 3, Unexpected: []int64{9}}},
 		"nothing at all":            {nil, Finding{Lost: []int64{1, 2}}},
-		"one from before its first": {[]int64{0, 1, 2}, Finding{Rows: 3, Uncalled: []int64{0}}},
+		"one from before its first": {[]int64{0, 1, 2}, Finding{Rows: 3, Unexpected: []int64{0}}},
 	} {
 		got := Examine(j, "", c.ids)
-		if got.Rows != c.want.Rows || got.Landed != c.want.Landed || !slices.Equal(got.Lost, c.want.Lost) ||
-			!slices.Equal(got.Twice, c.want.Twice) || !slices.Equal(got.Uncalled, c.want.Uncalled) {
+		if got.Rows != c.want.Rows || got.Committed != c.want.Committed || !slices.Equal(got.Lost, c.want.Lost) ||
+			!slices.Equal(got.Duplicated, c.want.Duplicated) || !slices.Equal(got.Unexpected, c.want.Unexpected) {
 			t.Errorf("%s: %+v, not %+v", name, got, c.want)
 		}
-		if sound := c.want.Lost == nil && c.want.Twice == nil && c.want.Uncalled == nil; got.OK() != sound {
-			t.Errorf("%s: sound is %v", name, got.OK())
+		if wantOK := c.want.Lost == nil && c.want.Duplicated == nil && c.want.Unexpected == nil; got.OK() != wantOK {
+			t.Errorf("%s: OK returned %v", name, got.OK())
 		}
 	}
 }

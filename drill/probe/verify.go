@@ -14,16 +14,16 @@ import (
 
 // Finding is the result of checking a writer's rows on one node.
 type Finding struct {
-	Node     string  `json:"node"`
-	Rows     int     `json:"rows"`
-	Lost     []int64 `json:"lost"`     // acknowledged, but missing
-	Twice    []int64 `json:"twice"`    // present more than once
-	Uncalled []int64 `json:"uncalled"` // present, though refused or never sent
-	Landed   int     `json:"landed"`   // indeterminate, and present
+	Node       string  `json:"node"`
+	Rows       int     `json:"rows"`
+	Lost       []int64 `json:"lost"`       // acknowledged, but missing
+	Duplicated []int64 `json:"duplicated"` // present more than once
+	Unexpected []int64 `json:"unexpected"` // present, though refused or never sent
+	Committed  int     `json:"committed"`  // indeterminate, and present
 }
 
 // OK reports whether the node has each acknowledged row exactly once, and no unexpected row.
-func (f Finding) OK() bool { return len(f.Lost)+len(f.Twice)+len(f.Uncalled) == 0 }
+func (f Finding) OK() bool { return len(f.Lost)+len(f.Duplicated)+len(f.Unexpected) == 0 }
 
 // Verify checks the rows of a journal on the active node, and then on each standby once it has
 // replayed the active node's current WAL. It waits until ctx ends. The writer must have stopped.
@@ -116,10 +116,10 @@ func Examine(j Journal, node string, ids []int64) Finding {
 	count := make(map[int64]int, len(ids))
 	for _, id := range ids {
 		if count[id]++; count[id] == 2 {
-			f.Twice = append(f.Twice, id)
+			f.Duplicated = append(f.Duplicated, id)
 		}
 		if id < j.First || id >= j.Next {
-			f.Uncalled = append(f.Uncalled, id)
+			f.Unexpected = append(f.Unexpected, id)
 		}
 	}
 	for _, a := range j.Acks {
@@ -129,15 +129,15 @@ func Examine(j Journal, node string, ids []int64) Finding {
 	}
 	for _, id := range j.Refused {
 		if count[id] > 0 {
-			f.Uncalled = append(f.Uncalled, id)
+			f.Unexpected = append(f.Unexpected, id)
 		}
 	}
 	for _, id := range j.Indeterminate {
 		if count[id] > 0 {
-			f.Landed++
+			f.Committed++
 		}
 	}
-	slices.Sort(f.Twice)
-	slices.Sort(f.Uncalled)
+	slices.Sort(f.Duplicated)
+	slices.Sort(f.Unexpected)
 	return f
 }

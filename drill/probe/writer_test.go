@@ -96,7 +96,7 @@ func waitFor(t *testing.T, what string, there func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(60 * time.Second); !there(); time.Sleep(2 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("waited too long until %s", what)
+			t.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
@@ -134,7 +134,7 @@ func TestWriterFollowsTheWritableServer(t *testing.T) {
 	if found, err = Verify(ctx, j, Target{"b", b.DSN()}); err != nil {
 		t.Fatal(err)
 	}
-	if !slices.Equal(found[0].Lost, []int64{gone}) || !slices.Equal(found[0].Uncalled, []int64{j.Next + 1}) {
+	if !slices.Equal(found[0].Lost, []int64{gone}) || !slices.Equal(found[0].Unexpected, []int64{j.Next + 1}) {
 		t.Errorf("one row deleted and one added behind the writer's back: %+v", found)
 	}
 }
@@ -174,7 +174,7 @@ func TestHungWriteIsIndeterminate(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, f := range found {
-		if !f.OK() || f.Landed == 0 {
+		if !f.OK() || f.Committed == 0 {
 			t.Errorf("rows that hung were committed locally, and sent to the standby later: %+v", f)
 		}
 	}
@@ -227,7 +227,7 @@ func TestWriterStopsAtARowOfItsID(t *testing.T) {
 	}
 	exec(t, a, "insert into probe values (3, now(), 'somebody else')")
 	if err := w.Run(limit(t)); !errors.Is(err, ErrTwice) {
-		t.Errorf("an id that was there already: %v", err)
+		t.Errorf("an existing id: got %v, want ErrTwice", err)
 	}
 	if j := w.Journal(); len(j.Acks) != 2 || len(j.Refused) != 1 {
 		t.Errorf("ids 1 and 2 are acknowledged and 3 is refused: %+v", j)

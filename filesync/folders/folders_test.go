@@ -24,7 +24,7 @@ func TestID(t *testing.T) {
 		t.Fatal(err)
 	}
 	if other == one {
-		t.Error("two paths, one id")
+		t.Error("two different paths have the same ID")
 	}
 	for _, path := range []string{"/", "/etc"} {
 		if id, err := ID("/srv", path); err == nil {

@@ -17,7 +17,7 @@ func TestIDs(t *testing.T) {
 		}
 	}
 	if _, ok := parse("local/plain~name"); ok {
-		t.Error("a plain name was taken for a version")
+		t.Error("a plain name was parsed as a version")
 	}
 }
 

@@ -75,7 +75,7 @@ func quiet(t *testing.T, calls <-chan time.Time) {
 	t.Helper()
 	select {
 	case <-calls:
-		t.Error("acted on a switch that is held, or that nobody holds")
+		t.Error("the switch fired although it was armed in time or released")
 	case <-time.After(300 * time.Millisecond):
 	}
 }

@@ -34,12 +34,12 @@ func TestParseRow(t *testing.T) {
 	}
 	for _, text := range []string{"BEGIN 7", "COMMIT 7", "message: transactional: 1 prefix: understudy, sz: 0 content:"} {
 		if _, ok, err := ParseRow(text); ok || err != nil {
-			t.Errorf("%s is a row: %v", text, err)
+			t.Errorf("%s was parsed as a row: %v", text, err)
 		}
 	}
 	for _, text := range []string{"table public.t", "table public.t: MERGE: a[int]:1", "table public.t: INSERT: a[int", "table public.t: INSERT: a"} {
 		if _, ok, err := ParseRow(text); !ok || err == nil {
-			t.Errorf("%s was understood", text)
+			t.Errorf("%s was accepted, want an error", text)
 		}
 	}
 }
@@ -74,18 +74,18 @@ func TestScan(t *testing.T) {
 		lines              []string
 		data, rows, schema bool
 	}{
-		"rows":                 {[]string{row("7", "0/01000040")}, true, true, false},
-		"a subtransaction":     {[]string{row("8", "0/01000040"), record("Transaction", "7", "0/01000060", commit+"; subxacts: 8 9")}, true, true, false},
-		"analyze":              {[]string{catalog("7", "2619"), record("Heap", "7", "0/01000041", "INPLACE off 5, blkref #0: rel 1663/5/1259 blk 0")}, false, false, false},
-		"a schema change":      {[]string{catalog("7", "1255")}, true, false, true},
-		"a truncate":           {[]string{catalog("7", "1259"), truncate}, true, true, false},
-		"truncate and rename":  {[]string{catalog("7", "1259"), catalog("7", "2608"), truncate}, true, false, true},
-		"a sequence":           {[]string{record("Sequence", "7", "0/01000040", "LOG rel 1663/5/16396, blkref #0: rel 1663/5/16396 blk 0")}, true, false, false},
-		"row locks":            {[]string{record("Heap", "7", "0/01000040", "LOCK off 1: xid 7: flags 0x00 LOCK_ONLY EXCL_LOCK , blkref #0: rel 1663/5/16384 blk 0")}, false, false, false},
-		"understudy's own":     {[]string{catalog("7", "1259"), record("LogicalMessage", "7", "0/01000042", `MESSAGE transactional, prefix "understudy"; payload (0 bytes): `)}, false, false, false},
-		"of no transaction":    {[]string{record("Heap2", "0", "0/01000040", "PRUNE latestRemovedXid 728 nredirected 1 ndead 2, blkref #0: rel 1663/5/16384 blk 0")}, false, false, false},
-		"rolled back to a":     {[]string{row("8", "0/01000040"), record("Transaction", "8", "0/01000041", "ABORT 2026-11-21 08:19:13.293086 UTC")}, false, false, false},
-		"not a record of ours": {[]string{"pg_waldump: first record is after 0/1000000, at 0/1000028, skipping over 40 bytes"}, false, false, false},
+		"rows":                       {[]string{row("7", "0/01000040")}, true, true, false},
+		"a subtransaction":           {[]string{row("8", "0/01000040"), record("Transaction", "7", "0/01000060", commit+"; subxacts: 8 9")}, true, true, false},
+		"analyze":                    {[]string{catalog("7", "2619"), record("Heap", "7", "0/01000041", "INPLACE off 5, blkref #0: rel 1663/5/1259 blk 0")}, false, false, false},
+		"a schema change":            {[]string{catalog("7", "1255")}, true, false, true},
+		"a truncate":                 {[]string{catalog("7", "1259"), truncate}, true, true, false},
+		"truncate and rename":        {[]string{catalog("7", "1259"), catalog("7", "2608"), truncate}, true, false, true},
+		"a sequence":                 {[]string{record("Sequence", "7", "0/01000040", "LOG rel 1663/5/16396, blkref #0: rel 1663/5/16396 blk 0")}, true, false, false},
+		"row locks":                  {[]string{record("Heap", "7", "0/01000040", "LOCK off 1: xid 7: flags 0x00 LOCK_ONLY EXCL_LOCK , blkref #0: rel 1663/5/16384 blk 0")}, false, false, false},
+		"understudy's own":           {[]string{catalog("7", "1259"), record("LogicalMessage", "7", "0/01000042", `MESSAGE transactional, prefix "understudy"; payload (0 bytes): `)}, false, false, false},
+		"of no transaction":          {[]string{record("Heap2", "0", "0/01000040", "PRUNE latestRemovedXid 728 nredirected 1 ndead 2, blkref #0: rel 1663/5/16384 blk 0")}, false, false, false},
+		"rolled back to a savepoint": {[]string{row("8", "0/01000040"), record("Transaction", "8", "0/01000041", "ABORT 2026-11-21 08:19:13.293086 UTC")}, false, false, false},
+		"not a WAL record":           {[]string{"pg_waldump: first record is after 0/1000000, at 0/1000028, skipping over 40 bytes"}, false, false, false},
 	} {
 		s := scanOf(t, 0x1000000, append(c.lines, record("Transaction", "7", "0/01000060", commit))...)
 		var got Commit
@@ -128,7 +128,7 @@ func TestScanAcrossTheFork(t *testing.T) {
 	for _, broken := range []string{record("Heap", "x", "0/1", insert), record("Heap", "7", "0-1", insert), record("Transaction", "7", "0/1", "COMMIT yesterday"),
 		record("Transaction", "0", "0/1", "COMMIT_PREPARED x: 2026")} {
 		if err := s.Line(broken); err == nil {
-			t.Errorf("%s was understood", broken)
+			t.Errorf("%s was accepted, want an error", broken)
 		}
 	}
 }

@@ -87,7 +87,7 @@ func TestVerbs(t *testing.T) {
 	ca := pgtest.NewCA(t)
 	a := newRig(t, ca, "node-a", "127.10.7.1")
 	if o, err := a.Observe(ctx); err == nil || o.Running != cluster.No || o.Primary != cluster.Unknown {
-		t.Errorf("of a stopped server: %+v", o)
+		t.Errorf("a stopped server is observed as %+v", o)
 	}
 	a.boot(t)
 	must(t, a.SetQuorum(ctx, cluster.Quorum{}))
@@ -120,18 +120,18 @@ func TestVerbs(t *testing.T) {
 	if _, err := b.Detach(ctx); !errors.Is(err, cluster.ErrNotRunning) || !strings.Contains(err.Error(), "detach") {
 		t.Errorf("detach a stopped server: %v", err)
 	}
-	var said []string
+	var progress []string
 	up := cluster.Upstream{Node: cluster.Node{Name: "node-a", Address: a.Address}, FencingToken: "1"}
 	up.Ports.Postgres, b.SystemID = a.Port, o.SystemID
-	must(t, b.Clone(ctx, up, func(s string) { said = append(said, s) }))
-	if len(said) == 0 {
+	must(t, b.Clone(ctx, up, func(s string) { progress = append(progress, s) }))
+	if len(progress) == 0 {
 		t.Error("a clone reports no progress")
 	}
 	must(t, pgtest.PrepareBoot(b.DataDir))
 	b.Start(t)
 	for now, _ := b.Observe(ctx); !now.Streaming || now.Ahead == nil; now, _ = b.Observe(ctx) {
 		if time.Sleep(20 * time.Millisecond); ctx.Err() != nil {
-			t.Fatalf("it does not stream: %+v", now)
+			t.Fatalf("the standby does not stream: %+v", now)
 		}
 	}
 	end, err := b.Detach(ctx)
@@ -181,22 +181,22 @@ func TestNobodyAnswers(t *testing.T) {
 	if err := a.AllowClients(t.Context(), false); !errors.Is(err, helper.ErrUnreachable) {
 		t.Errorf("deny clients: %v", err)
 	}
-	type look struct {
+	type probeResult struct {
 		free int64
 		err  error
 	}
-	looked := make(chan look, 1)
+	probed := make(chan probeResult, 1)
 	go func() {
 		free, err := a.Probe(t.Context())
-		looked <- look{free, err}
+		probed <- probeResult{free, err}
 	}()
 	select {
-	case l := <-looked:
-		t.Fatalf("it looked without a helper: %+v", l)
+	case l := <-probed:
+		t.Fatalf("Probe returned without a helper: %+v", l)
 	case <-time.After(300 * time.Millisecond):
 	}
 	a.serve(t)
-	if l := <-looked; l.err != nil || l.free == 0 {
+	if l := <-probed; l.err != nil || l.free == 0 {
 		t.Errorf("%+v", l)
 	}
 }
@@ -240,6 +240,6 @@ func TestCallersAreNotTrusted(t *testing.T) {
 		}
 	}
 	if _, err := os.Stat("/etc/cron.d/evil"); err == nil {
-		t.Error("it wrote where the caller said")
+		t.Error("the helper wrote to a path that the caller chose")
 	}
 }

@@ -132,14 +132,14 @@ func (s *Server) Signal(sig syscall.Signal) {
 func (s *Server) Restart() {
 	s.t.Helper()
 	s.start()
-	s.await(s.ready())
+	s.waitReady(s.ready())
 }
 
 // StartAlone is like Restart for a server that will find no leader. It waits only for the port.
 func (s *Server) StartAlone() {
 	s.t.Helper()
 	s.start()
-	s.await(s.listens)
+	s.waitReady(s.listens)
 }
 
 func (s *Server) start() {
@@ -189,10 +189,10 @@ func (s *Server) ready() func(context.Context) error {
 	if s.Config.CertFile != "" {
 		return s.listens
 	}
-	return s.leads
+	return s.hasLeader
 }
 
-func (s *Server) await(ready func(context.Context) error) {
+func (s *Server) waitReady(ready func(context.Context) error) {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
@@ -218,7 +218,7 @@ func (s *Server) listens(ctx context.Context) error {
 	return conn.Close()
 }
 
-func (s *Server) leads(ctx context.Context) error {
+func (s *Server) hasLeader(ctx context.Context) error {
 	c, err := registry.Open(registry.Config{Address: s.Address, Token: s.Token})
 	if err != nil {
 		return err

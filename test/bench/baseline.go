@@ -169,7 +169,7 @@ func (h *baseline) start(ctx context.Context, data string, at instance) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
-		err := with(ctx, at, func(c *pgx.Conn) error { return c.Ping(ctx) })
+		err := withConn(ctx, at, func(c *pgx.Conn) error { return c.Ping(ctx) })
 		if err == nil {
 			return nil
 		}
@@ -188,7 +188,7 @@ func (h *baseline) start(ctx context.Context, data string, at instance) error {
 func (h *baseline) waitForQuorum(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	return with(ctx, h.primary, func(c *pgx.Conn) error {
+	return withConn(ctx, h.primary, func(c *pgx.Conn) error {
 		for {
 			var n int
 			if err := c.QueryRow(ctx, `select count(*) from pg_stat_replication where sync_state = 'quorum'`).Scan(&n); err != nil {
@@ -198,7 +198,7 @@ func (h *baseline) waitForQuorum(ctx context.Context) error {
 				return nil
 			}
 			if err := pause(ctx, 20*time.Millisecond); err != nil {
-				return fmt.Errorf("wait for the standbys: %d have come: %w", n, err)
+				return fmt.Errorf("wait for the standbys: only %d are in the quorum: %w", n, err)
 			}
 		}
 	})

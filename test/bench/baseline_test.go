@@ -14,16 +14,16 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-func limit(t *testing.T) context.Context {
+func testContext(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-func ask[T any](t *testing.T, i instance, sql string) (v T) {
+func queryValue[T any](t *testing.T, i instance, sql string) (v T) {
 	t.Helper()
-	ctx := limit(t)
-	err := with(ctx, i, func(c *pgx.Conn) error { return c.QueryRow(ctx, sql).Scan(&v) })
+	ctx := testContext(t)
+	err := withConn(ctx, i, func(c *pgx.Conn) error { return c.QueryRow(ctx, sql).Scan(&v) })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -31,7 +31,7 @@ func ask[T any](t *testing.T, i instance, sql string) (v T) {
 }
 
 func TestBaseline(t *testing.T) {
-	ctx := limit(t)
+	ctx := testContext(t)
 	settings := []string{"shared_buffers = '24MB'", "wal_log_hints = 'on'", "max_replication_slots = '7'"}
 	h, err := newBaseline(ctx, baselineSpec{
 		Dir: filepath.Join(pgtest.Dir(t), "by-hand"), Bin: pgtest.BinDir, Settings: settings,
@@ -41,8 +41,8 @@ func TestBaseline(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(h.remove)
-	if n := ask[int](t, h.primary, `select count(*) from pg_stat_replication where sync_state = 'quorum'`); n != 2 {
-		t.Errorf("%d standbys confirm commits", n)
+	if n := queryValue[int](t, h.primary, `select count(*) from pg_stat_replication where sync_state = 'quorum'`); n != 2 {
+		t.Errorf("%d standbys confirm commits, want 2", n)
 	}
 	got, err := settingsOf(ctx, h.primary)
 	if err != nil {
@@ -50,7 +50,7 @@ func TestBaseline(t *testing.T) {
 	}
 	for _, s := range settings {
 		if !slices.Contains(got, s) {
-			t.Errorf("%s is not in effect, or not read back: %q", s, got)
+			t.Errorf("setting %s is missing from %q", s, got)
 		}
 	}
 
@@ -68,7 +68,7 @@ func TestBaseline(t *testing.T) {
 	if tps, err := parseTPS(text); err != nil || tps <= 0 {
 		t.Errorf("%v transactions a second: %v", tps, err)
 	}
-	if n := ask[int](t, h.primary, `select count(*) from pgbench_history`); n == 0 {
+	if n := queryValue[int](t, h.primary, `select count(*) from pgbench_history`); n == 0 {
 		t.Error("pgbench has written nothing")
 	}
 
@@ -81,19 +81,19 @@ func TestBaseline(t *testing.T) {
 		}
 	}
 	if _, err := os.Stat(h.Dir); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("its folder is still there: %v", err)
+		t.Errorf("the baseline's folder still exists: %v", err)
 	}
 }
 
 func TestBaselineThatCannotStart(t *testing.T) {
 	dir := filepath.Join(pgtest.Dir(t), "by-hand")
-	_, err := newBaseline(limit(t), baselineSpec{
+	_, err := newBaseline(testContext(t), baselineSpec{
 		Dir: dir, Bin: pgtest.BinDir, Settings: []string{"shared_buffers = 'much'"}, Addresses: []string{"127.10.7.4", "127.10.7.5"},
 	})
 	if err == nil {
-		t.Fatal("a bad setting gives no error")
+		t.Fatal("newBaseline accepted an invalid setting")
 	}
 	if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("its folder is still there: %v", err)
+		t.Errorf("the baseline's folder still exists: %v", err)
 	}
 }

@@ -64,7 +64,7 @@ type bench struct {
 func Run(ctx context.Context, o Options) (err error) {
 	b := &bench{Options: o, began: time.Now()}
 	b.report = Report{At: b.began.UTC(), Machine: machine(), Runs: o.Runs}
-	b.printf("making a cluster of three nodes in %s", o.Dir)
+	b.printf("creating a cluster of three nodes in %s", o.Dir)
 	b.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Options: o.Cluster})
 	if err != nil {
 		return err
@@ -82,7 +82,7 @@ func (b *bench) printf(format string, args ...any) {
 	fmt.Fprintf(b.Progress, "[%6.1fs] %s\n", time.Since(b.began).Seconds(), fmt.Sprintf(format, args...))
 }
 
-func (b *bench) wants(part string) bool {
+func (b *bench) selected(part string) bool {
 	if len(b.Only) > 0 {
 		return slices.Contains(b.Only, part)
 	}
@@ -90,27 +90,27 @@ func (b *bench) wants(part string) bool {
 }
 
 func (b *bench) measure(ctx context.Context) error {
-	status, err := b.healthy(ctx, 0)
+	status, err := b.waitHealthy(ctx, 0)
 	if err != nil {
 		return err
 	}
 	if err := b.outages(ctx, status); err != nil {
 		return err
 	}
-	if b.wants(partMinority) {
+	if b.selected(partMinority) {
 		err := b.minority(ctx)
 		if errors.Is(err, dev.ErrCannotCut) && len(b.Only) == 0 {
-			b.printf("the minority is left out: %v", err)
+			b.printf("skipping the minority: %v", err)
 		} else if err != nil {
 			return fmt.Errorf("measure the minority: %w", err)
 		}
 	}
-	if b.wants(partIdle) {
+	if b.selected(partIdle) {
 		if err := b.idle(ctx); err != nil {
-			return fmt.Errorf("measure the daemons at rest: %w", err)
+			return fmt.Errorf("measure the idle daemons: %w", err)
 		}
 	}
-	if b.wants(partPgbench) {
+	if b.selected(partPgbench) {
 		if err := b.pgbench(ctx); err != nil {
 			return fmt.Errorf("measure pgbench: %w", err)
 		}
@@ -118,7 +118,7 @@ func (b *bench) measure(ctx context.Context) error {
 	if err := b.rejoins(ctx); err != nil {
 		return fmt.Errorf("measure the return of a crashed node: %w", err)
 	}
-	if b.wants(partFiles) { // last, because it leaves a large folder behind
+	if b.selected(partFiles) { // last, because it leaves a large folder behind
 		if err := b.files(ctx); err != nil {
 			return fmt.Errorf("measure files: %w", err)
 		}
@@ -129,11 +129,11 @@ func (b *bench) measure(ctx context.Context) error {
 // recoverTimeout is how long the cluster may take to become healthy again.
 const recoverTimeout = 60 * time.Second
 
-func (b *bench) healthy(ctx context.Context, after cluster.Epoch) (rig.Status, error) {
-	return b.healthyWithin(ctx, recoverTimeout, after)
+func (b *bench) waitHealthy(ctx context.Context, after cluster.Epoch) (rig.Status, error) {
+	return b.waitHealthyWithin(ctx, recoverTimeout, after)
 }
 
-func (b *bench) healthyWithin(ctx context.Context, d time.Duration, after cluster.Epoch) (rig.Status, error) {
+func (b *bench) waitHealthyWithin(ctx context.Context, d time.Duration, after cluster.Epoch) (rig.Status, error) {
 	ctx, cancel := context.WithTimeout(ctx, d)
 	defer cancel()
 	return b.rig.WaitHealthy(ctx, after)

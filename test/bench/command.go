@@ -19,7 +19,7 @@ func Command() *cli.Command {
 		Name:  "bench",
 		Usage: "measure outages, idle cost and throughput of a cluster on this machine",
 		Description: "Creates a cluster of three nodes and injects each fault repeatedly, under a writer; cuts the\n" +
-			"active node off (as root); then measures the daemons at rest, and pgbench beside a PostgreSQL that is\n" +
+			"active node off (as root); then measures the idle daemons, and pgbench beside a PostgreSQL that is\n" +
 			"configured by hand; then how files reach the standbys.\n" +
 			"Only on request: how a node rejoins with a database of 1 GB or 10 GB\n" +
 			"after a crash.\n" +
@@ -63,14 +63,14 @@ func Command() *cli.Command {
 
 func (o Options) check() error {
 	if o.Runs < 1 {
-		return fmt.Errorf("%w: --runs %d: at least 1", dev.ErrUsage, o.Runs)
+		return fmt.Errorf("%w: --runs %d: must be at least 1", dev.ErrUsage, o.Runs)
 	}
 	if o.ThawAfter < 0 {
-		return fmt.Errorf("%w: --thaw-after %s: at least 0", dev.ErrUsage, o.ThawAfter)
+		return fmt.Errorf("%w: --thaw-after %s: must not be negative", dev.ErrUsage, o.ThawAfter)
 	}
 	for _, p := range o.Only {
 		if !slices.Contains(Parts(), p) {
-			return fmt.Errorf("%w: --only %s: there are %s", dev.ErrUsage, p, strings.Join(Parts(), ", "))
+			return fmt.Errorf("%w: --only %s: choose from %s", dev.ErrUsage, p, strings.Join(Parts(), ", "))
 		}
 	}
 	return nil

@@ -19,34 +19,34 @@ type fault struct {
 	Name, Title   string
 	Target, Worst time.Duration // target median and maximum; 0: none
 	Others        string        // other systems, with a lighter client on a similar machine
-	calm          bool          // first wait until Consul's leader is not on the active node
+	moveLeader    bool          // first wait until Consul's leader is not on the active node
 	strict        bool          // also write to every node, and measure the outage's CPU time
 	prepare       func(ctx context.Context, b *bench, s rig.Status) (rig.Status, error)
-	stays         bool // the active node should not change
+	keepsActive   bool // the active node should not change
 	watched       bool // watch every node for two concurrent primaries
 	lasts         func(Options) time.Duration
 	do            func(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) error
 }
 
 var faults = []fault{
-	{Name: "kill-postgres", Title: "kill -9 of the active's postmaster and children", Target: 500 * time.Millisecond,
+	{Name: "kill-postgres", Title: "kill -9 of PostgreSQL on the active node", Target: 500 * time.Millisecond,
 		Others: "Patroni 3.0 with Consul 10.8 / 2.4 s; pg_auto_failover 5.1 / 2.8 s", strict: true, do: killPostgres},
-	{Name: "kill-node", Title: "the active node killed whole", Target: 1300 * time.Millisecond, Worst: 6 * time.Second,
-		Others: "Patroni 11.5 / 6.0 s; pg_auto_failover 53 / 11.5 s", calm: true, strict: true, do: killNode},
-	{Name: "kill-leader", Title: "the active node killed whole, with Consul's leader on it", Target: 3 * time.Second,
+	{Name: "kill-node", Title: "the active node dies", Target: 1300 * time.Millisecond, Worst: 6 * time.Second,
+		Others: "Patroni 11.5 / 6.0 s; pg_auto_failover 53 / 11.5 s", moveLeader: true, strict: true, do: killNode},
+	{Name: "kill-leader", Title: "the active node dies, and Consul's leader with it", Target: 3 * time.Second,
 		strict: true, prepare: activateConsulLeader, do: killNode},
 	{Name: "freeze-node", Title: "everything on the active node stopped by SIGSTOP, and thawed later", Target: 3 * time.Second,
-		Others: "Patroni 9.7 to 12.7 s; pg_auto_failover 10.5 to 58 s; both up to 600 ms of two writers, asynchronous",
-		calm:   true, watched: true, lasts: func(o Options) time.Duration { return o.ThawAfter }, do: freezeNode},
+		Others:     "Patroni 9.7 to 12.7 s; pg_auto_failover 10.5 to 58 s; both up to 600 ms of two writers, asynchronous",
+		moveLeader: true, watched: true, lasts: func(o Options) time.Duration { return o.ThawAfter }, do: freezeNode},
 	{Name: "set-active", Title: "set-active", Target: 450 * time.Millisecond,
 		Others: "Patroni 1.1 s; pg_auto_failover 1.3 s", strict: true, do: setActive},
-	{Name: "stop-node", Title: "the active node shut down in order", do: stopNode},
-	{Name: "nothing", Title: "nothing, for 30 s: how long this machine's disk keeps a write waiting by itself",
-		stays: true, lasts: withoutConsulFor, do: nothing},
+	{Name: "stop-node", Title: "the active node shuts down cleanly", do: stopNode},
+	{Name: "nothing", Title: "no fault for 30 s: the delays that this machine's disk causes by itself",
+		keepsActive: true, lasts: withoutConsulFor, do: nothing},
 	{Name: "freeze-consul", Title: "every Consul agent stopped by SIGSTOP for 30 s", Target: 100 * time.Millisecond,
-		stays: true, lasts: withoutConsulFor, do: freezeConsul},
+		keepsActive: true, lasts: withoutConsulFor, do: freezeConsul},
 	{Name: "kill-consul", Title: "every Consul agent killed, and started 30 s later", Target: 100 * time.Millisecond,
-		stays: true, lasts: withoutConsulFor, do: killConsul},
+		keepsActive: true, lasts: withoutConsulFor, do: killConsul},
 }
 
 func killPostgres(ctx context.Context, b *bench, _ *probe.Writer, s rig.Status) error {
@@ -66,7 +66,7 @@ func activateConsulLeader(ctx context.Context, b *bench, s rig.Status) (rig.Stat
 	if err := b.rig.SetActive(ctx, s.Active, leader); err != nil {
 		return s, err
 	}
-	return b.healthy(ctx, s.Epoch)
+	return b.waitHealthy(ctx, s.Epoch)
 }
 
 // killNode kills the active node, and restarts it once another node accepts writes.
@@ -85,7 +85,7 @@ func killNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) erro
 func waitForOther(ctx context.Context, w *probe.Writer, node string, since time.Time) error {
 	for w.Last().Node == node || w.Last().At.Before(since) {
 		if err := pause(ctx, 10*time.Millisecond); err != nil {
-			return fmt.Errorf("no other node takes writes: %w", err)
+			return fmt.Errorf("no other node accepts writes: %w", err)
 		}
 	}
 	return nil
@@ -151,7 +151,7 @@ func killConsul(ctx context.Context, b *bench, _ *probe.Writer, _ rig.Status) er
 	})
 }
 
-// withoutConsul takes Consul away for a while, always brings it back, and lets the cluster settle.
+// withoutConsul takes Consul away for a while, always brings it back, and waits for quietPeriod.
 func (b *bench) withoutConsul(ctx context.Context, take func() error, bring func(context.Context) error) error {
 	err := take()
 	if err == nil {
@@ -160,5 +160,5 @@ func (b *bench) withoutConsul(ctx context.Context, take func() error, bring func
 	if err := errors.Join(err, bring(context.WithoutCancel(ctx))); err != nil {
 		return err
 	}
-	return pause(ctx, settleTime)
+	return pause(ctx, quietPeriod)
 }

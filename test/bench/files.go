@@ -59,7 +59,7 @@ func (b *bench) files(ctx context.Context) error {
 }
 
 func (f *filesBench) findRoles(ctx context.Context) error {
-	s, err := f.healthy(ctx, 0)
+	s, err := f.waitHealthy(ctx, 0)
 	if err == nil {
 		f.active, _ = f.rig.Node(s.Active)
 		f.standby, _ = f.rig.Node(s.Standbys()[0])
@@ -190,5 +190,5 @@ func (f Files) print(w io.Writer) {
 	t.Flush()
 	fmt.Fprintf(w, "first copy of %d files of 4 KiB to two standbys: %.1f s\n", manyFiles, f.FirstCopyMs/1000)
 	fmt.Fprintf(w, "files missing after hand-overs right after %d uploads: %d\n", uploadsBeforeHandOver, f.MissingAfterHandOver)
-	fmt.Fprintf(w, "files removed that nobody deleted: %d of %d copies, compared by content\n", f.Lost, f.Checked)
+	fmt.Fprintf(w, "files lost: %d of %d copies, compared by content\n", f.Lost, f.Checked)
 }

@@ -41,8 +41,8 @@ type IdleDaemon struct {
 var daemons = []string{"check-runner", "consul-watcher", "file-sync", "handler-runner", "postgres-helper"}
 
 const (
-	settleTime = 5 * time.Second
-	idleFor    = 30 * time.Second
+	quietPeriod = 5 * time.Second
+	idleFor     = 30 * time.Second
 	// Linux reports CPU time in hundredths of a second (USER_HZ), whatever the kernel's tick rate.
 	ticksPerSecond = 100
 	mebibyte       = 1 << 20
@@ -50,13 +50,13 @@ const (
 
 // idle measures the daemons of a healthy cluster without writes.
 func (b *bench) idle(ctx context.Context) error {
-	if _, err := b.healthy(ctx, 0); err != nil {
+	if _, err := b.waitHealthy(ctx, 0); err != nil {
 		return err
 	}
-	if err := pause(ctx, settleTime); err != nil {
+	if err := pause(ctx, quietPeriod); err != nil {
 		return err
 	}
-	b.printf("watching the daemons at rest for %.0f s", idleFor.Seconds())
+	b.printf("watching the idle daemons for %.0f s", idleFor.Seconds())
 	info, err := dev.Describe(ctx, b.Dir)
 	if err != nil {
 		return err
@@ -71,7 +71,7 @@ func (b *bench) idle(ctx context.Context) error {
 	}
 	after, err := ticks(info)
 	if err != nil {
-		return fmt.Errorf("a daemon has ended meanwhile: %w", err)
+		return fmt.Errorf("a daemon exited during the measurement: %w", err)
 	}
 	took := time.Since(began)
 	out := &Idle{Seconds: took.Seconds(), TargetCPU: 1.5, TargetRSS: 160}
@@ -150,7 +150,7 @@ func residentBytes(pid int) (int64, error) {
 }
 
 func (i Idle) print(w io.Writer) {
-	fmt.Fprintf(w, "\nour daemons at rest, %.0f s: at worst %.1f%% of one core (target %g%%), %.0f MiB (target %.0f MB) a node\n\n",
+	fmt.Fprintf(w, "\nidle daemons over %.0f s: at worst %.1f%% of one core (target %g%%), %.0f MiB (target %.0f MB) per node\n\n",
 		i.Seconds, i.CPU, i.TargetCPU, i.RSS, i.TargetRSS)
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintf(t, "NODE\tALL\t%s\n", strings.ToUpper(strings.Join(daemons, "\t")))

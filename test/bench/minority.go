@@ -28,7 +28,7 @@ const minorityAfter = 5 * time.Second
 // minority repeatedly cuts off the active node, while each node has its own writer. Writes that the
 // cut-off node acknowledges are at risk, and do not count as lost.
 func (b *bench) minority(ctx context.Context) error {
-	s, err := b.healthy(ctx, 0)
+	s, err := b.waitHealthy(ctx, 0)
 	if err != nil {
 		return err
 	}
@@ -51,7 +51,7 @@ func (b *bench) minority(ctx context.Context) error {
 			break
 		}
 		cuts = append(cuts, cut)
-		b.printf("minority %d of %d: %s served it after %s, the majority after %s; whole again %s after the heal", n+1, b.Runs,
+		b.printf("minority %d of %d: %s accepted writes after %s, the majority after %s; healthy %s after the heal", n+1, b.Runs,
 			cut.node, out.Serves.last(), out.Majority.last(), out.Heals.last())
 	}
 	err = errors.Join(err, dev.Heal(context.WithoutCancel(ctx), b.Dir))
@@ -105,7 +105,7 @@ func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *M
 	if err := dev.Heal(ctx, b.Dir); err != nil {
 		return s, cut, err
 	}
-	next, err := b.healthy(ctx, s.Epoch)
+	next, err := b.waitHealthy(ctx, s.Epoch)
 	if err != nil {
 		return next, cut, err
 	}
@@ -121,7 +121,7 @@ func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *M
 func (g *writers) waitForBothPartitions(ctx context.Context, cut isolation) (node, others time.Time, err error) {
 	for node.IsZero() || others.IsZero() {
 		if err := pause(ctx, watchInterval); err != nil {
-			return node, others, fmt.Errorf("not both sides take writes: %s since %s, the others since %s: %w", cut.node, node, others, err)
+			return node, others, fmt.Errorf("a partition accepts no writes: %s since %s, the others since %s: %w", cut.node, node, others, err)
 		}
 		for _, w := range g.list {
 			last, first := w.Last(), &others
@@ -155,11 +155,11 @@ func (m Minority) print(w io.Writer) {
 		Series
 	}{
 		{"from the cut to its first acknowledged write", ms(float64(m.TargetMs)), m.Serves},
-		{"from the cut to the first of the majority", "-", m.Majority},
-		{"from the heal to one active, all streaming", "-", m.Heals},
+		{"from the cut to the majority's first write", "-", m.Majority},
+		{"from the heal until all nodes are healthy", "-", m.Heals},
 	} {
 		fmt.Fprintf(t, "%s\t%s\t%s\n", row.what, row.row(), row.target)
 	}
 	t.Flush()
-	fmt.Fprintf(w, "%d rows were acknowledged by the cut-off node, and are exported where its database did not go on.\n", m.AtRisk)
+	fmt.Fprintf(w, "%d rows were acknowledged by the cut-off node. They were exported whenever its database was not kept.\n", m.AtRisk)
 }

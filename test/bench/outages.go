@@ -17,18 +17,18 @@ const steadyPeriod = time.Second
 
 // outages injects the selected faults under one writer, and then verifies every row.
 func (b *bench) outages(ctx context.Context, s rig.Status) error {
-	if !slices.ContainsFunc(faults, func(f fault) bool { return b.wants(f.Name) }) {
+	if !slices.ContainsFunc(faults, func(f fault) bool { return b.selected(f.Name) }) {
 		return nil
 	}
 	w, err := b.open(ctx, "outages")
 	if err != nil {
 		return err
 	}
-	writing := run(ctx, w)
+	writing := startWriters(ctx, w)
 	var failed error
 	var journals []probe.Journal
 	for _, f := range faults {
-		if !b.wants(f.Name) || failed != nil {
+		if !b.selected(f.Name) || failed != nil {
 			continue
 		}
 		var more []probe.Journal
@@ -69,7 +69,7 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 	if err := pause(ctx, steadyPeriod); err != nil {
 		return s, nil, err
 	}
-	raft, err := b.raftLeader(ctx, f.calm, s)
+	raft, err := b.raftLeader(ctx, f.moveLeader, s)
 	if err != nil {
 		return s, nil, err
 	}
@@ -125,10 +125,10 @@ func (b *bench) inject(ctx context.Context, f fault, w *probe.Writer, s rig.Stat
 		return s, err
 	}
 	after := s.Epoch
-	if f.stays {
+	if f.keepsActive {
 		after = 0
 	}
-	return b.healthy(ctx, after)
+	return b.waitHealthy(ctx, after)
 }
 
 // change returns the change of active node that followed a fault.
@@ -140,17 +140,18 @@ func (b *bench) change(ctx context.Context, what timeline.Fault) (timeline.Chang
 	return timeline.Read(what, events, time.Now())
 }
 
-// calmTimeout is how long consul-watcher may take to move Consul's leader off the active node. It
+// leaderMoveTimeout is how long consul-watcher may take to move Consul's leader off the active node. It
 // does so after a quiet period, which is the normal state of a production cluster.
-const calmTimeout = 20 * time.Second
+const leaderMoveTimeout = 20 * time.Second
 
-// raftLeader returns the node that runs Consul's leader. With calm, it waits until that is not the
-// active node. After calmTimeout the fault goes ahead anyway, and the report counts the run.
-func (b *bench) raftLeader(ctx context.Context, calm bool, s rig.Status) (string, error) {
-	deadline := time.Now().Add(calmTimeout)
+// raftLeader returns the node that runs Consul's leader. With offActive, it waits until that is
+// not the active node. After leaderMoveTimeout the fault goes ahead anyway, and the report counts
+// the run.
+func (b *bench) raftLeader(ctx context.Context, offActive bool, s rig.Status) (string, error) {
+	deadline := time.Now().Add(leaderMoveTimeout)
 	for {
 		leader, err := b.rig.RaftLeader(ctx)
-		if err == nil && (leader != s.Active || !calm) || time.Now().After(deadline) {
+		if err == nil && (leader != s.Active || !offActive) || time.Now().After(deadline) {
 			return leader, err
 		}
 		if err := pause(ctx, 200*time.Millisecond); err != nil {

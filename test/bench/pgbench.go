@@ -39,7 +39,7 @@ const (
 // pgbench runs pgbench's built-in script alternately on the active node and on a baseline with the
 // same settings and the same number of synchronous standbys.
 func (b *bench) pgbench(ctx context.Context) error {
-	status, err := b.healthy(ctx, 0)
+	status, err := b.waitHealthy(ctx, 0)
 	if err != nil {
 		return err
 	}
@@ -53,7 +53,7 @@ func (b *bench) pgbench(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.printf("making a PostgreSQL with %d standbys by hand", len(status.Standbys()))
+	b.printf("setting up a PostgreSQL with %d standbys by hand", len(status.Standbys()))
 	hand, err := newBaseline(ctx, baselineSpec{
 		Dir: filepath.Join(b.Dir, "by-hand"), Bin: opened.PostgresBin, Settings: settings, Addresses: addresses(b.rig.Nodes),
 	})
@@ -63,22 +63,22 @@ func (b *bench) pgbench(ctx context.Context) error {
 	defer hand.remove()
 	out := &Pgbench{Scale: scale, Clients: clients, Seconds: benchSeconds, Target: 0.97, Settings: settings}
 	tool := filepath.Join(opened.PostgresBin, "pgbench")
-	sides := []struct {
+	setups := []struct {
 		name string
 		at   instance
 		tps  *[]float64
 	}{{"the cluster", cluster, &out.Cluster}, {"by hand", hand.primary, &out.ByHand}}
-	for _, side := range sides {
-		if _, err := runPgbench(ctx, tool, side.at, "-i", "-q", "-s", strconv.Itoa(scale)); err != nil {
-			return fmt.Errorf("fill the tables, %s: %w", side.name, err)
+	for _, setup := range setups {
+		if _, err := runPgbench(ctx, tool, setup.at, "-i", "-q", "-s", strconv.Itoa(scale)); err != nil {
+			return fmt.Errorf("fill the tables, %s: %w", setup.name, err)
 		}
 	}
 	for run := range b.Runs {
-		for _, side := range sides {
-			if err := checkpoint(ctx, side.at); err != nil {
+		for _, setup := range setups {
+			if err := checkpoint(ctx, setup.at); err != nil {
 				return err
 			}
-			text, err := runPgbench(ctx, tool, side.at, "-n", "-c", strconv.Itoa(clients), "-j", "2", "-T", strconv.Itoa(benchSeconds))
+			text, err := runPgbench(ctx, tool, setup.at, "-n", "-c", strconv.Itoa(clients), "-j", "2", "-T", strconv.Itoa(benchSeconds))
 			if err != nil {
 				return err
 			}
@@ -86,8 +86,8 @@ func (b *bench) pgbench(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			*side.tps = append(*side.tps, tps)
-			b.printf("pgbench %d of %d, %s: %.0f transactions a second", run+1, b.Runs, side.name, tps)
+			*setup.tps = append(*setup.tps, tps)
+			b.printf("pgbench %d of %d, %s: %.0f transactions a second", run+1, b.Runs, setup.name, tps)
 		}
 	}
 	out.Ratio = probe.Median(out.Cluster) / probe.Median(out.ByHand)
@@ -122,7 +122,7 @@ var localSettings = regexp.MustCompile(`^(data_directory|config_file|hba_file|id
 // postgresql.conf.
 func settingsOf(ctx context.Context, i instance) ([]string, error) {
 	var lines []string
-	err := with(ctx, i, func(c *pgx.Conn) error {
+	err := withConn(ctx, i, func(c *pgx.Conn) error {
 		rows, err := c.Query(ctx, `select name, current_setting(name) from pg_settings where source = 'configuration file' order by name`)
 		if err != nil {
 			return err
@@ -142,7 +142,7 @@ func settingsOf(ctx context.Context, i instance) ([]string, error) {
 	return lines, nil
 }
 
-func with(ctx context.Context, i instance, do func(*pgx.Conn) error) error {
+func withConn(ctx context.Context, i instance, do func(*pgx.Conn) error) error {
 	c, err := pgx.Connect(ctx, i.dsn())
 	if err != nil {
 		return err
@@ -152,7 +152,7 @@ func with(ctx context.Context, i instance, do func(*pgx.Conn) error) error {
 }
 
 func checkpoint(ctx context.Context, i instance) error {
-	return with(ctx, i, func(c *pgx.Conn) error {
+	return withConn(ctx, i, func(c *pgx.Conn) error {
 		_, err := c.Exec(ctx, "checkpoint")
 		return err
 	})

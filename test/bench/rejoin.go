@@ -54,7 +54,7 @@ const (
 func (b *bench) rejoins(ctx context.Context) error {
 	var wanted []database
 	for _, d := range databases {
-		if b.wants(d.part) {
+		if b.selected(d.part) {
 			wanted = append(wanted, d)
 		}
 	}
@@ -64,7 +64,7 @@ func (b *bench) rejoins(ctx context.Context) error {
 	if err := b.checkSpace(wanted[len(wanted)-1].size); err != nil {
 		return err
 	}
-	s, err := b.healthy(ctx, 0)
+	s, err := b.waitHealthy(ctx, 0)
 	if err != nil {
 		return err
 	}
@@ -72,7 +72,7 @@ func (b *bench) rejoins(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	writing := run(ctx, w)
+	writing := startWriters(ctx, w)
 	for _, d := range wanted {
 		if err == nil {
 			s, err = b.rejoin(ctx, d, w, s)
@@ -89,7 +89,7 @@ func (b *bench) rejoins(ctx context.Context) error {
 func (b *bench) checkSpace(size int64) error {
 	var fs syscall.Statfs_t
 	if err := syscall.Statfs(b.Dir, &fs); err != nil {
-		return fmt.Errorf("look at the disk of %s: %w", b.Dir, err)
+		return fmt.Errorf("check the free space of %s: %w", b.Dir, err)
 	}
 	need := int64(len(b.rig.Nodes)) * (size + size/2 + 2*gigabyte)
 	if free := int64(fs.Bavail) * fs.Bsize; free < need {
@@ -106,7 +106,7 @@ func (b *bench) rejoin(ctx context.Context, d database, w *probe.Writer, s rig.S
 	if out.Size, err = b.fill(ctx, s, d.size); err != nil {
 		return s, fmt.Errorf("%s: %w", d.part, err)
 	}
-	if s, err = b.healthyWithin(ctx, rejoinTimeout, 0); err != nil {
+	if s, err = b.waitHealthyWithin(ctx, rejoinTimeout, 0); err != nil {
 		return s, fmt.Errorf("%s: %w", d.part, err)
 	}
 	for n := range b.Runs {
@@ -130,7 +130,7 @@ const (
 // fill grows the database to size and checkpoints every node, so that crash recovery replays only
 // later writes.
 func (b *bench) fill(ctx context.Context, s rig.Status, size int64) (is int64, err error) {
-	active, standbys := b.rig.Sides(s.Active)
+	active, standbys := b.rig.SplitTargets(s.Active)
 	conn, err := pgx.Connect(ctx, active.DSN)
 	if err != nil {
 		return 0, fmt.Errorf("fill the database: %w", err)
@@ -206,13 +206,13 @@ func (b *bench) crashAndReturn(ctx context.Context, w *probe.Writer, s rig.Statu
 	logs := filepath.Join(config.Paths(n.Root).Log, "cluster.log")
 	seen, err := os.Stat(logs)
 	if err != nil {
-		return s, fmt.Errorf("look at the log of %s: %w", n.Name, err)
+		return s, fmt.Errorf("read the log of %s: %w", n.Name, err)
 	}
 	began := time.Now()
 	if err := dev.Start(ctx, b.Dir, s.Active); err != nil {
 		return s, err
 	}
-	next, err := b.healthyWithin(ctx, rejoinTimeout, s.Epoch)
+	next, err := b.waitHealthyWithin(ctx, rejoinTimeout, s.Epoch)
 	if err != nil {
 		return next, err
 	}
@@ -232,7 +232,7 @@ const burst = `select pg_logical_emit_message(true, 'bench', repeat('x', 8000)) 
 // crash kills the active node right after a burst of WAL that no standby has received. The node has
 // then diverged, as it would in a busy cluster, and cannot simply follow.
 func (b *bench) crash(ctx context.Context, s rig.Status) error {
-	active, _ := b.rig.Sides(s.Active)
+	active, _ := b.rig.SplitTargets(s.Active)
 	conn, err := pgx.Connect(ctx, active.DSN)
 	if err != nil {
 		return err
@@ -276,7 +276,7 @@ func parseRebuild(log []byte) (how string, copied int) {
 }
 
 func printRejoins(w io.Writer, rejoins []Rejoin) {
-	fmt.Fprintf(w, "\nthe active node is killed whole, and started again when others have written for %.0f s: until it streams and all are healthy\n\n", awayFor.Seconds())
+	fmt.Fprintf(w, "\ntime to rejoin: the active node is killed, and restarted after %.0f s of writes on its successor\n\n", awayFor.Seconds())
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(t, "DATABASE\tRUNS\tMEDIAN\tMIN\tMAX\tREWOUND\tCOPIED AT MOST")
 	for _, r := range rejoins {

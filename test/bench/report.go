@@ -92,7 +92,7 @@ func (b *bench) publish() error {
 
 func (r Report) print(w io.Writer) {
 	fmt.Fprintf(w, "\nunderstudy %s, three nodes on one machine with %d CPUs, Linux %s\n", r.Version, r.Machine.CPUs, r.Machine.Kernel)
-	fmt.Fprintf(w, "the cluster was made in %.1f s\n", float64(r.MadeMs)/1000)
+	fmt.Fprintf(w, "the cluster was created in %.1f s\n", float64(r.MadeMs)/1000)
 	if len(r.Outages) > 0 {
 		printOutages(w, r.Outages)
 	}

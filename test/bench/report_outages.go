@@ -14,18 +14,18 @@ import (
 
 // Outage holds the results for one kind of fault.
 type Outage struct {
-	Fault        string             `json:"fault"`
-	Title        string             `json:"title"`
-	TargetMs     int64              `json:"target_ms,omitempty"`
-	WorstMs      int64              `json:"target_worst_ms,omitempty"`
-	Others       string             `json:"others,omitempty"`
-	Series                          // the longest time without an acknowledgement
-	HealthyMs    float64            `json:"healthy_median_ms"`        // until all nodes were healthy
-	CPUMs        float64            `json:"cpu_median_ms,omitempty"`  // all nodes, to the first write
-	StepsMs      map[string]float64 `json:"steps_median_ms"`          // since the fault
-	RaftLed      int                `json:"raft_leader_runs"`         // active node was Consul's leader
-	Moved        int                `json:"active_moved_runs"`        // runs that changed the epoch
-	TwoWritersMs *float64           `json:"two_writers_ms,omitempty"` // of all runs; nil: not checked
+	Fault          string             `json:"fault"`
+	Title          string             `json:"title"`
+	TargetMs       int64              `json:"target_ms,omitempty"`
+	WorstMs        int64              `json:"target_worst_ms,omitempty"`
+	Others         string             `json:"others,omitempty"`
+	Series                            // the longest time without an acknowledgement
+	HealthyMs      float64            `json:"healthy_median_ms"`        // until all nodes were healthy
+	CPUMs          float64            `json:"cpu_median_ms,omitempty"`  // all nodes, to the first write
+	StepsMs        map[string]float64 `json:"steps_median_ms"`          // since the fault
+	RaftLeaderRuns int                `json:"raft_leader_runs"`         // active node was Consul's leader
+	Moved          int                `json:"active_moved_runs"`        // runs that changed the epoch
+	TwoWritersMs   *float64           `json:"two_writers_ms,omitempty"` // of all runs; nil: not checked
 
 	last    string // description of the latest run
 	cpu     []time.Duration
@@ -55,7 +55,7 @@ type measurement struct {
 
 func (o *Outage) add(m measurement) {
 	if m.raft == m.active {
-		o.RaftLed++
+		o.RaftLeaderRuns++
 	}
 	if m.moved {
 		o.Moved++
@@ -99,11 +99,11 @@ func printOutages(w io.Writer, outages []Outage) {
 			two = ms(*o.TwoWritersMs)
 		}
 		runs := len(o.Ms)
-		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%d of %d\t%d of %d\n", o.Fault, o.row(), target, two, ms(o.HealthyMs), o.Moved, runs, o.RaftLed, runs)
+		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%d of %d\t%d of %d\n", o.Fault, o.row(), target, two, ms(o.HealthyMs), o.Moved, runs, o.RaftLeaderRuns, runs)
 	}
 	t.Flush()
-	fmt.Fprintf(w, "TWO WRITERS: in which two databases acknowledged writes, all runs together; the target is 0. HEALTHY: from the fault, with what\n")
-	fmt.Fprintf(w, "it lasts, until every node was. MOVED: how often the epoch had changed. CONSUL LEADER: how often it was on the active node.\n")
+	fmt.Fprintf(w, "TWO WRITERS: total time in which two databases acknowledged writes; the target is 0. HEALTHY: time from the start of the fault\n")
+	fmt.Fprintf(w, "until all nodes were healthy. MOVED: runs that changed the epoch. CONSUL LEADER: runs in which it was on the active node.\n")
 	fmt.Fprintf(w, "\nmedian time from the fault to each step, and processor time of the cluster until the first write\n\n")
 	fmt.Fprintf(t, "FAULT\t%s\tCPU\n", strings.ToUpper(strings.Join(stepNames, "\t")))
 	for _, o := range outages {
@@ -121,7 +121,7 @@ func printOutages(w io.Writer, outages []Outage) {
 		fmt.Fprintln(t, line)
 	}
 	t.Flush()
-	fmt.Fprintf(w, "\nothers with a lighter client on a machine of this kind, defaults / best tuning found\n\n")
+	fmt.Fprintf(w, "\nother systems, with a lighter client on a similar machine: defaults / best tuning found\n\n")
 	for _, o := range outages {
 		if o.Others != "" {
 			fmt.Fprintf(t, "%s\t%s\n", o.Fault, o.Others)

@@ -17,11 +17,11 @@ import (
 
 var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 
-// measured returns an outage with these durations. Writes resume as soon as the node is writable.
-func measured(f fault, lengths ...time.Duration) Outage {
+// outageOf returns an outage with these durations. Writes resume as soon as the node is writable.
+func outageOf(f fault, lengths ...time.Duration) Outage {
 	o := newOutage(f)
 	for _, d := range lengths {
-		m := measurement{gap: probe.Gap{From: noon, To: noon.Add(d)}, healthy: 2 * d, moved: !f.stays, active: "node1", raft: "node2",
+		m := measurement{gap: probe.Gap{From: noon, To: noon.Add(d)}, healthy: 2 * d, moved: !f.keepsActive, active: "node1", raft: "node2",
 			change: timeline.Change{
 				Fault: timeline.Fault{At: noon},
 				Change: history.Change{Steps: []history.Step{
@@ -34,7 +34,7 @@ func measured(f fault, lengths ...time.Duration) Outage {
 		if f.watched {
 			m.twoWriters = new(time.Duration)
 		}
-		if f.stays {
+		if f.keepsActive {
 			m.change.Steps = nil
 		}
 		o.add(m)
@@ -42,13 +42,13 @@ func measured(f fault, lengths ...time.Duration) Outage {
 	return *o
 }
 
-// named returns a fault by its name.
-func named(name string) fault {
+// faultNamed returns a fault by its name.
+func faultNamed(name string) fault {
 	return faults[slices.IndexFunc(faults, func(f fault) bool { return f.Name == name })]
 }
 
 func TestOutageFigures(t *testing.T) {
-	o := measured(named("kill-postgres"), 300*time.Millisecond, 500*time.Millisecond, 400*time.Millisecond)
+	o := outageOf(faultNamed("kill-postgres"), 300*time.Millisecond, 500*time.Millisecond, 400*time.Millisecond)
 	if o.MedianMs != 400 || o.MinMs != 300 || o.MaxMs != 500 || o.HealthyMs != 800 || len(o.Ms) != 3 {
 		t.Errorf("got %+v", o)
 	}
@@ -56,16 +56,16 @@ func TestOutageFigures(t *testing.T) {
 		t.Errorf("got steps %v", o.StepsMs)
 	}
 	if _, ok := o.StepsMs[history.Promoted]; ok {
-		t.Error("a step that was never seen has a time")
+		t.Error("a step that never happened has a time")
 	}
 }
 
 func TestPrint(t *testing.T) {
 	r := Report{
 		Version: "1.2.3", Machine: Machine{CPUs: 2, Kernel: "6.1.0"}, MadeMs: 12345,
-		Outages: []Outage{measured(named("kill-postgres"), 300*time.Millisecond), measured(named("kill-node"), 2800*time.Millisecond),
-			measured(named("freeze-node"), 2100*time.Millisecond, 2300*time.Millisecond), measured(named("stop-node"), 450*time.Millisecond),
-			measured(named("freeze-consul"), 12*time.Millisecond)},
+		Outages: []Outage{outageOf(faultNamed("kill-postgres"), 300*time.Millisecond), outageOf(faultNamed("kill-node"), 2800*time.Millisecond),
+			outageOf(faultNamed("freeze-node"), 2100*time.Millisecond, 2300*time.Millisecond), outageOf(faultNamed("stop-node"), 450*time.Millisecond),
+			outageOf(faultNamed("freeze-consul"), 12*time.Millisecond)},
 		Minority: &Minority{AfterMs: 5000, TargetMs: 6000, Serves: series(5700), Majority: series(1900), Heals: series(8000), AtRisk: 123},
 		Rejoins:  []Rejoin{{Part: "rejoin-1gb", Size: 1_012_345_678, Series: series(6000, 7000), How: []string{"rewind", "clone"}, CopiedMB: []int{96, 0}}},
 		Writes:   &Writes{Acknowledged: 1000, Indeterminate: 2},
@@ -80,7 +80,7 @@ func TestPrint(t *testing.T) {
 		t.Fatal(err)
 	}
 	if b.String() != string(want) {
-		t.Errorf("the text is not that of testdata/report.txt:\n%s", b.String())
+		t.Errorf("the report differs from testdata/report.txt:\n%s", b.String())
 	}
 }
 
@@ -93,15 +93,15 @@ func series(ms ...int) (s Series) {
 }
 
 func TestTwoWritersOfAllRunsAreAdded(t *testing.T) {
-	o := newOutage(named("freeze-node"))
+	o := newOutage(faultNamed("freeze-node"))
 	for _, d := range []time.Duration{0, 30 * time.Millisecond, 12 * time.Millisecond} {
 		o.add(measurement{twoWriters: &d})
 	}
 	if o.TwoWritersMs == nil || *o.TwoWritersMs != 42 {
 		t.Errorf("got %+v", o)
 	}
-	if o = newOutage(named("kill-node")); o.TwoWritersMs != nil {
-		t.Error("what was not looked for has a figure")
+	if o = newOutage(faultNamed("kill-node")); o.TwoWritersMs != nil {
+		t.Error("TwoWritersMs is set although it was not measured")
 	}
 }
 
@@ -115,11 +115,11 @@ func TestTwoWriters(t *testing.T) {
 	follows := probe.Journal{Acks: []probe.Ack{ack("a", "1", 0, 1), ack("b", "2", 50, 51), ack("b", "2", 90, 91)}}
 	stays := probe.Journal{Acks: []probe.Ack{ack("a", "1", 2, 60)}}
 	if got := b.twoWriters([]probe.Journal{follows, stays}); got != 0 {
-		t.Errorf("an answer that was late: %s", got)
+		t.Errorf("a late answer: got an overlap of %s, want 0", got)
 	}
 	stays.Acks = append(stays.Acks, ack("a", "1", 71, 72))
 	if got := b.twoWriters([]probe.Journal{follows, stays}); got != 20*time.Millisecond {
-		t.Errorf("a write after the other's: %s", got)
+		t.Errorf("a write after the successor's: got an overlap of %s, want 20ms", got)
 	}
 }
 
@@ -150,16 +150,16 @@ func TestWritesCountALossOnce(t *testing.T) {
 }
 
 // Parts that need much disk run only on request.
-func TestWants(t *testing.T) {
+func TestSelected(t *testing.T) {
 	b := &bench{}
 	for _, part := range Parts() {
-		if got := b.wants(part); got == strings.HasPrefix(part, "rejoin-") {
+		if got := b.selected(part); got == strings.HasPrefix(part, "rejoin-") {
 			t.Errorf("%s: %t", part, got)
 		}
 	}
 	b.Only = []string{"rejoin-1gb"}
-	if !b.wants("rejoin-1gb") || b.wants("idle") {
-		t.Error("what is asked for, and nothing else")
+	if !b.selected("rejoin-1gb") || b.selected("idle") {
+		t.Error("--only rejoin-1gb must select that part and no other")
 	}
 }
 
@@ -169,7 +169,7 @@ func TestParseTPS(t *testing.T) {
 		t.Errorf("%v, %v", got, err)
 	}
 	if _, err := parseTPS("pgbench: error: connection refused"); err == nil {
-		t.Error("no result gives no error")
+		t.Error("parseTPS accepted output without a result")
 	}
 }
 
@@ -191,16 +191,16 @@ func TestThisProcessIsMeasured(t *testing.T) {
 		t.Errorf("%d bytes, %v", rss, err)
 	}
 	if _, err := residentBytes(0); err == nil {
-		t.Error("no process gives no error")
+		t.Error("residentBytes returned no error for a missing process")
 	}
 }
 
 func TestCheck(t *testing.T) {
 	for name, o := range map[string]Options{
-		"no runs":            {Runs: 0},
-		"thaw before":        {Runs: 1, ThawAfter: -time.Second},
-		"an unknown part":    {Runs: 1, Only: []string{"idle", "weather"}},
-		"a part and a space": {Runs: 1, Only: []string{"idle "}},
+		"no runs":               {Runs: 0},
+		"a negative thaw-after": {Runs: 1, ThawAfter: -time.Second},
+		"an unknown part":       {Runs: 1, Only: []string{"idle", "weather"}},
+		"a part and a space":    {Runs: 1, Only: []string{"idle "}},
 	} {
 		if err := o.check(); !errors.Is(err, dev.ErrUsage) {
 			t.Errorf("%s: %v", name, err)

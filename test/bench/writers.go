@@ -17,8 +17,8 @@ type writers struct {
 	done chan error
 }
 
-// run starts the writers. They write until end is called.
-func run(ctx context.Context, list ...*probe.Writer) *writers {
+// startWriters starts the writers. They write until end is called.
+func startWriters(ctx context.Context, list ...*probe.Writer) *writers {
 	ctx, stop := context.WithCancel(ctx)
 	g := &writers{list: list, stop: stop, done: make(chan error, len(list))}
 	for _, w := range list {
@@ -70,7 +70,7 @@ func (b *bench) watchAll(ctx context.Context, limits ...time.Duration) (*writers
 			list = append(list, w)
 		}
 	}
-	return run(ctx, list...), nil
+	return startWriters(ctx, list...), nil
 }
 
 // twoWriters returns for how long two databases acknowledged writes.
@@ -79,7 +79,7 @@ func (b *bench) twoWriters(journals []probe.Journal) (total time.Duration) {
 	for _, j := range journals {
 		writes = append(writes, j.Confirmed(b.began)...)
 	}
-	for _, o := range probe.Overlaps(probe.Reigns(writes)) {
+	for _, o := range probe.Overlaps(probe.WritePeriods(writes)) {
 		total += o.Lasted
 		b.printf("%s on timeline %s and %s on timeline %s both acknowledged writes for %s",
 			o.A.Node, o.A.Timeline, o.B.Node, o.B.Timeline, timeline.Millis(o.Lasted))
@@ -89,7 +89,7 @@ func (b *bench) twoWriters(journals []probe.Journal) (total time.Duration) {
 
 // verify checks that every node has every row of the journals.
 func (b *bench) verify(ctx context.Context, journals []probe.Journal) error {
-	s, err := b.healthy(ctx, 0)
+	s, err := b.waitHealthy(ctx, 0)
 	if err != nil {
 		return err
 	}
@@ -98,7 +98,7 @@ func (b *bench) verify(ctx context.Context, journals []probe.Journal) error {
 	if b.report.Writes == nil {
 		b.report.Writes = &Writes{}
 	}
-	active, others := b.rig.Sides(s.Active)
+	active, others := b.rig.SplitTargets(s.Active)
 	for _, j := range journals {
 		found, err := probe.Verify(ctx, j, active, others...)
 		b.report.Writes.add(j, found)
@@ -107,8 +107,8 @@ func (b *bench) verify(ctx context.Context, journals []probe.Journal) error {
 		}
 		for _, f := range found {
 			if !f.OK() {
-				return fmt.Errorf("acknowledged writes are lost, or others are there: of %q on %s %d are lost, %d there twice, %d should not be there",
-					j.Writer, f.Node, len(f.Lost), len(f.Twice), len(f.Uncalled))
+				return fmt.Errorf("the rows of writer %q on %s are wrong: %d lost, %d duplicated, %d unexpected",
+					j.Writer, f.Node, len(f.Lost), len(f.Duplicated), len(f.Unexpected))
 			}
 		}
 	}

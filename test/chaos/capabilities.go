@@ -38,13 +38,13 @@ func (m capabilities) prepare(ctx context.Context, n dev.Node) error {
 
 // useWAL switches WAL segments on the active node until the preallocated ones are used up, so that
 // a full disk takes effect. It is expected to fail.
-func (a *arena) useWAL(ctx context.Context) {
-	target, _ := a.Sides(a.newest().Node)
+func (a *testCluster) useWAL(ctx context.Context) {
+	target, _ := a.SplitTargets(a.newest().Node)
 	a.onDatabase(ctx, target, 8, `select pg_logical_emit_message(false, 'chaos', ''), pg_switch_wal()`)
 }
 
 // onDatabase runs a statement on a node's database the given number of times, or until it fails.
-func (a *arena) onDatabase(ctx context.Context, target probe.Target, times int, statement string) {
+func (a *testCluster) onDatabase(ctx context.Context, target probe.Target, times int, statement string) {
 	ctx, cancel := context.WithTimeout(ctx, opTimeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, target.DSN)

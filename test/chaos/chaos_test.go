@@ -54,8 +54,8 @@ func TestChaos(t *testing.T) {
 	if err != nil {
 		t.Fatalf("%v; logs are kept below %s", err, dir)
 	}
-	if len(report.Rounds) == 0 || len(report.Faults) == 0 || report.Acknowledged == 0 || report.Reads == 0 || report.Looks == 0 || report.Uploads == 0 {
-		t.Errorf("nothing was tested: %+v", report)
+	if len(report.Rounds) == 0 || len(report.Faults) == 0 || report.Acknowledged == 0 || report.Reads == 0 || report.ElectedReads == 0 || report.Uploads == 0 {
+		t.Errorf("the run exercised too little, want rounds, faults, writes, reads and uploads: %+v", report)
 	}
 	if err := os.RemoveAll(dir); err != nil {
 		t.Error(err)

@@ -39,10 +39,10 @@ func TestLinearizable(t *testing.T) {
 		want string // kind of violation; empty: none
 	}{
 		"one after the other":                      {[]Op{at(0, 1, write(1)), at(2, 3, read(1)), at(4, 5, swap(1, 2)), at(6, 7, read(2))}, ""},
-		"a register that nobody has written":       {[]Op{at(0, 1, read(0))}, ""},
+		"a register that was never written":        {[]Op{at(0, 1, read(0))}, ""},
 		"an acknowledged write is gone":            {[]Op{at(0, 1, write(1)), at(2, 3, read(0))}, "not linearizable"},
 		"a stale read":                             {[]Op{at(0, 1, write(1)), at(2, 3, write(2)), at(4, 5, read(1))}, "not linearizable"},
-		"a read while the write goes on":           {[]Op{at(0, 1, write(1)), at(2, 9, write(2)), at(4, 5, read(1)), at(6, 7, read(2))}, ""},
+		"a read during the write":                  {[]Op{at(0, 1, write(1)), at(2, 9, write(2)), at(4, 5, read(1)), at(6, 7, read(2))}, ""},
 		"new, then old again":                      {[]Op{at(0, 1, write(1)), at(2, 9, write(2)), at(4, 5, read(2)), at(6, 7, read(1))}, "not linearizable"},
 		"an indeterminate write is seen later":     {[]Op{at(0, 1, info(write(1))), at(4, 5, read(0)), at(8, 9, read(1))}, ""},
 		"an indeterminate write is never seen":     {[]Op{at(0, 1, info(write(1))), at(4, 5, read(0)), at(8, 9, read(0))}, ""},
@@ -55,7 +55,7 @@ func TestLinearizable(t *testing.T) {
 	} {
 		got := Linearizable(c.ops)
 		if (len(got) == 0) != (c.want == "") || len(got) > 0 && (got[0].Kind != c.want || len(got[0].History) == 0) {
-			t.Errorf("%s: %+v, not %q", name, got, c.want)
+			t.Errorf("%s: got %+v, want %q", name, got, c.want)
 		}
 	}
 }
@@ -65,7 +65,7 @@ func TestLinearizableChecksEachRegister(t *testing.T) {
 	ops := []Op{at(0, 1, write(1)), at(2, 3, other(write(2))), at(4, 5, read(1)), at(4, 5, other(read(1)))}
 	got := Linearizable(ops)
 	if len(got) != 1 || got[0].Message != "no order explains the 2 operations on register s" {
-		t.Errorf("the second register alone is broken: %+v", got)
+		t.Errorf("got %+v, want one violation, on register s", got)
 	}
 }
 
@@ -93,9 +93,9 @@ func TestComplete(t *testing.T) {
 		"all acknowledged":               {[]int64{1, 2}, nil},
 		"the indeterminate one too":      {[]int64{3, 2, 1}, nil},
 		"an acknowledged one is missing": {[]int64{2, 3}, []string{"acknowledged and lost"}},
-		"a refused one":                  {[]int64{1, 2, 4}, []string{"refused and there"}},
-		"one twice":                      {[]int64{1, 2, 2}, []string{"there twice"}},
-		"one that nobody has sent":       {[]int64{1, 2, 9}, []string{"never sent and there"}},
+		"a refused one":                  {[]int64{1, 2, 4}, []string{"refused but present"}},
+		"one twice":                      {[]int64{1, 2, 2}, []string{"duplicated"}},
+		"an item that was never sent":    {[]int64{1, 2, 9}, []string{"never sent but present"}},
 		"nothing":                        {nil, []string{"acknowledged and lost", "acknowledged and lost"}},
 	} {
 		var kinds []string
@@ -103,7 +103,7 @@ func TestComplete(t *testing.T) {
 			kinds = append(kinds, v.Kind)
 		}
 		if !slices.Equal(kinds, c.want) {
-			t.Errorf("%s: %q, not %q", name, kinds, c.want)
+			t.Errorf("%s: got %q, want %q", name, kinds, c.want)
 		}
 	}
 }
@@ -111,10 +111,10 @@ func TestComplete(t *testing.T) {
 func TestCompleteTransactionsAndExports(t *testing.T) {
 	ops := []Op{at(0, 1, Op{Action: Append, Arg: 1})}
 	if got := Complete(ops, Contents{Items: []int64{1}}, nil); len(got) != 1 || got[0].Kind != "part of a transaction" {
-		t.Errorf("one row of an item: %+v", got)
+		t.Errorf("a partial item: got %+v, want a violation", got)
 	}
 	if got := Complete(ops, Contents{}, map[int64]bool{1: true}); len(got) != 0 {
-		t.Errorf("an exported item: %+v", got)
+		t.Errorf("an exported item: got %+v, want no violation", got)
 	}
 }
 
@@ -131,7 +131,7 @@ func TestEqual(t *testing.T) {
 }
 
 func TestRegister(t *testing.T) {
-	look := func(from, to int, index uint64, node string, epoch uint64) ElectedRead {
+	read := func(from, to int, index uint64, node string, epoch uint64) ElectedRead {
 		return ElectedRead{From: "x", Call: time.Duration(from), Return: time.Duration(to), Index: index, Node: node, Epoch: cluster.Epoch(epoch)}
 	}
 	for name, c := range map[string]struct {
@@ -139,14 +139,14 @@ func TestRegister(t *testing.T) {
 		want         int
 	}{
 		"nothing was seen":                    {nil, 0},
-		"it grows":                            {[]ElectedRead{look(0, 1, 5, "a", 1), look(2, 3, 5, "a", 1), look(4, 5, 9, "b", 2)}, 0},
-		"an older value after a newer":        {[]ElectedRead{look(0, 1, 5, "a", 1), look(2, 3, 9, "b", 2), look(4, 5, 5, "a", 1)}, 1},
-		"an older value beside a newer":       {[]ElectedRead{look(0, 1, 5, "a", 1), look(2, 6, 9, "b", 2), look(4, 5, 5, "a", 1)}, 0},
-		"a read that took long saw the old":   {[]ElectedRead{look(0, 9, 5, "a", 1), look(2, 3, 9, "b", 2)}, 0},
-		"two nodes at one index":              {[]ElectedRead{look(0, 1, 5, "a", 1), look(0, 1, 5, "b", 1)}, 1},
-		"two nodes of one epoch":              {[]ElectedRead{look(0, 1, 5, "a", 1), look(2, 3, 9, "b", 1)}, 1},
-		"the epoch goes back":                 {[]ElectedRead{look(0, 1, 5, "a", 3), look(2, 3, 9, "b", 2)}, 1},
-		"the epoch goes back, over two reads": {[]ElectedRead{look(0, 1, 5, "a", 3), look(2, 3, 9, "b", 4), look(4, 5, 12, "a", 2)}, 1},
+		"it grows":                            {[]ElectedRead{read(0, 1, 5, "a", 1), read(2, 3, 5, "a", 1), read(4, 5, 9, "b", 2)}, 0},
+		"an older value after a newer":        {[]ElectedRead{read(0, 1, 5, "a", 1), read(2, 3, 9, "b", 2), read(4, 5, 5, "a", 1)}, 1},
+		"an older value beside a newer":       {[]ElectedRead{read(0, 1, 5, "a", 1), read(2, 6, 9, "b", 2), read(4, 5, 5, "a", 1)}, 0},
+		"a read that took long saw the old":   {[]ElectedRead{read(0, 9, 5, "a", 1), read(2, 3, 9, "b", 2)}, 0},
+		"two nodes at one index":              {[]ElectedRead{read(0, 1, 5, "a", 1), read(0, 1, 5, "b", 1)}, 1},
+		"two nodes of one epoch":              {[]ElectedRead{read(0, 1, 5, "a", 1), read(2, 3, 9, "b", 1)}, 1},
+		"the epoch goes back":                 {[]ElectedRead{read(0, 1, 5, "a", 3), read(2, 3, 9, "b", 2)}, 1},
+		"the epoch goes back, over two reads": {[]ElectedRead{read(0, 1, 5, "a", 3), read(2, 3, 9, "b", 4), read(4, 5, 12, "a", 2)}, 1},
 	} {
 		if got := Register(c.electedReads); len(got) != c.want {
 			t.Errorf("%s: %+v", name, got)
@@ -159,12 +159,12 @@ func TestTwoWriters(t *testing.T) {
 		ops  []Op
 		want time.Duration
 	}{
-		"one after the other":           {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2)))}, 0},
-		"the first writes on":           {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2))), on("b", "2", at(40, 41, write(3))), on("a", "1", at(16, 17, write(4)))}, 10 * time.Millisecond},
-		"an answer that was late":       {[]Op{on("a", "1", at(0, 9, write(1))), on("b", "2", at(5, 6, write(2)))}, 0},
-		"nothing of it acknowledged":    {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2))), on("a", "1", at(7, 8, info(write(3))))}, 0},
-		"reads are no writes":           {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2))), on("a", "1", at(7, 8, read(3)))}, 0},
-		"active again is another reign": {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2))), on("a", "3", at(9, 10, write(3)))}, 0},
+		"one after the other":                {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2)))}, 0},
+		"the first node keeps writing":       {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2))), on("b", "2", at(40, 41, write(3))), on("a", "1", at(16, 17, write(4)))}, 10 * time.Millisecond},
+		"an answer that was late":            {[]Op{on("a", "1", at(0, 9, write(1))), on("b", "2", at(5, 6, write(2)))}, 0},
+		"the late write is not acknowledged": {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2))), on("a", "1", at(7, 8, info(write(3))))}, 0},
+		"reads do not count":                 {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2))), on("a", "1", at(7, 8, read(3)))}, 0},
+		"a node is active for a second time": {[]Op{on("a", "1", at(0, 1, write(1))), on("b", "2", at(5, 6, write(2))), on("a", "3", at(9, 10, write(3)))}, 0},
 	} {
 		total, found := TwoWriters(c.ops)
 		if total != c.want || (len(found) > 0) != (c.want > 0) {
@@ -179,13 +179,13 @@ func TestOutage(t *testing.T) {
 	for name, c := range map[string]struct{ from, to, want int }{
 		"within":                        {0, 110, 100},
 		"one that began before":         {50, 110, 53},
-		"one that goes on":              {0, 1000, 897},
-		"an earlier one is not its":     {104, 110, 6},
+		"one that has not ended":        {0, 1000, 897},
+		"an earlier one does not count": {104, 110, 6},
 		"a time that ends in an outage": {0, 80, 77},
 		"all of it":                     {110, 200, 90},
 	} {
 		if got := outage(ops, ms(c.from), ms(c.to)); got != ms(c.want) {
-			t.Errorf("%s: %s, not %d ms", name, got, c.want)
+			t.Errorf("%s: got %s, want %d ms", name, got, c.want)
 		}
 	}
 }

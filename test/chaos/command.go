@@ -70,15 +70,15 @@ func Command() *cli.Command {
 func (o Options) check() error {
 	switch {
 	case o.For <= 0:
-		return fmt.Errorf("%w: --minutes: more than 0", dev.ErrUsage)
+		return fmt.Errorf("%w: --minutes must be more than 0", dev.ErrUsage)
 	case o.Nodes < 3:
 		return fmt.Errorf("%w: --nodes %d: at least 3, so that one may fail", dev.ErrUsage, o.Nodes)
 	case len(weightedFaults(machine(), o.Only)) == 0:
-		return fmt.Errorf("%w: --only %s: nothing that can be done here", dev.ErrUsage, strings.Join(o.Only, ","))
+		return fmt.Errorf("%w: --only %s: no selected fault is possible on this machine", dev.ErrUsage, strings.Join(o.Only, ","))
 	}
 	for _, kind := range o.Only {
 		if !slices.Contains(Kinds(), kind) {
-			return fmt.Errorf("%w: --only %s: there are %s", dev.ErrUsage, kind, strings.Join(Kinds(), ", "))
+			return fmt.Errorf("%w: --only %s: choose from %s", dev.ErrUsage, kind, strings.Join(Kinds(), ", "))
 		}
 	}
 	return nil

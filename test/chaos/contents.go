@@ -17,36 +17,36 @@ import (
 func contents(ctx context.Context, h *history, upTo int64, keys []string, active probe.Target, others []probe.Target) (all []Contents, reads []Op, err error) {
 	conn, err := pgx.Connect(ctx, active.DSN)
 	if err != nil {
-		return nil, nil, fmt.Errorf("look at %s: %w", active.Node, err)
+		return nil, nil, fmt.Errorf("read the rows of %s: %w", active.Node, err)
 	}
 	defer conn.Close(context.WithoutCancel(ctx))
 	began := h.now()
 	var end string
 	if err := conn.QueryRow(ctx, `select pg_current_wal_insert_lsn()::text`).Scan(&end); err != nil {
-		return nil, nil, fmt.Errorf("look at %s: %w", active.Node, err)
+		return nil, nil, fmt.Errorf("read the rows of %s: %w", active.Node, err)
 	}
-	look := func(node string, conn *pgx.Conn) error {
+	read := func(node string, conn *pgx.Conn) error {
 		c, err := readContents(ctx, node, upTo, conn)
 		for _, key := range keys {
-			reads = append(reads, Op{Client: "look at " + node, Node: node, Key: key, Action: Read, Value: c.Registers[key], Outcome: OK, Call: began, Return: h.now()})
+			reads = append(reads, Op{Client: "final read on " + node, Node: node, Key: key, Action: Read, Value: c.Registers[key], Outcome: OK, Call: began, Return: h.now()})
 		}
 		all = append(all, c)
 		return err
 	}
-	if err := look(active.Node, conn); err != nil {
-		return nil, nil, fmt.Errorf("look at %s: %w", active.Node, err)
+	if err := read(active.Node, conn); err != nil {
+		return nil, nil, fmt.Errorf("read the rows of %s: %w", active.Node, err)
 	}
 	for _, t := range others {
 		standby, err := pgx.Connect(ctx, t.DSN)
 		if err != nil {
-			return nil, nil, fmt.Errorf("look at %s: %w", t.Node, err)
+			return nil, nil, fmt.Errorf("read the rows of %s: %w", t.Node, err)
 		}
 		if err = probe.WaitForReplay(ctx, standby, end); err == nil {
-			err = look(t.Node, standby)
+			err = read(t.Node, standby)
 		}
 		_ = standby.Close(context.WithoutCancel(ctx))
 		if err != nil {
-			return nil, nil, fmt.Errorf("look at %s: %w", t.Node, err)
+			return nil, nil, fmt.Errorf("read the rows of %s: %w", t.Node, err)
 		}
 	}
 	return all, reads, nil

@@ -45,7 +45,7 @@ func TestDisks(t *testing.T) {
 	d := databaseDisk(root)
 	must(t, d.fill())
 	if err := write(d, "more"); !errors.Is(err, syscall.ENOSPC) {
-		t.Errorf("a write to the full disk gave %v", err)
+		t.Errorf("a write to the full disk returned %v, want ENOSPC", err)
 	}
 	must(t, d.empty())
 	must(t, write(d, "more"))

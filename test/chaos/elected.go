@@ -26,12 +26,12 @@ func (l ElectedRead) String() string {
 // Register checks that reads of the key "elected" are linearizable. The indexes give the order of
 // the writes, so three rules suffice. An index has only one value. A later index has a greater
 // epoch. A read that starts after another has ended does not see an earlier index.
-func Register(looks []ElectedRead) []Violation {
+func Register(reads []ElectedRead) []Violation {
 	var found []Violation
 	bad := func(a, b ElectedRead, what string) {
 		found = append(found, Violation{Kind: "elected", Message: fmt.Sprintf("%s: %s; then %s", what, a, b)})
 	}
-	byIndex := slices.SortedStableFunc(slices.Values(looks), func(a, b ElectedRead) int { return cmp.Compare(a.Index, b.Index) })
+	byIndex := slices.SortedStableFunc(slices.Values(reads), func(a, b ElectedRead) int { return cmp.Compare(a.Index, b.Index) })
 	for i := 1; i < len(byIndex); i++ {
 		a, b := byIndex[i-1], byIndex[i]
 		switch {
@@ -42,8 +42,8 @@ func Register(looks []ElectedRead) []Violation {
 		}
 	}
 	// Compare each read with the highest index among the reads that ended before it began.
-	calls := slices.SortedStableFunc(slices.Values(looks), func(a, b ElectedRead) int { return cmp.Compare(a.Call, b.Call) })
-	ends := slices.SortedStableFunc(slices.Values(looks), func(a, b ElectedRead) int { return cmp.Compare(a.Return, b.Return) })
+	calls := slices.SortedStableFunc(slices.Values(reads), func(a, b ElectedRead) int { return cmp.Compare(a.Call, b.Call) })
+	ends := slices.SortedStableFunc(slices.Values(reads), func(a, b ElectedRead) int { return cmp.Compare(a.Return, b.Return) })
 	var newest ElectedRead
 	for _, l := range calls {
 		for len(ends) > 0 && ends[0].Return < l.Call {

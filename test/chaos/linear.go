@@ -80,7 +80,7 @@ func operations(ops []Op) []porcupine.Operation {
 	return list
 }
 
-// around is how many operations are shown on either side of the offending one.
+// around is how many operations are shown before and after the offending one.
 const around = 20
 
 // excerpt returns the operations called shortly before and after the first one that is missing from

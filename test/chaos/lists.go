@@ -34,22 +34,22 @@ func Complete(ops []Op, c Contents, exported map[int64]bool) []Violation {
 		case o.Outcome == OK && count[o.Arg] == 0 && !exported[o.Arg]:
 			bad("acknowledged and lost", o)
 		case o.Outcome == Fail && count[o.Arg] > 0:
-			bad("refused and there", o)
+			bad("refused but present", o)
 		case count[o.Arg]%rowsPerItem != 0:
 			bad("part of a transaction", o)
 		case count[o.Arg] > rowsPerItem:
-			bad("there twice", o)
+			bad("duplicated", o)
 		}
 	}
-	var strangers []int64
+	var neverSent []int64
 	for item := range count {
 		if !sent[item] {
-			strangers = append(strangers, item)
+			neverSent = append(neverSent, item)
 		}
 	}
-	if len(strangers) > 0 {
-		slices.Sort(strangers)
-		found = append(found, Violation{Kind: "never sent and there", Message: fmt.Sprintf("items %v on %s", strangers, c.Node)})
+	if len(neverSent) > 0 {
+		slices.Sort(neverSent)
+		found = append(found, Violation{Kind: "never sent but present", Message: fmt.Sprintf("items %v on %s", neverSent, c.Node)})
 	}
 	return found
 }

@@ -51,21 +51,21 @@ type Report struct {
 	Reads         int     `json:"reads"`
 	Indeterminate int     `json:"indeterminate"`
 	Refused       int     `json:"refused"`
-	Unconfirmed   int     `json:"unconfirmed"` // commits whose wait for a standby was cancelled
-	Exported      int     `json:"exported"`    // acknowledged items in a split's losing partition
-	Uploads       int     `json:"uploads"`     // files that a standby confirmed
-	Looks         int     `json:"looks"`       // reads of the key "elected"
-	Epochs        int     `json:"epochs"`      // distinct epochs seen
-	Reigns        int     `json:"reigns"`      // see probe.Reign
-	TwoWritersMs  float64 `json:"two_writers"` // overlap of two primaries
+	Unconfirmed   int     `json:"unconfirmed"`   // commits whose wait for a standby was cancelled
+	Exported      int     `json:"exported"`      // acknowledged items in a split's losing partition
+	Uploads       int     `json:"uploads"`       // files that a standby confirmed
+	ElectedReads  int     `json:"elected_reads"` // reads of the key "elected"
+	Epochs        int     `json:"epochs"`        // distinct epochs seen
+	WritePeriods  int     `json:"write_periods"` // see probe.WritePeriod
+	TwoWritersMs  float64 `json:"two_writers"`   // overlap of two primaries
 
 	Violations []Violation `json:"violations"`
 	Logs       string      `json:"logs,omitempty"` // where logs are kept after a violation
 }
 
 // count fills in the totals from the history.
-func (r *Report) count(ops []Op, looks []ElectedRead) {
-	r.Operations, r.Looks = len(ops), len(looks)
+func (r *Report) count(ops []Op, reads []ElectedRead) {
+	r.Operations, r.ElectedReads = len(ops), len(reads)
 	for _, o := range ops {
 		switch {
 		case o.Outcome == Info:
@@ -82,11 +82,11 @@ func (r *Report) count(ops []Op, looks []ElectedRead) {
 		}
 	}
 	epochs := make(map[uint64]bool)
-	for _, l := range looks {
+	for _, l := range reads {
 		epochs[uint64(l.Epoch)] = true
 	}
-	list, _ := reigns(ops)
-	r.Epochs, r.Reigns = len(epochs), len(list)
+	list, _ := writePeriods(ops)
+	r.Epochs, r.WritePeriods = len(epochs), len(list)
 	r.Faults = make(map[string]int)
 	for _, f := range r.Schedule {
 		if f.Missed != "" {
@@ -117,7 +117,7 @@ func (r Report) print(w io.Writer) {
 	fmt.Fprintf(w, "  operations     %d: %d reads, %d writes acknowledged, %d indeterminate, %d refused\n",
 		r.Operations, r.Reads, r.Acknowledged, r.Indeterminate, r.Refused)
 	fmt.Fprintf(w, "                 %d commits cancelled, %d exported after splits; %d uploads confirmed\n", r.Unconfirmed, r.Exported, r.Uploads)
-	fmt.Fprintf(w, "  active nodes   %d epochs, %d reigns; outside splits, two databases acknowledged writes for %.0f ms\n", r.Epochs, r.Reigns, r.TwoWritersMs)
+	fmt.Fprintf(w, "  active nodes   %d epochs, %d write periods; outside splits, two databases acknowledged writes for %.0f ms\n", r.Epochs, r.WritePeriods, r.TwoWritersMs)
 	var worst Round
 	var slowest Round
 	for _, round := range r.Rounds {

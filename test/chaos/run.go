@@ -39,7 +39,7 @@ var ErrViolation = errors.New("the cluster broke a guarantee")
 // run is a run in progress.
 type run struct {
 	Options
-	*arena
+	*testCluster
 	splits   map[int64]bool // windows in which two partitions may have accepted writes
 	exported map[int64]bool // the items of those windows that are in an export
 	checked  int64          // the windows below it are checked
@@ -74,18 +74,18 @@ func (r *run) printf(format string, args ...any) {
 }
 
 func (r *run) up(ctx context.Context) error {
-	r.arena = &arena{have: machine(), history: &history{began: time.Now()}}
+	r.testCluster = &testCluster{have: machine(), history: &history{began: time.Now()}}
 	opts := dev.UpOptions{
 		Dir: r.Dir, Nodes: r.Nodes, FirstAddress: r.FirstAddress, Bin: r.Bin, Prepare: r.have.prepare,
 		Options: append([]string{lateMinority}, r.Cluster...),
 	}
 	if !r.have.root {
-		r.printf("not root: partitions, full disks and the loss of unsynced writes are left out")
+		r.printf("not root: partitions, full disks and the loss of unsynced writes are skipped")
 	}
 	if !r.have.clock {
-		r.printf("no libfaketime: shifted clocks are left out")
+		r.printf("no libfaketime: shifted clocks are skipped")
 	}
-	r.printf("seed %d: making a cluster of %d nodes in %s", r.Seed, r.Nodes, r.Dir)
+	r.printf("seed %d: creating a cluster of %d nodes in %s", r.Seed, r.Nodes, r.Dir)
 	made, err := rig.Up(ctx, opts)
 	if err != nil {
 		return err
@@ -96,7 +96,7 @@ func (r *run) up(ctx context.Context) error {
 
 // runRounds runs rounds until the time is up, a guarantee is broken, or an error occurs.
 func (r *run) runRounds(ctx context.Context) {
-	status, err := r.recover(ctx)
+	status, err := r.waitHealthy(ctx)
 	if err == nil && r.have.root { // dev mode installs without fsync
 		err = r.OnAll(func(n dev.NodeInfo) error { return disksOf(n.Root).sync() })
 	}
@@ -148,7 +148,7 @@ func (r *run) round(ctx context.Context, number int, steps []Step) error {
 		return err
 	}
 	healed := r.now()
-	status, err := r.recover(ctx)
+	status, err := r.waitHealthy(ctx)
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -172,7 +172,7 @@ func (r *run) step(ctx context.Context, number int, s Step) error {
 	node := r.choose(s)
 	f := Fault{Round: number, Kind: string(s.Kind), What: fmt.Sprintf("%s %s", node, s.detail()), Began: r.now()}
 	r.printf("round %d: %s on %s (%s) %s", number, s.Kind, node, s.Role, s.detail())
-	err := acts()[s.Kind](ctx, r.arena, s, node)
+	err := injectors()[s.Kind](ctx, r.testCluster, s, node)
 	f.Ended = r.now()
 	switch {
 	case errors.Is(err, errMissed):
@@ -185,8 +185,8 @@ func (r *run) step(ctx context.Context, number int, s Step) error {
 	return pause(ctx, s.Gap)
 }
 
-// recover waits until the cluster is healthy.
-func (r *run) recover(ctx context.Context) (rig.Status, error) {
+// waitHealthy waits until the cluster is healthy.
+func (r *run) waitHealthy(ctx context.Context) (rig.Status, error) {
 	within, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	return r.WaitHealthy(within, 0)
@@ -203,7 +203,7 @@ func (r *run) verify(ctx context.Context, number int, status rig.Status, step St
 	keys := keysOf(inWindows(r.all(), first, next))
 	limited, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
-	active, others := r.Sides(status.Active)
+	active, others := r.SplitTargets(status.Active)
 	held, reads, err := contents(limited, r.history, next, keys, active, others)
 	if err == nil && Equal(held, keys) != nil { // an abandoned transaction may just have committed
 		held, reads, err = contents(limited, r.history, next, keys, active, others)
@@ -280,26 +280,26 @@ func (r *run) addViolations(number int, list ...Violation) {
 
 // finish runs the checks that span the whole run, and fills in the report.
 func (r *run) finish() {
-	ops, looks := r.all(), r.allElectedReads()
+	ops, reads := r.all(), r.allElectedReads()
 	last := 0
 	if n := len(r.report.Rounds); n > 0 {
 		last = r.report.Rounds[n-1].Number
 	}
-	r.addViolations(last, Register(looks)...)
+	r.addViolations(last, Register(reads)...)
 	two, found := TwoWriters(slices.DeleteFunc(slices.Clone(ops), func(o Op) bool { return r.splits[o.Window] }))
 	r.addViolations(last, found...)
 	r.report.TwoWritersMs = float64(two.Microseconds()) / 1000
 	r.report.Seconds = r.now().Seconds()
 	r.report.Uploads, r.report.Exported = len(r.uploads), len(r.exported)
-	r.report.count(ops, looks)
+	r.report.count(ops, reads)
 }
 
 // publish prints the report. It first saves the logs if the run has failed.
 func (r *run) publish(ctx context.Context) error {
 	if len(r.report.Violations) > 0 || r.runErr != nil && ctx.Err() == nil {
 		r.report.Logs = filepath.Clean(r.Rig.Dir) + fmt.Sprintf("-seed%d-%s", r.Seed, r.report.At.Format("150405"))
-		if err := r.keep(context.WithoutCancel(ctx), r.report.Logs); err != nil {
-			r.printf("not everything could be kept: %v", err)
+		if err := r.saveLogs(context.WithoutCancel(ctx), r.report.Logs); err != nil {
+			r.printf("could not save all logs: %v", err)
 		}
 	}
 	if r.JSON {

@@ -34,9 +34,9 @@ const (
 	DiskFull        Kind = "disk-full"        // the disk of a node's database
 	ShiftClock      Kind = "shift-clock"      // PostgreSQL's clock, by up to two hours
 	SetActive       Kind = "set-active"
-	DuringPromotion Kind = "during-promotion" // strikes the elected node
-	DuringRewind    Kind = "during-rewind"    // strikes a rewinding node, or its source
-	DuringClone     Kind = "during-clone"     // strikes a cloning node, or its source
+	DuringPromotion Kind = "during-promotion" // hits the elected node
+	DuringRewind    Kind = "during-rewind"    // hits a rewinding node, or its source
+	DuringClone     Kind = "during-clone"     // hits a cloning node, or its source
 )
 
 // Role selects a fault's target node at the time of injection.
@@ -48,31 +48,31 @@ const (
 	OnStandby Role = "a standby"
 )
 
-// Strike is the fault that a During kind injects once its trigger occurs.
-type Strike string
+// FollowUp is the fault that a During kind injects once its trigger occurs.
+type FollowUp string
 
-// The strikes.
+// The follow-up faults.
 const (
-	StrikePostgres Strike = "kill its postgres"
-	StrikeHandler  Strike = "kill its handler-runner"
-	StrikeNode     Strike = "kill the node"
-	StrikeFreeze   Strike = "freeze the node"
-	StrikeIsolate  Strike = "isolate the node"
-	StrikeSource   Strike = "kill the postgres that it copies from"
+	ThenKillPostgres FollowUp = "kill its postgres"
+	ThenKillHandler  FollowUp = "kill its handler-runner"
+	ThenKillNode     FollowUp = "kill the node"
+	ThenFreeze       FollowUp = "freeze the node"
+	ThenIsolate      FollowUp = "isolate the node"
+	ThenKillSource   FollowUp = "kill the postgres that it copies from"
 )
 
 // Step is one fault of a schedule, with all random choices made.
 type Step struct {
-	Kind   Kind
-	Role   Role
-	Pick   int           // selects one of several nodes
-	Daemon string        // of KillDaemon and FreezeDaemon
-	Out    bool          // one-way cuts: drop outgoing packets; Split: cut off a second node too
-	Shift  time.Duration // of the clock
-	Strike Strike        // of the During kinds
-	Delay  time.Duration // from the trigger to the strike
-	Hold   time.Duration // how long it lasts
-	Gap    time.Duration // pause before the next step
+	Kind     Kind
+	Role     Role
+	Pick     int           // selects one of several nodes
+	Daemon   string        // of KillDaemon and FreezeDaemon
+	Out      bool          // one-way cuts: drop outgoing packets; Split: cut off a second node too
+	Shift    time.Duration // of the clock
+	FollowUp FollowUp      // of the During kinds
+	Delay    time.Duration // from the trigger to the follow-up
+	Hold     time.Duration // how long it lasts
+	Gap      time.Duration // pause before the next step
 }
 
 // detail describes a step's parameters.
@@ -84,8 +84,8 @@ func (s Step) detail() string {
 	if s.Shift != 0 {
 		words = append(words, fmt.Sprintf("by %s", s.Shift))
 	}
-	if s.Strike != "" {
-		words = append(words, fmt.Sprintf("%s after %d ms", s.Strike, s.Delay.Milliseconds()))
+	if s.FollowUp != "" {
+		words = append(words, fmt.Sprintf("%s after %d ms", s.FollowUp, s.Delay.Milliseconds()))
 	}
 	if s.Hold > 0 {
 		words = append(words, fmt.Sprintf("for %.1f s", s.Hold.Seconds()))
@@ -95,12 +95,12 @@ func (s Step) detail() string {
 
 // faultSpec describes how steps of one kind are generated.
 type faultSpec struct {
-	kind    Kind
-	weight  int
-	longest time.Duration // upper bound for Hold; 0: no Hold
-	needs   capabilities
-	role    Role // empty: any
-	strikes []Strike
+	kind      Kind
+	weight    int
+	longest   time.Duration // upper bound for Hold; 0: no Hold
+	needs     capabilities
+	role      Role // empty: any
+	followUps []FollowUp
 }
 
 // capabilities are what a fault needs, or a machine offers, beyond an ordinary user's rights.
@@ -112,8 +112,8 @@ type capabilities struct {
 var (
 	daemons = []string{"handler-runner", "check-runner", "consul-watcher", "file-sync", "postgres-helper"}
 
-	onNode = []Strike{StrikePostgres, StrikeHandler, StrikeNode, StrikeFreeze, StrikeIsolate}
-	onCopy = []Strike{StrikeHandler, StrikeNode, StrikeFreeze, StrikeIsolate, StrikeSource}
+	onNode = []FollowUp{ThenKillPostgres, ThenKillHandler, ThenKillNode, ThenFreeze, ThenIsolate}
+	onCopy = []FollowUp{ThenKillHandler, ThenKillNode, ThenFreeze, ThenIsolate, ThenKillSource}
 
 	kinds = []faultSpec{
 		{kind: KillPostgres, weight: 3},
@@ -136,9 +136,9 @@ var (
 		{kind: DiskFull, weight: 2, longest: 8 * time.Second, needs: capabilities{root: true}},
 		{kind: ShiftClock, weight: 2, longest: 8 * time.Second, needs: capabilities{clock: true}},
 		{kind: SetActive, weight: 3},
-		{kind: DuringPromotion, weight: 3, longest: 6 * time.Second, role: OnActive, strikes: onNode},
-		{kind: DuringRewind, weight: 2, longest: 5 * time.Second, role: OnActive, strikes: onCopy},
-		{kind: DuringClone, weight: 2, longest: 5 * time.Second, role: OnStandby, strikes: onCopy},
+		{kind: DuringPromotion, weight: 3, longest: 6 * time.Second, role: OnActive, followUps: onNode},
+		{kind: DuringRewind, weight: 2, longest: 5 * time.Second, role: OnActive, followUps: onCopy},
+		{kind: DuringClone, weight: 2, longest: 5 * time.Second, role: OnStandby, followUps: onCopy},
 	}
 )
 
@@ -189,11 +189,11 @@ func drawStep(random *rand.Rand, d faultSpec, have capabilities) Step {
 	if d.kind == ShiftClock {
 		s.Shift = time.Duration(random.IntN(14400)-7200) * time.Second
 	}
-	strikes := d.strikes
-	if len(strikes) > 0 {
-		s.Strike = strikes[random.IntN(len(strikes))]
-		if s.Strike == StrikeIsolate && !have.root {
-			s.Strike = StrikeFreeze
+	followUps := d.followUps
+	if len(followUps) > 0 {
+		s.FollowUp = followUps[random.IntN(len(followUps))]
+		if s.FollowUp == ThenIsolate && !have.root {
+			s.FollowUp = ThenFreeze
 		}
 		s.Delay = time.Duration(random.IntN(400)) * time.Millisecond
 	}

@@ -21,12 +21,12 @@ func rounds(seed uint64, n int, have capabilities) (list [][]Step) {
 
 var all = capabilities{root: true, clock: true}
 
-func TestASeedIsASchedule(t *testing.T) {
+func TestSeedDeterminesSchedule(t *testing.T) {
 	if !reflect.DeepEqual(rounds(7, 50, all), rounds(7, 50, all)) {
-		t.Error("one seed, two schedules")
+		t.Error("the same seed produced different schedules")
 	}
 	if reflect.DeepEqual(rounds(7, 50, all), rounds(8, 50, all)) {
-		t.Error("two seeds, one schedule")
+		t.Error("different seeds produced the same schedule")
 	}
 }
 
@@ -35,12 +35,12 @@ func TestASeedIsASchedule(t *testing.T) {
 func TestDraw(t *testing.T) {
 	for _, have := range []capabilities{all, {root: true}, {clock: true}, {}} {
 		seen := make(map[Kind]int)
-		strikes := make(map[Strike]bool)
+		followUps := make(map[FollowUp]bool)
 		for _, round := range rounds(1, 1000, have) {
 			for _, s := range round {
 				seen[s.Kind]++
-				strikes[s.Strike] = true
-				if s.Hold > 13*time.Second || s.Gap > 4*time.Second || acts()[s.Kind] == nil {
+				followUps[s.FollowUp] = true
+				if s.Hold > 13*time.Second || s.Gap > 4*time.Second || injectors()[s.Kind] == nil {
 					t.Fatalf("%+v", s)
 				}
 			}
@@ -50,8 +50,8 @@ func TestDraw(t *testing.T) {
 				t.Errorf("with %+v: %s was drawn %d times", have, d.kind, seen[d.kind])
 			}
 		}
-		if strikes[StrikeIsolate] != have.root {
-			t.Errorf("with %+v: strikes %v", have, strikes)
+		if followUps[ThenIsolate] != have.root {
+			t.Errorf("with %+v: follow-ups %v", have, followUps)
 		}
 	}
 }
@@ -61,11 +61,11 @@ func TestOptions(t *testing.T) {
 		change func(*Options)
 		want   string
 	}{
-		"as they are by themselves": {func(*Options) {}, ""},
-		"no time":                   {func(o *Options) { o.For = 0 }, "--minutes"},
-		"too few nodes":             {func(o *Options) { o.Nodes = 2 }, "at least 3"},
-		"a fault that there is not": {func(o *Options) { o.Only = []string{"kill-node", "rain"} }, "--only rain"},
-		"no fault":                  {func(o *Options) { o.Only = nil }, "nothing that can be done here"},
+		"the defaults":     {func(*Options) {}, ""},
+		"no time":          {func(o *Options) { o.For = 0 }, "--minutes"},
+		"too few nodes":    {func(o *Options) { o.Nodes = 2 }, "at least 3"},
+		"an unknown fault": {func(o *Options) { o.Only = []string{"kill-node", "rain"} }, "--only rain"},
+		"no fault":         {func(o *Options) { o.Only = nil }, "no selected fault is possible on this machine"},
 	} {
 		o := Options{For: time.Minute, Nodes: 3, Only: Kinds()}
 		c.change(&o)

@@ -23,13 +23,13 @@ const (
 
 // split cuts up to half of the nodes off from the rest, until both partitions have acknowledged
 // writes.
-func split(ctx context.Context, a *arena, s Step, node string) error {
+func split(ctx context.Context, a *testCluster, s Step, node string) error {
 	if err := a.setOption(ctx, earlyMinority); err != nil {
 		return err
 	}
-	side := []string{node}
+	minority := []string{node}
 	if len(a.Nodes) >= 4 && s.Out {
-		side = append(side, a.peer(node, s.Pick))
+		minority = append(minority, a.peer(node, s.Pick))
 	}
 	var writers sync.WaitGroup
 	defer writers.Wait()
@@ -37,19 +37,19 @@ func split(ctx context.Context, a *arena, s Step, node string) error {
 	defer stop()
 	return a.cut(ctx, s, func() error {
 		a.splitAt = a.now()
-		if err := a.cutOff(ctx, side); err != nil {
+		if err := a.cutOff(ctx, minority); err != nil {
 			return err
 		}
 		for i := range a.Nodes {
 			writers.Go(func() { a.work.localWriter(ctx, i) })
 		}
 		from, began := a.len(), a.now()
-		return waitUpTo(ctx, 3*triggerTimeout, "both sides acknowledge writes", func() bool {
+		return waitUpTo(ctx, 3*triggerTimeout, "both partitions acknowledge writes", func() bool {
 			served := map[bool]bool{}
 			for _, o := range a.since(from) {
 				// The old active node may briefly continue if a standby is in its partition.
 				if o.acknowledged() && o.Call > began+3*time.Second {
-					served[slices.Contains(side, o.Node)] = true
+					served[slices.Contains(minority, o.Node)] = true
 				}
 			}
 			return len(served) == 2
@@ -57,12 +57,12 @@ func split(ctx context.Context, a *arena, s Step, node string) error {
 	})
 }
 
-func (a *arena) cutOff(ctx context.Context, side []string) error {
+func (a *testCluster) cutOff(ctx context.Context, minority []string) error {
 	for _, n := range a.Nodes {
-		if slices.Contains(side, n.Name) {
+		if slices.Contains(minority, n.Name) {
 			continue
 		}
-		for _, name := range side {
+		for _, name := range minority {
 			if err := dev.Cut(ctx, a.Dir, name, n.Name, false); err != nil {
 				return err
 			}
@@ -71,7 +71,7 @@ func (a *arena) cutOff(ctx context.Context, side []string) error {
 	return nil
 }
 
-func (a *arena) setOption(ctx context.Context, option string) error {
+func (a *testCluster) setOption(ctx context.Context, option string) error {
 	if err := a.SetOption(ctx, a.newest().Node, option); err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ func (a *arena) setOption(ctx context.Context, option string) error {
 }
 
 // exportedItems returns the items whose rows are all in one divergence export.
-func (a *arena) exportedItems() (map[int64]bool, error) {
+func (a *testCluster) exportedItems() (map[int64]bool, error) {
 	items := map[int64]bool{}
 	for _, n := range a.Nodes {
 		dir := config.Paths(n.Root).Divergence()

@@ -30,7 +30,7 @@ func (u upload) data() []byte { return bytes.Repeat(fmt.Appendln(nil, u.number),
 // upload does what docs/guides/files.md asks of an application that must not lose a file: it writes
 // the file on the active node and calls /files/wait. Like most applications, it does not call
 // fsync.
-func (a *arena) upload(ctx context.Context) {
+func (a *testCluster) upload(ctx context.Context) {
 	for number := 0; pause(ctx, uploadEvery) == nil; number++ {
 		n, _ := a.Node(a.newest().Node)
 		u := upload{number, n.Name, a.now()}
@@ -44,7 +44,7 @@ func (a *arena) upload(ctx context.Context) {
 	}
 }
 
-func (a *arena) store(u upload, on dev.NodeInfo) error {
+func (a *testCluster) store(u upload, on dev.NodeInfo) error {
 	a.mounted.Lock()
 	defer a.mounted.Unlock()
 	if err := os.MkdirAll(filepath.Dir(u.path(on)), 0o755); err != nil {
@@ -54,7 +54,7 @@ func (a *arena) store(u upload, on dev.NodeInfo) error {
 }
 
 // checkUploads checks that every node has every confirmed upload once 'files wait' has returned.
-func (a *arena) checkUploads(ctx context.Context, active string) []Violation {
+func (a *testCluster) checkUploads(ctx context.Context, active string) []Violation {
 	a.mu.Lock()
 	uploads := a.uploads
 	a.mu.Unlock()
@@ -74,7 +74,7 @@ func (a *arena) checkUploads(ctx context.Context, active string) []Violation {
 			if data, err := os.ReadFile(u.path(n)); err != nil {
 				damage = append(damage, n.Name+" lacks it")
 			} else if !bytes.Equal(data, u.data()) {
-				damage = append(damage, fmt.Sprintf("%s has %d other bytes", n.Name, len(data)))
+				damage = append(damage, fmt.Sprintf("%s has different content (%d bytes)", n.Name, len(data)))
 			}
 		}
 		if len(damage) > 0 {

@@ -23,7 +23,7 @@ const (
 	windowFor    = 10 * time.Second        // short histories per register are quick to check
 	opEvery      = 25 * time.Millisecond   // per client
 	opTimeout    = 1500 * time.Millisecond // timeout of an operation
-	pollInterval = 50 * time.Millisecond   // per lookout
+	pollInterval = 50 * time.Millisecond   // per node reader
 	cancelEvery  = 200 * time.Millisecond  // for the client that cancels
 	rowsPerItem  = 3
 )
@@ -41,7 +41,7 @@ const (
 )
 
 // workload is the set of clients. Some follow the node that accepts writes. Each node also has a
-// lookout, which reads whenever the node does not claim to be a standby.
+// reader, which reads whenever the node does not claim to be a standby.
 type workload struct {
 	*history
 	finder *probe.Finder
@@ -81,7 +81,7 @@ func newWorkload(ctx context.Context, h *history, seed int64, cluster *rig.Rig) 
 	defer w.finder.Wait()
 	s, err := w.finder.Find(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("no node takes writes: %w", err)
+		return nil, fmt.Errorf("no node accepts writes: %w", err)
 	}
 	defer s.End()
 	for _, statement := range strings.Split(schema, ";") {
@@ -90,7 +90,7 @@ func newWorkload(ctx context.Context, h *history, seed int64, cluster *rig.Rig) 
 			return err
 		})
 		if err != nil {
-			return nil, fmt.Errorf("make tables: %w", err)
+			return nil, fmt.Errorf("create tables: %w", err)
 		}
 	}
 	return w, nil
@@ -103,9 +103,9 @@ func (w *workload) run(ctx context.Context) {
 		all.Go(func() { w.client(ctx, i) })
 	}
 	for i, n := range w.nodes {
-		all.Go(func() { w.lookout(ctx, i, n.finder) })
+		all.Go(func() { w.nodeReader(ctx, i, n.finder) })
 	}
-	all.Go(func() { w.impatientClient(ctx) })
+	all.Go(func() { w.cancellingClient(ctx) })
 	all.Go(func() {
 		for tick := time.NewTicker(windowFor); ; {
 			select {
@@ -331,9 +331,9 @@ func (w *workload) localWriter(ctx context.Context, number int) {
 	}
 }
 
-// impatientClient cancels its transactions after a few milliseconds. It leaves the registers
+// cancellingClient cancels its transactions after a few milliseconds. It leaves the registers
 // alone: PostgreSQL shows a cancelled commit to other sessions before a standby has it.
-func (w *workload) impatientClient(ctx context.Context) {
+func (w *workload) cancellingClient(ctx context.Context) {
 	random := rand.New(rand.NewPCG(uint64(w.seed), 2000))
 	for {
 		s, err := w.finder.Find(ctx)
@@ -342,17 +342,17 @@ func (w *workload) impatientClient(ctx context.Context) {
 		}
 		for ok := true; ok && pause(ctx, cancelEvery) == nil; {
 			timer := time.AfterFunc(time.Millisecond<<random.IntN(9), s.Cancel)
-			ok = w.appendNext(ctx, "impatient", s)
+			ok = w.appendNext(ctx, "canceller", s)
 			timer.Stop()
 		}
 		s.End()
 	}
 }
 
-// lookout reads from one node as long as the node does not claim to be a standby. This detects a
+// nodeReader reads from one node as long as the node does not claim to be a standby. This detects a
 // former active node that still answers.
-func (w *workload) lookout(ctx context.Context, number int, f *probe.Finder) {
-	name := fmt.Sprintf("lookout%d", number+1)
+func (w *workload) nodeReader(ctx context.Context, number int, f *probe.Finder) {
+	name := fmt.Sprintf("reader%d", number+1)
 	random := rand.New(rand.NewPCG(uint64(w.seed), uint64(1000+number)))
 	for ctx.Err() == nil {
 		s, err := f.Find(ctx)

@@ -33,35 +33,35 @@ const (
 )
 
 // ErrLost means that acknowledged data is missing after the demo.
-var ErrLost = errors.New("something that was acknowledged is lost")
+var ErrLost = errors.New("acknowledged data is lost")
 
-// show is one run of the demo.
-type show struct {
+// demo is one run of the demo.
+type demo struct {
 	Options
 	style timeline.Style
 	began time.Time
 	rig   *rig.Rig
 	notes *notes
 
-	writer *probe.Writer
-	status rig.Status
-	acts   []act
-	noteID int64
+	writer     *probe.Writer
+	status     rig.Status
+	injections []injection
+	noteID     int64
 }
 
-// act is one fault and its recovery time.
-type act struct {
+// injection is one fault and its recovery time.
+type injection struct {
 	fault   timeline.Fault
-	end     time.Time // when the next act began
+	end     time.Time // when the next fault began
 	healthy time.Duration
 }
 
 // Run creates a cluster, runs the demo, and takes the cluster down, even if ctx ends. The error
 // wraps ErrLost, or describes what did not recover.
 func Run(ctx context.Context, o Options) (err error) {
-	s := &show{Options: o, style: timeline.StyleFor(o.Out), began: time.Now(), notes: newNotes()}
-	s.printf("making a cluster of three nodes in %s", o.Dir)
-	s.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Progress: &steps{to: o.Out}})
+	s := &demo{Options: o, style: timeline.StyleFor(o.Out), began: time.Now(), notes: newNotes()}
+	s.printf("creating a cluster of three nodes in %s", o.Dir)
+	s.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Progress: &progressFilter{to: o.Out}})
 	if err != nil {
 		return err
 	}
@@ -76,17 +76,17 @@ func Run(ctx context.Context, o Options) (err error) {
 	if err := s.prepare(ctx); err != nil {
 		return err
 	}
-	return s.perform(ctx)
+	return s.runFaults(ctx)
 }
 
-func (s *show) printf(format string, args ...any) {
+func (s *demo) printf(format string, args ...any) {
 	fmt.Fprintf(s.Out, "%s %s\n", s.style.Dim(fmt.Sprintf("[%5.1fs]", time.Since(s.began).Seconds())), fmt.Sprintf(format, args...))
 }
 
-// steps forwards the progress of dev up, without the output of each node's commands.
-type steps struct{ to io.Writer }
+// progressFilter forwards the progress of dev up, without the output of each node's commands.
+type progressFilter struct{ to io.Writer }
 
-func (s *steps) Write(line []byte) (int, error) {
+func (s *progressFilter) Write(line []byte) (int, error) {
 	if bytes.Contains(line, []byte(" | ")) {
 		return len(line), nil
 	}
@@ -99,7 +99,7 @@ const noteText = "Remember the milk."
 var attachment = bytes.Repeat([]byte("one litre, semi-skimmed\n"), 16<<10)
 
 // prepare waits until the cluster is healthy and then writes a note.
-func (s *show) prepare(ctx context.Context) error {
+func (s *demo) prepare(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	var err error
@@ -125,7 +125,7 @@ func (s *show) prepare(ctx context.Context) error {
 }
 
 // checkNote waits until the note and its attachment are intact on the given nodes.
-func (s *show) checkNote(ctx context.Context, nodes []string) error {
+func (s *demo) checkNote(ctx context.Context, nodes []string) error {
 	ctx, cancel := context.WithTimeout(ctx, filesTimeout)
 	defer cancel()
 	for _, name := range nodes {
@@ -138,9 +138,9 @@ func (s *show) checkNote(ctx context.Context, nodes []string) error {
 	return nil
 }
 
-// perform injects the faults under a writer. It prints the results even if the cluster did not
+// runFaults injects the faults under a writer. It prints the results even if the cluster did not
 // recover.
-func (s *show) perform(ctx context.Context) error {
+func (s *demo) runFaults(ctx context.Context) error {
 	var err error
 	if s.writer, err = probe.Open(ctx, probe.Options{Targets: s.rig.Targets(), Name: "demo"}); err != nil {
 		return err
@@ -149,21 +149,21 @@ func (s *show) perform(ctx context.Context) error {
 	defer stop()
 	wrote := make(chan error, 1)
 	go func() { wrote <- s.writer.Run(writing) }()
-	s.printf("a writer begins: one row a transaction, one every 5 ms, to whichever node takes it")
+	s.printf("a client starts to write one row every 5 ms, to whichever node accepts writes")
 
-	performed := s.faults(ctx)
-	if performed == nil {
-		performed = pause(ctx, steadyPeriod)
+	faultErr := s.faults(ctx)
+	if faultErr == nil {
+		faultErr = pause(ctx, steadyPeriod)
 	}
 	stop()
-	performed = errors.Join(performed, <-wrote)
+	faultErr = errors.Join(faultErr, <-wrote)
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	return errors.Join(performed, s.report(ctx))
+	return errors.Join(faultErr, s.report(ctx))
 }
 
-func (s *show) faults(ctx context.Context) error {
+func (s *demo) faults(ctx context.Context) error {
 	for _, fault := range []func(context.Context) error{s.killPostgres, s.killNode, s.handOver} {
 		if err := pause(ctx, steadyPeriod); err != nil {
 			return err
@@ -184,23 +184,23 @@ func pause(ctx context.Context, d time.Duration) error {
 	}
 }
 
-func (s *show) killPostgres(ctx context.Context) error {
+func (s *demo) killPostgres(ctx context.Context) error {
 	active := s.status.Active
-	return s.act(ctx, "kill -9 of PostgreSQL on "+active, func(ctx context.Context, _ *timeline.Fault) error {
+	return s.inject(ctx, "kill -9 of PostgreSQL on "+active, func(ctx context.Context, _ *timeline.Fault) error {
 		return dev.Kill(ctx, s.Dir, active, "postgres")
 	})
 }
 
 // killNode kills the active node, and restarts it once another node has taken over.
-func (s *show) killNode(ctx context.Context) error {
+func (s *demo) killNode(ctx context.Context) error {
 	active := s.status.Active
-	return s.act(ctx, "power cut on "+active, func(ctx context.Context, f *timeline.Fault) error {
+	return s.inject(ctx, "power cut on "+active, func(ctx context.Context, f *timeline.Fault) error {
 		if err := dev.Kill(ctx, s.Dir, active, dev.All); err != nil {
 			return err
 		}
 		for s.writer.Last().Node == active || s.writer.Last().At.Before(f.At) {
 			if err := pause(ctx, 10*time.Millisecond); err != nil {
-				return fmt.Errorf("no other node takes writes: %w", err)
+				return fmt.Errorf("no other node accepts writes: %w", err)
 			}
 		}
 		f.Restarted = time.Now()
@@ -208,23 +208,23 @@ func (s *show) killNode(ctx context.Context) error {
 	})
 }
 
-func (s *show) handOver(ctx context.Context) error {
+func (s *demo) handOver(ctx context.Context) error {
 	active, target := s.status.Active, s.status.Standbys()[0]
-	return s.act(ctx, "set-active "+target, func(ctx context.Context, _ *timeline.Fault) error {
+	return s.inject(ctx, "set-active "+target, func(ctx context.Context, _ *timeline.Fault) error {
 		return s.rig.SetActive(ctx, active, target)
 	})
 }
 
-// act injects a fault and waits until the cluster is healthy.
-func (s *show) act(ctx context.Context, title string, do func(context.Context, *timeline.Fault) error) error {
+// inject injects a fault and waits until the cluster is healthy.
+func (s *demo) inject(ctx context.Context, title string, do func(context.Context, *timeline.Fault) error) error {
 	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	s.printf("%s", s.style.Bold(title))
-	if n := len(s.acts); n > 0 {
-		s.acts[n-1].end = time.Now()
+	if n := len(s.injections); n > 0 {
+		s.injections[n-1].end = time.Now()
 	}
-	s.acts = append(s.acts, act{fault: timeline.Fault{Title: title, At: time.Now(), Active: s.status.Active, Epoch: s.status.Epoch}})
-	a := &s.acts[len(s.acts)-1]
+	s.injections = append(s.injections, injection{fault: timeline.Fault{Title: title, At: time.Now(), Active: s.status.Active, Epoch: s.status.Epoch}})
+	a := &s.injections[len(s.injections)-1]
 	before := s.status.Epoch
 	if err := do(ctx, &a.fault); err != nil {
 		return fmt.Errorf("%s: %w", title, err)
@@ -239,7 +239,7 @@ func (s *show) act(ctx context.Context, title string, do func(context.Context, *
 }
 
 // report prints each failover, verifies the rows and the note on every node, and prints a summary.
-func (s *show) report(ctx context.Context) error {
+func (s *demo) report(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
 	now, j := time.Now(), s.writer.Journal()
@@ -247,21 +247,21 @@ func (s *show) report(ctx context.Context) error {
 	if status, err := s.rig.Status(ctx); err == nil && status.Active != "" {
 		s.status = status
 	}
-	sum := sum{journal: j, took: now.Sub(s.began)}
+	result := summary{journal: j, took: now.Sub(s.began)}
 	events, err := s.rig.Events(ctx, s.began)
-	for i, a := range s.acts {
+	for i, a := range s.injections {
 		if a.end.IsZero() {
 			a.end = now
 		}
-		change, problem := timeline.Read(a.fault, events, a.end)
-		err = errors.Join(err, problem)
+		change, readErr := timeline.Read(a.fault, events, a.end)
+		err = errors.Join(err, readErr)
 		gap := j.Longest(a.fault.At, a.end)
-		sum.longest = max(sum.longest, gap.Length())
+		result.longest = max(result.longest, gap.Length())
 		timeline.Render(s.Out, s.style, i+1, change, gap)
 	}
-	active, others := s.rig.Sides(s.status.Active)
-	found, problem := probe.Verify(ctx, j, active, others...)
-	sum.found, sum.noteProblem = found, s.checkNote(ctx, append([]string{s.status.Active}, s.status.Standbys()...))
-	sum.print(s.Out, s.style)
-	return errors.Join(err, problem, sum.verdict(len(s.rig.Nodes)))
+	active, others := s.rig.SplitTargets(s.status.Active)
+	found, verifyErr := probe.Verify(ctx, j, active, others...)
+	result.found, result.noteErr = found, s.checkNote(ctx, append([]string{s.status.Active}, s.status.Standbys()...))
+	result.print(s.Out, s.style)
+	return errors.Join(err, verifyErr, result.verdict(len(s.rig.Nodes)))
 }

@@ -20,7 +20,7 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Main(m)) }
 
-func sound(nodes ...string) (found []probe.Finding) {
+func intact(nodes ...string) (found []probe.Finding) {
 	for _, n := range nodes {
 		found = append(found, probe.Finding{Node: n, Rows: 3})
 	}
@@ -29,18 +29,18 @@ func sound(nodes ...string) (found []probe.Finding) {
 
 func TestVerdict(t *testing.T) {
 	for name, c := range map[string]struct {
-		change func(*sum)
+		change func(*summary)
 		lost   bool   // wraps ErrLost
 		want   string // part of the error; empty: none
 	}{
-		"all there":                  {func(*sum) {}, false, ""},
-		"a row is lost on a standby": {func(s *sum) { s.found[2].Lost = []int64{7} }, true, "on c 1 rows are lost"},
-		"a row is there twice":       {func(s *sum) { s.found[0].Twice = []int64{7} }, true, "1 are there twice"},
-		"a row that was refused":     {func(s *sum) { s.found[0].Uncalled = []int64{7} }, true, "1 should not be there"},
-		"a node was not looked at":   {func(s *sum) { s.found = s.found[:2] }, false, "on 2 of 3 nodes only"},
-		"the note is gone":           {func(s *sum) { s.noteProblem = errors.New("note 1 is not there") }, true, "note 1 is not there"},
+		"nothing is lost":            {func(*summary) {}, false, ""},
+		"a row is lost on a standby": {func(s *summary) { s.found[2].Lost = []int64{7} }, true, "on c, 1 rows are lost"},
+		"a row is duplicated":        {func(s *summary) { s.found[0].Duplicated = []int64{7} }, true, "1 are duplicated"},
+		"a row that was refused":     {func(s *summary) { s.found[0].Unexpected = []int64{7} }, true, "1 are unexpected"},
+		"a node was not checked":     {func(s *summary) { s.found = s.found[:2] }, false, "on 2 of 3 nodes only"},
+		"the note is gone":           {func(s *summary) { s.noteErr = errors.New("note 1 is not there") }, true, "note 1 is not there"},
 	} {
-		s := sum{found: sound("a", "b", "c")}
+		s := summary{found: intact("a", "b", "c")}
 		c.change(&s)
 		err := s.verdict(3)
 		if (err == nil) != (c.want == "") || errors.Is(err, ErrLost) != c.lost || err != nil && !strings.Contains(err.Error(), c.want) {
@@ -49,24 +49,24 @@ func TestVerdict(t *testing.T) {
 	}
 }
 
-func TestLossIsNoTimeout(t *testing.T) {
-	s := sum{found: sound("a"), noteProblem: context.DeadlineExceeded}
+func TestLossIsNotATimeout(t *testing.T) {
+	s := summary{found: intact("a"), noteErr: context.DeadlineExceeded}
 	if err := s.verdict(1); errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("a note that is lost would end with the exit code of a timeout: %v", err)
+		t.Errorf("a lost note must not exit like a timeout: %v", err)
 	}
 }
 
-func TestSumInPrint(t *testing.T) {
+func TestPrintSummary(t *testing.T) {
 	j := probe.Journal{Acks: make([]probe.Ack, 1200), Indeterminate: []int64{5, 6}}
-	s := sum{journal: j, found: sound("a", "b"), longest: 480 * time.Millisecond, took: 41 * time.Second}
-	s.found[0].Landed = 1
+	s := summary{journal: j, found: intact("a", "b"), longest: 480 * time.Millisecond, took: 41 * time.Second}
+	s.found[0].Committed = 1
 	for want, change := range map[string]func(){
-		"1200 acknowledged, 2 indeterminate (1 of them are there), 0 lost": func() {},
+		"1200 acknowledged, 2 indeterminate (1 of them committed), 0 lost": func() {},
 		"480 ms at the longest":                      func() {},
 		"the note and its attachment are on every":   func() {},
 		"row by row on a, b, after all":              func() {},
 		"2 LOST":                                     func() { s.found[0].Lost, s.found[1].Lost = []int64{3, 4}, []int64{4} },
-		"note 1 is not there":                        func() { s.noteProblem = errors.New("note 1 is not there") },
+		"note 1 is not there":                        func() { s.noteErr = errors.New("note 1 is not there") },
 		"row by row on no node, after all of them h": func() { s.found = nil },
 	} {
 		kept := s
@@ -81,9 +81,9 @@ func TestSumInPrint(t *testing.T) {
 	}
 }
 
-func TestStepsLeaveOutWhatCommandsSay(t *testing.T) {
+func TestProgressOmitsCommandOutput(t *testing.T) {
 	var b strings.Builder
-	s := &steps{to: &b}
+	s := &progressFilter{to: &b}
 	for _, line := range []string{"[  0.1s] nodes are up\n", "[  0.2s] node1 | ok  start Consul (0.1 s)\n"} {
 		if n, err := s.Write([]byte(line)); n != len(line) || err != nil {
 			t.Errorf("wrote %d of %d: %v", n, len(line), err)
@@ -94,8 +94,8 @@ func TestStepsLeaveOutWhatCommandsSay(t *testing.T) {
 	}
 }
 
-// manager runs the example application on its own database.
-func manager(t *testing.T) (url, files string) {
+// startApplication runs the example application on its own database.
+func startApplication(t *testing.T) (url, files string) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	t.Cleanup(cancel)
@@ -116,22 +116,22 @@ func manager(t *testing.T) (url, files string) {
 }
 
 func TestNotes(t *testing.T) {
-	url, files := manager(t)
+	url, files := startApplication(t)
 	ctx, n := context.Background(), newNotes()
 	id, err := n.add(ctx, url, noteText, "shopping.txt", attachment)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := n.check(ctx, url, id, noteText, attachment); err != nil {
-		t.Errorf("a note that is there: %v", err)
+		t.Errorf("checking an intact note: %v", err)
 	}
 	for what, err := range map[string]error{
-		"note 9 is not among": n.check(ctx, url, 9, noteText, attachment),
-		"is not among":        n.check(ctx, url, id, "Forget the milk.", attachment),
-		"bytes are not the":   n.check(ctx, url, id, noteText, attachment[1:]),
+		"note 9 is not among":    n.check(ctx, url, 9, noteText, attachment),
+		"is not among":           n.check(ctx, url, id, "Forget the milk.", attachment),
+		"bytes that differ from": n.check(ctx, url, id, noteText, attachment[1:]),
 	} {
 		if err == nil || !strings.Contains(err.Error(), what) {
-			t.Errorf("%q is wanted: %v", what, err)
+			t.Errorf("want an error with %q, got %v", what, err)
 		}
 	}
 	kept, err := filepath.Glob(filepath.Join(files, "*.txt"))
@@ -142,11 +142,11 @@ func TestNotes(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := n.check(ctx, url, id, noteText, attachment); err == nil || !strings.Contains(err.Error(), "503") {
-		t.Errorf("an attachment that is not there: %v", err)
+		t.Errorf("a missing attachment: got %v, want 503", err)
 	}
 }
 
-func TestNotesFromNobody(t *testing.T) {
+func TestAddNoteFails(t *testing.T) {
 	server := httptest.NewServer(http.NotFoundHandler())
 	defer server.Close()
 	if _, err := newNotes().add(context.Background(), server.URL, noteText, "a.txt", nil); err == nil || !strings.Contains(err.Error(), "404") {

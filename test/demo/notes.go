@@ -73,14 +73,14 @@ func (n *notes) check(ctx context.Context, url string, id int64, text string, at
 		found = found || note.ID == id && note.Text == text
 	}
 	if !found {
-		return fmt.Errorf("read notes: note %d is not among the %d that are there", id, len(there))
+		return fmt.Errorf("read notes: note %d is not among the %d notes", id, len(there))
 	}
 	got, err := n.get(ctx, fmt.Sprintf("%s/notes/%d/attachment", url, id))
 	if err != nil {
 		return fmt.Errorf("read the attachment: %w", err)
 	}
 	if !bytes.Equal(got, attachment) {
-		return fmt.Errorf("read the attachment: its %d bytes are not the %d that were sent", len(got), len(attachment))
+		return fmt.Errorf("read the attachment: got %d bytes that differ from the %d sent", len(got), len(attachment))
 	}
 	return nil
 }

@@ -33,29 +33,29 @@ import (
 
 // The load balancer of these tests.
 const (
-	balancer     = "127.66.7.99"
-	balancerWeb  = "http://" + balancer + ":8080"
-	strict       = "127.66.7.98" // with --majority-only
-	balancerDSN  = "postgresql://postgres@" + balancer + ":5432/postgres?sslmode=disable"
-	readOnlyDSN  = "postgresql://postgres@" + balancer + ":5433/postgres?sslmode=disable"
-	balancerArgs = "haproxy-config --bind " + balancer + " --port 8080"
+	balancer             = "127.66.7.99"
+	balancerWeb          = "http://" + balancer + ":8080"
+	majorityOnlyBalancer = "127.66.7.98" // with --majority-only
+	balancerDSN          = "postgresql://postgres@" + balancer + ":5432/postgres?sslmode=disable"
+	readOnlyDSN          = "postgresql://postgres@" + balancer + ":5433/postgres?sslmode=disable"
+	balancerArgs         = "haproxy-config --bind " + balancer + " --port 8080"
 )
 
 // TestClientsFindTheActive tests failovers from the clients' point of view. They find the active
 // node through a real HAProxy, through Consul's DNS, or by asking any node.
 func TestClientsFindTheActive(t *testing.T) {
 	t.Parallel()
-	g := up(t, "lb", "127.66.7.11", 3, "--runners", "1", "--options", "minority_after=3s")
-	g.healthy(t, "node1", 4)
+	g := startCluster(t, "lb", "127.66.7.11", 3, "--runners", "1", "--options", "minority_after=3s")
+	g.waitHealthy(t, "node1", 4)
 	for _, scenario := range []struct {
 		name string
-		run  func(*testing.T, *group)
+		run  func(*testing.T, *testCluster)
 	}{
-		{"what is printed", printed},
-		{"PostgreSQL of the active dies", clientsSurvive},
-		{"the active is frozen", sessionsEnd},
+		{"haproxy-config prints the same on every member", sameConfigEverywhere},
+		{"PostgreSQL dies on the active node", clientsSurvive},
+		{"the active node is frozen", frozenSessionsClose},
 		{"only a minority is left", minorityLeft},
-		{"over HTTPS, with a password", verified},
+		{"over HTTPS, with a password", checksWithPassword},
 	} {
 		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g) }) {
 			return
@@ -63,45 +63,45 @@ func TestClientsFindTheActive(t *testing.T) {
 	}
 }
 
-// balance starts HAProxy with the output of haproxy-config on a node.
-func (g *group) balance(t *testing.T, node string, more ...string) {
+// startHAProxy starts HAProxy with the output of haproxy-config on a node.
+func (g *testCluster) startHAProxy(t *testing.T, node string, more ...string) {
 	t.Helper()
-	haproxytest.Start(t, g.printed(t, node, more...))
+	haproxytest.Start(t, g.haproxyConfig(t, node, more...))
 }
 
-func (g *group) printed(t *testing.T, node string, more ...string) string {
+func (g *testCluster) haproxyConfig(t *testing.T, node string, more ...string) string {
 	t.Helper()
-	r := g.balancer(t, node, more...)
+	r := g.runHAProxyConfig(t, node, more...)
 	if r.code != 0 || r.err != "" {
 		t.Fatal(r)
 	}
 	return r.out
 }
 
-func (g *group) balancer(t *testing.T, node string, more ...string) result {
+func (g *testCluster) runHAProxyConfig(t *testing.T, node string, more ...string) result {
 	t.Helper()
 	args := append([]string{"--root", filepath.Join(g.dir, node)}, strings.Fields(balancerArgs)...)
 	return understudy(t, filepath.Join(bin, "understudy"), append(args, more...)...)
 }
 
-// printed checks that every member prints the same configuration, without the runner.
-func printed(t *testing.T, g *group) {
-	text := g.printed(t, "node1")
+// sameConfigEverywhere checks that every member prints the same configuration, without the runner.
+func sameConfigEverywhere(t *testing.T, g *testCluster) {
+	text := g.haproxyConfig(t, "node1")
 	for _, n := range g.nodes {
-		if here := g.printed(t, n.Name); here != text {
-			t.Errorf("%s prints another configuration:\n%s", n.Name, here)
+		if here := g.haproxyConfig(t, n.Name); here != text {
+			t.Errorf("%s prints a different configuration than node1:\n%s", n.Name, here)
 		}
 		if balanced := strings.Contains(text, "server "+n.Name+" "+n.Address+":8080"); balanced != (n.Kind == cluster.Manager) {
-			t.Errorf("%s, a %s, is balanced: %v", n.Name, n.Kind, balanced)
+			t.Errorf("%s (%s) is in the configuration: %v, want only managers", n.Name, n.Kind, balanced)
 		}
 	}
 	haproxytest.Check(t, text)
-	haproxytest.Check(t, g.printed(t, "node2", "--plain"))
-	want(t, g.balancer(t, "node2", "--port", "5432"), 2, "port 5432 of the load balancer is asked for twice")
+	haproxytest.Check(t, g.haproxyConfig(t, "node2", "--plain"))
+	expect(t, g.runHAProxyConfig(t, "node2", "--port", "5432"), 2, "port 5432 of the load balancer is asked for twice")
 }
 
-// through runs a query through the load balancer and returns its result as text.
-func through(t *testing.T, dsn, query string) (v string, err error) {
+// queryBalancer runs a query through the load balancer and returns its result as text.
+func queryBalancer(t *testing.T, dsn, query string) (v string, err error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
@@ -114,13 +114,13 @@ func through(t *testing.T, dsn, query string) (v string, err error) {
 	return v, err
 }
 
-// post writes a note through the load balancer.
-func post(t *testing.T, text string) error {
+// postNote writes a note through the load balancer.
+func postNote(t *testing.T, text string) error {
 	t.Helper()
-	return postTo(t, balancerWeb, text)
+	return postNoteTo(t, balancerWeb, text)
 }
 
-func postTo(t *testing.T, web, text string) error {
+func postNoteTo(t *testing.T, web, text string) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
@@ -144,46 +144,48 @@ func postTo(t *testing.T, web, text string) error {
 
 // clientsSurvive kills the primary while clients write through the load balancer: rows to
 // PostgreSQL, and notes to the application.
-func clientsSurvive(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 4)
-	g.balance(t, "node1")
-	g.found(t, before)
-	g.readersSpread(t, before)
+func clientsSurvive(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 4)
+	g.startHAProxy(t, "node1")
+	g.waitDiscoverable(t, before)
+	g.waitReadersOnStandbys(t, before)
 	var notes []string
-	eventually(t, "the application is reached", func() error { return post(t, "before") })
+	eventually(t, "the application is reached", func() error { return postNote(t, "before") })
 	notes = append(notes, "before")
-	w := writesTo(t, []probe.Target{{Node: "balancer", DSN: balancerDSN}})
+	w := startWriterTo(t, []probe.Target{{Node: "balancer", DSN: balancerDSN}})
 	began := time.Now()
-	g.must(t, "kill", before.Active, "postgres")
+	g.mustDev(t, "kill", before.Active, "postgres")
 	renamed := make(chan time.Duration, 1)
-	go func() { renamed <- renamedAfter(g.dns(before.Standbys()[0]), g.node(t, before.Active).Address, began) }()
+	go func() {
+		renamed <- timeUntilDNSChanges(g.dns(before.Standbys()[0]), g.node(t, before.Active).Address, began)
+	}()
 	eventually(t, "the application is reached again", func() error {
-		err := post(t, "after "+strconv.Itoa(len(notes)))
+		err := postNote(t, "after "+strconv.Itoa(len(notes)))
 		if err == nil {
 			notes = append(notes, "after "+strconv.Itoa(len(notes)))
 		}
 		return err
 	})
-	after := g.healthy(t, before.Standbys()[0], 4)
+	after := g.waitHealthy(t, before.Standbys()[0], 4)
 	if after.Active == before.Active {
-		t.Errorf("%s is active again", before.Active)
+		t.Errorf("%s is active again, want a failover", before.Active)
 	}
 	w.waitForMore(t)
 	j := w.end(t)
-	t.Logf("no write through HAProxy for %s; DNS names the new active %s after the kill", j.Longest(began, time.Now()).Length().Round(time.Millisecond), (<-renamed).Round(time.Millisecond))
+	t.Logf("the outage through HAProxy was %s; DNS returned the new active node %s after the kill", j.Longest(began, time.Now()).Length().Round(time.Millisecond), (<-renamed).Round(time.Millisecond))
 	g.verifyRows(t, after, j)
-	g.found(t, after)
-	g.readersSpread(t, after)
-	_, all := list(t, balancerWeb+"/notes")
+	g.waitDiscoverable(t, after)
+	g.waitReadersOnStandbys(t, after)
+	_, all := listNotes(t, balancerWeb+"/notes")
 	for _, n := range notes {
 		if !slices.Contains(all, n) {
-			t.Errorf("the note %q is lost: %v", n, all)
+			t.Errorf("note %q is missing from %v", n, all)
 		}
 	}
 }
 
-// list returns the texts of all notes.
-func list(t *testing.T, url string) (code int, texts []string) {
+// listNotes returns the texts of all notes.
+func listNotes(t *testing.T, url string) (code int, texts []string) {
 	t.Helper()
 	response, err := http.Get(url)
 	if err != nil {
@@ -200,8 +202,8 @@ func list(t *testing.T, url string) (code int, texts []string) {
 	return response.StatusCode, texts
 }
 
-// readersSpread waits until readers reach every standby and no other node.
-func (g *group) readersSpread(t *testing.T, s rig.Status) {
+// waitReadersOnStandbys waits until readers reach every standby and no other node.
+func (g *testCluster) waitReadersOnStandbys(t *testing.T, s rig.Status) {
 	t.Helper()
 	var standbys []string
 	for _, name := range s.Standbys() {
@@ -211,7 +213,7 @@ func (g *group) readersSpread(t *testing.T, s rig.Status) {
 	eventually(t, "readers are on the standbys", func() error {
 		seen := map[string]bool{}
 		for range 8 {
-			address, err := through(t, readOnlyDSN, "select host(inet_server_addr()) || ' ' || pg_is_in_recovery()")
+			address, err := queryBalancer(t, readOnlyDSN, "select host(inet_server_addr()) || ' ' || pg_is_in_recovery()")
 			if err != nil {
 				return err
 			}
@@ -219,28 +221,28 @@ func (g *group) readersSpread(t *testing.T, s rig.Status) {
 		}
 		for _, a := range standbys {
 			if len(seen) != len(standbys) || !seen[a+" true"] {
-				return fmt.Errorf("readers are on %v, standbys are %v", seen, standbys)
+				return fmt.Errorf("readers reach %v, want the standbys %v", seen, standbys)
 			}
 		}
 		return nil
 	})
 }
 
-// reached waits until the load balancer routes to a node's database. Right after it starts,
+// waitRoutedTo waits until the load balancer routes to a node's database. Right after it starts,
 // HAProxy briefly treats every node as active.
-func (g *group) reached(t *testing.T, node string) {
+func (g *testCluster) waitRoutedTo(t *testing.T, node string) {
 	t.Helper()
 	eventually(t, "the database of "+node+" is reached", func() error {
-		address, err := through(t, balancerDSN, "select host(inet_server_addr())")
+		address, err := queryBalancer(t, balancerDSN, "select host(inet_server_addr())")
 		if err == nil && address != g.address(t, node) {
-			err = fmt.Errorf("the one at %s answers", address)
+			err = fmt.Errorf("the database at %s answers instead", address)
 		}
 		return err
 	})
 }
 
 // dns returns the DNS address of a node's Consul.
-func (g *group) dns(node string) string {
+func (g *testCluster) dns(node string) string {
 	for _, n := range g.nodes {
 		if n.Name == node {
 			return registry.AgentConfig{Address: n.Address}.DNSAddress()
@@ -249,10 +251,10 @@ func (g *group) dns(node string) string {
 	return ""
 }
 
-// renamedAfter waits until DNS returns a single active node other than former, and returns how long
+// timeUntilDNSChanges waits until DNS returns a single active node other than former, and returns how long
 // that took.
-func renamedAfter(dns, former string, began time.Time) time.Duration {
-	ctx, cancel := context.WithTimeout(context.Background(), soon)
+func timeUntilDNSChanges(dns, former string, began time.Time) time.Duration {
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	for ctx.Err() == nil {
 		if list, err := registrytest.Lookup(ctx, dns, cluster.RoleActive); err == nil && len(list) == 1 && list[0] != former {
@@ -263,8 +265,8 @@ func renamedAfter(dns, former string, began time.Time) time.Duration {
 	return time.Since(began)
 }
 
-// found waits until every node reports the active node, both in DNS and when asked directly.
-func (g *group) found(t *testing.T, s rig.Status) {
+// waitDiscoverable waits until every node reports the active node, both in DNS and when asked directly.
+func (g *testCluster) waitDiscoverable(t *testing.T, s rig.Status) {
 	t.Helper()
 	roles := map[cluster.Role][]string{}
 	for _, n := range g.nodes {
@@ -278,7 +280,7 @@ func (g *group) found(t *testing.T, s rig.Status) {
 		roles[role] = append(roles[role], n.Address)
 	}
 	for _, n := range g.nodes {
-		eventually(t, "DNS on "+n.Name+" names the nodes by their roles", func() error {
+		eventually(t, "DNS on "+n.Name+" returns the nodes of each role", func() error {
 			for role, addresses := range roles {
 				slices.Sort(addresses)
 				if got, err := registrytest.Lookup(t.Context(), g.dns(n.Name), role); err != nil || !slices.Equal(got, addresses) {
@@ -287,7 +289,7 @@ func (g *group) found(t *testing.T, s rig.Status) {
 			}
 			return nil
 		})
-		eventually(t, n.Name+" sends clients to the active", func() error {
+		eventually(t, n.Name+" redirects clients to the active node", func() error {
 			if code, body := get(t, strings.Replace(n.StatusURL, "/status", "/active", 1), "", ""); code != http.StatusOK || body["node"] != s.Active {
 				return fmt.Errorf("%d %v", code, body)
 			}
@@ -314,18 +316,18 @@ func activeOverHTTPS(n dev.NodeInfo) (node string, err error) {
 		return "", err
 	}
 	defer response.Body.Close()
-	var said struct{ Node string }
-	err = json.NewDecoder(response.Body).Decode(&said)
-	return said.Node, err
+	var output struct{ Node string }
+	err = json.NewDecoder(response.Body).Decode(&output)
+	return output.Node, err
 }
 
-// sessionsEnd freezes the active node while a client waits for an answer. The load balancer must
+// frozenSessionsClose freezes the active node while a client waits for an answer. The load balancer must
 // close the session, because the frozen node cannot.
-func sessionsEnd(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 4)
-	g.balance(t, "node2")
-	g.readersSpread(t, before) // proves that it has checked every node
-	ctx, cancel := context.WithTimeout(t.Context(), 3*soon)
+func frozenSessionsClose(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 4)
+	g.startHAProxy(t, "node2")
+	g.waitReadersOnStandbys(t, before) // proves that it has checked every node
+	ctx, cancel := context.WithTimeout(t.Context(), 3*waitTimeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, balancerDSN)
 	if err != nil {
@@ -334,7 +336,7 @@ func sessionsEnd(t *testing.T, g *group) {
 	defer conn.Close(ctx)
 	var address string
 	if err := conn.QueryRow(ctx, "select host(inet_server_addr())").Scan(&address); err != nil || address != g.address(t, before.Active) {
-		t.Fatalf("the database at %s answers, not at %s: %v", address, g.address(t, before.Active), err)
+		t.Fatalf("connected to the database at %s, want %s: %v", address, g.address(t, before.Active), err)
 	}
 	ended := make(chan error, 1)
 	go func() {
@@ -342,59 +344,59 @@ func sessionsEnd(t *testing.T, g *group) {
 		ended <- err
 	}()
 	began := time.Now()
-	g.must(t, "freeze", before.Active)
+	g.mustDev(t, "freeze", before.Active)
 	select {
 	case err := <-ended:
 		t.Logf("the session ended %s after the freeze began: %v", time.Since(began).Round(time.Millisecond), err)
-	case <-time.After(soon):
-		t.Error("the session goes on")
+	case <-time.After(waitTimeout):
+		t.Error("the session to the frozen node is still open")
 	}
-	g.epochAfter(t, before)
+	g.waitFailover(t, before)
 	s, _ := g.tryStatus(t, before.Standbys()[0])
-	g.reached(t, s.Active)
-	g.must(t, "thaw", before.Active)
-	if after := g.healthy(t, before.Standbys()[0], 4); after.Active == before.Active {
-		t.Errorf("%s is active again", before.Active)
+	g.waitRoutedTo(t, s.Active)
+	g.mustDev(t, "thaw", before.Active)
+	if after := g.waitHealthy(t, before.Standbys()[0], 4); after.Active == before.Active {
+		t.Errorf("%s is active again, want a failover", before.Active)
 	}
 }
 
 // minorityLeft takes two of three nodes down, so that the last one serves as a minority. Clients
 // reach it, except through a load balancer with --majority-only. DNS returns no active node.
-func minorityLeft(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 4)
+func minorityLeft(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 4)
 	stays := before.Standbys()[0]
-	g.balance(t, "node1")
-	g.balance(t, "node1", "--majority-only", "--bind", strict)
-	strictWeb := "http://" + strict + ":8080"
-	eventually(t, "the application is reached", func() error { return errors.Join(post(t, "before"), postTo(t, strictWeb, "before")) })
-	g.must(t, "kill", before.Standbys()[1])
-	g.must(t, "kill", before.Active)
-	g.serves(t, stays)
-	eventually(t, "the application of the minority is reached", func() error { return post(t, "at risk") })
-	g.reached(t, stays)
-	if err := postTo(t, strictWeb, "not at risk"); err == nil {
+	g.startHAProxy(t, "node1")
+	g.startHAProxy(t, "node1", "--majority-only", "--bind", majorityOnlyBalancer)
+	strictWeb := "http://" + majorityOnlyBalancer + ":8080"
+	eventually(t, "the application is reached", func() error { return errors.Join(postNote(t, "before"), postNoteTo(t, strictWeb, "before")) })
+	g.mustDev(t, "kill", before.Standbys()[1])
+	g.mustDev(t, "kill", before.Active)
+	g.waitServesMinority(t, stays)
+	eventually(t, "the application of the minority is reached", func() error { return postNote(t, "at risk") })
+	g.waitRoutedTo(t, stays)
+	if err := postNoteTo(t, strictWeb, "not at risk"); err == nil {
 		t.Error("--majority-only has sent a client to the minority")
 	}
 	if code, body := get(t, "http://"+g.address(t, stays)+":8008/active", "", ""); code != http.StatusOK || body["node"] != stays || body["at_risk"] != true {
-		t.Errorf("/active of the one that serves leads to %d %v", code, body)
+		t.Errorf("/active on the minority's active node returned %d %v, want 200, its name and at_risk", code, body)
 	}
-	eventually(t, "DNS names nobody any more", func() error {
+	eventually(t, "DNS returns no active node", func() error {
 		if list, err := registrytest.Lookup(t.Context(), g.dns(stays), cluster.RoleActive); err == nil {
-			return fmt.Errorf("it names %v", list)
+			return fmt.Errorf("DNS returns %v", list)
 		}
 		return nil
 	})
-	g.must(t, "start", before.Standbys()[1])
-	g.must(t, "start", before.Active)
-	g.settles(t)
-	after := g.healthy(t, stays, 4)
-	g.found(t, after)
-	eventually(t, "the application is reached again", func() error { return errors.Join(post(t, "after"), postTo(t, strictWeb, "after")) })
+	g.mustDev(t, "start", before.Standbys()[1])
+	g.mustDev(t, "start", before.Active)
+	g.waitStable(t)
+	after := g.waitHealthy(t, stays, 4)
+	g.waitDiscoverable(t, after)
+	eventually(t, "the application is reached again", func() error { return errors.Join(postNote(t, "after"), postNoteTo(t, strictWeb, "after")) })
 }
 
-// verified protects /status with a password, and makes the load balancer check over HTTPS.
-func verified(t *testing.T, g *group) {
-	s := g.healthy(t, "node1", 4)
+// checksWithPassword protects /status with a password, and makes the load balancer check over HTTPS.
+func checksWithPassword(t *testing.T, g *testCluster) {
+	s := g.waitHealthy(t, "node1", 4)
 	for _, n := range g.nodes {
 		if err := os.WriteFile(filepath.Join(n.Root, "etc/understudy/status-password"), []byte("lb:open sesame\n"), 0o600); err != nil {
 			t.Fatal(err)
@@ -408,7 +410,7 @@ func verified(t *testing.T, g *group) {
 		if err := os.WriteFile(file, text, 0o644); err != nil {
 			t.Fatal(err)
 		}
-		g.must(t, "kill", n.Name, "handler-runner")
+		g.mustDev(t, "kill", n.Name, "handler-runner")
 		eventually(t, n.Name+" asks for a password", func() error {
 			if code, body := get(t, n.StatusURL, "", ""); code != http.StatusUnauthorized {
 				return fmt.Errorf("%d %v", code, body)
@@ -416,18 +418,18 @@ func verified(t *testing.T, g *group) {
 			return nil
 		})
 	}
-	if again := g.healthy(t, "node1", 4); again.Epoch != s.Epoch {
-		t.Errorf("from epoch %d to %d", s.Epoch, again.Epoch)
+	if again := g.waitHealthy(t, "node1", 4); again.Epoch != s.Epoch {
+		t.Errorf("the epoch changed from %d to %d, want no failover", s.Epoch, again.Epoch)
 	}
 	ca := certs.Dir(config.Paths(g.nodes[0].Root).SSL).CAFile()
 	for name, more := range map[string][]string{"HTTPS": {"--tls", "--ca-file", ca}, "plain HTTP": nil, "the plain form": {"--plain"}} {
 		t.Run(name, func(t *testing.T) {
-			g.balance(t, "node3", more...)
+			g.startHAProxy(t, "node3", more...)
 			if name != "the plain form" {
-				g.readersSpread(t, s)
+				g.waitReadersOnStandbys(t, s)
 			}
-			eventually(t, "the application on the active is reached", func() error { return post(t, name) })
-			g.reached(t, s.Active)
+			eventually(t, "the application on the active node is reached", func() error { return postNote(t, name) })
+			g.waitRoutedTo(t, s.Active)
 		})
 	}
 }

@@ -26,65 +26,65 @@ import (
 // can be recovered.
 func TestCertificates(t *testing.T) {
 	t.Parallel()
-	g := hosts(t, "ce", "127.40.22.", 2)
-	want(t, g.start(t, "node1"), 0, "is the active node of cluster")
-	g.healthy(t, "node1", 1)
-	want(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0, "node2 is a standby of cluster")
-	before := g.healthy(t, "node1", 2)
-	was, ofPostgres := g.valid(t, "node1"), g.postgresShows(t, "node2", nil)
+	g := installHosts(t, "ce", "127.40.22.", 2)
+	expect(t, g.start(t, "node1"), 0, "is the active node of cluster")
+	g.waitHealthy(t, "node1", 1)
+	expect(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0, "node2 is a standby of cluster")
+	before := g.waitHealthy(t, "node1", 2)
+	was, ofPostgres := g.certificates(t, "node1"), g.waitPostgresCert(t, "node2", nil)
 	after := g.underWrites(t, func() {
-		want(t, g.command(t, "node2", "certs", "rotate"), 0, "node1 has a new certificate", "node2 has a new certificate")
+		expect(t, g.command(t, "node2", "certs", "rotate"), 0, "node1 has a new certificate", "node2 has a new certificate")
 	})
 	if after.Epoch != before.Epoch {
-		t.Errorf("epoch %d, then %d", before.Epoch, after.Epoch)
+		t.Errorf("the epoch changed from %d to %d, want no failover", before.Epoch, after.Epoch)
 	}
-	now := g.valid(t, "node2")
+	now := g.certificates(t, "node2")
 	for node, c := range now {
 		if old := was[node]; (node != "") == (c.Fingerprint == old.Fingerprint) {
-			t.Errorf("%q had %s, and has %s", node, old.Fingerprint, c.Fingerprint)
+			t.Errorf("the certificate of %q went from %s to %s, want new node certificates and the same CA", node, old.Fingerprint, c.Fingerprint)
 		}
 	}
 	for _, node := range []string{"node1", "node2"} {
-		g.shows(t, node, now[node].Fingerprint)
+		g.waitPresents(t, node, now[node].Fingerprint)
 	}
-	g.postgresShows(t, "node2", ofPostgres)
-	g.write(t, "node1", "later.txt", "with new certificates")
-	g.arrives(t, "later.txt", "with new certificates", "node2")
-	want(t, g.command(t, "node1", "certs", "rotate", "node7"), 1, "node7 is not a member")
+	g.waitPostgresCert(t, "node2", ofPostgres)
+	g.writeFile(t, "node1", "later.txt", "with new certificates")
+	g.waitForFile(t, "later.txt", "with new certificates", "node2")
+	expect(t, g.command(t, "node1", "certs", "rotate", "node7"), 1, "node7 is not a member")
 
 	both := []string{"node1", "node2"}
 	for _, node := range both {
-		g.must(t, "kill", node)
+		g.mustDev(t, "kill", node)
 	}
 	for _, node := range both {
-		g.expire(t, node)
-		want(t, g.command(t, node, "certs", "show"), 0, "EXPIRED", "The certificate of "+node+" expired on", "certs rotate --offline", "cannot list the other members")
+		g.expireCert(t, node)
+		expect(t, g.command(t, node, "certs", "show"), 0, "EXPIRED", "The certificate of "+node+" expired on", "certs rotate --offline", "cannot list the other members")
 	}
 	for _, node := range both {
-		g.must(t, "start", node)
+		g.mustDev(t, "start", node)
 	}
-	g.healthy(t, "node1", 2) // each has signed its own
-	was, ofPostgres = g.valid(t, "node1"), g.postgresShows(t, "node2", nil)
+	g.waitHealthy(t, "node1", 2) // each has signed its own
+	was, ofPostgres = g.certificates(t, "node1"), g.waitPostgresCert(t, "node2", nil)
 	// node2 loses its key. The other members accept the new one.
 	if err := os.Remove(g.host(t, "node2").Certs.KeyFile()); err != nil {
 		t.Fatal(err)
 	}
-	want(t, g.command(t, "node1", "certs", "rotate", "node2"), 1, "node.key", "certs rotate --offline")
-	want(t, g.command(t, "node2", "certs", "rotate", "--offline"), 0, "node2 has a new certificate")
-	g.healthy(t, "node1", 2)
-	g.write(t, "node1", "last.txt", "with a new key")
-	g.arrives(t, "last.txt", "with a new key", "node2")
-	if now := g.valid(t, "node1"); now["node2"].Fingerprint == was["node2"].Fingerprint {
-		t.Error("the certificate of node2 is the old one")
+	expect(t, g.command(t, "node1", "certs", "rotate", "node2"), 1, "node.key", "certs rotate --offline")
+	expect(t, g.command(t, "node2", "certs", "rotate", "--offline"), 0, "node2 has a new certificate")
+	g.waitHealthy(t, "node1", 2)
+	g.writeFile(t, "node1", "last.txt", "with a new key")
+	g.waitForFile(t, "last.txt", "with a new key", "node2")
+	if now := g.certificates(t, "node1"); now["node2"].Fingerprint == was["node2"].Fingerprint {
+		t.Error("node2 still has its old certificate")
 	}
-	g.postgresShows(t, "node2", ofPostgres)
-	g.truncatedCert(t, "node2")
-	g.healthy(t, "node1", 2)
+	g.waitPostgresCert(t, "node2", ofPostgres)
+	g.truncateCert(t, "node2")
+	g.waitHealthy(t, "node1", 2)
 }
 
-// truncatedCert gives a node half of a certificate. Running daemons keep the old one, and a
+// truncateCert gives a node half of a certificate. Running daemons keep the old one, and a
 // starting daemon explains what to do.
-func (g *group) truncatedCert(t *testing.T, node string) {
+func (g *testCluster) truncateCert(t *testing.T, node string) {
 	t.Helper()
 	n := g.node(t, node)
 	file := certs.Dir(config.Paths(n.Root).SSL).CertFile()
@@ -96,31 +96,31 @@ func (g *group) truncatedCert(t *testing.T, node string) {
 		t.Fatal(err)
 	}
 	words := []string{file, "'sudo understudy certs rotate --offline' makes a new one"}
-	want(t, g.cluster(t, node, "status"), 1, words...)
-	g.healthy(t, "node1", 2)
-	g.must(t, "kill", node, "handler-runner")
-	eventually(t, "handler-runner says so", func() error {
+	expect(t, g.cluster(t, node, "status"), 1, words...)
+	g.waitHealthy(t, "node1", 2)
+	g.mustDev(t, "kill", node, "handler-runner")
+	eventually(t, "handler-runner logs the damaged certificate", func() error {
 		for _, w := range words {
-			if !strings.Contains(g.must(t, "logs", "--lines", "40", node), w) {
-				return fmt.Errorf("it does not say %q", w)
+			if !strings.Contains(g.mustDev(t, "logs", "--lines", "40", node), w) {
+				return fmt.Errorf("the log lacks %q", w)
 			}
 		}
 		return nil
 	})
-	want(t, g.command(t, node, "certs", "rotate", "--offline"), 0, node+" has a new certificate")
+	expect(t, g.command(t, node, "certs", "rotate", "--offline"), 0, node+" has a new certificate")
 }
 
 // command runs understudy on a node as an operator would.
-func (g *group) command(t *testing.T, node string, args ...string) result {
+func (g *testCluster) command(t *testing.T, node string, args ...string) result {
 	t.Helper()
 	return understudy(t, filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node)}, args...)...)
 }
 
-// valid returns a node's report of all certificates, by node. The CA's is under "".
-func (g *group) valid(t *testing.T, from string) map[string]certs.Info {
+// certificates returns a node's report of all certificates, by node. The CA's is under "".
+func (g *testCluster) certificates(t *testing.T, from string) map[string]certs.Info {
 	t.Helper()
 	r := g.command(t, from, "certs", "show", "--json")
-	want(t, r, 0)
+	expect(t, r, 0)
 	var rows []struct {
 		Node        string
 		Certificate certs.Info
@@ -133,13 +133,13 @@ func (g *group) valid(t *testing.T, from string) map[string]certs.Info {
 		all[row.Node] = row.Certificate
 	}
 	if !all["node1"].NotAfter.After(time.Now()) || all[""].Fingerprint == "" {
-		t.Errorf("%+v", rows)
+		t.Errorf("got %+v, want a CA and a valid certificate of node1", rows)
 	}
 	return all
 }
 
-// shows waits until a node's API and Consul present this certificate.
-func (g *group) shows(t *testing.T, node, fingerprint string) {
+// waitPresents waits until a node's API and Consul present this certificate.
+func (g *testCluster) waitPresents(t *testing.T, node, fingerprint string) {
 	t.Helper()
 	n := g.node(t, node)
 	dir := certs.Dir(config.Paths(n.Root).SSL)
@@ -150,12 +150,12 @@ func (g *group) shows(t *testing.T, node, fingerprint string) {
 	same := func(shown []*x509.Certificate) error {
 		text := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: shown[0].Raw})
 		if got, err := certs.Fingerprint(text); err != nil || got != fingerprint {
-			return fmt.Errorf("it shows %s, want %s: %v", got, fingerprint, err)
+			return fmt.Errorf("the certificate is %s, want %s: %v", got, fingerprint, err)
 		}
 		return nil
 	}
 	for what, address := range map[string]string{"the API": n.APIURL, "Consul": n.ConsulURL} {
-		eventually(t, what+" of "+node+" shows it", func() error {
+		eventually(t, what+" of "+node+" presents the certificate", func() error {
 			c, err := tls.Dial("tcp", strings.TrimPrefix(address, "https://"), conf)
 			if err != nil {
 				return err
@@ -166,13 +166,13 @@ func (g *group) shows(t *testing.T, node, fingerprint string) {
 	}
 }
 
-// postgresShows waits until a node's PostgreSQL presents a certificate of its own, other than old,
+// waitPostgresCert waits until a node's PostgreSQL presents a certificate of its own, other than old,
 // that the node's CA has signed. It returns that certificate.
-func (g *group) postgresShows(t *testing.T, node string, old *x509.Certificate) (shown *x509.Certificate) {
+func (g *testCluster) waitPostgresCert(t *testing.T, node string, old *x509.Certificate) (shown *x509.Certificate) {
 	t.Helper()
 	n := g.node(t, node)
 	dsn := n.Postgres.DSN + "?sslmode=verify-full&sslrootcert=" + certs.Dir(config.Paths(n.Root).SSL).CAFile()
-	eventually(t, "PostgreSQL of "+node+" shows a new certificate", func() error {
+	eventually(t, "PostgreSQL of "+node+" presents a new certificate", func() error {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		c, err := pgx.Connect(ctx, dsn)
@@ -182,18 +182,18 @@ func (g *group) postgresShows(t *testing.T, node string, old *x509.Certificate) 
 		defer func() { _ = c.Close(ctx) }()
 		shown = c.PgConn().Conn().(*tls.Conn).ConnectionState().PeerCertificates[0]
 		if shown.Subject.String() != "CN="+node+",OU=postgres" {
-			return fmt.Errorf("it shows %s", shown.Subject)
+			return fmt.Errorf("the certificate's subject is %s", shown.Subject)
 		}
 		if old != nil && bytes.Equal(shown.RawSubjectPublicKeyInfo, old.RawSubjectPublicKeyInfo) {
-			return errors.New("it has the old key")
+			return errors.New("the certificate has the old key")
 		}
 		return nil
 	})
 	return shown
 }
 
-// expire gives a node a certificate that was valid until a minute ago.
-func (g *group) expire(t *testing.T, node string) {
+// expireCert gives a node a certificate that was valid until a minute ago.
+func (g *testCluster) expireCert(t *testing.T, node string) {
 	t.Helper()
 	dir := certs.Dir(config.Paths(g.node(t, node).Root).SSL)
 	is := func(file string) []byte {

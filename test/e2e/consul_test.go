@@ -18,7 +18,7 @@ import (
 
 // consul runs the consul command on a member, with its certificate and operator token, and returns
 // the lines of the printed table.
-func (g *group) consul(t *testing.T, member string, command ...string) (lines []string) {
+func (g *testCluster) consul(t *testing.T, member string, command ...string) (lines []string) {
 	t.Helper()
 	n := g.node(t, member)
 	l := config.Paths(n.Root)
@@ -37,7 +37,7 @@ func (g *group) consul(t *testing.T, member string, command ...string) (lines []
 }
 
 // raftPeers returns the names of the voting Consul servers and their leader, as a member sees them.
-func (g *group) raftPeers(t *testing.T, member string) (names []string, leader string) {
+func (g *testCluster) raftPeers(t *testing.T, member string) (names []string, leader string) {
 	t.Helper()
 	for _, line := range g.consul(t, member, "operator", "raft", "list-peers") {
 		name := strings.Fields(line)[0]
@@ -50,7 +50,7 @@ func (g *group) raftPeers(t *testing.T, member string) (names []string, leader s
 }
 
 // consulMembers returns a member's gossip peers, including itself.
-func (g *group) consulMembers(t *testing.T, member string) (names []string) {
+func (g *testCluster) consulMembers(t *testing.T, member string) (names []string) {
 	t.Helper()
 	for _, line := range g.consul(t, member, "members") {
 		if f := strings.Fields(line); f[2] != "left" {
@@ -60,19 +60,19 @@ func (g *group) consulMembers(t *testing.T, member string) (names []string) {
 	return names
 }
 
-func (g *group) raftLeader(t *testing.T, member string) string {
+func (g *testCluster) raftLeader(t *testing.T, member string) string {
 	t.Helper()
 	_, leader := g.raftPeers(t, member)
 	return leader
 }
 
-// standbyLeadsConsul waits until the watcher has moved Consul's leader off the active node, and
+// waitRaftLeaderOnStandby waits until the watcher has moved Consul's leader off the active node, and
 // returns its new node.
-func (g *group) standbyLeadsConsul(t *testing.T, active string) (leader string) {
+func (g *testCluster) waitRaftLeaderOnStandby(t *testing.T, active string) (leader string) {
 	t.Helper()
-	eventually(t, "a standby leads Consul", func() error {
+	eventually(t, "Consul's leader is on a standby", func() error {
 		if leader = g.raftLeader(t, active); leader == active {
-			return errors.New("the active does")
+			return errors.New("it is on the active node")
 		}
 		return nil
 	})
@@ -81,12 +81,12 @@ func (g *group) standbyLeadsConsul(t *testing.T, active string) (leader string) 
 
 // consulLeaderDies kills the standby that runs Consul's leader. No lease can be renewed until
 // Consul has a leader again. The other standby confirms the active node, which stays active.
-func consulLeaderDies(t *testing.T, g *group) {
-	s := g.healthy(t, "node1", 3)
-	g.standbyLeadsConsul(t, s.Active)
+func consulLeaderDies(t *testing.T, g *testCluster) {
+	s := g.waitHealthy(t, "node1", 3)
+	g.waitRaftLeaderOnStandby(t, s.Active)
 	after := g.underWrites(t, func() {
 		leader := g.raftLeader(t, s.Active)
-		g.must(t, "kill", leader)
+		g.mustDev(t, "kill", leader)
 		i := slices.IndexFunc(g.nodes, func(n dev.NodeInfo) bool { return n.Name != leader })
 		eventually(t, "a node is active", func() error {
 			if r := g.cluster(t, g.nodes[i].Name, "status"); r.code != 0 {
@@ -94,25 +94,25 @@ func consulLeaderDies(t *testing.T, g *group) {
 			}
 			return nil
 		})
-		g.must(t, "start", leader)
+		g.mustDev(t, "start", leader)
 	})
 	if after.Epoch != s.Epoch || after.Active != s.Active {
-		t.Errorf("%s was active in epoch %d, and %s in %d", s.Active, s.Epoch, after.Active, after.Epoch)
+		t.Errorf("unexpected active node or epoch: was %s in epoch %d, is %s in epoch %d", s.Active, s.Epoch, after.Active, after.Epoch)
 	}
 }
 
 // cutStandby cuts one standby off from both other nodes until Consul marks it as failed. After the
 // heal it rejoins, although gossip has given up on it. It needs root.
-func cutStandby(t *testing.T, g *group) {
+func cutStandby(t *testing.T, g *testCluster) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: packets cannot be dropped")
 		return
 	}
-	before := g.healthy(t, "node1", 3)
+	before := g.waitHealthy(t, "node1", 3)
 	away, stays := before.Standbys()[0], before.Standbys()[1]
 	after := g.underWrites(t, func() {
-		g.must(t, "cut", away, before.Active)
-		g.must(t, "cut", away, stays)
+		g.mustDev(t, "cut", away, before.Active)
+		g.mustDev(t, "cut", away, stays)
 		eventually(t, "Consul has lost "+away, func() error {
 			r := g.cluster(t, before.Active, "nodes", "get", away, "--json")
 			var n nodeJSON
@@ -121,12 +121,12 @@ func cutStandby(t *testing.T, g *group) {
 			}
 			return nil
 		})
-		g.must(t, "heal")
+		g.mustDev(t, "heal")
 		healed := time.Now()
-		g.healthy(t, before.Active, 3)
+		g.waitHealthy(t, before.Active, 3)
 		t.Logf("healthy %.1f s after the cut was healed", time.Since(healed).Seconds())
 	})
 	if after.Epoch != before.Epoch || after.Active != before.Active {
-		t.Errorf("%s was active in epoch %d, and %s in %d", before.Active, before.Epoch, after.Active, after.Epoch)
+		t.Errorf("unexpected active node or epoch: was %s in epoch %d, is %s in epoch %d", before.Active, before.Epoch, after.Active, after.Epoch)
 	}
 }

@@ -17,56 +17,56 @@ import (
 	"github.com/understudy-ha/understudy/drill"
 )
 
-// drilled runs a drill on a healthy cluster, sees one refused on an unhealthy cluster, and
+// drills runs a drill on a healthy cluster, sees one refused on an unhealthy cluster, and
 // interrupts one. None leaves anything behind.
-func drilled(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func drills(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	to := before.Standbys()[1]
-	want(t, g.cluster(t, to, "drill", "--to", "node9"), 1, "node9 is not a member")
-	want(t, g.cluster(t, to, "drill", "--to", before.Active), 1, "the drill is refused", "is already the active node")
-	want(t, g.cluster(t, to, "nodes", "update", before.Active, "--options", "no_failover=true"), 0)
-	want(t, g.cluster(t, to, "drill"), 1, "the drill is refused", before.Active+" has no_failover set")
-	want(t, g.cluster(t, to, "nodes", "update", before.Active, "--options", "no_failover="), 0)
-	if after := g.healthy(t, "node1", 3); after.Epoch != before.Epoch {
-		t.Errorf("a drill that is refused led from epoch %d to %d", before.Epoch, after.Epoch)
+	expect(t, g.cluster(t, to, "drill", "--to", "node9"), 1, "node9 is not a member")
+	expect(t, g.cluster(t, to, "drill", "--to", before.Active), 1, "the drill is refused", "is already the active node")
+	expect(t, g.cluster(t, to, "nodes", "update", before.Active, "--options", "no_failover=true"), 0)
+	expect(t, g.cluster(t, to, "drill"), 1, "the drill is refused", before.Active+" has no_failover set")
+	expect(t, g.cluster(t, to, "nodes", "update", before.Active, "--options", "no_failover="), 0)
+	if after := g.waitHealthy(t, "node1", 3); after.Epoch != before.Epoch {
+		t.Errorf("a refused drill changed the epoch from %d to %d", before.Epoch, after.Epoch)
 	}
 
-	r := ask[drill.Report](t, g, to, "drill", "--to", to)
+	r := clusterJSON[drill.Report](t, g, to, "drill", "--to", to)
 	if len(r.Legs) != 2 || r.Legs[0].To != to || r.Legs[1].To != before.Active {
-		t.Fatalf("%+v", r)
+		t.Fatalf("got report %+v, want a hand-over to %s and one back", r, to)
 	}
 	for _, l := range r.Legs {
 		if l.OutageMs <= 0 || l.StandbyMs <= 0 || !l.Record.Asked || !strings.HasPrefix(l.Record.Why, "a drill, on ") || l.Record.Winner != l.To {
-			t.Errorf("%+v", l)
+			t.Errorf("got hand-over %+v, want an outage, a rejoin and the record of a drill", l)
 		}
 	}
 	if r.Lost != 0 || r.Acknowledged == 0 || len(r.Checked) != 3 {
-		t.Errorf("%+v", r)
+		t.Errorf("got report %+v, want acknowledged writes, none lost, and 3 nodes checked", r)
 	}
-	after := g.healthy(t, "node1", 3)
+	after := g.waitHealthy(t, "node1", 3)
 	if after.Active != before.Active || after.Epoch != before.Epoch+2 {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
-	g.nothingLeft(t, after.Active)
-	want(t, g.cluster(t, to, "explain"), 0, to+" -> "+before.Active, "why        a drill", "answered", "detected", "writable", "following", "outage")
-	if c := ask[history.Change](t, g, to, "explain", "1"); c.Winner != "node1" || c.Epoch != 1 {
-		t.Errorf("explain 1: %+v", c)
+	g.checkDrillCleanedUp(t, after.Active)
+	expect(t, g.cluster(t, to, "explain"), 0, to+" -> "+before.Active, "why        a drill", "answered", "detected", "writable", "following", "outage")
+	if c := clusterJSON[history.Change](t, g, to, "explain", "1"); c.Winner != "node1" || c.Epoch != 1 {
+		t.Errorf("explain 1: got %+v, want node1 as the winner of epoch 1", c)
 	}
-	want(t, g.cluster(t, to, "explain", "4711"), 1, "no change to epoch 4711")
-	want(t, g.cluster(t, to, "explain", "last"), 2, `"last" is not an epoch`)
-	want(t, g.cluster(t, to, "events"), 0, "options   no_failover of "+before.Active+": default -> true, by an operator on "+to)
+	expect(t, g.cluster(t, to, "explain", "4711"), 1, "no change to epoch 4711")
+	expect(t, g.cluster(t, to, "explain", "last"), 2, `"last" is not an epoch`)
+	expect(t, g.cluster(t, to, "events"), 0, "options   no_failover of "+before.Active+": default -> true, by an operator on "+to)
 
 	g.drillInterrupted(t, to)
-	g.nothingLeft(t, g.healthy(t, "node1", 3).Active)
+	g.checkDrillCleanedUp(t, g.waitHealthy(t, "node1", 3).Active)
 }
 
 // drillInterrupted sends Ctrl-C to a drill during its first hand-over.
-func (g *group) drillInterrupted(t *testing.T, on string) {
+func (g *testCluster) drillInterrupted(t *testing.T, on string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), soon)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	command := exec.CommandContext(ctx, filepath.Join(bin, "understudy"), "--root", filepath.Join(g.dir, on), "cluster", "drill", "--json")
-	said, err := command.StderrPipe()
+	output, err := command.StderrPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -75,7 +75,7 @@ func (g *group) drillInterrupted(t *testing.T, on string) {
 	if err := command.Start(); err != nil {
 		t.Fatal(err)
 	}
-	lines := bufio.NewReader(said)
+	lines := bufio.NewReader(output)
 	for line := ""; !strings.Contains(line, "hand over"); {
 		if line, err = lines.ReadString('\n'); err != nil {
 			t.Fatal(err)
@@ -89,21 +89,21 @@ func (g *group) drillInterrupted(t *testing.T, on string) {
 		t.Error(err)
 	}
 	if err := command.Wait(); err == nil {
-		t.Error("a drill that was interrupted ended well")
+		t.Error("an interrupted drill exited with 0")
 	}
 	if !strings.Contains(rest.String(), "drop the schema") {
-		t.Errorf("%s", rest)
+		t.Errorf("the interrupted drill did not drop its schema:\n%s", rest)
 	}
 	var r drill.Report
 	if out.Len() > 0 && json.Unmarshal(out.Bytes(), &r) != nil {
-		t.Errorf("%s", out.String())
+		t.Errorf("the interrupted drill printed invalid JSON: %s", out.String())
 	}
 }
 
-// nothingLeft checks that a drill has left nothing in the database.
-func (g *group) nothingLeft(t *testing.T, active string) {
+// checkDrillCleanedUp checks that a drill has left nothing in the database.
+func (g *testCluster) checkDrillCleanedUp(t *testing.T, active string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), soon)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, g.node(t, active).Postgres.DSN)
 	if err != nil {
@@ -113,6 +113,6 @@ func (g *group) nothingLeft(t *testing.T, active string) {
 	var left int
 	err = conn.QueryRow(ctx, `select (select count(*) from pg_roles where rolname = 'understudy_drill') + (select count(*) from pg_namespace where nspname = 'understudy_drill')`).Scan(&left)
 	if err != nil || left != 0 {
-		t.Errorf("%d things of a drill are left: %v", left, err)
+		t.Errorf("the drill left %d roles or schemas behind, want none: %v", left, err)
 	}
 }

@@ -16,17 +16,17 @@ const notesFolder = "/var/lib/notes/files"
 // TestFiles tries to lose files. It does not run in parallel with other clusters, because it loads
 // the disk that they all share.
 func TestFiles(t *testing.T) {
-	g := up(t, "fs", "127.40.77.11", 3)
+	g := startCluster(t, "fs", "127.40.77.11", 3)
 	for _, scenario := range []struct {
 		name string
-		play func(*testing.T, *group)
+		play func(*testing.T, *testCluster)
 	}{
 		{"a file is written on a standby", strayFile},
 		{"a hand-over right after uploads", handOverAfterUploads},
 		{"a hand-over waits for files", handOverWaits},
 		{"a removal by mistake and on purpose", massRemoval},
 		{"an earlier version is restored", restoreVersion},
-		{"an upload that was waited for", awaitedUpload},
+		{"an upload that was waited for", waitForUpload},
 		{"a node that lacks files becomes active", activeLacksFiles},
 		{"the active node is removed right after uploads", removeAfterUploads},
 	} {
@@ -37,21 +37,21 @@ func TestFiles(t *testing.T) {
 }
 
 // files runs understudy files on a node.
-func (g *group) files(t *testing.T, node string, args ...string) result {
+func (g *testCluster) files(t *testing.T, node string, args ...string) result {
 	t.Helper()
 	return understudy(t, filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node), "files"}, args...)...)
 }
 
 // uploads are n files in a directory, each with its own content.
 type uploads struct {
-	g   *group
+	g   *testCluster
 	dir string
 	n   int
 }
 
 func (u uploads) path(node string) string { return filepath.Join(u.g.dir, node, notesFolder, u.dir) }
 
-func (g *group) upload(t *testing.T, node, dir string, n int) uploads {
+func (g *testCluster) upload(t *testing.T, node, dir string, n int) uploads {
 	t.Helper()
 	u := uploads{g, dir, n}
 	err := os.MkdirAll(u.path(node), 0o755)
@@ -79,20 +79,20 @@ func (u uploads) missingOn(nodes ...string) error {
 	return nil
 }
 
-func (u uploads) areOn(t *testing.T, nodes ...string) {
+func (u uploads) checkOn(t *testing.T, nodes ...string) {
 	t.Helper()
 	if err := u.missingOn(nodes...); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func (u uploads) reach(t *testing.T, nodes ...string) {
+func (u uploads) waitOn(t *testing.T, nodes ...string) {
 	t.Helper()
 	eventually(t, "the files arrive", func() error { return u.missingOn(nodes...) })
 }
 
-// prints waits until an understudy cluster command prints a text.
-func (g *group) prints(t *testing.T, node, text string, args ...string) {
+// waitForOutput waits until an understudy cluster command prints a text.
+func (g *testCluster) waitForOutput(t *testing.T, node, text string, args ...string) {
 	t.Helper()
 	eventually(t, "the output has "+text, func() error {
 		if r := g.cluster(t, node, args...); !strings.Contains(r.out, text) {
@@ -103,7 +103,7 @@ func (g *group) prints(t *testing.T, node, text string, args ...string) {
 }
 
 // freezeFileSync stops file-sync on a node until the returned function is called.
-func (g *group) freezeFileSync(t *testing.T, node string) (thaw func()) {
+func (g *testCluster) freezeFileSync(t *testing.T, node string) (thaw func()) {
 	pid := g.node(t, node).Pids["file-sync"]
 	kill(t, pid, syscall.SIGSTOP)
 	thaw = sync.OnceFunc(func() { _ = syscall.Kill(pid, syscall.SIGCONT) })
@@ -111,79 +111,79 @@ func (g *group) freezeFileSync(t *testing.T, node string) (thaw func()) {
 	return thaw
 }
 
-func handOverAfterUploads(t *testing.T, g *group) {
-	s := g.healthy(t, "node1", 3)
+func handOverAfterUploads(t *testing.T, g *testCluster) {
+	s := g.waitHealthy(t, "node1", 3)
 	next := s.Standbys()[0]
 	u := g.upload(t, s.Active, "fresh", 51)
-	want(t, g.cluster(t, s.Active, "set-active", next), 0)
-	u.areOn(t, next)
+	expect(t, g.cluster(t, s.Active, "set-active", next), 0)
+	u.checkOn(t, next)
 }
 
-func handOverWaits(t *testing.T, g *group) {
-	s := g.healthy(t, "node1", 3)
+func handOverWaits(t *testing.T, g *testCluster) {
+	s := g.waitHealthy(t, "node1", 3)
 	next := s.Standbys()[0]
 	thaw := g.freezeFileSync(t, next)
 	u := g.upload(t, s.Active, "late", 20)
-	g.prints(t, s.Active, next+" lacks 20 files (110 B); the oldest change", "nodes", "list")
-	want(t, g.cluster(t, s.Active, "set-active", "--timeout", "6s", next), 4, next+" lacks 20 files", "--skip-files")
-	g.prints(t, s.Active, next+" lacks 20 files", "events")
+	g.waitForOutput(t, s.Active, next+" lacks 20 files (110 B); the oldest change", "nodes", "list")
+	expect(t, g.cluster(t, s.Active, "set-active", "--timeout", "6s", next), 4, next+" lacks 20 files", "--skip-files")
+	g.waitForOutput(t, s.Active, next+" lacks 20 files", "events")
 	if now := g.activeNow(t, s.Active); now != s.Active {
 		t.Fatalf("%s is active after a hand-over that timed out", now)
 	}
-	want(t, g.cluster(t, s.Active, "set-active", "--skip-files", next), 0)
+	expect(t, g.cluster(t, s.Active, "set-active", "--skip-files", next), 0)
 	early := g.upload(t, next, "early", 5) // file-sync does not know yet that its node is active
 	thaw()
-	u.reach(t, "node1", "node2", "node3")
-	early.reach(t, "node1", "node2", "node3")
+	u.waitOn(t, "node1", "node2", "node3")
+	early.waitOn(t, "node1", "node2", "node3")
 }
 
-func massRemoval(t *testing.T, g *group) {
-	s := g.healthy(t, "node1", 3)
+func massRemoval(t *testing.T, g *testCluster) {
+	s := g.waitHealthy(t, "node1", 3)
 	other := s.Standbys()[0]
 	u := g.upload(t, s.Active, "project-\xe4/docs", 60)
 	remove := func() {
-		want(t, g.files(t, other, "wait", "--standbys", "2"), 0)
+		expect(t, g.files(t, other, "wait", "--standbys", "2"), 0)
 		if err := os.RemoveAll(filepath.Dir(u.path(s.Active))); err != nil {
 			t.Fatal(err)
 		}
-		g.prints(t, other, "the removal of 60 files from "+notesFolder+" is held", "status")
-		u.areOn(t, s.Standbys()...)
+		g.waitForOutput(t, other, "the removal of 60 files from "+notesFolder+" is held", "status")
+		u.checkOn(t, s.Standbys()...)
 	}
 	remove()
-	g.prints(t, other, "understudy files refuse "+notesFolder, "events")
-	want(t, g.files(t, other, "refuse", notesFolder), 0, "60 files")
-	u.reach(t, s.Active)
+	g.waitForOutput(t, other, "understudy files refuse "+notesFolder, "events")
+	expect(t, g.files(t, other, "refuse", notesFolder), 0, "60 files")
+	u.waitOn(t, s.Active)
 	remove()
-	want(t, g.files(t, other, "confirm", notesFolder), 0, "60 files")
-	want(t, g.files(t, other, "wait", "--standbys", "2"), 0)
+	expect(t, g.files(t, other, "confirm", notesFolder), 0, "60 files")
+	expect(t, g.files(t, other, "wait", "--standbys", "2"), 0)
 	if _, err := os.Stat(u.path(other)); err == nil {
 		t.Error("a confirmed removal has not reached the standby")
 	}
-	want(t, g.files(t, other, "restore", notesFolder+"/"+u.dir), 0, "60 files restored")
-	want(t, g.files(t, other, "restore", notesFolder+"/"+u.dir), 0, "0 files restored")
-	u.reach(t, "node1", "node2", "node3")
+	expect(t, g.files(t, other, "restore", notesFolder+"/"+u.dir), 0, "60 files restored")
+	expect(t, g.files(t, other, "restore", notesFolder+"/"+u.dir), 0, "0 files restored")
+	u.waitOn(t, "node1", "node2", "node3")
 }
 
-func restoreVersion(t *testing.T, g *group) {
-	active, path := g.healthy(t, "node1", 3).Active, notesFolder+"/report"
+func restoreVersion(t *testing.T, g *testCluster) {
+	active, path := g.waitHealthy(t, "node1", 3).Active, notesFolder+"/report"
 	var times []string
 	for _, text := range []string{"first", "second", "third"} {
-		g.write(t, active, "report", text)
-		want(t, g.files(t, active, "wait", "--standbys", "2"), 0)
+		g.writeFile(t, active, "report", text)
+		expect(t, g.files(t, active, "wait", "--standbys", "2"), 0)
 		times = append(times, time.Now().Format(time.RFC3339Nano))
 	}
-	want(t, g.files(t, active, "versions", path), 0, "5 B", "6 B", path)
-	want(t, g.files(t, active, "restore", path, "--at", times[0]), 0, "1 file restored")
-	g.arrives(t, "report", "first", "node1", "node2", "node3")
-	want(t, g.files(t, active, "restore", path), 0, "1 file restored")
-	g.arrives(t, "report", "third", "node1", "node2", "node3")
-	want(t, g.files(t, active, "restore", path, "--at", "48h"), 1, "no such version")
-	want(t, g.files(t, active, "restore", path, "--at", "noon"), 2, "is not a time")
-	want(t, g.files(t, active, "restore", "/etc/passwd"), 1, "not in a synced folder")
+	expect(t, g.files(t, active, "versions", path), 0, "5 B", "6 B", path)
+	expect(t, g.files(t, active, "restore", path, "--at", times[0]), 0, "1 file restored")
+	g.waitForFile(t, "report", "first", "node1", "node2", "node3")
+	expect(t, g.files(t, active, "restore", path), 0, "1 file restored")
+	g.waitForFile(t, "report", "third", "node1", "node2", "node3")
+	expect(t, g.files(t, active, "restore", path, "--at", "48h"), 1, "no such version")
+	expect(t, g.files(t, active, "restore", path, "--at", "noon"), 2, "is not a time")
+	expect(t, g.files(t, active, "restore", "/etc/passwd"), 1, "not in a synced folder")
 }
 
-func awaitedUpload(t *testing.T, g *group) {
-	s := g.healthy(t, "node1", 3)
+func waitForUpload(t *testing.T, g *testCluster) {
+	s := g.waitHealthy(t, "node1", 3)
 	wait := func(node, query string, status int) {
 		t.Helper()
 		url := strings.TrimSuffix(g.node(t, node).StatusURL, "/status") + "/files/wait?" + query
@@ -195,35 +195,35 @@ func awaitedUpload(t *testing.T, g *group) {
 	wait(s.Active, "standbys=0", 400)
 	wait(s.Active, "standbys=3", 503)
 	thaw := g.freezeFileSync(t, s.Standbys()[0])
-	u := g.upload(t, s.Active, "awaited", 10)
+	u := g.upload(t, s.Active, "confirmed", 10)
 	wait(s.Active, "", 200)
-	u.areOn(t, s.Standbys()[1])
+	u.checkOn(t, s.Standbys()[1])
 	wait(s.Active, "standbys=2&timeout=500ms", 504)
 	thaw()
 }
 
-func activeLacksFiles(t *testing.T, g *group) {
-	s := g.healthy(t, "node1", 3)
+func activeLacksFiles(t *testing.T, g *testCluster) {
+	s := g.waitHealthy(t, "node1", 3)
 	complete, behind := s.Standbys()[0], s.Standbys()[1]
 	thaw := g.freezeFileSync(t, behind)
 	u := g.upload(t, s.Active, "many", 3000)
-	u.reach(t, complete)
-	want(t, g.cluster(t, complete, "nodes", "update", complete, "--options", "no_failover=true"), 0)
-	g.must(t, "kill", s.Active)
-	g.prints(t, complete, "active    "+behind, "status")
+	u.waitOn(t, complete)
+	expect(t, g.cluster(t, complete, "nodes", "update", complete, "--options", "no_failover=true"), 0)
+	g.mustDev(t, "kill", s.Active)
+	g.waitForOutput(t, complete, "active    "+behind, "status")
 	thaw()
-	u.reach(t, behind, complete)
-	g.prints(t, complete, "written on "+s.Active+" may be missing", "status")
-	g.must(t, "start", s.Active)
-	g.healthy(t, complete, 3)
-	u.areOn(t, "node1", "node2", "node3")
-	want(t, g.cluster(t, complete, "nodes", "update", complete, "--options", "no_failover=false"), 0)
+	u.waitOn(t, behind, complete)
+	g.waitForOutput(t, complete, "written on "+s.Active+" may be missing", "status")
+	g.mustDev(t, "start", s.Active)
+	g.waitHealthy(t, complete, 3)
+	u.checkOn(t, "node1", "node2", "node3")
+	expect(t, g.cluster(t, complete, "nodes", "update", complete, "--options", "no_failover=false"), 0)
 }
 
-func removeAfterUploads(t *testing.T, g *group) {
-	s := g.healthy(t, "node1", 3)
+func removeAfterUploads(t *testing.T, g *testCluster) {
+	s := g.waitHealthy(t, "node1", 3)
 	other := s.Standbys()[0]
 	u := g.upload(t, s.Active, "last", 200)
-	want(t, g.cluster(t, other, "nodes", "remove", s.Active), 0)
-	u.areOn(t, g.healthy(t, other, 2).Active)
+	expect(t, g.cluster(t, other, "nodes", "remove", s.Active), 0)
+	u.checkOn(t, g.waitHealthy(t, other, 2).Active)
 }

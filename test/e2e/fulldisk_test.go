@@ -15,14 +15,14 @@ import (
 )
 
 // fullDisk joins node4, whose disk is too small for a second copy of the database. It needs root.
-func fullDisk(t *testing.T, g *group) {
+func fullDisk(t *testing.T, g *testCluster) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: the check of the free space is left to the tests of pgrepl")
 		return
 	}
 	n := g.node(t, "node4")
 	parent := filepath.Dir(n.Postgres.DataDir)
-	g.must(t, "kill", "node4")
+	g.mustDev(t, "kill", "node4")
 	if err := os.Rename(parent, parent+".moved"); err != nil {
 		t.Fatal(err)
 	}
@@ -33,7 +33,7 @@ func fullDisk(t *testing.T, g *group) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		g.must(t, "kill", "node4")
+		g.mustDev(t, "kill", "node4")
 		if err := syscall.Unmount(parent, 0); err != nil {
 			t.Error(err)
 		}
@@ -43,14 +43,14 @@ func fullDisk(t *testing.T, g *group) {
 			t.Fatalf("%v: %v\n%s", command, err, out)
 		}
 	}
-	g.must(t, "start", "node4")
+	g.mustDev(t, "start", "node4")
 	args := g.joinArgs(t, "node4", g.token(t, "node1"), "node1")
-	want(t, g.cluster(t, "node4", args...), 1, "clone the database", "not enough disk space", "are needed at "+parent, "repeat the same command")
-	g.without(t, "node1", "node4")
+	expect(t, g.cluster(t, "node4", args...), 1, "clone the database", "not enough disk space", "are needed at "+parent, "repeat the same command")
+	g.checkHealthyWithout(t, "node1", "node4")
 	t.Run("in the middle of the clone", func(t *testing.T) { fillsInClone(t, g, n.Postgres.DataDir, args) })
 	resize(t, parent, "2g")
-	want(t, g.cluster(t, "node4", args...), 0, "node4 is a standby of cluster")
-	g.healthy(t, "node4", 3)
+	expect(t, g.cluster(t, "node4", args...), 0, "node4 is a standby of cluster")
+	g.waitHealthy(t, "node4", 3)
 }
 
 // resize gives a tmpfs another size.
@@ -63,7 +63,7 @@ func resize(t *testing.T, dir, size string) {
 
 // fillsInClone starts a join with enough space, and fills the disk during the copy. The existing
 // database must be unchanged, and nothing of the copy may remain.
-func fillsInClone(t *testing.T, g *group, dataDir string, args []string) {
+func fillsInClone(t *testing.T, g *testCluster, dataDir string, args []string) {
 	sql(t, g.node(t, "node1"), "create table bulk as select n, repeat(md5(n::text), 30) as text from generate_series(1, 200000) n")
 	parent := filepath.Dir(dataDir)
 	resize(t, parent, "2g")
@@ -90,13 +90,13 @@ func fillsInClone(t *testing.T, g *group, dataDir string, args []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	want(t, <-joined, 1, "clone the database", "not enough disk space", "No space left on device", "are needed at "+parent,
+	expect(t, <-joined, 1, "clone the database", "not enough disk space", "No space left on device", "are needed at "+parent,
 		"the current data directory is kept", "repeat the same command")
 	if left, _ := filepath.Glob(dataDir + ".*"); len(left) > 0 && !slices.Equal(left, []string{dataDir + ".lock"}) {
-		t.Errorf("%v is left", left)
+		t.Errorf("the failed clone left %v behind", left)
 	}
 	if now, err := os.ReadFile(filepath.Join(dataDir, "global/pg_control")); err != nil || !bytes.Equal(now, control) {
-		t.Errorf("the data directory is not what it was: %v", err)
+		t.Errorf("the failed clone changed the data directory: %v", err)
 	}
-	g.without(t, "node1", "node4")
+	g.checkHealthyWithout(t, "node1", "node4")
 }

@@ -21,30 +21,30 @@ import (
 // correct command succeeds in the end.
 func TestHosts(t *testing.T) {
 	t.Parallel()
-	g := hosts(t, "h", "127.40.3.", 4)
+	g := installHosts(t, "h", "127.40.3.", 4)
 	t.Run("start refuses", func(t *testing.T) { startRefuses(t, g) })
-	want(t, g.start(t, "node1"), 0, "is the active node of cluster")
-	g.healthy(t, "node1", 1)
+	expect(t, g.start(t, "node1"), 0, "is the active node of cluster")
+	g.waitHealthy(t, "node1", 1)
 	t.Run("start at the same time", func(t *testing.T) { startTogether(t, g, "node2") })
-	g.healthy(t, "node2", 1)
+	g.waitHealthy(t, "node2", 1)
 	t.Run("start twice", func(t *testing.T) {
-		want(t, g.start(t, "node1"), 1, "already a member of a cluster: it is node1")
-		want(t, g.join(t, "node1", g.token(t, "node2"), "node2"), 1, "already a member of a cluster: it is node1")
-		g.healthy(t, "node1", 1)
+		expect(t, g.start(t, "node1"), 1, "already a member of a cluster: it is node1")
+		expect(t, g.join(t, "node1", g.token(t, "node2"), "node2"), 1, "already a member of a cluster: it is node1")
+		g.waitHealthy(t, "node1", 1)
 	})
 	t.Run("join refuses", func(t *testing.T) { joinRefuses(t, g) })
 	token := g.token(t, "node1")
-	want(t, g.join(t, "node3", token, "node1"), 0, "node3 is a standby of cluster")
-	g.healthy(t, "node3", 2)
+	expect(t, g.join(t, "node3", token, "node1"), 0, "node3 is a standby of cluster")
+	g.waitHealthy(t, "node3", 2)
 	t.Run("a used token", func(t *testing.T) {
-		want(t, g.join(t, "node4", token, "node3"), 1, "join token is used up by node node3", "token create")
-		want(t, g.cluster(t, "node1", "token", "list"), 0, "used by node3")
+		expect(t, g.join(t, "node4", token, "node3"), 1, "join token is used up by node node3", "token create")
+		expect(t, g.cluster(t, "node1", "token", "list"), 0, "used by node3")
 	})
 	t.Run("a full disk", func(t *testing.T) { fullDisk(t, g) })
 }
 
 // startTogether runs a second start while the first one is still running.
-func startTogether(t *testing.T, g *group, node string) {
+func startTogether(t *testing.T, g *testCluster, node string) {
 	first := make(chan result)
 	go func() { first <- g.start(t, node) }()
 	record := config.Paths(filepath.Join(g.dir, node)).Membership()
@@ -54,42 +54,42 @@ func startTogether(t *testing.T, g *group, node string) {
 	})
 	second := g.start(t, node)
 	r := <-first
-	want(t, r, 0, node+" is the active node of cluster")
+	expect(t, r, 0, node+" is the active node of cluster")
 	if second.code != 1 || !strings.Contains(second.err, "is running on this host") && !strings.Contains(second.err, "already a member") {
 		t.Error(second)
 	}
 }
 
-// without checks that the cluster works before a node has joined.
-func (g *group) without(t *testing.T, from, missing string) {
+// checkHealthyWithout checks that the cluster works before a node has joined.
+func (g *testCluster) checkHealthyWithout(t *testing.T, from, missing string) {
 	t.Helper()
-	for _, n := range ask[[]nodeJSON](t, g, from, "nodes", "list") {
+	for _, n := range clusterJSON[[]nodeJSON](t, g, from, "nodes", "list") {
 		if n.Name == missing && n.State == "offline" || n.State == "active" || n.State == "standby" {
 			continue
 		}
-		t.Errorf("%s is %s", n.Name, n.State)
+		t.Errorf("%s is %s, want active or standby", n.Name, n.State)
 	}
 }
 
 // start runs cluster start on a host, under its own name.
-func (g *group) start(t *testing.T, node string, more ...string) result {
+func (g *testCluster) start(t *testing.T, node string, more ...string) result {
 	t.Helper()
 	return g.cluster(t, node, append([]string{"start", "--cluster-host-ip", g.address(t, node), "--cluster-node-name", node}, more...)...)
 }
 
 // join runs cluster join on a host, under its own name.
-func (g *group) join(t *testing.T, node, token, contact string, more ...string) result {
+func (g *testCluster) join(t *testing.T, node, token, contact string, more ...string) result {
 	t.Helper()
 	return g.cluster(t, node, g.joinArgs(t, node, token, contact, more...)...)
 }
 
-func (g *group) joinArgs(t *testing.T, node, token, contact string, more ...string) []string {
+func (g *testCluster) joinArgs(t *testing.T, node, token, contact string, more ...string) []string {
 	t.Helper()
 	args := []string{"join", "--cluster-host-ip", g.address(t, node), "--cluster-node-name", node, "--token", token}
 	return append(append(args, more...), g.address(t, contact))
 }
 
-func (g *group) address(t *testing.T, node string) string {
+func (g *testCluster) address(t *testing.T, node string) string {
 	t.Helper()
 	for _, n := range g.nodes {
 		if n.Name == node {
@@ -101,16 +101,16 @@ func (g *group) address(t *testing.T, node string) string {
 }
 
 // token makes a join token on a member.
-func (g *group) token(t *testing.T, on string, more ...string) string {
+func (g *testCluster) token(t *testing.T, on string, more ...string) string {
 	t.Helper()
-	made := ask[struct{ Token string }](t, g, on, append([]string{"token", "create"}, more...)...)
+	made := clusterJSON[struct{ Token string }](t, g, on, append([]string{"token", "create"}, more...)...)
 	if made.Token == "" {
 		t.Fatal("the token is empty")
 	}
 	return made.Token
 }
 
-func startRefuses(t *testing.T, g *group) {
+func startRefuses(t *testing.T, g *testCluster) {
 	n := g.node(t, "node1")
 	for name, c := range map[string]struct {
 		args  []string
@@ -126,33 +126,33 @@ func startRefuses(t *testing.T, g *group) {
 		"a late unknown flag": {[]string{"now", "--fast"}, []string{"--fast"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			want(t, g.cluster(t, "node1", append([]string{"start"}, c.args...)...), 2, c.words...)
-			untouched(t, n)
+			expect(t, g.cluster(t, "node1", append([]string{"start"}, c.args...)...), 2, c.words...)
+			checkUntouched(t, n)
 		})
 	}
 	t.Run("not a member", func(t *testing.T) {
 		for _, line := range []string{"nodes list", "status", "token list", "options list", "options log", "options rollback", "set-active node1", "events"} {
-			want(t, g.cluster(t, "node1", strings.Fields(line)...), 1, "not a member of a cluster", "cluster start", "cluster join")
+			expect(t, g.cluster(t, "node1", strings.Fields(line)...), 1, "not a member of a cluster", "cluster start", "cluster join")
 		}
 	})
 	t.Run("a malformed configuration", func(t *testing.T) {
 		withConfig(t, n, func(text string) string { return strings.Replace(text, "\nstatus:\n", "\nstatus:\n  listne: x\n", 1) }, func() {
-			want(t, g.start(t, "node1"), 1, "understudy.yaml", "listne", "unknown field", lineOf(t, n, "listne"))
+			expect(t, g.start(t, "node1"), 1, "understudy.yaml", "listne", "unknown field", lineOf(t, n, "listne"))
 		})
 		withConfig(t, n, func(text string) string { return strings.Replace(text, "  port: 5432", "  port: many", 1) }, func() {
-			want(t, g.start(t, "node1"), 1, "understudy.yaml", "port: many", lineOf(t, n, "port: many"))
+			expect(t, g.start(t, "node1"), 1, "understudy.yaml", "port: many", lineOf(t, n, "port: many"))
 		})
 		withConfig(t, n, func(text string) string { return strings.Replace(text, "manager: exec", "manager: upstart", 1) }, func() {
-			want(t, g.start(t, "node1"), 1, "understudy.yaml", "services.manager", "upstart")
+			expect(t, g.start(t, "node1"), 1, "understudy.yaml", "services.manager", "upstart")
 		})
 	})
 	t.Run("no PostgreSQL", func(t *testing.T) {
 		withConfig(t, n, func(text string) string { return replaceLine(text, "bin_dir:", "  bin_dir: /nonexistent") }, func() {
-			want(t, g.start(t, "node1"), 1, "/nonexistent/postgres is missing", "/nonexistent/pg_rewind is missing", "bin_dir")
-			untouched(t, n)
+			expect(t, g.start(t, "node1"), 1, "/nonexistent/postgres is missing", "/nonexistent/pg_rewind is missing", "bin_dir")
+			checkUntouched(t, n)
 		})
 	})
-	t.Run("a data directory of others", func(t *testing.T) {
+	t.Run("a data directory with the wrong mode or owner", func(t *testing.T) {
 		dir := n.Postgres.DataDir
 		change := func(err error) {
 			if err != nil {
@@ -160,9 +160,9 @@ func startRefuses(t *testing.T, g *group) {
 			}
 		}
 		change(os.Chmod(dir, 0o755))
-		want(t, g.start(t, "node1"), 1, dir+" has the mode 0755", "chmod 0700 "+dir)
+		expect(t, g.start(t, "node1"), 1, dir+" has the mode 0755", "chmod 0700 "+dir)
 		change(os.Chmod(dir, 0o700))
-		untouched(t, n)
+		checkUntouched(t, n)
 		if os.Geteuid() != 0 {
 			return // only root can chown files
 		}
@@ -170,9 +170,9 @@ func startRefuses(t *testing.T, g *group) {
 		change(err)
 		is, file := owned.Sys().(*syscall.Stat_t), filepath.Join(dir, "PG_VERSION")
 		change(os.Chown(file, 0, 0))
-		want(t, g.start(t, "node1"), 1, file+" belongs to root", "chown -R ")
+		expect(t, g.start(t, "node1"), 1, file+" belongs to root", "chown -R ")
 		change(os.Chown(file, int(is.Uid), int(is.Gid)))
-		untouched(t, n)
+		checkUntouched(t, n)
 	})
 	t.Run("a port in use", func(t *testing.T) {
 		for what, port := range map[string]string{"/status": "8008", "the API": "8009", "Consul's API": "8500", "Syncthing": "22000"} {
@@ -180,8 +180,8 @@ func startRefuses(t *testing.T, g *group) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			want(t, g.start(t, "node1"), 1, what+" cannot listen on "+n.Address+":"+port, "in use", "stop the process that listens there")
-			untouched(t, n)
+			expect(t, g.start(t, "node1"), 1, what+" cannot listen on "+n.Address+":"+port, "in use", "stop the process that listens there")
+			checkUntouched(t, n)
 			if err := l.Close(); err != nil {
 				t.Fatal(err)
 			}
@@ -195,21 +195,21 @@ func startRefuses(t *testing.T, g *group) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		want(t, g.start(t, "node1"), 1, "PostgreSQL cannot listen on "+n.Address+":5432", "in use", "stop the process that listens there")
-		untouched(t, n)
+		expect(t, g.start(t, "node1"), 1, "PostgreSQL cannot listen on "+n.Address+":5432", "in use", "stop the process that listens there")
+		checkUntouched(t, n)
 		if err := l.Close(); err != nil {
 			t.Fatal(err)
 		}
 	})
 }
 
-// untouched checks that a refused command has left no trace of a cluster.
-func untouched(t *testing.T, n dev.NodeInfo) {
+// checkUntouched checks that a refused command has left no trace of a cluster.
+func checkUntouched(t *testing.T, n dev.NodeInfo) {
 	t.Helper()
 	l := config.Paths(n.Root)
 	for _, file := range []string{l.Membership(), l.ConsulConfig(), filepath.Join(l.SSL, "ca.crt"), n.Postgres.DataDir + ".complete"} {
 		if _, err := os.Stat(file); err == nil {
-			t.Errorf("%s was made", file)
+			t.Errorf("the refused command created %s", file)
 		}
 	}
 }
@@ -224,7 +224,7 @@ func withConfig(t *testing.T, n dev.NodeInfo, change func(string) string, do fun
 	}
 	changed := change(string(old))
 	if changed == string(old) {
-		t.Fatalf("nothing was changed in\n%s", old)
+		t.Fatalf("the edit changed nothing in\n%s", old)
 	}
 	if err := os.WriteFile(file, []byte(changed), 0o644); err != nil {
 		t.Fatal(err)
@@ -266,10 +266,10 @@ func replaceLine(text, key, with string) string {
 // sql runs statements on a host's database, once it allows clients.
 func sql(t *testing.T, n dev.NodeInfo, statements ...string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), soon)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	defer cancel()
 	var conn *pgx.Conn
-	eventually(t, n.Name+" lets clients in", func() (err error) {
+	eventually(t, n.Name+" accepts clients", func() (err error) {
 		conn, err = pgx.Connect(ctx, n.Postgres.DSN+"?sslmode=disable")
 		return err
 	})

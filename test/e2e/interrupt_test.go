@@ -36,23 +36,23 @@ func TestInterrupts(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			g := hosts(t, name, c.network, 2)
+			g := installHosts(t, name, c.network, 2)
 			sql(t, g.node(t, "node1"), "create table letters as select n, md5(n::text) as text from generate_series(1, 100000) n")
-			g.interrupted(t, "node1", c.starting, startSteps, []string{"start", "--cluster-host-ip", g.address(t, "node1"), "--cluster-node-name", "node1"})
-			g.healthy(t, "node1", 1)
-			g.interrupted(t, "node2", c.joining, joinSteps, g.joinArgs(t, "node2", g.token(t, "node1"), "node1"))
-			g.healthy(t, "node2", 2)
+			g.interruptEachStep(t, "node1", c.starting, startSteps, []string{"start", "--cluster-host-ip", g.address(t, "node1"), "--cluster-node-name", "node1"})
+			g.waitHealthy(t, "node1", 1)
+			g.interruptEachStep(t, "node2", c.joining, joinSteps, g.joinArgs(t, "node2", g.token(t, "node1"), "node1"))
+			g.waitHealthy(t, "node2", 2)
 			sql(t, g.node(t, "node2"), "do $$ begin if (select count(*) from letters) <> 100000 then raise 'lost'; end if; end $$")
 			if peers, _ := g.raftPeers(t, "node1"); !slices.Equal(slices.Sorted(slices.Values(peers)), []string{"node1", "node2"}) {
-				t.Errorf("the Raft peers are %v", peers)
+				t.Errorf("the Raft peers are %v, want exactly the managers", peers)
 			}
 		})
 	}
 }
 
-// interrupted runs a command repeatedly, and signals it one step later each time: first at the
+// interruptEachStep runs a command repeatedly, and signals it one step later each time: first at the
 // start of the step, then in the middle. The last run completes.
-func (g *group) interrupted(t *testing.T, node string, sig syscall.Signal, steps, args []string) {
+func (g *testCluster) interruptEachStep(t *testing.T, node string, sig syscall.Signal, steps, args []string) {
 	t.Helper()
 	for i := range steps {
 		for _, after := range []time.Duration{0, 150 * time.Millisecond} {
@@ -70,11 +70,11 @@ func (g *group) interrupted(t *testing.T, node string, sig syscall.Signal, steps
 			}
 		}
 	}
-	want(t, g.cluster(t, node, args...), 0, node+" is ")
+	expect(t, g.cluster(t, node, args...), 0, node+" is ")
 }
 
-// done reports whether an earlier run has completed a step.
-func (g *group) done(t *testing.T, node, step string) bool {
+// stepDone reports whether an earlier run has completed a step.
+func (g *testCluster) stepDone(t *testing.T, node, step string) bool {
 	record, err := os.ReadFile(config.Paths(filepath.Join(g.dir, node)).Membership())
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Error(err)
@@ -84,15 +84,15 @@ func (g *group) done(t *testing.T, node, step string) bool {
 
 // interruptAfter runs a command until the given steps are done, waits briefly, sends a signal, and
 // waits for the command to exit. It does not wait for steps that an earlier run has completed.
-func (g *group) interruptAfter(t *testing.T, node string, args, steps []string, after time.Duration, sig syscall.Signal) result {
+func (g *testCluster) interruptAfter(t *testing.T, node string, args, steps []string, after time.Duration, sig syscall.Signal) result {
 	t.Helper()
 	words := append([]string{"--root", filepath.Join(g.dir, node), "cluster"}, args...)
 	command := exec.Command(filepath.Join(bin, "understudy"), words...)
-	var out, problem bytes.Buffer
+	var out, stderr bytes.Buffer
 	command.Stdout = &out
 	read, write := io.Pipe()
-	command.Stderr = io.MultiWriter(&problem, write)
-	waiting := len(steps) > 0 && !g.done(t, node, steps[len(steps)-1])
+	command.Stderr = io.MultiWriter(&stderr, write)
+	waiting := len(steps) > 0 && !g.stepDone(t, node, steps[len(steps)-1])
 	if err := command.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -118,10 +118,10 @@ func (g *group) interruptAfter(t *testing.T, node string, args, steps []string, 
 	select {
 	case <-reached:
 	case <-ended:
-	case <-time.After(soon):
+	case <-time.After(waitTimeout):
 		_ = command.Process.Kill()
 		<-ended
-		t.Fatalf("%q is not reached: %s%s", steps, out.String(), problem.String())
+		t.Fatalf("the command did not complete the steps %q: %s%s", steps, out.String(), stderr.String())
 	}
 	select {
 	case <-ended:
@@ -130,10 +130,10 @@ func (g *group) interruptAfter(t *testing.T, node string, args, steps []string, 
 	}
 	select {
 	case <-ended:
-	case <-time.After(soon):
+	case <-time.After(waitTimeout):
 		_ = command.Process.Kill()
 		<-ended
-		t.Errorf("%v does not end it: %s%s", sig, out.String(), problem.String())
+		t.Errorf("the command did not exit after the signal %v: %s%s", sig, out.String(), stderr.String())
 	}
-	return result{strings.Join(words, " "), out.String(), problem.String(), command.ProcessState.ExitCode()}
+	return result{strings.Join(words, " "), out.String(), stderr.String(), command.ProcessState.ExitCode()}
 }

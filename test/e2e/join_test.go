@@ -15,21 +15,21 @@ import (
 
 // joinRefuses uses three hosts. node1 and node2 are separate clusters, and node3 tries to join
 // node1's.
-func joinRefuses(t *testing.T, g *group) {
+func joinRefuses(t *testing.T, g *testCluster) {
 	n := g.node(t, "node3")
 	good := g.token(t, "node1")
 	refused := func(t *testing.T, r result, code int, words ...string) {
 		t.Helper()
-		want(t, r, code, words...)
+		expect(t, r, code, words...)
 		untouched := config.Paths(n.Root)
 		if _, err := os.Stat(untouched.ConsulConfig()); err == nil {
-			t.Errorf("%s was made", untouched.ConsulConfig())
+			t.Errorf("the refused command created %s", untouched.ConsulConfig())
 		}
-		if nodes := ask[[]struct{ Name string }](t, g, "node1", "nodes", "list"); len(nodes) != 1 {
-			t.Errorf("the members are %v", nodes)
+		if nodes := clusterJSON[[]struct{ Name string }](t, g, "node1", "nodes", "list"); len(nodes) != 1 {
+			t.Errorf("a refused join changed the members: %v", nodes)
 		}
 	}
-	joinRefusesWords(t, g, n, good, refused)
+	joinRefusesArguments(t, g, n, good, refused)
 	joinRefusesTokens(t, g, refused)
 	joinRefusesHosts(t, g, n, good, refused)
 }
@@ -37,7 +37,7 @@ func joinRefuses(t *testing.T, g *group) {
 // refusal checks that a join was refused with the expected message, and left nothing behind.
 type refusal func(t *testing.T, r result, code int, words ...string)
 
-func joinRefusesWords(t *testing.T, g *group, n dev.NodeInfo, good string, refused refusal) {
+func joinRefusesArguments(t *testing.T, g *testCluster, n dev.NodeInfo, good string, refused refusal) {
 	t.Run("no token", func(t *testing.T) { refused(t, g.cluster(t, "node3", "join", "127.40.3.11"), 2, "--token") })
 	t.Run("no address", func(t *testing.T) { refused(t, g.cluster(t, "node3", "join", "--token", good), 2, "ADDRESS") })
 	t.Run("a hostname as address", func(t *testing.T) {
@@ -59,7 +59,7 @@ func joinRefusesWords(t *testing.T, g *group, n dev.NodeInfo, good string, refus
 	})
 }
 
-func joinRefusesTokens(t *testing.T, g *group, refused refusal) {
+func joinRefusesTokens(t *testing.T, g *testCluster, refused refusal) {
 	t.Run("a token of another cluster", func(t *testing.T) {
 		refused(t, g.join(t, "node3", g.token(t, "node2"), "node1"), 1, "request admission", "the cluster's CA does not match the token", "token create")
 	})
@@ -76,21 +76,21 @@ func joinRefusesTokens(t *testing.T, g *group, refused refusal) {
 		refused(t, g.join(t, "node3", token, "node1"), 1, "join token is for another node or kind: kind runner")
 	})
 	t.Run("a revoked token", func(t *testing.T) {
-		made := ask[struct{ ID, Token string }](t, g, "node1", "token", "create")
-		want(t, g.cluster(t, "node1", "token", "revoke", made.ID), 0, made.ID)
+		made := clusterJSON[struct{ ID, Token string }](t, g, "node1", "token", "create")
+		expect(t, g.cluster(t, "node1", "token", "revoke", made.ID), 0, made.ID)
 		refused(t, g.join(t, "node3", made.Token, "node1"), 1, "unknown join token")
-		want(t, g.cluster(t, "node1", "token", "revoke", made.ID), 1, "unknown join token")
+		expect(t, g.cluster(t, "node1", "token", "revoke", made.ID), 1, "unknown join token")
 	})
 }
 
-func joinRefusesHosts(t *testing.T, g *group, n dev.NodeInfo, good string, refused refusal) {
+func joinRefusesHosts(t *testing.T, g *testCluster, n dev.NodeInfo, good string, refused refusal) {
 	t.Run("a name in use", func(t *testing.T) {
 		refused(t, g.join(t, "node3", good, "node1", "--cluster-node-name", "node1"), 1, "node1", "--cluster-node-name")
 	})
-	t.Run("nobody there", func(t *testing.T) {
+	t.Run("no node at the address", func(t *testing.T) {
 		refused(t, g.cluster(t, "node3", append(g.joinArgs(t, "node3", good, "node1")[:7], "127.40.3.99")...), 1, "127.40.3.99:8009", "connection refused")
 	})
-	t.Run("another understudy", func(t *testing.T) {
+	t.Run("another version of understudy", func(t *testing.T) {
 		old := filepath.Join(scratch, "old-understudy")
 		if err := build(old, "cmd/understudy", "v0.0.1"); err != nil {
 			t.Fatal(err)
@@ -98,8 +98,8 @@ func joinRefusesHosts(t *testing.T, g *group, n dev.NodeInfo, good string, refus
 		args := append([]string{"--root", n.Root, "cluster"}, g.joinArgs(t, "node3", good, "node1")...)
 		refused(t, understudy(t, old, args...), 1, "the cluster runs understudy test, this host v0.0.1", "install the same version")
 	})
-	t.Run("another PostgreSQL", func(t *testing.T) {
-		otherMajor(t, g, n, func(r result) { refused(t, r, 1, "PostgreSQL 15, this host 16") })
+	t.Run("another version of PostgreSQL", func(t *testing.T) {
+		withOtherMajorVersion(t, g, n, func(r result) { refused(t, r, 1, "PostgreSQL 15, this host 16") })
 	})
 	t.Run("files in a folder", func(t *testing.T) {
 		file := filepath.Join(n.Folders[0], "letter.txt")
@@ -108,7 +108,7 @@ func joinRefusesHosts(t *testing.T, g *group, n dev.NodeInfo, good string, refus
 		}
 		refused(t, g.join(t, "node3", good, "node1"), 1, "this host is not empty", file)
 		if text, err := os.ReadFile(file); err != nil || string(text) != "dear" {
-			t.Errorf("the file is %q, %v", text, err)
+			t.Errorf("the refused join changed the file to %q: %v", text, err)
 		}
 		if err := os.Remove(file); err != nil {
 			t.Fatal(err)
@@ -123,15 +123,15 @@ func joinRefusesHosts(t *testing.T, g *group, n dev.NodeInfo, good string, refus
 		refused(t, g.join(t, "node3", good, "node1"), 1, "this host is not empty", "database mail")
 		sql(t, n, "drop database mail")
 	})
-	t.Run("a start that was refused does not stand in the way", func(t *testing.T) {
+	t.Run("a refused start does not block a join", func(t *testing.T) {
 		withConfig(t, n, func(text string) string { return replaceLine(text, "bin_dir:", "  bin_dir: /nonexistent") }, func() {
 			refused(t, g.start(t, "node3"), 1, "is missing")
 		})
 	})
 }
 
-// otherMajor makes a host appear to have PostgreSQL 16.
-func otherMajor(t *testing.T, g *group, n dev.NodeInfo, joins func(result)) {
+// withOtherMajorVersion makes a host appear to have PostgreSQL 16.
+func withOtherMajorVersion(t *testing.T, g *testCluster, n dev.NodeInfo, joins func(result)) {
 	real, err := dev.FindBinaries(bin)
 	if err != nil {
 		t.Fatal(err)
@@ -172,8 +172,8 @@ func otherMajor(t *testing.T, g *group, n dev.NodeInfo, joins func(result)) {
 
 // joinWithoutToken checks that a manager looks at the token first. A stranger learns nothing about
 // the cluster, gets no certificate request verified, and cannot choose what is read from Consul.
-func (v *visitors) joinWithoutToken(t *testing.T) {
-	open := ask[struct{ ID string }](t, v.g, "node1", "token", "create").ID
+func (v *portClients) joinWithoutToken(t *testing.T) {
+	open := clusterJSON[struct{ ID string }](t, v.g, "node1", "token", "create").ID
 	csr, err := certs.Dir(t.TempDir()).Request("node9", "127.40.35.99")
 	if err != nil {
 		t.Fatal(err)
@@ -184,10 +184,10 @@ func (v *visitors) joinWithoutToken(t *testing.T) {
 	for name, r := range map[string]api.JoinRequest{
 		"a broken certificate request": {TokenID: open, Node: runner("node9", "127.40.35.99", "test"), CSR: []byte("x")},
 		"another version":              {TokenID: open, Node: runner("node9", "127.40.35.99", "v0")},
-		"a member's address":           {TokenID: open, Node: runner("node9", v.at.Address, "test")},
+		"a member's address":           {TokenID: open, Node: runner("node9", v.target.Address, "test")},
 		"a path as the token's ID":     {TokenID: "../../agent/self", Node: runner("node9", "127.40.35.99", "test"), CSR: csr},
 	} {
-		_, err := api.NewClient(v.nobody).Join(t.Context(), v.at.Address+":8009", r)
+		_, err := api.NewClient(v.anonymous).Join(t.Context(), v.target.Address+":8009", r)
 		var refused *api.Error
 		if !errors.As(err, &refused) || refused.Code != api.CodeToken {
 			t.Errorf("%s: %v", name, err)

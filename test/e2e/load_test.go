@@ -26,8 +26,8 @@ const (
 
 // underLoad floods both open ports of the active node, while a load balancer and a member keep
 // calling. It logs how long they wait, but fails only if they get a wrong answer or none.
-func (v *visitors) underLoad(t *testing.T) {
-	before, began := v.g.healthy(t, "node1", 3), time.Now()
+func (v *portClients) underLoad(t *testing.T) {
+	before, began := v.g.waitHealthy(t, "node1", 3), time.Now()
 	pid := v.g.node(t, "node1").Pids["handler-runner"]
 	cpu := processorTime(t, pid)
 	ctx, cancel := context.WithTimeout(t.Context(), loadTime)
@@ -39,11 +39,11 @@ func (v *visitors) underLoad(t *testing.T) {
 			wg.Go(func() { a.run(ctx, time.Duration(i)*time.Millisecond, &connected) })
 		}
 	}
-	status, secure := "http://"+v.at.Address+":8008", "https://"+v.at.Address+":8009"
-	wg.Go(func() { keepCalling(ctx, t, "a load balancer", "127.41.2.1", nil, status+"/status") })
-	wg.Go(func() { keepCalling(ctx, t, "a load balancer with TLS", "127.41.2.1", v.nobody, secure+"/status") })
+	status, secure := "http://"+v.target.Address+":8008", "https://"+v.target.Address+":8009"
+	wg.Go(func() { pollURL(ctx, t, "a load balancer", "127.41.2.1", nil, status+"/status") })
+	wg.Go(func() { pollURL(ctx, t, "a load balancer with TLS", "127.41.2.1", v.anonymous, secure+"/status") })
 	member := v.g.address(t, "node3")
-	wg.Go(func() { keepCalling(ctx, t, "a member", member, v.member, secure+"/api/v1/node") })
+	wg.Go(func() { pollURL(ctx, t, "a member", member, v.member, secure+"/api/v1/node") })
 	mostFiles := 0
 	for ; ctx.Err() == nil; time.Sleep(200 * time.Millisecond) {
 		files, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
@@ -54,15 +54,15 @@ func (v *visitors) underLoad(t *testing.T) {
 		connected.Load(), mostFiles, processorTime(t, pid)-cpu)
 	// A listing is no snapshot, but descriptors are reused, so it cannot exceed the peak.
 	if mostFiles > 2*(1024+128)+128 { // the limits of both ports, and its own files
-		t.Errorf("handler-runner had %d open files", mostFiles)
+		t.Errorf("handler-runner had %d open files, more than its connection limits allow", mostFiles)
 	}
-	if after := v.g.healthy(t, "node1", 3); after.Epoch != before.Epoch || after.Active != before.Active {
-		t.Errorf("%s was active in epoch %d, and %s in %d", before.Active, before.Epoch, after.Active, after.Epoch)
+	if after := v.g.waitHealthy(t, "node1", 3); after.Epoch != before.Epoch || after.Active != before.Active {
+		t.Errorf("unexpected active node or epoch: was %s in epoch %d, is %s in epoch %d", before.Active, before.Epoch, after.Active, after.Epoch)
 	}
-	for _, e := range ask[[]cluster.Event](t, v.g, "node1", "events") {
-		wavered := e.Kind == cluster.EventLost || e.Kind == cluster.EventLock || e.Kind == cluster.EventState && e.Node == "node1"
-		if wavered && e.At.After(began) {
-			t.Errorf("under load: %+v", e)
+	for _, e := range clusterJSON[[]cluster.Event](t, v.g, "node1", "events") {
+		disturbed := e.Kind == cluster.EventLost || e.Kind == cluster.EventLock || e.Kind == cluster.EventState && e.Node == "node1"
+		if disturbed && e.At.After(began) {
+			t.Errorf("the load disturbed the active node: %+v", e)
 		}
 	}
 }
@@ -77,7 +77,7 @@ type attacker struct {
 }
 
 // attackers returns attacker number i of each port.
-func (v *visitors) attackers(i int) []attacker {
+func (v *portClients) attackers(i int) []attacker {
 	post := func(length int) string {
 		return fmt.Sprintf("POST /api/v1/join HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n", length)
 	}
@@ -97,9 +97,9 @@ func (v *visitors) attackers(i int) []attacker {
 		plain.from = fmt.Sprintf("127.41.1.%d", 101+i%11)
 	}
 	secure := plain
-	plain.to, secure.to = v.at.Address+":8008", v.at.Address+":8009"
+	plain.to, secure.to = v.target.Address+":8008", v.target.Address+":8009"
 	if secure.first+secure.repeat != "" {
-		secure.tls = v.nobody
+		secure.tls = v.anonymous
 	}
 	return []attacker{plain, secure}
 }
@@ -149,9 +149,9 @@ func dialerFrom(address string) *net.Dialer {
 	return &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(address)}}
 }
 
-// keepCalling gets url ten times a second, each time on a new connection, and expects 200.
-func keepCalling(ctx context.Context, t *testing.T, who, from string, conf *tls.Config, url string) {
-	client := http.Client{Timeout: soon, Transport: &http.Transport{
+// pollURL gets url ten times a second, each time on a new connection, and expects 200.
+func pollURL(ctx context.Context, t *testing.T, who, from string, conf *tls.Config, url string) {
+	client := http.Client{Timeout: waitTimeout, Transport: &http.Transport{
 		DialContext: dialerFrom(from).DialContext, TLSClientConfig: conf, DisableKeepAlives: true,
 	}}
 	var took []time.Duration

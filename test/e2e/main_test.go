@@ -24,8 +24,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// soon is the timeout of every wait.
-const soon = 60 * time.Second
+// waitTimeout is the timeout of every wait.
+const waitTimeout = 60 * time.Second
 
 var (
 	scratch string // parent folder of the clusters; PostgreSQL's user can enter it
@@ -97,32 +97,32 @@ func (r result) String() string {
 // understudy runs the given binary and waits for it to exit.
 func understudy(t *testing.T, binary string, args ...string) result {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), 3*soon)
+	ctx, cancel := context.WithTimeout(context.Background(), 3*waitTimeout)
 	defer cancel()
-	var out, problem bytes.Buffer
+	var out, stderr bytes.Buffer
 	command := exec.CommandContext(ctx, binary, args...)
-	command.Stdout, command.Stderr = &out, &problem
+	command.Stdout, command.Stderr = &out, &stderr
 	err := command.Run()
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {
 		t.Fatalf("understudy %s: %v", strings.Join(args, " "), err)
 	}
-	return result{strings.Join(args, " "), out.String(), problem.String(), command.ProcessState.ExitCode()}
+	return result{strings.Join(args, " "), out.String(), stderr.String(), command.ProcessState.ExitCode()}
 }
 
-// group is the nodes of one folder: a cluster, or hosts that are to become one.
-type group struct {
+// testCluster is the nodes of one folder: a cluster, or hosts that are to become one.
+type testCluster struct {
 	dir   string
 	nodes []dev.NodeInfo
 }
 
-func (g *group) dev(t *testing.T, args ...string) result {
+func (g *testCluster) dev(t *testing.T, args ...string) result {
 	t.Helper()
 	return understudy(t, filepath.Join(bin, "understudy"), append([]string{"dev", args[0], "--dir", g.dir}, args[1:]...)...)
 }
 
-// must is like dev, but fails the test on error.
-func (g *group) must(t *testing.T, args ...string) string {
+// mustDev is like dev, but fails the test on error.
+func (g *testCluster) mustDev(t *testing.T, args ...string) string {
 	t.Helper()
 	r := g.dev(t, args...)
 	if r.code != 0 {
@@ -131,21 +131,21 @@ func (g *group) must(t *testing.T, args ...string) string {
 	return r.out
 }
 
-// up creates a cluster of n managers that is taken down with the test.
-func up(t *testing.T, name, firstAddress string, n int, more ...string) *group {
+// startCluster creates a cluster of n managers that is taken down with the test.
+func startCluster(t *testing.T, name, firstAddress string, n int, more ...string) *testCluster {
 	t.Helper()
-	g := &group{dir: filepath.Join(scratch, name)}
-	g.takeDownWith(t)
-	g.must(t, append([]string{"up", "--detach", "--nodes", strconv.Itoa(n), "--first-address", firstAddress}, more...)...)
-	g.look(t)
+	g := &testCluster{dir: filepath.Join(scratch, name)}
+	g.cleanUpWith(t)
+	g.mustDev(t, append([]string{"up", "--detach", "--nodes", strconv.Itoa(n), "--first-address", firstAddress}, more...)...)
+	g.refreshInfo(t)
 	return g
 }
 
-// hosts creates n installed hosts that do not form a cluster yet.
-func hosts(t *testing.T, name, network string, n int) *group {
+// installHosts creates n installed hosts that do not form a cluster yet.
+func installHosts(t *testing.T, name, network string, n int) *testCluster {
 	t.Helper()
-	g := &group{dir: filepath.Join(scratch, name)}
-	g.takeDownWith(t)
+	g := &testCluster{dir: filepath.Join(scratch, name)}
+	g.cleanUpWith(t)
 	c, err := dev.FindBinaries(bin)
 	if err != nil {
 		t.Fatal(err)
@@ -169,21 +169,21 @@ func hosts(t *testing.T, name, network string, n int) *group {
 		if err := c.Install(t.Context(), n); err != nil {
 			t.Fatal(err)
 		}
-		g.must(t, "start", n.Name)
+		g.mustDev(t, "start", n.Name)
 	}
-	g.look(t)
+	g.refreshInfo(t)
 	return g
 }
 
-// takeDownWith takes everything down when the test ends, and checks that no process is left. After
+// cleanUpWith takes everything down when the test ends, and checks that no process is left. After
 // a failure it prints an excerpt of the logs, and the path of the full logs.
-func (g *group) takeDownWith(t *testing.T) {
+func (g *testCluster) cleanUpWith(t *testing.T) {
 	t.Cleanup(func() {
 		if t.Failed() {
 			logs := g.dev(t, "logs", "--lines", "400").out
 			file := filepath.Join("../..", "bin", "failed", filepath.Base(g.dir)+".log")
 			err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(logs), 0o644))
-			t.Logf("%sthe whole logs: %s (%v)", gist(logs), file, err)
+			t.Logf("%sthe whole logs: %s (%v)", summarizeLogs(logs), file, err)
 		}
 		var info dev.Info
 		_ = json.Unmarshal([]byte(g.dev(t, "info", "--json").out), &info)
@@ -193,19 +193,19 @@ func (g *group) takeDownWith(t *testing.T) {
 		for _, n := range info.Nodes {
 			for name, pid := range n.Pids {
 				if alive(pid) {
-					t.Errorf("%s of %s (process %d) is left", name, n.Name, pid)
+					t.Errorf("%s of %s (process %d) still runs after 'dev down'", name, n.Name, pid)
 				}
 			}
 		}
 		if _, err := os.Stat(g.dir); !errors.Is(err, os.ErrNotExist) {
-			t.Errorf("%s is left: %v", g.dir, err)
+			t.Errorf("%s still exists after 'dev down': %v", g.dir, err)
 		}
 	})
 }
 
-// gist returns each node's latest events, and each log's latest distinct warnings and errors. It is
+// summarizeLogs returns each node's latest events, and each log's latest distinct warnings and errors. It is
 // short because long test output may be truncated.
-func gist(logs string) string {
+func summarizeLogs(logs string) string {
 	const most = 10
 	last, seen := map[string][]string{}, map[string]bool{}
 	for line := range strings.Lines(logs) {
@@ -214,8 +214,8 @@ func gist(logs string) string {
 			continue
 		}
 		of, did := words[0]+" "+words[1], words[1] == "cluster" // of all daemons
-		if said := digits.ReplaceAllString(line, ""); did || complaint.MatchString(line) && !seen[said] {
-			seen[said] = true
+		if output := digits.ReplaceAllString(line, ""); did || warningLine.MatchString(line) && !seen[output] {
+			seen[output] = true
 			last[of] = append(last[of], line[:min(len(line), 400)])
 		}
 	}
@@ -229,8 +229,8 @@ func gist(logs string) string {
 }
 
 var (
-	complaint = regexp.MustCompile("level=(WARN|ERROR)|FATAL|PANIC|ERROR:|panic:|HINT:|DETAIL:")
-	digits    = regexp.MustCompile("[0-9]+")
+	warningLine = regexp.MustCompile("level=(WARN|ERROR)|FATAL|PANIC|ERROR:|panic:|HINT:|DETAIL:")
+	digits      = regexp.MustCompile("[0-9]+")
 )
 
 func alive(pid int) bool {
@@ -238,20 +238,20 @@ func alive(pid int) bool {
 	return err == nil && !bytes.Contains(stat, []byte(") Z "))
 }
 
-// look reads dev info.
-func (g *group) look(t *testing.T) dev.Info {
+// refreshInfo reads dev info.
+func (g *testCluster) refreshInfo(t *testing.T) dev.Info {
 	t.Helper()
 	var info dev.Info
-	if err := json.Unmarshal([]byte(g.must(t, "info", "--json")), &info); err != nil {
+	if err := json.Unmarshal([]byte(g.mustDev(t, "info", "--json")), &info); err != nil {
 		t.Fatal(err)
 	}
 	g.nodes = info.Nodes
 	return info
 }
 
-func (g *group) node(t *testing.T, name string) dev.NodeInfo {
+func (g *testCluster) node(t *testing.T, name string) dev.NodeInfo {
 	t.Helper()
-	for _, n := range g.look(t).Nodes {
+	for _, n := range g.refreshInfo(t).Nodes {
 		if n.Name == name {
 			return n
 		}
@@ -261,14 +261,14 @@ func (g *group) node(t *testing.T, name string) dev.NodeInfo {
 }
 
 // cluster runs understudy cluster as an operator on a node would.
-func (g *group) cluster(t *testing.T, node string, args ...string) result {
+func (g *testCluster) cluster(t *testing.T, node string, args ...string) result {
 	t.Helper()
 	root := filepath.Join(g.dir, node)
 	return understudy(t, filepath.Join(bin, "understudy"), append([]string{"--root", root, "cluster"}, args...)...)
 }
 
-// ask runs understudy cluster and decodes its JSON.
-func ask[T any](t *testing.T, g *group, node string, args ...string) (v T) {
+// clusterJSON runs understudy cluster and decodes its JSON.
+func clusterJSON[T any](t *testing.T, g *testCluster, node string, args ...string) (v T) {
 	t.Helper()
 	r := g.cluster(t, node, append(args, "--json")...)
 	if r.code != 0 {
@@ -280,40 +280,40 @@ func ask[T any](t *testing.T, g *group, node string, args ...string) (v T) {
 	return v
 }
 
-// want checks a command's exit code, and that its output contains all the words.
-func want(t *testing.T, r result, code int, words ...string) {
+// expect checks a command's exit code, and that its output contains all the words.
+func expect(t *testing.T, r result, code int, words ...string) {
 	t.Helper()
 	if r.code != code {
-		t.Errorf("exit code %d is not %d: %v", r.code, code, r)
+		t.Errorf("got exit code %d, want %d: %v", r.code, code, r)
 	}
 	for _, w := range words {
 		if !strings.Contains(r.out+r.err, w) {
-			t.Errorf("%q is missing: %v", w, r)
+			t.Errorf("the output lacks %q: %v", w, r)
 		}
 	}
 	if r.code != 0 && r.err == "" {
-		t.Errorf("nothing on standard error: %v", r)
+		t.Errorf("the command failed without a message on standard error: %v", r)
 	}
 }
 
-// eventually waits until problem returns nil.
-func eventually(t *testing.T, what string, problem func() error) {
+// eventually waits until check returns nil.
+func eventually(t *testing.T, what string, check func() error) {
 	t.Helper()
-	end := time.Now().Add(soon)
+	end := time.Now().Add(waitTimeout)
 	for {
-		err := problem()
+		err := check()
 		if err == nil {
 			return
 		}
 		if time.Now().After(end) {
-			t.Fatalf("%s: %v", what, err)
+			t.Fatalf("timed out waiting until %s: %v", what, err)
 		}
 		time.Sleep(200 * time.Millisecond)
 	}
 }
 
-// healthy waits until a node reports a healthy cluster with the given number of members.
-func (g *group) healthy(t *testing.T, from string, members int) (s rig.Status) {
+// waitHealthy waits until a node reports a healthy cluster with the given number of members.
+func (g *testCluster) waitHealthy(t *testing.T, from string, members int) (s rig.Status) {
 	t.Helper()
 	eventually(t, "the cluster is healthy", func() error {
 		r := g.cluster(t, from, "status", "--json")
@@ -321,24 +321,24 @@ func (g *group) healthy(t *testing.T, from string, members int) (s rig.Status) {
 		if err := json.Unmarshal([]byte(r.out), &s); err != nil {
 			return fmt.Errorf("%v", r)
 		}
-		ailments := rig.Problems(s)
+		problems := rig.Problems(s)
 		if members == 1 {
-			ailments = alone(ailments)
+			problems = withoutEmptySyncSet(problems)
 		}
 		if len(s.Nodes) != members {
-			ailments = append(ailments, fmt.Sprintf("%d members, not %d", len(s.Nodes), members))
+			problems = append(problems, fmt.Sprintf("%d members, want %d", len(s.Nodes), members))
 		}
-		if len(ailments) > 0 {
-			return errors.New(strings.Join(ailments, "; "))
+		if len(problems) > 0 {
+			return errors.New(strings.Join(problems, "; "))
 		}
 		return nil
 	})
 	return s
 }
 
-// alone removes the problem that is expected in a single-node cluster.
-func alone(ailments []string) (rest []string) {
-	for _, a := range ailments {
+// withoutEmptySyncSet removes the problem that is expected in a single-node cluster.
+func withoutEmptySyncSet(problems []string) (rest []string) {
+	for _, a := range problems {
 		if a != "the sync set is 0 of []" {
 			rest = append(rest, a)
 		}

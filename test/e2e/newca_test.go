@@ -25,75 +25,75 @@ import (
 // certificate of the old CA is accepted.
 func TestNewCA(t *testing.T) {
 	t.Parallel()
-	g := up(t, "ca", "127.40.36.11", 2, "--runners", "1")
-	g.healthy(t, "node1", 3)
+	g := startCluster(t, "ca", "127.40.36.11", 2, "--runners", "1")
+	g.waitHealthy(t, "node1", 3)
 	all := []string{"node1", "node2", "runner1"}
-	was, token, before := g.cas(t, "node1"), g.token(t, "node1"), g.valid(t, "node1")
-	old, ofPostgres := g.copied(t, "node2"), g.databaseKey(t, "node2")
+	was, token, before := g.trustedCAs(t, "node1"), g.token(t, "node1"), g.certificates(t, "node1")
+	old, ofPostgres := g.stolenCert(t, "node2"), g.databaseKey(t, "node2")
 
-	g.must(t, "kill", "runner1")
-	want(t, g.command(t, "node1", "certs", "rotate", "--ca"), 1, "runner1 does not answer", "nodes remove runner1")
-	g.must(t, "start", "runner1")
-	epoch := g.healthy(t, "node1", 3).Epoch
-	if now := g.cas(t, "node1"); fmt.Sprint(now) != fmt.Sprint(was) {
-		t.Errorf("the CAs were %v, and are %v", was, now)
+	g.mustDev(t, "kill", "runner1")
+	expect(t, g.command(t, "node1", "certs", "rotate", "--ca"), 1, "runner1 does not answer", "nodes remove runner1")
+	g.mustDev(t, "start", "runner1")
+	epoch := g.waitHealthy(t, "node1", 3).Epoch
+	if now := g.trustedCAs(t, "node1"); fmt.Sprint(now) != fmt.Sprint(was) {
+		t.Errorf("a refused rotation changed the CAs from %v to %v", was, now)
 	}
-	want(t, g.command(t, "runner1", "certs", "rotate", "--ca"), 1, "is a runner", "run the command on a manager")
-	want(t, g.command(t, "node1", "certs", "rotate", "--ca", "node2"), 2, "cannot be combined with NAME")
+	expect(t, g.command(t, "runner1", "certs", "rotate", "--ca"), 1, "is a runner", "run the command on a manager")
+	expect(t, g.command(t, "node1", "certs", "rotate", "--ca", "node2"), 2, "cannot be combined with NAME")
 
 	open := g.keepOpen(t, "node1", old, ofPostgres)
 	var begun []certs.Info // by the first attempt
 	after := g.underWrites(t, func() {
 		g.killOnOutput(t, "node1", "node1 trusts both CAs", "certs", "rotate", "--ca")
-		if begun = g.cas(t, "node1"); len(begun) != 2 {
-			t.Fatalf("after the attempt that broke off the CAs are %v", begun)
+		if begun = g.trustedCAs(t, "node1"); len(begun) != 2 {
+			t.Fatalf("after the interrupted rotation the CAs are %v, want two", begun)
 		}
-		want(t, g.command(t, "node1", "certs", "show"), 0, "(CA)", "(other CA)")
+		expect(t, g.command(t, "node1", "certs", "show"), 0, "(CA)", "(other CA)")
 		lines := []string{"The cluster has a new CA", "tokens are no longer valid"}
 		for _, name := range all {
 			lines = append(lines, name+" trusts both CAs", name+" has a new certificate", name+" trusts the new CA alone")
 		}
-		want(t, g.command(t, "node1", "certs", "rotate", "--ca"), 0, lines...)
+		expect(t, g.command(t, "node1", "certs", "rotate", "--ca"), 0, lines...)
 	})
 	if after.Epoch != epoch {
-		t.Errorf("epoch %d, then %d", epoch, after.Epoch)
+		t.Errorf("the epoch changed from %d to %d, want no failover", epoch, after.Epoch)
 	}
 	for what, use := range open {
 		if use() == nil {
 			t.Errorf("the old certificate still works on an open connection to %s", what)
 		}
 	}
-	g.healthy(t, "node1", 3)
-	now := g.valid(t, "node1")
+	g.waitHealthy(t, "node1", 3)
+	now := g.certificates(t, "node1")
 	for _, name := range all {
-		cas := g.cas(t, name)
+		cas := g.trustedCAs(t, name)
 		if len(cas) != 1 || cas[0].Fingerprint == was[0].Fingerprint || !slices.Contains(begun, cas[0]) {
-			t.Errorf("%s trusts %v", name, cas)
+			t.Errorf("%s trusts %v, want only the new CA", name, cas)
 		}
 		if now[name].Fingerprint == before[name].Fingerprint {
-			t.Errorf("%s has the certificate that it had", name)
+			t.Errorf("%s still has its old certificate", name)
 		}
 	}
 	for _, node := range []string{"node1", "node2"} {
-		g.shows(t, node, now[node].Fingerprint)
-		g.postgresShows(t, node, nil)
-		g.refuses(t, node, old)
-		g.refuses(t, node, ofPostgres)
+		g.waitPresents(t, node, now[node].Fingerprint)
+		g.waitPostgresCert(t, node, nil)
+		g.waitRejectsCert(t, node, old)
+		g.waitRejectsCert(t, node, ofPostgres)
 	}
 	_, _, pin, err1 := certs.DecodeToken(token)
 	_, _, newPin, err2 := certs.DecodeToken(g.token(t, "node2"))
 	if err1 != nil || err2 != nil || pin == newPin {
-		t.Errorf("the token made before has the pin %s, a new one %s; %v, %v", pin, newPin, err1, err2)
+		t.Errorf("the old token pins %s and a new one %s, want different pins; %v, %v", pin, newPin, err1, err2)
 	}
 	// Everything reconnects.
-	want(t, g.cluster(t, "node1", "set-active", "node2"), 0)
-	g.healthy(t, "node2", 3)
-	g.write(t, "node2", "later.txt", "by the new CA")
-	g.arrives(t, "later.txt", "by the new CA", "node1")
+	expect(t, g.cluster(t, "node1", "set-active", "node2"), 0)
+	g.waitHealthy(t, "node2", 3)
+	g.writeFile(t, "node2", "later.txt", "by the new CA")
+	g.waitForFile(t, "later.txt", "by the new CA", "node1")
 }
 
-// cas returns the CAs that a node trusts.
-func (g *group) cas(t *testing.T, node string) []certs.Info {
+// trustedCAs returns the CAs that a node trusts.
+func (g *testCluster) trustedCAs(t *testing.T, node string) []certs.Info {
 	t.Helper()
 	has, err := certs.Dir(config.Paths(g.node(t, node).Root).SSL).Info()
 	if err != nil {
@@ -102,8 +102,8 @@ func (g *group) cas(t *testing.T, node string) []certs.Info {
 	return has.CAs
 }
 
-// copied returns the credentials of an attacker who has copied a node's certificate and key.
-func (g *group) copied(t *testing.T, node string) tls.Certificate {
+// stolenCert returns the credentials of an attacker who has copied a node's certificate and key.
+func (g *testCluster) stolenCert(t *testing.T, node string) tls.Certificate {
 	t.Helper()
 	pair, err := certs.Dir(config.Paths(g.node(t, node).Root).SSL).Pair()
 	if err != nil {
@@ -113,7 +113,7 @@ func (g *group) copied(t *testing.T, node string) tls.Certificate {
 }
 
 // keepOpen connects to the servers of a node. Each returned function uses one open connection.
-func (g *group) keepOpen(t *testing.T, node string, forAPI, forPostgres tls.Certificate) map[string]func() error {
+func (g *testCluster) keepOpen(t *testing.T, node string, forAPI, forPostgres tls.Certificate) map[string]func() error {
 	t.Helper()
 	address := g.node(t, node).Address
 	showing := func(cert tls.Certificate) *tls.Config {
@@ -138,13 +138,13 @@ func (g *group) keepOpen(t *testing.T, node string, forAPI, forPostgres tls.Cert
 		}
 	}
 	for what, use := range open {
-		letIn(t, "a member, at "+what+",", use())
+		expectAccepted(t, "a member, at "+what+",", use())
 	}
 	return open
 }
 
-// refuses waits until no server of a node accepts a certificate any more.
-func (g *group) refuses(t *testing.T, node string, cert tls.Certificate) {
+// waitRejectsCert waits until no server of a node accepts a certificate any more.
+func (g *testCluster) waitRejectsCert(t *testing.T, node string, cert tls.Certificate) {
 	t.Helper()
 	n := g.node(t, node)
 	conf := &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"bep/1.0", "http/1.1"},
@@ -166,7 +166,7 @@ func (g *group) refuses(t *testing.T, node string, cert tls.Certificate) {
 	}
 	plain := conf.Clone()
 	plain.NextProtos = nil
-	for what, knock := range map[string]func() error{
+	for what, connect := range map[string]func() error{
 		"the API":          func() error { return shows("8009") },
 		"Consul":           func() error { return shows("8500") },
 		"Consul's servers": func() error { return shows("8300", consulTLS) },
@@ -176,7 +176,7 @@ func (g *group) refuses(t *testing.T, node string, cert tls.Certificate) {
 		},
 	} {
 		eventually(t, what+" of "+node+" refuses what the old CA signed", func() error {
-			err := knock()
+			err := connect()
 			if err == nil || !strings.Contains(err.Error(), certUnknown) && !strings.Contains(err.Error(), certBad) {
 				return fmt.Errorf("%v", err)
 			}
@@ -186,11 +186,11 @@ func (g *group) refuses(t *testing.T, node string, cert tls.Certificate) {
 }
 
 // killOnOutput runs a command and kills it when it prints a given text.
-func (g *group) killOnOutput(t *testing.T, node, says string, args ...string) {
+func (g *testCluster) killOnOutput(t *testing.T, node, says string, args ...string) {
 	t.Helper()
 	command := exec.CommandContext(t.Context(), filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node)}, args...)...)
 	command.Stderr = os.Stderr
-	said, err := command.StdoutPipe()
+	output, err := command.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -198,12 +198,12 @@ func (g *group) killOnOutput(t *testing.T, node, says string, args ...string) {
 		t.Fatal(err)
 	}
 	seen := false
-	for lines := bufio.NewScanner(said); !seen && lines.Scan(); {
+	for lines := bufio.NewScanner(output); !seen && lines.Scan(); {
 		seen = strings.Contains(lines.Text(), says)
 	}
 	_ = command.Process.Kill()
 	_ = command.Wait()
 	if !seen {
-		t.Fatalf("it did not say %q", says)
+		t.Fatalf("the command did not print %q", says)
 	}
 }

@@ -19,62 +19,62 @@ import (
 // Cuts need root.
 func TestPair(t *testing.T) {
 	t.Parallel()
-	g := up(t, "two", "127.66.2.11", 2, "--runners", "1", "--options", "minority_after=3s")
-	g.healthy(t, "node1", 3)
+	g := startCluster(t, "two", "127.66.2.11", 2, "--runners", "1", "--options", "minority_after=3s")
+	g.waitHealthy(t, "node1", 3)
 	t.Run("one of two dies", func(t *testing.T) { oneOfTwoDies(t, g) })
 	if os.Geteuid() != 0 {
 		t.Log("not root: packets cannot be dropped")
 		return
 	}
-	t.Run("two are parted", func(t *testing.T) { twoArePartitioned(t, g) })
+	t.Run("the two are partitioned", func(t *testing.T) { twoArePartitioned(t, g) })
 }
 
 // oneOfTwoDies kills the active node of two, so that Consul loses its quorum. The other node still
 // takes over, and stays active when the dead one returns.
-func oneOfTwoDies(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func oneOfTwoDies(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	dies, stays := before.Active, before.Standbys()[0]
 	after := g.underWrites(t, func() {
-		g.must(t, "kill", dies)
-		g.serves(t, stays)
-		want(t, g.cluster(t, stays, "nodes", "list"), 0, "AT RISK: writes on "+stays)
-		g.acknowledges(t, stays)
+		g.mustDev(t, "kill", dies)
+		g.waitServesMinority(t, stays)
+		expect(t, g.cluster(t, stays, "nodes", "list"), 0, "AT RISK: writes on "+stays)
+		g.waitWritable(t, stays)
 		// A power cut soon after a join leaves this file empty.
 		keyring := filepath.Join(g.dir, dies, "var/lib/understudy/consul/serf/local.keyring")
 		if err := os.Truncate(keyring, 0); err != nil {
 			t.Fatal(err)
 		}
-		g.must(t, "start", dies)
-		g.settles(t)
+		g.mustDev(t, "start", dies)
+		g.waitStable(t)
 	})
 	if after.Active != stays || after.Epoch != before.Epoch+1 {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
 }
 
-// settles waits until the cluster has been healthy in one epoch for several seconds. Checks whose
+// waitStable waits until the cluster has been healthy in one epoch for several seconds. Checks whose
 // TTL expired while Consul had no leader reach the new leader late, and can cause one more
 // failover.
-func (g *group) settles(t *testing.T) {
+func (g *testCluster) waitStable(t *testing.T) {
 	t.Helper()
 	since, epoch := time.Now(), cluster.Epoch(0)
-	eventually(t, "the cluster settles", func() error {
+	eventually(t, "the cluster is stable", func() error {
 		s, r := g.tryStatus(t, g.nodes[0].Name)
-		if ailments := rig.Problems(s); len(ailments) > 0 || s.Epoch != epoch {
+		if problems := rig.Problems(s); len(problems) > 0 || s.Epoch != epoch {
 			since, epoch = time.Now(), s.Epoch
-			return fmt.Errorf("epoch %d: %v: %v", s.Epoch, ailments, r)
+			return fmt.Errorf("epoch %d: %v: %v", s.Epoch, problems, r)
 		}
 		if calm := time.Since(since); calm < 5*time.Second {
-			return fmt.Errorf("healthy for %s", calm)
+			return fmt.Errorf("healthy for only %s", calm)
 		}
 		return nil
 	})
 }
 
-// acknowledges waits until a node accepts writes.
-func (g *group) acknowledges(t *testing.T, node string) {
+// waitWritable waits until a node accepts writes.
+func (g *testCluster) waitWritable(t *testing.T, node string) {
 	t.Helper()
-	eventually(t, node+" takes writes", func() error {
+	eventually(t, node+" accepts writes", func() error {
 		id, err := g.query(t, node, "insert into acknowledged default values returning id::text")
 		if err != nil && strings.Contains(err.Error(), "does not exist") {
 			_, err = g.query(t, node, "create table acknowledged (id serial primary key)")
@@ -88,23 +88,23 @@ func (g *group) acknowledges(t *testing.T, node string) {
 
 // twoArePartitioned cuts the link between the two managers. Only the one that reaches the ping
 // target serves.
-func twoArePartitioned(t *testing.T, g *group) {
-	want(t, g.cluster(t, "node1", "options", "set", "ping_targets="+g.address(t, "runner1")), 0)
+func twoArePartitioned(t *testing.T, g *testCluster) {
+	expect(t, g.cluster(t, "node1", "options", "set", "ping_targets="+g.address(t, "runner1")), 0)
 	g.withoutGateway(t)
-	for _, lonely := range []func(rig.Status) string{
+	for _, pickIsolated := range []func(rig.Status) string{
 		func(s rig.Status) string { return s.Active },
 		func(s rig.Status) string { return s.Standbys()[0] },
 	} {
-		before := g.healthy(t, "node1", 3)
-		alone := lonely(before)
+		before := g.waitHealthy(t, "node1", 3)
+		alone := pickIsolated(before)
 		serving := before.Active
 		if alone == serving {
 			serving = before.Standbys()[0]
 		}
 		served := false
 		after := g.underWrites(t, func() {
-			g.must(t, "cut", alone, serving)
-			g.must(t, "cut", alone, "runner1")
+			g.mustDev(t, "cut", alone, serving)
+			g.mustDev(t, "cut", alone, "runner1")
 			eventually(t, alone+" is isolated and "+serving+" serves", func() error {
 				code, body := get(t, g.node(t, alone).StatusURL, "", "")
 				served = served || code == 200 && body["mode"] == "minority"
@@ -116,22 +116,22 @@ func twoArePartitioned(t *testing.T, g *group) {
 				}
 				return nil
 			})
-			g.acknowledges(t, serving)
-			g.must(t, "heal")
-			g.settles(t)
+			g.waitWritable(t, serving)
+			g.mustDev(t, "heal")
+			g.waitStable(t)
 		})
 		if served {
-			t.Errorf("%s, which reaches nobody, has served", alone)
+			t.Errorf("%s served clients although it reached no other host", alone)
 		}
 		if after.Active != serving || after.Epoch <= before.Epoch {
-			t.Errorf("%s reached nobody: from %+v to %+v", alone, before, after)
+			t.Errorf("%s was isolated, want the other node active in a later epoch: from %+v to %+v", alone, before, after)
 		}
 	}
 }
 
 // withoutGateway drops replies from outside this machine to the nodes' processes, so that they
 // cannot reach its default gateway.
-func (g *group) withoutGateway(t *testing.T) {
+func (g *testCluster) withoutGateway(t *testing.T) {
 	t.Helper()
 	const table, mark = "understudy_e2e_pair", "0x5e2e"
 	var rules strings.Builder
@@ -158,31 +158,31 @@ func TestFive(t *testing.T) {
 		t.Log("not root: packets cannot be dropped")
 		return
 	}
-	g := up(t, "five", "127.66.3.11", 5, "--options", "minority_after=3s")
-	before := g.healthy(t, "node1", 5)
+	g := startCluster(t, "five", "127.66.3.11", 5, "--options", "minority_after=3s")
+	before := g.waitHealthy(t, "node1", 5)
 	majority, journal := g.partitionActive(t, before, before.Standbys()[3])
-	serving, follows := g.servesPair(t, before.Active, before.Standbys()[3])
+	serving, follows := g.waitPairServes(t, before.Active, before.Standbys()[3])
 	g.offsetIDs(t, serving, 1000000)
-	minority := g.writes(t, serving)
+	minority := g.startWriter(t, serving)
 	eventually(t, follows+" has what "+serving+" wrote", func() error {
 		n, err := g.query(t, follows, "select count(*)::text from probe where id >= "+strconv.FormatInt(minority.Journal().First, 10))
 		if err == nil && n == "0" {
-			err = errors.New("it has nothing")
+			err = errors.New("it has none of the rows")
 		}
 		return err
 	})
-	g.acknowledges(t, majority.Active)
-	g.must(t, "heal")
-	after := g.healthy(t, before.Standbys()[0], 5)
+	g.waitWritable(t, majority.Active)
+	g.mustDev(t, "heal")
+	after := g.waitHealthy(t, before.Standbys()[0], 5)
 	if after.Active != majority.Active || after.Epoch != majority.Epoch {
-		t.Errorf("from %+v to %+v", majority, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", majority, after)
 	}
 	g.verifyRows(t, after, journal)
-	g.reapplied(t, after, serving, minority.end(t))
+	g.reapplyExport(t, after, serving, minority.end(t))
 }
 
-// servesPair waits until one of two nodes serves, and the other streams from it.
-func (g *group) servesPair(t *testing.T, a, b string) (serving, follows string) {
+// waitPairServes waits until one of two nodes serves, and the other streams from it.
+func (g *testCluster) waitPairServes(t *testing.T, a, b string) (serving, follows string) {
 	t.Helper()
 	eventually(t, "one serves and the other follows it", func() error {
 		for _, pair := range [][2]string{{a, b}, {b, a}} {
@@ -191,10 +191,10 @@ func (g *group) servesPair(t *testing.T, a, b string) (serving, follows string) 
 			}
 		}
 		if serving == "" {
-			return errors.New("none serves")
+			return errors.New("neither node serves")
 		}
 		if code, body := get(t, g.node(t, follows).StatusURL, "", ""); code != 400 {
-			t.Fatalf("/status of %s says %d %v too", follows, code, body)
+			t.Fatalf("/status of %s returned %d %v, want 400 because the other node serves", follows, code, body)
 		}
 		from, err := g.query(t, follows, "select host(sender_host::inet) from pg_stat_wal_receiver where status = 'streaming'")
 		if err == nil && from != g.address(t, serving) {

@@ -29,13 +29,13 @@ func TestPartitions(t *testing.T) {
 		t.Log("not root: packets cannot be dropped")
 		return
 	}
-	g := up(t, "p", "127.66.1.11", 3, "--options", "minority_after=3s")
-	g.healthy(t, "node1", 3)
+	g := startCluster(t, "p", "127.66.1.11", 3, "--options", "minority_after=3s")
+	g.waitHealthy(t, "node1", 3)
 	for _, scenario := range []struct {
 		name string
-		run  func(*testing.T, *group)
+		run  func(*testing.T, *testCluster)
 	}{
-		{"both sides write", bothSidesWrite},
+		{"both partitions write", bothPartitionsWrite},
 		{"only the minority writes", minorityWrites},
 		{"minority_mode read-only", minorityReads},
 		{"minority_mode off: each node in turn", minorityOff},
@@ -47,37 +47,37 @@ func TestPartitions(t *testing.T) {
 }
 
 // cutOff cuts a group of nodes off from all others.
-func (g *group) cutOff(t *testing.T, nodes ...string) {
+func (g *testCluster) cutOff(t *testing.T, nodes ...string) {
 	t.Helper()
 	for _, a := range nodes {
 		for _, b := range g.nodes {
 			if !slices.Contains(nodes, b.Name) {
-				g.must(t, "cut", a, b.Name)
+				g.mustDev(t, "cut", a, b.Name)
 			}
 		}
 	}
 }
 
 // runInside runs understudy in a node's control group, so that the node's cuts apply to it.
-func (g *group) runInside(t *testing.T, node string, args ...string) result {
+func (g *testCluster) runInside(t *testing.T, node string, args ...string) result {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), soon)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	script := `echo $$ > "$0/cgroup.procs" && exec "$@"`
 	argv := append([]string{"-c", script, g.cgroup(t, node), filepath.Join(bin, "understudy"), "--root", filepath.Join(g.dir, node)}, args...)
-	var out, problem strings.Builder
+	var out, stderr strings.Builder
 	command := exec.CommandContext(ctx, "/bin/sh", argv...)
-	command.Stdout, command.Stderr = &out, &problem
+	command.Stdout, command.Stderr = &out, &stderr
 	err := command.Run()
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {
 		t.Fatalf("understudy %v within %s: %v", args, node, err)
 	}
-	return result{strings.Join(args, " "), out.String(), problem.String(), command.ProcessState.ExitCode()}
+	return result{strings.Join(args, " "), out.String(), stderr.String(), command.ProcessState.ExitCode()}
 }
 
 // cgroup returns the path of a node's control group.
-func (g *group) cgroup(t *testing.T, node string) string {
+func (g *testCluster) cgroup(t *testing.T, node string) string {
 	t.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/cgroup", g.node(t, node).Pids["handler-runner"]))
 	if err != nil {
@@ -102,26 +102,26 @@ func (g *group) cgroup(t *testing.T, node string) string {
 	return ""
 }
 
-// serves waits until a node serves a minority partition.
-func (g *group) serves(t *testing.T, node string) {
+// waitServesMinority waits until a node serves a minority partition.
+func (g *testCluster) waitServesMinority(t *testing.T, node string) {
 	t.Helper()
 	url := g.node(t, node).StatusURL
-	eventually(t, node+" serves its part", func() error {
+	eventually(t, node+" serves its minority partition", func() error {
 		if code, body := get(t, url, "", ""); code != 200 || body["mode"] != "minority" {
-			return fmt.Errorf("/status says %d %v", code, body)
+			return fmt.Errorf("unexpected answer of /status: %d %v", code, body)
 		}
 		return nil
 	})
 }
 
 // offsetIDs moves the ids of a node's next writer away from those written elsewhere meanwhile.
-func (g *group) offsetIDs(t *testing.T, node string, by int) {
+func (g *testCluster) offsetIDs(t *testing.T, node string, by int) {
 	t.Helper()
 	sql(t, g.node(t, node), fmt.Sprintf("insert into probe select max(id) + %d, now(), 'apart' from probe", by))
 }
 
 // query asks the database of a node for one value.
-func (g *group) query(t *testing.T, node, statement string) (value string, err error) {
+func (g *testCluster) query(t *testing.T, node, statement string) (value string, err error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
@@ -137,19 +137,19 @@ func (g *group) query(t *testing.T, node, statement string) (value string, err e
 // partitionActive cuts off the active node, together with the nodes in with, and waits until the
 // majority has a new one. It returns the journal of a client that wrote until then. None of those
 // writes is at risk, because the minority does not serve yet.
-func (g *group) partitionActive(t *testing.T, before rig.Status, with ...string) (s rig.Status, j probe.Journal) {
+func (g *testCluster) partitionActive(t *testing.T, before rig.Status, with ...string) (s rig.Status, j probe.Journal) {
 	t.Helper()
-	w := g.writes(t)
+	w := g.startWriter(t)
 	g.cutOff(t, append(with, before.Active)...)
 	began := time.Now()
-	eventually(t, before.Active+" takes no writes any more", func() error {
+	eventually(t, before.Active+" stops accepting writes", func() error {
 		if last := w.Last(); last.Node == before.Active && time.Since(last.At) < time.Second {
-			return fmt.Errorf("the last was %v", last)
+			return fmt.Errorf("the last acknowledged write was %v", last)
 		}
 		return nil
 	})
 	j = w.end(t)
-	g.epochAfter(t, before)
+	g.waitFailover(t, before)
 	t.Logf("another node is active %.1f s after the cut", time.Since(began).Seconds())
 	return g.statusOf(t, before.Standbys()[0]), j
 }
@@ -169,7 +169,7 @@ type exportJSON struct {
 }
 
 // exports lists and reads the exports of losing partitions.
-func (g *group) exports(t *testing.T, from string) (list []exportJSON) {
+func (g *testCluster) exports(t *testing.T, from string) (list []exportJSON) {
 	t.Helper()
 	binary, root := filepath.Join(bin, "understudy"), filepath.Join(g.dir, from)
 	r := understudy(t, binary, "--root", root, "divergence", "list", "--json")
@@ -195,45 +195,45 @@ func (e exportJSON) rows() (n int) {
 	return n
 }
 
-// bothSidesWrite cuts off the active node together with some of its clients. The majority elects
+// bothPartitionsWrite cuts off the active node together with some of its clients. The majority elects
 // another node, and the old one serves its minority partition, at risk. After the heal, the
 // majority's database is kept and all writes of the minority are exported.
-func bothSidesWrite(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func bothPartitionsWrite(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	old := before.Active
-	g.write(t, old, "common.txt", "from before")
-	g.arrives(t, "common.txt", "from before", "node1", "node2", "node3")
+	g.writeFile(t, old, "common.txt", "from before")
+	g.waitForFile(t, "common.txt", "from before", "node1", "node2", "node3")
 	cut, journal := g.partitionActive(t, before)
 	g.offsetIDs(t, cut.Active, 1000) // the old active node has unconfirmed rows
-	majority := g.writes(t, before.Standbys()...)
-	g.serves(t, old)
-	g.showsRisk(t, old)
+	majority := g.startWriter(t, before.Standbys()...)
+	g.waitServesMinority(t, old)
+	g.checkRiskShown(t, old)
 	g.offsetIDs(t, old, 1000000)
-	minority := g.writes(t, old)
-	g.write(t, old, "common.txt", "from the minority")
-	g.write(t, old, "alone.txt", "the minority's alone")
-	g.write(t, cut.Active, "common.txt", "from the majority")
+	minority := g.startWriter(t, old)
+	g.writeFile(t, old, "common.txt", "from the minority")
+	g.writeFile(t, old, "alone.txt", "the minority's alone")
+	g.writeFile(t, cut.Active, "common.txt", "from the majority")
 	minority.waitForMore(t)
 	majority.waitForMore(t)
-	g.must(t, "heal")
+	g.mustDev(t, "heal")
 	healed := time.Now()
-	after := g.healthy(t, cut.Active, 3)
+	after := g.waitHealthy(t, cut.Active, 3)
 	t.Logf("healthy %.1f s after the cut was healed", time.Since(healed).Seconds())
 	majority.waitForMore(t)
-	went, lost := majority.end(t), minority.end(t)
+	survived, lost := majority.end(t), minority.end(t)
 	if after.Active != cut.Active || after.Epoch != cut.Epoch {
-		t.Errorf("from %+v to %+v", cut, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", cut, after)
 	}
 	g.verifyRows(t, after, journal)
-	g.verifyRows(t, after, went)
-	g.reapplied(t, after, old, lost)
-	g.arrives(t, "common.txt", "from the majority", "node1", "node2", "node3")
-	g.arrives(t, "alone.txt", "the minority's alone", "node1", "node2", "node3")
+	g.verifyRows(t, after, survived)
+	g.reapplyExport(t, after, old, lost)
+	g.waitForFile(t, "common.txt", "from the majority", "node1", "node2", "node3")
+	g.waitForFile(t, "alone.txt", "the minority's alone", "node1", "node2", "node3")
 	var conflicts []cluster.File
 	if r := g.files(t, old, "conflicts", "--json"); json.Unmarshal([]byte(r.out), &conflicts) != nil || len(conflicts) != 1 {
 		t.Fatal(r)
 	}
-	g.arrives(t, filepath.Base(string(conflicts[0].Path)), "from the minority", "node1", "node2", "node3")
+	g.waitForFile(t, filepath.Base(string(conflicts[0].Path)), "from the minority", "node1", "node2", "node3")
 	if exports := g.exports(t, old); !slices.ContainsFunc(exports, func(e exportJSON) bool {
 		return slices.ContainsFunc(e.Files, func(f cluster.File) bool { return f.Path == notesFolder+"/alone.txt" })
 	}) {
@@ -241,115 +241,115 @@ func bothSidesWrite(t *testing.T, g *group) {
 	}
 }
 
-// showsRisk checks what an operator and a load balancer see of a node that serves a minority
+// checkRiskShown checks what an operator and a load balancer see of a node that serves a minority
 // partition.
-func (g *group) showsRisk(t *testing.T, node string) {
+func (g *testCluster) checkRiskShown(t *testing.T, node string) {
 	t.Helper()
 	n := g.node(t, node)
 	if code, body := get(t, n.StatusURL+"?mode=majority", "", ""); code != 400 {
-		t.Errorf("/status?mode=majority says %d %v", code, body)
+		t.Errorf("/status?mode=majority returned %d %v, want 400", code, body)
 	}
 	if _, body := get(t, n.StatusURL, "", ""); body["at_risk"] != true || body["status"] != "active" {
-		t.Errorf("/status says %v", body)
+		t.Errorf("/status returned %v, want active and at_risk", body)
 	}
 	list := g.runInside(t, node, "cluster", "nodes", "list")
-	want(t, list, 0, node+" is cut off from the majority", "AT RISK: writes on "+node)
+	expect(t, list, 0, node+" is cut off from the majority", "AT RISK: writes on "+node)
 	for line := range strings.Lines(list.out) {
 		if f := strings.Fields(line); len(f) > 2 && strings.HasPrefix(f[0], "node") && len(f) < 15 && f[1] == g.address(t, f[0]) {
 			if f[0] == node && f[2] != "minority" || f[0] != node && f[2] != "offline" {
-				t.Errorf("nodes list says %q", line)
+				t.Errorf("unexpected line in nodes list: %q", line)
 			}
 		}
 	}
 	status := g.runInside(t, node, "cluster", "status")
-	want(t, status, 0, "active    "+node, "AT RISK", "cut off from the majority")
+	expect(t, status, 0, "active    "+node, "AT RISK", "cut off from the majority")
 }
 
-// reapplied checks that the losing node holds one export with all writes of its partition, and
+// reapplyExport checks that the losing node holds one export with all writes of its partition, and
 // reapplies them on the active node.
-func (g *group) reapplied(t *testing.T, s rig.Status, loser string, lost probe.Journal) {
+func (g *testCluster) reapplyExport(t *testing.T, s rig.Status, loser string, lost probe.Journal) {
 	t.Helper()
 	list := g.exports(t, s.Active)
 	if len(list) != 1 || list[0].HeldBy != loser || !list[0].Complete || list[0].rows() < len(lost.Acks) {
-		t.Fatalf("%d rows were acknowledged by %s, and the exports are %+v", len(lost.Acks), loser, list)
+		t.Fatalf("want one complete export with the %d rows that %s acknowledged, got %+v", len(lost.Acks), loser, list)
 	}
 	apply := func(more ...string) result {
 		return understudy(t, filepath.Join(bin, "understudy"), append(append([]string{"--root", filepath.Join(g.dir, s.Active), "divergence", "apply"}, more...), list[0].ID)...)
 	}
-	want(t, apply(), 0, "0 conflicts", "nothing was changed")
-	want(t, apply("--yes"), 0, "applied, 0 conflicts")
+	expect(t, apply(), 0, "0 conflicts", "nothing was changed")
+	expect(t, apply("--yes"), 0, "applied, 0 conflicts")
 	g.verifyRows(t, s, lost)
 }
 
 // minorityWrites stops the majority's clients. The minority has the latest write, so its database
 // is kept and the majority's writes are exported.
-func minorityWrites(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func minorityWrites(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	// The example's worker writes all the time.
 	for _, n := range g.nodes {
 		g.overrideCommand(t, n.Name, "notes-worker", "/bin/sleep infinity")
 	}
-	g.must(t, "kill", before.Active, "notes-worker")
+	g.mustDev(t, "kill", before.Active, "notes-worker")
 	old := before.Active
 	exported := len(g.exports(t, old))
 	cut, _ := g.partitionActive(t, before)
 	g.offsetIDs(t, cut.Active, 1000)
-	rests := time.Now()
-	g.serves(t, old)
-	minority := g.writes(t, old)
+	idleSince := time.Now()
+	g.waitServesMinority(t, old)
+	minority := g.startWriter(t, old)
 	eventually(t, "the minority is ahead by more than clocks may differ", func() error {
-		if ahead := minority.Last().At.Sub(rests); ahead < election.ClockSkew+2*time.Second {
-			return fmt.Errorf("it is by %s", ahead)
+		if ahead := minority.Last().At.Sub(idleSince); ahead < election.ClockSkew+2*time.Second {
+			return fmt.Errorf("it is ahead by only %s", ahead)
 		}
 		return nil
 	})
-	g.must(t, "heal")
+	g.mustDev(t, "heal")
 	healed := time.Now()
 	eventually(t, old+" is active", func() error { return g.isActive(t, cut.Standbys()[0], old, cut.Epoch+1) })
-	after := g.healthy(t, old, 3)
+	after := g.waitHealthy(t, old, 3)
 	t.Logf("healthy %.1f s after the cut was healed", time.Since(healed).Seconds())
 	minority.waitForMore(t)
 	g.verifyRows(t, after, minority.end(t))
 	if after.Active != old || after.Epoch != cut.Epoch+1 {
-		t.Errorf("from %+v to %+v", cut, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", cut, after)
 	}
 	list := g.exports(t, old)
 	if len(list) != exported+1 || list[exported].HeldBy != cut.Active || !list[exported].Complete || list[exported].rows() < 1 {
-		t.Errorf("the exports are %+v", list)
+		t.Errorf("got exports %+v, want one more, complete and held by the majority's former active node", list)
 	}
 }
 
 // minorityReads lets a minority partition serve reads.
-func minorityReads(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
-	want(t, g.cluster(t, "node1", "options", "set", "minority_mode=read-only"), 0)
+func minorityReads(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	expect(t, g.cluster(t, "node1", "options", "set", "minority_mode=read-only"), 0)
 	old := before.Active
 	cut, journal := g.partitionActive(t, before)
-	g.staysInMinority(t, old, "minority_mode is read-only", func() error {
+	g.waitIdleMinority(t, old, "minority_mode is read-only", func() error {
 		standby, err := g.query(t, old, "select pg_is_in_recovery()::text")
 		if err == nil && standby != "true" {
-			t.Errorf("%s takes writes", old)
+			t.Errorf("%s accepts writes, want it read-only", old)
 		}
 		return err
 	})
-	g.must(t, "heal")
-	after := g.healthy(t, cut.Active, 3)
+	g.mustDev(t, "heal")
+	after := g.waitHealthy(t, cut.Active, 3)
 	if after.Active != cut.Active || after.Epoch != cut.Epoch {
-		t.Errorf("from %+v to %+v", cut, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", cut, after)
 	}
 	g.verifyRows(t, after, journal)
 }
 
-// staysInMinority waits until a node is found to be in a minority that does not serve, and its
+// waitIdleMinority waits until a node is found to be in a minority that does not serve, and its
 // database is in the expected state.
-func (g *group) staysInMinority(t *testing.T, node, says string, database func() error) {
+func (g *testCluster) waitIdleMinority(t *testing.T, node, says string, database func() error) {
 	t.Helper()
 	eventually(t, node+" is in the minority: "+says, func() error {
 		if r := g.runInside(t, node, "cluster", "status"); r.code != 3 || !strings.Contains(r.out, "for 3s Consul has had no leader") {
 			return fmt.Errorf("%v", r)
 		}
 		if code, body := get(t, g.node(t, node).StatusURL, "", ""); code != 400 {
-			t.Errorf("/status says %d %v", code, body)
+			t.Errorf("unexpected answer of /status: %d %v", code, body)
 		}
 		return database()
 	})
@@ -357,31 +357,31 @@ func (g *group) staysInMinority(t *testing.T, node, says string, database func()
 
 // minorityOff cuts off each standby and then the active node, each for much longer than
 // minority_after. No minority serves, so nothing is lost.
-func minorityOff(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
-	want(t, g.cluster(t, "node1", "options", "set", "minority_mode=off"), 0)
+func minorityOff(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	expect(t, g.cluster(t, "node1", "options", "set", "minority_mode=off"), 0)
 	for _, node := range append(before.Standbys(), before.Active) {
-		seen := g.healthy(t, "node1", 3)
+		seen := g.waitHealthy(t, "node1", 3)
 		after := g.underWrites(t, func() {
 			g.cutOff(t, node)
-			g.staysInMinority(t, node, "minority_mode is off", func() error {
+			g.waitIdleMinority(t, node, "minority_mode is off", func() error {
 				if _, err := g.query(t, node, "select '1'"); err == nil {
-					return errors.New("it lets clients in")
+					return errors.New("it still accepts clients")
 				}
 				return nil
 			})
-			g.must(t, "heal")
-			eventually(t, node+" lets clients in again", func() error {
+			g.mustDev(t, "heal")
+			eventually(t, node+" accepts clients again", func() error {
 				_, err := g.query(t, node, "select '1'")
 				return err
 			})
 		})
 		if node != before.Active && (after.Active != seen.Active || after.Epoch != seen.Epoch) {
-			t.Errorf("%s was cut off: from %+v to %+v", node, seen, after)
+			t.Errorf("cutting off the standby %s caused a failover: from %+v to %+v", node, seen, after)
 		}
 		if node == before.Active && (after.Active == node || after.Epoch <= seen.Epoch) {
-			t.Errorf("the active was cut off: from %+v to %+v", seen, after)
+			t.Errorf("cutting off the active node caused no failover: from %+v to %+v", seen, after)
 		}
 	}
-	want(t, g.cluster(t, "node1", "options", "set", "minority_mode="), 0)
+	expect(t, g.cluster(t, "node1", "options", "set", "minority_mode="), 0)
 }

@@ -17,52 +17,52 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 )
 
-// TestPorts knocks on every door that docs/explanation/security.md lists, as somebody whom it must
-// not let in and as a member, and looks whether there are others.
+// TestPorts connects to every port that docs/explanation/security.md lists, as a stranger and as a
+// member. It also checks that no other port is open.
 func TestPorts(t *testing.T) {
 	t.Parallel()
-	g := up(t, "po", "127.40.35.11", 3)
-	g.healthy(t, "node1", 3)
-	listed := doors(t)
-	v := visit(t, g)
-	knocks := map[string]func(*visitors, *testing.T){
-		"5432": (*visitors).knockPostgres, "8008": (*visitors).knockStatus, "8009": (*visitors).knockAPI,
-		"8300": (*visitors).knockServers, "8301": (*visitors).knockGossip, "8500": (*visitors).knockConsul,
-		"8600": (*visitors).knockDNS, "22000": (*visitors).knockSyncthing,
-		"/run/understudy/file-sync.sock":           (*visitors).knockFileSync,
-		"/run/understudy/postgres-helper.sock":     (*visitors).knockHelper,
-		"/run/understudy/postgresql/.s.PGSQL.5432": (*visitors).knockPostgresSocket,
-		"/run/postgresql/.s.PGSQL.5432":            (*visitors).knockPostgresSocket,
+	g := startCluster(t, "po", "127.40.35.11", 3)
+	g.waitHealthy(t, "node1", 3)
+	listed := documentedPorts(t)
+	v := newPortClients(t, g)
+	checks := map[string]func(*portClients, *testing.T){
+		"5432": (*portClients).checkPostgres, "8008": (*portClients).checkStatus, "8009": (*portClients).checkAPI,
+		"8300": (*portClients).checkConsulServers, "8301": (*portClients).checkGossip, "8500": (*portClients).checkConsulAPI,
+		"8600": (*portClients).checkDNS, "22000": (*portClients).checkSyncthing,
+		"/run/understudy/file-sync.sock":           (*portClients).checkFileSyncSocket,
+		"/run/understudy/postgres-helper.sock":     (*portClients).checkHelperSocket,
+		"/run/understudy/postgresql/.s.PGSQL.5432": (*portClients).checkPostgresSocket,
+		"/run/postgresql/.s.PGSQL.5432":            (*portClients).checkPostgresSocket,
 	}
-	if a, b := slices.Sorted(maps.Keys(knocks)), slices.Sorted(maps.Keys(listed)); !slices.Equal(a, b) {
-		t.Errorf("the test knows the ports %v, security.md %v", a, b)
+	if a, b := slices.Sorted(maps.Keys(checks)), slices.Sorted(maps.Keys(listed)); !slices.Equal(a, b) {
+		t.Errorf("the test checks the ports %v, but security.md lists %v", a, b)
 	}
 	for _, n := range g.nodes {
-		t.Run("no other is open on "+n.Name, func(t *testing.T) { g.opens(t, n, listed) })
+		t.Run("no other port is open on "+n.Name, func(t *testing.T) { g.checkOpenPorts(t, n, listed) })
 	}
 	for port := range listed {
-		if knock := knocks[port]; knock != nil {
-			t.Run(strings.ReplaceAll(port, "/", "_"), func(t *testing.T) { v.port = port; knock(v, t) })
+		if check := checks[port]; check != nil {
+			t.Run(strings.ReplaceAll(port, "/", "_"), func(t *testing.T) { v.port = port; check(v, t) })
 		}
 	}
 	t.Run("a join without a token", v.joinWithoutToken)
 	t.Run("under load", v.underLoad)
 }
 
-var doorRow = regexp.MustCompile("(?m)^\\| `?([0-9]+|/[^`|]+)`? \\| ([^|]+) \\|")
+var portRow = regexp.MustCompile("(?m)^\\| `?([0-9]+|/[^`|]+)`? \\| ([^|]+) \\|")
 
-// doors reads the table of security.md: the protocols by port, or by the path of a
+// documentedPorts reads the table of security.md: the protocols by port, or by the path of a
 // socket.
-func doors(t *testing.T) map[string][]string {
+func documentedPorts(t *testing.T) map[string][]string {
 	t.Helper()
 	text, err := os.ReadFile("../../docs/explanation/security.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, table, _ := strings.Cut(string(text), "<!-- begin doors")
-	table, _, _ = strings.Cut(table, "<!-- end doors")
+	_, table, _ := strings.Cut(string(text), "<!-- begin security ports")
+	table, _, _ = strings.Cut(table, "<!-- end security ports")
 	found := map[string][]string{}
-	for _, m := range doorRow.FindAllStringSubmatch(table, -1) {
+	for _, m := range portRow.FindAllStringSubmatch(table, -1) {
 		for _, protocol := range []string{"TCP", "UDP", "Unix"} {
 			if strings.Contains(m[2], protocol) {
 				found[m[1]] = append(found[m[1]], strings.ToLower(protocol))
@@ -72,8 +72,8 @@ func doors(t *testing.T) map[string][]string {
 	return found
 }
 
-// opens compares what the processes of a node listen on with the table.
-func (g *group) opens(t *testing.T, n dev.NodeInfo, listed map[string][]string) {
+// checkOpenPorts compares what the processes of a node listen on with the table.
+func (g *testCluster) checkOpenPorts(t *testing.T, n dev.NodeInfo, listed map[string][]string) {
 	t.Helper()
 	var want []string
 	for port, protocols := range listed {
@@ -91,7 +91,7 @@ func (g *group) opens(t *testing.T, n dev.NodeInfo, listed map[string][]string) 
 	slices.Sort(got)
 	slices.Sort(want)
 	if !slices.Equal(got, want) {
-		t.Errorf("open are\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
+		t.Errorf("open ports:\n%s\nwant:\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
 	}
 }
 

@@ -43,10 +43,10 @@ type copiedKeys struct {
 	tokens   registry.Secrets
 }
 
-func (g *group) copyKeys(t *testing.T, name string) copiedKeys {
+func (g *testCluster) copyKeys(t *testing.T, name string) copiedKeys {
 	t.Helper()
 	h := g.host(t, name)
-	k := copiedKeys{name: name, dir: certs.Dir(t.TempDir()), node: g.copied(t, name)}
+	k := copiedKeys{name: name, dir: certs.Dir(t.TempDir()), node: g.stolenCert(t, name)}
 	err := os.CopyFS(string(k.dir), os.DirFS(h.Layout.SSL))
 	if err == nil {
 		k.tokens, err = h.MakeSecrets() // reads them
@@ -60,12 +60,12 @@ func (g *group) copyKeys(t *testing.T, name string) copiedKeys {
 	return k
 }
 
-// refusesRemoved waits until PostgreSQL, the API, file-sync and Consul on a member refuse the
+// waitRejectsRemoved waits until PostgreSQL, the API, file-sync and Consul on a member refuse the
 // certificates and tokens of a removed node.
-func (g *group) refusesRemoved(t *testing.T, member string, k copiedKeys) {
+func (g *testCluster) waitRejectsRemoved(t *testing.T, member string, k copiedKeys) {
 	t.Helper()
 	at := g.node(t, member)
-	port := func(p string) *visitors { return &visitors{g: g, at: at, port: p} }
+	port := func(p string) *portClients { return &portClients{g: g, target: at, port: p} }
 	refuses := func(server string, try func() error, words ...string) {
 		t.Helper()
 		eventually(t, server+" on "+member+" refuses "+k.name, func() error {
@@ -75,49 +75,49 @@ func (g *group) refusesRemoved(t *testing.T, member string, k copiedKeys) {
 					return nil
 				}
 			}
-			return fmt.Errorf("the attempt ends with %v", err)
+			return fmt.Errorf("the attempt returned %v", err)
 		})
 	}
 	refuses("PostgreSQL", func() error {
-		return session(t, net.JoinHostPort(at.Address, "5432"), showing(k.database), pgrepl.ReplicaRole, "true")
+		return session(t, net.JoinHostPort(at.Address, "5432"), presenting(k.database), pgrepl.ReplicaRole, "true")
 	}, "certificate authentication failed")
-	refuses("the API", func() error { return port("8009").call(showing(k.node), "GET", "/api/v1/node", "") }, "was removed")
-	refuses("file-sync", func() error { return port("22000").dial(talks(showing(k.node)), peer) }, "EOF", "reset by peer")
+	refuses("the API", func() error { return port("8009").call(presenting(k.node), "GET", "/api/v1/node", "") }, "was removed")
+	refuses("file-sync", func() error { return port("22000").dial(withBEP(presenting(k.node)), sendHello) }, "EOF", "reset by peer")
 	for _, h := range registry.Holders() {
 		// Without the right to read a key, Consul answers 403.
 		path := "/v1/kv/understudy/elected?token=" + k.tokens[h]
-		refuses("Consul", func() error { return port("8500").call(showing(k.node), "GET", path, "") }, "403")
+		refuses("Consul", func() error { return port("8500").call(presenting(k.node), "GET", path, "") }, "403")
 	}
 }
 
-// refusesOldKeys checks that no server of a member accepts the copied keys after a rotation.
-func (g *group) refusesOldKeys(t *testing.T, member string, k copiedKeys) {
+// checkRejectsOldKeys checks that no server of a member accepts the copied keys after a rotation.
+func (g *testCluster) checkRejectsOldKeys(t *testing.T, member string, k copiedKeys) {
 	t.Helper()
-	g.refuses(t, member, k.node)
-	g.refuses(t, member, k.database)
+	g.waitRejectsCert(t, member, k.node)
+	g.waitRejectsCert(t, member, k.database)
 	at := g.node(t, member)
 	if _, err := k.dir.CAKey(); err == nil {
-		forged, err := issued(t, k.dir, member, at.Address, cluster.Manager).Pair()
+		forged, err := issueCert(t, k.dir, member, at.Address, cluster.Manager).Pair()
 		if err != nil {
 			t.Fatal(err)
 		}
-		g.refuses(t, member, forged)
+		g.waitRejectsCert(t, member, forged)
 	}
 	key, err := k.dir.GossipKey()
 	if err != nil {
 		t.Fatal(err)
 	}
-	keptOut(t, "the gossip key of "+k.name, (&visitors{g: g, at: at, port: "8301"}).pingGossip(key), "timeout")
+	expectRejected(t, "the gossip key of "+k.name, (&portClients{g: g, target: at, port: "8301"}).pingGossip(key), "timeout")
 }
 
 // replicate opens a replication connection to a member. It needs no slot.
-func (g *group) replicate(t *testing.T, member string, k copiedKeys) *pgconn.PgConn {
+func (g *testCluster) replicate(t *testing.T, member string, k copiedKeys) *pgconn.PgConn {
 	t.Helper()
 	conf, err := pgconn.ParseConfig(fmt.Sprintf("host=%s user=%s replication=true sslmode=disable", g.address(t, member), pgrepl.ReplicaRole))
 	if err != nil {
 		t.Fatal(err)
 	}
-	conf.TLSConfig = showing(k.database)
+	conf.TLSConfig = presenting(k.database)
 	conn, err := pgconn.ConnectConfig(t.Context(), conf)
 	if err != nil {
 		t.Fatal(err)
@@ -128,41 +128,41 @@ func (g *group) replicate(t *testing.T, member string, k copiedKeys) *pgconn.PgC
 
 // removeLostHost removes a manager that is offline, and whose keys an attacker has. The first of
 // the other managers runs the command.
-func (g *group) removeLostHost(t *testing.T, lost string, others ...string) copiedKeys {
+func (g *testCluster) removeLostHost(t *testing.T, lost string, others ...string) copiedKeys {
 	t.Helper()
 	keys, by := g.copyKeys(t, lost), others[0]
 	open := map[string]*pgconn.PgConn{}
 	for _, member := range others {
 		open[member] = g.replicate(t, member, keys)
 	}
-	g.must(t, "kill", lost)
+	g.mustDev(t, "kill", lost)
 	r := g.cluster(t, by, "nodes", "remove", lost)
 	for _, member := range others {
 		eventually(t, member+" ends the replication connection of "+lost, func() error {
 			if _, err := open[member].Exec(t.Context(), "IDENTIFY_SYSTEM").ReadAll(); err == nil {
-				return errors.New("it is open")
+				return errors.New("the connection is still open")
 			}
 			return nil
 		})
-		g.refusesRemoved(t, member, keys)
+		g.waitRejectsRemoved(t, member, keys)
 	}
-	want(t, r, 0, lost+" is no longer a member", "nodes remove --rotate-keys "+lost)
+	expect(t, r, 0, lost+" is no longer a member", "nodes remove --rotate-keys "+lost)
 	return keys
 }
 
 // removeWithRotation removes a runner and replaces the keys. That also locks out a manager that was
 // removed earlier, and has been offline since.
-func (g *group) removeWithRotation(t *testing.T, runner, by string, lost copiedKeys) {
+func (g *testCluster) removeWithRotation(t *testing.T, runner, by string, lost copiedKeys) {
 	t.Helper()
 	keys := g.copyKeys(t, runner)
-	want(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", by), 2, "another manager")
-	want(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", runner), 0, runner+" is no longer a member", "a new CA and a new gossip key")
-	g.must(t, "start", lost.name)
+	expect(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", by), 2, "another manager")
+	expect(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", runner), 0, runner+" is no longer a member", "a new CA and a new gossip key")
+	g.mustDev(t, "start", lost.name)
 	h := g.host(t, lost.name)
 	due := time.Now().Add(h.Record.Options().Duration("minority_after") + 2*time.Second)
-	g.knowsRemoval(t, runner, by)
-	g.refusesOldKeys(t, by, keys)
-	g.refusesOldKeys(t, by, lost)
+	g.waitKnowsRemoval(t, runner, by)
+	g.checkRejectsOldKeys(t, by, keys)
+	g.checkRejectsOldKeys(t, by, lost)
 
 	// The lost host cannot learn of its removal any more. It must not conclude that it is cut off.
 	eventually(t, lost.name+" stays undecided", func() error {

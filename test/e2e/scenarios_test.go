@@ -20,19 +20,19 @@ import (
 // cluster is healthy again.
 func TestScenarios(t *testing.T) {
 	t.Parallel()
-	g := up(t, "c", "127.66.4.11", 3)
-	g.healthy(t, "node1", 3)
+	g := startCluster(t, "c", "127.66.4.11", 3)
+	g.waitHealthy(t, "node1", 3)
 	for _, scenario := range []struct {
 		name string
-		run  func(*testing.T, *group)
+		run  func(*testing.T, *testCluster)
 	}{
-		{"each node is active in turn", inTurn},
+		{"each node is active in turn", eachActiveInTurn},
 		{"ten rounds of set-active while a node is away", tenRounds},
 		{"services fail node by node", servicesFail},
 		{"a bad release fails on all nodes", badRelease},
 		{"max_connections is raised before a failover", limitRaised},
 		{"slots survive a failover", slotsSurvive},
-		{"a standby that lags is not elected", laggard},
+		{"a standby that lags is not elected", laggingStandby},
 		{"the candidate dies in mid-promotion", candidateDies},
 		{"all nodes lose power", powerCut},
 		{"a foreign data directory", foreignData},
@@ -44,30 +44,30 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// inTurn makes each node active in turn, ending with the first. Each one's rows and files reach
+// eachActiveInTurn makes each node active in turn, ending with the first. Each one's rows and files reach
 // all.
-func inTurn(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func eachActiveInTurn(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	after := g.underWrites(t, func() {
 		for _, node := range append(before.Standbys(), before.Active) {
-			want(t, g.cluster(t, "node1", "set-active", node), 0, node+" is the active node")
-			g.healthy(t, "node1", 3)
+			expect(t, g.cluster(t, "node1", "set-active", node), 0, node+" is the active node")
+			g.waitHealthy(t, "node1", 3)
 			name := "turn-" + node + ".txt"
-			g.write(t, node, name, "of "+node)
-			g.arrives(t, name, "of "+node, "node1", "node2", "node3")
+			g.writeFile(t, node, name, "of "+node)
+			g.waitForFile(t, name, "of "+node, "node1", "node2", "node3")
 		}
 	})
 	if after.Active != before.Active || after.Epoch != before.Epoch+3 || after.Timeline != before.Timeline+3 {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
 }
 
 // tenRounds hands over back and forth between two nodes while the third is down.
-func tenRounds(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func tenRounds(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	here, there, away := before.Active, before.Standbys()[0], before.Standbys()[1]
 	after := g.underWrites(t, func() {
-		g.must(t, "kill", away)
+		g.mustDev(t, "kill", away)
 		for round := range 10 {
 			eventually(t, fmt.Sprintf("round %d: %s is active", round, there), func() error {
 				// This is refused until the former active node streams from its successor.
@@ -78,16 +78,16 @@ func tenRounds(t *testing.T, g *group) {
 			})
 			here, there = there, here
 		}
-		g.must(t, "start", away)
+		g.mustDev(t, "start", away)
 	})
 	if after.Active != before.Active || after.Epoch != before.Epoch+10 {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
 }
 
 // overrideCommand makes a node's unit run another command from its next start. Deleting the file
 // undoes that.
-func (g *group) overrideCommand(t *testing.T, node, unit, command string) (file string) {
+func (g *testCluster) overrideCommand(t *testing.T, node, unit, command string) (file string) {
 	t.Helper()
 	file, err := dev.Units(g.node(t, node).Root).Override(unit, procs.Spec{Command: []string{command}})
 	if err != nil {
@@ -98,17 +98,17 @@ func (g *group) overrideCommand(t *testing.T, node, unit, command string) (file 
 
 // servicesFail breaks a unit that every member runs, first on the active node and then on its
 // successor. The last node serves, and does not hand over to a broken one.
-func servicesFail(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func servicesFail(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	after := g.underWrites(t, func() {
 		var broken, overrides []string
 		for seen := before; len(broken) < 2; seen = g.statusOf(t, "node1") {
 			overrides, broken = append(overrides, g.overrideCommand(t, seen.Active, "notes-web", "/bin/false")), append(broken, seen.Active)
-			g.must(t, "kill", seen.Active, "notes-web")
+			g.mustDev(t, "kill", seen.Active, "notes-web")
 			eventually(t, "another node is active", func() error {
 				s, r := g.tryStatus(t, "node1")
 				if s.Active == "" || slices.Contains(broken, s.Active) {
-					return fmt.Errorf("%q is: %v", s.Active, r)
+					return fmt.Errorf("%q is active: %v", s.Active, r)
 				}
 				return nil
 			})
@@ -116,16 +116,16 @@ func servicesFail(t *testing.T, g *group) {
 		last := g.statusOf(t, "node1")
 		for _, node := range broken {
 			eventually(t, node+" is a standby that cannot be active", func() error {
-				n := ask[nodeJSON](t, g, "node1", "nodes", "get", node)
+				n := clusterJSON[nodeJSON](t, g, "node1", "nodes", "get", node)
 				if n.State != "standby" || n.LagBytes == nil || n.Checks["services"] != "FAIL" {
-					return fmt.Errorf("%+v", n)
+					return fmt.Errorf("unexpected state of the node: %+v", n)
 				}
 				return nil
 			})
-			want(t, g.cluster(t, "node1", "set-active", node), 1, node, "notes-web")
+			expect(t, g.cluster(t, "node1", "set-active", node), 1, node, "notes-web")
 		}
 		if now := g.statusOf(t, "node1"); now.Active != last.Active || now.Epoch != last.Epoch {
-			t.Errorf("from %+v to %+v", last, now)
+			t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", last, now)
 		}
 		for _, file := range overrides {
 			if err := os.Remove(file); err != nil {
@@ -134,71 +134,71 @@ func servicesFail(t *testing.T, g *group) {
 		}
 	})
 	if after.Active == before.Active || after.Epoch < before.Epoch+2 {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
 }
 
 // badRelease breaks a unit everywhere. The database stays writable, and still fails over.
-func badRelease(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func badRelease(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	g.underWrites(t, func() {
 		nodes := append(before.Standbys(), before.Active)
 		for _, node := range nodes {
 			defer os.Remove(g.overrideCommand(t, node, "notes-web", "/bin/false"))
-			g.must(t, "kill", node, "notes-web")
+			g.mustDev(t, "kill", node, "notes-web")
 		}
 		for _, node := range nodes {
 			eventually(t, "the check of "+node+" fails", func() error {
-				if n := ask[nodeJSON](t, g, "node1", "nodes", "get", node); n.Checks["services"] != "FAIL" {
-					return fmt.Errorf("%+v", n)
+				if n := clusterJSON[nodeJSON](t, g, "node1", "nodes", "get", node); n.Checks["services"] != "FAIL" {
+					return fmt.Errorf("unexpected state of the node: %+v", n)
 				}
 				return nil
 			})
 		}
 		sql(t, g.node(t, before.Active), "create table bad_release (id int primary key)")
-		g.must(t, "kill", before.Active, "postgres")
-		g.epochAfter(t, before)
+		g.mustDev(t, "kill", before.Active, "postgres")
+		g.waitFailover(t, before)
 		sql(t, g.node(t, g.statusOf(t, "node1").Active), "drop table bad_release")
 	})
 }
 
 // limitRaised restarts the primary with a higher limit, which makes the standbys pause their
 // replay.
-func limitRaised(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func limitRaised(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	other := before.Standbys()[0]
 	g.underWrites(t, func() {
 		sql(t, g.node(t, before.Active), "alter system set max_connections = 300")
-		want(t, g.cluster(t, other, "pause"), 0)
-		g.must(t, "kill", before.Active, "postgres")
-		g.prints(t, other, "replay is paused", "nodes", "get", other)
-		g.epochAfter(t, before)
-		want(t, g.cluster(t, other, "resume"), 0)
-		g.must(t, "kill", before.Active)
+		expect(t, g.cluster(t, other, "pause"), 0)
+		g.mustDev(t, "kill", before.Active, "postgres")
+		g.waitForOutput(t, other, "replay is paused", "nodes", "get", other)
+		g.waitFailover(t, before)
+		expect(t, g.cluster(t, other, "resume"), 0)
+		g.mustDev(t, "kill", before.Active)
 		eventually(t, "another node is active", func() error {
 			if s, r := g.tryStatus(t, other); s.Active == "" || s.Active == before.Active {
 				return fmt.Errorf("%v", r)
 			}
 			return nil
 		})
-		g.must(t, "start", before.Active)
+		g.mustDev(t, "start", before.Active)
 	})
 }
 
 // slotsSurvive compares the replication slots before and after the primary dies. The members' slots
 // exist at once, so no node is cloned. Other slots are left alone.
-func slotsSurvive(t *testing.T, g *group) {
-	before, began := g.healthy(t, "node1", 3), time.Now()
+func slotsSurvive(t *testing.T, g *testCluster) {
+	before, began := g.waitHealthy(t, "node1", 3), time.Now()
 	for _, n := range g.nodes {
 		sql(t, n, "select pg_create_physical_replication_slot('theirs')")
 	}
 	after := g.underWrites(t, func() {
-		g.must(t, "kill", before.Active, "postgres")
-		g.epochAfter(t, before)
+		g.mustDev(t, "kill", before.Active, "postgres")
+		g.waitFailover(t, before)
 	})
 	for _, node := range append(after.Standbys(), after.Active) {
 		for _, e := range g.eventsSince(t, "node1", node, "clone", began) {
-			t.Errorf("%+v", e)
+			t.Errorf("%s was cloned, want it to keep its data: %+v", node, e)
 		}
 		if node == before.Active { // a rewind drops all slots
 			continue
@@ -211,50 +211,50 @@ func slotsSurvive(t *testing.T, g *group) {
 			}
 		}
 		if err != nil || names != strings.Join(wanted, " ") {
-			t.Errorf("%s has the slots %q, not %v: %v", node, names, wanted, err)
+			t.Errorf("%s has the slots %q, want %v: %v", node, names, wanted, err)
 		}
 		sql(t, g.node(t, node), "select pg_drop_replication_slot('theirs')")
 	}
 }
 
-// laggard cuts the link between the active node and the preferred standby, which is not Consul's
+// laggingStandby cuts the link between the active node and the preferred standby, which is not Consul's
 // leader. Only the other standby receives the later writes, so it is elected.
-func laggard(t *testing.T, g *group) {
+func laggingStandby(t *testing.T, g *testCluster) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: packets cannot be dropped")
 		return
 	}
-	before := g.healthy(t, "node1", 3)
+	before := g.waitHealthy(t, "node1", 3)
 	lags, current := before.Standbys()[0], before.Standbys()[1]
-	if g.standbyLeadsConsul(t, before.Active) == lags {
+	if g.waitRaftLeaderOnStandby(t, before.Active) == lags {
 		lags, current = current, lags
 	}
-	want(t, g.cluster(t, "node1", "nodes", "update", lags, "--options", "priority=200"), 0)
+	expect(t, g.cluster(t, "node1", "nodes", "update", lags, "--options", "priority=200"), 0)
 	after := g.underWrites(t, func() {
-		g.must(t, "cut", lags, before.Active)
-		eventually(t, "commits go on without "+lags, func() error {
+		g.mustDev(t, "cut", lags, before.Active)
+		eventually(t, "commits continue without "+lags, func() error {
 			if s := g.statusOf(t, current); !slices.Equal(s.Sync.Members, []string{current}) {
 				return fmt.Errorf("the sync set is %+v", s.Sync)
 			}
 			return nil
 		})
-		g.must(t, "kill", before.Active)
-		g.epochAfter(t, before)
+		g.mustDev(t, "kill", before.Active)
+		g.waitFailover(t, before)
 		if s := g.statusOf(t, current); s.Active != current {
-			t.Errorf("%s is active", s.Active)
+			t.Errorf("%s is active, want the standby that does not lag", s.Active)
 		}
-		g.must(t, "heal")
-		g.must(t, "start", before.Active)
+		g.mustDev(t, "heal")
+		g.mustDev(t, "start", before.Active)
 	})
 	if after.Active != current || after.Epoch != before.Epoch+1 {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
-	want(t, g.cluster(t, "node1", "nodes", "update", lags, "--options", "priority="), 0)
+	expect(t, g.cluster(t, "node1", "nodes", "update", lags, "--options", "priority="), 0)
 }
 
 // slowPromotion delays a node's next promotion, after the timeline switch and before clients can
 // write. begun reports whether the delay has started, and undo removes it.
-func (g *group) slowPromotion(t *testing.T, node string) (begun func() bool, undo func()) {
+func (g *testCluster) slowPromotion(t *testing.T, node string) (begun func() bool, undo func()) {
 	t.Helper()
 	n := g.node(t, node)
 	found, err := filepath.Glob(filepath.Join(n.Root, "etc/postgresql/*/main/conf.d"))
@@ -273,8 +273,8 @@ func (g *group) slowPromotion(t *testing.T, node string) (begun func() bool, und
 	}
 	sql(t, n, "select pg_reload_conf()")
 	begun = func() bool {
-		said, err := os.ReadFile(sign)
-		return err == nil && len(said) > 0
+		output, err := os.ReadFile(sign)
+		return err == nil && len(output) > 0
 	}
 	return begun, func() {
 		if err := os.Remove(file); err != nil {
@@ -284,15 +284,15 @@ func (g *group) slowPromotion(t *testing.T, node string) (begun func() bool, und
 }
 
 // candidateDies kills the elected node during its promotion.
-func candidateDies(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func candidateDies(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	begun, undo := map[string]func() bool{}, map[string]func(){}
 	for _, node := range before.Standbys() {
 		begun[node], undo[node] = g.slowPromotion(t, node)
 	}
 	var candidate string
 	after := g.underWrites(t, func() {
-		g.must(t, "kill", before.Active, "postgres")
+		g.mustDev(t, "kill", before.Active, "postgres")
 		eventually(t, "a node promotes", func() error {
 			for node, begun := range begun {
 				if begun() {
@@ -300,27 +300,27 @@ func candidateDies(t *testing.T, g *group) {
 				}
 			}
 			if candidate == "" {
-				return errors.New("none does")
+				return errors.New("no promotion has begun")
 			}
 			return nil
 		})
-		g.must(t, "kill", candidate)
+		g.mustDev(t, "kill", candidate)
 		for node, undo := range undo {
 			undo()
 			if node != candidate {
 				sql(t, g.node(t, node), "select pg_reload_conf()")
 			}
 		}
-		g.must(t, "start", candidate)
+		g.mustDev(t, "start", candidate)
 	})
 	if after.Epoch < before.Epoch+2 {
-		t.Errorf("%s was not passed over: from %+v to %+v", candidate, before, after)
+		t.Errorf("want a second election after %s died: from %+v to %+v", candidate, before, after)
 	}
 }
 
 // powerCut takes all nodes down at the same time.
-func powerCut(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func powerCut(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	all := func(what string) {
 		var each sync.WaitGroup
 		for _, n := range g.nodes {
@@ -337,19 +337,19 @@ func powerCut(t *testing.T, g *group) {
 		all("start")
 	})
 	if after.Epoch <= before.Epoch {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
 }
 
 // foreignData replaces a standby's database with one from another cluster. The standby must keep
 // that database unchanged, and clone next to it.
-func foreignData(t *testing.T, g *group) {
-	before := g.healthy(t, "node1", 3)
+func foreignData(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
 	node := before.Standbys()[0]
 	own := g.node(t, node).Postgres.DataDir
 	var foreign []byte
 	after := g.underWrites(t, func() {
-		g.must(t, "kill", node)
+		g.mustDev(t, "kill", node)
 		if err := os.RemoveAll(own); err != nil {
 			t.Fatal(err)
 		}
@@ -361,27 +361,27 @@ func foreignData(t *testing.T, g *group) {
 		if err := c.Install(t.Context(), c.Nodes[i]); err != nil {
 			t.Fatal(err)
 		}
-		foreign = identity(t, own)
-		if bytes.Equal(foreign, identity(t, g.node(t, before.Active).Postgres.DataDir)) {
-			t.Fatal("it is not another database")
+		foreign = systemIdentifier(t, own)
+		if bytes.Equal(foreign, systemIdentifier(t, g.node(t, before.Active).Postgres.DataDir)) {
+			t.Fatal("the new database has the cluster's system identifier")
 		}
-		g.must(t, "start", node)
+		g.mustDev(t, "start", node)
 	})
 	if after.Active != before.Active || after.Epoch != before.Epoch {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
-	if now := identity(t, own); bytes.Equal(now, foreign) {
+	if now := systemIdentifier(t, own); bytes.Equal(now, foreign) {
 		t.Errorf("%s uses the foreign database", node)
 	}
 	kept, err := filepath.Glob(own + ".old-*")
-	if err != nil || !slices.ContainsFunc(kept, func(dir string) bool { return bytes.Equal(identity(t, dir), foreign) }) {
+	if err != nil || !slices.ContainsFunc(kept, func(dir string) bool { return bytes.Equal(systemIdentifier(t, dir), foreign) }) {
 		t.Errorf("the foreign database is not among %v: %v", kept, err)
 	}
 }
 
-// identity reads the system identifier of a data directory, the first 8 bytes of
+// systemIdentifier reads the system identifier of a data directory, the first 8 bytes of
 // pg_control.
-func identity(t *testing.T, dataDir string) []byte {
+func systemIdentifier(t *testing.T, dataDir string) []byte {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join(dataDir, "global/pg_control"))
 	if err != nil {
@@ -392,13 +392,13 @@ func identity(t *testing.T, dataDir string) []byte {
 
 // missesWAL restarts a standby after the active node has removed the WAL that it needs. The standby
 // is cloned again.
-func missesWAL(t *testing.T, g *group) {
-	before, began := g.healthy(t, "node1", 3), time.Now()
+func missesWAL(t *testing.T, g *testCluster) {
+	before, began := g.waitHealthy(t, "node1", 3), time.Now()
 	node := before.Standbys()[0]
 	active := g.node(t, before.Active)
 	settings := []string{"wal_keep_size", "max_slot_wal_keep_size", "max_wal_size", "min_wal_size"}
 	after := g.underWrites(t, func() {
-		g.must(t, "kill", node)
+		g.mustDev(t, "kill", node)
 		for i, value := range []string{"0", "16MB", "32MB", "32MB"} {
 			sql(t, active, "alter system set "+settings[i]+" = '"+value+"'")
 		}
@@ -415,12 +415,12 @@ func missesWAL(t *testing.T, g *group) {
 			sql(t, active, "alter system reset "+s)
 		}
 		sql(t, active, "select pg_reload_conf()")
-		g.must(t, "start", node)
+		g.mustDev(t, "start", node)
 	})
 	if found := g.eventsSince(t, before.Active, node, "clone", began); len(found) != 1 {
-		t.Errorf("it was cloned %d times: %+v", len(found), found)
+		t.Errorf("the standby was cloned %d times, want once: %+v", len(found), found)
 	}
 	if after.Active != before.Active || after.Epoch != before.Epoch {
-		t.Errorf("from %+v to %+v", before, after)
+		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
 }

@@ -16,9 +16,9 @@ type eventJSON struct {
 }
 
 // eventsSince returns a node's events of one kind since a given time, as another node reports them.
-func (g *group) eventsSince(t *testing.T, from, node, kind string, since time.Time) (found []eventJSON) {
+func (g *testCluster) eventsSince(t *testing.T, from, node, kind string, since time.Time) (found []eventJSON) {
 	t.Helper()
-	for _, e := range ask[[]eventJSON](t, g, from, "events", "--since", time.Since(since).String()) {
+	for _, e := range clusterJSON[[]eventJSON](t, g, from, "events", "--since", time.Since(since).String()) {
 		if e.Node == node && e.Kind == kind {
 			found = append(found, e)
 		}
@@ -28,83 +28,83 @@ func (g *group) eventsSince(t *testing.T, from, node, kind string, since time.Ti
 
 // handlerRestarts stops the active node's handler-runner with SIGTERM, as an upgrade does. That
 // must not cause a hand-over.
-func handlerRestarts(t *testing.T, g *group) {
-	before, began := g.healthy(t, "node1", 3), time.Now()
+func handlerRestarts(t *testing.T, g *testCluster) {
+	before, began := g.waitHealthy(t, "node1", 3), time.Now()
 	after := g.underWrites(t, func() {
 		pid := g.node(t, before.Active).Pids["handler-runner"]
 		kill(t, pid, syscall.SIGTERM)
 		eventually(t, "handler-runner is restarted", func() error {
 			if now := g.node(t, before.Active).Pids["handler-runner"]; now == 0 || now == pid {
-				return fmt.Errorf("process %d, was %d", now, pid)
+				return fmt.Errorf("its PID is %d, and was %d", now, pid)
 			}
 			return nil
 		})
 	})
 	if after.Active != before.Active || after.Epoch != before.Epoch {
-		t.Errorf("%s was active in epoch %d, and %s in %d", before.Active, before.Epoch, after.Active, after.Epoch)
+		t.Errorf("unexpected active node or epoch: was %s in epoch %d, is %s in epoch %d", before.Active, before.Epoch, after.Active, after.Epoch)
 	}
 	if found := g.eventsSince(t, before.Standbys()[0], before.Active, "handover", began); len(found) > 0 {
-		t.Errorf("%v", found)
+		t.Errorf("unexpected events: %v", found)
 	}
 }
 
 // shutDown shuts the active host down cleanly. It hands over first, so after its return it follows
 // without a rewind or clone.
-func shutDown(t *testing.T, g *group) {
-	before, began := g.healthy(t, "node1", 3), time.Now()
+func shutDown(t *testing.T, g *testCluster) {
+	before, began := g.waitHealthy(t, "node1", 3), time.Now()
 	from := before.Standbys()[0]
 	after := g.underWrites(t, func() {
 		fresh := g.upload(t, before.Active, "before-shutdown", 51)
-		g.must(t, "stop", before.Active)
+		g.mustDev(t, "stop", before.Active)
 		// The successor is already active when the node is down.
 		if s := g.statusOf(t, from); s.Active == "" || s.Epoch != before.Epoch+1 {
 			t.Errorf("%q is active in epoch %d", s.Active, s.Epoch)
 		}
-		fresh.areOn(t, g.activeNow(t, from))
+		fresh.checkOn(t, g.activeNow(t, from))
 		eventually(t, "the hand-over is among the events", func() error {
 			if found := g.eventsSince(t, from, before.Active, "handover", began); len(found) != 1 {
-				return fmt.Errorf("%v", found)
+				return fmt.Errorf("unexpected events: %v", found)
 			}
 			return nil
 		})
-		g.must(t, "start", before.Active)
+		g.mustDev(t, "start", before.Active)
 	})
 	if after.Active == before.Active || after.Epoch != before.Epoch+1 {
-		t.Errorf("%s was active in epoch %d, and %s in %d", before.Active, before.Epoch, after.Active, after.Epoch)
+		t.Errorf("unexpected active node or epoch: was %s in epoch %d, is %s in epoch %d", before.Active, before.Epoch, after.Active, after.Epoch)
 	}
 	for _, kind := range []string{"rewind", "clone"} {
 		if found := g.eventsSince(t, from, before.Active, kind, began); len(found) > 0 {
-			t.Errorf("%v", found)
+			t.Errorf("unexpected events: %v", found)
 		}
 	}
 
 	// A standby just shuts down. After a shutdown of all nodes, they return in the same roles.
-	g.must(t, "stop", after.Standbys()[0])
-	eventually(t, "two nodes go on", func() error {
+	g.mustDev(t, "stop", after.Standbys()[0])
+	eventually(t, "the two remaining nodes serve", func() error {
 		if r := g.cluster(t, after.Active, "status"); r.code != 0 {
 			return errors.New(r.String())
 		}
 		return nil
 	})
-	g.must(t, "start", after.Standbys()[0])
-	g.healthy(t, "node1", 3)
+	g.mustDev(t, "start", after.Standbys()[0])
+	g.waitHealthy(t, "node1", 3)
 }
 
-// preferred makes a standby the preferred primary. It becomes active after a minute of good health.
-func preferred(t *testing.T, g *group) {
-	before, began := g.healthy(t, "node1", 3), time.Now()
+// failback makes a standby the preferred primary. It becomes active after a minute of good health.
+func failback(t *testing.T, g *testCluster) {
+	before, began := g.waitHealthy(t, "node1", 3), time.Now()
 	comes := before.Standbys()[0]
 	after := g.underWrites(t, func() {
-		want(t, g.cluster(t, comes, "options", "set", "preferred_primary="+comes), 0)
-		for time.Since(began) < 2*soon && g.isActive(t, comes, comes, before.Epoch+1) != nil {
+		expect(t, g.cluster(t, comes, "options", "set", "preferred_primary="+comes), 0)
+		for time.Since(began) < 2*waitTimeout && g.isActive(t, comes, comes, before.Epoch+1) != nil {
 			time.Sleep(time.Second)
 		}
 	})
 	if after.Active != comes || after.Epoch != before.Epoch+1 {
-		t.Errorf("%s is active in epoch %d, not %s in %d", after.Active, after.Epoch, comes, before.Epoch+1)
+		t.Errorf("%s is active in epoch %d, want %s in epoch %d", after.Active, after.Epoch, comes, before.Epoch+1)
 	}
-	if found := g.eventsSince(t, comes, before.Active, "failback", began); len(found) != 1 || found[0].At.Sub(began) < soon {
-		t.Errorf("since %s: %v", began, found)
+	if found := g.eventsSince(t, comes, before.Active, "failback", began); len(found) != 1 || found[0].At.Sub(began) < waitTimeout {
+		t.Errorf("want one failback at least a minute after %s, got %v", began, found)
 	}
-	want(t, g.cluster(t, comes, "options", "set", "preferred_primary="), 0)
+	expect(t, g.cluster(t, comes, "options", "set", "preferred_primary="), 0)
 }

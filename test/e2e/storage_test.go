@@ -28,20 +28,20 @@ func TestStorage(t *testing.T) {
 		t.Log("not root: the check of the disk is left to the tests of checkrunner")
 		return
 	}
-	g := up(t, "s", "127.65.1.11", 3)
-	before := g.healthy(t, "node1", 3)
+	g := startCluster(t, "s", "127.65.1.11", 3)
+	before := g.waitHealthy(t, "node1", 3)
 	node := before.Standbys()[1]
 	disk := g.ownDisk(t, node)
-	g.healthy(t, "node1", 3)
+	g.waitHealthy(t, "node1", 3)
 	for _, scenario := range []struct {
 		name string
-		run  func(*testing.T, *group, string, string)
+		run  func(*testing.T, *testCluster, string, string)
 	}{
-		{"the disk of the active fills up", diskFills},
-		{"the disk of the active hangs", diskHangs},
+		{"the active node's disk fills up", diskFills},
+		{"the active node's disk hangs", diskHangs},
 	} {
-		want(t, g.cluster(t, "node1", "set-active", node), 0, node+" is the active node")
-		g.healthy(t, "node1", 3)
+		expect(t, g.cluster(t, "node1", "set-active", node), 0, node+" is the active node")
+		g.waitHealthy(t, "node1", 3)
 		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g, node, disk) }) {
 			return
 		}
@@ -51,7 +51,7 @@ func TestStorage(t *testing.T) {
 // run runs a command on this machine.
 func run(t *testing.T, argv ...string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), soon)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	if out, err := exec.CommandContext(ctx, argv[0], argv[1:]...).CombinedOutput(); err != nil {
 		t.Fatalf("%v: %v\n%s", argv, err, out)
@@ -59,10 +59,10 @@ func run(t *testing.T, argv ...string) {
 }
 
 // ownDisk moves a node's database to a separate 700 MB file system, and returns the mount point.
-func (g *group) ownDisk(t *testing.T, node string) string {
+func (g *testCluster) ownDisk(t *testing.T, node string) string {
 	t.Helper()
 	image, disk := filepath.Join(scratch, "disk-"+node), filepath.Dir(g.node(t, node).Postgres.DataDir)
-	g.must(t, "kill", node)
+	g.mustDev(t, "kill", node)
 	if err := os.WriteFile(image, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -78,7 +78,7 @@ func (g *group) ownDisk(t *testing.T, node string) string {
 	}
 	run(t, "mount", "-o", "loop", image, disk)
 	t.Cleanup(func() {
-		g.must(t, "kill", node)
+		g.mustDev(t, "kill", node)
 		run(t, "umount", disk)
 		if err := os.Remove(image); err != nil {
 			t.Error(err)
@@ -86,15 +86,15 @@ func (g *group) ownDisk(t *testing.T, node string) string {
 	})
 	run(t, "cp", "-a", disk+".moved/.", disk)
 	run(t, "rm", "-r", disk+".moved")
-	g.must(t, "start", node)
+	g.mustDev(t, "start", node)
 	return disk
 }
 
-// storageFails waits until nodes get reports the expected problem with a node's disk.
-func (g *group) storageFails(t *testing.T, from, node, says string) {
+// waitStorageFails waits until nodes get reports the expected problem with a node's disk.
+func (g *testCluster) waitStorageFails(t *testing.T, from, node, says string) {
 	t.Helper()
 	eventually(t, "the storage check of "+node+" fails", func() error {
-		n := ask[struct {
+		n := clusterJSON[struct {
 			Checks  map[string]string `json:"checks"`
 			Outputs map[string]struct {
 				OK     bool   `json:"ok"`
@@ -102,7 +102,7 @@ func (g *group) storageFails(t *testing.T, from, node, says string) {
 			} `json:"check_outputs"`
 		}](t, g, from, "nodes", "get", node)
 		if c := n.Outputs["storage"]; c.OK || !strings.Contains(c.Output, says) || n.Checks["database"] != "FAIL" {
-			return fmt.Errorf("%+v", n)
+			return fmt.Errorf("unexpected state of the node: %+v", n)
 		}
 		return nil
 	})
@@ -111,15 +111,15 @@ func (g *group) storageFails(t *testing.T, from, node, says string) {
 // diskFills fills the active node's disk and makes PostgreSQL request new WAL segments. Another
 // node takes over, whether the check or PostgreSQL's PANIC comes first. The full node rejoins by
 // itself once it has space.
-func diskFills(t *testing.T, g *group, node, disk string) {
-	before := g.healthy(t, "node1", 3)
+func diskFills(t *testing.T, g *testCluster, node, disk string) {
+	before := g.waitHealthy(t, "node1", 3)
 	from := before.Standbys()[0]
 	filler := filepath.Join(disk, "filler")
 	after := g.underWrites(t, func() {
 		fill(t, filler)
 		switchWAL(t, g.node(t, node))
-		g.epochAfter(t, before)
-		g.storageFails(t, from, node, "")
+		g.waitFailover(t, before)
+		g.waitStorageFails(t, from, node, "")
 		if r := g.cluster(t, from, "set-active", node, "--timeout", "20s"); r.code != 1 {
 			t.Errorf("a node with a full disk is made active: %v", r)
 		}
@@ -128,7 +128,7 @@ func diskFills(t *testing.T, g *group, node, disk string) {
 		}
 	})
 	if after.Active == node || after.Epoch != before.Epoch+1 {
-		t.Errorf("%s is active in epoch %d, which was %d", after.Active, after.Epoch, before.Epoch)
+		t.Errorf("%s is active in epoch %d, want another node in the epoch after %d", after.Active, after.Epoch, before.Epoch)
 	}
 }
 
@@ -150,7 +150,7 @@ func fill(t *testing.T, file string) {
 
 // switchWAL makes PostgreSQL switch WAL segments until that fails.
 func switchWAL(t *testing.T, n dev.NodeInfo) {
-	ctx, cancel := context.WithTimeout(t.Context(), soon)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, n.Postgres.DSN+"?sslmode=disable")
 	for range 200 {
@@ -160,35 +160,35 @@ func switchWAL(t *testing.T, n dev.NodeInfo) {
 		}
 		_, err = conn.Exec(ctx, "select pg_logical_emit_message(false, 'test', 'x'), pg_switch_wal()")
 	}
-	t.Error("PostgreSQL goes on without space for WAL")
+	t.Error("PostgreSQL still writes WAL although its disk is full")
 }
 
 // diskHangs freezes the file system, so that writers block and cannot even be killed. The other
 // nodes continue, and the hung node follows them once its disk works again.
-func diskHangs(t *testing.T, g *group, node, disk string) {
-	before := g.healthy(t, "node1", 3)
+func diskHangs(t *testing.T, g *testCluster, node, disk string) {
+	before := g.waitHealthy(t, "node1", 3)
 	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // may be thawed
 	var took time.Duration
 	after := g.underWrites(t, func() {
 		run(t, "fsfreeze", "--freeze", disk)
 		began := time.Now()
-		g.epochAfter(t, before)
+		g.waitFailover(t, before)
 		took = time.Since(began)
-		g.storageFails(t, before.Standbys()[0], node, "hangs")
+		g.waitStorageFails(t, before.Standbys()[0], node, "hangs")
 		s := g.statusOf(t, before.Standbys()[0])
 		if i := slices.IndexFunc(s.Nodes, func(n rig.NodeStatus) bool { return n.Name == node }); s.Nodes[i].State == "active" {
-			t.Errorf("%s still takes itself for active", node)
+			t.Errorf("%s still reports that it is active", node)
 		}
 		run(t, "fsfreeze", "--unfreeze", disk)
 	})
 	t.Logf("another node was active after %s", took.Round(100*time.Millisecond))
 	if after.Active == node || after.Epoch != before.Epoch+1 {
-		t.Errorf("%s is active in epoch %d, which was %d", after.Active, after.Epoch, before.Epoch)
+		t.Errorf("%s is active in epoch %d, want another node in the epoch after %d", after.Active, after.Epoch, before.Epoch)
 	}
 }
 
 // tryStatus returns a node's cluster status, if the node answers.
-func (g *group) tryStatus(t *testing.T, from string) (s rig.Status, r result) {
+func (g *testCluster) tryStatus(t *testing.T, from string) (s rig.Status, r result) {
 	t.Helper()
 	r = g.cluster(t, from, "status", "--json")
 	_ = json.Unmarshal([]byte(r.out), &s) // the caller notices missing fields
@@ -196,7 +196,7 @@ func (g *group) tryStatus(t *testing.T, from string) (s rig.Status, r result) {
 }
 
 // statusOf returns a node's cluster status. It fails the test if no node is active.
-func (g *group) statusOf(t *testing.T, from string) rig.Status {
+func (g *testCluster) statusOf(t *testing.T, from string) rig.Status {
 	t.Helper()
-	return ask[rig.Status](t, g, from, "status")
+	return clusterJSON[rig.Status](t, g, from, "status")
 }

@@ -18,27 +18,27 @@ import (
 // without understudy. A new cluster can then start on it.
 func TestTeardown(t *testing.T) {
 	t.Parallel()
-	g := hosts(t, "td", "127.40.21.", 2)
+	g := installHosts(t, "td", "127.40.21.", 2)
 	conf := filepath.Join(g.dir, "node1/etc/postgresql")
 	before := filesIn(t, conf)
-	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "not a member of a cluster")
-	want(t, g.start(t, "node1"), 0, "is the active node of cluster")
-	g.healthy(t, "node1", 1)
-	want(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0, "node2 is a standby of cluster")
-	g.healthy(t, "node1", 2)
+	expect(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "not a member of a cluster")
+	expect(t, g.start(t, "node1"), 0, "is the active node of cluster")
+	g.waitHealthy(t, "node1", 1)
+	expect(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0, "node2 is a standby of cluster")
+	g.waitHealthy(t, "node1", 2)
 	if _, err := g.query(t, "node1", "create table kept as select 42 n"); !errors.Is(err, pgx.ErrNoRows) {
 		t.Fatal(err)
 	}
-	g.write(t, "node1", "kept.txt", "as it is")
-	g.arrives(t, "kept.txt", "as it is", "node2")
+	g.writeFile(t, "node1", "kept.txt", "as it is")
+	g.waitForFile(t, "kept.txt", "as it is", "node2")
 
-	want(t, g.cluster(t, "node1", "teardown"), 2, "this removes node1 from its cluster; add --yes to confirm")
-	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "other members: node2", "nodes remove NAME")
-	want(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0)
-	g.knowsRemoval(t, "node2", "node1")
-	want(t, g.cluster(t, "node2", "teardown", "--yes"), 0, "node2 no longer belongs to a cluster")
-	want(t, g.cluster(t, "node1", "teardown", "--yes"), 0, "node1 no longer belongs to a cluster", "runs with its original configuration")
-	want(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "not a member of a cluster")
+	expect(t, g.cluster(t, "node1", "teardown"), 2, "this removes node1 from its cluster; add --yes to confirm")
+	expect(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "other members: node2", "nodes remove NAME")
+	expect(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0)
+	g.waitKnowsRemoval(t, "node2", "node1")
+	expect(t, g.cluster(t, "node2", "teardown", "--yes"), 0, "node2 no longer belongs to a cluster")
+	expect(t, g.cluster(t, "node1", "teardown", "--yes"), 0, "node1 no longer belongs to a cluster", "runs with its original configuration")
+	expect(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "not a member of a cluster")
 
 	for query, result := range map[string]string{
 		"select n::text from kept":                                             "42",
@@ -55,7 +55,7 @@ func TestTeardown(t *testing.T) {
 		})
 	}
 	if after := filesIn(t, conf); !slices.Equal(after, before) {
-		t.Errorf("PostgreSQL's configuration was %v, and is %v", before, after)
+		t.Errorf("teardown did not restore PostgreSQL's configuration: was %v, is %v", before, after)
 	}
 	for _, node := range []string{"node1", "node2"} {
 		l := config.Paths(filepath.Join(g.dir, node))
@@ -67,7 +67,7 @@ func TestTeardown(t *testing.T) {
 		}
 		folder := g.node(t, node).Folders[0]
 		if left := filesIn(t, folder); !slices.Equal(left, []string{"kept.txt"}) {
-			t.Errorf("%s: its folder holds %v", node, left)
+			t.Errorf("%s: the folder holds %v, want only kept.txt", node, left)
 		}
 		for _, gone := range []string{"consul", "file-sync", "check-runner", "consul-watcher", "handler-runner", "postgres-helper"} {
 			if pid := g.node(t, node).Pids[gone]; pid != 0 {
@@ -75,10 +75,10 @@ func TestTeardown(t *testing.T) {
 			}
 		}
 	}
-	want(t, g.start(t, "node1"), 0, "is the active node of cluster")
-	g.healthy(t, "node1", 1)
+	expect(t, g.start(t, "node1"), 0, "is the active node of cluster")
+	g.waitHealthy(t, "node1", 1)
 	if got, err := g.query(t, "node1", "select n::text from kept"); err != nil || got != "42" {
-		t.Errorf("in the new cluster: %q, %v", got, err)
+		t.Errorf("the new cluster returned %q, %v; want 42", got, err)
 	}
 }
 

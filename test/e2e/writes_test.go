@@ -13,7 +13,7 @@ import (
 )
 
 // targets returns the databases of the named managers, or of all managers.
-func (g *group) targets(names ...string) (all []probe.Target) {
+func (g *testCluster) targets(names ...string) (all []probe.Target) {
 	for _, n := range g.nodes {
 		if n.Kind == cluster.Manager && (len(names) == 0 || slices.Contains(names, n.Name)) {
 			all = append(all, probe.Target{Node: n.Name, DSN: n.Postgres.DSN + "?sslmode=disable"})
@@ -22,24 +22,24 @@ func (g *group) targets(names ...string) (all []probe.Target) {
 	return all
 }
 
-// writing is a client that writes in the background.
-type writing struct {
+// backgroundWriter is a client that writes in the background.
+type backgroundWriter struct {
 	*probe.Writer
 	stop  context.CancelFunc
 	ended chan error
 }
 
-// writes starts a writer on the named managers, or on all, and waits for its first
+// startWriter starts a writer on the named managers, or on all, and waits for its first
 // acknowledgements.
-func (g *group) writes(t *testing.T, names ...string) *writing {
+func (g *testCluster) startWriter(t *testing.T, names ...string) *backgroundWriter {
 	t.Helper()
-	return writesTo(t, g.targets(names...))
+	return startWriterTo(t, g.targets(names...))
 }
 
-// writesTo is like writes, with explicit targets.
-func writesTo(t *testing.T, targets []probe.Target) *writing {
+// startWriterTo is like writes, with explicit targets.
+func startWriterTo(t *testing.T, targets []probe.Target) *backgroundWriter {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), 3*soon)
+	ctx, cancel := context.WithTimeout(context.Background(), 3*waitTimeout)
 	// Every attempt to connect forks a backend. Without a pause they starve the failover itself.
 	w, err := probe.Open(ctx, probe.Options{Targets: targets, Name: fmt.Sprintf("%s %d", t.Name(), time.Now().UnixNano()),
 		Every: 10 * time.Millisecond, Pause: 100 * time.Millisecond})
@@ -47,7 +47,7 @@ func writesTo(t *testing.T, targets []probe.Target) *writing {
 		cancel()
 		t.Fatal(err)
 	}
-	c := &writing{w, cancel, make(chan error, 1)}
+	c := &backgroundWriter{w, cancel, make(chan error, 1)}
 	t.Cleanup(cancel)
 	go func() { c.ended <- w.Run(ctx) }()
 	c.waitForMore(t)
@@ -55,19 +55,19 @@ func writesTo(t *testing.T, targets []probe.Target) *writing {
 }
 
 // waitForMore waits until more writes are acknowledged.
-func (c *writing) waitForMore(t *testing.T) {
+func (c *backgroundWriter) waitForMore(t *testing.T) {
 	t.Helper()
 	after := len(c.Journal().Acks)
 	eventually(t, "writes are acknowledged", func() error {
 		if n := len(c.Journal().Acks); n < after+50 {
-			return fmt.Errorf("%d were", n)
+			return fmt.Errorf("only %d so far", n)
 		}
 		return nil
 	})
 }
 
 // end stops the writer and returns its journal.
-func (c *writing) end(t *testing.T) probe.Journal {
+func (c *backgroundWriter) end(t *testing.T) probe.Journal {
 	t.Helper()
 	c.stop()
 	if err := <-c.ended; err != nil {
@@ -78,29 +78,29 @@ func (c *writing) end(t *testing.T) probe.Journal {
 
 // verifyRows checks that every manager has every acknowledged row and no refused row. All managers
 // must be up.
-func (g *group) verifyRows(t *testing.T, s rig.Status, j probe.Journal) {
+func (g *testCluster) verifyRows(t *testing.T, s rig.Status, j probe.Journal) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), soon)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	findings, err := probe.Verify(ctx, j, g.targets(s.Active)[0], g.targets(s.Standbys()...)...)
 	if err != nil || len(findings) != len(g.targets()) {
-		t.Errorf("%d nodes looked at: %v", len(findings), err)
+		t.Errorf("the rows were verified on %d nodes, want all managers: %v", len(findings), err)
 	}
 	for _, f := range findings {
 		if !f.OK() {
-			t.Errorf("%s has %d rows: %d lost, %d twice, %d that cannot be: the first are %v", f.Node, f.Rows, len(f.Lost), len(f.Twice), len(f.Uncalled),
-				slices.Concat(f.Lost, f.Twice, f.Uncalled)[:1])
+			t.Errorf("%s has %d rows: %d lost, %d duplicated, %d unexpected; the first is %v", f.Node, f.Rows, len(f.Lost), len(f.Duplicated), len(f.Unexpected),
+				slices.Concat(f.Lost, f.Duplicated, f.Unexpected)[:1])
 		}
 	}
 }
 
 // underWrites runs a scenario while a client writes. It then waits until the cluster is healthy,
 // and checks that every manager has every acknowledged row. All nodes must be members.
-func (g *group) underWrites(t *testing.T, happens func()) (s rig.Status) {
+func (g *testCluster) underWrites(t *testing.T, happens func()) (s rig.Status) {
 	t.Helper()
-	w := g.writes(t)
+	w := g.startWriter(t)
 	happens()
-	s = g.healthy(t, g.nodes[0].Name, len(g.nodes))
+	s = g.waitHealthy(t, g.nodes[0].Name, len(g.nodes))
 	w.waitForMore(t)
 	g.verifyRows(t, s, w.end(t))
 	return s

@@ -14,9 +14,9 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// faults injects faults into the hosts while a client writes through the load balancer. It reports
+// injectFaults injects faults into the hosts while a client writes through the load balancer. It reports
 // the outages, and checks that no acknowledged write is lost.
-func (h *testCluster) faults() {
+func (h *testCluster) injectFaults() {
 	ctx, cancel := context.WithCancel(h.t.Context())
 	defer cancel()
 	must(h.t, h.Balance(ctx))
@@ -39,17 +39,17 @@ func (h *testCluster) faults() {
 		r.outage("power cut", h.powerCut(r))
 	}
 	r.outage("power cut of all hosts", h.blackout)
-	r.outage("reboot of the active", h.reboot(r))
+	r.outage("reboot of the active node", h.reboot(r))
 	r.outage("cut off", h.cutOff("input", "output"))
-	r.outage("hears nobody", h.cutOff("input"))
-	r.outage("is not heard", h.cutOff("output"))
+	r.outage("incoming packets dropped", h.cutOff("input"))
+	r.outage("outgoing packets dropped", h.cutOff("output"))
 	r.outage("upgrade of all hosts", h.upgrade)
-	r.quiet("new certificates", func() { h.script("beta", "sudo understudy certs rotate") })
+	r.outageWithoutFailover("new certificates", func() { h.script("beta", "sudo understudy certs rotate") })
 
 	cancel()
 	must(h.t, <-ended)
-	h.nothingLost(w.Journal())
-	r.rest()
+	h.checkNothingLost(w.Journal())
+	r.measureIdle()
 	r.write()
 }
 
@@ -58,13 +58,13 @@ func (h *testCluster) databaseDies(before rig.Status) {
 	h.script(before.Active, "sudo systemctl kill --kill-whom=main --signal=KILL postgresql@15-main.service")
 	after := h.healthyAfter(before)
 	if after.Active == before.Active || after.Epoch != before.Epoch+1 {
-		h.t.Errorf("%s was active in epoch %d, and %s in %d", before.Active, before.Epoch, after.Active, after.Epoch)
+		h.t.Errorf("%s was active in epoch %d and %s in epoch %d, want one failover", before.Active, before.Epoch, after.Active, after.Epoch)
 	}
-	h.units(after)
+	h.checkUnits(after)
 	for node, words := range map[string]string{before.Active: "fenced", after.Active: "promoting"} {
-		said := h.script(node, "sudo journalctl -u understudy-handler-runner.service --since '10 min ago'")
-		if !strings.Contains(said, words) {
-			h.t.Errorf("the journal of %s does not tell that it was %s:\n%s", node, words, said)
+		output := h.script(node, "sudo journalctl -u understudy-handler-runner.service --since '10 min ago'")
+		if !strings.Contains(output, words) {
+			h.t.Errorf("the journal of %s does not mention %s:\n%s", node, words, output)
 		}
 	}
 }
@@ -73,8 +73,8 @@ func (h *testCluster) databaseDies(before rig.Status) {
 func (h *testCluster) powerCut(r *figures) func(rig.Status) {
 	return func(before rig.Status) {
 		must(h.t, h.ByName[before.Active].PowerCut(h.t.Context()))
-		h.takenOver(before)
-		h.back(r, before)
+		h.waitFailover(before)
+		h.bootFormerActive(r, before)
 	}
 }
 
@@ -82,12 +82,12 @@ func (h *testCluster) powerCut(r *figures) func(rig.Status) {
 func (h *testCluster) reboot(r *figures) func(rig.Status) {
 	return func(before rig.Status) {
 		must(h.t, h.ByName[before.Active].PowerOff(h.t.Context()))
-		h.takenOver(before)
-		said := h.script(before.Standbys()[0], "sudo understudy cluster events --json --since 2m")
-		if !strings.Contains(said, `"handover"`) {
-			h.t.Errorf("the shutdown was no hand-over: %s", said)
+		h.waitFailover(before)
+		output := h.script(before.Standbys()[0], "sudo understudy cluster events --json --since 2m")
+		if !strings.Contains(output, `"handover"`) {
+			h.t.Errorf("the shutdown caused no hand-over: %s", output)
 		}
-		h.back(r, before)
+		h.bootFormerActive(r, before)
 	}
 }
 
@@ -99,11 +99,11 @@ func (h *testCluster) blackout(rig.Status) {
 	for _, name := range docs.Members {
 		must(h.t, h.Boot(h.t.Context(), name))
 	}
-	h.units(h.healthy())
+	h.checkUnits(h.healthy())
 }
 
-// takenOver waits until another node is active.
-func (h *testCluster) takenOver(before rig.Status) {
+// waitFailover waits until another node is active.
+func (h *testCluster) waitFailover(before rig.Status) {
 	h.t.Helper()
 	h.waitFor("another node is active", func() error {
 		s, err := h.Status(h.t.Context(), before.Standbys()[0])
@@ -114,21 +114,21 @@ func (h *testCluster) takenOver(before rig.Status) {
 	})
 }
 
-// back boots the former active node. It must not accept writes, and must rejoin by itself.
-func (h *testCluster) back(r *figures, before rig.Status) {
+// bootFormerActive boots the former active node. It must not accept writes, and must rejoin by itself.
+func (h *testCluster) bootFormerActive(r *figures, before rig.Status) {
 	h.t.Helper()
 	began := time.Now()
 	must(h.t, h.Boot(h.t.Context(), before.Active))
 	after := h.healthyAfter(before)
 	r.add("power-on to rejoined", time.Since(began))
 	if after.Active == before.Active {
-		h.t.Errorf("%s is active again", before.Active)
+		h.t.Errorf("%s is active again, want it to rejoin as a standby", before.Active)
 	}
 	// PostgreSQL says "read-only connections" as a standby.
-	if said := h.script(before.Active, "sudo journalctl --boot --unit postgresql@15-main.service"); !strings.Contains(said, "ready to accept read-only connections") || strings.Contains(said, "ready to accept connections") {
-		h.t.Errorf("%s has not booted as a standby alone:\n%s", before.Active, said)
+	if output := h.script(before.Active, "sudo journalctl --boot --unit postgresql@15-main.service"); !strings.Contains(output, "ready to accept read-only connections") || strings.Contains(output, "ready to accept connections") {
+		h.t.Errorf("%s must boot as a standby and never accept writes:\n%s", before.Active, output)
 	}
-	h.units(after)
+	h.checkUnits(after)
 }
 
 // cutOff drops the active host's packets from or to the other members, until another node is
@@ -149,21 +149,21 @@ func (h *testCluster) cutOff(chains ...string) func(rig.Status) {
 		file := filepath.Join(h.Lab.Dir(), "cut.nft")
 		must(h.t, writeText(file, rules+"}\n"))
 		must(h.t, m.Network(h.t.Context(), "nft", "--file", file))
-		h.takenOver(before)
+		h.waitFailover(before)
 		must(h.t, m.Network(h.t.Context(), "nft", "delete", "table", "inet", "cut"))
 		h.healthyAfter(before)
 	}
 }
 
-// next is the version that the hosts are upgraded to.
-const next = "99.0.0"
+// nextVersion is the version that the hosts are upgraded to.
+const nextVersion = "99.0.0"
 
 // upgrade installs another version as the guides describe: the standbys one at a time, then a
 // hand-over, then the former active node. The cluster keeps working while the versions differ.
 func (h *testCluster) upgrade(before rig.Status) {
 	home := "/home/" + lab.Admin
 	const maker = "alpha"
-	h.script(maker, "cd understudy && make package VERSION="+next+" DIST="+home+"/next")
+	h.script(maker, "cd understudy && make package VERSION="+nextVersion+" DIST="+home+"/next")
 	deb := h.script(maker, "basename next/understudy_*.deb")
 	deb = strings.TrimSpace(deb)
 	epoch := before.Epoch
@@ -173,7 +173,7 @@ func (h *testCluster) upgrade(before rig.Status) {
 		}
 		h.t.Log(h.script(name, "sudo apt-get install --yes ./next/"+deb+" 2>&1"))
 		if s := h.healthy(); s.Epoch != epoch {
-			h.t.Errorf("the upgrade of %s was a failover: epoch %d, not %d", name, s.Epoch, epoch)
+			h.t.Errorf("the upgrade of %s caused a failover: epoch %d, want %d", name, s.Epoch, epoch)
 		}
 	}
 	for _, name := range before.Standbys() {
@@ -181,19 +181,19 @@ func (h *testCluster) upgrade(before rig.Status) {
 	}
 	mixed := h.script(maker, "sudo understudy cluster nodes list")
 	h.t.Log(mixed)
-	if strings.Count(mixed, next) != 2 {
-		h.t.Errorf("the list of nodes does not tell who was upgraded:\n%s", mixed)
+	if strings.Count(mixed, nextVersion) != 2 {
+		h.t.Errorf("nodes list does not show two upgraded nodes:\n%s", mixed)
 	}
 	h.script(before.Active, "sudo understudy cluster set-active "+before.Standbys()[0])
 	epoch = h.healthyAfter(before).Epoch
 	install(before.Active)
-	if all := h.script(maker, "sudo understudy cluster nodes list"); strings.Count(all, next) != 3 {
-		h.t.Errorf("not all were upgraded:\n%s", all)
+	if all := h.script(maker, "sudo understudy cluster nodes list"); strings.Count(all, nextVersion) != 3 {
+		h.t.Errorf("nodes list does not show three upgraded nodes:\n%s", all)
 	}
 }
 
-// nothingLost checks that every member has every acknowledged row.
-func (h *testCluster) nothingLost(j probe.Journal) {
+// checkNothingLost checks that every member has every acknowledged row.
+func (h *testCluster) checkNothingLost(j probe.Journal) {
 	h.t.Helper()
 	s := h.healthy()
 	for _, name := range docs.Members {

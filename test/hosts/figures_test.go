@@ -60,63 +60,63 @@ func (r *figures) outage(name string, happens func(before rig.Status)) {
 	began := time.Now()
 	happens(before)
 	r.h.healthy()
-	r.acknowledged()
+	r.waitForWrite()
 	r.add(name, r.w.Journal().Longest(began, time.Now()).Length())
 }
 
-// quiet is outage for a fault that must not change the active node.
-func (r *figures) quiet(name string, happens func()) {
+// outageWithoutFailover is outage for a fault that must not change the active node.
+func (r *figures) outageWithoutFailover(name string, happens func()) {
 	r.h.t.Helper()
 	r.outage(name, func(before rig.Status) {
 		happens()
 		if after := r.h.healthy(); after.Epoch != before.Epoch {
-			r.h.t.Errorf("%s: epoch %d, then %d", name, before.Epoch, after.Epoch)
+			r.h.t.Errorf("%s: the epoch changed from %d to %d, want no failover", name, before.Epoch, after.Epoch)
 		}
 	})
 }
 
-// acknowledged waits for the next acknowledged write.
-func (r *figures) acknowledged() {
+// waitForWrite waits for the next acknowledged write.
+func (r *figures) waitForWrite() {
 	r.h.t.Helper()
 	now := time.Now()
 	r.h.waitFor("a write is acknowledged", func() error {
 		if last := r.w.Last(); last.Sent.Before(now) {
-			return fmt.Errorf("the last was %d, sent at %s", last.ID, last.Sent.Format(time.StampMilli))
+			return fmt.Errorf("the last one was %d, sent at %s", last.ID, last.Sent.Format(time.StampMilli))
 		}
 		return nil
 	})
 }
 
-// restFor is how long the idle cluster is measured.
-const restFor = 20 * time.Second
+// idleFor is how long the idle cluster is measured.
+const idleFor = 20 * time.Second
 
-// rest measures the resource usage of a standby's daemons while no client writes.
-func (r *figures) rest() {
+// measureIdle measures the resource usage of a standby's daemons while no client writes.
+func (r *figures) measureIdle() {
 	r.h.t.Helper()
 	name := r.h.healthy().Standbys()[0]
-	const look = `for u in %s; do p=$(systemctl show --property=MainPID --value $u); echo $u $(awk '{print $14+$15}' /proc/$p/stat) $(sudo awk '/^Private/ {s+=$2} END {print s}' /proc/$p/smaps_rollup); done`
-	text := fmt.Sprintf(look, strings.Join(packaging.Daemons(), " "))
+	const sample = `for u in %s; do p=$(systemctl show --property=MainPID --value $u); echo $u $(awk '{print $14+$15}' /proc/$p/stat) $(sudo awk '/^Private/ {s+=$2} END {print s}' /proc/$p/smaps_rollup); done`
+	text := fmt.Sprintf(sample, strings.Join(packaging.Daemons(), " "))
 	before := r.h.script(name, text)
-	time.Sleep(restFor)
+	time.Sleep(idleFor)
 	after := r.h.script(name, text)
 	for i, unit := range packaging.Daemons() {
 		const ticks = 100 // per second, in /proc/PID/stat
 		was, _ := usage(r.h.t, unit, before, i)
 		is, kib := usage(r.h.t, unit, after, i)
-		r.costs = append(r.costs, cost{unit, (is - was) / ticks / restFor.Seconds() * 100, kib / 1024})
+		r.costs = append(r.costs, cost{unit, (is - was) / ticks / idleFor.Seconds() * 100, kib / 1024})
 	}
 }
 
 // usage parses one unit's line of a usage sample.
-func usage(t *testing.T, unit, look string, line int) (ticks, kib float64) {
+func usage(t *testing.T, unit, sample string, line int) (ticks, kib float64) {
 	t.Helper()
 	var of string
-	if lines := strings.Split(look, "\n"); line < len(lines) {
+	if lines := strings.Split(sample, "\n"); line < len(lines) {
 		if _, err := fmt.Sscan(lines[line], &of, &ticks, &kib); err == nil && of == unit && kib > 0 {
 			return ticks, kib
 		}
 	}
-	t.Fatalf("what %s costs: %q", unit, look)
+	t.Fatalf("cannot parse the resource usage of %s: %q", unit, sample)
 	return 0, 0
 }
 
@@ -131,13 +131,13 @@ func (r *figures) write() {
 		Target int64  `json:"target_ms,omitempty"`
 	}
 	j := r.w.Journal()
-	var said struct {
+	var output struct {
 		Version      string `json:"version"`
 		Rows         []row  `json:"figures"`
 		Costs        []cost `json:"at_rest"`
 		Acknowledged int    `json:"acknowledged"`
 	}
-	said.Version, said.Costs, said.Acknowledged = strings.TrimSpace(r.h.script("alpha", "understudy --version")), r.costs, len(j.Acks)
+	output.Version, output.Costs, output.Acknowledged = strings.TrimSpace(r.h.script("alpha", "understudy --version")), r.costs, len(j.Acks)
 	var text strings.Builder
 	fmt.Fprintf(&text, "longest time without an acknowledged write, through HAProxy on a machine of its own\n\n")
 	table := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
@@ -148,12 +148,12 @@ func (r *figures) write() {
 		if t := targets[name]; t > 0 {
 			target = fmt.Sprintf("%d ms", t.Milliseconds())
 		}
-		said.Rows = append(said.Rows, row{name, len(r.series[name]), s.Median.Milliseconds(), s.Max.Milliseconds(), targets[name].Milliseconds()})
+		output.Rows = append(output.Rows, row{name, len(r.series[name]), s.Median.Milliseconds(), s.Max.Milliseconds(), targets[name].Milliseconds()})
 		fmt.Fprintf(table, "%s\t%d\t%d ms\t%d ms\t%s\n", name, len(r.series[name]), s.Median.Milliseconds(), s.Max.Milliseconds(), target)
 	}
 	table.Flush()
 	fmt.Fprintf(&text, "\n%d writes acknowledged, %d indeterminate\n\n", len(j.Acks), len(j.Indeterminate))
-	fmt.Fprintln(table, "UNIT AT REST\tCPU\tMEMORY")
+	fmt.Fprintln(table, "IDLE UNIT\tCPU\tMEMORY")
 	for _, c := range r.costs {
 		fmt.Fprintf(table, "%s\t%.1f%%\t%.0f MiB\n", c.Unit, c.CPU, c.Private)
 	}
@@ -162,7 +162,7 @@ func (r *figures) write() {
 	if *report == "" {
 		return
 	}
-	data, err := json.MarshalIndent(said, "", "  ")
+	data, err := json.MarshalIndent(output, "", "  ")
 	must(r.h.t, err)
 	must(r.h.t, writeText(*report+".txt", text.String()))
 	must(r.h.t, writeText(*report+".json", string(data)+"\n"))

@@ -25,7 +25,7 @@ import (
 type Options struct {
 	Tree string // root of the source tree, after "make build"
 	Log  *slog.Logger
-	Say  func(format string, args ...any) // reports each step and the output of each block
+	Logf func(format string, args ...any) // reports each step and the output of each block
 }
 
 // Hosts is a set of lab machines on one bridge.
@@ -90,7 +90,7 @@ func (h *Hosts) Add(ctx context.Context, name string, number int) error {
 	if err != nil {
 		return err
 	}
-	h.opts.Say("booting %s (%s)", name, address)
+	h.opts.Logf("booting %s (%s)", name, address)
 	if h.ByName[name], err = h.Lab.Machine(ctx, name, address, h.mounts...); err != nil {
 		return err
 	}
@@ -140,10 +140,10 @@ func (h *Hosts) runBlock(ctx context.Context, b docs.Block) error {
 		on = docs.Members
 	}
 	for _, name := range on {
-		h.opts.Say("%s on %s:\n%s", b.Where, name, strings.TrimSpace(text))
+		h.opts.Logf("%s on %s:\n%s", b.Where, name, strings.TrimSpace(text))
 		began := time.Now()
 		out, err := h.Script(ctx, name, text)
-		h.opts.Say("%s(%.1f s)", out, time.Since(began).Seconds())
+		h.opts.Logf("%s(%.1f s)", out, time.Since(began).Seconds())
 		if err != nil {
 			return err
 		}
@@ -276,8 +276,8 @@ func (h *Hosts) Healthy(ctx context.Context, before rig.Status) (rig.Status, err
 		if len(s.Nodes) == 1 && s.Active != "" {
 			return nil // no standby can confirm its commits yet
 		}
-		if ailing := rig.Problems(s); len(ailing) > 0 || s.Epoch <= before.Epoch {
-			return fmt.Errorf("epoch %d: %v", s.Epoch, ailing)
+		if problems := rig.Problems(s); len(problems) > 0 || s.Epoch <= before.Epoch {
+			return fmt.Errorf("epoch %d: %v", s.Epoch, problems)
 		}
 		return nil
 	})

@@ -22,25 +22,25 @@ func TestHosts(t *testing.T) {
 	if h == nil {
 		return
 	}
-	h.readme()
+	h.followReadme()
 	rest, err := h.Install(ctx)
 	must(t, err)
-	h.adopted()
+	h.checkAdopted()
 	at := 0
 	for at < len(rest) && !strings.Contains(rest[at].Text, "nodes remove") {
 		at++
 	}
 	must(t, h.Run(ctx, rest[:at]))
-	h.leastPrivilege("beta")
-	h.superuser("beta")
+	h.checkLeastPrivilege("beta")
+	h.checkSuperuserConfined("beta")
 
-	h.faults()
+	h.injectFaults()
 	h.allGoDown()
 	if h.healthy().Active != "alpha" { // the guides assume this from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
 	}
 	must(t, h.Run(ctx, rest[at:]))
-	h.keepsNoKeys("gamma")
+	h.checkKeysDeleted("gamma")
 	h.tearDown()
 	if h.Ran < 15 {
 		t.Errorf("only %d blocks were run", h.Ran)
@@ -51,10 +51,10 @@ func TestHosts(t *testing.T) {
 // error gives the reason, and returns nil.
 func newHosts(t *testing.T) *testCluster {
 	t.Helper()
-	hosts, err := New(t.Context(), Options{Tree: "../..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Say: t.Logf})
+	hosts, err := New(t.Context(), Options{Tree: "../..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Logf: t.Logf})
 	if os.Geteuid() != 0 {
 		if !errors.Is(err, lab.ErrNeedsRoot) {
-			t.Errorf("raise hosts as an ordinary user: %v, want %v", err, lab.ErrNeedsRoot)
+			t.Errorf("New as an ordinary user: got %v, want %v", err, lab.ErrNeedsRoot)
 		}
 		return nil
 	}
@@ -103,8 +103,8 @@ func (h *testCluster) healthyAfter(before rig.Status) rig.Status {
 	return s
 }
 
-// readme follows the README on a fresh machine.
-func (h *testCluster) readme() {
+// followReadme follows the README on a fresh machine.
+func (h *testCluster) followReadme() {
 	h.t.Helper()
 	must(h.t, h.Add(h.t.Context(), "fresh", 9))
 	blocks, err := docs.ForHosts("../../README.md")
@@ -113,13 +113,13 @@ func (h *testCluster) readme() {
 	must(h.t, h.ByName["fresh"].PowerCut(h.t.Context()))
 }
 
-// adopted checks that every member has the first host's existing database, and that Debian's
+// checkAdopted checks that every member has the first host's existing database, and that Debian's
 // configuration of it is unchanged.
-func (h *testCluster) adopted() {
+func (h *testCluster) checkAdopted() {
 	h.t.Helper()
 	for _, name := range docs.Members {
 		if got := h.script(name, "cd /; sudo -u postgres psql --no-align --tuples-only --command='select what from before_understudy'"); got != "kept\n" {
-			h.t.Errorf("%s has %q of what was there before", name, got)
+			h.t.Errorf("%s has %q in the table from before understudy, want kept", name, got)
 		}
 	}
 	h.script("alpha", `cd /etc/postgresql/15/main
@@ -127,8 +127,8 @@ sudo grep --recursive --quiet understudy conf.d
 ! sudo grep --quiet understudy postgresql.conf pg_hba.conf pg_ident.conf`)
 }
 
-// leastPrivilege checks which users the daemons run as, and what those users are denied.
-func (h *testCluster) leastPrivilege(host string) {
+// checkLeastPrivilege checks which users the daemons run as, and what those users are denied.
+func (h *testCluster) checkLeastPrivilege(host string) {
 	h.t.Helper()
 	for daemon, user := range map[string]string{
 		"consul": "understudy-consul", "consul-watcher": "understudy", "check-runner": "understudy",
@@ -139,21 +139,21 @@ func (h *testCluster) leastPrivilege(host string) {
 		}
 	}
 	for what, c := range map[string]struct{ command, says string }{
-		"a unit of understudy.yaml":             {"sudo runuser -u understudy -- systemctl --no-ask-password start notes-web.service && echo done", "done"},
-		"another unit":                          {"sudo runuser -u understudy -- systemctl --no-ask-password restart dbus.service 2>&1 || true", "Access denied"},
-		"another verb":                          {"sudo runuser -u understudy -- systemctl --no-ask-password reload notes-web.service 2>&1 || true", "Access denied"},
-		"the unit files":                        {"sudo runuser -u understudy -- systemctl --no-ask-password enable notes-web.service 2>&1 || true", "Failed to enable unit"},
-		"the helper, by another of the group":   {"sudo runuser -u understudy-consul -- curl --silent --show-error --unix-socket /run/understudy/postgres-helper.sock http://x 2>&1 || true", "connect"},
-		"the CA's key, by another of the group": {"sudo runuser -u understudy-consul -- cat /etc/understudy/cluster-ssl/ca.key 2>&1 || true", "Permission denied"},
-		"the operator's token, by a daemon":     {"sudo runuser -u understudy -- cat /etc/understudy/operator.token 2>&1 || true", "Permission denied"},
-		"a daemon by hand, as the wrong user":   {"sudo runuser -u nobody -- /usr/lib/understudy/handler-runner 2>&1 || true", "permission denied"},
+		"a unit of understudy.yaml":                  {"sudo runuser -u understudy -- systemctl --no-ask-password start notes-web.service && echo done", "done"},
+		"another unit":                               {"sudo runuser -u understudy -- systemctl --no-ask-password restart dbus.service 2>&1 || true", "Access denied"},
+		"another verb":                               {"sudo runuser -u understudy -- systemctl --no-ask-password reload notes-web.service 2>&1 || true", "Access denied"},
+		"the unit files":                             {"sudo runuser -u understudy -- systemctl --no-ask-password enable notes-web.service 2>&1 || true", "Failed to enable unit"},
+		"the helper, as another user of the group":   {"sudo runuser -u understudy-consul -- curl --silent --show-error --unix-socket /run/understudy/postgres-helper.sock http://x 2>&1 || true", "connect"},
+		"the CA's key, as another user of the group": {"sudo runuser -u understudy-consul -- cat /etc/understudy/cluster-ssl/ca.key 2>&1 || true", "Permission denied"},
+		"the operator's token, by a daemon":          {"sudo runuser -u understudy -- cat /etc/understudy/operator.token 2>&1 || true", "Permission denied"},
+		"a daemon by hand, as the wrong user":        {"sudo runuser -u nobody -- /usr/lib/understudy/handler-runner 2>&1 || true", "permission denied"},
 	} {
 		if out := h.script(host, c.command); !strings.Contains(out, c.says) {
-			h.t.Errorf("%s: %q does not say %q", what, out, c.says)
+			h.t.Errorf("%s: got %q, want it to contain %q", what, out, c.says)
 		}
 	}
 	if out := h.script("alpha", "sudo journalctl --unit understudy-handler-runner EVENT=promoted --output json"); !strings.Contains(out, `"EPOCH":"1"`) || !strings.Contains(out, `"NODE":"alpha"`) {
-		h.t.Errorf("the journal's fields do not tell of the promotion: %s", out)
+		h.t.Errorf("the journal's promotion entry lacks EPOCH=1 or NODE=alpha: %s", out)
 	}
 }
 
@@ -169,18 +169,18 @@ func (h *testCluster) allGoDown() {
 	for _, name := range docs.Members {
 		must(h.t, h.Boot(ctx, name))
 	}
-	h.units(h.healthy())
+	h.checkUnits(h.healthy())
 }
 
-// units checks the state of the application's units, and that each database uses the drop-in.
-func (h *testCluster) units(s rig.Status) {
+// checkUnits checks the state of the application's units, and that each database uses the drop-in.
+func (h *testCluster) checkUnits(s rig.Status) {
 	h.t.Helper()
 	for _, n := range s.Nodes {
 		worker := "inactive"
 		if n.Name == s.Active {
 			worker = "active"
 		}
-		h.waitFor("the units of "+n.Name+" are as they should be", func() error {
+		h.waitFor("the units of "+n.Name+" are in the expected state", func() error {
 			got, err := h.Script(h.t.Context(), n.Name, "systemctl is-active postgresql@15-main notes-web notes-worker || true; systemctl show --property=Type --value postgresql@15-main")
 			if want := "active\nactive\n" + worker + "\nexec\n"; err == nil && got != want {
 				err = fmt.Errorf("%q, want %q", got, want)

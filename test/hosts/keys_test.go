@@ -5,9 +5,9 @@ import (
 	"strings"
 )
 
-// superuser attacks a manager as a database superuser, who can read files and run programs as the
+// checkSuperuserConfined attacks a manager as a database superuser, who can read files and run programs as the
 // user postgres.
-func (h *testCluster) superuser(host string) {
+func (h *testCluster) checkSuperuserConfined(host string) {
 	h.t.Helper()
 	sql := func(query string) string {
 		return `sudo -u postgres psql --no-align --tuples-only --command="` + query + `"`
@@ -18,7 +18,7 @@ func (h *testCluster) superuser(host string) {
 		"select pg_ls_dir('/var/lib/understudy/consul')",
 	} {
 		if out := h.script(host, "cd /; "+sql(query)+" 2>&1 || true"); !strings.Contains(out, "Permission denied") {
-			h.t.Errorf("a superuser may %s", query)
+			h.t.Errorf("a superuser was allowed to run %s", query)
 		}
 	}
 	// postgres-helper runs as the same user, so its groups are within reach too.
@@ -29,7 +29,7 @@ test -z "$(grep ^Groups: /proc/$pid/status | grep --word-regexp "$(id --group un
 `+sql("select pg_read_file(current_setting('ssl_cert_file')) || pg_read_file(current_setting('ssl_key_file'))")+` >$pair
 curl --silent --show-error --insecure --cert $pair https://`+network+`1:8009/api/v1/node; rm $pair`)
 	if !strings.Contains(out, "a certificate of a member is needed") {
-		h.t.Errorf("the API answers PostgreSQL's key with %s", out)
+		h.t.Errorf("the API must reject PostgreSQL's key, but answered %s", out)
 	}
 
 	// The daemons can still read what that user exports.
@@ -38,15 +38,15 @@ sudo -u postgres sh -c "umask 027; mkdir $export; echo rows >$export/file"
 sudo -u understudy cat $export/file; sudo rm -r $export`)
 }
 
-// keepsNoKeys checks that a removed manager has deleted the secrets of the cluster, and that its
+// checkKeysDeleted checks that a removed manager has deleted the secrets of the cluster, and that its
 // handler-runner starts without them.
-func (h *testCluster) keepsNoKeys(host string) {
+func (h *testCluster) checkKeysDeleted(host string) {
 	h.t.Helper()
 	h.waitFor(host+" has deleted its keys", func() error {
 		left, err := h.Script(h.t.Context(), host, `sudo find /etc/understudy/cluster-ssl /var/lib/understudy/consul -mindepth 1
 sudo find /var/lib/understudy /etc/postgresql -name consul.json -o -name postgres.pem`)
 		if err == nil && left != "" {
-			err = fmt.Errorf("it keeps %s", left)
+			err = fmt.Errorf("it still has %s", left)
 		}
 		return err
 	})

@@ -150,7 +150,7 @@ func (r *trial) cutActiveHost() {
 	unsent := r.createUnsentFiles(before.Active)
 	cut := time.Now()
 	must(r.t, r.ByName[before.Active].PowerCut(ctx))
-	r.takenOver(before)
+	r.waitFailover(before)
 	warning := before.Active + " may be missing"
 	r.waitForFilesEvent(survivor, cut, warning)
 	r.waitFor("files status warns of missing files", func() error {
@@ -183,7 +183,7 @@ func (r *trial) createUnsentFiles(active string) []upload {
 func (r *trial) rebootActiveHost() {
 	before := r.healthy()
 	must(r.t, r.ByName[before.Active].PowerOff(r.t.Context()))
-	r.takenOver(before)
+	r.waitFailover(before)
 	r.waitForIssues(3)
 	r.lookUp(r.client.acknowledged()[r.checked:])
 	must(r.t, r.Boot(r.t.Context(), before.Active))
@@ -225,7 +225,7 @@ func (r *trial) restoreDump() {
 	for _, name := range docs.Members {
 		r.waitFor("the deleted attachment is gone from "+name, func() error {
 			if r.checkDisk(name, deleted) == nil {
-				return errors.New("it is still there")
+				return errors.New("the file still exists")
 			}
 			return nil
 		})

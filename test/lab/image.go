@@ -25,8 +25,8 @@ const Admin = "admin"
 // imageTimeout limits an image build, which mostly downloads.
 const imageTimeout = 10 * time.Minute
 
-// imageKept is how long an image of another version is kept after its last use.
-const imageKept = 7 * 24 * time.Hour
+// imageRetention is how long an image of another version is kept after its last use.
+const imageRetention = 7 * 24 * time.Hour
 
 // included lists the packages of a Debian 12 with systemd, and the README's prerequisites except
 // Go.
@@ -44,7 +44,7 @@ func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err 
 	if err := os.MkdirAll(Cache, 0o755); err != nil {
 		return "", nil, fmt.Errorf("make image: %w", err)
 	}
-	done, err := locked(ctx, filepath.Join(Cache, "lock"))
+	done, err := lockFile(ctx, filepath.Join(Cache, "lock"))
 	if err != nil {
 		return "", nil, fmt.Errorf("make image: %w", err)
 	}
@@ -54,8 +54,8 @@ func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err 
 		ctx, cancel := context.WithTimeout(ctx, imageTimeout)
 		defer cancel()
 		began := time.Now()
-		log.Info("making the image, once", "dir", dir)
-		if err := errors.Join(sweep(ctx, filepath.Join(Cache, "image-*"), imageKept), os.RemoveAll(dir+".new")); err != nil {
+		log.Info("building the image, once", "dir", dir)
+		if err := errors.Join(sweep(ctx, filepath.Join(Cache, "image-*"), imageRetention), os.RemoveAll(dir+".new")); err != nil {
 			return "", nil, fmt.Errorf("make image: %w", err)
 		}
 		if err := makeImage(ctx, dir+".new"); err != nil {
@@ -64,9 +64,9 @@ func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err 
 		if err := os.Rename(dir+".new", dir); err != nil {
 			return "", nil, fmt.Errorf("make image: %w", err)
 		}
-		log.Info("made the image", "seconds", int(time.Since(began).Seconds()))
+		log.Info("built the image", "seconds", int(time.Since(began).Seconds()))
 	}
-	if free, err = inUse(dir); err != nil {
+	if free, err = markInUse(dir); err != nil {
 		return "", nil, fmt.Errorf("make image: %w", err)
 	}
 	now := time.Now()

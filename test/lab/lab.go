@@ -40,18 +40,18 @@ type Lab struct {
 // The error wraps ErrNeedsRoot for an ordinary user. The caller must call Close.
 func New(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, error) {
 	if os.Geteuid() != 0 {
-		return nil, fmt.Errorf("raise lab: %w", ErrNeedsRoot)
+		return nil, fmt.Errorf("create lab: %w", ErrNeedsRoot)
 	}
 	image, free, err := Image(ctx, log)
 	if err != nil {
-		return nil, fmt.Errorf("raise lab: %w", err)
+		return nil, fmt.Errorf("create lab: %w", err)
 	}
 	l := &Lab{image: image, prefix: gateway, free: []func(){free}}
 	if err := l.makeDir(ctx); err != nil {
-		return nil, fmt.Errorf("raise lab: %w", errors.Join(err, l.Close()))
+		return nil, fmt.Errorf("create lab: %w", errors.Join(err, l.Close()))
 	}
 	if err := l.startKeeper(ctx); err != nil {
-		return nil, fmt.Errorf("raise lab: %w", errors.Join(err, l.Close()))
+		return nil, fmt.Errorf("create lab: %w", errors.Join(err, l.Close()))
 	}
 	for _, argv := range [][]string{
 		{"mount", "-t", "tmpfs", "tmpfs", "/run"},
@@ -61,7 +61,7 @@ func New(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, err
 		{"ip", "link", "set", bridge, "up"},
 	} {
 		if _, err := run(ctx, strings.Join(argv, " "), l.inside(argv...)...); err != nil {
-			return nil, fmt.Errorf("raise lab: %w", errors.Join(err, l.Close()))
+			return nil, fmt.Errorf("create lab: %w", errors.Join(err, l.Close()))
 		}
 	}
 	return l, nil
@@ -76,7 +76,7 @@ const diskPattern = "understudy-lab-*"
 
 // makeDir creates the folder for the disks, and deletes those of labs whose process was killed.
 func (l *Lab) makeDir(ctx context.Context) error {
-	done, err := locked(ctx, filepath.Join(Cache, "lock"))
+	done, err := lockFile(ctx, filepath.Join(Cache, "lock"))
 	if err != nil {
 		return err
 	}
@@ -89,7 +89,7 @@ func (l *Lab) makeDir(ctx context.Context) error {
 	if l.dir, err = os.MkdirTemp("", diskPattern); err != nil {
 		return err
 	}
-	free, err := inUse(l.dir)
+	free, err := markInUse(l.dir)
 	if err != nil {
 		return err
 	}
@@ -122,7 +122,7 @@ func (l *Lab) startKeeper(ctx context.Context) error {
 	if _, err := bufio.NewReader(stdout).ReadString('\n'); err != nil {
 		return fmt.Errorf("make namespaces: %w", err)
 	}
-	return retry(ctx, "the namespaces are there", func() error {
+	return retry(ctx, "the namespaces exist", func() error {
 		l.init, err = onlyChild(l.keeper.Process.Pid)
 		return err
 	})

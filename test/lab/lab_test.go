@@ -25,7 +25,7 @@ func newLab(t *testing.T) *Lab {
 	l, err := New(t.Context(), gateway, slog.New(slog.NewTextHandler(t.Output(), nil)))
 	if os.Geteuid() != 0 {
 		if !errors.Is(err, ErrNeedsRoot) {
-			t.Errorf("raise as an ordinary user: %v, want %v", err, ErrNeedsRoot)
+			t.Errorf("New as an ordinary user: got %v, want %v", err, ErrNeedsRoot)
 		}
 		return nil
 	}
@@ -65,11 +65,11 @@ func TestMachines(t *testing.T) {
 	if l == nil {
 		return
 	}
-	lent := t.TempDir()
-	if err := os.WriteFile(filepath.Join(lent, "word"), []byte("lent"), 0o644); err != nil {
+	shared := t.TempDir()
+	if err := os.WriteFile(filepath.Join(shared, "word"), []byte("shared"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	a, err := l.Machine(t.Context(), "a", netip.MustParseAddr("10.77.9.1"), Mount{Host: lent, Inside: "/srv/lent"}, Mount{Host: lent, Inside: "/srv/over", Over: true})
+	a, err := l.Machine(t.Context(), "a", netip.MustParseAddr("10.77.9.1"), Mount{Host: shared, Inside: "/srv/shared"}, Mount{Host: shared, Inside: "/srv/over", Over: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,7 +80,7 @@ func TestMachines(t *testing.T) {
 	boot(t, a)
 	boot(t, b)
 	if name := do(t, a, Admin, "hostname"); name != "a\n" {
-		t.Errorf("the host name of a is %q", name)
+		t.Errorf("the host name is %q, want a", name)
 	}
 	do(t, a, Admin, "sudo", "systemctl", "--quiet", "is-active", "dbus.service", "systemd-journald.service")
 	// The bridge carries packets from one to the other.
@@ -90,19 +90,19 @@ func TestMachines(t *testing.T) {
 	}
 	cutOff(t, l, b)
 	checkShell(t, a)
-	if out, err := a.Run(t.Context(), "root", "touch", "/srv/lent/mine"); err == nil {
-		t.Errorf("a machine has written to what was lent: %s", out)
+	if out, err := a.Run(t.Context(), "root", "touch", "/srv/shared/mine"); err == nil {
+		t.Errorf("a machine wrote to a read-only mount: %s", out)
 	}
-	do(t, a, Admin, "bash", "-c", "test $(cat /srv/over/word) = lent && echo changed >/srv/over/word2")
-	if _, err := os.Stat(filepath.Join(lent, "word2")); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("a machine has written through a layer: %v", err)
+	do(t, a, Admin, "bash", "-c", "test $(cat /srv/over/word) = shared && echo changed >/srv/over/word2")
+	if _, err := os.Stat(filepath.Join(shared, "word2")); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("a write to an overlay reached this host: %v", err)
 	}
 	do(t, a, Admin, "sudo", "touch", "/etc/kept")
 	if err := a.PowerOff(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := a.Run(t.Context(), "root", "true"); !errors.Is(err, ErrOff) {
-		t.Errorf("a command on a machine that is off: %v", err)
+		t.Errorf("Run on a machine that is off: got %v, want ErrOff", err)
 	}
 	boot(t, a)
 	do(t, a, Admin, "sudo", "mv", "/etc/kept", "/etc/kept2")
@@ -128,7 +128,7 @@ func cutOff(t *testing.T, l *Lab, b *Machine) {
 		defer conn.Close()
 		word, err := io.ReadAll(conn)
 		if string(word) != "hello\n" {
-			t.Errorf("b greets with %q, %v", word, err)
+			t.Errorf("b answered %q, %v; want hello", word, err)
 		}
 		return nil
 	}
@@ -144,7 +144,7 @@ func cutOff(t *testing.T, l *Lab, b *Machine) {
 	}
 	var late net.Error
 	if err := greeted(); !errors.As(err, &late) || !late.Timeout() {
-		t.Errorf("a client of a host that hears nobody: %v", err)
+		t.Errorf("connecting to a host that drops all packets: got %v, want a timeout", err)
 	}
 	if err := b.Network(t.Context(), "nft", "delete", "table", "inet", "cut"); err != nil {
 		t.Error(err)
@@ -175,22 +175,22 @@ func TestKilledOwner(t *testing.T) {
 	if err := owner.Start(); err != nil {
 		t.Fatal(err)
 	}
-	var said strings.Builder
+	var output strings.Builder
 	buffer := make([]byte, 4096)
-	for !strings.Contains(said.String(), "end of line") {
+	for !strings.Contains(output.String(), "end of line") {
 		n, err := stdout.Read(buffer)
-		said.Write(buffer[:n])
+		output.Write(buffer[:n])
 		if err != nil {
-			t.Fatalf("%v: %s", err, said.String())
+			t.Fatalf("%v: %s", err, output.String())
 		}
 	}
 	_ = owner.Process.Kill()
 	_ = owner.Wait()
-	_, list, _ := strings.Cut(said.String(), "left ")
+	_, list, _ := strings.Cut(output.String(), "left ")
 	list, _, _ = strings.Cut(list, " end of line")
 	left := strings.Fields(list)
 	if len(left) < 2 {
-		t.Fatalf("the owner has said %q", said.String())
+		t.Fatalf("unexpected output of the lab's owner: %q", output.String())
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -202,7 +202,7 @@ func TestKilledOwner(t *testing.T) {
 	newLab(t) // the next lab cleans up
 	for _, dir := range left {
 		if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
-			t.Errorf("%s is left: %v", dir, err)
+			t.Errorf("%s still exists: %v", dir, err)
 		}
 	}
 }

@@ -27,7 +27,7 @@ rm -f root/etc/resolv.conf`
 // AddLayer extends the image of all machines that are added later. The script runs inside the
 // image, as root and with this host's network. Its result is cached like the image.
 func (l *Lab) AddLayer(ctx context.Context, script string, log *slog.Logger) error {
-	done, err := locked(ctx, filepath.Join(Cache, "lock"))
+	done, err := lockFile(ctx, filepath.Join(Cache, "lock"))
 	if err != nil {
 		return fmt.Errorf("add layer: %w", err)
 	}
@@ -36,13 +36,13 @@ func (l *Lab) AddLayer(ctx context.Context, script string, log *slog.Logger) err
 	dir := filepath.Join(Cache, fmt.Sprintf("layer-%x", sum[:6]))
 	if _, err := os.Stat(dir); err != nil {
 		began := time.Now()
-		log.Info("making a layer of the image, once", "dir", dir)
+		log.Info("building a layer of the image, once", "dir", dir)
 		if err := makeLayer(ctx, l.image, dir, script); err != nil {
 			return fmt.Errorf("add layer: %w", err)
 		}
-		log.Info("made the layer", "seconds", int(time.Since(began).Seconds()))
+		log.Info("built the layer", "seconds", int(time.Since(began).Seconds()))
 	}
-	free, err := inUse(dir)
+	free, err := markInUse(dir)
 	if err != nil {
 		return fmt.Errorf("add layer: %w", err)
 	}
@@ -56,7 +56,7 @@ func makeLayer(ctx context.Context, image, dir, script string) error {
 	ctx, cancel := context.WithTimeout(ctx, imageTimeout)
 	defer cancel()
 	unfinished := dir + ".new"
-	if err := errors.Join(sweep(ctx, filepath.Join(Cache, "layer-*"), imageKept), os.RemoveAll(unfinished), os.Mkdir(unfinished, 0o755)); err != nil {
+	if err := errors.Join(sweep(ctx, filepath.Join(Cache, "layer-*"), imageRetention), os.RemoveAll(unfinished), os.Mkdir(unfinished, 0o755)); err != nil {
 		return err
 	}
 	if _, err := run(ctx, "run the script", "unshare", "--mount", "--pid", "--fork", "--kill-child",

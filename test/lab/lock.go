@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// locked waits for an exclusive lock on a file. The lock is released when its process exits.
-func locked(ctx context.Context, file string) (free func(), err error) {
+// lockFile waits for an exclusive lock on a file. The lock is released when its process exits.
+func lockFile(ctx context.Context, file string) (free func(), err error) {
 	f, err := os.OpenFile(file, os.O_CREATE|os.O_RDWR, 0o644)
 	if err != nil {
 		return nil, err
@@ -25,8 +25,8 @@ func locked(ctx context.Context, file string) (free func(), err error) {
 	return func() { _ = f.Close() }, nil
 }
 
-// inUse takes a shared lock on a folder, until free is called or this process exits.
-func inUse(dir string) (free func(), err error) {
+// markInUse takes a shared lock on a folder, until free is called or this process exits.
+func markInUse(dir string) (free func(), err error) {
 	f, err := os.Open(dir)
 	if err != nil {
 		return nil, err

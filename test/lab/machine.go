@@ -110,8 +110,8 @@ func (m *Machine) Boot(ctx context.Context) error {
 		close(exited)
 	}(m.nspawn, m.exited)
 	if err := retry(ctx, "systemd is up", func() error { return m.up(ctx) }); err != nil {
-		said, _ := os.ReadFile(console.Name())
-		return fmt.Errorf("boot %s: %w: the console says: %s", m.Name, err, said)
+		output, _ := os.ReadFile(console.Name())
+		return fmt.Errorf("boot %s: %w: the console says: %s", m.Name, err, output)
 	}
 	return nil
 }

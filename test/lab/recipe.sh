@@ -4,7 +4,7 @@ set -euo pipefail
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
 mount -t proc proc /proc
 
-# Consul, nfpm and golangci-lint are lent by the host that the machine runs on, and Go too.
+# Consul, nfpm and golangci-lint are mounted from the host that runs the machine, and so is Go.
 install -d bin
 printf '#!/bin/sh\n' | tee bin/consul bin/golangci-lint >bin/nfpm
 chmod +x bin/*

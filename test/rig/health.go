@@ -89,7 +89,7 @@ func Problems(s Status) []string {
 // Status returns the cluster's status from the first node that answers.
 func (r *Rig) Status(ctx context.Context) (Status, error) {
 	var s Status
-	err := r.ask(ctx, &s, "cluster", "status", "--json")
+	err := r.queryJSON(ctx, &s, "cluster", "status", "--json")
 	return s, err
 }
 
@@ -99,26 +99,26 @@ const pollInterval = 300 * time.Millisecond
 // WaitHealthy waits until the cluster is healthy in an epoch after the given one. The error
 // describes the last problems seen.
 func (r *Rig) WaitHealthy(ctx context.Context, after cluster.Epoch) (Status, error) {
-	wrong := errors.New("no node has answered yet")
+	lastErr := errors.New("no node has answered yet")
 	for {
 		s, err := r.Status(ctx)
 		if err == nil {
-			ailments := Problems(s)
+			problems := Problems(s)
 			if s.Epoch <= after {
-				ailments = append(ailments, fmt.Sprintf("the epoch is still %d", s.Epoch))
+				problems = append(problems, fmt.Sprintf("the epoch is still %d", s.Epoch))
 			}
-			if len(ailments) == 0 {
+			if len(problems) == 0 {
 				return s, nil
 			}
-			err = errors.New(strings.Join(ailments, "; "))
+			err = errors.New(strings.Join(problems, "; "))
 		}
 		// Ignore an attempt that ctx has interrupted.
 		if ctx.Err() == nil {
-			wrong = err
+			lastErr = err
 		}
 		select {
 		case <-ctx.Done():
-			return s, fmt.Errorf("the cluster did not become healthy: %w: %w", ctx.Err(), wrong)
+			return s, fmt.Errorf("the cluster did not become healthy: %w: %w", ctx.Err(), lastErr)
 		case <-time.After(pollInterval):
 		}
 	}

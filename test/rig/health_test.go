@@ -33,20 +33,20 @@ func TestProblems(t *testing.T) {
 		"a runner is down":           {func(s *Status) { s.Nodes = append(s.Nodes, runner()); s.Nodes[3].State = "offline" }, []string{"r is offline"}},
 		"a runner's check fails":     {func(s *Status) { s.Nodes = append(s.Nodes, runner()); s.Nodes[3].Checks["files"] = "FAIL" }, []string{"files of r is FAIL"}},
 		"healthy":                    {func(*Status) {}, nil},
-		"nobody is active":           {func(s *Status) { s.Active = "" }, []string{"no node is active"}},
+		"no node is active":          {func(s *Status) { s.Active = "" }, []string{"no node is active"}},
 		"one is down":                {func(s *Status) { s.Nodes[0].State = "offline" }, []string{"a is offline"}},
 		"two are active":             {func(s *Status) { s.Nodes[2].State = "active" }, []string{"c is active"}},
 		"one is on an old timeline":  {func(s *Status) { s.Nodes[0].Timeline = 2 }, []string{"a is on timeline 2, not 3"}},
 		"one does not stream":        {func(s *Status) { s.Nodes[0].LagBytes = nil }, []string{"a does not stream"}},
 		"a check fails":              {func(s *Status) { s.Nodes[1].Checks["files"] = "FAIL" }, []string{"files of b is FAIL"}},
 		"one is not in the sync set": {func(s *Status) { s.Sync.Members = []string{"a"} }, []string{"the sync set is 1 of [a]"}},
-		"nobody must confirm":        {func(s *Status) { s.Sync.K = 0 }, []string{"the sync set is 0 of [a c]"}},
+		"no standby has to confirm":  {func(s *Status) { s.Sync.K = 0 }, []string{"the sync set is 0 of [a c]"}},
 		"the sync set is an old one": {func(s *Status) { s.Sync.Epoch = 3 }, []string{"the sync set is of epoch 3"}},
 	} {
 		s := healthyTrio()
 		c.change(&s)
 		if got := Problems(s); !slices.Equal(got, c.want) {
-			t.Errorf("%s: %q, not %q", name, got, c.want)
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
 	}
 }

@@ -62,8 +62,8 @@ func (r *Rig) Targets() []probe.Target {
 	return targets
 }
 
-// Sides returns the target of one node, and those of the others.
-func (r *Rig) Sides(node string) (one probe.Target, others []probe.Target) {
+// SplitTargets returns the target of one node, and those of the others.
+func (r *Rig) SplitTargets(node string) (one probe.Target, others []probe.Target) {
 	for _, t := range r.Targets() {
 		if t.Node == node {
 			one = t
@@ -95,15 +95,15 @@ func (r *Rig) OnAll(do func(n dev.NodeInfo) error) error {
 	return errors.Join(failed...)
 }
 
-// askTimeout limits a command on one node.
-const askTimeout = 5 * time.Second
+// commandTimeout limits a command on one node.
+const commandTimeout = 5 * time.Second
 
-// ask runs a command on each node in turn until one prints JSON, and decodes that. It ignores the
+// queryJSON runs a command on each node in turn until one prints JSON, and decodes that. It ignores the
 // exit code.
-func (r *Rig) ask(ctx context.Context, v any, args ...string) error {
+func (r *Rig) queryJSON(ctx context.Context, v any, args ...string) error {
 	var failed []error
 	for _, n := range r.Nodes {
-		try, cancel := context.WithTimeout(ctx, askTimeout)
+		try, cancel := context.WithTimeout(ctx, commandTimeout)
 		out, err := r.Run(try, n, args...)
 		cancel()
 		if json.Unmarshal(out, v) == nil {
@@ -119,11 +119,11 @@ func (r *Rig) Run(ctx context.Context, n dev.NodeInfo, args ...string) ([]byte, 
 	command := exec.CommandContext(ctx, r.command, append([]string{"--root", n.Root}, args...)...)
 	command.Cancel = func() error { return command.Process.Signal(syscall.SIGINT) }
 	command.WaitDelay = time.Second
-	var problem bytes.Buffer
-	command.Stderr = &problem
+	var stderr bytes.Buffer
+	command.Stderr = &stderr
 	out, err := command.Output()
 	if err != nil {
-		err = fmt.Errorf("on %s, understudy %s: %w: %s", n.Name, strings.Join(args, " "), err, strings.TrimSpace(problem.String()))
+		err = fmt.Errorf("on %s, understudy %s: %w: %s", n.Name, strings.Join(args, " "), err, strings.TrimSpace(stderr.String()))
 	}
 	return out, err
 }
@@ -131,7 +131,7 @@ func (r *Rig) Run(ctx context.Context, n dev.NodeInfo, args ...string) ([]byte, 
 // Events returns the history from since on, oldest first.
 func (r *Rig) Events(ctx context.Context, since time.Time) ([]cluster.Event, error) {
 	var events []cluster.Event
-	err := r.ask(ctx, &events, "cluster", "events", "--json", "--since", (time.Since(since) + time.Second).String())
+	err := r.queryJSON(ctx, &events, "cluster", "events", "--json", "--since", (time.Since(since) + time.Second).String())
 	return events, err
 }
 
@@ -157,7 +157,7 @@ func (r *Rig) SetOption(ctx context.Context, on, option string) error {
 
 // RaftLeader returns the node that runs Consul's leader.
 func (r *Rig) RaftLeader(ctx context.Context) (string, error) {
-	failed := []error{errors.New("ask for Consul's leader: there is none")}
+	failed := []error{errors.New("Consul has no leader")}
 	for _, n := range r.Nodes {
 		leader, ok, err := raftLeader(ctx, n.Root)
 		if ok {
@@ -169,7 +169,7 @@ func (r *Rig) RaftLeader(ctx context.Context) (string, error) {
 }
 
 func raftLeader(ctx context.Context, root string) (name string, ok bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	host, err := node.OpenQuiet(root)
 	if err != nil {

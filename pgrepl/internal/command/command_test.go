@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-func self(t *testing.T) Runner {
+func currentUser(t *testing.T) Runner {
 	t.Helper()
 	u, err := user.Current()
 	if err != nil {
@@ -28,7 +28,7 @@ func self(t *testing.T) Runner {
 
 func TestLinesAreSplitAtCarriageReturns(t *testing.T) {
 	var lines []string
-	out, err := self(t).Run(t.Context(), Op{Label: "print", Argv: []string{"/bin/sh", "-c", `cat; printf ' 1%%\r 50%%\r100%%\nlast' >&2`},
+	out, err := currentUser(t).Run(t.Context(), Op{Label: "print", Argv: []string{"/bin/sh", "-c", `cat; printf ' 1%%\r 50%%\r100%%\nlast' >&2`},
 		Stdin: "input", Line: func(l string) { lines = append(lines, l) }})
 	if err != nil || out != "input" {
 		t.Errorf("%q %v", out, err)
@@ -38,8 +38,8 @@ func TestLinesAreSplitAtCarriageReturns(t *testing.T) {
 	}
 }
 
-func TestFailureSaysWhatTheProgramSaid(t *testing.T) {
-	_, err := self(t).Run(t.Context(), Op{Label: "try", Argv: []string{"/bin/sh", "-c", "echo no luck >&2; exit 3"}})
+func TestErrorIncludesOutput(t *testing.T) {
+	_, err := currentUser(t).Run(t.Context(), Op{Label: "try", Argv: []string{"/bin/sh", "-c", "echo no luck >&2; exit 3"}})
 	if err == nil || err.Error() != "try: exit status 3: no luck" {
 		t.Errorf("%v", err)
 	}
@@ -50,7 +50,7 @@ func TestCancelEndsTheWholeGroup(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var child int
-	_, err := self(t).Run(ctx, Op{Label: "wait", Argv: []string{"/bin/sh", "-c", "sleep 1000 & echo $! >&2; wait"},
+	_, err := currentUser(t).Run(ctx, Op{Label: "wait", Argv: []string{"/bin/sh", "-c", "sleep 1000 & echo $! >&2; wait"},
 		Line: func(l string) { child, _ = strconv.Atoi(l); cancel() }})
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("%v", err)
@@ -58,7 +58,7 @@ func TestCancelEndsTheWholeGroup(t *testing.T) {
 	deadline := time.Now().Add(10 * time.Second)
 	for alive(child) {
 		if time.Now().After(deadline) {
-			t.Fatalf("child %d lives", child)
+			t.Fatalf("child %d still runs", child)
 		}
 		time.Sleep(time.Millisecond)
 	}
@@ -71,7 +71,7 @@ func alive(pid int) bool {
 
 func TestUnknownUser(t *testing.T) {
 	if _, err := As("no such user"); err == nil {
-		t.Error("an unknown user is taken")
+		t.Error("As accepted an unknown user")
 	}
 }
 

@@ -69,7 +69,7 @@ func play(ctx context.Context) (err error) {
 	go every(setup, 10*time.Second, func() { fmt.Printf("still setting up (%.0f s)\n", time.Since(began).Seconds()) })
 	h, err := hosts.New(ctx, hosts.Options{
 		Tree: ".", Log: slog.New(slog.NewTextHandler(os.Stderr, nil)),
-		Say: func(format string, args ...any) { fmt.Printf(format+"\n", args...) },
+		Logf: func(format string, args ...any) { fmt.Printf(format+"\n", args...) },
 	})
 	if err != nil {
 		return err

@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
-// wroteApart is like newRivals, but the loser has written a row. It also returns the export
-// request.
+// wroteApart is like newDiverged, but the loser has written a row. It also returns the
+// export request.
 func wroteApart(t *testing.T, base string) (loser, winner *node, fork wal.Position, r pgrepl.ExportRequest) {
 	t.Helper()
 	loser, winner, fork = newRivals(t, base)
@@ -33,19 +33,19 @@ func TestSetAside(t *testing.T) {
 	must(t, os.Rename(filepath.Join(wrote, "pg_xact"), filepath.Join(wrote, "pg_xact.gone")))
 	_, why := loser.Divergence.Export(ctx, r)
 	if why == nil {
-		t.Fatal("a server that does not start was exported")
+		t.Fatal("Export succeeded although the server cannot start")
 	}
 	first, err := loser.Divergence.SetAside(ctx, r, why)
 	must(t, err)
 	again, err := loser.Divergence.SetAside(ctx, r, why)
 	if err != nil || !reflect.DeepEqual(first, again) {
-		t.Errorf("once more: %+v, %v", again, err)
+		t.Errorf("a second SetAside returned %+v, %v; want the same record", again, err)
 	}
 	if first.Complete || first.Node != "node-a" || first.Timeline != fork.Timeline-1 || len(first.Missing) != 1 || !strings.Contains(first.Missing[0], "the server ended") {
-		t.Errorf("the record is %+v", first)
+		t.Errorf("got the record %+v, want an incomplete export that names the failure", first)
 	}
 	if _, err := os.Stat(first.Physical); err == nil || !loser.Data.Complete() {
-		t.Error("the directory is not in its place any more")
+		t.Error("SetAside moved the data directory before the clone")
 	}
 	for range 4 {
 		must(t, loser.Copier.Clone(ctx, winner.upstream(), nil))
@@ -55,11 +55,11 @@ func TestSetAside(t *testing.T) {
 	}
 	list, err := divergence.List(r.Dir)
 	if err != nil || len(list) != 1 || !reflect.DeepEqual(list[0], first) {
-		t.Errorf("the list is %+v, %v", list, err)
+		t.Errorf("List returned %+v, %v; want only the first record", list, err)
 	}
 	old, err := filepath.Glob(wrote + ".old-*")
 	if err != nil || len(old) != 2 {
-		t.Errorf("earlier directories: %v, %v", old, err)
+		t.Errorf("got the old directories %v, %v; want two", old, err)
 	}
 	loser.boot(t)
 	loser.awaitStreaming(t)
@@ -73,7 +73,7 @@ func TestExportOfUnrelatedTimeline(t *testing.T) {
 	loser.Stop(t)
 	r.Wrote = []wal.Timeline{fork.Timeline - 1, 9}
 	if _, err := loser.Divergence.Export(ctx, r); err == nil || !strings.Contains(err.Error(), "timeline 9") {
-		t.Errorf("exported: %v", err)
+		t.Errorf("Export: got %v, want an error about timeline 9", err)
 	}
 	r.Wrote = r.Wrote[:1]
 	sum, err := loser.Divergence.Export(ctx, r)
@@ -82,6 +82,6 @@ func TestExportOfUnrelatedTimeline(t *testing.T) {
 	}
 	_, err = loser.Divergence.SetAside(ctx, pgrepl.ExportRequest{Dir: filepath.Join(r.Dir, sum.ID, "changes.jsonl")}, errors.New("no reason"))
 	if err == nil {
-		t.Error("a record was made in a file")
+		t.Error("SetAside succeeded although its folder is a file")
 	}
 }

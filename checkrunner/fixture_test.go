@@ -135,7 +135,7 @@ func (d *database) die() {
 	close(d.lost)
 }
 
-func (d *database) rise() {
+func (d *database) restart() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.refuse, d.lost = nil, make(chan struct{})
@@ -185,8 +185,8 @@ var (
 	_ UnitEvents = (*units)(nil)
 )
 
-// bench is a healthy standby, node2 of three, with its check-runner running.
-type bench struct {
+// fixture is a healthy standby, node2 of three, with its check-runner running.
+type fixture struct {
 	Options
 	agent    *agent
 	views    views
@@ -195,9 +195,9 @@ type bench struct {
 	units    *units
 }
 
-func healthyStandby() *bench {
+func healthyStandby() *fixture {
 	s, role := followingTrio()
-	b := &bench{
+	b := &fixture{
 		agent:    &agent{start: time.Now(), posts: map[cluster.Check][]post{}},
 		views:    make(views, 1),
 		database: &database{role: role, lost: make(chan struct{})},
@@ -213,14 +213,14 @@ func healthyStandby() *bench {
 		Files: func() (cluster.FilesReport, error) {
 			return cluster.FilesReport{Complete: cluster.Yes, At: time.Now()}, nil
 		},
-		Disk: b.disk.look, Storage: b.disk.report,
+		Disk: b.disk.sample, Storage: b.disk.report,
 		Logger: slog.New(slog.DiscardHandler),
 	}
 	return b
 }
 
-// during runs f in a synctest bubble, with check-runner running.
-func during(t *testing.T, prepare func(*bench), f func(*bench)) {
+// withCheckRunner runs f in a synctest bubble, with check-runner running.
+func withCheckRunner(t *testing.T, prepare func(*fixture), f func(*fixture)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		b := healthyStandby()
@@ -236,7 +236,7 @@ func during(t *testing.T, prepare func(*bench), f func(*bench)) {
 	})
 }
 
-func asIs(*bench) {}
+func asIs(*fixture) {}
 
 // advance advances the fake clock by d, and waits until all goroutines are idle.
 func advance(d time.Duration) {

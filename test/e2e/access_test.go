@@ -27,30 +27,30 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// visitors are clients with various credentials that connect to the ports of node1, the active
+// portClients are clients with various credentials that connect to the ports of node1, the active
 // node.
-type visitors struct {
-	g    *group
-	at   dev.NodeInfo
-	port string
+type portClients struct {
+	g      *testCluster
+	target dev.NodeInfo
+	port   string
 	// member presents node3's certificate. runner presents a non-member's, signed by the cluster's CA.
 	// foreign presents one in node3's name, signed by another CA. nobody presents none. All trust the
 	// cluster's CA.
-	member, runner, foreign, nobody *tls.Config
+	member, runner, foreign, anonymous *tls.Config
 	// database presents the key that a superuser can read on node3.
 	database *tls.Config
 }
 
-func visit(t *testing.T, g *group) *visitors {
+func newPortClients(t *testing.T, g *testCluster) *portClients {
 	t.Helper()
-	v := &visitors{g: g, at: g.node(t, "node1")}
-	ca := certs.Dir(config.Paths(v.at.Root).SSL)
+	v := &portClients{g: g, target: g.node(t, "node1")}
+	ca := certs.Dir(config.Paths(v.target.Root).SSL)
 	other := certs.Dir(t.TempDir())
 	if err := other.NewCA("another"); err != nil {
 		t.Fatal(err)
 	}
 	conf := func(d certs.Dir) *tls.Config {
-		c, err := d.ClientTLS(v.at.Address)
+		c, err := d.ClientTLS(v.target.Address)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -58,16 +58,16 @@ func visit(t *testing.T, g *group) *visitors {
 	}
 	member := g.node(t, "node3")
 	v.member = conf(certs.Dir(config.Paths(member.Root).SSL))
-	v.runner = conf(issued(t, ca, "node9", "127.40.35.99", cluster.Runner))
-	v.foreign, v.nobody = v.member.Clone(), v.member.Clone()
-	v.foreign.GetClientCertificate = conf(issued(t, other, member.Name, member.Address, cluster.Manager)).GetClientCertificate
-	v.nobody.GetClientCertificate = nil
-	v.database = showing(g.databaseKey(t, member.Name))
+	v.runner = conf(issueCert(t, ca, "node9", "127.40.35.99", cluster.Runner))
+	v.foreign, v.anonymous = v.member.Clone(), v.member.Clone()
+	v.foreign.GetClientCertificate = conf(issueCert(t, other, member.Name, member.Address, cluster.Manager)).GetClientCertificate
+	v.anonymous.GetClientCertificate = nil
+	v.database = presenting(g.databaseKey(t, member.Name))
 	return v
 }
 
 // databaseKey reads PostgreSQL's certificate and key with SQL, as any superuser can.
-func (g *group) databaseKey(t *testing.T, node string) tls.Certificate {
+func (g *testCluster) databaseKey(t *testing.T, node string) tls.Certificate {
 	t.Helper()
 	read := func(setting string) []byte {
 		text, err := g.query(t, node, "select pg_read_file(current_setting('"+setting+"'))")
@@ -83,14 +83,14 @@ func (g *group) databaseKey(t *testing.T, node string) tls.Certificate {
 	return pair
 }
 
-// showing returns the configuration of a client that presents cert and trusts every server.
-func showing(cert tls.Certificate) *tls.Config {
+// presenting returns the configuration of a client that presents cert and trusts every server.
+func presenting(cert tls.Certificate) *tls.Config {
 	return &tls.Config{InsecureSkipVerify: true,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }}
 }
 
-// issued returns a node folder with a certificate that a CA has signed.
-func issued(t *testing.T, ca certs.Dir, name, address string, kind cluster.Kind) certs.Dir {
+// issueCert returns a node folder with a certificate that a CA has signed.
+func issueCert(t *testing.T, ca certs.Dir, name, address string, kind cluster.Kind) certs.Dir {
 	t.Helper()
 	d := certs.Dir(t.TempDir())
 	csr, err := d.Request(name, address)
@@ -111,20 +111,20 @@ func issued(t *testing.T, ca certs.Dir, name, address string, kind cluster.Kind)
 	return d
 }
 
-// letIn fails the test unless the client was admitted.
-func letIn(t *testing.T, who string, err error) {
+// expectAccepted fails the test unless the client was admitted.
+func expectAccepted(t *testing.T, who string, err error) {
 	t.Helper()
 	if err != nil {
-		t.Errorf("%s is not let in: %v", who, err)
+		t.Errorf("%s was rejected, want it accepted: %v", who, err)
 	}
 }
 
-// keptOut fails the test unless the client was rejected with one of these messages, or by a closed
+// expectRejected fails the test unless the client was rejected with one of these messages, or by a closed
 // connection, which may arrive before the message.
-func keptOut(t *testing.T, who string, err error, words ...string) {
+func expectRejected(t *testing.T, who string, err error, words ...string) {
 	t.Helper()
 	if err == nil {
-		t.Errorf("%s is let in", who)
+		t.Errorf("%s was accepted, want it rejected", who)
 		return
 	}
 	for _, w := range append(words, "EOF", "reset by peer", "broken pipe") {
@@ -132,7 +132,7 @@ func keptOut(t *testing.T, who string, err error, words ...string) {
 			return
 		}
 	}
-	t.Errorf("%s is kept out, but with %v, not %q", who, err, words)
+	t.Errorf("%s was rejected with %v, want one of %q", who, err, words)
 }
 
 // A TLS server's alerts for a missing and for an untrusted certificate.
@@ -145,8 +145,8 @@ const (
 const dialTimeout = 5 * time.Second
 
 // dial connects to the port, with TLS if conf is set, and then runs talk with a deadline.
-func (v *visitors) dial(conf *tls.Config, talk func(net.Conn) error) error {
-	conn, err := net.DialTimeout("tcp", net.JoinHostPort(v.at.Address, v.port), dialTimeout)
+func (v *portClients) dial(conf *tls.Config, talk func(net.Conn) error) error {
+	conn, err := net.DialTimeout("tcp", net.JoinHostPort(v.target.Address, v.port), dialTimeout)
 	if err != nil {
 		return fmt.Errorf("%w: no connection", err)
 	}
@@ -161,12 +161,12 @@ func (v *visitors) dial(conf *tls.Config, talk func(net.Conn) error) error {
 }
 
 // call sends an HTTP request, or HTTPS if conf is set. Any status but 200 is an error.
-func (v *visitors) call(conf *tls.Config, method, path, body string) error {
+func (v *portClients) call(conf *tls.Config, method, path, body string) error {
 	scheme := "http"
 	if conf != nil {
 		scheme = "https"
 	}
-	request, err := http.NewRequest(method, scheme+"://"+net.JoinHostPort(v.at.Address, v.port)+path, strings.NewReader(body))
+	request, err := http.NewRequest(method, scheme+"://"+net.JoinHostPort(v.target.Address, v.port)+path, strings.NewReader(body))
 	if err != nil {
 		return err
 	}
@@ -207,35 +207,35 @@ func session(t *testing.T, address string, conf *tls.Config, user, replication s
 	return err
 }
 
-func (v *visitors) knockPostgres(t *testing.T) {
+func (v *portClients) checkPostgres(t *testing.T) {
 	session := func(conf *tls.Config, user, replication string) error {
 		if conf = conf.Clone(); conf != nil {
 			conf.VerifyConnection = nil // it expects a node's certificate
 		}
-		return session(t, net.JoinHostPort(v.at.Address, v.port), conf, user, replication)
+		return session(t, net.JoinHostPort(v.target.Address, v.port), conf, user, replication)
 	}
 	for _, replication := range []string{"", "true", "database"} {
 		what := fmt.Sprintf(", replication %q", replication)
-		letIn(t, "a manager's PostgreSQL"+what, session(v.database, pgrepl.ReplicaRole, replication))
-		keptOut(t, "a node's certificate"+what, session(v.member, pgrepl.ReplicaRole, replication), "certificate authentication failed")
-		keptOut(t, "no certificate"+what, session(v.nobody, pgrepl.ReplicaRole, replication), "requires a valid client certificate")
-		keptOut(t, "a foreign certificate"+what, session(v.foreign, pgrepl.ReplicaRole, replication), certUnknown)
-		keptOut(t, "a runner"+what, session(v.runner, pgrepl.ReplicaRole, replication), "certificate authentication failed")
-		keptOut(t, "no TLS"+what, session(nil, pgrepl.ReplicaRole, replication), "pg_hba.conf rejects")
-		keptOut(t, "the admin"+what, session(v.member, pgrepl.AdminRole, replication), "pg_hba.conf rejects")
-		keptOut(t, "the admin without TLS"+what, session(nil, pgrepl.AdminRole, replication), "pg_hba.conf rejects")
+		expectAccepted(t, "a manager's PostgreSQL"+what, session(v.database, pgrepl.ReplicaRole, replication))
+		expectRejected(t, "a node's certificate"+what, session(v.member, pgrepl.ReplicaRole, replication), "certificate authentication failed")
+		expectRejected(t, "no certificate"+what, session(v.anonymous, pgrepl.ReplicaRole, replication), "requires a valid client certificate")
+		expectRejected(t, "a foreign certificate"+what, session(v.foreign, pgrepl.ReplicaRole, replication), certUnknown)
+		expectRejected(t, "a runner"+what, session(v.runner, pgrepl.ReplicaRole, replication), "certificate authentication failed")
+		expectRejected(t, "no TLS"+what, session(nil, pgrepl.ReplicaRole, replication), "pg_hba.conf rejects")
+		expectRejected(t, "the admin"+what, session(v.member, pgrepl.AdminRole, replication), "pg_hba.conf rejects")
+		expectRejected(t, "the admin without TLS"+what, session(nil, pgrepl.AdminRole, replication), "pg_hba.conf rejects")
 	}
 }
 
-func (v *visitors) knockStatus(t *testing.T) {
-	letIn(t, "anybody", v.call(nil, "GET", "/status", ""))
+func (v *portClients) checkStatus(t *testing.T) {
+	expectAccepted(t, "anybody", v.call(nil, "GET", "/status", ""))
 	for _, method := range []string{"POST", "PUT", "DELETE"} {
-		keptOut(t, method, v.call(nil, method, "/status", "{}"), "405")
+		expectRejected(t, method, v.call(nil, method, "/status", "{}"), "405")
 	}
-	keptOut(t, "a call of the API", v.call(nil, "POST", "/api/v1/set-active", "{}"), "404")
+	expectRejected(t, "a call of the API", v.call(nil, "POST", "/api/v1/set-active", "{}"), "404")
 }
 
-func (v *visitors) knockAPI(t *testing.T) {
+func (v *portClients) checkAPI(t *testing.T) {
 	calls := map[string]string{
 		"GET ping": "", "GET node": "", "GET certificates": "", "GET divergence": "", "GET divergence/x/changes": "",
 		"POST detach": `{"epoch":99}`, "POST offer-wal": `{"epoch":99}`, "POST confirm-active": `{"epoch":99}`, "POST minority-vote": `{}`, "POST claim": `{}`,
@@ -243,53 +243,53 @@ func (v *visitors) knockAPI(t *testing.T) {
 		"POST files/wait": `{}`, "POST files/read": `{}`, "POST files/restore": `{}`, "POST files/removal": `{}`,
 		"POST certificates/renew": `{}`, "POST certificates/sign": `{}`, "POST certificates/trust": `{}`,
 	}
-	before := v.g.healthy(t, "node1", 3)
+	before := v.g.waitHealthy(t, "node1", 3)
 	for line, body := range calls {
 		method, path, _ := strings.Cut(line, " ")
 		path = "/api/v1/" + path
-		keptOut(t, line+" without a certificate", v.call(v.nobody, method, path, body), "403 Forbidden")
-		keptOut(t, line+" with a foreign certificate", v.call(v.foreign, method, path, body), certUnknown, certBad)
-		keptOut(t, line+" with a certificate of no member", v.call(v.runner, method, path, body), "403 Forbidden")
-		keptOut(t, line+" with PostgreSQL's certificate", v.call(v.database, method, path, body), "403 Forbidden")
-		keptOut(t, line+" without TLS", v.call(nil, method, path, body), "HTTP request to an HTTPS server")
+		expectRejected(t, line+" without a certificate", v.call(v.anonymous, method, path, body), "403 Forbidden")
+		expectRejected(t, line+" with a foreign certificate", v.call(v.foreign, method, path, body), certUnknown, certBad)
+		expectRejected(t, line+" with a non-member's certificate", v.call(v.runner, method, path, body), "403 Forbidden")
+		expectRejected(t, line+" with PostgreSQL's certificate", v.call(v.database, method, path, body), "403 Forbidden")
+		expectRejected(t, line+" without TLS", v.call(nil, method, path, body), "HTTP request to an HTTPS server")
 	}
-	letIn(t, "a member", v.call(v.member, "GET", "/api/v1/node", ""))
-	letIn(t, "a member that asks first", v.call(v.member, "POST", "/api/v1/set-active", `{"node":"node3","check":true}`))
-	keptOut(t, "a newcomer without a token", v.call(v.nobody, "POST", "/api/v1/join",
+	expectAccepted(t, "a member", v.call(v.member, "GET", "/api/v1/node", ""))
+	expectAccepted(t, "a member that only checks set-active", v.call(v.member, "POST", "/api/v1/set-active", `{"node":"node3","check":true}`))
+	expectRejected(t, "a newcomer without a token", v.call(v.anonymous, "POST", "/api/v1/join",
 		`{"node":{"name":"node9","address":"127.40.35.99","kind":"runner","version":"test"}}`), "400", "403")
-	if after := v.g.healthy(t, "node1", 3); after.Epoch != before.Epoch {
+	if after := v.g.waitHealthy(t, "node1", 3); after.Epoch != before.Epoch {
 		t.Errorf("the active node changed: epoch %d, then %d", before.Epoch, after.Epoch)
 	}
 }
 
-// peer sends a hello to file-sync. A known peer then gets the list of folders.
-func peer(conn net.Conn) error {
-	if _, err := protocol.ExchangeHello(conn, protocol.Hello{DeviceName: "node3", ClientName: "knock", ClientVersion: "v1", Timestamp: time.Now().UnixNano()}); err != nil {
+// sendHello sends a hello to file-sync. A known peer then gets the list of folders.
+func sendHello(conn net.Conn) error {
+	if _, err := protocol.ExchangeHello(conn, protocol.Hello{DeviceName: "node3", ClientName: "test", ClientVersion: "v1", Timestamp: time.Now().UnixNano()}); err != nil {
 		return err
 	}
 	_, err := conn.Read(make([]byte, 1))
 	return err
 }
 
-// talks adds file-sync's protocol to conf.
-func talks(conf *tls.Config) *tls.Config {
+// withBEP adds file-sync's protocol to conf.
+func withBEP(conf *tls.Config) *tls.Config {
 	c := conf.Clone()
 	c.NextProtos = []string{"bep/1.0"}
 	return c
 }
 
-func (v *visitors) knockSyncthing(t *testing.T) {
-	keptOut(t, "no certificate", v.dial(talks(v.nobody), peer), certNeeded)
-	keptOut(t, "a foreign certificate", v.dial(talks(v.foreign), peer), certBad, certUnknown)
-	keptOut(t, "a device of no member", v.dial(talks(v.runner), peer))
-	keptOut(t, "no TLS", v.dial(nil, peer), "unknown protocol")
+func (v *portClients) checkSyncthing(t *testing.T) {
+	expectRejected(t, "no certificate", v.dial(withBEP(v.anonymous), sendHello), certNeeded)
+	expectRejected(t, "a foreign certificate", v.dial(withBEP(v.foreign), sendHello), certBad, certUnknown)
+	expectRejected(t, "a non-member's certificate", v.dial(withBEP(v.runner), sendHello))
+	expectRejected(t, "no TLS", v.dial(nil, sendHello), "unknown protocol")
 	// A peer has one connection.
 	init := services.NewExec(config.Paths(v.g.node(t, "node3").Root).InitSocket())
 	if err := init.Stop(t.Context(), "understudy-file-sync.service"); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "a member is let in", func() error { return v.dial(talks(v.member), peer) })
-	keptOut(t, "PostgreSQL's certificate", v.dial(talks(v.database), peer))
+	eventually(t, "a member is accepted", func() error { return v.dial(withBEP(v.member), sendHello) })
+	expectRejected(t, "PostgreSQL's certificate", v.dial(withBEP(v.database), sendHello))
 	if err := init.Start(t.Context(), "understudy-file-sync.service"); err != nil {
 		t.Fatal(err)
 	}
@@ -314,8 +314,8 @@ func asUser(t *testing.T, uid uint32, argv ...string) error {
 
 const nobody = 65534
 
-func (v *visitors) knockHelper(t *testing.T) {
-	socket := filepath.Join(v.at.Root, v.port)
+func (v *portClients) checkHelperSocket(t *testing.T) {
+	socket := filepath.Join(v.target.Root, v.port)
 	conn, err := net.Dial("unix", socket)
 	if err == nil {
 		defer conn.Close()
@@ -326,35 +326,35 @@ func (v *visitors) knockHelper(t *testing.T) {
 		_, err = conn.Read(answer)
 	}
 	if err == nil && !bytes.Contains(answer, []byte("there is no verb none")) {
-		err = fmt.Errorf("it answers %q", answer)
+		err = fmt.Errorf("unexpected answer %q", answer)
 	}
-	letIn(t, "root", err)
+	expectAccepted(t, "root", err)
 	if os.Geteuid() != 0 {
-		t.Log("not root: nobody else can be played")
+		t.Log("not root: cannot connect as another user")
 		return
 	}
-	keptOut(t, "another user", asUser(t, nobody, "curl", "--silent", "--show-error", "--unix-socket", socket, "http://helper/"), "exit status 7")
+	expectRejected(t, "another user", asUser(t, nobody, "curl", "--silent", "--show-error", "--unix-socket", socket, "http://helper/"), "exit status 7")
 }
 
-func (v *visitors) knockFileSync(t *testing.T) {
+func (v *portClients) checkFileSyncSocket(t *testing.T) {
 	as := func(uid uint32) error {
 		return asUser(t, uid, "curl", "--silent", "--show-error", "--fail", "--data", "{}",
-			"--unix-socket", filepath.Join(v.at.Root, v.port), "http://file-sync/api/v1/files/conflicts")
+			"--unix-socket", filepath.Join(v.target.Root, v.port), "http://file-sync/api/v1/files/conflicts")
 	}
-	letIn(t, "root", as(0))
+	expectAccepted(t, "root", as(0))
 	if os.Geteuid() == 0 {
-		keptOut(t, "another user", as(nobody), "exit status 7")
+		expectRejected(t, "another user", as(nobody), "exit status 7")
 	}
 }
 
-func (v *visitors) knockPostgresSocket(t *testing.T) {
+func (v *portClients) checkPostgresSocket(t *testing.T) {
 	as := func(uid uint32) error {
-		return asUser(t, uid, "psql", "-XAtwc", "select 1", "-h", filepath.Dir(filepath.Join(v.at.Root, v.port)), "-U", pgrepl.AdminRole, "-d", "postgres")
+		return asUser(t, uid, "psql", "-XAtwc", "select 1", "-h", filepath.Dir(filepath.Join(v.target.Root, v.port)), "-U", pgrepl.AdminRole, "-d", "postgres")
 	}
-	letIn(t, "root", as(0))
+	expectAccepted(t, "root", as(0))
 	if os.Geteuid() != 0 {
-		t.Log("not root: nobody else can be played")
+		t.Log("not root: cannot connect as another user")
 		return
 	}
-	keptOut(t, "another user", as(nobody), "Peer authentication failed")
+	expectRejected(t, "another user", as(nobody), "Peer authentication failed")
 }

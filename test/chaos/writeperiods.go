@@ -8,9 +8,9 @@ import (
 	"github.com/understudy-ha/understudy/drill/probe"
 )
 
-// reigns returns the intervals in which databases acknowledged writes, and the operations that
+// writePeriods returns the intervals in which databases acknowledged writes, and the operations that
 // their First and Last index.
-func reigns(ops []Op) ([]probe.Reign, []Op) {
+func writePeriods(ops []Op) ([]probe.WritePeriod, []Op) {
 	var acknowledged []Op
 	var writes []probe.Confirmed
 	for _, o := range ops {
@@ -19,13 +19,13 @@ func reigns(ops []Op) ([]probe.Reign, []Op) {
 			writes = append(writes, probe.Confirmed{Node: o.Node, Timeline: o.Timeline, Call: o.Call, Return: o.Return})
 		}
 	}
-	return probe.Reigns(writes), acknowledged
+	return probe.WritePeriods(writes), acknowledged
 }
 
 // TwoWriters returns for how long two databases acknowledged writes at once, and a violation for
 // each overlap.
 func TwoWriters(ops []Op) (total time.Duration, found []Violation) {
-	list, writes := reigns(ops)
+	list, writes := writePeriods(ops)
 	for _, o := range probe.Overlaps(list) {
 		total += o.Lasted
 		found = append(found, Violation{Kind: "two writers", Message: fmt.Sprintf(

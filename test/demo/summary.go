@@ -10,17 +10,17 @@ import (
 	"github.com/understudy-ha/understudy/test/timeline"
 )
 
-// sum is the result of the whole demo.
-type sum struct {
-	journal     probe.Journal
-	found       []probe.Finding
-	longest     time.Duration // without an acknowledgement
-	noteProblem error
-	took        time.Duration
+// summary is the result of the whole demo.
+type summary struct {
+	journal probe.Journal
+	found   []probe.Finding
+	longest time.Duration // without an acknowledgement
+	noteErr error
+	took    time.Duration
 }
 
 // lost counts the acknowledged rows that at least one node does not have.
-func (s sum) lost() int {
+func (s summary) lost() int {
 	ids := make(map[int64]bool)
 	for _, f := range s.found {
 		for _, id := range f.Lost {
@@ -31,43 +31,43 @@ func (s sum) lost() int {
 }
 
 // verdict returns nil if every node was checked and has all data.
-func (s sum) verdict(nodes int) error {
+func (s summary) verdict(nodes int) error {
 	for _, f := range s.found {
 		if !f.OK() {
-			return fmt.Errorf("%w: on %s %d rows are lost, %d are there twice, %d should not be there",
-				ErrLost, f.Node, len(f.Lost), len(f.Twice), len(f.Uncalled))
+			return fmt.Errorf("%w: on %s, %d rows are lost, %d are duplicated and %d are unexpected",
+				ErrLost, f.Node, len(f.Lost), len(f.Duplicated), len(f.Unexpected))
 		}
 	}
 	if len(s.found) < nodes {
 		return fmt.Errorf("the rows were checked on %d of %d nodes only", len(s.found), nodes)
 	}
-	if s.noteProblem != nil {
-		return fmt.Errorf("%w: %v", ErrLost, s.noteProblem)
+	if s.noteErr != nil {
+		return fmt.Errorf("%w: %v", ErrLost, s.noteErr)
 	}
 	return nil
 }
 
-func (s sum) print(w io.Writer, style timeline.Style) {
+func (s summary) print(w io.Writer, style timeline.Style) {
 	var nodes []string
-	landed := 0
+	committed := 0
 	for _, f := range s.found {
 		nodes = append(nodes, f.Node)
-		landed = max(landed, f.Landed)
+		committed = max(committed, f.Committed)
 	}
 	lost := style.Good("0 lost")
 	if n := s.lost(); n > 0 {
 		lost = style.Bad(fmt.Sprintf("%d LOST", n))
 	}
 	note := style.Good("the note and its attachment are on every node")
-	if s.noteProblem != nil {
-		note = style.Bad(s.noteProblem.Error())
+	if s.noteErr != nil {
+		note = style.Bad(s.noteErr.Error())
 	}
 	line := func(label, format string, args ...any) {
 		fmt.Fprintf(w, "   %s %s\n", style.Dim(fmt.Sprintf("%-10s", label)), fmt.Sprintf(format, args...))
 	}
-	fmt.Fprintf(w, "\n%s\n\n", style.Bold("All in all"))
-	line("writes", "%d acknowledged, %d indeterminate (%d of them are there), %s",
-		len(s.journal.Acks), len(s.journal.Indeterminate), landed, lost)
+	fmt.Fprintf(w, "\n%s\n\n", style.Bold("Summary"))
+	line("writes", "%d acknowledged, %d indeterminate (%d of them committed), %s",
+		len(s.journal.Acks), len(s.journal.Indeterminate), committed, lost)
 	if len(nodes) == 0 {
 		nodes = []string{"no node"}
 	}

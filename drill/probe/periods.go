@@ -13,8 +13,8 @@ type Confirmed struct {
 	Call, Return   time.Duration
 }
 
-// Reign is the interval in which one database acknowledged writes on one timeline.
-type Reign struct {
+// WritePeriod is the interval in which one database acknowledged writes on one timeline.
+type WritePeriod struct {
 	Node, Timeline string
 	First          int           // index of the write that was acknowledged first
 	Last           int           // index of the write that was sent last
@@ -22,15 +22,15 @@ type Reign struct {
 	To             time.Duration // the call of Last
 }
 
-// Reigns groups writes into reigns, sorted by start.
-func Reigns(writes []Confirmed) []Reign {
+// WritePeriods groups writes into periods, sorted by start.
+func WritePeriods(writes []Confirmed) []WritePeriod {
 	type key struct{ node, timeline string }
-	all := make(map[key]Reign)
+	all := make(map[key]WritePeriod)
 	for i, w := range writes {
 		k := key{w.Node, w.Timeline}
 		r, ok := all[k]
 		if !ok {
-			r = Reign{w.Node, w.Timeline, i, i, w.Return, w.Call}
+			r = WritePeriod{w.Node, w.Timeline, i, i, w.Return, w.Call}
 		}
 		if w.Return < r.From {
 			r.First, r.From = i, w.Return
@@ -40,26 +40,26 @@ func Reigns(writes []Confirmed) []Reign {
 		}
 		all[k] = r
 	}
-	var list []Reign
+	var list []WritePeriod
 	for _, r := range all {
 		list = append(list, r)
 	}
-	slices.SortFunc(list, func(a, b Reign) int { return cmp.Compare(a.From, b.From) })
+	slices.SortFunc(list, func(a, b WritePeriod) int { return cmp.Compare(a.From, b.From) })
 	return list
 }
 
-// Overlap is an interval in which two databases acknowledged writes. B's reign began later, yet A
+// Overlap is an interval in which two databases acknowledged writes. B's period began later, yet A
 // acknowledged a write that was sent after B's first acknowledgement.
 type Overlap struct {
-	A, B   Reign
+	A, B   WritePeriod
 	Lasted time.Duration
 }
 
-// Overlaps returns every overlap between two reigns. The reigns must be sorted by start.
-func Overlaps(reigns []Reign) []Overlap {
+// Overlaps returns every overlap between two periods. The periods must be sorted by start.
+func Overlaps(periods []WritePeriod) []Overlap {
 	var found []Overlap
-	for i, a := range reigns {
-		for _, b := range reigns[i+1:] {
+	for i, a := range periods {
+		for _, b := range periods[i+1:] {
 			if lasted := min(a.To, b.To) - b.From; lasted > 0 {
 				found = append(found, Overlap{a, b, lasted})
 			}

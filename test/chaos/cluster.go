@@ -16,8 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// arena is the cluster under test.
-type arena struct {
+// testCluster is the cluster under test.
+type testCluster struct {
 	*rig.Rig
 	*history
 	have capabilities
@@ -33,7 +33,7 @@ type arena struct {
 }
 
 // watch polls the key "elected" through every node's Consul agent until ctx ends.
-func (a *arena) watch(ctx context.Context) error {
+func (a *testCluster) watch(ctx context.Context) error {
 	var all sync.WaitGroup
 	for _, n := range a.Nodes {
 		host, err := node.OpenQuiet(n.Root)
@@ -58,7 +58,7 @@ const (
 	readTimeout = time.Second
 )
 
-func (a *arena) watchOne(ctx context.Context, from string, client *registry.Client) {
+func (a *testCluster) watchOne(ctx context.Context, from string, client *registry.Client) {
 	for ctx.Err() == nil {
 		try, cancel := context.WithTimeout(ctx, readTimeout)
 		call := a.now()
@@ -66,13 +66,13 @@ func (a *arena) watchOne(ctx context.Context, from string, client *registry.Clie
 		end := a.now()
 		cancel()
 		if err == nil && v.ElectedIndex > 0 {
-			a.saw(ElectedRead{From: from, Call: call, Return: end, Index: v.ElectedIndex, Node: v.Elected.Node, Epoch: v.Elected.Epoch})
+			a.recordRead(ElectedRead{From: from, Call: call, Return: end, Index: v.ElectedIndex, Node: v.Elected.Node, Epoch: v.Elected.Epoch})
 		}
 		_ = pause(ctx, watchEvery)
 	}
 }
 
-func (a *arena) saw(l ElectedRead) {
+func (a *testCluster) recordRead(l ElectedRead) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.electedReads = append(a.electedReads, l)
@@ -81,13 +81,13 @@ func (a *arena) saw(l ElectedRead) {
 	}
 }
 
-func (a *arena) newest() ElectedRead {
+func (a *testCluster) newest() ElectedRead {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.last
 }
 
-func (a *arena) allElectedReads() []ElectedRead {
+func (a *testCluster) allElectedReads() []ElectedRead {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return append([]ElectedRead(nil), a.electedReads...)
@@ -118,7 +118,7 @@ func waitUpTo(ctx context.Context, limit time.Duration, what string, come func()
 }
 
 // others returns all nodes except the named one.
-func (a *arena) others(name string) []dev.NodeInfo {
+func (a *testCluster) others(name string) []dev.NodeInfo {
 	var list []dev.NodeInfo
 	for _, n := range a.Nodes {
 		if n.Name != name {
@@ -129,7 +129,7 @@ func (a *arena) others(name string) []dev.NodeInfo {
 }
 
 // choose returns the target node of a step. It takes the last elected node to be the active one.
-func (a *arena) choose(s Step) string {
+func (a *testCluster) choose(s Step) string {
 	active := a.newest().Node
 	if s.Role == OnActive {
 		return active
@@ -139,13 +139,13 @@ func (a *arena) choose(s Step) string {
 }
 
 // peer returns another node.
-func (a *arena) peer(name string, pick int) string {
+func (a *testCluster) peer(name string, pick int) string {
 	others := a.others(name)
 	return others[pick/7%len(others)].Name
 }
 
 // isolate cuts a node off from all others. out and in select the directions.
-func (a *arena) isolate(ctx context.Context, name string, out, in bool) error {
+func (a *testCluster) isolate(ctx context.Context, name string, out, in bool) error {
 	for _, n := range a.others(name) {
 		var err error
 		switch {
@@ -164,7 +164,7 @@ func (a *arena) isolate(ctx context.Context, name string, out, in bool) error {
 }
 
 // state returns the state that a node reports.
-func (a *arena) state(ctx context.Context, name string) string {
+func (a *testCluster) state(ctx context.Context, name string) string {
 	info, err := dev.Describe(ctx, a.Dir)
 	if err != nil {
 		return ""
@@ -178,7 +178,7 @@ func (a *arena) state(ctx context.Context, name string) string {
 }
 
 // postmaster returns the PID of a node's postmaster.
-func (a *arena) postmaster(ctx context.Context, name string) (int, error) {
+func (a *testCluster) postmaster(ctx context.Context, name string) (int, error) {
 	info, err := dev.Describe(ctx, a.Dir)
 	if err != nil {
 		return 0, err
@@ -192,7 +192,7 @@ func (a *arena) postmaster(ctx context.Context, name string) (int, error) {
 }
 
 // cutPower kills everything on a node. As root, it also drops what the node has not synced.
-func (a *arena) cutPower(ctx context.Context, name string) error {
+func (a *testCluster) cutPower(ctx context.Context, name string) error {
 	if err := dev.Kill(ctx, a.Dir, name, dev.All); err != nil || !a.have.root {
 		return err
 	}
@@ -203,7 +203,7 @@ func (a *arena) cutPower(ctx context.Context, name string) error {
 }
 
 // wipe deletes the data directory of a node that is down, to simulate a broken disk.
-func (a *arena) wipe(name string) error {
+func (a *testCluster) wipe(name string) error {
 	n, _ := a.Node(name)
 	old := filepath.Join(filepath.Dir(n.Postgres.DataDir), "lost")
 	if err := os.RemoveAll(old); err != nil {
@@ -216,7 +216,7 @@ func (a *arena) wipe(name string) error {
 }
 
 // heal undoes whatever faults have left behind.
-func (a *arena) heal(ctx context.Context) error {
+func (a *testCluster) heal(ctx context.Context) error {
 	failed := []error{dev.Heal(ctx, a.Dir)}
 	failed = append(failed, a.OnAll(func(n dev.NodeInfo) error {
 		if a.have.root {
@@ -236,7 +236,7 @@ func (a *arena) heal(ctx context.Context) error {
 }
 
 // epochAfter waits for an epoch later than the given one, and returns the read that showed it.
-func (a *arena) epochAfter(ctx context.Context, epoch cluster.Epoch) (ElectedRead, error) {
+func (a *testCluster) epochAfter(ctx context.Context, epoch cluster.Epoch) (ElectedRead, error) {
 	err := waitFor(ctx, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
 	return a.newest(), err
 }

@@ -33,7 +33,7 @@ import (
 const consulRPC, consulRaft, consulTLS = 0, 1, 3
 
 // dialConsul connects to a Consul server with TLS.
-func (v *visitors) dialConsul(conf *tls.Config, talk func(net.Conn) error) error {
+func (v *portClients) dialConsul(conf *tls.Config, talk func(net.Conn) error) error {
 	return v.dial(nil, func(conn net.Conn) error {
 		if _, err := conn.Write([]byte{consulTLS}); err != nil {
 			return err
@@ -42,8 +42,8 @@ func (v *visitors) dialConsul(conf *tls.Config, talk func(net.Conn) error) error
 	})
 }
 
-// raft opens a Raft stream. A server that accepts it stays silent.
-func raft(conn net.Conn) error {
+// openRaftStream opens a Raft stream. A server that accepts it stays silent.
+func openRaftStream(conn net.Conn) error {
 	if _, err := conn.Write([]byte{consulRaft}); err != nil {
 		return err
 	}
@@ -57,7 +57,7 @@ func raft(conn net.Conn) error {
 	return err
 }
 
-func (v *visitors) knockServers(t *testing.T) {
+func (v *portClients) checkConsulServers(t *testing.T) {
 	// A request of Consul's net/rpc in MessagePack: a header and an empty body.
 	const ping = "Status.Ping"
 	header := "\x82\xadServiceMethod\xab" + ping + "\xa3Seq\x01" + "\x80"
@@ -68,42 +68,42 @@ func (v *visitors) knockServers(t *testing.T) {
 		answer := make([]byte, 512)
 		n, err := conn.Read(answer)
 		if err == nil && !bytes.Contains(answer[:n], []byte(ping)) {
-			err = fmt.Errorf("it answers %q", answer[:n])
+			err = fmt.Errorf("unexpected answer %q", answer[:n])
 		}
 		return err
 	}
 	encrypted := v.dialConsul
-	letIn(t, "a member", encrypted(v.member, rpc))
-	letIn(t, "a manager, to Raft", encrypted(v.member, raft))
-	keptOut(t, "a runner, to Raft", encrypted(v.runner, raft))
-	keptOut(t, "PostgreSQL's certificate, to Raft", encrypted(v.database, raft))
-	for what, talk := range map[string]func(net.Conn) error{"": rpc, ", to Raft": raft} {
-		keptOut(t, "no certificate"+what, encrypted(v.nobody, talk), certNeeded)
-		keptOut(t, "a foreign certificate"+what, encrypted(v.foreign, talk), certUnknown, certBad)
-		keptOut(t, "no TLS"+what, v.dial(nil, talk))
+	expectAccepted(t, "a member", encrypted(v.member, rpc))
+	expectAccepted(t, "a manager, to Raft", encrypted(v.member, openRaftStream))
+	expectRejected(t, "a runner, to Raft", encrypted(v.runner, openRaftStream))
+	expectRejected(t, "PostgreSQL's certificate, to Raft", encrypted(v.database, openRaftStream))
+	for what, talk := range map[string]func(net.Conn) error{"": rpc, ", to Raft": openRaftStream} {
+		expectRejected(t, "no certificate"+what, encrypted(v.anonymous, talk), certNeeded)
+		expectRejected(t, "a foreign certificate"+what, encrypted(v.foreign, talk), certUnknown, certBad)
+		expectRejected(t, "no TLS"+what, v.dial(nil, talk))
 	}
 }
 
-func (v *visitors) knockConsul(t *testing.T) {
+func (v *portClients) checkConsulAPI(t *testing.T) {
 	path := "/v1/kv/understudy?keys&token=" + v.token(t)
-	letIn(t, "a member with the operator's token", v.call(v.member, "GET", path, ""))
-	keptOut(t, "a member without a token", v.call(v.member, "PUT", "/v1/kv/understudy/mine", "x"), "403")
-	keptOut(t, "no certificate", v.call(v.nobody, "GET", path, ""), certNeeded)
-	keptOut(t, "a foreign certificate", v.call(v.foreign, "GET", path, ""), certUnknown, certBad)
-	keptOut(t, "no TLS", v.call(nil, "GET", path, ""), "HTTP request to an HTTPS server")
+	expectAccepted(t, "a member with the operator's token", v.call(v.member, "GET", path, ""))
+	expectRejected(t, "a member without a token", v.call(v.member, "PUT", "/v1/kv/understudy/mine", "x"), "403")
+	expectRejected(t, "no certificate", v.call(v.anonymous, "GET", path, ""), certNeeded)
+	expectRejected(t, "a foreign certificate", v.call(v.foreign, "GET", path, ""), certUnknown, certBad)
+	expectRejected(t, "no TLS", v.call(nil, "GET", path, ""), "HTTP request to an HTTPS server")
 }
 
 // token returns the Consul token of the commands on node1.
-func (v *visitors) token(t *testing.T) string {
+func (v *portClients) token(t *testing.T) string {
 	t.Helper()
-	secret, err := os.ReadFile(config.Paths(v.at.Root).Operator())
+	secret, err := os.ReadFile(config.Paths(v.target.Root).Operator())
 	if err != nil {
 		t.Fatal(err)
 	}
 	return strings.TrimSpace(string(secret))
 }
 
-func (v *visitors) knockDNS(t *testing.T) {
+func (v *portClients) checkDNS(t *testing.T) {
 	for _, network := range []string{"udp", "tcp"} {
 		ask := func(name string) error {
 			m := dnsmessage.Message{Header: dnsmessage.Header{ID: 7, RecursionDesired: true},
@@ -112,7 +112,7 @@ func (v *visitors) knockDNS(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			answer, err := exchange(network, net.JoinHostPort(v.at.Address, v.port), question)
+			answer, err := exchange(network, net.JoinHostPort(v.target.Address, v.port), question)
 			if err != nil {
 				return err
 			}
@@ -124,8 +124,8 @@ func (v *visitors) knockDNS(t *testing.T) {
 			}
 			return nil
 		}
-		letIn(t, "a program of this host, over "+network, ask(registry.DNSName(cluster.RoleActive)+"."))
-		keptOut(t, "a question about others, over "+network, ask("example.com."), "Refused")
+		expectAccepted(t, "a program of this host, over "+network, ask(registry.DNSName(cluster.RoleActive)+"."))
+		expectRejected(t, "a query for another domain, over "+network, ask("example.com."), "Refused")
 	}
 }
 
@@ -159,36 +159,36 @@ func exchange(network, address string, question []byte) ([]byte, error) {
 }
 
 // gossipKey returns the cluster's gossip key.
-func (v *visitors) gossipKey(t *testing.T) string {
+func (v *portClients) gossipKey(t *testing.T) string {
 	t.Helper()
-	key, err := certs.Dir(config.Paths(v.at.Root).SSL).GossipKey()
+	key, err := certs.Dir(config.Paths(v.target.Root).SSL).GossipKey()
 	if err != nil {
 		t.Fatal(err)
 	}
 	return key
 }
 
-func (v *visitors) knockGossip(t *testing.T) {
+func (v *portClients) checkGossip(t *testing.T) {
 	wrong := base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{7}, 32))
 	good := v.gossipKey(t)
-	letIn(t, "a packet with the key", v.pingGossip(good))
-	keptOut(t, "a packet with another key", v.pingGossip(wrong), "timeout")
-	keptOut(t, "a packet in clear", v.pingGossip(""), "timeout")
+	expectAccepted(t, "a packet with the key", v.pingGossip(good))
+	expectRejected(t, "a packet with another key", v.pingGossip(wrong), "timeout")
+	expectRejected(t, "an unencrypted packet", v.pingGossip(""), "timeout")
 
-	keptOut(t, "an agent with another key", v.agent(t, wrong, nil), "decrypt")
-	keptOut(t, "an agent without a key", v.agent(t, "", nil), "encrypt")
-	letIn(t, "an agent with the key", v.agent(t, good, func(a *agent) error {
+	expectRejected(t, "an agent with another key", v.agent(t, wrong, nil), "decrypt")
+	expectRejected(t, "an agent without a key", v.agent(t, "", nil), "encrypt")
+	expectAccepted(t, "an agent with the key", v.agent(t, good, func(a *agent) error {
 		// Without a certificate it sees the gossip, but none of Consul's data.
 		var err error
-		eventually(t, "it has found the servers", func() error {
+		eventually(t, "the agent has found the servers", func() error {
 			if _, err = a.call("GET", "/v1/kv/understudy?keys"); err != nil && strings.Contains(err.Error(), "No known Consul servers") {
 				return err
 			}
 			return nil
 		})
-		keptOut(t, "an agent with the key, by the servers", err, "rpc error")
+		expectRejected(t, "an agent with the key, by the servers", err, "rpc error")
 		// Gossip would also deliver a new key to it.
-		want(t, v.g.command(t, "node1", "certs", "rotate", "--gossip"), 1, "keyholder", "firewall")
+		expect(t, v.g.command(t, "node1", "certs", "rotate", "--gossip"), 1, "keyholder", "firewall")
 		return nil
 	}))
 	var members []struct{ Name string }
@@ -203,10 +203,10 @@ func (v *visitors) knockGossip(t *testing.T) {
 }
 
 // members returns node1's list of gossip members.
-func (v *visitors) members(t *testing.T) string {
+func (v *portClients) members(t *testing.T) string {
 	t.Helper()
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: v.member, DisableKeepAlives: true}, Timeout: dialTimeout}
-	answer, err := client.Get(v.at.ConsulURL + "/v1/agent/members?token=" + v.token(t))
+	answer, err := client.Get(v.target.ConsulURL + "/v1/agent/members?token=" + v.token(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -219,8 +219,8 @@ func (v *visitors) members(t *testing.T) string {
 }
 
 // pingGossip sends a gossip ping. See net.go and security.go in hashicorp/memberlist.
-func (v *visitors) pingGossip(key string) error {
-	packet := []byte("\x00\x82\xa5SeqNo\x01\xa4Node\xa5" + v.at.Name) // a five-letter name
+func (v *portClients) pingGossip(key string) error {
+	packet := []byte("\x00\x82\xa5SeqNo\x01\xa4Node\xa5" + v.target.Name) // a five-letter name
 	if key != "" {
 		raw, err := base64.StdEncoding.DecodeString(key)
 		if err != nil {
@@ -238,7 +238,7 @@ func (v *visitors) pingGossip(key string) error {
 		_, _ = rand.Read(nonce) // never fails
 		packet = gcm.Seal(append([]byte{1}, nonce...), nonce, packet, nil)
 	}
-	conn, err := net.Dial("udp", net.JoinHostPort(v.at.Address, v.port))
+	conn, err := net.Dial("udp", net.JoinHostPort(v.target.Address, v.port))
 	if err != nil {
 		return err
 	}
@@ -275,7 +275,7 @@ func (a *agent) call(method, path string) (string, error) {
 
 // agent starts a Consul agent, with or without a gossip key, and joins it to node1's. The agent
 // then takes commands from the test, and leaves at the end.
-func (v *visitors) agent(t *testing.T, key string, do func(*agent) error) error {
+func (v *portClients) agent(t *testing.T, key string, do func(*agent) error) error {
 	t.Helper()
 	dir := t.TempDir()
 	name := "stranger"
@@ -300,7 +300,7 @@ func (v *visitors) agent(t *testing.T, key string, do func(*agent) error) error 
 	defer func() { _ = command.Process.Kill() }()
 	a := &agent{"http://" + conf.APIAddress()}
 	eventually(t, "the agent answers", func() error { _, err := a.call("GET", "/v1/agent/self"); return err })
-	if _, err := a.call("PUT", "/v1/agent/join/"+v.at.Address); err != nil {
+	if _, err := a.call("PUT", "/v1/agent/join/"+v.target.Address); err != nil {
 		return err
 	}
 	if do != nil {
