@@ -31,8 +31,8 @@ func newCA(t *testing.T) certs.Dir {
 	return d
 }
 
-// joined returns the certificate directory of a node that ca has signed. n4 is a runner.
-func joined(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
+// issueNodeCerts returns the certificate directory of a node that ca has signed. n4 is a runner.
+func issueNodeCerts(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
 	t.Helper()
 	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
 	csr, err := d.Request(name, ip)
@@ -96,9 +96,9 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 		Info: &cluster.Info{ID: "c1"}, Removed: map[string]cluster.Tombstone{"n3": {Node: "n3"}},
 		Nodes: map[string]cluster.Node{},
 	}}
-	s.dirs = map[string]certs.Dir{"n1": joined(t, ca, "n1", "127.0.0.1")}
+	s.dirs = map[string]certs.Dir{"n1": issueNodeCerts(t, ca, "n1", "127.0.0.1")}
 	for _, name := range []string{"n2", "n3", "n4", "n9"} {
-		s.dirs[name] = joined(t, ca, name, "127.0.0.2")
+		s.dirs[name] = issueNodeCerts(t, ca, name, "127.0.0.2")
 	}
 	for name, kind := range map[string]cluster.Kind{"n1": cluster.Manager, "n2": cluster.Manager, "n4": cluster.Runner} {
 		key, err := s.dirs[name].KeyID()
@@ -128,8 +128,8 @@ func (s *service) as(t *testing.T, name string) *tls.Config {
 	return conf
 }
 
-// mustBe fails unless err is a response with this status and code.
-func mustBe(t *testing.T, err error, status int, code string) {
+// expectError fails unless err is a response with this status and code.
+func expectError(t *testing.T, err error, status int, code string) {
 	t.Helper()
 	var e *api.Error
 	if !errors.As(err, &e) || e.Code != code || e.Status != status || e.Message == "" {
@@ -208,7 +208,7 @@ func TestDivergences(t *testing.T) {
 		t.Errorf("a truncated export: got %v, want ErrUnexpectedEOF", err)
 	}
 	_, err = c.DivergenceChanges(t.Context(), s.self, "d2")
-	mustBe(t, err, 404, api.CodeNotFound)
+	expectError(t, err, 404, api.CodeNotFound)
 }
 
 func TestWhoIsRefused(t *testing.T) {
@@ -237,7 +237,7 @@ func TestWhoIsRefused(t *testing.T) {
 	unnamed.GetClientCertificate = nil
 	pin, err := s.ca.Pin()
 	check(t, err)
-	foreign, err := joined(t, newCA(t), "n2", "127.0.0.2").ClientTLS("127.0.0.1")
+	foreign, err := issueNodeCerts(t, newCA(t), "n2", "127.0.0.2").ClientTLS("127.0.0.1")
 	check(t, err)
 	imposter := s.as(t, "n2") // trusts the right CA and shows a certificate of another
 	imposter.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
@@ -245,10 +245,10 @@ func TestWhoIsRefused(t *testing.T) {
 	}
 	for name, call := range calls {
 		t.Run(name, func(t *testing.T) {
-			mustBe(t, call(api.NewClient(unnamed)), 403, api.CodeForbidden)
-			mustBe(t, call(api.NewClient(certs.BootstrapTLS(pin, "127.0.0.1"))), 403, api.CodeForbidden)
-			mustBe(t, call(api.NewClient(s.as(t, "n3"))), 403, api.CodeRemoved)
-			mustBe(t, call(api.NewClient(s.as(t, "n9"))), 403, api.CodeForbidden)
+			expectError(t, call(api.NewClient(unnamed)), 403, api.CodeForbidden)
+			expectError(t, call(api.NewClient(certs.BootstrapTLS(pin, "127.0.0.1"))), 403, api.CodeForbidden)
+			expectError(t, call(api.NewClient(s.as(t, "n3"))), 403, api.CodeRemoved)
+			expectError(t, call(api.NewClient(s.as(t, "n9"))), 403, api.CodeForbidden)
 			if err := call(api.NewClient(foreign)); err == nil || !strings.Contains(err.Error(), "unknown authority") {
 				t.Errorf("a server of another CA: got %v, want an unknown authority", err)
 			}
@@ -260,7 +260,7 @@ func TestWhoIsRefused(t *testing.T) {
 	}
 	runner := api.NewClient(s.as(t, "n4"))
 	for _, vote := range []string{"detach", "offer-wal", "confirm-active", "minority-vote", "claim", "last-write", "drill", "trust", "gossip", "force", "divergence", "changes", "renew"} {
-		mustBe(t, calls[vote](runner), 403, api.CodeForbidden)
+		expectError(t, calls[vote](runner), 403, api.CodeForbidden)
 	}
 	if len(s.node.asked)+len(s.node.offered)+len(s.node.targets)+len(s.node.confirmed)+len(s.node.claims)+s.node.forced != 0 {
 		t.Errorf("a refused request had an effect: %v, %v, %v, %v", s.node.asked, s.node.targets, s.node.confirmed, s.node.claims)
@@ -287,26 +287,26 @@ func TestJoinNeedsNoCertificate(t *testing.T) {
 	pin, err = s.ca.Pin()
 	check(t, err)
 	_, err = api.NewClient(certs.BootstrapTLS(pin, "127.0.0.1")).Join(t.Context(), s.server.Listener.Addr().String(), api.JoinRequest{})
-	mustBe(t, err, 403, api.CodeToken)
+	expectError(t, err, 403, api.CodeToken)
 }
 
 func TestBackendErrors(t *testing.T) {
 	s := serve(t, standby(), admitter{})
 	c := api.NewClient(s.as(t, "n2"))
-	mustBe(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}), 503, api.CodeNoActive)
+	expectError(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}), 503, api.CodeNoActive)
 	s = serve(t, atRisk(), admitter{})
 	c = api.NewClient(s.as(t, "n2"))
-	mustBe(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}), 409, api.CodeNotActive)
+	expectError(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}), 409, api.CodeNotActive)
 	s = serve(t, active(), admitter{})
 	s.node.err = errors.New("n2 is offline")
 	c = api.NewClient(s.as(t, "n2"))
 	err := c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"})
-	mustBe(t, err, 409, api.CodeFailed)
+	expectError(t, err, 409, api.CodeFailed)
 	if !strings.Contains(err.Error(), "n1") || !strings.Contains(err.Error(), "n2 is offline") {
 		t.Errorf("the error %v lacks the node's name or its message", err)
 	}
 	_, err = c.Detach(t.Context(), s.self, 8, 1)
-	mustBe(t, err, 409, api.CodeFailed)
+	expectError(t, err, 409, api.CodeFailed)
 }
 
 func TestBadRequests(t *testing.T) {

@@ -35,7 +35,7 @@ func clientOf(t *testing.T, d certs.Dir) *api.Client {
 func TestNewMemberTrustsNobody(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	s.view = cluster.View{}
-	mustBe(t, clientOf(t, s.dirs["n3"]).Force(t.Context(), s.self), 403, api.CodeForbidden)
+	expectError(t, clientOf(t, s.dirs["n3"]).Force(t.Context(), s.self), 403, api.CodeForbidden)
 }
 
 func TestRunnerGetsOnlyItsOwnCertificate(t *testing.T) {
@@ -64,15 +64,15 @@ func TestRunnerGetsOnlyItsOwnCertificate(t *testing.T) {
 func TestStolenCAKeyMakesNoMember(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	t.Run("as a client", func(t *testing.T) {
-		forged := joined(t, s.ca, "n2", "127.0.0.2")
+		forged := issueNodeCerts(t, s.ca, "n2", "127.0.0.2")
 		csr, err := forged.Request("n2", "127.0.0.2")
 		check(t, err)
 		_, err = clientOf(t, forged).Sign(t.Context(), s.self, csr)
-		mustBe(t, err, 403, api.CodeForbidden)
+		expectError(t, err, 403, api.CodeForbidden)
 	})
 	t.Run("as a runner that promotes itself", func(t *testing.T) {
 		renew(t, s.ca, s.dirs["n4"], "n4", "127.0.0.2", cluster.Manager)
-		mustBe(t, clientOf(t, s.dirs["n4"]).Force(t.Context(), s.self), 403, api.CodeForbidden)
+		expectError(t, clientOf(t, s.dirs["n4"]).Force(t.Context(), s.self), 403, api.CodeForbidden)
 	})
 	t.Run("as a server", func(t *testing.T) {
 		impostor := serveAs(t, s.ca, active(), admitter{})

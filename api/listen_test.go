@@ -54,9 +54,9 @@ func openPort(t *testing.T, secure bool) *port {
 	}
 	if secure {
 		p.ca = newCA(t)
-		conf, err := joined(t, p.ca, "n1", "10.0.0.1").ServerTLS()
+		conf, err := issueNodeCerts(t, p.ca, "n1", "10.0.0.1").ServerTLS()
 		check(t, err)
-		p.n2 = joined(t, p.ca, "n2", memberAddress)
+		p.n2 = issueNodeCerts(t, p.ca, "n2", memberAddress)
 		n2.Key, err = p.n2.KeyID()
 		check(t, err)
 		server.TLS = conf.Clone()
@@ -139,7 +139,7 @@ func (p *port) caller(from, node string) *caller {
 	if node != "" {
 		dir := p.n2
 		if node != "n2" {
-			dir = joined(p.t, p.ca, node, memberAddress)
+			dir = issueNodeCerts(p.t, p.ca, node, memberAddress)
 		}
 		conf, err := dir.ClientTLS("10.0.0.1")
 		check(p.t, err)
@@ -346,7 +346,7 @@ func TestServerRefusesForgedCertificates(t *testing.T) {
 		p := openPort(t, true)
 		member, err := p.n2.Pair()
 		check(t, err)
-		foreign, err := joined(t, newCA(t), "n2", memberAddress).Pair()
+		foreign, err := issueNodeCerts(t, newCA(t), "n2", memberAddress).Pair()
 		check(t, err)
 		for name, cert := range map[string]tls.Certificate{
 			"of another CA":                foreign,

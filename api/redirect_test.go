@@ -72,7 +72,7 @@ func TestCommandsAreRedirected(t *testing.T) {
 	second := serveAs(t, first.ca, standby(), admitter{})
 	second.node.active, second.view = first.self, first.view
 	conf := first.as(t, "n2")
-	mustBe(t, api.NewClient(conf).SetActive(t.Context(), second.self, api.SetActiveRequest{Node: "n2"}), 307, api.CodeNotActive)
+	expectError(t, api.NewClient(conf).SetActive(t.Context(), second.self, api.SetActiveRequest{Node: "n2"}), 307, api.CodeNotActive)
 
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: conf}}
 	defer client.CloseIdleConnections()

@@ -213,7 +213,7 @@ func healthyStandby() *fixture {
 		Files: func() (cluster.FilesReport, error) {
 			return cluster.FilesReport{Complete: cluster.Yes, At: time.Now()}, nil
 		},
-		Disk: b.disk.sample, Storage: b.disk.report,
+		Disk: b.disk.probe, Storage: b.disk.report,
 		Logger: slog.New(slog.DiscardHandler),
 	}
 	return b

@@ -17,22 +17,22 @@ type disk struct {
 	free    int64
 	err     error
 	hangs   chan struct{} // if not nil, writes block until it is closed
-	samples int           // under way
+	probes  int           // under way
 	most    int           // of them at the same time
 	reports []cluster.StorageReport
 }
 
-func (d *disk) sample() (int64, error) {
+func (d *disk) probe() (int64, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.samples++
-	d.most = max(d.most, d.samples)
+	d.probes++
+	d.most = max(d.most, d.probes)
 	if hangs := d.hangs; hangs != nil {
 		d.mu.Unlock()
 		<-hangs
 		d.mu.Lock()
 	}
-	d.samples--
+	d.probes--
 	return d.free, d.err
 }
 

@@ -122,42 +122,42 @@ func connect(t *testing.T, c haproxy.Config, port int) (*session, error) {
 	}
 	t.Cleanup(func() { conn.Close() })
 	s := &session{Conn: conn, lines: bufio.NewReader(conn)}
-	return s, s.hear()
+	return s, s.read()
 }
 
-func (s *session) hear() error {
+func (s *session) read() error {
 	_ = s.SetReadDeadline(time.Now().Add(soon))
 	line, err := s.lines.ReadString('\n')
 	s.name = strings.TrimSpace(line)
 	return err
 }
 
-// lives checks that the session continues with the same host.
-func (s *session) lives(t *testing.T) {
+// expectOpen checks that the session continues with the same host.
+func (s *session) expectOpen(t *testing.T) {
 	t.Helper()
 	was := s.name
 	if _, err := fmt.Fprintln(s, "who?"); err != nil {
 		t.Fatal(err)
 	}
-	if err := s.hear(); err != nil || s.name != was {
+	if err := s.read(); err != nil || s.name != was {
 		t.Fatalf("the session with %s: %q, %v", was, s.name, err)
 	}
 }
 
-// ends waits until the load balancer has ended the session.
-func (s *session) ends(t *testing.T) {
+// expectClosed waits until the load balancer has ended the session.
+func (s *session) expectClosed(t *testing.T) {
 	t.Helper()
 	was := s.name
-	err := s.hear()
+	err := s.read()
 	var timeout net.Error
 	if err == nil || errors.As(err, &timeout) && timeout.Timeout() {
 		t.Fatalf("the session with %s is still open: %v", was, err)
 	}
 }
 
-// leads waits until a port forwards to exactly these hosts, and returns a session with each.
+// waitRoutesTo waits until a port forwards to exactly these hosts, and returns a session with each.
 // Without hosts, it waits until the port forwards nowhere.
-func leads(t *testing.T, c haproxy.Config, port int, to ...string) (sessions map[string]*session) {
+func waitRoutesTo(t *testing.T, c haproxy.Config, port int, to ...string) (sessions map[string]*session) {
 	t.Helper()
 	const inARow = 8
 	var seen string
@@ -201,35 +201,35 @@ func TestFollowsTheActive(t *testing.T) {
 	check(t, err)
 	haproxytest.Start(t, text)
 
-	leads(t, c, portDatabase, "alpha")
-	web := leads(t, c, portWeb, "alpha")["alpha"]
-	database := leads(t, c, portDatabase, "alpha")["alpha"]
-	reader := leads(t, c, portReadOnly, "beta", "gamma")["gamma"]
+	waitRoutesTo(t, c, portDatabase, "alpha")
+	web := waitRoutesTo(t, c, portWeb, "alpha")["alpha"]
+	database := waitRoutesTo(t, c, portDatabase, "alpha")["alpha"]
+	reader := waitRoutesTo(t, c, portReadOnly, "beta", "gamma")["gamma"]
 
 	// Beta serves a minority partition, and gets no clients.
 	beta.become(atRisk)
-	leads(t, c, portReadOnly, "gamma")
-	leads(t, c, portDatabase, "alpha")
-	web.lives(t)
+	waitRoutesTo(t, c, portReadOnly, "gamma")
+	waitRoutesTo(t, c, portDatabase, "alpha")
+	web.expectOpen(t)
 
 	// Now no active node of a majority is visible.
 	alpha.become(fenced)
-	web.ends(t)
-	database.ends(t)
-	risky := leads(t, c, portWeb, "beta")["beta"]
-	leads(t, c, portDatabase, "beta")
-	reader.lives(t)
+	web.expectClosed(t)
+	database.expectClosed(t)
+	risky := waitRoutesTo(t, c, portWeb, "beta")["beta"]
+	waitRoutesTo(t, c, portDatabase, "beta")
+	reader.expectOpen(t)
 
 	// The majority has an active node again. Sessions with beta end, although beta still serves.
 	gamma.become(active)
-	risky.ends(t)
-	leads(t, c, portWeb, "gamma")
-	leads(t, c, portDatabase, "gamma")
+	risky.expectClosed(t)
+	waitRoutesTo(t, c, portWeb, "gamma")
+	waitRoutesTo(t, c, portDatabase, "gamma")
 
 	// Without standbys, the active node serves the readers.
-	leads(t, c, portReadOnly, "gamma")
+	waitRoutesTo(t, c, portReadOnly, "gamma")
 	beta.become(standby)
-	leads(t, c, portReadOnly, "beta")
+	waitRoutesTo(t, c, portReadOnly, "beta")
 }
 
 func TestMajorityOnly(t *testing.T) {
@@ -241,11 +241,11 @@ func TestMajorityOnly(t *testing.T) {
 	text, err := c.Full()
 	check(t, err)
 	haproxytest.Start(t, text)
-	leads(t, c, portWeb, "alpha")
+	waitRoutesTo(t, c, portWeb, "alpha")
 	hosts[0].become(fenced)
-	leads(t, c, portWeb)
+	waitRoutesTo(t, c, portWeb)
 	hosts[0].become(active)
-	leads(t, c, portWeb, "alpha")
+	waitRoutesTo(t, c, portWeb, "alpha")
 }
 
 // Health checks send the password and verify the node's identity.
@@ -273,10 +273,10 @@ func TestChecksAreVerified(t *testing.T) {
 	text, err := c.Full()
 	check(t, err)
 	haproxytest.Start(t, text)
-	leads(t, c, portWeb, "gamma")
+	waitRoutesTo(t, c, portWeb, "gamma")
 	hosts[2].become(standby)
-	leads(t, c, portWeb)
-	leads(t, c, portReadOnly, "gamma")
+	waitRoutesTo(t, c, portWeb)
+	waitRoutesTo(t, c, portReadOnly, "gamma")
 
 	wrong := c
 	wrong.Bind, wrong.BasicAuth = "127.21.3.10", "lb:secret"
@@ -284,8 +284,8 @@ func TestChecksAreVerified(t *testing.T) {
 	text, err = wrong.Full()
 	check(t, err)
 	haproxytest.Start(t, text)
-	leads(t, c, portWeb, "gamma")
-	leads(t, wrong, portWeb)
+	waitRoutesTo(t, c, portWeb, "gamma")
+	waitRoutesTo(t, wrong, portWeb)
 }
 
 func certificate(t *testing.T, signer certs.Dir, name, ip string) certs.Dir {
@@ -316,10 +316,10 @@ func TestPlain(t *testing.T) {
 		}
 	}
 	haproxytest.Start(t, text)
-	leads(t, c, portWeb, "beta")
+	waitRoutesTo(t, c, portWeb, "beta")
 	hosts[1].become(standby)
 	hosts[2].become(active)
-	leads(t, c, portWeb, "gamma")
+	waitRoutesTo(t, c, portWeb, "gamma")
 }
 
 // HAProxy accepts every form without a warning.

@@ -109,7 +109,7 @@ func onMachine(t *testing.T, deb string) {
 	h := &host{t, m}
 	h.boot()
 	h.do("pg_createcluster 15 main --start")
-	h.await("pg_isready --quiet")
+	h.waitFor("pg_isready --quiet")
 	h.sql("create table kept (what text)")
 	h.sql("insert into kept values ('before understudy')")
 
@@ -156,7 +156,7 @@ echo "${COMPREPLY[@]}"`), "start status\n")
 	}
 	h.boot()
 	h.idle()
-	h.await("pg_isready --quiet")
+	h.waitFor("pg_isready --quiet")
 }
 
 // idle checks that no unit of understudy is started or enabled.
@@ -194,7 +194,7 @@ func (h *host) upgrade(deb string) {
 			h.t.Errorf("%s: process %s before the upgrade, %s after it", unit, before[unit], after[unit])
 		}
 	}
-	h.await(`understudy cluster nodes get alpha --json | grep --quiet '"state": *"active"'`)
+	h.waitFor(`understudy cluster nodes get alpha --json | grep --quiet '"state": *"active"'`)
 	var status struct {
 		Active string
 		Epoch  int
@@ -238,7 +238,7 @@ func (h *host) apart() {
 echo rows >/var/lib/understudy/divergence/one/rows.jsonl
 echo file >/var/lib/understudy/file-sync/versions/data/replaced/file`)
 	h.t.Log(h.do("understudy cluster teardown --yes"))
-	h.await("pg_isready --quiet")
+	h.waitFor("pg_isready --quiet")
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+postgres), "forking\n")
 	h.is("what listens", h.do("systemctl list-units --no-legend --plain --state=active 'understudy-*'; ss --no-header --listening --unix --processes | grep understudy || true; find /run/understudy -type s"), "")
 	h.sql("insert into kept values ('after the teardown')")
@@ -316,8 +316,8 @@ func (h *host) sql(text string) string {
 	return h.do(`cd /; runuser --user=postgres -- psql --quiet --no-align --tuples-only --command="` + text + `"`)
 }
 
-// await waits until a shell command succeeds.
-func (h *host) await(text string) {
+// waitFor waits until a shell command succeeds.
+func (h *host) waitFor(text string) {
 	h.t.Helper()
 	ctx, cancel := context.WithTimeout(h.t.Context(), time.Minute)
 	defer cancel()

@@ -136,24 +136,24 @@ func TestQuorumIsInEffect(t *testing.T) {
 	began := time.Now()
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: both, K: 2}))
 	t.Logf("raised to two in %v", time.Since(began))
-	if committed(t, a) {
+	if commitIsAcknowledged(t, a) {
 		t.Error("a commit was acknowledged with one standby, want it to wait for two")
 	}
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b"}, K: 1}))
-	if !committed(t, a) {
+	if !commitIsAcknowledged(t, a) {
 		t.Error("a commit waits although b, the only member, streams")
 	}
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
-	if committed(t, a) {
+	if commitIsAcknowledged(t, a) {
 		t.Error("a commit was acknowledged although c, the only member, is detached")
 	}
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{}))
-	if !committed(t, a) {
+	if !commitIsAcknowledged(t, a) {
 		t.Error("a commit waits although the quorum is empty")
 	}
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
 	must(t, a.Replication.Checkpoint(ctx))
-	if committed(t, a) {
+	if commitIsAcknowledged(t, a) {
 		t.Error("a commit did not wait after the quorum changed from empty to c")
 	}
 	if _, err := b.Replication.Detach(ctx); err != nil {
@@ -164,9 +164,9 @@ func TestQuorumIsInEffect(t *testing.T) {
 	}
 }
 
-// committed reports whether a commit is acknowledged. If the commit waits, it ends the
+// commitIsAcknowledged reports whether a commit is acknowledged. If the commit waits, it ends the
 // session, which leaves it indeterminate.
-func committed(t *testing.T, n *node) bool {
+func commitIsAcknowledged(t *testing.T, n *node) bool {
 	t.Helper()
 	ctx, cancel := context.WithCancel(ctxOf(t))
 	defer cancel()
@@ -188,7 +188,7 @@ func committed(t *testing.T, n *node) bool {
 		default:
 		}
 		// A commit that is about to be acknowledged also waits briefly.
-		return waits(t, n) && settled(t, n)
+		return commitWaits(t, n) && waitsAfterFlush(t, n)
 	})
 	if !acknowledged {
 		cancel()
@@ -199,12 +199,12 @@ func committed(t *testing.T, n *node) bool {
 	return true
 }
 
-func waits(t *testing.T, n *node) bool {
+func commitWaits(t *testing.T, n *node) bool {
 	return n.query(t, "select count(*)::text from pg_stat_activity where wait_event = 'SyncRep'") != "0"
 }
 
-// settled reports whether a commit still waits after every streaming standby has flushed it.
-func settled(t *testing.T, n *node) bool {
+// waitsAfterFlush reports whether a commit still waits after every streaming standby has flushed it.
+func waitsAfterFlush(t *testing.T, n *node) bool {
 	at := n.Monitor.Observe(t.Context()).Position.LSN
 	waitFor(t, "the standbys have flushed", func() bool {
 		for _, r := range n.Monitor.Observe(t.Context()).Replicas {
@@ -214,7 +214,7 @@ func settled(t *testing.T, n *node) bool {
 		}
 		return true
 	})
-	return waits(t, n)
+	return commitWaits(t, n)
 }
 
 // EnsureSlots maintains understudy's slots and leaves all others alone.

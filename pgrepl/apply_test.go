@@ -42,7 +42,7 @@ func (n *node) tables(t *testing.T) string {
 func TestApply(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	a, b, fork := newRivals(t, "127.62.4.1")
+	a, b, fork := newDiverged(t, "127.62.4.1")
 	a.writeAll(t, writes[:13])
 	want := a.tables(t)
 	a.Kill(t)
@@ -79,7 +79,7 @@ func TestApply(t *testing.T) {
 // Apply reports and skips each kind of conflict, and applies the rest.
 func TestApplyConflicts(t *testing.T) {
 	t.Parallel()
-	a, b, fork := newRivals(t, "127.62.4.3")
+	a, b, fork := newDiverged(t, "127.62.4.3")
 	a.writeAll(t, []string{
 		"update keyed set body = 'a' where id = 1",   // 1: changed meanwhile
 		"update keyed set body = 'aa' where id = 1",  // 2: follows from 1
@@ -147,7 +147,7 @@ func TestStraddlingTransaction(t *testing.T) {
 	end := a.Monitor.Observe(ctx).Position.LSN
 	waitFor(t, "b has replayed the insert", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
 	must(t, a.Divergence.Advance(ctx, end))
-	fork := b.rise(t, 0, "node-a")
+	fork := b.promoteSkipping(t, 0, "node-a")
 	_, err = open.Exec(ctx, "commit")
 	must(t, err)
 	at, _, err := a.Divergence.LastCommit(ctx, fork.LSN)
@@ -158,7 +158,7 @@ func TestStraddlingTransaction(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "divergence")
 	sum := a.export(t, fork, dir)
 	changes := changesOf(t, dir, sum.ID)
-	if !sum.Complete || len(changes) != 1 || words(changes[0]) != "update notes n=1 |  | n=1,body=late" {
+	if !sum.Complete || len(changes) != 1 || formatChange(changes[0]) != "update notes n=1 |  | n=1,body=late" {
 		t.Errorf("%v of %+v", changes, sum)
 	}
 	must(t, b.Access.AllowClients(ctx, true))

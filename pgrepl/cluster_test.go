@@ -78,7 +78,7 @@ func TestFailover(t *testing.T) {
 	must(t, a.Copier.Rewind(ctx, best.upstream(), nil))
 	t.Logf("rewound in %v", time.Since(began))
 	a.boot(t)
-	a.awaitStreaming(t)
+	a.waitStreaming(t)
 	best.sql(t, "insert into notes values (1002)")
 	waitFor(t, "the old primary has the row", func() bool { return a.query(t, "select count(*)::text from notes") == "1002" })
 	if !a.Data.Complete() {

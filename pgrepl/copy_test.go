@@ -25,7 +25,7 @@ func glob(t *testing.T, n *node, suffix string) []string {
 
 // A canceled or failed clone leaves the data directory unchanged. A successful one keeps the two
 // previous directories.
-func TestCloneKeepsWhatWasThere(t *testing.T) {
+func TestCloneKeepsOldDirectories(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
@@ -104,7 +104,7 @@ func TestFirstCloneKeepsTheOldData(t *testing.T) {
 }
 
 // A clone that cannot fit does not start.
-func TestNoSpaceIsKnownBeforehand(t *testing.T) {
+func TestCloneChecksSpaceFirst(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
@@ -251,7 +251,7 @@ func TestUnfinishedRewindNeverStarts(t *testing.T) {
 	}
 	must(t, a.Copier.Clone(ctx, b.upstream(), nil))
 	a.boot(t)
-	a.awaitStreaming(t)
+	a.waitStreaming(t)
 	if got := b.query(t, "select count(*)::text from notes"); got != "100000" {
 		t.Errorf("%s rows, want 100000", got)
 	}
@@ -278,7 +278,7 @@ func TestRewindOfDivergedPrimary(t *testing.T) {
 	a.Kill(t)
 	must(t, a.Copier.Rewind(ctx, b.upstream(), nil)) // takes the checkpoint on b that it needs
 	a.boot(t)
-	a.awaitStreaming(t)
+	a.waitStreaming(t)
 	waitFor(t, "the old primary has the rows of the new one", func() bool {
 		return a.query(t, "select count(*) || ' ' || min(n) from notes") == "1001 1"
 	})
@@ -336,7 +336,7 @@ func TestRewindArchivesFirst(t *testing.T) {
 				t.Errorf("segment %s in %s is missing or differs: %d bytes, %v", segment, where, len(got), err)
 			}
 			a.boot(t)
-			a.awaitStreaming(t)
+			a.waitStreaming(t)
 		})
 	}
 }

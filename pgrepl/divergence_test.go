@@ -44,8 +44,8 @@ var writes = []string{
 	`analyze keyed; vacuum keyed`,
 }
 
-// newRivals returns a former active node, its successor, and the position where they diverge.
-func newRivals(t *testing.T, base string) (loser, winner *node, fork wal.Position) {
+// newDiverged returns a former active node, its successor, and the position where they diverge.
+func newDiverged(t *testing.T, base string) (loser, winner *node, fork wal.Position) {
 	t.Helper()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
@@ -59,7 +59,7 @@ func newRivals(t *testing.T, base string) (loser, winner *node, fork wal.Positio
 	end := a.Monitor.Observe(ctx).Position.LSN
 	waitFor(t, "the standby has the rows", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
 	must(t, a.Divergence.Advance(ctx, end))
-	return a, b, b.rise(t, 0, "node-a")
+	return a, b, b.promoteSkipping(t, 0, "node-a")
 }
 
 func (n *node) writeAll(t *testing.T, statements []string) {
@@ -93,8 +93,8 @@ func changesOf(t *testing.T, dir, id string) (list []divergence.Change) {
 	return list
 }
 
-// words formats a change for comparison in tests.
-func words(c divergence.Change) string {
+// formatChange formats a change for comparison in tests.
+func formatChange(c divergence.Change) string {
 	row := func(cols []divergence.Column) string {
 		var out []string
 		for _, col := range cols {
@@ -129,7 +129,7 @@ func TestExport(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			ctx := ctxOf(t)
-			a, b, fork := newRivals(t, fmt.Sprintf("127.62.2.%d", i+1))
+			a, b, fork := newDiverged(t, fmt.Sprintf("127.62.2.%d", i+1))
 			a.writeAll(t, writes)
 			last, _, err := a.Divergence.LastCommit(ctx, fork.LSN)
 			must(t, err)
@@ -148,7 +148,7 @@ func TestExport(t *testing.T) {
 			must(t, a.Copier.Rewind(ctx, b.upstream(), nil))
 			a.boot(t)
 			must(t, a.Access.AllowClients(ctx, true))
-			a.awaitStreaming(t)
+			a.waitStreaming(t)
 			if got := a.query(t, "select count(*)::text from pg_replication_slots where slot_type = 'logical'"); got != "0" {
 				t.Errorf("%s logical slots are left, want 0", got)
 			}
@@ -163,7 +163,7 @@ func checkExport(t *testing.T, sum divergence.Summary, changes []divergence.Chan
 	}
 	var got []string
 	for _, c := range changes {
-		got = append(got, words(c))
+		got = append(got, formatChange(c))
 	}
 	want := []string{
 		`insert keyed id=11 |  | id=11,body=it's ] new\,big=null,n=1.50,tags={a,"b c"},ok=true,at=2026-01-02 02:04:05.678+00`,
@@ -198,7 +198,7 @@ func checkExport(t *testing.T, sum divergence.Summary, changes []divergence.Chan
 func TestExportWithoutSlot(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	a, _, fork := newRivals(t, "127.62.3.1")
+	a, _, fork := newDiverged(t, "127.62.3.1")
 	a.sql(t, "insert into keyed values (11)")
 	a.sql(t, "create table early as select 1 x")
 	a.sql(t, "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_type = 'logical'")
@@ -220,7 +220,7 @@ func TestExportWithoutSlot(t *testing.T) {
 		t.Errorf("%+v", sum)
 	}
 	changes := changesOf(t, dir, sum.ID)
-	if len(changes) != 1 || words(changes[0]) != "insert keyed id=12 |  | id=12,body=null,big=null,n=null,tags=null,ok=null,at=null" {
+	if len(changes) != 1 || formatChange(changes[0]) != "insert keyed id=12 |  | id=12,body=null,big=null,n=null,tags=null,ok=null,at=null" {
 		t.Errorf("changes %v", changes)
 	}
 	if _, err := os.Stat(filepath.Join(sum.Physical, "PG_VERSION")); err != nil {
@@ -236,7 +236,7 @@ func TestExportWithoutSlot(t *testing.T) {
 // A new table without a key has no replica identity yet, so its deletes do not identify the row.
 func TestExportUnidentified(t *testing.T) {
 	t.Parallel()
-	a, _, fork := newRivals(t, "127.62.3.3")
+	a, _, fork := newDiverged(t, "127.62.3.3")
 	a.sql(t, "create table fresh as select 1 x")
 	a.sql(t, "delete from fresh")
 	must(t, a.Divergence.Keep(ctxOf(t)))
@@ -267,7 +267,7 @@ func moveToCET(t *testing.T, n *node) {
 func TestLastCommit(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	a, b, fork := newRivals(t, "127.62.3.5")
+	a, b, fork := newDiverged(t, "127.62.3.5")
 	moveToCET(t, a)
 	none := func(n *node, what string) {
 		t.Helper()
@@ -323,7 +323,7 @@ func TestDivergenceSlots(t *testing.T) {
 	before := a.Monitor.Observe(ctx).Position
 	a.Kill(t)
 	a.boot(t)
-	a.rise(t, 0, "node-b") // no other node was active, so the slots still hold the table
+	a.promoteSkipping(t, 0, "node-b") // no other node was active, so the slots still hold the table
 	must(t, a.Divergence.Keep(ctx))
 	if got := a.query(t, "select bool_and(confirmed_flush_lsn < '"+before.LSN.String()+"')::text from pg_replication_slots where slot_type = 'logical'"); got != "true" {
 		t.Error("the logical slots were recreated, want them kept")
@@ -337,7 +337,7 @@ func TestDivergenceSlots(t *testing.T) {
 	must(t, b.Replication.Follow(ctx, a.upstream()))
 	waitFor(t, "b has the row", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
 	a.Stop(t)
-	b.rise(t, 0, "node-a")
+	b.promoteSkipping(t, 0, "node-a")
 	must(t, b.Divergence.Keep(ctx))
 	a.boot(t)
 	must(t, a.Replication.EnsureSlots(ctx, "1", nil))
@@ -345,7 +345,7 @@ func TestDivergenceSlots(t *testing.T) {
 		t.Errorf("%s logical slots before Follow, want 2", got)
 	}
 	must(t, a.Replication.Follow(ctx, b.upstream()))
-	a.awaitStreaming(t)
+	a.waitStreaming(t)
 	b.sql(t, "insert into notes values (2)")
 	waitFor(t, "a has the next row", func() bool { return a.query(t, "select count(*)::text from notes") == "2" })
 	must(t, a.Replication.EnsureSlots(ctx, "1", nil))

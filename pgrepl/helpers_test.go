@@ -116,11 +116,11 @@ func newStandby(t *testing.T, ca *pgtest.CA, name, address string, up *node) *no
 	must(t, n.Copier.Clone(ctx, up.upstream(), nil))
 	n.boot(t)
 	must(t, n.Access.AllowClients(ctx, true))
-	n.awaitStreaming(t)
+	n.waitStreaming(t)
 	return n
 }
 
-func (n *node) awaitStreaming(t *testing.T) {
+func (n *node) waitStreaming(t *testing.T) {
 	t.Helper()
 	waitFor(t, n.name+" streams", func() bool {
 		o := n.Monitor.Observe(t.Context())
@@ -128,8 +128,8 @@ func (n *node) awaitStreaming(t *testing.T) {
 	})
 }
 
-// awaitReplica waits until the named standby streams from n.
-func (n *node) awaitReplica(t *testing.T, name string) {
+// waitReplica waits until the named standby streams from n.
+func (n *node) waitReplica(t *testing.T, name string) {
 	t.Helper()
 	waitFor(t, name+" streams from "+n.name, func() bool {
 		for _, r := range n.Monitor.Observe(t.Context()).Replicas {

@@ -31,7 +31,7 @@ func TestReleaseMemory(t *testing.T) {
 	pid, err := os.ReadFile(filepath.Join(i.DataDir, "postmaster.pid"))
 	must(t, err)
 	segment := strings.Fields(strings.Split(string(pid), "\n")[6])[1]
-	files := mapped(t, string(bytes.Fields(pid)[0]))
+	files := mappedMemoryFiles(t, string(bytes.Fields(pid)[0]))
 	dynamic := func() []string { // those that still exist
 		return slices.DeleteFunc(slices.Clone(files), func(f string) bool { _, err := os.Stat(f); return err != nil })
 	}
@@ -61,8 +61,8 @@ func TestReleaseMemory(t *testing.T) {
 	i.Start(t)
 }
 
-// mapped lists the files of dynamic shared memory that a process has mapped.
-func mapped(t *testing.T, pid string) (files []string) {
+// mappedMemoryFiles lists the files of dynamic shared memory that a process has mapped.
+func mappedMemoryFiles(t *testing.T, pid string) (files []string) {
 	t.Helper()
 	text, err := os.ReadFile("/proc/" + pid + "/maps")
 	must(t, err)

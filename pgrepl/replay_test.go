@@ -52,7 +52,7 @@ func TestLimitsAreRaisedWhateverSetsThem(t *testing.T) {
 	}
 }
 
-func TestObserveSaysWhatHoldsUpReplay(t *testing.T) {
+func TestObserveReportsWhatBlocksReplay(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.9.21", "127.10.9.22")
@@ -87,7 +87,7 @@ func TestObserveShowsReplayBeforeSessionsAreAdmitted(t *testing.T) {
 	})
 }
 
-func TestAPartOfARecordPastTheForkNeedsNoRewind(t *testing.T) {
+func TestPartialRecordPastTheForkNeedsNoRewind(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)

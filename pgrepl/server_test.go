@@ -17,7 +17,7 @@ import (
 )
 
 // Observe distinguishes a server that is down, starting, up or frozen.
-func TestObserveTellsStatesApart(t *testing.T) {
+func TestObserveDistinguishesStates(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
@@ -124,7 +124,7 @@ func TestInUse(t *testing.T) {
 
 // Release removes all of understudy's files and leaves the operator's unchanged, on a primary and
 // on a standby.
-func TestReleaseGivesTheOriginalsBack(t *testing.T) {
+func TestReleaseRestoresOriginals(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)

@@ -13,11 +13,11 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
-// wroteApart is like newDiverged, but the loser has written a row. It also returns the
+// newDivergedWithRow is like newDiverged, but the loser has written a row. It also returns the
 // export request.
-func wroteApart(t *testing.T, base string) (loser, winner *node, fork wal.Position, r pgrepl.ExportRequest) {
+func newDivergedWithRow(t *testing.T, base string) (loser, winner *node, fork wal.Position, r pgrepl.ExportRequest) {
 	t.Helper()
-	loser, winner, fork = newRivals(t, base)
+	loser, winner, fork = newDiverged(t, base)
 	loser.sql(t, "insert into keyed values (100)")
 	return loser, winner, fork, pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: t.TempDir()}
 }
@@ -27,7 +27,7 @@ func wroteApart(t *testing.T, base string) (loser, winner *node, fork wal.Positi
 func TestSetAside(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	loser, winner, fork, r := wroteApart(t, "127.68.2.1")
+	loser, winner, fork, r := newDivergedWithRow(t, "127.68.2.1")
 	loser.Kill(t)
 	wrote := loser.Instance.DataDir
 	must(t, os.Rename(filepath.Join(wrote, "pg_xact"), filepath.Join(wrote, "pg_xact.gone")))
@@ -62,14 +62,14 @@ func TestSetAside(t *testing.T) {
 		t.Errorf("got the old directories %v, %v; want two", old, err)
 	}
 	loser.boot(t)
-	loser.awaitStreaming(t)
+	loser.waitStreaming(t)
 }
 
 // Export fails if the node wrote on a timeline that is not an ancestor of the directory's.
 func TestExportOfUnrelatedTimeline(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	loser, _, fork, r := wroteApart(t, "127.68.3.1")
+	loser, _, fork, r := newDivergedWithRow(t, "127.68.3.1")
 	loser.Stop(t)
 	r.Wrote = []wal.Timeline{fork.Timeline - 1, 9}
 	if _, err := loser.Divergence.Export(ctx, r); err == nil || !strings.Contains(err.Error(), "timeline 9") {

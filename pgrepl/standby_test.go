@@ -53,7 +53,7 @@ func TestDetach(t *testing.T) {
 		t.Errorf("after a restart the position is %v, want %v: %v", again, at, err)
 	}
 	must(t, b.Replication.Follow(ctx, a.upstream()))
-	b.awaitStreaming(t)
+	b.waitStreaming(t)
 	if ahead := b.Monitor.Observe(ctx).Ahead; ahead == nil || ahead.Abs() > time.Minute {
 		t.Errorf("the upstream's clock offset is %v, want about zero on one machine", ahead)
 	}
@@ -124,7 +124,7 @@ func TestStoppedStandby(t *testing.T) {
 		t.Errorf("follow: %v", err)
 	}
 	b.boot(t)
-	b.awaitStreaming(t)
+	b.waitStreaming(t)
 	if err := a.Replication.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotStandby) {
 		t.Errorf("Follow on a primary: got %v, want ErrNotStandby", err)
 	}
@@ -146,7 +146,7 @@ func TestCascadeContinues(t *testing.T) {
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
 	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-c"}))
 	c := newStandby(t, ca, "node-c", "127.10.2.13", b) // cloned from a standby
-	b.awaitReplica(t, "node-c")
+	b.waitReplica(t, "node-c")
 	a.Kill(t)
 	_, err := b.Replication.Detach(ctx)
 	must(t, err)
@@ -201,7 +201,7 @@ func TestHandOver(t *testing.T) {
 		t.Errorf("follow: %v", err)
 	}
 	a.boot(t)
-	a.awaitStreaming(t)
+	a.waitStreaming(t)
 	if again, err := b.Replication.Promote(ctx); err != nil || again != fork {
 		t.Errorf("promoting a primary gave %v instead of %v: %v", again, fork, err)
 	}

@@ -32,8 +32,8 @@ func newTrio(t *testing.T, base string) (a, b, c *node) {
 	return a, b, c
 }
 
-// rise promotes a standby, skipping timelines.
-func (n *node) rise(t *testing.T, skip int, others ...string) wal.Position {
+// promoteSkipping promotes a standby, skipping timelines.
+func (n *node) promoteSkipping(t *testing.T, skip int, others ...string) wal.Position {
 	t.Helper()
 	ctx := ctxOf(t)
 	_, err := n.Replication.Detach(ctx)
@@ -58,8 +58,8 @@ func TestSkipTimelines(t *testing.T) {
 			base := map[bool]string{false: "127.62.1.1", true: "127.62.1.2"}[minorityWins]
 			a, b, c := newTrio(t, base)
 			a.Kill(t)
-			pb := b.rise(t, 0, "node-a", "node-c")
-			pc := c.rise(t, 2, "node-a", "node-b")
+			pb := b.promoteSkipping(t, 0, "node-a", "node-c")
+			pc := c.promoteSkipping(t, 2, "node-a", "node-b")
 			if pb.LSN != pc.LSN || pb.Timeline+2 != pc.Timeline {
 				t.Fatalf("b forked at %s and c at %s", pb, pc)
 			}
@@ -74,7 +74,7 @@ func TestSkipTimelines(t *testing.T) {
 			must(t, a.Copier.Rewind(ctx, winner.upstream(), nil))
 			for _, n := range []*node{loser, a} {
 				n.boot(t)
-				n.awaitStreaming(t)
+				n.waitStreaming(t)
 				waitFor(t, n.name+" has the winner's rows alone", func() bool {
 					return n.query(t, "select string_agg(n::text, ' ') from notes where n > 100") == want
 				})
@@ -95,7 +95,7 @@ func TestFollowSkipped(t *testing.T) {
 	a.Kill(t)
 	_, err := b.Replication.Detach(ctx)
 	must(t, err)
-	at := c.rise(t, 3, "node-a", "node-b")
+	at := c.promoteSkipping(t, 3, "node-a", "node-b")
 	c.sql(t, "insert into notes values (2000, 'minority')")
 	must(t, b.Replication.Follow(ctx, c.upstream()))
 	waitFor(t, "b has the row", func() bool { return b.query(t, "select max(n)::text from notes") == "2000" })
@@ -115,9 +115,9 @@ func TestForkBelowSkipped(t *testing.T) {
 	ctx := ctxOf(t)
 	a, b, c := newTrio(t, "127.68.1.1")
 	a.Kill(t)
-	forked := b.rise(t, 1, "node-a", "node-c")
+	forked := b.promoteSkipping(t, 1, "node-a", "node-c")
 	must(t, b.Divergence.Keep(ctx))
-	c.rise(t, 0, "node-a", "node-b")
+	c.promoteSkipping(t, 0, "node-a", "node-b")
 	b.sql(t, "insert into notes values (1000, 'on node b')")
 	c.sql(t, "insert into notes select g, repeat('on node c ', 1000) from generate_series(2000, 3000) g")
 	for _, n := range []*node{b, c} {
@@ -129,7 +129,7 @@ func TestForkBelowSkipped(t *testing.T) {
 	above := int(forked.Timeline - before.Timeline)
 	must(t, c.Replication.SkipTimelines(ctx, above+1))
 	waitFor(t, "c targets the skipped timeline", func() bool { return strings.Contains(c.Log(t), "new target timeline is 5") })
-	at := c.rise(t, above+1, "node-a", "node-b")
+	at := c.promoteSkipping(t, above+1, "node-a", "node-b")
 	history, err := c.Data.History(ctx, at.Timeline)
 	must(t, err)
 	if parent := history[len(history)-1]; parent.Timeline != forked.Timeline+1 || at.Timeline != forked.Timeline+2 {
@@ -174,7 +174,7 @@ func TestRestartWhileSkipping(t *testing.T) {
 			t.Fatalf("at %s after the restart and at %s before", at, before)
 		}
 	}
-	at := c.rise(t, 2, "node-b")
+	at := c.promoteSkipping(t, 2, "node-b")
 	if at.Timeline != before.Timeline+3 || at.LSN != before.LSN {
 		t.Errorf("promoted at %s, %s before", at, before)
 	}
@@ -183,7 +183,7 @@ func TestRestartWhileSkipping(t *testing.T) {
 	waitFor(t, "b has the row", func() bool { return b.query(t, "select max(n)::text from notes") == "2000" })
 	c.Stop(t)
 	c.boot(t)
-	if got := c.rise(t, 0); got.Timeline != at.Timeline+1 {
+	if got := c.promoteSkipping(t, 0); got.Timeline != at.Timeline+1 {
 		t.Errorf("the next timeline is %d after %d", got.Timeline, at.Timeline)
 	}
 }
@@ -200,7 +200,7 @@ func TestFollowAfterAbortedPromotion(t *testing.T) {
 	must(t, c.Replication.SkipTimelines(ctx, 2))
 	c.Stop(t) // it starts with a skipped timeline as its target
 	c.boot(t)
-	b.rise(t, 0, "node-c")
+	b.promoteSkipping(t, 0, "node-c")
 	b.sql(t, "insert into notes values (1000, 'majority')")
 	if err := c.Replication.Follow(ctx, b.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Fatalf("follow: %v", err)

@@ -15,9 +15,9 @@ import (
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
-// granted is a server with the tokens of three nodes: its own node m, another manager o, and a
+// aclServer is a server with the tokens of three nodes: its own node m, another manager o, and a
 // runner r.
-type granted struct {
+type aclServer struct {
 	*registrytest.Server
 	root    *registry.Client
 	secrets map[string]registry.Secrets // by node
@@ -31,10 +31,10 @@ func secrets() registry.Secrets {
 	return s
 }
 
-func grant(t *testing.T, address string) *granted {
+func newACLServer(t *testing.T, address string) *aclServer {
 	t.Helper()
 	own := secrets()
-	g := &granted{secrets: map[string]registry.Secrets{"m": own, "o": secrets(), "r": secrets()}}
+	g := &aclServer{secrets: map[string]registry.Secrets{"m": own, "o": secrets(), "r": secrets()}}
 	g.Server = registrytest.StartWith(t, registry.AgentConfig{
 		Name: "m", Address: address, Bootstrap: true, DataDir: t.TempDir(), Tokens: own,
 	})
@@ -53,7 +53,7 @@ func grant(t *testing.T, address string) *granted {
 }
 
 // as returns a client with a holder's token on a node, or without a token if the name is empty.
-func (g *granted) as(t *testing.T, node string, h registry.Holder) (*registry.Client, *api.Client) {
+func (g *aclServer) as(t *testing.T, node string, h registry.Holder) (*registry.Client, *api.Client) {
 	t.Helper()
 	c, err := registry.Open(registry.Config{Address: g.Address, Token: g.secrets[node][h]})
 	check(t, err)
@@ -63,17 +63,17 @@ func (g *granted) as(t *testing.T, node string, h registry.Holder) (*registry.Cl
 	return c, raw
 }
 
-// act is an operation that a token may or may not allow.
-type act func(context.Context, *registry.Client, *api.Client) error
+// operation is an operation that a token may or may not allow.
+type operation func(context.Context, *registry.Client, *api.Client) error
 
-func put(key string) act {
+func put(key string) operation {
 	return func(_ context.Context, _ *registry.Client, raw *api.Client) error {
 		_, err := raw.KV().Put(&api.KVPair{Key: key, Value: []byte("{}")}, nil)
 		return err
 	}
 }
 
-func get(key string) act {
+func get(key string) operation {
 	return func(_ context.Context, _ *registry.Client, raw *api.Client) error {
 		_, _, err := raw.KV().Get(key, nil)
 		return err
@@ -81,7 +81,7 @@ func get(key string) act {
 }
 
 // service registers a service directly with the servers, bypassing the agent.
-func service(node, name string) act {
+func service(node, name string) operation {
 	return func(_ context.Context, _ *registry.Client, raw *api.Client) error {
 		_, err := raw.Catalog().Register(&api.CatalogRegistration{Node: node, Address: "127.10.1.61", SkipNodeUpdate: true,
 			Service: &api.AgentService{ID: "x-" + name, Service: name}}, nil)
@@ -89,7 +89,7 @@ func service(node, name string) act {
 	}
 }
 
-func session(node string) act {
+func session(node string) operation {
 	return func(_ context.Context, _ *registry.Client, raw *api.Client) error {
 		_, _, err := raw.Session().CreateNoChecks(&api.SessionEntry{Node: node, TTL: "10s"}, nil)
 		return err
@@ -122,10 +122,10 @@ func refused(err error) bool {
 
 // Each token allows what its holder needs, and nothing else.
 func TestTokensOfDaemons(t *testing.T) {
-	g := grant(t, "127.10.1.61")
+	g := newACLServer(t, "127.10.1.61")
 	_, err := rawClient(t, g.Server).Catalog().Register(&api.CatalogRegistration{Node: "o", Address: "127.10.1.60"}, nil)
 	check(t, err)
-	acts := map[string]act{
+	operations := map[string]operation{
 		"read the state":        view,
 		"write the elected key": put("understudy/elected"), "write the leader key": put("understudy/leader"), "write the sync set": put("understudy/sync"),
 		"write options": put("understudy/cluster"), "write its own node": put("understudy/nodes/m"), "write another node": put("understudy/nodes/o"),
@@ -194,12 +194,12 @@ func TestTokensOfDaemons(t *testing.T) {
 			c, raw := g.as(t, who.node, who.holder)
 			allowed := map[string]bool{}
 			for _, what := range who.may {
-				if acts[what] == nil {
+				if operations[what] == nil {
 					t.Fatalf("unknown operation %q", what)
 				}
 				allowed[what] = true
 			}
-			for what, try := range acts {
+			for what, try := range operations {
 				switch err := try(t.Context(), c, raw); {
 				case allowed[what] && err != nil:
 					t.Errorf("%s: got %v, want it allowed", what, err)
@@ -218,7 +218,7 @@ func TestTokensOfDaemons(t *testing.T) {
 // A removed node can only read its tombstone and leave.
 func TestTokensOfRemovedNode(t *testing.T) {
 	ctx := t.Context()
-	g := grant(t, "127.10.1.62")
+	g := newACLServer(t, "127.10.1.62")
 	before := g.secrets["m"]
 	g.secrets["operator"] = g.secrets["o"] // of the node on which the command runs
 	by, _ := g.as(t, "operator", registry.HolderOperator)
@@ -231,7 +231,7 @@ func TestTokensOfRemovedNode(t *testing.T) {
 		if err := view(ctx, c, raw); (err == nil) != (h == registry.HolderHandlerRunner) {
 			t.Errorf("%s reads the state: %v", h, err)
 		}
-		for what, try := range map[string]act{
+		for what, try := range map[string]operation{
 			"its node": put("understudy/nodes/m"), "the leader": put("understudy/leader"), "events": put("understudy-events/x"), "a service": service("m", "understudy"), "a session": session("m"),
 		} {
 			if err := try(ctx, c, raw); !refused(err) {
@@ -269,7 +269,7 @@ func TestTokensOfRemovedNode(t *testing.T) {
 
 // Join tokens can be created concurrently.
 func TestTokensOfManyAdmissions(t *testing.T) {
-	g := grant(t, "127.10.1.67")
+	g := newACLServer(t, "127.10.1.67")
 	made := make(chan error)
 	for i := range 8 {
 		go func() {
@@ -284,7 +284,7 @@ func TestTokensOfManyAdmissions(t *testing.T) {
 // An admission token can only add members, and ends with its join token.
 func TestTokensOfAdmission(t *testing.T) {
 	ctx := t.Context()
-	g := grant(t, "127.10.1.63")
+	g := newACLServer(t, "127.10.1.63")
 	secret := registry.NewSecret()
 	now := time.Now()
 	check(t, g.root.Tokens.Create(ctx, registry.Token{ID: "j", Created: now, Expires: now.Add(time.Hour)}))
@@ -320,17 +320,17 @@ func TestTokensOfAdmission(t *testing.T) {
 func TestTokensWithoutLeader(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*deadline)
 	defer cancel()
-	g := grant(t, "127.10.1.65")
+	g := newACLServer(t, "127.10.1.65")
 	other := registrytest.StartWith(t, registry.AgentConfig{Name: "o", Address: "127.10.1.66", Join: []string{"127.10.1.65"}, DataDir: t.TempDir(), Tokens: g.secrets["o"]})
 	check(t, g.root.Raft.WaitVoter(ctx, "o"))
 	c, raw := g.as(t, "m", registry.HolderCheckRunner)
 	check(t, checks(ctx, c, raw))
-	await(t, "there is a snapshot", func() bool {
+	waitFor(t, "there is a snapshot", func() bool {
 		list, err := filepath.Glob(filepath.Join(g.Config.DataDir, "raft/snapshots/*-*/state.bin"))
 		return err == nil && len(list) > 0
 	})
 	other.Kill()
-	await(t, "there is no leader", func() bool { _, err := g.root.Store.View(ctx); return errors.Is(err, registry.ErrUnavailable) })
+	waitFor(t, "there is no leader", func() bool { _, err := g.root.Store.View(ctx); return errors.Is(err, registry.ErrUnavailable) })
 	start := time.Now()
 	for range 100 {
 		check(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
@@ -349,5 +349,5 @@ func TestTokensWithoutLeader(t *testing.T) {
 	_, _, err := watcher.Raft.LeaderHeard(ctx)
 	want(t, err, registry.ErrUnavailable)
 	other.Restart()
-	await(t, "there is a leader", func() bool { _, err := g.root.Store.View(ctx); return err == nil })
+	waitFor(t, "there is a leader", func() bool { _, err := g.root.Store.View(ctx); return err == nil })
 }

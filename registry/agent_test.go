@@ -16,8 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// first returns the configuration of a first node with TLS, on a non-loopback address.
-func first(t *testing.T) registry.AgentConfig {
+// firstNodeConfig returns the configuration of a first node with TLS, on a non-loopback address.
+func firstNodeConfig(t *testing.T) registry.AgentConfig {
 	t.Helper()
 	d := certs.Dir(t.TempDir())
 	check(t, d.NewCA("c1"))
@@ -52,7 +52,7 @@ func TestAgentConfigIsValid(t *testing.T) {
 		"slow network": func(c *registry.AgentConfig) { c.RaftMultiplier = 5 },
 	} {
 		t.Run(what, func(t *testing.T) {
-			c := first(t)
+			c := firstNodeConfig(t)
 			change(&c)
 			text, err := c.JSON()
 			check(t, err)
@@ -76,7 +76,7 @@ func TestAgentConfigRefuses(t *testing.T) {
 		"first node or":    func(c *registry.AgentConfig) { c.Join = []string{"192.0.2.2"} },
 		"certificate and ": func(c *registry.AgentConfig) { c.KeyFile = "" },
 	} {
-		c := first(t)
+		c := firstNodeConfig(t)
 		change(&c)
 		if _, err := c.JSON(); err == nil || !strings.Contains(err.Error(), words) {
 			t.Errorf("error %v, want one with %q", err, words)
@@ -86,7 +86,7 @@ func TestAgentConfigRefuses(t *testing.T) {
 
 // This test lists the settings that the cluster relies on.
 func TestAgentConfigHasRequiredSettings(t *testing.T) {
-	c := first(t)
+	c := firstNodeConfig(t)
 	text, err := c.JSON()
 	check(t, err)
 	var got struct {

@@ -96,7 +96,7 @@ func (c *conn) post(ctx context.Context, id string, ok bool, output string) erro
 func (c *Checks) InSync(ctx context.Context, node string) (bool, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	told, _, err := c.api.Health().Node(node, consistent(ctx))
+	onServers, _, err := c.api.Health().Node(node, consistent(ctx))
 	if err != nil {
 		return false, failed("read the checks of "+node, err)
 	}
@@ -105,7 +105,7 @@ func (c *Checks) InSync(ctx context.Context, node string) (bool, error) {
 		return false, failed("read the agent's checks", err)
 	}
 	status := map[string]string{}
-	for _, check := range told {
+	for _, check := range onServers {
 		status[check.CheckID] = check.Status
 	}
 	for id, check := range known {

@@ -69,7 +69,7 @@ func TestThreeServersWithTLS(t *testing.T) {
 
 	n1 := newMember(t, ca, "n1", "127.10.1.11", nil)
 	c1 := n1.client(t)
-	await(t, "the first server is Consul's leader", func() bool { _, err := c1.Store.View(ctx); return err == nil })
+	waitFor(t, "the first server is Consul's leader", func() bool { _, err := c1.Store.View(ctx); return err == nil })
 	check(t, c1.Raft.EnsureAutopilot(ctx))
 	check(t, c1.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
 
@@ -94,7 +94,7 @@ func TestThreeServersWithTLS(t *testing.T) {
 	t.Run("a failed check frees the lock for the others", func(t *testing.T) { checkFreesLock(ctx, t, c1, c3) })
 	t.Run("the lock outlives a restart of the agent", func(t *testing.T) { lockOutlivesAgent(ctx, t, n1, c1, c2) })
 	t.Run("the lock outlives the Raft leader", func(t *testing.T) { lockOutlivesRaftLeader(ctx, t, n2, c1, c3) })
-	t.Run("a failed member is joined again", func(t *testing.T) { lostIsJoined(ctx, t, n3, c1) })
+	t.Run("a failed member is joined again", func(t *testing.T) { failedMemberRejoins(ctx, t, n3, c1) })
 	t.Run("a member is removed", func(t *testing.T) { memberIsRemoved(ctx, t, n3, c1) })
 	t.Run("without a majority", func(t *testing.T) { withoutMajority(ctx, t, n2, c1) })
 }
@@ -122,10 +122,10 @@ func strangerIsRefused(t *testing.T, n *member) {
 
 func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client) {
 	check(t, c1.Raft.Transfer(ctx, "n2"))
-	await(t, "n2 is Consul's leader", func() bool { who, ok, _ := c3.Raft.Leader(ctx); return ok && who == "n2" })
+	waitFor(t, "n2 is Consul's leader", func() bool { who, ok, _ := c3.Raft.Leader(ctx); return ok && who == "n2" })
 	for _, c := range []*registry.Client{c1, c3} {
 		since := time.Now()
-		await(t, "the leader n2 is heard again", func() bool {
+		waitFor(t, "the leader n2 is heard again", func() bool {
 			heard, known, err := c.Raft.LeaderHeard(ctx)
 			return err == nil && known && heard.After(since)
 		})
@@ -134,12 +134,12 @@ func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client)
 	want(t, c1.Raft.Transfer(ctx, "n9"), registry.ErrUnknownServer)
 }
 
-// locked registers a check with c's agent, waits until the servers have it, and takes the lock
+// acquireBound registers a check with c's agent, waits until the servers have it, and takes the lock
 // bound to it.
-func locked(ctx context.Context, t *testing.T, c *registry.Client, node string) *registry.Lease {
+func acquireBound(ctx context.Context, t *testing.T, c *registry.Client, node string) *registry.Lease {
 	t.Helper()
 	check(t, c.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
-	await(t, "the check is known", func() bool {
+	waitFor(t, "the check is known", func() bool {
 		h, err := c.Checks.Health(ctx)
 		return err == nil && h[node][string(cluster.CheckAnswer)].OK
 	})
@@ -151,7 +151,7 @@ func locked(ctx context.Context, t *testing.T, c *registry.Client, node string) 
 }
 
 func checkFreesLock(ctx context.Context, t *testing.T, owner, other *registry.Client) {
-	locked(ctx, t, owner, "n1")
+	acquireBound(ctx, t, owner, "n1")
 	w := watch(t, other)
 	if v := next(t, "first view", w.views); !v.Leader.Held {
 		t.Fatalf("unexpected leader key: %+v", v.Leader)
@@ -166,11 +166,11 @@ func checkFreesLock(ctx context.Context, t *testing.T, owner, other *registry.Cl
 }
 
 func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other *registry.Client) {
-	lease := locked(ctx, t, c1, "n1")
+	lease := acquireBound(ctx, t, c1, "n1")
 	for what, end := range map[string]func(){"killed": n1.Kill, "stopped": n1.Stop} {
 		end()
 		n1.Restart()
-		await(t, "the lease is adopted after the agent was "+what, func() bool {
+		waitFor(t, "the lease is adopted after the agent was "+what, func() bool {
 			_, err := c1.Lock.Adopt(ctx, "n1", 1)
 			if errors.Is(err, registry.ErrSessionGone) {
 				t.Fatal(err)
@@ -188,13 +188,13 @@ func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other 
 
 func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c3 *registry.Client) {
 	check(t, c1.Raft.Transfer(ctx, "n2"))
-	await(t, "n2 is Consul's leader", func() bool { who, ok, _ := c1.Raft.Leader(ctx); return ok && who == "n2" })
-	lease := locked(ctx, t, c1, "n1")
+	waitFor(t, "n2 is Consul's leader", func() bool { who, ok, _ := c1.Raft.Leader(ctx); return ok && who == "n2" })
+	lease := acquireBound(ctx, t, c1, "n1")
 	w := watch(t, c3)
 	next(t, "first view", w.views)
 	start := time.Now()
 	n2.Kill()
-	await(t, "the lease is renewed", func() bool { return lease.Renew(ctx) == nil })
+	waitFor(t, "the lease is renewed", func() bool { return lease.Renew(ctx) == nil })
 	t.Logf("from the death of the Raft leader to a renewal: %s", time.Since(start))
 	check(t, lease.Update(ctx, cluster.Leader{Node: "n1", Epoch: 1, Ready: true}))
 	for {
@@ -204,13 +204,13 @@ func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c
 	}
 	n2.Restart()
 	check(t, c1.Raft.WaitVoter(ctx, "n2"))
-	await(t, "n2 answers", func() bool { _, err := n2.client(t).Store.View(ctx); return err == nil })
+	waitFor(t, "n2 answers", func() bool { _, err := n2.client(t).Store.View(ctx); return err == nil })
 	check(t, lease.Release(ctx))
 }
 
-// lostIsJoined restarts a server so that it knows no other member. Another server then joins it by
+// failedMemberRejoins restarts a server so that it knows no other member. Another server then joins it by
 // its address.
-func lostIsJoined(ctx context.Context, t *testing.T, m *member, other *registry.Client) {
+func failedMemberRejoins(ctx context.Context, t *testing.T, m *member, other *registry.Client) {
 	lost := func() bool {
 		names, err := other.Gossip.Failed(ctx)
 		check(t, err)
@@ -220,7 +220,7 @@ func lostIsJoined(ctx context.Context, t *testing.T, m *member, other *registry.
 		t.Fatal(m.name + " counts as failed although it runs")
 	}
 	m.Kill()
-	await(t, m.name+" counts as failed", lost)
+	waitFor(t, m.name+" counts as failed", lost)
 	if err := other.Gossip.Join(ctx, m.Config.Address); err == nil {
 		t.Error("JoinMember succeeded for a member that is down")
 	}
@@ -228,14 +228,14 @@ func lostIsJoined(ctx context.Context, t *testing.T, m *member, other *registry.
 	check(t, os.RemoveAll(filepath.Join(conf.DataDir, "serf")))
 	conf.Join = []string{"127.10.1.99"}
 	m.Server = registrytest.StartWith(t, conf)
-	await(t, m.name+" is a member again", func() bool { return other.Gossip.Join(ctx, conf.Address) == nil && !lost() })
+	waitFor(t, m.name+" is a member again", func() bool { return other.Gossip.Join(ctx, conf.Address) == nil && !lost() })
 }
 
 func memberIsRemoved(ctx context.Context, t *testing.T, n3 *member, c1 *registry.Client) {
 	n3.Kill()
 	start := time.Now()
 	// It may have been Consul's leader, so there may be none for a while.
-	await(t, "n3 is removed", func() bool { return c1.Raft.RemovePeer(ctx, "n3") == nil })
+	waitFor(t, "n3 is removed", func() bool { return c1.Raft.RemovePeer(ctx, "n3") == nil })
 	t.Logf("removal of a server: %s", time.Since(start))
 	check(t, c1.Raft.RemovePeer(ctx, "n3"))
 	servers, err := c1.Raft.Servers(ctx)
@@ -252,7 +252,7 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	w := watch(t, c1)
 	next(t, "first view", w.views)
 	n2.Kill()
-	await(t, "n1 has no leader", func() bool { _, ok, err := c1.Raft.Leader(ctx); return !ok && err == nil })
+	waitFor(t, "n1 has no leader", func() bool { _, ok, err := c1.Raft.Leader(ctx); return !ok && err == nil })
 	gone := time.Now()
 	heard, known, err := c1.Raft.LeaderHeard(ctx)
 	check(t, err)
@@ -262,7 +262,7 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	}
 	// Consul holds a request while it waits for a leader. On a busy machine that can exceed the
 	// client's timeout.
-	await(t, "a read says that there is no leader", func() bool {
+	waitFor(t, "a read says that there is no leader", func() bool {
 		_, err := c1.Store.View(ctx)
 		if err == nil {
 			t.Fatal("View succeeded without a leader")
@@ -275,7 +275,7 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	if known || again.After(gone.Add(rounding)) {
 		t.Errorf("a leader was heard %s after it was gone", again.Sub(gone))
 	}
-	await(t, "the watch says that there is no leader", func() bool {
+	waitFor(t, "the watch says that there is no leader", func() bool {
 		return errors.Is(next(t, "the watch notices", w.failures), registry.ErrUnavailable)
 	})
 }

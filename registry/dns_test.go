@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
-// named looks up the nodes of a role in the server's DNS.
-func named(t *testing.T, s *registrytest.Server, role cluster.Role) []string {
+// lookupRole looks up the nodes of a role in the server's DNS.
+func lookupRole(t *testing.T, s *registrytest.Server, role cluster.Role) []string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
@@ -23,11 +23,11 @@ func named(t *testing.T, s *registrytest.Server, role cluster.Role) []string {
 	return list
 }
 
-// oneOf fails unless the server's node has this role in DNS and no other.
-func oneOf(t *testing.T, s *registrytest.Server, role cluster.Role) {
+// expectOnlyRole fails unless the server's node has this role in DNS and no other.
+func expectOnlyRole(t *testing.T, s *registrytest.Server, role cluster.Role) {
 	t.Helper()
 	for _, r := range []cluster.Role{cluster.RoleActive, cluster.RoleStandby, cluster.RoleRunner} {
-		if got := named(t, s, r); slices.Contains(got, s.Config.Address) != (r == role) {
+		if got := lookupRole(t, s, r); slices.Contains(got, s.Config.Address) != (r == role) {
 			t.Errorf("%s is %v, after %q was announced", registry.DNSName(r), got, role)
 		}
 	}
@@ -40,7 +40,7 @@ func manager(name string) cluster.Node {
 func testAnnounce(t *testing.T, f *fixture) {
 	ctx, node := t.Context(), f.server.Config.Name
 	const long = time.Minute
-	oneOf(t, f.server, cluster.RoleNone)
+	expectOnlyRole(t, f.server, cluster.RoleNone)
 	want(t, f.Agent.KeepAnnounced(ctx), registry.ErrNotRegistered)
 	for _, role := range []cluster.Role{cluster.RoleStandby, cluster.RoleActive, cluster.RoleActive, cluster.RoleNone, cluster.RoleRunner, cluster.RoleActive} {
 		n := manager(node)
@@ -48,7 +48,7 @@ func testAnnounce(t *testing.T, f *fixture) {
 			n.Kind = cluster.Runner
 		}
 		check(t, f.Agent.Announce(ctx, n, role, long))
-		oneOf(t, f.server, role)
+		expectOnlyRole(t, f.server, role)
 	}
 	if port, err := registrytest.LookupPort(ctx, f.server.Config.DNSAddress(), cluster.RoleActive); err != nil || port != 5432 {
 		t.Errorf("SRV returned port %d, %v; want 5432", port, err)
@@ -57,27 +57,27 @@ func testAnnounce(t *testing.T, f *fixture) {
 	// A failing health check, such as the one for files, does not remove the node from DNS.
 	check(t, f.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckFiles: long}))
 	check(t, f.Checks.Post(ctx, cluster.CheckFiles, false, "not in sync"))
-	await(t, "the check fails", func() bool { return !f.health(t)[string(cluster.CheckFiles)].OK })
-	oneOf(t, f.server, cluster.RoleActive)
+	waitFor(t, "the check fails", func() bool { return !f.health(t)[string(cluster.CheckFiles)].OK })
+	expectOnlyRole(t, f.server, cluster.RoleActive)
 
 	// The next announcement repairs a check that fails only on the servers.
-	f.fails(t, &api.AgentCheck{CheckID: "service:understudy-role", Name: "Service 'understudy' check", ServiceID: "understudy-role"})
-	await(t, "DNS returns no active node", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
+	f.failOnServers(t, &api.AgentCheck{CheckID: "service:understudy-role", Name: "Service 'understudy' check", ServiceID: "understudy-role"})
+	waitFor(t, "DNS returns no active node", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 0 })
 	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, long))
-	oneOf(t, f.server, cluster.RoleActive)
+	expectOnlyRole(t, f.server, cluster.RoleActive)
 
 	// A restarted agent remembers the announcement, but treats it as failed until it is refreshed.
 	f.server.Restart()
-	await(t, "the agent has synced with the servers", func() bool {
+	waitFor(t, "the agent has synced with the servers", func() bool {
 		check(t, f.Agent.KeepAnnounced(ctx))
-		return len(named(t, f.server, cluster.RoleActive)) == 1
+		return len(lookupRole(t, f.server, cluster.RoleActive)) == 1
 	})
 
 	// DNS omits a node that stops refreshing its announcement.
 	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, 200*time.Millisecond))
-	await(t, "the announcement expires", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 0 })
+	waitFor(t, "the announcement expires", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 0 })
 	check(t, f.Agent.KeepAnnounced(ctx))
-	await(t, "the node is back in DNS", func() bool { return len(named(t, f.server, cluster.RoleActive)) == 1 })
+	waitFor(t, "the node is back in DNS", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 1 })
 }
 
 // A server that is cut off from the majority soon returns no nodes, because its data may be stale.
@@ -90,10 +90,10 @@ func TestDNSWithoutMajority(t *testing.T) {
 	c, node := first.Client(), first.Config.Name
 	check(t, c.Raft.WaitVoter(ctx, other.Config.Name))
 	check(t, c.Agent.Announce(ctx, manager(node), cluster.RoleActive, time.Minute))
-	oneOf(t, first, cluster.RoleActive)
-	oneOf(t, other, cluster.RoleNone)
+	expectOnlyRole(t, first, cluster.RoleActive)
+	expectOnlyRole(t, other, cluster.RoleNone)
 	other.Kill()
-	await(t, "the remaining server answers no DNS query", func() bool {
+	waitFor(t, "the remaining server answers no DNS query", func() bool {
 		try, cancel := context.WithTimeout(ctx, deadline)
 		defer cancel()
 		_, err := registrytest.Lookup(try, first.Config.DNSAddress(), cluster.RoleActive)
@@ -101,6 +101,6 @@ func TestDNSWithoutMajority(t *testing.T) {
 	})
 	want(t, c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute), registry.ErrUnavailable)
 	other.Restart()
-	await(t, "there is a majority", func() bool { return c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute) == nil })
-	oneOf(t, first, cluster.RoleStandby)
+	waitFor(t, "there is a majority", func() bool { return c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute) == nil })
+	expectOnlyRole(t, first, cluster.RoleStandby)
 }

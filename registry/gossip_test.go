@@ -34,7 +34,7 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 			return err == nil && slices.Equal(got, names)
 		}
 	}
-	await(t, "all three are alive", alive("a", "b", "c"))
+	waitFor(t, "all three are alive", alive("a", "b", "c"))
 
 	// Interrupt one rotation halfway, then complete one with another key.
 	half, key := certs.GossipKey(), certs.GossipKey()
@@ -53,9 +53,9 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 
 	// b's configuration still has the old key, but its keyring has the new one.
 	b.Restart()
-	await(t, "b is back", alive("a", "b", "c"))
+	waitFor(t, "b is back", alive("a", "b", "c"))
 	d := registrytest.StartWith(t, conf("d", "127.10.1.74", key))
-	await(t, "an agent with the new key joins", alive("a", "b", "c", "d"))
+	waitFor(t, "an agent with the new key joins", alive("a", "b", "c", "d"))
 	e := conf("e", "127.10.1.75", former)
 	e.Bootstrap, e.Join = true, nil // a cluster of its own, for want of a better way to see it start
 	stranger := registrytest.StartWith(t, e)
@@ -68,7 +68,7 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 
 	// An agent that is down would miss the next key.
 	third.Kill()
-	await(t, "c counts as failed", alive("a", "b", "d"))
+	waitFor(t, "c counts as failed", alive("a", "b", "d"))
 	d.Kill()
 	if err := c.Gossip.UseKey(ctx, certs.GossipKey()); err == nil {
 		t.Error("UseGossipKey accepted a key that no member has")

@@ -18,7 +18,7 @@ import (
 type Lock struct{ *conn }
 
 // SessionTTLFactor is how many TTLs a session lives without renewal. Consul guarantees only one
-// TTL, but its servers double it. So the holder can rely on one TTL, and other nodes may have to
+// TTL, but its servers double it. So its owner can rely on one TTL, and other nodes may have to
 // wait for two.
 //
 // See https://developer.hashicorp.com/consul/docs/dynamic-app-config/sessions and

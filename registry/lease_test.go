@@ -24,13 +24,13 @@ const long = 20 * time.Second
 // bound lists the checks that these tests bind locks to.
 var bound = []cluster.Check{cluster.CheckPort, cluster.CheckAnswer}
 
-// checks registers those checks with a long TTL, and waits until the catalog has them.
-func (f *fixture) checks(t *testing.T) {
+// registerChecks registers those checks with a long TTL, and waits until the catalog has them.
+func (f *fixture) registerChecks(t *testing.T) {
 	t.Helper()
 	check(t, f.Checks.Register(t.Context(), f.server.Config.Name, map[cluster.Check]time.Duration{
 		cluster.CheckPort: time.Hour, cluster.CheckAnswer: time.Hour,
 	}))
-	await(t, "the checks are in the catalog", func() bool { return len(f.health(t)) == 3 })
+	waitFor(t, "the checks are in the catalog", func() bool { return len(f.health(t)) == 3 })
 }
 
 func (f *fixture) health(t *testing.T) map[string]registry.CheckState {
@@ -72,7 +72,7 @@ func testLockHeld(t *testing.T, f *fixture) {
 }
 
 func testLockAssigned(t *testing.T, f *fixture) {
-	f.checks(t)
+	f.registerChecks(t)
 	_, err := f.Store.SetElected(t.Context(), cluster.View{}, cluster.Assignment{Node: "b", Epoch: 2})
 	check(t, err)
 	for _, l := range []cluster.Leader{{Node: "a", Epoch: 1}, {Node: "a", Epoch: 2}, {Node: "b", Epoch: 1}} {
@@ -84,7 +84,7 @@ func testLockAssigned(t *testing.T, f *fixture) {
 }
 
 func testLockFailedCheck(t *testing.T, f *fixture) {
-	f.checks(t)
+	f.registerChecks(t)
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
 	lease, err := f.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
@@ -119,13 +119,13 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 
 	// Another node can take the lock at once, without a lock delay.
 	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
-	await(t, "the check passes again", func() bool { return f.health(t)[string(cluster.CheckAnswer)].OK })
+	waitFor(t, "the check passes again", func() bool { return f.health(t)[string(cluster.CheckAnswer)].OK })
 	f.acquire(t, long)
 }
 
 // testLockBound checks that the lock is never free during Bind.
 func testLockBound(t *testing.T, f *fixture) {
-	f.checks(t)
+	f.registerChecks(t)
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
 	lease := f.acquire(t, long)
@@ -149,9 +149,9 @@ func testLockBound(t *testing.T, f *fixture) {
 
 	// A check that fails only on the servers also blocks Bind. The lock is kept.
 	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, false, "no answer"))
-	await(t, "the lock is free", func() bool { return !f.view(t).Leader.Held })
+	waitFor(t, "the lock is free", func() bool { return !f.view(t).Leader.Held })
 	free := f.acquire(t, long)
-	f.outdated(t, cluster.CheckAnswer)
+	f.passOnAgentOnly(t, cluster.CheckAnswer)
 	check(t, f.Lock.CheckHealth(ctx, bound))
 	want(t, free.Bind(ctx, bound), registry.ErrCheckFailing)
 	check(t, free.Renew(ctx))
@@ -160,29 +160,29 @@ func testLockBound(t *testing.T, f *fixture) {
 	}
 }
 
-// outdated makes a check pass on the agent and fail on the servers.
-func (f *fixture) outdated(t *testing.T, c cluster.Check) {
+// passOnAgentOnly makes a check pass on the agent and fail on the servers.
+func (f *fixture) passOnAgentOnly(t *testing.T, c cluster.Check) {
 	t.Helper()
 	check(t, f.Checks.Post(t.Context(), c, true, "answers"))
-	await(t, "the check passes", func() bool { return f.health(t)[string(c)].OK })
-	f.fails(t, &api.AgentCheck{CheckID: c.ID(), Name: string(c), ServiceID: cluster.ServiceID})
+	waitFor(t, "the check passes", func() bool { return f.health(t)[string(c)].OK })
+	f.failOnServers(t, &api.AgentCheck{CheckID: c.ID(), Name: string(c), ServiceID: cluster.ServiceID})
 }
 
-// fails makes a check fail on the servers without the agent's knowledge.
-func (f *fixture) fails(t *testing.T, c *api.AgentCheck) {
+// failOnServers makes a check fail on the servers without the agent's knowledge.
+func (f *fixture) failOnServers(t *testing.T, c *api.AgentCheck) {
 	t.Helper()
 	c.Node, c.Status = f.server.Config.Name, api.HealthCritical
 	_, err := f.raw.Catalog().Register(&api.CatalogRegistration{Node: c.Node, Address: f.server.Config.Address, SkipNodeUpdate: true, Check: c}, nil)
 	check(t, err)
 }
 
-// testLockBoundUnheard updates and binds a lock while requests or responses get lost.
-func testLockBoundUnheard(t *testing.T, f *fixture) {
-	f.checks(t)
+// testLockBoundLostAnswer updates and binds a lock while requests or responses get lost.
+func testLockBoundLostAnswer(t *testing.T, f *fixture) {
+	f.registerChecks(t)
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
 	for _, done := range []bool{false, true} {
-		proxy := cutter(t, f.server, done)
+		proxy := newLossyProxy(t, f.server, done)
 		through, err := registry.Open(registry.Config{Address: proxy.address, Token: f.server.Token})
 		check(t, err)
 		lease, err := through.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, nil)
@@ -256,14 +256,14 @@ func testSessionNotKnownYet(t *testing.T, f *fixture) {
 }
 
 // lossyProxy is a proxy to Consul's API that can drop transactions or their responses.
-type way struct {
+type lossyProxy struct {
 	address string
 	cut     atomic.Bool
 }
 
-func cutter(t *testing.T, s *registrytest.Server, arrives bool) *way {
+func newLossyProxy(t *testing.T, s *registrytest.Server, arrives bool) *lossyProxy {
 	t.Helper()
-	w := &way{}
+	w := &lossyProxy{}
 	consul := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: s.Address})
 	server := httptest.NewServer(http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		lost := w.cut.Load() && r.URL.Path == "/v1/txn"
@@ -288,7 +288,7 @@ func testLockExpires(t *testing.T, f *fixture) {
 	if lease.TTL() != time.Second {
 		t.Errorf("the TTL is %s, want 1s", lease.TTL())
 	}
-	await(t, "the session expires", func() bool { return !f.view(t).Leader.Held })
+	waitFor(t, "the session expires", func() bool { return !f.view(t).Leader.Held })
 	took := time.Since(start)
 	t.Logf("a session with a TTL of %s was gone after %s", short, took)
 	if took < short {
@@ -346,10 +346,10 @@ func testRelease(t *testing.T, f *fixture) {
 func testChecks(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	want(t, f.Checks.Post(ctx, cluster.CheckPort, true, ""), registry.ErrNotRegistered)
-	f.checks(t)
+	f.registerChecks(t)
 	check(t, f.Checks.Post(ctx, cluster.CheckPort, false, "refused"))
-	await(t, "the failure is known", func() bool { return f.health(t)["postgres-port"] == registry.CheckState{Output: "refused"} })
-	f.checks(t) // a daemon that restarts
+	waitFor(t, "the failure is known", func() bool { return f.health(t)["postgres-port"] == registry.CheckState{Output: "refused"} })
+	f.registerChecks(t) // a daemon that restarts
 	if h := f.health(t); h["postgres-port"].OK || !h["postgres-answer"].OK || !h[registry.SerfHealth].OK {
 		t.Errorf("registering again changed the state: %+v", h)
 	}
@@ -361,9 +361,9 @@ func testChecks(t *testing.T, f *fixture) {
 	}
 	// An agent that still has to sync a check's output would repair this by itself.
 	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
-	await(t, "the servers have the output", func() bool { return f.health(t)["postgres-answer"].Output == "answers" })
-	await(t, "the checks are in sync", inSync(true))
-	f.outdated(t, cluster.CheckAnswer)
+	waitFor(t, "the servers have the output", func() bool { return f.health(t)["postgres-answer"].Output == "answers" })
+	waitFor(t, "the checks are in sync", inSync(true))
+	f.passOnAgentOnly(t, cluster.CheckAnswer)
 	if !inSync(false)() || f.health(t)["postgres-answer"].OK {
 		t.Errorf("the servers have %+v, want a failing check that is out of sync", f.health(t))
 	}
@@ -371,17 +371,17 @@ func testChecks(t *testing.T, f *fixture) {
 	if !inSync(false)() {
 		t.Error("an unchanged post was synced to the servers")
 	}
-	f.checks(t)
-	await(t, "registering again syncs the checks", inSync(true))
+	f.registerChecks(t)
+	waitFor(t, "registering again syncs the checks", inSync(true))
 	if !f.health(t)["postgres-answer"].OK {
 		t.Error("the check does not pass")
 	}
 
 	// A check without updates fails when its TTL expires.
 	check(t, f.Checks.Register(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Second}))
-	await(t, "the TTL ends", func() bool { return !f.health(t)["postgres-answer"].OK })
+	waitFor(t, "the TTL ends", func() bool { return !f.health(t)["postgres-answer"].OK })
 	check(t, f.Checks.Register(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
-	await(t, "the port check is still there", func() bool { return len(f.health(t)) == 3 })
+	waitFor(t, "the port check is still there", func() bool { return len(f.health(t)) == 3 })
 	if f.health(t)["postgres-answer"].OK {
 		t.Error("registering again made a check pass whose TTL had ended")
 	}

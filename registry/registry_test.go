@@ -43,7 +43,7 @@ func TestRegistry(t *testing.T) {
 		{"lock is only for the assigned", testLockAssigned},
 		{"lock frees when a check fails", testLockFailedCheck},
 		{"lock is bound without being free", testLockBound},
-		{"lock is bound although the answer is lost", testLockBoundUnheard},
+		{"lock is bound although the answer is lost", testLockBoundLostAnswer},
 		{"lock frees when the session expires", testLockExpires},
 		{"commands retry", testRetry},
 		{"a session is not known yet", testSessionNotKnownYet},
@@ -61,7 +61,7 @@ func TestRegistry(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			f := &fixture{Client: server.Client(), server: server, raw: raw}
-			f.empty(t)
+			f.reset(t)
 			test.run(t, f)
 		})
 	}
@@ -82,7 +82,7 @@ func rawClient(t *testing.T, s *registrytest.Server) *api.Client {
 	return c
 }
 
-func (f *fixture) empty(t *testing.T) {
+func (f *fixture) reset(t *testing.T) {
 	t.Helper()
 	if _, err := f.raw.KV().DeleteTree("", nil); err != nil {
 		t.Fatal(err)
@@ -126,13 +126,13 @@ func (f *fixture) view(t *testing.T) cluster.View {
 	return v
 }
 
-func (f *fixture) cluster(t *testing.T) {
+func (f *fixture) createCluster(t *testing.T) {
 	t.Helper()
 	check(t, f.Store.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema, Created: time.Now()}))
 }
 
-// await waits until f returns true.
-func await(t *testing.T, what string, f func() bool) {
+// waitFor waits until f returns true.
+func waitFor(t *testing.T, what string, f func() bool) {
 	t.Helper()
 	end := time.Now().Add(deadline)
 	for !f() {
@@ -154,8 +154,8 @@ func testEmptyStore(t *testing.T, f *fixture) {
 }
 
 func testCreateCluster(t *testing.T, f *fixture) {
-	f.cluster(t)
-	f.cluster(t) // the same start, repeated
+	f.createCluster(t)
+	f.createCluster(t) // the same start, repeated
 	err := f.Store.CreateCluster(t.Context(), cluster.Info{ID: "c2"})
 	want(t, err, registry.ErrClusterExists)
 	if v := f.view(t); v.Info.ID != "c1" {
@@ -193,7 +193,7 @@ func testPause(t *testing.T, f *fixture) {
 }
 
 func testOptions(t *testing.T, f *fixture) {
-	f.cluster(t)
+	f.createCluster(t)
 	_, _, err := f.Store.SetOptions(t.Context(), cluster.Options{"sync_mode": "strict", "priority": "5"})
 	check(t, err)
 	_, got, err := f.Store.SetOptions(t.Context(), cluster.Options{"priority": ""})
@@ -205,7 +205,7 @@ func testOptions(t *testing.T, f *fixture) {
 
 func testNodes(t *testing.T, f *fixture) {
 	ctx := t.Context()
-	f.cluster(t)
+	f.createCluster(t)
 	n := cluster.Node{Name: "n1", Address: "10.0.0.1", Kind: cluster.Manager, Key: "aa"}
 	check(t, f.Store.AddNode(ctx, n))
 	n.Version = "2" // the join was repeated after an upgrade
@@ -232,7 +232,7 @@ func testNodes(t *testing.T, f *fixture) {
 }
 
 func testConcurrentUpdates(t *testing.T, f *fixture) {
-	f.cluster(t)
+	f.createCluster(t)
 	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n1"}))
 	var all sync.WaitGroup
 	for range 8 {

@@ -15,7 +15,7 @@ import (
 
 // An attacker on the runner r tries each attack with every token of that node.
 func TestRunnerIsTakenOver(t *testing.T) {
-	g := grant(t, "127.10.1.68")
+	g := newACLServer(t, "127.10.1.68")
 	runner := cluster.Node{Name: "r", Address: "127.10.1.69", Kind: cluster.Runner}
 	withEveryToken := func(attack func(*api.Client)) {
 		for _, h := range registry.Holders() {
@@ -73,7 +73,7 @@ func TestRunnerIsTakenOver(t *testing.T) {
 				}, nil)
 			}
 		})
-		if got := named(t, g.Server, cluster.RoleActive); len(got) > 0 {
+		if got := lookupRole(t, g.Server, cluster.RoleActive); len(got) > 0 {
 			t.Errorf("DNS sends clients to %v", got)
 		}
 	})

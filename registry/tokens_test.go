@@ -68,7 +68,7 @@ func testTokens(t *testing.T, f *fixture) {
 // A new token cannot take over a member's name, even from the member's address.
 func testTokenNameInUse(t *testing.T, f *fixture) {
 	now := time.Now()
-	f.cluster(t)
+	f.createCluster(t)
 	by := registry.TokenUse{Node: "a", Kind: cluster.Manager, Key: "k1"}
 	for _, id := range []string{"first", "second"} {
 		check(t, f.Tokens.Create(t.Context(), registry.Token{ID: id, Created: now, Expires: now.Add(time.Hour)}))
@@ -88,7 +88,7 @@ func testTokenNameInUse(t *testing.T, f *fixture) {
 // A node that was removed must not come back with the token it once used.
 func testTokensOfRemoved(t *testing.T, f *fixture) {
 	now := time.Now()
-	f.cluster(t)
+	f.createCluster(t)
 	check(t, f.Tokens.Create(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
 	by := registry.TokenUse{Node: "a", Kind: cluster.Manager, Key: "k"}
 	check(t, f.Tokens.Use(t.Context(), "x", secret(""), by, now))

@@ -104,7 +104,7 @@ func (u *Unreachable) Unwrap() error { return u.Err }
 // holding earlier queries, and then answers them with stale data.
 const pollWait = 3 * time.Second
 
-// Watch calls changed with the current state, and again whenever a key, a value or the holder of
+// Watch calls changed with the current state, and again whenever a key, a value or the owner of
 // the lock changes. It returns the context's error when ctx ends.
 //
 // While Consul is unreachable, Watch calls failed, if not nil, with an *Unreachable after every

@@ -58,7 +58,7 @@ func testWatch(t *testing.T, f *fixture) {
 	if v := next(t, "first view", w.views); v.Info != nil {
 		t.Errorf("first view: %+v", v)
 	}
-	f.cluster(t)
+	f.createCluster(t)
 	if v := next(t, "the cluster", w.views); v.Info == nil {
 		t.Error("view without the cluster")
 	}
@@ -71,7 +71,7 @@ func testWatch(t *testing.T, f *fixture) {
 	if v := next(t, "the node", w.views); len(v.Nodes) != 1 || len(v.Info.Options) != 0 {
 		t.Errorf("a view without a change came before the node: %+v", v)
 	}
-	f.checks(t)
+	f.registerChecks(t)
 	lease := f.acquire(t, long)
 	if v := next(t, "the lock", w.views); !v.Leader.Held {
 		t.Errorf("unexpected leader key: %+v", v.Leader)
@@ -92,7 +92,7 @@ func testWatch(t *testing.T, f *fixture) {
 // A restored store has a lower index. A query that waits for the old index would miss later
 // changes.
 func testIndexReset(t *testing.T, f *fixture) {
-	f.cluster(t)
+	f.createCluster(t)
 	snapshot, _, err := f.raw.Snapshot().Save(nil)
 	check(t, err)
 	defer snapshot.Close()
@@ -123,7 +123,7 @@ func testIndexReset(t *testing.T, f *fixture) {
 func TestWatchThroughOutages(t *testing.T) {
 	server := registrytest.Start(t, "127.10.1.2")
 	f := &fixture{Client: server.Client(), server: server, raw: rawClient(t, server)}
-	f.cluster(t)
+	f.createCluster(t)
 	w := watch(t, f.Client)
 	start := next(t, "first view", w.views)
 
@@ -148,7 +148,7 @@ func TestWatchThroughOutages(t *testing.T) {
 	if v := next(t, "the view of the wiped store", w.views); v.Info != nil {
 		t.Errorf("view of the wiped store: %+v", v)
 	}
-	f.cluster(t)
+	f.createCluster(t)
 	if v := next(t, "the cluster in the wiped store", w.views); v.Info == nil {
 		t.Errorf("view after the wipe: %+v", v)
 	}
@@ -170,7 +170,7 @@ func TestFrozenAgent(t *testing.T) {
 	_, err = c.Store.View(ctx)
 	want(t, err, context.Canceled)
 	server.Signal(syscall.SIGCONT)
-	await(t, "it answers again", func() bool { _, err := c.Store.View(t.Context()); return err == nil })
+	waitFor(t, "it answers again", func() bool { _, err := c.Store.View(t.Context()); return err == nil })
 }
 
 // A runner reads and watches through its agent, which is a client.
@@ -182,7 +182,7 @@ func TestRunner(t *testing.T) {
 	c := runner.Client()
 	w := watch(t, c)
 	next(t, "first view", w.views)
-	(&fixture{Client: server.Client()}).cluster(t)
+	(&fixture{Client: server.Client()}).createCluster(t)
 	if v := next(t, "the cluster", w.views); v.Info == nil {
 		t.Errorf("view: %+v", v)
 	}

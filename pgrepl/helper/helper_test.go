@@ -172,7 +172,7 @@ func TestCallersGiveUp(t *testing.T) {
 
 // Without a helper everything is unknown. Only Probe waits for a helper that restarts, because a
 // failed probe would release the leader lock.
-func TestNobodyAnswers(t *testing.T) {
+func TestHelperIsDown(t *testing.T) {
 	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.4")
 	a.stop()
 	if o, err := a.Observe(t.Context()); o.Running != cluster.Unknown || err == nil {
