@@ -1,6 +1,6 @@
 // Package history turns a cluster's events into one record per change of the active node. A record
 // shows which nodes noticed the failure, who answered the election with which position, who won or
-// was rejected and why, and when each step happened.
+// was rejected and why, and when each step happened. A Report presents the record.
 package history
 
 import (
@@ -142,7 +142,7 @@ type window struct {
 }
 
 // split returns a window for each epoch in which a node became writable. It adds one for the last
-// election if that has not led to a writable node yet.
+// election if its winner is not writable yet.
 func split(events []cluster.Event) (list []window) {
 	var pending window
 	var last window
@@ -374,7 +374,7 @@ func (r *reader) finish() {
 	case r.Asked:
 		r.Why = cmp.Or(r.handOver.Why, r.From+" handed over")
 	case r.From == "":
-		r.Why = "nobody was active before"
+		r.Why = "no node was active before"
 	default:
 		r.Why = cmp.Or(r.peerCause, prefixed(r.From+": ", r.ownCause), prefixed(r.From+" began a hand-over but elected no successor: ", r.handOver.Why),
 			"no event shows why "+r.From+" is no longer active")
@@ -392,11 +392,15 @@ func (r *reader) finish() {
 		return
 	}
 	slices.SortStableFunc(r.Seen, func(a, b Sighting) int { return a.At.Compare(b.At) })
-	for i := range r.Steps {
-		r.Steps[i].SinceMs = r.Steps[i].At.Sub(r.Steps[0].At).Milliseconds()
-	}
+	setOffsets(r.Steps)
 	if at, ok := r.At(Writable); ok && r.From != "" {
 		r.OutageMs = at.Sub(r.Steps[0].At).Milliseconds()
+	}
+}
+
+func setOffsets(steps []Step) {
+	for i := range steps {
+		steps[i].SinceMs = steps[i].At.Sub(steps[0].At).Milliseconds()
 	}
 }
 

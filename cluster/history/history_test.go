@@ -37,7 +37,7 @@ func changes(t *testing.T, events []cluster.Event) []Change {
 	return list
 }
 
-// changeTo returns the change that led to an epoch.
+// changeTo returns the change to an epoch.
 func changeTo(t *testing.T, list []Change, epoch cluster.Epoch) Change {
 	t.Helper()
 	i := slices.IndexFunc(list, func(c Change) bool { return c.Epoch == epoch })
@@ -62,7 +62,7 @@ func TestEveryChangeIsARecord(t *testing.T) {
 		got = append(got, c.From+">"+c.Winner)
 	}
 	if want := []string{">node1", "node1>node2", "node2>node1", "node1>node2", "node2>node1", "node1>node2"}; !slices.Equal(got, want) {
-		t.Errorf("the changes are %v, not %v", got, want)
+		t.Errorf("got the changes %v, want %v", got, want)
 	}
 	for i, c := range list {
 		if c.Epoch != cluster.Epoch(i+1) || c.Why == "" || !slices.IsSortedFunc(c.Steps[:4], func(a, b Step) int { return a.At.Compare(b.At) }) {
@@ -72,37 +72,39 @@ func TestEveryChangeIsARecord(t *testing.T) {
 			t.Errorf("epoch %d: an outage of %d ms", c.Epoch, c.OutageMs)
 		}
 	}
-	if c := list[0]; c.Asked || c.Why != "nobody was active before" || steps(c) != "locked node1, promoted node1, writable node1, active node1, following node3, following node2" {
+	if c := list[0]; c.Asked || c.Why != "no node was active before" || steps(c) != "locked node1, promoted node1, writable node1, active node1, following node2, following node3" {
 		t.Errorf("the start: %s; %+v", steps(c), c)
 	}
 }
 
 func TestPostgresKilled(t *testing.T) {
 	c := changeTo(t, changes(t, recorded(t)), 4)
-	if c.Asked || c.Why != "node1 lost the lock: its check postgres-answer fails: does not answer select 1: connection reset by peer" {
+	const why = "node1 lost the lock: its check postgres-port fails: does not accept connections: connection refused; " +
+		"its check postgres-answer fails: does not answer select 1: connection refused"
+	if c.Asked || c.Why != why {
 		t.Errorf("why: %q, %v", c.Why, c.Asked)
 	}
-	if got := steps(c); got != "detected node2, elected node2, locked node2, promoted node2, writable node2, following node3, active node2, following node1" {
+	if got := steps(c); got != "detected node2, elected node2, locked node2, promoted node2, writable node2, active node2, following node3, following node1" {
 		t.Errorf("steps: %s", got)
 	}
 	var seen []string
 	for _, s := range c.Seen {
 		seen = append(seen, s.Node)
 	}
-	if !slices.Equal(seen, []string{"node2", "node3", "node1", "node1"}) || !strings.HasSuffix(c.Seen[3].What, "(PostgreSQL does not run)") {
+	if !slices.Equal(seen, []string{"node2", "node3", "node1", "node1"}) || !strings.HasSuffix(c.Seen[3].What, "(PostgreSQL is not running)") {
 		t.Errorf("seen: %+v", c.Seen)
 	}
 	if len(c.Answers) != 2 || c.Fate("node2") != "elected" || !strings.Contains(c.Fate("node3"), "node2 comes first") {
 		t.Errorf("answers: %+v, %+v", c.Answers, c.Rejected)
 	}
-	if len(c.Silent) != 1 || c.Silent[0].Node != "node1" || !strings.Contains(c.Silent[0].Reason, "holds the lease") {
+	if len(c.Silent) != 1 || c.Silent[0].Node != "node1" || !strings.Contains(c.Silent[0].Reason, "postgresql is not running") {
 		t.Errorf("silent: %+v", c.Silent)
 	}
-	if c.Start.Timeline != 5 || c.Quorum.K != 1 || c.OutageMs != 307 {
+	if c.Start.Timeline != 5 || c.Quorum.K != 1 || c.OutageMs != 294 {
 		t.Errorf("%+v, %+v, outage %d ms", c.Start, c.Quorum, c.OutageMs)
 	}
 	if r := c.Return("node1"); r.Standby.IsZero() || r.How != "" {
-		t.Errorf("node1 came back: %+v", r)
+		t.Errorf("got %+v, want node1 to rejoin without a rewind or clone", r)
 	}
 	if at, ok := c.At(Writable); !ok || at.IsZero() {
 		t.Error("writable has no time")
@@ -111,14 +113,14 @@ func TestPostgresKilled(t *testing.T) {
 
 func TestHandOverRecordsWhoAsked(t *testing.T) {
 	c := changeTo(t, changes(t, recorded(t)), 2)
-	if !c.Asked || c.Why != "a drill, on node2" || c.By != "node1" || !strings.Contains(c.Fate("node1"), "hands over") {
+	if !c.Asked || c.Why != "a drill, on node2" || c.By != "node1" || !strings.Contains(c.Fate("node1"), "handing over") {
 		t.Errorf("%+v", c)
 	}
 }
 
 func TestActiveNodeKilled(t *testing.T) {
 	c := changeTo(t, changes(t, recorded(t)), 6)
-	if c.Why != "node1 lost the lock: Consul's servers do not hear it" || c.Return("node1") != (Return{Node: "node1"}) {
+	if c.Why != "node1 lost the lock: Consul's servers cannot reach it" || c.Return("node1") != (Return{Node: "node1"}) {
 		t.Errorf("%+v", c)
 	}
 }
@@ -150,14 +152,14 @@ func elected(s int, by, winner string, epoch cluster.Epoch) cluster.Event {
 	return event(s, by, epoch, cluster.EventElected, election.Record{From: "a", Winner: winner, Detected: at})
 }
 
-func TestNobodyIsWritableYet(t *testing.T) {
+func TestNoNodeIsWritableYet(t *testing.T) {
 	list := changes(t, append(firstTerm(), event(5, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "a is gone"}), elected(7, "b", "c", 2)))
 	c := changeTo(t, list, 2)
 	if c.Winner != "" || c.From != "a" || c.Why != "a is gone" || c.OutageMs != 0 {
 		t.Errorf("%+v", c)
 	}
 	if _, ok := c.At(Writable); ok {
-		t.Error("nobody has become writable")
+		t.Error("the change has a writable step although no node is writable")
 	}
 }
 
@@ -191,7 +193,7 @@ func TestWALCatchUpIsRecorded(t *testing.T) {
 	lost := time.Date(2026, 1, 1, 12, 0, 5, 0, time.UTC)
 	events := append(firstTerm(), event(5, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "a is gone", Seen: lost}), event(6, "c", 2, cluster.EventCatchUp, nil))
 	if list := changes(t, events); len(list) != 1 || len(list[0].Seen) != 0 {
-		t.Errorf("nobody was elected: %+v", list)
+		t.Errorf("got %+v, want no new change without an election", list)
 	}
 	c := changeTo(t, changes(t, append(events, elected(8, "b", "c", 2), event(9, "c", 2, cluster.EventWritable, cluster.Quorum{}),
 		event(10, "d", 2, cluster.EventCatchUp, nil))), 2)
@@ -213,7 +215,7 @@ func TestReturnByRewind(t *testing.T) {
 		t.Errorf("%+v", r)
 	}
 	if got := steps(c); got != "detected b, elected b, writable b, following a" {
-		t.Errorf("a streams for the first time only once: %s", got)
+		t.Errorf("got the steps %s, want only one following step for a", got)
 	}
 }
 

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/drill/probe"
 	"github.com/understudy-ha/understudy/test/rig"
-	"github.com/understudy-ha/understudy/test/timeline"
 )
 
 // steadyPeriod is how long to write before a fault and after the recovery.
@@ -92,9 +92,9 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 		}
 	}
 	cpu := b.meterOutage(ctx, w, s.Active)
-	what := timeline.Fault{Title: f.Title, At: time.Now(), Active: s.Active, Epoch: s.Epoch}
+	began := time.Now()
 	next, err = b.inject(ctx, f, w, s, lasts)
-	recovered, used := time.Since(what.At), cpu()
+	recovered, used := time.Since(began), cpu()
 	if err == nil {
 		err = pause(ctx, steadyPeriod)
 	}
@@ -103,12 +103,12 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 		return next, journals, err
 	}
 	own := w.Journal()
-	gap := own.Longest(what.At, time.Now())
-	change, err := b.change(ctx, what)
+	gap := own.Longest(began, time.Now())
+	steps, err := b.stepsAfter(ctx, s.Epoch, began)
 	if err != nil {
 		return next, journals, err
 	}
-	m := measurement{gap: gap, cpu: used, healthy: recovered, change: change, active: s.Active, raft: raft, moved: next.Epoch != s.Epoch}
+	m := measurement{gap: gap, cpu: used, healthy: recovered, steps: steps, active: s.Active, raft: raft, moved: next.Epoch != s.Epoch}
 	if watch != nil {
 		two := b.twoWriters(append([]probe.Journal{own}, journals...))
 		m.twoWriters = &two
@@ -131,13 +131,18 @@ func (b *bench) inject(ctx context.Context, f fault, w *probe.Writer, s rig.Stat
 	return b.waitHealthy(ctx, after)
 }
 
-// change returns the change of active node that followed a fault.
-func (b *bench) change(ctx context.Context, what timeline.Fault) (timeline.Change, error) {
-	events, err := b.rig.Events(ctx, what.At)
-	if err != nil {
-		return timeline.Change{}, err
+// stepsAfter returns the time from a fault to each step of the failover that followed it.
+func (b *bench) stepsAfter(ctx context.Context, epoch cluster.Epoch, fault time.Time) (map[string]time.Duration, error) {
+	changes, err := b.rig.ChangesAfter(ctx, epoch, fault)
+	steps := map[string]time.Duration{}
+	if len(changes) > 0 && changes[0].Winner != "" {
+		for _, name := range stepNames {
+			if at, ok := changes[0].At(name); ok {
+				steps[name] = at.Sub(fault)
+			}
+		}
 	}
-	return timeline.Read(what, events, time.Now())
+	return steps, err
 }
 
 // leaderMoveTimeout is how long consul-watcher may take to move Consul's leader off the active node. It

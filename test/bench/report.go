@@ -13,7 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/drill/probe"
 	"github.com/understudy-ha/understudy/node"
-	"github.com/understudy-ha/understudy/test/timeline"
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // Report holds all results. Times are in milliseconds.
@@ -139,4 +139,4 @@ func (s Series) row() string {
 
 func millis(d time.Duration) float64 { return float64(d.Round(100*time.Microsecond)) / 1e6 }
 
-func ms(v float64) string { return timeline.Millis(time.Duration(v * 1e6)) }
+func ms(v float64) string { return rig.Millis(time.Duration(v * 1e6)) }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/test/timeline"
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // Outage holds the results for one kind of fault.
@@ -46,11 +46,11 @@ type measurement struct {
 	gap        probe.Gap
 	cpu        time.Duration // zero: not measured
 	healthy    time.Duration
-	change     timeline.Change
-	active     string         // the active node before the fault
-	raft       string         // the node with Consul's leader before the fault
-	moved      bool           // the epoch has changed
-	twoWriters *time.Duration // nil: not checked
+	steps      map[string]time.Duration // since the fault
+	active     string                   // the active node before the fault
+	raft       string                   // the node with Consul's leader before the fault
+	moved      bool                     // the epoch has changed
+	twoWriters *time.Duration           // nil: not checked
 }
 
 func (o *Outage) add(m measurement) {
@@ -67,14 +67,12 @@ func (o *Outage) add(m measurement) {
 	o.Series.add(m.gap.Length())
 	o.healthy = append(o.healthy, m.healthy)
 	o.HealthyMs = millis(probe.Median(o.healthy))
-	for _, name := range stepNames {
-		if d, ok := m.change.Since(name); ok {
-			o.steps[name] = append(o.steps[name], d)
-			o.StepsMs[name] = millis(probe.Median(o.steps[name]))
-		}
+	for name, d := range m.steps {
+		o.steps[name] = append(o.steps[name], d)
+		o.StepsMs[name] = millis(probe.Median(o.steps[name]))
 	}
 	o.last = fmt.Sprintf("%s without a write, %s -> %s, healthy after %s; Consul's leader was %s",
-		timeline.Millis(m.gap.Length()), m.gap.Before, m.gap.After, timeline.Millis(m.healthy), m.raft)
+		rig.Millis(m.gap.Length()), m.gap.Before, m.gap.After, rig.Millis(m.healthy), m.raft)
 	if m.twoWriters != nil {
 		if o.TwoWritersMs == nil {
 			o.TwoWritersMs = new(float64)

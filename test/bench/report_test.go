@@ -12,7 +12,6 @@ import (
 	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/test/timeline"
 )
 
 var noon = time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
@@ -22,12 +21,7 @@ func outageOf(f fault, lengths ...time.Duration) Outage {
 	o := newOutage(f)
 	for _, d := range lengths {
 		m := measurement{gap: probe.Gap{From: noon, To: noon.Add(d)}, healthy: 2 * d, moved: !f.keepsActive, active: "node1", raft: "node2",
-			change: timeline.Change{
-				Fault: timeline.Fault{At: noon},
-				Change: history.Change{Steps: []history.Step{
-					{Name: history.Detected, At: noon.Add(d / 4)}, {Name: history.Writable, At: noon.Add(d - time.Millisecond)},
-				}},
-			}}
+			steps: map[string]time.Duration{history.Detected: d / 4, history.Writable: d - time.Millisecond}}
 		if d > time.Second {
 			m.raft = "node1"
 		}
@@ -35,7 +29,7 @@ func outageOf(f fault, lengths ...time.Duration) Outage {
 			m.twoWriters = new(time.Duration)
 		}
 		if f.keepsActive {
-			m.change.Steps = nil
+			m.steps = nil
 		}
 		o.add(m)
 	}

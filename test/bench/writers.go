@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/test/timeline"
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // writers is a group of concurrent writers.
@@ -82,7 +82,7 @@ func (b *bench) twoWriters(journals []probe.Journal) (total time.Duration) {
 	for _, o := range probe.Overlaps(probe.WritePeriods(writes)) {
 		total += o.Lasted
 		b.printf("%s on timeline %s and %s on timeline %s both acknowledged writes for %s",
-			o.A.Node, o.A.Timeline, o.B.Node, o.B.Timeline, timeline.Millis(o.Lasted))
+			o.A.Node, o.A.Timeline, o.B.Node, o.B.Timeline, rig.Millis(o.Lasted))
 	}
 	return total
 }

@@ -8,13 +8,15 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
 	"github.com/understudy-ha/understudy/test/rig"
-	"github.com/understudy-ha/understudy/test/timeline"
 )
 
 // Options configure the demo.
@@ -38,7 +40,7 @@ var ErrLost = errors.New("acknowledged data is lost")
 // demo is one run of the demo.
 type demo struct {
 	Options
-	style timeline.Style
+	style style
 	began time.Time
 	rig   *rig.Rig
 	notes *notes
@@ -49,17 +51,20 @@ type demo struct {
 	noteID     int64
 }
 
-// injection is one fault and its recovery time.
+// injection is one injected fault.
 type injection struct {
-	fault   timeline.Fault
-	end     time.Time // when the next fault began
-	healthy time.Duration
+	title     string
+	active    string // the active node at that time
+	epoch     cluster.Epoch
+	at        time.Time // just before the injection
+	restarted time.Time // when the node was started again; zero if it was not down
+	end       time.Time // when the next fault began
 }
 
 // Run creates a cluster, runs the demo, and takes the cluster down, even if ctx ends. The error
 // wraps ErrLost, or describes what did not recover.
 func Run(ctx context.Context, o Options) (err error) {
-	s := &demo{Options: o, style: timeline.StyleFor(o.Out), began: time.Now(), notes: newNotes()}
+	s := &demo{Options: o, style: styleFor(o.Out), began: time.Now(), notes: newNotes()}
 	s.printf("creating a cluster of three nodes in %s", o.Dir)
 	s.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Progress: &progressFilter{to: o.Out}})
 	if err != nil {
@@ -80,7 +85,7 @@ func Run(ctx context.Context, o Options) (err error) {
 }
 
 func (s *demo) printf(format string, args ...any) {
-	fmt.Fprintf(s.Out, "%s %s\n", s.style.Dim(fmt.Sprintf("[%5.1fs]", time.Since(s.began).Seconds())), fmt.Sprintf(format, args...))
+	fmt.Fprintf(s.Out, "%s %s\n", s.style.dim(fmt.Sprintf("[%5.1fs]", time.Since(s.began).Seconds())), fmt.Sprintf(format, args...))
 }
 
 // progressFilter forwards the progress of dev up, without the output of each node's commands.
@@ -120,7 +125,7 @@ func (s *demo) prepare(ctx context.Context) error {
 		return err
 	}
 	s.printf("a note with an attachment of %d kB, written on %s, could be read on the standbys %s later",
-		len(attachment)>>10, active.Name, timeline.Millis(time.Since(sent)))
+		len(attachment)>>10, active.Name, rig.Millis(time.Since(sent)))
 	return nil
 }
 
@@ -186,7 +191,7 @@ func pause(ctx context.Context, d time.Duration) error {
 
 func (s *demo) killPostgres(ctx context.Context) error {
 	active := s.status.Active
-	return s.inject(ctx, "kill -9 of PostgreSQL on "+active, func(ctx context.Context, _ *timeline.Fault) error {
+	return s.inject(ctx, "kill -9 of PostgreSQL on "+active, func(ctx context.Context, _ *injection) error {
 		return dev.Kill(ctx, s.Dir, active, "postgres")
 	})
 }
@@ -194,47 +199,47 @@ func (s *demo) killPostgres(ctx context.Context) error {
 // killNode kills the active node, and restarts it once another node has taken over.
 func (s *demo) killNode(ctx context.Context) error {
 	active := s.status.Active
-	return s.inject(ctx, "power cut on "+active, func(ctx context.Context, f *timeline.Fault) error {
+	return s.inject(ctx, "power cut on "+active, func(ctx context.Context, f *injection) error {
 		if err := dev.Kill(ctx, s.Dir, active, dev.All); err != nil {
 			return err
 		}
-		for s.writer.Last().Node == active || s.writer.Last().At.Before(f.At) {
+		for s.writer.Last().Node == active || s.writer.Last().At.Before(f.at) {
 			if err := pause(ctx, 10*time.Millisecond); err != nil {
 				return fmt.Errorf("no other node accepts writes: %w", err)
 			}
 		}
-		f.Restarted = time.Now()
+		f.restarted = time.Now()
 		return dev.Start(ctx, s.Dir, active)
 	})
 }
 
 func (s *demo) handOver(ctx context.Context) error {
 	active, target := s.status.Active, s.status.Standbys()[0]
-	return s.inject(ctx, "set-active "+target, func(ctx context.Context, _ *timeline.Fault) error {
+	return s.inject(ctx, "set-active "+target, func(ctx context.Context, _ *injection) error {
 		return s.rig.SetActive(ctx, active, target)
 	})
 }
 
 // inject injects a fault and waits until the cluster is healthy.
-func (s *demo) inject(ctx context.Context, title string, do func(context.Context, *timeline.Fault) error) error {
+func (s *demo) inject(ctx context.Context, title string, do func(context.Context, *injection) error) error {
 	ctx, cancel := context.WithTimeout(ctx, recoverTimeout)
 	defer cancel()
-	s.printf("%s", s.style.Bold(title))
+	s.printf("%s", s.style.bold(title))
 	if n := len(s.injections); n > 0 {
 		s.injections[n-1].end = time.Now()
 	}
-	s.injections = append(s.injections, injection{fault: timeline.Fault{Title: title, At: time.Now(), Active: s.status.Active, Epoch: s.status.Epoch}})
+	s.injections = append(s.injections, injection{title: title, at: time.Now(), active: s.status.Active, epoch: s.status.Epoch})
 	a := &s.injections[len(s.injections)-1]
 	before := s.status.Epoch
-	if err := do(ctx, &a.fault); err != nil {
+	if err := do(ctx, a); err != nil {
 		return fmt.Errorf("%s: %w", title, err)
 	}
 	status, err := s.rig.WaitHealthy(ctx, before)
 	if err != nil {
 		return fmt.Errorf("after %s: %w", title, err)
 	}
-	s.status, a.healthy = status, time.Since(a.fault.At)
-	s.printf("%s is active, epoch %d; every node is healthy again after %s", s.style.Good(status.Active), status.Epoch, timeline.Millis(a.healthy))
+	s.status = status
+	s.printf("%s is active, epoch %d; every node is healthy again after %s", s.style.good(status.Active), status.Epoch, rig.Millis(time.Since(a.at)))
 	return nil
 }
 
@@ -248,20 +253,45 @@ func (s *demo) report(ctx context.Context) error {
 		s.status = status
 	}
 	result := summary{journal: j, took: now.Sub(s.began)}
-	events, err := s.rig.Events(ctx, s.began)
-	for i, a := range s.injections {
-		if a.end.IsZero() {
-			a.end = now
+	changes, err := s.rig.ChangesAfter(ctx, 0, s.began)
+	for i, f := range s.injections {
+		if f.end.IsZero() {
+			f.end = now
 		}
-		change, readErr := timeline.Read(a.fault, events, a.end)
-		err = errors.Join(err, readErr)
-		gap := j.Longest(a.fault.At, a.end)
+		gap := j.Longest(f.at, f.end)
 		result.longest = max(result.longest, gap.Length())
-		timeline.Render(s.Out, s.style, i+1, change, gap)
+		fmt.Fprintf(s.Out, "\n%s\n\n%s", s.style.bold(fmt.Sprintf("%d  %s", i+1, f.title)), f.explain(changes, gap))
 	}
 	active, others := s.rig.SplitTargets(s.status.Active)
 	found, verifyErr := probe.Verify(ctx, j, active, others...)
 	result.found, result.noteErr = found, s.checkNote(ctx, append([]string{s.status.Active}, s.status.Standbys()...))
 	result.print(s.Out, s.style)
 	return errors.Join(err, verifyErr, result.verdict(len(s.rig.Nodes)))
+}
+
+// explain describes the changes of the active node that followed the fault. More than one means an
+// unexpected election. gap is the outage that the client saw.
+func (f injection) explain(changes []history.Change, gap probe.Gap) string {
+	changes = slices.DeleteFunc(slices.Clone(changes), func(c history.Change) bool {
+		return c.Epoch <= f.epoch || len(c.Steps) > 0 && c.Steps[0].At.After(f.end)
+	})
+	if len(changes) == 0 {
+		return "The active node has not changed.\n"
+	}
+	first := changes[0].WithStep("fault", f.active, f.at)
+	if !f.restarted.IsZero() {
+		first = first.WithStep("restarted", f.active, f.restarted)
+	}
+	client := "still without an acknowledged write after " + rig.Millis(gap.Length())
+	if gap.After != "" {
+		first = first.WithStep("first write", gap.After, gap.To)
+		client = rig.Millis(gap.Length()) + " without an acknowledged write"
+	}
+	report := first.Report(time.Local)
+	report.Outcome = append(report.Outcome, history.Fact{Label: "client", Text: client})
+	text := report.String()
+	for _, c := range changes[1:] {
+		text += "\nAn unexpected election followed: " + c.Report(time.Local).String()
+	}
+	return text
 }

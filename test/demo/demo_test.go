@@ -12,10 +12,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/drill/probe"
 	"github.com/understudy-ha/understudy/example/notes/app"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
-	"github.com/understudy-ha/understudy/test/timeline"
 )
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Main(m)) }
@@ -73,7 +74,7 @@ func TestPrintSummary(t *testing.T) {
 		kept.found = append([]probe.Finding(nil), s.found...)
 		change()
 		var b strings.Builder
-		s.print(&b, timeline.Style{})
+		s.print(&b, style{})
 		if !strings.Contains(b.String(), want) {
 			t.Errorf("%q is missing in\n%s", want, b.String())
 		}
@@ -154,16 +155,35 @@ func TestAddNoteFails(t *testing.T) {
 	}
 }
 
-func TestRetryGivesTheLastError(t *testing.T) {
-	ctx, cancel := context.WithCancel(context.Background())
-	tries, gone := 0, errors.New("gone")
-	err := retry(ctx, func() error {
-		if tries++; tries == 3 {
-			cancel()
+func TestStyle(t *testing.T) {
+	if got := (style{colour: true}).good("well"); got != "\033[32mwell\033[0m" {
+		t.Errorf("got %q, want green text", got)
+	}
+	if styleFor(&strings.Builder{}) != (style{}) {
+		t.Error("a writer that is not a terminal gets colours")
+	}
+}
+
+func TestExplain(t *testing.T) {
+	at := func(ms int) time.Time { return time.UnixMilli(int64(1e12 + ms)) }
+	change := func(epoch cluster.Epoch, ms int) history.Change {
+		return history.Change{Epoch: epoch, From: "a", Winner: "b", Steps: []history.Step{{Name: history.Writable, At: at(ms)}}}
+	}
+	fault := injection{active: "a", epoch: 1, at: at(0), end: at(1000)}
+	earlier, own, next := change(1, -500), change(2, 300), change(3, 1300)
+	ended := probe.Gap{From: at(0), To: at(400), After: "b"}
+	for _, c := range []struct {
+		changes      []history.Change
+		gap          probe.Gap
+		want, unwant string
+	}{
+		{[]history.Change{earlier, own, next}, ended, "400 ms without an acknowledged write", "unexpected"},
+		{[]history.Change{own, change(3, 800)}, ended, "An unexpected election followed: epoch 3", "still"},
+		{[]history.Change{own}, probe.Gap{From: at(0), To: at(12000)}, "write after 12.0 s", "first write"},
+		{[]history.Change{earlier, next}, ended, "has not changed", "epoch"},
+	} {
+		if got := fault.explain(c.changes, c.gap); !strings.Contains(got, c.want) || strings.Contains(got, c.unwant) {
+			t.Errorf("want %q and no %q in:\n%s", c.want, c.unwant, got)
 		}
-		return gone
-	})
-	if !errors.Is(err, gone) || !errors.Is(err, context.Canceled) || tries != 3 {
-		t.Errorf("%v after %d tries", err, tries)
 	}
 }

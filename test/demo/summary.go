@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/test/timeline"
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // summary is the result of the whole demo.
@@ -47,32 +47,32 @@ func (s summary) verdict(nodes int) error {
 	return nil
 }
 
-func (s summary) print(w io.Writer, style timeline.Style) {
+func (s summary) print(w io.Writer, style style) {
 	var nodes []string
 	committed := 0
 	for _, f := range s.found {
 		nodes = append(nodes, f.Node)
 		committed = max(committed, f.Committed)
 	}
-	lost := style.Good("0 lost")
+	lost := style.good("0 lost")
 	if n := s.lost(); n > 0 {
-		lost = style.Bad(fmt.Sprintf("%d LOST", n))
+		lost = style.bad(fmt.Sprintf("%d LOST", n))
 	}
-	note := style.Good("the note and its attachment are on every node")
+	note := style.good("the note and its attachment are on every node")
 	if s.noteErr != nil {
-		note = style.Bad(s.noteErr.Error())
+		note = style.bad(s.noteErr.Error())
 	}
 	line := func(label, format string, args ...any) {
-		fmt.Fprintf(w, "   %s %s\n", style.Dim(fmt.Sprintf("%-10s", label)), fmt.Sprintf(format, args...))
+		fmt.Fprintf(w, "   %s %s\n", style.dim(fmt.Sprintf("%-10s", label)), fmt.Sprintf(format, args...))
 	}
-	fmt.Fprintf(w, "\n%s\n\n", style.Bold("Summary"))
+	fmt.Fprintf(w, "\n%s\n\n", style.bold("Summary"))
 	line("writes", "%d acknowledged, %d indeterminate (%d of them committed), %s",
 		len(s.journal.Acks), len(s.journal.Indeterminate), committed, lost)
 	if len(nodes) == 0 {
 		nodes = []string{"no node"}
 	}
 	line("checked", "row by row on %s, after all of them had caught up", strings.Join(nodes, ", "))
-	line("outage", "%s at the longest", timeline.Millis(s.longest))
+	line("outage", "%s at the longest", rig.Millis(s.longest))
 	line("notes", "%s", note)
 	line("took", "%.1f s", s.took.Seconds())
 	fmt.Fprintln(w)
