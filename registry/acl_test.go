@@ -120,55 +120,57 @@ func refused(err error) bool {
 	return errors.Is(err, registry.ErrRefused) || errors.As(err, &status) && status.Code == 403
 }
 
+// operations lists everything that TestTokensOfDaemons tries with each token.
+var operations = map[string]operation{
+	"read the state":        view,
+	"write the elected key": put("understudy/elected"), "write the leader key": put("understudy/leader"), "write the sync set": put("understudy/sync"),
+	"write options": put("understudy/cluster"), "write its own node": put("understudy/nodes/m"), "write another node": put("understudy/nodes/o"),
+	"remove a node": put("understudy/removed/o"), "write events": put("understudy-events/x"),
+	"read join tokens": get("understudy-tokens/x"), "create join tokens": put("understudy-tokens/x"), "write elsewhere": put("elsewhere"),
+	"post its checks": checks, "register another node's checks": service("m", "understudy-o"),
+	"announce its role": announce, "announce a runner": service("m", "runners"), "register any service": service("m", "web"),
+	"create a session": session("m"), "create another node's session": session("o"),
+	"see health": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
+		h, err := c.Checks.Health(ctx)
+		if err == nil && len(h) == 0 {
+			err = registry.ErrRefused
+		}
+		return err
+	},
+	"see members": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
+		members, err := raw.Agent().Members(false)
+		if err == nil && len(members) == 0 {
+			err = registry.ErrRefused
+		}
+		return err
+	},
+	"reload the agent": func(ctx context.Context, c *registry.Client, _ *api.Client) error { return c.Agent.Reload(ctx) },
+	"read the Raft configuration": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
+		_, err := c.Raft.Servers(ctx)
+		return err
+	},
+	"read the gossip keys": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
+		_, err := raw.Operator().KeyringList(nil)
+		if err != nil && !refused(err) {
+			err = nil // there is no keyring without encryption
+		}
+		return err
+	},
+	"list tokens": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
+		_, _, err := raw.ACL().TokenList(nil)
+		return err
+	},
+	"create tokens": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
+		_, _, err := raw.ACL().TokenCreate(&api.ACLToken{}, nil)
+		return err
+	},
+}
+
 // Each token allows what its holder needs, and nothing else.
 func TestTokensOfDaemons(t *testing.T) {
 	g := newACLServer(t, "127.10.1.61")
 	_, err := rawClient(t, g.Server).Catalog().Register(&api.CatalogRegistration{Node: "o", Address: "127.10.1.60"}, nil)
 	check(t, err)
-	operations := map[string]operation{
-		"read the state":        view,
-		"write the elected key": put("understudy/elected"), "write the leader key": put("understudy/leader"), "write the sync set": put("understudy/sync"),
-		"write options": put("understudy/cluster"), "write its own node": put("understudy/nodes/m"), "write another node": put("understudy/nodes/o"),
-		"remove a node": put("understudy/removed/o"), "write events": put("understudy-events/x"),
-		"read join tokens": get("understudy-tokens/x"), "create join tokens": put("understudy-tokens/x"), "write elsewhere": put("elsewhere"),
-		"post its checks": checks, "register another node's checks": service("m", "understudy-o"),
-		"announce its role": announce, "announce a runner": service("m", "runners"), "register any service": service("m", "web"),
-		"create a session": session("m"), "create another node's session": session("o"),
-		"see health": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
-			h, err := c.Checks.Health(ctx)
-			if err == nil && len(h) == 0 {
-				err = registry.ErrRefused
-			}
-			return err
-		},
-		"see members": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
-			members, err := raw.Agent().Members(false)
-			if err == nil && len(members) == 0 {
-				err = registry.ErrRefused
-			}
-			return err
-		},
-		"reload the agent": func(ctx context.Context, c *registry.Client, _ *api.Client) error { return c.Agent.Reload(ctx) },
-		"read the Raft configuration": func(ctx context.Context, c *registry.Client, _ *api.Client) error {
-			_, err := c.Raft.Servers(ctx)
-			return err
-		},
-		"read the gossip keys": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
-			_, err := raw.Operator().KeyringList(nil)
-			if err != nil && !refused(err) {
-				err = nil // there is no keyring without encryption
-			}
-			return err
-		},
-		"list tokens": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
-			_, _, err := raw.ACL().TokenList(nil)
-			return err
-		},
-		"create tokens": func(_ context.Context, _ *registry.Client, raw *api.Client) error {
-			_, _, err := raw.ACL().TokenCreate(&api.ACLToken{}, nil)
-			return err
-		},
-	}
 	for _, who := range []struct {
 		node   string
 		holder registry.Holder

@@ -17,6 +17,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // baselineSpec configures newBaseline.
@@ -168,20 +170,21 @@ func (h *baseline) start(ctx context.Context, data string, at instance) error {
 	h.servers = append(h.servers, s)
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	for {
-		err := withConn(ctx, at, func(c *pgx.Conn) error { return c.Ping(ctx) })
-		if err == nil {
-			return nil
-		}
+	var last error
+	err = wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
 		select {
-		case <-ctx.Done():
-			return fmt.Errorf("start the server in %s: %w: %w", data, ctx.Err(), err)
 		case <-s.done:
 			text, _ := os.ReadFile(data + ".log")
-			return fmt.Errorf("start the server in %s: it has ended: %s", data, strings.TrimSpace(string(text)))
-		case <-time.After(20 * time.Millisecond):
+			return false, fmt.Errorf("it has exited: %s", strings.TrimSpace(string(text)))
+		default:
 		}
+		last = withConn(ctx, at, func(c *pgx.Conn) error { return c.Ping(ctx) })
+		return last == nil, nil
+	})
+	if err != nil {
+		return fmt.Errorf("start the server in %s: %w", data, errors.Join(err, last))
 	}
+	return nil
 }
 
 // waitForQuorum waits until every standby is in the synchronous quorum.
@@ -197,7 +200,7 @@ func (h *baseline) waitForQuorum(ctx context.Context) error {
 			if n == len(h.Addresses)-1 {
 				return nil
 			}
-			if err := pause(ctx, 20*time.Millisecond); err != nil {
+			if err := wait.Sleep(ctx, 20*time.Millisecond); err != nil {
 				return fmt.Errorf("wait for the standbys: only %d are in the quorum: %w", n, err)
 			}
 		}

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -62,6 +63,9 @@ type bench struct {
 // Run runs the benchmark and prints the results, even partial ones. It always takes the cluster
 // down. Lost data is an error, but a missed speed target is not.
 func Run(ctx context.Context, o Options) (err error) {
+	if err := o.check(); err != nil {
+		return err
+	}
 	b := &bench{Options: o, began: time.Now()}
 	b.report = Report{At: b.began.UTC(), Machine: machine(), Runs: o.Runs}
 	b.printf("creating a cluster of three nodes in %s", o.Dir)
@@ -139,11 +143,17 @@ func (b *bench) waitHealthyWithin(ctx context.Context, d time.Duration, after cl
 	return b.rig.WaitHealthy(ctx, after)
 }
 
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
+func (o Options) check() error {
+	if o.Runs < 1 {
+		return fmt.Errorf("%w: --runs %d: must be at least 1", dev.ErrUsage, o.Runs)
 	}
+	if o.ThawAfter < 0 {
+		return fmt.Errorf("%w: --thaw-after %s: must not be negative", dev.ErrUsage, o.ThawAfter)
+	}
+	for _, p := range o.Only {
+		if !slices.Contains(Parts(), p) {
+			return fmt.Errorf("%w: --only %s: choose from %s", dev.ErrUsage, p, strings.Join(Parts(), ", "))
+		}
+	}
+	return nil
 }

@@ -2,15 +2,12 @@ package bench
 
 import (
 	"context"
-	"fmt"
-	"os"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // meterOutage measures the cluster's CPU time from now until a node other than active acknowledges
@@ -35,28 +32,18 @@ func (b *bench) meterOutage(ctx context.Context, w *probe.Writer, active string)
 	}
 }
 
+// tick is the unit of CPU times in /proc (USER_HZ), whatever the kernel's tick rate.
+const tick = 10 * time.Millisecond
+
 // nodeTimes returns the CPU time of each node, including processes that have exited.
 func nodeTimes(info dev.Info) map[string]time.Duration {
 	times := map[string]time.Duration{}
 	processes := procs.Snapshot()
 	for _, n := range info.Nodes {
 		for _, pid := range processes.Tree(n.Pids["init"]) {
-			times[n.Name] += timeWithChildren(pid)
+			stat, _ := rig.ProcessStat(pid) // zero if it has exited
+			times[n.Name] += time.Duration(int(stat.UTime+stat.STime)+stat.CUTime+stat.CSTime) * tick
 		}
 	}
 	return times
-}
-
-// timeWithChildren adds utime, stime, cutime and cstime: fields 14 to 17 of /proc/PID/stat.
-func timeWithChildren(pid int) (sum time.Duration) {
-	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	fields := strings.Fields(string(stat[strings.LastIndex(string(stat), ")")+1:]))
-	if len(fields) < 15 {
-		return 0 // the process has exited
-	}
-	for _, field := range fields[11:15] {
-		ticks, _ := strconv.Atoi(field)
-		sum += time.Duration(ticks) * time.Second / ticksPerSecond
-	}
-	return sum
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/test/rig"
@@ -84,7 +85,7 @@ func killNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) erro
 // waitForOther waits until a different node has acknowledged a write after since.
 func waitForOther(ctx context.Context, w *probe.Writer, node string, since time.Time) error {
 	for w.Last().Node == node || w.Last().At.Before(since) {
-		if err := pause(ctx, 10*time.Millisecond); err != nil {
+		if err := wait.Sleep(ctx, 10*time.Millisecond); err != nil {
 			return fmt.Errorf("no other node accepts writes: %w", err)
 		}
 	}
@@ -99,7 +100,7 @@ func freezeNode(ctx context.Context, b *bench, w *probe.Writer, s rig.Status) er
 		err = waitForOther(ctx, w, s.Active, began)
 	}
 	if err == nil {
-		err = pause(ctx, time.Until(began.Add(b.ThawAfter)))
+		err = wait.Sleep(ctx, time.Until(began.Add(b.ThawAfter)))
 	}
 	return errors.Join(err, dev.Thaw(context.WithoutCancel(ctx), b.Dir, s.Active))
 }
@@ -155,10 +156,10 @@ func killConsul(ctx context.Context, b *bench, _ *probe.Writer, _ rig.Status) er
 func (b *bench) withoutConsul(ctx context.Context, take func() error, bring func(context.Context) error) error {
 	err := take()
 	if err == nil {
-		err = pause(ctx, withoutConsulFor(b.Options))
+		err = wait.Sleep(ctx, withoutConsulFor(b.Options))
 	}
 	if err := errors.Join(err, bring(context.WithoutCancel(ctx))); err != nil {
 		return err
 	}
-	return pause(ctx, quietPeriod)
+	return wait.Sleep(ctx, quietPeriod)
 }

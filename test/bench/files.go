@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Files reports how safely and how fast files reach the standbys.
@@ -128,10 +129,10 @@ func (f *filesBench) sample(ctx context.Context, into *Series, interval time.Dur
 		began := time.Now()
 		names, err := f.write(f.active.Folders[0], "uploads", 1)
 		for err == nil && !hasFile(f.standby, names[0]) {
-			err = pause(ctx, 2*time.Millisecond)
+			err = wait.Sleep(ctx, 2*time.Millisecond)
 		}
 		into.add(time.Since(began))
-		if err = errors.Join(err, pause(ctx, interval)); err != nil {
+		if err = errors.Join(err, wait.Sleep(ctx, interval)); err != nil {
 			return err
 		}
 	}

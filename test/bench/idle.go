@@ -4,13 +4,15 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"os"
-	"strconv"
 	"strings"
 	"text/tabwriter"
 	"time"
 
+	"github.com/prometheus/procfs"
+
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // Idle is the cost of the daemons in an idle cluster.
@@ -43,9 +45,7 @@ var daemons = []string{"check-runner", "consul-watcher", "file-sync", "handler-r
 const (
 	quietPeriod = 5 * time.Second
 	idleFor     = 30 * time.Second
-	// Linux reports CPU time in hundredths of a second (USER_HZ), whatever the kernel's tick rate.
-	ticksPerSecond = 100
-	mebibyte       = 1 << 20
+	mebibyte    = 1 << 20
 )
 
 // idle measures the daemons of a healthy cluster without writes.
@@ -53,7 +53,7 @@ func (b *bench) idle(ctx context.Context) error {
 	if _, err := b.waitHealthy(ctx, 0); err != nil {
 		return err
 	}
-	if err := pause(ctx, quietPeriod); err != nil {
+	if err := wait.Sleep(ctx, quietPeriod); err != nil {
 		return err
 	}
 	b.printf("watching the idle daemons for %.0f s", idleFor.Seconds())
@@ -61,15 +61,15 @@ func (b *bench) idle(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	before, err := ticks(info)
+	before, err := daemonStats(info)
 	if err != nil {
 		return err
 	}
 	began := time.Now()
-	if err := pause(ctx, idleFor); err != nil {
+	if err := wait.Sleep(ctx, idleFor); err != nil {
 		return err
 	}
-	after, err := ticks(info)
+	after, err := daemonStats(info)
 	if err != nil {
 		return fmt.Errorf("a daemon exited during the measurement: %w", err)
 	}
@@ -79,12 +79,8 @@ func (b *bench) idle(ctx context.Context) error {
 		node := IdleNode{Node: n.Name}
 		for _, name := range daemons {
 			pid := n.Pids[name]
-			rss, err := residentBytes(pid)
-			if err != nil {
-				return err
-			}
-			d := IdleDaemon{Name: name, RSS: float64(rss) / mebibyte,
-				CPU: 100 * float64(after[pid]-before[pid]) / ticksPerSecond / took.Seconds()}
+			d := IdleDaemon{Name: name, RSS: float64(after[pid].ResidentMemory()) / mebibyte,
+				CPU: 100 * (after[pid].CPUTime() - before[pid].CPUTime()) / took.Seconds()}
 			node.Daemons = append(node.Daemons, d)
 			node.CPU, node.RSS = node.CPU+d.CPU, node.RSS+d.RSS
 		}
@@ -95,58 +91,21 @@ func (b *bench) idle(ctx context.Context) error {
 	return nil
 }
 
-// ticks returns the CPU time of every daemon, by PID.
-func ticks(info dev.Info) (map[int]int64, error) {
-	used := make(map[int]int64)
+// daemonStats returns the resource usage of every daemon, by PID.
+func daemonStats(info dev.Info) (stats map[int]procfs.ProcStat, err error) {
+	stats = map[int]procfs.ProcStat{}
 	for _, n := range info.Nodes {
 		for _, name := range daemons {
 			pid, ok := n.Pids[name]
 			if !ok {
 				return nil, fmt.Errorf("%s does not run on %s", name, n.Name)
 			}
-			text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-			if err != nil {
-				return nil, fmt.Errorf("look at %s on %s: %w", name, n.Name, err)
-			}
-			if used[pid], err = parseTicks(string(text)); err != nil {
-				return nil, fmt.Errorf("look at %s on %s: %w", name, n.Name, err)
+			if stats[pid], err = rig.ProcessStat(pid); err != nil {
+				return nil, fmt.Errorf("measure %s on %s: %w", name, n.Name, err)
 			}
 		}
 	}
-	return used, nil
-}
-
-// parseTicks adds utime and stime, fields 14 and 15 of /proc/PID/stat. The name in field 2 may
-// contain spaces and parentheses. See proc(5).
-func parseTicks(stat string) (int64, error) {
-	end := strings.LastIndex(stat, ")")
-	fields := strings.Fields(stat[end+1:])
-	if end < 0 || len(fields) < 13 {
-		return 0, fmt.Errorf("parse process state: %q", stat)
-	}
-	user, err1 := strconv.ParseInt(fields[11], 10, 64)
-	system, err2 := strconv.ParseInt(fields[12], 10, 64)
-	if err1 != nil || err2 != nil {
-		return 0, fmt.Errorf("parse process state: %q", stat)
-	}
-	return user + system, nil
-}
-
-// residentBytes returns the resident memory of a process. See statm in proc(5).
-func residentBytes(pid int) (int64, error) {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
-	if err != nil {
-		return 0, fmt.Errorf("look at the memory of process %d: %w", pid, err)
-	}
-	fields := strings.Fields(string(text))
-	if len(fields) < 2 {
-		return 0, fmt.Errorf("look at the memory of process %d: %q", pid, text)
-	}
-	pages, err := strconv.ParseInt(fields[1], 10, 64)
-	if err != nil {
-		return 0, fmt.Errorf("look at the memory of process %d: %w", pid, err)
-	}
-	return pages * int64(os.Getpagesize()), nil
+	return stats, nil
 }
 
 func (i Idle) print(w io.Writer) {

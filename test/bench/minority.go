@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
@@ -80,7 +81,7 @@ type isolation struct {
 // cutOff cuts off the active node until shortly after both partitions accept writes.
 func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *Minority) (rig.Status, isolation, error) {
 	cut := isolation{node: s.Active, timeline: fmt.Sprintf("%08X", s.Timeline)}
-	if err := pause(ctx, steadyPeriod); err != nil {
+	if err := wait.Sleep(ctx, steadyPeriod); err != nil {
 		return s, cut, err
 	}
 	if _, err := b.raftLeader(ctx, true, s); err != nil {
@@ -96,7 +97,7 @@ func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *M
 	}
 	serves, majority, err := watch.waitForBothPartitions(within, cut)
 	if err == nil {
-		err = pause(ctx, steadyPeriod)
+		err = wait.Sleep(ctx, steadyPeriod)
 	}
 	if err != nil {
 		return s, cut, err
@@ -120,7 +121,7 @@ func (b *bench) cutOff(ctx context.Context, watch *writers, s rig.Status, out *M
 // write on a new timeline. It returns the time of each one's first such write.
 func (g *writers) waitForBothPartitions(ctx context.Context, cut isolation) (node, others time.Time, err error) {
 	for node.IsZero() || others.IsZero() {
-		if err := pause(ctx, watchInterval); err != nil {
+		if err := wait.Sleep(ctx, watchInterval); err != nil {
 			return node, others, fmt.Errorf("a partition accepts no writes: %s since %s, the others since %s: %w", cut.node, node, others, err)
 		}
 		for _, w := range g.list {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
@@ -66,7 +67,7 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 			return s, nil, err
 		}
 	}
-	if err := pause(ctx, steadyPeriod); err != nil {
+	if err := wait.Sleep(ctx, steadyPeriod); err != nil {
 		return s, nil, err
 	}
 	raft, err := b.raftLeader(ctx, f.moveLeader, s)
@@ -86,7 +87,7 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 		if watch, err = b.watchAll(ctx, limits...); err != nil {
 			return s, nil, err
 		}
-		if err := pause(ctx, steadyPeriod); err != nil {
+		if err := wait.Sleep(ctx, steadyPeriod); err != nil {
 			_, _ = watch.end()
 			return s, nil, err
 		}
@@ -96,7 +97,7 @@ func (b *bench) once(ctx context.Context, f fault, w *probe.Writer, s rig.Status
 	next, err = b.inject(ctx, f, w, s, lasts)
 	recovered, used := time.Since(began), cpu()
 	if err == nil {
-		err = pause(ctx, steadyPeriod)
+		err = wait.Sleep(ctx, steadyPeriod)
 	}
 	journals, ended := watch.end()
 	if err := errors.Join(err, ended); err != nil {
@@ -159,7 +160,7 @@ func (b *bench) raftLeader(ctx context.Context, offActive bool, s rig.Status) (s
 		if err == nil && (leader != s.Active || !offActive) || time.Now().After(deadline) {
 			return leader, err
 		}
-		if err := pause(ctx, 200*time.Millisecond); err != nil {
+		if err := wait.Sleep(ctx, 200*time.Millisecond); err != nil {
 			return "", err
 		}
 	}

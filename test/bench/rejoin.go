@@ -19,6 +19,7 @@ import (
 
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/test/rig"
 )
@@ -184,7 +185,7 @@ func flush(ctx context.Context, t probe.Target, end string) error {
 
 // crashAndReturn kills the active node, lets the others continue without it, and restarts it.
 func (b *bench) crashAndReturn(ctx context.Context, w *probe.Writer, s rig.Status, out *Rejoin) (rig.Status, error) {
-	if err := pause(ctx, steadyPeriod); err != nil {
+	if err := wait.Sleep(ctx, steadyPeriod); err != nil {
 		return s, err
 	}
 	if _, err := b.raftLeader(ctx, true, s); err != nil {
@@ -199,7 +200,7 @@ func (b *bench) crashAndReturn(ctx context.Context, w *probe.Writer, s rig.Statu
 	if err := waitForOther(within, w, s.Active, crashed); err != nil {
 		return s, err
 	}
-	if err := pause(ctx, awayFor); err != nil {
+	if err := wait.Sleep(ctx, awayFor); err != nil {
 		return s, err
 	}
 	n, _ := b.rig.Node(s.Active)

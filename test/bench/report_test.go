@@ -167,28 +167,6 @@ func TestParseTPS(t *testing.T) {
 	}
 }
 
-func TestParseTicks(t *testing.T) {
-	got, err := parseTicks("4711 (a (b) c) S 1 4711 4711 0 -1 4194560 900 0 0 0 25 17 0 0 20 0 9 0 100 1 2 3\n")
-	if err != nil || got != 42 {
-		t.Errorf("%d, %v", got, err)
-	}
-	for _, bad := range []string{"", "4711 (a", "4711 (a) S 1 2", "4711 (a) S 1 4711 4711 0 -1 4194560 900 0 0 0 x 17 0"} {
-		if _, err := parseTicks(bad); err == nil {
-			t.Errorf("%q gives no error", bad)
-		}
-	}
-}
-
-func TestThisProcessIsMeasured(t *testing.T) {
-	rss, err := residentBytes(os.Getpid())
-	if err != nil || rss < mebibyte {
-		t.Errorf("%d bytes, %v", rss, err)
-	}
-	if _, err := residentBytes(0); err == nil {
-		t.Error("residentBytes returned no error for a missing process")
-	}
-}
-
 func TestCheck(t *testing.T) {
 	for name, o := range map[string]Options{
 		"no runs":               {Runs: 0},

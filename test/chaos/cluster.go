@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/test/rig"
@@ -68,7 +69,7 @@ func (a *testCluster) watchOne(ctx context.Context, from string, client *registr
 		if err == nil && v.ElectedIndex > 0 {
 			a.recordRead(ElectedRead{From: from, Call: call, Return: end, Index: v.ElectedIndex, Node: v.Elected.Node, Epoch: v.Elected.Epoch})
 		}
-		_ = pause(ctx, watchEvery)
+		_ = wait.Sleep(ctx, watchEvery)
 	}
 }
 
@@ -99,22 +100,16 @@ const triggerTimeout = 12 * time.Second
 // errMissed means that a fault's trigger did not occur, so the fault was skipped.
 var errMissed = errors.New("the trigger did not occur")
 
-// waitFor waits for a trigger. The error wraps errMissed after triggerTimeout.
-func waitFor(ctx context.Context, what string, come func() bool) error {
-	return waitUpTo(ctx, triggerTimeout, what, come)
-}
-
-func waitUpTo(ctx context.Context, limit time.Duration, what string, come func() bool) error {
+// waitForTrigger waits until occurred returns true. After limit, the error wraps errMissed.
+func waitForTrigger(ctx context.Context, limit time.Duration, what string, occurred func() bool) error {
 	deadline := time.Now().Add(limit)
-	for !come() {
-		if time.Now().After(deadline) {
-			return fmt.Errorf("%s: %w within %s", what, errMissed, limit)
+	return wait.Until(ctx, 10*time.Millisecond, func() (bool, error) {
+		done := occurred()
+		if !done && time.Now().After(deadline) {
+			return false, fmt.Errorf("%s: %w within %s", what, errMissed, limit)
 		}
-		if err := pause(ctx, 10*time.Millisecond); err != nil {
-			return err
-		}
-	}
-	return nil
+		return done, nil
+	})
 }
 
 // others returns all nodes except the named one.
@@ -237,6 +232,6 @@ func (a *testCluster) heal(ctx context.Context) error {
 
 // epochAfter waits for an epoch later than the given one, and returns the read that showed it.
 func (a *testCluster) epochAfter(ctx context.Context, epoch cluster.Epoch) (ElectedRead, error) {
-	err := waitFor(ctx, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
+	err := waitForTrigger(ctx, triggerTimeout, fmt.Sprintf("an epoch after %d", epoch), func() bool { return a.newest().Epoch > epoch })
 	return a.newest(), err
 }

@@ -7,6 +7,7 @@ import (
 	"syscall"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // injector injects the fault of a step, and undoes whatever does not recover by itself. If the trigger
@@ -141,7 +142,7 @@ func others() map[Kind]injector {
 func hold(ctx context.Context, s Step, do func() error, undo func(context.Context) error) error {
 	err := do()
 	if err == nil {
-		err = pause(ctx, s.Hold)
+		err = wait.Sleep(ctx, s.Hold)
 	}
 	if undone := undo(context.WithoutCancel(ctx)); err == nil {
 		err = undone
@@ -207,13 +208,13 @@ func (a *testCluster) duringCopy(ctx context.Context, s Step, node string, wiped
 	} else if _, err := a.epochAfter(ctx, before.Epoch); err != nil {
 		return err
 	}
-	if err := pause(ctx, s.Hold); err != nil {
+	if err := wait.Sleep(ctx, s.Hold); err != nil {
 		return err
 	}
 	if err := dev.Start(ctx, a.Dir, node); err != nil {
 		return err
 	}
-	err := waitFor(ctx, node+" rewinds or clones", func() bool { return a.state(ctx, node) == "rejoining" })
+	err := waitForTrigger(ctx, triggerTimeout, node+" rewinds or clones", func() bool { return a.state(ctx, node) == "rejoining" })
 	if err != nil {
 		return err
 	}
@@ -235,7 +236,7 @@ func (a *testCluster) diverge(ctx context.Context, node string) error {
 
 // followUp injects a step's second fault after its trigger. The fault is undone after s.Hold.
 func (a *testCluster) followUp(ctx context.Context, s Step, node, source string) error {
-	if err := pause(ctx, s.Delay); err != nil {
+	if err := wait.Sleep(ctx, s.Delay); err != nil {
 		return err
 	}
 	kind := map[FollowUp]Kind{ThenKillPostgres: KillPostgres, ThenKillHandler: KillDaemon, ThenKillNode: KillNode,

@@ -8,9 +8,11 @@ import (
 	"math/rand/v2"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/test/rig"
 )
@@ -50,6 +52,9 @@ type run struct {
 // Run creates a cluster, injects faults, checks what the clients saw, and prints the report. If a
 // guarantee was broken, the error wraps ErrViolation and all logs are kept.
 func Run(ctx context.Context, o Options) (report Report, err error) {
+	if err := o.check(); err != nil {
+		return Report{}, err
+	}
 	r := &run{
 		Options: o, splits: map[int64]bool{}, exported: map[int64]bool{},
 		report: Report{Seed: o.Seed, At: time.Now().UTC(), Version: node.Version, Nodes: o.Nodes},
@@ -118,7 +123,7 @@ func (r *run) runRounds(ctx context.Context) {
 	}()
 	r.printf("up; %s is active", status.Active)
 	random := rand.New(rand.NewPCG(uint64(r.Seed), 0))
-	if err := waitFor(ctx, "the first read of the elected key", func() bool { return r.newest().Node != "" }); err != nil {
+	if err := waitForTrigger(ctx, triggerTimeout, "the first read of the elected key", func() bool { return r.newest().Node != "" }); err != nil {
 		r.runErr = err
 		return
 	}
@@ -182,7 +187,7 @@ func (r *run) step(ctx context.Context, number int, s Step) error {
 		return fmt.Errorf("%s on %s: %w", s.Kind, node, err)
 	}
 	r.report.Schedule = append(r.report.Schedule, f)
-	return pause(ctx, s.Gap)
+	return wait.Sleep(ctx, s.Gap)
 }
 
 // waitHealthy waits until the cluster is healthy.
@@ -306,5 +311,22 @@ func (r *run) publish(ctx context.Context) error {
 		return r.report.json(r.Out)
 	}
 	r.report.print(r.Out)
+	return nil
+}
+
+func (o Options) check() error {
+	switch {
+	case o.For <= 0:
+		return fmt.Errorf("%w: --minutes must be more than 0", dev.ErrUsage)
+	case o.Nodes < 3:
+		return fmt.Errorf("%w: --nodes %d: at least 3, so that one may fail", dev.ErrUsage, o.Nodes)
+	case len(weightedFaults(machine(), o.Only)) == 0:
+		return fmt.Errorf("%w: --only %s: no selected fault is possible on this machine", dev.ErrUsage, strings.Join(o.Only, ","))
+	}
+	for _, kind := range o.Only {
+		if !slices.Contains(Kinds(), kind) {
+			return fmt.Errorf("%w: --only %s: choose from %s", dev.ErrUsage, kind, strings.Join(Kinds(), ", "))
+		}
+	}
 	return nil
 }

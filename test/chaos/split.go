@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
@@ -44,7 +45,7 @@ func split(ctx context.Context, a *testCluster, s Step, node string) error {
 			writers.Go(func() { a.work.localWriter(ctx, i) })
 		}
 		from, began := a.len(), a.now()
-		return waitUpTo(ctx, 3*triggerTimeout, "both partitions acknowledge writes", func() bool {
+		return waitForTrigger(ctx, 3*triggerTimeout, "both partitions acknowledge writes", func() bool {
 			served := map[bool]bool{}
 			for _, o := range a.since(from) {
 				// The old active node may briefly continue if a standby is in its partition.
@@ -75,7 +76,7 @@ func (a *testCluster) setOption(ctx context.Context, option string) error {
 	if err := a.SetOption(ctx, a.newest().Node, option); err != nil {
 		return err
 	}
-	return pause(ctx, optionDelay)
+	return wait.Sleep(ctx, optionDelay)
 }
 
 // exportedItems returns the items whose rows are all in one divergence export.

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const uploadEvery = 250 * time.Millisecond
@@ -31,7 +32,7 @@ func (u upload) data() []byte { return bytes.Repeat(fmt.Appendln(nil, u.number),
 // the file on the active node and calls /files/wait. Like most applications, it does not call
 // fsync.
 func (a *testCluster) upload(ctx context.Context) {
-	for number := 0; pause(ctx, uploadEvery) == nil; number++ {
+	for number := 0; wait.Sleep(ctx, uploadEvery) == nil; number++ {
 		n, _ := a.Node(a.newest().Node)
 		u := upload{number, n.Name, a.now()}
 		try, cancel := context.WithTimeout(ctx, opTimeout)
@@ -61,7 +62,7 @@ func (a *testCluster) checkUploads(ctx context.Context, active string) []Violati
 	on, _ := a.Node(active)
 	var err error
 	// The cluster counts as healthy while a killed file-sync restarts.
-	if waitFor(ctx, "files wait", func() bool {
+	if waitForTrigger(ctx, triggerTimeout, "files wait", func() bool {
 		_, err = a.Run(ctx, on, "files", "wait", "--standbys", fmt.Sprint(len(a.Nodes)-1))
 		return err == nil
 	}) != nil {

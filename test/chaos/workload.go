@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
@@ -158,7 +159,7 @@ func (w *workload) nextWindow(ctx context.Context) (int64, error) {
 		if left == 0 {
 			return window, nil
 		}
-		if err := pause(ctx, 20*time.Millisecond); err != nil {
+		if err := wait.Sleep(ctx, 20*time.Millisecond); err != nil {
 			return 0, fmt.Errorf("wait for %d operations to end: %w", left, err)
 		}
 	}
@@ -173,7 +174,7 @@ func (w *workload) find(ctx context.Context, number int) (*probe.Session, error)
 	if number%2 == 0 {
 		return w.finder.Find(ctx)
 	}
-	for ; ctx.Err() == nil; _ = pause(ctx, pollInterval) {
+	for ; ctx.Err() == nil; _ = wait.Sleep(ctx, pollInterval) {
 		for _, n := range w.nodes {
 			if s, err := w.route(ctx, n); err == nil {
 				return s, nil
@@ -325,7 +326,7 @@ func (w *workload) localWriter(ctx context.Context, number int) {
 		if err != nil {
 			return
 		}
-		for pause(ctx, pollInterval) == nil && w.appendNext(ctx, fmt.Sprint("local", number+1), s) {
+		for wait.Sleep(ctx, pollInterval) == nil && w.appendNext(ctx, fmt.Sprint("local", number+1), s) {
 		}
 		s.End()
 	}
@@ -340,7 +341,7 @@ func (w *workload) cancellingClient(ctx context.Context) {
 		if err != nil {
 			return
 		}
-		for ok := true; ok && pause(ctx, cancelEvery) == nil; {
+		for ok := true; ok && wait.Sleep(ctx, cancelEvery) == nil; {
 			timer := time.AfterFunc(time.Millisecond<<random.IntN(9), s.Cancel)
 			ok = w.appendNext(ctx, "canceller", s)
 			timer.Stop()
@@ -364,17 +365,8 @@ func (w *workload) nodeReader(ctx context.Context, number int, f *probe.Finder) 
 			o := Op{Client: name, Window: window, Action: Read, Key: fmt.Sprintf("w%d-%d", window, random.IntN(registers))}
 			answered = w.do(ctx, s, &o)
 			w.leave(window)
-			_ = pause(ctx, pollInterval)
+			_ = wait.Sleep(ctx, pollInterval)
 		}
 		s.End()
-	}
-}
-
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
@@ -32,6 +33,7 @@ const (
 	recoverTimeout = 45 * time.Second // until the cluster is healthy after a fault
 	filesTimeout   = 20 * time.Second // until an attachment is on every node
 	steadyPeriod   = time.Second      // how long to write between faults
+	retryEvery     = 50 * time.Millisecond
 )
 
 // ErrLost means that acknowledged data is missing after the demo.
@@ -113,12 +115,12 @@ func (s *demo) prepare(ctx context.Context) error {
 	}
 	s.printf("%s is active, %s are its standbys, all healthy", s.status.Active, strings.Join(s.status.Standbys(), " and "))
 	active, _ := s.rig.Node(s.status.Active)
-	err = retry(ctx, func() (err error) {
+	err = wait.Retry(ctx, retryEvery, func() (err error) {
 		s.noteID, err = s.notes.add(ctx, active.NotesURL, noteText, "shopping.txt", attachment)
 		return err
 	})
 	if err != nil {
-		return err
+		return errors.Join(ctx.Err(), err)
 	}
 	sent := time.Now()
 	if err := s.checkNote(ctx, s.status.Standbys()); err != nil {
@@ -135,9 +137,9 @@ func (s *demo) checkNote(ctx context.Context, nodes []string) error {
 	defer cancel()
 	for _, name := range nodes {
 		n, _ := s.rig.Node(name)
-		err := retry(ctx, func() error { return s.notes.check(ctx, n.NotesURL, s.noteID, noteText, attachment) })
+		err := wait.Retry(ctx, retryEvery, func() error { return s.notes.check(ctx, n.NotesURL, s.noteID, noteText, attachment) })
 		if err != nil {
-			return fmt.Errorf("the note on %s: %w", name, err)
+			return fmt.Errorf("the note on %s: %w: %w", name, ctx.Err(), err)
 		}
 	}
 	return nil
@@ -158,7 +160,7 @@ func (s *demo) runFaults(ctx context.Context) error {
 
 	faultErr := s.faults(ctx)
 	if faultErr == nil {
-		faultErr = pause(ctx, steadyPeriod)
+		faultErr = wait.Sleep(ctx, steadyPeriod)
 	}
 	stop()
 	faultErr = errors.Join(faultErr, <-wrote)
@@ -170,7 +172,7 @@ func (s *demo) runFaults(ctx context.Context) error {
 
 func (s *demo) faults(ctx context.Context) error {
 	for _, fault := range []func(context.Context) error{s.killPostgres, s.killNode, s.handOver} {
-		if err := pause(ctx, steadyPeriod); err != nil {
+		if err := wait.Sleep(ctx, steadyPeriod); err != nil {
 			return err
 		}
 		if err := fault(ctx); err != nil {
@@ -178,15 +180,6 @@ func (s *demo) faults(ctx context.Context) error {
 		}
 	}
 	return nil
-}
-
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
 }
 
 func (s *demo) killPostgres(ctx context.Context) error {
@@ -204,7 +197,7 @@ func (s *demo) killNode(ctx context.Context) error {
 			return err
 		}
 		for s.writer.Last().Node == active || s.writer.Last().At.Before(f.at) {
-			if err := pause(ctx, 10*time.Millisecond); err != nil {
+			if err := wait.Sleep(ctx, 10*time.Millisecond); err != nil {
 				return fmt.Errorf("no other node accepts writes: %w", err)
 			}
 		}

@@ -108,18 +108,3 @@ func (n *notes) do(request *http.Request, want int) ([]byte, error) {
 	}
 	return body, nil
 }
-
-// retry calls a function until it succeeds. If ctx ends first, it returns the last attempt's error.
-func retry(ctx context.Context, try func() error) error {
-	for {
-		err := try()
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("%w: %w", ctx.Err(), err)
-		case <-time.After(50 * time.Millisecond):
-		}
-	}
-}

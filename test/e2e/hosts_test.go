@@ -112,6 +112,12 @@ func (g *testCluster) token(t *testing.T, on string, more ...string) string {
 
 func startRefuses(t *testing.T, g *testCluster) {
 	n := g.node(t, "node1")
+	startRefusesInput(t, g, n)
+	startRefusesHost(t, g, n)
+}
+
+// startRefusesInput tries invalid arguments and invalid configuration files.
+func startRefusesInput(t *testing.T, g *testCluster, n dev.NodeInfo) {
 	for name, c := range map[string]struct {
 		args  []string
 		words []string
@@ -146,6 +152,10 @@ func startRefuses(t *testing.T, g *testCluster) {
 			expect(t, g.start(t, "node1"), 1, "understudy.yaml", "services.manager", "upstart")
 		})
 	})
+}
+
+// startRefusesHost tries hosts on which a cluster cannot run.
+func startRefusesHost(t *testing.T, g *testCluster, n dev.NodeInfo) {
 	t.Run("no PostgreSQL", func(t *testing.T) {
 		withConfig(t, n, func(text string) string { return replaceLine(text, "bin_dir:", "  bin_dir: /nonexistent") }, func() {
 			expect(t, g.start(t, "node1"), 1, "/nonexistent/postgres is missing", "/nonexistent/pg_rewind is missing", "bin_dir")

@@ -7,16 +7,18 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/prometheus/procfs"
+
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 const (
@@ -29,6 +31,10 @@ const (
 func (v *portClients) underLoad(t *testing.T) {
 	before, began := v.g.waitHealthy(t, "node1", 3), time.Now()
 	pid := v.g.node(t, "node1").Pids["handler-runner"]
+	process, err := procfs.NewProc(pid)
+	if err != nil {
+		t.Fatal(err)
+	}
 	cpu := processorTime(t, pid)
 	ctx, cancel := context.WithTimeout(t.Context(), loadTime)
 	defer cancel()
@@ -46,7 +52,7 @@ func (v *portClients) underLoad(t *testing.T) {
 	wg.Go(func() { pollURL(ctx, t, "a member", member, v.member, secure+"/api/v1/node") })
 	mostFiles := 0
 	for ; ctx.Err() == nil; time.Sleep(200 * time.Millisecond) {
-		files, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
+		files, _ := process.FileDescriptors()
 		mostFiles = max(mostFiles, len(files))
 	}
 	wg.Wait()
@@ -107,7 +113,7 @@ func (v *portClients) attackers(i int) []attacker {
 var largeChunk = strings.Repeat(" ", 64<<10)
 
 func (a attacker) run(ctx context.Context, delay time.Duration, connected *atomic.Int64) {
-	for ; pass(ctx, delay); delay = 4 * time.Second {
+	for ; wait.Sleep(ctx, delay) == nil; delay = 4 * time.Second {
 		conn, err := dialerFrom(a.from).DialContext(ctx, "tcp", a.to)
 		if err != nil {
 			continue
@@ -129,20 +135,11 @@ func (a attacker) talk(ctx context.Context, raw net.Conn) {
 	}
 	go func() {
 		_, err := io.WriteString(conn, a.first+a.repeat)
-		for err == nil && pass(ctx, a.pause) {
+		for err == nil && wait.Sleep(ctx, a.pause) == nil {
 			_, err = io.WriteString(conn, a.repeat)
 		}
 	}()
 	_, _ = io.Copy(io.Discard, conn)
-}
-
-// pass waits for d, and reports whether ctx is still running.
-func pass(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-	return ctx.Err() == nil
 }
 
 func dialerFrom(address string) *net.Dialer {
@@ -155,7 +152,7 @@ func pollURL(ctx context.Context, t *testing.T, who, from string, conf *tls.Conf
 		DialContext: dialerFrom(from).DialContext, TLSClientConfig: conf, DisableKeepAlives: true,
 	}}
 	var took []time.Duration
-	for more := true; more; more = pass(ctx, 100*time.Millisecond) {
+	for more := true; more; more = wait.Sleep(ctx, 100*time.Millisecond) == nil {
 		began := time.Now()
 		answer, err := client.Get(url)
 		if err != nil {
@@ -172,16 +169,11 @@ func pollURL(ctx context.Context, t *testing.T, who, from string, conf *tls.Conf
 	t.Logf("%s: %d calls, median %s, slowest %s", who, len(took), took[len(took)/2], took[len(took)-1])
 }
 
-func processorTime(t *testing.T, pid int) (sum time.Duration) {
+func processorTime(t *testing.T, pid int) time.Duration {
 	t.Helper()
-	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	stat, err := rig.ProcessStat(pid)
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, afterName, _ := strings.Cut(string(stat), ") ")
-	for _, field := range strings.Fields(afterName)[11:13] { // utime and stime, see proc(5)
-		ticks, _ := strconv.Atoi(field)
-		sum += time.Duration(ticks) * 10 * time.Millisecond
-	}
-	return sum
+	return time.Duration(stat.CPUTime() * float64(time.Second)).Round(time.Millisecond)
 }

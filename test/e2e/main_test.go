@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
@@ -234,8 +235,8 @@ var (
 )
 
 func alive(pid int) bool {
-	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	return err == nil && !bytes.Contains(stat, []byte(") Z "))
+	stat, err := rig.ProcessStat(pid)
+	return err == nil && stat.State != "Z"
 }
 
 // refreshInfo reads dev info.
@@ -299,16 +300,10 @@ func expect(t *testing.T, r result, code int, words ...string) {
 // eventually waits until check returns nil.
 func eventually(t *testing.T, what string, check func() error) {
 	t.Helper()
-	end := time.Now().Add(waitTimeout)
-	for {
-		err := check()
-		if err == nil {
-			return
-		}
-		if time.Now().After(end) {
-			t.Fatalf("timed out waiting until %s: %v", what, err)
-		}
-		time.Sleep(200 * time.Millisecond)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
+	defer cancel()
+	if err := wait.Retry(ctx, 200*time.Millisecond, check); err != nil {
+		t.Fatalf("timed out waiting until %s: %v", what, err)
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/prometheus/procfs"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
@@ -79,27 +80,18 @@ func (g *testCluster) runInside(t *testing.T, node string, args ...string) resul
 // cgroup returns the path of a node's control group.
 func (g *testCluster) cgroup(t *testing.T, node string) string {
 	t.Helper()
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/cgroup", g.node(t, node).Pids["handler-runner"]))
+	process, err := procfs.NewProc(g.node(t, node).Pids["handler-runner"])
 	if err != nil {
 		t.Fatal(err)
 	}
-	mounts, err := os.ReadFile("/proc/self/mounts")
-	if err != nil {
-		t.Fatal(err)
+	groups, groupsErr := process.Cgroups()
+	mounts, mountsErr := procfs.GetMounts()
+	group := slices.IndexFunc(groups, func(c procfs.Cgroup) bool { return c.HierarchyID == 0 })
+	mount := slices.IndexFunc(mounts, func(m *procfs.MountInfo) bool { return m.FSType == "cgroup2" })
+	if group < 0 || mount < 0 {
+		t.Fatalf("%s has no control group of version 2 in %v: %v", node, groups, errors.Join(groupsErr, mountsErr))
 	}
-	for line := range strings.Lines(string(mounts)) {
-		f := strings.Fields(line)
-		if f[2] != "cgroup2" {
-			continue
-		}
-		for own := range strings.Lines(string(text)) {
-			if path, ok := strings.CutPrefix(strings.TrimSpace(own), "0::"); ok {
-				return filepath.Join(f[1], path)
-			}
-		}
-	}
-	t.Fatalf("no control group of %s in %s", node, text)
-	return ""
+	return filepath.Join(mounts[mount].MountPoint, groups[group].Path)
 }
 
 // waitServesMinority waits until a node serves a minority partition.

@@ -5,16 +5,18 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
-	"net/netip"
+	"net"
 	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
+	"github.com/prometheus/procfs"
+
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/dev/procs"
 )
 
 // TestPorts connects to every port that docs/explanation/security.md lists, as a stranger and as a
@@ -98,94 +100,48 @@ func (g *testCluster) checkOpenPorts(t *testing.T, n dev.NodeInfo, listed map[st
 // listening returns what a process and its descendants listen on.
 func listening(t *testing.T, init int) (all []string) {
 	t.Helper()
-	inodes := socketsOf(t, init)
-	for _, protocol := range []string{"tcp", "tcp6", "udp", "udp6"} {
-		// "sl local_address rem_address st ... inode": st is 0A for a listening TCP socket, and 07 for an
-		// unconnected UDP socket.
-		state := map[bool]string{true: "0A", false: "07"}[protocol[:3] == "tcp"]
-		for _, f := range procNet(t, protocol) {
-			if len(f) > 9 && f[3] == state && inodes[f[9]] {
-				all = append(all, protocol[:3]+" "+addrPort(t, f[1]))
-			}
+	open := map[string]bool{}
+	for _, pid := range procs.Snapshot().Tree(init) {
+		p, err := procfs.NewProc(pid)
+		if err != nil {
+			continue // it has exited
+		}
+		targets, _ := p.FileDescriptorTargets() // it may have exited
+		for _, target := range targets {
+			open[target] = true
 		}
 	}
-	// "Num RefCount Protocol Flags Type St Inode Path": flag 0x10000 marks a listening socket.
-	// Abstract sockets begin with "@".
-	for _, f := range procNet(t, "unix") {
-		if len(f) > 7 && f[3] == "00010000" && inodes[f[6]] {
-			all = append(all, "unix "+f[7])
+	ours := func(inode uint64) bool { return open[fmt.Sprintf("socket:[%d]", inode)] }
+	proc, err := procfs.NewDefaultFS()
+	if err != nil {
+		t.Fatal(err)
+	}
+	tcp, tcpErr := proc.NetTCP()
+	tcp6, tcp6Err := proc.NetTCP6()
+	udp, udpErr := proc.NetUDP()
+	udp6, udp6Err := proc.NetUDP6()
+	unix, unixErr := proc.NetUNIX()
+	for _, err := range []error{tcpErr, tcp6Err, udpErr, udp6Err, unixErr} {
+		if err != nil && !errors.Is(err, fs.ErrNotExist) { // a machine may lack IPv6
+			t.Fatal(err)
+		}
+	}
+	const tcpListens, udpUnconnected, unixListens = 0x0a, 0x07, 0x10000
+	for _, s := range append(tcp, tcp6...) {
+		if s.St == tcpListens && ours(s.Inode) {
+			all = append(all, "tcp "+net.JoinHostPort(s.LocalAddr.String(), fmt.Sprint(s.LocalPort)))
+		}
+	}
+	for _, s := range append(udp, udp6...) {
+		if s.St == udpUnconnected && ours(s.Inode) {
+			all = append(all, "udp "+net.JoinHostPort(s.LocalAddr.String(), fmt.Sprint(s.LocalPort)))
+		}
+	}
+	for _, s := range unix.Rows {
+		if s.Flags == unixListens && ours(s.Inode) {
+			all = append(all, "unix "+s.Path) // an abstract socket begins with "@"
 		}
 	}
 	slices.Sort(all)
 	return slices.Compact(all)
-}
-
-func procNet(t *testing.T, table string) (rows [][]string) {
-	t.Helper()
-	text, err := os.ReadFile("/proc/net/" + table)
-	if errors.Is(err, fs.ErrNotExist) { // without IPv6
-		return nil
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	for line := range strings.Lines(string(text)) {
-		rows = append(rows, strings.Fields(line))
-	}
-	return rows
-}
-
-// addrPort parses an address in /proc/net, whose 32-bit words are in native byte order.
-func addrPort(t *testing.T, text string) string {
-	t.Helper()
-	host, port, _ := strings.Cut(text, ":")
-	number, err := strconv.ParseUint(port, 16, 16)
-	if err != nil {
-		t.Fatal(err)
-	}
-	var raw []byte
-	for i := 0; i+8 <= len(host); i += 8 {
-		word, err := strconv.ParseUint(host[i:i+8], 16, 32)
-		if err != nil {
-			t.Fatal(err)
-		}
-		raw = append(raw, byte(word), byte(word>>8), byte(word>>16), byte(word>>24))
-	}
-	a, _ := netip.AddrFromSlice(raw)
-	return netip.AddrPortFrom(a.Unmap(), uint16(number)).String()
-}
-
-// socketsOf returns the inodes of all sockets of a process and its descendants.
-func socketsOf(t *testing.T, init int) map[string]bool {
-	t.Helper()
-	parents := map[int]int{}
-	stats, _ := filepath.Glob("/proc/[0-9]*/stat")
-	for _, file := range stats {
-		text, err := os.ReadFile(file)
-		if err != nil {
-			continue // it has ended
-		}
-		// "pid (name) state ppid ...": the name may contain any character.
-		_, rest, _ := strings.Cut(string(text[strings.LastIndexByte(string(text), ')'):]), " ")
-		pid, _ := strconv.Atoi(strings.Split(file, "/")[2])
-		parents[pid], _ = strconv.Atoi(strings.Fields(rest)[1])
-	}
-	inodes := map[string]bool{}
-	for pid := range parents {
-		p := pid
-		for p != init && p > 1 {
-			p = parents[p]
-		}
-		if p != init {
-			continue
-		}
-		links, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
-		for _, l := range links {
-			to, _ := os.Readlink(l)
-			if inode, ok := strings.CutPrefix(to, "socket:["); ok {
-				inodes[strings.TrimSuffix(inode, "]")] = true
-			}
-		}
-	}
-	return inodes
 }

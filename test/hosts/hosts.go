@@ -17,6 +17,7 @@ import (
 
 	"github.com/understudy-ha/understudy/docs"
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/test/lab"
 	"github.com/understudy-ha/understudy/test/rig"
 )
@@ -299,17 +300,10 @@ func (h *Hosts) Status(ctx context.Context, name string) (s rig.Status, err erro
 func (h *Hosts) WaitFor(ctx context.Context, what string, ok func() error) error {
 	ctx, cancel := context.WithTimeout(ctx, healthyTimeout)
 	defer cancel()
-	for {
-		err := ok()
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("wait until %s: %w\n%s", what, err, h.journals())
-		case <-time.After(200 * time.Millisecond):
-		}
+	if err := wait.Retry(ctx, 200*time.Millisecond, ok); err != nil {
+		return fmt.Errorf("wait until %s: %w\n%s", what, err, h.journals())
 	}
+	return nil
 }
 
 // journals returns the latest log lines of the members' daemons.

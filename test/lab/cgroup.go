@@ -8,33 +8,35 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+
+	"github.com/prometheus/procfs"
 )
 
 // systemdGroups returns this process's control groups in the hierarchies that systemd uses: cgroup
 // v2, and the named v1 hierarchy if it exists. A machine needs its own group in each. Otherwise two
 // machines would mistake each other's units for their own.
 func systemdGroups() ([]string, error) {
-	mounts, err := os.ReadFile("/proc/self/mounts")
+	self, err := procfs.Self()
 	if err != nil {
 		return nil, fmt.Errorf("find control groups: %w", err)
 	}
-	own, err := os.ReadFile("/proc/self/cgroup")
-	if err != nil {
+	mounts, mountsErr := self.MountInfo()
+	own, ownErr := self.Cgroups()
+	if err := errors.Join(mountsErr, ownErr); err != nil {
 		return nil, fmt.Errorf("find control groups: %w", err)
 	}
 	var groups []string
-	for line := range strings.Lines(string(mounts)) {
-		f := strings.Fields(line)
+	for _, m := range mounts {
 		var controllers string
 		switch {
-		case f[2] == "cgroup2":
-		case f[2] == "cgroup" && strings.Contains(","+f[3]+",", ",name=systemd,"):
+		case m.FSType == "cgroup2":
+		case m.FSType == "cgroup" && m.SuperOptions["name"] == "systemd":
 			controllers = "name=systemd"
 		default:
 			continue
 		}
-		if path, ok := groupPath(string(own), controllers); ok {
-			groups = append(groups, filepath.Join(f[1], path))
+		if path, ok := groupPath(own, controllers); ok {
+			groups = append(groups, filepath.Join(m.MountPoint, path))
 		}
 	}
 	if len(groups) == 0 {
@@ -43,12 +45,11 @@ func systemdGroups() ([]string, error) {
 	return groups, nil
 }
 
-// groupPath finds a hierarchy in the text of /proc/self/cgroup, whose lines are
-// ID:CONTROLLERS:PATH.
-func groupPath(text, controllers string) (string, bool) {
-	for line := range strings.Lines(text) {
-		if f := strings.SplitN(strings.TrimSpace(line), ":", 3); len(f) == 3 && f[1] == controllers {
-			return f[2], true
+// groupPath returns the group in the hierarchy with these controllers. Version 2 has none.
+func groupPath(groups []procfs.Cgroup, controllers string) (string, bool) {
+	for _, g := range groups {
+		if strings.Join(g.Controllers, ",") == controllers {
+			return g.Path, true
 		}
 	}
 	return "", false
@@ -74,7 +75,7 @@ func makeGroups(name string) ([]string, error) {
 func dropGroups(ctx context.Context, groups []string) error {
 	var problems []error
 	for _, group := range groups {
-		problems = append(problems, retry(ctx, "no process is left in "+group, func() error { return dropGroup(group) }))
+		problems = append(problems, waitUntil(ctx, "no process is left in "+group, func() error { return dropGroup(group) }))
 	}
 	return errors.Join(problems...)
 }

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // grace is how long to wait for the output of a killed command.
@@ -36,17 +38,13 @@ func run(ctx context.Context, what string, argv ...string) (string, error) {
 	return out.String(), nil
 }
 
-// retry calls ok until it succeeds. If ctx ends first, it returns the last error.
-func retry(ctx context.Context, what string, ok func() error) error {
-	for {
-		err := ok()
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("wait until %s: %w: %w", what, ctx.Err(), err)
-		case <-time.After(50 * time.Millisecond):
-		}
+// pollInterval is the delay between two attempts of every wait.
+const pollInterval = 50 * time.Millisecond
+
+// waitUntil waits until ok succeeds. If ctx ends first, the error says what did not happen.
+func waitUntil(ctx context.Context, what string, ok func() error) error {
+	if err := wait.Retry(ctx, pollInterval, ok); err != nil {
+		return fmt.Errorf("wait until %s: %w: %w", what, ctx.Err(), err)
 	}
+	return nil
 }

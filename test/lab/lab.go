@@ -122,7 +122,7 @@ func (l *Lab) startKeeper(ctx context.Context) error {
 	if _, err := bufio.NewReader(stdout).ReadString('\n'); err != nil {
 		return fmt.Errorf("make namespaces: %w", err)
 	}
-	return retry(ctx, "the namespaces exist", func() error {
+	return waitUntil(ctx, "the namespaces exist", func() error {
 		l.init, err = onlyChild(l.keeper.Process.Pid)
 		return err
 	})

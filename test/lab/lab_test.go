@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/prometheus/procfs"
 )
 
 var gateway = netip.MustParsePrefix("10.77.9.254/24")
@@ -195,7 +197,7 @@ func TestKilledOwner(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	for _, group := range left[1:] {
-		if err := retry(ctx, "no process is left", func() error { return noProcess(group) }); err != nil {
+		if err := waitUntil(ctx, "no process is left", func() error { return noProcess(group) }); err != nil {
 			t.Error(err)
 		}
 	}
@@ -236,18 +238,20 @@ func own(t *testing.T) {
 }
 
 func TestGroupPath(t *testing.T) {
-	const mixed = "9:name=systemd:/a\n8:pids:/\n0::/b:c\n"
+	mixed := []procfs.Cgroup{{Controllers: []string{"name=systemd"}, Path: "/a"}, {Controllers: []string{"pids"}, Path: "/"}, {Path: "/b:c"}}
+	unified := []procfs.Cgroup{{Path: "/user.slice"}}
 	for _, c := range []struct {
-		text, controllers, path string
-		ok                      bool
+		groups            []procfs.Cgroup
+		controllers, path string
+		ok                bool
 	}{
 		{mixed, "name=systemd", "/a", true},
 		{mixed, "", "/b:c", true},
-		{"0::/user.slice\n", "", "/user.slice", true},
-		{"0::/user.slice\n", "name=systemd", "", false},
+		{unified, "", "/user.slice", true},
+		{unified, "name=systemd", "", false},
 	} {
-		if path, ok := groupPath(c.text, c.controllers); path != c.path || ok != c.ok {
-			t.Errorf("group %q of %q: %q %v, want %q %v", c.controllers, c.text, path, ok, c.path, c.ok)
+		if path, ok := groupPath(c.groups, c.controllers); path != c.path || ok != c.ok {
+			t.Errorf("group %q of %v: %q %v, want %q %v", c.controllers, c.groups, path, ok, c.path, c.ok)
 		}
 	}
 }

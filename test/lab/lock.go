@@ -3,39 +3,33 @@ package lab
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
-	"syscall"
 	"time"
+
+	"github.com/gofrs/flock"
 )
 
 // lockFile waits for an exclusive lock on a file. The lock is released when its process exits.
 func lockFile(ctx context.Context, file string) (free func(), err error) {
-	f, err := os.OpenFile(file, os.O_CREATE|os.O_RDWR, 0o644)
-	if err != nil {
-		return nil, err
+	lock := flock.New(file, flock.SetPermissions(0o644))
+	if _, err := lock.TryLockContext(ctx, pollInterval); err != nil {
+		return nil, fmt.Errorf("lock %s: %w", file, err)
 	}
-	err = retry(ctx, "nobody else holds "+file, func() error {
-		return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
-	})
-	if err != nil {
-		_ = f.Close()
-		return nil, err
-	}
-	return func() { _ = f.Close() }, nil
+	return func() { _ = lock.Close() }, nil
 }
+
+// dirLock returns the lock of an existing folder.
+func dirLock(dir string) *flock.Flock { return flock.New(dir, flock.SetFlag(os.O_RDONLY)) }
 
 // markInUse takes a shared lock on a folder, until free is called or this process exits.
 func markInUse(dir string) (free func(), err error) {
-	f, err := os.Open(dir)
-	if err != nil {
+	lock := dirLock(dir)
+	if err := lock.RLock(); err != nil {
 		return nil, err
 	}
-	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_SH); err != nil {
-		_ = f.Close()
-		return nil, err
-	}
-	return func() { _ = f.Close() }, nil
+	return func() { _ = lock.Close() }, nil
 }
 
 // sweep deletes the matching folders that are unused and have not changed for the given time. It
@@ -50,17 +44,14 @@ func sweep(ctx context.Context, pattern string, unchanged time.Duration) error {
 }
 
 func sweepOne(ctx context.Context, dir string, unchanged time.Duration) error {
-	f, err := os.Open(dir)
+	info, err := os.Stat(dir)
 	if err != nil {
 		return err
 	}
-	defer f.Close()
-	info, err := f.Stat()
-	if err != nil {
+	lock := dirLock(dir)
+	defer lock.Close()
+	if unused, err := lock.TryLock(); !unused || time.Since(info.ModTime()) < unchanged {
 		return err
-	}
-	if syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB) != nil || time.Since(info.ModTime()) < unchanged {
-		return nil
 	}
 	parents, err := systemdGroups()
 	problems := []error{err}

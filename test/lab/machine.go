@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // ErrOff means that the machine is not running.
@@ -109,7 +111,7 @@ func (m *Machine) Boot(ctx context.Context) error {
 		_ = c.Wait() // PowerOff and PowerCut check the outcome
 		close(exited)
 	}(m.nspawn, m.exited)
-	if err := retry(ctx, "systemd is up", func() error { return m.up(ctx) }); err != nil {
+	if err := waitUntil(ctx, "systemd is up", func() error { return m.up(ctx) }); err != nil {
 		output, _ := os.ReadFile(console.Name())
 		return fmt.Errorf("boot %s: %w: the console says: %s", m.Name, err, output)
 	}
@@ -168,9 +170,9 @@ func (m *Machine) up(ctx context.Context) error {
 		return err
 	}
 	// Until it executes systemd, the child is still nspawn.
-	name, err := os.ReadFile(filepath.Join("/proc", strconv.Itoa(leader), "comm"))
-	if err != nil || strings.TrimSpace(string(name)) != "systemd" {
-		return fmt.Errorf("process %d is %q: %w", leader, name, errors.Join(err, ErrOff))
+	stat, err := rig.ProcessStat(leader)
+	if err != nil || stat.Comm != "systemd" {
+		return fmt.Errorf("process %d is %q: %w", leader, stat.Comm, errors.Join(err, ErrOff))
 	}
 	m.initPID = leader
 	state, err := m.Run(ctx, "root", "systemctl", "is-system-running")
@@ -264,7 +266,7 @@ func (m *Machine) waitExit(ctx context.Context) error {
 
 // Wait retries a command in the machine, as root, until it succeeds or ctx ends.
 func (m *Machine) Wait(ctx context.Context, what string, argv ...string) error {
-	return retry(ctx, what+" on "+m.Name, func() error {
+	return waitUntil(ctx, what+" on "+m.Name, func() error {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()
 		_, err := m.Run(ctx, "root", argv...)

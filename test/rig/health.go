@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Status is the subset of cluster status --json that the tests need.
@@ -98,28 +99,27 @@ const pollInterval = 300 * time.Millisecond
 
 // WaitHealthy waits until the cluster is healthy in an epoch after the given one. The error
 // describes the last problems seen.
-func (r *Rig) WaitHealthy(ctx context.Context, after cluster.Epoch) (Status, error) {
+func (r *Rig) WaitHealthy(ctx context.Context, after cluster.Epoch) (s Status, err error) {
 	lastErr := errors.New("no node has answered yet")
-	for {
-		s, err := r.Status(ctx)
-		if err == nil {
+	err = wait.Until(ctx, pollInterval, func() (bool, error) {
+		var err error
+		if s, err = r.Status(ctx); err == nil {
 			problems := Problems(s)
 			if s.Epoch <= after {
 				problems = append(problems, fmt.Sprintf("the epoch is still %d", s.Epoch))
 			}
 			if len(problems) == 0 {
-				return s, nil
+				return true, nil
 			}
 			err = errors.New(strings.Join(problems, "; "))
 		}
-		// Ignore an attempt that ctx has interrupted.
-		if ctx.Err() == nil {
+		if ctx.Err() == nil { // an attempt that ctx has interrupted says nothing
 			lastErr = err
 		}
-		select {
-		case <-ctx.Done():
-			return s, fmt.Errorf("the cluster did not become healthy: %w: %w", ctx.Err(), lastErr)
-		case <-time.After(pollInterval):
-		}
+		return false, nil
+	})
+	if err != nil {
+		return s, fmt.Errorf("the cluster did not become healthy: %w: %w", err, lastErr)
 	}
+	return s, nil
 }

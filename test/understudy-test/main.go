@@ -11,16 +11,13 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cli"
-	"github.com/understudy-ha/understudy/test/bench"
-	"github.com/understudy-ha/understudy/test/chaos"
-	"github.com/understudy-ha/understudy/test/demo"
 )
 
 func main() {
 	app := &urfave.App{
 		Name:           "understudy-test",
 		Usage:          "show, measure and test a cluster on this machine",
-		Commands:       []*urfave.Command{demo.Command(), bench.Command(), chaos.Command()},
+		Commands:       []*urfave.Command{demoCommand(), benchCommand(), chaosCommand()},
 		ExitErrHandler: func(*urfave.Context, error) {}, // main prints the error
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)

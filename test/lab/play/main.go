@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/docs"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/test/hosts"
 )
 
@@ -51,13 +52,8 @@ func runUntilDeleted(ctx context.Context, marker string, run func(context.Contex
 
 // every calls do after each interval until ctx ends.
 func every(ctx context.Context, interval time.Duration, do func()) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(interval):
-			do()
-		}
+	for wait.Sleep(ctx, interval) == nil {
+		do()
 	}
 }
 
