@@ -190,8 +190,8 @@ type testNode struct {
 // subnets gives each test addresses of its own.
 var subnets atomic.Int32
 
-// newTestNodes creates nodes with empty folders on free ports, and registers them in the store. None
-// runs yet.
+// newTestNodes creates nodes with empty folders on free ports, and registers them in the store.
+// None runs yet.
 func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 	t.Helper()
 	t.Parallel()

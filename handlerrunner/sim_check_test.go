@@ -124,8 +124,8 @@ func (s *simulation) onCopyBegun(h *host) {
 	s.checkNothingLost()
 }
 
-// checkNothingLost asserts that one complete data directory holds every acknowledged commit, and that no
-// commit of a minority has vanished.
+// checkNothingLost asserts that one complete data directory holds every acknowledged commit, and
+// that no commit of a minority has vanished.
 func (s *simulation) checkNothingLost() {
 	s.checkAtRiskKept()
 	for _, name := range s.names {
@@ -164,8 +164,8 @@ type promiseRecord struct {
 	seen  uint64
 }
 
-// checkPromiseKept asserts that a restarted handler remembers its promise, unless that election can no
-// longer succeed.
+// checkPromiseKept asserts that a restarted handler remembers its promise, unless that election can
+// no longer succeed.
 func (s *simulation) checkPromiseKept(h *host, handler *Handler) {
 	d := handler.state.get()
 	if w := s.promises[h.name]; d.Promise < w.epoch && s.reg.view.LeaderIndex <= w.seen {
@@ -173,8 +173,8 @@ func (s *simulation) checkPromiseKept(h *host, handler *Handler) {
 	}
 }
 
-// checkFenced asserts that a node without a lease does not stay open, unless it serves a minority or the
-// cluster is paused.
+// checkFenced asserts that a node without a lease does not stay open, unless it serves a minority
+// or the cluster is paused.
 func (s *simulation) checkFenced() {
 	for _, name := range s.names {
 		h := s.hosts[name]

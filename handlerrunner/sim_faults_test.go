@@ -330,8 +330,8 @@ func (s *simulation) isolate(name string, out, in bool) func() {
 	return s.cut(links...)
 }
 
-// partition cuts a few hosts off. If Consul runs elsewhere, the others still reach it. Sometimes one
-// partition gets no writes.
+// partition cuts a few hosts off. If Consul runs elsewhere, the others still reach it. Sometimes
+// one partition gets no writes.
 func (s *simulation) partition(d *dice) func() {
 	rest := slices.Clone(s.names)
 	var minority []string

@@ -127,8 +127,8 @@ func (s *simulation) checkPairs() {
 	}
 }
 
-// actsAsActive reports whether a host accepts writes as the cluster's active node, and nothing keeps its
-// handler from fencing it.
+// actsAsActive reports whether a host accepts writes as the cluster's active node, and nothing
+// keeps its handler from fencing it.
 func (s *simulation) actsAsActive(h *host) bool {
 	if !s.open(h) || h.pg.inMinority || !s.daemonsWork(h) {
 		return false
@@ -141,8 +141,8 @@ func (s *simulation) twoWritersLimit() time.Duration {
 	return s.reg.view.Options("").Duration("minority_after") + minorityGrace
 }
 
-// onAcknowledgedAtRisk is called when a minority acknowledges a commit. The commit must end up on the winner or
-// in an export.
+// onAcknowledgedAtRisk is called when a minority acknowledges a commit. The commit must end up on
+// the winner or in an export.
 func (s *simulation) onAcknowledgedAtRisk(p *fakePG, c commit) {
 	s.acks++
 	s.ackedBy[p.h.name] = time.Now()
@@ -202,7 +202,8 @@ func (s *simulation) setAside(p *fakePG) {
 	s.copies[p.h.name] = old[max(0, len(old)-keptCopies):]
 }
 
-// electionResult is the outcome of an election: the leader key that it saw, and the winner's WAL then.
+// electionResult is the outcome of an election: the leader key that it saw, and the winner's WAL
+// then.
 type electionResult struct {
 	cluster.Assignment
 	before cluster.Leader
@@ -220,8 +221,8 @@ func (s *simulation) minorityEnd(wal []int) int {
 	return 0
 }
 
-// checkHeal is called when the last elected node lacks an acknowledged commit. That is correct if its
-// minority had the later write at the election. The missing commits must then be exported.
+// checkHeal is called when the last elected node lacks an acknowledged commit. That is correct if
+// its minority had the later write at the election. The missing commits must then be exported.
 func (s *simulation) checkHeal() {
 	a := s.lastElection
 	winner := s.hosts[a.Node].pg
@@ -288,8 +289,8 @@ func (s *simulation) latest(ids []int) (last written) {
 	return last
 }
 
-// checkAfterRecovery asserts that after recovery every acknowledged commit is on the active node or in an
-// export.
+// checkAfterRecovery asserts that after recovery every acknowledged commit is on the active node or
+// in an export.
 func (s *simulation) checkAfterRecovery(active *fakePG) {
 	removed := func(c commit) bool {
 		for name := range s.reg.view.Removed {

@@ -140,8 +140,8 @@ func (p *proc) roll(op string) *dice {
 	return diceOf(p.s.seed, p.name+op, uint64(p.run)<<32|p.calls[op])
 }
 
-// waitUnfrozen waits while the host or its handler is frozen. After a thaw, goroutines resume at slightly
-// different times.
+// waitUnfrozen waits while the host or its handler is frozen. After a thaw, goroutines resume at
+// slightly different times.
 func (p *proc) waitUnfrozen(d *dice) error {
 	for {
 		p.s.mu.Lock()

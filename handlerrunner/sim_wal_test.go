@@ -162,8 +162,9 @@ func (p *fakePG) confirmed(c commit) bool {
 	return c.end <= p.durable() && (p.quorum.K == 0 || c.end <= p.released)
 }
 
-// countConfirmations counts the positions that the quorum's standbys report, including one whose connection is
-// about to end. As in PostgreSQL (syncrep.c), a confirmation stands until the server restarts.
+// countConfirmations counts the positions that the quorum's standbys report, including one whose
+// connection is about to end. As in PostgreSQL (syncrep.c), a confirmation stands until the server
+// restarts.
 func (p *fakePG) countConfirmations(more string, upTo int) {
 	said := make([]int, 0, 8)
 	for _, name := range p.quorum.Members {

@@ -203,7 +203,8 @@ func commitWaits(t *testing.T, n *node) bool {
 	return n.query(t, "select count(*)::text from pg_stat_activity where wait_event = 'SyncRep'") != "0"
 }
 
-// waitsAfterFlush reports whether a commit still waits after every streaming standby has flushed it.
+// waitsAfterFlush reports whether a commit still waits after every streaming standby has flushed
+// it.
 func waitsAfterFlush(t *testing.T, n *node) bool {
 	at := n.Monitor.Observe(t.Context()).Position.LSN
 	waitFor(t, "the standbys have flushed", func() bool {

@@ -134,8 +134,8 @@ func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client)
 	want(t, c1.Raft.Transfer(ctx, "n9"), registry.ErrUnknownServer)
 }
 
-// acquireBound registers a check with c's agent, waits until the servers have it, and takes the lock
-// bound to it.
+// acquireBound registers a check with c's agent, waits until the servers have it, and takes the
+// lock bound to it.
 func acquireBound(ctx context.Context, t *testing.T, c *registry.Client, node string) *registry.Lease {
 	t.Helper()
 	check(t, c.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
@@ -208,8 +208,8 @@ func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c
 	check(t, lease.Release(ctx))
 }
 
-// failedMemberRejoins restarts a server so that it knows no other member. Another server then joins it by
-// its address.
+// failedMemberRejoins restarts a server so that it knows no other member. Another server then joins
+// it by its address.
 func failedMemberRejoins(ctx context.Context, t *testing.T, m *member, other *registry.Client) {
 	lost := func() bool {
 		names, err := other.Gossip.Failed(ctx)

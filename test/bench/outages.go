@@ -146,8 +146,8 @@ func (b *bench) stepsAfter(ctx context.Context, epoch cluster.Epoch, fault time.
 	return steps, err
 }
 
-// leaderMoveTimeout is how long consul-watcher may take to move Consul's leader off the active node. It
-// does so after a quiet period, which is the normal state of a production cluster.
+// leaderMoveTimeout is how long consul-watcher may take to move Consul's leader off the active
+// node. It does so after a quiet period, which is the normal state of a production cluster.
 const leaderMoveTimeout = 20 * time.Second
 
 // raftLeader returns the node that runs Consul's leader. With offActive, it waits until that is

@@ -10,8 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
-// injector injects the fault of a step, and undoes whatever does not recover by itself. If the trigger
-// does not occur, it still cleans up, and the error wraps errMissed.
+// injector injects the fault of a step, and undoes whatever does not recover by itself. If the
+// trigger does not occur, it still cleans up, and the error wraps errMissed.
 type injector func(ctx context.Context, a *testCluster, s Step, node string) error
 
 // injectors returns the implementation of each kind of fault.

@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/node/config"
 )
 
-// saveLogs saves all logs, the history, the reads of the key "elected", the cluster's events and the
-// report in a folder.
+// saveLogs saves all logs, the history, the reads of the key "elected", the cluster's events and
+// the report in a folder.
 func (r *run) saveLogs(ctx context.Context, dir string) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return fmt.Errorf("keep logs: %w", err)

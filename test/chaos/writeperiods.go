@@ -8,8 +8,8 @@ import (
 	"github.com/understudy-ha/understudy/drill/probe"
 )
 
-// writePeriods returns the intervals in which databases acknowledged writes, and the operations that
-// their First and Last index.
+// writePeriods returns the intervals in which databases acknowledged writes, and the operations
+// that their First and Last index.
 func writePeriods(ops []Op) ([]probe.WritePeriod, []Op) {
 	var acknowledged []Op
 	var writes []probe.Confirmed

@@ -119,8 +119,8 @@ func expectAccepted(t *testing.T, who string, err error) {
 	}
 }
 
-// expectRejected fails the test unless the client was rejected with one of these messages, or by a closed
-// connection, which may arrive before the message.
+// expectRejected fails the test unless the client was rejected with one of these messages, or by a
+// closed connection, which may arrive before the message.
 func expectRejected(t *testing.T, who string, err error, words ...string) {
 	t.Helper()
 	if err == nil {

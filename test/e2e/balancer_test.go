@@ -251,8 +251,8 @@ func (g *testCluster) dns(node string) string {
 	return ""
 }
 
-// timeUntilDNSChanges waits until DNS returns a single active node other than former, and returns how long
-// that took.
+// timeUntilDNSChanges waits until DNS returns a single active node other than former, and returns
+// how long that took.
 func timeUntilDNSChanges(dns, former string, began time.Time) time.Duration {
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
@@ -265,7 +265,8 @@ func timeUntilDNSChanges(dns, former string, began time.Time) time.Duration {
 	return time.Since(began)
 }
 
-// waitDiscoverable waits until every node reports the active node, both in DNS and when asked directly.
+// waitDiscoverable waits until every node reports the active node, both in DNS and when asked
+// directly.
 func (g *testCluster) waitDiscoverable(t *testing.T, s rig.Status) {
 	t.Helper()
 	roles := map[cluster.Role][]string{}
@@ -321,8 +322,8 @@ func activeOverHTTPS(n dev.NodeInfo) (node string, err error) {
 	return output.Node, err
 }
 
-// frozenSessionsClose freezes the active node while a client waits for an answer. The load balancer must
-// close the session, because the frozen node cannot.
+// frozenSessionsClose freezes the active node while a client waits for an answer. The load balancer
+// must close the session, because the frozen node cannot.
 func frozenSessionsClose(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 4)
 	g.startHAProxy(t, "node2")
@@ -394,7 +395,8 @@ func minorityLeft(t *testing.T, g *testCluster) {
 	eventually(t, "the application is reached again", func() error { return errors.Join(postNote(t, "after"), postNoteTo(t, strictWeb, "after")) })
 }
 
-// checksWithPassword protects /status with a password, and makes the load balancer check over HTTPS.
+// checksWithPassword protects /status with a password, and makes the load balancer check over
+// HTTPS.
 func checksWithPassword(t *testing.T, g *testCluster) {
 	s := g.waitHealthy(t, "node1", 4)
 	for _, n := range g.nodes {

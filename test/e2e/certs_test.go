@@ -166,8 +166,8 @@ func (g *testCluster) waitPresents(t *testing.T, node, fingerprint string) {
 	}
 }
 
-// waitPostgresCert waits until a node's PostgreSQL presents a certificate of its own, other than old,
-// that the node's CA has signed. It returns that certificate.
+// waitPostgresCert waits until a node's PostgreSQL presents a certificate of its own, other than
+// old, that the node's CA has signed. It returns that certificate.
 func (g *testCluster) waitPostgresCert(t *testing.T, node string, old *x509.Certificate) (shown *x509.Certificate) {
 	t.Helper()
 	n := g.node(t, node)

@@ -66,8 +66,8 @@ func (g *testCluster) raftLeader(t *testing.T, member string) string {
 	return leader
 }
 
-// waitRaftLeaderOnStandby waits until the watcher has moved Consul's leader off the active node, and
-// returns its new node.
+// waitRaftLeaderOnStandby waits until the watcher has moved Consul's leader off the active node,
+// and returns its new node.
 func (g *testCluster) waitRaftLeaderOnStandby(t *testing.T, active string) (leader string) {
 	t.Helper()
 	eventually(t, "Consul's leader is on a standby", func() error {

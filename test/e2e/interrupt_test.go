@@ -50,8 +50,8 @@ func TestInterrupts(t *testing.T) {
 	}
 }
 
-// interruptEachStep runs a command repeatedly, and signals it one step later each time: first at the
-// start of the step, then in the middle. The last run completes.
+// interruptEachStep runs a command repeatedly, and signals it one step later each time: first at
+// the start of the step, then in the middle. The last run completes.
 func (g *testCluster) interruptEachStep(t *testing.T, node string, sig syscall.Signal, steps, args []string) {
 	t.Helper()
 	for i := range steps {

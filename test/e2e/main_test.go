@@ -204,8 +204,8 @@ func (g *testCluster) cleanUpWith(t *testing.T) {
 	})
 }
 
-// summarizeLogs returns each node's latest events, and each log's latest distinct warnings and errors. It is
-// short because long test output may be truncated.
+// summarizeLogs returns each node's latest events, and each log's latest distinct warnings and
+// errors. It is short because long test output may be truncated.
 func summarizeLogs(logs string) string {
 	const most = 10
 	last, seen := map[string][]string{}, map[string]bool{}

@@ -52,8 +52,8 @@ func oneOfTwoDies(t *testing.T, g *testCluster) {
 	}
 }
 
-// waitStable waits until the cluster has been healthy in one epoch for several seconds. Checks whose
-// TTL expired while Consul had no leader reach the new leader late, and can cause one more
+// waitStable waits until the cluster has been healthy in one epoch for several seconds. Checks
+// whose TTL expired while Consul had no leader reach the new leader late, and can cause one more
 // failover.
 func (g *testCluster) waitStable(t *testing.T) {
 	t.Helper()

@@ -187,8 +187,8 @@ func (e exportJSON) rows() (n int) {
 	return n
 }
 
-// bothPartitionsWrite cuts off the active node together with some of its clients. The majority elects
-// another node, and the old one serves its minority partition, at risk. After the heal, the
+// bothPartitionsWrite cuts off the active node together with some of its clients. The majority
+// elects another node, and the old one serves its minority partition, at risk. After the heal, the
 // majority's database is kept and all writes of the minority are exported.
 func bothPartitionsWrite(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 3)

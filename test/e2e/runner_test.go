@@ -71,7 +71,8 @@ func showRunner(t *testing.T, g *testCluster) {
 	}
 }
 
-// runnerHasNoManagerSecrets checks that a runner holds nothing that would give it a manager's rights.
+// runnerHasNoManagerSecrets checks that a runner holds nothing that would give it a manager's
+// rights.
 func runnerHasNoManagerSecrets(t *testing.T, g *testCluster) {
 	l := config.Paths(g.node(t, "runner1").Root)
 	for _, file := range []string{filepath.Join(l.SSL, "ca.key"), filepath.Join(l.Root, "var/lib/postgresql")} {

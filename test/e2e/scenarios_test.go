@@ -44,8 +44,8 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// eachActiveInTurn makes each node active in turn, ending with the first. Each one's rows and files reach
-// all.
+// eachActiveInTurn makes each node active in turn, ending with the first. Each one's rows and files
+// reach all.
 func eachActiveInTurn(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 3)
 	after := g.underWrites(t, func() {
@@ -217,8 +217,8 @@ func slotsSurvive(t *testing.T, g *testCluster) {
 	}
 }
 
-// laggingStandby cuts the link between the active node and the preferred standby, which is not Consul's
-// leader. Only the other standby receives the later writes, so it is elected.
+// laggingStandby cuts the link between the active node and the preferred standby, which is not
+// Consul's leader. Only the other standby receives the later writes, so it is elected.
 func laggingStandby(t *testing.T, g *testCluster) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: packets cannot be dropped")

@@ -383,8 +383,8 @@ func (g *testCluster) waitFailover(t *testing.T, before rig.Status) {
 	})
 }
 
-// activeFrozen freezes the active node for longer than its lease. After the thaw it must not acknowledge
-// any write.
+// activeFrozen freezes the active node for longer than its lease. After the thaw it must not
+// acknowledge any write.
 func activeFrozen(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 3)
 	g.underWrites(t, func() {

@@ -36,7 +36,7 @@ func (g *testCluster) startWriter(t *testing.T, names ...string) *backgroundWrit
 	return startWriterTo(t, g.targets(names...))
 }
 
-// startWriterTo is like writes, with explicit targets.
+// startWriterTo is like startWriter, with explicit targets.
 func startWriterTo(t *testing.T, targets []probe.Target) *backgroundWriter {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 3*waitTimeout)

@@ -14,8 +14,8 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// injectFaults injects faults into the hosts while a client writes through the load balancer. It reports
-// the outages, and checks that no acknowledged write is lost.
+// injectFaults injects faults into the hosts while a client writes through the load balancer. It
+// reports the outages, and checks that no acknowledged write is lost.
 func (h *testCluster) injectFaults() {
 	ctx, cancel := context.WithCancel(h.t.Context())
 	defer cancel()
@@ -114,7 +114,8 @@ func (h *testCluster) waitFailover(before rig.Status) {
 	})
 }
 
-// bootFormerActive boots the former active node. It must not accept writes, and must rejoin by itself.
+// bootFormerActive boots the former active node. It must not accept writes, and must rejoin by
+// itself.
 func (h *testCluster) bootFormerActive(r *figures, before rig.Status) {
 	h.t.Helper()
 	began := time.Now()

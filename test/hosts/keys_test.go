@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// checkSuperuserConfined attacks a manager as a database superuser, who can read files and run programs as the
-// user postgres.
+// checkSuperuserConfined attacks a manager as a database superuser, who can read files and run
+// programs as the user postgres.
 func (h *testCluster) checkSuperuserConfined(host string) {
 	h.t.Helper()
 	sql := func(query string) string {
@@ -38,8 +38,8 @@ sudo -u postgres sh -c "umask 027; mkdir $export; echo rows >$export/file"
 sudo -u understudy cat $export/file; sudo rm -r $export`)
 }
 
-// checkKeysDeleted checks that a removed manager has deleted the secrets of the cluster, and that its
-// handler-runner starts without them.
+// checkKeysDeleted checks that a removed manager has deleted the secrets of the cluster, and that
+// its handler-runner starts without them.
 func (h *testCluster) checkKeysDeleted(host string) {
 	h.t.Helper()
 	h.waitFor(host+" has deleted its keys", func() error {

@@ -98,8 +98,8 @@ func (r *Rig) OnAll(do func(n dev.NodeInfo) error) error {
 // commandTimeout limits a command on one node.
 const commandTimeout = 5 * time.Second
 
-// queryJSON runs a command on each node in turn until one prints JSON, and decodes that. It ignores the
-// exit code.
+// queryJSON runs a command on each node in turn until one prints JSON, and decodes that. It ignores
+// the exit code.
 func (r *Rig) queryJSON(ctx context.Context, v any, args ...string) error {
 	var failed []error
 	for _, n := range r.Nodes {
