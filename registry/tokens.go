@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Tokens stores and redeems join tokens.
+// Tokens stores join tokens and records their use.
 type Tokens struct {
 	*conn
 	acl *ACL

@@ -44,7 +44,7 @@ type node struct {
 
 	mu         sync.Mutex // also guards the fields of the units
 	units      map[string]*unit
-	awaited    map[int]bool  // the children that some goroutine waits for; all others are orphans
+	waitedFor  map[int]bool  // the children that some goroutine waits for; all others are orphans
 	changed    chan struct{} // closed and replaced when the state of a unit changes
 	inhibitors []net.Conn
 	closing    bool // no unit may start
@@ -84,7 +84,7 @@ func Run(opts Options) error {
 	if err := os.Chmod(opts.Socket, 0o600); err != nil {
 		return err
 	}
-	n := &node{Options: opts, units: map[string]*unit{}, awaited: map[int]bool{}, changed: make(chan struct{})}
+	n := &node{Options: opts, units: map[string]*unit{}, waitedFor: map[int]bool{}, changed: make(chan struct{})}
 	go n.serve(listener)
 	go n.applyToAll(services.OpStart, true, false)
 	go func() {
@@ -238,8 +238,8 @@ func (n *node) killOrphans() {
 		var orphans []int
 		n.mu.Lock()
 		for pid, p := range table {
-			if p.PPID == self && !n.awaited[pid] {
-				n.awaited[pid], orphans = true, append(orphans, pid)
+			if p.PPID == self && !n.waitedFor[pid] {
+				n.waitedFor[pid], orphans = true, append(orphans, pid)
 				_ = syscall.Kill(pid, syscall.SIGKILL)
 			}
 		}
@@ -250,7 +250,7 @@ func (n *node) killOrphans() {
 		for _, pid := range orphans { // their children are the orphans of the next round
 			reap(pid)
 			n.mu.Lock()
-			delete(n.awaited, pid)
+			delete(n.waitedFor, pid)
 			n.mu.Unlock()
 		}
 	}

@@ -176,12 +176,12 @@ func (u *unit) spawn(spec Spec, argv []string) (*child, error) {
 		return nil, err
 	}
 	c := &child{Process: cmd.Process, exited: make(chan struct{})}
-	u.pid, u.awaited[c.Pid] = c.Pid, true
+	u.pid, u.waitedFor[c.Pid] = c.Pid, true
 	go func() {
 		c.err = cmd.Wait()
 		u.mu.Lock()
 		defer u.mu.Unlock()
-		delete(u.awaited, c.Pid)
+		delete(u.waitedFor, c.Pid)
 		u.pid = 0
 		close(c.exited)
 	}()
