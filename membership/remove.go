@@ -46,6 +46,8 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 		{"wait for its files", saveFiles},
 		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, view, name) }},
 		{"wait for its last files", saveFiles},
+		// A leader that leaves cannot remove itself from Raft. The last server would have no quorum.
+		{"move Consul's leader away", func(ctx context.Context) error { return r.Registry.Raft.TransferFrom(ctx, name) }},
 		{"write the tombstone", func(ctx context.Context) error { return r.Registry.Store.RemoveNode(ctx, name, r.By) }},
 		revoke,
 		{"wait for the node to stop", func(ctx context.Context) error { return r.withdraw(ctx, n) }},

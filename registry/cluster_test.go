@@ -132,6 +132,10 @@ func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client)
 	}
 	check(t, c1.Raft.Transfer(ctx, "n2"))
 	want(t, c1.Raft.Transfer(ctx, "n9"), registry.ErrUnknownServer)
+
+	check(t, c1.Raft.TransferFrom(ctx, "n9"))
+	check(t, c1.Raft.TransferFrom(ctx, "n2"))
+	waitFor(t, "n2 is no longer Consul's leader", func() bool { who, ok, _ := c3.Raft.Leader(ctx); return ok && who != "n2" })
 }
 
 // acquireBound registers a check with c's agent, waits until the servers have it, and takes the

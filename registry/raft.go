@@ -103,6 +103,26 @@ func (c *Raft) Transfer(ctx context.Context, toNode string) error {
 	return nil
 }
 
+// TransferFrom returns once a server on another node is Consul's leader. It asks for a transfer as
+// often as needed, because the old leader may win the election that a transfer starts.
+func (c *Raft) TransferFrom(ctx context.Context, node string) error {
+	return wait.Retry(ctx, retryInterval, func() error {
+		s, err := c.server(ctx, node)
+		if errors.Is(err, ErrUnknownServer) || err == nil && !s.Leader {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		ctx, cancel := c.withTimeout(ctx)
+		defer cancel()
+		if _, err := c.api.Operator().RaftLeaderTransfer("", reading(ctx)); err != nil {
+			return failed("transfer Raft leadership from "+node, err)
+		}
+		return fmt.Errorf("%s is still Consul's leader", node)
+	})
+}
+
 // WaitVoter waits until the server on node is a Raft voter, or ctx ends.
 func (c *Raft) WaitVoter(ctx context.Context, node string) error {
 	for {

@@ -49,12 +49,22 @@ func (all disks) mount(ctx context.Context) error {
 		if err := os.MkdirAll(d.dir, 0o755); err != nil {
 			return err
 		}
-		// Without noauto_da_alloc, ext4 covers for programs that rename a file before they sync it.
-		if err := execute(ctx, "mount", "-o", "loop,discard,noinit_itable,noauto_da_alloc", d.image, d.dir); err != nil {
+		if err := d.mount(ctx); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// mount uses a new loop device. "mount -o loop" would reuse the one from before a power cut, with
+// its dead file system, if another process has copied the mount into a namespace meanwhile.
+func (d disk) mount(ctx context.Context) error {
+	// Without noauto_da_alloc, ext4 covers for programs that rename a file before they sync it.
+	// A device that is in use is detached when it is unmounted.
+	const script = `device=$(losetup --find --show "$1") || exit
+trap 'losetup --detach "$device"' EXIT
+mount -o discard,noinit_itable,noauto_da_alloc "$device" "$2"`
+	return execute(ctx, "sh", "-c", script, "sh", d.image, d.dir)
 }
 
 // unmount skips disks that are not mounted.

@@ -89,7 +89,7 @@ func tenRounds(t *testing.T, g *testCluster) {
 // undoes that.
 func (g *testCluster) overrideCommand(t *testing.T, node, unit, command string) (file string) {
 	t.Helper()
-	file, err := dev.Units(g.node(t, node).Root).Override(unit, procs.Spec{Command: []string{command}})
+	file, err := dev.Units(g.node(t, node).Root).Override(unit, procs.Spec{Command: strings.Fields(command)})
 	if err != nil {
 		t.Fatal(err)
 	}
