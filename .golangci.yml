@@ -9,9 +9,18 @@ run:
 linters:
   default: none
   enable:
-    - gosec
+    - bodyclose # an HTTP response that keeps its connection
+    - errorlint # an error that is compared or formatted so that wrapping is lost
+    - gosec # security
+    - ineffassign # a value that is never read
+    - misspell
+    - staticcheck # bugs
+    - unconvert
+    - unused
 
   settings:
+    staticcheck:
+      checks: [SA*] # not its rules of style: our errors may begin with "PostgreSQL" or "Consul"
     gosec:
       excludes:
         # Unchecked errors. These are calls such as Close on a path that has failed already.
@@ -27,11 +36,12 @@ linters:
         G302: "0660" # the group understudy shares the log and the exports
 
   exclusions:
-    paths:
-      # Test tools, dev mode and the example. None of them runs on a member of a real cluster.
-      - ^(dev|docs|example|test)/
-      - ^(haproxy/haproxytest|packaging/generate|pgrepl/pgtest|registry/registrytest)/
     rules:
+      # Test tools, dev mode and the example. None of them runs on a member of a real cluster.
+      - path: ^(dev|docs|example|test)/
+        linters: [gosec]
+      - path: ^(haproxy/haproxytest|packaging/generate|pgrepl/pgtest|registry/registrytest)/
+        linters: [gosec]
       # InsecureSkipVerify. VerifyConnection verifies instead, because the CAs change at run time.
       - path: ^(certs|filesync)/tls\.go$
         text: ^G402

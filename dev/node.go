@@ -47,7 +47,7 @@ func (c *Cluster) start(ctx context.Context, n Node) error {
 	}
 	err = wait.Until(ctx, pollEvery, func() (bool, error) {
 		if len(exited) > 0 {
-			return false, fmt.Errorf("it has exited: %v", <-exited)
+			return false, errors.Join(errors.New("it has exited"), <-exited)
 		}
 		_, err := n.init().States(ctx)
 		return err == nil, nil

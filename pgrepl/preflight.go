@@ -186,7 +186,7 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 func (s *Setup) InUse(ctx context.Context) (what string, err error) {
 	err = s.sessions.row(ctx, inUseSQL, nil, &what)
 	switch {
-	case err == pgx.ErrNoRows:
+	case errors.Is(err, pgx.ErrNoRows):
 		return "", nil
 	case err == nil:
 		return what, nil

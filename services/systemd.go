@@ -128,7 +128,7 @@ func callError(what, unit string, err error) error {
 	var d godbus.Error
 	switch {
 	case errors.As(err, &d) && (d.Name == "org.freedesktop.systemd1.NoSuchUnit" || d.Name == "org.freedesktop.systemd1.LoadFailed"):
-		return fmt.Errorf("%s %s: %w: %s", what, unit, ErrUnknownUnit, d)
+		return fmt.Errorf("%s %s: %w: %w", what, unit, ErrUnknownUnit, d)
 	case errors.As(err, &d):
 		return fmt.Errorf("%s %s: %w", what, unit, err)
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
