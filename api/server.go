@@ -126,7 +126,7 @@ func Handler(b Backend) http.Handler {
 }
 
 // DetachRequest is the body of POST /api/v1/detach; the reply is a
-// cluster.Answer.
+// election.Answer.
 type DetachRequest struct {
 	Epoch cluster.Epoch `json:"epoch"`
 	Seen  uint64        `json:"seen"` // index at which the leader key was free

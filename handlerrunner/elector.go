@@ -23,7 +23,7 @@ const (
 	urgentAfter = 10 * time.Second
 )
 
-// elector holds elections: it collects the answers of all managers, lets cluster.Elect choose, and
+// elector holds elections: it collects the answers of all managers, lets election.Elect choose, and
 // writes the winner to Consul. All standbys do that at the same time, and choose the same node.
 type elector struct {
 	*Options

@@ -104,9 +104,11 @@ func (c *Raft) Transfer(ctx context.Context, toNode string) error {
 }
 
 // TransferFrom returns once a server on another node is Consul's leader. It asks for a transfer as
-// often as needed, because the old leader may win the election that a transfer starts.
+// often as needed, because the old leader may win the election that a transfer starts. It gives up
+// after the time of two elections.
 func (c *Raft) TransferFrom(ctx context.Context, node string) error {
-	return wait.Retry(ctx, retryInterval, func() error {
+	temporary := func(err error) bool { return !errors.Is(err, ErrRefused) }
+	return wait.RetryIf(ctx, retryInterval, 2*electionTime, temporary, func() error {
 		s, err := c.server(ctx, node)
 		if errors.Is(err, ErrUnknownServer) || err == nil && !s.Leader {
 			return nil
@@ -119,7 +121,7 @@ func (c *Raft) TransferFrom(ctx context.Context, node string) error {
 		if _, err := c.api.Operator().RaftLeaderTransfer("", reading(ctx)); err != nil {
 			return failed("transfer Raft leadership from "+node, err)
 		}
-		return fmt.Errorf("%s is still Consul's leader", node)
+		return fmt.Errorf("no other server than %s is known to be Consul's leader", node)
 	})
 }
 

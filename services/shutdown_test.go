@@ -35,7 +35,7 @@ func (l *logind) Inhibit(what, who, why, mode string) (godbus.UnixFD, *godbus.Er
 	return fd, nil
 }
 
-func (l *logind) tell(down bool) {
+func (l *logind) announce(down bool) {
 	l.t.Helper()
 	if err := l.conn.Emit("/org/freedesktop/login1", "org.freedesktop.login1.Manager.PrepareForShutdown", down); err != nil {
 		l.t.Fatal(err)
@@ -98,20 +98,20 @@ func startLogind(t *testing.T) (l *logind, stop func()) {
 // callback returns. The lock is taken again after the canceled one.
 func TestShutdownByLogind(t *testing.T) {
 	l, stop := startLogind(t)
-	told := make(chan bool)
+	announced := make(chan bool)
 	goOn := make(chan struct{})
 	ended := make(chan error)
 	go func() {
 		ended <- NewSystemd().OnShutdown(t.Context(), func(_ context.Context, down bool) {
-			told <- down
+			announced <- down
 			<-goOn
 		})
 	}()
 	for round := range 2 {
 		ends := <-l.locks
-		l.tell(true)
-		if down := <-told; !down {
-			t.Errorf("round %d: told that the host stays", round)
+		l.announce(true)
+		if down := <-announced; !down {
+			t.Errorf("round %d: got a cancelled shutdown, want a shutdown", round)
 		}
 		lock := ends[0]
 		if err := ends[1].Close(); err != nil { // the client has its own by now
@@ -125,9 +125,9 @@ func TestShutdownByLogind(t *testing.T) {
 			t.Errorf("round %d: something was written to the lock", round)
 		}
 		if round == 0 {
-			l.tell(false)
-			if down := <-told; down {
-				t.Error("a shutdown that is called off was told as one")
+			l.announce(false)
+			if down := <-announced; down {
+				t.Error("got a shutdown, want a cancelled one")
 			}
 			goOn <- struct{}{}
 		}
@@ -141,7 +141,7 @@ func TestShutdownByLogind(t *testing.T) {
 // Without logind a shutdown could be missed, so OnShutdown returns an error.
 func TestNoLogind(t *testing.T) {
 	t.Setenv("DBUS_SYSTEM_BUS_ADDRESS", "unix:path="+filepath.Join(t.TempDir(), "none"))
-	err := NewSystemd().OnShutdown(t.Context(), func(context.Context, bool) { t.Error("told of a shutdown") })
+	err := NewSystemd().OnShutdown(t.Context(), func(context.Context, bool) { t.Error("unexpected shutdown") })
 	if !errors.Is(err, ErrUnreachable) {
 		t.Errorf("%v", err)
 	}

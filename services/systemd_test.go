@@ -104,6 +104,6 @@ func TestAffectsState(t *testing.T) {
 		t.Error("a change of SubState is passed over")
 	}
 	if affectsState(map[string]godbus.Variant{"CPUUsageNSec": godbus.MakeVariant(uint64(1))}) {
-		t.Error("a change of the processor time used is told")
+		t.Error("a change of the processor time used is reported")
 	}
 }

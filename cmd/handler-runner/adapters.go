@@ -98,7 +98,7 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	}
 }
 
-// hold tells consul-watcher until when PostgreSQL may accept writes.
+// hold informs consul-watcher until when PostgreSQL may accept writes.
 func (a *adapters) hold(until time.Time) {
 	s := deadman.Switch(a.host.Layout.Lease())
 	var err error

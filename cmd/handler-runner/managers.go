@@ -13,7 +13,7 @@ const (
 	allowAgain   = time.Second // after a failure
 )
 
-// allowManagers tells PostgreSQL which managers may replicate, whenever they change. It does so on
+// allowManagers sets which managers may replicate, whenever they change. It does so on
 // standbys too: they hold the same data, and a failover then finds the list in place.
 func (a *adapters) allowManagers(ctx context.Context, view func() cluster.View) error {
 	if a.pg == nil { // a runner

@@ -42,6 +42,8 @@ type Options struct {
 type node struct {
 	Options
 
+	killing sync.Mutex // held by killOrphans
+
 	mu         sync.Mutex // also guards the fields of the units
 	units      map[string]*unit
 	waitedFor  map[int]bool  // the children that some goroutine waits for; all others are orphans
@@ -233,6 +235,8 @@ func (n *node) apply(r services.Request) error {
 // group would not do, because each backend of PostgreSQL has its own. So it takes the orphans of
 // all units, and a unit cannot put a program into the background.
 func (n *node) killOrphans() {
+	n.killing.Lock() // another call may be waiting for these very orphans
+	defer n.killing.Unlock()
 	for {
 		table, self := Snapshot(), os.Getpid()
 		var orphans []int
