@@ -4,10 +4,8 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"regexp"
-	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -63,16 +61,6 @@ func (t *Tri) UnmarshalText(b []byte) error {
 	}
 	return nil
 }
-
-// Kind distinguishes managers from runners.
-type Kind string
-
-// The kinds of members. A manager has a database, votes, and can be the active node. A runner only
-// runs units and receives files.
-const (
-	Manager Kind = "manager"
-	Runner  Kind = "runner"
-)
 
 // Node is a member of the cluster, stored under the key nodes/NAME. It changes only when a node
 // joins or an operator updates it.
@@ -250,9 +238,3 @@ func (v View) Paused() bool { return v.Info != nil && v.Info.Paused != nil }
 
 // SyncMode returns the effective sync_mode.
 func (v View) SyncMode() SyncMode { return SyncMode(v.Options("").Get("sync_mode")) }
-
-// Managers returns the sorted names of the members that can be active.
-func (v View) Managers() []string {
-	names := slices.Sorted(maps.Keys(v.Nodes))
-	return slices.DeleteFunc(names, func(name string) bool { return v.Nodes[name].Kind != Manager })
-}
