@@ -28,8 +28,7 @@ const imageTimeout = 10 * time.Minute
 // imageRetention is how long an image of another version is kept after its last use.
 const imageRetention = 7 * 24 * time.Hour
 
-// included lists the packages of a Debian 12 with systemd, and the README's prerequisites except
-// Go.
+// included lists the packages of a Debian with systemd, and the README's prerequisites except Go.
 const included = "systemd,systemd-sysv,dbus,sudo,adduser,git,make"
 
 // recipe is what turns debootstrap's tree into the image. It runs inside.
@@ -37,10 +36,10 @@ const included = "systemd,systemd-sysv,dbus,sudo,adduser,git,make"
 //go:embed recipe.sh
 var recipe string
 
-// Image returns the folder of the machines' shared root, a Debian 12 on which packaging/setup has
+// Image returns the folder of the machines' shared root, a Debian on which packaging/setup has
 // run. It builds the image if this version is not cached, which needs the network. Several
 // processes may call Image at once. The image is not deleted until free is called.
-func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err error) {
+func Image(ctx context.Context, release Release, log *slog.Logger) (dir string, free func(), err error) {
 	if err := os.MkdirAll(Cache, 0o755); err != nil {
 		return "", nil, fmt.Errorf("make image: %w", err)
 	}
@@ -49,16 +48,16 @@ func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err 
 		return "", nil, fmt.Errorf("make image: %w", err)
 	}
 	defer done()
-	dir = filepath.Join(Cache, "image-"+version())
+	dir = filepath.Join(Cache, "image-"+version(release))
 	if _, err := os.Stat(dir); err != nil {
 		ctx, cancel := context.WithTimeout(ctx, imageTimeout)
 		defer cancel()
 		began := time.Now()
-		log.Info("building the image, once", "dir", dir)
+		log.Info("building the image, once", "release", release.Name, "dir", dir)
 		if err := errors.Join(sweep(ctx, filepath.Join(Cache, "image-*"), imageRetention), os.RemoveAll(dir+".new")); err != nil {
 			return "", nil, fmt.Errorf("make image: %w", err)
 		}
-		if err := makeImage(ctx, dir+".new"); err != nil {
+		if err := makeImage(ctx, release, dir+".new"); err != nil {
 			return "", nil, fmt.Errorf("make image: %w", err)
 		}
 		if err := os.Rename(dir+".new", dir); err != nil {
@@ -74,13 +73,13 @@ func Image(ctx context.Context, log *slog.Logger) (dir string, free func(), err 
 }
 
 // version returns a hash of the image's inputs.
-func version() string {
-	sum := sha256.Sum256([]byte(included + "\x00" + recipe + "\x00" + packaging.Setup))
+func version(release Release) string {
+	sum := sha256.Sum256([]byte(release.Name + "\x00" + included + "\x00" + recipe + "\x00" + packaging.Setup))
 	return hex.EncodeToString(sum[:6])
 }
 
-func makeImage(ctx context.Context, dir string) error {
-	if _, err := run(ctx, "debootstrap", "debootstrap", "--variant=minbase", "--include="+included, "bookworm", dir); err != nil {
+func makeImage(ctx context.Context, release Release, dir string) error {
+	if _, err := run(ctx, "debootstrap", "debootstrap", "--variant=minbase", "--include="+included, release.Name, dir); err != nil {
 		return tail(err)
 	}
 	for name, text := range map[string]string{"packaging/setup": packaging.Setup, "recipe.sh": recipe} {

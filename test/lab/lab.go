@@ -25,6 +25,8 @@ const bridge = "ul-br"
 
 // Lab is a set of namespaces with machines in it.
 type Lab struct {
+	Release Release // of the image
+
 	image  string // layers, top first, in overlayfs syntax
 	dir    string // the machines' disks
 	prefix netip.Prefix
@@ -37,16 +39,21 @@ type Lab struct {
 }
 
 // New creates a lab without machines. gateway gives the bridge's address and the machines' network.
-// The error wraps ErrNeedsRoot for an ordinary user. The caller must call Close.
+// ReleaseVariable selects their Debian. The error wraps ErrNeedsRoot for an ordinary user. The
+// caller must call Close.
 func New(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, error) {
 	if os.Geteuid() != 0 {
 		return nil, fmt.Errorf("create lab: %w", ErrNeedsRoot)
 	}
-	image, free, err := Image(ctx, log)
+	release, err := selectedRelease()
 	if err != nil {
 		return nil, fmt.Errorf("create lab: %w", err)
 	}
-	l := &Lab{image: image, prefix: gateway, free: []func(){free}}
+	image, free, err := Image(ctx, release, log)
+	if err != nil {
+		return nil, fmt.Errorf("create lab: %w", err)
+	}
+	l := &Lab{Release: release, image: image, prefix: gateway, free: []func(){free}}
 	if err := l.makeDir(ctx); err != nil {
 		return nil, fmt.Errorf("create lab: %w", errors.Join(err, l.Close()))
 	}
