@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The layout, in PostgreSQL 15, of the shared memory header (PGShmemHeader in pg_shmem.h) and of
-// the control segment of dynamic shared memory (dsm.c).
+// The layout, in PostgreSQL 15 to 17, of the shared memory header (PGShmemHeader in pg_shmem.h) and
+// of the control segment of dynamic shared memory (dsm.c).
 const (
 	shmemMagic   = 679834894
 	controlMagic = 0x9a503d32

@@ -78,6 +78,7 @@ func TestScan(t *testing.T) {
 		"a subtransaction":           {[]string{row("8", "0/01000040"), record("Transaction", "7", "0/01000060", commit+"; subxacts: 8 9")}, true, true, false},
 		"analyze":                    {[]string{catalog("7", "2619"), record("Heap", "7", "0/01000041", "INPLACE off 5, blkref #0: rel 1663/5/1259 blk 0")}, false, false, false},
 		"a schema change":            {[]string{catalog("7", "1255")}, true, false, true},
+		"a schema change in 17":      {[]string{record("Heap2", "7", "0/01000040", "NEW_CID rel: 1663/5/1255, tid: 0/13, cmin: 0, cmax: 1, combo: 1")}, true, false, true},
 		"a truncate":                 {[]string{catalog("7", "1259"), truncate}, true, true, false},
 		"truncate and rename":        {[]string{catalog("7", "1259"), catalog("7", "2608"), truncate}, true, false, true},
 		"a sequence":                 {[]string{record("Sequence", "7", "0/01000040", "LOG rel 1663/5/16396, blkref #0: rel 1663/5/16396 blk 0")}, true, false, false},

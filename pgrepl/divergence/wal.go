@@ -279,9 +279,9 @@ func subxacts(rest string) (list []uint32) {
 	return list
 }
 
-// fileOf reads the first "rel SPACE/DATABASE/NODE".
+// fileOf reads the first "rel SPACE/DATABASE/NODE". Since PostgreSQL 16, NEW_CID has "rel: ".
 func fileOf(desc string) (File, bool) {
-	_, rest, ok := strings.Cut(desc, "rel ")
+	_, rest, ok := strings.Cut(strings.Replace(desc, "rel: ", "rel ", 1), "rel ")
 	if !ok {
 		return File{}, false
 	}

@@ -26,8 +26,14 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
-// BinDir holds the programs of PostgreSQL.
-const BinDir = "/usr/lib/postgresql/15/bin"
+// BinDir holds the programs of the newest installed PostgreSQL.
+var BinDir = func() string {
+	servers, _ := filepath.Glob("/usr/lib/postgresql/[1-9][0-9]/bin/postgres") // sorted
+	if len(servers) == 0 {
+		return "/usr/lib/postgresql/none-installed"
+	}
+	return filepath.Dir(servers[len(servers)-1])
+}()
 
 // Instance is one server. Its fields match those of pgrepl.Config.
 type Instance struct {
@@ -94,15 +100,15 @@ func FreePort(t testing.TB, address string) int {
 	return l.Addr().(*net.TCPAddr).Port
 }
 
-// New creates an initialized, stopped server. Its configuration is in ROOT/etc/postgresql/15/main
-// and its data in ROOT/var/lib/postgresql/15/main. It trusts all connections over loopback.
+// New creates an initialized, stopped server. Its configuration is in ROOT/etc and its data in
+// ROOT/var/lib. It trusts all connections over loopback.
 func New(t testing.TB, address string, opts ...Option) *Instance {
 	t.Helper()
 	root := Dir(t)
 	i := &Instance{
 		Root:       root,
-		DataDir:    filepath.Join(root, "var/lib/postgresql/15/main"),
-		ConfigFile: filepath.Join(root, "etc/postgresql/15/main/postgresql.conf"),
+		DataDir:    filepath.Join(root, "var/lib/postgresql/test/main"),
+		ConfigFile: filepath.Join(root, "etc/postgresql/test/main/postgresql.conf"),
 		SocketDir:  filepath.Join(root, "run"),
 		LogFile:    filepath.Join(root, "postgresql.log"),
 		Address:    address,
