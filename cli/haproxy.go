@@ -3,6 +3,7 @@ package cli
 import (
 	"fmt"
 	"net/netip"
+	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -22,7 +23,7 @@ func haproxyCommand() *urfave.Command {
 			&urfave.StringSliceFlag{Name: "port", Usage: "a TCP `PORT` of the application; 80:8080 forwards port 80 to port 8080 of the nodes; may be repeated"},
 			&urfave.IntFlag{Name: "postgres-port", Value: 5432, Usage: "`PORT` for PostgreSQL on the active node; 0 disables it"},
 			&urfave.IntFlag{Name: "read-only-port", Value: 5433, Usage: "`PORT` for PostgreSQL on the standbys; 0 disables it"},
-			&urfave.StringFlag{Name: "bind", Value: "*", Usage: "`IP` that clients connect to"},
+			&urfave.StringFlag{Name: "bind", Value: "*", Usage: "`IP` that clients connect to; in a cluster with IPv6 the default is ::"},
 			&urfave.BoolFlag{Name: "tls", Usage: "ask the nodes for /status over HTTPS and verify them with the cluster's CA"},
 			&urfave.StringFlag{Name: "ca-file", Value: "/etc/haproxy/understudy-ca.crt", Usage: "with --tls, the `FILE` on the load balancer that holds a copy of the cluster's ca.crt"},
 			&urfave.BoolFlag{Name: "majority-only", Usage: "never send clients to a node that serves a minority partition"},
@@ -52,6 +53,9 @@ func printHAProxy(c *urfave.Context) error {
 	conf.Cluster = view.Info.ID
 	for _, name := range view.Managers() {
 		conf.Nodes = append(conf.Nodes, view.Nodes[name])
+	}
+	if !c.IsSet("bind") && strings.Contains(m.host.Record.Node.Address, ":") {
+		conf.Bind = "::" // for HAProxy, * means IPv4 only
 	}
 	if conf.BasicAuth, err = m.host.BasicAuth(); err != nil {
 		return err

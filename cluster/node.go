@@ -110,6 +110,9 @@ func CheckAddress(s string) error {
 	if a.IsUnspecified() || a.IsMulticast() {
 		return fmt.Errorf("%s cannot be reached by other nodes", s)
 	}
+	if plain := a.Unmap(); plain.Is6() && plain.IsLinkLocalUnicast() {
+		return fmt.Errorf("%s is a link-local address; use a global or a unique local one", s)
+	}
 	// Addresses are compared as text, so each must have one spelling.
 	if plain := a.Unmap().WithZone("").String(); s != plain {
 		return fmt.Errorf("write the address %q as %s", s, plain)

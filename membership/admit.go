@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/api"
@@ -157,6 +158,10 @@ func (a Admitter) validate(view cluster.View, n cluster.Node) error {
 	for _, m := range view.Nodes {
 		if m.Name != n.Name && net.ParseIP(m.Address).Equal(net.ParseIP(n.Address)) {
 			return api.Errorf(http.StatusConflict, api.CodeNameTaken, "the address %s is in use by the member %s", n.Address, m.Name)
+		}
+		if strings.Contains(m.Address, ":") != strings.Contains(n.Address, ":") {
+			return api.Errorf(http.StatusConflict, api.CodeIncompatible,
+				"this host has the address %s, and the member %s has %s; use IPv4 for all members, or IPv6 for all", n.Address, m.Name, m.Address)
 		}
 		if m.Name == n.Name && m.Address != n.Address {
 			return nameTaken(n.Name)

@@ -70,6 +70,12 @@ func guardFile(h *node.Host) string {
 	return filepath.Join(h.Layout.Units, services.UnitName(h.Config.Postgres.Unit)+".d", filepath.Base(packaging.PostgresDropIn))
 }
 
+// waitForAddress ends the drop-in. The loopback address of a dev node needs no such step.
+const waitForAddress = `
+# PostgreSQL would start without the node's address, and then never listen on it.
+ExecStartPre=/usr/bin/understudy wait-for-address
+`
+
 func guardText(h *node.Host) ([]byte, error) {
 	text, err := packaging.Unit(packaging.PostgresDropIn)
 	if err != nil {
@@ -78,12 +84,12 @@ func guardText(h *node.Host) ([]byte, error) {
 	if text, err = adapt(text, h.Config.Postgres); err != nil {
 		return nil, fmt.Errorf("build the drop-in for PostgreSQL's unit: %w", err)
 	}
-	return []byte(text), nil
+	return []byte(text + waitForAddress), nil
 }
 
 // adapt replaces Debian 12's paths and user in the drop-in with those of this host.
 func adapt(text string, is config.Postgres) (string, error) {
-	was := config.Defaults().Postgres
+	was := config.DebianPostgres(15)
 	for _, path := range []string{is.BinDir, is.DataDir, is.ConfigFile, is.User} {
 		if services.Quote(path) != path {
 			return "", fmt.Errorf("%q in understudy.yaml contains characters that a unit file cannot hold", path)

@@ -22,7 +22,7 @@ func TestGuard(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if same, err := adapt(plain, h.Config.Postgres); err != nil || same != plain {
+	if same, err := adapt(plain, config.DebianPostgres(15)); err != nil || same != plain {
 		t.Errorf("on Debian 12 the text changes: %v\n%s", err, same)
 	}
 	h.Config.Postgres = config.Postgres{

@@ -48,6 +48,10 @@ func preflight(ctx context.Context, h *node.Host) error {
 // preflightDatabase is the part of preflight for a manager. It also reports whether PostgreSQL is
 // running, and so already holds its port.
 func preflightDatabase(ctx context.Context, h *node.Host) (running bool, problems []error) {
+	detected := h.Config.Postgres.Detected
+	if detected.Doubt != nil {
+		return false, []error{detected.Doubt}
+	}
 	pg, err := h.Postgres()
 	if err != nil {
 		return false, []error{err}
@@ -57,6 +61,11 @@ func preflightDatabase(ctx context.Context, h *node.Host) (running bool, problem
 	}
 	if major, err := pg.Setup.Major(ctx); err == nil {
 		h.Record.Node.PostgresVer = major
+		// From now on this version selects the paths, so it must select the same ones.
+		if detected.Version != 0 && detected.Version != major {
+			problems = append(problems, fmt.Errorf("postgres.bin_dir has PostgreSQL %d, but the default paths on this host are those of %d; "+
+				"set postgres.data_dir, config_file and unit in understudy.yaml too", major, detected.Version))
+		}
 	}
 	unit, err := h.Units().State(ctx, h.Config.Postgres.Unit)
 	if err != nil {

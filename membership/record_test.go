@@ -14,6 +14,7 @@ func TestJoinRequestWithForgedRecord(t *testing.T) {
 	must(t, Admitter{}.validate(view, honest))
 	for name, forge := range map[string]func(*cluster.Node){
 		"a member's address in IPv6 notation": func(n *cluster.Node) { n.Address = "::ffff:10.0.0.1" },
+		"IPv6 in a cluster with IPv4":         func(n *cluster.Node) { n.Address = "fd00::2" },
 		"an option of the cluster":            func(n *cluster.Node) { n.Options = cluster.Options{"sync_mode": "async"} },
 		"a huge option": func(n *cluster.Node) {
 			n.Options = cluster.Options{"consul_raft_multiplier": strings.Repeat("0", 500_000) + "1"}

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gofrs/flock"
@@ -118,6 +119,7 @@ var ErrUsage = errors.New("wrong usage")
 // attempt that only checked the host does not count: another command, name or address may follow.
 func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 	rec := &h.Record
+	hadPostgres := rec.Node.PostgresVer != 0
 	if rec.Removed {
 		if err := forget(ctx, h); err != nil {
 			return err
@@ -134,7 +136,10 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 	switch {
 	case !begun:
 		*rec = node.Record{Command: command, Node: n}
-		return nil
+		if hadPostgres { // the host is no longer bound to that version
+			h.Config, err = config.Load(h.Layout.Root)
+		}
+		return err
 	case rec.Command != command:
 		return fmt.Errorf("an unfinished 'understudy cluster %s' is on this host; repeat that command to finish it", rec.Command)
 	case r.Kind != "" && r.Kind != rec.Node.Kind:
@@ -212,15 +217,14 @@ func identity(h *node.Host, command string, r Request) (cluster.Node, error) {
 	return n, cluster.CheckName(n.Name)
 }
 
-// nameOf derives a stable node name from an address.
+// nameOf derives a stable node name from an address. Of a long IPv6 address it keeps the end.
 func nameOf(address string) string {
-	name := []byte("node-" + address)
-	for i, c := range name {
-		if c == '.' || c == ':' {
-			name[i] = '-'
-		}
+	const prefix, longest = "node-", 40
+	if strings.HasSuffix(address, ":") {
+		address += "0"
 	}
-	return string(name)
+	address = address[max(0, len(prefix)+len(address)-longest):]
+	return prefix + strings.NewReplacer(".", "-", ":", "-").Replace(address)
 }
 
 // waitFor polls until done returns true. If ctx ends first, the error includes the last status.

@@ -33,6 +33,9 @@ func TestBegin(t *testing.T) {
 	}{
 		"a fresh host":                        {command: "start", request: alpha, is: "alpha"},
 		"a name made of the address":          {command: "start", request: Request{Address: "10.0.0.7"}, is: "node-10-0-0-7"},
+		"a name made of a long IPv6 address":  {command: "start", request: Request{Address: "2001:db8:1111:2222:3333:4444:5555:6666"}, is: "node-1-db8-1111-2222-3333-4444-5555-6666"},
+		"an IPv6 address that ends in zeros":  {command: "start", request: Request{Address: "fd00:1::"}, is: "node-fd00-1--0"},
+		"a link-local address":                {command: "start", request: Request{Address: "fe80::1"}, err: "link-local"},
 		"refused, then with another name":     {refused, "join", Request{Name: "beta", Address: "10.0.0.1"}, "beta", ""},
 		"refused, then the other command":     {refused, "start", alpha, "alpha", ""},
 		"begun, and repeated":                 {begun, "join", alpha, "alpha", ""},

@@ -72,13 +72,14 @@ func OpenMember(root, component string) (*Host, error) {
 }
 
 func read(root string) (*Host, error) {
-	conf, err := config.Load(root)
-	if err != nil {
+	h := &Host{Layout: config.Paths(root)}
+	h.Certs = certs.Dir(h.Layout.SSL)
+	var err error
+	if h.Record, err = LoadRecord(h.Layout.Membership()); err != nil {
 		return nil, err
 	}
-	h := &Host{Config: conf, Layout: config.Paths(root)}
-	h.Certs = certs.Dir(h.Layout.SSL)
-	h.Record, err = LoadRecord(h.Layout.Membership())
+	// A member keeps its version of PostgreSQL, whatever is installed later.
+	h.Config, err = config.LoadFor(root, h.Record.Node.PostgresVer)
 	return h, err
 }
 

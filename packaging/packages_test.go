@@ -75,13 +75,13 @@ func contents(t *testing.T, deb, rpm string) {
 
 // host is the machine on which a package is tested.
 type host struct {
-	t *testing.T
-	m *lab.Machine
+	t        *testing.T
+	m        *lab.Machine
+	postgres string // the unit
 }
 
 const (
 	address  = "10.77.8.1"
-	postgres = "postgresql@15-main.service"
 	packages = "/srv/packages"
 )
 
@@ -106,9 +106,9 @@ func onMachine(t *testing.T, deb string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	h := &host{t, m}
+	h := &host{t, m, "postgresql@" + l.Release.Postgres + "-main.service"}
 	h.boot()
-	h.do("pg_createcluster 15 main --start")
+	h.do("pg_createcluster " + l.Release.Postgres + " main --start")
 	h.waitFor("pg_isready --quiet")
 	h.sql("create table kept (what text)")
 	h.sql("insert into kept values ('before understudy')")
@@ -126,7 +126,7 @@ func onMachine(t *testing.T, deb string) {
 // is unchanged.
 func (h *host) install(deb string) {
 	h.t.Helper()
-	const unit = "systemctl cat " + postgres + "; systemctl show --property=Type,MainPID,DropInPaths,NeedDaemonReload " + postgres
+	unit := "systemctl cat " + h.postgres + "; systemctl show --property=Type,MainPID,DropInPaths,NeedDaemonReload " + h.postgres
 	before := h.do(unit)
 	h.apt("install", filepath.Join(packages, filepath.Base(deb)))
 	h.is("PostgreSQL's unit", h.do(unit), before)
@@ -172,25 +172,25 @@ func (h *host) member() {
 	h.t.Helper()
 	h.do("echo 'services: {manager: systemd}' >/etc/understudy/understudy.yaml")
 	h.do("understudy cluster start --cluster-node-name alpha --cluster-host-ip " + address)
-	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+postgres), "exec\n")
+	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "exec\n")
 }
 
 // upgrade checks that an upgrade restarts every daemon, but neither the unchanged Consul nor
 // PostgreSQL. The node stays active, and the drop-in for PostgreSQL's unit is updated.
 func (h *host) upgrade(deb string) {
 	h.t.Helper()
-	const guard = "/etc/systemd/system/" + postgres + ".d/understudy.conf"
+	guard := "/etc/systemd/system/" + h.postgres + ".d/understudy.conf"
 	text := h.do("cat " + guard)
 	h.do("sed --in-place s/RestartSec=1$/RestartSec=7/ " + guard + "; systemctl daemon-reload")
-	units := append(packaging.Daemons(), postgres)
+	units := append(packaging.Daemons(), h.postgres)
 	before := h.pids(units)
 	h.apt("install", filepath.Join(packages, filepath.Base(deb)))
 	after := h.pids(units)
 	h.is("the drop-in", h.do("cat "+guard), text)
-	h.is("what systemd has of it", h.do("systemctl show --property=RestartUSec,NeedDaemonReload "+postgres), "RestartUSec=1s\nNeedDaemonReload=no\n")
+	h.is("what systemd has of it", h.do("systemctl show --property=RestartUSec,NeedDaemonReload "+h.postgres), "RestartUSec=1s\nNeedDaemonReload=no\n")
 	for _, unit := range units {
 		same := before[unit] == after[unit]
-		if stays := unit == postgres || unit == "understudy-consul.service"; same != stays || after[unit] == "0" {
+		if stays := unit == h.postgres || unit == "understudy-consul.service"; same != stays || after[unit] == "0" {
 			h.t.Errorf("%s: process %s before the upgrade, %s after it", unit, before[unit], after[unit])
 		}
 	}
@@ -239,7 +239,7 @@ echo rows >/var/lib/understudy/divergence/one/rows.jsonl
 echo file >/var/lib/understudy/file-sync/versions/data/replaced/file`)
 	h.t.Log(h.do("understudy cluster teardown --yes"))
 	h.waitFor("pg_isready --quiet")
-	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+postgres), "forking\n")
+	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "forking\n")
 	h.is("what listens", h.do("systemctl list-units --no-legend --plain --state=active 'understudy-*'; ss --no-header --listening --unix --processes | grep understudy || true; find /run/understudy -type s"), "")
 	h.sql("insert into kept values ('after the teardown')")
 }
@@ -267,12 +267,12 @@ func (h *host) purge() {
 // withoutPostgres installs the package on a host without PostgreSQL, then adds PostgreSQL.
 func (h *host) withoutPostgres(deb string) {
 	h.t.Helper()
-	h.do("rm -r /var/lib/understudy; systemctl stop " + postgres + "; userdel postgres")
+	h.do("rm -r /var/lib/understudy; systemctl stop " + h.postgres + "; userdel postgres")
 	h.apt("install", filepath.Join(packages, filepath.Base(deb)))
 	h.idle()
 	h.do("test -d /run/understudy; test ! -e /var/lib/understudy/divergence; ! getent passwd postgres")
 	h.do(`useradd --system --no-create-home postgres
-dpkg-trigger --by-package=postgresql-15 /usr/lib/postgresql
+dpkg-trigger --by-package=postgresql-common /usr/lib/postgresql
 dpkg --triggers-only --pending`)
 	h.do("test -d /var/lib/understudy/divergence")
 	h.apt("purge", "understudy")
@@ -297,7 +297,7 @@ func (h *host) do(text string) string {
 	if err != nil {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 		defer cancel()
-		journal, _ := h.m.Run(ctx, "root", "journalctl", "--no-pager", "--lines=60", "--unit=understudy-*", "--unit="+postgres)
+		journal, _ := h.m.Run(ctx, "root", "journalctl", "--no-pager", "--lines=60", "--unit=understudy-*", "--unit="+h.postgres)
 		h.t.Fatalf("%s\n%v\n%s", text, err, journal)
 	}
 	return out

@@ -18,8 +18,8 @@ var files embed.FS
 //go:embed setup
 var Setup string
 
-// PostgresDropIn is the drop-in that start and join install for Debian's
-// postgresql@15-main.service. The package does not install it.
+// PostgresDropIn is the drop-in that start and join install for PostgreSQL's unit, after they
+// have put in the host's paths. The package does not install it.
 const PostgresDropIn = "postgresql@15-main.service.d/understudy.conf"
 
 // Daemons returns understudy's own units, in the order in which a joining host starts them.

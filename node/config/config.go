@@ -44,6 +44,7 @@ type Postgres struct {
 	User       string            `yaml:"user"` // the system user that PostgreSQL runs as
 	Unit       string            `yaml:"unit"` // the unit that runs it
 	Parameters map[string]string `yaml:"parameters"`
+	Detected   Detected          `yaml:"-"`
 }
 
 // Services lists the application's units.
@@ -73,18 +74,11 @@ type API struct {
 	Listen string `yaml:"listen"` // host:port; no host: the node's address
 }
 
-// Defaults returns the default configuration, which fits Debian 12.
+// Defaults returns the default configuration. Load adds PostgreSQL's paths and unit.
 func Defaults() Config {
 	return Config{
-		Node: Node{Kind: cluster.Manager},
-		Postgres: Postgres{
-			BinDir:     "/usr/lib/postgresql/15/bin",
-			DataDir:    "/var/lib/postgresql/15/main",
-			ConfigFile: "/etc/postgresql/15/main/postgresql.conf",
-			Port:       5432,
-			User:       "postgres",
-			Unit:       "postgresql@15-main.service",
-		},
+		Node:     Node{Kind: cluster.Manager},
+		Postgres: Postgres{Port: 5432, User: "postgres"},
 		Services: Services{Manager: "systemd"},
 		Status:   Status{Listen: ":8008"},
 		API:      API{Listen: ":8009"},
@@ -94,7 +88,10 @@ func Defaults() Config {
 // Load reads root/etc/understudy/understudy.yaml on top of the defaults. An unknown key or a value
 // of the wrong type is an error that names its line. If the file is missing, the error wraps
 // fs.ErrNotExist.
-func Load(root string) (Config, error) {
+func Load(root string) (Config, error) { return LoadFor(root, 0) }
+
+// LoadFor is Load for a host that is bound to a major version of PostgreSQL. 0 detects the version.
+func LoadFor(root string, postgres int) (Config, error) {
 	file := Paths(root).Config
 	text, err := os.ReadFile(file)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -103,7 +100,7 @@ func Load(root string) (Config, error) {
 	if err != nil {
 		return Config{}, fmt.Errorf("read configuration: %w", err)
 	}
-	c, err := parse(text)
+	c, err := parse(text, root, postgres)
 	if err != nil {
 		return Config{}, fmt.Errorf("configuration %s: %w", file, err)
 	}
@@ -111,11 +108,12 @@ func Load(root string) (Config, error) {
 	return c, nil
 }
 
-func parse(text []byte) (Config, error) {
+func parse(text []byte, root string, postgres int) (Config, error) {
 	c := Defaults()
 	if err := yaml.UnmarshalWithOptions(text, &c, yaml.Strict()); err != nil {
 		return c, err
 	}
+	c.Postgres.complete(root, postgres)
 	return c, c.check()
 }
 
@@ -150,10 +148,7 @@ func (c *Config) check() error {
 // checkFolders rejects folders that overlap each other or this host's own state.
 func (c *Config) checkFolders() error {
 	l := Paths("/")
-	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log}
-	if c.Postgres.DataDir != "" {
-		taken = append(taken, filepath.Join("/", c.Postgres.DataDir))
-	}
+	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log, filepath.Join("/", c.Postgres.DataDir)}
 	for _, f := range c.Files {
 		path := cluster.FilePath(filepath.Clean(f.Path))
 		if !filepath.IsAbs(f.Path) || path == "/" {

@@ -3,7 +3,6 @@ package config
 import (
 	"errors"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -14,13 +13,7 @@ import (
 func load(t *testing.T, text string) (Config, string, error) {
 	t.Helper()
 	root := t.TempDir()
-	file := Paths(root).Config
-	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	write(t, Paths(root).Config, text)
 	c, err := Load(root)
 	return c, root, err
 }
@@ -33,10 +26,11 @@ func TestLoadFillsInDefaultsUnderTheRoot(t *testing.T) {
 	if c.Node.Kind != cluster.Manager || c.Postgres.Port != 5432 || c.StatusPort() != 8008 || c.APIPort() != 8009 || c.Services.Manager != "systemd" {
 		t.Errorf("defaults are missing: %+v", c)
 	}
-	if c.Postgres.DataDir != filepath.Join(root, "var/lib/postgresql/15/main") || c.Files[0].Path != filepath.Join(root, "srv/app") {
+	debian := DebianPostgres(InstalledPostgres())
+	if c.Postgres.DataDir != filepath.Join(root, debian.DataDir) || c.Files[0].Path != filepath.Join(root, "srv/app") {
 		t.Errorf("not under the root: %s, %s", c.Postgres.DataDir, c.Files[0].Path)
 	}
-	if c.Postgres.BinDir != "/usr/lib/postgresql/15/bin" {
+	if c.Postgres.BinDir != debian.BinDir {
 		t.Errorf("the machine's binaries moved to %s", c.Postgres.BinDir)
 	}
 }

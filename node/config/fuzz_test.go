@@ -17,7 +17,7 @@ func FuzzConfig(f *testing.F) {
 	f.Add("postgres: {data_dir: srv/db}\nfiles: [{path: /srv}]\n")
 	f.Add("postgres: {port: 70000}\n")
 	f.Fuzz(func(t *testing.T, text string) {
-		c, err := parse([]byte(text))
+		c, err := parse([]byte(text), "/", 15)
 		if err != nil {
 			return
 		}

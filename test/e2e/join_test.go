@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -99,7 +100,9 @@ func joinRefusesHosts(t *testing.T, g *testCluster, n dev.NodeInfo, good string,
 		refused(t, understudy(t, old, args...), 1, "the cluster runs understudy test, this host v0.0.1", "install the same version")
 	})
 	t.Run("another version of PostgreSQL", func(t *testing.T) {
-		withOtherMajorVersion(t, g, n, func(r result) { refused(t, r, 1, "PostgreSQL 15, this host 16") })
+		withOtherMajorVersion(t, g, n, func(r result) {
+			refused(t, r, 1, fmt.Sprintf("PostgreSQL %d, this host 16", config.InstalledPostgres()))
+		})
 	})
 	t.Run("files in a folder", func(t *testing.T) {
 		file := filepath.Join(n.Folders[0], "letter.txt")
@@ -161,7 +164,7 @@ func withOtherMajorVersion(t *testing.T, g *testCluster, n dev.NodeInfo, joins f
 		t.Fatal(err)
 	}
 	defer func() {
-		if err := os.WriteFile(version, []byte("15\n"), 0o600); err != nil {
+		if err := os.WriteFile(version, fmt.Appendln(nil, config.InstalledPostgres()), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}()

@@ -1,0 +1,45 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"time"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+// addressTimeout is how long wait-for-address waits. systemd then starts the unit again.
+const addressTimeout = 30 * time.Second
+
+// waitForAddressCommand is for PostgreSQL's unit. Right after a boot the node's address may be
+// missing, or tentative as every new IPv6 address is. PostgreSQL would only warn, and never listen
+// there.
+func waitForAddressCommand() *urfave.Command {
+	return &urfave.Command{
+		Name: "wait-for-address", Hidden: true,
+		Usage: "wait until a server can listen on this node's address",
+		Action: func(c *urfave.Context) error {
+			record, err := node.LoadRecord(config.Paths(c.String("root")).Membership())
+			if err != nil {
+				return err
+			}
+			ctx, cancel := context.WithTimeout(c.Context, addressTimeout)
+			defer cancel()
+			if err := wait.Retry(ctx, 50*time.Millisecond, func() error {
+				l, err := net.Listen("tcp", net.JoinHostPort(record.Node.Address, "0"))
+				if err != nil {
+					return err
+				}
+				return l.Close()
+			}); err != nil {
+				return fmt.Errorf("this host lacks the node's address: %w; check its network with 'ip address'", err)
+			}
+			return nil
+		},
+	}
+}
