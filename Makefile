@@ -10,10 +10,13 @@ GO      := go
 PACKAGES ?= ./...
 BUILD   := CGO_ENABLED=0 $(GO) build -tags $(TAGS) -trimpath -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
 export PATH := $(BIN):$(PATH)
+# The Debian of the lab's machines: bookworm (12) or trixie (13).
+RELEASE ?= bookworm
+export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
 PROGRAMS := understudy check-runner handler-runner consul-watcher file-sync postgres-helper
 
-.PHONY: help setup build package check test e2e lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
+.PHONY: help setup build package check test e2e e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -40,7 +43,7 @@ check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a re
 	@packaging/long-lines
 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
-check test e2e chaos: export TMPDIR ?= $(shell packaging/tmpdir)
+check test e2e e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
 test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./node/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
@@ -48,12 +51,16 @@ test: build vet ## all tests but those of "make e2e", most with the race detecto
 	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; grep -E '^ *--- FAIL|^ +[a-z0-9_]+_test\.go:[0-9]+: |^FAIL' $(BIN)/test.txt | cut -c 1-300; fi; exit $$ended
 
-e2e: build ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root)
+e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
 	@packaging/setup test
-	$(GO) test -tags $(TAGS) -v -count=1 -timeout 35m ./test/hosts -report $(BIN)/e2e
+	$(GO) test -tags $(TAGS) -v -count=1 -timeout 35m ./test/hosts -skip '^TestMajorUpgrade' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
-lab: $(BIN)/lab.running ## three whole Debian machines with a cluster and a load balancer, to play with until Ctrl-C (as root)
+e2e-upgrade: build package ## upgrade whole machines from Debian 12 to 13, then PostgreSQL from 15 to 17, under a client (as root)
+	@packaging/setup test
+	$(GO) test -tags $(TAGS) -v -count=1 -timeout 45m ./test/hosts -run '^TestMajorUpgrade' -package $(DIST)/understudy_*.deb
+
+lab: $(BIN)/lab.running ## three whole Debian machines with a cluster and a load balancer, to play with until Ctrl-C (as root); RELEASE=trixie for Debian 13
 
 # make does not pass SIGINT on to a recipe, but it deletes the recipe's target. That ends the lab.
 $(BIN)/lab.running: build

@@ -17,16 +17,7 @@ import (
 // injectFaults injects faults into the hosts while a client writes through the load balancer. It
 // reports the outages, and checks that no acknowledged write is lost.
 func (h *testCluster) injectFaults() {
-	ctx, cancel := context.WithCancel(h.t.Context())
-	defer cancel()
-	must(h.t, h.Balance(ctx))
-	w, err := probe.Open(ctx, probe.Options{
-		Targets: []probe.Target{h.Client()}, Dial: h.Lab.Dial, Name: "client",
-		Every: 10 * time.Millisecond, Connect: time.Second, Pause: 20 * time.Millisecond,
-	})
-	must(h.t, err)
-	ended := make(chan error, 1)
-	go func() { ended <- w.Run(ctx) }()
+	w, stop := h.startClient()
 	r := &figures{h: h, w: w}
 
 	for range 3 {
@@ -46,16 +37,35 @@ func (h *testCluster) injectFaults() {
 	r.outage("upgrade of all hosts", h.upgrade)
 	r.outageWithoutFailover("new certificates", func() { h.script("beta", "sudo understudy certs rotate") })
 
-	cancel()
-	must(h.t, <-ended)
+	stop()
 	h.checkNothingLost(w.Journal())
 	r.measureIdle()
 	r.write()
 }
 
+// startClient sets up the load balancer, and writes through it until stop is called.
+func (h *testCluster) startClient() (w *probe.Writer, stop func()) {
+	ctx, cancel := context.WithCancel(h.t.Context())
+	h.t.Cleanup(cancel)
+	must(h.t, h.Balance(ctx))
+	opening, opened := context.WithTimeout(ctx, healthyTimeout)
+	defer opened()
+	w, err := probe.Open(opening, probe.Options{
+		Targets: []probe.Target{h.Client()}, Dial: h.Lab.Dial, Name: "client",
+		Every: 10 * time.Millisecond, Connect: time.Second, Pause: 20 * time.Millisecond,
+	})
+	must(h.t, err)
+	ended := make(chan error, 1)
+	go func() { ended <- w.Run(ctx) }()
+	return w, func() {
+		cancel()
+		must(h.t, <-ended)
+	}
+}
+
 // databaseDies kills the primary. Another node takes over, and the journals record it.
 func (h *testCluster) databaseDies(before rig.Status) {
-	h.script(before.Active, "sudo systemctl kill --kill-whom=main --signal=KILL postgresql@15-main.service")
+	h.script(before.Active, "sudo systemctl kill --kill-whom=main --signal=KILL "+h.postgresUnit())
 	after := h.healthyAfter(before)
 	if after.Active == before.Active || after.Epoch != before.Epoch+1 {
 		h.t.Errorf("%s was active in epoch %d and %s in epoch %d, want one failover", before.Active, before.Epoch, after.Active, after.Epoch)
@@ -126,7 +136,7 @@ func (h *testCluster) bootFormerActive(r *figures, before rig.Status) {
 		h.t.Errorf("%s is active again, want it to rejoin as a standby", before.Active)
 	}
 	// PostgreSQL says "read-only connections" as a standby.
-	if output := h.script(before.Active, "sudo journalctl --boot --unit postgresql@15-main.service"); !strings.Contains(output, "ready to accept read-only connections") || strings.Contains(output, "ready to accept connections") {
+	if output := h.script(before.Active, "sudo journalctl --boot --unit "+h.postgresUnit()); !strings.Contains(output, "ready to accept read-only connections") || strings.Contains(output, "ready to accept connections") {
 		h.t.Errorf("%s must boot as a standby and never accept writes:\n%s", before.Active, output)
 	}
 	h.checkUnits(after)

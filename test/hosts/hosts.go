@@ -12,6 +12,8 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -27,6 +29,10 @@ type Options struct {
 	Tree string // root of the source tree, after "make build"
 	Log  *slog.Logger
 	Logf func(format string, args ...any) // reports each step and the output of each block
+
+	IPv6 bool // the machines have IPv6 addresses, and no others
+	// Package is the Debian package to install. If it is empty, alpha builds it as the guide says.
+	Package string
 }
 
 // Hosts is a set of lab machines on one bridge.
@@ -36,6 +42,8 @@ type Hosts struct {
 	Ran    int // number of blocks run
 
 	opts    Options
+	network string // an address without its last number
+	subnet  netip.Prefix
 	mounts  []lab.Mount
 	adapt   *strings.Replacer
 	copied  docs.Clipboard
@@ -44,6 +52,7 @@ type Hosts struct {
 
 const (
 	network    = "10.77.0."
+	network6   = "fd77::"
 	repository = "/srv/understudy" // where the checkout can be cloned from
 
 	// Balancer is the machine with HAProxy in front of the members.
@@ -52,26 +61,25 @@ const (
 
 	// healthyTimeout is how long the cluster may take to become healthy.
 	healthyTimeout = 90 * time.Second
-	// blockTimeout limits one block. The slowest one builds everything.
-	blockTimeout = 5 * time.Minute
+	// blockTimeout limits one block. The slowest one upgrades Debian.
+	blockTimeout = 10 * time.Minute
 )
 
 // New creates a lab without machines. The error wraps lab.ErrNeedsRoot for an ordinary user. The
 // caller must call Close.
 func New(ctx context.Context, o Options) (*Hosts, error) {
-	l, err := lab.New(ctx, netip.MustParsePrefix(network+"254/24"), o.Log)
+	prefix, gateway := network, netip.MustParsePrefix(network+"254/24")
+	if o.IPv6 {
+		prefix, gateway = network6, netip.MustParsePrefix(network6+"254/64")
+	}
+	l, err := lab.New(ctx, gateway, o.Log)
 	if err != nil {
 		return nil, err
 	}
 	h := &Hosts{
-		Lab: l, ByName: map[string]*lab.Machine{}, opts: o,
+		Lab: l, ByName: map[string]*lab.Machine{}, opts: o, network: prefix, subnet: gateway.Masked(),
 		adapt: strings.NewReplacer(
-			"REPOSITORY", repository, "10.0.0.", network,
-			// Debian 12 has only one version of PostgreSQL, so the major upgrade goes to a second database
-			// of the same version.
-			"pg_upgradecluster --method=upgrade -v 17 15 main", "pg_upgradecluster --method=upgrade -v 15 --rename=next 15 main",
-			"postgresql-17", "postgresql-15", "pg_createcluster 17 main", "pg_createcluster 15 next",
-			"/17/main", "/15/next", "/17/bin", "/15/bin", "@17-main", "@15-next",
+			"REPOSITORY", repository, "10.0.0.", prefix,
 			// One package of tests shows that the command works on a fresh host.
 			"make test", "make test PACKAGES=./node/...",
 		),
@@ -87,7 +95,7 @@ func (h *Hosts) Close() error { return h.Lab.Close() }
 
 // Add boots a machine whose address ends in number.
 func (h *Hosts) Add(ctx context.Context, name string, number int) error {
-	address, err := netip.ParseAddr(fmt.Sprint(network, number))
+	address, err := netip.ParseAddr(fmt.Sprint(h.network, number))
 	if err != nil {
 		return err
 	}
@@ -133,8 +141,17 @@ func (h *Hosts) Run(ctx context.Context, list []docs.Block) error {
 	return nil
 }
 
+// postgresVersion matches the version in a command, which readers replace with their release's.
+var postgresVersion = regexp.MustCompile(`(postgresql[-@/]|pg_createcluster (?:--start )?)1[57]\b`)
+
 // runBlock runs one block on the machines that it names, and does not wait for the cluster.
 func (h *Hosts) runBlock(ctx context.Context, b docs.Block) error {
+	if b.Attrs["upgrade"] == "" {
+		b.Text = postgresVersion.ReplaceAllString(b.Text, "${1}"+h.Lab.Release.Postgres)
+	}
+	if h.opts.Package != "" && strings.Contains(b.Text, "make package") {
+		return h.distribute(h.opts.Package)
+	}
 	text := h.copied.Paste(h.adapt.Replace(b.Text))
 	on := strings.Split(b.Attrs["on"], ",")
 	if on[0] == "all" {
@@ -170,8 +187,13 @@ func (h *Hosts) copyPackage(from string) error {
 	if len(made) != 1 {
 		return fmt.Errorf("packages on %s: %q", from, made)
 	}
+	return h.distribute(made[0])
+}
+
+// distribute copies a file of this host to every member's home.
+func (h *Hosts) distribute(file string) error {
 	for _, name := range docs.Members {
-		if err := copyFile(made[0], h.ByName[name].Path(filepath.Join(home, filepath.Base(made[0])))); err != nil {
+		if err := copyFile(file, h.ByName[name].Path(filepath.Join("/home", lab.Admin, filepath.Base(file)))); err != nil {
 			return err
 		}
 	}
@@ -190,6 +212,7 @@ func (h *Hosts) Install(ctx context.Context) (rest []docs.Block, err error) {
 	if err != nil {
 		return nil, err
 	}
+	all = slices.DeleteFunc(all, func(b docs.Block) bool { return b.Attrs["upgrade"] != "" }) // see upgrade_test.go
 	for i, b := range all {
 		if strings.Contains(b.Text, "cluster start") {
 			if err := h.Run(ctx, all[:i]); err != nil {
@@ -228,7 +251,13 @@ func (h *Hosts) Balance(ctx context.Context) error {
 
 // Client returns the database's target behind the load balancer.
 func (h *Hosts) Client() probe.Target {
-	return probe.Target{Node: Balancer, DSN: "postgresql://notes:notes@" + balancerAddress + ":5432/postgres?sslmode=disable"}
+	address := netip.AddrPortFrom(h.ByName[Balancer].Address, 5432)
+	return probe.Target{Node: Balancer, DSN: "postgresql://notes:notes@" + address.String() + "/postgres?sslmode=disable"}
+}
+
+// postgresUnit returns the unit of the PostgreSQL that the machines were installed with.
+func (h *Hosts) postgresUnit() string {
+	return "postgresql@" + h.Lab.Release.Postgres + "-main.service"
 }
 
 // installApplication installs the notes application on all members, in place of an operator's own,
@@ -249,13 +278,13 @@ func (h *Hosts) installApplication(ctx context.Context, document string) error {
 sudo install -d -o notes -g notes /var/lib/notes /var/lib/notes/files
 sudo cp `+repository+`/example/notes/units/*.service /etc/systemd/system/
 sudo systemctl daemon-reload
-echo 'host postgres notes `+network+`0/24 scram-sha-256' | sudo tee --append /etc/postgresql/15/main/pg_hba.conf >/dev/null
+echo 'host postgres notes `+h.subnet.String()+` scram-sha-256' | sudo tee --append /etc/postgresql/*/main/pg_hba.conf >/dev/null
 sudo tee /etc/understudy/understudy.yaml >/dev/null <<'END'
 `+conf+"END\n"); err != nil {
 			return err
 		}
 	}
-	_, err = h.Script(ctx, docs.Members[0], `sudo systemctl start postgresql@15-main.service
+	_, err = h.Script(ctx, docs.Members[0], `sudo systemctl start `+h.postgresUnit()+`
 until sudo -u postgres psql --quiet --command='select 1' >/dev/null 2>&1; do sleep 0.1; done
 sudo -u postgres psql --quiet <<'END'
 create role notes login password 'notes';
@@ -312,7 +341,7 @@ func (h *Hosts) journals() string {
 	for _, name := range docs.Members {
 		if m := h.ByName[name]; m != nil {
 			ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-			out, err := m.Run(ctx, "root", "journalctl", "--no-pager", "--lines=40", "--unit=understudy-*", "--unit=postgresql@15-main", "--output=short-precise")
+			out, err := m.Run(ctx, "root", "journalctl", "--no-pager", "--lines=40", "--unit=understudy-*", "--unit=postgresql@*", "--output=short-precise")
 			cancel()
 			all.WriteString(name + ":\n" + out)
 			if err != nil {

@@ -49,9 +49,12 @@ func TestHosts(t *testing.T) {
 
 // newHosts creates a lab that is closed with the test. For an ordinary user it checks that the
 // error gives the reason, and returns nil.
-func newHosts(t *testing.T) *testCluster {
+func newHosts(t *testing.T) *testCluster { t.Helper(); return newHostsWith(t, Options{}) }
+
+func newHostsWith(t *testing.T, o Options) *testCluster {
 	t.Helper()
-	hosts, err := New(t.Context(), Options{Tree: "../..", Log: slog.New(slog.NewTextHandler(t.Output(), nil)), Logf: t.Logf})
+	o.Tree, o.Log, o.Logf = "../..", slog.New(slog.NewTextHandler(t.Output(), nil)), t.Logf
+	hosts, err := New(t.Context(), o)
 	if os.Geteuid() != 0 {
 		if !errors.Is(err, lab.ErrNeedsRoot) {
 			t.Errorf("New as an ordinary user: got %v, want %v", err, lab.ErrNeedsRoot)
@@ -122,7 +125,7 @@ func (h *testCluster) checkAdopted() {
 			h.t.Errorf("%s has %q in the table from before understudy, want kept", name, got)
 		}
 	}
-	h.script("alpha", `cd /etc/postgresql/15/main
+	h.script("alpha", `cd /etc/postgresql/*/main
 sudo grep --recursive --quiet understudy conf.d
 ! sudo grep --quiet understudy postgresql.conf pg_hba.conf pg_ident.conf`)
 }
@@ -181,7 +184,7 @@ func (h *testCluster) checkUnits(s rig.Status) {
 			worker = "active"
 		}
 		h.waitFor("the units of "+n.Name+" are in the expected state", func() error {
-			got, err := h.Script(h.t.Context(), n.Name, "systemctl is-active postgresql@15-main notes-web notes-worker || true; systemctl show --property=Type --value postgresql@15-main")
+			got, err := h.Script(h.t.Context(), n.Name, "systemctl is-active "+h.postgresUnit()+" notes-web notes-worker || true; systemctl show --property=Type --value "+h.postgresUnit())
 			if want := "active\nactive\n" + worker + "\nexec\n"; err == nil && got != want {
 				err = fmt.Errorf("%q, want %q", got, want)
 			}

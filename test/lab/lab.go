@@ -64,7 +64,7 @@ func New(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, err
 		{"mount", "-t", "tmpfs", "tmpfs", "/run"},
 		{"ip", "link", "set", "lo", "up"},
 		{"ip", "link", "add", bridge, "type", "bridge"},
-		{"ip", "address", "add", gateway.String(), "dev", bridge},
+		{"ip", "address", "add", gateway.String(), "dev", bridge, "nodad"},
 		{"ip", "link", "set", bridge, "up"},
 	} {
 		if _, err := run(ctx, strings.Join(argv, " "), l.inside(argv...)...); err != nil {
