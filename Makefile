@@ -72,12 +72,12 @@ FIRST ?= 1
 SEEDS ?= 2000
 NODES ?= 3
 JOBS  ?= $(shell nproc)
-sim: ## play SEEDS=n seeds of NODES=n nodes in the simulator, from FIRST=n on; with SEED=n one, with its history
+sim: ## play SEEDS=n seeds of NODES=n managers, and WITNESS=1, in the simulator, from FIRST=n on; with SEED=n one, with its history
 	@$(GO) test -c -tags $(TAGS) -o $(BIN)/simulator.test ./handlerrunner
 ifdef SEED
-	@$(BIN)/simulator.test -test.v -test.run '^TestSimulation$$' -sim.history -sim.nodes $(NODES) -sim.first $(SEED) -sim.seeds 1
+	@$(BIN)/simulator.test -test.v -test.run '^TestSimulation$$' -sim.history -sim.nodes $(NODES) -sim.first $(SEED) -sim.seeds 1 $(if $(WITNESS),-sim.witness)
 else
-	@packaging/simulate $(BIN)/simulator.test $(JOBS) $(FIRST) $(SEEDS) $(NODES)
+	@packaging/simulate $(BIN)/simulator.test $(JOBS) $(FIRST) $(SEEDS) $(NODES) $(if $(WITNESS),-sim.witness)
 endif
 
 FILE_SEEDS ?= 100000
@@ -104,11 +104,11 @@ vet: ## gofmt, go vet, and the linters of .golangci.yml
 rigs: build
 	@$(BUILD) -o $(BIN)/understudy-test ./test/understudy-test
 
-demo: rigs ## a three-node cluster on this machine, failed over twice, with its timeline
-	@$(BIN)/understudy-test demo
+demo: rigs ## a three-node cluster on this machine, failed over twice, with its timeline; WITNESS=1: two managers and a witness
+	@$(BIN)/understudy-test demo $(if $(WITNESS),--witness)
 
-bench: rigs ## outages and overheads, as a table and as JSON
-	@$(BIN)/understudy-test bench
+bench: rigs ## outages and overheads, as a table and as JSON; WITNESS=1: the outages of two managers and a witness
+	@$(BIN)/understudy-test bench $(if $(WITNESS),--witness)
 
 bench-rejoin: rigs ## how a crashed node comes back to a database of 1 GB and of 10 GB; needs 52 GB of disk
 	@$(BIN)/understudy-test bench --only rejoin-1gb,rejoin-10gb

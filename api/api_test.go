@@ -41,6 +41,9 @@ func issueNodeCerts(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
 	if name == "n4" {
 		kind = cluster.Runner
 	}
+	if name == "w" {
+		kind = cluster.Witness
+	}
 	cert, err := ca.Sign(csr, name, ip, kind)
 	check(t, err)
 	text, err := ca.CA()

@@ -54,7 +54,7 @@ func (b Backend) certificates(mux *http.ServeMux) {
 	}))
 	mux.Handle("POST /api/v1/certificates/renew", b.members(func(w http.ResponseWriter, r *http.Request) {
 		if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager && caller.Name != b.Node.Report(r.Context()).Node {
-			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "a runner can renew only its own certificate; run the command on a manager"))
+			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "a %s can renew only its own certificate; run the command on a manager", caller.Kind))
 			return
 		}
 		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return b.Certificates.Renew(ctx) })
@@ -65,7 +65,9 @@ func (b Backend) certificates(mux *http.ServeMux) {
 		})
 	}))
 	mux.Handle("POST /api/v1/certificates/sign", b.members(func(w http.ResponseWriter, r *http.Request) {
-		member := b.View().Nodes[b.Caller(r.TLS).Name]
+		// The kind comes from the certificate, because a witness can change its record at any moment.
+		member := b.Caller(r.TLS)
+		member.Address = b.View().Nodes[member.Name].Address
 		answer(w, r, func(ctx context.Context, in SignRequest) (any, error) {
 			cert, err := b.Certificates.Sign(member, in.CSR)
 			return SignReply{cert}, err

@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -25,16 +26,17 @@ func NewClient(conf *tls.Config) *Client {
 	return newClient(&http.Transport{TLSClientConfig: conf})
 }
 
-// NewMemberClient returns a long-lived client. It calls conf with the server's IP address for each
-// new connection. The server must have the member's key. The client connects from own, this node's
-// address, because a Server reserves capacity for members' addresses.
+// NewMemberClient returns a long-lived client. It calls conf for each new connection, with the
+// server's IP address, or a witness's name. The server must have the member's key. The client
+// connects from own, this node's address, because a Server reserves capacity for members.
 func NewMemberClient(own string, conf func(host string) *tls.Config) *Client {
 	return newClient(&http.Transport{DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
-		host, _, err := net.SplitHostPort(address)
+		host, port, err := net.SplitHostPort(address)
 		if err != nil {
 			return nil, err
 		}
-		raw, err := dialerFor(own, host).DialContext(ctx, network, address)
+		ip := expected(ctx).Address
+		raw, err := dialerFor(own, ip).DialContext(ctx, network, net.JoinHostPort(ip, port))
 		if err != nil {
 			return nil, err
 		}
@@ -172,8 +174,21 @@ func (c *Client) Clock(ctx context.Context, address string) (shows time.Time, to
 
 func (c *Client) call(ctx context.Context, method string, n cluster.Node, path string, in, out any) error {
 	host := hostPort(n.Address, n.Ports.API)
-	return c.do(expect(ctx, n), method, "https://"+host+"/api/v1/"+path, n.Name+" ("+host+")", in, out)
+	who := n.Name + " (" + host + ")"
+	if n.Kind == cluster.Witness {
+		if !slices.Contains(witnessPaths, path) {
+			return fmt.Errorf("%s is a witness, which has no database and no files", n.Name)
+		}
+		// Its certificate has no address. Its connections are pooled under its name, so a request
+		// for a manager never uses one of them.
+		host = hostPort(n.Name, n.Ports.API)
+	}
+	return c.do(expect(ctx, n), method, "https://"+host+"/api/v1/"+path, who, in, out)
 }
+
+// witnessPaths are the only requests that go to a witness. No other data is sent to it or taken
+// from it.
+var witnessPaths = []string{"ping", "node", "minority-vote", "certificates", "certificates/renew", "certificates/trust", "gossip-key"}
 
 // do sends in as JSON and decodes the response into out. A status other than 2xx becomes an *Error.
 func (c *Client) do(ctx context.Context, method, url, who string, in, out any) error {

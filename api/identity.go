@@ -43,12 +43,17 @@ type expectedKey struct{}
 
 // expect makes a member client accept only the key of n on new connections.
 func expect(ctx context.Context, n cluster.Node) context.Context {
-	return context.WithValue(ctx, expectedKey{}, n.Key)
+	return context.WithValue(ctx, expectedKey{}, n)
+}
+
+func expected(ctx context.Context) cluster.Node {
+	n, _ := ctx.Value(expectedKey{}).(cluster.Node)
+	return n
 }
 
 // checkKey refuses a server that has a valid certificate, but not the key of the expected member.
 func checkKey(ctx context.Context, c tls.ConnectionState) error {
-	if ctx.Value(expectedKey{}) != cluster.KeyID(c.PeerCertificates[0].RawSubjectPublicKeyInfo) {
+	if expected(ctx).Key != cluster.KeyID(c.PeerCertificates[0].RawSubjectPublicKeyInfo) {
 		return errors.New("the server does not have the key that is registered for this member")
 	}
 	return nil

@@ -200,11 +200,11 @@ func (b Backend) members(next http.HandlerFunc) http.Handler {
 	})
 }
 
-// managers is like members, but refuses runners.
+// managers is like members, but refuses runners and witnesses.
 func (b Backend) managers(next http.HandlerFunc) http.Handler {
 	return b.members(func(w http.ResponseWriter, r *http.Request) {
 		if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager {
-			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is a runner; only a manager may do this", caller.Name))
+			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is a %s; only a manager may do this", caller.Name, caller.Kind))
 			return
 		}
 		next(w, r)

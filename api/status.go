@@ -77,7 +77,7 @@ func StatusHandler(n Node, o StatusOptions) http.Handler {
 
 // serves reports whether a node is working in one of the roles of its kind.
 func serves(r cluster.Report) bool {
-	return r.Mode != cluster.Closed || r.Role() != cluster.RoleNone
+	return r.Mode != cluster.Closed || r.Role() != cluster.RoleNone || r.State == cluster.WitnessState
 }
 
 func serveStatus(w http.ResponseWriter, r *http.Request, n Node) {
@@ -105,8 +105,8 @@ func statusOf(r cluster.Report) Status {
 	switch {
 	case r.Mode != cluster.Closed:
 		s.Status = "active"
-	case r.State == cluster.RunnerState:
-		s.Status = "runner"
+	case r.State == cluster.RunnerState, r.State == cluster.WitnessState:
+		s.Status = string(r.State)
 	}
 	if s.Mode == cluster.Closed {
 		s.Mode = cluster.MajorityMode

@@ -47,7 +47,7 @@ func Errorf(status int, code, format string, args ...any) *Error {
 
 // Status is the body of /status.
 type Status struct {
-	Status   string         `json:"status"` // active, standby or runner
+	Status   string         `json:"status"` // active, standby, runner or witness
 	Node     string         `json:"node"`
 	Cluster  string         `json:"cluster"`
 	Role     cluster.State  `json:"role"`

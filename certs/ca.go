@@ -36,8 +36,8 @@ const (
 var (
 	// ErrWrongPin means that the CA does not match the pin in the join token.
 	ErrWrongPin = errors.New("the cluster's CA does not match the token")
-	// ErrNotManager means that a joining host reached a runner.
-	ErrNotManager = errors.New("this member is a runner and cannot admit nodes; give the address of a manager")
+	// ErrNotManager means that a joining host reached a runner or a witness.
+	ErrNotManager = errors.New("this member is not a manager and cannot admit nodes; give the address of a manager")
 	// ErrWrongAddress means that a joining host reached a different member than it dialed.
 	ErrWrongAddress = errors.New("another member of the cluster answered")
 	// ErrNoCA means that this node has no CA key, so it cannot sign.
@@ -209,6 +209,9 @@ func parseCSR(csrPEM []byte) (*x509.CertificateRequest, error) {
 // Sign returns a certificate, as PEM, for the node name at ip. The CSR must ask for exactly that
 // name and address; Sign decides everything else. A runner's certificate has OU=runner and lacks
 // the name of Consul's servers. The error wraps ErrBadRequest, or ErrNoCA without the CA key.
+//
+// A witness's certificate has OU=witness and lacks the address. Members and PostgreSQL verify a
+// server by its address, so a witness cannot pass for a manager, whatever it writes into Consul.
 func (d Dir) Sign(csrPEM []byte, name, ip string, kind cluster.Kind) ([]byte, error) {
 	return d.sign(csrPEM, name, ip, kind, time.Now())
 }
@@ -230,13 +233,19 @@ func (d Dir) sign(csrPEM []byte, name, ip string, kind cluster.Kind, now time.Ti
 		return nil, err
 	}
 	subject, hosts := pkix.Name{CommonName: name}, []string{name, "localhost"}
-	if kind == cluster.Manager {
+	if kind.Votes() {
 		hosts = append(hosts, consulServer)
-	} else {
+	}
+	if kind != cluster.Manager {
 		subject.OrganizationalUnit = []string{string(kind)}
+	}
+	if kind == cluster.Witness {
+		addr = loopback
 	}
 	return issue(ca, caKey, leaf{subject, hosts, addr, csr.PublicKey}, now)
 }
+
+var loopback = net.IPv4(127, 0, 0, 1)
 
 // leaf holds the subject, names and key of a certificate to issue.
 type leaf struct {
@@ -257,7 +266,7 @@ func issue(ca *x509.Certificate, caKey crypto.Signer, l leaf, now time.Time) ([]
 		end = ca.NotAfter
 	}
 	ips := []net.IP{l.addr}
-	if loopback := net.IPv4(127, 0, 0, 1); !l.addr.Equal(loopback) {
+	if !l.addr.Equal(loopback) {
 		ips = append(ips, loopback)
 	}
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{

@@ -86,7 +86,7 @@ func (d Dir) Pair() (tls.Certificate, error) {
 	case errors.Is(err, fs.ErrPermission):
 		return cert, fmt.Errorf("load certificate of this node: %w", withPermissionHint(err, d.KeyFile()))
 	case err != nil:
-		return cert, fmt.Errorf("load certificate of this node, %s with %s: %w; on a manager 'sudo understudy certs rotate --offline' makes a new one; a runner must be removed and join again",
+		return cert, fmt.Errorf("load certificate of this node, %s with %s: %w; on a manager 'sudo understudy certs rotate --offline' makes a new one; any other node must be removed and join again",
 			d.CertFile(), d.KeyFile(), err)
 	}
 	return cert, nil
@@ -107,9 +107,9 @@ func (d Dir) corruptError(file string, err error) error {
 	case d.CAKeyFile(), d.NextCAKeyFile():
 		remedy = "copy it from another manager"
 	case d.CertFile():
-		remedy = "on a manager 'sudo understudy certs rotate --offline' makes a new one; a runner must be removed and join again"
+		remedy = "on a manager 'sudo understudy certs rotate --offline' makes a new one; any other node must be removed and join again"
 	case d.KeyFile():
-		remedy = "on a manager delete it, and 'sudo understudy certs rotate --offline' makes a new one; a runner must be removed and join again"
+		remedy = "on a manager delete it, and 'sudo understudy certs rotate --offline' makes a new one; any other node must be removed and join again"
 	}
 	return fmt.Errorf("%s: %w; %s", file, err, remedy)
 }

@@ -109,7 +109,7 @@ func ClockTLS(pin, address string) *tls.Config {
 // checkManagerAt accepts a verified certificate only if it belongs to the manager at address.
 func checkManagerAt(verified *x509.Certificate, address string) error {
 	n := Peer(&tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{verified}}})
-	if !net.ParseIP(n.Address).Equal(net.ParseIP(address)) {
+	if n.Kind != cluster.Witness && !net.ParseIP(n.Address).Equal(net.ParseIP(address)) {
 		return fmt.Errorf("%w: %s, whose address is %s, not %s. The token was not sent. Give a manager's address as "+
 			"'understudy cluster nodes list' shows it", ErrWrongAddress, n.Name, n.Address, address)
 	}
@@ -145,7 +145,7 @@ func pinned(pin, address string, at func(shown *x509.Certificate) time.Time) *tl
 }
 
 // Peer returns the name, address, kind and key ID from the peer's verified certificate. They are
-// empty unless the certificate is a node's.
+// empty unless the certificate is a node's. A witness's certificate has no address.
 func Peer(c *tls.ConnectionState) cluster.Node {
 	if c == nil || len(c.VerifiedChains) == 0 || len(c.VerifiedChains[0]) == 0 {
 		return cluster.Node{}
@@ -155,7 +155,11 @@ func Peer(c *tls.ConnectionState) cluster.Node {
 		return cluster.Node{}
 	}
 	n := cluster.Node{Name: cert.Subject.CommonName, Kind: cluster.Manager, Key: cluster.KeyID(cert.RawSubjectPublicKeyInfo)}
-	if len(cert.Subject.OrganizationalUnit) > 0 {
+	switch units := cert.Subject.OrganizationalUnit; {
+	case slices.Contains(units, string(cluster.Witness)):
+		n.Kind = cluster.Witness
+		return n
+	case len(units) > 0:
 		n.Kind = cluster.Runner
 	}
 	if len(cert.IPAddresses) > 0 {

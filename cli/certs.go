@@ -125,7 +125,7 @@ func warnOfCertificate(w io.Writer, h *node.Host, now time.Time) {
 	case now.Before(own.NotBefore):
 		fmt.Fprintf(w, "The certificate of %s is not valid before %s UTC. Check the clock of this host.\n", name, own.NotBefore.UTC().Format(time.DateTime))
 	case now.Before(own.NotAfter):
-	case h.Record.Node.Kind == cluster.Runner:
+	case h.Record.Node.Kind != cluster.Manager:
 		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'understudy cluster nodes remove %s' on a manager, then join this host again.\n",
 			name, own.NotAfter.Format(time.DateOnly), name)
 	default:
@@ -230,8 +230,8 @@ func renewOffline(ctx context.Context, c *urfave.Context) error {
 	switch {
 	case !h.Record.Member, h.Record.Removed:
 		return node.ErrNotMember
-	case h.Record.Node.Kind == cluster.Runner:
-		return fmt.Errorf("%s is a runner and does not hold the CA's key; remove it, then join it again", h.Record.Node.Name)
+	case h.Record.Node.Kind != cluster.Manager:
+		return fmt.Errorf("%s is a %s and does not hold the CA's key; remove it, then join it again", h.Record.Node.Name, h.Record.Node.Kind)
 	}
 	pg, err := h.Postgres()
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
@@ -70,18 +71,20 @@ func startCommand() *urfave.Command {
 
 func joinCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "join", Usage: "add this empty host to a cluster, as a standby or a runner", ArgsUsage: "ADDRESS",
-		UsageText: "understudy cluster join [options] --token-file FILE ADDRESS\n\nADDRESS is the IP address of any manager. Run 'understudy cluster token create' there to get a token.\n\n" +
+		Name: "join", Usage: "add this empty host to a cluster, as a standby, a runner or a witness", ArgsUsage: "[ADDRESS]...",
+		UsageText: "understudy cluster join [options] --token-file FILE [ADDRESS]...\n\nRun 'understudy cluster token create' on a manager to get a token.\n" +
+			"ADDRESS is the IP address of any manager. With several, the command takes the first that answers.\nWithout one, it looks for the cluster on the local network.\n\n" +
 			"example: understudy cluster join --cluster-host-ip 10.0.0.2 --cluster-node-name beta --token-file - 10.0.0.1\n" +
-			"         understudy cluster join --cluster-host-ip 10.0.0.4 --kind runner --token-file /root/token 10.0.0.1",
+			"         understudy cluster join --cluster-host-ip 10.0.0.4 --kind runner --token-file /root/token 10.0.0.1 10.0.0.2\n" +
+			"         understudy cluster join --cluster-host-ip 10.0.0.3 --kind witness --token-file -",
 		Flags: append(identityFlags(),
 			&urfave.StringFlag{Name: "token-file", Usage: "read the join token from `FILE`; - is standard input"},
 			&urfave.StringFlag{Name: "token", Usage: "the join `TOKEN`; every user of this host can read command lines, so prefer --token-file", EnvVars: []string{"UNDERSTUDY_TOKEN"}},
-			&urfave.StringFlag{Name: "kind", Usage: "`KIND` of member: manager, or runner, which has no database (default: node.kind of understudy.yaml)"}),
+			&urfave.StringFlag{Name: "kind", Usage: "`KIND` of member: manager; runner, which has no database; or witness, which only votes (default: node.kind of understudy.yaml)"}),
 		Action: func(c *urfave.Context) error {
-			args, err := exactArgs(c, "ADDRESS")
+			args, err := lateflags.Args(c)
 			if err != nil {
-				return err
+				return usagef("%w; see '%s --help'", err, c.Command.HelpName)
 			}
 			token, err := joinToken(c)
 			if err != nil {
@@ -95,7 +98,7 @@ func joinCommand() *urfave.Command {
 			if err != nil {
 				return err
 			}
-			r.Token, r.Contact, r.Kind = token, args[0], cluster.Kind(c.String("kind"))
+			r.Token, r.Contacts = token, args
 			ctx, cancel := withTimeout(c)
 			defer cancel()
 			p := newProgress(c)
@@ -103,8 +106,8 @@ func joinCommand() *urfave.Command {
 				return withNextStep(err, "join", h)
 			}
 			became := "standby"
-			if h.Record.Node.Kind == cluster.Runner {
-				became = "runner"
+			if kind := h.Record.Node.Kind; kind != cluster.Manager {
+				became = string(kind)
 			}
 			fmt.Fprintf(out(c), "%s is a %s of cluster %s.\n", h.Record.Node.Name, became, h.Record.Info.ID)
 			if warning := collationWarning(ctx, h); warning != "" {
@@ -117,7 +120,7 @@ func joinCommand() *urfave.Command {
 
 // collationWarning is empty unless this host may sort text differently from the database's indexes.
 func collationWarning(ctx context.Context, h *node.Host) string {
-	if h.Record.Node.Kind == cluster.Runner {
+	if !h.Record.Node.Kind.HasDatabase() {
 		return ""
 	}
 	pg, err := h.Postgres()
@@ -133,7 +136,7 @@ func collationWarning(ctx context.Context, h *node.Host) string {
 }
 
 func request(c *urfave.Context, o cluster.Options) (*node.Host, membership.Request, error) {
-	r := membership.Request{Name: c.String("cluster-node-name"), Address: c.String("cluster-host-ip"), Options: o}
+	r := membership.Request{Name: c.String("cluster-node-name"), Address: c.String("cluster-host-ip"), Kind: cluster.Kind(c.String("kind")), Options: o}
 	if r.Address != "" {
 		if err := cluster.CheckAddress(r.Address); err != nil {
 			return nil, r, usagef("--cluster-host-ip: %w", err)
@@ -146,6 +149,11 @@ func request(c *urfave.Context, o cluster.Options) (*node.Host, membership.Reque
 	}
 	if os.Getuid() != 0 && c.String("root") == "/" {
 		return nil, r, errors.New("this command changes the host and must be run as root, for instance with sudo")
+	}
+	if r.Kind == cluster.Witness {
+		if err := node.ConfigureWitness(c.String("root")); err != nil {
+			return nil, r, err
+		}
 	}
 	h, err := node.OpenQuiet(c.String("root"))
 	return h, r, err
@@ -200,7 +208,7 @@ func openMember(c *urfave.Context) (*member, error) {
 }
 
 // openManager is openMember for commands that change the cluster's state in Consul. It refuses to
-// run on a runner.
+// run on a runner or a witness.
 func openManager(c *urfave.Context) (*member, error) {
 	m, err := openMember(c)
 	if err != nil || m.host.Record.Node.Kind == cluster.Manager {
@@ -211,7 +219,8 @@ func openManager(c *urfave.Context) (*member, error) {
 	if err != nil {
 		return nil, err
 	}
-	return nil, fmt.Errorf("%s is a runner and may not change the cluster; run the command on a manager: %s", m.host.Record.Node.Name, strings.Join(view.Managers(), ", "))
+	self := m.host.Record.Node
+	return nil, fmt.Errorf("%s is a %s and may not change the cluster; run the command on a manager: %s", self.Name, self.Kind, strings.Join(view.Managers(), ", "))
 }
 
 func (m *member) close() { m.reg.Close() }

@@ -57,8 +57,8 @@ type heldExport struct {
 // lists only this node's exports.
 func (m *member) exports(ctx context.Context) (list []heldExport, silent []string, err error) {
 	self := m.host.Record.Node.Name
-	if m.host.Record.Node.Kind == cluster.Runner {
-		return nil, nil, fmt.Errorf("%s is a runner and may not read exports; run the command on a manager", self)
+	if kind := m.host.Record.Node.Kind; kind != cluster.Manager {
+		return nil, nil, fmt.Errorf("%s is a %s and may not read exports; run the command on a manager", self, kind)
 	}
 	own, err := divergence.List(m.host.Layout.Divergence())
 	if err != nil {
@@ -75,7 +75,7 @@ func (m *member) exports(ctx context.Context) (list []heldExport, silent []strin
 	var mu sync.Mutex
 	var wait sync.WaitGroup
 	for name, n := range view.Nodes {
-		if name == self {
+		if name == self || !n.Kind.HasDatabase() {
 			continue
 		}
 		wait.Go(func() {

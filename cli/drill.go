@@ -26,7 +26,7 @@ func drillCommand() *urfave.Command {
 
 func runDrill(c *urfave.Context, m *member, _ []string) error {
 	if m.host.Record.Node.Kind != cluster.Manager {
-		return fmt.Errorf("%s is a runner and has no access to the database; run the drill on a manager", m.host.Record.Node.Name)
+		return fmt.Errorf("%s is a %s and has no access to the database; run the drill on a manager", m.host.Record.Node.Name, m.host.Record.Node.Kind)
 	}
 	ctx, cancel := withTimeout(c)
 	defer cancel()

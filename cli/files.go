@@ -92,6 +92,9 @@ func showFiles(c *urfave.Context, m *member, _ []string) error {
 	byNode := map[string]filesRow{}
 	var lines [][]string
 	for _, r := range o.rows {
+		if !r.Kind.RunsApplication() {
+			continue
+		}
 		byNode[r.Name] = r.Files
 		lacks := []string{"-", "-", "-"}
 		if lag := r.Files.Lacks; lag != nil {

@@ -49,8 +49,11 @@ type column struct {
 	checks []string
 }
 
-// of reports whether the column applies to a kind of member. A runner has no database.
-func (c column) of(kind cluster.Kind) bool { return kind == cluster.Manager || c.name != "database" }
+// of reports whether the column applies to a kind of member. A runner has no database, and a
+// witness has only Consul.
+func (c column) of(kind cluster.Kind) bool {
+	return c.name == "consul" || kind.RunsApplication() && (kind.HasDatabase() || c.name != "database")
+}
 
 func nodesCommand() *urfave.Command {
 	return &urfave.Command{

@@ -172,6 +172,13 @@ func setOptions(c *urfave.Context) error {
 		return err
 	}
 	defer m.close()
+	view, err := m.view(c.Context)
+	if err != nil {
+		return err
+	}
+	if err := checkCanBeActive(view, o["preferred_primary"]); err != nil {
+		return fmt.Errorf("preferred_primary: %w", err)
+	}
 	changed, err := m.change(c.Context, "", o)
 	if err != nil {
 		return err

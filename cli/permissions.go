@@ -7,7 +7,6 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/statefile"
@@ -51,7 +50,7 @@ func permissionsCommand() *urfave.Command {
 
 func installPermissions(c *urfave.Context, h *node.Host) error {
 	units := append(append([]string{}, h.Config.Services.Always...), h.Config.Services.Leader...)
-	if h.Record.Node.Kind != cluster.Runner {
+	if h.Record.Node.Kind.HasDatabase() {
 		units = append(units, h.Config.Postgres.Unit)
 	}
 	for i, u := range units {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
@@ -100,6 +101,9 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	if _, ok := view.Nodes[target]; !ok {
 		return unknownNode(target)
 	}
+	if err := checkCanBeActive(view, target); err != nil {
+		return err
+	}
 	from, err := active(view)
 	p := newProgress(c)
 	step, name := func() error { return m.handOver(ctx, p, from, target, c.Bool("skip-files")) }, "hand over from "+from.Name+" to "+target
@@ -127,6 +131,14 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	}
 	if p := view.Options("").Get("preferred_primary"); p != "" && p != target && !view.Paused() {
 		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is healthy; see 'understudy cluster options list'\n", p)
+	}
+	return nil
+}
+
+// checkCanBeActive returns an error if name is a member without a database.
+func checkCanBeActive(view cluster.View, name string) error {
+	if kind := view.Nodes[name].Kind; !kind.HasDatabase() {
+		return fmt.Errorf("%s is a %s and cannot be active; choose a manager: %s", name, kind, strings.Join(view.Managers(), ", "))
 	}
 	return nil
 }

@@ -6,7 +6,6 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 )
@@ -35,7 +34,7 @@ func teardownCommand() *urfave.Command {
 			}
 			ctx, cancel := withTimeout(c)
 			defer cancel()
-			name, unit, removed := h.Record.Node.Name, h.Config.Postgres.Unit, h.Record.Removed || h.Record.Node.Kind == cluster.Runner
+			name, unit, removed := h.Record.Node.Name, h.Config.Postgres.Unit, h.Record.Removed || !h.Record.Node.Kind.HasDatabase()
 			left, err := membership.Teardown(ctx, h, c.Bool("force"), newProgress(c).step)
 			for _, dir := range left {
 				fmt.Fprintf(out(c), "kept, because it may be the only copy: %s\n", dir)

@@ -23,11 +23,11 @@ func tokenCommand() *urfave.Command {
 		Name: "token", Usage: "manage join tokens; each admits one host, once",
 		Subcommands: []*urfave.Command{
 			{Name: "create", Usage: "create a token and print it",
-				UsageText: "understudy cluster token create [--ttl 30m] [--node NAME] [--kind KIND] [--json]\n\nexample: understudy cluster token create --node beta\n         understudy cluster token create --kind runner",
+				UsageText: "understudy cluster token create [--ttl 30m] [--node NAME] [--kind KIND] [--json]\n\nexample: understudy cluster token create --node beta\n         understudy cluster token create --kind witness",
 				Flags: []urfave.Flag{jsonFlag(),
 					&urfave.DurationFlag{Name: "ttl", Value: 30 * time.Minute, Usage: "the token expires after this `TIME`"},
 					&urfave.StringFlag{Name: "node", Usage: "admit only the host that joins as `NAME`"},
-					&urfave.StringFlag{Name: "kind", Value: string(cluster.Manager), Usage: "admit only this `KIND` of member: manager or runner"}},
+					&urfave.StringFlag{Name: "kind", Value: string(cluster.Manager), Usage: "admit only this `KIND` of member: manager, runner or witness"}},
 				Action: createToken},
 			{Name: "list", Usage: "list the tokens, without their secrets", Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listTokens),
 				UsageText: "understudy cluster token list [--json]\n\nexample: understudy cluster token list"},
@@ -47,8 +47,8 @@ func createToken(c *urfave.Context) error {
 		}
 	}
 	kind := cluster.Kind(c.String("kind"))
-	if kind != cluster.Manager && kind != cluster.Runner {
-		return usagef("--kind %q is neither manager nor runner", kind)
+	if err := kind.Check(); err != nil {
+		return usagef("--kind: %w", err)
 	}
 	if c.Duration("ttl") <= 0 {
 		return usagef("--ttl must be positive")
@@ -70,6 +70,9 @@ func createToken(c *urfave.Context) error {
 	now := time.Now().UTC()
 	t := registry.Token{ID: id, SecretHash: certs.HashSecret(secret), Node: c.String("node"), Kind: kind,
 		Created: now, Expires: now.Add(c.Duration("ttl"))}
+	if t.Seal, err = membership.Seal(m.host.Certs, id, secret, kind); err != nil {
+		return err
+	}
 	admission, err := membership.AdmissionSecret(m.host.Certs, id, secret)
 	if err != nil {
 		return err
@@ -100,8 +103,8 @@ func joinHint(t registry.Token, manager string) string {
 	if t.Node != "" {
 		hint += " --cluster-node-name " + t.Node
 	}
-	if t.Kind == cluster.Runner {
-		hint += " --kind runner"
+	if !t.Kind.HasDatabase() {
+		hint += " --kind " + string(t.Kind)
 	}
 	return hint + " --token-file - " + manager
 }

@@ -59,7 +59,7 @@ func waitNodes(c *urfave.Context) error {
 		if err := m.waitForCatchUp(ctx, view, from, names); err != nil {
 			return err
 		}
-		others := slices.DeleteFunc(names, func(name string) bool { return name == from.Name })
+		others := slices.DeleteFunc(names, func(name string) bool { return name == from.Name || view.Nodes[name].Kind == cluster.Witness })
 		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: len(others), Nodes: others, Full: true})
 	})
 }
@@ -111,7 +111,7 @@ func lacks(kind cluster.Kind, r cluster.Report, upTo wal.LSN) string {
 		return fmt.Sprintf("is %s, and does not stream: %s", r.State, r.Reason)
 	case kind == cluster.Manager && r.Position.LSN < upTo:
 		return fmt.Sprintf("is %d bytes behind", upTo-r.Position.LSN)
-	case !r.Files.KeepsUp():
+	case kind != cluster.Witness && !r.Files.KeepsUp():
 		return "does not have every file"
 	}
 	return ""

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -24,6 +25,9 @@ func (k Kind) Check() error {
 	return nil
 }
 
+// HasDatabase reports whether the member runs PostgreSQL.
+func (k Kind) HasDatabase() bool { return k != Runner && k != Witness }
+
 // Votes reports whether the member runs a Consul server, and so counts towards a majority.
 func (k Kind) Votes() bool { return k == Manager || k == Witness }
 
@@ -35,6 +39,23 @@ func (v View) Managers() []string { return v.members(func(k Kind) bool { return 
 
 // Voters returns the sorted names of the managers and witnesses.
 func (v View) Voters() []string { return v.members(Kind.Votes) }
+
+// Witnesses returns the sorted names of the witnesses.
+func (v View) Witnesses() []string { return v.members(func(k Kind) bool { return k == Witness }) }
+
+// CheckMembers returns an error if a record is one that no admission would have written. Names and
+// addresses go into PostgreSQL's configuration, and a witness that was taken over can forge them.
+func (v View) CheckMembers() error {
+	for name, n := range v.Nodes {
+		if n.Name != name {
+			return fmt.Errorf("the record of the member %q has the name %q", name, n.Name)
+		}
+		if err := cmp.Or(CheckName(name), CheckAddress(n.Address), n.Kind.Check()); err != nil {
+			return fmt.Errorf("the record of the member %q is invalid: %w", name, err)
+		}
+	}
+	return nil
+}
 
 func (v View) members(is func(Kind) bool) []string {
 	names := slices.Sorted(maps.Keys(v.Nodes))

@@ -220,7 +220,7 @@ func (v View) Options(node string) Options {
 // Active returns the node that holds the lock and is open to clients, and whether there is one.
 func (v View) Active() (Node, bool) {
 	n, ok := v.Nodes[v.Leader.Node]
-	return n, ok && v.Leader.Held && v.Leader.Ready
+	return n, ok && n.Kind.HasDatabase() && v.Leader.Held && v.Leader.Ready
 }
 
 // CheckNotOlder returns an error if v is older than a view that was seen before. Consul was then

@@ -15,8 +15,8 @@ var (
 	ErrNotRunning = errors.New("postgresql is not running")
 	// ErrNotDiverged means that there was nothing to rewind. The data directory is unchanged.
 	ErrNotDiverged = errors.New("there is nothing to rewind")
-	// ErrNoDatabase is a runner's answer to any request that needs a database.
-	ErrNoDatabase = errors.New("this node is a runner and has no database")
+	// ErrNoDatabase is the answer of a runner or a witness to any request that needs a database.
+	ErrNoDatabase = errors.New("this node has no database")
 )
 
 // Database is the observed state of PostgreSQL on one node.

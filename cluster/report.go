@@ -12,9 +12,9 @@ type Verdict string
 // The verdicts. A stale verdict counts as unknown.
 const (
 	VerdictUnknown Verdict = ""
-	Majority       Verdict = "majority"  // Consul has a leader, or most managers answer directly
+	Majority       Verdict = "majority"  // Consul has a leader, or most voters answer directly
 	Undecided      Verdict = "undecided" // too early to decide
-	Minority       Verdict = "minority"  // cut off from most managers for minority_after
+	Minority       Verdict = "minority"  // cut off from most voters for minority_after
 	Isolated       Verdict = "isolated"  // cut off, and no gateway or ping target answers
 )
 
@@ -25,8 +25,8 @@ func (v Verdict) IsCutOff() bool { return v == Minority || v == Isolated }
 type VerdictReport struct {
 	Verdict Verdict   `json:"verdict"`
 	Reason  string    `json:"reason"`
-	Reached []string  `json:"reached"` // managers that answered directly, sorted, this node included
-	Missing []string  `json:"missing"` // managers that did not
+	Reached []string  `json:"reached"` // voters that answered directly, sorted, this node included
+	Missing []string  `json:"missing"` // voters that did not
 	At      time.Time `json:"at"`
 }
 

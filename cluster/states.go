@@ -20,12 +20,13 @@ const (
 	Rejoining      State = "rejoining"   // rewinds or clones its data directory
 	Failed         State = "failed"      // needs an operator
 	RunnerState    State = "runner"      // has units and files, but no database
+	WitnessState   State = "witness"     // only votes in Consul
 	Leaving        State = "leaving"     // removed from the cluster
 )
 
 // States returns all states.
 func States() []State {
-	return []State{Joining, Standby, Promoting, Active, Maintenance, Fenced, ActiveMinority, Rejoining, Failed, RunnerState, Leaving}
+	return []State{Joining, Standby, Promoting, Active, Maintenance, Fenced, ActiveMinority, Rejoining, Failed, RunnerState, WitnessState, Leaving}
 }
 
 // Action is one step for handler-runner to take. Every action is idempotent. The next observation
@@ -160,8 +161,9 @@ func (o Observation) needsRebuild() bool {
 	return o.Primary != Yes && o.hasActivePeer() && o.MinorityUndecided != Yes && (o.Diverged == Yes || o.LacksWAL == Yes || o.Complete == No)
 }
 
-// isRunner reports whether the node is a member without a database.
-func (o Observation) isRunner() bool { return o.View.Nodes[o.Self].Kind == Runner }
+func (o Observation) kind() Kind      { return o.View.Nodes[o.Self].Kind }
+func (o Observation) isRunner() bool  { return o.kind() == Runner }
+func (o Observation) isWitness() bool { return o.kind() == Witness }
 
 // leftToOperator reports whether PostgreSQL must be left alone even if something is wrong with it.
 // That is so while the cluster is paused and no other node is known to be elected.
@@ -222,6 +224,8 @@ func transitions() []Transition {
 			"PostgreSQL accepts writes although this node is not active"},
 		{Joining, RunnerState, ifMember(Observation.isRunner), nil,
 			"a runner, which has no database"},
+		{Joining, WitnessState, ifMember(Observation.isWitness), nil,
+			"a witness, which only votes"},
 		{Standby, Promoting, func(o Observation) bool { return o.newlyElected() && o.runsAsStandby() && o.LockFree() }, []Action{Promote},
 			"elected as the next active node"},
 		{Standby, Rejoining, ifMember(func(o Observation) bool { return o.needsRebuild() && !o.Paused }), []Action{Rejoin},
@@ -274,7 +278,7 @@ func transitions() []Transition {
 			rows = append(rows, Transition{s, Leaving, wants(WantRemoved), []Action{StopAllUnits, Fence, Release, LeaveConsul},
 				"removed from the cluster"})
 		}
-		if s != Leaving && s != Failed && s != RunnerState {
+		if s != Leaving && s != Failed && s != RunnerState && s != WitnessState {
 			rows = append(rows, Transition{s, Failed, wants(WantStopped), []Action{StopLeaderUnits, Fence, Release},
 				"the database belongs to another cluster"})
 		}
@@ -283,7 +287,9 @@ func transitions() []Transition {
 		return o.DesiredRole() != WantRemoved && o.Primary != Yes && o.View.Nodes[o.Self].Name != ""
 	}
 	return append(rows,
-		Transition{Leaving, Fenced, func(o Observation) bool { return readmitted(o) && !o.isRunner() }, nil,
+		Transition{Leaving, Fenced, func(o Observation) bool { return readmitted(o) && o.kind().HasDatabase() }, nil,
+			"a member again"},
+		Transition{Leaving, WitnessState, func(o Observation) bool { return readmitted(o) && o.isWitness() }, nil,
 			"a member again"},
 		Transition{Leaving, RunnerState, func(o Observation) bool { return readmitted(o) && o.isRunner() }, nil,
 			"a member again"})
@@ -373,6 +379,8 @@ func steadyState(o Observation) ([]Action, string) {
 		return nil, "waiting for the operator"
 	case o.State == RunnerState:
 		return []Action{StopLeaderUnits, StartAlwaysUnits}, "a runner"
+	case o.State == WitnessState:
+		return nil, "a witness"
 	case o.State == Rejoining && o.hasActivePeer():
 		return []Action{StopLeaderUnits, Rejoin}, "the data directory is being rewound or cloned"
 	case o.State == Rejoining:

@@ -11,7 +11,7 @@ import (
 func observations(yield func(Observation)) {
 	tris := []Tri{Unknown, No, Yes}
 	for _, state := range States() {
-		if state == RunnerState {
+		if state == RunnerState || state == WitnessState {
 			continue // a manager is never in this state
 		}
 		for _, elected := range []Assignment{{}, {Node: "a", Epoch: 5}, {Node: "b", Epoch: 5}} {
@@ -64,9 +64,14 @@ func partitions(o Observation, yield func(Observation)) {
 	}
 }
 
-// runners calls yield with every observation of a runner in a cluster of three managers.
+// runners calls yield with every observation of a runner or a witness beside three managers.
 func runners(yield func(Observation)) {
-	for _, state := range []State{Joining, RunnerState, Leaving} {
+	withoutDatabase(Runner, yield)
+	withoutDatabase(Witness, yield)
+}
+
+func withoutDatabase(kind Kind, yield func(Observation)) {
+	for _, state := range []State{Joining, State(kind), Leaving} {
 		for _, elected := range []Assignment{{}, {Node: "b", Epoch: 5}, {Node: "r", Epoch: 5}} {
 			for _, leader := range leaders() {
 				for _, fresh := range []Tri{No, Yes} {
@@ -76,7 +81,7 @@ func runners(yield func(Observation)) {
 							o.View.Elected, o.View.Leader = elected, leader
 							switch member {
 							case "yes":
-								o.View.Nodes["r"] = Node{Name: "r", Kind: Runner}
+								o.View.Nodes["r"] = Node{Name: "r", Kind: kind}
 							case "removed":
 								o.View.Removed["r"] = Tombstone{Node: "r"}
 							}
@@ -186,17 +191,18 @@ func TestDecisionsAreSafe(t *testing.T) {
 	})
 }
 
-// A runner ends in the state runner or leaving, and never touches a database or the lock.
+// A runner or a witness ends in the state of its kind or leaving, and never touches a database or
+// the lock, even if it is elected.
 func TestRunnerOnlyRunsUnits(t *testing.T) {
 	runners(func(o Observation) {
 		first := Decide(o)
-		member := o.View.Nodes["r"].Kind == Runner
+		n, member := o.View.Nodes["r"]
 		want := o.State
 		switch _, removed := o.View.Removed["r"]; {
 		case removed:
 			want = Leaving
 		case member:
-			want = RunnerState
+			want = State(n.Kind)
 		}
 		if first.To != want {
 			t.Fatalf("goes to %s, not %s: %+v", first.To, want, o)
@@ -225,7 +231,7 @@ func TestRunnerOnlyRunsUnits(t *testing.T) {
 // pg_auto_failover's issues 1025 and 1168.
 func TestEveryGoalIsReached(t *testing.T) {
 	for _, from := range States() {
-		if from == RunnerState {
+		if from == RunnerState || from == WitnessState {
 			continue // see TestRunnerOnlyRunsUnits
 		}
 		for _, goal := range []State{Active, ActiveMinority, Standby, Leaving} {

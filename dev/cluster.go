@@ -41,12 +41,20 @@ type Node struct {
 	Member  bool         `json:"member"`         // cluster start or join has succeeded
 }
 
-func (n Node) runner() bool { return n.Kind == cluster.Runner }
+// count returns how many nodes are of a kind.
+func (c *Cluster) count(kind cluster.Kind) (count int) {
+	for _, n := range c.Nodes {
+		if n.Kind == kind {
+			count++
+		}
+	}
+	return count
+}
 
 // managers returns the addresses of the nodes that have a database.
 func (c *Cluster) managers() (addresses []string) {
 	for _, n := range c.Nodes {
-		if !n.runner() {
+		if n.Kind.HasDatabase() {
 			addresses = append(addresses, n.Address)
 		}
 	}
@@ -145,19 +153,24 @@ func (n Node) process() (procs.Process, bool) {
 
 func recordFile(l config.Layout) string { return filepath.Join(l.Run, "init.json") }
 
-// newNodes returns the managers and then the runners, with consecutive addresses.
-func newNodes(dir string, managers, runners int, first string) ([]Node, error) {
+// newNodes returns the managers, the runners and the witness, with consecutive addresses.
+func newNodes(dir string, managers, runners int, witness bool, first string) ([]Node, error) {
 	address, err := netip.ParseAddr(first)
 	if err != nil || !address.Is4() || !address.IsLoopback() {
 		return nil, fmt.Errorf("%w: first address %q is not an IPv4 address of 127.0.0.0/8", ErrUsage, first)
 	}
 	nodes := make([]Node, managers+runners)
+	if witness {
+		nodes = append(nodes, Node{})
+	}
 	for i := range nodes {
 		if !address.IsLoopback() {
 			return nil, fmt.Errorf("%w: %d nodes starting at %s do not fit into 127.0.0.0/8", ErrUsage, len(nodes), first)
 		}
 		n := Node{Name: "node" + strconv.Itoa(i+1), Kind: cluster.Manager, Address: address.String()}
-		if i >= managers {
+		if i == managers+runners {
+			n.Name, n.Kind = "witness", cluster.Witness
+		} else if i >= managers {
 			n.Name, n.Kind = "runner"+strconv.Itoa(i-managers+1), cluster.Runner
 		}
 		n.Root = filepath.Join(dir, n.Name)

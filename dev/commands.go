@@ -96,8 +96,9 @@ func upCommand() *cli.Command {
 			example("understudy dev up --nodes 3 --detach --options sync_mode=strict"),
 		Flags: []cli.Flag{
 			dirFlag(), jsonFlag(),
-			&cli.IntFlag{Name: "nodes", Usage: "number of managers (nodes that can become active)", Value: 3},
+			&cli.IntFlag{Name: "nodes", Usage: "number of managers (nodes that can become active)", DefaultText: "3, or 2 with --witness"},
 			&cli.IntFlag{Name: "runners", Usage: "number of runners (additional nodes without a database)"},
+			&cli.BoolFlag{Name: "witness", Usage: "add a witness (a node that only votes)"},
 			&cli.BoolFlag{Name: "detach", Usage: "return when the cluster is up"},
 			&cli.StringSliceFlag{Name: "options", Usage: "options of the cluster, as for 'cluster start'"},
 			&cli.StringFlag{Name: "first-address", Usage: "address of the first node; the others follow it", Value: DefaultFirstAddress},
@@ -111,7 +112,7 @@ func up(c *cli.Context) error {
 	ctx, cancel := signal.NotifyContext(c.Context, os.Interrupt, syscall.SIGTERM)
 	defer cancel()
 	made, err := Up(ctx, UpOptions{
-		Dir: c.String("dir"), Nodes: c.Int("nodes"), Runners: c.Int("runners"), FirstAddress: c.String("first-address"),
+		Dir: c.String("dir"), Nodes: c.Int("nodes"), Runners: c.Int("runners"), Witness: c.Bool("witness"), FirstAddress: c.String("first-address"),
 		Options: c.StringSlice("options"), Bin: c.String("bin"), Progress: c.App.ErrWriter,
 	})
 	detach := c.Bool("detach")

@@ -13,7 +13,7 @@ import (
 // talkers are two nodes that send to each other continuously.
 func talkers(t *testing.T, first string) *Cluster {
 	t.Helper()
-	peers, err := newNodes("", 2, 0, first)
+	peers, err := newNodes("", 2, 0, false, first)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -83,7 +83,10 @@ func (n Node) describe(ctx context.Context) (NodeInfo, error) {
 		StatusURL: at("http", conf.StatusPort()) + "/status", APIURL: at("https", conf.APIPort()),
 		ConsulURL: at("https", PortConsul), NotesURL: at("http", PortNotes),
 	}
-	if !n.runner() {
+	if n.Kind == cluster.Witness {
+		info.NotesURL = ""
+	}
+	if n.Kind.HasDatabase() {
 		info.Postgres = PostgresInfo{DSN: dsn(n.Address), Port: conf.Postgres.Port, DataDir: conf.Postgres.DataDir}
 	}
 	for _, f := range conf.Files {

@@ -25,7 +25,7 @@ import (
 const longestRoot = 60
 
 // Install creates below n.Root what the packages create on a host: folders, an empty PostgreSQL
-// with Debian's layout, understudy.yaml, the units and the example application. A runner gets no
+// with Debian's layout, understudy.yaml, the units and the example application. Only a manager gets
 // PostgreSQL.
 //
 // Install starts nothing, but enables PostgreSQL, as on a host. It is idempotent.
@@ -65,7 +65,7 @@ func (c *Cluster) install(ctx context.Context, n Node) error {
 			return err
 		}
 	}
-	if err := c.writeConfig(n, major); err != nil || n.runner() {
+	if err := c.writeConfig(n, major); err != nil || !n.Kind.HasDatabase() {
 		return err
 	}
 	if err := c.createPostgres(ctx, n, major, postgres); err != nil {
@@ -103,8 +103,8 @@ func (c *Cluster) writeConfig(n Node, major int) error {
 	}
 	conf := config.Defaults()
 	conf.Services = config.Services{Manager: "exec", Always: []string{notesWeb}}
-	if n.runner() {
-		conf.Node.Kind = cluster.Runner
+	if !n.Kind.HasDatabase() {
+		conf.Node.Kind = n.Kind
 	} else {
 		data, etc := postgresDirs("/", major)
 		conf.Postgres = config.Postgres{
@@ -114,6 +114,9 @@ func (c *Cluster) writeConfig(n Node, major int) error {
 		conf.Services.Leader = []string{notesWorker}
 	}
 	conf.Files = []config.Folder{{Path: NotesFiles}}
+	if n.Kind == cluster.Witness {
+		conf = conf.ForWitness()
+	}
 	text, err := yaml.Marshal(conf)
 	if err != nil {
 		return fmt.Errorf("write configuration: %w", err)

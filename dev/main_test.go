@@ -102,7 +102,7 @@ func eventually(t *testing.T, what string, holds func() bool) {
 func bare(t *testing.T, first string, nodes int, unit string, spec func(n Node) procs.Spec) *Cluster {
 	t.Helper()
 	dir := tempDir(t)
-	list, err := newNodes(dir, nodes, 0, first)
+	list, err := newNodes(dir, nodes, 0, false, first)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -23,7 +23,7 @@ func installed(t *testing.T, first string, nodes int) *Cluster {
 	if err != nil {
 		t.Fatal(err)
 	}
-	list, err := newNodes(dir, nodes, 0, first)
+	list, err := newNodes(dir, nodes, 0, false, first)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/node/config"
 )
@@ -35,6 +36,9 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 		s.Command, s.IfExists, s.RestartAlways = []string{filepath.Join(c.Bin, name), "--root", n.Root}, l.Config, true
 		units[unitOf(name)] = s
 	}
+	if n.Kind == cluster.Witness {
+		return units
+	}
 	notes := filepath.Join(c.Bin, "notes")
 	env := map[string]string{
 		"NOTES_LISTEN":     n.Address + ":" + strconv.Itoa(PortNotes),
@@ -42,7 +46,7 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 		"NOTES_FILES":      filepath.Join(n.Root, NotesFiles),
 		"NOTES_FILES_WAIT": "http://" + n.Address + ":" + strconv.Itoa(config.Defaults().StatusPort()) + "/files/wait",
 	}
-	if n.runner() {
+	if n.Kind == cluster.Runner {
 		// A runner reads from a standby, because files written on a runner are not replicated.
 		env["NOTES_DATABASE"] = dsn(c.managers()...) + "?target_session_attrs=standby"
 	} else {

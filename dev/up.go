@@ -16,13 +16,16 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // UpOptions configure Up.
 type UpOptions struct {
 	Dir          string   // empty: DefaultDir
-	Nodes        int      // number of managers; 0: 3
+	Nodes        int      // number of managers; 0: 3, or 2 with a witness
 	Runners      int      // number of runners
+	Witness      bool     // add a witness
 	FirstAddress string   // empty: 127.0.0.11; the others follow it
 	Options      []string // passed to cluster start, one --options each
 	Bin          string   // folder of our binaries; empty: this executable's folder
@@ -103,6 +106,9 @@ func plan(opts UpOptions) (*Cluster, error) {
 	}
 	if opts.Nodes == 0 {
 		opts.Nodes = 3
+		if opts.Witness {
+			opts.Nodes = 2
+		}
 	}
 	if opts.FirstAddress == "" {
 		opts.FirstAddress = DefaultFirstAddress
@@ -119,8 +125,8 @@ func plan(opts UpOptions) (*Cluster, error) {
 	}
 	c, err := Open(dir)
 	if err == nil {
-		if n := len(c.managers()); n != opts.Nodes || len(c.Nodes)-n != opts.Runners {
-			return nil, fmt.Errorf("dev up: %w: %s holds a dev cluster of %d nodes and %d runners; run 'understudy dev down --dir %s' first, or pass the same --nodes and --runners", ErrUsage, dir, n, len(c.Nodes)-n, dir)
+		if n, runners := len(c.managers()), c.count(cluster.Runner); n != opts.Nodes || runners != opts.Runners || c.count(cluster.Witness) > 0 != opts.Witness {
+			return nil, fmt.Errorf("dev up: %w: %s holds a dev cluster of %d nodes and %d runners; run 'understudy dev down --dir %s' first, or pass the same --nodes, --runners and --witness", ErrUsage, dir, n, runners, dir)
 		}
 		return c, nil
 	}
@@ -134,7 +140,7 @@ func plan(opts UpOptions) (*Cluster, error) {
 	if err != nil {
 		return nil, fmt.Errorf("dev up: %w", err)
 	}
-	nodes, err := newNodes(dir, opts.Nodes, opts.Runners, opts.FirstAddress)
+	nodes, err := newNodes(dir, opts.Nodes, opts.Runners, opts.Witness, opts.FirstAddress)
 	if err != nil {
 		return nil, fmt.Errorf("dev up: %w", err)
 	}
@@ -175,7 +181,7 @@ func (c *Cluster) clusterStart(ctx context.Context, n Node, steps *progress) err
 func (c *Cluster) clusterJoin(ctx context.Context, n Node, steps *progress) error {
 	first := c.Nodes[0]
 	var kind []string
-	if n.runner() {
+	if !n.Kind.HasDatabase() {
 		kind = []string{"--kind", string(n.Kind)}
 	}
 	out, err := c.command(ctx, first, nil, "", slices.Concat([]string{"cluster", "token", "create", "--node", n.Name, "--json"}, kind)...)

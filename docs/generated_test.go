@@ -204,7 +204,7 @@ var portDetails = map[string]struct{ protocol, who, what, set, in, out string }{
 		"a present member, by its certificate; runners do not vote. Without one: `join`, with a token, and what the port of `/status` shows",
 		"403; with a certificate of another CA no connection"},
 	config.PortConsulServer: {"TCP, mTLS", "the other nodes", "Consul's servers", "fixed",
-		"a certificate of the cluster's CA; for Raft a manager's node certificate", "no connection"},
+		"a certificate of the cluster's CA; for Raft the node certificate of a manager or a witness", "no connection"},
 	config.PortConsulGossip: {"TCP and UDP, encrypted", "the other nodes", "Consul's gossip", "fixed",
 		"who has the gossip key", "no answer"},
 	config.PortConsulAPI: {"TCP, mTLS", "this host's daemons", "Consul's API", "fixed",

@@ -73,7 +73,7 @@ func membersOf(v cluster.View, self string, selfIsRunner bool) map[string]member
 	members := map[string]member{}
 	for name, node := range v.Nodes {
 		_, removed := v.Removed[name]
-		if runner := node.Kind != cluster.Manager; !removed && name != self && !(runner && selfIsRunner) {
+		if runner := node.Kind != cluster.Manager; !removed && node.Kind != cluster.Witness && name != self && !(runner && selfIsRunner) {
 			members[name] = member{name, net.JoinHostPort(node.Address, strconv.Itoa(node.Ports.FileSync)), node.Key, runner}
 		}
 	}

@@ -5,14 +5,17 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"slices"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // bepProtocol is what Syncthing's peers agree on during the handshake.
 // See https://docs.syncthing.net/specs/bep-v1.html.
 const bepProtocol = "bep/1.0"
 
-// tlsConfig serves both directions. It lets in every valid certificate of the cluster's CA; the
-// network then checks that it has the name and the key of a member.
+// tlsConfig serves both directions. It lets in every valid certificate of the cluster's CA but a
+// witness's. The network then checks that it has the name and the key of a member.
 func (o Options) tlsConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
@@ -42,6 +45,10 @@ func (o Options) verify(s tls.ConnectionState) error {
 		return errors.New("peer must send one certificate")
 	}
 	leaf := s.PeerCertificates[0]
+	// A witness can forge its record in Consul, but not its certificate.
+	if slices.Contains(leaf.Subject.OrganizationalUnit, string(cluster.Witness)) {
+		return fmt.Errorf("%s is a witness and gets no files", leaf.Subject.CommonName)
+	}
 	roots, err := o.CAs()
 	if err == nil {
 		_, err = leaf.Verify(x509.VerifyOptions{Roots: roots, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})

@@ -108,7 +108,7 @@ func (h *Handler) PrepareShutdown(ctx context.Context, down bool) {
 // epoch, stops receiving, and returns its final position. The election read the free leader key at
 // leaderIndex, and cannot succeed once that key has changed.
 //
-// A runner refuses. So does a node that holds the lease, or that has confirmed another active node.
+// A node refuses if it has no database, holds the lease, or has confirmed another active node.
 func (h *Handler) Detach(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (election.Answer, error) {
 	return h.voter.answer(ctx, by, epoch, leaderIndex)
 }

@@ -162,7 +162,7 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 // connected standbys. After timeout it kills the server. It returns nil only when the server is
 // gone.
 func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error {
-	if d.Kind == cluster.Runner {
+	if !d.Kind.HasDatabase() {
 		return nil
 	}
 	began := time.Now()

@@ -67,6 +67,9 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 
 // force elects this node, even if it lacks acknowledged commits.
 func (e *elector) force(ctx context.Context) error {
+	if !e.Kind.HasDatabase() {
+		return fmt.Errorf("%s is a %s and cannot be active", e.Node, e.Kind)
+	}
 	began := time.Now()
 	view, err := e.Store.View(ctx)
 	if err != nil {

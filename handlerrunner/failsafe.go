@@ -76,7 +76,7 @@ func (f *failsafe) confirm(ctx context.Context, active string, epoch cluster.Epo
 	defer f.state.changing.Unlock()
 	view, promise := f.view.status(), f.state.get().Promise
 	switch elected := view.Elected; {
-	case f.Kind == cluster.Runner:
+	case !f.Kind.HasDatabase():
 		return renewed, fmt.Errorf("confirm %s as active: %w", active, cluster.ErrNoDatabase)
 	case promise > epoch:
 		return renewed, fmt.Errorf("%s has promised epoch %d", f.Node, promise)

@@ -23,6 +23,8 @@ func (h *host) report() cluster.VerdictReport {
 		o := h.w.hosts[name]
 		if _, member := h.w.reg.view.Nodes[name]; member && (o == h || h.reaches(o) && !o.dead && !o.frozen()) {
 			r.Reached = append(r.Reached, name)
+		} else if member {
+			r.Missing = append(r.Missing, name)
 		}
 	}
 	return r

@@ -13,7 +13,7 @@ import (
 
 var _ Postgres = (*fakePG)(nil)
 
-// runnerPG is the Postgres of a runner. Any call other than Observe panics.
+// runnerPG is the Postgres of a runner or a witness. Any call other than Observe panics.
 type runnerPG struct{ Postgres }
 
 func (runnerPG) Observe(context.Context) (cluster.Database, error) {

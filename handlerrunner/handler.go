@@ -68,7 +68,7 @@ type Handler struct {
 // driver, and the lease keeper calls the lock and the failsafe when it renews.
 func New(options Options) (*Handler, error) {
 	o := &options
-	if o.Kind == cluster.Runner {
+	if !o.Kind.HasDatabase() {
 		o.PostgresUnit = ""
 	}
 	state, err := openStateStore(o.State, o.Log)
@@ -92,7 +92,7 @@ func New(options Options) (*Handler, error) {
 	h.follower = &follower{Options: o, state: state, db: db, ancestry: h.ancestry}
 	h.rejoiner = &rejoiner{Options: o, state: state, view: view, db: db, job: job, ancestry: h.ancestry}
 	h.sync = &syncSet{Options: o, view: view, db: db, lease: lease, job: job, background: h.background,
-		lock: h.lock, connected: lastConnected{}}
+		lock: h.lock, connected: lastConnected{}, flushed: lastFlushed{}}
 	h.promoter = &promoter{Options: o, state: state, view: view, db: db, job: job, lock: h.lock, sync: h.sync}
 	h.voter = &voter{Options: o, state: state, view: view, db: db, lease: lease,
 		failsafe: h.failsafe, eligibility: h.eligibility}
@@ -119,7 +119,7 @@ func (h *Handler) Run(ctx context.Context) error {
 	defer cancel()
 	h.background.ctx = ctx
 	h.background.Go(func() { h.auto.watchPreferred(ctx) })
-	if h.Kind != cluster.Runner {
+	if h.Kind.HasDatabase() {
 		h.background.Go(func() { h.auto.watchUnits(ctx) })
 		h.background.Go(func() { h.eligibility.watchCollations(ctx) })
 	}

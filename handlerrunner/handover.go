@@ -306,7 +306,7 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	case target == h.Node:
 		return r, fmt.Errorf("%s is already the active node", target)
 	case node.Kind != cluster.Manager:
-		return r, fmt.Errorf("%s is a runner and cannot be active", target)
+		return r, fmt.Errorf("%s is a %s and cannot be active", target, node.Kind)
 	case view.Options(target).Bool("no_failover"):
 		return r, fmt.Errorf("%s has no_failover set; clear it with 'understudy cluster nodes update %s --options no_failover=false'", target, target)
 	}

@@ -79,7 +79,7 @@ func (m *minority) answer(ctx context.Context) (election.Answer, error) {
 	if valid, _ := m.lease.valid(time.Now()); valid || m.failsafe.confirmedNode() != "" {
 		a.Verdict = cluster.Majority // failsafe confirmations keep a lease alive
 	}
-	if a.Verdict != cluster.Minority {
+	if a.Verdict != cluster.Minority || !m.Kind.HasDatabase() { // a witness only gives its verdict
 		return a, nil
 	}
 	if m.state.get().servesMinority() {

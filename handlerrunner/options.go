@@ -36,7 +36,7 @@ type Options struct {
 	Hold func(until time.Time)
 
 	Postgres     Postgres
-	PostgresUnit string // ignored on a runner
+	PostgresUnit string // ignored on a node without a database
 
 	AlwaysUnits []string
 	LeaderUnits []string

@@ -137,8 +137,8 @@ func (w *world) do(words []string) error {
 		}
 		return nil
 	}
-	if verb == "runner" { // a host joins as a runner
-		h := w.add(args[0], cluster.Runner)
+	if verb == "runner" || verb == "witness" { // a host joins as that kind
+		h := w.add(args[0], cluster.Kind(verb))
 		h.pg.complete = false
 		h.start()
 		return nil

@@ -348,7 +348,7 @@ func TestAcknowledgementAfterAHeal(t *testing.T) {
 			s := newSimulation(1, 3, t.TempDir(), false)
 			s.reg.view.Info.Options = cluster.Options{"sync_mode": "available", "heal": string(c.heal)}
 			for _, name := range []string{"a", "b", "c"} {
-				s.newHost(name)
+				s.newHost(name, cluster.Manager)
 			}
 			s.served[48] = "c"
 			s.wrote[1], s.wrote[3], s.wrote[10] = written{t0.Add(-time.Minute), "a"}, written{t0, "a"}, written{t0.Add(c.at), "c"}

@@ -49,10 +49,10 @@ func (s *simulation) setOption(h *host, d *dice) func() {
 	return func() { set(nil) }
 }
 
-// remove takes a standby out of the cluster, once.
+// remove takes a standby or a witness out of the cluster, once.
 func (s *simulation) remove(h *host) {
 	v := s.reg.view
-	if len(v.Nodes) < 3 || len(v.Removed) > 0 || slices.Contains([]string{v.Elected.Node, v.Leader.Node, v.Sync.Active}, h.name) {
+	if len(without(v.Managers(), h.name)) < 2 || len(v.Removed) > 0 || slices.Contains([]string{v.Elected.Node, v.Leader.Node, v.Sync.Active}, h.name) {
 		return
 	}
 	s.removeMember(h.name)
@@ -67,11 +67,11 @@ func (s *simulation) removeMember(name string) {
 // addOne joins a new node through the active node, once.
 func (s *simulation) addOne() {
 	l := s.reg.view.Leader
-	if source := s.hosts[l.Node]; len(s.names) > s.nodes || !l.Held || !l.Ready || !source.pg.primary || source.dead {
+	if source := s.hosts[l.Node]; len(s.names) > s.nodes+len(s.witnesses) || !l.Held || !l.Ready || !source.pg.primary || source.dead {
 		return
 	}
 	name := string(rune('a' + len(s.names)))
-	h := s.newHost(name)
+	h := s.newHost(name, cluster.Manager)
 	h.pg.take(s.hosts[l.Node].pg, l.Epoch.FencingToken())
 	s.bootLocked(h)
 	s.reg.touch()

@@ -41,9 +41,13 @@ func (s *simulation) bootLocked(h *host) {
 		p.run = last.run + 1
 	}
 	p.state = s.stateFile(h.name, p.run)
+	var pg Postgres = simPG{h.pg, p}
+	if !h.kind.HasDatabase() {
+		pg = runnerPG{}
+	}
 	handler, err := New(Options{
-		Node: h.name, Version: "simulation", State: p.state, Known: p.state + known,
-		Store: &simStore{p}, Locks: &simLocks{p}, Postgres: simPG{h.pg, p},
+		Node: h.name, Kind: h.kind, Version: "simulation", State: p.state, Known: p.state + known,
+		Store: &simStore{p}, Locks: &simLocks{p}, Postgres: pg,
 		Units: simUnits{h.units, p}, Peers: simPeers{p}, MinorityPeers: simPeers{p}, Journal: simJournal{p},
 		Storage: p.storage,
 		Verdict: p.verdict, Files: p.files, WaitFiles: filesArrive,
@@ -60,7 +64,7 @@ func (s *simulation) bootLocked(h *host) {
 		Leave: func(ctx context.Context) error {
 			return p.local(ctx, "Leave", 5*time.Millisecond, 50*time.Millisecond, func() error { h.leaves++; return nil })
 		},
-		PostgresUnit: pgUnit, AlwaysUnits: []string{alwaysUnit}, LeaderUnits: []string{leaderUnit}, Log: p.log(),
+		PostgresUnit: pgUnit, AlwaysUnits: h.ownUnits(alwaysUnit), LeaderUnits: h.ownUnits(leaderUnit), Log: p.log(),
 	})
 	if err != nil && s.refused[h.name] {
 		s.record(h.name, "handler cannot start: %v", err)

@@ -22,7 +22,8 @@ var (
 	simFirst   = flag.Uint64("sim.first", 1, "first seed of the simulator")
 	simSeeds   = flag.Uint64("sim.seeds", 20, "how many seeds to run, for 3, 5 and 2 nodes unless sim.nodes is given")
 	simStep    = flag.Uint64("sim.step", 1, "from one seed to the next: several processes share the work")
-	simNodes   = flag.Int("sim.nodes", 0, "how many nodes; 0: 3, 5 and 2")
+	simNodes   = flag.Int("sim.nodes", 0, "how many nodes; 0: 3, 5, 2, and 2 with a witness")
+	simWitness = flag.Bool("sim.witness", false, "add a witness to sim.nodes")
 	simHistory = flag.Bool("sim.history", false, "print the history of every seed")
 )
 
@@ -40,12 +41,13 @@ const (
 // fail at random.
 type simulation struct {
 	*world
-	seed    uint64
-	nodes   int
-	names   []string // of the hosts, sorted
-	dice    *dice    // of the pump
-	procs   map[string]*proc
-	running sync.WaitGroup // everything that must end before the bubble can
+	seed      uint64
+	nodes     int // managers
+	witnesses []string
+	names     []string // of the hosts, sorted
+	dice      *dice    // of the pump
+	procs     map[string]*proc
+	running   sync.WaitGroup // everything that must end before the bubble can
 
 	cuts           map[link]int // how many faults cut a link
 	loss           float64
@@ -133,13 +135,14 @@ func (s *simulation) failed() string {
 }
 
 // newHost adds a machine with the data directory that every cluster begins with.
-func (s *simulation) newHost(name string) *host {
-	h := &host{w: s.world, name: name, verdict: cluster.Majority, dead: true}
+func (s *simulation) newHost(name string, kind cluster.Kind) *host {
+	h := &host{w: s.world, name: name, kind: kind, verdict: cluster.Majority, dead: true}
 	h.pg = newPG(h)
+	h.pg.complete = kind.HasDatabase()
 	h.units = &fakeUnits{h, map[string]bool{}, map[string]bool{}, map[string]bool{}, 0, nil, nil}
 	s.hosts[name] = h
 	s.names = s.sorted()
-	s.reg.view.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager, Address: name}
+	s.reg.view.Nodes[name] = cluster.Node{Name: name, Kind: kind, Address: name}
 	if err := os.MkdirAll(filepath.Join(s.dir, name), 0o755); err != nil {
 		s.violate("%v", err)
 	}
@@ -193,8 +196,11 @@ func (s *simulation) chooseConfig(d *dice) {
 	s.raft.hosted = s.nodes == 2 || d.chance(0.6)
 	s.paused = d.chance(0.05)
 	for i := range s.nodes {
-		h := s.newHost(string(rune('a' + i)))
+		h := s.newHost(string(rune('a'+i)), cluster.Manager)
 		h.clockOffset = d.upTo(maxSkew) - maxSkew/2
+	}
+	for _, name := range s.witnesses {
+		s.newHost(name, cluster.Witness)
 	}
 	if d.chance(0.2) {
 		s.hosts[s.names[d.below(s.nodes)]].clockOffset += d.upTo(time.Minute) - 30*time.Second
@@ -261,12 +267,13 @@ func (s *simulation) finish() {
 }
 
 // simulate runs one seed. It returns the violated invariant, and the history if it was recorded.
-func simulate(t *testing.T, dir string, seed uint64, nodes int, recording bool) (broken string, history []string, counts tally) {
+func simulate(t *testing.T, dir string, seed uint64, nodes int, recording bool, witnesses ...string) (broken string, history []string, counts tally) {
 	if err := os.RemoveAll(dir); err != nil {
 		t.Fatal(err)
 	}
 	synctest.Test(t, func(*testing.T) {
 		s := newSimulation(seed, nodes, dir, recording)
+		s.witnesses = witnesses
 		s.play()
 		broken, history, counts = s.failed(), s.history, s.tally
 	})
@@ -290,33 +297,44 @@ func oneAtATime(t *testing.T) {
 	t.Cleanup(func() { runtime.GOMAXPROCS(was) })
 }
 
-func simSizes() []int {
-	if *simNodes > 0 {
-		return []int{*simNodes}
+// simSize is the members that a seed begins with.
+type simSize struct {
+	managers  int
+	witnesses []string
+}
+
+func simSizes() []simSize {
+	witness := []string{"w"}
+	switch {
+	case *simNodes == 0:
+		return []simSize{{3, nil}, {5, nil}, {2, nil}, {2, witness}}
+	case *simWitness:
+		return []simSize{{*simNodes, witness}}
 	}
-	return []int{3, 5, 2}
+	return []simSize{{*simNodes, nil}}
 }
 
 // TestSimulation runs seeds and prints the history of the first one that fails.
 func TestSimulation(t *testing.T) {
 	oneAtATime(t)
 	dir := simDir(t)
-	for _, nodes := range simSizes() {
+	for _, size := range simSizes() {
+		nodes, with := size.managers, strings.Repeat(" WITNESS=1", len(size.witnesses))
 		began, counts := time.Now(), tally{}
 		for i := range *simSeeds {
 			seed := *simFirst + i**simStep
-			broken, history, drawn := simulate(t, dir, seed, nodes, *simHistory)
+			broken, history, drawn := simulate(t, dir, seed, nodes, *simHistory, size.witnesses...)
 			counts.add(drawn)
 			if *simHistory {
 				t.Log(strings.Join(history, "\n"))
 			}
 			if broken != "" {
-				again, history, _ := simulate(t, dir, seed, nodes, true)
-				t.Fatalf("seed %d, %d nodes, is the %d. of this run: %s\nagain: %s\n%s\nmake sim SEED=%d NODES=%d plays it again",
-					seed, nodes, i+1, broken, again, strings.Join(history, "\n"), seed, nodes)
+				again, history, _ := simulate(t, dir, seed, nodes, true, size.witnesses...)
+				t.Fatalf("seed %d, %d nodes, is the %d. of this run: %s\nagain: %s\n%s\nmake sim SEED=%d NODES=%d%s plays it again",
+					seed, nodes, i+1, broken, again, strings.Join(history, "\n"), seed, nodes, with)
 			}
 		}
-		t.Logf("%d seeds of %d nodes: nothing broken, %.1f ms each", *simSeeds, nodes, time.Since(began).Seconds()*1000/float64(*simSeeds))
+		t.Logf("%d seeds of %d nodes%s: nothing broken, %.1f ms each", *simSeeds, nodes, with, time.Since(began).Seconds()*1000/float64(*simSeeds))
 		if testing.Verbose() {
 			fmt.Print(counts)
 		}

@@ -104,7 +104,7 @@ type watch struct {
 	report   cluster.VerdictReport
 	contacts map[string]connectivity.Contact
 	asked    map[string]time.Time // probes that have no answer yet
-	managers []string
+	voters   []string
 	next     time.Time
 	heard    time.Time     // when Consul's leader last reached this host
 	recalls  time.Duration // how long the host's agent still reports a leader that is gone
@@ -136,9 +136,9 @@ func (s *simulation) watchers() {
 
 func (w *watch) probe(s *simulation, h *host, now time.Time) {
 	if s.reachesConsul(h) {
-		w.managers = s.reg.view.Managers()
+		w.voters = s.reg.view.Voters()
 	}
-	for _, name := range w.managers {
+	for _, name := range w.voters {
 		other := s.hosts[name]
 		result := connectivity.ProbeSilent
 		switch {
@@ -169,7 +169,7 @@ func (w *watch) judge(s *simulation, h *host, now time.Time) {
 		w.heard = now
 	}
 	c := connectivity.Observation{
-		Self: h.name, Managers: w.managers, RaftLeader: cluster.TriOf(now.Sub(w.heard) <= w.recalls), Contacts: w.contacts, Fresh: probeFresh,
+		Self: h.name, Voters: w.voters, RaftLeader: cluster.TriOf(now.Sub(w.heard) <= w.recalls), Contacts: w.contacts, Fresh: probeFresh,
 		Outside:     []connectivity.Outside{{Name: "gateway", Reached: cluster.TriOf(s.between(h.name, outside))}},
 		LeaderHeard: w.heard,
 	}

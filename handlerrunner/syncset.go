@@ -34,6 +34,7 @@ type syncSet struct {
 	background *background
 
 	connected lastConnected
+	flushed   lastFlushed
 	slots     []string       // the nodes that have a slot here
 	applied   *appliedQuorum // nil: what commits wait for is not known
 	published bool           // no write of the sync key, by any process here, can still be applied
@@ -41,7 +42,9 @@ type syncSet struct {
 }
 
 // reset is for a change of the node's state.
-func (s *syncSet) reset() { s.connected, s.slots, s.applied = lastConnected{}, nil, nil }
+func (s *syncSet) reset() {
+	s.connected, s.flushed, s.slots, s.applied = lastConnected{}, lastFlushed{}, nil, nil
+}
 
 // maintain is the active node's work in each round. It keeps a slot for every manager and the
 // leader key up to date, and takes one step of quorum.Plan.
@@ -75,7 +78,17 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 // desired returns the quorum that sync_mode asks for, with the standbys that stream now.
 func (s *syncSet) desired(view cluster.View, db cluster.Database) cluster.Quorum {
 	others := s.otherManagers(view)
-	standbys := s.connected.update(time.Now(), db, view.Sync.Members, view.Options("").Stretch(dropAfter))
+	now, grace := time.Now(), view.Options("").Stretch(dropAfter)
+	standbys := s.connected.update(now, db, view.Sync.Members, grace)
+	// PostgreSQL keeps the connection of a standby that has lost power until wal_sender_timeout.
+	// With two managers and a witness, all commits would wait that long.
+	if len(view.Witnesses()) > 0 {
+		for _, name := range s.flushed.stalled(now, db, grace) {
+			if slices.Contains(s.Verdict().Missing, name) {
+				standbys = without(standbys, name)
+			}
+		}
+	}
 	standbys = slices.DeleteFunc(standbys, func(n string) bool { return !slices.Contains(others, n) })
 	if view.SyncMode() == cluster.Strict {
 		standbys = others
@@ -253,4 +266,28 @@ func (c lastConnected) update(now time.Time, db cluster.Database, members []stri
 	}
 	slices.Sort(standbys)
 	return standbys
+}
+
+// lastFlushed records how far each standby has flushed, and when it last kept up or advanced.
+type lastFlushed map[string]flush
+
+type flush struct {
+	lsn wal.LSN
+	at  time.Time
+}
+
+// stalled notes the standbys' positions. It returns those that have been behind without any
+// progress for grace, connected or not.
+func (f lastFlushed) stalled(now time.Time, db cluster.Database, grace time.Duration) (names []string) {
+	for _, s := range db.Standbys {
+		if last, known := f[s.Name]; !known || s.Flushed != last.lsn || s.Flushed >= db.Position.LSN {
+			f[s.Name] = flush{s.Flushed, now}
+		}
+	}
+	for name, last := range f {
+		if now.Sub(last.at) >= grace {
+			names = append(names, name)
+		}
+	}
+	return names
 }

@@ -102,7 +102,7 @@ func (w *world) summary() string {
 			state = string(d.State)
 		}
 		switch s := h.pg.source(); {
-		case h.kind == cluster.Runner:
+		case !h.kind.HasDatabase():
 		case !h.pg.running:
 			state += " (stopped)"
 		case h.pg.primary && h.pg.allowsClients:

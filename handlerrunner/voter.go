@@ -22,7 +22,7 @@ type voter struct {
 
 // answer implements Handler.Detach.
 func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (election.Answer, error) {
-	if v.Kind == cluster.Runner {
+	if !v.Kind.HasDatabase() {
 		return election.Answer{}, fmt.Errorf("detach %s: %w", v.Node, cluster.ErrNoDatabase)
 	}
 	v.state.changing.Lock()
@@ -104,7 +104,7 @@ func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (c
 	v.state.changing.Lock()
 	defer v.state.changing.Unlock()
 	view, db, state := v.view.get(), v.db.cached(), v.state.get()
-	if v.Kind == cluster.Runner || state.Promise != epoch || state.Minority != nil ||
+	if !v.Kind.HasDatabase() || state.Promise != epoch || state.Minority != nil ||
 		view.Leader.Epoch >= epoch || v.db.followedEpoch() != 0 {
 		return cluster.WALOffer{}, fmt.Errorf("%s is not detached for epoch %d", v.Node, epoch)
 	}

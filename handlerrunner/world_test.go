@@ -239,7 +239,7 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 func (h *host) start() {
 	log := slog.New(slog.NewTextHandler(&lockedLog{w: h.w}, &slog.HandlerOptions{Level: slog.LevelDebug})).With("node", h.name)
 	var pg Postgres = h.pg
-	if h.kind == cluster.Runner {
+	if !h.kind.HasDatabase() {
 		pg = runnerPG{}
 	}
 	handler, err := New(Options{
@@ -260,7 +260,7 @@ func (h *host) start() {
 			h.w.note(h.name, "leaves Consul")
 			return nil
 		},
-		PostgresUnit: pgUnit, AlwaysUnits: []string{alwaysUnit}, LeaderUnits: []string{leaderUnit}, Log: log,
+		PostgresUnit: pgUnit, AlwaysUnits: h.ownUnits(alwaysUnit), LeaderUnits: h.ownUnits(leaderUnit), Log: log,
 	})
 	if err != nil {
 		h.w.t.Fatal(err)
@@ -276,6 +276,14 @@ func (h *host) start() {
 			h.w.t.Errorf("handler of %s: %v", h.name, err)
 		}
 	}()
+}
+
+// ownUnits returns the units, or none on a witness.
+func (h *host) ownUnits(units ...string) []string {
+	if h.kind == cluster.Witness {
+		return nil
+	}
+	return units
 }
 
 // killHandler kills only the handler.

@@ -2,6 +2,7 @@ package membership
 
 import (
 	"context"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -37,7 +38,7 @@ func (a Admitter) Admit(ctx context.Context, r api.JoinRequest) (reply api.JoinR
 }
 
 func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, error) {
-	if a.Kind == cluster.Runner {
+	if !a.Kind.HasDatabase() {
 		return api.JoinReply{}, api.Errorf(http.StatusConflict, api.CodeForbidden, "%v", certs.ErrNotManager)
 	}
 	// This endpoint is open to anyone. Read and reveal nothing before the secret is verified.
@@ -52,7 +53,11 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	if err != nil {
 		return api.JoinReply{}, api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
-	use := registry.TokenUse{Node: r.Node.Name, Kind: r.Node.Kind, Key: key}
+	seal, err := Seal(a.Certs, r.TokenID, r.Secret, r.Node.Kind)
+	if err != nil {
+		return api.JoinReply{}, err
+	}
+	use := registry.TokenUse{Node: r.Node.Name, Kind: r.Node.Kind, Key: key, Seal: seal}
 	if err := a.Registry.Tokens.Check(ctx, r.TokenID, matches, use, time.Now()); err != nil {
 		return api.JoinReply{}, tokenError(err)
 	}
@@ -107,6 +112,13 @@ func AdmissionSecret(d certs.Dir, id, secret string) (string, error) {
 	return registry.SecretOf(raw), err
 }
 
+// Seal binds a join token to a kind of member, with the CA's key. A witness can write tokens into
+// Consul and knows the secret of its own, so a stored token proves nothing without its seal.
+func Seal(d certs.Dir, id, secret string, kind cluster.Kind) (string, error) {
+	raw, err := d.Derive("seal " + id + " " + secret + " " + string(kind))
+	return hex.EncodeToString(raw[:]), err
+}
+
 func secretsOf(r api.JoinRequest) registry.Secrets {
 	secrets := registry.Secrets{}
 	for holder, secret := range r.Secrets {
@@ -137,8 +149,8 @@ func (a Admitter) validate(view cluster.View, n cluster.Node) error {
 	if err := cluster.CheckAddress(n.Address); err != nil {
 		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
-	if n.Kind != cluster.Manager && n.Kind != cluster.Runner {
-		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "unknown kind of member %q", n.Kind)
+	if err := n.Kind.Check(); err != nil {
+		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
 	if size := len(fmt.Sprint(n.Options)); size > maxOptionsSize {
 		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "the options have %d bytes; at most %d are allowed", size, maxOptionsSize)
@@ -174,7 +186,7 @@ func nameTaken(name string) error {
 	return api.Errorf(http.StatusConflict, api.CodeNameTaken, "the name %s is in use by another member; give another with --cluster-node-name", name)
 }
 
-// sign signs the certificate and builds the reply. A runner does not get the CA's key.
+// sign signs the certificate and builds the reply. Only a manager gets the CA's key.
 func (a Admitter) sign(view cluster.View, r api.JoinRequest) (reply api.JoinReply, err error) {
 	if reply.Certificate, err = a.Certs.Sign(r.CSR, r.Node.Name, r.Node.Address, r.Node.Kind); err != nil {
 		return reply, api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)

@@ -36,8 +36,8 @@ var _ CAPeers = (*api.Client)(nil)
 // Run rotates the CA. After a failure, repeat it on the same manager to continue. It does not start
 // while a member is unreachable.
 func (s CARotation) Run(ctx context.Context) error {
-	if n := s.Host.Record.Node; n.Kind == cluster.Runner {
-		return fmt.Errorf("%s is a runner and does not hold the CA's key; run the command on a manager", n.Name)
+	if n := s.Host.Record.Node; n.Kind != cluster.Manager {
+		return fmt.Errorf("%s is a %s and does not hold the CA's key; run the command on a manager", n.Name, n.Kind)
 	}
 	_, has, err := s.ask(ctx)
 	if err != nil {
@@ -146,7 +146,7 @@ func (s CARotation) inTurn(view cluster.View, names []string, what string, do fu
 }
 
 // order puts this node first, so that it knows of a rotation in progress. The managers follow,
-// because they sign for the runners.
+// because they sign for the others.
 func (s CARotation) order(view cluster.View) []string {
 	names := slices.Sorted(maps.Keys(view.Nodes))
 	rank := func(name string) int {
@@ -164,7 +164,7 @@ func (s CARotation) order(view cluster.View) []string {
 
 // trust sends the CAs to a member. Only managers get the CA's key.
 func (s CARotation) trust(ctx context.Context, n cluster.Node, cas, key []byte) error {
-	if n.Kind == cluster.Runner {
+	if n.Kind != cluster.Manager {
 		key = nil
 	}
 	return s.Peers.Trust(ctx, n, cas, key)

@@ -14,7 +14,7 @@ import (
 // PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on. Its
 // unit makes everything else read-only. PermitFolders is idempotent.
 func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) {
-	if h.Config.Services.Manager == "exec" || h.Record.Node.Name == "" {
+	if h.Config.Services.Manager == "exec" || !h.Record.Node.Kind.RunsApplication() {
 		return false, nil
 	}
 	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Service]\n"

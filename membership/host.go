@@ -77,7 +77,7 @@ func preflightDatabase(ctx context.Context, h *node.Host) (running bool, problem
 // portsOf returns the ports on which this kind of node listens.
 func portsOf(h *node.Host) (ports []config.Port) {
 	for _, p := range h.Config.Ports() {
-		if !p.Managers || h.Record.Node.Kind == cluster.Manager {
+		if p.UsedBy(h.Record.Node.Kind) {
 			ports = append(ports, p)
 		}
 	}
@@ -158,7 +158,7 @@ func startConsul(ctx context.Context, h *node.Host) error {
 				return false, fmt.Sprintf("Consul is not ready yet: %v; see the log of %s", err, consulUnit)
 			}
 		}
-		if h.Record.Node.Kind == cluster.Runner {
+		if !h.Record.Node.Kind.Votes() {
 			_, err := reg.Store.View(ctx)
 			return err == nil, fmt.Sprintf("Consul on this host has not found the servers yet (%v); see the log of %s", err, consulUnit)
 		}
@@ -194,14 +194,14 @@ func syncNodeID(dataDir string) error {
 	return nil
 }
 
-// startDaemons enables and starts all our units except Consul.
+// startDaemons enables and starts our units except Consul. A witness needs only two of them.
 func startDaemons(ctx context.Context, h *node.Host) error {
 	if _, err := PermitFolders(ctx, h); err != nil {
 		return err
 	}
 	units := h.Units()
 	for _, u := range packaging.Daemons() {
-		if u == consulUnit {
+		if u == consulUnit || h.Record.Node.Kind == cluster.Witness && u != watcherUnit && u != handlerUnit {
 			continue
 		}
 		if err := units.Enable(ctx, u); err != nil {

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"strconv"
 	"strings"
 	"time"
 
@@ -18,8 +16,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
-// Join makes this empty host a standby or a runner of the cluster of the manager at r.Contact. It
-// is safe to repeat with the same token until it succeeds. After that it returns ErrMember.
+// Join makes this empty host a standby, a runner or a witness of the cluster of r.Token. It is
+// safe to repeat with the same token until it succeeds. After that it returns ErrMember.
 func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress func(string)) error {
 	if err := cluster.CheckOptions(r.Options, true); err != nil {
 		return err
@@ -28,7 +26,7 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 	if err != nil {
 		return err
 	}
-	contact, err := contactAddress(h, r.Contact)
+	contacts, err := contactAddresses(h, r.Contacts)
 	if err != nil {
 		return err
 	}
@@ -41,48 +39,39 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 		return err
 	}
 	h.Record.Node.Options = r.Options
-	j := joining{h: h, contact: contact, pin: pin, tokenID: id, secret: secret, progress: progress}
+	if h.Record.Node.Kind == cluster.Witness {
+		h.Config = h.Config.ForWitness()
+	}
+	j := joining{h: h, contacts: contacts, pin: pin, tokenID: id, secret: secret, progress: progress}
 	return run(ctx, h, j.steps(), show)
-}
-
-// contactAddress turns a member's IP or IP:port into the address of its API.
-func contactAddress(h *node.Host, s string) (string, error) {
-	host, port, err := net.SplitHostPort(s)
-	if err != nil {
-		host, port = s, strconv.Itoa(h.Config.APIPort())
-	}
-	if err := cluster.CheckAddress(host); err != nil {
-		return "", fmt.Errorf("%w: ADDRESS: %w", ErrUsage, err)
-	}
-	return net.JoinHostPort(host, port), nil
 }
 
 type joining struct {
 	h               *node.Host
-	contact, pin    string
+	contacts        []string // as given
+	contact         string   // the one that has answered
+	pin             string
 	tokenID, secret string
 	progress        func(string)
 }
 
-func (j *joining) contactIP() string {
-	ip, _, _ := net.SplitHostPort(j.contact)
-	return ip
-}
-
-// steps returns the steps for the host's kind. If a runner has a PostgreSQL, they leave it alone.
+// steps returns the steps for the host's kind. If a runner or a witness has a PostgreSQL, they
+// leave it alone.
 func (j *joining) steps() []step {
 	consul := step{"start Consul", func(ctx context.Context) error { return startConsul(ctx, j.h) }}
 	daemons := step{"start the daemons", func(ctx context.Context) error { return startDaemons(ctx, j.h) }}
 	reach := func(name string, there func(cluster.Report) bool) step {
 		return step{name, func(ctx context.Context) error { return waitForState(ctx, j.h, there) }}
 	}
-	if j.h.Record.Node.Kind == cluster.Runner {
+	if kind := j.h.Record.Node.Kind; !kind.HasDatabase() {
 		return []step{
 			{"check this host", j.check},
 			{"request admission", j.admission},
 			consul,
 			daemons,
-			reach("become a runner", func(r cluster.Report) bool { return r.State == cluster.RunnerState }),
+			reach("become a "+string(kind), func(r cluster.Report) bool {
+				return r.State == cluster.RunnerState || r.State == cluster.WitnessState
+			}),
 		}
 	}
 	return []step{
@@ -103,7 +92,7 @@ func (j *joining) check(ctx context.Context) error {
 	if err := preflight(ctx, j.h); err != nil {
 		return err
 	}
-	if err := emptyFolders(j.h); err != nil || j.h.Record.Node.Kind == cluster.Runner {
+	if err := emptyFolders(j.h); err != nil || !j.h.Record.Node.Kind.HasDatabase() {
 		return err
 	}
 	pg, err := j.h.Postgres()
@@ -132,6 +121,9 @@ func (j *joining) check(ctx context.Context) error {
 
 // admission presents the token, and saves the certificate and keys from the reply.
 func (j *joining) admission(ctx context.Context) error {
+	if err := j.findManager(ctx); err != nil {
+		return err
+	}
 	if err := j.checkClock(ctx); err != nil {
 		return err
 	}
@@ -148,7 +140,7 @@ func (j *joining) admission(ctx context.Context) error {
 	for holder, secret := range made {
 		secrets[string(holder)] = secret
 	}
-	reply, err := node.Contact(j.pin, j.contactIP()).Join(ctx, j.contact, api.JoinRequest{TokenID: j.tokenID, Secret: j.secret, CSR: csr, Node: rec.Node, Secrets: secrets})
+	reply, err := node.Contact(j.pin, ipOf(j.contact)).Join(ctx, j.contact, api.JoinRequest{TokenID: j.tokenID, Secret: j.secret, CSR: csr, Node: rec.Node, Secrets: secrets})
 	if err != nil {
 		return err
 	}
@@ -183,10 +175,7 @@ const clockApart = 5 * time.Minute
 // checkClock rejects a host whose clock is far from the cluster's. Certificate validity depends on
 // the clocks, and so does the choice between partitions after a split.
 func (j *joining) checkClock(ctx context.Context) error {
-	theirs, took, err := node.Clock(j.pin, j.contactIP()).Clock(ctx, j.contact)
-	if errors.Is(err, certs.ErrWrongPin) {
-		return fmt.Errorf("%w; run 'understudy cluster token create' on a manager of this cluster, and use that token", err)
-	}
+	theirs, took, err := node.Clock(j.pin, ipOf(j.contact)).Clock(ctx, j.contact)
 	if err != nil {
 		return err
 	}

@@ -87,12 +87,12 @@ func inTurn(ctx context.Context, steps []step, show Progress) error {
 
 // Request is what an operator asked for. Empty fields have defaults.
 type Request struct {
-	Name    string       // default: derived from the address
-	Address string       // IP that the other members reach; default: node.address
-	Kind    cluster.Kind // join
-	Options cluster.Options
-	Token   string // join
-	Contact string // join: IP, or IP:port of the API, of a member
+	Name     string       // default: derived from the address
+	Address  string       // IP that the other members reach; default: node.address
+	Kind     cluster.Kind // join
+	Options  cluster.Options
+	Token    string   // join
+	Contacts []string // join: IP, or IP:port of the API, of managers; default: ask the local network
 }
 
 // lockHost keeps other runs of start, join and teardown off this host until free is called. The
@@ -191,13 +191,17 @@ func identity(h *node.Host, command string, r Request) (cluster.Node, error) {
 	if r.Kind != "" {
 		n.Kind = r.Kind
 	}
-	switch {
-	case n.Kind != cluster.Manager && n.Kind != cluster.Runner:
-		return n, fmt.Errorf("%w: --kind %q is neither manager nor runner", ErrUsage, n.Kind)
-	case n.Kind == cluster.Runner && command == "start":
-		return n, fmt.Errorf("%w: node.kind of understudy.yaml is runner; start the cluster on a manager, which has the data", ErrUsage)
-	case n.Kind == cluster.Runner:
+	if err := n.Kind.Check(); err != nil {
+		return n, fmt.Errorf("%w: --kind: %w", ErrUsage, err)
+	}
+	if !n.Kind.HasDatabase() {
+		if command == "start" {
+			return n, fmt.Errorf("%w: node.kind of understudy.yaml is %s; start the cluster on a manager, which has the data", ErrUsage, n.Kind)
+		}
 		n.Ports.Postgres = 0
+	}
+	if !n.Kind.RunsApplication() {
+		n.Ports.FileSync = 0
 	}
 	if n.Address == "" {
 		n.Address = h.Config.Node.Address

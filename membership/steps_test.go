@@ -48,7 +48,7 @@ func TestBegin(t *testing.T) {
 		"a hostname":                          {command: "start", request: Request{Address: "localhost"}, err: "--cluster-host-ip"},
 		"a bad name":                          {command: "start", request: Request{Address: "10.0.0.1", Name: "Not Good"}, err: "Not Good"},
 		"a runner":                            {command: "join", request: Request{Name: "alpha", Address: "10.0.0.1", Kind: cluster.Runner}, is: "alpha"},
-		"no such kind":                        {command: "join", request: Request{Address: "10.0.0.1", Kind: "walker"}, err: `--kind "walker" is neither manager nor runner`},
+		"no such kind":                        {command: "join", request: Request{Address: "10.0.0.1", Kind: "walker"}, err: `"walker" is not a kind of member`},
 		"a cluster of runners":                {command: "start", request: Request{Address: "10.0.0.1", Kind: cluster.Runner}, err: "start the cluster on a manager"},
 		"begun, then as another kind":         {begun, "join", Request{Address: "10.0.0.1", Kind: cluster.Runner}, "", "repeat it with that kind"},
 		"refused as another version, renewed": {refused, "join", alpha, "alpha", ""},

@@ -80,7 +80,14 @@ func read(root string) (*Host, error) {
 	}
 	// A member keeps its version of PostgreSQL, whatever is installed later.
 	h.Config, err = config.LoadFor(root, h.Record.Node.PostgresVer)
-	return h, err
+	if err != nil {
+		return nil, err
+	}
+	// Early in a join, and after a removal, the host may still join as another kind.
+	if h.Record.Node.Kind == cluster.Witness && len(h.Record.Done) > 1 && !h.Record.Removed {
+		h.Config = h.Config.ForWitness()
+	}
+	return h, nil
 }
 
 // Agent returns the configuration of the local Consul agent.

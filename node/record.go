@@ -66,7 +66,8 @@ var ErrUnfinished = errors.New("start or join has not ended yet")
 // may have been wiped, which must not be mistaken for a new cluster.
 var ErrOtherCluster = errors.New("Consul does not hold this host's cluster")
 
-// SameCluster checks that a view from Consul belongs to the cluster in the host's record.
+// SameCluster checks that a view from Consul belongs to the cluster in the host's record, and
+// that its members are valid.
 func SameCluster(r Record, v cluster.View) error {
 	switch {
 	case v.Info == nil:
@@ -76,5 +77,5 @@ func SameCluster(r Record, v cluster.View) error {
 	case v.Info.SystemID != r.Info.SystemID:
 		return fmt.Errorf("%w: its database is %s, not %s", ErrOtherCluster, v.Info.SystemID, r.Info.SystemID)
 	}
-	return nil
+	return v.CheckMembers()
 }

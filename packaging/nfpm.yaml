@@ -29,7 +29,7 @@ scripts:
 
 overrides:
   deb:
-    # systemd-sysusers and systemd-tmpfiles are systemd's. A runner needs no
+    # systemd-sysusers and systemd-tmpfiles are systemd's. A runner or a witness needs no
     # PostgreSQL. Consul may be linked with libc.
     depends: [libc6, "systemd (>= 252)", dbus, polkitd]
     recommends: [postgresql-15 | postgresql-17 | postgresql, logrotate]

@@ -59,11 +59,11 @@ func SecretOf(raw [16]byte) string {
 var ErrRefused = errors.New("refused by Consul")
 
 // rules returns the ACL rules for a holder on a node. Consul denies everything else. No daemon may
-// write a node's record, and no token of a runner may write any key.
+// write a node's record, and no token of a runner or a witness may write any key.
 //
 // See https://developer.hashicorp.com/consul/docs/security/acl/acl-rules.
 func rules(h Holder, n cluster.Node) string {
-	manager := n.Kind != cluster.Runner
+	manager := n.Kind == cluster.Manager
 	var r ruleset
 	switch h {
 	case HolderAgent:

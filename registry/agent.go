@@ -37,7 +37,7 @@ type Ports struct {
 type AgentConfig struct {
 	Name    string       // node name
 	Address string       // IP address for gossip and RPC
-	Kind    cluster.Kind // a runner's agent is a client, a manager's is a server
+	Kind    cluster.Kind // a runner's agent is a client; the others are servers
 	DataDir string
 
 	// Bootstrap is set only for the first server of a cluster, which elects itself if its data

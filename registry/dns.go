@@ -24,7 +24,7 @@ func DNSName(role cluster.Role) string {
 // roleService names the service in which nodes of a kind announce their roles. Consul's ACLs do
 // not cover tags, so a runner in the managers' service could announce itself as the active node.
 func roleService(kind cluster.Kind) string {
-	if kind == cluster.Runner {
+	if !kind.HasDatabase() {
 		return "runners"
 	}
 	return cluster.ServiceID

@@ -3,6 +3,7 @@ package registry
 import (
 	"bytes"
 	"context"
+	"crypto/subtle"
 	"errors"
 	"fmt"
 	"slices"
@@ -25,6 +26,7 @@ type Token struct {
 	SecretHash string       `json:"secret_hash"`
 	Node       string       `json:"node,omitempty"` // if set, the only node it admits
 	Kind       cluster.Kind `json:"kind,omitempty"` // if set, the only kind it admits
+	Seal       string       `json:"seal,omitempty"` // proves that a manager made it for this kind
 	Created    time.Time    `json:"created"`
 	Expires    time.Time    `json:"expires"`
 	Used       *TokenUse    `json:"used,omitempty"`
@@ -36,6 +38,7 @@ type TokenUse struct {
 	Kind cluster.Kind `json:"kind"`
 	Key  string       `json:"key"` // SHA-256 of the joining node's public key, hex
 	At   time.Time    `json:"at"`
+	Seal string       `json:"-"` // what Token.Seal must be for this kind
 }
 
 // Errors of join tokens.
@@ -198,6 +201,8 @@ func (t Token) admits(by TokenUse, now time.Time) error {
 		return fmt.Errorf("use token %s: %w: node %s", t.ID, ErrTokenOther, t.Node)
 	case t.Kind != "" && t.Kind != by.Kind:
 		return fmt.Errorf("use token %s: %w: kind %s", t.ID, ErrTokenOther, t.Kind)
+	case subtle.ConstantTimeCompare([]byte(t.Seal), []byte(by.Seal)) != 1:
+		return fmt.Errorf("use token %s: %w: it was not made with this cluster's CA for a %s", t.ID, ErrTokenUnknown, by.Kind)
 	case again:
 		return nil
 	case t.Used != nil:

@@ -13,7 +13,7 @@ import (
 // rejoinEvery is the interval between searches for lost members, before check_ttl_multiplier.
 const rejoinEvery = 2 * time.Second
 
-// rejoin joins the managers that Consul's gossip has marked as failed but that answer probes. After
+// rejoin joins the voters that Consul's gossip has marked as failed but that answer probes. After
 // a partition heals, gossip alone may take half a minute to bring their servers back.
 func (w *watcher) rejoin(ctx context.Context) {
 	lost, err := w.Gossip.Failed(ctx)
@@ -26,19 +26,19 @@ func (w *watcher) rejoin(ctx context.Context) {
 			continue
 		}
 		if err := w.Gossip.Join(ctx, n.Address); err != nil {
-			w.Logger.Debug("a manager answers, but its Consul agent does not", "peer", n.Name, "error", err)
+			w.Logger.Debug("a voter answers, but its Consul agent does not", "peer", n.Name, "error", err)
 			continue
 		}
-		w.Logger.Info("rejoined a manager to Consul's gossip", "peer", n.Name, "address", n.Address)
+		w.Logger.Info("rejoined a voter to Consul's gossip", "peer", n.Name, "address", n.Address)
 	}
 }
 
-// answering returns the other managers that answered their latest probe recently.
+// answering returns the other voters that answered their latest probe recently.
 func (w *watcher) answering(now time.Time) (nodes []cluster.Node) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	fresh := w.members.Options.Stretch(freshFor)
-	for _, n := range w.members.Managers {
+	for _, n := range w.members.Voters {
 		c := w.contacts[n.Name]
 		if n.Name != w.Node && c.Result == connectivity.ProbeAnswered && now.Sub(c.At) <= fresh {
 			nodes = append(nodes, n)

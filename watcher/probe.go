@@ -30,7 +30,7 @@ func (w *watcher) round(ctx context.Context) {
 	w.mu.Unlock()
 
 	w.start(ctx, "raft", limit, w.askRaft)
-	for _, n := range members.Managers {
+	for _, n := range members.Voters {
 		if n.Name != w.Node {
 			w.start(ctx, "peer "+n.Name, limit, func(ctx context.Context) { w.askPeer(ctx, n) })
 		}
@@ -88,7 +88,7 @@ func (w *watcher) askRaft(ctx context.Context) {
 	if err != nil {
 		seen.has = cluster.Unknown
 		w.Logger.Debug("the local Consul agent cannot be asked for a leader", "error", err)
-	} else if known && w.isActive() {
+	} else if known && w.yieldsLeadership() {
 		if seen.node, _, err = w.Raft.Leader(ctx); err != nil {
 			w.Logger.Debug("cannot find out which node is Consul's leader", "error", err)
 		}
@@ -116,12 +116,12 @@ func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
 	w.contacts[n.Name] = contact
 	w.mu.Unlock()
 	if before.Result != contact.Result {
-		w.Logger.Info("manager probed", "peer", n.Name, "address", n.Address, "result", contact.Result.String(), "error", err)
+		w.Logger.Info("voter probed", "peer", n.Name, "address", n.Address, "result", contact.Result.String(), "error", err)
 	}
 }
 
 // resultOf classifies the error of a probe. A reset, a TLS error or an error response proves
-// neither that the manager works nor that it is unreachable.
+// neither that the voter works nor that it is unreachable.
 func resultOf(err error) connectivity.ProbeResult {
 	var timeout net.Error
 	switch {

@@ -72,6 +72,12 @@ func TestTarget(t *testing.T) {
 		{"Consul's leader is on the active node", func(*leadership) {}, "node2"},
 		{"not Consul's leader", func(l *leadership) { l.isLeader = false }, ""},
 		{"is not active", func(l *leadership) { l.active = false }, ""},
+		{"a witness comes first", func(l *leadership) { l.witnesses = []string{"w"} }, "w"},
+		{"it came back from the witness", func(l *leadership) {
+			l.witnesses, l.moves = []string{"w"}, moves{noon.Add(-firstBackoff), "w", 1}
+		}, "node2"},
+		{"a standby yields to a witness", func(l *leadership) { l.active, l.standby, l.witnesses = false, true, []string{"w"} }, "w"},
+		{"a standby yields to no manager", func(l *leadership) { l.active, l.standby = false, true }, ""},
 		{"nobody else answers", func(l *leadership) { l.others = nil }, ""},
 		{"the active node has just changed", func(l *leadership) { l.since = noon.Add(-calmFor + 1) }, ""},
 		{"it changed a while ago", func(l *leadership) { l.since = noon.Add(-calmFor) }, "node2"},

@@ -24,31 +24,39 @@ type moves struct {
 
 // leadership is the input of the decision to move the Raft leader.
 type leadership struct {
-	isLeader bool      // the local Consul server is the Raft leader
-	active   bool      // this node is active and open to clients
-	since    time.Time // when the Raft leader or the active node last changed
-	others   []string  // managers that answer, sorted
-	moves    moves
+	isLeader  bool      // the local Consul server is the Raft leader
+	active    bool      // this node is active and open to clients
+	standby   bool      // this node is a manager, and another one is active and open
+	since     time.Time // when the Raft leader or the active node last changed
+	others    []string  // managers that answer, sorted
+	witnesses []string  // that answer, sorted
+	moves     moves
 }
 
-// target returns the manager to move the Raft leader to, or "" to leave it.
+// target returns the voter to move the Raft leader to, or "" to leave it.
 //
 // If the active node were also Consul's leader, its death would need a Raft election before the
 // lock is freed, which costs seconds. But a transfer also leaves Consul briefly without a leader.
 // So it waits until nothing has changed for calm, backs off if it does not help, and tries the
-// managers in turn.
+// voters in turn.
+//
+// A witness comes first, and a standby yields to it too. When the only standby dies, writes wait
+// until the sync set has shrunk, and that needs Consul. Nothing waits for a witness.
 func (l leadership) target(now time.Time, calm time.Duration) string {
-	if !l.isLeader || !l.active || len(l.others) == 0 || now.Sub(l.since) < calm {
+	var targets []string
+	switch {
+	case l.active:
+		targets = slices.Concat(l.witnesses, l.others)
+	case l.standby:
+		targets = l.witnesses
+	}
+	if !l.isLeader || len(targets) == 0 || now.Sub(l.since) < calm {
 		return ""
 	}
 	if l.moves.count > 0 && now.Sub(l.moves.last) < backoff(l.moves.count) {
 		return ""
 	}
-	i, found := slices.BinarySearch(l.others, l.moves.to)
-	if found {
-		i++
-	}
-	return l.others[i%len(l.others)]
+	return targets[(slices.Index(targets, l.moves.to)+1)%len(targets)]
 }
 
 // backoff returns the delay after count transfers.
@@ -68,7 +76,7 @@ func (m moves) next(now time.Time, to string) moves {
 	return moves{last: now, to: to, count: m.count + 1}
 }
 
-// planTransfer returns the manager to move the Raft leader to now, or "". It records the transfer.
+// planTransfer returns the voter to move the Raft leader to now, or "". It records the transfer.
 func (w *watcher) planTransfer(now time.Time) (to string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -76,16 +84,20 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	l := leadership{
 		isLeader: w.raft.has == cluster.Yes && w.raft.node == w.Node && now.Sub(w.raft.at) <= o.Stretch(freshFor),
 		active:   w.active.self,
+		standby:  w.active.peer,
 		since:    latest(w.raft.from, w.active.from),
 		moves:    w.moves,
 	}
-	for _, n := range w.members.Managers {
+	for _, n := range w.members.Voters {
 		contact := w.contacts[n.Name]
-		if n.Name != w.Node && contact.Result == connectivity.ProbeAnswered && now.Sub(contact.At) <= o.Stretch(freshFor) {
+		switch {
+		case n.Name == w.Node || contact.Result != connectivity.ProbeAnswered || now.Sub(contact.At) > o.Stretch(freshFor):
+		case n.Kind == cluster.Witness:
+			l.witnesses = append(l.witnesses, n.Name)
+		default:
 			l.others = append(l.others, n.Name)
 		}
 	}
-	slices.Sort(l.others)
 	to = l.target(now, o.Stretch(calmFor))
 	if to != "" {
 		w.moves = w.moves.next(now, to)
@@ -93,11 +105,11 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	return to
 }
 
-// isActive reports whether this node is active and open to clients.
-func (w *watcher) isActive() bool {
+// yieldsLeadership reports whether this node would move Consul's leader away from itself.
+func (w *watcher) yieldsLeadership() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.active.self
+	return w.active.self || w.active.peer
 }
 
 func latest(a, b time.Time) time.Time {
@@ -110,9 +122,9 @@ func latest(a, b time.Time) time.Time {
 func (w *watcher) transfer(ctx context.Context, to string) {
 	start := time.Now()
 	if err := w.Raft.Transfer(ctx, to); err != nil {
-		w.Logger.Warn("cannot move the Raft leader off the active node", "to", to, "error", err)
+		w.Logger.Warn("cannot move the Raft leader off this node", "to", to, "error", err)
 		return
 	}
-	w.Logger.Info("moved the Raft leader off the active node", "to", to,
+	w.Logger.Info("moved the Raft leader off this node", "to", to,
 		"duration_ms", time.Since(start).Milliseconds())
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
-// Prober probes another manager directly, without Consul.
+// Prober probes another voter directly, without Consul.
 type Prober interface {
 	// Ping returns nil if the node answered as a member of this cluster. An error wraps the network
 	// error, such as syscall.ECONNREFUSED.
@@ -92,8 +92,8 @@ const (
 
 // membership is what a node needs to know about the cluster to judge without Consul.
 type membership struct {
-	Managers []cluster.Node  `json:"managers"`
-	Options  cluster.Options `json:"options"` // this node's effective options
+	Voters  []cluster.Node  `json:"managers"` // and witnesses
+	Options cluster.Options `json:"options"`  // this node's effective options
 }
 
 type watcher struct {
@@ -118,7 +118,7 @@ type watcher struct {
 // raftSeen is the latest answer about Consul's leader.
 type raftSeen struct {
 	has  cluster.Tri
-	node string // the leader's node; queried only on the active node
+	node string // the leader's node; queried only on a node that would give it up
 	at   time.Time
 	from time.Time // when has or node last changed
 
@@ -128,6 +128,7 @@ type raftSeen struct {
 // activeSeen records whether this node is active and open to clients.
 type activeSeen struct {
 	self bool
+	peer bool      // another node is, and this one is a manager of a cluster with a witness
 	from time.Time // when the elected node or the leader key last changed
 	key  cluster.Assignment
 	held cluster.Leader
@@ -193,8 +194,8 @@ func (w *watcher) watch(ctx context.Context) {
 
 func (w *watcher) onView(v cluster.View) {
 	members := membership{Options: v.Options(w.Node)}
-	for _, name := range v.Managers() {
-		members.Managers = append(members.Managers, v.Nodes[name])
+	for _, name := range v.Voters() {
+		members.Voters = append(members.Voters, v.Nodes[name])
 	}
 	w.mu.Lock()
 	changed := !sameMembers(w.members, members)
@@ -209,6 +210,7 @@ func (w *watcher) onView(v cluster.View) {
 	w.active.key, w.active.held = key, held
 	// Consul refuses writes while its leader moves, which would abort a promotion or a hand-over.
 	w.active.self = held.Held && held.Ready && held.Node == w.Node
+	w.active.peer = held.Held && held.Ready && held.Node != w.Node && v.Nodes[w.Node].Kind == cluster.Manager && len(v.Witnesses()) > 0
 	w.mu.Unlock()
 
 	if changed && v.Info != nil {
@@ -219,7 +221,7 @@ func (w *watcher) onView(v cluster.View) {
 }
 
 func sameMembers(a, b membership) bool {
-	return maps.Equal(a.Options, b.Options) && slices.EqualFunc(a.Managers, b.Managers, func(x, y cluster.Node) bool {
+	return maps.Equal(a.Options, b.Options) && slices.EqualFunc(a.Voters, b.Voters, func(x, y cluster.Node) bool {
 		return x.Name == y.Name && x.Address == y.Address && x.Ports == y.Ports && x.Key == y.Key
 	})
 }
@@ -265,12 +267,12 @@ func (w *watcher) waitForFirstRound(ctx context.Context) {
 func (w *watcher) allProbed() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, n := range w.members.Managers {
+	for _, n := range w.members.Voters {
 		if _, ok := w.contacts[n.Name]; !ok && n.Name != w.Node {
 			return false
 		}
 	}
-	return len(w.members.Managers) > 0 && !w.raft.at.IsZero()
+	return len(w.members.Voters) > 0 && !w.raft.at.IsZero()
 }
 
 // decide updates the verdict from the latest observations.
@@ -286,8 +288,8 @@ func (w *watcher) decide(now time.Time) (before, after connectivity.Judgement) {
 		Fresh:       fresh,
 	}
 	c.Outside, c.Asking = w.outsideStatus(now, fresh)
-	for _, n := range w.members.Managers {
-		c.Managers = append(c.Managers, n.Name)
+	for _, n := range w.members.Voters {
+		c.Voters = append(c.Voters, n.Name)
 	}
 	if now.Sub(w.raft.at) <= fresh {
 		c.RaftLeader = w.raft.has

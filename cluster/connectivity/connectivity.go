@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// ProbeResult is the result of a direct probe of another manager.
+// ProbeResult is the result of a direct probe of another voter.
 type ProbeResult uint8
 
 // The probe results. ProbeUnknown includes replies that prove nothing, such as a failed TLS
@@ -35,11 +35,11 @@ func (r ProbeResult) String() string {
 	return "unknown"
 }
 
-// Contact summarizes the probes of one manager. The zero value means that it has not been probed.
+// Contact summarizes the probes of one voter. The zero value means that it has not been probed.
 type Contact struct {
 	Result   ProbeResult // of the latest probe
 	At       time.Time   // when that probe ended
-	Answered time.Time   // when the manager last answered; zero: it never has
+	Answered time.Time   // when the voter last answered; zero: it never has
 	Misses   int         // probes in a row without an answer
 }
 
@@ -51,7 +51,7 @@ func (c Contact) Next(now time.Time, r ProbeResult) Contact {
 	return Contact{Result: r, At: now, Answered: c.Answered, Misses: c.Misses + 1}
 }
 
-// minMisses is how many probes in a row must fail before a manager counts as unreachable. A single
+// minMisses is how many probes in a row must fail before a voter counts as unreachable. A single
 // failure may be a lost packet.
 const minMisses = 2
 
@@ -64,8 +64,8 @@ type Outside struct {
 
 // Observation is what one node has observed about its connections.
 type Observation struct {
-	Self     string
-	Managers []string // all managers, which may include Self; empty if unknown
+	Self   string
+	Voters []string // all managers and witnesses, which may include Self; empty if unknown
 	// RaftLeader is whether Consul has a leader, according to the local agent. It is Unknown if the
 	// agent gave no usable answer, because a dead agent proves nothing about the network.
 	RaftLeader cluster.Tri
@@ -83,23 +83,23 @@ type Observation struct {
 type Judgement struct {
 	Verdict cluster.Verdict
 	Reason  string
-	Reached []string // managers that answered, sorted, Self included
-	Missing []string // managers that did not, sorted
+	Reached []string // voters that answered, sorted, Self included
+	Missing []string // voters that did not, sorted
 	// Due is when the verdict will change if the observations stay the same, or zero if never.
 	Due time.Time
 
 	judgedAt     time.Time
 	lastMajority time.Time // the latest time at which the node may have reached the majority
 	wasCutOff    bool      // it was cut off, and has not been in the majority since
-	healingSince time.Time // while wasCutOff: since when most managers answer again
+	healingSince time.Time // while wasCutOff: since when most voters answer again
 	outsideSince time.Time // since when an outside host answers again after isolation
 }
 
 // Judge returns the node's verdict, given the previous judgement. after is minority_after.
 //
-// The node is in the minority if it has reached neither Consul's leader nor a majority of managers
+// The node is in the minority if it has reached neither Consul's leader nor a majority of voters
 // for the time after, and knows that both are still unreachable. It is isolated if, in addition, no
-// other manager and no outside host responds. Anything unknown leads to Undecided.
+// other voter and no outside host responds. Anything unknown leads to Undecided.
 //
 // The time counts from the last contact with the majority, not from when the silence was noticed. A
 // period with unknown observations, or without calls of Judge, counts as possible contact.
@@ -115,7 +115,7 @@ func (c Observation) Judge(now time.Time, after time.Duration, before Judgement)
 func (c Observation) judge(now time.Time, after time.Duration, before Judgement) Judgement {
 	j := Judgement{}
 	var refused, unknown int
-	for _, name := range slices.Sorted(slices.Values(c.Managers)) {
+	for _, name := range slices.Sorted(slices.Values(c.Voters)) {
 		switch result := c.result(now, name); result {
 		case ProbeAnswered:
 			j.Reached = append(j.Reached, name)
@@ -130,7 +130,7 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 	}
 	all, reached := len(j.Reached)+len(j.Missing), len(j.Reached)
 	needed := all/2 + 1
-	answer := fmt.Sprintf("%d of %d managers answer", reached, all)
+	answer := fmt.Sprintf("%d of %d voters answer", reached, all)
 	j.judgedAt, j.lastMajority = now, c.lastMajorityContact(now, needed, before)
 
 	switch {
@@ -157,11 +157,11 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 }
 
 // lastMajorityContact returns the latest time at which this node may have reached the majority:
-// when enough managers last answered, or when Consul's leader was last heard.
+// when enough voters last answered, or when Consul's leader was last heard.
 func (c Observation) lastMajorityContact(now time.Time, needed int, before Judgement) time.Time {
 	last := before.lastMajority
 	var answered []time.Time
-	for _, name := range slices.Sorted(slices.Values(c.Managers)) {
+	for _, name := range slices.Sorted(slices.Values(c.Voters)) {
 		if name == c.Self {
 			needed--
 		} else {
@@ -189,7 +189,7 @@ func laterOf(a, b time.Time) time.Time {
 	return b
 }
 
-// mayBeBack reports whether enough of the missing managers have failed fewer than minMisses probes,
+// mayBeBack reports whether enough of the missing voters have failed fewer than minMisses probes,
 // so that a majority may still be reachable.
 func (c Observation) mayBeBack(missing []string, enough int) bool {
 	for _, name := range missing {
@@ -215,7 +215,7 @@ func (j Judgement) minorityOrIsolated(c Observation, before Judgement, alone boo
 }
 
 // notIsolated returns the verdict for a node that is cut off but not isolated. Whatever ended an
-// isolation may have brought the managers back too. So they are probed again before the node counts
+// isolation may have brought the voters back too. So they are probed again before the node counts
 // as a minority and starts to serve.
 func (j Judgement) notIsolated(c Observation, before Judgement, reason string) Judgement {
 	j.outsideSince = before.outsideSince
@@ -224,12 +224,12 @@ func (j Judgement) notIsolated(c Observation, before Judgement, reason string) J
 	}
 	if before.Verdict != cluster.Minority && !j.outsideSince.IsZero() && j.judgedAt.Sub(j.outsideSince) <= c.Fresh {
 		j.Due = j.outsideSince.Add(c.Fresh)
-		return j.as(cluster.Undecided, reason+"; an outside host answers again, so the managers are probed again")
+		return j.as(cluster.Undecided, reason+"; an outside host answers again, so the voters are probed again")
 	}
 	return j.as(cluster.Minority, reason)
 }
 
-// majorityAnswers returns the verdict while most managers answer but Consul has no leader.
+// majorityAnswers returns the verdict while most voters answer but Consul has no leader.
 func (j Judgement) majorityAnswers(now time.Time, stableFor time.Duration, before Judgement, answer string) Judgement {
 	if !before.wasCutOff {
 		return j.as(cluster.Majority, "Consul has no leader, but "+answer)
@@ -268,7 +268,7 @@ func Resume(r cluster.VerdictReport, now time.Time, after time.Duration) Judgeme
 	return j
 }
 
-// Same reports whether two judgements have the same verdict and the same reachable managers.
+// Same reports whether two judgements have the same verdict and the same reachable voters.
 func (j Judgement) Same(o Judgement) bool {
 	return j.Verdict == o.Verdict && slices.Equal(j.Reached, o.Reached) && slices.Equal(j.Missing, o.Missing)
 }

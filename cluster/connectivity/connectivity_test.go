@@ -13,14 +13,14 @@ var noon = time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
 
 const after = 10 * time.Second
 
-// unreachable returns the contact of a manager that has failed many probes.
+// unreachable returns the contact of a voter that has failed many probes.
 func unreachable(r ProbeResult, at time.Time) Contact { return Contact{Result: r, At: at, Misses: 9} }
 
-// cutOffTrio returns node1 of three managers, cut off from the others for minority_after.
+// cutOffTrio returns node1 of three voters, cut off from the others for minority_after.
 func cutOffTrio() (Observation, Judgement) {
 	c := Observation{
 		Self:       "node1",
-		Managers:   []string{"node1", "node2", "node3"},
+		Voters:     []string{"node1", "node2", "node3"},
 		RaftLeader: cluster.No,
 		Contacts: map[string]Contact{
 			"node2": unreachable(ProbeSilent, noon),
@@ -40,21 +40,21 @@ var judged = []struct {
 	reason string
 }{
 	{"cut off for long enough", func(*Observation, *Judgement) {}, cluster.Minority,
-		"for 10s Consul has had no leader and 1 of 3 managers answer"},
+		"for 10s Consul has had no leader and 1 of 3 voters answer"},
 	{"cut off since now", func(_ *Observation, b *Judgement) { *b = Judgement{Verdict: cluster.Majority} }, cluster.Undecided,
-		"Consul has no leader and 1 of 3 managers answer; the verdict changes if this lasts 10s"},
+		"Consul has no leader and 1 of 3 voters answer; the verdict changes if this lasts 10s"},
 	{"one instant too early", func(_ *Observation, b *Judgement) { b.lastMajority = b.lastMajority.Add(1) }, cluster.Undecided, ""},
 	{"the clock was set back", func(_ *Observation, b *Judgement) { b.lastMajority = noon.Add(time.Hour) }, cluster.Undecided, ""},
 	{"Consul has a leader, nobody answers", func(c *Observation, _ *Judgement) { c.RaftLeader = cluster.Yes }, cluster.Majority, "Consul has a leader"},
 	{"the local agent refuses or answers 500", func(c *Observation, _ *Judgement) { c.RaftLeader = cluster.Unknown }, cluster.Undecided,
-		"1 of 3 managers answer, and the local Consul agent cannot be asked for a leader"},
+		"1 of 3 voters answer, and the local Consul agent cannot be asked for a leader"},
 	{"Consul is down everywhere, one peer answers", func(c *Observation, b *Judgement) {
 		c.Contacts["node2"] = Contact{}.Next(noon, ProbeAnswered)
 		*b = Judgement{Verdict: cluster.Majority}
-	}, cluster.Majority, "Consul has no leader, but 2 of 3 managers answer"},
+	}, cluster.Majority, "Consul has no leader, but 2 of 3 voters answer"},
 	{"a peer that was not probed lately", func(c *Observation, _ *Judgement) {
 		c.Contacts["node2"] = unreachable(ProbeSilent, noon.Add(-3*time.Second))
-	}, cluster.Undecided, "Consul has no leader, 1 of 3 managers answer, and 1 are not known"},
+	}, cluster.Undecided, "Consul has no leader, 1 of 3 voters answer, and 1 are not known"},
 	{"an old answer is no answer", func(c *Observation, _ *Judgement) {
 		c.Contacts["node2"] = Contact{}.Next(noon.Add(-3*time.Second), ProbeAnswered)
 	}, cluster.Undecided, ""},
@@ -63,10 +63,10 @@ var judged = []struct {
 	}, cluster.Minority, ""},
 	{"nothing outside answers", func(c *Observation, _ *Judgement) {
 		c.Outside = []Outside{{"gateway 10.0.0.1", cluster.No}, {"10.9.9.9", cluster.No}}
-	}, cluster.Isolated, "for 10s Consul has had no leader and 1 of 3 managers answer; no answer from gateway 10.0.0.1, 10.9.9.9"},
+	}, cluster.Isolated, "for 10s Consul has had no leader and 1 of 3 voters answer; no answer from gateway 10.0.0.1, 10.9.9.9"},
 	{"too few pings", func(c *Observation, _ *Judgement) {
 		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", cluster.Unknown}}, true
-	}, cluster.Undecided, "for 10s Consul has had no leader and 1 of 3 managers answer; still waiting for pings to gateway 10.0.0.1"},
+	}, cluster.Undecided, "for 10s Consul has had no leader and 1 of 3 voters answer; still waiting for pings to gateway 10.0.0.1"},
 	{"too few pings since a restart in the minority", func(c *Observation, b *Judgement) {
 		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", cluster.Unknown}}, true
 		*b = Judgement{Verdict: cluster.Minority, Reason: "as before", lastMajority: noon.Add(-after)}
@@ -77,18 +77,18 @@ var judged = []struct {
 	}, cluster.Isolated, "as before"},
 	{"pings are pending, and one answers", func(c *Observation, _ *Judgement) { c.Asking = true }, cluster.Minority, ""},
 	{"pings are pending, but the node is not alone", func(c *Observation, _ *Judgement) {
-		c.Managers = []string{"node1", "node2", "node3", "node4"}
+		c.Voters = []string{"node1", "node2", "node3", "node4"}
 		c.Contacts["node2"], c.Contacts["node4"] = Contact{}.Next(noon, ProbeAnswered), c.Contacts["node3"]
 		c.Outside, c.Asking = []Outside{{"gateway 10.0.0.1", cluster.Unknown}}, true
 	}, cluster.Minority, ""},
-	{"one manager has left a single probe unanswered", func(c *Observation, _ *Judgement) {
+	{"one voter has left a single probe unanswered", func(c *Observation, _ *Judgement) {
 		c.Contacts["node2"] = Contact{Result: ProbeSilent, At: noon, Misses: 1}
-	}, cluster.Undecided, "Consul has no leader and 1 of 3 managers answer; waiting for a second probe to confirm it"},
-	{"one manager has left a single probe unanswered since a restart in the minority", func(c *Observation, b *Judgement) {
+	}, cluster.Undecided, "Consul has no leader and 1 of 3 voters answer; waiting for a second probe to confirm it"},
+	{"one voter has left a single probe unanswered since a restart in the minority", func(c *Observation, b *Judgement) {
 		c.Contacts["node2"] = Contact{Result: ProbeSilent, At: noon, Misses: 1}
 		b.Verdict = cluster.Minority
 	}, cluster.Minority, ""},
-	{"one manager answered just before", func(c *Observation, _ *Judgement) {
+	{"one voter answered just before", func(c *Observation, _ *Judgement) {
 		c.Contacts["node2"] = Contact{ProbeSilent, noon, noon.Add(-after + 1), 9}
 	}, cluster.Undecided, ""},
 	{"Consul's leader was heard just before", func(c *Observation, b *Judgement) {
@@ -120,14 +120,14 @@ var judged = []struct {
 		c.Contacts["node2"] = unreachable(ProbeRefused, noon)
 	}, cluster.Minority, ""},
 	{"a cluster of one", func(c *Observation, b *Judgement) {
-		c.Managers, *b = []string{"node1"}, Judgement{}
-	}, cluster.Majority, "Consul has no leader, but 1 of 1 managers answer"},
-	{"one of two is lost", func(c *Observation, _ *Judgement) { c.Managers = []string{"node1", "node2"} }, cluster.Minority, ""},
+		c.Voters, *b = []string{"node1"}, Judgement{}
+	}, cluster.Majority, "Consul has no leader, but 1 of 1 voters answer"},
+	{"one of two is lost", func(c *Observation, _ *Judgement) { c.Voters = []string{"node1", "node2"} }, cluster.Minority, ""},
 	{"a runner does not count itself", func(c *Observation, _ *Judgement) {
 		c.Self = "runner1"
 		c.Contacts["node1"] = Contact{}.Next(noon, ProbeAnswered)
-	}, cluster.Minority, "for 10s Consul has had no leader and 1 of 3 managers answer"},
-	{"the members are not known", func(c *Observation, _ *Judgement) { c.Managers = nil }, cluster.Undecided,
+	}, cluster.Minority, "for 10s Consul has had no leader and 1 of 3 voters answer"},
+	{"the members are not known", func(c *Observation, _ *Judgement) { c.Voters = nil }, cluster.Undecided,
 		"Consul has no leader and the members are not known"},
 }
 
@@ -144,7 +144,7 @@ func TestJudgeNamedCases(t *testing.T) {
 	}
 }
 
-// A flapping link must not end a minority. The other managers have to answer for a fifth of
+// A flapping link must not end a minority. The other voters have to answer for a fifth of
 // minority_after without a break.
 func TestJudgeHealing(t *testing.T) {
 	c, j := cutOffTrio()
@@ -185,7 +185,7 @@ func TestJudgeHealing(t *testing.T) {
 	}
 }
 
-// When the network returns, the gateway may answer before the managers do. A node that was isolated
+// When the network returns, the gateway may answer before the voters do. A node that was isolated
 // must not serve a minority in between.
 func TestJudgeAfterIsolation(t *testing.T) {
 	c, j := cutOffTrio()
@@ -216,7 +216,7 @@ func TestJudgeAfterIsolation(t *testing.T) {
 // worse orders the verdicts from best to worst. A better input never gives a worse verdict.
 var worse = []cluster.Verdict{cluster.Majority, cluster.Undecided, cluster.Minority, cluster.Isolated}
 
-// TestJudgeEnumerated checks Judge's invariants for every observation of one to four managers,
+// TestJudgeEnumerated checks Judge's invariants for every observation of one to four voters,
 // after every kind of previous judgement.
 func TestJudgeEnumerated(t *testing.T) {
 	pasts := map[string]Judgement{
@@ -267,11 +267,11 @@ func next(results []ProbeResult) bool {
 }
 
 func observed(leader cluster.Tri, outside []Outside, results []ProbeResult) Observation {
-	c := Observation{Self: "node0", Managers: []string{"node0"}, RaftLeader: leader,
+	c := Observation{Self: "node0", Voters: []string{"node0"}, RaftLeader: leader,
 		Contacts: map[string]Contact{}, Fresh: time.Second, Outside: outside}
 	for i, r := range results {
 		name := fmt.Sprintf("node%d", i+1)
-		c.Managers = append(c.Managers, name)
+		c.Voters = append(c.Voters, name)
 		c.Contacts[name] = unreachable(r, noon)
 		if r == ProbeAnswered {
 			c.Contacts[name] = Contact{}.Next(noon, r)
@@ -310,7 +310,7 @@ func checkJudgement(t *testing.T, past string, before Judgement, leader cluster.
 		t.Errorf("%s: a majority answers, or Consul may have a leader", at)
 	}
 	if wasCutOff && (answered+unknown)*2 > len(results)+1 {
-		t.Errorf("%s: the unknown managers could be a majority", at)
+		t.Errorf("%s: the unknown voters could be a majority", at)
 	}
 	if got.Verdict == cluster.Majority && !majority && leader != cluster.Yes {
 		t.Errorf("%s: there is no majority", at)
@@ -363,7 +363,7 @@ func TestJudgeSequences(t *testing.T) {
 		for i, kind := range sequence {
 			r, now := kinds[kind], noon.Add(time.Duration(i)*time.Second)
 			contacts["node2"], contacts["node3"] = contacts["node2"].Next(now, r.node2), contacts["node3"].Next(now, r.node3)
-			c := Observation{Self: "node1", Managers: []string{"node1", "node2", "node3"}, RaftLeader: r.leader,
+			c := Observation{Self: "node1", Voters: []string{"node1", "node2", "node3"}, RaftLeader: r.leader,
 				LeaderHeard: now.Add(-time.Duration(r.heard) * time.Second), Contacts: contacts, Fresh: 2 * time.Second}
 			j = c.Judge(now, lasts*time.Second, j)
 

@@ -346,7 +346,7 @@ func ineligibleReason(b Ballot, a Answer) string {
 	case a.NotReady != "":
 		return a.NotReady
 	case b.View.Nodes[a.Node].Kind != cluster.Manager:
-		return "it is a runner"
+		return "it is a " + string(b.View.Nodes[a.Node].Kind)
 	case b.View.Options(a.Node).Bool("no_failover"):
 		return "it has no_failover set"
 	case b.View.Paused() && a.Node != cmp.Or(b.Target, b.View.Elected.Node):

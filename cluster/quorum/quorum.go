@@ -38,10 +38,14 @@ func Desired(mode cluster.SyncMode, managers int, standbys []string) cluster.Quo
 // Initial returns the quorum that a new active node starts with, given its possible standbys.
 // In mode Available it leaves out the former active node, unless that lowers K. That node returns
 // late, and leaving it out avoids a change of quorum while writes are waiting.
+//
+// Two managers with a witness leave it out after a failure even so. Writes would otherwise wait for
+// the failed node a second time, until it is dropped from the sync set.
 func Initial(v cluster.View, standbys []string) cluster.Quorum {
 	mode, managers := v.SyncMode(), len(v.Managers())
 	all := Desired(mode, managers, standbys)
-	if rest := Desired(mode, managers, without(standbys, v.Sync.Active)); mode == cluster.Available && rest.K == all.K {
+	rest := Desired(mode, managers, without(standbys, v.Sync.Active))
+	if mode == cluster.Available && (rest.K == all.K || len(v.Witnesses()) > 0 && !v.Leader.HandingOver) {
 		return rest
 	}
 	return all

@@ -10,7 +10,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/deadman"
@@ -53,7 +52,7 @@ func run(ctx context.Context, host *node.Host) error {
 const grace = 150 * time.Millisecond
 
 func endPostgres(ctx context.Context, host *node.Host) error {
-	if host.Record.Node.Kind == cluster.Runner {
+	if !host.Record.Node.Kind.HasDatabase() {
 		return nil
 	}
 	err := host.Units().Kill(ctx, host.Config.Postgres.Unit, syscall.SIGKILL)

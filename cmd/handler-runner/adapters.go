@@ -29,7 +29,7 @@ type adapters struct {
 	host    *node.Host
 	self    cluster.Node // as it was at startup
 	reg     *registry.Client
-	pg      *helper.Client // nil on a runner
+	pg      *helper.Client // nil on a runner or a witness
 	peers   *api.Client
 	files   *api.Client // file-sync on this host
 	journal *daemon.Journal

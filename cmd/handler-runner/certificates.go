@@ -26,7 +26,7 @@ func (c certificates) Trust(ctx context.Context, cas, key []byte) error {
 	c.changingCerts.Lock()
 	defer c.changingCerts.Unlock()
 	if c.pg == nil && len(key) > 0 {
-		return fmt.Errorf("%s is a runner and must not hold a CA key", c.host.Record.Node.Name)
+		return fmt.Errorf("%s is a %s and must not hold a CA key", c.self.Name, c.self.Kind)
 	}
 	if err := c.host.Certs.Trust(cas, key); err != nil {
 		return err
@@ -55,7 +55,7 @@ func (c certificates) renew(ctx context.Context) (certs.Info, error) {
 	// A renewal would make a new key, which the other members refuse until root registers it.
 	if _, err := os.Stat(c.host.Certs.KeyFile()); err != nil {
 		return certs.Info{}, fmt.Errorf("renew the certificate: %w; on a manager run "+
-			"'sudo understudy certs rotate --offline', remove a runner and let it join again", err)
+			"'sudo understudy certs rotate --offline', remove any other node and let it join again", err)
 	}
 	info, err := c.renewal().Renew(ctx)
 	if err == nil {
@@ -67,7 +67,7 @@ func (c certificates) renew(ctx context.Context) (certs.Info, error) {
 
 func (c certificates) renewal() membership.Renewal {
 	r := membership.Renewal{Host: c.host, Uses: []func(context.Context) error{membership.ReloadConsul(c.host, c.reg)}}
-	if c.pg == nil { // a runner
+	if c.pg == nil { // not a manager
 		r.Sign = membership.SignedByManagers(c.peers, c.handler.View)
 	} else {
 		r.Uses = append(r.Uses, membership.CertifyPostgres(c.host, c.pg))

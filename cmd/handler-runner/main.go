@@ -7,8 +7,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/handlerrunner"
+	"github.com/understudy-ha/understudy/membership/discovery"
 	"github.com/understudy-ha/understudy/node"
 )
 
@@ -30,7 +32,12 @@ func run(ctx context.Context, host *node.Host) error {
 	group.Go(func() error { return handler.Run(ctx) })
 	group.Go(func() error { return a.journal.Run(ctx) })
 	group.Go(func() error { return a.serve(ctx, handler) })
-	group.Go(func() error { return a.announcer(handler).run(ctx) })
+	if a.self.Kind.RunsApplication() {
+		group.Go(func() error { return a.announcer(handler).run(ctx) })
+	}
+	if a.self.Kind == cluster.Manager {
+		group.Go(func() error { return discovery.Answer(ctx, a.self.Address, a.self.Ports.API, host.Log) })
+	}
 	group.Go(func() error { return a.watchShutdown(ctx, handler) })
 	group.Go(func() error { return certificates{a, handler}.keepFresh(ctx) })
 	group.Go(func() error { return a.noticeVerdicts(ctx, handler.Notice) })

@@ -9,7 +9,6 @@ import (
 	"os"
 	"syscall"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/pgrepl/helper"
@@ -19,7 +18,7 @@ import (
 func main() { daemon.Main("postgres-helper", run) }
 
 func run(ctx context.Context, host *node.Host) error {
-	if host.Record.Node.Kind == cluster.Runner { // has no PostgreSQL
+	if !host.Record.Node.Kind.HasDatabase() {
 		<-ctx.Done()
 		return nil
 	}

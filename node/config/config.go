@@ -128,8 +128,8 @@ func (c *Config) check() error {
 			return fmt.Errorf("node.address: %w", err)
 		}
 	}
-	if c.Node.Kind != cluster.Manager && c.Node.Kind != cluster.Runner {
-		return fmt.Errorf("node.kind: %q is neither manager nor runner", c.Node.Kind)
+	if err := c.Node.Kind.Check(); err != nil {
+		return fmt.Errorf("node.kind: %w", err)
 	}
 	if m := c.Services.Manager; m != "systemd" && m != "exec" {
 		return fmt.Errorf("services.manager: %q is neither systemd nor exec", m)

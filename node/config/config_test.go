@@ -42,7 +42,7 @@ func TestLoadNamesWhatIsWrong(t *testing.T) {
 		"not YAML":             {"node: {name: alpha\n", "[1:"},
 		"bad name":             {"node: {name: Alpha_1}\n", "node.name"},
 		"host name as address": {"node: {address: alpha.example}\n", "node.address"},
-		"unknown kind":         {"node: {kind: witness}\n", "node.kind"},
+		"unknown kind":         {"node: {kind: walker}\n", "node.kind"},
 		"unknown manager":      {"services: {manager: init.d}\n", "services.manager"},
 		"relative folder":      {"files: [{path: srv/app}]\n", "absolute"},
 		"folder with our keys": {"files: [{path: /etc}]\n", "overlaps /etc/understudy"},

@@ -3,8 +3,6 @@ package config
 import (
 	"strings"
 	"testing"
-
-	"github.com/understudy-ha/understudy/cluster"
 )
 
 // A configuration that is accepted has usable ports, and no folder that would replicate keys or
@@ -21,11 +19,11 @@ func FuzzConfig(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if c.Node.Kind != cluster.Manager && c.Node.Kind != cluster.Runner {
+		if c.Node.Kind.Check() != nil {
 			t.Errorf("kind %q", c.Node.Kind)
 		}
 		for _, p := range c.Ports() {
-			if used := !p.Managers || c.Node.Kind == cluster.Manager; used && (p.Number < 1 || p.Number > 65535) {
+			if p.UsedBy(c.Node.Kind) && (p.Number < 1 || p.Number > 65535) {
 				t.Errorf("%s has port %d", p.Of, p.Number)
 			}
 		}

@@ -3,15 +3,16 @@ package config
 import (
 	"net/netip"
 	"strconv"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // Port is a port on which a member listens.
 type Port struct {
-	Of       string // as messages name it: "the API"
-	Number   int
-	UDP      bool // UDP as well as TCP
-	Local    bool // only on loopback
-	Managers bool // not on runners
+	Of     string // as messages name it: "the API"
+	Number int
+	UDP    bool // UDP as well as TCP
+	Local  bool // only on loopback
 
 	listen string // host:port; no host: the node's address
 }
@@ -35,15 +36,28 @@ func (c Config) Ports() []Port {
 		return p
 	}
 	return []Port{
-		at(Port{Of: PortPostgres, Managers: true}, c.Postgres.Port),
+		at(Port{Of: PortPostgres}, c.Postgres.Port),
 		{Of: PortStatus, Number: c.StatusPort(), listen: c.Status.Listen},
 		{Of: PortAPI, Number: c.APIPort(), listen: c.API.Listen},
-		at(Port{Of: PortConsulServer, Managers: true}, 8300),
+		at(Port{Of: PortConsulServer}, 8300),
 		at(Port{Of: PortConsulGossip, UDP: true}, 8301),
 		at(Port{Of: PortConsulAPI, Local: true}, 8500),
 		at(Port{Of: PortConsulDNS, Local: true, UDP: true}, 8600),
 		at(Port{Of: PortSyncthing}, FileSyncPort),
 	}
+}
+
+// UsedBy reports whether a kind of member listens on the port.
+func (p Port) UsedBy(kind cluster.Kind) bool {
+	switch p.Of {
+	case PortPostgres:
+		return kind.HasDatabase()
+	case PortConsulServer:
+		return kind.Votes()
+	case PortSyncthing:
+		return kind.RunsApplication()
+	}
+	return true
 }
 
 // On returns the host:port on which the node with the given address listens. A node with a loopback

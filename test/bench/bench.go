@@ -22,6 +22,7 @@ type Options struct {
 	FirstAddress string
 	Bin          string // folder of our binaries; empty: this executable's folder
 	Runs         int
+	Witness      bool          // two managers and a witness, instead of three managers
 	Cluster      []string      // options of the cluster, as NAME=VALUE
 	Only         []string      // a subset of Parts; empty: all, except those that need much disk
 	ThawAfter    time.Duration // how long a frozen node stays frozen
@@ -69,7 +70,7 @@ func Run(ctx context.Context, o Options) (err error) {
 	b := &bench{Options: o, began: time.Now()}
 	b.report = Report{At: b.began.UTC(), Machine: machine(), Runs: o.Runs}
 	b.printf("creating a cluster of three nodes in %s", o.Dir)
-	b.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Options: o.Cluster})
+	b.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Options: o.Cluster, Witness: o.Witness})
 	if err != nil {
 		return err
 	}
@@ -89,6 +90,9 @@ func (b *bench) printf(format string, args ...any) {
 func (b *bench) selected(part string) bool {
 	if len(b.Only) > 0 {
 		return slices.Contains(b.Only, part)
+	}
+	if b.Witness { // the other parts need two standbys
+		return slices.Contains(machineLosses, part)
 	}
 	return !slices.ContainsFunc(databases, func(d database) bool { return d.part == part })
 }
@@ -153,6 +157,9 @@ func (o Options) check() error {
 	for _, p := range o.Only {
 		if !slices.Contains(Parts(), p) {
 			return fmt.Errorf("%w: --only %s: choose from %s", dev.ErrUsage, p, strings.Join(Parts(), ", "))
+		}
+		if o.Witness && !slices.Contains(machineLosses, p) {
+			return fmt.Errorf("%w: --only %s: with --witness, choose from %s", dev.ErrUsage, p, strings.Join(machineLosses, ", "))
 		}
 	}
 	return nil

@@ -36,6 +36,8 @@ var faults = []fault{
 		Others: "Patroni 11.5 / 6.0 s; pg_auto_failover 53 / 11.5 s", moveLeader: true, strict: true, do: killNode},
 	{Name: "kill-leader", Title: "the active node dies, and Consul's leader with it", Target: 3 * time.Second,
 		strict: true, prepare: activateConsulLeader, do: killNode},
+	{Name: "lose-standby", Title: "a standby goes silent for 10 s", moveLeader: true, keepsActive: true, do: loseStandby},
+	{Name: "lose-third", Title: "the witness, or the other standby, goes silent for 10 s", moveLeader: true, keepsActive: true, do: loseThird},
 	{Name: "freeze-node", Title: "everything on the active node stopped by SIGSTOP, and thawed later", Target: 3 * time.Second,
 		Others:     "Patroni 9.7 to 12.7 s; pg_auto_failover 10.5 to 58 s; both up to 600 ms of two writers, asynchronous",
 		moveLeader: true, watched: true, lasts: func(o Options) time.Duration { return o.ThawAfter }, do: freezeNode},
@@ -48,6 +50,30 @@ var faults = []fault{
 		keepsActive: true, lasts: withoutConsulFor, do: freezeConsul},
 	{Name: "kill-consul", Title: "every Consul agent killed, and started 30 s later", Target: 100 * time.Millisecond,
 		keepsActive: true, lasts: withoutConsulFor, do: killConsul},
+}
+
+// machineLosses are the faults that compare two managers and a witness with three managers.
+var machineLosses = []string{"kill-postgres", "kill-node", "lose-standby", "lose-third", "set-active"}
+
+func loseStandby(ctx context.Context, b *bench, _ *probe.Writer, s rig.Status) error {
+	return b.silence(ctx, s.Standbys()[0])
+}
+
+func loseThird(ctx context.Context, b *bench, _ *probe.Writer, s rig.Status) error {
+	if b.Witness {
+		return b.silence(ctx, "witness")
+	}
+	return b.silence(ctx, s.Standbys()[1])
+}
+
+// silence freezes a node for a while. Like a power cut, and unlike a kill, that leaves its
+// connections open.
+func (b *bench) silence(ctx context.Context, node string) error {
+	err := dev.Freeze(ctx, b.Dir, node)
+	if err == nil {
+		err = wait.Sleep(ctx, 10*time.Second)
+	}
+	return errors.Join(err, dev.Thaw(context.WithoutCancel(ctx), b.Dir, node))
 }
 
 func killPostgres(ctx context.Context, b *bench, _ *probe.Writer, s rig.Status) error {

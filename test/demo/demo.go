@@ -25,6 +25,7 @@ type Options struct {
 	Dir          string
 	FirstAddress string
 	Bin          string // folder of our binaries; empty: this executable's folder
+	Witness      bool   // two managers and a witness, instead of three managers
 	Keep         bool   // leave the cluster up
 	Out          io.Writer
 }
@@ -33,6 +34,7 @@ const (
 	recoverTimeout = 45 * time.Second // until the cluster is healthy after a fault
 	filesTimeout   = 20 * time.Second // until an attachment is on every node
 	steadyPeriod   = time.Second      // how long to write between faults
+	witnessDown    = 5 * time.Second  // longer than a lease
 	retryEvery     = 50 * time.Millisecond
 )
 
@@ -61,6 +63,8 @@ type injection struct {
 	at        time.Time // just before the injection
 	restarted time.Time // when the node was started again; zero if it was not down
 	end       time.Time // when the next fault began
+
+	keepsActive bool // no failover is expected
 }
 
 // Run creates a cluster, runs the demo, and takes the cluster down, even if ctx ends. The error
@@ -68,7 +72,7 @@ type injection struct {
 func Run(ctx context.Context, o Options) (err error) {
 	s := &demo{Options: o, style: styleFor(o.Out), began: time.Now(), notes: newNotes()}
 	s.printf("creating a cluster of three nodes in %s", o.Dir)
-	s.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Progress: &progressFilter{to: o.Out}})
+	s.rig, err = rig.Up(ctx, dev.UpOptions{Dir: o.Dir, FirstAddress: o.FirstAddress, Bin: o.Bin, Witness: o.Witness, Progress: &progressFilter{to: o.Out}})
 	if err != nil {
 		return err
 	}
@@ -113,7 +117,11 @@ func (s *demo) prepare(ctx context.Context) error {
 	if s.status, err = s.rig.WaitHealthy(ctx, 0); err != nil {
 		return err
 	}
-	s.printf("%s is active, %s are its standbys, all healthy", s.status.Active, strings.Join(s.status.Standbys(), " and "))
+	others := strings.Join(s.status.Standbys(), " and ") + " are its standbys"
+	if s.Witness {
+		others = s.status.Standbys()[0] + " is its standby, the witness only votes"
+	}
+	s.printf("%s is active, %s, all healthy", s.status.Active, others)
 	active, _ := s.rig.Node(s.status.Active)
 	err = wait.Retry(ctx, retryEvery, func() (err error) {
 		s.noteID, err = s.notes.add(ctx, active.NotesURL, noteText, "shopping.txt", attachment)
@@ -171,7 +179,11 @@ func (s *demo) runFaults(ctx context.Context) error {
 }
 
 func (s *demo) faults(ctx context.Context) error {
-	for _, fault := range []func(context.Context) error{s.killPostgres, s.killNode, s.handOver} {
+	faults := []func(context.Context) error{s.killPostgres, s.killNode, s.handOver}
+	if s.Witness {
+		faults = append(faults, s.killWitness)
+	}
+	for _, fault := range faults {
 		if err := wait.Sleep(ctx, steadyPeriod); err != nil {
 			return err
 		}
@@ -206,6 +218,20 @@ func (s *demo) killNode(ctx context.Context) error {
 	})
 }
 
+// killWitness kills the witness, and restarts it later. The active node stays.
+func (s *demo) killWitness(ctx context.Context) error {
+	return s.inject(ctx, "power cut on the witness", func(ctx context.Context, f *injection) error {
+		f.keepsActive = true
+		if err := dev.Kill(ctx, s.Dir, "witness", dev.All); err != nil {
+			return err
+		}
+		if err := wait.Sleep(ctx, witnessDown); err != nil {
+			return err
+		}
+		return dev.Start(ctx, s.Dir, "witness")
+	})
+}
+
 func (s *demo) handOver(ctx context.Context) error {
 	active, target := s.status.Active, s.status.Standbys()[0]
 	return s.inject(ctx, "set-active "+target, func(ctx context.Context, _ *injection) error {
@@ -226,6 +252,9 @@ func (s *demo) inject(ctx context.Context, title string, do func(context.Context
 	before := s.status.Epoch
 	if err := do(ctx, a); err != nil {
 		return fmt.Errorf("%s: %w", title, err)
+	}
+	if a.keepsActive {
+		before = 0
 	}
 	status, err := s.rig.WaitHealthy(ctx, before)
 	if err != nil {
@@ -259,7 +288,7 @@ func (s *demo) report(ctx context.Context) error {
 	found, verifyErr := probe.Verify(ctx, j, active, others...)
 	result.found, result.noteErr = found, s.checkNote(ctx, append([]string{s.status.Active}, s.status.Standbys()...))
 	result.print(s.Out, s.style)
-	return errors.Join(err, verifyErr, result.verdict(len(s.rig.Nodes)))
+	return errors.Join(err, verifyErr, result.verdict(len(s.rig.Targets())))
 }
 
 // explain describes the changes of the active node that followed the fault. More than one means an

@@ -40,7 +40,9 @@ type refusal func(t *testing.T, r result, code int, words ...string)
 
 func joinRefusesArguments(t *testing.T, g *testCluster, n dev.NodeInfo, good string, refused refusal) {
 	t.Run("no token", func(t *testing.T) { refused(t, g.cluster(t, "node3", "join", "127.40.3.11"), 2, "--token") })
-	t.Run("no address", func(t *testing.T) { refused(t, g.cluster(t, "node3", "join", "--token", good), 2, "ADDRESS") })
+	t.Run("no address", func(t *testing.T) {
+		refused(t, g.cluster(t, "node3", "join", "--cluster-host-ip", n.Address, "--token", good), 1, "found no manager", "ADDRESS")
+	})
 	t.Run("a hostname as address", func(t *testing.T) {
 		refused(t, g.cluster(t, "node3", "join", "--cluster-host-ip", n.Address, "--token", good, "localhost"), 2, "ADDRESS", "localhost")
 	})

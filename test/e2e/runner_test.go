@@ -88,7 +88,7 @@ func runnerHasNoManagerSecrets(t *testing.T, g *testCluster) {
 func runnerRefuses(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "runner1", 5)
 	expect(t, g.cluster(t, "runner1", "set-active", "runner1"), 1, "runner1 is a runner and cannot be active")
-	expect(t, g.cluster(t, "node2", "token", "create", "--kind", "walker"), 2, "--kind", "walker", "neither manager nor runner")
+	expect(t, g.cluster(t, "node2", "token", "create", "--kind", "walker"), 2, "--kind", "walker", "not a kind of member")
 	expect(t, g.join(t, "runner1", g.token(t, "node2", "--kind", "runner"), "node1"), 1, "already a member of a cluster: it is runner1")
 	for _, c := range [][]string{{"token", "create"}, {"token", "list"}, {"options", "set", "sync_mode=strict"}, {"nodes", "update", "node1", "--options", "priority=3"},
 		{"nodes", "remove", "runner1"}, {"pause"}} {
@@ -205,10 +205,10 @@ func runnerJoins(t *testing.T, g *testCluster) {
 		refused(t, g.join(t, "runner2", g.token(t, "node1"), "node1", "--kind", "manager"), 1, "check this host", "the unit of PostgreSQL", "postgres.unit of understudy.yaml")
 	})
 	t.Run("another kind", func(t *testing.T) {
-		refused(t, g.join(t, "runner2", good, "node1", "--kind", "walker"), 2, "--kind", "walker", "neither manager nor runner")
+		refused(t, g.join(t, "runner2", good, "node1", "--kind", "walker"), 2, "--kind", "walker", "not a kind of member")
 	})
 	t.Run("a runner's address", func(t *testing.T) {
-		refused(t, g.join(t, "runner2", good, "runner1"), 1, "is a runner and cannot admit nodes", "give the address of a manager")
+		refused(t, g.join(t, "runner2", good, "runner1"), 1, "is not a manager and cannot admit nodes", "give the address of a manager")
 	})
 	t.Run("a cluster of its own", func(t *testing.T) {
 		refused(t, g.start(t, "runner2"), 2, "node.kind", "start the cluster on a manager")

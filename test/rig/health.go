@@ -37,7 +37,7 @@ type NodeStatus struct {
 func (s Status) Standbys() []string {
 	var names []string
 	for _, n := range s.Nodes {
-		if n.Name != s.Active && n.Kind != cluster.Runner {
+		if n.Name != s.Active && n.Kind.HasDatabase() {
 			names = append(names, n.Name)
 		}
 	}
@@ -57,14 +57,14 @@ func Problems(s Status) []string {
 		switch {
 		case n.Name == s.Active:
 			want = "active"
-		case n.Kind == cluster.Runner:
-			want = "runner"
+		case !n.Kind.HasDatabase():
+			want = string(n.Kind)
 		}
 		switch {
 		case n.State != want:
 			add("%s is %s", n.Name, n.State)
 			continue
-		case n.Kind == cluster.Runner:
+		case !n.Kind.HasDatabase():
 		case n.Timeline != s.Timeline:
 			add("%s is on timeline %d, not %d", n.Name, n.Timeline, s.Timeline)
 		case n.LagBytes == nil:

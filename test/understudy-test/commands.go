@@ -44,6 +44,10 @@ func optionsFlag() cli.Flag {
 	return &cli.StringSliceFlag{Name: "options", Usage: "options of the cluster, such as check_ttl_multiplier=0.5"}
 }
 
+func witnessFlag() cli.Flag {
+	return &cli.BoolFlag{Name: "witness", Usage: "use two managers and a witness instead of three managers"}
+}
+
 // only returns the names that --only selects, or all if the flag is not set.
 func only(c *cli.Context, all []string) []string {
 	if !c.IsSet("only") {
@@ -61,11 +65,11 @@ node, and then hands over. It checks every row on every node and prints what hap
 Exits with 0 only if no acknowledged write is lost and every node is back.
 Example:
    understudy-test demo --keep`,
-		Flags: []cli.Flag{&cli.BoolFlag{Name: "keep", Usage: "leave the cluster up"}},
+		Flags: []cli.Flag{&cli.BoolFlag{Name: "keep", Usage: "leave the cluster up"}, witnessFlag()},
 		Action: func(c *cli.Context) error {
 			return demo.Run(c.Context, demo.Options{
 				Dir: c.String("dir"), FirstAddress: c.String("first-address"), Bin: c.String("bin"),
-				Keep: c.Bool("keep"), Out: c.App.Writer,
+				Keep: c.Bool("keep"), Witness: c.Bool("witness"), Out: c.App.Writer,
 			})
 		},
 	})
@@ -83,7 +87,7 @@ Fails if acknowledged data is lost or the cluster does not recover, but never be
 Example:
    understudy-test bench --runs 5 --only kill-postgres,idle --json figures.json`,
 		Flags: []cli.Flag{
-			optionsFlag(),
+			optionsFlag(), witnessFlag(),
 			&cli.IntFlag{Name: "runs", Usage: "how often to repeat each measurement", Value: 5},
 			&cli.StringFlag{Name: "only", Usage: "some of " + strings.Join(bench.Parts(), ","), DefaultText: "all except those that need much disk"},
 			&cli.DurationFlag{Name: "thaw-after", Usage: "how long a frozen node stays frozen", Value: time.Minute},
@@ -93,7 +97,7 @@ Example:
 			return bench.Run(c.Context, bench.Options{
 				Dir: c.String("dir"), FirstAddress: c.String("first-address"), Bin: c.String("bin"),
 				Cluster: c.StringSlice("options"), Only: only(c, nil), Runs: c.Int("runs"), ThawAfter: c.Duration("thaw-after"),
-				JSON: c.String("json"), Out: c.App.Writer, Progress: c.App.ErrWriter,
+				Witness: c.Bool("witness"), JSON: c.String("json"), Out: c.App.Writer, Progress: c.App.ErrWriter,
 			})
 		},
 	})

@@ -12,7 +12,7 @@ import (
 )
 
 // Journal writes events to Consul in order and in the background, so that urgent work never waits
-// for them. A runner may not write to Consul, so its events go only to its log.
+// for them. Only a manager may write to Consul; the events of other nodes go only to their log.
 type Journal struct {
 	reg   *registry.Client
 	node  cluster.Node
@@ -39,7 +39,7 @@ func (j *Journal) Write(kind string, epoch cluster.Epoch, message string, data a
 		e.Data = text
 	}
 	j.log.Info(message, "event", kind, "epoch", epoch)
-	if j.node.Kind == cluster.Runner {
+	if j.node.Kind != cluster.Manager {
 		return
 	}
 	select {
