@@ -10,23 +10,23 @@ type State string
 
 // The states of a node.
 const (
-	Joining        State = "joining"     // has no complete copy of the database yet
-	Standby        State = "standby"     // runs as a standby, or waits to
-	Promoting      State = "promoting"   // elected, and becoming the active node
-	Active         State = "active"      // holds the lease and accepts writes
-	Maintenance    State = "maintenance" // was active in a paused cluster; PostgreSQL is left alone
-	Fenced         State = "fenced"      // must not accept writes; becomes a standby next
-	ActiveMinority State = "minority"    // serves a minority partition; its writes are at risk
-	Rejoining      State = "rejoining"   // rewinds or clones its data directory
-	Failed         State = "failed"      // needs an operator
-	RunnerState    State = "runner"      // has units and files, but no database
-	WitnessState   State = "witness"     // only votes in Consul
-	Leaving        State = "leaving"     // removed from the cluster
+	Joining        State = "joining"   // has no complete copy of the database yet
+	Standby        State = "standby"   // runs as a standby, or waits to
+	Promoting      State = "promoting" // elected, and becoming the active node
+	Active         State = "active"    // holds the lease and accepts writes
+	Paused         State = "paused"    // was active in a paused cluster; PostgreSQL is left alone
+	Fenced         State = "fenced"    // must not accept writes; becomes a standby next
+	ActiveMinority State = "minority"  // serves a minority partition; its writes are at risk
+	Rejoining      State = "rejoining" // rewinds or clones its data directory
+	Failed         State = "failed"    // needs an operator
+	RunnerState    State = "runner"    // has units and files, but no database
+	WitnessState   State = "witness"   // only votes in Consul
+	Leaving        State = "leaving"   // removed from the cluster
 )
 
 // States returns all states.
 func States() []State {
-	return []State{Joining, Standby, Promoting, Active, Maintenance, Fenced, ActiveMinority, Rejoining, Failed, RunnerState, WitnessState, Leaving}
+	return []State{Joining, Standby, Promoting, Active, Paused, Fenced, ActiveMinority, Rejoining, Failed, RunnerState, WitnessState, Leaving}
 }
 
 // Action is one step for handler-runner to take. Every action is idempotent. The next observation
@@ -242,13 +242,13 @@ func transitions() []Transition {
 			"the lock was lost, another node is elected, or the promotion has failed"},
 		{Active, Fenced, ifMember(func(o Observation) bool { return o.cannotStayActive() && !o.leftToOperator() }), []Action{Fence, StopLeaderUnits, Release},
 			"the lease has ended, another node is elected, or PostgreSQL is no longer a primary"},
-		{Active, Maintenance, ifMember(func(o Observation) bool { return o.cannotStayActive() && o.leftToOperator() }), nil,
+		{Active, Paused, ifMember(func(o Observation) bool { return o.cannotStayActive() && o.leftToOperator() }), nil,
 			"the lease has ended or PostgreSQL is no longer a primary, but the cluster is paused"},
-		{Maintenance, Active, ifMember(Observation.isReadyActive), nil,
+		{Paused, Active, ifMember(Observation.isReadyActive), nil,
 			"the lock is held again"},
-		{Maintenance, Standby, ifMember(func(o Observation) bool { return o.runsAsStandby() && !o.needsRebuild() }), nil,
+		{Paused, Standby, ifMember(func(o Observation) bool { return o.runsAsStandby() && !o.needsRebuild() }), nil,
 			"PostgreSQL was started again, as a standby"},
-		{Maintenance, Fenced, ifMember(func(o Observation) bool {
+		{Paused, Fenced, ifMember(func(o Observation) bool {
 			return !o.leftToOperator() && !o.isReadyActive() && (!o.runsAsStandby() || o.needsRebuild())
 		}), []Action{Fence, StopLeaderUnits, Release},
 			"the cluster is no longer paused, or another node is elected"},
@@ -325,9 +325,9 @@ func Decide(o Observation) Decision {
 	return Decision{To: o.State, Do: do, Reason: reason}
 }
 
-// detail lists what is wrong with a node that is active, promoting or in maintenance.
+// detail lists what is wrong with a node that is active, promoting or paused.
 func (o Observation) detail() string {
-	if o.State != Active && o.State != Promoting && o.State != Maintenance {
+	if o.State != Active && o.State != Promoting && o.State != Paused {
 		return ""
 	}
 	var causes []string
@@ -367,9 +367,9 @@ func steadyState(o Observation) ([]Action, string) {
 		return []Action{Promote, StartAlwaysUnits}, "about to take the lock"
 	case o.State == Promoting:
 		return nil, "promotion under way"
-	case o.State == Maintenance && o.Primary == Yes && o.LockFree() && o.tookLock() && o.DesiredRole() == WantActive:
+	case o.State == Paused && o.Primary == Yes && o.LockFree() && o.tookLock() && o.DesiredRole() == WantActive:
 		return []Action{Retake}, "paused, and PostgreSQL accepts writes"
-	case o.State == Maintenance:
+	case o.State == Paused:
 		return nil, "paused; PostgreSQL is left to the operator"
 	case o.Primary == Yes:
 		return []Action{Fence, StopLeaderUnits}, "PostgreSQL still accepts writes"

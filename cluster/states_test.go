@@ -167,8 +167,8 @@ func TestDecisionsAreSafe(t *testing.T) {
 			"a promise is kept":                        (does(Promote) || does(Follow)) && elected.Epoch < o.Promise,
 			"only a complete copy is promoted":         does(Promote) && (o.Complete != Yes || o.Foreign == Yes),
 			"no active node without a lease":           d.To == Active && o.Lease != Yes,
-			"a primary that must not write is stopped": o.Primary == Yes && d.To != Active && d.To != Promoting && d.To != ActiveMinority && !does(Fence) && (d.To != Maintenance || !o.leftToOperator()),
-			"while paused PostgreSQL is left alone unless another node is elected": o.leftToOperator() && (o.State == Active || o.State == Maintenance) &&
+			"a primary that must not write is stopped": o.Primary == Yes && d.To != Active && d.To != Promoting && d.To != ActiveMinority && !does(Fence) && (d.To != Paused || !o.leftToOperator()),
+			"while paused PostgreSQL is left alone unless another node is elected": o.leftToOperator() && (o.State == Active || o.State == Paused) &&
 				(does(Fence) || does(StartPostgres) || does(Rejoin)),
 			"while paused only the elected node runs an election":   o.Paused && does(HoldElection) && elected.Node != o.Self,
 			"the lock is retaken for an epoch in which it was held": does(Retake) && (o.LeaseEpoch != elected.Epoch || elected.Node != o.Self || o.Primary != Yes || !o.LockFree()),

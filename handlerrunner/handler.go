@@ -172,7 +172,7 @@ func (h *Handler) resume(ctx context.Context) {
 	}
 	switch {
 	case s.State == cluster.Active && s.Paused:
-		h.enter(cluster.Decision{To: cluster.Maintenance, Reason: "handler-runner was restarted while the cluster was paused"})
+		h.enter(cluster.Decision{To: cluster.Paused, Reason: "handler-runner was restarted while the cluster was paused"})
 	case s.State == cluster.Active, s.State == cluster.Promoting, s.State == cluster.Rejoining:
 		h.enter(cluster.Decision{To: cluster.Fenced, Reason: "handler-runner was restarted while " + string(s.State)})
 	}

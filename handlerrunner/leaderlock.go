@@ -99,7 +99,7 @@ func (l *leaderLock) reacquire(ctx context.Context, epoch cluster.Epoch, checksM
 		}
 	}
 	last, db, state := l.view.get().Leader, l.db.cached(), l.state.get()
-	open := (state.State == cluster.Active || state.State == cluster.Maintenance) && db.Primary == cluster.Yes && !last.HandingOver
+	open := (state.State == cluster.Active || state.State == cluster.Paused) && db.Primary == cluster.Yes && !last.HandingOver
 	if !open || last.Node != l.Node || last.Epoch != epoch || state.LockEpoch != epoch || db.Position.Timeline != last.Timeline {
 		return nil, errors.New("retake the lock: it was last held for another epoch, or PostgreSQL is closed or on another timeline")
 	}
@@ -136,7 +136,7 @@ func (l *leaderLock) mode() cluster.Mode {
 	view, db, state := l.view.get(), l.db.cached(), l.state.get()
 	// In a paused cluster the primary stays open without a lease, until an election involves it.
 	replaced := view.Info != nil && view.Elected.Node != l.Node || state.Promise > state.LockEpoch
-	paused := state.State == cluster.Maintenance && state.Paused && db.Primary == cluster.Yes && !replaced
+	paused := state.State == cluster.Paused && state.Paused && db.Primary == cluster.Yes && !replaced
 	switch {
 	case state.servesMinority():
 		return cluster.AtRiskMode

@@ -134,6 +134,8 @@ func openStateStore(file string, log *slog.Logger) (*stateStore, error) {
 		saved = savedState{State: cluster.Joining}
 	case err != nil:
 		return nil, fmt.Errorf("%w; remove the file only if this node may be cloned again", err)
+	case saved.State == "maintenance": // its name in earlier versions
+		saved.State = cluster.Paused
 	}
 	state := nodeState{savedState: saved, Since: time.Now()}
 	return &stateStore{file: file, log: log, changing: make(latch, 1), state: state}, nil
@@ -275,7 +277,7 @@ func ReadTerm(stateFile string) cluster.Term {
 		return cluster.Term{Serving: !errors.Is(err, fs.ErrNotExist)}
 	}
 	term := cluster.Term{Minority: s.State == cluster.ActiveMinority}
-	term.Serving = term.Minority || s.State == cluster.Active || s.State == cluster.Maintenance
+	term.Serving = term.Minority || s.State == cluster.Active || s.State == cluster.Paused
 	if s.LockEpoch > 0 || s.MinorityTimeline > 0 {
 		term.ID = fmt.Sprintf("epoch %d, minority timeline %d", s.LockEpoch, s.MinorityTimeline)
 	}

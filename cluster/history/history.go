@@ -278,7 +278,7 @@ func (r *reader) readCause(e cluster.Event) error {
 		}
 		if e.Node == r.old && d.To == cluster.Active {
 			r.discardCause()
-		} else if e.Node == r.old && (d.From == cluster.Active || d.From == cluster.Maintenance) {
+		} else if e.Node == r.old && (d.From == cluster.Active || d.From == cluster.Paused) {
 			r.ownCause = d.Detail
 			r.addSighting(e, e.At, strings.TrimSuffix(e.Message+" ("+d.Detail+")", " ()"))
 		}

@@ -176,7 +176,7 @@ func TestStalledWinnerIsAnAttempt(t *testing.T) {
 func TestEarlierTroubleIsForgotten(t *testing.T) {
 	for name, recovery := range map[string][]cluster.Event{
 		"the lock was taken again": {event(3, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "old"}), event(4, "a", 1, cluster.EventLock, nil)},
-		"active again":             {state(3, "a", 1, cluster.Active, cluster.Maintenance), state(4, "a", 1, cluster.Maintenance, cluster.Active)},
+		"active again":             {state(3, "a", 1, cluster.Active, cluster.Paused), state(4, "a", 1, cluster.Paused, cluster.Active)},
 	} {
 		list := changes(t, slices.Concat(firstTerm(), recovery, []cluster.Event{
 			event(20, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "new", Seen: time.Date(2026, 1, 1, 12, 0, 20, 0, time.UTC)}),
