@@ -51,6 +51,9 @@ linters:
       # Runs PostgreSQL's programs from postgres.bin_dir, without a shell.
       - path: ^pgrepl/internal/command/command\.go$
         text: ^G204
+      # Runs the commands of checks from understudy.yaml, which belongs to root.
+      - path: ^checkrunner/probe/command\.go$
+        text: ^G(204|702)
 
 issues:
   max-issues-per-linter: 0

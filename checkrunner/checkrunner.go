@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // Poster maintains this node's TTL checks in the local Consul agent.
@@ -76,6 +77,9 @@ type Options struct {
 	Always []string     // units that run on every node
 	Leader []string     // units that run on the active node once it is ready
 
+	Checks      []config.Check // of the application
+	Application Application    // optional if there are no Checks
+
 	Poster   Poster
 	Views    Views
 	Database Database // not needed by a runner
@@ -96,6 +100,8 @@ type situation struct {
 	view    cluster.View
 	known   bool      // a view has been seen since the start
 	changed time.Time // when the elected node or the leader key last changed
+
+	maintenanceChanged time.Time
 }
 
 type runner struct {
@@ -105,6 +111,10 @@ type runner struct {
 	reregister chan struct{} // requests a new registration
 	revived    chan struct{} // the database answers again
 	online     outageLog
+
+	appChecks  []*appCheck
+	appChanged chan struct{} // requests a new report on the application
+	programs   atomic.Pointer[map[string]string]
 }
 
 // Run measures and posts until ctx ends, and then returns nil. The checks stay registered, so a
@@ -117,6 +127,15 @@ func Run(ctx context.Context, o Options) error {
 	var all sync.WaitGroup
 	defer all.Wait()
 	all.Go(func() { r.watch(ctx) })
+	if o.Application != nil {
+		all.Go(func() { r.publishApp(ctx) })
+	}
+	if o.Application != nil && o.Kind == cluster.Manager {
+		all.Go(func() { r.watchPrograms(ctx) })
+	}
+	for _, c := range r.appChecks {
+		all.Go(func() { r.appLoop(ctx, c) })
+	}
 
 	registered := make(chan struct{})
 	all.Go(func() { r.register(ctx, registered) })
@@ -143,6 +162,8 @@ func (o Options) validate() error {
 	switch {
 	case o.Node == "" || o.Poster == nil || o.Views == nil || o.Units == nil || o.Files == nil || o.Logger == nil:
 		return errors.New("check-runner: options are not complete")
+	case len(o.Checks) > 0 && o.Application == nil:
+		return errors.New("check-runner: application checks need an application")
 	case o.Kind != cluster.Manager && o.Kind != cluster.Runner:
 		return errors.New("check-runner: the kind of the node is neither manager nor runner")
 	case o.Kind == cluster.Manager && (o.Database == nil || o.Disk == nil || o.Storage == nil):
@@ -158,6 +179,10 @@ func newRunner(o Options) *runner {
 		reregister: make(chan struct{}, 1),
 		revived:    make(chan struct{}, 1),
 		online:     outageLog{log: o.Logger},
+		appChanged: make(chan struct{}, 1),
+	}
+	for _, c := range o.Checks {
+		r.appChecks = append(r.appChecks, newAppCheck(c))
 	}
 	r.situation.Store(&situation{})
 	for name, measure := range r.measurements() {
@@ -211,15 +236,23 @@ func (r *runner) watch(ctx context.Context) {
 // onView stores a view and wakes the checks that it affects.
 func (r *runner) onView(v cluster.View) {
 	before := r.situation.Load()
-	after := &situation{view: v, known: true, changed: before.changed}
+	after := &situation{view: v, known: true, changed: before.changed, maintenanceChanged: before.maintenanceChanged}
 	moved := before.known && (before.view.Elected.Epoch != v.Elected.Epoch ||
 		before.view.Elected.Node != v.Elected.Node || !sameLeader(before.view.Leader, v.Leader))
 	if moved || !before.known {
 		after.changed = time.Now()
 	}
+	switched := !before.view.Maintenance().Equal(v.Maintenance())
+	if switched {
+		after.maintenanceChanged = time.Now()
+	}
 	r.situation.Store(after)
 	if moved || !before.known {
 		r.kick(cluster.CheckRole, cluster.CheckServices)
+		r.kickAppChecks("")
+	}
+	if switched {
+		r.kick(cluster.CheckServices)
 	}
 	was, is := before.view.Options(r.Node), v.Options(r.Node)
 	if was.Get("check_ttl_multiplier") != is.Get("check_ttl_multiplier") {
@@ -305,10 +338,13 @@ func (r *runner) hold(ctx context.Context) {
 	}
 }
 
-// listen runs the services check whenever a unit changes.
+// listen runs the services check and a unit's own checks whenever that unit changes.
 func (r *runner) listen(ctx context.Context, events UnitEvents) {
 	for ctx.Err() == nil {
-		err := events.Events(ctx, func(string) { r.kick(cluster.CheckServices) })
+		err := events.Events(ctx, func(unit string) {
+			r.kick(cluster.CheckServices)
+			r.kickAppChecks(unit)
+		})
 		if err != nil && ctx.Err() == nil {
 			r.Logger.Debug("no events from the unit manager", "error", err)
 		}

@@ -5,5 +5,8 @@
 // (measure.go), and pure functions decide whether to pass the check, fail it, or let its TTL run
 // (judge.go).
 //
+// The operator's application checks have loops of their own (application.go, appjudge.go). Their
+// results count in the services check, and go to handler-runner in a file.
+//
 // To add a check, declare it with its TTL in cluster.Checks, and add its function to measurements.
 package checkrunner

@@ -53,24 +53,33 @@ func (r *runner) role(ctx context.Context) finding {
 	return judgeRole(time.Now(), r.ttl(cluster.CheckRole), r.Node, *r.situation.Load(), role)
 }
 
-// services returns the services check, which remembers the units that were recently down.
+// services returns the services check, which remembers the units that were recently down. It
+// ignores units in maintenance.
 func (r *runner) services() measurement {
 	var troubles map[string]trouble
 	return func(ctx context.Context) finding {
 		now, s, ttl := time.Now(), r.situation.Load(), r.ttl(cluster.CheckServices)
+		maintenance := s.view.Maintenance()
 		var units []unitState
-		for _, name := range slices.Concat(r.Always, r.leaderUnits(s)) {
+		for _, name := range maintenance.Outside(slices.Concat(r.Always, r.leaderUnits(s))) {
 			active, detail, err := r.Units.State(ctx, name)
 			if err != nil {
 				return finding{unknown, "cannot read the state of " + name + ": " + shortError(ctx, err)}
 			}
-			if active == cluster.No && now.Sub(s.changed) < ttl && slices.Contains(r.Leader, name) {
-				active = cluster.Unknown // this node has only just become active
+			justActive := now.Sub(s.changed) < ttl && slices.Contains(r.Leader, name)
+			if active == cluster.No && (justActive || now.Sub(s.maintenanceChanged) < ttl) {
+				active = cluster.Unknown // handler-runner is about to start it
 			}
 			units = append(units, unitState{name, active, detail})
 		}
 		var f finding
 		f, troubles = judgeServices(now, ttl, units, troubles)
+		if c, fails := r.appResults().Outside(maintenance).First(cluster.AppFailing); fails && f.health != bad {
+			return finding{bad, c.Failure()}
+		}
+		if maintenance != nil {
+			f.text += "; " + maintenance.String()
+		}
 		return f
 	}
 }

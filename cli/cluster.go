@@ -22,7 +22,8 @@ func clusterCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "cluster", Usage: "create, join, inspect and manage a cluster",
 		Subcommands: []*urfave.Command{
-			startCommand(), joinCommand(), teardownCommand(), statusCommand(), nodesCommand(), setActiveCommand(), optionsCommand(), tokenCommand(), pauseCommand(), resumeCommand(), eventsCommand(), explainCommand(), drillCommand(),
+			startCommand(), joinCommand(), teardownCommand(), statusCommand(), nodesCommand(), setActiveCommand(), optionsCommand(), tokenCommand(), pauseCommand(), resumeCommand(),
+			maintenanceCommand(), eventsCommand(), explainCommand(), drillCommand(),
 		},
 	}
 }

@@ -33,6 +33,7 @@ type nodeRow struct {
 	Options  cluster.Options   `json:"options"`
 	Files    filesRow          `json:"files"`
 	Warning  string            `json:"warning,omitempty"` // why elections avoid it
+	appRow
 }
 
 // columns lists the health columns of nodes list, each with the Consul checks that it sums up.
@@ -96,6 +97,9 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 		if o.view.Paused() {
 			fmt.Fprintln(w, "\nThe cluster is paused: automatic failover is off.")
 		}
+		if m := o.view.Maintenance(); m != nil {
+			fmt.Fprintf(w, "\nNote: %s; 'understudy cluster maintenance off' ends it.\n", m)
+		}
 	})
 }
 
@@ -114,6 +118,7 @@ func printNodes(w io.Writer, rows []nodeRow) {
 			fmt.Fprintf(w, "\nElections avoid %s: %s.\n", r.Name, r.Warning)
 		}
 	}
+	printAppNotes(w, rows)
 	printFileNotes(w, rows)
 }
 
@@ -181,6 +186,7 @@ func (m *member) overview(ctx context.Context) (o overview, err error) {
 			if o.cutOff == "" {
 				o.rows[i].setChecks(o.health[name])
 			}
+			o.rows[i].setApplication(r, o.health[name], o.view.Maintenance())
 		})
 	}
 	wait.Wait()
@@ -278,6 +284,7 @@ func getNode(c *urfave.Context, m *member, args []string) error {
 		}
 		fmt.Fprintln(w)
 		table(w, "CHECK RESULT OUTPUT", checks)
+		printAppChecks(w, rows[i].AppChecks)
 		for _, o := range cluster.KnownOptions() {
 			options = append(options, []string{o.Name, orDash(rows[i].Options.Get(o.Name))})
 		}

@@ -3,7 +3,9 @@ package cli
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
@@ -13,8 +15,8 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-// pauseTimeout is how long pause and resume wait for all managers to see the change.
-const pauseTimeout = 10 * time.Second
+// confirmTimeout is how long pause, resume and maintenance wait for all nodes to see the change.
+const confirmTimeout = 10 * time.Second
 
 func pauseCommand() *urfave.Command {
 	return &urfave.Command{
@@ -86,25 +88,29 @@ func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.P
 	if err := m.recordEvent(c.Context, kind, message, nil); err != nil {
 		return err
 	}
-	if late := m.unconfirmed(c.Context, view, p != nil); len(late) > 0 {
+	if late := m.unconfirmed(c.Context, view, view.Managers(), func(r cluster.Report) bool { return r.Paused == (p != nil) }); len(late) > 0 {
 		message += "; these nodes have not confirmed it yet: " + strings.Join(late, ", ")
 	}
 	fmt.Fprintln(out(c), message)
 	return nil
 }
 
-// unconfirmed returns the managers that do not report the new pause state in time.
-func (m *member) unconfirmed(ctx context.Context, view cluster.View, paused bool) []string {
-	ctx, cancel := context.WithTimeout(ctx, pauseTimeout)
+// unconfirmed returns the nodes whose report does not show a change in time.
+func (m *member) unconfirmed(ctx context.Context, view cluster.View, nodes []string, shows func(cluster.Report) bool) []string {
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
-	var names []string
-	for _, name := range view.Managers() {
-		if wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
-			r, err := m.peers.Report(ctx, view.Nodes[name])
-			return r.Paused == paused, err
-		}) != nil {
-			names = append(names, name)
-		}
+	late := slices.Clone(nodes)
+	var all sync.WaitGroup
+	for i, name := range nodes {
+		all.Go(func() {
+			if wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
+				r, err := m.peers.Report(ctx, view.Nodes[name])
+				return err == nil && shows(r), err
+			}) == nil {
+				late[i] = ""
+			}
+		})
 	}
-	return names
+	all.Wait()
+	return slices.DeleteFunc(late, func(name string) bool { return name == "" })
 }

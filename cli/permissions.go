@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -49,7 +50,12 @@ func permissionsCommand() *urfave.Command {
 }
 
 func installPermissions(c *urfave.Context, h *node.Host) error {
-	units := append(append([]string{}, h.Config.Services.Always...), h.Config.Services.Leader...)
+	units := h.Config.Services.Units()
+	for _, check := range h.Config.Services.Checks {
+		if socket := packaging.CheckCommandsSocket(check.User); check.User != "" && !slices.Contains(units, socket) {
+			units = append(units, socket)
+		}
+	}
 	if h.Record.Node.Kind.HasDatabase() {
 		units = append(units, h.Config.Postgres.Unit)
 	}

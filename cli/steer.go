@@ -26,6 +26,10 @@ type clusterStatus struct {
 	Sync     cluster.SyncSet `json:"sync"`
 	CutOff   string          `json:"cut_off,omitempty"` // why this host is cut off; the rest may be stale
 	Nodes    []nodeRow       `json:"nodes"`
+
+	Maintenance       *cluster.Maintenance `json:"maintenance,omitempty"`
+	Services          string               `json:"services,omitempty"` // where the application fails
+	DifferentPrograms []string             `json:"different_programs,omitempty"`
 }
 
 func statusCommand() *urfave.Command {
@@ -57,6 +61,7 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 			none = fmt.Errorf("%w in the minority partition of %s", errNoActive, m.host.Record.Node.Name)
 		}
 	}
+	s.Maintenance, s.Services, s.DifferentPrograms = view.Maintenance(), servicesSummary(o.rows, s.Active), differentPrograms(o.rows)
 	if err := show(c, s, func(w io.Writer) { printStatus(w, s) }); err != nil {
 		return err
 	}
@@ -69,6 +74,12 @@ func printStatus(w io.Writer, s clusterStatus) {
 	fmt.Fprintf(w, "because   %s\n", s.Reason)
 	if s.Paused != nil {
 		fmt.Fprintf(w, "paused    since %s, on %s: automatic failover is off; 'understudy cluster resume' ends it\n", s.Paused.At.Local().Format(time.DateTime), s.Paused.By)
+	}
+	if m := s.Maintenance; m != nil {
+		fmt.Fprintf(w, "services  %s since %s, by %s; 'understudy cluster maintenance off' ends it\n", m, m.At.Local().Format(time.DateTime), m.By)
+	}
+	if s.Services != "" {
+		fmt.Fprintf(w, "services  %s\n", s.Services)
 	}
 	if s.CutOff != "" {
 		fmt.Fprintf(w, "safety    AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: %s\n\n", s.CutOff)
@@ -115,6 +126,10 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	case from.Name == target:
 		fmt.Fprintf(out(c), "%s is the active node already\n", target)
 		return nil
+	default:
+		if err := m.waitForApplication(ctx, p, view.Nodes[target]); err != nil {
+			return err
+		}
 	}
 	began := time.Now()
 	p.begin(name)

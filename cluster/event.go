@@ -41,6 +41,8 @@ const (
 	EventDivergence  = "divergence"  // summary of an export
 	EventFiles       = "files"       // none: merges, conflicts, held removals, lagging standbys
 	EventCollation   = "collation"   // none: a node's collations differ, or match again
+	EventCheck       = "check"       // AppCheck: an application check fails, or passes again
+	EventMaintenance = "maintenance" // none
 	EventPause       = "pause"       // none
 	EventResume      = "resume"      // none
 	EventOptions     = "options"     // []OptionChange

@@ -128,6 +128,8 @@ type Info struct {
 	SystemID string    `json:"system_id"` // PostgreSQL's system identifier
 	Options  Options   `json:"options,omitempty"`
 	Paused   *Pause    `json:"paused,omitempty"` // nil unless the cluster is paused
+
+	Maintenance *Maintenance `json:"maintenance,omitempty"` // nil unless it is on
 }
 
 // Pause records that an operator paused the cluster. A paused cluster does not fail over, and
@@ -238,6 +240,14 @@ func (v View) CheckNotOlder(seen View) error {
 
 // Paused reports whether the cluster is paused.
 func (v View) Paused() bool { return v.Info != nil && v.Info.Paused != nil }
+
+// Maintenance returns the units that are left to the operator, or nil.
+func (v View) Maintenance() *Maintenance {
+	if v.Info == nil {
+		return nil
+	}
+	return v.Info.Maintenance
+}
 
 // SyncMode returns the effective sync_mode.
 func (v View) SyncMode() SyncMode { return SyncMode(v.Options("").Get("sync_mode")) }

@@ -39,7 +39,7 @@ const (
 	CheckAnswer    Check = "postgres-answer" // it answers select 1
 	CheckRole      Check = "postgres-role"   // it is the primary, or follows the active node
 	CheckStorage   Check = "storage"         // the database's disk is writable and has space
-	CheckServices  Check = "services"        // all units of this node's role run
+	CheckServices  Check = "services"        // the units of this node's role run and pass their checks
 	CheckFiles     Check = "files"           // folders in sync
 	CheckHeartbeat Check = "heartbeat"       // check-runner is running
 )
@@ -119,6 +119,10 @@ type Report struct {
 	Warning   string       `json:"warning,omitempty"`   // why another node is a better choice
 
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
+
+	Checks      AppChecks         `json:"checks,omitempty"`
+	Programs    map[string]string `json:"programs,omitempty"`    // see ServicesReport
+	Maintenance *Maintenance      `json:"maintenance,omitempty"` // as far as this node knows
 
 	Files FilesReport `json:"files"`
 }

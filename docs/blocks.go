@@ -27,6 +27,7 @@ func Runbook(dir string) []string {
 		"guides/runners.md",
 		"guides/monitor.md",
 		"guides/options.md",
+		"guides/upgrade-application.md",
 		"guides/maintenance.md",
 		"guides/certificates.md",
 		"guides/remove.md", // removes gamma

@@ -128,6 +128,9 @@ func (r *run) choose(ctx context.Context, v cluster.View, from cluster.Node) (cl
 	if v.Paused() {
 		return none, errors.New("the cluster is paused; run 'understudy cluster resume' first")
 	}
+	if m := v.Maintenance(); m != nil {
+		return none, fmt.Errorf("%s; run 'understudy cluster maintenance off' first", m)
+	}
 	if err := r.checkCanReturn(ctx, v, from); err != nil {
 		return none, err
 	}

@@ -67,6 +67,8 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	r.Follows = h.db.followedEpoch()
 	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.lastProblem(h.AlwaysUnits))
 	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationsDiffer()
+	services := h.Services()
+	r.Checks, r.Programs, r.Maintenance = services.Checks, services.Programs, view.Maintenance()
 	for _, u := range h.AlwaysUnits {
 		r.Services = append(r.Services, cluster.Unit{Name: u, Running: h.units.wasRunning(u)})
 	}

@@ -19,6 +19,9 @@ const (
 	failbackPeriod = 2 * time.Second
 	// handOverTimeout bounds a hand-over, whose checkpoint may take long.
 	handOverTimeout = 10 * time.Minute
+	// provenAfter is how long the application must work on the active node to show that it does not
+	// fail wherever it is active.
+	provenAfter = 5 * time.Minute
 )
 
 // autoHandOver starts the hand-overs that no operator asks for: back to the preferred primary, and
@@ -59,7 +62,8 @@ func (a *autoHandOver) watchPreferred(ctx context.Context) {
 func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, preferred string, past election.Failback) election.Failback {
 	delay := view.Options("").Stretch(failbackAfter)
 	elected := view.Elected.Node == preferred
-	possible := !elected && !view.Paused() && a.lock.mode() == cluster.MajorityMode && a.isHealthy(ctx, view, preferred)
+	possible := !elected && !view.Paused() && view.Maintenance() == nil &&
+		a.lock.mode() == cluster.MajorityMode && a.isHealthy(ctx, view, preferred)
 	next, due := past.Next(time.Now(), elected, possible, delay)
 	if !due {
 		return next
@@ -76,8 +80,8 @@ func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, pre
 	return next.Elected(time.Now())
 }
 
-// isHealthy reports whether a node streams, confirms commits, keeps up with the files, and has no
-// warning.
+// isHealthy reports whether a node streams, confirms commits, keeps up with the files, passes its
+// application checks, and has no warning.
 func (a *autoHandOver) isHealthy(ctx context.Context, view cluster.View, node string) bool {
 	if view.SyncMode() != cluster.Async && !slices.Contains(view.Sync.Members, node) {
 		return false
@@ -88,18 +92,30 @@ func (a *autoHandOver) isHealthy(ctx context.Context, view cluster.View, node st
 	if err != nil {
 		a.Log.Debug("the preferred primary is not ready", "node", node, "error", err)
 	}
-	return err == nil && r.Warning == "" && r.Files.KeepsUp()
+	return err == nil && r.Warning == "" && r.Files.KeepsUp() && r.Checks.Steady()
 }
 
 // watchUnits hands over when the application fails on the active node and a standby is better.
 // Otherwise the node stays active: its database still works.
 func (a *autoHandOver) watchUnits(ctx context.Context) {
+	var worked time.Duration // how long the application has worked here in this term
 	for wait.Sleep(ctx, unitsPeriod) == nil {
-		always, leader := a.units.lastProblem(a.AlwaysUnits), a.units.lastProblem(a.LeaderUnits)
-		if always == "" && leader == "" || a.lock.mode() != cluster.MajorityMode || a.view.get().Paused() {
+		if a.lock.mode() != cluster.MajorityMode {
+			worked = 0
 			continue
 		}
-		output, target := a.betterStandby(ctx, always != "")
+		view := a.view.get()
+		checks := a.Services().Checks.Outside(view.Maintenance())
+		_, checkFails := checks.First(cluster.AppFailing)
+		always, leader := a.units.lastProblem(a.AlwaysUnits), a.units.lastProblem(a.LeaderUnits)
+		fails := always != "" || leader != "" || checkFails
+		if !fails && checks.Steady() && view.Maintenance() == nil {
+			worked += unitsPeriod
+		}
+		if !fails || view.Paused() {
+			continue
+		}
+		output, target := a.betterStandby(ctx, always != "" || worked >= provenAfter)
 		if target == "" {
 			continue
 		}
@@ -113,14 +129,17 @@ func (a *autoHandOver) watchUnits(ctx context.Context) {
 			_ = wait.Sleep(ctx, steadyAfter)
 		}
 		if always == "" && a.lock.mode() != cluster.MajorityMode {
-			a.eligibility.recordLeaderUnitFailure()
+			a.eligibility.recordAppFailure()
 		}
 	}
 }
 
 // betterStandby returns the output of this node's services check, and a standby that would do
 // better. It returns no standby while the check passes: check-runner gives units time to restart.
-func (a *autoHandOver) betterStandby(ctx context.Context, alwaysFails bool) (output, target string) {
+//
+// A standby on which the application has failed recently is better only if the fault is local: it
+// is known to lie with this node, not with the active role.
+func (a *autoHandOver) betterStandby(ctx context.Context, local bool) (output, target string) {
 	try, cancel := context.WithTimeout(ctx, requestTimeout)
 	failing, err := a.Failing(try, a.Node)
 	cancel()
@@ -133,7 +152,7 @@ func (a *autoHandOver) betterStandby(ctx context.Context, alwaysFails bool) (out
 		try, cancel := context.WithTimeout(ctx, requestTimeout)
 		r, err := a.handOver.checkTarget(try, view, db, name)
 		cancel()
-		if err == nil && (r.Warning == "" || alwaysFails && !r.CollationsDiffer) {
+		if err == nil && r.Checks.Outside(view.Maintenance()).Steady() && (r.Warning == "" || local && !r.CollationsDiffer) {
 			return output, name
 		}
 	}

@@ -17,9 +17,10 @@ const (
 	unitsPeriod      = tick - 13*time.Millisecond - time.Nanosecond
 	collationsPeriod = time.Minute + time.Nanosecond
 
-	// leaderUnitMemory is how long a node is avoided after a leader unit has failed on it. A standby
-	// cannot try that unit, so a bad release would otherwise move the database from node to node.
-	leaderUnitMemory = 30 * time.Minute
+	// failureMemory is how long a node is avoided after the application has failed on it in a way
+	// that a standby may not show: a leader unit, a check of the active role, or a check under load.
+	// A bad release would otherwise move the database from node to node.
+	failureMemory = 30 * time.Minute
 )
 
 // eligibility knows why this node cannot be active, or should not be. A node with a not-ready
@@ -30,10 +31,10 @@ type eligibility struct {
 	db    *localDatabase
 	units *appUnits
 
-	mu                 sync.Mutex
-	shuttingDown       bool
-	collations         string    // those that differ from the indexes
-	leaderUnitFailedAt time.Time // when this node last handed over for that reason
+	mu           sync.Mutex
+	shuttingDown bool
+	collations   string    // those that differ from the indexes
+	appFailedAt  time.Time // when this node last handed over for that reason
 }
 
 // notReadyReason returns why this node cannot be active, or "".
@@ -59,15 +60,16 @@ func (e *eligibility) notReadyReason() string {
 func (e *eligibility) warning() string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if ago := time.Since(e.leaderUnitFailedAt); e.collations == "" && ago < leaderUnitMemory {
-		return fmt.Sprintf("a leader unit failed there %s ago", ago.Round(time.Second))
+	if ago := time.Since(e.appFailedAt); e.collations == "" && ago < failureMemory {
+		return fmt.Sprintf("the application failed there %s ago, while it was active", ago.Round(time.Second))
 	}
 	return e.collations
 }
 
-// electionWarning is warning, including units that fail now.
+// electionWarning is warning, including units and checks that fail now. Those in maintenance count
+// too: clients are better off on a node whose application works.
 func (e *eligibility) electionWarning(ctx context.Context) string {
-	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.warning())
+	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.Services().Checks.Problem(), e.warning())
 }
 
 func (e *eligibility) collationsDiffer() bool {
@@ -82,10 +84,10 @@ func (e *eligibility) setShuttingDown(down bool) {
 	e.shuttingDown = down
 }
 
-func (e *eligibility) recordLeaderUnitFailure() {
+func (e *eligibility) recordAppFailure() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.leaderUnitFailedAt = time.Now()
+	e.appFailedAt = time.Now()
 }
 
 // watchCollations notices when this host sorts text in another order than the indexes do.

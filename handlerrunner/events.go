@@ -8,7 +8,8 @@ import (
 )
 
 // eventRecorder records changes that the driver observes and that no action reports: a lost lock, a
-// standby that streams again, a partition. It records each once. Only the driver calls it.
+// standby that streams again, a partition, an application check that fails. It records each once.
+// Only the driver calls it.
 type eventRecorder struct {
 	*Options
 	view       *viewCache
@@ -19,12 +20,14 @@ type eventRecorder struct {
 	lostEpoch     cluster.Epoch
 	followedEpoch cluster.Epoch
 	verdict       cluster.Verdict
+	failingChecks map[string]bool
 }
 
 func (e *eventRecorder) record(ctx context.Context, o cluster.Observation) {
 	e.recordLostLock(ctx, o)
 	e.recordFollowing(o)
 	e.recordVerdict(o)
+	e.recordChecks(o)
 }
 
 // recordLostLock looks up why the lock is free. It does so in the background, so that the election
@@ -75,5 +78,22 @@ func (e *eventRecorder) recordVerdict(o cluster.Observation) {
 	case o.Verdict == cluster.Majority && e.verdict != cluster.VerdictUnknown:
 		e.verdict = cluster.VerdictUnknown
 		e.Journal.Write(cluster.EventVerdict, epoch, fmt.Sprintf("%s is in the majority again", e.Node), e.Verdict())
+	}
+}
+
+// recordChecks records a recovery only once it is steady, so that a check that comes and goes does
+// not push other events out of the history.
+func (e *eventRecorder) recordChecks(o cluster.Observation) {
+	for _, c := range e.Services().Checks.Outside(o.View.Maintenance()) {
+		switch recorded := e.failingChecks[c.Name]; {
+		case !recorded && c.Status == cluster.AppFailing:
+			e.failingChecks[c.Name] = true
+			e.Journal.Write(cluster.EventCheck, o.View.Elected.Epoch, e.Node+": "+c.Failure(), c)
+		case recorded && c.Steady:
+			delete(e.failingChecks, c.Name)
+			e.Journal.Write(cluster.EventCheck, o.View.Elected.Epoch, fmt.Sprintf("%s: check %s passes again", e.Node, c.Name), c)
+		case c.Status == cluster.AppSkipped:
+			delete(e.failingChecks, c.Name)
+		}
 	}
 }

@@ -135,6 +135,9 @@ func (h *host) failing(ctx context.Context, node string) (map[string]string, err
 	if u := r.w.hosts[node].units; u.stuck[alwaysUnit] && !u.up[alwaysUnit] || u.stuck[leaderUnit] && !u.up[leaderUnit] {
 		fails[string(cluster.CheckServices)] = "a unit does not run"
 	}
+	if c, ok := r.w.hosts[node].services(r.w.hosts[node].handler).Checks.First(cluster.AppFailing); ok {
+		fails[string(cluster.CheckServices)] = c.Failure()
+	}
 	return fails, nil
 }
 

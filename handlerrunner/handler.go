@@ -32,10 +32,10 @@ type Handler struct {
 	// What the node knows. These call no other part.
 	state *stateStore // the state file: state, promise, timelines
 	view  *viewCache  // the latest view from Consul
-	units *appUnits   // the application's units
 	job   *job        // the one long action
 
 	// Building blocks.
+	units       *appUnits      // the application's units
 	db          *localDatabase // PostgreSQL on this node
 	ancestry    *ancestry      // whether its WAL leads to the active node's
 	eligibility *eligibility   // whether this node can be active
@@ -76,7 +76,8 @@ func New(options Options) (*Handler, error) {
 		return nil, err
 	}
 	h := &Handler{Options: o, state: state, background: &background{}, wakeup: make(chan struct{}, 1)}
-	view, units, job := loadViewCache(o), newAppUnits(o), &job{wake: h.Notice}
+	view, job := loadViewCache(o), &job{wake: h.Notice}
+	units := newAppUnits(o, view)
 	db := &localDatabase{Options: o, state: state}
 	lease := &leaseKeeper{log: o.Log, wake: h.Notice}
 	h.view, h.units, h.job, h.db, h.lease = view, units, job, db, lease
@@ -106,7 +107,7 @@ func New(options Options) (*Handler, error) {
 		lastWrites: h.lastWrites, handOver: h.handOver}
 	h.auto = &autoHandOver{Options: o, view: view, db: db, units: units,
 		lock: h.lock, eligibility: h.eligibility, handOver: h.handOver}
-	h.events = &eventRecorder{Options: o, view: view, db: db, background: h.background}
+	h.events = &eventRecorder{Options: o, view: view, db: db, background: h.background, failingChecks: map[string]bool{}}
 	return h, nil
 }
 

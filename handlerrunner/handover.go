@@ -320,6 +320,10 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if r.NotReady != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, r.NotReady)
 	}
+	// If the application fails here too, clients lose nothing by the hand-over.
+	if problem := r.Checks.Problem(); problem != "" && h.Services().Checks.Problem() == "" {
+		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
+	}
 	for _, s := range db.Standbys {
 		if s.Name == target && s.Flushed+maxLag >= db.Position.LSN {
 			return r, nil

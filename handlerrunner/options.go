@@ -23,10 +23,11 @@ type Options struct {
 	Peers         Peers
 	MinorityPeers MinorityPeers
 	Journal       Journal
-	Verdict       func() cluster.VerdictReport // from consul-watcher; unknown when it is old
-	Files         func() cluster.FilesReport   // from file-sync
-	Storage       func() cluster.StorageReport // from check-runner; empty when it is old
-	Leave         func(context.Context) error  // leaves Consul for good; may be repeated
+	Verdict       func() cluster.VerdictReport  // from consul-watcher; unknown when it is old
+	Files         func() cluster.FilesReport    // from file-sync
+	Storage       func() cluster.StorageReport  // from check-runner; empty when it is old
+	Services      func() cluster.ServicesReport // from check-runner; empty when it is old
+	Leave         func(context.Context) error   // leaves Consul for good; may be repeated
 	// WaitFiles waits until other nodes have the files of this one.
 	WaitFiles func(context.Context, cluster.FilesWait) error
 	// Failing returns the failing health checks of a node, with their output.

@@ -148,6 +148,9 @@ func (w *world) do(words []string) error {
 	}
 	act, ok := quickCommands[verb]
 	if !ok {
+		act, ok = applicationCommands[verb]
+	}
+	if !ok {
 		return fmt.Errorf("no such command")
 	}
 	w.mu.Lock()

@@ -49,7 +49,7 @@ func (s *simulation) bootLocked(h *host) {
 		Node: h.name, Kind: h.kind, Version: "simulation", State: p.state, Known: p.state + known,
 		Store: &simStore{p}, Locks: &simLocks{p}, Postgres: pg,
 		Units: simUnits{h.units, p}, Peers: simPeers{p}, MinorityPeers: simPeers{p}, Journal: simJournal{p},
-		Storage: p.storage,
+		Storage: p.storage, Services: func() cluster.ServicesReport { return cluster.ServicesReport{} },
 		Verdict: p.verdict, Files: p.files, WaitFiles: filesArrive,
 		Hold: func(time.Time) {},
 		Failing: func(ctx context.Context, node string) (map[string]string, error) {

@@ -20,31 +20,46 @@ const (
 // appUnits starts and stops the application's units, and remembers how they are doing.
 type appUnits struct {
 	*Options
+	view *viewCache
 
 	mu       sync.Mutex
 	running  map[string]cluster.Tri // as last observed
 	failedAt map[string]time.Time   // when a unit that should run was last found stopped
 }
 
-func newAppUnits(o *Options) *appUnits {
-	return &appUnits{Options: o, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{}}
+func newAppUnits(o *Options, view *viewCache) *appUnits {
+	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{}}
 }
 
 // start starts all units at once. A slow unit continues to start after the call, so that it cannot
-// keep the driver from the database.
+// keep the driver from the database. Units in maintenance are only observed.
 func (u *appUnits) start(ctx context.Context, units []string) error {
 	ctx, cancel := context.WithTimeout(ctx, startWait)
 	defer cancel()
 	errs := make([]error, len(units))
+	maintenance := u.view.get().Maintenance()
 	var all sync.WaitGroup
 	for i, unit := range units {
+		if maintenance.Covers(unit) {
+			u.observe(ctx, unit)
+			continue
+		}
 		all.Go(func() { errs[i] = u.ensure(ctx, unit, true) })
 	}
 	all.Wait()
 	return errors.Join(errs...)
 }
 
-// stop stops the units one after the other, and continues after a failure.
+// observe notes whether a unit runs, and changes nothing.
+func (u *appUnits) observe(ctx context.Context, unit string) {
+	running, _ := u.Units.Running(ctx, unit) // unknown after an error
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.running[unit] = running
+}
+
+// stop stops the units one after the other, and continues after a failure. It also stops units in
+// maintenance, because a leader unit must never run on two nodes.
 func (u *appUnits) stop(ctx context.Context, units []string) (err error) {
 	for _, unit := range units {
 		err = errors.Join(err, u.ensure(ctx, unit, false))
@@ -121,8 +136,10 @@ func (u *appUnits) problem(units []string, running func(unit string) cluster.Tri
 	return ""
 }
 
-// lastProblem is problem, by the driver's last observation.
-func (u *appUnits) lastProblem(units []string) string { return u.problem(units, u.wasRunning) }
+// lastProblem is problem, by the driver's last observation. It ignores units in maintenance.
+func (u *appUnits) lastProblem(units []string) string {
+	return u.problem(u.view.get().Maintenance().Outside(units), u.wasRunning)
+}
 
 // currentProblem is problem, by what the unit manager says now.
 func (u *appUnits) currentProblem(ctx context.Context, units []string) string {

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -82,6 +83,8 @@ type host struct {
 
 	leaderUnitHangs  bool      // it ends only when it is killed
 	noLastWriteUntil time.Time // until then its PostgreSQL cannot report its last commit
+
+	check atomic.Pointer[fakeCheck]
 
 	handler *Handler
 	stop    context.CancelFunc // of the handler
@@ -242,6 +245,7 @@ func (h *host) start() {
 	if !h.kind.HasDatabase() {
 		pg = runnerPG{}
 	}
+	var handler *Handler
 	handler, err := New(Options{
 		Node: h.name, Kind: h.kind, Version: "scenario", State: filepath.Join(h.w.dir, h.name+".json"),
 		Store: &fakeStore{h}, Locks: &fakeLocks{h}, Postgres: pg, Units: h.units,
@@ -252,6 +256,7 @@ func (h *host) start() {
 		Files:     func() cluster.FilesReport { return cluster.FilesReport{Complete: cluster.Yes} },
 		Failing:   h.failing,
 		Storage:   func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
+		Services:  func() cluster.ServicesReport { return h.services(handler) },
 		Hold:      func(time.Time) {},
 		Leave: func(context.Context) error {
 			h.w.mu.Lock()

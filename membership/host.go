@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/services"
 )
 
 const (
@@ -35,6 +36,7 @@ func preflight(ctx context.Context, h *node.Host) error {
 		}
 	}
 	problems = append(problems, freePorts(h, ports)...)
+	problems = append(problems, refuseEnabledUnits(ctx, h))
 	for _, f := range h.Config.Files {
 		if s, err := os.Stat(f.Path); err != nil || !s.IsDir() {
 			problems = append(problems, fmt.Errorf("the folder %s of understudy.yaml does not exist; create it, or remove it from that file", f.Path))
@@ -43,6 +45,26 @@ func preflight(ctx context.Context, h *node.Host) error {
 		}
 	}
 	return errors.Join(problems...)
+}
+
+// refuseEnabledUnits fails if systemd would start one of the application's units at boot. A leader
+// unit would then run on two nodes.
+func refuseEnabledUnits(ctx context.Context, h *node.Host) error {
+	var enabled []string
+	units := h.Units()
+	for _, unit := range h.Config.Services.Units() {
+		switch d, err := units.Definition(ctx, unit); {
+		case err != nil && !errors.Is(err, services.ErrUnknownUnit): // it may be installed later
+			return err
+		case d.Enabled:
+			enabled = append(enabled, unit)
+		}
+	}
+	if len(enabled) == 0 {
+		return nil
+	}
+	return fmt.Errorf("systemd would start %s at boot, but only understudy may start the application; run 'sudo systemctl disable %s', which stops nothing",
+		strings.Join(enabled, ", "), strings.Join(enabled, " "))
 }
 
 // preflightDatabase is the part of preflight for a manager. It also reports whether PostgreSQL is

@@ -152,6 +152,7 @@ type Units interface {
 	Stop(ctx context.Context, unit string) error
 	Kill(ctx context.Context, unit string, sig syscall.Signal) error
 	State(ctx context.Context, unit string) (services.State, error)
+	Definition(ctx context.Context, unit string) (services.Definition, error)
 	Enable(ctx context.Context, units ...string) error
 	Disable(ctx context.Context, units ...string) error
 	Reload(ctx context.Context) error
@@ -214,6 +215,16 @@ func (h *Host) Storage() cluster.StorageReport {
 	s, err := statefile.Read[cluster.StorageReport](h.Layout.Storage())
 	if err != nil || time.Since(s.At) > max(config.StaleAfter, h.Record.Options().Stretch(cluster.Checks()[cluster.CheckStorage])) {
 		return cluster.StorageReport{}
+	}
+	return s
+}
+
+// Services returns check-runner's report on the application, or an empty one if that is missing or
+// stale.
+func (h *Host) Services() cluster.ServicesReport {
+	s, err := statefile.Read[cluster.ServicesReport](h.Layout.Services())
+	if err != nil || time.Since(s.At) > config.StaleAfter {
+		return cluster.ServicesReport{}
 	}
 	return s
 }

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strconv"
+	"strings"
 	"testing"
 )
 
@@ -13,12 +14,12 @@ import (
 func TestUnitsAreConfined(t *testing.T) {
 	const most = 2.0
 	level := regexp.MustCompile(`Overall exposure level for .*: ([0-9.]+) `)
-	for _, name := range Daemons() {
+	for _, name := range append(Daemons(), "understudy-check-commands@.service") {
 		text, err := Unit(name)
 		if err != nil {
 			t.Fatal(err)
 		}
-		file := filepath.Join(t.TempDir(), name)
+		file := filepath.Join(t.TempDir(), strings.Replace(name, "@.", "@nobody.", 1))
 		if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 			t.Fatal(err)
 		}

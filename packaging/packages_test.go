@@ -116,6 +116,7 @@ func onMachine(t *testing.T, deb string) {
 	h.install(deb)
 	h.member()
 	h.upgrade(next)
+	h.checksRun()
 	h.refuses()
 	h.apart()
 	h.purge()
@@ -170,8 +171,10 @@ func (h *host) idle() {
 // member starts a cluster.
 func (h *host) member() {
 	h.t.Helper()
-	h.do("echo 'services: {manager: systemd}' >/etc/understudy/understudy.yaml")
-	h.do("understudy cluster start --cluster-node-name alpha --cluster-host-ip " + address)
+	const start = "understudy cluster start --cluster-node-name alpha --cluster-host-ip " + address
+	h.refusesEnabled(start)
+	h.do(start)
+	h.checksRun()
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "exec\n")
 }
 

@@ -34,6 +34,9 @@ func Daemons() []string {
 	}
 }
 
+// CheckCommandsSocket returns the socket unit through which check-runner runs commands as a user.
+func CheckCommandsSocket(user string) string { return "understudy-check-commands@" + user + ".socket" }
+
 // Unit returns the text of a unit file, by its path below systemd's unit directory. If there is no
 // such file, the error wraps fs.ErrNotExist.
 func Unit(name string) (string, error) {

@@ -78,6 +78,12 @@ func (c *Store) SetPause(ctx context.Context, p *cluster.Pause) (changed bool, e
 	return changed, err
 }
 
+// UpdateMaintenance replaces the maintenance with the result of change, which may be called more
+// than once.
+func (c *Store) UpdateMaintenance(ctx context.Context, change func(*cluster.Maintenance) *cluster.Maintenance) error {
+	return c.modifyInfo(ctx, func(info *cluster.Info) { info.Maintenance = change(info.Maintenance) })
+}
+
 func (c *Store) modifyInfo(ctx context.Context, f func(*cluster.Info)) error {
 	return c.modify(ctx, keyCluster, func(old *api.KVPair) ([]byte, error) {
 		if old == nil {

@@ -22,14 +22,15 @@ type Op string
 
 // The operations. Each gets one Response, except OpWatch.
 const (
-	OpStart   Op = "start"
-	OpStop    Op = "stop"
-	OpKill    Op = "kill"
-	OpEnable  Op = "enable"
-	OpDisable Op = "disable"
-	OpStates  Op = "states"
-	OpWatch   Op = "watch"   // like OpStates, and again after each change
-	OpInhibit Op = "inhibit" // answered at shutdown, which then waits for the client to disconnect
+	OpStart      Op = "start"
+	OpStop       Op = "stop"
+	OpKill       Op = "kill"
+	OpEnable     Op = "enable"
+	OpDisable    Op = "disable"
+	OpDefinition Op = "definition"
+	OpStates     Op = "states"
+	OpWatch      Op = "watch"   // like OpStates, and again after each change
+	OpInhibit    Op = "inhibit" // answered at shutdown, which then waits for the client to disconnect
 )
 
 // Response answers a Request.
@@ -37,6 +38,7 @@ type Response struct {
 	Error       string           `json:"error,omitempty"`
 	UnknownUnit bool             `json:"unknown_unit,omitempty"`
 	States      map[string]State `json:"states,omitempty"`
+	Definition  Definition       `json:"definition,omitzero"`
 }
 
 // Exec is a client of a dev node's init, which listens on a unix socket. Each call uses its own
@@ -85,6 +87,16 @@ func (e *Exec) State(ctx context.Context, unit string) (State, error) {
 		return State{Active: cluster.No, Sub: "not-found"}, fmt.Errorf("observe %s: %w", UnitName(unit), ErrUnknownUnit)
 	}
 	return state, err
+}
+
+// Definition returns the definition of a unit. The error wraps ErrUnknownUnit or ErrUnreachable.
+func (e *Exec) Definition(ctx context.Context, unit string) (Definition, error) {
+	var response Response
+	err := e.call(ctx, Request{Op: OpDefinition, Unit: UnitName(unit)}, func(r Response) { response = r })
+	if response.UnknownUnit {
+		err = fmt.Errorf("observe %s: %w", UnitName(unit), ErrUnknownUnit)
+	}
+	return response.Definition, err
 }
 
 // States returns the state of every unit.

@@ -19,6 +19,12 @@ type State struct {
 	Result  string      `json:"result"`   // systemd's Result: how the last run ended
 }
 
+// Definition is what a unit's files say.
+type Definition struct {
+	Enabled bool     `json:"enabled"` // it starts when the host boots
+	Command []string `json:"command"` // of its main process; empty unless it is a service
+}
+
 // The values of State.Sub that we use. systemd has more.
 const (
 	SubDead        = "dead"         // never started, stopped, or exited cleanly
@@ -39,12 +45,7 @@ var ErrFailed = errors.New("unit failed")
 var ErrUnreachable = errors.New("unit manager does not answer")
 
 // UnitName returns the full name of a unit. It appends ".service" if the name has no suffix.
-func UnitName(name string) string {
-	if strings.Contains(name, ".") {
-		return name
-	}
-	return name + ".service"
-}
+func UnitName(name string) string { return cluster.UnitName(name) }
 
 // Quote quotes one word for a unit file. It returns a word without special characters unchanged.
 func Quote(word string) string {

@@ -192,6 +192,34 @@ func stateOf(unit string, properties map[string]any) (State, error) {
 	return s, nil
 }
 
+// Definition returns the definition of a unit. The error wraps ErrUnknownUnit or ErrUnreachable.
+func (s *Systemd) Definition(ctx context.Context, unit string) (Definition, error) {
+	unit = UnitName(unit)
+	conn, err := s.connect()
+	if err != nil {
+		return Definition{}, err
+	}
+	properties, err := conn.GetAllPropertiesContext(ctx, unit)
+	if err != nil {
+		return Definition{}, callError("observe", unit, err)
+	}
+	_, err = stateOf(unit, properties)
+	return definitionOf(properties), err
+}
+
+// definitionOf converts a unit's properties to a Definition. Each entry of ExecStart begins with
+// the program's path and its arguments, including argv[0].
+func definitionOf(properties map[string]any) Definition {
+	d := Definition{Enabled: properties["UnitFileState"] == "enabled"}
+	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {
+		path, _ := starts[0][0].(string)
+		if argv, _ := starts[0][1].([]string); len(argv) > 0 {
+			d.Command = append([]string{path}, argv[1:]...)
+		}
+	}
+	return d
+}
+
 // Enable makes units start when the host boots. It does not start them now.
 func (s *Systemd) Enable(ctx context.Context, units ...string) error {
 	conn, err := s.connect()

@@ -3,6 +3,8 @@ package main
 
 import (
 	"context"
+	"fmt"
+	"os"
 
 	"github.com/understudy-ha/understudy/checkrunner"
 	"github.com/understudy-ha/understudy/cluster"
@@ -11,7 +13,14 @@ import (
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
-func main() { daemon.Main("check-runner", run) }
+func main() {
+	if len(os.Args) != 3 || os.Args[1] != "commands" {
+		daemon.Main("check-runner", run)
+	} else if err := serveCommands(os.Args[2]); err != nil {
+		fmt.Fprintln(os.Stderr, "check-runner:", err)
+		os.Exit(1)
+	}
+}
 
 func run(ctx context.Context, host *node.Host) error {
 	reg, err := host.Registry()
@@ -22,6 +31,7 @@ func run(ctx context.Context, host *node.Host) error {
 	o := checkrunner.Options{
 		Node: host.Record.Node.Name, Kind: host.Record.Node.Kind,
 		Always: host.Config.Services.Always, Leader: host.Config.Services.Leader,
+		Checks: host.Config.Services.Checks, Application: newApplication(host, host.Units()),
 		Poster: checks{reg.Checks, host.Record.Node.Name}, Views: daemon.Views{Host: host, Store: reg.Store}, Units: units{host.Units()},
 		Files:   func() (cluster.FilesReport, error) { return filesReport(host) },
 		Disk:    func() (int64, error) { return host.Helper().Probe(ctx) },

@@ -65,7 +65,7 @@ func (a *adapters) options() handlerrunner.Options {
 		State: a.host.Layout.Handler(), Known: a.host.Layout.Known(),
 		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units()},
 		Peers: a.peers, MinorityPeers: minorityPeers{a.peers}, Journal: a.journal,
-		Verdict: a.host.Verdict, Storage: a.host.Storage,
+		Verdict: a.host.Verdict, Storage: a.host.Storage, Services: a.host.Services,
 		Files: func() cluster.FilesReport {
 			f, err := a.host.Files()
 			if err != nil {

@@ -206,6 +206,10 @@ func (n *node) answer(conn net.Conn) {
 		_, _ = io.Copy(io.Discard, conn)
 	case !exists(n.List.file(r.Unit, ".json")):
 		_ = out.Encode(services.Response{UnknownUnit: true})
+	case r.Op == services.OpDefinition:
+		spec, _ := n.List.Load(r.Unit) // a start reports what is wrong with it
+		d := services.Definition{Enabled: exists(n.List.file(r.Unit, ".enabled")), Command: spec.Command}
+		_ = out.Encode(services.Response{Definition: d})
 	default:
 		var response services.Response
 		if err := n.apply(r); err != nil {

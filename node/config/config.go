@@ -47,13 +47,6 @@ type Postgres struct {
 	Detected   Detected          `yaml:"-"`
 }
 
-// Services lists the application's units.
-type Services struct {
-	Manager string   `yaml:"manager"` // systemd, or exec in dev mode
-	Always  []string `yaml:"always"`  // run on every member
-	Leader  []string `yaml:"leader"`  // run on the active node only
-}
-
 // Folder is a directory of files that all members hold.
 type Folder struct {
 	Path   string   `yaml:"path"`
@@ -114,6 +107,9 @@ func parse(text []byte, root string, postgres int) (Config, error) {
 		return c, err
 	}
 	c.Postgres.complete(root, postgres)
+	if err := c.Services.complete(); err != nil {
+		return c, err
+	}
 	return c, c.check()
 }
 

@@ -44,6 +44,14 @@ func (l Layout) Files() string { return filepath.Join(l.Run, "files.json") }
 // Storage is the file in which check-runner reports whether the database's disk accepts writes.
 func (l Layout) Storage() string { return filepath.Join(l.Run, "storage.json") }
 
+// Services is the file in which check-runner reports on the application.
+func (l Layout) Services() string { return filepath.Join(l.Run, "services.json") }
+
+// CheckCommands is the socket of the process that runs the commands of checks as a user.
+func (l Layout) CheckCommands(user string) string {
+	return filepath.Join(l.Run, "check-commands-"+user+".sock")
+}
+
 // Lease is the dead man's switch. handler-runner holds it while PostgreSQL may accept clients, and
 // consul-watcher watches it.
 func (l Layout) Lease() string { return filepath.Join(l.Run, "lease") }

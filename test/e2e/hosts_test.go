@@ -156,6 +156,10 @@ func startRefusesInput(t *testing.T, g *testCluster, n dev.NodeInfo) {
 
 // startRefusesHost tries hosts on which a cluster cannot run.
 func startRefusesHost(t *testing.T, g *testCluster, n dev.NodeInfo) {
+	t.Run("an enabled unit", func(t *testing.T) {
+		g.refusesEnabledUnit(t, "node1", func() result { return g.start(t, "node1") })
+		checkUntouched(t, n)
+	})
 	t.Run("no PostgreSQL", func(t *testing.T) {
 		withConfig(t, n, func(text string) string { return replaceLine(text, "bin_dir:", "  bin_dir: /nonexistent") }, func() {
 			expect(t, g.start(t, "node1"), 1, "/nonexistent/postgres is missing", "/nonexistent/pg_rewind is missing", "bin_dir")

@@ -87,6 +87,9 @@ func joinRefusesTokens(t *testing.T, g *testCluster, refused refusal) {
 }
 
 func joinRefusesHosts(t *testing.T, g *testCluster, n dev.NodeInfo, good string, refused refusal) {
+	t.Run("an enabled unit", func(t *testing.T) {
+		g.refusesEnabledUnit(t, "node3", func() result { return g.join(t, "node3", good, "node1") })
+	})
 	t.Run("a name in use", func(t *testing.T) {
 		refused(t, g.join(t, "node3", good, "node1", "--cluster-node-name", "node1"), 1, "node1", "--cluster-node-name")
 	})

@@ -37,6 +37,9 @@ func TestScenarios(t *testing.T) {
 		{"all nodes lose power", powerCut},
 		{"a foreign data directory", foreignData},
 		{"a standby that misses WAL", missesWAL},
+		{"application checks", applicationChecks},
+		{"maintenance", maintenance},
+		{"an upgrade of the application", upgradeApplication},
 	} {
 		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(t, g) }) {
 			return
@@ -155,6 +158,7 @@ func badRelease(t *testing.T, g *testCluster) {
 				return nil
 			})
 		}
+		g.waitOutput(t, "status", "FAILING on node1, node2, node3: no standby is better", "not running: notes-web.service")
 		sql(t, g.node(t, before.Active), "create table bad_release (id int primary key)")
 		g.mustDev(t, "kill", before.Active, "postgres")
 		g.waitFailover(t, before)

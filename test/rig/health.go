@@ -71,7 +71,7 @@ func Problems(s Status) []string {
 			add("%s does not stream", n.Name)
 		}
 		for _, check := range slices.Sorted(maps.Keys(n.Checks)) {
-			if n.Checks[check] != "OK" {
+			if n.Checks[check] != "OK" && n.Checks[check] != "MAINT" {
 				add("%s of %s is %s", check, n.Name, n.Checks[check])
 			}
 		}

@@ -1,0 +1,49 @@
+package packaging_test
+
+import "strings"
+
+// application installs two units with checks. The command of the check "web" passes only as the
+// application's user, with that user's secret and without the node's key.
+const application = `useradd --system app-user
+install --owner app-user --mode 600 /dev/null /etc/app-secret
+cp /usr/bin/sleep /usr/local/bin/worker
+printf '[Service]\nExecStart=/usr/bin/sleep infinity\n' >/etc/systemd/system/web.service
+printf '[Service]\nExecStart=/usr/local/bin/worker infinity\n[Install]\nWantedBy=multi-user.target\n' >/etc/systemd/system/worker.service
+systemctl enable worker.service
+cat >/etc/understudy/understudy.yaml <<'END'
+services:
+  always: [web.service]
+  leader: [worker.service]
+  checks:
+    - unit: web.service
+      user: app-user
+      command:
+        - /bin/sh
+        - -c
+        - cat /etc/app-secret && ! cat /etc/understudy/cluster-ssl/node.key && id --user --name
+    - {unit: worker.service, command: [/usr/bin/sleep, "1000"], timeout: 1s, failures: 1, start_period: 1s, on_failure: alarm}
+END
+`
+
+// refusesEnabled installs the application, and checks that start refuses its enabled unit.
+func (h *host) refusesEnabled(start string) {
+	h.t.Helper()
+	h.do(application)
+	const remedy = "systemctl disable worker.service"
+	if said := h.do("! " + start + " 2>&1"); !strings.Contains(said, remedy) {
+		h.t.Errorf("start with an enabled unit says: %s", said)
+	}
+	h.do(remedy)
+}
+
+// checksRun checks the application checks and the checksum of a leader unit under systemd.
+func (h *host) checksRun() {
+	h.t.Helper()
+	const get = "understudy cluster nodes get alpha"
+	h.waitFor(get + " | grep 'passing *exit status 0: app-user'")
+	h.waitFor(get + " | grep 'failing *no answer within 1s'")
+	h.waitFor(get + ` --json | grep "$(sha256sum </usr/local/bin/worker | head --bytes 12)"`)
+	h.is("the socket", h.do("stat --format='%a %U' /run/understudy/check-commands-app-user.sock"), "600 understudy\n")
+	h.is("another user's check", h.do("curl --silent --unix-socket /run/understudy/check-commands-app-user.sock http://x/worker"),
+		"this user runs no such check; restart understudy-check-runner")
+}
