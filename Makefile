@@ -14,7 +14,7 @@ export PATH := $(BIN):$(PATH)
 RELEASE ?= bookworm
 export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
-PROGRAMS := understudy check-runner handler-runner consul-watcher file-sync postgres-helper
+PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper
 
 .PHONY: help setup build package check test e2e e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 

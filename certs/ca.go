@@ -14,6 +14,7 @@ import (
 	"io/fs"
 	"math/big"
 	"net"
+	"net/netip"
 	"os"
 	"slices"
 	"time"
@@ -242,7 +243,7 @@ func (d Dir) sign(csrPEM []byte, name, ip string, kind cluster.Kind, now time.Ti
 	if kind == cluster.Witness {
 		addr = loopback
 	}
-	return issue(ca, caKey, leaf{subject, hosts, addr, csr.PublicKey}, now)
+	return issue(ca, caKey, leaf{subject, hosts, addr, netip.Addr{}, csr.PublicKey}, now)
 }
 
 var loopback = net.IPv4(127, 0, 0, 1)
@@ -252,6 +253,7 @@ type leaf struct {
 	subject pkix.Name
 	hosts   []string
 	addr    net.IP
+	shared  netip.Addr // the cluster's address, or zero
 	key     crypto.PublicKey
 }
 
@@ -268,6 +270,9 @@ func issue(ca *x509.Certificate, caKey crypto.Signer, l leaf, now time.Time) ([]
 	ips := []net.IP{l.addr}
 	if !l.addr.Equal(loopback) {
 		ips = append(ips, loopback)
+	}
+	if l.shared.IsValid() {
+		ips = append(ips, l.shared.AsSlice())
 	}
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 		SerialNumber:          serial,

@@ -5,6 +5,7 @@ import (
 	"crypto/x509/pkix"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"time"
 )
@@ -19,9 +20,10 @@ func isPostgres(cert *x509.Certificate) bool {
 	return slices.Contains(cert.Subject.OrganizationalUnit, postgresUnit)
 }
 
-// IssuePostgres creates a key and a certificate for PostgreSQL on the manager name at ip. It
-// returns them as one PEM text and stores nothing. The error wraps ErrNoCA on a runner.
-func (d Dir) IssuePostgres(name, ip string) ([]byte, error) {
+// IssuePostgres creates a key and a certificate for PostgreSQL on the manager name at ip. The
+// certificate also names the cluster's address, unless that is zero. IssuePostgres returns both as
+// one PEM text and stores nothing. The error wraps ErrNoCA on a runner.
+func (d Dir) IssuePostgres(name, ip string, shared netip.Addr) ([]byte, error) {
 	now := time.Now()
 	ca, caKey, err := d.authority(now)
 	if err != nil {
@@ -36,7 +38,7 @@ func (d Dir) IssuePostgres(name, ip string) ([]byte, error) {
 		return nil, err
 	}
 	subject := pkix.Name{CommonName: name, OrganizationalUnit: []string{postgresUnit}}
-	cert, err := issue(ca, caKey, leaf{subject, []string{name, "localhost"}, addr, key.Public()}, now)
+	cert, err := issue(ca, caKey, leaf{subject, []string{name, "localhost"}, addr, shared, key.Public()}, now)
 	if err != nil {
 		return nil, err
 	}

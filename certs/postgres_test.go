@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	"encoding/pem"
 	"errors"
+	"net/netip"
 	"testing"
 	"time"
 )
@@ -12,10 +13,11 @@ import (
 // or as a server.
 func TestPostgresCertificateIsNotANode(t *testing.T) {
 	ca := newCA(t)
-	text, err := ca.IssuePostgres("n1", "127.0.0.2")
+	text, err := ca.IssuePostgres("n1", "127.0.0.2", netip.MustParseAddr("10.0.0.100"))
 	must(t, err)
 	stolen, err := tls.X509KeyPair(text, text)
 	must(t, err)
+	must(t, stolen.Leaf.VerifyHostname("10.0.0.100"))
 	member := issueNodeCerts(t, ca, "n2", "127.0.0.3", time.Now())
 
 	server, err := member.ServerTLS()

@@ -34,6 +34,8 @@ type nodeRow struct {
 	Files    filesRow          `json:"files"`
 	Warning  string            `json:"warning,omitempty"` // why elections avoid it
 	appRow
+
+	Address cluster.AddressReport `json:"address,omitzero"` // the cluster's
 }
 
 // columns lists the health columns of nodes list, each with the Consul checks that it sums up.
@@ -86,6 +88,10 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 	}
 	return show(c, o.rows, func(w io.Writer) {
 		printNodes(w, o.rows)
+		if a := o.address(); a != nil {
+			fmt.Fprintln(w)
+			printAddress(w, a)
+		}
 		if o.cutOff != "" {
 			fmt.Fprintf(w, "\n%s is cut off from the majority, and shows what it last knew: %s.\n", m.host.Record.Node.Name, o.cutOff)
 			if serving := o.serving(); serving != "" {
@@ -220,6 +226,7 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 	if online {
 		row.State, row.Epoch, row.Timeline, row.LagBytes = string(r.State), r.Epoch, r.Position.Timeline, r.LagBytes
 		row.Version, row.Warning = r.Version, r.Warning
+		row.Address = r.Address
 		if r.Open && r.State == cluster.Active {
 			row.State = "active"
 		}

@@ -30,6 +30,8 @@ type clusterStatus struct {
 	Maintenance       *cluster.Maintenance `json:"maintenance,omitempty"`
 	Services          string               `json:"services,omitempty"` // where the application fails
 	DifferentPrograms []string             `json:"different_programs,omitempty"`
+
+	Address *cluster.AddressStatus `json:"address,omitempty"`
 }
 
 func statusCommand() *urfave.Command {
@@ -62,6 +64,7 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 		}
 	}
 	s.Maintenance, s.Services, s.DifferentPrograms = view.Maintenance(), servicesSummary(o.rows, s.Active), differentPrograms(o.rows)
+	s.Address = o.address()
 	if err := show(c, s, func(w io.Writer) { printStatus(w, s) }); err != nil {
 		return err
 	}
@@ -72,6 +75,7 @@ func printStatus(w io.Writer, s clusterStatus) {
 	fmt.Fprintf(w, "cluster   %s, since %s\n", s.ID, s.Created.Local().Format(time.DateTime))
 	fmt.Fprintf(w, "active    %s, epoch %d, timeline %d\n", orDash(s.Active), s.Epoch, s.Timeline)
 	fmt.Fprintf(w, "because   %s\n", s.Reason)
+	printAddress(w, s.Address)
 	if s.Paused != nil {
 		fmt.Fprintf(w, "paused    since %s, on %s: automatic failover is off; 'understudy cluster resume' ends it\n", s.Paused.At.Local().Format(time.DateTime), s.Paused.By)
 	}

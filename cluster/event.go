@@ -43,6 +43,7 @@ const (
 	EventCollation   = "collation"   // none: a node's collations differ, or match again
 	EventCheck       = "check"       // AppCheck: an application check fails, or passes again
 	EventMaintenance = "maintenance" // none
+	EventAddress     = "address"     // AddressReport
 	EventPause       = "pause"       // none
 	EventResume      = "resume"      // none
 	EventOptions     = "options"     // []OptionChange

@@ -23,6 +23,7 @@ var rules = map[string]struct {
 	"internal":       {nil, "all other packages may import it"},
 	"node/statefile": {nil, "it stores values of any type"},
 	"node/config":    {[]string{"cluster"}, "it describes a host in the cluster's words"},
+	"address":        {[]string{"cluster", "node/deadman"}, "it runs with privileges, and must stay small"},
 	"haproxy":        {[]string{"cluster"}, "it only renders a configuration"},
 	"registry":       {[]string{"cluster"}, "adapters do not know each other"},
 	"pgrepl":         {[]string{"cluster", "pgrepl"}, "adapters do not know each other"},
@@ -39,6 +40,7 @@ var rules = map[string]struct {
 var only = map[string][]string{
 	"github.com/hashicorp/consul/api":          {"registry"},
 	"github.com/syncthing/syncthing":           {"filesync"},
+	"github.com/vishvananda/netlink":           {"address"},
 	"go.etcd.io/bbolt":                         {"filesync"},
 	"github.com/jackc/pgx":                     {"pgrepl", "example", "dev", "drill", "test"},
 	"github.com/anishathalye/porcupine":        {"test"},

@@ -125,6 +125,8 @@ type Report struct {
 	Maintenance *Maintenance      `json:"maintenance,omitempty"` // as far as this node knows
 
 	Files FilesReport `json:"files"`
+
+	Address AddressReport `json:"address,omitzero"`
 }
 
 // Role returns the node's role for clients.

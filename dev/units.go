@@ -27,6 +27,7 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 	l := n.layout()
 	units := map[string]procs.Spec{unitOf("consul"): c.consulUnit(l)}
 	for name, s := range map[string]procs.Spec{
+		"address-keeper":  {UnlessExists: l.Removed(), RestartDelay: 100 * time.Millisecond},
 		"check-runner":    {UnlessExists: l.Removed()},
 		"consul-watcher":  {UnlessExists: l.Removed()},
 		"file-sync":       {UnlessExists: l.Removed(), StopTimeout: 130 * time.Second},

@@ -25,6 +25,7 @@ func Runbook(dir string) []string {
 		"guides/install.md",
 		"guides/join.md",
 		"guides/runners.md",
+		"guides/address.md",
 		"guides/monitor.md",
 		"guides/options.md",
 		"guides/upgrade-application.md",

@@ -16,6 +16,14 @@ func (h *Handler) View() cluster.View { return h.view.get() }
 // Mode reports whether this node is open to clients now. It does no I/O.
 func (h *Handler) Mode() cluster.Mode { return h.lock.mode() }
 
+// AddressClaim returns until when this node may hold the cluster's address. It does no I/O. A
+// process that has just started may not know yet whether it continues the claim of the last one.
+func (h *Handler) AddressClaim() (claim cluster.AddressClaim, known bool) {
+	known = h.hasObserved.Load()
+	claim = h.lock.addressClaim()
+	return claim, known || !claim.Until.IsZero()
+}
+
 // Role returns what this node is to clients now. It does no I/O.
 func (h *Handler) Role() cluster.Role {
 	return cluster.Report{State: h.state.get().State, Mode: h.Mode(), Streaming: h.db.cached().Streaming}.Role()
@@ -63,6 +71,9 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	}
 	if db.Running == cluster.Yes && (r.Open || db.Streaming) {
 		r.LagBytes = &db.Lag
+	}
+	if h.Address != nil {
+		r.Address = h.Address()
 	}
 	r.Follows = h.db.followedEpoch()
 	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.lastProblem(h.AlwaysUnits))

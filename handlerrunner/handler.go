@@ -57,10 +57,11 @@ type Handler struct {
 	auto     *autoHandOver  // fails back, and leaves a broken application
 	events   *eventRecorder // records observed changes
 
-	background *background
-	wakeup     chan struct{}
-	failedAt   time.Time   // when this node last stopped being active without a hand-over
-	hasLeft    atomic.Bool // this node has left Consul
+	background  *background
+	wakeup      chan struct{}
+	failedAt    time.Time   // when this node last stopped being active without a hand-over
+	hasLeft     atomic.Bool // this node has left Consul
+	hasObserved atomic.Bool // the driver has observed the node at least once
 }
 
 // New reads the state file and returns a Handler for Run. A part calls only the parts that it is
@@ -196,6 +197,7 @@ func (h *Handler) step(ctx context.Context) {
 	h.state.changing.Unlock()
 	h.job.observe()
 	o := h.observe(ctx)
+	h.hasObserved.Store(true)
 	h.events.record(ctx, o)
 	d := cluster.Decide(o)
 	if d.To != o.State {

@@ -133,10 +133,8 @@ func (l *leaderLock) armDeadman(until time.Time) {
 // mode implements Handler.Mode.
 func (l *leaderLock) mode() cluster.Mode {
 	valid, epoch := l.lease.valid(time.Now())
-	view, db, state := l.view.get(), l.db.cached(), l.state.get()
-	// In a paused cluster the primary stays open without a lease, until an election involves it.
-	replaced := view.Info != nil && view.Elected.Node != l.Node || state.Promise > state.LockEpoch
-	paused := state.State == cluster.Paused && state.Paused && db.Primary == cluster.Yes && !replaced
+	view, state := l.view.get(), l.state.get()
+	paused := state.State == cluster.Paused && l.isPausedPrimary()
 	switch {
 	case state.servesMinority():
 		return cluster.AtRiskMode
@@ -144,4 +142,22 @@ func (l *leaderLock) mode() cluster.Mode {
 		return cluster.MajorityMode
 	}
 	return cluster.Closed
+}
+
+// isPausedPrimary reports whether this node may stay open without a lease. The primary of a paused
+// cluster may, until an election involves it.
+func (l *leaderLock) isPausedPrimary() bool {
+	view, state := l.view.get(), l.state.get()
+	replaced := view.Info != nil && view.Elected.Node != l.Node || state.Promise > state.LockEpoch
+	wasActive := state.State == cluster.Active || state.State == cluster.Maintenance
+	return wasActive && state.Paused && l.db.cached().Primary == cluster.Yes && !replaced
+}
+
+// addressClaim implements Handler.AddressClaim.
+func (l *leaderLock) addressClaim() cluster.AddressClaim {
+	now, state := time.Now(), l.state.get()
+	return cluster.AddressObservation{
+		Now: now, State: state.State, LeaseUntil: l.lease.end(l.view.get().Elected.Epoch), Lifetime: lifetime(l.ttl()),
+		Unfenced: state.servesMinority() || l.isPausedPrimary(),
+	}.Claim()
 }

@@ -215,6 +215,16 @@ func (k *leaseKeeper) valid(now time.Time) (bool, cluster.Epoch) {
 	return k.lease != nil && !k.ending && now.Before(k.until), k.epoch
 }
 
+// end returns when the lease for an epoch ends, or zero if this node has none.
+func (k *leaseKeeper) end(epoch cluster.Epoch) time.Time {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.lease == nil || k.ending || k.epoch != epoch {
+		return time.Time{}
+	}
+	return k.until
+}
+
 // held returns the lock that has not been released yet, or nil. Its lease may have run out.
 func (k *leaseKeeper) held() Lease {
 	k.mu.Lock()

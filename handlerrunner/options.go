@@ -35,6 +35,8 @@ type Options struct {
 	// Hold arms the dead man's switch, which kills PostgreSQL at that time if this process has
 	// frozen or died. The zero time disarms it.
 	Hold func(until time.Time)
+	// Address returns the report of address-keeper. It may be nil.
+	Address func() cluster.AddressReport
 
 	Postgres     Postgres
 	PostgresUnit string // ignored on a node without a database

@@ -23,6 +23,7 @@ const (
 	handlerUnit = "understudy-handler-runner.service"
 	watcherUnit = "understudy-consul-watcher.service"
 	helperUnit  = "understudy-postgres-helper.service"
+	keeperUnit  = "understudy-address-keeper.service"
 )
 
 // preflight finds problems that would make a later step fail. It changes nothing on the host.
@@ -37,6 +38,7 @@ func preflight(ctx context.Context, h *node.Host) error {
 	}
 	problems = append(problems, freePorts(h, ports)...)
 	problems = append(problems, refuseEnabledUnits(ctx, h))
+	problems = append(problems, preflightAddress(ctx, h))
 	for _, f := range h.Config.Files {
 		if s, err := os.Stat(f.Path); err != nil || !s.IsDir() {
 			problems = append(problems, fmt.Errorf("the folder %s of understudy.yaml does not exist; create it, or remove it from that file", f.Path))
@@ -229,8 +231,8 @@ func startDaemons(ctx context.Context, h *node.Host) error {
 		if err := units.Enable(ctx, u); err != nil {
 			return err
 		}
-		// Socket activation may have started the helper with an older understudy.yaml.
-		if u == helperUnit {
+		// Socket activation may have started these with an older understudy.yaml.
+		if u == helperUnit || u == keeperUnit {
 			if err := units.Stop(ctx, u); err != nil {
 				return err
 			}

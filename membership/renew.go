@@ -116,7 +116,7 @@ type CertificateInstaller interface {
 // of its own.
 func CertifyPostgres(h *node.Host, pg CertificateInstaller) func(context.Context) error {
 	return func(ctx context.Context) error {
-		pair, err := h.Certs.IssuePostgres(h.Record.Node.Name, h.Record.Node.Address)
+		pair, err := h.Certs.IssuePostgres(h.Record.Node.Name, h.Record.Node.Address, h.Config.Address.Addr())
 		if err != nil {
 			return err
 		}

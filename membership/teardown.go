@@ -100,7 +100,7 @@ func stopDaemons(ctx context.Context, h *node.Host) error {
 
 // stopRank orders our units for stopping. A unit stops after those that need it.
 func stopRank(unit string) int {
-	return slices.Index([]string{watcherUnit, handlerUnit, helperUnit, consulUnit}, unit)
+	return slices.Index([]string{watcherUnit, handlerUnit, helperUnit, keeperUnit, consulUnit}, unit)
 }
 
 // restorePostgres restores the original configuration of PostgreSQL and its unit.

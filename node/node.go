@@ -131,7 +131,7 @@ func (h *Host) Postgres() (*pgrepl.Server, error) {
 	return pgrepl.New(pgrepl.Config{
 		BinDir: c.BinDir, DataDir: c.DataDir, ConfigFile: c.ConfigFile, Port: c.Port, Address: n.Address,
 		SocketDir: h.SocketDir(), SystemUser: c.User, NodeName: n.Name,
-		Parameters: c.Parameters, Logger: h.Log,
+		ListenOnAll: h.Config.Address.IsValid(), Parameters: c.Parameters, Logger: h.Log,
 	})
 }
 

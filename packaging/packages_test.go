@@ -168,12 +168,18 @@ func (h *host) idle() {
 	}
 }
 
-// member starts a cluster.
+// member starts a cluster with an address.
 func (h *host) member() {
 	h.t.Helper()
 	const start = "understudy cluster start --cluster-node-name alpha --cluster-host-ip " + address
 	h.refusesEnabled(start)
+	h.do("echo 'address: 10.77.8.254/24' >>/etc/understudy/understudy.yaml") // the gateway's
+	if said := h.do("! " + start + " 2>&1"); !strings.Contains(said, "another host has the address") {
+		h.t.Errorf("start with the gateway's address says %s", said)
+	}
+	h.do("sed --in-place s/10.77.8.254/10.77.8.50/ /etc/understudy/understudy.yaml")
 	h.do(start)
+	h.waitFor("pg_isready --quiet --host=10.77.8.50")
 	h.checksRun()
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "exec\n")
 }
@@ -244,6 +250,7 @@ echo file >/var/lib/understudy/file-sync/versions/data/replaced/file`)
 	h.waitFor("pg_isready --quiet")
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "forking\n")
 	h.is("what listens", h.do("systemctl list-units --no-legend --plain --state=active 'understudy-*'; ss --no-header --listening --unix --processes | grep understudy || true; find /run/understudy -type s"), "")
+	h.waitFor("test -z \"$(ip address show to 10.77.8.50)\"")
 	h.sql("insert into kept values ('after the teardown')")
 }
 

@@ -30,6 +30,7 @@ func Daemons() []string {
 		"understudy-postgres-helper.service",
 		"understudy-check-runner.service",
 		"understudy-file-sync.service",
+		"understudy-address-keeper.service",
 		"understudy-handler-runner.service",
 	}
 }

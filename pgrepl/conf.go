@@ -2,10 +2,13 @@ package pgrepl
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"maps"
 	"net"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -90,7 +93,7 @@ func checkParameters(p map[string]string) error {
 // programs on the host expect the server's socket.
 func (c *Config) staticConf(sockets string) string {
 	all := []setting{
-		{"listen_addresses", listenAddresses(c.Address)},
+		{"listen_addresses", c.listenAddresses()},
 		{"port", strconv.Itoa(c.Port)},
 		{"unix_socket_directories", socketDirs(c.SocketDir, sockets)},
 		{"hba_file", c.own("pg_hba.conf")},
@@ -127,11 +130,32 @@ func socketDirs(own, before string) string {
 
 // listenAddresses returns 127.0.0.1 and the node's address. A loopback address is returned alone:
 // nodes that share a machine use the same port on different loopback addresses.
-func listenAddresses(address string) string {
+func (c *Config) listenAddresses() string {
+	if c.ListenOnAll {
+		return "*"
+	}
+	address := c.Address
 	if a, err := netip.ParseAddr(address); err == nil && a.IsLoopback() {
 		return address
 	}
 	return "127.0.0.1," + address
+}
+
+// UpdateListenAddresses rewrites the settings of a prepared server if ListenOnAll has changed. That
+// takes effect when the server next starts.
+func (s *Settings) UpdateListenAddresses() error {
+	old, err := os.ReadFile(s.cfg.staticFile())
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil || strings.Contains(string(old), "\nlisten_addresses = '*'\n") == s.cfg.ListenOnAll {
+		return err
+	}
+	before, err := s.readOriginals()
+	if err != nil {
+		return err
+	}
+	return s.user.writeFile(s.cfg.staticFile(), s.cfg.staticConf(before.Sockets), 0o640)
 }
 
 // dynamic holds conf.d/understudy-dynamic.conf, the settings that change with the node's role.

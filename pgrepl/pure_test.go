@@ -60,7 +60,7 @@ func TestStaticConfHasEverySettingOnce(t *testing.T) {
 }
 
 func TestNodesOnOneMachineListenOnTheirOwnLoopbackOnly(t *testing.T) {
-	if got := listenAddresses("127.0.0.12"); got != "127.0.0.12" {
+	if got := (&Config{Address: "127.0.0.12"}).listenAddresses(); got != "127.0.0.12" {
 		t.Errorf("listens on %s, want only 127.0.0.12", got)
 	}
 }

@@ -69,7 +69,7 @@ var (
 	ErrForeign = errors.New("the data belongs to another database cluster")
 )
 
-// Config describes a server. All fields except Superuser, Parameters and Logger are required.
+// Config describes a server. The fields up to NodeName are required.
 type Config struct {
 	BinDir     string // holds postgres, pg_basebackup, pg_rewind, pg_controldata
 	DataDir    string // PGDATA; neither a symbolic link nor a mount point
@@ -79,6 +79,10 @@ type Config struct {
 	SocketDir  string // folder of the Unix socket; created if missing
 	SystemUser string // the server runs as this user
 	NodeName   string // application_name of this node's receiver
+
+	// ListenOnAll makes the server listen on every address of the host. It cannot name one that
+	// arrives after its start.
+	ListenOnAll bool
 
 	Superuser  string            // the existing superuser; defaults to postgres
 	Parameters map[string]string // extra settings; those that understudy manages are rejected

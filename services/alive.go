@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"os"
+	"syscall"
 	"time"
 
 	"github.com/coreos/go-systemd/v22/activation"
@@ -30,15 +32,19 @@ func NotifyAlive(ctx context.Context) {
 	}
 }
 
-// ActivatedListener returns the socket that systemd passed to this daemon through socket
-// activation, or nil if there is none.
-func ActivatedListener() (net.Listener, error) {
+// Listen returns the socket that systemd created for this daemon. In dev mode all daemons run as
+// one user, and Listen creates the socket.
+func Listen(socket string) (net.Listener, error) {
 	listeners, err := activation.Listeners()
 	if err != nil {
 		return nil, fmt.Errorf("take the socket from systemd: %w", err)
 	}
-	if len(listeners) != 1 {
-		return nil, nil
+	if len(listeners) == 1 && listeners[0] != nil {
+		return listeners[0], nil
 	}
-	return listeners[0], nil
+	if err := os.Remove(socket); err != nil && !os.IsNotExist(err) {
+		return nil, fmt.Errorf("create the socket: %w", err)
+	}
+	defer syscall.Umask(syscall.Umask(0o177))
+	return net.Listen("unix", socket)
 }

@@ -35,6 +35,7 @@ type adapters struct {
 	journal *daemon.Journal
 	cutOff  chan struct{} // signaled when consul-watcher finds this node cut off
 	newView chan struct{} // signaled when the handler has received a view
+	address addressClaims
 
 	// changingCerts keeps a renewal from writing back the CAs that a rotation has just replaced.
 	changingCerts sync.Mutex
@@ -43,6 +44,7 @@ type adapters struct {
 func open(h *node.Host) (*adapters, error) {
 	a := &adapters{host: h, self: h.Record.Node, files: api.NewSocketClient(h.Layout.FileSyncSocket()), cutOff: make(chan struct{}, 1)}
 	a.newView = make(chan struct{}, 1)
+	a.address.changed = make(chan struct{}, 1)
 	var err error
 	if a.reg, err = h.Registry(); err != nil {
 		return nil, err
@@ -75,6 +77,7 @@ func (a *adapters) options() handlerrunner.Options {
 		},
 		WaitFiles:    a.waitFiles,
 		Hold:         a.hold,
+		Address:      a.address.report,
 		Failing:      a.failing,
 		Leave:        func(ctx context.Context) error { return membership.Leave(ctx, a.host, a.reg) },
 		PostgresUnit: c.Postgres.Unit, AlwaysUnits: c.Services.Always, LeaderUnits: c.Services.Leader,
@@ -98,8 +101,10 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	}
 }
 
-// hold informs consul-watcher until when PostgreSQL may accept writes.
+// hold informs consul-watcher until when PostgreSQL may accept writes. The claim to the address
+// changes at the same moments.
 func (a *adapters) hold(until time.Time) {
+	a.address.wake()
 	s := deadman.Switch(a.host.Layout.Lease())
 	var err error
 	if until.IsZero() {

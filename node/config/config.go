@@ -25,6 +25,9 @@ type Config struct {
 	Files    []Folder `yaml:"files"`
 	Status   Status   `yaml:"status"`
 	API      API      `yaml:"api"`
+
+	Address        Address `yaml:"address"`         // held by the active node
+	AddressCommand string  `yaml:"address_command"` // moves Address where ARP and NDP cannot
 }
 
 // Node identifies this host in the cluster. Name and Address are optional: cluster start and
@@ -137,6 +140,9 @@ func (c *Config) check() error {
 	}
 	if p := c.Postgres.Port; c.Node.Kind == cluster.Manager && (p < 1 || p > 65535) {
 		return fmt.Errorf("postgres.port: %d is not a port", p)
+	}
+	if err := c.checkAddress(); err != nil {
+		return err
 	}
 	return c.checkFolders()
 }

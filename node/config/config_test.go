@@ -37,18 +37,23 @@ func TestLoadFillsInDefaultsUnderTheRoot(t *testing.T) {
 
 func TestLoadNamesWhatIsWrong(t *testing.T) {
 	for name, c := range map[string]struct{ text, want string }{
-		"unknown key":          {"node:\n  name: alpha\n  colour: red\n", "[3:3] unknown field \"colour\""},
-		"wrong type":           {"postgres:\n  port: many\n", "[2:9]"},
-		"not YAML":             {"node: {name: alpha\n", "[1:"},
-		"bad name":             {"node: {name: Alpha_1}\n", "node.name"},
-		"host name as address": {"node: {address: alpha.example}\n", "node.address"},
-		"unknown kind":         {"node: {kind: walker}\n", "node.kind"},
-		"unknown manager":      {"services: {manager: init.d}\n", "services.manager"},
-		"relative folder":      {"files: [{path: srv/app}]\n", "absolute"},
-		"folder with our keys": {"files: [{path: /etc}]\n", "overlaps /etc/understudy"},
-		"folder in a folder":   {"files: [{path: /srv/app}, {path: /srv/app/cache}]\n", "overlaps /srv/app"},
-		"no port":              {"status: {listen: localhost}\n", "status.listen"},
-		"port out of range":    {"api: {listen: ':70000'}\n", "api.listen"},
+		"unknown key":            {"node:\n  name: alpha\n  colour: red\n", "[3:3] unknown field \"colour\""},
+		"wrong type":             {"postgres:\n  port: many\n", "[2:9]"},
+		"not YAML":               {"node: {name: alpha\n", "[1:"},
+		"bad name":               {"node: {name: Alpha_1}\n", "node.name"},
+		"host name as address":   {"node: {address: alpha.example}\n", "node.address"},
+		"unknown kind":           {"node: {kind: walker}\n", "node.kind"},
+		"unknown manager":        {"services: {manager: init.d}\n", "services.manager"},
+		"relative folder":        {"files: [{path: srv/app}]\n", "absolute"},
+		"folder with our keys":   {"files: [{path: /etc}]\n", "overlaps /etc/understudy"},
+		"folder in a folder":     {"files: [{path: /srv/app}, {path: /srv/app/cache}]\n", "overlaps /srv/app"},
+		"address without length": {"address: 10.0.0.100\n", "such as 10.0.0.100/24"},
+		"address of a network":   {"address: 10.0.0.0/24\n", "such as 10.0.0.100/24"},
+		"address of the node":    {"address: 10.0.0.1/24\nnode: {address: 10.0.0.1}\n", "also node.address"},
+		"command, no address":    {"address_command: /bin/move\n", "set address too"},
+		"relative command":       {"address: fd00::100/64\naddress_command: move\n", "absolute"},
+		"no port":                {"status: {listen: localhost}\n", "status.listen"},
+		"port out of range":      {"api: {listen: ':70000'}\n", "api.listen"},
 	} {
 		if _, _, err := load(t, c.text); err == nil || !strings.Contains(err.Error(), c.want) || !strings.Contains(err.Error(), "understudy.yaml") {
 			t.Errorf("%s: %v, want the file and %q", name, err, c.want)

@@ -59,6 +59,9 @@ func (l Layout) Lease() string { return filepath.Join(l.Run, "lease") }
 // Helper is the socket of postgres-helper.
 func (l Layout) Helper() string { return filepath.Join(l.Run, "postgres-helper.sock") }
 
+// AddressKeeper is the socket of address-keeper.
+func (l Layout) AddressKeeper() string { return filepath.Join(l.Run, "address-keeper.sock") }
+
 // FileSyncSocket is the socket of file-sync.
 func (l Layout) FileSyncSocket() string { return filepath.Join(l.Run, "file-sync.sock") }
 

@@ -32,11 +32,11 @@ const size = 8
 
 // Hold sets the deadline. It is cheap enough to call often.
 func (s Switch) Hold(until time.Time) error {
-	now, err := sinceBoot()
+	deadline, err := ToBootTime(until)
 	if err != nil {
 		return err
 	}
-	text := binary.BigEndian.AppendUint64(nil, uint64(now+time.Until(until)))
+	text := binary.BigEndian.AppendUint64(nil, uint64(deadline))
 	temp := string(s) + ".new"
 	if err := os.WriteFile(temp, text, 0o600); err != nil {
 		return fmt.Errorf("hold the switch: %w", err)
@@ -88,6 +88,20 @@ func (s Switch) read() (until time.Duration, held bool, err error) {
 		return 0, false, err
 	}
 	return time.Duration(binary.BigEndian.Uint64(text)), true, nil
+}
+
+// ToBootTime converts a deadline to the time since boot, for another process. A delay during the
+// call makes the deadline earlier, never later.
+func ToBootTime(t time.Time) (time.Duration, error) {
+	now, err := sinceBoot()
+	return now + time.Until(t), err
+}
+
+// FromBootTime is the inverse of ToBootTime.
+func FromBootTime(d time.Duration) (time.Time, error) {
+	before := time.Now()
+	now, err := sinceBoot()
+	return before.Add(d - now), err
 }
 
 // sinceBoot reads CLOCK_BOOTTIME. That clock is the same for both processes, cannot be set, and

@@ -19,24 +19,30 @@ import (
 func (h *testCluster) injectFaults() {
 	w, stop := h.startClient()
 	r := &figures{h: h, w: w}
+	address := h.watchAddress()
 
 	for range 3 {
-		r.outage("PostgreSQL crashes", h.databaseDies)
+		r.outage("PostgreSQL crashes", address.timed(h.databaseDies))
 	}
 	for range 3 {
-		r.outage("hand-over", func(s rig.Status) { h.script(s.Active, "sudo understudy cluster set-active "+s.Standbys()[0]) })
+		r.outage("hand-over", address.timed(h.handOver))
 	}
 	for range 2 {
-		r.outage("power cut", h.powerCut(r))
+		r.outage("power cut", address.timed(h.powerCut(r)))
 	}
 	r.outage("power cut of all hosts", h.blackout)
-	r.outage("reboot of the active node", h.reboot(r))
-	r.outage("cut off", h.cutOff("input", "output"))
+	r.outage("reboot of the active node", address.timed(h.reboot(r)))
+	r.outage("cut off", address.timed(h.cutOff("input", "output")))
 	r.outage("incoming packets dropped", h.cutOff("input"))
 	r.outage("outgoing packets dropped", h.cutOff("output"))
+	r.outage("handler-runner frozen", address.timed(h.frozenHandler("")))
+	// Consul frees the lock at once, but the address must wait for the end of the old lease.
+	r.outage("frozen, and PostgreSQL crashes", h.frozenHandler(h.killPostgres()))
 	r.outage("upgrade of all hosts", h.upgrade)
 	r.outageWithoutFailover("new certificates", func() { h.script("beta", "sudo understudy certs rotate") })
 
+	address.finish(r)
+	h.checkAddressOfAnotherHost()
 	stop()
 	h.checkNothingLost(w.Journal())
 	r.measureIdle()
@@ -63,9 +69,17 @@ func (h *testCluster) startClient() (w *probe.Writer, stop func()) {
 	}
 }
 
+func (h *testCluster) handOver(before rig.Status) {
+	h.script(before.Active, "sudo understudy cluster set-active "+before.Standbys()[0])
+}
+
+func (h *testCluster) killPostgres() string {
+	return "sudo systemctl kill --kill-whom=main --signal=KILL " + h.postgresUnit()
+}
+
 // databaseDies kills the primary. Another node takes over, and the journals record it.
 func (h *testCluster) databaseDies(before rig.Status) {
-	h.script(before.Active, "sudo systemctl kill --kill-whom=main --signal=KILL "+h.postgresUnit())
+	h.script(before.Active, h.killPostgres())
 	after := h.healthyAfter(before)
 	if after.Active == before.Active || after.Epoch != before.Epoch+1 {
 		h.t.Errorf("%s was active in epoch %d and %s in epoch %d, want one failover", before.Active, before.Epoch, after.Active, after.Epoch)

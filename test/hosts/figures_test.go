@@ -22,7 +22,10 @@ var targets = map[string]time.Duration{
 	"PostgreSQL crashes": time.Second,
 	"power cut":          4 * time.Second,
 	"hand-over":          800 * time.Millisecond,
+	addressDelay:         addressTarget,
 }
+
+const addressDelay = "extra for a client of the address"
 
 // figures holds the client's outages and the hosts' resource usage.
 type figures struct {

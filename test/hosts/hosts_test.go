@@ -136,6 +136,7 @@ func (h *testCluster) checkLeastPrivilege(host string) {
 	for daemon, user := range map[string]string{
 		"consul": "understudy-consul", "consul-watcher": "understudy", "check-runner": "understudy",
 		"file-sync": "understudy", "handler-runner": "understudy", "postgres-helper": "postgres",
+		"address-keeper": "understudy-address",
 	} {
 		if got := h.script(host, "stat --format=%U /proc/$(systemctl show --property=MainPID --value understudy-"+daemon+")"); strings.TrimSpace(got) != user {
 			h.t.Errorf("%s runs as %q, want %s", daemon, got, user)
@@ -149,6 +150,10 @@ func (h *testCluster) checkLeastPrivilege(host string) {
 		"the helper, as another user of the group":   {"sudo runuser -u understudy-consul -- curl --silent --show-error --unix-socket /run/understudy/postgres-helper.sock http://x 2>&1 || true", "connect"},
 		"the CA's key, as another user of the group": {"sudo runuser -u understudy-consul -- cat /etc/understudy/cluster-ssl/ca.key 2>&1 || true", "Permission denied"},
 		"the operator's token, by a daemon":          {"sudo runuser -u understudy -- cat /etc/understudy/operator.token 2>&1 || true", "Permission denied"},
+		"the network, by a daemon":                   {"sudo runuser -u understudy -- ip address add 192.0.2.1/32 dev lo 2>&1 || true", "not permitted"},
+		"address-keeper's process, by a daemon":      {"sudo runuser -u understudy -- bash -c 'kill -0 $(systemctl show --property=MainPID --value understudy-address-keeper)' 2>&1 || true", "not permitted"},
+		"understudy.yaml, by a daemon":               {"sudo runuser -u understudy -- touch /etc/understudy/understudy.yaml 2>&1 || true", "Permission denied"},
+		"the node's key, by address-keeper":          {"sudo runuser -u understudy-address -- cat /etc/understudy/cluster-ssl/node.key 2>&1 || true", "Permission denied"},
 		"a daemon by hand, as the wrong user":        {"sudo runuser -u nobody -- /usr/lib/understudy/handler-runner 2>&1 || true", "permission denied"},
 	} {
 		if out := h.script(host, c.command); !strings.Contains(out, c.says) {

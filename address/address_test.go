@@ -1,0 +1,194 @@
+package address
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// The address follows the claims. Clients follow the address, and those that wait are reset.
+func TestAddressMoves(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, b *host) {
+		first := a.claim(longLease, true)
+		eventually(t, "a holds the address", first.holds)
+		waiting, name, err := dial(a.address.Addr(), waitTimeout)
+		must(t, err)
+		defer waiting.Close()
+		if name != "a" {
+			t.Errorf("the client reached %q, want a", name)
+		}
+		if route := a.ip("route get " + b.own.String()); !strings.Contains(route, "src "+a.own.String()+" ") {
+			t.Errorf("a does not use its own address as the source: %s", route)
+		}
+
+		second := b.claim(longLease, true)
+		eventually(t, "b sees that a has the address", second.seesConflict)
+		if b.hasAddress() {
+			t.Error("b took the address from a")
+		}
+		first.freeze()
+		a.release()
+		if _, err := waiting.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
+			t.Errorf("a waiting client got %v, want a reset", err)
+		}
+		eventually(t, "the client reaches b", func() bool { return greeting(b.address.Addr()) == "b" })
+		if a.hasAddress() {
+			t.Error("a still has the address")
+		}
+	})
+}
+
+// Whichever process stops, the address leaves its host before another host takes it.
+func TestAddressEndsWithTheLease(t *testing.T) {
+	for name, fault := range map[string]func(*host, *handler){
+		"handler frozen": func(_ *host, c *handler) { c.freeze() },
+		"keeper frozen":  func(h *host, _ *handler) { must(h.t, h.keeper.Process.Signal(syscall.SIGSTOP)) },
+		"keeper killed":  func(h *host, _ *handler) { kill(h.keeper) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBothFamilies(t, func(t *testing.T, a, b *host) {
+				first := a.claim(900*time.Millisecond, true)
+				eventually(t, "a holds the address", first.holds)
+				fault(a, first)
+				b.claim(longLease, true)
+				eventually(t, "b has the address", b.hasAddress)
+				if a.hasAddress() {
+					t.Error("both hosts have the address")
+				}
+			})
+		})
+	}
+}
+
+func TestRestartKeepsConnections(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, _ *host) {
+		c := a.claim(longLease, true)
+		eventually(t, "a holds the address", c.holds)
+		conn, _, err := dial(a.address.Addr(), waitTimeout)
+		must(t, err)
+		defer conn.Close()
+		c.freeze()
+		kill(a.keeper)
+		a.startKeeper()
+		eventually(t, "a holds the address again", a.claim(longLease, true).holds)
+		must(t, conn.(*net.TCPConn).CloseWrite())
+		if _, err := conn.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
+			t.Errorf("the connection ended with %v, want a clean close", err)
+		}
+	})
+}
+
+// b has the address in its own configuration. Neither keeper takes or removes it.
+func TestAddressOfAnotherHostIsRefused(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, b *host) {
+		b.ip("address add " + b.entry(100) + " dev eth0")
+		if err := Check(t.Context(), a.address, true); !errors.Is(err, ErrInUse) {
+			t.Errorf("Check: %v, want %v", err, ErrInUse)
+		}
+		own := b.claim(longLease, true)
+		eventually(t, "b reports its configuration", own.hasProblem("own network configuration"))
+		own.freeze()
+		b.release()
+		c := a.claim(longLease, true)
+		eventually(t, "a reports the other host", c.seesConflict)
+		if a.hasAddress() || !b.hasAddress() {
+			t.Errorf("a has the address: %t, b has it: %t; want only b", a.hasAddress(), b.hasAddress())
+		}
+		b.ip("address del " + b.address.String() + " dev eth0")
+		eventually(t, "a holds the address", c.holds)
+	})
+}
+
+// Both sides of a partition hold the address. When it heals, the side without a lease gives way.
+func TestMinorityGivesWay(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, b *host) {
+		run(t, "ip link set %sb nomaster", b.bridge)
+		majority, minority := a.claim(longLease, true), b.claim(longLease, false)
+		eventually(t, "both hold the address", func() bool { return majority.holds() && minority.holds() })
+		run(t, "ip link set %sb master %[1]s", b.bridge)
+		eventually(t, "b gives way", func() bool { return !b.hasAddress() })
+		eventually(t, "the client reaches a", func() bool { return greeting(a.address.Addr()) == "a" })
+	})
+}
+
+func TestAddressInAnotherNetworkIsRefused(t *testing.T) {
+	err := Check(t.Context(), netip.MustParsePrefix("192.0.2.100/24"), false)
+	if err == nil || !strings.Contains(err.Error(), "no interface in the network 192.0.2.0/24") {
+		t.Errorf("got %v, want an error that names the network", err)
+	}
+}
+
+// A daemon that was taken over can send anything to the socket.
+func TestCallersChooseOnlyTheTime(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, _ *host) {
+		a.release()
+		for _, attack := range []string{
+			fmt.Sprintf(`{"until": 9000000000000000000, "address": %q}`, fmt.Sprintf(a.format, 66)),
+			fmt.Sprintf(`{"until": 0, "address": %q}`, a.own),
+			`{"until": 9000000000000000000, "command": "/bin/true"}`,
+			strings.Repeat(" ", 1000) + "{}",
+			"", // and then silence
+		} {
+			conn, err := net.Dial("unix", a.socket)
+			must(t, err)
+			_, _ = io.WriteString(conn, attack) // the keeper may have hung up
+			if answer, _ := io.ReadAll(conn); len(answer) > 0 {
+				t.Errorf("%s was answered: %s", attack, answer)
+			}
+			conn.Close()
+		}
+		eventually(t, "a holds the address", a.claim(100*365*24*time.Hour, true).holds)
+		list := a.ip("-oneline address show dev eth0 scope global")
+		if strings.Count(list, "\n") != 2 || strings.Count(list, "valid_lft forever") != 1 {
+			t.Errorf("want the host's own address, and the cluster's for a limited time:\n%s", list)
+		}
+	})
+}
+
+func TestCommand(t *testing.T) {
+	dir := t.TempDir()
+	script := filepath.Join(dir, "move")
+	must(t, os.WriteFile(script, []byte(`#!/bin/sh
+cd "${0%/*}"
+echo "$*" >>calls
+[ "$1" = release ] && exit
+[ -e hang ] && sleep 600
+[ -e works ] || { echo first; echo quota exceeded >&2; exit 3; }
+`), 0o755))
+	k := NewKeeper("10.0.0.100/24", &Command{Path: script, Address: netip.MustParseAddr("10.0.0.100")}, slog.New(slog.DiscardHandler))
+	go k.Run(t.Context())
+	calls := func() string { text, _ := os.ReadFile(filepath.Join(dir, "calls")); return string(text) }
+	lastCallIs := func(verb string) func() bool {
+		return func() bool { return strings.HasSuffix(calls(), verb+" 10.0.0.100\n") }
+	}
+	claim := func(lease bool) cluster.AddressReport {
+		return k.Claim(cluster.AddressClaim{Until: time.Now().Add(longLease), Lease: lease})
+	}
+
+	eventually(t, "a minority is refused", func() bool { return claim(false).Problem == errNoLease.Error() })
+	if calls() != "" {
+		t.Errorf("calls without a lease: %q", calls())
+	}
+	eventually(t, "the failure is reported", func() bool { return strings.HasSuffix(claim(true).Problem, "exit status 3: quota exceeded") })
+	must(t, os.WriteFile(filepath.Join(dir, "works"), nil, 0o644))
+	eventually(t, "a retry succeeds", func() bool { return claim(true).Held })
+	k.Claim(cluster.AddressClaim{Until: time.Now().Add(50 * time.Millisecond), Lease: true})
+	eventually(t, "the end of the lease releases the address", lastCallIs("release"))
+
+	must(t, os.WriteFile(filepath.Join(dir, "hang"), nil, 0o644))
+	claim(true)
+	eventually(t, "the command hangs", lastCallIs("take"))
+	k.Claim(cluster.AddressClaim{})
+	eventually(t, "the release interrupts it", lastCallIs("release"))
+}

@@ -1,0 +1,180 @@
+package address
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/mdlayher/arp"
+	"github.com/mdlayher/ndp"
+)
+
+// A probe for a free address asks several times, in case a packet is lost. It is much shorter than
+// RFC 5227 suggests, so that it ends before the promotion does.
+const (
+	probeRequests = 4
+	probeInterval = 10 * time.Millisecond
+)
+
+// ErrInUse means that another host answers for the address.
+var ErrInUse = errors.New("another host has the address")
+
+// neighbours talks to the other hosts on the link about one address, by ARP or NDP.
+type neighbours interface {
+	ask() error
+	readAnswer() (net.HardwareAddr, error) // of the next host that says it has the address
+	announce() error
+	SetReadDeadline(time.Time) error
+	Close() error
+}
+
+// withNeighbours opens a raw socket for the duration of do.
+func (n networkInterface) withNeighbours(do func(neighbours) error) error {
+	ifi, err := net.InterfaceByIndex(n.index)
+	if err != nil {
+		return err
+	}
+	var conn neighbours
+	if n.address.Is4() {
+		c := arpConn{mac: ifi.HardwareAddr, address: n.address}
+		c.Client, err = arp.Dial(ifi)
+		conn = c
+	} else {
+		c := ndpConn{mac: ifi.HardwareAddr, address: n.address}
+		c.Conn, _, err = ndp.Listen(ifi, ndp.Addr(n.own.String()))
+		conn = c
+	}
+	if err != nil {
+		return fmt.Errorf("open a raw socket on %s: %w", ifi.Name, err)
+	}
+	defer func() { go conn.Close() }() // the kernel needs tens of milliseconds for a packet socket
+	return do(conn)
+}
+
+// probe returns nil if no other host answers for the address. The error may wrap ErrInUse.
+func (n networkInterface) probe(ctx context.Context) error {
+	own, err := net.Interfaces() // Linux answers for an address on all of them
+	if err != nil {
+		return err
+	}
+	return n.withNeighbours(func(conn neighbours) error {
+		for i := 0; i < probeRequests && ctx.Err() == nil; i++ {
+			if i == 0 || !n.held { // a held address is probed again soon
+				if err := conn.ask(); err != nil {
+					return fmt.Errorf("probe for the address: %w", err)
+				}
+			}
+			if err := listen(conn, own); err != nil {
+				return err
+			}
+		}
+		return ctx.Err()
+	})
+}
+
+// listen returns nil if no other host answers within probeInterval.
+func listen(conn neighbours, own []net.Interface) error {
+	if err := conn.SetReadDeadline(time.Now().Add(probeInterval)); err != nil {
+		return err
+	}
+	for {
+		mac, err := conn.readAnswer()
+		switch {
+		case errors.Is(err, os.ErrDeadlineExceeded):
+			return nil
+		case err != nil:
+			return fmt.Errorf("probe for the address: %w", err)
+		case !slices.ContainsFunc(own, func(i net.Interface) bool { return bytes.Equal(i.HardwareAddr, mac) }):
+			return fmt.Errorf("%w (MAC address %s); remove it there, or choose another address", ErrInUse, mac)
+		}
+	}
+}
+
+// announce tells the other hosts on the link that the address is here.
+func (n networkInterface) announce() error {
+	if err := n.withNeighbours(neighbours.announce); err != nil {
+		return fmt.Errorf("announce the address: %w", err)
+	}
+	return nil
+}
+
+type arpConn struct {
+	*arp.Client
+	mac     net.HardwareAddr
+	address netip.Addr
+}
+
+// ask sends an ARP probe. It has no sender address, so it changes no host's cache.
+func (c arpConn) ask() error { return c.broadcast(netip.IPv4Unspecified()) }
+
+// announce sends a gratuitous ARP request.
+func (c arpConn) announce() error { return c.broadcast(c.address) }
+
+func (c arpConn) broadcast(sender netip.Addr) error {
+	p, err := arp.NewPacket(arp.OperationRequest, c.mac, sender, make(net.HardwareAddr, len(c.mac)), c.address)
+	if err != nil {
+		return err
+	}
+	return c.WriteTo(p, bytes.Repeat([]byte{0xff}, len(c.mac)))
+}
+
+func (c arpConn) readAnswer() (net.HardwareAddr, error) {
+	for {
+		p, _, err := c.Read()
+		if socketErr := new(net.OpError); errors.As(err, &socketErr) {
+			return nil, err
+		}
+		if err == nil && p.SenderIP == c.address { // other errors are malformed packets
+			return p.SenderHardwareAddr, nil
+		}
+	}
+}
+
+type ndpConn struct {
+	*ndp.Conn
+	mac     net.HardwareAddr
+	address netip.Addr
+}
+
+// ask sends a neighbour solicitation.
+func (c ndpConn) ask() error {
+	group, err := ndp.SolicitedNodeMulticast(c.address)
+	if err != nil {
+		return err
+	}
+	source := &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: c.mac}
+	return c.WriteTo(&ndp.NeighborSolicitation{TargetAddress: c.address, Options: []ndp.Option{source}}, nil, group)
+}
+
+// announce sends an unsolicited neighbour advertisement.
+func (c ndpConn) announce() error {
+	target := &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: c.mac}
+	m := &ndp.NeighborAdvertisement{Override: true, TargetAddress: c.address, Options: []ndp.Option{target}}
+	return c.WriteTo(m, nil, netip.IPv6LinkLocalAllNodes())
+}
+
+func (c ndpConn) readAnswer() (net.HardwareAddr, error) {
+	buf := make([]byte, 1500)
+	for {
+		n, _, _, err := c.ReadRaw(buf)
+		if err != nil {
+			return nil, err
+		}
+		m, _ := ndp.ParseMessage(buf[:n]) // nil for other and for malformed packets
+		answer, ok := m.(*ndp.NeighborAdvertisement)
+		if !ok || answer.TargetAddress != c.address {
+			continue
+		}
+		for _, o := range answer.Options { // an answer to a multicast must have this option
+			if target, ok := o.(*ndp.LinkLayerAddress); ok {
+				return target.Addr, nil
+			}
+		}
+	}
+}

@@ -1,0 +1,68 @@
+package cluster
+
+import (
+	"fmt"
+	"testing"
+	"time"
+)
+
+func TestAddressClaim(t *testing.T) {
+	now := time.Unix(100, 0)
+	soon, full := now.Add(time.Second), now.Add(2*time.Second)
+	for name, c := range map[string]struct {
+		o    AddressObservation
+		want AddressClaim
+	}{
+		"a standby":              {AddressObservation{State: Standby}, AddressClaim{}},
+		"elected":                {AddressObservation{State: Promoting}, AddressClaim{}},
+		"has the lock":           {AddressObservation{State: Promoting, LeaseUntil: soon}, AddressClaim{soon, true}},
+		"active":                 {AddressObservation{State: Active, LeaseUntil: soon}, AddressClaim{soon, true}},
+		"the lease has ended":    {AddressObservation{State: Active, LeaseUntil: now}, AddressClaim{}},
+		"fenced, with the lock":  {AddressObservation{State: Fenced, LeaseUntil: soon}, AddressClaim{}},
+		"paused":                 {AddressObservation{State: Active, LeaseUntil: soon, Unfenced: true}, AddressClaim{full, true}},
+		"paused without a lease": {AddressObservation{State: Maintenance, Unfenced: true}, AddressClaim{full, false}},
+		"paused and stopped":     {AddressObservation{State: Maintenance}, AddressClaim{}},
+		"serves a minority":      {AddressObservation{State: ActiveMinority, Unfenced: true}, AddressClaim{full, false}},
+	} {
+		c.o.Now, c.o.Lifetime = now, 2*time.Second
+		if got := c.o.Claim(); got != c.want {
+			t.Errorf("%s: %+v, want %+v", name, got, c.want)
+		}
+	}
+}
+
+func TestAddressChanges(t *testing.T) {
+	free, held, refused := AddressReport{Address: "X"}, AddressReport{"X", true, ""}, AddressReport{"X", false, "taken"}
+	for _, c := range []struct {
+		before, after AddressReport
+		want          string
+	}{
+		{AddressReport{}, free, "[]"},
+		{refused, refused, "[]"},
+		{free, held, "[a holds the address X]"},
+		{held, free, "[a no longer holds the address X]"},
+		{free, refused, "[a has a problem with the address X: taken]"},
+		{refused, free, "[a no longer has a problem with the address X]"},
+	} {
+		if got := fmt.Sprint(c.after.Changes("a", c.before)); got != c.want {
+			t.Errorf("%+v to %+v: %s, want %s", c.before, c.after, got, c.want)
+		}
+	}
+}
+
+func TestSumUpAddress(t *testing.T) {
+	for _, c := range []struct {
+		a, b AddressReport // b is active
+		want string
+	}{
+		{AddressReport{}, AddressReport{}, "<nil>"},
+		{AddressReport{Address: "X"}, AddressReport{"X", true, ""}, "&{X [b] []}"},
+		{AddressReport{Address: "X"}, AddressReport{"X", false, "taken"}, "&{X [] [b: taken]}"},
+		{AddressReport{Address: "Y"}, AddressReport{"X", true, ""}, "&{X [b] [a: its understudy.yaml lacks 'address: X', which b has]}"},
+		{AddressReport{Address: "X"}, AddressReport{}, "&{X [] [b: its understudy.yaml lacks 'address: X', which a has]}"},
+	} {
+		if got := fmt.Sprint(SumUpAddress(map[string]AddressReport{"a": c.a, "b": c.b}, "b")); got != c.want {
+			t.Errorf("%+v and %+v: %s, want %s", c.a, c.b, got, c.want)
+		}
+	}
+}
