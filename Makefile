@@ -14,7 +14,7 @@ export PATH := $(BIN):$(PATH)
 RELEASE ?= bookworm
 export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
-PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper
+PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper
 
 .PHONY: help setup build package check test e2e e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 
@@ -34,7 +34,7 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 	packaging/package $(DIST) $(VERSION) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
 # The packages whose tests are fast and need no server.
-FAST := api certs cli/... cluster/... cmd/... drill filesync/folders filesync/tree \
+FAST := api certs cli/... cluster/... cmd/... configsync drill filesync/folders filesync/tree \
 	filesync/versions membership node/config node/statefile pgrepl/divergence
 
 check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a report of long lines

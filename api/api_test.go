@@ -113,7 +113,7 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 	s.server = httptest.NewUnstartedServer(api.CloseOutdated(s.dirs["n1"].Outdated(), api.Handler(api.Backend{
 		Node: node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
 		Drill: func(_ context.Context, open bool) error { node.drilled = append(node.drilled, open); return node.err },
-		View:  func() cluster.View { return s.view },
+		View:  func() cluster.View { return s.view }, NewerConfig: newerConfig,
 	})))
 	s.server.Config.ErrorLog = log.New(io.Discard, "", 0)
 	s.server.Listener = tls.NewListener(s.server.Listener, conf) // StartTLS has a certificate of its own

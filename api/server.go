@@ -47,6 +47,8 @@ type Backend struct {
 	Divergences Divergences
 	// Files forwards to the FilesHandler of file-sync.
 	Files http.Handler
+	// NewerConfig returns this node's snapshots that are newer than the given revisions.
+	NewerConfig func(ctx context.Context, have map[string]cluster.ConfigRevision) ([]cluster.ConfigSnapshot, error)
 	// Drill creates or drops the database objects of a drill on the active node.
 	Drill func(ctx context.Context, open bool) error
 	// Certificates manages this node's certificates.
@@ -119,6 +121,7 @@ func Handler(b Backend) http.Handler {
 	files := func(w http.ResponseWriter, r *http.Request) { b.Files.ServeHTTP(w, r) }
 	mux.Handle("POST /api/v1/files/wait", b.members(files))
 	mux.Handle("POST /api/v1/files/", b.managers(files))
+	mux.Handle("POST /api/v1/config", b.members(b.config))
 	b.divergences(mux)
 	b.certificates(mux)
 	mux.HandleFunc("/", notFound)

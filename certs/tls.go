@@ -93,6 +93,29 @@ func (d Dir) Clients() (func(serverName string) *tls.Config, error) {
 	}, nil
 }
 
+// ManagerClients is like Clients, but accepts only a server with a manager's certificate.
+func (d Dir) ManagerClients() (func(serverName string) *tls.Config, error) {
+	members, err := d.Clients()
+	if err != nil {
+		return nil, err
+	}
+	return func(serverName string) *tls.Config {
+		conf := members(serverName)
+		verify := conf.VerifyConnection
+		conf.VerifyConnection = func(c tls.ConnectionState) error {
+			if err := verify(c); err != nil {
+				return err
+			}
+			c.VerifiedChains = [][]*x509.Certificate{c.PeerCertificates}
+			if n := Peer(&c); n.Kind != cluster.Manager {
+				return fmt.Errorf("%s has the certificate of a %s, not of a manager", n.Name, n.Kind)
+			}
+			return nil
+		}
+		return conf
+	}, nil
+}
+
 // BootstrapTLS returns the configuration for a joining node, which has no certificate yet. It
 // accepts only the manager at the IP address, with a certificate from the CA that has this pin.
 // Otherwise the handshake fails with ErrWrongPin, ErrWrongAddress or ErrNotManager.
@@ -155,14 +178,10 @@ func Peer(c *tls.ConnectionState) cluster.Node {
 		return cluster.Node{}
 	}
 	n := cluster.Node{Name: cert.Subject.CommonName, Kind: cluster.Manager, Key: cluster.KeyID(cert.RawSubjectPublicKeyInfo)}
-	switch units := cert.Subject.OrganizationalUnit; {
-	case slices.Contains(units, string(cluster.Witness)):
-		n.Kind = cluster.Witness
-		return n
-	case len(units) > 0:
-		n.Kind = cluster.Runner
+	if units := cert.Subject.OrganizationalUnit; len(units) > 0 {
+		n.Kind = cluster.Kind(units[0])
 	}
-	if len(cert.IPAddresses) > 0 {
+	if len(cert.IPAddresses) > 0 && n.Kind != cluster.Witness {
 		n.Address = cert.IPAddresses[0].String()
 	}
 	return n

@@ -32,6 +32,7 @@ type nodeRow struct {
 	Version  string            `json:"version"`
 	Options  cluster.Options   `json:"options"`
 	Files    filesRow          `json:"files"`
+	Config   []configRow       `json:"config,omitempty"`
 	Warning  string            `json:"warning,omitempty"` // why elections avoid it
 	appRow
 
@@ -126,6 +127,7 @@ func printNodes(w io.Writer, rows []nodeRow) {
 	}
 	printAppNotes(w, rows)
 	printFileNotes(w, rows)
+	printConfigNotes(w, rows)
 }
 
 func bytesOf(n *int64) string {
@@ -181,14 +183,14 @@ func (m *member) overview(ctx context.Context) (o overview, err error) {
 	}
 	names := slices.Sorted(maps.Keys(o.view.Nodes))
 	o.rows = make([]nodeRow, len(names))
-	files := make([]cluster.FilesReport, len(names))
+	reports := make([]cluster.Report, len(names))
 	var wait sync.WaitGroup
 	for i, name := range names {
 		wait.Go(func() {
 			try, cancel := context.WithTimeout(ctx, reportTimeout)
 			defer cancel()
 			r, err := m.peers.Report(try, o.view.Nodes[name])
-			o.rows[i], files[i] = rowOf(o.view, o.view.Nodes[name], r, err == nil), r.Files
+			o.rows[i], reports[i] = rowOf(o.view, o.view.Nodes[name], r, err == nil), r
 			if o.cutOff == "" {
 				o.rows[i].setChecks(o.health[name])
 			}
@@ -196,12 +198,13 @@ func (m *member) overview(ctx context.Context) (o overview, err error) {
 		})
 	}
 	wait.Wait()
-	var ofActive cluster.FilesReport
+	var ofActive cluster.Report
 	if i := slices.Index(names, o.view.Leader.Node); i >= 0 {
-		ofActive = files[i]
+		ofActive = reports[i]
 	}
 	for i, name := range names {
-		o.rows[i].Files = filesRowOf(name, files[i], ofActive)
+		o.rows[i].Files = filesRowOf(name, reports[i].Files, ofActive.Files)
+		o.rows[i].Config = configRowsOf(o.rows[i], reports[i].Config, ofActive.Config)
 	}
 	return o, nil
 }

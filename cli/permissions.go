@@ -19,7 +19,7 @@ func permissionsCommand() *urfave.Command {
 	return &urfave.Command{
 		Name:  "install-permissions",
 		Usage: "allow the daemons to start and stop the units in understudy.yaml, and no others",
-		Description: "Writes a polkit rule, and lets file-sync write to the folders in understudy.yaml. After an upgrade it also\n" +
+		Description: "Writes a polkit rule, and lets file-sync and config-helper write to the paths in understudy.yaml. After an upgrade it also\n" +
 			"updates the drop-in for PostgreSQL's unit. handler-runner's unit runs this command as root at every start,\n" +
 			"so restarting that unit is enough after you change the services in understudy.yaml.\n\nExample:\n  sudo understudy install-permissions",
 		Action: func(c *urfave.Context) error {
@@ -39,6 +39,9 @@ func permissionsCommand() *urfave.Command {
 			}
 			if changed {
 				fmt.Fprintln(out(c), "file-sync may write to the folders of understudy.yaml after 'systemctl restart understudy-file-sync'")
+			}
+			if err := membership.PermitConfig(c.Context, h); err != nil {
+				return err
 			}
 			renewed, err := membership.RenewGuard(c.Context, h)
 			if renewed {
@@ -62,7 +65,13 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 	for i, u := range units {
 		units[i] = services.UnitName(u)
 	}
-	text, err := packaging.PolkitRule(units)
+	var configured []string
+	for _, p := range h.Config.Etc {
+		for _, u := range p.Units() {
+			configured = append(configured, services.UnitName(u))
+		}
+	}
+	text, err := packaging.PolkitRule(units, configured...)
 	if err != nil {
 		return err
 	}

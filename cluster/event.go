@@ -40,6 +40,7 @@ const (
 	EventHeal        = "heal"        // which database is kept after a partition
 	EventDivergence  = "divergence"  // summary of an export
 	EventFiles       = "files"       // none: merges, conflicts, held removals, lagging standbys
+	EventConfig      = "config"      // none: a revision was recorded or installed, or cannot be
 	EventCollation   = "collation"   // none: a node's collations differ, or match again
 	EventCheck       = "check"       // AppCheck: an application check fails, or passes again
 	EventMaintenance = "maintenance" // none

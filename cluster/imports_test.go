@@ -28,6 +28,7 @@ var rules = map[string]struct {
 	"registry":       {[]string{"cluster"}, "adapters do not know each other"},
 	"pgrepl":         {[]string{"cluster", "pgrepl"}, "adapters do not know each other"},
 	"filesync":       {[]string{"cluster", "node/statefile", "filesync"}, "adapters do not know each other"},
+	"configsync":     {[]string{"cluster", "node/statefile", "node/config"}, "a daemon gets its adapters from cmd"},
 	"services":       {[]string{"cluster"}, "adapters do not know each other"},
 	"certs":          {[]string{"cluster", "node/statefile"}, "adapters do not know each other"},
 	"checkrunner":    {[]string{"cluster", "node/config"}, "a daemon gets its adapters from cmd"},

@@ -124,9 +124,9 @@ type Report struct {
 	Programs    map[string]string `json:"programs,omitempty"`    // see ServicesReport
 	Maintenance *Maintenance      `json:"maintenance,omitempty"` // as far as this node knows
 
-	Files FilesReport `json:"files"`
-
-	Address AddressReport `json:"address,omitzero"`
+	Files   FilesReport    `json:"files"`
+	Config  []ConfigStatus `json:"config,omitempty"`
+	Address AddressReport  `json:"address,omitzero"`
 }
 
 // Role returns the node's role for clients.

@@ -96,8 +96,8 @@ func (c *Cluster) boot(n Node) (exited <-chan error, err error) {
 const All = "all"
 
 // Kill sends SIGKILL to all processes of one component of a node: postgres, consul, file-sync,
-// check-runner, consul-watcher, handler-runner, postgres-helper, or a unit. The node's init then
-// restarts the component.
+// check-runner, consul-watcher, handler-runner, postgres-helper, config-helper, or a unit. The
+// node's init then restarts the component.
 //
 // With All, Kill ends every process of the node at once and waits until they are gone. Nothing
 // restarts them. All does nothing if the node is already down.

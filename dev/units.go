@@ -29,6 +29,7 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 	for name, s := range map[string]procs.Spec{
 		"address-keeper":  {UnlessExists: l.Removed(), RestartDelay: 100 * time.Millisecond},
 		"check-runner":    {UnlessExists: l.Removed()},
+		"config-helper":   {UnlessExists: l.Removed()},
 		"consul-watcher":  {UnlessExists: l.Removed()},
 		"file-sync":       {UnlessExists: l.Removed(), StopTimeout: 130 * time.Second},
 		"handler-runner":  {StopTimeout: 30 * time.Second},

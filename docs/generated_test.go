@@ -246,6 +246,7 @@ func securityPortTable() string {
 	socket := fmt.Sprintf("/.s.PGSQL.%d`", d.Postgres.Port)
 	return table(append(rows,
 		[]string{"`" + l.FileSyncSocket() + "`", "Unix socket", "", "file-sync", "the user `understudy`, and root", "no connection"},
+		[]string{"`" + l.ConfigHelper() + "`", "Unix socket", "", "config-helper", "the user `understudy`, and root", "no connection"},
 		[]string{"`" + l.Helper() + "`", "Unix socket", "", "postgres-helper", "the user `understudy`, and root", "no connection"},
 		[]string{"`" + filepath.Join(l.Run, "postgresql") + socket, "Unix socket", "", "PostgreSQL, for the daemons",
 			"as `" + pgrepl.AdminRole + "` the users `understudy`, `" + d.Postgres.User + "` and root; clients as on its port", "no session"},

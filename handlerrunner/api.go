@@ -75,6 +75,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	if h.Address != nil {
 		r.Address = h.Address()
 	}
+	r.Config = h.configStatus()
 	r.Follows = h.db.followedEpoch()
 	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.lastProblem(h.AlwaysUnits))
 	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationsDiffer()

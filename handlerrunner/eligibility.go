@@ -58,6 +58,11 @@ func (e *eligibility) notReadyReason() string {
 
 // warning returns why another node should rather be active, apart from units that fail now.
 func (e *eligibility) warning() string {
+	for _, s := range e.configStatus() {
+		if s.Pending {
+			return "it cannot install the current " + s.Path
+		}
+	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if ago := time.Since(e.appFailedAt); e.collations == "" && ago < failureMemory {

@@ -27,6 +27,7 @@ type Options struct {
 	Files         func() cluster.FilesReport    // from file-sync
 	Storage       func() cluster.StorageReport  // from check-runner; empty when it is old
 	Services      func() cluster.ServicesReport // from check-runner; empty when it is old
+	Config        func() []cluster.ConfigStatus // of the paths under config:; may be nil
 	Leave         func(context.Context) error   // leaves Consul for good; may be repeated
 	// WaitFiles waits until other nodes have the files of this one.
 	WaitFiles func(context.Context, cluster.FilesWait) error
@@ -44,6 +45,13 @@ type Options struct {
 	AlwaysUnits []string
 	LeaderUnits []string
 	Log         *slog.Logger
+}
+
+func (o *Options) configStatus() []cluster.ConfigStatus {
+	if o.Config == nil {
+		return nil
+	}
+	return o.Config()
 }
 
 // otherManagers returns the nodes that may become standbys of this one.

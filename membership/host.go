@@ -39,6 +39,7 @@ func preflight(ctx context.Context, h *node.Host) error {
 	problems = append(problems, freePorts(h, ports)...)
 	problems = append(problems, refuseEnabledUnits(ctx, h))
 	problems = append(problems, preflightAddress(ctx, h))
+	problems = append(problems, preflightConfig(h)...)
 	for _, f := range h.Config.Files {
 		if s, err := os.Stat(f.Path); err != nil || !s.IsDir() {
 			problems = append(problems, fmt.Errorf("the folder %s of understudy.yaml does not exist; create it, or remove it from that file", f.Path))
@@ -221,6 +222,9 @@ func syncNodeID(dataDir string) error {
 // startDaemons enables and starts our units except Consul. A witness needs only two of them.
 func startDaemons(ctx context.Context, h *node.Host) error {
 	if _, err := PermitFolders(ctx, h); err != nil {
+		return err
+	}
+	if err := PermitConfig(ctx, h); err != nil {
 		return err
 	}
 	units := h.Units()

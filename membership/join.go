@@ -43,7 +43,7 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 		h.Config = h.Config.ForWitness()
 	}
 	j := joining{h: h, contacts: contacts, pin: pin, tokenID: id, secret: secret, progress: progress}
-	return run(ctx, h, j.steps(), show)
+	return run(ctx, h, withConfigStep(h, j.steps(), step{"copy the configuration", j.copyConfig}), show)
 }
 
 type joining struct {

@@ -31,7 +31,7 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 		return err
 	}
 	s := starting{h}
-	return run(ctx, h, []step{
+	steps := []step{
 		{"check this host", s.check},
 		{"create the cluster's CA and this node's certificate", s.authority},
 		{"prepare PostgreSQL for replication", s.postgres},
@@ -41,7 +41,8 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 		{"become active", func(ctx context.Context) error {
 			return waitForState(ctx, h, func(r cluster.Report) bool { return r.Open })
 		}},
-	}, show)
+	}
+	return run(ctx, h, withConfigStep(h, steps, step{"record the configuration", s.recordConfig}), show)
 }
 
 type starting struct{ h *node.Host }

@@ -169,7 +169,7 @@ func forget(ctx context.Context, h *node.Host) error {
 	sync := h.Layout.FileSync() // the file versions stay
 	for _, old := range []string{
 		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.Operator(), h.Layout.Handler(), h.Layout.Known(),
-		filepath.Join(sync, "index"), filepath.Join(sync, "folders"),
+		filepath.Join(sync, "index"), filepath.Join(sync, "folders"), h.Layout.ConfigRevisions(),
 	} {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("forget the former cluster: %w", err)

@@ -137,7 +137,7 @@ func sweep(h *node.Host) error {
 	}
 	for _, old := range []string{
 		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(), l.Operator(),
-		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"),
+		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"), l.ConfigRevisions(), l.ConfigHelper(),
 		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Services(), l.Lease(), // the helper's socket is systemd's
 	} {
 		if err := os.RemoveAll(old); err != nil {
@@ -161,12 +161,12 @@ func sweep(h *node.Host) error {
 
 // keptDirs returns the directories that may hold the only copy of some data.
 func keptDirs(h *node.Host) []string {
-	return []string{h.Layout.Divergence(), filepath.Join(h.Layout.FileSync(), "versions"), h.Layout.FileSync()}
+	return []string{h.Layout.Divergence(), filepath.Join(h.Layout.FileSync(), "versions"), h.Layout.ConfigVersions(), h.Layout.FileSync()}
 }
 
-// kept returns the directories of exports and file versions that still exist.
+// kept returns the directories of exports and previous versions that still exist.
 func kept(h *node.Host) (left []string) {
-	for _, dir := range keptDirs(h)[:2] {
+	for _, dir := range keptDirs(h)[:3] {
 		if _, err := os.Stat(dir); err == nil {
 			left = append(left, dir)
 		}

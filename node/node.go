@@ -150,6 +150,8 @@ func (h *Host) Upstream(n cluster.Upstream) pgrepl.Upstream {
 type Units interface {
 	Start(ctx context.Context, unit string) error
 	Stop(ctx context.Context, unit string) error
+	TryReload(ctx context.Context, unit string) error
+	TryRestart(ctx context.Context, unit string) error
 	Kill(ctx context.Context, unit string, sig syscall.Signal) error
 	State(ctx context.Context, unit string) (services.State, error)
 	Definition(ctx context.Context, unit string) (services.Definition, error)

@@ -118,6 +118,7 @@ func onMachine(t *testing.T, deb string) {
 	h.upgrade(next)
 	h.checksRun()
 	h.refuses()
+	h.config(l, deb)
 	h.apart()
 	h.purge()
 	h.withoutPostgres(deb)

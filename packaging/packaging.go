@@ -28,6 +28,7 @@ func Daemons() []string {
 		"understudy-consul.service",
 		"understudy-consul-watcher.service",
 		"understudy-postgres-helper.service",
+		"understudy-config-helper.service",
 		"understudy-check-runner.service",
 		"understudy-file-sync.service",
 		"understudy-address-keeper.service",

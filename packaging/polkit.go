@@ -9,7 +9,9 @@ import (
 // units. The user may also stop understudy's own units, which a removed node does, and start
 // Consul, whose certificate may have expired. The rule denies every other use of manage-units. Unit
 // names must include their suffix, such as ".service".
-func PolkitRule(units []string) (string, error) {
+//
+// The user may reload and restart the units in configured, if they run.
+func PolkitRule(units []string, configured ...string) (string, error) {
 	may := map[string][]string{}
 	for _, u := range Daemons() {
 		may[u] = []string{"stop"}
@@ -17,6 +19,9 @@ func PolkitRule(units []string) (string, error) {
 	may["understudy-consul.service"] = []string{"start", "stop"}
 	for _, u := range units {
 		may[u] = []string{"start", "stop", "kill"}
+	}
+	for _, u := range configured {
+		may[u] = append(may[u], "try-restart", "reload-or-try-restart")
 	}
 	text, err := json.MarshalIndent(may, "  ", "  ")
 	if err != nil {

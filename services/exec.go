@@ -60,6 +60,20 @@ func (e *Exec) Stop(ctx context.Context, unit string) error {
 	return e.apply(ctx, Request{Op: OpStop}, unit)
 }
 
+// TryRestart restarts a unit if it runs, and waits for that.
+func (e *Exec) TryRestart(ctx context.Context, unit string) error {
+	if s, err := e.State(ctx, unit); err != nil || s.Active != cluster.Yes {
+		return err
+	}
+	if err := e.Stop(ctx, unit); err != nil {
+		return err
+	}
+	return e.Start(ctx, unit)
+}
+
+// TryReload is TryRestart, because no unit of a dev node can be reloaded.
+func (e *Exec) TryReload(ctx context.Context, unit string) error { return e.TryRestart(ctx, unit) }
+
 // Kill sends a signal to every process of a unit, if it has any, and does not wait. The init
 // restarts a unit that dies of it.
 func (e *Exec) Kill(ctx context.Context, unit string, sig syscall.Signal) error {

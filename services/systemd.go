@@ -76,6 +76,23 @@ func (s *Systemd) Stop(ctx context.Context, unit string) error {
 	return stopped(unit, state)
 }
 
+// TryRestart restarts a unit if it runs, and waits for that. It fails rather than cancel a stop.
+func (s *Systemd) TryRestart(ctx context.Context, unit string) error {
+	return s.job(ctx, "restart", unit, unlessBusy((*dbus.Conn).TryRestartUnitContext))
+}
+
+// TryReload is like TryRestart, but reloads a unit that can be reloaded.
+func (s *Systemd) TryReload(ctx context.Context, unit string) error {
+	return s.job(ctx, "reload", unit, unlessBusy((*dbus.Conn).ReloadOrTryRestartUnitContext))
+}
+
+// unlessBusy makes a job fail if it conflicts with one that is queued, instead of replacing that.
+func unlessBusy(start startJob) startJob {
+	return func(c *dbus.Conn, ctx context.Context, name, _ string, done chan<- string) (int, error) {
+		return start(c, ctx, name, "fail", done)
+	}
+}
+
 // stopped returns an error if a unit still runs after its stop job has ended.
 func stopped(unit string, state State) error {
 	if state.MainPID != 0 || state.Active != cluster.No {

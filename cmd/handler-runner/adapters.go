@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
+	"github.com/understudy-ha/understudy/configsync"
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/membership"
@@ -32,6 +33,7 @@ type adapters struct {
 	pg      *helper.Client // nil on a runner or a witness
 	peers   *api.Client
 	files   *api.Client // file-sync on this host
+	config  *configsync.Syncer
 	journal *daemon.Journal
 	cutOff  chan struct{} // signaled when consul-watcher finds this node cut off
 	newView chan struct{} // signaled when the handler has received a view
@@ -56,6 +58,9 @@ func open(h *node.Host) (*adapters, error) {
 	if a.peers, err = h.Peers(); err != nil {
 		return nil, err
 	}
+	if a.config, err = h.ConfigSyncer(h.ConfigHelper()); err != nil {
+		return nil, err
+	}
 	a.journal = daemon.NewJournal(a.reg, h.Record.Node, h.Log)
 	return a, nil
 }
@@ -75,6 +80,7 @@ func (a *adapters) options() handlerrunner.Options {
 			}
 			return f
 		},
+		Config:       a.config.Status,
 		WaitFiles:    a.waitFiles,
 		Hold:         a.hold,
 		Address:      a.address.report,

@@ -34,6 +34,7 @@ func run(ctx context.Context, host *node.Host) error {
 	group.Go(func() error { return a.serve(ctx, handler) })
 	if a.self.Kind.RunsApplication() {
 		group.Go(func() error { return a.announcer(handler).run(ctx) })
+		group.Go(func() error { return a.syncConfig(ctx, handler) })
 	}
 	if a.self.Kind == cluster.Manager {
 		group.Go(func() error { return a.claimAddress(ctx, handler) })

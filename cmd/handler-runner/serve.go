@@ -32,7 +32,8 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	mux.Handle("/api/", api.CloseOutdated(a.host.Certs.Outdated(), api.Handler(api.Backend{
 		Node: h, Voter: voter{h}, View: h.View, Caller: certs.Peer, Files: a.files.Forward(),
 		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Certificates: certificates{a, h},
-		Admit: membership.Admitter{Kind: a.host.Record.Node.Kind, Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
+		NewerConfig: a.host.ConfigHelper().Newer,
+		Admit:       membership.Admitter{Kind: a.host.Record.Node.Kind, Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
 	})))
 	mux.Handle("/", status)
 	conf, err := a.host.ServerTLS()

@@ -19,12 +19,13 @@ import (
 // Config is understudy.yaml, the settings of this host. Settings that all members share are options
 // of the cluster.
 type Config struct {
-	Node     Node     `yaml:"node"`
-	Postgres Postgres `yaml:"postgres"`
-	Services Services `yaml:"services"`
-	Files    []Folder `yaml:"files"`
-	Status   Status   `yaml:"status"`
-	API      API      `yaml:"api"`
+	Node     Node      `yaml:"node"`
+	Postgres Postgres  `yaml:"postgres"`
+	Services Services  `yaml:"services"`
+	Files    []Folder  `yaml:"files"`
+	Etc      []EtcPath `yaml:"config,omitempty"`
+	Status   Status    `yaml:"status"`
+	API      API       `yaml:"api"`
 
 	Address        Address `yaml:"address"`         // held by the active node
 	AddressCommand string  `yaml:"address_command"` // moves Address where ARP and NDP cannot
@@ -144,13 +145,16 @@ func (c *Config) check() error {
 	if err := c.checkAddress(); err != nil {
 		return err
 	}
-	return c.checkFolders()
+	if err := c.checkFolders(); err != nil {
+		return err
+	}
+	return c.checkEtc()
 }
 
 // checkFolders rejects folders that overlap each other or this host's own state.
 func (c *Config) checkFolders() error {
 	l := Paths("/")
-	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log, filepath.Join("/", c.Postgres.DataDir)}
+	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log, l.configState(), filepath.Join("/", c.Postgres.DataDir)}
 	for _, f := range c.Files {
 		path := cluster.FilePath(filepath.Clean(f.Path))
 		if !filepath.IsAbs(f.Path) || path == "/" {

@@ -112,3 +112,15 @@ func (l Layout) FileSync() string { return filepath.Join(l.State, "file-sync") }
 
 // Divergence holds the exports of the writes that this node lost when it diverged.
 func (l Layout) Divergence() string { return filepath.Join(l.State, "divergence") }
+
+// ConfigHelper is the socket of config-helper.
+func (l Layout) ConfigHelper() string { return filepath.Join(l.Run, "config-helper.sock") }
+
+// configState is outside State, which belongs to the daemons' user.
+func (l Layout) configState() string { return filepath.Join(l.Root, "var/lib/understudy-config") }
+
+// ConfigRevisions holds the current revision of each path under config:.
+func (l Layout) ConfigRevisions() string { return filepath.Join(l.configState(), "revisions") }
+
+// ConfigVersions holds the previous versions of those paths.
+func (l Layout) ConfigVersions() string { return filepath.Join(l.configState(), "versions") }

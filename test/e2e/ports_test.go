@@ -32,6 +32,7 @@ func TestPorts(t *testing.T) {
 		"8300": (*portClients).checkConsulServers, "8301": (*portClients).checkGossip, "8500": (*portClients).checkConsulAPI,
 		"8600": (*portClients).checkDNS, "22000": (*portClients).checkSyncthing,
 		"/run/understudy/file-sync.sock":           (*portClients).checkFileSyncSocket,
+		"/run/understudy/config-helper.sock":       (*portClients).checkConfigSocket,
 		"/run/understudy/postgres-helper.sock":     (*portClients).checkHelperSocket,
 		"/run/understudy/postgresql/.s.PGSQL.5432": (*portClients).checkPostgresSocket,
 		"/run/postgresql/.s.PGSQL.5432":            (*portClients).checkPostgresSocket,

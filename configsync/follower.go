@@ -1,0 +1,258 @@
+package configsync
+
+import (
+	"cmp"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
+)
+
+// pastLength is how many of its predecessors a revision remembers.
+const pastLength = 100
+
+// A standby undoes at most maxReverts changes to its files in revertPeriod. An application that
+// rewrites its files when it starts would otherwise be restarted without end.
+const (
+	maxReverts   = 3
+	revertPeriod = 10 * time.Minute
+)
+
+const localChange = "a change on this node, which is not active"
+
+// state is what a node remembers of one path. It is saved before any file is touched, so that a
+// restart finishes the work.
+type state struct {
+	cluster.ConfigSnapshot
+	Pending bool     `json:"pending,omitempty"` // the files must be replaced with the snapshot's
+	Due     []string `json:"due,omitempty"`     // units that must load the files after that
+	// Replaces describes what the pending snapshot discards, if an operator would miss it.
+	Replaces string `json:"replaces,omitempty"`
+}
+
+// follower keeps one path equal to its revision.
+type follower struct {
+	config.EtcPath
+	node     string
+	settle   time.Duration
+	tree     tree
+	file     string // holds state
+	versions string
+	state    state
+
+	seen   files // what the last round has read
+	seenAt time.Time
+	// activeIn is the epoch in which this node was active, until its last edit is recorded. It is not
+	// saved: after a power cut, a changed file may be half written.
+	activeIn cluster.Epoch
+	reverts  []time.Time
+	kept     files // the version that was kept last
+	keptAt   string
+}
+
+// step observes, decides and acts once. It returns the message of an event, or "".
+func (p *follower) step(r Round) (string, error) {
+	if err := p.markLoaded(r.Loaded); err != nil {
+		return "", err
+	}
+	have, err := p.tree.read()
+	if err != nil {
+		p.seenAt, p.activeIn = time.Time{}, 0
+		return "", err
+	}
+	if p.seenAt.IsZero() || !have.equal(p.seen) {
+		p.seen, p.seenAt = have, time.Now()
+	}
+	if err := p.accept(r.Offers, have); err != nil {
+		return "", err
+	}
+	differs := !have.equal(p.state.Files)
+	if r.Active {
+		p.activeIn = r.Epoch
+	} else if !differs || p.state.Pending || len(have) == 0 {
+		p.activeIn = 0
+	}
+	switch cluster.DecideConfig(cluster.ConfigObservation{
+		Active: r.Active, WasActive: p.activeIn > 0, Following: r.Following, Recorded: p.state.Revision.ID != "",
+		Pending: p.state.Pending, Differs: differs, Settled: time.Since(p.seenAt) >= p.settle,
+	}) {
+	case cluster.ConfigRecord:
+		return p.record(have)
+	case cluster.ConfigInstall:
+		return p.install(have, r.Active)
+	}
+	return "", nil
+}
+
+func (p *follower) save(s state) error {
+	if err := os.MkdirAll(filepath.Dir(p.file), 0o700); err != nil {
+		return err
+	}
+	if err := statefile.Write(p.file, s); err != nil {
+		return err
+	}
+	p.state = s
+	return flush(filepath.Dir(p.file))
+}
+
+// markLoaded notes that units have loaded the installed files.
+func (p *follower) markLoaded(units []string) error {
+	s := p.state
+	s.Due = slices.DeleteFunc(slices.Clone(s.Due), func(unit string) bool {
+		return slices.Contains(units, unit) || !slices.Contains(p.Units(), unit)
+	})
+	if s.Pending || len(s.Due) == len(p.state.Due) {
+		return nil
+	}
+	return p.save(s)
+}
+
+// accept makes the newest offer this node's revision, if it is newer than that.
+func (p *follower) accept(offers []cluster.ConfigSnapshot, have files) error {
+	best := p.state.ConfigSnapshot
+	for _, o := range offers {
+		if o.Path == p.Path && o.Revision.ID != "" && o.Revision.NewerThan(best.Revision) {
+			best = o
+		}
+	}
+	old := p.state
+	if best.Revision.ID == old.Revision.ID {
+		return nil
+	}
+	if err := p.tree.check(best.Files); err != nil {
+		return fmt.Errorf("refused %s: %w", best.Revision, err)
+	}
+	s := state{ConfigSnapshot: best, Pending: true, Due: old.Due}
+	switch {
+	case old.Pending && old.Replaces != localChange:
+		s.Replaces = old.Replaces
+	case len(have) > 0 && !have.equal(old.Files):
+		s.Replaces = "this node's own content"
+	case old.Revision.ID != "" && !slices.Contains(best.Past, old.Revision.ID):
+		s.Replaces = fmt.Sprintf("%s, which %s never had", old.Revision, best.Revision.Node)
+	}
+	return p.save(s)
+}
+
+// record makes the files the next revision.
+func (p *follower) record(have files) (string, error) {
+	if len(have) == 0 {
+		return "", fmt.Errorf("%s does not exist, and the other nodes keep theirs; copy it back, or remove it from understudy.yaml", p.tree.path)
+	}
+	if err := p.tree.checkOwners(have); err != nil {
+		return "", err
+	}
+	old := p.state
+	kept, err := p.keep(old.Files)
+	if err != nil {
+		return "", fmt.Errorf("keep the previous version: %w", err)
+	}
+	s := state{Due: old.Due, ConfigSnapshot: cluster.ConfigSnapshot{
+		Path: p.Path, Files: have, Revision: old.Revision.Next(rand.Text(), p.node, p.activeIn, time.Now().UTC()),
+		Past: append(slices.Clone(old.Past[max(0, len(old.Past)-pastLength):]), old.Revision.ID),
+	}}
+	if err := p.save(s); err != nil {
+		return "", err
+	}
+	return fmt.Sprintf("%s recorded revision %d of %s%s", p.node, s.Revision.Number, p.Path, changes(old.Files, have, kept)), nil
+}
+
+// install replaces the files with the revision's.
+func (p *follower) install(have files, active bool) (string, error) {
+	s := p.state
+	if have.equal(s.Files) && len(s.Due) == 0 { // the files were equal from the start
+		return "", p.save(state{ConfigSnapshot: s.ConfigSnapshot})
+	}
+	if !s.Pending {
+		s.Replaces = localChange
+	}
+	if !s.Pending || !slices.Equal(s.Due, p.Units()) {
+		s.Pending, s.Due = true, p.Units()
+		if err := p.save(s); err != nil {
+			return "", err
+		}
+	}
+	p.reverts = slices.DeleteFunc(p.reverts, func(at time.Time) bool { return time.Since(at) > revertPeriod })
+	if s.Replaces == localChange && !active && len(p.reverts) >= maxReverts {
+		return "", errors.New("something keeps changing the files on this node; stop that, and restart understudy-config-helper")
+	}
+	kept, err := p.replaceFiles(have, s.Files)
+	if err != nil {
+		return "", err
+	}
+	if s.Replaces == localChange {
+		p.reverts = append(p.reverts, time.Now())
+	}
+	event := fmt.Sprintf("%s installed %s of %s", p.node, s.Revision, p.Path)
+	if s.Replaces != "" {
+		event += " in place of " + s.Replaces
+	}
+	return event + changes(have, s.Files, kept), p.save(state{ConfigSnapshot: s.ConfigSnapshot, Due: s.Due})
+}
+
+// replaceFiles keeps a copy of have, and writes want. It returns the path of the copy.
+func (p *follower) replaceFiles(have, want files) (kept string, err error) {
+	if err := cmp.Or(p.tree.checkOwners(want), p.tree.checkWriters(have, want)); err != nil {
+		return "", err
+	}
+	if kept, err = p.keep(have); err != nil {
+		return "", fmt.Errorf("keep the previous version: %w", err)
+	}
+	if err = p.tree.write(have, want); errors.Is(err, syscall.EROFS) {
+		err = fmt.Errorf("%w; run 'understudy install-permissions', and restart understudy-config-helper", err)
+	}
+	if err != nil {
+		return "", err
+	}
+	if p.seen, err = p.tree.read(); err == nil && !p.seen.equal(want) {
+		err = errors.New("the files differ from what was just written; check that each owner and group has only one name")
+	}
+	return kept, err
+}
+
+// changes names the files that differ between two versions, and the copy of the old one.
+func changes(old, now files, kept string) string {
+	const most = 5
+	var names []string
+	for _, f := range now {
+		if was, _ := old.find(f.Name); f.Name != "." && !same(was, f) {
+			names = append(names, f.Name)
+		}
+	}
+	for _, f := range old {
+		if _, stays := now.find(f.Name); !stays {
+			names = append(names, f.Name+" deleted")
+		}
+	}
+	if len(names) > most {
+		names = append(names[:most], fmt.Sprintf("%d more", len(names)-most))
+	}
+	text := ""
+	if len(names) > 0 {
+		text = " (" + strings.Join(names, ", ") + ")"
+	}
+	if kept != "" {
+		text += "; the previous version is " + kept
+	}
+	return text
+}
+
+func (p *follower) status(problem error) cluster.ConfigStatus {
+	s := cluster.ConfigStatus{Path: p.Path, Revision: p.state.Revision, Pending: p.state.Pending}
+	if !s.Pending {
+		s.Due, s.Changed = p.state.Due, !p.seen.equal(p.state.Files)
+	}
+	if problem != nil {
+		s.Problem = strings.ReplaceAll(problem.Error(), "\n", "; ")
+	}
+	return s
+}

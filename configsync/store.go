@@ -1,0 +1,112 @@
+package configsync
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
+)
+
+// SettleTime is how long the active node's files must stay unchanged to become a revision. It keeps
+// half-written files from the other nodes, and joins the edits of several files.
+const SettleTime = 2 * time.Second
+
+// Round is what the Syncer has found out. It names no path that the Store would use.
+type Round struct {
+	Active    bool // this node is the active node of the majority
+	Following bool // another node is active, and has just answered
+	Epoch     cluster.Epoch
+	Offers    []cluster.ConfigSnapshot // from other managers
+	Loaded    []string                 // units that have loaded the installed files
+}
+
+// Result is the outcome of a Round.
+type Result struct {
+	Paths  []cluster.ConfigStatus
+	Events []string
+}
+
+// Revisions maps paths to the revisions that a node has.
+type Revisions = map[string]cluster.ConfigRevision
+
+// Store holds the current revision of each path, and keeps the files equal to it.
+type Store struct {
+	mu    sync.Mutex
+	admin uint32
+	paths []*follower
+}
+
+// Open reads the revisions that the named node has of the paths. See SettleTime for settle.
+func Open(l config.Layout, node string, paths []config.EtcPath, settle time.Duration) (*Store, error) {
+	root, err := os.Stat(l.Root)
+	if err != nil {
+		return nil, err
+	}
+	s := &Store{admin: root.Sys().(*syscall.Stat_t).Uid}
+	for _, path := range paths {
+		p := &follower{
+			EtcPath: path, node: node, settle: settle,
+			tree:     tree{top: filepath.Join(l.Root, "etc"), path: filepath.Join(l.Root, path.Path)},
+			file:     filepath.Join(l.ConfigRevisions(), url.PathEscape(path.Path)+".json"),
+			versions: filepath.Join(l.ConfigVersions(), path.Path),
+		}
+		if p.state, err = statefile.Read[state](p.file); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, fmt.Errorf("%w; if you delete that file, this node fetches the revision again", err)
+		}
+		s.paths = append(s.paths, p)
+	}
+	return s, nil
+}
+
+// Step does one round for every path. The problem of one path does not hold up the others.
+func (s *Store) Step(_ context.Context, r Round) (result Result, _ error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	accounts := newAccounts(s.admin)
+	for _, p := range s.paths {
+		p.tree.accounts = accounts
+		event, err := p.step(r)
+		if event != "" {
+			result.Events = append(result.Events, event)
+		}
+		result.Paths = append(result.Paths, p.status(err))
+	}
+	return result, nil
+}
+
+// Newer returns the snapshots that are newer than another node's revisions. It reads no file.
+func (s *Store) Newer(_ context.Context, theirs Revisions) (newer []cluster.ConfigSnapshot, _ error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, p := range s.paths {
+		if has, wanted := theirs[p.Path]; wanted && p.state.Revision.ID != "" && p.state.Revision.NewerThan(has) {
+			newer = append(newer, p.state.ConfigSnapshot)
+		}
+	}
+	return newer, nil
+}
+
+// Inspect returns an error for each path that the Store would refuse to read. It changes nothing.
+func (s *Store) Inspect(mustExist bool) (problems []error) {
+	for _, p := range s.paths {
+		p.tree.accounts = newAccounts(s.admin)
+		have, err := p.tree.read()
+		if err == nil && mustExist && len(have) == 0 {
+			err = fmt.Errorf("%s does not exist; create it, or remove it from understudy.yaml", p.tree.path)
+		}
+		if err != nil {
+			problems = append(problems, fmt.Errorf("config: %w", err))
+		}
+	}
+	return problems
+}

@@ -1,0 +1,222 @@
+package configsync
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+)
+
+func TestOtherContentIsReplacedAndKept(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	a.write("conf.d/x", "x", 0o644)
+	a.write(".secret.swp", "an editor's", 0o600)
+	must(t, os.Symlink("conf.d/x", a.path("link")))
+	a.lead(1)
+	b.write("secret", "its own", 0o600)
+	b.write("extra/file", "only here", 0o644)
+	b.write("secret.dpkg-old", "a package's", 0o644)
+	reader, err := os.Open(b.path("secret"))
+	must(t, err)
+	defer reader.Close()
+
+	b.follow(a)
+	for name, want := range map[string]string{"secret": "one", "link": "x", "extra": "", ".secret.swp": "", "secret.dpkg-old": "a package's"} {
+		b.has(name, want)
+	}
+	if info, err := os.Stat(b.path("secret")); err != nil || info.Mode() != 0o640 {
+		t.Errorf("the mode was not copied: %v, %v", info, err)
+	}
+	if text, _ := io.ReadAll(reader); string(text) != "its own" {
+		t.Errorf("the file was changed under its reader: %q", text)
+	}
+	kept := b.reported("b installed revision 2 from a of /etc/app in place of this node's own content")
+	b.has(kept+"/secret", "its own")
+	b.has(kept+"/extra/file", "only here")
+	b.follow(a)
+	if a.restarts != 0 || b.restarts != 1 || len(b.events) != 1 {
+		t.Errorf("%d and %d restarts, want 0 and 1; events: %q", a.restarts, b.restarts, b.events)
+	}
+}
+
+func TestEqualFilesRestartNothing(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.write("secret", "one", 0o640)
+	b.follow(a)
+	if why := b.Status()[0].NotCurrent(a.Status()[0].Revision); why != "" || b.restarts > 0 {
+		t.Errorf("%d restarts; %s", b.restarts, why)
+	}
+}
+
+func TestSingleFile(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	for _, h := range hosts {
+		h.Paths[0].Path = "/etc/app.conf"
+		h.restart(0)
+		h.write("/etc/app.conf", h.Node, 0o644)
+	}
+	hosts[0].lead(1)
+	hosts[1].follow(hosts[0])
+	hosts[1].has("/etc/app.conf", "a")
+	hosts[1].has(hosts[1].reported("installed"), "b")
+}
+
+func TestOldFilesOfANewActiveNodeRollNothingBack(t *testing.T) {
+	hosts := newHosts(t, "a", "b", "c")
+	a, b, c := hosts[0], hosts[1], hosts[2]
+	b.follow(a)
+	a.write("secret", "two", 0o640)
+	a.lead(1)
+	c.follow(a)
+
+	b.lead(2)
+	c.follow(b)
+	c.has("secret", "two")
+	b.lead(2, c)
+	b.has("secret", "two")
+	b.has(b.reported("b installed revision 2 from a")+"/secret", "one")
+}
+
+func TestNodeWithoutARevisionRollsNothingBack(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.write("secret", "the package's", 0o640)
+	b.lead(2)
+	a.follow(b)
+	b.lead(2, a)
+	a.has("secret", "one")
+	b.has("secret", "one")
+}
+
+func TestEditOfOldFilesWinsAndIsReported(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	for _, text := range []string{"two", "three"} {
+		a.write("secret", text, 0o640)
+		a.lead(1)
+	}
+	b.write("secret", "edited later", 0o640)
+	b.lead(2)
+	a.follow(b)
+	a.has("secret", "edited later")
+	a.has(a.reported("in place of revision 3 from a, which b never had")+"/secret", "three")
+}
+
+func TestEditJustBeforeAHandOverIsKept(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	a.write("secret", "two", 0o640)
+	a.follow(b)
+	b.lead(2, a)
+	b.has("secret", "two")
+}
+
+func TestHalfWrittenFileStaysOnItsNode(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	a.restart(time.Hour)
+	a.write("secret", "tw", 0o640)
+	a.lead(1)
+	a.lead(1)
+	b.follow(a)
+	b.has("secret", "one")
+	if !a.Status()[0].Changed {
+		t.Error("the change is not shown")
+	}
+	a.restart(0) // a power cut
+	a.follow(b)
+	a.has("secret", "one")
+	a.has(a.reported("in place of a change on this node")+"/secret", "tw")
+}
+
+func TestDeletions(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	a.write("old", "text", 0o644)
+	a.lead(1)
+	b.follow(a)
+	must(t, os.Remove(a.path("old")))
+	a.lead(1)
+	b.follow(a)
+	b.has("old", "")
+	for _, h := range hosts {
+		h.has(h.reported("old deleted")+"/old", "text")
+	}
+	must(t, os.RemoveAll(a.path(".")))
+	a.lead(1)
+	b.follow(a)
+	a.problemIs("does not exist, and the other nodes keep theirs")
+	b.has("secret", "one")
+}
+
+func TestFailedRestartIsShownAndRepeated(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.broken = errors.New("the job failed")
+	for range 3 {
+		b.follow(a)
+	}
+	b.problemIs("installed, but not loaded: the job failed")
+	b.reported("b has a problem with /etc/app")
+	if b.restarts != 1 || len(b.events) != 2 {
+		t.Errorf("%d restarts, want 1; events: %q", b.restarts, b.events)
+	}
+	b.broken = nil
+	b.restart(0)
+	b.follow(a)
+	if why := b.Status()[0].NotCurrent(a.Status()[0].Revision); why != "" || b.restarts != 2 {
+		t.Errorf("%d restarts, want 2; %s", b.restarts, why)
+	}
+}
+
+func TestInterruptedInstallIsFinishedOnTheActiveNode(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	a.write("secret", "two", 0o640)
+	a.write("url", "two", 0o640)
+	a.lead(1)
+	must(t, b.store.paths[0].save(state{ConfigSnapshot: a.store.paths[0].state.ConfigSnapshot, Pending: true}))
+	b.write("secret", "two", 0o640)
+	b.write(tempName, "tw", 0o600)
+	b.restart(0)
+	b.lead(2)
+	b.has("url", "two")
+	b.has(tempName, "")
+	b.reported("b installed revision 2 from a")
+}
+
+// An application that rewrites its files when it starts must not be restarted without end.
+func TestFilesThatKeepChangingOnAStandby(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	for i := range 10 {
+		b.write("secret", fmt.Sprint(i), 0o640)
+		b.follow(a)
+	}
+	b.problemIs("keeps changing")
+	if b.restarts != 1+maxReverts {
+		t.Errorf("%d restarts", b.restarts)
+	}
+	b.lead(2)
+	b.has("secret", "one")
+}
+
+func TestOldVersionsAreDeleted(t *testing.T) {
+	a := newHosts(t, "a")[0]
+	for i := range keptVersions + 3 {
+		a.write("secret", fmt.Sprint(i), 0o640)
+		a.lead(1)
+	}
+	a.has(a.reported("recorded")+"/secret", fmt.Sprint(keptVersions+1))
+	if left, err := os.ReadDir(filepath.Join(a.layout.ConfigVersions(), app)); len(left) != keptVersions {
+		t.Errorf("%d versions, %v", len(left), err)
+	}
+}

@@ -1,0 +1,193 @@
+package configsync
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+const (
+	roundEvery   = time.Second
+	fetchTimeout = 5 * time.Second
+	loadTimeout  = 2 * time.Minute  // for a reload or a restart
+	loadAgain    = 30 * time.Second // after one has failed
+)
+
+// Stepper is a Store, or a Client of one.
+type Stepper interface {
+	Step(ctx context.Context, r Round) (Result, error)
+}
+
+// Units makes running units load their files again. A unit that does not run stays stopped.
+type Units interface {
+	TryReload(ctx context.Context, unit string) error
+	TryRestart(ctx context.Context, unit string) error
+}
+
+// Role is this node's place in the cluster.
+type Role struct {
+	Active bool // of the majority
+	Epoch  cluster.Epoch
+	// Sources are the nodes to ask for newer revisions. The active node asks all other managers, since
+	// it may have been away. Every other node asks the active node.
+	Sources []cluster.Node
+}
+
+// Syncer moves revisions between this node's Store and the other nodes.
+type Syncer struct {
+	Node  string
+	Paths []config.EtcPath
+	Store Stepper
+	Units Units
+	Role  func() Role
+	// Fetch returns a node's newer snapshots. It must fail unless that node proves to be a manager.
+	Fetch func(ctx context.Context, from cluster.Node, have Revisions) ([]cluster.ConfigSnapshot, error)
+	Event func(message string)
+
+	failed map[string]failure // by unit
+
+	mu     sync.Mutex
+	status []cluster.ConfigStatus
+}
+
+// failure is a reload or a restart that has failed.
+type failure struct {
+	at      time.Time
+	problem string
+}
+
+// Run does rounds until ctx ends.
+func (s *Syncer) Run(ctx context.Context) error {
+	for len(s.Paths) > 0 && ctx.Err() == nil {
+		_ = s.Round(ctx) // a node that cannot fetch shows as behind
+		_ = wait.Sleep(ctx, roundEvery)
+	}
+	return nil
+}
+
+// Status returns the state of each path after the last round.
+func (s *Syncer) Status() []cluster.ConfigStatus {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.status
+}
+
+// Round fetches newer revisions, lets the Store act, and reloads units. It returns the errors of
+// the fetch; all other problems are in Status.
+func (s *Syncer) Round(ctx context.Context) error {
+	asked := s.Role()
+	offers, err := s.fetch(ctx, asked.Sources)
+	now := s.Role() // the fetch may have taken a while
+	r := Round{Active: now.Active && asked.Active, Epoch: now.Epoch, Offers: offers}
+	r.Following = !now.Active && !asked.Active && len(asked.Sources) > 0 && err == nil
+	if s.step(ctx, r) {
+		r.Offers, r.Loaded = nil, s.load(ctx)
+		if len(r.Loaded) > 0 {
+			r.Following = false // that may have taken a while too
+			r.Active = r.Active && s.Role().Active
+			s.step(ctx, r)
+		}
+	}
+	return err
+}
+
+func (s *Syncer) fetch(ctx context.Context, sources []cluster.Node) ([]cluster.ConfigSnapshot, error) {
+	have := Revisions{}
+	for _, p := range s.Paths {
+		have[p.Path] = statusOf(s.Status(), p.Path).Revision
+	}
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	offers, errs := make([][]cluster.ConfigSnapshot, len(sources)), make([]error, len(sources))
+	var all sync.WaitGroup
+	for i, n := range sources {
+		all.Go(func() { offers[i], errs[i] = s.Fetch(ctx, n, have) })
+	}
+	all.Wait()
+	return slices.Concat(offers...), errors.Join(errs...)
+}
+
+func statusOf(list []cluster.ConfigStatus, path string) cluster.ConfigStatus {
+	if i := slices.IndexFunc(list, func(s cluster.ConfigStatus) bool { return s.Path == path }); i >= 0 {
+		return list[i]
+	}
+	return cluster.ConfigStatus{Path: path, Problem: "config-helper does not know this path; restart understudy-config-helper"}
+}
+
+// step lets the Store act, and publishes the result. It reports whether the Store has answered.
+func (s *Syncer) step(ctx context.Context, r Round) bool {
+	result, err := s.Store.Step(ctx, r)
+	if ctx.Err() != nil {
+		return false
+	}
+	if len(result.Events) > 0 {
+		clear(s.failed) // new files deserve a new attempt at once
+	}
+	for _, message := range result.Events {
+		s.Event(message)
+	}
+	before := s.Status()
+	var status []cluster.ConfigStatus
+	for _, p := range s.Paths {
+		was, is := statusOf(before, p.Path), statusOf(result.Paths, p.Path)
+		if err != nil {
+			is = was
+			is.Problem = err.Error()
+		}
+		for _, unit := range is.Due {
+			is.Problem = cmp.Or(is.Problem, s.failed[unit].problem)
+		}
+		// The helper is away for a moment whenever it restarts. That is not worth an event.
+		if is.Problem != "" && is.Problem != was.Problem && err == nil {
+			s.Event(fmt.Sprintf("%s has a problem with %s: %s", s.Node, p.Path, is.Problem))
+		}
+		status = append(status, is)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.status = status
+	return err == nil
+}
+
+// load reloads or restarts each unit that is due, once for all paths. It returns those that have
+// loaded the files.
+func (s *Syncer) load(ctx context.Context) (loaded []string) {
+	var due, restart []string
+	for _, p := range s.Paths {
+		for _, unit := range statusOf(s.Status(), p.Path).Due {
+			if !slices.Contains(due, unit) && time.Since(s.failed[unit].at) > loadAgain {
+				due = append(due, unit)
+			}
+			if slices.Contains(p.Restart, unit) {
+				restart = append(restart, unit)
+			}
+		}
+	}
+	for _, unit := range due {
+		do := s.Units.TryReload
+		if slices.Contains(restart, unit) {
+			do = s.Units.TryRestart
+		}
+		try, cancel := context.WithTimeout(ctx, loadTimeout)
+		err := do(try, unit)
+		cancel()
+		if err == nil {
+			delete(s.failed, unit)
+			loaded = append(loaded, unit)
+			continue
+		}
+		if s.failed == nil {
+			s.failed = map[string]failure{}
+		}
+		s.failed[unit] = failure{time.Now(), "the files are installed, but not loaded: " + err.Error()}
+	}
+	return loaded
+}
