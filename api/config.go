@@ -16,7 +16,7 @@ type ConfigRequest struct {
 // decides who gets it, because a Consul server can forge the members' records. No call changes a
 // node's configuration: each node fetches its own.
 func (b Backend) config(w http.ResponseWriter, r *http.Request) {
-	if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager && caller.Kind != cluster.Runner {
+	if caller := b.Caller(r.TLS); !caller.Kind.RunsApplication() {
 		fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is a %s, and gets no configuration", caller.Name, caller.Kind))
 		return
 	}

@@ -66,7 +66,7 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 		units[i] = services.UnitName(u)
 	}
 	var configured []string
-	for _, p := range h.Config.Etc {
+	for _, p := range h.EtcPaths() {
 		for _, u := range p.Units() {
 			configured = append(configured, services.UnitName(u))
 		}

@@ -27,6 +27,7 @@ func Runbook(dir string) []string {
 		"guides/runners.md",
 		"guides/address.md",
 		"guides/monitor.md",
+		"guides/config.md",
 		"guides/options.md",
 		"guides/upgrade-application.md",
 		"guides/maintenance.md",

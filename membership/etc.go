@@ -20,7 +20,7 @@ const configUnit = "understudy-config-helper.service"
 
 // openConfig opens the revisions for start and join, which run as root before config-helper does.
 func openConfig(h *node.Host) (*configsync.Store, error) {
-	return configsync.Open(h.Layout, h.Record.Node.Name, h.Config.Etc, 0)
+	return configsync.Open(h.Layout, h.Record.Node.Name, h.EtcPaths(), 0)
 }
 
 // preflightConfig finds the paths under config: that cannot work on this host.
@@ -34,7 +34,7 @@ func preflightConfig(h *node.Host) []error {
 
 // withConfigStep inserts s after the start of Consul, if understudy.yaml has paths under config:.
 func withConfigStep(h *node.Host, steps []step, s step) []step {
-	if len(h.Config.Etc) == 0 {
+	if len(h.EtcPaths()) == 0 {
 		return steps
 	}
 	consul := slices.IndexFunc(steps, func(s step) bool { return s.name == "start Consul" })
@@ -100,7 +100,7 @@ func PermitConfig(ctx context.Context, h *node.Host) error {
 	}
 	text := configDropIn(h)
 	file := filepath.Join(h.Layout.Units, configUnit+".d", "understudy.conf")
-	if old, err := os.ReadFile(file); string(old) == text || err != nil && len(h.Config.Etc) == 0 {
+	if old, err := os.ReadFile(file); string(old) == text || err != nil && len(h.EtcPaths()) == 0 {
 		return nil
 	}
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
@@ -121,7 +121,7 @@ func PermitConfig(ctx context.Context, h *node.Host) error {
 func configDropIn(h *node.Host) string {
 	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Service]\n"
 	opensEtc := false
-	for _, p := range h.Config.Etc {
+	for _, p := range h.EtcPaths() {
 		dir := p.Path
 		if info, err := os.Lstat(dir); err != nil || !info.IsDir() {
 			dir = filepath.Dir(dir)

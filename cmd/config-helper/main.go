@@ -17,7 +17,7 @@ import (
 func main() { daemon.Main("config-helper", run) }
 
 func run(ctx context.Context, host *node.Host) error {
-	store, err := configsync.Open(host.Layout, host.Record.Node.Name, host.Config.Etc, configsync.SettleTime)
+	store, err := configsync.Open(host.Layout, host.Record.Node.Name, host.EtcPaths(), configsync.SettleTime)
 	if err != nil {
 		return err
 	}

@@ -56,6 +56,7 @@ func TestConfig(t *testing.T) {
 	g.writeSecret(t, "node1", "hunter2")
 	g.waitForOutput(t, "node1", "Config: /etc/notes on node2: it lacks the active node's revision 2", "status")
 	expect(t, g.configStatus(t), 1, "not every node")
+	// A node refuses a hand-over for some seconds after its unit has restarted.
 	eventually(t, "node2 takes over", func() error { return succeeded(g.cluster(t, "node1", "set-active", "node2")) })
 	kill(t, helper, syscall.SIGKILL)
 	g.waitForSecret(t, "hunter2")
