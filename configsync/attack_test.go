@@ -58,7 +58,7 @@ func TestUnsafePlacesAreRefused(t *testing.T) {
 				h.has("/private/shadow", "root's")
 				h.has("/private/secret", "")
 			}
-			if a.Status()[0].Revision.Number != 1 || b.restarts > 0 {
+			if a.Status()[0].Revision.Number != 1 || b.restarts > 0 || !b.Status()[0].Pending {
 				t.Errorf("it was recorded or installed: %q, %q", a.events, b.events)
 			}
 		})

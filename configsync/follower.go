@@ -67,7 +67,7 @@ func (p *follower) step(r Round) (string, error) {
 	have, err := p.tree.read()
 	if err != nil {
 		p.seenAt, p.activeIn = time.Time{}, 0
-		return "", err
+		return "", cmp.Or(p.accept(r.Offers, nil), err) // a pending revision makes elections avoid this node
 	}
 	if p.seenAt.IsZero() || !have.equal(p.seen) {
 		p.seen, p.seenAt = have, time.Now()
