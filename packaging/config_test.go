@@ -43,7 +43,7 @@ func (h *host) config(l *lab.Lab, deb string) {
 	runner.boot()
 	runner.do("dpkg --install " + filepath.Join(packages, filepath.Base(deb)) + "\nnumber=4002" + application)
 	h.waitFor("understudy config status | grep --count ' current$' | grep --line-regexp 2")
-	token := h.do(`understudy cluster token create --kind runner | grep --extended-regexp '^[a-z2-7]{98,}$'`)
+	token := h.do(`understudy cluster token create --kind runner 2>&1 | grep --extended-regexp '^[a-z2-7]{98,}$'`)
 	runner.do("understudy cluster join --kind runner --cluster-node-name delta --cluster-host-ip " + own.String() +
 		" --token " + strings.TrimSpace(token) + " " + address)
 	runner.waitFor("test -s /run/app.started")
