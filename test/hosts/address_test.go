@@ -178,13 +178,7 @@ func (h *testCluster) waitForHolder(name string) {
 
 func (h *testCluster) waitForStatus(text string) {
 	h.t.Helper()
-	h.waitFor("the status says "+text, func() error {
-		out, err := h.Script(h.t.Context(), docs.Members[0], "sudo understudy cluster status")
-		if err == nil && !strings.Contains(out, text) {
-			err = errors.New(out)
-		}
-		return err
-	})
+	h.waitForOutput(docs.Members[0], "sudo understudy cluster status", text)
 }
 
 // frozenHandler freezes handler-runner on the active node, and then runs a script there.

@@ -2,6 +2,7 @@ package hosts
 
 import (
 	"errors"
+	"flag"
 	"fmt"
 	"log/slog"
 	"os"
@@ -12,6 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/test/lab"
 	"github.com/understudy-ha/understudy/test/rig"
 )
+
+var prebuilt = flag.String("package", "", "the result of 'make package', for all tests but TestHosts, which builds its own")
 
 // TestHosts covers the life of a cluster on lab machines, from git clone to purge. A user with sudo
 // follows the guides as written. In between, the hosts suffer faults while a client writes
@@ -94,6 +97,18 @@ func (h *testCluster) script(name, text string) string {
 func (h *testCluster) waitFor(what string, ok func() error) {
 	h.t.Helper()
 	must(h.t, h.WaitFor(h.t.Context(), what, ok))
+}
+
+// waitForOutput repeats a command until it prints text, whatever its exit code.
+func (h *testCluster) waitForOutput(name, command, text string) {
+	h.t.Helper()
+	h.waitFor(command+" prints "+text, func() error {
+		out, err := h.Script(h.t.Context(), name, command)
+		if strings.Contains(out, text) {
+			return nil
+		}
+		return errors.Join(errors.New(out), err)
+	})
 }
 
 func (h *testCluster) healthy() rig.Status { h.t.Helper(); return h.healthyAfter(rig.Status{}) }

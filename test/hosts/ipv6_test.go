@@ -1,15 +1,12 @@
 package hosts
 
 import (
-	"flag"
 	"strings"
 	"testing"
 
 	"github.com/understudy-ha/understudy/docs"
 	"github.com/understudy-ha/understudy/test/rig"
 )
-
-var prebuilt = flag.String("package", "", "the Debian package for tests that need not build it on a machine")
 
 // TestIPv6 runs a cluster whose hosts, load balancer and client have only IPv6 addresses.
 func TestIPv6(t *testing.T) {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -21,8 +20,9 @@ import (
 //go:embed testdata/redmine.sh
 var redmineLayer string
 
-// TestRedmine follows docs/tutorial.md with Debian's Redmine, and adds the faults that hosts have.
-// A client creates issues with attachments all the time. None that was acknowledged may be lost.
+// TestRedmine follows docs/tutorial.md with Debian's Redmine on two managers and a witness, and adds
+// the faults that hosts have. A client creates issues with attachments all the time, through the
+// cluster's address. None that was acknowledged may be lost.
 func TestRedmine(t *testing.T) {
 	h := newHosts(t)
 	if h == nil {
@@ -37,15 +37,19 @@ func TestRedmine(t *testing.T) {
 	defer cancel()
 	r.waitForIssues(30) // the data from before understudy
 
-	r.scenario("cluster start and a join", func() { r.follow("start") })
+	r.scenario("cluster start", r.start)
 	r.scenario("join with files on their way", r.joinWithoutFiles)
+	r.scenario("join of the witness", r.joinWitness)
 	r.scenario("hand-over and dump", func() { r.handOver("dump", "alpha") })
 	r.scenario("hand-over", func() { r.handOver("hand-over", "beta") })
 	r.scenario("PostgreSQL killed", r.killPostgres)
+	r.scenario("Redmine frozen", r.freezeRedmine)
+	r.scenario("wrong password", r.mistypePassword)
 	r.scenario("power cut", r.cutActiveHost)
 	r.scenario("reboot", r.rebootActiveHost)
 	r.scenario("power cut of all hosts", r.cutAllHosts)
 	r.scenario("upgrade with a migration", r.upgradeRedmine)
+	r.scenario("Redmine stopped in maintenance", r.stopInMaintenance)
 	r.lookUpIssues(r.client.acknowledged())
 	r.scenario("restore of a dump", r.restoreDump)
 
@@ -59,22 +63,12 @@ func TestRedmine(t *testing.T) {
 // Redmine that has a project and an API.
 func (r *trial) installRedmine() {
 	ctx := r.t.Context()
-	makePackage := sync.OnceValues(r.makePackage)
-	go makePackage() // meanwhile the hosts install Redmine
-	defer makePackage()
 	must(r.t, r.Lab.AddLayer(ctx, redmineLayer, r.opts.Log))
 	for i, name := range docs.Members {
 		must(r.t, r.Add(ctx, name, i+1))
 	}
-	must(r.t, r.Add(ctx, Balancer, 100))
 	r.follow("install")
-	deb, err := makePackage()
-	must(r.t, err)
-	for _, name := range docs.Members {
-		must(r.t, copyFile(deb, r.inHome(name, filepath.Base(deb))))
-	}
-	r.follow("pack")
-	r.copyFromAlpha("redmine-settings.tar", "beta", "gamma")
+	must(r.t, r.distribute(*prebuilt))
 	r.follow("configure")
 	r.query("alpha", database, `update users set must_change_passwd = false;
 		insert into settings (name, value, updated_on) values ('rest_api_enabled', '1', now())`)
@@ -87,43 +81,98 @@ func (r *trial) installRedmine() {
 	must(r.t, r.client.post(ctx, "/projects.json", "application/json", project, new(any)))
 }
 
-// makePackage builds understudy's Debian package on this host, and returns its path.
-func (r *trial) makePackage() (string, error) {
-	dist := filepath.Join(r.Lab.Dir(), "dist")
-	out, err := exec.CommandContext(r.t.Context(), "make", "-C", r.opts.Tree, "package", "DIST="+dist).CombinedOutput()
-	made, _ := filepath.Glob(dist + "/*.deb") // the pattern is valid
-	if err != nil || len(made) != 1 {
-		return "", fmt.Errorf("make package: %v, made %q\n%s", err, made, out)
-	}
-	return made[0], nil
+// start starts the cluster on alpha. From then on the client uses the cluster's address.
+func (r *trial) start() {
+	r.follow("start")
+	r.waitForHolder("alpha")
+	r.client.connectTo(clusterAddress + ":3000")
 }
 
-// joinWithoutFiles lets gamma join while no file reaches it. A hand-over to gamma must wait for the
-// files: it times out at first, and succeeds once they can arrive.
+// joinWithoutFiles lets beta join while no attachment reaches it. A hand-over to beta must wait for
+// the files: it times out at first, and succeeds once they can arrive.
 func (r *trial) joinWithoutFiles() {
-	r.blockFiles("gamma")
+	if r.settings("alpha") == r.settings("beta") {
+		r.t.Fatal("beta has alpha's settings before it joins")
+	}
+	r.blockFiles("beta")
 	r.follow("join")
-	r.waitFor("gamma lacks nothing but files", func() error {
+	r.waitFor("beta lacks nothing but files", func() error {
 		s, err := r.Status(r.t.Context(), "alpha")
-		if problems := rig.Problems(s); err == nil && !slices.Equal(problems, []string{"files of gamma is FAIL"}) {
+		if problems := rig.Problems(s); err == nil && !slices.Equal(problems, []string{"files of beta is FAIL"}) {
 			err = fmt.Errorf("the problems are %q", problems)
 		}
 		return err
 	})
-	out, err := r.Script(r.t.Context(), "alpha", "sudo understudy cluster set-active --timeout 3s gamma")
+	out, err := r.Script(r.t.Context(), "alpha", "sudo understudy cluster set-active --timeout 3s beta")
 	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || exit.ExitCode() != 4 {
 		r.t.Fatalf("a hand-over to a node without files must time out: %v\n%s", err, out)
 	}
 	r.t.Log(out)
-	r.waitForIssues(3) // the client still connects to alpha
+	r.waitForIssues(3)
 
-	r.unblockFiles("gamma")
-	r.t.Log(r.script("alpha", "sudo understudy cluster set-active gamma"))
-	must(r.t, r.checkDisk("gamma", r.client.acknowledged()))
+	r.unblockFiles("beta")
+	r.t.Log(r.script("alpha", "sudo understudy cluster set-active beta"))
+	must(r.t, r.checkDisk("beta", r.client.acknowledged()))
 	r.follow("watch")
-	r.copyFromAlpha("haproxy.cfg", Balancer)
-	r.follow("balance")
-	r.client.connectTo(balancerAddress)
+}
+
+// joinWitness lets gamma join. It gets none of Redmine's data or secrets, and cannot become active.
+func (r *trial) joinWitness() {
+	r.follow("witness")
+	r.script("gamma", `sudo test -e /etc/understudy/cluster-ssl/ca.crt
+sudo test ! -e /etc/understudy/cluster-ssl/ca.key
+test ! -e /etc/redmine/default/database.yml
+test ! -e `+attachments)
+	if out, err := r.Script(r.t.Context(), "alpha", "sudo understudy cluster set-active gamma 2>&1"); err == nil || !strings.Contains(out, "witness") {
+		r.t.Errorf("set-active must refuse the witness: %v\n%s", err, out)
+	}
+}
+
+// freezeRedmine stops the processes of the active node's Redmine. Only the check can notice that.
+func (r *trial) freezeRedmine() {
+	before := r.healthy()
+	r.follow("freeze")
+	r.waitFailover(before)
+	r.waitForOutput("beta", "sudo understudy cluster nodes list", "On alpha: check redmine fails")
+	r.waitForIssues(3)
+	r.follow("thaw")
+}
+
+// mistypePassword writes a wrong password on the active node. The standby gets it and restarts its
+// Redmine, whose check fails. The active node keeps serving, and the standby recovers after the fix.
+func (r *trial) mistypePassword() {
+	const file = settingsFolder + "/database.yml"
+	before := r.healthy()
+	standby := before.Standbys()[0]
+	r.script(before.Active, "sudo cp "+file+" right.yml; sudo sed --in-place 's/password:.*/password: wrong/' "+file)
+	r.waitForOutput(before.Active, "sudo understudy cluster nodes list", "On "+standby+": check redmine fails")
+	r.script(standby, "systemctl is-active redmine; sudo grep 'password: wrong' "+file)
+	if out, err := r.Script(r.t.Context(), standby, "sudo understudy cluster set-active "+standby+" 2>&1"); err == nil || !strings.Contains(out, "check redmine fails") {
+		r.t.Fatalf("set-active must refuse a node whose check fails: %v\n%s", err, out)
+	}
+	r.script(before.Active, "sudo cp right.yml "+file)
+	r.checkNoFailover(before)
+}
+
+// stopInMaintenance stops Redmine on the active node. It must stay stopped, on the same node, until
+// the maintenance ends.
+func (r *trial) stopInMaintenance() {
+	before := r.healthy()
+	r.script(before.Active, `sudo understudy cluster maintenance on redmine.service
+sudo systemctl stop redmine.service
+sleep 15 # longer than a stopped unit needs to cause a hand-over
+test "$(systemctl is-active redmine.service)" = inactive`)
+	r.waitForOutput(before.Standbys()[0], "sudo understudy cluster status", "maintenance is on for redmine.service")
+	r.script(before.Active, "sudo understudy cluster maintenance off")
+	r.waitForIssues(3)
+	r.checkNoFailover(before)
+}
+
+func (r *trial) checkNoFailover(before rig.Status) {
+	r.t.Helper()
+	if after := r.healthy(); after.Epoch != before.Epoch {
+		r.t.Fatalf("%s is active in epoch %d, want %s in epoch %d", after.Active, after.Epoch, before.Active, before.Epoch)
+	}
 }
 
 // handOver follows a step that makes a node active. That node must have every file at once.
@@ -153,13 +202,7 @@ func (r *trial) cutActiveHost() {
 	r.waitFailover(before)
 	warning := before.Active + " may be missing"
 	r.waitForFilesEvent(survivor, cut, warning)
-	r.waitFor("files status warns of missing files", func() error {
-		out, err := r.Script(ctx, survivor, "sudo understudy files status")
-		if err == nil && !strings.Contains(out, warning) {
-			err = errors.New(out)
-		}
-		return err
-	})
+	r.waitForOutput(survivor, "sudo understudy files status", warning)
 	r.waitForIssues(3)
 	recent := r.client.acknowledged()[r.checked:]
 	r.lookUpIssues(recent)
@@ -200,7 +243,7 @@ func (r *trial) cutAllHosts() {
 	}
 	cuts.Wait()
 	must(r.t, errors.Join(failures...))
-	for _, name := range append(before.Standbys(), before.Active) {
+	for _, name := range append(before.Standbys(), "gamma", before.Active) {
 		must(r.t, r.Boot(r.t.Context(), name))
 	}
 	r.healthyAfter(before)
@@ -208,8 +251,6 @@ func (r *trial) cutAllHosts() {
 
 func (r *trial) upgradeRedmine() {
 	r.follow("migrate")
-	r.healthy()
-	r.waitForIssues(3)
 	r.handOver("restart", "beta")
 	r.query("beta", database, "select sum(votes) from issues")
 }
@@ -222,7 +263,7 @@ func (r *trial) restoreDump() {
 	deleted := withIssue(dumped)[:1]
 	_, err := r.client.request(ctx, http.MethodDelete, fmt.Sprintf("/issues/%d.json", deleted[0].issue), "", nil)
 	must(r.t, err)
-	for _, name := range docs.Members {
+	for _, name := range managers {
 		r.waitFor("the deleted attachment is gone from "+name, func() error {
 			if r.checkDisk(name, deleted) == nil {
 				return errors.New("the file still exists")

@@ -15,7 +15,6 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/docs"
-	"github.com/understudy-ha/understudy/test/lab"
 )
 
 // Where docs/tutorial.md keeps Redmine's data.
@@ -23,7 +22,11 @@ const (
 	database         = "redmine_default"
 	replacedDatabase = "redmine_replaced"
 	attachments      = "/var/lib/redmine/default/files"
+	settingsFolder   = "/etc/redmine/default"
 )
+
+// managers are the hosts that run Redmine. gamma is the witness.
+var managers = []string{"alpha", "beta"}
 
 // trial is a cluster that runs Redmine, with its client.
 type trial struct {
@@ -80,19 +83,22 @@ func (r *trial) follow(step string) {
 	r.blocks, r.followed[step] = slices.DeleteFunc(r.blocks, inStep), period{began, time.Now()}
 }
 
-// scenario lets something happen and waits until the cluster has recovered. Then every member must
-// get all rows and files, and Redmine must serve those that are new.
+// scenario lets something happen and waits until the cluster has recovered. Then every manager must
+// get all rows, files and settings, and Redmine must serve those that are new.
 func (r *trial) scenario(name string, happen func()) {
 	r.t.Helper()
 	r.t.Log("scenario: " + name)
 	began := time.Now()
 	happen()
-	members := r.healthy().Nodes
+	state := r.healthy()
 	r.waitForIssues(3)
 	all := r.client.acknowledged()
-	for _, n := range members {
-		r.waitFor(n.Name+" has all rows", func() error { return r.checkRows(n.Name, all) })
-		r.waitFor(n.Name+" has all files", func() error { return r.checkDisk(n.Name, all) })
+	for _, name := range append(state.Standbys(), state.Active) {
+		r.waitFor(name+" has all rows", func() error { return r.checkRows(name, all) })
+		r.waitFor(name+" has all files", func() error { return r.checkDisk(name, all) })
+		if got, want := r.settings(name), r.settings(state.Active); got != want {
+			r.t.Fatalf("%s has the settings\n%swant\n%s", name, got, want)
+		}
 	}
 	r.lookUp(all[r.checked:])
 	r.checked = len(all)
@@ -149,6 +155,12 @@ func (r *trial) checkDisk(host string, uploads []upload) error {
 		content, err := os.ReadFile(byName[u.name])
 		return err != nil || !bytes.Equal(content, u.content())
 	}), uploads)
+}
+
+// settings lists Redmine's settings on a host, with owners, modes and checksums.
+func (r *trial) settings(host string) string {
+	r.t.Helper()
+	return r.script(host, "sudo find "+settingsFolder+` -printf '%p %u:%g %m\n' -type f -exec sha256sum {} + | sort`)
 }
 
 // checkRows looks for the rows of the uploads in PostgreSQL on one host.
@@ -220,18 +232,6 @@ func (r *trial) blockFiles(host string) {
 func (r *trial) unblockFiles(host string) {
 	r.t.Helper()
 	must(r.t, r.ByName[host].Network(r.t.Context(), "nft", "delete table inet files"))
-}
-
-func (r *trial) inHome(host, file string) string {
-	return r.ByName[host].Path(filepath.Join("/home", lab.Admin, file))
-}
-
-// copyFromAlpha copies a file between home directories, as the tutorial instructs.
-func (r *trial) copyFromAlpha(file string, hosts ...string) {
-	r.t.Helper()
-	for _, host := range hosts {
-		must(r.t, copyFile(r.inHome("alpha", file), r.inHome(host, file)))
-	}
 }
 
 func (r *trial) writeReport() {
