@@ -192,3 +192,21 @@ echo "$*" >>calls
 	k.Claim(cluster.AddressClaim{})
 	eventually(t, "the release interrupts it", lastCallIs("release"))
 }
+
+func TestCommandTakesTheAddressTwice(t *testing.T) {
+	script := filepath.Join(t.TempDir(), "move")
+	must(t, os.WriteFile(script, []byte("#!/bin/sh\necho $1 >>$0.calls\n"), 0o755))
+	c := &Command{Path: script, Address: netip.MustParseAddr("10.0.0.100")}
+	for round, want := range []string{"take\n", "take\ntake\n", "take\ntake\n"} {
+		for range 2 {
+			_, err := c.Hold(t.Context(), cluster.AddressClaim{Lease: true})
+			must(t, err)
+		}
+		if calls, _ := os.ReadFile(script + ".calls"); string(calls) != want {
+			t.Errorf("round %d: calls %q, want %q", round, calls, want)
+		}
+		if !c.repeatAt.IsZero() {
+			c.repeatAt = c.repeatAt.Add(-commandTimeout)
+		}
+	}
+}

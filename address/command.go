@@ -31,15 +31,22 @@ type Command struct {
 
 	done     string // the verb that has succeeded, if no other run has begun since
 	failedAt time.Time
+	repeatAt time.Time // when to take the address a second time; zero once that is done
 }
 
-// Hold runs the command with "take", once for each claim.
+// Hold runs the command with "take", twice for each claim. The former active node's last request
+// may reach the provider after the first run, but not after the second.
 func (c *Command) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool, problem error) {
 	if c.done != "take" && !claim.Lease {
 		return false, errNoLease
 	}
 	if err := wait.Sleep(ctx, commandPause-time.Since(c.failedAt)); err != nil {
 		return false, err
+	}
+	if c.done == "take" && claim.Lease && !c.repeatAt.IsZero() && time.Now().After(c.repeatAt) {
+		c.done, c.repeatAt = "", time.Time{}
+	} else if c.done != "take" {
+		c.repeatAt = time.Now().Add(commandTimeout)
 	}
 	err := c.run(ctx, "take")
 	if err != nil {

@@ -13,7 +13,7 @@ import (
 type appHistory struct {
 	cluster.AppCheck
 	unitStarted  time.Time // zero while the check is not tried
-	startEnds    time.Time // until then, a check that has not passed yet does not fail
+	startEnds    time.Time // until then failures do not count; zero once the check has passed
 	failures     int       // in a row
 	passingSince time.Time // zero after a failed attempt
 }
@@ -27,21 +27,29 @@ func newAppHistory(c config.Check, status cluster.AppStatus, output string) appH
 // observe takes the node's role and the start time of the unit, which is zero if it does not run.
 // due reports whether to try the check. A start of the unit begins the start period. So does a new
 // role, for a check that did not count before.
-func (h appHistory) observe(now time.Time, c config.Check, active bool, unitStarted time.Time) (next appHistory, due bool) {
-	switch {
-	case c.Roles == config.RolesActive && !active, c.Roles == config.RolesStandby && active:
+//
+// A unit that restarts before its check has passed gets no new start period, or a crash loop would
+// never fail. In maintenance it does, because there the operator restarts it.
+func (h appHistory) observe(now time.Time, c config.Check, active, maintenance bool, unitStarted time.Time) (next appHistory, due bool) {
+	if c.Roles == config.RolesActive && !active || c.Roles == config.RolesStandby && active {
 		return newAppHistory(c, cluster.AppSkipped, "counts only for the role "+c.Roles), false
+	}
+	switch {
 	case unitStarted.IsZero():
-		return newAppHistory(c, cluster.AppStopped, c.Unit+" does not run"), false
+		next = newAppHistory(c, cluster.AppStopped, c.Unit+" does not run")
 	case unitStarted.Equal(h.unitStarted):
 		return h, true
+	default:
+		next = newAppHistory(c, cluster.AppStarting, "no answer yet")
+		next.unitStarted, next.startEnds = unitStarted, unitStarted.Add(c.StartPeriod)
+		if h.Status == cluster.AppSkipped {
+			next.startEnds = now.Add(c.StartPeriod)
+		}
 	}
-	next = newAppHistory(c, cluster.AppStarting, "no answer yet")
-	next.unitStarted, next.startEnds = unitStarted, unitStarted.Add(c.StartPeriod)
-	if h.Status == cluster.AppSkipped {
-		next.startEnds = now.Add(c.StartPeriod)
+	if !h.startEnds.IsZero() && !maintenance {
+		next.startEnds, next.failures = h.startEnds, h.failures
 	}
-	return next, true
+	return next, !unitStarted.IsZero()
 }
 
 // timeout returns how long the next attempt may take. The first request often makes an application
@@ -61,7 +69,7 @@ func (h appHistory) record(now time.Time, c config.Check, ok bool, output string
 		if h.passingSince.IsZero() {
 			h.passingSince = now
 		}
-		h.Status, h.failures = cluster.AppPassing, 0
+		h.Status, h.failures, h.startEnds = cluster.AppPassing, 0, time.Time{}
 		h.Steady = now.Sub(h.passingSince) >= time.Duration(c.Failures)*c.Interval+c.Timeout
 		return h
 	}

@@ -67,8 +67,9 @@ func (r *runner) appLoop(ctx context.Context, c *appCheck) {
 	for ctx.Err() == nil {
 		began, view := time.Now(), r.situation.Load().view
 		active, hasActive := view.Active()
+		isActive, started := hasActive && active.Name == r.Node, r.unitStarted(ctx, c.Unit, h.unitStarted)
 		var due bool
-		h, due = h.observe(began, c.Check, hasActive && active.Name == r.Node, r.unitStarted(ctx, c.Unit, h.unitStarted))
+		h, due = h.observe(began, c.Check, isActive, view.Maintenance().Covers(c.Unit), started)
 		r.setAppResult(c, h.AppCheck)
 		if due {
 			ok, output, finished := r.attempt(ctx, c, h.timeout(began, c.Check))

@@ -115,6 +115,23 @@ func TestStartPeriodEnds(t *testing.T) {
 	})
 }
 
+// An application that crashes while it loads gets one start period, not one for each start.
+func TestCrashLoopFails(t *testing.T) {
+	withApplication(t, func(a *application, _ *config.Check) { a.broken, a.started = true, time.Now() }, func(b *fixture, a *application) {
+		for range 4 {
+			advance(20 * time.Second)
+			for _, started := range []time.Time{{}, time.Now()} {
+				a.change(func() { a.started = started })
+				b.units.changes <- "web.service"
+				advance(100 * time.Millisecond)
+			}
+		}
+		expectAfter(t, time.Second, b, cluster.AppFailing, false)
+		a.change(func() { a.broken = false })
+		expectAfter(t, 2*time.Second, b, cluster.AppPassing, true)
+	})
+}
+
 func TestFailuresDuringAFailoverDoNotCount(t *testing.T) {
 	withApplication(t, withDefaults, func(b *fixture, a *application) {
 		advance(time.Minute)

@@ -180,9 +180,12 @@ type trouble struct {
 	active time.Time // since when it has been running again; zero if it is not
 }
 
-// judgeServices checks that all units run. A unit may take one TTL to start or restart, so a
-// restart does not fail the check. A unit that died is trusted again once it has run for a TTL, so
-// a crash loop does not pass forever.
+// readyTimeout is how long a unit may take to become ready once systemd has begun to start it.
+const readyTimeout = time.Minute
+
+// judgeServices checks that all units run. A unit may take one TTL to restart, so a restart does not
+// fail the check. A unit that died is trusted again once it has run for a TTL, so a crash loop does
+// not pass forever.
 func judgeServices(now time.Time, ttl time.Duration, units []unitState, before map[string]trouble) (finding, map[string]trouble) {
 	after := map[string]trouble{}
 	var down, starting []string
@@ -202,6 +205,9 @@ func judgeServices(now time.Time, ttl time.Duration, units []unitState, before m
 		}
 		after[u.name] = t
 		late := now.Sub(t.since) >= ttl
+		if strings.HasPrefix(u.detail, "start") { // start-pre, start or start-post
+			late = now.Sub(t.since) >= max(ttl, readyTimeout)
+		}
 		switch {
 		case u.active == cluster.No:
 			down = append(down, describe(u))

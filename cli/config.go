@@ -42,7 +42,7 @@ func configRowsOf(n nodeRow, own, active []cluster.ConfigStatus) (rows []configR
 	for _, s := range active {
 		revisions[s.Path] = s.Revision
 		listed := slices.ContainsFunc(own, func(o cluster.ConfigStatus) bool { return o.Path == s.Path })
-		if !listed && n.Kind == cluster.Manager {
+		if !listed && (n.Kind == cluster.Manager || n.Kind == cluster.Runner && n.State == "offline") {
 			reason := "its understudy.yaml lacks this path, or its handler-runner has not read it yet"
 			if n.State == "offline" {
 				reason = "the node is offline"

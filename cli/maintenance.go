@@ -71,7 +71,11 @@ func switchMaintenance(c *urfave.Context, on bool) error {
 	} else if err := m.recordEvent(c.Context, cluster.EventMaintenance, message, nil); err != nil {
 		return err
 	}
-	if late := m.unconfirmed(c.Context, o.view, slices.Sorted(maps.Keys(o.view.Nodes)), func(r cluster.Report) bool { return now.Equal(r.Maintenance) }); len(late) > 0 {
+	late := m.unconfirmed(c.Context, o.view, slices.Sorted(maps.Keys(o.view.Nodes)), func(r cluster.Report) bool { return now.Equal(r.Maintenance) })
+	if active, ok := o.view.Active(); ok && slices.Contains(late, active.Name) {
+		return fmt.Errorf("%s, but the active node %s has not confirmed it; repeat this command", message, active.Name)
+	}
+	if len(late) > 0 {
 		message += "; these nodes have not confirmed it yet: " + strings.Join(late, ", ")
 	}
 	fmt.Fprintln(out(c), message)

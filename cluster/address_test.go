@@ -20,8 +20,8 @@ func TestAddressClaim(t *testing.T) {
 		"the lease has ended":    {AddressObservation{State: Active, LeaseUntil: now}, AddressClaim{}},
 		"fenced, with the lock":  {AddressObservation{State: Fenced, LeaseUntil: soon}, AddressClaim{}},
 		"paused":                 {AddressObservation{State: Active, LeaseUntil: soon, Unfenced: true}, AddressClaim{full, true}},
-		"paused without a lease": {AddressObservation{State: Maintenance, Unfenced: true}, AddressClaim{full, false}},
-		"paused and stopped":     {AddressObservation{State: Maintenance}, AddressClaim{}},
+		"paused without a lease": {AddressObservation{State: Paused, Unfenced: true}, AddressClaim{full, false}},
+		"paused and stopped":     {AddressObservation{State: Paused}, AddressClaim{}},
 		"serves a minority":      {AddressObservation{State: ActiveMinority, Unfenced: true}, AddressClaim{full, false}},
 	} {
 		c.o.Now, c.o.Lifetime = now, 2*time.Second

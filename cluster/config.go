@@ -94,9 +94,9 @@ func (s ConfigStatus) NotCurrent(active ConfigRevision) string {
 
 // ConfigObservation is what a node knows about one path.
 type ConfigObservation struct {
-	Active    bool // this node is the active node of the majority
+	Active    bool // this node is active, and accepts writes
 	WasActive bool // it was, and its files have differed ever since
-	Following bool // another node is active, and has just answered
+	Following bool // another node is active and has just answered, and the path is not in maintenance
 	Recorded  bool // this node has a revision
 	Pending   bool // it has begun to install that revision
 	Differs   bool // the files differ from that revision

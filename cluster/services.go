@@ -64,6 +64,21 @@ func (all AppChecks) Outside(m *Maintenance) AppChecks {
 	return slices.DeleteFunc(slices.Clone(all), func(c AppCheck) bool { return m.Covers(c.Unit) })
 }
 
+// NotPassing returns the names of the checks that count on this node and do not pass.
+func (all AppChecks) NotPassing() (names []string) {
+	for _, c := range all {
+		if c.Status != AppPassing && c.Status != AppSkipped {
+			names = append(names, c.Name)
+		}
+	}
+	return names
+}
+
+// Without returns the checks that have none of the names.
+func (all AppChecks) Without(names []string) AppChecks {
+	return slices.DeleteFunc(slices.Clone(all), func(c AppCheck) bool { return slices.Contains(names, c.Name) })
+}
+
 // First returns the first check with one of the statuses. It ignores checks that are only alarms.
 func (all AppChecks) First(statuses ...AppStatus) (AppCheck, bool) {
 	for _, c := range all {

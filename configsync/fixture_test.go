@@ -24,6 +24,8 @@ type host struct {
 	role   Role
 	peers  map[string]*host
 
+	maintenance *cluster.Maintenance
+
 	events   []string
 	restarts int
 	broken   error // what a restart returns
@@ -49,9 +51,13 @@ func (h *host) restart(settle time.Duration) {
 	var err error
 	h.store, err = Open(h.layout, h.Node, h.Paths, settle)
 	must(h.t, err)
+	h.restartSyncer()
+}
+
+func (h *host) restartSyncer() {
 	h.Syncer = &Syncer{
 		Node: h.Node, Paths: h.Paths, Store: h.store, Units: h,
-		Role:  func() Role { return h.role },
+		Role:  func() Role { r := h.role; r.Maintenance = h.maintenance; return r },
 		Event: func(message string) { h.events = append(h.events, message) },
 		Fetch: func(ctx context.Context, from cluster.Node, have Revisions) ([]cluster.ConfigSnapshot, error) {
 			return h.peers[from.Name].store.Newer(ctx, have)

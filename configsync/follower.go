@@ -78,11 +78,12 @@ func (p *follower) step(r Round) (string, error) {
 	differs := !have.equal(p.state.Files)
 	if r.Active {
 		p.activeIn = r.Epoch
-	} else if !differs || p.state.Pending || len(have) == 0 {
+	} else if r.First || !differs || p.state.Pending || len(have) == 0 {
 		p.activeIn = 0
 	}
+	maintained := r.Maintenance.Covers("") || slices.ContainsFunc(p.Units(), r.Maintenance.Covers)
 	switch cluster.DecideConfig(cluster.ConfigObservation{
-		Active: r.Active, WasActive: p.activeIn > 0, Following: r.Following, Recorded: p.state.Revision.ID != "",
+		Active: r.Active, WasActive: p.activeIn > 0, Following: r.Following && !maintained, Recorded: p.state.Revision.ID != "",
 		Pending: p.state.Pending, Differs: differs, Settled: time.Since(p.seenAt) >= p.settle,
 	}) {
 	case cluster.ConfigRecord:

@@ -23,11 +23,13 @@ const SettleTime = 2 * time.Second
 
 // Round is what the Syncer has found out. It names no path that the Store would use.
 type Round struct {
-	Active    bool // this node is the active node of the majority
-	Following bool // another node is active, and has just answered
-	Epoch     cluster.Epoch
-	Offers    []cluster.ConfigSnapshot // from other managers
-	Loaded    []string                 // units that have loaded the installed files
+	Active      bool // see Role
+	Following   bool // another node is active, and has just answered
+	First       bool // the Syncer has just started, and may have missed a change of the role
+	Maintenance *cluster.Maintenance
+	Epoch       cluster.Epoch
+	Offers      []cluster.ConfigSnapshot // from other managers
+	Loaded      []string                 // units that have loaded the installed files
 }
 
 // Result is the outcome of a Round.

@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 func TestOtherContentIsReplacedAndKept(t *testing.T) {
@@ -116,6 +118,37 @@ func TestEditJustBeforeAHandOverIsKept(t *testing.T) {
 	a.follow(b)
 	b.lead(2, a)
 	b.has("secret", "two")
+}
+
+func TestLateEditOnAFormerActiveNodeIsUndone(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	b.lead(2) // handler-runner on a is down, but its config-helper runs
+	a.write("secret", "two", 0o640)
+	a.restartSyncer()
+	a.follow(b)
+	a.has("secret", "one")
+}
+
+// In an upgrade, the new version's files appear on a standby first. It then becomes active.
+func TestMaintenanceLeavesFilesAndUnitsAlone(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	a.maintenance, b.maintenance = &cluster.Maintenance{}, &cluster.Maintenance{}
+	b.write("secret", "upgraded", 0o640)
+	b.follow(a)
+	b.lead(2, a)
+	a.follow(b)
+	a.has("secret", "upgraded")
+	if a.restarts != 0 {
+		t.Errorf("%d restarts in maintenance", a.restarts)
+	}
+	a.maintenance = nil
+	if a.follow(b); a.restarts != 1 {
+		t.Errorf("%d restarts after maintenance, want 1", a.restarts)
+	}
 }
 
 func TestHalfWrittenFileStaysOnItsNode(t *testing.T) {

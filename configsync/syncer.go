@@ -34,8 +34,9 @@ type Units interface {
 
 // Role is this node's place in the cluster.
 type Role struct {
-	Active bool // of the majority
-	Epoch  cluster.Epoch
+	Active      bool // of the majority, or of a minority that accepts writes
+	Epoch       cluster.Epoch
+	Maintenance *cluster.Maintenance
 	// Sources are the nodes to ask for newer revisions. The active node asks all other managers, since
 	// it may have been away. Every other node asks the active node.
 	Sources []cluster.Node
@@ -86,10 +87,11 @@ func (s *Syncer) Round(ctx context.Context) error {
 	asked := s.Role()
 	offers, err := s.fetch(ctx, asked.Sources)
 	now := s.Role() // the fetch may have taken a while
-	r := Round{Active: now.Active && asked.Active, Epoch: now.Epoch, Offers: offers}
+	r := Round{Active: now.Active && asked.Active, Epoch: now.Epoch, Offers: offers,
+		Maintenance: now.Maintenance, First: s.Status() == nil}
 	r.Following = !now.Active && !asked.Active && len(asked.Sources) > 0 && err == nil
 	if s.step(ctx, r) {
-		r.Offers, r.Loaded = nil, s.load(ctx)
+		r.Offers, r.First, r.Loaded = nil, false, s.load(ctx, now.Maintenance)
 		if len(r.Loaded) > 0 {
 			r.Following = false // that may have taken a while too
 			r.Active = r.Active && s.Role().Active
@@ -157,12 +159,12 @@ func (s *Syncer) step(ctx context.Context, r Round) bool {
 	return err == nil
 }
 
-// load reloads or restarts each unit that is due, once for all paths. It returns those that have
-// loaded the files.
-func (s *Syncer) load(ctx context.Context) (loaded []string) {
+// load reloads or restarts each unit that is due, once for all paths. Units in maintenance stay
+// due. It returns those that have loaded the files.
+func (s *Syncer) load(ctx context.Context, m *cluster.Maintenance) (loaded []string) {
 	var due, restart []string
 	for _, p := range s.Paths {
-		for _, unit := range statusOf(s.Status(), p.Path).Due {
+		for _, unit := range m.Outside(statusOf(s.Status(), p.Path).Due) {
 			if !slices.Contains(due, unit) && time.Since(s.failed[unit].at) > loadAgain {
 				due = append(due, unit)
 			}

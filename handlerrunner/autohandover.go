@@ -107,15 +107,14 @@ func (a *autoHandOver) watchUnits(ctx context.Context) {
 		view := a.view.get()
 		checks := a.Services().Checks.Outside(view.Maintenance())
 		_, checkFails := checks.First(cluster.AppFailing)
-		always, leader := a.units.lastProblem(a.AlwaysUnits), a.units.lastProblem(a.LeaderUnits)
-		fails := always != "" || leader != "" || checkFails
+		fails := checkFails || a.units.lastProblem(slices.Concat(a.AlwaysUnits, a.LeaderUnits)) != ""
 		if !fails && checks.Steady() && view.Maintenance() == nil {
 			worked += unitsPeriod
 		}
 		if !fails || view.Paused() {
 			continue
 		}
-		output, target := a.betterStandby(ctx, always != "" || worked >= provenAfter)
+		output, target := a.betterStandby(ctx, worked >= provenAfter)
 		if target == "" {
 			continue
 		}
@@ -128,7 +127,7 @@ func (a *autoHandOver) watchUnits(ctx context.Context) {
 			a.Log.Warn("the application is failing, and the hand-over failed too", "target", target, "error", err)
 			_ = wait.Sleep(ctx, steadyAfter)
 		}
-		if always == "" && a.lock.mode() != cluster.MajorityMode {
+		if a.lock.mode() != cluster.MajorityMode {
 			a.eligibility.recordAppFailure()
 		}
 	}

@@ -17,9 +17,9 @@ const (
 	unitsPeriod      = tick - 13*time.Millisecond - time.Nanosecond
 	collationsPeriod = time.Minute + time.Nanosecond
 
-	// failureMemory is how long a node is avoided after the application has failed on it in a way
-	// that a standby may not show: a leader unit, a check of the active role, or a check under load.
-	// A bad release would otherwise move the database from node to node.
+	// failureMemory is how long a node is avoided after the application has failed on it while it was
+	// active. An idle standby may not show the fault, so a bad release would otherwise move the
+	// database from node to node.
 	failureMemory = 30 * time.Minute
 )
 
@@ -62,6 +62,12 @@ func (e *eligibility) warning() string {
 		if s.Pending {
 			return "it cannot install the current " + s.Path
 		}
+		if s.Problem != "" {
+			return "it has a problem with " + s.Path
+		}
+	}
+	if e.Address != nil && e.Address().Problem != "" {
+		return "it has a problem with the address"
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()

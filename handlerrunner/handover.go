@@ -321,8 +321,7 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if r.NotReady != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, r.NotReady)
 	}
-	// If the application fails here too, clients lose nothing by the hand-over.
-	if problem := r.Checks.Problem(); problem != "" && h.Services().Checks.Problem() == "" {
+	if problem := h.worseThanHere(r); problem != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
 	}
 	for _, s := range db.Standbys {
@@ -331,6 +330,17 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 		}
 	}
 	return r, fmt.Errorf("%s is too far behind %s to take over; see LAG in 'understudy cluster nodes list'", target, h.Node)
+}
+
+// worseThanHere names a part of the application that works on this node and not on the reporting
+// one, or returns "". Units in maintenance count too, because clients use them.
+func (h *handOver) worseThanHere(r cluster.Report) string {
+	for _, u := range r.Services {
+		if !u.Leader && u.Running == cluster.No && h.units.wasRunning(u.Name) == cluster.Yes {
+			return fmt.Sprintf("its unit %s does not run", u.Name)
+		}
+	}
+	return r.Checks.Without(h.Services().Checks.NotPassing()).Problem()
 }
 
 // successors returns the nodes that may win a hand-over: its target, or the electable standbys.

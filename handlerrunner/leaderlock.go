@@ -149,7 +149,7 @@ func (l *leaderLock) mode() cluster.Mode {
 func (l *leaderLock) isPausedPrimary() bool {
 	view, state := l.view.get(), l.state.get()
 	replaced := view.Info != nil && view.Elected.Node != l.Node || state.Promise > state.LockEpoch
-	wasActive := state.State == cluster.Active || state.State == cluster.Maintenance
+	wasActive := state.State == cluster.Active || state.State == cluster.Paused
 	return wasActive && state.Paused && l.db.cached().Primary == cluster.Yes && !replaced
 }
 

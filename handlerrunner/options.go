@@ -26,7 +26,7 @@ type Options struct {
 	Verdict       func() cluster.VerdictReport  // from consul-watcher; unknown when it is old
 	Files         func() cluster.FilesReport    // from file-sync
 	Storage       func() cluster.StorageReport  // from check-runner; empty when it is old
-	Services      func() cluster.ServicesReport // from check-runner; empty when it is old
+	Services      func() cluster.ServicesReport // from check-runner; nothing passes when it is old
 	Config        func() []cluster.ConfigStatus // of the paths under config:; may be nil
 	Leave         func(context.Context) error   // leaves Consul for good; may be repeated
 	// WaitFiles waits until other nodes have the files of this one.

@@ -352,6 +352,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"stick-unit":       func(_ *world, h *host, args []string) error { h.units.stuck[args[0]] = true; return nil },
 	"stick-postgres":   func(_ *world, h *host, _ []string) error { h.units.stuck[pgUnit] = true; return nil },
 	"unstick-postgres": func(_ *world, h *host, _ []string) error { h.units.stuck[pgUnit] = false; return nil },
+	"mend-unit":        func(_ *world, h *host, args []string) error { h.units.stuck[args[0]] = false; return nil },
 	"stop-unit":        func(_ *world, h *host, args []string) error { h.units.up[args[0]] = false; return nil },
 	"run-unit":         func(_ *world, h *host, args []string) error { h.units.up[args[0]] = true; return nil },
 	"fail-promotes": func(_ *world, h *host, args []string) (err error) {

@@ -221,14 +221,19 @@ func (h *Host) Storage() cluster.StorageReport {
 	return s
 }
 
-// Services returns check-runner's report on the application, or an empty one if that is missing or
-// stale.
+// Services returns check-runner's report on the application. If that is missing or stale, no check
+// counts as passed.
 func (h *Host) Services() cluster.ServicesReport {
 	s, err := statefile.Read[cluster.ServicesReport](h.Layout.Services())
-	if err != nil || time.Since(s.At) > config.StaleAfter {
-		return cluster.ServicesReport{}
+	if err == nil && time.Since(s.At) <= config.StaleAfter {
+		return s
 	}
-	return s
+	var unknown cluster.ServicesReport
+	for _, c := range h.Config.Services.Checks {
+		unknown.Checks = append(unknown.Checks, cluster.AppCheck{Name: c.Name, Unit: c.Unit,
+			Alarm: c.OnFailure == config.OnFailureAlarm, Status: cluster.AppStarting, Output: "check-runner does not report"})
+	}
+	return unknown
 }
 
 // BasicAuth returns the user:password that /status requires, or "".

@@ -43,7 +43,8 @@ func (h *host) checksRun() {
 	h.waitFor(get + " | grep 'passing *exit status 0: app-user'")
 	h.waitFor(get + " | grep 'failing *no answer within 1s'")
 	h.waitFor(get + ` --json | grep "$(sha256sum </usr/local/bin/worker | head --bytes 12)"`)
-	h.is("the socket", h.do("stat --format='%a %U' /run/understudy/check-commands-app-user.sock"), "600 understudy\n")
-	h.is("another user's check", h.do("curl --silent --unix-socket /run/understudy/check-commands-app-user.sock http://x/worker"),
+	h.is("the socket", h.do("stat --format='%a %U' /run/understudy-sockets/checks-app-user"), "600 understudy\n")
+	h.is("the sockets' folder", h.do("stat --format='%a %U' /run/understudy-sockets"), "755 root\n")
+	h.is("another user's check", h.do("curl --silent --unix-socket /run/understudy-sockets/checks-app-user http://x/worker"),
 		"this user runs no such check; restart understudy-check-runner")
 }

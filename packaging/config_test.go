@@ -8,9 +8,9 @@ import (
 	"github.com/understudy-ha/understudy/test/lab"
 )
 
-// application is a unit that notes what it has loaded, and its files. The group's number differs
+// configuredUnit is a unit that notes what it has loaded, and its files. The group's number differs
 // between the hosts.
-const application = `
+const configuredUnit = `
 cat >/etc/systemd/system/app.service <<'END'
 [Service]
 ExecStart=/bin/sh -c 'cat /etc/app/secret >/run/app.started; exec sleep infinity'
@@ -21,8 +21,7 @@ echo "app:x:$number:" >>/etc/group
 mkdir /etc/app
 echo "of $number" | tee /etc/app/secret >/etc/default/app
 chown root:app /etc/app/secret; chmod 640 /etc/app/secret
-cat >/etc/understudy/understudy.yaml <<'END'
-services: {always: [app.service]}
+cat >>/etc/understudy/understudy.yaml <<'END'
 config:
   - {path: /etc/app, restart: [app.service]}
   - {path: /etc/default/app, reload: [app.service]}
@@ -33,15 +32,16 @@ END
 // config-helper works in its sandbox, and handler-runner under the polkit rule.
 func (h *host) config(l *lab.Lab, deb string) {
 	h.t.Helper()
-	h.do("number=4001" + application + "systemctl restart understudy-handler-runner")
+	h.do("sed --in-place '/always:/s/]/, app.service]/' /etc/understudy/understudy.yaml\nnumber=4001" + configuredUnit + "systemctl restart understudy-handler-runner")
 	own := netip.MustParseAddr(address).Next()
 	m, err := l.Machine(h.t.Context(), "delta", own, lab.Mount{Host: filepath.Dir(deb), Inside: packages})
 	if err != nil {
 		h.t.Fatal(err)
 	}
-	runner := &host{h.t, m}
+	runner := &host{t: h.t, m: m}
 	runner.boot()
-	runner.do("dpkg --install " + filepath.Join(packages, filepath.Base(deb)) + "\nnumber=4002" + application)
+	runner.do("dpkg --install " + filepath.Join(packages, filepath.Base(deb)))
+	runner.do("echo 'services: {always: [app.service]}' >/etc/understudy/understudy.yaml\nnumber=4002" + configuredUnit)
 	h.waitFor("understudy config status | grep --count ' current$' | grep --line-regexp 2")
 	token := h.do(`understudy cluster token create --kind runner 2>&1 | grep --extended-regexp '^[a-z2-7]{98,}$'`)
 	runner.do("understudy cluster join --kind runner --cluster-node-name delta --cluster-host-ip " + own.String() +

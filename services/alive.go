@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path/filepath"
 	"syscall"
 	"time"
 
@@ -35,16 +36,27 @@ func NotifyAlive(ctx context.Context) {
 // Listen returns the socket that systemd created for this daemon. In dev mode all daemons run as
 // one user, and Listen creates the socket.
 func Listen(socket string) (net.Listener, error) {
-	listeners, err := activation.Listeners()
-	if err != nil {
-		return nil, fmt.Errorf("take the socket from systemd: %w", err)
+	if l, err := ActivatedListener(); l != nil || err != nil {
+		return l, err
 	}
-	if len(listeners) == 1 && listeners[0] != nil {
-		return listeners[0], nil
+	if err := os.MkdirAll(filepath.Dir(socket), 0o755); err != nil {
+		return nil, fmt.Errorf("create the socket: %w", err)
 	}
 	if err := os.Remove(socket); err != nil && !os.IsNotExist(err) {
 		return nil, fmt.Errorf("create the socket: %w", err)
 	}
 	defer syscall.Umask(syscall.Umask(0o177))
 	return net.Listen("unix", socket)
+}
+
+// ActivatedListener returns the socket that systemd has passed to this process, or nil.
+func ActivatedListener() (net.Listener, error) {
+	listeners, err := activation.Listeners()
+	if err != nil {
+		return nil, fmt.Errorf("take the socket from systemd: %w", err)
+	}
+	if len(listeners) != 1 {
+		return nil, nil
+	}
+	return listeners[0], nil
 }

@@ -11,8 +11,9 @@ import (
 // syncConfig keeps the paths under config: equal to the active node's, until ctx ends.
 func (a *adapters) syncConfig(ctx context.Context, h *handlerrunner.Handler) error {
 	a.config.Role = func() configsync.Role {
-		view := h.View()
-		r := configsync.Role{Active: h.Mode() == cluster.MajorityMode, Epoch: view.Elected.Epoch}
+		view, mode := h.View(), h.Mode()
+		r := configsync.Role{Active: mode == cluster.MajorityMode || mode == cluster.AtRiskMode,
+			Epoch: view.Elected.Epoch, Maintenance: view.Maintenance()}
 		if active, known := h.Active(); known && active.Name != a.self.Name {
 			r.Sources = []cluster.Node{active}
 		}

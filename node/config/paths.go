@@ -49,18 +49,22 @@ func (l Layout) Services() string { return filepath.Join(l.Run, "services.json")
 
 // CheckCommands is the socket of the process that runs the commands of checks as a user.
 func (l Layout) CheckCommands(user string) string {
-	return filepath.Join(l.Run, "check-commands-"+user+".sock")
+	return l.systemdSocket("checks-" + user)
 }
+
+// systemdSocket returns the path of a socket that systemd creates. Its folder belongs to root,
+// because systemd follows links when it sets the socket's owner.
+func (l Layout) systemdSocket(name string) string { return filepath.Join(l.Run+"-sockets", name) }
 
 // Lease is the dead man's switch. handler-runner holds it while PostgreSQL may accept clients, and
 // consul-watcher watches it.
 func (l Layout) Lease() string { return filepath.Join(l.Run, "lease") }
 
 // Helper is the socket of postgres-helper.
-func (l Layout) Helper() string { return filepath.Join(l.Run, "postgres-helper.sock") }
+func (l Layout) Helper() string { return l.systemdSocket("postgres-helper") }
 
 // AddressKeeper is the socket of address-keeper.
-func (l Layout) AddressKeeper() string { return filepath.Join(l.Run, "address-keeper.sock") }
+func (l Layout) AddressKeeper() string { return l.systemdSocket("address-keeper") }
 
 // FileSyncSocket is the socket of file-sync.
 func (l Layout) FileSyncSocket() string { return filepath.Join(l.Run, "file-sync.sock") }

@@ -33,7 +33,7 @@ func TestPorts(t *testing.T) {
 		"8600": (*portClients).checkDNS, "22000": (*portClients).checkSyncthing,
 		"/run/understudy/file-sync.sock":           (*portClients).checkFileSyncSocket,
 		"/run/understudy/config-helper.sock":       (*portClients).checkConfigSocket,
-		"/run/understudy/postgres-helper.sock":     (*portClients).checkHelperSocket,
+		"/run/understudy-sockets/postgres-helper":  (*portClients).checkHelperSocket,
 		"/run/understudy/postgresql/.s.PGSQL.5432": (*portClients).checkPostgresSocket,
 		"/run/postgresql/.s.PGSQL.5432":            (*portClients).checkPostgresSocket,
 	}

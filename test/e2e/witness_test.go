@@ -89,7 +89,7 @@ func witnessRefuses(t *testing.T, g *testCluster) {
 	}
 }
 
-func must[T any](value T, err error) func(*testing.T) T {
+func valueOf[T any](value T, err error) func(*testing.T) T {
 	return func(t *testing.T) T {
 		t.Helper()
 		if err != nil {
@@ -103,9 +103,9 @@ func must[T any](value T, err error) func(*testing.T) T {
 // that token from its own copy of Consul's data.
 func (g *testCluster) stolenRegistry(t *testing.T) *registry.Client {
 	t.Helper()
-	own := must(g.host(t, "witness").Registry())(t)
+	own := valueOf(g.host(t, "witness").Registry())(t)
 	t.Cleanup(own.Close)
-	return must(own.As(must(g.host(t, "node1").Secret(registry.HolderOperator))(t)))(t)
+	return valueOf(own.As(valueOf(g.host(t, "node1").Secret(registry.HolderOperator))(t)))(t)
 }
 
 // witnessForgesToken turns a witness's join token, whose secrets it knows, into a manager's.
@@ -115,10 +115,10 @@ func witnessForgesToken(t *testing.T, g *testCluster) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	tokens := must(registry.RetryRead(ctx, reg.Tokens.List))(t)
+	tokens := valueOf(registry.RetryRead(ctx, reg.Tokens.List))(t)
 	forged := tokens[slices.IndexFunc(tokens, func(o registry.Token) bool { return o.ID == id })]
 	forged.Kind = cluster.Manager
-	admission := must(membership.AdmissionSecret(manager.Certs, id, secret))(t) // is in Consul's data too
+	admission := valueOf(membership.AdmissionSecret(manager.Certs, id, secret))(t) // is in Consul's data too
 	for _, step := range []func() error{
 		func() error { return reg.Tokens.Revoke(ctx, id) },
 		func() error { return reg.Tokens.Create(ctx, forged) },
@@ -131,7 +131,7 @@ func witnessForgesToken(t *testing.T, g *testCluster) {
 	thief := manager.Record.Node
 	thief.Name, thief.Address = "thief", "127.66.7.99"
 	request := api.JoinRequest{TokenID: id, Secret: secret, Node: thief, Secrets: map[string]string{}}
-	request.CSR = must(certs.Dir(t.TempDir()).Request(thief.Name, thief.Address))(t)
+	request.CSR = valueOf(certs.Dir(t.TempDir()).Request(thief.Name, thief.Address))(t)
 	for _, h := range registry.Holders() {
 		request.Secrets[string(h)] = registry.NewSecret()
 	}
@@ -192,7 +192,7 @@ func witnessFollowsRotations(t *testing.T, g *testCluster) {
 func witnessForgesRecord(t *testing.T, g *testCluster) {
 	ctx, reg, own := t.Context(), g.stolenRegistry(t), g.host(t, "witness")
 	active := g.host(t, g.waitHealthy(t, "witness", 3).Active).Record.Node
-	peers, self := must(own.Peers())(t), own.Record.Node
+	peers, self := valueOf(own.Peers())(t), own.Record.Node
 	write := func(record cluster.Node) {
 		if err := registry.Retry(ctx, func() error {
 			return reg.Store.UpdateNode(ctx, self.Name, func(n *cluster.Node) error { *n = record; return nil })
@@ -210,13 +210,13 @@ func witnessForgesRecord(t *testing.T, g *testCluster) {
 		}
 		return nil
 	})
-	_, err := peers.Sign(ctx, active, must(own.Certs.Request(self.Name, self.Address))(t))
+	_, err := peers.Sign(ctx, active, valueOf(own.Certs.Request(self.Name, self.Address))(t))
 	expectRejected(t, "a request for a manager's certificate", err, "does not have the key and the kind")
 	expect(t, g.command(t, active.Name, "certs", "rotate", "--ca"), 1, "witness does not answer", "certificate is valid for")
 
-	pair := must(own.Certs.Pair())(t)
+	pair := valueOf(own.Certs.Pair())(t)
 	expectRejected(t, "replication", session(t, net.JoinHostPort(active.Address, "5432"), presenting(pair), "understudy_replica", "true"), "28000")
-	conn := must(tls.Dial("tcp", net.JoinHostPort(active.Address, "22000"), withBEP(presenting(pair))))(t)
+	conn := valueOf(tls.Dial("tcp", net.JoinHostPort(active.Address, "22000"), withBEP(presenting(pair))))(t)
 	defer conn.Close()
 	_, err = conn.Read(make([]byte, 1)) // in TLS 1.3 the refusal comes with the first read
 	expectRejected(t, "file-sync", err, "bad certificate")

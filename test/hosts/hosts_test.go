@@ -163,7 +163,7 @@ func (h *testCluster) checkLeastPrivilege(host string) {
 		"another unit":                               {"sudo runuser -u understudy -- systemctl --no-ask-password restart dbus.service 2>&1 || true", "Access denied"},
 		"another verb":                               {"sudo runuser -u understudy -- systemctl --no-ask-password reload notes-web.service 2>&1 || true", "Access denied"},
 		"the unit files":                             {"sudo runuser -u understudy -- systemctl --no-ask-password enable notes-web.service 2>&1 || true", "Failed to enable unit"},
-		"the helper, as another user of the group":   {"sudo runuser -u understudy-consul -- curl --silent --show-error --unix-socket /run/understudy/postgres-helper.sock http://x 2>&1 || true", "connect"},
+		"the helper, as another user of the group":   {"sudo runuser -u understudy-consul -- curl --silent --show-error --unix-socket /run/understudy-sockets/postgres-helper http://x 2>&1 || true", "connect"},
 		"the CA's key, as another user of the group": {"sudo runuser -u understudy-consul -- cat /etc/understudy/cluster-ssl/ca.key 2>&1 || true", "Permission denied"},
 		"the operator's token, by a daemon":          {"sudo runuser -u understudy -- cat /etc/understudy/operator.token 2>&1 || true", "Permission denied"},
 		"the network, by a daemon":                   {"sudo runuser -u understudy -- ip address add 192.0.2.1/32 dev lo 2>&1 || true", "not permitted"},
