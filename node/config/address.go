@@ -32,3 +32,6 @@ func (c *Config) checkAddress() error {
 	}
 	return nil
 }
+
+// IsZero keeps a missing address out of a written understudy.yaml.
+func (a Address) IsZero() bool { return !a.IsValid() }

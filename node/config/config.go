@@ -27,8 +27,8 @@ type Config struct {
 	Status   Status    `yaml:"status"`
 	API      API       `yaml:"api"`
 
-	Address        Address `yaml:"address"`         // held by the active node
-	AddressCommand string  `yaml:"address_command"` // moves Address where ARP and NDP cannot
+	Address        Address `yaml:"address,omitempty"`         // held by the active node
+	AddressCommand string  `yaml:"address_command,omitempty"` // moves Address where ARP and NDP cannot
 }
 
 // Node identifies this host in the cluster. Name and Address are optional: cluster start and

@@ -42,7 +42,7 @@ func (s summary) verdict(nodes int) error {
 		return fmt.Errorf("the rows were checked on %d of %d nodes only", len(s.found), nodes)
 	}
 	if s.noteErr != nil {
-		return fmt.Errorf("%w: %w", ErrLost, s.noteErr)
+		return fmt.Errorf("%w: %s", ErrLost, s.noteErr.Error()) // not wrapped: it may be a timeout
 	}
 	return nil
 }
