@@ -131,9 +131,12 @@ func servicesFail(t *testing.T, g *testCluster) {
 			t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", last, now)
 		}
 		for _, file := range overrides {
-			if err := os.Remove(file); err != nil {
-				t.Fatal(err)
-			}
+			must(t, os.Remove(file))
+		}
+		// Elections would avoid these nodes for 30 minutes, and so in the later scenarios.
+		for _, node := range broken {
+			must(t, g.units(node).Stop(t.Context(), "understudy-handler-runner"))
+			must(t, g.units(node).Start(t.Context(), "understudy-handler-runner"))
 		}
 	})
 	if after.Active == before.Active || after.Epoch < before.Epoch+2 {

@@ -26,7 +26,7 @@ import (
 // TestWitness runs the scenarios for two managers and a witness.
 func TestWitness(t *testing.T) {
 	t.Parallel()
-	g := startCluster(t, "wit", "127.66.7.11", 2, "--witness", "--options", "minority_after=3s")
+	g := startCluster(t, "wit", "127.66.17.11", 2, "--witness", "--options", "minority_after=3s")
 	g.waitHealthy(t, "witness", 3)
 	for _, scenario := range []struct {
 		name string
@@ -129,7 +129,7 @@ func witnessForgesToken(t *testing.T, g *testCluster) {
 		}
 	}
 	thief := manager.Record.Node
-	thief.Name, thief.Address = "thief", "127.66.7.99"
+	thief.Name, thief.Address = "thief", "127.66.17.99"
 	request := api.JoinRequest{TokenID: id, Secret: secret, Node: thief, Secrets: map[string]string{}}
 	request.CSR = valueOf(certs.Dir(t.TempDir()).Request(thief.Name, thief.Address))(t)
 	for _, h := range registry.Holders() {
