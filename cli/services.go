@@ -17,7 +17,7 @@ import (
 type appRow struct {
 	AppChecks   cluster.AppChecks `json:"application_checks,omitempty"`
 	AppProblems []string          `json:"application_problems,omitempty"` // what fails, outside maintenance
-	Programs    map[string]string `json:"programs,omitempty"`             // a checksum for each leader unit
+	Programs    map[string]string `json:"programs"`                       // a checksum for each leader unit
 
 	units []string
 }

@@ -28,12 +28,13 @@ func TestScenarios(t *testing.T) {
 	}{
 		{"each node is active in turn", eachActiveInTurn},
 		{"ten rounds of set-active while a node is away", tenRounds},
-		{"services fail node by node", servicesFail},
-		{"a bad release fails on all nodes", badRelease},
 		{"max_connections is raised before a failover", limitRaised},
 		{"slots survive a failover", slotsSurvive},
 		{"a standby that lags is not elected", laggingStandby},
 		{"the candidate dies in mid-promotion", candidateDies},
+		// Elections avoid a node on which a unit has failed, until the power cut makes it forget.
+		{"services fail node by node", servicesFail},
+		{"a bad release fails on all nodes", badRelease},
 		{"all nodes lose power", powerCut},
 		{"a foreign data directory", foreignData},
 		{"a standby that misses WAL", missesWAL},
@@ -132,11 +133,6 @@ func servicesFail(t *testing.T, g *testCluster) {
 		}
 		for _, file := range overrides {
 			must(t, os.Remove(file))
-		}
-		// Elections would avoid these nodes for 30 minutes, and so in the later scenarios.
-		for _, node := range broken {
-			must(t, g.units(node).Stop(t.Context(), "understudy-handler-runner"))
-			must(t, g.units(node).Start(t.Context(), "understudy-handler-runner"))
 		}
 	})
 	if after.Active == before.Active || after.Epoch < before.Epoch+2 {
