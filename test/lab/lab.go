@@ -63,7 +63,8 @@ func New(ctx context.Context, gateway netip.Prefix, log *slog.Logger) (*Lab, err
 	for _, argv := range [][]string{
 		{"mount", "-t", "tmpfs", "tmpfs", "/run"},
 		{"ip", "link", "set", "lo", "up"},
-		{"ip", "link", "add", bridge, "type", "bridge"},
+		// Without a MAC address of its own, the bridge borrows a machine's, and loses it in a power cut.
+		{"ip", "link", "add", bridge, "address", "02:00:00:00:00:01", "type", "bridge"},
 		{"ip", "address", "add", gateway.String(), "dev", bridge, "nodad"},
 		{"ip", "link", "set", bridge, "up"},
 	} {
