@@ -53,7 +53,7 @@ test: build vet ## all tests but those of "make e2e", most with the race detecto
 
 e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
 	@packaging/setup test
-	$(GO) test -tags $(TAGS) -v -count=1 -timeout 35m ./test/hosts -skip '^TestMajorUpgrade' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
+	$(GO) test -tags $(TAGS) -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^TestMajorUpgrade' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
 e2e-upgrade: build package ## upgrade whole machines from Debian 12 to 13, then PostgreSQL from 15 to 17, under a client (as root)

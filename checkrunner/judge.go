@@ -183,9 +183,9 @@ type trouble struct {
 // readyTimeout is how long a unit may take to become ready once systemd has begun to start it.
 const readyTimeout = time.Minute
 
-// judgeServices checks that all units run. A unit may take one TTL to restart, so a restart does not
-// fail the check. A unit that died is trusted again once it has run for a TTL, so a crash loop does
-// not pass forever.
+// judgeServices checks that all units run. A unit may take one TTL to restart, so a restart does
+// not fail the check. A unit that died is trusted again once it has run for a TTL, so a crash loop
+// does not pass forever.
 func judgeServices(now time.Time, ttl time.Duration, units []unitState, before map[string]trouble) (finding, map[string]trouble) {
 	after := map[string]trouble{}
 	var down, starting []string

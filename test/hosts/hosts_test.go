@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/understudy-ha/understudy/docs"
@@ -16,10 +17,14 @@ import (
 
 var prebuilt = flag.String("package", "", "the result of 'make package', for all tests but TestHosts, which builds its own")
 
+// busy lets TestRedmine run while TestHosts builds and installs, but not while it measures outages.
+var busy sync.RWMutex
+
 // TestHosts covers the life of a cluster on lab machines, from git clone to purge. A user with sudo
 // follows the guides as written. In between, the hosts suffer faults while a client writes
 // through the load balancer.
 func TestHosts(t *testing.T) {
+	t.Parallel()
 	ctx := t.Context()
 	h := newHosts(t)
 	if h == nil {
@@ -37,6 +42,8 @@ func TestHosts(t *testing.T) {
 	h.checkLeastPrivilege("beta")
 	h.checkSuperuserConfined("beta")
 
+	busy.Lock()
+	defer busy.Unlock()
 	h.injectFaults()
 	h.allGoDown()
 	if h.healthy().Active != "alpha" { // the guides assume this from here on

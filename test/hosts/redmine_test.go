@@ -20,10 +20,13 @@ import (
 //go:embed testdata/redmine.sh
 var redmineLayer string
 
-// TestRedmine follows docs/tutorial.md with Debian's Redmine on two managers and a witness, and adds
-// the faults that hosts have. A client creates issues with attachments all the time, through the
-// cluster's address. None that was acknowledged may be lost.
+// TestRedmine follows docs/tutorial.md with Debian's Redmine on two managers and a witness, and
+// adds the faults that hosts have. A client creates issues with attachments all the time, through
+// the cluster's address. None that was acknowledged may be lost.
 func TestRedmine(t *testing.T) {
+	t.Parallel()
+	busy.RLock()
+	t.Cleanup(busy.RUnlock)
 	h := newHosts(t)
 	if h == nil {
 		return
@@ -139,7 +142,7 @@ func (r *trial) freezeRedmine() {
 }
 
 // mistypePassword writes a wrong password on the active node. The standby gets it and restarts its
-// Redmine, whose check fails. The active node keeps serving, and the standby recovers after the fix.
+// Redmine, whose check fails. The active node keeps serving. The standby recovers after the fix.
 func (r *trial) mistypePassword() {
 	const file = settingsFolder + "/database.yml"
 	before := r.healthy()
