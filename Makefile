@@ -49,7 +49,7 @@ test: build vet ## all tests but those of "make e2e", most with the race detecto
 	@packaging/setup test
 	@# What failed is listed again at the end, below the logs of whole clusters.
 	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
-	if [ $$ended != 0 ]; then echo "what failed:"; grep -E '^ *--- FAIL|^ +[a-z0-9_]+_test\.go:[0-9]+: |^FAIL' $(BIN)/test.txt | cut -c 1-300; fi; exit $$ended
+	if [ $$ended != 0 ]; then echo "what failed:"; packaging/failures $(BIN)/test.txt; fi; exit $$ended
 
 e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
 	@packaging/setup test

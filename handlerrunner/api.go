@@ -16,6 +16,12 @@ func (h *Handler) View() cluster.View { return h.view.get() }
 // Mode reports whether this node is open to clients now. It does no I/O.
 func (h *Handler) Mode() cluster.Mode { return h.lock.mode() }
 
+// IgnoreChecks runs do while this node's health checks cannot end its lease. It is for a reload of
+// Consul's agent, which removes all checks for a moment.
+func (h *Handler) IgnoreChecks(ctx context.Context, do func(context.Context) error) error {
+	return h.lease.ignoreChecks(ctx, do)
+}
+
 // AddressClaim returns until when this node may hold the cluster's address. It does no I/O. A
 // process that has just started may not know yet whether it continues the claim of the last one.
 func (h *Handler) AddressClaim() (claim cluster.AddressClaim, known bool) {

@@ -379,17 +379,20 @@ func (l *fakeLease) Release(ctx context.Context) error {
 
 // Bind lets the former session expire, since it no longer holds the lock. The lease knows the new
 // session even if the answer is lost. Package registry does that, and tests it.
-func (l *fakeLease) Bind(ctx context.Context) error {
+func (l *fakeLease) Bind(ctx context.Context) error   { return l.move(ctx, true) }
+func (l *fakeLease) Unbind(ctx context.Context) error { return l.move(ctx, false) }
+
+func (l *fakeLease) move(ctx context.Context, bound bool) error {
 	r, s, err := l.held(ctx)
 	if err != nil {
 		return err
 	}
 	defer l.h.w.mu.Unlock()
-	if !l.h.checksPass() {
+	if bound && !l.h.checksPass() {
 		return errCheckFails
 	}
 	next := r.session(s.node, s.ttl)
-	next.bound = true
+	next.bound = bound
 	r.view.Leader.Session, r.view.LeaderIndex = next.id, r.touch()
 	l.id.Store(next.id)
 	return nil

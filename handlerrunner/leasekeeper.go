@@ -65,6 +65,8 @@ type leaseKeeper struct {
 	armDeadman  func(until time.Time)
 	checkHealth func(ctx context.Context) error // wraps ErrCheckFailing if a check of this node fails
 
+	judging sync.Mutex // held by bind, and by ignoreChecks to keep bind out
+
 	mu          sync.Mutex
 	lease       Lease // nil before begin and after release
 	epoch       cluster.Epoch
@@ -235,6 +237,10 @@ func (k *leaseKeeper) held() Lease {
 // bind binds the session to this node's checks, once renewals have been undisturbed for bindAfter.
 // Until then it reads the checks itself, and ends the lease if one fails.
 func (k *leaseKeeper) bind(ctx context.Context) {
+	if !k.judging.TryLock() {
+		return
+	}
+	defer k.judging.Unlock()
 	k.mu.Lock()
 	l := k.lease
 	unbound := l != nil && !k.ending && !k.bound
@@ -265,6 +271,26 @@ func (k *leaseKeeper) bind(ctx context.Context) {
 	if err != nil {
 		k.log.Warn("the lock is not bound to this node's checks", "error", err, "epoch", k.epoch)
 	}
+}
+
+// ignoreChecks implements Handler.IgnoreChecks.
+func (k *leaseKeeper) ignoreChecks(ctx context.Context, do func(context.Context) error) error {
+	k.judging.Lock()
+	defer k.judging.Unlock()
+	k.mu.Lock()
+	l := k.lease
+	k.bound = false
+	k.mu.Unlock()
+	if l != nil { // an adopted session may be bound too
+		if err := l.Unbind(ctx); err != nil {
+			k.log.Warn("the lock may still be bound to this node's checks", "error", err)
+		}
+	}
+	err := do(ctx)
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.disturbedAt = time.Now()
+	return err
 }
 
 // pollChecks wakes the driver when a check fails while the session is not bound. See bind.

@@ -19,6 +19,7 @@ import (
 type scriptedLease struct {
 	renew    func(ctx context.Context) error
 	bind     func() error
+	unbound  int
 	released int
 	checkErr atomic.Pointer[error] // the result of this node's checks; nil: all pass
 }
@@ -28,6 +29,7 @@ var _ Lease = (*scriptedLease)(nil)
 func (l *scriptedLease) ID() string                                   { return "session" }
 func (l *scriptedLease) Renew(ctx context.Context) error              { return l.renew(ctx) }
 func (l *scriptedLease) Bind(context.Context) error                   { return l.bind() }
+func (l *scriptedLease) Unbind(context.Context) error                 { l.unbound++; return nil }
 func (l *scriptedLease) Update(context.Context, cluster.Leader) error { return nil }
 func (l *scriptedLease) Release(context.Context) error                { l.released++; return nil }
 
@@ -337,5 +339,31 @@ func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 		expectValid(t, x, false)
 		<-woken
 		x.release(t.Context())
+	})
+}
+
+// Consul's agent has no checks for a moment while it reloads. That once caused failovers.
+func TestLeaseOutlastsAReloadOfTheAgent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		bound, missing := 0, fmt.Errorf("no such check: %w", ErrCheckFailing)
+		l := &scriptedLease{renew: func(context.Context) error { return nil }, bind: func() error { bound++; return nil }}
+		x, _ := startKeeper(l, time.Now())
+		defer x.stopRenewing()
+		time.Sleep(bindAfter + 1)
+		x.bind(t.Context())
+		_ = x.ignoreChecks(t.Context(), func(ctx context.Context) error {
+			if l.unbound != 1 {
+				t.Error("the agent reloads while the session is bound")
+			}
+			l.checkErr.Store(&missing)
+			x.bind(ctx)
+			l.checkErr.Store(nil)
+			return nil
+		})
+		expectValid(t, x, true)
+		time.Sleep(bindAfter + 1)
+		if x.bind(t.Context()); bound != 2 {
+			t.Errorf("the session was bound %d times, want before and after the reload", bound)
+		}
 	})
 }

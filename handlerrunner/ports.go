@@ -57,6 +57,7 @@ type Lease interface {
 	Renew(ctx context.Context) error // wraps ErrSessionGone if the lock is lost
 	// Bind ties the lock to this node's health checks. It is safe to retry.
 	Bind(ctx context.Context) error
+	Unbind(ctx context.Context) error
 	Update(ctx context.Context, l cluster.Leader) error
 	Release(ctx context.Context) error
 }

@@ -86,6 +86,11 @@ func classify(err error) error {
 	return fmt.Errorf("connect to postgresql: %w", err)
 }
 
+// isDown reports whether err means that the server accepts no sessions.
+func isDown(err error) bool {
+	return errors.Is(err, ErrNotRunning) || errors.Is(err, ErrStarting) || errors.Is(err, ErrStopping)
+}
+
 func stateOf(err error) State {
 	switch {
 	case err == nil:

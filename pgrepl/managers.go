@@ -2,7 +2,6 @@ package pgrepl
 
 import (
 	"context"
-	"errors"
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -19,7 +18,7 @@ func (a *Access) AllowManagers(ctx context.Context, names []string) (err error) 
 		return err
 	}
 	err = a.settings.apply(ctx, forceReload)
-	if errors.Is(err, ErrNotRunning) || errors.Is(err, ErrStarting) || errors.Is(err, ErrStopping) {
+	if isDown(err) {
 		return nil // the server reads the list before it accepts another session
 	}
 	if err != nil {

@@ -2,7 +2,6 @@ package pgrepl
 
 import (
 	"context"
-	"errors"
 	"fmt"
 )
 
@@ -14,7 +13,7 @@ const certificateSessions = `from pg_stat_activity where usename in ('` + Replic
 // wal_retrieve_retry_interval, and synchronous commits wait for them. Clients stay connected.
 func (a *Access) Reauthenticate(ctx context.Context) error {
 	err := a.reauthenticate(ctx)
-	if err != nil && !errors.Is(err, ErrNotRunning) && !errors.Is(err, ErrStarting) {
+	if err != nil && !isDown(err) {
 		return fmt.Errorf("end replication connections: %w", err)
 	}
 	return nil

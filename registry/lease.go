@@ -120,6 +120,7 @@ func (c *Lock) discard(ctx context.Context, id string) {
 
 // Bind moves the lock to a new session that is bound to the checks, so that a failing check
 // releases it at once. The error wraps ErrCheckFailing if the servers see a check as failing.
+// Without checks, it unbinds the lock.
 //
 // The move is one transaction, so the lock is never free. It keeps the value stored in Consul,
 // because the last Update may have succeeded despite an error. The old session is left to expire,

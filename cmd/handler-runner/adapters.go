@@ -314,6 +314,8 @@ func (h heldLease) Renew(ctx context.Context) error { return wrapSessionGone(h.L
 
 func (h heldLease) Bind(ctx context.Context) error { return h.Lease.Bind(ctx, cluster.SessionChecks()) }
 
+func (h heldLease) Unbind(ctx context.Context) error { return h.Lease.Bind(ctx, nil) }
+
 func wrapCheckFailing(err error) error {
 	if errors.Is(err, registry.ErrCheckFailing) {
 		return fmt.Errorf("%w: %w", handlerrunner.ErrCheckFailing, err)

@@ -66,7 +66,10 @@ func (c certificates) renew(ctx context.Context) (certs.Info, error) {
 }
 
 func (c certificates) renewal() membership.Renewal {
-	r := membership.Renewal{Host: c.host, Uses: []func(context.Context) error{membership.ReloadConsul(c.host, c.reg)}}
+	reloadConsul := func(ctx context.Context) error {
+		return c.handler.IgnoreChecks(ctx, membership.ReloadConsul(c.host, c.reg))
+	}
+	r := membership.Renewal{Host: c.host, Uses: []func(context.Context) error{reloadConsul}}
 	if c.pg == nil { // not a manager
 		r.Sign = membership.SignedByManagers(c.peers, c.handler.View)
 	} else {

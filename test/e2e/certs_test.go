@@ -34,6 +34,7 @@ func TestCertificates(t *testing.T) {
 	was, ofPostgres := g.certificates(t, "node1"), g.waitPostgresCert(t, "node2", nil)
 	after := g.underWrites(t, func() {
 		expect(t, g.command(t, "node2", "certs", "rotate"), 0, "node1 has a new certificate", "node2 has a new certificate")
+		g.rotateWithSlowReloads(t, "node1")
 	})
 	if after.Epoch != before.Epoch {
 		t.Errorf("the epoch changed from %d to %d, want no failover", before.Epoch, after.Epoch)
@@ -80,6 +81,24 @@ func TestCertificates(t *testing.T) {
 	g.waitPostgresCert(t, "node2", ofPostgres)
 	g.truncateCert(t, "node2")
 	g.waitHealthy(t, "node1", 2)
+}
+
+// rotateWithSlowReloads renews a node's certificate several times. Consul's agent has no checks
+// while it reloads. A large file among its saved checks prolongs that, as a slow disk would.
+func (g *testCluster) rotateWithSlowReloads(t *testing.T, node string) {
+	t.Helper()
+	file := filepath.Join(g.host(t, node).Layout.ConsulData(), "checks", "0")
+	if err := os.WriteFile(file, bytes.Repeat([]byte(" "), 50<<20), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	defer os.Remove(file)
+	for range 2 { // with a session that is bound to the checks, and with an adopted one
+		for range 5 {
+			expect(t, g.command(t, node, "certs", "rotate", node), 0)
+		}
+		g.mustDev(t, "kill", node, "handler-runner")
+		g.waitHealthy(t, node, 2)
+	}
 }
 
 // truncateCert gives a node half of a certificate. Running daemons keep the old one, and a

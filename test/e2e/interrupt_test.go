@@ -68,6 +68,10 @@ func (g *testCluster) interruptEachStep(t *testing.T, node string, sig syscall.S
 			if r.code == 0 {
 				return
 			}
+			if g.host(t, node).Record.Member { // the signal came after the last step
+				expect(t, g.cluster(t, node, args...), 1, "already a member of a cluster: it is "+node)
+				return
+			}
 		}
 	}
 	expect(t, g.cluster(t, node, args...), 0, node+" is ")
