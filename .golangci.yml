@@ -54,6 +54,9 @@ linters:
       # Runs the commands of checks from understudy.yaml, which belongs to root.
       - path: ^checkrunner/probe/command\.go$
         text: ^G(204|702)
+      # Runs the hooks of root's understudy.yaml, and the commands that remote.Find allows.
+      - path: ^monitor/(channel/hook|remote/run)\.go$
+        text: ^G(204|702)
       # Runs address_command of root's understudy.yaml, without a shell.
       - path: ^address/command\.go$
         text: ^G204

@@ -14,7 +14,7 @@ export PATH := $(BIN):$(PATH)
 RELEASE ?= bookworm
 export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
-PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper
+PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper monitor
 
 .PHONY: help setup build package check test e2e e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 
@@ -35,7 +35,7 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 
 # The packages whose tests are fast and need no server.
 FAST := api certs cli/... cluster/... cmd/... configsync drill filesync/folders filesync/tree \
-	filesync/versions membership node/config node/statefile pgrepl/divergence
+	filesync/versions membership monitor/... node/config node/statefile pgrepl/divergence
 
 check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a report of long lines
 	$(GO) test -tags $(TAGS) $(addprefix ./,$(FAST))

@@ -188,7 +188,7 @@ func (c *Client) call(ctx context.Context, method string, n cluster.Node, path s
 
 // witnessPaths are the only requests that go to a witness. No other data is sent to it or taken
 // from it.
-var witnessPaths = []string{"ping", "node", "minority-vote", "certificates", "certificates/renew", "certificates/trust", "gossip-key"}
+var witnessPaths = []string{"ping", "node", "minority-vote", "certificates", "certificates/renew", "certificates/trust", "gossip-key", "logs"}
 
 // do sends in as JSON and decodes the response into out. A status other than 2xx becomes an *Error.
 func (c *Client) do(ctx context.Context, method, url, who string, in, out any) error {

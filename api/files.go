@@ -109,20 +109,21 @@ func serveRestore(w http.ResponseWriter, r *http.Request, f Files) error {
 	return err
 }
 
-// NewSocketClient returns a client that sends every call to file-sync's socket on this host.
+// NewSocketClient returns a client that sends every call to the socket of a daemon on this host.
 func NewSocketClient(socket string) *Client {
 	return newClient(&http.Transport{DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return dialer.DialContext(ctx, "unix", socket)
 	}})
 }
 
-// Forward returns a handler that passes requests on through a client from NewSocketClient.
-func (c *Client) Forward() http.Handler {
+// Forward returns a handler that passes requests on to a daemon, through a client from
+// NewSocketClient.
+func (c *Client) Forward(daemon string) http.Handler {
 	proxy := &httputil.ReverseProxy{
 		Transport: c.http.Transport,
-		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "https", "file-sync" },
+		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "https", daemon },
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
-			fail(w, Errorf(http.StatusServiceUnavailable, CodeFailed, "file-sync does not answer (%v); see 'systemctl status understudy-file-sync'", err))
+			fail(w, Errorf(http.StatusServiceUnavailable, CodeFailed, "%s does not answer (%v); see 'systemctl status understudy-%[1]s'", daemon, err))
 		},
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

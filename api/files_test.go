@@ -38,7 +38,7 @@ func TestForwardKeepsAnEarlyAnswerWhole(t *testing.T) {
 		time.Sleep(200 * time.Millisecond)
 		_, _ = io.WriteString(w, half)
 	}))
-	forward := api.NewSocketClient(socket).Forward()
+	forward := api.NewSocketClient(socket).Forward("file-sync")
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		r = r.Clone(r.Context())
 		r.Body = &lateEOF{ReadCloser: r.Body}

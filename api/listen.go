@@ -32,7 +32,7 @@ const (
 // processor time and the memory that callers can use.
 type Server struct {
 	Handler http.Handler
-	TLS     *tls.Config // nil: plain HTTP. Its GetConfigForClient must supply ClientCAs.
+	TLS     *tls.Config // nil: plain HTTP. To see members, GetConfigForClient must supply ClientCAs.
 	// Caller and View distinguish members from strangers, as in Backend.
 	Caller func(*tls.ConnectionState) cluster.Node
 	View   func() cluster.View
@@ -107,6 +107,9 @@ func limitHandshakes(conf *tls.Config) *tls.Config {
 		c := connOf(hello.Context())
 		if err := c.waitTurn(hello.Context(), workHandshake); err != nil {
 			return nil, err
+		}
+		if conf.GetConfigForClient == nil {
+			return conf, nil
 		}
 		current, err := conf.GetConfigForClient(hello)
 		if err != nil {

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
@@ -51,6 +52,10 @@ type Backend struct {
 	NewerConfig func(ctx context.Context, have map[string]cluster.ConfigRevision) ([]cluster.ConfigSnapshot, error)
 	// Drill creates or drops the database objects of a drill on the active node.
 	Drill func(ctx context.Context, open bool) error
+	// Logs returns the lines that this node's daemons have logged in a span of time.
+	Logs func(since, until time.Time) ([]string, error)
+	// RestartPostgres restarts the server of a standby.
+	RestartPostgres func(ctx context.Context) error
 	// Certificates manages this node's certificates.
 	Certificates Certificates
 	// Caller returns the node of a connection's verified certificate. Without one, Name is empty.
@@ -122,6 +127,12 @@ func Handler(b Backend) http.Handler {
 	mux.Handle("POST /api/v1/files/wait", b.members(files))
 	mux.Handle("POST /api/v1/files/", b.managers(files))
 	mux.Handle("POST /api/v1/config", b.members(b.config))
+	mux.Handle("POST /api/v1/logs", b.managers(func(w http.ResponseWriter, r *http.Request) {
+		answer(w, r, func(_ context.Context, in LogsRequest) (any, error) { return b.Logs(in.Since, in.Until) })
+	}))
+	mux.Handle("POST /api/v1/restart-postgres", b.managers(func(w http.ResponseWriter, r *http.Request) {
+		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return struct{}{}, b.RestartPostgres(ctx) })
+	}))
 	b.divergences(mux)
 	b.certificates(mux)
 	mux.HandleFunc("/", notFound)

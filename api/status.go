@@ -4,8 +4,10 @@ import (
 	"context"
 	"crypto/subtle"
 	"encoding/json"
+	"math"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -30,6 +32,7 @@ type StatusOptions struct {
 	BasicAuth string   // user:password; empty: no authentication
 	// WaitFiles waits until standbys have the files of this node.
 	WaitFiles func(context.Context, cluster.FilesWait) error
+	Metrics   http.Handler // may be nil
 }
 
 // StatusHandler serves load balancers. /status returns 200 on the active node and 400 elsewhere.
@@ -39,23 +42,12 @@ func StatusHandler(n Node, o StatusOptions) http.Handler {
 	mux := http.NewServeMux()
 	status := func(w http.ResponseWriter, r *http.Request) { serveStatus(w, r, n) }
 	mux.HandleFunc("/status", status)
-	health := func(path string, ok func(cluster.Report) bool) {
-		mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) {
-			if !readOnly(w, r) {
-				return
-			}
-			report, code := reportOf(r, n), http.StatusOK
-			if !ok(report) {
-				code = http.StatusServiceUnavailable
-			}
-			reply(w, code, statusOf(report))
-		})
+	for path, passes := range healthPaths {
+		mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) { serveHealth(w, r, n, passes) })
 	}
-	health("/leader", func(r cluster.Report) bool { return r.Mode != cluster.Closed })
-	health("/replica", func(r cluster.Report) bool { return r.Role() == cluster.RoleStandby })
-	health("/health", serves)
-	health("/ready", serves)
-	health("/live", func(cluster.Report) bool { return true })
+	if o.Metrics != nil {
+		mux.Handle("GET /metrics", o.Metrics)
+	}
 	mux.HandleFunc("GET /files/wait", filesWaitHandler(n, o.WaitFiles))
 	toActive := func(w http.ResponseWriter, r *http.Request) {
 		redirect(w, r, n, CodeRedirect, strings.TrimPrefix(r.URL.Path, "/active"))
@@ -73,6 +65,53 @@ func StatusHandler(n Node, o StatusOptions) http.Handler {
 		return mux
 	}
 	return basicAuth(mux, o.BasicAuth)
+}
+
+// healthPaths are the paths that configurations for Patroni use, and when each answers 200.
+var healthPaths = map[string]func(cluster.Report) bool{
+	"/leader": isOpen, "/primary": isOpen, "/master": isOpen, "/read-write": isOpen,
+	"/replica":   isStandby,
+	"/read-only": func(r cluster.Report) bool { return isOpen(r) || isStandby(r) },
+	"/health":    serves, "/ready": serves, "/readiness": serves,
+	"/live": always, "/liveness": always,
+}
+
+func isOpen(r cluster.Report) bool    { return r.Mode != cluster.Closed }
+func isStandby(r cluster.Report) bool { return r.Role() == cluster.RoleStandby }
+func always(cluster.Report) bool      { return true }
+
+// serveHealth answers OPTIONS like GET, because that is how HAProxy asks by default. With ?lag=, a
+// standby also fails if it is further behind.
+func serveHealth(w http.ResponseWriter, r *http.Request, n Node, passes func(cluster.Report) bool) {
+	if r.Method == http.MethodOptions {
+		w.Header().Set("Allow", "GET, HEAD, OPTIONS")
+	} else if !readOnly(w, r) {
+		return
+	}
+	maxLag, err := parseSize(r.URL.Query().Get("lag"))
+	if err != nil {
+		fail(w, Errorf(http.StatusBadRequest, CodeBadRequest, "lag must be a size such as 1048576, 16kB or 10MB"))
+		return
+	}
+	report, code := reportOf(r, n), http.StatusOK
+	if !passes(report) || isStandby(report) && report.LagBytes != nil && *report.LagBytes > maxLag {
+		code = http.StatusServiceUnavailable
+	}
+	reply(w, code, statusOf(report))
+}
+
+// parseSize parses bytes with PostgreSQL's units. An empty text is no limit.
+func parseSize(text string) (int64, error) {
+	if text == "" {
+		return math.MaxInt64, nil
+	}
+	digits := strings.TrimRight(text, "kMGB")
+	shift, known := map[string]int{"": 0, "B": 0, "kB": 10, "MB": 20, "GB": 30}[text[len(digits):]]
+	n, err := strconv.ParseUint(digits, 10, 63-shift)
+	if !known {
+		err = strconv.ErrSyntax
+	}
+	return int64(n) << shift, err
 }
 
 // serves reports whether a node is working in one of the roles of its kind.

@@ -210,6 +210,28 @@ func TestStatusMethods(t *testing.T) {
 	}
 }
 
+// HAProxy asks with OPTIONS unless it is told otherwise. A standby must not pass for the primary.
+func TestPatroniPaths(t *testing.T) {
+	behind := standby()
+	behind.report.Streaming, behind.report.LagBytes = true, new(int64(2<<20))
+	for path, want := range map[string][2]int{
+		"/primary": {200, 503}, "/master": {200, 503}, "/read-write": {200, 503}, "/read-only": {200, 200},
+		"/liveness": {200, 200}, "/readiness": {200, 200}, "/replica": {503, 200},
+		"/replica?lag=2MB": {503, 200}, "/replica?lag=2047kB": {503, 503}, "/replica?lag=1000": {503, 503},
+		"/replica?lag=much": {400, 400}, "/replica?lag=9999999999999GB": {400, 400},
+	} {
+		for i, n := range []*fakeNode{active(), behind} {
+			for _, method := range []string{http.MethodGet, http.MethodOptions} {
+				w := httptest.NewRecorder()
+				api.StatusHandler(n, api.StatusOptions{}).ServeHTTP(w, httptest.NewRequest(method, path, nil))
+				if w.Code != want[i] {
+					t.Errorf("%s %s on the %s: %d, want %d", method, path, n.report.State, w.Code, want[i])
+				}
+			}
+		}
+	}
+}
+
 // Load balancers ask in HTTP/1.0, without a Host header.
 func TestStatusOverOldHTTP(t *testing.T) {
 	for _, c := range []struct {

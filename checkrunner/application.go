@@ -76,6 +76,7 @@ func (r *runner) appLoop(ctx context.Context, c *appCheck) {
 			if !finished {
 				continue
 			}
+			r.checkTimes.Store("application/"+c.Name, time.Since(began))
 			h = h.record(time.Now(), c.Check, ok, output, hasActive)
 			r.setAppResult(c, h.AppCheck)
 		}
@@ -139,7 +140,10 @@ func (r *runner) setAppResult(c *appCheck, result cluster.AppCheck) {
 // publishApp writes the report on the application until ctx ends.
 func (r *runner) publishApp(ctx context.Context) {
 	for ctx.Err() == nil {
-		report := cluster.ServicesReport{Checks: r.appResults(), At: time.Now()}
+		report := cluster.ServicesReport{Checks: r.appResults(), At: time.Now(), CheckTimes: map[string]time.Duration{}}
+		for name, took := range r.checkTimes.Range {
+			report.CheckTimes[name.(string)] = took.(time.Duration)
+		}
 		if programs := r.programs.Load(); programs != nil {
 			report.Programs = *programs
 		}

@@ -115,6 +115,7 @@ type runner struct {
 	appChecks  []*appCheck
 	appChanged chan struct{} // requests a new report on the application
 	programs   atomic.Pointer[map[string]string]
+	checkTimes sync.Map // see cluster.ServicesReport
 }
 
 // Run measures and posts until ctx ends, and then returns nil. The checks stay registered, so a

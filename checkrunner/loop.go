@@ -53,9 +53,11 @@ func (r *runner) loop(ctx context.Context, c *check) {
 // step measures, decides and posts once.
 func (r *runner) step(ctx context.Context, c *check) decision {
 	limit, cancel := context.WithTimeout(ctx, r.options().Stretch(time.Second))
+	began := time.Now()
 	f := c.measure(limit)
 	cancel()
 	now := time.Now()
+	r.checkTimes.Store(string(c.name), now.Sub(began))
 	rules := rules{ttl: r.ttl(c.name), failFast: r.options().Bool("check_fail_fast")}
 	before := c.past
 	var d decision

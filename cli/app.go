@@ -68,7 +68,8 @@ func App() *urfave.App {
 			&urfave.StringFlag{Name: "root", Value: "/", EnvVars: []string{"UNDERSTUDY_ROOT"},
 				Usage: "act on the node whose files are under `DIR`"},
 		},
-		Commands: []*urfave.Command{clusterCommand(), filesCommand(), configCommand(), divergenceCommand(), certsCommand(), haproxyCommand(), permissionsCommand(), waitForAddressCommand(), dev.Commands()},
+		Commands: []*urfave.Command{clusterCommand(), filesCommand(), configCommand(), divergenceCommand(), certsCommand(),
+			postgresCommand(), doctorCommand(), logsCommand(), alertsCommand(), usersCommand(), profilesCommand(), haproxyCommand(), permissionsCommand(), waitForAddressCommand(), dev.Commands()},
 		// main prints the error, once.
 		ExitErrHandler: func(*urfave.Context, error) {},
 		OnUsageError:   onUsageError,

@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
+	"github.com/understudy-ha/understudy/monitor/remote"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -22,7 +23,7 @@ func clusterCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "cluster", Usage: "create, join, inspect and manage a cluster",
 		Subcommands: []*urfave.Command{
-			startCommand(), joinCommand(), teardownCommand(), statusCommand(), nodesCommand(), setActiveCommand(), optionsCommand(), tokenCommand(), pauseCommand(), resumeCommand(),
+			startCommand(), joinCommand(), teardownCommand(), statusCommand(), checkCommand(), nodesCommand(), setActiveCommand(), optionsCommand(), tokenCommand(), pauseCommand(), resumeCommand(),
 			maintenanceCommand(), eventsCommand(), explainCommand(), drillCommand(),
 		},
 	}
@@ -196,6 +197,9 @@ func openMember(c *urfave.Context) (*member, error) {
 		return nil, fmt.Errorf("%s was removed from the cluster; to join again, empty this host and use 'understudy cluster join'", r.Node.Name)
 	case !r.Member:
 		return nil, fmt.Errorf("an unfinished 'understudy cluster %s' is on this host; repeat that command to finish it", r.Command)
+	}
+	if os.Getenv(remote.PersonVariable) != "" {
+		h.UseMonitorToken()
 	}
 	m := &member{host: h}
 	if m.reg, err = h.Registry(); err != nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/history"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 func explainCommand() *urfave.Command {
@@ -46,7 +47,11 @@ func explainChange(c *urfave.Context) error {
 		return err
 	}
 	changes, unread := history.Changes(events)
-	change, err := pick(changes, epoch)
+	archived, err := registry.RetryRead(c.Context, m.reg.Monitor.Changes)
+	if err != nil {
+		return err
+	}
+	change, err := pick(history.Merge(archived, changes), epoch)
 	if err != nil {
 		return err
 	}

@@ -7,14 +7,17 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/membership"
+	"github.com/understudy-ha/understudy/monitor/survey"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -34,6 +37,8 @@ type nodeRow struct {
 	Files    filesRow          `json:"files"`
 	Config   []configRow       `json:"config,omitempty"`
 	Warning  string            `json:"warning,omitempty"` // why elections avoid it
+
+	PendingRestart []string `json:"pending_restart,omitempty"` // settings of PostgreSQL
 	appRow
 
 	Address cluster.AddressReport `json:"address,omitzero"` // the cluster's
@@ -124,6 +129,9 @@ func printNodes(w io.Writer, rows []nodeRow) {
 		if r.Warning != "" {
 			fmt.Fprintf(w, "\nElections avoid %s: %s.\n", r.Name, r.Warning)
 		}
+		if len(r.PendingRestart) > 0 {
+			fmt.Fprintf(w, "\nPending restart on %s, for %s; see 'understudy postgres show'.\n", r.Name, strings.Join(r.PendingRestart, ", "))
+		}
 	}
 	printAppNotes(w, rows)
 	printFileNotes(w, rows)
@@ -152,6 +160,8 @@ type overview struct {
 	view   cluster.View
 	rows   []nodeRow
 	health map[string]map[string]registry.CheckState
+
+	snapshot health.Snapshot
 	// cutOff is the reason why this host is cut off from the majority, or "". If it is set, view is
 	// the last known one and health is empty.
 	cutOff string
@@ -184,13 +194,16 @@ func (m *member) overview(ctx context.Context) (o overview, err error) {
 	names := slices.Sorted(maps.Keys(o.view.Nodes))
 	o.rows = make([]nodeRow, len(names))
 	reports := make([]cluster.Report, len(names))
+	o.snapshot = health.Snapshot{At: time.Now(), Self: m.host.Record.Node.Name, View: o.view, CutOff: o.cutOff, Nodes: make([]health.Node, len(names))}
 	var wait sync.WaitGroup
 	for i, name := range names {
 		wait.Go(func() {
 			try, cancel := context.WithTimeout(ctx, reportTimeout)
 			defer cancel()
-			r, err := m.peers.Report(try, o.view.Nodes[name])
-			o.rows[i], reports[i] = rowOf(o.view, o.view.Nodes[name], r, err == nil), r
+			n := survey.Ask(try, m.peers, o.view.Nodes[name])
+			n.Failing = survey.Failing(o.health[name])
+			r := n.Report
+			o.snapshot.Nodes[i], o.rows[i], reports[i] = n, rowOf(o.view, n.Node, r, n.Online), r
 			if o.cutOff == "" {
 				o.rows[i].setChecks(o.health[name])
 			}
@@ -229,7 +242,7 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 	if online {
 		row.State, row.Epoch, row.Timeline, row.LagBytes = string(r.State), r.Epoch, r.Position.Timeline, r.LagBytes
 		row.Version, row.Warning = r.Version, r.Warning
-		row.Address = r.Address
+		row.Address, row.PendingRestart = r.Address, r.Settings.PendingRestart
 		if r.Open && r.State == cluster.Active {
 			row.State = "active"
 		}

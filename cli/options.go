@@ -125,8 +125,8 @@ func optionsCommand() *urfave.Command {
 				UsageText: "understudy cluster options list [--json]\n\nexample: understudy cluster options list",
 				Flags:     []urfave.Flag{jsonFlag()}, Action: onMember(listOptions)},
 			{Name: "set", Usage: "change options; an empty value restores the default", ArgsUsage: "OPTIONS",
-				UsageText: "understudy cluster options set O...\n\nexample: understudy cluster options set 'check_ttl_multiplier=3;check_fail_fast=false'",
-				Action:    setOptions},
+				UsageText: "understudy cluster options set [--dry-run] O...\n\nexample: understudy cluster options set 'check_ttl_multiplier=3;check_fail_fast=false'",
+				Flags:     []urfave.Flag{dryRunFlag()}, Action: setOptions},
 			optionsLogCommand(), rollbackCommand(),
 		},
 	}
@@ -179,6 +179,10 @@ func setOptions(c *urfave.Context) error {
 	if err := checkCanBeActive(view, o["preferred_primary"]); err != nil {
 		return fmt.Errorf("preferred_primary: %w", err)
 	}
+	if c.Bool("dry-run") {
+		printDraft(out(c), cluster.DiffOptions("", view.Info.Options, view.Info.Options.With(o)))
+		return nil
+	}
 	changed, err := m.change(c.Context, "", o)
 	if err != nil {
 		return err
@@ -221,7 +225,7 @@ func (m *member) recordOptions(ctx context.Context, changes []cluster.OptionChan
 // recordEvent records an operator's action on this host. The action stands even if this fails.
 func (m *member) recordEvent(ctx context.Context, kind, message string, data any) error {
 	by := m.host.Record.Node.Name
-	e := cluster.Event{At: time.Now(), Node: by, Kind: kind, Message: message + ", by an operator on " + by}
+	e := cluster.Event{At: time.Now(), Node: by, Kind: kind, By: person(), Message: message + ", by " + person() + " on " + by}
 	if data != nil {
 		text, err := json.Marshal(data)
 		if err != nil {

@@ -72,7 +72,8 @@ func listVersions(c *urfave.Context, m *member, args []string) error {
 }
 
 // parseTime reads a local time, a time with a zone, or a duration before now.
-func parseTime(text string, now time.Time) (time.Time, error) {
+func parseTime(c *urfave.Context, flag string, now time.Time) (time.Time, error) {
+	text := c.String(flag)
 	if text == "" {
 		return time.Time{}, nil
 	}
@@ -84,11 +85,11 @@ func parseTime(text string, now time.Time) (time.Time, error) {
 			return t, nil
 		}
 	}
-	return time.Time{}, usagef("--at %q is not a time; write it like %q, or like 2h for two hours ago", text, now.Format(time.DateTime))
+	return time.Time{}, usagef("--%s %q is not a time; write it like %q, or like 2h for two hours ago", flag, text, now.Format(time.DateTime))
 }
 
 func restoreFiles(c *urfave.Context, m *member, args []string) error {
-	at, timeErr := parseTime(c.String("at"), time.Now())
+	at, timeErr := parseTime(c, "at", time.Now())
 	path, pathErr := m.filePath(args[0])
 	on, view, err := m.activeNode(c.Context)
 	if err = errors.Join(timeErr, pathErr, err); err != nil {

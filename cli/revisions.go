@@ -18,6 +18,7 @@ type revision struct {
 	ID      string                 `json:"revision"`
 	At      time.Time              `json:"at"`
 	By      string                 `json:"by"` // the host that the operator was on
+	Person  string                 `json:"person"`
 	Changes []cluster.OptionChange `json:"changes"`
 }
 
@@ -37,7 +38,7 @@ func listRevisions(c *urfave.Context, m *member, _ []string) error {
 	}
 	var lines [][]string
 	for _, r := range all {
-		lines = append(lines, []string{r.ID, r.At.Local().Format(time.DateTime), r.By, r.String()})
+		lines = append(lines, []string{r.ID, r.At.Local().Format(time.DateTime), r.Person + " on " + r.By, r.String()})
 	}
 	return show(c, all, func(w io.Writer) { table(w, "REVISION AT BY CHANGES", lines) })
 }
@@ -105,7 +106,7 @@ func (m *member) revisions(c *urfave.Context) ([]revision, error) {
 		if e.Kind != cluster.EventOptions {
 			continue
 		}
-		r := revision{ID: e.ID, At: e.At, By: e.Node}
+		r := revision{ID: e.ID, At: e.At, By: e.Node, Person: e.By}
 		if err := json.Unmarshal(e.Data, &r.Changes); err != nil {
 			fmt.Fprintf(c.App.ErrWriter, "skipping unreadable event %s: %v\n", e.ID, err)
 			continue

@@ -24,6 +24,7 @@ type clusterStatus struct {
 	Reason   string          `json:"reason"`
 	Paused   *cluster.Pause  `json:"paused,omitempty"`
 	Sync     cluster.SyncSet `json:"sync"`
+	Safety   string          `json:"safety"`
 	CutOff   string          `json:"cut_off,omitempty"` // why this host is cut off; the rest may be stale
 	Nodes    []nodeRow       `json:"nodes"`
 
@@ -52,6 +53,7 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 	s := clusterStatus{
 		ID: view.Info.ID, Created: view.Info.Created, Epoch: view.Elected.Epoch, Timeline: uint32(view.Leader.Timeline),
 		Elected: view.Elected.Node, Reason: view.Elected.Reason, Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
+		Safety: o.snapshot.Safety(),
 	}
 	_, none := active(view)
 	if none == nil {
@@ -85,13 +87,7 @@ func printStatus(w io.Writer, s clusterStatus) {
 	if s.Services != "" {
 		fmt.Fprintf(w, "services  %s\n", s.Services)
 	}
-	if s.CutOff != "" {
-		fmt.Fprintf(w, "safety    AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: %s\n\n", s.CutOff)
-	} else if s.Sync.K > 0 {
-		fmt.Fprintf(w, "safety    every acknowledged commit is on %s and on %d of %v\n\n", s.Sync.Active, s.Sync.K, s.Sync.Members)
-	} else {
-		fmt.Fprintf(w, "safety    AT RISK: acknowledged commits are on %s alone, and no other node is promoted automatically\n\n", orDash(s.Sync.Active))
-	}
+	fmt.Fprintf(w, "safety    %s\n\n", s.Safety)
 	printNodes(w, s.Nodes)
 }
 
@@ -173,7 +169,7 @@ func (m *member) handOver(ctx context.Context, p *progress, from cluster.Node, t
 			return err
 		}
 	}
-	return m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, SkipFiles: skipFiles})
+	return m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, Why: operatorsRequest(), SkipFiles: skipFiles})
 }
 
 // eventsCommand shows the history that the daemons keep.
@@ -191,7 +187,7 @@ func eventsCommand() *urfave.Command {
 func showEvents(c *urfave.Context, m *member, _ []string) error {
 	since := time.Now().Add(-c.Duration("since"))
 	if c.Bool("follow") {
-		return m.reg.Events.Watch(c.Context, since, func(e cluster.Event) { printEvents(out(c), []cluster.Event{e}) })
+		return m.reg.Events.Watch(c.Context, since, func(events []cluster.Event) { printEvents(out(c), events) })
 	}
 	events, err := retrying{m.reg}.Events(c.Context, since)
 	if err != nil {

@@ -18,6 +18,7 @@ type Event struct {
 	Epoch   Epoch           `json:"epoch"`
 	Kind    string          `json:"kind"`
 	Message string          `json:"message"`
+	By      string          `json:"by,omitempty"`   // the person who caused it, and from where
 	Data    json.RawMessage `json:"data,omitempty"` // depends on Kind
 }
 
@@ -51,6 +52,10 @@ const (
 	EventJoined      = "joined"      // Node
 	EventCertificate = "certificate" // description of a node's new certificate
 	EventRemoved     = "removed"     // none
+	EventAlarm       = "alarm"       // health.Alarm
+	EventCleared     = "cleared"     // health.Alarm
+	EventSettings    = "settings"    // []OptionChange, of PostgreSQL
+	EventUser        = "user"        // none: a user of the dashboard was set or removed
 )
 
 // StateChange is the Data of EventState.
@@ -71,6 +76,8 @@ type Loss struct {
 type HandOver struct {
 	To  string `json:"to,omitempty"` // empty: the best standby
 	Why string `json:"why"`
+
+	Manual bool `json:"manual,omitempty"` // an operator's command asked for it
 }
 
 // OptionChange is one option that an operator has changed.

@@ -84,6 +84,8 @@ type Ports struct {
 	Status   int `json:"status"`   // plain HTTP /status
 	Postgres int `json:"postgres"` // PostgreSQL
 	FileSync int `json:"file_sync"`
+
+	Dashboard int `json:"dashboard"`
 }
 
 var nodeName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$`)
@@ -130,6 +132,7 @@ type Info struct {
 	Paused   *Pause    `json:"paused,omitempty"` // nil unless the cluster is paused
 
 	Maintenance *Maintenance `json:"maintenance,omitempty"` // nil unless it is on
+	Postgres    Options      `json:"postgres,omitempty"`    // settings of PostgreSQL for all managers
 }
 
 // Pause records that an operator paused the cluster. A paused cluster does not fail over, and

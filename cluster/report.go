@@ -127,6 +127,13 @@ type Report struct {
 	Files   FilesReport    `json:"files"`
 	Config  []ConfigStatus `json:"config,omitempty"`
 	Address AddressReport  `json:"address,omitzero"`
+
+	Clock    time.Time      `json:"clock,omitzero"`
+	LeaseAge time.Duration  `json:"lease_age_ns,omitempty"` // since the last renewal was sent
+	Vitals   Vitals         `json:"vitals,omitzero"`
+	Settings SettingsReport `json:"settings,omitzero"`
+
+	CheckTimes map[string]time.Duration `json:"check_times_ns,omitempty"` // see ServicesReport
 }
 
 // Role returns the node's role for clients.

@@ -22,6 +22,9 @@ type ServicesReport struct {
 	Checks   AppChecks         `json:"checks,omitempty"`
 	Programs map[string]string `json:"programs,omitempty"` // a checksum for each leader unit
 	At       time.Time         `json:"at"`
+
+	// CheckTimes is how long the last attempt of each check took, of the node and of the application.
+	CheckTimes map[string]time.Duration `json:"check_times_ns,omitempty"`
 }
 
 // AppStatus is the status of an application check.

@@ -32,6 +32,7 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 		"config-helper":   {UnlessExists: l.Removed()},
 		"consul-watcher":  {UnlessExists: l.Removed()},
 		"file-sync":       {UnlessExists: l.Removed(), StopTimeout: 130 * time.Second},
+		"monitor":         {UnlessExists: l.Removed()},
 		"handler-runner":  {StopTimeout: 30 * time.Second},
 		"postgres-helper": {UnlessExists: l.Removed(), StopTimeout: 10 * time.Second, RestartDelay: 100 * time.Millisecond, Early: true},
 	} {

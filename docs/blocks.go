@@ -29,6 +29,8 @@ func Runbook(dir string) []string {
 		"guides/monitor.md",
 		"guides/config.md",
 		"guides/options.md",
+		"guides/postgres.md",
+		"guides/dashboard.md",
 		"guides/upgrade-application.md",
 		"guides/maintenance.md",
 		"guides/certificates.md",

@@ -12,7 +12,9 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
 	"github.com/understudy-ha/understudy/haproxy"
+	"github.com/understudy-ha/understudy/monitor/remote"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
@@ -22,14 +24,16 @@ var update = flag.Bool("update", false, "write what follows from the code into t
 // generated are the parts of documents that follow from the code, by name. In a
 // document each stands between two comments: begin NAME and end NAME.
 var generated = map[string]func() string{
-	"state diagram":  stateDiagram,
-	"state table":    stateTable,
-	"checks":         checkTable,
-	"options":        optionTable,
-	"defaults":       portTable,
-	"security ports": securityPortTable,
-	"haproxy":        haproxySample,
-	"commands":       commandReference,
+	"state diagram":   stateDiagram,
+	"state table":     stateTable,
+	"checks":          checkTable,
+	"options":         optionTable,
+	"defaults":        portTable,
+	"security ports":  securityPortTable,
+	"haproxy":         haproxySample,
+	"commands":        commandReference,
+	"alarms":          alarmTable,
+	"remote commands": remoteTable,
 }
 
 // The generated parts of the documents are what the code says today.
@@ -158,6 +162,22 @@ func checkTable() string {
 	return table(rows)
 }
 
+func alarmTable() string {
+	rows := [][]string{{"Kind", "Raised when this is no longer true", "After"}}
+	for _, r := range health.Kinds() {
+		rows = append(rows, []string{"`" + string(r.Kind) + "`", r.Good, seconds(r.Hold)})
+	}
+	return table(rows)
+}
+
+func remoteTable() string {
+	byRole := map[bool][]string{}
+	for _, c := range remote.Commands() {
+		byRole[c.Operator] = append(byRole[c.Operator], "`"+c.Name+"`")
+	}
+	return table([][]string{{"Role", "Commands"}, {"viewer", strings.Join(byRole[false], ", ")}, {"operator, in addition", strings.Join(byRole[true], ", ")}})
+}
+
 func seconds(d time.Duration) string { return fmt.Sprintf("%g s", d.Seconds()) }
 
 func optionTable() string {
@@ -203,6 +223,8 @@ var portDetails = map[string]struct{ protocol, who, what, set, in, out string }{
 	config.PortAPI: {"TCP, HTTPS", "the other nodes, hosts that join", "API", "`api.listen`",
 		"a present member, by its certificate; runners do not vote. Without one: `join`, with a token, and what the port of `/status` shows",
 		"403; with a certificate of another CA no connection"},
+	config.PortDashboard: {"TCP, HTTPS", "people", "dashboard and remote commands", "`dashboard.listen`",
+		"a user, by their password; only an operator changes anything", "the page to sign in; five wrong passwords a minute"},
 	config.PortConsulServer: {"TCP, mTLS", "the other nodes", "Consul's servers", "fixed",
 		"a certificate of the cluster's CA; for Raft the node certificate of a manager or a witness", "no connection"},
 	config.PortConsulGossip: {"TCP and UDP, encrypted", "the other nodes", "Consul's gossip", "fixed",
@@ -247,6 +269,7 @@ func securityPortTable() string {
 	return table(append(rows,
 		[]string{"`" + l.FileSyncSocket() + "`", "Unix socket", "", "file-sync", "the user `understudy`, and root", "no connection"},
 		[]string{"`" + l.ConfigHelper() + "`", "Unix socket", "", "config-helper", "the user `understudy`, and root", "no connection"},
+		[]string{"`" + l.MonitorSocket() + "`", "Unix socket", "", "the monitor", "the user `understudy`, and root", "no connection"},
 		[]string{"`" + l.Helper() + "`", "Unix socket", "", "postgres-helper", "the user `understudy`, and root", "no connection"},
 		[]string{"`" + filepath.Join(l.Run, "postgresql") + socket, "Unix socket", "", "PostgreSQL, for the daemons",
 			"as `" + pgrepl.AdminRole + "` the users `understudy`, `" + d.Postgres.User + "` and root; clients as on its port", "no session"},

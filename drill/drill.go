@@ -39,6 +39,7 @@ type Options struct {
 	// DSN returns the writer's connection string for a node.
 	DSN  func(cluster.Node) string
 	To   string // the node that takes over; empty: the best standby
+	Why  string // for the history
 	Step func(name string, done bool, err error)
 }
 
@@ -202,7 +203,7 @@ func (r *run) leg(ctx context.Context, from, to cluster.Node) error {
 	l := &r.report.Legs[len(r.report.Legs)-1]
 	began := time.Now()
 	err := r.step("hand over from "+from.Name+" to "+to.Name, func() error {
-		err := r.Nodes.SetActive(ctx, from, api.SetActiveRequest{Node: to.Name, Why: "a drill"})
+		err := r.Nodes.SetActive(ctx, from, api.SetActiveRequest{Node: to.Name, Why: cmp.Or(r.Why, "a drill")})
 		if err != nil {
 			return err
 		}

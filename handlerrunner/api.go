@@ -75,6 +75,9 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	if r.Mode = h.Mode(); r.Mode == cluster.MajorityMode {
 		r.Open, r.Epoch = true, epoch
 	}
+	if end := h.lease.end(epoch); !end.IsZero() {
+		r.LeaseAge = lifetime(h.lock.ttl()) - time.Until(end)
+	}
 	if db.Running == cluster.Yes && (r.Open || db.Streaming) {
 		r.LagBytes = &db.Lag
 	}
@@ -87,6 +90,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationsDiffer()
 	services := h.Services()
 	r.Checks, r.Programs, r.Maintenance = services.Checks, services.Programs, view.Maintenance()
+	r.CheckTimes = services.CheckTimes
 	for _, u := range h.AlwaysUnits {
 		r.Services = append(r.Services, cluster.Unit{Name: u, Running: h.units.wasRunning(u)})
 	}
@@ -104,7 +108,7 @@ func (h *Handler) MayHandOver(ctx context.Context, target string) error {
 // HandOver makes target the active node, or the best standby if target is empty. It returns when
 // that node is elected. Only the active node can hand over. why goes into the event.
 func (h *Handler) HandOver(ctx context.Context, target, why string, skipFiles bool) error {
-	return h.handOver.to(ctx, request{target: target, why: why, skipFiles: skipFiles})
+	return h.handOver.to(ctx, request{target: target, why: why, skipFiles: skipFiles, manual: true})
 }
 
 // Force elects this node even if it lacks acknowledged commits. It is for an operator who knows

@@ -36,6 +36,7 @@ type request struct {
 	claim     *claim // the target has served a minority, whose database is kept
 	forced    bool   // this node is to be active, whatever it lacks
 	skipFiles bool   // do not wait until the successor has every file
+	manual    bool   // an operator's command has asked
 
 	ctx  context.Context // of the caller
 	done chan error
@@ -165,7 +166,7 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	view, db, state := h.view.get(), h.db.cached(), h.state.get()
 	began, successors := time.Now(), h.successors(r)
 	h.Journal.Write(cluster.EventHandOver, view.Elected.Epoch,
-		fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby")), cluster.HandOver{To: r.target, Why: r.why})
+		fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby")), cluster.HandOver{To: r.target, Why: r.why, Manual: r.manual})
 	// Stopping PostgreSQL fails the checks and frees the lock, so the key must say why before that.
 	// The driver must not wait for the answer beyond its lease.
 	try, cancel := context.WithTimeout(ctx, min(leaseTTL, sessionTTL(view, h.Node)))

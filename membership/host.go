@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,8 +24,18 @@ const (
 	handlerUnit = "understudy-handler-runner.service"
 	watcherUnit = "understudy-consul-watcher.service"
 	helperUnit  = "understudy-postgres-helper.service"
+	monitorUnit = "understudy-monitor.service"
 	keeperUnit  = "understudy-address-keeper.service"
 )
+
+// Preflight finds what would keep a host that is not a member from starting or joining a cluster.
+func Preflight(ctx context.Context, h *node.Host) (err error) {
+	address := Request{Address: cmp.Or(h.Config.Node.Address, "127.0.0.1")}
+	if h.Record.Node, err = identity(h, "join", address); err != nil {
+		return err
+	}
+	return preflight(ctx, h)
+}
 
 // preflight finds problems that would make a later step fail. It changes nothing on the host.
 func preflight(ctx context.Context, h *node.Host) error {
@@ -37,7 +48,7 @@ func preflight(ctx context.Context, h *node.Host) error {
 		}
 	}
 	problems = append(problems, freePorts(h, ports)...)
-	problems = append(problems, refuseEnabledUnits(ctx, h))
+	problems = append(problems, CheckUnits(ctx, h))
 	problems = append(problems, preflightAddress(ctx, h))
 	problems = append(problems, preflightConfig(h)...)
 	for _, f := range h.Config.Files {
@@ -50,9 +61,9 @@ func preflight(ctx context.Context, h *node.Host) error {
 	return errors.Join(problems...)
 }
 
-// refuseEnabledUnits fails if systemd would start one of the application's units at boot. A leader
+// CheckUnits fails if systemd would start one of the application's units at boot. A leader
 // unit would then run on two nodes.
-func refuseEnabledUnits(ctx context.Context, h *node.Host) error {
+func CheckUnits(ctx context.Context, h *node.Host) error {
 	var enabled []string
 	units := h.Units()
 	for _, unit := range h.Config.Services.Units() {
@@ -219,7 +230,14 @@ func syncNodeID(dataDir string) error {
 	return nil
 }
 
-// startDaemons enables and starts our units except Consul. A witness needs only two of them.
+// Daemons returns the units of understudy that run on a kind of member.
+func Daemons(kind cluster.Kind) []string {
+	return slices.DeleteFunc(packaging.Daemons(), func(u string) bool {
+		return kind == cluster.Witness && !slices.Contains([]string{consulUnit, watcherUnit, handlerUnit, monitorUnit}, u)
+	})
+}
+
+// startDaemons enables and starts our units except Consul.
 func startDaemons(ctx context.Context, h *node.Host) error {
 	if _, err := PermitFolders(ctx, h); err != nil {
 		return err
@@ -228,8 +246,8 @@ func startDaemons(ctx context.Context, h *node.Host) error {
 		return err
 	}
 	units := h.Units()
-	for _, u := range packaging.Daemons() {
-		if u == consulUnit || h.Record.Node.Kind == cluster.Witness && u != watcherUnit && u != handlerUnit {
+	for _, u := range Daemons(h.Record.Node.Kind) {
+		if u == consulUnit {
 			continue
 		}
 		if err := units.Enable(ctx, u); err != nil {

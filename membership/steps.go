@@ -186,7 +186,8 @@ func forget(ctx context.Context, h *node.Host) error {
 func identity(h *node.Host, command string, r Request) (cluster.Node, error) {
 	n := cluster.Node{
 		Name: r.Name, Address: r.Address, Kind: h.Config.Node.Kind, Version: node.Version,
-		Ports: cluster.Ports{API: h.Config.APIPort(), Status: h.Config.StatusPort(), Postgres: h.Config.Postgres.Port, FileSync: config.FileSyncPort},
+		Ports: cluster.Ports{API: h.Config.APIPort(), Status: h.Config.StatusPort(), Postgres: h.Config.Postgres.Port, FileSync: config.FileSyncPort,
+			Dashboard: h.Config.DashboardPort()},
 	}
 	if r.Kind != "" {
 		n.Kind = r.Kind

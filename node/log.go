@@ -1,10 +1,18 @@
 package node
 
 import (
+	"bufio"
+	"cmp"
+	"compress/gzip"
+	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
+	"time"
 
 	"github.com/understudy-ha/understudy/services"
 )
@@ -33,4 +41,62 @@ func (h *Host) logFile() io.Writer {
 		return nil
 	}
 	return f
+}
+
+// maxLogBytes limits the result of Logs. It keeps the newest lines.
+const maxLogBytes = 16 << 20
+
+// Logs returns the lines of cluster.log and of its rotated copies in a span of time, oldest first.
+func (h *Host) Logs(since, until time.Time) ([]string, error) {
+	files, err := filepath.Glob(filepath.Join(h.Layout.Log, "cluster.log*"))
+	if err != nil {
+		return nil, err
+	}
+	written := map[string]time.Time{}
+	for _, file := range files {
+		if info, err := os.Stat(file); err == nil && !info.ModTime().Before(since) {
+			written[file] = info.ModTime()
+		}
+	}
+	lines, size := []string{}, 0
+	// logrotate counts from the newest copy: cluster.log, cluster.log.1, ... cluster.log.14.gz.
+	for _, file := range slices.SortedFunc(maps.Keys(written), func(a, b string) int { return cmp.Or(len(b)-len(a), strings.Compare(b, a)) }) {
+		if err := eachLine(file, func(line string) {
+			if at, ok := LogTime(line); ok && !at.Before(since) && !at.After(until) {
+				lines = append(lines, line)
+				for size += len(line); size > maxLogBytes; lines = lines[1:] {
+					size -= len(lines[0])
+				}
+			}
+		}); err != nil {
+			return nil, fmt.Errorf("read %s: %w", file, err)
+		}
+	}
+	return lines, nil
+}
+
+// LogTime returns the time of a line of cluster.log.
+func LogTime(line string) (time.Time, bool) {
+	first, _, _ := strings.Cut(line, " ")
+	at, err := time.Parse("time="+time.RFC3339Nano, first)
+	return at, err == nil
+}
+
+func eachLine(file string, do func(string)) error {
+	f, err := os.Open(file)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	var text io.Reader = f
+	if strings.HasSuffix(file, ".gz") {
+		if text, err = gzip.NewReader(f); err != nil {
+			return err
+		}
+	}
+	lines := bufio.NewScanner(text)
+	for lines.Buffer(nil, maxLogBytes); lines.Scan(); {
+		do(lines.Text())
+	}
+	return lines.Err()
 }

@@ -62,6 +62,9 @@ func OpenQuiet(root string) (*Host, error) {
 	return h, nil
 }
 
+// UseMonitorToken makes a command use the monitor's rights in Consul instead of the operator's.
+func (h *Host) UseMonitorToken() { h.holder = registry.HolderMonitor }
+
 // OpenMember is like Open, but fails with ErrNotMember on a host that is not a member.
 func OpenMember(root, component string) (*Host, error) {
 	h, err := Open(root, component)
@@ -209,6 +212,15 @@ func (h *Host) Files() (cluster.FilesReport, error) {
 		err = errors.New("file-sync is not running")
 	}
 	return f, err
+}
+
+// Vitals returns the monitor's report on this host, or an empty one if the monitor does not run.
+func (h *Host) Vitals() cluster.Vitals {
+	v, err := statefile.Read[cluster.Vitals](h.Layout.Vitals())
+	if err != nil || time.Since(v.At) > config.StaleAfter || errors.Is(syscall.Kill(v.PID, 0), syscall.ESRCH) {
+		return cluster.Vitals{}
+	}
+	return v
 }
 
 // Storage returns check-runner's report on the database's disk, or an empty one if that is missing

@@ -54,14 +54,14 @@ func (h *Host) MakeSecrets() (registry.Secrets, error) {
 }
 
 // DeleteKeys deletes the daemons' keys, certificates and tokens. It also deletes Consul's
-// configuration, which repeats some of them. It is idempotent.
+// configuration, which repeats some of them, and the monitor's users and alerts. It is idempotent.
 func (h *Host) DeleteKeys() error {
 	// Keep the directory: the package set its owner and mode, and the next cluster needs them.
 	files, err := filepath.Glob(filepath.Join(h.Layout.SSL, "*"))
 	if err != nil {
 		return fmt.Errorf("delete the keys of this node: %w", err)
 	}
-	for _, file := range append(files, h.Layout.ConsulConfig()) {
+	for _, file := range append(files, h.Layout.ConsulConfig(), h.Layout.Users(), h.Layout.Alerts()) {
 		if err := os.RemoveAll(file); err != nil {
 			return fmt.Errorf("delete the keys of this node: %w", err)
 		}

@@ -39,7 +39,7 @@ func (s *sessions) connect(ctx context.Context) (*pgx.Conn, error) {
 func (s *sessions) connectTo(ctx context.Context, dir, database string) (*pgx.Conn, error) {
 	return s.dial(ctx, dir, database, map[string]string{
 		"synchronous_commit": "local", "statement_timeout": "0", "lock_timeout": "0",
-		"idle_session_timeout": "0", "search_path": "pg_catalog",
+		"idle_session_timeout": "0", "idle_in_transaction_session_timeout": "0", "search_path": "pg_catalog",
 	})
 }
 

@@ -34,7 +34,7 @@ func (s *Setup) Release(ctx context.Context) (err error) {
 		}
 	}
 	// In this order, no remaining file refers to a deleted one.
-	if err := removeFiles(s.cfg.limitsFile(), s.cfg.staticFile(), s.cfg.dynamicFile()); err != nil {
+	if err := removeFiles(s.cfg.limitsFile(), s.cfg.sharedFile(), s.cfg.staticFile(), s.cfg.dynamicFile()); err != nil {
 		return err
 	}
 	if err := os.RemoveAll(s.cfg.own("")); err != nil {

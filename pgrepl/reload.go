@@ -7,6 +7,7 @@ import (
 	"os"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -22,6 +23,8 @@ type Settings struct {
 
 	mu      sync.Mutex // held while the dynamic file is changed
 	applied int        // last generation seen in effect; guarded by mu
+
+	sharedLoaded atomic.Bool // the server is known to have read the shared file, or will at its start
 }
 
 // readDynamic reads the dynamic configuration from its file.

@@ -30,12 +30,13 @@ const (
 	HolderConsulWatcher Holder = "consul-watcher"
 	HolderFileSync      Holder = "file-sync"
 	HolderHandlerRunner Holder = "handler-runner"
+	HolderMonitor       Holder = "monitor"  // also for the commands that it runs for people
 	HolderOperator      Holder = "operator" // the understudy command
 )
 
 // Holders returns all holders.
 func Holders() []Holder {
-	return []Holder{HolderAgent, HolderDNS, HolderCheckRunner, HolderConsulWatcher, HolderFileSync, HolderHandlerRunner, HolderOperator}
+	return []Holder{HolderAgent, HolderDNS, HolderCheckRunner, HolderConsulWatcher, HolderFileSync, HolderHandlerRunner, HolderMonitor, HolderOperator}
 }
 
 // Secrets holds the ACL tokens of a node.
@@ -100,6 +101,15 @@ func rules(h Holder, n cluster.Node) string {
 			r.add("write", "key_prefix", prefixEvents)
 			r.add("read", "key_prefix", prefixTokens)
 			r.add("write", "session_prefix", "") // failsafe renews the active node's session
+		}
+	case HolderMonitor:
+		r.add("read", "key_prefix", prefix)
+		r.add("read", "key", keyUsers)
+		r.add("read", "node_prefix", "")
+		r.add("read", "service_prefix", cluster.ServiceID)
+		r.add(may(manager), "key_prefix", prefixEvents, prefixChanges)
+		if manager {
+			r.add("write", "key", keyAlerts, keyCluster) // pause, maintenance, options and settings
 		}
 	case HolderOperator:
 		r.add(may(manager), "key_prefix", "understudy")

@@ -78,59 +78,79 @@ func (c *Events) List(ctx context.Context, since time.Time) ([]Event, error) {
 	if err != nil {
 		return nil, err
 	}
-	return parseEvents(pairs, since, nil), nil
+	return parseEvents(pairs, since), nil
 }
 
-// parseEvents skips events that are older than since or in seen. It also skips malformed ones,
-// because one bad entry must not hide the history.
-func parseEvents(pairs api.KVPairs, since time.Time, seen map[string]bool) []Event {
+// parseEvents skips events that are older than since. It also skips malformed ones, because one bad
+// entry must not hide the history.
+func parseEvents(pairs api.KVPairs, since time.Time) []Event {
 	var events []Event
 	for _, p := range pairs {
 		var e Event
-		if seen[p.Key] || decode(p, &e) != nil || e.At.Before(since) {
-			continue
+		if decode(p, &e) == nil && !e.At.Before(since) {
+			events = append(events, e)
 		}
-		events = append(events, e)
 	}
 	slices.SortStableFunc(events, func(a, b Event) int { return strings.Compare(a.ID, b.ID) })
 	return events
 }
 
-// Watch calls f once for each event from since on, oldest first, and then for each new one.
+// Watch calls f with the events from since on, oldest first, and then with each batch of new ones.
 // It retries while Consul is unreachable. It returns the context's error when ctx ends.
-func (c *Events) Watch(ctx context.Context, since time.Time, f func(Event)) error {
-	seen := map[string]bool{}
+func (c *Events) Watch(ctx context.Context, since time.Time, f func([]Event)) error {
+	var seen []string
 	pause := newBackOff()
 	var index uint64
 	for ctx.Err() == nil {
-		pairs, got, err := c.pollEvents(ctx, index)
+		keys, got, err := c.pollKeys(ctx, index)
+		var pairs api.KVPairs
+		if err == nil {
+			pairs, err = c.fetch(ctx, slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+				_, known := slices.BinarySearch(seen, key)
+				return known
+			}))
+		}
 		if err != nil {
 			index = 0
 			_ = wait.Sleep(ctx, pause.NextBackOff())
 			continue
 		}
 		pause.Reset()
-		index = nextIndex(index, got)
-		events := parseEvents(pairs, since, seen)
-		seen = map[string]bool{}
-		for _, p := range pairs {
-			seen[p.Key] = true
-		}
-		for _, e := range events {
-			f(e)
+		index, seen = nextIndex(index, got), keys
+		if events := parseEvents(pairs, since); len(events) > 0 {
+			f(events)
 		}
 	}
 	return ctx.Err()
 }
 
-func (c *Events) pollEvents(ctx context.Context, index uint64) (api.KVPairs, uint64, error) {
+// pollKeys waits for a change and returns the sorted keys. It leaves out the values, because every
+// node watches, and most events come during a failover.
+func (c *Events) pollKeys(ctx context.Context, index uint64) ([]string, uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollLimit(index, c.timeout))
 	defer cancel()
 	q := consistent(ctx)
 	q.WaitIndex, q.WaitTime = index, pollWait
-	pairs, meta, err := c.api.KV().List(prefixEvents, q)
+	keys, meta, err := c.api.KV().Keys(prefixEvents, "", q)
 	if err != nil {
 		return nil, 0, failed("read events", err)
 	}
-	return pairs, meta.LastIndex, nil
+	slices.Sort(keys)
+	return keys, meta.LastIndex, nil
+}
+
+// fetch reads sorted keys in one request. Events of the same moment share a long prefix.
+func (c *Events) fetch(ctx context.Context, keys []string) (api.KVPairs, error) {
+	if len(keys) == 0 {
+		return nil, nil
+	}
+	shared := keys[0]
+	for !strings.HasPrefix(keys[len(keys)-1], shared) {
+		shared = shared[:len(shared)-1]
+	}
+	pairs, err := c.list(ctx, shared)
+	return slices.DeleteFunc(pairs, func(p *api.KVPair) bool {
+		_, wanted := slices.BinarySearch(keys, p.Key)
+		return !wanted
+	}), err
 }

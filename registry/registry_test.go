@@ -377,7 +377,11 @@ func testWatchEvents(t *testing.T, f *fixture) {
 		check(t, err)
 	}
 	append(cluster.Event{Message: "before"})
-	go f.Events.Watch(ctx, time.Time{}, func(e cluster.Event) { got <- e })
+	go f.Events.Watch(ctx, time.Time{}, func(events []cluster.Event) {
+		for _, e := range events {
+			got <- e
+		}
+	})
 	now := time.Now()
 	for _, e := range []cluster.Event{
 		{Message: "before"}, {Message: "now", At: now}, {Message: "from a slow clock", At: now.Add(-time.Minute)},

@@ -67,6 +67,11 @@ func (c *Store) SetOptions(ctx context.Context, change cluster.Options) (before,
 	return before, after, err
 }
 
+// SetPostgres is SetOptions for PostgreSQL's settings.
+func (c *Store) SetPostgres(ctx context.Context, change cluster.Options) error {
+	return c.modifyInfo(ctx, func(info *cluster.Info) { info.Postgres = info.Postgres.With(change) })
+}
+
 // SetPause pauses the cluster, or resumes it if p is nil. It reports whether that changed anything.
 // An existing pause is not overwritten.
 func (c *Store) SetPause(ctx context.Context, p *cluster.Pause) (changed bool, err error) {

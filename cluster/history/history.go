@@ -64,6 +64,7 @@ type Change struct {
 	From     string              `json:"from,omitempty"`   // the old active node, if any
 	Winner   string              `json:"winner,omitempty"` // empty until a node is writable
 	Asked    bool                `json:"handed_over"`      // From handed over
+	Manual   bool                `json:"manual,omitempty"` // because of an operator's command
 	Why      string              `json:"why"`              // why From is no longer active
 	Seen     []Sighting          `json:"seen,omitempty"`
 	By       string              `json:"by,omitempty"` // the node that ran the election
@@ -87,6 +88,30 @@ func (c Change) At(step string) (time.Time, bool) {
 		}
 	}
 	return time.Time{}, false
+}
+
+// Began returns the time of the first step, or zero.
+func (c Change) Began() time.Time {
+	if len(c.Steps) == 0 {
+		return time.Time{}
+	}
+	return c.Steps[0].At
+}
+
+// Merge joins archived changes with those from the retained events, oldest first. The oldest
+// events may be gone and the newest not archived yet, so the record with more steps wins.
+func Merge(archived, recent []Change) []Change {
+	all := slices.Clone(archived)
+	for _, c := range recent {
+		i, found := slices.BinarySearchFunc(all, c.Epoch, func(a Change, e cluster.Epoch) int { return cmp.Compare(a.Epoch, e) })
+		switch {
+		case !found:
+			all = slices.Insert(all, i, c)
+		case len(c.Steps) >= len(all[i].Steps) && len(c.Seen) >= len(all[i].Seen):
+			all[i] = c
+		}
+	}
+	return all
 }
 
 // Fate returns "elected" for the winner, the reason for a rejected candidate, and otherwise "".
@@ -372,7 +397,7 @@ func (r *reader) finish() {
 	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || slices.ContainsFunc(r.Rejected, func(p election.Rejected) bool { return p.Node == r.From }))
 	switch {
 	case r.Asked:
-		r.Why = cmp.Or(r.handOver.Why, r.From+" handed over")
+		r.Why, r.Manual = cmp.Or(r.handOver.Why, r.From+" handed over"), r.handOver.Manual
 	case r.From == "":
 		r.Why = "no node was active before"
 	default:

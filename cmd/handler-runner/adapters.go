@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/membership"
+	"github.com/understudy-ha/understudy/monitor/survey"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/deadman"
 	"github.com/understudy-ha/understudy/pgrepl"
@@ -38,6 +40,8 @@ type adapters struct {
 	cutOff  chan struct{} // signaled when consul-watcher finds this node cut off
 	newView chan struct{} // signaled when the handler has received a view
 	address addressClaims
+
+	settings atomic.Pointer[cluster.SettingsReport]
 
 	// changingCerts keeps a renewal from writing back the CAs that a rotation has just replaced.
 	changingCerts sync.Mutex
@@ -129,13 +133,7 @@ func (a *adapters) failing(ctx context.Context, node string) (map[string]string,
 	if err != nil {
 		return nil, err
 	}
-	fails := map[string]string{}
-	for name, check := range all[node] {
-		if !check.OK {
-			fails[name] = check.Output
-		}
-	}
-	return fails, nil
+	return survey.Failing(all[node]), nil
 }
 
 // minorityPeers turns the API code of a refused claim into handlerrunner.ErrClaimRefused.

@@ -27,10 +27,12 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	if err != nil {
 		return err
 	}
-	status := api.StatusHandler(fromMemory{h}, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth, WaitFiles: a.waitFiles})
+	status := api.StatusHandler(fromMemory{h}, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth, WaitFiles: a.waitFiles,
+		Metrics: api.NewSocketClient(a.host.Layout.MonitorSocket()).Forward("monitor")})
 	mux := http.NewServeMux()
 	mux.Handle("/api/", api.CloseOutdated(a.host.Certs.Outdated(), api.Handler(api.Backend{
-		Node: h, Voter: voter{h}, View: h.View, Caller: certs.Peer, Files: a.files.Forward(),
+		Node: reporter{h, a}, Voter: voter{h}, View: h.View, Caller: certs.Peer, Files: a.files.Forward("file-sync"),
+		Logs: a.host.Logs, RestartPostgres: func(ctx context.Context) error { return a.restartPostgres(ctx, h) },
 		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Certificates: certificates{a, h},
 		NewerConfig: a.host.ConfigHelper().Newer,
 		Admit:       membership.Admitter{Kind: a.host.Record.Node.Kind, Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},

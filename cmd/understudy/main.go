@@ -13,9 +13,9 @@ import (
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	err := cli.App().RunContext(ctx, os.Args)
+	err := cli.Run(ctx, os.Args[1:])
 	stop()
-	if err != nil {
+	if err != nil && err.Error() != "" {
 		fmt.Fprintln(os.Stderr, "understudy:", err)
 	}
 	os.Exit(cli.ExitCode(err))

@@ -27,6 +27,9 @@ type Config struct {
 	Status   Status    `yaml:"status"`
 	API      API       `yaml:"api"`
 
+	Alerts    Alerts    `yaml:"alerts,omitempty"`
+	Dashboard Dashboard `yaml:"dashboard"`
+
 	Address        Address `yaml:"address,omitempty"`         // held by the active node
 	AddressCommand string  `yaml:"address_command,omitempty"` // moves Address where ARP and NDP cannot
 }
@@ -79,6 +82,8 @@ func Defaults() Config {
 		Services: Services{Manager: "systemd"},
 		Status:   Status{Listen: ":8008"},
 		API:      API{Listen: ":8009"},
+
+		Dashboard: Dashboard{Listen: ":8010"},
 	}
 }
 
@@ -114,6 +119,9 @@ func parse(text []byte, root string, postgres int) (Config, error) {
 	if err := c.Services.complete(); err != nil {
 		return c, err
 	}
+	if err := c.Alerts.complete(); err != nil {
+		return c, err
+	}
 	return c, c.check()
 }
 
@@ -134,13 +142,16 @@ func (c *Config) check() error {
 	if m := c.Services.Manager; m != "systemd" && m != "exec" {
 		return fmt.Errorf("services.manager: %q is neither systemd nor exec", m)
 	}
-	for key, listen := range map[string]string{"status.listen": c.Status.Listen, "api.listen": c.API.Listen} {
+	for key, listen := range map[string]string{"status.listen": c.Status.Listen, "api.listen": c.API.Listen, "dashboard.listen": c.Dashboard.Listen} {
 		if _, err := port(listen); err != nil {
 			return fmt.Errorf("%s: %w", key, err)
 		}
 	}
 	if p := c.Postgres.Port; c.Node.Kind == cluster.Manager && (p < 1 || p > 65535) {
 		return fmt.Errorf("postgres.port: %d is not a port", p)
+	}
+	if (c.Dashboard.CertFile == "") != (c.Dashboard.KeyFile == "") {
+		return errors.New("dashboard needs both cert_file and key_file, or neither")
 	}
 	if err := c.checkAddress(); err != nil {
 		return err
@@ -172,7 +183,8 @@ func (c *Config) checkFolders() error {
 
 // rebase moves the host's paths under root, except for PostgreSQL's binaries.
 func (c *Config) rebase(root string) {
-	for _, p := range []*string{&c.Postgres.DataDir, &c.Postgres.ConfigFile, &c.Status.BasicAuthFile} {
+	files := []*string{&c.Postgres.DataDir, &c.Postgres.ConfigFile, &c.Status.BasicAuthFile, &c.Dashboard.CertFile, &c.Dashboard.KeyFile}
+	for _, p := range append(files, c.Alerts.secretFiles()...) {
 		if *p != "" {
 			*p = filepath.Join(root, *p)
 		}
@@ -199,6 +211,9 @@ func (c Config) StatusPort() int { p, _ := port(c.Status.Listen); return p }
 
 // APIPort returns the port of the API.
 func (c Config) APIPort() int { p, _ := port(c.API.Listen); return p }
+
+// DashboardPort returns the port of the dashboard.
+func (c Config) DashboardPort() int { p, _ := port(c.Dashboard.Listen); return p }
 
 // ListenOn adds the node's address to a listen setting that has only a port.
 func ListenOn(address, listen string) string {

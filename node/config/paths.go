@@ -128,3 +128,15 @@ func (l Layout) ConfigRevisions() string { return filepath.Join(l.configState(),
 
 // ConfigVersions holds the previous versions of those paths.
 func (l Layout) ConfigVersions() string { return filepath.Join(l.configState(), "versions") }
+
+// Vitals is the file in which the monitor reports on this host.
+func (l Layout) Vitals() string { return filepath.Join(l.Run, "vitals.json") }
+
+// MonitorSocket is the socket of the monitor.
+func (l Layout) MonitorSocket() string { return filepath.Join(l.Run, "monitor.sock") }
+
+// Alerts holds the alerts that this node raised while it had no Consul.
+func (l Layout) Alerts() string { return filepath.Join(l.State, "alerts.json") }
+
+// Users is the monitor's copy of the dashboard's users.
+func (l Layout) Users() string { return filepath.Join(l.State, "users.json") }

@@ -22,6 +22,7 @@ const (
 	PortPostgres     = "PostgreSQL"
 	PortStatus       = "/status"
 	PortAPI          = "the API"
+	PortDashboard    = "the dashboard"
 	PortConsulServer = "Consul's servers"
 	PortConsulGossip = "Consul's gossip"
 	PortConsulAPI    = "Consul's API"
@@ -39,6 +40,7 @@ func (c Config) Ports() []Port {
 		at(Port{Of: PortPostgres}, c.Postgres.Port),
 		{Of: PortStatus, Number: c.StatusPort(), listen: c.Status.Listen},
 		{Of: PortAPI, Number: c.APIPort(), listen: c.API.Listen},
+		{Of: PortDashboard, Number: c.DashboardPort(), listen: c.Dashboard.Listen},
 		at(Port{Of: PortConsulServer}, 8300),
 		at(Port{Of: PortConsulGossip, UDP: true}, 8301),
 		at(Port{Of: PortConsulAPI, Local: true}, 8500),

@@ -195,6 +195,16 @@ func (c *Client) RaiseLimits(ctx context.Context) error {
 	return run(ctx, c, "raise-limits", none{}, quiet)
 }
 
+// CheckShared returns an error unless the cluster may share these settings.
+func (c *Client) CheckShared(ctx context.Context, settings cluster.Options) error {
+	return run(ctx, c, "check-shared", settings, quiet)
+}
+
+// ApplyShared applies the cluster's settings, and reports what is in effect.
+func (c *Client) ApplyShared(ctx context.Context, settings cluster.Options) (cluster.SettingsReport, error) {
+	return call[cluster.SettingsReport](ctx, c, "apply-shared", settings, quiet)
+}
+
 // CheckCollations describes the collations that differ from those of the indexes.
 func (c *Client) CheckCollations(ctx context.Context) (string, error) {
 	return call[string](ctx, c, "check-collations", none{}, quiet)

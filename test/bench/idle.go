@@ -40,7 +40,7 @@ type IdleDaemon struct {
 	RSS  float64 `json:"rss_mib"`
 }
 
-var daemons = []string{"check-runner", "consul-watcher", "file-sync", "handler-runner", "postgres-helper"}
+var daemons = []string{"check-runner", "consul-watcher", "file-sync", "handler-runner", "monitor", "postgres-helper"}
 
 const (
 	quietPeriod = 5 * time.Second

@@ -240,6 +240,7 @@ func (v *portClients) checkAPI(t *testing.T) {
 		"GET ping": "", "GET node": "", "GET certificates": "", "GET divergence": "", "GET divergence/x/changes": "",
 		"POST detach": `{"epoch":99}`, "POST offer-wal": `{"epoch":99}`, "POST confirm-active": `{"epoch":99}`, "POST minority-vote": `{}`, "POST claim": `{}`,
 		"POST last-write": `{}`, "POST set-active": `{"node":"node3"}`, "POST drill": `{"open":true}`, "POST force": `{}`,
+		"POST logs": `{}`, "POST restart-postgres": `{}`,
 		"POST files/wait": `{}`, "POST files/read": `{}`, "POST files/restore": `{}`, "POST files/removal": `{}`,
 		"POST certificates/renew": `{}`, "POST certificates/sign": `{}`, "POST certificates/trust": `{}`,
 	}

@@ -36,7 +36,7 @@ func drills(t *testing.T, g *testCluster) {
 		t.Fatalf("got report %+v, want a hand-over to %s and one back", r, to)
 	}
 	for _, l := range r.Legs {
-		if l.OutageMs <= 0 || l.StandbyMs <= 0 || !l.Record.Asked || !strings.HasPrefix(l.Record.Why, "a drill, on ") || l.Record.Winner != l.To {
+		if l.OutageMs <= 0 || l.StandbyMs <= 0 || !l.Record.Asked || !strings.HasPrefix(l.Record.Why, "a drill, asked for by ") || l.Record.Winner != l.To {
 			t.Errorf("got hand-over %+v, want an outage, a rejoin and the record of a drill", l)
 		}
 	}
@@ -54,7 +54,7 @@ func drills(t *testing.T, g *testCluster) {
 	}
 	expect(t, g.cluster(t, to, "explain", "4711"), 1, "no change to epoch 4711")
 	expect(t, g.cluster(t, to, "explain", "last"), 2, `"last" is not an epoch`)
-	expect(t, g.cluster(t, to, "events"), 0, "options   no_failover of "+before.Active+": default -> true, by an operator on "+to)
+	expect(t, g.cluster(t, to, "events"), 0, "options   no_failover of "+before.Active+": default -> true, by ", " on "+to)
 
 	g.drillInterrupted(t, to)
 	g.checkDrillCleanedUp(t, g.waitHealthy(t, "node1", 3).Active)

@@ -32,6 +32,8 @@ func TestPorts(t *testing.T) {
 		"8300": (*portClients).checkConsulServers, "8301": (*portClients).checkGossip, "8500": (*portClients).checkConsulAPI,
 		"8600": (*portClients).checkDNS, "22000": (*portClients).checkSyncthing,
 		"/run/understudy/file-sync.sock":           (*portClients).checkFileSyncSocket,
+		"8010":                                     (*portClients).checkDashboard,
+		"/run/understudy/monitor.sock":             (*portClients).checkMonitorSocket,
 		"/run/understudy/config-helper.sock":       (*portClients).checkConfigSocket,
 		"/run/understudy-sockets/postgres-helper":  (*portClients).checkHelperSocket,
 		"/run/understudy/postgresql/.s.PGSQL.5432": (*portClients).checkPostgresSocket,

@@ -49,7 +49,7 @@ func TestWitness(t *testing.T) {
 
 func witnessOnlyVotes(t *testing.T, g *testCluster) {
 	n := g.node(t, "witness")
-	if got := slices.Sorted(maps.Keys(n.Pids)); !slices.Equal(got, []string{"consul", "consul-watcher", "handler-runner", "init"}) {
+	if got := slices.Sorted(maps.Keys(n.Pids)); !slices.Equal(got, []string{"consul", "consul-watcher", "handler-runner", "init", "monitor"}) {
 		t.Errorf("the witness runs %v", got)
 	}
 	g.checkWitnessHasNoData(t)

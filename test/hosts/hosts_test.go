@@ -41,6 +41,7 @@ func TestHosts(t *testing.T) {
 	must(t, h.Run(ctx, rest[:at]))
 	h.checkLeastPrivilege("beta")
 	h.checkSuperuserConfined("beta")
+	h.checkMonitor()
 
 	busy.Lock()
 	defer busy.Unlock()
@@ -152,6 +153,24 @@ sudo grep --recursive --quiet understudy conf.d
 ! sudo grep --quiet understudy postgresql.conf pg_hba.conf pg_ident.conf`)
 }
 
+// checkMonitor checks that hooks, metrics and remote commands work in the monitor's sandbox.
+func (h *testCluster) checkMonitor() {
+	h.t.Helper()
+	h.script("beta", `printf '#!/bin/sh\necho "$1 as $(id -un)"\n' | sudo install /dev/stdin /usr/local/bin/hook
+echo 'alerts: {hooks: [/usr/local/bin/hook]}' | sudo tee --append /etc/understudy/understudy.yaml
+sudo systemctl restart understudy-monitor
+echo long-enough-password | sudo understudy users set bea --role operator --ask-password`)
+	h.waitForOutput("beta", "sudo understudy alerts test", "ok      hook")
+	h.waitForOutput("alpha", "sudo understudy logs --since 10m", `output="Test as understudy"`)
+	h.waitForOutput("alpha", "curl --silent http://"+network+"2:8008/metrics", `understudy_disk_free_bytes{`)
+	remote := func(args string) string {
+		return "curl --silent --insecure --user bea:long-enough-password https://" + network + `2:8010/api/command --data '{"args": [` + args + `]}'`
+	}
+	h.waitForOutput("alpha", remote(`"postgres", "set", "--dry-run", "shared_buffers=200MB"`), "Nothing was changed")
+	h.waitForOutput("alpha", remote(`"doctor"`), "this host's daemons run")
+	h.waitForOutput("gamma", "sudo understudy doctor", "ok        Consul, check-runner and the monitor run on every node")
+}
+
 // checkLeastPrivilege checks which users the daemons run as, and what those users are denied.
 func (h *testCluster) checkLeastPrivilege(host string) {
 	h.t.Helper()
@@ -159,7 +178,7 @@ func (h *testCluster) checkLeastPrivilege(host string) {
 		"consul": "understudy-consul", "consul-watcher": "understudy", "check-runner": "understudy",
 		"file-sync": "understudy", "handler-runner": "understudy", "postgres-helper": "postgres",
 		"address-keeper": "understudy-address",
-		"config-helper":  "understudy",
+		"config-helper":  "understudy", "monitor": "understudy",
 	} {
 		if got := h.script(host, "stat --format=%U /proc/$(systemctl show --property=MainPID --value understudy-"+daemon+")"); strings.TrimSpace(got) != user {
 			h.t.Errorf("%s runs as %q, want %s", daemon, got, user)

@@ -1,0 +1,128 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/membership"
+	"github.com/understudy-ha/understudy/node"
+)
+
+func doctorCommand() *urfave.Command {
+	return &urfave.Command{
+		Name: "doctor", Usage: "look for every known trouble on this host and in the cluster, and say what to do; exit code 1 if there is any",
+		UsageText: "understudy doctor [--json]\n\nOn a host that is not a member, it checks what 'cluster start' and 'join' need.\n\nexample: understudy doctor",
+		Flags:     []urfave.Flag{jsonFlag()},
+		Action:    runDoctor,
+	}
+}
+
+// finding is one line of doctor.
+type finding struct {
+	Result string `json:"result"` // ok, advice, warning or critical
+	Text   string `json:"text"`
+	Remedy string `json:"remedy,omitempty"`
+}
+
+func runDoctor(c *urfave.Context) error {
+	if _, err := exactArgs(c); err != nil {
+		return err
+	}
+	findings := examine(c)
+	if err := show(c, findings, func(w io.Writer) { printFindings(w, findings) }); err != nil {
+		return err
+	}
+	if problems := slices.DeleteFunc(findings, func(f finding) bool { return f.Result == "ok" || f.Result == "advice" }); len(problems) > 0 {
+		return fmt.Errorf("found %s", cluster.Plural(len(problems), "problem"))
+	}
+	return nil
+}
+
+func printFindings(w io.Writer, findings []finding) {
+	for _, f := range findings {
+		if f.Remedy != "" {
+			f.Text += ". " + f.Remedy
+		}
+		fmt.Fprintf(w, "%-9s %s\n", f.Result, f.Text)
+	}
+}
+
+// examine goes from the host to the cluster. It stops where it cannot look further.
+func examine(c *urfave.Context) []finding {
+	h, err := node.OpenQuiet(c.String("root"))
+	findings := outcome("understudy.yaml is valid", err)
+	if err != nil {
+		return findings
+	}
+	if h.Record.Node.Name == "" {
+		return append(findings, outcome("this host can start or join a cluster", membership.Preflight(c.Context, h))...)
+	}
+	if h.Record.Member && !h.Record.Removed {
+		findings = append(findings, outcome("this host's daemons run", checkDaemons(c.Context, h))...)
+		findings = append(findings, outcome("systemd does not start the application by itself", membership.CheckUnits(c.Context, h))...)
+	}
+	m, err := openMember(c)
+	if err != nil {
+		return append(findings, outcome("", err)...)
+	}
+	defer m.close()
+	o, err := m.overview(c.Context)
+	if err != nil {
+		return append(findings, outcome("", err)...)
+	}
+	return append(findings, diagnose(o.snapshot)...)
+}
+
+// outcome returns one finding for each line of err, or a good one.
+func outcome(good string, err error) (findings []finding) {
+	if err == nil {
+		return []finding{{Result: "ok", Text: good}}
+	}
+	for line := range strings.Lines(err.Error()) {
+		findings = append(findings, finding{Result: string(health.Critical), Text: strings.TrimSuffix(line, "\n")})
+	}
+	return findings
+}
+
+func checkDaemons(ctx context.Context, h *node.Host) error {
+	var problems []error
+	units := h.Units()
+	for _, unit := range membership.Daemons(h.Record.Node.Kind) {
+		switch s, err := units.State(ctx, unit); {
+		case err != nil:
+			problems = append(problems, err)
+		case s.Active != cluster.Yes:
+			problems = append(problems, fmt.Errorf("%s does not run; see 'journalctl -u %[1]s', then 'systemctl enable --now %[1]s'", unit))
+		}
+	}
+	return errors.Join(problems...)
+}
+
+// diagnose returns a line for each kind of trouble, and then the advice.
+func diagnose(s health.Snapshot) (findings []finding) {
+	alarms := health.Alarms(s)
+	for _, rule := range health.Kinds() {
+		before := len(findings)
+		for _, a := range alarms {
+			if a.Kind == rule.Kind {
+				findings = append(findings, finding{string(a.Severity), a.Text, a.Remedy})
+			}
+		}
+		// Without a view and an active node, the absence of an alarm proves little.
+		if len(findings) == before && !s.IsStale() && s.Active() != "" {
+			findings = append(findings, finding{Result: "ok", Text: rule.Good})
+		}
+	}
+	for _, a := range health.Advice(s) {
+		findings = append(findings, finding{"advice", a.Text, a.Remedy})
+	}
+	return findings
+}

@@ -1,0 +1,234 @@
+package alert
+
+import (
+	"encoding/json"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/cluster/history"
+)
+
+// world is two managers, a and b, as the monitor of b sees them.
+type world struct {
+	now      time.Time
+	active   string
+	epoch    cluster.Epoch
+	offline  string
+	broken   string // does not stream
+	unsynced bool
+	cutOff   string
+	changes  []history.Change
+
+	tracker Tracker
+	ledger  Ledger
+	local   Ledger
+}
+
+func newWorld() *world {
+	w := &world{now: time.Date(2026, 12, 24, 3, 0, 0, 0, time.UTC), active: "a", epoch: 1}
+	w.run(time.Minute)
+	return w
+}
+
+func (w *world) snapshot() health.Snapshot {
+	s := health.Snapshot{At: w.now, Self: "b", CutOff: w.cutOff, View: cluster.View{
+		Info: &cluster.Info{ID: "c1"}, Nodes: map[string]cluster.Node{}, Sync: cluster.SyncSet{Active: w.active, K: 1},
+		Leader: cluster.Leader{Node: w.active, Epoch: w.epoch, Held: true, Ready: true},
+	}}
+	if w.unsynced {
+		s.View.Sync.K = 0
+	}
+	for _, name := range []string{"a", "b"} {
+		n := health.Node{Node: cluster.Node{Name: name, Kind: cluster.Manager}, Online: name != w.offline}
+		if n.Online {
+			n.Report = cluster.Report{State: cluster.Standby, Streaming: name != w.active && name != w.broken,
+				Files: cluster.FilesReport{At: w.now, Complete: cluster.Yes}, Vitals: cluster.Vitals{At: w.now, HasConsul: w.cutOff == ""}}
+		}
+		s.Nodes, s.View.Nodes[name] = append(s.Nodes, n), n.Node
+	}
+	return s
+}
+
+// step lets a second pass.
+func (w *world) step() {
+	w.now = w.now.Add(time.Second)
+	s := w.snapshot()
+	w.tracker.Observe(w.now, health.Alarms(s))
+	in := Input{Snapshot: s, Tracker: &w.tracker, Changes: w.changes, Channels: []string{"mail"}, Repeat: time.Hour}
+	if w.local.AdvanceLocal(in); !s.IsStale() {
+		w.ledger.Advance(in)
+	}
+}
+
+// run lets time pass, and returns the messages that were sent.
+func (w *world) run(d time.Duration) (sent []Message) {
+	for range d / time.Second {
+		w.step()
+		for _, l := range []*Ledger{&w.ledger, &w.local} {
+			for i, ok := l.Next("mail"); ok; i, ok = l.Next("mail") {
+				sent = append(sent, l.Message(i, w.snapshot(), w.changes))
+				l.Sent(i.ID, "mail")
+			}
+		}
+	}
+	return sent
+}
+
+// expect compares messages with the names of their notices. A reminder has none.
+func expect(t *testing.T, sent []Message, want ...string) {
+	t.Helper()
+	var got []string
+	for _, m := range sent {
+		var names []string
+		for _, n := range m.Events {
+			names = append(names, n.Name)
+		}
+		got = append(got, strings.Join(names, "+"))
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestShortTroubleRaisesNoAlarm(t *testing.T) {
+	w := newWorld()
+	for range 10 {
+		w.offline = "b"
+		expect(t, w.run(4*time.Second))
+		w.offline = ""
+		expect(t, w.run(time.Second))
+	}
+}
+
+func TestFailoverIsOneMessageAndRepeatsWhileUnprotected(t *testing.T) {
+	w := newWorld()
+	w.offline, w.unsynced, w.active, w.epoch = "a", true, "b", 2
+	w.changes = []history.Change{{Epoch: 2, From: "a", Winner: "b", Why: "a lost the lock"}}
+	sent := w.run(3 * time.Second)
+	expect(t, sent, "Failover+StandbyOffline+RaiseAlarm")
+	for _, want := range []string{"CRITICAL: b has taken over from a (and 2 more)", "a lost the lock", "Bring a standby back"} {
+		if text := sent[0].Subject() + sent[0].Text(time.UTC); !strings.Contains(text, want) {
+			t.Errorf("the message lacks %q:\n%s", want, text)
+		}
+	}
+	expect(t, w.run(2*time.Hour+time.Minute), "", "")
+	w.offline, w.unsynced = "", false
+	expect(t, w.run(3*time.Hour), "ClearAlarm+ClearAlarm")
+}
+
+func TestSlowFailoverIsOneMessageToo(t *testing.T) {
+	w := newWorld()
+	w.offline, w.active = "a", ""
+	expect(t, w.run(8*time.Second))
+	w.active, w.epoch = "b", 2
+	expect(t, w.run(time.Minute), "Failover+StandbyOffline")
+}
+
+func TestStandbyThatBreaksAndThenDies(t *testing.T) {
+	w := newWorld()
+	w.broken = "b"
+	expect(t, w.run(time.Minute), "RaiseAlarm")
+	w.offline = "b"
+	expect(t, w.run(time.Minute), "StandbyOffline")
+	w.offline = ""
+	expect(t, w.run(time.Minute)) // it is not back until it streams
+	w.broken = ""
+	expect(t, w.run(time.Minute), "ClearAlarm")
+}
+
+func TestHandOverIsAManualSwitch(t *testing.T) {
+	w := newWorld()
+	w.active, w.epoch = "b", 2
+	w.step()
+	w.changes = []history.Change{{Epoch: 2, From: "a", Winner: "b", Manual: true}} // the events come later than the view
+	expect(t, w.run(time.Minute), "ManualSwitch")
+}
+
+func TestMinorityIsToldWithoutConsul(t *testing.T) {
+	w := newWorld()
+	w.cutOff, w.offline = "1 of 2 voters answer", "a"
+	expect(t, w.run(time.Minute), "RaiseAlarm")
+	w.cutOff, w.offline = "", ""
+	expect(t, w.run(time.Minute), "ClearAlarm")
+}
+
+func TestChannelThatFailsLosesOnlyOldIncidents(t *testing.T) {
+	w := newWorld()
+	for range 3 * maxIncidents {
+		w.epoch++
+		for range 3 {
+			w.step()
+		}
+	}
+	if sent := w.run(time.Second); len(sent) != maxIncidents || sent[maxIncidents-1].Events[0].Epoch != w.epoch {
+		t.Errorf("%d incidents were kept, want the newest %d", len(sent), maxIncidents)
+	}
+}
+
+// The sender dies at random points: before it stores the ledger, before it sends, and before it
+// records that it has sent. Every change of the active node is sent, in order, with one ID.
+func TestNoChangeIsLostWhenTheSenderDies(t *testing.T) {
+	for seed := range uint64(100) {
+		dice, w := rand.New(rand.NewPCG(seed, 0)), newWorld()
+		var first []cluster.Epoch
+		ids := map[cluster.Epoch]string{}
+		for second := range 120 {
+			dies := func() bool { return second < 100 && dice.IntN(3) == 0 }
+			if second < 100 && dice.IntN(4) == 0 {
+				w.epoch, w.active = w.epoch+1, map[string]string{"a": "b", "b": "a"}[w.active]
+				w.changes = append(w.changes, history.Change{Epoch: w.epoch, Winner: w.active})
+			}
+			stored, _ := json.Marshal(w.ledger)
+			if w.step(); dies() {
+				w.tracker, w.ledger = Tracker{}, Ledger{}
+				_ = json.Unmarshal(stored, &w.ledger)
+				continue
+			}
+			for i, ok := w.ledger.Next("mail"); ok && !dies(); i, ok = w.ledger.Next("mail") {
+				for _, n := range i.Notices {
+					if id, known := ids[n.Epoch]; !known {
+						first, ids[n.Epoch] = append(first, n.Epoch), n.ID
+					} else if id != n.ID {
+						t.Fatalf("seed %d: epoch %d has two IDs", seed, n.Epoch)
+					}
+				}
+				if !dies() {
+					w.ledger.Sent(i.ID, "mail")
+				}
+			}
+		}
+		if len(first) != int(w.epoch)-1 || !slices.IsSorted(first) {
+			t.Fatalf("seed %d: sent the epochs %v, want 2 to %d", seed, first, w.epoch)
+		}
+	}
+}
+
+func TestSender(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(s *health.Snapshot, a, b *cluster.Vitals)
+		want   string
+	}{
+		"the active node":     {func(*health.Snapshot, *cluster.Vitals, *cluster.Vitals) {}, "a"},
+		"its monitor is down": {func(_ *health.Snapshot, a, _ *cluster.Vitals) { *a = cluster.Vitals{} }, "b"},
+		"it holds the lock, and only this node cannot reach it": {func(s *health.Snapshot, a, _ *cluster.Vitals) {
+			s.Nodes[0].Online, *a = false, cluster.Vitals{}
+		}, "a"},
+		"it has no Consul":      {func(_ *health.Snapshot, a, _ *cluster.Vitals) { a.HasConsul = false }, "b"},
+		"only b has a channel":  {func(_ *health.Snapshot, _, b *cluster.Vitals) { b.Channels = []string{"mail"} }, "b"},
+		"no monitor is visible": {func(_ *health.Snapshot, a, b *cluster.Vitals) { *a, *b = cluster.Vitals{}, cluster.Vitals{} }, "b"},
+		"a witness with channels, in the majority": {func(s *health.Snapshot, _, b *cluster.Vitals) {
+			s.Nodes[1].Kind, b.Channels = cluster.Witness, []string{"mail"}
+		}, "a"},
+	} {
+		s := newWorld().snapshot()
+		c.change(&s, &s.Nodes[0].Report.Vitals, &s.Nodes[1].Report.Vitals)
+		if got := Sender(s); got != c.want {
+			t.Errorf("%s: %s sends, want %s", name, got, c.want)
+		}
+	}
+}

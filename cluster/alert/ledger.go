@@ -1,0 +1,279 @@
+// Package alert decides what operators are told, and when.
+//
+// A Ledger records what they were told and what is still to be sent. The sender compares it with
+// the cluster's state, and stores the difference before it sends anything. So a process may die at
+// any point: the next sender finds either the same difference, or the stored incident.
+package alert
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/cluster/history"
+)
+
+// The names of notices. A hook gets one as its first argument.
+const (
+	Failover       = "Failover"
+	ManualSwitch   = "ManualSwitch"
+	StandbyOffline = "StandbyOffline"
+	RaiseAlarm     = "RaiseAlarm"
+	ClearAlarm     = "ClearAlarm"
+	Test           = "Test"
+)
+
+const (
+	// Gather is how long an incident collects notices before it is sent.
+	Gather = 2 * time.Second
+	// A channel that does not work loses the incidents beyond these limits.
+	maxAge       = 24 * time.Hour
+	maxIncidents = 100
+	// remindWarnings is how often a reminder is sent while no alarm is critical.
+	remindWarnings = 24 * time.Hour
+)
+
+// Notice is one thing that has happened.
+type Notice struct {
+	ID       string          `json:"id"` // the same each time that it is sent
+	Name     string          `json:"event"`
+	At       time.Time       `json:"at"`
+	Severity health.Severity `json:"severity"`
+	Text     string          `json:"text"`
+	Epoch    cluster.Epoch   `json:"epoch"`
+	Active   string          `json:"active"`
+	Standby  string          `json:"standby"` // the former active node, the node in trouble, or any standby
+	Alarm    *health.Alarm   `json:"alarm,omitempty"`
+	Explain  *history.Change `json:"explain,omitempty"` // added when it is sent
+}
+
+// Incident is the notices of one moment. Without any, it is a reminder.
+type Incident struct {
+	ID      string    `json:"id"`
+	At      time.Time `json:"at"`
+	Notices []Notice  `json:"notices"`
+	Pending []string  `json:"pending"` // the channels that have not sent it
+	Closed  bool      `json:"closed"`  // it takes no more notices, and may be sent
+}
+
+// Ledger is the durable state of alerting. The cluster has one in Consul. Each node has another on
+// its disk, for the times when it has no Consul.
+type Ledger struct {
+	Epoch  cluster.Epoch           `json:"epoch"` // the last change of the active node that was noted
+	Active string                  `json:"active"`
+	Raised map[string]health.Alarm `json:"raised,omitempty"` // by key
+	Outbox []Incident              `json:"outbox,omitempty"` // oldest first
+	Told   time.Time               `json:"told"`             // when the last incident began
+	Count  uint32                  `json:"count"`            // of IDs
+}
+
+// Input is what a Ledger is compared with.
+type Input struct {
+	health.Snapshot
+	Tracker  *Tracker
+	Changes  []history.Change
+	Channels []string
+	Repeat   time.Duration // between reminders of a critical alarm
+}
+
+// Advance brings the cluster's ledger up to date. in must not be stale.
+func (l *Ledger) Advance(in Input) {
+	l.close(in.At)
+	l.noteChanges(in)
+	for _, a := range in.Tracker.current {
+		// The failover will tell of the active node's death, or else the alarm that none is active.
+		_, toldOfOutage := l.Raised[health.Alarm{Kind: health.NoActive}.Key()]
+		if awaitsFailover := a.Node != "" && a.Node == l.Active && in.Active() == "" && !toldOfOutage; !awaitsFailover {
+			l.raise(in, a, in.Tracker.hasLasted(a) || l.belongsToOpenIncident(a))
+		}
+	}
+	for _, a := range in.Tracker.current { // those that come before their cause in the list
+		l.raise(in, a, l.belongsToOpenIncident(a))
+	}
+	for _, a := range l.Alarms() {
+		if in.CanJudge(a) && in.Tracker.isGone(a) {
+			l.clear(in, a)
+		}
+	}
+	l.remind(in)
+}
+
+// AdvanceLocal brings a node's own ledger up to date. Its only alarms are that the node's partition
+// has no majority or no Consul.
+func (l *Ledger) AdvanceLocal(in Input) {
+	l.close(in.At)
+	othersCan := slices.ContainsFunc(in.Nodes, func(n health.Node) bool { return n.Kind == cluster.Manager && n.Report.Vitals.HasConsul })
+	for _, a := range in.Tracker.Lasting() {
+		if a.Kind == health.CutOff || a.Kind == health.NoConsul && !othersCan {
+			l.raise(in, a, Sender(in.Snapshot) == in.Self)
+		}
+	}
+	for _, a := range l.Alarms() {
+		if !in.IsStale() && in.Tracker.isGone(a) {
+			l.clear(in, a)
+		}
+	}
+	l.remind(in)
+}
+
+// Alarms returns the raised alarms, the gravest first.
+func (l *Ledger) Alarms() []health.Alarm {
+	alarms := slices.Collect(maps.Values(l.Raised))
+	health.Sort(alarms)
+	return alarms
+}
+
+// Clone returns a copy that can be changed.
+func (l *Ledger) Clone() Ledger {
+	c := *l
+	c.Raised, c.Outbox = maps.Clone(l.Raised), slices.Clone(l.Outbox)
+	for i := range c.Outbox {
+		c.Outbox[i].Notices, c.Outbox[i].Pending = slices.Clone(c.Outbox[i].Notices), slices.Clone(c.Outbox[i].Pending)
+	}
+	return c
+}
+
+// Closes returns when the open incident is to be closed, if there is one.
+func (l *Ledger) Closes() (at time.Time, open bool) {
+	if i := l.open(); i != nil {
+		return i.At.Add(Gather), true
+	}
+	return at, false
+}
+
+// Next returns the oldest incident that a channel has to send.
+func (l *Ledger) Next(channel string) (Incident, bool) {
+	for _, i := range l.Outbox {
+		if i.Closed && slices.Contains(i.Pending, channel) {
+			return i, true
+		}
+	}
+	return Incident{}, false
+}
+
+// Sent records that a channel has sent an incident.
+func (l *Ledger) Sent(id, channel string) {
+	for i := range l.Outbox {
+		if in := &l.Outbox[i]; in.ID == id {
+			in.Pending = slices.DeleteFunc(in.Pending, func(c string) bool { return c == channel })
+		}
+	}
+	l.Outbox = slices.DeleteFunc(l.Outbox, func(i Incident) bool { return i.Closed && len(i.Pending) == 0 })
+}
+
+// noteChanges notes each change of the active node. The view shows the last one even if its events
+// were lost. The history shows those that came and went while no monitor looked.
+func (l *Ledger) noteChanges(in Input) {
+	n, ok := in.View.Active()
+	if !ok {
+		return
+	}
+	now := history.Change{Epoch: in.View.Leader.Epoch, Winner: n.Name}
+	if l.Epoch == 0 { // a new cluster
+		l.Epoch, l.Active = now.Epoch, now.Winner
+	}
+	for _, c := range append(slices.Clone(in.Changes), now) {
+		if c.Epoch <= l.Epoch || c.Epoch > now.Epoch || c.Winner == "" {
+			continue
+		}
+		text := fmt.Sprintf("%s has taken over from %s", c.Winner, l.Active)
+		if c.Winner == l.Active {
+			text = c.Winner + " is active again, after an interruption"
+		}
+		l.add(in, Notice{Name: Failover, Severity: health.Warning, Text: text, Epoch: c.Epoch, Active: c.Winner, Standby: l.Active})
+		l.Epoch, l.Active = c.Epoch, c.Winner
+	}
+}
+
+// belongsToOpenIncident reports whether an alarm is a part of what has just happened. It is then
+// raised at once, so that operators get one message.
+func (l *Ledger) belongsToOpenIncident(a health.Alarm) bool {
+	open := l.open()
+	return open != nil && slices.ContainsFunc(open.Notices, func(n Notice) bool {
+		return n.Name == Failover && a.Kind == health.Offline && a.Node == n.Standby ||
+			n.Name == StandbyOffline && (a.Kind == health.Unprotected || a.Kind == health.FilesHeld)
+	})
+}
+
+// raise raises an alarm that is due, and one that has become worse.
+func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
+	before, raised := l.Raised[a.Key()]
+	if !due || raised && !a.IsWorseThan(before) {
+		if raised && a.Severity != before.Severity && due {
+			l.Raised[a.Key()] = a
+		}
+		return
+	}
+	if l.Raised == nil {
+		l.Raised = map[string]health.Alarm{}
+	}
+	l.Raised[a.Key()] = a
+	name := RaiseAlarm
+	if a.Kind == health.Offline && in.Node(a.Node).Kind == cluster.Manager && a.Node != l.Active {
+		name = StandbyOffline
+	}
+	l.add(in, about(in, a, Notice{Name: name, Severity: a.Severity, Text: a.Text}))
+}
+
+func (l *Ledger) clear(in Input, a health.Alarm) {
+	delete(l.Raised, a.Key())
+	l.add(in, about(in, a, Notice{Name: ClearAlarm, Severity: health.Info, Text: "cleared: " + a.Text}))
+}
+
+// about completes the notice of an alarm.
+func about(in Input, a health.Alarm, n Notice) Notice {
+	n.Alarm, n.Epoch, n.Active, n.Standby = &a, in.View.Elected.Epoch, in.Active(), a.Node
+	if n.Standby == "" || n.Standby == n.Active {
+		n.Standby = append(in.Standbys(), "")[0]
+	}
+	return n
+}
+
+func (l *Ledger) remind(in Input) {
+	every := max(in.Repeat, remindWarnings)
+	if health.Worst(l.Alarms()) == health.Critical {
+		every = in.Repeat
+	}
+	if len(l.Raised) > 0 && in.At.Sub(l.Told) >= every {
+		l.begin(in)
+	}
+}
+
+func (l *Ledger) add(in Input, n Notice) {
+	if l.open() == nil {
+		l.begin(in)
+	}
+	n.ID, n.At = l.newID(in.At), in.At
+	l.open().Notices = append(l.open().Notices, n)
+}
+
+func (l *Ledger) begin(in Input) {
+	l.Told = in.At
+	l.Outbox = append(l.Outbox, Incident{ID: l.newID(in.At), At: in.At, Pending: slices.Clone(in.Channels)})
+}
+
+// newID returns an ID that sorts by time, like that of an event.
+func (l *Ledger) newID(at time.Time) string {
+	l.Count++
+	return fmt.Sprintf("%016x-%08x", at.UnixNano(), l.Count)
+}
+
+func (l *Ledger) open() *Incident {
+	if last := len(l.Outbox) - 1; last >= 0 && !l.Outbox[last].Closed {
+		return &l.Outbox[last]
+	}
+	return nil
+}
+
+// close closes the open incident when its time is over, and drops those that are too old. Another
+// node may have begun them, with another clock.
+func (l *Ledger) close(now time.Time) {
+	if open := l.open(); open != nil && now.Sub(open.At).Abs() >= Gather {
+		open.Closed = true
+	}
+	l.Outbox = slices.DeleteFunc(l.Outbox, func(i Incident) bool { return now.Sub(i.At) > maxAge || i.Closed && len(i.Pending) == 0 })
+	l.Outbox = l.Outbox[max(0, len(l.Outbox)-maxIncidents):]
+}

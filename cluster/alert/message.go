@@ -1,0 +1,104 @@
+package alert
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/cluster/history"
+)
+
+// Message is an incident as channels send it.
+type Message struct {
+	ID       string          `json:"id"`
+	At       time.Time       `json:"at"`
+	Cluster  string          `json:"cluster"`
+	Sender   string          `json:"sender"`
+	Severity health.Severity `json:"severity"`
+	Summary  string          `json:"summary"`
+	Events   []Notice        `json:"events"` // empty in a reminder
+	Active   string          `json:"active"`
+	Safety   string          `json:"safety"`
+	Alarms   []health.Alarm  `json:"alarms"` // all that are raised now
+}
+
+// Message describes an incident, and the state of the cluster now.
+func (l *Ledger) Message(i Incident, s health.Snapshot, changes []history.Change) Message {
+	m := Message{ID: i.ID, At: i.At, Sender: s.Self, Active: s.Active(), Safety: s.Safety(), Events: []Notice{}, Alarms: []health.Alarm{}}
+	if s.View.Info != nil {
+		m.Cluster = s.View.Info.ID
+	}
+	for _, a := range l.Alarms() {
+		now := health.Alarms(s)
+		if j := slices.IndexFunc(now, func(b health.Alarm) bool { return b.Key() == a.Key() }); j >= 0 {
+			a = now[j]
+		}
+		m.Alarms = append(m.Alarms, a)
+	}
+	m.Severity = health.Info
+	for _, n := range i.Notices {
+		n = n.explained(changes)
+		m.Events = append(m.Events, n)
+		if n.Severity.Rank() > m.Severity.Rank() {
+			m.Severity = n.Severity
+		}
+	}
+	switch {
+	case len(m.Events) > 0:
+		m.Summary = m.Events[0].Text
+		if more := len(m.Events) - 1; more > 0 {
+			m.Summary += fmt.Sprintf(" (and %d more)", more)
+		}
+	case len(m.Alarms) > 0:
+		m.Severity, m.Summary = health.Worst(m.Alarms), "still: "+m.Alarms[0].Text
+	}
+	return m
+}
+
+// explained adds the record of a change. Only that tells whether an operator asked for it.
+func (n Notice) explained(changes []history.Change) Notice {
+	i := slices.IndexFunc(changes, func(c history.Change) bool { return c.Epoch == n.Epoch })
+	if n.Name != Failover || i < 0 {
+		return n
+	}
+	if n.Explain = &changes[i]; n.Explain.Manual {
+		n.Name, n.Severity = ManualSwitch, health.Info
+	}
+	return n
+}
+
+// IsEmpty reports whether this is a reminder of alarms that have been cleared since.
+func (m Message) IsEmpty() bool { return m.Summary == "" }
+
+// IsTest reports whether "alerts test" has sent the message.
+func (m Message) IsTest() bool { return len(m.Events) > 0 && m.Events[0].Name == Test }
+
+// Subject returns the message in one line.
+func (m Message) Subject() string {
+	return fmt.Sprintf("[understudy] %s: %s", strings.ToUpper(string(m.Severity)), m.Summary)
+}
+
+// Text returns the whole message for people, with times in the given zone.
+func (m Message) Text(zone *time.Location) string {
+	var b strings.Builder
+	for _, n := range m.Events {
+		fmt.Fprintf(&b, "%s  %s\n", n.At.In(zone).Format("2006-01-02 15:04:05 MST"), n.Text)
+	}
+	if m.Active == "" {
+		b.WriteString("\nNo node is active now.\n")
+	} else {
+		fmt.Fprintf(&b, "\n%s is active now.\nSafety: %s.\n", m.Active, m.Safety)
+	}
+	for _, a := range m.Alarms {
+		fmt.Fprintf(&b, "\n%s: %s\n  %s\n", strings.ToUpper(string(a.Severity)), a.Text, a.Remedy)
+	}
+	for _, n := range m.Events {
+		if n.Explain != nil {
+			fmt.Fprintf(&b, "\n%s", n.Explain.Report(zone))
+		}
+	}
+	fmt.Fprintf(&b, "\nSent by %s of cluster %s.\n", m.Sender, m.Cluster)
+	return strings.TrimLeft(b.String(), "\n")
+}

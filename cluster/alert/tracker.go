@@ -1,0 +1,87 @@
+package alert
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
+)
+
+// clearAfter is how long trouble must be gone before its alarm is cleared.
+const clearAfter = 5 * time.Second
+
+// Tracker knows how long each trouble has lasted, so that a short one raises no alarm. Every
+// monitor keeps one in memory, to be ready when it becomes the sender.
+type Tracker struct {
+	began   time.Time
+	now     time.Time
+	current []health.Alarm
+	seen    map[string]span // by key
+}
+
+type span struct{ first, last time.Time }
+
+// Observe notes what is wrong at one moment.
+func (t *Tracker) Observe(now time.Time, alarms []health.Alarm) {
+	if t.seen == nil {
+		t.began, t.seen = now, map[string]span{}
+	}
+	for _, a := range alarms {
+		s := t.seen[a.Key()]
+		if s.last.IsZero() || !s.last.Equal(t.now) {
+			s.first = now
+		}
+		t.seen[a.Key()] = span{s.first, now}
+	}
+	t.now, t.current = now, alarms
+}
+
+// Clone returns a copy that later observations do not change.
+func (t *Tracker) Clone() *Tracker {
+	c := *t
+	c.seen = maps.Clone(t.seen)
+	return &c
+}
+
+// Lasting returns the alarms whose trouble has lasted long enough.
+func (t *Tracker) Lasting() []health.Alarm {
+	return slices.DeleteFunc(slices.Clone(t.current), func(a health.Alarm) bool { return !t.hasLasted(a) })
+}
+
+func (t *Tracker) hasLasted(a health.Alarm) bool {
+	return t.now.Sub(t.seen[a.Key()].first) >= a.Kind.Hold()
+}
+
+func (t *Tracker) isGone(a health.Alarm) bool {
+	return t.now.Sub(t.began) >= clearAfter && t.now.Sub(t.seen[a.Key()].last) >= clearAfter
+}
+
+// Sender returns the node that sends alerts, as far as this snapshot tells. It prefers a manager
+// that reaches Consul, then a node with channels, then the active node. Nodes may disagree for a
+// moment. An alert is then sent twice, never not at all.
+func Sender(s health.Snapshot) string {
+	// It holds the lock, so it lives, and cannot see that others would send in its place.
+	if active := s.Active(); !s.IsStale() && active != "" && active != s.Self && !s.Node(active).Online {
+		return active
+	}
+	running := slices.DeleteFunc(slices.Clone(s.Nodes), func(n health.Node) bool {
+		return n.Report.Vitals.At.IsZero() || !s.IsStale() && n.Kind != cluster.Manager
+	})
+	if len(running) == 0 {
+		return s.Self
+	}
+	first := func(is func(health.Node) bool, a, b health.Node) int {
+		return cmp.Compare(cluster.TriOf(is(b)), cluster.TriOf(is(a)))
+	}
+	return slices.MinFunc(running, func(a, b health.Node) int {
+		return cmp.Or(
+			first(func(n health.Node) bool { return n.Kind == cluster.Manager && n.Report.Vitals.HasConsul }, a, b),
+			first(func(n health.Node) bool { return len(n.Report.Vitals.Channels) > 0 }, a, b),
+			first(func(n health.Node) bool { return n.Name == s.Active() }, a, b),
+			strings.Compare(a.Name, b.Name))
+	}).Name
+}

@@ -1,0 +1,52 @@
+package health
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Advice returns the weak points of a cluster's set-up. They are no reason for an alert.
+func Advice(s Snapshot) (advice []Alarm) {
+	add := func(remedy, format string, args ...any) {
+		advice = append(advice, Alarm{Severity: Info, Text: cluster.OneLine(fmt.Sprintf(format, args...)), Remedy: remedy})
+	}
+	voters, versions, silent, programs := 0, []string{}, []string{}, map[string]map[string]string{}
+	for _, n := range s.Nodes {
+		if n.Kind.Votes() {
+			voters++
+		}
+		if !n.Online {
+			continue
+		}
+		r := n.Report
+		versions, programs[n.Name] = append(versions, r.Version), r.Programs
+		if n.Kind.Votes() && len(r.Vitals.Channels) == 0 {
+			silent = append(silent, n.Name)
+		}
+		if r.Warning != "" {
+			add("See 'understudy cluster nodes get "+n.Name+"'.", "elections avoid %s: %s", n.Name, r.Warning)
+		}
+		if names := r.Settings.PendingRestart; len(names) > 0 {
+			add("Run 'understudy postgres restart'.", "on %s, %s will change only with a restart", n.Name, strings.Join(names, ", "))
+		}
+	}
+	if voters < 3 {
+		add("Add a witness.", "with %s, the loss of one leaves no majority", cluster.Plural(voters, "voter"))
+	}
+	if s.View.SyncMode() == cluster.Async {
+		add("Run 'understudy cluster options set sync_mode=available'.", "replication is asynchronous, so a failover loses the last commits")
+	}
+	if len(silent) > 0 {
+		add("Set alerts: in understudy.yaml.", "nobody gets alerts from %s", strings.Join(silent, ", "))
+	}
+	if slices.Sort(versions); len(slices.Compact(slices.Clone(versions))) > 1 {
+		add("Finish the upgrade.", "the nodes run different versions: %s", strings.Join(slices.Compact(versions), ", "))
+	}
+	for _, difference := range cluster.DifferentPrograms(programs) {
+		add("Install the same version on all nodes.", "%s", difference)
+	}
+	return advice
+}

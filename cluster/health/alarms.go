@@ -1,0 +1,365 @@
+package health
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+)
+
+// Severity says how urgent something is.
+type Severity string
+
+// The severities.
+const (
+	Info     Severity = "info"
+	Warning  Severity = "warning"  // some redundancy is missing, or soon will be
+	Critical Severity = "critical" // the application is down, or one more fault loses data
+)
+
+// Rank orders severities. It is also the exit code that Nagios expects.
+func (s Severity) Rank() int { return max(0, slices.Index([]Severity{Info, Warning, Critical}, s)) }
+
+// Kind is a kind of trouble.
+type Kind string
+
+// The kinds of trouble. Kinds describes them.
+const (
+	NoActive    Kind = "no-active"
+	CutOff      Kind = "cut-off"
+	NoConsul    Kind = "no-consul"
+	Unprotected Kind = "unprotected"
+	Offline     Kind = "offline"
+	Replication Kind = "replication"
+	Application Kind = "application"
+	Address     Kind = "address"
+	Files       Kind = "files"
+	FilesHeld   Kind = "files-decision"
+	KeptWrites  Kind = "kept-writes"
+	Config      Kind = "config"
+	Disk        Kind = "disk"
+	Certificate Kind = "certificate"
+	Clock       Kind = "clock"
+	Daemon      Kind = "daemon"
+	Channel     Kind = "channel"
+	Paused      Kind = "paused"
+	Maintenance Kind = "maintenance"
+)
+
+// Rule describes a kind of trouble.
+type Rule struct {
+	Kind Kind
+	Hold time.Duration // how long the trouble must last before it is raised
+	Good string        // what is true without it
+}
+
+// Kinds lists all kinds of trouble, the gravest first.
+func Kinds() []Rule {
+	return []Rule{
+		{NoActive, 10 * time.Second, "a node is active"},
+		{CutOff, 0, "this node is in the majority"},
+		{NoConsul, 15 * time.Second, "Consul has a leader"},
+		{Unprotected, 5 * time.Second, "a standby has the commits"},
+		{Offline, 5 * time.Second, "every member answers"},
+		{Replication, 15 * time.Second, "the standbys stream and keep up"},
+		{Application, 10 * time.Second, "the units run and pass their checks"},
+		{Address, 10 * time.Second, "the stable address, if any, is on the active node"},
+		{Files, 30 * time.Second, "every node has the files"},
+		{FilesHeld, 5 * time.Second, "no removal or conflict of files waits for you"},
+		{KeptWrites, 0, "no writes are kept aside"},
+		{Config, time.Minute, "every node has the configuration and PostgreSQL's settings"},
+		{Disk, 5 * time.Second, "the disks have room"},
+		{Certificate, 0, "the certificates last for another month"},
+		{Clock, 10 * time.Second, "the clocks agree"},
+		{Daemon, 30 * time.Second, "Consul, check-runner and the monitor run on every node"},
+		{Channel, time.Minute, "no alert is stuck"},
+		{Paused, time.Hour, "automatic failover is on"},
+		{Maintenance, time.Hour, "maintenance is off"},
+	}
+}
+
+func (k Kind) index() int { return slices.IndexFunc(Kinds(), func(r Rule) bool { return r.Kind == k }) }
+
+// Hold returns how long this trouble must last before it is raised.
+func (k Kind) Hold() time.Duration { return Kinds()[k.index()].Hold }
+
+// Alarm is one thing that is wrong.
+type Alarm struct {
+	Kind     Kind     `json:"kind"`
+	Node     string   `json:"node,omitempty"` // empty: the whole cluster
+	Severity Severity `json:"severity"`
+	Text     string   `json:"text"`
+	Remedy   string   `json:"remedy"`
+}
+
+// Key identifies an alarm while its text changes. A standby that is back but does not stream yet
+// is still the same trouble.
+func (a Alarm) Key() string {
+	if a.Kind == Replication {
+		a.Kind = Offline
+	}
+	return string(a.Kind) + "/" + a.Node
+}
+
+// IsWorseThan reports whether an alarm is news to somebody who knows an earlier one with its key.
+func (a Alarm) IsWorseThan(before Alarm) bool {
+	return a.Severity.Rank() > before.Severity.Rank() ||
+		a.Kind == Offline && before.Kind == Replication ||
+		a.Kind == KeptWrites && len(a.Text) > len(before.Text) // one more export
+}
+
+// CanJudge reports whether the absence of an alarm means that its trouble has ended. It does not
+// if those who would report it are silent.
+func (s Snapshot) CanJudge(a Alarm) bool {
+	n := s.Node(cmp.Or(a.Node, s.Active()))
+	switch {
+	case s.Active() == "":
+		return false
+	case n.Name == "": // it was removed
+		return true
+	case a.Kind == KeptWrites || a.Kind == Disk || a.Kind == Certificate:
+		return !n.Report.Vitals.At.IsZero()
+	case a.Kind == FilesHeld:
+		return !n.Report.Files.At.IsZero()
+	}
+	return n.Online
+}
+
+// Worst returns the highest severity, or Info.
+func Worst(alarms []Alarm) Severity {
+	worst := Info
+	for _, a := range alarms {
+		if a.Severity.Rank() > worst.Rank() {
+			worst = a.Severity
+		}
+	}
+	return worst
+}
+
+// Sort puts the gravest alarms first.
+func Sort(alarms []Alarm) {
+	slices.SortStableFunc(alarms, func(a, b Alarm) int {
+		return cmp.Or(b.Severity.Rank()-a.Severity.Rank(), a.Kind.index()-b.Kind.index(), strings.Compare(a.Node, b.Node))
+	})
+}
+
+// Limits beyond which something is wrong.
+const (
+	maxLag      = 256 << 20
+	maxFilesAge = 30 * time.Second
+	day         = 24 * time.Hour
+	expiresSoon = 30 * day
+	expiresNow  = 7 * day
+)
+
+// Alarms returns what is wrong now, the gravest first. Keys are unique.
+func Alarms(s Snapshot) []Alarm {
+	j := &judge{Snapshot: s, active: s.Active()}
+	j.cluster()
+	j.clocks()
+	for _, n := range s.Nodes {
+		if !n.Online {
+			j.add(Offline, n.Name, Warning, "Check the host, and 'systemctl status understudy-handler-runner' on it.",
+				"%s (%s) does not answer", n.Name, n.Address)
+			continue
+		}
+		j.database(n)
+		j.application(n)
+		j.files(n)
+		j.host(n)
+		j.daemons(n)
+	}
+	Sort(j.alarms)
+	return j.alarms
+}
+
+// judge collects the alarms of a snapshot.
+type judge struct {
+	Snapshot
+	active string
+	alarms []Alarm
+}
+
+// add keeps only the first alarm with a key, so callers name the gravest cause first.
+func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) {
+	const longest = 400 // a node's report may hold any text
+	text := []rune(cluster.OneLine(fmt.Sprintf(format, args...)))
+	a := Alarm{kind, node, severity, string(text[:min(len(text), longest)]), remedy}
+	if !slices.ContainsFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }) {
+		j.alarms = append(j.alarms, a)
+	}
+}
+
+func (j *judge) cluster() {
+	const network = "Check the network and the other hosts. The cluster heals by itself."
+	switch {
+	case j.CutOff != "" && j.active != "":
+		j.add(CutOff, "", Critical, network, "%s serves a minority partition, and its writes are at risk: %s", j.active, j.CutOff)
+	case j.CutOff != "":
+		j.add(CutOff, "", Critical, network, "%s is cut off from the majority: %s", j.Self, j.CutOff)
+	case j.NoConsul != "":
+		j.add(NoConsul, "", Critical, "See 'systemctl status understudy-consul' on each host. Without Consul there is no failover.",
+			"%s cannot read Consul: %s", j.Self, j.NoConsul)
+	case j.active == "":
+		j.add(NoActive, "", Critical, "'understudy cluster explain' and 'understudy cluster nodes list' say why.", "no node is active")
+	default:
+		j.protection()
+		j.address()
+	}
+	if j.View.Paused() {
+		j.add(Paused, "", Warning, "End it with 'understudy cluster resume'.", "the cluster is paused: automatic failover is off")
+	}
+	if m := j.View.Maintenance(); m != nil {
+		j.add(Maintenance, "", Warning, "End it with 'understudy cluster maintenance off'.", "%s", m)
+	}
+}
+
+func (j *judge) protection() {
+	const remedy = "Bring a standby back, or join a new one."
+	switch mode, none := j.View.SyncMode(), len(j.Standbys()) == 0; {
+	case mode == cluster.Strict && none:
+		j.add(Unprotected, "", Critical, remedy, "no standby streams, so commits on %s wait", j.active)
+	case mode == cluster.Async && none, mode == cluster.Available && j.View.Sync.K == 0:
+		j.add(Unprotected, "", Critical, remedy, "no synchronous standby is left: new commits are on %s alone", j.active)
+	}
+}
+
+func (j *judge) address() {
+	const remedy = "See 'journalctl -u understudy-address-keeper' on that node."
+	for _, n := range j.Nodes {
+		switch a := n.Report.Address; {
+		case n.Name == j.active && a.Address != "" && !a.Held:
+			j.add(Address, n.Name, Critical, remedy, "%s is active but does not hold the address %s: %s", n.Name, a.Address, cmp.Or(a.Problem, "it is waiting"))
+		case a.Problem != "":
+			j.add(Address, n.Name, Warning, remedy, "%s has a problem with the address: %s", n.Name, a.Problem)
+		}
+	}
+}
+
+// clocks compares each clock with the median. Of two clocks, it trusts that of Self.
+func (j *judge) clocks() {
+	var ahead []time.Duration
+	for _, n := range j.Nodes {
+		if n.Online {
+			ahead = append(ahead, n.ClockAhead)
+		}
+	}
+	var usual time.Duration
+	if slices.Sort(ahead); len(ahead) > 2 {
+		usual = ahead[len(ahead)/2]
+	}
+	for _, n := range j.Nodes {
+		if off := (n.ClockAhead - usual).Abs(); n.Online && off > election.ClockSkew {
+			j.add(Clock, n.Name, Warning, "Run 'timedatectl set-ntp true' on the hosts. After a partition, the clocks decide which writes are kept.",
+				"the clock of %s is off by %s", n.Name, off.Round(time.Second))
+		}
+	}
+}
+
+func (j *judge) database(n Node) {
+	r, details := n.Report, "See 'understudy cluster nodes get "+n.Name+"'."
+	if n.Kind.HasDatabase() && j.active != "" && n.Name != j.active {
+		if r.Role() != cluster.RoleStandby {
+			j.add(Replication, n.Name, Warning, details, "%s does not stream from %s; it is %s: %s", n.Name, j.active, r.State, r.Reason)
+		} else if lag, _ := j.Lag(n); lag > maxLag {
+			j.add(Replication, n.Name, Warning, details, "%s is %s behind %s", n.Name, cluster.FormatBytes(lag), j.active)
+		}
+	}
+	if ids := r.Vitals.KeptWrites; len(ids) > 0 {
+		j.add(KeptWrites, n.Name, Warning, "Review them with 'understudy divergence show ID'. Then delete /var/lib/understudy/divergence/ID on "+n.Name+".",
+			"%s keeps writes that the cluster does not have: %s", n.Name, strings.Join(ids, ", "))
+	}
+	if r.Settings.Problem != "" {
+		j.add(Config, n.Name, Warning, "See 'understudy postgres show'.", "%s: %s", n.Name, r.Settings.Problem)
+	}
+}
+
+func (j *judge) application(n Node) {
+	severity, remedy := Warning, "See 'understudy cluster nodes get "+n.Name+"', and the unit's journal."
+	if n.Name == j.active {
+		severity = Critical
+	}
+	checks := n.Report.Checks.Outside(j.View.Maintenance())
+	if c, fails := checks.First(cluster.AppFailing); fails {
+		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, c.Failure())
+	}
+	if output, fails := n.Failing[string(cluster.CheckServices)]; fails {
+		j.add(Application, n.Name, severity, remedy, "on %s: %s", n.Name, output)
+	}
+	for _, c := range checks {
+		if c.Status == cluster.AppFailing {
+			j.add(Application, n.Name, Warning, remedy, "on %s, %s", n.Name, c.Failure())
+		}
+	}
+	for _, c := range n.Report.Config {
+		if c.Problem != "" {
+			j.add(Config, n.Name, Warning, "See 'understudy config status'.", "on %s, %s: %s", n.Name, c.Path, c.Problem)
+		}
+	}
+}
+
+func (j *judge) files(n Node) {
+	const remedy = "See 'understudy files status'."
+	files, lag := n.Report.Files, j.FilesLag(n)
+	switch {
+	case !n.Kind.RunsApplication():
+	case files.At.IsZero():
+		j.add(Files, n.Name, Warning, "See 'systemctl status understudy-file-sync' there.", "file-sync does not run on %s", n.Name)
+	case files.Problem != "":
+		j.add(Files, n.Name, Warning, remedy, "%s cannot sync its files: %s", n.Name, files.Problem)
+	case lag.Changes > 0 && lag.Age() > maxFilesAge:
+		j.add(Files, n.Name, Warning, remedy, "%s lacks %s", n.Name, lag)
+	case files.Complete == cluster.Unknown && j.active != "":
+		j.add(Files, n.Name, Warning, remedy, "%s has not compared its files with those of the active node", n.Name)
+	}
+	if n.Name == j.active && len(files.Warnings) > 0 {
+		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; "))
+	}
+}
+
+func (j *judge) host(n Node) {
+	const makeRoom = "Free some space, or enlarge the disk."
+	if output, fails := n.Failing[string(cluster.CheckStorage)]; fails {
+		j.add(Disk, n.Name, Critical, makeRoom, "the database's disk on %s: %s", n.Name, output)
+	}
+	v := n.Report.Vitals
+	for _, d := range v.Disks {
+		if d.IsLow() {
+			j.add(Disk, n.Name, Warning, makeRoom, "%s has only %s free for %s", n.Name, cluster.FormatBytes(d.Free), d.Path)
+		}
+	}
+	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")
+	j.expiry("", "the cluster's CA", v.CAExpires, "Run 'understudy certs rotate --ca'.")
+}
+
+func (j *judge) expiry(node, what string, at time.Time, remedy string) {
+	left, severity := at.Sub(j.At), Warning
+	if left < expiresNow {
+		severity = Critical
+	}
+	if !at.IsZero() && left < expiresSoon {
+		j.add(Certificate, node, severity, remedy, "%s expires on %s", what, at.Format(time.DateOnly))
+	}
+}
+
+func (j *judge) daemons(n Node) {
+	down := func(unit string) {
+		j.add(Daemon, n.Name, Warning, "See 'systemctl status understudy-"+unit+"' there.", "%s does not work on %s", unit, n.Name)
+	}
+	if _, fails := n.Failing["serfHealth"]; fails {
+		down("consul")
+	}
+	if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails {
+		down("check-runner")
+	}
+	if n.Report.Vitals.At.IsZero() {
+		down("monitor")
+	}
+	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
+		j.add(Channel, "", Warning, "Run 'understudy alerts test' on "+n.Name+".", "%s cannot send alerts: %s", n.Name, problem)
+	}
+}

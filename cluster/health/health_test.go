@@ -1,0 +1,113 @@
+package health
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+var now = time.Date(2026, 12, 24, 3, 0, 0, 0, time.UTC)
+
+// healthy returns the active node a, the standby b and the witness w.
+func healthy() Snapshot {
+	s := Snapshot{At: now, Self: "a", View: cluster.View{
+		Info: &cluster.Info{}, Nodes: map[string]cluster.Node{}, Leader: cluster.Leader{Node: "a", Held: true, Ready: true},
+		Sync: cluster.SyncSet{Active: "a", Members: []string{"b"}, K: 1},
+	}}
+	for _, name := range []string{"a", "b", "w"} {
+		n := Node{Node: cluster.Node{Name: name, Kind: cluster.Manager}, Online: true, Failing: map[string]string{}}
+		n.Report = cluster.Report{State: cluster.Standby, Streaming: true, LagBytes: new(int64(0)), Files: cluster.FilesReport{At: now, Complete: cluster.Yes},
+			Vitals: cluster.Vitals{At: now, Channels: []string{"mail"}, CertExpires: now.AddDate(1, 0, 0), Disks: []cluster.Disk{{Free: 30 << 30, Size: 4 << 40}}}}
+		switch name {
+		case "a":
+			n.Report.State, n.Report.Streaming, n.Report.Mode = cluster.Active, false, cluster.MajorityMode
+		case "w":
+			n.Kind, n.Report = cluster.Witness, cluster.Report{State: cluster.WitnessState, Vitals: n.Report.Vitals}
+		}
+		s.Nodes, s.View.Nodes[name] = append(s.Nodes, n), n.Node
+	}
+	return s
+}
+
+func TestAlarms(t *testing.T) {
+	seen := map[Kind]bool{}
+	for want, spoil := range map[string]func(s *Snapshot, a, b *Node){
+		"":                     func(*Snapshot, *Node, *Node) {},
+		"critical no-active":   func(s *Snapshot, _, b *Node) { s.View.Leader.Held, b.Report.Streaming = false, false },
+		"critical cut-off":     func(s *Snapshot, _, _ *Node) { s.CutOff, s.NoConsul = "alone", "no leader" },
+		"critical no-consul":   func(s *Snapshot, _, _ *Node) { s.NoConsul = "no leader" },
+		"critical unprotected": func(s *Snapshot, _, _ *Node) { s.View.Sync.K = 0 },
+		"critical unprotected, warning offline b": func(s *Snapshot, _, b *Node) {
+			s.View.Info.Options, b.Online, b.Report = cluster.Options{"sync_mode": "strict"}, false, cluster.Report{}
+		},
+		"warning replication b":  func(_ *Snapshot, a, _ *Node) { a.Report.Position.LSN = 1 << 30 },
+		"critical application a": func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" },
+		"warning application a": func(_ *Snapshot, a, _ *Node) {
+			a.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Alarm: true}}
+		},
+		"critical address a": func(_ *Snapshot, a, _ *Node) { a.Report.Address.Address = "10.0.0.50/24" },
+		"warning files b": func(_ *Snapshot, a, _ *Node) {
+			a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
+		},
+		"warning files-decision": func(_ *Snapshot, a, _ *Node) { a.Report.Files.Warnings = []string{"a removal is held"} },
+		"warning kept-writes b":  func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} },
+		"warning config b":       func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" },
+		"warning disk b":         func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} },
+		"critical disk b": func(_ *Snapshot, _, b *Node) {
+			b.Failing["storage"], b.Report.Vitals.Disks = "is full", []cluster.Disk{{Size: 20 << 30}}
+		},
+		"warning certificate b": func(_ *Snapshot, _, b *Node) { b.Report.Vitals.CertExpires = now.Add(29 * day) },
+		"critical certificate":  func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now },
+		"warning clock a":       func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute },
+		"warning daemon b":      func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} },
+		"warning channel":       func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" },
+		"warning paused":        func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false },
+		"warning maintenance": func(s *Snapshot, a, _ *Node) {
+			s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}
+		},
+	} {
+		s := healthy()
+		spoil(&s, &s.Nodes[0], &s.Nodes[1])
+		var got []string
+		for _, a := range Alarms(s) {
+			got, seen[a.Kind] = append(got, strings.TrimSpace(string(a.Severity)+" "+string(a.Kind)+" "+a.Node)), true
+			if a.Text == "" || a.Remedy == "" {
+				t.Errorf("%+v does not say what is wrong and what to do", a)
+			}
+		}
+		if strings.Join(got, ", ") != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+	for _, rule := range Kinds() {
+		if !seen[rule.Kind] {
+			t.Errorf("no case raises %s", rule.Kind)
+		}
+	}
+}
+
+// A runner that was taken over can report any text. It must not forge lines in a mail or a log.
+func TestAlarmsHaveOneShortLine(t *testing.T) {
+	s := healthy()
+	s.Nodes[1].Report.Files.Problem = "x\r\nBcc: thief@example.org\x1b[2J" + strings.Repeat("x", 1<<20)
+	if text := Alarms(s)[0].Text; len(text) > 400 || strings.ContainsAny(text, "\r\n\x1b") {
+		t.Errorf("got %.500q", text)
+	}
+}
+
+func TestAdvice(t *testing.T) {
+	s := healthy()
+	if advice := Advice(s); len(advice) > 0 {
+		t.Errorf("for a healthy cluster: %v", advice)
+	}
+	s.Nodes = s.Nodes[:2]
+	s.Nodes[1].Report.Vitals.Channels, s.Nodes[1].Report.Version = nil, "0.3.0"
+	for _, want := range []string{"with 2 voters", "nobody gets alerts from b", "different versions"} {
+		if !slices.ContainsFunc(Advice(s), func(a Alarm) bool { return strings.Contains(a.Text, want) }) {
+			t.Errorf("%v lacks %q", Advice(s), want)
+		}
+	}
+}

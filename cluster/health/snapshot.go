@@ -1,0 +1,108 @@
+// Package health judges a cluster from one snapshot: how safe the data is, and what is wrong.
+// Alerts, metrics, the dashboard, "cluster check" and "doctor" all use this one judgment.
+package health
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Snapshot is the cluster as one node sees it at one moment.
+type Snapshot struct {
+	At    time.Time
+	Self  string
+	View  cluster.View
+	Nodes []Node // sorted by name
+
+	// If one of these is set, View is the last one that Self has seen.
+	CutOff   string // why Self is cut off from the majority
+	NoConsul string // why Self cannot read Consul
+}
+
+// Node is a member, with what it and Consul report about it.
+type Node struct {
+	cluster.Node
+	Online     bool
+	Report     cluster.Report    // empty unless Online
+	Failing    map[string]string // the output of its failing checks in Consul
+	ClockAhead time.Duration     // of Self's clock, at least; negative if it is behind
+}
+
+// Node returns a member, or the zero Node.
+func (s Snapshot) Node(name string) Node {
+	if i := slices.IndexFunc(s.Nodes, func(n Node) bool { return n.Name == name }); i >= 0 {
+		return s.Nodes[i]
+	}
+	return Node{}
+}
+
+// IsStale reports whether View may be out of date.
+func (s Snapshot) IsStale() bool { return s.CutOff != "" || s.NoConsul != "" }
+
+// Active returns the name of the node that accepts writes, or "". Without Consul it takes a node's
+// own word. So it does in a paused cluster, where the active node needs no lock.
+func (s Snapshot) Active() string {
+	if n, ok := s.View.Active(); ok && !s.IsStale() {
+		return n.Name
+	}
+	for _, n := range s.Nodes {
+		if n.Kind.HasDatabase() && n.Report.Mode != cluster.Closed && (s.IsStale() || s.View.Paused()) {
+			return n.Name
+		}
+	}
+	return ""
+}
+
+// Standbys returns the names of the standbys that stream.
+func (s Snapshot) Standbys() (names []string) {
+	for _, n := range s.Nodes {
+		if n.Kind.HasDatabase() && n.Report.Role() == cluster.RoleStandby {
+			names = append(names, n.Name)
+		}
+	}
+	return names
+}
+
+// Copies returns how many nodes hold every acknowledged commit.
+func (s Snapshot) Copies() int {
+	if s.CutOff != "" {
+		return 1
+	}
+	return 1 + s.View.Sync.K
+}
+
+// Safety says in one sentence how safe acknowledged commits are.
+func (s Snapshot) Safety() string {
+	switch set := s.View.Sync; {
+	case s.CutOff != "":
+		return "AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: " + s.CutOff
+	case set.K > 0:
+		return fmt.Sprintf("every acknowledged commit is on %s and on %d of %v", set.Active, set.K, set.Members)
+	default:
+		return fmt.Sprintf("AT RISK: acknowledged commits are on %s alone, and no other node is promoted automatically", cmp.Or(set.Active, "-"))
+	}
+}
+
+// Lag returns how many bytes of the active node's WAL a standby has not replayed, if that is known.
+func (s Snapshot) Lag(n Node) (bytes int64, known bool) {
+	if !n.Report.Streaming || n.Report.LagBytes == nil {
+		return 0, false
+	}
+	bytes = *n.Report.LagBytes
+	if end, has := s.Node(s.Active()).Report.Position.LSN, n.Report.Position.LSN; end > has {
+		bytes = max(bytes, int64(end-has))
+	}
+	return bytes, true
+}
+
+// FilesLag returns what a node lacks. The active node also knows that of a node that is offline.
+func (s Snapshot) FilesLag(n Node) cluster.FilesLag {
+	if lag := s.Node(s.Active()).Report.Files.Peers[n.Name]; lag.Changes > n.Report.Files.Lacks.Changes {
+		return lag
+	}
+	return n.Report.Files.Lacks
+}

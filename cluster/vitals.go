@@ -1,0 +1,52 @@
+package cluster
+
+import "time"
+
+// Vitals is what the monitor knows about its own host. It is the file vitals.json in the run
+// directory. The zero value means that the monitor does not run.
+type Vitals struct {
+	At  time.Time `json:"at"`
+	PID int       `json:"pid"`
+
+	HasConsul      bool     `json:"has_consul"`                // it can read the cluster's state
+	Channels       []string `json:"channels,omitempty"`        // where it can send alerts
+	ChannelProblem string   `json:"channel_problem,omitempty"` // why an alert is not sent
+
+	Disks       []Disk    `json:"disks,omitempty"`
+	CertExpires time.Time `json:"cert_expires,omitzero"`
+	CAExpires   time.Time `json:"ca_expires,omitzero"`
+	KeptWrites  []string  `json:"kept_writes,omitempty"` // the IDs of exports that hold writes
+}
+
+// Disk is the file system of a folder.
+type Disk struct {
+	Path string `json:"path"`
+	Free int64  `json:"free"`
+	Size int64  `json:"size"`
+}
+
+// IsLow reports whether an operator should make room soon. A tenth of a large disk is plenty.
+func (d Disk) IsLow() bool { return d.Free < min(d.Size/10, 20<<30) || d.Free < 2*roomFrom }
+
+// SettingsReport describes PostgreSQL's settings on one node.
+type SettingsReport struct {
+	Known          bool     `json:"known"`                     // false while the server is down
+	Applied        Options  `json:"applied,omitempty"`         // Info.Postgres, as the server has read it
+	Values         Options  `json:"values,omitempty"`          // in effect, for those and the pending ones
+	PendingRestart []string `json:"pending_restart,omitempty"` // sorted
+	Problem        string   `json:"problem,omitempty"`
+}
+
+// User is a person who may use the dashboard and remote commands.
+type User struct {
+	Operator bool   `json:"operator"` // may change the cluster; otherwise a viewer
+	Hash     string `json:"hash"`     // of the password
+}
+
+// Role returns "operator" or "viewer".
+func (u User) Role() string {
+	if u.Operator {
+		return "operator"
+	}
+	return "viewer"
+}

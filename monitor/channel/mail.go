@@ -1,0 +1,75 @@
+package channel
+
+import (
+	"context"
+	"errors"
+	"net"
+	"strconv"
+	"time"
+
+	"github.com/wneessen/go-mail"
+
+	"github.com/understudy-ha/understudy/cluster/alert"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+// mailer sends one mail for each incident.
+type mailer config.Mail
+
+// send sends a mail to each recipient. One that is refused for good must not hold up the others,
+// so only a test reports that.
+func (m mailer) send(ctx context.Context, message alert.Message) error {
+	var refused []error
+	for _, to := range m.To {
+		err := m.sendTo(ctx, to, message)
+		if reason := (*mail.SendError)(nil); errors.As(err, &reason) && reason.Reason == mail.ErrSMTPRcptTo && !reason.IsTemp() {
+			refused = append(refused, err)
+		} else if err != nil {
+			return err
+		}
+	}
+	if len(refused) == len(m.To) || message.IsTest() {
+		return errors.Join(refused...)
+	}
+	return nil
+}
+
+func (m mailer) sendTo(ctx context.Context, to string, message alert.Message) error {
+	letter := mail.NewMsg(mail.WithNoDefaultUserAgent())
+	if err := errors.Join(letter.From(m.From), letter.To(to)); err != nil {
+		return err
+	}
+	letter.Subject(message.Subject())
+	letter.SetMessageIDWithValue(message.ID + "@" + message.Cluster + ".understudy") // mail programs hide a duplicate
+	letter.SetGenHeader("Auto-Submitted", "auto-generated")
+	letter.SetBodyString(mail.TypeTextPlain, message.Text(time.Local))
+	client, err := m.client()
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
+	defer cancel()
+	return client.DialAndSendWithContext(ctx, letter)
+}
+
+func (m mailer) client() (*mail.Client, error) {
+	host, port, _ := net.SplitHostPort(m.Server) // config has checked it
+	number, _ := strconv.Atoi(port)
+	options := []mail.Option{mail.WithPort(number), mail.WithTimeout(sendTimeout)}
+	switch m.TLS {
+	case config.MailImplicit:
+		options = append(options, mail.WithSSL())
+	case config.MailPlain:
+		options = append(options, mail.WithTLSPolicy(mail.NoTLS))
+	default:
+		options = append(options, mail.WithTLSPolicy(mail.TLSMandatory))
+	}
+	if m.User != "" {
+		password, err := readSecret(m.PasswordFile)
+		if err != nil {
+			return nil, err
+		}
+		options = append(options, mail.WithSMTPAuth(mail.SMTPAuthAutoDiscover), mail.WithUsername(m.User), mail.WithPassword(password))
+	}
+	return mail.NewClient(host, options...)
+}

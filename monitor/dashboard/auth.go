@@ -1,0 +1,125 @@
+package dashboard
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"log/slog"
+	"net/http"
+	"net/netip"
+	"sync"
+	"time"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+	"golang.org/x/time/rate"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/monitor/password"
+)
+
+const (
+	cookieName  = "__Host-session"
+	sessionLife = 12 * time.Hour
+	maxSessions = 1000
+
+	// An address may fail maxFailures times, and then once in each failureEvery. The limit is not
+	// by user, or any stranger could lock out the operator.
+	maxFailures  = 5
+	failureEvery = 12 * time.Second
+	maxAddresses = 10_000
+)
+
+var (
+	errWrongPassword = errors.New("the user name or the password is wrong")
+	errTooManyTries  = errors.New("too many wrong passwords from this address; wait a minute")
+)
+
+// person is a user who has signed in.
+type person struct {
+	Name string
+	cluster.User
+}
+
+type session struct {
+	person
+	ends time.Time
+	from netip.Addr // browsers send the cookie to every port of the host, so also to the application
+}
+
+// gate checks passwords and keeps the sessions. They live in memory, so each node has its own.
+type gate struct {
+	users    func(context.Context) map[string]cluster.User
+	log      *slog.Logger
+	sessions *lru.Cache[string, session]
+	failures *lru.Cache[netip.Prefix, *rate.Limiter]
+	hashing  sync.Mutex // one password at a time: each takes a core and 19 MiB
+
+	failureEvery time.Duration
+}
+
+func newGate(users func(context.Context) map[string]cluster.User, log *slog.Logger) *gate {
+	sessions, _ := lru.New[string, session](maxSessions) // fails only for a size of zero
+	failures, _ := lru.New[netip.Prefix, *rate.Limiter](maxAddresses)
+	return &gate{users: users, log: log, sessions: sessions, failures: failures, failureEvery: failureEvery}
+}
+
+// verify checks a password.
+func (g *gate) verify(r *http.Request, name, secret string) (person, error) {
+	from := addressOf(r)
+	network, _ := from.Prefix(min(from.BitLen(), 64)) // an IPv6 host has a whole /64
+	isBlocked := func() bool {
+		tries, failed := g.failures.Get(network)
+		return failed && tries.Tokens() < 1
+	}
+	if isBlocked() {
+		return person{}, errTooManyTries
+	}
+	user := g.users(r.Context())[name]
+	g.hashing.Lock()
+	defer g.hashing.Unlock()
+	if isBlocked() || r.Context().Err() != nil { // it may have waited behind its own failures
+		return person{}, errTooManyTries
+	}
+	if password.Matches(user.Hash, secret) {
+		return person{name, user}, nil
+	}
+	g.failures.ContainsOrAdd(network, rate.NewLimiter(rate.Every(g.failureEvery), maxFailures))
+	tries, _ := g.failures.Get(network)
+	tries.Allow()
+	g.log.Warn("wrong password for the dashboard", "from", from)
+	return person{}, errWrongPassword
+}
+
+func (g *gate) signIn(w http.ResponseWriter, r *http.Request, p person) {
+	id := rand.Text()
+	g.sessions.Add(id, session{p, time.Now().Add(sessionLife), addressOf(r)})
+	setCookie(w, id, int(sessionLife.Seconds()))
+}
+
+func (g *gate) signOut(w http.ResponseWriter, r *http.Request) {
+	if c, err := r.Cookie(cookieName); err == nil {
+		g.sessions.Remove(c.Value)
+	}
+	setCookie(w, "", -1)
+}
+
+func setCookie(w http.ResponseWriter, value string, seconds int) {
+	http.SetCookie(w, &http.Cookie{Name: cookieName, Value: value, Path: "/", MaxAge: seconds,
+		Secure: true, HttpOnly: true, SameSite: http.SameSiteStrictMode})
+}
+
+// signedIn returns the person of a request's session. A session ends when its user is changed.
+func (g *gate) signedIn(r *http.Request) (person, bool) {
+	c, err := r.Cookie(cookieName)
+	if err != nil {
+		return person{}, false
+	}
+	s, ok := g.sessions.Get(c.Value)
+	return s.person, ok && s.from == addressOf(r) && time.Now().Before(s.ends) && g.users(r.Context())[s.Name] == s.User
+}
+
+// addressOf returns the address of a request's connection. Headers could be forged.
+func addressOf(r *http.Request) netip.Addr {
+	from, _ := netip.ParseAddrPort(r.RemoteAddr) // always valid for TCP
+	return from.Addr().Unmap().WithZone("")
+}

@@ -1,0 +1,311 @@
+package monitor
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/alert"
+	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/cluster/history"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/monitor/channel"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/registry"
+)
+
+// A channel that fails is tried again after firstRetry, and then less and less often.
+const (
+	firstRetry = time.Second
+	lastRetry  = time.Minute
+)
+
+// notifier keeps the ledgers up to date, and sends what they hold.
+type notifier struct {
+	host     *node.Host
+	reg      *registry.Client
+	channels []channel.Channel // of understudy.yaml
+	latest   atomic.Pointer[alert.Input]
+	outboxes []*outbox
+
+	mu       sync.Mutex
+	problems map[string]string // by outbox and channel
+
+	archived history.Change // what was stored last; only the shared outbox's loop uses it
+}
+
+// outbox is a ledger with the goroutines that work on it.
+type outbox struct {
+	name    string
+	mine    func(alert.Input) bool // whether this node is responsible now
+	advance func(*alert.Ledger, alert.Input)
+	update  func(context.Context, func(*alert.Ledger)) (alert.Ledger, error)
+	after   func(context.Context, alert.Input) error // runs after each advance
+
+	news chan struct{}
+}
+
+func newNotifier(host *node.Host, reg *registry.Client) *notifier {
+	n := &notifier{host: host, reg: reg, channels: channel.All(host.Config.Alerts, host.Log), problems: map[string]string{}}
+	n.outboxes = []*outbox{{
+		name: "local", mine: func(alert.Input) bool { return true }, advance: (*alert.Ledger).AdvanceLocal,
+		update: openLocalLedger(host).update, after: func(context.Context, alert.Input) error { return nil },
+		news: make(chan struct{}, 1),
+	}}
+	if host.Record.Node.Kind == cluster.Manager {
+		n.outboxes = append(n.outboxes, &outbox{
+			name: "shared", mine: func(in alert.Input) bool { return !in.IsStale() && alert.Sender(in.Snapshot) == in.Self },
+			advance: (*alert.Ledger).Advance, update: reg.Monitor.UpdateLedger, after: n.archive,
+			news: make(chan struct{}, 1),
+		})
+	}
+	return n
+}
+
+// all returns the configured channels and, on a manager, the one that records events.
+func (n *notifier) all() []channel.Channel {
+	if n.host.Record.Node.Kind != cluster.Manager {
+		return n.channels
+	}
+	return append(slices.Clone(n.channels), channel.Channel{Name: "events", Send: n.record})
+}
+
+func namesOf(channels []channel.Channel) (names []string) {
+	for _, c := range channels {
+		names = append(names, c.Name)
+	}
+	return names
+}
+
+// observe passes the latest state to the outboxes. It does not block.
+func (n *notifier) observe(in alert.Input) {
+	in.Channels, in.Repeat = namesOf(n.all()), n.host.Config.Alerts.Repeat
+	n.latest.Store(&in)
+	for _, o := range n.outboxes {
+		signal(o.news)
+	}
+}
+
+func (n *notifier) run(ctx context.Context) {
+	var all sync.WaitGroup
+	for _, o := range n.outboxes {
+		due := map[string]chan struct{}{}
+		for _, c := range n.all() {
+			wake := make(chan struct{}, 1)
+			due[c.Name] = wake
+			all.Go(func() { n.deliver(ctx, o, c, wake) })
+		}
+		all.Go(func() { n.keep(ctx, o, due) })
+	}
+	all.Wait()
+}
+
+// keep advances a ledger with each observation, and wakes the channels that have work.
+func (n *notifier) keep(ctx context.Context, o *outbox, due map[string]chan struct{}) {
+	for pause := time.Hour; wait.SleepOrWake(ctx, pause, o.news) == nil; {
+		pause = time.Hour
+		in := n.latest.Load()
+		if in == nil || !o.mine(*in) {
+			continue
+		}
+		now := *in
+		now.At = time.Now()
+		l, err := o.update(ctx, func(l *alert.Ledger) { o.advance(l, now) })
+		if err == nil {
+			err = o.after(ctx, now)
+		}
+		if err != nil && ctx.Err() == nil {
+			n.host.Log.Warn("alerts not stored", "ledger", o.name, "error", err)
+		}
+		for name, wake := range due {
+			if _, ok := l.Next(name); ok {
+				signal(wake)
+			}
+		}
+		if closes, open := l.Closes(); open {
+			pause = time.Until(closes)
+		}
+	}
+}
+
+// deliver sends a channel's incidents in order.
+func (n *notifier) deliver(ctx context.Context, o *outbox, c channel.Channel, wake chan struct{}) {
+	for wait.SleepOrWake(ctx, time.Hour, wake) == nil {
+		for pause := firstRetry; ; pause = min(2*pause, lastRetry) {
+			err := n.sendAll(ctx, o, c)
+			n.setProblem(o.name+" "+c.Name, c, err)
+			if err == nil || ctx.Err() != nil {
+				break
+			}
+			n.host.Log.Warn("alert not sent; retrying", "channel", c.Name, "error", err)
+			_ = wait.Sleep(ctx, pause)
+		}
+	}
+}
+
+// sendAll sends until nothing is left, or another node has become responsible.
+func (n *notifier) sendAll(ctx context.Context, o *outbox, c channel.Channel) error {
+	sent := ""
+	for {
+		in := n.latest.Load()
+		if sent == "" && (in == nil || !o.mine(*in)) {
+			return nil
+		}
+		var l alert.Ledger
+		// Do not send a mail again only because Consul is electing a leader.
+		if err := registry.Retry(ctx, func() (err error) {
+			l, err = o.update(ctx, func(l *alert.Ledger) { l.Sent(sent, c.Name) })
+			return err
+		}); err != nil {
+			return err
+		}
+		incident, ok := l.Next(c.Name)
+		if !ok || !o.mine(*in) {
+			return nil
+		}
+		if m := l.Message(incident, in.Snapshot, in.Changes); !m.IsEmpty() {
+			if err := c.Send(ctx, m); err != nil {
+				return err
+			}
+		}
+		sent = incident.ID
+	}
+}
+
+// setProblem notes the result of a configured channel. If events cannot be recorded, Consul is
+// down, and that has an alarm of its own.
+func (n *notifier) setProblem(key string, c channel.Channel, err error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if delete(n.problems, key); err != nil && slices.Contains(namesOf(n.channels), c.Name) {
+		n.problems[key] = fmt.Sprintf("%s: %v", c.Name, err)
+	}
+}
+
+// problem returns why one of the channels fails, or "".
+func (n *notifier) problem() string {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return append(slices.Sorted(maps.Values(n.problems)), "")[0]
+}
+
+// record writes the alarms of a message to the cluster's history, and to the log.
+func (n *notifier) record(ctx context.Context, m alert.Message) error {
+	for _, notice := range m.Events {
+		if notice.Alarm == nil {
+			continue // a change of the active node has its own events
+		}
+		data, err := json.Marshal(notice.Alarm)
+		if err != nil {
+			return err
+		}
+		e := cluster.Event{ID: notice.ID, At: notice.At, Node: m.Sender, Epoch: notice.Epoch, Kind: cluster.EventAlarm,
+			Message: fmt.Sprintf("%s: %s", notice.Severity, notice.Text), Data: data}
+		if notice.Name == alert.ClearAlarm {
+			e.Kind, e.Message = cluster.EventCleared, notice.Text
+		}
+		if _, err := n.reg.Events.Append(ctx, e); err != nil {
+			return err
+		}
+		n.host.Log.Info(e.Message, "event", e.Kind, "epoch", e.Epoch)
+	}
+	return nil
+}
+
+// archive stores the changes of the active node that the archive lacks, or has in an older state.
+// It waits until the last one has settled.
+func (n *notifier) archive(ctx context.Context, in alert.Input) error {
+	const settled = 5 * time.Second
+	if len(in.Changes) == 0 {
+		return nil
+	}
+	last := in.Changes[len(in.Changes)-1]
+	if in.At.Sub(last.Began()).Abs() < settled || reflect.DeepEqual(last, n.archived) {
+		return nil
+	}
+	stored, err := n.reg.Monitor.Changes(ctx)
+	if err != nil {
+		return err
+	}
+	for _, c := range history.Merge(stored, in.Changes) {
+		if c.Winner == "" || slices.ContainsFunc(stored, func(old history.Change) bool { return old.Epoch == c.Epoch && sameJSON(old, c) }) {
+			continue
+		}
+		if err := n.reg.Monitor.Archive(ctx, c, stored); err != nil {
+			return err
+		}
+	}
+	n.archived = last
+	return nil
+}
+
+func sameJSON(a, b any) bool {
+	x, _ := json.Marshal(a)
+	y, _ := json.Marshal(b)
+	return slices.Equal(x, y)
+}
+
+// test sends a test message through each configured channel.
+func (n *notifier) test(ctx context.Context) []api.ChannelTest {
+	s := health.Snapshot{Self: n.host.Record.Node.Name}
+	if in := n.latest.Load(); in != nil {
+		s = in.Snapshot
+	}
+	now := time.Now()
+	notice := alert.Notice{ID: registry.EventID(now), Name: alert.Test, At: now, Severity: health.Info,
+		Text: "this is a test of the alerts from " + s.Self, Epoch: s.View.Elected.Epoch, Active: s.Active(), Standby: append(s.Standbys(), "")[0]}
+	m := new(alert.Ledger).Message(alert.Incident{ID: notice.ID, At: now, Notices: []alert.Notice{notice}}, s, nil)
+	results := make([]api.ChannelTest, len(n.channels))
+	var all sync.WaitGroup
+	for i, c := range n.channels {
+		all.Go(func() {
+			results[i].Channel = c.Name
+			if err := c.Send(ctx, m); err != nil {
+				results[i].Error = err.Error()
+			}
+		})
+	}
+	all.Wait()
+	return results
+}
+
+// localLedger is a node's own ledger. It lives in memory and is copied to disk, so that a full
+// disk stops no alert.
+type localLedger struct {
+	host *node.Host
+
+	mu     sync.Mutex
+	ledger alert.Ledger
+}
+
+func openLocalLedger(host *node.Host) *localLedger {
+	l, err := statefile.Read[alert.Ledger](host.Layout.Alerts())
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		host.Log.Warn("earlier alerts are forgotten", "error", err)
+	}
+	return &localLedger{host: host, ledger: l}
+}
+
+func (f *localLedger) update(_ context.Context, change func(*alert.Ledger)) (alert.Ledger, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	next := f.ledger.Clone()
+	if change(&next); !sameJSON(next, f.ledger) {
+		if err := statefile.Write(f.host.Layout.Alerts(), next); err != nil {
+			f.host.Log.Warn("alerts not stored", "error", err)
+		}
+	}
+	f.ledger = next
+	return next, nil
+}

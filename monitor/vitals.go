@@ -1,0 +1,74 @@
+package monitor
+
+import (
+	"os"
+	"slices"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
+)
+
+// measureEvery is how often the disks, the certificates and the exports are read.
+const measureEvery = 4 * time.Second
+
+// vitals measures this host, for handler-runner to add to its report.
+type vitals struct {
+	host *node.Host
+	last cluster.Vitals
+}
+
+// publish writes the vitals when they are due, or when the monitor's own state has changed.
+func (v *vitals) publish(hasConsul bool, n *notifier) {
+	problem := n.problem()
+	if time.Since(v.last.At) < measureEvery && hasConsul == v.last.HasConsul && problem == v.last.ChannelProblem {
+		return
+	}
+	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
+		Disks: v.disks(), KeptWrites: v.keptWrites()}
+	if certs, err := v.host.Certs.Info(); err == nil {
+		v.last.CertExpires, v.last.CAExpires = certs.Own.NotAfter, certs.CAs[0].NotAfter
+	}
+	if err := statefile.Write(v.host.Layout.Vitals(), v.last); err != nil {
+		v.host.Log.Warn("vitals not written", "error", err)
+	}
+}
+
+// disks returns each file system that the node needs, once.
+func (v *vitals) disks() (disks []cluster.Disk) {
+	var paths []string
+	if v.host.Record.Node.Kind.HasDatabase() {
+		paths = append(paths, v.host.Config.Postgres.DataDir)
+	}
+	for _, f := range v.host.Config.Files {
+		paths = append(paths, f.Path)
+	}
+	var seen []uint64
+	for _, path := range append(paths, v.host.Layout.State) {
+		var file unix.Stat_t
+		var fs unix.Statfs_t
+		if unix.Stat(path, &file) != nil || slices.Contains(seen, file.Dev) || unix.Statfs(path, &fs) != nil || fs.Blocks == 0 {
+			continue
+		}
+		seen = append(seen, file.Dev)
+		disks = append(disks, cluster.Disk{Path: string(v.host.Layout.FilePath(path)), Free: int64(fs.Bavail) * fs.Bsize, Size: int64(fs.Blocks) * fs.Bsize})
+	}
+	return disks
+}
+
+func (v *vitals) keptWrites() (ids []string) {
+	exports, err := divergence.List(v.host.Layout.Divergence())
+	if err != nil {
+		return v.last.KeptWrites
+	}
+	for _, e := range exports {
+		if e.Changes > 0 || !e.Complete {
+			ids = append(ids, e.ID)
+		}
+	}
+	return ids
+}

@@ -1,0 +1,167 @@
+package pgrepl
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/pgrepl/internal/command"
+)
+
+// sharedFile holds the settings that all managers share. It sorts between staticFile and
+// limitsFile.
+func (c *Config) sharedFile() string { return filepath.Join(c.confDir(), "understudy.every-node.conf") }
+
+// Only settings for tuning and logging may be shared. Whoever can write to Consul must not be able
+// to run code as PostgreSQL, to break replication, or to change what queries mean.
+var (
+	sharedGroups = []string{"Resource Usage", "Query Tuning", "Autovacuum", "Lock Management", "Statistics",
+		"Write-Ahead Log / Checkpoints", "Reporting and Logging / What to Log", "Reporting and Logging / When to Log"}
+	sharedNames = []string{"max_connections", "max_wal_senders", "wal_buffers", "wal_compression", "wal_keep_size",
+		"max_slot_wal_keep_size", "hot_standby_feedback", "statement_timeout", "lock_timeout", "idle_session_timeout",
+		"idle_in_transaction_session_timeout", "timezone", "log_timezone"}
+)
+
+// CheckShared returns an error unless the cluster may share these settings, and a server on this
+// host can start with them. It needs no running server.
+func (s *Settings) CheckShared(ctx context.Context, settings cluster.Options) error {
+	control, err := s.data.ControlData(ctx)
+	if err != nil {
+		return err
+	}
+	for name, now := range control.limits {
+		if n, err := strconv.Atoi(settings[name]); err == nil && n < now {
+			return fmt.Errorf("%s cannot be lowered from %d: a standby needs at least the value of its primary", name, now)
+		}
+	}
+	return s.tryShared(ctx, settings)
+}
+
+// tryShared checks the names, and then lets PostgreSQL parse the values and allocate its shared
+// memory, in an empty data directory.
+func (s *Settings) tryShared(ctx context.Context, settings cluster.Options) error {
+	if len(settings) == 0 {
+		return nil
+	}
+	if err := s.checkSharedNames(ctx, settings); err != nil {
+		return err
+	}
+	version, err := os.ReadFile(filepath.Join(s.cfg.DataDir, "PG_VERSION"))
+	if err != nil {
+		return err
+	}
+	dir := filepath.Join(filepath.Dir(s.cfg.DataDir), ".understudy-trial-"+rand.Text())
+	defer os.RemoveAll(dir)
+	if err := errors.Join(s.user.makeDir(dir, 0o700), s.user.makeDir(dir+"/pg_notify", 0o700),
+		s.user.writeFile(dir+"/PG_VERSION", string(version), 0o600), s.user.writeFile(dir+"/postgresql.conf", "", 0o600)); err != nil {
+		return err
+	}
+	argv := []string{s.cfg.bin("postgres"), "--check", "-D", dir, "-c", "log_min_messages=fatal"}
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		argv = append(argv, "-c", name+"="+settings[name])
+	}
+	_, err = s.user.Run(ctx, command.Op{Label: "try the settings", Argv: argv})
+	return err
+}
+
+func (s *Settings) checkSharedNames(ctx context.Context, settings cluster.Options) error {
+	known, err := s.user.Run(ctx, command.Op{Label: "list the settings", Argv: []string{s.cfg.bin("postgres"), "--describe-config"}})
+	if err != nil {
+		return err
+	}
+	allowed := slices.Clone(sharedNames)
+	for line := range strings.Lines(known) { // name, context, group, type, ...
+		f := strings.Split(line, "\t")
+		if len(f) > 3 && f[3] != "STRING" && slices.ContainsFunc(sharedGroups, func(g string) bool { return strings.HasPrefix(f[2], g) }) {
+			allowed = append(allowed, f[0])
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		if !slices.Contains(allowed, name) {
+			return fmt.Errorf("%q is not a setting for tuning or logging; root can set others under postgres.parameters in understudy.yaml", name)
+		}
+	}
+	return checkParameters(settings)
+}
+
+// ApplyShared writes the cluster's settings, reloads the server if they have changed, and reports
+// what is in effect. It also writes them while no server runs, so that a value with which the
+// server cannot start can be taken back.
+func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
+	defer wrap(&err, "apply the cluster's settings")
+	if err := s.writeShared(ctx, settings); err != nil {
+		return r, err
+	}
+	r, err = s.reportShared(ctx, settings)
+	if isDown(err) {
+		return cluster.SettingsReport{}, nil
+	}
+	return r, err
+}
+
+func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) error {
+	text := ""
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		text += fmt.Sprintf("%s = %s\n", name, confQuote(settings[name]))
+	}
+	old, err := s.user.readOptional(s.cfg.sharedFile())
+	if text != "" || old != "" {
+		text = "# Written by understudy; changes are lost. Use 'understudy postgres set'.\n" + text
+	}
+	if err != nil || text == old && (text == "" || s.sharedLoaded.Load()) {
+		return err
+	}
+	s.sharedLoaded.Store(false)
+	if text != old {
+		if err := s.tryShared(ctx, settings); err != nil {
+			return err
+		}
+		// The limits that were raised earlier must not hide higher ones.
+		if err := errors.Join(removeFiles(s.cfg.limitsFile()), s.user.writeFile(s.cfg.sharedFile(), text, 0o640)); err != nil {
+			return err
+		}
+	}
+	if err := s.RaiseLimits(ctx); err != nil {
+		return err
+	}
+	if err := s.apply(ctx, forceReload); err != nil && !isDown(err) {
+		return err
+	}
+	s.sharedLoaded.Store(true)
+	return nil
+}
+
+// reportShared uses a new session, because a pooled one may not have seen the reload yet.
+func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
+	c, err := s.sessions.connect(ctx)
+	if err != nil {
+		return r, err
+	}
+	defer discard(c)
+	var names, values, overridden []string
+	err = c.QueryRow(ctx, `select coalesce(array_agg(lower(name)), '{}'), coalesce(array_agg(current_setting(name)), '{}'),
+		coalesce(array_agg(lower(name) order by name) filter (where pending_restart), '{}'),
+		coalesce(array_agg(lower(name)) filter (where sourcefile like '%/postgresql.auto.conf' and not pending_restart
+			and lower(name) = any(string_to_array($1, ' '))), '{}')
+		from pg_settings where pending_restart or lower(name) = any(string_to_array($1, ' '))`,
+		strings.Join(slices.Collect(maps.Keys(settings)), " ")).Scan(&names, &values, &r.PendingRestart, &overridden)
+	if err != nil {
+		return cluster.SettingsReport{}, err
+	}
+	r.Known, r.Applied, r.Values = true, settings, cluster.Options{}
+	for i, name := range names {
+		r.Values[name] = values[i]
+	}
+	if len(overridden) > 0 {
+		r.Problem = fmt.Sprintf("ALTER SYSTEM overrides the cluster's %s; run 'alter system reset %s' there", strings.Join(overridden, ", "), overridden[0])
+	}
+	return r, nil
+}
