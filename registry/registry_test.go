@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -53,6 +54,7 @@ func TestRegistry(t *testing.T) {
 		{"DNS returns the node by its role", testAnnounce},
 		{"events are bounded", testEvents},
 		{"events are watched", testWatchEvents},
+		{"changes are archived for 90 days", testArchive},
 		{"tokens", testTokens},
 		{"tokens for a name in use", testTokenNameInUse},
 		{"tokens of a removed node", testTokensOfRemoved},
@@ -365,6 +367,20 @@ func testEvents(t *testing.T, f *fixture) {
 	check(t, err)
 	if len(late) != 3 {
 		t.Errorf("%d events since the third last, want 3", len(late))
+	}
+}
+
+func testArchive(t *testing.T, f *fixture) {
+	var archived []history.Change
+	for i, daysAgo := range []int{100, 89, 1, 0} {
+		change := history.Change{Epoch: cluster.Epoch(8 + i), Steps: []history.Step{{At: time.Now().AddDate(0, 0, -daysAgo)}}}
+		check(t, f.Monitor.Archive(t.Context(), change, archived))
+		var err error
+		archived, err = f.Monitor.Changes(t.Context())
+		check(t, err)
+	}
+	if len(archived) != 3 || archived[0].Epoch != 9 || archived[2].Epoch != 11 {
+		t.Errorf("got %+v, want the epochs 9 to 11", archived)
 	}
 }
 

@@ -61,7 +61,7 @@ type Rule struct {
 func Kinds() []Rule {
 	return []Rule{
 		{NoActive, 10 * time.Second, "a node is active"},
-		{CutOff, 0, "this node is in the majority"},
+		{CutOff, 3 * time.Second, "this node is in the majority"}, // by then it is known who serves
 		{NoConsul, 15 * time.Second, "Consul has a leader"},
 		{Unprotected, 5 * time.Second, "a standby has the commits"},
 		{Offline, 5 * time.Second, "every member answers"},

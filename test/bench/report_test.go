@@ -64,7 +64,7 @@ func TestPrint(t *testing.T) {
 		Rejoins:  []Rejoin{{Part: "rejoin-1gb", Size: 1_012_345_678, Series: series(6000, 7000), How: []string{"rewind", "clone"}, CopiedMB: []int{96, 0}}},
 		Writes:   &Writes{Acknowledged: 1000, Indeterminate: 2},
 		Idle: &Idle{Seconds: 30, CPU: 1.25, RSS: 120, TargetCPU: 2, TargetRSS: 160, Nodes: []IdleNode{{Node: "node1", CPU: 1.25, RSS: 120, Daemons: []IdleDaemon{
-			{"check-runner", 0.5, 25}, {"consul-watcher", 0.25, 20}, {"file-sync", 0.25, 50}, {"handler-runner", 0.25, 25}, {"postgres-helper", 0, 10}}}}},
+			{"check-runner", 0.5, 25}, {"consul-watcher", 0.25, 20}, {"file-sync", 0.25, 50}, {"handler-runner", 0.25, 25}, {"monitor", 0, 0}, {"postgres-helper", 0, 10}}}}},
 		Pgbench: &Pgbench{Scale: 10, Clients: 4, Seconds: 20, Cluster: []float64{970, 980}, ByHand: []float64{1000, 1000}, Ratio: 0.975, Target: 0.95},
 	}
 	var b strings.Builder

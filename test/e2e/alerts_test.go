@@ -27,7 +27,9 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/alert"
+	"github.com/understudy-ha/understudy/cluster/health"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 var kills = flag.Int("kills", 9, "how often TestMonitor kills handler-runner while hooks are due")
@@ -141,12 +143,27 @@ func (in *inbox) serveWebhook(t *testing.T, key string) (url string) {
 	return server.URL
 }
 
-// forget forgets what has been delivered so far.
-func (in *inbox) forget() {
-	calls := len(in.hookCalls())
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	in.mails, in.webhooks, in.firstHook = nil, nil, in.firstHook+calls
+// settle waits until the alarms of earlier faults are cleared, because they would not be raised
+// again. It then forgets what has been delivered.
+func (w watched) settle(t *testing.T) {
+	reg := valueOf(w.host(t, "node1").Registry())(t)
+	defer reg.Close()
+	eventually(t, "no node is thought to be away", func() error {
+		shared, err := reg.Monitor.UpdateLedger(t.Context(), func(*alert.Ledger) {})
+		raised := shared.Alarms()
+		for _, n := range w.nodes {
+			own, _ := statefile.Read[alert.Ledger](config.Paths(n.Root).Alerts()) // may not exist
+			raised = append(raised, own.Alarms()...)
+		}
+		if slices.ContainsFunc(raised, func(a health.Alarm) bool { return a.Kind == health.Offline || a.Kind == health.CutOff }) {
+			return fmt.Errorf("%v", raised)
+		}
+		return err
+	})
+	calls := len(w.hookCalls())
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mails, w.webhooks, w.firstHook = nil, nil, w.firstHook+calls
 }
 
 func (in *inbox) hookCalls() (calls []hookCall) {
@@ -214,7 +231,6 @@ func (in *inbox) waitWebhook(t *testing.T, text string) {
 // monitor on all nodes, at random moments while the hook is due. Each hand-over must reach the
 // hook, in order.
 func (w watched) killDaemons(t *testing.T) {
-	w.forget()
 	var epochs []cluster.Epoch
 	for killed := 0; killed < *kills; killed += len(w.nodes) {
 		next := w.waitHealthy(t, "node1", 3).Standbys()[0]

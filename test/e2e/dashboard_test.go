@@ -131,7 +131,7 @@ func (w watched) useDashboard(t *testing.T) {
 	}
 	b.inspect("1-healthy")
 
-	w.forget()
+	w.settle(t)
 	w.mustDev(t, "kill", dies)
 	b.waitText("#nodes", "offline")
 	b.waitText("#failover", dies+" →")

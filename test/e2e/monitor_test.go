@@ -17,6 +17,8 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster/alert"
+	"github.com/understudy-ha/understudy/cluster/health"
 )
 
 // watched is a cluster with channels for its alerts, and with users.
@@ -108,7 +110,7 @@ func (w watched) allIsWell(t *testing.T) {
 
 func (w watched) standbyDies(t *testing.T) {
 	p := w.startPrometheus(t)
-	w.forget()
+	w.settle(t)
 	w.mustDev(t, "kill", "node3")
 	w.waitCheck(t, "node1", 1, "UNDERSTUDY WARNING: node3 (", "does not answer")
 	expect(t, w.command(t, "node2", "doctor"), 1, "warning   node3 (", "systemctl status understudy-handler-runner")
@@ -217,21 +219,24 @@ func (w watched) useProfile(t *testing.T) {
 // minority leaves one node. It has no Consul, and must still tell and remind.
 func (w watched) minority(t *testing.T) {
 	s := w.waitHealthy(t, "node1", 3)
-	w.forget()
+	w.settle(t)
 	for _, node := range s.Standbys() {
 		w.mustDev(t, "kill", node)
 	}
 	w.waitServesMinority(t, s.Active)
 	w.waitCheck(t, s.Active, 2, "UNDERSTUDY CRITICAL: "+s.Active+" serves a minority partition")
-	w.waitHook(t, "RaiseAlarm "+s.Active)
+	waitCutOff := func(name string) {
+		eventually(t, "the hook gets "+name, func() error {
+			return w.findHook(func(h hookCall) bool { return h.Name == name && h.Alarm.Kind == health.CutOff })
+		})
+	}
+	waitCutOff(alert.RaiseAlarm)
 	w.waitMail(t, "CRITICAL: still: "+s.Active+" serves a minority partition")
 	for _, node := range s.Standbys() {
 		w.mustDev(t, "start", node)
 	}
 	w.waitStable(t)
-	eventually(t, "the alarm is cleared", func() error {
-		return w.findHook(func(h hookCall) bool { return h.Name == "ClearAlarm" && h.Alarm.Kind == "cut-off" })
-	})
+	waitCutOff(alert.ClearAlarm)
 }
 
 func (w watched) readLogs(t *testing.T) {

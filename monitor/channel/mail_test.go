@@ -1,0 +1,99 @@
+package channel
+
+import (
+	"crypto/tls"
+	"encoding/pem"
+	"errors"
+	"io"
+	"log"
+	"net"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/emersion/go-sasl"
+	"github.com/emersion/go-smtp"
+
+	"github.com/understudy-ha/understudy/cluster/alert"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+// mailbox is an SMTP session that wants a password.
+type mailbox struct {
+	got      chan<- string
+	signedIn bool
+}
+
+func (*mailbox) AuthMechanisms() []string { return []string{sasl.Plain} }
+
+func (m *mailbox) Auth(string) (sasl.Server, error) {
+	return sasl.NewPlainServer(func(_, user, password string) error {
+		if m.signedIn = user == "ha" && password == "s3cret"; !m.signedIn {
+			return errors.New("wrong password")
+		}
+		return nil
+	}), nil
+}
+
+func (m *mailbox) Mail(string, *smtp.MailOptions) error {
+	if !m.signedIn {
+		return smtp.ErrAuthRequired
+	}
+	return nil
+}
+
+func (m *mailbox) Data(r io.Reader) error {
+	text, err := io.ReadAll(r)
+	m.got <- string(text)
+	return err
+}
+
+func (*mailbox) Rcpt(string, *smtp.RcptOptions) error { return nil }
+func (*mailbox) Reset()                               {}
+func (*mailbox) Logout() error                        { return nil }
+
+func TestMailWithTLSAndPassword(t *testing.T) {
+	web := httptest.NewTLSServer(nil) // for its certificate
+	web.Close()
+	dir := t.TempDir()
+	ca, password := filepath.Join(dir, "ca"), filepath.Join(dir, "password")
+	if err := errors.Join(os.WriteFile(password, []byte("s3cret\n"), 0o600),
+		os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: web.Certificate().Raw}), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("SSL_CERT_FILE", ca)
+	secure := &tls.Config{Certificates: web.TLS.Certificates}
+	for _, c := range []struct {
+		server, client string
+		works          bool
+	}{
+		{config.MailStartTLS, config.MailStartTLS, true},
+		{config.MailImplicit, config.MailImplicit, true},
+		{config.MailPlain, config.MailStartTLS, false}, // an attacker has removed STARTTLS
+	} {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		got := make(chan string, 1)
+		server := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return &mailbox{got: got}, nil }))
+		server.AllowInsecureAuth, server.ErrorLog = true, log.New(io.Discard, "", 0)
+		switch c.server {
+		case config.MailStartTLS:
+			server.TLSConfig = secure
+		case config.MailImplicit:
+			l = tls.NewListener(l, secure)
+		}
+		go server.Serve(l)
+		m := mailer{Server: l.Addr().String(), TLS: c.client, From: "ha@example.org", To: []string{"ops@example.org"}, User: "ha", PasswordFile: password}
+		err = m.send(t.Context(), alert.Message{ID: "1", Cluster: "c1", Severity: "warning", Summary: "beta is gone"})
+		if server.Close(); (err == nil) != c.works {
+			t.Errorf("%+v: %v", c, err)
+		}
+		if err == nil && !strings.Contains(<-got, "Subject: [understudy] WARNING: beta is gone") {
+			t.Errorf("%+v: the mail lacks its subject", c)
+		}
+	}
+}

@@ -1,0 +1,39 @@
+package node
+
+import (
+	"bytes"
+	"compress/gzip"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+func TestLogsSpanRotatedFiles(t *testing.T) {
+	h := Host{Layout: config.Layout{Log: t.TempDir()}}
+	for name, day := range map[string]int{"cluster.log.11.gz": 1, "cluster.log.10.gz": 2, "cluster.log.2.gz": 3, "cluster.log.1": 4, "cluster.log": 5} {
+		text := fmt.Appendf(nil, "time=2020-01-0%dT12:00:00.000+01:00 day=%[1]d\nhalf a line\n", day)
+		if strings.HasSuffix(name, ".gz") {
+			var zipped bytes.Buffer
+			w := gzip.NewWriter(&zipped)
+			w.Write(text)
+			w.Close()
+			text = zipped.Bytes()
+		}
+		if err := os.WriteFile(filepath.Join(h.Layout.Log, name), text, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	lines, err := h.Logs(time.Date(2020, 1, 2, 0, 0, 0, 0, time.UTC), time.Date(2020, 1, 5, 0, 0, 0, 0, time.UTC))
+	days := ""
+	for _, line := range lines {
+		days += line[len(line)-1:]
+	}
+	if days != "234" || err != nil {
+		t.Errorf("got %q, %v; want the days 2 to 4", lines, err)
+	}
+}
