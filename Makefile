@@ -16,7 +16,7 @@ export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
 PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper monitor
 
-.PHONY: help setup build package check test e2e e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
+.PHONY: help setup build package check test e2e e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -43,7 +43,7 @@ check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a re
 	@packaging/long-lines
 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
-check test e2e e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
+check test e2e e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
 test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./node/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
@@ -53,8 +53,12 @@ test: build vet ## all tests but those of "make e2e", most with the race detecto
 
 e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
 	@packaging/setup test
-	$(GO) test -tags $(TAGS) -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^TestMajorUpgrade' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
+	$(GO) test -tags $(TAGS) -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
+
+e2e-ipv6: build package ## a cluster on whole machines that have only IPv6 addresses (as root)
+	@packaging/setup test
+	$(GO) test -tags $(TAGS) -v -count=1 ./test/hosts -run '^TestIPv6' -package $(DIST)/understudy_*.deb
 
 e2e-upgrade: build package ## upgrade whole machines from Debian 12 to 13, then PostgreSQL from 15 to 17, under a client (as root)
 	@packaging/setup test
