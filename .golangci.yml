@@ -49,7 +49,7 @@ linters:
       - path: ^(filesync/folder|watcher/watcher)\.go$
         text: ^G404
       # Runs PostgreSQL's programs from postgres.bin_dir, without a shell.
-      - path: ^pgrepl/internal/command/command\.go$
+      - path: ^internal/command/command\.go$
         text: ^G204
       # Runs the commands of checks from understudy.yaml, which belongs to root.
       - path: ^checkrunner/probe/command\.go$

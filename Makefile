@@ -14,7 +14,7 @@ export PATH := $(BIN):$(PATH)
 RELEASE ?= bookworm
 export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
-PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper monitor
+PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper backup-runner monitor
 
 .PHONY: help setup build package check test e2e e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
 

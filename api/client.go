@@ -235,7 +235,7 @@ func (c *Client) send(req *http.Request, who string) (io.ReadCloser, error) {
 	if err != nil {
 		return nil, fmt.Errorf("ask %s: %w", who, err)
 	}
-	if resp.StatusCode/100 == 2 {
+	if resp.StatusCode/100 == 2 || resp.StatusCode == http.StatusSwitchingProtocols {
 		return resp.Body, nil
 	}
 	defer resp.Body.Close()

@@ -169,11 +169,16 @@ func (c *Client) FileVersions(ctx context.Context, n cluster.Node, path cluster.
 	return list, err
 }
 
+// ReadVersion opens the data of a regular file's version, on the node that keeps it.
+func (c *Client) ReadVersion(ctx context.Context, keeper cluster.Node, v cluster.FileVersion) (io.ReadCloser, error) {
+	return c.stream(ctx, keeper, "files/read", v, http.NoBody)
+}
+
 // RestoreFile copies a version from the node that keeps it into the folder of the active node.
 func (c *Client) RestoreFile(ctx context.Context, keeper, active cluster.Node, v cluster.FileVersion, overwrite bool) (restored bool, err error) {
 	var data io.ReadCloser = http.NoBody
 	if v.Mode.IsRegular() {
-		if data, err = c.stream(ctx, keeper, "files/read", v, http.NoBody); err != nil {
+		if data, err = c.ReadVersion(ctx, keeper, v); err != nil {
 			return false, err
 		}
 		defer data.Close()

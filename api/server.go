@@ -56,6 +56,8 @@ type Backend struct {
 	Logs func(since, until time.Time) ([]string, error)
 	// RestartPostgres restarts the server of a standby.
 	RestartPostgres func(ctx context.Context) error
+	// Backups serves the backups and drills of standbys.
+	Backups Backups
 	// Certificates manages this node's certificates.
 	Certificates Certificates
 	// Caller returns the node of a connection's verified certificate. Without one, Name is empty.
@@ -133,6 +135,7 @@ func Handler(b Backend) http.Handler {
 	mux.Handle("POST /api/v1/restart-postgres", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return struct{}{}, b.RestartPostgres(ctx) })
 	}))
+	b.backups(mux)
 	b.divergences(mux)
 	b.certificates(mux)
 	mux.HandleFunc("/", notFound)

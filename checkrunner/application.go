@@ -56,7 +56,7 @@ func (r *runner) appResults() (all cluster.AppChecks) {
 func (r *runner) kickAppChecks(unit string) {
 	for _, c := range r.appChecks {
 		if unit == "" || unit == c.Unit {
-			signal(c.kick)
+			wait.Wake(c.kick)
 		}
 	}
 }
@@ -133,7 +133,7 @@ func (r *runner) setAppResult(c *appCheck, result cluster.AppCheck) {
 		r.kick(cluster.CheckServices)
 	}
 	if result.Status != before.Status || result.Steady != before.Steady {
-		signal(r.appChanged)
+		wait.Wake(r.appChanged)
 	}
 }
 

@@ -209,16 +209,8 @@ func (r *runner) ttl(name cluster.Check) time.Duration {
 func (r *runner) kick(names ...cluster.Check) {
 	for _, name := range names {
 		if c, ok := r.checks[name]; ok {
-			signal(c.kick)
+			wait.Wake(c.kick)
 		}
-	}
-}
-
-// signal wakes the goroutine that waits on ch, without blocking. Pending signals are merged.
-func signal(ch chan struct{}) {
-	select {
-	case ch <- struct{}{}:
-	default:
 	}
 }
 
@@ -257,7 +249,7 @@ func (r *runner) onView(v cluster.View) {
 	}
 	was, is := before.view.Options(r.Node), v.Options(r.Node)
 	if was.Get("check_ttl_multiplier") != is.Get("check_ttl_multiplier") {
-		signal(r.reregister)
+		wait.Wake(r.reregister)
 		r.kick(slices.Collect(maps.Keys(r.checks))...)
 	}
 }
@@ -310,7 +302,7 @@ func (r *runner) watchSync(ctx context.Context) {
 		outOfSync = err == nil && !inSync
 		if wasOutOfSync && outOfSync {
 			r.Logger.Info("Consul's servers have an outdated check status; registering the checks again")
-			signal(r.reregister)
+			wait.Wake(r.reregister)
 			outOfSync = false // give the registration time to work
 		}
 	}

@@ -77,14 +77,14 @@ func (r *runner) step(ctx context.Context, c *check) decision {
 	r.online.report(ctx, "post "+string(c.name), err)
 	if err != nil {
 		c.posted = nothing
-		signal(r.reregister)
+		wait.Wake(r.reregister)
 		return d
 	}
 	if d.post != c.posted {
 		c.log.Info("check "+d.post.String(), "output", d.text)
 	}
 	if c.name == cluster.CheckAnswer && d.post == pass && before.failing {
-		signal(r.revived)
+		wait.Wake(r.revived)
 	}
 	c.posted, c.at = d.post, now
 	return d

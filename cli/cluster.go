@@ -11,11 +11,13 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/monitor/remote"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -61,7 +63,7 @@ func startCommand() *urfave.Command {
 			}
 			ctx, cancel := withTimeout(c)
 			defer cancel()
-			if err := membership.Start(ctx, h, r, newProgress(c).step); err != nil {
+			if err := membership.Start(ctx, h, r, newProgress(c).Step); err != nil {
 				return withNextStep(err, "start", h)
 			}
 			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\nNext, run 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on each other host.\n",
@@ -82,6 +84,7 @@ func joinCommand() *urfave.Command {
 		Flags: append(identityFlags(),
 			&urfave.StringFlag{Name: "token-file", Usage: "read the join token from `FILE`; - is standard input"},
 			&urfave.StringFlag{Name: "token", Usage: "the join `TOKEN`; every user of this host can read command lines, so prefer --token-file", EnvVars: []string{"UNDERSTUDY_TOKEN"}},
+			&urfave.BoolFlag{Name: "from-backup", Usage: "restore the database from the backups instead of copying it from the active node"},
 			&urfave.StringFlag{Name: "kind", Usage: "`KIND` of member: manager; runner, which has no database; or witness, which only votes (default: node.kind of understudy.yaml)"}),
 		Action: func(c *urfave.Context) error {
 			args, err := lateflags.Args(c)
@@ -104,7 +107,16 @@ func joinCommand() *urfave.Command {
 			ctx, cancel := withTimeout(c)
 			defer cancel()
 			p := newProgress(c)
-			if err := membership.Join(ctx, h, r, p.step, p.note); err != nil {
+			if c.Bool("from-backup") {
+				repo, err := backup.Open(h)
+				if err != nil {
+					return err
+				}
+				r.Seed = func(ctx context.Context, pg *pgrepl.Server, dir string) error {
+					return repo.RestoreStandby(ctx, pg, dir, p.Tick)
+				}
+			}
+			if err := membership.Join(ctx, h, r, p.Step, p.Note); err != nil {
 				return withNextStep(err, "join", h)
 			}
 			became := "standby"
@@ -284,6 +296,14 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 			t.Node, t.By, t.At.Local().Format(time.DateTime))
 	}
 	return v, nil
+}
+
+// checkNoRestore refuses a change of the pause or of maintenance, which a restore overrides.
+func checkNoRestore(v cluster.View) error {
+	if r := v.Restore(); r != nil {
+		return fmt.Errorf("%s; finish that first with 'understudy restore --yes' on %s", r, r.Node)
+	}
+	return nil
 }
 
 // active returns the active node, or an error that wraps errNoActive.

@@ -148,7 +148,7 @@ func (m *member) waitForFiles(ctx context.Context, p *progress, from cluster.Nod
 		report, _ := m.peers.Report(ctx, from) // without one there is no progress to show
 		for _, name := range slices.Sorted(maps.Keys(report.Files.Peers)) {
 			if lag := report.Files.Peers[name]; lag.Changes > 0 && (len(w.Nodes) == 0 || slices.Contains(w.Nodes, name)) {
-				p.note(fmt.Sprintf("%s lacks %s", name, lag))
+				p.Note(fmt.Sprintf("%s lacks %s", name, lag))
 			}
 		}
 	}

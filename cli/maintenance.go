@@ -44,6 +44,9 @@ func switchMaintenance(c *urfave.Context, on bool) error {
 	if err != nil {
 		return err
 	}
+	if err := checkNoRestore(o.view); err != nil {
+		return err
+	}
 	known := o.units()
 	if unit != "" && !slices.Contains(known, unit) && !slices.Contains(m.host.Config.Services.Units(), unit) && (on || !o.view.Maintenance().Covers(unit)) {
 		return fmt.Errorf("%s is not under services in understudy.yaml; the units are: %s", unit, orDash(strings.Join(known, ", ")))

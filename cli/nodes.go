@@ -387,7 +387,7 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 			return m.waitForSuccessor(ctx, p, from, to...)
 		}
 	}
-	if err := r.Remove(ctx, view, name, p.step); err != nil {
+	if err := r.Remove(ctx, view, name, p.Step); err != nil {
 		return err
 	}
 	if err := m.recordRemoval(ctx, name); err != nil {

@@ -65,6 +65,9 @@ func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.P
 	if err != nil {
 		return err
 	}
+	if err := checkNoRestore(view); err != nil {
+		return err
+	}
 	p, err := want(m, view)
 	if err != nil {
 		return err

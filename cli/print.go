@@ -44,6 +44,7 @@ type progress struct {
 	w        io.Writer
 	terminal bool
 	began    time.Time
+	ticked   time.Time
 	stop     chan struct{}
 	done     chan struct{}
 }
@@ -56,9 +57,10 @@ func newProgress(c *urfave.Context) *progress {
 	return p
 }
 
-var _ membership.Progress = (*progress)(nil).step
+var _ membership.Progress = (*progress)(nil).Step
 
-func (p *progress) step(name string, done bool, err error) {
+// Step shows that a step begins, or how it has ended.
+func (p *progress) Step(name string, done bool, err error) {
 	if !done {
 		p.begin(name)
 		return
@@ -75,7 +77,7 @@ func (p *progress) run(name string, do func() error) error {
 }
 
 func (p *progress) begin(name string) {
-	p.began = time.Now()
+	p.began, p.ticked = time.Now(), time.Now()
 	if !p.terminal {
 		return
 	}
@@ -108,10 +110,18 @@ func (p *progress) end(name string, err error) {
 	fmt.Fprintf(p.w, "%s  %s (%.1f s)\n", mark, name, time.Since(p.began).Seconds())
 }
 
-// note shows a line in the middle of a step.
-func (p *progress) note(s string) {
+// Note shows a line in the middle of a step.
+func (p *progress) Note(s string) {
 	if p.terminal {
 		fmt.Fprint(p.w, "\r\033[K")
 	}
 	fmt.Fprintf(p.w, "        %s\n", s)
+}
+
+// Tick is Note, but at most once in three seconds.
+func (p *progress) Tick(s string) {
+	if time.Since(p.ticked) > 3*time.Second {
+		p.ticked = time.Now()
+		p.Note(s)
+	}
 }

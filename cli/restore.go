@@ -3,123 +3,278 @@ package cli
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
+	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/understudy-ha/understudy/backup/restore"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/node"
 )
 
-// fileVersions gathers the versions of a path from all managers, by path and then oldest first.
-// Runners are not asked, because no file may come from a runner.
-func (m *member) fileVersions(c *urfave.Context, view cluster.View, path cluster.FilePath) (list []cluster.FileVersion, err error) {
-	var failures []error
-	for _, name := range view.Managers() {
-		ctx, cancel := context.WithTimeout(c.Context, time.Minute)
-		kept, err := m.peers.FileVersions(ctx, view.Nodes[name], path)
-		cancel()
-		if list = append(list, kept...); err != nil {
-			failures = append(failures, err)
-		}
+func restoreCommand() *urfave.Command {
+	return &urfave.Command{
+		Name: "restore", Usage: "take the database, the files and the configuration back to one moment", Action: onHost(restoreTo),
+		Flags: []urfave.Flag{
+			&urfave.StringFlag{Name: "at", Usage: "the `TIME`: \"yesterday 17:00\", \"2026-12-24 17:00:05\", 2h for two hours ago, or latest"},
+			&urfave.BoolFlag{Name: "yes", Usage: "confirm the restore; alone, continue an unfinished one"},
+			&urfave.BoolFlag{Name: "skip-standbys", Usage: "start the application before the standbys have the restored data"},
+			&urfave.BoolFlag{Name: "cancel", Usage: "give up an unfinished restore that has changed no data yet"},
+			&urfave.StringFlag{Name: "to", Usage: "restore into the new directory `DIR`, and change nothing else"},
+			&urfave.StringFlag{Name: "path", Usage: "with --to: only the file or directory `PATH`"},
+			&urfave.StringFlag{Name: "table", Usage: "with --to: only the table `DATABASE:TABLE`, as SQL"},
+			jsonFlag(),
+		},
+		UsageText: "understudy restore --at TIME [--yes]\nunderstudy restore --at TIME --to DIR [--path PATH] [--table DATABASE:TABLE]\n\n" +
+			"Without --yes the command only says what it would do. It keeps the present state, and makes\nthis node active. On a host without a cluster, it prepares the data for 'cluster start'.\n\n" +
+			"example: understudy restore --at \"yesterday 17:00\"\n         understudy restore --at 2h --to /var/tmp/earlier --table redmine:issues",
 	}
-	if len(failures) == len(view.Managers()) {
-		return nil, errors.Join(failures...)
-	}
-	for _, err := range failures {
-		fmt.Fprintf(c.App.ErrWriter, "warning: the versions of one node are left out: %v\n", err)
-	}
-	slices.SortFunc(list, func(a, b cluster.FileVersion) int {
-		return cmp.Or(cmp.Compare(a.Path, b.Path), a.Replaced.Compare(b.Replaced))
-	})
-	return list, nil
 }
 
-func listVersions(c *urfave.Context, m *member, args []string) error {
-	path, pathErr := m.filePath(args[0])
-	view, err := m.view(c.Context)
-	if err = errors.Join(pathErr, err); err != nil {
-		return err
+// onHost returns the action of a command that runs on a manager, or on a host without a cluster.
+func onHost(do func(c *urfave.Context, h *restore.Host, args []string) error, names ...string) urfave.ActionFunc {
+	return func(c *urfave.Context) error {
+		args, err := exactArgs(c, names...)
+		if err != nil {
+			return err
+		}
+		host, err := node.OpenQuiet(c.String("root"))
+		if err != nil {
+			return err
+		}
+		h := &restore.Host{Host: host, Show: newProgress(c)}
+		// The restore of a snapshot may have been killed while it tore the cluster down or started it.
+		if p, _ := h.Unfinished(); host.Record.Node.Name == "" || len(host.Record.Done) <= 1 && !host.Record.Member || p != nil && p.Former != nil && len(p.Done) > 0 {
+			return do(c, h, args)
+		}
+		m, err := openManager(c)
+		if err != nil {
+			return err
+		}
+		defer m.close()
+		h.Registry, h.Peers = m.reg, m.peers
+		h.AddEvent = func(ctx context.Context, message string) error {
+			return m.recordEvent(ctx, cluster.EventRestore, message, nil)
+		}
+		return do(c, h, args)
 	}
-	all, err := m.fileVersions(c, view, path)
-	if err != nil {
-		return err
-	}
-	list, lines := []cluster.FileVersion{}, [][]string{}
-	for _, v := range all {
-		if !path.Contains(v.Path) {
-			continue
-		}
-		kept, name := v.Node, printable(v.Path)
-		if v.Local {
-			kept += " (changed there)"
-		}
-		if v.Mode.IsDir() {
-			name += "/"
-		}
-		list, lines = append(list, v), append(lines, []string{clock(v.Written), clock(v.Replaced), cluster.FormatBytes(v.Size), kept, name})
-	}
-	return show(c, list, func(w io.Writer) {
-		if len(list) == 0 {
-			fmt.Fprintf(w, "No manager keeps a version of %s.\n", printable(path))
-			return
-		}
-		table(w, "WRITTEN REPLACED SIZE KEPT_ON PATH", lines)
-	})
 }
 
-// parseTime reads a local time, a time with a zone, or a duration before now.
-func parseTime(c *urfave.Context, flag string, now time.Time) (time.Time, error) {
-	text := c.String(flag)
-	if text == "" {
+// restoreTime reads --at. It is zero for "latest".
+func restoreTime(c *urfave.Context) (time.Time, error) {
+	if !c.IsSet("at") || c.String("at") == "" {
+		return time.Time{}, usagef("say with --at which time to restore; see 'understudy backup list'")
+	}
+	if c.String("at") == "latest" {
 		return time.Time{}, nil
 	}
-	if ago, err := time.ParseDuration(text); err == nil {
-		return now.Add(-ago.Abs()), nil
+	now := time.Now()
+	at, err := parseTime(c, "at", now)
+	if err == nil && at.After(now) {
+		err = usagef("--at %s is in the future; it is %s now", clock(at), clock(now))
 	}
-	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", time.DateOnly} {
-		if t, err := time.ParseInLocation(layout, text, now.Location()); err == nil {
-			return t, nil
-		}
-	}
-	return time.Time{}, usagef("--%s %q is not a time; write it like %q, or like 2h for two hours ago", flag, text, now.Format(time.DateTime))
+	return at, err
 }
 
-func restoreFiles(c *urfave.Context, m *member, args []string) error {
-	at, timeErr := parseTime(c, "at", time.Now())
-	path, pathErr := m.filePath(args[0])
-	on, view, err := m.activeNode(c.Context)
-	if err = errors.Join(timeErr, pathErr, err); err != nil {
+func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
+	switch {
+	case c.Bool("cancel"):
+		err := h.Cancel(c.Context)
+		if err == nil {
+			fmt.Fprintln(out(c), "No restore is under way now.")
+		}
 		return err
+	case c.IsSet("to"):
+		return extract(c, h)
+	case c.IsSet("path") || c.IsSet("table"):
+		return usagef("--path and --table need --to")
 	}
-	all, err := m.fileVersions(c, view, path)
+	p, err := h.Unfinished()
 	if err != nil {
 		return err
 	}
-	chosen := cluster.VersionsToRestore(all, path, at)
-	if len(chosen) == 0 {
-		return fmt.Errorf("there is no such version of %s; see 'understudy files versions %[1]s'", printable(path))
-	}
-	p, files, noted := newProgress(c), 0, time.Now()
-	err = p.run("restore "+printable(path)+" on "+on.Name, func() error {
-		for i, v := range chosen {
-			restored, err := m.peers.RestoreFile(c.Context, view.Nodes[v.Node], on, v, !at.IsZero() || v.Path == path)
-			if err != nil {
-				return fmt.Errorf("restore %s: %w", printable(v.Path), err)
-			}
-			if restored && !v.Mode.IsDir() {
-				files++
-			}
-			if time.Since(noted) > 2*time.Second {
-				noted = time.Now()
-				p.note(fmt.Sprintf("%d of %d", i+1, len(chosen)))
-			}
+	if p == nil || p.At.IsZero() || len(p.Done) == 0 && c.IsSet("at") || c.IsSet("at") && c.String("at") != p.What {
+		if p, err = planRestore(c, h); err != nil {
+			return err
 		}
-		return nil
+	} else if fmt.Fprintf(c.App.ErrWriter, "The restore of %s is unfinished.\n", clock(p.At)); !c.Bool("yes") {
+		return usagef("add --yes to continue it, or give it up with --cancel")
+	}
+	kept, err := h.ToTime(c.Context, *p, c.Bool("skip-standbys"))
+	if err != nil {
+		return withHowToContinue(err, h, "understudy restore --yes")
+	}
+	return show(c, map[string]any{"at": p.At, "kept": kept}, func(w io.Writer) {
+		fmt.Fprintf(w, "The state of %s is restored.\n", clock(p.At))
+		printKept(w, kept, h.Registry == nil)
 	})
-	fmt.Fprintf(out(c), "%s restored\n", cluster.Plural(files, "file"))
+}
+
+// planRestore says what a restore would do, and returns it if the operator has confirmed it.
+func planRestore(c *urfave.Context, h *restore.Host) (*restore.Progress, error) {
+	at, err := restoreTime(c)
+	if err != nil {
+		return nil, err
+	}
+	plan, err := h.Plan(c.Context, at)
+	if err != nil {
+		return nil, err
+	}
+	w := out(c)
+	if c.Bool("json") {
+		w = c.App.ErrWriter
+	}
+	printPlan(w, plan, h.Registry != nil)
+	if !c.Bool("yes") {
+		return nil, usagef("nothing was changed. To restore, run: understudy restore --at %s --yes", plan.At.Format(time.RFC3339Nano))
+	}
+	return &restore.Progress{What: c.String("at"), At: plan.At, Began: time.Now()}, nil
+}
+
+func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
+	count := func(files []cluster.FileVersion) string {
+		return cluster.Plural(len(slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return f.Mode.IsDir() })), "file")
+	}
+	fmt.Fprintf(w, "This restores the state of %s (%s).\n\n", clock(p.At), p.At.Format("MST"))
+	fmt.Fprintf(w, "Lost:      every commit of the last %s, and until the application has stopped\n", time.Since(p.At).Round(time.Second))
+	fmt.Fprintf(w, "Database:  backup %s (%s), and the WAL since %s\n", p.Base.ID, cluster.FormatBytes(p.Base.Size), clock(p.Base.Ended))
+	fmt.Fprintf(w, "Files:     %s to bring back or replace, %s to remove\n", count(p.Changes.Write), count(p.Changes.Remove))
+	var nearest []string
+	for _, b := range []backups.FileBackup{p.Before, p.After} {
+		if b.ID != "" && !b.At.Before(p.Database.Backups[0].Ended) {
+			nearest = append(nearest, clock(b.At))
+		}
+	}
+	switch {
+	case p.Before.At.Equal(p.At):
+		fmt.Fprintln(w, "           This is a consistent point: the files were backed up at that time.")
+	case inCluster:
+		fmt.Fprintln(w, "           Files from between two backups come from the versions that file-sync keeps.")
+	default:
+		fmt.Fprintln(w, "           Files from between two backups may be missing.")
+	}
+	if len(nearest) > 0 && !p.Before.At.Equal(p.At) {
+		fmt.Fprintf(w, "           Nearest consistent point: %s\n", strings.Join(nearest, ", or "))
+	}
+	fmt.Fprint(w, "Kept:      the present database and the replaced files, until you delete them\n\n")
+}
+
+func printKept(w io.Writer, kept restore.Kept, needsCluster bool) {
+	fmt.Fprintf(w, "The former state is kept until you delete it:\n  %s\n", kept.Database)
+	if kept.Files != "" {
+		fmt.Fprintf(w, "  %s\n", kept.Files)
+	}
+	if needsCluster {
+		fmt.Fprintln(w, "The application is stopped. Next, run 'understudy cluster start' here.")
+	}
+}
+
+// withHowToContinue adds advice to the error of a restore that has left progress behind.
+func withHowToContinue(err error, h *restore.Host, command string) error {
+	switch p, _ := h.Unfinished(); {
+	case p == nil:
+		return err
+	case !p.HasStopped():
+		return fmt.Errorf("%w\nNo data was changed. Continue with '%s', or give up with 'understudy restore --cancel'.", err, command)
+	}
+	return fmt.Errorf("%w\nThe application is stopped. Fix the cause, and continue with '%s'.", err, command)
+}
+
+func extract(c *urfave.Context, h *restore.Host) error {
+	var e restore.Extract
+	var atErr, dirErr error
+	e.At, atErr = restoreTime(c)
+	e.Dir, dirErr = filepath.Abs(c.String("to"))
+	if err := cmp.Or(atErr, dirErr); err != nil {
+		return err
+	}
+	if c.IsSet("path") {
+		abs, err := filepath.Abs(c.String("path"))
+		if e.Path = h.Layout.FilePath(abs); err != nil {
+			return err
+		}
+	}
+	if e.Database, e.Table, _ = strings.Cut(c.String("table"), ":"); c.IsSet("table") && (e.Database == "" || e.Table == "") {
+		return usagef("--table must look like DATABASE:TABLE, or DATABASE:SCHEMA.TABLE")
+	}
+	got, err := h.Extract(c.Context, e)
+	if err != nil {
+		return err
+	}
+	return show(c, got, func(w io.Writer) {
+		fmt.Fprintf(w, "The state of %s is in %s.\n", clock(got.At), e.Dir)
+		if got.Files != "" {
+			fmt.Fprintf(w, "The files are below %s.\n", filepath.Join(got.Files, string(e.Path)))
+		}
+		if got.Table != "" {
+			fmt.Fprintf(w, "%s creates the table with its rows. Load it into another database, and copy what you need.\n", got.Table)
+		}
+		if pg := h.Config.Postgres; got.Database != "" {
+			fmt.Fprintf(w, "To look into the database:\n  sudo -u %[1]s %[2]s/pg_ctl start -D %[3]s\n  sudo -u %[1]s psql -h %[3]s -p 5432\n  sudo -u %[1]s %[2]s/pg_ctl stop -D %[3]s\n",
+				pg.User, pg.BinDir, got.Database)
+		}
+	})
+}
+
+func snapshotCommand() *urfave.Command {
+	return &urfave.Command{
+		Name: "snapshot", Usage: "move the application's data to another host, as one file",
+		Subcommands: []*urfave.Command{
+			{Name: "create", Usage: "write the database, the files and the configuration into one file", ArgsUsage: "FILE", Action: onHost(createSnapshot, "FILE"),
+				UsageText: "understudy snapshot create FILE\n\nThe file is not encrypted, and holds the application's secrets.\n\nexample: understudy snapshot create /var/tmp/redmine.zip"},
+			{Name: "restore", Usage: "replace the data of this host; its cluster may have no other member", ArgsUsage: "FILE", Action: onHost(restoreSnapshot, "FILE"),
+				Flags:     []urfave.Flag{&urfave.BoolFlag{Name: "yes", Usage: "confirm the restore, or continue it"}},
+				UsageText: "understudy snapshot restore [--yes] FILE\n\nWithout --yes the command only says what it would do.\n\nexample: understudy snapshot restore --yes /var/tmp/redmine.zip"},
+		},
+	}
+}
+
+func createSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
+	m, err := h.CreateSnapshot(c.Context, args[0])
+	if err == nil {
+		fmt.Fprintf(out(c), "%s holds the database of PostgreSQL %d, and %s and directories.\n", args[0], m.Postgres, cluster.Plural(len(m.Files), "file"))
+	}
 	return err
+}
+
+func restoreSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
+	if _, err := h.CheckAlone(c.Context); err != nil {
+		return err
+	}
+	s, err := restore.OpenSnapshot(args[0])
+	if err != nil {
+		return err
+	}
+	defer s.Close()
+	p, err := h.Unfinished()
+	if err != nil {
+		return err
+	}
+	if what := s.Created.Format(time.RFC3339Nano); p == nil {
+		p = &restore.Progress{What: what, Began: time.Now()}
+	} else if p.What != what {
+		p = &restore.Progress{What: what, Began: time.Now(), Former: p.Former}
+	}
+	fmt.Fprintf(out(c), "The snapshot is from %s, by understudy %s with PostgreSQL %d.\nIt replaces the database and the files of this host. The present ones are kept.\n",
+		clock(s.Created), cluster.OneLine(s.Understudy), s.Postgres)
+	inCluster := h.Registry != nil || p.Former != nil
+	if inCluster {
+		fmt.Fprintln(out(c), "The cluster starts anew with its options. It gets a new CA, and has no users and no backups.")
+	}
+	if !c.Bool("yes") {
+		return usagef("nothing was changed; add --yes to confirm")
+	}
+	kept, err := h.FromSnapshot(c.Context, s, *p)
+	if err != nil {
+		return withHowToContinue(err, h, "understudy snapshot restore --yes "+args[0])
+	}
+	fmt.Fprintln(out(c), "The snapshot is restored.")
+	printKept(out(c), kept, !inCluster)
+	return nil
 }

@@ -35,7 +35,7 @@ func teardownCommand() *urfave.Command {
 			ctx, cancel := withTimeout(c)
 			defer cancel()
 			name, unit, removed := h.Record.Node.Name, h.Config.Postgres.Unit, h.Record.Removed || !h.Record.Node.Kind.HasDatabase()
-			left, err := membership.Teardown(ctx, h, c.Bool("force"), newProgress(c).step)
+			left, err := membership.Teardown(ctx, h, c.Bool("force"), newProgress(c).Step)
 			for _, dir := range left {
 				fmt.Fprintf(out(c), "kept, because it may be the only copy: %s\n", dir)
 			}

@@ -55,6 +55,8 @@ const (
 	EventAlarm       = "alarm"       // health.Alarm
 	EventCleared     = "cleared"     // health.Alarm
 	EventSettings    = "settings"    // []OptionChange, of PostgreSQL
+	EventBackup      = "backup"      // none: a backup or a drill has ended, or an operator has changed the backups
+	EventRestore     = "restore"     // none: a restore has begun or ended
 	EventUser        = "user"        // none: a user of the dashboard was set or removed
 )
 

@@ -94,7 +94,7 @@ func checkImport(t *testing.T, path, folder, name string) {
 	}
 	rule, ruled := rules[unitOf(strings.TrimPrefix(filepath.Dir(path), "../"))]
 	ours, isOurs := strings.CutPrefix(name, module)
-	if ours == "internal/wait" && folder != "cluster" { // only decisions have no clock
+	if strings.HasPrefix(ours, "internal/") && folder != "cluster" { // only decisions have no clock and no I/O
 		return
 	}
 	test := strings.HasSuffix(filepath.Dir(path), "test") // registrytest and the like

@@ -133,6 +133,9 @@ type Info struct {
 
 	Maintenance *Maintenance `json:"maintenance,omitempty"` // nil unless it is on
 	Postgres    Options      `json:"postgres,omitempty"`    // settings of PostgreSQL for all managers
+
+	Restore  *Restore     `json:"restore,omitempty"`  // nil unless one is under way
+	Restored wal.Timeline `json:"restored,omitempty"` // the timeline on which the last restore continued
 }
 
 // Pause records that an operator paused the cluster. A paused cluster does not fail over, and
@@ -241,13 +244,19 @@ func (v View) CheckNotOlder(seen View) error {
 		now.Epoch, last.Epoch, last.Node)
 }
 
-// Paused reports whether the cluster is paused.
-func (v View) Paused() bool { return v.Info != nil && v.Info.Paused != nil }
+// Paused reports whether the cluster is paused, by an operator or for a step of a restore.
+func (v View) Paused() bool {
+	return v.Info != nil && v.Info.Paused != nil || v.Restore() != nil && v.Restore().Step == RestoreDatabase
+}
 
-// Maintenance returns the units that are left to the operator, or nil.
+// Maintenance returns the units that are left to the operator, or nil. During a restore that is all of
+// them.
 func (v View) Maintenance() *Maintenance {
 	if v.Info == nil {
 		return nil
+	}
+	if r := v.Info.Restore; r != nil {
+		return &Maintenance{By: r.Node, At: r.Began}
 	}
 	return v.Info.Maintenance
 }

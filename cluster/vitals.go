@@ -1,6 +1,8 @@
 package cluster
 
-import "time"
+import (
+	"time"
+)
 
 // Vitals is what the monitor knows about its own host. It is the file vitals.json in the run
 // directory. The zero value means that the monitor does not run.
@@ -16,6 +18,8 @@ type Vitals struct {
 	CertExpires time.Time `json:"cert_expires,omitzero"`
 	CAExpires   time.Time `json:"ca_expires,omitzero"`
 	KeptWrites  []string  `json:"kept_writes,omitempty"` // the IDs of exports that hold writes
+
+	Backups BackupReport `json:"backups,omitzero"`
 }
 
 // Disk is the file system of a folder.

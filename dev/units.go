@@ -28,6 +28,7 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 	units := map[string]procs.Spec{unitOf("consul"): c.consulUnit(l)}
 	for name, s := range map[string]procs.Spec{
 		"address-keeper":  {UnlessExists: l.Removed(), RestartDelay: 100 * time.Millisecond},
+		"backup-runner":   {UnlessExists: l.Removed(), StopTimeout: 10 * time.Second},
 		"check-runner":    {UnlessExists: l.Removed()},
 		"config-helper":   {UnlessExists: l.Removed()},
 		"consul-watcher":  {UnlessExists: l.Removed()},

@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/syncthing/syncthing/lib/fs"
-	"github.com/syncthing/syncthing/lib/ignore"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/ignores"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/versions"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -26,7 +26,7 @@ type folder struct {
 	engine   *Engine
 	versions *versions.Store
 
-	patterns    *ignore.Matcher
+	patterns    ignores.Patterns
 	patternsErr error
 	tempPrefix  string // of this process' temporary files
 	temps       atomic.Uint64
@@ -47,10 +47,9 @@ func newFolder(e *Engine, config Folder) *folder {
 	f := &folder{
 		Folder: config, engine: e, tempPrefix: fmt.Sprintf("%s%x-", tempMark, id),
 		versions: &versions.Store{Dir: filepath.Join(e.opts.StateDir, "versions", config.ID), Ownership: e.opts.Ownership},
-		patterns: ignore.New(fs.NewFilesystem(fs.FilesystemTypeBasic, config.Path)),
 		replica:  replica.New(replica.Config{Node: e.opts.Name, Runner: e.opts.Runner, ID: id, AllowMassRemoval: config.AllowMassRemoval}),
 	}
-	f.patternsErr = f.patterns.Parse(strings.NewReader(strings.Join(config.Ignore, "\n")), "understudy.yaml")
+	f.patterns, f.patternsErr = ignores.Parse(config.Path, config.Ignore)
 	return f
 }
 
@@ -100,13 +99,6 @@ func (f *folder) applyRole() (active string) {
 		r.SetActive(active)
 	})
 	return active
-}
-
-// ignores reports whether a name is left out of syncing. A directory is not, as long as a pattern
-// with "!" may include something in it.
-func (f *folder) ignores(name string, isDir bool) bool {
-	match := f.patterns.Match(name)
-	return match.IsIgnored() && (!isDir || match.CanSkipDir())
 }
 
 // tempName returns a new name in the directory of name.

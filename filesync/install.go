@@ -124,7 +124,7 @@ func (j *job) keepIgnored(dir string) error {
 		info, err := j.root.Stat(name)
 		switch {
 		case err != nil, info.IsSpecial():
-		case !j.session.ignores(name, info.Mode.IsDir()):
+		case !j.session.patterns.Ignores(name, info.Mode.IsDir()):
 			err = errOutdated
 		case info.Mode.IsDir():
 			err = j.keepIgnored(name)

@@ -155,7 +155,7 @@ func (l *link) IndexUpdate(_ protocol.Connection, update *protocol.IndexUpdate) 
 		if err != nil {
 			return err
 		}
-		if f.ignores(e.Name, e.IsDir() || e.State != replica.Present) {
+		if f.patterns.Ignores(e.Name, e.IsDir() || e.State != replica.Present) {
 			e = &replica.Entry{Name: e.Name}
 		}
 		entries = append(entries, e)

@@ -1,16 +1,14 @@
 package filesync
 
 import (
-	"os/user"
-	"strconv"
 	"sync"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/accounts"
 )
 
-// owners translates between this host's user and group numbers and the names that all hosts share.
-// It is safe for concurrent use.
+// owners caches the results of package accounts. It is safe for concurrent use.
 type owners struct {
 	enabled bool
 
@@ -37,13 +35,7 @@ func (o *owners) byNumber(uid, gid int) *cluster.FileOwner {
 	defer o.mu.Unlock()
 	owner, ok := o.names[[2]int{uid, gid}]
 	if !ok {
-		owner = &cluster.FileOwner{UID: uid, GID: gid}
-		if u, err := user.LookupId(strconv.Itoa(uid)); err == nil {
-			owner.User = u.Username
-		}
-		if g, err := user.LookupGroupId(strconv.Itoa(gid)); err == nil {
-			owner.Group = g.Name
-		}
+		owner = accounts.ByNumber(uid, gid)
 		o.names[[2]int{uid, gid}] = owner
 	}
 	return owner
@@ -58,13 +50,7 @@ func (o *owners) resolve(owner *cluster.FileOwner) (uid, gid int) {
 	defer o.mu.Unlock()
 	ids, ok := o.numbers[*owner]
 	if !ok {
-		ids = [2]int{owner.UID, owner.GID}
-		if u, err := user.Lookup(owner.User); err == nil {
-			ids[0], _ = strconv.Atoi(u.Uid) // always a number on Linux
-		}
-		if g, err := user.LookupGroup(owner.Group); err == nil {
-			ids[1], _ = strconv.Atoi(g.Gid)
-		}
+		ids[0], ids[1] = accounts.Resolve(*owner)
 		o.numbers[*owner] = ids
 	}
 	return ids[0], ids[1]

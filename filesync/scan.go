@@ -71,7 +71,7 @@ func (f *folder) stat(root *tree.Dir, name string) (info tree.Info, stamp uint64
 	switch info, err = root.Stat(name); {
 	case tree.IsMissing(err):
 		return tree.Info{}, 0, nil
-	case err != nil, info.IsSpecial(), f.ignores(name, info.Mode.IsDir()):
+	case err != nil, info.IsSpecial(), f.patterns.Ignores(name, info.Mode.IsDir()):
 		return tree.Info{}, 0, err
 	}
 	return info, stampOf(info), nil
@@ -183,7 +183,7 @@ func (s *scan) list(name string) ([]string, error) {
 		switch {
 		case s.isLeftover(base):
 			_ = dir.Remove(base) // or the next scan does
-		case err == nil && !info.Mode.IsDir() && stampOf(info) == s.entry(child).Stamp && !s.ignores(child, false):
+		case err == nil && !info.Mode.IsDir() && stampOf(info) == s.entry(child).Stamp && !s.patterns.Ignores(child, false):
 			delete(visit, child)
 		default:
 			visit[child] = true
@@ -289,7 +289,7 @@ func (s *scan) authorOf(f finding, termIsOpen bool) replica.Author {
 	switch {
 	case !termIsOpen, s.replaced && f.old.State != replica.Absent:
 		return replica.Stranger
-	case f.stamp == 0 && s.ignores(f.name, f.old.IsDir()):
+	case f.stamp == 0 && s.patterns.Ignores(f.name, f.old.IsDir()):
 		return replica.Stranger // a new ignore pattern deletes nothing
 	case s.unseenTerm:
 		return replica.Either

@@ -96,7 +96,7 @@ func (s *session) open() (err error) {
 		return err
 	}
 	s.put(entries)
-	s.watcher = newWatcher(s.ignores, s.small.add)
+	s.watcher = newWatcher(s.patterns.Ignores, s.small.add)
 	return nil
 }
 

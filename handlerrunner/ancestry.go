@@ -77,7 +77,8 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 	// A timeline that this node made for a minority is never the cluster's, even if the active node
 	// has made one of the same number at the same LSN.
 	lost := state.MinorityLost && state.wasMinorityPrimary(a.Node) && db.Position.Timeline != state.Minority.Fork.Timeline
-	if lost || state.Origins.collide(active, db.Position.Timeline) {
+	undone := o.View.IsUndone(db.Position.Timeline) && !o.View.IsUndone(active.Timeline)
+	if lost || undone || state.Origins.collide(active, db.Position.Timeline) {
 		return cluster.Yes
 	}
 	if db.Streaming && db.Upstream == o.View.Nodes[active.Node].Address {

@@ -53,7 +53,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		r.restarts++
 		return r.restartDetached(ctx) // the rewind found nothing to do, and only the restart has failed
 	}
-	clone := !complete || !r.ancestry.needsRewind(ctx, at) || rewound || state.Origins.collide(active, at.Timeline)
+	clone := !complete || !r.ancestry.needsRewind(ctx, at) || rewound || state.Origins.collide(active, at.Timeline) ||
+		view.IsUndone(at.Timeline) // a clone keeps the old directory, and a rewind would lack WAL
 	// After a crash, an outdated state file would describe the wrong data directory.
 	if err := r.state.exclusively(r.state.saveIfDirty); err != nil {
 		return err
@@ -104,6 +105,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 // stay as it is.
 func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, at wal.Position) error {
 	wasMinorityPrimary := state.wasMinorityPrimary(r.Node)
+	state.Opened = slices.DeleteFunc(slices.Clone(state.Opened), v.IsUndone) // an operator has given up those writes
 	if !wasMinorityPrimary && len(state.Opened) == 0 {
 		return nil
 	}

@@ -32,19 +32,21 @@ func newAppUnits(o *Options, view *viewCache) *appUnits {
 }
 
 // start starts all units at once. A slow unit continues to start after the call, so that it cannot
-// keep the driver from the database. Units in maintenance are only observed.
+// keep the driver from the database. Units in maintenance are only observed. During a restore, all
+// units are stopped instead.
 func (u *appUnits) start(ctx context.Context, units []string) error {
 	ctx, cancel := context.WithTimeout(ctx, startWait)
 	defer cancel()
 	errs := make([]error, len(units))
-	maintenance := u.view.get().Maintenance()
+	view := u.view.get()
+	run := view.Restore() == nil
 	var all sync.WaitGroup
 	for i, unit := range units {
-		if maintenance.Covers(unit) {
+		if run && view.Maintenance().Covers(unit) {
 			u.observe(ctx, unit)
 			continue
 		}
-		all.Go(func() { errs[i] = u.ensure(ctx, unit, true) })
+		all.Go(func() { errs[i] = u.ensure(ctx, unit, run) })
 	}
 	all.Wait()
 	return errors.Join(errs...)

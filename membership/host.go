@@ -24,6 +24,7 @@ const (
 	handlerUnit = "understudy-handler-runner.service"
 	watcherUnit = "understudy-consul-watcher.service"
 	helperUnit  = "understudy-postgres-helper.service"
+	backupUnit  = "understudy-backup-runner.service"
 	monitorUnit = "understudy-monitor.service"
 	keeperUnit  = "understudy-address-keeper.service"
 )
@@ -233,7 +234,8 @@ func syncNodeID(dataDir string) error {
 // Daemons returns the units of understudy that run on a kind of member.
 func Daemons(kind cluster.Kind) []string {
 	return slices.DeleteFunc(packaging.Daemons(), func(u string) bool {
-		return kind == cluster.Witness && !slices.Contains([]string{consulUnit, watcherUnit, handlerUnit, monitorUnit}, u)
+		return kind == cluster.Witness && !slices.Contains([]string{consulUnit, watcherUnit, handlerUnit, monitorUnit}, u) ||
+			kind == cluster.Runner && u == backupUnit
 	})
 }
 

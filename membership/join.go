@@ -42,7 +42,7 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 	if h.Record.Node.Kind == cluster.Witness {
 		h.Config = h.Config.ForWitness()
 	}
-	j := joining{h: h, contacts: contacts, pin: pin, tokenID: id, secret: secret, progress: progress}
+	j := joining{h: h, contacts: contacts, pin: pin, tokenID: id, secret: secret, seed: r.Seed, progress: progress}
 	return run(ctx, h, withConfigStep(h, j.steps(), step{"copy the configuration", j.copyConfig}), show)
 }
 
@@ -52,6 +52,7 @@ type joining struct {
 	contact         string   // the one that has answered
 	pin             string
 	tokenID, secret string
+	seed            func(context.Context, *pgrepl.Server, string) error
 	progress        func(string)
 }
 
@@ -224,7 +225,7 @@ func (j *joining) postgres(ctx context.Context) error {
 	return j.h.Units().Enable(ctx, unit)
 }
 
-// clone copies the database of the node that is active now.
+// clone copies the database of the node that is active now, or restores its newest backup.
 func (j *joining) clone(ctx context.Context) error {
 	pg, err := j.h.Postgres()
 	if err != nil {
@@ -255,6 +256,9 @@ func (j *joining) clone(ctx context.Context) error {
 	}
 	temporary := func(err error) bool { return slotBusy(err) || notAllowedYet(err) }
 	if err := wait.RetryIf(ctx, retryEvery, time.Minute, temporary, func() error {
+		if j.seed != nil {
+			return pg.Copier.Seed(ctx, j.h.Upstream(active), func(dir string) error { return j.seed(ctx, pg, dir) })
+		}
 		return pg.Copier.Clone(ctx, j.h.Upstream(active), j.progress)
 	}); err != nil {
 		return err

@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -93,6 +94,9 @@ type Request struct {
 	Options  cluster.Options
 	Token    string   // join
 	Contacts []string // join: IP, or IP:port of the API, of managers; default: ask the local network
+
+	// Seed restores a backup into dir, for a join that does not clone the active node. It may be nil.
+	Seed func(ctx context.Context, pg *pgrepl.Server, dir string) error
 }
 
 // lockHost keeps other runs of start, join and teardown off this host until free is called. The

@@ -169,6 +169,11 @@ func (g gauges) ofHost(s *dashboard.State) {
 	for _, d := range r.Vitals.Disks {
 		g.set("disk_free_bytes", "Free space of a file system that this node needs.", float64(d.Free), "path", d.Path)
 	}
+	for task, at := range r.Vitals.Backups.Succeeded {
+		if !at.IsZero() {
+			g.set("backup_age_seconds", "Time since the last good backup, archiving of WAL, or restore drill.", s.At.Sub(at).Seconds(), "task", task)
+		}
+	}
 	if at := r.Vitals.CertExpires; !at.IsZero() {
 		g.set("certificate_expiry_timestamp_seconds", "When the certificate of this node expires.", float64(at.Unix()))
 	}

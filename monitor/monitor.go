@@ -70,6 +70,7 @@ func Run(ctx context.Context, host *node.Host) error {
 	for _, run := range []func(context.Context){m.observer.watchView, m.observer.watchEvents, m.notifier.run, users.keepFresh, m.loop} {
 		group.Go(func() error { run(ctx); return nil })
 	}
+	group.Go(func() error { m.vitals.watchBackups(ctx, reg); return nil })
 	group.Go(func() error { return m.serveSocket(ctx) })
 	group.Go(func() error { return m.serveDashboard(ctx) })
 	return group.Wait()

@@ -93,7 +93,7 @@ func (n *notifier) observe(in alert.Input) {
 	in.Channels, in.Repeat = namesOf(n.all()), n.host.Config.Alerts.Repeat
 	n.latest.Store(&in)
 	for _, o := range n.outboxes {
-		signal(o.news)
+		wait.Wake(o.news)
 	}
 }
 
@@ -130,7 +130,7 @@ func (n *notifier) keep(ctx context.Context, o *outbox, due map[string]chan stru
 		}
 		for name, wake := range due {
 			if _, ok := l.Next(name); ok {
-				signal(wake)
+				wait.Wake(wake)
 			}
 		}
 		if closes, open := l.Closes(); open {

@@ -54,7 +54,7 @@ func (o *observer) update(change func()) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	change()
-	signal(o.changed)
+	wait.Wake(o.changed)
 }
 
 func (o *observer) watchView(ctx context.Context) {
@@ -151,12 +151,4 @@ func (o *observer) recent() (cluster.View, []cluster.Event) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.view, o.events
-}
-
-// signal wakes the goroutine that waits on ch, without blocking.
-func signal(ch chan struct{}) {
-	select {
-	case ch <- struct{}{}:
-	default:
-	}
 }

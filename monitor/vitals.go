@@ -1,16 +1,20 @@
 package monitor
 
 import (
+	"context"
 	"os"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // measureEvery is how often the disks, the certificates and the exports are read.
@@ -20,6 +24,8 @@ const measureEvery = 4 * time.Second
 type vitals struct {
 	host *node.Host
 	last cluster.Vitals
+
+	backups atomic.Pointer[cluster.BackupReport] // set by watchBackups
 }
 
 // publish writes the vitals when they are due, or when the monitor's own state has changed.
@@ -30,11 +36,25 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
 		Disks: v.disks(), KeptWrites: v.keptWrites()}
+	if report := v.backups.Load(); report != nil {
+		v.last.Backups = *report
+	}
 	if certs, err := v.host.Certs.Info(); err == nil {
 		v.last.CertExpires, v.last.CAExpires = certs.Own.NotAfter, certs.CAs[0].NotAfter
 	}
 	if err := statefile.Write(v.host.Layout.Vitals(), v.last); err != nil {
 		v.host.Log.Warn("vitals not written", "error", err)
+	}
+}
+
+// watchBackups judges the backups until ctx ends. The monitor does that, because a dead
+// backup-runner must cause an alarm too. It does so on every manager: after a failover to one that
+// lacks the section backup, backups would otherwise end silently.
+func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
+	for pause := time.Duration(0); v.host.Record.Node.Kind.HasDatabase() && wait.Sleep(ctx, pause) == nil; pause = measureEvery {
+		if state, err := reg.Backups.Get(ctx); err == nil {
+			v.backups.Store(new(state.Report(v.host.Config.Backup != nil, time.Now())))
+		}
 	}
 }
 

@@ -32,7 +32,7 @@ overrides:
     # systemd-sysusers and systemd-tmpfiles are systemd's. A runner or a witness needs no
     # PostgreSQL. Consul may be linked with libc.
     depends: [libc6, "systemd (>= 252)", dbus, polkitd]
-    recommends: [postgresql-15 | postgresql-17 | postgresql, logrotate]
+    recommends: [postgresql-15 | postgresql-17 | postgresql, logrotate, pgbackrest, restic]
   rpm:
     depends: [glibc, systemd, diffutils, dbus, polkit]
     recommends: [postgresql-server, logrotate]

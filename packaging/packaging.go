@@ -32,6 +32,7 @@ func Daemons() []string {
 		"understudy-check-runner.service",
 		"understudy-file-sync.service",
 		"understudy-address-keeper.service",
+		"understudy-backup-runner.service",
 		"understudy-monitor.service",
 		"understudy-handler-runner.service",
 	}

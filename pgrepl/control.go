@@ -15,7 +15,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // identifyOn runs IDENTIFY_SYSTEM on a replication connection.
@@ -45,14 +45,12 @@ func (d *DataDir) History(ctx context.Context, tl wal.Timeline) (wal.History, er
 	if tl <= 1 {
 		return nil, nil
 	}
-	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", historyFile(tl)))
+	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", tl.HistoryFile()))
 	if err != nil {
 		return nil, fmt.Errorf("read history of timeline %d: %w", tl, err)
 	}
 	return wal.ParseHistory(string(text))
 }
-
-func historyFile(tl wal.Timeline) string { return fmt.Sprintf("%08X.history", uint32(tl)) }
 
 // ControlData reads pg_control, which lags behind a running server.
 func (d *DataDir) ControlData(ctx context.Context) (ControlData, error) {
@@ -102,6 +100,8 @@ func parseControlData(text string) (ControlData, error) {
 			d.Checkpoint = lsn(value)
 		case "Latest checkpoint's TimeLineID":
 			d.Timeline = wal.Timeline(number(value))
+		case "Bytes per WAL segment":
+			d.SegmentSize = wal.LSN(number(value))
 		case "Minimum recovery ending location":
 			d.MinRecoveryEnd.LSN = lsn(value)
 		case "Min recovery ending loc's timeline":
@@ -150,7 +150,7 @@ func (d *DataDir) historyText(tl wal.Timeline) (string, error) {
 	if tl <= 1 {
 		return "", nil
 	}
-	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", historyFile(tl)))
+	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", tl.HistoryFile()))
 	if err != nil {
 		return "", fmt.Errorf("read history of timeline %d: %w", tl, err)
 	}

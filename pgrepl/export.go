@@ -15,8 +15,8 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
 // ExportRequest describes which changes of a diverged node to export.

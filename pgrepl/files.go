@@ -6,7 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // systemUser is the user that PostgreSQL runs as. It runs programs, and owns the files it writes.

@@ -15,11 +15,12 @@ import (
 
 // These files and folders are next to a data directory D:
 //
-//	D.rewinding      a rewind has started, so D must not start
+//	D.rewinding      a rewind or a restore has started, so D must not start
 //	D.complete       D is a complete copy of the database and may be elected
 //	D.clone          a clone in progress
 //	D.old-TIME       an earlier D
 //	D.divergence-ID  an earlier D with changes that were not exported; see SetAside
+//	D.restore        a restore in progress; see Scratch
 //	D.lock           held during a clone or a rewind
 //
 // The server's unit boots it as a standby, because a former primary must not accept writes before

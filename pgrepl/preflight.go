@@ -15,8 +15,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/internal/wait"
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
 // MinMajor is the oldest supported version of PostgreSQL. Since this version, libpq verifies IP

@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 func testServer() *Server {

@@ -23,7 +23,7 @@ func (s *Setup) Release(ctx context.Context) (err error) {
 		return ErrRunning
 	}
 	s.sessions.drain()
-	if exists(s.cfg.staticFile()) && exists(s.cfg.DataDir) {
+	if s.cfg.isPrepared() && exists(s.cfg.DataDir) {
 		unlock, err := s.data.lock()
 		if err != nil {
 			return err

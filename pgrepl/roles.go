@@ -8,7 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // EnsureRoles creates understudy's two roles, with the privileges that pg_rewind needs on its
@@ -42,7 +42,7 @@ func (s *Setup) singleUser(ctx context.Context, statements string) error {
 		Label: "run single-user mode",
 		Argv: []string{s.cfg.bin("postgres"), "--single", "-j", "-D", s.cfg.DataDir, "-c", "config_file=" + s.cfg.ConfigFile,
 			"-c", "log_destination=stderr", "-c", "logging_collector=off", "-c", "exit_on_error=on", "-c", "synchronous_commit=local", "postgres"},
-		Stdin: statements + ";\n\n",
+		In: strings.NewReader(statements + ";\n\n"),
 	})
 	if err != nil {
 		return err

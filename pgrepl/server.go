@@ -24,7 +24,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // The roles that understudy creates in the database.
@@ -102,6 +102,7 @@ type Server struct {
 	Replication *Replication // follow, detach, promote, the quorum, slots
 	Copier      *Copier      // clone and rewind
 	Divergence  *Divergence  // export of diverged writes
+	Backups     *Backups     // WAL and checksums for backups
 	Setup       *Setup       // preflight, prepare, release
 }
 
@@ -205,6 +206,7 @@ type ControlData struct {
 	Checkpoint     wal.LSN
 	Timeline       wal.Timeline // of the latest checkpoint
 	MinRecoveryEnd wal.Position // zero if there is none
+	SegmentSize    wal.LSN
 
 	limits map[string]int // minimum values of settings on a standby
 }
@@ -260,6 +262,7 @@ func assemble(c Config, user *systemUser) *Server {
 	s.Replication = &Replication{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
 	s.Copier = &Copier{cfg: cfg, user: user, data: s.Data, settings: s.Settings}
 	s.Divergence = &Divergence{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, access: s.Access}
+	s.Backups = &Backups{cfg: cfg, sessions: s.sessions}
 	s.Setup = &Setup{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings, access: s.Access}
 	return s
 }

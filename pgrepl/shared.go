@@ -13,7 +13,7 @@ import (
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // sharedFile holds the settings that all managers share. It sorts between staticFile and

@@ -58,5 +58,6 @@ func (r *Replication) keepSlots(ctx context.Context, want []string) (left int, e
 
 const objectInUse = "55006" // SQLSTATE
 
-// ourSlots uses starts_with, because LIKE would treat the underscore as a wildcard.
-const ourSlots = `from pg_replication_slots where slot_type = 'physical' and starts_with(slot_name, '` + slotPrefix + `')`
+// ourSlots selects the slots of standbys. It uses starts_with, because LIKE would treat the underscore as a wildcard.
+const ourSlots = `from pg_replication_slots where slot_type = 'physical' and starts_with(slot_name, '` + slotPrefix + `')
+	and slot_name <> '` + archiveSlot + `'`

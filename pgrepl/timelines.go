@@ -49,7 +49,7 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 	// Write the highest number first. PostgreSQL searches upwards and stops at the first free number,
 	// so it sees all files or none.
 	for tl := at.Timeline + wal.Timeline(n); tl > at.Timeline; tl-- {
-		file := filepath.Join(r.cfg.DataDir, "pg_wal", historyFile(tl))
+		file := filepath.Join(r.cfg.DataDir, "pg_wal", tl.HistoryFile())
 		if exists(file) {
 			continue
 		}

@@ -7,8 +7,8 @@ import (
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
 // walRange is a range of WAL on one timeline.

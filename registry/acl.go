@@ -26,6 +26,7 @@ type Holder string
 const (
 	HolderAgent         Holder = "agent" // Consul's agent itself
 	HolderDNS           Holder = "dns"   // DNS queries on the host
+	HolderBackupRunner  Holder = "backup-runner"
 	HolderCheckRunner   Holder = "check-runner"
 	HolderConsulWatcher Holder = "consul-watcher"
 	HolderFileSync      Holder = "file-sync"
@@ -36,7 +37,7 @@ const (
 
 // Holders returns all holders.
 func Holders() []Holder {
-	return []Holder{HolderAgent, HolderDNS, HolderCheckRunner, HolderConsulWatcher, HolderFileSync, HolderHandlerRunner, HolderMonitor, HolderOperator}
+	return []Holder{HolderAgent, HolderDNS, HolderBackupRunner, HolderCheckRunner, HolderConsulWatcher, HolderFileSync, HolderHandlerRunner, HolderMonitor, HolderOperator}
 }
 
 // Secrets holds the ACL tokens of a node.
@@ -73,6 +74,12 @@ func rules(h Holder, n cluster.Node) string {
 	case HolderDNS:
 		r.add("read", "node_prefix", "")
 		r.add("read", "service", roleService(cluster.Manager), roleService(cluster.Runner))
+	case HolderBackupRunner:
+		r.add("read", "key_prefix", prefix)
+		if manager {
+			r.add("write", "key", keyBackups)
+			r.add("write", "key_prefix", prefixEvents)
+		}
 	case HolderCheckRunner:
 		r.add("read", "key_prefix", prefix)
 		r.add("read", "node", n.Name)
@@ -104,7 +111,7 @@ func rules(h Holder, n cluster.Node) string {
 		}
 	case HolderMonitor:
 		r.add("read", "key_prefix", prefix)
-		r.add("read", "key", keyUsers)
+		r.add("read", "key", keyUsers, keyBackups)
 		r.add("read", "node_prefix", "")
 		r.add("read", "service_prefix", cluster.ServiceID)
 		r.add(may(manager), "key_prefix", prefixEvents, prefixChanges)

@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // Errors of writes.
@@ -87,6 +88,20 @@ func (c *Store) SetPause(ctx context.Context, p *cluster.Pause) (changed bool, e
 // than once.
 func (c *Store) UpdateMaintenance(ctx context.Context, change func(*cluster.Maintenance) *cluster.Maintenance) error {
 	return c.modifyInfo(ctx, func(info *cluster.Info) { info.Maintenance = change(info.Maintenance) })
+}
+
+// UpdateRestore replaces the restore with the result of change, which may be called more than once.
+// It also raises Info.Restored to restored. After an error of change, nothing changes.
+func (c *Store) UpdateRestore(ctx context.Context, restored wal.Timeline, change func(*cluster.Restore) (*cluster.Restore, error)) error {
+	_, err := update(ctx, c.conn, keyCluster, func(info *cluster.Info) (err error) {
+		if info.ID == "" {
+			return ErrNoCluster
+		}
+		info.Restored = max(info.Restored, restored)
+		info.Restore, err = change(info.Restore)
+		return err
+	})
+	return err
 }
 
 func (c *Store) modifyInfo(ctx context.Context, f func(*cluster.Info)) error {

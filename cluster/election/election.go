@@ -323,6 +323,8 @@ func invalidReason(b Ballot, a Answer) string {
 		return fmt.Sprintf("it promised epoch %d, not %d", a.Epoch, b.Epoch)
 	case a.Complete != cluster.Yes:
 		return "its data directory is not a complete copy"
+	case b.View.IsUndone(a.Position.Timeline):
+		return "its database is from before the last restore"
 	case aborted != "":
 		return aborted
 	case b.View.Info != nil && a.SystemID != b.View.Info.SystemID:

@@ -39,6 +39,9 @@ func Advice(s Snapshot) (advice []Alarm) {
 	if s.View.SyncMode() == cluster.Async {
 		add("Run 'understudy cluster options set sync_mode=available'.", "replication is asynchronous, so a failover loses the last commits")
 	}
+	if vitals := s.Node(s.Active()).Report.Vitals; !vitals.At.IsZero() && !vitals.Backups.Configured {
+		add("Set backup: in understudy.yaml.", "there are no backups, and a mistake reaches all nodes at once")
+	}
 	if len(silent) > 0 {
 		add("Set alerts: in understudy.yaml.", "nobody gets alerts from %s", strings.Join(silent, ", "))
 	}

@@ -45,6 +45,9 @@ const (
 	Certificate Kind = "certificate"
 	Clock       Kind = "clock"
 	Daemon      Kind = "daemon"
+	Backup      Kind = "backup"
+	BackupDrill Kind = "backup-drill"
+	Restoring   Kind = "restore"
 	Channel     Kind = "channel"
 	Paused      Kind = "paused"
 	Maintenance Kind = "maintenance"
@@ -76,6 +79,9 @@ func Kinds() []Rule {
 		{Certificate, 0, "the certificates last for another month"},
 		{Clock, 10 * time.Second, "the clocks agree"},
 		{Daemon, 30 * time.Second, "Consul, check-runner and the monitor run on every node"},
+		{Backup, 15 * time.Second, "the backups, if any, are recent"},
+		{BackupDrill, 0, "no restore drill has failed"},
+		{Restoring, 15 * time.Minute, "no restore is unfinished"},
 		{Channel, time.Minute, "no alert is stuck"},
 		{Paused, time.Hour, "automatic failover is on"},
 		{Maintenance, time.Hour, "maintenance is off"},
@@ -121,7 +127,7 @@ func (s Snapshot) CanJudge(a Alarm) bool {
 		return false
 	case n.Name == "": // it was removed
 		return true
-	case a.Kind == KeptWrites || a.Kind == Disk || a.Kind == Certificate:
+	case a.Kind == KeptWrites || a.Kind == Disk || a.Kind == Certificate || a.Kind == Backup || a.Kind == BackupDrill:
 		return !n.Report.Vitals.At.IsZero()
 	case a.Kind == FilesHeld:
 		return !n.Report.Files.At.IsZero()
@@ -209,6 +215,11 @@ func (j *judge) cluster() {
 	default:
 		j.protection()
 		j.address()
+		j.backups()
+	}
+	if r := j.View.Restore(); r != nil {
+		j.add(Restoring, "", Critical, "If no command is running, continue with 'understudy restore --yes' on "+r.Node+".", "%s", r)
+		return
 	}
 	if j.View.Paused() {
 		j.add(Paused, "", Warning, "End it with 'understudy cluster resume'.", "the cluster is paused: automatic failover is off")
@@ -237,6 +248,17 @@ func (j *judge) address() {
 		case a.Problem != "":
 			j.add(Address, n.Name, Warning, remedy, "%s has a problem with the address: %s", n.Name, a.Problem)
 		}
+	}
+}
+
+// backups takes the judgment of the active node's monitor, so that a witness needs no repository.
+func (j *judge) backups() {
+	report := j.Node(j.active).Report.Vitals.Backups
+	if report.Problem != "" {
+		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Mend the cause, and run 'understudy backup create'.", "%s", report.Problem)
+	}
+	if report.DrillProblem != "" {
+		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'.", "%s", report.DrillProblem)
 	}
 }
 

@@ -38,6 +38,9 @@ func (l *LSN) UnmarshalText(b []byte) error {
 // Timeline is a PostgreSQL timeline ID. It grows with every promotion.
 type Timeline uint32
 
+// HistoryFile returns the name of the timeline's history file.
+func (t Timeline) HistoryFile() string { return fmt.Sprintf("%08X.history", uint32(t)) }
+
 // Position is the durable end of a data directory's WAL. LSNs on different timelines can only be
 // compared with the history of the later timeline.
 type Position struct {

@@ -33,7 +33,7 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	mux.Handle("/api/", api.CloseOutdated(a.host.Certs.Outdated(), api.Handler(api.Backend{
 		Node: reporter{h, a}, Voter: voter{h}, View: h.View, Caller: certs.Peer, Files: a.files.Forward("file-sync"),
 		Logs: a.host.Logs, RestartPostgres: func(ctx context.Context) error { return a.restartPostgres(ctx, h) },
-		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Certificates: certificates{a, h},
+		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Backups: a.pg, Certificates: certificates{a, h},
 		NewerConfig: a.host.ConfigHelper().Newer,
 		Admit:       membership.Admitter{Kind: a.host.Record.Node.Kind, Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
 	})))

@@ -4,8 +4,11 @@ package main
 
 import (
 	"context"
+	"os"
 
+	"github.com/understudy-ha/understudy/backup/pgbackrest"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/pgrepl/helper"
 	"github.com/understudy-ha/understudy/services"
@@ -30,6 +33,13 @@ func run(ctx context.Context, host *node.Host) error {
 	if err != nil {
 		return err
 	}
-	s := helper.Server{Postgres: pg, Divergence: host.Layout.Divergence(), Log: host.Log}
+	user, err := command.As(host.Config.Postgres.User)
+	if err != nil {
+		return err
+	}
+	s := helper.Server{Postgres: pg, Divergence: host.Layout.Divergence(), Log: host.Log,
+		BackupSession: func(ctx context.Context, line string, conn *os.File) error {
+			return pgbackrest.Serve(ctx, user, host.SocketDir(), line, conn)
+		}}
 	return s.Serve(ctx, l)
 }

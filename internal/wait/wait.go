@@ -21,6 +21,14 @@ func SleepOrWake(ctx context.Context, d time.Duration, wake <-chan struct{}) err
 	return ctx.Err()
 }
 
+// Wake ends a SleepOrWake, or the next one if wake has room. It never blocks.
+func Wake(wake chan<- struct{}) {
+	select {
+	case wake <- struct{}{}:
+	default:
+	}
+}
+
 // Until calls try until it reports done or returns an error, and sleeps for every between two
 // calls. The first call is made at once, even if the context has ended. Until returns the error of
 // try, or else that of the context.

@@ -29,6 +29,7 @@ type Config struct {
 
 	Alerts    Alerts    `yaml:"alerts,omitempty"`
 	Dashboard Dashboard `yaml:"dashboard"`
+	Backup    *Backup   `yaml:"backup,omitempty"` // nil: no backups
 
 	Address        Address `yaml:"address,omitempty"`         // held by the active node
 	AddressCommand string  `yaml:"address_command,omitempty"` // moves Address where ARP and NDP cannot
@@ -122,6 +123,11 @@ func parse(text []byte, root string, postgres int) (Config, error) {
 	if err := c.Alerts.complete(); err != nil {
 		return c, err
 	}
+	if c.Backup != nil {
+		if err := c.Backup.complete(c.Files); err != nil {
+			return c, err
+		}
+	}
 	return c, c.check()
 }
 
@@ -165,7 +171,7 @@ func (c *Config) check() error {
 // checkFolders rejects folders that overlap each other or this host's own state.
 func (c *Config) checkFolders() error {
 	l := Paths("/")
-	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log, l.configState(), filepath.Join("/", c.Postgres.DataDir)}
+	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log, l.configState(), l.Restore(), filepath.Join("/", c.Postgres.DataDir)}
 	for _, f := range c.Files {
 		path := cluster.FilePath(filepath.Clean(f.Path))
 		if !filepath.IsAbs(f.Path) || path == "/" {
@@ -181,9 +187,12 @@ func (c *Config) checkFolders() error {
 	return nil
 }
 
-// rebase moves the host's paths under root, except for PostgreSQL's binaries.
+// rebase moves the host's paths under root, except for PostgreSQL's binaries and the repository.
 func (c *Config) rebase(root string) {
 	files := []*string{&c.Postgres.DataDir, &c.Postgres.ConfigFile, &c.Status.BasicAuthFile, &c.Dashboard.CertFile, &c.Dashboard.KeyFile}
+	if b := c.Backup; b != nil {
+		files = append(files, &b.KeyFile, &b.S3CredentialsFile, &b.S3CAFile)
+	}
 	for _, p := range append(files, c.Alerts.secretFiles()...) {
 		if *p != "" {
 			*p = filepath.Join(root, *p)

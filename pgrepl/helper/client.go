@@ -6,10 +6,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -290,6 +292,26 @@ func (c *Client) OpenDrill(ctx context.Context) error {
 // CloseDrill drops what OpenDrill has made.
 func (c *Client) CloseDrill(ctx context.Context) error {
 	return run(ctx, c, "close-drill", none{}, quiet)
+}
+
+// Checksums describes the primary's tables, for a restore drill.
+func (c *Client) Checksums(ctx context.Context) ([]backups.Checksums, error) {
+	return call[[]backups.Checksums](ctx, c, "checksums", none{}, quiet)
+}
+
+// BackupSession opens a stream to pgBackRest. The caller first writes its command as one line.
+func (c *Client) BackupSession(ctx context.Context) (io.ReadWriteCloser, error) {
+	if c == nil {
+		return nil, cluster.ErrNoDatabase
+	}
+	conn, err := new(net.Dialer).DialContext(ctx, "unix", c.socket)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrUnreachable, err)
+	}
+	if err := json.NewEncoder(conn).Encode(request{Verb: verbBackupSession}); err != nil {
+		return nil, errors.Join(err, conn.Close())
+	}
+	return conn, nil
 }
 
 // probeRetry is how long Probe waits between attempts while the helper restarts.

@@ -9,7 +9,9 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"os"
 	"sync"
+	"syscall"
 
 	"github.com/understudy-ha/understudy/pgrepl"
 )
@@ -19,6 +21,9 @@ type Server struct {
 	Postgres   *pgrepl.Server
 	Divergence string // folder of the exports
 	Log        *slog.Logger
+
+	// BackupSession runs pgBackRest for a standby, with the command that the standby has sent.
+	BackupSession func(ctx context.Context, command string, conn *os.File) error
 }
 
 // Serve answers each call in its own goroutine until ctx ends. It then cancels the running calls
@@ -54,6 +59,12 @@ func (s *Server) answer(ctx context.Context, conn net.Conn) {
 		s.Log.Warn("invalid request", "error", err)
 		return
 	}
+	if q.Verb == verbBackupSession {
+		if err := s.backupSession(ctx, in, conn.(*net.UnixConn)); err != nil {
+			s.Log.Warn("the session for a standby's backup has failed", "error", err)
+		}
+		return
+	}
 	go func() { // the caller sends nothing more, so EOF cancels the call
 		_, _ = io.Copy(io.Discard, in)
 		cancel()
@@ -80,4 +91,22 @@ func (s *Server) do(ctx context.Context, q request, progress func(string)) (json
 	result, err := verb(ctx, q.Args, progress)
 	text, bad := json.Marshal(result)
 	return text, errors.Join(err, bad)
+}
+
+// backupSession reads one more line, and then gives the connection to pgBackRest, which speaks
+// first.
+func (s *Server) backupSession(ctx context.Context, in *bufio.Reader, conn *net.UnixConn) error {
+	command, err := in.ReadString('\n')
+	if err != nil {
+		return err
+	}
+	file, err := conn.File()
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	if err := syscall.SetNonblock(int(file.Fd()), false); err != nil {
+		return err
+	}
+	return s.BackupSession(ctx, command, file)
 }

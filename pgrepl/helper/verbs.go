@@ -77,6 +77,7 @@ func (s *Server) verbs() map[string]verb {
 			o.Complete = cluster.TriOf(pg.Data.Complete())
 			return o, nil
 		}),
+		"checksums":        returning(pg.Backups.Checksums),
 		"check-collations": returning(pg.Monitor.CheckCollations),
 
 		"history": with(func(ctx context.Context, tl wal.Timeline, _ func(string)) (any, error) {

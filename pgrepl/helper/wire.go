@@ -1,8 +1,8 @@
 // Package helper runs the operations that only PostgreSQL's system user may perform: writing its
 // configuration, signaling its processes, and cloning, rewinding and exporting its data directory.
 // handler-runner and check-runner run as a user without those rights. They call the helper over a
-// Unix socket, with a verb from a fixed list. No argument names a path: the helper reads all paths
-// from the host's configuration.
+// Unix socket, with a verb from a fixed list. The helper reads all paths from the host's
+// configuration. Only the session for a standby's backup names its own.
 //
 // Only the socket's owner and mode control access. Each call uses its own connection: one request,
 // any number of progress lines, and one answer. A caller cancels by closing its half of the
@@ -19,6 +19,9 @@ import (
 
 // ErrUnreachable means that the helper did not answer. The call may or may not have taken effect.
 var ErrUnreachable = errors.New("postgres-helper does not answer")
+
+// verbBackupSession is the one verb without a response. Its connection becomes a stream.
+const verbBackupSession = "backup-session"
 
 type request struct {
 	Verb string          `json:"verb"`

@@ -22,8 +22,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl"
-	"github.com/understudy-ha/understudy/pgrepl/internal/command"
 )
 
 // BinDir holds the programs of the newest installed PostgreSQL.

@@ -29,7 +29,7 @@ func currentUser(t *testing.T) Runner {
 func TestLinesAreSplitAtCarriageReturns(t *testing.T) {
 	var lines []string
 	out, err := currentUser(t).Run(t.Context(), Op{Label: "print", Argv: []string{"/bin/sh", "-c", `cat; printf ' 1%%\r 50%%\r100%%\nlast' >&2`},
-		Stdin: "input", Line: func(l string) { lines = append(lines, l) }})
+		In: strings.NewReader("input"), Line: func(l string) { lines = append(lines, l) }})
 	if err != nil || out != "input" {
 		t.Errorf("%q %v", out, err)
 	}

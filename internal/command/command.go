@@ -1,4 +1,4 @@
-// Package command runs external programs for pgrepl.
+// Package command runs external programs as a system user.
 package command
 
 import (
@@ -12,10 +12,13 @@ import (
 	"os/exec"
 	"os/user"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // Runner runs programs as one system user.
@@ -98,9 +101,13 @@ type Op struct {
 	Label string            // what it does, for errors: "clone the data directory"
 	Argv  []string          // program with its path, and arguments
 	Env   []string          // added to a minimal environment with LC_ALL=C
-	Stdin string            // empty means /dev/null
+	Dir   string            // empty means /
+	In    io.Reader         // nil means /dev/null
 	Line  func(line string) // called for each line of stderr; may be nil
 	Out   io.Writer         // receives stdout; if nil, Run returns it
+
+	Background   bool      // it gets the processor only when no other program wants it
+	Capabilities []uintptr // it gets those that this process has, and no others
 }
 
 // stopGrace is how long a program has to exit after SIGTERM.
@@ -151,19 +158,21 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 	var out bytes.Buffer
 	tail := &tail{line: op.Line}
 	cmd := exec.Command(op.Argv[0], op.Argv[1:]...)
-	cmd.Dir = "/"
+	cmd.Dir, cmd.Stdin = cmp.Or(op.Dir, "/"), op.In
 	cmd.Env = append([]string{"PATH=/usr/bin:/bin", "LC_ALL=C"}, op.Env...)
 	cmd.Stdout, cmd.Stderr = &out, tail
 	if op.Out != nil {
 		cmd.Stdout = op.Out
 	}
-	if op.Stdin != "" {
-		cmd.Stdin = strings.NewReader(op.Stdin)
-	}
 	cmd.SysProcAttr = r.Attr()
+	cmd.SysProcAttr.AmbientCaps = permitted(op.Capabilities)
+	_ = unix.Prctl(unix.PR_CAP_AMBIENT, unix.PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) // of this thread, which forks
 	cmd.WaitDelay = stopGrace
 	if err := cmd.Start(); err != nil {
 		return "", &Error{Label: op.Label, Err: err}
+	}
+	if op.Background {
+		_ = syscall.Setpriority(syscall.PRIO_PGRP, cmd.Process.Pid, 19) // only a courtesy
 	}
 	ended := make(chan struct{})
 	stopped := make(chan struct{})
@@ -193,6 +202,18 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 	}
 	return out.String(), nil
 }
+
+// permitted returns those of the capabilities that this process has.
+func permitted(wanted []uintptr) (caps []uintptr) {
+	var data [2]unix.CapUserData // version 3 has two words
+	if len(wanted) == 0 || unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &data[0]) != nil {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Clone(wanted), func(c uintptr) bool { return data[c/32].Permitted&(1<<(c%32)) == 0 })
+}
+
+// Lines returns a writer that calls do for each line that is not empty.
+func Lines(do func(line string)) io.Writer { return &tail{line: do} }
 
 // tail splits its input at line feeds and carriage returns. It passes each line on and keeps the
 // last few.

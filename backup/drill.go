@@ -1,0 +1,148 @@
+package backup
+
+import (
+	"archive/tar"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"path"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl"
+)
+
+func drillDir(h *node.Host) string { return h.Config.Postgres.DataDir + ".drill" }
+
+// checksumsTimeout includes the wait for open transactions on the primary.
+const checksumsTimeout = 30 * time.Minute
+
+// drill restores the newest backups, and compares them with the cluster. Under load, equal rows are
+// proof only at the same position in the WAL. So it takes checksums on the primary first, and then
+// replays the archive up to exactly that position.
+func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, error) {
+	t.progress("reading the tables of " + t.active().Name)
+	try, cancel := context.WithTimeout(ctx, checksumsTimeout)
+	defer cancel()
+	live, err := r.peers.Checksums(try, t.active())
+	if err != nil {
+		return "", err
+	}
+	if err := r.archiveNow(ctx, t); err != nil {
+		return "", err
+	}
+	p, err := repo.Find(ctx, t.claim.Began)
+	if err != nil {
+		return "", err
+	}
+	tables, err := r.drillDatabase(ctx, p, live, t.progress)
+	if err != nil {
+		return "", fmt.Errorf("backup %s: %w", p.Base.ID, err)
+	}
+	if p.Before.ID == "" {
+		return "", errors.New("there is no backup of the files")
+	}
+	t.progress("reading the backup of the files")
+	files, err := repo.drillFiles(ctx, p.Before)
+	if err != nil {
+		return "", fmt.Errorf("backup %s: %w", p.Before.ID[:8], err)
+	}
+	return fmt.Sprintf("restored %s and its WAL; %s; %s", p.Base.ID, tables, files), nil
+}
+
+func (r *runner) drillDatabase(ctx context.Context, p Point, live []backups.Checksums, progress func(string)) (string, error) {
+	defer pgrepl.RemoveScratch(drillDir(r.host)) // or the next drill does
+	scratch, err := p.fetch(ctx, r.pg, drillDir(r.host), progress)
+	if err != nil {
+		return "", err
+	}
+	defer scratch.Close()
+	var tables, compared int
+	var rows int64
+	for _, want := range live { // in the order of their LSNs
+		got, err := scratch.ChecksumsBefore(ctx, p.recovery(progress), want.Database, want.Before)
+		if err != nil {
+			return "", err
+		}
+		if err := want.Compare(got); err != nil {
+			return "", err
+		}
+		tables, compared = tables+len(got), compared+len(want.Tables)
+		for _, sum := range got {
+			rows += sum.Rows
+		}
+	}
+	return fmt.Sprintf("read %d rows in %s, and %d of those tables equal the cluster's", rows, cluster.Plural(tables, "table"), compared), nil
+}
+
+// drillFiles reads a whole backup. It compares each file that has not changed since with this
+// node's copy.
+func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup) (string, error) {
+	roots, err := RootsOf(r.host)
+	if err != nil {
+		return "", err
+	}
+	root, err := tree.Open(r.host.Layout.Root)
+	if err != nil {
+		return "", err
+	}
+	defer root.Close()
+	stream, dump := io.Pipe()
+	defer stream.Close()
+	go func() { dump.CloseWithError(r.Files.Dump(ctx, b.ID, dump)) }()
+
+	var files, compared int
+	for archive := tar.NewReader(stream); ; {
+		h, err := archive.Next()
+		if errors.Is(err, io.EOF) {
+			_, err = io.Copy(io.Discard, stream) // for restic's exit code
+			return fmt.Sprintf("read %s, and %d of them equal this node's", cluster.Plural(files, "file"), compared), err
+		} else if err != nil {
+			return "", err
+		} else if h.Typeflag != tar.TypeReg {
+			continue
+		}
+		saved, err := sumOf(archive)
+		if err != nil {
+			return "", err
+		}
+		files++
+		name := path.Clean("/" + h.Name)
+		live, info := liveSum(root, name[1:])
+		if live == "" || info.Changed.After(b.At) || info.ModTime.Sub(h.ModTime).Abs() >= time.Second || !roots.Covers(cluster.FilePath(name), false) {
+			continue
+		}
+		if live != saved {
+			return "", fmt.Errorf("%q differs from the file on this node, which has not changed since", h.Name)
+		}
+		compared++
+	}
+}
+
+// liveSum returns a file's checksum, and its description from after the reading. The checksum is
+// empty if the file cannot be read.
+func liveSum(root *tree.Dir, name string) (string, tree.Info) {
+	file, err := root.Read(name)
+	if err != nil {
+		return "", tree.Info{}
+	}
+	defer file.Close()
+	sum, readErr := sumOf(file)
+	info, err := root.Stat(name)
+	if readErr != nil || err != nil {
+		return "", info
+	}
+	return sum, info
+}
+
+func sumOf(data io.Reader) (string, error) {
+	hash := sha256.New()
+	_, err := io.Copy(hash, data)
+	return hex.EncodeToString(hash.Sum(nil)), err
+}

@@ -1,0 +1,159 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/understudy-ha/understudy/backup/restic"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/accounts"
+	"github.com/understudy-ha/understudy/filesync/ignores"
+	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/node"
+)
+
+// Roots are the paths that a backup covers: the synced folders, and the paths under config:.
+type Roots struct {
+	dir   string // the host's root directory
+	paths map[cluster.FilePath]*ignores.Patterns
+}
+
+// RootsOf returns the roots of a host.
+func RootsOf(h *node.Host) (Roots, error) {
+	r := Roots{h.Layout.Root, map[cluster.FilePath]*ignores.Patterns{}}
+	for _, f := range h.Config.Files {
+		patterns, err := ignores.Parse(f.Path, f.Ignore)
+		if err != nil {
+			return r, fmt.Errorf("the ignore patterns of %s: %w", f.Path, err)
+		}
+		r.paths[h.Layout.FilePath(filepath.Clean(f.Path))] = &patterns
+	}
+	for _, p := range h.Config.Etc {
+		r.paths[cluster.FilePath(p.Path)] = nil
+	}
+	return r, nil
+}
+
+// WithHostConfig adds the files from which an operator can set up a new host. No restore replaces
+// them.
+func (r Roots) WithHostConfig(h *node.Host) Roots {
+	r.paths = maps.Clone(r.paths)
+	conf := h.Config.Postgres.ConfigFile
+	for _, file := range []string{h.Layout.Config, conf, filepath.Join(filepath.Dir(conf), "pg_hba.conf")} {
+		r.paths[h.Layout.FilePath(file)] = nil
+	}
+	return r
+}
+
+// Among returns the roots that are in a list of files.
+func (r Roots) Among(files []cluster.FileVersion) Roots {
+	among := Roots{r.dir, map[cluster.FilePath]*ignores.Patterns{}}
+	for _, f := range files {
+		if r.Has(f.Path) {
+			among.paths[f.Path] = r.paths[f.Path]
+		}
+	}
+	return among
+}
+
+// Has reports whether a path is one of the roots.
+func (r Roots) Has(p cluster.FilePath) bool { _, ok := r.paths[p]; return ok }
+
+// Covers reports whether a path is a root or below one, and is not ignored.
+func (r Roots) Covers(p cluster.FilePath, isDir bool) bool {
+	for root, patterns := range r.paths {
+		if root.Contains(p) {
+			return p == root || patterns == nil || !patterns.Ignores(string(p[len(root)+1:]), isDir)
+		}
+	}
+	return false
+}
+
+// Of returns the files that the roots cover.
+func (r Roots) Of(files []cluster.FileVersion) []cluster.FileVersion {
+	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return !r.Covers(f.Path, f.Mode.IsDir()) })
+}
+
+// Walk lists what the roots hold now, sorted by path. It follows no link.
+func (r Roots) Walk() (files []cluster.FileVersion, err error) {
+	owners := map[[2]uint32]*cluster.FileOwner{}
+	for root := range r.paths {
+		err = errors.Join(err, filepath.WalkDir(filepath.Join(r.dir, string(root)), func(file string, d fs.DirEntry, err error) error {
+			var info fs.FileInfo
+			if err == nil {
+				info, err = d.Info()
+			}
+			name := cluster.FilePath(path.Join("/", strings.TrimPrefix(file, r.dir)))
+			switch {
+			case tree.IsMissing(err):
+				return nil
+			case err != nil:
+				return err
+			case !r.Covers(name, d.IsDir()) && d.IsDir():
+				return filepath.SkipDir
+			case !r.Covers(name, d.IsDir()):
+				return nil
+			}
+			stat := info.Sys().(*syscall.Stat_t)
+			ids := [2]uint32{stat.Uid, stat.Gid}
+			if owners[ids] == nil {
+				owners[ids] = accounts.ByNumber(int(stat.Uid), int(stat.Gid))
+			}
+			f := cluster.FileVersion{File: cluster.File{Path: name, Size: info.Size(), Written: info.ModTime()}, Mode: info.Mode(), Owner: owners[ids]}
+			if info.Mode().Type() == fs.ModeSymlink {
+				target, _ := os.Readlink(file) // empty if the link is gone
+				f.Target = cluster.FilePath(target)
+			}
+			files = append(files, f)
+			return nil
+		}))
+	}
+	return normalize(files), err
+}
+
+// normalize sorts files, and keeps only the types and modes that file-sync replicates.
+func normalize(files []cluster.FileVersion) []cluster.FileVersion {
+	files = slices.DeleteFunc(files, func(f cluster.FileVersion) bool {
+		return f.Mode.Type()&^(fs.ModeDir|fs.ModeSymlink) != 0 || f.Path == "/"
+	})
+	for i := range files {
+		f := &files[i]
+		if f.Mode &= fs.ModeType | tree.Permissions; !f.Mode.IsRegular() {
+			f.Size = 0
+		}
+	}
+	slices.SortFunc(files, func(a, b cluster.FileVersion) int { return cmp.Compare(a.Path, b.Path) })
+	return files
+}
+
+// ListFiles lists a backup of files. The ID of each file is that of the backup. It may need a
+// temporary directory below work.
+func (r *Repository) ListFiles(ctx context.Context, b backups.FileBackup, work string) (backups.Listing, error) {
+	if b.ID == "" {
+		return backups.Listing{}, nil
+	}
+	files, err := r.Files.Files(ctx, b.ID)
+	if errors.Is(err, restic.ErrBinaryNames) {
+		dir := filepath.Join(work, "listing")
+		defer os.RemoveAll(dir)
+		if err = cmp.Or(os.RemoveAll(dir), r.Files.Restore(ctx, b.ID, dir, nil)); err == nil {
+			files, err = Roots{dir, map[cluster.FilePath]*ignores.Patterns{"": nil}}.Walk()
+		}
+	}
+	for i, f := range files {
+		uid, gid := f.Owner.UID, f.Owner.GID
+		files[i].ID, files[i].Owner = cluster.FilePath(b.ID), &cluster.FileOwner{UID: uid, GID: gid, User: b.Users[uid], Group: b.Groups[gid]}
+	}
+	return backups.Listing{At: b.At, Files: normalize(files)}, err
+}

@@ -1,0 +1,126 @@
+package pgbackrest
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
+)
+
+// ErrEmpty means that the repository does not exist yet, or is not mounted.
+var ErrEmpty = errors.New("there are no backups of the database")
+
+// Info lists what the repository holds of its current database.
+type Info struct {
+	SystemID string
+	Major    int
+	Backups  []backups.BaseBackup // oldest first
+
+	archive string // the directory of the WAL
+}
+
+// stanzaInfo is the part of "pgbackrest info" that we use.
+type stanzaInfo struct {
+	Status struct {
+		Code int `json:"code"`
+	} `json:"status"`
+	Repo []struct {
+		Status struct {
+			Message string `json:"message"`
+		} `json:"status"`
+	} `json:"repo"`
+	DB []struct {
+		ID       int         `json:"id"`
+		SystemID json.Number `json:"system-id"`
+		Version  string      `json:"version"`
+	} `json:"db"`
+	Backup []backupInfo `json:"backup"`
+}
+
+type backupInfo struct {
+	Label      string                        `json:"label"`
+	Type       string                        `json:"type"`
+	Annotation struct{ Node string }         `json:"annotation"`
+	Database   struct{ ID int }              `json:"database"`
+	Timestamp  struct{ Start, Stop int64 }   `json:"timestamp"`
+	Archive    struct{ Stop string }         `json:"archive"`
+	LSN        struct{ Start, Stop wal.LSN } `json:"lsn"`
+	Info       struct {
+		Size       int64                 `json:"size"`
+		Repository struct{ Delta int64 } `json:"repository"`
+	} `json:"info"`
+}
+
+// The values of status.code in "pgbackrest info" that mean trouble.
+const (
+	statusMissingPath = 1
+	statusMissingData = 3
+	statusOther       = 99
+)
+
+// Info lists the base backups.
+func (r *Repository) Info(ctx context.Context) (info Info, err error) {
+	out, err := r.run(ctx, command.Op{Label: "list the backups", Argv: []string{"info", "--output=json", giveUpSoon}})
+	if err != nil {
+		return info, err
+	}
+	if strings.Contains(out, "CryptoError") || strings.Contains(out, "FormatError") { // out may quote garbage, and be no JSON
+		return info, backups.ErrWrongKey
+	}
+	var stanzas []stanzaInfo
+	if err := json.Unmarshal([]byte(out), &stanzas); err != nil || len(stanzas) != 1 || len(stanzas[0].Repo) != 1 {
+		return info, fmt.Errorf("list the backups: unexpected output of pgBackRest: %.200s", out)
+	}
+	s := stanzas[0]
+	switch message, _, _ := strings.Cut(s.Repo[0].Status.Message, "\n"); {
+	case s.Status.Code == statusOther:
+		return info, fmt.Errorf("list the backups: pgBackRest: %s", message)
+	case s.Status.Code == statusMissingPath, s.Status.Code == statusMissingData, len(s.DB) == 0:
+		return info, ErrEmpty
+	}
+	db := s.DB[len(s.DB)-1]
+	info.SystemID, info.archive = db.SystemID.String(), fmt.Sprintf("archive/%s/%s-%d", stanza, db.Version, db.ID)
+	info.Major, _ = strconv.Atoi(db.Version)
+	for _, b := range s.Backup {
+		if last, err := backups.ParseSegment(b.Archive.Stop, 1); err == nil && b.Database.ID == db.ID {
+			info.Backups = append(info.Backups, backups.BaseBackup{
+				ID: b.Label, Full: b.Type == "full", Node: b.Annotation.Node, Size: b.Info.Size, Stored: b.Info.Repository.Delta,
+				Began: time.Unix(b.Timestamp.Start, 0), Ended: time.Unix(b.Timestamp.Stop+1, 0), // pgBackRest rounds down
+				Start: b.LSN.Start, Stop: wal.Position{Timeline: last.Timeline, LSN: b.LSN.Stop},
+			})
+		}
+	}
+	return info, nil
+}
+
+var archivedSegment = regexp.MustCompile(`(?m)/([0-9A-F]{24})-[0-9a-f]{40}`)
+
+// Segments lists the archive, sorted by timeline and position.
+func (r *Repository) Segments(ctx context.Context, info Info, size wal.LSN) (all []backups.Segment, err error) {
+	out, err := r.run(ctx, command.Op{Label: "list the archived WAL", Argv: []string{"repo-ls", "--recurse", "--sort=asc", info.archive}})
+	for _, m := range archivedSegment.FindAllStringSubmatch(out, -1) {
+		if s, err := backups.ParseSegment(m[1], size); err == nil {
+			all = append(all, s)
+		}
+	}
+	return all, err
+}
+
+// Branch reads the history of a timeline from the archive. It also returns the file's text.
+func (r *Repository) Branch(ctx context.Context, info Info, tl wal.Timeline) (b backups.Branch, text string, err error) {
+	if b.Timeline = tl; tl > 1 {
+		file := info.archive + "/" + tl.HistoryFile()
+		if text, err = r.run(ctx, command.Op{Label: fmt.Sprintf("read the history of timeline %d", tl), Argv: []string{"repo-get", file}}); err == nil {
+			b.History, err = wal.ParseHistory(text)
+		}
+	}
+	return b, text, err
+}

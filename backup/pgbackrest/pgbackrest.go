@@ -1,0 +1,220 @@
+// Package pgbackrest is understudy's adapter for pgBackRest 2.45 and later. It reads no
+// configuration file: every call passes its options, and the secrets go in the environment.
+package pgbackrest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/command"
+)
+
+// Program is where Debian installs pgBackRest.
+const Program = "/usr/bin/pgbackrest"
+
+const stanza = "understudy"
+
+// Repository is pgBackRest's part of the backups.
+type Repository struct {
+	User     command.Runner // PostgreSQL's
+	Path     string         // of the directory, or inside the bucket
+	S3       *S3            // nil for a directory
+	Key      string
+	KeepDays int
+	Local    Server
+}
+
+// S3 is a bucket.
+type S3 struct {
+	Host, Port, Bucket, Region string
+	AccessKey, SecretKey       string
+	CAFile                     string
+}
+
+// Server locates a PostgreSQL server on its host.
+type Server struct {
+	DataDir, SocketDir string
+	Port               int
+	Role               string // to log in as
+}
+
+func (s Server) options(n int) []string {
+	return []string{
+		fmt.Sprintf("--pg%d-path=%s", n, s.DataDir), fmt.Sprintf("--pg%d-socket-path=%s", n, s.SocketDir),
+		fmt.Sprintf("--pg%d-port=%d", n, s.Port), fmt.Sprintf("--pg%d-user=%s", n, s.Role),
+	}
+}
+
+// noTimeouts keeps the cluster's settings from ending the session of a long backup.
+const noTimeouts = "PGOPTIONS=-c statement_timeout=0 -c idle_session_timeout=0 -c lock_timeout=0"
+
+// giveUpSoon is for calls that are repeated anyway. By default pgBackRest retries for a minute.
+const giveUpSoon = "--io-timeout=10"
+
+// Env returns the environment of every call, and of a server that runs RestoreCommand.
+func (r *Repository) Env() []string {
+	options := []string{"STANZA=" + stanza, "REPO1_PATH=" + r.Path, "REPO1_CIPHER_TYPE=aes-256-cbc", "REPO1_CIPHER_PASS=" + r.Key,
+		"LOCK_PATH=" + r.Local.SocketDir, "LOG_LEVEL_FILE=off", "LOG_LEVEL_CONSOLE=off", "LOG_LEVEL_STDERR=warn", "LOG_TIMESTAMP=n",
+		"COMPRESS_TYPE=zst", "COMPRESS_LEVEL=1", "REPO1_BUNDLE=y",
+		"REPO1_RETENTION_FULL_TYPE=time", "REPO1_RETENTION_FULL=" + strconv.Itoa(r.KeepDays)}
+	if s := r.S3; s != nil {
+		options = append(options, "REPO1_TYPE=s3", "REPO1_S3_URI_STYLE=path", "REPO1_S3_ENDPOINT="+s.Host, "REPO1_STORAGE_PORT="+s.Port,
+			"REPO1_S3_BUCKET="+s.Bucket, "REPO1_S3_REGION="+s.Region, "REPO1_S3_KEY="+s.AccessKey, "REPO1_S3_KEY_SECRET="+s.SecretKey)
+		if s.CAFile != "" {
+			options = append(options, "REPO1_STORAGE_CA_FILE="+s.CAFile)
+		}
+	}
+	for i := range options {
+		options[i] = "PGBACKREST_" + options[i]
+	}
+	return options
+}
+
+// RestoreCommand is PostgreSQL's restore_command. It fetches no history file, so that recovery
+// knows only those that the caller has put into pg_wal.
+const RestoreCommand = `case %f in *.history) exit 1;; esac; ` + Program + ` --no-config --pg1-path="$PWD" archive-get %f "%p"`
+
+// run runs pgBackRest. op.Argv holds only the arguments.
+func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
+	op.Argv, op.Env = append([]string{Program, "--no-config"}, op.Argv...), slices.Concat(r.Env(), op.Env, []string{noTimeouts})
+	var complaint string
+	show := op.Line
+	op.Line = func(line string) {
+		if _, text, found := strings.Cut(line, "ERROR: "); found && complaint == "" {
+			complaint = text
+		}
+		if show != nil {
+			show(line)
+		}
+	}
+	out, err := r.User.Run(ctx, op)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return out, errors.New("pgBackRest is not installed; run 'sudo apt-get install pgbackrest restic'")
+	case err != nil && ctx.Err() == nil && complaint != "":
+		return out, fmt.Errorf("%s: pgBackRest: %s", op.Label, complaint)
+	}
+	return out, err
+}
+
+var percentDone = regexp.MustCompile(`, (\d+)(?:\.\d+)?%\)`)
+
+// showPercent passes on how far the copy of the files has come.
+func showPercent(progress func(string)) func(string) {
+	return func(line string) {
+		if m := percentDone.FindStringSubmatch(line); m != nil {
+			progress(m[1] + "% of the database")
+		}
+	}
+}
+
+// Version returns the version of pgBackRest.
+func (r *Repository) Version(ctx context.Context) (string, error) {
+	out, err := r.User.Run(ctx, command.Op{Label: "run pgBackRest", Argv: []string{Program, "version"}})
+	return strings.TrimSpace(out), err
+}
+
+// Init prepares the repository for the local database. It keeps the backups of another database,
+// such as one of an earlier major version, but Info no longer lists them. Init is idempotent.
+func (r *Repository) Init(ctx context.Context) error {
+	verb := "stanza-upgrade"
+	if _, err := r.Info(ctx); errors.Is(err, ErrEmpty) {
+		verb = "stanza-create"
+	} else if err != nil {
+		return err
+	}
+	_, err := r.run(ctx, command.Op{Label: "create the repository", Argv: []string{verb, "--no-online", "--pg1-path=" + r.Local.DataDir}})
+	return err
+}
+
+// Primary is the server on another host that the local standby streams from.
+type Primary struct {
+	Server
+	Name   string
+	Tunnel string   // a program that pgBackRest runs in the place of ssh
+	Env    []string // for that program
+}
+
+// Backup takes a base backup of the local server, and then deletes expired ones. On a standby it
+// needs the primary, which only starts and stops the backup. The caller archives the WAL.
+func (r *Repository) Backup(ctx context.Context, full bool, node string, primary *Primary, progress func(string)) error {
+	// --delta compares checksums. The times of files mean nothing, because the node may change.
+	op := command.Op{Label: "back up the database", Line: showPercent(progress), Background: true, Argv: append(r.Local.options(1),
+		"backup", "--type=diff", "--delta", "--start-fast", "--no-archive-check", "--annotation=node="+node, "--log-level-stderr=detail")}
+	if full {
+		op.Argv[slices.Index(op.Argv, "--type=diff")] = "--type=full"
+	}
+	if primary != nil {
+		op.Argv = slices.Concat(op.Argv, primary.options(2), []string{"--backup-standby", "--pg2-host=" + primary.Name, "--cmd-ssh=" + primary.Tunnel})
+		op.Env = primary.Env
+	}
+	_, err := r.run(ctx, op)
+	return err
+}
+
+// Restore writes a base backup into an empty directory, and checks the checksum of every file.
+func (r *Repository) Restore(ctx context.Context, id, dir string, progress func(string)) error {
+	_, err := r.run(ctx, command.Op{Label: "fetch backup " + id, Line: showPercent(progress), Argv: []string{
+		"restore", "--set=" + id, "--pg1-path=" + dir, "--type=preserve", "--process-max=" + strconv.Itoa(min(runtime.NumCPU(), 8)), "--log-level-stderr=detail"}})
+	return err
+}
+
+// Delete deletes a base backup, and those that depend on it.
+func (r *Repository) Delete(ctx context.Context, id string) error {
+	_, err := r.run(ctx, command.Op{Label: "delete backup " + id, Argv: []string{"expire", "--set=" + id}})
+	return err
+}
+
+// Push copies a WAL segment or a history file to the archive. It succeeds if the archive has that
+// file already, and fails if the archive's has other content.
+func (r *Repository) Push(ctx context.Context, file string) error {
+	_, err := r.run(ctx, command.Op{Label: "archive " + filepath.Base(file), Argv: []string{"archive-push", giveUpSoon, file}})
+	return err
+}
+
+// Verify reads all backups and all WAL, and checks their checksums.
+func (r *Repository) Verify(ctx context.Context) error {
+	var damaged []string
+	out, err := r.run(ctx, command.Op{Label: "verify the backups of the database", Background: true, Argv: []string{"verify", "--output=text", "--log-level-stderr=info"},
+		Line: func(line string) {
+			if m := damagedFile.FindStringSubmatch(line); m != nil && len(damaged) < 10 {
+				damaged = append(damaged, m[0])
+			}
+		}})
+	if err == nil && (len(damaged) > 0 || strings.Contains(out, "status: error")) {
+		err = fmt.Errorf("the backups of the database are damaged: %s", cmp.Or(strings.Join(damaged, "; "), cluster.OneLine(out)))
+	}
+	return err
+}
+
+var damagedFile = regexp.MustCompile(`(invalid checksum|invalid size|invalid result|file missing) .*`)
+
+// Serve runs pgBackRest on the primary's host for a standby that takes a backup. line is the
+// command that ssh would get, and conn carries pgBackRest's own protocol.
+func Serve(ctx context.Context, user command.Runner, socketDir, line string, conn *os.File) error {
+	argv := []string{Program, "--no-config", "--lock-path=" + socketDir}
+	words := commandWord.FindAllString(line, -1)
+	if len(words) < 2 || words[len(words)-1] != "backup:remote" {
+		return fmt.Errorf("%q is not pgBackRest's command for a backup", line)
+	}
+	for _, word := range words[1:] {
+		if !strings.HasPrefix(word, "--lock-path=") && word != "--no-config" {
+			argv = append(argv, strings.Trim(word, `"`))
+		}
+	}
+	_, err := user.Run(ctx, command.Op{Label: "serve a backup", Argv: argv, Env: []string{noTimeouts}, In: conn, Out: conn})
+	return err
+}
+
+var commandWord = regexp.MustCompile(`"[^"]*"|\S+`)

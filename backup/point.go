@@ -1,0 +1,123 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/understudy-ha/understudy/backup/pgbackrest"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/pgrepl"
+)
+
+// Point is one time in the past, with the backups that lead to it.
+type Point struct {
+	Contents
+	At            time.Time
+	Base          backups.BaseBackup
+	Before, After backups.FileBackup // either may have no ID
+	Highest       wal.Timeline       // in the archive
+
+	repo    *Repository
+	branch  backups.Branch
+	history string // the text of the branch's history file
+}
+
+// Find returns the point at a time. The zero time means the newest backup of files, which is the
+// last time at which the database and the files are known to match.
+func (r *Repository) Find(ctx context.Context, at time.Time) (p Point, err error) {
+	if p.Contents, err = r.List(ctx); err != nil {
+		return p, err
+	}
+	if at.IsZero() {
+		_, at = p.owner()
+	}
+	p.repo, p.At = r, at.Local()
+	p.Before, p.After = backups.Around(p.Files, at)
+
+	archive, err := r.Database.Segments(ctx, p.Database, 1) // the size does not matter for timelines
+	if err != nil {
+		return p, err
+	}
+	// A restore may have undone that time since. The next backup of files knows its timeline.
+	p.Highest = backups.LastTimeline(archive, 0)
+	if p.branch, p.history, err = r.Database.Branch(ctx, p.Database, backups.LastTimeline(archive, p.After.Timeline)); err != nil {
+		return p, err
+	}
+	p.Base, err = backups.BaseFor(p.Database.Backups, p.branch, p.At)
+	return p, err
+}
+
+// fetch writes the base backup into a new scratch directory.
+func (p Point) fetch(ctx context.Context, pg *pgrepl.Server, dir string, progress func(string)) (*pgrepl.Scratch, error) {
+	if major, err := pg.Setup.Major(ctx); err != nil || major != p.Database.Major {
+		return nil, cmp.Or(err, fmt.Errorf("the backup needs PostgreSQL %d, and this host has %d", p.Database.Major, major))
+	}
+	scratch, err := pg.NewScratch(dir, p.Base.Size)
+	if err != nil {
+		return nil, err
+	}
+	if err := p.repo.Database.Restore(ctx, p.Base.ID, dir, progress); err != nil {
+		scratch.Close()
+		return nil, err
+	}
+	return scratch, nil
+}
+
+func (p Point) recovery(progress func(string)) pgrepl.Recovery {
+	return pgrepl.Recovery{Command: pgbackrest.RestoreCommand, Env: p.repo.Database.Env(), Timeline: p.branch.Timeline, History: p.history, Progress: progress}
+}
+
+// lastSegment returns the start of the last segment that the archive has of the point's branch.
+func (p Point) lastSegment(ctx context.Context, scratch *pgrepl.Scratch) (wal.LSN, error) {
+	control, err := scratch.Data.ControlData(ctx)
+	if err != nil {
+		return 0, err
+	}
+	archive, err := p.repo.Database.Segments(ctx, p.Database, control.SegmentSize)
+	own := p.branch.Own(archive)
+	if err != nil || len(own) == 0 {
+		return 0, cmp.Or(err, errors.New("the archive has no WAL"))
+	}
+	return own[len(own)-1].Start, nil
+}
+
+// RestoreDatabase creates the database of this point in dir, on a new timeline. The caller must
+// close the result.
+func (p Point) RestoreDatabase(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, progress func(string)) (*pgrepl.Scratch, pgrepl.Recovered, error) {
+	scratch, err := p.fetch(ctx, pg, dir, progress)
+	if err != nil {
+		return nil, pgrepl.Recovered{}, err
+	}
+	var got pgrepl.Recovered
+	last, err := p.lastSegment(ctx, scratch)
+	if err == nil {
+		got, err = scratch.RecoverTo(ctx, p.recovery(progress), p.At, last, next)
+	}
+	if err != nil {
+		scratch.Close()
+		return nil, got, err
+	}
+	return scratch, got, nil
+}
+
+// RestoreStandby creates in dir a standby that has all but the end of the archive.
+func (r *Repository) RestoreStandby(ctx context.Context, pg *pgrepl.Server, dir string, progress func(string)) error {
+	p, err := r.Find(ctx, time.Now())
+	if err != nil {
+		return err
+	}
+	scratch, err := p.fetch(ctx, pg, dir, progress)
+	if err != nil {
+		return err
+	}
+	defer scratch.Close()
+	last, err := p.lastSegment(ctx, scratch)
+	if err != nil {
+		return err
+	}
+	return scratch.RecoverAsStandby(ctx, p.recovery(progress), max(last, p.Base.Stop.LSN))
+}

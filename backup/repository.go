@@ -1,0 +1,176 @@
+// Package backup saves the database, the folders and the configuration in one repository, and
+// reads them back. pgBackRest and restic do the storing, and cluster/backups makes the decisions.
+//
+//	runner.go    the daemon: takes the tasks that are due on this node
+//	archiver.go  copies the active node's WAL to the repository
+//	tasks.go     the backups; drill.go checks them
+//	tunnel.go    lets a standby's pgBackRest reach the primary
+//	point.go     finds and restores the database at one time; files.go does that for files
+//	control.go   what commands ask of the daemons
+package backup
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"path"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/backup/pgbackrest"
+	"github.com/understudy-ha/understudy/backup/restic"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/pgrepl"
+)
+
+// ErrNotConfigured means that understudy.yaml names no repository.
+var ErrNotConfigured = errors.New("understudy.yaml has no section backup; see docs/guides/backups.md")
+
+// Repository is where the backups are, as this host reaches it.
+type Repository struct {
+	Database *pgbackrest.Repository
+	Files    *restic.Repository
+
+	host *node.Host
+	user command.Runner
+}
+
+// minKey is the shortest key that is accepted.
+const minKey = 16
+
+// Open reads the key and the credentials. It does not touch the repository.
+func Open(h *node.Host) (*Repository, error) {
+	conf := h.Config.Backup
+	if conf == nil {
+		return nil, ErrNotConfigured
+	}
+	user, err := command.As(h.Config.Postgres.User)
+	if err != nil {
+		return nil, err
+	}
+	key, err := readSecret(conf.KeyFile)
+	if err == nil && len(key) < minKey {
+		err = fmt.Errorf("%s has fewer than %d characters", conf.KeyFile, minKey)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("backup.key_file: %w; every manager needs the same key", err)
+	}
+
+	// A database superuser can read pgBackRest's key. That must not give away the files.
+	databaseKey := fmt.Sprintf("%x", sha256.Sum256([]byte(key)))
+	r := &Repository{host: h, user: user,
+		Database: &pgbackrest.Repository{User: user, Path: filepath.Join(conf.Repository, "database"), Key: databaseKey, KeepDays: conf.KeepDays,
+			Local: pgbackrest.Server{DataDir: h.Config.Postgres.DataDir, SocketDir: h.SocketDir(), Port: h.Config.Postgres.Port, Role: pgrepl.AdminRole}},
+		Files: &restic.Repository{User: user, Location: filepath.Join(conf.Repository, "files"), Key: key, CacheDir: h.Layout.Cache()},
+	}
+	if os.MkdirAll(h.Layout.Cache(), 0o755) == nil { // restic works without
+		_ = user.Own(h.Layout.Cache())
+	}
+	return r, r.useS3(conf)
+}
+
+func (r *Repository) useS3(conf *config.Backup) error {
+	u, bucket, prefix, ok := conf.S3()
+	if !ok {
+		return nil
+	}
+	credentials, err := readSecret(conf.S3CredentialsFile)
+	access, secret, found := strings.Cut(credentials, ":")
+	if err != nil || !found {
+		return fmt.Errorf("backup.s3_credentials_file: %w", cmp.Or(err, errors.New("it must hold ACCESS_KEY:SECRET_KEY")))
+	}
+	r.Database.Path = path.Join("/", prefix, "database")
+	r.Database.S3 = &pgbackrest.S3{Host: u.Hostname(), Port: cmp.Or(u.Port(), "443"), Bucket: bucket, Region: conf.S3Region,
+		AccessKey: access, SecretKey: secret, CAFile: conf.S3CAFile}
+	r.Files.Location = "s3:https://" + path.Join(u.Host, bucket, prefix, "files")
+	r.Files.Env = []string{"AWS_ACCESS_KEY_ID=" + access, "AWS_SECRET_ACCESS_KEY=" + secret, "AWS_DEFAULT_REGION=" + conf.S3Region}
+	if conf.S3CAFile != "" {
+		r.Files.Flags = []string{"--cacert=" + conf.S3CAFile}
+	}
+	return nil
+}
+
+func readSecret(file string) (string, error) {
+	text, err := os.ReadFile(file)
+	return strings.TrimSpace(string(text)), err
+}
+
+// Contents is what a repository holds.
+type Contents struct {
+	Database pgbackrest.Info
+	Files    []backups.FileBackup // oldest first
+}
+
+// ErrEmpty means that the repository was not created yet, or is not mounted.
+var ErrEmpty = errors.New("there is no repository")
+
+// List returns the backups.
+func (r *Repository) List(ctx context.Context) (c Contents, err error) {
+	if c.Database, err = r.Database.Info(ctx); err == nil {
+		c.Files, err = r.Files.List(ctx)
+	}
+	if errors.Is(err, pgbackrest.ErrEmpty) || errors.Is(err, restic.ErrEmpty) {
+		err = fmt.Errorf("%w at %s; all managers must see the same directory, so check its mount", ErrEmpty, r.host.Config.Backup.Repository)
+	}
+	return c, err
+}
+
+// owner returns the cluster that took the newest backup of files, and when.
+func (c Contents) owner() (cluster string, since time.Time) {
+	if len(c.Files) == 0 {
+		return "", time.Time{}
+	}
+	last := c.Files[len(c.Files)-1]
+	return last.Cluster, last.At
+}
+
+// create creates what is missing of the repository. It never creates the directory itself, which
+// may be a mount point without its disk.
+func (r *Repository) create(ctx context.Context) error {
+	if dir := r.host.Config.Backup.Repository; r.Database.S3 == nil {
+		if _, err := os.Stat(dir); err != nil {
+			return fmt.Errorf("backup.repository: %w; create the directory, and mount it on all managers", err)
+		}
+		for _, part := range []string{r.Database.Path, r.Files.Location} {
+			if os.Mkdir(part, 0o750) == nil { // over NFS only the owner may do that, and the tools will
+				_ = r.user.Own(part)
+			}
+		}
+	}
+	if err := r.Database.Init(ctx); err != nil {
+		return err
+	}
+	return r.Files.Init(ctx)
+}
+
+// Verify reads the whole repository, and returns an error if a backup is damaged or if WAL is
+// missing after the newest base backup. It returns the earlier gaps, which no new backup can mend.
+func (r *Repository) Verify(ctx context.Context) (earlier []backups.Segment, err error) {
+	if err := errors.Join(r.Database.Verify(ctx), r.Files.Verify(ctx)); err != nil {
+		return nil, err
+	}
+	p, err := r.Find(ctx, time.Now())
+	if err != nil {
+		return nil, err
+	}
+	pg, err := r.host.Postgres()
+	if err != nil {
+		return nil, err
+	}
+	control, err := pg.Data.ControlData(ctx)
+	if err != nil {
+		return nil, err
+	}
+	archive, err := r.Database.Segments(ctx, p.Database, control.SegmentSize)
+	if gaps := p.branch.Gaps(archive, p.Base.Start); err == nil && len(gaps) > 0 {
+		err = fmt.Errorf("the archive lacks WAL segment %s, so no later time can be restored; run 'understudy backup create'", gaps[0].Name())
+	}
+	return p.branch.Gaps(archive, p.Database.Backups[0].Start), err
+}

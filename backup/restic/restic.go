@@ -1,0 +1,223 @@
+// Package restic is understudy's adapter for restic 0.14 and later. restic runs as PostgreSQL's
+// user, so that one user owns the whole repository. Capabilities let it at the application's files.
+package restic
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os/exec"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
+)
+
+// Program is where Debian installs restic.
+const Program = "/usr/bin/restic"
+
+// Repository is restic's part of the backups.
+type Repository struct {
+	User     command.Runner
+	Location string // as restic writes it
+	Key      string
+	Env      []string // credentials
+	Flags    []string // for every call
+	CacheDir string
+}
+
+// ErrEmpty means that the repository does not exist yet, or is not mounted.
+var ErrEmpty = errors.New("there are no backups of files")
+
+// run runs restic. op.Argv holds only the arguments.
+func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
+	op.Argv = slices.Concat([]string{Program}, r.Flags, op.Argv)
+	op.Env = slices.Concat(r.Env, op.Env, []string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD=" + r.Key, "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
+	// With a capability, other processes of the same user cannot read the key in the environment.
+	op.Capabilities = append(op.Capabilities, unix.CAP_DAC_READ_SEARCH)
+	out, err := r.User.Run(ctx, op)
+	var failed *command.Error
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return out, errors.New("restic is not installed; run 'sudo apt-get install pgbackrest restic'")
+	case !errors.As(err, &failed):
+	case strings.Contains(failed.Output, "wrong password"):
+		return out, backups.ErrWrongKey
+	case missingConfig.MatchString(failed.Output):
+		return out, ErrEmpty
+	}
+	return out, err
+}
+
+var missingConfig = regexp.MustCompile(`unable to open config file: .*(no such file|key does not exist)`)
+
+// Init creates the repository, unless it exists.
+func (r *Repository) Init(ctx context.Context) error {
+	_, err := r.List(ctx)
+	if errors.Is(err, ErrEmpty) {
+		_, err = r.run(ctx, command.Op{Label: "create the repository", Argv: []string{"init", "--repository-version=2"}})
+	}
+	return err
+}
+
+// Backup saves paths, which are relative to root. b describes the new backup, except for its ID.
+func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root string, paths []string, progress func(string)) error {
+	argv := []string{"backup", "--json", "--host=" + b.Node, "--time=" + b.At.UTC().Format(time.DateTime),
+		"--exclude=.stfolder", "--exclude=.syncthing.*", "--tag=cluster=" + b.Cluster, fmt.Sprintf("--tag=timeline=%d", b.Timeline)}
+	for kind, names := range map[string]map[int]string{"user": b.Users, "group": b.Groups} {
+		for id, name := range names {
+			argv = append(argv, fmt.Sprintf("--tag=%s=%d:%s", kind, id, name))
+		}
+	}
+	unreadable := ""
+	err := r.unlocking(ctx, command.Op{Label: "back up the files", Argv: append(argv, paths...), Dir: root, Background: true,
+		Env: []string{"RESTIC_PROGRESS_FPS=0.5"},
+		Out: command.Lines(func(line string) {
+			var status struct {
+				Done float64 `json:"percent_done"`
+			}
+			if json.Unmarshal([]byte(line), &status) == nil && status.Done > 0 {
+				progress(fmt.Sprintf("%.0f%% of the files", status.Done*100))
+			}
+		}),
+		Line: func(line string) {
+			if strings.Contains(line, `"message_type":"error"`) && !fileIsGone.MatchString(line) {
+				unreadable = line
+			}
+		}})
+	const someFilesUnread = 3
+	var exit *exec.ExitError
+	if errors.As(err, &exit) && exit.ExitCode() == someFilesUnread {
+		if err = nil; unreadable != "" {
+			err = fmt.Errorf("the backup lacks a file that restic cannot read: %s", unreadable)
+		}
+	}
+	return err
+}
+
+// fileIsGone matches the error for a file that the application has deleted meanwhile.
+var fileIsGone = regexp.MustCompile(`"Err":2\b|no such file or directory`)
+
+// unlocking runs a command that locks the repository. First it removes the locks of dead nodes,
+// if there are any in its way.
+func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
+	_, err := r.run(ctx, op)
+	if err != nil && strings.Contains(err.Error(), "already locked") {
+		if _, err = r.run(ctx, command.Op{Label: "remove stale locks", Argv: []string{"unlock"}}); err == nil {
+			_, err = r.run(ctx, op)
+		}
+	}
+	return err
+}
+
+// List returns the backups, oldest first.
+func (r *Repository) List(ctx context.Context) (all []backups.FileBackup, err error) {
+	out, err := r.run(ctx, command.Op{Label: "list the backups of files", Argv: []string{"snapshots", "--json", "--no-lock"}})
+	if err != nil {
+		return nil, err
+	}
+	var snapshots []struct {
+		ID, Hostname string
+		Time         time.Time
+		Tags         []string
+	}
+	if err := json.Unmarshal([]byte(out), &snapshots); err != nil {
+		return nil, fmt.Errorf("list the backups of files: %w", err)
+	}
+	for _, s := range snapshots {
+		b := backups.FileBackup{ID: s.ID, At: s.Time, Node: s.Hostname, Users: map[int]string{}, Groups: map[int]string{}}
+		for _, tag := range s.Tags {
+			readTag(&b, tag)
+		}
+		if b.Cluster != "" { // otherwise somebody else has made it
+			all = append(all, b)
+		}
+	}
+	slices.SortStableFunc(all, func(a, b backups.FileBackup) int { return a.At.Compare(b.At) })
+	return all, nil
+}
+
+func readTag(b *backups.FileBackup, tag string) {
+	key, value, _ := strings.Cut(tag, "=")
+	digits, name, _ := strings.Cut(value, ":")
+	switch number, _ := strconv.Atoi(digits); key {
+	case "cluster":
+		b.Cluster = value
+	case "timeline":
+		b.Timeline = wal.Timeline(number)
+	case "user":
+		b.Users[number] = name
+	case "group":
+		b.Groups[number] = name
+	}
+}
+
+// ErrBinaryNames means that a backup has a name that is not UTF-8, which restic cannot list.
+var ErrBinaryNames = errors.New("the backup has names that are not UTF-8")
+
+// Files lists a backup. The files lack the names of their owners, and the targets of links.
+func (r *Repository) Files(ctx context.Context, id string) (files []cluster.FileVersion, err error) {
+	var invalid error
+	_, err = r.run(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", "--no-lock", id},
+		Out: command.Lines(func(line string) {
+			var n struct {
+				Path     string
+				UID, GID int
+				Size     int64
+				Mode     fs.FileMode
+				MTime    time.Time
+			}
+			if err := json.Unmarshal([]byte(line), &n); err != nil {
+				invalid = fmt.Errorf("list the files of backup %s: %w", id[:8], err)
+			} else if strings.ContainsRune(n.Path, utf8.RuneError) {
+				invalid = cmp.Or(invalid, ErrBinaryNames)
+			} else if n.Path != "" {
+				files = append(files, cluster.FileVersion{File: cluster.File{Path: cluster.FilePath(n.Path), Size: n.Size, Written: n.MTime},
+					Mode: n.Mode, Owner: &cluster.FileOwner{UID: n.UID, GID: n.GID}})
+			}
+		})})
+	return files, cmp.Or(err, invalid)
+}
+
+// Restore writes paths of a backup below dir, or all of it without paths. It checks their content.
+func (r *Repository) Restore(ctx context.Context, id, dir string, paths []cluster.FilePath) error {
+	argv := []string{"restore", "--no-lock", "--no-cache", "--target=" + dir, id}
+	for _, p := range paths {
+		argv = append(argv, "--include="+patternCharacter.ReplaceAllString(string(p), "?"))
+	}
+	_, err := r.run(ctx, command.Op{Label: "fetch files of backup " + id[:8], Argv: argv,
+		Capabilities: []uintptr{unix.CAP_DAC_OVERRIDE, unix.CAP_CHOWN, unix.CAP_FOWNER}})
+	return err
+}
+
+var patternCharacter = regexp.MustCompile(`[*?\[\\]`)
+
+// Dump writes a whole backup as a tar archive.
+func (r *Repository) Dump(ctx context.Context, id string, to io.Writer) error {
+	_, err := r.run(ctx, command.Op{Label: "read backup " + id[:8], Argv: []string{"dump", "--no-lock", "--archive=tar", id, "/"}, Out: to, Background: true})
+	return err
+}
+
+// Delete deletes backups, and the data that no other backup needs.
+func (r *Repository) Delete(ctx context.Context, ids ...string) error {
+	return r.unlocking(ctx, command.Op{Label: "delete backups of files", Argv: append([]string{"forget", "--prune"}, ids...), Background: true})
+}
+
+// Verify reads all backups, and checks their checksums.
+func (r *Repository) Verify(ctx context.Context) error {
+	_, err := r.run(ctx, command.Op{Label: "the backups of files are damaged", Argv: []string{"check", "--read-data", "--no-lock", "--no-cache"}, Background: true})
+	return err
+}

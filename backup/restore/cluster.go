@@ -1,0 +1,341 @@
+package restore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/registry"
+)
+
+// In a cluster, the record cluster.Restore moves through three steps:
+//
+//  1. RestoreStopping: no node runs the application. The restore can still be canceled.
+//  2. RestoreDatabase: Info.Restored makes every present database ineligible, for good. The cluster
+//     is paused, so that this node can replace its data directory.
+//  3. RestoreFiles: this node is elected. The standbys clone it, and the files follow.
+//
+// If this node dies, the application stays stopped until a restore ends, here or on another node.
+
+const (
+	poll        = 100 * time.Millisecond
+	askTimeout  = 2 * time.Second
+	stopTimeout = 30 * time.Second
+
+	stepStop = "stop the application"
+)
+
+func (j *job) self() string { return j.Record.Node.Name }
+
+func (j *job) inCluster(skipStandbys bool) []step {
+	steps := slices.Concat([]step{{"archive the latest commits", func(ctx context.Context) error { return j.backUp(ctx, backups.WAL) }}}, j.prepare(), []step{
+		{stepStop, j.stopApplication},
+		{"back up the present state", func(ctx context.Context) error {
+			return cmp.Or(j.backUp(ctx, backups.Files), j.backUp(ctx, backups.WAL), j.prepareFiles(ctx))
+		}},
+		{"replace the database", j.switchDatabase},
+		{"make " + j.self() + " active", j.becomeActive},
+		{"replace the files", j.switchFiles},
+	})
+	if !skipStandbys {
+		steps = append(steps, step{"let the standbys follow", j.waitForStandbys})
+	}
+	return append(steps, step{"start the application", j.finish})
+}
+
+func highestTimeline(v cluster.View) wal.Timeline {
+	return max(v.Leader.Timeline, v.Elected.MaxTimeline, v.Info.Restored)
+}
+
+// checkCluster refuses a restore that cannot begin or continue. It may replace the restore of a
+// node that does not answer.
+func (j *job) checkCluster(ctx context.Context) error {
+	view, err := j.view(ctx)
+	if err != nil {
+		return err
+	}
+	other := view.Restore()
+	isOurs := other != nil && other.Node == j.self()
+	switch {
+	case other == nil && j.Timeline > 0 && view.Info.Restored == j.Timeline && j.HasStopped():
+		return nil // only the last step is left
+	case !isOurs && j.HasStopped():
+		return errors.Join(errors.New("the restore of this node was canceled or replaced by another one; begin again with --at"), j.discard())
+	case view.Info.Paused != nil:
+		return errors.New("the cluster is paused; run 'understudy cluster resume' first")
+	case view.Options(j.self()).Bool("no_failover"):
+		return fmt.Errorf("%s has no_failover set, and a restore makes its node active; run the command on another manager", j.self())
+	case other != nil && !isOurs:
+		if _, ok := j.report(ctx, view.Nodes[other.Node]); ok {
+			return fmt.Errorf("%s; continue there with 'understudy restore --yes'", other)
+		}
+	}
+	return nil
+}
+
+func (j *job) report(ctx context.Context, n cluster.Node) (cluster.Report, bool) {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	r, err := j.Peers.Report(ctx, n)
+	return r, err == nil
+}
+
+// backUp runs a task if the cluster can. A restore must also work when nothing else does.
+func (h *Host) backUp(ctx context.Context, t backups.Task) error {
+	view, err := h.view(ctx)
+	if err != nil {
+		return err
+	}
+	if _, ok := view.Active(); !ok || !t.MayRunDuring(view.Restore()) {
+		h.Show.Note("skipping the " + t.Noun() + ", because no node is active or a restore is under way")
+	} else if _, err := backup.RunNow(ctx, h.Registry, t, h.Show.Tick); err != nil {
+		h.Show.Note("warning: " + err.Error())
+	}
+	return ctx.Err()
+}
+
+// advance moves the cluster's record of this restore to a step.
+func (j *job) advance(ctx context.Context, to cluster.RestoreStep, restored wal.Timeline) error {
+	return j.update(ctx, restored, func(r *cluster.Restore) (*cluster.Restore, error) {
+		if r == nil || r.Node != j.self() {
+			return nil, errors.New("the restore was canceled or replaced by another one")
+		}
+		r.Step = to
+		return r, nil
+	})
+}
+
+func (h *Host) update(ctx context.Context, restored wal.Timeline, change func(*cluster.Restore) (*cluster.Restore, error)) error {
+	return registry.Retry(ctx, func() error { return h.Registry.Store.UpdateRestore(ctx, restored, change) })
+}
+
+func (j *job) stopApplication(ctx context.Context) error {
+	if err := j.checkCluster(ctx); err != nil { // the preparation may have taken hours
+		return err
+	}
+	record := cluster.Restore{Node: j.self(), To: j.At, Began: j.Began}
+	if err := j.update(ctx, 0, func(earlier *cluster.Restore) (*cluster.Restore, error) {
+		if record.Step = cluster.RestoreStopping; earlier != nil {
+			record.Step = earlier.Step // that restore may have changed data
+		}
+		return &record, nil
+	}); err != nil {
+		return err
+	}
+	if err := j.AddEvent(ctx, record.String()); err != nil {
+		return err
+	}
+
+	limited, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
+	if err := j.waitForMembers(limited, func(r cluster.Report) string {
+		for _, u := range r.Services {
+			if u.Running == cluster.Yes && r.Role() != cluster.RoleNone {
+				return "still runs " + u.Name
+			}
+		}
+		return ""
+	}); err != nil {
+		return err
+	}
+	if err := j.stopUnits(ctx); err != nil {
+		return err
+	}
+	if view, err := j.view(ctx); err == nil && view.Leader.Held && view.Leader.Node != j.self() {
+		j.waitForFiles(ctx, view.Nodes[view.Leader.Node], j.self())
+	}
+	return nil
+}
+
+// waitForMembers waits until lacks returns "" for every member that answers.
+func (j *job) waitForMembers(ctx context.Context, lacks func(cluster.Report) string) error {
+	var last string
+	err := wait.Until(ctx, 5*poll, func() (bool, error) {
+		view, err := j.view(ctx)
+		for _, name := range slices.Sorted(maps.Keys(view.Nodes)) {
+			if r, ok := j.report(ctx, view.Nodes[name]); ok && lacks(r) != "" {
+				last = name + " " + lacks(r)
+				j.Show.Tick(last)
+				return false, nil
+			}
+		}
+		return ctx.Err() == nil, err
+	})
+	if err != nil && last != "" {
+		err = fmt.Errorf("%w: %s", err, last)
+	}
+	return err
+}
+
+// waitForFiles gives a node some time to get the files of another one.
+func (j *job) waitForFiles(ctx context.Context, from cluster.Node, to string) {
+	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
+	if err := j.Peers.WaitFiles(ctx, from, cluster.FilesWait{Count: 1, Nodes: []string{to}}); err != nil {
+		j.Show.Note(fmt.Sprintf("warning: %s does not have all files of %s yet: %v", to, from.Name, err))
+	}
+}
+
+func (j *job) switchDatabase(ctx context.Context) error {
+	view, err := j.view(ctx)
+	if err != nil {
+		return err
+	}
+	if highest := highestTimeline(view); highest >= j.Timeline && view.Info.Restored != j.Timeline {
+		return errors.Join(fmt.Errorf("the cluster has reached timeline %d meanwhile; begin again with --at", highest), j.discard())
+	}
+	if err := j.advance(ctx, cluster.RestoreDatabase, j.Timeline); err != nil {
+		return err
+	}
+	// Until handler-runner knows of the pause, it would replace the restored database with a clone.
+	if err := j.poll(ctx, func(view cluster.View, own cluster.Report) (bool, error) {
+		return own.Paused && (own.State != cluster.Rejoining || !view.Leader.Held), nil
+	}); err != nil {
+		return err
+	}
+	return j.replaceDatabase(ctx)
+}
+
+// poll calls done with the cluster's state and this node's report, until it returns true.
+func (j *job) poll(ctx context.Context, done func(cluster.View, cluster.Report) (bool, error)) error {
+	return wait.Until(ctx, poll, func() (bool, error) {
+		view, err := j.view(ctx)
+		own, ok := j.report(ctx, j.Record.Node)
+		switch r := view.Restore(); {
+		case err != nil || !ok:
+			j.Show.Tick("waiting for Consul and handler-runner on " + j.self())
+			return false, nil
+		case r == nil || r.Node != j.self():
+			return false, errors.New("the restore was canceled or replaced by another one")
+		}
+		j.Show.Tick(fmt.Sprintf("%s is %s: %s", j.self(), own.State, own.Reason))
+		return done(view, own)
+	})
+}
+
+// becomeActive elects this node. No election could, because the former active node may still hold
+// the lock. After a failover to a standby that has the restored database, it asks for a hand-over.
+func (j *job) becomeActive(ctx context.Context) error {
+	return j.poll(ctx, func(view cluster.View, own cluster.Report) (bool, error) {
+		active, hasActive := view.Active()
+		isElected := view.Elected.Node == j.self() && view.Elected.MaxTimeline >= j.Timeline
+		var err error
+		switch switching := view.Restore().Step == cluster.RestoreDatabase; {
+		case switching && isElected:
+			return false, j.advance(ctx, cluster.RestoreFiles, 0)
+		case switching && own.Position.Timeline < j.Timeline:
+			err = j.Units().Start(ctx, j.Config.Postgres.Unit) // a paused node does not
+		case switching:
+			_, err = j.Registry.Store.SetElected(ctx, view, cluster.Assignment{Node: j.self(), Epoch: max(view.Elected.Epoch+1, own.Promise),
+				Reason: "it has the restored database", By: "restore", At: time.Now(), MaxTimeline: own.Position.Timeline})
+		case hasActive && active.Name != j.self() && !view.IsUndone(view.Leader.Timeline):
+			err = j.Peers.SetActive(ctx, active, api.SetActiveRequest{Node: j.self(), Why: "a restore continues there"})
+		default:
+			return own.Open && own.Position.Timeline > j.Timeline, nil
+		}
+		if err != nil {
+			j.Show.Tick(err.Error())
+		}
+		return false, nil
+	})
+}
+
+// switchFiles replaces the files while this node is active. It repeats that if the node was not
+// active all the time, because file-sync reverts changes on a standby.
+func (j *job) switchFiles(ctx context.Context) error {
+	for {
+		if err := j.becomeActive(ctx); err != nil {
+			return err
+		}
+		before, _ := j.report(ctx, j.Record.Node)
+		if err := j.replaceFiles(ctx); err != nil {
+			return err
+		}
+		limited, cancel := context.WithTimeout(ctx, stopTimeout)
+		err := wait.Retry(limited, 5*poll, func() error { return j.confirmRemovals(ctx) })
+		cancel()
+		if after, _ := j.report(ctx, j.Record.Node); after.Open && before.Open && after.Epoch == before.Epoch {
+			return err
+		}
+	}
+}
+
+// confirmRemovals keeps file-sync from holding what the restore has removed.
+func (j *job) confirmRemovals(ctx context.Context) error {
+	for _, f := range j.Config.Files {
+		if _, err := j.Peers.DecideRemoval(ctx, j.Record.Node, j.Layout.FilePath(filepath.Clean(f.Path)), true); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// waitForStandbys waits until every member that answers has the restored database and files.
+func (j *job) waitForStandbys(ctx context.Context) error {
+	return j.waitForMembers(ctx, func(r cluster.Report) string {
+		switch {
+		case r.State == cluster.WitnessState || r.Open:
+			return ""
+		case r.State != cluster.RunnerState && (!r.Streaming || r.Position.Timeline < j.Timeline):
+			return "is " + string(r.State) + "; --skip-standbys starts the application without waiting"
+		case r.Files.Complete != cluster.Yes:
+			return "lacks files; --skip-standbys starts the application without waiting"
+		}
+		return ""
+	})
+}
+
+func (j *job) finish(ctx context.Context) error {
+	if err := j.update(ctx, 0, func(r *cluster.Restore) (*cluster.Restore, error) {
+		if r != nil && r.Node != j.self() {
+			return nil, errors.New("the restore was replaced by another one")
+		}
+		return nil, nil
+	}); err != nil {
+		return err
+	}
+	if _, err := backup.Request(ctx, j.Registry, backups.Files, backups.Database); err != nil {
+		j.Show.Note("warning: " + err.Error())
+	}
+	return j.AddEvent(ctx, "the state of "+j.At.UTC().Format("2006-01-02 15:04:05 MST")+" is restored")
+}
+
+// Cancel gives up a restore that has changed no data yet, and lets the application start again.
+func (h *Host) Cancel(ctx context.Context) error {
+	unlock, err := h.lock()
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	const tooLate = "the restore has begun to replace the data, so it cannot be canceled. Finish it with 'understudy restore --yes'; " +
+		"the former state is kept"
+	if p, _ := h.Unfinished(); h.Registry == nil && p != nil && p.HasStopped() {
+		return errors.New(tooLate)
+	}
+	if h.Registry != nil {
+		stopped := false
+		if err := h.update(ctx, 0, func(r *cluster.Restore) (*cluster.Restore, error) {
+			if stopped = stopped || r != nil; r != nil && r.Step != cluster.RestoreStopping {
+				return nil, errors.New(tooLate)
+			}
+			return nil, nil
+		}); err != nil {
+			return err
+		}
+		if stopped {
+			err = h.AddEvent(ctx, "the restore is canceled")
+		}
+	}
+	return errors.Join(err, h.discard())
+}

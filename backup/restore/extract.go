@@ -1,0 +1,115 @@
+package restore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/pgrepl"
+)
+
+// Extract says what to restore into a directory. Without Path and Table it means everything.
+type Extract struct {
+	At  time.Time // zero: the newest backup of files
+	Dir string
+
+	Path            cluster.FilePath // only this file or directory
+	Database, Table string           // only this table
+}
+
+// Extracted lists what Extract has created.
+type Extracted struct {
+	At       time.Time `json:"at"`
+	Database string    `json:"database,omitempty"` // a data directory
+	Table    string    `json:"table,omitempty"`    // a file of SQL
+	Files    string    `json:"files,omitempty"`    // stands for / of a host
+}
+
+// Extract restores into a new directory, and changes neither this host's data nor the cluster.
+// After an error it deletes that directory.
+func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error) {
+	if h.Registry != nil {
+		if state, err := h.Registry.Backups.Get(ctx); err == nil && e.Path == "" && state.Runs[backups.WAL].Succeeded.Before(cmp.Or(e.At, time.Now())) {
+			_ = h.backUp(ctx, backups.WAL) // it warns
+		}
+	}
+	work := stage(filepath.Join(e.Dir, "stage"))
+	from, err := h.find(ctx, e.At, work)
+	if err != nil {
+		return got, err
+	}
+	if err := os.Mkdir(e.Dir, 0o711); err != nil {
+		return got, fmt.Errorf("%w; name a directory that does not exist yet", err)
+	}
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, pgrepl.RemoveScratch(filepath.Join(e.Dir, "database")), os.RemoveAll(e.Dir))
+		}
+	}()
+	defer os.RemoveAll(string(work))
+	if err := errors.Join(os.Chmod(e.Dir, 0o711), os.Mkdir(string(work), 0o700)); err != nil { // PostgreSQL's user must get in
+		return got, err
+	}
+
+	got.At = from.point.At
+	var steps []step
+	if e.Table != "" || e.Path == "" {
+		steps = append(steps, step{"restore the database", func(ctx context.Context) error { return from.extractDatabase(ctx, e, &got) }})
+	}
+	if e.Table == "" || e.Path != "" {
+		got.Files = filepath.Join(e.Dir, "files")
+		steps = append(steps, step{"restore the files", func(ctx context.Context) error { return from.extractFiles(ctx, e.Path, got.Files) }})
+	}
+	for _, s := range steps {
+		if err := h.runStep(ctx, s); err != nil {
+			return got, err
+		}
+	}
+	return got, nil
+}
+
+func (p *past) extractDatabase(ctx context.Context, e Extract, got *Extracted) error {
+	pg, err := p.postgres()
+	if err != nil {
+		return err
+	}
+	defer pg.Close()
+	dir := filepath.Join(e.Dir, "database")
+	scratch, err := p.recover(ctx, pg, dir, 0)
+	if err != nil {
+		return err
+	}
+	defer scratch.Close()
+	if e.Table == "" {
+		got.Database = dir
+		return scratch.MakeStandalone()
+	}
+
+	got.Table = filepath.Join(e.Dir, "table.sql")
+	sql, err := os.OpenFile(got.Table, os.O_CREATE|os.O_WRONLY, 0o600)
+	if err != nil {
+		return err
+	}
+	return errors.Join(scratch.DumpTable(ctx, e.Database, e.Table, sql), sql.Close(), pgrepl.RemoveScratch(dir))
+}
+
+func (p *past) extractFiles(ctx context.Context, only cluster.FilePath, dir string) error {
+	files, err := p.files(ctx)
+	if err != nil {
+		return err
+	}
+	if files = slices.DeleteFunc(files, func(f cluster.FileVersion) bool { return !only.Contains(f.Path) }); len(files) == 0 && only != "" {
+		return fmt.Errorf("%q did not exist at that time, or is in no backup", only)
+	}
+	if err := cmp.Or(os.Mkdir(dir, 0o700), p.work.fill(ctx, p, files)); err != nil {
+		return err
+	}
+	return install(dir, backups.Changes{Write: files}, p.work, string(p.work), p.Show.Tick)
+}

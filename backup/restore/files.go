@@ -1,0 +1,219 @@
+package restore
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/accounts"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// stage is a directory of root that holds fetched content until it is installed. So a damaged
+// backup shows before anything changes. The content of a link is its target.
+type stage string
+
+func (s stage) file(f cluster.FileVersion) string {
+	return filepath.Join(string(s), fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%q %d %d", f.Path, f.Size, f.Written.UnixNano()))))
+}
+
+// lacks returns the files and links whose content is not in the stage.
+func (s stage) lacks(files []cluster.FileVersion) []cluster.FileVersion {
+	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool {
+		info, err := os.Stat(s.file(f))
+		return f.Mode.IsDir() || err == nil && (info.Size() == f.Size || !f.Mode.IsRegular())
+	})
+}
+
+// put stores the content of a file.
+func (s stage) put(f cluster.FileVersion, open func() (io.ReadCloser, error)) error {
+	data, err := open()
+	if err != nil {
+		return fmt.Errorf("fetch %q: %w", f.Path, err)
+	}
+	defer data.Close()
+	temp, err := os.Create(s.file(f) + ".part")
+	if err != nil {
+		return err
+	}
+	size, err := io.Copy(temp, data)
+	if err = errors.Join(err, temp.Close()); err == nil && f.Mode.IsRegular() && size != f.Size {
+		err = errors.New("it has just changed; repeat the command")
+	}
+	if err != nil {
+		return fmt.Errorf("fetch %q: %w", f.Path, err)
+	}
+	return os.Rename(temp.Name(), s.file(f))
+}
+
+// take moves a file or a link into the stage.
+func (s stage) take(f cluster.FileVersion, from string) error {
+	if f.Mode.IsRegular() {
+		return os.Rename(from, s.file(f))
+	}
+	return s.put(f, func() (io.ReadCloser, error) {
+		target, err := os.Readlink(from)
+		return io.NopCloser(strings.NewReader(target)), err
+	})
+}
+
+// fill fetches what the stage lacks of the files, and makes it durable.
+func (s stage) fill(ctx context.Context, from source, files []cluster.FileVersion) error {
+	if err := from.fetch(ctx, s.lacks(files), s); err != nil {
+		return err
+	}
+	return syncDisk(string(s))
+}
+
+func syncDisk(dir string) error {
+	f, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	return unix.Syncfs(int(f.Fd()))
+}
+
+// installer changes the files below a directory. It never follows a link, because the
+// application's user controls the folders.
+type installer struct {
+	root   *tree.Dir
+	stage  stage
+	keep   string // gets a copy of each file that is replaced or removed
+	owners map[cluster.FileOwner][2]int
+}
+
+// install applies changes below dir. It is safe to repeat with the changes that are left.
+func install(dir string, changes backups.Changes, from stage, keep string, progress func(string)) error {
+	root, err := tree.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	in := installer{root, from, keep, map[cluster.FileOwner][2]int{}}
+	for _, f := range slices.Concat(changes.Remove, changes.Write) {
+		if err := in.keepCopy(f.Path); err != nil {
+			return fmt.Errorf("keep a copy of %q: %w", f.Path, err)
+		}
+	}
+	if err := syncDisk(string(from)); err != nil { // the disk of the copies
+		return err
+	}
+
+	touched := map[string]bool{}
+	for _, f := range changes.Remove {
+		// A directory stays if it holds ignored files.
+		if err := root.Remove(relative(f.Path)); err != nil && !tree.IsMissing(err) && !errors.Is(err, unix.ENOTEMPTY) {
+			return err
+		}
+		touched[path.Dir(relative(f.Path))] = true
+	}
+	for i, f := range changes.Write {
+		if err := in.write(f); err != nil {
+			return err
+		}
+		touched[relative(f.Path)], touched[path.Dir(relative(f.Path))] = true, true
+		progress(fmt.Sprintf("%d of %d", i+1, len(changes.Write)))
+	}
+	for name := range touched { // the names may be on several disks
+		if err := root.Sync(map[string]bool{name: true}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// keepCopy copies a regular file. It keeps the first copy, which a repeated install must not replace.
+func (in installer) keepCopy(p cluster.FilePath) error {
+	to := filepath.Join(in.keep, string(p))
+	info, err := in.root.Stat(relative(p))
+	if _, copied := os.Lstat(to); tree.IsMissing(err) || err == nil && !info.Mode.IsRegular() || copied == nil {
+		return nil
+	}
+	if err = cmp.Or(err, os.MkdirAll(filepath.Dir(to), 0o700)); err != nil {
+		return err
+	}
+	temp, err := os.CreateTemp(string(in.stage), "copy-")
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(in.root.CopyTo(temp, relative(p)), temp.Close(), os.Chtimes(temp.Name(), info.ModTime, info.ModTime)); err != nil {
+		return err
+	}
+	return os.Rename(temp.Name(), to)
+}
+
+// tempName is a name that file-sync ignores.
+const tempName = ".syncthing.understudy.restore.tmp"
+
+func (in installer) write(f cluster.FileVersion) (err error) {
+	name, meta := relative(f.Path), tree.Meta{Mode: f.Mode}
+	meta.UID, meta.GID = in.owner(f.Owner)
+	if err := in.makeParents(path.Dir(name)); err != nil {
+		return err
+	}
+	if f.Mode.IsDir() {
+		if err := in.root.Create(name, meta, nil); !errors.Is(err, fs.ErrExist) {
+			return err
+		}
+		return in.root.SetMeta(name, meta)
+	}
+
+	content, err := os.Open(in.stage.file(f))
+	if err != nil {
+		return fmt.Errorf("%q has changed during the restore; repeat the command: %w", f.Path, err)
+	}
+	defer content.Close()
+	if meta.ModTime = f.Written; meta.IsSymlink() {
+		target, err := io.ReadAll(content)
+		if meta.Target = string(target); err != nil {
+			return err
+		}
+	}
+	temp := path.Join(path.Dir(name), tempName)
+	_ = in.root.Remove(temp) // left by a killed attempt
+	if err := in.root.Create(temp, meta, func(to *os.File) error {
+		_, err := io.Copy(to, content)
+		return err
+	}); err != nil {
+		return errors.Join(err, in.root.Remove(temp))
+	}
+	return in.root.Rename(temp, name, true)
+}
+
+// makeParents creates the directories above a root, which a new host may lack.
+func (in installer) makeParents(dir string) error {
+	if _, err := in.root.Stat(dir); !tree.IsMissing(err) {
+		return err
+	}
+	if err := in.makeParents(path.Dir(dir)); err != nil {
+		return err
+	}
+	return in.root.Create(dir, tree.Meta{Mode: fs.ModeDir | 0o755, UID: -1, GID: -1}, nil)
+}
+
+// owner returns this host's numbers for an owner. Only root can give files away.
+func (in installer) owner(o *cluster.FileOwner) (uid, gid int) {
+	if o == nil || os.Geteuid() != 0 {
+		return -1, -1
+	}
+	ids, known := in.owners[*o]
+	if !known {
+		ids[0], ids[1] = accounts.Resolve(*o)
+		in.owners[*o] = ids
+	}
+	return ids[0], ids[1]
+}

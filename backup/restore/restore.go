@@ -1,0 +1,344 @@
+// Package restore takes a cluster or a single host back to an earlier state. It runs in the
+// operator's command, as root.
+//
+// A restore is a list of idempotent steps. It first prepares the database and the files beside the
+// present ones, so that bad input changes nothing. It saves its progress after each step.
+//
+//	restore.go   the steps that all restores share, and those of a host without a cluster
+//	cluster.go   the steps in a cluster
+//	source.go    reads the repository; snapshot.go reads and writes a snapshot
+//	files.go     stages and installs files
+//	extract.go   restores into a directory
+package restore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/gofrs/flock"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/services"
+)
+
+// Display shows an operator how a restore is going.
+type Display interface {
+	Step(name string, done bool, err error)
+	Note(line string)
+	Tick(progress string) // called often; may be dropped
+}
+
+// Host is the host on which a restore runs.
+type Host struct {
+	*node.Host
+	Registry *registry.Client // nil unless it is a member
+	Peers    *api.Client
+	Show     Display
+	AddEvent func(ctx context.Context, message string) error // adds an event to the cluster's history
+}
+
+func (h *Host) view(ctx context.Context) (cluster.View, error) {
+	view, err := registry.RetryRead(ctx, h.Registry.Store.View)
+	return view, cmp.Or(err, node.SameCluster(h.Record, view))
+}
+
+// postgres also works on a host that has no name and no address yet.
+func (h *Host) postgres() (*pgrepl.Server, error) {
+	named := *h.Host
+	n := &named.Record.Node
+	n.Name, n.Address = cmp.Or(n.Name, "restore"), cmp.Or(n.Address, "127.0.0.1")
+	return named.Postgres()
+}
+
+func (h *Host) walk() ([]cluster.FileVersion, error) {
+	roots, err := backup.RootsOf(h.Host)
+	if err != nil {
+		return nil, err
+	}
+	return roots.Walk()
+}
+
+// changes returns what turns this host's files into the wanted ones. It leaves out ignored files,
+// and the roots that only one side has.
+func (h *Host) changes(wanted []cluster.FileVersion) (backups.Changes, error) {
+	roots, err := backup.RootsOf(h.Host)
+	if err != nil {
+		return backups.Changes{}, err
+	}
+	roots = roots.Among(wanted)
+	now, err := roots.Walk()
+	return backups.Diff(now, roots.Of(wanted)), err
+}
+
+// Progress is an unfinished restore on this host.
+type Progress struct {
+	What     string       `json:"what"` // as the operator wrote it: a time, or a snapshot's path
+	At       time.Time    `json:"at"`   // zero for a snapshot
+	Began    time.Time    `json:"began"`
+	Timeline wal.Timeline `json:"timeline"` // on which the restored database continues
+	Done     []string     `json:"done"`     // steps
+
+	Former *node.Record `json:"former,omitempty"` // the cluster that a snapshot replaces
+}
+
+// HasStopped reports whether the restore has stopped the application.
+func (p Progress) HasStopped() bool { return slices.Contains(p.Done, stepStop) }
+
+func (h *Host) progressFile() string { return filepath.Join(h.Layout.Restore(), "progress.json") }
+func (h *Host) wantedFile() string   { return filepath.Join(string(h.stage()), "files.json") }
+func (h *Host) stage() stage         { return stage(filepath.Join(h.Layout.Restore(), "stage")) }
+func (h *Host) preparedDir() string  { return h.Config.Postgres.DataDir + ".restore" }
+
+// Unfinished returns the restore that was begun on this host, or nil.
+func (h *Host) Unfinished() (*Progress, error) {
+	p, err := statefile.Read[Progress](h.progressFile())
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return &p, err
+}
+
+// Kept says where a restore has put the former state.
+type Kept struct {
+	Database string `json:"database"`
+	Files    string `json:"files,omitempty"` // empty if no file was replaced or removed
+}
+
+// job is one run of a restore.
+type job struct {
+	*Host
+	Progress
+	pg   *pgrepl.Server
+	open func(context.Context) (source, error) // reads the source as it is now
+}
+
+type step struct {
+	name string
+	do   func(context.Context) error
+}
+
+func (h *Host) runStep(ctx context.Context, s step) error {
+	h.Show.Step(s.name, false, nil)
+	err := s.do(ctx)
+	if h.Show.Step(s.name, true, err); err != nil {
+		return fmt.Errorf("%s: %w", s.name, err)
+	}
+	return nil
+}
+
+// lock keeps other restores off this host. The kernel releases it when the process dies.
+func (h *Host) lock() (unlock func(), err error) {
+	if err := os.MkdirAll(h.Layout.Restore(), 0o700); err != nil {
+		return nil, fmt.Errorf("%w; run it as root, for instance with sudo", err)
+	}
+	lock := flock.New(filepath.Join(h.Layout.Restore(), "lock"))
+	if ok, err := lock.TryLock(); err != nil || !ok {
+		return nil, cmp.Or(err, errors.New("another restore is running on this host"))
+	}
+	return func() { lock.Close() }, nil
+}
+
+// run runs the steps that are not done yet. A job without any begins anew.
+func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
+	unlock, err := j.lock()
+	if err != nil {
+		return kept, err
+	}
+	defer unlock()
+	if j.pg, err = j.postgres(); err != nil {
+		return kept, err
+	}
+	defer j.pg.Close()
+	if len(j.Done) == 0 {
+		if err := j.discard(); err != nil {
+			return kept, err
+		}
+	}
+	if err := cmp.Or(os.MkdirAll(string(j.stage()), 0o700), j.save()); err != nil {
+		return kept, err
+	}
+	for _, s := range steps {
+		if slices.Contains(j.Done, s.name) {
+			continue
+		}
+		if err := j.runStep(ctx, s); err != nil {
+			return kept, err
+		}
+		j.Done = append(j.Done, s.name)
+		if err := j.save(); err != nil {
+			return kept, err
+		}
+	}
+	if kept = j.kept(); !exists(kept.Files) {
+		kept.Files = ""
+	}
+	return kept, j.discard()
+}
+
+func (j *job) save() error { return statefile.Write(j.progressFile(), j.Progress) }
+
+// discard deletes the progress and what was prepared.
+func (h *Host) discard() error {
+	if err := os.RemoveAll(h.progressFile()); err != nil {
+		return err
+	}
+	return errors.Join(os.RemoveAll(string(h.stage())), pgrepl.RemoveScratch(h.preparedDir()))
+}
+
+func (j *job) kept() Kept {
+	stamp := j.Began.UTC().Format("20060102T150405")
+	return Kept{j.Config.Postgres.DataDir + ".before-restore-" + stamp, filepath.Join(j.Layout.Restore(), "before-"+stamp)}
+}
+
+func exists(path string) bool {
+	_, err := os.Lstat(path)
+	return err == nil
+}
+
+// prepare returns the steps that change nothing.
+func (j *job) prepare() []step {
+	return []step{{"restore the database beside the present one", j.prepareDatabase}, {"fetch the files", j.prepareFiles}}
+}
+
+func (j *job) prepareDatabase(ctx context.Context) error {
+	from, err := j.open(ctx)
+	if err != nil {
+		return err
+	}
+	if p, ok := from.(*past); ok {
+		highest := p.point.Highest
+		if j.Registry != nil {
+			view, err := j.view(ctx)
+			if highest = max(highest, highestTimeline(view)); err != nil {
+				return err
+			}
+		}
+		j.Timeline = backups.TimelineForRestore(highest)
+	}
+	if err := from.database(ctx, j.pg, j.preparedDir(), j.Timeline); err != nil {
+		return errors.Join(err, pgrepl.RemoveScratch(j.preparedDir()))
+	}
+	return nil
+}
+
+// prepareFiles chooses the files, and stages those that differ from this host's. It runs again
+// when the application has stopped, and then has little left to fetch.
+func (j *job) prepareFiles(ctx context.Context) error {
+	from, err := j.open(ctx)
+	if err != nil {
+		return err
+	}
+	wanted, err := from.files(ctx)
+	if err != nil {
+		return err
+	}
+	changes, err := j.changes(wanted)
+	if err != nil {
+		return err
+	}
+	if err := j.stage().fill(ctx, from, changes.Write); err != nil {
+		return err
+	}
+	return statefile.Write(j.wantedFile(), wanted)
+}
+
+func (j *job) replaceDatabase(ctx context.Context) error {
+	units, unit := j.Units(), j.Config.Postgres.Unit
+	if err := j.pg.Copier.Replace(ctx, j.preparedDir(), j.kept().Database, func() error { return units.Stop(ctx, unit) }); err != nil {
+		return err
+	}
+	return units.Start(ctx, unit)
+}
+
+// replaceFiles installs the files that prepareFiles has chosen.
+func (j *job) replaceFiles(ctx context.Context) error {
+	wanted, err := statefile.Read[[]cluster.FileVersion](j.wantedFile())
+	if err != nil {
+		return err
+	}
+	changes, err := j.changes(wanted)
+	if err == nil && len(j.stage().lacks(changes.Write)) > 0 { // a file has changed since
+		var from source
+		if from, err = j.open(ctx); err == nil {
+			err = j.stage().fill(ctx, from, changes.Write)
+		}
+	}
+	if err != nil {
+		return err
+	}
+	return install(j.Layout.Root, changes, j.stage(), j.kept().Files, j.Show.Tick)
+}
+
+// stopUnits stops the application on this host, and waits for that.
+func (j *job) stopUnits(ctx context.Context) error {
+	for _, unit := range j.Config.Services.Units() {
+		if err := j.Units().Stop(ctx, unit); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
+			return err
+		}
+	}
+	return nil
+}
+
+// onHost returns the steps that replace the data of a host without a cluster.
+func (j *job) onHost() []step {
+	return []step{
+		{stepStop, j.stopUnits},
+		{"replace the database", j.replaceDatabase},
+		{"replace the files", j.replaceFiles},
+	}
+}
+
+// Plan is what a restore to a point in time would do.
+type Plan struct {
+	backup.Point
+	Changes backups.Changes
+}
+
+// Plan changes nothing. The zero time means the newest backup of files.
+func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
+	work, err := os.MkdirTemp("", "understudy-plan-")
+	if err != nil {
+		return Plan{}, err
+	}
+	defer os.RemoveAll(work)
+	from, err := h.find(ctx, at, stage(work))
+	if err != nil {
+		return Plan{}, err
+	}
+	if id := h.Record.Info.SystemID; h.Registry != nil && id != from.point.Database.SystemID {
+		return Plan{}, fmt.Errorf("the repository holds database %s, and this cluster has %s; restore it on a host without a cluster", from.point.Database.SystemID, id)
+	}
+	wanted, err := from.files(ctx)
+	if err != nil {
+		return Plan{}, err
+	}
+	changes, err := h.changes(wanted)
+	return Plan{from.point, changes}, err
+}
+
+// ToTime restores the state at p.At, or continues to.
+func (h *Host) ToTime(ctx context.Context, p Progress, skipStandbys bool) (Kept, error) {
+	j := &job{Host: h, Progress: p, open: func(ctx context.Context) (source, error) { return h.find(ctx, p.At, h.stage()) }}
+	if h.Registry == nil {
+		return j.run(ctx, append(j.prepare(), j.onHost()...))
+	}
+	if err := j.checkCluster(ctx); err != nil {
+		return Kept{}, err
+	}
+	return j.run(ctx, j.inCluster(skipStandbys))
+}

@@ -1,0 +1,259 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/registry"
+)
+
+const (
+	tick = time.Second
+
+	// The repository is checked more often while it fails.
+	checkEvery, recheckEvery = 5 * time.Minute, 5 * time.Second
+	checkTimeout             = 2 * time.Minute
+
+	// failoverTime is how long after an error a failover may still turn out to be its cause.
+	failoverTime = 5 * time.Second
+)
+
+// Journal records an event.
+type Journal func(kind string, epoch cluster.Epoch, message string, data any)
+
+// runner is the daemon of one manager. No failover depends on it.
+type runner struct {
+	host    *node.Host
+	self    string
+	reg     *registry.Client
+	peers   *api.Client
+	pg      *pgrepl.Server
+	journal Journal
+
+	seen       atomic.Pointer[sight]
+	repository atomic.Pointer[repositoryCheck]
+	running    sync.Map // the tasks that run in this process
+	tasks      sync.WaitGroup
+	wake       chan struct{} // wakes the archiver
+
+	lastCommit string  // at the last switch of the WAL segment; only the task WAL uses these
+	switchedAt wal.LSN // zero: no switch in this process
+}
+
+// sight is what the runner has read last.
+type sight struct {
+	at    time.Time
+	view  cluster.View
+	state backups.State
+}
+
+type repositoryCheck struct{ version, problem string }
+
+// Run runs the backup-runner of a member until ctx ends.
+func Run(ctx context.Context, host *node.Host, reg *registry.Client, journal Journal) error {
+	pg, err := host.Postgres()
+	if err != nil {
+		return err
+	}
+	defer pg.Close()
+	if err := pgrepl.RemoveScratch(drillDir(host)); err != nil {
+		return err
+	}
+	if host.Config.Backup == nil {
+		_ = wait.Retry(ctx, 10*time.Second, func() error { return pg.Backups.ReleaseWAL(ctx) }) // fails only when ctx ends
+		pg.Close()
+		<-ctx.Done()
+		return nil
+	}
+	peers, err := host.Peers()
+	if err != nil {
+		return err
+	}
+
+	r := &runner{host: host, self: host.Record.Node.Name, reg: reg, peers: peers, pg: pg, journal: journal, wake: make(chan struct{}, 1)}
+	r.seen.Store(&sight{})
+	r.repository.Store(&repositoryCheck{})
+	defer r.tasks.Wait()
+	r.tasks.Go(func() { r.watchRepository(ctx) })
+	r.tasks.Go(func() { (&archiver{runner: r}).run(ctx) })
+	for last := ""; wait.Sleep(ctx, tick) == nil; {
+		if problem := errorText(r.round(ctx)); problem != last && ctx.Err() == nil {
+			host.Log.Info("backup-runner's access to Consul has changed", "error", problem)
+			last = problem
+		}
+	}
+	return nil
+}
+
+// round reports on this node, and starts the tasks that are due here.
+func (r *runner) round(ctx context.Context) error {
+	view, err := r.reg.Store.View(ctx)
+	if err = cmp.Or(err, node.SameCluster(r.host.Record, view)); err != nil {
+		return err
+	}
+	now, status := time.Now(), r.status(ctx)
+	var claimed []backups.Task
+	state, err := r.reg.Backups.Update(ctx, func(s *backups.State) {
+		s.Note(r.self, status, view, now)
+		claimed = nil
+		for _, t := range backups.Tasks() {
+			if _, runs := r.running.Load(t); !runs && s.Claim(t, r.self, view, now) {
+				claimed = append(claimed, t)
+			}
+		}
+	})
+	if err != nil {
+		return err
+	}
+	r.seen.Store(&sight{now, view, state})
+	wait.Wake(r.wake)
+	for _, t := range claimed {
+		r.running.Store(t, true)
+		r.tasks.Go(func() {
+			defer r.running.Delete(t)
+			r.runTask(ctx, t, view, state.Runs[t])
+		})
+	}
+	return nil
+}
+
+func (r *runner) status(ctx context.Context) backups.Node {
+	ctx, cancel := context.WithTimeout(ctx, tick)
+	defer cancel()
+	files, err := r.host.Files()
+	check := r.repository.Load()
+	return backups.Node{Problem: check.problem, Version: check.version, DataDir: r.pg.DataDir, SocketDir: r.pg.SocketDir,
+		IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
+}
+
+// errInterrupted ends a run without a result, so that the task stays due.
+var errInterrupted = errors.New("interrupted by a failover, a restore or the loss of Consul")
+
+// runTask runs a task that this node has claimed, and records the result.
+func (r *runner) runTask(ctx context.Context, t backups.Task, view cluster.View, claim backups.Run) {
+	var progress atomic.Value
+	progress.Store("")
+	work, stop := context.WithCancelCause(ctx)
+	var beating sync.WaitGroup
+	beating.Go(func() { stop(r.heartbeat(work, t, view.Elected.Epoch, claim, &progress)) })
+
+	result, err := r.do(work, t, task{view: view, claim: claim, progress: func(s string) { progress.Store(s) }})
+	if err != nil {
+		_ = wait.Sleep(work, failoverTime)
+	}
+	interrupted := err != nil && work.Err() != nil
+	stop(nil)
+	beating.Wait()
+
+	end, cancel := context.WithTimeout(context.WithoutCancel(ctx), 3*time.Second)
+	defer cancel()
+	if lost := registry.Retry(end, func() error {
+		return r.changeRun(end, t, claim, func(run *backups.Run) {
+			if run.Seen, run.Progress = (time.Time{}), ""; !interrupted {
+				run.End(claim, result, errorText(err), time.Now())
+			}
+		})
+	}); lost != nil {
+		r.host.Log.Warn("the result is not recorded, so the task will run again", "task", t, "error", lost)
+	}
+	switch isRare := t == backups.Database || t == backups.Drill; {
+	case interrupted:
+		r.host.Log.Info("the task will run again", "task", t, "reason", context.Cause(work))
+	case err != nil && (isRare || claim.Error == ""):
+		r.journal(cluster.EventBackup, view.Elected.Epoch, fmt.Sprintf("the %s failed on %s: %s", t.Noun(), r.self, errorText(err)), nil)
+	case err == nil && isRare:
+		r.journal(cluster.EventBackup, view.Elected.Epoch, fmt.Sprintf("the %s succeeded on %s: %s", t.Noun(), r.self, result), nil)
+	}
+}
+
+// heartbeat keeps the claim of a run alive. It returns when the run must stop, which is before
+// another node may take the task.
+func (r *runner) heartbeat(ctx context.Context, t backups.Task, epoch cluster.Epoch, claim backups.Run, progress *atomic.Value) error {
+	for beat := claim.Seen; wait.Sleep(ctx, tick) == nil; {
+		now, seen := time.Now(), r.seen.Load()
+		if now.Sub(beat) > backups.SilentAfter/2 || seen.view.Elected.Epoch != epoch || !t.MayRunDuring(seen.view.Restore()) {
+			return errInterrupted
+		}
+		try, cancel := context.WithTimeout(ctx, backups.HeartbeatEvery)
+		if r.changeRun(try, t, claim, func(run *backups.Run) { run.Seen, run.Progress = now, progress.Load().(string) }) == nil {
+			beat = now
+		}
+		cancel()
+	}
+	return nil
+}
+
+// changeRun changes a run, unless another one has replaced it.
+func (r *runner) changeRun(ctx context.Context, t backups.Task, claim backups.Run, change func(*backups.Run)) error {
+	var isOurs bool
+	_, err := r.reg.Backups.Update(ctx, func(s *backups.State) {
+		if isOurs = s.Runs[t].Node == r.self && s.Runs[t].Began.Equal(claim.Began); isOurs {
+			s.Change(t, change)
+		}
+	})
+	if err == nil && !isOurs {
+		return errInterrupted
+	}
+	return err
+}
+
+// watchRepository finds out whether this node could take backups, before it has to.
+func (r *runner) watchRepository(ctx context.Context) {
+	var next, since time.Time
+	for ; ctx.Err() == nil; _ = wait.Sleep(ctx, tick/4) {
+		state := r.seen.Load().state
+		if state.Since.IsZero() || state.Since.Equal(since) && time.Now().Before(next) {
+			continue
+		}
+		try, cancel := context.WithTimeout(ctx, checkTimeout)
+		var check repositoryCheck
+		repo, _, err := r.open(try)
+		if err == nil {
+			check.version, err = repo.Database.Version(try)
+		}
+		cancel()
+		since, next = state.Since, time.Now().Add(checkEvery)
+		if check.problem = errorText(err); err != nil {
+			next = time.Now().Add(recheckEvery)
+		}
+		r.repository.Store(&check)
+	}
+}
+
+// open opens the repository and lists it. If another cluster has taken it over, open turns this
+// cluster's backups off.
+func (r *runner) open(ctx context.Context) (*Repository, Contents, error) {
+	repo, err := Open(r.host)
+	if err != nil {
+		return nil, Contents{}, err
+	}
+	contents, err := repo.List(ctx)
+	seen := r.seen.Load()
+	if owner, at := contents.owner(); err == nil && owner != r.host.Record.Info.ID && at.After(seen.state.Since) {
+		err = fmt.Errorf("cluster %s has taken over the repository, so this cluster's backups are off", owner)
+		if _, failed := r.reg.Backups.Update(ctx, func(s *backups.State) { s.Since = time.Time{} }); failed == nil {
+			r.journal(cluster.EventBackup, seen.view.Elected.Epoch, err.Error(), nil)
+		}
+	}
+	return repo, contents, err
+}
+
+// errorText returns an error as one short line for Consul, or "".
+func errorText(err error) string {
+	if err == nil {
+		return ""
+	}
+	return fmt.Sprintf("%.500s", cluster.OneLine(err.Error()))
+}

@@ -1,0 +1,180 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/backup/pgbackrest"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/pgrepl"
+)
+
+// task is what one run knows.
+type task struct {
+	view     cluster.View // when it began
+	claim    backups.Run
+	progress func(string)
+}
+
+func (t task) active() cluster.Node { return t.view.Nodes[t.view.Leader.Node] }
+
+// do runs a task, and describes its result.
+func (r *runner) do(ctx context.Context, kind backups.Task, t task) (string, error) {
+	if kind == backups.WAL {
+		return "", r.switchWAL(ctx, t)
+	}
+	repo, contents, err := r.open(ctx)
+	switch {
+	case err != nil:
+		return "", err
+	case kind == backups.Database:
+		return r.backUpDatabase(ctx, repo, contents, t)
+	case kind == backups.Files:
+		return r.backUpFiles(ctx, repo, contents, t)
+	}
+	return r.drill(ctx, repo, t)
+}
+
+// switchWAL returns when the archive has every commit so far. On its schedule it leaves an idle
+// database alone, because each switch sends a whole segment to the standbys.
+func (r *runner) switchWAL(ctx context.Context, t task) error {
+	mark, err := r.pg.Backups.LastCommit(ctx)
+	if err != nil {
+		return err
+	}
+	mark = fmt.Sprint(t.view.Leader.Epoch, mark)
+	if mark != r.lastCommit || t.claim.IsRequested() {
+		if r.switchedAt, err = r.pg.Backups.SwitchWAL(ctx); err != nil {
+			return err
+		}
+		r.lastCommit = mark
+	}
+	wait.Wake(r.wake)
+	return wait.Until(ctx, 100*time.Millisecond, func() (bool, error) {
+		state, err := r.reg.Backups.Get(ctx)
+		archive := state.Archive
+		if archive.Problem != "" && time.Since(t.claim.Began) > 3*tick { // an older problem may have ended
+			return false, errors.New(archive.Problem)
+		}
+		return err == nil && archive.Epoch == t.view.Leader.Epoch && archive.End.LSN >= r.switchedAt, nil
+	})
+}
+
+// archiveNow has the active node archive every commit so far.
+func (r *runner) archiveNow(ctx context.Context, t task) error {
+	t.progress("waiting for the WAL archive")
+	defer t.progress("")
+	_, err := RunNow(ctx, r.reg, backups.WAL, func(string) {})
+	return err
+}
+
+// fullEvery is how often a base backup is a full one.
+const fullEvery = 7 * 24 * time.Hour
+
+func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents Contents, t task) (string, error) {
+	// The archive must begin before the backup does.
+	if err := r.archiveNow(ctx, t); err != nil {
+		return "", err
+	}
+	var primary *pgbackrest.Primary
+	if active := t.active(); active.Name != r.self {
+		there := r.seen.Load().state.Nodes[active.Name]
+		primary = &pgbackrest.Primary{Name: active.Name,
+			Server: pgbackrest.Server{DataDir: there.DataDir, SocketDir: there.SocketDir, Port: active.Ports.Postgres, Role: pgrepl.AdminRole}}
+		closeTunnel, err := r.openTunnel(ctx, repo.user, active, primary)
+		if err != nil {
+			return "", err
+		}
+		defer closeTunnel()
+	}
+	// After a failure, the last full backup may be what is damaged.
+	full := r.seen.Load().state.Runs[backups.Drill].Error != "" || !slices.ContainsFunc(contents.Database.Backups, func(b backups.BaseBackup) bool {
+		return b.Full && time.Since(b.Began) < fullEvery-time.Hour && !t.view.IsUndone(b.Stop.Timeline)
+	})
+	if err := repo.Database.Backup(ctx, full, r.self, primary, t.progress); err != nil {
+		return "", err
+	}
+	if err := r.archiveNow(ctx, t); err != nil { // the backup is useless without
+		return "", err
+	}
+	info, err := repo.Database.Info(ctx)
+	if err != nil || len(info.Backups) == 0 {
+		return "", cmp.Or(err, errors.New("the repository does not list the new backup"))
+	}
+	b := info.Backups[len(info.Backups)-1]
+	return fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), nil
+}
+
+// filesTimeout is how long a standby waits for the files that it lacks.
+const filesTimeout = 5 * time.Minute
+
+func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Contents, t task) (string, error) {
+	// restic records whole seconds.
+	b := backups.FileBackup{At: time.Now().Truncate(time.Second).Add(time.Second), Node: r.self,
+		Cluster: t.view.Info.ID, Timeline: t.view.Leader.Timeline, Users: map[int]string{}, Groups: map[int]string{}}
+	if err := wait.Sleep(ctx, time.Until(b.At)); err != nil {
+		return "", err
+	}
+	if err := r.waitForFiles(ctx, t.active()); err != nil {
+		return "", err
+	}
+	roots, err := RootsOf(r.host)
+	if err != nil {
+		return "", err
+	}
+	roots = roots.WithHostConfig(r.host)
+	files, err := roots.Walk()
+	if err != nil {
+		return "", err
+	}
+	var paths []string
+	for _, f := range files {
+		b.Users[f.Owner.UID], b.Groups[f.Owner.GID] = f.Owner.User, f.Owner.Group
+		if roots.Has(f.Path) {
+			paths = append(paths, strings.TrimPrefix(string(f.Path), "/"))
+		}
+	}
+	if err := repo.Files.Backup(ctx, b, r.host.Layout.Root, paths, t.progress); err != nil {
+		return "", err
+	}
+	if _, err := Request(ctx, r.reg, backups.WAL); err != nil { // so that the database reaches that time too
+		return "", err
+	}
+	return cluster.Plural(len(files), "file"), repo.expireFiles(ctx, contents)
+}
+
+// waitForFiles returns when this node has every file that was written so far. It fails if a folder
+// is not mounted, because the backup would show it as empty.
+func (r *runner) waitForFiles(ctx context.Context, active cluster.Node) error {
+	if report, _ := r.host.Files(); report.Problem != "" {
+		return errors.New(report.Problem)
+	}
+	if active.Name == r.self {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, filesTimeout)
+	defer cancel()
+	return r.peers.WaitFiles(ctx, active, cluster.FilesWait{Count: 1, Nodes: []string{r.self}})
+}
+
+// expireFiles deletes the backups of files that are older than all backups of the database.
+func (r *Repository) expireFiles(ctx context.Context, c Contents) error {
+	if len(c.Database.Backups) == 0 {
+		return nil
+	}
+	var ids []string
+	for _, b := range backups.Expired(c.Files, c.Database.Backups[0].Ended) {
+		ids = append(ids, b.ID)
+	}
+	if len(ids) == 0 {
+		return nil
+	}
+	return r.Files.Delete(ctx, ids...)
+}

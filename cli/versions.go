@@ -1,0 +1,128 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// fileVersions gathers the versions of a path from all managers, by path and then oldest first.
+// Runners are not asked, because no file may come from a runner.
+func (m *member) fileVersions(c *urfave.Context, view cluster.View, path cluster.FilePath) (list []cluster.FileVersion, err error) {
+	var failures []error
+	for _, name := range view.Managers() {
+		ctx, cancel := context.WithTimeout(c.Context, time.Minute)
+		kept, err := m.peers.FileVersions(ctx, view.Nodes[name], path)
+		cancel()
+		if list = append(list, kept...); err != nil {
+			failures = append(failures, err)
+		}
+	}
+	if len(failures) == len(view.Managers()) {
+		return nil, errors.Join(failures...)
+	}
+	for _, err := range failures {
+		fmt.Fprintf(c.App.ErrWriter, "warning: the versions of one node are left out: %v\n", err)
+	}
+	slices.SortFunc(list, func(a, b cluster.FileVersion) int {
+		return cmp.Or(cmp.Compare(a.Path, b.Path), a.Replaced.Compare(b.Replaced))
+	})
+	return list, nil
+}
+
+func listVersions(c *urfave.Context, m *member, args []string) error {
+	path, pathErr := m.filePath(args[0])
+	view, err := m.view(c.Context)
+	if err = errors.Join(pathErr, err); err != nil {
+		return err
+	}
+	all, err := m.fileVersions(c, view, path)
+	if err != nil {
+		return err
+	}
+	list, lines := []cluster.FileVersion{}, [][]string{}
+	for _, v := range all {
+		if !path.Contains(v.Path) {
+			continue
+		}
+		kept, name := v.Node, printable(v.Path)
+		if v.Local {
+			kept += " (changed there)"
+		}
+		if v.Mode.IsDir() {
+			name += "/"
+		}
+		list, lines = append(list, v), append(lines, []string{clock(v.Written), clock(v.Replaced), cluster.FormatBytes(v.Size), kept, name})
+	}
+	return show(c, list, func(w io.Writer) {
+		if len(list) == 0 {
+			fmt.Fprintf(w, "No manager keeps a version of %s.\n", printable(path))
+			return
+		}
+		table(w, "WRITTEN REPLACED SIZE KEPT_ON PATH", lines)
+	})
+}
+
+// parseTime reads a local time, a time with a zone, or a duration before now. A local time may
+// begin with "today" or "yesterday".
+func parseTime(c *urfave.Context, flag string, now time.Time) (time.Time, error) {
+	text := c.String(flag)
+	if text == "" {
+		return time.Time{}, nil
+	}
+	if text == "now" {
+		return now, nil
+	}
+	if ago, err := time.ParseDuration(text); err == nil {
+		return now.Add(-ago.Abs()), nil
+	}
+	dated := strings.NewReplacer("today", now.Format(time.DateOnly), "yesterday", now.AddDate(0, 0, -1).Format(time.DateOnly)).Replace(text)
+	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", time.DateOnly} {
+		if t, err := time.ParseInLocation(layout, dated, now.Location()); err == nil {
+			return t, nil
+		}
+	}
+	return time.Time{}, usagef("--%s %q is not a time; write it like %q, like \"yesterday 17:00\", or like 2h for two hours ago", flag, text, now.Format(time.DateTime))
+}
+
+func restoreFiles(c *urfave.Context, m *member, args []string) error {
+	at, timeErr := parseTime(c, "at", time.Now())
+	path, pathErr := m.filePath(args[0])
+	on, view, err := m.activeNode(c.Context)
+	if err = errors.Join(timeErr, pathErr, err); err != nil {
+		return err
+	}
+	all, err := m.fileVersions(c, view, path)
+	if err != nil {
+		return err
+	}
+	chosen := cluster.VersionsToRestore(all, path, at)
+	if len(chosen) == 0 {
+		return fmt.Errorf("there is no such version of %s; see 'understudy files versions %[1]s'", printable(path))
+	}
+	p, files := newProgress(c), 0
+	err = p.run("restore "+printable(path)+" on "+on.Name, func() error {
+		for i, v := range chosen {
+			restored, err := m.peers.RestoreFile(c.Context, view.Nodes[v.Node], on, v, !at.IsZero() || v.Path == path)
+			if err != nil {
+				return fmt.Errorf("restore %s: %w", printable(v.Path), err)
+			}
+			if restored && !v.Mode.IsDir() {
+				files++
+			}
+			p.Tick(fmt.Sprintf("%d of %d", i+1, len(chosen)))
+		}
+		return nil
+	})
+	fmt.Fprintf(out(c), "%s restored\n", cluster.Plural(files, "file"))
+	return err
+}

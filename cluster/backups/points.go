@@ -1,0 +1,196 @@
+package backups
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"path"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
+)
+
+// BaseBackup is a backup of the database.
+type BaseBackup struct {
+	ID     string       `json:"id"`
+	Full   bool         `json:"full"` // otherwise it holds the changes since the last full one
+	Began  time.Time    `json:"began"`
+	Ended  time.Time    `json:"ended"` // the earliest time that it can restore
+	Start  wal.LSN      `json:"start"`
+	Stop   wal.Position `json:"stop"`
+	Size   int64        `json:"size"`   // of the database
+	Stored int64        `json:"stored"` // bytes that it added to the repository
+	Node   string       `json:"node"`
+}
+
+// FileBackup is a backup of the folders and the configuration.
+type FileBackup struct {
+	ID       string       `json:"id"`
+	At       time.Time    `json:"at"` // it has every file that was written before this time
+	Node     string       `json:"node"`
+	Cluster  string       `json:"cluster"`
+	Timeline wal.Timeline `json:"timeline"` // of the database at that time
+
+	Users  map[int]string `json:"-"` // the names of the files' owners on Node
+	Groups map[int]string `json:"-"`
+}
+
+// ErrNoBackup means that no backup can restore the requested time.
+var ErrNoBackup = errors.New("there is no backup for that time")
+
+// ErrWrongKey means that the key does not decrypt the repository.
+var ErrWrongKey = errors.New("the key in backup.key_file does not open the repository")
+
+// BaseFor returns the newest of the sorted backups from which recovery reaches a time on a branch.
+func BaseFor(all []BaseBackup, b Branch, at time.Time) (BaseBackup, error) {
+	for _, base := range slices.Backward(all) {
+		if !base.Ended.After(at) && b.History.Contains(b.Timeline, base.Stop) {
+			return base, nil
+		}
+	}
+	switch {
+	case len(all) == 0:
+		return BaseBackup{}, fmt.Errorf("%w: the repository has no backup of the database", ErrNoBackup)
+	case all[0].Ended.After(at):
+		return BaseBackup{}, fmt.Errorf("%w: the earliest time is %s", ErrNoBackup, all[0].Ended.In(at.Location()).Format(time.DateTime))
+	}
+	return BaseBackup{}, fmt.Errorf("%w: a restore or a partition has undone the backups before it", ErrNoBackup)
+}
+
+// Around returns the last of the sorted backups up to a time, and the first one from that time on.
+// A backup that does not exist has no ID.
+func Around(all []FileBackup, at time.Time) (before, after FileBackup) {
+	for _, b := range all {
+		if !b.At.After(at) {
+			before = b
+		}
+		if !b.At.Before(at) && after.ID == "" {
+			after = b
+		}
+	}
+	return before, after
+}
+
+// Expired returns the sorted backups of files that no restore from oldest on needs.
+func Expired(all []FileBackup, oldest time.Time) []FileBackup {
+	needed, _ := Around(all, oldest)
+	return all[:max(0, slices.IndexFunc(all, func(b FileBackup) bool { return b.ID == needed.ID }))]
+}
+
+// Listing is the files, directories and links at one time.
+type Listing struct {
+	At    time.Time
+	Files []cluster.FileVersion
+}
+
+// scanTime is how long after its time a backup may still be reading files.
+const scanTime = time.Hour
+
+// FilesAt returns the files at a time, sorted by path. It gets the listings before and after that
+// time, and the versions that file-sync has kept. In doubt it includes a file: one too many does
+// less harm than a row whose file is missing.
+func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion) []cluster.FileVersion {
+	chosen, dirs := map[cluster.FilePath]cluster.FileVersion{}, map[cluster.FilePath]cluster.FileVersion{}
+	offer := func(f cluster.FileVersion, existed bool) {
+		if _, known := dirs[f.Path]; f.Mode.IsDir() && !known {
+			dirs[f.Path] = f
+		}
+		// The later content wins. No time tells when a mode or an owner changed, so the first wins.
+		if old, taken := chosen[f.Path]; existed && (!taken || f.Written.After(old.Written) && !(f.Mode.IsDir() && old.Mode.IsDir())) {
+			chosen[f.Path] = f
+		}
+	}
+	if before.At.Equal(at) {
+		after, versions = Listing{}, nil
+	}
+
+	// A node that was offline replaces a version late, so the earliest replacement counts.
+	replaced := map[identity]cluster.FileVersion{}
+	for _, v := range versions {
+		inSpan := v.Replaced.After(before.At) && v.Replaced.Before(after.At.Add(scanTime))
+		if old, seen := replaced[identityOf(v)]; inSpan && !v.Local && (!seen || v.Replaced.Before(old.Replaced)) {
+			replaced[identityOf(v)] = v
+		}
+	}
+	for _, f := range before.Files {
+		v, gone := replaced[identityOf(f)]
+		offer(f, !gone || v.Replaced.After(at))
+	}
+	for _, f := range after.Files {
+		offer(f, !f.Written.After(at))
+	}
+	for _, v := range replaced {
+		offer(v, v.Mode.IsRegular() && v.Replaced.After(at) && !v.Written.After(at))
+	}
+	return withParents(chosen, dirs)
+}
+
+// identity tells the versions of a file apart. Directories and links have only one.
+type identity struct {
+	path          cluster.FilePath
+	size, written int64
+}
+
+func identityOf(f cluster.FileVersion) identity {
+	if !f.Mode.IsRegular() {
+		return identity{path: f.Path, size: -1}
+	}
+	return identity{f.Path, f.Size, f.Written.UnixNano()}
+}
+
+// withParents sorts the chosen files, and adds the directories above them. A directory displaces a
+// file of the same name.
+func withParents(chosen, dirs map[cluster.FilePath]cluster.FileVersion) (list []cluster.FileVersion) {
+	for _, name := range slices.Collect(maps.Keys(chosen)) {
+		for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
+			if known, ok := dirs[cluster.FilePath(dir)]; ok && !chosen[known.Path].Mode.IsDir() {
+				chosen[known.Path] = known
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(chosen)) {
+		list = append(list, chosen[name])
+	}
+	return list
+}
+
+// Changes is what turns one set of files into another.
+type Changes struct {
+	Remove []cluster.FileVersion // as they are now; the content of a directory comes before it
+	Write  []cluster.FileVersion // as they should be; a directory comes before its content
+}
+
+// Diff compares two lists that are sorted by path. Files are equal if their size, time, mode and
+// owner are. A name that changes its type is removed and then written.
+func Diff(now, wanted []cluster.FileVersion) (c Changes) {
+	has, wants := byPath(now), byPath(wanted)
+	for _, f := range slices.Backward(now) {
+		if w, ok := wants[f.Path]; !ok || w.Mode.Type() != f.Mode.Type() {
+			c.Remove = append(c.Remove, f)
+		}
+	}
+	for _, w := range wanted {
+		f, ok := has[w.Path]
+		if !ok || identityOf(f) != identityOf(w) || f.Mode != w.Mode || f.Target != w.Target || !sameOwner(f.Owner, w.Owner) {
+			c.Write = append(c.Write, w)
+		}
+	}
+	return c
+}
+
+func byPath(files []cluster.FileVersion) map[cluster.FilePath]cluster.FileVersion {
+	all := make(map[cluster.FilePath]cluster.FileVersion, len(files))
+	for _, f := range files {
+		all[f.Path] = f
+	}
+	return all
+}
+
+// sameOwner compares names where both have them, because numbers differ between hosts.
+func sameOwner(a, b *cluster.FileOwner) bool {
+	return a == nil || b == nil ||
+		(a.User == b.User && a.User != "" || a.UID == b.UID && (a.User == "" || b.User == "")) &&
+			(a.Group == b.Group && a.Group != "" || a.GID == b.GID && (a.Group == "" || b.Group == ""))
+}

@@ -1,0 +1,108 @@
+package backups
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
+)
+
+// Segment is one file of WAL.
+type Segment struct {
+	Timeline wal.Timeline
+	Start    wal.LSN
+	Size     wal.LSN
+}
+
+// Name returns the name of the segment's file.
+func (s Segment) Name() string {
+	return fmt.Sprintf("%08X%08X%08X", uint32(s.Timeline), uint32(s.Start>>32), uint32(s.Start)/uint32(s.Size))
+}
+
+// Begin returns the position at which the segment begins.
+func (s Segment) Begin() wal.Position { return wal.Position{Timeline: s.Timeline, LSN: s.Start} }
+
+// End returns the position after the segment.
+func (s Segment) End() wal.Position { return wal.Position{Timeline: s.Timeline, LSN: s.Start + s.Size} }
+
+// ParseSegment is the inverse of Name.
+func ParseSegment(name string, size wal.LSN) (Segment, error) {
+	if len(name) == 24 {
+		timeline, err1 := strconv.ParseUint(name[:8], 16, 32)
+		number, err2 := strconv.ParseUint(name[8:], 16, 64)
+		if err1 == nil && err2 == nil {
+			return Segment{wal.Timeline(timeline), wal.LSN(number>>32<<32) + wal.LSN(uint32(number))*size, size}, nil
+		}
+	}
+	return Segment{}, fmt.Errorf("%q is not the name of a WAL segment", name)
+}
+
+// Branch is a timeline with its ancestors.
+type Branch struct {
+	Timeline wal.Timeline
+	History  wal.History
+}
+
+// SegmentAt returns the segment from which recovery reads an LSN. A promotion copies the start of
+// its segment to the new timeline, so the latest timeline that begins in a segment has all of it.
+func (b Branch) SegmentAt(lsn, size wal.LSN) Segment {
+	s := Segment{b.Timeline, lsn - lsn%size, size}
+	for _, fork := range slices.Backward(b.History) {
+		if fork.LSN >= s.Start+size {
+			s.Timeline = fork.Timeline
+		}
+	}
+	return s
+}
+
+// Shared returns up to which LSN the WAL that ends at p belongs to this branch. ok is false if p is
+// on a timeline that the branch does not know.
+func (b Branch) Shared(p wal.Position) (lsn wal.LSN, ok bool) {
+	for _, fork := range b.History {
+		if fork.Timeline == p.Timeline {
+			return min(p.LSN, fork.LSN), true
+		}
+	}
+	return p.LSN, p.Timeline == b.Timeline
+}
+
+// Gaps returns the first segment of each run of segments that the archive lacks, from an LSN to the
+// last segment of the branch that it has.
+func (b Branch) Gaps(archive []Segment, from wal.LSN) (gaps []Segment) {
+	next := from
+	for _, s := range b.Own(archive) {
+		if s.Start > next {
+			gaps = append(gaps, b.SegmentAt(next, s.Size))
+		}
+		next = max(next, s.Start+s.Size)
+	}
+	return gaps
+}
+
+// Own returns the segments of a sorted archive that recovery to this branch reads.
+func (b Branch) Own(archive []Segment) []Segment {
+	return slices.DeleteFunc(slices.Clone(archive), func(s Segment) bool { return s != b.SegmentAt(s.Start, s.Size) })
+}
+
+// restoreStep separates the timelines of restores. The first restore continues on timeline 1000,
+// the next one on 2000. So the number of a timeline shows which restores came before it, and no
+// failover during a restore can take the restore's number.
+const restoreStep = 1000
+
+// TimelineForRestore returns the timeline for a restore, given the highest one that is in use.
+func TimelineForRestore(highest wal.Timeline) wal.Timeline {
+	const room = 100 // for failovers while the restore is prepared
+	return ((highest+room)/restoreStep + 1) * restoreStep
+}
+
+// LastTimeline returns the last timeline in a sorted archive that followed tl by failovers alone.
+// With 0, it returns the last one of all.
+func LastTimeline(archive []Segment, tl wal.Timeline) (last wal.Timeline) {
+	for _, s := range archive {
+		if tl == 0 || s.Timeline/restoreStep <= tl/restoreStep {
+			last = s.Timeline
+		}
+	}
+	return last
+}

@@ -1,0 +1,289 @@
+// Package backups decides about backups: when one is due, which node takes it, which WAL goes to
+// the archive, and what a restore to a point in time needs.
+package backups
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
+)
+
+// Task is a kind of work that runs on a schedule or on request.
+type Task string
+
+// The tasks.
+const (
+	Database Task = "database" // a base backup
+	Files    Task = "files"    // a backup of the folders and the configuration
+	WAL      Task = "wal"      // ends the current WAL segment, so that it can be archived
+	Drill    Task = "drill"    // restores the newest backup, and compares it with the cluster
+)
+
+// Tasks returns all tasks.
+func Tasks() []Task { return []Task{Database, Files, WAL, Drill} }
+
+// Noun names a task in a sentence.
+func (t Task) Noun() string {
+	return map[Task]string{Database: "backup of the database", Files: "backup of the files", WAL: "archiving of WAL", Drill: "restore drill"}[t]
+}
+
+// Off is the schedule of a task that runs only on request.
+const Off = "off"
+
+var defaultSchedules = map[Task]string{Database: "0 2 * * *", Files: "@every 15m", WAL: "@every 1m", Drill: "0 4 * * SUN"}
+
+// State is what the managers share about backups. It is one key in Consul.
+type State struct {
+	Since     time.Time       `json:"since,omitzero"`      // when backups were turned on; zero: they are off
+	Schedules map[Task]string `json:"schedules,omitempty"` // those that differ from the default
+	Runs      map[Task]Run    `json:"runs,omitempty"`
+	Archive   Archive         `json:"archive"`
+	Nodes     map[string]Node `json:"nodes,omitempty"`
+}
+
+// Run is the latest run of a task.
+type Run struct {
+	Requests int `json:"requests,omitempty"` // counts the requests for a run
+	Answered int `json:"answered,omitempty"` // how many of them came before the last run that has ended
+
+	Node     string    `json:"node,omitempty"`
+	Began    time.Time `json:"began,omitzero"`
+	Seen     time.Time `json:"seen,omitzero"` // the last heartbeat; zero once the run has ended
+	Progress string    `json:"progress,omitempty"`
+
+	Ended     time.Time `json:"ended,omitzero"`
+	Error     string    `json:"error,omitempty"`
+	Result    string    `json:"result,omitempty"`
+	Succeeded time.Time `json:"succeeded,omitzero"` // when the last good run began
+}
+
+// Archive is the state of WAL archiving.
+type Archive struct {
+	End     wal.Position  `json:"end"` // of the last archived segment; zero: none yet
+	Epoch   cluster.Epoch `json:"epoch"`
+	Problem string        `json:"problem,omitempty"`
+	Gap     time.Time     `json:"gap,omitzero"` // when WAL was last found deleted before it was archived
+}
+
+// Node is what a manager reports about itself.
+type Node struct {
+	Seen      time.Time `json:"seen"`
+	Problem   string    `json:"problem,omitempty"` // why it cannot use the repository
+	IsCurrent bool      `json:"is_current"`        // it streams, and keeps up with the files
+
+	// A standby needs these from the active node to take a backup.
+	Version   string `json:"version"` // of pgBackRest
+	DataDir   string `json:"data_dir"`
+	SocketDir string `json:"socket_dir"`
+}
+
+// A run or a node that has been silent for SilentAfter counts as dead.
+const (
+	HeartbeatEvery = 5 * time.Second
+	SilentAfter    = 20 * time.Second
+)
+
+// IsRunning reports whether a node works on the task.
+func (r Run) IsRunning(now time.Time) bool { return now.Sub(r.Seen) < SilentAfter }
+
+// IsRequested reports whether somebody waits for a run.
+func (r Run) IsRequested() bool { return r.Requests > r.Answered }
+
+// End records the result of the run that began as claim.
+func (r *Run) End(claim Run, result, failure string, now time.Time) {
+	r.Answered, r.Ended, r.Result, r.Error = claim.Requests, now, result, failure
+	if failure == "" {
+		r.Succeeded = claim.Began
+	}
+}
+
+// IsAlive reports whether the node's backup-runner runs.
+func (n Node) IsAlive(now time.Time) bool { return now.Sub(n.Seen) < SilentAfter }
+
+// Schedule returns the schedule of a task.
+func (s State) Schedule(t Task) string {
+	if schedule, ok := s.Schedules[t]; ok {
+		return schedule
+	}
+	return defaultSchedules[t]
+}
+
+// Change changes the run of a task.
+func (s *State) Change(t Task, change func(*Run)) {
+	if s.Runs == nil {
+		s.Runs = map[Task]Run{}
+	}
+	run := s.Runs[t]
+	change(&run)
+	s.Runs[t] = run
+}
+
+// Next returns when a task is due by its schedule, which may be in the past. It is zero for a task
+// that is off. The first backup is due at once, and so is one after a gap in the archive.
+func (s State) Next(t Task) time.Time {
+	schedule, err := cluster.ParseSchedule(s.Schedule(t))
+	last := s.Runs[t].Succeeded
+	switch {
+	case err != nil || s.Since.IsZero():
+		return time.Time{}
+	case last.Before(s.Since) && t == Drill:
+		return schedule.Next(s.Since)
+	case last.Before(s.Since):
+		return s.Since
+	case t == Database && last.Before(s.Archive.Gap):
+		return s.Archive.Gap
+	}
+	return schedule.Next(last)
+}
+
+// retryAfter is the pause after a failed run.
+var retryAfter = map[Task]time.Duration{Database: 10 * time.Minute, Files: time.Minute, WAL: 10 * time.Second, Drill: 6 * time.Hour}
+
+// IsDue reports whether a task should start now. During a restore only WAL is archived, except for
+// the backup that the restore requests before it changes anything.
+func (s State) IsDue(t Task, restore *cluster.Restore, now time.Time) bool {
+	run, next := s.Runs[t], s.Next(t)
+	switch {
+	case s.Since.IsZero() || run.IsRunning(now) || !t.MayRunDuring(restore):
+		return false
+	case run.IsRequested():
+		return true
+	case restore != nil && t != WAL, run.Error != "" && now.Sub(run.Ended) < retryAfter[t]:
+		return false
+	}
+	return !next.IsZero() && !now.Before(next)
+}
+
+// MayRunDuring reports whether a task may run now. restore is nil if none is under way.
+func (t Task) MayRunDuring(restore *cluster.Restore) bool {
+	return restore == nil || restore.Step == cluster.RestoreStopping || t == WAL
+}
+
+// Worker returns the node that should run a task, or "" if none can yet. It prefers a standby,
+// so that the active node keeps its processor and its disk for the application.
+func (s State) Worker(t Task, v cluster.View, now time.Time) string {
+	active, ok := v.Active()
+	if !ok {
+		return ""
+	}
+	if t != WAL && s.Nodes[active.Name].Version == "" && now.Sub(s.Since) < SilentAfter {
+		return "" // the nodes are still checking a new repository
+	}
+	for _, name := range v.Managers() {
+		n := s.Nodes[name]
+		inSync := v.SyncMode() == cluster.Async || slices.Contains(v.Sync.Members, name)
+		if t != WAL && name != active.Name && inSync && n.IsAlive(now) && n.IsCurrent && n.Problem == "" &&
+			n.Version == s.Nodes[active.Name].Version { // pgBackRest works only with its own version
+			return name
+		}
+	}
+	return active.Name
+}
+
+// Claim starts a run on a node, if the task is due there. The node must not be running the task.
+func (s *State) Claim(t Task, node string, v cluster.View, now time.Time) bool {
+	if s.Runs[t].Node == node {
+		s.Change(t, func(run *Run) { run.Seen = time.Time{} }) // its backup-runner may have been killed
+	}
+	if !s.IsDue(t, v.Restore(), now) || s.Worker(t, v, now) != node {
+		return false
+	}
+	s.Change(t, func(run *Run) { run.Node, run.Began, run.Seen = node, now, now })
+	return true
+}
+
+// Note stores a node's report if it is news or a heartbeat is due, and forgets former members.
+func (s *State) Note(name string, n Node, v cluster.View, now time.Time) {
+	old := s.Nodes[name]
+	if n.Seen = old.Seen; s.Since.IsZero() || n == old && now.Sub(old.Seen) < HeartbeatEvery {
+		return
+	}
+	if s.Nodes == nil {
+		s.Nodes = map[string]Node{}
+	}
+	n.Seen = now
+	s.Nodes[name] = n
+	maps.DeleteFunc(s.Nodes, func(name string, _ Node) bool { return v.Nodes[name].Name == "" })
+}
+
+// Report judges the backups for alarms and metrics. configured is true if this host names a
+// repository.
+func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
+	r := cluster.BackupReport{Configured: configured, Succeeded: map[string]time.Time{}}
+	switch {
+	case configured && s.Since.IsZero():
+		r.Problem = "backups are configured, but not turned on"
+	case !configured && !s.Since.IsZero():
+		r.Problem = "backups are on, but the active node has not read a section backup in its understudy.yaml"
+	}
+	if !configured || s.Since.IsZero() {
+		return r
+	}
+	var problems []string
+	if s.Archive.Problem != "" {
+		problems = append(problems, "WAL is not archived: "+s.Archive.Problem)
+	}
+	for _, t := range Tasks() {
+		r.Succeeded[string(t)] = s.Runs[t].Succeeded
+		if problem := s.problem(t, now); t == Drill {
+			r.DrillProblem = problem
+		} else if problem != "" {
+			problems = append(problems, problem)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
+		if n := s.Nodes[name]; n.IsAlive(now) && n.Problem != "" {
+			problems = append(problems, fmt.Sprintf("%s cannot use the repository: %s", name, n.Problem))
+		}
+	}
+	if len(problems) > 0 {
+		r.Problem = problems[0]
+	}
+	return r
+}
+
+// problem says that the last run of a task has failed or is too old, or returns "". A task may be
+// late by its own period, but at least by two minutes and at most by six hours.
+func (s State) problem(t Task, now time.Time) string {
+	run, due := s.Runs[t], s.Next(t)
+	if run.Error != "" {
+		return fmt.Sprintf("the last %s failed on %s: %s", t.Noun(), run.Node, run.Error)
+	}
+	schedule, err := cluster.ParseSchedule(s.Schedule(t))
+	switch {
+	case err != nil || now.Sub(due) <= min(max(schedule.Next(due).Sub(due), 2*time.Minute), 6*time.Hour):
+		return ""
+	case run.Succeeded.IsZero():
+		return fmt.Sprintf("no %s has succeeded yet", t.Noun())
+	}
+	return fmt.Sprintf("the last %s is too old: it is from %s", t.Noun(), run.Succeeded.UTC().Format("2006-01-02 15:04 MST"))
+}
+
+// Checksums describes the tables of one database at one position in the WAL.
+type Checksums struct {
+	Database string                   `json:"database"`
+	Before   wal.LSN                  `json:"before"` // they include exactly the commits before this LSN
+	Tables   map[string]TableChecksum `json:"tables"`
+}
+
+// TableChecksum describes the rows of a table, whatever their order.
+type TableChecksum struct {
+	Rows int64  `json:"rows"`
+	Sum  string `json:"sum"`
+}
+
+// Compare returns an error unless a restored database has all tables of c, with the same rows.
+func (c Checksums) Compare(restored map[string]TableChecksum) error {
+	for _, name := range slices.Sorted(maps.Keys(c.Tables)) {
+		if got, want := restored[name], c.Tables[name]; got != want {
+			return fmt.Errorf("table %s of database %s differs at %s: the cluster has %d rows with checksum %s, the backup %d with %s",
+				name, c.Database, c.Before, want.Rows, want.Sum, got.Rows, cmp.Or(got.Sum, "none"))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,42 @@
+// Command backup-runner archives WAL, takes the backups and runs the restore drills.
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/cmd/internal/daemon"
+	"github.com/understudy-ha/understudy/node"
+)
+
+func main() {
+	if socket := os.Getenv(backup.TunnelVariable); socket != "" {
+		if err := backup.Tunnel(socket, os.Args[len(os.Args)-1]); err != nil {
+			fmt.Fprintln(os.Stderr, "backup-runner:", err)
+			os.Exit(1)
+		}
+		return
+	}
+	daemon.Main("backup-runner", run)
+}
+
+func run(ctx context.Context, host *node.Host) error {
+	if !host.Record.Node.Kind.HasDatabase() {
+		<-ctx.Done()
+		return nil
+	}
+	reg, err := host.Registry()
+	if err != nil {
+		return err
+	}
+	defer reg.Close()
+	journal := daemon.NewJournal(reg, host.Record.Node, host.Log)
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { return journal.Run(ctx) })
+	group.Go(func() error { return backup.Run(ctx, host, reg, journal.Write) })
+	return group.Wait()
+}

@@ -1,0 +1,205 @@
+package pgrepl
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
+)
+
+// Backups is what backups need from the running server. PostgreSQL's own archiver stays off: a
+// slot keeps WAL until it is archived, so no shutdown or promotion ever waits for a repository.
+type Backups struct {
+	cfg      *Config
+	sessions *sessions
+}
+
+// archiveSlot exists on every manager, because any of them may have to archive the WAL that it has
+// received as a standby. max_slot_wal_keep_size limits what it keeps.
+const archiveSlot = slotPrefix + "archive"
+
+// KeepWAL keeps the WAL from an LSN on. With zero it releases nothing.
+func (b *Backups) KeepWAL(ctx context.Context, from wal.LSN) (err error) {
+	defer wrap(&err, "keep WAL for the archive")
+	const slot = `from pg_replication_slots where slot_name = '` + archiveSlot + `'`
+	return b.sessions.pool.with(ctx, func(c *pgx.Conn) error {
+		var batch pgx.Batch
+		batch.Queue(`select pg_drop_replication_slot(slot_name) ` + slot + ` and (wal_status = 'lost' or restart_lsn is null)`)
+		batch.Queue(`select pg_create_physical_replication_slot('` + archiveSlot + `', true) where not exists (select ` + slot + `)`)
+		batch.Queue(`select pg_replication_slot_advance(slot_name, $1) `+slot+` and restart_lsn < $1::pg_lsn
+			and (not pg_is_in_recovery() or restart_lsn < pg_last_wal_replay_lsn())`, from.String())
+		return c.SendBatch(ctx, &batch).Close()
+	})
+}
+
+// ReleaseWAL undoes KeepWAL.
+func (b *Backups) ReleaseWAL(ctx context.Context) error {
+	return b.sessions.sql(ctx, `select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = $1`, archiveSlot)
+}
+
+// WALFile returns the path of a segment or a history file.
+func (b *Backups) WALFile(name string) string { return filepath.Join(b.cfg.DataDir, "pg_wal", name) }
+
+// LastCommit returns a text that changes with every commit.
+func (b *Backups) LastCommit(ctx context.Context) (mark string, err error) {
+	err = b.sessions.row(ctx, `select c::text from pg_last_committed_xact() c`, nil, &mark)
+	return mark, err
+}
+
+// SwitchWAL ends the current segment, and returns an LSN after all commits so far.
+func (b *Backups) SwitchWAL(ctx context.Context) (wal.LSN, error) {
+	var lsn string
+	if err := b.sessions.row(ctx, `select pg_switch_wal()::text`, nil, &lsn); err != nil {
+		return 0, fmt.Errorf("end the current WAL segment: %w", err)
+	}
+	return wal.ParseLSN(lsn)
+}
+
+// checksumBytes limits how much a drill reads on the primary.
+const checksumBytes = 1 << 30
+
+// Checksums describes the tables of every database on a primary, the smallest ones first, until it
+// has read checksumBytes. A temporary logical slot ties each snapshot to an exact LSN.
+func (b *Backups) Checksums(ctx context.Context) (all []backups.Checksums, err error) {
+	defer wrap(&err, "compute checksums of the tables")
+	var names []string
+	if err := b.sessions.row(ctx, `select array_agg(datname::text order by pg_database_size(oid)) from pg_database
+		where datallowconn and not datistemplate and datname <> $1`, []any{DrillDatabase}, &names); err != nil {
+		return nil, err
+	}
+	budget := int64(checksumBytes)
+	for _, name := range names {
+		sums, err := b.checksumsOf(ctx, name, &budget)
+		if err != nil {
+			return nil, fmt.Errorf("database %s: %w", name, err)
+		}
+		all = append(all, sums)
+	}
+	return all, nil
+}
+
+func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int64) (sums backups.Checksums, err error) {
+	slot, err := b.sessions.dial(ctx, b.cfg.SocketDir, database, map[string]string{
+		"replication": "database", "statement_timeout": "0", "lock_timeout": "0", "idle_in_transaction_session_timeout": "0"})
+	if err != nil {
+		return sums, err
+	}
+	defer discard(slot)
+	created, err := slot.PgConn().Exec(ctx, "CREATE_REPLICATION_SLOT drill_"+strings.ToLower(rand.Text())+" TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')").ReadAll()
+	if err != nil {
+		return sums, err
+	}
+	row := created[0].Rows[0] // name, LSN, snapshot
+	sums = backups.Checksums{Database: database, Before: lsnOrZero(string(row[1]))}
+
+	c, err := b.sessions.connectTo(ctx, b.cfg.SocketDir, database)
+	if err != nil {
+		return sums, err
+	}
+	defer discard(c)
+	if _, err := c.PgConn().Exec(ctx, "begin isolation level repeatable read read only; set transaction snapshot "+confQuote(string(row[2]))).ReadAll(); err != nil {
+		return sums, err
+	}
+	sums.Tables, err = sumTables(ctx, c, budget)
+	return sums, err
+}
+
+// sameText makes values look the same on every server.
+const sameText = `set timezone = 'UTC'; set datestyle = 'ISO, MDY'; set intervalstyle = 'postgres'; set extra_float_digits = 1;
+	set bytea_output = 'hex'; set lc_monetary = 'C'; set max_parallel_workers_per_gather = 0; savepoint before_table`
+
+const tablesSQL = `select format('%I.%I', nspname, relname), c.oid, relfilenode, coalesce(pg_table_size(c.oid), 0) as size
+	from pg_class c join pg_namespace n on n.oid = relnamespace
+	where relkind in ('r', 'm') and relpersistence = 'p' and relispopulated
+		and (c.oid >= 16384 or c.oid = 'pg_largeobject'::regclass) order by size`
+
+// sumSQL casts no row to text, because the table's owner could define that cast. Its last column
+// is false if the table was truncated or rewritten after the snapshot, which would show wrong rows.
+const sumSQL = `select count(*), coalesce(sum(hashtextextended(textin(record_out(t.*)), 0)), 0)::text,
+	$2 in (0, pg_relation_filenode($1::oid)) from only %s t`
+
+// sumTables reads tables in the open transaction of c, while their size fits into budget.
+func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]backups.TableChecksum, error) {
+	type table struct {
+		Name      string
+		OID, File uint32
+		Size      int64
+	}
+	if _, err := c.PgConn().Exec(ctx, sameText).ReadAll(); err != nil {
+		return nil, err
+	}
+	rows, _ := c.Query(ctx, tablesSQL) // CollectRows returns the error
+	tables, err := pgx.CollectRows(rows, pgx.RowToStructByPos[table])
+	if err != nil {
+		return nil, err
+	}
+	sums := map[string]backups.TableChecksum{}
+	for _, t := range tables {
+		if t.Size > *budget {
+			break
+		}
+		*budget -= t.Size
+		var sum backups.TableChecksum
+		var unchanged bool
+		var refused *pgconn.PgError
+		err := c.QueryRow(ctx, fmt.Sprintf(sumSQL, t.Name), t.OID, t.File).Scan(&sum.Rows, &sum.Sum, &unchanged)
+		const undefinedTable = "42P01" // it was dropped after the snapshot
+		if err != nil && (!errors.As(err, &refused) || refused.Code != undefinedTable) {
+			return nil, fmt.Errorf("table %s: %w", t.Name, err)
+		}
+		if unchanged {
+			sums[t.Name] = sum
+		}
+		if _, err := c.Exec(ctx, "rollback to before_table"); err != nil { // releases the table's lock
+			return nil, err
+		}
+	}
+	return sums, nil
+}
+
+// Locale is what initdb needs to create a server like another one.
+type Locale struct {
+	Encoding string `json:"encoding"`
+	Collate  string `json:"collate"`
+	CType    string `json:"ctype"`
+}
+
+// Dump writes all databases and roles as SQL. It logs in as the superuser if the server is not
+// prepared for a cluster.
+func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
+	login := []string{"--no-password", "--host=" + s.cfg.SocketDir, "--port=" + strconv.Itoa(s.cfg.Port), "--username=" + AdminRole}
+	if !s.cfg.isPrepared() {
+		dirs, err := s.data.configured(ctx, "unix_socket_directories")
+		if err != nil {
+			return l, err
+		}
+		dir, _, _ := strings.Cut(dirs, ",")
+		login[1], login[3] = "--host="+strings.TrimSpace(dir), "--username="+s.cfg.Superuser
+	}
+	out, err := s.user.Run(ctx, command.Op{Label: "read the locale", Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c",
+		`select json_build_object('encoding', pg_encoding_to_char(encoding), 'collate', datcollate, 'ctype', datctype)
+		from pg_database where datname = 'postgres'`}, login...)})
+	if err != nil {
+		return l, err
+	}
+	if err := json.Unmarshal([]byte(out), &l); err != nil {
+		return l, fmt.Errorf("read the locale: %w", err)
+	}
+	_, err = s.user.Run(ctx, command.Op{Label: "dump the database", Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Out: to})
+	return l, err
+}
+
+// isPrepared reports whether Prepare has configured the server for a cluster.
+func (c *Config) isPrepared() bool { return exists(c.staticFile()) }

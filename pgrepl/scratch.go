@@ -1,0 +1,370 @@
+package pgrepl
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/internal/wait"
+)
+
+// Scratch is a second data directory, into which a backup is restored. Its server has no TCP port,
+// and none of the host's configuration. It runs only during a method.
+type Scratch struct {
+	*Server         // with the scratch directory, and a socket of its own
+	host    *Server // the real one
+	user    *systemUser
+}
+
+// NewScratch creates an empty scratch directory, and deletes what was there. The caller must call
+// Close. size is how much the directory will hold.
+func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
+	user := s.Data.user
+	if err := RemoveScratch(dir); err != nil {
+		return nil, err
+	}
+	// The real server may share this disk. If that were full, its storage check would fail.
+	free, err := freeSpace(filepath.Dir(dir))
+	if need := size + size/10 + headroom; err == nil && free < need {
+		err = fmt.Errorf("%w: %s are needed at %s and %s are free", ErrNoSpace, megabytes(need), filepath.Dir(dir), megabytes(free))
+	}
+	if err != nil {
+		return nil, err
+	}
+	if err := user.makeDir(dir, 0o700); err != nil {
+		return nil, err
+	}
+	c := s.Config
+	if c.SocketDir, err = os.MkdirTemp("", "understudy-scratch-"); err != nil {
+		return nil, err
+	}
+	c.DataDir, c.ConfigFile = dir, filepath.Join(c.SocketDir, "postgresql.conf")
+	scratch := &Scratch{assemble(c, user), s, user}
+	return scratch, errors.Join(user.Own(c.SocketDir), scratch.writeConf(c.SocketDir, ""))
+}
+
+// RemoveScratch deletes a scratch directory, also that of a killed process.
+func RemoveScratch(dir string) error {
+	_ = ReleaseMemory(dir) // there is none unless its server was killed
+	return os.RemoveAll(dir)
+}
+
+// Close frees all but the directory.
+func (s *Scratch) Close() {
+	s.Server.Close()
+	_ = os.RemoveAll(s.SocketDir)
+}
+
+// writeConf writes configuration files that let in whoever can open the socket.
+func (s *Scratch) writeConf(dir, settings string) error {
+	return errors.Join(s.user.writeFile(filepath.Join(dir, "postgresql.conf"), settings, 0o600),
+		s.user.writeFile(filepath.Join(dir, "pg_hba.conf"), "local all all trust\n", 0o600),
+		s.user.writeFile(filepath.Join(dir, "pg_ident.conf"), "", 0o600))
+}
+
+// MakeStandalone configures the directory for pg_ctl. Its socket will be inside it.
+func (s *Scratch) MakeStandalone() error {
+	return errors.Join(s.user.writeFile(filepath.Join(s.DataDir, "postgresql.auto.conf"), "", 0o600),
+		s.writeConf(s.DataDir, fmt.Sprintf("listen_addresses = ''\nunix_socket_directories = %s\nwal_level = logical\n"+
+			"max_replication_slots = 100\nmax_prepared_transactions = 100\nmax_logical_replication_workers = 0\n", confQuote(s.DataDir))))
+}
+
+// run starts the server, calls do once it accepts sessions, and shuts it down. Without do it waits
+// until the server ends by itself. Settings on the command line override ALTER SYSTEM.
+func (s *Scratch) run(ctx context.Context, op command.Op, settings []setting, do func() error) error {
+	control, err := s.Data.ControlData(ctx)
+	if err != nil {
+		return err
+	}
+	own, _ := s.host.Data.ControlData(ctx) // the limits may have been raised since the backup
+	for name, n := range control.limits {
+		settings = append(settings, setting{name, strconv.Itoa(max(n, own.limits[name]))})
+	}
+	op.Argv = []string{s.bin("postgres"), "-D", s.DataDir, "-c", "config_file=" + s.ConfigFile}
+	for _, set := range append([]setting{
+		{"listen_addresses", ""}, {"port", strconv.Itoa(s.Port)}, {"unix_socket_directories", s.SocketDir}, {"ssl", "off"},
+		{"hba_file", filepath.Join(s.SocketDir, "pg_hba.conf")}, {"ident_file", filepath.Join(s.SocketDir, "pg_ident.conf")},
+		{"wal_level", "logical"}, {"wal_log_hints", "on"}, {"track_commit_timestamp", "on"}, {"max_replication_slots", "100"},
+		{"archive_mode", "off"}, {"wal_keep_size", "64MB"}, {"autovacuum", "off"}, {"max_logical_replication_workers", "0"},
+		{"shared_buffers", "256MB"}, {"huge_pages", "off"}, {"shared_preload_libraries", ""}, {"restart_after_crash", "off"},
+		{"logging_collector", "off"}, {"log_destination", "stderr"}, {"log_line_prefix", ""}, {"log_min_messages", "warning"},
+		{"lc_messages", "C"}, {"log_timezone", "UTC"},
+	}, settings...) {
+		op.Argv = append(op.Argv, "-c", set.name+"="+set.value)
+	}
+	if do == nil {
+		_, err := s.user.Run(ctx, op)
+		return err
+	}
+
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	ended := make(chan error, 1)
+	go func() {
+		_, err := s.user.Run(ctx, op)
+		cancel()
+		ended <- err
+	}()
+	if wait.Retry(ctx, 50*time.Millisecond, func() error { return s.ping(ctx) }) != nil {
+		return cmp.Or(<-ended, errors.New("the server has ended too early"))
+	}
+	err = do()
+	s.sessions.drain()
+	if pid := s.Data.postmaster(); pid != 0 {
+		_ = syscall.Kill(pid, syscall.SIGINT) // a fast shutdown; it may have ended just now
+	}
+	return errors.Join(err, <-ended)
+}
+
+// ping succeeds once the server authenticates sessions. The role need not exist.
+func (s *Scratch) ping(ctx context.Context) error {
+	if err := s.sessions.sql(ctx, "select"); !hasNoRole(err) {
+		return err
+	}
+	return nil
+}
+
+// Recovery says where a restored base backup finds its WAL.
+type Recovery struct {
+	Command  string   // restore_command
+	Env      []string // for that command
+	Timeline wal.Timeline
+	History  string // the text of that timeline's history file
+	Progress func(string)
+}
+
+// Recovered says where recovery has ended.
+type Recovered struct {
+	LastCommit time.Time // zero if no commit came after the base backup
+	End        wal.LSN   // of the replayed WAL
+	OutOfWAL   bool      // the WAL ended before the target
+}
+
+var (
+	logRestored   = regexp.MustCompile(`restored log file "(\w+)"`)
+	logLastCommit = regexp.MustCompile(`last completed transaction was at log time (.*)`)
+	logRedoDone   = regexp.MustCompile(`redo done at (\w+/\w+)`)
+)
+
+// recover is run in archive recovery.
+func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, do func() error) (got Recovered, err error) {
+	if r.Timeline > 1 {
+		err = s.user.writeFile(s.Backups.WALFile(r.Timeline.HistoryFile()), r.History, 0o600)
+	}
+	if err := errors.Join(err, removeFiles(filepath.Join(s.DataDir, standbySignal)), s.user.writeFile(filepath.Join(s.DataDir, "recovery.signal"), "", 0o600)); err != nil {
+		return got, err
+	}
+	var complaint string
+	op := command.Op{Label: "replay the WAL", Env: r.Env, Line: func(line string) {
+		if m := logRestored.FindStringSubmatch(line); m != nil {
+			r.Progress("replaying WAL segment " + m[1])
+		} else if m := logLastCommit.FindStringSubmatch(line); m != nil {
+			got.LastCommit, _ = time.Parse("2006-01-02 15:04:05.999999-07", m[1])
+		} else if m := logRedoDone.FindStringSubmatch(line); m != nil {
+			got.End = lsnOrZero(m[1])
+		} else if strings.Contains(line, "recovery ended before configured recovery target was reached") {
+			got.OutOfWAL = true
+		} else if failure := strings.Contains(line, "ERROR: [") || strings.HasPrefix(line, "FATAL") && !strings.Contains(line, "the database system is"); failure && complaint == "" {
+			complaint = line
+		}
+	}}
+	settings = append(settings, setting{"restore_command", r.Command}, setting{"recovery_target_timeline", strconv.Itoa(int(r.Timeline))})
+	if err = s.run(ctx, op, settings, do); err != nil && ctx.Err() == nil && complaint != "" {
+		err = fmt.Errorf("%s: %s", op.Label, complaint)
+	}
+	return got, err
+}
+
+// RecoverTo replays the commits up to a time, and leaves a cleanly stopped primary on timeline
+// next. PostgreSQL knows that it has reached the time only by a later commit. If the WAL ends
+// before one, RecoverTo succeeds only if it has replayed WAL from last on.
+func (s *Scratch) RecoverTo(ctx context.Context, r Recovery, at time.Time, last wal.LSN, next wal.Timeline) (Recovered, error) {
+	// PostgreSQL takes the first number above the target for which it finds no history file.
+	var placeholders []string
+	for tl := r.Timeline + 1; tl < next; tl++ {
+		file := s.Backups.WALFile(tl.HistoryFile())
+		if err := errors.Join(os.WriteFile(file, nil, 0o600), s.user.Own(file)); err != nil {
+			return Recovered{}, err
+		}
+		placeholders = append(placeholders, file)
+	}
+	// Without hot_standby, the server accepts sessions only after its promotion.
+	promote := []setting{{"hot_standby", "off"}, {"recovery_target_action", "promote"}}
+	promoted := func() error { return nil }
+	got, err := s.recover(ctx, r, append(promote, setting{"recovery_target_time", at.UTC().Format("2006-01-02 15:04:05.999999+00")}), promoted)
+	switch {
+	case got.OutOfWAL && got.End < last:
+		return got, fmt.Errorf("the archived WAL is missing or damaged after %s: %w", got.End, err)
+	case got.OutOfWAL: // stop at that record, because more WAL may have been archived meanwhile
+		_, err = s.recover(ctx, r, append(promote, setting{"recovery_target_lsn", got.End.String()}), promoted)
+	}
+	return got, cmp.Or(err, removeFiles(placeholders...))
+}
+
+// RecoverAsStandby replays the WAL up to the first record from an LSN on, and leaves a stopped
+// server that can follow a primary.
+func (s *Scratch) RecoverAsStandby(ctx context.Context, r Recovery, to wal.LSN) error {
+	_, err := s.recover(ctx, r, []setting{{"hot_standby", "off"}, {"recovery_target_lsn", to.String()}, {"recovery_target_action", "shutdown"}}, nil)
+	return cmp.Or(err, removeFiles(filepath.Join(s.DataDir, "recovery.signal")))
+}
+
+// ChecksumsBefore replays the WAL before an LSN, and reads all tables of a database. Another call
+// may follow with a later LSN.
+func (s *Scratch) ChecksumsBefore(ctx context.Context, r Recovery, database string, before wal.LSN) (sums map[string]backups.TableChecksum, err error) {
+	target := []setting{{"hot_standby", "on"}, {"recovery_target_lsn", before.String()}, {"recovery_target_inclusive", "off"}, {"recovery_target_action", "pause"}}
+	_, err = s.recover(ctx, r, target, func() error {
+		if err := wait.Until(ctx, 50*time.Millisecond, func() (paused bool, err error) {
+			err = s.sessions.row(ctx, "select pg_get_wal_replay_pause_state() = 'paused'", nil, &paused)
+			return paused, err
+		}); err != nil {
+			return err
+		}
+		c, err := s.sessions.connectTo(ctx, s.SocketDir, database)
+		if err != nil {
+			return err
+		}
+		defer discard(c)
+		if _, err = c.Exec(ctx, "begin"); err == nil {
+			sums, err = sumTables(ctx, c, new(int64(math.MaxInt64)))
+		}
+		return err
+	})
+	return sums, err
+}
+
+// client runs one of PostgreSQL's client programs as the superuser.
+func (s *Scratch) client(ctx context.Context, op command.Op) error {
+	op.Argv[0] = s.bin(op.Argv[0])
+	op.Argv = append(op.Argv, "--host="+s.SocketDir, "--port="+strconv.Itoa(s.Port), "--username="+s.Superuser)
+	return s.run(ctx, command.Op{Label: "run the restored database"}, nil, func() error {
+		_, err := s.user.Run(ctx, op)
+		return err
+	})
+}
+
+// DumpTable writes the definition and the rows of a table as SQL.
+func (s *Scratch) DumpTable(ctx context.Context, database, table string, to io.Writer) error {
+	return s.client(ctx, command.Op{Label: "dump table " + table, Out: to, Env: []string{"PGDATABASE=" + database},
+		Argv: []string{"pg_dump", "--strict-names", "--table=" + table}})
+}
+
+// Load creates a server in the directory from what Setup.Dump wrote, also on an earlier major
+// version. It stops at the first error.
+func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
+	if _, err := s.user.Run(ctx, command.Op{Label: "create an empty database", Argv: []string{s.bin("initdb"), "--pgdata=" + s.DataDir,
+		"--username=" + s.Superuser, "--encoding=" + l.Encoding, "--lc-collate=" + l.Collate, "--lc-ctype=" + l.CType}}); err != nil {
+		return err
+	}
+	for _, name := range []string{"postgresql.conf", "pg_hba.conf", "pg_ident.conf"} { // the host has its own
+		if err := removeFiles(filepath.Join(s.DataDir, name)); err != nil {
+			return err
+		}
+	}
+	dump, err := withoutLine(dump, "CREATE ROLE "+s.Superuser+";\n") // initdb has created it
+	if err != nil {
+		return err
+	}
+	psql := []string{"psql", "-Xq", "--set=ON_ERROR_STOP=1", "--dbname=postgres"}
+	if err := s.client(ctx, command.Op{Label: "load the database", Argv: psql, In: dump, Out: io.Discard}); err != nil {
+		return err
+	}
+	return s.client(ctx, command.Op{Label: "collect statistics", Argv: []string{"vacuumdb", "--all", "--analyze-only", "--quiet"}})
+}
+
+// withoutLine drops the first occurrence of a line, which should be near the start.
+func withoutLine(text io.Reader, unwanted string) (io.Reader, error) {
+	var head bytes.Buffer
+	rest := bufio.NewReader(text)
+	for {
+		line, err := rest.ReadString('\n')
+		if err != nil {
+			return nil, fmt.Errorf("the dump lacks %q: %w", unwanted, err)
+		}
+		if line == unwanted {
+			return io.MultiReader(&head, rest), nil
+		}
+		head.WriteString(line)
+	}
+}
+
+// Replace makes a prepared directory the data directory, and keeps the present one under another
+// name. It calls stop to stop the server, which cannot start again until Replace succeeds. It is
+// safe to repeat after a crash at any point.
+func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() error) (err error) {
+	defer wrap(&err, "replace the data directory")
+	unlock, err := cp.data.lock()
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	dir := cp.cfg.DataDir
+	if exists(with) {
+		if err := cp.user.writeFile(rewindMark(dir), "a restore is replacing the data directory\n", 0o644); err != nil {
+			return err
+		}
+		if err := stop(); err != nil {
+			return err
+		}
+		if cp.data.postmaster() != 0 {
+			return ErrRunning
+		}
+		if err := os.Rename(dir, keepAs); err != nil && !isMissing(err) {
+			return err
+		}
+		if err := os.Rename(with, dir); err != nil {
+			return err
+		}
+		if err := syncPath(filepath.Dir(dir)); err != nil {
+			return err
+		}
+	}
+	if err := removeFiles(rewindMark(dir), completeMark(dir)); err != nil || !cp.cfg.isPrepared() {
+		return err
+	}
+	if _, err := cp.settings.change(ctx, func(d *dynamic) { d.conninfo, d.slot = "", "" }); err != nil && !errors.Is(err, ErrNotRunning) {
+		return err
+	}
+	if err := cp.settings.RaiseLimits(ctx); err != nil {
+		return err
+	}
+	return cp.data.MarkComplete(ctx)
+}
+
+// Seed is Clone without the copy over the network. fill restores a backup into a new directory.
+func (cp *Copier) Seed(ctx context.Context, from Upstream, fill func(dir string) error) (err error) {
+	defer wrap(&err, "restore a standby of %s", from)
+	unlock, err := cp.data.lock()
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	temp := cloneDir(cp.cfg.DataDir)
+	if err := fill(temp); err != nil {
+		return errors.Join(err, RemoveScratch(temp))
+	}
+	if id, err := systemID(temp); err != nil || id != from.SystemID {
+		return cmp.Or(err, fmt.Errorf("%w: the backup has system identifier %s and the cluster %s", ErrForeign, id, from.SystemID))
+	}
+	if err := cp.user.writeFile(filepath.Join(temp, standbySignal), "", 0o600); err != nil {
+		return err
+	}
+	if err := cp.swapIn(temp); err != nil {
+		return err
+	}
+	return cp.finishCopy(ctx, from)
+}

@@ -1,0 +1,562 @@
+package e2e
+
+import (
+	"bufio"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/registry"
+)
+
+// backedUp is a cluster with a repository on a small disk of its own, and a client.
+type backedUp struct {
+	*testCluster
+	*ledger
+	repository string
+}
+
+const backupKey = "correct horse battery staple"
+
+// TestBackups needs root, and belongs to "make e2e". Each part starts where the last one ended.
+func TestBackups(t *testing.T) {
+	t.Parallel()
+	repository := filepath.Join(scratch, "repository")
+	if err := errors.Join(os.Mkdir(repository, 0o755), syscall.Mount("tmpfs", repository, "tmpfs", 0, "mode=755,size=2g")); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = syscall.Unmount(repository, syscall.MNT_DETACH) })
+	g := installHosts(t, "bk", "127.40.91.", 4)
+	g.configureBackups(t, "repository: "+repository)
+	b := backedUp{g, &ledger{g: g}, repository}
+	expect(t, g.start(t, "node1"), 0)
+	expect(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0)
+	g.waitHealthy(t, "node1", 2)
+	b.ledger.start(t)
+
+	for _, part := range []struct {
+		name string
+		run  func(*testing.T)
+	}{
+		{"the first backup", b.firstBackup},
+		{"a node joins from the backup", b.joinFromBackup},
+		{"ten failovers", b.tenFailovers},
+		{"a table and a folder", b.extractParts},
+		{"a full and a missing repository", b.loseRepository},
+		{"a kill at each step of a restore", b.killRestore},
+		{"a failover during a restore", b.failOverRestore},
+		{"damaged backups", b.damage},
+		{"a new cluster from the backup", b.newCluster},
+	} {
+		if !t.Run(part.name, part.run) {
+			return
+		}
+	}
+}
+
+// configureBackups gives all hosts a key, a section backup, and a file under config:.
+func (g *testCluster) configureBackups(t *testing.T, settings string) {
+	for _, n := range g.nodes {
+		file := config.Paths(n.Root).Config
+		text := fmt.Appendf(valueOf(os.ReadFile(file))(t), "config: [{path: /etc/notes}]\nbackup: {%s}\n", settings)
+		if err := os.WriteFile(file, text, 0o644); err != nil {
+			t.Fatal(err)
+		}
+		g.writeKey(t, n.Name, backupKey)
+		g.writeSecret(t, n.Name, "first")
+	}
+}
+
+func (g *testCluster) writeKey(t *testing.T, node, key string) {
+	if err := os.WriteFile(filepath.Join(g.dir, node, "etc/understudy/backup.key"), []byte(key+"\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// must runs a command that must succeed, and stops the test otherwise.
+func (g *testCluster) must(t *testing.T, node string, args ...string) result {
+	t.Helper()
+	r := g.command(t, node, args...)
+	if r.code != 0 {
+		t.Fatal(r)
+	}
+	return r
+}
+
+func (g *testCluster) backupState(t *testing.T, node string) backups.State {
+	reg := valueOf(g.host(t, node).Registry())(t)
+	defer reg.Close()
+	return valueOf(registry.RetryRead(t.Context(), reg.Backups.Get))(t)
+}
+
+func stamp(at time.Time) string { return at.Format(time.RFC3339Nano) }
+
+// waitDoctor waits until doctor's output has the words.
+func (g *testCluster) waitDoctor(t *testing.T, node string, words ...string) {
+	t.Helper()
+	eventually(t, fmt.Sprintf("doctor says %q", words), func() error {
+		if r := g.command(t, node, "doctor"); !containsAll(r.out, words...) {
+			return errors.New(r.String())
+		}
+		return nil
+	})
+}
+
+func (b backedUp) firstBackup(t *testing.T) {
+	b.waitDoctor(t, "node1", "backups are configured, but not turned on")
+	expect(t, b.command(t, "node1", "restore", "--at", "1s"), 1, "there is no repository")
+	before := time.Now()
+	r := b.must(t, "node1", "backup", "create")
+	t.Log(r)
+	expect(t, r, 0, "database, on node2", "files, on node2")
+	expect(t, b.command(t, "node2", "backup", "list"), 0, "database, full", "can go back to")
+	b.waitDoctor(t, "node1", "ok        the backups, if any, are recent")
+
+	expect(t, b.command(t, "node1", "restore", "--yes", "--at", stamp(before)), 1, "there is no backup for that time: the earliest time is")
+	expect(t, b.command(t, "node1", "restore", "--yes", "--at", stamp(time.Now().Add(time.Hour))), 2, "in the future")
+	expect(t, b.command(t, "node1", "backup", "schedule", "--files", "often"), 2, "is not a schedule")
+	b.writeKey(t, "node1", "another key, which is long enough")
+	for _, args := range [][]string{{"backup", "create"}, {"backup", "list"}, {"restore", "--yes", "--at", "latest"}} {
+		expect(t, b.command(t, "node1", args...), 1, "the key in backup.key_file does not open the repository")
+	}
+	b.writeKey(t, "node1", backupKey)
+
+	// Both tools compress, so look for what they would leave readable: headers, names and settings.
+	for _, file := range b.stored(t, "") {
+		text := string(valueOf(os.ReadFile(file))(t))
+		if strings.Contains(file, "/database/") && !strings.HasPrefix(text, "Salted__") || strings.Contains(text, "entry") {
+			t.Errorf("%s is not encrypted", file)
+		}
+	}
+}
+
+// stored returns the files below a directory of the repository.
+func (b backedUp) stored(t *testing.T, dir string) (files []string) {
+	if err := filepath.WalkDir(filepath.Join(b.repository, dir), func(file string, d fs.DirEntry, err error) error {
+		if err == nil && d.Type().IsRegular() && d.Name() != "backup.info.copy.tmp" {
+			files = append(files, file)
+		}
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+	return files
+}
+
+func (b backedUp) joinFromBackup(t *testing.T) {
+	expect(t, b.join(t, "node3", b.token(t, "node1"), "node1", "--from-backup"), 0)
+	b.waitHealthy(t, "node1", 3)
+	if label := valueOf(filepath.Glob(filepath.Join(b.dir, "node3/var/lib/postgresql/*/main/backup_label.old")))(t); len(label) != 1 ||
+		!strings.Contains(string(valueOf(os.ReadFile(label[0]))(t)), "pgBackRest") {
+		t.Error("node3 does not come from pgBackRest's backup")
+	}
+	b.checkNoClone(t, "node3")
+}
+
+func (b backedUp) checkNoClone(t *testing.T, node string) {
+	if events := b.must(t, node, "cluster", "events").out; strings.Contains(events, node+" is cloned") {
+		t.Errorf("%s was cloned:\n%s", node, events)
+	}
+}
+
+// tenFailovers restores a time just before and a time just after each failover.
+func (b backedUp) tenFailovers(t *testing.T) {
+	b.must(t, "node1", "backup", "schedule", "--database", "@every 25s", "--files", "@every 12s", "--wal", "@every 4s")
+	var times []time.Time
+	for i := range 10 {
+		before := b.waitHealthy(t, "node1", 3)
+		if i < 2 {
+			b.startDatabaseBackup(t, before.Active)
+		}
+		times = append(times, time.Now())
+		switch i % 3 {
+		case 0:
+			b.mustDev(t, "kill", before.Active)
+			b.waitFailover(t, before)
+			b.waitForMore(t)
+			b.mustDev(t, "start", before.Active)
+		case 1:
+			b.mustDev(t, "kill", before.Active, "postgres")
+			b.waitFailover(t, before)
+		default:
+			b.must(t, "node1", "cluster", "set-active", before.Standbys()[0])
+		}
+		b.waitForMore(t)
+		if i%3 == 0 {
+			times = append(times, time.Now())
+		}
+	}
+	b.waitHealthy(t, "node1", 3)
+	b.must(t, "node1", "backup", "schedule", "--database", "@daily", "--files", "@hourly")
+	eventually(t, "the interrupted backups were repeated", func() error {
+		if run := b.backupState(t, "node1").Runs[backups.Database]; run.IsRequested() || run.IsRunning(time.Now()) || run.Error != "" {
+			return fmt.Errorf("%+v", run)
+		}
+		return nil
+	})
+	expect(t, b.command(t, "node1", "backup", "drill"), 0, "of those tables equal the cluster's", "of them equal this node's")
+	b.pause()
+	if r := b.must(t, "node1", "backup", "verify"); strings.Contains(r.out, "lacks") {
+		t.Error(r)
+	}
+	for i, at := range times {
+		b.checkExtract(t, b.nodes[i%3].Name, at)
+	}
+	t.Logf("%d times restored from %d entries\n%s", len(times), len(b.journal()), b.must(t, "node1", "backup", "list").out)
+}
+
+// startDatabaseBackup returns while pgBackRest has a backup open on the primary.
+func (b backedUp) startDatabaseBackup(t *testing.T, active string) {
+	reg := valueOf(b.host(t, active).Registry())(t)
+	defer reg.Close()
+	valueOf(backup.Request(t.Context(), reg, backups.Database))(t)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
+	defer cancel()
+	if err := wait.Retry(ctx, 20*time.Millisecond, func() error {
+		_, err := b.query(t, active, "select query from pg_stat_activity where application_name like 'pgBackRest%' and query like '%pg_backup_start%'")
+		return err
+	}); err != nil {
+		t.Fatalf("no backup has begun: %v", err)
+	}
+}
+
+// checkExtract restores a time into a directory, and compares it with the journal.
+func (b backedUp) checkExtract(t *testing.T, node string, at time.Time) {
+	t.Helper()
+	dir := filepath.Join(scratch, "extract")
+	defer os.RemoveAll(dir)
+	b.must(t, node, "restore", "--at", stamp(at), "--to", dir)
+	query := exec.Command("runuser", "-u", "postgres", "--", b.host(t, node).Config.Postgres.BinDir+"/postgres", "--single", "-D", dir+"/database", "postgres")
+	query.Dir, query.Stdin = "/", strings.NewReader(entriesSQL+"\n")
+	out, err := query.CombinedOutput()
+	rows := regexp.MustCompile(`= "([\d ]*)"`).FindSubmatch(out)
+	if err != nil || rows == nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	if err := b.compare(at, string(rows[1]), filepath.Join(dir, "files", dev.NotesFiles)); err != nil {
+		t.Error(err)
+	}
+}
+
+func (b backedUp) extractParts(t *testing.T) {
+	dir, folder := filepath.Join(scratch, "parts"), filepath.Join(dev.NotesFiles, "000")
+	defer os.RemoveAll(dir)
+	extract := func(args ...string) result {
+		return b.command(t, "node2", append([]string{"restore", "--at", "latest", "--to", dir}, args...)...)
+	}
+	expect(t, extract("--table", "postgres:nothing"), 1, "no matching tables")
+	expect(t, extract("--path", "/nowhere"), 1, "did not exist at that time")
+	expect(t, extract("--table", "postgres:entries", "--path", folder), 0, "table.sql")
+	if sql := string(valueOf(os.ReadFile(dir + "/table.sql"))(t)); !strings.Contains(sql, "COPY public.entries") || strings.Contains(sql, "notes") {
+		t.Errorf("table.sql is not the one table:\n%s", sql)
+	}
+	if got := valueOf(os.ReadDir(filepath.Join(dir, "files", dev.NotesFiles)))(t); len(got) != 1 || hasText(filepath.Join(dir, "files", dev.NotesFiles, entryFile(30)), entryText(30)) != nil {
+		t.Errorf("the files are not the one folder: %v", got)
+	}
+	expect(t, extract(), 1, "name a directory that does not exist yet")
+}
+
+// loseRepository fills the repository, and then hides it for longer than the slots keep WAL.
+func (b backedUp) loseRepository(t *testing.T) {
+	before := b.waitHealthy(t, "node1", 3)
+	b.ledger.start(t)
+	filler := filepath.Join(b.repository, "filler")
+	var disk syscall.Statfs_t
+	file := valueOf(os.Create(filler))(t)
+	if err := errors.Join(syscall.Statfs(b.repository, &disk), syscall.Fallocate(int(file.Fd()), 0, 0, int64(disk.Bavail)*disk.Bsize), file.Close()); err != nil {
+		t.Log(err) // the archiver has taken some of the space
+		_, _ = io.Copy(valueOf(os.Create(filler))(t), rand.Reader)
+	}
+	b.waitCheck(t, "node2", 1, "WAL is not archived", "No space left on device")
+	b.waitForMore(t)
+	during := time.Now()
+	eventually(t, "an alert is raised", func() error {
+		if events := b.must(t, "node1", "cluster", "events").out; !regexp.MustCompile(`alarm .*WAL is not archived`).MatchString(events) {
+			return errors.New(events)
+		}
+		return nil
+	})
+	if err := os.Remove(filler); err != nil {
+		t.Fatal(err)
+	}
+	b.checkExtract(t, "node1", during) // nothing was lost
+
+	b.must(t, "node1", "postgres", "set", "wal_keep_size=32MB", "max_slot_wal_keep_size=64MB")
+	if err := syscall.Mount("tmpfs", b.repository, "tmpfs", 0, "mode=777"); err != nil { // like a mount point without its disk
+		t.Fatal(err)
+	}
+	expect(t, b.command(t, "node1", "backup", "create"), 1, "there is no repository", "check its mount")
+	for range 10 {
+		b.waitForSegment(t, before.Active)
+	}
+	inGap := time.Now()
+	b.waitForSegment(t, before.Active)
+	for range 7 {
+		b.waitForSegment(t, before.Active)
+	}
+	valueOf(b.query(t, before.Active, "select 'ok' from pg_create_restore_point('x')"))(t)
+	b.checkpoint(t, before.Active)
+	b.waitForMore(t)
+	if stray := b.stored(t, ""); len(stray) > 0 {
+		t.Errorf("files were written to the empty mount point: %q", stray)
+	}
+	if err := syscall.Unmount(b.repository, syscall.MNT_DETACH); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "a new backup follows the gap", func() error {
+		if s := b.backupState(t, "node1"); s.Archive.Gap.IsZero() || s.Runs[backups.Database].Succeeded.Before(s.Archive.Gap) {
+			return fmt.Errorf("%+v", s)
+		}
+		return nil
+	})
+	b.must(t, "node1", "postgres", "set", "wal_keep_size=", "max_slot_wal_keep_size=")
+	expect(t, b.command(t, "node1", "restore", "--at", stamp(inGap), "--to", filepath.Join(scratch, "gap")), 1, "the archived WAL is missing or damaged")
+	if after := b.waitHealthy(t, "node1", 3); after.Epoch != before.Epoch {
+		t.Errorf("the repository has caused a failover to %s", after.Active)
+	}
+}
+
+// waitForSegment ends a WAL segment, and waits until the standbys have it.
+func (b backedUp) waitForSegment(t *testing.T, active string) {
+	valueOf(b.query(t, active, "select pg_switch_wal()::text"))(t)
+	valueOf(b.query(t, active, "select pg_logical_emit_message(true, 'test', '')::text"))(t)
+	eventually(t, "the standbys have it", func() error {
+		_, err := b.query(t, active, "select 'ok' from pg_stat_replication having bool_and(pg_current_wal_lsn() - flush_lsn < 1e6)")
+		return err
+	})
+}
+
+func (b backedUp) checkpoint(t *testing.T, node string) {
+	if _, err := b.query(t, node, "checkpoint"); !errors.Is(err, pgx.ErrNoRows) {
+		t.Fatal(err)
+	}
+}
+
+// interrupt runs a command until it has printed a line with a text, and then calls fault, which may
+// kill it. ended is true if the command ended before.
+func (g *testCluster) interrupt(t *testing.T, node, text string, fault func(*os.Process), args ...string) (printed string, ended bool) {
+	ctx, cancel := context.WithTimeout(t.Context(), 3*waitTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node)}, args...)...)
+	stderr := valueOf(cmd.StderrPipe())(t)
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	for lines, done := bufio.NewScanner(stderr), false; lines.Scan(); {
+		if printed += lines.Text() + "\n"; !done && strings.Contains(lines.Text(), text) {
+			fault(cmd.Process)
+			done = true
+		}
+	}
+	if err := cmd.Wait(); cmd.ProcessState.ExitCode() > 0 || ctx.Err() != nil {
+		t.Fatalf("%v:\n%s", err, printed)
+	}
+	return printed, cmd.ProcessState.Success()
+}
+
+// killAfter kills the command a moment after its next step has begun.
+func killAfter(d time.Duration) func(*os.Process) {
+	return func(p *os.Process) { time.Sleep(d); _ = p.Kill() }
+}
+
+// mistake notes a time, and lets more happen: entries, a new secret and the removal of a folder.
+func (b backedUp) mistake(t *testing.T, active string) (at time.Time) {
+	b.ledger.start(t)
+	at = time.Now()
+	b.waitForMore(t)
+	b.pause()
+	b.writeSecret(t, active, "second")
+	if err := os.RemoveAll(b.filePath(t, active, "000")); err != nil {
+		t.Fatal(err)
+	}
+	return at
+}
+
+// killRestore restores on a standby, so that the active node has to give way.
+func (b backedUp) killRestore(t *testing.T) {
+	before := b.waitHealthy(t, "node1", 3)
+	on := before.Standbys()[0]
+	b.must(t, on, "backup", "create")
+	at := b.mistake(t, before.Active)
+	plan := b.command(t, on, "restore", "--at", stamp(at))
+	expect(t, plan, 2, "Lost:      every commit of the last", "Nearest consistent point", "nothing was changed")
+	t.Log(plan)
+
+	// Up to here it can be canceled.
+	b.interrupt(t, on, "ok      stop the application", killAfter(0), "restore", "--yes", "--at", stamp(at))
+	b.waitForWeb(t, false)
+	expect(t, b.cluster(t, on, "maintenance", "off"), 1, "is restoring")
+	expect(t, b.command(t, before.Active, "restore", "--yes", "--at", "latest"), 1, "continue there")
+	b.must(t, on, "restore", "--cancel")
+	b.waitForWeb(t, true)
+
+	args, kills := []string{"restore", "--yes", "--at", stamp(at)}, 0
+	for ended := false; !ended; args = args[:2] {
+		var printed string
+		printed, ended = b.interrupt(t, on, "ok  ", killAfter(time.Duration(kills%4)*15*time.Millisecond), args...)
+		if t.Log(printed); strings.Contains(printed, "ok      replace the database") {
+			expect(t, b.command(t, on, "restore", "--cancel"), 1, "cannot be canceled")
+		}
+		ended = ended || !exists(filepath.Join(b.host(t, on).Layout.Restore(), "progress.json"))
+		kills++
+	}
+	if after := b.waitHealthy(t, "node1", 3); after.Active != on || kills < 7 {
+		t.Errorf("%s is active after %d kills, want %s after at least 7", after.Active, kills, on)
+	}
+	b.checkCluster(t, at, "node1", "node2", "node3")
+	eventually(t, "the configuration is restored", func() error {
+		return errors.Join(b.hasSecret("node1", "first"), b.hasSecret("node2", "first"), b.hasSecret("node3", "first"))
+	})
+	kept := valueOf(filepath.Glob(filepath.Join(b.host(t, on).Layout.Restore(), "before-*/etc/notes/secret")))(t)
+	if databases := valueOf(filepath.Glob(b.host(t, on).Config.Postgres.DataDir + ".before-restore-*"))(t); len(kept) != 1 || len(databases) != 1 {
+		t.Errorf("the former state is kept in %q and %q, want one of each", kept, databases)
+	}
+	if out := b.must(t, on, "divergence", "list").out; strings.Contains(out, "physical") {
+		t.Errorf("a restore is no divergence:\n%s", out)
+	}
+}
+
+func exists(file string) bool {
+	_, err := os.Stat(file)
+	return err == nil
+}
+
+func (b backedUp) waitForWeb(t *testing.T, runs bool) {
+	t.Helper()
+	eventually(t, fmt.Sprintf("the application runs: %t", runs), func() error {
+		for _, n := range b.refreshInfo(t).Nodes[:3] {
+			if _, has := n.Pids["notes-web"]; has != runs {
+				return fmt.Errorf("%s has %v", n.Name, n.Pids)
+			}
+		}
+		return nil
+	})
+}
+
+// failOverRestore undoes the last restore, by going to a time that it has abandoned. The active
+// node dies early in the restore, and the restoring node dies when it has replaced its database.
+func (b backedUp) failOverRestore(t *testing.T) {
+	journal := b.journal()
+	at := journal[len(journal)-3].sent
+	before := b.waitHealthy(t, "node1", 3)
+	first, second := before.Standbys()[0], before.Standbys()[1]
+	paused, _ := b.interrupt(t, first, "ok      fetch the files", func(p *os.Process) {
+		b.mustDev(t, "kill", before.Active, "postgres")
+		eventually(t, "the restore has replaced the database", func() error {
+			if text, _ := os.ReadFile(filepath.Join(b.host(t, first).Layout.Restore(), "progress.json")); !strings.Contains(string(text), "replace the database") {
+				return errors.New(string(text))
+			}
+			return nil
+		})
+		_ = p.Kill()
+		b.mustDev(t, "kill", first)
+	}, "restore", "--yes", "--at", stamp(at))
+	t.Log(paused)
+	b.waitDoctor(t, second, first+" is restoring")
+
+	t.Log(b.must(t, second, "restore", "--yes", "--at", stamp(at)))
+	b.mustDev(t, "start", first)
+	b.waitHealthy(t, second, 3)
+	expect(t, b.command(t, first, "restore", "--yes"), 1, "canceled or replaced")
+	b.checkCluster(t, at, "node1", "node2", "node3")
+
+	// The cluster is whole again: it fails over, and archives through that.
+	before = b.waitHealthy(t, second, 3)
+	b.mustDev(t, "kill", before.Active, "postgres")
+	b.waitFailover(t, before)
+	b.waitHealthy(t, second, 3)
+	b.must(t, second, "backup", "create")
+	b.checkCluster(t, at, "node1", "node2", "node3")
+}
+
+// damage changes one byte in the newest backup of the database, and in each pack of restic.
+func (b backedUp) damage(t *testing.T) {
+	epoch := b.statusOf(t, "node1").Epoch
+	latest := valueOf(os.Readlink(filepath.Join(b.repository, "database/backup/understudy/latest")))(t)
+	for _, c := range []struct{ dir, says string }{
+		{"database/backup/understudy/" + latest + "/bundle", "the backups of the database are damaged"},
+		{"files/data", "the backups of files are damaged"},
+	} {
+		files := b.stored(t, c.dir)
+		flip := func() {
+			for _, file := range files {
+				data := valueOf(os.ReadFile(file))(t)
+				if data[len(data)/3] ^= 1; os.WriteFile(file, data, 0) != nil {
+					t.Fatal("cannot write " + file)
+				}
+			}
+		}
+		flip()
+		expect(t, b.command(t, "node1", "backup", "verify"), 1, c.says)
+		if c.dir != "files/data" {
+			expect(t, b.command(t, "node1", "restore", "--yes", "--at", "latest"), 1, "fetch backup "+latest, "No data was changed")
+			b.must(t, "node1", "restore", "--cancel")
+		} else {
+			expect(t, b.command(t, "node1", "backup", "drill"), 1, "the restore drill failed")
+			b.waitCheck(t, "node2", 1, "the last restore drill failed")
+		}
+		flip()
+	}
+	if after := b.waitHealthy(t, "node1", 3); after.Epoch != epoch {
+		t.Errorf("a damaged backup has changed the cluster")
+	}
+	var list struct{ Database []backups.BaseBackup }
+	if err := json.Unmarshal([]byte(b.must(t, "node1", "backup", "list", "--json").out), &list); err != nil {
+		t.Fatal(err)
+	}
+	doomed := list.Database[1].ID
+	expect(t, b.command(t, "node1", "backup", "delete", doomed), 2, "--yes")
+	b.must(t, "node1", "backup", "delete", doomed, "--yes")
+	if out := b.must(t, "node1", "backup", "list").out; strings.Contains(out, doomed) {
+		t.Errorf("%s is still listed:\n%s", doomed, out)
+	}
+}
+
+// newCluster restores on an empty host, as after the loss of all nodes.
+func (b backedUp) newCluster(t *testing.T) {
+	rows := valueOf(b.query(t, "node1", entriesSQL))(t)
+	r := b.must(t, "node4", "restore", "--yes", "--at", "latest")
+	expect(t, r, 0, "This is a consistent point", "understudy cluster start")
+	expect(t, b.testCluster.start(t, "node4"), 0)
+	if got := valueOf(b.query(t, "node4", entriesSQL))(t); got != rows {
+		t.Errorf("node4 has the rows %s, want %s", got, rows)
+	}
+	sameFolders(t, b.filePath(t, "node4", ""), b.filePath(t, "node1", ""))
+
+	expect(t, b.command(t, "node4", "backup", "create"), 1, "the repository belongs to cluster", "--take-over")
+	b.must(t, "node4", "backup", "create", "--take-over")
+	expect(t, b.command(t, "node1", "backup", "drill"), 1)
+	b.waitCheck(t, "node1", 1, "backups are configured, but not turned on")
+}
+
+// sameFolders compares names, types, modes, owners, times and contents.
+func sameFolders(t *testing.T, got, want string) {
+	t.Helper()
+	describe := func(dir string) string {
+		find := exec.Command("sh", "-c", `find . -name .stfolder -prune -o -type f -printf '%p %m %u:%g %T@\n' -exec sha256sum {} + -o -printf '%p %y %m %u:%g %l\n' | LC_ALL=C sort`)
+		find.Dir = dir
+		return string(valueOf(find.Output())(t))
+	}
+	if a, b := describe(got), describe(want); a != b {
+		t.Errorf("%s has\n%.2000s\nwant\n%.2000s", got, a, b)
+	}
+}
