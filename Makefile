@@ -16,7 +16,7 @@ export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
 PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper backup-runner monitor
 
-.PHONY: help setup build package check test e2e e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin chaos clean
+.PHONY: help setup build package check test e2e e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -51,8 +51,10 @@ test: build vet ## all tests but those of "make e2e", most with the race detecto
 	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; packaging/failures $(BIN)/test.txt; fi; exit $$ended
 
-e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
+e2e: build package ## the life of a cluster on whole machines, from git clone to purge, the tutorial with Redmine, and backups (as root); RELEASE=trixie for Debian 13
 	@packaging/setup test
+	@packaging/setup s3
+	$(GO) test -tags $(TAGS) -v -count=1 -timeout 15m ./test/e2e -run '^TestBackups'
 	$(GO) test -tags $(TAGS) -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
@@ -116,6 +118,9 @@ bench: rigs ## outages and overheads, as a table and as JSON; WITNESS=1: the out
 
 bench-rejoin: rigs ## how a crashed node comes back to a database of 1 GB and of 10 GB; needs 52 GB of disk
 	@$(BIN)/understudy-test bench --only rejoin-1gb,rejoin-10gb
+
+bench-restore: rigs ## back up and restore a database of 10 GB; needs 30 GB of disk
+	@$(BIN)/understudy-test bench --only restore-10gb
 
 MINUTES ?= 60
 SEED    ?= 1

@@ -51,19 +51,16 @@ func (a *archiver) step(ctx context.Context) (err error) {
 	case seen.state.Since.IsZero():
 		return a.pg.Backups.ReleaseWAL(try)
 	}
-	branch := backups.Branch{Timeline: db.Position.Timeline}
-	if branch.History, err = a.pg.Data.History(try, branch.Timeline); err != nil {
+	branch, epoch := backups.Branch{Timeline: db.Position.Timeline}, seen.view.Leader.Epoch
+	if branch.History, err = a.pg.Data.History(try, branch.Timeline); err == nil {
+		err = a.keep(try, branch, seen.state.Archive.End)
+	}
+	if !a.isActive(epoch) || db.Primary != cluster.Yes || seen.view.Leader.Timeline != branch.Timeline {
 		return err
 	}
-	if err := a.keep(try, branch, seen.state.Archive.End); err != nil {
-		return err
+	if err == nil {
+		err = a.archive(ctx, epoch, branch, db.Position.LSN)
 	}
-	if !a.isActive(seen.view.Leader.Epoch) || db.Primary != cluster.Yes || seen.view.Leader.Timeline != branch.Timeline {
-		return nil
-	}
-
-	epoch := seen.view.Leader.Epoch
-	err = a.archive(ctx, epoch, branch, db.Position.LSN)
 	if problem := errorText(err); problem != seen.state.Archive.Problem && ctx.Err() == nil {
 		_ = a.publish(ctx, epoch, func(archive *backups.Archive) { archive.Problem = problem }) // or the next step does
 	}

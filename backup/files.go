@@ -80,6 +80,16 @@ func (r Roots) Covers(p cluster.FilePath, isDir bool) bool {
 	return false
 }
 
+// Outside returns the files of a backup that belong under none of the roots, apart from directories
+// and the files of WithHostConfig.
+func (r Roots) Outside(files []cluster.FileVersion) []cluster.FileVersion {
+	roots := slices.Collect(maps.Keys(r.paths))
+	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool {
+		return f.Mode.IsDir() || slices.Contains([]string{"understudy.yaml", "postgresql.conf", "pg_hba.conf"}, path.Base(string(f.Path))) ||
+			slices.ContainsFunc(roots, func(root cluster.FilePath) bool { return root.Contains(f.Path) })
+	})
+}
+
 // Of returns the files that the roots cover.
 func (r Roots) Of(files []cluster.FileVersion) []cluster.FileVersion {
 	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return !r.Covers(f.Path, f.Mode.IsDir()) })
@@ -137,6 +147,23 @@ func normalize(files []cluster.FileVersion) []cluster.FileVersion {
 	return files
 }
 
+// CheckRoom returns an error unless files fit into a directory. Its disk may be the database's.
+func CheckRoom(dir string, files []cluster.FileVersion) error {
+	var size int64
+	for _, f := range files {
+		size += f.Size
+	}
+	d, err := tree.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer d.Close()
+	if err := d.CheckRoom(size); err != nil {
+		return fmt.Errorf("%w; %s are needed there", err, cluster.FormatBytes(size))
+	}
+	return nil
+}
+
 // ListFiles lists a backup of files. The ID of each file is that of the backup. It may need a
 // temporary directory below work.
 func (r *Repository) ListFiles(ctx context.Context, b backups.FileBackup, work string) (backups.Listing, error) {
@@ -147,7 +174,10 @@ func (r *Repository) ListFiles(ctx context.Context, b backups.FileBackup, work s
 	if errors.Is(err, restic.ErrBinaryNames) {
 		dir := filepath.Join(work, "listing")
 		defer os.RemoveAll(dir)
-		if err = cmp.Or(os.RemoveAll(dir), r.Files.Restore(ctx, b.ID, dir, nil)); err == nil {
+		if err = errors.Join(os.RemoveAll(dir), CheckRoom(work, files)); err == nil {
+			err = r.Files.Restore(ctx, b.ID, dir, nil)
+		}
+		if err == nil {
 			files, err = Roots{dir, map[cluster.FilePath]*ignores.Patterns{"": nil}}.Walk()
 		}
 	}

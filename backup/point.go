@@ -42,10 +42,14 @@ func (r *Repository) Find(ctx context.Context, at time.Time) (p Point, err error
 	if err != nil {
 		return p, err
 	}
-	// A restore may have undone that time since. The next backup of files knows its timeline.
-	p.Highest = backups.LastTimeline(archive, 0)
-	if p.branch, p.history, err = r.Database.Branch(ctx, p.Database, backups.LastTimeline(archive, p.After.Timeline)); err != nil {
-		return p, err
+	// A restore may have abandoned the timeline of that time since.
+	for _, tl := range backups.LastTimelines(archive) {
+		if p.branch, p.history, err = r.Database.Branch(ctx, p.Database, tl); err != nil {
+			return p, err
+		}
+		if p.Highest = max(p.Highest, tl); !backups.RestoredAt(p.history).After(at) {
+			break
+		}
 	}
 	p.Base, err = backups.BaseFor(p.Database.Backups, p.branch, p.At)
 	return p, err

@@ -15,6 +15,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path"
 	"path/filepath"
@@ -59,8 +60,11 @@ func Open(h *node.Host) (*Repository, error) {
 	if err == nil && len(key) < minKey {
 		err = fmt.Errorf("%s has fewer than %d characters", conf.KeyFile, minKey)
 	}
+	if errors.Is(err, fs.ErrNotExist) {
+		err = fmt.Errorf("%w; every manager needs the same key", err)
+	}
 	if err != nil {
-		return nil, fmt.Errorf("backup.key_file: %w; every manager needs the same key", err)
+		return nil, fmt.Errorf("backup.key_file: %w", err)
 	}
 
 	// A database superuser can read pgBackRest's key. That must not give away the files.
@@ -68,10 +72,12 @@ func Open(h *node.Host) (*Repository, error) {
 	r := &Repository{host: h, user: user,
 		Database: &pgbackrest.Repository{User: user, Path: filepath.Join(conf.Repository, "database"), Key: databaseKey, KeepDays: conf.KeepDays,
 			Local: pgbackrest.Server{DataDir: h.Config.Postgres.DataDir, SocketDir: h.SocketDir(), Port: h.Config.Postgres.Port, Role: pgrepl.AdminRole}},
-		Files: &restic.Repository{User: user, Location: filepath.Join(conf.Repository, "files"), Key: key, CacheDir: h.Layout.Cache()},
+		Files: &restic.Repository{User: user, Location: filepath.Join(conf.Repository, "files"), Key: key, CacheDir: filepath.Join(h.Layout.Cache(), "restic")},
 	}
-	if os.MkdirAll(h.Layout.Cache(), 0o755) == nil { // restic works without
-		_ = user.Own(h.Layout.Cache())
+	// Only restic's capability gets it through the parent. PostgreSQL's user must not read the cache:
+	// by a link in the repository, it could make restic copy any file there.
+	if os.MkdirAll(r.Files.CacheDir, 0o700) == nil { // restic works without
+		_ = user.Own(r.Files.CacheDir)
 	}
 	return r, r.useS3(conf)
 }
@@ -98,7 +104,13 @@ func (r *Repository) useS3(conf *config.Backup) error {
 }
 
 func readSecret(file string) (string, error) {
+	if info, err := os.Stat(file); err == nil && info.Mode()&0o077 != 0 {
+		return "", fmt.Errorf("other users can read %s; run 'sudo chmod 600 %[1]s'", file)
+	}
 	text, err := os.ReadFile(file)
+	if errors.Is(err, fs.ErrPermission) {
+		err = fmt.Errorf("%w; run it as root, for instance with sudo", err)
+	}
 	return strings.TrimSpace(string(text)), err
 }
 

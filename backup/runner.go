@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/backup/pgbackrest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -41,12 +42,13 @@ type runner struct {
 	peers   *api.Client
 	pg      *pgrepl.Server
 	journal Journal
+	version pgbackrest.Version
 
-	seen       atomic.Pointer[sight]
-	repository atomic.Pointer[repositoryCheck]
-	running    sync.Map // the tasks that run in this process
-	tasks      sync.WaitGroup
-	wake       chan struct{} // wakes the archiver
+	seen    atomic.Pointer[sight]
+	problem atomic.Value // why this node cannot use the repository, or ""
+	running sync.Map     // the tasks that run in this process
+	tasks   sync.WaitGroup
+	wake    chan struct{} // wakes the archiver
 
 	lastCommit string  // at the last switch of the WAL segment; only the task WAL uses these
 	switchedAt wal.LSN // zero: no switch in this process
@@ -58,8 +60,6 @@ type sight struct {
 	view  cluster.View
 	state backups.State
 }
-
-type repositoryCheck struct{ version, problem string }
 
 // Run runs the backup-runner of a member until ctx ends.
 func Run(ctx context.Context, host *node.Host, reg *registry.Client, journal Journal) error {
@@ -84,7 +84,7 @@ func Run(ctx context.Context, host *node.Host, reg *registry.Client, journal Jou
 
 	r := &runner{host: host, self: host.Record.Node.Name, reg: reg, peers: peers, pg: pg, journal: journal, wake: make(chan struct{}, 1)}
 	r.seen.Store(&sight{})
-	r.repository.Store(&repositoryCheck{})
+	r.problem.Store("")
 	defer r.tasks.Wait()
 	r.tasks.Go(func() { r.watchRepository(ctx) })
 	r.tasks.Go(func() { (&archiver{runner: r}).run(ctx) })
@@ -133,8 +133,7 @@ func (r *runner) status(ctx context.Context) backups.Node {
 	ctx, cancel := context.WithTimeout(ctx, tick)
 	defer cancel()
 	files, err := r.host.Files()
-	check := r.repository.Load()
-	return backups.Node{Problem: check.problem, Version: check.version, DataDir: r.pg.DataDir, SocketDir: r.pg.SocketDir,
+	return backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx), DataDir: r.pg.DataDir, SocketDir: r.pg.SocketDir,
 		IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
 }
 
@@ -218,17 +217,12 @@ func (r *runner) watchRepository(ctx context.Context) {
 			continue
 		}
 		try, cancel := context.WithTimeout(ctx, checkTimeout)
-		var check repositoryCheck
-		repo, _, err := r.open(try)
-		if err == nil {
-			check.version, err = repo.Database.Version(try)
-		}
+		_, _, err := r.open(try)
 		cancel()
 		since, next = state.Since, time.Now().Add(checkEvery)
-		if check.problem = errorText(err); err != nil {
+		if r.problem.Store(errorText(err)); err != nil {
 			next = time.Now().Add(recheckEvery)
 		}
-		r.repository.Store(&check)
 	}
 }
 

@@ -57,13 +57,23 @@ func (r *runner) switchWAL(ctx context.Context, t task) error {
 		r.lastCommit = mark
 	}
 	wait.Wake(r.wake)
+	var archive backups.Archive
+	moved := time.Now()
 	return wait.Until(ctx, 100*time.Millisecond, func() (bool, error) {
 		state, err := r.reg.Backups.Get(ctx)
-		archive := state.Archive
-		if archive.Problem != "" && time.Since(t.claim.Began) > 3*tick { // an older problem may have ended
-			return false, errors.New(archive.Problem)
+		if err != nil {
+			return false, nil // the heartbeat ends the run if this lasts
 		}
-		return err == nil && archive.Epoch == t.view.Leader.Epoch && archive.End.LSN >= r.switchedAt, nil
+		if state.Archive.End != archive.End {
+			moved = time.Now()
+		}
+		switch archive = state.Archive; {
+		case archive.Problem != "" && time.Since(moved) > 3*tick: // an older problem may have ended
+			return false, errors.New(archive.Problem)
+		case time.Since(moved) > pushTimeout:
+			return false, errors.New("the repository does not answer")
+		}
+		return archive.Epoch == t.view.Leader.Epoch && archive.End.LSN >= r.switchedAt, nil
 	})
 }
 
@@ -118,7 +128,7 @@ const filesTimeout = 5 * time.Minute
 func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Contents, t task) (string, error) {
 	// restic records whole seconds.
 	b := backups.FileBackup{At: time.Now().Truncate(time.Second).Add(time.Second), Node: r.self,
-		Cluster: t.view.Info.ID, Timeline: t.view.Leader.Timeline, Users: map[int]string{}, Groups: map[int]string{}}
+		Cluster: t.view.Info.ID, Users: map[int]string{}, Groups: map[int]string{}}
 	if err := wait.Sleep(ctx, time.Until(b.At)); err != nil {
 		return "", err
 	}

@@ -234,7 +234,15 @@ func printSchedules(c *urfave.Context, state backups.State) error {
 	return show(c, rows, func(w io.Writer) {
 		table(w, "TASK SCHEDULE NEXT LAST_SUCCESS NODE RESULT", lines)
 		if state.Since.IsZero() {
-			fmt.Fprintf(w, "\nNothing runs yet: %v.\n", backup.ErrOff)
+			fmt.Fprintf(w, "\nNothing runs: %v.\n", backup.ErrOff)
+			return
+		}
+		for _, name := range slices.Sorted(maps.Keys(state.Nodes)) {
+			if n := state.Nodes[name]; !n.IsAlive(time.Now()) {
+				fmt.Fprintf(w, "\nThe backup-runner of %s has been silent since %s.\n", name, clock(n.Seen))
+			} else if n.Problem != "" {
+				fmt.Fprintf(w, "\n%s cannot use the repository: %s\n", name, n.Problem)
+			}
 		}
 	})
 }

@@ -3,6 +3,7 @@ package cli
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
@@ -50,7 +51,10 @@ func onHost(do func(c *urfave.Context, h *restore.Host, args []string) error, na
 		}
 		h := &restore.Host{Host: host, Show: newProgress(c)}
 		// The restore of a snapshot may have been killed while it tore the cluster down or started it.
-		if p, _ := h.Unfinished(); host.Record.Node.Name == "" || len(host.Record.Done) <= 1 && !host.Record.Member || p != nil && p.Former != nil && len(p.Done) > 0 {
+		p, _ := h.Unfinished()
+		r := host.Record
+		isBetweenClusters := p != nil && p.IsTearingDown() && (!r.Member || len(r.Done) == 0)
+		if !r.Member && len(r.Done) <= 1 || isBetweenClusters {
 			return do(c, h, args)
 		}
 		m, err := openManager(c)
@@ -99,16 +103,22 @@ func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
 	if err != nil {
 		return err
 	}
-	if p == nil || p.At.IsZero() || len(p.Done) == 0 && c.IsSet("at") || c.IsSet("at") && c.String("at") != p.What {
+	switch {
+	case p != nil && p.IsTearingDown():
+		return errors.New("the restore of a snapshot is unfinished on this host; repeat 'understudy snapshot restore'")
+	// A time such as "2h" means another moment now, so the same words continue only an outage.
+	case p == nil || p.At.IsZero() || c.IsSet("at") && (c.String("at") != p.What || !p.HasStopped()):
 		if p, err = planRestore(c, h); err != nil {
 			return err
 		}
-	} else if fmt.Fprintf(c.App.ErrWriter, "The restore of %s is unfinished.\n", clock(p.At)); !c.Bool("yes") {
-		return usagef("add --yes to continue it, or give it up with --cancel")
+	case !c.Bool("yes"):
+		return usagef("the restore of %s is unfinished; add --yes to continue it, or give it up with --cancel", clock(p.At))
+	default:
+		fmt.Fprintf(c.App.ErrWriter, "Continuing the restore of %s.\n", clock(p.At))
 	}
 	kept, err := h.ToTime(c.Context, *p, c.Bool("skip-standbys"))
 	if err != nil {
-		return withHowToContinue(err, h, "understudy restore --yes")
+		return withHowToContinue(c, err, h, "understudy restore --yes")
 	}
 	return show(c, map[string]any{"at": p.At, "kept": kept}, func(w io.Writer) {
 		fmt.Fprintf(w, "The state of %s is restored.\n", clock(p.At))
@@ -176,11 +186,11 @@ func printKept(w io.Writer, kept restore.Kept, needsCluster bool) {
 }
 
 // withHowToContinue adds advice to the error of a restore that has left progress behind.
-func withHowToContinue(err error, h *restore.Host, command string) error {
+func withHowToContinue(c *urfave.Context, err error, h *restore.Host, command string) error {
 	switch p, _ := h.Unfinished(); {
 	case p == nil:
 		return err
-	case !p.HasStopped():
+	case !h.IsStopped(c.Context):
 		return fmt.Errorf("%w\nNo data was changed. Continue with '%s', or give up with 'understudy restore --cancel'.", err, command)
 	}
 	return fmt.Errorf("%w\nThe application is stopped. Fix the cause, and continue with '%s'.", err, command)
@@ -263,6 +273,7 @@ func restoreSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
 	}
 	fmt.Fprintf(out(c), "The snapshot is from %s, by understudy %s with PostgreSQL %d.\nIt replaces the database and the files of this host. The present ones are kept.\n",
 		clock(s.Created), cluster.OneLine(s.Understudy), s.Postgres)
+	h.WarnOfUnlisted(s.Files)
 	inCluster := h.Registry != nil || p.Former != nil
 	if inCluster {
 		fmt.Fprintln(out(c), "The cluster starts anew with its options. It gets a new CA, and has no users and no backups.")
@@ -272,7 +283,7 @@ func restoreSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
 	}
 	kept, err := h.FromSnapshot(c.Context, s, *p)
 	if err != nil {
-		return withHowToContinue(err, h, "understudy snapshot restore --yes "+args[0])
+		return withHowToContinue(c, err, h, "understudy snapshot restore --yes "+args[0])
 	}
 	fmt.Fprintln(out(c), "The snapshot is restored.")
 	printKept(out(c), kept, !inCluster)

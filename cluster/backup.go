@@ -14,6 +14,8 @@ type Restore struct {
 	To    time.Time   `json:"to"`
 	Began time.Time   `json:"began"`
 	Step  RestoreStep `json:"step"`
+
+	Timeline wal.Timeline `json:"timeline,omitempty"` // set once it has raised Info.Restored
 }
 
 // RestoreStep is how far a restore has come.

@@ -50,7 +50,11 @@ func (p *promoter) finish(err error) {
 func (p *promoter) promote(ctx context.Context) error {
 	p.state.set(func(n *nodeState) { n.Promotion = cluster.Unknown })
 	view := p.view.get()
-	ctx, cancel := p.db.replay.withTimeout(ctx, view.Options(p.Node).Stretch(promoteTimeout))
+	timeout := view.Options(p.Node).Stretch(promoteTimeout)
+	if view.Restore() != nil {
+		timeout = 24 * time.Hour // in sync_mode strict, a standby must be cloned first
+	}
+	ctx, cancel := p.db.replay.withTimeout(ctx, timeout)
 	defer cancel()
 	if err := p.open(ctx, view); err != nil {
 		return fmt.Errorf("promote: %w", err)

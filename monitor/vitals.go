@@ -2,6 +2,7 @@ package monitor
 
 import (
 	"context"
+	"errors"
 	"os"
 	"slices"
 	"sync/atomic"
@@ -52,8 +53,11 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 // lacks the section backup, backups would otherwise end silently.
 func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
 	for pause := time.Duration(0); v.host.Record.Node.Kind.HasDatabase() && wait.Sleep(ctx, pause) == nil; pause = measureEvery {
-		if state, err := reg.Backups.Get(ctx); err == nil {
+		switch state, err := reg.Backups.Get(ctx); {
+		case err == nil:
 			v.backups.Store(new(state.Report(v.host.Config.Backup != nil, time.Now())))
+		case errors.Is(err, registry.ErrRefused) && v.host.Config.Backup != nil:
+			v.backups.Store(&cluster.BackupReport{Configured: true, Problem: "this node joined before there were backups; remove it and join it again"})
 		}
 	}
 }

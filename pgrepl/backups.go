@@ -76,7 +76,7 @@ func (b *Backups) Checksums(ctx context.Context) (all []backups.Checksums, err e
 	defer wrap(&err, "compute checksums of the tables")
 	var names []string
 	if err := b.sessions.row(ctx, `select array_agg(datname::text order by pg_database_size(oid)) from pg_database
-		where datallowconn and not datistemplate and datname <> $1`, []any{DrillDatabase}, &names); err != nil {
+		where datallowconn and not datistemplate`, nil, &names); err != nil {
 		return nil, err
 	}
 	budget := int64(checksumBytes)
@@ -118,7 +118,7 @@ func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int6
 
 // sameText makes values look the same on every server.
 const sameText = `set timezone = 'UTC'; set datestyle = 'ISO, MDY'; set intervalstyle = 'postgres'; set extra_float_digits = 1;
-	set bytea_output = 'hex'; set lc_monetary = 'C'; set max_parallel_workers_per_gather = 0; savepoint before_table`
+	set bytea_output = 'hex'; set lc_monetary = 'C'; set max_parallel_workers_per_gather = 0; set jit = off; savepoint before_table`
 
 const tablesSQL = `select format('%I.%I', nspname, relname), c.oid, relfilenode, coalesce(pg_table_size(c.oid), 0) as size
 	from pg_class c join pg_namespace n on n.oid = relnamespace

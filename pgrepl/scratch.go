@@ -72,14 +72,22 @@ func (s *Scratch) Close() {
 
 // writeConf writes configuration files that let in whoever can open the socket.
 func (s *Scratch) writeConf(dir, settings string) error {
-	return errors.Join(s.user.writeFile(filepath.Join(dir, "postgresql.conf"), settings, 0o600),
-		s.user.writeFile(filepath.Join(dir, "pg_hba.conf"), "local all all trust\n", 0o600),
-		s.user.writeFile(filepath.Join(dir, "pg_ident.conf"), "", 0o600))
+	return errors.Join(s.write(filepath.Join(dir, "postgresql.conf"), settings),
+		s.write(filepath.Join(dir, "pg_hba.conf"), "local all all trust\n"), s.write(filepath.Join(dir, "pg_ident.conf"), ""))
+}
+
+// write and remove act as PostgreSQL's user, who may have put links into the directory.
+func (s *Scratch) write(file, text string) error {
+	return s.user.Do(func() error { return os.WriteFile(file, []byte(text), 0o600) })
+}
+
+func (s *Scratch) remove(files ...string) error {
+	return s.user.Do(func() error { return removeFiles(files...) })
 }
 
 // MakeStandalone configures the directory for pg_ctl. Its socket will be inside it.
 func (s *Scratch) MakeStandalone() error {
-	return errors.Join(s.user.writeFile(filepath.Join(s.DataDir, "postgresql.auto.conf"), "", 0o600),
+	return errors.Join(s.write(filepath.Join(s.DataDir, "postgresql.auto.conf"), ""),
 		s.writeConf(s.DataDir, fmt.Sprintf("listen_addresses = ''\nunix_socket_directories = %s\nwal_level = logical\n"+
 			"max_replication_slots = 100\nmax_prepared_transactions = 100\nmax_logical_replication_workers = 0\n", confQuote(s.DataDir))))
 }
@@ -103,6 +111,7 @@ func (s *Scratch) run(ctx context.Context, op command.Op, settings []setting, do
 		{"archive_mode", "off"}, {"wal_keep_size", "64MB"}, {"autovacuum", "off"}, {"max_logical_replication_workers", "0"},
 		{"shared_buffers", "256MB"}, {"huge_pages", "off"}, {"shared_preload_libraries", ""}, {"restart_after_crash", "off"},
 		{"logging_collector", "off"}, {"log_destination", "stderr"}, {"log_line_prefix", ""}, {"log_min_messages", "warning"},
+		{"jit", "off"}, // the sandbox of a drill forbids it
 		{"lc_messages", "C"}, {"log_timezone", "UTC"},
 	}, settings...) {
 		op.Argv = append(op.Argv, "-c", set.name+"="+set.value)
@@ -164,9 +173,9 @@ var (
 // recover is run in archive recovery.
 func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, do func() error) (got Recovered, err error) {
 	if r.Timeline > 1 {
-		err = s.user.writeFile(s.Backups.WALFile(r.Timeline.HistoryFile()), r.History, 0o600)
+		err = s.write(s.Backups.WALFile(r.Timeline.HistoryFile()), r.History)
 	}
-	if err := errors.Join(err, removeFiles(filepath.Join(s.DataDir, standbySignal)), s.user.writeFile(filepath.Join(s.DataDir, "recovery.signal"), "", 0o600)); err != nil {
+	if err := errors.Join(err, s.remove(filepath.Join(s.DataDir, standbySignal)), s.write(filepath.Join(s.DataDir, "recovery.signal"), "")); err != nil {
 		return got, err
 	}
 	var complaint string
@@ -198,7 +207,7 @@ func (s *Scratch) RecoverTo(ctx context.Context, r Recovery, at time.Time, last 
 	var placeholders []string
 	for tl := r.Timeline + 1; tl < next; tl++ {
 		file := s.Backups.WALFile(tl.HistoryFile())
-		if err := errors.Join(os.WriteFile(file, nil, 0o600), s.user.Own(file)); err != nil {
+		if err := s.write(file, ""); err != nil {
 			return Recovered{}, err
 		}
 		placeholders = append(placeholders, file)
@@ -213,14 +222,51 @@ func (s *Scratch) RecoverTo(ctx context.Context, r Recovery, at time.Time, last 
 	case got.OutOfWAL: // stop at that record, because more WAL may have been archived meanwhile
 		_, err = s.recover(ctx, r, append(promote, setting{"recovery_target_lsn", got.End.String()}), promoted)
 	}
-	return got, cmp.Or(err, removeFiles(placeholders...))
+	if err != nil {
+		return got, err
+	}
+	return got, errors.Join(s.remove(placeholders...), s.trimHistory(ctx, max(next, r.Timeline+1)))
+}
+
+// trimHistory corrects the history of a new timeline. PostgreSQL names the target timeline as its
+// parent, even if recovery has stopped on an earlier one.
+func (s *Scratch) trimHistory(ctx context.Context, tl wal.Timeline) error {
+	return s.user.Do(func() error {
+		history, err := s.Data.History(ctx, tl)
+		if err != nil || len(history) == 0 {
+			return cmp.Or(err, fmt.Errorf("timeline %d has no history", tl))
+		}
+		text, start := "", history[len(history)-1].LSN
+		for _, fork := range history {
+			if text += fmt.Sprintf("%d\t%s\tended\n", fork.Timeline, min(fork.LSN, start)); fork.LSN >= start {
+				break
+			}
+		}
+		return s.user.writeFile(s.Backups.WALFile(tl.HistoryFile()), text, 0o600)
+	})
+}
+
+// AddToHistory appends a comment to the history of a timeline in a prepared directory, if that
+// still exists. PostgreSQL copies it to the histories of all later timelines.
+func (cp *Copier) AddToHistory(dir string, tl wal.Timeline, comment string) error {
+	return cp.user.Do(func() error {
+		file := filepath.Join(dir, "pg_wal", tl.HistoryFile())
+		text, err := os.ReadFile(file)
+		if isMissing(err) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		return cp.user.writeFile(file, string(text)+comment+"\n", 0o600)
+	})
 }
 
 // RecoverAsStandby replays the WAL up to the first record from an LSN on, and leaves a stopped
 // server that can follow a primary.
 func (s *Scratch) RecoverAsStandby(ctx context.Context, r Recovery, to wal.LSN) error {
 	_, err := s.recover(ctx, r, []setting{{"hot_standby", "off"}, {"recovery_target_lsn", to.String()}, {"recovery_target_action", "shutdown"}}, nil)
-	return cmp.Or(err, removeFiles(filepath.Join(s.DataDir, "recovery.signal")))
+	return cmp.Or(err, s.remove(filepath.Join(s.DataDir, "recovery.signal")))
 }
 
 // ChecksumsBefore replays the WAL before an LSN, and reads all tables of a database. Another call
@@ -271,7 +317,7 @@ func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
 		return err
 	}
 	for _, name := range []string{"postgresql.conf", "pg_hba.conf", "pg_ident.conf"} { // the host has its own
-		if err := removeFiles(filepath.Join(s.DataDir, name)); err != nil {
+		if err := s.remove(filepath.Join(s.DataDir, name)); err != nil {
 			return err
 		}
 	}
@@ -360,7 +406,7 @@ func (cp *Copier) Seed(ctx context.Context, from Upstream, fill func(dir string)
 	if id, err := systemID(temp); err != nil || id != from.SystemID {
 		return cmp.Or(err, fmt.Errorf("%w: the backup has system identifier %s and the cluster %s", ErrForeign, id, from.SystemID))
 	}
-	if err := cp.user.writeFile(filepath.Join(temp, standbySignal), "", 0o600); err != nil {
+	if err := cp.user.Do(func() error { return cp.user.writeFile(filepath.Join(temp, standbySignal), "", 0o600) }); err != nil {
 		return err
 	}
 	if err := cp.swapIn(temp); err != nil {

@@ -59,8 +59,8 @@ func (s Server) options(n int) []string {
 // noTimeouts keeps the cluster's settings from ending the session of a long backup.
 const noTimeouts = "PGOPTIONS=-c statement_timeout=0 -c idle_session_timeout=0 -c lock_timeout=0"
 
-// giveUpSoon is for calls that are repeated anyway. By default pgBackRest retries for a minute.
-const giveUpSoon = "--io-timeout=10"
+// giveUpSoon is for calls that are repeated anyway. By default pgBackRest retries for four minutes.
+const giveUpSoon = "--io-timeout=5"
 
 // Env returns the environment of every call, and of a server that runs RestoreCommand.
 func (r *Repository) Env() []string {
@@ -119,10 +119,20 @@ func showPercent(progress func(string)) func(string) {
 	}
 }
 
-// Version returns the version of pgBackRest.
-func (r *Repository) Version(ctx context.Context) (string, error) {
-	out, err := r.User.Run(ctx, command.Op{Label: "run pgBackRest", Argv: []string{Program, "version"}})
-	return strings.TrimSpace(out), err
+// Version remembers the version of pgBackRest, until the program is replaced.
+type Version struct {
+	program fs.FileInfo
+	text    string
+}
+
+// Get returns the version, or "" if it is unknown.
+func (v *Version) Get(ctx context.Context) string {
+	program, err := os.Stat(Program)
+	if err == nil && (v.text == "" || !os.SameFile(program, v.program)) {
+		out, _ := command.Runner{}.Run(ctx, command.Op{Argv: []string{Program, "version"}})
+		v.program, v.text = program, strings.TrimSpace(out)
+	}
+	return v.text
 }
 
 // Init prepares the repository for the local database. It keeps the backups of another database,

@@ -22,7 +22,6 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
-	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
 )
 
@@ -76,7 +75,7 @@ func (r *Repository) Init(ctx context.Context) error {
 // Backup saves paths, which are relative to root. b describes the new backup, except for its ID.
 func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root string, paths []string, progress func(string)) error {
 	argv := []string{"backup", "--json", "--host=" + b.Node, "--time=" + b.At.UTC().Format(time.DateTime),
-		"--exclude=.stfolder", "--exclude=.syncthing.*", "--tag=cluster=" + b.Cluster, fmt.Sprintf("--tag=timeline=%d", b.Timeline)}
+		"--exclude=.stfolder", "--exclude=.syncthing.*", "--tag=cluster=" + b.Cluster}
 	for kind, names := range map[string]map[int]string{"user": b.Users, "group": b.Groups} {
 		for id, name := range names {
 			argv = append(argv, fmt.Sprintf("--tag=%s=%d:%s", kind, id, name))
@@ -156,8 +155,6 @@ func readTag(b *backups.FileBackup, tag string) {
 	switch number, _ := strconv.Atoi(digits); key {
 	case "cluster":
 		b.Cluster = value
-	case "timeline":
-		b.Timeline = wal.Timeline(number)
 	case "user":
 		b.Users[number] = name
 	case "group":
@@ -182,9 +179,11 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 			}
 			if err := json.Unmarshal([]byte(line), &n); err != nil {
 				invalid = fmt.Errorf("list the files of backup %s: %w", id[:8], err)
-			} else if strings.ContainsRune(n.Path, utf8.RuneError) {
+			}
+			if strings.ContainsRune(n.Path, utf8.RuneError) {
 				invalid = cmp.Or(invalid, ErrBinaryNames)
-			} else if n.Path != "" {
+			}
+			if n.Path != "" {
 				files = append(files, cluster.FileVersion{File: cluster.File{Path: cluster.FilePath(n.Path), Size: n.Size, Written: n.MTime},
 					Mode: n.Mode, Owner: &cluster.FileOwner{UID: n.UID, GID: n.GID}})
 			}
@@ -218,6 +217,10 @@ func (r *Repository) Delete(ctx context.Context, ids ...string) error {
 
 // Verify reads all backups, and checks their checksums.
 func (r *Repository) Verify(ctx context.Context) error {
-	_, err := r.run(ctx, command.Op{Label: "the backups of files are damaged", Argv: []string{"check", "--read-data", "--no-lock", "--no-cache"}, Background: true})
+	// A lock would stop the backups for as long as this takes.
+	_, err := r.run(ctx, command.Op{Label: "verify the backups of files", Argv: []string{"check", "--read-data", "--no-lock", "--no-cache"}, Background: true})
+	if err != nil && strings.Contains(err.Error(), "repository contains errors") {
+		err = fmt.Errorf("the backups of files are damaged, unless old ones were being deleted just now: %w", err)
+	}
 	return err
 }

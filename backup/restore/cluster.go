@@ -32,8 +32,6 @@ const (
 	poll        = 100 * time.Millisecond
 	askTimeout  = 2 * time.Second
 	stopTimeout = 30 * time.Second
-
-	stepStop = "stop the application"
 )
 
 func (j *job) self() string { return j.Record.Node.Name }
@@ -46,7 +44,7 @@ func (j *job) inCluster(skipStandbys bool) []step {
 		}},
 		{"replace the database", j.switchDatabase},
 		{"make " + j.self() + " active", j.becomeActive},
-		{"replace the files", j.switchFiles},
+		{stepFiles, j.switchFiles},
 	})
 	if !skipStandbys {
 		steps = append(steps, step{"let the standbys follow", j.waitForStandbys})
@@ -68,10 +66,14 @@ func (j *job) checkCluster(ctx context.Context) error {
 	other := view.Restore()
 	isOurs := other != nil && other.Node == j.self()
 	switch {
-	case other == nil && j.Timeline > 0 && view.Info.Restored == j.Timeline && j.HasStopped():
+	case other == nil && view.Info.Restored == j.Timeline && slices.Contains(j.Done, stepFiles):
 		return nil // only the last step is left
 	case !isOurs && j.HasStopped():
 		return errors.Join(errors.New("the restore of this node was canceled or replaced by another one; begin again with --at"), j.discard())
+	case isOurs && other.Timeline == j.Timeline && j.Timeline > 0:
+		return nil // past the point of no return
+	case j.Timeline > 0 && highestTimeline(view) >= j.Timeline:
+		return errors.Join(errors.New("another restore has made the prepared database useless; begin again with --at"), j.discard())
 	case view.Info.Paused != nil:
 		return errors.New("the cluster is paused; run 'understudy cluster resume' first")
 	case view.Options(j.self()).Bool("no_failover"):
@@ -80,6 +82,9 @@ func (j *job) checkCluster(ctx context.Context) error {
 		if _, ok := j.report(ctx, view.Nodes[other.Node]); ok {
 			return fmt.Errorf("%s; continue there with 'understudy restore --yes'", other)
 		}
+	}
+	if own, _ := j.report(ctx, j.Record.Node); own.State == cluster.Rejoining && view.Leader.Held {
+		return fmt.Errorf("%s is copying the database of %s; wait for that, or restore on another manager", j.self(), view.Leader.Node)
 	}
 	return nil
 }
@@ -106,12 +111,12 @@ func (h *Host) backUp(ctx context.Context, t backups.Task) error {
 }
 
 // advance moves the cluster's record of this restore to a step.
-func (j *job) advance(ctx context.Context, to cluster.RestoreStep, restored wal.Timeline) error {
-	return j.update(ctx, restored, func(r *cluster.Restore) (*cluster.Restore, error) {
+func (j *job) advance(ctx context.Context, to cluster.RestoreStep) error {
+	return j.update(ctx, j.Timeline, func(r *cluster.Restore) (*cluster.Restore, error) {
 		if r == nil || r.Node != j.self() {
 			return nil, errors.New("the restore was canceled or replaced by another one")
 		}
-		r.Step = to
+		r.Step, r.Timeline = to, j.Timeline
 		return r, nil
 	})
 }
@@ -188,14 +193,10 @@ func (j *job) waitForFiles(ctx context.Context, from cluster.Node, to string) {
 }
 
 func (j *job) switchDatabase(ctx context.Context) error {
-	view, err := j.view(ctx)
-	if err != nil {
+	if err := j.checkCluster(ctx); err != nil {
 		return err
 	}
-	if highest := highestTimeline(view); highest >= j.Timeline && view.Info.Restored != j.Timeline {
-		return errors.Join(fmt.Errorf("the cluster has reached timeline %d meanwhile; begin again with --at", highest), j.discard())
-	}
-	if err := j.advance(ctx, cluster.RestoreDatabase, j.Timeline); err != nil {
+	if err := j.advance(ctx, cluster.RestoreDatabase); err != nil {
 		return err
 	}
 	// Until handler-runner knows of the pause, it would replace the restored database with a clone.
@@ -233,7 +234,7 @@ func (j *job) becomeActive(ctx context.Context) error {
 		var err error
 		switch switching := view.Restore().Step == cluster.RestoreDatabase; {
 		case switching && isElected:
-			return false, j.advance(ctx, cluster.RestoreFiles, 0)
+			return false, j.advance(ctx, cluster.RestoreFiles)
 		case switching && own.Position.Timeline < j.Timeline:
 			err = j.Units().Start(ctx, j.Config.Postgres.Unit) // a paused node does not
 		case switching:

@@ -12,6 +12,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
@@ -58,6 +59,10 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 		return got, err
 	}
 
+	if user, err := command.As(h.Config.Postgres.User); err != nil || user.Do(func() error { _, err := os.Stat(string(work)); return err }) != nil {
+		return got, fmt.Errorf("the user %s cannot reach %s; choose a directory below /var/tmp", h.Config.Postgres.User, e.Dir)
+	}
+
 	got.At = from.point.At
 	var steps []step
 	if e.Table != "" || e.Path == "" {
@@ -82,7 +87,7 @@ func (p *past) extractDatabase(ctx context.Context, e Extract, got *Extracted) e
 	}
 	defer pg.Close()
 	dir := filepath.Join(e.Dir, "database")
-	scratch, err := p.recover(ctx, pg, dir, 0)
+	scratch, _, err := p.recover(ctx, pg, dir, 0)
 	if err != nil {
 		return err
 	}

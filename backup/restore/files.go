@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/filesync/accounts"
@@ -72,7 +73,11 @@ func (s stage) take(f cluster.FileVersion, from string) error {
 
 // fill fetches what the stage lacks of the files, and makes it durable.
 func (s stage) fill(ctx context.Context, from source, files []cluster.FileVersion) error {
-	if err := from.fetch(ctx, s.lacks(files), s); err != nil {
+	files = s.lacks(files)
+	if err := backup.CheckRoom(string(s), files); err != nil {
+		return err
+	}
+	if err := from.fetch(ctx, files, s); err != nil {
 		return err
 	}
 	return syncDisk(string(s))
@@ -104,7 +109,7 @@ func install(dir string, changes backups.Changes, from stage, keep string, progr
 	}
 	defer root.Close()
 	in := installer{root, from, keep, map[cluster.FileOwner][2]int{}}
-	for _, f := range slices.Concat(changes.Remove, changes.Write) {
+	for _, f := range slices.Concat(changes.Remove, changes.Replace) {
 		if err := in.keepCopy(f.Path); err != nil {
 			return fmt.Errorf("keep a copy of %q: %w", f.Path, err)
 		}

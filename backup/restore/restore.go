@@ -85,6 +85,24 @@ func (h *Host) changes(wanted []cluster.FileVersion) (backups.Changes, error) {
 	return backups.Diff(now, roots.Of(wanted)), err
 }
 
+// WarnOfUnlisted names files that a restore will leave out.
+func (h *Host) WarnOfUnlisted(wanted []cluster.FileVersion) {
+	roots, _ := backup.RootsOf(h.Host) // changes reports the error
+	if left := roots.Outside(wanted); len(left) > 0 {
+		h.Show.Note(fmt.Sprintf("warning: this host's understudy.yaml does not list %s, such as %q; they will be left out", cluster.Plural(len(left), "file"), left[0].Path))
+	}
+}
+
+// IsStopped reports whether a restore may have stopped the application, or changed data.
+func (h *Host) IsStopped(ctx context.Context) bool {
+	if h.Registry != nil {
+		view, err := h.view(context.WithoutCancel(ctx))
+		return err != nil || view.Restore() != nil
+	}
+	p, _ := h.Unfinished()
+	return p != nil && (p.HasStopped() || p.IsTearingDown())
+}
+
 // Progress is an unfinished restore on this host.
 type Progress struct {
 	What     string       `json:"what"` // as the operator wrote it: a time, or a snapshot's path
@@ -98,6 +116,9 @@ type Progress struct {
 
 // HasStopped reports whether the restore has stopped the application.
 func (p Progress) HasStopped() bool { return slices.Contains(p.Done, stepStop) }
+
+// IsTearingDown reports whether the restore of a snapshot has begun to replace this host's cluster.
+func (p Progress) IsTearingDown() bool { return p.Former != nil && slices.Contains(p.Done, stepFetch) }
 
 func (h *Host) progressFile() string { return filepath.Join(h.Layout.Restore(), "progress.json") }
 func (h *Host) wantedFile() string   { return filepath.Join(string(h.stage()), "files.json") }
@@ -126,6 +147,13 @@ type job struct {
 	pg   *pgrepl.Server
 	open func(context.Context) (source, error) // reads the source as it is now
 }
+
+// The steps on which others depend.
+const (
+	stepFetch = "fetch the files"
+	stepStop  = "stop the application"
+	stepFiles = "replace the files"
+)
 
 type step struct {
 	name string
@@ -212,7 +240,7 @@ func exists(path string) bool {
 
 // prepare returns the steps that change nothing.
 func (j *job) prepare() []step {
-	return []step{{"restore the database beside the present one", j.prepareDatabase}, {"fetch the files", j.prepareFiles}}
+	return []step{{"restore the database beside the present one", j.prepareDatabase}, {stepFetch, j.prepareFiles}}
 }
 
 func (j *job) prepareDatabase(ctx context.Context) error {
@@ -254,11 +282,17 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if err := j.stage().fill(ctx, from, changes.Write); err != nil {
 		return err
 	}
+	if err := backup.CheckRoom(string(j.stage()), slices.Concat(changes.Remove, changes.Replace)); err != nil {
+		return fmt.Errorf("there is no room to keep the present files: %w", err)
+	}
 	return statefile.Write(j.wantedFile(), wanted)
 }
 
 func (j *job) replaceDatabase(ctx context.Context) error {
 	units, unit := j.Units(), j.Config.Postgres.Unit
+	if err := j.pg.Copier.AddToHistory(j.preparedDir(), j.Timeline, backups.RestoredComment(time.Now())); err != nil {
+		return err
+	}
 	if err := j.pg.Copier.Replace(ctx, j.preparedDir(), j.kept().Database, func() error { return units.Stop(ctx, unit) }); err != nil {
 		return err
 	}
@@ -299,7 +333,7 @@ func (j *job) onHost() []step {
 	return []step{
 		{stepStop, j.stopUnits},
 		{"replace the database", j.replaceDatabase},
-		{"replace the files", j.replaceFiles},
+		{stepFiles, j.replaceFiles},
 	}
 }
 
@@ -311,11 +345,12 @@ type Plan struct {
 
 // Plan changes nothing. The zero time means the newest backup of files.
 func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
-	work, err := os.MkdirTemp("", "understudy-plan-")
+	unlock, err := h.lock()
 	if err != nil {
 		return Plan{}, err
 	}
-	defer os.RemoveAll(work)
+	defer unlock()
+	work := h.Layout.Restore()
 	from, err := h.find(ctx, at, stage(work))
 	if err != nil {
 		return Plan{}, err
@@ -327,6 +362,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	if err != nil {
 		return Plan{}, err
 	}
+	h.WarnOfUnlisted(wanted)
 	changes, err := h.changes(wanted)
 	return Plan{from.point, changes}, err
 }

@@ -1,12 +1,12 @@
 package restore
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // source is what a restore reads from: the repository or a snapshot.
@@ -36,6 +37,8 @@ type past struct {
 	repo  *backup.Repository
 	point backup.Point
 	work  stage
+
+	listed map[cluster.FilePath][]cluster.FileVersion // the backups that files has read, by ID
 }
 
 func (h *Host) find(ctx context.Context, at time.Time, work stage) (*past, error) {
@@ -44,31 +47,53 @@ func (h *Host) find(ctx context.Context, at time.Time, work stage) (*past, error
 		return nil, err
 	}
 	point, err := repo.Find(ctx, at)
-	return &past{h, repo, point, work}, err
+	return &past{h, repo, point, work, map[cluster.FilePath][]cluster.FileVersion{}}, err
 }
 
 func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) error {
-	scratch, err := p.recover(ctx, pg, dir, next)
-	if err == nil {
-		scratch.Close()
+	scratch, got, err := p.recover(ctx, pg, dir, next)
+	if err != nil {
+		return err
+	}
+	scratch.Close()
+	if p.Registry == nil || !got.OutOfWAL {
+		return nil
+	}
+	// Either nothing was committed after that time, or the archive is behind.
+	state, err := registry.RetryRead(ctx, p.Registry.Backups.Get)
+	archived := slices.MaxFunc([]time.Time{state.Runs[backups.WAL].Succeeded, got.LastCommit, p.point.Base.Ended}, time.Time.Compare)
+	if err == nil && archived.Before(p.point.At) {
+		err = fmt.Errorf("the archive has only the commits up to %[1]s. Mend the archiving, or go back further with --at %[1]s", archived.Local().Format(time.RFC3339Nano))
 	}
 	return err
 }
 
-func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) (*pgrepl.Scratch, error) {
+func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) (*pgrepl.Scratch, pgrepl.Recovered, error) {
 	scratch, got, err := p.point.RestoreDatabase(ctx, pg, dir, next, p.Show.Tick)
 	if err == nil && !got.LastCommit.IsZero() {
 		p.Show.Note("the last commit in it is from " + got.LastCommit.Local().Format("2006-01-02 15:04:05.000"))
 	}
-	return scratch, err
+	if err == nil && got.OutOfWAL {
+		p.Show.Note("warning: the archive has no later commit; if there were any before the requested time, they are missing")
+	}
+	return scratch, got, err
+}
+
+func (p *past) list(ctx context.Context, b backups.FileBackup) (l backups.Listing, err error) {
+	if files, ok := p.listed[cluster.FilePath(b.ID)]; ok {
+		return backups.Listing{At: b.At, Files: files}, nil
+	}
+	l, err = p.repo.ListFiles(ctx, b, string(p.work))
+	p.listed[cluster.FilePath(b.ID)] = l.Files
+	return l, err
 }
 
 func (p *past) files(ctx context.Context) ([]cluster.FileVersion, error) {
-	before, err := p.repo.ListFiles(ctx, p.point.Before, string(p.work))
-	if err != nil || before.At.Equal(p.point.At) {
-		return before.Files, err
+	before, err := p.list(ctx, p.point.Before)
+	if err != nil {
+		return nil, err
 	}
-	after, err := p.repo.ListFiles(ctx, p.point.After, string(p.work))
+	after, err := p.list(ctx, p.point.After)
 	if err != nil {
 		return nil, err
 	}
@@ -102,10 +127,6 @@ func (p *past) versions(ctx context.Context) (all []cluster.FileVersion, err err
 	return all, err
 }
 
-// maxPatterns is the most files that restic is asked for by name. It compares every file of a backup
-// with every name, so for more it is faster to fetch the whole backup.
-const maxPatterns = 500
-
 func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage) error {
 	var view cluster.View
 	byBackup := map[cluster.FilePath][]cluster.FileVersion{}
@@ -135,18 +156,26 @@ func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage)
 }
 
 func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.FileVersion, to stage) error {
+	dir := filepath.Join(string(to), "backup")
+	defer os.RemoveAll(dir)
+	if err := os.RemoveAll(dir); err != nil {
+		return err
+	}
+	// restic compares every file with every name. So it gets few names at a time, or none.
+	const maxNames = 500
 	var paths []cluster.FilePath
 	for _, f := range files {
 		paths = append(paths, f.Path)
 	}
-	if len(paths) > maxPatterns {
-		paths = nil
+	batches := slices.Collect(slices.Chunk(paths, maxNames))
+	if all := p.listed[cluster.FilePath(id)]; len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil {
+		batches = [][]cluster.FilePath{nil}
 	}
-	dir := filepath.Join(string(to), "backup")
-	defer os.RemoveAll(dir)
-	p.Show.Tick(fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8]))
-	if err := cmp.Or(os.RemoveAll(dir), p.repo.Files.Restore(ctx, id, dir, paths)); err != nil {
-		return err
+	for _, batch := range batches {
+		p.Show.Tick(fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8]))
+		if err := p.repo.Files.Restore(ctx, id, dir, batch); err != nil {
+			return err
+		}
 	}
 	for _, f := range files {
 		if err := to.take(f, filepath.Join(dir, string(f.Path))); err != nil {

@@ -27,11 +27,10 @@ type BaseBackup struct {
 
 // FileBackup is a backup of the folders and the configuration.
 type FileBackup struct {
-	ID       string       `json:"id"`
-	At       time.Time    `json:"at"` // it has every file that was written before this time
-	Node     string       `json:"node"`
-	Cluster  string       `json:"cluster"`
-	Timeline wal.Timeline `json:"timeline"` // of the database at that time
+	ID      string    `json:"id"`
+	At      time.Time `json:"at"` // it has every file that was written before this time
+	Node    string    `json:"node"`
+	Cluster string    `json:"cluster"`
 
 	Users  map[int]string `json:"-"` // the names of the files' owners on Node
 	Groups map[int]string `json:"-"`
@@ -97,13 +96,9 @@ func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion
 		if _, known := dirs[f.Path]; f.Mode.IsDir() && !known {
 			dirs[f.Path] = f
 		}
-		// The later content wins. No time tells when a mode or an owner changed, so the first wins.
-		if old, taken := chosen[f.Path]; existed && (!taken || f.Written.After(old.Written) && !(f.Mode.IsDir() && old.Mode.IsDir())) {
+		if old, taken := chosen[f.Path]; existed && (!taken || isCloser(f, old, at)) {
 			chosen[f.Path] = f
 		}
-	}
-	if before.At.Equal(at) {
-		after, versions = Listing{}, nil
 	}
 
 	// A node that was offline replaces a version late, so the earliest replacement counts.
@@ -125,6 +120,12 @@ func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion
 		offer(v, v.Mode.IsRegular() && v.Replaced.After(at) && !v.Written.After(at))
 	}
 	return withParents(chosen, dirs)
+}
+
+// isCloser reports whether f, which was written up to a time, is more likely than old to be the
+// file of that time. Nothing tells when a mode or an owner changed, so with equal content it is not.
+func isCloser(f, old cluster.FileVersion, at time.Time) bool {
+	return !(f.Mode.IsDir() && old.Mode.IsDir()) && (f.Written.After(old.Written) || old.Written.After(at))
 }
 
 // identity tells the versions of a file apart. Directories and links have only one.
@@ -158,8 +159,9 @@ func withParents(chosen, dirs map[cluster.FilePath]cluster.FileVersion) (list []
 
 // Changes is what turns one set of files into another.
 type Changes struct {
-	Remove []cluster.FileVersion // as they are now; the content of a directory comes before it
-	Write  []cluster.FileVersion // as they should be; a directory comes before its content
+	Remove  []cluster.FileVersion // as they are now; the content of a directory comes before it
+	Replace []cluster.FileVersion // the present state of those in Write that exist
+	Write   []cluster.FileVersion // as they should be; a directory comes before its content
 }
 
 // Diff compares two lists that are sorted by path. Files are equal if their size, time, mode and
@@ -173,8 +175,11 @@ func Diff(now, wanted []cluster.FileVersion) (c Changes) {
 	}
 	for _, w := range wanted {
 		f, ok := has[w.Path]
-		if !ok || identityOf(f) != identityOf(w) || f.Mode != w.Mode || f.Target != w.Target || !sameOwner(f.Owner, w.Owner) {
-			c.Write = append(c.Write, w)
+		if ok && identityOf(f) == identityOf(w) && f.Mode == w.Mode && f.Target == w.Target && sameOwner(f.Owner, w.Owner) {
+			continue
+		}
+		if c.Write = append(c.Write, w); ok && f.Mode.Type() == w.Mode.Type() {
+			c.Replace = append(c.Replace, f)
 		}
 	}
 	return c

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
@@ -96,13 +98,28 @@ func TimelineForRestore(highest wal.Timeline) wal.Timeline {
 	return ((highest+room)/restoreStep + 1) * restoreStep
 }
 
-// LastTimeline returns the last timeline in a sorted archive that followed tl by failovers alone.
-// With 0, it returns the last one of all.
-func LastTimeline(archive []Segment, tl wal.Timeline) (last wal.Timeline) {
-	for _, s := range archive {
-		if tl == 0 || s.Timeline/restoreStep <= tl/restoreStep {
-			last = s.Timeline
+// LastTimelines returns the last timeline that a sorted archive has before each restore, and after
+// the last one. The newest comes first.
+func LastTimelines(archive []Segment) (last []wal.Timeline) {
+	for _, s := range slices.Backward(archive) {
+		if len(last) == 0 || s.Timeline/restoreStep != last[len(last)-1]/restoreStep {
+			last = append(last, s.Timeline)
 		}
 	}
 	return last
+}
+
+const restoredMark = "# restored by understudy at "
+
+// RestoredComment is the line in a timeline's history that says when a restore took effect.
+func RestoredComment(at time.Time) string { return restoredMark + at.UTC().Format(time.RFC3339Nano) }
+
+// RestoredAt returns the time in the last RestoredComment of a history file, or the zero time.
+func RestoredAt(history string) (at time.Time) {
+	for line := range strings.Lines(history) {
+		if text, ok := strings.CutPrefix(strings.TrimSpace(line), restoredMark); ok {
+			at, _ = time.Parse(time.RFC3339Nano, text)
+		}
+	}
+	return at
 }

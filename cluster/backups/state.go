@@ -164,15 +164,12 @@ func (t Task) MayRunDuring(restore *cluster.Restore) bool {
 	return restore == nil || restore.Step == cluster.RestoreStopping || t == WAL
 }
 
-// Worker returns the node that should run a task, or "" if none can yet. It prefers a standby,
+// Worker returns the node that should run a task, or "" if no node is active. It prefers a standby,
 // so that the active node keeps its processor and its disk for the application.
 func (s State) Worker(t Task, v cluster.View, now time.Time) string {
 	active, ok := v.Active()
 	if !ok {
 		return ""
-	}
-	if t != WAL && s.Nodes[active.Name].Version == "" && now.Sub(s.Since) < SilentAfter {
-		return "" // the nodes are still checking a new repository
 	}
 	for _, name := range v.Managers() {
 		n := s.Nodes[name]
@@ -200,7 +197,7 @@ func (s *State) Claim(t Task, node string, v cluster.View, now time.Time) bool {
 // Note stores a node's report if it is news or a heartbeat is due, and forgets former members.
 func (s *State) Note(name string, n Node, v cluster.View, now time.Time) {
 	old := s.Nodes[name]
-	if n.Seen = old.Seen; s.Since.IsZero() || n == old && now.Sub(old.Seen) < HeartbeatEvery {
+	if n.Seen = old.Seen; n == old && now.Sub(old.Seen) < HeartbeatEvery {
 		return
 	}
 	if s.Nodes == nil {

@@ -74,20 +74,29 @@ func (r Runner) Own(path string) error {
 	return os.Lchown(path, r.UID, r.GID)
 }
 
-// ReadFile reads a file with the rights of the Runner's user. That user controls PostgreSQL's
-// configuration, and could otherwise point root at a secret.
-func (r Runner) ReadFile(name string) ([]byte, error) {
+// Do calls work with the rights of the Runner's user on files. That user controls PostgreSQL's
+// directories, and could otherwise point root at another file. work must start no goroutine.
+func (r Runner) Do(work func() error) error {
 	if r.cred == nil {
-		return os.ReadFile(name)
+		return work()
 	}
 	runtime.LockOSThread() // the file system IDs belong to the thread
 	defer runtime.UnlockOSThread()
 	defer syscall.Setfsgid(os.Getegid())
 	defer syscall.Setfsuid(os.Geteuid())
 	if err := errors.Join(syscall.Setfsgid(r.GID), syscall.Setfsuid(r.UID)); err != nil {
-		return nil, fmt.Errorf("read %s as user %d: %w", name, r.UID, err)
+		return fmt.Errorf("act as user %d: %w", r.UID, err)
 	}
-	return os.ReadFile(name)
+	return work()
+}
+
+// ReadFile reads a file with the rights of the Runner's user.
+func (r Runner) ReadFile(name string) (text []byte, err error) {
+	err = r.Do(func() (err error) {
+		text, err = os.ReadFile(name)
+		return err
+	})
+	return text, err
 }
 
 // Attr returns the attributes for starting a program as this user. The program gets its own process

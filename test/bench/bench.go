@@ -37,6 +37,8 @@ const (
 	partIdle     = "idle"
 	partPgbench  = "pgbench"
 	partFiles    = "files"
+	partBackups  = "backups"
+	partRestore  = "restore-10gb"
 )
 
 // Parts lists what can be measured.
@@ -45,7 +47,7 @@ func Parts() []string {
 	for _, f := range faults {
 		names = append(names, f.Name)
 	}
-	names = append(names, partMinority, partIdle, partPgbench, partFiles)
+	names = append(names, partMinority, partIdle, partPgbench, partBackups, partFiles, partRestore)
 	for _, d := range databases {
 		names = append(names, d.part)
 	}
@@ -94,7 +96,7 @@ func (b *bench) selected(part string) bool {
 	if b.Witness { // the other parts need two standbys
 		return slices.Contains(machineLosses, part)
 	}
-	return !slices.ContainsFunc(databases, func(d database) bool { return d.part == part })
+	return part != partRestore && !slices.ContainsFunc(databases, func(d database) bool { return d.part == part })
 }
 
 func (b *bench) measure(ctx context.Context) error {
@@ -121,6 +123,16 @@ func (b *bench) measure(ctx context.Context) error {
 	if b.selected(partPgbench) {
 		if err := b.pgbench(ctx); err != nil {
 			return fmt.Errorf("measure pgbench: %w", err)
+		}
+	}
+	if b.selected(partBackups) {
+		if err := b.backups(ctx); err != nil {
+			return fmt.Errorf("measure the cost of backups: %w", err)
+		}
+	}
+	if b.selected(partRestore) {
+		if err := b.restore(ctx); err != nil {
+			return fmt.Errorf("measure a restore: %w", err)
 		}
 	}
 	if err := b.rejoins(ctx); err != nil {

@@ -30,6 +30,8 @@ type Report struct {
 	Rejoins  []Rejoin  `json:"rejoins,omitempty"`
 	Idle     *Idle     `json:"idle,omitempty"`
 	Pgbench  *Pgbench  `json:"pgbench,omitempty"`
+	Backups  *Backups  `json:"backups,omitempty"`
+	Restore  *Restore  `json:"restore,omitempty"`
 	Files    *Files    `json:"files,omitempty"`
 }
 
@@ -110,6 +112,12 @@ func (r Report) print(w io.Writer) {
 	}
 	if r.Pgbench != nil {
 		r.Pgbench.print(w)
+	}
+	if r.Backups != nil {
+		r.Backups.print(w)
+	}
+	if r.Restore != nil {
+		r.Restore.print(w)
 	}
 	if r.Files != nil {
 		r.Files.print(w)

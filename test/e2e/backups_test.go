@@ -18,14 +18,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // backedUp is a cluster with a repository on a small disk of its own, and a client.
@@ -139,6 +138,7 @@ func (b backedUp) firstBackup(t *testing.T) {
 		expect(t, b.command(t, "node1", args...), 1, "the key in backup.key_file does not open the repository")
 	}
 	b.writeKey(t, "node1", backupKey)
+	b.checkCacheIsClosed(t)
 
 	// Both tools compress, so look for what they would leave readable: headers, names and settings.
 	for _, file := range b.stored(t, "") {
@@ -149,10 +149,25 @@ func (b backedUp) firstBackup(t *testing.T) {
 	}
 }
 
+// checkCacheIsClosed makes restic copy a secret, as a database superuser could.
+func (b backedUp) checkCacheIsClosed(t *testing.T) {
+	layout := b.host(t, "node1").Layout
+	link := filepath.Join(b.repository, "files/snapshots", strings.Repeat("a", 64))
+	if err := os.Symlink(layout.Operator(), link); err != nil {
+		t.Fatal(err)
+	}
+	defer os.Remove(link)
+	b.command(t, "node1", "backup", "list")
+	token := strings.TrimSpace(string(valueOf(os.ReadFile(layout.Operator()))(t)))
+	if out, _ := exec.Command("runuser", "-u", "postgres", "--", "grep", "-rls", token, layout.Cache()).Output(); len(out) > 0 {
+		t.Errorf("postgres can read the operator's token in %s", out)
+	}
+}
+
 // stored returns the files below a directory of the repository.
 func (b backedUp) stored(t *testing.T, dir string) (files []string) {
 	if err := filepath.WalkDir(filepath.Join(b.repository, dir), func(file string, d fs.DirEntry, err error) error {
-		if err == nil && d.Type().IsRegular() && d.Name() != "backup.info.copy.tmp" {
+		if err == nil && d.Type().IsRegular() {
 			files = append(files, file)
 		}
 		return err
@@ -252,7 +267,7 @@ func (b backedUp) checkExtract(t *testing.T, node string, at time.Time) {
 	if err != nil || rows == nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	if err := b.compare(at, string(rows[1]), filepath.Join(dir, "files", dev.NotesFiles)); err != nil {
+	if err := b.compare(at, backups.SilentAfter, string(rows[1]), filepath.Join(dir, "files", dev.NotesFiles)); err != nil {
 		t.Error(err)
 	}
 }
@@ -289,6 +304,8 @@ func (b backedUp) loseRepository(t *testing.T) {
 	b.waitCheck(t, "node2", 1, "WAL is not archived", "No space left on device")
 	b.waitForMore(t)
 	during := time.Now()
+	expect(t, b.command(t, "node1", "restore", "--yes", "--at", stamp(during)), 1, "the archive has only the commits up to", "No data was changed")
+	b.must(t, "node1", "restore", "--cancel")
 	eventually(t, "an alert is raised", func() error {
 		if events := b.must(t, "node1", "cluster", "events").out; !regexp.MustCompile(`alarm .*WAL is not archived`).MatchString(events) {
 			return errors.New(events)
@@ -305,16 +322,12 @@ func (b backedUp) loseRepository(t *testing.T) {
 		t.Fatal(err)
 	}
 	expect(t, b.command(t, "node1", "backup", "create"), 1, "there is no repository", "check its mount")
+	b.waitForSegment(t, before.Active)
+	inGap := time.Now()
 	for range 10 {
 		b.waitForSegment(t, before.Active)
 	}
-	inGap := time.Now()
-	b.waitForSegment(t, before.Active)
-	for range 7 {
-		b.waitForSegment(t, before.Active)
-	}
-	valueOf(b.query(t, before.Active, "select 'ok' from pg_create_restore_point('x')"))(t)
-	b.checkpoint(t, before.Active)
+	b.execute(t, before.Active, "checkpoint")
 	b.waitForMore(t)
 	if stray := b.stored(t, ""); len(stray) > 0 {
 		t.Errorf("files were written to the empty mount point: %q", stray)
@@ -345,12 +358,6 @@ func (b backedUp) waitForSegment(t *testing.T, active string) {
 	})
 }
 
-func (b backedUp) checkpoint(t *testing.T, node string) {
-	if _, err := b.query(t, node, "checkpoint"); !errors.Is(err, pgx.ErrNoRows) {
-		t.Fatal(err)
-	}
-}
-
 // interrupt runs a command until it has printed a line with a text, and then calls fault, which may
 // kill it. ended is true if the command ended before.
 func (g *testCluster) interrupt(t *testing.T, node, text string, fault func(*os.Process), args ...string) (printed string, ended bool) {
@@ -378,10 +385,14 @@ func killAfter(d time.Duration) func(*os.Process) {
 	return func(p *os.Process) { time.Sleep(d); _ = p.Kill() }
 }
 
-// mistake notes a time, and lets more happen: entries, a new secret and the removal of a folder.
-func (b backedUp) mistake(t *testing.T, active string) (at time.Time) {
+// mistake notes a time, and lets more happen: entries, a hand-over in a later WAL segment, a new
+// secret and the removal of a folder.
+func (b backedUp) mistake(t *testing.T, before rig.Status) (at time.Time) {
 	b.ledger.start(t)
 	at = time.Now()
+	b.waitForSegment(t, before.Active)
+	active := before.Standbys()[0]
+	b.must(t, active, "cluster", "set-active", active)
 	b.waitForMore(t)
 	b.pause()
 	b.writeSecret(t, active, "second")
@@ -393,10 +404,10 @@ func (b backedUp) mistake(t *testing.T, active string) (at time.Time) {
 
 // killRestore restores on a standby, so that the active node has to give way.
 func (b backedUp) killRestore(t *testing.T) {
+	b.must(t, "node1", "backup", "create")
+	at := b.mistake(t, b.waitHealthy(t, "node1", 3))
 	before := b.waitHealthy(t, "node1", 3)
 	on := before.Standbys()[0]
-	b.must(t, on, "backup", "create")
-	at := b.mistake(t, before.Active)
 	plan := b.command(t, on, "restore", "--at", stamp(at))
 	expect(t, plan, 2, "Lost:      every commit of the last", "Nearest consistent point", "nothing was changed")
 	t.Log(plan)
@@ -409,6 +420,7 @@ func (b backedUp) killRestore(t *testing.T) {
 	b.must(t, on, "restore", "--cancel")
 	b.waitForWeb(t, true)
 
+	b.must(t, on, "cluster", "options", "set", "sync_mode=strict")
 	args, kills := []string{"restore", "--yes", "--at", stamp(at)}, 0
 	for ended := false; !ended; args = args[:2] {
 		var printed string
@@ -426,6 +438,9 @@ func (b backedUp) killRestore(t *testing.T) {
 	eventually(t, "the configuration is restored", func() error {
 		return errors.Join(b.hasSecret("node1", "first"), b.hasSecret("node2", "first"), b.hasSecret("node3", "first"))
 	})
+	b.must(t, on, "cluster", "options", "set", "sync_mode=available")
+	b.must(t, on, "backup", "create")
+	b.checkExtract(t, on, at) // from the abandoned timeline
 	kept := valueOf(filepath.Glob(filepath.Join(b.host(t, on).Layout.Restore(), "before-*/etc/notes/secret")))(t)
 	if databases := valueOf(filepath.Glob(b.host(t, on).Config.Postgres.DataDir + ".before-restore-*"))(t); len(kept) != 1 || len(databases) != 1 {
 		t.Errorf("the former state is kept in %q and %q, want one of each", kept, databases)

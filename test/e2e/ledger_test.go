@@ -142,8 +142,8 @@ func (l *ledger) waitForMore(t *testing.T) {
 const entriesSQL = "select coalesce(string_agg(n::text, ' '), '') from entries"
 
 // compare returns an error unless the rows and a folder are the state at a time. Every row must
-// have its file.
-func (l *ledger) compare(at time.Time, rows, folder string) error {
+// have its file. A backup that runs at that time may add the files of the next moments, up to slack.
+func (l *ledger) compare(at time.Time, slack time.Duration, rows, folder string) error {
 	has := map[string]bool{}
 	for n := range strings.FieldsSeq(rows) {
 		has[n] = true
@@ -159,11 +159,11 @@ func (l *ledger) compare(at time.Time, rows, folder string) error {
 			problem = "its row did not exist then"
 		case hasRow && string(text) != entryText(n):
 			problem = fmt.Sprintf("its file is missing or wrong (%v)", err)
-		case err == nil && e.sent.After(at.Add(time.Second)):
+		case err == nil && e.sent.After(at.Add(slack)):
 			problem = "its file did not exist then"
 		}
 		if problem != "" {
-			return fmt.Errorf("at %s, entry %d: %s: %+v", at.Format(time.StampMilli), n, problem, e)
+			return fmt.Errorf("at %s, entry %d: %s; it was sent at %s", at.Format(time.StampMilli), n, problem, e.sent.Format(time.StampMilli))
 		}
 	}
 	return nil
@@ -176,7 +176,7 @@ func (l *ledger) checkCluster(t *testing.T, at time.Time, nodes ...string) {
 		folder := l.g.node(t, name).Folders[0]
 		eventually(t, name+" has the restored state", func() error {
 			rows, err := l.g.query(t, name, entriesSQL)
-			return cmp.Or(err, l.compare(at, rows, folder))
+			return cmp.Or(err, l.compare(at, 50*time.Millisecond, rows, folder))
 		})
 	}
 }

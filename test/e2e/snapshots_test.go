@@ -13,6 +13,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"sync"
 	"testing"
@@ -122,7 +123,9 @@ func TestBackupsOnS3(t *testing.T) {
 		t.Errorf("the row is %q, want before", state)
 	}
 	sameFolders(t, folder, saved)
-	g.must(t, "node1", "backup", "drill")
+	if r := g.must(t, "node1", "backup", "drill"); !regexp.MustCompile(`read [1-9]\d* rows in \d+ tables, and [1-9]`).MatchString(r.out) {
+		t.Errorf("the drill has compared nothing: %v", r)
+	}
 	g.must(t, "node1", "backup", "verify")
 
 	stop()

@@ -34,9 +34,14 @@ func (h *Hosts) prepareMounts(ctx context.Context) error {
 	if err := checkout(ctx, tree, mirror); err != nil {
 		return fmt.Errorf("copy the source tree: %w", err)
 	}
+	backups := filepath.Join(h.Lab.Dir(), "backups")
+	if err := os.Mkdir(backups, 0o755); err != nil {
+		return err
+	}
 	home := "/home/" + lab.Admin
 	h.mounts = []lab.Mount{
 		{Host: mirror, Inside: repository},
+		{Host: backups, Inside: "/mnt/backups", Shared: true},
 		{Host: env.GOROOT, Inside: "/usr/local/go"},
 		{Host: env.GOMODCACHE, Inside: home + "/go/pkg/mod"},
 		{Host: env.GOCACHE, Inside: home + "/.cache/go-build", Over: true},

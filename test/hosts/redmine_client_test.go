@@ -59,6 +59,16 @@ func (c *redmineClient) acknowledged() []upload {
 	return slices.Clone(c.uploads)
 }
 
+// forget removes the uploads that ended between two times, and returns them.
+func (c *redmineClient) forget(from, to time.Time) []upload {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	between := func(u upload) bool { return u.done.After(from) && u.done.Before(to) }
+	forgotten := filter(c.uploads, between)
+	c.uploads = slices.DeleteFunc(c.uploads, between)
+	return forgotten
+}
+
 func (c *redmineClient) lastFailure() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()

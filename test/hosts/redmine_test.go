@@ -43,7 +43,7 @@ func TestRedmine(t *testing.T) {
 	r.scenario("cluster start", r.start)
 	r.scenario("join with files on their way", r.joinWithoutFiles)
 	r.scenario("join of the witness", r.joinWitness)
-	r.scenario("hand-over and dump", func() { r.handOver("dump", "alpha") })
+	r.scenario("first backup", r.backUp)
 	r.scenario("hand-over", func() { r.handOver("hand-over", "beta") })
 	r.scenario("PostgreSQL killed", r.killPostgres)
 	r.scenario("Redmine frozen", r.freezeRedmine)
@@ -54,7 +54,8 @@ func TestRedmine(t *testing.T) {
 	r.scenario("upgrade with a migration", r.upgradeRedmine)
 	r.scenario("Redmine stopped in maintenance", r.stopInMaintenance)
 	r.lookUpIssues(r.client.acknowledged())
-	r.scenario("restore of a dump", r.restoreDump)
+	r.scenario("restore drill", func() { r.follow("drill") })
+	r.scenario("restore after a mistake", r.restoreAfterMistake)
 
 	for _, b := range r.blocks {
 		t.Errorf("%s was not run", b.Where)
@@ -258,37 +259,50 @@ func (r *trial) upgradeRedmine() {
 	r.query("beta", database, "select sum(votes) from issues")
 }
 
-// restoreDump deletes an old issue by mistake, and goes back to the dump. The issue returns with
-// its attachment. Later issues leave Redmine, but stay in the replaced database.
-func (r *trial) restoreDump() {
-	ctx, dump := r.t.Context(), r.followed["dump"]
-	dumped := filter(r.client.acknowledged(), func(u upload) bool { return u.done.Before(dump.began) })
-	deleted := withIssue(dumped)[:1]
-	_, err := r.client.request(ctx, http.MethodDelete, fmt.Sprintf("/issues/%d.json", deleted[0].issue), "", nil)
-	must(r.t, err)
-	for _, name := range managers {
-		r.waitFor("the deleted attachment is gone from "+name, func() error {
-			if r.checkDisk(name, deleted) == nil {
-				return errors.New("the file still exists")
-			}
-			return nil
-		})
+// backUp turns the backups on. They then run through all faults.
+func (r *trial) backUp() {
+	r.follow("key")
+	key := r.script("alpha", "sudo cat /etc/understudy/backup.key")
+	r.script("beta", "sudo install --mode 600 /dev/stdin /etc/understudy/backup.key <<<'"+strings.TrimSpace(key)+"'")
+	r.follow("backup")
+	r.script("alpha", "sudo understudy cluster set-active alpha")
+}
+
+// restoreAfterMistake deletes an old and a new issue, and goes back to the second before. Both
+// return with their attachments, although no backup has the new one. Later issues leave Redmine.
+func (r *trial) restoreAfterMistake() {
+	ctx := r.t.Context()
+	deleted := append(withIssue(r.client.acknowledged())[:1], r.waitForIssues(1)[0])
+	at := time.Now().Truncate(time.Second).Add(time.Second)
+	time.Sleep(time.Until(at.Add(time.Second)))
+	for _, u := range deleted {
+		_, err := r.client.request(ctx, http.MethodDelete, fmt.Sprintf("/issues/%d.json", u.issue), "", nil)
+		must(r.t, err)
+		for _, name := range managers {
+			r.waitFor("the deleted attachment is gone from "+name, func() error {
+				if r.checkDisk(name, []upload{u}) == nil {
+					return errors.New("the file still exists")
+				}
+				return nil
+			})
+		}
+	}
+
+	for i := range r.blocks {
+		r.blocks[i].Text = strings.ReplaceAll(r.blocks[i].Text, "yesterday 17:00", at.Format(time.RFC3339))
 	}
 	r.follow("restore")
+	restored := time.Now()
 	r.healthy()
 	r.waitForIssues(3)
-	r.lookUp(r.client.acknowledged()[r.checked:])
-	later := withIssue(sentAfter(r.client.acknowledged(), dump.ended))
-	r.follow("swap")
-	r.replaced = true
-	fresh := r.waitForIssues(3)
-	r.checked = slices.Index(r.client.acknowledged(), fresh[0])
 
-	r.lookUp(dumped)
-	r.query("alpha", database, "select sum(votes) from issues")
-	gone, err := r.client.missingIssues(ctx, later)
+	// The numbers of the undone issues are used again, so an issue counts only with its subject.
+	undone := r.client.forget(at, restored)
+	gone, err := r.client.missingIssues(ctx, withIssue(sentAfter(undone, at)))
 	must(r.t, err)
-	if len(gone) != len(later) {
-		r.t.Errorf("Redmine still shows %d issues that are newer than the dump", len(later)-len(gone))
+	if len(gone) == 0 || len(gone) != len(withIssue(sentAfter(undone, at))) {
+		r.t.Errorf("only %d of the %d later issues have left Redmine", len(gone), len(withIssue(sentAfter(undone, at))))
 	}
+	r.lookUp(deleted)
+	r.query("alpha", database, "select sum(votes) from issues")
 }

@@ -19,10 +19,9 @@ import (
 
 // Where docs/tutorial.md keeps Redmine's data.
 const (
-	database         = "redmine_default"
-	replacedDatabase = "redmine_replaced"
-	attachments      = "/var/lib/redmine/default/files"
-	settingsFolder   = "/etc/redmine/default"
+	database       = "redmine_default"
+	attachments    = "/var/lib/redmine/default/files"
+	settingsFolder = "/etc/redmine/default"
 )
 
 // managers are the hosts that run Redmine. gamma is the witness.
@@ -33,16 +32,12 @@ type trial struct {
 	*testCluster
 	client *redmineClient
 
-	blocks   []docs.Block      // of the tutorial, not yet run
-	followed map[string]period // by step of the tutorial
-	checked  int               // this many uploads were looked up in earlier scenarios
-	replaced bool              // a restore has moved rows to replacedDatabase
+	blocks  []docs.Block // of the tutorial, not yet run
+	checked int          // this many uploads were looked up in earlier scenarios
 
 	results          []string // lines of the report
 	missingDuringCut int      // attachments
 }
-
-type period struct{ began, ended time.Time }
 
 func newTrial(h *testCluster) *trial {
 	blocks, err := docs.ForHosts("../../docs/tutorial.md")
@@ -54,7 +49,7 @@ func newTrial(h *testCluster) *trial {
 			h.t.Log(latestLogs(h.Hosts))
 		}
 	})
-	return &trial{testCluster: h, client: client, blocks: blocks, followed: map[string]period{}}
+	return &trial{testCluster: h, client: client, blocks: blocks}
 }
 
 // latestLogs returns the end of Redmine's and understudy's logs on each machine.
@@ -74,13 +69,12 @@ func (r *trial) follow(step string) {
 	if !slices.ContainsFunc(r.blocks, inStep) {
 		r.t.Fatalf("the tutorial has no step %q", step)
 	}
-	began := time.Now()
 	for _, b := range r.blocks {
 		if inStep(b) {
 			must(r.t, r.runBlock(r.t.Context(), b))
 		}
 	}
-	r.blocks, r.followed[step] = slices.DeleteFunc(r.blocks, inStep), period{began, time.Now()}
+	r.blocks = slices.DeleteFunc(r.blocks, inStep)
 }
 
 // scenario lets something happen and waits until the cluster has recovered. Then every manager must
@@ -166,11 +160,7 @@ func (r *trial) settings(host string) string {
 // checkRows looks for the rows of the uploads in PostgreSQL on one host.
 func (r *trial) checkRows(host string, uploads []upload) error {
 	const rows = "select 'issue', id, subject from issues union all select 'attachment', id, filename from attachments"
-	script := psql(database, rows)
-	if r.replaced {
-		script += psql(replacedDatabase, rows)
-	}
-	out, err := r.Script(r.t.Context(), host, script)
+	out, err := r.Script(r.t.Context(), host, psql(database, rows))
 	if err != nil {
 		return err
 	}

@@ -24,6 +24,8 @@ type Mount struct {
 	// Over makes the mount writable for every user, through an overlay. The changes are private to the
 	// machine and are deleted with it.
 	Over bool
+	// Shared makes the mount writable, like a network file system. All machines see the changes.
+	Shared bool
 }
 
 // Machine is one Debian host. Its disk survives reboots and power cuts. Only Run is safe for
@@ -122,6 +124,10 @@ func (m *Machine) commandLine() ([]string, error) {
 	argv := []string{"systemd-nspawn", "--quiet", "--boot", "--directory=" + m.root(), "--machine=ul-" + m.Name, "--hostname=" + m.Name,
 		"--register=no", "--keep-unit", "--network-bridge=" + bridge, "--resolv-conf=off", "--timezone=off", "--console=pipe"}
 	for i, mount := range m.mounts {
+		if mount.Shared {
+			argv = append(argv, "--bind="+mount.Host+":"+mount.Inside)
+			continue
+		}
 		if !mount.Over {
 			argv = append(argv, "--bind-ro="+mount.Host+":"+mount.Inside)
 			continue

@@ -1,0 +1,252 @@
+package backups
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
+)
+
+const segment = 16 << 20
+
+var noon = time.Date(2026, 12, 24, 12, 0, 0, 0, time.UTC)
+
+func minute(n int) time.Time { return noon.Add(time.Duration(n) * time.Minute) }
+
+func names(segments []Segment) (all string) {
+	for _, s := range segments {
+		all += fmt.Sprintf("%d/%d ", s.Timeline, s.Start/segment)
+	}
+	return strings.TrimSpace(all)
+}
+
+func archiveOf(text string) (all []Segment) {
+	for word := range strings.FieldsSeq(text) {
+		s := Segment{Size: segment}
+		fmt.Sscanf(word, "%d/%d", &s.Timeline, &s.Start)
+		s.Start *= segment
+		all = append(all, s)
+	}
+	return all
+}
+
+func TestSegmentNames(t *testing.T) {
+	for name, want := range map[string]Segment{
+		"000003E80000000A000000FF": {1000, 0xAFF000000, segment},
+		"000000010000000100000003": {1, 0x1C0000000, 1 << 30},
+	} {
+		if got, err := ParseSegment(name, want.Size); got != want || err != nil || want.Name() != name {
+			t.Errorf("%s is %v (%v), and %v is %s", name, got, err, want, want.Name())
+		}
+	}
+	if _, err := ParseSegment("00000002.history", segment); err == nil {
+		t.Error("a history file is no segment")
+	}
+}
+
+func TestBranch(t *testing.T) {
+	// Timelines 2 and 3 begin in segment 5, and timeline 4 exactly with segment 8.
+	b := Branch{4, wal.History{{Timeline: 1, LSN: 5*segment + 100}, {Timeline: 2, LSN: 5*segment + 200}, {Timeline: 3, LSN: 8 * segment}}}
+	var read []Segment
+	for n := wal.LSN(4); n < 10; n++ {
+		read = append(read, b.SegmentAt(n*segment+7, segment))
+	}
+	if got, want := names(read), "1/4 3/5 3/6 3/7 4/8 4/9"; got != want {
+		t.Errorf("recovery reads %s, want %s", got, want)
+	}
+	// The former active node has archived a segment that no standby had in full.
+	if lsn, ok := b.Shared(wal.Position{Timeline: 1, LSN: 6 * segment}); !ok || b.SegmentAt(lsn, segment) != read[1] {
+		t.Errorf("archiving continues at %s", lsn)
+	}
+	if _, ok := b.Shared(wal.Position{Timeline: 5}); ok {
+		t.Error("timeline 5 is no ancestor")
+	}
+	if got := names(b.Gaps(archiveOf("1/1 1/3 1/4 1/5 1/6 3/7 4/8"), 3*segment+9)); got != "3/5" {
+		t.Errorf("the gaps begin with %q, want 3/5", got)
+	}
+}
+
+func TestTimelinesOfRestores(t *testing.T) {
+	for highest, want := range map[wal.Timeline]wal.Timeline{1: 1000, 899: 1000, 950: 2000, 1000: 2000, 1001: 2000} {
+		if got := TimelineForRestore(highest); got != want {
+			t.Errorf("after %d comes %d, want %d", highest, got, want)
+		}
+	}
+	if got := LastTimelines(archiveOf("2/1 5/2 1000/2 1003/3 2001/1")); !slices.Equal(got, []wal.Timeline{2001, 1003, 5}) {
+		t.Errorf("the last timelines are %v", got)
+	}
+	history := "1\t0/1\tx\n" + RestoredComment(minute(1)) + "\n" + RestoredComment(minute(2)) + "\n\n1000\t0/2\tx\n"
+	if forks, err := wal.ParseHistory(history); err != nil || len(forks) != 2 || !RestoredAt(history).Equal(minute(2)) {
+		t.Errorf("the history has %v (%v), and is from %s", forks, err, RestoredAt(history))
+	}
+}
+
+func TestBaseFor(t *testing.T) {
+	all := []BaseBackup{
+		{ID: "first", Ended: minute(10), Stop: wal.Position{Timeline: 2, LSN: 100}},
+		{ID: "undone", Ended: minute(30), Stop: wal.Position{Timeline: 2, LSN: 300}},
+	}
+	restored := Branch{1000, wal.History{{Timeline: 1, LSN: 10}, {Timeline: 2, LSN: 200}}}
+	for _, c := range []struct {
+		branch Branch
+		at     int
+		want   string
+	}{{Branch{Timeline: 2}, 9, ""}, {Branch{Timeline: 2}, 10, "first"}, {Branch{Timeline: 2}, 40, "undone"}, {restored, 60, "first"}} {
+		if got, err := BaseFor(all, c.branch, minute(c.at)); got.ID != c.want || errors.Is(err, ErrNoBackup) != (c.want == "") {
+			t.Errorf("%+v: got %q, %v", c, got.ID, err)
+		}
+	}
+}
+
+func TestExpired(t *testing.T) {
+	all := []FileBackup{{ID: "a", At: minute(1)}, {ID: "b", At: minute(2)}, {ID: "c", At: minute(4)}}
+	for oldest, want := range map[int]int{0: 0, 1: 0, 3: 1, 9: 2} {
+		if got := Expired(all, minute(oldest)); len(got) != want {
+			t.Errorf("from minute %d on: %v expire, want %d", oldest, got, want)
+		}
+	}
+}
+
+// file returns a file that was written in one minute, and replaced in another unless that is 0.
+func file(name string, written, replaced int) cluster.FileVersion {
+	f := cluster.FileVersion{File: cluster.File{Path: cluster.FilePath(name), Size: 1, Written: minute(written)}}
+	if name, isDir := strings.CutSuffix(name, "/"); isDir {
+		f.Path, f.Mode = cluster.FilePath(name), fs.ModeDir
+	}
+	if replaced != 0 {
+		f.Replaced = minute(replaced)
+	}
+	return f
+}
+
+func describe(files []cluster.FileVersion) (all string) {
+	for _, f := range files {
+		all += fmt.Sprintf("%s@%.0f ", f.Path, f.Written.Sub(noon).Minutes())
+	}
+	return strings.TrimSpace(all)
+}
+
+func TestFilesAt(t *testing.T) {
+	type files = []cluster.FileVersion
+	// The backups are from the minutes 10 and 30, and the restore goes to minute 20.
+	for name, c := range map[string]struct {
+		before, after, versions files
+		want                    string
+	}{
+		"unchanged":                   {files{file("/a", 1, 0)}, files{file("/a", 1, 0)}, nil, "/a@1"},
+		"created before":              {nil, files{file("/a", 15, 0)}, nil, "/a@15"},
+		"created after":               {nil, files{file("/a", 25, 0)}, nil, ""},
+		"deleted after":               {files{file("/a", 1, 0)}, nil, files{file("/a", 1, 25)}, "/a@1"},
+		"deleted before":              {files{file("/a", 1, 0)}, nil, files{file("/a", 1, 15)}, ""},
+		"deleted, nobody knows when":  {files{file("/a", 1, 0)}, nil, nil, "/a@1"},
+		"deleted before, noted late":  {files{file("/a", 1, 0)}, nil, files{file("/a", 1, 25), file("/a", 1, 15)}, ""},
+		"in no backup":                {nil, nil, files{file("/a", 15, 25)}, "/a@15"},
+		"changed before and after":    {files{file("/a", 1, 0)}, files{file("/a", 25, 0)}, files{file("/a", 1, 15), file("/a", 15, 25)}, "/a@15"},
+		"replaced late on a standby":  {files{file("/a", 1, 0)}, files{file("/a", 19, 0)}, files{file("/a", 1, 21)}, "/a@19"},
+		"deleted long ago, restored":  {files{file("/a", 1, 0)}, nil, files{file("/a", 1, 5)}, "/a@1"},
+		"brought back by a later one": {nil, nil, files{file("/a", 1, 500)}, ""},
+		"in a directory that changed": {nil, files{file("/d/", 25, 0), file("/d/a", 15, 0)}, nil, "/d@25 /d/a@15"},
+		"changed during the backup":   {files{file("/a", 21, 0)}, nil, files{file("/a", 1, 21)}, "/a@1"},
+		"a time in the future":        {files{file("/a", 99, 0)}, files{file("/a", 99, 0)}, nil, "/a@99"},
+	} {
+		if got := describe(FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions)); got != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestDiff(t *testing.T) {
+	owned := func(f cluster.FileVersion, user string, uid int) cluster.FileVersion {
+		f.Owner = &cluster.FileOwner{User: user, UID: uid}
+		return f
+	}
+	now := []cluster.FileVersion{file("/d/", 1, 0), file("/d/a", 1, 0), file("/e", 2, 0), owned(file("/f", 1, 0), "www", 33), owned(file("/g", 1, 0), "www", 33)}
+	wanted := []cluster.FileVersion{file("/d", 1, 0), file("/e", 1, 0), owned(file("/f", 1, 0), "www", 998), owned(file("/g", 1, 0), "mail", 33)}
+	if c := Diff(now, wanted); describe(c.Remove) != "/d/a@1 /d@1" || describe(c.Write) != "/d@1 /e@1 /g@1" {
+		t.Errorf("it removes %s and writes %s", describe(c.Remove), describe(c.Write))
+	}
+}
+
+// trio returns a cluster in which a is active, and all nodes report at noon.
+func trio() (State, cluster.View) {
+	s, v := State{Since: minute(-1)}, cluster.View{Info: &cluster.Info{}, Nodes: map[string]cluster.Node{}}
+	v.Leader, v.Sync.Members = cluster.Leader{Node: "a", Held: true, Ready: true}, []string{"b", "c"}
+	for _, name := range []string{"a", "b", "c"} {
+		v.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager}
+		s.Note(name, Node{IsCurrent: name != "a", Version: "2.45"}, v, noon)
+	}
+	return s, v
+}
+
+func TestWorker(t *testing.T) {
+	for name, b := range map[string]Node{
+		"silent": {Seen: minute(-1), IsCurrent: true, Version: "2.45"}, "behind": {Seen: noon, Version: "2.45"},
+		"upgraded": {Seen: noon, IsCurrent: true, Version: "2.55"}, "not mounted": {Seen: noon, IsCurrent: true, Version: "2.45", Problem: "x"},
+	} {
+		s, v := trio()
+		if s.Worker(Database, v, noon) != "b" || s.Worker(WAL, v, noon) != "a" {
+			t.Fatal("a standby takes backups, and the active node archives")
+		}
+		s.Nodes["b"] = b
+		if got := s.Worker(Files, v, noon); got != "c" {
+			t.Errorf("b is %s, and %q works", name, got)
+		}
+		if v.Sync.Members = nil; s.Worker(Files, v, noon) != "a" {
+			t.Error("without a standby, the active node works")
+		}
+	}
+}
+
+func TestOneRunAtATime(t *testing.T) {
+	s, v := trio()
+	if s.Claim(Database, "c", v, noon) || s.Claim(Drill, "b", v, noon) || !s.Claim(Database, "b", v, noon) {
+		t.Fatal("only b takes the first backup, and no drill is due")
+	}
+	claim := s.Runs[Database]
+	s.Change(Database, func(r *Run) { r.Requests++ })
+	v.Sync.Members = []string{"c"}
+	if s.Claim(Database, "c", v, noon.Add(time.Second)) {
+		t.Error("c begins while b runs")
+	}
+	s.Change(Database, func(r *Run) { r.Seen = time.Time{}; r.End(claim, "", "", noon) })
+	if !s.IsDue(Database, nil, noon) || s.IsDue(Database, &cluster.Restore{Step: cluster.RestoreFiles}, noon) {
+		t.Error("a request during a run needs another run, but not in the middle of a restore")
+	}
+}
+
+func TestReport(t *testing.T) {
+	s, _ := trio()
+	for _, task := range Tasks() {
+		s.Change(task, func(r *Run) { r.Succeeded = noon })
+	}
+	s.Schedules = map[Task]string{WAL: Off, Files: Off}
+	const hour = 60
+	for at, want := range map[int]string{20 * hour: "", 20*hour + 1: "the last backup of the database is too old: it is from 2026-12-24 12:00 UTC"} {
+		if r := s.Report(true, minute(at)); r.Problem != want || r.DrillProblem != "" {
+			t.Errorf("in minute %d: %+v, want %q", at, r, want)
+		}
+	}
+	if r := s.Report(true, minute(8*24*hour)); !strings.Contains(r.DrillProblem, "restore drill is too old") {
+		t.Errorf("after eight days: %+v", r)
+	}
+	if r := s.Report(false, noon); r.Problem == "" {
+		t.Error("an active node without a repository raises no alarm")
+	}
+	if s.Archive.Gap = minute(5); !s.IsDue(Database, nil, minute(6)) {
+		t.Error("no backup follows a gap")
+	}
+}
+
+func TestCompare(t *testing.T) {
+	live := Checksums{Tables: map[string]TableChecksum{"t": {3, "17"}}}
+	if live.Compare(map[string]TableChecksum{"t": {3, "17"}, "large": {}}) != nil ||
+		live.Compare(map[string]TableChecksum{"t": {3, "18"}}) == nil || live.Compare(nil) == nil {
+		t.Error("only equal rows may pass")
+	}
+}

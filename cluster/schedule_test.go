@@ -1,0 +1,24 @@
+package cluster_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func TestParseSchedule(t *testing.T) {
+	now := time.Date(2026, 12, 24, 12, 0, 0, 0, time.FixedZone("far east", 11*3600))
+	for text, want := range map[string]string{
+		"30 2 * * *": "12-24 02:30", "TZ=Europe/Berlin 30 2 * * *": "12-24 01:30", "@every 15m": "12-24 01:15", "0 4 * * SUN": "12-27 04:00",
+		"": "", "often": "", "TZ=": "", "TZ=UTC": "", "TZ=Mars @daily": "", "0 0 30 2 *": "", "* * * * * *": "",
+	} {
+		got := ""
+		if schedule, err := cluster.ParseSchedule(text); err == nil {
+			got = schedule.Next(now).UTC().Format("01-02 15:04")
+		}
+		if got != want {
+			t.Errorf("%q: got %q, want %q", text, got, want)
+		}
+	}
+}
