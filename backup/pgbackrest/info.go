@@ -101,7 +101,8 @@ func (r *Repository) Info(ctx context.Context) (info Info, err error) {
 	return info, nil
 }
 
-var archivedSegment = regexp.MustCompile(`(?m)/([0-9A-F]{24})-[0-9a-f]{40}`)
+// archivedSegment does not match the temporary file that a failed copy leaves.
+var archivedSegment = regexp.MustCompile(`(?m)/([0-9A-F]{24})-[0-9a-f]{40}\.zst$`)
 
 // Segments lists the archive, sorted by timeline and position.
 func (r *Repository) Segments(ctx context.Context, info Info, size wal.LSN) (all []backups.Segment, err error) {

@@ -93,6 +93,8 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	op.Line = func(line string) {
 		if _, text, found := strings.Cut(line, "ERROR: "); found && complaint == "" {
 			complaint = text
+		} else if strings.HasSuffix(complaint, ":") { // the cause is on the next line
+			complaint += " " + line
 		}
 		if show != nil {
 			show(line)

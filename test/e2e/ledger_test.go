@@ -45,6 +45,7 @@ func entryText(n int) string { return strings.Repeat(fmt.Sprintf("secret entry %
 
 // start starts or resumes the client.
 func (l *ledger) start(t *testing.T) {
+	l.pause()
 	ctx, cancel := context.WithCancel(context.Background())
 	l.stop = cancel
 	t.Cleanup(l.pause)
@@ -58,7 +59,9 @@ func (l *ledger) start(t *testing.T) {
 }
 
 func (l *ledger) pause() {
-	l.stop()
+	if l.stop != nil {
+		l.stop()
+	}
 	l.running.Wait()
 }
 
