@@ -14,7 +14,7 @@ export PATH := $(BIN):$(PATH)
 RELEASE ?= bookworm
 export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
-PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper backup-runner monitor
+PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper backup-runner job-runner monitor
 
 .PHONY: help setup build package check test e2e e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
 
@@ -124,10 +124,11 @@ bench-restore: rigs ## back up and restore a database of 10 GB; needs 30 GB of d
 
 MINUTES ?= 60
 SEED    ?= 1
-chaos: rigs ## MINUTES=60 of faults from SEED=1: half of the time on 3 nodes, then on 4 and on 5 (as root)
+chaos: rigs ## MINUTES=60 of faults from SEED=1: half of the time on 3 nodes, then on 4 and on 5; then a sixth of it with 10,000 jobs (as root)
 	@for n in 3 4 5; do \
 		$(BIN)/understudy-test chaos --nodes $$n --minutes $$(( ($(MINUTES) + 3) / 4 * (n == 3 ? 2 : 1) )) --seed $$(( $(SEED) + 1000 * (n - 3) )) || exit; \
 	done
+	@$(BIN)/understudy-test chaos --jobs 10000 --minutes $$(( ($(MINUTES) + 5) / 6 )) --seed $$(( $(SEED) + 3000 ))
 
 clean: ## remove what was built
 	rm -rf $(BIN) $(DIST)

@@ -123,7 +123,11 @@ func (c *Client) Forward(daemon string) http.Handler {
 		Transport: c.http.Transport,
 		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "https", daemon },
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
-			fail(w, Errorf(http.StatusServiceUnavailable, CodeFailed, "%s does not answer (%v); see 'systemctl status understudy-%[1]s'", daemon, err))
+			code := CodeFailed
+			if IsUndelivered(err) {
+				code = CodeUndelivered
+			}
+			fail(w, Errorf(http.StatusServiceUnavailable, code, "%s does not answer (%v); see 'systemctl status understudy-%[1]s'", daemon, err))
 		},
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

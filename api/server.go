@@ -58,6 +58,10 @@ type Backend struct {
 	RestartPostgres func(ctx context.Context) error
 	// Backups serves the backups and drills of standbys.
 	Backups Backups
+	// Jobs forwards to the JobsHandler of job-runner.
+	Jobs http.Handler
+	// Lease returns this node's lease.
+	Lease func() cluster.Lease
 	// Certificates manages this node's certificates.
 	Certificates Certificates
 	// Caller returns the node of a connection's verified certificate. Without one, Name is empty.
@@ -69,7 +73,7 @@ const (
 	joinPath = "/api/v1/join"
 )
 
-// Handler serves the API. Every call except join requires a member's certificate.
+// Handler serves the API. Every call requires a member's certificate, except join and run.
 func Handler(b Backend) http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST "+joinPath, func(w http.ResponseWriter, r *http.Request) {
@@ -136,6 +140,7 @@ func Handler(b Backend) http.Handler {
 		answer(w, r, func(ctx context.Context, _ struct{}) (any, error) { return struct{}{}, b.RestartPostgres(ctx) })
 	}))
 	b.backups(mux)
+	b.jobs(mux)
 	b.divergences(mux)
 	b.certificates(mux)
 	mux.HandleFunc("/", notFound)

@@ -23,6 +23,7 @@ const (
 	CodeNotFound     = "not_found"
 	CodeClaimRefused = "database_kept" // the active node's database is kept
 	CodeTimeout      = "timeout"
+	CodeUndelivered  = "undelivered" // the request has had no effect
 	CodeFailed       = "failed"
 )
 

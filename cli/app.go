@@ -69,7 +69,7 @@ func App() *urfave.App {
 				Usage: "act on the node whose files are under `DIR`"},
 		},
 		Commands: []*urfave.Command{clusterCommand(), filesCommand(), configCommand(), divergenceCommand(), certsCommand(),
-			backupCommand(), restoreCommand(), snapshotCommand(),
+			backupCommand(), restoreCommand(), snapshotCommand(), jobsCommand(),
 			postgresCommand(), doctorCommand(), logsCommand(), alertsCommand(), usersCommand(), profilesCommand(), haproxyCommand(), permissionsCommand(), waitForAddressCommand(), dev.Commands()},
 		// main prints the error, once.
 		ExitErrHandler: func(*urfave.Context, error) {},

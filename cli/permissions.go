@@ -59,6 +59,9 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 			units = append(units, socket)
 		}
 	}
+	for _, user := range h.Config.Jobs.Users() {
+		units = append(units, packaging.JobsSocket(user))
+	}
 	if h.Record.Node.Kind.HasDatabase() {
 		units = append(units, h.Config.Postgres.Unit)
 	}

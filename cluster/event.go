@@ -57,6 +57,7 @@ const (
 	EventSettings    = "settings"    // []OptionChange, of PostgreSQL
 	EventBackup      = "backup"      // none: a backup or a drill has ended, or an operator has changed the backups
 	EventRestore     = "restore"     // none: a restore has begun or ended
+	EventJob         = "job"         // none: a job has failed, was canceled, or has skipped a run
 	EventUser        = "user"        // none: a user of the dashboard was set or removed
 )
 

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"time"
+	_ "time/tzdata"
 
 	"github.com/robfig/cron/v3"
 )
@@ -29,5 +30,29 @@ func ParseSchedule(text string) (Schedule, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%q is not a schedule like \"30 2 * * *\" or \"@every 15m\": %w", text, err)
 	}
+	const allHours = 1<<24 - 1
+	if spec, ok := schedule.(*cron.SpecSchedule); ok && spec.Hour&allHours != allHours {
+		zone := spec.Location
+		spec.Location = time.UTC
+		return wallClock{spec, zone}, nil
+	}
 	return schedule, nil
+}
+
+// wallClock runs a fixed time of the day once, also on the two days on which the clocks change.
+type wallClock struct {
+	utc  Schedule
+	zone *time.Location
+}
+
+func (w wallClock) Next(t time.Time) time.Time {
+	in := func(t time.Time, zone *time.Location) time.Time {
+		return time.Date(t.Year(), t.Month(), t.Day(), t.Hour(), t.Minute(), t.Second(), 0, zone)
+	}
+	for wall := in(t.In(w.zone), time.UTC); ; {
+		wall = w.utc.Next(wall)
+		if next := in(wall, w.zone); next.After(t) || wall.IsZero() {
+			return next
+		}
+	}
 }

@@ -20,6 +20,7 @@ type Vitals struct {
 	KeptWrites  []string  `json:"kept_writes,omitempty"` // the IDs of exports that hold writes
 
 	Backups BackupReport `json:"backups,omitzero"`
+	Jobs    JobsReport   `json:"jobs,omitzero"`
 }
 
 // Disk is the file system of a folder.

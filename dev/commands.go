@@ -170,7 +170,7 @@ func (i Info) table(w io.Writer) error {
 func killCommand() *cli.Command {
 	return &cli.Command{
 		Name: "kill", Usage: "send SIGKILL to a component of a node, or to the whole node", ArgsUsage: "NODE [COMPONENT]",
-		Description: "COMPONENT is postgres, consul, file-sync, check-runner, handler-runner, consul-watcher, postgres-helper, config-helper, address-keeper, backup-runner, monitor, a unit, or all (the default).\n" +
+		Description: "COMPONENT is postgres, consul, file-sync, check-runner, handler-runner, consul-watcher, postgres-helper, config-helper, address-keeper, backup-runner, job-runner, jobs, monitor, a unit, or all (the default).\n" +
 			"The node's init restarts a killed component. After 'all', the node stays down until 'understudy dev start NODE'.\n" +
 			example("understudy dev kill node1 postgres"),
 		Flags: []cli.Flag{dirFlag()},

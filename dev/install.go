@@ -145,7 +145,7 @@ func FindBinaries(bin string) (Cluster, error) {
 	}
 	c := Cluster{Bin: bin}
 	var missing []error
-	for _, name := range []string{"understudy", "address-keeper", "check-runner", "consul-watcher", "handler-runner", "file-sync", "postgres-helper", "config-helper", "backup-runner", "monitor", "notes"} {
+	for _, name := range []string{"understudy", "address-keeper", "check-runner", "consul-watcher", "handler-runner", "file-sync", "postgres-helper", "config-helper", "backup-runner", "job-runner", "monitor", "notes"} {
 		if _, err := os.Stat(filepath.Join(bin, name)); err != nil {
 			missing = append(missing, fmt.Errorf("find binaries: no %s in %s; run 'make build'", name, bin))
 		}

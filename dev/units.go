@@ -33,6 +33,7 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 		"config-helper":   {UnlessExists: l.Removed()},
 		"consul-watcher":  {UnlessExists: l.Removed()},
 		"file-sync":       {UnlessExists: l.Removed(), StopTimeout: 130 * time.Second},
+		"job-runner":      {UnlessExists: l.Removed(), RestartDelay: 100 * time.Millisecond},
 		"monitor":         {UnlessExists: l.Removed()},
 		"handler-runner":  {StopTimeout: 30 * time.Second},
 		"postgres-helper": {UnlessExists: l.Removed(), StopTimeout: 10 * time.Second, RestartDelay: 100 * time.Millisecond, Early: true},
@@ -43,6 +44,9 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 	if n.Kind == cluster.Witness {
 		return units
 	}
+	// The executor of all jobs. It stands in for systemd's socket, so it runs only where there are jobs.
+	units[unitOf("jobs")] = procs.Spec{Command: []string{filepath.Join(c.Bin, "job-runner"), "execute", "--root", n.Root},
+		UnlessExists: l.Removed(), StopTimeout: 12 * time.Second}
 	notes := filepath.Join(c.Bin, "notes")
 	env := map[string]string{
 		"NOTES_LISTEN":     n.Address + ":" + strconv.Itoa(PortNotes),

@@ -30,6 +30,19 @@ func (h *Handler) AddressClaim() (claim cluster.AddressClaim, known bool) {
 	return claim, known || !claim.Until.IsZero()
 }
 
+// Lease returns this node's lease, if it is the active node of the majority. It does no I/O.
+func (h *Handler) Lease() cluster.Lease {
+	view := h.View()
+	lease := cluster.Lease{Epoch: view.Elected.Epoch, Left: time.Until(h.lock.addressClaim().Until)}
+	if h.Mode() != cluster.MajorityMode || lease.Left <= 0 || h.View().Elected.Epoch != lease.Epoch {
+		return cluster.Lease{}
+	}
+	for _, name := range view.Managers() {
+		lease.Longest = max(lease.Longest, lifetime(sessionTTL(view, name)))
+	}
+	return lease
+}
+
 // Role returns what this node is to clients now. It does no I/O.
 func (h *Handler) Role() cluster.Role {
 	return cluster.Report{State: h.state.get().State, Mode: h.Mode(), Streaming: h.db.cached().Streaming}.Role()

@@ -95,6 +95,9 @@ func stopDaemons(ctx context.Context, h *node.Host) error {
 			return err
 		}
 	}
+	for _, user := range h.Config.Jobs.Users() {
+		_ = units.Stop(ctx, packaging.JobsSocket(user)) // it may never have started; an idle executor exits by itself
+	}
 	return nil
 }
 

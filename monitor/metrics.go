@@ -174,6 +174,14 @@ func (g gauges) ofHost(s *dashboard.State) {
 			g.set("backup_age_seconds", "Time since the last good backup, archiving of WAL, or restore drill.", s.At.Sub(at).Seconds(), "task", task)
 		}
 	}
+	for _, j := range r.Vitals.Jobs.Jobs {
+		g.set("jobs_running", "Jobs that run now. Only the active node reports jobs.", float64(j.Running), "name", j.Name)
+		g.set("jobs_waiting", "Jobs that wait for their turn or for a retry.", float64(j.Waiting), "name", j.Name)
+		g.set("jobs_failed", "Jobs that have failed in the last 24 hours.", float64(j.Failed), "name", j.Name)
+		if !j.LastSuccess.IsZero() {
+			g.set("jobs_last_success_timestamp_seconds", "When a job has last succeeded.", float64(j.LastSuccess.Unix()), "name", j.Name)
+		}
+	}
 	if at := r.Vitals.CertExpires; !at.IsZero() {
 		g.set("certificate_expiry_timestamp_seconds", "When the certificate of this node expires.", float64(at.Unix()))
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 	"github.com/understudy-ha/understudy/registry"
@@ -36,7 +37,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		return
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
-		Disks: v.disks(), KeptWrites: v.keptWrites()}
+		Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs()}
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}
@@ -60,6 +61,18 @@ func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
 			v.backups.Store(&cluster.BackupReport{Configured: true, Problem: "this node joined before there were backups; remove it and join it again"})
 		}
 	}
+}
+
+// jobs returns the report of job-runner. One without jobs is written only once.
+func (v *vitals) jobs() cluster.JobsReport {
+	report, err := statefile.Read[cluster.JobsReport](v.host.Layout.Jobs())
+	if err != nil {
+		report.Declared = v.host.Config.JobsChecksum()
+	}
+	if report.Declared != "" && time.Since(report.At) > config.StaleAfter {
+		return cluster.JobsReport{Declared: report.Declared, Problem: "job-runner does not work"}
+	}
+	return report
 }
 
 // disks returns each file system that the node needs, once.

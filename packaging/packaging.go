@@ -33,6 +33,7 @@ func Daemons() []string {
 		"understudy-file-sync.service",
 		"understudy-address-keeper.service",
 		"understudy-backup-runner.service",
+		"understudy-job-runner.service",
 		"understudy-monitor.service",
 		"understudy-handler-runner.service",
 	}
@@ -40,6 +41,9 @@ func Daemons() []string {
 
 // CheckCommandsSocket returns the socket unit through which check-runner runs commands as a user.
 func CheckCommandsSocket(user string) string { return "understudy-check-commands@" + user + ".socket" }
+
+// JobsSocket returns the socket unit through which job-runner runs jobs as a user.
+func JobsSocket(user string) string { return "understudy-jobs@" + user + ".socket" }
 
 // Unit returns the text of a unit file, by its path below systemd's unit directory. If there is no
 // such file, the error wraps fs.ErrNotExist.

@@ -51,6 +51,7 @@ func (c *Config) hba(open bool, original string) string {
 	fmt.Fprintf(&b, "host replication,all %s,%s all reject\n", AdminRole, ReplicaRole)
 	if open {
 		fmt.Fprintf(&b, "hostssl %s %s all cert clientname=DN map=%s\n", DrillDatabase, DrillRole, certMap)
+		fmt.Fprintf(&b, "local all %s peer map=%s\n", JobsRole, localMap)
 		b.WriteString(original)
 		return b.String()
 	}
@@ -58,7 +59,7 @@ func (c *Config) hba(open bool, original string) string {
 	return b.String()
 }
 
-// identText returns the text of our pg_ident.conf: the local users that may log in as AdminRole,
+// identText returns the text of our pg_ident.conf: the local users that may log in as our roles,
 // the managers, and the operator's maps. A manager replicates with the certificate of its
 // PostgreSQL, and runs drills with the certificate of the node.
 func (c *Config) identText(managers []string, original string) string {
@@ -68,6 +69,7 @@ func (c *Config) identText(managers []string, original string) string {
 	b.WriteString("# Written by understudy; changes are lost.\n")
 	for _, u := range slices.Compact(users) {
 		fmt.Fprintf(&b, "%s %s %s\n", localMap, `"`+u+`"`, AdminRole)
+		fmt.Fprintf(&b, "%s %s %s\n", localMap, `"`+u+`"`, JobsRole)
 	}
 	for _, name := range managers {
 		fmt.Fprintf(&b, "%s \"CN=%s,OU=postgres\" %s\n", certMap, name, ReplicaRole)

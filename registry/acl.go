@@ -31,13 +31,14 @@ const (
 	HolderConsulWatcher Holder = "consul-watcher"
 	HolderFileSync      Holder = "file-sync"
 	HolderHandlerRunner Holder = "handler-runner"
+	HolderJobRunner     Holder = "job-runner"
 	HolderMonitor       Holder = "monitor"  // also for the commands that it runs for people
 	HolderOperator      Holder = "operator" // the understudy command
 )
 
 // Holders returns all holders.
 func Holders() []Holder {
-	return []Holder{HolderAgent, HolderDNS, HolderBackupRunner, HolderCheckRunner, HolderConsulWatcher, HolderFileSync, HolderHandlerRunner, HolderMonitor, HolderOperator}
+	return []Holder{HolderAgent, HolderDNS, HolderBackupRunner, HolderCheckRunner, HolderConsulWatcher, HolderFileSync, HolderHandlerRunner, HolderJobRunner, HolderMonitor, HolderOperator}
 }
 
 // Secrets holds the ACL tokens of a node.
@@ -92,7 +93,7 @@ func rules(h Holder, n cluster.Node) string {
 		if manager {
 			r.is("operator", "write") // to transfer Raft leadership
 		}
-	case HolderFileSync:
+	case HolderFileSync, HolderJobRunner:
 		r.add("read", "key_prefix", prefix)
 		if manager {
 			r.add("write", "key_prefix", prefixEvents)

@@ -48,6 +48,8 @@ const (
 	Backup      Kind = "backup"
 	BackupDrill Kind = "backup-drill"
 	Restoring   Kind = "restore"
+	JobFailed   Kind = "job-failed"
+	JobsStuck   Kind = "jobs"
 	Channel     Kind = "channel"
 	Paused      Kind = "paused"
 	Maintenance Kind = "maintenance"
@@ -82,6 +84,8 @@ func Kinds() []Rule {
 		{Backup, 15 * time.Second, "the backups, if any, are recent"},
 		{BackupDrill, 0, "no restore drill has failed"},
 		{Restoring, 15 * time.Minute, "no restore is unfinished"},
+		{JobFailed, 0, "no job has just failed"},
+		{JobsStuck, 30 * time.Second, "the jobs, if any, can run"},
 		{Channel, time.Minute, "no alert is stuck"},
 		{Paused, time.Hour, "automatic failover is on"},
 		{Maintenance, time.Hour, "maintenance is off"},
@@ -115,7 +119,7 @@ func (a Alarm) Key() string {
 func (a Alarm) IsWorseThan(before Alarm) bool {
 	return a.Severity.Rank() > before.Severity.Rank() ||
 		a.Kind == Offline && before.Kind == Replication ||
-		a.Kind == KeptWrites && len(a.Text) > len(before.Text) // one more export
+		(a.Kind == KeptWrites || a.Kind == JobFailed) && len(a.Text) > len(before.Text) // one more export or name
 }
 
 // CanJudge reports whether the absence of an alarm means that its trouble has ended. It does not
@@ -129,6 +133,8 @@ func (s Snapshot) CanJudge(a Alarm) bool {
 		return true
 	case a.Kind == KeptWrites || a.Kind == Disk || a.Kind == Certificate || a.Kind == Backup || a.Kind == BackupDrill:
 		return !n.Report.Vitals.At.IsZero()
+	case a.Kind == JobFailed: // the queue opens a moment after a failover
+		return len(n.Report.Vitals.Jobs.Jobs) > 0 || !n.Report.Vitals.At.IsZero() && n.Report.Vitals.Jobs.Declared == ""
 	case a.Kind == FilesHeld:
 		return !n.Report.Files.At.IsZero()
 	}
@@ -178,6 +184,7 @@ func Alarms(s Snapshot) []Alarm {
 		j.files(n)
 		j.host(n)
 		j.daemons(n)
+		j.jobs(n)
 	}
 	Sort(j.alarms)
 	return j.alarms
@@ -383,5 +390,26 @@ func (j *judge) daemons(n Node) {
 	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
 		j.add(Channel, "", Warning, "Run 'understudy alerts test' on "+n.Name+".", "%s cannot send alerts: %s", n.Name, problem)
+	}
+}
+
+func (j *judge) jobs(n Node) {
+	report, active := n.Report.Vitals.Jobs, j.Node(j.active).Report.Vitals
+	var failing []string
+	for _, s := range report.Jobs {
+		if n.Name == j.active && s.IsFailing(report.At) {
+			failing = append(failing, s.Name)
+		}
+	}
+	if len(failing) > 0 {
+		j.add(JobFailed, "", Warning, "See 'understudy jobs history --state failed', and 'understudy jobs logs ID'.",
+			"a job has failed: %s", strings.Join(failing, ", "))
+	}
+	switch {
+	case report.Problem != "":
+		j.add(JobsStuck, n.Name, Warning, "See 'understudy jobs list', and 'systemctl status understudy-job-runner' there.", "on %s, %s", n.Name, report.Problem)
+	case n.Kind == cluster.Manager && !n.Report.Vitals.At.IsZero() && !active.At.IsZero() && report.Declared != active.Jobs.Declared:
+		j.add(JobsStuck, n.Name, Warning, "Make jobs: the same in understudy.yaml of all managers, and restart understudy-job-runner.",
+			"%s declares other jobs than %s, so a failover would change what runs", n.Name, j.active)
 	}
 }

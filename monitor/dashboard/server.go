@@ -25,7 +25,7 @@ var files embed.FS
 var templates = template.Must(template.New("").Funcs(functions).ParseFS(files, "page.html"))
 
 // sectionIDs are the parts of the page that change. Each is a template with that name.
-var sectionIDs = []string{"summary", "nodes", "failover", "attention", "history", "controls"}
+var sectionIDs = []string{"summary", "nodes", "failover", "attention", "jobs", "history", "controls"}
 
 const policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"form-action 'self'; base-uri 'none'; frame-ancestors 'none'"

@@ -37,6 +37,7 @@ func Commands() []Command {
 		{"config status", false, ""},
 		{"certs show", false, ""},
 		{"postgres show", false, ""},
+		{"jobs list", false, ""},
 		{"doctor", false, ""},
 		{"logs", true, "since until"},
 		{"alerts test", true, ""},

@@ -2,6 +2,7 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -30,6 +31,9 @@ type Config struct {
 	Alerts    Alerts    `yaml:"alerts,omitempty"`
 	Dashboard Dashboard `yaml:"dashboard"`
 	Backup    *Backup   `yaml:"backup,omitempty"` // nil: no backups
+
+	Jobs         Jobs   `yaml:"jobs,omitempty"`
+	JobsDatabase string `yaml:"jobs_database,omitempty"` // holds the queue
 
 	Address        Address `yaml:"address,omitempty"`         // held by the active node
 	AddressCommand string  `yaml:"address_command,omitempty"` // moves Address where ARP and NDP cannot
@@ -120,7 +124,10 @@ func parse(text []byte, root string, postgres int) (Config, error) {
 	if err := c.Services.complete(); err != nil {
 		return c, err
 	}
-	if err := c.Alerts.complete(); err != nil {
+	if len(c.Jobs) > 0 {
+		c.JobsDatabase = cmp.Or(c.JobsDatabase, "postgres")
+	}
+	if err := cmp.Or(c.Alerts.complete(), c.Jobs.complete()); err != nil {
 		return c, err
 	}
 	if c.Backup != nil {

@@ -147,3 +147,12 @@ func (l Layout) Cache() string { return filepath.Join(l.Root, "var/cache/underst
 // Restore holds the progress of a restore, and the files that restores have replaced. It belongs to
 // root.
 func (l Layout) Restore() string { return filepath.Join(l.Root, "var/lib/understudy-restore") }
+
+// Jobs is the file of job-runner's report.
+func (l Layout) Jobs() string { return filepath.Join(l.Run, "jobs.json") }
+
+// JobRunnerSocket is the socket of job-runner.
+func (l Layout) JobRunnerSocket() string { return filepath.Join(l.Run, "job-runner.sock") }
+
+// Executor is the socket of the process that runs the jobs of a user.
+func (l Layout) Executor(user string) string { return l.systemdSocket("jobs-" + user) }

@@ -80,7 +80,7 @@ const commandEnd = `
 
 # SEE ALSO
 
-**understudy-handler-runner**(8), **understudy-check-runner**(8), **understudy-consul-watcher**(8), **understudy-file-sync**(8), **understudy-monitor**(8), **understudy-backup-runner**(8), **understudy-address-keeper**(8), **understudy-postgres-helper**(8), **understudy-config-helper**(8),
+**understudy-handler-runner**(8), **understudy-check-runner**(8), **understudy-consul-watcher**(8), **understudy-file-sync**(8), **understudy-monitor**(8), **understudy-backup-runner**(8), **understudy-job-runner**(8), **understudy-address-keeper**(8), **understudy-postgres-helper**(8), **understudy-config-helper**(8),
 **understudy-consul**(8), */usr/share/doc/understudy/README.md*
 `
 

@@ -38,6 +38,7 @@ const (
 	partPgbench  = "pgbench"
 	partFiles    = "files"
 	partBackups  = "backups"
+	partJobs     = "jobs"
 	partRestore  = "restore-10gb"
 )
 
@@ -47,7 +48,7 @@ func Parts() []string {
 	for _, f := range faults {
 		names = append(names, f.Name)
 	}
-	names = append(names, partMinority, partIdle, partPgbench, partBackups, partFiles, partRestore)
+	names = append(names, partMinority, partIdle, partPgbench, partBackups, partJobs, partFiles, partRestore)
 	for _, d := range databases {
 		names = append(names, d.part)
 	}
@@ -137,6 +138,11 @@ func (b *bench) measure(ctx context.Context) error {
 	}
 	if err := b.rejoins(ctx); err != nil {
 		return fmt.Errorf("measure the return of a crashed node: %w", err)
+	}
+	if b.selected(partJobs) {
+		if err := b.jobs(ctx); err != nil {
+			return fmt.Errorf("measure jobs: %w", err)
+		}
 	}
 	if b.selected(partFiles) { // last, because it leaves a large folder behind
 		if err := b.files(ctx); err != nil {

@@ -32,6 +32,7 @@ type Report struct {
 	Pgbench  *Pgbench  `json:"pgbench,omitempty"`
 	Backups  *Backups  `json:"backups,omitempty"`
 	Restore  *Restore  `json:"restore,omitempty"`
+	Jobs     *Jobs     `json:"jobs,omitempty"`
 	Files    *Files    `json:"files,omitempty"`
 }
 
@@ -118,6 +119,9 @@ func (r Report) print(w io.Writer) {
 	}
 	if r.Restore != nil {
 		r.Restore.print(w)
+	}
+	if r.Jobs != nil {
+		r.Jobs.print(w)
 	}
 	if r.Files != nil {
 		r.Files.print(w)

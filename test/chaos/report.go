@@ -7,6 +7,8 @@ import (
 	"maps"
 	"slices"
 	"time"
+
+	"github.com/understudy-ha/understudy/test/jobload"
 )
 
 // Violation is a broken guarantee.
@@ -45,6 +47,8 @@ type Report struct {
 	Missed   int            `json:"missed"` // faults whose trigger did not occur
 	Schedule []Fault        `json:"schedule"`
 	Rounds   []Round        `json:"rounds"`
+
+	Jobs *jobload.Result `json:"jobs,omitempty"`
 
 	Operations    int     `json:"operations"`
 	Acknowledged  int     `json:"acknowledged"` // writes

@@ -27,6 +27,7 @@ type Options struct {
 	Seed         int64
 	For          time.Duration // no round begins after this
 	Only         []string      // a subset of Kinds
+	Jobs         int           // how many short jobs a client enqueues; with any, there are no splits
 	JSON         bool          // print the report as JSON
 	Out          io.Writer
 	Progress     io.Writer
@@ -127,7 +128,11 @@ func (r *run) runRounds(ctx context.Context) {
 		r.runErr = err
 		return
 	}
-	specs := weightedFaults(r.have, r.Only)
+	checkJobs, err := r.startJobs(working)
+	if r.runErr = err; err != nil {
+		return
+	}
+	specs := weightedFaults(r.have, r.kinds())
 	// The time for creating the cluster does not count.
 	end := time.Now().Add(r.For)
 	for number := 1; time.Now().Before(end) && len(r.report.Violations) == 0; number++ {
@@ -136,6 +141,18 @@ func (r *run) runRounds(ctx context.Context) {
 			return
 		}
 	}
+	if len(r.report.Violations) == 0 {
+		r.runErr = checkJobs()
+	}
+}
+
+// kinds returns the faults of the run. A split may discard the majority's commits, and with them
+// its jobs.
+func (o Options) kinds() []string {
+	if o.Jobs == 0 || len(o.Only) > 0 {
+		return o.Only
+	}
+	return slices.DeleteFunc(Kinds(), func(kind string) bool { return kind == string(Split) })
 }
 
 // round injects a few faults, heals them, waits for the cluster to recover, and checks the history.

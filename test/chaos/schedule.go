@@ -110,7 +110,7 @@ type capabilities struct {
 }
 
 var (
-	daemons = []string{"handler-runner", "check-runner", "consul-watcher", "file-sync", "postgres-helper"}
+	daemons = []string{"handler-runner", "check-runner", "consul-watcher", "file-sync", "postgres-helper", "job-runner"}
 
 	onNode = []FollowUp{ThenKillPostgres, ThenKillHandler, ThenKillNode, ThenFreeze, ThenIsolate}
 	onCopy = []FollowUp{ThenKillHandler, ThenKillNode, ThenFreeze, ThenIsolate, ThenKillSource}

@@ -54,7 +54,7 @@ func runAll(m *testing.M) (code int, err error) {
 	if err := os.Mkdir(bin, 0o755); err != nil {
 		return 1, err
 	}
-	for _, name := range []string{"address-keeper", "check-runner", "consul-watcher", "file-sync", "handler-runner", "postgres-helper", "config-helper", "backup-runner", "monitor", "understudy"} {
+	for _, name := range []string{"address-keeper", "check-runner", "consul-watcher", "file-sync", "handler-runner", "postgres-helper", "config-helper", "backup-runner", "job-runner", "monitor", "understudy"} {
 		if err := build(filepath.Join(bin, name), "cmd/"+name, "test"); err != nil {
 			return 1, err
 		}

@@ -69,7 +69,7 @@ func TestTeardown(t *testing.T) {
 		if left := filesIn(t, folder); !slices.Equal(left, []string{"kept.txt"}) {
 			t.Errorf("%s: the folder holds %v, want only kept.txt", node, left)
 		}
-		for _, gone := range []string{"consul", "file-sync", "check-runner", "consul-watcher", "handler-runner", "postgres-helper", "config-helper", "address-keeper", "backup-runner", "monitor"} {
+		for _, gone := range []string{"consul", "file-sync", "check-runner", "consul-watcher", "handler-runner", "postgres-helper", "config-helper", "address-keeper", "backup-runner", "job-runner", "monitor"} {
 			if pid := g.node(t, node).Pids[gone]; pid != 0 {
 				t.Errorf("%s: %s still runs", node, gone)
 			}

@@ -178,7 +178,7 @@ func (h *testCluster) checkLeastPrivilege(host string) {
 		"consul": "understudy-consul", "consul-watcher": "understudy", "check-runner": "understudy",
 		"file-sync": "understudy", "handler-runner": "understudy", "postgres-helper": "postgres",
 		"address-keeper": "understudy-address",
-		"config-helper":  "understudy", "monitor": "understudy", "backup-runner": "postgres",
+		"config-helper":  "understudy", "monitor": "understudy", "backup-runner": "postgres", "job-runner": "understudy",
 	} {
 		if got := h.script(host, "stat --format=%U /proc/$(systemctl show --property=MainPID --value understudy-"+daemon+")"); strings.TrimSpace(got) != user {
 			h.t.Errorf("%s runs as %q, want %s", daemon, got, user)

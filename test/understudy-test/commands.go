@@ -119,13 +119,14 @@ Example:
 			&cli.IntFlag{Name: "nodes", Usage: "how many nodes", Value: 3},
 			&cli.Float64Flag{Name: "minutes", Usage: "start no new round of faults after this time", Value: 60},
 			&cli.Int64Flag{Name: "seed", Usage: "seed for all random choices", Value: 1},
+			&cli.IntFlag{Name: "jobs", Usage: "also enqueue this many short jobs, and a long one for every 200"},
 			&cli.StringFlag{Name: "only", Usage: "some of " + strings.Join(chaos.Kinds(), ","), DefaultText: "all"},
 			&cli.BoolFlag{Name: "json", Usage: "print the record of the run as JSON"},
 		},
 		Action: func(c *cli.Context) error {
 			_, err := chaos.Run(c.Context, chaos.Options{
 				Dir: c.String("dir"), FirstAddress: c.String("first-address"), Bin: c.String("bin"),
-				Cluster: c.StringSlice("options"), Only: only(c, chaos.Kinds()), Nodes: c.Int("nodes"), Seed: c.Int64("seed"),
+				Cluster: c.StringSlice("options"), Only: only(c, chaos.Kinds()), Nodes: c.Int("nodes"), Seed: c.Int64("seed"), Jobs: c.Int("jobs"),
 				For:  time.Duration(c.Float64("minutes") * float64(time.Minute)),
 				JSON: c.Bool("json"), Out: c.App.Writer, Progress: c.App.ErrWriter,
 			})

@@ -1,0 +1,78 @@
+package jobs
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func TestDecide(t *testing.T) {
+	ended := time.Unix(1000, 0)
+	retrying, resumable := Policy{Retries: 2, RetryDelay: time.Second}, Policy{Retries: 1, Resumable: true}
+	for _, c := range []struct {
+		policy   Policy
+		outcomes []Outcome
+		canceled bool
+		want     Step
+	}{
+		{Policy{}, nil, false, Step{State: Waiting}},
+		{Policy{}, nil, true, Step{State: Canceled}},
+		{Policy{}, []Outcome{""}, true, Step{State: Running}}, // until its process is gone
+		{Policy{}, []Outcome{Success}, true, Step{State: Succeeded}},
+		{Policy{}, []Outcome{Failure}, false, Step{State: Failed}},
+		{Policy{}, []Outcome{"what a runner has made up"}, false, Step{State: Failed}},
+		{retrying, []Outcome{Failure}, false, Step{Waiting, ended.Add(time.Second)}},
+		{retrying, []Outcome{Failure, Failure}, false, Step{Waiting, ended.Add(2 * time.Second)}},
+		{retrying, []Outcome{Failure, Failure, Failure}, false, Step{State: Failed}},
+		{retrying, []Outcome{Failure}, true, Step{State: Canceled}},
+		{retrying, []Outcome{Interrupted}, false, Step{State: Failed}},
+		{retrying, []Outcome{Refused}, false, Step{State: Failed}},
+		{Policy{Retries: 99, RetryDelay: time.Minute}, slices.Repeat([]Outcome{Failure}, 90), false, Step{Waiting, ended.Add(time.Hour)}},
+		{resumable, []Outcome{Interrupted}, false, Step{State: Waiting}},
+		{resumable, []Outcome{Interrupted, Interrupted, Failure}, false, Step{Waiting, ended}},
+		{resumable, []Outcome{Stopped}, false, Step{State: Canceled}},
+		{resumable, slices.Repeat([]Outcome{Interrupted}, maxInterruptions), false, Step{State: Failed}},
+	} {
+		var attempts []Attempt
+		for _, o := range c.outcomes {
+			attempts = append(attempts, Attempt{Ended: ended, Result: Result{Outcome: o}})
+		}
+		if got := Decide(c.policy, attempts, c.canceled); got != c.want {
+			t.Errorf("%+v: got %+v", c, got)
+		}
+	}
+}
+
+func TestPlace(t *testing.T) {
+	runners := map[string]int{"r1": 2, "r2": 1, "r3": 1}
+	got := []string{Place(OnActive, "a", runners), Place(OnRunner, "a", runners), Place(OnAny, "a", runners), Place(OnRunner, "a", nil), Place(OnAny, "a", nil)}
+	if want := []string{"a", "r2", "r2", "", "a"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestDue(t *testing.T) {
+	three := time.Date(2026, 12, 24, 3, 0, 0, 0, time.UTC)
+	s, _ := cluster.ParseSchedule("0 3 * * *")
+	for _, c := range []struct {
+		late              time.Duration
+		skip, passed, run bool
+	}{
+		{-time.Second, false, false, false},
+		{0, true, true, true},
+		{30 * time.Second, true, true, true}, // a failover
+		{time.Hour, true, true, false},
+		{time.Hour, false, true, true},
+		{48 * time.Hour, true, true, true}, // two were missed, and one is due
+	} {
+		now := three.Add(c.late)
+		if passed, run := Due(s, three.Add(-23*time.Hour), now, c.skip); passed != c.passed || run != c.run {
+			t.Errorf("%+v: got %t, %t", c, passed, run)
+		}
+		if passed, _ := Due(s, now, now, c.skip); passed {
+			t.Errorf("%+v: it is due twice", c)
+		}
+	}
+}

@@ -1,0 +1,203 @@
+package jobrunner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/jobrunner/queue"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+const (
+	requeueEvery = 10 * time.Second
+	// eventEvery limits the events about failed commands of one name. Interruptions always get one.
+	eventEvery = time.Minute
+)
+
+// dispatcher works on the queue while this node is active.
+type dispatcher struct {
+	*Runner
+	lease   *lease
+	queue   *queue.Queue
+	runners *runners
+
+	failedAt sync.Map // the time of the last event about a failure, by name
+}
+
+// dispatch opens the queue, and works on it until ctx ends.
+func (r *Runner) dispatch(ctx context.Context, l *lease) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var all sync.WaitGroup
+	defer all.Wait()
+	defer cancel()
+	pg, err := r.host.Postgres()
+	if err != nil {
+		return err
+	}
+	conf, err := pg.Access.OpenJobs(ctx, r.host.Config.JobsDatabase)
+	if pg.Close(); err != nil {
+		return err
+	}
+	d := &dispatcher{Runner: r, lease: l, runners: &runners{nodes: map[string]*runner{}}}
+	work := func(job queue.Delivery) jobs.Step { return d.work(ctx, job) }
+	if d.queue, err = queue.Open(ctx, conf, r.host.Config.Jobs, work, r.host.Log); err != nil {
+		return err
+	}
+	all.Go(func() { d.runners.watch(ctx, r.peers, r.view.Load) })
+	if err := d.queue.Start(ctx); err != nil {
+		return err
+	}
+	r.problem.Store(new(""))
+	r.dispatcher.Store(d)
+	defer r.dispatcher.Store(nil)
+	for _, j := range r.host.Config.Jobs {
+		if j.Schedule != "" {
+			all.Go(func() { _ = wait.Retry(ctx, time.Second, func() error { return d.schedule(ctx, j) }) })
+		}
+	}
+	for wait.Sleep(ctx, requeueEvery) == nil {
+		_ = d.queue.Requeue(ctx, requeueEvery) // the report shows a database that fails
+	}
+	return nil
+}
+
+// schedule enqueues a job at its times. It reads the clock every second, because that may be set.
+func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
+	times, err := j.Times()
+	if err != nil {
+		return err
+	}
+	last, err := d.queue.HandledAt(ctx, j.Name)
+	for err == nil && wait.Sleep(ctx, min(time.Until(times.Next(last)), time.Second)) == nil {
+		now := time.Now().Round(0)
+		passed, run := jobs.Due(times, last, now, j.Missed == "skip")
+		if !passed {
+			continue
+		}
+		if err = d.queue.Advance(ctx, j.Name, now, run); err == nil && !run {
+			d.journal(cluster.EventJob, d.lease.epoch, fmt.Sprintf("job %s has missed its run of %s, and skips it", j.Name, times.Next(last).Format(time.RFC3339)), nil)
+		}
+		last = now
+	}
+	return err
+}
+
+// work runs the attempts of a job, until it has ended or must wait for a retry.
+func (d *dispatcher) work(ctx context.Context, job queue.Delivery) jobs.Step {
+	declared, _ := d.host.Config.Jobs.Find(job.Name) // only the queues of declared jobs deliver
+	for ctx.Err() == nil {
+		record, err := d.queue.Record(ctx, job.ID)
+		switch step := jobs.Decide(declared.Policy(), record.Attempts, job.Canceled()); {
+		case err != nil:
+		case step.State == jobs.Running:
+			err = d.adopt(ctx, job, record)
+		case step.State == jobs.Waiting && !step.After.After(time.Now()):
+			err = d.start(ctx, job, declared, record)
+		default:
+			d.announce(job, step.State, record.Attempts)
+			return step
+		}
+		if err != nil && wait.Sleep(ctx, retryEvery) == nil {
+			d.host.Log.Debug("job waits", "id", job.ID, "error", err)
+		}
+	}
+	return jobs.Step{State: jobs.Waiting}
+}
+
+// isHeld reports whether new attempts must wait.
+func (d *dispatcher) isHeld() bool {
+	view := d.view.Load()
+	// Without synchronous commits, the former active node may have begun attempts that we do not know.
+	unknownAttempts := view.SyncMode() == cluster.Async && time.Now().Before(d.lease.formerGrant(cluster.Node{Kind: cluster.Runner}))
+	m := view.Maintenance()
+	return !d.lease.isValid() || unknownAttempts || m != nil && len(m.Units) == 0
+}
+
+// start records a new attempt, starts it, and follows it to its end.
+func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared config.Job, record queue.Record) error {
+	if d.isHeld() {
+		return errors.New("new attempts are held")
+	}
+	f := &follower{dispatcher: d, job: job, have: jobs.Follow{Progress: record.Progress.Checksum()}}
+	var err error
+	if f.node, f.clock, err = d.runners.take(declared, d.self); err != nil {
+		return err
+	}
+	defer d.runners.count(f.node.Name, -1)
+	if f.token, err = d.queue.Begin(ctx, job.ID, f.node.Name, d.lease.epoch); err != nil {
+		return err
+	}
+	order := f.renewal()
+	order.Start = &jobs.Start{ID: job.ID, Number: len(record.Attempts) + 1, Parameters: job.Parameters, Progress: record.Progress}
+	if _, err := f.send(ctx, order); api.IsUndelivered(err) {
+		d.runners.problem(f.node.Name, err)
+		return cmp.Or(d.queue.Save(ctx, job.ID, f.token, jobs.Reply{Result: jobs.Result{Outcome: jobs.NotStarted}}), err)
+	}
+	d.runners.problem(f.node.Name, nil)
+	return f.run(ctx) // after any other error the attempt may have started
+}
+
+// adopt follows an attempt that was started earlier, perhaps by another node.
+func (d *dispatcher) adopt(ctx context.Context, job queue.Delivery, record queue.Record) error {
+	last := record.Attempts[len(record.Attempts)-1]
+	f := &follower{dispatcher: d, job: job, token: last.Token, node: d.view.Load().Nodes[last.Node],
+		have: jobs.Follow{Offset: record.Offset, Progress: record.Progress.Checksum()}}
+	f.node.Name = last.Node // it may have been removed
+	f.granted = d.lease.formerGrant(f.node)
+	d.runners.count(last.Node, +1)
+	defer d.runners.count(last.Node, -1)
+	return f.run(ctx)
+}
+
+// announce writes an event about a job that has failed.
+func (d *dispatcher) announce(job queue.Delivery, state jobs.State, attempts []jobs.Attempt) {
+	if state != jobs.Failed {
+		return
+	}
+	last := attempts[len(attempts)-1]
+	if at, known := d.failedAt.Load(job.Name); known && time.Since(at.(time.Time)) < eventEvery && last.Outcome != jobs.Interrupted {
+		return
+	}
+	d.failedAt.Store(job.Name, time.Now())
+	d.journal(cluster.EventJob, d.lease.epoch, fmt.Sprintf("job %d (%s) has failed on %s: %s", job.ID, job.Name, last.Node, last.Detail), nil)
+}
+
+func (d *dispatcher) summaries(ctx context.Context) ([]cluster.JobSummary, error) {
+	all, err := d.queue.Summaries(ctx)
+	for i := range all {
+		s := &all[i]
+		declared, _ := d.host.Config.Jobs.Find(s.Name)
+		handled := s.Next
+		s.Where, s.Schedule, s.Next = string(declared.Where), strings.TrimSpace(declared.Schedule+" "+declared.TimeZone), time.Time{}
+		if times, err := declared.Times(); err == nil {
+			s.Next = times.Next(handled)
+		}
+	}
+	return all, err
+}
+
+// stuck says why jobs wait although none of their name runs, or returns "".
+func (d *dispatcher) stuck(all []cluster.JobSummary) string {
+	for _, s := range all {
+		if s.Waiting == 0 || s.Running > 0 {
+			continue
+		}
+		declared, err := d.host.Config.Jobs.Find(s.Name)
+		if err == nil {
+			err = d.runners.check(declared, d.self)
+		}
+		if err != nil {
+			return fmt.Sprintf("jobs of the name %s wait: %v", s.Name, err)
+		}
+	}
+	return ""
+}

@@ -1,0 +1,113 @@
+// Package executor runs the attempts of one user's jobs, in a process of that user. It trusts no
+// caller: it takes every command from root's understudy.yaml. It kills an attempt when its lease
+// ends, whatever the other daemons do.
+package executor
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/deadman"
+)
+
+const (
+	// keepResult is how long the active node has to fetch a result. That bridges a failover.
+	keepResult = 2 * time.Minute
+	// A Follow looks for news every followEvery, and returns without any after followFor.
+	followEvery, followFor = 200 * time.Millisecond, 2 * time.Second
+)
+
+// Executor holds the attempts.
+type Executor struct {
+	declared func(name string) (config.Job, error)
+	dir      string // for progress directories
+
+	mu       sync.Mutex
+	attempts map[jobs.Token]*attempt
+	used     time.Time
+	closed   bool
+}
+
+// New returns an Executor. declared returns the job with a name, if this process may run it.
+func New(declared func(name string) (config.Job, error), dir string) *Executor {
+	return &Executor{declared: declared, dir: dir, attempts: map[jobs.Token]*attempt{}, used: time.Now()}
+}
+
+// Attempt carries out an order.
+func (e *Executor) Attempt(ctx context.Context, o jobs.Order) (r jobs.Reply, err error) {
+	until, err := deadman.FromBootTime(o.Until)
+	if err != nil {
+		return r, err
+	}
+	a := e.find(o, until)
+	a.extend(until)
+	if o.Stop.Outcome != "" {
+		a.stop(o.Stop, stopTimeout)
+	}
+	if o.Follow != nil {
+		r = a.follow(ctx, *o.Follow)
+	}
+	r.Clock, err = deadman.ToBootTime(time.Now())
+	return r, err
+}
+
+// find returns the attempt of an order, and starts it if the order says so. Otherwise an unknown
+// attempt counts as ended, so that a Start which is still on its way does nothing.
+func (e *Executor) find(o jobs.Order, until time.Time) *attempt {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if a := e.attempts[o.Token]; a != nil {
+		return a
+	}
+	a := &attempt{done: make(chan struct{})}
+	e.attempts[o.Token] = a
+	run := func() jobs.Result { return a.run(e, o) }
+	switch {
+	case o.Start == nil:
+		run = func() jobs.Result {
+			return jobs.Result{Outcome: jobs.Interrupted, Detail: "its node has restarted, or has never got it"}
+		}
+	case e.closed || time.Until(until) <= 0:
+		run = func() jobs.Result { return jobs.Result{Outcome: jobs.NotStarted} }
+	default:
+		a.extend(until)
+	}
+	go func() {
+		a.result = run()
+		close(a.done)
+		time.AfterFunc(keepResult, func() {
+			e.mu.Lock()
+			defer e.mu.Unlock()
+			delete(e.attempts, o.Token)
+			e.used = time.Now()
+		})
+	}()
+	return a
+}
+
+// CloseIfIdle closes the Executor if it has had no attempt for a while, and reports whether it has.
+func (e *Executor) CloseIfIdle(idle time.Duration) bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.closed = e.closed || len(e.attempts) == 0 && time.Since(e.used) > idle
+	return e.closed
+}
+
+// Close interrupts all attempts, and waits for their end.
+func (e *Executor) Close() {
+	e.mu.Lock()
+	e.closed = true
+	all := slices.Collect(maps.Values(e.attempts))
+	e.mu.Unlock()
+	for _, a := range all {
+		a.stop(jobs.Result{Outcome: jobs.Interrupted, Detail: "its node is stopping"}, stopTimeout)
+	}
+	for _, a := range all {
+		<-a.done
+	}
+}

@@ -1,0 +1,143 @@
+package jobrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/jobrunner/queue"
+)
+
+const (
+	renewEvery   = 200 * time.Millisecond
+	renewTimeout = 700 * time.Millisecond
+	// killTime is how long a node may need to kill an attempt whose lease has ended.
+	killTime = 100 * time.Millisecond
+)
+
+var errSilent = errors.New("the lease of the attempt has ended")
+
+// follower keeps one attempt alive, and copies its output, progress and result to the database.
+type follower struct {
+	*dispatcher
+	job   queue.Delivery
+	token jobs.Token
+	node  cluster.Node
+	have  jobs.Follow
+
+	clock   reading   // zero until the node has answered
+	granted time.Time // the node kills the attempt by then
+}
+
+// reading is a time of another node's clock. It was taken before received.
+type reading struct {
+	clock    time.Duration
+	received time.Time
+}
+
+// translate returns a time of that clock which is not later than t. So an order that is delayed on
+// its way extends no lease.
+func (r reading) translate(t time.Time) time.Duration { return r.clock + t.Sub(r.received) }
+
+// run returns when the database has the attempt's result, or has failed.
+func (f *follower) run(ctx context.Context) error {
+	alive, end := context.WithCancelCause(ctx)
+	var renewing sync.WaitGroup
+	defer renewing.Wait()
+	defer end(nil)
+	renewing.Go(func() { end(f.keepAlive(alive)) }) // apart, because a commit may wait for a standby
+	for {
+		reply, err := f.send(alive, jobs.Order{Follow: new(f.have)})
+		if err == nil {
+			err = clean(&reply, f.have)
+		}
+		if err != nil {
+			if wait.Sleep(alive, renewEvery) == nil {
+				continue
+			}
+			if !errors.Is(context.Cause(alive), errSilent) {
+				return err
+			}
+			reply = jobs.Reply{Result: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " does not answer"}}
+		}
+		if err := f.queue.Save(ctx, f.job.ID, f.token, reply); err != nil || reply.Result.Outcome != "" {
+			return err
+		}
+		if f.have.Offset = max(f.have.Offset, reply.Output.End()); reply.Progress != nil {
+			f.have.Progress = reply.Progress.Checksum()
+		}
+	}
+}
+
+// keepAlive renews the attempt's lease. It returns errSilent when the node has not answered, and
+// has certainly killed the attempt.
+func (f *follower) keepAlive(ctx context.Context) error {
+	if f.node.Name == f.self.Name || f.node.Kind == cluster.Runner {
+		f.extend() // this term may have granted more than an earlier one
+	}
+	for pause := renewEvery; wait.Sleep(ctx, pause) == nil; {
+		order := f.renewal()
+		try, cancel := context.WithTimeout(ctx, renewTimeout)
+		reply, err := f.send(try, order)
+		cancel()
+		left := time.Until(f.granted.Add(killTime))
+		switch {
+		case err == nil:
+			f.clock, pause = reading{reply.Clock, time.Now()}, renewEvery
+		case left <= 0:
+			return errSilent
+		default:
+			f.clock, pause = reading{}, min(renewEvery, left) // grant no more until the node answers
+		}
+	}
+	return ctx.Err()
+}
+
+// renewal returns the next order: it extends the lease, or stops the attempt, or both.
+func (f *follower) renewal() (o jobs.Order) {
+	switch {
+	case f.node.Name != f.self.Name && f.node.Kind != cluster.Runner:
+		return jobs.Order{Stop: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " is no longer active"}}
+	case f.job.Canceled():
+		o.Stop = jobs.Result{Outcome: jobs.Stopped}
+	case f.view.Load().Restore() != nil:
+		o.Stop = jobs.Result{Outcome: jobs.Interrupted, Detail: "a restore has begun"}
+	}
+	if !f.clock.received.IsZero() {
+		o.Until = f.clock.translate(f.extend())
+	}
+	return o
+}
+
+// extend notes the present grant, and returns it.
+func (f *follower) extend() time.Time {
+	grant := f.lease.grant(f.node)
+	if grant.After(f.granted) {
+		f.granted = grant
+	}
+	return grant
+}
+
+func (f *follower) send(ctx context.Context, o jobs.Order) (jobs.Reply, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	if o.Name, o.Token = f.job.Name, f.token; f.node.Name == f.self.Name {
+		return f.local.Attempt(ctx, o)
+	}
+	return f.peers.Attempt(ctx, f.node, o)
+}
+
+// clean makes a reply fit for the database. Neither a runner nor the job's user is trusted.
+func clean(r *jobs.Reply, have jobs.Follow) error {
+	r.Result.Outcome = jobs.Outcome(fmt.Sprintf("%.20s", cluster.OneLine(string(r.Result.Outcome))))
+	r.Result.Detail = fmt.Sprintf("%.300s", cluster.OneLine(r.Result.Detail))
+	if n := len(r.Output.Data); n > jobs.MaxOutput || n > 0 && r.Output.Offset < have.Offset {
+		return errors.New("the output is not what was asked for")
+	}
+	return r.Progress.Check()
+}

@@ -1,0 +1,195 @@
+// Package queue keeps the jobs in the replicated database. River delivers each job at least once.
+// The tables of schema.sql record what has become of it.
+package queue
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	_ "embed"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/riverqueue/river"
+	"github.com/riverqueue/river/riverdriver/riverpgxv5"
+	"github.com/riverqueue/river/rivermigrate"
+
+	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/pgrepl"
+)
+
+//go:embed schema.sql
+var schema string
+
+const (
+	maxSessions = 8
+	keepEnded   = 7 * 24 * time.Hour
+	keepFailed  = 30 * 24 * time.Hour
+	never       = 100 * 365 * 24 * time.Hour
+)
+
+// Queue is the queue during one term of the active node. It never outlives the term, so River is
+// never left on a server that has become read-only (riverqueue/river issue 1225).
+type Queue struct {
+	pool  *pgxpool.Pool
+	river *river.Client[pgx.Tx]
+	work  Work
+
+	mu      sync.Mutex
+	working map[int64]chan struct{} // closed when the job's Work has returned
+}
+
+// Delivery is a job that River has handed out.
+type Delivery struct {
+	ID         int64
+	Name       string
+	Parameters map[string]string
+	Canceled   func() bool
+}
+
+// Work works on a job until it has ended, or has to wait. The Queue calls it once at a time for
+// each job.
+type Work func(Delivery) jobs.Step
+
+// Open brings the tables up to date. The Queue closes when ctx ends.
+func Open(ctx context.Context, conf *pgxpool.Config, declared config.Jobs, work Work, log *slog.Logger) (*Queue, error) {
+	conf.MaxConns = maxSessions
+	conf.BeforeConnect = func(context.Context, *pgx.ConnConfig) error { return ctx.Err() }
+	pool, err := pgxpool.NewWithConfig(ctx, conf)
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(ctx, pool.Close)
+	q := &Queue{pool: pool, work: work, working: map[int64]chan struct{}{}}
+	driver, workers, queues := riverpgxv5.New(pool), river.NewWorkers(), map[string]river.QueueConfig{}
+	river.AddWorker(workers, river.WorkFunc(q.deliver))
+	for _, j := range declared {
+		queues[j.Name] = river.QueueConfig{MaxWorkers: j.Concurrency}
+	}
+	log = slog.New(warnings{log.Handler(), ctx.Done()})
+	q.river, err = river.NewClient(driver, &river.Config{
+		Schema: pgrepl.JobsSchema, Queues: queues, Workers: workers, Logger: log, FetchCooldown: river.FetchCooldownMin,
+		JobTimeout: -1, RescueStuckJobsAfter: never, ReindexerSchedule: river.NeverSchedule(),
+		CompletedJobRetentionPeriod: keepEnded, CancelledJobRetentionPeriod: keepEnded, DiscardedJobRetentionPeriod: keepFailed,
+	})
+	if err != nil {
+		return nil, err
+	}
+	migrator, err := rivermigrate.New(driver, &rivermigrate.Config{Schema: pgrepl.JobsSchema, Logger: log})
+	if err != nil {
+		return nil, err
+	}
+	if _, err := migrator.Migrate(ctx, rivermigrate.DirectionUp, nil); err != nil {
+		return nil, fmt.Errorf("create River's tables: %w", err)
+	}
+	return q, q.declare(ctx, declared)
+}
+
+// declare creates our tables, and copies the declarations into them.
+func (q *Queue) declare(ctx context.Context, declared config.Jobs) error {
+	// Even "if not exists" waits for open transactions, so run the schema only when it has changed.
+	version, installed := fmt.Sprintf("%.8x", sha256.Sum256([]byte(schema))), ""
+	err := q.pool.QueryRow(ctx, `select coalesce(obj_description(current_schema::regnamespace, 'pg_namespace'), '')`).Scan(&installed)
+	if err == nil && installed != version {
+		_, err = q.pool.Exec(ctx, schema+"comment on schema "+pgrepl.JobsSchema+" is '"+version+"'")
+	}
+	if err != nil {
+		return fmt.Errorf("create the tables for jobs: %w", err)
+	}
+	var batch pgx.Batch
+	var names []string
+	for _, j := range declared {
+		all := slices.AppendSeq([]string{}, maps.Keys(j.Parameters))
+		required := slices.DeleteFunc(slices.Clone(all), func(name string) bool { return j.Parameters[name].Default != nil })
+		batch.Queue(`insert into declarations as d values ($1, coalesce($2::text[], '{}'), $3, $4, $5, now())
+			on conflict (name) do update set roles = excluded.roles, parameters = $3, required = $4, schedule = $5,
+				handled_at = case when d.schedule = $5 then d.handled_at else now() end`,
+			j.Name, j.SQLRoles, all, required, j.TimeZone+" "+j.Schedule)
+		names = append(names, j.Name)
+	}
+	batch.Queue(`delete from declarations where name <> all ($1)`, names)
+	return q.pool.SendBatch(ctx, &batch).Close()
+}
+
+// Start begins to deliver jobs, first those that were under way when the last term ended.
+func (q *Queue) Start(ctx context.Context) error {
+	if err := q.Requeue(ctx, 0); err != nil {
+		return err
+	}
+	return q.river.Start(ctx)
+}
+
+// Requeue delivers the jobs again that River handed out at least age ago, and that nobody works on.
+// That happens when the reply to a commit is lost.
+func (q *Queue) Requeue(ctx context.Context, age time.Duration) error {
+	q.mu.Lock()
+	working := slices.AppendSeq([]int64{}, maps.Keys(q.working))
+	q.mu.Unlock()
+	_, err := q.pool.Exec(ctx, `update river_job set state = 'available', priority = 1, attempt = 0, scheduled_at = least(scheduled_at, now())
+		where state = 'running' and id <> all ($1) and ($2 = interval '0' or attempted_at < now() - $2)`, working, age)
+	return err
+}
+
+// parameters are the arguments of a job in River.
+type parameters map[string]string
+
+func (parameters) Kind() string { return "command" }
+
+func (q *Queue) deliver(ctx context.Context, job *river.Job[parameters]) error {
+	defer q.lock(job.ID)()
+	canceledBefore := bytes.Contains(job.Metadata, []byte(`"cancel_attempted_at"`))
+	step := q.work(Delivery{job.ID, job.Queue, job.Args, func() bool {
+		return canceledBefore || errors.Is(context.Cause(ctx), river.ErrJobCancelledRemotely)
+	}})
+	switch step.State {
+	case jobs.Succeeded:
+		return nil
+	case jobs.Canceled:
+		return river.JobCancel(errors.New("canceled"))
+	case jobs.Failed:
+		return errors.New("failed")
+	}
+	return river.JobSnooze(max(0, time.Until(step.After)))
+}
+
+// lock waits until no other delivery of a job is at work.
+func (q *Queue) lock(id int64) (unlock func()) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for other := q.working[id]; other != nil; other = q.working[id] {
+		q.mu.Unlock()
+		<-other
+		q.mu.Lock()
+	}
+	done := make(chan struct{})
+	q.working[id] = done
+	return func() {
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		delete(q.working, id)
+		close(done)
+	}
+}
+
+// warnings passes on River's warnings and errors, until the Queue closes.
+type warnings struct {
+	slog.Handler
+	closed <-chan struct{}
+}
+
+func (w warnings) Enabled(_ context.Context, level slog.Level) bool {
+	select {
+	case <-w.closed:
+		return false
+	default:
+		return level >= slog.LevelWarn
+	}
+}

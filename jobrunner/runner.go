@@ -1,0 +1,152 @@
+// Package jobrunner is the daemon job-runner. On the active node it takes jobs from the queue, and
+// has their attempts run on nodes. On every node it passes those orders to the executors.
+//
+// See docs/decisions/0020-jobs.md.
+package jobrunner
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
+)
+
+const (
+	// The elected node asks handler-runner for its lease, more often until it has one.
+	askEvery, askWhileElected = 200 * time.Millisecond, 50 * time.Millisecond
+	reportEvery               = 2 * time.Second
+	retryEvery                = 250 * time.Millisecond
+	callTimeout               = 5 * time.Second
+)
+
+// Journal records an event.
+type Journal func(kind string, epoch cluster.Epoch, message string, data any)
+
+// Runner is the state of the daemon.
+type Runner struct {
+	host    *node.Host
+	self    cluster.Node
+	peers   *api.Client
+	journal Journal
+	local   *executors
+
+	view       atomic.Pointer[cluster.View]
+	elected    chan struct{} // wakes the loop that asks for the lease
+	dispatcher atomic.Pointer[dispatcher]
+	problem    atomic.Pointer[string] // why the active node has no dispatcher
+}
+
+// New returns the Runner of a host.
+func New(host *node.Host, journal Journal) (*Runner, error) {
+	peers, err := host.Peers()
+	r := &Runner{host: host, self: host.Record.Node, peers: peers, journal: journal, local: newExecutors(host), elected: make(chan struct{}, 1)}
+	r.view.Store(&cluster.View{})
+	r.problem.Store(new(""))
+	return r, err
+}
+
+// See takes the latest state of the cluster.
+func (r *Runner) See(v cluster.View) {
+	r.view.Store(&v)
+	wait.Wake(r.elected)
+}
+
+// Run dispatches jobs whenever this node is active, and reports, until ctx ends.
+func (r *Runner) Run(ctx context.Context) error {
+	if len(r.host.Config.Jobs) == 0 {
+		return statefile.Write(r.host.Layout.Jobs(), cluster.JobsReport{})
+	}
+	var all sync.WaitGroup
+	defer all.Wait()
+	all.Go(func() {
+		for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; pause = reportEvery {
+			if err := statefile.Write(r.host.Layout.Jobs(), r.report(ctx)); err != nil {
+				r.host.Log.Warn("report not written", "error", err)
+			}
+		}
+	})
+	for pause := time.Duration(0); wait.SleepOrWake(ctx, pause, r.elected) == nil; {
+		if pause = time.Minute; r.view.Load().Elected.Node != r.self.Name {
+			continue
+		}
+		pause = askWhileElected
+		if term, until := r.askTerm(ctx); term.Epoch != 0 {
+			r.serveTerm(ctx, term, until)
+		}
+	}
+	return nil
+}
+
+// askTerm returns this node's term and the end of its lease. The term is empty if that is unknown.
+func (r *Runner) askTerm(ctx context.Context) (cluster.Lease, time.Time) {
+	asked := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	term, _ := r.peers.Lease(ctx, r.self) // handler-runner may be restarting
+	return term, asked.Add(term.Left)
+}
+
+// serveTerm dispatches jobs until the lease of a term has ended.
+func (r *Runner) serveTerm(ctx context.Context, term cluster.Lease, until time.Time) {
+	ctx, cancel := context.WithCancel(ctx)
+	l := &lease{epoch: term.Epoch, former: time.Now().Add(term.Longest)}
+	l.until.Store(&until)
+	var dispatching sync.WaitGroup
+	defer dispatching.Wait()
+	defer cancel()
+	dispatching.Go(func() {
+		defer r.problem.Store(new(""))
+		for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; pause = retryEvery {
+			if err := r.dispatch(ctx, l); err != nil && ctx.Err() == nil && *r.problem.Swap(new(err.Error())) != err.Error() {
+				r.host.Log.Warn("jobs do not run", "error", err)
+			}
+		}
+	})
+	for wait.Sleep(ctx, askEvery) == nil {
+		switch now, until := r.askTerm(ctx); {
+		case now.Epoch == term.Epoch:
+			l.until.Store(new(slices.MaxFunc([]time.Time{until, *l.until.Load()}, time.Time.Compare)))
+		case now.Epoch != 0 || !l.isValid():
+			return
+		}
+	}
+}
+
+// lease is the active node's lease during one term. The leases of all attempts derive from it.
+type lease struct {
+	epoch  cluster.Epoch
+	until  atomic.Pointer[time.Time]
+	former time.Time // by then, the lease of every earlier dispatcher has ended
+}
+
+func (l *lease) isValid() bool { return time.Now().Before(*l.until.Load()) }
+
+// grant returns until when an attempt on a node may run.
+func (l *lease) grant(n cluster.Node) time.Time { return l.until.Load().Add(jobs.Grace(n.Kind)) }
+
+// formerGrant returns until when an earlier dispatcher may have let an attempt on a node run.
+func (l *lease) formerGrant(n cluster.Node) time.Time { return l.former.Add(jobs.Grace(n.Kind)) }
+
+func (r *Runner) report(ctx context.Context) cluster.JobsReport {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	report := cluster.JobsReport{Declared: r.host.Config.JobsChecksum(), Problem: *r.problem.Load()}
+	if d := r.dispatcher.Load(); d != nil {
+		var err error
+		if report.Jobs, err = d.summaries(ctx); err != nil {
+			report.Problem = err.Error()
+		} else {
+			report.Problem = d.stuck(report.Jobs)
+		}
+	}
+	report.At = time.Now()
+	return report
+}

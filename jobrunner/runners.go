@@ -1,0 +1,131 @@
+package jobrunner
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/deadman"
+)
+
+const (
+	offerEvery   = time.Second
+	offerTimeout = time.Second
+)
+
+// runners knows which nodes can take a new attempt.
+type runners struct {
+	mu    sync.Mutex
+	nodes map[string]*runner // the active node too
+	asked bool               // every runner was asked once
+}
+
+type runner struct {
+	cluster.Node
+	names    []string // of the jobs that it declares; nil if it does not answer
+	clock    reading
+	attempts int
+	problem  error // why its last attempt has not started
+}
+
+// get returns the entry of a node. The caller holds mu.
+func (all *runners) get(name string) *runner {
+	if all.nodes[name] == nil {
+		all.nodes[name] = &runner{}
+	}
+	return all.nodes[name]
+}
+
+// watch asks the runners for their offers, until ctx ends.
+func (all *runners) watch(ctx context.Context, peers *api.Client, view func() *cluster.View) {
+	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; pause = offerEvery {
+		try, cancel := context.WithTimeout(ctx, offerTimeout)
+		var asking sync.WaitGroup
+		for name, n := range view().Nodes {
+			if n.Kind != cluster.Runner {
+				continue
+			}
+			asking.Go(func() {
+				offer, _ := peers.JobOffer(try, n) // one that fails offers nothing
+				all.mu.Lock()
+				defer all.mu.Unlock()
+				r := all.get(name)
+				r.Node, r.names, r.clock = n, offer.Names, reading{offer.Clock, time.Now()}
+			})
+		}
+		asking.Wait()
+		cancel()
+		all.mu.Lock()
+		all.asked = true
+		all.mu.Unlock()
+	}
+}
+
+// place returns the node for a new attempt. The caller holds mu.
+func (all *runners) place(j config.Job, active cluster.Node) (*runner, error) {
+	able := map[string]int{}
+	for name, r := range all.nodes {
+		if slices.Contains(r.names, j.Name) && time.Since(r.clock.received) < 2*(offerEvery+offerTimeout) {
+			able[name] = r.attempts
+		}
+	}
+	name := jobs.Place(j.Where, active.Name, able)
+	if name == "" || j.Where != jobs.OnActive && !all.asked {
+		return nil, errors.New("no runner answers that declares this job")
+	}
+	r := all.get(name)
+	if name != active.Name {
+		return r, nil
+	}
+	now := time.Now()
+	clock, err := deadman.ToBootTime(now)
+	r.Node, r.clock = active, reading{clock, now}
+	return r, err
+}
+
+// take chooses the node for a new attempt, and counts the attempt.
+func (all *runners) take(j config.Job, active cluster.Node) (cluster.Node, reading, error) {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	r, err := all.place(j, active)
+	if err != nil {
+		return cluster.Node{}, reading{}, err
+	}
+	r.attempts++
+	return r.Node, r.clock, nil
+}
+
+// check returns why a job cannot start now, as far as that is known.
+func (all *runners) check(j config.Job, active cluster.Node) error {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	r, err := all.place(j, active)
+	if err != nil {
+		return err
+	}
+	return r.problem
+}
+
+func (all *runners) count(node string, change int) {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	all.get(node).attempts += change
+}
+
+// problem notes whether an attempt has started on a node. After an error, a runner gets no other
+// attempt until it answers again.
+func (all *runners) problem(node string, err error) {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	r := all.get(node)
+	if r.problem = err; err != nil {
+		r.names = nil
+	}
+}

@@ -1,0 +1,55 @@
+package pgrepl
+
+import (
+	"context"
+	"maps"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+)
+
+// job-runner logs in as JobsRole, which owns JobsSchema and nothing else. The role is a client like
+// any other: it connects only while clients are allowed, and loses its sessions when they do.
+const (
+	JobsRole   = "understudy_jobs"
+	JobsSchema = "understudy_jobs"
+)
+
+// OpenJobs creates the role and the schema of the job queue in a database of the primary. It is
+// idempotent, and returns the settings for JobsRole's sessions.
+func (a *Access) OpenJobs(ctx context.Context, database string) (_ *pgxpool.Config, err error) {
+	defer wrap(&err, "prepare the database "+database+" for jobs")
+	c, err := a.sessions.connectTo(ctx, a.cfg.SocketDir, database)
+	if err != nil {
+		return nil, err
+	}
+	defer c.Close(ctx)
+	if _, err := c.Exec(ctx, jobsSQL); err != nil {
+		return nil, err
+	}
+	conf, err := pgxpool.ParseConfig("sslmode=disable")
+	if err != nil {
+		return nil, err
+	}
+	conf.ConnConfig = c.Config()
+	conf.ConnConfig.User, conf.ConnConfig.DefaultQueryExecMode = JobsRole, pgx.QueryExecModeCacheStatement
+	maps.Copy(conf.ConnConfig.RuntimeParams, map[string]string{ // these override the settings of the database's owner
+		"application_name": "understudy jobs", "search_path": JobsSchema, "synchronous_commit": "on",
+		"default_transaction_isolation": "read committed", "client_encoding": "UTF8",
+	})
+	return conf, nil
+}
+
+// jobsSQL refuses a schema that somebody else has prepared, because its code would run as JobsRole.
+const jobsSQL = `do $$ begin
+	if to_regrole('` + JobsRole + `') is null then
+		create role ` + JobsRole + ` login;
+	end if;
+	if not has_database_privilege('` + JobsRole + `', current_database(), 'connect') then
+		execute format('grant connect on database %I to ` + JobsRole + `', current_database());
+	end if;
+	create schema if not exists ` + JobsSchema + ` authorization ` + JobsRole + `;
+	if (select nspowner from pg_namespace where nspname = '` + JobsSchema + `') <> '` + JobsRole + `'::regrole then
+		raise 'the schema ` + JobsSchema + ` belongs to another role; drop or rename it';
+	end if;
+end $$`
