@@ -85,7 +85,7 @@ func JobsHandler(j Jobs) http.Handler {
 	}))
 	mux.HandleFunc("POST /api/v1/run/{name}", forApplication(j, func(q JobQueue, r *http.Request) (s JobStatus, err error) {
 		in := jobs.Request{Name: r.PathValue("name"), Key: r.Header.Get("Idempotency-Key")}
-		if err := json.NewDecoder(r.Body).Decode(&in.Parameters); err != nil && !errors.Is(err, io.EOF) {
+		if err := json.NewDecoder(io.LimitReader(r.Body, maxBody)).Decode(&in.Parameters); err != nil && !errors.Is(err, io.EOF) {
 			return s, Errorf(http.StatusBadRequest, CodeBadRequest, "the body must be a JSON object of strings: %v", err)
 		}
 		s.ID, err = q.Enqueue(r.Context(), in)

@@ -168,8 +168,9 @@ func (m *member) printJobLog(c *urfave.Context, id int64, w io.Writer, follow bo
 			return log.Job, err
 		}
 		for _, chunk := range log.Chunks {
-			if i := slices.IndexFunc(log.Job.Attempts, func(a jobs.Attempt) bool { return a.Token == chunk.Token }); chunk.Token != at.Token {
-				if at.Offset = 0; i > 0 {
+			if chunk.Token != at.Token {
+				at.Offset = 0
+				if i := slices.IndexFunc(log.Job.Attempts, func(a jobs.Attempt) bool { return a.Token == chunk.Token }); i > 0 {
 					fmt.Fprintf(c.App.ErrWriter, "-- attempt %d, on %s\n", i+1, log.Job.Attempts[i].Node)
 				}
 			}

@@ -26,10 +26,11 @@ const (
 // dispatcher works on the queue while this node is active.
 type dispatcher struct {
 	*Runner
-	lease   *lease
-	queue   *queue.Queue
-	runners *runners
+	lease *lease
+	queue *queue.Queue
+	nodes *nodes
 
+	next     sync.Map // the next time of a schedule, by name
 	failedAt sync.Map // the time of the last event about a failure, by name
 }
 
@@ -44,15 +45,16 @@ func (r *Runner) dispatch(ctx context.Context, l *lease) error {
 		return err
 	}
 	conf, err := pg.Access.OpenJobs(ctx, r.host.Config.JobsDatabase)
-	if pg.Close(); err != nil {
+	pg.Close()
+	if err != nil {
 		return err
 	}
-	d := &dispatcher{Runner: r, lease: l, runners: &runners{nodes: map[string]*runner{}}}
+	d := &dispatcher{Runner: r, lease: l, nodes: &nodes{byName: map[string]*target{}}}
 	work := func(job queue.Delivery) jobs.Step { return d.work(ctx, job) }
 	if d.queue, err = queue.Open(ctx, conf, r.host.Config.Jobs, work, r.host.Log); err != nil {
 		return err
 	}
-	all.Go(func() { d.runners.watch(ctx, r.peers, r.view.Load) })
+	all.Go(func() { d.nodes.watch(ctx, r.peers, r.view.Load) })
 	if err := d.queue.Start(ctx); err != nil {
 		return err
 	}
@@ -77,14 +79,19 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 		return err
 	}
 	last, err := d.queue.HandledAt(ctx, j.Name)
-	for err == nil && wait.Sleep(ctx, min(time.Until(times.Next(last)), time.Second)) == nil {
+	for err == nil {
+		next := times.Next(last)
+		d.next.Store(j.Name, next)
+		if wait.Sleep(ctx, min(time.Until(next), time.Second)) != nil {
+			break
+		}
 		now := time.Now().Round(0)
 		passed, run := jobs.Due(times, last, now, j.Missed == "skip")
 		if !passed {
 			continue
 		}
-		if err = d.queue.Advance(ctx, j.Name, now, run); err == nil && !run {
-			d.journal(cluster.EventJob, d.lease.epoch, fmt.Sprintf("job %s has missed its run of %s, and skips it", j.Name, times.Next(last).Format(time.RFC3339)), nil)
+		if err = d.queue.Advance(ctx, j.Name, now, run); err == nil && !run && last.Before(now) {
+			d.journal(cluster.EventJob, d.lease.epoch, fmt.Sprintf("job %s has missed its run of %s, and skips it", j.Name, next.Format(time.RFC3339)), nil)
 		}
 		last = now
 	}
@@ -99,7 +106,7 @@ func (d *dispatcher) work(ctx context.Context, job queue.Delivery) jobs.Step {
 		switch step := jobs.Decide(declared.Policy(), record.Attempts, job.Canceled()); {
 		case err != nil:
 		case step.State == jobs.Running:
-			err = d.adopt(ctx, job, record)
+			err = d.adopt(ctx, job, declared, record)
 		case step.State == jobs.Waiting && !step.After.After(time.Now()):
 			err = d.start(ctx, job, declared, record)
 		default:
@@ -127,34 +134,34 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 	if d.isHeld() {
 		return errors.New("new attempts are held")
 	}
-	f := &follower{dispatcher: d, job: job, have: jobs.Follow{Progress: record.Progress.Checksum()}}
+	f := &follower{dispatcher: d, job: job, giveUp: time.Now().Add(declared.Timeout + giveUpAfter), have: jobs.Follow{Progress: record.Progress.Checksum()}}
 	var err error
-	if f.node, f.clock, err = d.runners.take(declared, d.self); err != nil {
+	if f.node, f.clock, err = d.nodes.take(declared, d.self); err != nil {
 		return err
 	}
-	defer d.runners.count(f.node.Name, -1)
+	defer d.nodes.count(f.node.Name, -1)
 	if f.token, err = d.queue.Begin(ctx, job.ID, f.node.Name, d.lease.epoch); err != nil {
 		return err
 	}
 	order := f.renewal()
 	order.Start = &jobs.Start{ID: job.ID, Number: len(record.Attempts) + 1, Parameters: job.Parameters, Progress: record.Progress}
 	if _, err := f.send(ctx, order); api.IsUndelivered(err) {
-		d.runners.problem(f.node.Name, err)
+		d.nodes.problem(f.node.Name, err)
 		return cmp.Or(d.queue.Save(ctx, job.ID, f.token, jobs.Reply{Result: jobs.Result{Outcome: jobs.NotStarted}}), err)
 	}
-	d.runners.problem(f.node.Name, nil)
+	d.nodes.problem(f.node.Name, nil)
 	return f.run(ctx) // after any other error the attempt may have started
 }
 
 // adopt follows an attempt that was started earlier, perhaps by another node.
-func (d *dispatcher) adopt(ctx context.Context, job queue.Delivery, record queue.Record) error {
+func (d *dispatcher) adopt(ctx context.Context, job queue.Delivery, declared config.Job, record queue.Record) error {
 	last := record.Attempts[len(record.Attempts)-1]
-	f := &follower{dispatcher: d, job: job, token: last.Token, node: d.view.Load().Nodes[last.Node],
+	f := &follower{dispatcher: d, job: job, giveUp: time.Now().Add(declared.Timeout + giveUpAfter), token: last.Token, node: d.view.Load().Nodes[last.Node],
 		have: jobs.Follow{Offset: record.Offset, Progress: record.Progress.Checksum()}}
 	f.node.Name = last.Node // it may have been removed
 	f.granted = d.lease.formerGrant(f.node)
-	d.runners.count(last.Node, +1)
-	defer d.runners.count(last.Node, -1)
+	d.nodes.count(last.Node, +1)
+	defer d.nodes.count(last.Node, -1)
 	return f.run(ctx)
 }
 
@@ -176,10 +183,9 @@ func (d *dispatcher) summaries(ctx context.Context) ([]cluster.JobSummary, error
 	for i := range all {
 		s := &all[i]
 		declared, _ := d.host.Config.Jobs.Find(s.Name)
-		handled := s.Next
-		s.Where, s.Schedule, s.Next = string(declared.Where), strings.TrimSpace(declared.Schedule+" "+declared.TimeZone), time.Time{}
-		if times, err := declared.Times(); err == nil {
-			s.Next = times.Next(handled)
+		s.Where, s.Schedule = string(declared.Where), strings.TrimSpace(declared.Schedule+" "+declared.TimeZone)
+		if next, scheduled := d.next.Load(s.Name); scheduled {
+			s.Next = next.(time.Time)
 		}
 	}
 	return all, err
@@ -193,7 +199,7 @@ func (d *dispatcher) stuck(all []cluster.JobSummary) string {
 		}
 		declared, err := d.host.Config.Jobs.Find(s.Name)
 		if err == nil {
-			err = d.runners.check(declared, d.self)
+			err = d.nodes.check(declared, d.self)
 		}
 		if err != nil {
 			return fmt.Sprintf("jobs of the name %s wait: %v", s.Name, err)

@@ -18,6 +18,8 @@ const (
 	renewTimeout = 700 * time.Millisecond
 	// killTime is how long a node may need to kill an attempt whose lease has ended.
 	killTime = 100 * time.Millisecond
+	// giveUpAfter ends the lease of a node that ignores a timeout or a cancellation.
+	giveUpAfter = 30 * time.Second
 )
 
 var errSilent = errors.New("the lease of the attempt has ended")
@@ -32,6 +34,7 @@ type follower struct {
 
 	clock   reading   // zero until the node has answered
 	granted time.Time // the node kills the attempt by then
+	giveUp  time.Time // it gets no renewal after that
 }
 
 // reading is a time of another node's clock. It was taken before received.
@@ -44,7 +47,7 @@ type reading struct {
 // its way extends no lease.
 func (r reading) translate(t time.Time) time.Duration { return r.clock + t.Sub(r.received) }
 
-// run returns when the database has the attempt's result, or has failed.
+// run returns when the database has the attempt's result, or the term has ended.
 func (f *follower) run(ctx context.Context) error {
 	alive, end := context.WithCancelCause(ctx)
 	var renewing sync.WaitGroup
@@ -65,10 +68,15 @@ func (f *follower) run(ctx context.Context) error {
 			}
 			reply = jobs.Reply{Result: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " does not answer"}}
 		}
-		if err := f.queue.Save(ctx, f.job.ID, f.token, reply); err != nil || reply.Result.Outcome != "" {
+		err = wait.Retry(ctx, renewEvery, func() error { return f.queue.Save(ctx, f.job.ID, f.token, reply) })
+		if reply.Result.Outcome == jobs.NotStarted {
+			return errors.New(f.node.Name + " has not started it")
+		}
+		if err != nil || reply.Result.Outcome != "" || ctx.Err() != nil {
 			return err
 		}
-		if f.have.Offset = max(f.have.Offset, reply.Output.End()); reply.Progress != nil {
+		f.have.Offset = max(f.have.Offset, reply.Output.End())
+		if reply.Progress != nil {
 			f.have.Progress = reply.Progress.Checksum()
 		}
 	}
@@ -87,7 +95,7 @@ func (f *follower) keepAlive(ctx context.Context) error {
 		cancel()
 		left := time.Until(f.granted.Add(killTime))
 		switch {
-		case err == nil:
+		case err == nil && time.Now().Before(f.giveUp):
 			f.clock, pause = reading{reply.Clock, time.Now()}, renewEvery
 		case left <= 0:
 			return errSilent
@@ -105,6 +113,7 @@ func (f *follower) renewal() (o jobs.Order) {
 		return jobs.Order{Stop: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " is no longer active"}}
 	case f.job.Canceled():
 		o.Stop = jobs.Result{Outcome: jobs.Stopped}
+		f.giveUp = time.Now().Add(min(time.Until(f.giveUp), giveUpAfter))
 	case f.view.Load().Restore() != nil:
 		o.Stop = jobs.Result{Outcome: jobs.Interrupted, Detail: "a restore has begun"}
 	}
@@ -126,7 +135,8 @@ func (f *follower) extend() time.Time {
 func (f *follower) send(ctx context.Context, o jobs.Order) (jobs.Reply, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	if o.Name, o.Token = f.job.Name, f.token; f.node.Name == f.self.Name {
+	o.Name, o.Token = f.job.Name, f.token
+	if f.node.Name == f.self.Name {
 		return f.local.Attempt(ctx, o)
 	}
 	return f.peers.Attempt(ctx, f.node, o)
@@ -136,7 +146,7 @@ func (f *follower) send(ctx context.Context, o jobs.Order) (jobs.Reply, error) {
 func clean(r *jobs.Reply, have jobs.Follow) error {
 	r.Result.Outcome = jobs.Outcome(fmt.Sprintf("%.20s", cluster.OneLine(string(r.Result.Outcome))))
 	r.Result.Detail = fmt.Sprintf("%.300s", cluster.OneLine(r.Result.Detail))
-	if n := len(r.Output.Data); n > jobs.MaxOutput || n > 0 && r.Output.Offset < have.Offset {
+	if n := len(r.Output.Data); n > jobs.MaxOutput || n > 0 && (r.Output.Offset < have.Offset || r.Output.Offset > 1<<60) {
 		return errors.New("the output is not what was asked for")
 	}
 	return r.Progress.Check()

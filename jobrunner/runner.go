@@ -74,7 +74,8 @@ func (r *Runner) Run(ctx context.Context) error {
 		}
 	})
 	for pause := time.Duration(0); wait.SleepOrWake(ctx, pause, r.elected) == nil; {
-		if pause = time.Minute; r.view.Load().Elected.Node != r.self.Name {
+		pause = time.Minute
+		if r.view.Load().Elected.Node != r.self.Name {
 			continue
 		}
 		pause = askWhileElected
@@ -105,7 +106,9 @@ func (r *Runner) serveTerm(ctx context.Context, term cluster.Lease, until time.T
 	dispatching.Go(func() {
 		defer r.problem.Store(new(""))
 		for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; pause = retryEvery {
-			if err := r.dispatch(ctx, l); err != nil && ctx.Err() == nil && *r.problem.Swap(new(err.Error())) != err.Error() {
+			err := r.dispatch(ctx, l)
+			if err != nil && ctx.Err() == nil && err.Error() != *r.problem.Load() {
+				r.problem.Store(new(err.Error()))
 				r.host.Log.Warn("jobs do not run", "error", err)
 			}
 		}

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"os/user"
 	"path/filepath"
 	"time"
 
@@ -37,12 +38,12 @@ type executor struct {
 
 func newExecutors(host *node.Host) *executors {
 	e := &executors{host, host.Units(), map[string]executor{}}
-	for _, user := range host.Config.Jobs.Users() {
-		unit, socket := packaging.JobsSocket(user), host.Layout.Executor(user)
+	for _, name := range host.Config.Jobs.Users() {
+		unit, socket := packaging.JobsSocket(name), host.Layout.Executor(name)
 		if host.Config.Services.Manager == "exec" { // dev mode has only one user
 			unit, socket = "understudy-jobs.service", host.Layout.Executor("")
 		}
-		e.byUser[user] = executor{api.NewExecutorClient(socket), unit}
+		e.byUser[name] = executor{api.NewExecutorClient(socket), unit}
 	}
 	return e
 }
@@ -51,6 +52,9 @@ func newExecutors(host *node.Host) *executors {
 func (e *executors) Attempt(ctx context.Context, o jobs.Order) (jobs.Reply, error) {
 	declared, err := e.host.Config.Jobs.Find(o.Name)
 	if err != nil {
+		return jobs.Reply{}, api.Undelivered(err)
+	}
+	if _, err := user.Lookup(declared.User); err != nil && o.Start != nil {
 		return jobs.Reply{}, api.Undelivered(err)
 	}
 	client := e.byUser[declared.User]
@@ -62,7 +66,7 @@ func (e *executors) Attempt(ctx context.Context, o jobs.Order) (jobs.Reply, erro
 		reply, err = client.Execute(ctx, o)
 	}
 	if api.IsUndelivered(err) {
-		err = api.Undelivered(fmt.Errorf("%s does not answer on %s; does the user %s exist? %w", client.unit, e.host.Record.Node.Name, declared.User, err))
+		err = api.Undelivered(fmt.Errorf("%s does not answer on %s: %w", client.unit, e.host.Record.Node.Name, err))
 	}
 	return reply, err
 }
@@ -75,7 +79,9 @@ func (r *Runner) Attempt(ctx context.Context, o jobs.Order) (jobs.Reply, error) 
 // Offer implements api.Jobs.
 func (r *Runner) Offer() (o jobs.Offer, err error) {
 	for _, j := range r.host.Config.Jobs {
-		o.Names = append(o.Names, j.Name)
+		if _, err := user.Lookup(j.User); err == nil {
+			o.Names = append(o.Names, j.Name)
+		}
 	}
 	o.Clock, err = deadman.ToBootTime(time.Now())
 	return o, err

@@ -152,7 +152,7 @@ const MissedAfter = time.Minute
 // runs for it. Several times give one run.
 func Due(s cluster.Schedule, last, now time.Time, skipMissed bool) (passed, run bool) {
 	if s.Next(last).After(now) {
-		return false, false
+		return last.Sub(now) > time.Hour, false // a clock that was far ahead must not end the schedule
 	}
 	recent := now.Add(-MissedAfter)
 	return true, !skipMissed || last.After(recent) || !s.Next(recent).After(now)

@@ -78,7 +78,9 @@ func (p Progress) Checksum() string {
 func (p Progress) Check() error {
 	size := 0
 	for name, data := range p {
-		size += len(name) + len(data)
+		if size += len(name) + len(data); name != cluster.OneLine(name) {
+			return fmt.Errorf("the name %.40q has unusual characters", name)
+		}
 	}
 	if size > MaxProgress || len(p) > MaxProgressFiles {
 		return fmt.Errorf("the directory has more than %d files or %s", MaxProgressFiles, cluster.FormatBytes(MaxProgress))

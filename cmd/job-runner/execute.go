@@ -37,7 +37,11 @@ func execute(args []string) error {
 	}
 	// Without a crash, each attempt removes its own directory. systemd removes the rest.
 	dir := cmp.Or(os.Getenv("RUNTIME_DIRECTORY"), layout.Run)
-	e := executor.New((&declarations{root: *root, user: *user}).find, dir)
+	cgroup := ""
+	if *user != "" {
+		cgroup = executor.OwnCgroup()
+	}
+	e := executor.New((&declarations{root: *root, user: *user}).find, dir, cgroup)
 
 	stopping, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()

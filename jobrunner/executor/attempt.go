@@ -26,20 +26,33 @@ const (
 	maxChunk    = 1 << 20
 )
 
-// attempt is one process group.
+// attempt is one command and its children.
 type attempt struct {
+	forget *time.Timer
 	done   chan struct{}
 	result jobs.Result // set before done is closed
 
-	mu       sync.Mutex
-	pid      int // 0 unless the process runs
-	until    time.Time
-	expiry   *time.Timer
-	stopped  jobs.Result // why it was told to stop
-	output   jobs.Chunk  // what the database does not have yet
-	dir      string      // of the progress, while it exists
+	mu      sync.Mutex // never held during I/O that could delay a kill
+	pid     int        // 0 unless the process runs
+	cgroup  cgroup
+	until   time.Time
+	expiry  *time.Timer
+	stopped jobs.Result // why it was told to stop
+	output  jobs.Chunk  // what the database does not have yet
+
+	reading  sync.Mutex
+	dir      string // of the progress, while it exists
 	progress jobs.Progress
 	warned   bool // that the progress is not saved
+}
+
+func (a *attempt) hasEnded() bool {
+	select {
+	case <-a.done:
+		return true
+	default:
+		return false
+	}
 }
 
 func (a *attempt) run(e *Executor, o jobs.Order) jobs.Result {
@@ -50,6 +63,10 @@ func (a *attempt) run(e *Executor, o jobs.Order) jobs.Result {
 	}
 	if err != nil {
 		return jobs.Result{Outcome: jobs.Refused, Detail: err.Error()}
+	}
+	defer e.count(job.Name, -1)
+	if e.count(job.Name, +1) > job.Concurrency {
+		return jobs.Result{Outcome: jobs.NotStarted}
 	}
 	env = append(env, "JOB_NAME="+job.Name, fmt.Sprint("JOB_ID=", o.Start.ID), fmt.Sprint("JOB_ATTEMPT=", o.Start.Number),
 		fmt.Sprint("JOB_FENCING_TOKEN=", o.Token))
@@ -67,10 +84,10 @@ func (a *attempt) run(e *Executor, o jobs.Order) jobs.Result {
 		a.stop(jobs.Result{Outcome: jobs.Failure, Detail: fmt.Sprintf("its timeout of %s has passed", job.Timeout)}, stopTimeout)
 	})
 	defer timeout.Stop()
-	return a.execute(job, env)
+	return a.execute(job, env, e.cgroup)
 }
 
-func (a *attempt) execute(job config.Job, env []string) jobs.Result {
+func (a *attempt) execute(job config.Job, env []string, parent string) jobs.Result {
 	runtime.LockOSThread() // the kernel sends the parent-death signal when the starting thread exits
 	defer runtime.UnlockOSThread()
 	cmd := exec.Command(job.Command[0], job.Command[1:]...)
@@ -80,18 +97,20 @@ func (a *attempt) execute(job config.Job, env []string) jobs.Result {
 	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = job.Directory, env, a, a, pipeTimeout
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.stopped.Outcome != "" {
-		return jobs.Result{Outcome: jobs.NotStarted}
-	}
-	if err := cmd.Start(); err != nil {
+	group, err := startIn(parent, cmd)
+	defer group.remove()
+	if err != nil {
 		return jobs.Result{Outcome: jobs.Failure, Detail: err.Error()}
 	}
-	a.pid = cmd.Process.Pid
-	a.mu.Unlock()
-	err := cmd.Wait()
 	a.mu.Lock()
+	a.pid, a.cgroup = cmd.Process.Pid, group
+	if a.stopped.Outcome != "" { // while it started
+		a.signal(syscall.SIGKILL)
+	}
+	a.mu.Unlock()
+	err = cmd.Wait()
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	a.signal(syscall.SIGKILL) // its children, if any are left
 	a.pid = 0
 	switch {
@@ -105,8 +124,12 @@ func (a *attempt) execute(job config.Job, env []string) jobs.Result {
 
 // signal sends a signal to the process group. The caller holds mu.
 func (a *attempt) signal(s syscall.Signal) {
-	if a.pid != 0 {
-		_ = syscall.Kill(-a.pid, s) // it may have ended
+	if a.pid == 0 {
+		return
+	}
+	_ = syscall.Kill(-a.pid, s) // it may have ended
+	if s == syscall.SIGKILL {
+		a.cgroup.kill()
 	}
 }
 
@@ -128,7 +151,8 @@ func (a *attempt) stop(why jobs.Result, killAfter time.Duration) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	first := a.stopped.Outcome == ""
-	if a.stopped = cmp.Or(a.stopped, why); killAfter == 0 {
+	a.stopped = cmp.Or(a.stopped, why)
+	if killAfter == 0 {
 		a.signal(syscall.SIGKILL)
 	} else if first {
 		a.signal(syscall.SIGTERM)
@@ -164,19 +188,20 @@ func (a *attempt) follow(ctx context.Context, have jobs.Follow) (r jobs.Reply) {
 }
 
 func (a *attempt) news(have jobs.Follow) (r jobs.Reply) {
-	select {
-	case <-a.done: // first, so that the output and the progress are complete
+	if a.hasEnded() { // first, so that the output and the progress are complete
 		r.Result = a.result
-	default:
 	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
+	a.reading.Lock()
 	a.readProgress()
 	if a.progress != nil && a.progress.Checksum() != have.Progress {
 		r.Progress = a.progress
 	}
+	a.reading.Unlock()
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	a.drop(have.Offset)
-	if r.Output = a.output; len(r.Output.Data) > maxChunk {
+	r.Output = a.output
+	if len(r.Output.Data) > maxChunk {
 		r.Output.Data, r.Result = r.Output.Data[:maxChunk], jobs.Result{}
 	}
 	return r
@@ -184,13 +209,13 @@ func (a *attempt) news(have jobs.Follow) (r jobs.Reply) {
 
 // watchProgress sets the progress directory, after a last look at the former one.
 func (a *attempt) watchProgress(dir string) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
+	a.reading.Lock()
+	defer a.reading.Unlock()
 	a.readProgress()
 	a.dir = dir
 }
 
-// readProgress keeps the former progress if the directory cannot be read. The caller holds mu.
+// readProgress keeps the former progress if the directory cannot be read. The caller holds reading.
 func (a *attempt) readProgress() {
 	if a.dir == "" {
 		return
@@ -200,6 +225,6 @@ func (a *attempt) readProgress() {
 		a.progress = p
 	case !errors.Is(err, fs.ErrNotExist) && !a.warned: // the job may just have renamed a file
 		a.warned = true
-		a.output.Data = fmt.Appendf(a.output.Data, "understudy: the progress is not saved: %v\n", err)
+		fmt.Fprintf(a, "understudy: the progress is not saved: %v\n", err)
 	}
 }

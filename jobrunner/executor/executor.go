@@ -6,6 +6,7 @@ package executor
 import (
 	"context"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -16,8 +17,8 @@ import (
 )
 
 const (
-	// keepResult is how long the active node has to fetch a result. That bridges a failover.
-	keepResult = 2 * time.Minute
+	// A result waits for the active node. Once it is fetched, it stays for one more failover.
+	keepResult, keepFetched = 24 * time.Hour, 2 * time.Minute
 	// A Follow looks for news every followEvery, and returns without any after followFor.
 	followEvery, followFor = 200 * time.Millisecond, 2 * time.Second
 )
@@ -26,16 +27,18 @@ const (
 type Executor struct {
 	declared func(name string) (config.Job, error)
 	dir      string // for progress directories
+	cgroup   string // the parent of the attempts' cgroups; may be empty
 
 	mu       sync.Mutex
 	attempts map[jobs.Token]*attempt
+	running  map[string]int // by name
 	used     time.Time
 	closed   bool
 }
 
 // New returns an Executor. declared returns the job with a name, if this process may run it.
-func New(declared func(name string) (config.Job, error), dir string) *Executor {
-	return &Executor{declared: declared, dir: dir, attempts: map[jobs.Token]*attempt{}, used: time.Now()}
+func New(declared func(name string) (config.Job, error), dir, cgroup string) *Executor {
+	return &Executor{declared: declared, dir: dir, cgroup: cgroup, running: map[string]int{}, attempts: map[jobs.Token]*attempt{}, used: time.Now()}
 }
 
 // Attempt carries out an order.
@@ -52,6 +55,9 @@ func (e *Executor) Attempt(ctx context.Context, o jobs.Order) (r jobs.Reply, err
 	if o.Follow != nil {
 		r = a.follow(ctx, *o.Follow)
 	}
+	if r.Result.Outcome != "" {
+		a.forget.Reset(keepFetched)
+	}
 	r.Clock, err = deadman.ToBootTime(time.Now())
 	return r, err
 }
@@ -65,6 +71,7 @@ func (e *Executor) find(o jobs.Order, until time.Time) *attempt {
 		return a
 	}
 	a := &attempt{done: make(chan struct{})}
+	a.forget = time.AfterFunc(math.MaxInt64, func() { e.forget(o.Token) })
 	e.attempts[o.Token] = a
 	run := func() jobs.Result { return a.run(e, o) }
 	switch {
@@ -79,15 +86,25 @@ func (e *Executor) find(o jobs.Order, until time.Time) *attempt {
 	}
 	go func() {
 		a.result = run()
+		a.forget.Reset(keepResult)
 		close(a.done)
-		time.AfterFunc(keepResult, func() {
-			e.mu.Lock()
-			defer e.mu.Unlock()
-			delete(e.attempts, o.Token)
-			e.used = time.Now()
-		})
 	}()
 	return a
+}
+
+func (e *Executor) forget(t jobs.Token) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	delete(e.attempts, t)
+	e.used = time.Now()
+}
+
+// count changes the number of a job's attempts that run here, and returns it.
+func (e *Executor) count(name string, change int) int {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.running[name] += change
+	return e.running[name]
 }
 
 // CloseIfIdle closes the Executor if it has had no attempt for a while, and reports whether it has.

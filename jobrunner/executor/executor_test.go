@@ -13,8 +13,8 @@ import (
 )
 
 func start(t *testing.T, script string, lease time.Duration, progress jobs.Progress) (*Executor, jobs.Order) {
-	declared := config.Jobs{{Name: "job", Command: []string{"/bin/sh", "-c", script}, Timeout: time.Hour, Resumable: true}}
-	e := New(declared.Find, t.TempDir())
+	declared := config.Jobs{{Name: "job", Command: []string{"/bin/sh", "-c", script}, Timeout: time.Hour, Concurrency: 1, Resumable: true}}
+	e := New(declared.Find, t.TempDir(), "")
 	t.Cleanup(e.Close)
 	until, err := deadman.ToBootTime(time.Now().Add(lease))
 	if err != nil {

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"cmp"
+	"errors"
 	"io"
 	"io/fs"
 	"os"
@@ -31,8 +32,11 @@ func writeProgress(parent string, p jobs.Progress) (dir string, err error) {
 
 // readProgress returns the regular files below a directory.
 func readProgress(dir string) (jobs.Progress, error) {
-	p := jobs.Progress{}
+	p, entries := jobs.Progress{}, 0
 	return p, fs.WalkDir(os.DirFS(dir), ".", func(name string, entry fs.DirEntry, err error) error {
+		if entries++; entries > 2*jobs.MaxProgressFiles {
+			return errors.New("the directory has too many entries")
+		}
 		if err != nil || !entry.Type().IsRegular() {
 			return err
 		}

@@ -29,18 +29,18 @@ func (q *Queue) Record(ctx context.Context, id int64) (r Record, err error) {
 	return r, err
 }
 
-// Begin records a new attempt. When it returns, the next active node will know the attempt.
+// Begin records a new attempt. With synchronous commits, the next active node will know it.
 func (q *Queue) Begin(ctx context.Context, id int64, node string, epoch cluster.Epoch) (t jobs.Token, err error) {
 	err = q.pool.QueryRow(ctx, `insert into attempts (token, job_id, node) values ($1 + nextval('tokens'), $2, $3) returning token`,
 		jobs.FirstToken(epoch), id, node).Scan(&t)
 	return t, err
 }
 
-// Save records what a node has said about an attempt, in one transaction.
+// Save records what a node has said about an attempt, in one transaction. It is idempotent.
 func (q *Queue) Save(ctx context.Context, id int64, t jobs.Token, r jobs.Reply) error {
 	var batch pgx.Batch
 	if len(r.Output.Data) > 0 {
-		batch.Queue(`insert into outputs values ($1, $2, $3)`, t, r.Output.Offset, r.Output.Data)
+		batch.Queue(`insert into outputs values ($1, $2, $3) on conflict do nothing`, t, r.Output.Offset, r.Output.Data)
 	}
 	if cut := r.Output.End() - jobs.MaxOutput; cut > 0 {
 		batch.Queue(`delete from outputs where token = $1 and start + length(data) <= $2`, t, cut)
@@ -73,7 +73,7 @@ func (q *Queue) HandledAt(ctx context.Context, name string) (at time.Time, err e
 // Advance marks a schedule as done up to a time. In the same transaction it enqueues the job, if
 // run is true and no such job is waiting already.
 func (q *Queue) Advance(ctx context.Context, name string, to time.Time, run bool) error {
-	_, err := q.pool.Exec(ctx, `with advanced as (update declarations set handled_at = $2 where name = $1 and handled_at < $2 returning name)
+	_, err := q.pool.Exec(ctx, `with advanced as (update declarations set handled_at = $2 where name = $1 and handled_at <> $2 returning name)
 		select enqueue(name) from advanced where $3 and not exists (select from river_job j
 			where queue = $1 and state in ('available', 'running') and args = '{}' and not exists (select from attempts where job_id = j.id))`,
 		name, to, run)

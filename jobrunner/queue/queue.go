@@ -43,6 +43,8 @@ type Queue struct {
 	river *river.Client[pgx.Tx]
 	work  Work
 
+	canceled sync.Map // the IDs that were canceled in this term
+
 	mu      sync.Mutex
 	working map[int64]chan struct{} // closed when the job's Work has returned
 }
@@ -69,13 +71,13 @@ func Open(ctx context.Context, conf *pgxpool.Config, declared config.Jobs, work 
 	}
 	context.AfterFunc(ctx, pool.Close)
 	q := &Queue{pool: pool, work: work, working: map[int64]chan struct{}{}}
-	driver, workers, queues := riverpgxv5.New(pool), river.NewWorkers(), map[string]river.QueueConfig{}
+	database, workers, queues := driver{riverpgxv5.New(pool)}, river.NewWorkers(), map[string]river.QueueConfig{}
 	river.AddWorker(workers, river.WorkFunc(q.deliver))
 	for _, j := range declared {
 		queues[j.Name] = river.QueueConfig{MaxWorkers: j.Concurrency}
 	}
 	log = slog.New(warnings{log.Handler(), ctx.Done()})
-	q.river, err = river.NewClient(driver, &river.Config{
+	q.river, err = river.NewClient[pgx.Tx](database, &river.Config{
 		Schema: pgrepl.JobsSchema, Queues: queues, Workers: workers, Logger: log, FetchCooldown: river.FetchCooldownMin,
 		JobTimeout: -1, RescueStuckJobsAfter: never, ReindexerSchedule: river.NeverSchedule(),
 		CompletedJobRetentionPeriod: keepEnded, CancelledJobRetentionPeriod: keepEnded, DiscardedJobRetentionPeriod: keepFailed,
@@ -83,7 +85,7 @@ func Open(ctx context.Context, conf *pgxpool.Config, declared config.Jobs, work 
 	if err != nil {
 		return nil, err
 	}
-	migrator, err := rivermigrate.New(driver, &rivermigrate.Config{Schema: pgrepl.JobsSchema, Logger: log})
+	migrator, err := rivermigrate.New[pgx.Tx](database, &rivermigrate.Config{Schema: pgrepl.JobsSchema, Logger: log})
 	if err != nil {
 		return nil, err
 	}
@@ -143,11 +145,12 @@ type parameters map[string]string
 
 func (parameters) Kind() string { return "command" }
 
-func (q *Queue) deliver(ctx context.Context, job *river.Job[parameters]) error {
+func (q *Queue) deliver(_ context.Context, job *river.Job[parameters]) error {
 	defer q.lock(job.ID)()
 	canceledBefore := bytes.Contains(job.Metadata, []byte(`"cancel_attempted_at"`))
 	step := q.work(Delivery{job.ID, job.Queue, job.Args, func() bool {
-		return canceledBefore || errors.Is(context.Cause(ctx), river.ErrJobCancelledRemotely)
+		_, canceled := q.canceled.Load(job.ID)
+		return canceled || canceledBefore
 	}})
 	switch step.State {
 	case jobs.Succeeded:

@@ -7,7 +7,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgtype/zeronull"
-	"github.com/riverqueue/river"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/jobs"
@@ -21,11 +20,20 @@ func (q *Queue) Enqueue(ctx context.Context, r jobs.Request) (id int64, err erro
 
 // Cancel ends a waiting job, and asks a running one to stop.
 func (q *Queue) Cancel(ctx context.Context, id int64) error {
-	_, err := q.river.JobCancel(ctx, id)
-	if errors.Is(err, river.ErrNotFound) {
+	var unattended bool // River would call it canceled, and nobody would stop its process
+	err := q.pool.QueryRow(ctx, `select state = 'available' and queue in (select name from declarations)
+		and exists (select from attempts where job_id = id and outcome is null) from river_job where id = $1`, id).Scan(&unattended)
+	switch {
+	case errors.Is(err, pgx.ErrNoRows):
 		return jobs.ErrNoJob
+	case err != nil || unattended:
+		return cmp.Or(err, errors.New("this node has not taken over the job yet"))
 	}
-	return err
+	if _, err := q.river.JobCancel(ctx, id); err != nil {
+		return err
+	}
+	q.canceled.Store(id, true)
+	return nil
 }
 
 // History returns jobs, the newest first.
@@ -61,7 +69,6 @@ func (q *Queue) Log(ctx context.Context, c jobs.Cursor) (l jobs.Log, err error) 
 }
 
 // Summaries counts the jobs of each name that is declared, or that has jobs which have not ended.
-// Next holds the time up to which the schedule is done.
 func (q *Queue) Summaries(ctx context.Context) ([]cluster.JobSummary, error) {
 	rows, _ := q.pool.Query(ctx, `with
 		unfinished as (select queue as name, count(*) as total,
@@ -69,12 +76,11 @@ func (q *Queue) Summaries(ctx context.Context) ([]cluster.JobSummary, error) {
 			from river_job where state in ('available', 'running', 'scheduled', 'retryable') group by 1),
 		failures as (select queue as name, count(*) as failed, max(finalized_at) as failed_at
 			from river_job where state = 'discarded' and finalized_at > now() - interval '24 hours' group by 1)
-		select name, coalesce(running, 0), coalesce(total - running, 0), coalesce(failed, 0), handled_at, failed_at,
+		select name, coalesce(running, 0), coalesce(total - running, 0), coalesce(failed, 0), failed_at,
 			(select max(finalized_at) from river_job where state = 'completed' and queue = name)
 		from declarations full join unfinished using (name) left join failures using (name) order by name`)
 	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (s cluster.JobSummary, err error) {
-		err = row.Scan(&s.Name, &s.Running, &s.Waiting, &s.Failed,
-			(*zeronull.Timestamptz)(&s.Next), (*zeronull.Timestamptz)(&s.LastFailure), (*zeronull.Timestamptz)(&s.LastSuccess))
+		err = row.Scan(&s.Name, &s.Running, &s.Waiting, &s.Failed, (*zeronull.Timestamptz)(&s.LastFailure), (*zeronull.Timestamptz)(&s.LastSuccess))
 		return s, err
 	})
 }

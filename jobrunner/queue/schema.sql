@@ -54,6 +54,7 @@ language plpgsql security definer set search_path = understudy_jobs, pg_temp as 
 declare
     job   declarations;
     given jsonb := (select coalesce(jsonb_object_agg(p.key, p.value), '{}') from jsonb_each_text(parameters) p where p.value is not null);
+    hashed bytea := sha256(convert_to(name || '/' || nullif(key, ''), 'UTF8'));
     added bigint;
 begin
     select * into job from declarations d where d.name = enqueue.name;
@@ -66,10 +67,15 @@ begin
     end if;
     -- River never retries: the attempts decide. Priority 1 is for jobs that a failover has left.
     insert into river_job (kind, queue, args, max_attempts, priority, unique_key, unique_states)
-    values ('command', name, given, 1, 2, sha256(convert_to(name || '/' || nullif(key, ''), 'UTF8')), B'11111111')
+    values ('command', name, given, 1, 2, hashed, B'11111111')
     on conflict (unique_key) where unique_key is not null and unique_states is not null and river_job_state_in_bitmask(unique_states, state)
-        do update set kind = excluded.kind
+        do nothing
     returning id into added;
+    if added is null then
+        -- That job may not have reached a standby yet. Write some WAL, so that this commit waits.
+        perform pg_logical_emit_message(true, 'understudy_jobs', '');
+        return (select id from river_job where unique_key = hashed and unique_states is not null and river_job_state_in_bitmask(unique_states, state));
+    end if;
     perform pg_notify('understudy_jobs.river_insert', json_build_object('queue', name)::text);
     return added;
 end $$;

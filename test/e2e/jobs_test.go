@@ -177,6 +177,7 @@ func (w withJobs) applications(t *testing.T) {
 			t.Errorf("%s: %v, want %q", statement, err, says)
 		}
 	}
+	valueOf(app.Exec(t.Context(), `notify "understudy_jobs.river_control", '{"action": "pause", "queue": "*"}'`))(t) // must do nothing
 	enqueue := func(who, end string) (id string) {
 		valueOf(app.Exec(t.Context(), "begin"))(t)
 		if err := app.QueryRow(t.Context(), `select understudy_jobs.enqueue('greet', jsonb_build_object('who', $1::text))::text`, who).Scan(&id); err != nil {

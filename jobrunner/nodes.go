@@ -20,14 +20,14 @@ const (
 	offerTimeout = time.Second
 )
 
-// runners knows which nodes can take a new attempt.
-type runners struct {
-	mu    sync.Mutex
-	nodes map[string]*runner // the active node too
-	asked bool               // every runner was asked once
+// nodes knows which nodes can take a new attempt.
+type nodes struct {
+	mu     sync.Mutex
+	byName map[string]*target // the runners and the active node
+	asked  bool               // every runner was asked once
 }
 
-type runner struct {
+type target struct {
 	cluster.Node
 	names    []string // of the jobs that it declares; nil if it does not answer
 	clock    reading
@@ -36,15 +36,15 @@ type runner struct {
 }
 
 // get returns the entry of a node. The caller holds mu.
-func (all *runners) get(name string) *runner {
-	if all.nodes[name] == nil {
-		all.nodes[name] = &runner{}
+func (all *nodes) get(name string) *target {
+	if all.byName[name] == nil {
+		all.byName[name] = &target{}
 	}
-	return all.nodes[name]
+	return all.byName[name]
 }
 
 // watch asks the runners for their offers, until ctx ends.
-func (all *runners) watch(ctx context.Context, peers *api.Client, view func() *cluster.View) {
+func (all *nodes) watch(ctx context.Context, peers *api.Client, view func() *cluster.View) {
 	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; pause = offerEvery {
 		try, cancel := context.WithTimeout(ctx, offerTimeout)
 		var asking sync.WaitGroup
@@ -69,9 +69,9 @@ func (all *runners) watch(ctx context.Context, peers *api.Client, view func() *c
 }
 
 // place returns the node for a new attempt. The caller holds mu.
-func (all *runners) place(j config.Job, active cluster.Node) (*runner, error) {
+func (all *nodes) place(j config.Job, active cluster.Node) (*target, error) {
 	able := map[string]int{}
-	for name, r := range all.nodes {
+	for name, r := range all.byName {
 		if slices.Contains(r.names, j.Name) && time.Since(r.clock.received) < 2*(offerEvery+offerTimeout) {
 			able[name] = r.attempts
 		}
@@ -91,7 +91,7 @@ func (all *runners) place(j config.Job, active cluster.Node) (*runner, error) {
 }
 
 // take chooses the node for a new attempt, and counts the attempt.
-func (all *runners) take(j config.Job, active cluster.Node) (cluster.Node, reading, error) {
+func (all *nodes) take(j config.Job, active cluster.Node) (cluster.Node, reading, error) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	r, err := all.place(j, active)
@@ -103,7 +103,7 @@ func (all *runners) take(j config.Job, active cluster.Node) (cluster.Node, readi
 }
 
 // check returns why a job cannot start now, as far as that is known.
-func (all *runners) check(j config.Job, active cluster.Node) error {
+func (all *nodes) check(j config.Job, active cluster.Node) error {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	r, err := all.place(j, active)
@@ -113,7 +113,7 @@ func (all *runners) check(j config.Job, active cluster.Node) error {
 	return r.problem
 }
 
-func (all *runners) count(node string, change int) {
+func (all *nodes) count(node string, change int) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	all.get(node).attempts += change
@@ -121,7 +121,7 @@ func (all *runners) count(node string, change int) {
 
 // problem notes whether an attempt has started on a node. After an error, a runner gets no other
 // attempt until it answers again.
-func (all *runners) problem(node string, err error) {
+func (all *nodes) problem(node string, err error) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	r := all.get(node)
