@@ -51,8 +51,14 @@ linters:
       # Runs PostgreSQL's programs from postgres.bin_dir, without a shell.
       - path: ^internal/command/command\.go$
         text: ^G204
-      # Runs the commands of checks from understudy.yaml, which belongs to root.
-      - path: ^checkrunner/probe/command\.go$
+      # The path of its own cgroup comes from the kernel.
+      - path: ^jobrunner/executor/cgroup\.go$
+        text: ^G703
+      # A directory that PostgreSQL's user must pass through.
+      - path: ^backup/restore/extract\.go$
+        text: ^G302
+      # Runs the commands of checks and jobs from understudy.yaml, which belongs to root.
+      - path: ^(checkrunner/probe/command|jobrunner/executor/attempt)\.go$
         text: ^G(204|702)
       # Runs the hooks of root's understudy.yaml, and the commands that remote.Find allows.
       - path: ^monitor/(channel/hook|remote/run)\.go$

@@ -16,7 +16,7 @@ export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
 PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper backup-runner job-runner monitor
 
-.PHONY: help setup build package check test e2e e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
+.PHONY: help setup build package check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -43,7 +43,7 @@ check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a re
 	@packaging/long-lines
 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
-check test e2e e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
+check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
 test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./node/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
@@ -51,12 +51,19 @@ test: build vet ## all tests but those of "make e2e", most with the race detecto
 	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; packaging/failures $(BIN)/test.txt; fi; exit $$ended
 
-e2e: build package ## the life of a cluster on whole machines, from git clone to purge, the tutorial with Redmine, and backups (as root); RELEASE=trixie for Debian 13
+e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
+	@packaging/setup test
+	$(GO) test -tags $(TAGS) -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6|TestJobs)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
+	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
+
+e2e-backups: build ## backups through ten failovers, on S3, and with bad input (as root)
 	@packaging/setup test
 	@packaging/setup s3
-	$(GO) test -tags $(TAGS) -v -count=1 -timeout 15m ./test/e2e -run '^TestBackups'
-	$(GO) test -tags $(TAGS) -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
-	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
+	$(GO) test -tags $(TAGS) -v -count=1 -timeout 20m ./test/e2e -run '^TestBackups'
+
+e2e-jobs: build package ## 10,000 jobs on whole machines that lose power, freeze and are cut off (as root)
+	@packaging/setup test
+	$(GO) test -tags $(TAGS) -v -count=1 -timeout 20m ./test/hosts -run '^TestJobs' -package $(DIST)/understudy_*.deb
 
 e2e-ipv6: build package ## a cluster on whole machines that have only IPv6 addresses (as root)
 	@packaging/setup test

@@ -18,7 +18,7 @@ const (
 // OpenJobs creates the role and the schema of the job queue in a database of the primary. It is
 // idempotent, and returns the settings for JobsRole's sessions.
 func (a *Access) OpenJobs(ctx context.Context, database string) (_ *pgxpool.Config, err error) {
-	defer wrap(&err, "prepare the database "+database+" for jobs")
+	defer wrap(&err, "prepare the database %s for jobs", database)
 	c, err := a.sessions.connectTo(ctx, a.cfg.SocketDir, database)
 	if err != nil {
 		return nil, err
@@ -32,6 +32,7 @@ func (a *Access) OpenJobs(ctx context.Context, database string) (_ *pgxpool.Conf
 		return nil, err
 	}
 	conf.ConnConfig = c.Config()
+	conf.ConnConfig.OnNotification = nil // that one belongs to c
 	conf.ConnConfig.User, conf.ConnConfig.DefaultQueryExecMode = JobsRole, pgx.QueryExecModeCacheStatement
 	maps.Copy(conf.ConnConfig.RuntimeParams, map[string]string{ // these override the settings of the database's owner
 		"application_name": "understudy jobs", "search_path": JobsSchema, "synchronous_commit": "on",

@@ -41,6 +41,7 @@ func (b *bench) jobs(ctx context.Context) error {
 	if err := cmp.Or(syscall.Mkfifo(file, 0o666), b.rig.DeclareJobs(ctx, fmt.Sprintf(benchJobs, file))); err != nil {
 		return err
 	}
+	defer os.Remove(file)
 	pipe, err := os.OpenFile(file, os.O_RDWR, 0)
 	if err != nil {
 		return err

@@ -3,6 +3,7 @@ package chaos
 import (
 	"context"
 	"fmt"
+	"os"
 	"path/filepath"
 
 	"github.com/understudy-ha/understudy/dev"
@@ -16,7 +17,7 @@ func (r *run) startJobs(ctx context.Context) (check func() error, err error) {
 	if r.Jobs == 0 {
 		return func() error { return nil }, nil
 	}
-	load, err := jobload.New(filepath.Join(r.Rig.Dir, "journals"), rig.ConnectToPrimary(r.Rig.Nodes))
+	load, err := jobload.New(filepath.Clean(r.Rig.Dir)+"-journals", rig.ConnectToPrimary(r.Rig.Nodes))
 	if err == nil {
 		err = r.DeclareJobs(ctx, jobload.Declarations(load.Journals))
 	}
@@ -38,6 +39,9 @@ func (r *run) startJobs(ctx context.Context) (check func() error, err error) {
 		result, err := load.Check(ctx)
 		for _, problem := range result.Problems {
 			r.addViolations(len(r.report.Rounds), Violation{Kind: "jobs", Message: problem})
+		}
+		if err == nil && len(result.Problems) == 0 {
+			err = os.RemoveAll(load.Journals)
 		}
 		r.report.Jobs = &result
 		r.printf("jobs: %s", result)

@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -25,7 +26,7 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// withJobs is a cluster of three managers and a runner, node4.
+// withJobs is a cluster of three managers and a runner.
 type withJobs struct {
 	*testCluster
 	load *jobload.Load
@@ -54,7 +55,7 @@ const greetToken = "a token of an application"
 func TestJobs(t *testing.T) {
 	t.Parallel()
 	g := startCluster(t, "job", "127.66.19.11", 3, "--runners", "1")
-	w := withJobs{g, valueOf(jobload.New(filepath.Join(g.dir, "journals"), rig.ConnectToPrimary(g.nodes)))(t)}
+	w := withJobs{g, valueOf(jobload.New(filepath.Join(scratch, "journals"), rig.ConnectToPrimary(g.nodes)))(t)}
 	defer w.load.Close()
 	expect(t, g.command(t, "node2", "jobs", "list"), 1, "declares no jobs")
 	for _, n := range g.nodes {
@@ -118,8 +119,8 @@ func (w withJobs) commands(t *testing.T) {
 	if again := w.enqueue(t, "node3", "here", "--key", "a"); again != first {
 		t.Errorf("the same key gave the jobs %s and %s", first, again)
 	}
-	w.waitLogs(t, "node4", first, "begun", "is running on node1")
-	w.waitLogs(t, "node4", second, "is waiting")
+	w.waitLogs(t, "runner1", first, "begun", "is running on node1")
+	w.waitLogs(t, "runner1", second, "is waiting")
 	eventually(t, "the metrics count the jobs", func() error {
 		_, text := w.post(t, http.MethodGet, "http://"+w.node(t, "node1").Address+":8008/metrics", "", "")
 		if !regexp.MustCompile(`(?s)jobs_failed\S*"slow"\S* 1.*jobs_running\S*"here"\S* 1.*jobs_waiting\S*"here"\S* 1`).MatchString(text) {
@@ -131,7 +132,7 @@ func (w withJobs) commands(t *testing.T) {
 	expect(t, w.command(t, "node3", "jobs", "cancel", first), 0, "was canceled on node1")
 	expect(t, w.command(t, "node3", "jobs", "cancel", "999999"), 1, "no such job")
 	w.waitCheck(t, "node2", 1, "a job has failed: greet, slow")
-	t.Log(w.must(t, "node4", "jobs", "list").out, w.must(t, "node4", "jobs", "history").out)
+	t.Log(w.must(t, "runner1", "jobs", "list").out, w.must(t, "runner1", "jobs", "history").out)
 
 	w.must(t, "node1", "cluster", "maintenance", "on")
 	held := w.enqueue(t, "node2", "greet", "who=later")
@@ -191,7 +192,7 @@ func (w withJobs) applications(t *testing.T) {
 	w.waitLogs(t, "node2", enqueue("; reboot", "commit"), "has failed", "must match")
 	w.waitLogs(t, "node2", undone, "no such job")
 
-	url := "https://" + w.node(t, "node2").Address + ":8009/api/v1/run/"
+	url := "https://" + w.node(t, "node1").Address + ":8009/api/v1/run/"
 	for _, c := range []struct {
 		path, token, body string
 		status            int
@@ -203,6 +204,7 @@ func (w withJobs) applications(t *testing.T) {
 			t.Errorf("%+v: %d %s", c, status, text)
 		}
 	}
+	url = "https://" + w.node(t, "node2").Address + ":8009/api/v1/run/" // a standby redirects
 	_, text := w.post(t, http.MethodPost, url+"greet", greetToken, `{"who": "http"}`)
 	id := digits.FindString(text)
 	w.waitLogs(t, "node2", id, "hello http", "has succeeded")
@@ -212,7 +214,7 @@ func (w withJobs) applications(t *testing.T) {
 }
 
 func (w withJobs) fromRunner(t *testing.T) {
-	peers, active := valueOf(w.host(t, "node4").Peers())(t), w.host(t, "node1").Record.Node
+	peers, active := valueOf(w.host(t, "runner1").Peers())(t), w.host(t, "node1").Record.Node
 	_, err1 := peers.Enqueue(t.Context(), active, jobs.Request{Name: "here"})
 	_, err2 := peers.Attempt(t.Context(), active, jobs.Order{Name: "here", Token: 1, Start: &jobs.Start{}})
 	for _, err := range []error{err1, err2, peers.CancelJob(t.Context(), active, 1)} {
@@ -230,18 +232,18 @@ func (w withJobs) faults(t *testing.T) {
 	defer stop()
 	client.Go(func() { _ = w.load.Run(loading, 10_000, 10_000*50*time.Millisecond) }) // until stop
 	here, there, count := w.enqueue(t, "node2", "here"), w.enqueue(t, "node2", "there"), w.enqueue(t, "node2", "count")
-	w.waitLogs(t, "node4", here, "begun")
-	w.waitLogs(t, "node2", there, "begun", "on node4")
-	w.waitLogs(t, "node4", count, "dots 1")
+	w.waitLogs(t, "runner1", here, "begun")
+	w.waitLogs(t, "node2", there, "begun", "on runner1")
+	w.waitLogs(t, "runner1", count, "dots 1")
 
 	w.must(t, "node2", "cluster", "set-active", "node2")
-	w.waitLogs(t, "node4", here, "has failed on node1")
-	w.waitLogs(t, "node4", count, "dots 2", "is running on node2")
-	w.waitLogs(t, "node3", there, "is running on node4") // a job on a runner does not notice
+	w.waitLogs(t, "runner1", here, "has failed on node1")
+	w.waitLogs(t, "runner1", count, "dots 2", "is running on node2")
+	w.waitLogs(t, "node3", there, "is running on runner1") // a job on a runner does not notice
 
 	before := w.waitHealthy(t, "node3", 4)
 	here = w.enqueue(t, "node3", "here")
-	w.waitLogs(t, "node4", here, "begun")
+	w.waitLogs(t, "runner1", here, "begun")
 	w.mustDev(t, "freeze", "node2")
 	w.waitLogs(t, "node3", count, "dots 3")
 	w.waitLogs(t, "node3", here, "has failed on node2: node2 does not answer")
@@ -253,8 +255,8 @@ func (w withJobs) faults(t *testing.T) {
 		there = w.enqueue(t, "node3", "there")
 		w.waitLogs(t, "node3", there, "begun")
 	}
-	w.mustDev(t, "kill", "node4")
-	w.waitLogs(t, "node3", there, "has failed on node4: node4 does not answer")
+	w.mustDev(t, "kill", "runner1")
+	w.waitLogs(t, "node3", there, "has failed on runner1: runner1 does not answer")
 	stop()
 	client.Wait()
 	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
@@ -278,5 +280,13 @@ func (w withJobs) faults(t *testing.T) {
 	}
 	if last := ticks[len(ticks)-1]; last.Created.Before(attempts[len(attempts)-1].Started) {
 		t.Errorf("the schedule has ended at %s", last.Created)
+	}
+}
+
+func (v *portClients) checkJobRunnerSocket(t *testing.T) {
+	curl := []string{"--silent", "--show-error", "--unix-socket", filepath.Join(v.target.Root, v.port), "http://job-runner/"}
+	expectAccepted(t, "root", exec.Command("curl", curl...).Run())
+	if os.Geteuid() == 0 {
+		expectRejected(t, "another user", asUser(t, nobody, append([]string{"curl"}, curl...)...), "exit status 7")
 	}
 }

@@ -33,6 +33,7 @@ func TestPorts(t *testing.T) {
 		"8600": (*portClients).checkDNS, "22000": (*portClients).checkSyncthing,
 		"/run/understudy/file-sync.sock":           (*portClients).checkFileSyncSocket,
 		"8010":                                     (*portClients).checkDashboard,
+		"/run/understudy/job-runner.sock":          (*portClients).checkJobRunnerSocket,
 		"/run/understudy/monitor.sock":             (*portClients).checkMonitorSocket,
 		"/run/understudy/config-helper.sock":       (*portClients).checkConfigSocket,
 		"/run/understudy-sockets/postgres-helper":  (*portClients).checkHelperSocket,

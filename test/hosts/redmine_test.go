@@ -54,6 +54,7 @@ func TestRedmine(t *testing.T) {
 	r.scenario("upgrade with a migration", r.upgradeRedmine)
 	r.scenario("Redmine stopped in maintenance", r.stopInMaintenance)
 	r.lookUpIssues(r.client.acknowledged())
+	r.scenario("reminders as a scheduled job", r.sendReminders)
 	r.scenario("restore drill", func() { r.follow("drill") })
 	r.scenario("restore after a mistake", r.restoreAfterMistake)
 
@@ -74,6 +75,8 @@ func (r *trial) installRedmine() {
 	r.follow("install")
 	must(r.t, r.distribute(*prebuilt))
 	r.follow("configure")
+	r.script("alpha", "echo 'production: {email_delivery: {delivery_method: file, file_settings: {location: /var/tmp/mail}}}' |"+
+		"sudo tee "+settingsFolder+"/configuration.yml")
 	r.query("alpha", database, `update users set must_change_passwd = false;
 		insert into settings (name, value, updated_on) values ('rest_api_enabled', '1', now())`)
 	r.client.connectTo(network + "1:3000")
@@ -305,4 +308,25 @@ func (r *trial) restoreAfterMistake() {
 	}
 	r.lookUp(deleted)
 	r.query("alpha", database, "select sum(votes) from issues")
+}
+
+// sendReminders lets Redmine's periodic task run within the next minute or so, and hands over
+// before that. One mail must arrive, from the new active node.
+func (r *trial) sendReminders() {
+	const mailbox = "/var/tmp/mail/admin@example.net"
+	before := r.healthy()
+	next := before.Standbys()[0]
+	r.query(before.Active, database, "update issues set due_date = current_date, assigned_to_id = 1 where id = 1")
+	due := time.Now().Add(15 * time.Second).Truncate(time.Minute).Add(time.Minute)
+	for i := range r.blocks {
+		r.blocks[i].Text = strings.ReplaceAll(r.blocks[i].Text, "0 7 * * 1-5", fmt.Sprintf(`"%d * * * *"`, due.Minute()))
+	}
+	r.follow("jobs")
+	r.script(next, "sudo understudy cluster set-active "+next)
+	time.Sleep(time.Until(due))
+	r.waitForOutput(before.Active, "sudo understudy jobs history", "succeeded")
+	mails := "sudo grep --count '^Subject: .*due in the next' " + mailbox + " 2>/dev/null || true"
+	if got := []string{r.script(next, mails), r.script(before.Active, mails)}; strings.TrimSpace(got[0]) != "1" || len(strings.Trim(got[1], "0\n")) > 0 {
+		r.t.Errorf("%s and %s have sent %q reminders, want 1 and 0:\n%s", next, before.Active, got, r.script(next, "sudo understudy jobs logs 1 2>&1"))
+	}
 }
