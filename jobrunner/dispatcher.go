@@ -140,7 +140,7 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 		return err
 	}
 	defer d.nodes.count(f.node.Name, -1)
-	if f.token, err = d.queue.Begin(ctx, job.ID, f.node.Name, d.lease.epoch); err != nil {
+	if f.token, err = d.queue.Begin(ctx, job.ID, f.node.Name); err != nil {
 		return err
 	}
 	order := f.renewal()
@@ -159,7 +159,7 @@ func (d *dispatcher) adopt(ctx context.Context, job queue.Delivery, declared con
 	f := &follower{dispatcher: d, job: job, giveUp: time.Now().Add(declared.Timeout + giveUpAfter), token: last.Token, node: d.view.Load().Nodes[last.Node],
 		have: jobs.Follow{Offset: record.Offset, Progress: record.Progress.Checksum()}}
 	f.node.Name = last.Node // it may have been removed
-	f.granted = d.lease.formerGrant(f.node)
+	f.granted, f.resumable = d.lease.formerGrant(f.node), declared.Resumable
 	d.nodes.count(last.Node, +1)
 	defer d.nodes.count(last.Node, -1)
 	return f.run(ctx)

@@ -27,10 +27,11 @@ var errSilent = errors.New("the lease of the attempt has ended")
 // follower keeps one attempt alive, and copies its output, progress and result to the database.
 type follower struct {
 	*dispatcher
-	job   queue.Delivery
-	token jobs.Token
-	node  cluster.Node
-	have  jobs.Follow
+	job       queue.Delivery
+	token     jobs.Token
+	node      cluster.Node
+	have      jobs.Follow
+	resumable bool // set if the attempt was adopted
 
 	clock   reading   // zero until the node has answered
 	granted time.Time // the node kills the attempt by then
@@ -53,6 +54,7 @@ func (f *follower) run(ctx context.Context) error {
 	var renewing sync.WaitGroup
 	defer renewing.Wait()
 	defer end(nil)
+	former := f.granted
 	renewing.Go(func() { end(f.keepAlive(alive)) }) // apart, because a commit may wait for a standby
 	for {
 		reply, err := f.send(alive, jobs.Order{Follow: new(f.have)})
@@ -67,6 +69,12 @@ func (f *follower) run(ctx context.Context) error {
 				return err
 			}
 			reply = jobs.Reply{Result: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " does not answer"}}
+		}
+		switch {
+		case reply.Result == jobs.Unknown: // it may be with another executor, if the job's user has changed
+			_ = wait.Sleep(ctx, time.Until(former))
+		case reply.Result.Outcome == jobs.Failure && f.resumable && f.isFormerActive(): // it has probably lost its database
+			reply.Result.Outcome = jobs.Interrupted
 		}
 		err = wait.Retry(ctx, renewEvery, func() error { return f.queue.Save(ctx, f.job.ID, f.token, reply) })
 		if reply.Result.Outcome == jobs.NotStarted {
@@ -85,10 +93,14 @@ func (f *follower) run(ctx context.Context) error {
 // keepAlive renews the attempt's lease. It returns errSilent when the node has not answered, and
 // has certainly killed the attempt.
 func (f *follower) keepAlive(ctx context.Context) error {
-	if f.node.Name == f.self.Name || f.node.Kind == cluster.Runner {
+	if !f.isFormerActive() {
 		f.extend() // this term may have granted more than an earlier one
 	}
-	for pause := renewEvery; wait.Sleep(ctx, pause) == nil; {
+	pause := renewEvery
+	if f.clock.received.IsZero() { // an adopted attempt has little time left
+		pause = 0
+	}
+	for wait.Sleep(ctx, pause) == nil {
 		order := f.renewal()
 		try, cancel := context.WithTimeout(ctx, renewTimeout)
 		reply, err := f.send(try, order)
@@ -97,6 +109,9 @@ func (f *follower) keepAlive(ctx context.Context) error {
 		switch {
 		case err == nil && time.Now().Before(f.giveUp):
 			f.clock, pause = reading{reply.Clock, time.Now()}, renewEvery
+			if order.Until == 0 && !f.isFormerActive() { // that order has only read the clock
+				pause = 0
+			}
 		case left <= 0:
 			return errSilent
 		default:
@@ -106,10 +121,14 @@ func (f *follower) keepAlive(ctx context.Context) error {
 	return ctx.Err()
 }
 
+func (f *follower) isFormerActive() bool {
+	return f.node.Name != f.self.Name && f.node.Kind != cluster.Runner
+}
+
 // renewal returns the next order: it extends the lease, or stops the attempt, or both.
 func (f *follower) renewal() (o jobs.Order) {
 	switch {
-	case f.node.Name != f.self.Name && f.node.Kind != cluster.Runner:
+	case f.isFormerActive():
 		return jobs.Order{Stop: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " is no longer active"}}
 	case f.job.Canceled():
 		o.Stop = jobs.Result{Outcome: jobs.Stopped}

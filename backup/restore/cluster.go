@@ -154,6 +154,7 @@ func (j *job) stopApplication(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
+	j.waitForJobs(limited)
 	if err := j.stopUnits(ctx); err != nil {
 		return err
 	}
@@ -161,6 +162,20 @@ func (j *job) stopApplication(ctx context.Context) error {
 		j.waitForFiles(ctx, view.Nodes[view.Leader.Node], j.self())
 	}
 	return nil
+}
+
+// waitForJobs waits until the active node has stopped its jobs. Without an open queue, their leases
+// end by themselves.
+func (j *job) waitForJobs(ctx context.Context) {
+	_ = wait.Until(ctx, poll, func() (bool, error) {
+		view, err := j.view(ctx)
+		active, ok := view.Active()
+		if err != nil || !ok {
+			return true, nil
+		}
+		all, err := j.Peers.JobSummaries(ctx, active)
+		return !slices.ContainsFunc(all, func(s cluster.JobSummary) bool { return s.Running > 0 }), err
+	})
 }
 
 // waitForMembers waits until lacks returns "" for every member that answers.

@@ -148,10 +148,11 @@ var elections = map[string]struct {
 		b.View.Leader = cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
 		b.Answers, b.Avoid = []Answer{answerAt("a", 200), answerAt("c", 100)}, StalledWinner(b.View)
 	}, "a", ""},
-	"before the first epoch any node can win":   {func(b *Ballot) { b.View.Sync = cluster.SyncSet{}; b.Answers = b.Answers[1:] }, "c", ""},
-	"forced: the target wins":                   {func(b *Ballot) { b.Forced, b.Target, b.Answers = true, "c", b.Answers[1:] }, "c", "may be missing"},
-	"forced: the target did not answer":         {func(b *Ballot) { b.Forced, b.Target = true, "a" }, "", "an operator chose a"},
-	"forced: the target has an incomplete copy": {func(b *Ballot) { b.Forced, b.Target, b.Answers[1].Complete = true, "c", cluster.No }, "", "an operator chose c"},
+	"before the first epoch any node can win":     {func(b *Ballot) { b.View.Sync = cluster.SyncSet{}; b.Answers = b.Answers[1:] }, "c", ""},
+	"forced: the target wins":                     {func(b *Ballot) { b.Forced, b.Target, b.Answers = true, "c", b.Answers[1:] }, "c", "may be missing"},
+	"forced: the target did not answer":           {func(b *Ballot) { b.Forced, b.Target = true, "a" }, "", "an operator chose a"},
+	"forced: the target has an incomplete copy":   {func(b *Ballot) { b.Forced, b.Target, b.Answers[1].Complete = true, "c", cluster.No }, "", "an operator chose c"},
+	"a database from before a restore cannot win": {func(b *Ballot) { b.View.Info.Restored = 2 }, "", ""},
 	"a runner is not made active": {func(b *Ballot) {
 		n := b.View.Nodes["b"]
 		n.Kind = cluster.Runner

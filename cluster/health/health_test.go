@@ -20,7 +20,8 @@ func healthy() Snapshot {
 	for _, name := range []string{"a", "b", "w"} {
 		n := Node{Node: cluster.Node{Name: name, Kind: cluster.Manager}, Online: true, Failing: map[string]string{}}
 		n.Report = cluster.Report{State: cluster.Standby, Streaming: true, LagBytes: new(int64(0)), Files: cluster.FilesReport{At: now, Complete: cluster.Yes},
-			Vitals: cluster.Vitals{At: now, Channels: []string{"mail"}, CertExpires: now.AddDate(1, 0, 0), Disks: []cluster.Disk{{Free: 30 << 30, Size: 4 << 40}}}}
+			Vitals: cluster.Vitals{At: now, Channels: []string{"mail"}, CertExpires: now.AddDate(1, 0, 0), Backups: cluster.BackupReport{Configured: true},
+				Disks: []cluster.Disk{{Free: 30 << 30, Size: 4 << 40}}}}
 		switch name {
 		case "a":
 			n.Report.State, n.Report.Streaming, n.Report.Mode = cluster.Active, false, cluster.MajorityMode
@@ -63,8 +64,16 @@ func TestAlarms(t *testing.T) {
 		"critical certificate":  func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now },
 		"warning clock a":       func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute },
 		"warning daemon b":      func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} },
-		"warning channel":       func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" },
-		"warning paused":        func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false },
+		"warning backup":        func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" },
+		"warning backup-drill":  func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" },
+		"critical restore":      func(s *Snapshot, _, _ *Node) { s.View.Info.Restore = &cluster.Restore{Node: "a"} },
+		"warning job-failed": func(_ *Snapshot, a, _ *Node) {
+			a.Report.Vitals.Jobs = cluster.JobsReport{At: now, Jobs: []cluster.JobSummary{{Name: "mail", LastFailure: now.Add(-time.Hour)}}}
+		},
+		"warning jobs a":  func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Problem = "no runner answers" },
+		"warning jobs b":  func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Declared = "only on a" },
+		"warning channel": func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" },
+		"warning paused":  func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false },
 		"warning maintenance": func(s *Snapshot, a, _ *Node) {
 			s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}
 		},

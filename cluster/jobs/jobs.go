@@ -48,10 +48,6 @@ type Attempt struct {
 // Token is the fencing token of an attempt, and its ID. A later attempt has a greater one.
 type Token int64
 
-// FirstToken returns the number to which the active node of an epoch adds a counter. So tokens grow
-// even if a restore resets the counter.
-func FirstToken(e cluster.Epoch) Token { return Token(e) * 1e10 }
-
 // Result says how an attempt has ended. It is empty while the attempt may still run.
 type Result struct {
 	Outcome Outcome `json:"outcome,omitempty"`
@@ -70,6 +66,9 @@ const (
 	Stopped     Outcome = "canceled"
 	NotStarted  Outcome = "not started" // the node has certainly not started it; this is not recorded
 )
+
+// Unknown is the result of an attempt that its executor does not know.
+var Unknown = Result{Interrupted, "its node has restarted, or has never got it"}
 
 // Policy is the part of a declaration that Decide needs.
 type Policy struct {

@@ -76,9 +76,7 @@ func (e *Executor) find(o jobs.Order, until time.Time) *attempt {
 	run := func() jobs.Result { return a.run(e, o) }
 	switch {
 	case o.Start == nil:
-		run = func() jobs.Result {
-			return jobs.Result{Outcome: jobs.Interrupted, Detail: "its node has restarted, or has never got it"}
-		}
+		run = func() jobs.Result { return jobs.Unknown }
 	case e.closed || time.Until(until) <= 0:
 		run = func() jobs.Result { return jobs.Result{Outcome: jobs.NotStarted} }
 	default:

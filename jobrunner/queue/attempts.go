@@ -6,7 +6,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/jobs"
 )
 
@@ -30,9 +29,8 @@ func (q *Queue) Record(ctx context.Context, id int64) (r Record, err error) {
 }
 
 // Begin records a new attempt. With synchronous commits, the next active node will know it.
-func (q *Queue) Begin(ctx context.Context, id int64, node string, epoch cluster.Epoch) (t jobs.Token, err error) {
-	err = q.pool.QueryRow(ctx, `insert into attempts (token, job_id, node) values ($1 + nextval('tokens'), $2, $3) returning token`,
-		jobs.FirstToken(epoch), id, node).Scan(&t)
+func (q *Queue) Begin(ctx context.Context, id int64, node string) (t jobs.Token, err error) {
+	err = q.pool.QueryRow(ctx, `insert into attempts (token, job_id, node) values (nextval('tokens'), $1, $2) returning token`, id, node).Scan(&t)
 	return t, err
 }
 
@@ -75,7 +73,8 @@ func (q *Queue) HandledAt(ctx context.Context, name string) (at time.Time, err e
 func (q *Queue) Advance(ctx context.Context, name string, to time.Time, run bool) error {
 	_, err := q.pool.Exec(ctx, `with advanced as (update declarations set handled_at = $2 where name = $1 and handled_at <> $2 returning name)
 		select enqueue(name) from advanced where $3 and not exists (select from river_job j
-			where queue = $1 and state in ('available', 'running') and args = '{}' and not exists (select from attempts where job_id = j.id))`,
+			where queue = $1 and state in ('available', 'running', 'scheduled') and args = '{}'
+				and not exists (select from attempts where job_id = j.id and coalesce(outcome, 'success') = 'success'))`,
 		name, to, run)
 	return err
 }

@@ -117,6 +117,8 @@ func (q *Queue) declare(ctx context.Context, declared config.Jobs) error {
 			j.Name, j.SQLRoles, all, required, j.TimeZone+" "+j.Schedule)
 		names = append(names, j.Name)
 	}
+	// A restore takes the sequence back, but not the clock.
+	batch.Queue(`select setval('tokens', greatest(last_value, (extract(epoch from now()) * 1e6)::bigint)) from tokens`)
 	batch.Queue(`delete from declarations where name <> all ($1)`, names)
 	return q.pool.SendBatch(ctx, &batch).Close()
 }

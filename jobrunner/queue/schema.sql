@@ -21,7 +21,7 @@ create table if not exists attempts (
     detail     text
 );
 create index if not exists attempts_of_job on attempts (job_id);
-create sequence if not exists tokens maxvalue 9999999999 cycle;
+create sequence if not exists tokens;
 
 create table if not exists outputs (
     token bigint not null references attempts on delete cascade,
