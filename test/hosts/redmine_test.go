@@ -75,8 +75,12 @@ func (r *trial) installRedmine() {
 	r.follow("install")
 	must(r.t, r.distribute(*prebuilt))
 	r.follow("configure")
-	r.script("alpha", "echo 'production: {email_delivery: {delivery_method: file, file_settings: {location: /var/tmp/mail}}}' |"+
-		"sudo tee "+settingsFolder+"/configuration.yml")
+	r.script("alpha", "sudo tee "+settingsFolder+`/configuration.yml <<END
+production:
+  email_delivery:
+    delivery_method: :file
+    file_settings: {location: /var/tmp/mail}
+END`)
 	r.query("alpha", database, `update users set must_change_passwd = false;
 		insert into settings (name, value, updated_on) values ('rest_api_enabled', '1', now())`)
 	r.client.connectTo(network + "1:3000")
