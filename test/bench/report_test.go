@@ -147,7 +147,7 @@ func TestWritesCountALossOnce(t *testing.T) {
 func TestSelected(t *testing.T) {
 	b := &bench{}
 	for _, part := range Parts() {
-		if got := b.selected(part); got == strings.HasPrefix(part, "rejoin-") {
+		if got := b.selected(part); got == strings.HasSuffix(part, "gb") {
 			t.Errorf("%s: %t", part, got)
 		}
 	}
