@@ -37,7 +37,7 @@ func TestJobs(t *testing.T) {
 		h.script(name, "sudo tee --append /etc/understudy/understudy.yaml <<'END'\n"+jobload.Declarations("/mnt/backups")+escape+
 			"END\nsudo systemctl restart understudy-job-runner")
 	}
-	if out := h.script("alpha", "sudo understudy jobs run escape --wait 2>&1; grep --files-with-matches '471[1]' /proc/[0-9]*/cmdline; true"); !strings.Contains(out, "notes\n") ||
+	if out := h.script("alpha", "sudo understudy jobs run escape --wait 2>&1 || grep -ls '471[1]' /proc/[0-9]*/cmdline || true"); !strings.Contains(out, "notes\n") ||
 		!strings.Contains(out, "timeout") || strings.Contains(out, "/proc/") {
 		t.Errorf("the job must run as notes, and leave no process:\n%s", out)
 	}
