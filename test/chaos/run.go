@@ -149,10 +149,7 @@ func (r *run) runRounds(ctx context.Context) {
 // kinds returns the faults of the run. A split may discard the majority's commits, and with them
 // its jobs.
 func (o Options) kinds() []string {
-	if o.Jobs == 0 || len(o.Only) > 0 {
-		return o.Only
-	}
-	return slices.DeleteFunc(Kinds(), func(kind string) bool { return kind == string(Split) })
+	return slices.DeleteFunc(slices.Clone(o.Only), func(kind string) bool { return o.Jobs > 0 && kind == string(Split) })
 }
 
 // round injects a few faults, heals them, waits for the cluster to recover, and checks the history.
@@ -337,7 +334,7 @@ func (o Options) check() error {
 		return fmt.Errorf("%w: --minutes must be more than 0", dev.ErrUsage)
 	case o.Nodes < 3:
 		return fmt.Errorf("%w: --nodes %d: at least 3, so that one may fail", dev.ErrUsage, o.Nodes)
-	case len(weightedFaults(machine(), o.Only)) == 0:
+	case len(weightedFaults(machine(), o.kinds())) == 0:
 		return fmt.Errorf("%w: --only %s: no selected fault is possible on this machine", dev.ErrUsage, strings.Join(o.Only, ","))
 	}
 	for _, kind := range o.Only {

@@ -56,6 +56,7 @@ type Load struct {
 
 	conn     *pgx.Conn
 	accepted map[int64]string // the names, by ID
+	count    int              // more than those if a lost job's ID was used again
 }
 
 // New creates empty journals that every user can write.
@@ -114,6 +115,7 @@ func (l *Load) enqueue(ctx context.Context, name string, key int) error {
 		err := l.conn.QueryRow(ctx, "select understudy_jobs.enqueue($1, key => $2)", name, strconv.Itoa(key)).Scan(&id)
 		if err == nil {
 			l.accepted[id] = name
+			l.count++
 		}
 		return err
 	})
@@ -176,8 +178,8 @@ func (l *Load) Check(ctx context.Context) (r Result, err error) {
 		}
 	}
 	// The client may have been stopped before it got one answer.
-	if r.Short = len(l.accepted) - r.Long; len(states) > len(l.accepted)+1 {
-		r.problem("%d jobs were accepted, but the database has %d", len(l.accepted), len(states))
+	if r.Short = len(l.accepted) - r.Long; len(states) < l.count || len(states) > l.count+1 {
+		r.problem("%d jobs were accepted, but the database has %d", l.count, len(states))
 	}
 	return r, errors.Join(err1, err2)
 }
