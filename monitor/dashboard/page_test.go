@@ -1,0 +1,23 @@
+package dashboard
+
+import (
+	"log/slog"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
+)
+
+func TestJobsAreShown(t *testing.T) {
+	active := health.Node{Node: cluster.Node{Name: "a", Kind: cluster.Manager}, Online: true}
+	active.Report.Mode = cluster.MajorityMode
+	active.Report.Vitals.Jobs.Jobs = []cluster.JobSummary{{Name: "mail", Running: 1, Waiting: 2, Failed: 3, Next: time.Now()}}
+	view := cluster.View{Info: &cluster.Info{}, Nodes: map[string]cluster.Node{"a": active.Node}, Leader: cluster.Leader{Node: "a", Held: true, Ready: true}}
+	state := State{Snapshot: health.Snapshot{Self: "a", View: view, Nodes: []health.Node{active}}}
+	got := New(Options{Log: slog.Default()}).renderSections(page{State: state})["jobs"]
+	if !strings.Contains(got, `mail</th><td>1</td><td>2</td><td class="bad">3</td>`) || !strings.HasSuffix(strings.TrimSpace(got), "</table>") {
+		t.Errorf("got %s", got)
+	}
+}
