@@ -1,6 +1,7 @@
 package dashboard
 
 import (
+	"encoding/json"
 	"log/slog"
 	"strings"
 	"testing"
@@ -16,8 +17,12 @@ func TestJobsAreShown(t *testing.T) {
 	active.Report.Vitals.Jobs.Jobs = []cluster.JobSummary{{Name: "mail", Running: 1, Waiting: 2, Failed: 3, Next: time.Now()}}
 	view := cluster.View{Info: &cluster.Info{}, Nodes: map[string]cluster.Node{"a": active.Node}, Leader: cluster.Leader{Node: "a", Held: true, Ready: true}}
 	state := State{Snapshot: health.Snapshot{Self: "a", View: view, Nodes: []health.Node{active}}}
-	got := New(Options{Log: slog.Default()}).renderSections(page{State: state})["jobs"]
-	if !strings.Contains(got, `mail</th><td>1</td><td>2</td><td class="bad">3</td>`) || !strings.HasSuffix(strings.TrimSpace(got), "</table>") {
+	event := New(Options{Log: slog.Default()}).renderSections(page{State: state})["jobs"]
+	var section [2]string // its ID and its HTML
+	if err := json.Unmarshal([]byte(strings.TrimPrefix(event, "data: ")), &section); err != nil {
+		t.Fatal(err)
+	}
+	if got := section[1]; !strings.Contains(got, `mail</th><td>1</td><td>2</td><td class="bad">3</td>`) || !strings.HasSuffix(got, "</table>") {
 		t.Errorf("got %s", got)
 	}
 }
