@@ -53,35 +53,11 @@ func (l *Lab) Machine(ctx context.Context, name string, address netip.Addr, moun
 		return nil, fmt.Errorf("add machine %s: %w", name, err)
 	}
 	l.machines = append(l.machines, m)
-	for _, d := range []string{"upper", "work", "root"} {
-		if err := os.MkdirAll(filepath.Join(m.dir, d), 0o755); err != nil {
-			return nil, fmt.Errorf("add machine %s: %w", name, err)
-		}
-	}
-	network := fmt.Sprintf("[Match]\nName=host0\n\n[Network]\nAddress=%s\nGateway=%s\nLinkLocalAddressing=no\n",
-		netip.PrefixFrom(address, l.prefix.Bits()), l.prefix.Addr())
-	for file, text := range map[string]string{
-		"etc/systemd/network/10-host0.network": network,
-		"etc/hostname":                         name + "\n",
-		"etc/hosts":                            "127.0.0.1 localhost\n127.0.1.1 " + name + "\n",
-	} {
-		file = filepath.Join(m.dir, "upper", file)
-		if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-			return nil, fmt.Errorf("add machine %s: %w", name, err)
-		}
-		if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
-			return nil, fmt.Errorf("add machine %s: %w", name, err)
-		}
-	}
-	options := fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", l.image, filepath.Join(m.dir, "upper"), filepath.Join(m.dir, "work"))
-	mount := l.inside("mount", "-t", "overlay", "overlay", "-o", options, m.root())
-	if _, err := run(ctx, "mount the disk", mount...); err != nil {
+	if err := m.mountDisk(ctx); err != nil {
 		return nil, fmt.Errorf("add machine %s: %w", name, err)
 	}
 	return m, nil
 }
-
-func (m *Machine) root() string { return filepath.Join(m.dir, "root") }
 
 // inGroups moves the shell into the control groups listed before "--", and then executes the rest.
 // A process cannot be started directly in a v1 group.
