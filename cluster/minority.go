@@ -37,7 +37,7 @@ type Partition struct {
 	Active string       `json:"active"` // the node that served it
 	Epoch  Epoch        `json:"epoch"`  // the cluster's epoch when the minority was cut off
 	Fork   wal.Position `json:"fork"`   // where its WAL leaves the cluster's
-	Since  time.Time    `json:"since"`
+	Since  time.Time    `json:"since"`  // about when it was cut off
 }
 
 // TimelinesToSkip returns how many timeline numbers a node skips when it promotes in a minority.

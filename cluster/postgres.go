@@ -44,8 +44,9 @@ type Database struct {
 
 // Downstream is a standby that streams from this node.
 type Downstream struct {
-	Name    string
-	Flushed wal.LSN
+	Name     string
+	Flushed  wal.LSN
+	Replayed wal.LSN
 }
 
 // FlushedUpTo returns the sorted names of the standbys that have flushed WAL up to lsn.

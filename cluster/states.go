@@ -121,9 +121,12 @@ func (o Observation) DesiredRole() DesiredRole {
 // LockFree reports whether the view is fresh and no node holds the leader lock.
 func (o Observation) LockFree() bool { return o.Fresh == Yes && !o.View.Leader.Held }
 
-// newlyElected reports whether the node is elected for an epoch whose lock it has not taken yet.
+// newlyElected reports whether the node is elected for an epoch whose lock it has not taken yet. It
+// checks the leader key too, because a node that was reverted to a snapshot has forgotten its lock.
 func (o Observation) newlyElected() bool {
-	return o.DesiredRole() == WantActive && o.View.Elected.Epoch > o.LeaseEpoch
+	elected, last := o.View.Elected.Epoch, o.View.Leader
+	used := !last.Held && last.Epoch == elected && last.Timeline > 0
+	return o.DesiredRole() == WantActive && elected > o.LeaseEpoch && !used
 }
 
 // tookLock reports whether the node took the lock for the current epoch. It may have lost it since.
@@ -222,6 +225,10 @@ func transitions() []Transition {
 			"the database is a complete copy and runs as a standby"},
 		{Joining, Fenced, primary, []Action{Fence, StopLeaderUnits},
 			"PostgreSQL accepts writes although this node is not active"},
+		{Joining, Rejoining, ifMember(func(o Observation) bool {
+			return o.kind().HasDatabase() && o.Complete == No && o.needsRebuild() && !o.Paused
+		}), []Action{Rejoin},
+			"the data directory is missing or incomplete"},
 		{Joining, RunnerState, ifMember(Observation.isRunner), nil,
 			"a runner, which has no database"},
 		{Joining, WitnessState, ifMember(Observation.isWitness), nil,

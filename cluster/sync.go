@@ -3,6 +3,8 @@ package cluster
 import (
 	"fmt"
 	"slices"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // SyncMode selects what happens to commits while standbys are missing.
@@ -23,6 +25,10 @@ type SyncSet struct {
 	Active  string   `json:"active"`
 	Members []string `json:"members"` // sorted
 	K       int      `json:"k"`
+
+	// Floor is a recent position that Active and K of Members have reached. It reveals a disk that has
+	// gone back in time, such as a virtual machine that was reverted to a snapshot.
+	Floor wal.Position `json:"floor,omitzero"`
 }
 
 // Quorum is what PostgreSQL waits for: K of Members must flush a commit before it is acknowledged.
@@ -65,4 +71,20 @@ func (s SyncSet) Enough(answered []string) bool {
 		}
 	}
 	return s.K > 0 && heard >= s.Needed()
+}
+
+// ReplayedByK returns how far K of the members have replayed, or zero. Unlike a flush position, that
+// is the end of a whole record, so no restart can move a node back behind it.
+func (s SyncSet) ReplayedByK(primary Database) wal.LSN {
+	var replayed []wal.LSN
+	for _, d := range primary.Standbys {
+		if slices.Contains(s.Members, d.Name) && d.Flushed <= primary.Position.LSN {
+			replayed = append(replayed, d.Replayed)
+		}
+	}
+	if s.K == 0 || len(replayed) < s.K {
+		return 0
+	}
+	slices.Sort(replayed)
+	return replayed[len(replayed)-s.K]
 }

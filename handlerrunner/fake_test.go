@@ -228,8 +228,10 @@ func (s *fakeStore) SetSync(ctx context.Context, session string, index uint64, s
 		if index != r.view.SyncIndex || r.view.Leader.Session != session || session == "" {
 			return false
 		}
+		if set.Floor.LSN <= r.view.Sync.Floor.LSN || set.Epoch != r.view.Sync.Epoch { // more than a new floor
+			s.h.w.note("", "sync set of %s: %d of %v", set.Active, set.K, set.Members)
+		}
 		r.view.Sync, r.view.SyncIndex = set, r.touch()
-		s.h.w.note("", "sync set of %s: %d of %v", set.Active, set.K, set.Members)
 		s.h.w.flow()
 		return true
 	}

@@ -1,9 +1,9 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -61,13 +61,9 @@ func (p *fakePG) LastCommit(_ context.Context, after wal.LSN) (election.LastWrit
 		return election.LastWrite{}, cluster.ErrNotRunning
 	}
 	last := election.LastWrite{Clock: time.Now().Add(p.h.clockOffset)}
-	for i, id := range slices.Backward(p.wal) {
-		if i < int(after/recordSize) {
-			break
-		}
+	for _, id := range p.wal[min(int(after/recordSize), len(p.wal)):] {
 		if at, ok := p.h.w.madeAt[id]; ok {
-			last.At = at
-			break
+			last.First, last.At = cmp.Or(last.First, at), at
 		}
 	}
 	return last, nil

@@ -49,7 +49,7 @@ func (p *fakePG) standbys() (out []cluster.Downstream) {
 	}
 	for _, name := range p.h.w.sorted() {
 		if s := p.h.w.hosts[name].pg; s.source() == p {
-			out = append(out, cluster.Downstream{Name: name, Flushed: s.lsn()})
+			out = append(out, cluster.Downstream{Name: name, Flushed: s.lsn(), Replayed: s.lsn()})
 		}
 	}
 	return out

@@ -302,13 +302,14 @@ func (m *minority) serve(ctx context.Context) error {
 // that moment on, so the minority is saved first.
 func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	earlier := m.state.get().Minority
-	own := cluster.Partition{Active: m.Node, Epoch: view.Elected.Epoch, Since: time.Now()}
+	cutOffAt := time.Now().Add(-view.Options(m.Node).Duration("minority_after"))
+	own := cluster.Partition{Active: m.Node, Epoch: view.Elected.Epoch, Since: cutOffAt}
 	at, err := m.db.detach(ctx) // the standby may have connected again since the election
 	if err != nil {
 		return err
 	}
 	if own.Fork = at; earlier != nil {
-		own.Fork = earlier.Fork // no WAL of the cluster has come since
+		own.Fork, own.Since = earlier.Fork, earlier.Since // no WAL of the cluster has come since
 	}
 	if err := m.Postgres.EnsureSlots(ctx, own.FencingToken(), m.otherManagers(view)); err != nil {
 		return err

@@ -337,6 +337,9 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.units.up[args[0]], h.units.flaps[args[0]] = false, true
 		return nil
 	},
+	"snapshot-host": func(_ *world, h *host, _ []string) (err error) { h.snapshot, err = h.takeSnapshot(); return err },
+	"revert-host":   func(_ *world, h *host, _ []string) error { return h.revert(h.snapshot) },
+	"delete-state":  func(w *world, h *host, _ []string) error { return os.Remove(filepath.Join(w.dir, h.name+".json")) },
 	"refuse-state": func(w *world, h *host, _ []string) error { // a folder takes the state file's place
 		file := filepath.Join(w.dir, h.name+".json")
 		return errors.Join(os.Rename(file, file+".away"), os.Remove(file+".spare"), os.Mkdir(file, 0o700))

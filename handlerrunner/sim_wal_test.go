@@ -83,7 +83,8 @@ func (p *fakePG) connected() *fakePG {
 // downstreams are the standbys that p sends to, as far as p knows.
 func (p *fakePG) downstreams() (out []cluster.Downstream) {
 	for _, name := range slices.Sorted(maps.Keys(p.out)) {
-		out = append(out, cluster.Downstream{Name: name, Flushed: wal.LSN(p.out[name].confirmed * recordSize)})
+		confirmed := wal.LSN(p.out[name].confirmed * recordSize)
+		out = append(out, cluster.Downstream{Name: name, Flushed: confirmed, Replayed: confirmed})
 	}
 	return out
 }

@@ -18,6 +18,8 @@ const (
 	dropAfter = 2 * time.Second
 	// releaseEvery is how often the row changes that all standbys have are released.
 	releaseEvery = 15 * time.Second
+	// floorEvery is how often the floor of the sync set is raised.
+	floorEvery = 10 * time.Second
 )
 
 var errSuperseded = errors.New("the sync key was changed by another node, or the lock is lost")
@@ -39,11 +41,13 @@ type syncSet struct {
 	applied   *appliedQuorum // nil: what commits wait for is not known
 	published bool           // no write of the sync key, by any process here, can still be applied
 	released  time.Time      // when row changes were last released
+	raised    time.Time      // when the floor was last raised
 }
 
 // reset is for a change of the node's state.
 func (s *syncSet) reset() {
 	s.connected, s.flushed, s.slots, s.applied = lastConnected{}, lastFlushed{}, nil, nil
+	s.raised = time.Now()
 }
 
 // maintain is the active node's work in each round. It keeps a slot for every manager and the
@@ -101,8 +105,11 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 	inEffect := s.applied.inEffect(db)
 	caught := inEffect.Equal(want) && s.caughtUp(db)
 	step := quorum.Plan(o.View.Sync, inEffect, want, caught)
-	if step.Apply == nil && step.Publish == nil {
+	switch {
+	case step.Wait:
 		return nil
+	case step.Apply == nil && step.Publish == nil:
+		return s.raiseFloor(ctx, o, db)
 	}
 	// The watch may not have delivered the last publication yet.
 	view, err := s.Store.View(ctx)
@@ -129,6 +136,18 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 	return nil
 }
 
+// raiseFloor publishes, now and then, how far the sync set has come. It must not run during a change
+// of the quorum: the new members need only the WAL from before that change.
+func (s *syncSet) raiseFloor(ctx context.Context, o cluster.Observation, db cluster.Database) error {
+	set := o.View.Sync
+	floor := wal.Position{Timeline: db.Position.Timeline, LSN: set.ReplayedByK(db)}
+	if time.Since(s.raised) < floorEvery || floor.LSN <= set.Floor.LSN || o.Fresh != cluster.Yes {
+		return nil
+	}
+	s.raised, set.Floor = time.Now(), floor
+	return s.publish(ctx, o.View, set)
+}
+
 // publish writes the sync key, if it is still as in view.
 func (s *syncSet) publish(ctx context.Context, view cluster.View, set cluster.SyncSet) error {
 	lease := s.lease.held()
@@ -143,7 +162,9 @@ func (s *syncSet) publish(ctx context.Context, view cluster.View, set cluster.Sy
 	if err != nil {
 		return fmt.Errorf("publish the sync set: %w", err)
 	}
-	s.Log.Info("sync set published", "epoch", set.Epoch, "members", set.Members, "k", set.K)
+	if was := view.Sync; was.Epoch != set.Epoch || was.K != set.K || !slices.Equal(was.Members, set.Members) {
+		s.Log.Info("sync set published", "epoch", set.Epoch, "members", set.Members, "k", set.K)
+	}
 	return nil
 }
 

@@ -84,7 +84,8 @@ type host struct {
 	leaderUnitHangs  bool      // it ends only when it is killed
 	noLastWriteUntil time.Time // until then its PostgreSQL cannot report its last commit
 
-	check atomic.Pointer[fakeCheck]
+	check    atomic.Pointer[fakeCheck]
+	snapshot diskSnapshot
 
 	handler *Handler
 	stop    context.CancelFunc // of the handler

@@ -108,7 +108,7 @@ func (h *Host) Agent() (registry.AgentConfig, error) {
 	n := h.Record.Node
 	return registry.AgentConfig{
 		Name: n.Name, Address: n.Address, Kind: n.Kind, DataDir: h.Layout.ConsulData(),
-		Bootstrap: h.Record.Command == "start", Join: h.Record.Members, GossipKey: gossip, Tokens: tokens,
+		Bootstrap: h.Record.Command == "start" && len(h.Record.Members) == 0, Join: h.Record.Members, GossipKey: gossip, Tokens: tokens,
 		CAFile: h.Certs.CAFile(), CertFile: h.Certs.CertFile(), KeyFile: h.Certs.KeyFile(),
 		RaftMultiplier: int(h.Record.Options().Int("consul_raft_multiplier")),
 	}, nil

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
+	"slices"
 
 	"github.com/gofrs/flock"
 
@@ -17,7 +19,7 @@ type Record struct {
 	Node    cluster.Node `json:"node"`
 	Info    cluster.Info `json:"cluster"`
 	Active  cluster.Node `json:"active"`  // the active node when it joined
-	Members []string     `json:"members"` // addresses of members that Consul joins
+	Members []string     `json:"members"` // addresses that Consul joins; empty while the first node is alone
 	Done    []string     `json:"done"`    // completed steps of the command
 	Member  bool         `json:"member"`  // the command has succeeded
 	Removed bool         `json:"removed"` // removed from the cluster since
@@ -37,6 +39,23 @@ func LoadRecord(file string) (Record, error) {
 
 // Options returns the options that applied when the record was last written.
 func (r Record) Options() cluster.Options { return r.Info.Options.With(r.Node.Options) }
+
+// Update copies from a view what must be known before Consul runs: the options, and the addresses of
+// the other voters. It reports whether the record has changed.
+func (r *Record) Update(v cluster.View) bool {
+	options, members := r.Options(), r.Members
+	r.Info.Options, r.Node.Options = v.Info.Options, v.Nodes[r.Node.Name].Options
+	var others []string
+	for _, n := range v.Nodes {
+		if n.Kind.Votes() && n.Name != r.Node.Name {
+			others = append(others, n.Address)
+		}
+	}
+	if len(others) > 0 {
+		r.Members = slices.Sorted(slices.Values(others))
+	}
+	return !maps.Equal(options, r.Options()) || !slices.Equal(members, r.Members)
+}
 
 // Save writes the record. Every user of the host can read it.
 func (r Record) Save(file string) error { return statefile.WriteMode(file, r, 0o644) }

@@ -71,7 +71,7 @@ func TestApply(t *testing.T) {
 		t.Errorf("a second Apply changed the data:\n%s", got)
 	}
 	// Applied changes do not count as divergence.
-	if _, at, err := b.Divergence.LastCommit(ctx, fork.LSN); err != nil || at == 0 {
+	if _, at, err := b.Divergence.CommitTimes(ctx, fork.LSN); err != nil || at.IsZero() {
 		t.Errorf("last commit: %v, %v", at, err)
 	}
 }
@@ -150,7 +150,7 @@ func TestStraddlingTransaction(t *testing.T) {
 	fork := b.promoteSkipping(t, 0, "node-a")
 	_, err = open.Exec(ctx, "commit")
 	must(t, err)
-	at, _, err := a.Divergence.LastCommit(ctx, fork.LSN)
+	_, at, err := a.Divergence.CommitTimes(ctx, fork.LSN)
 	if err != nil || at.IsZero() {
 		t.Errorf("last commit %s, %v", at, err)
 	}

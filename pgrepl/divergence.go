@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -224,22 +225,22 @@ func (dv *Divergence) advanceIn(ctx context.Context, d database, to wal.LSN) err
 	return err
 }
 
-// LastCommit returns the time and LSN of the last commit after an LSN that changed data, or the
-// zero time if there is none. Rows, sequences and the schema count as data. The work of vacuum,
+// CommitTimes returns the times of the first and the last commit after an LSN that changed data, or
+// zero times if there is none. Rows, sequences and the schema count as data. The work of vacuum,
 // analyze and understudy does not.
 //
 // It reads all WAL after that LSN, so it can be slow. It works on a primary and on a standby.
 // Without a server the error wraps ErrNotRunning.
-func (dv *Divergence) LastCommit(ctx context.Context, after wal.LSN) (time.Time, wal.LSN, error) {
+func (dv *Divergence) CommitTimes(ctx context.Context, after wal.LSN) (first, last time.Time, err error) {
 	scan, err := dv.scanRunning(ctx, after)
 	if err != nil {
-		return time.Time{}, 0, fmt.Errorf("look for the last commit after %s: %w", after, err)
+		return first, last, fmt.Errorf("look for commits after %s: %w", after, err)
 	}
-	last, ok := scan.Last()
-	if !ok {
-		return time.Time{}, 0, nil
+	if i := slices.IndexFunc(scan.Commits, divergence.Commit.ChangesData); i >= 0 {
+		end, _ := scan.Last()
+		first, last = scan.Commits[i].At, end.At
 	}
-	return last.At, last.LSN, nil
+	return first, last, nil
 }
 
 func (dv *Divergence) scanRunning(ctx context.Context, after wal.LSN) (*divergence.Scan, error) {

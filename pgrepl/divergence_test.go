@@ -1,6 +1,7 @@
 package pgrepl_test
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -131,14 +132,14 @@ func TestExport(t *testing.T) {
 			ctx := ctxOf(t)
 			a, b, fork := newDiverged(t, fmt.Sprintf("127.62.2.%d", i+1))
 			a.writeAll(t, writes)
-			last, _, err := a.Divergence.LastCommit(ctx, fork.LSN)
+			_, last, err := a.Divergence.CommitTimes(ctx, fork.LSN)
 			must(t, err)
 			c.end(t, a)
 			dir := filepath.Join(t.TempDir(), "divergence")
 			sum := a.export(t, fork, dir)
 			checkExport(t, sum, changesOf(t, dir, sum.ID))
 			if !sum.Last.Equal(last) {
-				t.Errorf("the export's last commit is at %s, but LastCommit returned %s", sum.Last, last)
+				t.Errorf("the export's last commit is at %s, but CommitTimes returned %s", sum.Last, last)
 			}
 			a.Stop(t)
 			again := a.export(t, fork, dir)
@@ -263,16 +264,16 @@ func moveToCET(t *testing.T, n *node) {
 	n.BinDir = bin
 }
 
-// LastCommit counts only the users' transactions.
-func TestLastCommit(t *testing.T) {
+// CommitTimes counts only the users' transactions.
+func TestCommitTimes(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b, fork := newDiverged(t, "127.62.3.5")
 	moveToCET(t, a)
 	none := func(n *node, what string) {
 		t.Helper()
-		if at, lsn, err := n.Divergence.LastCommit(ctx, fork.LSN); err != nil || !at.IsZero() || lsn != 0 {
-			t.Errorf("after %s: %s at %s, %v", what, lsn, at, err)
+		if first, last, err := n.Divergence.CommitTimes(ctx, fork.LSN); err != nil || !first.IsZero() || !last.IsZero() {
+			t.Errorf("after %s: from %s to %s, %v", what, first, last, err)
 		}
 	}
 	for _, s := range []string{"analyze keyed", "vacuum keyed", "checkpoint", "begin; insert into keyed values (20); rollback",
@@ -283,23 +284,24 @@ func TestLastCommit(t *testing.T) {
 	must(t, a.Divergence.Keep(ctx))
 	none(a, "KeepDivergence")
 	none(b, "its promotion")
+	var oldest time.Time
 	for _, s := range []string{"insert into keyed values (20)", "select nextval('numbers')", "create table later (x int)", "truncate bare"} {
 		before := time.Now().Add(-time.Millisecond)
 		a.sql(t, s)
 		a.sql(t, "analyze keyed")
-		at, lsn, err := a.Divergence.LastCommit(ctx, fork.LSN)
-		if err != nil || at.Before(before) || at.After(time.Now()) || lsn <= fork.LSN {
-			t.Errorf("after %s: %s at %s, %v", s, lsn, at, err)
+		first, last, err := a.Divergence.CommitTimes(ctx, fork.LSN)
+		if oldest = cmp.Or(oldest, last); err != nil || last.Before(before) || last.After(time.Now()) || !first.Equal(oldest) {
+			t.Errorf("after %s: from %s to %s, %v", s, first, last, err)
 		}
 	}
-	want, _, err := a.Divergence.LastCommit(ctx, fork.LSN)
+	_, want, err := a.Divergence.CommitTimes(ctx, fork.LSN)
 	must(t, err)
 	a.Kill(t)
-	if _, _, err := a.Divergence.LastCommit(ctx, fork.LSN); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if _, _, err := a.Divergence.CommitTimes(ctx, fork.LSN); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("without a server: %v", err)
 	}
 	a.boot(t)
-	if got, _, err := a.Divergence.LastCommit(ctx, fork.LSN); err != nil || !got.Equal(want) {
+	if _, got, err := a.Divergence.CommitTimes(ctx, fork.LSN); err != nil || !got.Equal(want) {
 		t.Errorf("as a standby: %s, not %s; %v", got, want, err)
 	}
 }

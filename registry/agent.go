@@ -40,7 +40,7 @@ type AgentConfig struct {
 	Kind    cluster.Kind // a runner's agent is a client; the others are servers
 	DataDir string
 
-	// Bootstrap is set only for the first server of a cluster, which elects itself if its data
+	// Bootstrap is set only while the first server of a cluster is alone. It elects itself if its data
 	// directory is empty. All other agents set Join.
 	Bootstrap bool
 	Join      []string // ip or ip:port of members; retried until one answers
@@ -203,6 +203,7 @@ func (a AgentConfig) membership() section {
 		s["bootstrap_expect"] = 1
 	}
 	if !a.client() {
+		s["server_rejoin_age_max"] = "87600h" // by default a server refuses to start after a week offline
 		s["autopilot"] = section{
 			"cleanup_dead_servers":      false,
 			"server_stabilization_time": stabilization.String(),

@@ -3,6 +3,7 @@ package registry_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -282,4 +283,13 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	waitFor(t, "the watch says that there is no leader", func() bool {
 		return errors.Is(next(t, "the watch notices", w.failures), registry.ErrUnavailable)
 	})
+}
+
+func TestServerStartsAfterAYearOffline(t *testing.T) {
+	t.Parallel()
+	server := registrytest.Start(t, "127.10.1.61")
+	server.Stop()
+	lastSeen := fmt.Appendf(nil, `{"last_seen_unix": %d}`, time.Now().AddDate(-1, 0, 0).Unix())
+	check(t, os.WriteFile(filepath.Join(server.Config.DataDir, "server_metadata.json"), lastSeen, 0o600))
+	server.Restart()
 }

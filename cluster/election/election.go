@@ -143,10 +143,27 @@ func (b Ballot) withoutUnpublished() Ballot {
 
 // holdsAllCommits reports whether one of the nodes holds every acknowledged commit. The elected
 // node is enough by itself until it publishes a sync set: its election ensured that it has every
-// commit, and no commit is acknowledged in the meantime.
+// commit, and no commit is acknowledged in the meantime. The last active node proves nothing if its
+// disk has gone back in time.
 func (b Ballot) holdsAllCommits(nodes []string) bool {
-	elected := b.View.Elected
-	return b.View.Sync.Enough(nodes) || elected.Epoch > b.View.Sync.Epoch && slices.Contains(nodes, elected.Node)
+	for _, a := range b.Answers {
+		if a.Node == b.View.Sync.Active && b.isBelowFloor(a) {
+			nodes = slices.DeleteFunc(slices.Clone(nodes), func(n string) bool { return n == a.Node })
+		}
+	}
+	return b.View.Sync.Enough(nodes) || slices.ContainsFunc(nodes, b.isNewlyElected)
+}
+
+// isNewlyElected reports whether a node has won the last election, and has published no sync set yet.
+func (b Ballot) isNewlyElected(node string) bool {
+	return node == b.View.Elected.Node && b.View.Elected.Epoch > b.View.Sync.Epoch
+}
+
+// isBelowFloor reports whether a node lacks WAL that the sync set is known to have had. That is no
+// obstacle if an operator or the option heal gives up those commits, or in sync_mode async.
+func (b Ballot) isBelowFloor(a Answer) bool {
+	exempt := b.isNewlyElected(a.Node) || a.Partition != nil || b.View.SyncMode() == cluster.Async
+	return !exempt && laterFirst(a.Position, b.View.Sync.Floor) > 0
 }
 
 // choose elects a node without a warning if it can, and any node otherwise. It ignores the warnings
@@ -175,6 +192,10 @@ func chooseFurthest(b Ballot) Outcome {
 	if len(v.valid) == 0 {
 		return v.undecided("no node with a complete copy of the database has answered")
 	}
+	if top := v.valid[0]; b.isBelowFloor(top) {
+		return v.undecided(fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %s has only %s. "+
+			"Was its disk reverted to a snapshot?", b.View.Sync.Floor, top.Node, top.Position))
+	}
 	async := b.View.SyncMode() == cluster.Async
 	if !async && !b.holdsAllCommits(v.counted) {
 		return v.undecided(missingAnswersReason(b.View.Sync, v.counted))
@@ -189,7 +210,7 @@ func chooseFurthest(b Ballot) Outcome {
 		if lag := int64(v.lastKnownLSN()) - int64(best.Position.LSN); lag > b.View.Options("").Int("max_lag_on_failover") {
 			return v.undecided(fmt.Sprintf("%s is %d bytes behind the last known position of the active node, more than max_lag_on_failover", best.Node, lag))
 		}
-	case behind > 0 && !b.holdsAllCommits(v.notAheadOf(best)):
+	case behind > 0 && !b.holdsAllCommits(v.notAheadOf(best)), b.isBelowFloor(best):
 		out := v.undecided(fmt.Sprintf("%s has %d bytes of WAL that no eligible node has, and they may hold acknowledged commits", top.Node, behind))
 		if best.Partition == nil && top.Partition == nil && (best.PromotedIn == 0 || best.PromotedIn == top.PromotedIn) {
 			out.CatchUpNode, out.CatchUpSource = best.Node, top.Node

@@ -15,6 +15,10 @@ import (
 // A commit must also be later than another by more than this to count as the later one.
 const ClockSkew = 5 * time.Second
 
+// MaxMissed is how far a minority may have been behind when it was cut off. One that was further
+// behind has an outdated database, which is never kept.
+const MaxMissed = time.Minute
+
 // ElectInMinority chooses the node that serves a minority partition. It needs the answers of all
 // nodes in that partition. A node that already serves stays; otherwise the furthest node wins.
 // There is no winner while any node is not known to be in the minority.
@@ -75,6 +79,7 @@ func trueFirst(x, y bool) int {
 // LastWrite records when data on a node last changed after a fork.
 type LastWrite struct {
 	At       time.Time `json:"at"`                  // commit time; zero if nothing was written
+	First    time.Time `json:"first,omitzero"`      // time of the first commit after the fork
 	Clock    time.Time `json:"clock"`               // the writer's clock now; zero if unknown
 	ServedBy string    `json:"served_by,omitempty"` // who served the minority; empty in the majority
 
@@ -105,9 +110,9 @@ func (w LastWrite) clockDistance(o LastWrite) time.Duration {
 }
 
 // MinorityWins reports whether the minority's database is kept after a partition in which both
-// sides may have been written, and why. The side with the later commit wins. The majority wins
-// whenever the order is uncertain: a time is unknown, the commits are too close, or the clocks
-// differ too much.
+// sides may have been written, and why. The side with the later commit wins. The majority wins if
+// the minority was outdated, and whenever the order is uncertain: a time is unknown, the commits
+// are too close, or the clocks differ too much.
 func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, string) {
 	switch {
 	case mode == cluster.HealMajority:
@@ -116,6 +121,8 @@ func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, strin
 		return false, fmt.Sprintf("the time of the last commit on %s or %s is not known", majority.Node, minority.Node)
 	case minority.LastWrite.At.IsZero():
 		return false, "nothing was written on " + minority.Node
+	case minority.isOutdatedBy(majority):
+		return false, fmt.Sprintf("%s was outdated before it was cut off: it lacks the commits since %s", minority.Node, formatTime(majority.LastWrite.First))
 	}
 	apart, later := majority.LastWrite.clockDistance(*minority.LastWrite), minority.LastWrite.At.Sub(majority.LastWrite.At)
 	switch {
@@ -129,14 +136,27 @@ func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, strin
 	return later > ClockSkew, fmt.Sprintf("the last commit on %s was at %s, on %s at %s", majority.Node, formatTime(majority.LastWrite.At), minority.Node, formatTime(minority.LastWrite.At))
 }
 
+// isOutdatedBy reports whether the minority node a lacks more than MaxMissed of the commits that o
+// had before a was cut off. Such a node was off for long, or was reverted to a snapshot.
+func (a Answer) isOutdatedBy(o Answer) bool {
+	own, other := a.lastWrite(), o.lastWrite()
+	if a.Partition == nil || other.First.IsZero() || own.First.Equal(other.First) {
+		return false
+	}
+	return min(other.At.Sub(other.First), a.Partition.Since.Sub(other.First)) > MaxMissed
+}
+
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05.000") }
 
 // rankMinorities sorts minorities by their last write, the latest first. If the order is uncertain,
 // or heal is majority, the one that forked last comes first: it has the most of the majority's WAL.
+// An outdated minority comes last.
 func rankMinorities(mode cluster.HealMode, minorities []Answer) {
 	if len(minorities) == 0 {
 		return
 	}
+	all := slices.Clone(minorities)
+	isCurrent := func(a Answer) bool { return !slices.ContainsFunc(all, a.isOutdatedBy) }
 	first := slices.MinFunc(minorities, func(x, y Answer) int { return cmp.Or(lastWrittenFirst(x, y), furthestFirst(x, y)) })
 	mayBeLatest := func(a Answer) bool {
 		switch {
@@ -149,7 +169,8 @@ func rankMinorities(mode cluster.HealMode, minorities []Answer) {
 		return !known || first.writtenAt().Sub(a.writtenAt()) <= ClockSkew || first.lastWrite().clockDistance(a.lastWrite()) > ClockSkew
 	}
 	slices.SortFunc(minorities, func(x, y Answer) int {
-		return cmp.Or(trueFirst(mayBeLatest(x), mayBeLatest(y)), laterFirst(x.Partition.Fork, y.Partition.Fork), lastWrittenFirst(x, y), furthestFirst(x, y))
+		return cmp.Or(trueFirst(isCurrent(x), isCurrent(y)), trueFirst(mayBeLatest(x), mayBeLatest(y)),
+			laterFirst(x.Partition.Fork, y.Partition.Fork), lastWrittenFirst(x, y), furthestFirst(x, y))
 	})
 }
 
@@ -215,7 +236,7 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 	case len(majority) == 0 || slices.ContainsFunc(minorities, func(s Answer) bool { return s.supersedes(majority[0]) }):
 		return minorities[0], true // it has all of the majority's WAL, or outranks one that has
 	}
-	if majority[0].LastWrite != nil && b.majorityUnacknowledged(minorities) {
+	if majority[0].LastWrite != nil && b.majorityUnacknowledged(minorities) && !minorities[0].isOutdatedBy(majority[0]) {
 		majority[0].LastWrite = &LastWrite{Clock: majority[0].LastWrite.Clock, ClockError: majority[0].LastWrite.ClockError}
 	}
 	if wins, _ := MinorityWins(mode, majority[0], minorities[0]); wins && !majority[0].descendsFrom(minorities[0]) {
@@ -259,7 +280,7 @@ func (b Ballot) lastWriteOf(majority []Answer) (last *LastWrite) {
 	case b.Answers[i].LastWrite == nil:
 		return nil
 	}
-	return &LastWrite{At: last.At, Clock: b.Answers[i].LastWrite.Clock, ClockError: b.Answers[i].LastWrite.ClockError}
+	return &LastWrite{At: last.At, First: last.First, Clock: b.Answers[i].LastWrite.Clock, ClockError: b.Answers[i].LastWrite.ClockError}
 }
 
 // clearRejoined returns the answers, with Partition cleared for nodes that have rejoined the

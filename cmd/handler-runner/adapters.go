@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -221,8 +220,9 @@ func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
 		err := node.SameCluster(s.host.Record, v)
 		if err != nil {
 			s.host.Log.Error("ignoring the state in Consul", "error", err)
+		} else {
+			s.reconfigure(v)
 		}
-		s.reconfigure(v)
 		see(v, err == nil)
 		select {
 		case s.newView <- struct{}{}:
@@ -234,29 +234,28 @@ func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
 	})
 }
 
-// reconfigure copies changed options to the membership record and to Consul's configuration, for
-// what starts before Consul can be read.
+// reconfigure copies changed options and members to the membership record and to Consul's
+// configuration, for what starts before Consul can be read.
 func (s store) reconfigure(v cluster.View) {
-	now, rec := v.Options(s.host.Record.Node.Name), &s.host.Record
-	if v.Info == nil || maps.Equal(now, rec.Options()) {
+	updated := s.host.Record
+	if v.Info == nil || !updated.Update(v) {
 		return
 	}
-	info, own := v.Info.Options, v.Nodes[rec.Node.Name].Options
 	err := node.UpdateRecord(s.host.Layout.Membership(), func(r *node.Record) error {
 		if !r.Member {
 			return node.ErrUnfinished
 		}
-		r.Info.Options, r.Node.Options = info, own
+		r.Update(v)
 		return nil
 	})
 	if errors.Is(err, node.ErrUnfinished) {
 		return // retry with the next view
 	}
-	rec.Info.Options, rec.Node.Options = info, own
+	s.host.Record.Update(v)
 	if err == nil {
 		err = membership.ConfigureConsul(s.host)
 	}
-	s.host.Log.Info("options changed", "options", now, "error", err)
+	s.host.Log.Info("options or members changed", "options", updated.Options(), "members", updated.Members, "error", err)
 }
 
 func (s store) View(ctx context.Context) (cluster.View, error) {

@@ -130,7 +130,7 @@ func databaseOf(o pgrepl.Observation) cluster.Database {
 	}
 	for _, r := range o.Replicas {
 		if r.State == "streaming" {
-			d.Standbys = append(d.Standbys, cluster.Downstream{Name: r.Name, Flushed: r.Flushed})
+			d.Standbys = append(d.Standbys, cluster.Downstream{Name: r.Name, Flushed: r.Flushed, Replayed: r.Replayed})
 		}
 	}
 	return d
@@ -237,7 +237,7 @@ func (c *Client) Clone(ctx context.Context, from cluster.Upstream, progress func
 // LastCommit returns the time of the last change of data after an LSN, and the current time.
 func (c *Client) LastCommit(ctx context.Context, after wal.LSN) (election.LastWrite, error) {
 	r, err := call[commit](ctx, c, "last-commit", after, quiet)
-	return election.LastWrite{At: r.At, Clock: time.Now()}, err
+	return election.LastWrite{At: r.At, First: r.First, Clock: time.Now()}, err
 }
 
 // SkipTimelines makes the next promotion skip n timelines.

@@ -28,8 +28,8 @@ type (
 		Pair []byte `json:"pair"`
 	}
 	commit struct {
-		At  time.Time `json:"at"`
-		LSN wal.LSN   `json:"lsn"`
+		First time.Time `json:"first"`
+		At    time.Time `json:"at"` // of the last one
 	}
 )
 
@@ -108,8 +108,8 @@ func (s *Server) verbs() map[string]verb {
 		"keep-divergence":    plain(pg.Divergence.Keep),
 		"advance-divergence": of(pg.Divergence.Advance),
 		"last-commit": with(func(ctx context.Context, after wal.LSN, _ func(string)) (any, error) {
-			at, lsn, err := pg.Divergence.LastCommit(ctx, after)
-			return commit{at, lsn}, err
+			first, last, err := pg.Divergence.CommitTimes(ctx, after)
+			return commit{First: first, At: last}, err
 		}),
 		"export": with(func(ctx context.Context, r pgrepl.ExportRequest, _ func(string)) (any, error) {
 			r.Dir = s.Divergence
