@@ -1,0 +1,43 @@
+package cluster
+
+import "time"
+
+// Check names one TTL check in the local Consul agent.
+type Check string
+
+// The checks of a node, in addition to Consul's serfHealth.
+const (
+	CheckPort      Check = "postgres-port"   // PostgreSQL accepts connections
+	CheckAnswer    Check = "postgres-answer" // it answers select 1
+	CheckRole      Check = "postgres-role"   // it is the primary, or follows the active node
+	CheckStorage   Check = "storage"         // the database's disk is writable and has space
+	CheckServices  Check = "services"        // the units of this node's role run and pass their checks
+	CheckFiles     Check = "files"           // folders in sync
+	CheckHeartbeat Check = "heartbeat"       // check-runner is running
+)
+
+// Checks returns every check with its TTL, before check_ttl_multiplier is applied.
+func Checks() map[Check]time.Duration {
+	return map[Check]time.Duration{
+		CheckPort:      5 * time.Second,
+		CheckAnswer:    5 * time.Second,
+		CheckRole:      5 * time.Second,
+		CheckStorage:   10 * time.Second,
+		CheckServices:  5 * time.Second,
+		CheckFiles:     10 * time.Second,
+		CheckHeartbeat: 35 * time.Second,
+	}
+}
+
+// SessionChecks returns the checks that the leader lock's session is bound to. If one of them
+// fails, Consul frees the lock at once. Three checks are left out on purpose:
+//   - The role check fails on every standby just when one of them must take the lock.
+//   - serfHealth depends on gossip, which flaps.
+//   - Failing services cause a hand-over instead, and only if a standby is in better shape.
+func SessionChecks() []Check { return []Check{CheckPort, CheckAnswer, CheckStorage} }
+
+// ServiceID is the ID of the Consul service that the checks belong to.
+const ServiceID = "understudy"
+
+// ID returns the check's ID in the Consul agent.
+func (c Check) ID() string { return ServiceID + ":" + string(c) }
