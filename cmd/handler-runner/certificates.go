@@ -85,9 +85,9 @@ const (
 	renewAgain = 10 * time.Second
 )
 
-// keepFresh renews the node's certificate after two thirds of its lifetime, even if it has expired
-// while the host was off.
-func (c certificates) keepFresh(ctx context.Context) error {
+// renewWhenDue renews the node's certificate after two thirds of its lifetime, even if it has
+// expired while the host was off.
+func (c certificates) renewWhenDue(ctx context.Context) error {
 	unused := false // a new certificate exists but is not in use everywhere
 	for {
 		if _, removed := c.handler.View().Removed[c.self.Name]; removed {

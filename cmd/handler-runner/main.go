@@ -42,7 +42,7 @@ func run(ctx context.Context, host *node.Host) error {
 		group.Go(func() error { return discovery.Answer(ctx, a.self.Address, a.self.Ports.API, host.Log) })
 	}
 	group.Go(func() error { return a.watchShutdown(ctx, handler) })
-	group.Go(func() error { return certificates{a, handler}.keepFresh(ctx) })
+	group.Go(func() error { return certificates{a, handler}.renewWhenDue(ctx) })
 	group.Go(func() error { return a.noticeVerdicts(ctx, handler.Notice) })
 	group.Go(func() error { return a.allowManagers(ctx, handler.View) })
 	return group.Wait()
