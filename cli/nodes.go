@@ -46,7 +46,7 @@ type nodeRow struct {
 
 // columns lists the health columns of nodes list, each with the Consul checks that it sums up.
 var columns = []column{
-	{"consul", []string{"serfHealth"}},
+	{"consul", []string{cluster.SerfHealth}},
 	{"services", []string{string(cluster.CheckServices)}},
 	{"database", []string{string(cluster.CheckPort), string(cluster.CheckAnswer), string(cluster.CheckRole), string(cluster.CheckStorage)}},
 	{"files", []string{string(cluster.CheckFiles)}},
@@ -257,7 +257,7 @@ func (row *nodeRow) setChecks(health map[string]registry.CheckState) {
 			continue
 		}
 		row.Checks[col.name] = sumUp(health, col.checks)
-		if !health["serfHealth"].OK {
+		if !health[cluster.SerfHealth].OK {
 			// The node's own agent expires its TTL checks, so they are stale while it is down.
 			row.Checks[col.name] = "FAIL"
 		}

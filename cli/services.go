@@ -39,7 +39,7 @@ func (row *nodeRow) setApplication(r cluster.Report, health map[string]registry.
 	_, failing := counted.First(cluster.AppFailing)
 	_, starting := counted.First(cluster.AppStopped, cluster.AppStarting)
 	// Consul's output names the units that do not run. It may lag, and repeats a failing check.
-	if s := health[string(cluster.CheckServices)]; health[registry.SerfHealth].OK && !s.OK && !failing && s.Output != "" {
+	if s := health[string(cluster.CheckServices)]; health[cluster.SerfHealth].OK && !s.OK && !failing && s.Output != "" {
 		row.AppProblems = append(row.AppProblems, s.Output)
 	}
 	alarm := false

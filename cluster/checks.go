@@ -5,6 +5,9 @@ import "time"
 // Check names one TTL check in the local Consul agent.
 type Check string
 
+// SerfHealth is Consul's built-in check that an agent is alive.
+const SerfHealth = "serfHealth"
+
 // The checks of a node, in addition to Consul's serfHealth.
 const (
 	CheckPort      Check = "postgres-port"   // PostgreSQL accepts connections

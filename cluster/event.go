@@ -137,9 +137,6 @@ func Undo(v View, changes []OptionChange) (map[string]Options, error) {
 	return reverted, nil
 }
 
-// serfHealth is Consul's built-in check that an agent is alive.
-const serfHealth = "serfHealth"
-
 // WhyLost explains why a node lost the lock. failing maps its failing checks to their output. Other
 // nodes call this, because the node itself may be dead.
 func WhyLost(node string, failing map[string]string) string {
@@ -149,7 +146,7 @@ func WhyLost(node string, failing map[string]string) string {
 			causes = append(causes, strings.TrimSuffix(fmt.Sprintf("its check %s fails: %s", c, firstLine(output)), ": "))
 		}
 	}
-	if _, unreachable := failing[serfHealth]; unreachable {
+	if _, unreachable := failing[SerfHealth]; unreachable {
 		causes = append(causes, "Consul's servers cannot reach it")
 	}
 	if len(causes) == 0 {

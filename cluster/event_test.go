@@ -13,8 +13,8 @@ func TestWhyLost(t *testing.T) {
 	}{
 		"a check fails":          {map[string]string{"postgres-answer": "connection refused\nmore", "files": "3 to fetch"}, "n1 lost the lock: its check postgres-answer fails: connection refused"},
 		"a check without output": {map[string]string{"storage": ""}, "n1 lost the lock: its check storage fails"},
-		"the host is gone":       {map[string]string{serfHealth: "Agent not live or unreachable"}, "n1 lost the lock: Consul's servers cannot reach it"},
-		"both":                   {map[string]string{serfHealth: "", "storage": "is full"}, "n1 lost the lock: its check storage fails: is full; Consul's servers cannot reach it"},
+		"the host is gone":       {map[string]string{SerfHealth: "Agent not live or unreachable"}, "n1 lost the lock: Consul's servers cannot reach it"},
+		"both":                   {map[string]string{SerfHealth: "", "storage": "is full"}, "n1 lost the lock: its check storage fails: is full; Consul's servers cannot reach it"},
 		"frozen or cut off":      {nil, "n1 did not renew its session, although none of its checks fails"},
 	} {
 		if got := WhyLost("n1", c.failing); !strings.HasPrefix(got, c.want) {

@@ -16,9 +16,6 @@ import (
 // Checks registers, posts and reads the health checks of nodes.
 type Checks struct{ *conn }
 
-// SerfHealth is the name of Consul's own node check in the result of Health.
-const SerfHealth = "serfHealth"
-
 // ErrNotRegistered means that the local agent does not know the check. Register it again.
 var ErrNotRegistered = errors.New("the check is not registered")
 
@@ -116,7 +113,7 @@ func (c *Checks) InSync(ctx context.Context, node string) (bool, error) {
 	return true, nil
 }
 
-// Health returns the checks of all nodes, by node and name: cluster.Checks and SerfHealth.
+// Health returns the checks of all nodes, by node and name: cluster.Checks and cluster.SerfHealth.
 func (c *Checks) Health(ctx context.Context) (map[string]map[string]CheckState, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
@@ -127,7 +124,7 @@ func (c *Checks) Health(ctx context.Context) (map[string]map[string]CheckState, 
 	health := map[string]map[string]CheckState{}
 	for _, check := range checks {
 		name, ours := strings.CutPrefix(check.CheckID, cluster.ServiceID+":")
-		if !ours && name != SerfHealth {
+		if !ours && name != cluster.SerfHealth {
 			continue
 		}
 		if health[check.Node] == nil {

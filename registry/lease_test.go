@@ -350,7 +350,7 @@ func testChecks(t *testing.T, f *fixture) {
 	check(t, f.Checks.Post(ctx, cluster.CheckPort, false, "refused"))
 	waitFor(t, "the failure is known", func() bool { return f.health(t)["postgres-port"] == registry.CheckState{Output: "refused"} })
 	f.registerChecks(t) // a daemon that restarts
-	if h := f.health(t); h["postgres-port"].OK || !h["postgres-answer"].OK || !h[registry.SerfHealth].OK {
+	if h := f.health(t); h["postgres-port"].OK || !h["postgres-answer"].OK || !h[cluster.SerfHealth].OK {
 		t.Errorf("registering again changed the state: %+v", h)
 	}
 

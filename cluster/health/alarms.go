@@ -379,7 +379,7 @@ func (j *judge) daemons(n Node) {
 	down := func(unit string) {
 		j.add(Daemon, n.Name, Warning, "See 'systemctl status understudy-"+unit+"' there.", "%s does not work on %s", unit, n.Name)
 	}
-	if _, fails := n.Failing["serfHealth"]; fails {
+	if _, fails := n.Failing[cluster.SerfHealth]; fails {
 		down("consul")
 	}
 	if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails {
