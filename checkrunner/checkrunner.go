@@ -187,6 +187,9 @@ func newRunner(o Options) *runner {
 	}
 	r.situation.Store(&situation{})
 	for name, measure := range r.measurements() {
+		if !name.RunsOn(o.Kind) {
+			continue
+		}
 		r.checks[name] = &check{
 			name:    name,
 			measure: measure,

@@ -271,9 +271,8 @@ func TestLeaderUnits(t *testing.T) {
 func TestRunnerHasNoChecksOfADatabase(t *testing.T) {
 	withCheckRunner(t, func(b *fixture) { b.Kind, b.Database, b.Disk, b.Storage = cluster.Runner, nil, nil, nil }, func(b *fixture) {
 		advance(20 * time.Second)
-		want := map[cluster.Check]time.Duration{
-			cluster.CheckServices: 5 * time.Second, cluster.CheckFiles: 10 * time.Second, cluster.CheckHeartbeat: 35 * time.Second,
-		}
+		want := cluster.Checks()
+		maps.DeleteFunc(want, func(c cluster.Check, _ time.Duration) bool { return !c.RunsOn(cluster.Runner) })
 		if !maps.Equal(b.agent.registered[0], want) {
 			t.Errorf("registered %v, want %v", b.agent.registered[0], want)
 		}

@@ -15,20 +15,17 @@ import (
 // heartbeatEvery is the interval of the heartbeat check, before check_ttl_multiplier.
 const heartbeatEvery = 15 * time.Second
 
-// measurements returns the function of each check that this kind of node has.
+// measurements returns the function of each check.
 func (r *runner) measurements() map[cluster.Check]measurement {
-	m := map[cluster.Check]measurement{
+	return map[cluster.Check]measurement{
+		cluster.CheckPort:      r.port,
+		cluster.CheckAnswer:    r.answer,
+		cluster.CheckRole:      r.role,
+		cluster.CheckStorage:   r.storage(),
 		cluster.CheckServices:  r.services(),
 		cluster.CheckFiles:     r.files,
 		cluster.CheckHeartbeat: heartbeat(time.Now()),
 	}
-	if r.Kind == cluster.Manager {
-		m[cluster.CheckPort] = r.port
-		m[cluster.CheckAnswer] = r.answer
-		m[cluster.CheckRole] = r.role
-		m[cluster.CheckStorage] = r.storage()
-	}
-	return m
 }
 
 func (r *runner) port(ctx context.Context) finding {

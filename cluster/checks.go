@@ -19,17 +19,32 @@ const (
 	CheckHeartbeat Check = "heartbeat"       // check-runner is running
 )
 
+// knownChecks says how long a result of each check is valid, and which members have the check.
+var knownChecks = map[Check]struct {
+	ttl          time.Duration
+	managersOnly bool // otherwise runners have it too
+}{
+	CheckPort:      {ttl: 5 * time.Second, managersOnly: true},
+	CheckAnswer:    {ttl: 5 * time.Second, managersOnly: true},
+	CheckRole:      {ttl: 5 * time.Second, managersOnly: true},
+	CheckStorage:   {ttl: 10 * time.Second, managersOnly: true},
+	CheckServices:  {ttl: 5 * time.Second},
+	CheckFiles:     {ttl: 10 * time.Second},
+	CheckHeartbeat: {ttl: 35 * time.Second},
+}
+
 // Checks returns every check with its TTL, before check_ttl_multiplier is applied.
 func Checks() map[Check]time.Duration {
-	return map[Check]time.Duration{
-		CheckPort:      5 * time.Second,
-		CheckAnswer:    5 * time.Second,
-		CheckRole:      5 * time.Second,
-		CheckStorage:   10 * time.Second,
-		CheckServices:  5 * time.Second,
-		CheckFiles:     10 * time.Second,
-		CheckHeartbeat: 35 * time.Second,
+	ttls := map[Check]time.Duration{}
+	for c, known := range knownChecks {
+		ttls[c] = known.ttl
 	}
+	return ttls
+}
+
+// RunsOn reports whether a kind of member has the check. A witness has only SerfHealth.
+func (c Check) RunsOn(k Kind) bool {
+	return c == SerfHealth || k == Manager || k == Runner && !knownChecks[c].managersOnly
 }
 
 // SessionChecks returns the checks that the leader lock's session is bound to. If one of them
