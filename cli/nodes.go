@@ -46,22 +46,26 @@ type nodeRow struct {
 
 // columns lists the health columns of nodes list, each with the Consul checks that it sums up.
 var columns = []column{
-	{"consul", []string{cluster.SerfHealth}},
-	{"services", []string{string(cluster.CheckServices)}},
-	{"database", []string{string(cluster.CheckPort), string(cluster.CheckAnswer), string(cluster.CheckRole), string(cluster.CheckStorage)}},
-	{"files", []string{string(cluster.CheckFiles)}},
-	{"heartbeat", []string{string(cluster.CheckHeartbeat)}},
+	{"consul", []cluster.Check{cluster.SerfHealth}},
+	{"services", []cluster.Check{cluster.CheckServices}},
+	{"database", []cluster.Check{cluster.CheckPort, cluster.CheckAnswer, cluster.CheckRole, cluster.CheckStorage}},
+	{"files", []cluster.Check{cluster.CheckFiles}},
+	{"heartbeat", []cluster.Check{cluster.CheckHeartbeat}},
 }
 
 type column struct {
 	name   string
-	checks []string
+	checks []cluster.Check
 }
 
-// of reports whether the column applies to a kind of member. A runner has no database, and a
-// witness has only Consul.
-func (c column) of(kind cluster.Kind) bool {
-	return c.name == "consul" || kind.RunsApplication() && (kind.HasDatabase() || c.name != "database")
+// checksOn returns the names of the column's checks that a kind of member has.
+func (c column) checksOn(kind cluster.Kind) (names []string) {
+	for _, check := range c.checks {
+		if check.RunsOn(kind) {
+			names = append(names, string(check))
+		}
+	}
+	return names
 }
 
 func nodesCommand() *urfave.Command {
@@ -116,6 +120,10 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 }
 
 func printNodes(w io.Writer, rows []nodeRow) {
+	heading := "NAME HOST_IP STATE"
+	for _, col := range columns {
+		heading += " " + strings.ToUpper(col.name)
+	}
 	var lines [][]string
 	for _, r := range rows {
 		line := []string{r.Name, r.HostIP, r.State}
@@ -124,7 +132,7 @@ func printNodes(w io.Writer, rows []nodeRow) {
 		}
 		lines = append(lines, append(line, bytesOf(r.LagBytes), timelineOf(r.Timeline), orDash(r.Version)))
 	}
-	table(w, "NAME HOST_IP STATE CONSUL SERVICES DATABASE FILES HEARTBEAT LAG TIMELINE VERSION", lines)
+	table(w, heading+" LAG TIMELINE VERSION", lines)
 	for _, r := range rows {
 		if r.Warning != "" {
 			fmt.Fprintf(w, "\nElections avoid %s: %s.\n", r.Name, r.Warning)
@@ -253,10 +261,11 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 // setChecks fills in the health columns from Consul's checks.
 func (row *nodeRow) setChecks(health map[string]registry.CheckState) {
 	for _, col := range columns {
-		if !col.of(row.Kind) {
+		checks := col.checksOn(row.Kind)
+		if len(checks) == 0 {
 			continue
 		}
-		row.Checks[col.name] = sumUp(health, col.checks)
+		row.Checks[col.name] = sumUp(health, checks)
 		if !health[cluster.SerfHealth].OK {
 			// The node's own agent expires its TTL checks, so they are stale while it is down.
 			row.Checks[col.name] = "FAIL"
@@ -293,10 +302,7 @@ func getNode(c *urfave.Context, m *member, args []string) error {
 		printNodes(w, rows[i:i+1])
 		var checks, options [][]string
 		for _, col := range columns {
-			if !col.of(rows[i].Kind) {
-				continue
-			}
-			for _, check := range col.checks {
+			for _, check := range col.checksOn(rows[i].Kind) {
 				state := health[name][check]
 				verdict := "FAIL"
 				if state.OK {
