@@ -98,6 +98,25 @@ func TestAlarms(t *testing.T) {
 	}
 }
 
+func TestEveryCheckRaisesAnAlarm(t *testing.T) {
+	exempt := map[cluster.Check]string{
+		cluster.CheckPort:   "the node's report raises no-active or replication",
+		cluster.CheckAnswer: "the node's report raises no-active or replication",
+		cluster.CheckRole:   "the node's report raises no-active or replication",
+		cluster.CheckFiles:  "file-sync's report raises files",
+	}
+	for check := range cluster.Checks() {
+		s := healthy()
+		s.Nodes[1].Failing[string(check)] = "it fails"
+		switch raised, reason := len(Alarms(s)) > 0, exempt[check]; {
+		case !raised && reason == "":
+			t.Errorf("nobody is alerted when the check %s fails; raise an alarm in alarms.go, or exempt it here", check)
+		case raised && reason != "":
+			t.Errorf("the check %s raises an alarm; remove its exemption", check)
+		}
+	}
+}
+
 // A runner that was taken over can report any text. It must not forge lines in a mail or a log.
 func TestAlarmsHaveOneShortLine(t *testing.T) {
 	s := healthy()
