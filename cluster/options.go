@@ -97,7 +97,8 @@ func (o Options) With(overrides Options) Options {
 	return out
 }
 
-// Get returns the value of an option, or its default if it is not set.
+// Get returns the value of an option, or its default if it is not set. An unknown name gives "", so
+// pass a literal: TestOptionsAreReadByTheirNames checks those.
 func (o Options) Get(name string) string {
 	if v, ok := o[name]; ok {
 		return v
