@@ -120,18 +120,9 @@ func (d *dispatcher) work(ctx context.Context, job queue.Delivery) jobs.Step {
 	return jobs.Step{State: jobs.Waiting}
 }
 
-// isHeld reports whether new attempts must wait.
-func (d *dispatcher) isHeld() bool {
-	view := d.view.Load()
-	// Without synchronous commits, the former active node may have begun attempts that we do not know.
-	unknownAttempts := view.SyncMode() == cluster.Async && time.Now().Before(d.lease.formerGrant(cluster.Node{Kind: cluster.Runner}))
-	m := view.Maintenance()
-	return !d.lease.isValid() || unknownAttempts || m != nil && len(m.Units) == 0
-}
-
 // start records a new attempt, starts it, and follows it to its end.
 func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared config.Job, record queue.Record) error {
-	if d.isHeld() {
+	if jobs.IsHeld(*d.view.Load(), time.Now(), *d.lease.until.Load(), d.lease.former) {
 		return errors.New("new attempts are held")
 	}
 	f := &follower{dispatcher: d, job: job, giveUp: time.Now().Add(declared.Timeout + giveUpAfter), have: jobs.Follow{Progress: record.Progress.Checksum()}}

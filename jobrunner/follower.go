@@ -70,12 +70,10 @@ func (f *follower) run(ctx context.Context) error {
 			}
 			reply = jobs.Reply{Result: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " does not answer"}}
 		}
-		switch {
-		case reply.Result == jobs.Unknown: // it may be with another executor, if the job's user has changed
+		if reply.Result == jobs.Unknown { // it may be with another executor, if the job's user has changed
 			_ = wait.Sleep(ctx, time.Until(former))
-		case reply.Result.Outcome == jobs.Failure && f.resumable && f.isFormerActive(): // it has probably lost its database
-			reply.Result.Outcome = jobs.Interrupted
 		}
+		reply.Result.Outcome = jobs.Classify(reply.Result.Outcome, f.resumable, f.isFormerActive())
 		err = wait.Retry(ctx, renewEvery, func() error { return f.queue.Save(ctx, f.job.ID, f.token, reply) })
 		if reply.Result.Outcome == jobs.NotStarted {
 			return errors.New(f.node.Name + " has not started it")

@@ -89,8 +89,9 @@ type Step struct {
 	After time.Time // when Waiting
 }
 
-// Decide derives the next step from a job's attempts alone. So it does not matter how often, or on
-// which node, the queue delivers the job.
+// Decide returns a job's next step. So it decides whether a job runs again: after a failure if it
+// has retries left, and after a failover that interrupted it if it is resumable. It needs only the
+// attempts, so it does not matter how often, or on which node, the queue delivers the job.
 func Decide(p Policy, attempts []Attempt, canceled bool) Step {
 	var last Attempt
 	count := map[Outcome]int{}
@@ -111,6 +112,24 @@ func Decide(p Policy, attempts []Attempt, canceled bool) Step {
 		return Step{State: Waiting, After: last.Ended.Add(min(delay, max(maxRetryDelay, p.RetryDelay)))}
 	}
 	return Step{State: Failed}
+}
+
+// Classify returns the outcome to record for an attempt. A failure on a former active node counts
+// as an interruption if the job is resumable, because the job has probably lost its database.
+func Classify(reported Outcome, resumable, onFormerActive bool) Outcome {
+	if reported == Failure && resumable && onFormerActive {
+		return Interrupted
+	}
+	return reported
+}
+
+// IsHeld reports whether new attempts must wait. The active node's lease ends at leaseEnd, and the
+// leases of all earlier active nodes have ended by formerLeaseEnd.
+func IsHeld(v cluster.View, now, leaseEnd, formerLeaseEnd time.Time) bool {
+	// Without synchronous commits, the former active node may have begun attempts that we do not know.
+	unknownAttempts := v.SyncMode() == cluster.Async && now.Before(formerLeaseEnd.Add(Grace(cluster.Runner)))
+	m := v.Maintenance()
+	return !now.Before(leaseEnd) || unknownAttempts || m != nil && len(m.Units) == 0
 }
 
 // Where says which nodes may run a job.

@@ -76,3 +76,43 @@ func TestDue(t *testing.T) {
 		}
 	}
 }
+
+func TestClassify(t *testing.T) {
+	for _, c := range []struct {
+		reported                  Outcome
+		resumable, onFormerActive bool
+		want                      Outcome
+	}{
+		{Failure, true, true, Interrupted},
+		{Failure, false, true, Failure}, // it keeps its retries
+		{Failure, true, false, Failure},
+		{Success, true, true, Success},
+		{Stopped, true, true, Stopped},
+		{"", true, true, ""}, // it still runs
+	} {
+		if got := Classify(c.reported, c.resumable, c.onFormerActive); got != c.want {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
+
+func TestIsHeld(t *testing.T) {
+	now, async := time.Unix(1000, 0), cluster.Info{Options: cluster.Options{"sync_mode": "async"}}
+	for name, c := range map[string]struct {
+		info                        cluster.Info
+		leaseLeft, sinceFormerLease time.Duration
+		want                        bool
+	}{
+		"just after a failover":      {cluster.Info{}, time.Second, 0, false},
+		"the lease has ended":        {cluster.Info{}, 0, time.Hour, true},
+		"async, in a runner's grace": {async, time.Second, Grace(cluster.Runner) - 1, true},
+		"async, after that grace":    {async, time.Second, Grace(cluster.Runner), false},
+		"maintenance of all units":   {cluster.Info{Maintenance: &cluster.Maintenance{}}, time.Second, time.Hour, true},
+		"maintenance of one unit":    {cluster.Info{Maintenance: &cluster.Maintenance{Units: []string{"web"}}}, time.Second, time.Hour, false},
+		"a restore":                  {cluster.Info{Restore: &cluster.Restore{}}, time.Second, time.Hour, true},
+	} {
+		if got := IsHeld(cluster.View{Info: &c.info}, now, now.Add(c.leaseLeft), now.Add(-c.sinceFormerLease)); got != c.want {
+			t.Errorf("%s: got %t", name, got)
+		}
+	}
+}
