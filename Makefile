@@ -33,12 +33,14 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do $(BUILD) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
 	packaging/package $(DIST) $(VERSION) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
-# The packages whose tests are fast and need no server.
-FAST := api certs cli/... cluster/... cmd/... configsync drill filesync/folders filesync/tree \
-	filesync/versions membership monitor/... node/config node/statefile pgrepl/divergence
+# The packages whose tests are fast and need no server, except for the tests in NEED_SERVER.
+FAST := api certs checkrunner cli/... cluster/... cmd/... configsync docs drill filesync/folders \
+	filesync/tree filesync/versions membership monitor/... node/config node/statefile \
+	pgrepl/divergence
+NEED_SERVER := TestDeathOfTheDatabase|TestHosts|TestLoadBalancerIsQuick|TestTour
 
 check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a report of long lines
-	$(GO) test -tags $(TAGS) $(addprefix ./,$(FAST))
+	$(GO) test -tags $(TAGS) -skip '^($(NEED_SERVER))$$' $(addprefix ./,$(FAST))
 	@$(MAKE) --no-print-directory sim SEED= SEEDS=200
 	@packaging/long-lines
 
