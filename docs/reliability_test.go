@@ -11,15 +11,15 @@ import (
 	"github.com/understudy-ha/understudy/haproxy/haproxytest"
 )
 
-// named is a test as reliability.md names it: its package, itself, and a case.
+// named is a test as traps.md names it: its package, itself, and a case.
 var named = regexp.MustCompile("`([a-z][a-z0-9/]*)\\.(Test[A-Za-z]+)(?:/([^`]+))?`")
 
 var trapRow = regexp.MustCompile(`(?m)^\| (\d+) \|`)
 
-// Every test that reliability.md names exists, with its case: a scenario of that
+// Every test that traps.md names exists, with its case: a scenario of that
 // name, or those words in the tests of the package. No trap is left out.
 func TestTrapsAreTested(t *testing.T) {
-	text := read(t, "explanation/reliability.md")
+	text := read(t, "explanation/traps.md")
 	found := named.FindAllStringSubmatch(text, -1)
 	if len(found) < 80 {
 		t.Errorf("only %d tests are named", len(found))
