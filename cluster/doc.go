@@ -1,5 +1,6 @@
-// Package cluster defines understudy's shared types and, with its sub-packages, makes all
-// of its decisions.
+// Package cluster defines understudy's shared types and, with its sub-packages, makes the main
+// decisions about failover, alarms, backups and jobs. Those about files are in filesync/replica,
+// and those about health checks in checkrunner.
 //
 // The package is pure: it has no I/O, clock, goroutine or logger. The daemons observe, call a
 // function here, and act on the result. Each decision carries its reason, in the words that logs,
@@ -15,6 +16,9 @@
 //   - connectivity/: finds out whether a node is cut off.
 //   - wal/: positions and timelines in PostgreSQL's write-ahead log.
 //   - history/: turns events into one record for each failover.
+//   - health/ and alert/: what raises an alarm, and who is told when.
+//   - backups/: when a backup is due, and what can be restored.
+//   - jobs/: when and where a job runs, and whether it runs again.
 //
 // # Terms
 //
