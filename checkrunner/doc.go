@@ -8,5 +8,5 @@
 // The operator's application checks have loops of their own (application.go, appjudge.go). Their
 // results count in the services check, and go to handler-runner in a file.
 //
-// To add a check, declare it with its TTL in cluster.Checks, and add its function to measurements.
+// To add a check, follow "Add a health check" in CONTRIBUTING.md.
 package checkrunner
