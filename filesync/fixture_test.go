@@ -67,11 +67,11 @@ func newKey(t testing.TB) *ecdsa.PrivateKey {
 }
 
 // issue makes a node's certificate; with until in the past it has expired.
-func (a *authority) issue(t testing.TB, name string, until time.Time) (tls.Certificate, string) {
+func (a *authority) issue(t testing.TB, name string, until time.Time, units ...string) (tls.Certificate, string) {
 	t.Helper()
 	key := newKey(t)
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name},
+		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name, OrganizationalUnit: units},
 		NotBefore: time.Now().Add(-2 * time.Hour), NotAfter: until,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	}

@@ -14,8 +14,8 @@ import (
 // See https://docs.syncthing.net/specs/bep-v1.html.
 const bepProtocol = "bep/1.0"
 
-// tlsConfig serves both directions. It lets in every valid certificate of the cluster's CA but a
-// witness's. The network then checks that it has the name and the key of a member.
+// tlsConfig serves both directions. It lets in the valid certificates of managers and runners. The
+// network then checks that the certificate has the name and the key of a member.
 func (o Options) tlsConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
@@ -45,9 +45,9 @@ func (o Options) verify(s tls.ConnectionState) error {
 		return errors.New("peer must send one certificate")
 	}
 	leaf := s.PeerCertificates[0]
-	// A witness can forge its record in Consul, but not its certificate.
-	if slices.Contains(leaf.Subject.OrganizationalUnit, string(cluster.Witness)) {
-		return fmt.Errorf("%s is a witness and gets no files", leaf.Subject.CommonName)
+	// A record in Consul can be forged, but a certificate cannot. A manager's has no unit.
+	if units := leaf.Subject.OrganizationalUnit; len(units) > 0 && !slices.Equal(units, []string{string(cluster.Runner)}) {
+		return fmt.Errorf("%s shows a %s certificate, and only managers and runners get files", leaf.Subject.CommonName, units[0])
 	}
 	roots, err := o.CAs()
 	if err == nil {

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -158,4 +159,17 @@ func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
 	inSync(t, 1, a, b)
 	trusted.Store(newAuthority(t).pool)
 	eventually(t, "b is disconnected", func() bool { return a.engine.network.all()["b"].link.Load() == nil })
+}
+
+func TestOnlyCertificatesOfManagersAndRunnersPass(t *testing.T) {
+	ca := newAuthority(t)
+	o := Options{CAs: ca.roots, Logger: testLog("a")}
+	for units, want := range map[string]bool{"": true, "runner": true, "witness": false, "postgres": false, "runner postgres": false} {
+		cert, _ := ca.issue(t, "b", time.Now().Add(time.Hour), strings.Fields(units)...)
+		leaf, err := x509.ParseCertificate(cert.Certificate[0])
+		must(t, err)
+		if err := o.verify(tls.ConnectionState{PeerCertificates: []*x509.Certificate{leaf}}); (err == nil) != want {
+			t.Errorf("units %q: %v", units, err)
+		}
+	}
 }
