@@ -90,11 +90,18 @@ func (e *Entry) Unversioned() bool { return e.State == Present && e.Version.IsEm
 func (e *Entry) final() bool { return e.State == Deleted || e.State == Present && !e.Unversioned() }
 
 func (e *Entry) sameVersion(o *Entry) bool {
-	return e.State == o.State && !e.Unversioned() && e.Version.Equal(o.Version)
+	return e.State == o.State && !e.Unversioned() && e.Version.Equal(o.Version) && !e.collides(o)
+}
+
+// collides reports whether two different changes got the same version, because the memory of
+// their node was reverted in between. They count as concurrent.
+func (e *Entry) collides(o *Entry) bool {
+	differ := e.State != o.State || e.State == Present && !e.SameData(o.Content)
+	return differ && e.final() && o.final() && e.Version.Equal(o.Version)
 }
 
 // includes reports whether e is o or a later version of it.
-func (e *Entry) includes(o *Entry) bool { return e.Version.GreaterEqual(o.Version) }
+func (e *Entry) includes(o *Entry) bool { return e.Version.GreaterEqual(o.Version) && !e.collides(o) }
 
 // lacks reports whether a node with e must change its disk to catch up with o.
 func (e *Entry) lacks(o *Entry) bool {

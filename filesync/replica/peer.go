@@ -85,6 +85,7 @@ func (p *Peer) Receive(e *Entry, now time.Time) {
 	d.mine, d.theirs = p.local.Get(e.Name), e
 	p.store(e.Name, d)
 	p.local.todo.put(e.Name, true)
+	p.local.raiseCounter(e)
 }
 
 func (p *Peer) localChange(old, e *Entry, now time.Time) {

@@ -14,8 +14,8 @@ import (
 type Config struct {
 	Node   string
 	Runner bool
-	// ID names this process in version vectors. Every start uses a new one, so a node never
-	// reuses a version, even after its disk was restored from a snapshot.
+	// ID names this process in version vectors. Every start uses a new one, so a node does not
+	// reuse a version after its disk was restored from a snapshot.
 	ID uint64
 	// AllowMassRemoval confirms all removals without an operator.
 	AllowMassRemoval bool
@@ -196,8 +196,17 @@ func (r *Replica) NotFound(name string, by Author) *Entry {
 	return &Entry{Name: name, State: Removing, Content: old.Content, Version: r.nextVersion(old), Inode: old.Inode}
 }
 
+// raiseCounter skips the values that an entry has used. The counter is behind them after a virtual
+// machine was reverted to a snapshot of its memory.
+func (r *Replica) raiseCounter(e *Entry) {
+	r.counter = max(r.counter, e.Version.Counter(protocol.ShortID(r.ID)))
+}
+
 // nextVersion returns a version that is later than those of all the entries.
 func (r *Replica) nextVersion(after ...*Entry) protocol.Vector {
+	for _, e := range after {
+		r.raiseCounter(e)
+	}
 	r.counter++
 	v := protocol.Vector{Counters: []protocol.Counter{{ID: protocol.ShortID(r.ID), Value: r.counter}}}
 	for _, e := range after {
