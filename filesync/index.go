@@ -17,7 +17,11 @@ import (
 // index stores the entries of a folder on disk, by name. It is read only when a session starts.
 type index struct{ db *bbolt.DB }
 
-var bucket = []byte("entries")
+var (
+	bucket = []byte("entries")
+	// markerKey names a bucket and its only key, which holds the generation of the marker.
+	markerKey = []byte("marker")
+)
 
 // record is the format of an entry on disk.
 type record struct {
@@ -76,19 +80,48 @@ func (x *index) load() (entries []*replica.Entry, err error) {
 	return entries, err
 }
 
-// save stores all the entries durably, or none.
-func (x *index) save(entries []*replica.Entry) error {
+// generation returns the generation of the last save. It is zero in a new index.
+func (x *index) generation() (g generation, err error) {
+	err = x.db.View(func(tx *bbolt.Tx) error {
+		if b := tx.Bucket(markerKey); b != nil {
+			return json.Unmarshal(b.Get(markerKey), &g)
+		}
+		return nil
+	})
+	if err != nil {
+		return g, damaged(x.db.Path(), err)
+	}
+	return g, nil
+}
+
+// save stores all the entries durably, or none. A zero generation leaves the stored one alone.
+func (x *index) save(entries []*replica.Entry, g generation) error {
 	err := x.db.Update(func(tx *bbolt.Tx) error {
 		b, err := tx.CreateBucketIfNotExists(bucket)
 		for i := 0; err == nil && i < len(entries); i++ {
 			err = saveEntry(b, entries[i])
 		}
-		return err
+		if err != nil || g.ID == 0 {
+			return err
+		}
+		return saveGeneration(tx, g)
 	})
 	if err != nil {
 		return fmt.Errorf("write the index: %w", err)
 	}
 	return nil
+}
+
+func saveGeneration(tx *bbolt.Tx, g generation) error {
+	b, err := tx.CreateBucketIfNotExists(markerKey)
+	if err != nil {
+		return err
+	}
+	value, err := json.Marshal(g)
+	if err != nil {
+		return err
+	}
+	return b.Put(markerKey, value)
 }
 
 func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {

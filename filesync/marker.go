@@ -1,22 +1,170 @@
 package filesync
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
+	"math/rand/v2"
 	"os"
 	"path"
+	"sync"
 	"syscall"
 
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
-const markerText = "understudy syncs this folder only while this file exists. It tells the folder from an empty mount point.\n"
+// markerFormat has a fixed length below one sector, so a power cut cannot tear an update in place.
+const markerFormat = "%016x %016x\n" +
+	"understudy syncs this folder only while this file exists. It tells the folder from an empty mount point, and from an old copy.\n"
+
+// generation is the content of a marker. Number rises before the index records a change on disk,
+// and the index stores it too. So every copy that lacks a recorded change has an older marker.
+type generation struct {
+	ID     uint64 `json:"id"` // random, so that the marker of another node never matches
+	Number uint64 `json:"number"`
+}
+
+// includes reports whether g is o or a later generation of the same marker.
+func (g generation) includes(o generation) bool { return g.ID == o.ID && g.Number >= o.Number }
+
+func (g generation) writeTo(file *os.File) error {
+	_, err := file.WriteAt(fmt.Appendf(nil, markerFormat, g.ID, g.Number), 0)
+	return err
+}
+
+// readGeneration returns zero for a marker that holds no generation, such as an empty one.
+func readGeneration(file *os.File) (g generation, err error) {
+	text, err := io.ReadAll(io.LimitReader(file, 64))
+	if _, invalid := fmt.Sscanf(string(text), "%x %x\n", &g.ID, &g.Number); invalid != nil {
+		return generation{}, err
+	}
+	return g, err
+}
+
+// origin says how the folder on disk relates to the one that the index describes.
+type origin uint8
+
+const (
+	sameFolder  origin = iota
+	currentCopy        // made after the last recorded change, but perhaps incomplete
+	oldCopy            // or an empty disk, or the folder of another node
+)
+
+func originOf(indexed, found generation, sameInode bool) origin {
+	switch {
+	case indexed.ID != 0 && !found.includes(indexed):
+		return oldCopy
+	case sameInode:
+		return sameFolder
+	case indexed.ID == 0:
+		return oldCopy // nothing shows how old the copy is
+	}
+	return currentCopy
+}
+
+// generations tracks the marker during a session. Both values are zero until the session trusts the
+// folder, so that an old copy stays one if its first scan is interrupted.
+type generations struct {
+	mu               sync.Mutex
+	written, durable generation
+}
+
+func (g *generations) forIndex() generation {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.durable
+}
+
+func (g *generations) trust(found generation) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.written, g.durable = found, found
+}
+
+var errOldCopy = errors.New("an old copy has replaced it; scanning it again")
+
+// checkMarker fails if the marker is missing or has gone back, as after zfs rollback.
+func (s *session) checkMarker(root *tree.Dir) error {
+	g := &s.generations
+	g.mu.Lock() // a read during a write could see half a number
+	defer g.mu.Unlock()
+	found, err := s.generationIn(root)
+	if err == nil && g.written.ID != 0 && !found.includes(g.written) {
+		return errOldCopy
+	}
+	return err
+}
+
+// raiseMarker writes the next generation into the marker, unless the marker has gone back.
+func (s *session) raiseMarker(root *tree.Dir) (generation, error) {
+	g := &s.generations
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.written.ID == 0 {
+		return generation{}, nil
+	}
+	file, err := root.Edit(s.marker())
+	if err != nil {
+		return generation{}, s.explain(err)
+	}
+	defer file.Close()
+	next, err := readGeneration(file)
+	if err != nil || !next.includes(g.written) {
+		return generation{}, cmp.Or(err, errOldCopy)
+	}
+	next.Number++
+	if err := next.writeTo(file); err != nil {
+		return generation{}, err
+	}
+	g.written = next
+	return next, nil
+}
+
+// syncChanges makes changed names durable, together with a new generation. The flushes run at the
+// same time, so the marker adds no step to an upload.
+func (s *session) syncChanges(root *tree.Dir, names map[string]bool) error {
+	if len(names) == 0 {
+		return nil
+	}
+	raised, err := s.raiseMarker(root)
+	if err != nil {
+		return err
+	}
+	names[s.marker()] = true
+	if err := root.Sync(names); err != nil {
+		return err
+	}
+	g := &s.generations
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.durable.Number = max(g.durable.Number, raised.Number)
+	return nil
+}
 
 func (f *folder) marker() string { return folders.Marker(f.ID) }
 
-// createMarker creates the folder and its marker.
+func (f *folder) readMarker() (generation, error) {
+	root, err := tree.OpenExactly(f.Path)
+	if err != nil {
+		return generation{}, err
+	}
+	defer root.Close()
+	return f.generationIn(root)
+}
+
+func (f *folder) generationIn(root *tree.Dir) (generation, error) {
+	file, err := root.Read(f.marker())
+	if err != nil {
+		return generation{}, err
+	}
+	defer file.Close()
+	return readGeneration(file)
+}
+
+// createMarker creates the folder and a marker with a new ID.
 func (f *folder) createMarker() error {
 	if err := os.MkdirAll(f.Path, 0o755); err != nil {
 		return f.explain(err)
@@ -32,10 +180,8 @@ func (f *folder) createMarker() error {
 		return f.explain(err)
 	}
 	defer root.Remove(temp) // if it was not renamed
-	if err := root.Create(temp, tree.Meta{Mode: 0o644, UID: -1, GID: -1}, func(file *os.File) error {
-		_, err := file.WriteString(markerText)
-		return err
-	}); err != nil {
+	first := generation{ID: rand.Uint64() | 1}
+	if err := root.Create(temp, tree.Meta{Mode: 0o644, UID: -1, GID: -1}, first.writeTo); err != nil {
 		return f.explain(err)
 	}
 	if err := root.Rename(temp, f.marker(), true); err != nil {
@@ -44,8 +190,8 @@ func (f *folder) createMarker() error {
 	return root.Sync(map[string]bool{".": true, dir: true, f.marker(): true})
 }
 
-// markerInode identifies the folder: a copy has another one. It is zero for the empty marker that
-// explain advises to create.
+// markerInode tells the folder from a copy of its files, but not from a snapshot of its disk. It is
+// zero for the empty marker that explain advises to create.
 func (f *folder) markerInode() uint64 {
 	var s syscall.Stat_t
 	if err := syscall.Lstat(path.Join(f.Path, f.marker()), &s); err != nil || s.Size == 0 {

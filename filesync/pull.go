@@ -188,7 +188,7 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 			touched[path.Dir(j.New.Name)] = true
 		}
 	}
-	if err := root.Sync(touched); err != nil {
+	if err := p.syncChanges(root, touched); err != nil {
 		return err
 	}
 	return p.commit(entries)

@@ -25,7 +25,8 @@ type scan struct {
 	*session
 	hashLarge  bool // otherwise it leaves large files to their own queue
 	unseenTerm bool // the node became active while nobody watched the folder
-	replaced   bool // the folder may be an old copy of the one that the index describes
+	origin     origin
+	since      time.Time // a file that was written later is not part of an old copy
 
 	root  *tree.Dir
 	batch []finding
@@ -261,7 +262,7 @@ func (s *scan) record() error {
 			touched[f.name] = true
 		}
 	}
-	if err := errors.Join(s.root.Sync(touched), s.checkRoot(s.root)); err != nil {
+	if err := errors.Join(s.syncChanges(s.root, touched), s.checkRoot(s.root)); err != nil {
 		return err
 	}
 	termIsOpen := s.terms.isOpen(s.engine.opts.Term())
@@ -287,14 +288,30 @@ func (s *scan) record() error {
 
 func (s *scan) authorOf(f finding, termIsOpen bool) replica.Author {
 	switch {
-	case !termIsOpen, s.replaced && f.old.State != replica.Absent:
+	case !termIsOpen, s.isLeftByCopy(f):
 		return replica.Stranger
 	case f.stamp == 0 && s.patterns.Ignores(f.name, f.old.IsDir()):
 		return replica.Stranger // a new ignore pattern deletes nothing
-	case s.unseenTerm:
+	case s.unseenTerm, s.origin == oldCopy:
 		return replica.Either
 	}
 	return replica.Application
+}
+
+// isLeftByCopy reports whether a difference stems from copying the folder, not from a later write.
+func (s *scan) isLeftByCopy(f finding) bool {
+	switch {
+	case s.origin == sameFolder, f.old.State == replica.Absent:
+		return false
+	case s.origin == currentCopy:
+		return f.stamp == 0 || f.old.State == replica.Present && f.old.SameData(f.content)
+	}
+	return !f.isWrittenAfter(s.since)
+}
+
+// isWrittenAfter needs both times: a copy gets a new ctime, and an mtime may lie in the future.
+func (f finding) isWrittenAfter(t time.Time) bool {
+	return f.info.ModTime.After(t) && f.info.Changed.After(t)
 }
 
 func (f finding) entry(r *replica.Replica, by replica.Author) *replica.Entry {

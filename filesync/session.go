@@ -42,6 +42,8 @@ type session struct {
 	index   *index
 	watcher *watcher
 
+	generations generations
+
 	small, large queue    // names to scan
 	largeTodo    []string // names for the puller of large files; guarded by the folder's mu
 	unreadable   failures // of scans
@@ -101,25 +103,50 @@ func (s *session) open() (err error) {
 }
 
 // firstScan finds what has changed while nobody watched. A file that is gone counts as deleted
-// only if this node was active all that time. If the folder is another one than before, such as
-// an old copy or a new disk, what the other nodes have prevails.
+// only if this node was active all that time, and the folder is no copy.
 func (s *session) firstScan() error {
-	state := s.terms.get()
-	term, replaced := s.engine.opts.Term(), s.markerInode() != state.Marker
-	first := scan{session: s, hashLarge: true, replaced: replaced, unseenTerm: term.ID != state.Seen}
+	indexed, indexErr := s.index.generation()
+	found, err := s.readMarker()
+	if err = errors.Join(indexErr, err); err != nil {
+		return err
+	}
+	state, term := s.terms.get(), s.engine.opts.Term()
+	first := scan{session: s, hashLarge: true, unseenTerm: term.ID != state.Seen, since: time.Now()}
+	first.origin = originOf(indexed, found, s.markerInode() == state.Marker)
+	trusted := first.origin == sameFolder && found.ID != 0
+	if trusted {
+		s.generations.trust(found)
+	}
 	if err := first.run(map[string]bool{".": true}); err != nil {
 		return err
 	}
-	if state.Seen = term.ID; !replaced {
-		return s.terms.set(state)
+	if first.origin != sameFolder {
+		// The folder was lost as a whole, so the removals that began that loss were not meant either.
+		if err := s.decide((*replica.Replica).RefuseRemovals); err != nil {
+			return err
+		}
+		s.engine.events.record(fmt.Sprintf("the folder %s on %s was replaced; it is repaired from the other nodes", s.Name, s.engine.opts.Name))
 	}
-	// The folder was lost as a whole, so the removals that began that loss were not meant either.
-	if err := errors.Join(s.decide((*replica.Replica).RefuseRemovals), s.createMarker()); err != nil {
+	if !trusted {
+		if err := s.renewMarker(); err != nil {
+			return err
+		}
+	}
+	state.Seen, state.Marker = term.ID, s.markerInode()
+	return s.terms.set(state)
+}
+
+// renewMarker makes the folder on disk the one that the index describes.
+func (s *session) renewMarker() error {
+	if err := s.createMarker(); err != nil {
 		return err
 	}
-	s.engine.events.record(fmt.Sprintf("the folder %s on %s was replaced; it is repaired from the other nodes", s.Name, s.engine.opts.Name))
-	state.Marker = s.markerInode()
-	return s.terms.set(state)
+	created, err := s.readMarker()
+	if err != nil {
+		return err
+	}
+	s.generations.trust(created)
+	return s.index.save(nil, created)
 }
 
 func (s *session) every(interval time.Duration, do func() error) error {
@@ -147,8 +174,7 @@ func (s *session) openRoot() (*tree.Dir, error) {
 
 func (s *session) checkRoot(root *tree.Dir) error {
 	info, err := root.Stat(".")
-	_, markerErr := root.Stat(s.marker())
-	if err = errors.Join(err, markerErr, root.CheckRoom(0)); err != nil {
+	if err = errors.Join(err, s.checkMarker(root), root.CheckRoom(0)); err != nil {
 		return s.explain(err)
 	}
 	if s.rootID == (tree.ID{}) {
@@ -173,7 +199,7 @@ func (s *session) commit(entries []*replica.Entry) error {
 	if len(entries) == 0 {
 		return nil
 	}
-	if err := s.index.save(entries); err != nil {
+	if err := s.index.save(entries, s.generations.forIndex()); err != nil {
 		return err
 	}
 	s.put(entries)

@@ -116,6 +116,9 @@ func (d *Dir) Sub(name string) (*Dir, error) {
 // Read opens a file for reading.
 func (d *Dir) Read(name string) (*os.File, error) { return d.openFile(name, unix.O_RDONLY) }
 
+// Edit opens an existing file for reading and writing.
+func (d *Dir) Edit(name string) (*os.File, error) { return d.openFile(name, unix.O_RDWR) }
+
 // List returns the names in a directory, in any order.
 func (d *Dir) List(name string) ([]string, error) {
 	f, err := d.openFile(name, dirFlags)

@@ -1,0 +1,84 @@
+package filesync
+
+import (
+	"errors"
+	"os"
+	"os/exec"
+	"testing"
+)
+
+// copyFolder copies the folder with times and owners, as for a backup or a new disk.
+func (s *testNode) copyFolder() {
+	s.t.Helper()
+	must(s.t, exec.Command("cp", "-a", s.path("."), s.path("../copy")).Run())
+}
+
+// mountCopy puts the copy in the place of the folder.
+func (s *testNode) mountCopy() {
+	s.t.Helper()
+	must(s.t, errors.Join(os.Rename(s.path("."), s.path("../unmounted")), os.Rename(s.path("../copy"), s.path("."))))
+}
+
+// rollBack restores the copy as a snapshot of the disk does: the folder and its marker keep their
+// inodes.
+func (s *testNode) rollBack(newer ...string) {
+	s.t.Helper()
+	must(s.t, exec.Command("cp", "-a", s.path("../copy/.stfolder"), s.path(".")).Run())
+	must(s.t, exec.Command("cp", "-a", s.path("../copy")+"/.", s.path(".")).Run())
+	for _, name := range newer {
+		must(s.t, os.Remove(s.path(name)))
+	}
+}
+
+func TestASnapshotOfTheDiskRevertsNothing(t *testing.T) {
+	for _, when := range []string{"on the active node", "after a failover", "on a standby that takes over"} {
+		t.Run(when, func(t *testing.T) {
+			st, a, b := pair(t)
+			restored := a
+			if when == "on a standby that takes over" {
+				restored = b
+			}
+			a.write("x", "old")
+			a.sendTo(b)
+			restored.copyFolder()
+			a.write("x", "new")
+			a.write("later", "upload")
+			a.sendTo(b)
+			want := a.contents()
+			restored.stop()
+			if when != "on the active node" {
+				st.activate("b", 2)
+			}
+			restored.rollBack("later")
+			restored.run()
+			st.recorded(t, "was replaced")
+			allHave(t, want, a, b)
+		})
+	}
+}
+
+// zfs rollback needs no unmount.
+func TestAMarkerThatGoesBackIsNoticedAtOnce(t *testing.T) {
+	st, a, b := pair(t)
+	a.copyFolder()
+	a.write("x", "1")
+	a.sendTo(b)
+	a.rollBack("x")
+	st.recorded(t, "was replaced")
+	allHave(t, map[string]string{"x": "1"}, a, b)
+}
+
+func TestAFolderMovesToANewDisk(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("x", "old")
+	a.write("not copied", "1")
+	a.sendTo(b)
+	a.stop()
+	a.copyFolder()
+	a.mountCopy()
+	must(t, os.Remove(a.path("not copied")))
+	a.write("x", "live")
+	a.run()
+	a.sendTo(b)
+	allHave(t, map[string]string{"x": "live", "not copied": "1"}, a, b)
+}
