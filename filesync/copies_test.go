@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"os/exec"
+	"slices"
 	"testing"
 )
 
@@ -81,4 +82,21 @@ func TestAFolderMovesToANewDisk(t *testing.T) {
 	a.run()
 	a.sendTo(b)
 	allHave(t, map[string]string{"x": "live", "not copied": "1"}, a, b)
+}
+
+func TestAnOldCopyBringsNoDeletedFileBack(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("dir/x", "1")
+	a.copyFolder()
+	a.sendTo(b)
+	must(t, os.RemoveAll(a.path("dir")))
+	a.sendTo(b)
+	a.stop()
+	a.mountCopy()
+	a.run()
+	a.sendTo(b)
+	allHave(t, nil, a, b)
+	if got := a.kept("local", "dir/x"); !slices.Equal(got, []string{"1"}) {
+		t.Errorf("a kept %q", got)
+	}
 }

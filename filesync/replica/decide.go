@@ -125,7 +125,7 @@ func (r *Replica) decideOnActive(name string, mine *Entry) Step {
 		return r.keep(name, mine, absent)
 	case !ok:
 		return Step{}
-	case !o.includes(mine), mine.Unversioned() && o.State == Deleted:
+	case !o.includes(mine), mine.Unversioned() && !mine.Suspect && o.State == Deleted:
 		return r.resolveConflict(mine, o)
 	}
 	step := take(Merge, mine, o)
