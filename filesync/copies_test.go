@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"testing"
 )
@@ -99,4 +100,53 @@ func TestAnOldCopyBringsNoDeletedFileBack(t *testing.T) {
 	if got := a.kept("local", "dir/x"); !slices.Equal(got, []string{"1"}) {
 		t.Errorf("a kept %q", got)
 	}
+}
+
+func TestAStaleNodeWithoutItsIndexRevertsNothing(t *testing.T) {
+	for _, lost := range []string{"index", "."} {
+		t.Run(lost, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.write("x", "old")
+			a.write("deleted", "old")
+			a.sendTo(b)
+			b.stop()
+			a.write("x", "new")
+			must(t, os.Remove(a.path("deleted")))
+			a.sendTo()
+			a.stop()
+			must(t, os.RemoveAll(filepath.Join(b.opts.StateDir, lost)))
+			st.activate("b", 2)
+			b.write("upload", "1")
+			b.run()
+			inSync(t, 2, b)
+			a.run()
+			b.sendTo(a)
+			allHave(t, map[string]string{"x": "new", "upload": "1"}, a, b)
+		})
+	}
+}
+
+func TestTheActiveNodeLosesNoEditWithItsIndex(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("x", "old")
+	a.sendTo(b)
+	b.stop()
+	a.write("x", "unsent")
+	a.sendTo()
+	a.stop()
+	must(t, os.RemoveAll(filepath.Join(a.opts.StateDir, "index")))
+	a.run()
+	b.run()
+	has(t, "x", "unsent", b, a)
+}
+
+func TestTheOnlyManagerWaitsForNobodyAfterItLostItsIndex(t *testing.T) {
+	_, s := running(t, "a")
+	a := s[0]
+	a.write("x", "1")
+	a.sendTo()
+	a.stop()
+	must(t, os.RemoveAll(a.opts.StateDir))
+	a.run()
+	a.sendTo()
 }

@@ -93,9 +93,11 @@ func (f *folder) entry(name string) (e *replica.Entry) {
 func (f *folder) applyRole() (active string) {
 	minority := f.engine.opts.Term().Minority
 	f.with(func(r *replica.Replica) {
-		if role := f.engine.role.get(); role.current && !minority {
+		role := f.engine.role.get()
+		if role.current && !minority {
 			active = role.active
 		}
+		r.SetAlone(role.alone)
 		r.SetActive(active)
 	})
 	return active

@@ -11,6 +11,7 @@ import (
 	"path"
 	"sync"
 	"syscall"
+	"time"
 
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/filesync/tree"
@@ -51,12 +52,15 @@ const (
 	sameFolder  origin = iota
 	currentCopy        // made after the last recorded change, but perhaps incomplete
 	oldCopy            // or an empty disk, or the folder of another node
+	lostIndex          // the folder has been synced, but the index is new
 )
 
 func originOf(indexed, found generation, sameInode bool) origin {
 	switch {
 	case indexed.ID != 0 && !found.includes(indexed):
 		return oldCopy
+	case indexed.ID == 0 && found.Number > 0:
+		return lostIndex
 	case sameInode:
 		return sameFolder
 	case indexed.ID == 0:
@@ -164,8 +168,9 @@ func (f *folder) generationIn(root *tree.Dir) (generation, error) {
 	return readGeneration(file)
 }
 
-// createMarker creates the folder and a marker with a new ID.
-func (f *folder) createMarker() error {
+// createMarker creates the folder and a marker with a new ID. Number zero means that no index has
+// described the folder yet.
+func (f *folder) createMarker(number uint64) error {
 	if err := os.MkdirAll(f.Path, 0o755); err != nil {
 		return f.explain(err)
 	}
@@ -180,7 +185,7 @@ func (f *folder) createMarker() error {
 		return f.explain(err)
 	}
 	defer root.Remove(temp) // if it was not renamed
-	first := generation{ID: rand.Uint64() | 1}
+	first := generation{ID: rand.Uint64() | 1, Number: number}
 	if err := root.Create(temp, tree.Meta{Mode: 0o644, UID: -1, GID: -1}, first.writeTo); err != nil {
 		return f.explain(err)
 	}
@@ -198,6 +203,15 @@ func (f *folder) markerInode() uint64 {
 		return 0
 	}
 	return s.Ino
+}
+
+// markerTime returns when the index last recorded a change on disk.
+func (f *folder) markerTime() time.Time {
+	info, err := os.Lstat(path.Join(f.Path, f.marker()))
+	if err != nil {
+		return time.Now()
+	}
+	return info.ModTime()
 }
 
 // explain adds the remedy to an error of the whole folder.

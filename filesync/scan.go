@@ -15,6 +15,7 @@ import (
 	"github.com/syncthing/syncthing/lib/protocol"
 	"github.com/syncthing/syncthing/lib/scanner"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
@@ -26,7 +27,7 @@ type scan struct {
 	hashLarge  bool // otherwise it leaves large files to their own queue
 	unseenTerm bool // the node became active while nobody watched the folder
 	origin     origin
-	since      time.Time // a file that was written later is not part of an old copy
+	since      time.Time // a file that was written later is not from an old copy or a lost index
 
 	root  *tree.Dir
 	batch []finding
@@ -265,7 +266,7 @@ func (s *scan) record() error {
 	if err := errors.Join(s.syncChanges(s.root, touched), s.checkRoot(s.root)); err != nil {
 		return err
 	}
-	termIsOpen := s.terms.isOpen(s.engine.opts.Term())
+	term := s.engine.opts.Term()
 	err := s.decide(func(r *replica.Replica) (entries []*replica.Entry) {
 		seen := map[string]bool{}
 		for _, f := range batch {
@@ -274,7 +275,9 @@ func (s *scan) record() error {
 				continue
 			}
 			seen[f.name] = true
-			entries = append(entries, f.entry(r, s.authorOf(f, termIsOpen)))
+			e := f.entry(r, s.authorOf(f, term))
+			e.Suspect = e.Suspect || s.origin == lostIndex && e.Unversioned()
+			entries = append(entries, e)
 		}
 		return entries
 	})
@@ -286,10 +289,12 @@ func (s *scan) record() error {
 	return err
 }
 
-func (s *scan) authorOf(f finding, termIsOpen bool) replica.Author {
+func (s *scan) authorOf(f finding, term cluster.Term) replica.Author {
 	switch {
-	case !termIsOpen, s.isLeftByCopy(f):
+	case !s.terms.isOpen(term), s.isLeftByCopy(f):
 		return replica.Stranger
+	case s.origin == lostIndex && s.unseenTerm && term.Serving && !f.isWrittenAfter(s.since):
+		return replica.Stranger // the node had this file before its promotion, so it may be stale
 	case f.stamp == 0 && s.patterns.Ignores(f.name, f.old.IsDir()):
 		return replica.Stranger // a new ignore pattern deletes nothing
 	case s.unseenTerm, s.origin == oldCopy:
@@ -301,7 +306,7 @@ func (s *scan) authorOf(f finding, termIsOpen bool) replica.Author {
 // isLeftByCopy reports whether a difference stems from copying the folder, not from a later write.
 func (s *scan) isLeftByCopy(f finding) bool {
 	switch {
-	case s.origin == sameFolder, f.old.State == replica.Absent:
+	case s.origin == sameFolder, s.origin == lostIndex, f.old.State == replica.Absent:
 		return false
 	case s.origin == currentCopy:
 		return f.stamp == 0 || f.old.State == replica.Present && f.old.SameData(f.content)

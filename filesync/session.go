@@ -113,6 +113,9 @@ func (s *session) firstScan() error {
 	state, term := s.terms.get(), s.engine.opts.Term()
 	first := scan{session: s, hashLarge: true, unseenTerm: term.ID != state.Seen, since: time.Now()}
 	first.origin = originOf(indexed, found, s.markerInode() == state.Marker)
+	if first.origin == lostIndex {
+		first.since = s.markerTime()
+	}
 	trusted := first.origin == sameFolder && found.ID != 0
 	if trusted {
 		s.generations.trust(found)
@@ -120,7 +123,7 @@ func (s *session) firstScan() error {
 	if err := first.run(map[string]bool{".": true}); err != nil {
 		return err
 	}
-	if first.origin != sameFolder {
+	if first.origin == oldCopy || first.origin == currentCopy {
 		// The folder was lost as a whole, so the removals that began that loss were not meant either.
 		if err := s.decide((*replica.Replica).RefuseRemovals); err != nil {
 			return err
@@ -138,7 +141,7 @@ func (s *session) firstScan() error {
 
 // renewMarker makes the folder on disk the one that the index describes.
 func (s *session) renewMarker() error {
-	if err := s.createMarker(); err != nil {
+	if err := s.createMarker(1); err != nil {
 		return err
 	}
 	created, err := s.readMarker()

@@ -30,13 +30,17 @@ type termsState struct {
 // openTerms reads the state of a folder. A folder that is new on this node gets its marker.
 func openTerms(file string, f *folder) (*terms, error) {
 	state, err := statefile.Read[termsState](file)
-	if errors.Is(err, fs.ErrNotExist) {
-		if err = f.createMarker(); err == nil {
-			state.Marker = f.markerInode()
-			err = statefile.Keep(file, state)
+	if !errors.Is(err, fs.ErrNotExist) {
+		return &terms{file: file, state: state}, err
+	}
+	// A marker that has been in use stays: it shows that the state was lost.
+	if found, _ := f.readMarker(); found.Number == 0 {
+		if err := f.createMarker(0); err != nil {
+			return nil, err
 		}
 	}
-	return &terms{file: file, state: state}, err
+	state.Marker = f.markerInode()
+	return &terms{file: file, state: state}, statefile.Keep(file, state)
 }
 
 func (t *terms) get() termsState {

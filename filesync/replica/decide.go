@@ -119,7 +119,7 @@ func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 func (r *Replica) decideOnActive(name string, mine *Entry) Step {
 	o, ok := r.bestOffer(name)
 	switch {
-	case mine.Suspect && !slices.ContainsFunc(r.peers, r.takesFrom):
+	case mine.Suspect && !r.alone && !slices.ContainsFunc(r.peers, r.takesFrom):
 		return Step{Action: Later}
 	case !ok && mine.Unversioned():
 		return r.keep(name, mine, absent)

@@ -26,6 +26,7 @@ type Config struct {
 type Replica struct {
 	Config
 	active  string // the active node; empty: unknown
+	alone   bool   // the cluster has no other manager
 	counter uint64 // the last value that ID has used in a version
 
 	dirs        map[string]map[string]*Entry // by directory, then by name
@@ -114,6 +115,10 @@ func (r *Replica) SetActive(node string) {
 		r.reconsider()
 	}
 }
+
+// SetAlone records whether this node is the only manager. It then waits for no other version of a
+// suspect file.
+func (r *Replica) SetAlone(alone bool) { r.alone = alone }
 
 // reconsider makes Todo list every name that is not the same everywhere.
 func (r *Replica) reconsider() {
