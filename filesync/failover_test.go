@@ -101,15 +101,19 @@ func TestUnsentFilesOfAFormerActiveNodeAreMerged(t *testing.T) {
 
 			a.run()
 			a.sendTo(b)
+			want := map[string]string{"edited": "unsent edited", "both.txt": "from b", "dir": "(directory)", "dir/new": "unsent dir/new"}
+			losers := []string{"unsent both.txt", "unsent deleted on b"}
+			if !scanned { // the edit may be half-written
+				want["edited"], losers = "old", append(losers, "unsent edited")
+			}
 			conflicts := b.engine.Conflicts()
-			if len(conflicts) != 2 {
+			if len(conflicts) != len(losers) {
 				t.Fatalf("conflicts: %v", conflicts)
 			}
-			allHave(t, map[string]string{
-				"edited": "unsent edited", "both.txt": "from b", "dir": "(directory)", "dir/new": "unsent dir/new",
-				filepath.Base(string(conflicts[0].Path)): "unsent both.txt",
-				filepath.Base(string(conflicts[1].Path)): "unsent deleted on b",
-			}, a, b, c)
+			for i, text := range losers {
+				want[filepath.Base(string(conflicts[i].Path))] = text
+			}
+			allHave(t, want, a, b, c)
 			st.recorded(t, "changed on both b and a")
 			st.recorded(t, "b merged")
 		})
@@ -228,4 +232,30 @@ func TestFilesThatAStandbyLostAreNotDeletions(t *testing.T) {
 	has(t, "x", "1", b, a)
 	st.recorded(t, "changed on both")
 	has(t, filepath.Base(string(b.engine.Conflicts()[0].Path)), "right", a, b)
+}
+
+// Power fails while the application overwrites x. Until handler-runner has started again, its state
+// file says that the node serves.
+func TestAFileThatACrashDamagedReplacesNothing(t *testing.T) {
+	for name, staleTerm := range map[string]bool{"handler-runner starts first": false, "file-sync starts first": true} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.write("x", "good")
+			a.sendTo(b)
+			a.stop()
+			if term := st.term("a"); staleTerm {
+				a.opts.Term, a.opts.Booted = func() cluster.Term { return term }, time.Now()
+			}
+			st.activate("b", 2)
+			must(t, os.WriteFile(a.path("x"), []byte("to"), 0o644))
+			a.write("upload", "1")
+			a.run()
+			a.sendTo(b)
+			conflicts := b.engine.Conflicts()
+			if len(conflicts) != 1 {
+				t.Fatalf("b has %v", b.contents())
+			}
+			allHave(t, map[string]string{"x": "good", "upload": "1", filepath.Base(string(conflicts[0].Path)): "to"}, a, b)
+		})
+	}
 }

@@ -12,6 +12,8 @@ import (
 	"regexp"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/understudy-ha/understudy/cluster"
 )
 
@@ -40,6 +42,8 @@ type Options struct {
 	// LateWrites is how long the application may still finish uploads on a former active node.
 	// The default is one minute.
 	LateWrites time.Duration
+	// Booted is when this machine started. The default is what the kernel says.
+	Booted time.Time
 
 	Logger *slog.Logger
 }
@@ -87,5 +91,12 @@ func (o Options) complete() (Options, error) {
 	}
 	o.RescanInterval = cmp.Or(o.RescanInterval, 5*time.Minute)
 	o.LateWrites = cmp.Or(o.LateWrites, time.Minute)
+	if o.Booted.IsZero() {
+		var uptime unix.Timespec // the unit hides /proc/sys, and with it the boot ID
+		if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &uptime); err != nil {
+			return o, fmt.Errorf("read the uptime: %w", err)
+		}
+		o.Booted = time.Now().Add(-time.Duration(uptime.Nano()))
+	}
 	return o, nil
 }

@@ -26,6 +26,7 @@ type scan struct {
 	*session
 	hashLarge  bool // otherwise it leaves large files to their own queue
 	unseenTerm bool // the node became active while nobody watched the folder
+	afterCrash bool // a change may be half-written
 	origin     origin
 	since      time.Time // a file that was written later is not from an old copy or a lost index
 
@@ -297,7 +298,7 @@ func (s *scan) authorOf(f finding, term cluster.Term) replica.Author {
 		return replica.Stranger // the node had this file before its promotion, so it may be stale
 	case f.stamp == 0 && s.patterns.Ignores(f.name, f.old.IsDir()):
 		return replica.Stranger // a new ignore pattern deletes nothing
-	case s.unseenTerm, s.origin == oldCopy:
+	case s.unseenTerm, s.afterCrash, s.origin == oldCopy:
 		return replica.Either
 	}
 	return replica.Application

@@ -112,6 +112,7 @@ func (s *session) firstScan() error {
 	}
 	state, term := s.terms.get(), s.engine.opts.Term()
 	first := scan{session: s, hashLarge: true, unseenTerm: term.ID != state.Seen, since: time.Now()}
+	first.afterCrash = state.mayHaveCrashed(term, s.engine.opts.Booted)
 	first.origin = originOf(indexed, found, s.markerInode() == state.Marker)
 	if first.origin == lostIndex {
 		first.since = s.markerTime()
@@ -135,7 +136,7 @@ func (s *session) firstScan() error {
 			return err
 		}
 	}
-	state.Seen, state.Marker = term.ID, s.markerInode()
+	state.Seen, state.Marker, state.Since = term.ID, s.markerInode(), time.Now().UnixNano()
 	return s.terms.set(state)
 }
 

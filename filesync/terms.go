@@ -25,6 +25,13 @@ type termsState struct {
 	Seen   string `json:"seen"`   // the latest term in which the folder was watched
 	Closed string `json:"closed"` // the latest term whose files are all in the index
 	Marker uint64 `json:"marker"` // the inode of the marker in the folder that was watched
+	Since  int64  `json:"since"`  // when that watch began, in Unix nanoseconds
+}
+
+// mayHaveCrashed reports whether changes that the index lacks may be the damage of a crash. Right
+// after a boot, the term may still say that the node serves.
+func (s termsState) mayHaveCrashed(term cluster.Term, booted time.Time) bool {
+	return !term.Serving || s.Since < booted.UnixNano()
 }
 
 // openTerms reads the state of a folder. A folder that is new on this node gets its marker.

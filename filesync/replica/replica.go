@@ -171,7 +171,7 @@ type Author uint8
 const (
 	Stranger    Author = iota // the node is a standby; the change is reverted
 	Application               // the node is or recently was active; the change spreads
-	Either                    // the node became active while nobody watched; both versions stay
+	Either                    // the application, or else a stranger or a crash; both versions stay
 )
 
 // Found returns the entry for content that a scan found on disk.

@@ -68,6 +68,7 @@ func (w *world) start(n *node) {
 	for _, e := range n.index {
 		n.Put(e, w.now)
 	}
+	n.termSeen = n.termSeen && n.name == w.active // a crash may have damaged files
 	w.scan(n, "")
 	n.termSeen = true
 }
