@@ -29,6 +29,10 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 		return err
 	case err == nil && isOurs && !state.Since.IsZero():
 		return nil
+	case !isOurs && !takeOver && contents.Database.SystemID != self.SystemID:
+		return fmt.Errorf("the repository belongs to cluster %s, which has another database and whose last backup is from %s. "+
+			"If you have lost that cluster, restore it first: see docs/guides/restore.md. After an upgrade or a move, add --take-over; "+
+			"'understudy restore' then no longer reaches the former backups", owner, since.Local().Format(time.DateTime))
 	case !isOurs && !takeOver:
 		return fmt.Errorf("the repository belongs to cluster %s, whose last backup is from %s. If this cluster replaces that one, add --take-over; "+
 			"otherwise choose another backup.repository", owner, since.Local().Format(time.DateTime))

@@ -174,13 +174,16 @@ func (r *runner) waitForFiles(ctx context.Context, active cluster.Node) error {
 	return r.peers.WaitFiles(ctx, active, cluster.FilesWait{Count: 1, Nodes: []string{r.self}})
 }
 
-// expireFiles deletes the backups of files that are older than all backups of the database.
+// expireFiles deletes the backups of files that are older than all backups of the database, and
+// than keep_days. After a take-over, c does not list the backups of the former database.
 func (r *Repository) expireFiles(ctx context.Context, c Contents) error {
 	if len(c.Database.Backups) == 0 {
 		return nil
 	}
+	promised := time.Now().AddDate(0, 0, -r.Database.KeepDays)
+	oldest := slices.MinFunc([]time.Time{c.Database.Backups[0].Ended, promised}, time.Time.Compare)
 	var ids []string
-	for _, b := range backups.Expired(c.Files, c.Database.Backups[0].Ended) {
+	for _, b := range backups.Expired(c.Files, oldest) {
 		ids = append(ids, b.ID)
 	}
 	if len(ids) == 0 {
