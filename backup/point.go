@@ -36,7 +36,7 @@ func (r *Repository) Find(ctx context.Context, at time.Time) (p Point, err error
 		_, at = p.owner()
 	}
 	p.repo, p.At = r, at.Local()
-	p.Before, p.After = backups.Around(p.Files, at)
+	p.Before, p.After = backups.Around(backups.WithoutFuture(p.Files, time.Now()), at)
 
 	archive, err := r.Database.Segments(ctx, p.Database, 1) // the size does not matter for timelines
 	if err != nil {

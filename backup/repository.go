@@ -139,7 +139,8 @@ func (c Contents) owner() (cluster string, since time.Time) {
 	if len(c.Files) == 0 {
 		return "", time.Time{}
 	}
-	last := c.Files[len(c.Files)-1]
+	files := backups.WithoutFuture(c.Files, time.Now())
+	last := files[len(files)-1]
 	return last.Cluster, last.At
 }
 

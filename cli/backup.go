@@ -221,7 +221,7 @@ func scheduleBackups(c *urfave.Context, m *member, _ []string) error {
 func printSchedules(c *urfave.Context, state backups.State) error {
 	rows, lines := map[backups.Task]scheduleRow{}, [][]string{}
 	for _, t := range backups.Tasks() {
-		row := scheduleRow{state.Schedule(t), state.Next(t), state.Runs[t]}
+		row := scheduleRow{state.Schedule(t), state.Next(t, time.Now()), state.Runs[t]}
 		result := row.Result
 		if row.IsRunning(time.Now()) {
 			result = "running: " + row.Progress

@@ -123,19 +123,28 @@ func (s *State) Change(t Task, change func(*Run)) {
 	s.Runs[t] = run
 }
 
+// isFuture reports whether a time comes from a clock that was ahead.
+func isFuture(t, now time.Time) bool { return t.Sub(now) > time.Minute }
+
 // Next returns when a task is due by its schedule, which may be in the past. It is zero for a task
 // that is off. The first backup is due at once, and so is one after a gap in the archive.
-func (s State) Next(t Task) time.Time {
+//
+// A success in the future counts as none, once that node's clock is right again. Until then, the
+// nodes would take turns without a pause.
+func (s State) Next(t Task, now time.Time) time.Time {
 	schedule, err := cluster.ParseSchedule(s.Schedule(t))
 	last := s.Runs[t].Succeeded
+	hasNotRunSince := func(t time.Time) bool { return last.Before(t) && !isFuture(t, now) }
 	switch {
 	case err != nil || s.Since.IsZero():
 		return time.Time{}
-	case last.Before(s.Since) && t == Drill:
+	case isFuture(last, now) && !isFuture(s.Nodes[s.Runs[t].Node].Seen, now):
+		return now
+	case hasNotRunSince(s.Since) && t == Drill:
 		return schedule.Next(s.Since)
-	case last.Before(s.Since):
+	case hasNotRunSince(s.Since):
 		return s.Since
-	case t == Database && last.Before(s.Archive.Gap):
+	case t == Database && hasNotRunSince(s.Archive.Gap):
 		return s.Archive.Gap
 	}
 	return schedule.Next(last)
@@ -147,13 +156,13 @@ var retryAfter = map[Task]time.Duration{Database: 10 * time.Minute, Files: time.
 // IsDue reports whether a task should start now. During a restore only WAL is archived, except for
 // the backup that the restore requests before it changes anything.
 func (s State) IsDue(t Task, restore *cluster.Restore, now time.Time) bool {
-	run, next := s.Runs[t], s.Next(t)
+	run, next := s.Runs[t], s.Next(t, now)
 	switch {
 	case s.Since.IsZero() || run.IsRunning(now) || !t.MayRunDuring(restore):
 		return false
 	case run.IsRequested():
 		return true
-	case restore != nil && t != WAL, run.Error != "" && now.Sub(run.Ended) < retryAfter[t]:
+	case restore != nil && t != WAL, run.Error != "" && now.Sub(run.Ended).Abs() < retryAfter[t]:
 		return false
 	}
 	return !next.IsZero() && !now.Before(next)
@@ -197,7 +206,7 @@ func (s *State) Claim(t Task, node string, v cluster.View, now time.Time) bool {
 // Note stores a node's report if it is news or a heartbeat is due, and forgets former members.
 func (s *State) Note(name string, n Node, v cluster.View, now time.Time) {
 	old := s.Nodes[name]
-	if n.Seen = old.Seen; n == old && now.Sub(old.Seen) < HeartbeatEvery {
+	if n.Seen = old.Seen; n == old && now.Sub(old.Seen).Abs() < HeartbeatEvery {
 		return
 	}
 	if s.Nodes == nil {
@@ -247,12 +256,14 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 // problem says that the last run of a task has failed or is too old, or returns "". A task may be
 // late by its own period, but at least by two minutes and at most by six hours.
 func (s State) problem(t Task, now time.Time) string {
-	run, due := s.Runs[t], s.Next(t)
+	run, due := s.Runs[t], s.Next(t, now)
 	if run.Error != "" {
 		return fmt.Sprintf("the last %s failed on %s: %s", t.Noun(), run.Node, run.Error)
 	}
 	schedule, err := cluster.ParseSchedule(s.Schedule(t))
 	switch {
+	case err == nil && isFuture(run.Succeeded, now):
+		return fmt.Sprintf("the last %s is dated in the future; check the clock of %s", t.Noun(), run.Node)
 	case err != nil || now.Sub(due) <= min(max(schedule.Next(due).Sub(due), 2*time.Minute), 6*time.Hour):
 		return ""
 	case run.Succeeded.IsZero():

@@ -1,0 +1,39 @@
+package backups
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestClockWasAhead(t *testing.T) {
+	future := noon.AddDate(0, 0, 30)
+	for name, c := range map[string]struct {
+		since, gap time.Time
+		run        Run
+	}{
+		"a success":     {minute(-1), time.Time{}, Run{Succeeded: future}},
+		"a failure":     {minute(-1), time.Time{}, Run{Ended: future, Error: "x"}},
+		"backup create": {future, time.Time{}, Run{Succeeded: noon.AddDate(0, 0, -2)}},
+		"a gap":         {noon.AddDate(0, 0, -3), future, Run{Succeeded: noon.AddDate(0, 0, -2)}},
+	} {
+		s := State{Since: c.since, Archive: Archive{Gap: c.gap}, Runs: map[Task]Run{Database: c.run}}
+		if !s.IsDue(Database, nil, noon) || s.problem(Database, noon) == "" {
+			t.Errorf("after %s in the future: due is %t, and the problem %q", name, s.IsDue(Database, nil, noon), s.problem(Database, noon))
+		}
+	}
+}
+
+// Two nodes whose clocks disagree must not take turns without a pause.
+func TestClockIsStillAhead(t *testing.T) {
+	s, v := trio()
+	future := noon.AddDate(0, 0, 30)
+	s.Note("c", s.Nodes["c"], v, future)
+	s.Change(Files, func(r *Run) { r.Node, r.Succeeded = "c", future })
+	if problem := s.problem(Files, noon); s.IsDue(Files, nil, noon) || !strings.Contains(problem, "in the future") {
+		t.Errorf("the task is due, or its problem is %q", problem)
+	}
+	if s.Note("c", s.Nodes["c"], v, noon); !s.IsDue(Files, nil, noon) {
+		t.Error("the task is not due when the clock is right again")
+	}
+}
