@@ -359,7 +359,10 @@ func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() 
 	}
 	defer unlock()
 	dir := cp.cfg.DataDir
-	if exists(with) {
+	if !cp.IsReplaced(with, keepAs) {
+		if !exists(with) {
+			return fmt.Errorf("%s is missing", with)
+		}
 		if err := cp.user.writeFile(rewindMark(dir), "a restore is replacing the data directory\n", 0o644); err != nil {
 			return err
 		}
@@ -389,6 +392,11 @@ func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() 
 		return err
 	}
 	return cp.data.MarkComplete(ctx)
+}
+
+// IsReplaced reports whether Replace has moved both directories.
+func (cp *Copier) IsReplaced(with, keepAs string) bool {
+	return !exists(with) && exists(keepAs) && exists(cp.cfg.DataDir)
 }
 
 // Seed is Clone without the copy over the network. fill restores a backup into a new directory.

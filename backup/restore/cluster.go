@@ -42,7 +42,7 @@ func (j *job) inCluster(skipStandbys bool) []step {
 		{"back up the present state", func(ctx context.Context) error {
 			return cmp.Or(j.backUp(ctx, backups.Files), j.backUp(ctx, backups.WAL), j.prepareFiles(ctx))
 		}},
-		{"replace the database", j.switchDatabase},
+		{stepDatabase, j.switchDatabase},
 		{"make " + j.self() + " active", j.becomeActive},
 		{stepFiles, j.switchFiles},
 	})
@@ -210,6 +210,9 @@ func (j *job) waitForFiles(ctx context.Context, from cluster.Node, to string) {
 func (j *job) switchDatabase(ctx context.Context) error {
 	if err := j.checkCluster(ctx); err != nil {
 		return err
+	}
+	if j.lacksDatabase() {
+		return fmt.Errorf("%s was deleted; the restore prepares it again when you continue", j.preparedDir())
 	}
 	if err := j.advance(ctx, cluster.RestoreDatabase); err != nil {
 		return err

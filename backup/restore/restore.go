@@ -150,9 +150,11 @@ type job struct {
 
 // The steps on which others depend.
 const (
-	stepFetch = "fetch the files"
-	stepStop  = "stop the application"
-	stepFiles = "replace the files"
+	stepPrepare  = "restore the database beside the present one"
+	stepFetch    = "fetch the files"
+	stepStop     = "stop the application"
+	stepDatabase = "replace the database"
+	stepFiles    = "replace the files"
 )
 
 type step struct {
@@ -197,6 +199,9 @@ func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
 			return kept, err
 		}
 	}
+	if j.lacksDatabase() {
+		j.Done = slices.DeleteFunc(j.Done, func(name string) bool { return name == stepPrepare })
+	}
 	if err := cmp.Or(os.MkdirAll(string(j.stage()), 0o700), j.save()); err != nil {
 		return kept, err
 	}
@@ -216,6 +221,13 @@ func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
 		kept.Files = ""
 	}
 	return kept, j.discard()
+}
+
+// lacksDatabase reports whether the restore still needs the prepared database, and that does not
+// exist. An operator may have deleted it to make room.
+func (j *job) lacksDatabase() bool {
+	return !slices.Contains(j.Done, stepDatabase) && !exists(j.preparedDir()) &&
+		!j.pg.Copier.IsReplaced(j.preparedDir(), j.kept().Database)
 }
 
 func (j *job) save() error { return statefile.Write(j.progressFile(), j.Progress) }
@@ -240,7 +252,7 @@ func exists(path string) bool {
 
 // prepare returns the steps that change nothing.
 func (j *job) prepare() []step {
-	return []step{{"restore the database beside the present one", j.prepareDatabase}, {stepFetch, j.prepareFiles}}
+	return []step{{stepPrepare, j.prepareDatabase}, {stepFetch, j.prepareFiles}}
 }
 
 func (j *job) prepareDatabase(ctx context.Context) error {
@@ -332,7 +344,7 @@ func (j *job) stopUnits(ctx context.Context) error {
 func (j *job) onHost() []step {
 	return []step{
 		{stepStop, j.stopUnits},
-		{"replace the database", j.replaceDatabase},
+		{stepDatabase, j.replaceDatabase},
 		{stepFiles, j.replaceFiles},
 	}
 }
