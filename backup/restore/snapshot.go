@@ -74,6 +74,10 @@ func (w *snapshotWriter) add(name string, write func(io.Writer) error) error {
 // CreateSnapshot writes the database and then the files, so that it has the files of all rows
 // unless the application deletes them meanwhile. The file appears only when it is complete.
 func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error) {
+	epoch, err := h.activeEpoch(ctx)
+	if err != nil {
+		return Manifest{}, err
+	}
 	pg, err := h.postgres()
 	if err != nil {
 		return Manifest{}, err
@@ -106,6 +110,9 @@ func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error
 			return Manifest{}, err
 		}
 	}
+	if now, err := h.activeEpoch(ctx); err != nil || now != epoch {
+		return Manifest{}, cmp.Or(err, errors.New("a failover has interrupted the snapshot; repeat the command"))
+	}
 	if err := w.add(entryManifest, func(to io.Writer) error { return json.NewEncoder(to).Encode(w.Manifest) }); err != nil {
 		return Manifest{}, err
 	}
@@ -113,6 +120,24 @@ func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error
 		return Manifest{}, err
 	}
 	return w.Manifest, os.Rename(out.Name(), file)
+}
+
+// activeEpoch returns the epoch in which this node is active, or 0 on a host without a cluster. It
+// fails on any other member, which may lack commits and files.
+func (h *Host) activeEpoch(ctx context.Context) (cluster.Epoch, error) {
+	if h.Registry == nil {
+		return 0, nil
+	}
+	view, err := h.view(ctx)
+	switch active, ok := view.Active(); {
+	case err != nil:
+		return 0, err
+	case !ok:
+		return 0, errors.New("no node is active, so this one may lack commits and files; see 'understudy cluster explain'")
+	case active.Name != h.Record.Node.Name:
+		return 0, fmt.Errorf("a standby may lack commits and files; run the command on %s, the active node", active.Name)
+	}
+	return view.Leader.Epoch, nil
 }
 
 // fastDeflate reuses one compressor, because zip writes one entry at a time.

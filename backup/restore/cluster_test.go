@@ -1,0 +1,36 @@
+package restore
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry/registrytest"
+)
+
+// newStandby returns the host b in a cluster whose active node is a. No daemon runs.
+func newStandby(t *testing.T, address string) *Host {
+	ctx, h := t.Context(), newHost(t)
+	reg := registrytest.Start(t, address).Client()
+	h.Registry, h.Record.Info = reg, cluster.Info{ID: "c1", Schema: cluster.Schema}
+	must(t, reg.Store.CreateCluster(ctx, h.Record.Info))
+	must(t, reg.Store.AddNode(ctx, cluster.Node{Name: "a", Address: address, Kind: cluster.Manager}))
+	view, err := h.view(ctx)
+	must(t, err)
+	_, err = reg.Store.SetElected(ctx, view, cluster.Assignment{Node: "a", Epoch: 1})
+	must(t, err)
+	_, err = reg.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 1}, time.Hour, nil)
+	must(t, err)
+	return h
+}
+
+func TestStandbyRefusesSnapshot(t *testing.T) {
+	t.Parallel()
+	h := newStandby(t, "127.71.4.1")
+	_, err := h.CreateSnapshot(t.Context(), filepath.Join(t.TempDir(), "snapshot.zip"))
+	if err == nil || !strings.Contains(err.Error(), "run the command on a,") {
+		t.Errorf("got %v, want a refusal that names the active node", err)
+	}
+}
