@@ -32,6 +32,9 @@ const (
 	poll        = 100 * time.Millisecond
 	askTimeout  = 2 * time.Second
 	stopTimeout = 30 * time.Second
+
+	// backUpTimeout limits the wait for a task. A task whose repository hangs never ends.
+	backUpTimeout = 5 * time.Minute
 )
 
 func (j *job) self() string { return j.Record.Node.Name }
@@ -98,16 +101,28 @@ func (j *job) report(ctx context.Context, n cluster.Node) (cluster.Report, bool)
 
 // backUp runs a task if the cluster can. A restore must also work when nothing else does.
 func (h *Host) backUp(ctx context.Context, t backups.Task) error {
+	if err := h.runTask(ctx, t, backUpTimeout); err != nil && ctx.Err() == nil {
+		h.Show.Note("warning: " + err.Error())
+	}
+	return ctx.Err()
+}
+
+// runTask has a node run a task, and waits for at most limit.
+func (h *Host) runTask(ctx context.Context, t backups.Task, limit time.Duration) error {
 	view, err := h.view(ctx)
 	if err != nil {
 		return err
 	}
 	if _, ok := view.Active(); !ok || !t.MayRunDuring(view.Restore()) {
-		h.Show.Note("skipping the " + t.Noun() + ", because no node is active or a restore is under way")
-	} else if _, err := backup.RunNow(ctx, h.Registry, t, h.Show.Tick); err != nil {
-		h.Show.Note("warning: " + err.Error())
+		return fmt.Errorf("skipping the %s, because no node is active or a restore is under way", t.Noun())
 	}
-	return ctx.Err()
+	limited, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	run, err := backup.RunNow(limited, h.Registry, t, h.Show.Tick)
+	if err != nil && limited.Err() != nil {
+		return fmt.Errorf("the %s has not ended within %s; check the repository on %s", t.Noun(), limit, cmp.Or(run.Node, "the managers"))
+	}
+	return err
 }
 
 // advance moves the cluster's record of this restore to a step.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
@@ -32,5 +33,20 @@ func TestStandbyRefusesSnapshot(t *testing.T) {
 	_, err := h.CreateSnapshot(t.Context(), filepath.Join(t.TempDir(), "snapshot.zip"))
 	if err == nil || !strings.Contains(err.Error(), "run the command on a,") {
 		t.Errorf("got %v, want a refusal that names the active node", err)
+	}
+}
+
+// The repository hangs on c, whose task keeps its heartbeat.
+func TestRestoreGivesUpOnHangingTask(t *testing.T) {
+	t.Parallel()
+	h := newStandby(t, "127.71.5.1")
+	_, err := h.Registry.Backups.Update(t.Context(), func(s *backups.State) {
+		s.Since = time.Now()
+		s.Change(backups.Files, func(run *backups.Run) { run.Node, run.Seen = "c", time.Now().Add(time.Hour) })
+	})
+	must(t, err)
+	err = h.runTask(t.Context(), backups.Files, time.Second)
+	if err == nil || !strings.Contains(err.Error(), "has not ended within 1s") {
+		t.Errorf("got %v, want a timeout", err)
 	}
 }
