@@ -19,10 +19,10 @@ type Point struct {
 	At            time.Time
 	Base          backups.BaseBackup
 	Before, After backups.FileBackup // either may have no ID
+	Branch        backups.Branch     // that recovery follows
 	Highest       wal.Timeline       // in the archive
 
 	repo    *Repository
-	branch  backups.Branch
 	history string // the text of the branch's history file
 }
 
@@ -44,14 +44,14 @@ func (r *Repository) Find(ctx context.Context, at time.Time) (p Point, err error
 	}
 	// A restore may have abandoned the timeline of that time since.
 	for _, tl := range backups.LastTimelines(archive) {
-		if p.branch, p.history, err = r.Database.Branch(ctx, p.Database, tl); err != nil {
+		if p.Branch, p.history, err = r.Database.Branch(ctx, p.Database, tl); err != nil {
 			return p, err
 		}
 		if p.Highest = max(p.Highest, tl); !backups.RestoredAt(p.history).After(at) {
 			break
 		}
 	}
-	p.Base, err = backups.BaseFor(p.Database.Backups, p.branch, p.At)
+	p.Base, err = backups.BaseFor(p.Database.Backups, p.Branch, p.At)
 	return p, err
 }
 
@@ -72,7 +72,7 @@ func (p Point) fetch(ctx context.Context, pg *pgrepl.Server, dir string, progres
 }
 
 func (p Point) recovery(progress func(string)) pgrepl.Recovery {
-	return pgrepl.Recovery{Command: pgbackrest.RestoreCommand, Env: p.repo.Database.Env(), Timeline: p.branch.Timeline, History: p.history, Progress: progress}
+	return pgrepl.Recovery{Command: pgbackrest.RestoreCommand, Env: p.repo.Database.Env(), Timeline: p.Branch.Timeline, History: p.history, Progress: progress}
 }
 
 // lastSegment returns the start of the last segment that the archive has of the point's branch.
@@ -82,7 +82,7 @@ func (p Point) lastSegment(ctx context.Context, scratch *pgrepl.Scratch) (wal.LS
 		return 0, err
 	}
 	archive, err := p.repo.Database.Segments(ctx, p.Database, control.SegmentSize)
-	own := p.branch.Own(archive)
+	own := p.Branch.Own(archive)
 	if err != nil || len(own) == 0 {
 		return 0, cmp.Or(err, errors.New("the archive has no WAL"))
 	}

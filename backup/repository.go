@@ -182,8 +182,8 @@ func (r *Repository) Verify(ctx context.Context) (earlier []backups.Segment, err
 		return nil, err
 	}
 	archive, err := r.Database.Segments(ctx, p.Database, control.SegmentSize)
-	if gaps := p.branch.Gaps(archive, p.Base.Start); err == nil && len(gaps) > 0 {
+	if gaps := p.Branch.Gaps(archive, p.Base.Start); err == nil && len(gaps) > 0 {
 		err = fmt.Errorf("the archive lacks WAL segment %s, so no later time can be restored; run 'understudy backup create'", gaps[0].Name())
 	}
-	return p.branch.Gaps(archive, p.Database.Backups[0].Start), err
+	return p.Branch.Gaps(archive, p.Database.Backups[0].Start), err
 }

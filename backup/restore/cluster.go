@@ -42,9 +42,7 @@ func (j *job) self() string { return j.Record.Node.Name }
 func (j *job) inCluster(skipStandbys bool) []step {
 	steps := slices.Concat([]step{{"archive the latest commits", func(ctx context.Context) error { return j.backUp(ctx, backups.WAL) }}}, j.prepare(), []step{
 		{stepStop, j.stopApplication},
-		{"back up the present state", func(ctx context.Context) error {
-			return cmp.Or(j.backUp(ctx, backups.Files), j.backUp(ctx, backups.WAL), j.prepareFiles(ctx))
-		}},
+		{"back up the present state", func(ctx context.Context) error { return cmp.Or(j.backUpPresent(ctx), j.prepareFiles(ctx)) }},
 		{stepDatabase, j.switchDatabase},
 		{"make " + j.self() + " active", j.becomeActive},
 		{stepFiles, j.switchFiles},
@@ -103,6 +101,17 @@ func (j *job) report(ctx context.Context, n cluster.Node) (cluster.Report, bool)
 func (h *Host) backUp(ctx context.Context, t backups.Task) error {
 	if err := h.runTask(ctx, t, backUpTimeout); err != nil && ctx.Err() == nil {
 		h.Show.Note("warning: " + err.Error())
+	}
+	return ctx.Err()
+}
+
+// backUpPresent saves what an undo of this restore needs, if the cluster can.
+func (j *job) backUpPresent(ctx context.Context) error {
+	err := errors.Join(j.runTask(ctx, backups.Files, backUpTimeout), j.runTask(ctx, backups.WAL, backUpTimeout))
+	if err != nil && ctx.Err() == nil {
+		j.Show.Note("warning: " + cluster.OneLine(err.Error()))
+		j.Show.Note("warning: the backups may lack the present state, so another restore cannot undo this one. " +
+			"Keep " + j.kept().Database + " and " + j.kept().Files)
 	}
 	return ctx.Err()
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/registry/registrytest"
@@ -48,5 +49,29 @@ func TestRestoreGivesUpOnHangingTask(t *testing.T) {
 	err = h.runTask(t.Context(), backups.Files, time.Second)
 	if err == nil || !strings.Contains(err.Error(), "has not ended within 1s") {
 		t.Errorf("got %v, want a timeout", err)
+	}
+}
+
+// The present state cannot be backed up. The restore says so, and its undo refuses to lose commits.
+func TestUndoWithoutTheLastCommits(t *testing.T) {
+	t.Parallel()
+	ctx, h := t.Context(), newStandby(t, "127.71.5.2")
+	must(t, (&job{Host: h}).backUpPresent(ctx)) // backups are off
+	if said := h.Show.(*notes).text; !strings.Contains(said, "cannot undo this one") {
+		t.Errorf("the restore says %q", said)
+	}
+
+	now := time.Now()
+	_, err := h.Registry.Backups.Update(ctx, func(s *backups.State) {
+		s.Archive.End.Timeline = 1
+		s.Change(backups.WAL, func(run *backups.Run) { run.Succeeded = now })
+	})
+	must(t, err)
+	from := &past{Host: h, point: backup.Point{At: now.Add(-time.Hour), Branch: backups.Branch{Timeline: 1}}}
+	lastCommit := now.Add(-2 * time.Hour)
+	must(t, from.checkArchived(ctx, lastCommit)) // the database was idle
+	must(t, h.update(ctx, 1000, func(*cluster.Restore) (*cluster.Restore, error) { return nil, nil }))
+	if err := from.checkArchived(ctx, lastCommit); err == nil || !strings.Contains(err.Error(), "a restore has replaced that database") {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }

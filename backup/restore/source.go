@@ -59,13 +59,28 @@ func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next
 	if p.Registry == nil || !got.OutOfWAL {
 		return nil
 	}
-	// Either nothing was committed after that time, or the archive is behind.
-	state, err := registry.RetryRead(ctx, p.Registry.Backups.Get)
-	archived := slices.MaxFunc([]time.Time{state.Runs[backups.WAL].Succeeded, got.LastCommit, p.point.Base.Ended}, time.Time.Compare)
-	if err == nil && archived.Before(p.point.At) {
-		err = fmt.Errorf("the archive has only the commits up to %[1]s. Mend the archiving, or go back further with --at %[1]s", archived.Local().Format(time.RFC3339Nano))
+	return p.checkArchived(ctx, got.LastCommit)
+}
+
+// checkArchived is for a recovery that has run out of WAL. Either nothing was committed between
+// lastCommit and the requested time, or the archive lacks those commits.
+func (p *past) checkArchived(ctx context.Context, lastCommit time.Time) error {
+	view, err := p.view(ctx)
+	if err != nil {
+		return err
 	}
-	return err
+	state, err := registry.RetryRead(ctx, p.Registry.Backups.Get)
+	known := []time.Time{state.ArchivedUntil(p.point.Branch, view, time.Now()), lastCommit, p.point.Base.Ended}
+	archived := slices.MaxFunc(known, time.Time.Compare)
+	switch until := archived.Local().Format(time.RFC3339Nano); {
+	case err != nil || !archived.Before(p.point.At):
+		return err
+	case view.IsUndone(p.point.Branch.Timeline):
+		return fmt.Errorf("the archive has only the commits up to %[1]s, and a restore has replaced that database since. "+
+			"Any later commits are only in the database that it has kept. To restore without them, use --at %[1]s", until)
+	default:
+		return fmt.Errorf("the archive has only the commits up to %[1]s. Mend the archiving, or go back further with --at %[1]s", until)
+	}
 }
 
 func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) (*pgrepl.Scratch, pgrepl.Recovered, error) {

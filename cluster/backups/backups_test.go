@@ -243,6 +243,27 @@ func TestReport(t *testing.T) {
 	}
 }
 
+func TestArchivedUntil(t *testing.T) {
+	former, restored := Branch{Timeline: 2}, Branch{1000, wal.History{{Timeline: 2, LSN: 200}}}
+	for name, c := range map[string]struct {
+		branch          Branch
+		end, restoredOn wal.Timeline
+		now, want       time.Time
+	}{
+		"no restore":                   {former, 2, 0, noon, noon},
+		"after a restore":              {restored, 1000, 1000, noon, noon},
+		"before a restore":             {former, 1000, 1000, noon, time.Time{}},
+		"nothing archived since":       {former, 2, 1000, noon, time.Time{}},
+		"before the cluster's restart": {former, 1000, 0, noon, time.Time{}},
+		"a clock was ahead":            {former, 2, 0, minute(-60), time.Time{}},
+	} {
+		s := State{Runs: map[Task]Run{WAL: {Succeeded: noon}}, Archive: Archive{End: wal.Position{Timeline: c.end}}}
+		if got := s.ArchivedUntil(c.branch, cluster.View{Info: &cluster.Info{Restored: c.restoredOn}}, c.now); !got.Equal(c.want) {
+			t.Errorf("%s: got %s, want %s", name, got, c.want)
+		}
+	}
+}
+
 func TestCompare(t *testing.T) {
 	live := Checksums{Tables: map[string]TableChecksum{"t": {3, "17"}}}
 	if live.Compare(map[string]TableChecksum{"t": {3, "17"}, "large": {}}) != nil ||

@@ -150,6 +150,16 @@ func (s State) Next(t Task, now time.Time) time.Time {
 	return schedule.Next(last)
 }
 
+// ArchivedUntil returns a time up to which the archive has every commit of a branch, or the zero
+// time. The task WAL says nothing about a branch that the cluster has left.
+func (s State) ArchivedUntil(b Branch, v cluster.View, now time.Time) time.Time {
+	last := s.Runs[WAL].Succeeded
+	if _, ok := b.Shared(s.Archive.End); !ok || v.IsUndone(b.Timeline) || isFuture(last, now) {
+		return time.Time{}
+	}
+	return last
+}
+
 // retryAfter is the pause after a failed run.
 var retryAfter = map[Task]time.Duration{Database: 10 * time.Minute, Files: time.Minute, WAL: 10 * time.Second, Drill: 6 * time.Hour}
 
