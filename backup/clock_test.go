@@ -16,11 +16,11 @@ func TestFindIgnoresTheFuture(t *testing.T) {
 	newest := time.Now().Add(time.Second).Truncate(time.Second)
 	r.saveFiles(t, newest)
 
-	p, err := r.Find(t.Context(), time.Time{})
+	p, err := r.Find(t.Context(), time.Time{}, nil)
 	if must(t, err); !p.At.Equal(newest) {
 		t.Errorf("latest is %s, want %s", p.At, newest)
 	}
-	p, err = r.Find(t.Context(), newest.Add(time.Second))
+	p, err = r.Find(t.Context(), newest.Add(time.Second), nil)
 	if must(t, err); p.After.ID != "" {
 		t.Errorf("the files after the newest backup come from one of %s", p.After.At)
 	}

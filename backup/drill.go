@@ -37,7 +37,7 @@ func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, e
 	if err := r.archiveNow(ctx, t); err != nil {
 		return "", err
 	}
-	p, err := repo.Find(ctx, t.claim.Began)
+	p, err := repo.Find(ctx, t.claim.Began, r.reg)
 	if err != nil {
 		return "", err
 	}

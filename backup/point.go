@@ -5,12 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/backup/pgbackrest"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // Point is one time in the past, with the backups that lead to it.
@@ -21,14 +23,16 @@ type Point struct {
 	Before, After backups.FileBackup // either may have no ID
 	Branch        backups.Branch     // that recovery follows
 	Highest       wal.Timeline       // in the archive
+	Foreign       []wal.Timeline     // that somebody else has archived
 
 	repo    *Repository
 	history string // the text of the branch's history file
 }
 
 // Find returns the point at a time. The zero time means the newest backup of files, which is the
-// last time at which the database and the files are known to match.
-func (r *Repository) Find(ctx context.Context, at time.Time) (p Point, err error) {
+// last time at which the database and the files are known to match. Find passes over the
+// timelines that the cluster of reg has not opened. Without a cluster, reg is nil.
+func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Client) (p Point, err error) {
 	if p.Contents, err = r.List(ctx); err != nil {
 		return p, err
 	}
@@ -42,12 +46,19 @@ func (r *Repository) Find(ctx context.Context, at time.Time) (p Point, err error
 	if err != nil {
 		return p, err
 	}
+	if p.Foreign, err = r.foreignTimelines(ctx, p.Database, reg); err != nil {
+		return p, err
+	}
+	if len(archive) > 0 {
+		p.Highest = archive[len(archive)-1].Timeline
+	}
+	archive = slices.DeleteFunc(archive, func(s backups.Segment) bool { return slices.Contains(p.Foreign, s.Timeline) })
 	// A restore may have abandoned the timeline of that time since.
 	for _, tl := range backups.LastTimelines(archive) {
 		if p.Branch, p.history, err = r.Database.Branch(ctx, p.Database, tl); err != nil {
 			return p, err
 		}
-		if p.Highest = max(p.Highest, tl); !backups.RestoredAt(p.history).After(at) {
+		if !backups.RestoredAt(p.history).After(at) {
 			break
 		}
 	}
@@ -110,7 +121,7 @@ func (p Point) RestoreDatabase(ctx context.Context, pg *pgrepl.Server, dir strin
 
 // RestoreStandby creates in dir a standby that has all but the end of the archive.
 func (r *Repository) RestoreStandby(ctx context.Context, pg *pgrepl.Server, dir string, progress func(string)) error {
-	p, err := r.Find(ctx, time.Now())
+	p, err := r.Find(ctx, time.Now(), nil)
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@
 //	tasks.go     the backups; drill.go checks them
 //	tunnel.go    lets a standby's pgBackRest reach the primary
 //	point.go     finds and restores the database at one time; files.go does that for files
+//	foreign.go   finds the WAL that a copy of the cluster has archived
 //	control.go   what commands ask of the daemons
 package backup
 
@@ -29,6 +30,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // ErrNotConfigured means that understudy.yaml names no repository.
@@ -165,13 +167,16 @@ func (r *Repository) create(ctx context.Context) error {
 
 // Verify reads the whole repository, and returns an error if a backup is damaged or if WAL is
 // missing after the newest base backup. It returns the earlier gaps, which no new backup can mend.
-func (r *Repository) Verify(ctx context.Context) (earlier []backups.Segment, err error) {
+func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier []backups.Segment, err error) {
 	if err := errors.Join(r.Database.Verify(ctx), r.Files.Verify(ctx)); err != nil {
 		return nil, err
 	}
-	p, err := r.Find(ctx, time.Now())
+	p, err := r.Find(ctx, time.Now(), reg)
 	if err != nil {
 		return nil, err
+	}
+	if len(p.Foreign) > 0 {
+		return nil, errors.New(backups.DescribeForeign(p.Foreign[0]))
 	}
 	pg, err := r.host.Postgres()
 	if err != nil {

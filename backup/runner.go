@@ -45,8 +45,9 @@ type runner struct {
 	version pgbackrest.Version
 
 	seen    atomic.Pointer[sight]
-	problem atomic.Value // why this node cannot use the repository, or ""
-	running sync.Map     // the tasks that run in this process
+	problem atomic.Value  // why this node cannot use the repository, or ""
+	foreign atomic.Uint32 // a timeline that somebody else has archived, or 0
+	running sync.Map      // the tasks that run in this process
 	tasks   sync.WaitGroup
 	wake    chan struct{} // wakes the archiver
 
@@ -134,7 +135,7 @@ func (r *runner) status(ctx context.Context) backups.Node {
 	defer cancel()
 	files, err := r.host.Files()
 	return backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx), DataDir: r.pg.DataDir, SocketDir: r.pg.SocketDir,
-		IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
+		Foreign: wal.Timeline(r.foreign.Load()), IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
 }
 
 // errInterrupted ends a run without a result, so that the task stays due.
@@ -217,12 +218,28 @@ func (r *runner) watchRepository(ctx context.Context) {
 			continue
 		}
 		try, cancel := context.WithTimeout(ctx, checkTimeout)
-		_, _, err := r.open(try)
+		repo, contents, err := r.open(try)
+		if err == nil {
+			r.lookForCopy(try, repo, contents)
+		}
 		cancel()
 		since, next = state.Since, time.Now().Add(checkEvery)
 		if r.problem.Store(errorText(err)); err != nil {
 			next = time.Now().Add(recheckEvery)
 		}
+	}
+}
+
+// lookForCopy notes whether a copy of this cluster has written to the repository. After an error,
+// the former answer stands.
+func (r *runner) lookForCopy(ctx context.Context, repo *Repository, contents Contents) {
+	switch foreign, err := repo.foreignTimelines(ctx, contents.Database, r.reg); {
+	case err != nil:
+		r.host.Log.Info("the timelines in the archive were not checked", "error", err)
+	case len(foreign) > 0:
+		r.foreign.Store(uint32(foreign[0]))
+	default:
+		r.foreign.Store(0)
 	}
 }
 

@@ -132,7 +132,7 @@ func verifyBackups(c *urfave.Context, m *member, _ []string) error {
 	}
 	var gaps []backups.Segment
 	if err := newProgress(c).run("read the repository", func() (err error) {
-		gaps, err = repo.Verify(c.Context)
+		gaps, err = repo.Verify(c.Context, m.reg)
 		return err
 	}); err != nil {
 		return err

@@ -115,6 +115,19 @@ func (r *Repository) Segments(ctx context.Context, info Info, size wal.LSN) (all
 	return all, err
 }
 
+var archivedHistory = regexp.MustCompile(`(?m)^([0-9A-F]{8})\.history$`)
+
+// Timelines lists the timelines whose history the archive has, in ascending order.
+func (r *Repository) Timelines(ctx context.Context, info Info) (all []wal.Timeline, err error) {
+	out, err := r.run(ctx, command.Op{Label: "list the archived timelines", Argv: []string{"repo-ls", "--sort=asc", giveUpSoon, info.archive}})
+	for _, m := range archivedHistory.FindAllStringSubmatch(out, -1) {
+		if tl, err := strconv.ParseUint(m[1], 16, 32); err == nil {
+			all = append(all, wal.Timeline(tl))
+		}
+	}
+	return all, err
+}
+
 // Branch reads the history of a timeline from the archive. It also returns the file's text.
 func (r *Repository) Branch(ctx context.Context, info Info, tl wal.Timeline) (b backups.Branch, text string, err error) {
 	if b.Timeline = tl; tl > 1 {

@@ -53,10 +53,6 @@ func (j *job) inCluster(skipStandbys bool) []step {
 	return append(steps, step{"start the application", j.finish})
 }
 
-func highestTimeline(v cluster.View) wal.Timeline {
-	return max(v.Leader.Timeline, v.Elected.MaxTimeline, v.Info.Restored)
-}
-
 // checkCluster refuses a restore that cannot begin or continue. It may replace the restore of a
 // node that does not answer.
 func (j *job) checkCluster(ctx context.Context) error {
@@ -73,7 +69,7 @@ func (j *job) checkCluster(ctx context.Context) error {
 		return errors.Join(errors.New("the restore of this node was canceled or replaced by another one; begin again with --at"), j.discard())
 	case isOurs && other.Timeline == j.Timeline && j.Timeline > 0:
 		return nil // past the point of no return
-	case j.Timeline > 0 && highestTimeline(view) >= j.Timeline:
+	case j.Timeline > 0 && backups.HighestTimeline(view) >= j.Timeline:
 		return errors.Join(errors.New("another restore has made the prepared database useless; begin again with --at"), j.discard())
 	case view.Info.Paused != nil:
 		return errors.New("the cluster is paused; run 'understudy cluster resume' first")

@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // Extract says what to restore into a directory. Without Path and Table it means everything.
@@ -36,16 +37,20 @@ type Extracted struct {
 // Extract restores into a new directory, and changes neither this host's data nor the cluster.
 // After an error it deletes that directory.
 func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error) {
-	if h.Registry != nil {
-		if state, err := h.Registry.Backups.Get(ctx); err == nil && e.Path == "" && state.Runs[backups.WAL].Succeeded.Before(cmp.Or(e.At, time.Now())) {
+	reg := h.Registry
+	if reg != nil {
+		if state, err := registry.RetryRead(ctx, reg.Backups.Get); err != nil {
+			reg = nil // a table can be restored without Consul
+		} else if e.Path == "" && state.Runs[backups.WAL].Succeeded.Before(cmp.Or(e.At, time.Now())) {
 			_ = h.backUp(ctx, backups.WAL) // it warns
 		}
 	}
 	work := stage(filepath.Join(e.Dir, "stage"))
-	from, err := h.find(ctx, e.At, work)
+	from, err := h.find(ctx, e.At, work, reg)
 	if err != nil {
 		return got, err
 	}
+	from.warnOfCopy()
 	if err := os.Mkdir(e.Dir, 0o711); err != nil {
 		return got, fmt.Errorf("%w; name a directory that does not exist yet", err)
 	}

@@ -264,7 +264,7 @@ func (j *job) prepareDatabase(ctx context.Context) error {
 		highest := p.point.Highest
 		if j.Registry != nil {
 			view, err := j.view(ctx)
-			if highest = max(highest, highestTimeline(view)); err != nil {
+			if highest = max(highest, backups.HighestTimeline(view)); err != nil {
 				return err
 			}
 		}
@@ -363,7 +363,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	}
 	defer unlock()
 	work := h.Layout.Restore()
-	from, err := h.find(ctx, at, stage(work))
+	from, err := h.find(ctx, at, stage(work), h.Registry)
 	if err != nil {
 		return Plan{}, err
 	}
@@ -374,6 +374,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	if err != nil {
 		return Plan{}, err
 	}
+	from.warnOfCopy()
 	h.WarnOfUnlisted(wanted)
 	changes, err := h.changes(wanted)
 	return Plan{from.point, changes}, err
@@ -381,7 +382,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 
 // ToTime restores the state at p.At, or continues to.
 func (h *Host) ToTime(ctx context.Context, p Progress, skipStandbys bool) (Kept, error) {
-	j := &job{Host: h, Progress: p, open: func(ctx context.Context) (source, error) { return h.find(ctx, p.At, h.stage()) }}
+	j := &job{Host: h, Progress: p, open: func(ctx context.Context) (source, error) { return h.find(ctx, p.At, h.stage(), h.Registry) }}
 	if h.Registry == nil {
 		return j.run(ctx, append(j.prepare(), j.onHost()...))
 	}

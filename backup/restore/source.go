@@ -41,13 +41,22 @@ type past struct {
 	listed map[cluster.FilePath][]cluster.FileVersion // the backups that files has read, by ID
 }
 
-func (h *Host) find(ctx context.Context, at time.Time, work stage) (*past, error) {
+// find returns the source for a time. reg is nil if no cluster can say which timelines are its own.
+func (h *Host) find(ctx context.Context, at time.Time, work stage, reg *registry.Client) (*past, error) {
 	repo, err := backup.Open(h.Host)
 	if err != nil {
 		return nil, err
 	}
-	point, err := repo.Find(ctx, at)
+	point, err := repo.Find(ctx, at, reg)
 	return &past{h, repo, point, work, map[cluster.FilePath][]cluster.FileVersion{}}, err
+}
+
+// warnOfCopy warns if a copy of the cluster has written to the repository.
+func (p *past) warnOfCopy() {
+	if foreign := p.point.Foreign; len(foreign) > 0 {
+		p.Show.Note("warning: " + backups.DescribeForeign(foreign[0]))
+		p.Show.Note("warning: the database comes from this cluster, but the files may come from the copy")
+	}
 }
 
 func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) error {

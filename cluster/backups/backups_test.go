@@ -264,6 +264,31 @@ func TestArchivedUntil(t *testing.T) {
 	}
 }
 
+func TestIsForeign(t *testing.T) {
+	// The cluster is on timeline 5. A partition has abandoned timeline 3.
+	v := cluster.View{Info: &cluster.Info{}, Leader: cluster.Leader{Timeline: 5}}
+	own := wal.History{{Timeline: 1, LSN: 10}, {Timeline: 2, LSN: 20}}
+	began := func(tl wal.Timeline, at wal.LSN) Branch { return Branch{tl, wal.History{{Timeline: 1, LSN: at}}} }
+	for _, c := range []struct {
+		archived Branch
+		want     bool
+	}{{began(2, 10), false}, {began(3, 25), false}, {began(5, 20), false}, {began(2, 9), true}, {began(5, 19), true}, {began(6, 30), true}} {
+		if IsForeign(c.archived, v, own) != c.want {
+			t.Errorf("%v: want %t", c.archived, c.want)
+		}
+	}
+	if v.Leader.Timeline, v.Elected.MaxTimeline = 0, 5; IsForeign(began(5, 20), v, nil) {
+		t.Error("the last timeline is foreign during a promotion")
+	}
+	if v.Info.Restored = 2000; IsForeign(began(1001, 5), v, nil) {
+		t.Error("the timeline of an interrupted restore is foreign")
+	}
+	s, _ := trio()
+	if s.Nodes["b"] = (Node{Seen: noon, Foreign: 6}); !strings.Contains(s.Report(true, noon).Problem, "timeline 6") {
+		t.Error("a foreign timeline raises no alarm")
+	}
+}
+
 func TestCompare(t *testing.T) {
 	live := Checksums{Tables: map[string]TableChecksum{"t": {3, "17"}}}
 	if live.Compare(map[string]TableChecksum{"t": {3, "17"}, "large": {}}) != nil ||

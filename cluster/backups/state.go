@@ -76,6 +76,8 @@ type Node struct {
 	Problem   string    `json:"problem,omitempty"` // why it cannot use the repository
 	IsCurrent bool      `json:"is_current"`        // it streams, and keeps up with the files
 
+	Foreign wal.Timeline `json:"foreign,omitempty"` // a timeline that somebody else has archived
+
 	// A standby needs these from the active node to take a backup.
 	Version   string `json:"version"` // of pgBackRest
 	DataDir   string `json:"data_dir"`
@@ -241,6 +243,11 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 		return r
 	}
 	var problems []string
+	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
+		if n := s.Nodes[name]; n.IsAlive(now) && n.Foreign > 0 {
+			problems = append(problems, DescribeForeign(n.Foreign))
+		}
+	}
 	if s.Archive.Problem != "" {
 		problems = append(problems, "WAL is not archived: "+s.Archive.Problem)
 	}

@@ -1,0 +1,58 @@
+package backup
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+	"github.com/understudy-ha/understudy/registry/registrytest"
+)
+
+// A copy of the cluster's machines has failed over, and archived timeline 2.
+func TestFindIgnoresForeignTimeline(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	reg := registrytest.Start(t, "127.71.3.1").Client()
+	r := newRepository(t, pgtest.Dir(t), "127.71.3.1")
+	r.saveDatabase(t)
+	contents := r.mustList(t)
+	r.host.Record.Info.SystemID = contents.Database.SystemID
+	daemon := &runner{host: r.host, reg: reg}
+	view, err := reg.Store.View(ctx)
+	must(t, err)
+	_, err = reg.Store.SetElected(ctx, view, cluster.Assignment{Node: "a", Epoch: 1})
+	must(t, err)
+	lease, err := reg.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 1}, time.Hour, nil)
+	must(t, err)
+
+	const history = "1\t0/9000000\tended\n"
+	segment, err := os.ReadFile(r.firstSegment(t))
+	must(t, err)
+	for name, data := range map[string][]byte{"00000002.history": []byte(history), "000000020000000000000009": segment} {
+		file := filepath.Join(r.host.Layout.Root, name)
+		must(t, os.WriteFile(file, data, 0o644))
+		must(t, r.Database.Push(ctx, file))
+	}
+	check := func(when string, isForeign bool) {
+		t.Helper()
+		p, err := r.Find(ctx, time.Now().Add(time.Second), reg)
+		must(t, err)
+		if (p.Branch.Timeline == 1) != isForeign || p.Highest != 2 {
+			t.Errorf("%s: a restore follows timeline %d of %d", when, p.Branch.Timeline, p.Highest)
+		}
+		if daemon.lookForCopy(ctx, r, contents); (daemon.foreign.Load() == 2) != isForeign {
+			t.Errorf("%s: the runner reports timeline %d as foreign", when, daemon.foreign.Load())
+		}
+	}
+	check("on timeline 1", true)
+
+	own := filepath.Join(r.Database.Local.DataDir, "pg_wal", "00000002.history")
+	must(t, lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 2}))
+	must(t, os.WriteFile(own, []byte("1\t0/A000000\tended\n"), 0o644))
+	check("on another timeline 2", true)
+	must(t, os.WriteFile(own, []byte(history), 0o644))
+	check("on that timeline 2", false)
+}
