@@ -72,8 +72,8 @@ func Around(all []FileBackup, at time.Time) (before, after FileBackup) {
 	return before, after
 }
 
-// WithoutFuture returns the sorted backups without those that a wrong clock has dated in the future.
-// If that is all of them, the reader's clock may be the wrong one, and it drops none.
+// WithoutFuture drops the sorted backups that a wrong clock has dated in the future. If that is all
+// of them, the reader's clock may be the wrong one, and it drops none.
 func WithoutFuture(all []FileBackup, now time.Time) []FileBackup {
 	if first := slices.IndexFunc(all, func(b FileBackup) bool { return isFuture(b.At, now) }); first > 0 {
 		return all[:first]
