@@ -1,13 +1,17 @@
 package pgrepl
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -118,25 +122,21 @@ func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int6
 
 // sameText makes values look the same on every server.
 const sameText = `set timezone = 'UTC'; set datestyle = 'ISO, MDY'; set intervalstyle = 'postgres'; set extra_float_digits = 1;
-	set bytea_output = 'hex'; set lc_monetary = 'C'; set max_parallel_workers_per_gather = 0; set jit = off; savepoint before_table`
+	set bytea_output = 'hex'; set lc_monetary = 'C'; savepoint before_table`
 
 const tablesSQL = `select format('%I.%I', nspname, relname), c.oid, relfilenode, coalesce(pg_table_size(c.oid), 0) as size
 	from pg_class c join pg_namespace n on n.oid = relnamespace
-	where relkind in ('r', 'm') and relpersistence = 'p' and relispopulated
-		and (c.oid >= 16384 or c.oid = 'pg_largeobject'::regclass) order by size`
+	where relkind = 'r' and relpersistence = 'p' and (c.oid >= 16384 or c.oid = 'pg_largeobject'::regclass) order by size`
 
-// sumSQL casts no row to text, because the table's owner could define that cast. Its last column
-// is false if the table was truncated or rewritten after the snapshot, which would show wrong rows.
-const sumSQL = `select count(*), coalesce(sum(hashtextextended(textin(record_out(t.*)), 0)), 0)::text,
-	$2 in (0, pg_relation_filenode($1::oid)) from only %s t`
+// table is a row of tablesSQL.
+type table struct {
+	Name      string
+	OID, File uint32
+	Size      int64
+}
 
 // sumTables reads tables in the open transaction of c, while their size fits into budget.
 func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]backups.TableChecksum, error) {
-	type table struct {
-		Name      string
-		OID, File uint32
-		Size      int64
-	}
 	if _, err := c.PgConn().Exec(ctx, sameText).ReadAll(); err != nil {
 		return nil, err
 	}
@@ -151,12 +151,8 @@ func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]back
 			break
 		}
 		*budget -= t.Size
-		var sum backups.TableChecksum
-		var unchanged bool
-		var refused *pgconn.PgError
-		err := c.QueryRow(ctx, fmt.Sprintf(sumSQL, t.Name), t.OID, t.File).Scan(&sum.Rows, &sum.Sum, &unchanged)
-		const undefinedTable = "42P01" // it was dropped after the snapshot
-		if err != nil && (!errors.As(err, &refused) || refused.Code != undefinedTable) {
+		sum, unchanged, err := sumTable(ctx, c, t)
+		if err != nil {
 			return nil, fmt.Errorf("table %s: %w", t.Name, err)
 		}
 		if unchanged {
@@ -167,6 +163,43 @@ func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]back
 		}
 	}
 	return sums, nil
+}
+
+// sumTable reads a table with COPY, which runs no code of the table's owner. A query would: the
+// planner evaluates index expressions, and the name may belong to a view by now.
+//
+// unchanged is false if the table was dropped, renamed, truncated or rewritten after the snapshot.
+func sumTable(ctx context.Context, c *pgx.Conn, t table) (sum backups.TableChecksum, unchanged bool, err error) {
+	var rows lineSum
+	tag, err := c.PgConn().CopyTo(ctx, &rows, "copy "+t.Name+" to stdout")
+	const noTable, noSchema, notATable = "42P01", "3F000", "42809"
+	var refused *pgconn.PgError
+	if errors.As(err, &refused) && slices.Contains([]string{noTable, noSchema, notATable}, refused.Code) {
+		return sum, false, nil
+	}
+	if err != nil {
+		return sum, false, err
+	}
+	err = c.QueryRow(ctx, `select (to_regclass($1) = $2::oid and $3 in (0, pg_relation_filenode($2::oid))) is true`,
+		t.Name, t.OID, t.File).Scan(&unchanged)
+	return backups.TableChecksum{Rows: tag.RowsAffected(), Sum: strconv.FormatUint(rows.sum, 10)}, unchanged, err
+}
+
+// lineSum adds up the hashes of the lines that are written to it, so their order does not matter.
+type lineSum struct {
+	line []byte
+	sum  uint64
+}
+
+func (s *lineSum) Write(p []byte) (int, error) {
+	for part := range bytes.Lines(p) {
+		if s.line = append(s.line, part...); bytes.HasSuffix(part, []byte("\n")) {
+			hash := sha256.Sum256(s.line)
+			s.sum += binary.BigEndian.Uint64(hash[:])
+			s.line = s.line[:0]
+		}
+	}
+	return len(p), nil
 }
 
 // Locale is what initdb needs to create a server like another one.
@@ -190,7 +223,7 @@ func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 	}
 	out, err := s.user.Run(ctx, command.Op{Label: "read the locale", Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c",
 		`select json_build_object('encoding', pg_encoding_to_char(encoding), 'collate', datcollate, 'ctype', datctype)
-		from pg_database where datname = 'postgres'`}, login...)})
+		from pg_database where datname = 'postgres'`}, login...), Env: catalogOnly})
 	if err != nil {
 		return l, err
 	}

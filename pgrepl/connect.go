@@ -26,6 +26,9 @@ type sessions struct {
 // walsenders never count as standbys.
 const ownApp = "understudy admin"
 
+// catalogOnly is the environment that keeps the application's functions out of psql's queries.
+var catalogOnly = []string{"PGOPTIONS=-c search_path=pg_catalog"}
+
 // connectTimeout guards against a server that accepts a connection and then hangs.
 const connectTimeout = 5 * time.Second
 
@@ -39,7 +42,7 @@ func (s *sessions) connect(ctx context.Context) (*pgx.Conn, error) {
 func (s *sessions) connectTo(ctx context.Context, dir, database string) (*pgx.Conn, error) {
 	return s.dial(ctx, dir, database, map[string]string{
 		"synchronous_commit": "local", "statement_timeout": "0", "lock_timeout": "0",
-		"idle_session_timeout": "0", "idle_in_transaction_session_timeout": "0", "search_path": "pg_catalog",
+		"idle_session_timeout": "0", "idle_in_transaction_session_timeout": "0",
 	})
 }
 
@@ -56,7 +59,8 @@ func (s *sessions) dial(ctx context.Context, dir, database string, params map[st
 	conf.Host, conf.Port, conf.User, conf.Database = dir, uint16(s.cfg.Port), AdminRole, database
 	conf.Password, conf.TLSConfig, conf.Fallbacks = "", nil, nil
 	conf.ConnectTimeout = connectTimeout
-	conf.RuntimeParams = map[string]string{"application_name": ownApp}
+	// These override the settings of the database's owner, which could bring its code into a query.
+	conf.RuntimeParams = map[string]string{"application_name": ownApp, "role": "none", "search_path": "pg_catalog, pg_temp"}
 	conf.DefaultQueryExecMode = pgx.QueryExecModeExec
 	if params["replication"] != "" {
 		conf.DefaultQueryExecMode = pgx.QueryExecModeSimpleProtocol

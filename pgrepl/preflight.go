@@ -230,6 +230,7 @@ func (s *Setup) inUseAsOwner(ctx context.Context) (string, error) {
 		Label: "look for data in the database",
 		Argv: []string{s.cfg.bin("psql"), "-XAtw", "-v", "ON_ERROR_STOP=1", "-h", strings.TrimSpace(dir), "-p", port,
 			"-U", s.cfg.Superuser, "-d", "postgres", "-c", inUseSQL},
+		Env: catalogOnly,
 	})
 	return strings.TrimSpace(out), err
 }

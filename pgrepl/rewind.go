@@ -203,7 +203,7 @@ func (cp *Copier) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn
 	conf.Host, conf.Port, conf.User, conf.Database, conf.Password = from.Address, uint16(from.Port), ReplicaRole, "postgres", ""
 	conf.TLSConfig = &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{cert}, ServerName: from.Address, MinVersion: tls.VersionTLS12}
 	conf.Fallbacks, conf.ConnectTimeout = nil, connectTimeout
-	conf.RuntimeParams = map[string]string{"application_name": ownApp, "statement_timeout": "0"}
+	conf.RuntimeParams = map[string]string{"application_name": ownApp, "statement_timeout": "0", "search_path": "pg_catalog"}
 	conf.DialFunc = (&net.Dialer{KeepAlive: 2 * time.Second}).DialContext
 	c, err := pgx.ConnectConfig(ctx, conf)
 	if err != nil {
