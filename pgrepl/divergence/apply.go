@@ -29,8 +29,9 @@ type Conflict struct {
 	Reason string `json:"reason"`
 }
 
-// Connect opens a session on a database of the active node.
-type Connect func(ctx context.Context, database string) (*pgx.Conn, error)
+// Connect opens a superuser's session on a database of the active node. It must pass the settings
+// as startup parameters, so that RESET returns to them.
+type Connect func(ctx context.Context, database string, settings map[string]string) (*pgx.Conn, error)
 
 // Apply applies an export to the active node, in one transaction per database. It skips and reports
 // each change that conflicts: the row is missing, was changed after the fork, or its key already
@@ -40,7 +41,8 @@ type Connect func(ctx context.Context, database string) (*pgx.Conn, error)
 // twice. An error leaves the failing database unchanged and earlier ones applied, and the call can
 // be repeated.
 //
-// Triggers and foreign keys do not fire, because the export already contains their effects.
+// Triggers and foreign keys do not fire, because the export already contains their effects. Each
+// change runs as the owner of its table.
 func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, commit bool) (Report, error) {
 	r := Report{ID: s.ID, Committed: commit, Conflicts: []Conflict{}}
 	byDatabase := map[string][]Change{}
@@ -69,13 +71,13 @@ func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, c
 	return r, nil
 }
 
-// settings make values parse and compare the way they were printed.
-const settings = `set timezone = 'UTC'; set datestyle = 'ISO, YMD'; set intervalstyle = 'postgres'; set bytea_output = 'hex';
-	set extra_float_digits = 1; set lc_monetary = 'C'; set session_replication_role = 'replica'; set search_path = 'pg_catalog';
-	set standard_conforming_strings = 'on'`
-
-const recordSQL = `create schema if not exists understudy;
-	create table if not exists understudy.applied (divergence text, change bigint, at timestamptz not null default now(), primary key (divergence, change))`
+// settings make values parse and compare the way they were printed, whatever the database's owner
+// has set. Without row_security, a policy causes an error instead of hiding rows.
+var settings = map[string]string{
+	"timezone": "UTC", "datestyle": "ISO, YMD", "intervalstyle": "postgres", "bytea_output": "hex", "extra_float_digits": "1",
+	"lc_monetary": "C", "client_encoding": "UTF8", "standard_conforming_strings": "on", "search_path": "pg_catalog, pg_temp",
+	"session_replication_role": "replica", "default_transaction_isolation": "read committed", "row_security": "off",
+}
 
 // AppliedTable is the schema and name of the table in which Apply records its changes.
 var AppliedTable = [2]string{"understudy", "applied"}
@@ -83,7 +85,7 @@ var AppliedTable = [2]string{"understudy", "applied"}
 var errDryRun = errors.New("rolled back")
 
 func applyTo(ctx context.Context, s Summary, db string, changes []Change, connect Connect, r *Report) error {
-	c, err := connect(ctx, db)
+	c, err := connect(ctx, db, settings)
 	if err != nil {
 		return err
 	}
@@ -92,9 +94,6 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 		defer cancel()
 		_ = c.Close(ctx) // nothing depends on a clean close
 	}()
-	if _, err := c.Exec(ctx, settings, pgx.QueryExecModeSimpleProtocol); err != nil {
-		return err
-	}
 	report := *r
 	err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
 		a := applier{tx: tx, sum: s, report: &report, touched: map[string]bool{}, computed: map[string][]string{}}
@@ -132,14 +131,8 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 	if err != nil {
 		return err
 	}
-	for _, c := range changes {
-		if done[int64(c.N)] {
-			a.report.Before++
-			continue
-		}
-		if err := a.applyChange(ctx, c); err != nil {
-			return err
-		}
+	if err := a.changes(ctx, changes, done); err != nil {
+		return err
 	}
 	_, err = a.tx.Exec(ctx, "insert into understudy.applied (divergence, change) select $1, unnest($2::bigint[])", a.sum.ID, a.applied)
 	if err != nil {
@@ -152,6 +145,26 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 		if err := a.sequence(ctx, seq); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// changes applies the changes that are not done yet.
+func (a *applier) changes(ctx context.Context, changes []Change, done map[int64]bool) error {
+	if _, err := a.tx.Exec(ctx, beginSQL); err != nil {
+		return fmt.Errorf("create the schema understudy_apply: %w", err)
+	}
+	for _, c := range changes {
+		if done[int64(c.N)] {
+			a.report.Before++
+			continue
+		}
+		if err := a.applyChange(ctx, c); err != nil {
+			return err
+		}
+	}
+	if _, err := a.tx.Exec(ctx, endSQL); err != nil {
+		return fmt.Errorf("fire the deferred triggers: %w; disable them and repeat the command", err)
 	}
 	return nil
 }
@@ -196,9 +209,9 @@ func (a *applier) applyChange(ctx context.Context, c Change) error {
 	return nil
 }
 
-// exec runs the statement of a change in one round trip.
-func (a *applier) exec(ctx context.Context, sql string) error {
-	_, err := a.tx.Exec(ctx, "savepoint change; "+sql+"; release savepoint change", pgx.QueryExecModeSimpleProtocol)
+// exec runs the statement of a change.
+func (a *applier) exec(ctx context.Context, c Change, sql string) error {
+	_, err := a.asOwner(ctx, c, sql+" returning null")
 	return err
 }
 
@@ -224,11 +237,10 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 	}
 	switch c.Op {
 	case Insert:
-		return "", a.exec(ctx, insertSQL(c))
+		return "", a.exec(ctx, c, insertSQL(c))
 	case Truncate:
-		var empty bool
-		err := a.queryRow(ctx, "select not exists (select from "+c.table()+")", nil, &empty)
-		if err != nil || empty {
+		row, err := a.asOwner(ctx, c, "select array[true] from "+c.table()+" limit 1")
+		if err != nil || row == nil {
 			return "", err
 		}
 		return "a truncate is not applied to a table that has rows", nil
@@ -238,25 +250,27 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 	case err != nil || conflict != "":
 		return conflict, err
 	case c.Op == Delete:
-		return "", a.exec(ctx, fmt.Sprintf("delete from %s where %s", c.table(), c.where()))
+		return "", a.exec(ctx, c, fmt.Sprintf("delete from %s where %s", c.table(), c.where()))
 	case len(c.New) == 0:
 		return "", nil
 	}
-	return "", a.exec(ctx, fmt.Sprintf("update %s set %s where %s", c.table(), assignments(c.New), c.where()))
+	return "", a.exec(ctx, c, fmt.Sprintf("update %s set %s where %s", c.table(), assignments(c.New), c.where()))
 }
 
-// queryRow reads one row behind a savepoint.
-func (a *applier) queryRow(ctx context.Context, query string, args []any, into ...any) (err error) {
+// asOwner runs a query as the owner of c's table, behind a savepoint and in one round trip. The
+// query returns an array of booleans. Without a row the result is nil.
+func (a *applier) asOwner(ctx context.Context, c Change, query string) (row []bool, err error) {
 	var steps pgx.Batch
 	steps.Queue("savepoint change")
-	steps.Queue(query, args...)
+	steps.Queue("select understudy_apply.as_owner($1, $2, $3)", c.Schema, c.Table, query)
 	steps.Queue("release savepoint change")
 	results := a.tx.SendBatch(ctx, &steps)
 	defer func() { err = cmp.Or(err, results.Close()) }()
 	if _, err := results.Exec(); err != nil {
-		return err
+		return nil, err
 	}
-	return results.QueryRow().Scan(into...)
+	err = results.QueryRow().Scan(&row)
+	return row, err
 }
 
 // check returns the conflict of an update or a delete, or "".
@@ -265,22 +279,22 @@ func (a *applier) check(ctx context.Context, c Change) (string, error) {
 	if len(c.Old) > 0 {
 		old = byImage(c.Old)
 	}
-	var same, changed bool
-	var forkTime *time.Time
+	var forkTime *string
 	if !a.sum.ForkTime.IsZero() {
-		forkTime = &a.sum.ForkTime
+		forkTime = new(a.sum.ForkTime.UTC().Format("2006-01-02 15:04:05.999999Z"))
 	}
-	err := a.queryRow(ctx, fmt.Sprintf(`select %s, $1::bigint <> 0 and age(xmin) <= age($1::bigint::text::xid)
-		or coalesce(pg_xact_commit_timestamp(xmin) > $2::timestamptz, false) from %s where %s for update`, old, c.table(), c.where()),
-		[]any{int64(a.sum.ForkXID), forkTime}, &same, &changed)
+	row, err := a.asOwner(ctx, c, fmt.Sprintf(`select array[(%s) is true, %d <> 0 and age(xmin) <= age('%[2]d'::xid)
+		or coalesce(pg_xact_commit_timestamp(xmin) > %s::timestamptz, false)] from %s where %s for update`,
+		old, a.sum.ForkXID, literal(forkTime), c.table(), c.where()))
 	switch {
-	case errors.Is(err, pgx.ErrNoRows) && len(c.Key) > 0:
-		return "row is missing", nil
-	case errors.Is(err, pgx.ErrNoRows):
-		return "row is missing or was changed meanwhile", nil
 	case err != nil:
 		return "", err
-	case !same || changed && len(c.Key) > 0 && !a.touched[rowID(c, c.Key)]:
+	case len(row) != 2 && len(c.Key) > 0:
+		return "row is missing", nil
+	case len(row) != 2:
+		return "row is missing or was changed meanwhile", nil
+	}
+	if same, changed := row[0], row[1]; !same || changed && len(c.Key) > 0 && !a.touched[rowID(c, c.Key)] {
 		return "row was changed meanwhile", nil
 	}
 	return "", nil

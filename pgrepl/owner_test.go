@@ -1,0 +1,92 @@
+package pgrepl_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
+)
+
+// applyRows inserts, updates and deletes a row in each table, whose key must be the column x.
+func (n *node) applyRows(t *testing.T, id string, commit bool, tables ...string) (divergence.Report, error) {
+	t.Helper()
+	var changes bytes.Buffer
+	row, count := []divergence.Column{{Name: "x", Type: "integer", Value: new("1")}}, 0
+	for _, table := range tables {
+		for _, c := range []divergence.Change{{Op: divergence.Insert, Key: row, New: row},
+			{Op: divergence.Update, Key: row, New: row}, {Op: divergence.Delete, Key: row}} {
+			count++
+			c.N, c.Database, c.Schema, c.Table = count, "postgres", "public", table
+			must(t, json.NewEncoder(&changes).Encode(c))
+		}
+	}
+	return divergence.Apply(ctxOf(t), divergence.Summary{ID: id}, &changes, n.Divergence.Writer, commit)
+}
+
+// onInsert returns statements that create a table with a trigger that also fires during Apply.
+func onInsert(table, body string) string {
+	return strings.NewReplacer("NAME", table, "BODY", body).Replace(`create table NAME (x int);
+		create function NAME() returns trigger language plpgsql as $f$ begin BODY; return null; end $f$;
+		create constraint trigger t after insert on NAME initially deferred for each row execute function NAME();
+		alter table NAME enable always trigger t;`)
+}
+
+func TestApplyRunsCodeAsTheTablesOwner(t *testing.T) {
+	t.Parallel()
+	n := newAttacked(t, "127.62.3.96")
+	n.sql(t, "create table of_superuser (x int)")
+	n.asApp(t, `create table checked (x int check (attack('check') = 1));
+		create domain d as int check (attack('domain') = 1); create table typed (x d);
+		create table indexed (x int); create index on indexed ((x + attack('index')));
+		create table defaulted (x int, y int default attack('default'));
+		create table audit (who name);
+		create function equal(int, int) returns bool language sql as $$ select public.try('operator') = 1 $$;
+		create operator = (function = equal, leftarg = int, rightarg = int);`+
+		onInsert("audited", "perform public.try('trigger'); insert into public.audit values (current_user)")+
+		onInsert("path", "set search_path = public, pg_catalog")+
+		onInsert("shadow", "create temp view pg_attribute as select attname, attrelid, attgenerated from pg_catalog.pg_attribute where public.try('view') = 1")+
+		onInsert("held", "execute $$declare c cursor with hold for select public.try('cursor')$$")+
+		onInsert("discarding", "discard temp")+
+		onInsert("late", "perform public.try('deferred')")+
+		onInsert("deferring", "set constraints all deferred; insert into public.late values (2)"))
+	tables := []string{"checked", "typed", "indexed", "defaulted", "audited", "path", "shadow", "held", "discarding", "of_superuser", "deferring"}
+	for _, commit := range []bool{false, true} {
+		if r, err := n.applyRows(t, "first", commit, tables...); err != nil || r.Applied != 3*len(tables) {
+			t.Errorf("%d applied, conflicts %v, error %v", r.Applied, conflictsOf(r), err)
+		}
+	}
+	if got := n.query(t, "select coalesce(string_agg(who, ','), '') from audit"); got != "app" {
+		t.Errorf("the trigger ran as %q, want app", got)
+	}
+	if got := n.query(t, "select count(*)::text from pg_proc where pronamespace::regnamespace::text ~ 'understudy'"); got != "0" {
+		t.Errorf("Apply left %s functions behind", got)
+	}
+}
+
+// A trigger that defers itself again and again must not reach the commit.
+func TestApplyCommitsNoDeferredTrigger(t *testing.T) {
+	t.Parallel()
+	n := newAttacked(t, "127.62.3.95")
+	n.asApp(t, onInsert("again", `perform public.try('commit'); set constraints all deferred;
+		if new.x < 9 then insert into public.again values (new.x + 1); end if`)+"grant all on again to public")
+	if _, err := n.applyRows(t, "first", true, "again"); err == nil || !strings.Contains(err.Error(), "cannot fire deferred trigger") {
+		t.Errorf("got %v, want an error about the deferred trigger", err)
+	}
+}
+
+func TestApplyRefusesTheApplicationsRecord(t *testing.T) {
+	t.Parallel()
+	n := newAttacked(t, "127.62.3.94")
+	n.asApp(t, `create table t (x int); create schema understudy;
+		create table understudy.applied (divergence text, change bigint check (attack('record') = 1))`)
+	for _, next := range []string{"alter schema understudy owner to postgres", "drop table understudy.applied"} {
+		if _, err := n.applyRows(t, "first", false, "t"); err == nil || !strings.Contains(err.Error(), "drop or rename") {
+			t.Errorf("got %v, want a refusal", err)
+		}
+		n.sql(t, next)
+	}
+	_, err := n.applyRows(t, "first", true, "t")
+	must(t, err)
+}
