@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/folders"
@@ -189,7 +190,7 @@ func removeEmpty(dir string) {
 			removeEmpty(filepath.Join(dir, e.Name()))
 		}
 	}
-	_ = os.Remove(dir) // fails if dir is not empty
+	_ = syscall.Rmdir(dir) // fails if dir is not empty, or a link has made it the name of a file
 }
 
 func remove(file string) error {

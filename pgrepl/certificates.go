@@ -38,7 +38,7 @@ func (a *Access) DeleteKey() error {
 		err = a.user.refreshFile(a.cfg.staticFile(), conf, 0o640)
 	}
 	if err == nil {
-		err = removeFiles(a.cfg.pairFile())
+		err = a.user.remove(a.cfg.pairFile())
 	}
 	if err != nil {
 		return fmt.Errorf("delete the key of postgresql: %w", err)

@@ -52,7 +52,7 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 		return err
 	}
 	temp := cloneDir(cp.cfg.DataDir)
-	if err := os.RemoveAll(temp); err != nil {
+	if err := cp.user.removeAll(temp); err != nil {
 		return fmt.Errorf("remove the leftovers of an earlier clone: %w", err)
 	}
 	if err := cp.enoughSpace(src.size); err != nil {
@@ -62,9 +62,9 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 		return err
 	}
 	if err := cp.copyFrom(ctx, from, temp, src, progress); err != nil {
-		return errors.Join(err, os.RemoveAll(temp))
+		return errors.Join(err, cp.user.removeAll(temp))
 	}
-	if err := cp.swapIn(temp); err != nil {
+	if err := cp.user.Do(func() error { return cp.swapIn(temp) }); err != nil {
 		return err
 	}
 	if err := cp.finishCopy(ctx, from); err != nil {
@@ -120,7 +120,7 @@ func (cp *Copier) copyError(err error, size int64) error {
 // under the temporary name, which the next clone deletes.
 func (cp *Copier) swapIn(temp string) error {
 	parent := filepath.Dir(cp.cfg.DataDir)
-	if err := removeFiles(completeMark(cp.cfg.DataDir)); err != nil {
+	if err := cp.user.remove(completeMark(cp.cfg.DataDir)); err != nil {
 		return err
 	}
 	if !exists(cp.cfg.DataDir) {
@@ -173,7 +173,7 @@ func (cp *Copier) finishCopy(ctx context.Context, from Upstream) error {
 		return err
 	}
 	// The copy may include the source's own aside mark.
-	if err := removeFiles(rewindMark(cp.cfg.DataDir), asideMark(cp.cfg.DataDir)); err != nil {
+	if err := cp.user.remove(rewindMark(cp.cfg.DataDir), asideMark(cp.cfg.DataDir)); err != nil {
 		return err
 	}
 	if err := syncPath(filepath.Dir(cp.cfg.DataDir)); err != nil {

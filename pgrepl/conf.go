@@ -268,7 +268,7 @@ func (s *Settings) writeStatic(ctx context.Context) error {
 				ErrOverridden, want.name, got, want.value, s.cfg.ConfigFile, want.name)
 		}
 	}
-	if err := removeFiles(s.cfg.limitsFile()); err != nil { // Parameters may be higher now
+	if err := s.user.remove(s.cfg.limitsFile()); err != nil { // Parameters may be higher now
 		return err
 	}
 	return s.RaiseLimits(ctx)

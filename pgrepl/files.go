@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -10,6 +11,8 @@ import (
 )
 
 // systemUser is the user that PostgreSQL runs as. It runs programs, and owns the files it writes.
+//
+// That user can replace its folders with links. So root changes them only with that user's rights.
 type systemUser struct {
 	command.Runner
 }
@@ -17,28 +20,9 @@ type systemUser struct {
 // replaceFile replaces a file atomically. It returns before the file is durable, so that the caller
 // can use the file meanwhile. The caller must call sync, which waits for the disk.
 func (u *systemUser) replaceFile(file, text string, mode os.FileMode) (sync func() error, err error) {
-	fail := func(err error) (func() error, error) { return nil, fmt.Errorf("write %s: %w", file, err) }
-	f, err := os.CreateTemp(filepath.Dir(file), ".understudy-*")
-	if err != nil {
-		return fail(err)
-	}
-	name := f.Name()
-	give := func() error {
-		if _, err := f.WriteString(text); err != nil {
-			return err
-		}
-		if err := f.Chmod(mode); err != nil {
-			return err
-		}
-		if err := u.Own(name); err != nil {
-			return err
-		}
-		return os.Rename(name, file)
-	}
-	if err := give(); err != nil {
-		f.Close()
-		os.Remove(name)
-		return fail(err)
+	var f *os.File
+	if err := u.Write(func() (err error) { f, err = renameOver(file, text, mode); return err }); err != nil {
+		return nil, fmt.Errorf("write %s: %w", file, err)
 	}
 	return func() error {
 		defer f.Close()
@@ -47,6 +31,24 @@ func (u *systemUser) replaceFile(file, text string, mode os.FileMode) (sync func
 		}
 		return syncPath(filepath.Dir(file))
 	}, nil
+}
+
+// renameOver writes a temporary file and renames it. It returns the file, still open.
+func renameOver(file, text string, mode os.FileMode) (*os.File, error) {
+	f, err := os.CreateTemp(filepath.Dir(file), ".understudy-*")
+	if err != nil {
+		return nil, err
+	}
+	_, err = f.WriteString(text)
+	if err = errors.Join(err, f.Chmod(mode)); err == nil {
+		err = os.Rename(f.Name(), file)
+	}
+	if err != nil {
+		f.Close()
+		os.Remove(f.Name())
+		return nil, err
+	}
+	return f, nil
 }
 
 // writeFile replaces a file atomically and durably.
@@ -60,7 +62,7 @@ func (u *systemUser) writeFile(file, text string, mode os.FileMode) error {
 
 // refreshFile is like writeFile, but does nothing if the file already has that text.
 func (u *systemUser) refreshFile(file, text string, mode os.FileMode) error {
-	if now, err := os.ReadFile(file); err == nil && string(now) == text {
+	if now, err := u.ReadFile(file); err == nil && string(now) == text {
 		return nil
 	}
 	return u.writeFile(file, text, mode)
@@ -79,21 +81,51 @@ func syncPath(path string) error {
 	return nil
 }
 
-// makeDir durably creates a folder that PostgreSQL's user owns.
+// makeDir durably creates a folder as PostgreSQL's user.
 func (u *systemUser) makeDir(dir string, mode os.FileMode) error {
 	if _, err := os.Stat(dir); err == nil {
 		return nil
 	}
+	return u.Write(func() error { return createDir(dir, mode) })
+}
+
+// giveDir creates a folder for PostgreSQL's user, in a place which that user does not control.
+func (u *systemUser) giveDir(dir string, mode os.FileMode) error {
+	if _, err := os.Stat(dir); err == nil {
+		return nil
+	}
+	if err := createDir(dir, mode); err != nil {
+		return err
+	}
+	if err := u.Own(dir); err != nil {
+		return fmt.Errorf("create folder %s: %w", dir, err)
+	}
+	return nil
+}
+
+func createDir(dir string, mode os.FileMode) error {
 	if err := os.MkdirAll(filepath.Dir(dir), 0o755); err != nil {
 		return fmt.Errorf("create folder: %w", err)
 	}
 	if err := os.Mkdir(dir, mode); err != nil && !os.IsExist(err) {
 		return fmt.Errorf("create folder: %w", err)
 	}
-	if err := u.Own(dir); err != nil {
-		return fmt.Errorf("create folder %s: %w", dir, err)
-	}
 	return syncPath(filepath.Dir(dir))
+}
+
+// remove is removeFiles as PostgreSQL's user.
+func (u *systemUser) remove(files ...string) error {
+	return u.Do(func() error { return removeFiles(files...) })
+}
+
+// removeAll is os.RemoveAll as PostgreSQL's user.
+func (u *systemUser) removeAll(dir string) error {
+	return u.Do(func() error { return os.RemoveAll(dir) })
+}
+
+// rename is os.Rename as PostgreSQL's user.
+func (u *systemUser) rename(from, to string) error {
+	return u.Do(func() error { return os.Rename(from, to) })
 }
 
 // removeFiles deletes files and ignores missing ones.

@@ -25,7 +25,7 @@ func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 	// Our values must not hide higher ones that the operator has set since. In all other cases keep
 	// the file, because a starting server may be reading it.
 	if isNewer(s.cfg.ConfigFile, s.cfg.limitsFile()) {
-		if err := removeFiles(s.cfg.limitsFile()); err != nil {
+		if err := s.user.remove(s.cfg.limitsFile()); err != nil {
 			return err
 		}
 	}
@@ -36,7 +36,7 @@ func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 			return err
 		}
 		s.cfg.Logger.Info("raising limits to those of the primary", "file", file, "settings", lines)
-		text, err := os.ReadFile(file)
+		text, err := s.user.ReadFile(file)
 		if err != nil && !isMissing(err) {
 			return err
 		}

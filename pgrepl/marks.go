@@ -74,12 +74,9 @@ func (d *DataDir) MarkComplete(ctx context.Context) error {
 // lock excludes other clones and rewinds of the data directory, also in other processes. The kernel
 // releases the lock if the process dies.
 func (d *DataDir) lock() (unlock func(), err error) {
-	// PostgreSQL's user owns the folder, and must not make root create a file elsewhere.
 	lock := flock.New(d.cfg.DataDir+".lock", flock.SetFlag(os.O_CREATE|os.O_RDWR|syscall.O_NOFOLLOW))
-	ok, err := lock.TryLock()
-	if err == nil {
-		err = d.user.Own(lock.Path()) // the next caller may not be root
-	}
+	var ok bool
+	err = d.user.Write(func() (err error) { ok, err = lock.TryLock(); return err })
 	switch {
 	case err != nil:
 		lock.Close()
@@ -103,7 +100,7 @@ func (d *DataDir) prune() error {
 	slices.Sort(old)
 	for _, dir := range old[:max(0, len(old)-keptOld)] {
 		d.cfg.Logger.Info("deleting an earlier data directory", "dir", dir)
-		if err := os.RemoveAll(dir); err != nil {
+		if err := d.user.removeAll(dir); err != nil {
 			return fmt.Errorf("delete earlier data directory: %w", err)
 		}
 	}

@@ -24,3 +24,42 @@ func TestRootCopiesNoSecretForPostgres(t *testing.T) {
 		t.Errorf("got %v, want a permission error", err)
 	}
 }
+
+// linkToRootsFolder replaces a folder with a link to one that only root can write to.
+func linkToRootsFolder(t *testing.T, dir string) (target string) {
+	t.Helper()
+	target = pgtest.Dir(t)
+	must(t, os.CopyFS(target, os.DirFS(dir)))
+	must(t, os.Chmod(target, 0o575)) // root's group must not count either
+	t.Cleanup(func() { _ = os.Chmod(target, 0o755) })
+	must(t, os.RemoveAll(dir))
+	must(t, os.Symlink(target, dir))
+	return target
+}
+
+// A file of PostgreSQL's user in a folder such as /etc/tmpfiles.d would make that user root.
+func TestRootWritesNothingForPostgres(t *testing.T) {
+	t.Parallel()
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.62.3.93")
+	target := linkToRootsFolder(t, filepath.Join(filepath.Dir(n.Instance.ConfigFile), "conf.d"))
+	if err := n.Setup.Prepare(ctxOf(t)); !errors.Is(err, fs.ErrPermission) {
+		t.Errorf("got %v, want a permission error", err)
+	}
+	if files, err := os.ReadDir(target); err != nil || len(files) > 0 {
+		t.Errorf("root's folder holds %v, %v", files, err)
+	}
+}
+
+// With a link to /etc, the folder that Release deletes would be /etc/understudy.
+func TestRootDeletesNothingForPostgres(t *testing.T) {
+	t.Parallel()
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.62.3.92")
+	etc := filepath.Dir(n.Instance.ConfigFile)
+	must(t, os.Mkdir(filepath.Join(etc, "understudy"), 0o755))
+	target := linkToRootsFolder(t, etc)
+	if err := n.Setup.Release(ctxOf(t)); !errors.Is(err, fs.ErrPermission) {
+		t.Errorf("got %v, want a permission error", err)
+	}
+	_, err := os.Stat(filepath.Join(target, "understudy"))
+	must(t, err)
+}

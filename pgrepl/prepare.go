@@ -51,7 +51,7 @@ func (s *Setup) Prepare(ctx context.Context) (err error) {
 	if err := s.user.makeDir(s.cfg.own(""), 0o750); err != nil {
 		return err
 	}
-	if err := s.user.makeDir(s.cfg.SocketDir, 0o755); err != nil {
+	if err := s.user.giveDir(s.cfg.SocketDir, 0o755); err != nil {
 		return err
 	}
 	if err := s.settings.recordOriginals(ctx); err != nil {

@@ -56,7 +56,7 @@ func (p *private) start(ctx context.Context) error {
 		return err
 	}
 	// The signal file would make it a standby. The server's unit creates the file again.
-	if err := removeFiles(filepath.Join(cfg.DataDir, standbySignal)); err != nil {
+	if err := user.remove(filepath.Join(cfg.DataDir, standbySignal)); err != nil {
 		return err
 	}
 	argv := []string{cfg.bin("postgres"), "-D", cfg.DataDir, "-c", "config_file=" + cfg.ConfigFile}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"strings"
 
@@ -34,13 +33,13 @@ func (s *Setup) Release(ctx context.Context) (err error) {
 		}
 	}
 	// In this order, no remaining file refers to a deleted one.
-	if err := removeFiles(s.cfg.limitsFile(), s.cfg.sharedFile(), s.cfg.staticFile(), s.cfg.dynamicFile()); err != nil {
+	if err := s.user.remove(s.cfg.limitsFile(), s.cfg.sharedFile(), s.cfg.staticFile(), s.cfg.dynamicFile()); err != nil {
 		return err
 	}
-	if err := os.RemoveAll(s.cfg.own("")); err != nil {
+	if err := s.user.removeAll(s.cfg.own("")); err != nil {
 		return err
 	}
-	return removeFiles(filepath.Join(s.cfg.DataDir, standbySignal), completeMark(s.cfg.DataDir), s.cfg.DataDir+".lock", s.cfg.DataDir+".probe")
+	return s.user.remove(filepath.Join(s.cfg.DataDir, standbySignal), completeMark(s.cfg.DataDir), s.cfg.DataDir+".lock", s.cfg.DataDir+".probe")
 }
 
 // cleanDatabase starts a private server and drops what understudy created in the database.

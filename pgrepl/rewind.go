@@ -69,12 +69,12 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	if err := cp.user.writeFile(rewindMark(cp.cfg.DataDir), time.Now().UTC().Format(time.RFC3339)+"\n", 0o644); err != nil {
 		return err
 	}
-	if err := removeFiles(completeMark(cp.cfg.DataDir)); err != nil {
+	if err := cp.user.remove(completeMark(cp.cfg.DataDir)); err != nil {
 		return err
 	}
 	// pg_rewind runs crash recovery in single-user mode, which refuses to start a standby.
 	signal := filepath.Join(cp.cfg.DataDir, standbySignal)
-	if err := removeFiles(signal, filepath.Join(cp.cfg.DataDir, "recovery.signal")); err != nil {
+	if err := cp.user.remove(signal, filepath.Join(cp.cfg.DataDir, "recovery.signal")); err != nil {
 		return err
 	}
 	argv := []string{cp.cfg.bin("pg_rewind"), "--target-pgdata=" + cp.cfg.DataDir, "--config-file=" + cp.cfg.ConfigFile,
@@ -104,7 +104,7 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	}
 	if idle {
 		// Set no upstream: WAL that is not replayed yet may still be past the fork.
-		return cmp.Or(removeFiles(rewindMark(cp.cfg.DataDir)), cp.data.MarkComplete(ctx), ErrNotDiverged)
+		return cmp.Or(cp.user.remove(rewindMark(cp.cfg.DataDir)), cp.data.MarkComplete(ctx), ErrNotDiverged)
 	}
 	if err := cp.data.checkOverridden(); err != nil {
 		return err // postgresql.auto.conf came from the source

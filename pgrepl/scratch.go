@@ -46,7 +46,11 @@ func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := user.makeDir(dir, 0o700); err != nil {
+	create := user.giveDir
+	if filepath.Dir(dir) == filepath.Dir(s.DataDir) {
+		create = user.makeDir
+	}
+	if err := create(dir, 0o700); err != nil {
 		return nil, err
 	}
 	c := s.Config
@@ -76,13 +80,9 @@ func (s *Scratch) writeConf(dir, settings string) error {
 		s.write(filepath.Join(dir, "pg_hba.conf"), "local all all trust\n"), s.write(filepath.Join(dir, "pg_ident.conf"), ""))
 }
 
-// write and remove act as PostgreSQL's user, who may have put links into the directory.
+// write acts as PostgreSQL's user, who may have put links into the directory.
 func (s *Scratch) write(file, text string) error {
 	return s.user.Do(func() error { return os.WriteFile(file, []byte(text), 0o600) })
-}
-
-func (s *Scratch) remove(files ...string) error {
-	return s.user.Do(func() error { return removeFiles(files...) })
 }
 
 // MakeStandalone configures the directory for pg_ctl. Its socket will be inside it.
@@ -175,7 +175,7 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 	if r.Timeline > 1 {
 		err = s.write(s.Backups.WALFile(r.Timeline.HistoryFile()), r.History)
 	}
-	if err := errors.Join(err, s.remove(filepath.Join(s.DataDir, standbySignal)), s.write(filepath.Join(s.DataDir, "recovery.signal"), "")); err != nil {
+	if err := errors.Join(err, s.user.remove(filepath.Join(s.DataDir, standbySignal)), s.write(filepath.Join(s.DataDir, "recovery.signal"), "")); err != nil {
 		return got, err
 	}
 	var complaint string
@@ -225,7 +225,7 @@ func (s *Scratch) RecoverTo(ctx context.Context, r Recovery, at time.Time, last 
 	if err != nil {
 		return got, err
 	}
-	return got, errors.Join(s.remove(placeholders...), s.trimHistory(ctx, max(next, r.Timeline+1)))
+	return got, errors.Join(s.user.remove(placeholders...), s.trimHistory(ctx, max(next, r.Timeline+1)))
 }
 
 // trimHistory corrects the history of a new timeline. PostgreSQL names the target timeline as its
@@ -266,7 +266,7 @@ func (cp *Copier) AddToHistory(dir string, tl wal.Timeline, comment string) erro
 // server that can follow a primary.
 func (s *Scratch) RecoverAsStandby(ctx context.Context, r Recovery, to wal.LSN) error {
 	_, err := s.recover(ctx, r, []setting{{"hot_standby", "off"}, {"recovery_target_lsn", to.String()}, {"recovery_target_action", "shutdown"}}, nil)
-	return cmp.Or(err, s.remove(filepath.Join(s.DataDir, "recovery.signal")))
+	return cmp.Or(err, s.user.remove(filepath.Join(s.DataDir, "recovery.signal")))
 }
 
 // ChecksumsBefore replays the WAL before an LSN, and reads all tables of a database. Another call
@@ -317,7 +317,7 @@ func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
 		return err
 	}
 	for _, name := range []string{"postgresql.conf", "pg_hba.conf", "pg_ident.conf"} { // the host has its own
-		if err := s.remove(filepath.Join(s.DataDir, name)); err != nil {
+		if err := s.user.remove(filepath.Join(s.DataDir, name)); err != nil {
 			return err
 		}
 	}
@@ -372,17 +372,17 @@ func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() 
 		if cp.data.postmaster() != 0 {
 			return ErrRunning
 		}
-		if err := os.Rename(dir, keepAs); err != nil && !isMissing(err) {
+		if err := cp.user.rename(dir, keepAs); err != nil && !isMissing(err) {
 			return err
 		}
-		if err := os.Rename(with, dir); err != nil {
+		if err := cp.user.rename(with, dir); err != nil {
 			return err
 		}
 		if err := syncPath(filepath.Dir(dir)); err != nil {
 			return err
 		}
 	}
-	if err := removeFiles(rewindMark(dir), completeMark(dir)); err != nil || !cp.cfg.isPrepared() {
+	if err := cp.user.remove(rewindMark(dir), completeMark(dir)); err != nil || !cp.cfg.isPrepared() {
 		return err
 	}
 	if _, err := cp.settings.change(ctx, func(d *dynamic) { d.conninfo, d.slot = "", "" }); err != nil && !errors.Is(err, ErrNotRunning) {
@@ -414,10 +414,10 @@ func (cp *Copier) Seed(ctx context.Context, from Upstream, fill func(dir string)
 	if id, err := systemID(temp); err != nil || id != from.SystemID {
 		return cmp.Or(err, fmt.Errorf("%w: the backup has system identifier %s and the cluster %s", ErrForeign, id, from.SystemID))
 	}
-	if err := cp.user.Do(func() error { return cp.user.writeFile(filepath.Join(temp, standbySignal), "", 0o600) }); err != nil {
+	if err := cp.user.writeFile(filepath.Join(temp, standbySignal), "", 0o600); err != nil {
 		return err
 	}
-	if err := cp.swapIn(temp); err != nil {
+	if err := cp.user.Do(func() error { return cp.swapIn(temp) }); err != nil {
 		return err
 	}
 	return cp.finishCopy(ctx, from)

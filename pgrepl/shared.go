@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -54,12 +53,12 @@ func (s *Settings) tryShared(ctx context.Context, settings cluster.Options) erro
 	if err := s.checkSharedNames(ctx, settings); err != nil {
 		return err
 	}
-	version, err := os.ReadFile(filepath.Join(s.cfg.DataDir, "PG_VERSION"))
+	version, err := s.user.ReadFile(filepath.Join(s.cfg.DataDir, "PG_VERSION"))
 	if err != nil {
 		return err
 	}
 	dir := filepath.Join(filepath.Dir(s.cfg.DataDir), ".understudy-trial-"+rand.Text())
-	defer os.RemoveAll(dir)
+	defer s.user.removeAll(dir)
 	if err := errors.Join(s.user.makeDir(dir, 0o700), s.user.makeDir(dir+"/pg_notify", 0o700),
 		s.user.writeFile(dir+"/PG_VERSION", string(version), 0o600), s.user.writeFile(dir+"/postgresql.conf", "", 0o600)); err != nil {
 		return err
@@ -125,7 +124,7 @@ func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) er
 			return err
 		}
 		// The limits that were raised earlier must not hide higher ones.
-		if err := errors.Join(removeFiles(s.cfg.limitsFile()), s.user.writeFile(s.cfg.sharedFile(), text, 0o640)); err != nil {
+		if err := errors.Join(s.user.remove(s.cfg.limitsFile()), s.user.writeFile(s.cfg.sharedFile(), text, 0o640)); err != nil {
 			return err
 		}
 	}

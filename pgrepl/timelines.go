@@ -93,7 +93,7 @@ func (r *Replication) removePlaceholders(ctx context.Context) error {
 	if err != nil || len(files) == 0 {
 		return err
 	}
-	if err := removeFiles(files...); err != nil {
+	if err := r.user.remove(files...); err != nil {
 		return err
 	}
 	if err := syncPath(filepath.Join(r.cfg.DataDir, "pg_wal")); err != nil {

@@ -75,19 +75,53 @@ func (r Runner) Own(path string) error {
 }
 
 // Do calls work with the rights of the Runner's user on files. That user controls PostgreSQL's
-// directories, and could otherwise point root at another file. work must start no goroutine.
+// directories, and could otherwise point root at another file. work may call Do again, but must
+// start no goroutine.
 func (r Runner) Do(work func() error) error {
 	if r.cred == nil {
 		return work()
 	}
-	runtime.LockOSThread() // the file system IDs belong to the thread
+	runtime.LockOSThread() // the IDs belong to the thread
 	defer runtime.UnlockOSThread()
-	defer syscall.Setfsgid(os.Getegid())
-	defer syscall.Setfsuid(os.Geteuid())
-	if err := errors.Join(syscall.Setfsgid(r.GID), syscall.Setfsuid(r.UID)); err != nil {
+	before, err := threadIDs()
+	if err == nil {
+		defer before.set()
+		ids := fileIDs{uid: r.UID, gid: r.GID}
+		for _, group := range r.cred.Groups {
+			ids.groups = append(ids.groups, int(group))
+		}
+		err = ids.set()
+	}
+	if err != nil {
 		return fmt.Errorf("act as user %d: %w", r.UID, err)
 	}
 	return work()
+}
+
+// Write is Do for work that creates files. It fails if they would belong to another user.
+func (r Runner) Write(work func() error) error {
+	if r.refused != nil {
+		return r.refused
+	}
+	return r.Do(work)
+}
+
+// fileIDs decide what a thread may do with files.
+type fileIDs struct {
+	uid, gid int
+	groups   []int
+}
+
+func threadIDs() (ids fileIDs, err error) {
+	ids.uid, _ = unix.SetfsuidRetUid(-1) // an invalid ID changes nothing
+	ids.gid, _ = unix.SetfsgidRetGid(-1)
+	ids.groups, err = unix.Getgroups()
+	return ids, err
+}
+
+// set changes only the calling thread, which syscall.Setgroups would not.
+func (ids fileIDs) set() error {
+	return errors.Join(unix.Setgroups(ids.groups), unix.Setfsgid(ids.gid), unix.Setfsuid(ids.uid))
 }
 
 // ReadFile reads a file with the rights of the Runner's user.

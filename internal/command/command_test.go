@@ -3,8 +3,10 @@ package command
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"os/user"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -82,5 +84,27 @@ func TestOnlyRootCanSwitchUser(t *testing.T) {
 	}
 	if err := r.Own("/tmp"); !errors.Is(err, r.refused) {
 		t.Errorf("%v", err)
+	}
+}
+
+func TestDoKeepsItsRightsAfterANestedCall(t *testing.T) {
+	r := currentUser(t)
+	if os.Geteuid() == 0 {
+		r = Runner{UID: 65534, GID: 65534, cred: &syscall.Credential{Groups: []uint32{65533}}}
+	}
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	ids := func() string { return fmt.Sprint(threadIDs()) }
+	before := ids()
+	err := r.Do(func() error {
+		outer := ids()
+		err := r.Do(func() error { return nil })
+		if got := ids(); got != outer || r.cred != nil && got != "{65534 65534 [65533]} <nil>" {
+			t.Errorf("got %s after the nested call, and %s before", got, outer)
+		}
+		return err
+	})
+	if got := ids(); err != nil || got != before {
+		t.Errorf("got %s and %v, want %s", got, err, before)
 	}
 }

@@ -124,7 +124,7 @@ func New(t testing.TB, address string, opts ...Option) *Instance {
 		t.Fatal(err)
 	}
 	etc := filepath.Dir(i.ConfigFile)
-	for _, dir := range []string{filepath.Dir(i.DataDir), filepath.Join(etc, "conf.d"), i.SocketDir} {
+	for _, dir := range []string{filepath.Dir(i.DataDir), etc, filepath.Join(etc, "conf.d"), i.SocketDir} {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
 			t.Fatal(err)
 		}
