@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"net/netip"
 	"strings"
 	"time"
 
@@ -20,6 +21,7 @@ import (
 // Admitter admits new members. It runs on every manager.
 type Admitter struct {
 	Kind     cluster.Kind // of this node
+	Address  netip.Addr   // the cluster's stable address, or zero
 	Certs    certs.Dir
 	Registry *registry.Client
 	Version  string
@@ -149,6 +151,9 @@ func (a Admitter) validate(view cluster.View, n cluster.Node) error {
 	if err := cluster.CheckAddress(n.Address); err != nil {
 		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
+	if err := checkNotStable(n, a.Address); err != nil {
+		return err
+	}
 	if err := n.Kind.Check(); err != nil {
 		return api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "%v", err)
 	}
@@ -178,6 +183,15 @@ func (a Admitter) validate(view cluster.View, n cluster.Node) error {
 		if m.Name == n.Name && m.Address != n.Address {
 			return nameTaken(n.Name)
 		}
+	}
+	return nil
+}
+
+// checkNotStable rejects a node at the cluster's stable address. Clients would take its certificate
+// for that of the database.
+func checkNotStable(n cluster.Node, stable netip.Addr) error {
+	if stable.IsValid() && net.ParseIP(n.Address).Equal(stable.AsSlice()) {
+		return api.Errorf(http.StatusConflict, api.CodeNameTaken, "%s is the cluster's stable address; join with the host's own address", n.Address)
 	}
 	return nil
 }

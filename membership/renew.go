@@ -86,6 +86,14 @@ func SignedByManagers(peers *api.Client, view func() cluster.View) func(context.
 	}
 }
 
+// SignRenewal signs the request of another member, on a manager.
+func SignRenewal(h *node.Host, n cluster.Node, csr []byte) ([]byte, error) {
+	if err := checkNotStable(n, h.Config.Address.Addr()); err != nil {
+		return nil, err
+	}
+	return h.Certs.Sign(csr, n.Name, n.Address, n.Kind)
+}
+
 // ReloadConsul makes the agent reload its certificate. An agent with an expired certificate cannot
 // be reached, so it is restarted instead.
 func ReloadConsul(h *node.Host, reg *registry.Client) func(context.Context) error {

@@ -42,7 +42,7 @@ func (c certificates) Trust(ctx context.Context, cas, key []byte) error {
 }
 
 func (c certificates) Sign(n cluster.Node, csr []byte) ([]byte, error) {
-	return c.host.Certs.Sign(csr, n.Name, n.Address, n.Kind)
+	return membership.SignRenewal(c.host, n, csr)
 }
 
 func (c certificates) KeepGossipKey(key string) error { return membership.KeepGossipKey(c.host, key) }

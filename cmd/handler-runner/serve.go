@@ -36,7 +36,8 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Backups: a.pg, Certificates: certificates{a, h},
 		Jobs: api.NewSocketClient(a.host.Layout.JobRunnerSocket()).Forward("job-runner"), Lease: h.Lease,
 		NewerConfig: a.host.ConfigHelper().Newer,
-		Admit:       membership.Admitter{Kind: a.host.Record.Node.Kind, Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
+		Admit: membership.Admitter{Kind: a.host.Record.Node.Kind, Address: a.host.Config.Address.Addr(),
+			Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
 	})))
 	mux.Handle("/", status)
 	conf, err := a.host.ServerTLS()
