@@ -84,17 +84,33 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 		return api.JoinReply{}, err
 	}
 	r.Node.Key = key
-	if err := admission.Store.AddNode(ctx, r.Node); errors.Is(err, registry.ErrNameTaken) {
-		return api.JoinReply{}, nameTaken(r.Node.Name)
-	} else if err != nil {
+	if err := a.add(ctx, admission, view, r.Node); err != nil {
 		return api.JoinReply{}, err
 	}
 	if err := admission.ACL.Grant(ctx, r.Node, secretsOf(r)); err != nil {
 		return api.JoinReply{}, err
 	}
-	a.recordEvent(ctx, view, r.Node)
 	a.Log.Info("admitted", "newcomer", r.Node.Name, "address", r.Node.Address, "kind", string(r.Node.Kind))
 	return reply, nil
+}
+
+// add makes the node a member. A repeated join keeps the record of the first one, so that a used
+// token cannot undo what an operator has changed since.
+func (a Admitter) add(ctx context.Context, admission *registry.Client, view cluster.View, n cluster.Node) error {
+	if m, ok := view.Nodes[n.Name]; ok {
+		if m.Key != n.Key || m.Ports != n.Ports {
+			return api.Errorf(http.StatusConflict, api.CodeNameTaken,
+				"%s is already a member, with another key or other ports; remove it with 'understudy cluster nodes remove', and join with a new token", n.Name)
+		}
+		return nil
+	}
+	if err := admission.Store.AddNode(ctx, n); errors.Is(err, registry.ErrNameTaken) {
+		return nameTaken(n.Name)
+	} else if err != nil {
+		return err
+	}
+	a.recordEvent(ctx, view, n)
+	return nil
 }
 
 // admission returns a Consul client that may add members. No daemon has that right by itself.

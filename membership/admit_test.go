@@ -1,0 +1,73 @@
+package membership
+
+import (
+	"log/slog"
+	"reflect"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/registry/registrytest"
+)
+
+// newAdmission returns the Admitter of a new cluster, and a runner's valid request.
+func newAdmission(t *testing.T, address string) (Admitter, api.JoinRequest) {
+	t.Helper()
+	ctx, now := t.Context(), time.Now()
+	a := Admitter{Kind: cluster.Manager, Certs: certs.Dir(t.TempDir()), Registry: registrytest.Start(t, address).Client(), Log: slog.New(slog.DiscardHandler)}
+	must(t, a.Certs.NewCA("c1"))
+	must(t, a.Certs.NewGossipKey())
+	must(t, a.Registry.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+
+	r := api.JoinRequest{Node: cluster.Node{Name: "r", Address: "10.0.0.2", Kind: cluster.Runner}, Secrets: map[string]string{}}
+	r.TokenID, r.Secret = certs.NewSecret()
+	for _, holder := range registry.Holders() {
+		r.Secrets[string(holder)] = registry.NewSecret()
+	}
+	seal, err := Seal(a.Certs, r.TokenID, r.Secret, cluster.Runner)
+	must(t, err)
+	must(t, a.Registry.Tokens.Create(ctx, registry.Token{ID: r.TokenID, SecretHash: certs.HashSecret(r.Secret), Seal: seal, Created: now, Expires: now.Add(time.Hour)}))
+	secret, err := AdmissionSecret(a.Certs, r.TokenID, r.Secret)
+	must(t, err)
+	must(t, a.Registry.ACL.CreateAdmission(ctx, r.TokenID, secret, time.Hour))
+	r.CSR, err = certs.Dir(t.TempDir()).Request(r.Node.Name, r.Node.Address)
+	must(t, err)
+	return a, r
+}
+
+func TestRepeatedJoinKeepsTheRecord(t *testing.T) {
+	ctx, start := t.Context(), time.Now().Add(-time.Minute)
+	a, first := newAdmission(t, "127.10.14.41")
+	record := func() cluster.Node {
+		view, err := a.Registry.Store.View(ctx)
+		must(t, err)
+		return view.Nodes["r"]
+	}
+	_, err := a.Admit(ctx, first)
+	must(t, err)
+	want := record()
+
+	again := first
+	again.Node.Options = cluster.Options{"consul_raft_multiplier": "3"}
+	if reply, err := a.Admit(ctx, again); err != nil || len(reply.Certificate) == 0 {
+		t.Errorf("a repeated join got no certificate: %v", err)
+	}
+	again.Node.Ports.API = 9
+	if _, err := a.Admit(ctx, again); err == nil {
+		t.Error("a repeated join with other ports is accepted")
+	}
+	if got := record(); !reflect.DeepEqual(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
+	}
+	if events, err := a.Registry.Events.List(ctx, start); err != nil || len(events) != 1 {
+		t.Errorf("got %d events and %v, want one", len(events), err)
+	}
+
+	must(t, a.Registry.Store.UpdateNode(ctx, "r", func(n *cluster.Node) error { n.Key = "ab"; return nil }))
+	if _, err := a.Admit(ctx, first); err == nil {
+		t.Error("a join with a key that was replaced is accepted")
+	}
+}
