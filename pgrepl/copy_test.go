@@ -59,6 +59,7 @@ func TestCloneKeepsOldDirectories(t *testing.T) {
 		t.Errorf("a clone that failed changed the data directory: %v %v", after, err)
 	}
 	must(t, os.MkdirAll(b.Instance.DataDir+".clone/left", 0o700)) // by a process that was killed
+	b.Own(t, b.Instance.DataDir+".clone")
 
 	for range 4 {
 		must(t, b.Copier.Clone(ctx, a.upstream(), nil))
@@ -141,6 +142,7 @@ func TestDiskFillsUp(t *testing.T) {
 	must(t, os.Rename(b.Instance.DataDir, kept))
 	must(t, syscall.Mount("tmpfs", parent, "tmpfs", 0, "size=450m,mode=0755"))
 	t.Cleanup(func() { syscall.Unmount(parent, syscall.MNT_DETACH) })
+	b.Own(t, parent)
 	if out, err := exec.Command("cp", "-a", kept, b.Instance.DataDir).CombinedOutput(); err != nil {
 		t.Fatalf("copy: %v: %s", err, out)
 	}

@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -42,6 +43,9 @@ func TestRootWritesNothingForPostgres(t *testing.T) {
 	t.Parallel()
 	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.62.3.93")
 	target := linkToRootsFolder(t, filepath.Join(filepath.Dir(n.Instance.ConfigFile), "conf.d"))
+	if got := n.Setup.Preflight(ctxOf(t)); len(got) != 1 || !strings.Contains(got[0].What, "cannot write") {
+		t.Errorf("got the problems %v, want one about conf.d", got)
+	}
 	if err := n.Setup.Prepare(ctxOf(t)); !errors.Is(err, fs.ErrPermission) {
 		t.Errorf("got %v, want a permission error", err)
 	}

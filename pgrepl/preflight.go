@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -97,6 +98,11 @@ func (s *Setup) folderProblems() (problems []Problem) {
 	}
 	if info, err := os.Stat(s.cfg.confDir()); err != nil || !info.IsDir() {
 		add("the folder "+s.cfg.confDir()+" is missing", "create it, and put the line include_dir = 'conf.d' into "+s.cfg.ConfigFile)
+	}
+	for _, dir := range []string{filepath.Dir(s.cfg.DataDir), filepath.Dir(s.cfg.ConfigFile), s.cfg.confDir()} {
+		if err := s.user.Write(func() error { return unix.Faccessat(unix.AT_FDCWD, dir, unix.W_OK, unix.AT_EACCESS) }); os.IsPermission(err) {
+			add(s.cfg.SystemUser+" cannot write to the folder "+dir, fmt.Sprintf("'chown %s: %s'", s.cfg.SystemUser, dir))
+		}
 	}
 	if n := len(filepath.Join(s.cfg.SocketDir, ".s.PGSQL.65535")); n > maxSocketPath {
 		add("the path of the socket folder "+s.cfg.SocketDir+" is too long", fmt.Sprintf("use one of at most %d characters", maxSocketPath-len("/.s.PGSQL.65535")))

@@ -128,7 +128,7 @@ func New(t testing.TB, address string, opts ...Option) *Instance {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
 			t.Fatal(err)
 		}
-		i.own(t, dir)
+		i.Own(t, dir)
 	}
 	if o.fresh {
 		i.initdb(t, i.DataDir)
@@ -143,7 +143,8 @@ func New(t testing.TB, address string, opts ...Option) *Instance {
 	return i
 }
 
-func (i *Instance) own(t testing.TB, path string) {
+// Own gives a file or a folder to PostgreSQL's user.
+func (i *Instance) Own(t testing.TB, path string) {
 	t.Helper()
 	if err := i.as.Own(path); err != nil {
 		t.Fatal(err)
@@ -155,7 +156,7 @@ func (i *Instance) write(t testing.TB, file, text string) {
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	i.own(t, file)
+	i.Own(t, file)
 }
 
 func (i *Instance) initdb(t testing.TB, dir string) {
@@ -185,7 +186,7 @@ func (i *Instance) copyTemplate(t testing.TB) {
 		if err := os.Chmod(dir, 0o755); err != nil {
 			t.Fatal(err)
 		}
-		i.own(t, dir)
+		i.Own(t, dir)
 		i.initdb(t, filepath.Join(dir, "main"))
 		template.dir = dir
 	}
