@@ -45,8 +45,8 @@ linters:
       # InsecureSkipVerify. VerifyConnection verifies instead, because the CAs change at run time.
       - path: ^(certs|filesync)/tls\.go$
         text: ^G402
-      # math/rand. A folder's ID and the jitter of a timer are no secrets.
-      - path: ^(filesync/folder|watcher/watcher)\.go$
+      # math/rand. The IDs of a folder and its marker, and the jitter of a timer are no secrets.
+      - path: ^(filesync/(folder|marker)|watcher/watcher)\.go$
         text: ^G404
       # Runs PostgreSQL's programs from postgres.bin_dir, without a shell.
       - path: ^internal/command/command\.go$
