@@ -91,6 +91,7 @@ type Observation struct {
 	Rebuilding Tri // a rewind or a clone is under way
 	Rebuilt    Tri // it was rewound or cloned, and needs WAL before it is consistent
 
+	Reverted     bool // it is a primary below the floor of its own sync set, as after a snapshot
 	NeedsRestart bool // replay has stopped, because a limit is lower here than on the primary
 	JustFailed   bool // the node failed while active, and the failover may be under way
 
@@ -171,7 +172,7 @@ func (o Observation) isWitness() bool { return o.kind() == Witness }
 // leftToOperator reports whether PostgreSQL must be left alone even if something is wrong with it.
 // That is so while the cluster is paused and no other node is known to be elected.
 func (o Observation) leftToOperator() bool {
-	return o.Paused && (o.DesiredRole() == WantActive || o.DesiredRole() == WantNothing && o.View.Info == nil)
+	return o.Paused && !o.Reverted && (o.DesiredRole() == WantActive || o.DesiredRole() == WantNothing && o.View.Info == nil)
 }
 
 // waitsForSuccessor reports whether a former active node leaves PostgreSQL stopped for now. The
@@ -307,9 +308,10 @@ func ifMember(when func(Observation) bool) func(Observation) bool {
 	return func(o Observation) bool { return o.DesiredRole() < WantStopped && when(o) }
 }
 
-// holdsLease reports whether the node is elected and holds the lease for that same epoch.
+// holdsLease reports whether the node is elected and holds the lease for that same epoch. The lease
+// of a reverted primary does not count.
 func holdsLease(o Observation) bool {
-	return o.DesiredRole() == WantActive && o.Lease == Yes && o.LeaseEpoch == o.View.Elected.Epoch
+	return o.DesiredRole() == WantActive && o.Lease == Yes && o.LeaseEpoch == o.View.Elected.Epoch && !o.Reverted
 }
 
 // Decision is what a node does next. To is its current state if no transition applies.
@@ -349,6 +351,9 @@ func (o Observation) detail() string {
 		causes = append(causes, "PostgreSQL is not running")
 	case o.Primary == No && o.State != Promoting:
 		causes = append(causes, "PostgreSQL is a standby")
+	}
+	if o.Reverted {
+		causes = append(causes, "PostgreSQL lacks WAL that it has had; was this host reverted to a snapshot?")
 	}
 	if o.NeedsRestart {
 		causes = append(causes, "PostgreSQL must restart with the limits of the former primary")

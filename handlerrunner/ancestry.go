@@ -120,10 +120,18 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 		return false, err
 	}
 	if v.Elected.Follows(at, history) {
-		return true, nil
+		return !a.wasReverted(at, v.Elected.Past), nil
 	}
 	t := a.cached() // hasDiverged has fetched it, if the active node has a timeline yet
-	return t.epoch == active.Epoch && t.descendsFrom(at, history), nil
+	return t.epoch == active.Epoch && t.descendsFrom(at, history) && !a.wasReverted(at, t.history), nil
+}
+
+// wasReverted reports whether the cluster has more of a timeline than this node, which wrote it.
+// Then this host was reverted to a snapshot, and may have written other WAL there since. It does not
+// stream, so it is cloned after missingWALAfter.
+func (a *ancestry) wasReverted(at wal.Position, ofCluster wal.History) bool {
+	return slices.Contains(a.state.get().Opened, at.Timeline) &&
+		slices.ContainsFunc(ofCluster, func(f wal.Fork) bool { return f.Timeline == at.Timeline && f.LSN > at.LSN })
 }
 
 // admitsUnknownPositions reports whether a standby may connect before its WAL position is known. It

@@ -224,18 +224,19 @@ func (s *fakeStore) SetSync(ctx context.Context, session string, index uint64, s
 		return false, err
 	}
 	defer s.h.w.mu.Unlock()
+	onlyFloor := set.Epoch == r.view.Sync.Epoch && set.Floor.LSN > r.view.Sync.Floor.LSN
 	write := func() bool {
 		if index != r.view.SyncIndex || r.view.Leader.Session != session || session == "" {
 			return false
 		}
-		if set.Floor.LSN <= r.view.Sync.Floor.LSN || set.Epoch != r.view.Sync.Epoch { // more than a new floor
+		if !onlyFloor {
 			s.h.w.note("", "sync set of %s: %d of %v", set.Active, set.K, set.Members)
 		}
 		r.view.Sync, r.view.SyncIndex = set, r.touch()
 		s.h.w.flow()
 		return true
 	}
-	if r.delayNextSync {
+	if r.delayNextSync && !onlyFloor {
 		r.delayNextSync, r.late = false, func() { write() }
 		s.h.w.mu.Unlock()
 		<-ctx.Done()

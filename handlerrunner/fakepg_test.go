@@ -37,6 +37,7 @@ var errNotStandby = errors.New("the server is not a standby")
 // stops the clock of a synctest bubble.
 type fakePG struct {
 	slowDetach time.Duration // how long Detach takes
+	slowClone  time.Duration // how much longer than a second a clone takes
 
 	replay
 	quorums
@@ -192,18 +193,22 @@ func (p *fakePG) Promote(ctx context.Context) (wal.Position, error) {
 		return wal.Position{}, errors.New("the server did not accept the request")
 	}
 	if !p.primary {
-		p.unflushed = 0
-		p.history = append(slices.Clone(p.history), wal.Fork{Timeline: p.timeline, LSN: p.lsn()})
-		if p.timeline += p.skip; p.skip > 0 { // as happens in PostgreSQL, the last one that was skipped is an ancestor
-			p.history = append(p.history, wal.Fork{Timeline: p.timeline, LSN: p.lsn()})
-		}
-		p.timeline++
-		p.primary, p.skip, p.replay = true, 0, replay{}
-		p.h.w.records--
-		p.wal = append(p.wal, p.h.w.records)
-		p.h.w.flow()
+		p.endRecovery()
 	}
 	return wal.Position{Timeline: p.timeline, LSN: p.history[len(p.history)-1].LSN}, nil
+}
+
+func (p *fakePG) endRecovery() {
+	p.unflushed = 0
+	p.history = append(slices.Clone(p.history), wal.Fork{Timeline: p.timeline, LSN: p.lsn()})
+	if p.timeline += p.skip; p.skip > 0 { // as happens in PostgreSQL, the last one that was skipped is an ancestor
+		p.history = append(p.history, wal.Fork{Timeline: p.timeline, LSN: p.lsn()})
+	}
+	p.timeline++
+	p.primary, p.skip, p.replay = true, 0, replay{}
+	p.h.w.records--
+	p.wal = append(p.wal, p.h.w.records)
+	p.h.w.flow()
 }
 
 func (p *fakePG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
@@ -416,7 +421,23 @@ func (p *fakePG) Clone(ctx context.Context, source cluster.Upstream, progress fu
 	if err := p.h.elapse(ctx, time.Second); err != nil {
 		return err
 	}
+	for range p.slowClone / time.Second {
+		if err := errors.Join(p.h.elapse(ctx, time.Second), p.checkSource(source)); err != nil {
+			return err
+		}
+	}
 	return p.cloned(source)
+}
+
+// checkSource fails if the source of a copy has restarted.
+func (p *fakePG) checkSource(source cluster.Upstream) error {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	from, err := p.origin(source)
+	if err == nil && from.slotToken != source.FencingToken {
+		return errors.New("the connection was lost")
+	}
+	return err
 }
 
 // cloned replaces the data directory with the clone.

@@ -81,7 +81,7 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 		return false, nil
 	}
 	if o.Running != cluster.Yes {
-		if state.Origins.mayCollide(active) || !admitsUnknownPositions(o.View) {
+		if state.Origins.mayCollide(active) || len(state.Opened) > 0 || !admitsUnknownPositions(o.View) {
 			return false, nil
 		}
 	} else if ancestor, err := f.ancestry.isAncestorOfActive(ctx, o.View); err != nil || !ancestor {

@@ -245,6 +245,8 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	if view.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != view.Info.SystemID)
 	}
+	floor := view.Sync.Floor
+	o.Reverted = db.Primary == cluster.Yes && db.Position.Timeline == floor.Timeline && db.Position.LSN < floor.LSN
 	o.MinorityElected = h.minority.observe(o.Verdict)
 	h.healer.forgetMinority(o)
 	o.Rebuilt = cluster.TriOf(h.rejoiner.isInconsistent(db))

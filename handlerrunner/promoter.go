@@ -50,11 +50,7 @@ func (p *promoter) finish(err error) {
 func (p *promoter) promote(ctx context.Context) error {
 	p.state.set(func(n *nodeState) { n.Promotion = cluster.Unknown })
 	view := p.view.get()
-	timeout := view.Options(p.Node).Stretch(promoteTimeout)
-	if view.Restore() != nil {
-		timeout = 24 * time.Hour // in sync_mode strict, a standby must be cloned first
-	}
-	ctx, cancel := p.db.replay.withTimeout(ctx, timeout)
+	ctx, cancel := p.db.replay.withTimeout(ctx, view.Options(p.Node).Stretch(promoteTimeout))
 	defer cancel()
 	if err := p.open(ctx, view); err != nil {
 		return fmt.Errorf("promote: %w", err)
@@ -87,7 +83,7 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	group, all := errgroup.WithContext(ctx)
 	group.Go(func() (err error) {
 		onDelay := func() error { return p.allowRejoins(all, lease, value) }
-		quorum, err = p.waitForStandbys(all, view.SyncMode(), want, start, onDelay)
+		quorum, err = p.waitForStandbys(all, view, want, start, onDelay)
 		return err
 	})
 	group.Go(func() error {
@@ -153,17 +149,20 @@ func timelinesToSkip(tl, above wal.Timeline) int {
 
 // waitForStandbys waits until k standbys have the start of the new timeline, and returns the quorum
 // that is then in effect. After standbysTimeout, sync_mode available continues with the standbys
-// that are there. sync_mode strict calls onDelay and keeps waiting.
-func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, want cluster.Quorum, start wal.Position, onDelay func() error) (cluster.Quorum, error) {
-	deadline := time.Now().Add(p.view.stretch(standbysTimeout))
-	delayed := false
+// that are there. sync_mode strict calls onDelay and keeps waiting; see rebuildTime.
+func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want cluster.Quorum, start wal.Position, onDelay func() error) (cluster.Quorum, error) {
+	began, delayed := time.Now(), false
+	deadline := began.Add(p.view.stretch(standbysTimeout))
 	for want.K > 0 {
 		db, err := p.Postgres.Observe(ctx)
 		if err != nil {
 			return want, err
 		}
+		if time.Since(began) < rebuildTime(view) {
+			p.db.replay.restartTimeout()
+		}
 		ready := db.FlushedUpTo(start.LSN + 1) // see savedState.Origins
-		late := !time.Now().Before(deadline)
+		mode, late := p.view.get().SyncMode(), !time.Now().Before(deadline)
 		if len(ready) < want.K && late && mode == cluster.Strict && !delayed {
 			if err := onDelay(); err != nil {
 				return want, err
@@ -183,6 +182,21 @@ func (p *promoter) waitForStandbys(ctx context.Context, mode cluster.SyncMode, w
 		return reduced, p.Postgres.SetQuorum(ctx, reduced)
 	}
 	return want, nil
+}
+
+// rebuildTime returns how long a promotion waits for a standby, beyond promoteTimeout. Another node
+// may do better, so the first one gives up soon. But giving up aborts the standby's rewind or clone,
+// so the time grows with each promotion that has not opened. After a restore, all must be cloned.
+func rebuildTime(v cluster.View) time.Duration {
+	const longest = 24 * time.Hour
+	if v.Restore() != nil {
+		return longest
+	}
+	total := promoteTimeout
+	for failed := v.Sync.Epoch + 1; failed < v.Elected.Epoch && total < longest; failed++ {
+		total *= 4
+	}
+	return total - promoteTimeout
 }
 
 // allowRejoins publishes the new timeline before this node opens to clients, so that other nodes

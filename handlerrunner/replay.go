@@ -39,6 +39,13 @@ func (r *replayProgress) reset() {
 	r.lsn = 0
 }
 
+// restartTimeout restarts the time of withTimeout, although replay has not advanced.
+func (r *replayProgress) restartTimeout() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.advanced = time.Now()
+}
+
 // withTimeout is like context.WithTimeout, but the time starts again whenever replay advances.
 func (r *replayProgress) withTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)

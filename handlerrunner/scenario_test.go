@@ -329,6 +329,11 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.units.slow[args[0]], err = time.ParseDuration(args[1])
 		return err
 	},
+	"slow-clone": func(_ *world, h *host, args []string) (err error) {
+		h.pg.slowClone, err = time.ParseDuration(args[0])
+		return err
+	},
+	"promote-by-hand": func(_ *world, h *host, _ []string) error { h.pg.endRecovery(); return nil },
 	"slow-detach": func(_ *world, h *host, args []string) (err error) {
 		h.pg.slowDetach, err = time.ParseDuration(args[0])
 		return err
@@ -339,6 +344,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	},
 	"snapshot-host": func(_ *world, h *host, _ []string) (err error) { h.snapshot, err = h.takeSnapshot(); return err },
 	"revert-host":   func(_ *world, h *host, _ []string) error { return h.revert(h.snapshot) },
+	"revert-memory": func(_ *world, h *host, _ []string) error { h.revertMemory(h.snapshot); return nil },
 	"delete-state":  func(w *world, h *host, _ []string) error { return os.Remove(filepath.Join(w.dir, h.name+".json")) },
 	"refuse-state": func(w *world, h *host, _ []string) error { // a folder takes the state file's place
 		file := filepath.Join(w.dir, h.name+".json")

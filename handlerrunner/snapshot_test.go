@@ -37,3 +37,10 @@ func (h *host) revert(s diskSnapshot) error {
 	}
 	return nil
 }
+
+// revertMemory resumes a primary from a snapshot that includes its memory. It writes WAL of its own
+// at once, which no standby has.
+func (h *host) revertMemory(s diskSnapshot) {
+	h.w.records--
+	h.pg.wal, h.pg.pending = append(slices.Clone(s.wal), h.w.records), nil
+}

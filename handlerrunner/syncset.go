@@ -18,8 +18,8 @@ const (
 	dropAfter = 2 * time.Second
 	// releaseEvery is how often the row changes that all standbys have are released.
 	releaseEvery = 15 * time.Second
-	// floorEvery is how often the floor of the sync set is raised.
-	floorEvery = 10 * time.Second
+	// floorEvery is how often the floor of the sync set is raised. It ends between two ticks.
+	floorEvery = 10*time.Second - tick/2
 )
 
 var errSuperseded = errors.New("the sync key was changed by another node, or the lock is lost")

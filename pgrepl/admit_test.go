@@ -275,6 +275,16 @@ func TestLostSlotIsRecreated(t *testing.T) {
 	}
 }
 
+func TestStandbySlotsDisplaceDivergenceSlots(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	must(t, a.Divergence.Keep(ctx))
+	a.sql(t, `select pg_create_physical_replication_slot('other_' || i)
+		from generate_series(2, current_setting('max_replication_slots')::int) i`)
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
+}
+
 // loseSlot makes a primary remove WAL that its only slot still needs.
 func loseSlot(t *testing.T, a *node) {
 	t.Helper()

@@ -27,7 +27,7 @@ type setting struct{ name, value string }
 // defaults are the settings that Parameters may override.
 var defaults = []setting{
 	{"max_wal_senders", "20"},
-	{"max_replication_slots", "20"},
+	{"max_replication_slots", "64"}, // one for each standby, and one for each database
 	// An unused slot must not fill the disk. A standby that falls further behind is cloned.
 	{"wal_keep_size", "1GB"},
 	{"max_slot_wal_keep_size", "4GB"},

@@ -63,7 +63,7 @@ func (d *DataDir) endReceiver(pid int) error {
 // checkOverridden fails if postgresql.auto.conf contains one of our settings. That file overrides
 // all others.
 func (d *DataDir) checkOverridden() error {
-	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "postgresql.auto.conf"))
+	text, err := d.user.ReadFile(d.autoConf())
 	if err != nil {
 		return nil // no data directory yet
 	}
@@ -72,6 +72,29 @@ func (d *DataDir) checkOverridden() error {
 			ErrOverridden, name, d.cfg.DataDir, name)
 	}
 	return nil
+}
+
+func (d *DataDir) autoConf() string { return filepath.Join(d.cfg.DataDir, "postgresql.auto.conf") }
+
+// resetOverridden removes our settings from postgresql.auto.conf, like ALTER SYSTEM RESET. They could
+// turn off synchronous replication, or keep a standby from following.
+func (d *DataDir) resetOverridden() error {
+	if d.checkOverridden() == nil {
+		return nil
+	}
+	text, err := d.user.ReadFile(d.autoConf())
+	if err != nil {
+		return err
+	}
+	var kept strings.Builder
+	for line := range strings.Lines(string(text)) {
+		if name := overriddenIn(line); name != "" {
+			d.cfg.Logger.Warn("undoing ALTER SYSTEM, because understudy manages this setting", "setting", name)
+		} else {
+			kept.WriteString(line)
+		}
+	}
+	return d.user.writeFile(d.autoConf(), kept.String(), 0o600)
 }
 
 func overriddenIn(autoConf string) string {

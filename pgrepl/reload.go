@@ -91,7 +91,7 @@ func (s *Settings) isApplied(edit func(*dynamic)) bool {
 func (s *Settings) edit(edit func(*dynamic)) (generation int, sync func() error, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.data.checkOverridden(); err != nil {
+	if err := s.data.resetOverridden(); err != nil {
 		return 0, nil, err
 	}
 	d, err := s.readDynamic()

@@ -106,8 +106,8 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 		// Set no upstream: WAL that is not replayed yet may still be past the fork.
 		return cmp.Or(cp.user.remove(rewindMark(cp.cfg.DataDir)), cp.data.MarkComplete(ctx), ErrNotDiverged)
 	}
-	if err := cp.data.checkOverridden(); err != nil {
-		return err // postgresql.auto.conf came from the source
+	if err := cp.data.resetOverridden(); err != nil { // postgresql.auto.conf came from the source
+		return err
 	}
 	if err := cp.finishCopy(ctx, from); err != nil {
 		return err

@@ -196,22 +196,43 @@ func tree(t *testing.T, dir string) string {
 }
 
 // ALTER SYSTEM overrides all of understudy's files.
-func TestOverriddenSettingIsRefused(t *testing.T) {
+func TestOverriddenSettingIsReset(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	a.sql(t, "alter system set synchronous_standby_names = '*'")
-	err := a.Replication.SetQuorum(ctx, cluster.Quorum{})
-	if !errors.Is(err, pgrepl.ErrOverridden) || !strings.Contains(err.Error(), "ALTER SYSTEM RESET synchronous_standby_names") {
-		t.Errorf("set quorum: %v", err)
+	for _, set := range []string{"synchronous_standby_names = '*'", "wal_level = logical", "work_mem = '7MB'"} {
+		a.sql(t, "alter system set "+set)
 	}
 	if problems := a.Setup.Preflight(ctx); len(problems) != 1 {
 		t.Errorf("preflight: %v", problems)
 	}
-	a.sql(t, "alter system reset synchronous_standby_names")
 	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{}))
+	const settings = "select concat_ws(',', current_setting('synchronous_standby_names'), current_setting('fsync'), current_setting('work_mem'))"
+	if got := a.query(t, settings); got != ",on,7MB" {
+		t.Errorf("after a change of the quorum the settings are %q", got)
+	}
+	a.sql(t, "alter system set fsync = off")
+	_, err := a.Settings.ApplyShared(ctx, nil)
+	must(t, err)
 	if problems := a.Setup.Preflight(ctx); len(problems) != 0 {
 		t.Errorf("preflight: %v", problems)
+	}
+}
+
+func TestCommitsThatDoNotWaitAreReported(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.sql(t, "create role app")
+	for _, scope := range []string{"system", "database postgres", "role app", "role app in database postgres", "role all"} {
+		for value, want := range map[string]string{"local": "ALTER " + scope + " RESET synchronous_commit", "remote_apply": ""} {
+			a.sql(t, "alter "+scope+" set synchronous_commit = "+value)
+			r, err := a.Settings.ApplyShared(ctx, nil)
+			if err != nil || !strings.EqualFold(r.AsyncCommits, want) {
+				t.Errorf("with %s for %s: got %q, %v; want %q", value, scope, r.AsyncCommits, err, want)
+			}
+		}
+		a.sql(t, "alter "+scope+" reset synchronous_commit")
 	}
 }
 

@@ -99,6 +99,11 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if err := s.writeShared(ctx, settings); err != nil {
 		return r, err
 	}
+	if s.data.checkOverridden() != nil {
+		if err := s.apply(ctx, forceReload); err != nil && !isDown(err) { // resets them
+			return r, err
+		}
+	}
 	r, err = s.reportShared(ctx, settings)
 	if isDown(err) {
 		return cluster.SettingsReport{}, nil
@@ -138,6 +143,18 @@ func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) er
 	return nil
 }
 
+// asyncCommitsSQL finds a value of synchronous_commit with which commits do not wait for a standby's
+// disk. It returns the statement that removes that value, or "".
+const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope || ' RESET synchronous_commit'), '') from (
+		select 'SYSTEM', setting from pg_file_settings where lower(name) = 'synchronous_commit' and applied
+		union all
+		select coalesce('ROLE ' || quote_ident(rolname) || coalesce(' IN DATABASE ' || quote_ident(datname), ''),
+			'DATABASE ' || quote_ident(datname), 'ROLE ALL'), split_part(line, '=', 2)
+		from pg_db_role_setting cross join unnest(setconfig) line
+			left join pg_roles r on r.oid = setrole left join pg_database d on d.oid = setdatabase
+		where starts_with(line, 'synchronous_commit=')
+	) s(scope, value) where lower(value) not in ('on', 'true', 'yes', '1', 'remote_apply')`
+
 // reportShared uses a new session, because a pooled one may not have seen the reload yet.
 func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
 	c, err := s.sessions.connect(ctx)
@@ -152,6 +169,9 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 			and lower(name) = any(string_to_array($1, ' '))), '{}')
 		from pg_settings where pending_restart or lower(name) = any(string_to_array($1, ' '))`,
 		strings.Join(slices.Collect(maps.Keys(settings)), " ")).Scan(&names, &values, &r.PendingRestart, &overridden)
+	if err == nil {
+		err = c.QueryRow(ctx, asyncCommitsSQL).Scan(&r.AsyncCommits)
+	}
 	if err != nil {
 		return cluster.SettingsReport{}, err
 	}

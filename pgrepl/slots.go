@@ -48,6 +48,10 @@ func (r *Replication) keepSlots(ctx context.Context, want []string) (left int, e
 		// node.
 		b.Queue(`select pg_drop_replication_slot(slot_name) ` + divergenceSlots + ` and not active
 			and pg_is_in_recovery() and pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn()`)
+		// Standbys come first: without its logical slot, an export only has to copy the data directory.
+		b.Queue(`select pg_drop_replication_slot(slot_name) from (select slot_name `+divergenceSlots+` and not active
+			limit greatest(0, (select count(*) from pg_replication_slots where slot_name <> all($1::text[]))
+				+ cardinality($1::text[]) - current_setting('max_replication_slots')::int)) surplus`, want)
 		b.Queue(`select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name
 			where not exists (select from pg_replication_slots where slot_name = name)`, want)
 		b.Queue(`select count(*) `+others, want).QueryRow(func(row pgx.Row) error { return row.Scan(&left) })

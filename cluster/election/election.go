@@ -108,7 +108,7 @@ func Elect(b Ballot) Outcome {
 		}
 	}
 	out := choose(b)
-	if rest := b.withoutUnpublished(); out.Winner == "" && len(rest.Answers) < len(b.Answers) {
+	if rest := b.withoutUnpublished().withoutPromotedByHand(); out.Winner == "" && len(rest.Answers) < len(b.Answers) {
 		if retry := choose(rest); retry.Winner != "" {
 			return retry
 		}
@@ -138,6 +138,16 @@ func (b Ballot) withoutUnpublished() Ballot {
 	if b.View.SyncMode() != cluster.Async {
 		b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool { return a.PromotedIn > b.View.Sync.Epoch })
 	}
+	return b
+}
+
+// withoutPromotedByHand drops the answers from a timeline that no election and no minority has led
+// to. Somebody has called pg_promote there, and no commit was acknowledged on that timeline.
+func (b Ballot) withoutPromotedByHand() Ballot {
+	known := max(b.View.Elected.MaxTimeline, b.View.Leader.Timeline, b.View.Sync.Floor.Timeline)
+	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
+		return known > 0 && a.Position.Timeline > known && a.PromotedIn == 0 && a.Partition == nil && !a.Serving
+	})
 	return b
 }
 
@@ -372,6 +382,8 @@ func ineligibleReason(b Ballot, a Answer) string {
 		return "it is a " + string(b.View.Nodes[a.Node].Kind)
 	case b.View.Options(a.Node).Bool("no_failover"):
 		return "it has no_failover set"
+	case a.Node == b.View.Sync.Active && b.isBelowFloor(a) && !b.Forced:
+		return "it lacks WAL that it has written itself. Was it reverted to a snapshot?"
 	case b.View.Paused() && a.Node != cmp.Or(b.Target, b.View.Elected.Node):
 		return "the cluster is paused"
 	case slices.Contains(b.Exclude, a.Node):

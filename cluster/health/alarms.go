@@ -238,11 +238,15 @@ func (j *judge) cluster() {
 
 func (j *judge) protection() {
 	const remedy = "Bring a standby back, or join a new one."
+	reset := j.Node(j.active).Report.Settings.AsyncCommits
 	switch mode, none := j.View.SyncMode(), len(j.Standbys()) == 0; {
 	case mode == cluster.Strict && none:
 		j.add(Unprotected, "", Critical, remedy, "no standby streams, so commits on %s wait", j.active)
 	case mode == cluster.Async && none, mode == cluster.Available && j.View.Sync.K == 0:
 		j.add(Unprotected, "", Critical, remedy, "no synchronous standby is left: new commits are on %s alone", j.active)
+	case mode != cluster.Async && reset != "":
+		j.add(Unprotected, "", Critical, "Run that statement as a superuser, or set the option sync_mode=async.",
+			"synchronous_commit lets commits skip the standbys, so a failover can lose them; end that on %s with: %s", j.active, reset)
 	}
 }
 

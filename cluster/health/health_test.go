@@ -139,3 +139,15 @@ func TestAdvice(t *testing.T) {
 		}
 	}
 }
+
+func TestCommitsThatSkipTheStandbysRaiseAnAlarm(t *testing.T) {
+	s := healthy()
+	s.Nodes[0].Report.Settings.AsyncCommits = "ALTER DATABASE shop RESET synchronous_commit"
+	if got := Alarms(s); len(got) != 1 || got[0].Kind != Unprotected || !strings.Contains(got[0].Text, "DATABASE shop") {
+		t.Errorf("got %v", got)
+	}
+	s.View.Info.Options = cluster.Options{"sync_mode": "async"}
+	if got := Alarms(s); len(got) != 0 {
+		t.Errorf("with sync_mode async: got %v", got)
+	}
+}
