@@ -24,10 +24,9 @@ const pushTimeout = 2 * time.Minute
 type archiver struct {
 	*runner
 
-	kept     wal.LSN // what the slot was last told
-	keptAt   time.Time
-	size     wal.LSN      // of a segment
-	timeline wal.Timeline // the last one whose history file was archived
+	kept   wal.LSN // what the slot was last told
+	keptAt time.Time
+	size   wal.LSN // of a segment
 }
 
 func (a *archiver) run(ctx context.Context) {
@@ -91,7 +90,8 @@ func (a *archiver) isActive(epoch cluster.Epoch) bool {
 }
 
 // archive copies the complete segments that the archive lacks. It skips those that PostgreSQL has
-// deleted, and records that gap.
+// deleted, and records that gap. Each call copies a timeline's history before its first segment,
+// because the repository may be a new one by now.
 func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch backups.Branch, flushed wal.LSN) error {
 	repo, err := Open(a.host)
 	if err != nil {
@@ -101,13 +101,19 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 	if err != nil {
 		return err
 	}
-	skipped := false
+	skipped, hasHistory := false, wal.Timeline(1) // the first timeline needs none
 	for s := branch.SegmentAt(from, a.size); s.End().LSN <= flushed && a.isActive(epoch); s = branch.SegmentAt(s.End().LSN, a.size) {
 		if _, err := os.Stat(a.pg.Backups.WALFile(s.Name())); errors.Is(err, fs.ErrNotExist) {
 			skipped = true
 			continue
 		}
-		if err := a.push(ctx, repo, s); err != nil {
+		if s.Timeline != hasHistory {
+			if err := a.push(ctx, repo, s.Timeline.HistoryFile()); err != nil {
+				return err
+			}
+			hasHistory = s.Timeline
+		}
+		if err := a.push(ctx, repo, s.Name()); err != nil {
 			return err
 		}
 		if err := a.publish(ctx, epoch, func(archive *backups.Archive) {
@@ -146,7 +152,6 @@ func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.
 	}
 
 	// Backups were just turned on, or a restore or a partition has abandoned the archive's timeline.
-	a.timeline = 0
 	info, err := repo.Database.Info(ctx)
 	if err != nil {
 		return 0, err
@@ -162,17 +167,11 @@ func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.
 	return end.LSN, a.publish(ctx, seen.view.Leader.Epoch, func(archive *backups.Archive) { archive.End = end })
 }
 
-// push copies a segment. The history of its timeline goes first.
-func (a *archiver) push(ctx context.Context, repo *Repository, s backups.Segment) error {
+// push copies a segment or a history file.
+func (a *archiver) push(ctx context.Context, repo *Repository, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, pushTimeout)
 	defer cancel()
-	if s.Timeline > 1 && s.Timeline != a.timeline {
-		if err := repo.Database.Push(ctx, a.pg.Backups.WALFile(s.Timeline.HistoryFile())); err != nil {
-			return err
-		}
-		a.timeline = s.Timeline
-	}
-	return repo.Database.Push(ctx, a.pg.Backups.WALFile(s.Name()))
+	return repo.Database.Push(ctx, a.pg.Backups.WALFile(name))
 }
 
 // publish changes the state of the archive in Consul, unless a later active node has done so.

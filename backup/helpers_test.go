@@ -29,8 +29,14 @@ func newRepository(t *testing.T, dir, address string) *Repository {
 	t.Helper()
 	db := pgtest.New(t, address, pgtest.Fresh)
 	db.Start(t)
+	return repositoryOf(t, db, dir)
+}
+
+// repositoryOf lets a database take over the repository in dir.
+func repositoryOf(t *testing.T, db *pgtest.Instance, dir string) *Repository {
+	t.Helper()
 	h := &node.Host{Layout: config.Paths(db.Root)}
-	h.Record.Node.Name, h.Record.Node.Address, h.Record.Info.ID = "a", address, address
+	h.Record.Node.Name, h.Record.Node.Address, h.Record.Info.ID = "a", db.Address, db.Address
 	pg := &h.Config.Postgres
 	pg.BinDir, pg.DataDir, pg.ConfigFile, pg.Port, pg.User = pgtest.BinDir, db.DataDir, db.ConfigFile, db.Port, db.SystemUser
 	h.Config.Backup = &config.Backup{Repository: dir, KeyFile: filepath.Join(db.Root, "key"), KeepDays: 14}

@@ -119,6 +119,9 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		return "", cmp.Or(err, errors.New("the repository does not list the new backup"))
 	}
 	b := info.Backups[len(info.Backups)-1]
+	if _, _, err := repo.Database.Branch(ctx, info, b.Stop.Timeline); err != nil {
+		return "", fmt.Errorf("no restore can use backup %s: %w; check the repository, and run 'understudy backup create'", b.ID, err)
+	}
 	return fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), nil
 }
 

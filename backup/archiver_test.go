@@ -1,0 +1,117 @@
+package backup
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+	"github.com/understudy-ha/understudy/registry/registrytest"
+)
+
+// activeNode is the backup-runner of an active node on timeline 2. It runs only what a test calls.
+type activeNode struct {
+	*archiver
+	repo *Repository
+	conn *pgx.Conn
+	task task
+}
+
+func newActiveNode(t *testing.T, address string) *activeNode {
+	t.Helper()
+	db := pgtest.New(t, address)
+	for file, text := range map[string]string{
+		filepath.Join(db.DataDir, "recovery.signal"):              "",
+		filepath.Join(db.DataDir, "postgresql.auto.conf"):         "restore_command = 'false'\nhot_standby = off\ntrack_commit_timestamp = on\n",
+		filepath.Join(filepath.Dir(db.ConfigFile), "pg_hba.conf"): "local all all trust\nhost all all 127.0.0.0/8 trust\n",
+	} {
+		must(t, os.WriteFile(file, []byte(text), 0o644))
+		db.Own(t, file)
+	}
+	db.Start(t)
+	conn, err := pgx.Connect(t.Context(), db.DSN())
+	must(t, err)
+	t.Cleanup(func() { conn.Close(context.Background()) })
+	pg, err := pgrepl.New(pgrepl.Config{BinDir: pgtest.BinDir, DataDir: db.DataDir, ConfigFile: db.ConfigFile, Port: db.Port,
+		Address: address, SocketDir: db.SocketDir, SystemUser: db.SystemUser, NodeName: "a"})
+	must(t, err)
+	t.Cleanup(func() { pg.Close() })
+
+	n := &activeNode{repo: repositoryOf(t, db, pgtest.Dir(t)), conn: conn}
+	n.archiver = &archiver{runner: &runner{host: n.repo.host, self: "a", reg: registrytest.Start(t, address).Client(), pg: pg}}
+	n.task = task{progress: func(string) {}, view: cluster.View{Nodes: map[string]cluster.Node{"a": {Name: "a", Kind: cluster.Manager}},
+		Leader: cluster.Leader{Node: "a", Epoch: 2, Timeline: 2, Held: true, Ready: true}}}
+	n.execute(t, "create role "+pgrepl.AdminRole+" login superuser")
+	n.update(t, func(s *backups.State) { s.Since = time.Now() })
+	return n
+}
+
+func (n *activeNode) execute(t *testing.T, sql string) {
+	t.Helper()
+	_, err := n.conn.Exec(t.Context(), sql)
+	must(t, err)
+}
+
+// update changes the state in Consul, and lets the runner see it.
+func (n *activeNode) update(t *testing.T, change func(*backups.State)) {
+	t.Helper()
+	state, err := n.reg.Backups.Update(t.Context(), change)
+	must(t, err)
+	n.seen.Store(&sight{time.Now().Add(time.Hour), n.task.view, state}) // no round renews it
+}
+
+func (n *activeNode) fillSegment(t *testing.T) {
+	t.Helper()
+	n.execute(t, "select pg_logical_emit_message(true, 'test', ''); select pg_switch_wal()")
+}
+
+// answerWAL reports success for each request of the task WAL, and archives nothing.
+func (n *activeNode) answerWAL(ctx context.Context) {
+	for wait.Sleep(ctx, 50*time.Millisecond) == nil {
+		_, _ = n.reg.Backups.Update(ctx, func(s *backups.State) {
+			s.Change(backups.WAL, func(run *backups.Run) { run.Answered = run.Requests })
+		})
+	}
+}
+
+// The repository is lost and created again. The archiver finds it before backups are turned on anew.
+func TestEmptyRepositoryGetsHistory(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.1"), t.Context()
+	must(t, n.step(ctx))
+	n.fillSegment(t)
+	n.update(t, func(*backups.State) {})
+	must(t, n.step(ctx))
+	_, _, err := n.repo.Database.Branch(ctx, n.repo.mustList(t).Database, 2)
+	must(t, err)
+
+	must(t, os.RemoveAll(n.repo.Database.Path))
+	n.fillSegment(t)
+	n.update(t, func(*backups.State) {})
+	must(t, n.repo.TurnOn(ctx, n.reg, true))
+	must(t, n.step(ctx))
+	n.fillSegment(t)
+	n.update(t, func(*backups.State) {})
+	must(t, n.step(ctx))
+	_, _, err = n.repo.Database.Branch(ctx, n.repo.mustList(t).Database, 2)
+	must(t, err)
+}
+
+func TestBackupFailsWithoutHistory(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.4.2")
+	go n.answerWAL(t.Context())
+	_, err := n.backUpDatabase(t.Context(), n.repo, Contents{}, n.task)
+	if !strings.Contains(errorText(err), "history of timeline 2") {
+		t.Errorf("no restore can use the backup, and the error is %v", err)
+	}
+}
