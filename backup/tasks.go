@@ -104,8 +104,8 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		}
 		defer closeTunnel()
 	}
-	// After a failure, the last full backup may be what is damaged.
-	full := r.seen.Load().state.Runs[backups.Drill].Error != "" || !slices.ContainsFunc(contents.Database.Backups, func(b backups.BaseBackup) bool {
+	// After a request or a failure, the last full backup may be what is damaged.
+	full := t.claim.IsRequested() || r.seen.Load().state.Runs[backups.Drill].Error != "" || !slices.ContainsFunc(contents.Database.Backups, func(b backups.BaseBackup) bool {
 		return b.Full && time.Since(b.Began) < fullEvery-time.Hour && !t.view.IsUndone(b.Stop.Timeline)
 	})
 	if err := repo.Database.Backup(ctx, full, r.self, primary, t.progress); err != nil {
