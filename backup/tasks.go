@@ -85,9 +85,6 @@ func (r *runner) archiveNow(ctx context.Context, t task) error {
 	return err
 }
 
-// fullEvery is how often a base backup is a full one.
-const fullEvery = 7 * 24 * time.Hour
-
 func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents Contents, t task) (string, error) {
 	// The archive must begin before the backup does.
 	if err := r.archiveNow(ctx, t); err != nil {
@@ -104,10 +101,7 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		}
 		defer closeTunnel()
 	}
-	// After a request or a failure, the last full backup may be what is damaged.
-	full := t.claim.IsRequested() || r.seen.Load().state.Runs[backups.Drill].Error != "" || !slices.ContainsFunc(contents.Database.Backups, func(b backups.BaseBackup) bool {
-		return b.Full && time.Since(b.Began) < fullEvery-time.Hour && !t.view.IsUndone(b.Stop.Timeline)
-	})
+	full := backups.NeedsFull(contents.Database.Backups, t.claim, r.seen.Load().state.Runs[backups.Drill], t.view, time.Now())
 	if err := repo.Database.Backup(ctx, full, r.self, primary, t.progress); err != nil {
 		return "", err
 	}

@@ -296,3 +296,37 @@ func TestCompare(t *testing.T) {
 		t.Error("only equal rows may pass")
 	}
 }
+
+func TestTaskThatIsOffRaisesNoAlarm(t *testing.T) {
+	for _, task := range Tasks() {
+		s, _ := trio()
+		s.Change(task, func(r *Run) { r.End(Run{}, "", "no space", noon) })
+		if r := s.Report(true, noon); !strings.Contains(r.Problem+r.DrillProblem, "no space") {
+			t.Errorf("%s has failed: %+v", task, r)
+		}
+		s.Schedules = map[Task]string{task: Off}
+		if r := s.Report(true, noon); r.Problem+r.DrillProblem != "" {
+			t.Errorf("%s is off: %+v", task, r)
+		}
+	}
+}
+
+func TestNeedsFull(t *testing.T) {
+	const day = 24 * 60
+	all := []BaseBackup{{Full: true, Began: noon}, {Began: minute(day)}}
+	for name, c := range map[string]struct {
+		run, drill Run
+		now        int
+		want       bool
+	}{
+		"within the week":              {Run{}, Run{Ended: minute(1)}, 2 * day, false},
+		"after a week":                 {Run{}, Run{}, 7 * day, true},
+		"on request":                   {Run{Requests: 1}, Run{}, 2 * day, true},
+		"a drill has failed since":     {Run{}, Run{Ended: minute(1), Error: "x"}, 2 * day, true},
+		"a drill has failed before it": {Run{}, Run{Ended: minute(-1), Error: "x"}, 2 * day, false},
+	} {
+		if got := NeedsFull(all, c.run, c.drill, cluster.View{}, minute(c.now)); got != c.want {
+			t.Errorf("%s: got %t", name, got)
+		}
+	}
+}

@@ -25,6 +25,18 @@ type BaseBackup struct {
 	Node   string       `json:"node"`
 }
 
+// fullEvery is how often a base backup is a full one.
+const fullEvery = 7 * 24 * time.Hour
+
+// NeedsFull reports whether a run must take a full backup. After a request or a failed drill it
+// must, because the last full one may be damaged.
+func NeedsFull(all []BaseBackup, run, drill Run, v cluster.View, now time.Time) bool {
+	return run.IsRequested() || !slices.ContainsFunc(all, func(b BaseBackup) bool {
+		isSuspect := drill.Error != "" && b.Began.Before(drill.Ended)
+		return b.Full && !isSuspect && now.Sub(b.Began) < fullEvery-time.Hour && !v.IsUndone(b.Stop.Timeline)
+	})
+}
+
 // FileBackup is a backup of the folders and the configuration.
 type FileBackup struct {
 	ID      string    `json:"id"`

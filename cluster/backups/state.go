@@ -271,8 +271,12 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 }
 
 // problem says that the last run of a task has failed or is too old, or returns "". A task may be
-// late by its own period, but at least by two minutes and at most by six hours.
+// late by its own period, but at least by two minutes and at most by six hours. A task that is off
+// has no problem, because no later run would end it.
 func (s State) problem(t Task, now time.Time) string {
+	if s.Schedule(t) == Off {
+		return ""
+	}
 	run, due := s.Runs[t], s.Next(t, now)
 	if run.Error != "" {
 		return fmt.Sprintf("the last %s failed on %s: %s", t.Noun(), run.Node, run.Error)
