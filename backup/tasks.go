@@ -73,7 +73,7 @@ func (r *runner) switchWAL(ctx context.Context, t task) error {
 		case time.Since(moved) > pushTimeout:
 			return false, errors.New("the repository does not answer")
 		}
-		return archive.Epoch == t.view.Leader.Epoch && archive.End.LSN >= r.switchedAt, nil
+		return archive.End.Timeline == t.view.Leader.Timeline && archive.End.LSN >= r.switchedAt, nil
 	})
 }
 

@@ -1,9 +1,12 @@
 package backup
 
 import (
+	"context"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // The operator may ask for a backup because the last full one is damaged.
@@ -18,5 +21,19 @@ func TestRequestedBackupIsFull(t *testing.T) {
 	must(t, err)
 	if all := n.repo.mustList(t).Database.Backups; len(all) != 2 || !all[1].Full {
 		t.Errorf("the backups are %+v, want two full ones", all)
+	}
+}
+
+// A restore has gone back to a lower LSN, and the archiver cannot reach the repository.
+func TestSwitchIgnoresFormerTimeline(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.5.2")
+	n.update(t, func(s *backups.State) {
+		s.Archive = backups.Archive{End: wal.Position{Timeline: 1, LSN: 1 << 40}, Epoch: 2}
+	})
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+	defer cancel()
+	if n.switchWAL(ctx, n.task) == nil {
+		t.Error("the task succeeds, although the archive has nothing of timeline 2")
 	}
 }
