@@ -45,6 +45,10 @@ func (r *runner) do(ctx context.Context, kind backups.Task, t task) (string, err
 // switchWAL returns when the archive has every commit so far. On its schedule it leaves an idle
 // database alone, because each switch sends a whole segment to the standbys.
 func (r *runner) switchWAL(ctx context.Context, t task) error {
+	// While archiving fails, a switch would only use up the WAL that the slots can keep.
+	if err := r.waitForArchive(ctx, func(a backups.Archive) bool { return a.Problem == "" }); err != nil {
+		return err
+	}
 	mark, err := r.pg.Backups.LastCommit(ctx)
 	if err != nil {
 		return err
@@ -56,6 +60,13 @@ func (r *runner) switchWAL(ctx context.Context, t task) error {
 		}
 		r.lastCommit = mark
 	}
+	return r.waitForArchive(ctx, func(a backups.Archive) bool {
+		return a.End.Timeline == t.view.Leader.Timeline && a.End.LSN >= r.switchedAt
+	})
+}
+
+// waitForArchive returns when the archive meets a condition. It fails if archiving does.
+func (r *runner) waitForArchive(ctx context.Context, isDone func(backups.Archive) bool) error {
 	wait.Wake(r.wake)
 	var archive backups.Archive
 	moved := time.Now()
@@ -73,7 +84,7 @@ func (r *runner) switchWAL(ctx context.Context, t task) error {
 		case time.Since(moved) > pushTimeout:
 			return false, errors.New("the repository does not answer")
 		}
-		return archive.End.Timeline == t.view.Leader.Timeline && archive.End.LSN >= r.switchedAt, nil
+		return isDone(archive), nil
 	})
 }
 

@@ -37,3 +37,28 @@ func TestSwitchIgnoresFormerTimeline(t *testing.T) {
 		t.Error("the task succeeds, although the archive has nothing of timeline 2")
 	}
 }
+
+// Each switch uses up a segment of the WAL that the slot can keep.
+func TestNoSwitchWhileArchivingFails(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.3"), t.Context()
+	segment := func() (name string) {
+		must(t, n.conn.QueryRow(ctx, "select pg_walfile_name(pg_current_wal_insert_lsn())").Scan(&name))
+		return name
+	}
+	before := segment()
+	n.update(t, func(s *backups.State) { s.Archive.Problem = "no space" })
+	if err := n.switchWAL(ctx, n.task); errorText(err) != "no space" || segment() != before {
+		t.Fatalf("the task ends with %v in segment %s, and began in %s", err, segment(), before)
+	}
+
+	done := make(chan error, 1)
+	go func() { done <- n.switchWAL(ctx, n.task) }()
+	for ; len(done) == 0; time.Sleep(100 * time.Millisecond) {
+		n.update(t, func(*backups.State) {})
+		must(t, n.step(ctx))
+	}
+	if must(t, <-done); segment() == before {
+		t.Error("the repository is back, and the task succeeds without a switch")
+	}
+}
