@@ -45,6 +45,10 @@ func (r *runner) do(ctx context.Context, kind backups.Task, t task) (string, err
 // switchWAL returns when the archive has every commit so far. On its schedule it leaves an idle
 // database alone, because each switch sends a whole segment to the standbys.
 func (r *runner) switchWAL(ctx context.Context, t task) error {
+	// While archiving fails, a switch would only use up the WAL that the slots can keep.
+	if err := r.waitForArchive(ctx, func(a backups.Archive) bool { return a.Problem == "" }); err != nil {
+		return err
+	}
 	mark, err := r.pg.Backups.LastCommit(ctx)
 	if err != nil {
 		return err
@@ -56,6 +60,13 @@ func (r *runner) switchWAL(ctx context.Context, t task) error {
 		}
 		r.lastCommit = mark
 	}
+	return r.waitForArchive(ctx, func(a backups.Archive) bool {
+		return a.End.Timeline == t.view.Leader.Timeline && a.End.LSN >= r.switchedAt
+	})
+}
+
+// waitForArchive returns when the archive meets a condition. It fails if archiving does.
+func (r *runner) waitForArchive(ctx context.Context, isDone func(backups.Archive) bool) error {
 	wait.Wake(r.wake)
 	var archive backups.Archive
 	moved := time.Now()
@@ -73,7 +84,7 @@ func (r *runner) switchWAL(ctx context.Context, t task) error {
 		case time.Since(moved) > pushTimeout:
 			return false, errors.New("the repository does not answer")
 		}
-		return archive.Epoch == t.view.Leader.Epoch && archive.End.LSN >= r.switchedAt, nil
+		return isDone(archive), nil
 	})
 }
 
@@ -84,9 +95,6 @@ func (r *runner) archiveNow(ctx context.Context, t task) error {
 	_, err := RunNow(ctx, r.reg, backups.WAL, func(string) {})
 	return err
 }
-
-// fullEvery is how often a base backup is a full one.
-const fullEvery = 7 * 24 * time.Hour
 
 func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents Contents, t task) (string, error) {
 	// The archive must begin before the backup does.
@@ -104,10 +112,7 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		}
 		defer closeTunnel()
 	}
-	// After a failure, the last full backup may be what is damaged.
-	full := r.seen.Load().state.Runs[backups.Drill].Error != "" || !slices.ContainsFunc(contents.Database.Backups, func(b backups.BaseBackup) bool {
-		return b.Full && time.Since(b.Began) < fullEvery-time.Hour && !t.view.IsUndone(b.Stop.Timeline)
-	})
+	full := backups.NeedsFull(contents.Database.Backups, t.claim, r.seen.Load().state.Runs[backups.Drill], t.view, time.Now())
 	if err := repo.Database.Backup(ctx, full, r.self, primary, t.progress); err != nil {
 		return "", err
 	}
@@ -119,6 +124,9 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		return "", cmp.Or(err, errors.New("the repository does not list the new backup"))
 	}
 	b := info.Backups[len(info.Backups)-1]
+	if _, _, err := repo.Database.Branch(ctx, info, b.Stop.Timeline); err != nil {
+		return "", fmt.Errorf("no restore can use backup %s: %w; check the repository, and run 'understudy backup create'", b.ID, err)
+	}
 	return fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), nil
 }
 

@@ -1,0 +1,64 @@
+package backup
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+)
+
+// The operator may ask for a backup because the last full one is damaged.
+func TestRequestedBackupIsFull(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.1"), t.Context()
+	go n.answerWAL(ctx)
+	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
+	n.repo.saveDatabase(t)
+	n.task.claim = backups.Run{Requests: 1}
+	_, err := n.backUpDatabase(ctx, n.repo, n.repo.mustList(t), n.task)
+	must(t, err)
+	if all := n.repo.mustList(t).Database.Backups; len(all) != 2 || !all[1].Full {
+		t.Errorf("the backups are %+v, want two full ones", all)
+	}
+}
+
+// A restore has gone back to a lower LSN, and the archiver cannot reach the repository.
+func TestSwitchIgnoresFormerTimeline(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.5.2")
+	n.update(t, func(s *backups.State) {
+		s.Archive = backups.Archive{End: wal.Position{Timeline: 1, LSN: 1 << 40}, Epoch: 2}
+	})
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+	defer cancel()
+	if n.switchWAL(ctx, n.task) == nil {
+		t.Error("the task succeeds, although the archive has nothing of timeline 2")
+	}
+}
+
+// Each switch uses up a segment of the WAL that the slot can keep.
+func TestNoSwitchWhileArchivingFails(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.3"), t.Context()
+	segment := func() (name string) {
+		must(t, n.conn.QueryRow(ctx, "select pg_walfile_name(pg_current_wal_insert_lsn())").Scan(&name))
+		return name
+	}
+	before := segment()
+	n.update(t, func(s *backups.State) { s.Archive.Problem = "no space" })
+	if err := n.switchWAL(ctx, n.task); errorText(err) != "no space" || segment() != before {
+		t.Fatalf("the task ends with %v in segment %s, and began in %s", err, segment(), before)
+	}
+
+	done := make(chan error, 1)
+	go func() { done <- n.switchWAL(ctx, n.task) }()
+	for ; len(done) == 0; time.Sleep(100 * time.Millisecond) {
+		n.update(t, func(*backups.State) {})
+		must(t, n.step(ctx))
+	}
+	if must(t, <-done); segment() == before {
+		t.Error("the repository is back, and the task succeeds without a switch")
+	}
+}
