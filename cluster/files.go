@@ -19,6 +19,7 @@ type FilesReport struct {
 	Lacks    FilesLag            `json:"lacks"`
 	Peers    map[string]FilesLag `json:"peers,omitempty"`    // what each peer lacks from this node
 	Problem  string              `json:"problem,omitempty"`  // why syncing fails
+	Broken   bool                `json:"broken,omitempty"`   // a whole folder fails, as when it is not mounted
 	Warnings []string            `json:"warnings,omitempty"` // what an operator should look at
 	Unmerged []string            `json:"unmerged,omitempty"` // nodes whose last files may be missing
 	PID      int                 `json:"pid,omitempty"`

@@ -219,8 +219,9 @@ func (f *folder) explain(err error) error {
 	marker := path.Join(f.Path, f.marker())
 	switch {
 	case tree.IsMissing(err):
-		return fmt.Errorf("its marker %s is missing. Mount the folder's file system. If the files are lost, "+
-			"fetch them from the other nodes: mkdir -p %s && touch %s", marker, path.Dir(marker), marker)
+		return fmt.Errorf("its marker %s is missing. Move aside what the application has written there meanwhile, "+
+			"mount the right file system, and copy those files to the active node. "+
+			"If the files are lost, fetch them from the other nodes: mkdir -p %s && touch %s", marker, path.Dir(marker), marker)
 	case errors.Is(err, syscall.EROFS):
 		return fmt.Errorf("%w. Mount it writable. If the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
 	}

@@ -73,7 +73,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	case r.Sending, active.ready, compared && time.Since(e.network.lastHeard(role.active).at) < trustFor:
 		r.Complete = cluster.TriOf(r.Lacks.Changes == 0 && (r.Sending || folders.unversioned == 0))
 	}
-	r.Problem = strings.Join(folders.problems, "; ")
+	r.Problem, r.Broken = strings.Join(folders.problems, "; "), folders.broken
 	conditions := folders.held
 	if unmerged := e.unmerged(role, peers); r.Sending {
 		conditions = append(conditions, unmerged...)

@@ -22,10 +22,12 @@ const (
 	// provenAfter is how long the application must work on the active node to show that it does not
 	// fail wherever it is active.
 	provenAfter = 5 * time.Minute
+	// brokenFolderAfter is how long a folder may fail on the active node before that hands over.
+	brokenFolderAfter = 5 * time.Second
 )
 
 // autoHandOver starts the hand-overs that no operator asks for: back to the preferred primary, and
-// away from a node on which the application fails.
+// away from a node on which the application or one of its folders fails.
 type autoHandOver struct {
 	*Options
 	view        *viewCache
@@ -133,6 +135,35 @@ func (a *autoHandOver) watchUnits(ctx context.Context) {
 	}
 }
 
+// watchFolders hands over when a whole folder fails on the active node. The application would
+// otherwise serve without its files, and write new ones to a disk that is not replicated.
+func (a *autoHandOver) watchFolders(ctx context.Context) {
+	var broken time.Duration
+	for wait.Sleep(ctx, foldersPeriod) == nil {
+		view := a.view.get()
+		if a.lock.mode() != cluster.MajorityMode || view.Paused() || view.Maintenance() != nil || !a.Files().Broken {
+			broken = 0
+			continue
+		}
+		if broken += foldersPeriod; broken < a.view.stretch(brokenFolderAfter) {
+			continue
+		}
+		broken = 0
+		target := a.firstStandby(ctx, func(r cluster.Report) bool {
+			return !r.Files.At.IsZero() && r.Files.Problem == "" && r.Files.Lacks.Changes == 0 && !r.CollationsDiffer
+		})
+		if target == "" {
+			continue
+		}
+		try, cancel := context.WithTimeout(ctx, handOverTimeout)
+		err := a.handOver.to(try, request{target: target, why: "on " + a.Node + ", " + a.Files().Problem, skipFiles: true})
+		cancel()
+		if err != nil {
+			a.Log.Warn("a folder is failing, and the hand-over failed too", "target", target, "error", err)
+		}
+	}
+}
+
 // betterStandby returns the output of this node's services check, and a standby that would do
 // better. It returns no standby while the check passes: check-runner gives units time to restart.
 //
@@ -146,14 +177,21 @@ func (a *autoHandOver) betterStandby(ctx context.Context, local bool) (output, t
 	if err != nil || !fails {
 		return "", ""
 	}
+	return output, a.firstStandby(ctx, func(r cluster.Report) bool {
+		return r.Checks.Outside(a.view.get().Maintenance()).Steady() && (r.Warning == "" || local && !r.CollationsDiffer)
+	})
+}
+
+// firstStandby returns the most preferred standby that can take over and is suitable, or "".
+func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.Report) bool) string {
 	view, db := a.view.get(), a.db.cached()
 	for _, name := range election.ByPreference(view, a.otherManagers(view)) {
 		try, cancel := context.WithTimeout(ctx, requestTimeout)
 		r, err := a.handOver.checkTarget(try, view, db, name)
 		cancel()
-		if err == nil && r.Checks.Outside(view.Maintenance()).Steady() && (r.Warning == "" || local && !r.CollationsDiffer) {
-			return output, name
+		if err == nil && suitable(r) {
+			return name
 		}
 	}
-	return output, ""
+	return ""
 }

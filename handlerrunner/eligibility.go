@@ -15,6 +15,7 @@ const (
 	// The periods differ from the driver's tick, so that the simulator's order never depends on
 	// chance.
 	unitsPeriod      = tick - 13*time.Millisecond - time.Nanosecond
+	foldersPeriod    = 2*tick - 29*time.Millisecond - time.Nanosecond
 	collationsPeriod = time.Minute + time.Nanosecond
 
 	// failureMemory is how long a node is avoided after the application has failed on it while it was
@@ -65,6 +66,9 @@ func (e *eligibility) warning() string {
 		if s.Problem != "" {
 			return "it has a problem with " + s.Path
 		}
+	}
+	if e.Files().Broken {
+		return "one of its folders fails"
 	}
 	if e.Address != nil && e.Address().Problem != "" {
 		return "it has a problem with the address"

@@ -123,6 +123,7 @@ func (h *Handler) Run(ctx context.Context) error {
 	h.background.Go(func() { h.auto.watchPreferred(ctx) })
 	if h.Kind.HasDatabase() {
 		h.background.Go(func() { h.auto.watchUnits(ctx) })
+		h.background.Go(func() { h.auto.watchFolders(ctx) })
 		h.background.Go(func() { h.eligibility.watchCollations(ctx) })
 	}
 	watching := make(chan error, 1)

@@ -345,6 +345,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"snapshot-host": func(_ *world, h *host, _ []string) (err error) { h.snapshot, err = h.takeSnapshot(); return err },
 	"revert-host":   func(_ *world, h *host, _ []string) error { return h.revert(h.snapshot) },
 	"revert-memory": func(_ *world, h *host, _ []string) error { h.revertMemory(h.snapshot); return nil },
+	"unmount":       func(_ *world, h *host, _ []string) error { h.unmounted.Store(true); return nil },
 	"delete-state":  func(w *world, h *host, _ []string) error { return os.Remove(filepath.Join(w.dir, h.name+".json")) },
 	"refuse-state": func(w *world, h *host, _ []string) error { // a folder takes the state file's place
 		file := filepath.Join(w.dir, h.name+".json")

@@ -84,8 +84,9 @@ type host struct {
 	leaderUnitHangs  bool      // it ends only when it is killed
 	noLastWriteUntil time.Time // until then its PostgreSQL cannot report its last commit
 
-	check    atomic.Pointer[fakeCheck]
-	snapshot diskSnapshot
+	check     atomic.Pointer[fakeCheck]
+	unmounted atomic.Bool // its folder
+	snapshot  diskSnapshot
 
 	handler *Handler
 	stop    context.CancelFunc // of the handler
@@ -254,7 +255,7 @@ func (h *host) start() {
 		Peers: &fakePeers{h}, MinorityPeers: &fakePeers{h}, Journal: &fakeJournal{h},
 		Verdict:   h.report,
 		WaitFiles: filesArrive,
-		Files:     func() cluster.FilesReport { return cluster.FilesReport{Complete: cluster.Yes} },
+		Files:     h.files,
 		Failing:   h.failing,
 		Storage:   func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
 		Services:  func() cluster.ServicesReport { return h.services(handler) },
@@ -342,6 +343,13 @@ func (h *host) elapse(ctx context.Context, d time.Duration) error {
 		}
 		<-thaw
 	}
+}
+
+func (h *host) files() cluster.FilesReport {
+	if h.unmounted.Load() {
+		return cluster.FilesReport{At: time.Now(), Complete: cluster.No, Broken: true, Problem: "the marker is missing"}
+	}
+	return cluster.FilesReport{At: time.Now(), Complete: cluster.Yes}
 }
 
 // filesArrive stands for file-sync, which has a simulator of its own.
