@@ -85,6 +85,25 @@ func TestAFolderMovesToANewDisk(t *testing.T) {
 	allHave(t, map[string]string{"x": "live", "not copied": "1"}, a, b)
 }
 
+func TestAnInterruptedCopyTruncatesNothing(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("x", "whole")
+	a.sendTo(b)
+	a.stop()
+	a.copyFolder()
+	a.mountCopy()
+	must(t, os.Truncate(a.path("x"), 1))
+	a.run()
+	a.sendTo(b)
+	if got := b.read("x"); got != "whole" {
+		t.Fatalf("b has %q", got)
+	}
+	allHave(t, map[string]string{"x": "whole"}, a, b)
+	if got := a.kept("local", "x"); !slices.Equal(got, []string{"w"}) {
+		t.Errorf("a kept %q", got)
+	}
+}
+
 func TestAnOldCopyBringsNoDeletedFileBack(t *testing.T) {
 	_, a, b := pair(t)
 	a.write("dir/x", "1")

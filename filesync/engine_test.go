@@ -100,7 +100,7 @@ func TestRoleMovesAndFormerActiveFollows(t *testing.T) {
 
 	eventually(t, "the time for late writes ends", func() bool {
 		s, _ := a.engine.folders[0].state()
-		return !s.terms.isOpen(st.term("a"))
+		return s.terms.phase(st.term("a")) == termClosed
 	})
 	a.write("x", "too late")
 	eventually(t, "a keeps its edit", func() bool { return slices.Contains(a.kept(versions.Local, "x"), "too late") })

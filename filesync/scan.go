@@ -15,7 +15,6 @@ import (
 	"github.com/syncthing/syncthing/lib/protocol"
 	"github.com/syncthing/syncthing/lib/scanner"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
@@ -24,11 +23,8 @@ import (
 // installation of files run at the same time: a scan holds no lock while it reads and hashes.
 type scan struct {
 	*session
-	hashLarge  bool // otherwise it leaves large files to their own queue
-	unseenTerm bool // the node became active while nobody watched the folder
-	afterCrash bool // a change may be half-written
-	origin     origin
-	since      time.Time // a file that was written later is not from an old copy or a lost index
+	hashLarge bool // otherwise it leaves large files to their own queue
+	downtime  downtime
 
 	root  *tree.Dir
 	batch []finding
@@ -41,6 +37,7 @@ type finding struct {
 	name    string
 	old     *replica.Entry // read before the disk was
 	stamp   uint64         // zero: the name is gone
+	ignored bool           // it counts as gone, because an ignore pattern matches it now
 	content replica.Content
 	info    tree.Info
 }
@@ -204,6 +201,7 @@ func (s *scan) examine(f finding) (err error) {
 	}
 	switch {
 	case f.stamp == 0:
+		f.ignored = s.patterns.Ignores(f.name, f.old.IsDir())
 	case info.Mode.IsDir():
 		f.content.Kind = replica.Dir
 	case info.IsSymlink():
@@ -276,8 +274,8 @@ func (s *scan) record() error {
 				continue
 			}
 			seen[f.name] = true
-			e := f.entry(r, s.authorOf(f, term))
-			e.Suspect = e.Suspect || s.origin == lostIndex && e.Unversioned()
+			e := f.entry(r, authorOf(f, s.terms.phase(term), s.downtime))
+			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()
 			entries = append(entries, e)
 		}
 		return entries
@@ -288,36 +286,6 @@ func (s *scan) record() error {
 		}
 	}
 	return err
-}
-
-func (s *scan) authorOf(f finding, term cluster.Term) replica.Author {
-	switch {
-	case !s.terms.isOpen(term), s.isLeftByCopy(f):
-		return replica.Stranger
-	case s.origin == lostIndex && s.unseenTerm && term.Serving && !f.isWrittenAfter(s.since):
-		return replica.Stranger // the node had this file before its promotion, so it may be stale
-	case f.stamp == 0 && s.patterns.Ignores(f.name, f.old.IsDir()):
-		return replica.Stranger // a new ignore pattern deletes nothing
-	case s.unseenTerm, s.afterCrash, s.origin == oldCopy:
-		return replica.Either
-	}
-	return replica.Application
-}
-
-// isLeftByCopy reports whether a difference stems from copying the folder, not from a later write.
-func (s *scan) isLeftByCopy(f finding) bool {
-	switch {
-	case s.origin == sameFolder, s.origin == lostIndex, f.old.State == replica.Absent:
-		return false
-	case s.origin == currentCopy:
-		return f.stamp == 0 || f.old.State == replica.Present && f.old.SameData(f.content)
-	}
-	return !f.isWrittenAfter(s.since)
-}
-
-// isWrittenAfter needs both times: a copy gets a new ctime, and an mtime may lie in the future.
-func (f finding) isWrittenAfter(t time.Time) bool {
-	return f.info.ModTime.After(t) && f.info.Changed.After(t)
 }
 
 func (f finding) entry(r *replica.Replica, by replica.Author) *replica.Entry {

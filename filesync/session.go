@@ -111,20 +111,24 @@ func (s *session) firstScan() error {
 		return err
 	}
 	state, term := s.terms.get(), s.engine.opts.Term()
-	first := scan{session: s, hashLarge: true, unseenTerm: term.ID != state.Seen, since: time.Now()}
-	first.afterCrash = state.mayHaveCrashed(term, s.engine.opts.Booted)
-	first.origin = originOf(indexed, found, s.markerInode() == state.Marker)
-	if first.origin == lostIndex {
-		first.since = s.markerTime()
+	down := downtime{
+		origin:   originOf(indexed, found, s.markerInode() == state.Marker),
+		promoted: term.ID != state.Seen,
+		crashed:  state.mayHaveCrashed(term, s.engine.opts.Booted),
+		end:      time.Now(),
 	}
-	trusted := first.origin == sameFolder && found.ID != 0
+	if down.origin == lostIndex {
+		down.end = s.markerTime()
+	}
+	trusted := down.origin == sameFolder && found.ID != 0
 	if trusted {
 		s.generations.trust(found)
 	}
+	first := scan{session: s, hashLarge: true, downtime: down}
 	if err := first.run(map[string]bool{".": true}); err != nil {
 		return err
 	}
-	if first.origin == oldCopy || first.origin == currentCopy {
+	if down.origin == oldCopy || down.origin == currentCopy {
 		// The folder was lost as a whole, so the removals that began that loss were not meant either.
 		if err := s.decide((*replica.Replica).RefuseRemovals); err != nil {
 			return err

@@ -69,7 +69,15 @@ func (t *terms) set(state termsState) error {
 	return nil
 }
 
-func (t *terms) isOpen(term cluster.Term) bool { return term.Serving || term.ID != t.get().Closed }
+func (t *terms) phase(term cluster.Term) termPhase {
+	switch {
+	case term.Serving:
+		return termServing
+	case term.ID != t.get().Closed:
+		return termEnding
+	}
+	return termClosed
+}
 
 // followTerms closes this node's term when another node has been active for LateWrites.
 func (s *session) followTerms() error {
