@@ -259,3 +259,23 @@ func TestAFileThatACrashDamagedReplacesNothing(t *testing.T) {
 		})
 	}
 }
+
+// The application already runs on the file, and the write may be complete. So the file stays.
+func TestACrashedNodeThatStaysActiveKeepsBothContents(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("x", "good")
+	a.sendTo(b)
+	a.stop()
+	a.opts.Booted = time.Now()
+	must(t, os.WriteFile(a.path("x"), []byte("to"), 0o644))
+	a.run()
+	has(t, "x", "to", b)
+	conflicts := a.engine.Conflicts()
+	if len(conflicts) != 1 {
+		t.Fatalf("a has %v", a.contents())
+	}
+	allHave(t, map[string]string{"x": "to", filepath.Base(string(conflicts[0].Path)): "good"}, a, b)
+	if warnings := a.report().Warnings; !strings.Contains(fmt.Sprint(warnings), "files conflicts") {
+		t.Errorf("a warns of %q", warnings)
+	}
+}
