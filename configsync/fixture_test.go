@@ -51,6 +51,7 @@ func (h *host) restart(settle time.Duration) {
 	var err error
 	h.store, err = Open(h.layout, h.Node, h.Paths, settle)
 	must(h.t, err)
+	must(h.t, h.store.ForgetUnlisted())
 	h.restartSyncer()
 }
 

@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -45,6 +46,7 @@ type Revisions = map[string]cluster.ConfigRevision
 type Store struct {
 	mu    sync.Mutex
 	admin uint32
+	dir   string // of the revisions
 	paths []*follower
 }
 
@@ -54,12 +56,12 @@ func Open(l config.Layout, node string, paths []config.EtcPath, settle time.Dura
 	if err != nil {
 		return nil, err
 	}
-	s := &Store{admin: root.Sys().(*syscall.Stat_t).Uid}
+	s := &Store{admin: root.Sys().(*syscall.Stat_t).Uid, dir: l.ConfigRevisions()}
 	for _, path := range paths {
 		p := &follower{
 			EtcPath: path, node: node, settle: settle,
 			tree:     tree{top: filepath.Join(l.Root, "etc"), path: filepath.Join(l.Root, path.Path)},
-			file:     filepath.Join(l.ConfigRevisions(), url.PathEscape(path.Path)+".json"),
+			file:     filepath.Join(s.dir, url.PathEscape(path.Path)+".json"),
 			versions: filepath.Join(l.ConfigVersions(), path.Path),
 		}
 		if p.state, err = statefile.Read[state](p.file); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -68,6 +70,26 @@ func Open(l config.Layout, node string, paths []config.EtcPath, settle time.Dura
 		s.paths = append(s.paths, p)
 	}
 	return s, nil
+}
+
+// ForgetUnlisted deletes the revisions of the paths that the Store does not have. If such a path
+// were listed again, its old revision would replace the files that are in use by then.
+func (s *Store) ForgetUnlisted() error {
+	entries, err := os.ReadDir(s.dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	for _, e := range entries {
+		file := filepath.Join(s.dir, e.Name())
+		listed := slices.ContainsFunc(s.paths, func(p *follower) bool { return p.file == file })
+		if !listed && filepath.Ext(file) == ".json" {
+			err = errors.Join(err, os.Remove(file), flush(s.dir))
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("delete the revisions of paths that understudy.yaml no longer lists: %w", err)
+	}
+	return nil
 }
 
 // Step does one round for every path. The problem of one path does not hold up the others.

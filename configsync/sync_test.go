@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 func TestOtherContentIsReplacedAndKept(t *testing.T) {
@@ -52,6 +53,24 @@ func TestEqualFilesRestartNothing(t *testing.T) {
 	b.follow(a)
 	if why := b.Status()[0].NotCurrent(a.Status()[0].Revision); why != "" || b.restarts > 0 {
 		t.Errorf("%d restarts; %s", b.restarts, why)
+	}
+}
+
+func TestAPathThatIsListedAgainStartsAfresh(t *testing.T) {
+	hosts := newHosts(t, "b", "c")
+	b, c := hosts[0], hosts[1]
+	listed := b.Paths
+	for _, b.Paths = range [][]config.EtcPath{nil, listed} {
+		b.restart(0)
+	}
+	c.write("secret", "current", 0o640)
+	c.lead(5)
+	c.lead(5, b)
+	b.follow(c)
+	c.has("secret", "current")
+	b.has("secret", "current")
+	if c.restarts != 0 {
+		t.Errorf("the active node restarted its application: %q", c.events)
 	}
 }
 

@@ -21,6 +21,9 @@ func run(ctx context.Context, host *node.Host) error {
 	if err != nil {
 		return err
 	}
+	if err := store.ForgetUnlisted(); err != nil {
+		return err
+	}
 	socket := host.Layout.ConfigHelper()
 	if err := os.Remove(socket); err != nil && !os.IsNotExist(err) {
 		return fmt.Errorf("create the socket: %w", err)
