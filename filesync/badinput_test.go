@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"errors"
+	"fmt"
 	"maps"
 	"net"
 	"os"
@@ -97,6 +98,38 @@ func TestOddNamesAndSpecialFiles(t *testing.T) {
 	a.sendTo(b)
 	if len(b.kept("", long)) != 1 || len(b.kept("", "latin1-\xe4/\xff")) != 1 || a.report().Problem != "" {
 		t.Errorf("a version is missing, or a reports a problem: %q", a.report().Problem)
+	}
+}
+
+// The index holds the years 1678 to 2262. tmpfs holds all years, and ext4 none before 1901.
+func TestATimeThatAStandbyCannotStoreIsSetOnce(t *testing.T) {
+	for _, year := range []int{1800, 2400} {
+		t.Run(fmt.Sprint(year), func(t *testing.T) {
+			st, s := newTestNodes(t, "a", "b")
+			a, b := s[0], s[1]
+			dir, err := os.MkdirTemp("/dev/shm", "filesync")
+			must(t, err)
+			t.Cleanup(func() { os.RemoveAll(dir) })
+			a.opts.Folders[0].Path = dir
+			a.write("x", "1")
+			at := syscall.Timespec{Sec: time.Date(year, 1, 1, 0, 0, 0, 0, time.UTC).Unix()}
+			must(t, syscall.UtimesNano(a.path("x"), []syscall.Timespec{at, at}))
+			st.activate("a", 1)
+			a.run()
+			b.run()
+			a.sendTo(b)
+			var first, later syscall.Stat_t
+			must(t, syscall.Stat(b.path("x"), &first))
+			b.sendTo()
+			time.Sleep(300 * time.Millisecond)
+			must(t, syscall.Stat(b.path("x"), &later))
+			if later.Ctim != first.Ctim || b.report().Complete != cluster.Yes {
+				t.Errorf("b keeps changing the file, and reports %+v", b.report())
+			}
+			if (later.Mtim.Sec > 0) != (at.Sec > 0) {
+				t.Errorf("b has the time %v", time.Unix(later.Mtim.Unix()))
+			}
+		})
 	}
 }
 

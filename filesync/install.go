@@ -219,10 +219,26 @@ func (j *job) install() error {
 	}
 	info, stamp, _ := j.session.stat(j.root, j.New.Name)
 	j.New.Stamp, j.New.Inode = stamp, info.ID.Inode
-	if stamp == 0 || info.Size != j.New.Size || !info.ModTime.Equal(j.meta().ModTime) {
+	if stamp == 0 || info.Size != j.New.Size || !j.isStoredTime(info.ModTime) {
 		j.New.Stamp = unknownStamp // somebody has changed the file already
 	}
 	return nil
+}
+
+// isStoredTime reports whether t is what this file system makes of the time of New. It may round or
+// clamp that time, which an empty temporary file shows.
+func (j *job) isStoredTime(t time.Time) bool {
+	want := j.meta().ModTime
+	if t.Equal(want) {
+		return true
+	}
+	probe, meta := j.session.tempName(j.New.Name), tree.Meta{UID: -1, GID: -1, ModTime: want}
+	defer j.root.Remove(probe) // or a scan after the next start does
+	if j.root.Create(probe, meta, func(*os.File) error { return nil }) != nil {
+		return false
+	}
+	stored, err := j.root.Stat(probe)
+	return err == nil && t.Equal(stored.ModTime)
 }
 
 // unknownStamp matches no file, so the next scan reads the file.

@@ -214,7 +214,7 @@ func (s *scan) examine(f finding) (err error) {
 		if age := time.Since(info.Changed); age >= 0 {
 			time.Sleep(clockTick - age)
 		}
-		f.content.Size, f.content.ModTime = info.Size, info.ModTime.UnixNano()
+		f.content.Size, f.content.ModTime = info.Size, clampedUnixNano(info.ModTime)
 		hot := info.Size < largeFile && info.Changed.Sub(time.Unix(0, f.old.Written)) < hotFor
 		if f.content.Data, err = s.hash(f.name, info.Size, hot); err != nil {
 			return err
@@ -223,6 +223,9 @@ func (s *scan) examine(f finding) (err error) {
 	s.batch, s.bytes = append(s.batch, f), s.bytes+info.Size
 	return nil
 }
+
+// clampedUnixNano is UnixNano without its overflow before the year 1678 and after 2262.
+func clampedUnixNano(t time.Time) int64 { return int64(t.Sub(time.Unix(0, 0))) }
 
 // hash returns the block hashes of the first size bytes of a file.
 func (s *scan) hash(name string, size int64, hot bool) (string, error) {

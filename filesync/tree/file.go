@@ -117,7 +117,10 @@ func (d *Dir) setMeta(f *os.File, name string, m Meta) error {
 	if err := errors.Join(f.Chown(m.UID, m.GID), f.Chmod(m.Mode&Permissions)); err != nil || m.ModTime.IsZero() {
 		return err
 	}
-	t := unix.NsecToTimespec(m.ModTime.UnixNano())
+	t, err := unix.TimeToTimespec(m.ModTime)
+	if err != nil {
+		return err
+	}
 	return d.at("set the time of", name, func(dir int, base string) error {
 		return unix.UtimesNanoAt(dir, base, []unix.Timespec{t, t}, unix.AT_SYMLINK_NOFOLLOW)
 	})
