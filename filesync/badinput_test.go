@@ -101,6 +101,19 @@ func TestOddNamesAndSpecialFiles(t *testing.T) {
 	}
 }
 
+func TestSyncthingsOwnNamesAreSynced(t *testing.T) {
+	_, a, b := pair(t)
+	for _, name := range []string{"~syncthing~x", "d/.syncthing.x.tmp", ".stignore", ".stversions/x", "d/.stfolder"} {
+		a.write(name, name)
+	}
+	want := a.contents()
+	a.write(".syncthing.ignored", "matches a pattern")
+	a.sendTo(b)
+	if got := b.contents(); !maps.Equal(got, want) {
+		t.Errorf("b has %v", got)
+	}
+}
+
 // The index holds the years 1678 to 2262. tmpfs holds all years, and ext4 none before 1901.
 func TestATimeThatAStandbyCannotStoreIsSetOnce(t *testing.T) {
 	for _, year := range []int{1800, 2400} {

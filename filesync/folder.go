@@ -11,9 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/syncthing/syncthing/lib/fs"
-
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/filesync/ignores"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/versions"
@@ -40,7 +39,7 @@ type folder struct {
 	problem error    // why it does not work
 }
 
-const tempMark = fs.UnixTempPrefix + "understudy-" // the ignore patterns always match it
+const tempMark = folders.TempPrefix + "-" // the ignore patterns always match it
 
 func newFolder(e *Engine, config Folder) *folder {
 	id := rand.Uint64()

@@ -22,6 +22,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/internal/command"
 )
 
@@ -75,7 +76,10 @@ func (r *Repository) Init(ctx context.Context) error {
 // Backup saves paths, which are relative to root. b describes the new backup, except for its ID.
 func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root string, paths []string, progress func(string)) error {
 	argv := []string{"backup", "--json", "--host=" + b.Node, "--time=" + b.At.UTC().Format(time.DateTime),
-		"--exclude=.stfolder", "--exclude=.syncthing.*", "--tag=cluster=" + b.Cluster}
+		"--exclude=" + folders.TempPrefix + "*", "--tag=cluster=" + b.Cluster}
+	for _, path := range paths {
+		argv = append(argv, "--exclude="+patternCharacter.ReplaceAllString(path, "?")+"/"+folders.MarkerDir)
+	}
 	for kind, names := range map[string]map[int]string{"user": b.Users, "group": b.Groups} {
 		for id, name := range names {
 			argv = append(argv, fmt.Sprintf("--tag=%s=%d:%s", kind, id, name))

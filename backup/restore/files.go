@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/filesync/accounts"
+	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
@@ -162,7 +163,7 @@ func (in installer) keepCopy(p cluster.FilePath) error {
 }
 
 // tempName is a name that file-sync ignores.
-const tempName = ".syncthing.understudy.restore.tmp"
+const tempName = folders.TempPrefix + ".restore.tmp"
 
 func (in installer) write(f cluster.FileVersion) (err error) {
 	name, meta := relative(f.Path), tree.Meta{Mode: f.Mode}

@@ -13,6 +13,12 @@ import (
 	"strings"
 )
 
+// The reserved names, which are neither synced nor backed up.
+const (
+	MarkerDir  = ".stfolder"             // at the top of a folder
+	TempPrefix = ".syncthing.understudy" // of temporary files, in any directory
+)
+
 // ID names the folder that lies at path under root. It depends on nothing but the way
 // from root to path, so that members with different roots agree on it.
 func ID(root, path string) (string, error) {
@@ -28,7 +34,7 @@ func ID(root, path string) (string, error) {
 // Marker is the file whose presence proves that a folder is available. It lies inside the folder,
 // so it is missing if the folder's file system is not mounted. Syncthing does not touch a folder
 // without its marker, and creates a marker only under its own default name.
-func Marker(id string) string { return filepath.Join(".stfolder", id) }
+func Marker(id string) string { return filepath.Join(MarkerDir, id) }
 
 // Forget takes the marker from a folder. What that holds stays.
 func Forget(path, id string) error {

@@ -2,24 +2,74 @@
 package ignores
 
 import (
+	"path"
 	"strings"
 
+	"github.com/gobwas/glob"
 	"github.com/syncthing/syncthing/lib/fs"
 	"github.com/syncthing/syncthing/lib/ignore"
+
+	"github.com/understudy-ha/understudy/filesync/folders"
 )
 
 // Patterns are the ignore patterns of a folder. They always match its marker and temporary files.
-type Patterns struct{ matcher *ignore.Matcher }
+// Syncthing parses them, but must not match them: it would also leave out all of its own names.
+type Patterns struct{ rules []rule }
+
+type rule struct {
+	glob     glob.Glob
+	foldCase bool
+	include  bool // the pattern begins with "!"
+	keepDirs bool // an earlier pattern may include something in a directory that this one matches
+}
 
 // Parse reads Syncthing's ignore patterns for the folder at dir.
-func Parse(dir string, patterns []string) (Patterns, error) {
-	p := Patterns{ignore.New(fs.NewFilesystem(fs.FilesystemTypeBasic, dir))}
-	return p, p.matcher.Parse(strings.NewReader(strings.Join(patterns, "\n")), "understudy.yaml")
+func Parse(dir string, patterns []string) (p Patterns, err error) {
+	parser := ignore.New(fs.NewFilesystem(fs.FilesystemTypeBasic, dir))
+	if err := parser.Parse(strings.NewReader(strings.Join(patterns, "\n")), "understudy.yaml"); err != nil {
+		return Patterns{}, err
+	}
+	keepDirs := false
+	for _, text := range parser.Patterns() { // expanded, and with the prefixes in this order
+		r := rule{keepDirs: keepDirs}
+		text, r.foldCase = strings.CutPrefix(strings.TrimPrefix(text, "(?d)"), "(?i)")
+		text, r.include = strings.CutPrefix(text, "!")
+		if r.glob, err = glob.Compile(strings.TrimPrefix(text, "/"), '/'); err != nil {
+			return Patterns{}, err
+		}
+		p.rules = append(p.rules, r)
+		keepDirs = keepDirs || r.include && !isTopLevel(text)
+	}
+	return p, nil
+}
+
+// isTopLevel reports whether a pattern selects only among the names at the top of the folder.
+func isTopLevel(pattern string) bool {
+	name, rooted := strings.CutPrefix(pattern, "/")
+	name = strings.TrimSuffix(strings.TrimSuffix(name, "/**"), "**")
+	return rooted && !strings.Contains(name, "/") && !strings.Contains(name, "**")
 }
 
 // Ignores reports whether a name is left out. A directory is not, as long as a pattern with "!" may
 // include something in it.
 func (p Patterns) Ignores(name string, isDir bool) bool {
-	match := p.matcher.Match(name)
-	return match.IsIgnored() && (!isDir || match.CanSkipDir())
+	switch top, _, _ := strings.Cut(name, "/"); {
+	case name == ".":
+		return false
+	case top == folders.MarkerDir, strings.HasPrefix(path.Base(name), folders.TempPrefix):
+		return true
+	}
+	for _, r := range p.rules {
+		if r.matches(name) {
+			return !r.include && (!isDir || !r.keepDirs)
+		}
+	}
+	return false
+}
+
+func (r rule) matches(name string) bool {
+	if r.foldCase {
+		name = strings.ToLower(name)
+	}
+	return r.glob.Match(name)
 }

@@ -1,0 +1,48 @@
+package restic
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+)
+
+func TestABackupLeavesOutOnlyWhatFileSyncReserves(t *testing.T) {
+	const folder = "srv/a[1]"
+	root, ctx := t.TempDir(), t.Context()
+	want := map[string]bool{
+		".stfolder/id": false, "d/.syncthing.understudy-1-2.tmp": false,
+		"d/.stfolder": true, "d/.syncthing.x.tmp": true, ".stignore": true,
+	}
+	for name := range want {
+		file := filepath.Join(root, folder, name)
+		must(t, os.MkdirAll(filepath.Dir(file), 0o755))
+		must(t, os.WriteFile(file, nil, 0o644))
+	}
+	r := &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, r.Init(ctx))
+	must(t, r.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, root, []string{folder}, func(string) {}))
+	all, err := r.List(ctx)
+	must(t, err)
+	files, err := r.Files(ctx, all[0].ID)
+	must(t, err)
+	saved := map[cluster.FilePath]bool{}
+	for _, f := range files {
+		saved[f.Path] = true
+	}
+	for name := range want {
+		if got := saved[cluster.FilePath("/"+folder+"/"+name)]; got != want[name] {
+			t.Errorf("%s: saved is %v", name, got)
+		}
+	}
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,0 +1,52 @@
+package ignores
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/syncthing/syncthing/lib/fs"
+	"github.com/syncthing/syncthing/lib/ignore"
+)
+
+func TestOnlyTheMarkerAndTemporaryFilesAreReserved(t *testing.T) {
+	p, err := Parse(t.TempDir(), []string{"/.stversions/old", "*.bak"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, want := range map[string]bool{
+		".stfolder": true, ".stfolder/id": true, "d/.syncthing.understudy-1-2.tmp": true,
+		".stversions/old": true, "~syncthing~x.bak": true,
+		"d/.stfolder": false, ".stignore": false, ".stversions/x": false, "~syncthing~x": false, ".syncthing.x": false,
+	} {
+		if got := p.Ignores(name, false); got != want {
+			t.Errorf("%s: ignored is %v", name, got)
+		}
+	}
+}
+
+func TestPatternsMeanWhatTheyMeanInSyncthing(t *testing.T) {
+	patterns := []string{
+		"*", "a", "/a", "a/", "a/*", "**/b", "*.tmp", "{a,b}", "(?i)A", "(?d)b", "// a comment",
+		"!a", "!/a", "!/a/", "!/a/b", "!/a**", "!/**", "!/**b", "!*.tmp", "!(?d)(?i)/B",
+	}
+	for _, first := range patterns {
+		for _, second := range patterns {
+			compareWithSyncthing(t, first, second, "b")
+		}
+	}
+}
+
+func compareWithSyncthing(t *testing.T, patterns ...string) {
+	theirs := ignore.New(fs.NewFilesystem(fs.FilesystemTypeBasic, "."))
+	ours, err := Parse(".", patterns)
+	if err != nil || theirs.Parse(strings.NewReader(strings.Join(patterns, "\n")), "") != nil {
+		t.Fatalf("%q do not parse: %v", patterns, err)
+	}
+	for _, name := range []string{".", "a", "A", "b", "B", "ab", "a/b", "b/a", "a/b/c", "x.tmp", "a/x.tmp"} {
+		want := theirs.Match(name)
+		file, dir := ours.Ignores(name, false), ours.Ignores(name, true)
+		if file != want.IsIgnored() || dir != (want.IsIgnored() && want.CanSkipDir()) {
+			t.Errorf("%q on %s: file %v, directory %v; Syncthing says %v", patterns, name, file, dir, want)
+		}
+	}
+}
