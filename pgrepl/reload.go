@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -29,7 +28,7 @@ type Settings struct {
 
 // readDynamic reads the dynamic configuration from its file.
 func (s *Settings) readDynamic() (dynamic, error) {
-	text, err := os.ReadFile(s.cfg.dynamicFile())
+	text, err := s.user.ReadFile(s.cfg.dynamicFile())
 	if err != nil {
 		return dynamic{}, fmt.Errorf("read dynamic configuration: %w", err)
 	}

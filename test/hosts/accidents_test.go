@@ -1,0 +1,74 @@
+package hosts
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/docs"
+)
+
+// TestAccidents has the accidents that operators have, while a client writes. No acknowledged write
+// may be lost.
+func TestAccidents(t *testing.T) {
+	h := newHostsWith(t, Options{Package: *prebuilt})
+	if h == nil {
+		return
+	}
+	_, err := h.Install(t.Context())
+	must(t, err)
+	w, stop := h.startClient()
+	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.deleteConsulData} {
+		began := time.Now()
+		accident()
+		t.Logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
+	}
+	stop()
+	h.checkNothingLost(w.Journal())
+}
+
+// revertActiveHost takes the active node back to its time as a standby, while only a node that lags
+// is up beside it. Nobody may be elected until the node with the last commits is back.
+func (h *testCluster) revertActiveHost() {
+	ctx, beta, gamma := h.t.Context(), h.ByName["beta"], h.ByName["gamma"]
+	must(h.t, beta.PowerOff(ctx))
+	snapshot, err := beta.Snapshot(ctx)
+	must(h.t, err)
+	must(h.t, h.Boot(ctx, "beta"))
+	h.healthy()
+	h.script("alpha", "sudo understudy cluster set-active beta")
+	h.healthy()
+
+	must(h.t, beta.PowerCut(ctx))
+	must(h.t, gamma.PowerCut(ctx))
+	must(h.t, beta.Revert(ctx, snapshot))
+	must(h.t, h.Boot(ctx, "beta"))
+	h.waitForOutput("beta", "sudo journalctl --boot --unit understudy-handler-runner", "acknowledged commits could be lost")
+	must(h.t, h.Boot(ctx, "gamma"))
+}
+
+// mountWrongDisk hides the active node's folder. A node that has the files must take over.
+func (h *testCluster) mountWrongDisk() {
+	const folder = "/var/lib/notes/files"
+	before := h.healthy()
+	h.script(before.Active, fmt.Sprintf(`echo kept | sudo tee %[1]s/upload
+sudo understudy files wait --standbys 2
+sudo mount --types tmpfs tmpfs %[1]s`, folder))
+	h.waitFailover(before)
+	h.script(before.Active, "sudo umount "+folder)
+	h.healthyAfter(before)
+	for _, name := range docs.Members {
+		if got := h.script(name, "sudo cat "+folder+"/upload"); strings.TrimSpace(got) != "kept" {
+			h.t.Errorf("the upload on %s is %q", name, got)
+		}
+	}
+}
+
+// deleteConsulData empties Consul on the node that has started the cluster. It must join the others,
+// and not found a second Consul.
+func (h *testCluster) deleteConsulData() {
+	h.script("alpha", `sudo systemctl stop understudy-consul
+sudo find /var/lib/understudy/consul -mindepth 1 -delete
+sudo systemctl start understudy-consul`)
+}
