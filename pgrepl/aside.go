@@ -31,7 +31,7 @@ func (dv *Divergence) SetAside(ctx context.Context, r ExportRequest, why error) 
 		return sum, err
 	}
 	defer unlock()
-	id, err := asideID(dv.cfg.DataDir)
+	id, err := dv.user.asideID(dv.cfg.DataDir)
 	if err != nil {
 		return sum, err
 	}
@@ -42,7 +42,7 @@ func (dv *Divergence) SetAside(ctx context.Context, r ExportRequest, why error) 
 	}
 	sum = divergence.Summary{Cluster: r.Cluster, Node: dv.cfg.NodeName, Epoch: r.Epoch, Fork: r.Fork, End: r.Fork, Made: time.Now().UTC(),
 		Sequences: []divergence.Sequence{}, Schema: []divergence.Schema{}, Missing: []string{"nothing could be read: " + why.Error()}}
-	if sum.SystemID, err = systemID(dv.cfg.DataDir); err != nil {
+	if sum.SystemID, err = dv.user.systemID(dv.cfg.DataDir); err != nil {
 		return sum, err
 	}
 	control, err := dv.data.ControlData(ctx)
@@ -62,8 +62,8 @@ func (dv *Divergence) SetAside(ctx context.Context, r ExportRequest, why error) 
 }
 
 // asideID returns the ID of the record of a directory that was set aside, or "".
-func asideID(dataDir string) (id string, err error) {
-	text, err := os.ReadFile(asideMark(dataDir))
+func (u *systemUser) asideID(dataDir string) (id string, err error) {
+	text, err := u.ReadFile(asideMark(dataDir))
 	if isMissing(err) {
 		return "", nil
 	}
@@ -75,8 +75,8 @@ func asideID(dataDir string) (id string, err error) {
 }
 
 // replacedDir returns the name that a data directory gets when a clone replaces it.
-func replacedDir(dataDir string, at time.Time) (string, error) {
-	id, err := asideID(dataDir)
+func (u *systemUser) replacedDir(dataDir string, at time.Time) (string, error) {
+	id, err := u.asideID(dataDir)
 	if err != nil || id == "" {
 		return oldDir(dataDir, at), err
 	}

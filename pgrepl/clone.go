@@ -129,7 +129,7 @@ func (cp *Copier) swapIn(temp string) error {
 		}
 		return syncPath(parent)
 	}
-	old, err := replacedDir(cp.cfg.DataDir, time.Now())
+	old, err := cp.user.replacedDir(cp.cfg.DataDir, time.Now())
 	if err != nil {
 		return err
 	}

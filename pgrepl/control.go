@@ -45,7 +45,7 @@ func (d *DataDir) History(ctx context.Context, tl wal.Timeline) (wal.History, er
 	if tl <= 1 {
 		return nil, nil
 	}
-	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", tl.HistoryFile()))
+	text, err := d.user.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", tl.HistoryFile()))
 	if err != nil {
 		return nil, fmt.Errorf("read history of timeline %d: %w", tl, err)
 	}
@@ -122,9 +122,9 @@ func parseControlData(text string) (ControlData, error) {
 
 // systemID reads the system identifier, which is the first eight bytes of pg_control in every
 // version of PostgreSQL. The error wraps fs.ErrNotExist if there is no data directory.
-func systemID(dataDir string) (string, error) {
-	f, err := os.Open(filepath.Join(dataDir, "global", "pg_control"))
-	if err != nil {
+func (u *systemUser) systemID(dataDir string) (string, error) {
+	var f *os.File
+	if err := u.Do(func() (err error) { f, err = os.Open(filepath.Join(dataDir, "global", "pg_control")); return err }); err != nil {
 		return "", fmt.Errorf("read system identifier: %w", err)
 	}
 	defer f.Close()
@@ -150,7 +150,7 @@ func (d *DataDir) historyText(tl wal.Timeline) (string, error) {
 	if tl <= 1 {
 		return "", nil
 	}
-	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", tl.HistoryFile()))
+	text, err := d.user.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", tl.HistoryFile()))
 	if err != nil {
 		return "", fmt.Errorf("read history of timeline %d: %w", tl, err)
 	}

@@ -12,7 +12,8 @@ import (
 
 // systemUser is the user that PostgreSQL runs as. It runs programs, and owns the files it writes.
 //
-// That user can replace its folders with links. So root changes them only with that user's rights.
+// That user can replace its folders with links. So root and backup-runner use them only with that
+// user's rights.
 type systemUser struct {
 	command.Runner
 }

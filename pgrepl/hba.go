@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -164,7 +163,7 @@ func (a *Access) writeIdent(from originals) error {
 
 // clientsAllowed reports whether our pg_hba.conf allows clients.
 func (a *Access) clientsAllowed() (open bool, err error) {
-	text, err := os.ReadFile(a.cfg.own("pg_hba.conf"))
+	text, err := a.user.ReadFile(a.cfg.own("pg_hba.conf"))
 	if err != nil {
 		return false, fmt.Errorf("read authentication rules: %w", err)
 	}

@@ -47,11 +47,11 @@ type completeness struct {
 // names. Clone, Rewind and MarkComplete write that mark.
 func (d *DataDir) Complete() bool {
 	var c completeness
-	text, err := os.ReadFile(completeMark(d.cfg.DataDir))
+	text, err := d.user.ReadFile(completeMark(d.cfg.DataDir))
 	if err != nil || json.Unmarshal(text, &c) != nil || exists(rewindMark(d.cfg.DataDir)) {
 		return false
 	}
-	id, err := systemID(d.cfg.DataDir)
+	id, err := d.user.systemID(d.cfg.DataDir)
 	return err == nil && id == c.SystemID
 }
 
@@ -60,7 +60,7 @@ func (d *DataDir) MarkComplete(ctx context.Context) error {
 	if exists(rewindMark(d.cfg.DataDir)) {
 		return fmt.Errorf("mark data directory as complete: %w", ErrRewinding)
 	}
-	id, err := systemID(d.cfg.DataDir)
+	id, err := d.user.systemID(d.cfg.DataDir)
 	if err != nil {
 		return fmt.Errorf("mark data directory as complete: %w", err)
 	}

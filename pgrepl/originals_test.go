@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -66,4 +67,33 @@ func TestRootDeletesNothingForPostgres(t *testing.T) {
 	}
 	_, err := os.Stat(filepath.Join(target, "understudy"))
 	must(t, err)
+}
+
+// Errors reach the log and Consul, and the mark of a complete copy holds eight bytes of pg_control.
+func TestLinksInTheDataDirectoryRevealNoSecret(t *testing.T) {
+	t.Parallel()
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.62.3.91")
+	secret := filepath.Join(pgtest.Dir(t), "operator.token")
+	must(t, os.WriteFile(secret, []byte("swordfish\n"), 0o000)) // only root can read it
+	user, err := command.As(n.Instance.SystemUser)
+	must(t, err)
+	link := func(name string) {
+		file := filepath.Join(n.Instance.DataDir, name)
+		must(t, os.RemoveAll(file))
+		must(t, user.Do(func() error { return os.Symlink(secret, file) }))
+	}
+	link("pg_wal/00000002.history")
+	if _, err := n.Data.History(ctxOf(t), 2); !errors.Is(err, fs.ErrPermission) {
+		t.Errorf("History: got %v, want a permission error", err)
+	}
+	link("PG_VERSION")
+	for _, p := range n.Setup.Preflight(ctxOf(t)) {
+		if strings.Contains(p.What, "swordfish") {
+			t.Errorf("Preflight: %s", p.What)
+		}
+	}
+	link("global/pg_control")
+	if err := n.Data.MarkComplete(ctxOf(t)); !errors.Is(err, fs.ErrPermission) {
+		t.Errorf("MarkComplete: got %v, want a permission error", err)
+	}
 }

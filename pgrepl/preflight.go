@@ -163,7 +163,7 @@ func isMountPoint(dir string) bool {
 
 func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	add := func(what, remedy string) { problems = append(problems, Problem{what, remedy}) }
-	version, err := os.ReadFile(filepath.Join(s.cfg.DataDir, "PG_VERSION"))
+	version, err := s.user.ReadFile(filepath.Join(s.cfg.DataDir, "PG_VERSION"))
 	major, err2 := s.Major(ctx)
 	if err == nil && err2 == nil && strings.TrimSpace(string(version)) != strconv.Itoa(major) {
 		add(fmt.Sprintf("the data directory is from PostgreSQL %s, but the binaries are from %d", strings.TrimSpace(string(version)), major),

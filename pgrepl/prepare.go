@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"os"
 )
 
 // Setup checks an existing installation, prepares it for a cluster, and releases it again.
@@ -27,7 +26,7 @@ type originals struct {
 
 func (s *Settings) readOriginals() (originals, error) {
 	var o originals
-	text, err := os.ReadFile(s.cfg.own("original.json"))
+	text, err := s.user.ReadFile(s.cfg.own("original.json"))
 	if err != nil {
 		return o, fmt.Errorf("read the original configuration: %w", err)
 	}

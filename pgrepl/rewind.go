@@ -46,7 +46,7 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	if err != nil {
 		return err
 	}
-	id, err := systemID(cp.cfg.DataDir)
+	id, err := cp.user.systemID(cp.cfg.DataDir)
 	if err != nil {
 		return err
 	}

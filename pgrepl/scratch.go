@@ -411,7 +411,7 @@ func (cp *Copier) Seed(ctx context.Context, from Upstream, fill func(dir string)
 	if err := fill(temp); err != nil {
 		return errors.Join(err, RemoveScratch(temp))
 	}
-	if id, err := systemID(temp); err != nil || id != from.SystemID {
+	if id, err := cp.user.systemID(temp); err != nil || id != from.SystemID {
 		return cmp.Or(err, fmt.Errorf("%w: the backup has system identifier %s and the cluster %s", ErrForeign, id, from.SystemID))
 	}
 	if err := cp.user.writeFile(filepath.Join(temp, standbySignal), "", 0o600); err != nil {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -123,7 +122,7 @@ func (r *Replication) placeholders() ([]string, error) {
 	}
 	var files []string // the names sort in numeric order
 	for _, file := range all {
-		text, err := os.ReadFile(file)
+		text, err := r.user.ReadFile(file)
 		if err != nil {
 			return nil, fmt.Errorf("look for timelines: %w", err)
 		}

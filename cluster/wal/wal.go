@@ -60,24 +60,20 @@ type Fork struct {
 type History []Fork
 
 // ParseHistory reads a timeline history file, as PostgreSQL writes it in
-// pg_wal/0000000N.history and sends it for TIMELINE_HISTORY.
+// pg_wal/0000000N.history and sends it for TIMELINE_HISTORY. The error quotes nothing, because
+// the file may be a link to a secret.
 func ParseHistory(text string) (History, error) {
 	var h History
-	for line := range strings.Lines(text) {
+	for i, line := range strings.Split(text, "\n") {
 		f := strings.Fields(line)
 		if len(f) == 0 || strings.HasPrefix(f[0], "#") {
 			continue
 		}
-		if len(f) < 2 {
-			return nil, fmt.Errorf("parse timeline history: line %q", line)
-		}
-		tl, err := strconv.ParseUint(f[0], 10, 32)
-		if err != nil {
-			return nil, fmt.Errorf("parse timeline history: timeline %q", f[0])
-		}
-		lsn, err := ParseLSN(f[1])
-		if err != nil {
-			return nil, fmt.Errorf("parse timeline history: %w", err)
+		f = append(f, "") // the LSN may be missing
+		tl, err1 := strconv.ParseUint(f[0], 10, 32)
+		lsn, err2 := ParseLSN(f[1])
+		if err1 != nil || err2 != nil {
+			return nil, fmt.Errorf("parse timeline history: line %d does not begin with a timeline and an LSN", i+1)
 		}
 		h = append(h, Fork{Timeline(tl), lsn})
 	}

@@ -1,6 +1,9 @@
 package wal
 
-import "testing"
+import (
+	"strings"
+	"testing"
+)
 
 func TestFork(t *testing.T) {
 	line := History{{1, 100}, {2, 200}}
@@ -18,6 +21,15 @@ func TestFork(t *testing.T) {
 	} {
 		if got := line.Fork(3, c.other, c.at); got != c.want {
 			t.Errorf("%s: %v, want %v", name, got, c.want)
+		}
+	}
+}
+
+func TestParseHistoryQuotesNothing(t *testing.T) {
+	for _, line := range []string{"secret", "secret 0/1", "2 secret"} {
+		_, err := ParseHistory("1\t0/1\tended\n" + line)
+		if err == nil || strings.Contains(err.Error(), "secret") || !strings.Contains(err.Error(), "line 2") {
+			t.Errorf("%q: got %v, want an error that names only the line's number", line, err)
 		}
 	}
 }

@@ -75,14 +75,14 @@ func (r Runner) Own(path string) error {
 }
 
 // Do calls work with the rights of the Runner's user on files. That user controls PostgreSQL's
-// directories, and could otherwise point root at another file. work may call Do again, but must
-// start no goroutine.
+// directories, and could otherwise point root, or a process with a capability, at another file.
+// work may call Do again, but must start no goroutine.
 func (r Runner) Do(work func() error) error {
-	if r.cred == nil {
-		return work()
-	}
-	runtime.LockOSThread() // the IDs belong to the thread
+	runtime.LockOSThread() // the IDs and the capabilities belong to the thread
 	defer runtime.UnlockOSThread()
+	if r.cred == nil {
+		return withoutCapabilities(work)
+	}
 	before, err := threadIDs()
 	if err == nil {
 		defer before.set()
@@ -96,6 +96,35 @@ func (r Runner) Do(work func() error) error {
 		return fmt.Errorf("act as user %d: %w", r.UID, err)
 	}
 	return work()
+}
+
+// withoutCapabilities calls work while the locked thread has no effective capability.
+func withoutCapabilities(work func() error) error {
+	before, err := threadCapabilities()
+	if err != nil {
+		return fmt.Errorf("read capabilities: %w", err)
+	}
+	none := before
+	none[0].Effective, none[1].Effective = 0, 0
+	if none != before { // most units forbid capset
+		if err := none.set(); err != nil {
+			return fmt.Errorf("drop capabilities: %w", err)
+		}
+		defer before.set()
+	}
+	return work()
+}
+
+// capabilities are those of one thread. Version 3 has two words.
+type capabilities [2]unix.CapUserData
+
+func threadCapabilities() (c capabilities, err error) {
+	err = unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &c[0])
+	return c, err
+}
+
+func (c capabilities) set() error {
+	return unix.Capset(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &c[0])
 }
 
 // Write is Do for work that creates files. It fails if they would belong to another user.
@@ -248,8 +277,8 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 
 // permitted returns those of the capabilities that this process has.
 func permitted(wanted []uintptr) (caps []uintptr) {
-	var data [2]unix.CapUserData // version 3 has two words
-	if len(wanted) == 0 || unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &data[0]) != nil {
+	data, err := threadCapabilities()
+	if err != nil {
 		return nil
 	}
 	return slices.DeleteFunc(slices.Clone(wanted), func(c uintptr) bool { return data[c/32].Permitted&(1<<(c%32)) == 0 })

@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"os/user"
+	"path/filepath"
 	"runtime"
 	"slices"
 	"strconv"
@@ -106,5 +108,29 @@ func TestDoKeepsItsRightsAfterANestedCall(t *testing.T) {
 	})
 	if got := ids(); err != nil || got != before {
 		t.Errorf("got %s and %v, want %s", got, err, before)
+	}
+}
+
+// backup-runner already is PostgreSQL's user, but has a capability to read every file. So has root.
+func TestDoUsesNoCapability(t *testing.T) {
+	secret := filepath.Join(t.TempDir(), "secret")
+	if err := os.WriteFile(secret, nil, 0o000); err != nil {
+		t.Fatal(err)
+	}
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	read := func() error { _, err := os.ReadFile(secret); return err }
+	r, before := currentUser(t), read()
+	err := r.Do(func() error {
+		if _, err := r.ReadFile(secret); !errors.Is(err, fs.ErrPermission) {
+			t.Errorf("in a nested call: got %v, want a permission error", err)
+		}
+		return read()
+	})
+	if !errors.Is(err, fs.ErrPermission) {
+		t.Errorf("got %v, want a permission error", err)
+	}
+	if after := read(); (after == nil) != (before == nil) {
+		t.Errorf("got %v afterwards, and %v before", after, before)
 	}
 }

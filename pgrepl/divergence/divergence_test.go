@@ -212,3 +212,20 @@ select setval('"public"."it''s"', 42, true);
 		t.Errorf("got\n%s", text.String())
 	}
 }
+
+// PostgreSQL's user owns the folder. Root and the user understudy read it, and can read the keys.
+func TestLinksDoNotLeaveTheFolder(t *testing.T) {
+	const id = "20260101T000000Z-alpha-epoch1"
+	dir, secret := t.TempDir(), filepath.Join(t.TempDir(), "ca.key")
+	if err := errors.Join(os.WriteFile(secret, []byte("{}"), 0o600), os.Mkdir(filepath.Join(dir, id), 0o700),
+		os.Symlink(secret, filepath.Join(dir, id, changesFile)), os.Symlink(secret, filepath.Join(dir, id, summaryFile))); err != nil {
+		t.Fatal(err)
+	}
+	if f, err := Open(dir, id); err == nil {
+		f.Close()
+		t.Error("Open followed the link")
+	}
+	if _, err := Read(dir, id); err == nil {
+		t.Error("Read followed the link")
+	}
+}

@@ -180,13 +180,12 @@ func List(dir string) ([]Summary, error) {
 // Read returns an export's summary. The error wraps ErrUnknown if the export does not exist.
 func Read(dir, id string) (Summary, error) {
 	var s Summary
-	if err := CheckID(id); err != nil {
+	f, err := openFile(dir, id, summaryFile)
+	if err != nil {
 		return s, err
 	}
-	text, err := os.ReadFile(filepath.Join(dir, id, summaryFile))
-	if errors.Is(err, fs.ErrNotExist) {
-		return s, fmt.Errorf("%w: %q", ErrUnknown, id)
-	}
+	defer f.Close()
+	text, err := io.ReadAll(f)
 	if err != nil {
 		return s, fmt.Errorf("read divergence: %w", err)
 	}
@@ -197,15 +196,21 @@ func Read(dir, id string) (Summary, error) {
 }
 
 // Open returns one export's changes.jsonl.
-func Open(dir, id string) (*os.File, error) {
+func Open(dir, id string) (*os.File, error) { return openFile(dir, id, changesFile) }
+
+// openFile follows no link out of dir. PostgreSQL's user owns dir, and callers can read keys.
+func openFile(dir, id, name string) (*os.File, error) {
 	if err := CheckID(id); err != nil {
 		return nil, err
 	}
-	f, err := os.Open(filepath.Join(dir, id, changesFile))
+	f, err := os.OpenInRoot(dir, filepath.Join(id, name))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%w: %q", ErrUnknown, id)
 	}
-	return f, err
+	if err != nil {
+		return nil, fmt.Errorf("read divergence: %w", err)
+	}
+	return f, nil
 }
 
 // Changes calls f for each change in a changes.jsonl, in order. It stops at the first error.
