@@ -79,6 +79,7 @@ const maxBody = 1 << 20
 // service is the API of n1 over mutual TLS; n3 was removed, n4 is a runner, and n9
 // never was a member.
 type service struct {
+	files  http.Handler
 	node   *fakeNode
 	view   cluster.View
 	ca     certs.Dir
@@ -114,6 +115,8 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 		Node: node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
 		Drill: func(_ context.Context, open bool) error { node.drilled = append(node.drilled, open); return node.err },
 		View:  func() cluster.View { return s.view }, NewerConfig: newerConfig,
+		Jobs:  http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "null") }),
+		Files: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.files.ServeHTTP(w, r) }),
 	})))
 	s.server.Config.ErrorLog = log.New(io.Discard, "", 0)
 	s.server.Listener = tls.NewListener(s.server.Listener, conf) // StartTLS has a certificate of its own

@@ -12,14 +12,9 @@ type ConfigRequest struct {
 	Have map[string]cluster.ConfigRevision `json:"have"` // by path
 }
 
-// config serves the application's configuration, with its secrets. The kind in the certificate
-// decides who gets it, because a Consul server can forge the members' records. No call changes a
-// node's configuration: each node fetches its own.
+// config serves the application's configuration, with its secrets. No call changes a node's
+// configuration: each node fetches its own.
 func (b Backend) config(w http.ResponseWriter, r *http.Request) {
-	if caller := b.Caller(r.TLS); !caller.Kind.RunsApplication() {
-		fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is a %s, and gets no configuration", caller.Name, caller.Kind))
-		return
-	}
 	answer(w, r, func(ctx context.Context, in ConfigRequest) (any, error) { return b.NewerConfig(ctx, in.Have) })
 }
 

@@ -2,11 +2,19 @@ package api_test
 
 import (
 	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/jobs"
 )
 
 func newerConfig(context.Context, map[string]cluster.ConfigRevision) ([]cluster.ConfigSnapshot, error) {
@@ -43,6 +51,68 @@ func TestConfigurationComesOnlyFromManagers(t *testing.T) {
 		got, err := api.NewMemberClient("", conf).NewerConfig(t.Context(), s.self, nil)
 		if err == nil || !strings.Contains(err.Error(), "certificate of a "+string(kind)) {
 			t.Errorf("from a %s: %v, %v", kind, got, err)
+		}
+	}
+}
+
+func TestWitnessGetsNoJobs(t *testing.T) {
+	s := serve(t, active(), admitter{})
+	calls := func(name string) []error {
+		c := clientOf(t, s.dirs[name])
+		_, history := c.JobHistory(t.Context(), s.self, jobs.Filter{})
+		_, log := c.JobLog(t.Context(), s.self, jobs.Cursor{ID: 1})
+		return []error{history, log}
+	}
+	check(t, errors.Join(append(calls("n2"), calls("n4")...)...))
+	renew(t, s.ca, s.dirs["n2"], "n2", "127.0.0.2", cluster.Witness)
+	for _, kind := range []cluster.Kind{cluster.Runner, cluster.Manager, cluster.Witness} {
+		record := s.view.Nodes["n2"]
+		record.Kind = kind
+		s.view.Nodes["n2"] = record
+		for _, err := range calls("n2") {
+			expectError(t, err, 403, api.CodeForbidden)
+		}
+	}
+	_, err := clientOf(t, s.dirs["n2"]).JobSummaries(t.Context(), s.self) // only names and numbers
+	check(t, err)
+}
+
+// lagging is a file-sync with one standby that has the files.
+type lagging struct{ api.Files }
+
+func (lagging) Wait(_ context.Context, w cluster.FilesWait) error {
+	if w.Count > 1 {
+		return fmt.Errorf("%w: n3 lacks payroll.pdf", context.DeadlineExceeded)
+	}
+	return nil
+}
+
+// forwardToFiles serves f on a socket, as file-sync does.
+func forwardToFiles(t *testing.T, f api.Files) http.Handler {
+	t.Helper()
+	socket := "@understudy-test-" + rand.Text()
+	l, err := net.Listen("unix", socket)
+	check(t, err)
+	server := &httptest.Server{Listener: l, Config: &http.Server{Handler: api.FilesHandler(f), ReadHeaderTimeout: time.Second}}
+	server.Start()
+	t.Cleanup(server.Close)
+	return api.NewSocketClient(socket).Forward("file-sync")
+}
+
+func TestWitnessWaitsForFilesWithoutTheirNames(t *testing.T) {
+	s := serve(t, active(), admitter{})
+	s.files = forwardToFiles(t, lagging{})
+	renew(t, s.ca, s.dirs["n2"], "n2", "127.0.0.2", cluster.Witness)
+	record := s.view.Nodes["n2"]
+	record.Kind = cluster.Witness
+	s.view.Nodes["n2"] = record
+	for name, getsNames := range map[string]bool{"n2": false, "n4": true} {
+		c := clientOf(t, s.dirs[name])
+		check(t, c.WaitFiles(t.Context(), s.self, cluster.FilesWait{Count: 1}))
+		err := c.WaitFiles(t.Context(), s.self, cluster.FilesWait{Count: 2})
+		expectError(t, err, 504, api.CodeTimeout)
+		if strings.Contains(fmt.Sprint(err), "payroll") != getsNames {
+			t.Errorf("%s got %v", name, err)
 		}
 	}
 }

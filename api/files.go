@@ -109,6 +109,44 @@ func serveRestore(w http.ResponseWriter, r *http.Request, f Files) error {
 	return err
 }
 
+// waitFiles forwards a wait to file-sync. A witness needs it for set-active and nodes wait, but
+// does not learn why it failed, because the error may name files.
+func (b Backend) waitFiles(w http.ResponseWriter, r *http.Request) {
+	if !b.Caller(r.TLS).Kind.RunsApplication() {
+		w = &withoutReason{ResponseWriter: w}
+	}
+	b.Files.ServeHTTP(w, r)
+}
+
+// withoutReason replaces the body of a failed wait.
+type withoutReason struct {
+	http.ResponseWriter
+	failed bool
+}
+
+func (w *withoutReason) WriteHeader(status int) {
+	if w.failed = status >= http.StatusBadRequest; !w.failed {
+		w.ResponseWriter.WriteHeader(status)
+		return
+	}
+	code := CodeFailed
+	if status == http.StatusGatewayTimeout {
+		code = CodeTimeout
+	}
+	w.Header().Del("Content-Length")
+	fail(w.ResponseWriter, Errorf(status, code, "too few nodes have the files; 'understudy files wait' on a manager says why"))
+}
+
+func (w *withoutReason) Write(body []byte) (int, error) {
+	if w.failed {
+		return len(body), nil
+	}
+	return w.ResponseWriter.Write(body)
+}
+
+// Unwrap lets Forward control the response.
+func (w *withoutReason) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
 // NewSocketClient returns a client that sends every call to the socket of a daemon on this host.
 func NewSocketClient(socket string) *Client {
 	return newClient(&http.Transport{DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {

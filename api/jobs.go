@@ -55,9 +55,11 @@ func (b Backend) jobs(mux *http.ServeMux) {
 	for _, path := range []string{"enqueue", "cancel"} {
 		mux.Handle("POST /api/v1/jobs/"+path, b.managers(b.activeOnly(forward)))
 	}
-	for _, path := range []string{"summaries", "history", "log"} {
-		mux.Handle("POST /api/v1/jobs/"+path, b.members(b.activeOnly(forward)))
+	for _, path := range []string{"history", "log"} {
+		mux.Handle("POST /api/v1/jobs/"+path, b.managersAndRunners(b.activeOnly(forward)))
 	}
+	mux.Handle("POST /api/v1/jobs/summaries", b.members(b.activeOnly(forward)))
+
 	mux.Handle("POST /api/v1/run/{name}", b.activeOnly(forward)) // these two check a token
 	mux.Handle("GET /api/v1/run/{name}/{id}", b.activeOnly(forward))
 }

@@ -129,10 +129,9 @@ func Handler(b Backend) http.Handler {
 	mux.Handle("POST /api/v1/drill", b.managers(b.activeOnly(func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(ctx context.Context, in DrillRequest) (any, error) { return struct{}{}, b.Drill(ctx, in.Open) })
 	})))
-	files := func(w http.ResponseWriter, r *http.Request) { b.Files.ServeHTTP(w, r) }
-	mux.Handle("POST /api/v1/files/wait", b.members(files))
-	mux.Handle("POST /api/v1/files/", b.managers(files))
-	mux.Handle("POST /api/v1/config", b.members(b.config))
+	mux.Handle("POST /api/v1/files/wait", b.members(b.waitFiles))
+	mux.Handle("POST /api/v1/files/", b.managers(func(w http.ResponseWriter, r *http.Request) { b.Files.ServeHTTP(w, r) }))
+	mux.Handle("POST /api/v1/config", b.managersAndRunners(b.config))
 	mux.Handle("POST /api/v1/logs", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		answer(w, r, func(_ context.Context, in LogsRequest) (any, error) { return b.Logs(in.Since, in.Until) })
 	}))
@@ -227,6 +226,19 @@ func (b Backend) managers(next http.HandlerFunc) http.Handler {
 	return b.members(func(w http.ResponseWriter, r *http.Request) {
 		if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager {
 			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is a %s; only a manager may do this", caller.Name, caller.Kind))
+			return
+		}
+		next(w, r)
+	})
+}
+
+// managersAndRunners is like members, but refuses witnesses. It guards the application's data. The
+// kind in the certificate decides, because a witness can forge the members' records.
+func (b Backend) managersAndRunners(next http.HandlerFunc) http.Handler {
+	return b.members(func(w http.ResponseWriter, r *http.Request) {
+		if caller := b.Caller(r.TLS); !caller.Kind.RunsApplication() {
+			fail(w, Errorf(http.StatusForbidden, CodeForbidden,
+				"%s is a %s, and may not read the application's data; run the command on a manager", caller.Name, caller.Kind))
 			return
 		}
 		next(w, r)
