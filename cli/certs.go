@@ -229,7 +229,7 @@ func renewOffline(ctx context.Context, c *urfave.Context) error {
 	}
 	switch {
 	case !h.Record.Member, h.Record.Removed:
-		return node.ErrNotMember
+		return h.NotMember()
 	case h.Record.Node.Kind != cluster.Manager:
 		return fmt.Errorf("%s is a %s and does not hold the CA's key; remove it, then join it again", h.Record.Node.Name, h.Record.Node.Kind)
 	}

@@ -190,6 +190,8 @@ func withNextStep(err error, command string, h *node.Host) error {
 	return err
 }
 
+const joinAgain = "to join again, empty this host and use 'understudy cluster join'; " + membership.SeeEmptyHost
+
 // member is this host's view of its cluster.
 type member struct {
 	host  *node.Host
@@ -204,9 +206,9 @@ func openMember(c *urfave.Context) (*member, error) {
 	}
 	switch r := h.Record; {
 	case r.Node.Name == "" || len(r.Done) <= 1:
-		return nil, node.ErrNotMember
+		return nil, h.NotMember()
 	case r.Removed:
-		return nil, fmt.Errorf("%s was removed from the cluster; to join again, empty this host and use 'understudy cluster join'", r.Node.Name)
+		return nil, fmt.Errorf("%s was removed from the cluster; %s", r.Node.Name, joinAgain)
 	case !r.Member:
 		return nil, fmt.Errorf("an unfinished 'understudy cluster %s' is on this host; repeat that command to finish it", r.Command)
 	}
@@ -292,8 +294,7 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 		return v, fmt.Errorf("read the cluster's state from Consul on %s: %w", m.host.Record.Node.Name, err)
 	}
 	if t, removed := v.Removed[m.host.Record.Node.Name]; removed {
-		return v, fmt.Errorf("%s was removed from the cluster by %s at %s; to join again, empty this host and use 'understudy cluster join'",
-			t.Node, t.By, t.At.Local().Format(time.DateTime))
+		return v, fmt.Errorf("%s was removed from the cluster by %s at %s; %s", t.Node, t.By, t.At.Local().Format(time.DateTime), joinAgain)
 	}
 	return v, nil
 }

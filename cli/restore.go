@@ -49,6 +49,9 @@ func onHost(do func(c *urfave.Context, h *restore.Host, args []string) error, na
 		if err != nil {
 			return err
 		}
+		if host.HasLostState() {
+			return node.ErrLostState
+		}
 		h := &restore.Host{Host: host, Show: newProgress(c)}
 		// The restore of a snapshot may have been killed while it tore the cluster down or started it.
 		p, _ := h.Unfinished()

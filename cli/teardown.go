@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
@@ -12,7 +13,7 @@ import (
 
 func teardownCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "teardown", Usage: "undo the cluster setup on the last member, or on a removed one",
+		Name: "teardown", Usage: "undo the cluster setup on the last member, a removed one, or one that has lost its state",
 		UsageText: "understudy cluster teardown [options] --yes\n\nThe command keeps the database and the folders, and restores PostgreSQL's original configuration.\nOn the last member it then starts PostgreSQL.\n" +
 			"It disables the daemons and deletes understudy's certificates, roles and replication slots.\nIt keeps divergence exports and file versions, and prints their paths.\n\n" +
 			"example: understudy cluster teardown --yes",
@@ -29,12 +30,12 @@ func teardownCommand() *urfave.Command {
 			if err != nil {
 				return err
 			}
-			if !c.Bool("yes") && h.Record.Node.Name != "" {
-				return usagef("this removes %s from its cluster; add --yes to confirm", h.Record.Node.Name)
+			name, hasRecord := cmp.Or(h.Record.Node.Name, "the host"), h.Record.Node.Name != ""
+			if !c.Bool("yes") && (hasRecord || membership.HasLeftovers(h)) {
+				return usagef("this removes %s from its cluster; add --yes to confirm", name)
 			}
 			ctx, cancel := withTimeout(c)
 			defer cancel()
-			name, unit, removed := h.Record.Node.Name, h.Config.Postgres.Unit, h.Record.Removed || !h.Record.Node.Kind.HasDatabase()
 			left, err := membership.Teardown(ctx, h, c.Bool("force"), newProgress(c).Step)
 			for _, dir := range left {
 				fmt.Fprintf(out(c), "kept, because it may be the only copy: %s\n", dir)
@@ -43,8 +44,13 @@ func teardownCommand() *urfave.Command {
 				return fmt.Errorf("tear down %s: %w", name, err)
 			}
 			fmt.Fprintf(out(c), "%s no longer belongs to a cluster.\n", name)
-			if !removed {
-				fmt.Fprintf(out(c), "%s runs with its original configuration. Check that your own units are enabled.\n", unit)
+			switch {
+			case !hasRecord:
+				fmt.Fprintf(out(c), "Its data is kept, and its application is stopped, because the cluster may run on without it.\n"+
+					"If the cluster still lists this host, run 'understudy cluster nodes remove NAME' on a manager.\n"+
+					"To join again, empty this host; %s.\n", membership.SeeEmptyHost)
+			case !h.Record.Removed && h.Record.Node.Kind.HasDatabase():
+				fmt.Fprintf(out(c), "%s runs with its original configuration. Check that your own units are enabled.\n", h.Config.Postgres.Unit)
 			}
 			return nil
 		},

@@ -190,7 +190,8 @@ func (a Admitter) validate(view cluster.View, n cluster.Node) error {
 	}
 	for _, m := range view.Nodes {
 		if m.Name != n.Name && net.ParseIP(m.Address).Equal(net.ParseIP(n.Address)) {
-			return api.Errorf(http.StatusConflict, api.CodeNameTaken, "the address %s is in use by the member %s", n.Address, m.Name)
+			return api.Errorf(http.StatusConflict, api.CodeNameTaken, "the address %s is in use by the member %s; "+
+				"if this host was that member or replaces it, first run 'understudy cluster nodes remove %[2]s' on a manager", n.Address, m.Name)
 		}
 		if strings.Contains(m.Address, ":") != strings.Contains(n.Address, ":") {
 			return api.Errorf(http.StatusConflict, api.CodeIncompatible,
@@ -213,7 +214,8 @@ func checkNotStable(n cluster.Node, stable netip.Addr) error {
 }
 
 func nameTaken(name string) error {
-	return api.Errorf(http.StatusConflict, api.CodeNameTaken, "the name %s is in use by another member; give another with --cluster-node-name", name)
+	return api.Errorf(http.StatusConflict, api.CodeNameTaken, "the name %s is in use by another member; give another with --cluster-node-name. "+
+		"If this host was that member or replaces it, first run 'understudy cluster nodes remove %[1]s' on a manager", name)
 }
 
 // sign signs the certificate and builds the reply. Only a manager gets the CA's key.

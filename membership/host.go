@@ -31,6 +31,9 @@ const (
 
 // Preflight finds what would keep a host that is not a member from starting or joining a cluster.
 func Preflight(ctx context.Context, h *node.Host) (err error) {
+	if h.HasLostState() {
+		return node.ErrLostState
+	}
 	address := Request{Address: cmp.Or(h.Config.Node.Address, "127.0.0.1")}
 	if h.Record.Node, err = identity(h, "join", address); err != nil {
 		return err
@@ -293,12 +296,15 @@ func emptyFolders(h *node.Host) error {
 		}
 		for _, e := range entries {
 			if !strings.HasPrefix(e.Name(), ".st") {
-				return fmt.Errorf("%w: the folder %s holds %s; move its content away", ErrNotEmpty, f.Path, filepath.Join(f.Path, e.Name()))
+				return fmt.Errorf("%w: the folder %s holds %s; move its content away; %s", ErrNotEmpty, f.Path, filepath.Join(f.Path, e.Name()), SeeEmptyHost)
 			}
 		}
 	}
 	return nil
 }
+
+// SeeEmptyHost refers to the commands that empty a host.
+const SeeEmptyHost = `see "Empty a host" in docs/guides/remove.md`
 
 // ErrNotEmpty is returned by Join on a host that has data of its own.
 var ErrNotEmpty = errors.New("this host is not empty")

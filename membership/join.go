@@ -103,21 +103,36 @@ func (j *joining) check(ctx context.Context) error {
 	defer pg.Close()
 	what, err := pg.Setup.InUse(ctx)
 	if errors.Is(err, pgrepl.ErrNotRunning) {
-		if err := j.h.Units().Start(ctx, j.h.Config.Postgres.Unit); err != nil {
+		unit := j.h.Config.Postgres.Unit
+		if err := j.h.Units().Start(ctx, unit); err != nil {
 			return err
 		}
-		err = waitFor(ctx, func(ctx context.Context) (bool, string) {
-			what, err = pg.Setup.InUse(ctx)
-			return err == nil, fmt.Sprint(err)
-		})
+		what, err = inUseOnceStarted(ctx, unit, postgresStartTimeout, pg.Setup.InUse)
 	}
 	if err != nil {
 		return err
 	}
 	if what != "" {
-		return fmt.Errorf("%w: its PostgreSQL holds %s; joining would replace it. Back it up, create an empty database, and join again", ErrNotEmpty, what)
+		return fmt.Errorf("%w: its PostgreSQL holds %s; joining would replace it. Back it up, create an empty database, and join again; %s", ErrNotEmpty, what, SeeEmptyHost)
 	}
 	return nil
+}
+
+// postgresStartTimeout is how long check waits for the server of an empty host.
+const postgresStartTimeout = 30 * time.Second
+
+// inUseOnceStarted repeats inUse until the server answers. It gives up after timeout, because
+// systemd may restart a failing server forever.
+func inUseOnceStarted(ctx context.Context, unit string, timeout time.Duration, inUse func(context.Context) (string, error)) (what string, err error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf(
+		"PostgreSQL does not answer %s after its start; look for the cause in 'journalctl -u %s' and /var/log/postgresql. "+
+			"If this host was a member before, %s", timeout, unit, SeeEmptyHost))
+	defer cancel()
+	err = waitFor(ctx, func(ctx context.Context) (bool, string) {
+		what, err = inUse(ctx)
+		return err == nil, fmt.Sprint(err)
+	})
+	return what, err
 }
 
 // admission presents the token, and saves the certificate and keys from the reply.

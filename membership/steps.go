@@ -122,6 +122,9 @@ var ErrUsage = errors.New("wrong usage")
 // begin initializes the host's record, or rejects a request that differs from an unfinished one. An
 // attempt that only checked the host does not count: another command, name or address may follow.
 func begin(ctx context.Context, h *node.Host, command string, r Request) error {
+	if h.HasLostState() {
+		return node.ErrLostState
+	}
 	rec := &h.Record
 	hadPostgres := rec.Node.PostgresVer != 0
 	if rec.Removed {

@@ -15,7 +15,9 @@ import (
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/services"
 )
 
 // ErrNotLast is returned by Teardown while the cluster has other members.
@@ -25,11 +27,15 @@ var ErrNotLast = errors.New("the cluster has other members")
 // and the database, and restores PostgreSQL's original configuration. On the last member it then
 // starts PostgreSQL. It also keeps divergence exports and file versions, and returns their paths.
 //
+// A host that has leftovers but no record counts as removed, because its cluster may be alive.
+// Teardown also stops its application.
+//
 // force skips the check for other members, for when too many hosts are lost. Teardown is safe to
 // repeat until it succeeds.
 func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (left []string, err error) {
 	rec := &h.Record
-	if rec.Node.Name == "" {
+	hasRecord := rec.Node.Name != ""
+	if !hasRecord && !HasLeftovers(h) {
 		return nil, node.ErrNotMember
 	}
 	free, err := lockHost(h)
@@ -37,20 +43,20 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 		return nil, err
 	}
 	defer free()
-	if rec.Command != teardown {
-		if err := mayTearDown(ctx, h, force); err != nil {
-			return nil, err
-		}
-		rec.Command, rec.Done = teardown, nil
-		if err := rec.Save(h.Layout.Membership()); err != nil {
-			return nil, err
-		}
+	steps := []step{{"stop the daemons", func(ctx context.Context) error { return stopDaemons(ctx, h) }}}
+	if hasRecord {
+		err = beginTeardown(ctx, h, force)
+	} else {
+		err = assumeRemoved(h)
+		steps = append(steps, step{"stop the application", func(ctx context.Context) error { return stopApplication(ctx, h) }})
 	}
-	if err := inTurn(ctx, []step{
-		{"stop the daemons", func(ctx context.Context) error { return stopDaemons(ctx, h) }},
+	if err != nil {
+		return nil, err
+	}
+	if err := inTurn(ctx, append(steps, []step{
 		{"restore PostgreSQL's configuration", func(ctx context.Context) error { return restorePostgres(ctx, h) }},
 		{"delete understudy's files", func(context.Context) error { return sweep(h) }},
-	}, show); err != nil {
+	}...), show); err != nil {
 		return nil, err
 	}
 	left = kept(h)
@@ -63,6 +69,51 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 }
 
 const teardown = "teardown" // of Record.Command
+
+// beginTeardown records the teardown, unless an earlier attempt has done so.
+func beginTeardown(ctx context.Context, h *node.Host, force bool) error {
+	if h.Record.Command == teardown {
+		return nil
+	}
+	if err := mayTearDown(ctx, h, force); err != nil {
+		return err
+	}
+	h.Record.Command, h.Record.Done = teardown, nil
+	return h.Record.Save(h.Layout.Membership())
+}
+
+// HasLeftovers reports whether a host without a record has something for Teardown to remove.
+func HasLeftovers(h *node.Host) bool { return h.HasLostState() || wasManager(h) }
+
+// wasManager reports whether the host has a file that only a manager gets.
+func wasManager(h *node.Host) bool {
+	return slices.ContainsFunc([]string{h.Certs.CAKeyFile(), guardFile(h), pgrepl.StaticFile(h.Config.Postgres.ConfigFile)}, func(file string) bool {
+		_, err := os.Stat(file)
+		return err == nil
+	})
+}
+
+// assumeRemoved gives a host without a record that of a removed node. It does not save the record:
+// the daemons that systemd keeps restarting would run with it.
+func assumeRemoved(h *node.Host) error {
+	h.Record = node.Record{Removed: true, Node: cluster.Node{Name: "unknown", Address: "127.0.0.1", Kind: cluster.Runner}}
+	if !wasManager(h) {
+		return nil // leave its PostgreSQL alone
+	}
+	h.Record.Node.Kind = cluster.Manager
+	return h.Config.Postgres.Detected.Doubt
+}
+
+// stopApplication stops the application's units, as a node does when it learns of its removal.
+func stopApplication(ctx context.Context, h *node.Host) error {
+	units := h.Units()
+	for _, u := range slices.Backward(h.Config.Services.Units()) {
+		if err := units.Stop(ctx, u); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
+			return err
+		}
+	}
+	return nil
+}
 
 // mayTearDown fails if the cluster has other members.
 func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
@@ -140,7 +191,7 @@ func sweep(h *node.Host) error {
 		return err
 	}
 	for _, old := range []string{
-		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(), l.Operator(),
+		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(),
 		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"), l.ConfigRevisions(), l.ConfigHelper(),
 		l.Jobs(), l.JobRunnerSocket(), l.Vitals(), l.MonitorSocket(),
 		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Services(), l.Lease(), // the helper's socket is systemd's
@@ -161,7 +212,7 @@ func sweep(h *node.Host) error {
 	for _, dir := range keptDirs(h) {
 		removeEmpty(dir)
 	}
-	return nil
+	return remove(l.Operator()) // last: on a host without a record, it shows that work is left
 }
 
 // keptDirs returns the directories that may hold the only copy of some data.

@@ -65,11 +65,11 @@ func OpenQuiet(root string) (*Host, error) {
 // UseMonitorToken makes a command use the monitor's rights in Consul instead of the operator's.
 func (h *Host) UseMonitorToken() { h.holder = registry.HolderMonitor }
 
-// OpenMember is like Open, but fails with ErrNotMember on a host that is not a member.
+// OpenMember is like Open, but fails on a host that is not a member; see NotMember.
 func OpenMember(root, component string) (*Host, error) {
 	h, err := Open(root, component)
 	if err == nil && h.Record.Node.Name == "" {
-		err = ErrNotMember
+		err = h.NotMember()
 	}
 	return h, err
 }

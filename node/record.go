@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"os"
 	"slices"
 
 	"github.com/gofrs/flock"
@@ -27,6 +28,29 @@ type Record struct {
 
 // ErrNotMember means that the host has neither started nor joined a cluster.
 var ErrNotMember = errors.New("this host is not a member of a cluster; create one with 'understudy cluster start', or join one with 'understudy cluster join'")
+
+// ErrLostState means that the host was a member, and its record is gone. Its cluster may be alive.
+var ErrLostState = errors.New("this host has lost its state: it was a member of a cluster, but /var/lib/understudy/membership.json is missing. " +
+	"If a disk is not mounted, mount it and reboot. Otherwise run 'understudy cluster nodes remove NAME' on another manager " +
+	"and 'understudy cluster teardown --yes' here, then empty this host and join it again; " +
+	`see "A host has lost its state" in docs/guides/troubleshooting.md`)
+
+// HasLostState reports whether the host has a member's credentials, but no record. Start and join
+// save the record before they create credentials, and teardown deletes it after them.
+func (h *Host) HasLostState() bool {
+	return h.Record.Node.Name == "" && slices.ContainsFunc([]string{h.Layout.Operator(), h.Certs.CertFile()}, func(file string) bool {
+		_, err := os.Stat(file)
+		return err == nil
+	})
+}
+
+// NotMember returns the error for a host that is not a member: ErrLostState or ErrNotMember.
+func (h *Host) NotMember() error {
+	if h.HasLostState() {
+		return ErrLostState
+	}
+	return ErrNotMember
+}
 
 // LoadRecord reads the record. A host that has none gets an empty one.
 func LoadRecord(file string) (Record, error) {

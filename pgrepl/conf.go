@@ -22,6 +22,10 @@ func (c *Config) own(name string) string {
 	return filepath.Join(filepath.Dir(c.ConfigFile), "understudy", name)
 }
 
+// StaticFile returns the file that Prepare adds to the configuration in configFile, and that
+// Release removes.
+func StaticFile(configFile string) string { return (&Config{ConfigFile: configFile}).staticFile() }
+
 type setting struct{ name, value string }
 
 // defaults are the settings that Parameters may override.
