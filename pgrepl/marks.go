@@ -80,7 +80,7 @@ func (d *DataDir) lock() (unlock func(), err error) {
 	switch {
 	case err != nil:
 		lock.Close()
-		return nil, fmt.Errorf("lock data directory: %w", err)
+		return nil, fmt.Errorf("lock data directory: %w", withMountHint(err))
 	case !ok:
 		return nil, ErrBusy
 	}

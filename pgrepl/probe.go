@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -18,7 +19,7 @@ func (d *DataDir) Probe() (free int64, err error) { return probe(d.cfg.DataDir +
 func probe(file string) (free int64, err error) {
 	f, err := os.OpenFile(file, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
 	if err != nil {
-		return 0, fmt.Errorf("probe the disk: %w", err)
+		return 0, fmt.Errorf("probe the disk: %w", withMountHint(err))
 	}
 	defer f.Close()
 	defer os.Remove(file)
@@ -29,6 +30,15 @@ func probe(file string) (free int64, err error) {
 		return 0, fmt.Errorf("probe the disk: %w", err)
 	}
 	return freeSpace(filepath.Dir(file))
+}
+
+// withMountHint explains a failure to create a file beside the data directory, if the folder for
+// both is missing.
+func withMountHint(err error) error {
+	if !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	return fmt.Errorf("the folder of the data directory is missing; is the right disk mounted? (%w)", err)
 }
 
 // freeSpace returns the bytes that unprivileged users may still write to the file system of dir.

@@ -4,9 +4,21 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 )
+
+func TestMissingFolderAsksForMount(t *testing.T) {
+	d := &DataDir{cfg: &Config{DataDir: filepath.Join(t.TempDir(), "15/main")}, user: &systemUser{}}
+	_, probed := d.Probe()
+	_, locked := d.lock()
+	for _, err := range []error{probed, locked} {
+		if !errors.Is(err, os.ErrNotExist) || !strings.Contains(err.Error(), "is the right disk mounted?") {
+			t.Errorf("the error is %v", err)
+		}
+	}
+}
 
 // This test fills a real disk of 1 MB, which only root can mount.
 func TestProbe(t *testing.T) {
