@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"syscall"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
@@ -289,6 +290,8 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 	v, err = registry.RetryRead(ctx, m.reg.Store.View)
 	if err == nil {
 		err = node.SameCluster(m.host.Record, v)
+	} else {
+		err = withAddressHint(err, m.host.Record.Node)
 	}
 	if err != nil {
 		return v, fmt.Errorf("read the cluster's state from Consul on %s: %w", m.host.Record.Node.Name, err)
@@ -297,6 +300,15 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 		return v, fmt.Errorf("%s was removed from the cluster by %s at %s; %s", t.Node, t.By, t.At.Local().Format(time.DateTime), joinAgain)
 	}
 	return v, nil
+}
+
+// withAddressHint adds a likely cause to an error of Consul, if this host lacks the node's address.
+func withAddressHint(err error, self cluster.Node) error {
+	if !errors.Is(tryAddress(self.Address), syscall.EADDRNOTAVAIL) {
+		return err
+	}
+	return fmt.Errorf("%w\nThis host lacks %s, the address of %s; check 'ip address'. Is it a clone of %[3]s? "+
+		"Then never give it that address; see \"A host is a clone\" in docs/guides/troubleshooting.md", err, self.Address, self.Name)
 }
 
 // checkNoRestore refuses a change of the pause or of maintenance, which a restore overrides.

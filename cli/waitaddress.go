@@ -30,16 +30,19 @@ func waitForAddressCommand() *urfave.Command {
 			}
 			ctx, cancel := context.WithTimeout(c.Context, addressTimeout)
 			defer cancel()
-			if err := wait.Retry(ctx, 50*time.Millisecond, func() error {
-				l, err := net.Listen("tcp", net.JoinHostPort(record.Node.Address, "0"))
-				if err != nil {
-					return err
-				}
-				return l.Close()
-			}); err != nil {
+			if err := wait.Retry(ctx, 50*time.Millisecond, func() error { return tryAddress(record.Node.Address) }); err != nil {
 				return fmt.Errorf("this host lacks the node's address: %w; check its network with 'ip address'", err)
 			}
 			return nil
 		},
 	}
+}
+
+// tryAddress fails unless a server can listen on the IP address.
+func tryAddress(ip string) error {
+	l, err := net.Listen("tcp", net.JoinHostPort(ip, "0"))
+	if err != nil {
+		return err
+	}
+	return l.Close()
 }

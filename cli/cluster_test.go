@@ -1,0 +1,19 @@
+package cli
+
+import (
+	"errors"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func TestAddressHint(t *testing.T) {
+	for address, want := range map[string]bool{"127.0.0.1": false, "203.0.113.77": true} {
+		err := withAddressHint(syscall.ECONNREFUSED, cluster.Node{Name: "alpha", Address: address})
+		if !errors.Is(err, syscall.ECONNREFUSED) || strings.Contains(err.Error(), "Is it a clone of alpha?") != want {
+			t.Errorf("%s: %v", address, err)
+		}
+	}
+}
