@@ -81,6 +81,15 @@ func (r *runner) drillDatabase(ctx context.Context, p Point, live []backups.Chec
 	return fmt.Sprintf("read %d rows in %s, and %d of those tables equal the cluster's", rows, cluster.Plural(tables, "table"), compared), nil
 }
 
+// filesDrilled describes the result of drillFiles.
+func filesDrilled(files, compared int) string {
+	text := fmt.Sprintf("read %s, and %d of them equal this node's", cluster.Plural(files, "file"), compared)
+	if compared < files {
+		text += fmt.Sprintf("; %d not compared: changed or deleted since the backup, or outside the synced paths", files-compared)
+	}
+	return text
+}
+
 // drillFiles reads a whole backup. It compares each file that has not changed since with this
 // node's copy.
 func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup) (string, error) {
@@ -102,7 +111,7 @@ func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup) (stri
 		h, err := archive.Next()
 		if errors.Is(err, io.EOF) {
 			_, err = io.Copy(io.Discard, stream) // for restic's exit code
-			return fmt.Sprintf("read %s, and %d of them equal this node's", cluster.Plural(files, "file"), compared), err
+			return filesDrilled(files, compared), err
 		} else if err != nil {
 			return "", err
 		} else if h.Typeflag != tar.TypeReg {
