@@ -116,8 +116,8 @@ func judgeSteadyRole(self string, v cluster.View, r Role) finding {
 	return judgeStandby(v, r)
 }
 
-// maxLag is how much WAL a healthy standby may have left to replay. A failover waits for all of it.
-const maxLag = 1 << 30
+// unhealthyLag is how much WAL a healthy standby may have left to replay. A failover waits for all of it.
+const unhealthyLag = 1 << 30
 
 const replayPaused = "replay is paused, by pg_wal_replay_pause() or because a limit such as max_connections is lower than " +
 	"on the primary. understudy raises limits and restarts PostgreSQL, unless the cluster is paused"
@@ -140,7 +140,7 @@ func judgeStandby(v cluster.View, r Role) finding {
 		return finding{bad, fmt.Sprintf("follows %s, but the active node is %s", from, expected)}
 	case !r.Streaming:
 		return finding{transient, "standby, not streaming from " + from}
-	case r.LagBytes > maxLag:
+	case r.LagBytes > unhealthyLag:
 		return finding{transient, fmt.Sprintf("replay is %s behind %s; look for a long query or a slow disk here", cluster.FormatBytes(r.LagBytes), from)}
 	}
 	text := fmt.Sprintf("streaming from %s, timeline %d", from, r.Timeline)

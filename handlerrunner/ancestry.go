@@ -119,8 +119,9 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 	if err != nil {
 		return false, err
 	}
-	if v.Elected.Follows(at, history) {
-		return !a.wasReverted(at, v.Elected.Past), nil
+	// Past may end inside a record, so only the active node's history can prove a revert.
+	if v.Elected.Follows(at, history) && !a.wasReverted(at, v.Elected.Past) {
+		return true, nil
 	}
 	t := a.cached() // hasDiverged has fetched it, if the active node has a timeline yet
 	return t.epoch == active.Epoch && t.descendsFrom(at, history) && !a.wasReverted(at, t.history), nil

@@ -18,8 +18,8 @@ const (
 	// recoveryRestarts is how often a server that exits while it starts is started again. It may
 	// have been killed once. If it exits every time, it lacks WAL.
 	recoveryRestarts = 3
-	// maxLag is how many bytes a standby may be behind to join the sync set or to take over.
-	maxLag = 16 << 20
+	// caughtUpLag is how many bytes a standby may be behind to join the sync set or to take over.
+	caughtUpLag = 16 << 20
 )
 
 // localDatabase starts, stops and observes PostgreSQL on this node, and remembers what it saw.

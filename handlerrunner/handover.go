@@ -326,7 +326,7 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
 	}
 	for _, s := range db.Standbys {
-		if s.Name == target && s.Flushed+maxLag >= db.Position.LSN {
+		if s.Name == target && s.Flushed+caughtUpLag >= db.Position.LSN {
 			return r, nil
 		}
 	}

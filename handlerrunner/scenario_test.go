@@ -345,8 +345,15 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"snapshot-host": func(_ *world, h *host, _ []string) (err error) { h.snapshot, err = h.takeSnapshot(); return err },
 	"revert-host":   func(_ *world, h *host, _ []string) error { return h.revert(h.snapshot) },
 	"revert-memory": func(_ *world, h *host, _ []string) error { h.revertMemory(h.snapshot); return nil },
-	"unmount":       func(_ *world, h *host, _ []string) error { h.unmounted.Store(true); return nil },
-	"delete-state":  func(w *world, h *host, _ []string) error { return os.Remove(filepath.Join(w.dir, h.name+".json")) },
+	"drop-slot":     func(_ *world, h *host, args []string) error { h.pg.slots = without(h.pg.slots, args[0]); return nil },
+	"override-quorum": func(_ *world, h *host, args []string) error { // as by a later line in postgresql.conf
+		if h.pg.overridden = args[0] == "on"; h.pg.overridden {
+			h.pg.setting, h.pg.walsenders = cluster.Quorum{}, cluster.Quorum{}
+		}
+		return nil
+	},
+	"unmount":      func(_ *world, h *host, _ []string) error { h.unmounted.Store(true); return nil },
+	"delete-state": func(w *world, h *host, _ []string) error { return os.Remove(filepath.Join(w.dir, h.name+".json")) },
 	"refuse-state": func(w *world, h *host, _ []string) error { // a folder takes the state file's place
 		file := filepath.Join(w.dir, h.name+".json")
 		return errors.Join(os.Rename(file, file+".away"), os.Remove(file+".spare"), os.Mkdir(file, 0o700))

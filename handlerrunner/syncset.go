@@ -18,6 +18,9 @@ const (
 	dropAfter = 2 * time.Second
 	// releaseEvery is how often the row changes that all standbys have are released.
 	releaseEvery = 15 * time.Second
+	// slotsEvery is how often the slots are checked while a standby is missing. Its slot may have been
+	// dropped by hand.
+	slotsEvery = 5*time.Second - tick/2
 	// floorEvery is how often the floor of the sync set is raised. It ends between two ticks.
 	floorEvery = 10*time.Second - tick/2
 )
@@ -38,6 +41,7 @@ type syncSet struct {
 	connected lastConnected
 	flushed   lastFlushed
 	slots     []string       // the nodes that have a slot here
+	slotsAt   time.Time      // when they were last checked
 	applied   *appliedQuorum // nil: what commits wait for is not known
 	published bool           // no write of the sync key, by any process here, can still be applied
 	released  time.Time      // when row changes were last released
@@ -58,11 +62,11 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	defer cancel()
 	s.lease.bind(ctx)
 	db, others := s.db.cached(), s.otherManagers(o.View)
-	if !slices.Equal(others, s.slots) {
+	if !slices.Equal(others, s.slots) || len(db.Standbys) < len(others) && time.Since(s.slotsAt) > slotsEvery {
 		if err := s.Postgres.EnsureSlots(ctx, o.LeaseEpoch.FencingToken(), others); err != nil {
 			return err
 		}
-		s.slots = others
+		s.slots, s.slotsAt = others, time.Now()
 	}
 	if q := s.applied; q != nil && q.since.Load() > 0 { // until then the checkpoint needs the job
 		s.releaseChanges(db, others)
@@ -76,7 +80,28 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	if !s.published || s.view.status().Restored {
 		return s.republish(ctx, o.LeaseEpoch)
 	}
+	if !quorum.Covers(o.View.Sync, db.InEffect) && o.View.Sync.K > 0 {
+		return s.withdraw(ctx, o.LeaseEpoch, db.InEffect)
+	}
 	return s.step(ctx, o, db, s.desired(o.View, db))
+}
+
+// withdraw empties the sync set if it promises more than PostgreSQL waits for. That happens when
+// somebody overrides synchronous_standby_names.
+func (s *syncSet) withdraw(ctx context.Context, epoch cluster.Epoch, inEffect cluster.Quorum) error {
+	view, err := s.Store.View(ctx) // the watch may not have delivered the last publication yet
+	switch {
+	case err != nil:
+		return fmt.Errorf("empty the sync set: %w", err)
+	case view.Sync.Epoch != epoch:
+		return errSuperseded
+	case view.Sync.K == 0 || quorum.Covers(view.Sync, inEffect):
+		return nil
+	}
+	s.Log.Warn("commits do not wait for the sync set; does a configuration file set synchronous_standby_names?", "in_effect", inEffect.String())
+	set := view.Sync
+	set.K, s.applied = 0, nil
+	return s.publish(ctx, view, set)
 }
 
 // desired returns the quorum that sync_mode asks for, with the standbys that stream now.
@@ -273,7 +298,7 @@ func (c lastConnected) update(now time.Time, db cluster.Database, members []stri
 			continue // it has diverged; see ancestry.isAncestorOfActive
 		}
 		c[s.Name] = now
-		if slices.Contains(members, s.Name) || s.Flushed+maxLag >= db.Position.LSN {
+		if slices.Contains(members, s.Name) || s.Flushed+caughtUpLag >= db.Position.LSN {
 			standbys = append(standbys, s.Name)
 		}
 	}

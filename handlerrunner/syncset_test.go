@@ -23,8 +23,8 @@ func TestLastConnected(t *testing.T) {
 		after    time.Duration // since b and c were last seen
 		want     []string
 	}{
-		"a standby that has caught up is admitted":               {[]cluster.Downstream{streams("b", here-maxLag)}, nil, 0, []string{"b"}},
-		"one that is too far behind is not":                      {[]cluster.Downstream{streams("b", here-maxLag-1)}, nil, 0, nil},
+		"a standby that has caught up is admitted":               {[]cluster.Downstream{streams("b", here-caughtUpLag)}, nil, 0, []string{"b"}},
+		"one that is too far behind is not":                      {[]cluster.Downstream{streams("b", here-caughtUpLag-1)}, nil, 0, nil},
 		"a member may fall behind while it streams":              {[]cluster.Downstream{streams("b", 1)}, []string{"b"}, 0, []string{"b"}},
 		"a member that has just gone is kept":                    {nil, []string{"b"}, dropAfter - 1, []string{"b"}},
 		"a member that is gone for long is not":                  {nil, []string{"b"}, dropAfter, nil},

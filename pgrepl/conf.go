@@ -53,6 +53,7 @@ var required = []setting{
 	{"hot_standby", "on"},
 	{"track_commit_timestamp", "on"}, // to compare the last commits of two partitions
 	{"recovery_target_timeline", "latest"},
+	{"restore_command", ""}, // a standby's position is final only if WAL comes from nowhere else
 	{"data_sync_retry", "off"},
 	// Otherwise the postmaster restarts as a primary after a backend crash, and commits that were
 	// still waiting for standbys become visible. It must exit and boot as a standby.
@@ -262,13 +263,14 @@ func (s *Settings) writeStatic(ctx context.Context) error {
 	if err := s.user.writeFile(s.cfg.staticFile(), s.cfg.staticConf(before.Sockets), 0o640); err != nil {
 		return err
 	}
-	for _, want := range []setting{{"hba_file", s.cfg.own("pg_hba.conf")}, {"restart_after_crash", "off"}, {"data_directory", s.cfg.DataDir}} {
+	for _, want := range []setting{{"hba_file", s.cfg.own("pg_hba.conf")}, {"restart_after_crash", "off"}, {"restore_command", ""},
+		{"data_directory", s.cfg.DataDir}} {
 		got, err := s.data.configured(ctx, want.name)
 		if err != nil {
 			return err
 		}
 		if got != want.value {
-			return fmt.Errorf("%w: %s is %q and not %q; %s must have the line include_dir = 'conf.d', and no file in conf.d that sorts after understudy.conf may set %s",
+			return fmt.Errorf("%w: %s is %q and not %q; %s must have the line include_dir = 'conf.d'. No later line, and no file in conf.d that sorts after understudy.conf, may set %s",
 				ErrOverridden, want.name, got, want.value, s.cfg.ConfigFile, want.name)
 		}
 	}

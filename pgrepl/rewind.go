@@ -62,10 +62,6 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	if err := cp.archivePending(ctx, progress); err != nil {
 		return err
 	}
-	restore, err := cp.data.configured(ctx, "restore_command")
-	if err != nil {
-		return err
-	}
 	if err := cp.user.writeFile(rewindMark(cp.cfg.DataDir), time.Now().UTC().Format(time.RFC3339)+"\n", 0o644); err != nil {
 		return err
 	}
@@ -79,9 +75,6 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	}
 	argv := []string{cp.cfg.bin("pg_rewind"), "--target-pgdata=" + cp.cfg.DataDir, "--config-file=" + cp.cfg.ConfigFile,
 		"--source-server=" + cp.cfg.conninfo(from, setting{"dbname", "postgres"}, setting{"application_name", copyApp}), "--progress"}
-	if restore != "" {
-		argv = append(argv, "--restore-target-wal")
-	}
 	progress("rewinding to " + from.String())
 	idle, sameTimeline := false, false
 	line := func(text string) {

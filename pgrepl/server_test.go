@@ -219,6 +219,21 @@ func TestOverriddenSettingIsReset(t *testing.T) {
 	}
 }
 
+// A server that keeps asking a slow archive for WAL never has a final position.
+func TestDetachIgnoresTheOperatorsRestoreCommand(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.Kill(t)
+	conf, err := os.ReadFile(a.Config.ConfigFile)
+	must(t, err)
+	must(t, os.WriteFile(a.Config.ConfigFile, append([]byte("restore_command = 'sleep 0.3; false'\n"), conf...), 0o644))
+	a.boot(t)
+	ctx, cancel := context.WithTimeout(ctxOf(t), 20*time.Second)
+	defer cancel()
+	_, err = a.Replication.Detach(ctx)
+	must(t, err)
+}
+
 func TestCommitsThatDoNotWaitAreReported(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)

@@ -161,7 +161,7 @@ func Sort(alarms []Alarm) {
 
 // Limits beyond which something is wrong.
 const (
-	maxLag      = 256 << 20
+	alarmLag    = 256 << 20
 	maxFilesAge = 30 * time.Second
 	day         = 24 * time.Hour
 	expiresSoon = 30 * day
@@ -244,6 +244,8 @@ func (j *judge) protection() {
 		j.add(Unprotected, "", Critical, remedy, "no standby streams, so commits on %s wait", j.active)
 	case mode == cluster.Async && none, mode == cluster.Available && j.View.Sync.K == 0:
 		j.add(Unprotected, "", Critical, remedy, "no synchronous standby is left: new commits are on %s alone", j.active)
+	case mode == cluster.Strict && j.View.Sync.K == 0:
+		j.add(Unprotected, "", Critical, "See 'journalctl -u understudy-handler-runner' there.", "commits on %s wait for no standby", j.active)
 	case mode != cluster.Async && reset != "":
 		j.add(Unprotected, "", Critical, "Run that statement as a superuser, or set the option sync_mode=async.",
 			"synchronous_commit lets commits skip the standbys, so a failover can lose them; end that on %s with: %s", j.active, reset)
@@ -298,7 +300,7 @@ func (j *judge) database(n Node) {
 	if n.Kind.HasDatabase() && j.active != "" && n.Name != j.active {
 		if r.Role() != cluster.RoleStandby {
 			j.add(Replication, n.Name, Warning, details, "%s does not stream from %s; it is %s: %s", n.Name, j.active, r.State, r.Reason)
-		} else if lag, _ := j.Lag(n); lag > maxLag {
+		} else if lag, _ := j.Lag(n); lag > alarmLag {
 			j.add(Replication, n.Name, Warning, details, "%s is %s behind %s", n.Name, cluster.FormatBytes(lag), j.active)
 		}
 	}
