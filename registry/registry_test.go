@@ -58,6 +58,7 @@ func TestRegistry(t *testing.T) {
 		{"tokens", testTokens},
 		{"tokens for a name in use", testTokenNameInUse},
 		{"tokens of a removed node", testTokensOfRemoved},
+		{"tokens of an interrupted removal", testTokensOfInterruptedRemoval},
 		{"one of many uses a token", testTokenRace},
 		{"autopilot", testAutopilot},
 	} {

@@ -2,6 +2,7 @@ package registry_test
 
 import (
 	"errors"
+	"net/http"
 	"sync"
 	"testing"
 	"time"
@@ -95,6 +96,32 @@ func testTokensOfRemoved(t *testing.T, f *fixture) {
 	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "a"}))
 	check(t, f.Store.RemoveNode(t.Context(), "a", "op"))
 	want(t, f.Tokens.Use(t.Context(), "x", secret(""), by, now), registry.ErrTokenUnknown)
+}
+
+// A join deletes the tombstone, so the used token must be gone before the tombstone exists.
+func testTokensOfInterruptedRemoval(t *testing.T, f *fixture) {
+	ctx, now := t.Context(), time.Now()
+	f.createCluster(t)
+	check(t, f.Tokens.Create(ctx, registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
+	acl := registry.NewSecret()
+	check(t, f.ACL.CreateAdmission(ctx, "x", acl, time.Hour))
+	admission, err := f.As(acl)
+	check(t, err)
+	by, n := registry.TokenUse{Node: "a", Kind: cluster.Manager, Key: "k"}, cluster.Node{Name: "a"}
+	check(t, admission.Tokens.Use(ctx, "x", secret(""), by, now))
+	check(t, admission.Store.AddNode(ctx, n))
+
+	for _, path := range []string{"/v1/acl", "/v1/txn"} {
+		c, failures := f.failingClient(t, path, http.StatusInternalServerError)
+		failures.Store(1)
+		want(t, c.Store.RemoveNode(ctx, "a", "op"), registry.ErrUnavailable)
+		if _, removed := f.view(t).Removed["a"]; removed && f.Tokens.Check(ctx, "x", secret(""), by, now) == nil {
+			t.Fatalf("after a failure of %s, the node is removed and its token still works", path)
+		}
+	}
+	check(t, f.Store.RemoveNode(ctx, "a", "op"))
+	// A join that passed Use before the removal must fail too.
+	want(t, admission.Store.AddNode(ctx, n), registry.ErrRefused)
 }
 
 func testTokenRace(t *testing.T, f *fixture) {

@@ -173,8 +173,9 @@ func (c *Store) UpdateNode(ctx context.Context, name string, change func(*cluste
 	})
 }
 
-// RemoveNode replaces a member with a tombstone in one transaction, and revokes the join tokens
-// that it used. It is idempotent. For an unknown name the error wraps ErrUnknownNode.
+// RemoveNode revokes the join tokens that a member used, and then replaces it with a tombstone in
+// one transaction. In the other order, a repeated join could delete the tombstone. RemoveNode is
+// idempotent. For an unknown name the error wraps ErrUnknownNode.
 func (c *Store) RemoveNode(ctx context.Context, name, by string) error {
 	doing := "remove node " + name
 	tomb := encode(cluster.Tombstone{Node: name, By: by, At: time.Now().UTC()})
@@ -191,18 +192,17 @@ func (c *Store) RemoveNode(ctx context.Context, name, by string) error {
 			if gone == nil {
 				return fmt.Errorf("%s: %w", doing, ErrUnknownNode)
 			}
-			return c.tokens.revokeUsedBy(ctx, name)
+			return nil
+		}
+		if err := c.tokens.revokeUsedBy(ctx, name); err != nil {
+			return err
 		}
 		_, err = c.transact(ctx, doing,
 			&api.KVTxnOp{Verb: api.KVDeleteCAS, Key: keyNodes + name, Index: old.ModifyIndex},
 			&api.KVTxnOp{Verb: api.KVSet, Key: keyRemoved + name, Value: tomb})
-		if _, _, refused := refusal(err); refused {
-			continue
-		}
-		if err != nil {
+		if _, _, refused := refusal(err); !refused {
 			return err
 		}
-		return c.tokens.revokeUsedBy(ctx, name)
 	}
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
 }
