@@ -14,6 +14,10 @@ import (
 // database superuser can read that server's key, so the certificate must not pass for a node's.
 const postgresUnit = "postgres"
 
+// postgresNames are the managers' names in Consul's DNS. No node's certificate has them, so clients
+// with sslmode=verify-full reach a manager's PostgreSQL, whatever a witness writes into Consul.
+var postgresNames = []string{"active.understudy.service.consul", "standby.understudy.service.consul", "understudy.service.consul"}
+
 var errPostgresCert = errors.New("the server presented a certificate of PostgreSQL, not of a node")
 
 func isPostgres(cert *x509.Certificate) bool {
@@ -38,7 +42,8 @@ func (d Dir) IssuePostgres(name, ip string, shared netip.Addr) ([]byte, error) {
 		return nil, err
 	}
 	subject := pkix.Name{CommonName: name, OrganizationalUnit: []string{postgresUnit}}
-	cert, err := issue(ca, caKey, leaf{subject, []string{name, "localhost"}, addr, shared, key.Public()}, now)
+	hosts := append([]string{name, "localhost"}, postgresNames...)
+	cert, err := issue(ca, caKey, leaf{subject, hosts, addr, shared, key.Public()}, now)
 	if err != nil {
 		return nil, err
 	}
