@@ -63,7 +63,11 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 		units = append(units, packaging.JobsSocket(user))
 	}
 	if h.Record.Node.Kind.HasDatabase() {
-		units = append(units, h.Config.Postgres.Unit)
+		if err := h.CheckPostgresManaged(); err == nil {
+			units = append(units, h.Config.Postgres.Unit)
+		} else if h.Record.Member {
+			return err // keep the old rule: a manager must not run without the right to fence
+		}
 	}
 	for i, u := range units {
 		units[i] = services.UnitName(u)

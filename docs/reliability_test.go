@@ -12,7 +12,7 @@ import (
 )
 
 // named is a test as traps.md names it: its package, itself, and a case.
-var named = regexp.MustCompile("`([a-z][a-z0-9/]*)\\.(Test[A-Za-z]+)(?:/([^`]+))?`")
+var named = regexp.MustCompile("`([a-z][a-z0-9/-]*)\\.(Test[A-Za-z]+)(?:/([^`]+))?`")
 
 var trapRow = regexp.MustCompile(`(?m)^\| (\d+) \|`)
 

@@ -28,7 +28,7 @@ func guard(h *node.Host) error {
 	if err != nil {
 		return err
 	}
-	file := guardFile(h)
+	file := h.PostgresDropIn()
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
 		return fmt.Errorf("install the drop-in for PostgreSQL's unit: %w", err)
 	}
@@ -38,7 +38,7 @@ func guard(h *node.Host) error {
 // RenewGuard updates the drop-in to this version's. It takes effect when PostgreSQL next starts. A
 // host without a drop-in is not a member and gets none.
 func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
-	old, err := os.ReadFile(guardFile(h))
+	old, err := os.ReadFile(h.PostgresDropIn())
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil
 	}
@@ -49,7 +49,7 @@ func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
 	if err != nil || bytes.Equal(old, text) {
 		return false, err
 	}
-	if err := statefile.WriteText(guardFile(h), text, 0o644); err != nil {
+	if err := statefile.WriteText(h.PostgresDropIn(), text, 0o644); err != nil {
 		return false, err
 	}
 	return true, h.Units().Reload(ctx)
@@ -57,17 +57,13 @@ func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
 
 // unguard removes the drop-ins of a member.
 func unguard(h *node.Host) error {
-	for _, file := range []string{guardFile(h), foldersDropIn(h)} {
+	for _, file := range []string{h.PostgresDropIn(), foldersDropIn(h)} {
 		if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("remove a drop-in: %w", err)
 		}
 		_ = os.Remove(filepath.Dir(file)) // fails if it holds the operator's drop-ins
 	}
 	return nil
-}
-
-func guardFile(h *node.Host) string {
-	return filepath.Join(h.Layout.Units, services.UnitName(h.Config.Postgres.Unit)+".d", filepath.Base(packaging.PostgresDropIn))
 }
 
 // waitForAddress ends the drop-in. The loopback address of a dev node needs no such step.

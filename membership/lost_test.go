@@ -89,7 +89,7 @@ func TestLostTeardown(t *testing.T) {
 		h := lostHost(t)
 		asked := recordUnits(t, h)
 		if manager {
-			touch(t, guardFile(h), pgrepl.StaticFile(h.Config.Postgres.ConfigFile))
+			touch(t, h.PostgresDropIn(), pgrepl.StaticFile(h.Config.Postgres.ConfigFile))
 		}
 		if _, err := Teardown(t.Context(), h, false, func(string, bool, error) {}); err != nil {
 			t.Fatal(err)

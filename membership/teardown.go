@@ -87,7 +87,7 @@ func HasLeftovers(h *node.Host) bool { return h.HasLostState() || wasManager(h) 
 
 // wasManager reports whether the host has a file that only a manager gets.
 func wasManager(h *node.Host) bool {
-	return slices.ContainsFunc([]string{h.Certs.CAKeyFile(), guardFile(h), pgrepl.StaticFile(h.Config.Postgres.ConfigFile)}, func(file string) bool {
+	return slices.ContainsFunc([]string{h.Certs.CAKeyFile(), h.PostgresDropIn(), pgrepl.StaticFile(h.Config.Postgres.ConfigFile)}, func(file string) bool {
 		_, err := os.Stat(file)
 		return err == nil
 	})

@@ -29,6 +29,9 @@ func run(ctx context.Context, host *node.Host) error {
 		<-ctx.Done()
 		return nil
 	}
+	if err := host.CheckPostgresManaged(); err != nil {
+		return err
+	}
 	reg, err := host.Registry()
 	if err != nil {
 		return err

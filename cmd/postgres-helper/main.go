@@ -21,6 +21,9 @@ func run(ctx context.Context, host *node.Host) error {
 		<-ctx.Done()
 		return nil
 	}
+	if err := host.CheckPostgresManaged(); err != nil {
+		return err
+	}
 	pg, err := host.Postgres()
 	if err != nil {
 		return err

@@ -1,0 +1,42 @@
+package cli
+
+import (
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+// The user understudy can write the host's record, which selects PostgreSQL's unit.
+func TestForgedRecordGetsNoOtherDatabase(t *testing.T) {
+	layout := config.Paths(t.TempDir())
+	dropIn := filepath.Join(layout.Units, "postgresql@15-main.service.d/understudy.conf")
+	if err := errors.Join(os.MkdirAll(filepath.Dir(dropIn), 0o755), os.WriteFile(dropIn, nil, 0o644)); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []struct {
+		version       int
+		member, fails bool
+	}{{version: 15, member: true}, {version: 16, member: true, fails: true}, {version: 16}} {
+		h := &node.Host{Config: config.Defaults(), Layout: layout}
+		h.Config.Postgres = config.DebianPostgres(c.version)
+		h.Record = node.Record{Member: c.member, Node: cluster.Node{Name: "a", Kind: cluster.Manager}}
+		err := installPermissions(urfave.NewContext(&urfave.App{Writer: io.Discard}, nil, nil), h)
+		if (err != nil) != c.fails {
+			t.Errorf("%+v: the error is %v", c, err)
+		}
+		// A member keeps the right to stop its own database.
+		rule, _ := os.ReadFile(layout.Polkit())
+		if strings.Contains(string(rule), "postgresql@16") || c.member && !strings.Contains(string(rule), "postgresql@15") {
+			t.Errorf("%+v: the rule is\n%s", c, rule)
+		}
+	}
+}

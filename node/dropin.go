@@ -1,0 +1,34 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/services"
+)
+
+// ErrUnmanagedPostgres means that root has not put this PostgreSQL server into a cluster.
+var ErrUnmanagedPostgres = errors.New("understudy does not manage this database")
+
+// PostgresDropIn returns the path of the drop-in that start and join write for PostgreSQL's unit.
+func (h *Host) PostgresDropIn() string {
+	return filepath.Join(h.Layout.Units, services.UnitName(h.Config.Postgres.Unit)+".d", filepath.Base(packaging.PostgresDropIn))
+}
+
+// CheckPostgresManaged fails if PostgreSQL's unit lacks the drop-in, which only root can write. The
+// record proves nothing: the user understudy can change its kind and its version of PostgreSQL.
+//
+// A dev node has no drop-in. A folder that the caller may not read passes, because root's umask can
+// cause that.
+func (h *Host) CheckPostgresManaged() error {
+	file := h.PostgresDropIn()
+	if _, err := os.Stat(file); h.Config.Services.Manager == "exec" || !errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return fmt.Errorf("%s: %w: %s is missing. If you deleted that file, create it empty and run 'understudy install-permissions'. "+
+		"Otherwise check who changed %s", h.Config.Postgres.Unit, ErrUnmanagedPostgres, file, h.Layout.Membership())
+}
