@@ -46,10 +46,10 @@ func TestConfigurationComesOnlyFromManagers(t *testing.T) {
 	check(t, err)
 	_, err = api.NewMemberClient("", conf).NewerConfig(t.Context(), s.self, nil)
 	check(t, err)
-	for _, kind := range []cluster.Kind{cluster.Runner, cluster.Witness} {
+	for kind, why := range map[cluster.Kind]string{cluster.Runner: "certificate of a runner", cluster.Witness: "doesn't contain any IP SANs"} {
 		renew(t, s.ca, s.dirs["n1"], "n1", "127.0.0.1", kind)
 		got, err := api.NewMemberClient("", conf).NewerConfig(t.Context(), s.self, nil)
-		if err == nil || !strings.Contains(err.Error(), "certificate of a "+string(kind)) {
+		if err == nil || !strings.Contains(err.Error(), why) {
 			t.Errorf("from a %s: %v, %v", kind, got, err)
 		}
 	}

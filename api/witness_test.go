@@ -25,9 +25,13 @@ import (
 // A witness can write its own record. A manager must send it nothing that is meant for a manager,
 // not even on a connection that was opened while the record was true.
 func TestWitnessCannotPassForAManager(t *testing.T) {
-	const address = "127.0.0.3"
+	t.Run("at its address", func(t *testing.T) { witnessPosesAsManager(t, "127.0.0.3") })
+	t.Run("through a relay on the manager", func(t *testing.T) { witnessPosesAsManager(t, "127.0.0.1") })
+}
+
+func witnessPosesAsManager(t *testing.T, address string) {
 	ca := newCA(t)
-	own := issueNodeCerts(t, ca, "w", address)
+	own := issueNodeCerts(t, ca, "w", "127.0.0.3")
 	conf, err := own.ServerTLS()
 	check(t, err)
 	l, err := tls.Listen("tcp", address+":0", conf)
@@ -51,8 +55,8 @@ func TestWitnessCannotPassForAManager(t *testing.T) {
 	}
 	n.Kind = cluster.Manager
 	var wrongHost x509.HostnameError
-	if err := manager.Trust(t.Context(), n, nil, []byte("the CA's key")); !errors.As(err, &wrongHost) {
-		t.Errorf("sending the CA's key: got %v, want a certificate without that address", err)
+	if err := manager.Trust(t.Context(), n, nil, []byte("the CA's key")); !errors.As(err, &wrongHost) || len(wrongHost.Certificate.IPAddresses) > 0 {
+		t.Errorf("sending the CA's key: got %v, want a certificate without any address", err)
 	}
 	if got := requests.Load(); got != 1 {
 		t.Errorf("the witness got %d requests, want only the ping", got)

@@ -211,8 +211,9 @@ func parseCSR(csrPEM []byte) (*x509.CertificateRequest, error) {
 // name and address; Sign decides everything else. A runner's certificate has OU=runner and lacks
 // the name of Consul's servers. The error wraps ErrBadRequest, or ErrNoCA without the CA key.
 //
-// A witness's certificate has OU=witness and lacks the address. Members and PostgreSQL verify a
-// server by its address, so a witness cannot pass for a manager, whatever it writes into Consul.
+// A witness's certificate has OU=witness and no address, not even 127.0.0.1. Members and PostgreSQL
+// verify a server by its address, so a witness cannot pass for a manager, whatever it writes into
+// Consul.
 func (d Dir) Sign(csrPEM []byte, name, ip string, kind cluster.Kind) ([]byte, error) {
 	return d.sign(csrPEM, name, ip, kind, time.Now())
 }
@@ -241,7 +242,7 @@ func (d Dir) sign(csrPEM []byte, name, ip string, kind cluster.Kind, now time.Ti
 		subject.OrganizationalUnit = []string{string(kind)}
 	}
 	if kind == cluster.Witness {
-		addr = loopback
+		addr = nil
 	}
 	return issue(ca, caKey, leaf{subject, hosts, addr, netip.Addr{}, csr.PublicKey}, now)
 }
@@ -252,9 +253,23 @@ var loopback = net.IPv4(127, 0, 0, 1)
 type leaf struct {
 	subject pkix.Name
 	hosts   []string
-	addr    net.IP
+	addr    net.IP     // nil for a witness
 	shared  netip.Addr // the cluster's address, or zero
 	key     crypto.PublicKey
+}
+
+func (l leaf) addresses() []net.IP {
+	if l.addr == nil {
+		return nil
+	}
+	ips := []net.IP{l.addr}
+	if !l.addr.Equal(loopback) {
+		ips = append(ips, loopback)
+	}
+	if l.shared.IsValid() {
+		ips = append(ips, l.shared.AsSlice())
+	}
+	return ips
 }
 
 // issue signs a certificate for servers and clients, and returns it as PEM.
@@ -267,13 +282,6 @@ func issue(ca *x509.Certificate, caKey crypto.Signer, l leaf, now time.Time) ([]
 	if end.After(ca.NotAfter) {
 		end = ca.NotAfter
 	}
-	ips := []net.IP{l.addr}
-	if !l.addr.Equal(loopback) {
-		ips = append(ips, loopback)
-	}
-	if l.shared.IsValid() {
-		ips = append(ips, l.shared.AsSlice())
-	}
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 		SerialNumber:          serial,
 		Subject:               l.subject,
@@ -283,7 +291,7 @@ func issue(ca *x509.Certificate, caKey crypto.Signer, l leaf, now time.Time) ([]
 		KeyUsage:              x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 		DNSNames:              l.hosts,
-		IPAddresses:           ips,
+		IPAddresses:           l.addresses(),
 	}, ca, l.key, caKey)
 	if err != nil {
 		return nil, fmt.Errorf("sign certificate of %s: %w", l.subject.CommonName, err)

@@ -212,7 +212,7 @@ func witnessForgesRecord(t *testing.T, g *testCluster) {
 	})
 	_, err := peers.Sign(ctx, active, valueOf(own.Certs.Request(self.Name, self.Address))(t))
 	expectRejected(t, "a request for a manager's certificate", err, "does not have the key and the kind")
-	expect(t, g.command(t, active.Name, "certs", "rotate", "--ca"), 1, "witness does not answer", "certificate is valid for")
+	expect(t, g.command(t, active.Name, "certs", "rotate", "--ca"), 1, "witness does not answer", "doesn't contain any IP SANs")
 
 	pair := valueOf(own.Certs.Pair())(t)
 	expectRejected(t, "replication", session(t, net.JoinHostPort(active.Address, "5432"), presenting(pair), "understudy_replica", "true"), "28000")
