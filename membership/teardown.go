@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/folders"
+	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/pgrepl"
@@ -209,7 +210,7 @@ func sweep(h *node.Host) error {
 			return err
 		}
 	}
-	for _, dir := range keptDirs(h) {
+	for _, dir := range []string{l.Divergence(), l.FileSync(), l.ConfigVersions()} {
 		removeEmpty(dir)
 	}
 	return remove(l.Operator()) // last: on a host without a record, it shows that work is left
@@ -217,12 +218,12 @@ func sweep(h *node.Host) error {
 
 // keptDirs returns the directories that may hold the only copy of some data.
 func keptDirs(h *node.Host) []string {
-	return []string{h.Layout.Divergence(), filepath.Join(h.Layout.FileSync(), "versions"), h.Layout.ConfigVersions(), h.Layout.FileSync()}
+	return []string{h.Layout.Divergence(), filepath.Join(h.Layout.FileSync(), "versions"), h.Layout.ConfigVersions()}
 }
 
 // kept returns the directories of exports and previous versions that still exist.
 func kept(h *node.Host) (left []string) {
-	for _, dir := range keptDirs(h)[:3] {
+	for _, dir := range keptDirs(h) {
 		if _, err := os.Stat(dir); err == nil {
 			left = append(left, dir)
 		}
@@ -230,18 +231,28 @@ func kept(h *node.Host) (left []string) {
 	return left
 }
 
-// removeEmpty deletes the empty directories in a tree, including its root.
+// removeEmpty deletes the empty directories in a tree, including its root. Other users can write
+// there, so it follows no link at dir or below.
 func removeEmpty(dir string) {
-	entries, err := os.ReadDir(dir)
+	parent, err := tree.Open(filepath.Dir(dir))
 	if err != nil {
 		return
 	}
-	for _, e := range entries {
-		if e.IsDir() {
-			removeEmpty(filepath.Join(dir, e.Name()))
-		}
+	defer parent.Close()
+	removeEmptyIn(parent, filepath.Base(dir))
+}
+
+func removeEmptyIn(parent *tree.Dir, name string) {
+	dir, err := parent.Sub(name)
+	if err != nil {
+		return // a file or a link
 	}
-	_ = syscall.Rmdir(dir) // fails if dir is not empty, or a link has made it the name of a file
+	defer dir.Close()
+	names, _ := dir.List(".")
+	for _, child := range names {
+		removeEmptyIn(dir, child)
+	}
+	_ = syscall.Rmdir(filepath.Join(parent.ProcPath(), name)) // fails unless it is an empty directory
 }
 
 func remove(file string) error {
