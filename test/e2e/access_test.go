@@ -290,7 +290,7 @@ func (v *portClients) checkSyncthing(t *testing.T) {
 		t.Fatal(err)
 	}
 	eventually(t, "a member is accepted", func() error { return v.dial(withBEP(v.member), sendHello) })
-	expectRejected(t, "PostgreSQL's certificate", v.dial(withBEP(v.database), sendHello))
+	expectRejected(t, "PostgreSQL's certificate", v.dial(withBEP(v.database), sendHello), certBad)
 	if err := init.Start(t.Context(), "understudy-file-sync.service"); err != nil {
 		t.Fatal(err)
 	}
