@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
@@ -120,7 +121,8 @@ func (r Roots) Walk() (files []cluster.FileVersion, err error) {
 			if owners[ids] == nil {
 				owners[ids] = accounts.ByNumber(int(stat.Uid), int(stat.Gid))
 			}
-			f := cluster.FileVersion{File: cluster.File{Path: name, Size: info.Size(), Written: info.ModTime()}, Mode: info.Mode(), Owner: owners[ids]}
+			f := cluster.FileVersion{File: cluster.File{Path: name, Size: info.Size(), Written: info.ModTime()},
+				Changed: time.Unix(stat.Ctim.Unix()), Mode: info.Mode(), Owner: owners[ids]}
 			if info.Mode().Type() == fs.ModeSymlink {
 				target, _ := os.Readlink(file) // empty if the link is gone
 				f.Target = cluster.FilePath(target)

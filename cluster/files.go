@@ -140,6 +140,7 @@ type File struct {
 type FileVersion struct {
 	File
 	Replaced time.Time   `json:"replaced"`
+	Changed  time.Time   `json:"-"`               // the ctime, in the listing of a folder or a backup
 	Local    bool        `json:"local,omitempty"` // a change on a standby, which the cluster never had
 	Node     string      `json:"node"`            // the node that keeps the version
 	ID       FilePath    `json:"id"`              // on that node

@@ -180,6 +180,7 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 				Size     int64
 				Mode     fs.FileMode
 				MTime    time.Time
+				CTime    time.Time
 			}
 			if err := json.Unmarshal([]byte(line), &n); err != nil {
 				invalid = fmt.Errorf("list the files of backup %s: %w", id[:8], err)
@@ -189,7 +190,7 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 			}
 			if n.Path != "" {
 				files = append(files, cluster.FileVersion{File: cluster.File{Path: cluster.FilePath(n.Path), Size: n.Size, Written: n.MTime},
-					Mode: n.Mode, Owner: &cluster.FileOwner{UID: n.UID, GID: n.GID}})
+					Changed: n.CTime, Mode: n.Mode, Owner: &cluster.FileOwner{UID: n.UID, GID: n.GID}})
 			}
 		})})
 	return files, cmp.Or(err, invalid)

@@ -31,7 +31,9 @@ func TestABackupLeavesOutOnlyWhatFileSyncReserves(t *testing.T) {
 	must(t, err)
 	saved := map[cluster.FilePath]bool{}
 	for _, f := range files {
-		saved[f.Path] = true
+		if saved[f.Path] = true; f.Changed.IsZero() {
+			t.Errorf("%s has no ctime", f.Path)
+		}
 	}
 	for name := range want {
 		if got := saved[cluster.FilePath("/"+folder+"/"+name)]; got != want[name] {

@@ -125,6 +125,11 @@ func file(name string, written, replaced int) cluster.FileVersion {
 	return f
 }
 
+func changed(f cluster.FileVersion, at int) cluster.FileVersion {
+	f.Changed = minute(at)
+	return f
+}
+
 func describe(files []cluster.FileVersion) (all string) {
 	for _, f := range files {
 		all += fmt.Sprintf("%s@%.0f ", f.Path, f.Written.Sub(noon).Minutes())
@@ -154,6 +159,15 @@ func TestFilesAt(t *testing.T) {
 		"in a directory that changed": {nil, files{file("/d/", 25, 0), file("/d/a", 15, 0)}, nil, "/d@25 /d/a@15"},
 		"changed during the backup":   {files{file("/a", 21, 0)}, nil, files{file("/a", 1, 21)}, "/a@1"},
 		"a time in the future":        {files{file("/a", 99, 0)}, files{file("/a", 99, 0)}, nil, "/a@99"},
+
+		"overwritten with an old time":   {files{file("/a", 1, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 28)}, "/a@1"},
+		"the same, just after":           {files{file("/a", 1, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 21)}, "/a@1"},
+		"the same, before":               {files{file("/a", 1, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 15)}, "/a@5"},
+		"the same, twice":                {files{file("/a", 1, 0)}, files{file("/a", 7, 0)}, files{file("/a", 1, 25), file("/a", 5, 28)}, "/a@1"},
+		"overwritten with a recent time": {files{file("/a", 1, 0)}, files{file("/a", 15, 0)}, files{file("/a", 1, 28)}, "/a@1"},
+		"late, and the ctime shows it":   {files{file("/a", 1, 0)}, files{changed(file("/a", 15, 0), 15)}, files{file("/a", 1, 28)}, "/a@15"},
+		"late, and a backup shows it":    {files{file("/a", 5, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 28)}, "/a@5"},
+		"late, and a version shows it":   {files{file("/a", 5, 0)}, files{file("/a", 15, 0)}, files{file("/a", 1, 5), file("/a", 5, 15), file("/a", 1, 28)}, "/a@15"},
 	} {
 		if got := describe(FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions)); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)

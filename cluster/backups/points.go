@@ -134,13 +134,51 @@ func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion
 		v, gone := replaced[identityOf(f)]
 		offer(f, !gone || v.Replaced.After(at))
 	}
+	next := nextReplaced(at, replaced, versions)
+	hasArrived := func(f cluster.FileVersion) bool {
+		return !f.Written.After(at) && !arrivedLater(f, next[f.Path], before.At, at)
+	}
 	for _, f := range after.Files {
-		offer(f, !f.Written.After(at))
+		offer(f, hasArrived(f))
 	}
 	for _, v := range replaced {
-		offer(v, v.Mode.IsRegular() && v.Replaced.After(at) && !v.Written.After(at))
+		offer(v, v.Mode.IsRegular() && v.Replaced.After(at) && hasArrived(v))
 	}
 	return withParents(chosen, dirs)
+}
+
+// nextReplaced returns for each file the version that was replaced first after a time. It leaves out
+// a version that any node had replaced by then.
+func nextReplaced(at time.Time, replaced map[identity]cluster.FileVersion, all []cluster.FileVersion) map[cluster.FilePath]cluster.FileVersion {
+	gone := map[identity]bool{}
+	for _, v := range all {
+		if !v.Local && !v.Replaced.After(at) {
+			gone[identityOf(v)] = true
+		}
+	}
+	next := map[cluster.FilePath]cluster.FileVersion{}
+	for id, v := range replaced {
+		old, seen := next[v.Path]
+		if v.Mode.IsRegular() && !gone[id] && !v.Written.After(at) && (!seen || v.Replaced.Before(old.Replaced)) {
+			next[v.Path] = v
+		}
+	}
+	return next
+}
+
+// syncTime is how long a change may take to reach a standby that is online.
+const syncTime = 2 * time.Minute
+
+// arrivedLater reports whether f took the place of the version v only after at, although its mtime
+// is earlier. mv and cp -p preserve an mtime. Then it is older than a backup that lacks f, or much
+// older than the replacement. A standby that was offline looks like the latter, unless the ctime
+// tells otherwise.
+func arrivedLater(f, v cluster.FileVersion, backup, at time.Time) bool {
+	if v.Path == "" || identityOf(f) == identityOf(v) {
+		return false
+	}
+	wasInPlace := !f.Changed.IsZero() && !f.Changed.After(at)
+	return f.Written.Before(backup) || v.Replaced.Sub(f.Written) > syncTime && !wasInPlace
 }
 
 // isCloser reports whether f, which was written up to a time, is more likely than old to be the
