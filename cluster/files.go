@@ -136,14 +136,18 @@ type File struct {
 	Written time.Time `json:"written,omitzero"`
 }
 
+// KeepVersionsFor is how long a node keeps a version that the cluster had.
+const KeepVersionsFor = 7 * 24 * time.Hour
+
 // FileVersion is a file, directory or symbolic link that syncing has replaced or removed.
 type FileVersion struct {
 	File
 	Replaced time.Time   `json:"replaced"`
-	Changed  time.Time   `json:"-"`               // the ctime, in the listing of a folder or a backup
-	Local    bool        `json:"local,omitempty"` // a change on a standby, which the cluster never had
-	Node     string      `json:"node"`            // the node that keeps the version
-	ID       FilePath    `json:"id"`              // on that node
+	Changed  time.Time   `json:"-"`                 // the ctime, in the listing of a folder or a backup
+	Local    bool        `json:"local,omitempty"`   // a change on a standby, which the cluster never had
+	Touched  bool        `json:"touched,omitempty"` // only the time changed, so it has no data
+	Node     string      `json:"node"`              // the node that keeps the version
+	ID       FilePath    `json:"id"`                // on that node
 	Mode     fs.FileMode `json:"mode"`
 	Target   FilePath    `json:"target,omitempty"`
 	Owner    *FileOwner  `json:"owner,omitempty"`

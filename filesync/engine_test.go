@@ -166,6 +166,22 @@ func TestVersionsInQuickSuccessionAreAllKept(t *testing.T) {
 	}
 }
 
+// A restore must know that the file is older than its new time.
+func TestATouchIsRecorded(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("x", "text")
+	a.sendTo(b)
+	old, err := os.Stat(a.path("x"))
+	must(t, err)
+	must(t, os.Chtimes(a.path("x"), time.Time{}, old.ModTime().Add(time.Minute)))
+	a.sendTo(b)
+	kept, err := b.engine.Versions("/data/x")
+	must(t, err)
+	if !slices.ContainsFunc(kept, func(v cluster.FileVersion) bool { return v.Touched && v.Size == 0 && v.Written.Equal(old.ModTime()) }) {
+		t.Errorf("b has kept %+v, want the former time without the data", kept)
+	}
+}
+
 func TestAnUnmountedFolderDeletesNothing(t *testing.T) {
 	st, a, b, c := trio(t)
 	a.write("x", "1")

@@ -78,6 +78,13 @@ func (j *job) checkCurrent() error {
 
 // prepare writes the new file under a temporary name, and keeps the previous version.
 func (j *job) prepare() error {
+	if j.change() == metaChange && j.New.ModTime > j.Old.ModTime && !j.Old.Unversioned() {
+		// A restore must know that the file is older than its new time.
+		if err := j.checkCurrent(); err != nil {
+			return err
+		}
+		return j.keep(j.New.Name, versions.Touched)
+	}
 	if j.change() != dataChange {
 		return nil
 	}

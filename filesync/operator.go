@@ -118,7 +118,7 @@ func (e *Engine) Versions(p cluster.FilePath) (list []cluster.FileVersion, err e
 		if name := f.fullName(v.Name); p.Contains(name) || v.Mode.IsDir() {
 			list = append(list, cluster.FileVersion{
 				File: cluster.File{Path: name, Size: v.Size, Written: v.ModTime}, Replaced: v.Kept,
-				Local: v.Origin == versions.Local, Node: e.opts.Name, ID: cluster.FilePath(v.ID),
+				Local: v.Origin == versions.Local, Touched: v.Origin == versions.Touched, Node: e.opts.Name, ID: cluster.FilePath(v.ID),
 				Mode: v.Mode, Target: cluster.FilePath(v.Target), Owner: e.owners.byNumber(v.UID, v.GID),
 			})
 		}

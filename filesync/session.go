@@ -29,7 +29,7 @@ const (
 
 	// Of each replaced file, up to keepCount versions stay for keepFor.
 	keepCount = 10
-	keepFor   = 7 * 24 * time.Hour
+	keepFor   = cluster.KeepVersionsFor
 )
 
 // session works on a folder from a first full scan until the folder fails: until it is unmounted,

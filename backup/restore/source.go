@@ -122,7 +122,7 @@ func (p *past) files(ctx context.Context) ([]cluster.FileVersion, error) {
 		return nil, err
 	}
 	if p.Registry == nil {
-		return backups.FilesAt(p.point.At, before, after, nil), nil
+		return backups.FilesAt(p.point.At, before, after, nil, p.folders()), nil
 	}
 	if p.point.After.ID == "" {
 		after.At = time.Now()
@@ -130,17 +130,32 @@ func (p *past) files(ctx context.Context) ([]cluster.FileVersion, error) {
 			return nil, err
 		}
 	}
-	versions, err := p.versions(ctx)
-	return backups.FilesAt(p.point.At, before, after, versions), err
+	view, err := p.view(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var unversioned []cluster.FilePath
+	if !backups.HasVersions(view, p.point.At, time.Now()) {
+		unversioned = p.folders()
+	}
+	return backups.FilesAt(p.point.At, before, after, p.versions(ctx, view), unversioned), nil
+}
+
+// folders returns the synced folders. The paths under config: are not among them, because a file
+// too many there can bring back the mistake that the restore should undo.
+func (h *Host) folders() (all []cluster.FilePath) {
+	for _, f := range h.Config.Files {
+		all = append(all, h.Layout.FilePath(filepath.Clean(f.Path)))
+	}
+	return all
 }
 
 // versions gathers what file-sync has kept on the managers that answer.
-func (p *past) versions(ctx context.Context) (all []cluster.FileVersion, err error) {
-	view, err := p.view(ctx)
+func (p *past) versions(ctx context.Context, view cluster.View) (all []cluster.FileVersion) {
 	for _, name := range view.Managers() {
-		for _, f := range p.Config.Files {
+		for _, folder := range p.folders() {
 			try, cancel := context.WithTimeout(ctx, time.Minute)
-			kept, err := p.Peers.FileVersions(try, view.Nodes[name], p.Layout.FilePath(filepath.Clean(f.Path)))
+			kept, err := p.Peers.FileVersions(try, view.Nodes[name], folder)
 			cancel()
 			if all = append(all, kept...); err != nil {
 				p.Show.Note(fmt.Sprintf("warning: files that only %s has kept are left out: %v", name, err))
@@ -148,7 +163,7 @@ func (p *past) versions(ctx context.Context) (all []cluster.FileVersion, err err
 			}
 		}
 	}
-	return all, err
+	return all
 }
 
 func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage) error {

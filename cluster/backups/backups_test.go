@@ -169,9 +169,50 @@ func TestFilesAt(t *testing.T) {
 		"late, and a backup shows it":    {files{file("/a", 5, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 28)}, "/a@5"},
 		"late, and a version shows it":   {files{file("/a", 5, 0)}, files{file("/a", 15, 0)}, files{file("/a", 1, 5), file("/a", 5, 15), file("/a", 1, 28)}, "/a@15"},
 	} {
-		if got := describe(FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions)); got != c.want {
+		if got := describe(FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions, nil)); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
+	}
+}
+
+// A file that is newer than the time of the restore may have existed then.
+func TestFilesAtInDoubt(t *testing.T) {
+	type files = []cluster.FileVersion
+	touch := func(name string, written, at int) cluster.FileVersion {
+		f := file(name, written, at)
+		f.Size, f.Touched = 0, true
+		return f
+	}
+	for name, c := range map[string]struct {
+		before, after, versions files
+		want                    string
+	}{
+		"touched after":             {nil, files{file("/a", 25, 0)}, files{touch("/a", 15, 25)}, "/a@25"},
+		"created and touched":       {nil, files{file("/a", 25, 0)}, files{touch("/a", 22, 25)}, ""},
+		"touched, deleted before":   {nil, nil, files{touch("/a", 12, 14), file("/a", 14, 16)}, ""},
+		"touched, deleted after":    {nil, nil, files{touch("/a", 15, 25), file("/a", 25, 27)}, "/a@25"},
+		"touched, then changed":     {nil, files{file("/a", 28, 0)}, files{touch("/a", 15, 25), file("/a", 25, 27), file("/a", 27, 28)}, "/a@25"},
+		"changed, then touched":     {files{file("/a", 1, 0)}, files{file("/a", 25, 0)}, files{file("/a", 1, 15), touch("/a", 15, 25)}, "/a@25"},
+		"touched, changed, touched": {files{file("/a", 1, 0)}, files{file("/a", 25, 0)}, files{touch("/a", 1, 12), file("/a", 12, 15), touch("/a", 15, 25)}, "/a@25"},
+		"touched, in the backup":    {files{file("/a", 1, 0)}, files{file("/a", 25, 0)}, files{touch("/a", 1, 25)}, "/a@1"},
+		"no versions":               {nil, files{file("/a", 25, 0), file("/bare/", 25, 0), file("/bare/a", 25, 0)}, nil, "/bare@25 /bare/a@25"},
+		"no versions, changed":      {files{file("/bare/a", 1, 0)}, files{file("/bare/a", 25, 0)}, nil, "/bare/a@1"},
+		"no versions, below file":   {files{file("/bare/d", 1, 0)}, files{file("/bare/d/", 25, 0), file("/bare/d/a", 25, 0)}, nil, "/bare/d@1"},
+	} {
+		got := describe(FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions, []cluster.FilePath{"/bare"}))
+		if got != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestHasVersions(t *testing.T) {
+	_, v := trio()
+	if !HasVersions(v, minute(-60), noon) || HasVersions(v, noon.AddDate(0, 0, -8), noon) {
+		t.Error("a trio has the versions of seven days")
+	}
+	if v.Nodes = map[string]cluster.Node{"a": v.Nodes["a"]}; HasVersions(v, minute(-60), noon) {
+		t.Error("a single manager has no versions")
 	}
 }
 

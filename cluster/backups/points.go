@@ -105,13 +105,19 @@ type Listing struct {
 	Files []cluster.FileVersion
 }
 
+// HasVersions reports whether file-sync still keeps what was replaced since a time. Only a standby
+// keeps versions.
+func HasVersions(v cluster.View, since, now time.Time) bool {
+	return len(v.Managers()) > 1 && now.Sub(since) < cluster.KeepVersionsFor
+}
+
 // scanTime is how long after its time a backup may still be reading files.
 const scanTime = time.Hour
 
 // FilesAt returns the files at a time, sorted by path. It gets the listings before and after that
-// time, and the versions that file-sync has kept. In doubt it includes a file: one too many does
-// less harm than a row whose file is missing.
-func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion) []cluster.FileVersion {
+// time, the versions that file-sync has kept, and the folders of which it has none. In doubt it
+// includes a file: one too many does less harm than a row whose file is missing.
+func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion, unversioned []cluster.FilePath) []cluster.FileVersion {
 	chosen, dirs := map[cluster.FilePath]cluster.FileVersion{}, map[cluster.FilePath]cluster.FileVersion{}
 	offer := func(f cluster.FileVersion, existed bool) {
 		if _, known := dirs[f.Path]; f.Mode.IsDir() && !known {
@@ -122,14 +128,7 @@ func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion
 		}
 	}
 
-	// A node that was offline replaces a version late, so the earliest replacement counts.
-	replaced := map[identity]cluster.FileVersion{}
-	for _, v := range versions {
-		inSpan := v.Replaced.After(before.At) && v.Replaced.Before(after.At.Add(scanTime))
-		if old, seen := replaced[identityOf(v)]; inSpan && !v.Local && (!seen || v.Replaced.Before(old.Replaced)) {
-			replaced[identityOf(v)] = v
-		}
-	}
+	replaced := replacedBetween(before.At, after.At.Add(scanTime), versions)
 	for _, f := range before.Files {
 		v, gone := replaced[identityOf(f)]
 		offer(f, !gone || v.Replaced.After(at))
@@ -144,7 +143,67 @@ func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion
 	for _, v := range replaced {
 		offer(v, v.Mode.IsRegular() && v.Replaced.After(at) && hasArrived(v))
 	}
+
+	// An mtime after at does not prove that a file was created after at.
+	touched := touchedSince(at, chosen, versions)
+	later := firstAfter(at, after, replaced)
+	for _, name := range slices.Sorted(maps.Keys(later)) {
+		_, taken := chosen[name]
+		isUnknown := !taken && slices.ContainsFunc(unversioned, func(folder cluster.FilePath) bool { return folder.Contains(name) })
+		if (touched[name] || isUnknown) && !isBelowFile(name, chosen) {
+			chosen[name] = later[name]
+		}
+	}
 	return withParents(chosen, dirs)
+}
+
+// replacedBetween returns the versions that the cluster replaced in a span of time. A node that was
+// offline replaces a version late, so the earliest replacement counts.
+func replacedBetween(from, to time.Time, versions []cluster.FileVersion) map[identity]cluster.FileVersion {
+	replaced := map[identity]cluster.FileVersion{}
+	for _, v := range versions {
+		counts := v.Replaced.After(from) && v.Replaced.Before(to) && !v.Local && !v.Touched
+		if old, seen := replaced[identityOf(v)]; counts && (!seen || v.Replaced.Before(old.Replaced)) {
+			replaced[identityOf(v)] = v
+		}
+	}
+	return replaced
+}
+
+// touchedSince returns the files whose content of a time now has a later mtime, and is not chosen.
+// Some records of a file may be pruned, so any older one shows that the file existed.
+func touchedSince(at time.Time, chosen map[cluster.FilePath]cluster.FileVersion, versions []cluster.FileVersion) map[cluster.FilePath]bool {
+	touched := map[cluster.FilePath]bool{}
+	for _, v := range versions {
+		old, taken := chosen[v.Path]
+		if v.Touched && !v.Written.After(at) && (!taken || v.Replaced.After(at) && v.Written.After(old.Written)) {
+			touched[v.Path] = true
+		}
+	}
+	return touched
+}
+
+// firstAfter returns the first known content of each file and link after a time.
+func firstAfter(at time.Time, after Listing, replaced map[identity]cluster.FileVersion) map[cluster.FilePath]cluster.FileVersion {
+	first := byPath(after.Files)
+	maps.DeleteFunc(first, func(_ cluster.FilePath, f cluster.FileVersion) bool { return f.Mode.IsDir() })
+	for _, v := range replaced {
+		old := first[v.Path].Replaced // zero in a listing
+		if v.Mode.IsRegular() && v.Replaced.After(at) && (old.IsZero() || v.Replaced.Before(old)) {
+			first[v.Path] = v
+		}
+	}
+	return first
+}
+
+// isBelowFile reports whether a file or a link is chosen where name needs a directory.
+func isBelowFile(name cluster.FilePath, chosen map[cluster.FilePath]cluster.FileVersion) bool {
+	for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
+		if f, taken := chosen[cluster.FilePath(dir)]; taken && !f.Mode.IsDir() {
+			return true
+		}
+	}
+	return false
 }
 
 // nextReplaced returns for each file the version that was replaced first after a time. It leaves out
@@ -152,7 +211,7 @@ func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion
 func nextReplaced(at time.Time, replaced map[identity]cluster.FileVersion, all []cluster.FileVersion) map[cluster.FilePath]cluster.FileVersion {
 	gone := map[identity]bool{}
 	for _, v := range all {
-		if !v.Local && !v.Replaced.After(at) {
+		if !v.Local && !v.Touched && !v.Replaced.After(at) {
 			gone[identityOf(v)] = true
 		}
 	}

@@ -23,6 +23,7 @@ import (
 const (
 	Replaced = "replaced" // the cluster had it; Prune removes it in time
 	Local    = "local"    // only this node had it; it stays for ever
+	Touched  = "touched"  // an empty file with the time that a file had before; pruned like Replaced
 )
 
 const (
@@ -69,23 +70,28 @@ func parse(id string) (v Version, ok bool) {
 
 // Keep copies a name out of the folder and returns the ID of the copy. The copy is durable only
 // after Sync. It copies instead of moving, because the name must never be missing in the folder.
+// For the origin Touched it leaves out the data.
 func (s *Store) Keep(folder *tree.Dir, name, origin string) (string, error) {
 	s.pruning.RLock()
 	defer s.pruning.RUnlock()
 	to := id(origin, name, time.Now())
-	if err := s.copy(folder, name, to); err != nil {
+	if err := s.copy(folder, name, to, origin != Touched); err != nil {
 		return "", fmt.Errorf("keep the previous version: %w", err)
 	}
 	return to, nil
 }
 
-func (s *Store) copy(folder *tree.Dir, name, to string) error {
+func (s *Store) copy(folder *tree.Dir, name, to string, withData bool) error {
 	info, err := folder.Stat(name)
 	if err != nil {
 		return err
 	}
 	if !s.Ownership {
 		info.UID, info.GID = -1, -1
+	}
+	fill := func(f *os.File) error { return folder.CopyTo(f, name) }
+	if !withData {
+		info.Allocated, fill = 0, func(*os.File) error { return nil }
 	}
 	store, err := s.open()
 	if err != nil {
@@ -96,7 +102,7 @@ func (s *Store) copy(folder *tree.Dir, name, to string) error {
 		return err
 	}
 	temp := path.Join(path.Dir(to), partial+rand.Text())
-	err = store.Create(temp, info.Meta, func(f *os.File) error { return folder.CopyTo(f, name) })
+	err = store.Create(temp, info.Meta, fill)
 	if err == nil {
 		err = store.Rename(temp, to, false)
 	}
@@ -202,14 +208,15 @@ func (s *Store) Prune(before time.Time, count int) error {
 	byName, used := map[string][]Version{}, map[string]bool{}
 	err := s.walk(func(store *tree.Dir, id string) error {
 		switch v, isVersion := parse(id); {
-		case used[id], isVersion && v.Origin != Replaced:
+		case used[id], isVersion && v.Origin != Replaced && v.Origin != Touched:
 		case !isVersion:
 			s.removeLeftover(store, id)
 			return nil
 		case v.Kept.Before(before):
 			return store.Remove(id)
 		default:
-			byName[v.Name] = append(byName[v.Name], v)
+			key := path.Join(v.Origin, v.Name) // touches must not push out data
+			byName[key] = append(byName[key], v)
 		}
 		used[path.Dir(id)] = true
 		return nil

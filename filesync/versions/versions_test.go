@@ -31,6 +31,7 @@ func TestPrune(t *testing.T) {
 		// The former was current for 16 hours.
 		aged(Replaced, "d/x", 4): true, aged(Replaced, "d/x", 20): true,
 		aged(Replaced, "x", 4): true, aged(Replaced, "old/x", 25): false,
+		aged(Touched, "d/x", 5): true, aged(Touched, "d/x", 6): true, aged(Touched, "d/x", 25): false,
 		aged(Local, "d/x", 1000): true, aged(Local, "d/x", 1001): true, aged(Local, "d/x", 1002): true, aged(Local, "d/x", 1003): true,
 		"replaced/" + partial + "1": false, "replaced/e/not a ~version": true,
 	}
