@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
@@ -130,7 +131,7 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 	return fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), nil
 }
 
-// filesTimeout is how long a standby waits for the files that it lacks.
+// filesTimeout is how long a node waits for the files that it lacks.
 const filesTimeout = 5 * time.Minute
 
 func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Contents, t task) (string, error) {
@@ -174,12 +175,39 @@ func (r *runner) waitForFiles(ctx context.Context, active cluster.Node) error {
 	if report, _ := r.host.Files(); report.Problem != "" {
 		return errors.New(report.Problem)
 	}
-	if active.Name == r.self {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, filesTimeout)
 	defer cancel()
-	return r.peers.WaitFiles(ctx, active, cluster.FilesWait{Count: 1, Nodes: []string{r.self}})
+	switch {
+	case active.Name != r.self:
+		return r.peers.WaitFiles(ctx, active, cluster.FilesWait{Count: 1, Nodes: []string{r.self}})
+	case len(r.host.Config.Files) == 0:
+		return nil
+	}
+	return r.waitUntilComplete(ctx)
+}
+
+// waitUntilComplete returns when file-sync reports that this node lacks no file. After a boot,
+// file-sync gets a moment for its first report.
+func (r *runner) waitUntilComplete(ctx context.Context) error {
+	for began := time.Now(); ; {
+		report, err := r.host.Files()
+		switch {
+		case err != nil:
+			err = fmt.Errorf("cannot tell whether the folders are mounted: %w; start understudy-file-sync on %s", err, r.self)
+			if time.Since(began) > config.StaleAfter {
+				return err
+			}
+		case report.Problem != "":
+			return errors.New(report.Problem)
+		case report.Complete == cluster.Yes:
+			return nil
+		default:
+			err = fmt.Errorf("%s still scans or fetches its folders, so the backup would lack files; see 'understudy files status'", r.self)
+		}
+		if wait.Sleep(ctx, 100*time.Millisecond) != nil {
+			return err
+		}
+	}
 }
 
 // expireFiles deletes the backups of files that are older than all backups of the database, and

@@ -2,11 +2,18 @@ package backup
 
 import (
 	"context"
+	"errors"
+	"os"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // The operator may ask for a backup because the last full one is damaged.
@@ -61,4 +68,33 @@ func TestNoSwitchWhileArchivingFails(t *testing.T) {
 	if must(t, <-done); segment() == before {
 		t.Error("the repository is back, and the task succeeds without a switch")
 	}
+}
+
+// The folder may be an empty mount point, or the node may still fetch it.
+func TestActiveNodeBacksUpOnlyCompleteFolders(t *testing.T) {
+	t.Parallel()
+	r := &runner{self: "a", host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	check := func(state, want string) {
+		t.Helper()
+		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		defer cancel()
+		if got := errorText(r.waitForFiles(ctx, cluster.Node{Name: "a"})); !strings.Contains(got, want) || (got == "") != (want == "") {
+			t.Errorf("%s: got %q, want %q", state, got, want)
+		}
+	}
+	report := func(complete cluster.Tri, problem string) error {
+		return statefile.Write(r.host.Layout.Files(), cluster.FilesReport{Complete: complete, Problem: problem, PID: os.Getpid(), At: time.Now()})
+	}
+	check("no folders", "")
+	r.host.Config.Files = []config.Folder{{Path: "/data"}}
+	check("no report", "start understudy-file-sync")
+	must(t, os.MkdirAll(r.host.Layout.Run, 0o755))
+	must(t, report(cluster.No, "the marker is missing"))
+	check("not mounted", "the marker is missing")
+	must(t, report(cluster.No, ""))
+	check("fetching", "still scans or fetches")
+
+	done := make(chan error)
+	time.AfterFunc(200*time.Millisecond, func() { done <- report(cluster.Yes, "") })
+	must(t, errors.Join(r.waitForFiles(t.Context(), cluster.Node{Name: "a"}), <-done))
 }
