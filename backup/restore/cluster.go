@@ -86,10 +86,40 @@ func (j *job) checkCluster(ctx context.Context) error {
 	return nil
 }
 
-func (j *job) report(ctx context.Context, n cluster.Node) (cluster.Report, bool) {
+// warnOfUnmerged warns of the nodes whose unsent changes would replace restored files. It does not
+// refuse, because such a node may be lost for good.
+func (h *Host) warnOfUnmerged(ctx context.Context) error {
+	if h.Registry == nil || len(h.Config.Files) == 0 {
+		return nil
+	}
+	view, err := h.view(ctx)
+	last, isMember := view.Nodes[view.Leader.Node]
+	if err != nil || !isMember {
+		return err
+	}
+	report, answers := h.report(ctx, last)
+	for _, name := range unmerged(last.Name, report, answers, h.Record.Node.Name) {
+		h.Show.Note(fmt.Sprintf("warning: %[1]s was active, and may have changes to files that no other node has. When it returns, "+
+			"they replace the restored files. Before you restore, start %[1]s and wait until 'understudy files status' "+
+			"no longer warns of it, or run 'understudy cluster nodes remove %[1]s'", name))
+	}
+	return nil
+}
+
+// unmerged returns the other nodes that may have unsent changes, given the report of the node that
+// was active last.
+func unmerged(last string, report cluster.Report, answers bool, self string) []string {
+	names := slices.Clone(report.Files.Unmerged)
+	if !answers {
+		names = []string{last}
+	}
+	return slices.DeleteFunc(names, func(name string) bool { return name == self })
+}
+
+func (h *Host) report(ctx context.Context, n cluster.Node) (cluster.Report, bool) {
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
-	r, err := j.Peers.Report(ctx, n)
+	r, err := h.Peers.Report(ctx, n)
 	return r, err == nil
 }
 
