@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -52,7 +53,7 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 	view := o.view
 	s := clusterStatus{
 		ID: view.Info.ID, Created: view.Info.Created, Epoch: view.Elected.Epoch, Timeline: uint32(view.Leader.Timeline),
-		Elected: view.Elected.Node, Reason: view.Elected.Reason, Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
+		Elected: view.Elected.Node, Reason: cmp.Or(o.snapshot.Undecided(), view.Elected.Reason), Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
 		Safety: o.snapshot.Safety(),
 	}
 	_, none := active(view)

@@ -77,6 +77,7 @@ type Report struct {
 	Paused    bool         `json:"paused,omitempty"`    // knows that the cluster is paused
 	NotReady  string       `json:"not_ready,omitempty"` // why no node may hand over to it now
 	Warning   string       `json:"warning,omitempty"`   // why another node is a better choice
+	Undecided string       `json:"undecided,omitempty"` // why its elections have no winner
 
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
 

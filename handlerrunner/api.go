@@ -98,7 +98,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 		r.Address = h.Address()
 	}
 	r.Config = h.configStatus()
-	r.Follows = h.db.followedEpoch()
+	r.Follows, r.Undecided = h.db.followedEpoch(), h.elector.whyUndecided(view)
 	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.lastProblem(h.AlwaysUnits))
 	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationsDiffer()
 	services := h.Services()

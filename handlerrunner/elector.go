@@ -37,17 +37,32 @@ type elector struct {
 	background *background
 
 	mu           sync.Mutex
-	waitingSince time.Time // since when elections wait for a node that may serve a minority
+	waitingSince time.Time     // since when elections wait for a node that may serve a minority
+	undecided    error         // why the last election had no winner
+	vacant       cluster.Epoch // the epoch that it should have ended
 }
 
 // start runs an election as the job. vacant is the epoch that has no active node.
 func (e *elector) start(ctx context.Context, vacant cluster.Epoch) {
 	e.job.startIfDue(ctx, cluster.HoldElection, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
+		e.mu.Lock()
+		e.undecided, e.vacant = err, vacant
+		e.mu.Unlock()
 		if err != nil {
 			e.Log.Warn("election undecided", "error", err)
 			e.job.backOff(retryAfter)
 		}
 	})
+}
+
+// whyUndecided returns why this node's elections find no successor for the current epoch, or "".
+func (e *elector) whyUndecided(view cluster.View) string {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.undecided == nil || view.Leader.Held || view.Elected.Epoch != e.vacant {
+		return ""
+	}
+	return e.undecided.Error()
 }
 
 func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {

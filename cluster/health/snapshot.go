@@ -75,11 +75,23 @@ func (s Snapshot) Copies() int {
 	return 1 + s.View.Sync.K
 }
 
+// Undecided returns why elections have no winner, or "".
+func (s Snapshot) Undecided() string {
+	for _, n := range s.Nodes {
+		if n.Report.Undecided != "" && s.Active() == "" {
+			return cluster.OneLine(n.Report.Undecided)
+		}
+	}
+	return ""
+}
+
 // Safety says in one sentence how safe acknowledged commits are.
 func (s Snapshot) Safety() string {
 	switch set := s.View.Sync; {
 	case s.CutOff != "":
 		return "AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: " + s.CutOff
+	case s.Undecided() != "":
+		return "no node is elected until one is known to have every acknowledged commit and can be active"
 	case set.K > 0:
 		return fmt.Sprintf("every acknowledged commit is on %s and on %d of %v", set.Active, set.K, set.Members)
 	default:

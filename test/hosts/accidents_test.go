@@ -44,7 +44,7 @@ func (h *testCluster) revertActiveHost() {
 	must(h.t, gamma.PowerCut(ctx))
 	must(h.t, beta.Revert(ctx, snapshot))
 	must(h.t, h.Boot(ctx, "beta"))
-	h.waitForOutput("beta", "sudo journalctl --boot --unit understudy-handler-runner", "acknowledged commits could be lost")
+	h.waitForOutput("beta", "sudo understudy cluster status", "acknowledged commits could be lost")
 	must(h.t, h.Boot(ctx, "gamma"))
 }
 
