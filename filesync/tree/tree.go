@@ -80,7 +80,7 @@ func descend(dir int, name string, do func(int, string) error) error {
 	if !nested {
 		return do(dir, name)
 	}
-	sub, err := unix.Openat(dir, first, dirFlags|noFollow, 0)
+	sub, err := unix.Openat(dir, first, dirFlags|noFollow|unix.O_PATH, 0) // O_PATH spares inotify's work
 	if err != nil {
 		return err
 	}
