@@ -353,7 +353,7 @@ func (o Observation) detail() string {
 		causes = append(causes, "PostgreSQL is a standby")
 	}
 	if o.Reverted {
-		causes = append(causes, "PostgreSQL lacks WAL that it has had; was this host reverted to a snapshot?")
+		causes = append(causes, "PostgreSQL has lost WAL that it wrote; was this host reverted to a snapshot?")
 	}
 	if o.NeedsRestart {
 		causes = append(causes, "PostgreSQL must restart with the limits of the former primary")

@@ -22,7 +22,7 @@ const (
 	// provenAfter is how long the application must work on the active node to show that it does not
 	// fail wherever it is active.
 	provenAfter = 5 * time.Minute
-	// brokenFolderAfter is how long a folder may fail on the active node before that hands over.
+	// brokenFolderAfter is how long a folder may fail on the active node before it hands over.
 	brokenFolderAfter = 5 * time.Second
 )
 

@@ -21,7 +21,8 @@ const (
 	// slotsEvery is how often the slots are checked while a standby is missing. Its slot may have been
 	// dropped by hand.
 	slotsEvery = 5*time.Second - tick/2
-	// floorEvery is how often the floor of the sync set is raised. It ends between two ticks.
+	// floorEvery is how often the floor of the sync set is raised. Half a tick less keeps it from
+	// coinciding with a tick.
 	floorEvery = 10*time.Second - tick/2
 )
 
@@ -62,9 +63,12 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	defer cancel()
 	s.lease.bind(ctx)
 	db, others := s.db.cached(), s.otherManagers(o.View)
-	if !slices.Equal(others, s.slots) || len(db.Standbys) < len(others) && time.Since(s.slotsAt) > slotsEvery {
-		if err := s.Postgres.EnsureSlots(ctx, o.LeaseEpoch.FencingToken(), others); err != nil {
+	if changed := !slices.Equal(others, s.slots); changed || len(db.Standbys) < len(others) && time.Since(s.slotsAt) > slotsEvery {
+		err := s.Postgres.EnsureSlots(ctx, o.LeaseEpoch.FencingToken(), others)
+		if err != nil && changed {
 			return err
+		} else if err != nil { // the missing standby must still leave the sync set
+			s.Log.Warn("replication slots not checked", "error", err)
 		}
 		s.slots, s.slotsAt = others, time.Now()
 	}

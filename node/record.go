@@ -20,7 +20,7 @@ type Record struct {
 	Node    cluster.Node `json:"node"`
 	Info    cluster.Info `json:"cluster"`
 	Active  cluster.Node `json:"active"`  // the active node when it joined
-	Members []string     `json:"members"` // addresses that Consul joins; empty while the first node is alone
+	Members []string     `json:"members"` // addresses that Consul joins; empty until a second voter joins
 	Done    []string     `json:"done"`    // completed steps of the command
 	Member  bool         `json:"member"`  // the command has succeeded
 	Removed bool         `json:"removed"` // removed from the cluster since

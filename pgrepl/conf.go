@@ -263,8 +263,19 @@ func (s *Settings) writeStatic(ctx context.Context) error {
 	if err := s.user.writeFile(s.cfg.staticFile(), s.cfg.staticConf(before.Sockets), 0o640); err != nil {
 		return err
 	}
-	for _, want := range []setting{{"hba_file", s.cfg.own("pg_hba.conf")}, {"restart_after_crash", "off"}, {"restore_command", ""},
-		{"data_directory", s.cfg.DataDir}} {
+	err = s.checkInEffect(ctx, setting{"hba_file", s.cfg.own("pg_hba.conf")}, setting{"restart_after_crash", "off"}, setting{"data_directory", s.cfg.DataDir})
+	if err != nil {
+		return err
+	}
+	if err := s.user.remove(s.cfg.limitsFile()); err != nil { // Parameters may be higher now
+		return err
+	}
+	return s.RaiseLimits(ctx)
+}
+
+// checkInEffect fails if the configuration files give a setting another value.
+func (s *Settings) checkInEffect(ctx context.Context, settings ...setting) error {
+	for _, want := range settings {
 		got, err := s.data.configured(ctx, want.name)
 		if err != nil {
 			return err
@@ -274,8 +285,5 @@ func (s *Settings) writeStatic(ctx context.Context) error {
 				ErrOverridden, want.name, got, want.value, s.cfg.ConfigFile, want.name)
 		}
 	}
-	if err := s.user.remove(s.cfg.limitsFile()); err != nil { // Parameters may be higher now
-		return err
-	}
-	return s.RaiseLimits(ctx)
+	return nil
 }

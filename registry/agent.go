@@ -40,7 +40,7 @@ type AgentConfig struct {
 	Kind    cluster.Kind // a runner's agent is a client; the others are servers
 	DataDir string
 
-	// Bootstrap is set only while the first server of a cluster is alone. It elects itself if its data
+	// Bootstrap is set only on the first server, until a second one joins. It elects itself if its data
 	// directory is empty. All other agents set Join.
 	Bootstrap bool
 	Join      []string // ip or ip:port of members; retried until one answers

@@ -44,6 +44,8 @@ type adapters struct {
 
 	// changingCerts keeps a renewal from writing back the CAs that a rotation has just replaced.
 	changingCerts sync.Mutex
+	// consulConfig is held while Consul's configuration, or the record behind it, is written.
+	consulConfig sync.Mutex
 }
 
 func open(h *node.Host) (*adapters, error) {
@@ -251,6 +253,8 @@ func (s store) reconfigure(v cluster.View) {
 	if errors.Is(err, node.ErrUnfinished) {
 		return // retry with the next view
 	}
+	s.consulConfig.Lock()
+	defer s.consulConfig.Unlock()
 	s.host.Record.Update(v)
 	if err == nil {
 		err = membership.ConfigureConsul(s.host)

@@ -45,7 +45,11 @@ func (c certificates) Sign(n cluster.Node, csr []byte) ([]byte, error) {
 	return membership.SignRenewal(c.host, n, csr)
 }
 
-func (c certificates) KeepGossipKey(key string) error { return membership.KeepGossipKey(c.host, key) }
+func (c certificates) KeepGossipKey(key string) error {
+	c.consulConfig.Lock()
+	defer c.consulConfig.Unlock()
+	return membership.KeepGossipKey(c.host, key)
+}
 
 func (c certificates) Renew(ctx context.Context) (any, error) { return c.renew(ctx) }
 
