@@ -26,8 +26,8 @@ type Admitter interface {
 type Voter interface {
 	// Detach answers an election that the node named by holds.
 	Detach(ctx context.Context, by string, epoch cluster.Epoch, seen uint64) (election.Answer, error)
-	// OfferWAL lets the node named to catch up from this node's WAL. This node must have promised the
-	// epoch.
+	// OfferWAL lets the node named to catch up from this node's WAL. This node must have promised
+	// the epoch.
 	OfferWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error)
 	ConfirmActive(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error)
 	// MinorityVote answers a minority election in this node's partition.

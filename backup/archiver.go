@@ -151,7 +151,8 @@ func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.
 		return from, nil
 	}
 
-	// Backups were just turned on, or a restore or a partition has abandoned the archive's timeline.
+	// Backups were just turned on, or a restore or a partition has abandoned the archive's
+	// timeline.
 	info, err := repo.Database.Info(ctx)
 	if err != nil {
 		return 0, err

@@ -83,7 +83,8 @@ func (n *activeNode) answerWAL(ctx context.Context) {
 	}
 }
 
-// The repository is lost and created again. The archiver finds it before backups are turned on anew.
+// The repository is lost and created again. The archiver finds it before backups are turned on
+// anew.
 func TestEmptyRepositoryGetsHistory(t *testing.T) {
 	t.Parallel()
 	n, ctx := newActiveNode(t, "127.71.4.1"), t.Context()

@@ -29,7 +29,8 @@ const (
 	// backdate lets nodes with a slow clock accept a new certificate.
 	backdate = time.Hour
 
-	// consulServer is the name that Consul servers expect from each other: server.DATACENTER.DOMAIN.
+	// consulServer is the name that Consul servers expect from each other:
+	// server.DATACENTER.DOMAIN.
 	consulServer = "server.understudy.consul"
 )
 

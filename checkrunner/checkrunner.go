@@ -29,8 +29,8 @@ type Poster interface {
 
 // Views provides the cluster's state.
 type Views interface {
-	// Watch calls changed with the current view and after every change, until ctx ends. It returns an
-	// error if Consul cannot be read, and the caller then retries.
+	// Watch calls changed with the current view and after every change, until ctx ends. It returns
+	// an error if Consul cannot be read, and the caller then retries.
 	Watch(ctx context.Context, changed func(cluster.View)) error
 }
 
@@ -58,15 +58,15 @@ type Role struct {
 
 // Units provides the state of systemd units.
 type Units interface {
-	// State returns Yes if the unit runs, No if it is stopped and will stay so, and Unknown if it is
-	// starting or about to restart. detail is the unit manager's name for the state.
+	// State returns Yes if the unit runs, No if it is stopped and will stay so, and Unknown if it
+	// is starting or about to restart. detail is the unit manager's name for the state.
 	State(ctx context.Context, unit string) (active cluster.Tri, detail string, err error)
 }
 
 // UnitEvents is an optional extension of Units. With it, a unit that dies is noticed at once.
 type UnitEvents interface {
-	// Events calls changed whenever a unit's state changes. It returns when ctx ends or the connection
-	// to the unit manager is lost.
+	// Events calls changed whenever a unit's state changes. It returns when ctx ends or the
+	// connection to the unit manager is lost.
 	Events(ctx context.Context, changed func(unit string)) error
 }
 

@@ -116,7 +116,8 @@ func judgeSteadyRole(self string, v cluster.View, r Role) finding {
 	return judgeStandby(v, r)
 }
 
-// unhealthyLag is how much WAL a healthy standby may have left to replay. A failover waits for all of it.
+// unhealthyLag is how much WAL a healthy standby may have left to replay. A failover waits for all
+// of it.
 const unhealthyLag = 1 << 30
 
 const replayPaused = "replay is paused, by pg_wal_replay_pause() or because a limit such as max_connections is lower than " +

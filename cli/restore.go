@@ -53,7 +53,8 @@ func onHost(do func(c *urfave.Context, h *restore.Host, args []string) error, na
 			return node.ErrLostState
 		}
 		h := &restore.Host{Host: host, Show: newProgress(c)}
-		// The restore of a snapshot may have been killed while it tore the cluster down or started it.
+		// The restore of a snapshot may have been killed while it tore the cluster down or started
+		// it.
 		p, _ := h.Unfinished()
 		r := host.Record
 		isBetweenClusters := p != nil && p.IsTearingDown() && (!r.Member || len(r.Done) == 0)

@@ -26,8 +26,8 @@ type SyncSet struct {
 	Members []string `json:"members"` // sorted
 	K       int      `json:"k"`
 
-	// Floor is a recent position that Active and K of Members have reached. It reveals a disk that has
-	// gone back in time, such as a virtual machine that was reverted to a snapshot.
+	// Floor is a recent position that Active and K of Members have reached. It reveals a disk that
+	// has gone back in time, such as a virtual machine that was reverted to a snapshot.
 	Floor wal.Position `json:"floor,omitzero"`
 }
 
@@ -73,8 +73,8 @@ func (s SyncSet) Enough(answered []string) bool {
 	return s.K > 0 && heard >= s.Needed()
 }
 
-// ReplayedByK returns how far K of the members have replayed, or zero. Unlike a flush position, that
-// is the end of a whole record, so no restart can move a node back behind it.
+// ReplayedByK returns how far K of the members have replayed, or zero. Unlike a flush position,
+// that is the end of a whole record, so no restart can move a node back behind it.
 func (s SyncSet) ReplayedByK(primary Database) wal.LSN {
 	var replayed []wal.LSN
 	for _, d := range primary.Standbys {

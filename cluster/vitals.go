@@ -40,8 +40,8 @@ type SettingsReport struct {
 	Values         Options  `json:"values,omitempty"`          // in effect, for those and the pending ones
 	PendingRestart []string `json:"pending_restart,omitempty"` // sorted
 	Problem        string   `json:"problem,omitempty"`
-	// AsyncCommits is set if synchronous_commit lets some commits skip the standbys. It is the statement
-	// that ends this.
+	// AsyncCommits is set if synchronous_commit lets some commits skip the standbys. It is the
+	// statement that ends this.
 	AsyncCommits string `json:"async_commits,omitempty"`
 }
 

@@ -129,7 +129,8 @@ func (s *session) firstScan() error {
 		return err
 	}
 	if down.origin == oldCopy || down.origin == currentCopy {
-		// The folder was lost as a whole, so the removals that began that loss were not meant either.
+		// The folder was lost as a whole, so the removals that began that loss were not meant
+		// either.
 		if err := s.decide((*replica.Replica).RefuseRemovals); err != nil {
 			return err
 		}

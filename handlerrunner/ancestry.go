@@ -128,8 +128,8 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 }
 
 // wasReverted reports whether the cluster has more of a timeline than this node, which wrote it.
-// Then this host was reverted to a snapshot, and may have written other WAL there since. It does not
-// stream, so it is cloned after missingWALAfter.
+// Then this host was reverted to a snapshot, and may have written other WAL there since. It does
+// not stream, so it is cloned after missingWALAfter.
 func (a *ancestry) wasReverted(at wal.Position, ofCluster wal.History) bool {
 	return slices.Contains(a.state.get().Opened, at.Timeline) &&
 		slices.ContainsFunc(ofCluster, func(f wal.Fork) bool { return f.Timeline == at.Timeline && f.LSN > at.LSN })

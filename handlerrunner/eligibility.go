@@ -18,8 +18,8 @@ const (
 	foldersPeriod    = 2*tick - 29*time.Millisecond - time.Nanosecond
 	collationsPeriod = time.Minute + time.Nanosecond
 
-	// failureMemory is how long a node is avoided after the application has failed on it while it was
-	// active. An idle standby may not show the fault, so a bad release would otherwise move the
+	// failureMemory is how long a node is avoided after the application has failed on it while it
+	// was active. An idle standby may not show the fault, so a bad release would otherwise move the
 	// database from node to node.
 	failureMemory = 30 * time.Minute
 )

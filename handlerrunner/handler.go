@@ -273,7 +273,8 @@ func (h *Handler) enter(d cluster.Decision) {
 	if d.To != cluster.Promoting && d.To != cluster.Active {
 		h.Hold(time.Time{}) // this process fences PostgreSQL itself
 	}
-	// A promotion must be fast. It is saved with the lock; before that, the node is still a standby.
+	// A promotion must be fast. It is saved with the lock; before that, the node is still a
+	// standby.
 	if d.To != cluster.Promoting {
 		_ = h.state.save() // logged there
 	}

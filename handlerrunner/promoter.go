@@ -185,8 +185,9 @@ func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want 
 }
 
 // rebuildTime returns how long a promotion waits for a standby, beyond promoteTimeout. Another node
-// may do better, so the first one gives up soon. But giving up aborts the standby's rewind or clone,
-// so the time grows with each promotion that has not opened. After a restore, all must be cloned.
+// may do better, so the first one gives up soon. But giving up aborts the standby's rewind or
+// clone, so the time grows with each promotion that has not opened. After a restore, all must be
+// cloned.
 func rebuildTime(v cluster.View) time.Duration {
 	const longest = 24 * time.Hour
 	if v.Restore() != nil {

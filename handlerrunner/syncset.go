@@ -18,8 +18,8 @@ const (
 	dropAfter = 2 * time.Second
 	// releaseEvery is how often the row changes that all standbys have are released.
 	releaseEvery = 15 * time.Second
-	// slotsEvery is how often the slots are checked while a standby is missing. Its slot may have been
-	// dropped by hand.
+	// slotsEvery is how often the slots are checked while a standby is missing. Its slot may have
+	// been dropped by hand.
 	slotsEvery = 5*time.Second - tick/2
 	// floorEvery is how often the floor of the sync set is raised. Half a tick less keeps it from
 	// coinciding with a tick.
@@ -165,8 +165,8 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 	return nil
 }
 
-// raiseFloor publishes, now and then, how far the sync set has come. It must not run during a change
-// of the quorum: the new members need only the WAL from before that change.
+// raiseFloor publishes, now and then, how far the sync set has come. It must not run during a
+// change of the quorum: the new members need only the WAL from before that change.
 func (s *syncSet) raiseFloor(ctx context.Context, o cluster.Observation, db cluster.Database) error {
 	set := o.View.Sync
 	floor := wal.Position{Timeline: db.Position.Timeline, LSN: set.ReplayedByK(db)}

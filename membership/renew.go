@@ -18,10 +18,11 @@ import (
 // daemons' connections and file-sync reload the certificate file by themselves.
 type Renewal struct {
 	Host *node.Host
-	// Sign asks another node to sign a certificate. It is nil on a manager, which holds the CA's key.
+	// Sign asks another node to sign a certificate. It is nil on a manager, which holds the CA's
+	// key.
 	Sign func(ctx context.Context, csr []byte) ([]byte, error)
-	// Uses pass the new certificate to the programs that do not reload it by themselves. They must be
-	// idempotent.
+	// Uses pass the new certificate to the programs that do not reload it by themselves. They must
+	// be idempotent.
 	Uses []func(context.Context) error
 }
 

@@ -64,8 +64,8 @@ func LoadRecord(file string) (Record, error) {
 // Options returns the options that applied when the record was last written.
 func (r Record) Options() cluster.Options { return r.Info.Options.With(r.Node.Options) }
 
-// Update copies from a view what must be known before Consul runs: the options, and the addresses of
-// the other voters. It reports whether the record has changed.
+// Update copies from a view what must be known before Consul runs: the options, and the addresses
+// of the other voters. It reports whether the record has changed.
 func (r *Record) Update(v cluster.View) bool {
 	options, members := r.Options(), r.Members
 	r.Info.Options, r.Node.Options = v.Info.Options, v.Nodes[r.Node.Name].Options

@@ -35,8 +35,8 @@ var defaults = []setting{
 	// An unused slot must not fill the disk. A standby that falls further behind is cloned.
 	{"wal_keep_size", "1GB"},
 	{"max_slot_wal_keep_size", "4GB"},
-	// How long a standby waits before it looks for more WAL. A reload ends the wait, so this matters
-	// only after a failed attempt. Each attempt writes a log line.
+	// How long a standby waits before it looks for more WAL. A reload ends the wait, so this
+	// matters only after a failed attempt. Each attempt writes a log line.
 	{"wal_retrieve_retry_interval", "200ms"},
 	{"wal_receiver_status_interval", "1s"},
 	{"wal_receiver_timeout", "10s"},

@@ -76,8 +76,8 @@ func (d *DataDir) checkOverridden() error {
 
 func (d *DataDir) autoConf() string { return filepath.Join(d.cfg.DataDir, "postgresql.auto.conf") }
 
-// resetOverridden removes our settings from postgresql.auto.conf, like ALTER SYSTEM RESET. They could
-// turn off synchronous replication, or keep a standby from following.
+// resetOverridden removes our settings from postgresql.auto.conf, like ALTER SYSTEM RESET. They
+// could turn off synchronous replication, or keep a standby from following.
 func (d *DataDir) resetOverridden() error {
 	if d.checkOverridden() == nil {
 		return nil

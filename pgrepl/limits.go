@@ -29,7 +29,8 @@ func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	// ALTER SYSTEM or a later file may override our file. The end of postgresql.auto.conf always wins.
+	// ALTER SYSTEM or a later file may override our file. The end of postgresql.auto.conf always
+	// wins.
 	for _, file := range []string{s.cfg.limitsFile(), filepath.Join(s.cfg.DataDir, "postgresql.auto.conf")} {
 		lines, err := s.missingLimits(ctx, control)
 		if err != nil || lines == "" {

@@ -88,8 +88,8 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 		return err
 	}
 	if sameTimeline {
-		// The caller has seen the WAL diverge. If pg_rewind sees a single timeline, this is a timeline
-		// collision.
+		// The caller has seen the WAL diverge. If pg_rewind sees a single timeline, this is a
+		// timeline collision.
 		return fmt.Errorf("pg_rewind finds nothing to rewind in a directory that has diverged")
 	}
 	if err := cp.user.writeFile(signal, "", 0o600); err != nil {

@@ -47,8 +47,8 @@ func TestObserveDistinguishesStates(t *testing.T) {
 	if err := a.Monitor.Ping(ctx); err == nil {
 		t.Error("Ping succeeded on a killed server")
 	}
-	// A standby accepts no sessions before it is consistent. This one waits forever for the end of a
-	// backup.
+	// A standby accepts no sessions before it is consistent. This one waits forever for the end of
+	// a backup.
 	must(t, pgtest.PrepareBoot(a.Instance.DataDir))
 	pause := filepath.Join(filepath.Dir(a.Instance.ConfigFile), "conf.d", "zz.conf")
 	must(t, os.WriteFile(pause, []byte("hot_standby = off\n"), 0o644))

@@ -143,8 +143,8 @@ func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) er
 	return nil
 }
 
-// asyncCommitsSQL finds a value of synchronous_commit with which commits do not wait for a standby's
-// disk. It returns the statement that removes that value, or "".
+// asyncCommitsSQL finds a value of synchronous_commit with which commits do not wait for a
+// standby's disk. It returns the statement that removes that value, or "".
 const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope || ' RESET synchronous_commit'), '') from (
 		select 'SYSTEM', setting from pg_file_settings where lower(name) = 'synchronous_commit' and applied
 		union all

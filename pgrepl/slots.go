@@ -44,11 +44,12 @@ func (r *Replication) keepSlots(ctx context.Context, want []string) (left int, e
 		b.Queue(`select pg_terminate_backend(active_pid) `+others+` and active`, want)
 		b.Queue(`select pg_drop_replication_slot(slot_name) `+others+` and not active`, want)
 		b.Queue(`select pg_drop_replication_slot(slot_name) ` + ourSlots + ` and not active and (wal_status = 'lost' or restart_lsn is null)`)
-		// A former active node no longer needs its logical slots once it has received WAL from another
-		// node.
+		// A former active node no longer needs its logical slots once it has received WAL from
+		// another node.
 		b.Queue(`select pg_drop_replication_slot(slot_name) ` + divergenceSlots + ` and not active
 			and pg_is_in_recovery() and pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn()`)
-		// Standbys come first: without its logical slot, an export only has to copy the data directory.
+		// Standbys come first: without its logical slot, an export only has to copy the data
+		// directory.
 		b.Queue(`select pg_drop_replication_slot(slot_name) from (select slot_name `+divergenceSlots+` and not active
 			limit greatest(0, (select count(*) from pg_replication_slots where slot_name <> all($1::text[]))
 				+ cardinality($1::text[]) - current_setting('max_replication_slots')::int)) surplus`, want)
@@ -62,6 +63,7 @@ func (r *Replication) keepSlots(ctx context.Context, want []string) (left int, e
 
 const objectInUse = "55006" // SQLSTATE
 
-// ourSlots selects the slots of standbys. It uses starts_with, because LIKE would treat the underscore as a wildcard.
+// ourSlots selects the slots of standbys. It uses starts_with, because LIKE would treat the
+// underscore as a wildcard.
 const ourSlots = `from pg_replication_slots where slot_type = 'physical' and starts_with(slot_name, '` + slotPrefix + `')
 	and slot_name <> '` + archiveSlot + `'`

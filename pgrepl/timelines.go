@@ -45,8 +45,8 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 		return err
 	}
 	text := fmt.Sprintf("%s%d\t%s\t%s\n", history, at.Timeline, at.LSN, skipped)
-	// Write the highest number first. PostgreSQL searches upwards and stops at the first free number,
-	// so it sees all files or none.
+	// Write the highest number first. PostgreSQL searches upwards and stops at the first free
+	// number, so it sees all files or none.
 	for tl := at.Timeline + wal.Timeline(n); tl > at.Timeline; tl-- {
 		file := filepath.Join(r.cfg.DataDir, "pg_wal", tl.HistoryFile())
 		if exists(file) {

@@ -40,8 +40,8 @@ type AgentConfig struct {
 	Kind    cluster.Kind // a runner's agent is a client; the others are servers
 	DataDir string
 
-	// Bootstrap is set only on the first server, until a second one joins. It elects itself if its data
-	// directory is empty. All other agents set Join.
+	// Bootstrap is set only on the first server, until a second one joins. It elects itself if its
+	// data directory is empty. All other agents set Join.
 	Bootstrap bool
 	Join      []string // ip or ip:port of members; retried until one answers
 
@@ -144,15 +144,15 @@ func (a AgentConfig) base() section {
 		"connect":             section{"enabled": false},
 		"peering":             section{"enabled": false},
 		"ui_config":           section{"enabled": false},
-		// Any server may answer DNS queries, unless it has been cut off for a while: it could return a
-		// former active node.
+		// Any server may answer DNS queries, unless it has been cut off for a while: it could
+		// return a former active node.
 		"dns_config": section{"allow_stale": true, "max_stale": "5s"},
 		"telemetry":  section{"disable_hostname": true, "prometheus_retention_time": "0s"},
 		// All nodes of a dev cluster come from one address.
 		"limits": section{
 			"http_max_conns_per_client": 1000, "rpc_max_conns_per_client": 1000,
-			// An agent that waits for a cut-off leader accepts no check updates. So this must be below the
-			// checks' TTL; the default is 60 s.
+			// An agent that waits for a cut-off leader accepts no check updates. So this must be
+			// below the checks' TTL; the default is 60 s.
 			"rpc_client_timeout": "2s",
 		},
 	}
@@ -165,10 +165,10 @@ func (a AgentConfig) timing() section {
 		"performance": section{
 			"raft_multiplier":  max(a.RaftMultiplier, 1),
 			"leave_drain_time": "200ms",
-			// How long a request waits for a leader. While the agent syncs one check to the servers, it
-			// accepts no updates for any (SyncChanges and UpdateCheck in agent/local/state.go). So this must
-			// be well below the checks' TTL. Otherwise they expire during a Raft election, and the active
-			// node's session ends with them.
+			// How long a request waits for a leader. While the agent syncs one check to the
+			// servers, it accepts no updates for any (SyncChanges and UpdateCheck in
+			// agent/local/state.go). So this must be well below the checks' TTL. Otherwise they
+			// expire during a Raft election, and the active node's session ends with them.
 			"rpc_hold_timeout": "1s",
 		},
 		"gossip_lan": section{
@@ -179,8 +179,9 @@ func (a AgentConfig) timing() section {
 		},
 		// How often a check's output is synced while its status stays the same.
 		"check_update_interval": "5s",
-		// A restarted server knows only its last snapshot until it hears from a leader. The snapshot must
-		// contain the ACL tokens, or the server rejects check updates and the checks expire.
+		// A restarted server knows only its last snapshot until it hears from a leader. The
+		// snapshot must contain the ACL tokens, or the server rejects check updates and the checks
+		// expire.
 		"raft_snapshot_interval":  "5s",
 		"raft_snapshot_threshold": 8,
 	}

@@ -142,7 +142,8 @@ func install(dir string, changes backups.Changes, from stage, keep string, progr
 	return nil
 }
 
-// keepCopy copies a regular file. It keeps the first copy, which a repeated install must not replace.
+// keepCopy copies a regular file. It keeps the first copy, which a repeated install must not
+// replace.
 func (in installer) keepCopy(p cluster.FilePath) error {
 	to := filepath.Join(in.keep, string(p))
 	info, err := in.root.Stat(relative(p))

@@ -206,8 +206,8 @@ func isBelowFile(name cluster.FilePath, chosen map[cluster.FilePath]cluster.File
 	return false
 }
 
-// nextReplaced returns for each file the version that was replaced first after a time. It leaves out
-// a version that any node had replaced by then.
+// nextReplaced returns for each file the version that was replaced first after a time. It leaves
+// out a version that any node had replaced by then.
 func nextReplaced(at time.Time, replaced map[identity]cluster.FileVersion, all []cluster.FileVersion) map[cluster.FilePath]cluster.FileVersion {
 	gone := map[identity]bool{}
 	for _, v := range all {
@@ -241,7 +241,8 @@ func arrivedLater(f, v cluster.FileVersion, backup, at time.Time) bool {
 }
 
 // isCloser reports whether f, which was written up to a time, is more likely than old to be the
-// file of that time. Nothing tells when a mode or an owner changed, so with equal content it is not.
+// file of that time. Nothing tells when a mode or an owner changed, so with equal content it is
+// not.
 func isCloser(f, old cluster.FileVersion, at time.Time) bool {
 	return !(f.Mode.IsDir() && old.Mode.IsDir()) && (f.Written.After(old.Written) || old.Written.After(at))
 }

@@ -30,8 +30,8 @@ type Answer struct {
 	Lacks    int           `json:"lacks,omitempty"`     // how many file changes it lacks
 	Seen     wal.LSN       `json:"seen,omitempty"`      // last known end of the active node's WAL
 
-	// PromotedIn is the epoch of the promotion that created the node's timeline. It is zero once that
-	// promotion is known to have opened to clients.
+	// PromotedIn is the epoch of the promotion that created the node's timeline. It is zero once
+	// that promotion is known to have opened to clients.
 	PromotedIn cluster.Epoch `json:"promoted_in,omitempty"`
 
 	// Veto is set if the node has seen a newer state than Consul has now. Only Node is valid then.
@@ -164,7 +164,8 @@ func (b Ballot) holdsAllCommits(nodes []string) bool {
 	return b.View.Sync.Enough(nodes) || slices.ContainsFunc(nodes, b.isNewlyElected)
 }
 
-// isNewlyElected reports whether a node has won the last election, and has published no sync set yet.
+// isNewlyElected reports whether a node has won the last election, and has published no sync set
+// yet.
 func (b Ballot) isNewlyElected(node string) bool {
 	return node == b.View.Elected.Node && b.View.Elected.Epoch > b.View.Sync.Epoch
 }

@@ -126,7 +126,8 @@ func Classify(reported Outcome, resumable, onFormerActive bool) Outcome {
 // IsHeld reports whether new attempts must wait. The active node's lease ends at leaseEnd, and the
 // leases of all earlier active nodes have ended by formerLeaseEnd.
 func IsHeld(v cluster.View, now, leaseEnd, formerLeaseEnd time.Time) bool {
-	// Without synchronous commits, the former active node may have begun attempts that we do not know.
+	// Without synchronous commits, the former active node may have begun attempts that we do not
+	// know.
 	unknownAttempts := v.SyncMode() == cluster.Async && now.Before(formerLeaseEnd.Add(Grace(cluster.Runner)))
 	m := v.Maintenance()
 	return !now.Before(leaseEnd) || unknownAttempts || m != nil && len(m.Units) == 0

@@ -212,8 +212,8 @@ func (r Runner) Run(ctx context.Context, op Op) (string, error) {
 	}
 	done := make(chan result, 1)
 	go func() {
-		// The kernel sends the parent-death signal when the starting thread exits, so keep that thread
-		// until the program has ended.
+		// The kernel sends the parent-death signal when the starting thread exits, so keep that
+		// thread until the program has ended.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		out, err := r.run(ctx, op)

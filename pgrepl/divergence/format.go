@@ -60,8 +60,8 @@ type Summary struct {
 	Missing  []string `json:"missing,omitempty"`
 	Physical string   `json:"physical,omitempty"`
 
-	// A row on the active node counts as changed after the fork if its transaction is not older than
-	// ForkXID, or committed after ForkTime.
+	// A row on the active node counts as changed after the fork if its transaction is not older
+	// than ForkXID, or committed after ForkTime.
 	ForkXID  uint32    `json:"fork_xid"`
 	ForkTime time.Time `json:"fork_time"`
 

@@ -33,9 +33,9 @@ type portClients struct {
 	g      *testCluster
 	target dev.NodeInfo
 	port   string
-	// member presents node3's certificate. runner presents a non-member's, signed by the cluster's CA.
-	// foreign presents one in node3's name, signed by another CA. nobody presents none. All trust the
-	// cluster's CA.
+	// member presents node3's certificate. runner presents a non-member's, signed by the cluster's
+	// CA. foreign presents one in node3's name, signed by another CA. nobody presents none. All
+	// trust the cluster's CA.
 	member, runner, foreign, anonymous *tls.Config
 	// database presents the key that a superuser can read on node3.
 	database *tls.Config

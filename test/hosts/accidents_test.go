@@ -65,8 +65,8 @@ sudo mount --types tmpfs tmpfs %[1]s`, folder))
 	}
 }
 
-// deleteConsulData empties Consul on the node that has started the cluster. It must join the others,
-// and not found a second Consul.
+// deleteConsulData empties Consul on the node that has started the cluster. It must join the
+// others, and not found a second Consul.
 func (h *testCluster) deleteConsulData() {
 	h.script("alpha", `sudo systemctl stop understudy-consul
 sudo find /var/lib/understudy/consul -mindepth 1 -delete

@@ -21,8 +21,8 @@ var ErrOff = errors.New("the machine is off")
 // Mount shares a folder or a file of this host with a machine.
 type Mount struct {
 	Host, Inside string // absolute paths
-	// Over makes the mount writable for every user, through an overlay. The changes are private to the
-	// machine and are deleted with it.
+	// Over makes the mount writable for every user, through an overlay. The changes are private to
+	// the machine and are deleted with it.
 	Over bool
 	// Shared makes the mount writable, like a network file system. All machines see the changes.
 	Shared bool
