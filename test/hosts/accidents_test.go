@@ -71,6 +71,6 @@ func (h *testCluster) deleteConsulData() {
 	h.script("alpha", `sudo systemctl stop understudy-consul
 sudo find /var/lib/understudy/consul -mindepth 1 -delete
 sudo systemctl start understudy-consul`)
-	h.waitForOutput("alpha", `sudo understudy cluster status --json | grep --count --max-count=1 '"active": *"[a-z]'`, "1")
+	h.healthy() // as alpha sees it
 	h.script("alpha", "sudo understudy cluster set-active alpha")
 }
