@@ -68,9 +68,12 @@ sudo mount --types tmpfs tmpfs %[1]s`, folder))
 // deleteConsulData empties Consul on the node that has started the cluster. It must join the
 // others, and not found a second Consul.
 func (h *testCluster) deleteConsulData() {
+	const reportedChecks = "sudo ls /var/lib/understudy/consul/checks/state"
+	before := h.script("alpha", reportedChecks)
 	h.script("alpha", `sudo systemctl stop understudy-consul
 sudo find /var/lib/understudy/consul -mindepth 1 -delete
 sudo systemctl start understudy-consul`)
+	h.waitForOutput("alpha", reportedChecks, before) // without its checks it cannot take the lock
 	h.healthy() // as alpha sees it
 	h.script("alpha", "sudo understudy cluster set-active alpha")
 }
