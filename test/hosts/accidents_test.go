@@ -67,8 +67,9 @@ sudo mount --types tmpfs tmpfs %[1]s`, folder))
 	}
 }
 
-// deleteConsulData empties Consul on the node that has started the cluster. It must join the others,
-// and not found a second Consul. Consul accepts its new ID only once it has seen the old one fail.
+// deleteConsulData empties Consul on the node that has started the cluster. It must join the
+// others, and not found a second Consul. Consul accepts its new ID only once it has seen the old
+// one fail.
 func (h *testCluster) deleteConsulData() {
 	const reportedChecks = "sudo ls /var/lib/understudy/consul/checks/state"
 	h.script("alpha", "sudo understudy cluster set-active beta")
