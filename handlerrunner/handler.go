@@ -264,6 +264,7 @@ func (h *Handler) enter(d cluster.Decision) {
 	epoch, from := h.view.get().Elected.Epoch, h.state.get().State
 	h.state.set(func(n *nodeState) {
 		n.State, n.Reason, n.Since, n.Promotion = d.To, d.Reason, time.Now(), cluster.Unknown
+		n.Outranked = false
 	})
 	h.db.setFollowedEpoch(0)
 	h.sync.reset()

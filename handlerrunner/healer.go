@@ -106,6 +106,7 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	if err != nil {
 		return err
 	}
+	h.state.set(func(n *nodeState) { n.Outranked = true })
 	why = "the database that " + a.Node + " has served is kept: " + why
 	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})
 }

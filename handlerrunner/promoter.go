@@ -158,7 +158,8 @@ func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want 
 		if err != nil {
 			return want, err
 		}
-		if time.Since(began) < rebuildTime(view) {
+		// A minority that outranks this node never becomes its standby. It needs the next election.
+		if time.Since(began) < rebuildTime(view) && !p.state.get().Outranked {
 			p.db.replay.restartTimeout()
 		}
 		ready := db.FlushedUpTo(start.LSN + 1) // see savedState.Origins
