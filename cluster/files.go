@@ -97,7 +97,7 @@ func FormatBytes(n int64) string {
 type FilesWait struct {
 	Count int      `json:"count"`           // how many of Nodes must have it
 	Nodes []string `json:"nodes,omitempty"` // empty: the other managers
-	Full  bool     `json:"full,omitempty"`  // also pending merges, and removals not on hold
+	Full  bool     `json:"full,omitempty"`  // also pending merges; judges removals at once
 }
 
 // Term is what handler-runner has recorded about this node's times as the active node. file-sync

@@ -71,7 +71,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 		}
 		group.Go(func() error { return s.every(f.engine.opts.RescanInterval, s.rescan) })
 		group.Go(func() error { return s.every(time.Second, s.check) })
-		group.Go(func() error { return s.every(time.Second/2, s.judgeDueRemovals) })
+		group.Go(s.followRemovals)
 		group.Go(func() error { return s.every(time.Minute, s.prune) })
 		return s.followTerms()
 	})
@@ -234,7 +234,10 @@ func (s *session) decide(decision func(*replica.Replica) []*replica.Entry) error
 }
 
 // flush returns when the index has every change that was made before the call.
-func (s *session) flush(ctx context.Context) error {
+func (s *session) flush(ctx context.Context) error { return s.flushQueues(ctx, true) }
+
+// flushQueues is flush with a choice whether to wait until the large files are hashed.
+func (s *session) flushQueues(ctx context.Context, large bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
@@ -245,29 +248,10 @@ func (s *session) flush(ctx context.Context) error {
 	for _, name := range s.unreadable.names() {
 		s.small.add(name, true)
 	}
-	if err := s.small.flush(ctx); err != nil {
+	if err := s.small.flush(ctx); err != nil || !large {
 		return err
 	}
 	return s.large.flush(ctx)
-}
-
-func (s *session) judgeDueRemovals() error {
-	var due bool
-	s.with(func(r *replica.Replica) { due = r.RemovalsDue(time.Now()) })
-	if !due {
-		return nil
-	}
-	if err := s.flush(s.ctx); err != nil { // finds the new names of renamed files
-		return err
-	}
-	return s.judgeRemovals()
-}
-
-func (s *session) judgeRemovals() error {
-	if err := s.check(); err != nil {
-		return err
-	}
-	return s.decide(func(r *replica.Replica) []*replica.Entry { return r.JudgeRemovals(time.Now()) })
 }
 
 func (s *session) prune() error {

@@ -12,9 +12,9 @@ import (
 	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
-// Wait returns when enough peers have, on their disks, everything that was written on this node
-// before the call. Later writes do not prolong it. If ctx ends first, the error says what is
-// missing. If a folder on this node does not work, it fails at once.
+// Wait returns when enough peers have, on their disks, everything that was written or removed on
+// this node before the call, except held removals. Later writes do not prolong it. If ctx ends
+// first, the error says what is missing. If a folder on this node does not work, it fails at once.
 func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 	if len(e.folders) == 0 {
 		return nil
@@ -31,8 +31,7 @@ func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 func (e *Engine) renames() (n uint64) {
 	for _, f := range e.folders {
 		if s, _ := f.state(); s != nil {
-			s.watcher.drain()
-			n += s.watcher.renames.Load()
+			n += s.watcher.countRenames()
 		}
 	}
 	return n
@@ -40,7 +39,11 @@ func (e *Engine) renames() (n uint64) {
 
 func (e *Engine) waitOnce(ctx context.Context, w cluster.FilesWait) error {
 	for _, f := range e.folders {
-		if err := f.catchUp(ctx, w.Full); err != nil {
+		err := f.catchUp(ctx, w.Full)
+		if err == nil && !w.Full {
+			err = f.waitUntilJudged(ctx)
+		}
+		if err != nil {
 			return fmt.Errorf("folder %s on %s: %w", f.Name, e.opts.Name, err)
 		}
 	}
@@ -121,7 +124,7 @@ func (b backlog) isDelivered(folders []*folder, node string, w cluster.FilesWait
 			}
 			entries, known := b[p]
 			if !known {
-				entries = slices.DeleteFunc(p.Unsent(), func(e *replica.Entry) bool { return e.State == replica.Deleted && !w.Full })
+				entries = p.Unsent()
 			}
 			for len(entries) > 0 && p.Has(entries[0]) {
 				entries = entries[1:]

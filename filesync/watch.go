@@ -89,6 +89,12 @@ func (w *watcher) run(ctx context.Context) error {
 	})
 }
 
+// countRenames returns the number of renames before the call.
+func (w *watcher) countRenames() uint64 {
+	w.drain()
+	return w.renames.Load()
+}
+
 // drain reports every change that was made before the call.
 func (w *watcher) drain() {
 	w.mu.Lock()

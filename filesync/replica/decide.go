@@ -39,11 +39,15 @@ func (r *Replica) Todo() []string {
 		r.todo = set{} // a map never shrinks
 	}
 	for name := range r.todo {
-		if o, ok := r.bestOffer(name); ok && o.State == Present && o.Kind == File && !r.Get(name).IsDir() {
-			r.incoming[o.identity()] = true
-		}
+		r.noteIncoming(name)
 	}
 	return r.todo.sorted()
+}
+
+func (r *Replica) noteIncoming(name string) {
+	if o, ok := r.bestOffer(name); ok && o.State == Present && o.Kind == File && !r.Get(name).IsDir() {
+		r.incoming[o.identity()] = true
+	}
 }
 
 // Decide returns the next step for a name. The name stays in Todo until the answer is Nothing.

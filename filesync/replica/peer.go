@@ -85,6 +85,7 @@ func (p *Peer) Receive(e *Entry, now time.Time) {
 	d.mine, d.theirs = p.local.Get(e.Name), e
 	p.store(e.Name, d)
 	p.local.todo.put(e.Name, true)
+	p.local.noteIncoming(e.Name) // Decide may see the removal of its old name before the next Todo
 	p.local.raiseCounter(e)
 }
 

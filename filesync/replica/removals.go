@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"maps"
 	"slices"
 	"time"
 )
@@ -14,7 +15,7 @@ const (
 )
 
 // Removals are judged together when they have paused for removalPause, and after removalDelay at
-// the latest. So no part of a quick rm -r reaches the other nodes.
+// the latest. So a quick rm -r is held as a whole. ConfirmEarly makes the exceptions.
 const (
 	removalPause = time.Second
 	removalDelay = 5 * time.Second
@@ -23,12 +24,26 @@ const (
 // removals tracks the entries in state Removing.
 type removals struct {
 	names       set
-	first, last time.Time   // of the changes since the last judgement; zero: none
-	confirmed   []time.Time // one for each file within removalWindow
-	held        int         // files that wait for an operator
+	first, last time.Time // of the changes since the last judgement; zero: none
+	confirmed   recent    // the files within removalWindow
+	early       recent    // those that ConfirmEarly has confirmed within removalPause
+	held        int       // files that wait for an operator
+}
+
+// recent holds when the removal of each name was confirmed.
+type recent map[string]time.Time
+
+// countSince forgets the names that are older, and counts the rest.
+func (c recent) countSince(since time.Time) int {
+	maps.DeleteFunc(c, func(_ string, at time.Time) bool { return at.Before(since) })
+	return len(c)
 }
 
 func (m *removals) track(e *Entry, now time.Time) {
+	if e.State == Present { // a name that comes back, as a lock file does, is no loss
+		delete(m.confirmed, e.Name)
+		delete(m.early, e.Name)
+	}
 	if _, was := m.names[e.Name]; !was && e.State != Removing {
 		return
 	}
@@ -62,10 +77,8 @@ func (r *Replica) JudgeRemovals(now time.Time) []*Entry {
 		return r.ConfirmRemovals()
 	}
 	m.first = time.Time{}
-	m.confirmed = slices.DeleteFunc(m.confirmed, func(at time.Time) bool { return now.Sub(at) > removalWindow })
-	files := r.removedFiles()
-	total := files + len(m.confirmed)
-	mass := total > maxRemovals || total > minRemovals && total*10 > r.files+total
+	files, _ := r.removedFiles()
+	mass := r.isMassRemoval(len(files), now)
 	var unmarked []*Entry
 	for _, name := range m.names.sorted() {
 		if e := *r.Get(name); !e.Held {
@@ -73,33 +86,107 @@ func (r *Replica) JudgeRemovals(now time.Time) []*Entry {
 			unmarked = append(unmarked, &e)
 		}
 	}
-	if alreadyHeld := len(unmarked) < len(m.names); files > 0 && (mass || alreadyHeld) {
-		m.held = files
+	if alreadyHeld := len(unmarked) < len(m.names); len(files) > 0 && (mass || alreadyHeld) {
+		m.held = len(files)
 		return unmarked
 	}
-	m.confirmed = append(m.confirmed, slices.Repeat([]time.Time{now}, files)...)
+	for name := range files {
+		m.confirmed[name] = now
+	}
 	return r.ConfirmRemovals()
 }
 
-// removedFiles counts the files in state Removing, except those that were only renamed.
-func (r *Replica) removedFiles() (n int) {
-	gone := map[uint64]*Entry{}
-	for name := range r.removals.names {
-		if e := r.Get(name); e.Kind != Dir {
-			gone[e.Inode] = e
-			n++
+// isMassRemoval reports whether so many more files make a mass removal.
+func (r *Replica) isMassRemoval(files int, now time.Time) bool {
+	total := files + r.removals.confirmed.countSince(now.Add(-removalWindow))
+	return total > maxRemovals || total > minRemovals && total*10 > r.files+total
+}
+
+// Unjudged returns the removals that the active node has neither confirmed nor held, sorted.
+func (r *Replica) Unjudged() (list []*Entry) {
+	if !r.IsActive() || r.Held() > 0 && r.removals.first.IsZero() { // spares listing a large hold
+		return nil
+	}
+	for _, name := range r.removals.names.sorted() {
+		if e := r.Get(name); !e.Held {
+			list = append(list, e)
 		}
 	}
-	if n == 0 {
-		return 0
+	return list
+}
+
+// ConfirmEarly confirms those removals from Unjudged that need not wait for JudgeRemovals:
+//   - up to minRemovals files within removalPause, unless they add up to a mass removal;
+//   - the old name of a renamed file, once another manager has the new name. Until then, a mass
+//     removal of the new names would leave no copy.
+//
+// The caller has scanned all changes since it called Unjudged, so the new names are in the index.
+// It stores the result with Put.
+func (r *Replica) ConfirmEarly(unjudged []*Entry, now time.Time) (list []*Entry) {
+	if !r.IsActive() {
+		return nil
+	}
+	m := &r.removals
+	files, renamed := r.removedFiles()
+	few := r.AllowMassRemoval || r.areFew(len(files), now) && !r.isMassRemoval(len(files), now)
+	var dirs []*Entry
+	for _, e := range unjudged {
+		switch to := renamed[e.Name]; {
+		case r.Get(e.Name) != e:
+		case e.Kind == Dir:
+			dirs = append(dirs, e)
+		case to != nil && r.isOnOtherManager(to):
+			list = append(list, r.deletion(e))
+		case to == nil && few:
+			m.confirmed[e.Name], m.early[e.Name] = now, now
+			list = append(list, r.deletion(e))
+		}
+	}
+	if len(list)+len(dirs) == len(m.names) { // a directory must not go before its files
+		for _, e := range dirs {
+			list = append(list, r.deletion(e))
+		}
+	}
+	return list
+}
+
+// areFew reports whether ConfirmEarly may confirm so many more files. A hold allows none.
+func (r *Replica) areFew(files int, now time.Time) bool {
+	m := &r.removals
+	for name := range m.names {
+		if r.Get(name).Held {
+			return false
+		}
+	}
+	return files+m.early.countSince(now.Add(-removalPause)) <= minRemovals
+}
+
+func (r *Replica) isOnOtherManager(e *Entry) bool {
+	return slices.ContainsFunc(r.peers, func(p *Peer) bool { return r.takesFrom(p) && p.get(e.Name).sameVersion(e) })
+}
+
+// removedFiles divides the files in state Removing into those that are gone, and those that were
+// only renamed. For each of the latter it returns the entry of the new name.
+func (r *Replica) removedFiles() (files set, renamed map[string]*Entry) {
+	files, renamed = set{}, map[string]*Entry{}
+	gone := map[uint64]*Entry{}
+	for _, name := range r.removals.names.sorted() {
+		if e := r.Get(name); e.Kind != Dir {
+			gone[e.Inode] = e
+			files.put(name, true)
+		}
+	}
+	if len(files) == 0 {
+		return files, renamed
 	}
 	for e := range r.All() {
 		if old := gone[e.Inode]; old != nil && e.State == Present && e.identity() == old.identity() {
 			delete(gone, e.Inode)
-			n--
+			delete(files, old.Name)
+			renamed[old.Name] = e
 		}
 	}
-	return n
+	return files, renamed
 }
 
 // Held returns the number of files whose removal waits for an operator.
@@ -108,9 +195,13 @@ func (r *Replica) Held() int { return r.removals.held }
 // ConfirmRemovals returns the entries that make the other nodes delete the removed files.
 func (r *Replica) ConfirmRemovals() (list []*Entry) {
 	for _, name := range r.removals.names.sorted() {
-		list = append(list, &Entry{Name: name, State: Deleted, Version: r.nextVersion(r.Get(name))})
+		list = append(list, r.deletion(r.Get(name)))
 	}
 	return list
+}
+
+func (r *Replica) deletion(e *Entry) *Entry {
+	return &Entry{Name: e.Name, State: Deleted, Version: r.nextVersion(e)}
 }
 
 // RefuseRemovals returns the entries that make this node fetch the removed files again.

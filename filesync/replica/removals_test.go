@@ -77,3 +77,118 @@ func TestAHoldSurvivesARestart(t *testing.T) {
 		t.Errorf("%d confirmed, %d held", len(confirmed), restarted.Held())
 	}
 }
+
+// activeFolder is an active node with numbered files, and a standby that has them all.
+type activeFolder struct {
+	*Replica
+	now time.Time
+}
+
+func newActiveFolder(files int) *activeFolder {
+	f := &activeFolder{activeWithPeer(&Entry{Name: "x"}), time.Now()}
+	for i := range files {
+		f.Peer("b").Receive(f.create(fmt.Sprint(i), i), f.now)
+	}
+	return f
+}
+
+func (f *activeFolder) create(name string, inode int) *Entry {
+	e := f.Found(name, Content{Data: fmt.Sprint(inode)}, Application)
+	e.Inode = uint64(inode)
+	f.Put(e, f.now)
+	return e
+}
+
+func (f *activeFolder) remove(from, count int) {
+	for i := range count {
+		f.Put(f.NotFound(fmt.Sprint(from+i), Application), f.now)
+	}
+}
+
+func (f *activeFolder) store(entries []*Entry) int {
+	for _, e := range entries {
+		f.Put(e, f.now)
+	}
+	return len(entries)
+}
+
+func (f *activeFolder) confirmEarly() int { return f.store(f.ConfirmEarly(f.Unjudged(), f.now)) }
+
+func TestFewRemovalsAreConfirmedEarly(t *testing.T) {
+	for name, c := range map[string]struct {
+		files   int
+		batches []int
+		pause   time.Duration
+		want    int
+	}{
+		"ten":                  {files: 1000, batches: []int{10}, want: 10},
+		"a quick rm -r":        {files: 1000, batches: []int{11}},
+		"a slow rm -r":         {files: 1000, batches: []int{4, 4, 4, 4}, pause: 100 * time.Millisecond, want: 8},
+		"ten now and then":     {files: 1000, batches: []int{10, 10, 10}, pause: 2 * time.Second, want: 30},
+		"they add up to a lot": {files: 200, batches: []int{10, 10, 10}, pause: 2 * time.Second, want: 20},
+	} {
+		f, removed, confirmed := newActiveFolder(c.files), 0, 0
+		for _, batch := range c.batches {
+			f.remove(removed, batch)
+			removed, confirmed, f.now = removed+batch, confirmed+f.confirmEarly(), f.now.Add(c.pause)
+		}
+		if confirmed != c.want {
+			t.Errorf("%s: %d confirmed, want %d", name, confirmed, c.want)
+		}
+	}
+}
+
+func TestALockFileIsNoMassRemoval(t *testing.T) {
+	f := newActiveFolder(1)
+	for i := range 2 * maxRemovals {
+		if f.remove(0, 1); f.confirmEarly() != 1 {
+			t.Fatalf("removal %d has to wait", i)
+		}
+		f.create("0", i)
+	}
+}
+
+func TestOnlyRenamesPassAHold(t *testing.T) {
+	f := newActiveFolder(100)
+	f.remove(0, 11)
+	f.store(f.JudgeRemovals(f.now))
+	for i := range 5 { // the hold stays, although few files are left in it
+		f.create(fmt.Sprint(i), i)
+	}
+	f.remove(50, 2)
+	renamed := f.create("new", 50)
+	if n := f.confirmEarly(); n != 0 {
+		t.Errorf("%d confirmed before the standby has the new name", n)
+	}
+	f.Peer("b").Receive(renamed, f.now)
+	if n := f.confirmEarly(); n != 1 || f.Get("50").State != Deleted {
+		t.Errorf("%d confirmed, want only the rename", n)
+	}
+}
+
+// A removal that was found after Unjudged may be a rename whose new name no scan has seen yet.
+func TestALaterRemovalIsNotConfirmedEarly(t *testing.T) {
+	f := newActiveFolder(2)
+	f.store([]*Entry{f.Found("dir", Content{Kind: Dir}, Application)})
+	f.store([]*Entry{f.NotFound("dir", Application)})
+	f.remove(0, 1)
+	unjudged := f.Unjudged()
+	f.remove(1, 1)
+	if list := f.ConfirmEarly(unjudged, f.now); len(list) != 1 || list[0].Name != "0" {
+		t.Errorf("confirmed: %v", list)
+	}
+}
+
+func TestAnOldNameStaysIfTheRenameArrivesAfterTodo(t *testing.T) {
+	old, renamed := fileAt(1, "data"), fileAt(2, "data")
+	renamed.Name = "y"
+	r := activeWithPeer(old)
+	r.SetActive("b")
+	r.Put(old, time.Time{})
+	r.Todo()
+	r.Peer("b").Receive(renamed, time.Time{})
+	r.Peer("b").Receive(&Entry{Name: "x", State: Deleted, Version: fileAt(3, "").Version}, time.Time{})
+	if got := r.Decide("x").Action; got != Later {
+		t.Errorf("action %d", got)
+	}
+}

@@ -37,7 +37,7 @@ type Replica struct {
 
 	peers    []*Peer           // sorted by name
 	todo     set               // names for which Decide may have a step
-	incoming map[identity]bool // files that this node still has to fetch, as of the last Todo
+	incoming map[identity]bool // files that this node still has to fetch; Todo drops the others
 }
 
 type set map[string]struct{}
@@ -56,7 +56,8 @@ func (s set) sorted() []string { return slices.Sorted(maps.Keys(s)) }
 func New(c Config) *Replica {
 	return &Replica{
 		Config: c, dirs: map[string]map[string]*Entry{},
-		unversioned: set{}, conflicts: set{}, todo: set{}, removals: removals{names: set{}},
+		unversioned: set{}, conflicts: set{}, todo: set{}, incoming: map[identity]bool{},
+		removals: removals{names: set{}, confirmed: recent{}, early: recent{}},
 	}
 }
 

@@ -144,6 +144,10 @@ func (w *world) work(n *node) {
 		w.scan(n, pick(w, []string{"", "", "a", "d", "f"}))
 	case roll < 12:
 		w.deliver(pick(w, w.nodes), n, 1+w.dice.IntN(12))
+	case roll < 13 && w.dice.IntN(2) == 0:
+		unjudged := n.Unjudged()
+		w.scan(n, "")
+		w.commit(n, n.ConfirmEarly(unjudged, w.now)...)
 	case roll < 13:
 		w.commit(n, n.JudgeRemovals(w.now)...)
 	case roll < 14 && n.active == w.active && !n.IsActive():

@@ -1,0 +1,102 @@
+package filesync
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/internal/wait"
+)
+
+// followRemovals confirms or holds removals until the session ends.
+func (s *session) followRemovals() error {
+	const every = time.Second / 4
+	for s.ctx.Err() == nil {
+		changed, began := s.engine.changed.next(), time.Now()
+		if err := s.confirmEarly(); err != nil {
+			return err
+		}
+		if err := s.judgeDueRemovals(); err != nil {
+			return err
+		}
+		_ = wait.Sleep(s.ctx, min(time.Since(began), every)) // a large index is slow to search
+		_ = wait.SleepOrWake(s.ctx, every, changed)
+	}
+	return s.ctx.Err()
+}
+
+// confirmEarly confirms the removals that need not wait to be judged with the later ones.
+func (s *session) confirmEarly() error {
+	var unjudged []*replica.Entry
+	s.with(func(r *replica.Replica) { unjudged = r.Unjudged() })
+	if len(unjudged) == 0 {
+		return nil
+	}
+	large := slices.ContainsFunc(unjudged, func(e *replica.Entry) bool { return e.Size >= largeFile })
+	if err := s.findNewNames(large); err != nil {
+		return err
+	}
+	if err := s.check(); err != nil {
+		return err
+	}
+	// Unlike decide, this wakes nobody if nothing is confirmed. It would wake its own caller.
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	var entries []*replica.Entry
+	s.with(func(r *replica.Replica) { entries = r.ConfirmEarly(unjudged, time.Now()) })
+	return s.commit(entries)
+}
+
+// findNewNames scans what has changed so far. That also shows whether an rm -r is under way. A file
+// that is renamed again meanwhile needs another scan.
+func (s *session) findNewNames(large bool) error {
+	before := s.watcher.countRenames()
+	if err := s.flushQueues(s.ctx, large); err != nil || s.watcher.countRenames() == before {
+		return err
+	}
+	return s.flushQueues(s.ctx, large)
+}
+
+func (s *session) judgeDueRemovals() error {
+	var due bool
+	s.with(func(r *replica.Replica) { due = r.RemovalsDue(time.Now()) })
+	if !due {
+		return nil
+	}
+	if err := s.findNewNames(true); err != nil {
+		return err
+	}
+	return s.judgeRemovals()
+}
+
+func (s *session) judgeRemovals() error {
+	if err := s.check(); err != nil {
+		return err
+	}
+	return s.decide(func(r *replica.Replica) []*replica.Entry { return r.JudgeRemovals(time.Now()) })
+}
+
+// waitUntilJudged returns when the removals in the index are confirmed or held, or this node can
+// no longer confirm them. It does not hurry the judgement, or frequent waits would let a mass
+// removal through in parts. Nor does it wait during a hold, which takes in all later removals.
+func (f *folder) waitUntilJudged(ctx context.Context) error {
+	var unjudged []*replica.Entry
+	f.with(func(r *replica.Replica) { unjudged = r.Unjudged() })
+	var problem error
+	err := f.engine.changed.waitFor(ctx, func() (done bool) {
+		f.with(func(r *replica.Replica) {
+			for len(unjudged) > 0 && r.Get(unjudged[0].Name).State != replica.Removing {
+				unjudged = unjudged[1:]
+			}
+			problem = f.problem
+			done = problem != nil || len(unjudged) == 0 || r.Held() > 0 || !r.IsActive()
+		})
+		return done
+	})
+	if err != nil {
+		return fmt.Errorf("its removals are not confirmed yet: %w", err)
+	}
+	return problem
+}

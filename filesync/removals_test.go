@@ -1,0 +1,74 @@
+package filesync
+
+import (
+	"fmt"
+	"maps"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// The fastest of several attempts counts, so that a busy machine does not fail the test.
+func TestARemovalDoesNotWaitForMore(t *testing.T) {
+	_, a, b := pair(t)
+	for what, remove := range map[string]func(string) error{
+		"removal": os.Remove,
+		"rename":  func(file string) error { return os.Rename(file, file+".new") },
+	} {
+		fastest := time.Hour
+		for i := 0; i < 8 && fastest >= time.Second; i++ {
+			name := fmt.Sprint(what, i)
+			a.write(name, name)
+			a.sendTo(b)
+			began := time.Now()
+			must(t, remove(a.path(name)))
+			has(t, name, "-", b)
+			fastest = min(fastest, time.Since(began))
+			if got, want := b.read(name+".new"), a.read(name+".new"); got != want {
+				t.Errorf("the old name has gone, and the new one has %q", got)
+			}
+		}
+		if t.Logf("a %s takes %s", what, fastest); fastest >= time.Second {
+			t.Fail()
+		}
+	}
+}
+
+func TestWaitCoversRemovals(t *testing.T) {
+	_, a, b := pair(t)
+	a.writeMany("few", 2)
+	a.writeMany("many", 15)
+	a.writeMany("renamed", 200)
+	a.sendTo(b)
+	for _, change := range []func() error{
+		func() error { return os.RemoveAll(a.path("few")) },
+		func() error { return os.RemoveAll(a.path("many")) },
+		func() error { return os.Rename(a.path("renamed"), a.path("new")) },
+	} {
+		must(t, change())
+		must(t, a.engine.Wait(t.Context(), cluster.FilesWait{Count: 1}))
+		if got, want := b.contents(), a.contents(); !maps.Equal(got, want) {
+			t.Fatalf("after the wait b has %d entries, want %d", len(got), len(want))
+		}
+	}
+}
+
+// An application that waits for its uploads must not let a mass removal through in parts.
+func TestWaitDoesNotHurryAMassRemoval(t *testing.T) {
+	_, a, b := pair(t)
+	a.writeMany("first", 15)
+	a.writeMany("rest", 200)
+	a.sendTo(b)
+	want := a.contents()
+	must(t, os.Rename(a.path("first"), a.path("first.ignored")))
+	waited := make(chan error)
+	go func() { waited <- a.engine.Wait(t.Context(), cluster.FilesWait{Count: 1}) }()
+	time.Sleep(50 * time.Millisecond)
+	must(t, os.Rename(a.path("rest"), a.path("rest.ignored")))
+	must(t, <-waited)
+	if got := b.contents(); !maps.Equal(got, want) {
+		t.Errorf("b has %d entries, want %d", len(got), len(want))
+	}
+}
