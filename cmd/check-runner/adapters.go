@@ -3,14 +3,11 @@ package main
 import (
 	"context"
 	"errors"
-	"io/fs"
-	"os"
-	"path/filepath"
 	"time"
 
 	"github.com/understudy-ha/understudy/checkrunner"
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/filesync/folders"
+	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
@@ -80,18 +77,14 @@ func (u units) Events(ctx context.Context, changed func(unit string)) error {
 
 var _ checkrunner.UnitEvents = units{}
 
-// filesReport returns file-sync's report, and checks the marker of each folder. file-sync sees its
-// folders through bind mounts, so it misses the unmounting of a file system above a folder.
+// filesReport returns file-sync's report, and checks the marker of each folder.
 func filesReport(host *node.Host) (cluster.FilesReport, error) {
 	report, err := host.Files()
 	if err != nil || report.Problem != "" || report.Complete == cluster.Unknown {
 		return report, err
 	}
-	for _, f := range host.Config.Files {
-		id, _ := folders.ID(host.Layout.Root, f.Path) // file-sync would not run with a bad path
-		if _, err := os.Lstat(filepath.Join(f.Path, folders.Marker(id))); errors.Is(err, fs.ErrNotExist) {
-			report.Problem = "folder " + f.Path + ": its marker is missing. Mount its file system, and restart understudy-file-sync"
-		}
+	if err := daemon.CheckMarkers(host); err != nil {
+		report.Problem = err.Error()
 	}
 	return report, nil
 }

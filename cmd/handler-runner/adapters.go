@@ -100,6 +100,15 @@ func (a *adapters) waitFiles(ctx context.Context, w cluster.FilesWait) error {
 	return a.files.WaitFiles(ctx, a.self, w)
 }
 
+// waitForUploads is waitFiles for the application. It also fails if file-sync no longer sees the
+// folders that the application writes to.
+func (a *adapters) waitForUploads(ctx context.Context, w cluster.FilesWait) error {
+	if err := a.waitFiles(ctx, w); err != nil {
+		return err
+	}
+	return daemon.CheckMarkers(a.host)
+}
+
 // announcer returns what publishes this node's role in DNS.
 func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	n := a.host.Record.Node

@@ -27,7 +27,7 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	if err != nil {
 		return err
 	}
-	status := api.StatusHandler(fromMemory{h}, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth, WaitFiles: a.waitFiles,
+	status := api.StatusHandler(fromMemory{h}, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth, WaitFiles: a.waitForUploads,
 		Metrics: api.NewSocketClient(a.host.Layout.MonitorSocket()).Forward("monitor")})
 	mux := http.NewServeMux()
 	mux.Handle("/api/", api.CloseOutdated(a.host.Certs.Outdated(), api.Handler(api.Backend{
