@@ -12,7 +12,7 @@ type queue struct {
 
 	mu     sync.Mutex
 	names  map[string]bool // true: with everything below the name
-	added  uint64          // counts the calls of add
+	added  uint64          // counts the calls of addAll
 	done   uint64          // how many of them have been scanned
 	wanted uint64          // for how many of them somebody waits
 }
@@ -32,12 +32,20 @@ func (q *queue) waitFor(ctx context.Context, cond func() bool) error {
 	})
 }
 
-func (q *queue) add(name string, deep bool) {
+func (q *queue) add(name string, deep bool) { q.addAll(map[string]bool{name: deep}) }
+
+// addAll adds names that one scan must see together, such as the two names of a renamed file.
+func (q *queue) addAll(names map[string]bool) {
+	if len(names) == 0 {
+		return
+	}
 	q.update(func() {
 		if q.names == nil {
 			q.names = map[string]bool{}
 		}
-		q.names[name] = q.names[name] || deep
+		for name, deep := range names {
+			q.names[name] = q.names[name] || deep
+		}
 		q.added++
 	})
 }

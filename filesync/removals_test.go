@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"strings"
 	"testing"
 	"time"
 
@@ -70,5 +71,24 @@ func TestWaitDoesNotHurryAMassRemoval(t *testing.T) {
 	must(t, <-waited)
 	if got := b.contents(); !maps.Equal(got, want) {
 		t.Errorf("b has %d entries, want %d", len(got), len(want))
+	}
+}
+
+// After mv doc doc.1, the old content must be in the standby's folder at every moment.
+func TestANewFileWaitsForTheOneThatWasRenamedAway(t *testing.T) {
+	_, a, b := pair(t)
+	for i, size := range []int{largeFile / 2, 5 * largeFile, largeFile} {
+		a.write("doc", strings.Repeat("x", size))
+		a.write("new.ignored", fmt.Sprint(i))
+		a.sendTo(b)
+		must(t, os.Rename(a.path("doc"), a.path("doc.1")))
+		must(t, os.Rename(a.path("new.ignored"), a.path("doc")))
+		eventually(t, "b has the new doc", func() bool {
+			info, err := os.Stat(b.path("doc"))
+			return err == nil && info.Size() == 1
+		})
+		if info, err := os.Stat(b.path("doc.1")); err != nil || info.Size() != int64(size) {
+			t.Errorf("b has replaced doc of %d bytes before it has doc.1", size)
+		}
 	}
 }

@@ -26,10 +26,11 @@ type scan struct {
 	hashLarge bool // otherwise it leaves large files to their own queue
 	downtime  downtime
 
-	root  *tree.Dir
-	batch []finding
-	bytes int64
-	again map[string]bool // names whose entry changed under the scan
+	root     *tree.Dir
+	batch    []finding
+	bytes    int64
+	again    map[string]bool // names whose entry changed under the scan
+	forLarge map[string]bool // names for the queue of large files
 }
 
 // finding is a name that differs from its entry.
@@ -40,6 +41,12 @@ type finding struct {
 	ignored bool           // it counts as gone, because an ignore pattern matches it now
 	content replica.Content
 	info    tree.Info
+}
+
+// isLarge reports whether the file is large, or takes the place of a large one. That one may have
+// been renamed, and peers must not learn of its replacement before they learn of its new name.
+func (f finding) isLarge() bool {
+	return f.info.Size >= largeFile || f.old.Size >= largeFile && f.old.Inode != f.info.ID.Inode
 }
 
 // errOtherFileSystem refuses a mount point, because its unmounting would look like a removal.
@@ -108,6 +115,8 @@ func (s *scan) run(names map[string]bool) (err error) {
 		return err
 	}
 	defer s.root.Close()
+	s.forLarge = map[string]bool{}
+	defer s.large.addAll(s.forLarge)
 	for ; len(names) > 0; names = s.again {
 		s.again = map[string]bool{}
 		for _, name := range slices.Sorted(maps.Keys(names)) {
@@ -206,8 +215,8 @@ func (s *scan) examine(f finding) (err error) {
 		f.content.Kind = replica.Dir
 	case info.IsSymlink():
 		f.content.Kind, f.content.Data = replica.Symlink, info.Target
-	case info.Size >= largeFile && !s.hashLarge:
-		s.large.add(f.name, false)
+	case f.isLarge() && !s.hashLarge:
+		s.forLarge[f.name] = false
 		return nil
 	default:
 		// After this pause, every write that the hash misses changes the stamp.

@@ -98,7 +98,7 @@ func (s *session) open() (err error) {
 		return err
 	}
 	s.put(entries)
-	s.watcher = newWatcher(s.patterns.Ignores, s.small.add)
+	s.watcher = newWatcher(s.patterns.Ignores, s.small.addAll)
 	return nil
 }
 

@@ -24,7 +24,7 @@ const collectFor = 15 * time.Millisecond
 // needs what the libraries for it do not offer: to know that no earlier change is still on its way.
 type watcher struct {
 	ignores func(name string, isDir bool) bool
-	changed func(name string, deep bool) // deep: also everything below the name
+	changed func(names map[string]bool) // true: also everything below the name
 	renames atomic.Uint64
 
 	mu     sync.Mutex
@@ -38,7 +38,7 @@ const watchMask = unix.IN_CREATE | unix.IN_MODIFY | unix.IN_CLOSE_WRITE | unix.I
 	unix.IN_MOVE | unix.IN_DELETE | unix.IN_EXCL_UNLINK
 
 // newWatcher returns a watcher that watches nothing yet. The caller must run it.
-func newWatcher(ignores func(name string, isDir bool) bool, changed func(name string, deep bool)) *watcher {
+func newWatcher(ignores func(name string, isDir bool) bool, changed func(names map[string]bool)) *watcher {
 	w := &watcher{ignores: ignores, changed: changed, dirs: map[int]string{}}
 	w.fd, w.err = unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	return w
@@ -99,31 +99,34 @@ func (w *watcher) countRenames() uint64 {
 func (w *watcher) drain() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	changed := map[string]bool{}
 	const maxEvent = unix.SizeofInotifyEvent + unix.NAME_MAX + 1
 	for n := len(w.buffer); n > len(w.buffer)-maxEvent; { // a read with room left has got everything
 		n, _ = unix.Read(w.fd, w.buffer[:])
 		for rest := w.buffer[:max(n, 0)]; len(rest) > 0; {
 			field := func(i int) uint32 { return binary.NativeEndian.Uint32(rest[4*i:]) } // see inotify(7)
 			end := unix.SizeofInotifyEvent + field(3)
-			w.handle(int(field(0)), field(1), string(bytes.TrimRight(rest[unix.SizeofInotifyEvent:end], "\x00")))
+			w.handle(changed, int(field(0)), field(1), string(bytes.TrimRight(rest[unix.SizeofInotifyEvent:end], "\x00")))
 			rest = rest[end:]
 		}
 	}
+	w.changed(changed)
 }
 
-func (w *watcher) handle(wd int, mask uint32, base string) {
+func (w *watcher) handle(changed map[string]bool, wd int, mask uint32, base string) {
 	switch dir, known := w.dirs[wd]; {
 	case mask&unix.IN_Q_OVERFLOW != 0:
-		w.changed(".", true)
+		changed["."] = true
 	case mask&unix.IN_IGNORED != 0: // removed or unmounted; something else may be there now
 		delete(w.dirs, wd)
 		if known {
-			w.changed(dir, true)
+			changed[dir] = true
 		}
 	case known && base != "" && !w.ignores(path.Join(dir, base), mask&unix.IN_ISDIR != 0):
 		if mask&unix.IN_MOVED_FROM != 0 {
 			w.renames.Add(1)
 		}
-		w.changed(path.Join(dir, base), mask&(unix.IN_CREATE|unix.IN_MOVE) != 0)
+		name := path.Join(dir, base)
+		changed[name] = changed[name] || mask&(unix.IN_CREATE|unix.IN_MOVE) != 0
 	}
 }

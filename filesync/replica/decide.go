@@ -34,7 +34,7 @@ type offer struct {
 
 // Todo returns the names for which Decide may have a step, directories before their files.
 func (r *Replica) Todo() []string {
-	r.incoming = map[identity]bool{}
+	r.incoming = map[identity]string{}
 	if len(r.todo) == 0 {
 		r.todo = set{} // a map never shrinks
 	}
@@ -46,7 +46,7 @@ func (r *Replica) Todo() []string {
 
 func (r *Replica) noteIncoming(name string) {
 	if o, ok := r.bestOffer(name); ok && o.State == Present && o.Kind == File && !r.Get(name).IsDir() {
-		r.incoming[o.identity()] = true
+		r.incoming[o.identity()] = max(name, r.incoming[o.identity()])
 	}
 }
 
@@ -114,7 +114,7 @@ func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 	default:
 		return Step{Action: Later} // the active node lacks this file, which is no reason to remove it
 	}
-	if r.missingAncestor(step.New) != "" || len(r.displaced(step)) > 0 || r.isMoving(step) {
+	if r.missingAncestor(step.New) != "" || len(r.displaced(step)) > 0 || r.isMoving(step) || r.isRotating(step) {
 		return Step{Action: Later}
 	}
 	return step
@@ -218,7 +218,27 @@ func (r *Replica) displaced(s Step) []string {
 
 // isMoving reports whether the step removes a renamed file whose new name has not arrived yet.
 func (r *Replica) isMoving(s Step) bool {
-	return s.New.State == Deleted && s.Old.State == Present && r.incoming[s.Old.identity()]
+	return s.New.State == Deleted && s.Old.State == Present && r.incoming[s.Old.identity()] != ""
+}
+
+// maxRotation is the longest chain of renames that arrives in order. Each link takes a round.
+const maxRotation = 64
+
+// isRotating reports whether the step overwrites a renamed file whose new name has not arrived yet,
+// as after mv doc doc.1. Names that were swapped form an endless chain, so they do not wait.
+func (r *Replica) isRotating(s Step) bool {
+	if s.New.State != Present || s.New.Kind != File || s.Old.SameData(s.New.Content) {
+		return false
+	}
+	e := s.Old
+	for links := range maxRotation {
+		next := r.incoming[e.identity()]
+		if e.State != Present || next == "" || next == e.Name {
+			return links > 0
+		}
+		e = r.Get(next)
+	}
+	return false
 }
 
 // isPending reports whether the entry of a name is about to change.

@@ -35,9 +35,9 @@ type Replica struct {
 	conflicts   set
 	removals    removals
 
-	peers    []*Peer           // sorted by name
-	todo     set               // names for which Decide may have a step
-	incoming map[identity]bool // files that this node still has to fetch; Todo drops the others
+	peers    []*Peer             // sorted by name
+	todo     set                 // names for which Decide may have a step
+	incoming map[identity]string // the names of files that are still to fetch; Todo drops the others
 }
 
 type set map[string]struct{}
@@ -56,7 +56,7 @@ func (s set) sorted() []string { return slices.Sorted(maps.Keys(s)) }
 func New(c Config) *Replica {
 	return &Replica{
 		Config: c, dirs: map[string]map[string]*Entry{},
-		unversioned: set{}, conflicts: set{}, todo: set{}, incoming: map[identity]bool{},
+		unversioned: set{}, conflicts: set{}, todo: set{}, incoming: map[identity]string{},
 		removals: removals{names: set{}, confirmed: recent{}, early: recent{}},
 	}
 }

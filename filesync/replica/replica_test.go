@@ -1,6 +1,8 @@
 package replica
 
 import (
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -42,6 +44,46 @@ func TestOneVersionWithTwoContentsIsAConflict(t *testing.T) {
 		r.Put(fileAt(1, "mine"), time.Time{})
 		if got := r.Decide("x").Action; got != want || len(r.Peer("b").Unsent()) != 1 {
 			t.Errorf("action %d, want %d; unsent: %v", got, want, r.Peer("b").Unsent())
+		}
+	}
+}
+
+func TestRenamedFilesArriveBeforeTheirOldNamesAreReplaced(t *testing.T) {
+	for _, c := range []struct {
+		before, after map[string]string // the data of each name
+		rounds        string
+	}{
+		{map[string]string{"a": "1"}, map[string]string{"a": "2", "b": "1"}, "b a "},
+		{map[string]string{"a": "2", "b": "1"}, map[string]string{"a": "3", "b": "2", "c": "1"}, "c b a "},
+		{map[string]string{"a": "1", "b": "2"}, map[string]string{"a": "2", "b": "1"}, "ab "}, // a swap
+	} {
+		r := activeWithPeer(&Entry{Name: "x"})
+		r.SetActive("b")
+		for name, data := range c.before {
+			e := fileAt(1, data)
+			e.Name = name
+			r.Put(e, time.Time{})
+		}
+		for name, data := range c.after {
+			e := fileAt(2, data)
+			e.Name = name
+			r.Peer("b").Receive(e, time.Time{})
+		}
+		var rounds string
+		for range 4 {
+			var batch []*Entry
+			for _, name := range r.Todo() {
+				if step := r.Decide(name); step.New != nil {
+					batch, rounds = append(batch, step.New), rounds+name
+				}
+			}
+			for _, e := range batch {
+				r.Put(e, time.Time{})
+			}
+			rounds += " "
+		}
+		if !slices.Equal(strings.Fields(rounds), strings.Fields(c.rounds)) {
+			t.Errorf("%v to %v: the rounds are %q, want %q", c.before, c.after, rounds, c.rounds)
 		}
 	}
 }
