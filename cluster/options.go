@@ -35,7 +35,7 @@ var knownOptions = []Option{
 	{"consul_raft_multiplier", "1", "factor", true,
 		"Consul's raft_multiplier: multiplies its Raft timeouts; takes effect when Consul restarts", raftFactor},
 	{"file_rescan_interval", "60s", "duration", true,
-		"how often every synced folder is scanned in full, in addition to the changes that the kernel reports; takes effect when file-sync restarts", atLeastOneSecond},
+		"how often every synced folder is scanned in full, in addition to the changes that the kernel reports", atLeastOneSecond},
 	{"heal", string(HealMostRecent), "most-recent or majority", false,
 		"which database is kept after a partition with writes on both sides: the one that was written last, or always the majority's; the other side's writes are exported first", oneOf(HealMostRecent, HealMajority)},
 	{"max_lag_on_failover", "1048576", "bytes", false,

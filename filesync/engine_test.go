@@ -288,3 +288,16 @@ func TestVersionsMayLieOnAnotherFileSystem(t *testing.T) {
 			slices.Equal(b.kept("", "d"), []string{"(directory)"})
 	})
 }
+
+// The kernel does not report a write through a hard link outside the folder.
+func TestANewRescanIntervalNeedsNoRestart(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("x", "old")
+	must(t, os.Link(a.path("x"), a.path("../link")))
+	a.sendTo(b)
+	must(t, os.WriteFile(a.path("../link"), []byte("new"), 0o644))
+	st.change(func(v *cluster.View) {
+		v.Info = &cluster.Info{ID: v.Info.ID, Options: cluster.Options{"file_rescan_interval": "1s"}}
+	})
+	has(t, "x", "new", b)
+}

@@ -100,8 +100,9 @@ type store struct {
 }
 
 func newStore() *store {
+	rare := cluster.Options{"file_rescan_interval": "5m"} // so that no full scan hides a missed change
 	return &store{
-		view:  cluster.View{Info: &cluster.Info{ID: "test"}, Nodes: map[string]cluster.Node{}},
+		view:  cluster.View{Info: &cluster.Info{ID: "test", Options: rare}, Nodes: map[string]cluster.Node{}},
 		moved: make(chan struct{}), terms: map[string]string{},
 	}
 }

@@ -28,6 +28,7 @@ type roleState struct {
 	current bool   // Consul can be read, so active is up to date
 	alone   bool   // the cluster has no other manager
 	epoch   cluster.Epoch
+	rescan  time.Duration // file_rescan_interval; zero before the first view
 	roleHistory
 }
 
@@ -73,6 +74,7 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 		return
 	}
 	s.active, s.epoch = v.Leader.Node, v.Leader.Epoch
+	s.rescan = v.Options(self).Duration("file_rescan_interval")
 	s.alone = len(membersOf(v, self, true)) == 0 // the peers of a runner are the managers
 	if s.LastActive != s.active && s.LastActive != self {
 		s.Unmerged[s.LastActive] = takeover{now, s.epoch, s.HandOver}

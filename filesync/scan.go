@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"hash/fnv"
@@ -97,6 +98,19 @@ func (s *session) scanChanges(large bool) error {
 		next := scan{session: s, hashLarge: large}
 		s.writing.Unlock()
 		return next.run(names)
+	})
+}
+
+// rescanRegularly scans the whole folder until the session ends. The interval may change any time.
+func (s *session) rescanRegularly() error {
+	last := time.Now()
+	return s.every(time.Second, func() error {
+		if time.Since(last) < cmp.Or(s.engine.role.get().rescan, s.engine.opts.RescanInterval) {
+			return nil
+		}
+		err := s.rescan()
+		last = time.Now()
+		return err
 	})
 }
 

@@ -69,7 +69,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 			group.Go(func() error { return s.scanChanges(large) })
 			group.Go(func() error { return s.pull(large) })
 		}
-		group.Go(func() error { return s.every(f.engine.opts.RescanInterval, s.rescan) })
+		group.Go(s.rescanRegularly)
 		group.Go(func() error { return s.every(time.Second, s.check) })
 		group.Go(s.followRemovals)
 		group.Go(func() error { return s.every(time.Minute, s.prune) })
