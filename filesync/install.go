@@ -210,6 +210,15 @@ func readBlock(root *tree.Dir, name string, offset int64, size int) ([]byte, err
 
 // install changes the folder and completes New. The caller holds the folder's writing lock.
 func (j *job) install() error {
+	root := j.root
+	defer func() { j.root = root }()
+	return root.Beside(j.New.Name, func(beside *tree.Dir) error {
+		j.root = beside
+		return j.changeDisk()
+	})
+}
+
+func (j *job) changeDisk() error {
 	err := j.checkCurrent()
 	switch {
 	case err != nil:

@@ -90,6 +90,10 @@ func (d *Dir) Create(name string, m Meta, fill func(*os.File) error) error {
 		}
 		return d.SetMeta(name, m)
 	}
+	return d.Beside(name, func(d *Dir) error { return d.createFile(name, m, fill) })
+}
+
+func (d *Dir) createFile(name string, m Meta, fill func(*os.File) error) error {
 	f, err := d.openFile(name, unix.O_WRONLY|unix.O_CREAT|unix.O_EXCL)
 	if err != nil {
 		return err

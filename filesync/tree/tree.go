@@ -23,6 +23,9 @@ import (
 type Dir struct {
 	fd   int
 	path string
+
+	parent   string // within Beside: the directory that is open as parentFD
+	parentFD int
 }
 
 const (
@@ -36,7 +39,7 @@ func Open(dir string) (*Dir, error) {
 	if err != nil {
 		return nil, &fs.PathError{Op: "open", Path: dir, Err: err}
 	}
-	return &Dir{fd, dir}, nil
+	return &Dir{fd: fd, path: dir}, nil
 }
 
 // OpenExactly opens a directory whose clean, absolute path contains no link.
@@ -66,13 +69,30 @@ func IsMissing(err error) bool {
 // at calls do with the directory that holds name, and the last element of name.
 func (d *Dir) at(op, name string, do func(dir int, base string) error) error {
 	err := fs.ErrInvalid
-	if filepath.IsLocal(name) && path.Clean(name) == name {
+	switch {
+	case !filepath.IsLocal(name) || path.Clean(name) != name:
+	case path.Dir(name) == d.parent:
+		err = do(d.parentFD, path.Base(name))
+	default:
 		err = descend(d.fd, name, do)
 	}
 	if err != nil {
 		return &fs.PathError{Op: op, Path: path.Join(d.path, name), Err: err}
 	}
 	return nil
+}
+
+// Beside calls do with a Dir that acts like d, but looks up the directory of name only once. If
+// that directory is renamed meanwhile, the Dir follows it, as an open file does. do must not keep
+// or close the Dir.
+func (d *Dir) Beside(name string, do func(*Dir) error) (err error) {
+	if d.at("open", name, func(dir int, _ string) error {
+		err = do(&Dir{fd: d.fd, path: d.path, parent: path.Dir(name), parentFD: dir})
+		return nil
+	}) != nil {
+		return do(d) // each operation reports what is wrong with the directory
+	}
+	return err
 }
 
 func descend(dir int, name string, do func(int, string) error) error {
@@ -89,8 +109,11 @@ func descend(dir int, name string, do func(int, string) error) error {
 }
 
 func (d *Dir) open(name string, flags int) (fd int, err error) {
+	if flags |= noFollow; flags&unix.O_EXCL != 0 {
+		flags &^= unix.O_NONBLOCK // a new file is no pipe, and package os would try to poll it
+	}
 	err = d.at("open", name, func(dir int, base string) (err error) {
-		fd, err = unix.Openat(dir, base, flags|noFollow, 0o600)
+		fd, err = unix.Openat(dir, base, flags, 0o600)
 		return err
 	})
 	return fd, err
@@ -110,7 +133,7 @@ func (d *Dir) Sub(name string) (*Dir, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Dir{fd, path.Join(d.path, name)}, nil
+	return &Dir{fd: fd, path: path.Join(d.path, name)}, nil
 }
 
 // Read opens a file for reading.

@@ -30,6 +30,8 @@ func TestNoOperationFollowsALink(t *testing.T) {
 		"change a link":    d.SetMeta("file", meta),
 		"change below":     d.SetMeta("dir/key", meta),
 		"rename below":     d.Rename("dir/key", "dir/other", true),
+		"beside a link":    d.Beside("dir/key", func(d *Dir) error { return d.Remove("dir/key") }),
+		"beside, above":    d.Beside("file", func(d *Dir) error { return failed(d.Stat("..")) }),
 		"remove below":     d.Remove("dir/key"),
 	} {
 		if err == nil {
