@@ -13,7 +13,6 @@ import (
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -191,16 +190,19 @@ func revokeToken(c *urfave.Context, m *member, args []string) error {
 
 // waitUntilActive waits until target accepts clients.
 func (m *member) waitUntilActive(ctx context.Context, target string) error {
-	for {
-		view, err := m.view(ctx)
-		if err == nil && view.Leader.Held && view.Leader.Ready && view.Leader.Node == target {
-			return nil
+	watching, stop := context.WithCancel(ctx)
+	defer stop()
+	var last cluster.View
+	_ = m.reg.Store.Watch(watching, func(v cluster.View) { // fails only when stopped
+		if last = v; v.Leader.Held && v.Leader.Ready && v.Leader.Node == target || v.Elected.Node != target {
+			stop()
 		}
-		if err == nil && view.Elected.Node != target {
-			return fmt.Errorf("%s was elected instead of %s: %s", view.Elected.Node, target, view.Elected.Reason)
-		}
-		if err := wait.Sleep(ctx, 20*time.Millisecond); err != nil {
-			return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, err)
-		}
+	}, nil)
+	switch {
+	case last.Leader.Held && last.Leader.Ready && last.Leader.Node == target:
+		return nil
+	case ctx.Err() != nil:
+		return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, ctx.Err())
 	}
+	return fmt.Errorf("%s was elected instead of %s: %s", last.Elected.Node, target, last.Elected.Reason)
 }

@@ -127,3 +127,18 @@ func (q *quorums) change(to cluster.Quorum, primary bool) error {
 	}
 	return nil
 }
+
+func (p *fakePG) PreparePromotion(ctx context.Context, t cluster.FencingToken, nodes []string, q cluster.Quorum) error {
+	return preparePromotion(ctx, p, t, nodes, q)
+}
+
+// preparePromotion takes three steps, so that a fault can come between them.
+func preparePromotion(ctx context.Context, pg Postgres, t cluster.FencingToken, nodes []string, q cluster.Quorum) error {
+	if err := pg.EnsureSlots(ctx, t, nodes); err != nil {
+		return err
+	}
+	if err := pg.SetQuorum(ctx, q); err != nil {
+		return err
+	}
+	return pg.AllowClients(ctx, false)
+}

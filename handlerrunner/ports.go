@@ -82,6 +82,8 @@ type Postgres interface {
 	// Detach stops receiving WAL until the next Follow, and returns the final position. If the
 	// error wraps cluster.ErrNotRunning, the server will not receive WAL when it starts either.
 	Detach(ctx context.Context) (wal.Position, error)
+	// PreparePromotion is EnsureSlots, SetQuorum and AllowClients(false) on a standby, but faster.
+	PreparePromotion(ctx context.Context, t cluster.FencingToken, nodes []string, q cluster.Quorum) error
 	// SkipTimelines makes the next promotion skip n timelines.
 	SkipTimelines(ctx context.Context, n int) error
 	// Promote ends recovery and returns the start of the new timeline. On a primary it changes

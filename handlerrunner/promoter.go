@@ -113,16 +113,16 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	return lease.Update(ctx, value)
 }
 
-// prepare takes the lock, creates the slots, sets the quorum and denies clients, all at once.
+// prepare takes the lock. Meanwhile it creates the slots, sets the quorum and denies clients.
 func (p *promoter) prepare(ctx context.Context, view cluster.View, value cluster.Leader, want cluster.Quorum) (lease Lease, err error) {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() (err error) {
 		lease, err = p.lock.acquire(ctx, value)
 		return err
 	})
-	group.Go(func() error { return p.Postgres.EnsureSlots(ctx, value.Epoch.FencingToken(), p.otherManagers(view)) })
-	group.Go(func() error { return p.Postgres.SetQuorum(ctx, want) })
-	group.Go(func() error { return p.Postgres.AllowClients(ctx, false) })
+	group.Go(func() error {
+		return p.Postgres.PreparePromotion(ctx, value.Epoch.FencingToken(), p.otherManagers(view), want)
+	})
 	err = group.Wait()
 	return lease, err
 }

@@ -92,6 +92,10 @@ func (g simPG) AllowClients(ctx context.Context, open bool) error {
 	return err
 }
 
+func (g simPG) PreparePromotion(ctx context.Context, t cluster.FencingToken, nodes []string, q cluster.Quorum) error {
+	return preparePromotion(ctx, g, t, nodes, q)
+}
+
 func (g simPG) Checkpoint(ctx context.Context) error {
 	if err := g.p.s.waitUntil(ctx, func() bool { return !g.checkpointHangs }); err != nil {
 		return err

@@ -88,7 +88,7 @@ func (a *Access) AllowClients(ctx context.Context, open bool) error {
 	if open {
 		word = "allow"
 	}
-	if err := a.applyHBA(ctx, open); err != nil {
+	if err := a.applyHBA(ctx, open, a.settings.reloadAll); err != nil {
 		return fmt.Errorf("%s clients: %w", word, err)
 	}
 	if open {
@@ -100,8 +100,9 @@ func (a *Access) AllowClients(ctx context.Context, open bool) error {
 	return nil
 }
 
-// applyHBA writes the rules and waits until they are in effect and durable.
-func (a *Access) applyHBA(ctx context.Context, open bool) error {
+// applyHBA writes the rules and waits until they are in effect and durable. reload must make the
+// server read its files.
+func (a *Access) applyHBA(ctx context.Context, open bool, reload func(context.Context) error) error {
 	if rules := a.allowedRules.Load(); open && rules != nil && *rules == a.hbaSnapshot() && a.sessions.sql(ctx, "select") == nil {
 		return nil
 	}
@@ -113,8 +114,7 @@ func (a *Access) applyHBA(ctx context.Context, open bool) error {
 	rules := a.hbaSnapshot()
 	synced := make(chan error, 1)
 	go func() { synced <- sync() }()
-	err = a.settings.apply(ctx, forceReload)
-	if err = errors.Join(err, <-synced); err == nil && open {
+	if err = errors.Join(reload(ctx), <-synced); err == nil && open {
 		a.allowedRules.Store(&rules)
 	}
 	return err

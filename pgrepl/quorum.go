@@ -55,6 +55,20 @@ func parseStandbyNames(text string) (q cluster.Quorum, ok bool) {
 	return q, true
 }
 
+// PreparePromotion does on a standby what EnsureSlots, SetQuorum and AllowClients(false) do. It
+// needs one reload and one session for all three, because writes wait meanwhile.
+func (s *Server) PreparePromotion(ctx context.Context, t cluster.FencingToken, nodes []string, q cluster.Quorum) (err error) {
+	defer wrap(&err, "prepare the promotion")
+	if err := s.Replication.EnsureSlots(ctx, t, nodes); err != nil {
+		return err
+	}
+	setQuorum := func(ctx context.Context) error { return s.Replication.SetQuorum(ctx, q) }
+	if err := s.Access.applyHBA(ctx, false, setQuorum); err != nil {
+		return err
+	}
+	return s.Access.terminateClients(ctx)
+}
+
 // SetQuorum makes commits wait for q; with an empty quorum they do not wait. It returns when every
 // walsender uses q and no session commits under the old quorum. On a standby q applies from the
 // promotion on. Follow locks the quorum again, so call SetQuorum between Detach and Promote.
@@ -110,10 +124,10 @@ func (r *Replication) SetQuorum(ctx context.Context, q cluster.Quorum) (err erro
 	return nil
 }
 
-// applyNames sets synchronous_standby_names. It waits until the walsenders of members show a
-// priority that seen accepts, and all other walsenders show none.
+// applyNames sets synchronous_standby_names, always by a reload. It waits until the walsenders of
+// members show a priority that seen accepts, and all other walsenders show none.
 func (r *Replication) applyNames(ctx context.Context, names string, members []string, seen func(priority int) bool) error {
-	if err := r.settings.apply(ctx, func(d *dynamic) { d.standbys = names }); err != nil {
+	if err := r.settings.apply(ctx, func(d *dynamic) { d.standbys = names; forceReload(d) }); err != nil {
 		return err
 	}
 	return wait.Until(ctx, pollInterval, func() (bool, error) {

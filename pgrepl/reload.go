@@ -77,6 +77,9 @@ func (s *Settings) apply(ctx context.Context, edit func(*dynamic)) error {
 // forceReload is an edit that is never in effect already, so the server reads all its files again.
 func forceReload(d *dynamic) { d.generation++ }
 
+// reloadAll makes the server read all its files, and waits until it has.
+func (s *Settings) reloadAll(ctx context.Context) error { return s.apply(ctx, forceReload) }
+
 // isApplied reports whether the result of edit is known to be in effect already.
 func (s *Settings) isApplied(edit func(*dynamic)) bool {
 	s.mu.Lock()

@@ -35,23 +35,30 @@ func EventID(at time.Time) string {
 	return fmt.Sprintf("%016x-%s", at.UnixNano(), hex.EncodeToString(salt[:]))
 }
 
-// Append stores an event and deletes the oldest ones beyond MaxEvents. It fills in At and ID
-// if they are empty. After an error, retry with the returned event: no ID is stored twice.
+// Append is Put followed by Trim.
 func (c *Events) Append(ctx context.Context, e Event) (Event, error) {
+	e, err := c.Put(ctx, e)
+	if err != nil {
+		return e, err
+	}
+	return e, c.Trim(ctx)
+}
+
+// Put stores an event. It fills in At and ID if they are empty. After an error, retry with the
+// returned event: no ID is stored twice.
+func (c *Events) Put(ctx context.Context, e Event) (Event, error) {
 	if e.At.IsZero() {
 		e.At = time.Now().UTC()
 	}
 	if e.ID == "" {
 		e.ID = EventID(e.At)
 	}
-	if _, err := c.cas(ctx, prefixEvents+e.ID, encode(e), 0); err != nil {
-		return e, err
-	}
-	return e, c.trimEvents(ctx)
+	_, err := c.cas(ctx, prefixEvents+e.ID, encode(e), 0)
+	return e, err
 }
 
-// trimEvents deletes the oldest events beyond MaxEvents.
-func (c *Events) trimEvents(ctx context.Context) error {
+// Trim deletes the oldest events beyond MaxEvents.
+func (c *Events) Trim(ctx context.Context) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	keys, _, err := c.api.KV().Keys(prefixEvents, "", consistent(ctx))

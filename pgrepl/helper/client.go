@@ -182,6 +182,11 @@ func (c *Client) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 	return run(ctx, c, "slots", slots{t, nodes}, quiet)
 }
 
+// PreparePromotion creates the slots, sets the quorum and denies clients.
+func (c *Client) PreparePromotion(ctx context.Context, t cluster.FencingToken, nodes []string, q cluster.Quorum) error {
+	return run(ctx, c, "prepare-promotion", promotion{slots{t, nodes}, q}, quiet)
+}
+
 // History returns the ancestors of a timeline.
 func (c *Client) History(ctx context.Context, tl wal.Timeline) (wal.History, error) {
 	return call[wal.History](ctx, c, "history", tl, quiet)

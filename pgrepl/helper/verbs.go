@@ -19,6 +19,10 @@ type (
 		FencingToken cluster.FencingToken `json:"fencing_token"`
 		Nodes        []string             `json:"nodes"`
 	}
+	promotion struct {
+		slots
+		Quorum cluster.Quorum `json:"quorum"`
+	}
 	aside struct {
 		Request pgrepl.ExportRequest `json:"request"`
 		Why     string               `json:"why"`
@@ -100,6 +104,9 @@ func (s *Server) verbs() map[string]verb {
 		"skip-timelines": of(pg.Replication.SkipTimelines),
 		"slots": of(func(ctx context.Context, a slots) error {
 			return pg.Replication.EnsureSlots(ctx, a.FencingToken, a.Nodes)
+		}),
+		"prepare-promotion": of(func(ctx context.Context, a promotion) error {
+			return pg.PreparePromotion(ctx, a.FencingToken, a.Nodes, a.Quorum)
 		}),
 
 		"rewind": copying(pg.Copier.Rewind),

@@ -49,19 +49,33 @@ func (j *Journal) Write(kind string, epoch cluster.Epoch, message string, data a
 	}
 }
 
-const retryEvent = time.Second
+const (
+	retryEvent = time.Second
+	// trimAfter keeps the deletion of old events out of a failover, which writes many new ones.
+	trimAfter = 3 * time.Second
+)
 
 // Run writes the queued events until ctx ends.
 func (j *Journal) Run(ctx context.Context) error {
+	var trim <-chan time.Time
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case e := <-j.queue:
 			_ = wait.Retry(ctx, retryEvent, func() error { // fails only when ctx ends
-				_, err := j.reg.Events.Append(ctx, e)
+				var err error
+				e, err = j.reg.Events.Put(ctx, e)
 				return err
 			})
+			if trim == nil {
+				trim = time.After(trimAfter)
+			}
+		case <-trim:
+			trim = nil
+			if err := j.reg.Events.Trim(ctx); err != nil { // the next event brings another try
+				j.log.Debug("old events not deleted", "error", err)
+			}
 		}
 	}
 }
