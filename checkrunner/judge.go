@@ -1,6 +1,7 @@
 package checkrunner
 
 import (
+	"context"
 	"fmt"
 	"net"
 	"slices"
@@ -261,4 +262,23 @@ func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) 
 		return finding{bad, "lacks " + f.Lacks.String()}
 	}
 	return finding{transient, "reverting changes that were made on this node"}
+}
+
+func judgeStorage(free int64, full bool, err error) finding {
+	switch {
+	case err != nil:
+		return finding{bad, "takes no writes: " + shortError(context.Background(), err)}
+	case full:
+		return finding{bad, fmt.Sprintf("is full: %d MB are free", free>>20)}
+	}
+	return finding{good, fmt.Sprintf("takes writes, %d MB are free", free>>20)}
+}
+
+// judgeHanging judges a write that has not finished. A busy disk gets one TTL.
+func judgeHanging(lasts, ttl time.Duration) finding {
+	text := fmt.Sprintf("hangs: a write has not ended for %s", lasts.Round(time.Second))
+	if lasts < ttl {
+		return finding{transient, text}
+	}
+	return finding{bad, text}
 }

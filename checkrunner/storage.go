@@ -2,7 +2,6 @@ package checkrunner
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -46,23 +45,4 @@ func (r *runner) storage() measurement {
 		}
 		return f
 	}
-}
-
-func judgeStorage(free int64, full bool, err error) finding {
-	switch {
-	case err != nil:
-		return finding{bad, "takes no writes: " + shortError(context.Background(), err)}
-	case full:
-		return finding{bad, fmt.Sprintf("is full: %d MB are free", free>>20)}
-	}
-	return finding{good, fmt.Sprintf("takes writes, %d MB are free", free>>20)}
-}
-
-// judgeHanging judges a write that has not finished. A busy disk gets one TTL.
-func judgeHanging(lasts, ttl time.Duration) finding {
-	text := fmt.Sprintf("hangs: a write has not ended for %s", lasts.Round(time.Second))
-	if lasts < ttl {
-		return finding{transient, text}
-	}
-	return finding{bad, text}
 }

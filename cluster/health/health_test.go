@@ -1,6 +1,8 @@
 package health
 
 import (
+	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -149,5 +151,22 @@ func TestCommitsThatSkipTheStandbysRaiseAnAlarm(t *testing.T) {
 	s.View.Info.Options = cluster.Options{"sync_mode": "async"}
 	if got := Alarms(s); len(got) != 0 {
 		t.Errorf("with sync_mode async: got %v", got)
+	}
+}
+
+// Hold panics for a kind without a row, and doctor would leave it out.
+func TestEveryKindHasARow(t *testing.T) {
+	source, err := os.ReadFile("alarms.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	declared := regexp.MustCompile(`Kind = "(.+)"`).FindAllStringSubmatch(string(source), -1)
+	if len(declared) != len(Kinds()) {
+		t.Errorf("%d kinds are declared, but Kinds has %d rows", len(declared), len(Kinds()))
+	}
+	for _, m := range declared {
+		if Kind(m[1]).index() < 0 {
+			t.Errorf("Kinds has no row for %q", m[1])
+		}
 	}
 }
