@@ -30,9 +30,9 @@ func (c *Gossip) Alive(ctx context.Context) ([]string, error) {
 func (c *Gossip) membersWithStatus(ctx context.Context, status int) ([]string, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	var members []api.AgentMember
-	if _, err := c.api.Raw().Query("/v1/agent/members", &members, reading(ctx)); err != nil {
-		return nil, failed("read the members of Consul's gossip", err)
+	members, err := c.members(ctx)
+	if err != nil {
+		return nil, err
 	}
 	var names []string
 	for _, m := range members {
@@ -41,6 +41,14 @@ func (c *Gossip) membersWithStatus(ctx context.Context, status int) ([]string, e
 		}
 	}
 	return names, nil
+}
+
+// members returns the members that the local agent knows and that the token may read.
+func (c *conn) members(ctx context.Context) (members []api.AgentMember, err error) {
+	if _, err := c.api.Raw().Query("/v1/agent/members", &members, reading(ctx)); err != nil {
+		return nil, failed("read the members of Consul's gossip", err)
+	}
+	return members, nil
 }
 
 // AddKey installs another gossip key on every agent. The error names the agents that failed.

@@ -2,13 +2,11 @@ package hosts
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/understudy-ha/understudy/docs"
-	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // TestAccidents has the accidents that operators have, while a client writes. No acknowledged write
@@ -68,22 +66,16 @@ sudo mount --types tmpfs tmpfs %[1]s`, folder))
 }
 
 // deleteConsulData empties Consul on the node that has started the cluster. It must join the
-// others, and not found a second Consul. Consul accepts its new ID only once it has seen the old
-// one fail.
+// others, and not found a second Consul. Its agent has a new node ID, and is usually back before
+// gossip has seen it fail.
 func (h *testCluster) deleteConsulData() {
 	const reportedChecks = "sudo ls /var/lib/understudy/consul/checks/state"
 	h.script("alpha", "sudo understudy cluster set-active beta")
 	h.healthy()
 	before := h.script("alpha", reportedChecks)
-	h.script("alpha", "sudo systemctl stop understudy-consul")
-	h.waitFor("Consul has seen alpha fail", func() error {
-		s, err := h.Status(h.t.Context(), "beta")
-		if problems := rig.Problems(s); err == nil && !slices.Contains(problems, "heartbeat of alpha is FAIL") {
-			err = fmt.Errorf("the problems are %q", problems)
-		}
-		return err
-	})
-	h.script("alpha", "sudo find /var/lib/understudy/consul -mindepth 1 -delete; sudo systemctl start understudy-consul")
+	h.script("alpha", `sudo systemctl stop understudy-consul
+sudo find /var/lib/understudy/consul -mindepth 1 -delete
+sudo systemctl start understudy-consul`)
 	h.waitForOutput("alpha", reportedChecks, before) // without its checks it cannot take the lock
 	h.healthy()
 	h.script("alpha", "sudo understudy cluster set-active alpha")
