@@ -161,6 +161,9 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 // forget erases a removed host's cluster state. Its database and files stay, and Join rejects the
 // host until they are emptied.
 func forget(ctx context.Context, h *node.Host) error {
+	if err := disableAutoStart(h); err != nil {
+		return fmt.Errorf("forget the former cluster: %w", err)
+	}
 	if err := unguard(h); err != nil { // Disable reloads systemd
 		return fmt.Errorf("forget the former cluster: %w", err)
 	}
@@ -188,6 +191,20 @@ func forget(ctx context.Context, h *node.Host) error {
 	}
 	h.Record = node.Record{}
 	return h.Record.Save(h.Layout.Membership())
+}
+
+// disableAutoStart keeps a removed manager's database from starting at boot. Without the drop-in it
+// could start as a primary, beside the cluster's.
+func disableAutoStart(h *node.Host) error {
+	if h.Record.Node.Kind != cluster.Manager {
+		return nil
+	}
+	pg, err := h.Postgres()
+	if err != nil {
+		return err
+	}
+	defer pg.Close()
+	return pg.Setup.DisableAutoStart()
 }
 
 // identity determines this host's name, address and kind.

@@ -172,6 +172,11 @@ func restorePostgres(ctx context.Context, h *node.Host) error {
 		return err
 	}
 	defer pg.Close()
+	if h.Record.Removed {
+		if err := pg.Setup.DisableAutoStart(); err != nil {
+			return err
+		}
+	}
 	if err := pg.Setup.Release(ctx); err != nil {
 		return err
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"regexp"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
@@ -40,6 +41,25 @@ func (s *Setup) Release(ctx context.Context) (err error) {
 		return err
 	}
 	return s.user.remove(filepath.Join(s.cfg.DataDir, standbySignal), completeMark(s.cfg.DataDir), s.cfg.DataDir+".lock", s.cfg.DataDir+".probe")
+}
+
+// autoStart matches the line of Debian's start.conf that starts the server at boot.
+var autoStart = regexp.MustCompile(`(?m)^([ \t]*)auto\b`)
+
+// DisableAutoStart keeps Debian's postgresql.service from starting the server, which it does even
+// if the server's own unit is disabled. That unit can still be started and enabled.
+// DisableAutoStart is idempotent.
+func (s *Setup) DisableAutoStart() (err error) {
+	defer wrap(&err, "keep postgresql from starting at boot")
+	file := filepath.Join(filepath.Dir(s.cfg.ConfigFile), "start.conf")
+	text, err := s.user.ReadFile(file)
+	if isMissing(err) {
+		return nil // pg_createcluster did not create this database
+	}
+	if err != nil {
+		return err
+	}
+	return s.user.refreshFile(file, autoStart.ReplaceAllString(string(text), "${1}manual"), 0o644)
 }
 
 // cleanDatabase starts a private server and drops what understudy created in the database.
