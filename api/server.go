@@ -44,6 +44,8 @@ type Backend struct {
 	Voter Voter
 	Admit Admitter
 	View  func() cluster.View // from memory
+	// HasLeft reports whether this node was removed, has stopped and has left Consul. It may be nil.
+	HasLeft func() bool
 	// Divergences are the exports on this node.
 	Divergences Divergences
 	// Files forwards to the FilesHandler of file-sync.
@@ -193,13 +195,17 @@ type DrillRequest struct {
 
 // members admits only current members. The certificate must match the member's record, because a
 // certificate outlives the membership, and a removed manager can sign any certificate. A node that
-// has no view yet refuses everybody.
+// has no view yet refuses everybody. So does a removed node, which may not read the members.
 func (b Backend) members(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		caller := b.Caller(r.TLS)
 		name := caller.Name
 		if name == "" {
 			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "a certificate of a member is needed"))
+			return
+		}
+		if b.HasLeft != nil && b.HasLeft() {
+			fail(w, Errorf(http.StatusForbidden, CodeHasLeft, "this node was removed, and has left the cluster"))
 			return
 		}
 		view := b.View()

@@ -15,6 +15,7 @@ const (
 	CodeNoActive     = "no_active_node"       // no node is the active one
 	CodeRedirect     = "redirect"             // the answer is at Location
 	CodeRemoved      = "removed_from_cluster" // the node, or the caller, was removed
+	CodeHasLeft      = "has_left"             // the node was removed, and has stopped
 	CodeIncompatible = "incompatible_version" // understudy or PostgreSQL differ
 	CodeForbidden    = "forbidden"            // no certificate of a member
 	CodeToken        = "bad_token"            // unknown, expired, used or bound to another

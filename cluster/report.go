@@ -73,7 +73,6 @@ type Report struct {
 	Streaming bool         `json:"streaming"`
 	Follows   Epoch        `json:"follows,omitempty"`   // the epoch it follows, once it allows clients
 	Partition *Partition   `json:"partition,omitempty"` // set while it holds a minority's writes
-	HasLeft   bool         `json:"has_left,omitempty"`  // removed, and withdrawn from Consul
 	Paused    bool         `json:"paused,omitempty"`    // knows that the cluster is paused
 	NotReady  string       `json:"not_ready,omitempty"` // why no node may hand over to it now
 	Warning   string       `json:"warning,omitempty"`   // why another node is a better choice

@@ -22,6 +22,9 @@ func (h *Handler) IgnoreChecks(ctx context.Context, do func(context.Context) err
 	return h.lease.ignoreChecks(ctx, do)
 }
 
+// HasLeft reports whether this node was removed, has stopped and has left Consul. It does no I/O.
+func (h *Handler) HasLeft() bool { return h.hasLeft.Load() }
+
 // AddressClaim returns until when this node may hold the cluster's address. It does no I/O. A
 // process that has just started may not know yet whether it continues the claim of the last one.
 func (h *Handler) AddressClaim() (claim cluster.AddressClaim, known bool) {
@@ -78,7 +81,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	view, db, state := h.view.get(), h.db.cached(), h.state.get()
 	_, epoch := h.lease.valid(time.Now())
 	r := cluster.Report{
-		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Files: h.Files(), HasLeft: h.hasLeft.Load(),
+		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Files: h.Files(),
 		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Partition: state.Minority,
 		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming,
 	}

@@ -151,12 +151,14 @@ func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
 	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
 	defer cancel()
 	for missed := 0; missed < 3; {
-		report, err := r.Peers.Report(ctx, n)
-		switch {
-		case err != nil:
-			missed++
-		case report.HasLeft:
+		var refused *api.Error
+		switch err := r.Peers.Ping(ctx, n); {
+		case errors.As(err, &refused) && refused.Code == api.CodeHasLeft:
 			return nil
+		case err == nil || refused != nil: // it refuses all calls once its tokens are revoked
+			missed = 0
+		default:
+			missed++
 		}
 		if wait.Sleep(ctx, 200*time.Millisecond) != nil {
 			return nil

@@ -2,10 +2,18 @@ package membership
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
+	"net"
+	"net/http/httptest"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 func TestRemovalHandsOverAgain(t *testing.T) {
@@ -32,5 +40,44 @@ func TestRemovalHandsOverAgain(t *testing.T) {
 				t.Errorf("elected %v: %d hand-overs, error %v", c.elected, done, err)
 			}
 		})
+	}
+}
+
+// A removed node may read only its tombstone. So it knows no members, and refuses their calls.
+func TestRemovalWaitsUntilTheNodeHasLeft(t *testing.T) {
+	const callsWhileStopping = 4
+	m := newMembers(t)
+	removed := m.nodes["n2"]
+	var calls atomic.Int32
+	server := httptest.NewUnstartedServer(api.Handler(api.Backend{
+		Caller:  certs.Peer,
+		View:    func() cluster.View { return cluster.View{Removed: map[string]cluster.Tombstone{"n2": {}}} },
+		HasLeft: func() bool { return calls.Add(1) > callsWhileStopping },
+	}))
+	l, err := net.Listen("tcp", removed.Address+":0")
+	must(t, err)
+	conf, err := m.dirs["n2"].ServerTLS()
+	must(t, err)
+	server.Listener.Close()
+	server.Listener = tls.NewListener(l, conf)
+	server.Start()
+	defer server.Close()
+	removed.Ports.API = l.Addr().(*net.TCPAddr).Port
+	removed.Key, err = m.dirs["n2"].KeyID()
+	must(t, err)
+	clients, err := m.dirs["n1"].Clients()
+	must(t, err)
+
+	r := Removal{Peers: api.NewMemberClient(m.nodes["n1"].Address, clients)}
+	must(t, r.withdraw(t.Context(), removed))
+	if got := calls.Load(); got != callsWhileStopping+1 {
+		t.Errorf("the wait ended after %d calls, want %d", got, callsWhileStopping+1)
+	}
+
+	server.Close()
+	began := time.Now()
+	must(t, r.withdraw(t.Context(), removed))
+	if time.Since(began) >= withdrawTimeout {
+		t.Error("the removal waited for a node that is down")
 	}
 }
