@@ -5,12 +5,15 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -57,7 +60,19 @@ func (r Renewal) install(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if err := statefile.WriteText(r.marker(), nil, 0o644); err != nil {
+		return err
+	}
 	return d.Install(ca, cert)
+}
+
+// marker returns a file that exists from before a new certificate is installed until it is in use.
+func (r Renewal) marker() string { return filepath.Join(string(r.Host.Certs), "renewing") }
+
+// IsUnfinished reports whether a program may have missed the last renewal. Call Use then.
+func (r Renewal) IsUnfinished() bool {
+	_, err := os.Stat(r.marker())
+	return err == nil
 }
 
 // Use passes the installed certificate to all of r.Uses.
@@ -69,7 +84,7 @@ func (r Renewal) Use(ctx context.Context) error {
 	if err := errors.Join(failed...); err != nil {
 		return fmt.Errorf("the new certificates of %s are installed but not in use everywhere: %w; repeat the command", r.Host.Record.Node.Name, err)
 	}
-	return nil
+	return remove(r.marker())
 }
 
 // SignedByManagers returns a Renewal.Sign that asks the managers in turn until one signs.

@@ -90,9 +90,12 @@ const (
 )
 
 // renewWhenDue renews the node's certificate after two thirds of its lifetime, even if it has
-// expired while the host was off.
+// expired while the host was off. It also finishes a renewal that PostgreSQL or Consul has missed.
 func (c certificates) renewWhenDue(ctx context.Context) error {
-	unused := false // a new certificate exists but is not in use everywhere
+	// Adopt the lease first. Until then, a reload of Consul would end its session.
+	if c.renewal().IsUnfinished() && wait.Sleep(ctx, renewAgain) != nil {
+		return nil
+	}
 	for {
 		if _, removed := c.handler.View().Removed[c.self.Name]; removed {
 			return nil // it deletes its keys
@@ -102,12 +105,10 @@ func (c certificates) renewWhenDue(ctx context.Context) error {
 		switch {
 		case err == nil && d.Own.Due(time.Now()):
 			_, err = c.renew(ctx)
-			unused = err != nil
-		case err == nil && unused:
+		case err == nil && c.renewal().IsUnfinished():
 			c.changingCerts.Lock()
 			err = c.renewal().Use(ctx)
 			c.changingCerts.Unlock()
-			unused = err != nil
 		}
 		if err != nil && ctx.Err() == nil {
 			c.host.Log.Error("certificate not renewed; retrying", "valid_until", d.Own.NotAfter, "error", err)
