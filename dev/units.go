@@ -93,7 +93,7 @@ func (c *Cluster) postgresUnit(l config.Layout, major int, user *syscall.Credent
 			{"/usr/bin/test", "!", "-e", filepath.Join(conf, "conf.d/understudy.conf"), "-o", "-e", standby},
 		},
 		Before:  append(locks, "-exec", "/bin/sh", "-c", staleLock, "{}", ";", "-delete"),
-		Command: []string{filepath.Join(c.PostgresBin, "postgres"), "-D", data, "-c", "config_file=" + filepath.Join(conf, "postgresql.conf")},
+		Command: []string{filepath.Join(c.PostgresBin, "postgres"), "-D", data, "-c", "config_file=" + filepath.Join(conf, "postgresql.conf"), "-c", "restore_command="},
 	}
 }
 

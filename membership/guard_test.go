@@ -46,7 +46,7 @@ func TestGuard(t *testing.T) {
 	for _, o := range options {
 		u[o.Name] = o.Value
 	}
-	if got := u["ExecStart"]; got != "/opt/pg/bin/postgres -D /srv/pg/data -c config_file=/srv/pg/conf/postgresql.conf" || u["User"] != "pg" || u["Group"] != "pg" {
+	if got := u["ExecStart"]; got != "/opt/pg/bin/postgres -D /srv/pg/data -c config_file=/srv/pg/conf/postgresql.conf -c restore_command=" || u["User"] != "pg" || u["Group"] != "pg" {
 		t.Errorf("%s as %s:%s", got, u["User"], u["Group"])
 	}
 	for _, left := range []string{"/15/", "/var/lib/postgresql", "/etc/postgresql", "=postgres\n"} {

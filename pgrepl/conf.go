@@ -4,11 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"maps"
 	"net"
 	"net/netip"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -53,7 +51,7 @@ var required = []setting{
 	{"hot_standby", "on"},
 	{"track_commit_timestamp", "on"}, // to compare the last commits of two partitions
 	{"recovery_target_timeline", "latest"},
-	{"restore_command", ""}, // a standby's position is final only if WAL comes from nowhere else
+	{"restore_command", ""}, // the unit repeats this on the command line, and says why
 	{"data_sync_retry", "off"},
 	// Otherwise the postmaster restarts as a primary after a backend crash, and commits that were
 	// still waiting for standbys become visible. It must exit and boot as a standby.
@@ -146,21 +144,29 @@ func (c *Config) listenAddresses() string {
 	return "127.0.0.1," + address
 }
 
-// UpdateListenAddresses rewrites the settings of a prepared server if ListenOnAll has changed. That
-// takes effect when the server next starts.
-func (s *Settings) UpdateListenAddresses() error {
-	old, err := os.ReadFile(s.cfg.staticFile())
-	if errors.Is(err, fs.ErrNotExist) {
+// UpdateStatic rewrites the settings of a prepared server, if this version or the Config has other
+// ones, and reloads them. Some take effect only when the server next starts. If PostgreSQL rejects
+// the new settings, the old ones stay.
+func (s *Settings) UpdateStatic(ctx context.Context) (err error) {
+	defer wrap(&err, "update %s", s.cfg.staticFile())
+	if !exists(s.cfg.staticFile()) || !exists(s.cfg.pairFile()) { // after DeleteKey, TLS must stay off
 		return nil
 	}
-	if err != nil || strings.Contains(string(old), "\nlisten_addresses = '*'\n") == s.cfg.ListenOnAll {
-		return err
-	}
-	before, err := s.readOriginals()
+	old, err := s.user.ReadFile(s.cfg.staticFile())
 	if err != nil {
 		return err
 	}
-	return s.user.writeFile(s.cfg.staticFile(), s.cfg.staticConf(before.Sockets), 0o640)
+	before, err := s.readOriginals()
+	if err != nil || string(old) == s.cfg.staticConf(before.Sockets) {
+		return err
+	}
+	if err := s.writeStatic(ctx); err != nil {
+		return errors.Join(err, s.user.writeFile(s.cfg.staticFile(), string(old), 0o640))
+	}
+	if s.data.postmaster() == 0 {
+		return nil
+	}
+	return s.reload(ctx)
 }
 
 // dynamic holds conf.d/understudy-dynamic.conf, the settings that change with the node's role.

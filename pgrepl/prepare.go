@@ -72,10 +72,6 @@ func (s *Setup) Prepare(ctx context.Context) (err error) {
 	if err := s.settings.writeStatic(ctx); err != nil {
 		return err
 	}
-	// Only here: after a clone, this error would keep a member from rejoining.
-	if err := s.settings.checkInEffect(ctx, setting{"restore_command", ""}); err != nil {
-		return err
-	}
 	if s.data.postmaster() == 0 {
 		return nil
 	}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -226,12 +227,46 @@ func TestDetachIgnoresTheOperatorsRestoreCommand(t *testing.T) {
 	a.Kill(t)
 	conf, err := os.ReadFile(a.Config.ConfigFile)
 	must(t, err)
-	must(t, os.WriteFile(a.Config.ConfigFile, append([]byte("restore_command = 'sleep 0.3; false'\n"), conf...), 0o644))
+	must(t, os.WriteFile(a.Config.ConfigFile, append(conf, "\nrestore_command = 'sleep 0.3; false'\n"...), 0o644))
 	a.boot(t)
 	ctx, cancel := context.WithTimeout(ctxOf(t), 20*time.Second)
 	defer cancel()
 	_, err = a.Replication.Detach(ctx)
 	must(t, err)
+}
+
+// An earlier version may have written other settings.
+func TestStaticConfigurationIsUpdated(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	file := pgrepl.StaticFile(a.Config.ConfigFile)
+	read := func() string {
+		text, err := os.ReadFile(file)
+		must(t, err)
+		return string(text)
+	}
+	waitForTimeout := func(want string) {
+		must(t, wait.Until(ctx, 10*time.Millisecond, func() (bool, error) { return a.query(t, "show wal_sender_timeout") == want, nil }))
+	}
+	current := read()
+	must(t, os.WriteFile(file, []byte(current+"wal_sender_timeout = '1min'\n"), 0o640))
+	a.sql(t, "select pg_reload_conf()")
+	waitForTimeout("1min")
+	must(t, a.Settings.UpdateStatic(ctx))
+	if got := read(); got != current {
+		t.Fatalf("the file was not updated:\n%s", got)
+	}
+	waitForTimeout("10s")
+
+	conf := configOf(a.Instance, "node-a")
+	conf.Parameters = map[string]string{"work_mem": "much"}
+	mistyped, err := pgrepl.New(conf)
+	must(t, err)
+	defer mistyped.Close()
+	if err := mistyped.Settings.UpdateStatic(ctx); err == nil || read() != current {
+		t.Errorf("a value with which the server cannot start was accepted: %v\n%s", err, read())
+	}
 }
 
 func TestCommitsThatDoNotWaitAreReported(t *testing.T) {

@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"os"
+	"time"
 
 	"github.com/understudy-ha/understudy/backup/pgbackrest"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
@@ -15,6 +16,9 @@ import (
 )
 
 func main() { daemon.Main("postgres-helper", run) }
+
+// updateTimeout bounds how long a hung server can delay the start.
+const updateTimeout = 10 * time.Second
 
 func run(ctx context.Context, host *node.Host) error {
 	if !host.Record.Node.Kind.HasDatabase() {
@@ -29,8 +33,10 @@ func run(ctx context.Context, host *node.Host) error {
 		return err
 	}
 	defer pg.Close()
-	if err := pg.Settings.UpdateListenAddresses(); err != nil {
-		host.Log.Error("listen_addresses not updated", "error", err)
+	updating, cancel := context.WithTimeout(ctx, updateTimeout)
+	defer cancel()
+	if err := pg.Settings.UpdateStatic(updating); err != nil {
+		host.Log.Error("PostgreSQL keeps its old settings; check postgres.parameters in understudy.yaml", "error", err)
 	}
 	l, err := services.Listen(host.Layout.Helper())
 	if err != nil {

@@ -219,7 +219,7 @@ func (i *Instance) Launch(t testing.TB) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.Command(filepath.Join(BinDir, "postgres"), "-D", i.DataDir, "-c", "config_file="+i.ConfigFile)
+	cmd := exec.Command(filepath.Join(BinDir, "postgres"), "-D", i.DataDir, "-c", "config_file="+i.ConfigFile, "-c", "restore_command=") // as its unit does
 	cmd.Dir, cmd.Env = "/", []string{"PATH=/usr/bin:/bin", "LC_ALL=C"}
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = log, log, i.as.Attr()
 	first := i.done == nil
