@@ -79,6 +79,8 @@ type Report struct {
 	Undecided string       `json:"undecided,omitempty"` // why its elections have no winner
 
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
+	// ProgressIn is the epoch whose active node should keep waiting for this standby; see Progress.
+	ProgressIn Epoch `json:"progress_in,omitempty"`
 
 	Checks      AppChecks         `json:"checks,omitempty"`
 	Programs    map[string]string `json:"programs,omitempty"`    // see ServicesReport

@@ -38,6 +38,7 @@ var errNotStandby = errors.New("the server is not a standby")
 type fakePG struct {
 	slowDetach time.Duration // how long Detach takes
 	slowClone  time.Duration // how much longer than a second a clone takes
+	cloneHangs bool          // the next clone receives nothing until its source restarts
 
 	replay
 	quorums
@@ -421,9 +422,14 @@ func (p *fakePG) Clone(ctx context.Context, source cluster.Upstream, progress fu
 	if err := p.h.elapse(ctx, time.Second); err != nil {
 		return err
 	}
-	for range p.slowClone / time.Second {
+	hangs := p.cloneHangs
+	p.cloneHangs = false
+	for left := p.slowClone; left > 0 || hangs; left -= time.Second {
 		if err := errors.Join(p.h.elapse(ctx, time.Second), p.checkSource(source)); err != nil {
 			return err
+		}
+		if !hangs {
+			progress(left.String() + " left")
 		}
 	}
 	return p.cloned(source)

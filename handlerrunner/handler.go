@@ -35,14 +35,15 @@ type Handler struct {
 	job   *job        // the one long action
 
 	// Building blocks.
-	units       *appUnits      // the application's units
-	db          *localDatabase // PostgreSQL on this node
-	ancestry    *ancestry      // whether its WAL leads to the active node's
-	eligibility *eligibility   // whether this node can be active
-	lease       *leaseKeeper   // renews the leader lock
-	lock        *leaderLock    // takes the leader lock
-	failsafe    *failsafe      // keeps the lease while Consul is down
-	lastWrites  *lastWrites    // which side of a partition was written last
+	units       *appUnits        // the application's units
+	db          *localDatabase   // PostgreSQL on this node
+	ancestry    *ancestry        // whether its WAL leads to the active node's
+	eligibility *eligibility     // whether this node can be active
+	lease       *leaseKeeper     // renews the leader lock
+	lock        *leaderLock      // takes the leader lock
+	failsafe    *failsafe        // keeps the lease while Consul is down
+	lastWrites  *lastWrites      // which side of a partition was written last
+	progress    *standbyProgress // whether a promotion should wait for this node
 
 	// What the node does.
 	follower *follower      // streams from the active node
@@ -88,11 +89,13 @@ func New(options Options) (*Handler, error) {
 	h.lock = &leaderLock{Options: o, state: state, view: view, db: db, lease: lease}
 	h.failsafe = &failsafe{Options: o, state: state, view: view}
 	h.lastWrites = &lastWrites{Options: o, state: state, view: view, db: db}
+	h.progress = &standbyProgress{db: db, job: job}
 	lease.confirm, lease.reacquire, lease.armDeadman = h.failsafe.collect, h.lock.reacquire, h.lock.armDeadman
 	lease.checkHealth = func(ctx context.Context) error { return o.Locks.CheckHealth(ctx) }
 
 	h.follower = &follower{Options: o, state: state, db: db, ancestry: h.ancestry}
-	h.rejoiner = &rejoiner{Options: o, state: state, view: view, db: db, job: job, ancestry: h.ancestry}
+	h.rejoiner = &rejoiner{Options: o, state: state, view: view, db: db, job: job,
+		ancestry: h.ancestry, progress: h.progress}
 	h.sync = &syncSet{Options: o, view: view, db: db, lease: lease, job: job, background: h.background,
 		lock: h.lock, connected: lastConnected{}, flushed: lastFlushed{}}
 	h.promoter = &promoter{Options: o, state: state, view: view, db: db, job: job, lock: h.lock, sync: h.sync}
@@ -105,7 +108,7 @@ func New(options Options) (*Handler, error) {
 	h.handOver = &handOver{Options: o, state: state, view: view, db: db, units: units, lease: lease,
 		voter: h.voter, elector: h.elector, lastWrites: h.lastWrites, wake: h.Notice, requests: make(chan request, 1)}
 	h.healer = &healer{Options: o, state: state, view: view, db: db, lease: lease, job: job,
-		lastWrites: h.lastWrites, handOver: h.handOver}
+		lastWrites: h.lastWrites, handOver: h.handOver, progress: h.progress}
 	h.auto = &autoHandOver{Options: o, view: view, db: db, units: units,
 		lock: h.lock, eligibility: h.eligibility, handOver: h.handOver}
 	h.events = &eventRecorder{Options: o, view: view, db: db, background: h.background, failingChecks: map[string]bool{}}
@@ -254,6 +257,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	o.Rebuilding = cluster.TriOf(h.job.isRunning(cluster.Rejoin))
 	o.Diverged = h.ancestry.hasDiverged(ctx, o, db)
 	o.LacksWAL = h.follower.lacksWAL(now, o, db)
+	h.progress.observe(o)
 	return o
 }
 
@@ -264,7 +268,6 @@ func (h *Handler) enter(d cluster.Decision) {
 	epoch, from := h.view.get().Elected.Epoch, h.state.get().State
 	h.state.set(func(n *nodeState) {
 		n.State, n.Reason, n.Since, n.Promotion = d.To, d.Reason, time.Now(), cluster.Unknown
-		n.Outranked = false
 	})
 	h.db.setFollowedEpoch(0)
 	h.sync.reset()

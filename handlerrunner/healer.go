@@ -26,6 +26,7 @@ type healer struct {
 	lastWrites *lastWrites
 	handOver   *handOver
 	job        *job
+	progress   *standbyProgress
 }
 
 // start runs a claim as the job.
@@ -41,6 +42,7 @@ func (h *healer) start(ctx context.Context) {
 // sendClaim asks the active node to keep this minority's database. If it agrees, this node is
 // elected. If not, this node's writes are exported and it is rewound.
 func (h *healer) sendClaim(ctx context.Context) error {
+	h.progress.recordAttempt()
 	ctx, cancel := context.WithTimeout(ctx, claimTimeout)
 	defer cancel()
 	view, at, state := h.view.get(), h.db.cached().Position, h.state.get()
@@ -106,7 +108,6 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	if err != nil {
 		return err
 	}
-	h.state.set(func(n *nodeState) { n.Outranked = true })
 	why = "the database that " + a.Node + " has served is kept: " + why
 	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -15,11 +16,16 @@ import (
 )
 
 const (
-	// promoteTimeout is how long a promotion may take after replay last advanced.
+	// promoteTimeout is how long a promotion may take after replay last advanced, or after its
+	// standbys were last worth waiting for.
 	promoteTimeout = 30 * time.Second
 	// standbysTimeout is how long a promotion in sync_mode available waits for standbys. Then the
 	// node opens to clients without them.
 	standbysTimeout = 3 * time.Second
+	// delayedPoll replaces walPoll after standbysTimeout, because the wait may then take hours.
+	delayedPoll = 47 * time.Millisecond
+	// progressPeriod is how often a promotion in sync_mode strict asks for the standbys' progress.
+	progressPeriod = 2*tick - 41*time.Millisecond - time.Nanosecond
 )
 
 // promoter makes the elected node the active one.
@@ -149,18 +155,17 @@ func timelinesToSkip(tl, above wal.Timeline) int {
 
 // waitForStandbys waits until k standbys have the start of the new timeline, and returns the quorum
 // that is then in effect. After standbysTimeout, sync_mode available continues with the standbys
-// that are there. sync_mode strict calls onDelay and keeps waiting; see rebuildTime.
+// that are there. sync_mode strict calls onDelay and keeps waiting; see watchProgress.
 func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want cluster.Quorum, start wal.Position, onDelay func() error) (cluster.Quorum, error) {
-	began, delayed := time.Now(), false
-	deadline := began.Add(p.view.stretch(standbysTimeout))
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	deadline, delayed, poll := time.Now().Add(p.view.stretch(standbysTimeout)), false, walPoll
 	for want.K > 0 {
 		db, err := p.Postgres.Observe(ctx)
 		if err != nil {
 			return want, err
-		}
-		// A minority that outranks this node never becomes its standby. It needs the next election.
-		if time.Since(began) < rebuildTime(view) && !p.state.get().Outranked {
-			p.db.replay.restartTimeout()
 		}
 		ready := db.FlushedUpTo(start.LSN + 1) // see savedState.Origins
 		mode, late := p.view.get().SyncMode(), !time.Now().Before(deadline)
@@ -168,10 +173,11 @@ func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want 
 			if err := onDelay(); err != nil {
 				return want, err
 			}
-			delayed = true
+			delayed, poll = true, delayedPoll
+			watching.Go(func() { p.watchProgress(ctx, view, want, start) })
 		}
 		if len(ready) < want.K && (mode == cluster.Strict || !late) {
-			if err := wait.Sleep(ctx, walPoll); err != nil {
+			if err := wait.Sleep(ctx, poll); err != nil {
 				return want, fmt.Errorf("wait for standbys to catch up: %w", err)
 			}
 			continue
@@ -185,20 +191,21 @@ func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want 
 	return want, nil
 }
 
-// rebuildTime returns how long a promotion waits for a standby, beyond promoteTimeout. Another node
-// may do better, so the first one gives up soon. But giving up aborts the standby's rewind or
-// clone, so the time grows with each promotion that has not opened. After a restore, all must be
-// cloned.
-func rebuildTime(v cluster.View) time.Duration {
-	const longest = 24 * time.Hour
-	if v.Restore() != nil {
-		return longest
+// watchProgress restarts promoteTimeout as long as the missing standbys are worth waiting for.
+func (p *promoter) watchProgress(ctx context.Context, view cluster.View, want cluster.Quorum, start wal.Position) {
+	for wait.Sleep(ctx, progressPeriod) == nil {
+		var reports []cluster.Report
+		for _, name := range without(want.Members, p.db.cached().FlushedUpTo(start.LSN+1)...) {
+			try, cancel := context.WithTimeout(ctx, requestTimeout)
+			if r, err := p.Peers.Report(try, view.Nodes[name]); err == nil {
+				reports = append(reports, r)
+			}
+			cancel()
+		}
+		if quorum.IsWorthWaiting(want, view.Elected.Epoch, p.otherManagers(p.view.get()), reports) {
+			p.db.replay.restartTimeout()
+		}
 	}
-	total := promoteTimeout
-	for failed := v.Sync.Epoch + 1; failed < v.Elected.Epoch && total < longest; failed++ {
-		total *= 4
-	}
-	return total - promoteTimeout
 }
 
 // allowRejoins publishes the new timeline before this node opens to clients, so that other nodes

@@ -22,6 +22,7 @@ type rejoiner struct {
 	db       *localDatabase
 	ancestry *ancestry
 	job      *job
+	progress *standbyProgress
 
 	// Only the job uses these:
 	rewound  cluster.Epoch // in which a rewind was last tried
@@ -41,6 +42,7 @@ func (r *rejoiner) start(ctx context.Context) {
 // rejoin rewinds a data directory that has diverged, and replaces any other by a clone. It rewinds
 // once in each epoch; if that fails or does not help, the next attempt clones.
 func (r *rejoiner) rejoin(ctx context.Context) error {
+	r.progress.recordAttempt()
 	view, state := r.view.get(), r.state.get()
 	active, source := view.Leader, view.Upstream()
 	at := r.db.lastPosition() // an earlier attempt may have stopped the server
@@ -76,11 +78,11 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	}
 	if clone {
 		r.Journal.Write(cluster.EventClone, active.Epoch, fmt.Sprintf("%s is cloned from %s", r.Node, source.Name), nil)
-		err = r.Postgres.Clone(ctx, source, func(s string) { r.Log.Info("clone", "progress", s) })
+		err = r.Postgres.Clone(ctx, source, r.onProgress("clone"))
 	} else {
 		r.Journal.Write(cluster.EventRewind, active.Epoch, fmt.Sprintf("%s is rewound to %s", r.Node, source.Name), nil)
 		r.rewound, r.restarts = active.Epoch, 0
-		err = r.Postgres.Rewind(ctx, source, func(s string) { r.Log.Info("rewind", "progress", s) })
+		err = r.Postgres.Rewind(ctx, source, r.onProgress("rewind"))
 	}
 	switch {
 	case errors.Is(err, cluster.ErrNotDiverged):
@@ -98,6 +100,15 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		return err
 	}
 	return r.waitUntilConsistent(ctx, source, active.Epoch)
+}
+
+// onProgress returns the callback of a rewind or a clone. pg_rewind and pg_basebackup print a line
+// about once a second while data arrives, and nothing otherwise.
+func (r *rejoiner) onProgress(what string) func(string) {
+	return func(line string) {
+		r.Log.Info(what, "progress", line)
+		r.progress.recordAdvance()
+	}
 }
 
 // export writes down what clients wrote on this node after it left the active node's history. If

@@ -32,6 +32,12 @@ func (r *replayProgress) observe(db cluster.Database) bool {
 	return advanced
 }
 
+func (r *replayProgress) lastAdvance() time.Time {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.advanced
+}
+
 // reset forgets the progress after the data directory was rebuilt.
 func (r *replayProgress) reset() {
 	r.mu.Lock()

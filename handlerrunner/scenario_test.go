@@ -333,6 +333,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.slowClone, err = time.ParseDuration(args[0])
 		return err
 	},
+	"hang-clone":      func(_ *world, h *host, _ []string) error { h.pg.cloneHangs = true; return nil },
 	"promote-by-hand": func(_ *world, h *host, _ []string) error { h.pg.endRecovery(); return nil },
 	"slow-detach": func(_ *world, h *host, args []string) (err error) {
 		h.pg.slowDetach, err = time.ParseDuration(args[0])

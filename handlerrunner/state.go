@@ -106,7 +106,6 @@ type nodeState struct {
 	Since     time.Time   // when the node entered State
 	Reason    string      // why it did
 	Promotion cluster.Tri // the result of the promotion in this State; unknown while it runs
-	Outranked bool        // in this State, a minority has claimed a database that is to be kept
 }
 
 // servesMinority reports whether the node is open to the clients of a minority partition.

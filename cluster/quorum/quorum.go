@@ -51,6 +51,20 @@ func Initial(v cluster.View, standbys []string) cluster.Quorum {
 	return all
 }
 
+// IsWorthWaiting reports whether the winner of an epoch should keep waiting for the standbys of
+// want. others are the other managers now. missing has the reports of those standbys that answer
+// and do not have the new timeline yet.
+//
+// Giving up aborts a rewind or a clone, so it waits for any standby that makes progress. Otherwise
+// an election may help: another node may reach more standbys, or have a minority's database that is
+// to be kept. But none helps while nobody answers and the others are too few to serve alone.
+func IsWorthWaiting(want cluster.Quorum, epoch cluster.Epoch, others []string, missing []cluster.Report) bool {
+	if len(missing) == 0 {
+		return len(others) <= want.K && slices.Equal(union(others, nil), want.Members)
+	}
+	return slices.ContainsFunc(missing, func(r cluster.Report) bool { return r.ProgressIn == epoch })
+}
+
 // Step is the next step towards the wanted quorum. At most one of Publish, Apply and Wait is
 // set.
 type Step struct {

@@ -147,3 +147,27 @@ func TestInitialQuorum(t *testing.T) {
 		}
 	}
 }
+
+func TestIsWorthWaiting(t *testing.T) {
+	pair := cluster.Quorum{Members: []string{"b"}, K: 1}
+	trio := cluster.Quorum{Members: []string{"b", "c"}, K: 1}
+	for _, c := range []struct {
+		name    string
+		quorum  cluster.Quorum
+		others  []string
+		missing []cluster.Report
+		want    bool
+	}{
+		{"one standby makes progress", trio, trio.Members, []cluster.Report{{}, {ProgressIn: 2}}, true},
+		{"its progress is from an earlier epoch", trio, trio.Members, []cluster.Report{{ProgressIn: 1}}, false},
+		{"the silent nodes could serve alone", trio, trio.Members, nil, false},
+		{"the only standby is silent", pair, pair.Members, nil, true},
+		{"the only standby makes no progress", pair, pair.Members, []cluster.Report{{}}, false},
+		{"the only standby was replaced", pair, []string{"c"}, nil, false},
+		{"the only standby was removed", pair, nil, nil, false},
+	} {
+		if got := IsWorthWaiting(c.quorum, 2, c.others, c.missing); got != c.want {
+			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
+		}
+	}
+}
