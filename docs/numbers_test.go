@@ -20,7 +20,7 @@ func TestNumbers(t *testing.T) {
 		{"explanation/failover.md", "replayed nothing for 10 minutes", "../cluster/progress.go", "maxSilence = 10 * time.Minute"},
 		{"explanation/failover.md", "more than three times", "../cluster/progress.go", "maxAttempts = 3"},
 		{"guides/services.md", "one try in 30 minutes", "../handlerrunner/eligibility.go", "failureMemory = 30 * time.Minute"},
-		{"guides/services.md", "works for 5 minutes", "../handlerrunner/autohandover.go", "provenAfter = 5 * time.Minute"},
+		{"guides/services.md", "works for 5 minutes", "../cluster/election/faults.go", "provenAfter = 5 * time.Minute"},
 		{"guides/services.md", "is tried every 2 s", "../node/config/services.go", "c.Interval, 2*time.Second"},
 		{"guides/services.md", "after 3 failures in a row", "../node/config/services.go", "c.Failures, 3"},
 		{"guides/services.md", "`start_period` of 60 s", "../node/config/services.go", "c.StartPeriod, time.Minute"},

@@ -119,20 +119,14 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 	if err != nil {
 		return false, err
 	}
-	// Past may end inside a record, so only the active node's history can prove a revert.
-	if v.Elected.Follows(at, history) && !a.wasReverted(at, v.Elected.Past) {
+	// A reverted node does not stream, so it is cloned after missingWALAfter. Past may end inside a
+	// record, so only the active node's history can prove a revert.
+	opened := a.state.get().Opened
+	if v.Elected.Follows(at, history) && !cluster.LacksOwnWAL(opened, at, v.Elected.Past) {
 		return true, nil
 	}
 	t := a.cached() // hasDiverged has fetched it, if the active node has a timeline yet
-	return t.epoch == active.Epoch && t.descendsFrom(at, history) && !a.wasReverted(at, t.history), nil
-}
-
-// wasReverted reports whether the cluster has more of a timeline than this node, which wrote it.
-// Then this host was reverted to a snapshot, and may have written other WAL there since. It does
-// not stream, so it is cloned after missingWALAfter.
-func (a *ancestry) wasReverted(at wal.Position, ofCluster wal.History) bool {
-	return slices.Contains(a.state.get().Opened, at.Timeline) &&
-		slices.ContainsFunc(ofCluster, func(f wal.Fork) bool { return f.Timeline == at.Timeline && f.LSN > at.LSN })
+	return t.epoch == active.Epoch && t.descendsFrom(at, history) && !cluster.LacksOwnWAL(opened, at, t.history), nil
 }
 
 // admitsUnknownPositions reports whether a standby may connect before its WAL position is known. It

@@ -19,11 +19,6 @@ const (
 	failbackPeriod = 2 * time.Second
 	// handOverTimeout bounds a hand-over, whose checkpoint may take long.
 	handOverTimeout = 10 * time.Minute
-	// provenAfter is how long the application must work on the active node to show that it does not
-	// fail wherever it is active.
-	provenAfter = 5 * time.Minute
-	// brokenFolderAfter is how long a folder may fail on the active node before it hands over.
-	brokenFolderAfter = 5 * time.Second
 )
 
 // autoHandOver starts the hand-overs that no operator asks for: back to the preferred primary, and
@@ -97,89 +92,68 @@ func (a *autoHandOver) isHealthy(ctx context.Context, view cluster.View, node st
 	return err == nil && r.Warning == "" && r.Files.KeepsUp() && r.Checks.Steady()
 }
 
-// watchUnits hands over when the application fails on the active node and a standby is better.
-// Otherwise the node stays active: its database still works.
-func (a *autoHandOver) watchUnits(ctx context.Context) {
-	var worked time.Duration // how long the application has worked here in this term
+// watchFaults hands over when the application or a folder fails on the active node, until ctx ends.
+func (a *autoHandOver) watchFaults(ctx context.Context) {
+	var watch election.FaultWatch
 	for wait.Sleep(ctx, unitsPeriod) == nil {
-		if a.lock.mode() != cluster.MajorityMode {
-			worked = 0
-			continue
-		}
-		view := a.view.get()
-		checks := a.Services().Checks.Outside(view.Maintenance())
-		_, checkFails := checks.First(cluster.AppFailing)
-		fails := checkFails || a.units.lastProblem(slices.Concat(a.AlwaysUnits, a.LeaderUnits)) != ""
-		if !fails && checks.Steady() && view.Maintenance() == nil {
-			worked += unitsPeriod
-		}
-		if !fails || view.Paused() {
-			continue
-		}
-		output, target := a.betterStandby(ctx, worked >= provenAfter)
-		if target == "" {
-			continue
-		}
-		// The files do not hold this up. This node lives, so its successor merges them.
-		why := fmt.Sprintf("the services check of %s failed: %s", a.Node, output)
-		try, cancel := context.WithTimeout(ctx, handOverTimeout)
-		err := a.handOver.to(try, request{target: target, why: why, skipFiles: true})
-		cancel()
-		if err != nil {
-			a.Log.Warn("the application is failing, and the hand-over failed too", "target", target, "error", err)
-			_ = wait.Sleep(ctx, steadyAfter)
-		}
-		if a.lock.mode() != cluster.MajorityMode {
-			a.eligibility.recordAppFailure()
+		var due []election.Fault
+		watch, due = watch.Next(a.observe(), unitsPeriod)
+		for _, fault := range due {
+			if r := a.requestFor(ctx, fault); r.target != "" {
+				a.leave(ctx, fault, r)
+				break
+			}
 		}
 	}
 }
 
-// watchFolders hands over when a whole folder fails on the active node. The application would
-// otherwise serve without its files, and write new ones to a disk that is not replicated.
-func (a *autoHandOver) watchFolders(ctx context.Context) {
-	var broken time.Duration
-	for wait.Sleep(ctx, foldersPeriod) == nil {
-		view := a.view.get()
-		if a.lock.mode() != cluster.MajorityMode || view.Paused() || view.Maintenance() != nil || !a.Files().Broken {
-			broken = 0
-			continue
-		}
-		if broken += foldersPeriod; broken < a.view.stretch(brokenFolderAfter) {
-			continue
-		}
-		broken = 0
-		target := a.firstStandby(ctx, func(r cluster.Report) bool {
-			return !r.Files.At.IsZero() && r.Files.Problem == "" && r.Files.Lacks.Changes == 0 && !r.CollationsDiffer
-		})
-		if target == "" {
-			continue
-		}
-		try, cancel := context.WithTimeout(ctx, handOverTimeout)
-		err := a.handOver.to(try, request{target: target, why: "on " + a.Node + ", " + a.Files().Problem, skipFiles: true})
-		cancel()
-		if err != nil {
-			a.Log.Warn("a folder is failing, and the hand-over failed too", "target", target, "error", err)
-		}
+func (a *autoHandOver) observe() election.AppObservation {
+	o := election.AppObservation{Self: a.Node, Active: a.lock.mode() == cluster.MajorityMode}
+	if o.Active {
+		o.View, o.Checks, o.FolderFails = a.view.get(), a.Services().Checks, a.Files().Broken
+		o.UnitFails = a.units.lastProblem(slices.Concat(a.AlwaysUnits, a.LeaderUnits)) != ""
 	}
+	return o
 }
 
-// betterStandby returns the output of this node's services check, and a standby that would do
-// better. It returns no standby while the check passes: check-runner gives units time to restart.
-//
-// A standby on which the application has failed recently is better only if the fault is local: it
-// is known to lie with this node, not with the active role.
-func (a *autoHandOver) betterStandby(ctx context.Context, local bool) (output, target string) {
-	try, cancel := context.WithTimeout(ctx, requestTimeout)
-	failing, err := a.Failing(try, a.Node)
-	cancel()
+// requestFor returns the hand-over that cures a fault. It has no target if none does.
+func (a *autoHandOver) requestFor(ctx context.Context, fault election.Fault) request {
+	why := a.describe(ctx, fault)
+	if why == "" {
+		return request{}
+	}
+	target := a.firstStandby(ctx, func(r cluster.Report) bool { return fault.IsCuredBy(r, a.view.get().Maintenance()) })
+	// The files do not hold this up. This node lives, so its successor merges them.
+	return request{target: target, why: why, skipFiles: true}
+}
+
+// describe says what fails. For the application it returns "" while the services check passes:
+// check-runner gives units time to restart.
+func (a *autoHandOver) describe(ctx context.Context, fault election.Fault) string {
+	if fault == election.FolderFault {
+		return "on " + a.Node + ", " + a.Files().Problem
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	failing, err := a.Failing(ctx, a.Node)
 	output, fails := failing[string(cluster.CheckServices)]
 	if err != nil || !fails {
-		return "", ""
+		return ""
 	}
-	return output, a.firstStandby(ctx, func(r cluster.Report) bool {
-		return r.Checks.Outside(a.view.get().Maintenance()).Steady() && (r.Warning == "" || local && !r.CollationsDiffer)
-	})
+	return fmt.Sprintf("the services check of %s failed: %s", a.Node, output)
+}
+
+// leave hands over because of a fault.
+func (a *autoHandOver) leave(ctx context.Context, fault election.Fault, r request) {
+	try, cancel := context.WithTimeout(ctx, handOverTimeout)
+	defer cancel()
+	if err := a.handOver.to(try, r); err != nil {
+		a.Log.Warn("the hand-over after a fault failed", "fault", r.why, "target", r.target, "error", err)
+		_ = wait.Sleep(ctx, steadyAfter)
+	}
+	if fault != election.FolderFault && a.lock.mode() != cluster.MajorityMode {
+		a.eligibility.recordAppFailure()
+	}
 }
 
 // firstStandby returns the most preferred standby that can take over and is suitable, or "".

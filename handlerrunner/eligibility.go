@@ -15,7 +15,6 @@ const (
 	// The periods differ from the driver's tick, so that the simulator's order never depends on
 	// chance.
 	unitsPeriod      = tick - 13*time.Millisecond - time.Nanosecond
-	foldersPeriod    = 2*tick - 29*time.Millisecond - time.Nanosecond
 	collationsPeriod = time.Minute + time.Nanosecond
 
 	// failureMemory is how long a node is avoided after the application has failed on it while it

@@ -125,8 +125,7 @@ func (h *Handler) Run(ctx context.Context) error {
 	h.background.ctx = ctx
 	h.background.Go(func() { h.auto.watchPreferred(ctx) })
 	if h.Kind.HasDatabase() {
-		h.background.Go(func() { h.auto.watchUnits(ctx) })
-		h.background.Go(func() { h.auto.watchFolders(ctx) })
+		h.background.Go(func() { h.auto.watchFaults(ctx) })
 		h.background.Go(func() { h.eligibility.watchCollations(ctx) })
 	}
 	watching := make(chan error, 1)
@@ -249,8 +248,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	if view.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != view.Info.SystemID)
 	}
-	floor := view.Sync.Floor
-	o.Reverted = db.Primary == cluster.Yes && db.Position.Timeline == floor.Timeline && db.Position.LSN < floor.LSN
+	o.Reverted = cluster.IsRevertedPrimary(db, view.Sync.Floor)
 	o.MinorityElected = h.minority.observe(o.Verdict)
 	h.healer.forgetMinority(o)
 	o.Rebuilt = cluster.TriOf(h.rejoiner.isInconsistent(db))

@@ -1,6 +1,7 @@
 // Package election decides which node becomes active. [Elect] does so in the majority, and
 // [ElectInMinority] during a network partition. [MinorityWins] decides which database is kept
-// afterwards, and [Failback] when the preferred primary returns.
+// afterwards, [Failback] when the preferred primary returns, and [FaultWatch] when the active node
+// leaves a failing application.
 package election
 
 import (
