@@ -160,9 +160,6 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 		Complete: complete,
 		Running:  cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.received(), SystemID: systemID, InEffect: p.setting,
 	}
-	if p.priorityList {
-		db.InEffect = cluster.Quorum{}
-	}
 	if !p.primary {
 		p.observeReplay(&db)
 	}

@@ -107,7 +107,6 @@ type quorums struct {
 	checkpointHangs bool // only in simulations
 	failQuorums     int  // this many of the next changes time out after the setting has changed
 	overridden      bool // another file turns the setting off
-	priorityList    bool // a change of k has ended at its FIRST list, which reads like no quorum
 }
 
 // change takes effect as late as it may in PostgreSQL, where only the checkpointer makes sessions
@@ -116,10 +115,8 @@ func (q *quorums) change(to cluster.Quorum, primary bool) error {
 	if q.overridden {
 		return errors.New("the walsenders have not read the setting in time")
 	}
-	changesK := to.K > 0 && q.walsenders.K > 0 && to.K != q.walsenders.K
-	if q.setting, q.priorityList = to, false; primary && q.failQuorums > 0 {
+	if q.setting = to; primary && q.failQuorums > 0 {
 		q.failQuorums--
-		q.priorityList = changesK
 		return errors.New("the walsenders have not read the setting in time")
 	}
 	if q.walsenders = to; !primary || q.quorum.K > 0 {

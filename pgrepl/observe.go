@@ -95,7 +95,7 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 		ahead := sentAt.Sub(*receivedAt)
 		o.Ahead = &ahead
 	}
-	if q, ok := parseStandbyNames(names); ok {
+	if q, ok := minimumQuorum(names); ok {
 		o.Quorum = &q
 	}
 	for _, r := range replicas {

@@ -95,6 +95,20 @@ func TestStandbyNames(t *testing.T) {
 	}
 }
 
+func TestMinimumQuorum(t *testing.T) {
+	q := cluster.Quorum{Members: []string{"b", "c", "z"}, K: 2}
+	for _, text := range []string{standbyNames(q), priorityList(q)} {
+		if got, ok := minimumQuorum(text); !ok || !got.Equal(q) {
+			t.Errorf("%q is read as %v, want %v", text, got, q)
+		}
+	}
+	for _, text := range []string{`FIRST 1 ("a")`, `FIRST 1 (*)`, "FIRST "} {
+		if got, ok := minimumQuorum(text); ok {
+			t.Errorf("%q is read as %v", text, got)
+		}
+	}
+}
+
 func TestOverridden(t *testing.T) {
 	for text, want := range map[string]string{
 		"# primary_conninfo = 'x'\nwork_mem = '8MB'\n": "",

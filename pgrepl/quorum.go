@@ -69,6 +69,23 @@ func (s *Server) PreparePromotion(ctx context.Context, t cluster.FencingToken, n
 	return s.Access.terminateClients(ctx)
 }
 
+// priorityList formats the setting through which SetQuorum changes k.
+func priorityList(q cluster.Quorum) string {
+	return fmt.Sprintf("FIRST %d (%s)", q.K, quotedNames(append([]string{Nobody}, q.Members...)))
+}
+
+// minimumQuorum returns the quorum that commits at least wait for under a setting. Unlike
+// parseStandbyNames it reads a priorityList too, which remains when a change of k times out.
+func minimumQuorum(text string) (cluster.Quorum, bool) {
+	rest, isList := strings.CutPrefix(text, "FIRST ")
+	if !isList {
+		return parseStandbyNames(text)
+	}
+	q, ok := parseStandbyNames("ANY " + rest)
+	q.Members = slices.DeleteFunc(q.Members, func(name string) bool { return name == Nobody })
+	return q, ok && text == priorityList(q)
+}
+
 // SetQuorum makes commits wait for q; with an empty quorum they do not wait. It returns when every
 // walsender uses q and no session commits under the old quorum. On a standby q applies from the
 // promotion on. Follow locks the quorum again, so call SetQuorum between Detach and Promote.
@@ -103,8 +120,7 @@ func (r *Replication) SetQuorum(ctx context.Context, q cluster.Quorum) (err erro
 		// pg_stat_replication shows each walsender's priority but not k, so a change of k alone is
 		// invisible. Go through a priority list that starts with Nobody. It changes every priority, and
 		// requires no fewer confirmations than q.
-		first := fmt.Sprintf("FIRST %d (%s)", q.K, quotedNames(append([]string{Nobody}, q.Members...)))
-		if err := r.applyNames(ctx, first, q.Members, func(priority int) bool { return priority > 1 }); err != nil {
+		if err := r.applyNames(ctx, priorityList(q), q.Members, func(priority int) bool { return priority > 1 }); err != nil {
 			return err
 		}
 	}
