@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // holdsAllCommits reports whether one of the nodes holds every acknowledged commit. The elected
@@ -16,7 +17,24 @@ func (b Ballot) holdsAllCommits(nodes []string) bool {
 			nodes = slices.DeleteFunc(slices.Clone(nodes), func(n string) bool { return n == a.Node })
 		}
 	}
-	return b.View.Sync.Enough(nodes) || slices.ContainsFunc(nodes, b.isNewlyElected)
+	return b.View.Sync.Enough(nodes) && !b.allMissedFloor(nodes) || slices.ContainsFunc(nodes, b.isNewlyElected)
+}
+
+// allMissedFloor reports whether none of the nodes has followed the cluster up to the floor. If
+// they satisfy the sync set even so, one of them was reverted to a snapshot. A minority's own WAL
+// would hide that, so it does not count.
+func (b Ballot) allMissedFloor(nodes []string) bool {
+	return b.View.Sync.Floor != wal.Position{} && !slices.ContainsFunc(b.Answers, func(a Answer) bool {
+		return slices.Contains(nodes, a.Node) && !b.isBelowFloor(a) && !b.forkedBelowFloor(a)
+	})
+}
+
+// forkedBelowFloor reports whether a node's minority lacks WAL that the sync set is known to have
+// had. Its history counts too: a node may not have forgotten a minority that the cluster has kept.
+func (b Ballot) forkedBelowFloor(a Answer) bool {
+	floor := b.View.Sync.Floor
+	return a.Partition != nil && b.View.SyncMode() != cluster.Async &&
+		laterFirst(a.Partition.Fork, floor) > 0 && !a.History.Contains(a.Position.Timeline, floor)
 }
 
 // isNewlyElected reports whether a node has won the last election, and has published no sync set

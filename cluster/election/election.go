@@ -184,7 +184,7 @@ func chooseFurthest(b Ballot) Outcome {
 	}
 	async := b.View.SyncMode() == cluster.Async
 	if !async && !b.holdsAllCommits(v.counted) {
-		return v.undecided(missingAnswersReason(b.View.Sync, v.counted))
+		return v.undecided(b.missingCommitsReason(v.counted))
 	}
 	if len(v.eligible) == 0 {
 		return v.undecided("no node that has answered can be active")
@@ -415,8 +415,13 @@ func lossReason(b Ballot, won, lost Answer) string {
 	return fmt.Sprintf("it is equally far, but %s comes first by preferred_primary, priority or name", won.Node)
 }
 
-// missingAnswersReason explains which answers an election still needs.
-func missingAnswersReason(s cluster.SyncSet, answered []string) string {
+// missingCommitsReason explains which answers an election still needs.
+func (b Ballot) missingCommitsReason(answered []string) string {
+	s := b.View.Sync
+	if s.Enough(answered) && b.allMissedFloor(answered) {
+		return fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %v left it earlier. "+
+			"Was its disk reverted to a snapshot?", s.Floor, answered)
+	}
 	if s.K == 0 {
 		return fmt.Sprintf("only %s is known to hold every acknowledged commit, and it has not answered", s.Active)
 	}

@@ -254,7 +254,11 @@ func (a Answer) supersedes(o Answer) bool {
 
 // majorityUnacknowledged reports whether the majority cannot have acknowledged a commit after the
 // best-ranked minority forked. That is so if too many members of the sync set were cut off by then.
+// A floor beyond the fork proves the opposite: a member was reverted to a snapshot.
 func (b Ballot) majorityUnacknowledged(minorities []Answer) bool {
+	if b.forkedBelowFloor(minorities[0]) {
+		return false
+	}
 	others := b.View.Sync.Members
 	for _, minority := range minorities {
 		if minority.Partition.Fork.LSN <= minorities[0].Partition.Fork.LSN {

@@ -1,0 +1,44 @@
+package election
+
+import (
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
+)
+
+// a was active, and b was its only standby. b has served a minority since.
+func TestMinorityBelowTheFloor(t *testing.T) {
+	floor := wal.Position{Timeline: 2, LSN: 100}
+	active := func(wrote int) []Answer {
+		return []Answer{{Node: "a", Epoch: 2, Complete: cluster.Yes, LastWrite: written(wrote),
+			Position: wal.Position{Timeline: 2, LSN: 200}, History: wal.History{{Timeline: 1, LSN: 10}}}}
+	}
+	for _, c := range []struct {
+		name         string
+		fork, leftAt wal.LSN // as b's partition says, and as its history says
+		others       []Answer
+		winner       string
+	}{
+		{"alone, from the floor", 100, 100, nil, "b"},
+		{"alone, from below the floor", 50, 50, nil, ""},
+		{"alone, and its partition is out of date", 50, 100, nil, "b"},
+		{"a's later write was not acknowledged", 100, 100, active(60), "b"},
+		{"a's later write may have been acknowledged", 50, 50, active(60), "a"},
+		{"b was written last", 50, 50, active(0), "b"},
+	} {
+		view := cluster.View{
+			Nodes:   map[string]cluster.Node{"a": {Name: "a", Kind: cluster.Manager}, "b": {Name: "b", Kind: cluster.Manager}},
+			Elected: cluster.Assignment{Node: "a", Epoch: 1},
+			Sync:    cluster.SyncSet{Epoch: 1, Active: "a", Members: []string{"b"}, K: 1, Floor: floor},
+		}
+		b := Answer{
+			Node: "b", Epoch: 2, Complete: cluster.Yes, LastWrite: written(30), Position: wal.Position{Timeline: 32, LSN: 300},
+			History:   wal.History{{Timeline: 1, LSN: 10}, {Timeline: 2, LSN: c.leftAt}},
+			Partition: &cluster.Partition{Active: "b", Epoch: 1, Fork: wal.Position{Timeline: 2, LSN: c.fork}},
+		}
+		if out := Elect(Ballot{Epoch: 2, View: view, Answers: append(c.others, b)}); out.Winner != c.winner {
+			t.Errorf("%s: got the winner %q, because %s; want %q", c.name, out.Winner, out.Reason, c.winner)
+		}
+	}
+}
