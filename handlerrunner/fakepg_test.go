@@ -287,8 +287,10 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 	}
 	// A standby with an unknown position may connect to an open active node, if that node does not
 	// count its confirmations.
+	// An active node that has restarted counts nothing: it is a standby until the next epoch.
 	l := p.h.w.reg.view.Leader
-	if u := p.h.w.hosts[upstream.Name]; p.running && u != nil && l.Held && l.Node == u.name && slices.Contains(u.pg.quorum.Members, p.h.name) && p.divergedFrom(u.pg) {
+	if u := p.h.w.hosts[upstream.Name]; p.running && u != nil && l.Held && l.Node == u.name && (u.pg.primary || !l.Ready) &&
+		slices.Contains(u.pg.quorum.Members, p.h.name) && p.divergedFrom(u.pg) {
 		p.h.w.violation("%s, at %s, is pointed at %s, at %s, which would count what it has as confirmed", p.h.name, p.position(), u.name, u.pg.position())
 	}
 	p.upstream, p.through = upstream.Name, upstream.FencingToken

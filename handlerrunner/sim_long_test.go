@@ -14,6 +14,7 @@ func (s *simulation) longFault(d *dice) {
 	s.playOneOf(d, 0.1, s.restoreConsul, s.forcePromotion, s.cutFromConsul, s.cutWithEmptySyncSet, s.replayForLong, s.healWithSlowUnit)
 	s.playOneOf(d, 0.04, s.handOverWithOtherLibc, s.handOverWithHangingUnit, s.switchAsync,
 		s.interruptChangeOfK)
+	s.playOneOf(d, 0.15, s.revertHost)
 }
 
 func (s *simulation) playOneOf(d *dice, chance float64, plays ...func(*dice)) {

@@ -62,6 +62,7 @@ type simulation struct {
 	nth            int // ends are numbered in order
 	timedFaults    []timedFault
 	faultsOver     bool
+	snapshots      map[string]hostSnapshot
 
 	mustKeep      []commit                 // acknowledged, and to be kept
 	acks          int                      // including those of sync_mode async
@@ -166,6 +167,9 @@ func (s *simulation) play() {
 	if s.reg.view.Info.Options["preferred_primary"] != "" && d.chance(0.1) {
 		s.wait(failbackAfter - d.upTo(3*time.Second)) // so that it comes back when the faults begin
 	}
+	s.mu.Lock()
+	s.after(diceOf(s.seed, "snapshot", 0).upTo(15*time.Second), s.snapshotHosts)
+	s.mu.Unlock()
 	s.nemesis()
 	s.wait(d.upTo(2 * time.Second))
 	s.endFaults()
