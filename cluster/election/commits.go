@@ -33,8 +33,8 @@ func (b Ballot) allMissedFloor(nodes []string) bool {
 // had. Its history counts too: a node may not have forgotten a minority that the cluster has kept.
 func (b Ballot) forkedBelowFloor(a Answer) bool {
 	floor := b.View.Sync.Floor
-	return a.Partition != nil && b.View.SyncMode() != cluster.Async &&
-		laterFirst(a.Partition.Fork, floor) > 0 && !a.History.Contains(a.Position.Timeline, floor)
+	hasFloor := a.History.Contains(a.Position.Timeline, floor) && laterFirst(a.Position, floor) <= 0
+	return a.Partition != nil && b.View.SyncMode() != cluster.Async && laterFirst(a.Partition.Fork, floor) > 0 && !hasFloor
 }
 
 // isNewlyElected reports whether a node has won the last election, and has published no sync set

@@ -16,12 +16,13 @@ func TestMinorityBelowTheFloor(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name         string
-		fork, leftAt wal.LSN // as b's partition says, and as its history says
+		fork, leftAt wal.LSN // as b's partition says, and as its history says; zero: it has not promoted
 		others       []Answer
 		winner       string
 	}{
 		{"alone, from the floor", 100, 100, nil, "b"},
 		{"alone, from below the floor", 50, 50, nil, ""},
+		{"alone, below the floor, and not promoted yet", 50, 0, nil, ""},
 		{"alone, and its partition is out of date", 50, 100, nil, "b"},
 		{"a's later write was not acknowledged", 100, 100, active(60), "b"},
 		{"a's later write may have been acknowledged", 50, 50, active(60), "a"},
@@ -36,6 +37,9 @@ func TestMinorityBelowTheFloor(t *testing.T) {
 			Node: "b", Epoch: 2, Complete: cluster.Yes, LastWrite: written(30), Position: wal.Position{Timeline: 32, LSN: 300},
 			History:   wal.History{{Timeline: 1, LSN: 10}, {Timeline: 2, LSN: c.leftAt}},
 			Partition: &cluster.Partition{Active: "b", Epoch: 1, Fork: wal.Position{Timeline: 2, LSN: c.fork}},
+		}
+		if c.leftAt == 0 {
+			b.Position, b.History = b.Partition.Fork, b.History[:1]
 		}
 		if out := Elect(Ballot{Epoch: 2, View: view, Answers: append(c.others, b)}); out.Winner != c.winner {
 			t.Errorf("%s: got the winner %q, because %s; want %q", c.name, out.Winner, out.Reason, c.winner)
