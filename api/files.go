@@ -22,6 +22,7 @@ import (
 type Files interface {
 	Wait(ctx context.Context, w cluster.FilesWait) error
 	DecideRemoval(ctx context.Context, folder cluster.FilePath, confirm bool) (files int, err error)
+	Supersede(ctx context.Context) error
 	Conflicts() []cluster.File
 	Written(ctx context.Context, limit int) ([]cluster.File, error)
 	Versions(path cluster.FilePath) ([]cluster.FileVersion, error)
@@ -61,6 +62,7 @@ func FilesHandler(f Files) http.Handler {
 	handleFiles(mux, "removal", func(ctx context.Context, in removalRequest) (any, error) {
 		return f.DecideRemoval(ctx, in.Folder, in.Confirm)
 	})
+	handleFiles(mux, "supersede", func(ctx context.Context, _ struct{}) (any, error) { return struct{}{}, f.Supersede(ctx) })
 	handleFiles(mux, "conflicts", func(context.Context, struct{}) (any, error) { return f.Conflicts(), nil })
 	handleFiles(mux, "written", func(ctx context.Context, limit int) (any, error) { return f.Written(ctx, max(limit, 0)) })
 	handleFiles(mux, "versions", func(_ context.Context, path cluster.FilePath) (any, error) { return f.Versions(path) })
@@ -191,6 +193,11 @@ func (c *Client) WaitFiles(ctx context.Context, n cluster.Node, w cluster.FilesW
 func (c *Client) DecideRemoval(ctx context.Context, active cluster.Node, folder cluster.FilePath, confirm bool) (files int, err error) {
 	err = c.call(ctx, http.MethodPost, active, "files/removal", removalRequest{folder, confirm}, &files)
 	return files, err
+}
+
+// SupersedeFiles makes the files of the active node win against all changes that it lacks.
+func (c *Client) SupersedeFiles(ctx context.Context, active cluster.Node) error {
+	return c.call(ctx, http.MethodPost, active, "files/supersede", struct{}{}, nil)
 }
 
 // FileConflicts lists the conflict copies on a node.

@@ -86,36 +86,6 @@ func (j *job) checkCluster(ctx context.Context) error {
 	return nil
 }
 
-// warnOfUnmerged warns of the nodes whose unsent changes would replace restored files. It does not
-// refuse, because such a node may be lost for good.
-func (h *Host) warnOfUnmerged(ctx context.Context) error {
-	if h.Registry == nil || len(h.Config.Files) == 0 {
-		return nil
-	}
-	view, err := h.view(ctx)
-	last, isMember := view.Nodes[view.Leader.Node]
-	if err != nil || !isMember {
-		return err
-	}
-	report, answers := h.report(ctx, last)
-	for _, name := range unmerged(last.Name, report, answers, h.Record.Node.Name) {
-		h.Show.Note(fmt.Sprintf("warning: %[1]s was active, and may have changes to files that no other node has. When it returns, "+
-			"they replace the restored files. Before you restore, start %[1]s and wait until 'understudy files status' "+
-			"no longer warns of it, or run 'understudy cluster nodes remove %[1]s'", name))
-	}
-	return nil
-}
-
-// unmerged returns the other nodes that may have unsent changes, given the report of the node that
-// was active last.
-func unmerged(last string, report cluster.Report, answers bool, self string) []string {
-	names := slices.Clone(report.Files.Unmerged)
-	if !answers {
-		names = []string{last}
-	}
-	return slices.DeleteFunc(names, func(name string) bool { return name == self })
-}
-
 func (h *Host) report(ctx context.Context, n cluster.Node) (cluster.Report, bool) {
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
@@ -328,16 +298,33 @@ func (j *job) switchFiles(ctx context.Context) error {
 			return err
 		}
 		before, _ := j.report(ctx, j.Record.Node)
-		if err := j.replaceFiles(ctx); err != nil {
-			return err
-		}
-		limited, cancel := context.WithTimeout(ctx, stopTimeout)
-		err := wait.Retry(limited, 5*poll, func() error { return j.confirmRemovals(ctx) })
-		cancel()
+		err := j.replaceSyncedFiles(ctx)
 		if after, _ := j.report(ctx, j.Record.Node); after.Open && before.Open && after.Epoch == before.Epoch {
 			return err
 		}
 	}
+}
+
+// replaceSyncedFiles first supersedes the present files. Otherwise a former active node that is off
+// now would replace restored files with its unsent changes when it returns.
+func (j *job) replaceSyncedFiles(ctx context.Context) error {
+	if len(j.Config.Files) == 0 {
+		return j.replaceFiles(ctx)
+	}
+	if err := askFileSync(ctx, func() error { return j.Peers.SupersedeFiles(ctx, j.Record.Node) }); err != nil {
+		return err
+	}
+	if err := j.replaceFiles(ctx); err != nil {
+		return err
+	}
+	return askFileSync(ctx, func() error { return j.confirmRemovals(ctx) })
+}
+
+// askFileSync gives file-sync some time to learn that this node is active.
+func askFileSync(ctx context.Context, ask func() error) error {
+	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
+	return wait.Retry(ctx, 5*poll, ask)
 }
 
 // confirmRemovals keeps file-sync from holding what the restore has removed.

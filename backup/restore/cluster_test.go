@@ -1,18 +1,14 @@
 package restore
 
 import (
-	"crypto/tls"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
-	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
@@ -77,25 +73,5 @@ func TestUndoWithoutTheLastCommits(t *testing.T) {
 	must(t, h.update(ctx, 1000, func(*cluster.Restore) (*cluster.Restore, error) { return nil, nil }))
 	if err := from.checkArchived(ctx, lastCommit); err == nil || !strings.Contains(err.Error(), "a restore has replaced that database") {
 		t.Errorf("got %v, want a refusal", err)
-	}
-}
-
-// The active node a is off, and its last changes would replace restored files.
-func TestRestoreWarnsOfUnmergedNode(t *testing.T) {
-	t.Parallel()
-	h := newStandby(t, "127.71.5.9")
-	h.Peers, h.Config.Files = api.NewClient(&tls.Config{}), []config.Folder{{Path: "/data"}}
-	must(t, h.warnOfUnmerged(t.Context()))
-	if said := h.Show.(*notes).text; !strings.Contains(said, "start a ") || !strings.Contains(said, "nodes remove a'") {
-		t.Errorf("the restore says %q", said)
-	}
-
-	// After a failover, the new active node names it.
-	report := cluster.Report{Files: cluster.FilesReport{Unmerged: []string{"a"}}}
-	if got := unmerged("c", report, true, "b"); !slices.Equal(got, []string{"a"}) {
-		t.Errorf("got %q, want a", got)
-	}
-	if got := unmerged("c", cluster.Report{}, true, "b"); len(got) > 0 {
-		t.Errorf("got %q, although all nodes are merged", got)
 	}
 }

@@ -376,9 +376,6 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	}
 	from.warnOfCopy()
 	h.WarnOfUnlisted(wanted)
-	if err := h.warnOfUnmerged(ctx); err != nil {
-		return Plan{}, err
-	}
 	changes, err := h.changes(wanted)
 	return Plan{from.point, changes}, err
 }

@@ -179,6 +179,17 @@ func (r *Replica) keep(name string, mine, theirs *Entry) Step {
 	return Step{Action: Keep, Old: mine, New: &e}
 }
 
+// Supersede returns a new version of every file and of every confirmed removal. No version that a
+// peer has made so far includes it.
+func (r *Replica) Supersede() (list []*Entry) {
+	for e := range r.All() {
+		if e.final() {
+			list = append(list, r.keep(e.Name, e, absent).New)
+		}
+	}
+	return list
+}
+
 // recreateDir brings back a deleted directory, because a peer has a new entry in it.
 func (r *Replica) recreateDir(dir string, child offer) Step {
 	old, content := r.Get(dir), Content{Kind: Dir, Mode: 0o700, Owner: child.Owner}

@@ -241,7 +241,7 @@ func (v *portClients) checkAPI(t *testing.T) {
 		"POST detach": `{"epoch":99}`, "POST offer-wal": `{"epoch":99}`, "POST confirm-active": `{"epoch":99}`, "POST minority-vote": `{}`, "POST claim": `{}`,
 		"POST last-write": `{}`, "POST set-active": `{"node":"node3"}`, "POST drill": `{"open":true}`, "POST force": `{}`,
 		"POST logs": `{}`, "POST restart-postgres": `{}`,
-		"POST files/wait": `{}`, "POST files/read": `{}`, "POST files/restore": `{}`, "POST files/removal": `{}`,
+		"POST files/wait": `{}`, "POST files/read": `{}`, "POST files/restore": `{}`, "POST files/removal": `{}`, "POST files/supersede": `{}`,
 		"POST certificates/renew": `{}`, "POST certificates/sign": `{}`, "POST certificates/trust": `{}`,
 	}
 	before := v.g.waitHealthy(t, "node1", 3)
