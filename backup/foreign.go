@@ -9,8 +9,15 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
+// TwoHistories says that two clusters have archived side by side, or returns "". It also works on a
+// host without a cluster.
+func (r *Repository) TwoHistories(ctx context.Context, info pgbackrest.Info) (string, error) {
+	spans, err := r.Database.Spans(ctx, info)
+	return backups.TwoHistories(spans), err
+}
+
 // foreignTimelines returns the timelines that somebody else has archived since this cluster's last
-// one, in ascending order. Only they reveal a copy of the cluster, which has the same ID.
+// one, in ascending order. They reveal a copy of the cluster, which has the same ID.
 func (r *Repository) foreignTimelines(ctx context.Context, info pgbackrest.Info, reg *registry.Client) (foreign []wal.Timeline, err error) {
 	if reg == nil || info.SystemID != r.host.Record.Info.SystemID {
 		return nil, nil

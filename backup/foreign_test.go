@@ -3,6 +3,7 @@ package backup
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -55,4 +56,40 @@ func TestFindIgnoresForeignTimeline(t *testing.T) {
 	check("on another timeline 2", true)
 	must(t, os.WriteFile(own, []byte(history), 0o644))
 	check("on that timeline 2", false)
+}
+
+// All hosts are lost, so no cluster can say which timeline is its own.
+func TestTwoHistoriesShowWithoutACluster(t *testing.T) {
+	t.Parallel()
+	ctx, r := t.Context(), newRepository(t, pgtest.Dir(t), "127.71.3.2")
+	check := func(when, want string) {
+		t.Helper()
+		got, err := r.TwoHistories(ctx, r.mustList(t).Database)
+		if must(t, err); !strings.Contains(got, want) || (got == "") != (want == "") {
+			t.Errorf("%s: got %q, want %q", when, got, want)
+		}
+	}
+	check("in a new repository", "")
+	r.saveDatabase(t)
+	segment, err := os.ReadFile(r.firstSegment(t))
+	must(t, err)
+	for name, data := range map[string][]byte{"00000002.history": []byte("1\t0/9000000\tended\n"), "000000020000000000000009": segment} {
+		file := filepath.Join(r.host.Layout.Root, name)
+		must(t, os.WriteFile(file, data, 0o644))
+		must(t, r.Database.Push(ctx, file))
+	}
+	second, err := filepath.Glob(r.Database.Path + "/archive/*/*/00000002*/*")
+	must(t, err)
+	must(t, os.Chtimes(second[0], time.Time{}, time.Now().Add(-time.Minute)))
+	check("after a failover, with a late segment", "")
+
+	must(t, os.Chtimes(second[0], time.Time{}, time.Now().Add(-time.Hour)))
+	check("timeline 1 has continued for an hour", "two histories: timeline 2 began")
+	time.Sleep(time.Until(r.mustList(t).Database.Backups[0].Ended))
+	pg, err := r.host.Postgres()
+	must(t, err)
+	defer pg.Close()
+	if err := r.RestoreStandby(ctx, pg, pgtest.Dir(t)+"/standby", func(string) {}); !strings.Contains(errorText(err), "without --from-backup") {
+		t.Errorf("a join ends with %v, want a refusal", err)
+	}
 }

@@ -125,6 +125,9 @@ func (r *Repository) RestoreStandby(ctx context.Context, pg *pgrepl.Server, dir 
 	if err != nil {
 		return err
 	}
+	if two, err := r.TwoHistories(ctx, p.Database); err != nil || two != "" {
+		return cmp.Or(err, errors.New(two+". Join without --from-backup"))
+	}
 	scratch, err := p.fetch(ctx, pg, dir, progress)
 	if err != nil {
 		return err

@@ -98,7 +98,7 @@ func listBackups(c *urfave.Context) error {
 	if err != nil {
 		return err
 	}
-	all, err := repo.List(c.Context)
+	all, err := listAndWarn(c, repo)
 	if err != nil {
 		return err
 	}
@@ -125,6 +125,19 @@ func listBackups(c *urfave.Context) error {
 	})
 }
 
+// listAndWarn lists a repository, and warns if it holds two histories.
+func listAndWarn(c *urfave.Context, repo *backup.Repository) (backup.Contents, error) {
+	all, err := repo.List(c.Context)
+	if err != nil {
+		return all, err
+	}
+	two, err := repo.TwoHistories(c.Context, all.Database)
+	if two != "" {
+		fmt.Fprintln(c.App.ErrWriter, "warning:", two)
+	}
+	return all, err
+}
+
 func verifyBackups(c *urfave.Context, m *member, _ []string) error {
 	repo, err := backup.Open(m.host)
 	if err != nil {
@@ -135,6 +148,9 @@ func verifyBackups(c *urfave.Context, m *member, _ []string) error {
 		gaps, err = repo.Verify(c.Context, m.reg)
 		return err
 	}); err != nil {
+		return err
+	}
+	if _, err := listAndWarn(c, repo); err != nil {
 		return err
 	}
 	for _, s := range gaps {

@@ -115,6 +115,26 @@ func (r *Repository) Segments(ctx context.Context, info Info, size wal.LSN) (all
 	return all, err
 }
 
+// Spans returns when the segments of each timeline were archived.
+func (r *Repository) Spans(ctx context.Context, info Info) (map[wal.Timeline]backups.Span, error) {
+	out, err := r.run(ctx, command.Op{Label: "list the archived WAL", Argv: []string{"repo-ls", "--recurse", "--output=json", info.archive}})
+	if err != nil {
+		return nil, err
+	}
+	var files map[string]struct{ Time int64 }
+	if err := json.Unmarshal([]byte(out), &files); err != nil {
+		return nil, fmt.Errorf("list the archived WAL: %w", err)
+	}
+	spans := map[wal.Timeline]backups.Span{}
+	for name, file := range files {
+		if m := archivedSegment.FindStringSubmatch(name); m != nil {
+			s, _ := backups.ParseSegment(m[1], 1) // the pattern admits only valid names
+			spans[s.Timeline] = spans[s.Timeline].With(time.Unix(file.Time, 0))
+		}
+	}
+	return spans, nil
+}
+
 var archivedHistory = regexp.MustCompile(`(?m)^([0-9A-F]{8})\.history$`)
 
 // Timelines lists the timelines whose history the archive has, in ascending order.

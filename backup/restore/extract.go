@@ -50,7 +50,9 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 	if err != nil {
 		return got, err
 	}
-	from.warnOfCopy()
+	if err := from.warnOfCopy(ctx); err != nil {
+		return got, err
+	}
 	if err := os.Mkdir(e.Dir, 0o711); err != nil {
 		return got, fmt.Errorf("%w; name a directory that does not exist yet", err)
 	}

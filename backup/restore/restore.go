@@ -374,7 +374,9 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	if err != nil {
 		return Plan{}, err
 	}
-	from.warnOfCopy()
+	if err := from.warnOfCopy(ctx); err != nil {
+		return Plan{}, err
+	}
 	h.WarnOfUnlisted(wanted)
 	changes, err := h.changes(wanted)
 	return Plan{from.point, changes}, err

@@ -52,11 +52,19 @@ func (h *Host) find(ctx context.Context, at time.Time, work stage, reg *registry
 }
 
 // warnOfCopy warns if a copy of the cluster has written to the repository.
-func (p *past) warnOfCopy() {
+func (p *past) warnOfCopy(ctx context.Context) error {
 	if foreign := p.point.Foreign; len(foreign) > 0 {
 		p.Show.Note("warning: " + backups.DescribeForeign(foreign[0]))
 		p.Show.Note("warning: the database comes from this cluster, but the files may come from the copy")
+		return nil
 	}
+	two, err := p.repo.TwoHistories(ctx, p.point.Database)
+	if two != "" {
+		p.Show.Note("warning: " + two)
+		p.Show.Note(fmt.Sprintf("warning: this restore follows timeline %d. For a time after the copy was booted, "+
+			"the database and the files may be the copy's", p.point.Branch.Timeline))
+	}
+	return err
 }
 
 func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) error {

@@ -2,6 +2,9 @@ package backups
 
 import (
 	"fmt"
+	"maps"
+	"slices"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -30,4 +33,39 @@ func IsForeign(archived Branch, v cluster.View, own wal.History) bool {
 func DescribeForeign(tl wal.Timeline) string {
 	return fmt.Sprintf("the archive has a timeline %d that this cluster has not opened, so a copy of the cluster "+
 		"may be writing to the repository; see docs/guides/backups.md", tl)
+}
+
+// Span is when the first and the last segment of a timeline were archived, by the repository's
+// clock.
+type Span struct{ First, Last time.Time }
+
+// With returns the span that also covers a time.
+func (s Span) With(at time.Time) Span {
+	if s.First.IsZero() || at.Before(s.First) {
+		s.First = at
+	}
+	if at.After(s.Last) {
+		s.Last = at
+	}
+	return s
+}
+
+// lateSegment is how long after a failover the former active node may still finish a segment.
+const lateSegment = 5 * time.Minute
+
+// TwoHistories describes two timelines that were archived side by side, or returns "". One cluster
+// never returns to a lower timeline. This needs no cluster, but cannot tell which one is the copy.
+func TwoHistories(spans map[wal.Timeline]Span) string {
+	timelines := slices.Sorted(maps.Keys(spans))
+	for i, higher := range timelines {
+		for _, lower := range timelines[:i] {
+			if began, last := spans[higher].First, spans[lower].Last; last.Sub(began) > lateSegment {
+				const format = "2006-01-02 15:04:05 MST"
+				return fmt.Sprintf("the repository holds two histories: timeline %d began at %s, but timeline %d continued until %s. "+
+					"A copy of the cluster may have written one of them; see docs/guides/backups.md",
+					higher, began.UTC().Format(format), lower, last.UTC().Format(format))
+			}
+		}
+	}
+	return ""
 }
