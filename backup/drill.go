@@ -48,8 +48,7 @@ func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, e
 	if p.Before.ID == "" {
 		return "", errors.New("there is no backup of the files")
 	}
-	t.progress("reading the backup of the files")
-	files, err := repo.drillFiles(ctx, p.Before)
+	files, err := repo.drillFiles(ctx, p.Before, t.progress)
 	if err != nil {
 		return "", fmt.Errorf("backup %s: %w", p.Before.ID[:8], err)
 	}
@@ -92,7 +91,7 @@ func filesDrilled(files, compared int) string {
 
 // drillFiles reads a whole backup. It compares each file that has not changed since with this
 // node's copy.
-func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup) (string, error) {
+func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup, progress func(string)) (string, error) {
 	roots, err := RootsOf(r.host)
 	if err != nil {
 		return "", err
@@ -108,6 +107,7 @@ func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup) (stri
 
 	var files, compared int
 	for archive := tar.NewReader(stream); ; {
+		progress("reading the backup of the files")
 		h, err := archive.Next()
 		if errors.Is(err, io.EOF) {
 			_, err = io.Copy(io.Discard, stream) // for restic's exit code

@@ -44,6 +44,8 @@ type runner struct {
 	journal Journal
 	version pgbackrest.Version
 
+	stalledAfter func(backups.Task) time.Duration
+
 	seen    atomic.Pointer[sight]
 	problem atomic.Value  // why this node cannot use the repository, or ""
 	foreign atomic.Uint32 // a timeline that somebody else has archived, or 0
@@ -83,7 +85,8 @@ func Run(ctx context.Context, host *node.Host, reg *registry.Client, journal Jou
 		return err
 	}
 
-	r := &runner{host: host, self: host.Record.Node.Name, reg: reg, peers: peers, pg: pg, journal: journal, wake: make(chan struct{}, 1)}
+	r := &runner{host: host, self: host.Record.Node.Name, reg: reg, peers: peers, pg: pg, journal: journal, wake: make(chan struct{}, 1),
+		stalledAfter: backups.Task.StalledAfter}
 	r.seen.Store(&sight{})
 	r.problem.Store("")
 	defer r.tasks.Wait()
@@ -149,7 +152,7 @@ func (r *runner) runTask(ctx context.Context, t backups.Task, view cluster.View,
 	var beating sync.WaitGroup
 	beating.Go(func() { stop(r.heartbeat(work, t, view.Elected.Epoch, claim, &progress)) })
 
-	result, err := r.do(work, t, task{view: view, claim: claim, progress: func(s string) { progress.Store(s) }})
+	result, err := r.doUntilStalled(work, t, task{view: view, claim: claim, progress: func(s string) { progress.Store(s) }})
 	if err != nil {
 		_ = wait.Sleep(work, failoverTime)
 	}
@@ -176,6 +179,23 @@ func (r *runner) runTask(ctx context.Context, t backups.Task, view cluster.View,
 	case err == nil && isRare:
 		r.journal(cluster.EventBackup, view.Elected.Epoch, fmt.Sprintf("the %s succeeded on %s: %s", t.Noun(), r.self, result), nil)
 	}
+}
+
+// doUntilStalled runs a task, and makes it fail if it stops calling progress. A task on a hanging
+// repository would otherwise keep its claim, and no later one would run.
+func (r *runner) doUntilStalled(ctx context.Context, kind backups.Task, t task) (string, error) {
+	limit, show := r.stalledAfter(kind), t.progress
+	work, stop := context.WithCancel(ctx)
+	defer stop()
+	timer := time.AfterFunc(limit, stop)
+	defer timer.Stop()
+	t.progress = func(s string) { timer.Reset(limit); show(s) }
+
+	result, err := r.do(work, kind, t)
+	if err != nil && work.Err() != nil && ctx.Err() == nil {
+		return "", fmt.Errorf("it made no progress for %s, and was stopped; check the repository and its mount: %w", limit, err)
+	}
+	return result, err
 }
 
 // heartbeat keeps the claim of a run alive. It returns when the run must stop, which is before

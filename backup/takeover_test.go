@@ -20,7 +20,7 @@ func TestTakeOverKeepsBackups(t *testing.T) {
 
 	r := newRepository(t, dir, "127.71.1.2")
 	r.saveDatabase(t)
-	must(t, r.expireFiles(t.Context(), r.mustList(t)))
+	must(t, r.expireFiles(t.Context(), r.mustList(t), func(string) {}))
 	if files := r.mustList(t).Files; len(files) != 2 {
 		t.Errorf("%d backups of files are left, want the 2 that cover 14 days", len(files))
 	}

@@ -21,7 +21,7 @@ import (
 type task struct {
 	view     cluster.View // when it began
 	claim    backups.Run
-	progress func(string)
+	progress func(string) // call it only when the task has advanced; see doUntilStalled
 }
 
 func (t task) active() cluster.Node { return t.view.Nodes[t.view.Leader.Node] }
@@ -47,7 +47,7 @@ func (r *runner) do(ctx context.Context, kind backups.Task, t task) (string, err
 // database alone, because each switch sends a whole segment to the standbys.
 func (r *runner) switchWAL(ctx context.Context, t task) error {
 	// While archiving fails, a switch would only use up the WAL that the slots can keep.
-	if err := r.waitForArchive(ctx, func(a backups.Archive) bool { return a.Problem == "" }); err != nil {
+	if err := r.waitForArchive(ctx, t, func(a backups.Archive) bool { return a.Problem == "" }); err != nil {
 		return err
 	}
 	mark, err := r.pg.Backups.LastCommit(ctx)
@@ -61,13 +61,13 @@ func (r *runner) switchWAL(ctx context.Context, t task) error {
 		}
 		r.lastCommit = mark
 	}
-	return r.waitForArchive(ctx, func(a backups.Archive) bool {
+	return r.waitForArchive(ctx, t, func(a backups.Archive) bool {
 		return a.End.Timeline == t.view.Leader.Timeline && a.End.LSN >= r.switchedAt
 	})
 }
 
 // waitForArchive returns when the archive meets a condition. It fails if archiving does.
-func (r *runner) waitForArchive(ctx context.Context, isDone func(backups.Archive) bool) error {
+func (r *runner) waitForArchive(ctx context.Context, t task, isDone func(backups.Archive) bool) error {
 	wait.Wake(r.wake)
 	var archive backups.Archive
 	moved := time.Now()
@@ -78,6 +78,7 @@ func (r *runner) waitForArchive(ctx context.Context, isDone func(backups.Archive
 		}
 		if state.Archive.End != archive.End {
 			moved = time.Now()
+			t.progress("")
 		}
 		switch archive = state.Archive; {
 		case archive.Problem != "" && time.Since(moved) > 3*tick: // an older problem may have ended
@@ -91,9 +92,10 @@ func (r *runner) waitForArchive(ctx context.Context, isDone func(backups.Archive
 
 // archiveNow has the active node archive every commit so far.
 func (r *runner) archiveNow(ctx context.Context, t task) error {
-	t.progress("waiting for the WAL archive")
+	const waiting = "waiting for the WAL archive"
+	t.progress(waiting)
 	defer t.progress("")
-	_, err := RunNow(ctx, r.reg, backups.WAL, func(string) {})
+	_, err := RunNow(ctx, r.reg, backups.WAL, func(string) { t.progress(waiting) }) // that task has its own limit
 	return err
 }
 
@@ -166,7 +168,7 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if _, err := Request(ctx, r.reg, backups.WAL); err != nil { // so that the database reaches that time too
 		return "", err
 	}
-	return cluster.Plural(len(files), "file"), repo.expireFiles(ctx, contents)
+	return cluster.Plural(len(files), "file"), repo.expireFiles(ctx, contents, t.progress)
 }
 
 // waitForFiles returns when this node has every file that was written so far. It fails if a folder
@@ -212,7 +214,7 @@ func (r *runner) waitUntilComplete(ctx context.Context) error {
 
 // expireFiles deletes the backups of files that are older than all backups of the database, and
 // than keep_days. After a take-over, c does not list the backups of the former database.
-func (r *Repository) expireFiles(ctx context.Context, c Contents) error {
+func (r *Repository) expireFiles(ctx context.Context, c Contents, progress func(string)) error {
 	if len(c.Database.Backups) == 0 {
 		return nil
 	}
@@ -225,5 +227,5 @@ func (r *Repository) expireFiles(ctx context.Context, c Contents) error {
 	if len(ids) == 0 {
 		return nil
 	}
-	return r.Files.Delete(ctx, ids...)
+	return r.Files.Delete(ctx, progress, ids...)
 }

@@ -3,8 +3,10 @@ package backup
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"os"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -97,4 +99,27 @@ func TestActiveNodeBacksUpOnlyCompleteFolders(t *testing.T) {
 	done := make(chan error)
 	time.AfterFunc(200*time.Millisecond, func() { done <- report(cluster.Yes, "") })
 	must(t, errors.Join(r.waitForFiles(t.Context(), cluster.Node{Name: "a"}), <-done))
+}
+
+// pgBackRest waits for ever to open the repository, as on a mount whose server is gone.
+func TestHangingTaskFailsAndRunsAgain(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.5.4")
+	file := n.repo.Database.Path + "/backup/understudy/backup.info"
+	must(t, errors.Join(os.Remove(file), syscall.Mkfifo(file, 0o644)))
+	n.stalledAfter = func(backups.Task) time.Duration { return 2 * time.Second }
+	n.journal, n.host.Log = func(string, cluster.Epoch, string, any) {}, slog.New(slog.DiscardHandler)
+	n.update(t, func(s *backups.State) { s.Claim(backups.Files, "a", n.task.view, time.Now()) })
+
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	n.runTask(ctx, backups.Files, n.task.view, n.seen.Load().state.Runs[backups.Files])
+	state, err := n.reg.Backups.Get(t.Context())
+	must(t, err)
+	if alarm := state.Report(true, time.Now()).Problem; !strings.Contains(alarm, "no progress for 2s") {
+		t.Errorf("the alarm is %q", alarm)
+	}
+	if !state.IsDue(backups.Files, nil, time.Now().Add(time.Minute)) {
+		t.Error("no later backup is due")
+	}
 }

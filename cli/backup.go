@@ -184,7 +184,7 @@ func deleteBackup(c *urfave.Context, m *member, args []string) error {
 	case isBase:
 		err = repo.Database.Delete(c.Context, id)
 	default:
-		err = repo.Files.Delete(c.Context, id)
+		err = repo.Files.Delete(c.Context, func(string) {}, id)
 	}
 	if err != nil {
 		return err

@@ -87,15 +87,7 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 	}
 	unreadable := ""
 	err := r.unlocking(ctx, command.Op{Label: "back up the files", Argv: append(argv, paths...), Dir: root, Background: true,
-		Env: []string{"RESTIC_PROGRESS_FPS=0.5"},
-		Out: command.Lines(func(line string) {
-			var status struct {
-				Done float64 `json:"percent_done"`
-			}
-			if json.Unmarshal([]byte(line), &status) == nil && status.Done > 0 {
-				progress(fmt.Sprintf("%.0f%% of the files", status.Done*100))
-			}
-		}),
+		Env: []string{showProgress}, Out: backupProgress(progress),
 		Line: func(line string) {
 			if strings.Contains(line, `"message_type":"error"`) && !fileIsGone.MatchString(line) {
 				unreadable = line
@@ -109,6 +101,39 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 		}
 	}
 	return err
+}
+
+// showProgress makes restic print its status every two seconds, even while it hangs.
+const showProgress = "RESTIC_PROGRESS_FPS=0.5"
+
+// backupProgress calls progress for each status of a backup that differs from the one before.
+func backupProgress(progress func(string)) io.Writer {
+	type status struct {
+		Done  float64 `json:"percent_done"`
+		Files int64   `json:"files_done"`
+		Found int64   `json:"total_files"`
+	}
+	var last status
+	return command.Lines(func(line string) {
+		var now status
+		if json.Unmarshal([]byte(line), &now) == nil && now != last && now != (status{}) {
+			last = now
+			progress(fmt.Sprintf("%.0f%% of the files", now.Done*100))
+		}
+	})
+}
+
+var elapsedTime = regexp.MustCompile(`^\[[\d:]+\]`)
+
+// deleteProgress calls progress for each line that differs from the one before, apart from its time.
+func deleteProgress(progress func(string)) io.Writer {
+	last := ""
+	return command.Lines(func(line string) {
+		if line = elapsedTime.ReplaceAllString(line, ""); line != last {
+			last = line
+			progress("deleting old backups")
+		}
+	})
 }
 
 // fileIsGone matches the error for a file that the application has deleted meanwhile.
@@ -216,8 +241,9 @@ func (r *Repository) Dump(ctx context.Context, id string, to io.Writer) error {
 }
 
 // Delete deletes backups, and the data that no other backup needs.
-func (r *Repository) Delete(ctx context.Context, ids ...string) error {
-	return r.unlocking(ctx, command.Op{Label: "delete backups of files", Argv: append([]string{"forget", "--prune"}, ids...), Background: true})
+func (r *Repository) Delete(ctx context.Context, progress func(string), ids ...string) error {
+	return r.unlocking(ctx, command.Op{Label: "delete backups of files", Argv: append([]string{"forget", "--prune"}, ids...), Background: true,
+		Env: []string{showProgress}, Out: deleteProgress(progress)})
 }
 
 // Verify reads all backups, and checks their checksums.

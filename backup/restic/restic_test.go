@@ -1,6 +1,7 @@
 package restic
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -39,6 +40,20 @@ func TestABackupLeavesOutOnlyWhatFileSyncReserves(t *testing.T) {
 		if got := saved[cluster.FilePath("/"+folder+"/"+name)]; got != want[name] {
 			t.Errorf("%s: saved is %v", name, got)
 		}
+	}
+}
+
+// restic repeats its status while the repository hangs.
+func TestOnlyANewStatusIsProgress(t *testing.T) {
+	calls := 0
+	count := func(string) { calls++ }
+	fmt.Fprint(backupProgress(count), `{"seconds_elapsed":2,"percent_done":0.50001,"total_files":9}
+{"seconds_elapsed":4,"percent_done":0.50002,"total_files":9}
+{"seconds_elapsed":6,"percent_done":0.50002,"total_files":9}
+`)
+	fmt.Fprint(deleteProgress(count), "[0:02] 10.00%  1 / 10 packs repacked\n[0:04] 20.00%  2 / 10 packs repacked\n[1:00:06] 20.00%  2 / 10 packs repacked\n")
+	if calls != 4 {
+		t.Errorf("%d of 6 lines count as progress, want 4", calls)
 	}
 }
 

@@ -32,6 +32,15 @@ func (t Task) Noun() string {
 	return map[Task]string{Database: "backup of the database", Files: "backup of the files", WAL: "archiving of WAL", Drill: "restore drill"}[t]
 }
 
+// StalledAfter returns how long a task may show no progress before it counts as hanging. The drill
+// gets longer, because it shows none while it reads the tables of a database.
+func (t Task) StalledAfter() time.Duration {
+	if t == Drill {
+		return 24 * time.Hour
+	}
+	return time.Hour
+}
+
 // Off is the schedule of a task that runs only on request.
 const Off = "off"
 
