@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
@@ -179,23 +180,26 @@ func (r *runner) waitForFiles(ctx context.Context, active cluster.Node) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, filesTimeout)
 	defer cancel()
-	switch {
-	case active.Name != r.self:
+	if active.Name != r.self {
 		return r.peers.WaitFiles(ctx, active, cluster.FilesWait{Count: 1, Nodes: []string{r.self}})
-	case len(r.host.Config.Files) == 0:
-		return nil
 	}
-	return r.waitUntilComplete(ctx)
+	return WaitUntilComplete(ctx, r.host)
 }
 
-// waitUntilComplete returns when file-sync reports that this node lacks no file. After a boot,
+// WaitUntilComplete returns when file-sync reports that a member lacks no file. After a boot,
 // file-sync gets a moment for its first report.
-func (r *runner) waitUntilComplete(ctx context.Context) error {
+func WaitUntilComplete(ctx context.Context, h *node.Host) error {
+	if len(h.Config.Files) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, filesTimeout)
+	defer cancel()
+	self := h.Record.Node.Name
 	for began := time.Now(); ; {
-		report, err := r.host.Files()
+		report, err := h.Files()
 		switch {
 		case err != nil:
-			err = fmt.Errorf("cannot tell whether the folders are mounted: %w; start understudy-file-sync on %s", err, r.self)
+			err = fmt.Errorf("cannot tell whether the folders are mounted: %w; start understudy-file-sync on %s", err, self)
 			if time.Since(began) > config.StaleAfter {
 				return err
 			}
@@ -204,7 +208,7 @@ func (r *runner) waitUntilComplete(ctx context.Context) error {
 		case report.Complete == cluster.Yes:
 			return nil
 		default:
-			err = fmt.Errorf("%s still scans or fetches its folders, so the backup would lack files; see 'understudy files status'", r.self)
+			err = fmt.Errorf("%s still scans or fetches its folders, so the backup would lack files; see 'understudy files status'", self)
 		}
 		if wait.Sleep(ctx, 100*time.Millisecond) != nil {
 			return err

@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"context"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -9,6 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
@@ -34,6 +37,20 @@ func TestStandbyRefusesSnapshot(t *testing.T) {
 	_, err := h.CreateSnapshot(t.Context(), filepath.Join(t.TempDir(), "snapshot.zip"))
 	if err == nil || !strings.Contains(err.Error(), "run the command on a,") {
 		t.Errorf("got %v, want a refusal that names the active node", err)
+	}
+}
+
+// Without file-sync, nobody knows whether the folder is mounted and complete.
+func TestSnapshotNeedsFileSync(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.Config.Files = []config.Folder{{Path: "/data"}}
+	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+	defer cancel()
+	must(t, h.addFiles(ctx, &snapshotWriter{})) // a host without a cluster has no file-sync
+	h.Registry = &registry.Client{}
+	if err := h.addFiles(ctx, &snapshotWriter{}); err == nil || !strings.Contains(err.Error(), "start understudy-file-sync on b") {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }
 

@@ -163,8 +163,10 @@ func (c *counter) Write(p []byte) (int, error) {
 }
 
 func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
-	if report, _ := h.Files(); report.Problem != "" {
-		return errors.New(report.Problem)
+	if h.Registry != nil {
+		if err := backup.WaitUntilComplete(ctx, h.Host); err != nil {
+			return err
+		}
 	}
 	roots, err := backup.RootsOf(h.Host)
 	if err != nil {
