@@ -168,7 +168,7 @@ func (r *Repository) create(ctx context.Context) error {
 // Verify reads the whole repository, and returns an error if a backup is damaged or if WAL is
 // missing after the newest base backup. It returns the earlier gaps, which no new backup can mend.
 func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier []backups.Segment, err error) {
-	if err := errors.Join(r.Database.Verify(ctx), r.Files.Verify(ctx)); err != nil {
+	if err := errors.Join(r.verifyDatabase(ctx, reg), r.Files.Verify(ctx)); err != nil {
 		return nil, err
 	}
 	p, err := r.Find(ctx, time.Now(), reg)
@@ -191,4 +191,16 @@ func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier 
 		err = fmt.Errorf("the archive lacks WAL segment %s, so no later time can be restored; run 'understudy backup create'", gaps[0].Name())
 	}
 	return p.Branch.Gaps(archive, p.Database.Backups[0].Start), err
+}
+
+// verifyDatabase records a failure, so that the next backup does not build on a damaged one.
+func (r *Repository) verifyDatabase(ctx context.Context, reg *registry.Client) error {
+	err := r.Database.Verify(ctx)
+	if err == nil || ctx.Err() != nil {
+		return err
+	}
+	return errors.Join(err, registry.Retry(ctx, func() error {
+		_, err := reg.Backups.Update(ctx, func(s *backups.State) { s.VerifyFailed = time.Now() })
+		return err
+	}))
 }

@@ -116,7 +116,7 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		}
 		defer closeTunnel()
 	}
-	full := backups.NeedsFull(contents.Database.Backups, t.claim, r.seen.Load().state.Runs[backups.Drill], t.view, time.Now())
+	full := backups.NeedsFull(contents.Database.Backups, t.claim, r.seen.Load().state, t.view, time.Now())
 	if err := repo.Database.Backup(ctx, full, r.self, primary, t.progress); err != nil {
 		return "", err
 	}

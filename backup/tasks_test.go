@@ -33,6 +33,25 @@ func TestRequestedBackupIsFull(t *testing.T) {
 	}
 }
 
+// A backup of the changes would depend on the damaged one.
+func TestBackupAfterFailedVerifyIsFull(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.5"), t.Context()
+	go n.answerWAL(ctx)
+	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
+	n.repo.saveDatabase(t)
+	must(t, os.Truncate(n.repo.Database.Path+"/backup/understudy/latest/bundle/1", 100))
+	if _, err := n.repo.Verify(ctx, n.reg); err == nil {
+		t.Fatal("the damage is not found")
+	}
+	n.update(t, func(*backups.State) {})
+	_, err := n.backUpDatabase(ctx, n.repo, n.repo.mustList(t), n.task)
+	must(t, err)
+	if all := n.repo.mustList(t).Database.Backups; len(all) != 2 || !all[1].Full {
+		t.Errorf("the backups are %+v, want two full ones", all)
+	}
+}
+
 // A restore has gone back to a lower LSN, and the archiver cannot reach the repository.
 func TestSwitchIgnoresFormerTimeline(t *testing.T) {
 	t.Parallel()

@@ -380,8 +380,17 @@ func TestNeedsFull(t *testing.T) {
 		"a drill has failed since":     {Run{}, Run{Ended: minute(1), Error: "x"}, 2 * day, true},
 		"a drill has failed before it": {Run{}, Run{Ended: minute(-1), Error: "x"}, 2 * day, false},
 	} {
-		if got := NeedsFull(all, c.run, c.drill, cluster.View{}, minute(c.now)); got != c.want {
+		if got := NeedsFull(all, c.run, State{Runs: map[Task]Run{Drill: c.drill}}, cluster.View{}, minute(c.now)); got != c.want {
 			t.Errorf("%s: got %t", name, got)
+		}
+	}
+}
+
+func TestOneFullBackupFollowsAFailedVerify(t *testing.T) {
+	all := []BaseBackup{{Full: true, Began: noon}}
+	for failed, want := range map[int]bool{-1: false, 1: true, 999: false} { // 999: a clock was ahead
+		if got := NeedsFull(all, Run{}, State{VerifyFailed: minute(failed)}, cluster.View{}, minute(60)); got != want {
+			t.Errorf("it failed in minute %d: got %t", failed, got)
 		}
 	}
 }

@@ -28,11 +28,12 @@ type BaseBackup struct {
 // fullEvery is how often a base backup is a full one.
 const fullEvery = 7 * 24 * time.Hour
 
-// NeedsFull reports whether a run must take a full backup. After a request or a failed drill it
-// must, because the last full one may be damaged.
-func NeedsFull(all []BaseBackup, run, drill Run, v cluster.View, now time.Time) bool {
+// NeedsFull reports whether a run must take a full backup. After a request, a failed drill or a
+// failed verification it must, because the last full one may be damaged.
+func NeedsFull(all []BaseBackup, run Run, s State, v cluster.View, now time.Time) bool {
+	drill := s.Runs[Drill]
 	return run.IsRequested() || !slices.ContainsFunc(all, func(b BaseBackup) bool {
-		isSuspect := drill.Error != "" && b.Began.Before(drill.Ended)
+		isSuspect := drill.Error != "" && b.Began.Before(drill.Ended) || b.Began.Before(s.VerifyFailed) && !isFuture(s.VerifyFailed, now)
 		return b.Full && !isSuspect && now.Sub(b.Began) < fullEvery-time.Hour && !v.IsUndone(b.Stop.Timeline)
 	})
 }

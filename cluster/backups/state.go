@@ -53,6 +53,8 @@ type State struct {
 	Runs      map[Task]Run    `json:"runs,omitempty"`
 	Archive   Archive         `json:"archive"`
 	Nodes     map[string]Node `json:"nodes,omitempty"`
+
+	VerifyFailed time.Time `json:"verify_failed,omitzero"` // when it last failed for the database
 }
 
 // Run is the latest run of a task.
