@@ -37,6 +37,8 @@ func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, e
 	if err := r.archiveNow(ctx, t); err != nil {
 		return "", err
 	}
+	release := HoldFiles(ctx, r.reg, t.progress)
+	defer release()
 	p, err := repo.Find(ctx, t.claim.Began, r.reg)
 	if err != nil {
 		return "", err

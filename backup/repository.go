@@ -7,6 +7,7 @@
 //	tunnel.go    lets a standby's pgBackRest reach the primary
 //	point.go     finds and restores the database at one time; files.go does that for files
 //	foreign.go   finds the WAL that a copy of the cluster has archived
+//	hold.go      keeps old backups of files while somebody reads
 //	control.go   what commands ask of the daemons
 package backup
 
@@ -168,6 +169,8 @@ func (r *Repository) create(ctx context.Context) error {
 // Verify reads the whole repository, and returns an error if a backup is damaged or if WAL is
 // missing after the newest base backup. It returns the earlier gaps, which no new backup can mend.
 func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier []backups.Segment, err error) {
+	release := HoldFiles(ctx, reg, func(string) {})
+	defer release()
 	if err := errors.Join(r.verifyDatabase(ctx, reg), r.Files.Verify(ctx)); err != nil {
 		return nil, err
 	}

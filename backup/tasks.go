@@ -169,7 +169,7 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if _, err := Request(ctx, r.reg, backups.WAL); err != nil { // so that the database reaches that time too
 		return "", err
 	}
-	return cluster.Plural(len(files), "file"), repo.expireFiles(ctx, contents, t.progress)
+	return cluster.Plural(len(files), "file"), r.expireUnlessHeld(ctx, repo, contents, t)
 }
 
 // waitForFiles returns when this node has every file that was written so far. It fails if a folder

@@ -125,7 +125,7 @@ func backupProgress(progress func(string)) io.Writer {
 
 var elapsedTime = regexp.MustCompile(`^\[[\d:]+\]`)
 
-// deleteProgress calls progress for each line that differs from the one before, apart from its time.
+// deleteProgress calls progress for each line that differs from the last in more than its time.
 func deleteProgress(progress func(string)) io.Writer {
 	last := ""
 	return command.Lines(func(line string) {
@@ -251,7 +251,7 @@ func (r *Repository) Verify(ctx context.Context) error {
 	// A lock would stop the backups for as long as this takes.
 	_, err := r.run(ctx, command.Op{Label: "verify the backups of files", Argv: []string{"check", "--read-data", "--no-lock", "--no-cache"}, Background: true})
 	if err != nil && strings.Contains(err.Error(), "repository contains errors") {
-		err = fmt.Errorf("the backups of files are damaged, unless old ones were being deleted just now: %w", err)
+		err = fmt.Errorf("the backups of files are damaged, unless one was being deleted just now: %w", err)
 	}
 	return err
 }

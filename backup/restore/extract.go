@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/command"
@@ -45,6 +46,8 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 			_ = h.backUp(ctx, backups.WAL) // it warns
 		}
 	}
+	release := backup.HoldFiles(ctx, reg, h.Show.Tick)
+	defer release()
 	work := stage(filepath.Join(e.Dir, "stage"))
 	from, err := h.find(ctx, e.At, work, reg)
 	if err != nil {

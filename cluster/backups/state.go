@@ -55,6 +55,7 @@ type State struct {
 	Nodes     map[string]Node `json:"nodes,omitempty"`
 
 	VerifyFailed time.Time `json:"verify_failed,omitzero"` // when it last failed for the database
+	Held         time.Time `json:"held,omitzero"`          // the last heartbeat of whoever reads the backups of files
 }
 
 // Run is the latest run of a task.
@@ -66,6 +67,7 @@ type Run struct {
 	Began    time.Time `json:"began,omitzero"`
 	Seen     time.Time `json:"seen,omitzero"` // the last heartbeat; zero once the run has ended
 	Progress string    `json:"progress,omitempty"`
+	Deleting bool      `json:"deleting,omitempty"` // it has begun to delete old backups
 
 	Ended     time.Time `json:"ended,omitzero"`
 	Error     string    `json:"error,omitempty"`
@@ -222,8 +224,25 @@ func (s *State) Claim(t Task, node string, v cluster.View, now time.Time) bool {
 	if !s.IsDue(t, v.Restore(), now) || s.Worker(t, v, now) != node {
 		return false
 	}
-	s.Change(t, func(run *Run) { run.Node, run.Began, run.Seen = node, now, now })
+	s.Change(t, func(run *Run) { run.Node, run.Began, run.Seen, run.Deleting = node, now, now, false })
 	return true
+}
+
+// HoldFor is how long after a reader's last heartbeat no backup of files is deleted.
+const HoldFor = 5 * time.Minute
+
+// BeginDeleting lets the running task Files delete old backups, unless somebody reads.
+func (s *State) BeginDeleting(now time.Time) bool {
+	if now.Sub(s.Held).Abs() < HoldFor {
+		return false
+	}
+	s.Change(Files, func(run *Run) { run.Deleting = true })
+	return true
+}
+
+// IsDeleting reports whether old backups of files may be being deleted now.
+func (s State) IsDeleting(now time.Time) bool {
+	return s.Runs[Files].Deleting && s.Runs[Files].IsRunning(now)
 }
 
 // Note stores a node's report if it is news or a heartbeat is due, and forgets former members.

@@ -1,0 +1,41 @@
+package backup
+
+import (
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/backups"
+)
+
+func TestOldBackupsStayWhileSomebodyReads(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.6"), t.Context()
+	n.repo.saveFiles(t, time.Now().Add(-16*day))
+	n.repo.saveFiles(t, time.Now().Add(-15*day))
+	contents := n.repo.mustList(t)
+	contents.Database.Backups = []backups.BaseBackup{{Ended: time.Now()}}
+	expire := func(when string, want int) {
+		t.Helper()
+		n.update(t, func(s *backups.State) { s.Claim(backups.Files, "a", n.task.view, time.Now()) })
+		must(t, n.expireUnlessHeld(ctx, n.repo, contents, n.task))
+		if got := len(n.repo.mustList(t).Files); got != want {
+			t.Fatalf("%s: %d backups are left, want %d", when, got, want)
+		}
+	}
+	release := HoldFiles(ctx, n.reg, func(string) { t.Error("the reader waits, although nothing is being deleted") })
+	expire("during a restore", 2)
+	release()
+	n.update(t, func(s *backups.State) { s.Held = s.Held.Add(-backups.HoldFor) })
+	expire("after the restore", 1)
+
+	// That run has not ended yet, so the next reader waits for it.
+	waits := 0
+	n.update(t, func(s *backups.State) { s.Change(backups.Files, func(run *backups.Run) { run.Seen = time.Now() }) })
+	HoldFiles(ctx, n.reg, func(string) {
+		waits++
+		n.update(t, func(s *backups.State) { s.Change(backups.Files, func(run *backups.Run) { run.Seen = time.Time{} }) })
+	})()
+	if waits != 1 {
+		t.Errorf("the reader has waited %d times for the deletion, want once", waits)
+	}
+}
