@@ -126,6 +126,7 @@ func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
 	}
 	return show(c, map[string]any{"at": p.At, "kept": kept}, func(w io.Writer) {
 		fmt.Fprintf(w, "The state of %s is restored.\n", clock(p.At))
+		printInDoubtList(w, kept.InDoubt)
 		printKept(w, kept, h.Registry == nil)
 	})
 }
@@ -176,7 +177,28 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	if len(nearest) > 0 && !p.Before.At.Equal(p.At) {
 		fmt.Fprintf(w, "           Nearest consistent point: %s\n", strings.Join(nearest, ", or "))
 	}
+	printInDoubt(w, p.InDoubt)
 	fmt.Fprint(w, "Kept:      the present database and the replaced files, until you delete them\n\n")
+}
+
+func printInDoubt(w io.Writer, names []cluster.FilePath) {
+	const shown = 10
+	if len(names) == 0 {
+		return
+	}
+	fmt.Fprintf(w, "In doubt:  %s may not have existed then, or had other content\n", cluster.Plural(len(names), "file"))
+	for _, name := range names[:min(len(names), shown)] {
+		fmt.Fprintf(w, "           %q\n", name)
+	}
+	if len(names) > shown {
+		fmt.Fprintf(w, "           and %d more; the restore writes the whole list into a file\n", len(names)-shown)
+	}
+}
+
+func printInDoubtList(w io.Writer, file string) {
+	if file != "" {
+		fmt.Fprintf(w, "Some files may not have existed then, or had other content. %s lists them.\n", file)
+	}
 }
 
 func printKept(w io.Writer, kept restore.Kept, needsCluster bool) {
@@ -226,6 +248,7 @@ func extract(c *urfave.Context, h *restore.Host) error {
 		if got.Files != "" {
 			fmt.Fprintf(w, "The files are below %s.\n", filepath.Join(got.Files, string(e.Path)))
 		}
+		printInDoubtList(w, got.InDoubt)
 		if got.Table != "" {
 			fmt.Fprintf(w, "%s creates the table with its rows. Load it into another database, and copy what you need.\n", got.Table)
 		}

@@ -33,6 +33,7 @@ type Extracted struct {
 	Database string    `json:"database,omitempty"` // a data directory
 	Table    string    `json:"table,omitempty"`    // a file of SQL
 	Files    string    `json:"files,omitempty"`    // stands for / of a host
+	InDoubt  string    `json:"in_doubt,omitempty"` // lists the files that may differ from that time
 }
 
 // Extract restores into a new directory, and changes neither this host's data nor the cluster.
@@ -80,7 +81,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 	}
 	if e.Table == "" || e.Path != "" {
 		got.Files = filepath.Join(e.Dir, "files")
-		steps = append(steps, step{"restore the files", func(ctx context.Context) error { return from.extractFiles(ctx, e.Path, got.Files) }})
+		steps = append(steps, step{"restore the files", func(ctx context.Context) error { return from.extractFiles(ctx, e, &got) }})
 	}
 	for _, s := range steps {
 		if err := h.runStep(ctx, s); err != nil {
@@ -115,13 +116,20 @@ func (p *past) extractDatabase(ctx context.Context, e Extract, got *Extracted) e
 	return errors.Join(scratch.DumpTable(ctx, e.Database, e.Table, sql), sql.Close(), pgrepl.RemoveScratch(dir))
 }
 
-func (p *past) extractFiles(ctx context.Context, only cluster.FilePath, dir string) error {
+func (p *past) extractFiles(ctx context.Context, e Extract, got *Extracted) error {
+	only, dir := e.Path, got.Files
 	files, err := p.files(ctx)
 	if err != nil {
 		return err
 	}
 	if files = slices.DeleteFunc(files, func(f cluster.FileVersion) bool { return !only.Contains(f.Path) }); len(files) == 0 && only != "" {
 		return fmt.Errorf("%q did not exist at that time, or is in no backup", only)
+	}
+	if names := slices.DeleteFunc(p.inDoubt, func(name cluster.FilePath) bool { return !only.Contains(name) }); len(names) > 0 {
+		got.InDoubt = filepath.Join(e.Dir, "in-doubt.txt")
+		if err := writeInDoubt(got.InDoubt, names); err != nil {
+			return err
+		}
 	}
 	if err := cmp.Or(os.Mkdir(dir, 0o700), p.work.fill(ctx, p, files)); err != nil {
 		return err

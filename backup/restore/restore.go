@@ -137,7 +137,8 @@ func (h *Host) Unfinished() (*Progress, error) {
 // Kept says where a restore has put the former state.
 type Kept struct {
 	Database string `json:"database"`
-	Files    string `json:"files,omitempty"` // empty if no file was replaced or removed
+	Files    string `json:"files,omitempty"`    // empty if no file was replaced or removed
+	InDoubt  string `json:"in_doubt,omitempty"` // lists the files that may differ from that time; empty if none
 }
 
 // job is one run of a restore.
@@ -220,6 +221,9 @@ func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
 	if kept = j.kept(); !exists(kept.Files) {
 		kept.Files = ""
 	}
+	if !exists(kept.InDoubt) {
+		kept.InDoubt = ""
+	}
 	return kept, j.discard()
 }
 
@@ -242,7 +246,8 @@ func (h *Host) discard() error {
 
 func (j *job) kept() Kept {
 	stamp := j.Began.UTC().Format("20060102T150405")
-	return Kept{j.Config.Postgres.DataDir + ".before-restore-" + stamp, filepath.Join(j.Layout.Restore(), "before-"+stamp)}
+	return Kept{j.Config.Postgres.DataDir + ".before-restore-" + stamp, filepath.Join(j.Layout.Restore(), "before-"+stamp),
+		filepath.Join(j.Layout.Restore(), "in-doubt-"+stamp+".txt")}
 }
 
 func exists(path string) bool {
@@ -296,6 +301,11 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	}
 	if err := backup.CheckRoom(string(j.stage()), slices.Concat(changes.Remove, changes.Replace)); err != nil {
 		return fmt.Errorf("there is no room to keep the present files: %w", err)
+	}
+	if p, ok := from.(*past); ok {
+		if err := writeInDoubt(j.kept().InDoubt, p.inDoubt); err != nil {
+			return err
+		}
 	}
 	return statefile.Write(j.wantedFile(), wanted)
 }
@@ -353,6 +363,7 @@ func (j *job) onHost() []step {
 type Plan struct {
 	backup.Point
 	Changes backups.Changes
+	InDoubt []cluster.FilePath
 }
 
 // Plan changes nothing. The zero time means the newest backup of files.
@@ -381,7 +392,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	}
 	h.WarnOfUnlisted(wanted)
 	changes, err := h.changes(wanted)
-	return Plan{from.point, changes}, err
+	return Plan{from.point, changes, from.inDoubt}, err
 }
 
 // ToTime restores the state at p.At, or continues to.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -38,7 +39,8 @@ type past struct {
 	point backup.Point
 	work  stage
 
-	listed map[cluster.FilePath][]cluster.FileVersion // the backups that files has read, by ID
+	listed  map[cluster.FilePath][]cluster.FileVersion // the backups that files has read, by ID
+	inDoubt []cluster.FilePath                         // as files has found
 }
 
 // find returns the source for a time. reg is nil if no cluster can say which timelines are its own.
@@ -48,7 +50,7 @@ func (h *Host) find(ctx context.Context, at time.Time, work stage, reg *registry
 		return nil, err
 	}
 	point, err := repo.Find(ctx, at, reg)
-	return &past{h, repo, point, work, map[cluster.FilePath][]cluster.FileVersion{}}, err
+	return &past{Host: h, repo: repo, point: point, work: work, listed: map[cluster.FilePath][]cluster.FileVersion{}}, err
 }
 
 // warnOfCopy warns if a copy of the cluster has written to the repository.
@@ -120,7 +122,7 @@ func (p *past) list(ctx context.Context, b backups.FileBackup) (l backups.Listin
 	return l, err
 }
 
-func (p *past) files(ctx context.Context) ([]cluster.FileVersion, error) {
+func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err error) {
 	before, err := p.list(ctx, p.point.Before)
 	if err != nil {
 		return nil, err
@@ -129,28 +131,42 @@ func (p *past) files(ctx context.Context) ([]cluster.FileVersion, error) {
 	if err != nil {
 		return nil, err
 	}
-	if p.Registry == nil {
-		return backups.FilesAt(p.point.At, before, after, nil, p.folders()), nil
-	}
-	if p.point.After.ID == "" {
+	if p.Registry != nil && p.point.After.ID == "" {
 		after.At = time.Now()
 		if after.Files, err = p.walk(); err != nil {
 			return nil, err
 		}
 	}
-	view, err := p.view(ctx)
-	if err != nil {
-		return nil, err
+	var versions []cluster.FileVersion
+	if p.Registry != nil {
+		view, err := p.view(ctx)
+		if err != nil {
+			return nil, err
+		}
+		versions = p.versions(ctx, view)
 	}
-	var unversioned []cluster.FilePath
-	if !backups.HasVersions(view, p.point.At, time.Now()) {
-		unversioned = p.folders()
-	}
-	return backups.FilesAt(p.point.At, before, after, p.versions(ctx, view), unversioned), nil
+	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions, p.folders())
+	return files, nil
 }
 
-// folders returns the synced folders. The paths under config: are not among them, because a file
-// too many there can bring back the mistake that the restore should undo.
+// writeInDoubt lists names in a file, one in each line. It quotes a name with unusual characters.
+// Without names there is no file.
+func writeInDoubt(file string, names []cluster.FilePath) error {
+	if len(names) == 0 {
+		return os.RemoveAll(file)
+	}
+	var text []byte
+	for _, name := range names {
+		line := string(name)
+		if quoted := strconv.Quote(line); quoted != `"`+line+`"` {
+			line = quoted
+		}
+		text = fmt.Appendln(text, line)
+	}
+	return os.WriteFile(file, text, 0o600)
+}
+
+// folders returns the synced folders, without the paths under config:.
 func (h *Host) folders() (all []cluster.FilePath) {
 	for _, f := range h.Config.Files {
 		all = append(all, h.Layout.FilePath(filepath.Clean(f.Path)))
@@ -180,12 +196,12 @@ func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage)
 	for _, f := range files {
 		var err error
 		switch {
-		case f.Node != "":
+		case f.Node != "" && f.Mode.IsRegular():
 			if view.Info == nil {
 				view, _ = p.view(ctx) // ReadVersion fails without
 			}
 			err = to.put(f, func() (io.ReadCloser, error) { return p.Peers.ReadVersion(ctx, view.Nodes[f.Node], f) })
-		case f.ID == "":
+		case f.Node != "", f.ID == "": // the version of a link has its target
 			err = to.put(f, func() (io.ReadCloser, error) { return openLive(p.Layout.Root, f) })
 		default:
 			byBackup[f.ID] = append(byBackup[f.ID], f)

@@ -139,80 +139,63 @@ func describe(files []cluster.FileVersion) (all string) {
 
 func TestFilesAt(t *testing.T) {
 	type files = []cluster.FileVersion
-	// The backups are from the minutes 10 and 30, and the restore goes to minute 20.
+	a := func(written, replaced int) cluster.FileVersion { return file("/f/a", written, replaced) }
+	link := func(f cluster.FileVersion) cluster.FileVersion { f.Mode = fs.ModeSymlink; return f }
+	touched := a(15, 25)
+	touched.Size, touched.Touched = 0, true
+	// The backups are from the minutes 10 and 30, and the restore goes to minute 20. /f is a folder.
+	// The names in doubt follow the question mark.
 	for name, c := range map[string]struct {
 		before, after, versions files
 		want                    string
 	}{
-		"unchanged":                   {files{file("/a", 1, 0)}, files{file("/a", 1, 0)}, nil, "/a@1"},
-		"created before":              {nil, files{file("/a", 15, 0)}, nil, "/a@15"},
-		"created after":               {nil, files{file("/a", 25, 0)}, nil, ""},
-		"deleted after":               {files{file("/a", 1, 0)}, nil, files{file("/a", 1, 25)}, "/a@1"},
-		"deleted before":              {files{file("/a", 1, 0)}, nil, files{file("/a", 1, 15)}, ""},
-		"deleted, nobody knows when":  {files{file("/a", 1, 0)}, nil, nil, "/a@1"},
-		"deleted before, noted late":  {files{file("/a", 1, 0)}, nil, files{file("/a", 1, 25), file("/a", 1, 15)}, ""},
-		"in no backup":                {nil, nil, files{file("/a", 15, 25)}, "/a@15"},
-		"changed before and after":    {files{file("/a", 1, 0)}, files{file("/a", 25, 0)}, files{file("/a", 1, 15), file("/a", 15, 25)}, "/a@15"},
-		"replaced late on a standby":  {files{file("/a", 1, 0)}, files{file("/a", 19, 0)}, files{file("/a", 1, 21)}, "/a@19"},
-		"deleted long ago, restored":  {files{file("/a", 1, 0)}, nil, files{file("/a", 1, 5)}, "/a@1"},
-		"brought back by a later one": {nil, nil, files{file("/a", 1, 500)}, ""},
+		"unchanged":                   {files{a(1, 0)}, files{a(1, 0)}, nil, "/f/a@1"},
+		"created before":              {nil, files{a(15, 0)}, nil, "/f/a@15"},
+		"created or changed after":    {nil, files{a(25, 0)}, nil, "/f/a@25 ? /f/a"},
+		"the same, and deleted":       {nil, nil, files{a(27, 28), a(25, 27)}, "/f/a@25 ? /f/a"},
+		"created after both backups":  {nil, nil, files{a(35, 40)}, ""},
+		"touched after":               {nil, files{a(25, 0)}, files{touched}, "/f/a@25 ? /f/a"},
+		"deleted after":               {files{a(1, 0)}, nil, files{a(1, 25)}, "/f/a@1"},
+		"deleted before":              {files{a(1, 0)}, nil, files{a(1, 15)}, ""},
+		"deleted, nobody knows when":  {files{a(1, 0)}, nil, nil, "/f/a@1 ? /f/a"},
+		"deleted before and after":    {files{a(1, 0)}, nil, files{a(1, 25), a(1, 15)}, "/f/a@1 ? /f/a"},
+		"in no backup":                {nil, nil, files{a(15, 25)}, "/f/a@15"},
+		"a link in no backup":         {nil, nil, files{link(a(25, 25))}, "/f/a@25 ? /f/a"},
+		"a link, deleted before":      {files{link(a(1, 0))}, nil, files{link(a(15, 15))}, ""},
+		"a link, changed before":      {files{link(a(1, 0))}, files{link(a(15, 0))}, files{link(a(15, 15))}, "/f/a@15"},
+		"changed before and after":    {files{a(1, 0)}, files{a(25, 0)}, files{a(1, 15), a(15, 25)}, "/f/a@15"},
+		"changed, no version":         {files{a(1, 0)}, files{a(25, 0)}, nil, "/f/a@1 ? /f/a"},
+		"changed before, no version":  {files{a(1, 0)}, files{a(15, 0)}, nil, "/f/a@15"},
+		"changed, then touched":       {files{a(1, 0)}, files{a(25, 0)}, files{a(1, 15), touched}, "/f/a@25 ? /f/a"},
+		"replaced late on a standby":  {files{a(1, 0)}, files{a(19, 0)}, files{a(1, 21)}, "/f/a@1 ? /f/a"},
+		"deleted long ago, restored":  {files{a(1, 0)}, nil, files{a(1, 5)}, "/f/a@1 ? /f/a"},
+		"brought back by a later one": {nil, nil, files{a(1, 500)}, ""},
+		"changed during the backup":   {files{a(21, 0)}, nil, files{a(1, 21)}, "/f/a@1 ? /f/a"},
+		"a time in the future":        {files{a(99, 0)}, files{a(99, 0)}, nil, "/f/a@99"},
+
+		"overwritten with an old time":   {files{a(1, 0)}, files{a(5, 0)}, files{a(1, 28)}, "/f/a@1"},
+		"the same, before":               {files{a(1, 0)}, files{changed(a(5, 0), 15)}, files{a(1, 15)}, "/f/a@5"},
+		"the same, twice":                {files{a(1, 0)}, files{a(7, 0)}, files{a(1, 25), a(5, 28)}, "/f/a@1"},
+		"overwritten with a recent time": {files{a(1, 0)}, files{changed(a(15, 0), 28)}, files{a(1, 28)}, "/f/a@1"},
+		"late, and the ctime shows it":   {files{a(1, 0)}, files{changed(a(15, 0), 15)}, files{a(1, 28)}, "/f/a@15 ? /f/a"},
+		"late, and a backup shows it":    {files{a(5, 0)}, files{a(5, 0)}, files{a(1, 28)}, "/f/a@5"},
+		"late, and a version shows it":   {files{a(5, 0)}, files{a(15, 0)}, files{a(1, 5), a(5, 15), a(1, 28)}, "/f/a@15"},
+
+		"renamed before":          {files{a(1, 0)}, files{changed(file("/f/b", 1, 0), 15)}, files{a(1, 15)}, "/f/b@1"},
+		"renamed after, or cp -p": {files{a(1, 0)}, files{changed(file("/f/b", 1, 0), 25)}, files{a(1, 25)}, "/f/a@1 /f/b@1 ? /f/b"},
+
+		"configuration from later":    {nil, files{file("/etc/a", 25, 0)}, nil, "? /etc/a"},
 		"in a directory that changed": {nil, files{file("/d/", 25, 0), file("/d/a", 15, 0)}, nil, "/d@25 /d/a@15"},
-		"changed during the backup":   {files{file("/a", 21, 0)}, nil, files{file("/a", 1, 21)}, "/a@1"},
-		"a time in the future":        {files{file("/a", 99, 0)}, files{file("/a", 99, 0)}, nil, "/a@99"},
-
-		"overwritten with an old time":   {files{file("/a", 1, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 28)}, "/a@1"},
-		"the same, just after":           {files{file("/a", 1, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 21)}, "/a@1"},
-		"the same, before":               {files{file("/a", 1, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 15)}, "/a@5"},
-		"the same, twice":                {files{file("/a", 1, 0)}, files{file("/a", 7, 0)}, files{file("/a", 1, 25), file("/a", 5, 28)}, "/a@1"},
-		"overwritten with a recent time": {files{file("/a", 1, 0)}, files{file("/a", 15, 0)}, files{file("/a", 1, 28)}, "/a@1"},
-		"late, and the ctime shows it":   {files{file("/a", 1, 0)}, files{changed(file("/a", 15, 0), 15)}, files{file("/a", 1, 28)}, "/a@15"},
-		"late, and a backup shows it":    {files{file("/a", 5, 0)}, files{file("/a", 5, 0)}, files{file("/a", 1, 28)}, "/a@5"},
-		"late, and a version shows it":   {files{file("/a", 5, 0)}, files{file("/a", 15, 0)}, files{file("/a", 1, 5), file("/a", 5, 15), file("/a", 1, 28)}, "/a@15"},
+		"later, below a file":         {files{a(1, 0)}, files{file("/f/a/", 25, 0), file("/f/a/b", 25, 0)}, nil, "/f/a@1 ? /f/a /f/a/b"},
 	} {
-		if got := describe(FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions, nil)); got != c.want {
-			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		chosen, inDoubt := FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions, []cluster.FilePath{"/f"})
+		got := describe(chosen)
+		if len(inDoubt) > 0 {
+			got = strings.TrimSpace(got + " ? " + strings.Trim(fmt.Sprint(inDoubt), "[]"))
 		}
-	}
-}
-
-// A file that is newer than the time of the restore may have existed then.
-func TestFilesAtInDoubt(t *testing.T) {
-	type files = []cluster.FileVersion
-	touch := func(name string, written, at int) cluster.FileVersion {
-		f := file(name, written, at)
-		f.Size, f.Touched = 0, true
-		return f
-	}
-	for name, c := range map[string]struct {
-		before, after, versions files
-		want                    string
-	}{
-		"touched after":             {nil, files{file("/a", 25, 0)}, files{touch("/a", 15, 25)}, "/a@25"},
-		"created and touched":       {nil, files{file("/a", 25, 0)}, files{touch("/a", 22, 25)}, ""},
-		"touched, deleted before":   {nil, nil, files{touch("/a", 12, 14), file("/a", 14, 16)}, ""},
-		"touched, deleted after":    {nil, nil, files{touch("/a", 15, 25), file("/a", 25, 27)}, "/a@25"},
-		"touched, then changed":     {nil, files{file("/a", 28, 0)}, files{touch("/a", 15, 25), file("/a", 25, 27), file("/a", 27, 28)}, "/a@25"},
-		"changed, then touched":     {files{file("/a", 1, 0)}, files{file("/a", 25, 0)}, files{file("/a", 1, 15), touch("/a", 15, 25)}, "/a@25"},
-		"touched, changed, touched": {files{file("/a", 1, 0)}, files{file("/a", 25, 0)}, files{touch("/a", 1, 12), file("/a", 12, 15), touch("/a", 15, 25)}, "/a@25"},
-		"touched, in the backup":    {files{file("/a", 1, 0)}, files{file("/a", 25, 0)}, files{touch("/a", 1, 25)}, "/a@1"},
-		"no versions":               {nil, files{file("/a", 25, 0), file("/bare/", 25, 0), file("/bare/a", 25, 0)}, nil, "/bare@25 /bare/a@25"},
-		"no versions, changed":      {files{file("/bare/a", 1, 0)}, files{file("/bare/a", 25, 0)}, nil, "/bare/a@1"},
-		"no versions, below file":   {files{file("/bare/d", 1, 0)}, files{file("/bare/d/", 25, 0), file("/bare/d/a", 25, 0)}, nil, "/bare/d@1"},
-	} {
-		got := describe(FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions, []cluster.FilePath{"/bare"}))
 		if got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
-	}
-}
-
-func TestHasVersions(t *testing.T) {
-	_, v := trio()
-	if !HasVersions(v, minute(-60), noon) || HasVersions(v, noon.AddDate(0, 0, -8), noon) {
-		t.Error("a trio has the versions of seven days")
-	}
-	if v.Nodes = map[string]cluster.Node{"a": v.Nodes["a"]}; HasVersions(v, minute(-60), noon) {
-		t.Error("a single manager has no versions")
 	}
 }
 

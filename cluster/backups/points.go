@@ -3,8 +3,6 @@ package backups
 import (
 	"errors"
 	"fmt"
-	"maps"
-	"path"
 	"slices"
 	"time"
 
@@ -100,154 +98,6 @@ func Expired(all []FileBackup, oldest time.Time) []FileBackup {
 	return all[:max(0, slices.IndexFunc(all, func(b FileBackup) bool { return b.ID == needed.ID }))]
 }
 
-// Listing is the files, directories and links at one time.
-type Listing struct {
-	At    time.Time
-	Files []cluster.FileVersion
-}
-
-// HasVersions reports whether file-sync still keeps what was replaced since a time. Only a standby
-// keeps versions.
-func HasVersions(v cluster.View, since, now time.Time) bool {
-	return len(v.Managers()) > 1 && now.Sub(since) < cluster.KeepVersionsFor
-}
-
-// scanTime is how long after its time a backup may still be reading files.
-const scanTime = time.Hour
-
-// FilesAt returns the files at a time, sorted by path. It gets the listings before and after that
-// time, the versions that file-sync has kept, and the folders of which it has none. In doubt it
-// includes a file: one too many does less harm than a row whose file is missing.
-func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion, unversioned []cluster.FilePath) []cluster.FileVersion {
-	chosen, dirs := map[cluster.FilePath]cluster.FileVersion{}, map[cluster.FilePath]cluster.FileVersion{}
-	offer := func(f cluster.FileVersion, existed bool) {
-		if _, known := dirs[f.Path]; f.Mode.IsDir() && !known {
-			dirs[f.Path] = f
-		}
-		if old, taken := chosen[f.Path]; existed && (!taken || isCloser(f, old, at)) {
-			chosen[f.Path] = f
-		}
-	}
-
-	replaced := replacedBetween(before.At, after.At.Add(scanTime), versions)
-	for _, f := range before.Files {
-		v, gone := replaced[identityOf(f)]
-		offer(f, !gone || v.Replaced.After(at))
-	}
-	next := nextReplaced(at, replaced, versions)
-	hasArrived := func(f cluster.FileVersion) bool {
-		return !f.Written.After(at) && !arrivedLater(f, next[f.Path], before.At, at)
-	}
-	for _, f := range after.Files {
-		offer(f, hasArrived(f))
-	}
-	for _, v := range replaced {
-		offer(v, v.Mode.IsRegular() && v.Replaced.After(at) && hasArrived(v))
-	}
-
-	// An mtime after at does not prove that a file was created after at.
-	touched := touchedSince(at, chosen, versions)
-	later := firstAfter(at, after, replaced)
-	for _, name := range slices.Sorted(maps.Keys(later)) {
-		_, taken := chosen[name]
-		isUnknown := !taken && slices.ContainsFunc(unversioned, func(folder cluster.FilePath) bool { return folder.Contains(name) })
-		if (touched[name] || isUnknown) && !isBelowFile(name, chosen) {
-			chosen[name] = later[name]
-		}
-	}
-	return withParents(chosen, dirs)
-}
-
-// replacedBetween returns the versions that the cluster replaced in a span of time. A node that was
-// offline replaces a version late, so the earliest replacement counts.
-func replacedBetween(from, to time.Time, versions []cluster.FileVersion) map[identity]cluster.FileVersion {
-	replaced := map[identity]cluster.FileVersion{}
-	for _, v := range versions {
-		counts := v.Replaced.After(from) && v.Replaced.Before(to) && !v.Local && !v.Touched
-		if old, seen := replaced[identityOf(v)]; counts && (!seen || v.Replaced.Before(old.Replaced)) {
-			replaced[identityOf(v)] = v
-		}
-	}
-	return replaced
-}
-
-// touchedSince returns the files whose content of a time now has a later mtime, and is not chosen.
-// Some records of a file may be pruned, so any older one shows that the file existed.
-func touchedSince(at time.Time, chosen map[cluster.FilePath]cluster.FileVersion, versions []cluster.FileVersion) map[cluster.FilePath]bool {
-	touched := map[cluster.FilePath]bool{}
-	for _, v := range versions {
-		old, taken := chosen[v.Path]
-		if v.Touched && !v.Written.After(at) && (!taken || v.Replaced.After(at) && v.Written.After(old.Written)) {
-			touched[v.Path] = true
-		}
-	}
-	return touched
-}
-
-// firstAfter returns the first known content of each file and link after a time.
-func firstAfter(at time.Time, after Listing, replaced map[identity]cluster.FileVersion) map[cluster.FilePath]cluster.FileVersion {
-	first := byPath(after.Files)
-	maps.DeleteFunc(first, func(_ cluster.FilePath, f cluster.FileVersion) bool { return f.Mode.IsDir() })
-	for _, v := range replaced {
-		old := first[v.Path].Replaced // zero in a listing
-		if v.Mode.IsRegular() && v.Replaced.After(at) && (old.IsZero() || v.Replaced.Before(old)) {
-			first[v.Path] = v
-		}
-	}
-	return first
-}
-
-// isBelowFile reports whether a file or a link is chosen where name needs a directory.
-func isBelowFile(name cluster.FilePath, chosen map[cluster.FilePath]cluster.FileVersion) bool {
-	for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
-		if f, taken := chosen[cluster.FilePath(dir)]; taken && !f.Mode.IsDir() {
-			return true
-		}
-	}
-	return false
-}
-
-// nextReplaced returns for each file the version that was replaced first after a time. It leaves
-// out a version that any node had replaced by then.
-func nextReplaced(at time.Time, replaced map[identity]cluster.FileVersion, all []cluster.FileVersion) map[cluster.FilePath]cluster.FileVersion {
-	gone := map[identity]bool{}
-	for _, v := range all {
-		if !v.Local && !v.Touched && !v.Replaced.After(at) {
-			gone[identityOf(v)] = true
-		}
-	}
-	next := map[cluster.FilePath]cluster.FileVersion{}
-	for id, v := range replaced {
-		old, seen := next[v.Path]
-		if v.Mode.IsRegular() && !gone[id] && !v.Written.After(at) && (!seen || v.Replaced.Before(old.Replaced)) {
-			next[v.Path] = v
-		}
-	}
-	return next
-}
-
-// syncTime is how long a change may take to reach a standby that is online.
-const syncTime = 2 * time.Minute
-
-// arrivedLater reports whether f took the place of the version v only after at, although its mtime
-// is earlier. mv and cp -p preserve an mtime. Then it is older than a backup that lacks f, or much
-// older than the replacement. A standby that was offline looks like the latter, unless the ctime
-// tells otherwise.
-func arrivedLater(f, v cluster.FileVersion, backup, at time.Time) bool {
-	if v.Path == "" || identityOf(f) == identityOf(v) {
-		return false
-	}
-	wasInPlace := !f.Changed.IsZero() && !f.Changed.After(at)
-	return f.Written.Before(backup) || v.Replaced.Sub(f.Written) > syncTime && !wasInPlace
-}
-
-// isCloser reports whether f, which was written up to a time, is more likely than old to be the
-// file of that time. Nothing tells when a mode or an owner changed, so with equal content it is
-// not.
-func isCloser(f, old cluster.FileVersion, at time.Time) bool {
-	return !(f.Mode.IsDir() && old.Mode.IsDir()) && (f.Written.After(old.Written) || old.Written.After(at))
-}
-
 // identity tells the versions of a file apart. Directories and links have only one.
 type identity struct {
 	path          cluster.FilePath
@@ -259,22 +109,6 @@ func identityOf(f cluster.FileVersion) identity {
 		return identity{path: f.Path, size: -1}
 	}
 	return identity{f.Path, f.Size, f.Written.UnixNano()}
-}
-
-// withParents sorts the chosen files, and adds the directories above them. A directory displaces a
-// file of the same name.
-func withParents(chosen, dirs map[cluster.FilePath]cluster.FileVersion) (list []cluster.FileVersion) {
-	for _, name := range slices.Collect(maps.Keys(chosen)) {
-		for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
-			if known, ok := dirs[cluster.FilePath(dir)]; ok && !chosen[known.Path].Mode.IsDir() {
-				chosen[known.Path] = known
-			}
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(chosen)) {
-		list = append(list, chosen[name])
-	}
-	return list
 }
 
 // Changes is what turns one set of files into another.

@@ -1,0 +1,47 @@
+package restore
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/backup/restic"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+// Between two backups, one file was created before the restored time and one was written after it.
+func TestRestoreListsTheFilesInDoubt(t *testing.T) {
+	t.Parallel()
+	ctx, h, dir := t.Context(), newHost(t), t.TempDir()
+	folder := filepath.Join(h.Layout.Root, "data")
+	h.Config.Files = []config.Folder{{Path: folder}}
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	save := func(at time.Time) {
+		must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at}, h.Layout.Root, []string{"data"}, func(string) {}))
+	}
+	must(t, os.Mkdir(folder, 0o755))
+	must(t, repo.Init(ctx))
+	save(time.Now().Add(-time.Minute))
+	must(t, os.WriteFile(folder+"/certain", nil, 0o644))
+	at := time.Now()
+	time.Sleep(20 * time.Millisecond) // the kernel's clock for files is coarse
+	must(t, os.WriteFile(folder+"/later\n", nil, 0o644))
+	save(at.Add(time.Minute))
+	all, err := repo.List(ctx)
+	must(t, err)
+
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, point: backup.Point{At: at, Before: all[0], After: all[1]},
+		work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
+	got := Extracted{Files: dir + "/files"}
+	must(t, from.extractFiles(ctx, Extract{Dir: dir}, &got))
+	if !exists(got.Files+"/data/certain") || !exists(got.Files+"/data/later\n") {
+		t.Error("a file is missing")
+	}
+	if list, err := os.ReadFile(got.InDoubt); string(list) != `"/data/later\n"`+"\n" {
+		t.Errorf("in doubt are %q (%v)", list, err)
+	}
+}

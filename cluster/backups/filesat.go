@@ -1,0 +1,172 @@
+package backups
+
+import (
+	"cmp"
+	"maps"
+	"path"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Listing is the files, directories and links at one time.
+type Listing struct {
+	At    time.Time
+	Files []cluster.FileVersion
+}
+
+// scanTime is how long after its time a backup may still be reading files.
+const scanTime = time.Hour
+
+// FilesAt returns the files at a time, and the names that are in doubt, both sorted by path. It
+// gets the listings before and after that time, and the versions that file-sync has kept.
+//
+// A name in a folder is left out only if a version proves that it was gone. Nothing proves that it
+// did not exist yet: an mtime may be that of a later change, and no standby sees every change.
+// Outside the folders a file too many can bring back the mistake that the restore should undo, and
+// no row refers to it. There a name is also left out if it is only known from later.
+func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion, folders []cluster.FilePath) (files []cluster.FileVersion, inDoubt []cluster.FilePath) {
+	known := contentsOf(at, before, after, versions)
+	chosen := map[cluster.FilePath]cluster.FileVersion{}
+	for _, name := range slices.Sorted(maps.Keys(known)) { // a directory comes before its content
+		all := slices.DeleteFunc(slices.Clone(known[name]), func(c *content) bool { return c.gone && !c.isSeenLater() })
+		if len(all) == 0 {
+			continue
+		}
+		best := slices.MinFunc(all, compareContents)
+		inFolder := slices.ContainsFunc(folders, func(folder cluster.FilePath) bool { return folder.Contains(name) })
+		if !best.isLater || best.inBefore || inFolder && !isBelowFile(name, chosen) {
+			chosen[name] = best.FileVersion
+		}
+		if !best.Mode.IsDir() && !isCertain(best, all) {
+			inDoubt = append(inDoubt, name)
+		}
+	}
+	return withParents(chosen, known), inDoubt
+}
+
+// content is one state of a name, with what is known about it at the time of the restore.
+type content struct {
+	cluster.FileVersion
+	inBefore, inAfter bool      // the listings have it
+	isLater           bool      // its mtime is after the time
+	hadArrived        bool      // it was in place before the time
+	gone              bool      // a node had replaced it by the time
+	replacedLater     time.Time // when a node first replaced it after the time; zero: none did
+}
+
+func (c *content) isSeenLater() bool { return c.inAfter || !c.replacedLater.IsZero() }
+
+// contentsOf gathers the contents of each name. Nothing tells when a mode or an owner changed, so a
+// content has those of its first source.
+func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVersion) map[cluster.FilePath][]*content {
+	known := map[cluster.FilePath][]*content{}
+	note := func(f cluster.FileVersion) *content {
+		i := slices.IndexFunc(known[f.Path], func(c *content) bool { return isSameContent(c.FileVersion, f, at) })
+		if i < 0 {
+			i = len(known[f.Path])
+			known[f.Path] = append(known[f.Path], &content{FileVersion: f, isLater: f.Written.After(at)})
+		}
+		// mv and cp -p preserve an mtime, so a ctime is better where there is one.
+		c, arrived := known[f.Path][i], cmp.Or(f.Changed, f.Written)
+		c.hadArrived = c.hadArrived || arrived.After(before.At) && !arrived.After(at)
+		return c
+	}
+	for _, f := range before.Files {
+		note(f).inBefore = true
+	}
+	for _, f := range after.Files {
+		note(f).inAfter = true
+	}
+	for _, v := range versions {
+		switch {
+		case v.Local, v.Touched:
+		case !v.Replaced.After(at):
+			c := note(v)
+			c.gone = c.gone || !c.inBefore || v.Replaced.After(before.At) // or it had come back
+		case mayBeMissed(v, after.At):
+			if c := note(v); c.replacedLater.IsZero() || v.Replaced.Before(c.replacedLater) {
+				c.replacedLater = v.Replaced
+			}
+		}
+	}
+	return known
+}
+
+// mayBeMissed reports whether a version is from before a backup, and was replaced before that
+// backup could read it.
+func mayBeMissed(v cluster.FileVersion, backup time.Time) bool {
+	return v.Replaced.Before(backup) || !v.Written.After(backup) && v.Replaced.Before(backup.Add(scanTime))
+}
+
+// isSameContent tells links apart by their time, because the listing of a backup has no targets.
+// The version of a link has lost its time. If it is from before at, it stands for the first link.
+func isSameContent(known, f cluster.FileVersion, at time.Time) bool {
+	isEarlierVersion := !f.Replaced.IsZero() && !f.Replaced.After(at)
+	return known.Mode.Type() == f.Mode.Type() && identityOf(known) == identityOf(f) &&
+		(f.Mode.IsDir() || isEarlierVersion || known.Written.Equal(f.Written))
+}
+
+// compareContents puts the more likely content first.
+func compareContents(a, b *content) int {
+	if order := cmp.Compare(a.rank(), b.rank()); order != 0 {
+		return order
+	}
+	if a.isLater {
+		return a.Written.Compare(b.Written)
+	}
+	return cmp.Or(a.replacedLater.Compare(b.replacedLater), b.Written.Compare(a.Written))
+}
+
+// rank is lowest for the most likely content. A node that was offline replaces a version late, so
+// its record counts less than what the listings prove, and than the record of another node.
+func (c *content) rank() int {
+	switch {
+	case c.isLater:
+		return 4
+	case c.gone && !c.replacedLater.IsZero():
+		return 3
+	case c.inAfter && !c.gone && (c.inBefore || c.hadArrived && !c.Changed.IsZero()):
+		return 0
+	case !c.replacedLater.IsZero():
+		return 1
+	}
+	return 2
+}
+
+// isCertain reports whether only the chosen content is known from both before and after the time.
+func isCertain(chosen *content, all []*content) bool {
+	return !slices.ContainsFunc(all, func(c *content) bool {
+		spansTheTime := (c.inBefore || c.hadArrived) && c.isSeenLater() && !c.gone
+		return spansTheTime != (c == chosen)
+	})
+}
+
+// isBelowFile reports whether a file or a link is chosen where name needs a directory.
+func isBelowFile(name cluster.FilePath, chosen map[cluster.FilePath]cluster.FileVersion) bool {
+	for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
+		if f, taken := chosen[cluster.FilePath(dir)]; taken && !f.Mode.IsDir() {
+			return true
+		}
+	}
+	return false
+}
+
+// withParents sorts the chosen files, and adds the directories above them. A directory displaces a
+// file of the same name.
+func withParents(chosen map[cluster.FilePath]cluster.FileVersion, known map[cluster.FilePath][]*content) (list []cluster.FileVersion) {
+	for _, name := range slices.Collect(maps.Keys(chosen)) {
+		for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
+			for _, c := range known[cluster.FilePath(dir)] {
+				if c.Mode.IsDir() {
+					chosen[c.Path] = c.FileVersion
+				}
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(chosen)) {
+		list = append(list, chosen[name])
+	}
+	return list
+}
