@@ -33,7 +33,7 @@ func newStandby(t *testing.T, address string) *Host {
 
 func TestStandbyRefusesSnapshot(t *testing.T) {
 	t.Parallel()
-	h := newStandby(t, "127.71.4.1")
+	h := newStandby(t, "127.71.14.1")
 	_, err := h.CreateSnapshot(t.Context(), filepath.Join(t.TempDir(), "snapshot.zip"))
 	if err == nil || !strings.Contains(err.Error(), "run the command on a,") {
 		t.Errorf("got %v, want a refusal that names the active node", err)
@@ -57,7 +57,7 @@ func TestSnapshotNeedsFileSync(t *testing.T) {
 // The repository hangs on c, whose task keeps its heartbeat.
 func TestRestoreGivesUpOnHangingTask(t *testing.T) {
 	t.Parallel()
-	h := newStandby(t, "127.71.5.1")
+	h := newStandby(t, "127.71.14.2")
 	_, err := h.Registry.Backups.Update(t.Context(), func(s *backups.State) {
 		s.Since = time.Now()
 		s.Change(backups.Files, func(run *backups.Run) { run.Node, run.Seen = "c", time.Now().Add(time.Hour) })
@@ -72,7 +72,7 @@ func TestRestoreGivesUpOnHangingTask(t *testing.T) {
 // The present state cannot be backed up. The restore says so, and its undo refuses to lose commits.
 func TestUndoWithoutTheLastCommits(t *testing.T) {
 	t.Parallel()
-	ctx, h := t.Context(), newStandby(t, "127.71.5.2")
+	ctx, h := t.Context(), newStandby(t, "127.71.14.3")
 	must(t, (&job{Host: h}).backUpPresent(ctx)) // backups are off
 	if said := h.Show.(*notes).text; !strings.Contains(said, "cannot undo this one") {
 		t.Errorf("the restore says %q", said)
