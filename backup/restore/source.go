@@ -137,15 +137,15 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 			return nil, err
 		}
 	}
-	var versions []cluster.FileVersion
+	versions := backups.Versions{Folders: p.folders()}
 	if p.Registry != nil {
 		view, err := p.view(ctx)
 		if err != nil {
 			return nil, err
 		}
-		versions = p.versions(ctx, view)
+		versions.Kept, versions.Reach = p.versions(ctx, view), backups.VersionsReach(view, p.point.At, time.Now())
 	}
-	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions, p.folders())
+	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
 	return files, nil
 }
 

@@ -151,8 +151,8 @@ func TestFilesAt(t *testing.T) {
 	}{
 		"unchanged":                   {files{a(1, 0)}, files{a(1, 0)}, nil, "/f/a@1"},
 		"created before":              {nil, files{a(15, 0)}, nil, "/f/a@15"},
-		"created or changed after":    {nil, files{a(25, 0)}, nil, "/f/a@25 ? /f/a"},
-		"the same, and deleted":       {nil, nil, files{a(27, 28), a(25, 27)}, "/f/a@25 ? /f/a"},
+		"created after":               {nil, files{a(25, 0)}, nil, ""},
+		"the same, and deleted":       {nil, nil, files{a(27, 28), a(25, 27)}, ""},
 		"created after both backups":  {nil, nil, files{a(35, 40)}, ""},
 		"touched after":               {nil, files{a(25, 0)}, files{touched}, "/f/a@25 ? /f/a"},
 		"deleted after":               {files{a(1, 0)}, nil, files{a(1, 25)}, "/f/a@1"},
@@ -186,9 +186,9 @@ func TestFilesAt(t *testing.T) {
 
 		"configuration from later":    {nil, files{file("/etc/a", 25, 0)}, nil, "? /etc/a"},
 		"in a directory that changed": {nil, files{file("/d/", 25, 0), file("/d/a", 15, 0)}, nil, "/d@25 /d/a@15"},
-		"later, below a file":         {files{a(1, 0)}, files{file("/f/a/", 25, 0), file("/f/a/b", 25, 0)}, nil, "/f/a@1 ? /f/a /f/a/b"},
+		"later, below a file":         {files{a(1, 0)}, files{file("/f/a/", 25, 0), file("/f/a/b", 25, 0)}, nil, "/f/a@1 ? /f/a"},
 	} {
-		chosen, inDoubt := FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, c.versions, []cluster.FilePath{"/f"})
+		chosen, inDoubt := FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, Versions{c.versions, []cluster.FilePath{"/f"}, true})
 		got := describe(chosen)
 		if len(inDoubt) > 0 {
 			got = strings.TrimSpace(got + " ? " + strings.Trim(fmt.Sprint(inDoubt), "[]"))
@@ -196,6 +196,25 @@ func TestFilesAt(t *testing.T) {
 		if got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
+	}
+}
+
+func TestFilesAtWithoutVersions(t *testing.T) {
+	before := Listing{minute(10), []cluster.FileVersion{file("/f/d", 1, 0)}}
+	after := Listing{minute(30), []cluster.FileVersion{file("/f/a", 25, 0), file("/f/d/", 25, 0), file("/f/d/b", 25, 0)}}
+	chosen, inDoubt := FilesAt(minute(20), before, after, Versions{Folders: []cluster.FilePath{"/f"}})
+	if got := fmt.Sprint(describe(chosen), inDoubt); got != "/f/a@25 /f/d@1[/f/a /f/d /f/d/b]" {
+		t.Errorf("got %s", got)
+	}
+}
+
+func TestVersionsReach(t *testing.T) {
+	_, v := trio()
+	if !VersionsReach(v, minute(-60), noon) || VersionsReach(v, noon.AddDate(0, 0, -8), noon) {
+		t.Error("a trio has the versions of seven days")
+	}
+	if v.Nodes = map[string]cluster.Node{"a": v.Nodes["a"]}; VersionsReach(v, minute(-60), noon) {
+		t.Error("a single manager has no versions")
 	}
 }
 

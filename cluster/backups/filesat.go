@@ -2,6 +2,7 @@ package backups
 
 import (
 	"cmp"
+	"io/fs"
 	"maps"
 	"path"
 	"slices"
@@ -19,15 +20,27 @@ type Listing struct {
 // scanTime is how long after its time a backup may still be reading files.
 const scanTime = time.Hour
 
+// Versions is what file-sync has kept of replaced and removed files.
+type Versions struct {
+	Kept    []cluster.FileVersion
+	Folders []cluster.FilePath // the synced ones; the paths under config: have no versions
+	Reach   bool               // they reach back to the time of the restore; see VersionsReach
+}
+
+// VersionsReach reports whether file-sync still keeps what was replaced since a time. Only a
+// standby keeps versions.
+func VersionsReach(v cluster.View, since, now time.Time) bool {
+	return len(v.Managers()) > 1 && now.Sub(since) < cluster.KeepVersionsFor
+}
+
 // FilesAt returns the files at a time, and the names that are in doubt, both sorted by path. It
-// gets the listings before and after that time, and the versions that file-sync has kept.
+// gets the listings before and after that time.
 //
-// A name in a folder is left out only if a version proves that it was gone. Nothing proves that it
-// did not exist yet: an mtime may be that of a later change, and no standby sees every change.
-// Outside the folders a file too many can bring back the mistake that the restore should undo, and
-// no row refers to it. There a name is also left out if it is only known from later.
-func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion, folders []cluster.FilePath) (files []cluster.FileVersion, inDoubt []cluster.FilePath) {
-	known := contentsOf(at, before, after, versions)
+// A name that is only known from later may have existed, because its mtime may be that of a change.
+// In a folder, a version would show that. Without versions the name is kept, since a row may refer
+// to it. Under config: it is left out: it could bring back the mistake that the restore should undo.
+func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cluster.FileVersion, inDoubt []cluster.FilePath) {
+	known, existed := contentsOf(at, before, after, versions.Kept), mayHaveExisted(at, versions.Kept)
 	chosen := map[cluster.FilePath]cluster.FileVersion{}
 	for _, name := range slices.Sorted(maps.Keys(known)) { // a directory comes before its content
 		all := slices.DeleteFunc(slices.Clone(known[name]), func(c *content) bool { return c.gone && !c.isSeenLater() })
@@ -35,8 +48,12 @@ func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion
 			continue
 		}
 		best := slices.MinFunc(all, compareContents)
-		inFolder := slices.ContainsFunc(folders, func(folder cluster.FilePath) bool { return folder.Contains(name) })
-		if !best.isLater || best.inBefore || inFolder && !isBelowFile(name, chosen) {
+		inFolder := slices.ContainsFunc(versions.Folders, func(folder cluster.FilePath) bool { return folder.Contains(name) })
+		onlyLater := best.isLater && !best.inBefore
+		if onlyLater && inFolder && versions.Reach && !existed[name] {
+			continue
+		}
+		if !onlyLater || inFolder && !isBelowFile(name, chosen) {
 			chosen[name] = best.FileVersion
 		}
 		if !best.Mode.IsDir() && !isCertain(best, all) {
@@ -44,6 +61,20 @@ func FilesAt(at time.Time, before, after Listing, versions []cluster.FileVersion
 		}
 	}
 	return withParents(chosen, known), inDoubt
+}
+
+// mayHaveExisted returns the names whose versions cannot give their content at a time, although
+// they may have had one. Such a file was only touched later, or is a link, whose version has no
+// mtime.
+func mayHaveExisted(at time.Time, versions []cluster.FileVersion) map[cluster.FilePath]bool {
+	names := map[cluster.FilePath]bool{}
+	for _, v := range versions {
+		// Some records of a file may be pruned, so any older one shows that it existed.
+		if v.Touched && !v.Written.After(at) || !v.Local && v.Mode.Type() == fs.ModeSymlink && v.Replaced.After(at) {
+			names[v.Path] = true
+		}
+	}
+	return names
 }
 
 // content is one state of a name, with what is known about it at the time of the restore.

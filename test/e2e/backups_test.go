@@ -265,7 +265,7 @@ func (b backedUp) checkExtract(t *testing.T, node string, at time.Time) {
 	if err != nil || rows == nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	if err := b.compare(at, backups.SilentAfter, string(rows[1]), filepath.Join(dir, "files", dev.NotesFiles), newestText(t, dir+"/in-doubt.txt")); err != nil {
+	if err := b.compare(at, backups.SilentAfter, string(rows[1]), filepath.Join(dir, "files", dev.NotesFiles)); err != nil {
 		t.Error(err)
 	}
 }

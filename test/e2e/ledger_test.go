@@ -19,7 +19,6 @@ import (
 
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/internal/wait"
-	"github.com/understudy-ha/understudy/node/config"
 )
 
 // ledger is a client like an application with attachments. It writes a file, waits for a standby,
@@ -147,8 +146,7 @@ const entriesSQL = "select coalesce(string_agg(n::text, ' '), '') from entries"
 
 // compare returns an error unless the rows and a folder are the state at a time. Every row must
 // have its file. A backup that runs at that time may add the files of the next moments, up to slack.
-// A later file must be one that the restore has listed as in doubt.
-func (l *ledger) compare(at time.Time, slack time.Duration, rows, folder, inDoubt string) error {
+func (l *ledger) compare(at time.Time, slack time.Duration, rows, folder string) error {
 	has := map[string]bool{}
 	for n := range strings.FieldsSeq(rows) {
 		has[n] = true
@@ -164,8 +162,8 @@ func (l *ledger) compare(at time.Time, slack time.Duration, rows, folder, inDoub
 			problem = "its row did not exist then"
 		case hasRow && string(text) != entryText(n):
 			problem = fmt.Sprintf("its file is missing or wrong (%v)", err)
-		case err == nil && e.sent.After(at.Add(slack)) && !strings.Contains(inDoubt, entryFile(n)+"\n"):
-			problem = "its file did not exist then, and is not listed as in doubt"
+		case err == nil && e.sent.After(at.Add(slack)):
+			problem = "its file did not exist then"
 		}
 		if problem != "" {
 			return fmt.Errorf("at %s, entry %d: %s; it was sent at %s", at.Format(time.StampMilli), n, problem, e.sent.Format(time.StampMilli))
@@ -177,22 +175,11 @@ func (l *ledger) compare(at time.Time, slack time.Duration, rows, folder, inDoub
 // checkCluster compares every named node with the journal.
 func (l *ledger) checkCluster(t *testing.T, at time.Time, nodes ...string) {
 	t.Helper()
-	inDoubt := newestText(t, filepath.Join(config.Paths(filepath.Join(l.g.dir, "*")).Restore(), "in-doubt-*.txt"))
 	for _, name := range nodes {
 		folder := l.g.node(t, name).Folders[0]
 		eventually(t, name+" has the restored state", func() error {
 			rows, err := l.g.query(t, name, entriesSQL)
-			return cmp.Or(err, l.compare(at, 50*time.Millisecond, rows, folder, inDoubt))
+			return cmp.Or(err, l.compare(at, 50*time.Millisecond, rows, folder))
 		})
 	}
-}
-
-// newestText returns the content of the matching file with the last name, or "" if none matches.
-func newestText(t *testing.T, pattern string) string {
-	files := valueOf(filepath.Glob(pattern))(t)
-	if len(files) == 0 {
-		return ""
-	}
-	last := slices.MaxFunc(files, func(a, b string) int { return cmp.Compare(filepath.Base(a), filepath.Base(b)) })
-	return string(valueOf(os.ReadFile(last))(t))
 }
