@@ -9,6 +9,8 @@
 //	foreign.go   finds the WAL that a copy of the cluster has archived
 //	hold.go      keeps old backups of files while somebody reads
 //	control.go   what commands ask of the daemons
+//	restore/     restores a cluster or a directory; writes and loads snapshots
+//	pgbackrest/  runs pgBackRest; restic/ runs restic
 package backup
 
 import (
@@ -185,6 +187,7 @@ func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier 
 	if err != nil {
 		return nil, err
 	}
+	defer pg.Close()
 	control, err := pg.Data.ControlData(ctx)
 	if err != nil {
 		return nil, err

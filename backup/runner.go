@@ -27,8 +27,8 @@ const (
 	checkEvery, recheckEvery = 5 * time.Minute, 5 * time.Second
 	checkTimeout             = 2 * time.Minute
 
-	// failoverTime is how long after an error a failover may still turn out to be its cause.
-	failoverTime = 5 * time.Second
+	// failoverGrace is how long after an error a failover may still turn out to be its cause.
+	failoverGrace = 5 * time.Second
 )
 
 // Journal records an event.
@@ -154,7 +154,7 @@ func (r *runner) runTask(ctx context.Context, t backups.Task, view cluster.View,
 
 	result, err := r.doUntilStalled(work, t, task{view: view, claim: claim, progress: func(s string) { progress.Store(s) }})
 	if err != nil {
-		_ = wait.Sleep(work, failoverTime)
+		_ = wait.Sleep(work, failoverGrace)
 	}
 	interrupted := err != nil && work.Err() != nil
 	stop(nil)

@@ -1,6 +1,6 @@
-// Package filesync keeps the folders of all members equal. It is the only importer of Syncthing,
-// from which it takes the Block Exchange Protocol, version vectors, block hashes and ignore
-// patterns. Package replica makes every decision; this package observes and acts.
+// Package filesync keeps the folders of all members equal. Only it and its subpackages import
+// Syncthing, for the Block Exchange Protocol, version vectors, block hashes and ignore patterns.
+// Package replica makes every decision; this package observes and acts.
 //
 // The way of a file:
 //

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -157,12 +158,7 @@ func (h *Handler) Run(ctx context.Context) error {
 }
 
 // Notice makes the driver observe now.
-func (h *Handler) Notice() {
-	select {
-	case h.wakeup <- struct{}{}:
-	default:
-	}
-}
+func (h *Handler) Notice() { wait.Wake(h.wakeup) }
 
 // resume continues after a restart. An active node adopts its session. Whatever was half done
 // begins again from the state fenced.

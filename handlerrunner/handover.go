@@ -207,7 +207,7 @@ func (h *handOver) run(ctx context.Context, r request) error {
 }
 
 // recheckClaim denies clients and judges the claim again. If a client has committed meanwhile, this
-// node stays active and allows clients again. c may be nil.
+// node stays active, and markReady undoes the hand-over. c may be nil.
 func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	if c == nil {
 		return nil
@@ -225,15 +225,10 @@ func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	if kept == nil {
 		return nil
 	}
-	ready := cluster.Leader{Node: h.Node, Epoch: h.state.get().LockEpoch, Ready: true,
-		Timeline: h.db.cached().Position.Timeline, Origins: h.view.get().Leader.Origins}
-	if err := h.Postgres.AllowClients(ctx, true); err != nil {
+	h.Journal.Write(cluster.EventHeal, h.state.get().LockEpoch, fmt.Sprintf("%s stays active: %v", h.Node, kept), nil)
+	if err := h.Postgres.AllowClients(ctx, true); err != nil { // at once, even if Consul is down
 		return err
 	}
-	if err := h.lease.held().Update(ctx, ready); err != nil {
-		return err
-	}
-	h.Journal.Write(cluster.EventHeal, ready.Epoch, fmt.Sprintf("%s stays active: %v", h.Node, kept), nil)
 	return kept
 }
 

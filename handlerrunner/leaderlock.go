@@ -112,12 +112,15 @@ func (l *leaderLock) reacquire(ctx context.Context, epoch cluster.Epoch, checksM
 	return lease, nil
 }
 
-// markReady undoes the first step of a hand-over that failed before it stopped anything. Consul may
-// have applied that step although its answer was lost.
+// markReady undoes a hand-over that ended before it stopped PostgreSQL. It may have denied clients.
+// And Consul may have marked the leader key although its answer was lost.
 func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error {
 	now, lease := o.View.Leader, l.lease.held()
 	if now.Ready || !now.Held || now.Node != l.Node || now.Epoch != o.LeaseEpoch || lease == nil {
 		return nil
+	}
+	if err := l.Postgres.AllowClients(ctx, true); err != nil {
+		return err
 	}
 	return lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Origins: now.Origins})
 }

@@ -105,10 +105,7 @@ func (k *leaseKeeper) begin(l Lease, epoch cluster.Epoch, asked time.Time, ttl t
 func (k *leaseKeeper) renewNow() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	select {
-	case k.renewEarly <- struct{}{}:
-	default:
-	}
+	wait.Wake(k.renewEarly)
 }
 
 func (k *leaseKeeper) keepRenewing(ctx context.Context, l Lease, ttl time.Duration, renewEarly <-chan struct{}) {

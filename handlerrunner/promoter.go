@@ -22,6 +22,9 @@ const (
 	// standbysTimeout is how long a promotion in sync_mode available waits for standbys. Then the
 	// node opens to clients without them.
 	standbysTimeout = 3 * time.Second
+
+	// The next two avoid the driver's tick, so that the simulator's order never depends on chance.
+
 	// delayedPoll replaces walPoll after standbysTimeout, because the wait may then take hours.
 	delayedPoll = 47 * time.Millisecond
 	// progressPeriod is how often a promotion in sync_mode strict asks for the standbys' progress.
