@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -247,5 +248,10 @@ func (c *Client) send(req *http.Request, who string) (io.ReadCloser, error) {
 	if err := json.Unmarshal(text, e); err != nil || e.Message == "" {
 		return nil, fmt.Errorf("ask %s: HTTP %s", who, resp.Status)
 	}
+	lines := strings.Split(e.Message, "\n") // it is printed on an operator's terminal
+	for i, line := range lines {
+		lines[i] = cluster.OneLine(line)
+	}
+	e.Message = strings.Join(lines, "\n")
 	return nil, fmt.Errorf("%s: %w", who, e)
 }

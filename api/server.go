@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"time"
@@ -125,7 +126,8 @@ func Handler(b Backend) http.Handler {
 			if in.Check {
 				return struct{}{}, b.Node.MayHandOver(ctx, in.Node)
 			}
-			return struct{}{}, b.Node.HandOver(ctx, in.Node, cmp.Or(in.Why, "asked for by an operator")+", on "+by, in.SkipFiles)
+			why := fmt.Sprintf("%.200s, on %s", cmp.Or(cluster.OneLine(in.Why), "asked for by an operator"), by) // it becomes an event
+			return struct{}{}, b.Node.HandOver(ctx, in.Node, why, in.SkipFiles)
 		})
 	})))
 	mux.Handle("POST /api/v1/drill", b.managers(b.activeOnly(func(w http.ResponseWriter, r *http.Request) {

@@ -72,7 +72,7 @@ func printFileNotes(w io.Writer, rows []nodeRow) {
 	var notes []string
 	for _, r := range rows {
 		if r.Files.Problem != "" {
-			notes = append(notes, r.Name+": "+r.Files.Problem)
+			notes = append(notes, r.Name+": "+cluster.OneLine(r.Files.Problem))
 		}
 		if lag := r.Files.Lacks; lag != nil && lag.Changes > 0 {
 			notes = append(notes, fmt.Sprintf("%s lacks %s", r.Name, lag))

@@ -199,6 +199,7 @@ func showEvents(c *urfave.Context, m *member, _ []string) error {
 
 func printEvents(w io.Writer, events []cluster.Event) {
 	for _, e := range events {
-		fmt.Fprintf(w, "%s  epoch %-4d %-10s %-9s %s\n", e.At.Local().Format("2006-01-02 15:04:05.000"), e.Epoch, e.Node, e.Kind, e.Message)
+		fmt.Fprintf(w, "%s  epoch %-4d %-10s %-9s %s\n", e.At.Local().Format("2006-01-02 15:04:05.000"), e.Epoch,
+			cluster.OneLine(e.Node), cluster.OneLine(e.Kind), cluster.OneLine(e.Message))
 	}
 }

@@ -73,6 +73,14 @@ func alive(pid int) bool {
 	return err == nil && !strings.Contains(string(text), ") Z ") && syscall.Kill(pid, 0) == nil
 }
 
+// In its caller's session, a program of PostgreSQL's user could type into root's terminal.
+func TestProgramHasNoControllingTerminal(t *testing.T) {
+	out, err := currentUser(t).Run(t.Context(), Op{Label: "stat", Argv: []string{"/bin/cat", "/proc/self/stat"}})
+	if f := strings.Fields(out); err != nil || f[5] != f[0] || f[6] != "0" { // see proc_pid_stat(5)
+		t.Errorf("it does not lead a session without a terminal: %q, %v", out, err)
+	}
+}
+
 func TestUnknownUser(t *testing.T) {
 	if _, err := As("no such user"); err == nil {
 		t.Error("As accepted an unknown user")
