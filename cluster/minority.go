@@ -38,6 +38,22 @@ type Partition struct {
 	Epoch  Epoch        `json:"epoch"`  // the cluster's epoch when the minority was cut off
 	Fork   wal.Position `json:"fork"`   // where its WAL leaves the cluster's
 	Since  time.Time    `json:"since"`  // about when it was cut off
+
+	// ServedAt is about when it last had a primary, or zero if unknown. Outage spans all long
+	// periods without one, from the start of the first to the end of the last.
+	ServedAt time.Time `json:"served_at,omitzero"`
+	Outage   Period    `json:"outage,omitzero"`
+}
+
+// Period is a span of wall-clock time.
+type Period struct {
+	From time.Time `json:"from"`
+	To   time.Time `json:"to"`
+}
+
+// Overlap returns how much time two periods share.
+func (p Period) Overlap(o Period) time.Duration {
+	return max(0, min(p.To.Sub(p.From), p.To.Sub(o.From), o.To.Sub(p.From), o.To.Sub(o.From)))
 }
 
 // TimelinesToSkip returns how many timeline numbers a node skips when it promotes in a minority.

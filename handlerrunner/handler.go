@@ -193,6 +193,7 @@ func (h *Handler) onView(v cluster.View, ok bool) {
 func (h *Handler) step(ctx context.Context) {
 	h.state.changing.Lock()
 	h.state.applyView(h.view.get())
+	h.state.recordServed(time.Now())
 	h.state.changing.Unlock()
 	h.job.observe()
 	o := h.observe(ctx)

@@ -234,7 +234,10 @@ func (m *minority) collect(ctx context.Context, view cluster.View) (answers []el
 // rewound during a partition.
 func (m *minority) follow(ctx context.Context, view cluster.View, primary, own election.Answer) error {
 	own.Origins = m.state.get().Origins.upTo(own.Position.Timeline)
-	if m.db.cached().Streaming || !canFollow(primary, own) {
+	if m.db.cached().Streaming {
+		return m.state.exclusively(func() error { return m.state.copyServed(primary.Partition) })
+	}
+	if !canFollow(primary, own) {
 		return nil
 	}
 	m.state.changing.Lock()
@@ -303,14 +306,15 @@ func (m *minority) serve(ctx context.Context) error {
 func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	earlier := m.state.get().Minority
 	cutOffAt := time.Now().Add(-view.Options(m.Node).Duration("minority_after"))
-	own := cluster.Partition{Active: m.Node, Epoch: view.Elected.Epoch, Since: cutOffAt}
 	at, err := m.db.detach(ctx) // the standby may have connected again since the election
 	if err != nil {
 		return err
 	}
-	if own.Fork = at; earlier != nil {
-		own.Fork, own.Since = earlier.Fork, earlier.Since // no WAL of the cluster has come since
+	own := cluster.Partition{Fork: at, Since: cutOffAt, ServedAt: time.Now().UTC()}
+	if earlier != nil {
+		own = *earlier // no WAL of the cluster has come since
 	}
+	own.Active, own.Epoch = m.Node, view.Elected.Epoch
 	if err := m.Postgres.EnsureSlots(ctx, own.FencingToken(), m.otherManagers(view)); err != nil {
 		return err
 	}

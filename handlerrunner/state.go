@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
@@ -257,6 +258,30 @@ func (s *stateStore) setMinority(m *cluster.Partition) error {
 		return nil
 	}
 	return s.save()
+}
+
+// recordServedEvery is how often a minority's primary saves that it still serves.
+const recordServedEvery = election.MaxMissed / 6
+
+// recordServed saves from time to time that this node serves its minority. It uses the wall clock,
+// which also advances while the host is suspended. The caller holds changing.
+func (s *stateStore) recordServed(now time.Time) {
+	state := s.get()
+	if !state.servesMinority() || state.Minority == nil || now.Sub(state.Minority.ServedAt).Abs() < recordServedEvery {
+		return
+	}
+	served := election.Served(*state.Minority, now.UTC())
+	_ = s.update(func(n *nodeState) { n.Minority = &served }) // logged there
+}
+
+// copyServed saves on a standby when the primary that it follows has served their minority. The
+// standby needs that if it takes over. The caller holds changing.
+func (s *stateStore) copyServed(primary *cluster.Partition) error {
+	own := s.get().Minority
+	if own == nil || primary == nil || own.Active != primary.Active || own.Fork != primary.Fork || own.ServedAt.Equal(primary.ServedAt) {
+		return nil
+	}
+	return s.update(func(n *nodeState) { n.Minority = primary })
 }
 
 // latch is a lock that may be held while PostgreSQL answers. It is a channel of capacity 1, because

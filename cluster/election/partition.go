@@ -15,9 +15,20 @@ import (
 // A commit must also be later than another by more than this to count as the later one.
 const ClockSkew = 5 * time.Second
 
-// MaxMissed is how far a minority may have been behind when it was cut off. One that was further
-// behind has an outdated database, which is never kept.
+// MaxMissed is how long the other side may have taken writes that a minority lacks, before that
+// minority was cut off or while it had no primary. One that missed more has an outdated database,
+// which is never kept.
 const MaxMissed = time.Minute
+
+// Served returns the partition p after it had a primary at the given time. If it had none for more
+// than MaxMissed before, its outage extends to that time.
+func Served(p cluster.Partition, at time.Time) cluster.Partition {
+	if !p.ServedAt.IsZero() && at.Sub(p.ServedAt) > MaxMissed {
+		p.Outage = cluster.Period{From: cmp.Or(p.Outage.From, p.ServedAt), To: at}
+	}
+	p.ServedAt = at
+	return p
+}
 
 // ElectInMinority chooses the node that serves a minority partition. It needs the answers of all
 // nodes in that partition. A node that already serves stays; otherwise the furthest node wins.
@@ -121,8 +132,10 @@ func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, strin
 		return false, fmt.Sprintf("the time of the last commit on %s or %s is not known", majority.Node, minority.Node)
 	case minority.LastWrite.At.IsZero():
 		return false, "nothing was written on " + minority.Node
-	case minority.isOutdatedBy(majority):
+	case minority.wasBehind(majority):
 		return false, fmt.Sprintf("%s was outdated before it was cut off: it lacks the commits since %s", minority.Node, formatTime(majority.LastWrite.First))
+	case minority.wasDownWhileWritten(majority):
+		return false, fmt.Sprintf("%s is outdated: its minority had no primary from %s on, while %s took writes", minority.Node, formatTime(minority.outage().From), majority.Node)
 	}
 	apart, later := majority.LastWrite.clockDistance(*minority.LastWrite), minority.LastWrite.At.Sub(majority.LastWrite.At)
 	switch {
@@ -136,9 +149,28 @@ func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, strin
 	return later > ClockSkew, fmt.Sprintf("the last commit on %s was at %s, on %s at %s", majority.Node, formatTime(majority.LastWrite.At), minority.Node, formatTime(minority.LastWrite.At))
 }
 
-// isOutdatedBy reports whether the minority node a lacks more than MaxMissed of the commits that o
-// had before a was cut off. Such a node was off for long, or was reverted to a snapshot.
-func (a Answer) isOutdatedBy(o Answer) bool {
+// isOutdatedBy reports whether the minority node a has missed more than MaxMissed of o's commits
+// at times when its own side took no writes. Such a node was off for long, or was reverted to a
+// snapshot.
+func (a Answer) isOutdatedBy(o Answer) bool { return a.wasBehind(o) || a.wasDownWhileWritten(o) }
+
+// wasDownWhileWritten reports whether o was written for more than MaxMissed during the outage of
+// a's minority. Only o's first and last commit are known, so all the time between them counts.
+func (a Answer) wasDownWhileWritten(o Answer) bool {
+	other := o.lastWrite()
+	if a.Partition == nil || other.First.IsZero() || a.descendsFrom(o) {
+		return false
+	}
+	return a.outage().Overlap(cluster.Period{From: other.First, To: other.At}) > MaxMissed
+}
+
+// outage returns the outage of a's minority. A host that resumes after a long freeze can commit
+// before it records the outage, so the last commit counts too.
+func (a Answer) outage() cluster.Period { return Served(*a.Partition, a.writtenAt()).Outage }
+
+// wasBehind reports whether the minority node a lacks more than MaxMissed of the commits that o
+// had before a was cut off.
+func (a Answer) wasBehind(o Answer) bool {
 	own, other := a.lastWrite(), o.lastWrite()
 	if a.Partition == nil || other.First.IsZero() || own.First.Equal(other.First) {
 		return false

@@ -371,3 +371,33 @@ func TestMaxTimeline(t *testing.T) {
 		t.Errorf("got %d, want the last active node's timeline 70", got)
 	}
 }
+
+// A minority is cut off at noon, and has the last write. Its database is kept unless the majority
+// took writes while the minority had no primary for long. All times are seconds after noon.
+func TestOutageOfAMinority(t *testing.T) {
+	at := func(seconds int) time.Time { return written(seconds).At }
+	for name, c := range map[string]struct {
+		served      []int
+		first, last int // the majority's commits
+		wins        bool
+	}{
+		"it served all the time":              {[]int{50, 100, 150, 200, 250, 300}, 1, 290, true},
+		"it was off":                          {[]int{10, 300}, 1, 290, false},
+		"it was off, and has not saved that":  {[]int{10}, 1, 290, false},
+		"it was off while the other was idle": {[]int{50, 100, 300}, 1, 110, true},
+		"it was off twice":                    {[]int{10, 200, 300}, 1, 190, false},
+		"the other wrote only afterwards":     {[]int{100, 150, 200, 250, 300}, 110, 290, true},
+	} {
+		p := cluster.Partition{Active: "c", Since: noon, ServedAt: noon}
+		for _, seconds := range c.served {
+			p = Served(p, at(seconds))
+		}
+		fork := wal.History{{Timeline: 1, LSN: 100}}
+		majority := Answer{Node: "a", Position: wal.Position{Timeline: 1, LSN: 200}, LastWrite: written(c.last)}
+		minority := Answer{Node: "c", Position: wal.Position{Timeline: 48, LSN: 200}, History: fork, LastWrite: written(305), Partition: &p}
+		majority.LastWrite.First, minority.LastWrite.First = at(c.first), at(2)
+		if wins, reason := MinorityWins(cluster.HealMostRecent, majority, minority); wins != c.wins {
+			t.Errorf("%s: unexpected result %t, because %q", name, wins, reason)
+		}
+	}
+}
