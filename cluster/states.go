@@ -159,6 +159,12 @@ func (o Observation) mayStillBeCutOff() bool {
 	return o.inMinorityWith(MinorityActive) || o.Fresh != Yes && (o.Verdict == Undecided || o.Verdict == VerdictUnknown)
 }
 
+// lostMinorityPrimary reports whether a node in state ActiveMinority runs no primary, and is not
+// about to promote. After a reboot it has that state from its disk, but has won no election.
+func (o Observation) lostMinorityPrimary() bool {
+	return o.Primary != Yes && (o.Promotion == Yes || o.MinorityElected != Yes)
+}
+
 // needsRebuild reports whether streaming cannot bring the data directory up to date, and an active
 // node exists to rewind or clone from.
 func (o Observation) needsRebuild() bool {
@@ -275,7 +281,7 @@ func transitions() []Transition {
 		}), []Action{ServeMinority},
 			"elected to serve a minority partition"},
 		{ActiveMinority, Fenced, ifMember(func(o Observation) bool {
-			return !o.mayStillBeCutOff() || o.MinorityElected == No || o.Promotion == No || o.Promotion == Yes && o.Primary != Yes || o.Running == No || o.NeedsRestart
+			return !o.mayStillBeCutOff() || o.MinorityElected == No || o.Promotion == No || o.lostMinorityPrimary() || o.Running == No || o.NeedsRestart
 		}), []Action{Fence, StopLeaderUnits},
 			"the partition has healed, this node is isolated, another node serves the minority, or PostgreSQL is not a primary"},
 		{Failed, Fenced, ifMember(func(o Observation) bool { return o.Primary != Yes }), nil,

@@ -179,6 +179,7 @@ func TestDecisionsAreSafe(t *testing.T) {
 			"leaving active fences before anything else":            o.State == Active && d.To == Fenced && d.Do[0] != Fence,
 			"a foreign database is left alone":                      o.Foreign == Yes && (does(Rejoin) || does(StartPostgres) || does(Promote)),
 			"only its elected node serves a minority":               d.To == ActiveMinority && o.State != ActiveMinority && (o.MinorityElected != Yes || o.Verdict != Minority),
+			"no promotion in a minority without an election":        does(ServeMinority) && o.Primary != Yes && o.MinorityElected != Yes,
 			"a minority is served only while it is cut off":         d.To == ActiveMinority && (o.Fresh == Yes || o.Verdict == Majority || o.Verdict == Isolated || o.MinorityElected == No),
 			"an undecided minority is not rewound":                  d.To == Rejoining && o.State != Rejoining && o.MinorityUndecided == Yes,
 			"an undecided minority follows no node":                 does(Follow) && o.MinorityUndecided == Yes,
