@@ -22,7 +22,7 @@ type Removal struct {
 	Registry *registry.Client
 	Peers    *api.Client
 	By       string // the node that runs the removal, for the tombstone
-	Force    bool   // remove an active node even if no other can take over
+	Force    bool   // remove a node even if no other can take over, or has all commits
 
 	// WaitFiles waits until one of the nodes to, or any manager, has the files of from. If it is
 	// nil, the removal does not wait for files.
@@ -44,11 +44,11 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	expel := step{"remove it from Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
 	steps := []step{
 		{"wait for its files", saveFiles},
-		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, view, name) }},
+		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, name) }},
 		{"wait for its last files", saveFiles},
 		// A leader that leaves cannot remove itself from Raft. The last server would have no quorum.
 		{"move Consul's leader away", func(ctx context.Context) error { return r.Registry.Raft.TransferFrom(ctx, name) }},
-		{"write the tombstone", func(ctx context.Context) error { return r.Registry.Store.RemoveNode(ctx, name, r.By) }},
+		{"write the tombstone", func(ctx context.Context) error { return r.writeTombstone(ctx, name) }},
 		revoke,
 		{"wait for the node to stop", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
 		expel,
@@ -62,14 +62,28 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	return nil
 }
 
-// handOver switches over to the best other manager if name is active.
-func (r Removal) handOver(ctx context.Context, view cluster.View, name string) error {
-	if view.Leader.Node != name || !view.Leader.Held {
+// writeTombstone ends the membership. Without Force, it refuses if that could lose commits.
+func (r Removal) writeTombstone(ctx context.Context, name string) error {
+	if r.Force {
+		return r.Registry.Store.RemoveNode(ctx, name, r.By)
+	}
+	return r.Registry.Store.RemoveNodeIf(ctx, name, r.By, func(view cluster.View) error {
+		if err := view.CheckRemoval(name); err != nil {
+			return fmt.Errorf("%w; repeat the command when a node is active, or add --force to give up those commits", err)
+		}
 		return nil
+	})
+}
+
+// handOver switches over to the best other manager if name is active.
+func (r Removal) handOver(ctx context.Context, name string) error {
+	view, err := r.Registry.Store.View(ctx)
+	if err != nil || view.Leader.Node != name || !view.Leader.Held {
+		return err
 	}
 	request := api.SetActiveRequest{Why: "the active node is removed", SkipFiles: r.WaitFiles == nil}
 	ask := func(ctx context.Context) error { return r.Peers.SetActive(ctx, view.Nodes[name], request) }
-	err := replaceActive(ctx, name, ask, r.waitForActive)
+	err = replaceActive(ctx, name, ask, r.waitForActive)
 	switch {
 	case err == nil || ctx.Err() != nil:
 		return err

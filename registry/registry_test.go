@@ -34,6 +34,7 @@ func TestRegistry(t *testing.T) {
 		{"options are merged", testOptions},
 		{"a pause is kept until it ends", testPause},
 		{"nodes are added, updated and removed", testNodes},
+		{"a node that is elected during its removal stays", testRemovalAfterElection},
 		{"concurrent updates of a node all count", testConcurrentUpdates},
 		{"the elected key only moves forward", testElected},
 		{"sync set is compare-and-set", testSync},
@@ -414,5 +415,25 @@ func testWatchEvents(t *testing.T, f *fixture) {
 		case <-ctx.Done():
 			t.Fatal("no event ", e.Message)
 		}
+	}
+}
+
+func testRemovalAfterElection(t *testing.T, f *fixture) {
+	ctx := t.Context()
+	f.createCluster(t)
+	for i, name := range []string{"n1", "n2"} { // first without an elected key, then with one
+		check(t, f.Store.AddNode(ctx, cluster.Node{Name: name, Kind: cluster.Manager}))
+		elected := errors.New("it is elected")
+		want(t, f.Store.RemoveNodeIf(ctx, name, "op", func(v cluster.View) error {
+			if v.Elected.Node == name {
+				return elected
+			}
+			_, err := f.Store.SetElected(ctx, v, cluster.Assignment{Node: name, Epoch: cluster.Epoch(i + 1)})
+			return err
+		}), elected)
+	}
+	check(t, f.Store.RemoveNodeIf(ctx, "n1", "op", func(v cluster.View) error { return v.CheckRemoval("n1") }))
+	if v := f.view(t); len(v.Removed) != 1 || v.Removed["n1"].By != "op" {
+		t.Errorf("got the tombstones %v, want only that of n1", v.Removed)
 	}
 }

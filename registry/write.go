@@ -177,6 +177,12 @@ func (c *Store) UpdateNode(ctx context.Context, name string, change func(*cluste
 // one transaction. In the other order, a repeated join could delete the tombstone. RemoveNode is
 // idempotent. For an unknown name the error wraps ErrUnknownNode.
 func (c *Store) RemoveNode(ctx context.Context, name, by string) error {
+	return c.RemoveNodeIf(ctx, name, by, nil)
+}
+
+// RemoveNodeIf is RemoveNode, unless check returns an error for the current view. If a node is
+// elected before the tombstone is written, check runs again. A nil check allows every removal.
+func (c *Store) RemoveNodeIf(ctx context.Context, name, by string, check func(cluster.View) error) error {
 	doing := "remove node " + name
 	tomb := encode(cluster.Tombstone{Node: name, By: by, At: time.Now().UTC()})
 	for range casAttempts {
@@ -194,17 +200,42 @@ func (c *Store) RemoveNode(ctx context.Context, name, by string) error {
 			}
 			return nil
 		}
+		conditions, err := c.checkView(ctx, check)
+		if err != nil {
+			return err
+		}
 		if err := c.tokens.revokeUsedBy(ctx, name); err != nil {
 			return err
 		}
-		_, err = c.transact(ctx, doing,
+		_, err = c.transact(ctx, doing, append(conditions,
 			&api.KVTxnOp{Verb: api.KVDeleteCAS, Key: keyNodes + name, Index: old.ModifyIndex},
-			&api.KVTxnOp{Verb: api.KVSet, Key: keyRemoved + name, Value: tomb})
+			&api.KVTxnOp{Verb: api.KVSet, Key: keyRemoved + name, Value: tomb})...)
 		if _, _, refused := refusal(err); !refused {
 			return err
 		}
 	}
 	return fmt.Errorf("%s: %w", doing, ErrConflict)
+}
+
+// checkView runs check on the current view. It returns the operations that make a transaction fail
+// if a node was elected since.
+func (c *Store) checkView(ctx context.Context, check func(cluster.View) error) ([]*api.KVTxnOp, error) {
+	if check == nil {
+		return nil, nil
+	}
+	view, err := c.View(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return []*api.KVTxnOp{unchangedSince(keyElected, view.ElectedIndex)}, check(view)
+}
+
+// unchangedSince makes a transaction fail unless key is at index, which is 0 for a missing key.
+func unchangedSince(key string, index uint64) *api.KVTxnOp {
+	if index == 0 {
+		return &api.KVTxnOp{Verb: api.KVCheckNotExists, Key: key}
+	}
+	return &api.KVTxnOp{Verb: api.KVCheckIndex, Key: key, Index: index}
 }
 
 // SetElected writes the elected node, provided that the "elected" key and the leader key are
@@ -231,11 +262,7 @@ func (c *Store) SetElected(ctx context.Context, seen cluster.View, a cluster.Ass
 	if a.Epoch == 0 {
 		return false, fmt.Errorf("assign epoch 0 to %s: %w", a.Node, ErrOldEpoch)
 	}
-	unchanged := &api.KVTxnOp{Verb: api.KVCheckIndex, Key: keyLeader, Index: seen.LeaderIndex}
-	if seen.LeaderIndex == 0 {
-		unchanged = &api.KVTxnOp{Verb: api.KVCheckNotExists, Key: keyLeader}
-	}
-	_, err = c.transact(ctx, "write the elected node", unchanged,
+	_, err = c.transact(ctx, "write the elected node", unchangedSince(keyLeader, seen.LeaderIndex),
 		&api.KVTxnOp{Verb: api.KVCAS, Key: keyElected, Value: encode(a), Index: seen.ElectedIndex})
 	if _, _, refused := refusal(err); refused {
 		return false, nil

@@ -1,0 +1,34 @@
+package cluster
+
+import "testing"
+
+func TestCheckRemoval(t *testing.T) {
+	alone := SyncSet{Epoch: 1, Active: "a"}
+	both := SyncSet{Epoch: 1, Active: "a", Members: []string{"b", "c"}, K: 1}
+	ofRemoved := SyncSet{Epoch: 1, Active: "gone", Members: []string{"b", "c"}, K: 1}
+	for name, c := range map[string]struct {
+		remove, elected string
+		active          bool
+		sync            SyncSet
+		allowed         bool
+	}{
+		"a standby":                          {"b", "a", true, both, true},
+		"a standby, while a reboots":         {"b", "a", false, both, true},
+		"the active node":                    {"a", "a", true, both, false},
+		"the only copy, while it reboots":    {"a", "a", false, alone, false},
+		"the only copy, during a hand-over":  {"a", "b", false, alone, false},
+		"a dead node, during the failover":   {"a", "b", false, both, true},
+		"a dead node, after the failover":    {"a", "b", true, SyncSet{Epoch: 2, Active: "b"}, true},
+		"a member that the election needs":   {"b", "gone", false, ofRemoved, false},
+		"a node that no election would need": {"a", "gone", false, SyncSet{Epoch: 1, Active: "gone"}, true},
+	} {
+		v := View{Nodes: map[string]Node{}, Sync: c.sync, Elected: Assignment{Node: c.elected}}
+		for _, n := range []string{"a", "b", "c"} {
+			v.Nodes[n] = Node{Name: n, Kind: Manager}
+		}
+		v.Leader = Leader{Node: c.sync.Active, Held: c.active, Ready: true}
+		if err := v.CheckRemoval(c.remove); (err == nil) != c.allowed {
+			t.Errorf("%s: got %v, want allowed: %t", name, err, c.allowed)
+		}
+	}
+}
