@@ -30,8 +30,8 @@ func newActiveNode(t *testing.T, address string) *activeNode {
 	t.Helper()
 	db := pgtest.New(t, address)
 	for file, text := range map[string]string{
-		filepath.Join(db.DataDir, "recovery.signal"):              "",
-		filepath.Join(db.DataDir, "postgresql.auto.conf"):         "restore_command = 'false'\nhot_standby = off\ntrack_commit_timestamp = on\n",
+		filepath.Join(db.DataDir, "standby.signal"):               "",
+		filepath.Join(db.DataDir, "postgresql.auto.conf"):         "track_commit_timestamp = on\n",
 		filepath.Join(filepath.Dir(db.ConfigFile), "pg_hba.conf"): "local all all trust\nhost all all 127.0.0.0/8 trust\n",
 	} {
 		must(t, os.WriteFile(file, []byte(text), 0o644))
@@ -50,6 +50,8 @@ func newActiveNode(t *testing.T, address string) *activeNode {
 	n.archiver = &archiver{runner: &runner{host: n.repo.host, self: "a", reg: registrytest.Start(t, address).Client(), pg: pg}}
 	n.task = task{progress: func(string) {}, view: cluster.View{Nodes: map[string]cluster.Node{"a": {Name: "a", Kind: cluster.Manager}},
 		Leader: cluster.Leader{Node: "a", Epoch: 2, Timeline: 2, Held: true, Ready: true}}}
+	n.execute(t, "select pg_promote()")
+	n.execute(t, "checkpoint")
 	n.execute(t, "create role "+pgrepl.AdminRole+" login superuser")
 	n.update(t, func(s *backups.State) { s.Since = time.Now() })
 	return n
