@@ -56,7 +56,7 @@ func (e *Engine) DecideRemoval(ctx context.Context, folder cluster.FilePath, con
 	if name != "." {
 		return 0, fmt.Errorf("a removal is decided for the whole folder; name %s", s.Name)
 	}
-	if err := s.catchUp(ctx, true); err != nil {
+	if err := s.indexChanges(ctx, true); err != nil {
 		return 0, err
 	}
 	verb, decision := "refused", (*replica.Replica).RefuseRemovals

@@ -1,10 +1,12 @@
 package filesync
 
 import (
+	"context"
 	"maps"
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 )
 
 // a was off during a restore on b. The restore has found the files right, and has not touched them.
@@ -46,4 +48,50 @@ func TestUnsentChangesDoNotReplaceRestoredFiles(t *testing.T) {
 		t.Fatalf("c has %q, want the restored files, the new one and two conflict copies", got)
 	}
 	allHave(t, want, a)
+}
+
+// a is dead, and it is the only other manager. So b never learns whether a has a better version of
+// a file that was changed on b as a standby.
+func TestRestoreDoesNotWaitForSuspectFile(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	a.write("suspect", "from a")
+	must(t, os.MkdirAll(b.path("."), 0o755))
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.sendTo(b)
+	a.stop()
+	b.write("suspect", "from b")
+	eventually(t, "b suspects the file", func() bool { return b.engine.folders[0].entry("suspect").Suspect })
+	st.activate("b", 2)
+	inSync(t, 2, b)
+
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	if _, err := b.engine.DecideRemoval(ctx, "/data", true); err != nil {
+		t.Error(err)
+	}
+	must(t, b.engine.Supersede(ctx))
+
+	a.run()
+	has(t, "suspect", "from b", a)
+	if list := b.engine.Conflicts(); len(list) != 1 || b.read(filepath.Base(string(list[0].Path))) != "from a" {
+		t.Errorf("the conflict copies are %v, want one with the version of a", list)
+	}
+}
+
+// The operator continues a restore after a reboot.
+func TestSupersedeWaitsForFirstScan(t *testing.T) {
+	st, nodes := newTestNodes(t, "a")
+	a := nodes[0]
+	a.write("file", "restored")
+	st.activate("a", 1)
+	a.run()
+	inSync(t, 1, a)
+	f := a.engine.folders[0]
+	s, _ := f.state()
+	f.setState(nil, nil)
+	time.AfterFunc(100*time.Millisecond, func() { f.setState(s, nil) })
+	must(t, a.engine.Supersede(t.Context()))
 }

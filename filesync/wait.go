@@ -85,22 +85,33 @@ func (e *Engine) isMerging() (merging bool) {
 
 // catchUp returns when every change that was made before the call has a version.
 func (f *folder) catchUp(ctx context.Context, removals bool) error {
-	var s *session
-	var problem error
+	s, err := f.waitForSession(ctx, func(r *replica.Replica) bool { return !r.IsActive() || r.Unversioned() == 0 })
+	if err != nil {
+		return err
+	}
+	return s.indexChanges(ctx, removals)
+}
+
+// waitForSession returns when the folder is scanned and its replica meets a condition. It fails at
+// once if the folder does not work.
+func (f *folder) waitForSession(ctx context.Context, isMet func(*replica.Replica) bool) (s *session, problem error) {
 	err := f.engine.changed.waitFor(ctx, func() (done bool) {
 		f.with(func(r *replica.Replica) {
 			s, problem = f.ready, f.problem
-			done = problem != nil || s != nil && (!r.IsActive() || r.Unversioned() == 0)
+			done = problem != nil || s != nil && isMet(r)
 		})
 		return done
 	})
-	if problem != nil {
-		return problem
+	if problem == nil && err != nil {
+		problem = fmt.Errorf("the scan has not finished: %w", err)
 	}
-	if err == nil {
-		err = s.flush(ctx)
-	}
-	if err != nil {
+	return s, problem
+}
+
+// indexChanges returns when the index has every change that was made before the call. Unlike
+// catchUp, it needs no other node: a suspect file has no version until another manager answers.
+func (s *session) indexChanges(ctx context.Context, removals bool) error {
+	if err := s.flush(ctx); err != nil {
 		return fmt.Errorf("the scan has not finished: %w", err)
 	}
 	if err := errors.Join(s.check(), s.unreadable.summary("read")); err != nil || !removals {

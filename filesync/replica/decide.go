@@ -179,11 +179,11 @@ func (r *Replica) keep(name string, mine, theirs *Entry) Step {
 	return Step{Action: Keep, Old: mine, New: &e}
 }
 
-// Supersede returns a new version of every file and of every confirmed removal. No version that a
-// peer has made so far includes it.
+// Supersede returns a new version of every file, even a suspect one, and of every confirmed
+// removal. No version that a peer has made so far includes it.
 func (r *Replica) Supersede() (list []*Entry) {
 	for e := range r.All() {
-		if e.final() {
+		if e.final() || e.Unversioned() {
 			list = append(list, r.keep(e.Name, e, absent).New)
 		}
 	}
