@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -311,26 +310,29 @@ func (j *job) replaceSyncedFiles(ctx context.Context) error {
 	if len(j.Config.Files) == 0 {
 		return j.replaceFiles(ctx)
 	}
-	if err := askFileSync(ctx, func() error { return j.Peers.SupersedeFiles(ctx, j.Record.Node) }); err != nil {
+	if err := askFileSync(ctx, func(ctx context.Context) error { return j.Peers.SupersedeFiles(ctx, j.Record.Node) }); err != nil {
 		return err
 	}
 	if err := j.replaceFiles(ctx); err != nil {
 		return err
 	}
-	return askFileSync(ctx, func() error { return j.confirmRemovals(ctx) })
+	return j.confirmRemovals(ctx)
 }
 
-// askFileSync gives file-sync some time to learn that this node is active.
-func askFileSync(ctx context.Context, ask func() error) error {
-	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
-	defer cancel()
-	return wait.Retry(ctx, 5*poll, ask)
+// askFileSync gives file-sync some time to start, and to learn that this node is active. A call
+// that file-sync works on has no limit, because it first hashes all files that have changed.
+func askFileSync(ctx context.Context, ask func(context.Context) error) error {
+	return wait.RetryIf(ctx, 5*poll, stopTimeout, func(error) bool { return true }, func() error { return ask(ctx) })
 }
 
 // confirmRemovals keeps file-sync from holding what the restore has removed.
 func (j *job) confirmRemovals(ctx context.Context) error {
-	for _, f := range j.Config.Files {
-		if _, err := j.Peers.DecideRemoval(ctx, j.Record.Node, j.Layout.FilePath(filepath.Clean(f.Path)), true); err != nil {
+	for _, folder := range j.folders() {
+		j.Show.Tick("file-sync reads " + string(folder))
+		if err := askFileSync(ctx, func(ctx context.Context) error {
+			_, err := j.Peers.DecideRemoval(ctx, j.Record.Node, folder, true)
+			return err
+		}); err != nil {
 			return err
 		}
 	}

@@ -2,14 +2,17 @@ package restore
 
 import (
 	"context"
+	"errors"
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
@@ -91,4 +94,23 @@ func TestUndoWithoutTheLastCommits(t *testing.T) {
 	if err := from.checkArchived(ctx, lastCommit); err == nil || !strings.Contains(err.Error(), "a restore has replaced that database") {
 		t.Errorf("got %v, want a refusal", err)
 	}
+}
+
+// file-sync hashes the restored files before it answers.
+func TestFileSyncMayTakeLong(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		errNotActive, began := errors.New("b is not the active node"), time.Now()
+		must(t, askFileSync(t.Context(), func(ctx context.Context) error {
+			if time.Since(began) < stopTimeout/2 {
+				return errNotActive
+			}
+			return wait.Sleep(ctx, time.Hour)
+		}))
+
+		began = time.Now()
+		err := askFileSync(t.Context(), func(context.Context) error { return errNotActive })
+		if took := time.Since(began); !errors.Is(err, errNotActive) || took != stopTimeout {
+			t.Errorf("got %v after %s, want a refusal after %s", err, took, stopTimeout)
+		}
+	})
 }
