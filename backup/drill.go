@@ -94,7 +94,11 @@ func filesDrilled(files, compared int) string {
 // drillFiles reads a whole backup. It compares each file that has not changed since with this
 // node's copy.
 func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup, progress func(string)) (string, error) {
-	roots, err := RootsOf(r.host)
+	host, err := withCurrentRoots(r.host)
+	if err != nil {
+		return "", err
+	}
+	roots, err := RootsOf(host)
 	if err != nil {
 		return "", err
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/understudy-ha/understudy/filesync/ignores"
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 // Roots are the paths that a backup covers: the synced folders, and the paths under config:.
@@ -44,6 +45,17 @@ func RootsOf(h *node.Host) (Roots, error) {
 		r.paths[cluster.FilePath(p.Path)] = nil
 	}
 	return r, nil
+}
+
+// withCurrentRoots returns a copy of a daemon's host with the roots that understudy.yaml lists now.
+func withCurrentRoots(h *node.Host) (*node.Host, error) {
+	conf, err := config.LoadFor(h.Layout.Root, h.Record.Node.PostgresVer)
+	if err != nil {
+		return nil, fmt.Errorf("cannot tell which paths belong in a backup: %w", err)
+	}
+	current := *h
+	current.Config.Files, current.Config.Etc = conf.Files, conf.Etc
+	return &current, nil
 }
 
 // WithHostConfig adds the files from which an operator can set up a new host. No restore replaces

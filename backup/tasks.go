@@ -144,14 +144,18 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if err := wait.Sleep(ctx, time.Until(b.At)); err != nil {
 		return "", err
 	}
-	if err := r.waitForFiles(ctx, t.active()); err != nil {
-		return "", err
-	}
-	roots, err := RootsOf(r.host)
+	host, err := withCurrentRoots(r.host)
 	if err != nil {
 		return "", err
 	}
-	roots = roots.WithHostConfig(r.host)
+	if err := r.waitForFiles(ctx, host, t.active()); err != nil {
+		return "", err
+	}
+	roots, err := RootsOf(host)
+	if err != nil {
+		return "", err
+	}
+	roots = roots.WithHostConfig(host)
 	files, err := roots.Walk()
 	if err != nil {
 		return "", err
@@ -174,8 +178,8 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 
 // waitForFiles returns when this node has every file that was written so far. It fails if a folder
 // is not mounted, because the backup would show it as empty.
-func (r *runner) waitForFiles(ctx context.Context, active cluster.Node) error {
-	if report, _ := r.host.Files(); report.Problem != "" {
+func (r *runner) waitForFiles(ctx context.Context, host *node.Host, active cluster.Node) error {
+	if report, _ := host.Files(); report.Problem != "" {
 		return errors.New(report.Problem)
 	}
 	ctx, cancel := context.WithTimeout(ctx, filesTimeout)
@@ -183,7 +187,7 @@ func (r *runner) waitForFiles(ctx context.Context, active cluster.Node) error {
 	if active.Name != r.self {
 		return r.peers.WaitFiles(ctx, active, cluster.FilesWait{Count: 1, Nodes: []string{r.self}})
 	}
-	return WaitUntilComplete(ctx, r.host)
+	return WaitUntilComplete(ctx, host)
 }
 
 // WaitUntilComplete returns when file-sync reports that a member lacks no file. After a boot,

@@ -99,7 +99,7 @@ func TestActiveNodeBacksUpOnlyCompleteFolders(t *testing.T) {
 		t.Helper()
 		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 		defer cancel()
-		if got := errorText(r.waitForFiles(ctx, cluster.Node{Name: "a"})); !strings.Contains(got, want) || (got == "") != (want == "") {
+		if got := errorText(r.waitForFiles(ctx, r.host, cluster.Node{Name: "a"})); !strings.Contains(got, want) || (got == "") != (want == "") {
 			t.Errorf("%s: got %q, want %q", state, got, want)
 		}
 	}
@@ -117,7 +117,7 @@ func TestActiveNodeBacksUpOnlyCompleteFolders(t *testing.T) {
 
 	done := make(chan error)
 	time.AfterFunc(200*time.Millisecond, func() { done <- report(cluster.Yes, "") })
-	must(t, errors.Join(r.waitForFiles(t.Context(), cluster.Node{Name: "a"}), <-done))
+	must(t, errors.Join(r.waitForFiles(t.Context(), r.host, cluster.Node{Name: "a"}), <-done))
 }
 
 // pgBackRest waits for ever to open the repository, as on a mount whose server is gone.

@@ -1,0 +1,42 @@
+package backup
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node/statefile"
+)
+
+// The operator adds a folder and a path under config:, and does not restart backup-runner.
+func TestBackupHasPathsThatWereAddedLater(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.16"), t.Context()
+	layout := n.host.Layout
+	added := []cluster.FilePath{"/uploads/file", "/etc/app/secret"}
+	for file, text := range map[string]string{
+		layout.Root + string(added[0]): "",
+		layout.Root + string(added[1]): "",
+		layout.Config:                  "files: [{path: /uploads}]\nconfig: [{path: /etc/app}]\n",
+	} {
+		must(t, errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)))
+	}
+	must(t, os.MkdirAll(layout.Run, 0o755))
+	must(t, statefile.Write(layout.Files(), cluster.FilesReport{Complete: cluster.Yes, PID: os.Getpid(), At: time.Now().Add(time.Hour)}))
+	n.task.view.Info = &n.host.Record.Info
+
+	_, err := n.backUpFiles(ctx, n.repo, Contents{}, n.task)
+	must(t, err)
+	all := n.repo.mustList(t).Files
+	saved, err := n.repo.Files.Files(ctx, all[len(all)-1].ID)
+	must(t, err)
+	for _, p := range added {
+		if !slices.ContainsFunc(saved, func(f cluster.FileVersion) bool { return f.Path == p }) {
+			t.Errorf("the backup lacks %s", p)
+		}
+	}
+}
