@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
@@ -37,6 +39,20 @@ func TestBackupHasPathsThatWereAddedLater(t *testing.T) {
 	for _, p := range added {
 		if !slices.ContainsFunc(saved, func(f cluster.FileVersion) bool { return f.Path == p }) {
 			t.Errorf("the backup lacks %s", p)
+		}
+	}
+}
+
+// Until file-sync restarts, a new folder is empty on a standby.
+func TestNewFolderIsNotSyncedAtOnce(t *testing.T) {
+	t.Parallel()
+	r := &runner{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	must(t, os.MkdirAll(filepath.Dir(r.host.Layout.Config), 0o755))
+	must(t, os.WriteFile(r.host.Layout.Config, []byte("files: [{path: /old}, {path: /new/, ignore: [a]}]"), 0o644))
+	for want, synced := range map[bool]map[string][]string{false: {"/old": nil}, true: {"/old": nil, "/new": {"a"}}} {
+		roots, err := r.observeRoots(t.Context(), cluster.FilesReport{Folders: synced})
+		if must(t, err); roots.AreSynced() != want {
+			t.Errorf("%+v: synced is %t", roots, !want)
 		}
 	}
 }

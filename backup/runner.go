@@ -137,8 +137,32 @@ func (r *runner) status(ctx context.Context) backups.Node {
 	ctx, cancel := context.WithTimeout(ctx, tick)
 	defer cancel()
 	files, err := r.host.Files()
-	return backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx), DataDir: r.pg.DataDir, SocketDir: r.pg.SocketDir,
+	n := backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx), DataDir: r.pg.DataDir, SocketDir: r.pg.SocketDir,
 		Foreign: wal.Timeline(r.foreign.Load()), IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
+	roots, err := r.observeRoots(ctx, files)
+	n.Roots, n.IsCurrent = roots.Checksum(), n.IsCurrent && err == nil && roots.AreSynced()
+	return n
+}
+
+// observeRoots returns what understudy.yaml lists now, and what this node's daemons sync.
+func (r *runner) observeRoots(ctx context.Context, files cluster.FilesReport) (backups.Roots, error) {
+	roots := backups.Roots{Folders: map[string][]string{}, Synced: files.Folders}
+	host, err := withCurrentRoots(r.host)
+	if err != nil {
+		return roots, err
+	}
+	for _, f := range host.Config.Files {
+		roots.Folders[string(host.Layout.FilePath(f.Path))] = f.Ignore
+	}
+	for _, p := range host.Config.Etc {
+		roots.Paths = append(roots.Paths, p.Path)
+	}
+	if len(roots.Paths) == 0 {
+		return roots, nil
+	}
+	report, err := r.peers.Report(ctx, host.Record.Node)
+	roots.Config = report.Config
+	return roots, err
 }
 
 // errInterrupted ends a run without a result, so that the task stays due.

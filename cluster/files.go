@@ -24,6 +24,8 @@ type FilesReport struct {
 	Unmerged []string            `json:"unmerged,omitempty"` // nodes whose last files may be missing
 	PID      int                 `json:"pid,omitempty"`
 	At       time.Time           `json:"at"`
+
+	Folders map[string][]string `json:"folders,omitempty"` // each with its ignore patterns
 }
 
 // KeepsUp reports whether the node lacks at most the changes of the last few seconds. Under

@@ -58,6 +58,10 @@ func (e *Engine) Report() cluster.FilesReport {
 func (e *Engine) report() (cluster.FilesReport, []condition) {
 	role, self := e.role.get(), e.opts.Name
 	r := cluster.FilesReport{Sending: role.active == self, Epoch: role.epoch, Peers: map[string]cluster.FilesLag{}, PID: os.Getpid(), At: time.Now()}
+	r.Folders = map[string][]string{}
+	for _, f := range e.folders {
+		r.Folders[string(f.Name)] = f.Ignore
+	}
 	folders, peers := e.folderStatus(), e.comparePeers()
 	for name, p := range peers {
 		r.Peers[name] = p.there

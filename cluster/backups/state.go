@@ -87,7 +87,8 @@ type Archive struct {
 type Node struct {
 	Seen      time.Time `json:"seen"`
 	Problem   string    `json:"problem,omitempty"` // why it cannot use the repository
-	IsCurrent bool      `json:"is_current"`        // it streams, and keeps up with the files
+	IsCurrent bool      `json:"is_current"`        // it streams, and keeps up with all roots
+	Roots     string    `json:"roots,omitempty"`   // see Roots.Checksum; empty from an older release
 
 	Foreign wal.Timeline `json:"foreign,omitempty"` // a timeline that somebody else has archived
 
@@ -199,7 +200,8 @@ func (t Task) MayRunDuring(restore *cluster.Restore) bool {
 }
 
 // Worker returns the node that should run a task, or "" if no node is active. It prefers a standby,
-// so that the active node keeps its processor and its disk for the application.
+// so that the active node keeps its processor and its disk for the application. A standby saves
+// the files only if it has the active node's roots.
 func (s State) Worker(t Task, v cluster.View, now time.Time) string {
 	active, ok := v.Active()
 	if !ok {
@@ -208,7 +210,9 @@ func (s State) Worker(t Task, v cluster.View, now time.Time) string {
 	for _, name := range v.Managers() {
 		n := s.Nodes[name]
 		inSync := v.SyncMode() == cluster.Async || slices.Contains(v.Sync.Members, name)
-		if t != WAL && name != active.Name && inSync && n.IsAlive(now) && n.IsCurrent && n.Problem == "" &&
+		roots := s.Nodes[active.Name].Roots
+		hasRoots := t != Files || roots == "" || n.Roots == roots
+		if t != WAL && name != active.Name && inSync && hasRoots && n.IsAlive(now) && n.IsCurrent && n.Problem == "" &&
 			n.Version == s.Nodes[active.Name].Version { // pgBackRest works only with its own version
 			return name
 		}

@@ -1,0 +1,48 @@
+package backups
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// Roots is what a manager knows about the paths that a backup of files covers.
+type Roots struct {
+	// understudy.yaml lists these now. Each folder has its ignore patterns.
+	Folders map[string][]string
+	Paths   []string // under config:
+
+	// file-sync and handler-runner report these. They read understudy.yaml only at their start.
+	Synced map[string][]string
+	Config []cluster.ConfigStatus
+}
+
+// AreSynced reports whether file-sync works on the listed folders, and each listed path holds
+// exactly its revision.
+func (r Roots) AreSynced() bool {
+	return maps.EqualFunc(r.Folders, r.Synced, slices.Equal) && !slices.ContainsFunc(r.Paths, func(path string) bool {
+		s := r.status(path)
+		return s.Revision.ID == "" || s.Pending || s.Changed || s.Problem != ""
+	})
+}
+
+// Checksum is equal on two managers that list the same roots and have the same revisions, unless
+// the roots are synced on only one of them.
+func (r Roots) Checksum() string {
+	revisions := map[string]string{}
+	for _, path := range r.Paths {
+		revisions[path] = r.status(path).Revision.ID
+	}
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q %t", r.Folders, revisions, r.AreSynced())) // fmt sorts maps
+	return fmt.Sprintf("%x", sum[:8])
+}
+
+func (r Roots) status(path string) cluster.ConfigStatus {
+	if i := slices.IndexFunc(r.Config, func(s cluster.ConfigStatus) bool { return s.Path == path }); i >= 0 {
+		return r.Config[i]
+	}
+	return cluster.ConfigStatus{}
+}
