@@ -80,6 +80,11 @@ func (r Roots) Among(files []cluster.FileVersion) Roots {
 	return among
 }
 
+// MissingFrom returns the roots that are not in a list of files, sorted.
+func (r Roots) MissingFrom(files []cluster.FileVersion) []cluster.FilePath {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.paths)), r.Among(files).Has)
+}
+
 // Has reports whether a path is one of the roots.
 func (r Roots) Has(p cluster.FilePath) bool { _, ok := r.paths[p]; return ok }
 

@@ -93,6 +93,14 @@ func (h *Host) WarnOfUnlisted(wanted []cluster.FileVersion) {
 	}
 }
 
+// WarnOfUnsaved names each root that the files of a backup or a snapshot lack.
+func (h *Host) WarnOfUnsaved(saved []cluster.FileVersion) {
+	roots, _ := backup.RootsOf(h.Host) // changes reports the error
+	for _, root := range roots.MissingFrom(saved) {
+		h.Show.Note(fmt.Sprintf("warning: the backup lacks %s, which this host's understudy.yaml lists; its files may not match the restored database", root))
+	}
+}
+
 // IsStopped reports whether a restore may have stopped the application, or changed data.
 func (h *Host) IsStopped(ctx context.Context) bool {
 	if h.Registry != nil {
@@ -390,7 +398,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	if err := from.warnOfCopy(ctx); err != nil {
 		return Plan{}, err
 	}
-	h.WarnOfUnlisted(wanted)
+	from.warnOfRoots(wanted)
 	changes, err := h.changes(wanted)
 	return Plan{from.point, changes, from.inDoubt}, err
 }

@@ -69,6 +69,13 @@ func (p *past) warnOfCopy(ctx context.Context) error {
 	return err
 }
 
+// warnOfRoots warns of the roots that only this host has, or only the backups. wanted is the result
+// of files. A root may be in it only because a later backup or the present folder has that root.
+func (p *past) warnOfRoots(wanted []cluster.FileVersion) {
+	p.WarnOfUnlisted(wanted)
+	p.WarnOfUnsaved(p.listed[cluster.FilePath(p.point.Before.ID)])
+}
+
 func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) error {
 	scratch, got, err := p.recover(ctx, pg, dir, next)
 	if err != nil {

@@ -3,6 +3,7 @@ package restore
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -43,5 +44,22 @@ func TestRestoreListsTheFilesInDoubt(t *testing.T) {
 	}
 	if list, err := os.ReadFile(got.InDoubt); string(list) != `"/data/later\n"`+"\n" {
 		t.Errorf("in doubt are %q (%v)", list, err)
+	}
+}
+
+// A folder and a path under config: were added after the backup.
+func TestPlanWarnsOfRootsThatBackupLacks(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.Config.Files = []config.Folder{{Path: h.Layout.Root + "/old"}, {Path: h.Layout.Root + "/new"}}
+	h.Config.Etc = []config.EtcPath{{Path: "/etc/app"}}
+	dir := func(p cluster.FilePath) cluster.FileVersion {
+		return cluster.FileVersion{File: cluster.File{Path: p}, Mode: os.ModeDir}
+	}
+	from := &past{Host: h, point: backup.Point{Before: backups.FileBackup{ID: "1"}},
+		listed: map[cluster.FilePath][]cluster.FileVersion{"1": {dir("/etc"), dir("/old")}}}
+	from.warnOfRoots([]cluster.FileVersion{dir("/new"), dir("/old")})
+	if said := h.Show.(*notes).text; !strings.Contains(said, "lacks /new,") || !strings.Contains(said, "lacks /etc/app,") || strings.Contains(said, "/old") {
+		t.Errorf("the plan says %q", said)
 	}
 }
