@@ -301,3 +301,12 @@ func TestANewRescanIntervalNeedsNoRestart(t *testing.T) {
 	})
 	has(t, "x", "new", b)
 }
+
+// backup-runner compares them with understudy.yaml.
+func TestReportListsFolders(t *testing.T) {
+	_, nodes := newTestNodes(t, "a")
+	nodes[0].run()
+	if got := nodes[0].report().Folders; len(got) != 1 || !slices.Equal(got["/data"], []string{"*.ignored"}) {
+		t.Errorf("the report lists %q", got)
+	}
+}
