@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -12,6 +13,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
@@ -90,7 +93,9 @@ func TestVerbs(t *testing.T) {
 		t.Errorf("a stopped server is observed as %+v", o)
 	}
 	a.boot(t)
+	must(t, a.AllowClients(ctx, true))
 	must(t, a.SetQuorum(ctx, cluster.Quorum{}))
+	testPreparePromotion(ctx, t, a)
 	began, err := a.Promote(ctx)
 	must(t, err)
 	must(t, a.Checkpoint(ctx))
@@ -241,5 +246,14 @@ func TestCallersAreNotTrusted(t *testing.T) {
 	}
 	if _, err := os.Stat("/etc/cron.d/evil"); err == nil {
 		t.Error("the helper wrote to a path that the caller chose")
+	}
+}
+
+// The quorum is in effect already. The server must read the new rules for clients all the same.
+func testPreparePromotion(ctx context.Context, t *testing.T, a *rig) {
+	must(t, a.PreparePromotion(ctx, "1", []string{"node-b"}, cluster.Quorum{}))
+	client := fmt.Sprintf("host=%s port=%d user=%s dbname=postgres", a.direct.SocketDir, a.direct.Port, pgrepl.JobsRole)
+	if _, err := pgx.Connect(ctx, client); err == nil || !strings.Contains(err.Error(), "pg_hba.conf rejects") {
+		t.Errorf("a client is not denied: %v", err)
 	}
 }
