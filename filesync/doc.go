@@ -11,7 +11,8 @@
 //	install.go  it fetches the file, keeps the previous version and renames the new one into place
 //	wait.go     the peer announces the entry back, which proves that it has the file
 //
-// A removal takes the same way. replica/removals.go decides whether it may be announced.
+// A removal takes the same way. replica/removals.go decides whether it may be announced, and
+// replica/order.go when a peer may apply it.
 //
 // All managers are connected to each other all the time. A change of the active node therefore
 // needs no scan and no new connection. docs/guides/files.md describes the behavior for operators.

@@ -70,6 +70,7 @@ func (p *puller) round() (worked bool, err error) {
 	var todo []string
 	p.with(func(r *replica.Replica) {
 		if todo = p.largeTodo; !p.forLarge {
+			r.ExpireBacklogs(time.Now())
 			todo = r.Todo()
 		}
 	})
@@ -132,7 +133,9 @@ func (p *puller) noteResult(j *job, last retry) {
 		delay = min(2*last.delay, maxRetry)
 	}
 	p.retries[name] = retry{j.Step, delay, time.Now().Add(delay)}
-	if errors.Is(j.err, errOutdated) || tree.IsMissing(j.err) {
+	outdated := errors.Is(j.err, errOutdated) || tree.IsMissing(j.err)
+	p.with(func(r *replica.Replica) { r.NoteFailure(name, !outdated, time.Now()) })
+	if outdated {
 		p.small.add(name, true)
 	} else {
 		p.unwritable.set(name, j.err)

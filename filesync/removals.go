@@ -3,7 +3,6 @@ package filesync
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/filesync/replica"
@@ -34,11 +33,7 @@ func (s *session) confirmEarly() error {
 	if len(unjudged) == 0 {
 		return nil
 	}
-	large := slices.ContainsFunc(unjudged, func(e *replica.Entry) bool { return e.Size >= largeFile })
-	if err := s.findNewNames(large); err != nil {
-		return err
-	}
-	if err := s.check(); err != nil {
+	if err := s.scanEarlierChanges(s.ctx); err != nil {
 		return err
 	}
 	// Unlike decide, this wakes nobody if nothing is confirmed. It would wake its own caller.
@@ -49,14 +44,18 @@ func (s *session) confirmEarly() error {
 	return s.commit(entries)
 }
 
-// findNewNames scans what has changed so far. That also shows whether an rm -r is under way. A file
-// that is renamed again meanwhile needs another scan.
-func (s *session) findNewNames(large bool) error {
+// scanEarlierChanges returns when the index has all changes so far, also those of large files. That
+// also shows whether an rm -r is under way. A file that is renamed meanwhile needs another scan.
+func (s *session) scanEarlierChanges(ctx context.Context) error {
 	before := s.watcher.countRenames()
-	if err := s.flushQueues(s.ctx, large); err != nil || s.watcher.countRenames() == before {
-		return err
+	err := s.flush(ctx)
+	if err == nil && s.watcher.countRenames() != before {
+		err = s.flush(ctx)
 	}
-	return s.flushQueues(s.ctx, large)
+	if err != nil {
+		return fmt.Errorf("the scan has not finished: %w", err)
+	}
+	return s.check()
 }
 
 func (s *session) judgeDueRemovals() error {
@@ -65,17 +64,18 @@ func (s *session) judgeDueRemovals() error {
 	if !due {
 		return nil
 	}
-	if err := s.findNewNames(true); err != nil {
-		return err
-	}
-	return s.judgeRemovals()
+	return s.judgeRemovals(s.ctx)
 }
 
-func (s *session) judgeRemovals() error {
-	if err := s.check(); err != nil {
-		return err
+func (s *session) judgeRemovals(ctx context.Context) error {
+	var unjudged []*replica.Entry
+	s.with(func(r *replica.Replica) { unjudged = r.Unjudged() })
+	if len(unjudged) > 0 {
+		if err := s.scanEarlierChanges(ctx); err != nil {
+			return err
+		}
 	}
-	return s.decide(func(r *replica.Replica) []*replica.Entry { return r.JudgeRemovals(time.Now()) })
+	return s.decide(func(r *replica.Replica) []*replica.Entry { return r.JudgeRemovals(unjudged, time.Now()) })
 }
 
 // waitUntilJudged returns when the removals in the index are confirmed or held, or this node can

@@ -92,3 +92,37 @@ func TestANewFileWaitsForTheOneThatWasRenamedAway(t *testing.T) {
 		}
 	}
 }
+
+// A compaction, such as git repack, writes a large file and then removes the files that it replaces.
+func TestARemovalWaitsForAnEarlierLargeFile(t *testing.T) {
+	_, a, b := pair(t)
+	a.writeMany("others", 200)
+	for _, count := range []int{1, 15} { // confirmed early, and judged together
+		old, pack := fmt.Sprint("old", count), fmt.Sprint("pack", count)
+		a.writeMany(old, count)
+		a.sendTo(b)
+		a.write(pack, strings.Repeat("x", 5*largeFile))
+		must(t, os.RemoveAll(a.path(old)))
+		has(t, old+"/0/0", "-", b)
+		if _, err := os.Stat(b.path(pack)); err != nil {
+			t.Errorf("b has removed %s before it has %s", old, pack)
+		}
+	}
+}
+
+func TestRemovalsMakeRoomOnAFullStandby(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, s := newTestNodes(t, "a", "b")
+	a, b := s[0], s[1]
+	mount(t, b.path("."), 0, "size=1m")
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.write("old", strings.Repeat("o", 700<<10))
+	a.sendTo(b)
+	a.write("new", strings.Repeat("n", 700<<10))
+	must(t, os.Remove(a.path("old")))
+	allHave(t, a.contents(), b)
+}

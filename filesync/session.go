@@ -234,10 +234,7 @@ func (s *session) decide(decision func(*replica.Replica) []*replica.Entry) error
 }
 
 // flush returns when the index has every change that was made before the call.
-func (s *session) flush(ctx context.Context) error { return s.flushQueues(ctx, true) }
-
-// flushQueues is flush with a choice whether to wait until the large files are hashed.
-func (s *session) flushQueues(ctx context.Context, large bool) error {
+func (s *session) flush(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
@@ -248,7 +245,7 @@ func (s *session) flushQueues(ctx context.Context, large bool) error {
 	for _, name := range s.unreadable.names() {
 		s.small.add(name, true)
 	}
-	if err := s.small.flush(ctx); err != nil || !large {
+	if err := s.small.flush(ctx); err != nil {
 		return err
 	}
 	return s.large.flush(ctx)

@@ -117,7 +117,7 @@ func (s *session) indexChanges(ctx context.Context, removals bool) error {
 	if err := errors.Join(s.check(), s.unreadable.summary("read")); err != nil || !removals {
 		return err
 	}
-	return s.judgeRemovals()
+	return s.judgeRemovals(ctx)
 }
 
 // backlog holds the entries that each peer of each folder must still confirm. A peer that connects

@@ -52,7 +52,16 @@ func (r *Replica) noteIncoming(name string) {
 
 // Decide returns the next step for a name. The name stays in Todo until the answer is Nothing.
 func (r *Replica) Decide(name string) Step {
-	var step Step
+	step := r.nextStep(name)
+	if r.isTooEarly(step) {
+		step = Step{Action: Later}
+	}
+	r.todo.put(name, step.Action != Nothing)
+	return step
+}
+
+// nextStep is Decide without regard to the order of removals.
+func (r *Replica) nextStep(name string) (step Step) {
 	switch mine := r.Get(name); {
 	case mine.State == Removing:
 		if r.active != "" && !r.IsActive() {
@@ -63,7 +72,6 @@ func (r *Replica) Decide(name string) Step {
 	default:
 		step = r.decideOnStandby(name, mine)
 	}
-	r.todo.put(name, step.Action != Nothing)
 	return step
 }
 
@@ -114,7 +122,7 @@ func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 	default:
 		return Step{Action: Later} // the active node lacks this file, which is no reason to remove it
 	}
-	if r.missingAncestor(step.New) != "" || len(r.displaced(step)) > 0 || r.isMoving(step) || r.isRotating(step) {
+	if r.missingAncestor(step.New) != "" || len(r.displaced(step)) > 0 || r.isRotating(step) {
 		return Step{Action: Later}
 	}
 	return step
@@ -135,7 +143,7 @@ func (r *Replica) decideOnActive(name string, mine *Entry) Step {
 	step := take(Merge, mine, o)
 	ancestor, displaced := r.missingAncestor(step.New), r.displaced(step)
 	switch {
-	case r.isMoving(step), ancestor != "" && r.isPending(ancestor), slices.ContainsFunc(displaced, r.isPending):
+	case ancestor != "" && r.isPending(ancestor), slices.ContainsFunc(displaced, r.isPending):
 		return Step{Action: Later}
 	case len(displaced) > 0, ancestor != "" && r.Get(ancestor).State == Present:
 		return r.resolveConflict(mine, o) // one side has a file where the other has a directory
@@ -167,6 +175,7 @@ func (r *Replica) resolveConflict(mine *Entry, o offer) Step {
 
 func take(action Action, mine *Entry, o offer) Step {
 	e := &Entry{Name: o.Name, State: o.State, Content: o.Content, Version: o.Version, Written: mine.Written}
+	e.decidedAt = o.peer.local.order.received
 	return Step{Action: action, Old: mine, New: e, Peer: o.peer.Name, Source: o.Name}
 }
 
@@ -225,11 +234,6 @@ func (r *Replica) displaced(s Step) []string {
 		return r.Children(s.New.Name)
 	}
 	return nil
-}
-
-// isMoving reports whether the step removes a renamed file whose new name has not arrived yet.
-func (r *Replica) isMoving(s Step) bool {
-	return s.New.State == Deleted && s.Old.State == Present && r.incoming[s.Old.identity()] != ""
 }
 
 // maxRotation is the longest chain of renames that arrives in order. Each link takes a round.

@@ -75,6 +75,8 @@ type Entry struct {
 	Written int64  // when the application last wrote the file here, in Unix nanoseconds
 	Held    bool   // a removal that waits for an operator
 	Suspect bool   // unversioned, in the place of a version that another node may still have
+
+	decidedAt uint64 // order.received when this node decided to take the entry
 }
 
 // absent stands for every name without an entry.

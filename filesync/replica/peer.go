@@ -16,6 +16,7 @@ type Peer struct {
 
 	local       *Replica
 	differences map[string]difference
+	backlog     backlog
 	unannounced set  // nil while disconnected
 	ready       bool // connected, its folder works, and its whole index has arrived
 	compared    bool // it has been ready since it last connected
@@ -24,6 +25,7 @@ type Peer struct {
 type difference struct {
 	mine, theirs *Entry
 	since        time.Time // when the node that is behind last made progress with this name
+	position     uint64    // of the announcement of theirs
 }
 
 // Connect starts over with a peer. Both sides then announce their whole index, so nothing that
@@ -31,6 +33,7 @@ type difference struct {
 func (r *Replica) Connect(name string, runner bool, now time.Time) {
 	r.Forget(name)
 	p := &Peer{Name: name, Runner: runner, local: r, differences: map[string]difference{}, unannounced: set{}}
+	p.backlog.files = map[string]missing{}
 	for e := range r.All() {
 		p.localChange(absent, e, now)
 	}
@@ -83,9 +86,10 @@ func (p *Peer) Receive(e *Entry, now time.Time) {
 		d.since = now
 	}
 	d.mine, d.theirs = p.local.Get(e.Name), e
+	d.position = p.noteReceived(d.mine, e, now)
 	p.store(e.Name, d)
 	p.local.todo.put(e.Name, true)
-	p.local.noteIncoming(e.Name) // Decide may see the removal of its old name before the next Todo
+	p.local.noteIncoming(e.Name) // Decide may see the new file under its old name before the next Todo
 	p.local.raiseCounter(e)
 }
 
@@ -98,6 +102,7 @@ func (p *Peer) localChange(old, e *Entry, now time.Time) {
 		d.since = now
 	}
 	d.mine = e
+	p.backlog.noteStored(e, d.theirs)
 	p.store(e.Name, d)
 	if p.unannounced != nil {
 		p.unannounced.put(e.Name, true)

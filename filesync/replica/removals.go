@@ -67,16 +67,18 @@ func (r *Replica) RemovalsDue(now time.Time) bool {
 }
 
 // JudgeRemovals confirms the removals on the active node, unless they are a mass removal. That is
-// held, with all later removals, until an operator decides. The caller stores the result with Put.
-func (r *Replica) JudgeRemovals(now time.Time) []*Entry {
+// held, with all later removals, until an operator decides. Both the argument and the result are as
+// for ConfirmEarly: a removal that was found after Unjudged counts, but is not confirmed yet.
+func (r *Replica) JudgeRemovals(unjudged []*Entry, now time.Time) []*Entry {
 	m := &r.removals
 	if !r.IsActive() {
 		return nil
 	}
-	if r.AllowMassRemoval {
-		return r.ConfirmRemovals()
-	}
 	m.first = time.Time{}
+	later := r.foundAfter(unjudged)
+	if r.AllowMassRemoval {
+		return r.confirmExcept(later)
+	}
 	files, _ := r.removedFiles()
 	mass := r.isMassRemoval(len(files), now)
 	var unmarked []*Entry
@@ -91,9 +93,28 @@ func (r *Replica) JudgeRemovals(now time.Time) []*Entry {
 		return unmarked
 	}
 	for name := range files {
-		m.confirmed[name] = now
+		if _, waits := later[name]; !waits {
+			m.confirmed[name] = now
+		}
 	}
-	return r.ConfirmRemovals()
+	return r.confirmExcept(later)
+}
+
+// foundAfter returns the removals that are newer than a result of Unjudged, and their directories.
+func (r *Replica) foundAfter(unjudged []*Entry) set {
+	later := maps.Clone(r.removals.names)
+	for _, e := range unjudged {
+		if r.Get(e.Name) == e {
+			delete(later, e.Name)
+		}
+	}
+	maps.DeleteFunc(later, func(name string, _ struct{}) bool { return r.Get(name).Held })
+	for _, name := range later.sorted() {
+		for dir := parent(name); dir != "."; dir = parent(dir) {
+			later.put(dir, true)
+		}
+	}
+	return later
 }
 
 // isMassRemoval reports whether so many more files make a mass removal.
@@ -120,8 +141,8 @@ func (r *Replica) Unjudged() (list []*Entry) {
 //   - the old name of a renamed file, once another manager has the new name. Until then, a mass
 //     removal of the new names would leave no copy.
 //
-// The caller has scanned all changes since it called Unjudged, so the new names are in the index.
-// It stores the result with Put.
+// The caller has scanned all changes since it called Unjudged, so the index has every file that
+// was written before those removals. It stores the result with Put.
 func (r *Replica) ConfirmEarly(unjudged []*Entry, now time.Time) (list []*Entry) {
 	if !r.IsActive() {
 		return nil
@@ -193,9 +214,13 @@ func (r *Replica) removedFiles() (files set, renamed map[string]*Entry) {
 func (r *Replica) Held() int { return r.removals.held }
 
 // ConfirmRemovals returns the entries that make the other nodes delete the removed files.
-func (r *Replica) ConfirmRemovals() (list []*Entry) {
+func (r *Replica) ConfirmRemovals() []*Entry { return r.confirmExcept(nil) }
+
+func (r *Replica) confirmExcept(later set) (list []*Entry) {
 	for _, name := range r.removals.names.sorted() {
-		list = append(list, r.deletion(r.Get(name)))
+		if _, waits := later[name]; !waits {
+			list = append(list, r.deletion(r.Get(name)))
+		}
 	}
 	return list
 }

@@ -44,7 +44,7 @@ func TestMassRemovals(t *testing.T) {
 				}
 				r.Put(r.NotFound(fmt.Sprint(removed), Application), now)
 			}
-			for _, e := range r.JudgeRemovals(now) {
+			for _, e := range r.JudgeRemovals(r.Unjudged(), now) {
 				r.Put(e, now)
 				if e.State == Deleted {
 					confirmed++
@@ -67,13 +67,13 @@ func TestAHoldSurvivesARestart(t *testing.T) {
 	}
 	restarted := New(Config{Node: "a", ID: 2})
 	restarted.SetActive("a")
-	for _, e := range r.JudgeRemovals(now) {
+	for _, e := range r.JudgeRemovals(r.Unjudged(), now) {
 		restarted.Put(e, now)
 	}
 	for i := range 1000 { // by now the removal is far below a tenth
 		restarted.Put(restarted.Found(fmt.Sprint("new", i), Content{Data: "new"}, Application), now)
 	}
-	if confirmed := restarted.JudgeRemovals(now); len(confirmed) > 0 || restarted.Held() != 20 {
+	if confirmed := restarted.JudgeRemovals(restarted.Unjudged(), now); len(confirmed) > 0 || restarted.Held() != 20 {
 		t.Errorf("%d confirmed, %d held", len(confirmed), restarted.Held())
 	}
 }
@@ -151,7 +151,7 @@ func TestALockFileIsNoMassRemoval(t *testing.T) {
 func TestOnlyRenamesPassAHold(t *testing.T) {
 	f := newActiveFolder(100)
 	f.remove(0, 11)
-	f.store(f.JudgeRemovals(f.now))
+	f.store(f.JudgeRemovals(f.Unjudged(), f.now))
 	for i := range 5 { // the hold stays, although few files are left in it
 		f.create(fmt.Sprint(i), i)
 	}
@@ -190,5 +190,20 @@ func TestAnOldNameStaysIfTheRenameArrivesAfterTodo(t *testing.T) {
 	r.Peer("b").Receive(&Entry{Name: "x", State: Deleted, Version: fileAt(3, "").Version}, time.Time{})
 	if got := r.Decide("x").Action; got != Later {
 		t.Errorf("action %d", got)
+	}
+}
+
+// The files that were written before such a removal may not be in the index yet.
+func TestALaterRemovalIsNotConfirmedByAJudgement(t *testing.T) {
+	f := newActiveFolder(1)
+	f.store([]*Entry{f.Found("dir", Content{Kind: Dir}, Application), f.Found("dir/x", Content{}, Application)})
+	f.store([]*Entry{f.NotFound("dir", Application), f.NotFound("0", Application)})
+	unjudged := f.Unjudged()
+	f.store([]*Entry{f.NotFound("dir/x", Application)})
+	if n := f.store(f.JudgeRemovals(unjudged, f.now)); n != 1 || f.Get("0").State != Deleted {
+		t.Errorf("%d confirmed, want only the earlier file", n)
+	}
+	if !f.RemovalsDue(f.now.Add(removalPause)) || f.store(f.JudgeRemovals(f.Unjudged(), f.now)) != 2 {
+		t.Error("the next judgement does not confirm the rest")
 	}
 }

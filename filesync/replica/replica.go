@@ -34,6 +34,7 @@ type Replica struct {
 	unversioned set
 	conflicts   set
 	removals    removals
+	order       order
 
 	peers    []*Peer             // sorted by name
 	todo     set                 // names for which Decide may have a step
@@ -58,6 +59,7 @@ func New(c Config) *Replica {
 		Config: c, dirs: map[string]map[string]*Entry{},
 		unversioned: set{}, conflicts: set{}, todo: set{}, incoming: map[identity]string{},
 		removals: removals{names: set{}, confirmed: recent{}, early: recent{}},
+		order:    order{failing: map[string]time.Time{}, skipped: set{}},
 	}
 }
 
@@ -123,6 +125,9 @@ func (r *Replica) SetAlone(alone bool) { r.alone = alone }
 
 // reconsider makes Todo list every name that is not the same everywhere.
 func (r *Replica) reconsider() {
+	clear(r.order.failing) // a lost connection may have been the cause
+	clear(r.order.skipped)
+	r.resetLimits()
 	maps.Copy(r.todo, r.unversioned)
 	maps.Copy(r.todo, r.removals.names)
 	for _, p := range r.peers {
@@ -159,6 +164,8 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	r.unversioned.put(e.Name, e.Unversioned())
 	r.conflicts.put(e.Name, e.isConflictCopy())
 	r.removals.track(e, now)
+	delete(r.order.failing, e.Name)
+	delete(r.order.skipped, e.Name)
 	r.todo.put(e.Name, true)
 	for _, p := range r.peers {
 		p.localChange(old, e, now)

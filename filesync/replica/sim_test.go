@@ -149,7 +149,9 @@ func (w *world) work(n *node) {
 		w.scan(n, "")
 		w.commit(n, n.ConfirmEarly(unjudged, w.now)...)
 	case roll < 13:
-		w.commit(n, n.JudgeRemovals(w.now)...)
+		unjudged := n.Unjudged()
+		w.scan(n, "")
+		w.commit(n, n.JudgeRemovals(unjudged, w.now)...)
 	case roll < 14 && n.active == w.active && !n.IsActive():
 		w.scan(n, "")
 		n.termOpen = false

@@ -164,6 +164,7 @@ func (w *world) scan(n *node, prefix string) {
 // decide plans the next batch, and returns its size.
 func (w *world) decide(n *node) int {
 	n.steps = nil
+	n.ExpireBacklogs(w.now)
 	for _, name := range n.Todo() {
 		step := n.Decide(name)
 		if w.override && step.Action == Merge && step.Old.State == Absent {
