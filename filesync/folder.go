@@ -29,6 +29,7 @@ type folder struct {
 	patternsErr error
 	tempPrefix  string // of this process' temporary files
 	temps       atomic.Uint64
+	indexLost   atomic.Bool // the index was lost, and the node has not been active since
 
 	// writing is held from the check of a file, through its change, until the index has it.
 	writing sync.Mutex
@@ -99,6 +100,9 @@ func (f *folder) applyRole() (active string) {
 		r.SetAlone(role.alone)
 		r.SetActive(active)
 	})
+	if active == f.engine.opts.Name {
+		f.indexLost.Store(false)
+	}
 	return active
 }
 

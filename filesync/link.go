@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/syncthing/syncthing/lib/protocol"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
@@ -25,6 +27,8 @@ const (
 	// readyLabel marks a folder that works, and whose whole index has been sent. The epoch that
 	// the sender knows follows it.
 	readyLabel = "ready in epoch "
+	// lostIndexLabel ends the label of a folder whose index was lost.
+	lostIndexLabel = ", index lost"
 )
 
 // link speaks the Block Exchange Protocol with one peer. Each side announces its whole index and
@@ -81,14 +85,15 @@ func (l *link) send() {
 	var last []protocol.Folder
 	for due := true; ; {
 		changed := l.engine.changed.next()
-		label := fmt.Sprint(readyLabel, l.engine.role.get().epoch)
+		epoch := l.engine.role.get().epoch
 		var ready []protocol.Folder
 		for _, f := range l.engine.folders {
 			if l.announce(f) {
-				ready = append(ready, protocol.Folder{ID: f.ID, Label: label})
+				ready = append(ready, protocol.Folder{ID: f.ID, Label: f.label(epoch)})
 			}
 		}
-		if due || len(ready) != len(last) {
+		// A new epoch cannot wait for the next tick: a host that shuts down may be gone by then.
+		if due || !slices.EqualFunc(ready, last, sameLabel) {
 			l.bep.ClusterConfig(&protocol.ClusterConfig{Folders: ready}, nil)
 		}
 		last, due = ready, false
@@ -100,6 +105,16 @@ func (l *link) send() {
 			due = true
 		}
 	}
+}
+
+func sameLabel(a, b protocol.Folder) bool { return a.ID == b.ID && a.Label == b.Label }
+
+// label describes a ready folder in a heartbeat.
+func (f *folder) label(epoch cluster.Epoch) string {
+	if f.indexLost.Load() {
+		return fmt.Sprint(readyLabel, epoch, lostIndexLabel)
+	}
+	return fmt.Sprint(readyLabel, epoch)
 }
 
 // announce sends the changes of a folder, and reports whether the folder was ready before them.
@@ -125,6 +140,7 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 	for _, c := range config.Folders {
 		_, err := fmt.Sscanf(c.Label, readyLabel+"%d", &beat.epoch)
 		readyFolders[c.ID] = err == nil
+		beat.indexLost = beat.indexLost || strings.HasSuffix(c.Label, lostIndexLabel)
 	}
 	all, changed := true, false
 	for _, f := range l.engine.folders {

@@ -53,8 +53,9 @@ type peer struct {
 
 // heartbeat means that a peer has announced everything it had when it learned of an epoch.
 type heartbeat struct {
-	at    time.Time
-	epoch cluster.Epoch
+	at        time.Time
+	epoch     cluster.Epoch
+	indexLost bool // of one of its folders
 }
 
 func newNetwork(ctx context.Context, e *Engine) *network {

@@ -19,6 +19,9 @@ const (
 	trustFor = 10 * time.Second
 	// lateAfter is the lag from which a peer is worth an event.
 	lateAfter = 10 * time.Second
+	// warnOfLostIndexFor is how long a successor warns after the former active node came back
+	// without its index. That node can never prove that it has sent everything.
+	warnOfLostIndexFor = time.Hour
 )
 
 // comparison is how this node and a peer differ, over all folders.
@@ -127,11 +130,20 @@ func (e *Engine) folderStatus() (status folderStatus) {
 }
 
 // unmerged describes the former active nodes that went away with files that may be nowhere else.
+// A hand-over proves nothing, because it does not depend on file-sync. The proof is a heartbeat from
+// the successor's epoch, which a node sends only if its folders work.
 func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []condition) {
 	for _, name := range slices.Sorted(maps.Keys(role.Unmerged)) {
 		takeover, heard := role.Unmerged[name], e.network.lastHeard(name)
+		if heard.indexLost {
+			takeover.IndexLost = e.role.noteLostIndex(name, time.Now())
+		}
+		if time.Since(takeover.IndexLost) < warnOfLostIndexFor {
+			list = append(list, lostIndexCondition(name))
+			continue
+		}
 		p, compared := peers[name]
-		if compared && p.here.Changes == 0 && (takeover.Planned || heard.epoch >= takeover.Epoch) || len(e.folders) == 0 {
+		if compared && p.here.Changes == 0 && heard.epoch >= takeover.Epoch || len(e.folders) == 0 {
 			e.role.merged(name)
 			continue
 		}
@@ -145,7 +157,13 @@ func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []c
 		if p.here.Changes > 0 {
 			message += fmt.Sprintf(". Known to be missing: %s", p.here)
 		}
-		list = append(list, condition{key: "unmerged " + name, message: message + ". They are added as soon as " + name + " can be reached"})
+		list = append(list, condition{key: "unmerged " + name, message: message + ". They are added as soon as " + name + " can be reached and its file-sync works"})
 	}
 	return list
+}
+
+func lostIndexCondition(name string) condition {
+	return condition{key: "lost index " + name, message: fmt.Sprintf(
+		"the last files that were written on %s may be missing, because it came back without its index. "+
+			"Look for them with 'understudy files versions PATH' and 'understudy files conflicts'", name)}
 }

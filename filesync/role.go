@@ -35,16 +35,16 @@ type roleState struct {
 // roleHistory survives a restart, so that a warning about missing files does.
 type roleHistory struct {
 	LastActive string `json:"last_active"`
-	HandOver   bool   `json:"hand_over"` // LastActive was handing over
 	// Unmerged are the former active nodes whose last files may not have arrived.
 	Unmerged map[string]takeover `json:"unmerged"`
 }
 
-// takeover is how an active node was replaced.
+// takeover is when an active node was replaced.
 type takeover struct {
-	At      time.Time     `json:"at"`
-	Epoch   cluster.Epoch `json:"epoch"` // of its successor
-	Planned bool          `json:"planned"`
+	At    time.Time     `json:"at"`
+	Epoch cluster.Epoch `json:"epoch"` // of its successor
+	// IndexLost is when the node came back without its index.
+	IndexLost time.Time `json:"index_lost,omitzero"`
 }
 
 func openRole(file string, log *slog.Logger) *role {
@@ -77,9 +77,9 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 	s.rescan = v.Options(self).Duration("file_rescan_interval")
 	s.alone = len(membersOf(v, self, true)) == 0 // the peers of a runner are the managers
 	if s.LastActive != s.active && s.LastActive != self {
-		s.Unmerged[s.LastActive] = takeover{now, s.epoch, s.HandOver}
+		s.Unmerged[s.LastActive] = takeover{At: now, Epoch: s.epoch}
 	}
-	s.LastActive, s.HandOver = s.active, v.Leader.HandingOver
+	s.LastActive = s.active
 	maps.DeleteFunc(s.Unmerged, func(name string, _ takeover) bool {
 		_, member := v.Nodes[name]
 		return !member || name == s.active
@@ -90,6 +90,19 @@ func (r *role) merged(node string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.state.Unmerged, node)
+}
+
+// noteLostIndex records that a former active node is back without its index. It returns when that
+// was first seen.
+func (r *role) noteLostIndex(node string, now time.Time) time.Time {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	t, unmerged := r.state.Unmerged[node]
+	if unmerged && t.IndexLost.IsZero() {
+		t.IndexLost = now
+		r.state.Unmerged[node] = t
+	}
+	return t.IndexLost
 }
 
 // save writes the history if it has changed. Only one goroutine may call it.

@@ -119,6 +119,7 @@ func (s *session) firstScan() error {
 	}
 	if down.origin == lostIndex {
 		down.end = s.markerTime()
+		s.indexLost.Store(true)
 	}
 	trusted := down.origin == sameFolder && found.ID != 0
 	if trusted {

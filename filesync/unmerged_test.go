@@ -1,0 +1,66 @@
+package filesync
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// handOver makes a node active the way a hand-over does, as seen by that node.
+func (s *store) handOver(to *testNode, epoch cluster.Epoch) {
+	var announced cluster.View
+	s.change(func(v *cluster.View) {
+		v.Leader.HandingOver = true
+		announced = *v
+	})
+	to.engine.SetView(announced) // a watch may skip this view
+	s.activate(to.name, epoch)
+	inSync(to.t, epoch, to)
+}
+
+func TestAHandOverFromABrokenFolderReportsThatFilesMayBeMissing(t *testing.T) {
+	st, a, b := pair(t)
+	a.sendTo(b)
+	marker := a.path(a.engine.folders[0].marker())
+	must(t, os.Rename(marker, marker+".away"))
+	eventually(t, "b notices", func() bool { return !b.engine.comparePeers()["a"].ready })
+	a.write("unsent", "1")
+	st.handOver(b, 2)
+	if r := b.report(); !slices.Contains(r.Unmerged, "a") {
+		t.Fatalf("b believes that it has all files of a: %+v", r)
+	}
+	st.recorded(t, "written on a may be missing")
+	must(t, os.Rename(marker+".away", marker))
+	eventually(t, "the warning ends", func() bool { return len(b.report().Unmerged) == 0 })
+	has(t, "unsent", "1", b)
+}
+
+func TestAHandOverFromAWorkingFolderLeavesNoDoubt(t *testing.T) {
+	st, a, b := pair(t)
+	a.sendTo(b)
+	st.handOver(b, 2)
+	eventually(t, "b has the last files of a", func() bool { return len(b.report().Unmerged) == 0 })
+}
+
+// The node does not know that it was active, so it reverts its last files instead of sending them.
+func TestAFormerActiveNodeWithoutItsIndexProvesNothing(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("sent", "1")
+	a.sendTo(b)
+	a.stop()
+	a.write("unsent", "1")
+	st.activate("b", 2)
+	must(t, os.RemoveAll(a.opts.StateDir))
+	a.opts.Term = func() cluster.Term { return cluster.Term{} }
+	a.run()
+	eventually(t, "b hears a", func() bool { return b.engine.network.lastHeard("a").epoch == 2 })
+	inSync(t, 2, a, b)
+	if r := b.report(); !strings.Contains(fmt.Sprint(r.Warnings), "written on a may be missing") {
+		t.Fatalf("b has %v, and reports %+v", b.contents(), r)
+	}
+	eventually(t, "a keeps the file as a version", func() bool { return len(a.kept("", "unsent")) == 1 })
+}
