@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/api"
@@ -52,6 +53,9 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 		revoke,
 		{"wait for the node to stop", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
 		expel,
+	}
+	if r.WaitFiles == nil {
+		steps = slices.DeleteFunc(steps, func(s step) bool { return strings.HasSuffix(s.name, " files") })
 	}
 	if !member { // an earlier attempt wrote the tombstone
 		steps = []step{revoke, expel}
