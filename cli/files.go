@@ -173,7 +173,7 @@ func (m *member) warnOfUnmerged(c *urfave.Context, view cluster.View, name strin
 	defer cancel()
 	if report, _ := m.peers.Report(ctx, on); slices.Contains(report.Files.Unmerged, name) {
 		fmt.Fprintf(c.App.ErrWriter, "warning: the last files that were written on %s may be only on its disk. "+
-			"If it is offline now, copy them to %s by hand before you erase that disk.\n", name, on.Name)
+			"If it cannot send them now, copy them to %s by hand; see \"Empty a host\" in docs/guides/remove.md.\n", name, on.Name)
 	}
 }
 

@@ -31,7 +31,7 @@ var ErrNotMember = errors.New("this host is not a member of a cluster; create on
 
 // ErrLostState means that the host was a member, and its record is gone. Its cluster may be alive.
 var ErrLostState = errors.New("this host has lost its state: it was a member of a cluster, but /var/lib/understudy/membership.json is missing. " +
-	"If a disk is not mounted, mount it and reboot. Otherwise run 'understudy cluster nodes remove NAME' on another manager " +
+	"If a disk is not mounted, mount it and reboot. Otherwise run 'understudy cluster nodes remove --skip-files NAME' on another manager " +
 	"and 'understudy cluster teardown --yes' here, then empty this host and join it again; " +
 	`see "A host has lost its state" in docs/guides/troubleshooting.md`)
 
