@@ -51,10 +51,15 @@ func expected(ctx context.Context) cluster.Node {
 	return n
 }
 
+// ErrWrongKey means that a member's address answers with a certificate of the cluster, but with
+// another key than the member's.
+var ErrWrongKey = errors.New("the server does not have the key that is registered for this member; " +
+	"that host has an old or another identity, or most managers were reverted to snapshots from before it joined")
+
 // checkKey refuses a server that has a valid certificate, but not the key of the expected member.
 func checkKey(ctx context.Context, c tls.ConnectionState) error {
 	if expected(ctx).Key != cluster.KeyID(c.PeerCertificates[0].RawSubjectPublicKeyInfo) {
-		return errors.New("the server does not have the key that is registered for this member")
+		return ErrWrongKey
 	}
 	return nil
 }

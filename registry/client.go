@@ -135,7 +135,9 @@ func failed(doing string, err error) error {
 	if errors.As(err, &status) {
 		switch {
 		case strings.Contains(status.Body, "ACL not found"):
-			return fmt.Errorf("%s: %w: this node's token is unknown; the node may have been removed", doing, ErrRefused)
+			return fmt.Errorf("%s: %w: this node's token is unknown; the node may have been removed, "+
+				"or the other managers were reverted to old snapshots. Before you empty this host, "+
+				"see \"Most managers were reverted\" in docs/guides/troubleshooting.md", doing, ErrRefused)
 		case status.Code == http.StatusForbidden:
 			return fmt.Errorf("%s: %w: %s", doing, ErrRefused, status.Body)
 		case status.Code >= http.StatusInternalServerError:

@@ -175,8 +175,7 @@ func Alarms(s Snapshot) []Alarm {
 	j.clocks()
 	for _, n := range s.Nodes {
 		if !n.Online {
-			j.add(Offline, n.Name, Warning, "Check the host, and 'systemctl status understudy-handler-runner' on it.",
-				"%s (%s) does not answer", n.Name, n.Address)
+			j.offline(n)
 			continue
 		}
 		j.database(n)
@@ -205,6 +204,17 @@ func (j *judge) add(kind Kind, node string, severity Severity, remedy, format st
 	if !slices.ContainsFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }) {
 		j.alarms = append(j.alarms, a)
 	}
+}
+
+func (j *judge) offline(n Node) {
+	if n.WrongKey {
+		j.add(Offline, n.Name, Warning, "Either that host has an old or another identity, or the other managers were reverted to old snapshots "+
+			"and only it has the current data. Before you empty it, see \"Most managers were reverted\" in docs/guides/troubleshooting.md.",
+			"%s (%s) answers with another key than the registered one", n.Name, n.Address)
+		return
+	}
+	j.add(Offline, n.Name, Warning, "Check the host, and 'systemctl status understudy-handler-runner' on it.",
+		"%s (%s) does not answer", n.Name, n.Address)
 }
 
 func (j *judge) cluster() {

@@ -27,6 +27,7 @@ type Snapshot struct {
 type Node struct {
 	cluster.Node
 	Online     bool
+	WrongKey   bool              // it is not Online, because its host has another key than the registered one
 	Report     cluster.Report    // empty unless Online
 	Failing    map[string]string // the output of its failing checks in Consul
 	ClockAhead time.Duration     // of Self's clock, at least; negative if it is behind

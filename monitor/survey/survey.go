@@ -3,6 +3,7 @@ package survey
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/understudy-ha/understudy/api"
@@ -16,7 +17,7 @@ func Ask(ctx context.Context, peers *api.Client, n cluster.Node) health.Node {
 	asked := time.Now()
 	r, err := peers.Report(ctx, n)
 	if err != nil {
-		return health.Node{Node: n}
+		return health.Node{Node: n, WrongKey: errors.Is(err, api.ErrWrongKey)}
 	}
 	result := health.Node{Node: n, Online: true, Report: r}
 	// The member read its clock at some time between the request and the answer.
