@@ -18,6 +18,9 @@ func Full(free int64, wasFull bool) bool {
 	return free < fullBelow
 }
 
+// MountHint is part of the storage check's output if the folder of the data directory is missing.
+const MountHint = "is the right disk mounted?"
+
 // StorageReport is the file storage.json in the run directory. It holds check-runner's latest
 // result for the database's disk.
 type StorageReport struct {

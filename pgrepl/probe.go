@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // probeSize is one block of most file systems.
@@ -38,7 +40,7 @@ func withMountHint(err error) error {
 	if !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
-	return fmt.Errorf("the folder of the data directory is missing; is the right disk mounted? (%w)", err)
+	return fmt.Errorf("the folder of the data directory is missing; %s (%w)", cluster.MountHint, err)
 }
 
 // freeSpace returns the bytes that unprivileged users may still write to the file system of dir.

@@ -369,7 +369,11 @@ func (j *judge) files(n Node) {
 func (j *judge) host(n Node) {
 	const makeRoom = "Free some space, or enlarge the disk."
 	if output, fails := n.Failing[string(cluster.CheckStorage)]; fails {
-		j.add(Disk, n.Name, Critical, makeRoom, "the database's disk on %s: %s", n.Name, output)
+		remedy := makeRoom
+		if strings.Contains(output, cluster.MountHint) {
+			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Mount the right disk, and reboot."
+		}
+		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output)
 	}
 	v := n.Report.Vitals
 	for _, d := range v.Disks {

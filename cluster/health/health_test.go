@@ -170,3 +170,18 @@ func TestEveryKindHasARow(t *testing.T) {
 		}
 	}
 }
+
+func TestTheRemedyFitsTheCause(t *testing.T) {
+	for want, spoil := range map[string]func(n *Node){
+		"Check the host":              func(n *Node) { n.Online = false },
+		"Most managers were reverted": func(n *Node) { n.Online, n.WrongKey = false, true },
+		"Free some space":             func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "no space left on device" },
+		"Mount the right disk":        func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "missing; " + cluster.MountHint },
+	} {
+		s := healthy()
+		spoil(&s.Nodes[1])
+		if alarms := Alarms(s); len(alarms) != 1 || !strings.Contains(alarms[0].Remedy, want) {
+			t.Errorf("got %v, want the remedy %q", alarms, want)
+		}
+	}
+}
