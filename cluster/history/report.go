@@ -103,7 +103,7 @@ func mergeSightings(seen []Sighting) (list []Sighting) {
 		i := slices.IndexFunc(list, func(o Sighting) bool { return o.What == s.What })
 		if i < 0 {
 			list = append(list, s)
-		} else {
+		} else if !slices.Contains(strings.Split(list[i].Node, ", "), s.Node) {
 			list[i].Node += ", " + s.Node
 		}
 	}

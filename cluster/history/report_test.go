@@ -70,3 +70,10 @@ func TestWrap(t *testing.T) {
 		}
 	}
 }
+
+func TestASightingNamesEachNodeOnce(t *testing.T) {
+	got := mergeSightings([]Sighting{{Node: "a", What: "x"}, {Node: "b", What: "x"}, {Node: "a", What: "x"}, {Node: "b", What: "x"}})
+	if len(got) != 1 || got[0].Node != "a, b" {
+		t.Errorf("got %v", got)
+	}
+}
