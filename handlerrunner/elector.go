@@ -135,6 +135,9 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 			From: b.View.Elected.Node, Winner: out.Winner, Rejected: out.Rejected, Answers: b.Answers, Silent: silent,
 			Detected: began, AskedMs: asked.Milliseconds(),
 		})
+		if out.KeepsMinority && b.Target == "" { // a hand-over records its own reason
+			e.Journal.Write(cluster.EventHeal, b.Epoch, fmt.Sprintf("%s; the option heal is %s", out.Reason, b.View.Options("").Get("heal")), nil)
+		}
 	}
 	return nil
 }

@@ -203,6 +203,9 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if r.target != "" && now.Elected.Node != r.target {
 		return fmt.Errorf("hand over: %s became active instead of %s: %s", now.Elected.Node, r.target, now.Elected.Reason)
 	}
+	if r.claim != nil {
+		h.Journal.Write(cluster.EventHeal, now.Elected.Epoch, fmt.Sprintf("%s yields to %s: %s", h.Node, r.target, r.why), nil)
+	}
 	return nil
 }
 

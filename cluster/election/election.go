@@ -76,6 +76,8 @@ type Outcome struct {
 
 	Majority string `json:"-"` // a node that answered from the majority; see ElectInMinority
 
+	KeepsMinority bool `json:"-"` // the winner has the database of a minority partition
+
 	// CatchUpNode would win if it had the WAL of CatchUpSource, which is not eligible itself.
 	CatchUpNode, CatchUpSource string `json:"-"`
 }
@@ -206,7 +208,11 @@ func chooseFurthest(b Ballot) Outcome {
 	for _, a := range v.eligible[1:] {
 		v.reject(a.Node, lossReason(b, best, a))
 	}
-	return Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead, at %s", best.Node, best.Position), Rejected: v.rejected}
+	out := Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead, at %s", best.Node, best.Position), Rejected: v.rejected}
+	if out.KeepsMinority = best.Partition != nil; out.KeepsMinority {
+		out.Reason = fmt.Sprintf("%s has the database of a minority partition, which is kept, at %s", best.Node, best.Position)
+	}
+	return out
 }
 
 // electForced elects the target if it has answered and can be active at all.

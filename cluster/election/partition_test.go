@@ -100,7 +100,7 @@ var electedAfterAPartition = map[string]struct {
 	winner string
 	reason string
 }{
-	"the minority was written last":        {func(*Ballot) {}, "c", "furthest"},
+	"the minority was written last":        {func(*Ballot) {}, "c", "database of a minority"},
 	"the majority was written last":        {func(b *Ballot) { b.Answers[0].LastWrite = written(90) }, "b", "furthest"},
 	"heal is majority":                     {func(b *Ballot) { setOption(*b, "", "heal", "majority") }, "b", "furthest"},
 	"the minority's last write is unknown": {func(b *Ballot) { b.Answers[1].LastWrite = nil }, "b", "furthest"},
@@ -110,11 +110,11 @@ var electedAfterAPartition = map[string]struct {
 	}, "b", ""},
 	"the minority has more of the majority's WAL than the rest": {func(b *Ballot) {
 		b.Answers[0].Position.LSN = 90
-	}, "c", "furthest"},
+	}, "c", "database of a minority"},
 	"the minority holds all that the majority has": {func(b *Ballot) {
 		setOption(*b, "", "heal", "majority")
 		b.Answers[0].Position.LSN = 100
-	}, "c", "furthest"},
+	}, "c", "database of a minority"},
 	"the election waits for a node that still serves": {func(b *Ballot) {
 		b.Answers[1] = Answer{Node: "c", Partition: b.Answers[1].Partition, Serving: true}
 	}, "", "c may still serve a minority"},
@@ -186,7 +186,7 @@ var electedAfterAPartition = map[string]struct {
 	"the minority alone is enough in a pair": {func(b *Ballot) {
 		b.View.Sync.Members = []string{"c"}
 		b.Answers = b.Answers[1:]
-	}, "c", "furthest"},
+	}, "c", "database of a minority"},
 	"two minorities, and heal is majority: the later fork wins": {func(b *Ballot) {
 		setOption(*b, "", "heal", "majority")
 		b.Answers[0] = minorityAnswer("b", 300)
