@@ -71,7 +71,10 @@ func Check(ctx context.Context, address netip.Prefix, probe bool) error {
 	if err != nil || !probe {
 		return err
 	}
-	return nic.probe(ctx)
+	if err = nic.probe(ctx); errors.Is(err, ErrInUse) {
+		return fmt.Errorf("%w. If a cluster has it, join that cluster instead of starting one", err)
+	}
+	return err
 }
 
 // networkInterface is the interface that the address belongs on, as it was just observed.

@@ -61,8 +61,10 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 		s.Active = view.Leader.Node
 	}
 	if o.cutOff != "" {
-		s.Active, none = o.serving(), nil
+		// The view's reason is that of the majority's last election.
+		s.Active, s.Reason, none = o.serving(), "this host is in a minority partition, which elects its own active node", nil
 		if s.Active == "" {
+			s.Reason = "this host is in a minority partition, and no node serves it"
 			none = fmt.Errorf("%w in the minority partition of %s", errNoActive, m.host.Record.Node.Name)
 		}
 	}
