@@ -91,8 +91,8 @@ func filesDrilled(files, compared int) string {
 	return text
 }
 
-// drillFiles reads a whole backup. It compares each file that has not changed since with this
-// node's copy.
+// drillFiles reads a whole backup. It counts the files that equal this node's copy, and fails if a
+// file differs that has not changed since.
 func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup, progress func(string)) (string, error) {
 	host, err := withCurrentRoots(r.host)
 	if err != nil {
@@ -130,13 +130,13 @@ func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup, progr
 		files++
 		name := path.Clean("/" + h.Name)
 		live, info := liveSum(root, name[1:])
-		if live == "" || info.Changed.After(b.At) || info.ModTime.Sub(h.ModTime).Abs() >= time.Second || !roots.Covers(cluster.FilePath(name), false) {
-			continue
-		}
-		if live != saved {
+		switch {
+		case live == "" || !roots.Covers(cluster.FilePath(name), false):
+		case live == saved: // whatever its times are: a copy of the disk gives every file a new ctime
+			compared++
+		case !info.Changed.After(b.At) && info.ModTime.Sub(h.ModTime).Abs() < time.Second:
 			return "", fmt.Errorf("%q differs from the file on this node, which has not changed since", h.Name)
 		}
-		compared++
 	}
 }
 
