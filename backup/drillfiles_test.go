@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster/backups"
-	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -17,7 +16,8 @@ func TestADrillCountsEqualFilesWhateverTheirTimes(t *testing.T) {
 	t.Parallel()
 	r := newRepository(t, pgtest.Dir(t), "127.71.2.2")
 	dir := filepath.Join(r.host.Layout.Root, "uploads")
-	r.host.Config.Files = []config.Folder{{Path: dir}}
+	must(t, os.MkdirAll(filepath.Dir(r.host.Layout.Config), 0o755))
+	must(t, os.WriteFile(r.host.Layout.Config, []byte("files: [{path: /uploads}]\n"), 0o644))
 	must(t, os.Mkdir(dir, 0o755))
 	for _, name := range []string{"same", "changed"} {
 		must(t, os.WriteFile(filepath.Join(dir, name), []byte("old"), 0o644))

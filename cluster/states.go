@@ -406,13 +406,7 @@ func steadyState(o Observation) ([]Action, string) {
 	case o.NeedsRestart && !o.Paused:
 		return []Action{Fence, StartPostgres}, "restarting PostgreSQL with the limits of the primary"
 	}
-	do, reason := standbyActions(o)
-	return append(do, StartAlwaysUnits), reason // last, because a unit may be slow to start
-}
-
-// standbyActions is steadyState for a manager that is a standby, or is to become one.
-func standbyActions(o Observation) ([]Action, string) {
-	do := []Action{StopLeaderUnits}
+	do := []Action{StopLeaderUnits, StartAlwaysUnits}
 	if o.Running == No && o.Complete == Yes && (!o.Paused || o.State != Standby) && !o.waitsForSuccessor() {
 		do = append(do, StartPostgres)
 	}

@@ -5,16 +5,14 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 func TestARemovalThatSkipsFilesShowsNoWaitForThem(t *testing.T) {
-	m := newMembers(t)
-	clients, err := m.dirs["n1"].Clients()
+	reg, err := registry.Open(registry.Config{Address: "127.0.0.1:1"})
 	must(t, err)
-	r := Removal{Peers: api.NewMemberClient(m.nodes["n1"].Address, clients)}
-	view := cluster.View{Nodes: m.nodes, Leader: cluster.Leader{Node: "n2", Held: true}}
+	r, view := Removal{Registry: reg}, cluster.View{Nodes: newMembers(t).nodes}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel() // so the hand-over fails, and ends the removal
 	var shown []string
