@@ -21,7 +21,7 @@ func (a *Access) Reauthenticate(ctx context.Context) error {
 
 func (a *Access) reauthenticate(ctx context.Context) error {
 	// Wait until the server has read the new CAs. Otherwise an old certificate could reconnect.
-	if err := a.settings.apply(ctx, forceReload); err != nil {
+	if err := a.settings.reloadAll(ctx); err != nil {
 		return err
 	}
 	var ended, receiver int

@@ -100,7 +100,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 		return r, err
 	}
 	if s.data.checkOverridden() != nil {
-		if err := s.apply(ctx, forceReload); err != nil && !isDown(err) { // resets them
+		if err := s.reloadAll(ctx); err != nil && !isDown(err) { // resets them
 			return r, err
 		}
 	}
@@ -136,7 +136,7 @@ func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) er
 	if err := s.RaiseLimits(ctx); err != nil {
 		return err
 	}
-	if err := s.apply(ctx, forceReload); err != nil && !isDown(err) {
+	if err := s.reloadAll(ctx); err != nil && !isDown(err) {
 		return err
 	}
 	s.sharedLoaded.Store(true)
