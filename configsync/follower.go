@@ -98,6 +98,11 @@ func (p *follower) save(s state) error {
 	if err := os.MkdirAll(filepath.Dir(p.file), 0o700); err != nil {
 		return err
 	}
+	if old := p.state.Revision.ID; old != "" && old != s.Revision.ID {
+		if err := p.addToHistory(); err != nil {
+			return err
+		}
+	}
 	if err := statefile.Write(p.file, s); err != nil {
 		return err
 	}

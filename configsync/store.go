@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -61,7 +60,7 @@ func Open(l config.Layout, node string, paths []config.EtcPath, settle time.Dura
 		p := &follower{
 			EtcPath: path, node: node, settle: settle,
 			tree:     tree{top: filepath.Join(l.Root, "etc"), path: filepath.Join(l.Root, path.Path)},
-			file:     filepath.Join(s.dir, url.PathEscape(path.Path)+".json"),
+			file:     stateFile(l, path.Path),
 			versions: filepath.Join(l.ConfigVersions(), path.Path),
 		}
 		if p.state, err = statefile.Read[state](p.file); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -83,7 +82,7 @@ func (s *Store) ForgetUnlisted() error {
 		file := filepath.Join(s.dir, e.Name())
 		listed := slices.ContainsFunc(s.paths, func(p *follower) bool { return p.file == file })
 		if !listed && filepath.Ext(file) == ".json" {
-			err = errors.Join(err, os.Remove(file), flush(s.dir))
+			err = errors.Join(err, os.RemoveAll(historyDir(file)), os.Remove(file), flush(s.dir))
 		}
 	}
 	if err != nil {

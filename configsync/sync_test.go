@@ -272,3 +272,28 @@ func TestOldVersionsAreDeleted(t *testing.T) {
 		t.Errorf("%d versions, %v", len(left), err)
 	}
 }
+
+// b misses the second of three revisions. c has recorded one that lost.
+func TestRevisionAt(t *testing.T) {
+	hosts := newHosts(t, "a", "b", "c")
+	a, b, c := hosts[0], hosts[1], hosts[2]
+	b.follow(a)
+	c.follow(a)
+	a.write("secret", "two", 0o640)
+	a.lead(2)
+	c.write("secret", "lost", 0o640)
+	c.lead(1)
+	at := time.Now()
+	a.write("secret", "three", 0o640)
+	a.lead(2)
+	b.follow(a)
+	c.follow(a)
+	for h, want := range map[*host]string{a: "two true", b: "one false", c: "one false"} {
+		found, certain, err := RevisionAt(h.layout, app, at)
+		must(t, err)
+		secret, _ := files(found.Files).find("secret")
+		if got := fmt.Sprintf("%s %v", secret.Content, certain); got != want {
+			t.Errorf("%s: %s, want %s", h.Node, got, want)
+		}
+	}
+}

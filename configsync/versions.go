@@ -48,16 +48,18 @@ func (p *follower) ownedByRoot(f cluster.ConfigFile) cluster.ConfigFile {
 	return f
 }
 
+func isVersion(e os.DirEntry) bool {
+	_, err := time.Parse(versionName, e.Name())
+	return err == nil
+}
+
 // prune deletes all but the newest versions in dir.
 func prune(dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return err
 	}
-	entries = slices.DeleteFunc(entries, func(e os.DirEntry) bool {
-		_, err := time.Parse(versionName, e.Name())
-		return err != nil
-	})
+	entries = slices.DeleteFunc(entries, func(e os.DirEntry) bool { return !isVersion(e) })
 	for _, e := range entries[:max(0, len(entries)-keptVersions)] {
 		if err := os.RemoveAll(filepath.Join(dir, e.Name())); err != nil {
 			return err

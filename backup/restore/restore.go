@@ -7,6 +7,7 @@
 //	restore.go   the steps that all restores share, and those of a host without a cluster
 //	cluster.go   the steps in a cluster
 //	source.go    reads the repository; snapshot.go reads and writes a snapshot
+//	config.go    finds the revisions of the paths under config:
 //	files.go     stages and installs files
 //	extract.go   restores into a directory
 package restore
@@ -311,7 +312,7 @@ func (j *job) prepareFiles(ctx context.Context) error {
 		return fmt.Errorf("there is no room to keep the present files: %w", err)
 	}
 	if p, ok := from.(*past); ok {
-		if err := writeInDoubt(j.kept().InDoubt, p.inDoubt); err != nil {
+		if err := writeInDoubt(j.kept().InDoubt, p.listedInDoubt()); err != nil {
 			return err
 		}
 	}
@@ -400,7 +401,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	}
 	from.warnOfRoots(wanted)
 	changes, err := h.changes(wanted)
-	return Plan{from.point, changes, from.inDoubt}, err
+	return Plan{from.point, changes, from.listedInDoubt()}, err
 }
 
 // ToTime restores the state at p.At, or continues to.

@@ -30,9 +30,9 @@ type source interface {
 	fetch(ctx context.Context, files []cluster.FileVersion, to stage) error
 }
 
-// past is the source for a point in time. Files come from three places, which their fields tell
-// apart: a version has the Node that keeps it, a file of a backup has only an ID, and a file that
-// is still in its folder has neither.
+// past is the source for a point in time. The fields of a file tell where it comes from. A version
+// has the Node that keeps it. A file of a backup or of a revision has only the ID of that. A file
+// that is still in its folder has neither.
 type past struct {
 	*Host
 	repo  *backup.Repository
@@ -153,7 +153,13 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		versions.Kept, versions.Reach = p.versions(ctx, view), backups.VersionsReach(view, p.point.At, time.Now())
 	}
 	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
-	return files, nil
+	return p.withRevisions(files)
+}
+
+// listedInDoubt returns the names in doubt that a restore in place would touch.
+func (p *past) listedInDoubt() []cluster.FilePath {
+	roots, _ := backup.RootsOf(p.Host.Host) // changes reports the error
+	return slices.DeleteFunc(slices.Clone(p.inDoubt), func(name cluster.FilePath) bool { return !roots.Covers(name, false) })
 }
 
 // writeInDoubt lists names in a file, one in each line. It quotes a name with unusual characters.
@@ -198,10 +204,13 @@ func (p *past) versions(ctx context.Context, view cluster.View) (all []cluster.F
 }
 
 func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage) error {
+	files, err := p.fetchFromRevisions(files, to)
+	if err != nil {
+		return err
+	}
 	var view cluster.View
 	byBackup := map[cluster.FilePath][]cluster.FileVersion{}
 	for _, f := range files {
-		var err error
 		switch {
 		case f.Node != "" && f.Mode.IsRegular():
 			if view.Info == nil {

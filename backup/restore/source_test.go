@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/configsync"
 	"github.com/understudy-ha/understudy/node/config"
 )
 
@@ -61,5 +62,42 @@ func TestPlanWarnsOfRootsThatBackupLacks(t *testing.T) {
 	from.warnOfRoots([]cluster.FileVersion{dir("/new"), dir("/old")})
 	if said := h.Show.(*notes).text; !strings.Contains(said, "lacks /new,") || !strings.Contains(said, "lacks /etc/app,") || strings.Contains(said, "/old") {
 		t.Errorf("the plan says %q", said)
+	}
+}
+
+// The configuration was edited after the backup, and again after the restored time.
+func TestRestoreTakesTheConfigurationOfItsTime(t *testing.T) {
+	t.Parallel()
+	ctx, h, dir := t.Context(), newHost(t), t.TempDir()
+	h.Config.Etc = []config.EtcPath{{Path: "/etc/app"}}
+	etc := h.Layout.Root + "/etc/app"
+	must(t, os.MkdirAll(etc, 0o755))
+	store, err := configsync.Open(h.Layout, "b", h.Config.Etc, 0)
+	must(t, err)
+	edit := func(text string) {
+		must(t, os.WriteFile(etc+"/secret", []byte(text), 0o640))
+		must(t, os.RemoveAll(etc+"/link"))
+		must(t, os.Symlink(text, etc+"/link"))
+		_, err := store.Step(ctx, configsync.Round{Active: true, Epoch: 1})
+		must(t, err)
+	}
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, repo.Init(ctx))
+	edit("old")
+	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "b", At: time.Now()}, h.Layout.Root, []string{"etc/app"}, func(string) {}))
+	edit("right")
+	at := time.Now()
+	edit("mistake")
+	all, err := repo.List(ctx)
+	must(t, err)
+
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, point: backup.Point{At: at, Before: all[0]},
+		work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
+	got := Extracted{Files: dir + "/files"}
+	must(t, from.extractFiles(ctx, Extract{Dir: dir}, &got))
+	secret, _ := os.ReadFile(got.Files + "/etc/app/secret")
+	link, _ := os.Readlink(got.Files + "/etc/app/link")
+	if string(secret) != "right" || link != "right" || got.InDoubt != "" {
+		t.Errorf("the file is %q, the link %q, the list of files in doubt %q", secret, link, got.InDoubt)
 	}
 }

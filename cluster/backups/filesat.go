@@ -23,7 +23,7 @@ const scanTime = time.Hour
 // Versions is what file-sync has kept of replaced and removed files.
 type Versions struct {
 	Kept    []cluster.FileVersion
-	Folders []cluster.FilePath // the synced ones; the paths under config: have no versions
+	Folders []cluster.FilePath // the synced ones, without the paths under config:
 	Reach   bool               // they reach back to the time of the restore; see VersionsReach
 }
 

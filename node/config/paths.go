@@ -123,7 +123,7 @@ func (l Layout) ConfigHelper() string { return filepath.Join(l.Run, "config-help
 // configState is outside State, which belongs to the daemons' user.
 func (l Layout) configState() string { return filepath.Join(l.Root, "var/lib/understudy-config") }
 
-// ConfigRevisions holds the current revision of each path under config:.
+// ConfigRevisions holds the revisions of each path under config:.
 func (l Layout) ConfigRevisions() string { return filepath.Join(l.configState(), "revisions") }
 
 // ConfigVersions holds the previous versions of those paths.
