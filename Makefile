@@ -39,8 +39,9 @@ FAST := api certs checkrunner cli/... cluster/... cmd/... configsync docs drill 
 	pgrepl/divergence
 NEED_SERVER := TestDeathOfTheDatabase|TestHosts|TestLoadBalancerIsQuick|TestTour
 
-check: vet ## run before a commit: vet, the fast unit tests, 200 seeds, and a report of long lines
+check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 seeds, and a report of long lines
 	$(GO) test -tags $(TAGS) -skip '^($(NEED_SERVER))$$' $(addprefix ./,$(FAST))
+	$(GO) test -tags $(TAGS) -run '^TestScenarios$$' ./handlerrunner
 	@$(MAKE) --no-print-directory sim SEED= SEEDS=200
 	@packaging/long-lines
 

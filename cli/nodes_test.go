@@ -19,7 +19,10 @@ func TestEveryCheckHasAColumn(t *testing.T) {
 
 // Each value stands below its heading. A column is empty for a member that has none of its checks.
 func TestColumnsOfEachKind(t *testing.T) {
-	health := map[string]registry.CheckState{cluster.SerfHealth: {OK: true}, string(cluster.CheckServices): {OK: true}}
+	health := map[string]registry.CheckState{}
+	for _, check := range slices.Concat(columns[0].checks, columns[1].checks) { // CONSUL and SERVICES
+		health[string(check)] = registry.CheckState{OK: true}
+	}
 	for kind, want := range map[cluster.Kind]map[string]string{
 		cluster.Manager: {"CONSUL": "OK", "SERVICES": "OK", "DATABASE": "FAIL", "FILES": "FAIL", "VERSION": "1.0"},
 		cluster.Runner:  {"CONSUL": "OK", "SERVICES": "OK", "DATABASE": "-", "FILES": "FAIL", "VERSION": "1.0"},

@@ -18,7 +18,7 @@ var runnable = slices.Concat(
 
 // documents lists all pages that are checked, the runnable ones first.
 var documents = func() []string {
-	all := slices.Concat(runnable, []string{"README.md", "../CONTRIBUTING.md", "../CHANGELOG.md"})
+	all := slices.Concat(runnable, []string{"README.md", "status.md", "../CONTRIBUTING.md", "../CHANGELOG.md"})
 	pages, _ := filepath.Glob("*/*.md") // fails only for a bad pattern
 	for _, page := range pages {
 		if !slices.Contains(all, page) {

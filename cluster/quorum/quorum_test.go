@@ -60,9 +60,9 @@ func TestCoveredAgreesWithBruteForce(t *testing.T) {
 	}
 }
 
-// For every pair of quorums, PlanSync gets from one to the other. After each step, the published
+// For every pair of quorums, Plan gets from one to the other. After each step, the published
 // set covers PostgreSQL's quorum.
-func TestPlanSyncKeepsElectionsSafe(t *testing.T) {
+func TestPlanKeepsElectionsSafe(t *testing.T) {
 	for _, from := range quorums() {
 		for _, want := range quorums() {
 			published := cluster.SyncSet{Epoch: 1, Active: "x", Members: from.Members, K: from.K}
@@ -89,7 +89,7 @@ func TestPlanSyncKeepsElectionsSafe(t *testing.T) {
 	}
 }
 
-func TestPlanSyncWaitsForEarlierWAL(t *testing.T) {
+func TestPlanWaitsForEarlierWAL(t *testing.T) {
 	published := cluster.SyncSet{Epoch: 1, Active: "x", Members: []string{"a", "b"}, K: 1}
 	want := cluster.Quorum{Members: []string{"b"}, K: 1}
 	step := Plan(published, want, want, false)
