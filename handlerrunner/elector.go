@@ -120,7 +120,7 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 				e.Log.Warn("WAL catch-up failed", "from", out.CatchUpSource, "epoch", b.Epoch, "error", err)
 			}
 		}
-		return fmt.Errorf("election for epoch %d: no winner: %s (%v)", b.Epoch, out.Reason, out.Rejected)
+		return fmt.Errorf("election for epoch %d: no winner: %s", b.Epoch, out.Explain())
 	}
 	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{
 		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),

@@ -185,7 +185,7 @@ func (m *minority) elect(ctx context.Context) error {
 		m.setElected(cluster.TriOf(out.Winner == m.Node))
 	}
 	if out.Winner == "" {
-		return fmt.Errorf("no node can serve this minority: %s (%v)", out.Reason, out.Rejected)
+		return fmt.Errorf("no node can serve this minority: %s", out.Explain())
 	}
 	if out.Winner == m.Node {
 		return nil

@@ -56,8 +56,8 @@ type Ballot struct {
 	Avoid   []string // nodes that win only if no other can; see StalledWinner
 	// Forced is set if an operator chose Target and accepts that it may lack acknowledged commits.
 	Forced bool
-	// Urgent is set if no node has been active for a long time. A node with a warning then wins
-	// without waiting for another node's WAL catch-up.
+	// Urgent is set if no node has been active for a long time. An avoided node, or one with a
+	// warning, then wins without waiting for another node's WAL catch-up.
 	Urgent bool
 }
 
@@ -106,7 +106,7 @@ func Elect(b Ballot) Outcome {
 	if avoid := b.nodesToAvoid(); len(avoid) > 0 {
 		others := b
 		others.Exclude, others.Avoid = slices.Concat(b.Exclude, avoid), nil
-		if out := Elect(others); out.Winner != "" {
+		if out := Elect(others); out.isProgress(b) {
 			return out
 		}
 	}
@@ -118,6 +118,18 @@ func Elect(b Ballot) Outcome {
 	}
 	return out
 }
+
+// Explain returns the reason, and why each node was rejected.
+func (o Outcome) Explain() string {
+	text := o.Reason
+	for _, r := range o.Rejected {
+		text += fmt.Sprintf("; %s: %s", r.Node, r.Reason)
+	}
+	return text
+}
+
+// isProgress reports whether an outcome has a winner, or a node that may first catch up.
+func (o Outcome) isProgress(b Ballot) bool { return o.Winner != "" || o.CatchUpNode != "" && !b.Urgent }
 
 // minorityReelections is how many elections in a row may choose a node that served a minority and
 // then failed to take the lock. It gets several attempts because it alone may have those writes.
@@ -165,7 +177,7 @@ func choose(b Ballot) Outcome {
 			strict.Answers[i].NotReady = cmp.Or(a.NotReady, a.Warning)
 		}
 	}
-	if out := chooseFurthest(strict); out.Winner != "" || out.CatchUpNode != "" && !b.Urgent {
+	if out := chooseFurthest(strict); out.isProgress(b) {
 		return out
 	}
 	return chooseFurthest(b)

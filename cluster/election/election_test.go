@@ -140,9 +140,13 @@ var elections = map[string]struct {
 		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "b", Epoch: 6}
 		b.Avoid, b.Answers[1].Position.LSN = StalledWinner(b.View), 200
 	}, "c", ""},
-	"an avoided node wins if no other can": {func(b *Ballot) {
+	"another node may first catch up from an avoided one": {func(b *Ballot) {
 		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
 		b.Avoid = StalledWinner(b.View)
+	}, "", "b has 100 bytes"},
+	"an avoided node wins if no other catches up": {func(b *Ballot) {
+		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
+		b.Avoid, b.Urgent = StalledWinner(b.View), true
 	}, "b", ""},
 	"a winner that became active is not avoided": {func(b *Ballot) {
 		b.View.Leader = cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
