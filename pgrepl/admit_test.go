@@ -61,6 +61,37 @@ func TestAllowClients(t *testing.T) {
 	a.sql(t, "insert into notes values (1)")
 }
 
+// A change of the operator's rules takes effect. One with an error does not, even after a failover
+// or a restart.
+func TestRefreshRules(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	edit := func(name, text, wantProblem string) {
+		t.Helper()
+		must(t, os.WriteFile(filepath.Join(filepath.Dir(a.Instance.ConfigFile), name), []byte(text), 0o644))
+		problem, err := a.Access.RefreshRules(ctx)
+		if must(t, err); !strings.Contains(problem, wantProblem) || wantProblem == "" && problem != "" {
+			t.Errorf("the problem is %q, want %q", problem, wantProblem)
+		}
+	}
+	const valid = "local all postgres trust\nhost all all 127.0.0.0/8 trust\n"
+	edit("pg_hba.conf", valid, "")
+	edit("pg_hba.conf", valid+"host all all 10.0.0.0/8 trsut\n", "line 3 of ")
+	must(t, a.Access.AllowClients(ctx, false))
+	must(t, a.Access.AllowClients(ctx, true))
+	a.sql(t, "select")
+	a.Instance.Stop(t)
+	a.Instance.Start(t)
+	a.sql(t, "select")
+
+	edit("pg_hba.conf", "host all all all reject\n", "")
+	if _, err := pgx.Connect(ctx, a.DSN()); err == nil || !strings.Contains(err.Error(), "28000") {
+		t.Errorf("connecting against the new rules: got %v, want SQLSTATE 28000", err)
+	}
+	edit("pg_ident.conf", "only two\n", "line 1 of ")
+}
+
 // connectWith opens a session on n with a certificate, its key, and extra connection settings.
 func connectWith(t *testing.T, n *node, pair []byte, more string) (*pgx.Conn, error) {
 	t.Helper()

@@ -22,6 +22,8 @@ type Access struct {
 	settings *Settings
 
 	mu           sync.Mutex             // held while the rules are written
+	rejected     rejection              // guarded by mu
+	mustReload   atomic.Bool            // the server has not read the accepted rules yet
 	allowedRules atomic.Pointer[string] // hbaSnapshot when clients were allowed, or nil
 }
 
@@ -78,9 +80,8 @@ func (c *Config) identText(managers []string, original string) string {
 	return b.String()
 }
 
-// AllowClients allows or denies client connections, and picks up the operator's changes to the
-// original rules. While clients are denied, only understudy's sessions and standbys can connect. A
-// call that denies them returns when no client session is left.
+// AllowClients allows or denies client connections. While clients are denied, only understudy's
+// sessions and standbys can connect. A call that denies them returns when no client session is left.
 //
 // Without a server it writes the rules for the next start, and the error wraps ErrNotRunning.
 func (a *Access) AllowClients(ctx context.Context, open bool) error {
@@ -120,10 +121,9 @@ func (a *Access) applyHBA(ctx context.Context, open bool, reload func(context.Co
 	return err
 }
 
-// hbaSnapshot returns the text of the operator's rules and ours, to detect changes.
+// hbaSnapshot returns the text of our rules, to detect changes.
 func (a *Access) hbaSnapshot() (all string) {
-	from, _ := a.settings.readOriginals()
-	for _, file := range []string{from.HBA, from.Ident, a.cfg.own("pg_hba.conf"), a.cfg.own("pg_ident.conf")} {
+	for _, file := range []string{a.cfg.own("pg_hba.conf"), a.cfg.own("pg_ident.conf")} {
 		text, _ := a.user.readOptional(file)
 		all += text + "\x00"
 	}
@@ -134,31 +134,23 @@ func (a *Access) hbaSnapshot() (all string) {
 func (a *Access) writeHBA(open bool) (sync func() error, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	from, err := a.settings.readOriginals()
+	rules, err := a.acceptedRules()
 	if err != nil {
 		return nil, err
 	}
-	hba, err := a.user.readOptional(from.HBA)
-	if err != nil {
+	if err := a.writeIdent(rules); err != nil {
 		return nil, err
 	}
-	if err := a.writeIdent(from); err != nil {
-		return nil, err
-	}
-	return a.user.replaceFile(a.cfg.own("pg_hba.conf"), a.cfg.hba(open, hba), 0o640)
+	return a.user.replaceFile(a.cfg.own("pg_hba.conf"), a.cfg.hba(open, string(rules.HBA)), 0o640)
 }
 
 // writeIdent brings pg_ident.conf up to date. The caller holds a.mu.
-func (a *Access) writeIdent(from originals) error {
-	ident, err := a.user.readOptional(from.Ident)
-	if err != nil {
-		return err
-	}
+func (a *Access) writeIdent(rules operatorRules) error {
 	managers, err := a.user.readOptional(a.cfg.managersFile())
 	if err != nil {
 		return err
 	}
-	return a.user.refreshFile(a.cfg.own("pg_ident.conf"), a.cfg.identText(strings.Fields(managers), ident), 0o640)
+	return a.user.refreshFile(a.cfg.own("pg_ident.conf"), a.cfg.identText(strings.Fields(managers), string(rules.Ident)), 0o640)
 }
 
 // clientsAllowed reports whether our pg_hba.conf allows clients.

@@ -42,12 +42,12 @@ func (a *Access) writeManagers(names []string) error {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	from, err := a.settings.readOriginals()
+	rules, err := a.acceptedRules()
 	if err != nil {
 		return err
 	}
 	if err := a.user.refreshFile(a.cfg.managersFile(), text, 0o640); err != nil {
 		return err
 	}
-	return a.writeIdent(from)
+	return a.writeIdent(rules)
 }

@@ -40,7 +40,8 @@ type adapters struct {
 	newView chan struct{} // signaled when the handler has received a view
 	address addressClaims
 
-	settings atomic.Pointer[cluster.SettingsReport]
+	settings     atomic.Pointer[cluster.SettingsReport]
+	rulesProblem atomic.Pointer[string]
 
 	// changingCerts keeps a renewal from writing back the CAs that a rotation has just replaced.
 	changingCerts sync.Mutex

@@ -39,6 +39,7 @@ func run(ctx context.Context, host *node.Host) error {
 	if a.self.Kind == cluster.Manager {
 		group.Go(func() error { return a.claimAddress(ctx, handler) })
 		group.Go(func() error { return a.applySettings(ctx, handler) })
+		group.Go(func() error { return a.refreshRules(ctx) })
 		group.Go(func() error { return discovery.Answer(ctx, a.self.Address, a.self.Ports.API, host.Log) })
 	}
 	group.Go(func() error { return a.watchShutdown(ctx, handler) })

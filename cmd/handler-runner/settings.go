@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -41,6 +42,20 @@ func (a *adapters) applySettings(ctx context.Context, h *handlerrunner.Handler) 
 	return nil
 }
 
+// refreshRules gives PostgreSQL the operator's changes to pg_hba.conf and pg_ident.conf.
+func (a *adapters) refreshRules(ctx context.Context) error {
+	for wait.Sleep(ctx, settingsTick) == nil {
+		try, cancel := context.WithTimeout(ctx, settingsTimeout)
+		problem, err := a.pg.RefreshRules(try)
+		cancel()
+		if err != nil {
+			problem = err.Error()
+		}
+		a.rulesProblem.Store(&problem)
+	}
+	return nil
+}
+
 // recheckAfter returns how long a report stays good while the settings do not change.
 func recheckAfter(r cluster.SettingsReport) time.Duration {
 	switch {
@@ -72,6 +87,9 @@ func (n reporter) Report(ctx context.Context) cluster.Report {
 	r.Clock, r.Vitals = time.Now(), n.adapters.host.Vitals()
 	if settings := n.adapters.settings.Load(); settings != nil {
 		r.Settings = *settings
+	}
+	if problem := n.adapters.rulesProblem.Load(); problem != nil {
+		r.Settings.Problem = cmp.Or(r.Settings.Problem, *problem)
 	}
 	return r
 }

@@ -162,6 +162,11 @@ func (c *Client) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	return run(ctx, c, "set-quorum", q, quiet)
 }
 
+// RefreshRules applies the operator's changes to the authentication rules, or returns their problem.
+func (c *Client) RefreshRules(ctx context.Context) (problem string, err error) {
+	return call[string](ctx, c, "refresh-rules", nil, quiet)
+}
+
 // AllowClients admits clients, or ends their sessions and denies new ones.
 func (c *Client) AllowClients(ctx context.Context, open bool) error {
 	return run(ctx, c, "allow-clients", open, quiet)

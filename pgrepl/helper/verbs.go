@@ -127,6 +127,7 @@ func (s *Server) verbs() map[string]verb {
 			return pg.Divergence.SetAside(ctx, a.Request, errors.New(a.Why))
 		}),
 
+		"refresh-rules":  returning(pg.Access.RefreshRules),
 		"allow-clients":  of(pg.Access.AllowClients),
 		"allow-managers": of(pg.Access.AllowManagers),
 		"open-drill":     plain(pg.Access.OpenDrill),

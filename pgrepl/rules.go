@@ -1,0 +1,125 @@
+package pgrepl
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+)
+
+// operatorRules is the text of the operator's pg_hba.conf and pg_ident.conf.
+type operatorRules struct{ HBA, Ident []byte }
+
+func (r operatorRules) encode() string {
+	text, _ := json.Marshal(r) // never fails
+	return string(text)
+}
+
+// acceptedFile holds the operator's rules as PostgreSQL has last accepted them. Our files are made
+// from it, so a typo can neither keep clients out after a failover nor keep the server from starting.
+func (c *Config) acceptedFile() string { return c.own("accepted-rules.json") }
+
+// readRules reads the operator's files.
+func (a *Access) readRules() (operatorRules, originals, error) {
+	from, err := a.settings.readOriginals()
+	if err != nil {
+		return operatorRules{}, from, err
+	}
+	hba, hbaErr := a.user.readOptional(from.HBA)
+	ident, identErr := a.user.readOptional(from.Ident)
+	return operatorRules{[]byte(hba), []byte(ident)}, from, errors.Join(hbaErr, identErr)
+}
+
+// acceptedRules returns the accepted rules, or the operator's files until there are any.
+func (a *Access) acceptedRules() (rules operatorRules, err error) {
+	text, err := a.user.readOptional(a.cfg.acceptedFile())
+	if err != nil || json.Unmarshal([]byte(text), &rules) != nil {
+		rules, _, err = a.readRules()
+	}
+	return rules, err
+}
+
+// rejection is rules in which PostgreSQL has found an error.
+type rejection struct {
+	rules   string
+	problem string
+	at      time.Time
+}
+
+// retryRulesAfter is how long a rejection stands. The cause may be outside the files.
+const retryRulesAfter = time.Minute
+
+// RefreshRules applies the operator's changes to pg_hba.conf and pg_ident.conf. If PostgreSQL finds
+// an error, the former rules stay, and it returns the problem. It does nothing while clients are
+// denied or the server is down.
+func (a *Access) RefreshRules(ctx context.Context) (problem string, err error) {
+	defer wrap(&err, "apply the authentication rules")
+	if problem, err = a.acceptRules(ctx); err == nil && a.mustReload.Swap(false) {
+		err = a.settings.reloadAll(ctx)
+		a.mustReload.Store(err != nil)
+	}
+	if isDown(err) {
+		return problem, nil
+	}
+	return problem, err
+}
+
+// acceptRules lets PostgreSQL parse changed rules, which it can only do in place.
+func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	rules, from, err := a.readRules()
+	text := rules.encode()
+	if accepted, _ := a.user.readOptional(a.cfg.acceptedFile()); err != nil || text == accepted {
+		return "", err
+	}
+	if a.rejected.rules != text {
+		a.rejected = rejection{}
+	}
+	open, err := a.clientsAllowed()
+	if !open || a.data.postmaster() == 0 || time.Since(a.rejected.at) < retryRulesAfter {
+		return a.rejected.problem, err
+	}
+	former, err := a.acceptedRules()
+	if err != nil {
+		return "", err
+	}
+	if err = a.writeAllowed(rules); err == nil {
+		problem, err = a.findError(ctx, from)
+	}
+	if problem != "" {
+		a.rejected = rejection{text, problem, time.Now()}
+	}
+	if err != nil || problem != "" {
+		return problem, errors.Join(err, a.writeAllowed(former))
+	}
+	a.mustReload.Store(true)
+	return "", a.user.writeFile(a.cfg.acceptedFile(), text, 0o600)
+}
+
+// writeAllowed writes our files with clients allowed. The caller holds a.mu.
+func (a *Access) writeAllowed(rules operatorRules) error {
+	return errors.Join(a.writeIdent(rules), a.user.refreshFile(a.cfg.own("pg_hba.conf"), a.cfg.hba(true, string(rules.HBA)), 0o640))
+}
+
+// findError returns the first error in our files, with its place in the operator's.
+func (a *Access) findError(ctx context.Context, from originals) (problem string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second) // denying clients waits for this
+	defer cancel()
+	managers, err := a.user.readOptional(a.cfg.managersFile())
+	if err != nil {
+		return "", err
+	}
+	err = a.sessions.row(ctx, `select coalesce(min(format('line %s of %s: %s', line, file, error)), '') from (
+			select line_number - $1, $2::text, error from pg_hba_file_rules union all
+			select line_number - $3, $4::text, error from pg_ident_file_mappings
+		) e(line, file, error) where error is not null`,
+		[]any{strings.Count(a.cfg.hba(true, ""), "\n"), from.HBA,
+			strings.Count(a.cfg.identText(strings.Fields(managers), ""), "\n"), from.Ident}, &problem)
+	if problem != "" {
+		problem = fmt.Sprintf("PostgreSQL rejects %s; it keeps the former rules until you correct that", problem)
+	}
+	return problem, err
+}
