@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
@@ -286,21 +287,27 @@ func waitForState(ctx context.Context, h *node.Host, want func(cluster.Report) b
 	})
 }
 
-// emptyFolders fails unless the synced folders are empty. A joining member takes the cluster's
-// files and would lose its own.
-func emptyFolders(h *node.Host) error {
-	for _, f := range h.Config.Files {
-		entries, err := os.ReadDir(f.Path)
-		if err != nil {
-			return fmt.Errorf("read %s: %w", f.Path, err)
-		}
-		for _, e := range entries {
-			if !strings.HasPrefix(e.Name(), ".st") {
-				return fmt.Errorf("%w: the folder %s holds %s; move its content away; %s", ErrNotEmpty, f.Path, filepath.Join(f.Path, e.Name()), SeeEmptyHost)
+// ownFiles names a file in each synced folder that has any. A joining member takes the cluster's
+// files and would lose its own. Empty directories are no loss, and packages often create them.
+func ownFiles(folders []config.Folder) (found []string, err error) {
+	for _, f := range folders {
+		err := filepath.WalkDir(f.Path+"/", func(file string, e fs.DirEntry, err error) error {
+			switch {
+			case err != nil:
+				return err
+			case e.IsDir() && e.Name() == ".stfolder":
+				return filepath.SkipDir
+			case e.IsDir() || filepath.Dir(file) == filepath.Clean(f.Path) && strings.HasPrefix(e.Name(), ".st"):
+				return nil
 			}
+			found = append(found, fmt.Sprintf("the folder %s holds %s; move its content away", f.Path, file))
+			return filepath.SkipAll
+		})
+		if err != nil {
+			return nil, fmt.Errorf("read %s: %w", f.Path, err)
 		}
 	}
-	return nil
+	return found, nil
 }
 
 // SeeEmptyHost refers to the commands that empty a host.

@@ -93,29 +93,35 @@ func (j *joining) check(ctx context.Context) error {
 	if err := preflight(ctx, j.h); err != nil {
 		return err
 	}
-	if err := emptyFolders(j.h); err != nil || !j.h.Record.Node.Kind.HasDatabase() {
-		return err
+	obstacles, err := ownFiles(j.h.Config.Files)
+	if err == nil && j.h.Record.Node.Kind.HasDatabase() {
+		var what string
+		if what, err = j.ownData(ctx); what != "" {
+			obstacles = append(obstacles, "its PostgreSQL holds "+what+"; joining would replace it. Back it up, create an empty database, and join again")
+		}
 	}
+	if len(obstacles) > 0 {
+		return fmt.Errorf("%w: %s; %s", ErrNotEmpty, strings.Join(obstacles, ". Also, "), SeeEmptyHost)
+	}
+	return err
+}
+
+// ownData describes what this host's database holds, or returns "" if it is empty.
+func (j *joining) ownData(ctx context.Context) (string, error) {
 	pg, err := j.h.Postgres()
 	if err != nil {
-		return err
+		return "", err
 	}
 	defer pg.Close()
 	what, err := pg.Setup.InUse(ctx)
-	if errors.Is(err, pgrepl.ErrNotRunning) {
-		unit := j.h.Config.Postgres.Unit
-		if err := j.h.Units().Start(ctx, unit); err != nil {
-			return err
-		}
-		what, err = inUseOnceStarted(ctx, unit, postgresStartTimeout, pg.Setup.InUse)
+	if !errors.Is(err, pgrepl.ErrNotRunning) {
+		return what, err
 	}
-	if err != nil {
-		return err
+	unit := j.h.Config.Postgres.Unit
+	if err := j.h.Units().Start(ctx, unit); err != nil {
+		return "", err
 	}
-	if what != "" {
-		return fmt.Errorf("%w: its PostgreSQL holds %s; joining would replace it. Back it up, create an empty database, and join again; %s", ErrNotEmpty, what, SeeEmptyHost)
-	}
-	return nil
+	return inUseOnceStarted(ctx, unit, postgresStartTimeout, pg.Setup.InUse)
 }
 
 // postgresStartTimeout is how long check waits for the server of an empty host.

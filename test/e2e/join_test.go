@@ -110,8 +110,8 @@ func joinRefusesHosts(t *testing.T, g *testCluster, n dev.NodeInfo, good string,
 		})
 	})
 	t.Run("files in a folder", func(t *testing.T) {
-		file := filepath.Join(n.Folders[0], "letter.txt")
-		if err := os.WriteFile(file, []byte("dear"), 0o644); err != nil {
+		file := filepath.Join(n.Folders[0], "letters", "letter.txt") // the directory stays, and is no obstacle
+		if err := errors.Join(os.Mkdir(filepath.Dir(file), 0o755), os.WriteFile(file, []byte("dear"), 0o644)); err != nil {
 			t.Fatal(err)
 		}
 		refused(t, g.join(t, "node3", good, "node1"), 1, "this host is not empty", file)
