@@ -134,5 +134,9 @@ func (p *past) extractFiles(ctx context.Context, e Extract, got *Extracted) erro
 	if err := cmp.Or(os.Mkdir(dir, 0o700), p.work.fill(ctx, p, files)); err != nil {
 		return err
 	}
-	return install(dir, backups.Changes{Write: files}, p.work, string(p.work), p.Show.Tick)
+	changes := backups.Changes{Write: files}
+	if err := checkRoom(dir, changes, p.work); err != nil {
+		return err
+	}
+	return install(dir, changes, p.work, string(p.work), p.Show.Tick)
 }

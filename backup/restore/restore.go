@@ -8,7 +8,7 @@
 //	cluster.go   the steps in a cluster
 //	source.go    reads the repository; snapshot.go reads and writes a snapshot
 //	config.go    finds the revisions of the paths under config:
-//	files.go     stages and installs files
+//	files.go     stages and installs files; room.go checks that they fit
 //	extract.go   restores into a directory
 package restore
 
@@ -130,7 +130,7 @@ func (p Progress) HasStopped() bool { return slices.Contains(p.Done, stepStop) }
 func (p Progress) IsTearingDown() bool { return p.Former != nil && slices.Contains(p.Done, stepFetch) }
 
 func (h *Host) progressFile() string { return filepath.Join(h.Layout.Restore(), "progress.json") }
-func (h *Host) wantedFile() string   { return filepath.Join(string(h.stage()), "files.json") }
+func (h *Host) wantedFile() string   { return filepath.Join(h.Layout.Restore(), "files.json") }
 func (h *Host) stage() stage         { return stage(filepath.Join(h.Layout.Restore(), "stage")) }
 func (h *Host) preparedDir() string  { return h.Config.Postgres.DataDir + ".restore" }
 
@@ -250,7 +250,7 @@ func (h *Host) discard() error {
 	if err := os.RemoveAll(h.progressFile()); err != nil {
 		return err
 	}
-	return errors.Join(os.RemoveAll(string(h.stage())), pgrepl.RemoveScratch(h.preparedDir()))
+	return errors.Join(os.RemoveAll(h.wantedFile()), os.RemoveAll(string(h.stage())), pgrepl.RemoveScratch(h.preparedDir()))
 }
 
 func (j *job) kept() Kept {
@@ -308,8 +308,8 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if err := j.stage().fill(ctx, from, changes.Write); err != nil {
 		return err
 	}
-	if err := backup.CheckRoom(string(j.stage()), slices.Concat(changes.Remove, changes.Replace)); err != nil {
-		return fmt.Errorf("there is no room to keep the present files: %w", err)
+	if err := checkRoom(j.Layout.Root, changes, j.stage()); err != nil {
+		return err
 	}
 	if p, ok := from.(*past); ok {
 		if err := writeInDoubt(j.kept().InDoubt, p.listedInDoubt()); err != nil {

@@ -1,0 +1,125 @@
+package restore
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"os"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/backup/restic"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+const megabyte = 1 << 20
+
+func isRoot(t *testing.T) bool {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount file systems")
+	}
+	return os.Geteuid() == 0
+}
+
+// mountDisk puts a file system of 10 MB on a directory.
+func mountDisk(t *testing.T, dir string) {
+	t.Helper()
+	must(t, os.MkdirAll(dir, 0o755))
+	must(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=10m"))
+	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
+}
+
+// oneFile is a source with the file /data/wanted of so many megabytes.
+type oneFile struct {
+	emptySource
+	megabytes int64
+}
+
+func (s *oneFile) files(context.Context) ([]cluster.FileVersion, error) {
+	return []cluster.FileVersion{{File: cluster.File{Path: "/data"}, Mode: os.ModeDir | 0o755},
+		{File: cluster.File{Path: "/data/wanted", Size: s.megabytes * megabyte, Written: time.Unix(1, 0)}, Mode: 0o644}}, nil
+}
+
+func (s *oneFile) fetch(_ context.Context, files []cluster.FileVersion, to stage) (err error) {
+	for _, f := range files {
+		err = errors.Join(err, to.put(f, func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(make([]byte, f.Size))), nil }))
+	}
+	return err
+}
+
+func newFilesJob(t *testing.T, megabytes int64) *job {
+	h := newHost(t)
+	h.Config.Files = []config.Folder{{Path: h.Layout.Root + "/data"}}
+	return &job{Host: h, open: func(context.Context) (source, error) { return &oneFile{megabytes: megabytes}, nil }}
+}
+
+func TestFullDiskShowsBeforeTheOutage(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	for name, c := range map[string]struct {
+		disk, present   string
+		has, wantedSize int64
+		fits            bool
+	}{
+		"the stage and the folder share a disk": {"", "other", 0, 6, false},
+		"with room for both":                    {"", "other", 0, 4, true},
+		"with room for the kept copy":           {"", "other", 3, 3, true},
+		"without room for the kept copy":        {"", "wanted", 3, 3, false},
+		"the folder has its own disk":           {"/data", "other", 0, 11, false},
+		"a removal makes room":                  {"/data", "other", 8, 8, true},
+		"a replaced file stays until the end":   {"/data", "wanted", 6, 6, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := newFilesJob(t, c.wantedSize)
+			mountDisk(t, j.Layout.Root+c.disk)
+			must(t, os.MkdirAll(j.Layout.Root+"/data", 0o755))
+			must(t, os.WriteFile(j.Layout.Root+"/data/"+c.present, make([]byte, c.has*megabyte), 0o644))
+			_, err := j.run(t.Context(), append(j.prepare(), step{stepStop, j.stopUnits}, step{stepFiles, j.replaceFiles}))
+			if c.fits && err != nil || !c.fits && (j.HasStopped() || !errors.Is(err, syscall.ENOSPC)) {
+				t.Errorf("got %v after the steps %q", err, j.Done)
+			}
+		})
+	}
+}
+
+// The operator deletes the stage to make room.
+func TestDeletedStageIsFilledAgain(t *testing.T) {
+	j, errKilled := newFilesJob(t, 1), errors.New("killed")
+	if _, err := j.run(t.Context(), append(j.prepare(), step{stepFiles, func(context.Context) error { return errKilled }})); !errors.Is(err, errKilled) {
+		t.Fatal(err)
+	}
+	must(t, os.RemoveAll(string(j.stage())))
+	_, err := j.run(t.Context(), append(j.prepare(), step{stepFiles, j.replaceFiles}))
+	must(t, err)
+	if !exists(j.Layout.Root+"/data/wanted") || exists(j.wantedFile()) {
+		t.Error("the file is missing, or the list of the files is left")
+	}
+}
+
+// The disk may be that of the database.
+func TestExtractDoesNotFillTheDisk(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	ctx, h, dir := t.Context(), newHost(t), t.TempDir()
+	mountDisk(t, dir)
+	must(t, os.WriteFile(h.Layout.Root+"/large", make([]byte, 6*megabyte), 0o644))
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, repo.Init(ctx))
+	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "b", At: time.Now().Add(time.Second)}, h.Layout.Root, []string{"large"}, func(string) {}))
+	all, err := repo.List(ctx)
+	must(t, err)
+
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, point: backup.Point{At: all[0].At, Before: all[0]},
+		work: stage(dir), listed: map[cluster.FilePath][]cluster.FileVersion{}}
+	err = from.extractFiles(ctx, Extract{Dir: dir}, &Extracted{Files: dir + "/files"})
+	if failed := new(*os.PathError); !errors.Is(err, syscall.ENOSPC) || errors.As(err, failed) && (*failed).Op != "write to" {
+		t.Errorf("got %v, want a refusal before the disk is full", err)
+	}
+}

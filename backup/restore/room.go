@@ -1,0 +1,85 @@
+package restore
+
+import (
+	"fmt"
+	"maps"
+	"path"
+	"path/filepath"
+	"slices"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// checkRoom returns an error unless install has room on every disk that it writes to. The stage
+// must be filled, because it stays until the end.
+func checkRoom(dir string, changes backups.Changes, from stage) error {
+	root, err := tree.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	keep, err := deviceOf(string(from))
+	if err != nil {
+		return err
+	}
+	disks, diskOf := map[uint64]string{keep: string(from)}, map[cluster.FilePath]string{}
+	for _, f := range slices.Concat(changes.Remove, changes.Write) {
+		name, device, err := nearestDir(root, relative(f.Path))
+		if err != nil {
+			return err
+		}
+		if disks[device] == "" {
+			disks[device] = filepath.Join(dir, name)
+		}
+		diskOf[f.Path] = disks[device]
+	}
+	changes.Remove, changes.Replace = withoutHoles(root, changes.Remove), withoutHoles(root, changes.Replace)
+	needed := changes.RoomNeeded(diskOf, string(from))
+	for _, disk := range slices.Sorted(maps.Keys(needed)) {
+		if err := checkDisk(disk, needed[disk]); err != nil {
+			return fmt.Errorf("the files need %s more on the disk of %s: %w; make room there", cluster.FormatBytes(needed[disk]), disk, err)
+		}
+	}
+	return nil
+}
+
+func deviceOf(dir string) (uint64, error) {
+	d, err := tree.Open(dir)
+	if err != nil {
+		return 0, err
+	}
+	defer d.Close()
+	info, err := d.Stat(".")
+	return info.ID.Device, err
+}
+
+// nearestDir returns name if it is a directory, or else the nearest one above it that exists.
+func nearestDir(root *tree.Dir, name string) (dir string, device uint64, err error) {
+	info, err := root.Stat(name)
+	if name != "." && (tree.IsMissing(err) || err == nil && !info.Mode.IsDir()) {
+		return nearestDir(root, path.Dir(name))
+	}
+	return name, info.ID.Device, err
+}
+
+// withoutHoles gives each sparse file the size that its copy takes, and that its removal frees.
+func withoutHoles(root *tree.Dir, files []cluster.FileVersion) []cluster.FileVersion {
+	files = slices.Clone(files)
+	for i, f := range files {
+		if info, err := root.Stat(relative(f.Path)); err == nil {
+			files[i].Size = min(f.Size, info.Allocated)
+		}
+	}
+	return files
+}
+
+func checkDisk(dir string, bytes int64) error {
+	d, err := tree.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer d.Close()
+	return d.CheckRoom(bytes)
+}
