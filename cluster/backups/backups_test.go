@@ -143,6 +143,8 @@ func TestFilesAt(t *testing.T) {
 	link := func(f cluster.FileVersion) cluster.FileVersion { f.Mode = fs.ModeSymlink; return f }
 	touched := a(15, 25)
 	touched.Size, touched.Touched = 0, true
+	local := a(12, 15)
+	local.Local = true
 	// The backups are from the minutes 10 and 30, and the restore goes to minute 20. /f is a folder.
 	// The names in doubt follow the question mark.
 	for name, c := range map[string]struct {
@@ -155,6 +157,8 @@ func TestFilesAt(t *testing.T) {
 		"the same, and deleted":       {nil, nil, files{a(27, 28), a(25, 27)}, ""},
 		"created after both backups":  {nil, nil, files{a(35, 40)}, ""},
 		"touched after":               {nil, files{a(25, 0)}, files{touched}, "/f/a@25 ? /f/a"},
+		"its version was pruned":      {nil, files{a(25, 0)}, files{a(12, 15)}, "/f/a@25 ? /f/a"},
+		"a standby had such a name":   {nil, files{a(25, 0)}, files{local}, ""},
 		"deleted after":               {files{a(1, 0)}, nil, files{a(1, 25)}, "/f/a@1"},
 		"deleted before":              {files{a(1, 0)}, nil, files{a(1, 15)}, ""},
 		"deleted, nobody knows when":  {files{a(1, 0)}, nil, nil, "/f/a@1 ? /f/a"},

@@ -64,13 +64,15 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 }
 
 // mayHaveExisted returns the names whose versions cannot give their content at a time, although
-// they may have had one. Such a file was only touched later, or is a link, whose version has no
-// mtime.
+// they may have had one. Such a file was only touched later, or its version of that time is pruned,
+// or it is a link, whose version has no mtime.
 func mayHaveExisted(at time.Time, versions []cluster.FileVersion) map[cluster.FilePath]bool {
 	names := map[cluster.FilePath]bool{}
 	for _, v := range versions {
 		// Some records of a file may be pruned, so any older one shows that it existed.
-		if v.Touched && !v.Written.After(at) || !v.Local && v.Mode.Type() == fs.ModeSymlink && v.Replaced.After(at) {
+		isOlderFile := v.Mode.IsRegular() && !v.Written.After(at)
+		isLaterLink := v.Mode.Type() == fs.ModeSymlink && v.Replaced.After(at)
+		if !v.Local && (isOlderFile || isLaterLink) {
 			names[v.Path] = true
 		}
 	}
