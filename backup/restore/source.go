@@ -152,8 +152,23 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		}
 		versions.Kept, versions.Reach = p.versions(ctx, view), backups.VersionsReach(view, p.point.At, time.Now())
 	}
+	if !versions.Reach {
+		if before, err = p.withVanished(ctx, before); err != nil {
+			return nil, err
+		}
+	}
 	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
 	return p.withRevisions(files)
+}
+
+// withVanished adds the files that the backup before may have missed.
+func (p *past) withVanished(ctx context.Context, before backups.Listing) (backups.Listing, error) {
+	previous, _ := backups.Around(p.point.Files, before.At.Add(-time.Nanosecond))
+	if previous.Cluster != p.point.Before.Cluster || !before.HasChangedMeanwhile() {
+		return before, nil
+	}
+	earlier, err := p.list(ctx, previous)
+	return backups.WithVanished(before, earlier, p.folders()), err
 }
 
 // listedInDoubt returns the names in doubt that a restore in place would touch.

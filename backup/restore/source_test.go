@@ -101,3 +101,37 @@ func TestRestoreTakesTheConfigurationOfItsTime(t *testing.T) {
 		t.Errorf("the file is %q, the link %q, the list of files in doubt %q", secret, link, got.InDoubt)
 	}
 }
+
+// The application moves a file while the last backup runs, into a directory that restic has read.
+func TestFileThatVanishedDuringTheBackup(t *testing.T) {
+	t.Parallel()
+	ctx, h, dir := t.Context(), newHost(t), t.TempDir()
+	folder := filepath.Join(h.Layout.Root, "data")
+	h.Config.Files = []config.Folder{{Path: folder}}
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	save := func(at time.Time) {
+		must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at}, h.Layout.Root, []string{"data"}, func(string) {}))
+	}
+	at := time.Now().Add(-time.Minute).Truncate(time.Second)
+	must(t, os.MkdirAll(folder+"/quiet", 0o755))
+	must(t, repo.Init(ctx))
+	for _, name := range []string{"/moved", "/quiet/deleted"} {
+		must(t, os.WriteFile(folder+name, nil, 0o644))
+		must(t, os.Chtimes(folder+name, at.Add(-time.Hour), at.Add(-time.Hour)))
+	}
+	save(at.Add(-time.Minute))
+	must(t, os.Remove(folder+"/quiet/deleted"))
+	must(t, os.Chtimes(folder+"/quiet", at.Add(-time.Second), at.Add(-time.Second)))
+	must(t, os.Remove(folder+"/moved"))
+	save(at)
+	all, err := repo.List(ctx)
+	must(t, err)
+
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{},
+		point: backup.Point{Contents: backup.Contents{Files: all}, At: at, Before: all[1], After: all[1]}}
+	got := Extracted{Files: dir + "/files"}
+	must(t, from.extractFiles(ctx, Extract{Dir: dir}, &got))
+	if list, _ := os.ReadFile(got.InDoubt); !exists(got.Files+"/data/moved") || exists(got.Files+"/data/quiet/deleted") || string(list) != "/data/moved\n" {
+		t.Errorf("in doubt are %q; only the moved file should come back", list)
+	}
+}

@@ -17,6 +17,13 @@ type Listing struct {
 	Files []cluster.FileVersion
 }
 
+// HasChangedMeanwhile reports whether a directory has changed while it was being listed.
+func (l Listing) HasChangedMeanwhile() bool { return slices.ContainsFunc(l.Files, l.isChangedDir) }
+
+func (l Listing) isChangedDir(f cluster.FileVersion) bool {
+	return f.Mode.IsDir() && f.Written.After(l.At)
+}
+
 // scanTime is how long after its time a backup may still be reading files.
 const scanTime = time.Hour
 
@@ -48,7 +55,7 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 			continue
 		}
 		best := slices.MinFunc(all, compareContents)
-		inFolder := slices.ContainsFunc(versions.Folders, func(folder cluster.FilePath) bool { return folder.Contains(name) })
+		inFolder := isInFolder(name, versions.Folders)
 		onlyLater := best.isLater && !best.inBefore
 		if onlyLater && inFolder && versions.Reach && !existed[name] {
 			continue
@@ -61,6 +68,36 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 		}
 	}
 	return withParents(chosen, known), inDoubt
+}
+
+// WithVanished adds to a backup the files of the previous one that may have been removed or moved
+// while it ran. Their directory has changed after the backup's time. Only versions can tell more.
+func WithVanished(backup, previous Listing, folders []cluster.FilePath) Listing {
+	has := byPath(backup.Files)
+	backup.Files = slices.Clone(backup.Files)
+	for _, f := range previous.Files {
+		if _, found := has[f.Path]; found {
+			continue
+		}
+		if dir := nearestAbove(f.Path, has); backup.isChangedDir(dir) && isInFolder(dir.Path, folders) {
+			backup.Files = append(backup.Files, f)
+		}
+	}
+	return backup
+}
+
+// nearestAbove returns the nearest of the files above a name, or the zero value.
+func nearestAbove(name cluster.FilePath, files map[cluster.FilePath]cluster.FileVersion) cluster.FileVersion {
+	for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
+		if f, found := files[cluster.FilePath(dir)]; found {
+			return f
+		}
+	}
+	return cluster.FileVersion{}
+}
+
+func isInFolder(name cluster.FilePath, folders []cluster.FilePath) bool {
+	return slices.ContainsFunc(folders, func(folder cluster.FilePath) bool { return folder.Contains(name) })
 }
 
 // mayHaveExisted returns the names whose versions cannot give their content at a time, although

@@ -39,7 +39,7 @@ func NeedsFull(all []BaseBackup, run Run, s State, v cluster.View, now time.Time
 // FileBackup is a backup of the folders and the configuration.
 type FileBackup struct {
 	ID      string    `json:"id"`
-	At      time.Time `json:"at"` // it has every file that was written before this time
+	At      time.Time `json:"at"` // it has every file of this time, unless that vanished while it ran
 	Node    string    `json:"node"`
 	Cluster string    `json:"cluster"`
 
