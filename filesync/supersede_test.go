@@ -95,3 +95,30 @@ func TestSupersedeWaitsForFirstScan(t *testing.T) {
 	time.AfterFunc(100*time.Millisecond, func() { f.setState(s, nil) })
 	must(t, a.engine.Supersede(t.Context()))
 }
+
+// The only copy of the folder is deleted. The operator creates the marker, and restores a backup.
+func TestRestoreIntoRecreatedFolder(t *testing.T) {
+	st, nodes := newTestNodes(t, "a")
+	a := nodes[0]
+	a.write("restored", "later")
+	a.write("later", "later")
+	st.activate("a", 1)
+	a.run()
+	inSync(t, 1, a)
+	marker := a.engine.folders[0].marker()
+	must(t, os.RemoveAll(a.path(".")))
+	eventually(t, "the folder fails", func() bool { return a.report().Broken })
+	a.stop()
+	a.write(marker, "")
+	a.run()
+	eventually(t, "the folder works", func() bool { return a.report().Sending && !a.report().Broken })
+
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	must(t, a.engine.Supersede(ctx))
+	a.write("restored", "earlier")
+	_, err := a.engine.DecideRemoval(ctx, "/data", true)
+	must(t, err)
+	inSync(t, 1, a)
+	allHave(t, map[string]string{"restored": "earlier"}, a)
+}

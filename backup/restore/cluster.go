@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"path/filepath"
 	"slices"
 	"time"
 
@@ -14,7 +15,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -81,6 +84,33 @@ func (j *job) checkCluster(ctx context.Context) error {
 	}
 	if own, _ := j.report(ctx, j.Record.Node); own.State == cluster.Rejoining && view.Leader.Held {
 		return fmt.Errorf("%s is copying the database of %s; wait for that, or restore on another manager", j.self(), view.Leader.Node)
+	}
+	return j.checkFolders(ctx)
+}
+
+// checkFolders refuses a restore whose files file-sync would not take. The folders may lack files.
+// After a boot, file-sync gets a moment for its first report.
+func (j *job) checkFolders(ctx context.Context) error {
+	if len(j.Config.Files) == 0 {
+		return nil
+	}
+	for _, f := range j.Config.Files {
+		id, _ := folders.ID(j.Layout.Root, f.Path) // file-sync would not run with a bad path
+		if marker := filepath.Join(f.Path, folders.Marker(id)); !exists(marker) {
+			return fmt.Errorf("the folder %s on %s lacks its marker. If its file system is not mounted, mount it. If the folder is lost, run: "+
+				"mkdir -p %s && touch %s && understudy install-permissions && systemctl restart understudy-file-sync",
+				f.Path, j.self(), filepath.Dir(marker), marker)
+		}
+	}
+	var report cluster.FilesReport
+	if err := wait.RetryIf(ctx, poll, config.StaleAfter, func(error) bool { return true }, func() (err error) {
+		report, err = j.Files()
+		return err
+	}); err != nil {
+		return fmt.Errorf("a restore needs file-sync: %w; start understudy-file-sync on %s", err, j.self())
+	}
+	if report.Broken {
+		return fmt.Errorf("a folder fails on %s; mend it, or restore on another manager: %s", j.self(), report.Problem)
 	}
 	return nil
 }

@@ -3,17 +3,21 @@ package restore
 import (
 	"context"
 	"errors"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -113,4 +117,38 @@ func TestFileSyncMayTakeLong(t *testing.T) {
 			t.Errorf("got %v after %s, want a refusal after %s", err, took, stopTimeout)
 		}
 	})
+}
+
+// Without this check, a restore would fail only when it can no longer be canceled.
+func TestRestoreNeedsItsFolders(t *testing.T) {
+	t.Parallel()
+	j := &job{Host: newStandby(t, "127.71.14.4")}
+	j.Peers = api.NewClient(nil)
+	folder := j.Layout.Root + "/data"
+	j.Config.Files = []config.Folder{{Path: folder}}
+	check := func(want string) {
+		t.Helper()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		if err := j.checkCluster(ctx); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+	report := func(r cluster.FilesReport) {
+		r.At, r.PID = time.Now(), os.Getpid()
+		must(t, os.MkdirAll(j.Layout.Run, 0o755))
+		must(t, statefile.Write(j.Layout.Files(), r))
+	}
+	id, err := folders.ID(j.Layout.Root, folder)
+	must(t, err)
+	marker := filepath.Join(folder, folders.Marker(id))
+
+	report(cluster.FilesReport{Complete: cluster.Yes})
+	check("touch " + marker)
+	must(t, errors.Join(os.MkdirAll(filepath.Dir(marker), 0o755), os.WriteFile(marker, nil, 0o644), os.Remove(j.Layout.Files())))
+	check("start understudy-file-sync on b")
+	report(cluster.FilesReport{Broken: true, Problem: "read-only file system"})
+	check("read-only file system")
+	report(cluster.FilesReport{Complete: cluster.No, Problem: "one file fails"}) // the restore may mend that
+	check("")
 }
