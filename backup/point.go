@@ -116,7 +116,31 @@ func (p Point) RestoreDatabase(ctx context.Context, pg *pgrepl.Server, dir strin
 		scratch.Close()
 		return nil, got, err
 	}
+	if len(got.HalfDropped) > 0 {
+		scratch.Close()
+		return p.restoreBeforeDrop(ctx, pg, dir, next, got, progress)
+	}
 	return scratch, got, nil
+}
+
+// restoreBeforeDrop repeats a restore that has replayed a part of DROP DATABASE, and stops right
+// after its last commit. A database stays half dropped only if the drop began before that commit.
+func (p Point) restoreBeforeDrop(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, first pgrepl.Recovered, progress func(string)) (*pgrepl.Scratch, pgrepl.Recovered, error) {
+	if first.LastXID == 0 && !first.LastCommit.IsZero() { // it may have been a rollback
+		return nil, first, fmt.Errorf("recovery has replayed a part of DROP DATABASE %s, and cannot find the last commit before it; go back further with --at %s",
+			first.HalfDropped[0], first.LastCommit.Add(-time.Microsecond).Local().Format(time.RFC3339Nano))
+	}
+	scratch, err := p.fetch(ctx, pg, dir, progress)
+	if err != nil {
+		return nil, first, err
+	}
+	got, err := scratch.RecoverToCommit(ctx, p.recovery(progress), first.LastXID, next)
+	if err != nil {
+		scratch.Close()
+		return nil, first, err
+	}
+	first.End, first.HalfDropped = got.End, got.HalfDropped
+	return scratch, first, nil
 }
 
 // RestoreStandby creates in dir a standby that has all but the end of the archive.

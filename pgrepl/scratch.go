@@ -162,6 +162,11 @@ type Recovered struct {
 	LastCommit time.Time // zero if no commit came after the base backup
 	End        wal.LSN   // of the replayed WAL
 	OutOfWAL   bool      // the WAL ended before the target
+
+	// HalfDropped names the databases that a DROP DATABASE has destroyed without a commit. Recovery
+	// to a time replays everything before the next commit, so the drop may be from after that time.
+	HalfDropped []string
+	LastXID     uint32 // of the last commit that the promoted server has replayed; zero: none
 }
 
 var (
@@ -202,30 +207,74 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 // RecoverTo replays the commits up to a time, and leaves a cleanly stopped primary on timeline
 // next. PostgreSQL knows that it has reached the time only by a later commit. If the WAL ends
 // before one, RecoverTo succeeds only if it has replayed WAL from last on.
-func (s *Scratch) RecoverTo(ctx context.Context, r Recovery, at time.Time, last wal.LSN, next wal.Timeline) (Recovered, error) {
+func (s *Scratch) RecoverTo(ctx context.Context, r Recovery, at time.Time, last wal.LSN, next wal.Timeline) (got Recovered, err error) {
+	err = s.fork(ctx, r, next, func() (err error) {
+		got, err = s.promoteAt(ctx, r, setting{"recovery_target_time", at.UTC().Format("2006-01-02 15:04:05.999999+00")})
+		switch {
+		case got.OutOfWAL && got.End < last:
+			return fmt.Errorf("the archived WAL is missing or damaged after %s: %w", got.End, err)
+		case got.OutOfWAL: // stop at that record, because more WAL may have been archived meanwhile
+			var again Recovered
+			again, err = s.promoteAt(ctx, r, setting{"recovery_target_lsn", got.End.String()})
+			got.LastXID, got.HalfDropped = again.LastXID, again.HalfDropped
+		}
+		return err
+	})
+	return got, err
+}
+
+// RecoverToCommit is like RecoverTo, but replays nothing after the commit of a transaction. It
+// stops at the end of the base backup if the commit came before that, or if xid is zero.
+func (s *Scratch) RecoverToCommit(ctx context.Context, r Recovery, xid uint32, next wal.Timeline) (got Recovered, err error) {
+	err = s.fork(ctx, r, next, func() (err error) {
+		if xid != 0 {
+			got, err = s.promoteAt(ctx, r, setting{"recovery_target_xid", fmt.Sprint(xid)})
+			if err == nil || !strings.Contains(err.Error(), "stop point is before consistent recovery point") {
+				return err
+			}
+		}
+		got, err = s.promoteAt(ctx, r, setting{"recovery_target", "immediate"})
+		return err
+	})
+	return got, err
+}
+
+// fork calls promote, and makes it continue on timeline next.
+func (s *Scratch) fork(ctx context.Context, r Recovery, next wal.Timeline, promote func() error) error {
 	// PostgreSQL takes the first number above the target for which it finds no history file.
 	var placeholders []string
 	for tl := r.Timeline + 1; tl < next; tl++ {
 		file := s.Backups.WALFile(tl.HistoryFile())
 		if err := s.write(file, ""); err != nil {
-			return Recovered{}, err
+			return err
 		}
 		placeholders = append(placeholders, file)
 	}
+	if err := promote(); err != nil {
+		return err
+	}
+	return errors.Join(s.user.remove(placeholders...), s.trimHistory(ctx, max(next, r.Timeline+1)))
+}
+
+// afterRecoverySQL returns Recovered's LastXID and HalfDropped. Since version 15.4, DROP DATABASE
+// first sets the connection limit to -2. Before that, only the missing directory shows it.
+const afterRecoverySQL = `select coalesce((pg_last_committed_xact()).xid::text::bigint, 0), array(
+	select datname::text from pg_database d join pg_tablespace t on t.oid = dattablespace
+	where datconnlimit = -2 or spcname = 'pg_default' and (pg_stat_file('base/' || d.oid, true)).isdir is null order by 1)`
+
+// promoteAt recovers to a target, and promotes the server there.
+func (s *Scratch) promoteAt(ctx context.Context, r Recovery, target setting) (Recovered, error) {
+	var xid uint32
+	var halfDropped []string
 	// Without hot_standby, the server accepts sessions only after its promotion.
-	promote := []setting{{"hot_standby", "off"}, {"recovery_target_action", "promote"}}
-	promoted := func() error { return nil }
-	got, err := s.recover(ctx, r, append(promote, setting{"recovery_target_time", at.UTC().Format("2006-01-02 15:04:05.999999+00")}), promoted)
-	switch {
-	case got.OutOfWAL && got.End < last:
-		return got, fmt.Errorf("the archived WAL is missing or damaged after %s: %w", got.End, err)
-	case got.OutOfWAL: // stop at that record, because more WAL may have been archived meanwhile
-		_, err = s.recover(ctx, r, append(promote, setting{"recovery_target_lsn", got.End.String()}), promoted)
-	}
-	if err != nil {
-		return got, err
-	}
-	return got, errors.Join(s.user.remove(placeholders...), s.trimHistory(ctx, max(next, r.Timeline+1)))
+	got, err := s.recover(ctx, r, []setting{{"hot_standby", "off"}, {"recovery_target_action", "promote"}, target}, func() error {
+		if err := s.sessions.row(ctx, afterRecoverySQL, nil, &xid, &halfDropped); !hasNoRole(err) {
+			return err
+		}
+		return nil // no cluster ran at that time
+	})
+	got.LastXID, got.HalfDropped = xid, halfDropped
+	return got, err
 }
 
 // trimHistory corrects the history of a new timeline. PostgreSQL names the target timeline as its

@@ -117,6 +117,9 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 	if err == nil && got.OutOfWAL {
 		p.Show.Note("warning: the archive has no later commit; if there were any before the requested time, they are missing")
 	}
+	if err == nil && len(got.HalfDropped) > 0 {
+		p.Show.Note("warning: DROP DATABASE had begun by that time for " + strings.Join(got.HalfDropped, ", ") + "; to get it back, choose an earlier time")
+	}
 	return scratch, got, err
 }
 

@@ -1,0 +1,82 @@
+package backup
+
+import (
+	"context"
+	"io"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// archiveAll pushes the WAL so far.
+func (n *activeNode) archiveAll(t *testing.T) {
+	t.Helper()
+	var last string
+	must(t, n.conn.QueryRow(t.Context(), "select pg_walfile_name(pg_switch_wal())").Scan(&last))
+	files, err := filepath.Glob(filepath.Join(n.repo.Database.Local.DataDir, "pg_wal", "00000002*"))
+	must(t, err)
+	for _, file := range files {
+		if filepath.Base(file) <= last {
+			must(t, n.repo.Database.Push(t.Context(), file))
+		}
+	}
+}
+
+// createTable commits in a database.
+func (n *activeNode) createTable(ctx context.Context, database string) error {
+	conf := n.conn.Config()
+	conf.Database = database
+	conn, err := pgx.ConnectConfig(ctx, conf)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	_, err = conn.Exec(ctx, "create table last_commit ()")
+	return err
+}
+
+// DROP DATABASE deletes the files before it commits, and recovery to a time stops only at a commit.
+func TestRestoreUndoesDropDatabase(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.21"), t.Context()
+	n.execute(t, "select pg_create_physical_replication_slot('keep', true)")
+	// Each database is named after the time of its last commit, relative to the base backup.
+	for _, database := range []string{"before", "after", "during"} {
+		n.execute(t, "create database "+database)
+		commit := sync.OnceValue(func() error { return n.createTable(ctx, database) })
+		var leftOver []string
+		switch database {
+		case "before":
+			must(t, commit())
+		case "during": // an interrupted drop must not prevent a restore
+			leftOver = []string{"template1"}
+			n.execute(t, "update pg_database set datconnlimit = -2 where datname = 'template1'")
+		}
+		must(t, n.repo.Database.Backup(ctx, true, "a", nil, func(string) {
+			if database == "during" {
+				_ = commit() // the next call returns the error
+			}
+		}))
+		must(t, commit())
+		at := time.Now().Add(time.Second) // pgBackRest rounds the end of a backup
+		time.Sleep(time.Until(at))
+		n.execute(t, "drop database "+database+" with (force)")
+		n.archiveAll(t)
+
+		point, err := n.repo.Find(ctx, at, nil)
+		must(t, err)
+		scratch, got, err := point.RestoreDatabase(ctx, n.pg, filepath.Join(pgtest.Dir(t), "restored"), 1000, func(string) {})
+		must(t, err)
+		t.Cleanup(scratch.Close)
+		must(t, scratch.DumpTable(ctx, database, "last_commit", io.Discard))
+		if history, err := scratch.Data.History(ctx, 1000); err != nil || len(history) != 2 || !slices.Equal(got.HalfDropped, leftOver) {
+			t.Errorf("%s: got %+v with the history %v (%v), want timeline 1000 and only %q dropped", database, got, history, err, leftOver)
+		}
+	}
+}
