@@ -291,7 +291,7 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 	if err == nil {
 		err = node.SameCluster(m.host.Record, v)
 	} else {
-		err = withAddressHint(err, m.host.Record.Node)
+		err = withAddressHint(withVotersHint(err, m.host.Verdict()), m.host.Record.Node)
 	}
 	if err != nil {
 		return v, fmt.Errorf("read the cluster's state from Consul on %s: %w", m.host.Record.Node.Name, err)
@@ -300,6 +300,15 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 		return v, fmt.Errorf("%s was removed from the cluster by %s at %s; %s", t.Node, t.By, t.At.Local().Format(time.DateTime), joinAgain)
 	}
 	return v, nil
+}
+
+// withVotersHint adds the likely causes to an error of Consul, if most hosts run.
+func withVotersHint(err error, v cluster.VerdictReport) error {
+	if v.Verdict != cluster.Majority || len(v.Reached) == 0 || !errors.Is(err, registry.ErrUnavailable) {
+		return err
+	}
+	return fmt.Errorf("%w\nMost voters answer (%s). Check 'systemctl status understudy-consul' on them. If it runs there, and this lasts, "+
+		"see \"Consul's data was deleted\" in docs/guides/troubleshooting.md", err, strings.Join(v.Reached, ", "))
 }
 
 // withAddressHint adds a likely cause to an error of Consul, if this host lacks the node's address.

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 func TestAddressHint(t *testing.T) {
@@ -14,6 +15,15 @@ func TestAddressHint(t *testing.T) {
 		err := withAddressHint(syscall.ECONNREFUSED, cluster.Node{Name: "alpha", Address: address})
 		if !errors.Is(err, syscall.ECONNREFUSED) || strings.Contains(err.Error(), "Is it a clone of alpha?") != want {
 			t.Errorf("%s: %v", address, err)
+		}
+	}
+}
+
+func TestVotersHint(t *testing.T) {
+	for verdict, want := range map[cluster.Verdict]bool{cluster.Majority: true, cluster.Undecided: false} {
+		err := withVotersHint(registry.ErrUnavailable, cluster.VerdictReport{Verdict: verdict, Reached: []string{"a", "b"}})
+		if !errors.Is(err, registry.ErrUnavailable) || strings.Contains(err.Error(), "Consul's data was deleted") != want {
+			t.Errorf("%s: %v", verdict, err)
 		}
 	}
 }
