@@ -282,7 +282,7 @@ func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) erro
 		err := waiters.Acquire(ctx, 1)
 		if err == nil {
 			defer waiters.Release(1)
-			err = wait(ctx, cluster.FilesWait{Count: count})
+			err = wait(ctx, cluster.FilesWait{Count: count, Strict: true})
 		}
 		// The error may name files, and this port is open to anyone.
 		const advice = "too few standbys have the files; 'understudy files wait' says why"

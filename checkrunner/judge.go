@@ -250,6 +250,8 @@ func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) 
 		return finding{bad, fmt.Sprintf("file-sync has not reported for %s", age.Round(time.Second))}
 	case f.Problem != "":
 		return finding{bad, f.Problem}
+	case f.Unlinked != "":
+		return finding{bad, f.Unlinked}
 	case f.Complete == cluster.Unknown && f.Sending:
 		return finding{transient, "scanning the folders"}
 	case f.Complete == cluster.Unknown:

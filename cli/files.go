@@ -52,13 +52,14 @@ type filesRow struct {
 	Complete cluster.Tri       `json:"complete"`
 	Lacks    *cluster.FilesLag `json:"lacks"` // null: not known
 	Problem  string            `json:"problem,omitempty"`
+	Unlinked string            `json:"unlinked,omitempty"`
 	Warnings []string          `json:"warnings,omitempty"`
 }
 
 // filesRowOf combines a node's own report with that of the active node, which also knows what an
 // offline node lacks.
 func filesRowOf(name string, own, active cluster.FilesReport) filesRow {
-	row := filesRow{Complete: own.Complete, Problem: own.Problem, Warnings: own.Warnings}
+	row := filesRow{Complete: own.Complete, Problem: own.Problem, Unlinked: own.Unlinked, Warnings: own.Warnings}
 	if lag := active.Peers[name]; lag.Changes > own.Lacks.Changes {
 		row.Complete, row.Lacks = cluster.No, &lag
 	} else if own.Complete != cluster.Unknown {
@@ -71,8 +72,10 @@ func filesRowOf(name string, own, active cluster.FilesReport) filesRow {
 func printFileNotes(w io.Writer, rows []nodeRow) {
 	var notes []string
 	for _, r := range rows {
-		if r.Files.Problem != "" {
-			notes = append(notes, r.Name+": "+cluster.OneLine(r.Files.Problem))
+		for _, problem := range []string{r.Files.Problem, r.Files.Unlinked} {
+			if problem != "" {
+				notes = append(notes, r.Name+": "+cluster.OneLine(problem))
+			}
 		}
 		if lag := r.Files.Lacks; lag != nil && lag.Changes > 0 {
 			notes = append(notes, fmt.Sprintf("%s lacks %s", r.Name, lag))
@@ -131,7 +134,7 @@ func waitFiles(c *urfave.Context, m *member, _ []string) error {
 	}
 	p := newProgress(c)
 	return p.run("copy the files of "+from.Name+" to "+cluster.Plural(count, "standby"), func() error {
-		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: count, Full: true})
+		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: count, Full: true, Strict: true})
 	})
 }
 

@@ -26,6 +26,10 @@ type FilesReport struct {
 	At       time.Time           `json:"at"`
 
 	Folders map[string][]string `json:"folders,omitempty"` // each with its ignore patterns
+
+	// Unlinked says that a program has a file open for writing that file-sync has replaced or
+	// removed. Unlike Problem it affects no election, because the folders are complete.
+	Unlinked string `json:"unlinked,omitempty"`
 }
 
 // KeepsUp reports whether the node lacks at most the changes of the last few seconds. Under
@@ -100,6 +104,9 @@ type FilesWait struct {
 	Count int      `json:"count"`           // how many of Nodes must have it
 	Nodes []string `json:"nodes,omitempty"` // empty: the other managers
 	Full  bool     `json:"full,omitempty"`  // also pending merges; judges removals at once
+	// Strict fails the wait while a program's writes reach no file; see FilesReport.Unlinked.
+	// Hand-overs and backups do not set it, because they would save nothing by failing.
+	Strict bool `json:"strict,omitempty"`
 }
 
 // Term is what handler-runner has recorded about this node's times as the active node. file-sync

@@ -25,6 +25,8 @@ type Engine struct {
 	hot     *lru.Cache[string, []byte] // blocks by their hash; see hotBlocks
 	changed broadcast                  // an index, a peer or the role has changed
 
+	unlinked unlinked
+
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 }
@@ -60,6 +62,7 @@ func Open(o Options) (*Engine, error) {
 func (e *Engine) Close() {
 	e.cancel()
 	e.running.Wait()
+	e.unlinked.release(func(unlinkedFile) bool { return true })
 }
 
 // SetView applies the members and the active node of a view. The zero view means that Consul

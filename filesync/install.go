@@ -227,6 +227,8 @@ func (j *job) changeDisk() error {
 		return nil
 	case j.change() == metaChange:
 		err = j.root.SetMeta(j.New.Name, j.meta())
+	case j.Old.State == replica.Present && j.Old.Kind == replica.File:
+		err = j.session.unlink(j.root, j.New.Name, j.replace)
 	default:
 		err = j.replace()
 	}

@@ -180,5 +180,5 @@ func (e *Engine) Restore(v cluster.FileVersion, data io.Reader, overwrite bool) 
 			return false, err
 		}
 	}
-	return true, root.Rename(temp, name, exists)
+	return true, s.unlink(root, name, func() error { return root.Rename(temp, name, exists) })
 }

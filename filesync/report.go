@@ -81,6 +81,9 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 		r.Complete = cluster.TriOf(r.Lacks.Changes == 0 && (r.Sending || folders.unversioned == 0))
 	}
 	r.Problem, r.Broken = strings.Join(folders.problems, "; "), folders.broken
+	if err := e.unlinked.problem(false); err != nil {
+		r.Unlinked = err.Error()
+	}
 	conditions := folders.held
 	if unmerged := e.unmerged(role, peers); r.Sending {
 		conditions = append(conditions, unmerged...)

@@ -19,6 +19,9 @@ func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 	if len(e.folders) == 0 {
 		return nil
 	}
+	if err := e.unlinked.problem(true); err != nil && w.Strict {
+		return fmt.Errorf("on %s, %w", e.opts.Name, err)
+	}
 	// A file that is renamed meanwhile needs another round under its new name.
 	before := e.renames()
 	if err := e.waitOnce(ctx, w); err != nil || e.renames() == before {

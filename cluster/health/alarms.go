@@ -360,6 +360,8 @@ func (j *judge) files(n Node) {
 		j.add(Files, n.Name, Warning, remedy, "%s lacks %s", n.Name, lag)
 	case files.Complete == cluster.Unknown && j.active != "":
 		j.add(Files, n.Name, Warning, remedy, "%s has not compared its files with those of the active node", n.Name)
+	case files.Unlinked != "":
+		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.Unlinked)
 	}
 	if n.Name == j.active && len(files.Warnings) > 0 {
 		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; "))

@@ -55,6 +55,7 @@ func TestAlarms(t *testing.T) {
 		"warning files b": func(_ *Snapshot, a, _ *Node) {
 			a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
 		},
+		"warning files a":        func(_ *Snapshot, a, _ *Node) { a.Report.Files.Unlinked = "log is open" },
 		"warning files-decision": func(_ *Snapshot, a, _ *Node) { a.Report.Files.Warnings = []string{"a removal is held"} },
 		"warning kept-writes b":  func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} },
 		"warning config b":       func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" },

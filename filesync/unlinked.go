@@ -1,0 +1,85 @@
+package filesync
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"slices"
+	"sync"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// maxUnlinked bounds the descriptors that unlinked holds. Further files are not reported.
+const maxUnlinked = 256
+
+// unlinked holds the files that this process has replaced or removed while a program had them open
+// for writing. That program's writes succeed, and reach no file in the folder. It is safe for
+// concurrent use.
+type unlinked struct {
+	mu    sync.Mutex
+	files []unlinkedFile // the oldest first
+}
+
+type unlinkedFile struct {
+	*os.File
+	name   cluster.FilePath
+	before fs.FileInfo // when it still had its name
+}
+
+// unlink calls do, which replaces or removes a file, and notes whether it leaves a writer behind.
+func (f *folder) unlink(root *tree.Dir, name string, do func() error) error {
+	file, err := root.Read(name)
+	if err != nil {
+		return do() // a name that is new, or a symbolic link, has no writer
+	}
+	before, statErr := file.Stat()
+	err = do()
+	if statErr != nil || !tree.HasLostWriter(file) || !f.engine.unlinked.add(unlinkedFile{file, f.fullName(name), before}) {
+		file.Close()
+	}
+	return err
+}
+
+func (u *unlinked) add(f unlinkedFile) (added bool) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if added = len(u.files) < maxUnlinked; added {
+		u.files = append(u.files, f)
+	}
+	return added
+}
+
+// release closes the files that match.
+func (u *unlinked) release(match func(unlinkedFile) bool) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.files = slices.DeleteFunc(u.files, func(f unlinkedFile) bool {
+		if !match(f) {
+			return false
+		}
+		f.Close()
+		return true
+	})
+}
+
+// problem releases the files that have no writer any more, and describes the others. With
+// onlyWritten, it leaves out those that have lost no write yet, such as lock files.
+func (u *unlinked) problem(onlyWritten bool) error {
+	u.release(func(f unlinkedFile) bool { return !tree.HasLostWriter(f.File) })
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for _, f := range u.files {
+		if !onlyWritten || f.wasWritten() {
+			return fmt.Errorf("a program still has %q open, which file-sync has replaced or removed, so its writes are lost. "+
+				"Restart the program. Then put its unit under 'leader', or the file under 'ignore'", f.name)
+		}
+	}
+	return nil
+}
+
+func (f unlinkedFile) wasWritten() bool {
+	now, err := f.Stat()
+	return err != nil || now.Size() != f.before.Size() || !now.ModTime().Equal(f.before.ModTime())
+}

@@ -1,0 +1,88 @@
+package filesync
+
+import (
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func (s *testNode) openLog(name string) *os.File {
+	s.t.Helper()
+	log, err := os.OpenFile(s.path(name), os.O_WRONLY|os.O_APPEND, 0)
+	must(s.t, err)
+	s.t.Cleanup(func() { log.Close() })
+	return log
+}
+
+// A service that runs on all nodes opens its log at its start. A failover does not restart it.
+func TestAWriterOfAnUnlinkedFileIsReported(t *testing.T) {
+	for name, change := range map[string]func(a *testNode){
+		"replaced": func(a *testNode) { a.write("audit.log", "2") },
+		"removed":  func(a *testNode) { must(a.t, os.Remove(a.path("audit.log"))) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.write("audit.log", "1")
+			a.sendTo(b)
+			log := b.openLog("audit.log")
+			change(a)
+			a.sendTo(b)
+			inSync(t, 1, b)
+			r := b.report()
+			if !strings.Contains(r.Unlinked, "/data/audit.log") {
+				t.Errorf("b does not name the file: %+v", r)
+			}
+			if complete, _ := r.ForElection(); complete != cluster.Yes || !r.KeepsUp() || r.Broken {
+				t.Errorf("b has all files, but does not count as a good successor: %+v", r)
+			}
+
+			st.activate("b", 2)
+			inSync(t, 2, a, b)
+			upload := cluster.FilesWait{Count: 1, Strict: true}
+			must(t, b.engine.Wait(t.Context(), upload)) // nothing is lost yet
+			_, err := log.WriteString("lost")
+			must(t, err)
+			if err := b.engine.Wait(t.Context(), upload); err == nil || !strings.Contains(err.Error(), "/data/audit.log") {
+				t.Errorf("the wait after a lost write returns %v", err)
+			}
+			b.sendTo(a) // as a hand-over does
+
+			must(t, log.Close())
+			eventually(t, "the report ends", func() bool { return b.report().Unlinked == "" })
+			must(t, b.engine.Wait(t.Context(), upload))
+		})
+	}
+}
+
+func TestAWriterOfARestoredFileIsReported(t *testing.T) {
+	_, a, _ := pair(t)
+	a.write("audit.log", "new")
+	a.openLog("audit.log")
+	old := cluster.FileVersion{File: cluster.File{Path: "/data/audit.log", Size: 3, Written: time.Unix(1, 0)}, Mode: 0o644}
+	_, err := a.engine.Restore(old, strings.NewReader("old"), true)
+	must(t, err)
+	if r := a.report(); !strings.Contains(r.Unlinked, "/data/audit.log") {
+		t.Errorf("a does not name the file: %+v", r)
+	}
+}
+
+func TestReadersAndFilesWithAnotherNameAreNotReported(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("read", "1")
+	a.write("linked", "1")
+	a.sendTo(b)
+	reader, err := os.Open(b.path("read"))
+	must(t, err)
+	defer reader.Close()
+	must(t, os.Link(b.path("linked"), b.path("linked.ignored")))
+	b.openLog("linked.ignored")
+	a.write("read", "2")
+	a.write("linked", "2")
+	a.sendTo(b)
+	if r := b.report(); r.Unlinked != "" {
+		t.Error(r.Unlinked)
+	}
+}
