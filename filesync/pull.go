@@ -136,7 +136,7 @@ func (p *puller) noteResult(j *job, last retry) {
 	outdated := errors.Is(j.err, errOutdated) || tree.IsMissing(j.err)
 	p.with(func(r *replica.Replica) { r.NoteFailure(name, !outdated, time.Now()) })
 	if outdated {
-		p.small.add(name, true)
+		p.small.add(name, deep)
 	} else {
 		p.unwritable.set(name, j.err)
 	}

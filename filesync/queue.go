@@ -6,15 +6,23 @@ import (
 	"time"
 )
 
+// scanFlags say what the scan of a name does beyond comparing its stamp.
+type scanFlags uint8
+
+const (
+	deep   scanFlags = 1 << iota // also scan everything below the name
+	rehash                       // hash the file even if its stamp is the same
+)
+
 // queue collects names for one goroutine that scans them. The zero value is ready for use.
 type queue struct {
 	progress broadcast
 
 	mu     sync.Mutex
-	names  map[string]bool // true: with everything below the name
-	added  uint64          // counts the calls of addAll
-	done   uint64          // how many of them have been scanned
-	wanted uint64          // for how many of them somebody waits
+	names  map[string]scanFlags
+	added  uint64 // counts the calls of addAll
+	done   uint64 // how many of them have been scanned
+	wanted uint64 // for how many of them somebody waits
 }
 
 func (q *queue) update(do func()) {
@@ -32,19 +40,19 @@ func (q *queue) waitFor(ctx context.Context, cond func() bool) error {
 	})
 }
 
-func (q *queue) add(name string, deep bool) { q.addAll(map[string]bool{name: deep}) }
+func (q *queue) add(name string, flags scanFlags) { q.addAll(map[string]scanFlags{name: flags}) }
 
 // addAll adds names that one scan must see together, such as the two names of a renamed file.
-func (q *queue) addAll(names map[string]bool) {
+func (q *queue) addAll(names map[string]scanFlags) {
 	if len(names) == 0 {
 		return
 	}
 	q.update(func() {
 		if q.names == nil {
-			q.names = map[string]bool{}
+			q.names = map[string]scanFlags{}
 		}
-		for name, deep := range names {
-			q.names[name] = q.names[name] || deep
+		for name, flags := range names {
+			q.names[name] |= flags
 		}
 		q.added++
 	})
@@ -59,9 +67,9 @@ func (q *queue) flush(ctx context.Context) error {
 
 // run scans the names as they come. Unless somebody waits, it rests as long as each scan took, up
 // to maxRest, so that a file that changes all the time does not keep a core busy.
-func (q *queue) run(ctx context.Context, maxRest time.Duration, scan func(map[string]bool) error) error {
+func (q *queue) run(ctx context.Context, maxRest time.Duration, scan func(map[string]scanFlags) error) error {
 	for q.waitFor(ctx, func() bool { return q.added > q.done }) == nil && ctx.Err() == nil {
-		var names map[string]bool
+		var names map[string]scanFlags
 		var added uint64
 		q.update(func() { names, added, q.names = q.names, q.added, nil })
 		began := time.Now()

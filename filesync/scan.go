@@ -30,8 +30,8 @@ type scan struct {
 	root     *tree.Dir
 	batch    []finding
 	bytes    int64
-	again    map[string]bool // names whose entry changed under the scan
-	forLarge map[string]bool // names for the queue of large files
+	again    map[string]scanFlags // names whose entry changed under the scan
+	forLarge map[string]scanFlags // names for the queue of large files
 }
 
 // finding is a name that differs from its entry.
@@ -40,6 +40,7 @@ type finding struct {
 	old     *replica.Entry // read before the disk was
 	stamp   uint64         // zero: the name is gone
 	ignored bool           // it counts as gone, because an ignore pattern matches it now
+	flags   scanFlags      // rehash, or none
 	content replica.Content
 	info    tree.Info
 }
@@ -91,7 +92,7 @@ func (s *session) scanChanges(large bool) error {
 	if large {
 		q, maxRest = &s.large, 10*time.Second
 	}
-	return q.run(s.ctx, maxRest, func(names map[string]bool) error {
+	return q.run(s.ctx, maxRest, func(names map[string]scanFlags) error {
 		// The kernel also reports the files that this node installs. They need no hashing once
 		// the index has them.
 		s.writing.Lock()
@@ -114,25 +115,26 @@ func (s *session) rescanRegularly() error {
 	})
 }
 
-// rescan finds the changes that the kernel does not report, such as writes through mmap.
+// rescan finds the changes that the kernel does not report, such as writes through a hard
+// link.
 func (s *session) rescan() error {
 	if err := s.flush(s.ctx); err != nil { // or both scans would hash the same new files
 		return err
 	}
-	return (&scan{session: s}).run(map[string]bool{".": true})
+	return (&scan{session: s}).run(map[string]scanFlags{".": deep})
 }
 
-// run scans the names, and where the value is true everything below them. An error means that the
-// whole folder fails; errors of single names go to unreadable.
-func (s *scan) run(names map[string]bool) (err error) {
+// run scans the names. An error means that the whole folder fails; errors of single names go to
+// unreadable.
+func (s *scan) run(names map[string]scanFlags) (err error) {
 	if s.root, err = s.openRoot(); err != nil {
 		return err
 	}
 	defer s.root.Close()
-	s.forLarge = map[string]bool{}
+	s.forLarge = map[string]scanFlags{}
 	defer s.large.addAll(s.forLarge)
 	for ; len(names) > 0; names = s.again {
-		s.again = map[string]bool{}
+		s.again = map[string]scanFlags{}
 		for _, name := range slices.Sorted(maps.Keys(names)) {
 			if err := s.visit(name, names[name]); err != nil {
 				return err
@@ -145,25 +147,25 @@ func (s *scan) run(names map[string]bool) (err error) {
 	return nil
 }
 
-func (s *scan) visit(name string, deep bool) error {
+func (s *scan) visit(name string, flags scanFlags) error {
 	old := s.entry(name)
 	info, stamp, err := s.stat(s.root, name)
 	if info.Mode.IsDir() && info.ID.Device != s.rootID.Device {
 		err = errOtherFileSystem
 	}
-	if err == nil && name != "." && stamp != old.Stamp {
-		err = s.examine(finding{name: name, old: old, stamp: stamp, info: info})
+	if err == nil && name != "." && (stamp != old.Stamp || flags&rehash != 0 && stamp != 0 && info.Mode.IsRegular()) {
+		err = s.examine(finding{name: name, old: old, stamp: stamp, flags: flags & rehash, info: info})
 	}
 	var below []string
 	switch isDir := info.Mode.IsDir(); {
 	case err != nil:
-	case isDir && (deep || !old.IsDir()):
+	case isDir && (flags&deep != 0 || !old.IsDir()):
 		below, err = s.list(name)
 	case !isDir:
 		s.with(func(r *replica.Replica) { below = r.Children(name) })
 	}
 	if tree.IsMissing(err) {
-		s.small.add(name, true) // it changed just now
+		s.small.add(name, deep|flags) // it changed just now
 		err = nil
 	}
 	s.unreadable.set(name, err)
@@ -174,7 +176,7 @@ func (s *scan) visit(name string, deep bool) error {
 	}
 	slices.Sort(below)
 	for _, child := range below {
-		if err := s.visit(child, true); err != nil {
+		if err := s.visit(child, deep); err != nil {
 			return err
 		}
 	}
@@ -215,7 +217,7 @@ func (s *scan) list(name string) ([]string, error) {
 	return slices.Collect(maps.Keys(visit)), nil
 }
 
-// examine reads the content of a name that has changed, and adds it to the batch.
+// examine reads the content of a name, and adds it to the batch if it has changed.
 func (s *scan) examine(f finding) (err error) {
 	info := f.info
 	f.content = replica.Content{Mode: uint32(info.Mode & tree.Permissions), Owner: f.old.Owner}
@@ -230,10 +232,10 @@ func (s *scan) examine(f finding) (err error) {
 	case info.IsSymlink():
 		f.content.Kind, f.content.Data = replica.Symlink, info.Target
 	case f.isLarge() && !s.hashLarge:
-		s.forLarge[f.name] = false
+		s.forLarge[f.name] |= f.flags
 		return nil
 	default:
-		// After this pause, every write that the hash misses changes the stamp.
+		// After this pause, every write that begins changes the stamp. flagsFor covers the others.
 		if age := time.Since(info.Changed); age >= 0 {
 			time.Sleep(clockTick - age)
 		}
@@ -241,6 +243,9 @@ func (s *scan) examine(f finding) (err error) {
 		hot := info.Size < largeFile && info.Changed.Sub(time.Unix(0, f.old.Written)) < hotFor
 		if f.content.Data, err = s.hash(f.name, info.Size, hot); err != nil {
 			return err
+		}
+		if f.stamp == f.old.Stamp && f.content.SameData(f.old.Content) {
+			return nil
 		}
 	}
 	s.batch, s.bytes = append(s.batch, f), s.bytes+info.Size
@@ -296,7 +301,7 @@ func (s *scan) record() error {
 		seen := map[string]bool{}
 		for _, f := range batch {
 			if r.Get(f.name) != f.old || seen[f.name] {
-				s.again[f.name] = false
+				s.again[f.name] |= f.flags
 				continue
 			}
 			seen[f.name] = true
@@ -308,7 +313,7 @@ func (s *scan) record() error {
 	})
 	for _, f := range batch { // another scan may have seen a later change before this entry existed
 		if _, stamp, _ := s.stat(s.root, f.name); stamp != f.stamp {
-			s.small.add(f.name, true)
+			s.small.add(f.name, deep)
 		}
 	}
 	return err

@@ -126,7 +126,7 @@ func (s *session) firstScan() error {
 		s.generations.trust(found)
 	}
 	first := scan{session: s, hashLarge: true, downtime: down}
-	if err := first.run(map[string]bool{".": true}); err != nil {
+	if err := first.run(map[string]scanFlags{".": deep}); err != nil {
 		return err
 	}
 	if down.origin == oldCopy || down.origin == currentCopy {
@@ -241,10 +241,10 @@ func (s *session) flush(ctx context.Context) error {
 	defer context.AfterFunc(s.ctx, cancel)()
 	s.watcher.drain()
 	if s.watcher.problem() != nil {
-		s.small.add(".", true)
+		s.small.add(".", deep)
 	}
 	for _, name := range s.unreadable.names() {
-		s.small.add(name, true)
+		s.small.add(name, deep|rehash)
 	}
 	if err := s.small.flush(ctx); err != nil {
 		return err

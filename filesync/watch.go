@@ -24,7 +24,7 @@ const collectFor = 15 * time.Millisecond
 // needs what the libraries for it do not offer: to know that no earlier change is still on its way.
 type watcher struct {
 	ignores func(name string, isDir bool) bool
-	changed func(names map[string]bool) // true: also everything below the name
+	changed func(names map[string]scanFlags)
 	renames atomic.Uint64
 
 	mu     sync.Mutex
@@ -38,7 +38,7 @@ const watchMask = unix.IN_CREATE | unix.IN_MODIFY | unix.IN_CLOSE_WRITE | unix.I
 	unix.IN_MOVE | unix.IN_DELETE | unix.IN_EXCL_UNLINK
 
 // newWatcher returns a watcher that watches nothing yet. The caller must run it.
-func newWatcher(ignores func(name string, isDir bool) bool, changed func(names map[string]bool)) *watcher {
+func newWatcher(ignores func(name string, isDir bool) bool, changed func(names map[string]scanFlags)) *watcher {
 	w := &watcher{ignores: ignores, changed: changed, dirs: map[int]string{}}
 	w.fd, w.err = unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	return w
@@ -99,7 +99,7 @@ func (w *watcher) countRenames() uint64 {
 func (w *watcher) drain() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	changed := map[string]bool{}
+	changed := map[string]scanFlags{}
 	const maxEvent = unix.SizeofInotifyEvent + unix.NAME_MAX + 1
 	for n := len(w.buffer); n > len(w.buffer)-maxEvent; { // a read with room left has got everything
 		n, _ = unix.Read(w.fd, w.buffer[:])
@@ -113,20 +113,36 @@ func (w *watcher) drain() {
 	w.changed(changed)
 }
 
-func (w *watcher) handle(changed map[string]bool, wd int, mask uint32, base string) {
+func (w *watcher) handle(changed map[string]scanFlags, wd int, mask uint32, base string) {
 	switch dir, known := w.dirs[wd]; {
 	case mask&unix.IN_Q_OVERFLOW != 0:
-		changed["."] = true
+		changed["."] |= deep
 	case mask&unix.IN_IGNORED != 0: // removed or unmounted; something else may be there now
 		delete(w.dirs, wd)
 		if known {
-			changed[dir] = true
+			changed[dir] |= deep
 		}
 	case known && base != "" && !w.ignores(path.Join(dir, base), mask&unix.IN_ISDIR != 0):
 		if mask&unix.IN_MOVED_FROM != 0 {
 			w.renames.Add(1)
 		}
 		name := path.Join(dir, base)
-		changed[name] = changed[name] || mask&(unix.IN_CREATE|unix.IN_MOVE) != 0
+		changed[name] |= flagsFor(mask)
 	}
+}
+
+// flagsFor returns how to scan a name after an event.
+//
+// The stamp can miss a write: the kernel sets the ctime when a write begins, and only for the first
+// store to a mapped page. The events come when the write has ended, and when the file is closed and
+// unmapped. The files that this node installs raise neither, because it writes them under ignored
+// names.
+func flagsFor(mask uint32) scanFlags {
+	switch {
+	case mask&(unix.IN_CREATE|unix.IN_MOVE) != 0:
+		return deep
+	case mask&(unix.IN_MODIFY|unix.IN_CLOSE_WRITE) != 0:
+		return rehash
+	}
+	return 0
 }
