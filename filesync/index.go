@@ -38,6 +38,7 @@ type record struct {
 	Written int64              `json:"written,omitempty"`
 	Held    bool               `json:"held,omitempty"`
 	Suspect bool               `json:"suspect,omitempty"`
+	Renamed bool               `json:"renamed,omitempty"`
 }
 
 func openIndex(file string) (*index, error) {
@@ -71,7 +72,7 @@ func (x *index) load() (entries []*replica.Entry, err error) {
 			}
 			entries = append(entries, &replica.Entry{
 				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version},
-				Held: r.Held, Suspect: r.Suspect, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
+				Held: r.Held, Suspect: r.Suspect, Renamed: r.Renamed, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
 				Content: replica.Content{Kind: r.Kind, Mode: r.Mode, Size: r.Size, ModTime: r.ModTime, Data: string(r.Data), Owner: owners.share(r.Owner)},
 			})
 			return nil
@@ -128,7 +129,7 @@ func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
 	if e.State == replica.Absent {
 		return b.Delete([]byte(e.Name))
 	}
-	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written, e.Held, e.Suspect})
+	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written, e.Held, e.Suspect, e.Renamed})
 	if err != nil {
 		return err
 	}

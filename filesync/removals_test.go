@@ -126,3 +126,37 @@ func TestRemovalsMakeRoomOnAFullStandby(t *testing.T) {
 	must(t, os.Remove(a.path("old")))
 	allHave(t, a.contents(), b)
 }
+
+// The standby has only the old names, so a refusal needs those.
+func TestAHoldCoversTheOldNamesOfRenamedFiles(t *testing.T) {
+	for name, confirm := range map[string]bool{"refused": false, "confirmed": true} {
+		t.Run(name, func(t *testing.T) {
+			_, a, b := pair(t)
+			a.writeMany("photos", 30)
+			a.sendTo(b)
+			want := a.contents()
+			b.stop()
+			for _, move := range [][2]string{{"photos", "moved"}, {"moved", "photos.old"}} {
+				must(t, os.Rename(a.path(move[0]), a.path(move[1])))
+				a.sendTo()
+			}
+			a.stop()
+			a.run()
+			inSync(t, 1, a)
+			must(t, os.Rename(a.path("photos.old"), a.path("trash.ignored")))
+			must(t, os.RemoveAll(a.path("trash.ignored")))
+			b.run()
+			a.sendTo(b)
+			if got := b.contents(); !maps.Equal(got, want) {
+				t.Fatalf("during the hold b has %d entries, want %d", len(got), len(want))
+			}
+			if n, err := a.engine.DecideRemoval(t.Context(), "/data", confirm); n != 30 || err != nil {
+				t.Fatalf("decided on %d files: %v", n, err)
+			}
+			if confirm {
+				want = nil
+			}
+			allHave(t, want, a, b)
+		})
+	}
+}

@@ -309,7 +309,7 @@ func (s *scan) record() error {
 			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()
 			entries = append(entries, e)
 		}
-		return entries
+		return r.WithOldNames(entries)
 	})
 	for _, f := range batch { // another scan may have seen a later change before this entry existed
 		if _, stamp, _ := s.stat(s.root, f.name); stamp != f.stamp {

@@ -75,6 +75,7 @@ type Entry struct {
 	Written int64  // when the application last wrote the file here, in Unix nanoseconds
 	Held    bool   // a removal that waits for an operator
 	Suspect bool   // unversioned, in the place of a version that another node may still have
+	Renamed bool   // the old name of a file that no other manager had under its new name
 
 	decidedAt uint64 // order.received when this node decided to take the entry
 }

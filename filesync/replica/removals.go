@@ -24,6 +24,7 @@ const (
 // removals tracks the entries in state Removing.
 type removals struct {
 	names       set
+	oldNames    set       // the deletions that WithOldNames may take back
 	first, last time.Time // of the changes since the last judgement; zero: none
 	confirmed   recent    // the files within removalWindow
 	early       recent    // those that ConfirmEarly has confirmed within removalPause
@@ -44,6 +45,7 @@ func (m *removals) track(e *Entry, now time.Time) {
 		delete(m.confirmed, e.Name)
 		delete(m.early, e.Name)
 	}
+	m.oldNames.put(e.Name, e.State == Deleted && e.Renamed)
 	if _, was := m.names[e.Name]; !was && e.State != Removing {
 		return
 	}
@@ -156,7 +158,7 @@ func (r *Replica) ConfirmEarly(unjudged []*Entry, now time.Time) (list []*Entry)
 		case r.Get(e.Name) != e:
 		case e.Kind == Dir:
 			dirs = append(dirs, e)
-		case to != nil && r.isOnOtherManager(to):
+		case to != nil && r.isOnOtherManager(to), e.Renamed && few:
 			list = append(list, r.deletion(e))
 		case to == nil && few:
 			m.confirmed[e.Name], m.early[e.Name] = now, now
@@ -187,12 +189,13 @@ func (r *Replica) isOnOtherManager(e *Entry) bool {
 }
 
 // removedFiles divides the files in state Removing into those that are gone, and those that were
-// only renamed. For each of the latter it returns the entry of the new name.
+// only renamed. For each of the latter it returns the entry of the new name. It leaves out the
+// names that WithOldNames has added, so that each file counts once.
 func (r *Replica) removedFiles() (files set, renamed map[string]*Entry) {
 	files, renamed = set{}, map[string]*Entry{}
 	gone := map[uint64]*Entry{}
 	for _, name := range r.removals.names.sorted() {
-		if e := r.Get(name); e.Kind != Dir {
+		if e := r.Get(name); e.Kind != Dir && !e.Renamed {
 			gone[e.Inode] = e
 			files.put(name, true)
 		}
@@ -217,16 +220,78 @@ func (r *Replica) Held() int { return r.removals.held }
 func (r *Replica) ConfirmRemovals() []*Entry { return r.confirmExcept(nil) }
 
 func (r *Replica) confirmExcept(later set) (list []*Entry) {
+	_, renamed := r.removedFiles()
 	for _, name := range r.removals.names.sorted() {
 		if _, waits := later[name]; !waits {
-			list = append(list, r.deletion(r.Get(name)))
+			e, to := *r.Get(name), renamed[name]
+			e.Renamed = e.Renamed || to != nil && !r.alone && !r.isOnOtherManager(to)
+			list = append(list, r.deletion(&e))
 		}
 	}
 	return list
 }
 
 func (r *Replica) deletion(e *Entry) *Entry {
-	return &Entry{Name: e.Name, State: Deleted, Version: r.nextVersion(e)}
+	d := &Entry{Name: e.Name, State: Deleted, Version: r.nextVersion(e)}
+	if e.Renamed {
+		d.Renamed, d.Inode, d.ModTime = true, e.Inode, e.ModTime
+	}
+	return d
+}
+
+// WithOldNames completes the entries of a scan. If a file is removed whose rename no other manager
+// has carried out, they have it only under its old name. So the deletion of that name, and of its
+// directories, becomes unconfirmed again. It is then confirmed, held or refused with the file.
+//
+// A rename could instead stay unconfirmed until it has arrived. But a standby may need the removal
+// first, to make room, and a failover during the copy would keep both names.
+func (r *Replica) WithOldNames(found []*Entry) []*Entry {
+	type file struct {
+		inode   uint64
+		modTime int64
+	}
+	removed, listed := map[file]bool{}, set{}
+	for _, e := range found {
+		if listed.put(e.Name, true); e.State == Removing && e.Kind != Dir {
+			removed[file{e.Inode, e.ModTime}] = true
+		}
+	}
+	if len(removed) == 0 {
+		return found
+	}
+	var names []string
+	for name := range r.removals.oldNames {
+		if e := r.Get(name); r.wasOnOtherManager(e) {
+			delete(r.removals.oldNames, name)
+		} else if removed[file{e.Inode, e.ModTime}] {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	for _, name := range names {
+		found = append(found, r.unconfirm(name, listed)...)
+	}
+	return found
+}
+
+// unconfirm takes back the deletion of a file and of its directories. It skips the names that are
+// listed, and adds the others.
+func (r *Replica) unconfirm(name string, listed set) (list []*Entry) {
+	for kind := File; r.Get(name).State == Deleted; name, kind = parent(name), Dir {
+		if _, known := listed[name]; known {
+			break
+		}
+		e := *r.Get(name)
+		e.State, e.Kind, e.Version = Removing, kind, r.nextVersion(&e)
+		listed.put(name, true)
+		list = append(list, &e)
+	}
+	return list
+}
+
+// wasOnOtherManager is isOnOtherManager, but also counts a manager that is offline now.
+func (r *Replica) wasOnOtherManager(e *Entry) bool {
+	return slices.ContainsFunc(r.peers, func(p *Peer) bool { return !p.Runner && p.get(e.Name).sameVersion(e) })
 }
 
 // RefuseRemovals returns the entries that make this node fetch the removed files again.

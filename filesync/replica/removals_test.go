@@ -207,3 +207,23 @@ func TestALaterRemovalIsNotConfirmedByAJudgement(t *testing.T) {
 		t.Error("the next judgement does not confirm the rest")
 	}
 }
+
+func TestARemovalTakesBackOnlyRenamesThatNoManagerHasFollowed(t *testing.T) {
+	f := newActiveFolder(3)
+	for i := range 3 {
+		f.create(fmt.Sprint(10+i), i)
+	}
+	f.remove(0, 3)
+	f.store(f.JudgeRemovals(f.Unjudged(), f.now))
+	f.Peer("b").Receive(f.Get("0"), f.now)
+	f.Peer("b").Disconnect()
+	f.store(f.WithOldNames([]*Entry{f.NotFound("10", Application), f.NotFound("11", Application)}))
+	for name, want := range map[string]State{"0": Deleted, "1": Removing, "2": Deleted} {
+		if got := f.Get(name).State; got != want {
+			t.Errorf("%s has state %d, want %d", name, got, want)
+		}
+	}
+	if n := f.confirmEarly(); n != 3 {
+		t.Errorf("%d confirmed, want the two files and the old name", n)
+	}
+}

@@ -58,7 +58,7 @@ func New(c Config) *Replica {
 	return &Replica{
 		Config: c, dirs: map[string]map[string]*Entry{},
 		unversioned: set{}, conflicts: set{}, todo: set{}, incoming: map[identity]string{},
-		removals: removals{names: set{}, confirmed: recent{}, early: recent{}},
+		removals: removals{names: set{}, oldNames: set{}, confirmed: recent{}, early: recent{}},
 		order:    order{failing: map[string]time.Time{}, skipped: set{}},
 	}
 }

@@ -156,7 +156,7 @@ func (w *world) scan(n *node, prefix string) {
 		} else if exists {
 			w.commit(n, n.Found(name, c, by))
 		} else {
-			w.commit(n, n.NotFound(name, by))
+			w.commit(n, n.WithOldNames([]*Entry{n.NotFound(name, by)})...)
 		}
 	}
 }
