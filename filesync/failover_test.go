@@ -279,3 +279,22 @@ func TestACrashedNodeThatStaysActiveKeepsBothContents(t *testing.T) {
 		t.Errorf("a warns of %q", warnings)
 	}
 }
+
+// A store that names files by their content reuses a file whose deletion has not arrived yet.
+func TestATouchOutlivesTheUnsentDeletionOfAFormerActiveNode(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("touched", "1")
+	a.write("untouched", "2")
+	a.sendTo(b)
+	b.stop()
+	must(t, errors.Join(os.Remove(a.path("touched")), os.Remove(a.path("untouched"))))
+	a.sendTo()
+	a.stop()
+	st.activate("b", 2)
+	b.run()
+	inSync(t, 2, b)
+	must(t, os.Chtimes(b.path("touched"), time.Time{}, time.Now()))
+	b.sendTo()
+	a.run()
+	allHave(t, map[string]string{"touched": "1"}, a, b)
+}
