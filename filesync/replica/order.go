@@ -26,6 +26,7 @@ type backlog struct {
 	files map[string]missing
 	gaps  []gap
 	limit uint64 // caches removalLimit; zero: unknown
+	first string // the name that set the last limit
 }
 
 // missing is a name in a backlog.
@@ -88,18 +89,27 @@ func (r *Replica) isTooEarly(s Step) bool {
 		return false
 	}
 	p := r.Peer(s.Peer)
-	if p.backlog.limit == 0 {
-		p.backlog.limit = p.removalLimit()
+	b, position := &p.backlog, p.differences[s.Source].position
+	if b.limit == 0 {
+		// Every announcement resets the limit, and a large backlog is slow to search.
+		if m, known := b.files[b.first]; known && m.position <= position && r.delaysRemovals(b.first, m) {
+			return true
+		}
+		b.limit = p.removalLimit()
 	}
-	return p.differences[s.Source].position >= p.backlog.limit
+	return position >= b.limit
+}
+
+func (r *Replica) delaysRemovals(name string, m missing) bool {
+	return !m.withdrawn.IsZero() || r.isFetchable(name)
 }
 
 // removalLimit returns the position from which the peer's removals must wait.
 func (p *Peer) removalLimit() uint64 {
 	b, limit := &p.backlog, uint64(math.MaxUint64)
 	for name, m := range b.files {
-		if m.position < limit && (!m.withdrawn.IsZero() || p.local.isFetchable(name)) {
-			limit = m.position
+		if m.position < limit && p.local.delaysRemovals(name, m) {
+			limit, b.first = m.position, name
 		}
 	}
 	b.gaps = slices.DeleteFunc(b.gaps, func(g gap) bool { return g.to < limit })

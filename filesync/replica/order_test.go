@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -69,6 +70,29 @@ func TestTheOrderOfRemovals(t *testing.T) {
 			f.SetActive("b")
 			for event := range strings.FieldsSeq("+old fetch:old " + events) {
 				f.do(event)
+			}
+		})
+	}
+}
+
+// A removal waits for a large copy while uploads continue. The time must not grow with the copy.
+func BenchmarkARemovalBehindABacklog(b *testing.B) {
+	for _, files := range []int{1000, 100_000} {
+		b.Run(fmt.Sprint(files), func(b *testing.B) {
+			r := activeWithPeer(&Entry{Name: "x"})
+			r.SetActive("b")
+			announce := func(name string, state State) {
+				r.Peer("b").Receive(&Entry{Name: name, State: state, Version: fileAt(1, "").Version}, time.Time{})
+			}
+			for i := range files {
+				announce(fmt.Sprint(i), Present)
+			}
+			announce("old", Deleted)
+			for b.Loop() {
+				announce("upload", Present)
+				if r.Decide("old").Action != Later {
+					b.Fatal("the removal does not wait")
+				}
 			}
 		})
 	}
