@@ -56,21 +56,18 @@ func TestWaitCoversRemovals(t *testing.T) {
 	}
 }
 
-// An application that waits for its uploads must not let a mass removal through in parts.
+// An application that waits for its uploads must not let a mass removal through in parts. So the
+// first part must wait a second for the rest. A slow machine only makes that longer.
 func TestWaitDoesNotHurryAMassRemoval(t *testing.T) {
 	_, a, b := pair(t)
 	a.writeMany("first", 15)
 	a.writeMany("rest", 200)
 	a.sendTo(b)
-	want := a.contents()
+	began := time.Now()
 	must(t, os.Rename(a.path("first"), a.path("first.ignored")))
-	waited := make(chan error)
-	go func() { waited <- a.engine.Wait(t.Context(), cluster.FilesWait{Count: 1}) }()
-	time.Sleep(50 * time.Millisecond)
-	must(t, os.Rename(a.path("rest"), a.path("rest.ignored")))
-	must(t, <-waited)
-	if got := b.contents(); !maps.Equal(got, want) {
-		t.Errorf("b has %d entries, want %d", len(got), len(want))
+	must(t, a.engine.Wait(t.Context(), cluster.FilesWait{Count: 1}))
+	if took := time.Since(began); took < time.Second || b.read("first/0/0") != "-" {
+		t.Errorf("the wait ends after %s, and b has %q", took, b.read("first/0/0"))
 	}
 }
 
