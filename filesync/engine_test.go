@@ -310,3 +310,17 @@ func TestReportListsFolders(t *testing.T) {
 		t.Errorf("the report lists %q", got)
 	}
 }
+
+// An operator has added a folder on the active node only. A failover would lose all its files.
+func TestAStandbyThatLacksAFolderIsIncomplete(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	a.opts.Folders = append(a.opts.Folders, Folder{ID: "srv-more", Name: "/srv/more", Path: a.path("../more")})
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	b.fails("srv-more")
+	if r := b.report(); r.Complete != cluster.No || r.Broken {
+		t.Errorf("b reports %+v", r)
+	}
+}

@@ -140,6 +140,9 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 	for _, c := range config.Folders {
 		_, err := fmt.Sscanf(c.Label, readyLabel+"%d", &beat.epoch)
 		readyFolders[c.ID] = err == nil
+		if l.engine.folder(c.ID) == nil {
+			beat.unlisted = c.ID
+		}
 		beat.indexLost = beat.indexLost || strings.HasSuffix(c.Label, lostIndexLabel)
 	}
 	all, changed := true, false

@@ -55,7 +55,8 @@ type peer struct {
 type heartbeat struct {
 	at        time.Time
 	epoch     cluster.Epoch
-	indexLost bool // of one of its folders
+	indexLost bool   // of one of its folders
+	unlisted  string // the ID of one of its folders that this node does not have
 }
 
 func newNetwork(ctx context.Context, e *Engine) *network {

@@ -80,6 +80,11 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	case r.Sending, active.ready, compared && time.Since(e.network.lastHeard(role.active).at) < trustFor:
 		r.Complete = cluster.TriOf(r.Lacks.Changes == 0 && (r.Sending || folders.unversioned == 0))
 	}
+	if id := e.network.lastHeard(role.active).unlisted; id != "" && !e.opts.Runner {
+		r.Complete = cluster.No
+		folders.problems = append(folders.problems, fmt.Sprintf(
+			"%s has the folder %.100q, which this node lacks; make files: the same in understudy.yaml, and restart understudy-file-sync", role.active, id))
+	}
 	r.Problem, r.Broken = strings.Join(folders.problems, "; "), folders.broken
 	if err := e.unlinked.problem(false); err != nil {
 		r.Unlinked = err.Error()

@@ -115,8 +115,7 @@ func (s *session) rescanRegularly() error {
 	})
 }
 
-// rescan finds the changes that the kernel does not report, such as writes through a hard
-// link.
+// rescan finds the changes that the kernel does not report, such as writes through a hard link.
 func (s *session) rescan() error {
 	if err := s.flush(s.ctx); err != nil { // or both scans would hash the same new files
 		return err
