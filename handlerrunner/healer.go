@@ -68,7 +68,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 }
 
 // lastWriteIsUnreadable reports whether the running PostgreSQL fails to report its last write for
-// lastWriteTimeout, while another node is active. No claim of this node can succeed then.
+// lastWriteTimeout, while another node is active. A claim that has failed will then fail again.
 func (h *healer) lastWriteIsUnreadable(ctx context.Context, after wal.LSN) bool {
 	for end := time.Now().Add(lastWriteTimeout); time.Now().Before(end); {
 		if _, err := h.lastWrites.local(ctx, after); err == nil || wait.Sleep(ctx, retryAfter) != nil {
@@ -100,16 +100,24 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	// This node's history may come from another minority, which was cut off earlier.
 	both := []election.Answer{{Node: h.Node, Position: at, History: history}, a}
 	h.lastWrites.addTo(ctx, view, both)
-	if both[1].LastWrite == nil {
-		return fmt.Errorf("the last write of %s is unknown", a.Node) // it will ask again
-	}
 	c := claim{both[1], time.Now(), at.LSN}
 	why, err := h.lastWrites.judge(both[0], c)
+	if c.LastWrite == nil && (err != nil || !h.isOnline(ctx, view.Nodes[a.Node])) {
+		return fmt.Errorf("the last write of %s is unknown", a.Node) // it will ask again
+	}
 	if err != nil {
 		return err
 	}
 	why = "the database that " + a.Node + " has served is kept: " + why
 	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})
+}
+
+// isOnline reports whether a node's daemon answers.
+func (h *healer) isOnline(ctx context.Context, node cluster.Node) bool {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	_, err := h.Peers.Report(ctx, node)
+	return err == nil
 }
 
 // forgetMinority drops the saved minority once this node's WAL is the cluster's again: when the

@@ -88,7 +88,7 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []ele
 	}
 }
 
-// fetch returns the last write that belongs to an answer. An unknown last write gives up the
+// fetch returns the last write that belongs to an answer. An unknown last write may give up the
 // minority's database, so it waits for a PostgreSQL that restarts. The election itself waits for a
 // node that may still serve.
 func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a election.Answer, fork wal.LSN) (*election.LastWrite, error) {

@@ -71,7 +71,7 @@ func TestApply(t *testing.T) {
 		t.Errorf("a second Apply changed the data:\n%s", got)
 	}
 	// Applied changes do not count as divergence.
-	if _, at, err := b.Divergence.CommitTimes(ctx, fork.LSN); err != nil || at.IsZero() {
+	if at, err := b.Divergence.CommitTimes(ctx, fork.LSN); err != nil || at.Last.IsZero() {
 		t.Errorf("last commit: %v, %v", at, err)
 	}
 }
@@ -150,9 +150,9 @@ func TestStraddlingTransaction(t *testing.T) {
 	fork := b.promoteSkipping(t, 0, "node-a")
 	_, err = open.Exec(ctx, "commit")
 	must(t, err)
-	_, at, err := a.Divergence.CommitTimes(ctx, fork.LSN)
-	if err != nil || at.IsZero() {
-		t.Errorf("last commit %s, %v", at, err)
+	at, err := a.Divergence.CommitTimes(ctx, fork.LSN)
+	if err != nil || at.Last.IsZero() {
+		t.Errorf("last commit %s, %v", at.Last, err)
 	}
 	a.Kill(t)
 	dir := filepath.Join(t.TempDir(), "divergence")

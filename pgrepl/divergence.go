@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -224,44 +223,6 @@ func (dv *Divergence) advanceIn(ctx context.Context, d database, to wal.LSN) err
 	_, err = c.Exec(ctx, `select pg_replication_slot_advance(slot_name, least($2::text::pg_lsn, pg_current_wal_flush_lsn()))
 		from pg_replication_slots where slot_name = $1 and not active`, d.slot, to.String())
 	return err
-}
-
-// CommitTimes returns the times of the first and the last commit after an LSN that changed data, or
-// zero times if there is none. Rows, sequences and the schema count as data. The work of vacuum,
-// analyze and understudy does not.
-//
-// It reads all WAL after that LSN, so it can be slow. It works on a primary and on a standby.
-// Without a server the error wraps ErrNotRunning.
-func (dv *Divergence) CommitTimes(ctx context.Context, after wal.LSN) (first, last time.Time, err error) {
-	scan, err := dv.scanRunning(ctx, after)
-	if err != nil {
-		return first, last, fmt.Errorf("look for commits after %s: %w", after, err)
-	}
-	if i := slices.IndexFunc(scan.Commits, divergence.Commit.ChangesData); i >= 0 {
-		end, _ := scan.Last()
-		first, last = scan.Commits[i].At, end.At
-	}
-	return first, last, nil
-}
-
-func (dv *Divergence) scanRunning(ctx context.Context, after wal.LSN) (*divergence.Scan, error) {
-	var end wal.Position
-	var back wal.LSN
-	err := dv.sessions.pool.with(ctx, func(c *pgx.Conn) (err error) {
-		end, back, err = walEnd(ctx, c)
-		return err
-	})
-	if err != nil {
-		return nil, err
-	}
-	if end.Timeline == 0 {
-		now, err := dv.sessions.identify(ctx)
-		if err != nil {
-			return nil, err
-		}
-		end.Timeline = now.Timeline
-	}
-	return dv.data.scan(ctx, back, after, end)
 }
 
 // walEnd returns the server's end of WAL, and the oldest LSN that its logical slots need. On a

@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
@@ -132,14 +134,14 @@ func TestExport(t *testing.T) {
 			ctx := ctxOf(t)
 			a, b, fork := newDiverged(t, fmt.Sprintf("127.62.2.%d", i+1))
 			a.writeAll(t, writes)
-			_, last, err := a.Divergence.CommitTimes(ctx, fork.LSN)
+			times, err := a.Divergence.CommitTimes(ctx, fork.LSN)
 			must(t, err)
 			c.end(t, a)
 			dir := filepath.Join(t.TempDir(), "divergence")
 			sum := a.export(t, fork, dir)
 			checkExport(t, sum, changesOf(t, dir, sum.ID))
-			if !sum.Last.Equal(last) {
-				t.Errorf("the export's last commit is at %s, but CommitTimes returned %s", sum.Last, last)
+			if !sum.Last.Equal(times.Last) {
+				t.Errorf("the export's last commit is at %s, but CommitTimes returned %s", sum.Last, times.Last)
 			}
 			a.Stop(t)
 			again := a.export(t, fork, dir)
@@ -272,8 +274,8 @@ func TestCommitTimes(t *testing.T) {
 	moveToCET(t, a)
 	none := func(n *node, what string) {
 		t.Helper()
-		if first, last, err := n.Divergence.CommitTimes(ctx, fork.LSN); err != nil || !first.IsZero() || !last.IsZero() {
-			t.Errorf("after %s: from %s to %s, %v", what, first, last, err)
+		if got, err := n.Divergence.CommitTimes(ctx, fork.LSN); err != nil || got != (pgrepl.CommitTimes{}) {
+			t.Errorf("after %s: %+v, %v", what, got, err)
 		}
 	}
 	for _, s := range []string{"analyze keyed", "vacuum keyed", "checkpoint", "begin; insert into keyed values (20); rollback",
@@ -289,21 +291,90 @@ func TestCommitTimes(t *testing.T) {
 		before := time.Now().Add(-time.Millisecond)
 		a.sql(t, s)
 		a.sql(t, "analyze keyed")
-		first, last, err := a.Divergence.CommitTimes(ctx, fork.LSN)
+		got, err := a.Divergence.CommitTimes(ctx, fork.LSN)
+		first, last := got.First, got.Last
 		if oldest = cmp.Or(oldest, last); err != nil || last.Before(before) || last.After(time.Now()) || !first.Equal(oldest) {
 			t.Errorf("after %s: from %s to %s, %v", s, first, last, err)
 		}
+		if got.Before.IsZero() || !got.Before.Before(first) {
+			t.Errorf("after %s: the last commit before the fork is at %s, the first after it at %s", s, got.Before, first)
+		}
 	}
-	_, want, err := a.Divergence.CommitTimes(ctx, fork.LSN)
+	want, err := a.Divergence.CommitTimes(ctx, fork.LSN)
 	must(t, err)
 	a.Kill(t)
-	if _, _, err := a.Divergence.CommitTimes(ctx, fork.LSN); !errors.Is(err, pgrepl.ErrNotRunning) {
+	if _, err := a.Divergence.CommitTimes(ctx, fork.LSN); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Errorf("without a server: %v", err)
 	}
 	a.boot(t)
-	if _, got, err := a.Divergence.CommitTimes(ctx, fork.LSN); err != nil || !got.Equal(want) {
-		t.Errorf("as a standby: %s, not %s; %v", got, want, err)
+	if got, err := a.Divergence.CommitTimes(ctx, fork.LSN); err != nil || got != want {
+		t.Errorf("as a standby: %+v, not %+v; %v", got, want, err)
 	}
+}
+
+// CommitTimes skips the WAL between the first and the last commit. It goes back far enough to
+// recognize a last commit whose writes are much older.
+func TestCommitTimesReadsBothEnds(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	_, b, fork := newDiverged(t, "127.62.3.24")
+	var segments []string
+	fill := func(count int) {
+		for range count {
+			b.sql(t, "insert into bare values (1)")
+			segments = append(segments, b.query(t, "select pg_walfile_name(pg_switch_wal())"))
+		}
+	}
+	b.sql(t, "alter system set wal_keep_size = '1GB'")
+	b.sql(t, "select pg_reload_conf()")
+	began := time.Now()
+	fill(3)
+	long, err := pgx.Connect(ctx, b.DSN())
+	must(t, err)
+	defer long.Close(ctx)
+	filled := time.Now()
+	fill(3)
+	must(t, os.Remove(filepath.Join(b.DataDir, "pg_wal", segments[2]))) // reading it would fail
+	_, err = long.Exec(ctx, "begin; insert into keyed values (20)")
+	must(t, err)
+	fill(2)
+	b.sql(t, "insert into bare values (2)")
+	before := time.Now()
+	_, err = long.Exec(ctx, "commit")
+	must(t, err)
+	got, err := b.Divergence.CommitTimes(ctx, fork.LSN)
+	if err != nil || got.Recycled || got.First.Before(began) || got.First.After(filled) || got.Last.Before(before) {
+		t.Errorf("got %+v, want the first commit between %s and %s, and the last after %s; %v", got, began, filled, before, err)
+	}
+}
+
+// CommitTimes finds the last commit after the server has recycled the WAL of the fork.
+func TestCommitTimesWithoutTheFork(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	_, b, fork := newDiverged(t, "127.62.3.23")
+	b.writeAll(t, []string{"alter system set wal_keep_size = 0", "alter system set max_slot_wal_keep_size = 0", "select pg_reload_conf()"})
+	recycle := func() {
+		last := b.query(t, "select pg_walfile_name(pg_current_wal_lsn())")
+		waitFor(t, "the segment is recycled", func() bool {
+			b.writeAll(t, []string{"select pg_switch_wal()", "checkpoint"})
+			return b.query(t, "select count(*)::text from pg_ls_waldir() where name = '"+last+"'") == "0"
+		})
+	}
+	recycle()
+	check := func(what string, afterWrite func()) {
+		t.Helper()
+		before := time.Now()
+		b.sql(t, "insert into bare values (20)")
+		after := time.Now()
+		afterWrite()
+		b.sql(t, "analyze keyed")
+		if got, err := b.Divergence.CommitTimes(ctx, fork.LSN); err != nil || !got.Recycled || got.Last.Before(before) || got.Last.After(after) {
+			t.Errorf("%s: got %+v, want the last commit between %s and %s; %v", what, got, before, after, err)
+		}
+	}
+	check("without the fork", func() {})
+	check("without the last commit", recycle)
 }
 
 // A former active node drops its logical slots when it follows another node. It keeps them if it is

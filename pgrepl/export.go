@@ -188,21 +188,12 @@ func (e *exporter) findExisting() error {
 	return nil
 }
 
-// recentXIDs is how many transactions forkTime searches for the last commit before the fork, if the
-// scanned WAL does not contain it.
-const recentXIDs = 10000
-
+// forkTime returns the time of the last commit before the fork, which the scanned WAL may lack.
 func (e *exporter) forkTime(ctx context.Context, c *pgx.Conn) (time.Time, error) {
 	if !e.scan.Before.IsZero() || e.scan.LowXID == 0 {
 		return e.scan.Before, nil
 	}
-	var at *time.Time
-	err := c.QueryRow(ctx, `select max(pg_xact_commit_timestamp(x::text::xid)) from generate_series(greatest(3, $1::bigint - $2), $1 - 1) x`,
-		int64(e.scan.LowXID), int64(recentXIDs)).Scan(&at)
-	if err != nil || at == nil {
-		return time.Time{}, err
-	}
-	return *at, nil
+	return lastCommitBelow(ctx, c, e.scan.LowXID)
 }
 
 // finish records what is missing, copies the data directory if anything is, and commits the export.

@@ -20,9 +20,9 @@ type walRange struct {
 // walRanges splits the WAL between from and end by timeline.
 func walRanges(h wal.History, from wal.LSN, end wal.Position) (list []walRange) {
 	for _, f := range append(h, wal.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
-		if f.LSN > from {
-			list = append(list, walRange{f.Timeline, from, f.LSN})
-			from = f.LSN
+		if to := min(f.LSN, end.LSN); to > from {
+			list = append(list, walRange{f.Timeline, from, to})
+			from = to
 		}
 	}
 	return list
@@ -31,20 +31,25 @@ func walRanges(h wal.History, from wal.LSN, end wal.Position) (list []walRange) 
 // scan returns the transactions that committed between after and end. It starts to read at back if
 // that is earlier, because a transaction may write before that LSN and commit after it.
 func (d *DataDir) scan(ctx context.Context, back, after wal.LSN, end wal.Position) (*divergence.Scan, error) {
-	history, err := d.History(ctx, end.Timeline)
-	if err != nil {
-		return nil, err
-	}
 	if back == 0 || back > after {
 		back = after
 	}
 	scan := &divergence.Scan{After: after}
-	for _, piece := range walRanges(history, back, end) {
-		if err := d.dump(ctx, piece, scan.Line); err != nil {
-			return nil, err
+	return scan, d.readWAL(ctx, back, end, scan.Line)
+}
+
+// readWAL calls line for each line that pg_waldump prints between from and end, until line fails.
+func (d *DataDir) readWAL(ctx context.Context, from wal.LSN, end wal.Position, line func(string) error) error {
+	history, err := d.History(ctx, end.Timeline)
+	if err != nil {
+		return err
+	}
+	for _, piece := range walRanges(history, from, end) {
+		if err := d.dump(ctx, piece, line); err != nil {
+			return err
 		}
 	}
-	return scan, nil
+	return nil
 }
 
 // dump runs pg_waldump and calls line for each line of its output.
@@ -60,7 +65,7 @@ func (d *DataDir) dump(ctx context.Context, piece walRange, line func(string) er
 		Label: "read WAL",
 		Argv: []string{d.cfg.bin("pg_waldump"), "--path=" + filepath.Join(d.cfg.DataDir, "pg_wal"), fmt.Sprintf("--timeline=%d", piece.timeline),
 			"--start=" + piece.from.String(), "--end=" + piece.to.String(),
-			"--rmgr=Heap", "--rmgr=Heap2", "--rmgr=Transaction", "--rmgr=Sequence", "--rmgr=LogicalMessage"},
+			"--rmgr=Heap", "--rmgr=Heap2", "--rmgr=Transaction", "--rmgr=Sequence", "--rmgr=LogicalMessage", "--rmgr=Standby"},
 		Env: []string{"TZ=UTC"}, // it prints commit times in the host's time zone
 		Out: out,
 	})

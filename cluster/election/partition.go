@@ -94,6 +94,11 @@ type LastWrite struct {
 	Clock    time.Time `json:"clock"`               // the writer's clock now; zero if unknown
 	ServedBy string    `json:"served_by,omitempty"` // who served the minority; empty in the majority
 
+	// Recycled is set if the node no longer has the WAL of the fork, so that First is unknown. The
+	// other side's Before bounds it: the time of the last commit before the fork, or zero if unknown.
+	Recycled bool      `json:"recycled,omitempty"`
+	Before   time.Time `json:"before,omitzero"`
+
 	// Took is how long the node needed to find the commit, until it read Clock. ClockError is the
 	// possible error of Clock: the time that the answer may have spent in transit.
 	Took       time.Duration `json:"took_ns"`
@@ -123,15 +128,20 @@ func (w LastWrite) clockDistance(o LastWrite) time.Duration {
 // MinorityWins reports whether the minority's database is kept after a partition in which both
 // sides may have been written, and why. The side with the later commit wins. The majority wins if
 // the minority was outdated, and whenever the order is uncertain: a time is unknown, the commits
-// are too close, or the clocks differ too much.
+// are too close, or the clocks differ too much. Against a majority that was not written, the
+// minority needs no time.
 func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, string) {
 	switch {
 	case mode == cluster.HealMajority:
 		return false, "the option heal is majority"
+	case minority.LastWrite == nil && majority.LastWrite != nil && majority.LastWrite.At.IsZero():
+		return true, "nothing was written on " + majority.Node
 	case majority.LastWrite == nil || minority.LastWrite == nil:
 		return false, fmt.Sprintf("the time of the last commit on %s or %s is not known", majority.Node, minority.Node)
 	case minority.LastWrite.At.IsZero():
 		return false, "nothing was written on " + minority.Node
+	case minority.wasBehind(majority) && majority.LastWrite.Recycled:
+		return false, fmt.Sprintf("%s may have been outdated before it was cut off, and %s no longer has the WAL that would tell", minority.Node, majority.Node)
 	case minority.wasBehind(majority):
 		return false, fmt.Sprintf("%s was outdated before it was cut off: it lacks the commits since %s", minority.Node, formatTime(majority.LastWrite.First))
 	case minority.wasDownWhileWritten(majority):
@@ -157,11 +167,18 @@ func (a Answer) isOutdatedBy(o Answer) bool { return a.wasBehind(o) || a.wasDown
 // wasDownWhileWritten reports whether o was written for more than MaxMissed during the outage of
 // a's minority. Only o's first and last commit are known, so all the time between them counts.
 func (a Answer) wasDownWhileWritten(o Answer) bool {
+	writes, known := a.writesOf(o)
+	return known && a.Partition != nil && !a.descendsFrom(o) && a.outage().Overlap(writes) > MaxMissed
+}
+
+// writesOf returns the period from o's first commit after the fork to its last. If o has recycled
+// the first, the period begins as early as a cannot rule out.
+func (a Answer) writesOf(o Answer) (writes cluster.Period, known bool) {
 	other := o.lastWrite()
-	if a.Partition == nil || other.First.IsZero() || a.descendsFrom(o) {
-		return false
+	if other.Recycled {
+		return cluster.Period{From: a.lastWrite().Before, To: other.At}, !a.descendsFrom(o)
 	}
-	return a.outage().Overlap(cluster.Period{From: other.First, To: other.At}) > MaxMissed
+	return cluster.Period{From: other.First, To: other.At}, !other.First.IsZero()
 }
 
 // outage returns the outage of a's minority. A host that resumes after a long freeze can commit
@@ -171,11 +188,12 @@ func (a Answer) outage() cluster.Period { return Served(*a.Partition, a.writtenA
 // wasBehind reports whether the minority node a lacks more than MaxMissed of the commits that o
 // had before a was cut off.
 func (a Answer) wasBehind(o Answer) bool {
-	own, other := a.lastWrite(), o.lastWrite()
-	if a.Partition == nil || other.First.IsZero() || own.First.Equal(other.First) {
+	writes, known := a.writesOf(o)
+	hasFirst := !writes.From.IsZero() && a.lastWrite().First.Equal(writes.From)
+	if a.Partition == nil || !known || hasFirst {
 		return false
 	}
-	return min(other.At.Sub(other.First), a.Partition.Since.Sub(other.First)) > MaxMissed
+	return min(writes.To.Sub(writes.From), a.Partition.Since.Sub(writes.From)) > MaxMissed
 }
 
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05.000") }
@@ -316,7 +334,9 @@ func (b Ballot) lastWriteOf(majority []Answer) (last *LastWrite) {
 	case b.Answers[i].LastWrite == nil:
 		return nil
 	}
-	return &LastWrite{At: last.At, First: last.First, Clock: b.Answers[i].LastWrite.Clock, ClockError: b.Answers[i].LastWrite.ClockError}
+	w := *last
+	w.Clock, w.ClockError = b.Answers[i].LastWrite.Clock, b.Answers[i].LastWrite.ClockError
+	return &w
 }
 
 // clearRejoined returns the answers, with Partition cleared for nodes that have rejoined the

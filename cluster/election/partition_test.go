@@ -39,6 +39,7 @@ func TestMinorityWins(t *testing.T) {
 		"just far enough":                       {cluster.HealMostRecent, written(0), written(6), true, ""},
 		"heal is majority":                      {cluster.HealMajority, written(0), written(60), false, "heal is majority"},
 		"the minority's time is not known":      {cluster.HealMostRecent, written(0), nil, false, "not known"},
+		"not known, and the majority is idle":   {cluster.HealMostRecent, written(-1), nil, true, "nothing was written on own"},
 		"the majority's time is not known":      {cluster.HealMostRecent, nil, written(60), false, "not known"},
 		"the clocks are apart":                  {cluster.HealMostRecent, written(0), ahead, false, "apart"},
 		"apart, but the majority wrote nothing": {cluster.HealMostRecent, written(-1), ahead, true, ""},
@@ -104,6 +105,20 @@ var electedAfterAPartition = map[string]struct {
 	"the majority was written last":        {func(b *Ballot) { b.Answers[0].LastWrite = written(90) }, "b", "furthest"},
 	"heal is majority":                     {func(b *Ballot) { setOption(*b, "", "heal", "majority") }, "b", "furthest"},
 	"the minority's last write is unknown": {func(b *Ballot) { b.Answers[1].LastWrite = nil }, "b", "furthest"},
+	"it is unknown, and the majority acknowledged nothing": {func(b *Ballot) {
+		b.View.Sync.Members, b.Answers[1].LastWrite = []string{"c"}, nil
+	}, "c", "database of a minority"},
+	"the minority has recycled the fork": {func(b *Ballot) { b.Answers[1].LastWrite.Recycled = true }, "c", ""},
+	"the majority has recycled the fork, and the minority was current": {func(b *Ballot) {
+		b.Answers[0].LastWrite.Recycled, b.Answers[1].Partition.Since, b.Answers[1].LastWrite.Before = true, noon, noon
+	}, "c", ""},
+	"the majority has recycled the fork, and the minority may be outdated": {func(b *Ballot) {
+		b.Answers[0].LastWrite.Recycled, b.Answers[1].Partition.Since, b.Answers[1].LastWrite.Before = true, noon, noon.Add(-time.Hour)
+	}, "b", ""},
+	"the majority has recycled the fork, and nothing bounds its first commit": {func(b *Ballot) {
+		b.Answers[0].LastWrite.Recycled, b.Answers[1].Partition.Since = true, noon
+		b.View.Leader.Node = "b"
+	}, "b", ""},
 	"a node that was cut off counts for the commits that it confirmed": {func(b *Ballot) {
 		b.Answers[0].LastWrite = written(90)
 		b.View.Sync.Members = []string{"b", "c"}

@@ -64,12 +64,18 @@ const (
 )
 
 // Scan collects transactions from the output of pg_waldump. It needs the records of the resource
-// managers Heap, Heap2, Transaction, Sequence and LogicalMessage.
+// managers Heap, Heap2, Transaction, Sequence, LogicalMessage and Standby.
 type Scan struct {
 	After   wal.LSN // earlier commits are skipped
 	Commits []Commit
 	LowXID  uint32    // oldest transaction that first wrote after After, or 0
 	Before  time.Time // time of the last commit before After, if one was seen
+
+	// NextXID is the first transaction that is known to have begun inside the scanned WAL, or 0.
+	NextXID uint32
+	// MayMissLast is set if a transaction committed after Last that may have changed data before
+	// the scanned WAL.
+	MayMissLast bool
 
 	at   wal.LSN // of the current line
 	open map[uint32]*Commit
@@ -100,6 +106,9 @@ func (s *Scan) Line(line string) error {
 	_, desc, _ := strings.Cut(rest, "desc: ")
 	if manager == "LogicalMessage" {
 		s.unread = unreadOfMessage(rest)
+	}
+	if manager == "Standby" && s.NextXID == 0 {
+		s.NextXID, _ = number(between(desc, "RUNNING_XACTS nextXid ", " ")) // 0 for other records
 	}
 	if xid == 0 && manager != "Transaction" {
 		return nil
@@ -226,9 +235,13 @@ func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 	}
 	if lsn < s.After {
 		s.Before = at
-	} else if wrote {
+		return nil
+	}
+	if wrote {
 		s.Commits = append(s.Commits, c)
 	}
+	beganInside := s.NextXID != 0 && int32(xid-s.NextXID) >= 0
+	s.MayMissLast = !c.ChangesData() && (s.MayMissLast || !beganInside)
 	return nil
 }
 

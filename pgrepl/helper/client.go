@@ -246,8 +246,8 @@ func (c *Client) Clone(ctx context.Context, from cluster.Upstream, progress func
 
 // LastCommit returns the time of the last change of data after an LSN, and the current time.
 func (c *Client) LastCommit(ctx context.Context, after wal.LSN) (election.LastWrite, error) {
-	r, err := call[commit](ctx, c, "last-commit", after, quiet)
-	return election.LastWrite{At: r.At, First: r.First, Clock: time.Now()}, err
+	r, err := call[pgrepl.CommitTimes](ctx, c, "last-commit", after, quiet)
+	return election.LastWrite{At: r.Last, First: r.First, Before: r.Before, Recycled: r.Recycled, Clock: time.Now()}, err
 }
 
 // SkipTimelines makes the next promotion skip n timelines.

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -30,10 +29,6 @@ type (
 	certificates struct {
 		CAs  []byte `json:"cas"`
 		Pair []byte `json:"pair"`
-	}
-	commit struct {
-		First time.Time `json:"first"`
-		At    time.Time `json:"at"` // of the last one
 	}
 )
 
@@ -115,8 +110,7 @@ func (s *Server) verbs() map[string]verb {
 		"keep-divergence":    plain(pg.Divergence.Keep),
 		"advance-divergence": of(pg.Divergence.Advance),
 		"last-commit": with(func(ctx context.Context, after wal.LSN, _ func(string)) (any, error) {
-			first, last, err := pg.Divergence.CommitTimes(ctx, after)
-			return commit{First: first, At: last}, err
+			return pg.Divergence.CommitTimes(ctx, after)
 		}),
 		"export": with(func(ctx context.Context, r pgrepl.ExportRequest, _ func(string)) (any, error) {
 			r.Dir = s.Divergence
