@@ -109,7 +109,7 @@ func New(options Options) (*Handler, error) {
 	h.handOver = &handOver{Options: o, state: state, view: view, db: db, units: units, lease: lease,
 		voter: h.voter, elector: h.elector, lastWrites: h.lastWrites, wake: h.Notice, requests: make(chan request, 1)}
 	h.healer = &healer{Options: o, state: state, view: view, db: db, lease: lease, job: job,
-		lastWrites: h.lastWrites, handOver: h.handOver, progress: h.progress}
+		eligibility: h.eligibility, lastWrites: h.lastWrites, handOver: h.handOver, progress: h.progress}
 	h.auto = &autoHandOver{Options: o, view: view, db: db, units: units,
 		lock: h.lock, eligibility: h.eligibility, handOver: h.handOver}
 	h.events = &eventRecorder{Options: o, view: view, db: db, background: h.background, failingChecks: map[string]bool{}}

@@ -19,14 +19,15 @@ const claimTimeout = 90 * time.Second
 // to the active node, which either hands over to it or refuses.
 type healer struct {
 	*Options
-	state      *stateStore
-	view       *viewCache
-	db         *localDatabase
-	lease      *leaseKeeper
-	lastWrites *lastWrites
-	handOver   *handOver
-	job        *job
-	progress   *standbyProgress
+	state       *stateStore
+	eligibility *eligibility
+	view        *viewCache
+	db          *localDatabase
+	lease       *leaseKeeper
+	lastWrites  *lastWrites
+	handOver    *handOver
+	job         *job
+	progress    *standbyProgress
 }
 
 // start runs a claim as the job.
@@ -54,6 +55,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 		return err
 	}
 	own := election.Answer{Node: h.Node, Position: at, History: history, PromotedIn: state.Origins.epochOf(at.Timeline), Partition: state.Minority}
+	own.NotReady = h.eligibility.notReadyReason()
 	err = h.MinorityPeers.Claim(ctx, view.Nodes[view.Leader.Node], own)
 	if err != nil && !errors.Is(err, ErrClaimRefused) && h.lastWriteIsUnreadable(ctx, state.Minority.Fork.LSN) {
 		err = fmt.Errorf("%w: %s cannot read its last write", ErrClaimRefused, h.Node)
@@ -107,6 +109,9 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	}
 	if err != nil {
 		return err
+	}
+	if a.NotReady != "" { // it will ask again, and lose once this node has the later write
+		return fmt.Errorf("%s cannot be active yet: %s", a.Node, a.NotReady)
 	}
 	why = "the database that " + a.Node + " has served is kept: " + why
 	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})

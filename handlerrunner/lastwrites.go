@@ -120,6 +120,9 @@ func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error)
 	if why := election.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it
 		return "", fmt.Errorf("%w: %s", ErrClaimRefused, why)
 	}
+	if view.Options(c.Node).Bool("no_failover") {
+		return "", fmt.Errorf("%w: %s has no_failover set", ErrClaimRefused, c.Node)
+	}
 	if c.LastWrite != nil {
 		last := c.LastWrite.Later(time.Since(c.at))
 		c.LastWrite = &last

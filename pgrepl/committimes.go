@@ -26,7 +26,8 @@ type CommitTimes struct {
 const scanStep wal.LSN = 16 << 20
 
 // CommitTimes returns the times of the first and the last commit after an LSN that changed data.
-// Rows, sequences and the schema count as data. The work of vacuum, analyze and understudy does not.
+// Rows, sequences and the schema count as data. The work of vacuum, analyze and understudy does
+// not.
 //
 // It searches from both ends, and skips the WAL between the two commits. It works on a primary and
 // on a standby. Without a server the error wraps ErrNotRunning.
