@@ -206,6 +206,8 @@ func chooseFurthest(b Ballot) Outcome {
 	slices.SortFunc(v.eligible, func(x, y Answer) int { return bestFirst(b, x, y) })
 	best, top := v.eligible[0], v.valid[0]
 	switch behind := int64(top.Position.LSN) - int64(best.Position.LSN); {
+	case best.Partition == nil && b.waitsForMinority(top):
+		return v.undecided(top.Node + " has served a minority, and no eligible node has those writes")
 	case async:
 		if lag := int64(v.lastKnownLSN()) - int64(best.Position.LSN); lag > b.View.Options("").Int("max_lag_on_failover") {
 			return v.undecided(fmt.Sprintf("%s is %d bytes behind the last known position of the active node, more than max_lag_on_failover", best.Node, lag))

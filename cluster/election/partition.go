@@ -295,6 +295,13 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 	return majority[0], true
 }
 
+// waitsForMinority reports whether a node has a minority's writes, and cannot be active for now.
+// Those may be the writes of days, so an election does not give them up for a full disk.
+func (b Ballot) waitsForMinority(a Answer) bool {
+	return a.Partition != nil && a.NotReady != "" && !a.writtenAt().IsZero() &&
+		cluster.HealMode(b.View.Options("").Get("heal")) != cluster.HealMajority
+}
+
 // supersedes reports whether the minority node a has all of the majority's WAL that o has. Either
 // a's history continues from o's position, or a forked from a later timeline than o's.
 func (a Answer) supersedes(o Answer) bool {
