@@ -33,7 +33,7 @@ type elector struct {
 	voter      *voter
 	minority   *minority
 	lastWrites *lastWrites
-	job        *job
+	task       *task
 	background *background
 
 	mu           sync.Mutex
@@ -42,15 +42,15 @@ type elector struct {
 	vacant       cluster.Epoch // the epoch that it should have ended
 }
 
-// start runs an election as the job. vacant is the epoch that has no active node.
+// start runs an election as the task. vacant is the epoch that has no active node.
 func (e *elector) start(ctx context.Context, vacant cluster.Epoch) {
-	e.job.startIfDue(ctx, cluster.HoldElection, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
+	e.task.startIfDue(ctx, cluster.HoldElection, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
 		e.mu.Lock()
 		e.undecided, e.vacant = err, vacant
 		e.mu.Unlock()
 		if err != nil {
 			e.Log.Warn("election undecided", "error", err)
-			e.job.backOff(retryAfter)
+			e.task.backOff(retryAfter)
 		}
 	})
 }

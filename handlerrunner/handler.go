@@ -33,7 +33,7 @@ type Handler struct {
 	// What the node knows. These call no other part.
 	state *stateStore // the state file: state, promise, timelines
 	view  *viewCache  // the latest view from Consul
-	job   *job        // the one long action
+	task  *task       // the one long action
 
 	// Building blocks.
 	units       *appUnits        // the application's units
@@ -79,36 +79,36 @@ func New(options Options) (*Handler, error) {
 		return nil, err
 	}
 	h := &Handler{Options: o, state: state, background: &background{}, wakeup: make(chan struct{}, 1)}
-	view, job := loadViewCache(o), &job{wake: h.Notice}
+	view, task := loadViewCache(o), &task{wake: h.Notice}
 	units := newAppUnits(o, view)
 	db := &localDatabase{Options: o, state: state}
 	lease := &leaseKeeper{log: o.Log, wake: h.Notice}
-	h.view, h.units, h.job, h.db, h.lease = view, units, job, db, lease
+	h.view, h.units, h.task, h.db, h.lease = view, units, task, db, lease
 
 	h.ancestry = &ancestry{Options: o, state: state, db: db}
 	h.eligibility = &eligibility{Options: o, view: view, db: db, units: units}
 	h.lock = &leaderLock{Options: o, state: state, view: view, db: db, lease: lease}
 	h.failsafe = &failsafe{Options: o, state: state, view: view}
 	h.lastWrites = &lastWrites{Options: o, state: state, view: view, db: db}
-	h.progress = &standbyProgress{db: db, job: job}
+	h.progress = &standbyProgress{db: db, task: task}
 	lease.confirm, lease.reacquire, lease.armDeadman = h.failsafe.collect, h.lock.reacquire, h.lock.armDeadman
 	lease.checkHealth = func(ctx context.Context) error { return o.Locks.CheckHealth(ctx) }
 
 	h.follower = &follower{Options: o, state: state, db: db, ancestry: h.ancestry}
-	h.rejoiner = &rejoiner{Options: o, state: state, view: view, db: db, job: job,
+	h.rejoiner = &rejoiner{Options: o, state: state, view: view, db: db, task: task,
 		ancestry: h.ancestry, progress: h.progress}
-	h.sync = &syncSet{Options: o, view: view, db: db, lease: lease, job: job, background: h.background,
+	h.sync = &syncSet{Options: o, view: view, db: db, lease: lease, task: task, background: h.background,
 		lock: h.lock, connected: lastConnected{}, flushed: lastFlushed{}}
-	h.promoter = &promoter{Options: o, state: state, view: view, db: db, job: job, lock: h.lock, sync: h.sync}
+	h.promoter = &promoter{Options: o, state: state, view: view, db: db, task: task, lock: h.lock, sync: h.sync}
 	h.voter = &voter{Options: o, state: state, view: view, db: db, lease: lease,
 		failsafe: h.failsafe, eligibility: h.eligibility}
-	h.minority = &minority{Options: o, state: state, view: view, db: db, lease: lease, job: job,
+	h.minority = &minority{Options: o, state: state, view: view, db: db, lease: lease, task: task,
 		failsafe: h.failsafe, eligibility: h.eligibility, promoter: h.promoter}
-	h.elector = &elector{Options: o, state: state, view: view, db: db, job: job, background: h.background,
+	h.elector = &elector{Options: o, state: state, view: view, db: db, task: task, background: h.background,
 		voter: h.voter, minority: h.minority, lastWrites: h.lastWrites}
 	h.handOver = &handOver{Options: o, state: state, view: view, db: db, units: units, lease: lease,
 		voter: h.voter, elector: h.elector, lastWrites: h.lastWrites, wake: h.Notice, requests: make(chan request, 1)}
-	h.healer = &healer{Options: o, state: state, view: view, db: db, lease: lease, job: job,
+	h.healer = &healer{Options: o, state: state, view: view, db: db, lease: lease, task: task,
 		eligibility: h.eligibility, lastWrites: h.lastWrites, handOver: h.handOver, progress: h.progress}
 	h.auto = &autoHandOver{Options: o, view: view, db: db, units: units,
 		lock: h.lock, eligibility: h.eligibility, handOver: h.handOver}
@@ -134,7 +134,7 @@ func (h *Handler) Run(ctx context.Context) error {
 	ticker := time.NewTicker(tick)
 	defer ticker.Stop()
 	defer h.lease.stopRenewing()
-	defer h.job.cancel()
+	defer h.task.cancel()
 	for ctx.Err() == nil {
 		select {
 		case <-h.wakeup: // first, so that the simulator's order does not depend on chance
@@ -195,13 +195,13 @@ func (h *Handler) step(ctx context.Context) {
 	h.state.applyView(h.view.get())
 	h.state.recordServed(time.Now())
 	h.state.changing.Unlock()
-	h.job.observe()
+	h.task.observe()
 	o := h.observe(ctx)
 	h.hasObserved.Store(true)
 	h.events.record(ctx, o)
 	d := cluster.Decide(o)
 	if d.To != o.State {
-		h.job.cancel()
+		h.task.cancel()
 		h.enter(d)
 	}
 	if o.State == cluster.Active && d.To == cluster.Fenced && !o.View.Leader.HandingOver {
@@ -249,7 +249,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	o.MinorityElected = h.minority.observe(o.Verdict)
 	h.healer.forgetMinority(o)
 	o.Rebuilt = cluster.TriOf(h.rejoiner.isInconsistent(db))
-	o.Rebuilding = cluster.TriOf(h.job.isRunning(cluster.Rejoin))
+	o.Rebuilding = cluster.TriOf(h.task.isRunning(cluster.Rejoin))
 	o.Diverged = h.ancestry.hasDiverged(ctx, o, db)
 	o.LacksWAL = h.follower.lacksWAL(now, o, db)
 	h.progress.observe(o)
@@ -282,7 +282,7 @@ func (h *Handler) enter(d cluster.Decision) {
 		cluster.StateChange{From: from, To: d.To, Detail: d.Detail})
 }
 
-// act does one action. A long one starts as the job.
+// act does one action. A long one starts as the task.
 func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observation) error {
 	short, cancel := context.WithTimeout(ctx, actionTimeout)
 	defer cancel()

@@ -26,16 +26,16 @@ type healer struct {
 	lease       *leaseKeeper
 	lastWrites  *lastWrites
 	handOver    *handOver
-	job         *job
+	task        *task
 	progress    *standbyProgress
 }
 
-// start runs a claim as the job.
+// start runs a claim as the task.
 func (h *healer) start(ctx context.Context) {
-	h.job.startIfDue(ctx, cluster.Claim, h.sendClaim, func(err error) {
+	h.task.startIfDue(ctx, cluster.Claim, h.sendClaim, func(err error) {
 		if err != nil {
 			h.Log.Warn("claim failed", "error", err)
-			h.job.backOff(time.Second)
+			h.task.backOff(time.Second)
 		}
 	})
 }

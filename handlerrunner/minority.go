@@ -31,7 +31,7 @@ type minority struct {
 	failsafe    *failsafe
 	eligibility *eligibility
 	promoter    *promoter
-	job         *job
+	task        *task
 
 	mu        sync.Mutex
 	elected   cluster.Tri // this node is to serve the minority
@@ -134,9 +134,9 @@ func (m *minority) describe(ctx context.Context, a election.Answer) (election.An
 	return a, nil
 }
 
-// startElection runs a minority election as the job. Its winner continues without a pause.
+// startElection runs a minority election as the task. Its winner continues without a pause.
 func (m *minority) startElection(ctx context.Context) {
-	m.job.startIfDue(ctx, cluster.ElectMinority, m.elect, func(err error) {
+	m.task.startIfDue(ctx, cluster.ElectMinority, m.elect, func(err error) {
 		text, standby := "", m.state.get().State == cluster.Standby
 		if err != nil {
 			text = err.Error()
@@ -150,9 +150,9 @@ func (m *minority) startElection(ctx context.Context) {
 		}
 		switch {
 		case err != nil:
-			m.job.backOff(minorityElectionRetry)
+			m.task.backOff(minorityElectionRetry)
 		case !justWon:
-			m.job.backOff(minorityElectionEvery)
+			m.task.backOff(minorityElectionEvery)
 		}
 	})
 }
@@ -265,15 +265,15 @@ func canFollow(primary, own election.Answer) bool {
 		primary.History.IsAncestor(primary.Position.Timeline, own.Position, own.History)
 }
 
-// startServing runs the promotion for a minority as the job.
+// startServing runs the promotion for a minority as the task.
 func (m *minority) startServing(ctx context.Context) {
-	m.job.startIfDue(ctx, cluster.ServeMinority, m.serve, m.promoter.finish)
+	m.task.startIfDue(ctx, cluster.ServeMinority, m.serve, m.promoter.finish)
 }
 
 // serve opens this node to the minority's clients. Their commits wait for no standby.
 func (m *minority) serve(ctx context.Context) error {
 	if m.state.get().servesMinority() {
-		return nil // the driver decided just before the last job ended
+		return nil // the driver decided just before the last task ended
 	}
 	view := m.view.get()
 	db, err := m.Postgres.Observe(ctx)

@@ -9,8 +9,8 @@ import (
 
 // standbyProgress keeps this node's cluster.Progress, for a promotion that waits for it.
 type standbyProgress struct {
-	db  *localDatabase
-	job *job
+	db   *localDatabase
+	task *task
 
 	mu       sync.Mutex
 	progress cluster.Progress
@@ -33,7 +33,7 @@ func (s *standbyProgress) update(next func(cluster.Progress, time.Time) cluster.
 
 // epoch returns the epoch whose active node should keep waiting for this node, or zero.
 func (s *standbyProgress) epoch(options cluster.Options) cluster.Epoch {
-	attempting := s.job.isRunning(cluster.Rejoin) || s.job.isRunning(cluster.Claim)
+	attempting := s.task.isRunning(cluster.Rejoin) || s.task.isRunning(cluster.Claim)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.progress.Continues(time.Now(), attempting, options) {

@@ -39,12 +39,12 @@ type promoter struct {
 	db    *localDatabase
 	lock  *leaderLock
 	sync  *syncSet
-	job   *job
+	task  *task
 }
 
-// start runs a promotion as the job.
+// start runs a promotion as the task.
 func (p *promoter) start(ctx context.Context) {
-	p.job.startIfDue(ctx, cluster.Promote, p.promote, p.finish)
+	p.task.startIfDue(ctx, cluster.Promote, p.promote, p.finish)
 }
 
 // finish records the result of a promotion. The node's state follows from the next observation.
@@ -52,7 +52,7 @@ func (p *promoter) finish(err error) {
 	p.state.set(func(n *nodeState) { n.Promotion = cluster.TriOf(err == nil) })
 	if err != nil {
 		p.Log.Error("promotion failed", "error", err)
-		p.job.backOff(retryAfter)
+		p.task.backOff(retryAfter)
 	}
 }
 

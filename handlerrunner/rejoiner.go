@@ -21,19 +21,19 @@ type rejoiner struct {
 	view     *viewCache
 	db       *localDatabase
 	ancestry *ancestry
-	job      *job
+	task     *task
 	progress *standbyProgress
 
-	// Only the job uses these:
+	// Only the task uses these:
 	rewound  cluster.Epoch // in which a rewind was last tried
 	restarts int           // how often the restart after a needless rewind was repeated
 }
 
-// start runs a rejoin as the job.
+// start runs a rejoin as the task.
 func (r *rejoiner) start(ctx context.Context) {
-	r.job.startIfDue(ctx, cluster.Rejoin, r.rejoin, func(err error) {
+	r.task.startIfDue(ctx, cluster.Rejoin, r.rejoin, func(err error) {
 		if err != nil {
-			r.job.backOff(rejoinRetry)
+			r.task.backOff(rejoinRetry)
 			r.Log.Warn("rejoin failed", "error", err)
 		}
 	})

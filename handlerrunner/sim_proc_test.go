@@ -180,10 +180,10 @@ func (p *proc) local(ctx context.Context, op string, least, most time.Duration, 
 
 // enter simulates the way to a call, and leave the way back. Both use the call's dice.
 func (p *proc) enter(ctx context.Context, op string, least, most time.Duration) (*dice, error) {
-	// The driver and its job may make the same call in the same instant, in either order.
-	job, _ := pprof.Label(ctx, jobLabel)
+	// The driver and its task may make the same call in the same instant, in either order.
+	task, _ := pprof.Label(ctx, taskLabel)
 	p.s.mu.Lock()
-	d := p.roll(job + op)
+	d := p.roll(task + op)
 	slow := p.s.slow[p.name]
 	p.s.mu.Unlock()
 	took := d.between(least, most)

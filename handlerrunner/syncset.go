@@ -36,7 +36,7 @@ type syncSet struct {
 	db         *localDatabase
 	lease      *leaseKeeper
 	lock       *leaderLock
-	job        *job
+	task       *task
 	background *background
 
 	connected lastConnected
@@ -72,7 +72,7 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 		}
 		s.slots, s.slotsAt = others, time.Now()
 	}
-	if q := s.applied; q != nil && q.since.Load() > 0 { // until then the checkpoint needs the job
+	if q := s.applied; q != nil && q.since.Load() > 0 { // until then the checkpoint needs the task
 		s.releaseChanges(db, others)
 	}
 	if err := s.lock.markReady(ctx, o); err != nil {
@@ -155,12 +155,12 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 			return err
 		}
 		s.applied = &appliedQuorum{Quorum: want, needsCheckpoint: view.Sync.K == 0 && want.K > 0}
-		s.job.wake()
+		s.task.wake()
 	case step.Publish != nil:
 		if err := s.publish(ctx, view, *step.Publish); err != nil {
 			return err
 		}
-		s.job.wake()
+		s.task.wake()
 	}
 	return nil
 }
@@ -213,7 +213,7 @@ func (s *syncSet) republish(ctx context.Context, epoch cluster.Epoch) error {
 	if err := s.publish(ctx, view, view.Sync); err != nil {
 		return err
 	}
-	s.job.wake()
+	s.task.wake()
 	return nil
 }
 
@@ -231,7 +231,7 @@ func (s *syncSet) releaseChanges(db cluster.Database, others []string) {
 		return
 	}
 	s.released = time.Now()
-	s.job.start(s.background.ctx, cluster.Maintain, func(ctx context.Context) error {
+	s.task.start(s.background.ctx, cluster.Maintain, func(ctx context.Context) error {
 		s.db.keepChanges(ctx, all)
 		return nil
 	}, nil)
@@ -255,7 +255,7 @@ func (s *syncSet) caughtUp(db cluster.Database) bool {
 
 // startCheckpoint finds q.since in the background, because a checkpoint may take minutes.
 func (s *syncSet) startCheckpoint(q *appliedQuorum) {
-	s.job.startIfDue(s.background.ctx, cluster.Maintain, func(ctx context.Context) error {
+	s.task.startIfDue(s.background.ctx, cluster.Maintain, func(ctx context.Context) error {
 		if err := s.Postgres.Checkpoint(ctx); err != nil {
 			return err
 		}
@@ -267,7 +267,7 @@ func (s *syncSet) startCheckpoint(q *appliedQuorum) {
 	}, func(err error) {
 		if err != nil {
 			s.Log.Warn("the sync set stays empty until a checkpoint succeeds", "error", err)
-			s.job.backOff(retryAfter)
+			s.task.backOff(retryAfter)
 		}
 	})
 }
