@@ -44,7 +44,7 @@ func TestTasksAreDoneOneAtATime(t *testing.T) {
 	})
 }
 
-func TestCancelWaitsForTheJob(t *testing.T) {
+func TestCancelWaitsForTheTask(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		work := task{wake: func() {}}
 		work.cancel() // nothing is under way
