@@ -142,3 +142,10 @@ func TestHangingTaskFailsAndRunsAgain(t *testing.T) {
 		t.Error("no later backup is due")
 	}
 }
+
+func TestOwnersSettingsDoNotReachPgBackRest(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.5.7")
+	n.execute(t, "create role app; alter database postgres set role = app")
+	n.repo.saveDatabase(t)
+}

@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 // Backups is what backups need from the running server. PostgreSQL's own archiver stays off: a
@@ -95,8 +96,7 @@ func (b *Backups) Checksums(ctx context.Context) (all []backups.Checksums, err e
 }
 
 func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int64) (sums backups.Checksums, err error) {
-	slot, err := b.sessions.dial(ctx, b.cfg.SocketDir, database, map[string]string{
-		"replication": "database", "statement_timeout": "0", "lock_timeout": "0", "idle_in_transaction_session_timeout": "0"})
+	slot, err := b.sessions.dial(ctx, b.cfg.SocketDir, database, map[string]string{"replication": "database"})
 	if err != nil {
 		return sums, err
 	}
@@ -120,10 +120,6 @@ func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int6
 	return sums, err
 }
 
-// sameText makes values look the same on every server.
-const sameText = `set timezone = 'UTC'; set datestyle = 'ISO, MDY'; set intervalstyle = 'postgres'; set extra_float_digits = 1;
-	set bytea_output = 'hex'; set lc_monetary = 'C'; savepoint before_table`
-
 const tablesSQL = `select format('%I.%I', nspname, relname), c.oid, relfilenode, coalesce(pg_table_size(c.oid), 0) as size
 	from pg_class c join pg_namespace n on n.oid = relnamespace
 	where relkind = 'r' and relpersistence = 'p' and (c.oid >= 16384 or c.oid = 'pg_largeobject'::regclass) order by size`
@@ -137,7 +133,7 @@ type table struct {
 
 // sumTables reads tables in the open transaction of c, while their size fits into budget.
 func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]backups.TableChecksum, error) {
-	if _, err := c.PgConn().Exec(ctx, sameText).ReadAll(); err != nil {
+	if _, err := c.Exec(ctx, "savepoint before_table"); err != nil {
 		return nil, err
 	}
 	rows, _ := c.Query(ctx, tablesSQL) // CollectRows returns the error
@@ -223,14 +219,14 @@ func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 	}
 	out, err := s.user.Run(ctx, command.Op{Label: "read the locale", Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c",
 		`select json_build_object('encoding', pg_encoding_to_char(encoding), 'collate', datcollate, 'ctype', datctype)
-		from pg_database where datname = 'postgres'`}, login...), Env: catalogOnly})
+		from pg_database where datname = 'postgres'`}, login...), Env: pinned.Env()})
 	if err != nil {
 		return l, err
 	}
 	if err := json.Unmarshal([]byte(out), &l); err != nil {
 		return l, fmt.Errorf("read the locale: %w", err)
 	}
-	_, err = s.user.Run(ctx, command.Op{Label: "dump the database", Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Out: to})
+	_, err = s.user.Run(ctx, command.Op{Label: "dump the database", Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Env: pinned.Env(), Out: to})
 	return l, err
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 // sessions opens and pools understudy's own connections to the local server.
@@ -26,9 +27,6 @@ type sessions struct {
 // walsenders never count as standbys.
 const ownApp = "understudy admin"
 
-// catalogOnly is the environment that keeps the application's functions out of psql's queries.
-var catalogOnly = []string{"PGOPTIONS=-c search_path=pg_catalog"}
-
 // connectTimeout guards against a server that accepts a connection and then hangs.
 const connectTimeout = 5 * time.Second
 
@@ -40,17 +38,14 @@ func (s *sessions) connect(ctx context.Context) (*pgx.Conn, error) {
 
 // connectTo is like connect, for a given socket folder and database.
 func (s *sessions) connectTo(ctx context.Context, dir, database string) (*pgx.Conn, error) {
-	return s.dial(ctx, dir, database, map[string]string{
-		"synchronous_commit": "local", "statement_timeout": "0", "lock_timeout": "0",
-		"idle_session_timeout": "0", "idle_in_transaction_session_timeout": "0",
-	})
+	return s.dial(ctx, dir, database, map[string]string{"synchronous_commit": "local"})
 }
 
 func (s *sessions) connectReplication(ctx context.Context) (*pgx.Conn, error) {
 	return s.dial(ctx, s.cfg.SocketDir, "postgres", map[string]string{"replication": "database"})
 }
 
-// dial opens a session as AdminRole.
+// dial opens a session as AdminRole. params add to the pinned settings, or replace them.
 func (s *sessions) dial(ctx context.Context, dir, database string, params map[string]string) (*pgx.Conn, error) {
 	conf, err := pgx.ParseConfig("sslmode=disable")
 	if err != nil {
@@ -59,14 +54,11 @@ func (s *sessions) dial(ctx context.Context, dir, database string, params map[st
 	conf.Host, conf.Port, conf.User, conf.Database = dir, uint16(s.cfg.Port), AdminRole, database
 	conf.Password, conf.TLSConfig, conf.Fallbacks = "", nil, nil
 	conf.ConnectTimeout = connectTimeout
-	// These override the settings of the database's owner, which could bring its code into a query.
-	conf.RuntimeParams = map[string]string{"application_name": ownApp, "role": "none", "search_path": "pg_catalog, pg_temp"}
+	conf.RuntimeParams = pinned.Parameters(params)
+	conf.RuntimeParams["application_name"] = ownApp
 	conf.DefaultQueryExecMode = pgx.QueryExecModeExec
 	if params["replication"] != "" {
 		conf.DefaultQueryExecMode = pgx.QueryExecModeSimpleProtocol
-	}
-	for name, v := range params {
-		conf.RuntimeParams[name] = v
 	}
 	c, err := pgx.ConnectConfig(ctx, conf)
 	if err != nil {

@@ -93,6 +93,8 @@ type exporter struct {
 	sum    divergence.Summary
 	seen   map[uint32]bool    // transactions that were decoded
 	held   map[uint32]wal.LSN // by database: the LSN from which its slot holds commits
+
+	notUTF8 bool // the current database has text that the export cannot hold
 }
 
 // gather reads everything that needs a running server.

@@ -2,17 +2,16 @@ package pgrepl
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"unicode/utf8"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
-
-// literalSettings make every server print values in the same format.
-const literalSettings = `set timezone = 'UTC'; set datestyle = 'ISO'; set intervalstyle = 'postgres'; set bytea_output = 'hex';
-	set extra_float_digits = 1; set xmlbinary = 'base64'; set lc_monetary = 'C'`
 
 // database exports the changes of one database.
 func (e *exporter) database(ctx context.Context, d database) error {
@@ -21,20 +20,37 @@ func (e *exporter) database(ctx context.Context, d database) error {
 		return err
 	}
 	defer discard(c)
-	if _, err := c.Exec(ctx, literalSettings, pgx.QueryExecModeSimpleProtocol); err != nil {
+	if err := convertToUTF8(ctx, c); err != nil {
 		return err
 	}
-	if d.usable() {
-		e.held[uint32(d.oid)] = lsnOrZero(d.confirmed)
-		err = e.rows(ctx, c, d)
+	e.notUTF8 = false
+	for _, read := range []func(context.Context, *pgx.Conn, database) error{e.rows, e.sequences, e.schema} {
+		if err := read(ctx, c, d); isUntranslatable(err) {
+			e.notUTF8 = true
+		} else if err != nil {
+			return err
+		}
 	}
-	if err == nil {
-		err = e.sequences(ctx, c, d)
+	if e.notUTF8 {
+		e.missing("database %s has text that cannot be converted to UTF-8", d.name)
 	}
-	if err == nil {
-		err = e.schema(ctx, c, d)
+	return nil
+}
+
+// convertToUTF8 makes the server convert text, if its encoding has a conversion. Two names can then
+// look alike, so the caller must not send a name back.
+func convertToUTF8(ctx context.Context, c *pgx.Conn) error {
+	if encoding := c.PgConn().ParameterStatus("server_encoding"); encoding == "SQL_ASCII" || encoding == "MULE_INTERNAL" {
+		return nil
 	}
+	_, err := c.Exec(ctx, "set client_encoding = 'UTF8'")
 	return err
+}
+
+func isUntranslatable(err error) bool {
+	const noEquivalent, invalidBytes = "22P05", "22021"
+	var refused *pgconn.PgError
+	return errors.As(err, &refused) && (refused.Code == noEquivalent || refused.Code == invalidBytes)
 }
 
 // layout describes a table as the catalogs show it at the end of WAL.
@@ -76,6 +92,10 @@ func layouts(ctx context.Context, c *pgx.Conn) (map[[2]string]layout, error) {
 
 // rows decodes what the slot of a database holds.
 func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
+	if !d.usable() {
+		return nil
+	}
+	e.held[uint32(d.oid)] = lsnOrZero(d.confirmed)
 	tables, err := layouts(ctx, c)
 	if err != nil {
 		return err
@@ -96,6 +116,7 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 		if err != nil || !ok {
 			return err
 		}
+		e.notUTF8 = e.notUTF8 || !utf8.ValidString(text)
 		for _, table := range row.Tables {
 			if tables[table].kind == "m" || table == divergence.AppliedTable {
 				continue // a materialized view, or our own table
@@ -165,25 +186,44 @@ func (e *exporter) sequences(ctx context.Context, c *pgx.Conn, d database) error
 			nodes = append(nodes, int64(f.Node))
 		}
 	}
-	rows, err := c.Query(ctx, `select n.nspname, c.relname, format('%I.%I', n.nspname, c.relname) from pg_class c
+	rows, err := c.Query(ctx, `select n.nspname, c.relname, c.oid from pg_class c
 		join pg_namespace n on n.oid = c.relnamespace
 		where c.relkind = 'S' and c.relpersistence = 'p' and pg_relation_filenode(c.oid)::bigint = any($1) order by 1, 2`, nodes)
 	if err != nil {
 		return err
 	}
-	type found struct{ Schema, Name, Quoted string }
+	type found struct {
+		Schema, Name string
+		OID          uint32
+	}
 	list, err := pgx.CollectRows(rows, pgx.RowToStructByPos[found])
 	if err != nil {
 		return err
 	}
 	for _, f := range list {
 		seq := divergence.Sequence{Database: d.name, Schema: f.Schema, Name: f.Name}
-		if err := c.QueryRow(ctx, "select last_value, is_called from "+f.Quoted).Scan(&seq.Last, &seq.Called); err != nil {
-			return fmt.Errorf("read sequence %s: %w", f.Quoted, err)
+		if err := readSequence(ctx, c, f.OID, &seq); err != nil {
+			return fmt.Errorf("read sequence %s.%s: %w", f.Schema, f.Name, err)
 		}
+		e.notUTF8 = e.notUTF8 || !utf8.ValidString(f.Schema+"."+f.Name)
 		e.sum.Sequences = append(e.sum.Sequences, seq)
 	}
 	return nil
+}
+
+// openSequenceSQL opens a cursor on the sequence with an OID. Its name stays on the server.
+// pg_sequence_last_value would not do: it has no value for a sequence that is not called yet.
+const openSequenceSQL = `do $$ declare c refcursor := 'state'; begin
+	open c for execute 'select last_value, is_called from ' || '%d'::oid::regclass;
+end $$`
+
+func readSequence(ctx context.Context, c *pgx.Conn, oid uint32, into *divergence.Sequence) error {
+	return pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, fmt.Sprintf(openSequenceSQL, oid)); err != nil {
+			return err
+		}
+		return tx.QueryRow(ctx, "fetch state").Scan(&into.Last, &into.Called)
+	})
 }
 
 // objectsSQL lists the existing objects that the given transactions created or changed.

@@ -34,9 +34,8 @@ func (a *Access) OpenJobs(ctx context.Context, database string) (_ *pgxpool.Conf
 	conf.ConnConfig = c.Config()
 	conf.ConnConfig.OnNotification = nil // that one belongs to c
 	conf.ConnConfig.User, conf.ConnConfig.DefaultQueryExecMode = JobsRole, pgx.QueryExecModeCacheStatement
-	maps.Copy(conf.ConnConfig.RuntimeParams, map[string]string{ // these override the settings of the database's owner
-		"application_name": "understudy jobs", "search_path": JobsSchema, "synchronous_commit": "on",
-		"default_transaction_isolation": "read committed", "client_encoding": "UTF8",
+	maps.Copy(conf.ConnConfig.RuntimeParams, map[string]string{
+		"application_name": "understudy jobs", "search_path": JobsSchema, "synchronous_commit": "on", "client_encoding": "UTF8",
 	})
 	return conf, nil
 }

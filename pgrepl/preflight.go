@@ -18,6 +18,7 @@ import (
 
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 // MinMajor is the oldest supported version of PostgreSQL. Since this version, libpq verifies IP
@@ -236,7 +237,7 @@ func (s *Setup) inUseAsOwner(ctx context.Context) (string, error) {
 		Label: "look for data in the database",
 		Argv: []string{s.cfg.bin("psql"), "-XAtw", "-v", "ON_ERROR_STOP=1", "-h", strings.TrimSpace(dir), "-p", port,
 			"-U", s.cfg.Superuser, "-d", "postgres", "-c", inUseSQL},
-		Env: catalogOnly,
+		Env: pinned.Env(),
 	})
 	return strings.TrimSpace(out), err
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 // Rewind runs pg_rewind on a data directory that has diverged from a primary, and configures it to
@@ -82,8 +83,7 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 		sameTimeline = sameTimeline || strings.Contains(text, "on the same timeline")
 		progress(text)
 	}
-	_, err = cp.user.Run(ctx, command.Op{Label: "rewind the data directory", Argv: argv, Line: line,
-		Env: []string{"PGOPTIONS=-c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0"}})
+	_, err = cp.user.Run(ctx, command.Op{Label: "rewind the data directory", Argv: argv, Line: line, Env: pinned.Env()})
 	if err != nil {
 		return err
 	}
@@ -196,7 +196,7 @@ func (cp *Copier) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn
 	conf.Host, conf.Port, conf.User, conf.Database, conf.Password = from.Address, uint16(from.Port), ReplicaRole, "postgres", ""
 	conf.TLSConfig = &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{cert}, ServerName: from.Address, MinVersion: tls.VersionTLS12}
 	conf.Fallbacks, conf.ConnectTimeout = nil, connectTimeout
-	conf.RuntimeParams = map[string]string{"application_name": ownApp, "statement_timeout": "0", "search_path": "pg_catalog"}
+	conf.RuntimeParams = pinned.Parameters(map[string]string{"application_name": ownApp})
 	conf.DialFunc = (&net.Dialer{KeepAlive: 2 * time.Second}).DialContext
 	c, err := pgx.ConnectConfig(ctx, conf)
 	if err != nil {

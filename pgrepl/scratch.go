@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 // Scratch is a second data directory, into which a backup is restored. Its server has no TCP port,
@@ -344,7 +345,7 @@ func (s *Scratch) ChecksumsBefore(ctx context.Context, r Recovery, database stri
 
 // client runs one of PostgreSQL's client programs as the superuser.
 func (s *Scratch) client(ctx context.Context, op command.Op) error {
-	op.Argv[0] = s.bin(op.Argv[0])
+	op.Argv[0], op.Env = s.bin(op.Argv[0]), append(op.Env, pinned.Env()...)
 	op.Argv = append(op.Argv, "--host="+s.SocketDir, "--port="+strconv.Itoa(s.Port), "--username="+s.Superuser)
 	return s.run(ctx, command.Op{Label: "run the restored database"}, nil, func() error {
 		_, err := s.user.Run(ctx, op)

@@ -155,6 +155,11 @@ const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope || ' RESET synchr
 		where starts_with(line, 'synchronous_commit=')
 	) s(scope, value) where lower(value) not in ('on', 'true', 'yes', '1', 'remote_apply')`
 
+// serverValueSQL is the value of a row of pg_settings, unless our session has pinned the setting.
+// Then it is the value in the server's configuration.
+const serverValueSQL = `case when source <> 'client' then current_setting(name) else coalesce(
+	(select f.setting from pg_file_settings f where lower(f.name) = lower(pg_settings.name) order by seqno desc limit 1), boot_val, '') end`
+
 // reportShared uses a new session, because a pooled one may not have seen the reload yet.
 func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
 	c, err := s.sessions.connect(ctx)
@@ -163,7 +168,7 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	}
 	defer discard(c)
 	var names, values, overridden []string
-	err = c.QueryRow(ctx, `select coalesce(array_agg(lower(name)), '{}'), coalesce(array_agg(current_setting(name)), '{}'),
+	err = c.QueryRow(ctx, `select coalesce(array_agg(lower(name)), '{}'), coalesce(array_agg(`+serverValueSQL+`), '{}'),
 		coalesce(array_agg(lower(name) order by name) filter (where pending_restart), '{}'),
 		coalesce(array_agg(lower(name)) filter (where sourcefile like '%/postgresql.auto.conf' and not pending_restart
 			and lower(name) = any(string_to_array($1, ' '))), '{}')

@@ -18,6 +18,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 // Program is where Debian installs pgBackRest.
@@ -56,9 +57,6 @@ func (s Server) options(n int) []string {
 	}
 }
 
-// noTimeouts keeps the cluster's settings from ending the session of a long backup.
-const noTimeouts = "PGOPTIONS=-c statement_timeout=0 -c idle_session_timeout=0 -c lock_timeout=0"
-
 // giveUpSoon is for calls that are repeated anyway. By default pgBackRest retries for four minutes.
 const giveUpSoon = "--io-timeout=5"
 
@@ -87,7 +85,7 @@ const RestoreCommand = `case %f in *.history) exit 1;; esac; ` + Program + ` --n
 
 // run runs pgBackRest. op.Argv holds only the arguments.
 func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
-	op.Argv, op.Env = append([]string{Program, "--no-config"}, op.Argv...), slices.Concat(r.Env(), op.Env, []string{noTimeouts})
+	op.Argv, op.Env = append([]string{Program, "--no-config"}, op.Argv...), slices.Concat(r.Env(), op.Env, pinned.Env())
 	var complaint string
 	show := op.Line
 	op.Line = func(line string) {
@@ -225,7 +223,7 @@ func Serve(ctx context.Context, user command.Runner, socketDir, line string, con
 			argv = append(argv, strings.Trim(word, `"`))
 		}
 	}
-	_, err := user.Run(ctx, command.Op{Label: "serve a backup", Argv: argv, Env: []string{noTimeouts}, In: conn, Out: conn})
+	_, err := user.Run(ctx, command.Op{Label: "serve a backup", Argv: argv, Env: pinned.Env(), In: conn, Out: conn})
 	return err
 }
 

@@ -29,8 +29,8 @@ type Conflict struct {
 	Reason string `json:"reason"`
 }
 
-// Connect opens a superuser's session on a database of the active node. It must pass the settings
-// as startup parameters, so that RESET returns to them.
+// Connect opens a superuser's session on a database of the active node. It must pass the settings,
+// and those of package pinned, as startup parameters, so that RESET returns to them.
 type Connect func(ctx context.Context, database string, settings map[string]string) (*pgx.Conn, error)
 
 // Apply applies an export to the active node, in one transaction per database. It skips and reports
@@ -71,13 +71,7 @@ func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, c
 	return r, nil
 }
 
-// settings make values parse and compare the way they were printed, whatever the database's owner
-// has set. Without row_security, a policy causes an error instead of hiding rows.
-var settings = map[string]string{
-	"timezone": "UTC", "datestyle": "ISO, YMD", "intervalstyle": "postgres", "bytea_output": "hex", "extra_float_digits": "1",
-	"lc_monetary": "C", "client_encoding": "UTF8", "standard_conforming_strings": "on", "search_path": "pg_catalog, pg_temp",
-	"session_replication_role": "replica", "default_transaction_isolation": "read committed", "row_security": "off",
-}
+var settings = map[string]string{"client_encoding": "UTF8", "session_replication_role": "replica"}
 
 // AppliedTable is the schema and name of the table in which Apply records its changes.
 var AppliedTable = [2]string{"understudy", "applied"}

@@ -1,0 +1,126 @@
+package pgrepl_test
+
+import (
+	"bytes"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// sqlIn runs statements in a database. The server takes their bytes as they are.
+func (n *node) sqlIn(t *testing.T, database, statements string) {
+	t.Helper()
+	c, err := pgx.Connect(ctxOf(t), n.DSN()+" client_encoding=SQL_ASCII dbname="+database)
+	must(t, err)
+	defer c.Close(t.Context())
+	_, err = c.Exec(ctxOf(t), statements)
+	must(t, err)
+}
+
+// forkHere starts to keep changes, and returns the position from which an export has them.
+func (n *node) forkHere(t *testing.T) wal.Position {
+	t.Helper()
+	must(t, n.Divergence.Keep(ctxOf(t)))
+	return n.Monitor.Observe(ctxOf(t)).Position
+}
+
+// In SJIS, the name of the sequence is that of the view.
+func TestExportRunsNoCodeOfTheApplication(t *testing.T) {
+	t.Parallel()
+	n := newAttacked(t, "127.62.3.83")
+	n.asApp(t, `create sequence "¥"; create view "\" as select try('sequence')::bigint last_value, true is_called`)
+	fork := n.forkHere(t)
+	n.asApp(t, `select setval('"¥"', 7, false); alter database postgres set client_encoding = 'SJIS'`)
+	sum := n.export(t, fork, t.TempDir())
+	if want := []divergence.Sequence{{Database: "postgres", Schema: "public", Name: "¥", Last: 7}}; !slices.Equal(sum.Sequences, want) {
+		t.Errorf("got %v, want %v", sum.Sequences, want)
+	}
+}
+
+// An export is in UTF-8. If that cannot hold a value, the export has a copy of the data directory.
+func TestExportOfOtherEncodings(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.82")
+	values := map[string]string{"latin1": "caf\xe9", "sql_ascii": "café'), ('\xe9", "win1252": "\x81", "mule_internal": "cafe", "euc_jp": "cafe"}
+	for name := range values {
+		n.sql(t, "create database "+name+" template template0 locale 'C' encoding "+name)
+		n.sqlIn(t, name, "create table t (x text)")
+	}
+	// Both names have the same form in UTF-8.
+	n.sqlIn(t, "euc_jp", "create sequence \"\xad\xf0\"; create view \"\xa2\xe2\" as select 666::bigint last_value, true is_called")
+	fork := n.forkHere(t)
+	for name, value := range values {
+		n.sqlIn(t, name, "insert into t values ('"+value+"')")
+	}
+	n.sqlIn(t, "euc_jp", "select setval('\"\xad\xf0\"', 7)")
+	n.Stop(t)
+
+	dir := t.TempDir()
+	sum := n.export(t, fork, dir)
+	var got []string
+	for _, c := range changesOf(t, dir, sum.ID) {
+		got = append(got, c.Database+" "+*c.New[0].Value)
+	}
+	slices.Sort(got)
+	if want := []string{"euc_jp cafe", "latin1 café", "mule_internal cafe", "sql_ascii café", "sql_ascii \ufffd"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	if len(sum.Sequences) != 1 || sum.Sequences[0].Name != "≒" || sum.Sequences[0].Last != 7 {
+		t.Errorf("the sequences are %v", sum.Sequences)
+	}
+	if missing := strings.Join(sum.Missing, "; "); sum.Physical == "" || !strings.Contains(missing, "sql_ascii") || !strings.Contains(missing, "win1252") {
+		t.Errorf("the copy is %q, and the export lacks: %s", sum.Physical, missing)
+	}
+}
+
+func TestOwnersSettingsDoNotReachOurSessions(t *testing.T) {
+	t.Parallel()
+	n, ctx := newAttacked(t, "127.62.3.81"), ctxOf(t)
+	n.asApp(t, `create table "ā" (list text[], part xml, day date)`)
+	fork := n.forkHere(t)
+	n.asApp(t, `insert into "ā" values (array[null], 'a<b/>', '2026-01-02')`)
+	var hostile string
+	for _, s := range []string{"client_encoding = 'SJIS'", "standard_conforming_strings = off", "array_nulls = off", "xmloption = document",
+		"datestyle = 'German'", "quote_all_identifiers = on", "default_transaction_read_only = on", "exit_on_error = on",
+		"default_transaction_isolation = serializable", "synchronous_commit = off", "local_preload_libraries = missing", "role = app"} {
+		hostile += "alter database postgres set " + s + ";"
+	}
+	n.asApp(t, hostile)
+
+	dir := t.TempDir()
+	if r := n.apply(t, n.export(t, fork, dir), dir, true); r.Applied != 1 {
+		t.Errorf("%d applied, conflicts %v", r.Applied, conflictsOf(r))
+	}
+	c, err := n.Divergence.Writer(ctx, "postgres", nil)
+	must(t, err)
+	defer c.Close(ctx)
+	var fromOwner []string
+	must(t, c.QueryRow(ctx, "select array(select name from pg_settings where source = 'database')").Scan(&fromOwner))
+	if len(fromOwner) > 0 {
+		t.Errorf("the session has the owner's %v", fromOwner)
+	}
+	var dump bytes.Buffer
+	_, err = n.Setup.Dump(ctx, &dump)
+	must(t, err)
+	if got := strings.Count(dump.String(), "{NULL}\ta<b/>\t2026-01-02\n"); got != 2 || !strings.Contains(dump.String(), `COPY public."ā"`) {
+		t.Errorf("the dump has the row %d times, want 2:\n%s", got, &dump)
+	}
+}
+
+func TestPinnedSettingsDoNotHideThoseOfTheCluster(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.84")
+	want := cluster.Options{"timezone": "Europe/Berlin", "statement_timeout": "30s", "work_mem": "8MB"}
+	r, err := n.Settings.ApplyShared(ctxOf(t), want)
+	if err != nil || !maps.Equal(r.Values, want) {
+		t.Errorf("got %v, %v; want %v", r.Values, err, want)
+	}
+}
