@@ -23,6 +23,9 @@ func (e *exporter) database(ctx context.Context, d database) error {
 	if err := convertToUTF8(ctx, c); err != nil {
 		return err
 	}
+	if c.PgConn().ParameterStatus("server_encoding") == "SQL_ASCII" {
+		e.sum.SQLASCII = append(e.sum.SQLASCII, d.name)
+	}
 	e.notUTF8 = false
 	for _, read := range []func(context.Context, *pgx.Conn, database) error{e.rows, e.sequences, e.schema} {
 		if err := read(ctx, c, d); isUntranslatable(err) {

@@ -53,6 +53,9 @@ type Summary struct {
 	Sequences    []Sequence `json:"sequences"`
 	Schema       []Schema   `json:"schema"`
 
+	// SQLASCII lists the databases whose encoding is SQL_ASCII.
+	SQLASCII []string `json:"sql_ascii,omitempty"`
+
 	// Complete is true if changes.jsonl and Sequences hold every change of data. Otherwise Missing
 	// gives the reasons, and Physical is the path of a copy of the data directory. A directory that
 	// was set aside moves to Physical when a clone replaces it.

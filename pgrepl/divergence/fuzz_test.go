@@ -17,7 +17,7 @@ var harmlessScript = regexp.MustCompile(`^(?:` + strings.Join([]string{
 	`\n\\connect (?:-reuse-previous=on )?(?:"[^"\n\r\x00]*")+\n`,
 	`--[^\n\r\x00]*\n`,
 	`"[^"\x00]*"`,
-	` E'(?:[^'\\\x00]|''|\\\\)*'`,
+	` E'(?:[^'\\\x00]|''|\\[\\uUx])*'`,
 	`'[^'\\\x00]*'`,
 	`-?[0-9]`,
 	`[a-z_U&.,;=() \n]`,
@@ -31,6 +31,7 @@ func FuzzExport(f *testing.F) {
 	for _, op := range []string{Insert, Update, Delete, Truncate} {
 		f.Add([]byte(summary), fmt.Appendf(nil, `{"n": 1, "database": "a=b", "table": "t\n", "op": %q, "old": %s, "new": %[2]s}`, op, row))
 	}
+	f.Add([]byte(`{}`), []byte(`{"op": "insert", "database": "ā", "table": "ā'", "new": [{"name": "\"ā", "value": "ā\\'😀"}]}`))
 	f.Add([]byte(`{"id": "\n\\! id"}`), []byte(``))
 	f.Add([]byte(`{"sequences": [{"name": "\\'\n\\! id\n"}]}`), []byte(``))
 	f.Add([]byte(`{}`), []byte(`{"op": "\n\\! id\n"}`))
@@ -41,7 +42,7 @@ func FuzzExport(f *testing.F) {
 		if json.Unmarshal(summary, &s) != nil || WriteSQL(&out, s, bytes.NewReader(changes)) != nil {
 			return
 		}
-		if !harmlessScript.MatchString(out.String()) {
+		if !harmlessScript.MatchString(out.String()) || !isASCII(out.String()) {
 			t.Errorf("psql may find a command in %q", &out)
 		}
 	})

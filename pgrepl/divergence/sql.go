@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/url"
 	"slices"
 	"strings"
 )
@@ -28,8 +29,8 @@ func writeConnect(w io.Writer, database string) error {
 	switch {
 	case strings.ContainsAny(database, "\n\r"):
 		return fmt.Errorf("psql cannot connect to the database %q; use 'understudy divergence apply'", database)
-	case strings.ContainsAny(database, "=:"): // psql would take it for a connection string
-		target = "-reuse-previous=on " + quote("dbname='"+strings.NewReplacer(`\`, `\\`, `'`, `\'`).Replace(database)+"'")
+	case strings.ContainsAny(database, "=:") || !isASCII(database): // psql would misread the name
+		target = `-reuse-previous=on "postgresql:///` + strings.ReplaceAll(url.QueryEscape(database), "+", "%20") + `"`
 	}
 	_, err := fmt.Fprintf(w, "\n\\connect %s\n", target)
 	return err
@@ -121,12 +122,13 @@ func (s Sequence) SQL() string {
 	return fmt.Sprintf("select setval(%s, %d, %t);", literal(&name), s.Last, s.Called)
 }
 
-// WriteSQL writes an export as a psql script that keeps the original transactions.
+// WriteSQL writes an export as a psql script that keeps the original transactions. The script has
+// only ASCII.
 func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 	if strings.ContainsAny(s.ID+s.Node, "\n\r") {
 		return fmt.Errorf("the export %q of %q is damaged: its name has a line break", s.ID, s.Node)
 	}
-	out := bufio.NewWriter(withoutNUL{w})
+	out := bufio.NewWriter(plainText{w})
 	fmt.Fprintf(out, "-- divergence %s: what %s wrote in epoch %d after %s\n", s.ID, s.Node, s.Epoch, s.Fork)
 	var at Change
 	end := func() {
@@ -145,7 +147,7 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 			fmt.Fprintf(out, "\n-- transaction %d, committed %s\nbegin;\n", c.XID, c.At.UTC().Format("2006-01-02 15:04:05.000000Z"))
 		}
 		at = c
-		_, err := fmt.Fprintln(out, c.SQL())
+		_, err := fmt.Fprintln(out, toASCII(c.SQL(), slices.Contains(s.SQLASCII, c.Database)))
 		return err
 	})
 	if err != nil {
@@ -156,20 +158,20 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 		if err := writeConnect(out, seq.Database); err != nil {
 			return err
 		}
-		fmt.Fprintln(out, seq.SQL())
+		fmt.Fprintln(out, toASCII(seq.SQL(), slices.Contains(s.SQLASCII, seq.Database)))
 	}
 	return out.Flush()
 }
 
-// withoutNUL rejects NUL bytes. PostgreSQL never stores them, and psql would drop the rest of the
-// line, including a value's closing quote.
-type withoutNUL struct{ w io.Writer }
+// plainText rejects bytes that psql can misread. After a NUL, which PostgreSQL never stores, psql
+// would drop the rest of the line, including a value's closing quote.
+type plainText struct{ w io.Writer }
 
-func (n withoutNUL) Write(p []byte) (int, error) {
-	if slices.Contains(p, 0) {
-		return 0, errors.New("the export is damaged: it has a NUL byte")
+func (t plainText) Write(p []byte) (int, error) {
+	if slices.Contains(p, 0) || !isASCII(string(p)) {
+		return 0, errors.New("the export is damaged: it has a NUL byte, or a name that is not ASCII")
 	}
-	return n.w.Write(p)
+	return t.w.Write(p)
 }
 
 // Row describes the changed row for people: by its key, or else by its values.

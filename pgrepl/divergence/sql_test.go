@@ -16,7 +16,9 @@ func TestNamesCannotRunPsqlCommands(t *testing.T) {
 	}{
 		{Change{Database: "app", Schema: "s", Table: name, Op: Truncate}, `-- truncate "s".U&"x\000a\\! id\000d\\! id";`},
 		{Change{Database: "app", Schema: name, Table: "t", Op: Delete}, `unknown row of U&"x\000a\\! id\000d\\! id"."t"`},
-		{Change{Database: "host='evil'", Op: Truncate}, `\connect -reuse-previous=on "dbname='host=\'evil\''"`},
+		{Change{Database: "host='evil'", Op: Truncate}, `\connect -reuse-previous=on "postgresql:///host%3D%27evil%27"`},
+		{Change{Database: "ā", Op: Truncate}, "///%C4%81\"\n"},
+		{Change{Database: "app", Schema: "ā\\", Table: "ā\n", Op: Truncate}, `U&"\0101\\".U&"\0101\000a";`},
 		{Change{Database: name, Op: Truncate}, ""},
 	} {
 		c.change.N = 1
