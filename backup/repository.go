@@ -51,6 +51,20 @@ type Repository struct {
 // minKey is the shortest key that is accepted.
 const minKey = 16
 
+// maxKey is the longest key for new backups of files. restic's HMAC replaces a longer key with its
+// SHA-256, which is pgBackRest's passphrase.
+const maxKey = sha256.BlockSize
+
+// checkKeyLength fails if a database superuser could read the files that are saved with the key.
+func (r *Repository) checkKeyLength() error {
+	if len(r.Files.Key) <= maxKey {
+		return nil
+	}
+	return fmt.Errorf("backup.key_file has more than %d bytes, so a database superuser could read the saved files. "+
+		"Keep a copy of it for the former backups. Then give every manager a shorter key and an empty repository, "+
+		"and run 'understudy backup create --take-over'", maxKey)
+}
+
 // Open reads the key and the credentials. It does not touch the repository.
 func Open(h *node.Host) (*Repository, error) {
 	conf := h.Config.Backup
@@ -152,6 +166,9 @@ func (c Contents) owner() (cluster string, since time.Time) {
 // create creates what is missing of the repository. It never creates the directory itself, which
 // may be a mount point without its disk.
 func (r *Repository) create(ctx context.Context) error {
+	if err := r.checkKeyLength(); err != nil {
+		return err
+	}
 	if dir := r.host.Config.Backup.Repository; r.Database.S3 == nil {
 		if _, err := os.Stat(dir); err != nil {
 			return fmt.Errorf("backup.repository: %w; create the directory, and mount it on all managers", err)

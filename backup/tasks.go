@@ -138,6 +138,9 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 const filesTimeout = 5 * time.Minute
 
 func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Contents, t task) (string, error) {
+	if err := repo.checkKeyLength(); err != nil {
+		return "", err
+	}
 	// restic records whole seconds.
 	b := backups.FileBackup{At: time.Now().Truncate(time.Second).Add(time.Second), Node: r.self,
 		Cluster: t.view.Info.ID, Users: map[int]string{}, Groups: map[int]string{}}
