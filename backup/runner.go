@@ -137,7 +137,7 @@ func (r *runner) status(ctx context.Context) backups.Node {
 	ctx, cancel := context.WithTimeout(ctx, tick)
 	defer cancel()
 	files, err := r.host.Files()
-	n := backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx), DataDir: r.pg.DataDir, SocketDir: r.pg.SocketDir,
+	n := backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx) + ", session " + pgbackrest.SessionVersion,
 		Foreign: wal.Timeline(r.foreign.Load()), IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
 	roots, err := r.observeRoots(ctx, files)
 	n.Roots, n.IsCurrent = roots.Checksum(), n.IsCurrent && err == nil && roots.AreSynced()

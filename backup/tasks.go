@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
-	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // task is what one run knows.
@@ -107,9 +106,11 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 	}
 	var primary *pgbackrest.Primary
 	if active := t.active(); active.Name != r.self {
-		there := r.seen.Load().state.Nodes[active.Name]
-		primary = &pgbackrest.Primary{Name: active.Name,
-			Server: pgbackrest.Server{DataDir: there.DataDir, SocketDir: there.SocketDir, Port: active.Ports.Postgres, Role: pgrepl.AdminRole}}
+		dataDir, err := r.askDataDir(ctx, active)
+		if err != nil {
+			return "", fmt.Errorf("ask %s for its data directory: %w", active.Name, err)
+		}
+		primary = &pgbackrest.Primary{Name: active.Name, DataDir: dataDir}
 		closeTunnel, err := r.openTunnel(ctx, repo.user, active, primary)
 		if err != nil {
 			return "", err

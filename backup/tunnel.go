@@ -41,6 +41,17 @@ func Tunnel(socket, command string) error {
 	return nil
 }
 
+// askDataDir asks the active node itself, because a witness can forge whatever is in Consul.
+func (r *runner) askDataDir(ctx context.Context, active cluster.Node) (string, error) {
+	session, err := r.peers.BackupSession(ctx, active)
+	if err != nil {
+		return "", err
+	}
+	defer session.Close()
+	defer context.AfterFunc(ctx, func() { session.Close() })()
+	return pgbackrest.AskDataDir(session)
+}
+
 // openTunnel serves the socket, and enters the program in primary.
 func (r *runner) openTunnel(ctx context.Context, user command.Runner, active cluster.Node, primary *pgbackrest.Primary) (closeTunnel func(), err error) {
 	if primary.Tunnel, err = os.Executable(); err != nil {

@@ -150,10 +150,10 @@ func (r *Repository) Init(ctx context.Context) error {
 
 // Primary is the server on another host that the local standby streams from.
 type Primary struct {
-	Server
-	Name   string
-	Tunnel string   // a program that pgBackRest runs in the place of ssh
-	Env    []string // for that program
+	Name    string
+	DataDir string   // pgBackRest compares it with the one that the server reports
+	Tunnel  string   // a program that pgBackRest runs in the place of ssh
+	Env     []string // for that program
 }
 
 // Backup takes a base backup of the local server, and then deletes expired ones. On a standby it
@@ -166,7 +166,7 @@ func (r *Repository) Backup(ctx context.Context, full bool, node string, primary
 		op.Argv[slices.Index(op.Argv, "--type=diff")] = "--type=full"
 	}
 	if primary != nil {
-		op.Argv = slices.Concat(op.Argv, primary.options(2), []string{"--backup-standby", "--pg2-host=" + primary.Name, "--cmd-ssh=" + primary.Tunnel})
+		op.Argv = append(op.Argv, "--backup-standby", "--pg2-host="+primary.Name, "--pg2-path="+primary.DataDir, "--cmd-ssh="+primary.Tunnel)
 		op.Env = primary.Env
 	}
 	_, err := r.run(ctx, op)
@@ -209,22 +209,3 @@ func (r *Repository) Verify(ctx context.Context) error {
 }
 
 var damagedFile = regexp.MustCompile(`(invalid checksum|invalid size|invalid result|file missing) .*`)
-
-// Serve runs pgBackRest on the primary's host for a standby that takes a backup. line is the
-// command that ssh would get, and conn carries pgBackRest's own protocol.
-func Serve(ctx context.Context, user command.Runner, socketDir, line string, conn *os.File) error {
-	argv := []string{Program, "--no-config", "--lock-path=" + socketDir}
-	words := commandWord.FindAllString(line, -1)
-	if len(words) < 2 || words[len(words)-1] != "backup:remote" {
-		return fmt.Errorf("%q is not pgBackRest's command for a backup", line)
-	}
-	for _, word := range words[1:] {
-		if !strings.HasPrefix(word, "--lock-path=") && word != "--no-config" {
-			argv = append(argv, strings.Trim(word, `"`))
-		}
-	}
-	_, err := user.Run(ctx, command.Op{Label: "serve a backup", Argv: argv, Env: pinned.Env(), In: conn, Out: conn})
-	return err
-}
-
-var commandWord = regexp.MustCompile(`"[^"]*"|\S+`)

@@ -92,10 +92,8 @@ type Node struct {
 
 	Foreign wal.Timeline `json:"foreign,omitempty"` // a timeline that somebody else has archived
 
-	// A standby needs these from the active node to take a backup.
-	Version   string `json:"version"` // of pgBackRest
-	DataDir   string `json:"data_dir"`
-	SocketDir string `json:"socket_dir"`
+	// Version is that of pgBackRest and of its session. A standby needs the same as the active node.
+	Version string `json:"version"`
 }
 
 // A run or a node that has been silent for SilentAfter counts as dead.

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/helper"
 	"github.com/understudy-ha/understudy/services"
 )
@@ -46,9 +47,10 @@ func run(ctx context.Context, host *node.Host) error {
 	if err != nil {
 		return err
 	}
+	local := pgbackrest.Server{DataDir: pg.DataDir, SocketDir: pg.SocketDir, Port: pg.Port, Role: pgrepl.AdminRole}
 	s := helper.Server{Postgres: pg, Divergence: host.Layout.Divergence(), Log: host.Log,
 		BackupSession: func(ctx context.Context, line string, conn *os.File) error {
-			return pgbackrest.Serve(ctx, user, host.SocketDir(), line, conn)
+			return pgbackrest.Serve(ctx, user, local, line, conn)
 		}}
 	return s.Serve(ctx, l)
 }
