@@ -124,3 +124,29 @@ func TestPinnedSettingsDoNotHideThoseOfTheCluster(t *testing.T) {
 		t.Errorf("got %v, %v; want %v", r.Values, err, want)
 	}
 }
+
+// The client encodings of these databases cannot hold their text.
+func TestDumpKeepsTextOfEveryEncoding(t *testing.T) {
+	t.Parallel()
+	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.85"), ctxOf(t)
+	values := map[string]string{"utf8": "ā¥", "win1252": "caf\xe9\x81"}
+	for name, value := range values {
+		n.sql(t, "create database "+name+" template template0 locale 'C' encoding "+name)
+		n.sqlIn(t, name, "create table t as select '"+value+"' x")
+	}
+	n.sql(t, "alter database utf8 set client_encoding = 'SJIS'; alter database win1252 set client_encoding = 'UTF8'")
+	var dump bytes.Buffer
+	locale, err := n.Setup.Dump(ctx, &dump)
+	must(t, err)
+	scratch, err := n.NewScratch(n.Instance.DataDir+".loaded", 0)
+	must(t, err)
+	defer scratch.Close()
+	must(t, scratch.Load(ctx, locale, &dump))
+	for name, value := range values {
+		var table strings.Builder
+		must(t, scratch.DumpTable(ctx, name, "t", &table))
+		if !strings.Contains(table.String(), "\n"+value+"\n") {
+			t.Errorf("database %s lacks %q:\n%s", name, value, &table)
+		}
+	}
+}

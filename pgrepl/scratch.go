@@ -345,7 +345,7 @@ func (s *Scratch) ChecksumsBefore(ctx context.Context, r Recovery, database stri
 
 // client runs one of PostgreSQL's client programs as the superuser.
 func (s *Scratch) client(ctx context.Context, op command.Op) error {
-	op.Argv[0], op.Env = s.bin(op.Argv[0]), append(op.Env, pinned.Env()...)
+	op.Argv[0] = s.bin(op.Argv[0])
 	op.Argv = append(op.Argv, "--host="+s.SocketDir, "--port="+strconv.Itoa(s.Port), "--username="+s.Superuser)
 	return s.run(ctx, command.Op{Label: "run the restored database"}, nil, func() error {
 		_, err := s.user.Run(ctx, op)
@@ -355,7 +355,9 @@ func (s *Scratch) client(ctx context.Context, op command.Op) error {
 
 // DumpTable writes the definition and the rows of a table as SQL.
 func (s *Scratch) DumpTable(ctx context.Context, database, table string, to io.Writer) error {
-	return s.client(ctx, command.Op{Label: "dump table " + table, Out: to, Env: []string{"PGDATABASE=" + database},
+	// pg_dump uses the database's search_path only to find a table whose name has no schema.
+	env := append(pinned.Env("search_path"), "PGDATABASE="+database)
+	return s.client(ctx, command.Op{Label: "dump table " + table, Out: to, Env: env,
 		Argv: []string{"pg_dump", "--strict-names", "--table=" + table}})
 }
 
@@ -376,10 +378,10 @@ func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
 		return err
 	}
 	psql := []string{"psql", "-Xq", "--set=ON_ERROR_STOP=1", "--dbname=postgres"}
-	if err := s.client(ctx, command.Op{Label: "load the database", Argv: psql, In: dump, Out: io.Discard}); err != nil {
+	if err := s.client(ctx, command.Op{Label: "load the database", Argv: psql, Env: pinned.Env(), In: dump, Out: io.Discard}); err != nil {
 		return err
 	}
-	return s.client(ctx, command.Op{Label: "collect statistics", Argv: []string{"vacuumdb", "--all", "--analyze-only", "--quiet"}})
+	return s.client(ctx, command.Op{Label: "collect statistics", Argv: []string{"vacuumdb", "--all", "--analyze-only", "--quiet"}, Env: pinned.Env()})
 }
 
 // withoutLine drops the first occurrence of a line, which should be near the start.

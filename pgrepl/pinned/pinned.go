@@ -41,10 +41,12 @@ func Parameters(own map[string]string) map[string]string {
 
 // Env returns the environment for a program that uses libpq. It leaves the formats alone: pg_dump
 // chooses its own, and a dump must keep the lc_monetary of the database that will load it.
-func Env() []string {
+func Env(except ...string) []string {
 	var options []string
 	for _, name := range slices.Sorted(maps.Keys(statements)) {
-		options = append(options, "-c "+name+"="+strings.ReplaceAll(statements[name], " ", `\ `))
+		if !slices.Contains(except, name) {
+			options = append(options, "-c "+name+"="+strings.ReplaceAll(statements[name], " ", `\ `))
+		}
 	}
 	return []string{"PGOPTIONS=" + strings.Join(options, " ")}
 }
