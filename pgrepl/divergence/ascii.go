@@ -1,8 +1,8 @@
 package divergence
 
-// psql splits a script in the session's client_encoding, which the owner of a database can set, also
-// from a trigger. In SJIS and others, a byte outside ASCII can swallow the quote after it. psql
-// would then take a name or a value for a command. ASCII means the same in every encoding.
+// psql splits a script in the session's client_encoding, which the owner of a database can set,
+// also from a trigger. In SJIS and others, a byte outside ASCII can swallow the quote after it.
+// psql would then take a name or a value for a command. ASCII means the same in every encoding.
 
 import (
 	"fmt"
