@@ -36,15 +36,16 @@ func (p *follower) addToHistory() error {
 }
 
 // RevisionAt returns the last revision of a path up to a time, among those that this node keeps. It
-// has no ID if there is none. It is certain unless the node has missed the revision after it.
-func RevisionAt(l config.Layout, path string, at time.Time) (found cluster.ConfigSnapshot, certain bool, err error) {
+// has no ID if there is none. next is the one that this node got after it, if any. The node may have
+// missed revisions in between.
+func RevisionAt(l config.Layout, path string, at time.Time) (found cluster.ConfigSnapshot, next cluster.ConfigRevision, err error) {
 	file := stateFile(l, path)
 	current, err := statefile.Read[cluster.ConfigSnapshot](file)
 	if err != nil || !current.Revision.At.After(at) {
-		return current, err == nil, ignoreMissing(err)
+		return current, next, ignoreMissing(err)
 	}
 	entries, err := os.ReadDir(historyDir(file))
-	next := current.Revision
+	next = current.Revision
 	for _, e := range slices.Backward(entries) {
 		if !isVersion(e) {
 			continue
@@ -52,15 +53,15 @@ func RevisionAt(l config.Layout, path string, at time.Time) (found cluster.Confi
 		old, err := statefile.Read[cluster.ConfigSnapshot](filepath.Join(historyDir(file), e.Name()))
 		switch {
 		case err != nil:
-			return found, false, err
+			return found, next, err
 		case !slices.Contains(current.Past, old.Revision.ID): // it lost to another node's revision
 		case old.Revision.At.After(at):
 			next = old.Revision
 		default:
-			return old, next.Number == old.Revision.Number+1, nil
+			return old, next, nil
 		}
 	}
-	return found, false, ignoreMissing(err)
+	return found, next, ignoreMissing(err)
 }
 
 func ignoreMissing(err error) error {

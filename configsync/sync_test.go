@@ -288,11 +288,11 @@ func TestRevisionAt(t *testing.T) {
 	a.lead(2)
 	b.follow(a)
 	c.follow(a)
-	for h, want := range map[*host]string{a: "two true", b: "one false", c: "one false"} {
-		found, certain, err := RevisionAt(h.layout, app, at)
+	for h, want := range map[*host]string{a: "two, then 3", b: "one, then 3", c: "one, then 3"} {
+		found, next, err := RevisionAt(h.layout, app, at)
 		must(t, err)
 		secret, _ := files(found.Files).find("secret")
-		if got := fmt.Sprintf("%s %v", secret.Content, certain); got != want {
+		if got := fmt.Sprintf("%s, then %d", secret.Content, next.Number); got != want {
 			t.Errorf("%s: %s, want %s", h.Node, got, want)
 		}
 	}

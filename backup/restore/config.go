@@ -3,84 +3,111 @@ package restore
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"io/fs"
+	"os"
 	"path"
+	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/configsync"
 )
 
-// revision is what a path under config: held at the time of the restore.
-type revision struct {
-	cluster.ConfigSnapshot
-	certain bool
-}
-
-// revisions returns a revision for each path under config: of which this host knows one.
-func (p *past) revisions() (all []revision, err error) {
+// withRevisions gives each path under config: its revision of the restored time, if this host is
+// sure to have that. Such a path is not in doubt.
+func (p *past) withRevisions(ctx context.Context, files []cluster.FileVersion) ([]cluster.FileVersion, error) {
 	for _, etc := range p.Config.Etc {
-		found, certain, err := configsync.RevisionAt(p.Layout, etc.Path, p.point.At)
+		r, next, err := configsync.RevisionAt(p.Layout, etc.Path, p.point.At)
 		if err != nil {
 			return nil, fmt.Errorf("read the revisions of %s: %w", etc.Path, err)
 		}
-		if found.Revision.ID != "" {
-			all = append(all, revision{found, certain})
+		if r.Revision.ID == "" || next.Number != r.Revision.Number+1 && !p.isNewest(ctx, r) {
+			continue
 		}
-	}
-	return all, nil
-}
-
-// withRevisions replaces the files of each path that was edited between the backup before and the
-// time of the restore. It also ends the doubt about such a path, if it can.
-func (p *past) withRevisions(files []cluster.FileVersion) ([]cluster.FileVersion, error) {
-	all, err := p.revisions()
-	for _, r := range all {
-		root := cluster.FilePath(r.Path)
-		if r.Revision.At.After(p.point.Before.At) {
-			files = slices.DeleteFunc(files, func(f cluster.FileVersion) bool { return root.Contains(f.Path) })
-			for _, f := range r.Files {
-				files = append(files, r.version(f))
-			}
-		}
-		if r.certain {
-			p.inDoubt = slices.DeleteFunc(p.inDoubt, root.Contains)
+		root := cluster.FilePath(etc.Path)
+		p.inDoubt = slices.DeleteFunc(p.inDoubt, root.Contains)
+		files = slices.DeleteFunc(files, func(f cluster.FileVersion) bool { return root.Contains(f.Path) })
+		for _, f := range r.Files {
+			files = append(files, p.versionOf(r, f))
 		}
 	}
 	slices.SortFunc(files, func(a, b cluster.FileVersion) int { return cmp.Compare(a.Path, b.Path) })
-	return files, err
+	return files, nil
 }
 
-var configTypes = map[cluster.ConfigType]fs.FileMode{cluster.ConfigFolder: fs.ModeDir, cluster.ConfigLink: fs.ModeSymlink}
+// isNewest reports whether the active node still has a revision.
+func (p *past) isNewest(ctx context.Context, r cluster.ConfigSnapshot) bool {
+	if p.Registry == nil {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	view, _ := p.view(ctx) // without it, no node is active
+	active, ok := view.Active()
+	if !ok {
+		return false
+	}
+	report, _ := p.Peers.Report(ctx, active)
+	return slices.ContainsFunc(report.Config, func(s cluster.ConfigStatus) bool { return s.Revision.ID == r.Revision.ID })
+}
 
-// version describes a file of the revision. Its time is that of the revision.
-func (r revision) version(f cluster.ConfigFile) cluster.FileVersion {
+// versionOf describes a file of a revision. It has the time of the revision, or that of the present
+// file if that is equal and need not be replaced.
+func (p *past) versionOf(r cluster.ConfigSnapshot, f cluster.ConfigFile) cluster.FileVersion {
 	v := cluster.FileVersion{
-		File:  cluster.File{Path: cluster.FilePath(path.Join(r.Path, f.Name)), Written: r.Revision.At},
+		File:  cluster.File{Path: pathOf(r, f), Written: r.Revision.At},
 		ID:    cluster.FilePath(r.Revision.ID),
-		Mode:  configTypes[f.Type] | fs.FileMode(f.Mode),
+		Mode:  fs.FileMode(f.Mode),
 		Owner: &cluster.FileOwner{User: f.Owner, Group: f.Group, UID: -1, GID: -1},
 	}
-	if f.Type == cluster.ConfigLink {
-		v.Target = cluster.FilePath(f.Content)
-	} else {
+	switch f.Type {
+	case cluster.ConfigFolder:
+		v.Mode |= fs.ModeDir
+	case cluster.ConfigLink:
+		v.Mode, v.Target = fs.ModeSymlink|fs.ModePerm, cluster.FilePath(f.Content)
+	default:
 		v.Size = int64(len(f.Content))
+		if info, err := os.Lstat(filepath.Join(p.Layout.Root, string(v.Path))); err == nil && p.hasContent(v, f.Content) {
+			v.Written = info.ModTime()
+		}
 	}
 	return v
 }
 
+func pathOf(r cluster.ConfigSnapshot, f cluster.ConfigFile) cluster.FilePath {
+	return cluster.FilePath(path.Join(r.Path, f.Name))
+}
+
+func (p *past) hasContent(f cluster.FileVersion, want []byte) bool {
+	file, err := openLive(p.Layout.Root, f)
+	if err != nil {
+		return false
+	}
+	defer file.Close()
+	got, err := io.ReadAll(io.LimitReader(file, f.Size+1))
+	return err == nil && bytes.Equal(got, want)
+}
+
 // fetchFromRevisions stages the files that come from revisions, and returns the others.
 func (p *past) fetchFromRevisions(files []cluster.FileVersion, to stage) ([]cluster.FileVersion, error) {
-	all, err := p.revisions()
-	for _, r := range all {
+	for _, etc := range p.Config.Etc {
+		r, _, err := configsync.RevisionAt(p.Layout, etc.Path, p.point.At)
+		if err != nil {
+			return nil, fmt.Errorf("read the revisions of %s: %w", etc.Path, err)
+		}
 		for _, f := range r.Files {
-			open := func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(f.Content)), nil }
-			if err := to.put(r.version(f), open); err != nil {
+			i := slices.IndexFunc(files, func(v cluster.FileVersion) bool { return string(v.ID) == r.Revision.ID && v.Path == pathOf(r, f) })
+			if i < 0 {
+				continue
+			}
+			if err := to.put(files[i], func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(f.Content)), nil }); err != nil {
 				return nil, err
 			}
 		}
 	}
-	return to.lacks(files), err
+	return to.lacks(files), nil
 }

@@ -156,22 +156,24 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		versions.Kept, versions.Reach = p.versions(ctx, view), backups.VersionsReach(view, p.point.At, time.Now())
 	}
 	if !versions.Reach {
-		if before, err = p.withVanished(ctx, before); err != nil {
-			return nil, err
-		}
+		before = p.withVanished(ctx, before)
 	}
 	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
-	return p.withRevisions(files)
+	return p.withRevisions(ctx, files)
 }
 
 // withVanished adds the files that the backup before may have missed.
-func (p *past) withVanished(ctx context.Context, before backups.Listing) (backups.Listing, error) {
+func (p *past) withVanished(ctx context.Context, before backups.Listing) backups.Listing {
 	previous, _ := backups.Around(p.point.Files, before.At.Add(-time.Nanosecond))
 	if previous.Cluster != p.point.Before.Cluster || !before.HasChangedMeanwhile() {
-		return before, nil
+		return before
 	}
 	earlier, err := p.list(ctx, previous)
-	return backups.WithVanished(before, earlier, p.folders()), err
+	if err != nil {
+		p.Show.Note(fmt.Sprintf("warning: files that were removed during the backup may be missing, because the previous one cannot be read: %v", err))
+		return before
+	}
+	return backups.WithVanished(before, earlier, p.folders())
 }
 
 // listedInDoubt returns the names in doubt that a restore in place would touch.

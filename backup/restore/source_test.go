@@ -74,10 +74,12 @@ func TestRestoreTakesTheConfigurationOfItsTime(t *testing.T) {
 	must(t, os.MkdirAll(etc, 0o755))
 	store, err := configsync.Open(h.Layout, "b", h.Config.Etc, 0)
 	must(t, err)
+	prepared := time.Now().Add(-time.Hour)
 	edit := func(text string) {
 		must(t, os.WriteFile(etc+"/secret", []byte(text), 0o640))
 		must(t, os.RemoveAll(etc+"/link"))
 		must(t, os.Symlink(text, etc+"/link"))
+		must(t, os.Chtimes(etc+"/secret", prepared, prepared)) // as cp -p does
 		_, err := store.Step(ctx, configsync.Round{Active: true, Epoch: 1})
 		must(t, err)
 	}
