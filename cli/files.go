@@ -132,9 +132,12 @@ func waitFiles(c *urfave.Context, m *member, _ []string) error {
 	if err != nil {
 		return err
 	}
+	if report, err := m.peers.Report(ctx, from); err == nil && report.Files.Unlinked != "" {
+		return fmt.Errorf("on %s, %s", from.Name, cluster.OneLine(report.Files.Unlinked))
+	}
 	p := newProgress(c)
 	return p.run("copy the files of "+from.Name+" to "+cluster.Plural(count, "standby"), func() error {
-		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: count, Full: true, Strict: true})
+		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: count, Full: true})
 	})
 }
 
