@@ -264,8 +264,16 @@ func (j *judge) protection() {
 
 func (j *judge) address() {
 	const remedy = "See 'journalctl -u understudy-address-keeper' on that node."
+	reports := map[string]cluster.AddressReport{}
+	for _, n := range j.Nodes {
+		reports[n.Name] = n.Report.Address
+	}
+	all := cluster.SumUpAddress(reports, j.active)
 	for _, n := range j.Nodes {
 		switch a := n.Report.Address; {
+		case all != nil && n.Online && n.Kind == cluster.Manager && a.Address != all.Address:
+			j.add(Address, n.Name, j.severityOn(n), "Make address: the same in understudy.yaml of all managers; see docs/guides/address.md.",
+				"clients cannot reach %s while it is active, because it lacks 'address: %s'", n.Name, all.Address)
 		case n.Name == j.active && a.Address != "" && !a.Held:
 			j.add(Address, n.Name, Critical, remedy, "%s is active but does not hold the address %s: %s", n.Name, a.Address, cmp.Or(a.Problem, "it is waiting"))
 		case a.Problem != "":
@@ -323,11 +331,16 @@ func (j *judge) database(n Node) {
 	}
 }
 
-func (j *judge) application(n Node) {
-	severity, remedy := Warning, "See 'understudy cluster nodes get "+n.Name+"', and the unit's journal."
+// severityOn returns the severity of trouble that users feel only on the active node.
+func (j *judge) severityOn(n Node) Severity {
 	if n.Name == j.active {
-		severity = Critical
+		return Critical
 	}
+	return Warning
+}
+
+func (j *judge) application(n Node) {
+	severity, remedy := j.severityOn(n), "See 'understudy cluster nodes get "+n.Name+"', and the unit's journal."
 	checks := n.Report.Checks.Outside(j.View.Maintenance())
 	if c, fails := checks.First(cluster.AppFailing); fails {
 		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, c.Failure())
@@ -409,6 +422,9 @@ func (j *judge) daemons(n Node) {
 	}
 	if n.Report.Vitals.At.IsZero() {
 		down("monitor")
+	} else if !n.Report.Vitals.HasConsul && !j.IsStale() {
+		j.add(Daemon, n.Name, Warning, "Check port 8300 between the hosts, and 'journalctl -u understudy-consul' there.",
+			"%s cannot read Consul, so the next failover may fail", n.Name)
 	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
 		j.add(Channel, "", Warning, "Run 'understudy alerts test' on "+n.Name+".", "%s cannot send alerts: %s", n.Name, problem)

@@ -22,7 +22,7 @@ func healthy() Snapshot {
 	for _, name := range []string{"a", "b", "w"} {
 		n := Node{Node: cluster.Node{Name: name, Kind: cluster.Manager}, Online: true, Failing: map[string]string{}}
 		n.Report = cluster.Report{State: cluster.Standby, Streaming: true, LagBytes: new(int64(0)), Files: cluster.FilesReport{At: now, Complete: cluster.Yes},
-			Vitals: cluster.Vitals{At: now, Channels: []string{"mail"}, CertExpires: now.AddDate(1, 0, 0), Backups: cluster.BackupReport{Configured: true},
+			Vitals: cluster.Vitals{At: now, HasConsul: true, Channels: []string{"mail"}, CertExpires: now.AddDate(1, 0, 0), Backups: cluster.BackupReport{Configured: true},
 				Disks: []cluster.Disk{{Free: 30 << 30, Size: 4 << 40}}}}
 		switch name {
 		case "a":
@@ -51,7 +51,13 @@ func TestAlarms(t *testing.T) {
 		"warning application a": func(_ *Snapshot, a, _ *Node) {
 			a.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Alarm: true}}
 		},
-		"critical address a": func(_ *Snapshot, a, _ *Node) { a.Report.Address.Address = "10.0.0.50/24" },
+		"critical address a": func(_ *Snapshot, a, b *Node) {
+			a.Report.Address.Address, b.Report.Address.Address = "10.0.0.50/24", "10.0.0.50/24"
+		},
+		"warning address b": func(_ *Snapshot, a, _ *Node) {
+			a.Report.Address = cluster.AddressReport{Address: "10.0.0.50/24", Held: true}
+		},
+		"warning daemon w": func(s *Snapshot, _, _ *Node) { s.Nodes[2].Report.Vitals.HasConsul = false },
 		"warning files b": func(_ *Snapshot, a, _ *Node) {
 			a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
 		},
