@@ -1,5 +1,5 @@
 // Command consul-watcher monitors this node's connectivity and keeps Consul's leader off the active
-// node. It kills PostgreSQL if the lease expires while handler-runner is frozen or dead.
+// node. It fences the node if the lease expires while handler-runner is frozen or dead.
 package main
 
 import (
@@ -42,7 +42,7 @@ func run(ctx context.Context, host *node.Host) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return watcher.Run(ctx, o) })
 	group.Go(func() error {
-		deadman.Switch(host.Layout.Lease()).Watch(ctx, grace, func(ctx context.Context) error { return endPostgres(ctx, host) })
+		deadman.Switch(host.Layout.Lease()).Watch(ctx, grace, func(ctx context.Context) error { return fence(ctx, host) })
 		return nil
 	})
 	return group.Wait()
@@ -51,11 +51,20 @@ func run(ctx context.Context, host *node.Host) error {
 // grace is how long handler-runner has to react to its expired lease by itself.
 const grace = 150 * time.Millisecond
 
-func endPostgres(ctx context.Context, host *node.Host) error {
+// fence kills PostgreSQL, and stops the leader's units.
+func fence(ctx context.Context, host *node.Host) error {
 	if !host.Record.Node.Kind.HasDatabase() {
 		return nil
 	}
 	err := host.Units().Kill(ctx, host.Config.Postgres.Unit, syscall.SIGKILL)
 	host.Log.Warn("PostgreSQL killed: the lease is over, and handler-runner has not fenced this node", "error", err)
-	return err
+	if err != nil {
+		return err
+	}
+	for _, unit := range host.Config.Services.Leader {
+		go func() { // the switch must not wait for a slow unit
+			host.Log.Warn("leader unit stopped", "unit", unit, "error", host.Units().Stop(ctx, unit))
+		}()
+	}
+	return nil
 }

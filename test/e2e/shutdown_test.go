@@ -48,6 +48,24 @@ func handlerRestarts(t *testing.T, g *testCluster) {
 	}
 }
 
+// handlerFreezes freezes the active node's handler-runner. consul-watcher must stop the leader's
+// units there, because the next active node starts them.
+func handlerFreezes(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	g.underWrites(t, func() {
+		pid := g.node(t, before.Active).Pids["handler-runner"]
+		kill(t, pid, syscall.SIGSTOP)
+		defer kill(t, pid, syscall.SIGCONT)
+		g.waitFailover(t, before)
+		eventually(t, "the former active node has stopped its worker", func() error {
+			if pids := g.node(t, before.Active).Pids; pids["notes-worker"] != 0 || pids["handler-runner"] != pid {
+				return fmt.Errorf("the worker runs, or handler-runner was restarted: %v", pids)
+			}
+			return nil
+		})
+	})
+}
+
 // shutDown shuts the active host down cleanly. It hands over first, so after its return it follows
 // without a rewind or clone.
 func shutDown(t *testing.T, g *testCluster) {

@@ -57,6 +57,7 @@ func TestTrio(t *testing.T) {
 		{"the active node is frozen", activeFrozen},
 		{"the active node dies", nodeDies},
 		{"handler-runner is restarted", handlerRestarts},
+		{"handler-runner freezes", handlerFreezes},
 		{"the active node is shut down", shutDown},
 		{"the cluster is paused", pauseAndResume},
 		{"the preferred primary comes back", failback},
