@@ -7,8 +7,8 @@ package handlerrunner
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -325,7 +325,7 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	case cluster.StopLeaderUnits:
 		return h.units.stop(short, h.LeaderUnits)
 	case cluster.StopAllUnits:
-		return h.units.stop(short, slices.Concat(h.LeaderUnits, h.AlwaysUnits))
+		return errors.Join(h.units.stop(short, h.LeaderUnits), h.units.stop(short, h.AlwaysUnits))
 	default:
 		return fmt.Errorf("no such action: %s", a)
 	}

@@ -25,10 +25,11 @@ type appUnits struct {
 	mu       sync.Mutex
 	running  map[string]cluster.Tri // as last observed
 	failedAt map[string]time.Time   // when a unit that should run was last found stopped
+	stopped  map[string]bool        // this process has stopped it, and has not wanted it to run since
 }
 
 func newAppUnits(o *Options, view *viewCache) *appUnits {
-	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{}}
+	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{}, stopped: map[string]bool{}}
 }
 
 // start starts all units at once. A slow unit continues to start after the call, so that it cannot
@@ -60,13 +61,16 @@ func (u *appUnits) observe(ctx context.Context, unit string) {
 	u.running[unit] = running
 }
 
-// stop stops the units one after the other, and continues after a failure. It also stops units in
+// stop stops all units at once, so that a slow one delays no other. It also stops units in
 // maintenance, because a leader unit must never run on two nodes.
-func (u *appUnits) stop(ctx context.Context, units []string) (err error) {
-	for _, unit := range units {
-		err = errors.Join(err, u.ensure(ctx, unit, false))
+func (u *appUnits) stop(ctx context.Context, units []string) error {
+	errs := make([]error, len(units))
+	var all sync.WaitGroup
+	for i, unit := range units {
+		all.Go(func() { errs[i] = u.ensure(ctx, unit, false) })
 	}
-	return err
+	all.Wait()
+	return errors.Join(errs...)
 }
 
 // stopOrKill stops a unit, and kills it if that takes too long.
@@ -83,17 +87,18 @@ func (u *appUnits) stopOrKill(ctx context.Context, unit string) error {
 	return errors.Join(u.Units.Kill(kill, unit), u.ensure(kill, unit, false))
 }
 
-// ensure starts or stops one unit, unless it is in that state already.
+// ensure starts or stops one unit, unless it is in that state already. A unit that does not run may
+// be starting, so it gets one stop all the same.
 func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 	running, err := u.Units.Running(ctx, unit)
 	u.mu.Lock()
-	was := u.running[unit]
+	was, mayBeStarting := u.running[unit], !run && !u.stopped[unit]
 	if run && running == cluster.No && was == cluster.Yes {
 		u.failedAt[unit] = time.Now()
 	}
 	u.mu.Unlock()
 	starting := run && running == cluster.Unknown && was == cluster.Unknown
-	if err == nil && running != cluster.TriOf(run) && !starting {
+	if err == nil && (running != cluster.TriOf(run) || mayBeStarting) && !starting {
 		if run {
 			err = u.Units.Start(ctx, unit)
 		} else {
@@ -106,7 +111,7 @@ func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 		u.Log.Info("unit", "unit", unit, "run", run, "error", err)
 	}
 	u.mu.Lock()
-	u.running[unit] = running
+	u.running[unit], u.stopped[unit] = running, !run && err == nil
 	u.mu.Unlock()
 	if err != nil {
 		return fmt.Errorf("unit %s: %w", unit, err)
