@@ -298,7 +298,7 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 // waitsForMinority reports whether a node has a minority's writes, and cannot be active for now.
 // Those may be the writes of days, so an election does not give them up for a full disk.
 func (b Ballot) waitsForMinority(a Answer) bool {
-	return a.Partition != nil && a.NotReady != "" && !a.writtenAt().IsZero() &&
+	return a.Partition != nil && a.NotReady != "" && (a.LastWrite == nil || !a.writtenAt().IsZero()) &&
 		cluster.HealMode(b.View.Options("").Get("heal")) != cluster.HealMajority
 }
 
