@@ -160,6 +160,9 @@ const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope || ' RESET synchr
 const serverValueSQL = `case when source <> 'client' then current_setting(name) else coalesce(
 	(select f.setting from pg_file_settings f where lower(f.name) = lower(pg_settings.name) order by seqno desc limit 1), boot_val, '') end`
 
+// alteredSQL lists the settings of ALTER SYSTEM. pg_settings would hide those that our session pins.
+const alteredSQL = `select lower(name) from pg_file_settings where sourcefile like '%/postgresql.auto.conf'`
+
 // reportShared uses a new session, because a pooled one may not have seen the reload yet.
 func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
 	c, err := s.sessions.connect(ctx)
@@ -170,7 +173,7 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	var names, values, overridden []string
 	err = c.QueryRow(ctx, `select coalesce(array_agg(lower(name)), '{}'), coalesce(array_agg(`+serverValueSQL+`), '{}'),
 		coalesce(array_agg(lower(name) order by name) filter (where pending_restart), '{}'),
-		coalesce(array_agg(lower(name)) filter (where sourcefile like '%/postgresql.auto.conf' and not pending_restart
+		coalesce(array_agg(lower(name)) filter (where lower(name) in (`+alteredSQL+`) and not pending_restart
 			and lower(name) = any(string_to_array($1, ' '))), '{}')
 		from pg_settings where pending_restart or lower(name) = any(string_to_array($1, ' '))`,
 		strings.Join(slices.Collect(maps.Keys(settings)), " ")).Scan(&names, &values, &r.PendingRestart, &overridden)
