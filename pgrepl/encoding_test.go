@@ -150,3 +150,13 @@ func TestDumpKeepsTextOfEveryEncoding(t *testing.T) {
 		}
 	}
 }
+
+func TestAlterSystemOfAPinnedSettingIsReported(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	n.sql(t, "alter system set timezone = 'Asia/Tokyo'")
+	r, err := n.Settings.ApplyShared(ctxOf(t), cluster.Options{"timezone": "Europe/Paris"})
+	if must(t, err); !strings.Contains(r.Problem, "overrides the cluster's timezone") {
+		t.Errorf("the problem is %q", r.Problem)
+	}
+}
