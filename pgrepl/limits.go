@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
+
+	"golang.org/x/sync/errgroup"
 )
 
 // limitsFile sorts after staticFile, so it also overrides Parameters.
@@ -56,14 +58,19 @@ func isNewer(file, other string) bool {
 
 // missingLimits returns a line of configuration for each limit that the files set too low.
 func (s *Settings) missingLimits(ctx context.Context, control ControlData) (lines string, err error) {
-	for _, name := range slices.Sorted(maps.Keys(control.limits)) {
-		configured, err := s.data.configured(ctx, name)
-		if err != nil {
-			return "", err
+	names := slices.Sorted(maps.Keys(control.limits))
+	configured := make([]string, len(names))
+	var group errgroup.Group // each value takes a process, and a hand-over may wait for this start
+	for i, name := range names {
+		if control.limits[name] > 0 {
+			group.Go(func() (err error) { configured[i], err = s.data.configured(ctx, name); return err })
 		}
-		if n, err := strconv.Atoi(configured); err == nil && n < control.limits[name] {
+	}
+	err = group.Wait()
+	for i, name := range names {
+		if n, err := strconv.Atoi(configured[i]); err == nil && n < control.limits[name] {
 			lines += fmt.Sprintf("%s = '%d'\n", name, control.limits[name])
 		}
 	}
-	return lines, nil
+	return lines, err
 }
