@@ -249,8 +249,8 @@ func (v View) Paused() bool {
 	return v.Info != nil && v.Info.Paused != nil || v.Restore() != nil && v.Restore().Step == RestoreDatabase
 }
 
-// Maintenance returns the units that are left to the operator, or nil. During a restore that is all of
-// them.
+// Maintenance returns the units that are left to the operator, or nil. During a restore that is all
+// of them.
 func (v View) Maintenance() *Maintenance {
 	if v.Info == nil {
 		return nil

@@ -36,8 +36,8 @@ func (p *follower) addToHistory() error {
 }
 
 // RevisionAt returns the last revision of a path up to a time, among those that this node keeps. It
-// has no ID if there is none. next is the one that this node got after it, if any. The node may have
-// missed revisions in between.
+// has no ID if there is none. next is the one that this node got after it, if any. The node may
+// have missed revisions in between.
 func RevisionAt(l config.Layout, path string, at time.Time) (found cluster.ConfigSnapshot, next cluster.ConfigRevision, err error) {
 	file := stateFile(l, path)
 	current, err := statefile.Read[cluster.ConfigSnapshot](file)

@@ -44,7 +44,8 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 	if n.Kind == cluster.Witness {
 		return units
 	}
-	// The executor of all jobs. It stands in for systemd's socket, so it runs only where there are jobs.
+	// The executor of all jobs. It stands in for systemd's socket, so it runs only where there are
+	// jobs.
 	units[unitOf("jobs")] = procs.Spec{Command: []string{filepath.Join(c.Bin, "job-runner"), "execute", "--root", n.Root},
 		UnlessExists: l.Removed(), StopTimeout: 12 * time.Second}
 	notes := filepath.Join(c.Bin, "notes")

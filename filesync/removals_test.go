@@ -90,7 +90,8 @@ func TestANewFileWaitsForTheOneThatWasRenamedAway(t *testing.T) {
 	}
 }
 
-// A compaction, such as git repack, writes a large file and then removes the files that it replaces.
+// A compaction, such as git repack, writes a large file and then removes the files that it
+// replaces.
 func TestARemovalWaitsForAnEarlierLargeFile(t *testing.T) {
 	_, a, b := pair(t)
 	a.writeMany("others", 200)

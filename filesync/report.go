@@ -138,8 +138,8 @@ func (e *Engine) folderStatus() (status folderStatus) {
 }
 
 // unmerged describes the former active nodes that went away with files that may be nowhere else.
-// A hand-over proves nothing, because it does not depend on file-sync. The proof is a heartbeat from
-// the successor's epoch, which a node sends only if its folders work.
+// A hand-over proves nothing, because it does not depend on file-sync. The proof is a heartbeat
+// from the successor's epoch, which a node sends only if its folders work.
 func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []condition) {
 	for _, name := range slices.Sorted(maps.Keys(role.Unmerged)) {
 		takeover, heard := role.Unmerged[name], e.network.lastHeard(name)

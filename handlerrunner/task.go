@@ -34,8 +34,8 @@ func (t *task) observe() {
 }
 
 // start runs do in the background. It does nothing if a task is running, or if one has ended since
-// observe, because the decision may be out of date then. Unless the task is cancelled, then gets its
-// result and the driver wakes up. then may be nil.
+// observe, because the decision may be out of date then. Unless the task is cancelled, then gets
+// its result and the driver wakes up. then may be nil.
 func (t *task) start(ctx context.Context, name cluster.Action, do func(context.Context) error, then func(error)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -81,7 +81,8 @@ func (c *Config) identText(managers []string, original string) string {
 }
 
 // AllowClients allows or denies client connections. While clients are denied, only understudy's
-// sessions and standbys can connect. A call that denies them returns when no client session is left.
+// sessions and standbys can connect. A call that denies them returns when no client session is
+// left.
 //
 // Without a server it writes the rules for the next start, and the error wraps ErrNotRunning.
 func (a *Access) AllowClients(ctx context.Context, open bool) error {

@@ -18,7 +18,8 @@ func (r operatorRules) encode() string {
 }
 
 // acceptedFile holds the operator's rules as PostgreSQL has last accepted them. Our files are made
-// from it, so a typo can neither keep clients out after a failover nor keep the server from starting.
+// from it, so a typo can neither keep clients out after a failover nor keep the server from
+// starting.
 func (c *Config) acceptedFile() string { return c.own("accepted-rules.json") }
 
 // readRules reads the operator's files.

@@ -160,7 +160,8 @@ const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope || ' RESET synchr
 const serverValueSQL = `case when source <> 'client' then current_setting(name) else coalesce(
 	(select f.setting from pg_file_settings f where lower(f.name) = lower(pg_settings.name) order by seqno desc limit 1), boot_val, '') end`
 
-// alteredSQL lists the settings of ALTER SYSTEM. pg_settings would hide those that our session pins.
+// alteredSQL lists the settings of ALTER SYSTEM. pg_settings would hide those that our session
+// pins.
 const alteredSQL = `select lower(name) from pg_file_settings where sourcefile like '%/postgresql.auto.conf'`
 
 // reportShared uses a new session, because a pooled one may not have seen the reload yet.

@@ -45,7 +45,8 @@ func VersionsReach(v cluster.View, since, now time.Time) bool {
 //
 // A name that is only known from later may have existed, because its mtime may be that of a change.
 // In a folder, a version would show that. Without versions the name is kept, since a row may refer
-// to it. Under config: it is left out: it could bring back the mistake that the restore should undo.
+// to it. Under config: it is left out: it could bring back the mistake that the restore should
+// undo.
 func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cluster.FileVersion, inDoubt []cluster.FilePath) {
 	known, existed := contentsOf(at, before, after, versions.Kept), mayHaveExisted(at, versions.Kept)
 	chosen := map[cluster.FilePath]cluster.FileVersion{}

@@ -162,8 +162,9 @@ func (r Runner) ReadFile(name string) (text []byte, err error) {
 	return text, err
 }
 
-// Attr returns the attributes for starting a program as this user. The program gets its own session,
-// so it cannot reach the caller's terminal. It is killed when the thread that started it exits.
+// Attr returns the attributes for starting a program as this user. The program gets its own
+// session, so it cannot reach the caller's terminal. It is killed when the thread that started it
+// exits.
 func (r Runner) Attr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL, Credential: r.cred}
 }

@@ -162,7 +162,8 @@ func (c *Client) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	return run(ctx, c, "set-quorum", q, quiet)
 }
 
-// RefreshRules applies the operator's changes to the authentication rules, or returns their problem.
+// RefreshRules applies the operator's changes to the authentication rules, or returns their
+// problem.
 func (c *Client) RefreshRules(ctx context.Context) (problem string, err error) {
 	return call[string](ctx, c, "refresh-rules", nil, quiet)
 }

@@ -34,7 +34,8 @@ type backedUp struct {
 
 const backupKey = "correct horse battery staple"
 
-// TestBackups needs root, and belongs to "make e2e-backups". Each part starts where the last one ended.
+// TestBackups needs root, and belongs to "make e2e-backups". Each part starts where the last one
+// ended.
 func TestBackups(t *testing.T) {
 	t.Parallel()
 	repository := filepath.Join(scratch, "repository")

@@ -86,7 +86,8 @@ func (w withJobs) history(t *testing.T, node string, args ...string) (all []jobs
 	return all
 }
 
-// waitLogs waits until a job's output or state has the words. It asks on a node that does not run it.
+// waitLogs waits until a job's output or state has the words. It asks on a node that does not run
+// it.
 func (w withJobs) waitLogs(t *testing.T, node, id string, words ...string) {
 	t.Helper()
 	eventually(t, fmt.Sprintf("job %s says %q", id, words), func() error {

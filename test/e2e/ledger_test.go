@@ -145,7 +145,8 @@ func (l *ledger) waitForMore(t *testing.T) {
 const entriesSQL = "select coalesce(string_agg(n::text, ' '), '') from entries"
 
 // compare returns an error unless the rows and a folder are the state at a time. Every row must
-// have its file. A backup that runs at that time may add the files of the next moments, up to slack.
+// have its file. A backup that runs at that time may add the files of the next moments, up to
+// slack.
 func (l *ledger) compare(at time.Time, slack time.Duration, rows, folder string) error {
 	has := map[string]bool{}
 	for n := range strings.FieldsSeq(rows) {

@@ -19,8 +19,8 @@ import (
 const escape = `  - {name: escape, user: notes, timeout: 1s, command: [/bin/sh, -c, 'id --user --name; setsid sleep 4711 & exec sleep 600']}
 `
 
-// TestJobs enqueues 10,000 short and 50 long jobs through the load balancer, while hosts lose power,
-// freeze and are cut off.
+// TestJobs enqueues 10,000 short and 50 long jobs through the load balancer, while hosts lose
+// power, freeze and are cut off.
 func TestJobs(t *testing.T) {
 	h := newHostsWith(t, Options{Package: *prebuilt})
 	if h == nil {
