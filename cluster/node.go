@@ -240,7 +240,8 @@ func (v View) CheckNotOlder(seen View) error {
 		return nil
 	}
 	return fmt.Errorf("the state in Consul (epoch %d) is older than one that this node has seen (epoch %d). Was Consul restored from "+
-		"a snapshot? No node is elected from that state. If %s was active last, run 'understudy cluster set-active --allow-data-loss %[3]s'",
+		"a snapshot? No node is elected from that state. If %s was active last, run 'understudy cluster set-active --allow-data-loss %[3]s'. "+
+		"If hosts were reverted instead, see \"Most voters were reverted\" in docs/guides/troubleshooting.md",
 		now.Epoch, last.Epoch, last.Node)
 }
 

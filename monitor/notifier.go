@@ -259,8 +259,11 @@ func sameJSON(a, b any) bool {
 // test sends a test message through each configured channel.
 func (n *notifier) test(ctx context.Context) []api.ChannelTest {
 	s := health.Snapshot{Self: n.host.Record.Node.Name}
-	if in := n.latest.Load(); in != nil {
-		s = in.Snapshot
+	// The monitor may just have been restarted for a new channel.
+	soon, cancel := context.WithTimeout(ctx, 2*askTimeout)
+	defer cancel()
+	if wait.Until(soon, 50*time.Millisecond, func() (bool, error) { return n.latest.Load() != nil, nil }) == nil {
+		s = n.latest.Load().Snapshot
 	}
 	now := time.Now()
 	notice := alert.Notice{ID: registry.EventID(now), Name: alert.Test, At: now, Severity: health.Info,

@@ -2,6 +2,7 @@ package pgrepl
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -14,6 +15,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -27,6 +29,9 @@ import (
 // Backups is what backups need from the running server. PostgreSQL's own archiver stays off: a
 // slot keeps WAL until it is archived, so no shutdown or promotion ever waits for a repository.
 type Backups struct {
+	// TransactionWait is how long Checksums waits for open transactions. Zero means five minutes.
+	TransactionWait time.Duration
+
 	cfg      *Config
 	sessions *sessions
 }
@@ -96,12 +101,17 @@ func (b *Backups) Checksums(ctx context.Context) (all []backups.Checksums, err e
 }
 
 func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int64) (sums backups.Checksums, err error) {
-	slot, err := b.sessions.dial(ctx, b.cfg.SocketDir, database, map[string]string{"replication": "database"})
+	wait := cmp.Or(b.TransactionWait, 5*time.Minute)
+	slot, err := b.sessions.dial(ctx, b.cfg.SocketDir, database, map[string]string{"replication": "database", "lock_timeout": fmt.Sprint(wait.Milliseconds())})
 	if err != nil {
 		return sums, err
 	}
 	defer discard(slot)
 	created, err := slot.PgConn().Exec(ctx, "CREATE_REPLICATION_SLOT drill_"+strings.ToLower(rand.Text())+" TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')").ReadAll()
+	const lockNotAvailable = "55P03"
+	if refused, ok := errors.AsType[*pgconn.PgError](err); ok && refused.Code == lockNotAvailable {
+		return sums, fmt.Errorf("a transaction has been open for more than %s, and a drill must wait for its end; find it by xact_start in pg_stat_activity", wait)
+	}
 	if err != nil {
 		return sums, err
 	}

@@ -3,7 +3,9 @@ package pgrepl_test
 import (
 	"math"
 	"path/filepath"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -87,5 +89,20 @@ func TestChecksumsDependOnRowsButNotOnTheirOrder(t *testing.T) {
 	sums := all[0].Tables
 	if a, b, c := sums["public.a"], sums["public.b"], sums["public.c"]; a.Rows != 3 || a != b || a == c {
 		t.Errorf("got %v, %v and %v; want 3 rows, and only the last one different", a, b, c)
+	}
+}
+
+// Some applications keep a transaction open as a lock.
+func TestChecksumsNameAnOpenTransaction(t *testing.T) {
+	t.Parallel()
+	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.96"), ctxOf(t)
+	holder, err := pgx.Connect(ctx, n.DSN())
+	must(t, err)
+	defer holder.Close(ctx)
+	_, err = holder.Exec(ctx, "begin; select pg_current_xact_id()")
+	must(t, err)
+	n.Backups.TransactionWait = 100 * time.Millisecond
+	if _, err := n.Backups.Checksums(ctx); err == nil || !strings.Contains(err.Error(), "a transaction has been open") {
+		t.Errorf("got %v", err)
 	}
 }

@@ -137,7 +137,7 @@ func failed(doing string, err error) error {
 		case strings.Contains(status.Body, "ACL not found"):
 			return fmt.Errorf("%s: %w: this node's token is unknown; the node may have been removed, "+
 				"or the other managers were reverted to old snapshots. Before you empty this host, "+
-				"see \"Most managers were reverted\" in docs/guides/troubleshooting.md", doing, ErrRefused)
+				"see \"Most voters were reverted\" in docs/guides/troubleshooting.md", doing, ErrRefused)
 		case status.Code == http.StatusForbidden:
 			return fmt.Errorf("%s: %w: %s", doing, ErrRefused, status.Body)
 		case status.Code >= http.StatusInternalServerError:

@@ -209,7 +209,7 @@ func (j *judge) add(kind Kind, node string, severity Severity, remedy, format st
 func (j *judge) offline(n Node) {
 	if n.WrongKey {
 		j.add(Offline, n.Name, Warning, "Either that host has an old or another identity, or the other managers were reverted to old snapshots "+
-			"and only it has the current data. Before you empty it, see \"Most managers were reverted\" in docs/guides/troubleshooting.md.",
+			"and only it has the current data. Before you empty it, see \"Most voters were reverted\" in docs/guides/troubleshooting.md.",
 			"%s (%s) answers with another key than the registered one", n.Name, n.Address)
 		return
 	}
