@@ -32,6 +32,8 @@ type localDatabase struct {
 	last     cluster.Database
 	position wal.Position  // the last known one, since the data directory was rebuilt
 	followed cluster.Epoch // of the active node that the server is pointed at; zero: none
+
+	replicatedAt time.Time // when it last streamed or was a primary; zero: not since this process began
 }
 
 // observe asks the server for its state, and caches the answer. What fails stays unknown.
@@ -53,6 +55,9 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 		db.SystemID = d.last.SystemID
 	}
 	db.Ahead = writerClockOffset(db, d.last)
+	if db.Streaming || db.Primary == cluster.Yes {
+		d.replicatedAt = time.Now()
+	}
 	if d.last = db; db.Position.LSN > 0 {
 		d.position = db.Position
 	}
@@ -131,6 +136,12 @@ func (d *localDatabase) start(ctx context.Context) error {
 		d.Log.Warn("starting PostgreSQL without checking its limits", "error", err)
 	}
 	return d.Units.Start(ctx, d.PostgresUnit)
+}
+
+func (d *localDatabase) lastReplicated() time.Time {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.replicatedAt
 }
 
 // waitForStandby waits until the server answers as a standby, and calls onPoll meanwhile.

@@ -38,6 +38,7 @@ type elector struct {
 
 	mu           sync.Mutex
 	waitingSince time.Time     // since when elections wait for a node that may serve a minority
+	waitingIn    cluster.Epoch // the last epoch that had an active node then
 	undecided    error         // why the last election had no winner
 	vacant       cluster.Epoch // the epoch that it should have ended
 }
@@ -105,7 +106,7 @@ func (e *elector) nextEpoch(view cluster.View) cluster.Epoch {
 // hold holds one election and writes its result. b may have some answers already.
 func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) error {
 	answers, silent := e.collect(b)
-	b.Answers = e.dropOverdueMinorities(append(b.Answers, answers...))
+	b.Answers = e.dropOverdueMinorities(b.View, append(b.Answers, answers...))
 	e.lastWrites.addTo(ctx, b.View, b.Answers)
 	out := election.Elect(b)
 	asked := time.Since(began)
@@ -143,9 +144,12 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 }
 
 // suspectsMinority reports whether a silent node may be serving a minority. That is so just after
-// this node was cut off, or after an election has heard of such a node.
-func (e *elector) suspectsMinority() bool {
-	if e.state.get().State == cluster.Standby && time.Since(e.minority.lastCutOff()) < minorityTimeout {
+// this node was cut off, if it has not replicated for as long as a minority needs to begin, or
+// after an election has heard of such a node.
+func (e *elector) suspectsMinority(v cluster.View) bool {
+	o := v.Options(e.Node)
+	wasAway := o.Get("minority_mode") == string(cluster.MinorityActive) && time.Since(e.db.lastReplicated()) > o.Duration("minority_after")
+	if wasAway || e.state.get().State == cluster.Standby && time.Since(e.minority.lastCutOff()) < minorityTimeout {
 		return true
 	}
 	e.mu.Lock()
@@ -154,16 +158,18 @@ func (e *elector) suspectsMinority() bool {
 }
 
 // dropOverdueMinorities drops the answers of nodes that may still serve a minority, once elections
-// have waited minorityTimeout for them. With such an answer, nobody is elected.
-func (e *elector) dropOverdueMinorities(answers []election.Answer) []election.Answer {
+// have waited minorityTimeout for them. With such an answer, nobody is elected. The time does not
+// run while such a node recovers, because it will then have an answer.
+func (e *elector) dropOverdueMinorities(v cluster.View, answers []election.Answer) []election.Answer {
 	final := election.FinalAnswers(answers)
+	recovers := slices.ContainsFunc(answers, func(a election.Answer) bool { return a.Recovering })
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	switch now := time.Now(); {
 	case len(final) == len(answers):
 		e.waitingSince = time.Time{}
-	case e.waitingSince.IsZero():
-		e.waitingSince = now
+	case e.waitingSince.IsZero(), e.waitingIn != v.Sync.Epoch, recovers:
+		e.waitingSince, e.waitingIn = now, v.Sync.Epoch
 	case now.Sub(e.waitingSince) > minorityTimeout:
 		return final
 	}
@@ -193,7 +199,7 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 	for _, name := range missing {
 		e.background.Go(func() { replies <- e.ask(b.View.Nodes[name], b) })
 	}
-	waitForAll := e.suspectsMinority()
+	waitForAll := e.suspectsMinority(b.View)
 	wasOpen := b.View.Elected.Epoch <= b.View.Sync.Epoch
 	grace := time.NewTimer(answerGrace)
 	defer grace.Stop()

@@ -6,6 +6,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // fakePeers is the network between the hosts.
@@ -40,6 +41,9 @@ func (p *fakePeers) Detach(ctx context.Context, node cluster.Node, epoch cluster
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {
 		return election.Answer{}, err
+	}
+	if delay := p.h.w.hosts[node.Name].answerTakes; delay > 0 && wait.Sleep(ctx, delay) != nil {
+		return election.Answer{}, ctx.Err()
 	}
 	return handler.Detach(ctx, p.h.name, epoch, seen)
 }

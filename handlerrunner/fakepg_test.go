@@ -153,7 +153,7 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 		return cluster.Database{Complete: complete}, cluster.ErrNotRunning
 	case p.stopping:
 		return cluster.Database{Complete: complete}, errors.New("the database system is shutting down")
-	case p.inconsistent:
+	case p.inconsistent, time.Now().Before(p.readyAt):
 		return cluster.Database{Complete: complete}, errStarting
 	}
 	db := cluster.Database{
@@ -269,7 +269,7 @@ func (p *fakePG) Detach(ctx context.Context) (wal.Position, error) {
 	switch {
 	case !p.running:
 		return wal.Position{}, cluster.ErrNotRunning
-	case p.inconsistent:
+	case p.inconsistent, time.Now().Before(p.readyAt):
 		return wal.Position{}, errStarting
 	}
 	return p.received(), nil

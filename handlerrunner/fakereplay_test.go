@@ -19,6 +19,9 @@ type replay struct {
 	needsStart  bool // replay has paused for that reason
 	notDiverged bool // a rewind has found nothing to do
 	tornRecord  bool // the received WAL ends inside a record
+
+	startTakes time.Duration // the crash recovery of the next start
+	readyAt    time.Time
 }
 
 func (r *replay) lagBy(d time.Duration) { r.backlog, r.replayBegan = d, time.Now() }
@@ -30,6 +33,7 @@ func (r *replay) remaining() time.Duration { return max(0, r.backlog-time.Since(
 func (r *replay) replaying() bool { return r.remaining() > 0 || r.conflict || r.needsStart }
 
 func (r *replay) restartReplay() {
+	r.readyAt, r.startTakes = time.Now().Add(r.startTakes), 0
 	if r.remaining() > 0 {
 		r.lagBy(r.backlog)
 	}

@@ -97,7 +97,8 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Database) cluster.Tri {
 	// PostgreSQL connects only when it has replayed the WAL that it has.
 	replays := f.db.replay.observe(db) || db.ReplayBlocked
-	if db.Running != cluster.Yes && o.Rebuilt != cluster.Yes || db.Streaming || replays || !o.View.Leader.HasPromoted() {
+	if db.Running != cluster.Yes && o.Rebuilt != cluster.Yes || db.Streaming || replays ||
+		!o.View.Leader.HasPromoted() || o.Fresh != cluster.Yes { // a node that is cut off lacks only the network
 		f.stalledSince = time.Time{}
 		return cluster.No
 	}

@@ -336,6 +336,14 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	},
 	"hang-clone":      func(_ *world, h *host, _ []string) error { h.pg.cloneHangs = true; return nil },
 	"promote-by-hand": func(_ *world, h *host, _ []string) error { h.pg.endRecovery(); return nil },
+	"answer-takes": func(_ *world, h *host, args []string) (err error) {
+		h.answerTakes, err = time.ParseDuration(args[0])
+		return err
+	},
+	"start-takes": func(_ *world, h *host, args []string) (err error) {
+		h.pg.startTakes, err = time.ParseDuration(args[0])
+		return err
+	},
 	"slow-detach": func(_ *world, h *host, args []string) (err error) {
 		h.pg.slowDetach, err = time.ParseDuration(args[0])
 		return err

@@ -2,6 +2,7 @@ package handlerrunner
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -18,6 +19,8 @@ type voter struct {
 	lease       *leaseKeeper
 	failsafe    *failsafe
 	eligibility *eligibility
+
+	failingSince time.Time // since when a minority's node has no final position; guarded by changing
 }
 
 // answer implements Handler.Detach.
@@ -53,9 +56,21 @@ func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, lead
 	a, err := v.detach(ctx, promised)
 	if err != nil && minority != nil {
 		v.Log.Info("no final position yet", "epoch", epoch, "error", err)
+		notFinal.Recovering = v.isRecovering(err)
 		return notFinal, nil
 	}
+	v.failingSince = time.Time{}
 	return a, err
+}
+
+// isRecovering reports whether the server that has failed to detach is worth waiting for. Fencing
+// may have killed it, and a crash recovery can take minutes.
+func (v *voter) isRecovering(err error) bool {
+	if v.failingSince.IsZero() {
+		v.failingSince = time.Now()
+	}
+	stalled := min(time.Since(v.failingSince), time.Since(v.db.replay.lastAdvance()))
+	return !errors.Is(err, cluster.ErrNotRunning) && stalled < recoveryTimeout
 }
 
 // detach stops receiving WAL, and describes this node with its final position. The caller holds

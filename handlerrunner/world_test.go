@@ -75,6 +75,7 @@ type host struct {
 	thaw        chan struct{} // if set, the host is frozen until this is closed
 	isolated    bool          // its network is gone
 	mute        bool          // it cannot reach Consul
+	answerTakes time.Duration // in an election
 	expired     bool          // its agent considers the checks failed
 	partition   string        // if set, it reaches only hosts in the same partition
 	idle        bool          // no client writes here
@@ -167,8 +168,9 @@ func (w *world) check() {
 		if lock.Held && lock.Node == name && h.handler != nil && h.handler.state.get().undecidedMinority(name) != nil {
 			w.violation("%s is open to the whole cluster and counts as a minority's primary", name)
 		}
-		restored := w.reg.view.SyncIndex == w.reg.snapshot.SyncIndex // that is the fault itself
-		if sync.Active == name && !restored && !quorum.Covers(sync, h.pg.quorum) {
+		restored := w.reg.view.SyncIndex == w.reg.snapshot.SyncIndex                       // that is the fault itself
+		atRisk := h.handler != nil && h.handler.state.get().undecidedMinority(name) != nil // a minority has no sync set
+		if sync.Active == name && !restored && !atRisk && !quorum.Covers(sync, h.pg.quorum) {
 			w.violation("%s waits for %s, which the published set %v does not cover", name, h.pg.quorum, sync)
 		}
 	}

@@ -44,6 +44,9 @@ type Answer struct {
 	Origins []cluster.Origin `json:"origins,omitempty"` // minority election: origins of all its timelines
 	Verdict cluster.Verdict  `json:"verdict,omitempty"` // minority election: its connectivity
 	Serving bool             `json:"serving,omitempty"` // it may serve a minority, so Position is not final
+
+	// Recovering is set with Serving if the node no longer serves, and its PostgreSQL is starting.
+	Recovering bool `json:"recovering,omitempty"`
 }
 
 // Ballot is the input of an election.
