@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/understudy-ha/understudy/api"
@@ -81,6 +82,7 @@ const maxBody = 1 << 20
 type service struct {
 	files  http.Handler
 	node   *fakeNode
+	mu     sync.Mutex // guards view while a request runs
 	view   cluster.View
 	ca     certs.Dir
 	dirs   map[string]certs.Dir // by node
@@ -111,19 +113,26 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 	}
 	conf, err := s.dirs["n1"].ServerTLS()
 	check(t, err)
-	s.server = httptest.NewUnstartedServer(api.CloseOutdated(s.dirs["n1"].Outdated(), api.Handler(api.Backend{
-		Node: node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
+	s.server = httptest.NewUnstartedServer(api.Handler(api.Backend{
+		Outdated: s.dirs["n1"].Outdated(),
+		Node:     node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
 		Drill: func(_ context.Context, open bool) error { node.drilled = append(node.drilled, open); return node.err },
-		View:  func() cluster.View { return s.view }, NewerConfig: newerConfig,
+		View:  s.currentView, NewerConfig: newerConfig,
 		Jobs:  http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "null") }),
 		Files: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.files.ServeHTTP(w, r) }),
-	})))
+	}))
 	s.server.Config.ErrorLog = log.New(io.Discard, "", 0)
 	s.server.Listener = tls.NewListener(s.server.Listener, conf) // StartTLS has a certificate of its own
 	s.server.Start()
 	t.Cleanup(s.server.Close)
 	s.self = cluster.Node{Name: "n1", Address: "127.0.0.1", Key: s.view.Nodes["n1"].Key, Ports: cluster.Ports{API: s.server.Listener.Addr().(*net.TCPAddr).Port}}
 	return s
+}
+
+func (s *service) currentView() cluster.View {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.view
 }
 
 // as returns the TLS settings of a member.

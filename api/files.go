@@ -163,6 +163,10 @@ func (c *Client) Forward(daemon string) http.Handler {
 		Transport: c.http.Transport,
 		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "https", daemon },
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
+			if refused, ok := errors.AsType[*Error](err); ok { // from a memberBody
+				fail(w, refused)
+				return
+			}
 			code := CodeFailed
 			if IsUndelivered(err) {
 				code = CodeUndelivered

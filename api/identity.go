@@ -4,26 +4,65 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"io"
 	"net/http"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// CloseOutdated refuses requests on connections whose CA this node no longer trusts, and closes
-// those connections. A Client then repeats its request on a new one, with its current certificate.
-func CloseOutdated(outdated func(*tls.ConnectionState) bool, next http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if !outdated(r.TLS) {
-			next.ServeHTTP(w, r)
-			return
-		}
-		w.Header().Set("Connection", "close")
-		fail(w, Errorf(http.StatusMisdirectedRequest, CodeForbidden, "the cluster's CA was replaced after this connection was opened; connect again"))
-	})
+// refusal returns why the caller on a connection is not a current member, or nil. The certificate
+// must match the member's record, because a certificate outlives the membership, and a removed
+// manager can sign any certificate. A node that has no view yet refuses everybody. So does a
+// removed node, which may not read the members. reconnect reports whether the caller may have a
+// better certificate by now.
+func (b Backend) refusal(c *tls.ConnectionState) (refused *Error, reconnect bool) {
+	if b.Outdated != nil && b.Outdated(c) {
+		return Errorf(http.StatusMisdirectedRequest, CodeForbidden, "the cluster's CA was replaced after this connection was opened; connect again"), true
+	}
+	caller := b.Caller(c)
+	name := caller.Name
+	if name == "" {
+		return Errorf(http.StatusForbidden, CodeForbidden, "a certificate of a member is needed"), false
+	}
+	if b.HasLeft != nil && b.HasLeft() {
+		return Errorf(http.StatusForbidden, CodeHasLeft, "this node was removed, and has left the cluster"), false
+	}
+	view := b.View()
+	if _, removed := view.Removed[name]; removed {
+		return Errorf(http.StatusForbidden, CodeRemoved, "%s was removed from the cluster", name), false
+	}
+	member, present := view.Nodes[name]
+	if !present {
+		return Errorf(http.StatusForbidden, CodeForbidden, "%s is not a member of the cluster, as far as this node knows", name), false
+	}
+	if caller.Key != member.Key || caller.Kind != member.Kind {
+		return Errorf(http.StatusForbidden, CodeForbidden, "this certificate does not have the key and the kind of the member %s", name), true
+	}
+	return nil, false
 }
 
-// roundTrip sends a request, and repeats it if CloseOutdated has refused it. Each refusal closes
-// one of the pooled connections.
+// memberBody is a request's body that yields data only while the caller is a member. A caller can
+// withhold the body for any time, also until after its removal. Read then fails with an *Error.
+type memberBody struct {
+	io.ReadCloser
+	backend *Backend
+	conn    *tls.ConnectionState
+	err     error // final: a body that was read to its end is not refused afterwards
+}
+
+func (m *memberBody) Read(p []byte) (n int, err error) {
+	if m.err != nil {
+		return 0, m.err
+	}
+	n, m.err = m.ReadCloser.Read(p)
+	if refused, _ := m.backend.refusal(m.conn); refused != nil {
+		n, m.err = 0, refused
+	}
+	return n, m.err
+}
+
+// roundTrip sends a request, and repeats it if the server no longer trusts the connection's CA. The
+// server closes such connections, and a new one has the current certificate.
 func (c *Client) roundTrip(req *http.Request) (*http.Response, error) {
 	const maxAttempts = 5
 	for attempt := 1; ; attempt++ {

@@ -1,9 +1,17 @@
 package api_test
 
 import (
+	"bufio"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/json"
 	"encoding/pem"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/http"
+	"path/filepath"
 	"slices"
 	"testing"
 
@@ -86,15 +94,9 @@ func TestStolenCAKeyMakesNoMember(t *testing.T) {
 	})
 }
 
-func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
-	s := serve(t, active(), admitter{})
-	stolen, err := s.dirs["n2"].Pair()
-	check(t, err)
-	thief := api.NewClient(&tls.Config{Certificates: []tls.Certificate{stolen}, InsecureSkipVerify: true})
-	member := clientOf(t, s.dirs["n2"])
-	check(t, thief.Ping(t.Context(), s.self))
-	check(t, member.Ping(t.Context(), s.self))
-
+// replaceCA gives n1 and n2 certificates of a new CA, and makes them trust only that one.
+func (s *service) replaceCA(t *testing.T) {
+	t.Helper()
 	next := newCA(t)
 	oldPEM, err := s.ca.CA()
 	check(t, err)
@@ -105,6 +107,17 @@ func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
 		renew(t, next, s.dirs[name], name, ip, cluster.Manager)
 		check(t, s.dirs[name].Trust(nextPEM, nil))
 	}
+}
+
+func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
+	s := serve(t, active(), admitter{})
+	stolen, err := s.dirs["n2"].Pair()
+	check(t, err)
+	thief := api.NewClient(&tls.Config{Certificates: []tls.Certificate{stolen}, InsecureSkipVerify: true})
+	member := clientOf(t, s.dirs["n2"])
+	check(t, thief.Ping(t.Context(), s.self))
+	check(t, member.Ping(t.Context(), s.self))
+	s.replaceCA(t)
 
 	if err := thief.Force(t.Context(), s.self); err == nil || s.node.forced > 0 {
 		t.Fatalf("the certificate of the old CA still works: %v", err)
@@ -114,4 +127,85 @@ func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
 	if s.node.forced != 1 {
 		t.Errorf("one request was carried out %d times", s.node.forced)
 	}
+}
+
+// remove removes n2 from the cluster while the server runs.
+func (s *service) remove(*testing.T) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.view.Nodes = maps.Clone(s.view.Nodes)
+	delete(s.view.Nodes, "n2")
+	s.view.Removed = map[string]cluster.Tombstone{"n2": {Node: "n2"}}
+}
+
+// withhold sends the headers of a request from n2, and returns when the server waits for the body.
+// finish sends the body, and returns the status.
+func (s *service) withhold(t *testing.T, path string, in any) (finish func() int) {
+	t.Helper()
+	body, err := json.Marshal(in)
+	check(t, err)
+	conn, err := tls.Dial("tcp", s.server.Listener.Addr().String(), s.as(t, "n2"))
+	check(t, err)
+	t.Cleanup(func() { conn.Close() })
+	replies := bufio.NewReader(conn)
+	send := func(text string) int {
+		_, err := io.WriteString(conn, text)
+		check(t, err)
+		resp, err := http.ReadResponse(replies, nil)
+		check(t, err)
+		defer resp.Body.Close()
+		return resp.StatusCode
+	}
+	const headers = "POST /api/v1/%s HTTP/1.1\r\nHost: n1\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n"
+	if status := send(fmt.Sprintf(headers, path, len(body))); status != http.StatusContinue {
+		t.Fatalf("the headers of %s got the status %d", path, status)
+	}
+	return func() int {
+		status := send(string(body))
+		if status == http.StatusContinue { // Forward also passes on that of the daemon
+			status = send("")
+		}
+		return status
+	}
+}
+
+// A member can send the headers of a request, and keep the body until it has lost its rights.
+func TestWithheldBodyIsCheckedAgain(t *testing.T) {
+	for name, c := range map[string]struct {
+		meanwhile func(*service, *testing.T)
+		want      int
+	}{
+		"no change": {func(*service, *testing.T) {}, http.StatusOK},
+		"removal":   {(*service).remove, http.StatusForbidden},
+		"new CA":    {(*service).replaceCA, http.StatusMisdirectedRequest},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := serve(t, active(), admitter{})
+			s.files = forwardToReader(t)
+			csr, err := s.dirs["n2"].Request("n2", "127.0.0.2")
+			check(t, err)
+			requests := map[string]func() int{
+				"sign":    s.withhold(t, "certificates/sign", api.SignRequest{CSR: csr}),
+				"config":  s.withhold(t, "config", api.ConfigRequest{}),
+				"restore": s.withhold(t, "files/restore", struct{}{}),
+			}
+			c.meanwhile(s, t)
+			for request, finish := range requests {
+				if status := finish(); status != c.want {
+					t.Errorf("%s got the status %d, want %d", request, status, c.want)
+				}
+			}
+		})
+	}
+}
+
+// forwardToReader forwards to a daemon that reads the whole body, and then answers 200.
+func forwardToReader(t *testing.T) http.Handler {
+	t.Helper()
+	socket := filepath.Join(t.TempDir(), "s")
+	l, err := net.Listen("unix", socket)
+	check(t, err)
+	t.Cleanup(func() { l.Close() })
+	go http.Serve(l, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) }))
+	return api.NewSocketClient(socket).Forward("file-sync")
 }

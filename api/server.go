@@ -69,6 +69,8 @@ type Backend struct {
 	Certificates Certificates
 	// Caller returns the node of a connection's verified certificate. Without one, Name is empty.
 	Caller func(*tls.ConnectionState) cluster.Node
+	// Outdated reports whether this node no longer trusts a connection's CA. It may be nil.
+	Outdated func(*tls.ConnectionState) bool
 }
 
 const (
@@ -195,37 +197,20 @@ type DrillRequest struct {
 	Open bool `json:"open"` // false: drop the objects
 }
 
-// members admits only current members. The certificate must match the member's record, because a
-// certificate outlives the membership, and a removed manager can sign any certificate. A node that
-// has no view yet refuses everybody. So does a removed node, which may not read the members.
+// members admits only current members. It checks the caller when the headers arrive, and again
+// with each part of the body.
 func (b Backend) members(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		caller := b.Caller(r.TLS)
-		name := caller.Name
-		if name == "" {
-			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "a certificate of a member is needed"))
+		if refused, reconnect := b.refusal(r.TLS); refused != nil {
+			if reconnect {
+				w.Header().Set("Connection", "close")
+			}
+			fail(w, refused)
 			return
 		}
-		if b.HasLeft != nil && b.HasLeft() {
-			fail(w, Errorf(http.StatusForbidden, CodeHasLeft, "this node was removed, and has left the cluster"))
-			return
-		}
-		view := b.View()
-		if _, removed := view.Removed[name]; removed {
-			fail(w, Errorf(http.StatusForbidden, CodeRemoved, "%s was removed from the cluster", name))
-			return
-		}
-		member, present := view.Nodes[name]
-		if !present {
-			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is not a member of the cluster, as far as this node knows", name))
-			return
-		}
-		if caller.Key != member.Key || caller.Kind != member.Kind {
-			w.Header().Set("Connection", "close") // the member may have a new key by now
-			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "this certificate does not have the key and the kind of the member %s", name))
-			return
-		}
-		next(w, r)
+		checked := *r // http.Server still needs the original body
+		checked.Body = &memberBody{ReadCloser: r.Body, backend: &b, conn: r.TLS}
+		next(w, &checked)
 	})
 }
 
@@ -256,17 +241,11 @@ func (b Backend) managersAndRunners(next http.HandlerFunc) http.Handler {
 // answer decodes a body, calls do and encodes what it returns.
 func answer[In any](w http.ResponseWriter, r *http.Request, do func(context.Context, In) (any, error)) {
 	var in In
-	dec := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxBody))
-	dec.DisallowUnknownFields()
-	if err := dec.Decode(&in); err != nil {
-		fail(w, Errorf(http.StatusBadRequest, CodeBadRequest, "the body cannot be read: %v", err))
-		return
+	var out any
+	err := decode(http.MaxBytesReader(w, r.Body, maxBody), &in)
+	if err == nil {
+		out, err = do(r.Context(), in)
 	}
-	if _, err := dec.Token(); err != io.EOF {
-		fail(w, Errorf(http.StatusBadRequest, CodeBadRequest, "the body has more than one value"))
-		return
-	}
-	out, err := do(r.Context(), in)
 	var known *Error
 	switch {
 	case errors.As(err, &known):
@@ -276,4 +255,21 @@ func answer[In any](w http.ResponseWriter, r *http.Request, do func(context.Cont
 	default:
 		reply(w, http.StatusOK, out)
 	}
+}
+
+// decode reads a body that holds exactly one JSON value. Errors are *Error.
+func decode(body io.Reader, in any) error {
+	dec := json.NewDecoder(body)
+	dec.DisallowUnknownFields()
+	err := dec.Decode(in)
+	if err == nil {
+		if _, err = dec.Token(); err == io.EOF {
+			return nil
+		}
+		err = cmp.Or(err, errors.New("it has more than one value"))
+	}
+	if refused, ok := errors.AsType[*Error](err); ok {
+		return refused
+	}
+	return Errorf(http.StatusBadRequest, CodeBadRequest, "the body cannot be read: %v", err)
 }

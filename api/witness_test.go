@@ -63,18 +63,21 @@ func witnessPosesAsManager(t *testing.T, address string) {
 	}
 }
 
-// The witness changes its record between the check of the caller and the signature.
+// The witness forges its record between the checks of the headers and of the body.
 func TestWitnessRenewsOnlyAsAWitness(t *testing.T) {
 	ca := newCA(t)
 	own := issueNodeCerts(t, ca, "w", "127.0.0.3")
 	key, err := own.KeyID()
 	check(t, err)
-	caller, kind := cluster.Node{Name: "w", Kind: cluster.Witness, Key: key}, cluster.Witness
+	caller := cluster.Node{Name: "w", Kind: cluster.Witness, Key: key}
+	reads, forgedRead := 0, 2
 	handler := api.Handler(api.Backend{
 		Certificates: signer{ca: ca}, Caller: func(*tls.ConnectionState) cluster.Node { return caller },
 		View: func() cluster.View {
-			n := cluster.Node{Name: "w", Kind: kind, Key: key, Address: "127.0.0.3"}
-			kind = cluster.Manager
+			n := cluster.Node{Name: "w", Kind: cluster.Witness, Key: key, Address: "127.0.0.3"}
+			if reads++; reads == forgedRead {
+				n.Kind = cluster.Manager
+			}
 			return cluster.View{Nodes: map[string]cluster.Node{"w": n}}
 		},
 	})
@@ -101,6 +104,7 @@ func TestWitnessRenewsOnlyAsAWitness(t *testing.T) {
 	if cert.VerifyHostname("127.0.0.3") == nil || !slices.Contains(cert.DNSNames, "server.understudy.consul") {
 		t.Errorf("the certificate is for %v and %v, want Consul's servers and not the address", cert.DNSNames, cert.IPAddresses)
 	}
+	reads, forgedRead = 0, 1
 	if got := sign().Code; got != http.StatusForbidden {
 		t.Errorf("with a forged record: got status %d, want 403", got)
 	}

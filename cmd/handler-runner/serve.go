@@ -30,15 +30,15 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 	status := api.StatusHandler(fromMemory{h}, api.StatusOptions{Paths: a.host.Config.Status.Paths, BasicAuth: auth, WaitFiles: a.waitForUploads,
 		Metrics: api.NewSocketClient(a.host.Layout.MonitorSocket()).Forward("monitor")})
 	mux := http.NewServeMux()
-	mux.Handle("/api/", api.CloseOutdated(a.host.Certs.Outdated(), api.Handler(api.Backend{
+	mux.Handle("/api/", api.Handler(api.Backend{
 		Node: reporter{h, a}, Voter: voter{h}, View: h.View, Caller: certs.Peer, Files: a.files.Forward("file-sync"),
 		Logs: a.host.Logs, RestartPostgres: func(ctx context.Context) error { return a.restartPostgres(ctx, h) },
 		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Backups: a.pg, Certificates: certificates{a, h},
 		Jobs: api.NewSocketClient(a.host.Layout.JobRunnerSocket()).Forward("job-runner"), Lease: h.Lease,
-		NewerConfig: a.host.ConfigHelper().Newer, HasLeft: h.HasLeft,
+		NewerConfig: a.host.ConfigHelper().Newer, HasLeft: h.HasLeft, Outdated: a.host.Certs.Outdated(),
 		Admit: membership.Admitter{Kind: a.host.Record.Node.Kind, Address: a.host.Config.Address.Addr(),
 			Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
-	})))
+	}))
 	mux.Handle("/", status)
 	conf, err := a.host.ServerTLS()
 	if err != nil {
