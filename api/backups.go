@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
@@ -40,7 +41,26 @@ func (b Backend) backupSession(w http.ResponseWriter, r *http.Request) {
 	}
 	defer conn.Close()
 	if _, err := io.WriteString(conn, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: pgbackrest\r\n\r\n"); err == nil {
+		b.spliceWhileMember(r, conn, session)
+	}
+}
+
+// spliceWhileMember is like Splice, but also returns once the caller of r would be refused.
+func (b Backend) spliceWhileMember(r *http.Request, conn, session io.ReadWriter) {
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
 		Splice(conn, session)
+	}()
+	for tick := time.Tick(time.Second); ; {
+		select {
+		case <-ended:
+			return
+		case <-tick:
+		}
+		if refused, _ := b.refusal(r.TLS); refused != nil {
+			return
+		}
 	}
 }
 
