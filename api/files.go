@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httputil"
+	"net/netip"
 	"strconv"
 	"time"
 
@@ -264,12 +265,12 @@ func (c *Client) stream(ctx context.Context, n cluster.Node, path string, head a
 
 const (
 	maxWaitTimeout = 10 * time.Minute
-	maxWaiters     = 256 // anybody may call the status port
+	maxWaiters     = 256 // from this host, and as many from all others: anybody may call the port
 )
 
 // filesWaitHandler serves GET /files/wait?standbys=1&timeout=10s to the application.
 func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) error) http.HandlerFunc {
-	waiters := semaphore.NewWeighted(maxWaiters)
+	local, remote := semaphore.NewWeighted(maxWaiters), semaphore.NewWeighted(maxWaiters)
 	return func(w http.ResponseWriter, r *http.Request) {
 		count, badCount := strconv.Atoi(cmp.Or(r.FormValue("standbys"), "1"))
 		timeout, badTimeout := time.ParseDuration(cmp.Or(r.FormValue("timeout"), "10s"))
@@ -283,6 +284,10 @@ func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) erro
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), timeout)
 		defer cancel()
+		waiters := remote
+		if isFromThisHost(r) {
+			waiters = local
+		}
 		err := waiters.Acquire(ctx, 1)
 		if err == nil {
 			defer waiters.Release(1)
@@ -299,4 +304,11 @@ func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) erro
 			reply(w, http.StatusOK, map[string]int{"standbys": count})
 		}
 	}
+}
+
+// isFromThisHost reports whether a request comes from loopback or from the address it called.
+func isFromThisHost(r *http.Request) bool {
+	remote, err := netip.ParseAddrPort(r.RemoteAddr)
+	local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr)
+	return err == nil && ok && (remote.Addr().IsLoopback() || remote.Addr() == local.AddrPort().Addr().Unmap())
 }

@@ -1,6 +1,7 @@
 package api_test
 
 import (
+	"context"
 	"io"
 	"net"
 	"net/http"
@@ -8,9 +9,11 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // lateEOF is the body of a request whose reader is descheduled before it looks for more data.
@@ -52,4 +55,33 @@ func TestForwardKeepsAnEarlyAnswerWhole(t *testing.T) {
 	if n, err := io.Copy(io.Discard, answer.Body); err != nil || int(n) != 2*len(half) {
 		t.Errorf("read %d of %d bytes: %v", n, 2*len(half), err)
 	}
+}
+
+// The application calls from its own host. Waits from other hosts must not keep it waiting.
+func TestStrangersCannotBlockTheApplicationsWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		handler := api.StatusHandler(active(), api.StatusOptions{WaitFiles: func(ctx context.Context, w cluster.FilesWait) error {
+			if w.Count > 1 {
+				<-ctx.Done()
+			}
+			return ctx.Err()
+		}})
+		own := &net.TCPAddr{IP: net.ParseIP("10.0.0.1"), Port: 8008}
+		ctx := context.WithValue(t.Context(), http.LocalAddrContextKey, own)
+		get := func(from, query string) int {
+			w, r := httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, "/files/wait?"+query, nil)
+			r.RemoteAddr = net.JoinHostPort(from, "40000")
+			handler.ServeHTTP(w, r)
+			return w.Code
+		}
+		for i := range 256 {
+			go get(strangerAddress(i), "standbys=2&timeout=10m")
+		}
+		synctest.Wait()
+		for from, want := range map[string]int{"10.0.0.1": 200, "127.0.0.1": 200, "::1": 200, "10.0.0.2": 504} {
+			if got := get(from, ""); got != want {
+				t.Errorf("a wait from %s got the status %d, want %d", from, got, want)
+			}
+		}
+	})
 }
