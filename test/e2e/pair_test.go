@@ -22,6 +22,7 @@ func TestPair(t *testing.T) {
 	g := startCluster(t, "two", "127.66.2.11", 2, "--runners", "1", "--options", "minority_after=3s")
 	g.waitHealthy(t, "node1", 3)
 	t.Run("one of two dies", func(t *testing.T) { oneOfTwoDies(t, g) })
+	t.Run("the standby dies", func(t *testing.T) { standbyOfTwoDies(t, g) })
 	if os.Geteuid() != 0 {
 		t.Log("not root: packets cannot be dropped")
 		return
@@ -49,6 +50,23 @@ func oneOfTwoDies(t *testing.T, g *testCluster) {
 	})
 	if after.Active != stays || after.Epoch != before.Epoch+1 {
 		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
+	}
+}
+
+// standbyOfTwoDies kills the standby of two. When it returns, it must not elect itself, although it
+// is still in the sync set.
+func standbyOfTwoDies(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	dies, stays := before.Standbys()[0], before.Active
+	after := g.underWrites(t, func() {
+		g.mustDev(t, "kill", dies)
+		g.waitServesMinority(t, stays)
+		g.waitWritable(t, stays)
+		g.mustDev(t, "start", dies)
+		g.waitStable(t)
+	})
+	if after.Active != stays {
+		t.Errorf("%s is active, want %s", after.Active, stays)
 	}
 }
 
