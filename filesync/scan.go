@@ -8,9 +8,9 @@ import (
 	"hash/fnv"
 	"io"
 	"maps"
+	"os"
 	"path"
 	"slices"
-	"syscall"
 	"time"
 
 	"github.com/syncthing/syncthing/lib/protocol"
@@ -31,6 +31,7 @@ type scan struct {
 	batch    []finding
 	bytes    int64
 	again    map[string]scanFlags // names whose entry changed under the scan
+	retries  map[string]int       // how often a file changed under the scan
 	forLarge map[string]scanFlags // names for the queue of large files
 }
 
@@ -53,6 +54,13 @@ func (f finding) isLarge() bool {
 
 // errOtherFileSystem refuses a mount point, because its unmounting would look like a removal.
 var errOtherFileSystem = errors.New("it is another file system; mount it elsewhere as a folder of its own, or ignore it")
+
+// errChanged means that a file has shrunk, or is no regular file any more, since the scan found it.
+var errChanged = errors.New("it changed while it was being read")
+
+// maxRetries is how often one scan returns to a file after errChanged. A wait does not cover the
+// next scan. But a file that shrinks all the time must not keep this one from ending.
+const maxRetries = 3
 
 // A small file that changes again within hotFor may never be the same when a peer asks for it. So
 // the last hotBlocks blocks of such files are served from memory, as they were hashed.
@@ -130,7 +138,7 @@ func (s *scan) run(names map[string]scanFlags) (err error) {
 		return err
 	}
 	defer s.root.Close()
-	s.forLarge = map[string]scanFlags{}
+	s.forLarge, s.retries = map[string]scanFlags{}, map[string]int{}
 	defer s.large.addAll(s.forLarge)
 	for ; len(names) > 0; names = s.again {
 		s.again = map[string]scanFlags{}
@@ -163,7 +171,11 @@ func (s *scan) visit(name string, flags scanFlags) error {
 	case !isDir:
 		s.with(func(r *replica.Replica) { below = r.Children(name) })
 	}
-	if tree.IsMissing(err) {
+	if errors.Is(err, errChanged) && s.retries[name] < maxRetries {
+		s.retries[name]++
+		s.again[name] |= deep | flags
+		err = nil
+	} else if errors.Is(err, errChanged) || tree.IsMissing(err) {
 		s.small.add(name, deep|flags) // it changed just now
 		err = nil
 	}
@@ -217,7 +229,29 @@ func (s *scan) list(name string) ([]string, error) {
 }
 
 // examine reads the content of a name, and adds it to the batch if it has changed.
-func (s *scan) examine(f finding) (err error) {
+func (s *scan) examine(f finding) error {
+	if f.stamp == 0 || !f.info.Mode.IsRegular() {
+		return s.addIfChanged(f, nil)
+	}
+	// A rename may give the name to another file at any time. So the size, the stamp and the data
+	// must all come from one descriptor.
+	file, err := s.root.Read(f.name)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	if f.info, err = tree.StatFile(file); err != nil {
+		return err
+	}
+	if !f.info.Mode.IsRegular() {
+		return errChanged
+	}
+	f.stamp = stampOf(f.info)
+	return s.addIfChanged(f, file)
+}
+
+// addIfChanged completes a finding for the batch. file is nil unless it is about a regular file.
+func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 	info := f.info
 	f.content = replica.Content{Mode: uint32(info.Mode & tree.Permissions), Owner: f.old.Owner}
 	if uid, gid := s.engine.owners.resolve(f.old.Owner); uid != info.UID || gid != info.GID {
@@ -240,7 +274,7 @@ func (s *scan) examine(f finding) (err error) {
 		}
 		f.content.Size, f.content.ModTime = info.Size, clampedUnixNano(info.ModTime)
 		hot := info.Size < largeFile && info.Changed.Sub(time.Unix(0, f.old.Written)) < hotFor
-		if f.content.Data, err = s.hash(f.name, info.Size, hot); err != nil {
+		if f.content.Data, err = s.hash(file, info.Size, hot); err != nil {
 			return err
 		}
 		if f.stamp == f.old.Stamp && f.content.SameData(f.old.Content) {
@@ -255,13 +289,8 @@ func (s *scan) examine(f finding) (err error) {
 func clampedUnixNano(t time.Time) int64 { return int64(t.Sub(time.Unix(0, 0))) }
 
 // hash returns the block hashes of the first size bytes of a file.
-func (s *scan) hash(name string, size int64, hot bool) (string, error) {
-	file, err := s.root.Read(name)
-	if err != nil {
-		return "", err
-	}
-	defer file.Close()
-	var from io.Reader = file
+func (s *scan) hash(file io.Reader, size int64, hot bool) (string, error) {
+	from := file
 	var snapshot bytes.Buffer
 	if hot {
 		from = io.TeeReader(file, &snapshot)
@@ -271,7 +300,7 @@ func (s *scan) hash(name string, size int64, hot bool) (string, error) {
 		return "", err
 	}
 	if last := blocks[len(blocks)-1]; last.Offset+int64(last.Size) != size {
-		return "", syscall.ENOENT // it has shrunk: the file that was to be hashed is gone
+		return "", errChanged
 	}
 	for i := 0; hot && i < len(blocks); i++ {
 		s.engine.hot.Add(string(blocks[i].Hash), bytes.Clone(snapshot.Next(blocks[i].Size)))

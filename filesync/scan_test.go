@@ -2,12 +2,18 @@ package filesync
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // On tmpfs, only the first store to a page changes the file's times. On a disk, so does the first
@@ -36,6 +42,49 @@ func TestAWriteThatLeavesTheStampAloneArrives(t *testing.T) {
 		a.sendTo(b)
 		if got := b.read(name)[:1]; got != "B" {
 			t.Errorf("b has %s in the %s file", got, name)
+		}
+	}
+}
+
+func TestAFileThatIsReplacedAllTheTimeArrivesWhole(t *testing.T) {
+	for name, growth := range map[string]int{"longer": 1, "shorter": -1} {
+		t.Run(name, func(t *testing.T) {
+			_, a, b := pair(t)
+			content := func(n int) string { return fmt.Sprint(n, " ", strings.Repeat("-", 50000+growth*n), "END") }
+			var written atomic.Int64
+			var writer sync.WaitGroup
+			t.Cleanup(writer.Wait)
+			a.write("file", content(1000))
+			writer.Go(func() {
+				for n := 1001; n < 50000 && wait.Sleep(t.Context(), 3*time.Millisecond) == nil; n++ {
+					a.write("file", content(n))
+					written.Store(int64(n))
+				}
+			})
+			for range 10 {
+				before := int(written.Load())
+				a.sendTo(b)
+				got, n := b.read("file"), 0
+				if _, _ = fmt.Sscan(got, &n); n < before || got != content(n) {
+					t.Fatalf("b has %d bytes of version %d, want all %d, and version %d or later", len(got), n, len(content(n)), before)
+				}
+			}
+		})
+	}
+}
+
+func TestAWaitCoversAFileThatShrinksDuringTheScan(t *testing.T) {
+	_, a, b := pair(t)
+	for i := range 10 {
+		name := fmt.Sprint(i)
+		a.write(name, "kept, cut")
+		cut := make(chan error)
+		time.AfterFunc(clockTick/2, func() { cut <- os.Truncate(a.path(name), 4) })
+		a.sendTo(b)
+		got := b.read(name)
+		must(t, <-cut)
+		if !strings.HasPrefix(got, "kept") {
+			t.Fatalf("b has %q", got)
 		}
 	}
 }

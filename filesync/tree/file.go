@@ -46,31 +46,48 @@ func (d *Dir) Stat(name string) (info Info, err error) {
 		if err := unix.Fstatat(dir, base, &s, unix.AT_SYMLINK_NOFOLLOW); err != nil {
 			return err
 		}
-		info = Info{
-			Meta:    Meta{Mode: fs.FileMode(s.Mode).Perm(), UID: int(s.Uid), GID: int(s.Gid)},
-			Changed: time.Unix(s.Ctim.Unix()), ID: ID{s.Dev, s.Ino},
+		if info = infoOf(&s); !info.IsSymlink() {
+			return nil
 		}
-		if s.Mode&unix.S_ISVTX != 0 {
-			info.Mode |= fs.ModeSticky
+		target := make([]byte, unix.PathMax)
+		n, err := unix.Readlinkat(dir, base, target)
+		if err == nil {
+			info.Target = string(target[:n])
 		}
-		switch s.Mode & unix.S_IFMT {
-		case unix.S_IFREG:
-			info.Size, info.Allocated, info.ModTime = s.Size, s.Blocks*512, time.Unix(s.Mtim.Unix())
-		case unix.S_IFDIR:
-			info.Mode |= fs.ModeDir
-		case unix.S_IFLNK:
-			target := make([]byte, unix.PathMax)
-			n, err := unix.Readlinkat(dir, base, target)
-			if err != nil {
-				return err
-			}
-			info.Mode, info.Target = info.Mode|fs.ModeSymlink, string(target[:n])
-		default:
-			info.Mode |= fs.ModeIrregular
-		}
-		return nil
+		return err
 	})
 	return info, err
+}
+
+// StatFile describes an open file, whatever has happened to its name.
+func StatFile(file *os.File) (Info, error) {
+	var s unix.Stat_t
+	if err := unix.Fstat(int(file.Fd()), &s); err != nil {
+		return Info{}, &fs.PathError{Op: "stat", Path: file.Name(), Err: err}
+	}
+	return infoOf(&s), nil
+}
+
+// infoOf leaves out the target of a symbolic link.
+func infoOf(s *unix.Stat_t) Info {
+	info := Info{
+		Meta:    Meta{Mode: fs.FileMode(s.Mode).Perm(), UID: int(s.Uid), GID: int(s.Gid)},
+		Changed: time.Unix(s.Ctim.Unix()), ID: ID{s.Dev, s.Ino},
+	}
+	if s.Mode&unix.S_ISVTX != 0 {
+		info.Mode |= fs.ModeSticky
+	}
+	switch s.Mode & unix.S_IFMT {
+	case unix.S_IFREG:
+		info.Size, info.Allocated, info.ModTime = s.Size, s.Blocks*512, time.Unix(s.Mtim.Unix())
+	case unix.S_IFDIR:
+		info.Mode |= fs.ModeDir
+	case unix.S_IFLNK:
+		info.Mode |= fs.ModeSymlink
+	default:
+		info.Mode |= fs.ModeIrregular
+	}
+	return info
 }
 
 // Create makes a file, a directory or a symbolic link that does not exist yet. fill writes the
