@@ -177,6 +177,14 @@ func TestFilesAt(t *testing.T) {
 		"changed during the backup":   {files{a(21, 0)}, nil, files{a(1, 21)}, "/f/a@1 ? /f/a"},
 		"a time in the future":        {files{a(99, 0)}, files{a(99, 0)}, nil, "/f/a@99"},
 
+		"a future time, arrived before":  {nil, files{changed(a(99, 0), 15)}, nil, "/f/a@99"},
+		"the same, over another file":    {files{a(1, 0)}, files{changed(a(99, 0), 15)}, nil, "/f/a@99"},
+		"a future time, then changed":    {files{changed(a(99, 0), 5)}, files{changed(a(15, 0), 25)}, nil, "/f/a@15 ? /f/a"},
+		"a future time, a later ctime":   {nil, files{changed(a(999, 0), 25)}, nil, "/f/a@999 ? /f/a"},
+		"a future time, deleted after":   {nil, nil, files{a(999, 25)}, "/f/a@999 ? /f/a"},
+		"a future time, deleted before":  {nil, files{a(25, 0)}, files{a(999, 15)}, ""},
+		"created after, clocks disagree": {nil, files{changed(a(26, 0), 25)}, nil, ""},
+
 		"overwritten with an old time":   {files{a(1, 0)}, files{a(5, 0)}, files{a(1, 28)}, "/f/a@1"},
 		"the same, before":               {files{a(1, 0)}, files{changed(a(5, 0), 15)}, files{a(1, 15)}, "/f/a@5"},
 		"the same, twice":                {files{a(1, 0)}, files{a(7, 0)}, files{a(1, 25), a(5, 28)}, "/f/a@1"},

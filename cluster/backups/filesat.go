@@ -48,7 +48,7 @@ func VersionsReach(v cluster.View, since, now time.Time) bool {
 // to it. Under config: it is left out: it could bring back the mistake that the restore should
 // undo.
 func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cluster.FileVersion, inDoubt []cluster.FilePath) {
-	known, existed := contentsOf(at, before, after, versions.Kept), mayHaveExisted(at, versions.Kept)
+	known, existed := contentsOf(at, before, after, versions.Kept), mayHaveExisted(at, after, versions.Kept)
 	chosen := map[cluster.FilePath]cluster.FileVersion{}
 	for _, name := range slices.Sorted(maps.Keys(known)) { // a directory comes before its content
 		all := slices.DeleteFunc(slices.Clone(known[name]), func(c *content) bool { return c.gone && !c.isSeenLater() })
@@ -103,14 +103,21 @@ func isInFolder(name cluster.FilePath, folders []cluster.FilePath) bool {
 
 // mayHaveExisted returns the names whose versions cannot give their content at a time, although
 // they may have had one. Such a file was only touched later, or its version of that time is pruned,
-// or it is a link, whose version has no mtime.
-func mayHaveExisted(at time.Time, versions []cluster.FileVersion) map[cluster.FilePath]bool {
+// or it is a link, whose version has no mtime. It also returns the names with an mtime that was in
+// the future, because that does not tell when they arrived.
+func mayHaveExisted(at time.Time, after Listing, versions []cluster.FileVersion) map[cluster.FilePath]bool {
 	names := map[cluster.FilePath]bool{}
+	for _, f := range after.Files {
+		if !f.Changed.IsZero() && isFuture(f.Written, f.Changed) {
+			names[f.Path] = true
+		}
+	}
 	for _, v := range versions {
 		// Some records of a file may be pruned, so any older one shows that it existed.
 		isOlderFile := v.Mode.IsRegular() && !v.Written.After(at)
 		isLaterLink := v.Mode.Type() == fs.ModeSymlink && v.Replaced.After(at)
-		if !v.Local && (isOlderFile || isLaterLink) {
+		isMisdated := v.Replaced.After(at) && isFuture(v.Written, v.Replaced)
+		if !v.Local && (isOlderFile || isLaterLink || isMisdated) {
 			names[v.Path] = true
 		}
 	}
@@ -121,7 +128,8 @@ func mayHaveExisted(at time.Time, versions []cluster.FileVersion) map[cluster.Fi
 type content struct {
 	cluster.FileVersion
 	inBefore, inAfter bool      // the listings have it
-	isLater           bool      // its mtime is after the time
+	writtenBy         time.Time // its mtime, or a ctime that is earlier
+	isLater           bool      // writtenBy is after the time
 	hadArrived        bool      // it was in place before the time
 	gone              bool      // a node had replaced it by the time
 	replacedLater     time.Time // when a node first replaced it after the time; zero: none did
@@ -137,11 +145,15 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 		i := slices.IndexFunc(known[f.Path], func(c *content) bool { return isSameContent(c.FileVersion, f, at) })
 		if i < 0 {
 			i = len(known[f.Path])
-			known[f.Path] = append(known[f.Path], &content{FileVersion: f, isLater: f.Written.After(at)})
+			known[f.Path] = append(known[f.Path], &content{FileVersion: f, writtenBy: f.Written})
 		}
 		// mv and cp -p preserve an mtime, so a ctime is better where there is one.
 		c, arrived := known[f.Path][i], cmp.Or(f.Changed, f.Written)
 		c.hadArrived = c.hadArrived || arrived.After(before.At) && !arrived.After(at)
+		if arrived.Before(c.writtenBy) { // the mtime was in the future
+			c.writtenBy = arrived
+		}
+		c.isLater = c.writtenBy.After(at)
 		return c
 	}
 	for _, f := range before.Files {
@@ -185,9 +197,9 @@ func compareContents(a, b *content) int {
 		return order
 	}
 	if a.isLater {
-		return a.Written.Compare(b.Written)
+		return a.writtenBy.Compare(b.writtenBy)
 	}
-	return cmp.Or(a.replacedLater.Compare(b.replacedLater), b.Written.Compare(a.Written))
+	return cmp.Or(a.replacedLater.Compare(b.replacedLater), b.writtenBy.Compare(a.writtenBy))
 }
 
 // rank is lowest for the most likely content. A node that was offline replaces a version late, so
