@@ -141,7 +141,9 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 	if err != nil {
 		return nil, err
 	}
-	if p.Registry != nil && p.point.After.ID == "" {
+	if p.point.After.ID != "" {
+		after.EndedBy = backups.EndedBy(p.point.Files, p.point.After, time.Now())
+	} else if p.Registry != nil {
 		after.At = time.Now()
 		if after.Files, err = p.walk(); err != nil {
 			return nil, err

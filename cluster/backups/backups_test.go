@@ -113,6 +113,15 @@ func TestExpired(t *testing.T) {
 	}
 }
 
+func TestEndedBy(t *testing.T) {
+	all := []FileBackup{{ID: "a", At: minute(1)}, {ID: "b", At: minute(90)}}
+	for i, want := range []time.Time{minute(90), minute(200)} {
+		if got := EndedBy(all, all[i], minute(200)); !got.Equal(want) {
+			t.Errorf("backup %s has ended by %s, want %s", all[i].ID, got, want)
+		}
+	}
+}
+
 // file returns a file that was written in one minute, and replaced in another unless that is 0.
 func file(name string, written, replaced int) cluster.FileVersion {
 	f := cluster.FileVersion{File: cluster.File{Path: cluster.FilePath(name), Size: 1, Written: minute(written)}}
@@ -146,7 +155,7 @@ func TestFilesAt(t *testing.T) {
 	local := a(12, 15)
 	local.Local = true
 	// The backups are from the minutes 10 and 30, and the restore goes to minute 20. /f is a folder.
-	// The names in doubt follow the question mark.
+	// The second backup has ended by minute 200. The names in doubt follow the question mark.
 	for name, c := range map[string]struct {
 		before, after, versions files
 		want                    string
@@ -174,6 +183,7 @@ func TestFilesAt(t *testing.T) {
 		"replaced late on a standby":  {files{a(1, 0)}, files{a(19, 0)}, files{a(1, 21)}, "/f/a@1 ? /f/a"},
 		"deleted long ago, restored":  {files{a(1, 0)}, nil, files{a(1, 5)}, "/f/a@1 ? /f/a"},
 		"brought back by a later one": {nil, nil, files{a(1, 500)}, ""},
+		"moved during a long backup":  {nil, nil, files{a(1, 100)}, "/f/a@1 ? /f/a"},
 		"changed during the backup":   {files{a(21, 0)}, nil, files{a(1, 21)}, "/f/a@1 ? /f/a"},
 		"a time in the future":        {files{a(99, 0)}, files{a(99, 0)}, nil, "/f/a@99"},
 
@@ -200,7 +210,8 @@ func TestFilesAt(t *testing.T) {
 		"in a directory that changed": {nil, files{file("/d/", 25, 0), file("/d/a", 15, 0)}, nil, "/d@25 /d/a@15"},
 		"later, below a file":         {files{a(1, 0)}, files{file("/f/a/", 25, 0), file("/f/a/b", 25, 0)}, nil, "/f/a@1 ? /f/a"},
 	} {
-		chosen, inDoubt := FilesAt(minute(20), Listing{minute(10), c.before}, Listing{minute(30), c.after}, Versions{c.versions, []cluster.FilePath{"/f"}, true})
+		before, after := Listing{At: minute(10), Files: c.before}, Listing{minute(30), c.after, minute(200)}
+		chosen, inDoubt := FilesAt(minute(20), before, after, Versions{c.versions, []cluster.FilePath{"/f"}, true})
 		got := describe(chosen)
 		if len(inDoubt) > 0 {
 			got = strings.TrimSpace(got + " ? " + strings.Trim(fmt.Sprint(inDoubt), "[]"))
@@ -212,8 +223,8 @@ func TestFilesAt(t *testing.T) {
 }
 
 func TestFilesAtWithoutVersions(t *testing.T) {
-	before := Listing{minute(10), []cluster.FileVersion{file("/f/d", 1, 0)}}
-	after := Listing{minute(30), []cluster.FileVersion{file("/f/a", 25, 0), file("/f/d/", 25, 0), file("/f/d/b", 25, 0)}}
+	before := Listing{At: minute(10), Files: []cluster.FileVersion{file("/f/d", 1, 0)}}
+	after := Listing{At: minute(30), Files: []cluster.FileVersion{file("/f/a", 25, 0), file("/f/d/", 25, 0), file("/f/d/b", 25, 0)}}
 	chosen, inDoubt := FilesAt(minute(20), before, after, Versions{Folders: []cluster.FilePath{"/f"}})
 	if got := fmt.Sprint(describe(chosen), inDoubt); got != "/f/a@25 /f/d@1[/f/a /f/d /f/d/b]" {
 		t.Errorf("got %s", got)

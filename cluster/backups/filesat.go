@@ -13,8 +13,9 @@ import (
 
 // Listing is the files, directories and links at one time.
 type Listing struct {
-	At    time.Time
-	Files []cluster.FileVersion
+	At      time.Time
+	Files   []cluster.FileVersion
+	EndedBy time.Time // of a backup: it read no file after this time; zero: unknown
 }
 
 // HasChangedMeanwhile reports whether a directory has changed while it was being listed.
@@ -24,7 +25,8 @@ func (l Listing) isChangedDir(f cluster.FileVersion) bool {
 	return f.Mode.IsDir() && f.Written.After(l.At)
 }
 
-// scanTime is how long after its time a backup may still be reading files.
+// scanTime is how long after its time any backup counts as still reading files. It also covers a
+// standby that replaces a file late.
 const scanTime = time.Hour
 
 // Versions is what file-sync has kept of replaced and removed files.
@@ -168,7 +170,7 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 		case !v.Replaced.After(at):
 			c := note(v)
 			c.gone = c.gone || !c.inBefore || v.Replaced.After(before.At) // or it had come back
-		case mayBeMissed(v, after.At):
+		case mayBeMissed(v, after):
 			if c := note(v); c.replacedLater.IsZero() || v.Replaced.Before(c.replacedLater) {
 				c.replacedLater = v.Replaced
 			}
@@ -178,9 +180,10 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 }
 
 // mayBeMissed reports whether a version is from before a backup, and was replaced before that
-// backup could read it.
-func mayBeMissed(v cluster.FileVersion, backup time.Time) bool {
-	return v.Replaced.Before(backup) || !v.Written.After(backup) && v.Replaced.Before(backup.Add(scanTime))
+// backup could read it. An old mtime alone proves nothing, because mv and cp -p preserve it.
+func mayBeMissed(v cluster.FileVersion, backup Listing) bool {
+	whileReading := v.Replaced.Before(backup.At.Add(scanTime)) || v.Replaced.Before(backup.EndedBy)
+	return v.Replaced.Before(backup.At) || !v.Written.After(backup.At) && whileReading
 }
 
 // isSameContent tells links apart by their time, because the listing of a backup has no targets.

@@ -83,6 +83,15 @@ func Around(all []FileBackup, at time.Time) (before, after FileBackup) {
 	return before, after
 }
 
+// EndedBy returns a time by which one of the sorted backups had ended. A backup does not record its
+// end, but only one runs at a time.
+func EndedBy(all []FileBackup, b FileBackup, now time.Time) time.Time {
+	if _, next := Around(all, b.At.Add(time.Nanosecond)); next.ID != "" && next.At.Before(now) {
+		return next.At
+	}
+	return now
+}
+
 // WithoutFuture drops the sorted backups that a wrong clock has dated in the future. If that is all
 // of them, the reader's clock may be the wrong one, and it drops none.
 func WithoutFuture(all []FileBackup, now time.Time) []FileBackup {
