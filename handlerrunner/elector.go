@@ -144,12 +144,9 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 }
 
 // suspectsMinority reports whether a silent node may be serving a minority. That is so just after
-// this node was cut off, if it has not replicated for as long as a minority needs to begin, or
-// after an election has heard of such a node.
+// this node was cut off or away, or after an election has heard of such a node.
 func (e *elector) suspectsMinority(v cluster.View) bool {
-	o := v.Options(e.Node)
-	wasAway := o.Get("minority_mode") == string(cluster.MinorityActive) && time.Since(e.db.lastReplicated()) > o.Duration("minority_after")
-	if wasAway || e.state.get().State == cluster.Standby && time.Since(e.minority.lastCutOff()) < minorityTimeout {
+	if e.wasAway(v) || e.state.get().State == cluster.Standby && time.Since(e.minority.lastCutOff()) < minorityTimeout {
 		return true
 	}
 	e.mu.Lock()
@@ -157,12 +154,28 @@ func (e *elector) suspectsMinority(v cluster.View) bool {
 	return !e.waitingSince.IsZero() && time.Since(e.waitingSince) < minorityTimeout
 }
 
+// wasAway reports whether this node did not replicate for as long as another manager needs to begin
+// serving a minority. The time since it has seen the lock become free does not count, unless Consul
+// was unreachable.
+func (e *elector) wasAway(v cluster.View) bool {
+	if e.state.get().State == cluster.Active { // the driver observes nothing during a hand-over
+		return false
+	}
+	s, last := e.view.status(), e.db.lastReplicated()
+	away := max(s.ChangedAt.Sub(last), s.UnreachableAt.Sub(last))
+	return slices.ContainsFunc(e.otherManagers(v), func(name string) bool {
+		o := v.Options(name)
+		return o.Get("minority_mode") == string(cluster.MinorityActive) && away > o.Duration("minority_after")
+	})
+}
+
 // dropOverdueMinorities drops the answers of nodes that may still serve a minority, once elections
 // have waited minorityTimeout for them. With such an answer, nobody is elected. The time does not
 // run while such a node recovers, because it will then have an answer.
 func (e *elector) dropOverdueMinorities(v cluster.View, answers []election.Answer) []election.Answer {
 	final := election.FinalAnswers(answers)
-	recovers := slices.ContainsFunc(answers, func(a election.Answer) bool { return a.Recovering })
+	recovers := v.Options("").Get("heal") != string(cluster.HealMajority) &&
+		slices.ContainsFunc(answers, func(a election.Answer) bool { return a.Recovering })
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	switch now := time.Now(); {
