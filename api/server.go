@@ -263,7 +263,7 @@ func decode(body io.Reader, in any) error {
 	dec.DisallowUnknownFields()
 	err := dec.Decode(in)
 	if err == nil {
-		if _, err = dec.Token(); err == io.EOF {
+		if _, err = dec.Token(); errors.Is(err, io.EOF) {
 			return nil
 		}
 		err = cmp.Or(err, errors.New("it has more than one value"))
