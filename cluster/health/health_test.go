@@ -163,7 +163,7 @@ func TestCommitsThatSkipTheStandbysRaiseAnAlarm(t *testing.T) {
 
 // Hold panics for a kind without a row, and doctor would leave it out.
 func TestEveryKindHasARow(t *testing.T) {
-	source, err := os.ReadFile("alarms.go")
+	source, err := os.ReadFile("kinds.go")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,0 +1,92 @@
+package health
+
+import (
+	"slices"
+	"time"
+)
+
+// Severity says how urgent something is.
+type Severity string
+
+// The severities.
+const (
+	Info     Severity = "info"
+	Warning  Severity = "warning"  // some redundancy is missing, or soon will be
+	Critical Severity = "critical" // the application is down, or one more fault loses data
+)
+
+// Rank orders severities. It is also the exit code that Nagios expects.
+func (s Severity) Rank() int { return max(0, slices.Index([]Severity{Info, Warning, Critical}, s)) }
+
+// Kind is a kind of trouble.
+type Kind string
+
+// The kinds of trouble. Kinds describes them.
+const (
+	NoActive    Kind = "no-active"
+	CutOff      Kind = "cut-off"
+	NoConsul    Kind = "no-consul"
+	Unprotected Kind = "unprotected"
+	Offline     Kind = "offline"
+	Replication Kind = "replication"
+	Application Kind = "application"
+	Address     Kind = "address"
+	Files       Kind = "files"
+	FilesHeld   Kind = "files-decision"
+	KeptWrites  Kind = "kept-writes"
+	Config      Kind = "config"
+	Disk        Kind = "disk"
+	Certificate Kind = "certificate"
+	Clock       Kind = "clock"
+	Daemon      Kind = "daemon"
+	Backup      Kind = "backup"
+	BackupDrill Kind = "backup-drill"
+	Restoring   Kind = "restore"
+	JobFailed   Kind = "job-failed"
+	JobsStuck   Kind = "jobs"
+	Channel     Kind = "channel"
+	Paused      Kind = "paused"
+	Maintenance Kind = "maintenance"
+)
+
+// Rule describes a kind of trouble.
+type Rule struct {
+	Kind Kind
+	Hold time.Duration // how long the trouble must last before it is raised
+	Good string        // what is true without it
+}
+
+// Kinds lists all kinds of trouble, the gravest first.
+func Kinds() []Rule {
+	return []Rule{
+		{NoActive, 10 * time.Second, "a node is active"},
+		{CutOff, 3 * time.Second, "this node is in the majority"}, // by then it is known who serves
+		{NoConsul, 15 * time.Second, "Consul has a leader"},
+		{Unprotected, 5 * time.Second, "a standby has the commits"},
+		{Offline, 5 * time.Second, "every member answers"},
+		{Replication, 15 * time.Second, "the standbys stream and keep up"},
+		{Application, 10 * time.Second, "the units run and pass their checks"},
+		{Address, 10 * time.Second, "the stable address, if any, is on the active node"},
+		{Files, 30 * time.Second, "every node has the files"},
+		{FilesHeld, 5 * time.Second, "no removal or conflict of files waits for you"},
+		{KeptWrites, 0, "no writes are kept aside"},
+		{Config, time.Minute, "every node has the configuration and PostgreSQL's settings"},
+		{Disk, 5 * time.Second, "the disks have room"},
+		{Certificate, 0, "the certificates last for another month"},
+		{Clock, 10 * time.Second, "the clocks agree"},
+		{Daemon, 30 * time.Second, "Consul, check-runner and the monitor run on every node"},
+		{Backup, 15 * time.Second, "the backups, if any, are recent"},
+		{BackupDrill, 0, "no restore drill has failed"},
+		{Restoring, 15 * time.Minute, "no restore is unfinished"},
+		{JobFailed, 0, "no job has just failed"},
+		{JobsStuck, 30 * time.Second, "the jobs, if any, can run"},
+		{Channel, time.Minute, "no alert is stuck"},
+		{Paused, time.Hour, "automatic failover is on"},
+		{Maintenance, time.Hour, "maintenance is off"},
+	}
+}
+
+func (k Kind) index() int { return slices.IndexFunc(Kinds(), func(r Rule) bool { return r.Kind == k }) }
+
+// Hold returns how long this trouble must last before it is raised.
+func (k Kind) Hold() time.Duration { return Kinds()[k.index()].Hold }
