@@ -238,7 +238,7 @@ func (s *testNode) run() {
 	must(s.t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
-	go func() { ended <- e.Follow(ctx, s.store, s.reportFile()) }()
+	go func() { ended <- e.Follow(ctx, s.store.Watch, s.reportFile()) }()
 	s.engine = e
 	s.stop = sync.OnceFunc(func() {
 		cancel()

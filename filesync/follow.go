@@ -12,12 +12,9 @@ import (
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
-// Registry is what Follow needs of the cluster's shared state.
-type Registry interface {
-	// Watch calls changed with the current state and with every new one, and failed whenever the
-	// state cannot be read. It returns when ctx ends.
-	Watch(ctx context.Context, changed func(cluster.View), failed func(error)) error
-}
+// Watch calls changed with the cluster's current state and with every new one, and failed whenever
+// the state cannot be read. It returns when ctx ends.
+type Watch func(ctx context.Context, changed func(cluster.View), failed func(error)) error
 
 // The shortest and the longest time between two reports.
 const (
@@ -27,9 +24,9 @@ const (
 
 // Follow passes the views from Consul to the engine, writes the engine's report to a file, and
 // records its events. It returns nil when ctx ends.
-func (e *Engine) Follow(ctx context.Context, reg Registry, reportFile string) error {
+func (e *Engine) Follow(ctx context.Context, watch Watch, reportFile string) error {
 	group, running := errgroup.WithContext(ctx)
-	group.Go(func() error { return reg.Watch(running, e.SetView, func(error) { e.SetView(cluster.View{}) }) })
+	group.Go(func() error { return watch(running, e.SetView, func(error) { e.SetView(cluster.View{}) }) })
 	defer os.Remove(reportFile)
 	for running.Err() == nil {
 		changed := e.changed.next()

@@ -35,7 +35,8 @@ func run(ctx context.Context, host *node.Host) error {
 	}
 	defer engine.Close()
 	group, life := errgroup.WithContext(ctx)
-	group.Go(func() error { return engine.Follow(life, reg.Store, host.Layout.Files()) })
+	views := daemon.Views{Host: host, Store: reg.Store}
+	group.Go(func() error { return engine.Follow(life, views.WatchOrFail, host.Layout.Files()) })
 	group.Go(func() error { return serve(life, host.Layout.FileSyncSocket(), engine) })
 	if err := group.Wait(); err != nil {
 		return err

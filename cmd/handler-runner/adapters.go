@@ -228,14 +228,9 @@ func (s store) Watch(ctx context.Context, see func(cluster.View, bool)) error {
 }
 
 func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
-	return s.reg.Store.Watch(ctx, func(v cluster.View) {
-		err := node.SameCluster(s.host.Record, v)
-		if err != nil {
-			s.host.Log.Error("ignoring the state in Consul", "error", err)
-		} else {
-			s.reconfigure(v)
-		}
-		see(v, err == nil)
+	return daemon.Views{Host: s.host, Store: s.reg.Store}.WatchOrFail(ctx, func(v cluster.View) {
+		s.reconfigure(v)
+		see(v, true)
 		select {
 		case s.newView <- struct{}{}:
 		default:
@@ -249,8 +244,8 @@ func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
 // reconfigure copies changed options and members to the membership record and to Consul's
 // configuration, for what starts before Consul can be read.
 func (s store) reconfigure(v cluster.View) {
-	updated := s.host.Record
-	if v.Info == nil || !updated.Update(v) {
+	updated := *s.host
+	if !updated.Record.Update(v) {
 		return
 	}
 	err := node.UpdateRecord(s.host.Layout.Membership(), func(r *node.Record) error {
@@ -260,16 +255,17 @@ func (s store) reconfigure(v cluster.View) {
 		r.Update(v)
 		return nil
 	})
-	if errors.Is(err, node.ErrUnfinished) {
-		return // retry with the next view
-	}
 	s.consulConfig.Lock()
 	defer s.consulConfig.Unlock()
-	s.host.Record.Update(v)
 	if err == nil {
-		err = membership.ConfigureConsul(s.host)
+		err = membership.ConfigureConsul(&updated)
 	}
-	s.host.Log.Info("options or members changed", "options", updated.Options(), "members", updated.Members, "error", err)
+	if err == nil {
+		s.host.Record.Update(v)
+		s.host.Log.Info("options or members changed", "options", updated.Record.Options(), "members", updated.Record.Members)
+	} else if !errors.Is(err, node.ErrUnfinished) {
+		s.host.Log.Warn("cannot save changed options or members; the next view tries again", "error", err)
+	}
 }
 
 func (s store) View(ctx context.Context) (cluster.View, error) {
