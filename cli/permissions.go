@@ -8,11 +8,11 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
-	"github.com/understudy-ha/understudy/services"
 )
 
 func permissionsCommand() *urfave.Command {
@@ -70,12 +70,12 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 		}
 	}
 	for i, u := range units {
-		units[i] = services.UnitName(u)
+		units[i] = cluster.UnitName(u)
 	}
 	var configured []string
 	for _, p := range h.EtcPaths() {
 		for _, u := range p.Units() {
-			configured = append(configured, services.UnitName(u))
+			configured = append(configured, cluster.UnitName(u))
 		}
 	}
 	text, err := packaging.PolkitRule(units, configured...)

@@ -191,7 +191,7 @@ func unitOf(component string) string {
 	case "address-keeper", "consul", "file-sync", "check-runner", "consul-watcher", "handler-runner", "postgres-helper", "config-helper", "backup-runner", "job-runner", "jobs", "monitor":
 		return "understudy-" + component + ".service"
 	}
-	return services.UnitName(component)
+	return cluster.UnitName(component)
 }
 
 // componentOf is the inverse of unitOf.

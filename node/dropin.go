@@ -7,8 +7,8 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/packaging"
-	"github.com/understudy-ha/understudy/services"
 )
 
 // ErrUnmanagedPostgres means that root has not put this PostgreSQL server into a cluster.
@@ -16,7 +16,7 @@ var ErrUnmanagedPostgres = errors.New("understudy does not manage this database"
 
 // PostgresDropIn returns the path of the drop-in that start and join write for PostgreSQL's unit.
 func (h *Host) PostgresDropIn() string {
-	return filepath.Join(h.Layout.Units, services.UnitName(h.Config.Postgres.Unit)+".d", filepath.Base(packaging.PostgresDropIn))
+	return filepath.Join(h.Layout.Units, cluster.UnitName(h.Config.Postgres.Unit)+".d", filepath.Base(packaging.PostgresDropIn))
 }
 
 // CheckPostgresManaged fails if PostgreSQL's unit lacks the drop-in, which only root can write. The

@@ -25,7 +25,7 @@ func TestFailover(t *testing.T) {
 	a.sql(t, "insert into notes select generate_series(1, 1000)")
 
 	o := a.Monitor.Observe(ctx)
-	if o.State != pgrepl.StateUp || o.Primary != cluster.Yes || o.ReadOnly != cluster.No || o.Position.Timeline != 2 || len(o.Replicas) != 2 {
+	if o.State != pgrepl.StateUp || o.Primary != cluster.Yes || o.Position.Timeline != 2 || len(o.Replicas) != 2 {
 		t.Errorf("primary: %+v", o)
 	}
 	if o.Quorum == nil || !o.Quorum.Equal(cluster.Quorum{Members: []string{"node-b", "node-c"}, K: 1}) {

@@ -59,8 +59,7 @@ func (m *Monitor) Observe(ctx context.Context) Observation {
 const unansweredSQL = `w.last_msg_send_time = w.last_msg_receipt_time and w.last_msg_receipt_time > now() - interval '1s'`
 
 // observeSQL reads the end of WAL last, so a standby that reports more has diverged.
-const observeSQL = `select r, current_setting('transaction_read_only') = 'on',
-	(select system_identifier::text from pg_control_system()),
+const observeSQL = `select r, (select system_identifier::text from pg_control_system()),
 	case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,
 	case when r then coalesce(pg_last_wal_replay_lsn()::text, '') else '' end,
 	current_setting('synchronous_standby_names'), current_setting('primary_conninfo'),
@@ -78,18 +77,18 @@ const observeSQL = `select r, current_setting('transaction_read_only') = 'on',
 
 func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	var o Observation
-	var standby, readOnly bool
+	var standby bool
 	var timeline, flushed, replayed, names, conninfo, upstreamEnd string
 	var receivedAt, sentAt *time.Time
 	var replicas []string
 	var now stream
 	// Planning this query costs more than running it, so each session prepares it once.
-	err := m.sessions.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &readOnly, &o.SystemID, &timeline, &replayed, &names, &conninfo,
+	err := m.sessions.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &o.SystemID, &timeline, &replayed, &names, &conninfo,
 		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict, &now.receiver, &now.timeline, &flushed)
 	if err != nil {
 		return o, err
 	}
-	o.Primary, o.ReadOnly = cluster.TriOf(!standby), cluster.TriOf(readOnly)
+	o.Primary = cluster.TriOf(!standby)
 	o.Upstream, o.UpstreamPort = upstreamOf(conninfo)
 	if receivedAt != nil && sentAt != nil {
 		ahead := sentAt.Sub(*receivedAt)

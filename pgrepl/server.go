@@ -157,7 +157,6 @@ type Observation struct {
 	State    State       `json:"state"`
 	Problem  string      `json:"problem,omitempty"` // why State is not up
 	Primary  cluster.Tri `json:"primary"`           // yes: out of recovery
-	ReadOnly cluster.Tri `json:"read_only"`         // our own sessions cannot write
 	SystemID string      `json:"system_id"`
 	Complete cluster.Tri `json:"complete"` // DataDir.Complete; set by postgres-helper
 

@@ -10,21 +10,13 @@ import (
 	"time"
 
 	"github.com/hashicorp/consul/api"
+
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Lock takes the leader lock, and manages the sessions that hold it.
 type Lock struct{ *conn }
-
-// SessionTTLFactor is how many TTLs a session lives without renewal. Consul guarantees only one
-// TTL, but its servers double it. So its owner can rely on one TTL, and other nodes may have to
-// wait for two.
-//
-// See https://developer.hashicorp.com/consul/docs/dynamic-app-config/sessions and
-// SessionTTLMultiplier in
-// https://github.com/hashicorp/consul/blob/v1.20.1/agent/structs/structs.go.
-const SessionTTLFactor = 2
 
 // Errors of the leader lock.
 var (
@@ -69,8 +61,8 @@ func (l *Lease) TTL() time.Duration {
 const lockDelay = time.Millisecond
 
 // Acquire creates a session, takes the leader lock with it, and writes value. The lock is released
-// as soon as one of the checks fails. The TTL must be at least 0.5 s; see SessionTTLFactor. A
-// failed attempt leaves no session behind.
+// as soon as one of the checks fails. The TTL must be at least 0.5 s. A failed attempt leaves no
+// session behind.
 //
 // The error wraps:
 //

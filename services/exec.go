@@ -96,9 +96,9 @@ func (e *Exec) Reload(context.Context) error { return nil }
 // State returns the state of a unit. After an error the state is unknown.
 func (e *Exec) State(ctx context.Context, unit string) (State, error) {
 	states, err := e.States(ctx)
-	state, known := states[UnitName(unit)]
+	state, known := states[cluster.UnitName(unit)]
 	if err == nil && !known {
-		return State{Active: cluster.No, Sub: "not-found"}, fmt.Errorf("observe %s: %w", UnitName(unit), ErrUnknownUnit)
+		return State{Active: cluster.No, Sub: "not-found"}, fmt.Errorf("observe %s: %w", cluster.UnitName(unit), ErrUnknownUnit)
 	}
 	return state, err
 }
@@ -106,9 +106,9 @@ func (e *Exec) State(ctx context.Context, unit string) (State, error) {
 // Definition returns the definition of a unit. The error wraps ErrUnknownUnit or ErrUnreachable.
 func (e *Exec) Definition(ctx context.Context, unit string) (Definition, error) {
 	var response Response
-	err := e.call(ctx, Request{Op: OpDefinition, Unit: UnitName(unit)}, func(r Response) { response = r })
+	err := e.call(ctx, Request{Op: OpDefinition, Unit: cluster.UnitName(unit)}, func(r Response) { response = r })
 	if response.UnknownUnit {
-		err = fmt.Errorf("observe %s: %w", UnitName(unit), ErrUnknownUnit)
+		err = fmt.Errorf("observe %s: %w", cluster.UnitName(unit), ErrUnknownUnit)
 	}
 	return response.Definition, err
 }

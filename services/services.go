@@ -44,9 +44,6 @@ var ErrFailed = errors.New("unit failed")
 // ErrUnreachable means that systemd or the node's init did not answer. The unit's state is unknown.
 var ErrUnreachable = errors.New("unit manager does not answer")
 
-// UnitName returns the full name of a unit. It appends ".service" if the name has no suffix.
-func UnitName(name string) string { return cluster.UnitName(name) }
-
 // Quote quotes one word for a unit file. It returns a word without special characters unchanged.
 func Quote(word string) string {
 	escaped := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`, "\t", `\t`, "%", "%%", "$", "$$").Replace(word)

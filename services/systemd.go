@@ -105,7 +105,7 @@ type startJob func(c *dbus.Conn, ctx context.Context, name, mode string, done ch
 
 // job queues a job and waits for its result. Canceling ctx does not cancel the job.
 func (s *Systemd) job(ctx context.Context, what, unit string, start startJob) error {
-	unit = UnitName(unit)
+	unit = cluster.UnitName(unit)
 	conn, err := s.connect()
 	if err != nil {
 		return err
@@ -157,7 +157,7 @@ func callError(what, unit string, err error) error {
 // Kill sends a signal to every process of a unit, if it has any, and does not wait. Restart=
 // decides what happens next.
 func (s *Systemd) Kill(ctx context.Context, unit string, sig syscall.Signal) error {
-	unit = UnitName(unit)
+	unit = cluster.UnitName(unit)
 	conn, err := s.connect()
 	if err != nil {
 		return err
@@ -172,7 +172,7 @@ func (s *Systemd) Kill(ctx context.Context, unit string, sig syscall.Signal) err
 
 // State returns the state of a unit. After an error the state is unknown.
 func (s *Systemd) State(ctx context.Context, unit string) (State, error) {
-	unit = UnitName(unit)
+	unit = cluster.UnitName(unit)
 	conn, err := s.connect()
 	if err != nil {
 		return State{}, err
@@ -211,7 +211,7 @@ func stateOf(unit string, properties map[string]any) (State, error) {
 
 // Definition returns the definition of a unit. The error wraps ErrUnknownUnit or ErrUnreachable.
 func (s *Systemd) Definition(ctx context.Context, unit string) (Definition, error) {
-	unit = UnitName(unit)
+	unit = cluster.UnitName(unit)
 	conn, err := s.connect()
 	if err != nil {
 		return Definition{}, err
@@ -278,7 +278,7 @@ func (s *Systemd) Reload(ctx context.Context) error {
 func unitNames(names []string) []string {
 	full := make([]string, len(names))
 	for i, name := range names {
-		full[i] = UnitName(name)
+		full[i] = cluster.UnitName(name)
 	}
 	return full
 }

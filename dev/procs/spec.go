@@ -19,8 +19,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node/statefile"
-	"github.com/understudy-ha/understudy/services"
 )
 
 // Spec says how to run one unit. Only Command is required.
@@ -91,7 +91,7 @@ func (l List) names() (names []string) {
 	entries, _ := os.ReadDir(string(l))
 	for _, e := range entries {
 		if name, ok := strings.CutSuffix(e.Name(), ".json"); ok {
-			names = append(names, services.UnitName(name))
+			names = append(names, cluster.UnitName(name))
 		}
 	}
 	return names
