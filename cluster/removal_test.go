@@ -13,7 +13,7 @@ func TestCheckRemoval(t *testing.T) {
 		allowed         bool
 	}{
 		"a standby":                          {"b", "a", true, both, true},
-		"a standby, while a reboots":         {"b", "a", false, both, true},
+		"a standby, while a may be dead":     {"b", "a", false, both, false},
 		"the active node":                    {"a", "a", true, both, false},
 		"the only copy, while it reboots":    {"a", "a", false, alone, false},
 		"the only copy, during a hand-over":  {"a", "b", false, alone, false},
