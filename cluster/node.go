@@ -162,6 +162,8 @@ type Assignment struct {
 	// Past is the end of the history of the timeline that the elected node will create. Its last fork
 	// is that node's position. A node with WAL beyond it has diverged. Past is empty if unknown.
 	Past wal.History `json:"past,omitempty"`
+	// Stalled lists the earlier winners that did not become active, since a node last was.
+	Stalled []string `json:"stalled,omitempty"`
 }
 
 // Follows reports whether a data directory at p, with the history own, is known to be an ancestor

@@ -76,7 +76,7 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 		return nil // another node was faster; the watch will deliver the result
 	}
 	return e.hold(ctx, election.Ballot{
-		View: view, Epoch: e.nextEpoch(view), Avoid: election.StalledWinner(view),
+		View: view, Epoch: e.nextEpoch(view), Avoid: election.StalledWinners(view),
 		Urgent: time.Since(e.view.status().ChangedAt) > urgentAfter,
 	}, began)
 }
@@ -125,7 +125,7 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 	}
 	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{
 		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),
-		MaxTimeline: election.MaxTimeline(b), Past: b.Past(out.Winner),
+		MaxTimeline: election.MaxTimeline(b), Past: b.Past(out.Winner), Stalled: b.Avoid,
 	})
 	if err != nil {
 		return fmt.Errorf("elect %s for epoch %d: %w", out.Winner, b.Epoch, err)

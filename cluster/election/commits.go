@@ -49,3 +49,9 @@ func (b Ballot) isBelowFloor(a Answer) bool {
 	exempt := b.isNewlyElected(a.Node) || a.Partition != nil || b.View.SyncMode() == cluster.Async
 	return !exempt && laterFirst(a.Position, b.View.Sync.Floor) > 0
 }
+
+// missedPromotion reports whether a node has never followed the node that published the sync set.
+// It has confirmed none of that node's commits, so its answer counts even if it has diverged.
+func (b Ballot) missedPromotion(a Answer) bool {
+	return a.Partition == nil && a.Position.Timeline < b.View.Sync.Floor.Timeline
+}

@@ -56,7 +56,7 @@ type Ballot struct {
 	Answers []Answer
 	Target  string   // the target of a hand-over, which wins a tie
 	Exclude []string // nodes that must not win, such as the one that hands over
-	Avoid   []string // nodes that win only if no other can; see StalledWinner
+	Avoid   []string // nodes that win only if no other can, the first of them first; see StalledWinners
 	// Forced is set if an operator chose Target and accepts that it may lack acknowledged commits.
 	Forced bool
 	// Urgent is set if no node has been active for a long time. An avoided node, or one with a
@@ -106,7 +106,7 @@ func Elect(b Ballot) Outcome {
 			return Outcome{Reason: a.Node + " has seen a newer state than Consul has. Was Consul restored from a snapshot?"}
 		}
 	}
-	if avoid := b.nodesToAvoid(); len(avoid) > 0 {
+	for avoid := b.nodesToAvoid(); len(avoid) > 0; avoid = avoid[1:] {
 		others := b
 		others.Exclude, others.Avoid = slices.Concat(b.Exclude, avoid), nil
 		if out := Elect(others); out.isProgress(b) {
@@ -262,13 +262,14 @@ func (b Ballot) Past(node string) wal.History {
 	return nil
 }
 
-// StalledWinner returns the winner of the last election if it never opened to clients, because it
-// did not take the lock or its promotion failed. Otherwise it returns nil.
-func StalledWinner(v cluster.View) []string {
-	if v.Elected.Node != "" && (v.Elected.Epoch > v.Leader.Epoch || v.Leader.Timeline == 0) {
-		return []string{v.Elected.Node}
+// StalledWinners returns the nodes that have won since a node was last active, the latest last.
+// They did not take the lock, or their promotion failed.
+func StalledWinners(v cluster.View) []string {
+	last := v.Elected
+	if last.Node == "" || last.Epoch <= v.Leader.Epoch && v.Leader.Timeline != 0 {
+		return nil
 	}
-	return nil
+	return append(slices.DeleteFunc(slices.Clone(last.Stalled), func(n string) bool { return n == last.Node }), last.Node)
 }
 
 // electorate holds the answers of a ballot, sorted by what they are good for.
@@ -294,7 +295,7 @@ func classify(b Ballot) *electorate {
 		default:
 			v.valid = append(v.valid, a)
 		}
-		if found && tip.accountsFor(a) {
+		if found && (tip.accountsFor(a) || b.missedPromotion(a)) {
 			v.counted = append(v.counted, a.Node)
 		}
 	}

@@ -134,23 +134,23 @@ var elections = map[string]struct {
 	}, "", ""},
 	"a winner that never took the lock is avoided": {func(b *Ballot) {
 		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
-		b.Avoid, b.Answers[1].Position.LSN = StalledWinner(b.View), 200
+		b.Avoid, b.Answers[1].Position.LSN = StalledWinners(b.View), 200
 	}, "c", ""},
 	"a winner whose promotion failed is avoided": {func(b *Ballot) {
 		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "b", Epoch: 6}
-		b.Avoid, b.Answers[1].Position.LSN = StalledWinner(b.View), 200
+		b.Avoid, b.Answers[1].Position.LSN = StalledWinners(b.View), 200
 	}, "c", ""},
 	"another node may first catch up from an avoided one": {func(b *Ballot) {
 		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
-		b.Avoid = StalledWinner(b.View)
+		b.Avoid = StalledWinners(b.View)
 	}, "", "b has 100 bytes"},
 	"an avoided node wins if no other catches up": {func(b *Ballot) {
 		b.View.Elected, b.View.Leader = cluster.Assignment{Node: "b", Epoch: 6}, cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
-		b.Avoid, b.Urgent = StalledWinner(b.View), true
+		b.Avoid, b.Urgent = StalledWinners(b.View), true
 	}, "b", ""},
 	"a winner that became active is not avoided": {func(b *Ballot) {
 		b.View.Leader = cluster.Leader{Node: "a", Epoch: 5, Timeline: 1}
-		b.Answers, b.Avoid = []Answer{answerAt("a", 200), answerAt("c", 100)}, StalledWinner(b.View)
+		b.Answers, b.Avoid = []Answer{answerAt("a", 200), answerAt("c", 100)}, StalledWinners(b.View)
 	}, "a", ""},
 	"before the first epoch any node can win":     {func(b *Ballot) { b.View.Sync = cluster.SyncSet{}; b.Answers = b.Answers[1:] }, "c", ""},
 	"forced: the target wins":                     {func(b *Ballot) { b.Forced, b.Target, b.Answers = true, "c", b.Answers[1:] }, "c", "may be missing"},

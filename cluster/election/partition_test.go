@@ -174,12 +174,12 @@ var electedAfterAPartition = map[string]struct {
 	"the minority's node is elected again after it missed the lock": {func(b *Ballot) {
 		b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: 6}
 		b.View.Sync.Members, b.Answers[0].Position.LSN = []string{"b", "c"}, 100
-		b.Avoid = StalledWinner(b.View)
+		b.Avoid = StalledWinners(b.View)
 	}, "c", ""},
 	"the minority's node is avoided after it missed the lock too often": {func(b *Ballot) {
 		b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: 11}
 		b.View.Sync.Active, b.Answers[0].Position.LSN = "b", 100
-		b.Avoid = StalledWinner(b.View)
+		b.Avoid = StalledWinners(b.View)
 	}, "b", ""},
 	"what the majority wrote later was not acknowledged": {func(b *Ballot) {
 		b.View.Sync.Members = []string{"c"}
