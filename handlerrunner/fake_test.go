@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -293,7 +294,7 @@ func (r *registry) session(node string, ttl time.Duration) *session {
 	return s
 }
 
-func (l *fakeLocks) Adopt(ctx context.Context, epoch cluster.Epoch) (Lease, error) {
+func (l *fakeLocks) Adopt(ctx context.Context, epoch cluster.Epoch, ttl time.Duration) (Lease, error) {
 	r, err := (&fakeStore{l.h}).reach(ctx)
 	if err != nil {
 		return nil, err
@@ -304,11 +305,11 @@ func (l *fakeLocks) Adopt(ctx context.Context, epoch cluster.Epoch) (Lease, erro
 		return nil, fmt.Errorf("adopt: %w", ErrSessionGone)
 	}
 	lease := newFakeLease(l.h, held.Session)
-	return lease, lease.Renew(ctx)
+	return lease, lease.Renew(ctx, ttl)
 }
 
 func (l *fakeLocks) Renew(ctx context.Context, session string) error {
-	return newFakeLease(l.h, session).Renew(ctx)
+	return newFakeLease(l.h, session).Renew(ctx, 0)
 }
 
 type fakeLease struct {
@@ -342,12 +343,14 @@ func (l *fakeLease) held(ctx context.Context) (*registry, *session, error) {
 	return r, s, nil
 }
 
-func (l *fakeLease) Renew(ctx context.Context) error {
+// Renew keeps the session's TTL if ttl is 0.
+func (l *fakeLease) Renew(ctx context.Context, ttl time.Duration) error {
 	_, s, err := l.held(ctx)
 	if err != nil {
 		return err
 	}
 	defer l.h.w.mu.Unlock()
+	s.ttl = cmp.Or(ttl, s.ttl)
 	s.ends.Reset(2 * s.ttl)
 	return nil
 }

@@ -26,16 +26,16 @@ func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, 
 	if err := l.Locks.CheckHealth(ctx); err != nil {
 		return nil, fmt.Errorf("take the leader lock: %w", err)
 	}
-	asked, bound := time.Now(), l.view.reachableFor(bindAfter)
-	lease, err := l.Locks.Acquire(ctx, value, l.ttl(), bound)
+	asked, ttl, bound := time.Now(), l.ttl(), l.view.reachableFor(bindAfter)
+	lease, err := l.Locks.Acquire(ctx, value, ttl, bound)
 	if bound && errors.Is(err, ErrCheckFailing) { // Consul's servers do not know yet that the checks pass
 		bound = false
-		lease, err = l.Locks.Acquire(ctx, value, l.ttl(), bound)
+		lease, err = l.Locks.Acquire(ctx, value, ttl, bound)
 	}
 	if err != nil {
 		return nil, err
 	}
-	l.lease.begin(lease, value.Epoch, asked, l.ttl(), bound)
+	l.lease.begin(lease, value.Epoch, asked, ttl, bound)
 	err = l.state.exclusively(func() error {
 		l.state.set(func(n *nodeState) { n.LockEpoch = value.Epoch })
 		return l.state.recordOrigins(value.Origins)
@@ -47,18 +47,18 @@ func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, 
 // adopt takes over the session of the previous process, so that its restart causes no failover. It
 // gives up after one TTL, because PostgreSQL may be open without a lease meanwhile.
 func (l *leaderLock) adopt(ctx context.Context, epoch cluster.Epoch) error {
-	asked := time.Now()
-	ctx, cancel := context.WithTimeout(ctx, min(leaseTTL, l.ttl()))
+	asked, ttl := time.Now(), l.ttl()
+	ctx, cancel := context.WithTimeout(ctx, min(leaseTTL, ttl))
 	defer cancel()
-	lease, err := l.Locks.Adopt(ctx, epoch)
+	lease, err := l.Locks.Adopt(ctx, epoch, ttl)
 	for err != nil && !errors.Is(err, ErrSessionGone) && ctx.Err() == nil {
 		_ = wait.Sleep(ctx, leaseTTL/10) // Consul's agent may have restarted too
-		lease, err = l.Locks.Adopt(ctx, epoch)
+		lease, err = l.Locks.Adopt(ctx, epoch, ttl)
 	}
 	if err != nil {
 		return err
 	}
-	l.lease.begin(lease, epoch, asked, l.ttl(), false)
+	l.lease.begin(lease, epoch, asked, ttl, false)
 	l.Log.Info("leader session adopted", "epoch", epoch, "session", lease.ID())
 	return nil
 }
@@ -70,9 +70,9 @@ func (l *leaderLock) retake(ctx context.Context) error {
 	if err := l.Locks.CheckHealth(ctx); err != nil {
 		return err
 	}
-	asked, lease, err := time.Now(), l.lease.held(), ErrSessionGone
+	asked, ttl, lease, err := time.Now(), l.ttl(), l.lease.held(), ErrSessionGone
 	if lease != nil {
-		err = lease.Renew(ctx)
+		err = lease.Renew(ctx, ttl)
 	}
 	switch {
 	case err == nil:
@@ -85,7 +85,7 @@ func (l *leaderLock) retake(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	l.lease.begin(lease, epoch, asked, l.ttl(), false)
+	l.lease.begin(lease, epoch, asked, ttl, false)
 	return nil
 }
 

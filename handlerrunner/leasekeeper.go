@@ -56,7 +56,8 @@ func lifetime(ttl time.Duration) time.Duration {
 // on the monotonic clock, from before each renewal was sent.
 type leaseKeeper struct {
 	log  *slog.Logger
-	wake func() // called when the lease has ended, or may have to end
+	wake func()               // called when the lease has ended, or may have to end
+	ttl  func() time.Duration // what the options ask for now
 
 	// confirm asks the standbys for failsafe confirmations; see failsafe.collect.
 	confirm func(ctx context.Context, epoch cluster.Epoch) (confirmed, consulReached bool)
@@ -119,6 +120,11 @@ func (k *leaseKeeper) keepRenewing(ctx context.Context, l Lease, ttl time.Durati
 		case <-tick.C:
 		case <-renewEarly:
 		}
+		if now := k.ttl(); now != ttl {
+			ttl = now
+			tick.Reset(ttl / renewals)
+			k.limit(time.Now().Add(lifetime(ttl))) // even a renewal that fails may shorten the session
+		}
 		r = k.renew(ctx, r, ttl)
 		ended := k.apply(r, ttl)
 		if r.err != nil && ctx.Err() == nil {
@@ -127,6 +133,16 @@ func (k *leaseKeeper) keepRenewing(ctx context.Context, l Lease, ttl time.Durati
 		if ended {
 			return
 		}
+	}
+}
+
+// limit makes the lease end no later than until.
+func (k *leaseKeeper) limit(until time.Time) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if until.Before(k.until) {
+		k.until = until
+		k.armDeadman(until)
 	}
 }
 
@@ -145,7 +161,7 @@ type renewal struct {
 func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Duration) renewal {
 	r := renewal{lease: before.lease, asked: time.Now()}
 	try, cancel := context.WithTimeout(ctx, ttl/2)
-	r.err = r.lease.Renew(try)
+	r.err = r.lease.Renew(try, ttl)
 	cancel()
 	if r.err == nil || ctx.Err() != nil {
 		return r

@@ -26,12 +26,12 @@ type scriptedLease struct {
 
 var _ Lease = (*scriptedLease)(nil)
 
-func (l *scriptedLease) ID() string                                   { return "session" }
-func (l *scriptedLease) Renew(ctx context.Context) error              { return l.renew(ctx) }
-func (l *scriptedLease) Bind(context.Context) error                   { return l.bind() }
-func (l *scriptedLease) Unbind(context.Context) error                 { l.unbound++; return nil }
-func (l *scriptedLease) Update(context.Context, cluster.Leader) error { return nil }
-func (l *scriptedLease) Release(context.Context) error                { l.released++; return nil }
+func (l *scriptedLease) ID() string                                       { return "session" }
+func (l *scriptedLease) Renew(ctx context.Context, _ time.Duration) error { return l.renew(ctx) }
+func (l *scriptedLease) Bind(context.Context) error                       { return l.bind() }
+func (l *scriptedLease) Unbind(context.Context) error                     { l.unbound++; return nil }
+func (l *scriptedLease) Update(context.Context, cluster.Leader) error     { return nil }
+func (l *scriptedLease) Release(context.Context) error                    { l.released++; return nil }
 
 const ttl = time.Second
 
@@ -58,7 +58,7 @@ func startKeeper(l scripted, asked time.Time) (t *leaseKeeper, woken chan struct
 // while Consul is silent, and whether they reach Consul.
 func startKeeperInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (t *leaseKeeper, woken chan struct{}) {
 	woken = make(chan struct{})
-	t = &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.checkHealth,
+	t = &leaseKeeper{ttl: func() time.Duration { return ttl }, log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.checkHealth,
 		confirm: func(context.Context, cluster.Epoch) (bool, bool) { return confirmed, heard }, armDeadman: func(time.Time) {},
 		reacquire: func(context.Context, cluster.Epoch, bool) (Lease, error) {
 			return nil, errors.New("another node was elected")
@@ -204,7 +204,7 @@ func checkReacquires(t *testing.T, consul func(context.Context) error, wantCheck
 	synctest.Test(t, func(t *testing.T) {
 		var held time.Time
 		first, second := &scriptedLease{renew: consul}, &scriptedLease{renew: func(context.Context) error { return nil }}
-		x := &leaseKeeper{log: slog.New(slog.DiscardHandler), wake: func() {}, checkHealth: first.checkHealth, armDeadman: func(until time.Time) { held = until },
+		x := &leaseKeeper{ttl: func() time.Duration { return ttl }, log: slog.New(slog.DiscardHandler), wake: func() {}, checkHealth: first.checkHealth, armDeadman: func(until time.Time) { held = until },
 			confirm: func(context.Context, cluster.Epoch) (bool, bool) { return true, false },
 			reacquire: func(_ context.Context, epoch cluster.Epoch, checked bool) (Lease, error) {
 				if epoch != 7 || checked != wantChecked {

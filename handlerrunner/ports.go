@@ -44,9 +44,9 @@ type Locks interface {
 	// bound session also ends when one of this node's checks fails. If Consul's servers already
 	// see a failing check, the error wraps ErrCheckFailing.
 	Acquire(ctx context.Context, l cluster.Leader, ttl time.Duration, bound bool) (Lease, error)
-	// Adopt resumes the session in which this node already holds the lock for an epoch. An error
-	// that wraps ErrSessionGone is final.
-	Adopt(ctx context.Context, epoch cluster.Epoch) (Lease, error)
+	// Adopt resumes and renews the session in which this node already holds the lock for an epoch.
+	// An error that wraps ErrSessionGone is final.
+	Adopt(ctx context.Context, epoch cluster.Epoch, ttl time.Duration) (Lease, error)
 	// Renew renews another node's session. If that has ended, the error wraps ErrSessionGone.
 	Renew(ctx context.Context, session string) error
 }
@@ -54,7 +54,9 @@ type Locks interface {
 // Lease is the leader lock while this node holds it.
 type Lease interface {
 	ID() string
-	Renew(ctx context.Context) error // wraps ErrSessionGone if the lock is lost
+	// Renew extends the session by ttl, which may differ from the last time. If the lock is lost,
+	// the error wraps ErrSessionGone.
+	Renew(ctx context.Context, ttl time.Duration) error
 	// Bind ties the lock to this node's health checks. It is safe to retry.
 	Bind(ctx context.Context) error
 	Unbind(ctx context.Context) error

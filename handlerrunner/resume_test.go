@@ -17,7 +17,7 @@ import (
 // silentLocks never answers.
 type silentLocks struct{ Locks }
 
-func (silentLocks) Adopt(ctx context.Context, _ cluster.Epoch) (Lease, error) {
+func (silentLocks) Adopt(ctx context.Context, _ cluster.Epoch, _ time.Duration) (Lease, error) {
 	<-ctx.Done()
 	return nil, ctx.Err()
 }

@@ -263,9 +263,9 @@ func (l *simLocks) CheckHealth(ctx context.Context) error {
 	return (&fakeLocks{l.p.host}).CheckHealth(ctx)
 }
 
-func (l *simLocks) Adopt(ctx context.Context, epoch cluster.Epoch) (Lease, error) {
+func (l *simLocks) Adopt(ctx context.Context, epoch cluster.Epoch, ttl time.Duration) (Lease, error) {
 	return askConsul(ctx, l.p, "Adopt", func() (Lease, error) {
-		lease, err := (&fakeLocks{l.p.host}).Adopt(l.p.s.ctx, epoch)
+		lease, err := (&fakeLocks{l.p.host}).Adopt(l.p.s.ctx, epoch, ttl)
 		if err != nil {
 			return nil, err
 		}
@@ -291,8 +291,8 @@ func (l *simLease) change(ctx context.Context, op string, do func() error) error
 	return err
 }
 
-func (l *simLease) Renew(ctx context.Context) error {
-	return l.change(ctx, "Renew", func() error { return l.fakeLease.Renew(l.p.s.ctx) })
+func (l *simLease) Renew(ctx context.Context, ttl time.Duration) error {
+	return l.change(ctx, "Renew", func() error { return l.fakeLease.Renew(l.p.s.ctx, ttl) })
 }
 
 func (l *simLease) Bind(ctx context.Context) error {

@@ -32,7 +32,8 @@ var (
 type Lease struct {
 	c *Lock
 
-	writes sync.Mutex // held while the leader key is written
+	writes sync.Mutex      // held while the leader key is written
+	checks []cluster.Check // of the last Bind; guarded by writes
 
 	mu    sync.Mutex
 	id    string
@@ -83,7 +84,7 @@ func (c *Lock) Acquire(ctx context.Context, value cluster.Leader, ttl time.Durat
 		_, err = c.transact(ctx, "take the leader lock", assigned,
 			&api.KVTxnOp{Verb: api.KVLock, Key: keyLeader, Value: encode(value), Session: id})
 		if err == nil {
-			return &Lease{c: c, id: id, ttl: ttl, value: value}, nil
+			return &Lease{c: c, id: id, ttl: ttl, checks: checks, value: value}, nil
 		}
 		if _, what, _ := refusal(err); !strings.Contains(what, "lock delay") || attempt == 5 {
 			break
@@ -113,13 +114,27 @@ func (c *Lock) discard(ctx context.Context, id string) {
 // Bind moves the lock to a new session that is bound to the checks, so that a failing check
 // releases it at once. The error wraps ErrCheckFailing if the servers see a check as failing.
 // Without checks, it unbinds the lock.
-//
-// The move is one transaction, so the lock is never free. It keeps the value stored in Consul,
-// because the last Update may have succeeded despite an error. The old session is left to expire,
-// so that a renewal in flight still succeeds.
 func (l *Lease) Bind(ctx context.Context, checks []cluster.Check) error {
 	l.writes.Lock()
 	defer l.writes.Unlock()
+	l.checks = checks
+	return l.move(ctx, l.TTL())
+}
+
+// SetTTL moves the lock to a new session if the current one has another TTL.
+func (l *Lease) SetTTL(ctx context.Context, ttl time.Duration) error {
+	if l.TTL() == ttl {
+		return nil
+	}
+	l.writes.Lock()
+	defer l.writes.Unlock()
+	return l.move(ctx, ttl)
+}
+
+// move gives the lock to a new session in one transaction, so the lock is never free. It keeps the
+// value stored in Consul, because the last Update may have succeeded despite an error. The old
+// session is left to expire, so that a renewal in flight still succeeds.
+func (l *Lease) move(ctx context.Context, ttl time.Duration) error {
 	if err := l.resolveSession(ctx); err != nil {
 		return err
 	}
@@ -128,12 +143,12 @@ func (l *Lease) Bind(ctx context.Context, checks []cluster.Check) error {
 		return err
 	}
 	l.mu.Lock()
-	before, node, ttl := l.id, l.value.Node, l.ttl
+	before, node := l.id, l.value.Node
 	l.mu.Unlock()
 	if pair == nil || pair.Session != before {
 		return fmt.Errorf("bind the leader lock: %w", ErrSessionGone)
 	}
-	id, err := l.c.createSession(ctx, node, ttl, checks)
+	id, err := l.c.createSession(ctx, node, ttl, l.checks)
 	if err != nil {
 		return err
 	}
@@ -152,7 +167,7 @@ func (l *Lease) Bind(ctx context.Context, checks []cluster.Check) error {
 		l.next = id
 		return err
 	}
-	l.id = id
+	l.id, l.ttl = id, ttl
 	return nil
 }
 

@@ -147,6 +147,18 @@ func testLockBound(t *testing.T, f *fixture) {
 	check(t, lease.Renew(ctx))
 	check(t, lease.Update(ctx, value))
 
+	// Another TTL moves the lock too. It stays bound.
+	before := lease.ID()
+	check(t, lease.SetTTL(ctx, lease.TTL()))
+	if lease.ID() != before {
+		t.Error("the same TTL has moved the lock")
+	}
+	check(t, lease.SetTTL(ctx, 2*long))
+	check(t, lease.Renew(ctx)) // reads the TTL from Consul
+	if l := f.view(t).Leader; lease.TTL() != 2*long || !l.Held || !l.Ready || l.Session != lease.ID() {
+		t.Errorf("the TTL is %s, and the leader key %+v", lease.TTL(), l)
+	}
+
 	// A check that fails only on the servers also blocks Bind. The lock is kept.
 	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, false, "no answer"))
 	waitFor(t, "the lock is free", func() bool { return !f.view(t).Leader.Held })

@@ -307,17 +307,23 @@ func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration,
 	return heldLease{lease}, nil
 }
 
-func (l locks) Adopt(ctx context.Context, epoch cluster.Epoch) (handlerrunner.Lease, error) {
+func (l locks) Adopt(ctx context.Context, epoch cluster.Epoch, ttl time.Duration) (handlerrunner.Lease, error) {
 	lease, err := l.reg.Lock.Adopt(ctx, l.host.Record.Node.Name, epoch)
 	if err != nil {
 		return nil, wrapSessionGone(err)
 	}
-	return heldLease{lease}, nil
+	return heldLease{lease}, wrapSessionGone(lease.SetTTL(ctx, ttl))
 }
 
 type heldLease struct{ *registry.Lease }
 
-func (h heldLease) Renew(ctx context.Context) error { return wrapSessionGone(h.Lease.Renew(ctx)) }
+func (h heldLease) Renew(ctx context.Context, ttl time.Duration) error {
+	err := h.Lease.Renew(ctx)
+	if err == nil {
+		err = h.SetTTL(ctx, ttl)
+	}
+	return wrapSessionGone(err)
+}
 
 func (h heldLease) Bind(ctx context.Context) error { return h.Lease.Bind(ctx, cluster.SessionChecks()) }
 
