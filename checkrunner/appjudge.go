@@ -49,6 +49,9 @@ func (h appHistory) observe(now time.Time, c config.Check, active, maintenance b
 	if !h.startEnds.IsZero() && !maintenance {
 		next.startEnds, next.failures = h.startEnds, h.failures
 	}
+	if next.Status == cluster.AppStarting && next.failures >= c.Failures {
+		next.Status = cluster.AppFailing
+	}
 	return next, !unitStarted.IsZero()
 }
 

@@ -132,6 +132,21 @@ func TestCrashLoopFails(t *testing.T) {
 	})
 }
 
+// If the check passed after each restart, the alarm would never last long enough for an alert.
+func TestARestartDoesNotEndAFailure(t *testing.T) {
+	withApplication(t, func(a *application, _ *config.Check) { a.broken, a.started = true, time.Now() }, func(b *fixture, a *application) {
+		expectAfter(t, 70*time.Second, b, cluster.AppFailing, false)
+		a.change(func() { a.answers = time.Now().Add(time.Hour) })
+		for range 3 {
+			a.change(func() { a.started = time.Now() })
+			b.units.changes <- "web.service"
+			for range 8 {
+				expectAfter(t, time.Second, b, cluster.AppFailing, false)
+			}
+		}
+	})
+}
+
 func TestFailuresDuringAFailoverDoNotCount(t *testing.T) {
 	withApplication(t, withDefaults, func(b *fixture, a *application) {
 		advance(time.Minute)

@@ -1,6 +1,7 @@
 package checkrunner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -145,19 +146,20 @@ func (d *database) restart() {
 type units struct {
 	mu      sync.Mutex
 	state   map[string]cluster.Tri
+	detail  string
 	hang    bool
 	changes chan string
 }
 
 func (u *units) State(ctx context.Context, unit string) (cluster.Tri, string, error) {
 	u.mu.Lock()
-	state, hang := u.state[unit], u.hang
+	state, detail, hang := u.state[unit], cmp.Or(u.detail, "seen"), u.hang
 	u.mu.Unlock()
 	if hang {
 		<-ctx.Done()
 		return cluster.Unknown, "", ctx.Err()
 	}
-	return state, "seen", nil
+	return state, detail, nil
 }
 
 func (u *units) Events(ctx context.Context, changed func(string)) error {

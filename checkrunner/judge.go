@@ -1,6 +1,7 @@
 package checkrunner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -17,7 +18,7 @@ type health uint8
 const (
 	unknown   health = iota // could not be measured
 	good                    // healthy
-	tolerated               // wrong, but expected while the active node changes
+	tolerated               // wrong, but expected while the active node changes or a unit starts
 	transient               // wrong, but often only briefly: the TTL decides
 	bad                     // an error
 )
@@ -180,54 +181,60 @@ type unitState struct {
 type trouble struct {
 	since  time.Time // when it was first seen not running
 	active time.Time // since when it has been running again; zero if it is not
+	hasRun bool      // it has been running again at some time
 }
 
 // readyTimeout is how long a unit may take to become ready once systemd has begun to start it.
 const readyTimeout = time.Minute
 
-// judgeServices checks that all units run. A unit may take one TTL to restart, so a restart does
-// not fail the check. A unit that died is trusted again once it has run for a TTL, so a crash loop
-// does not pass forever.
+// next returns the trouble after an observation, or false once the unit has run for a TTL. The time
+// of its first start does not count against a unit.
+func (t trouble) next(now time.Time, ttl time.Duration, runs bool) (trouble, bool) {
+	switch {
+	case !runs:
+		return trouble{since: cmp.Or(t.since, now), hasRun: t.hasRun}, true
+	case t.since.IsZero():
+		return t, false
+	case !t.hasRun:
+		return trouble{since: now, active: now, hasRun: true}, true
+	}
+	t.active = cmp.Or(t.active, now)
+	return t, now.Sub(t.active) < ttl
+}
+
+// judgeServices checks that all units run. A unit may take one TTL to restart, and readyTimeout to
+// become ready. One that dies again within a TTL of its start is in a crash loop.
 func judgeServices(now time.Time, ttl time.Duration, units []unitState, before map[string]trouble) (finding, map[string]trouble) {
 	after := map[string]trouble{}
-	var down, starting []string
+	var down, restarting, starting []string
 	for _, u := range units {
-		t, troubled := before[u.name]
-		switch {
-		case u.active == cluster.Yes && !troubled:
+		t, troubled := before[u.name].next(now, ttl, u.active == cluster.Yes)
+		if !troubled {
 			continue
-		case u.active == cluster.Yes && t.active.IsZero():
-			t.active = now
-		case u.active == cluster.Yes && now.Sub(t.active) >= ttl:
-			continue
-		case u.active != cluster.Yes && !troubled:
-			t = trouble{since: now}
-		case u.active != cluster.Yes:
-			t.active = time.Time{}
 		}
 		after[u.name] = t
-		late := now.Sub(t.since) >= ttl
-		if strings.HasPrefix(u.detail, "start") { // start-pre, start or start-post
-			late = now.Sub(t.since) >= max(ttl, readyTimeout)
-		}
-		switch {
+		switch lasts := now.Sub(t.since); {
 		case u.active == cluster.No:
 			down = append(down, describe(u))
-		case late && u.active == cluster.Unknown:
-			down = append(down, fmt.Sprintf("%s for %s", describe(u), now.Sub(t.since).Round(time.Second)))
-		case late:
-			starting = append(starting, u.name+" (restarted recently)")
-		case u.active == cluster.Unknown:
+		case u.active == cluster.Yes && lasts >= ttl:
+			restarting = append(restarting, u.name+" (restarted recently)")
+		case u.active == cluster.Yes:
+		case strings.HasPrefix(u.detail, "start") && lasts < max(ttl, readyTimeout): // also start-pre and others
 			starting = append(starting, describe(u))
+		case lasts >= ttl:
+			down = append(down, fmt.Sprintf("%s for %s", describe(u), lasts.Round(time.Second)))
+		default:
+			restarting = append(restarting, describe(u))
 		}
 	}
-	slices.Sort(down)
-	slices.Sort(starting)
+	list := func(names []string) string { return strings.Join(slices.Sorted(slices.Values(names)), ", ") }
 	switch {
 	case len(down) > 0:
-		return finding{bad, "not running: " + strings.Join(down, ", ")}, after
+		return finding{bad, "not running: " + list(down)}, after
+	case len(restarting) > 0:
+		return finding{transient, "waiting for " + list(restarting)}, after
 	case len(starting) > 0:
-		return finding{transient, "waiting for " + strings.Join(starting, ", ")}, after
+		return finding{tolerated, "waiting for " + list(starting)}, after
 	case len(units) == 0:
 		return finding{good, "no units to run"}, after
 	}

@@ -170,7 +170,7 @@ func TestJudgeServices(t *testing.T) {
 func TestUnitMayTakeLongToBecomeReady(t *testing.T) {
 	units := []unitState{{"web.service", cluster.Unknown, "start"}}
 	_, troubles := judgeServices(noon, ttl, units, nil)
-	for after, want := range map[time.Duration]health{17 * time.Second: transient, time.Minute: bad} {
+	for after, want := range map[time.Duration]health{17 * time.Second: tolerated, time.Minute: bad} {
 		if f, _ := judgeServices(noon.Add(after), ttl, units, troubles); f.health != want {
 			t.Errorf("after %s: %s, want %s", after, f.health, want)
 		}

@@ -268,6 +268,25 @@ func TestLeaderUnits(t *testing.T) {
 	})
 }
 
+// A failed check would hand over, and the same would happen on the next node.
+func TestASlowLeaderUnitDoesNotFailTheCheck(t *testing.T) {
+	withCheckRunner(t, func(b *fixture) { b.units.set("worker.service", cluster.Unknown); b.units.detail = "start" }, func(b *fixture) {
+		s, _ := followingTrio()
+		s.view.Leader.Node = "node2"
+		b.views <- s.view
+		advance(50 * time.Second)
+		b.units.set("worker.service", cluster.Yes)
+		advance(20 * time.Second)
+		last := time.Duration(0)
+		for _, p := range b.agent.since(cluster.CheckServices, 0) {
+			if !p.ok || p.at-last >= ttl {
+				t.Errorf("after a post at %s: %+v", last, p)
+			}
+			last = p.at
+		}
+	})
+}
+
 func TestRunnerHasNoChecksOfADatabase(t *testing.T) {
 	withCheckRunner(t, func(b *fixture) { b.Kind, b.Database, b.Disk, b.Storage = cluster.Runner, nil, nil, nil }, func(b *fixture) {
 		advance(20 * time.Second)

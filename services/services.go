@@ -17,6 +17,7 @@ type State struct {
 	MainPID int         `json:"main_pid"` // 0 if there is no main process
 	Since   time.Time   `json:"since"`    // when the unit entered Sub; zero if it never ran
 	Result  string      `json:"result"`   // systemd's Result: how the last run ended
+	Queued  bool        `json:"queued"`   // a job waits, such as a start that is ordered after another
 }
 
 // Definition is what a unit's files say.

@@ -51,7 +51,7 @@ func TestStateOf(t *testing.T) {
 	healthy := func() map[string]any {
 		return map[string]any{
 			"LoadState": "loaded", "ActiveState": "active", "SubState": "running", "Result": "success",
-			"MainPID": uint32(42), "StateChangeTimestamp": uint64(1_700_000_000_000_000),
+			"MainPID": uint32(42), "Job": []any{uint32(0), "/"}, "StateChangeTimestamp": uint64(1_700_000_000_000_000),
 		}
 	}
 	for name, c := range map[string]struct {
@@ -59,13 +59,15 @@ func TestStateOf(t *testing.T) {
 		want   State
 		err    error
 	}{
-		"running":      {nil, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success"}, nil},
-		"failed":       {map[string]any{"ActiveState": "failed", "SubState": "failed", "MainPID": uint32(0), "Result": "signal"}, State{cluster.No, "failed", 0, time.Unix(1_700_000_000, 0), "signal"}, nil},
-		"auto-restart": {map[string]any{"ActiveState": "activating", "SubState": "auto-restart", "MainPID": uint32(0)}, State{cluster.No, "auto-restart", 0, time.Unix(1_700_000_000, 0), "success"}, nil},
+		"running":      {nil, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false}, nil},
+		"failed":       {map[string]any{"ActiveState": "failed", "SubState": "failed", "MainPID": uint32(0), "Result": "signal"}, State{cluster.No, "failed", 0, time.Unix(1_700_000_000, 0), "signal", false}, nil},
+		"auto-restart": {map[string]any{"ActiveState": "activating", "SubState": "auto-restart", "MainPID": uint32(0)}, State{cluster.No, "auto-restart", 0, time.Unix(1_700_000_000, 0), "success", false}, nil},
+		"waits for another unit": {map[string]any{"ActiveState": "inactive", "SubState": "dead", "Job": []any{uint32(7), "/job/7"}},
+			State{cluster.No, "dead", 42, time.Unix(1_700_000_000, 0), "success", true}, nil},
 		"no unit file": {map[string]any{"LoadState": "not-found"}, State{Active: cluster.No, Sub: "not-found"}, ErrUnknownUnit},
-		"never ran":    {map[string]any{"StateChangeTimestamp": uint64(0)}, State{cluster.Yes, "running", 42, time.Time{}, "success"}, nil},
+		"never ran":    {map[string]any{"StateChangeTimestamp": uint64(0)}, State{cluster.Yes, "running", 42, time.Time{}, "success", false}, nil},
 		"a word of a newer systemd": {map[string]any{"ActiveState": "pondering"},
-			State{cluster.Unknown, "running", 42, time.Unix(1_700_000_000, 0), "success"}, nil},
+			State{cluster.Unknown, "running", 42, time.Unix(1_700_000_000, 0), "success", false}, nil},
 	} {
 		properties := healthy()
 		for k, v := range c.change {

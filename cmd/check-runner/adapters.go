@@ -55,12 +55,12 @@ func (u units) State(ctx context.Context, unit string) (cluster.Tri, string, err
 		return cluster.Unknown, "", err
 	case s.Active != cluster.No:
 		return s.Active, s.Sub, nil
+	case s.Sub != services.SubDead && s.Sub != services.SubFailed:
+		return cluster.Unknown, s.Sub, nil
+	case s.Queued:
+		return cluster.Unknown, "start is queued", nil
 	}
-	switch s.Sub {
-	case services.SubDead, services.SubFailed:
-		return cluster.No, s.Sub, nil
-	}
-	return cluster.Unknown, s.Sub, nil
+	return cluster.No, s.Sub, nil
 }
 
 // Events implements checkrunner.UnitEvents where the unit manager can watch.
