@@ -122,6 +122,19 @@ func TestMinorityGivesWay(t *testing.T) {
 	})
 }
 
+// A node that a firewall has cut off still sees the address come free during a hand-over.
+func TestMinorityDoesNotTakeTheAddressWhileItMoves(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, b *host) {
+		first := a.claim(longLease, true)
+		eventually(t, "a holds the address", first.holds)
+		eventually(t, "b sees that a has the address", b.claim(longLease, false).seesConflict)
+		first.freeze()
+		a.release()
+		time.Sleep(maxRetry + 500*time.Millisecond) // b probes at least once
+		eventually(t, "a holds the address again", a.claim(longLease, true).holds)
+	})
+}
+
 func TestAddressInAnotherNetworkIsRefused(t *testing.T) {
 	err := Check(t.Context(), netip.MustParsePrefix("192.0.2.100/24"), false)
 	if err == nil || !strings.Contains(err.Error(), "no interface in the network 192.0.2.0/24") {

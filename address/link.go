@@ -1,6 +1,7 @@
 package address
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,6 +19,9 @@ const (
 	// announceEvery is how often a held address is probed and announced again. That repairs a lost
 	// announcement, and finds a second host with the address when a partition heals.
 	announceEvery = time.Second
+	// leaveFreeFor is how long a node without a lease leaves an address alone that another host has
+	// answered for. The address may be on its way to the next active node.
+	leaveFreeFor = 10 * time.Second
 	// maxLifetime is longer than any lease.
 	maxLifetime = 5 * time.Minute
 )
@@ -27,7 +31,8 @@ type Link struct {
 	Prefix netip.Prefix // the address, with the length of its network
 
 	announced time.Time
-	conflict  error // from the last probe
+	conflict  error     // from the last probe
+	inUseAt   time.Time // when a claim without a lease last found another host with the address
 }
 
 // Hold takes the address if no other host answers for it. If another host answers later, a node
@@ -41,8 +46,14 @@ func (l *Link) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool,
 	if due {
 		l.conflict = nic.probe(ctx)
 	}
-	if l.conflict != nil && (!nic.held || !claim.Lease && errors.Is(l.conflict, ErrInUse)) {
-		return false, errors.Join(l.conflict, nic.remove())
+	if !claim.Lease && errors.Is(l.conflict, ErrInUse) {
+		l.inUseAt = time.Now()
+	}
+	if !claim.Lease && time.Since(l.inUseAt) < leaveFreeFor {
+		return false, errors.Join(cmp.Or(l.conflict, ErrInUse), nic.remove())
+	}
+	if l.conflict != nil && !nic.held {
+		return false, l.conflict
 	}
 	left := time.Until(claim.Until)
 	if left <= 0 || ctx.Err() != nil {
