@@ -3,6 +3,7 @@ package cluster
 import (
 	"fmt"
 	"slices"
+	"strings"
 )
 
 // CheckRemoval returns an error if the removal of a member could lose acknowledged commits. While
@@ -18,6 +19,17 @@ func (v View) CheckRemoval(name string) error {
 	rest := slices.DeleteFunc(v.Managers(), func(m string) bool { return m == name || m == v.Sync.Active })
 	if !active && hasCommits && !v.Sync.Enough(rest) {
 		return fmt.Errorf("no node is active, and %s may have commits that no other node has", name)
+	}
+	return nil
+}
+
+// CheckQuorumWithout returns an error if Consul would have no quorum after the removal of a member.
+// Then nobody could remove the voters that are down.
+func (v View) CheckQuorumWithout(name string, alive []string) error {
+	rest := slices.DeleteFunc(v.Voters(), func(n string) bool { return n == name })
+	down := slices.DeleteFunc(slices.Clone(rest), func(n string) bool { return slices.Contains(alive, n) })
+	if v.Nodes[name].Kind.Votes() && len(down) > 0 && 2*len(down) >= len(rest) {
+		return fmt.Errorf("Consul would lose its quorum without %s; start or remove %s first", name, strings.Join(down, " or "))
 	}
 	return nil
 }

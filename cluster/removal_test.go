@@ -1,6 +1,9 @@
 package cluster
 
-import "testing"
+import (
+	"strings"
+	"testing"
+)
 
 func TestCheckRemoval(t *testing.T) {
 	alone := SyncSet{Epoch: 1, Active: "a"}
@@ -29,6 +32,18 @@ func TestCheckRemoval(t *testing.T) {
 		v.Leader = Leader{Node: c.sync.Active, Held: c.active, Ready: true}
 		if err := v.CheckRemoval(c.remove); (err == nil) != c.allowed {
 			t.Errorf("%s: got %v, want allowed: %t", name, err, c.allowed)
+		}
+	}
+}
+
+func TestCheckQuorumWithout(t *testing.T) {
+	v := View{Nodes: map[string]Node{"a": {Kind: Manager}, "b": {Kind: Manager}, "w": {Kind: Witness}, "r": {Kind: Runner}}}
+	for _, c := range []struct {
+		remove, alive string
+		allowed       bool
+	}{{"b", "a b w", true}, {"b", "a w", true}, {"r", "a w", true}, {"w", "a w r", false}, {"b", "a b r", false}} {
+		if err := v.CheckQuorumWithout(c.remove, strings.Fields(c.alive)); (err == nil) != c.allowed {
+			t.Errorf("%+v: got %v", c, err)
 		}
 	}
 }

@@ -44,6 +44,7 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	revoke := step{"revoke its tokens", func(ctx context.Context) error { return r.Registry.ACL.Revoke(ctx, name) }}
 	expel := step{"remove it from Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
 	steps := []step{
+		{"check Consul's quorum", func(ctx context.Context) error { return r.checkQuorum(ctx, view, name) }},
 		{"wait for its files", saveFiles},
 		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, name) }},
 		{"wait for its last files", saveFiles},
@@ -53,6 +54,9 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 		revoke,
 		{"wait for the node to stop", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
 		expel,
+	}
+	if r.Force {
+		steps = steps[1:]
 	}
 	if r.WaitFiles == nil {
 		steps = slices.DeleteFunc(steps, func(s step) bool { return strings.HasSuffix(s.name, " files") })
@@ -64,6 +68,18 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 		return fmt.Errorf("remove %s: %w", name, err)
 	}
 	return nil
+}
+
+// checkQuorum asks the voters' APIs, because Consul's gossip takes long to notice a dead host.
+func (r Removal) checkQuorum(ctx context.Context, view cluster.View, name string) error {
+	others := slices.DeleteFunc(view.Voters(), func(voter string) bool { return voter == name || !r.answers(ctx, view.Nodes[voter]) })
+	return view.CheckQuorumWithout(name, others)
+}
+
+func (r Removal) answers(ctx context.Context, n cluster.Node) bool {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	return r.Peers.Ping(ctx, n) == nil
 }
 
 // writeTombstone ends the membership. Without Force, it refuses if that could lose commits.
@@ -149,10 +165,8 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	if err != nil {
 		return err
 	}
-	ping, cancel := context.WithTimeout(ctx, 2*time.Second)
-	defer cancel()
 	switch {
-	case r.Peers.Ping(ping, n) != nil:
+	case !r.answers(ctx, n):
 		return nil
 	case view.Leader.Node == n.Name:
 		return r.WaitFiles(ctx, n)

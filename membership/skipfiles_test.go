@@ -12,7 +12,7 @@ import (
 func TestARemovalThatSkipsFilesShowsNoWaitForThem(t *testing.T) {
 	reg, err := registry.Open(registry.Config{Address: "127.0.0.1:1"})
 	must(t, err)
-	r, view := Removal{Registry: reg}, cluster.View{Nodes: newMembers(t).nodes}
+	r, view := Removal{Registry: reg, Force: true}, cluster.View{Nodes: newMembers(t).nodes}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel() // so the hand-over fails, and ends the removal
 	var shown []string

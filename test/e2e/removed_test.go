@@ -22,6 +22,7 @@ func removeMembers(t *testing.T, g *testCluster) {
 
 	// A member that is down learns of its removal when it comes back.
 	g.mustDev(t, "kill", down)
+	expect(t, g.cluster(t, stays, "nodes", "remove", s.Active), 1, "Consul would lose its quorum", "start or remove "+down+" first")
 	expect(t, g.cluster(t, stays, "nodes", "remove", down, "--timeout", "55s"), 0, down+" is no longer a member")
 	g.waitHealthy(t, stays, 2)
 	g.mustDev(t, "start", down)
