@@ -69,7 +69,8 @@ func settingsOf(s procs.Spec) map[string]string {
 }
 
 // packagedSettings reads a packaged unit file. It joins the values of a repeated setting, removes
-// their quoting, and omits the commands that run as root: those only set up polkit.
+// their quoting, and omits the commands that run as root: those only set up polkit and
+// directories.
 func packagedSettings(t *testing.T, file string) map[string]string {
 	t.Helper()
 	text, err := packaging.Unit(file)

@@ -5,6 +5,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -47,4 +48,60 @@ func TestPolkitRule(t *testing.T) {
 			t.Errorf("%s is missing:\n%s", want, rule)
 		}
 	}
+}
+
+// systemd follows links, as root, when it opens a path in a sandbox. Version 257 also does so when
+// it gives a unit its directories. So no other user may be able to rename a part of such a path.
+func TestUnitsOpenNoPathThatUsersCanReplace(t *testing.T) {
+	bases := map[string]string{
+		"StateDirectory": "/var/lib", "RuntimeDirectory": "/run", "LogsDirectory": "/var/log",
+		"CacheDirectory": "/var/cache", "ConfigurationDirectory": "/etc",
+		"ReadWritePaths": "", "BindPaths": "", "BindReadOnlyPaths": "", "ListenStream": "",
+	}
+	setting := regexp.MustCompile(`(?m)^(\w+)=(.*)$`)
+	unsafe := usersDirectories(t)
+	for file, text := range readAll(t, "systemd/*.service", "systemd/*.socket", "systemd/*.d/*") {
+		for _, s := range setting.FindAllStringSubmatch(text, -1) {
+			base, opens := bases[s[1]]
+			for _, path := range strings.Fields(strings.ReplaceAll(s[2], ":", " ")) {
+				path = filepath.Join(base, strings.TrimLeft(path, "-+"))
+				if opens && slices.ContainsFunc(unsafe, func(dir string) bool { return strings.HasPrefix(path, dir+"/") }) {
+					t.Errorf("%s: %s has %s, which a user other than root can replace with a link", file, s[1], path)
+				}
+			}
+		}
+	}
+}
+
+// usersDirectories returns the directories in which a user other than root can rename files.
+func usersDirectories(t *testing.T) []string {
+	dirs := []string{"/tmp", "/var/tmp", "/etc/postgresql", "/var/lib/postgresql", "/run/postgresql", "/var/log/postgresql"}
+	entry := regexp.MustCompile(`(?m)^d +(\S+) +(\d+) +(\S+)`)
+	for _, text := range readAll(t, "tmpfiles.d/*") {
+		for _, e := range entry.FindAllStringSubmatch(text, -1) {
+			if mode, err := strconv.ParseUint(e[2], 8, 32); err != nil || mode&0o022 != 0 || e[3] != "root" {
+				dirs = append(dirs, e[1])
+			}
+		}
+	}
+	return dirs
+}
+
+// readAll returns the texts of the files that match the patterns, by their names.
+func readAll(t *testing.T, patterns ...string) map[string]string {
+	texts := map[string]string{}
+	for _, pattern := range patterns {
+		names, err := filepath.Glob(pattern)
+		if err != nil || len(names) == 0 {
+			t.Fatalf("no file matches %s: %v", pattern, err)
+		}
+		for _, name := range names {
+			text, err := os.ReadFile(name)
+			if err != nil {
+				t.Fatal(err)
+			}
+			texts[name] = string(text)
+		}
+	}
+	return texts
 }
