@@ -53,7 +53,7 @@ func permissionsCommand() *urfave.Command {
 }
 
 func installPermissions(c *urfave.Context, h *node.Host) error {
-	units := h.Config.Services.Units()
+	units := slices.Clone(h.Config.Services.Always)
 	for _, check := range h.Config.Services.Checks {
 		if socket := packaging.CheckCommandsSocket(check.User); check.User != "" && !slices.Contains(units, socket) {
 			units = append(units, socket)
@@ -62,9 +62,11 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 	for _, user := range h.Config.Jobs.Users() {
 		units = append(units, packaging.JobsSocket(user))
 	}
+	// Only a manager may start the leader units. Root's drop-in proves the kind; the record does not.
 	if h.Record.Node.Kind.HasDatabase() {
 		if err := h.CheckPostgresManaged(); err == nil {
 			units = append(units, h.Config.Postgres.Unit)
+			units = append(units, h.Config.Services.Leader...)
 		} else if h.Record.Member {
 			return err // keep the old rule: a manager must not run without the right to fence
 		}
@@ -78,7 +80,7 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 			configured = append(configured, cluster.UnitName(u))
 		}
 	}
-	text, err := packaging.PolkitRule(units, configured...)
+	text, err := packaging.PolkitRule(units, h.Config.Services.Leader, configured)
 	if err != nil {
 		return err
 	}

@@ -40,3 +40,31 @@ func TestForgedRecordGetsNoOtherDatabase(t *testing.T) {
 		}
 	}
 }
+
+// A leader unit must not run on a runner, whatever its record says.
+func TestOnlyManagersMayStartLeaderUnits(t *testing.T) {
+	for _, c := range []struct {
+		kind   cluster.Kind
+		dropIn bool
+		want   string
+	}{
+		{cluster.Manager, true, `["start","stop","kill"]`},
+		{cluster.Manager, false, `["stop","kill"]`},
+		{cluster.Runner, false, `["stop","kill"]`},
+	} {
+		h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
+		h.Config.Postgres = config.DebianPostgres(15)
+		h.Config.Services.Leader = []string{"worker.service"}
+		h.Record.Node = cluster.Node{Name: "a", Kind: c.kind}
+		if file := h.PostgresDropIn(); c.dropIn {
+			if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, nil, 0o644)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		err := installPermissions(urfave.NewContext(&urfave.App{Writer: io.Discard}, nil, nil), h)
+		rule, _ := os.ReadFile(h.Layout.Polkit())
+		if err != nil || !strings.Contains(strings.Join(strings.Fields(string(rule)), ""), `"worker.service":`+c.want) {
+			t.Errorf("%+v: the error is %v, and the rule is\n%s", c, err, rule)
+		}
+	}
+}

@@ -37,12 +37,13 @@ func TestUnitsAreConfined(t *testing.T) {
 
 // The rule matches full unit names and allows nothing else.
 func TestPolkitRule(t *testing.T) {
-	rule, err := PolkitRule([]string{"postgresql@15-main.service", "notes-web.service"})
+	rule, err := PolkitRule([]string{"postgresql@15-main.service", "notes-web.service"}, nil, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{
 		`(?s)"notes-web.service": \[\s*"start",\s*"stop",\s*"kill"\s*\]`, `(?s)"understudy-consul-watcher.service": \[\s*"stop"\s*\]`, `(?s)"postgresql@15-main.service": \[`,
+		`if \(/transient/.test\(action.lookup\("polkit.message"\)\)\)\s*return polkit.Result.NO;`,
 	} {
 		if !regexp.MustCompile(want).MatchString(rule) {
 			t.Errorf("%s is missing:\n%s", want, rule)

@@ -10,13 +10,17 @@ import (
 // Consul, whose certificate may have expired. The rule denies every other use of manage-units. Unit
 // names must include their suffix, such as ".service".
 //
-// The user may reload and restart the units in configured, if they run.
-func PolkitRule(units []string, configured ...string) (string, error) {
+// The user may stop and kill the units in stopOnly, and reload and restart those in configured, if
+// they run.
+func PolkitRule(units, stopOnly, configured []string) (string, error) {
 	may := map[string][]string{}
 	for _, u := range Daemons() {
 		may[u] = []string{"stop"}
 	}
 	may["understudy-consul.service"] = []string{"start", "stop"}
+	for _, u := range stopOnly {
+		may[u] = []string{"stop", "kill"}
+	}
 	for _, u := range units {
 		may[u] = []string{"start", "stop", "kill"}
 	}
@@ -35,6 +39,10 @@ const rule = `// Written by "understudy install-permissions" whenever handler-ru
 polkit.addRule(function(action, subject) {
   if (action.id !== "org.freedesktop.systemd1.manage-units" || subject.user !== "understudy")
     return polkit.Result.NOT_HANDLED;
+  // A transient unit runs its caller's command as root. systemd 257 asks for it with the verb
+  // "start" and a name that the caller chooses. Only the message, never translated here, differs.
+  if (/transient/.test(action.lookup("polkit.message")))
+    return polkit.Result.NO;
   var may = %s;
   var verbs = may[action.lookup("unit")] || [];
   return verbs.indexOf(action.lookup("verb")) >= 0 ? polkit.Result.YES : polkit.Result.NO;
