@@ -76,6 +76,12 @@ func writerClockOffset(now, past cluster.Database) *time.Duration {
 	return now.Ahead
 }
 
+// isDirectoryGone reports whether the data directory is lost. A node that has served a minority
+// then has nothing left to offer.
+func isDirectoryGone(db cluster.Database) bool {
+	return db.Complete == cluster.No && db.Running == cluster.No
+}
+
 // cached returns the driver's last observation.
 func (d *localDatabase) cached() cluster.Database {
 	d.mu.Lock()

@@ -36,11 +36,10 @@ type elector struct {
 	task       *task
 	background *background
 
-	mu           sync.Mutex
-	waitingSince time.Time     // since when elections wait for a node that may serve a minority
-	waitingIn    cluster.Epoch // the last epoch that had an active node then
-	undecided    error         // why the last election had no winner
-	vacant       cluster.Epoch // the epoch that it should have ended
+	mu        sync.Mutex
+	waiting   election.Wait // for nodes that may serve a minority
+	undecided error         // why the last election had no winner
+	vacant    cluster.Epoch // the epoch that it should have ended
 }
 
 // start runs an election as the task. vacant is the epoch that has no active node.
@@ -106,8 +105,11 @@ func (e *elector) nextEpoch(view cluster.View) cluster.Epoch {
 // hold holds one election and writes its result. b may have some answers already.
 func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) error {
 	answers, silent := e.collect(b)
-	b.Answers = e.dropOverdueMinorities(b.View, append(b.Answers, answers...))
+	b.Answers = append(b.Answers, answers...)
 	e.lastWrites.addTo(ctx, b.View, b.Answers)
+	e.mu.Lock()
+	b, e.waiting = e.waiting.Apply(time.Now(), b)
+	e.mu.Unlock()
 	out := election.Elect(b)
 	asked := time.Since(began)
 	if out.Winner == "" {
@@ -143,50 +145,19 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 	return nil
 }
 
-// suspectsMinority reports whether a silent node may be serving a minority. That is so just after
-// this node was cut off or away, or after an election has heard of such a node.
-func (e *elector) suspectsMinority(v cluster.View) bool {
-	if e.wasAway(v) || e.state.get().State == cluster.Standby && time.Since(e.minority.lastCutOff()) < minorityTimeout {
-		return true
-	}
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return !e.waitingSince.IsZero() && time.Since(e.waitingSince) < minorityTimeout
-}
-
-// wasAway reports whether this node did not replicate for as long as another manager needs to begin
-// serving a minority. The time since it has seen the lock become free does not count, unless Consul
-// was unreachable.
-func (e *elector) wasAway(v cluster.View) bool {
-	if e.state.get().State == cluster.Active { // the driver observes nothing during a hand-over
-		return false
-	}
+// describe returns what this node knows about its own past.
+func (e *elector) describe() election.Elector {
 	s, last := e.view.status(), e.db.lastReplicated()
-	away := max(s.ChangedAt.Sub(last), s.UnreachableAt.Sub(last))
-	return slices.ContainsFunc(e.otherManagers(v), func(name string) bool {
-		o := v.Options(name)
-		return o.Get("minority_mode") == string(cluster.MinorityActive) && away > o.Duration("minority_after")
-	})
+	return election.Elector{
+		Node: e.Node, State: e.state.get().State, CutOffAt: e.minority.lastCutOff(),
+		Away: max(s.ChangedAt.Sub(last), s.UnreachableAt.Sub(last)),
+	}
 }
 
-// dropOverdueMinorities drops the answers of nodes that may still serve a minority, once elections
-// have waited minorityTimeout for them. With such an answer, nobody is elected. The time does not
-// run while such a node recovers, because it will then have an answer.
-func (e *elector) dropOverdueMinorities(v cluster.View, answers []election.Answer) []election.Answer {
-	final := election.FinalAnswers(answers)
-	recovers := v.Options("").Get("heal") != string(cluster.HealMajority) &&
-		slices.ContainsFunc(answers, func(a election.Answer) bool { return a.Recovering })
+func (e *elector) currentWait() election.Wait {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	switch now := time.Now(); {
-	case len(final) == len(answers):
-		e.waitingSince = time.Time{}
-	case e.waitingSince.IsZero(), e.waitingIn != v.Sync.Epoch, recovers:
-		e.waitingSince, e.waitingIn = now, v.Sync.Epoch
-	case now.Sub(e.waitingSince) > minorityTimeout:
-		return final
-	}
-	return answers
+	return e.waiting
 }
 
 // reply is the result of asking one node.
@@ -212,7 +183,8 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 	for _, name := range missing {
 		e.background.Go(func() { replies <- e.ask(b.View.Nodes[name], b) })
 	}
-	waitForAll := e.suspectsMinority(b.View)
+	waiting := e.currentWait()
+	waitForAll := waiting.Suspects(time.Now(), b.View, e.describe())
 	wasOpen := b.View.Elected.Epoch <= b.View.Sync.Epoch
 	grace := time.NewTimer(answerGrace)
 	defer grace.Stop()
@@ -227,7 +199,7 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 			case r.err == nil:
 				answers = append(answers, r.Answer)
 			case waitForAll:
-				answers = append(answers, election.Answer{Node: r.from, Serving: true})
+				answers = append(answers, waiting.ForSilent(time.Now(), b.View, r.from))
 			}
 		case <-grace.C:
 			late = true

@@ -240,9 +240,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 		Running: db.Running, Primary: db.Primary, Complete: db.Complete, NeedsRestart: db.LowLimit != "",
 		Overdue: cluster.TriOf(!view.ChangedAt.IsZero() && now.Sub(view.ChangedAt) > view.Options(h.Node).Stretch(lockTimeout)),
 	}
-	// A minority whose data directory is gone has nothing left to claim.
-	gone := db.Complete == cluster.No && db.Running == cluster.No
-	o.MinorityUndecided = cluster.TriOf(state.undecidedMinority(h.Node) != nil && !gone)
+	o.MinorityUndecided = cluster.TriOf(state.undecidedMinority(h.Node) != nil && !isDirectoryGone(db))
 	if view.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != view.Info.SystemID)
 	}

@@ -59,8 +59,8 @@ func (l *lastWrites) of(ctx context.Context, node cluster.Node, after wal.LSN) (
 	return w.Received(asked, time.Now()), err
 }
 
-// addTo adds its node's last write to each answer. Reading the WAL is slow, so it does that only if
-// a minority is involved.
+// addTo adds its node's last write to each final answer. Reading the WAL is slow, so it does that
+// only if a minority is involved.
 func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []election.Answer) {
 	fork, forked := election.EarliestFork(answers)
 	if !forked {
@@ -71,7 +71,7 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []ele
 	errs, arrived := make([]error, len(answers)), make([]time.Time, len(answers))
 	var all sync.WaitGroup
 	for i, a := range answers {
-		if a.LastWrite == nil {
+		if a.LastWrite == nil && !a.Serving {
 			all.Go(func() {
 				answers[i].LastWrite, errs[i] = l.fetch(ctx, view.Nodes[a.Node], a, fork)
 				arrived[i] = time.Now()
@@ -89,12 +89,11 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []ele
 }
 
 // fetch returns the last write that belongs to an answer. An unknown last write may give up the
-// minority's database, so it waits for a PostgreSQL that restarts. The election itself waits for a
-// node that may still serve.
+// minority's database, so it waits for a PostgreSQL that restarts.
 func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a election.Answer, fork wal.LSN) (*election.LastWrite, error) {
-	end := time.Now().Add(minorityTimeout)
+	end := time.Now().Add(election.ShortWait)
 	w, err := l.of(ctx, node, fork)
-	for err != nil && !a.Serving && time.Now().Before(end) && wait.Sleep(ctx, retryAfter) == nil {
+	for err != nil && time.Now().Before(end) && wait.Sleep(ctx, retryAfter) == nil {
 		w, err = l.of(ctx, node, fork)
 	}
 	switch {

@@ -19,6 +19,4 @@ const (
 	// stopTimeout bounds a fast shutdown of PostgreSQL. Killing it afterwards loses no
 	// acknowledged commit.
 	stopTimeout = 3 * time.Second
-	// minorityTimeout is how long an election waits for a node that may still serve a minority.
-	minorityTimeout = 10 * time.Second
 )

@@ -2,13 +2,16 @@ package handlerrunner
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 )
+
+// minorityAnswerTimeout bounds the search for the final position of a node that has served a
+// minority. It leaves time to answer within requestTimeout.
+const minorityAnswerTimeout = requestTimeout * 3 / 4
 
 // voter answers elections: those of other nodes, and this node's own.
 type voter struct {
@@ -19,8 +22,6 @@ type voter struct {
 	lease       *leaseKeeper
 	failsafe    *failsafe
 	eligibility *eligibility
-
-	failingSince time.Time // since when a minority's node has no final position; guarded by changing
 }
 
 // answer implements Handler.Detach.
@@ -48,34 +49,28 @@ func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, lead
 	case view.Leader.Epoch >= epoch: // a delayed request must not detach a node that is rejoining
 		return election.Answer{}, fmt.Errorf("the election for epoch %d is over: %s took the lock for epoch %d", epoch, view.Leader.Node, view.Leader.Epoch)
 	}
+	if minority == nil || isDirectoryGone(v.db.cached()) {
+		return v.detach(ctx, epoch, leaderIndex)
+	}
+	// Whatever has failed, the election must hear of the minority. Otherwise it would not wait.
+	ctx, cancel := context.WithTimeout(ctx, minorityAnswerTimeout)
+	defer cancel()
+	a, err := v.detach(ctx, epoch, leaderIndex)
+	if err != nil || a.SystemID == "" || a.Complete == cluster.Unknown {
+		v.Log.Info("no final answer yet", "epoch", epoch, "error", err)
+		return notFinal, nil
+	}
+	return a, nil
+}
+
+// detach promises the epoch, stops receiving WAL, and describes this node with its final position.
+// The caller holds changing.
+func (v *voter) detach(ctx context.Context, epoch cluster.Epoch, leaderIndex uint64) (election.Answer, error) {
 	promised, err := v.state.promise(epoch, leaderIndex)
 	if err != nil {
 		return election.Answer{}, err
 	}
 	v.db.setFollowedEpoch(0)
-	a, err := v.detach(ctx, promised)
-	if err != nil && minority != nil {
-		v.Log.Info("no final position yet", "epoch", epoch, "error", err)
-		notFinal.Recovering = v.isRecovering(err)
-		return notFinal, nil
-	}
-	v.failingSince = time.Time{}
-	return a, err
-}
-
-// isRecovering reports whether the server that has failed to detach is worth waiting for. Fencing
-// may have killed it, and a crash recovery can take minutes.
-func (v *voter) isRecovering(err error) bool {
-	if v.failingSince.IsZero() {
-		v.failingSince = time.Now()
-	}
-	stalled := min(time.Since(v.failingSince), time.Since(v.db.replay.lastAdvance()))
-	return !errors.Is(err, cluster.ErrNotRunning) && stalled < recoveryTimeout
-}
-
-// detach stops receiving WAL, and describes this node with its final position. The caller holds
-// changing, and has saved the promise.
-func (v *voter) detach(ctx context.Context, promised cluster.Epoch) (election.Answer, error) {
 	db, state := v.db.cached(), v.state.get()
 	a := election.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Seen: db.Seen, Partition: state.Minority}
 	a.Files, a.Lacks = v.Files().ForElection()

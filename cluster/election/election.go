@@ -1,7 +1,7 @@
 // Package election decides which node becomes active. [Elect] does so in the majority, and
 // [ElectInMinority] during a network partition. [MinorityWins] decides which database is kept
-// afterwards, [Failback] when the preferred primary returns, and [FaultWatch] when the active node
-// leaves a failing application.
+// afterwards, and [Wait] how long an election waits for a minority. [Failback] decides when the
+// preferred primary returns, and [FaultWatch] when the active node leaves a failing application.
 package election
 
 import (
@@ -44,9 +44,6 @@ type Answer struct {
 	Origins []cluster.Origin `json:"origins,omitempty"` // minority election: origins of all its timelines
 	Verdict cluster.Verdict  `json:"verdict,omitempty"` // minority election: its connectivity
 	Serving bool             `json:"serving,omitempty"` // it may serve a minority, so Position is not final
-
-	// Recovering is set with Serving if the node no longer serves, and its PostgreSQL is starting.
-	Recovering bool `json:"recovering,omitempty"`
 }
 
 // Ballot is the input of an election.
@@ -106,7 +103,7 @@ func Elect(b Ballot) Outcome {
 			return Outcome{Reason: a.Node + " has seen a newer state than Consul has. Was Consul restored from a snapshot?"}
 		}
 	}
-	for avoid := b.nodesToAvoid(); len(avoid) > 0; avoid = avoid[1:] {
+	for avoid := b.Avoid; len(avoid) > 0; avoid = avoid[1:] {
 		others := b
 		others.Exclude, others.Avoid = slices.Concat(b.Exclude, avoid), nil
 		if out := Elect(others); out.isProgress(b) {
@@ -133,21 +130,6 @@ func (o Outcome) Explain() string {
 
 // isProgress reports whether an outcome has a winner, or a node that may first catch up.
 func (o Outcome) isProgress(b Ballot) bool { return o.Winner != "" || o.CatchUpNode != "" && !b.Urgent }
-
-// minorityReelections is how many elections in a row may choose a node that served a minority and
-// then failed to take the lock. It gets several attempts because it alone may have those writes.
-const minorityReelections = 5
-
-// nodesToAvoid returns Avoid, without the nodes that served a minority and still have attempts
-// left.
-func (b Ballot) nodesToAvoid() []string {
-	if b.View.Elected.Epoch > b.View.Leader.Epoch+minorityReelections {
-		return b.Avoid
-	}
-	return slices.DeleteFunc(slices.Clone(b.Avoid), func(n string) bool {
-		return slices.ContainsFunc(b.Answers, func(a Answer) bool { return a.Node == n && a.Partition != nil })
-	})
-}
 
 // withoutUnpublished drops the answers from a promotion that was aborted before it published its
 // sync set. No commit was acknowledged on such a timeline. The other nodes may have continued on
@@ -337,11 +319,6 @@ func (v *electorate) lastKnownLSN() (lsn wal.LSN) {
 }
 
 func (a Answer) serving() bool { return a.Serving }
-
-// FinalAnswers drops the answers of nodes that may still serve a minority.
-func FinalAnswers(answers []Answer) []Answer {
-	return slices.DeleteFunc(slices.Clone(answers), Answer.serving)
-}
 
 // invalidReason returns why an answer proves nothing about acknowledged commits, or "".
 func invalidReason(b Ballot, a Answer) string {

@@ -276,7 +276,7 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 	if len(majority) > 0 {
 		majority[0].LastWrite = b.lastWriteOf(majority)
 	}
-	mode := cluster.HealMode(b.View.Options("").Get("heal"))
+	mode := b.healMode()
 	rankMinorities(mode, minorities)
 	switch {
 	case len(majority)+len(minorities) == 0:
@@ -299,8 +299,10 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 // Those may be the writes of days, so an election does not give them up for a full disk.
 func (b Ballot) waitsForMinority(a Answer) bool {
 	return a.Partition != nil && a.NotReady != "" && (a.LastWrite == nil || !a.writtenAt().IsZero()) &&
-		cluster.HealMode(b.View.Options("").Get("heal")) != cluster.HealMajority
+		b.healMode() != cluster.HealMajority
 }
+
+func (b Ballot) healMode() cluster.HealMode { return cluster.HealMode(b.View.Options("").Get("heal")) }
 
 // supersedes reports whether the minority node a has all of the majority's WAL that o has. Either
 // a's history continues from o's position, or a forked from a later timeline than o's.

@@ -133,9 +133,6 @@ var electedAfterAPartition = map[string]struct {
 	"the election waits for a node that still serves": {func(b *Ballot) {
 		b.Answers[1] = Answer{Node: "c", Partition: b.Answers[1].Partition, Serving: true}
 	}, "", "c may still serve a minority"},
-	"FinalAnswers ends that wait": {func(b *Ballot) {
-		b.Answers = FinalAnswers(append(b.Answers[:1], answerAt("a", 150), Answer{Node: "c", Serving: true}))
-	}, "b", ""},
 	"another standby of the majority knows the time": {func(b *Ballot) {
 		b.Answers[0].LastWrite = nil
 		a := answerAt("a", 150)
@@ -171,16 +168,6 @@ var electedAfterAPartition = map[string]struct {
 		b.Answers[1].LastWrite = a.LastWrite
 		b.Answers = append(b.Answers, a)
 	}, "b", "furthest"},
-	"the minority's node is elected again after it missed the lock": {func(b *Ballot) {
-		b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: 6}
-		b.View.Sync.Members, b.Answers[0].Position.LSN = []string{"b", "c"}, 100
-		b.Avoid = StalledWinners(b.View)
-	}, "c", ""},
-	"the minority's node is avoided after it missed the lock too often": {func(b *Ballot) {
-		b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: 11}
-		b.View.Sync.Active, b.Answers[0].Position.LSN = "b", 100
-		b.Avoid = StalledWinners(b.View)
-	}, "b", ""},
 	"what the majority wrote later was not acknowledged": {func(b *Ballot) {
 		b.View.Sync.Members = []string{"c"}
 		b.Answers[0].LastWrite = written(90)

@@ -1,0 +1,134 @@
+package election
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+const (
+	// ShortWait is how long elections wait for any node that may serve a minority.
+	ShortWait = 10 * time.Second
+	// LongWait is how long they wait for a node that has said that it served one. It may have the
+	// only copy of days of writes, so the reason for its delay does not matter.
+	LongWait = 30 * time.Minute
+	// maxPause is the longest time between two elections that belong to one wait.
+	maxPause = time.Minute
+)
+
+// Wait is what one node's elections remember about the minorities that they wait for. The zero
+// value waits for nobody. Its methods do not modify it.
+type Wait struct {
+	epoch  cluster.Epoch // the last one that had an active node
+	last   time.Time     // of the last election
+	since  time.Time     // since when an answer is not final; zero if all are
+	served map[string]servedMinority
+}
+
+// servedMinority is a minority that a node has reported.
+type servedMinority struct {
+	partition *cluster.Partition
+	since     time.Time // of its first report
+}
+
+// Elector is what the node that holds an election knows about its own past.
+type Elector struct {
+	Node     string
+	State    cluster.State
+	CutOffAt time.Time // when it was last known to be cut off
+	// Away is how long it did not replicate. The time since it has seen the lock become free does
+	// not count, unless Consul was unreachable.
+	Away time.Duration
+}
+
+// Suspects reports whether a silent node may be serving a minority. That is so just after the
+// elector was cut off or away, or after an election has heard of such a node. The election must
+// then ask all nodes, and use ForSilent for each that gives no answer.
+func (w Wait) Suspects(now time.Time, v cluster.View, e Elector) bool {
+	w = w.continued(now, v)
+	wasCutOff := e.State == cluster.Standby && now.Sub(e.CutOffAt) < ShortWait
+	return wasCutOff || e.wasAway(v) || now.Sub(w.since) < ShortWait || len(w.served) > 0
+}
+
+// wasAway reports whether the elector did not replicate for as long as another manager needs to
+// begin serving a minority. An active node observes nothing while it hands over, but is not away.
+func (e Elector) wasAway(v cluster.View) bool {
+	return e.State != cluster.Active && slices.ContainsFunc(v.Managers(), func(name string) bool {
+		o := v.Options(name)
+		return name != e.Node && o.Get("minority_mode") == string(cluster.MinorityActive) && e.Away > o.Duration("minority_after")
+	})
+}
+
+// ForSilent returns the answer that stands for a suspected node that gave none.
+func (w Wait) ForSilent(now time.Time, v cluster.View, node string) Answer {
+	return Answer{Node: node, Serving: true, Partition: w.continued(now, v).served[node].partition}
+}
+
+// Apply decides whom an election still waits for. It returns the ballot to pass to Elect, and the
+// next Wait. The final answers must have their last writes.
+//
+//   - An answer that is not final stays in the ballot for ShortWait. Nobody is elected meanwhile.
+//   - It stays for LongWait if its node has served a minority whose database may be kept.
+//   - For as long, a node with a minority's WAL is elected again if it has failed to take over.
+func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
+	w = w.continued(now, b.View).record(now, b)
+	final := b
+	final.Answers = slices.DeleteFunc(slices.Clone(b.Answers), Answer.serving)
+	isAwaited := func(node string) bool {
+		s, served := w.served[node]
+		return served && now.Sub(s.since) <= LongWait
+	}
+	b.Avoid = slices.DeleteFunc(slices.Clone(b.Avoid), isAwaited)
+	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
+		return a.Serving && now.Sub(w.since) > ShortWait && (!isAwaited(a.Node) || final.losesAnyway(a))
+	})
+	return b, w
+}
+
+// continued returns w, or a new Wait if w belongs to an earlier failover or heal.
+func (w Wait) continued(now time.Time, v cluster.View) Wait {
+	if w.epoch != v.Sync.Epoch || now.Sub(w.last) > maxPause {
+		return Wait{epoch: v.Sync.Epoch}
+	}
+	return w
+}
+
+// record returns w after an election with the ballot b.
+func (w Wait) record(now time.Time, b Ballot) Wait {
+	next := Wait{epoch: w.epoch, last: now, served: map[string]servedMinority{}}
+	maps.Copy(next.served, w.served)
+	for _, a := range b.Answers {
+		if a.Serving {
+			next.since = cmp.Or(w.since, now)
+		}
+		if a.Partition != nil && (a.Serving || slices.Contains(b.Avoid, a.Node)) {
+			next.served[a.Node] = servedMinority{a.Partition, cmp.Or(w.served[a.Node].since, now)}
+		} else {
+			delete(next.served, a.Node)
+		}
+	}
+	return next
+}
+
+// losesAnyway reports whether the final answers in b show that the majority's database is kept,
+// whatever the minority's node a will answer. With heal most-recent, the majority must have
+// acknowledged commits for as long as that minority is known to have had a primary.
+func (b Ballot) losesAnyway(a Answer) bool {
+	b.Answers = clearRejoined(b)
+	tip, found := survivingTip(b)
+	switch {
+	case !found || tip.Partition != nil:
+		return false
+	case b.View.IsUndone(a.Partition.Fork.Timeline):
+		return true
+	case laterFirst(tip.Position, a.Partition.Fork) >= 0:
+		return false // a has all of the majority's WAL
+	case b.healMode() == cluster.HealMajority:
+		return true
+	}
+	servedAt := a.Partition.ServedAt
+	return !servedAt.IsZero() && servedAt.Sub(tip.writtenAt()) <= ClockSkew && !b.majorityUnacknowledged([]Answer{a})
+}

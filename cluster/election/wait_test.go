@@ -1,0 +1,135 @@
+package election
+
+import (
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// stillServing returns afterPartition while c has no final answer. c last saved that it is served
+// 50 s after the majority's last commit.
+func stillServing() Ballot {
+	b := afterPartition()
+	b.View.Sync.Members = []string{"b"}
+	b.Answers[1] = Answer{Node: "c", Serving: true, Partition: b.Answers[1].Partition}
+	b.Answers[1].Partition.ServedAt = written(60).At
+	return b
+}
+
+// waitedFor repeats an election every second, and returns when b has won. ballot returns the ballot
+// of each election.
+func waitedFor(w Wait, began time.Time, ballot func(Wait, time.Time) Ballot) (time.Duration, Wait) {
+	for now := began; ; now = now.Add(time.Second) {
+		var b Ballot
+		if b, w = w.Apply(now, ballot(w, now)); Elect(b).Winner == "b" || now.Sub(began) > 2*LongWait {
+			return now.Sub(began), w
+		}
+	}
+}
+
+func TestWait(t *testing.T) {
+	const short, long = ShortWait + time.Second, LongWait + time.Second
+	for name, c := range map[string]struct {
+		change func(*Ballot)
+		want   time.Duration
+	}{
+		"all answers are final":             {func(b *Ballot) { b.Answers = b.Answers[:1] }, 0},
+		"a silent node":                     {func(b *Ballot) { b.Answers[1].Partition = nil }, short},
+		"a node that has served":            {func(*Ballot) {}, long},
+		"the majority was written as long":  {func(b *Ballot) { b.Answers[0].LastWrite = written(55) }, short},
+		"the majority was not written":      {func(b *Ballot) { b.Answers[0].LastWrite = written(-1) }, long},
+		"the majority's last write unknown": {func(b *Ballot) { b.Answers[0].LastWrite = nil }, long},
+		"heal is majority":                  {func(b *Ballot) { setOption(*b, "", "heal", "majority") }, short},
+		"heal is majority, and the minority has all of its WAL": {func(b *Ballot) {
+			setOption(*b, "", "heal", "majority")
+			b.Answers[0].Position.LSN = 100
+		}, long},
+		"the majority's later write was not acknowledged": {func(b *Ballot) {
+			b.View.Sync.Active, b.View.Sync.Members, b.Answers[0].LastWrite = "b", []string{"c"}, written(90)
+		}, long},
+		"the majority was written later, and its active node is silent": {func(b *Ballot) {
+			b.View.Leader.Node, b.Answers[0].LastWrite = "a", written(90)
+			b.Answers = append(b.Answers, Answer{Node: "a", Serving: true})
+		}, short},
+		"it is unknown when the minority was served": {func(b *Ballot) {
+			b.Answers[0].LastWrite, b.Answers[1].Partition.ServedAt = written(90), time.Time{}
+		}, long},
+		"the other side is a minority too, and may be outdated": {func(b *Ballot) {
+			b.Answers[0] = minorityAnswer("b", 200)
+			b.Answers[0].Position.Timeline, b.Answers[0].LastWrite = 34, written(90)
+		}, long},
+		"the minority is from before a restore": {func(b *Ballot) {
+			b.View.Info.Restored, b.Answers[0].Position.Timeline = 2, 2
+		}, short},
+		"the minority's node is elected, and does not take the lock": {func(b *Ballot) {
+			b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: 6}
+			b.Answers[0].Position.LSN, b.Answers[1] = 100, minorityAnswer("c", 300)
+			b.Answers[1].LastWrite, b.Avoid = written(60), StalledWinner(b.View)
+		}, long},
+	} {
+		b := stillServing()
+		c.change(&b)
+		if got, _ := waitedFor(Wait{}, noon, func(Wait, time.Time) Ballot { return b }); got != c.want {
+			t.Errorf("%s: waited %s, want %s", name, got, c.want)
+		}
+	}
+}
+
+// A node that has reported its minority once is waited for while it is silent.
+func TestWaitRemembersAMinority(t *testing.T) {
+	got, _ := waitedFor(Wait{}, noon, func(w Wait, now time.Time) Ballot {
+		b := stillServing()
+		if now.After(noon) {
+			b.Answers = b.Answers[:1]
+			if w.Suspects(now, b.View, Elector{Node: "b"}) {
+				b.Answers = append(b.Answers, w.ForSilent(now, b.View, "c"))
+			}
+		}
+		return b
+	})
+	if got != LongWait+time.Second {
+		t.Errorf("waited %s, want %s", got, LongWait)
+	}
+}
+
+// One heal has waited in vain for a minority. The next one must wait again.
+func TestEachHealWaitsForAMinority(t *testing.T) {
+	b := stillServing()
+	same := func(Wait, time.Time) Ballot { return b }
+	first, w := waitedFor(Wait{}, noon, same)
+	next := noon.Add(first + time.Second)
+	if again, _ := waitedFor(w, next, same); again != 0 {
+		t.Errorf("the same heal waited another %s", again)
+	}
+	if again, _ := waitedFor(w, next.Add(time.Hour), same); again != first {
+		t.Errorf("a heal an hour later waited %s, want %s", again, first)
+	}
+	b.View.Sync.Epoch++
+	if again, _ := waitedFor(w, next, same); again != first {
+		t.Errorf("a heal in the next epoch waited %s, want %s", again, first)
+	}
+}
+
+func TestSuspects(t *testing.T) {
+	for name, c := range map[string]struct {
+		elector Elector
+		mode    string
+		want    bool
+	}{
+		"it has replicated until now": {Elector{State: cluster.Standby, Away: time.Second}, "active", false},
+		"it was away":                 {Elector{State: cluster.Standby, Away: time.Minute}, "active", true},
+		"no other node would serve":   {Elector{State: cluster.Standby, Away: time.Minute}, "off", false},
+		"it hands over":               {Elector{State: cluster.Active, Away: time.Minute}, "active", false},
+		"it was cut off a moment ago": {Elector{State: cluster.Standby, CutOffAt: noon.Add(-time.Second)}, "active", true},
+		"it was cut off long ago":     {Elector{State: cluster.Standby, CutOffAt: noon.Add(-time.Minute)}, "active", false},
+	} {
+		b := healthyTrio()
+		setOption(b, "", "minority_mode", c.mode)
+		setOption(b, "b", "minority_mode", "active")
+		c.elector.Node = "b"
+		if got := (Wait{}).Suspects(noon, b.View, c.elector); got != c.want {
+			t.Errorf("%s: suspects a minority: %t, want %t", name, got, c.want)
+		}
+	}
+}
