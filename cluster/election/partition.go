@@ -286,8 +286,8 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 	case len(majority) == 0 || slices.ContainsFunc(minorities, func(s Answer) bool { return s.supersedes(majority[0]) }):
 		return minorities[0], true // it has all of the majority's WAL, or outranks one that has
 	}
-	if majority[0].LastWrite != nil && b.majorityUnacknowledged(minorities) && !minorities[0].isOutdatedBy(majority[0]) {
-		majority[0].LastWrite = &LastWrite{Clock: majority[0].LastWrite.Clock, ClockError: majority[0].LastWrite.ClockError}
+	if b.majorityUnacknowledged(minorities) && !minorities[0].isOutdatedBy(majority[0]) {
+		majority[0].LastWrite = &LastWrite{} // no commit there counts, so neither does its clock
 	}
 	if wins, _ := MinorityWins(mode, majority[0], minorities[0]); wins && !majority[0].descendsFrom(minorities[0]) {
 		return minorities[0], true

@@ -108,6 +108,9 @@ var electedAfterAPartition = map[string]struct {
 	"it is unknown, and the majority acknowledged nothing": {func(b *Ballot) {
 		b.View.Sync.Members, b.Answers[1].LastWrite = []string{"c"}, nil
 	}, "c", "database of a minority"},
+	"the majority's last write is unknown, and it acknowledged nothing": {func(b *Ballot) {
+		b.View.Sync.Members, b.Answers[0].LastWrite = []string{"c"}, nil
+	}, "c", "database of a minority"},
 	"the minority has recycled the fork": {func(b *Ballot) { b.Answers[1].LastWrite.Recycled = true }, "c", ""},
 	"the majority has recycled the fork, and the minority was current": {func(b *Ballot) {
 		b.Answers[0].LastWrite.Recycled, b.Answers[1].Partition.Since, b.Answers[1].LastWrite.Before = true, noon, noon
