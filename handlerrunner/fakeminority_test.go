@@ -61,10 +61,14 @@ func (p *fakePG) LastCommit(_ context.Context, after wal.LSN) (election.LastWrit
 		return election.LastWrite{}, cluster.ErrNotRunning
 	}
 	last := election.LastWrite{Clock: time.Now().Add(p.h.clockOffset)}
-	for _, id := range p.wal[min(int(after/recordSize), len(p.wal)):] {
+	fork := min(int(after/recordSize), len(p.wal))
+	for _, id := range p.wal[fork:] {
 		if at, ok := p.h.w.madeAt[id]; ok {
 			last.First, last.At = cmp.Or(last.First, at), at
 		}
+	}
+	for i := fork - 1; i >= 0 && !last.At.IsZero() && last.Before.IsZero(); i-- {
+		last.Before = p.h.w.madeAt[p.wal[i]]
 	}
 	return last, nil
 }

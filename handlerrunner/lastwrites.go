@@ -33,11 +33,12 @@ func (l *lastWrites) local(ctx context.Context, after wal.LSN) (election.LastWri
 	ctx, cancel := context.WithTimeout(ctx, lastWriteTimeout)
 	defer cancel()
 	began := time.Now()
+	beforeOwnFork := l.beforeOwnFork(ctx, after)
 	w, err := l.Postgres.LastCommit(ctx, after)
 	if err != nil {
 		return w, err
 	}
-	w.Took = time.Since(began)
+	w.Took, w.BeforeOwnFork = time.Since(began), beforeOwnFork
 	view, db := l.view.get(), l.db.cached()
 	w.ServedBy = l.state.get().Minority.ServedBy()
 	switch {
@@ -48,6 +49,21 @@ func (l *lastWrites) local(ctx context.Context, after wal.LSN) (election.LastWri
 		w.Clock = w.Clock.Add(*db.Ahead)
 	}
 	return w, nil
+}
+
+// beforeOwnFork returns LastWrite.BeforeOwnFork. It leaves most of the time to the main search.
+func (l *lastWrites) beforeOwnFork(ctx context.Context, after wal.LSN) time.Time {
+	own := l.state.get().Minority
+	if own == nil || own.Fork.LSN <= after {
+		return time.Time{}
+	}
+	ctx, cancel := context.WithTimeout(ctx, lastWriteTimeout/4)
+	defer cancel()
+	w, err := l.Postgres.LastCommit(ctx, own.Fork.LSN)
+	if err != nil {
+		l.Log.Info("cannot find the last commit before this node's fork", "error", err)
+	}
+	return w.Before
 }
 
 func (l *lastWrites) of(ctx context.Context, node cluster.Node, after wal.LSN) (election.LastWrite, error) {

@@ -99,6 +99,10 @@ type LastWrite struct {
 	Recycled bool      `json:"recycled,omitempty"`
 	Before   time.Time `json:"before,omitzero"`
 
+	// BeforeOwnFork is set by a minority that forked later than the fork in question. It is the
+	// time of the last commit that it has from the majority, or zero if unknown.
+	BeforeOwnFork time.Time `json:"before_own_fork,omitzero"`
+
 	// Took is how long the node needed to find the commit, until it read Clock. ClockError is the
 	// possible error of Clock: the time that the answer may have spent in transit.
 	Took       time.Duration `json:"took_ns"`
@@ -196,21 +200,41 @@ func (a Answer) wasBehind(o Answer) bool {
 	return min(writes.To.Sub(writes.From), a.Partition.Since.Sub(writes.From)) > MaxMissed
 }
 
+// isOutdatedAmong reports whether one of the minorities outdates a.
+//
+// A minority that forked earlier is a special case, if the majority may have acknowledged commits
+// after that. Then a has those commits, and lacks the other's only because it stayed with the
+// majority. So it can be behind only by what was written after the majority's last commit.
+func (b Ballot) isOutdatedAmong(a Answer, minorities []Answer) bool {
+	return slices.ContainsFunc(minorities, func(o Answer) bool {
+		forkedLater := laterFirst(a.Partition.Fork, o.Partition.Fork) < 0
+		switch {
+		case !forkedLater || b.majorityUnacknowledged(append([]Answer{o}, minorities...)):
+			return a.isOutdatedBy(o)
+		case b.healMode() == cluster.HealMajority:
+			return false
+		}
+		left := a.lastWrite().BeforeOwnFork
+		missed := min(o.writtenAt().Sub(left), a.Partition.Since.Sub(left))
+		return a.wasDownWhileWritten(o) || a.wasBehind(o) && !left.IsZero() && missed > MaxMissed
+	})
+}
+
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05.000") }
 
 // rankMinorities sorts minorities by their last write, the latest first. If the order is uncertain,
 // or heal is majority, the one that forked last comes first: it has the most of the majority's WAL.
 // An outdated minority comes last.
-func rankMinorities(mode cluster.HealMode, minorities []Answer) {
+func (b Ballot) rankMinorities(minorities []Answer) {
 	if len(minorities) == 0 {
 		return
 	}
 	all := slices.Clone(minorities)
-	isCurrent := func(a Answer) bool { return !slices.ContainsFunc(all, a.isOutdatedBy) }
+	isCurrent := func(a Answer) bool { return !b.isOutdatedAmong(a, all) }
 	first := slices.MinFunc(minorities, func(x, y Answer) int { return cmp.Or(lastWrittenFirst(x, y), furthestFirst(x, y)) })
 	mayBeLatest := func(a Answer) bool {
 		switch {
-		case mode == cluster.HealMajority, a.LastWrite == nil:
+		case b.healMode() == cluster.HealMajority, a.LastWrite == nil:
 			return true
 		case a.LastWrite.At.IsZero():
 			return false // nothing was written, so its clock does not matter
@@ -276,8 +300,7 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 	if len(majority) > 0 {
 		majority[0].LastWrite = b.lastWriteOf(majority)
 	}
-	mode := b.healMode()
-	rankMinorities(mode, minorities)
+	b.rankMinorities(minorities)
 	switch {
 	case len(majority)+len(minorities) == 0:
 		return Answer{}, false
@@ -289,7 +312,7 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 	if b.majorityUnacknowledged(minorities) && !minorities[0].isOutdatedBy(majority[0]) {
 		majority[0].LastWrite = &LastWrite{} // no commit there counts, so neither does its clock
 	}
-	if wins, _ := MinorityWins(mode, majority[0], minorities[0]); wins && !majority[0].descendsFrom(minorities[0]) {
+	if wins, _ := MinorityWins(b.healMode(), majority[0], minorities[0]); wins && !majority[0].descendsFrom(minorities[0]) {
 		return minorities[0], true
 	}
 	return majority[0], true

@@ -95,6 +95,17 @@ func minorityAnswer(node string, lsn wal.LSN) Answer {
 	return a
 }
 
+// afterLongMajority changes afterPartition: c was written for two minutes from noon on. b was in
+// the majority for another hour, and then served a minority too.
+func afterLongMajority(b *Ballot) {
+	late := minorityAnswer("b", 300)
+	late.Position.Timeline, late.History = 34, wal.History{{Timeline: 1, LSN: 150}}
+	late.Partition.Fork.LSN, late.Partition.Since = 150, written(3500).At
+	late.LastWrite, b.Answers[1].LastWrite = written(3550), written(120)
+	late.LastWrite.First, late.LastWrite.BeforeOwnFork = written(1).At, written(3490).At
+	b.Answers[0], b.Answers[1].LastWrite.First, b.Answers[1].Partition.Since = late, noon, noon
+}
+
 // electedAfterAPartition lists changes to afterPartition, each with the expected winner.
 var electedAfterAPartition = map[string]struct {
 	change func(*Ballot)
@@ -197,6 +208,29 @@ var electedAfterAPartition = map[string]struct {
 		b.Answers[0] = minorityAnswer("b", 300)
 		b.Answers[0].Position.Timeline, b.Answers[0].LastWrite, b.Answers[0].Partition.Fork.LSN = 34, written(30), 150
 	}, "b", ""},
+	"the majority became a minority long after another was written": {afterLongMajority, "b", ""},
+	"the same, and heal is majority": {func(b *Ballot) {
+		afterLongMajority(b)
+		setOption(*b, "", "heal", "majority")
+	}, "b", ""},
+	"the same, and the majority's last commit is unknown": {func(b *Ballot) {
+		afterLongMajority(b)
+		b.Answers[0].LastWrite.BeforeOwnFork = time.Time{}
+	}, "b", ""},
+	"the same, but the majority was off while the other was written": {func(b *Ballot) {
+		afterLongMajority(b)
+		b.Answers[0].LastWrite.BeforeOwnFork = written(10).At
+	}, "c", ""},
+	"the majority was off, but heal is majority": {func(b *Ballot) {
+		afterLongMajority(b)
+		setOption(*b, "", "heal", "majority")
+		b.Answers[0].LastWrite.BeforeOwnFork = written(10).At
+	}, "b", ""},
+	"a later fork without acknowledged commits is outdated": {func(b *Ballot) {
+		afterLongMajority(b)
+		setOption(*b, "", "heal", "majority")
+		b.View.Sync.Active, b.View.Sync.Members = "b", []string{"c"}
+	}, "c", ""},
 	"two minorities, and heal is most-recent: the one written last": {func(b *Ballot) {
 		b.Answers[0] = minorityAnswer("b", 200)
 		b.Answers[0].Position.Timeline, b.Answers[0].LastWrite, b.Answers[0].Partition.Fork.LSN = 34, written(50), 150
