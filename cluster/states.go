@@ -411,7 +411,7 @@ func steadyState(o Observation) ([]Action, string) {
 		do = append(do, StartPostgres)
 	}
 	switch {
-	case o.MinorityUndecided == Yes && o.hasActivePeer() && o.runsAsStandby():
+	case o.MinorityUndecided == Yes && o.Diverged == Yes && o.hasActivePeer() && o.runsAsStandby():
 		do = append(do, Claim) // only with a running server, which must read its WAL
 	case o.MinorityUndecided == Yes: // follows no node until it is decided which database is kept
 	case o.Verdict == Minority && o.Fresh != Yes: // the last known active node is unreachable

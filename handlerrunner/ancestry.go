@@ -74,9 +74,10 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 	if db.Primary == cluster.Yes || db.Position.LSN == 0 {
 		return cluster.Unknown
 	}
-	// A timeline that this node made for a minority is never the cluster's, even if the active node
-	// has made one of the same number at the same LSN.
-	lost := state.MinorityLost && state.wasMinorityPrimary(a.Node) && db.Position.Timeline != state.Minority.Fork.Timeline
+	// The active node may have made a timeline with the number and the start of the one that this
+	// node made for a minority. If the cluster had kept that minority, it would be on a later one.
+	own := state.wasMinorityPrimary(a.Node) && db.Position.Timeline != state.Minority.Fork.Timeline
+	lost := own && (state.MinorityLost || db.Position.Timeline == active.Timeline)
 	undone := o.View.IsUndone(db.Position.Timeline) && !o.View.IsUndone(active.Timeline)
 	if lost || undone || state.Origins.collide(active, db.Position.Timeline) {
 		return cluster.Yes

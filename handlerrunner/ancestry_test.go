@@ -57,6 +57,18 @@ func TestRebuiltFromAnUnknownTimeline(t *testing.T) {
 	}
 }
 
+// The active node is on a timeline with the number that this node has used for a minority.
+func TestMinorityTimelineCollides(t *testing.T) {
+	h := newHandler(t, Options{Node: "b"})
+	h.state.state.Minority = &cluster.Partition{Active: "b", Fork: wal.Position{Timeline: 2, LSN: 100}}
+	var o cluster.Observation
+	o.View.Leader = cluster.Leader{Node: "a", Epoch: 20, Ready: true, Held: true, Timeline: 32}
+	db := cluster.Database{Running: cluster.Yes, Position: wal.Position{Timeline: 32, LSN: 200}}
+	if got := h.ancestry.hasDiverged(t.Context(), o, db); got != cluster.Yes {
+		t.Errorf("diverged %v, want yes", got)
+	}
+}
+
 // A standby lacks WAL once it has not streamed for missingWALAfter.
 func TestLacksWAL(t *testing.T) {
 	o := cluster.Observation{Fresh: cluster.Yes}

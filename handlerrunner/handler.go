@@ -240,7 +240,6 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 		Running: db.Running, Primary: db.Primary, Complete: db.Complete, NeedsRestart: db.LowLimit != "",
 		Overdue: cluster.TriOf(!view.ChangedAt.IsZero() && now.Sub(view.ChangedAt) > view.Options(h.Node).Stretch(lockTimeout)),
 	}
-	o.MinorityUndecided = cluster.TriOf(state.undecidedMinority(h.Node) != nil && !isDirectoryGone(db))
 	if view.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != view.Info.SystemID)
 	}
@@ -250,6 +249,8 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	o.Rebuilt = cluster.TriOf(h.rejoiner.isInconsistent(db))
 	o.Rebuilding = cluster.TriOf(h.task.isRunning(cluster.Rejoin))
 	o.Diverged = h.ancestry.hasDiverged(ctx, o, db)
+	// A minority has nothing to claim if the active node has all of its WAL.
+	o.MinorityUndecided = cluster.TriOf(state.undecidedMinority(h.Node) != nil && !isDirectoryGone(db) && o.Diverged != cluster.No)
 	o.LacksWAL = h.follower.lacksWAL(now, o, db)
 	h.progress.observe(o)
 	return o
