@@ -65,7 +65,7 @@ func TestWait(t *testing.T) {
 		"the minority's node is elected, and does not take the lock": {func(b *Ballot) {
 			b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: 6}
 			b.Answers[0].Position.LSN, b.Answers[1] = 100, minorityAnswer("c", 300)
-			b.Answers[1].LastWrite, b.Avoid = written(60), StalledWinner(b.View)
+			b.Answers[1].LastWrite, b.Avoid = written(60), StalledWinners(b.View)
 		}, long},
 	} {
 		b := stillServing()
