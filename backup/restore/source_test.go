@@ -1,9 +1,12 @@
 package restore
 
 import (
+	"context"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -46,6 +49,42 @@ func TestRestoreListsTheFilesInDoubt(t *testing.T) {
 	if list, err := os.ReadFile(got.InDoubt); string(list) != `"/data/later\n"`+"\n" {
 		t.Errorf("in doubt are %q (%v)", list, err)
 	}
+}
+
+// The operator of a new host has created the folder with mkdir.
+func TestRestoreGivesTheFolderItsOwnerAndMode(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	t.Parallel()
+	ctx, h := t.Context(), newHost(t)
+	folder := filepath.Join(h.Layout.Root, "data")
+	h.Config.Files = []config.Folder{{Path: folder}}
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, errors.Join(os.Mkdir(folder, 0o750), os.Chown(folder, 54321, 54322), repo.Init(ctx)))
+	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, h.Layout.Root, []string{"data"}, func(string) {}))
+	all, err := repo.List(ctx)
+	must(t, errors.Join(err, os.Remove(folder), os.Mkdir(folder, 0o755)))
+
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, point: backup.Point{At: all[0].At, Before: all[0], After: all[0]},
+		work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
+	j := &job{Host: h, open: func(context.Context) (source, error) { return &filesOnly{from: from}, nil }}
+	_, err = j.run(ctx, append(j.prepare(), step{stepFiles, j.replaceFiles}))
+	var s syscall.Stat_t
+	must(t, errors.Join(err, syscall.Stat(folder, &s)))
+	if s.Uid != 54321 || s.Gid != 54322 || s.Mode&0o7777 != 0o750 {
+		t.Errorf("the folder is %d:%d %o", s.Uid, s.Gid, s.Mode)
+	}
+}
+
+// filesOnly is a backup without a database.
+type filesOnly struct {
+	oneFile
+	from *past
+}
+
+func (s *filesOnly) files(ctx context.Context) ([]cluster.FileVersion, error) {
+	return s.from.files(ctx)
 }
 
 // A folder and a path under config: were added after the backup.
