@@ -175,7 +175,8 @@ func (c *Config) check() error {
 	return c.checkEtc()
 }
 
-// checkFolders rejects folders that overlap each other or this host's own state.
+// checkFolders rejects folders that overlap each other or this host's own state, and those that
+// PrivateTmp hides from the daemons.
 func (c *Config) checkFolders() error {
 	l := Paths("/")
 	taken := []string{filepath.Dir(l.Config), l.State, l.Run, l.Log, l.configState(), l.Restore(), filepath.Join("/", c.Postgres.DataDir)}
@@ -183,6 +184,11 @@ func (c *Config) checkFolders() error {
 		path := cluster.FilePath(filepath.Clean(f.Path))
 		if !filepath.IsAbs(f.Path) || path == "/" {
 			return fmt.Errorf("files: %q is not the absolute path of a folder below /", f.Path)
+		}
+		for _, tmp := range []cluster.FilePath{"/tmp", "/var/tmp"} {
+			if tmp.Contains(path) {
+				return fmt.Errorf("files: file-sync cannot see %s, because its unit has a private %s; move the folder, for example to /srv", path, tmp)
+			}
 		}
 		for _, other := range taken {
 			if other := cluster.FilePath(filepath.Clean(other)); path.Contains(other) || other.Contains(path) {

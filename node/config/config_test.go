@@ -46,6 +46,8 @@ func TestLoadNamesWhatIsWrong(t *testing.T) {
 		"unknown manager":        {"services: {manager: init.d}\n", "services.manager"},
 		"relative folder":        {"files: [{path: srv/app}]\n", "absolute"},
 		"folder with our keys":   {"files: [{path: /etc}]\n", "overlaps /etc/understudy"},
+		"folder in /tmp":         {"files: [{path: /tmp/uploads}]\n", "private /tmp"},
+		"folder in /var/tmp":     {"files: [{path: /var/tmp/}]\n", "private /var/tmp"},
 		"folder in a folder":     {"files: [{path: /srv/app}, {path: /srv/app/cache}]\n", "overlaps /srv/app"},
 		"address without length": {"address: 10.0.0.100\n", "such as 10.0.0.100/24"},
 		"address of a network":   {"address: 10.0.0.0/24\n", "such as 10.0.0.100/24"},
