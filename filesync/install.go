@@ -23,6 +23,8 @@ type job struct {
 	session *session
 	root    *tree.Dir
 
+	hardLinked bool // a change in place would reach the file's other names too
+
 	temp    string   // the new file, until it has its name
 	kept    []string // versions
 	ignored []string // what a directory that is removed still holds, files before their directory
@@ -47,7 +49,7 @@ func (j *job) change() change {
 		return dataChange
 	case !exists || j.Old.Equal(j.New.Content):
 		return noChange
-	case j.Old.SameData(j.New.Content) && j.New.Kind != replica.Symlink:
+	case j.Old.SameData(j.New.Content) && j.New.Kind != replica.Symlink && !j.hardLinked:
 		return metaChange
 	}
 	return dataChange
@@ -78,20 +80,49 @@ func (j *job) checkCurrent() error {
 
 // prepare writes the new file under a temporary name, and keeps the previous version.
 func (j *job) prepare() error {
-	if j.change() == metaChange && j.New.ModTime > j.Old.ModTime && !j.Old.Unversioned() {
-		// A restore must know that the file is older than its new time.
-		if err := j.checkCurrent(); err != nil {
+	switch j.change() {
+	case metaChange:
+		return j.prepareMeta()
+	case dataChange:
+		return j.prepareData()
+	}
+	return nil
+}
+
+// prepareMeta turns the job into a dataChange if the file has other names. A link that is made
+// later changes the stamp, and so voids the step.
+func (j *job) prepareMeta() error {
+	info, err := j.root.Stat(j.New.Name)
+	if err != nil {
+		return err
+	}
+	if j.hardLinked = info.HardLinked; j.hardLinked {
+		if err := j.createTemp(); err != nil {
 			return err
 		}
-		return j.keep(j.New.Name, versions.Touched)
 	}
-	if j.change() != dataChange {
+	if j.New.ModTime <= j.Old.ModTime || j.Old.Unversioned() {
 		return nil
 	}
+	// A restore must know that the file is older than its new time.
+	if err := j.checkCurrent(); err != nil {
+		return err
+	}
+	return j.keep(j.New.Name, versions.Touched)
+}
+
+func (j *job) createTemp() error {
+	j.temp = j.session.tempName(j.New.Name)
+	err := j.root.Create(j.temp, j.meta(), j.fetch)
+	if err != nil {
+		j.removeTemp() // at once: the other files may need the room
+	}
+	return err
+}
+
+func (j *job) prepareData() error {
 	if j.New.State == replica.Present {
-		j.temp = j.session.tempName(j.New.Name)
-		if err := j.root.Create(j.temp, j.meta(), j.fetch); err != nil {
-			j.removeTemp() // at once: the other files may need the room
+		if err := j.createTemp(); err != nil {
 			return err
 		}
 	}

@@ -24,10 +24,11 @@ type Meta struct {
 // Info describes a file on disk.
 type Info struct {
 	Meta
-	Size      int64
-	Allocated int64     // less than Size if the file is sparse
-	Changed   time.Time // ctime, which no program can set
-	ID        ID
+	Size       int64
+	Allocated  int64     // less than Size if the file is sparse
+	Changed    time.Time // ctime, which no program can set
+	ID         ID
+	HardLinked bool // a regular file that has several names
 }
 
 // ID stays the same when a file is renamed.
@@ -80,6 +81,7 @@ func infoOf(s *unix.Stat_t) Info {
 	switch s.Mode & unix.S_IFMT {
 	case unix.S_IFREG:
 		info.Size, info.Allocated, info.ModTime = s.Size, s.Blocks*512, time.Unix(s.Mtim.Unix())
+		info.HardLinked = s.Nlink > 1
 	case unix.S_IFDIR:
 		info.Mode |= fs.ModeDir
 	case unix.S_IFLNK:
