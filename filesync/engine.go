@@ -43,7 +43,7 @@ func Open(o Options) (*Engine, error) {
 		return nil, fmt.Errorf("start file sync: %w", err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	e := &Engine{opts: o, cancel: cancel, owners: &owners{enabled: o.Ownership}}
+	e := &Engine{opts: o, cancel: cancel, owners: newOwners(o.Ownership)}
 	e.role = openRole(filepath.Join(o.StateDir, "index", "role.json"), o.Logger)
 	e.hot, _ = lru.New[string, []byte](hotBlocks) // fails only for a size below 1
 	e.events = newEvents(o.Name, func(message string) { o.Record(e.role.get().epoch, message) })

@@ -25,20 +25,21 @@ var (
 
 // record is the format of an entry on disk.
 type record struct {
-	State   replica.State      `json:"state"`
-	Kind    replica.Kind       `json:"kind,omitempty"`
-	Mode    uint32             `json:"mode,omitempty"`
-	Size    int64              `json:"size,omitempty"`
-	ModTime int64              `json:"mtime,omitempty"`
-	Data    []byte             `json:"data,omitempty"`
-	Owner   *cluster.FileOwner `json:"owner,omitempty"`
-	Version []protocol.Counter `json:"version,omitempty"`
-	Inode   uint64             `json:"inode,omitempty"`
-	Stamp   uint64             `json:"stamp,omitempty"`
-	Written int64              `json:"written,omitempty"`
-	Held    bool               `json:"held,omitempty"`
-	Suspect bool               `json:"suspect,omitempty"`
-	Renamed bool               `json:"renamed,omitempty"`
+	State   replica.State        `json:"state"`
+	Kind    replica.Kind         `json:"kind,omitempty"`
+	Mode    uint32               `json:"mode,omitempty"`
+	Size    int64                `json:"size,omitempty"`
+	ModTime int64                `json:"mtime,omitempty"`
+	Data    []byte               `json:"data,omitempty"`
+	Owner   *cluster.FileOwner   `json:"owner,omitempty"`
+	Version []protocol.Counter   `json:"version,omitempty"`
+	Inode   uint64               `json:"inode,omitempty"`
+	Stamp   uint64               `json:"stamp,omitempty"`
+	Written int64                `json:"written,omitempty"`
+	Held    bool                 `json:"held,omitempty"`
+	Suspect bool                 `json:"suspect,omitempty"`
+	Renamed bool                 `json:"renamed,omitempty"`
+	Unknown replica.UnknownNames `json:"unknown,omitzero"`
 }
 
 func openIndex(file string) (*index, error) {
@@ -72,7 +73,7 @@ func (x *index) load() (entries []*replica.Entry, err error) {
 			}
 			entries = append(entries, &replica.Entry{
 				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version},
-				Held: r.Held, Suspect: r.Suspect, Renamed: r.Renamed, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
+				Held: r.Held, Suspect: r.Suspect, Renamed: r.Renamed, Unknown: r.Unknown, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
 				Content: replica.Content{Kind: r.Kind, Mode: r.Mode, Size: r.Size, ModTime: r.ModTime, Data: string(r.Data), Owner: owners.share(r.Owner)},
 			})
 			return nil
@@ -129,7 +130,7 @@ func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
 	if e.State == replica.Absent {
 		return b.Delete([]byte(e.Name))
 	}
-	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written, e.Held, e.Suspect, e.Renamed})
+	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written, e.Held, e.Suspect, e.Renamed, e.Unknown})
 	if err != nil {
 		return err
 	}

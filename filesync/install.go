@@ -23,7 +23,9 @@ type job struct {
 	session *session
 	root    *tree.Dir
 
-	hardLinked bool // a change in place would reach the file's other names too
+	repairsOwner bool       // New is Old, but this host now knows a name of the owner
+	owner        localOwner // of New
+	hardLinked   bool       // a change in place would reach the file's other names too
 
 	temp    string   // the new file, until it has its name
 	kept    []string // versions
@@ -35,9 +37,10 @@ type job struct {
 type change uint8
 
 const (
-	noChange   change = iota
-	metaChange        // owner, mode or time
-	dataChange        // creates, replaces or removes
+	noChange    change = iota
+	ownerRepair        // only the numbers of the owner on this host
+	metaChange         // owner, mode or time
+	dataChange         // creates, replaces or removes
 )
 
 const blocksParallel = 4 // of one file
@@ -45,6 +48,8 @@ const blocksParallel = 4 // of one file
 func (j *job) change() change {
 	existed, exists := j.Old.State == replica.Present, j.New.State == replica.Present
 	switch {
+	case j.repairsOwner:
+		return ownerRepair
 	case existed != exists:
 		return dataChange
 	case !exists || j.Old.Equal(j.New.Content):
@@ -56,8 +61,7 @@ func (j *job) change() change {
 }
 
 func (j *job) meta() tree.Meta {
-	m := tree.Meta{Mode: fs.FileMode(j.New.Mode) & tree.Permissions}
-	m.UID, m.GID = j.session.engine.owners.resolve(j.New.Owner)
+	m := tree.Meta{Mode: fs.FileMode(j.New.Mode) & tree.Permissions, UID: j.owner.uid, GID: j.owner.gid}
 	switch j.New.Kind {
 	case replica.File:
 		m.ModTime = time.Unix(0, j.New.ModTime)
@@ -80,6 +84,7 @@ func (j *job) checkCurrent() error {
 
 // prepare writes the new file under a temporary name, and keeps the previous version.
 func (j *job) prepare() error {
+	j.owner = j.session.engine.owners.resolve(j.New.Owner)
 	switch j.change() {
 	case metaChange:
 		return j.prepareMeta()
@@ -254,8 +259,10 @@ func (j *job) changeDisk() error {
 	switch {
 	case err != nil:
 	case j.change() == noChange:
-		j.New.Stamp, j.New.Inode = j.Old.Stamp, j.Old.Inode
+		j.New.Stamp, j.New.Inode, j.New.Unknown = j.Old.Stamp, j.Old.Inode, j.Old.Unknown
 		return nil
+	case j.change() == ownerRepair:
+		err = j.root.Chown(j.New.Name, j.owner.uid, j.owner.gid)
 	case j.change() == metaChange:
 		err = j.root.SetMeta(j.New.Name, j.meta())
 	case j.Old.State == replica.Present && j.Old.Kind == replica.File:
@@ -267,7 +274,7 @@ func (j *job) changeDisk() error {
 		return err
 	}
 	info, stamp, _ := j.session.stat(j.root, j.New.Name)
-	j.New.Stamp, j.New.Inode = stamp, info.ID.Inode
+	j.New.Stamp, j.New.Inode, j.New.Unknown = stamp, info.ID.Inode, j.owner.unknown
 	if stamp == 0 || info.Size != j.New.Size || !j.isStoredTime(info.ModTime) {
 		j.New.Stamp = unknownStamp // somebody has changed the file already
 	}

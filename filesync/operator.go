@@ -148,8 +148,8 @@ func (e *Engine) Restore(v cluster.FileVersion, data io.Reader, overwrite bool) 
 		return false, err
 	}
 	defer root.Close()
-	meta := tree.Meta{Mode: v.Mode, ModTime: v.Written, Target: string(v.Target)}
-	meta.UID, meta.GID = e.owners.resolve(v.Owner)
+	owner := e.owners.resolve(v.Owner)
+	meta := tree.Meta{Mode: v.Mode, UID: owner.uid, GID: owner.gid, ModTime: v.Written, Target: string(v.Target)}
 	now, err := root.Stat(name)
 	exists := err == nil
 	switch {

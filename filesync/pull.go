@@ -185,7 +185,7 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 		}
 		entries = append(entries, j.New)
 		switch j.change() {
-		case metaChange:
+		case ownerRepair, metaChange:
 			touched[j.New.Name] = true
 		case dataChange:
 			touched[path.Dir(j.New.Name)] = true

@@ -94,6 +94,9 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 		conditions = append(conditions, unmerged...)
 		r.Unmerged = slices.Sorted(maps.Keys(e.role.get().Unmerged))
 	}
+	if len(folders.unknownOwners) > 0 {
+		conditions = append(conditions, unknownOwnersCondition(self, folders.unknownOwners))
+	}
 	for _, c := range conditions {
 		r.Warnings = append(r.Warnings, c.message)
 	}
@@ -111,6 +114,7 @@ type folderStatus struct {
 	unversioned, conflicts int
 	problems               []string
 	held                   []condition
+	unknownOwners          []replica.UnknownOwner
 }
 
 func (e *Engine) folderStatus() (status folderStatus) {
@@ -126,6 +130,7 @@ func (e *Engine) folderStatus() (status folderStatus) {
 		f.with(func(r *replica.Replica) {
 			status.unversioned += r.Unversioned()
 			status.conflicts += len(r.Conflicts())
+			status.unknownOwners = append(status.unknownOwners, r.UnknownOwners()...)
 			if r.Held() > 0 {
 				status.held = append(status.held, condition{key: "held " + f.ID, message: fmt.Sprintf(
 					"the removal of %s from %[2]s is held, and the other nodes still have them. "+

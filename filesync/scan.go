@@ -43,6 +43,7 @@ type finding struct {
 	ignored bool           // it counts as gone, because an ignore pattern matches it now
 	flags   scanFlags      // rehash, or none
 	content replica.Content
+	unknown replica.UnknownNames // of the content's owner
 	info    tree.Info
 }
 
@@ -128,7 +129,10 @@ func (s *session) rescan() error {
 	if err := s.flush(s.ctx); err != nil { // or both scans would hash the same new files
 		return err
 	}
-	return (&scan{session: s}).run(map[string]scanFlags{".": deep})
+	if err := (&scan{session: s}).run(map[string]scanFlags{".": deep}); err != nil {
+		return err
+	}
+	return s.repairOwners()
 }
 
 // run scans the names. An error means that the whole folder fails; errors of single names go to
@@ -253,10 +257,8 @@ func (s *scan) examine(f finding) error {
 // addIfChanged completes a finding for the batch. file is nil unless it is about a regular file.
 func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 	info := f.info
-	f.content = replica.Content{Mode: uint32(info.Mode & tree.Permissions), Owner: f.old.Owner}
-	if uid, gid := s.engine.owners.resolve(f.old.Owner); uid != info.UID || gid != info.GID {
-		f.content.Owner = s.engine.owners.byNumber(info.UID, info.GID)
-	}
+	f.content = replica.Content{Mode: uint32(info.Mode & tree.Permissions)}
+	f.content.Owner, f.unknown = s.engine.owners.onDisk(info.Meta, f.old.Owner, f.old.Unknown)
 	switch {
 	case f.stamp == 0:
 		f.ignored = s.patterns.Ignores(f.name, f.old.IsDir())
@@ -352,7 +354,7 @@ func (f finding) entry(r *replica.Replica, by replica.Author) *replica.Entry {
 		return r.NotFound(f.name, by)
 	}
 	e := r.Found(f.name, f.content, by)
-	e.Stamp, e.Inode = f.stamp, f.info.ID.Inode
+	e.Stamp, e.Inode, e.Unknown = f.stamp, f.info.ID.Inode, f.unknown
 	if by != replica.Stranger && !e.Version.Equal(f.old.Version) {
 		e.Written = f.info.Changed.UnixNano()
 	}

@@ -23,12 +23,27 @@ func ByNumber(uid, gid int) *cluster.FileOwner {
 
 // Resolve returns this host's numbers for an owner. For an unknown name it keeps the number.
 func Resolve(owner cluster.FileOwner) (uid, gid int) {
-	uid, gid = owner.UID, owner.GID
+	found := Lookup(owner)
+	return found.UID, found.GID
+}
+
+// Numbers are the numbers that this host uses for an owner.
+type Numbers struct {
+	UID, GID int
+	// The owner has a name that this host does not know, so the number is that of another host.
+	UnknownUser, UnknownGroup bool
+}
+
+// Lookup is Resolve that also says which names are unknown.
+func Lookup(owner cluster.FileOwner) Numbers {
+	n := Numbers{owner.UID, owner.GID, owner.User != "", owner.Group != ""}
 	if u, err := user.Lookup(owner.User); err == nil {
-		uid, _ = strconv.Atoi(u.Uid) // always a number on Linux
+		n.UID, _ = strconv.Atoi(u.Uid) // always a number on Linux
+		n.UnknownUser = false
 	}
 	if g, err := user.LookupGroup(owner.Group); err == nil {
-		gid, _ = strconv.Atoi(g.Gid)
+		n.GID, _ = strconv.Atoi(g.Gid)
+		n.UnknownGroup = false
 	}
-	return uid, gid
+	return n
 }

@@ -70,14 +70,36 @@ type Entry struct {
 	Version protocol.Vector
 
 	// These stay on this node.
-	Inode   uint64 // tells a rename from the removal of one of several equal files
-	Stamp   uint64 // changes when the file on disk changes
-	Written int64  // when the application last wrote the file here, in Unix nanoseconds
-	Held    bool   // a removal that waits for an operator
-	Suspect bool   // unversioned, in the place of a version that another node may still have
-	Renamed bool   // the old name of a file that no other manager had under its new name
+	Inode   uint64       // tells a rename from the removal of one of several equal files
+	Stamp   uint64       // changes when the file on disk changes
+	Written int64        // when the application last wrote the file here, in Unix nanoseconds
+	Held    bool         // a removal that waits for an operator
+	Suspect bool         // unversioned, in the place of a version that another node may still have
+	Renamed bool         // the old name of a file that no other manager had under its new name
+	Unknown UnknownNames // of Owner, when this node last set the owner on disk
 
 	decidedAt uint64 // order.received when this node decided to take the entry
+}
+
+// UnknownNames says which names of an owner a node did not know. The file on its disk then has the
+// number that the name has on another node.
+type UnknownNames struct{ User, Group bool }
+
+// Any reports whether a name was unknown.
+func (u UnknownNames) Any() bool { return u.User || u.Group }
+
+// UnknownOwner is an owner with a name that a node did not know.
+type UnknownOwner struct {
+	Owner   cluster.FileOwner
+	Unknown UnknownNames
+}
+
+// UnknownOwner returns the owner of a file that exists, if one of its names was unknown.
+func (e *Entry) UnknownOwner() (owner UnknownOwner, found bool) {
+	if e.State != Present || e.Owner == nil || !e.Unknown.Any() {
+		return UnknownOwner{}, false
+	}
+	return UnknownOwner{*e.Owner, e.Unknown}, true
 }
 
 // absent stands for every name without an entry.

@@ -36,6 +36,8 @@ type Replica struct {
 	removals    removals
 	order       order
 
+	unknownOwners map[UnknownOwner]int // how many entries have each
+
 	peers    []*Peer             // sorted by name
 	todo     set                 // names for which Decide may have a step
 	incoming map[identity]string // the names of files that are still to fetch; Todo drops the others
@@ -56,7 +58,7 @@ func (s set) sorted() []string { return slices.Sorted(maps.Keys(s)) }
 // New returns an empty replica.
 func New(c Config) *Replica {
 	return &Replica{
-		Config: c, dirs: map[string]map[string]*Entry{},
+		Config: c, dirs: map[string]map[string]*Entry{}, unknownOwners: map[UnknownOwner]int{},
 		unversioned: set{}, conflicts: set{}, todo: set{}, incoming: map[identity]string{},
 		removals: removals{names: set{}, oldNames: set{}, confirmed: recent{}, early: recent{}},
 		order:    order{failing: map[string]time.Time{}, skipped: set{}},
@@ -149,6 +151,8 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	default:
 		r.dirs[dir][e.Name] = e
 	}
+	r.countOwner(old, -1)
+	r.countOwner(e, +1)
 	if old.sameVersion(e) {
 		return
 	}
@@ -171,6 +175,17 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 		p.localChange(old, e, now)
 	}
 }
+
+func (r *Replica) countOwner(e *Entry, change int) {
+	if owner, found := e.UnknownOwner(); found {
+		if r.unknownOwners[owner] += change; r.unknownOwners[owner] == 0 {
+			delete(r.unknownOwners, owner)
+		}
+	}
+}
+
+// UnknownOwners returns the owners for which files on this node have a number of another node.
+func (r *Replica) UnknownOwners() []UnknownOwner { return slices.Collect(maps.Keys(r.unknownOwners)) }
 
 // Author identifies who made a change that a scan finds.
 type Author uint8

@@ -136,6 +136,13 @@ func (d *Dir) SetMeta(name string, m Meta) error {
 	return errors.Join(d.setMeta(f, name, m), f.Close())
 }
 
+// Chown changes only the owner of a name. It does not follow a symbolic link.
+func (d *Dir) Chown(name string, uid, gid int) error {
+	return d.at("chown", name, func(dir int, base string) error {
+		return unix.Fchownat(dir, base, uid, gid, unix.AT_SYMLINK_NOFOLLOW)
+	})
+}
+
 func (d *Dir) setMeta(f *os.File, name string, m Meta) error {
 	if err := errors.Join(f.Chown(m.UID, m.GID), f.Chmod(m.Mode&Permissions)); err != nil || m.ModTime.IsZero() {
 		return err
