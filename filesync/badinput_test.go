@@ -250,7 +250,7 @@ func TestOwnersAreReplicatedAndSetuidIsNot(t *testing.T) {
 	_, a, b := pair(t)
 	a.write("dir/x", "1")
 	a.sendTo(b)
-	for _, name := range []string{"dir", "dir/x"} {
+	for _, name := range []string{".", "dir", "dir/x"} {
 		must(t, errors.Join(os.Chown(a.path(name), 65534, 54321), os.Chmod(a.path(name), os.ModeSetuid|os.ModeSticky|0o750)))
 		a.sendTo(b)
 		var s syscall.Stat_t

@@ -25,7 +25,8 @@ type Engine struct {
 	hot     *lru.Cache[string, []byte] // blocks by their hash; see hotBlocks
 	changed broadcast                  // an index, a peer or the role has changed
 
-	unlinked unlinked
+	topsChanged broadcast // a peer has announced another top, or the active node may be another
+	unlinked    unlinked
 
 	cancel  context.CancelFunc
 	running sync.WaitGroup
@@ -75,6 +76,7 @@ func (e *Engine) SetView(v cluster.View) {
 	for _, f := range e.folders {
 		f.applyRole()
 	}
+	e.topsChanged.notify()
 	e.changed.notify()
 }
 

@@ -31,6 +31,9 @@ type folder struct {
 	temps       atomic.Uint64
 	indexLost   atomic.Bool // the index was lost, and the node has not been active since
 
+	top         atomic.Pointer[localTop] // nil before the first scan
+	updatingTop sync.Mutex
+
 	// writing is held from the check of a file, through its change, until the index has it.
 	writing sync.Mutex
 

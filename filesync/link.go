@@ -5,9 +5,11 @@ import (
 	"crypto/tls"
 	"fmt"
 	"net"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/syncthing/syncthing/lib/protocol"
@@ -42,6 +44,7 @@ type link struct {
 	serving chan struct{} // a semaphore
 	ended   chan struct{} // closed when no more announcements arrive
 	sending sync.WaitGroup
+	tops    atomic.Pointer[map[string]top] // in the last heartbeat, by the ID of the folder
 }
 
 func openLink(e *Engine, p *peer, conn *tls.Conn) *link {
@@ -111,10 +114,28 @@ func sameLabel(a, b protocol.Folder) bool { return a.ID == b.ID && a.Label == b.
 
 // label describes a ready folder in a heartbeat.
 func (f *folder) label(epoch cluster.Epoch) string {
-	if f.indexLost.Load() {
-		return fmt.Sprint(readyLabel, epoch, lostIndexLabel)
+	label := fmt.Sprint(readyLabel, epoch)
+	if t := f.top.Load(); t != nil {
+		label += t.label()
 	}
-	return fmt.Sprint(readyLabel, epoch)
+	if f.indexLost.Load() {
+		label += lostIndexLabel
+	}
+	return label
+}
+
+// receiveTops stores the tops of a heartbeat.
+func (l *link) receiveTops(folders []protocol.Folder) {
+	tops := map[string]top{}
+	for _, c := range folders {
+		if t, found := topOf(c.Label); found {
+			tops[c.ID] = t
+		}
+	}
+	if !reflect.DeepEqual(l.tops.Swap(&tops), &tops) {
+		l.engine.topsChanged.notify()
+		l.engine.changed.notify()
+	}
 }
 
 // announce sends the changes of a folder, and reports whether the folder was ready before them.
@@ -136,6 +157,7 @@ func (l *link) announce(f *folder) (ready bool) {
 // The remaining methods implement protocol.Model. An error ends the connection, except in Request.
 
 func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConfig) error {
+	l.receiveTops(config.Folders) // first, or a wait could miss the top of a folder that is ready
 	beat, readyFolders := heartbeat{at: time.Now()}, map[string]bool{}
 	for _, c := range config.Folders {
 		_, err := fmt.Sscanf(c.Label, readyLabel+"%d", &beat.epoch)

@@ -127,6 +127,9 @@ func (e *Engine) folderStatus() (status folderStatus) {
 		if problem != nil {
 			status.problems = append(status.problems, fmt.Sprintf("folder %s: %v", f.Name, problem))
 		}
+		if t := f.top.Load(); t != nil && t.Owner != nil && t.Unknown.Any() {
+			status.unknownOwners = append(status.unknownOwners, replica.UnknownOwner{Owner: *t.Owner, Unknown: t.Unknown})
+		}
 		f.with(func(r *replica.Replica) {
 			status.unversioned += r.Unversioned()
 			status.conflicts += len(r.Conflicts())

@@ -70,7 +70,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 			group.Go(func() error { return s.pull(large) })
 		}
 		group.Go(s.rescanRegularly)
-		group.Go(func() error { return s.every(time.Second, s.check) })
+		group.Go(s.followTop)
 		group.Go(s.followRemovals)
 		group.Go(func() error { return s.every(time.Minute, s.prune) })
 		return s.followTerms()
@@ -129,7 +129,11 @@ func (s *session) firstScan() error {
 	if err := first.run(map[string]scanFlags{".": deep}); err != nil {
 		return err
 	}
-	if down.origin == oldCopy || down.origin == currentCopy {
+	replaced := down.origin == oldCopy || down.origin == currentCopy
+	if err := s.openTop(replaced); err != nil {
+		return err
+	}
+	if replaced {
 		// The folder was lost as a whole, so the removals that began that loss were not meant
 		// either.
 		if err := s.decide((*replica.Replica).RefuseRemovals); err != nil {

@@ -117,7 +117,7 @@ func (s *session) indexChanges(ctx context.Context, removals bool) error {
 	if err := s.flush(ctx); err != nil {
 		return fmt.Errorf("the scan has not finished: %w", err)
 	}
-	if err := errors.Join(s.check(), s.unreadable.summary("read")); err != nil || !removals {
+	if err := errors.Join(s.syncTop(), s.unreadable.summary("read")); err != nil || !removals {
 		return err
 	}
 	return s.judgeRemovals(ctx)
@@ -130,6 +130,7 @@ type backlog map[*replica.Peer][]*replica.Entry
 func (b backlog) isDelivered(folders []*folder, node string, w cluster.FilesWait) bool {
 	delivered := true
 	for _, f := range folders {
+		delivered = delivered && !f.owesTop(node)
 		f.with(func(r *replica.Replica) {
 			p := r.Peer(node)
 			if !p.Ready() || p.Runner && len(w.Nodes) == 0 {
@@ -157,6 +158,8 @@ func (e *Engine) describeLag(nodes []string) string {
 			parts = append(parts, "file-sync on "+node+" is offline, still scans, or has a folder that does not work")
 		} else if p.there.Changes > 0 {
 			parts = append(parts, fmt.Sprintf("%s lacks %s", node, p.there))
+		} else if i := slices.IndexFunc(e.folders, func(f *folder) bool { return f.owesTop(node) }); i >= 0 {
+			parts = append(parts, fmt.Sprintf("%s lacks the owner or the mode of %s", node, e.folders[i].Name))
 		}
 	}
 	if e.isMerging() {
