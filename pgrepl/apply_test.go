@@ -169,3 +169,32 @@ func TestStraddlingTransaction(t *testing.T) {
 		t.Errorf("the row's body is %s, want late", got)
 	}
 }
+
+// A change names the table that holds the row: a parent of INHERITS children, or one partition.
+func TestChangesStayInTheirTable(t *testing.T) {
+	t.Parallel()
+	a, b, fork := newDiverged(t, "127.62.14.1",
+		"create table parent (id int primary key, body text); create table child () inherits (parent)",
+		"insert into parent values (1, 'p'), (2, 'p'); insert into child values (1, 'c'), (2, 'c')",
+		"create table log (body text); create table old_log () inherits (log)",
+		"insert into log values ('p'); insert into old_log values ('c')",
+		"create table parted (id int primary key, body text) partition by range (id)",
+		"create table low partition of parted for values from (0) to (10)",
+		"create table high partition of parted default; insert into parted values (1, 'x'), (2, 'x')")
+	a.writeAll(t, []string{"update only parent set body = 'new' where id = 1", "delete from only parent where id = 2",
+		"delete from only log", "truncate only log",
+		"update parted set body = 'new' where id = 1", "update parted set id = 20 where id = 2"})
+	const rows = `select string_agg(r, ' ' order by r) from (select tableoid::regclass || p::text from parent p
+		union all select tableoid::regclass || l::text from log l union all select tableoid::regclass || p::text from parted p) x(r)`
+	want, dir := a.query(t, rows), t.TempDir()
+	sum := a.export(t, fork, dir)
+	if r := b.apply(t, sum, dir, true); len(r.Conflicts) != 0 || b.query(t, rows) != want {
+		t.Errorf("Apply: got %s with conflicts %v, want %s", b.query(t, rows), conflictsOf(r), want)
+	}
+	a.writeAll(t, []string{"truncate only parent, only log, parted", "insert into parent values (1, 'p'), (2, 'p')",
+		"insert into log values ('p')", "insert into parted values (1, 'x'), (2, 'x')"})
+	a.runScript(t, sum, changesOf(t, dir, sum.ID), dir)
+	if got := a.query(t, rows); got != want {
+		t.Errorf("script: got %s, want %s", got, want)
+	}
+}

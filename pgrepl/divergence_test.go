@@ -48,7 +48,8 @@ var writes = []string{
 }
 
 // newDiverged returns a former active node, its successor, and the position where they diverge.
-func newDiverged(t *testing.T, base string) (loser, winner *node, fork wal.Position) {
+// Both have the prologue and the statements in shared.
+func newDiverged(t *testing.T, base string, shared ...string) (loser, winner *node, fork wal.Position) {
 	t.Helper()
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
@@ -58,6 +59,7 @@ func newDiverged(t *testing.T, base string) (loser, winner *node, fork wal.Posit
 	for s := range strings.SplitSeq(prologue, ";") {
 		a.sql(t, s)
 	}
+	a.writeAll(t, shared)
 	must(t, a.Divergence.Keep(ctx))
 	end := a.Monitor.Observe(ctx).Position.LSN
 	waitFor(t, "the standby has the rows", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })

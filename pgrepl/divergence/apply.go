@@ -233,7 +233,7 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 	case Insert:
 		return "", a.exec(ctx, c, insertSQL(c))
 	case Truncate:
-		row, err := a.asOwner(ctx, c, "select array[true] from "+c.table()+" limit 1")
+		row, err := a.asOwner(ctx, c, "select array[true] from "+c.only()+" limit 1")
 		if err != nil || row == nil {
 			return "", err
 		}
@@ -244,11 +244,11 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 	case err != nil || conflict != "":
 		return conflict, err
 	case c.Op == Delete:
-		return "", a.exec(ctx, c, fmt.Sprintf("delete from %s where %s", c.table(), c.where()))
+		return "", a.exec(ctx, c, fmt.Sprintf("delete from %s where %s", c.only(), c.where()))
 	case len(c.New) == 0:
 		return "", nil
 	}
-	return "", a.exec(ctx, c, fmt.Sprintf("update %s set %s where %s", c.table(), assignments(c.New), c.where()))
+	return "", a.exec(ctx, c, fmt.Sprintf("update %s set %s where %s", c.only(), assignments(c.New), c.where()))
 }
 
 // asOwner runs a query as the owner of c's table, behind a savepoint and in one round trip. The
@@ -279,7 +279,7 @@ func (a *applier) check(ctx context.Context, c Change) (string, error) {
 	}
 	row, err := a.asOwner(ctx, c, fmt.Sprintf(`select array[(%s) is true, %d <> 0 and age(xmin) <= age('%[2]d'::xid)
 		or coalesce(pg_xact_commit_timestamp(xmin) > %s::timestamptz, false)] from %s where %s for update`,
-		old, a.sum.ForkXID, literal(forkTime), c.table(), c.where()))
+		old, a.sum.ForkXID, literal(forkTime), c.only(), c.where()))
 	switch {
 	case err != nil:
 		return "", err

@@ -50,6 +50,10 @@ func literal(v *string) string {
 
 func (c Change) table() string { return quoteIdent(c.Schema) + "." + quoteIdent(c.Table) }
 
+// only names the table without its INHERITS children. A change names the table that holds the row,
+// so never a partitioned table, except in a truncate that also lists the partitions.
+func (c Change) only() string { return "only " + c.table() }
+
 func insertSQL(c Change) string {
 	names, values := make([]string, len(c.New)), make([]string, len(c.New))
 	for i, col := range c.New {
@@ -97,7 +101,7 @@ func (c Change) where() string {
 	if len(c.Key) > 0 {
 		return byKey(c.Key)
 	}
-	return fmt.Sprintf("ctid = (select ctid from %s where %s limit 1)", c.table(), byImage(c.Old))
+	return fmt.Sprintf("ctid = (select ctid from %s where %s limit 1)", c.only(), byImage(c.Old))
 }
 
 // SQL returns the change as a statement to review and run by hand. It does not check for conflicts.
@@ -109,11 +113,11 @@ func (c Change) SQL() string {
 	case c.Op == Insert:
 		return insertSQL(c) + ";"
 	case c.Op == Update:
-		return fmt.Sprintf("update %s set %s where %s;", c.table(), assignments(c.New), c.where())
+		return fmt.Sprintf("update %s set %s where %s;", c.only(), assignments(c.New), c.where())
 	case c.Op == Delete:
-		return fmt.Sprintf("delete from %s where %s;", c.table(), c.where())
+		return fmt.Sprintf("delete from %s where %s;", c.only(), c.where())
 	}
-	return fmt.Sprintf("-- truncate %s;", c.table())
+	return fmt.Sprintf("-- truncate %s;", c.only())
 }
 
 // SQL returns a statement that sets the sequence to this value.

@@ -14,7 +14,7 @@ func TestNamesCannotRunPsqlCommands(t *testing.T) {
 		change Change
 		want   string // empty: an error
 	}{
-		{Change{Database: "app", Schema: "s", Table: name, Op: Truncate}, `-- truncate "s".U&"x\000a\\! id\000d\\! id";`},
+		{Change{Database: "app", Schema: "s", Table: name, Op: Truncate}, `-- truncate only "s".U&"x\000a\\! id\000d\\! id";`},
 		{Change{Database: "app", Schema: name, Table: "t", Op: Delete}, `unknown row of U&"x\000a\\! id\000d\\! id"."t"`},
 		{Change{Database: "host='evil'", Op: Truncate}, `\connect -reuse-previous=on "postgresql:///host%3D%27evil%27"`},
 		{Change{Database: "ā", Op: Truncate}, "///%C4%81\"\n"},
