@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // apply applies an export to the node's database as the superuser of tests.
@@ -196,5 +197,42 @@ func TestChangesStayInTheirTable(t *testing.T) {
 	a.runScript(t, sum, changesOf(t, dir, sum.ID), dir)
 	if got := a.query(t, rows); got != want {
 		t.Errorf("script: got %s, want %s", got, want)
+	}
+}
+
+// PostgreSQL checks a deferrable constraint with a trigger, which does not fire during Apply.
+func TestApplyKeepsDeferrableConstraints(t *testing.T) {
+	t.Parallel()
+	a, b, fork := newDiverged(t, "127.62.14.2",
+		"create table seats (id int primary key, seat int unique deferrable); insert into seats values (1, 1), (2, 2)",
+		"create table stays (during int4range, exclude using gist (during with &&) deferrable)")
+	a.writeAll(t, []string{"insert into seats values (3, 3)", "update seats set seat = 4 where id = 1",
+		"insert into stays values ('[1,5)')", "delete from seats where id = 2"})
+	b.writeAll(t, []string{"insert into seats values (13, 3), (14, 4)", "insert into stays values ('[2,6)')"})
+	dir := t.TempDir()
+	r := b.apply(t, a.export(t, fork, dir), dir, true)
+	got := b.query(t, "select concat(array(select seat from seats order by 1), (select count(*) from stays))")
+	if got != "{1,3,4}1" || len(r.Conflicts) != 3 {
+		t.Errorf("got seats and stays %s with conflicts %v, want {1,3,4}1 with 3", got, conflictsOf(r))
+	}
+}
+
+// A deferrable primary key is no replica identity, so PostgreSQL does not log the old key.
+func TestExportWithDeferrablePrimaryKey(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.14.3")
+	const table = "create table %s (id int primary key deferrable); insert into %[1]s values (1)"
+	n.sql(t, fmt.Sprintf(table, "kept"))
+	fork := n.forkHere(t)
+	n.writeAll(t, []string{fmt.Sprintf(table, "fresh"), "update kept set id = 2", "update fresh set id = 2"})
+	n.Stop(t)
+	dir := t.TempDir()
+	sum := n.export(t, fork, dir)
+	var got []string
+	for _, c := range changesOf(t, dir, sum.ID)[1:] {
+		got = append(got, formatChange(c))
+	}
+	if want := []string{"update kept  | id=1 | id=2", "update fresh  |  | id=2"}; !slices.Equal(got, want) || sum.Complete {
+		t.Errorf("got %q, complete: %t; want %q in an incomplete export", got, sum.Complete, want)
 	}
 }

@@ -154,10 +154,11 @@ func (dv *Divergence) checkSlotCanFinish(ctx context.Context) error {
 	return errors.New("blocked by a prepared transaction")
 }
 
-// keylessSQL lists the tables whose updates and deletes would not identify the row.
+// keylessSQL lists the tables whose updates and deletes would not identify the row. A deferrable
+// primary key is no replica identity.
 const keylessSQL = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
 	where c.relkind in ('r', 'p') and c.relpersistence = 'p' and c.relreplident = 'd' and c.oid >= 16384 and n.nspname !~ '^pg_'
-	and not exists (select from pg_index i where i.indrelid = c.oid and i.indisprimary)
+	and not exists (select from pg_index i where i.indrelid = c.oid and i.indisprimary and i.indimmediate)
 	and not exists (select from pg_depend x where x.objid = c.oid and x.classid = 'pg_class'::regclass and x.deptype = 'e')`
 
 // setReplicaIdentity sets REPLICA IDENTITY FULL where needed. It leaves a locked table to the next

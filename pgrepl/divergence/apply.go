@@ -90,7 +90,7 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 	}()
 	report := *r
 	err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
-		a := applier{tx: tx, sum: s, report: &report, touched: map[string]bool{}, computed: map[string][]string{}}
+		a := applier{tx: tx, sum: s, report: &report, touched: map[string]bool{}, tables: map[string]definition{}}
 		if err := a.all(ctx, db, changes); err != nil {
 			return err
 		}
@@ -113,8 +113,8 @@ type applier struct {
 	report  *Report
 	touched map[string]bool // rows that this transaction has changed
 
-	applied  []int64             // numbers of the applied changes
-	computed map[string][]string // generated columns by table
+	applied []int64 // numbers of the applied changes
+	tables  map[string]definition
 }
 
 func (a *applier) all(ctx context.Context, db string, changes []Change) error {
@@ -226,9 +226,14 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 	if !c.Identified() {
 		return "the row cannot be identified: the table had no replica identity", nil
 	}
-	if c.New, err = a.withoutGenerated(ctx, c); err != nil {
+	table, err := a.definitionOf(ctx, c)
+	if err != nil {
 		return "", err
 	}
+	if table.deferrable && (c.Op == Insert || c.Op == Update) {
+		return "a deferrable constraint cannot be checked", nil
+	}
+	c.New = slices.DeleteFunc(slices.Clone(c.New), func(col Column) bool { return slices.Contains(table.generated, col.Name) })
 	switch c.Op {
 	case Insert:
 		return "", a.exec(ctx, c, insertSQL(c))
@@ -318,20 +323,28 @@ func keyAfter(key, now []Column) []Column {
 
 func rowID(c Change, key []Column) string { return c.table() + "\x00" + byKey(key) }
 
-// withoutGenerated returns the new values without generated columns.
-func (a *applier) withoutGenerated(ctx context.Context, c Change) ([]Column, error) {
-	computed, ok := a.computed[c.table()]
-	if !ok {
-		rows, err := a.tx.Query(ctx, `select attname::text from pg_attribute where attrelid = to_regclass($1) and attgenerated <> ''`, regclass(c.Schema, c.Table))
-		if err != nil {
-			return nil, err
-		}
-		if computed, err = pgx.CollectRows(rows, pgx.RowTo[string]); err != nil {
-			return nil, err
-		}
-		a.computed[c.table()] = computed
+// definition is what Apply must know about a table of the active node.
+type definition struct {
+	generated []string // columns
+	// deferrable is true if a primary key, unique or exclusion constraint is deferrable. PostgreSQL
+	// checks those with a trigger, which does not fire during Apply.
+	deferrable bool
+}
+
+const definitionSQL = `select array(select attname::text from pg_attribute where attrelid = to_regclass($1) and attgenerated <> ''),
+	exists (select from pg_index where indrelid = to_regclass($1) and not indimmediate)`
+
+// definitionOf returns the definition of c's table, which is empty if the table is missing.
+func (a *applier) definitionOf(ctx context.Context, c Change) (definition, error) {
+	d, ok := a.tables[c.table()]
+	if ok {
+		return d, nil
 	}
-	return slices.DeleteFunc(slices.Clone(c.New), func(col Column) bool { return slices.Contains(computed, col.Name) }), nil
+	if err := a.tx.QueryRow(ctx, definitionSQL, regclass(c.Schema, c.Table)).Scan(&d.generated, &d.deferrable); err != nil {
+		return d, err
+	}
+	a.tables[c.table()] = d
+	return d, nil
 }
 
 // sequence advances a sequence to its exported value, and never moves it back. A dry run only
