@@ -3,6 +3,7 @@ package pgrepl_test
 import (
 	"bytes"
 	"encoding/json"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -57,5 +58,25 @@ func TestEncodingCannotRunPsqlCommands(t *testing.T) {
 	}
 	for database, rows := range map[string]string{"setting": "2", "trigger": "4", "bytes": "2"} {
 		n.sqlIn(t, database, `do $$ begin assert (select count(*) = `+rows+` and count(distinct t::text) = 1 from t), current_database(); end $$`)
+	}
+}
+
+// The owner of the sequences can run the script.
+func TestScriptMovesSequencesOnlyForward(t *testing.T) {
+	t.Parallel()
+	n := newAttacked(t, "127.62.14.4")
+	for i, c := range []struct {
+		options, now string
+		exported     int64
+		next         string
+	}{
+		{"", "10", 20, "21"}, {"", "30", 20, "31"}, {"", "30, false", 20, "30"}, {"", "20, false", 20, "21"},
+		{"increment -1", "-10", -20, "-21"}, {"increment -1", "-30", -20, "-31"}, {"increment -1", "-20, false", -20, "-21"},
+	} {
+		s := divergence.Sequence{Database: "postgres", Schema: "public", Name: fmt.Sprint("s", i), Last: c.exported, Called: true}
+		n.asApp(t, fmt.Sprintf("create sequence %s %s; select setval('%[1]s', %[3]s); %s", s.Name, c.options, c.now, s.SQL()))
+		if got := n.query(t, "select nextval('"+s.Name+"')::text"); got != c.next {
+			t.Errorf("%+v: the next value is %s", c, got)
+		}
 	}
 }

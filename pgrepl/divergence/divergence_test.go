@@ -196,7 +196,7 @@ func TestWriter(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := `-- divergence 20261121T081500Z-beta-epoch5: what beta wrote in epoch 0 after 0/0
-
+` + scriptAdvice + `
 \connect "app"
 
 -- transaction 7, committed 2026-11-21 08:15:00.000000Z
@@ -206,7 +206,8 @@ insert into "public"."t" ("id") overriding system value values ('1');
 commit;
 
 \connect "app"
-select setval('"public"."it''s"', 42, true);
+select setval(seqrelid, 42, true) from "public"."it's" s join pg_sequence on seqrelid = s.tableoid
+  where case when seqincrement > 0 then (42, true) > (last_value, is_called) else (last_value, true) > (42, is_called) end;
 `
 	if text.String() != want {
 		t.Errorf("got\n%s", text.String())

@@ -20,7 +20,7 @@ var harmlessScript = regexp.MustCompile(`^(?:` + strings.Join([]string{
 	` E'(?:[^'\\\x00]|''|\\[\\uUx])*'`,
 	`'[^'\\\x00]*'`,
 	`-?[0-9]`,
-	`[a-z_U&.,;=() \n]`,
+	`[a-z_U&.,;=>() \n]`,
 }, "|") + `)*$`)
 
 // An export comes from another host, and an operator feeds its SQL to psql. Nothing in it may

@@ -120,11 +120,19 @@ func (c Change) SQL() string {
 	return fmt.Sprintf("-- truncate %s;", c.only())
 }
 
-// SQL returns a statement that sets the sequence to this value.
+// SQL returns a statement that advances the sequence to this value, and never moves it back.
 func (s Sequence) SQL() string {
-	name := regclass(s.Schema, s.Name)
-	return fmt.Sprintf("select setval(%s, %d, %t);", literal(&name), s.Last, s.Called)
+	return fmt.Sprintf(`select setval(seqrelid, %[1]d, %[2]t) from %[3]s.%[4]s s join pg_sequence on seqrelid = s.tableoid
+  where case when seqincrement > 0 then (%[1]d, %[2]t) > (last_value, is_called) else (last_value, %[2]t) > (%[1]d, is_called) end;`,
+		s.Last, s.Called, quoteIdent(s.Schema), quoteIdent(s.Name))
 }
+
+// scriptAdvice heads the script. The script does not set session_replication_role: that needs a
+// superuser, and also turns off foreign keys and deferrable constraints, which are its only checks.
+const scriptAdvice = `-- Run this as the owner of the tables, not as a superuser.
+-- Triggers fire again, although their effects are among these changes. Disable those that write.
+-- If an insert fails on its key, later transactions may refer to another row with that key.
+`
 
 // WriteSQL writes an export as a psql script that keeps the original transactions. The script has
 // only ASCII.
@@ -134,6 +142,7 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 	}
 	out := bufio.NewWriter(plainText{w})
 	fmt.Fprintf(out, "-- divergence %s: what %s wrote in epoch %d after %s\n", s.ID, s.Node, s.Epoch, s.Fork)
+	fmt.Fprint(out, scriptAdvice)
 	var at Change
 	end := func() {
 		if at.N > 0 {
