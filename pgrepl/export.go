@@ -237,7 +237,8 @@ func (e *exporter) missing(format string, args ...any) {
 	e.sum.Missing = append(e.sum.Missing, fmt.Sprintf(format, args...))
 }
 
-// copyDirectory copies the data directory, with reflinks if the file system supports them.
+// copyDirectory copies the data directory, with reflinks if the file system supports them. The copy
+// is durable when it returns, because a rewind then destroys the original.
 func (e *exporter) copyDirectory(ctx context.Context, to string) error {
 	if e.data.postmaster() != 0 {
 		return fmt.Errorf("%w, and the data directory must be copied: %s", ErrRunning, strings.Join(e.sum.Missing, "; "))
@@ -254,6 +255,10 @@ func (e *exporter) copyDirectory(ctx context.Context, to string) error {
 		return fmt.Errorf("%w: %s are needed at %s for a copy of the data directory and %s are free", ErrNoSpace, megabytes(size+headroom), e.Dir, megabytes(free))
 	}
 	_, err = command.Runner{}.Run(ctx, command.Op{Label: "copy the data directory", Argv: []string{"/bin/cp", "-a", "--reflink=auto", "--", e.cfg.DataDir, to}})
+	if err != nil {
+		return err
+	}
+	_, err = command.Runner{}.Run(ctx, command.Op{Label: "sync the copy of the data directory", Argv: []string{"/bin/sync", "--file-system", "--", to}})
 	return err
 }
 
