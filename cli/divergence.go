@@ -34,12 +34,14 @@ func divergenceCommand() *urfave.Command {
 					&urfave.StringFlag{Name: "output", Usage: "write to a new `FILE` (default: standard output)"}},
 				UsageText: "understudy divergence export [--format jsonl|sql] [--output FILE] ID\n\n" +
 					"example: understudy divergence export --format sql --output lost.sql 20261121T081500Z-beta-epoch5"},
-			{Name: "apply", Usage: "check an export for conflicts with the primary; with --yes, apply the other changes", ArgsUsage: "ID",
+			{Name: "apply", Usage: "check an export for conflicts with the primary; with --yes, apply the transactions that have none", ArgsUsage: "ID",
 				Flags: []urfave.Flag{jsonFlag(),
 					&urfave.BoolFlag{Name: "yes", Usage: "apply the changes (default: dry run)"},
+					&urfave.BoolFlag{Name: "allow-broken-references", Usage: "apply even if an insert or a change of a key is left out; other rows may then refer to the wrong row"},
 					timeoutFlag(900 * time.Second)},
 				Action: onMember(applyDivergence, "ID"),
-				UsageText: "understudy divergence apply [--yes] [--json] ID\n\nRun this on the active node. The command skips changes that conflict.\nWith --yes, the exit code is 1 if it skipped any.\n\n" +
+				UsageText: "understudy divergence apply [--yes] [--allow-broken-references] [--json] ID\n\n" +
+					"Run this on the active node. The command skips each transaction that has a conflict.\nWith --yes, the exit code is 1 if it skipped any.\n\n" +
 					"example: understudy divergence apply 20261121T081500Z-beta-epoch5"},
 		},
 	}
@@ -274,7 +276,12 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 		return err
 	}
 	defer pg.Close()
-	r, err := divergence.Apply(ctx, h.Summary, changes, pg.Divergence.Writer, c.Bool("yes"))
+	options := divergence.Options{Commit: c.Bool("yes"), AllowBrokenReferences: c.Bool("allow-broken-references")}
+	r, err := divergence.Apply(ctx, h.Summary, changes, pg.Divergence.Writer, options)
+	if errors.Is(err, divergence.ErrBrokenReferences) {
+		return fmt.Errorf("%w. This database was not changed. List the conflicts without --yes and resolve them, "+
+			"or add --allow-broken-references if no row refers to those keys", err)
+	}
 	if err != nil {
 		return err
 	}
@@ -294,9 +301,16 @@ func printReport(w io.Writer, r divergence.Report) {
 	if r.Before > 0 {
 		fmt.Fprintf(w, "%d changes were applied before\n", r.Before)
 	}
+	if r.BreaksReferences() {
+		fmt.Fprintf(w, "warning: %v\n", divergence.ErrBrokenReferences)
+	}
 	if r.Committed {
 		fmt.Fprintf(w, "%d applied, %d conflicts\n", r.Applied, len(r.Conflicts))
 		return
 	}
-	fmt.Fprintf(w, "%d would be applied, %d conflicts; nothing was changed, add --yes to apply them\n", r.Applied, len(r.Conflicts))
+	flags := "--yes"
+	if r.BreaksReferences() {
+		flags += " --allow-broken-references"
+	}
+	fmt.Fprintf(w, "%d would be applied, %d conflicts; nothing was changed, add %s to apply them\n", r.Applied, len(r.Conflicts), flags)
 }

@@ -2,6 +2,7 @@ package pgrepl_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
@@ -14,15 +15,20 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// apply applies an export to the node's database as the superuser of tests.
+// apply applies an export to the node's database as the superuser of tests, despite any conflicts.
 func (n *node) apply(t *testing.T, sum divergence.Summary, dir string, commit bool) divergence.Report {
+	t.Helper()
+	r, err := n.applyWith(t, sum, dir, divergence.Options{Commit: commit, AllowBrokenReferences: true})
+	must(t, err)
+	return r
+}
+
+func (n *node) applyWith(t *testing.T, sum divergence.Summary, dir string, o divergence.Options) (divergence.Report, error) {
 	t.Helper()
 	f, err := divergence.Open(dir, sum.ID)
 	must(t, err)
 	defer f.Close()
-	r, err := divergence.Apply(ctxOf(t), sum, f, n.Divergence.Writer, commit)
-	must(t, err)
-	return r
+	return divergence.Apply(ctxOf(t), sum, f, n.Divergence.Writer, o)
 }
 
 func conflictsOf(r divergence.Report) (list []string) {
@@ -234,5 +240,59 @@ func TestExportWithDeferrablePrimaryKey(t *testing.T) {
 	}
 	if want := []string{"update kept  | id=1 | id=2", "update fresh  |  | id=2"}; !slices.Equal(got, want) || sum.Complete {
 		t.Errorf("got %q, complete: %t; want %q in an incomplete export", got, sum.Complete, want)
+	}
+}
+
+// Both nodes hand out the same serial key. The loser's lines must not join the winner's order.
+func TestApplyWithCollidingKeys(t *testing.T) {
+	t.Parallel()
+	a, b, fork := newDiverged(t, "127.62.14.5",
+		"create table orders (id serial primary key, who text); create table lines (id serial primary key, of int, item text)")
+	a.writeAll(t, []string{
+		"begin; insert into orders (who) values ('Alice'); insert into lines (of, item) values (1, 'a'), (1, 'a'); commit",
+		"insert into lines (of, item) values (1, 'later')"})
+	b.writeAll(t, []string{"insert into orders (who) values ('Bob'); insert into lines (of, item) values (1, 'b')"})
+	dir := t.TempDir()
+	sum := a.export(t, fork, dir)
+	const state = "select concat(array(select item from lines order by id), (select last_value from lines_id_seq))"
+	if r, err := b.applyWith(t, sum, dir, divergence.Options{}); err != nil || !r.BreaksReferences() {
+		t.Errorf("dry run: got %+v, %v; want a report of broken references", r, err)
+	}
+	if _, err := b.applyWith(t, sum, dir, divergence.Options{Commit: true}); !errors.Is(err, divergence.ErrBrokenReferences) {
+		t.Errorf("got %v, want ErrBrokenReferences", err)
+	}
+	if got := b.query(t, state); got != "{b}1" {
+		t.Errorf("the lines and their sequence are %s, want them unchanged", got)
+	}
+	if r := b.apply(t, sum, dir, true); len(r.Conflicts) != 3 || b.query(t, state) != "{b,later}3" {
+		t.Errorf("with broken references allowed: got %s, conflicts %q", b.query(t, state), conflictsOf(r))
+	}
+}
+
+// Apply leaves out a whole transaction, and later changes of its rows. They fit once the conflict
+// is resolved, unless the application has changed the row since.
+func TestApplyKeepsTransactionsWhole(t *testing.T) {
+	t.Parallel()
+	a, b, fork := newDiverged(t, "127.62.14.6",
+		"create table pairs (x int, y int, primary key (y, x)); insert into pairs values (1, 2)")
+	a.writeAll(t, []string{
+		"update keyed set n = 1 where id in (1, 3)",
+		"begin; update keyed set n = 2 where id = 1; update keyed set n = -2 where id = 2; delete from pairs; commit",
+		"update keyed set body = 'later' where id = 1", // its row has n = 2
+		"update keyed set n = -2 where id = 3",
+		"insert into pairs values (1, 2)"})
+	b.sql(t, "alter table keyed add constraint positive check (n > 0)")
+	dir := t.TempDir()
+	sum := a.export(t, fork, dir)
+	const state = "select string_agg(concat(body, ':', n), ', ' order by id) || (select ', ' || count(*) from pairs) from keyed where id <= 3"
+	r := b.apply(t, sum, dir, true)
+	if got, want := b.query(t, state), "row 1:1, row 2:, row 3:1, 1"; got != want || r.Applied != 2 || len(r.Conflicts) != 6 {
+		t.Errorf("got %s, want %s; %d applied, conflicts %q", got, want, r.Applied, conflictsOf(r))
+	}
+	b.writeAll(t, []string{"alter table keyed drop constraint positive", "update keyed set n = 9 where id = 3"})
+	r, err := b.applyWith(t, sum, dir, divergence.Options{Commit: true}) // only an update is left out
+	must(t, err)
+	if got, want := b.query(t, state), "later:2, row 2:-2, row 3:9, 1"; got != want || r.Applied != 5 || len(r.Conflicts) != 1 {
+		t.Errorf("again: got %s, want %s; %d applied, conflicts %q", got, want, r.Applied, conflictsOf(r))
 	}
 }

@@ -22,7 +22,7 @@ func (n *node) applyRows(t *testing.T, id string, commit bool, tables ...string)
 			must(t, json.NewEncoder(&changes).Encode(c))
 		}
 	}
-	return divergence.Apply(ctxOf(t), divergence.Summary{ID: id}, &changes, n.Divergence.Writer, commit)
+	return divergence.Apply(ctxOf(t), divergence.Summary{ID: id}, &changes, n.Divergence.Writer, divergence.Options{Commit: commit})
 }
 
 // onInsert returns statements that create a table with a trigger that also fires during Apply.

@@ -23,19 +23,39 @@ type Report struct {
 	Conflicts []Conflict `json:"conflicts"`
 }
 
-// Conflict is a change that was skipped because it does not fit the current database.
+// Conflict is a change that was skipped because it, or its transaction, does not fit the database.
 type Conflict struct {
 	Change Change `json:"change"`
 	Reason string `json:"reason"`
+}
+
+// BreaksReferences reports whether a change that was left out gives a row a new key. Other changes
+// may refer to that key. Foreign keys cannot tell which, because many applications declare none.
+func (r Report) BreaksReferences() bool {
+	return slices.ContainsFunc(r.Conflicts, func(x Conflict) bool {
+		c := x.Change
+		return c.Op == Insert || byKey(c.Key) != byKey(keyAfter(c.Key, c.New))
+	})
 }
 
 // Connect opens a superuser's session on a database of the active node. It must pass the settings,
 // and those of package pinned, as startup parameters, so that RESET returns to them.
 type Connect func(ctx context.Context, database string, settings map[string]string) (*pgx.Conn, error)
 
-// Apply applies an export to the active node, in one transaction per database. It skips and reports
-// each change that conflicts: the row is missing, was changed after the fork, or its key already
-// exists. If commit is false it rolls everything back, which gives an exact dry run.
+// Options says what Apply may do.
+type Options struct {
+	Commit bool // false rolls everything back, which gives an exact dry run
+	// AllowBrokenReferences commits even if Report.BreaksReferences.
+	AllowBrokenReferences bool
+}
+
+// ErrBrokenReferences means that Apply refused to commit because of Report.BreaksReferences.
+var ErrBrokenReferences = errors.New("an insert or a change of a key is left out, so other rows of the export " +
+	"may refer to a missing row, or to an unrelated row with the same key")
+
+// Apply applies an export to the active node, in one transaction per database. A change conflicts
+// if its row is missing, was changed after the fork, or its key already exists. Apply then skips
+// and reports all changes of the original transaction.
 //
 // Each transaction records its changes in the table understudy.applied, so no change is applied
 // twice. An error leaves the failing database unchanged and earlier ones applied, and the call can
@@ -43,8 +63,8 @@ type Connect func(ctx context.Context, database string, settings map[string]stri
 //
 // Triggers and foreign keys do not fire, because the export already contains their effects. Each
 // change runs as the owner of its table.
-func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, commit bool) (Report, error) {
-	r := Report{ID: s.ID, Committed: commit, Conflicts: []Conflict{}}
+func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, o Options) (Report, error) {
+	r := Report{ID: s.ID, Committed: o.Commit, Conflicts: []Conflict{}}
 	byDatabase := map[string][]Change{}
 	var order []string
 	note := func(db string) {
@@ -64,7 +84,7 @@ func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, c
 		note(seq.Database)
 	}
 	for _, db := range order {
-		if err := applyTo(ctx, s, db, byDatabase[db], connect, &r); err != nil {
+		if err := applyTo(ctx, s, db, byDatabase[db], connect, o, &r); err != nil {
 			return r, fmt.Errorf("apply divergence %s to database %s: %w", s.ID, db, err)
 		}
 	}
@@ -78,7 +98,7 @@ var AppliedTable = [2]string{"understudy", "applied"}
 
 var errDryRun = errors.New("rolled back")
 
-func applyTo(ctx context.Context, s Summary, db string, changes []Change, connect Connect, r *Report) error {
+func applyTo(ctx context.Context, s Summary, db string, changes []Change, connect Connect, o Options, r *Report) error {
 	c, err := connect(ctx, db, settings)
 	if err != nil {
 		return err
@@ -90,7 +110,8 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 	}()
 	report := *r
 	err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
-		a := applier{tx: tx, sum: s, report: &report, touched: map[string]bool{}, tables: map[string]definition{}}
+		a := applier{tx: tx, sum: s, options: o, report: &report,
+			touched: map[string]bool{}, leftOut: map[string]bool{}, tables: map[string]definition{}}
 		if err := a.all(ctx, db, changes); err != nil {
 			return err
 		}
@@ -110,12 +131,17 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 type applier struct {
 	tx      pgx.Tx
 	sum     Summary
+	options Options
 	report  *Report
 	touched map[string]bool // rows that this transaction has changed
+	leftOut map[string]bool // rows with a change that was left out
+	earlier string          // array of the commit times of earlier calls for this export
 
 	applied []int64 // numbers of the applied changes
 	tables  map[string]definition
 }
+
+const earlierSQL = `select array(select distinct pg_xact_commit_timestamp(xmin) from understudy.applied where divergence = $1)::text`
 
 func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 	if _, err := a.tx.Exec(ctx, recordSQL, pgx.QueryExecModeSimpleProtocol); err != nil {
@@ -125,8 +151,14 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 	if err != nil {
 		return err
 	}
+	if err := a.tx.QueryRow(ctx, earlierSQL, a.sum.ID).Scan(&a.earlier); err != nil {
+		return fmt.Errorf("read what was applied: %w", err)
+	}
 	if err := a.changes(ctx, changes, done); err != nil {
 		return err
+	}
+	if a.options.Commit && !a.options.AllowBrokenReferences && a.report.BreaksReferences() {
+		return ErrBrokenReferences // before the sequences, which no rollback resets
 	}
 	_, err = a.tx.Exec(ctx, "insert into understudy.applied (divergence, change) select $1, unnest($2::bigint[])", a.sum.ID, a.applied)
 	if err != nil {
@@ -148,12 +180,10 @@ func (a *applier) changes(ctx context.Context, changes []Change, done map[int64]
 	if _, err := a.tx.Exec(ctx, beginSQL); err != nil {
 		return fmt.Errorf("create the schema understudy_apply: %w", err)
 	}
-	for _, c := range changes {
-		if done[int64(c.N)] {
-			a.report.Before++
-			continue
-		}
-		if err := a.applyChange(ctx, c); err != nil {
+	pending := slices.DeleteFunc(slices.Clone(changes), func(c Change) bool { return done[int64(c.N)] })
+	a.report.Before += len(changes) - len(pending)
+	for _, original := range byTransaction(pending) {
+		if err := a.transaction(ctx, original); err != nil {
 			return err
 		}
 	}
@@ -161,6 +191,17 @@ func (a *applier) changes(ctx context.Context, changes []Change, done map[int64]
 		return fmt.Errorf("fire the deferred triggers: %w; disable them and repeat the command", err)
 	}
 	return nil
+}
+
+// byTransaction splits changes, which are in commit order, into their transactions.
+func byTransaction(changes []Change) (list [][]Change) {
+	start := 0
+	for i, c := range changes {
+		if i+1 == len(changes) || changes[i+1].XID != c.XID {
+			list, start = append(list, changes[start:i+1]), i+1
+		}
+	}
+	return list
 }
 
 // done returns the changes that were applied earlier. Its lock serializes concurrent calls of
@@ -181,26 +222,62 @@ func (a *applier) done(ctx context.Context) (map[int64]bool, error) {
 	return done, err
 }
 
-// applyChange applies a change behind a savepoint, or records its conflict.
-func (a *applier) applyChange(ctx context.Context, c Change) error {
-	reason, err := a.try(ctx, c)
-	var pg *pgconn.PgError
-	switch {
-	case err == nil && reason == "":
+// transaction applies all changes of one original transaction, or reports them all as conflicts.
+func (a *applier) transaction(ctx context.Context, changes []Change) error {
+	if _, err := a.tx.Exec(ctx, "savepoint original"); err != nil {
+		return err
+	}
+	reasons, first := make([]string, len(changes)), -1
+	for i, c := range changes {
+		var err error
+		if reasons[i], err = a.applyChange(ctx, c); err != nil {
+			return fmt.Errorf("change %d: %w", c.N, err)
+		}
+		if first < 0 && reasons[i] != "" {
+			first = i
+		}
+	}
+	if first >= 0 {
+		for i, c := range changes {
+			a.leaveOut(c, cmp.Or(reasons[i], fmt.Sprintf("its transaction has a conflict in change %d", changes[first].N)))
+		}
+		_, err := a.tx.Exec(ctx, "rollback to savepoint original; release savepoint original", pgx.QueryExecModeSimpleProtocol)
+		return err
+	}
+	for _, c := range changes {
 		a.report.Applied++
 		a.applied = append(a.applied, int64(c.N))
-		a.touch(c)
-		return nil
-	case err == nil:
-	case errors.As(err, &pg) && isConflict(pg):
-		reason = conflictReason(pg)
-		_, err = a.tx.Exec(ctx, "rollback to savepoint change; release savepoint change", pgx.QueryExecModeSimpleProtocol)
 	}
-	if err != nil {
-		return fmt.Errorf("change %d: %w", c.N, err)
-	}
+	_, err := a.tx.Exec(ctx, "release savepoint original")
+	return err
+}
+
+// leaveOut records a conflict. Later changes of the row conflict too: an update holds the whole
+// row, so it would bring in a part of the transaction that was left out.
+func (a *applier) leaveOut(c Change, reason string) {
 	a.report.Conflicts = append(a.report.Conflicts, Conflict{c, reason})
-	return nil
+	for _, row := range c.rows() {
+		a.leftOut[row] = true
+	}
+}
+
+// applyChange applies a change, or returns its conflict. After a conflict the caller must roll back
+// the original transaction.
+func (a *applier) applyChange(ctx context.Context, c Change) (conflict string, err error) {
+	conflict, err = a.try(ctx, c)
+	var pg *pgconn.PgError
+	switch {
+	case errors.As(err, &pg) && isConflict(pg):
+		_, err = a.tx.Exec(ctx, "rollback to savepoint change; release savepoint change", pgx.QueryExecModeSimpleProtocol)
+		return conflictReason(pg), err
+	case err != nil || conflict != "":
+		return conflict, err
+	}
+	a.touch(c)
+	if slices.ContainsFunc(c.rows(), func(row string) bool { return a.leftOut[row] }) {
+		return "an earlier change of the row was left out", nil
+	}
+	return "", nil
 }
 
 // exec runs the statement of a change.
@@ -272,7 +349,8 @@ func (a *applier) asOwner(ctx context.Context, c Change, query string) (row []bo
 	return row, err
 }
 
-// check returns the conflict of an update or a delete, or "".
+// check returns the conflict of an update or a delete, or "". A row that an earlier call for this
+// export wrote last does not count as changed.
 func (a *applier) check(ctx context.Context, c Change) (string, error) {
 	old := "true"
 	if len(c.Old) > 0 {
@@ -282,9 +360,10 @@ func (a *applier) check(ctx context.Context, c Change) (string, error) {
 	if !a.sum.ForkTime.IsZero() {
 		forkTime = new(a.sum.ForkTime.UTC().Format("2006-01-02 15:04:05.999999Z"))
 	}
-	row, err := a.asOwner(ctx, c, fmt.Sprintf(`select array[(%s) is true, %d <> 0 and age(xmin) <= age('%[2]d'::xid)
-		or coalesce(pg_xact_commit_timestamp(xmin) > %s::timestamptz, false)] from %s where %s for update`,
-		old, a.sum.ForkXID, literal(forkTime), c.only(), c.where()))
+	row, err := a.asOwner(ctx, c, fmt.Sprintf(`select array[(%s) is true, (%d <> 0 and age(xmin) <= age('%[2]d'::xid)
+		or coalesce(pg_xact_commit_timestamp(xmin) > %s::timestamptz, false))
+		and (pg_xact_commit_timestamp(xmin) = any(%s::timestamptz[])) is not true] from %s where %s for update`,
+		old, a.sum.ForkXID, literal(forkTime), literal(&a.earlier), c.only(), c.where()))
 	switch {
 	case err != nil:
 		return "", err
@@ -321,7 +400,20 @@ func keyAfter(key, now []Column) []Column {
 	return out
 }
 
-func rowID(c Change, key []Column) string { return c.table() + "\x00" + byKey(key) }
+// rowID identifies a row. It sorts the key, because an export has it in the order of either the
+// index or the table.
+func rowID(c Change, key []Column) string {
+	sorted := slices.SortedFunc(slices.Values(key), func(a, b Column) int { return strings.Compare(a.Name, b.Name) })
+	return c.table() + "\x00" + byKey(sorted)
+}
+
+// rows returns the IDs of c's row before and after the change, or nil if it has no key.
+func (c Change) rows() []string {
+	if len(c.Key) == 0 {
+		return nil
+	}
+	return []string{rowID(c, c.Key), rowID(c, keyAfter(c.Key, c.New))}
+}
 
 // definition is what Apply must know about a table of the active node.
 type definition struct {
