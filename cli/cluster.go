@@ -302,10 +302,13 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 	return v, nil
 }
 
-// withVotersHint adds the likely causes to an error of Consul, if most hosts run.
+// withVotersHint adds consul-watcher's findings to an error of Consul.
 func withVotersHint(err error, v cluster.VerdictReport) error {
-	if v.Verdict != cluster.Majority || len(v.Reached) == 0 || !errors.Is(err, registry.ErrUnavailable) {
+	if len(v.Reached) == 0 || !errors.Is(err, registry.ErrUnavailable) {
 		return err
+	}
+	if v.Verdict != cluster.Majority {
+		return fmt.Errorf("%w\nconsul-watcher says: %s", err, v.Reason)
 	}
 	return fmt.Errorf("%w\nMost voters answer (%s). Check 'systemctl status understudy-consul' on them. If it runs there, and this lasts, "+
 		"see \"Consul's data was deleted\" in docs/guides/troubleshooting.md", err, strings.Join(v.Reached, ", "))

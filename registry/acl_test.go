@@ -354,8 +354,9 @@ func TestTokensWithoutLeader(t *testing.T) {
 	// A server that starts without a leader resolves them from its last snapshot.
 	g.StartAlone()
 	check(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
-	_, _, err := watcher.Raft.LeaderHeard(ctx)
-	want(t, err, registry.ErrUnavailable)
+	if _, known, err := watcher.Raft.LeaderHeard(ctx); err != nil || known {
+		t.Errorf("leader heard after a restart: %t, %v", known, err)
+	}
 	other.Restart()
 	waitFor(t, "there is a leader", func() bool { _, err := g.root.Store.View(ctx); return err == nil })
 }

@@ -47,6 +47,10 @@ func (c *Raft) Leader(ctx context.Context) (node string, ok bool, err error) {
 func (c *Raft) LeaderHeard(ctx context.Context) (at time.Time, known bool, err error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
+	// A server that has heard no leader since its start answers no read, not even a stale one.
+	if leader, err := c.api.Status().LeaderWithQueryOptions(reading(ctx)); err == nil && leader == "" {
+		return time.Time{}, false, nil
+	}
 	_, meta, err := c.api.KV().Get(keyCluster, (&api.QueryOptions{AllowStale: true}).WithContext(ctx))
 	if err != nil {
 		return time.Time{}, false, failed("read the last contact with Consul's leader", err)

@@ -112,6 +112,7 @@ type watcher struct {
 	gateway  netip.Addr // the last one that was known
 	active   activeSeen
 	verdict  connectivity.Judgement
+	bootedAt time.Time // see connectivity.Observation
 	moves    moves
 }
 
@@ -177,6 +178,9 @@ func (w *watcher) restore() {
 	w.members = members
 	report, err := statefile.Read[cluster.VerdictReport](w.Verdict)
 	now := time.Now()
+	if errors.Is(err, fs.ErrNotExist) { // a boot empties /run
+		w.bootedAt = now
+	}
 	if age := now.Sub(report.At); err == nil && age >= 0 && age < config.StaleAfter {
 		w.verdict = connectivity.Resume(report, now, members.Options.Duration("minority_after"))
 	}
@@ -286,6 +290,7 @@ func (w *watcher) decide(now time.Time) (before, after connectivity.Judgement) {
 		LeaderHeard: w.raft.heard,
 		Contacts:    maps.Clone(w.contacts),
 		Fresh:       fresh,
+		BootedAt:    w.bootedAt,
 	}
 	c.Outside, c.Asking = w.outsideStatus(now, fresh)
 	for _, n := range w.members.Voters {
@@ -296,6 +301,9 @@ func (w *watcher) decide(now time.Time) (before, after connectivity.Judgement) {
 	}
 	before = w.verdict
 	w.verdict = c.Judge(now, o.Duration("minority_after"), before)
+	if w.verdict.Verdict == cluster.Majority {
+		w.bootedAt = time.Time{}
+	}
 	return before, w.verdict
 }
 

@@ -76,7 +76,13 @@ type Observation struct {
 	Fresh       time.Duration // older contacts count as unknown
 	Outside     []Outside     // empty without a gateway and ping targets
 	Asking      bool          // too few pings have ended to judge Outside
+	// BootedAt is when the host booted. It is zero once the node has been in the majority.
+	BootedAt time.Time
 }
+
+// BootWait is how long a node waits for the majority after a boot. Hosts return from a power cut
+// minutes apart, and the first one may lack acknowledged commits.
+const BootWait = 5 * time.Minute
 
 // Judgement is a verdict, together with the state that the next call of Judge needs. Start with the
 // zero value.
@@ -147,6 +153,9 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 	case reached+unknown >= needed:
 		j.lastMajority = now
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader, %s, and %d are not known", answer, unknown))
+	case now.Sub(c.BootedAt) < BootWait:
+		return j.as(cluster.Undecided, fmt.Sprintf("%s, and this host has just booted; it waits for the others for %s. "+
+			"To end the wait, restart understudy-consul-watcher", answer, BootWait))
 	case now.Sub(j.lastMajority) < after:
 		j.Due = j.lastMajority.Add(after)
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; the verdict changes if this lasts %s", answer, after))

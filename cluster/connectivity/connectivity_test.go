@@ -43,6 +43,8 @@ var judged = []struct {
 		"for 10s Consul has had no leader and 1 of 3 voters answer"},
 	{"cut off since now", func(_ *Observation, b *Judgement) { *b = Judgement{Verdict: cluster.Majority} }, cluster.Undecided,
 		"Consul has no leader and 1 of 3 voters answer; the verdict changes if this lasts 10s"},
+	{"cut off since a recent boot", func(c *Observation, _ *Judgement) { c.BootedAt = noon.Add(1 - BootWait) }, cluster.Undecided, ""},
+	{"cut off since a boot, for long enough", func(c *Observation, _ *Judgement) { c.BootedAt = noon.Add(-BootWait) }, cluster.Minority, ""},
 	{"one instant too early", func(_ *Observation, b *Judgement) { b.lastMajority = b.lastMajority.Add(1) }, cluster.Undecided, ""},
 	{"the clock was set back", func(_ *Observation, b *Judgement) { b.lastMajority = noon.Add(time.Hour) }, cluster.Undecided, ""},
 	{"Consul has a leader, nobody answers", func(c *Observation, _ *Judgement) { c.RaftLeader = cluster.Yes }, cluster.Majority, "Consul has a leader"},

@@ -23,6 +23,7 @@ func TestPair(t *testing.T) {
 	g.waitHealthy(t, "node1", 3)
 	t.Run("one of two dies", func(t *testing.T) { oneOfTwoDies(t, g) })
 	t.Run("the standby dies", func(t *testing.T) { standbyOfTwoDies(t, g) })
+	t.Run("only one returns from a power cut", func(t *testing.T) { onlyOneBoots(t, g) })
 	if os.Geteuid() != 0 {
 		t.Log("not root: packets cannot be dropped")
 		return
@@ -68,6 +69,29 @@ func standbyOfTwoDies(t *testing.T, g *testCluster) {
 	if after.Active != stays {
 		t.Errorf("%s is active, want %s", after.Active, stays)
 	}
+}
+
+// onlyOneBoots starts one of two nodes after a power cut. It waits for the other, and then serves.
+func onlyOneBoots(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	late, first := before.Active, before.Standbys()[0]
+	g.underWrites(t, func() {
+		g.mustDev(t, "kill", first)
+		g.mustDev(t, "kill", late)
+		g.mustDev(t, "start", first)
+		eventually(t, first+" says that it waits", func() error {
+			verdict, err := os.ReadFile(filepath.Join(g.dir, first, "run/understudy/verdict.json"))
+			if err == nil && !strings.Contains(string(verdict), "this host has just booted") {
+				err = errors.New(string(verdict))
+			}
+			return err
+		})
+		g.mustDev(t, "kill", first, "consul-watcher") // its restart ends the wait
+		g.waitServesMinority(t, first)
+		g.waitWritable(t, first)
+		g.mustDev(t, "start", late)
+		g.waitStable(t)
+	})
 }
 
 // waitStable waits until the cluster has been healthy in one epoch for several seconds. Checks
