@@ -42,7 +42,7 @@ type Lease struct {
 	value cluster.Leader // as last written
 }
 
-// ID returns the ID of the session that holds the lock. Bind changes it.
+// ID returns the ID of the session that holds the lock. Bind and SetTTL change it.
 func (l *Lease) ID() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -321,9 +321,10 @@ func survivingTip(b Ballot) (tip Answer, found bool) {
 // waitsForMinority reports whether a node has a minority's writes, and cannot be active for now.
 // Those may be the writes of days, so an election does not give them up for a full disk.
 func (b Ballot) waitsForMinority(a Answer) bool {
-	return a.Partition != nil && a.NotReady != "" && (a.LastWrite == nil || !a.writtenAt().IsZero()) &&
-		b.healMode() != cluster.HealMajority
+	return a.Partition != nil && a.NotReady != "" && a.mayHaveWrites() && b.healMode() != cluster.HealMajority
 }
+
+func (a Answer) mayHaveWrites() bool { return a.LastWrite == nil || !a.writtenAt().IsZero() }
 
 func (b Ballot) healMode() cluster.HealMode { return cluster.HealMode(b.View.Options("").Get("heal")) }
 

@@ -32,6 +32,7 @@ type Wait struct {
 type servedMinority struct {
 	partition *cluster.Partition
 	since     time.Time // of its first report
+	final     *Answer   // its last final answer, if any
 }
 
 // Elector is what the node that holds an election knows about its own past.
@@ -79,7 +80,7 @@ func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 	final.Answers = slices.DeleteFunc(slices.Clone(b.Answers), Answer.serving)
 	isAwaited := func(node string) bool {
 		s, served := w.served[node]
-		return served && now.Sub(s.since) <= LongWait
+		return served && now.Sub(s.since) <= LongWait && (s.final == nil || final.needs(*s.final))
 	}
 	b.Avoid = slices.DeleteFunc(slices.Clone(b.Avoid), isAwaited)
 	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
@@ -100,17 +101,28 @@ func (w Wait) continued(now time.Time, v cluster.View) Wait {
 func (w Wait) record(now time.Time, b Ballot) Wait {
 	next := Wait{epoch: w.epoch, last: now, served: map[string]servedMinority{}}
 	maps.Copy(next.served, w.served)
-	for _, a := range b.Answers {
+	for _, a := range clearRejoined(b) {
+		s := w.served[a.Node]
+		s.partition, s.since = a.Partition, cmp.Or(s.since, now)
 		if a.Serving {
 			next.since = cmp.Or(w.since, now)
-		}
-		if a.Partition != nil && (a.Serving || slices.Contains(b.Avoid, a.Node)) {
-			next.served[a.Node] = servedMinority{a.Partition, cmp.Or(w.served[a.Node].since, now)}
 		} else {
+			s.final = &a
+		}
+		if next.served[a.Node] = s; a.Partition == nil {
 			delete(next.served, a.Node)
 		}
 	}
 	return next
+}
+
+// needs reports whether a minority's node has writes that no other ready node in b has.
+func (b Ballot) needs(a Answer) bool {
+	replaces := func(o Answer) bool {
+		ready := cmp.Or(invalidReason(b, o), ineligibleReason(b, o)) == "" && !slices.Contains(b.Avoid, o.Node)
+		return o.Node != a.Node && ready && o.Position.Timeline == a.Position.Timeline && o.Position.LSN >= a.Position.LSN
+	}
+	return a.mayHaveWrites() && !slices.ContainsFunc(b.Answers, replaces)
 }
 
 // losesAnyway reports whether the final answers in b show that the majority's database is kept,
