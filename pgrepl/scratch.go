@@ -1,8 +1,6 @@
 package pgrepl
 
 import (
-	"bufio"
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -224,7 +222,7 @@ func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
 			return err
 		}
 	}
-	dump, err := withoutLine(dump, "CREATE ROLE "+s.Superuser+";\n") // initdb has created it
+	dump, err := fitDump(dump, s.Superuser)
 	if err != nil {
 		return err
 	}
@@ -233,22 +231,6 @@ func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
 		return err
 	}
 	return s.client(ctx, command.Op{Label: "collect statistics", Argv: []string{"vacuumdb", "--all", "--analyze-only", "--quiet"}, Env: pinned.Env()})
-}
-
-// withoutLine drops the first occurrence of a line, which should be near the start.
-func withoutLine(text io.Reader, unwanted string) (io.Reader, error) {
-	var head bytes.Buffer
-	rest := bufio.NewReader(text)
-	for {
-		line, err := rest.ReadString('\n')
-		if err != nil {
-			return nil, fmt.Errorf("the dump lacks %q: %w", unwanted, err)
-		}
-		if line == unwanted {
-			return io.MultiReader(&head, rest), nil
-		}
-		head.WriteString(line)
-	}
 }
 
 // Replace makes a prepared directory the data directory, and keeps the present one under another
