@@ -2,7 +2,9 @@ package backup
 
 import (
 	"context"
+	"fmt"
 	"io"
+	"os"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -11,6 +13,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -77,6 +81,54 @@ func TestRestoreUndoesDropDatabase(t *testing.T) {
 		must(t, scratch.DumpTable(ctx, database, "last_commit", io.Discard))
 		if history, err := scratch.Data.History(ctx, 1000); err != nil || len(history) != 2 || !slices.Equal(got.HalfDropped, leftOver) {
 			t.Errorf("%s: got %+v with the history %v (%v), want timeline 1000 and only %q dropped", database, got, history, err, leftOver)
+		}
+	}
+}
+
+// forkHere returns a function that archives a new timeline. That timeline leaves timeline 2 at the
+// position that the node has now.
+func (n *activeNode) forkHere(t *testing.T, tl wal.Timeline, comment string) (archive func()) {
+	t.Helper()
+	own, err := os.ReadFile(n.pg.Backups.WALFile("00000002.history"))
+	must(t, err)
+	segment, err := os.ReadFile(n.repo.firstSegment(t))
+	must(t, err)
+	lsn := n.pg.Monitor.Observe(t.Context()).Position.LSN
+	files := map[string][]byte{
+		"00000002.history": own,
+		tl.HistoryFile():   fmt.Appendf(nil, "%s2\t%s\tended\n%s\n", own, lsn, comment),
+		backups.Branch{Timeline: tl}.SegmentAt(lsn, 16<<20).Name(): segment,
+	}
+	return func() {
+		for name, data := range files {
+			file := filepath.Join(n.repo.host.Layout.Root, name)
+			must(t, os.WriteFile(file, data, 0o644))
+			must(t, n.repo.Database.Push(t.Context(), file))
+		}
+	}
+}
+
+// An undo needs a backup that is not in the history of the newest timeline. By default, pgBackRest
+// 2.55 refuses to restore that.
+func TestRestoreFromAnAbandonedTimeline(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.22"), t.Context()
+	n.execute(t, "select pg_create_physical_replication_slot('keep', true)")
+	archiveRestore := n.forkHere(t, 1000, backups.RestoredComment(time.Now().Add(time.Hour)))
+	must(t, n.repo.Database.Backup(ctx, true, "a", nil, func(string) {}))
+	must(t, n.createTable(ctx, "postgres"))
+	n.archiveAll(t)
+	archiveRestore()
+
+	point, err := n.repo.Find(ctx, time.Now().Add(time.Second), nil)
+	must(t, err)
+	scratch, _, err := point.RestoreDatabase(ctx, n.pg, filepath.Join(pgtest.Dir(t), "restored"), 2000, func(string) {})
+	must(t, err)
+	defer scratch.Close()
+	must(t, scratch.DumpTable(ctx, "postgres", "last_commit", io.Discard))
+	for _, name := range []string{"postgresql.auto.conf", "recovery.signal"} {
+		if text, err := os.ReadFile(filepath.Join(scratch.DataDir, name)); err == nil {
+			t.Errorf("the restored database has %s: %q", name, text)
 		}
 	}
 }

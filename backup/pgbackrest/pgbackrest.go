@@ -173,11 +173,16 @@ func (r *Repository) Backup(ctx context.Context, full bool, node string, primary
 	return err
 }
 
-// Restore writes a base backup into an empty directory, and checks the checksum of every file.
+// Restore writes a base backup into an empty directory, and checks the checksum of every file. The
+// result has no postgresql.auto.conf, and the caller configures the recovery.
 func (r *Repository) Restore(ctx context.Context, id, dir string, progress func(string)) error {
+	// With other types, pgBackRest 2.55 refuses a backup that the newest timeline has abandoned.
 	_, err := r.run(ctx, command.Op{Label: "fetch backup " + id, Line: showPercent(progress), Argv: []string{
-		"restore", "--set=" + id, "--pg1-path=" + dir, "--type=preserve", "--process-max=" + strconv.Itoa(min(runtime.NumCPU(), 8)), "--log-level-stderr=detail"}})
-	return err
+		"restore", "--set=" + id, "--pg1-path=" + dir, "--type=immediate", "--process-max=" + strconv.Itoa(min(runtime.NumCPU(), 8)), "--log-level-stderr=detail"}})
+	if err != nil {
+		return err
+	}
+	return r.User.Do(func() error { return os.RemoveAll(filepath.Join(dir, "postgresql.auto.conf")) })
 }
 
 // Delete deletes a base backup, and those that depend on it.
