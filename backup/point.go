@@ -17,7 +17,7 @@ import (
 
 // Point is one time in the past, with the backups that lead to it.
 type Point struct {
-	Contents
+	Contents      // without the backups of files that Branch has abandoned
 	At            time.Time
 	Base          backups.BaseBackup
 	Before, After backups.FileBackup // either may have no ID
@@ -36,12 +36,10 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 	if p.Contents, err = r.List(ctx); err != nil {
 		return p, err
 	}
-	if at.IsZero() {
+	isLatest := at.IsZero()
+	if isLatest {
 		_, at = p.owner()
 	}
-	p.repo, p.At = r, at.Local()
-	p.Before, p.After = backups.Around(backups.WithoutFuture(p.Files, time.Now()), at)
-
 	archive, err := r.Database.Segments(ctx, p.Database, 1) // the size does not matter for timelines
 	if err != nil {
 		return p, err
@@ -62,6 +60,11 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 			break
 		}
 	}
+	if p.Files = backups.WithoutAbandoned(p.Files, p.Branch); isLatest {
+		_, at = p.owner()
+	}
+	p.repo, p.At = r, at.Local()
+	p.Before, p.After = backups.Around(backups.WithoutFuture(p.Files, time.Now()), at)
 	p.Base, err = backups.BaseFor(p.Database.Backups, p.Branch, p.At)
 	return p, err
 }

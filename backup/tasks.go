@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/backup/pgbackrest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
@@ -142,9 +143,10 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if err := repo.checkKeyLength(); err != nil {
 		return "", err
 	}
+	position := r.position(ctx)
 	// restic records whole seconds.
 	b := backups.FileBackup{At: time.Now().Truncate(time.Second).Add(time.Second), Node: r.self,
-		Cluster: t.view.Info.ID, Users: map[int]string{}, Groups: map[int]string{}}
+		Cluster: t.view.Info.ID, Position: position, Users: map[int]string{}, Groups: map[int]string{}}
 	if err := wait.Sleep(ctx, time.Until(b.At)); err != nil {
 		return "", err
 	}
@@ -178,6 +180,13 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 		return "", err
 	}
 	return cluster.Plural(len(files), "file"), r.expireUnlessHeld(ctx, repo, contents, t)
+}
+
+// position returns the end of the local WAL, or zero if the database does not answer.
+func (r *runner) position(ctx context.Context) wal.Position {
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	return r.pg.Monitor.Observe(ctx).Position
 }
 
 // waitForFiles returns when this node has every file that was written so far. It fails if a folder

@@ -22,6 +22,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/internal/command"
 )
@@ -76,7 +77,8 @@ func (r *Repository) Init(ctx context.Context) error {
 // Backup saves paths, which are relative to root. b describes the new backup, except for its ID.
 func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root string, paths []string, progress func(string)) error {
 	argv := []string{"backup", "--json", "--host=" + b.Node, "--time=" + b.At.UTC().Format(time.DateTime),
-		"--exclude=" + folders.TempPrefix + "*", "--tag=cluster=" + b.Cluster}
+		"--exclude=" + folders.TempPrefix + "*", "--tag=cluster=" + b.Cluster,
+		fmt.Sprintf("--tag=position=%d:%s", b.Position.Timeline, b.Position.LSN)}
 	for _, path := range paths {
 		argv = append(argv, "--exclude="+patternCharacter.ReplaceAllString(path, "?")+"/"+folders.MarkerDir)
 	}
@@ -184,6 +186,10 @@ func readTag(b *backups.FileBackup, tag string) {
 	switch number, _ := strconv.Atoi(digits); key {
 	case "cluster":
 		b.Cluster = value
+	case "position":
+		if lsn, err := wal.ParseLSN(name); err == nil {
+			b.Position = wal.Position{Timeline: wal.Timeline(number), LSN: lsn}
+		}
 	case "user":
 		b.Users[number] = name
 	case "group":

@@ -43,6 +43,9 @@ type FileBackup struct {
 	Node    string    `json:"node"`
 	Cluster string    `json:"cluster"`
 
+	// Position is where the database on Node was just before At. It is zero if that is unknown.
+	Position wal.Position `json:"-"`
+
 	Users  map[int]string `json:"-"` // the names of the files' owners on Node
 	Groups map[int]string `json:"-"`
 }
@@ -67,6 +70,16 @@ func BaseFor(all []BaseBackup, b Branch, at time.Time) (BaseBackup, error) {
 		return BaseBackup{}, fmt.Errorf("%w: the earliest time is %s", ErrNoBackup, all[0].Ended.In(at.Location()).Format(time.DateTime))
 	}
 	return BaseBackup{}, fmt.Errorf("%w: a restore or a partition has undone the backups before it", ErrNoBackup)
+}
+
+// WithoutAbandoned drops the backups of files that belong to a database that a branch has
+// abandoned, as after a partition or a restore. It keeps those of a later timeline, which the
+// archive may not have yet.
+func WithoutAbandoned(all []FileBackup, b Branch) []FileBackup {
+	return slices.DeleteFunc(slices.Clone(all), func(f FileBackup) bool {
+		p := f.Position
+		return p.Timeline > 0 && p.Timeline < b.Timeline && !b.History.Contains(b.Timeline, p)
+	})
 }
 
 // Around returns the last of the sorted backups up to a time, and the first one from that time on.
