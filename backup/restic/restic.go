@@ -99,7 +99,7 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 	var exit *exec.ExitError
 	if errors.As(err, &exit) && exit.ExitCode() == someFilesUnread {
 		if err = nil; unreadable != "" {
-			err = fmt.Errorf("the backup lacks a file that restic cannot read: %s", unreadable)
+			err = fmt.Errorf("the backup lacks a file that restic cannot read, so a restore may remove it; repair or delete the file: %s", unreadable)
 		}
 	}
 	return err
