@@ -151,7 +151,7 @@ func (s *session) updateTop(want top, take bool) error {
 }
 
 func (s *session) readTop(disk tree.Meta) (t localTop) {
-	if last := s.top.Load(); last != nil && last.Unknown.Any() {
+	if last := s.top.Load(); last != nil {
 		t = *last
 	}
 	t.Mode = disk.Mode & tree.Permissions

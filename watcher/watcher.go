@@ -94,6 +94,8 @@ const (
 type membership struct {
 	Voters  []cluster.Node  `json:"managers"` // and witnesses
 	Options cluster.Options `json:"options"`  // this node's effective options
+
+	HasAllCommits bool `json:"has_all_commits"` // by the sync set
 }
 
 type watcher struct {
@@ -197,7 +199,7 @@ func (w *watcher) watch(ctx context.Context) {
 }
 
 func (w *watcher) onView(v cluster.View) {
-	members := membership{Options: v.Options(w.Node)}
+	members := membership{Options: v.Options(w.Node), HasAllCommits: v.Sync.Enough([]string{w.Node})}
 	for _, name := range v.Voters() {
 		members.Voters = append(members.Voters, v.Nodes[name])
 	}
@@ -225,7 +227,7 @@ func (w *watcher) onView(v cluster.View) {
 }
 
 func sameMembers(a, b membership) bool {
-	return maps.Equal(a.Options, b.Options) && slices.EqualFunc(a.Voters, b.Voters, func(x, y cluster.Node) bool {
+	return a.HasAllCommits == b.HasAllCommits && maps.Equal(a.Options, b.Options) && slices.EqualFunc(a.Voters, b.Voters, func(x, y cluster.Node) bool {
 		return x.Name == y.Name && x.Address == y.Address && x.Ports == y.Ports && x.Key == y.Key
 	})
 }
@@ -286,11 +288,12 @@ func (w *watcher) decide(now time.Time) (before, after connectivity.Judgement) {
 	o := w.members.Options
 	fresh := o.Stretch(freshFor)
 	c := connectivity.Observation{
-		Self:        w.Node,
-		LeaderHeard: w.raft.heard,
-		Contacts:    maps.Clone(w.contacts),
-		Fresh:       fresh,
-		BootedAt:    w.bootedAt,
+		Self:          w.Node,
+		LeaderHeard:   w.raft.heard,
+		Contacts:      maps.Clone(w.contacts),
+		Fresh:         fresh,
+		BootedAt:      w.bootedAt,
+		HadAllCommits: w.members.HasAllCommits,
 	}
 	c.Outside, c.Asking = w.outsideStatus(now, fresh)
 	for _, n := range w.members.Voters {

@@ -78,11 +78,15 @@ type Observation struct {
 	Asking      bool          // too few pings have ended to judge Outside
 	// BootedAt is when the host booted. It is zero once the node has been in the majority.
 	BootedAt time.Time
+	// HadAllCommits is whether the last known sync set proves that this node has every commit.
+	HadAllCommits bool
 }
 
-// BootWait is how long a node waits for the majority after a boot. Hosts return from a power cut
-// minutes apart, and the first one may lack acknowledged commits.
+// BootWait is how long a node waits for the majority after a boot, because hosts return from a
+// power cut minutes apart. A node that may lack acknowledged commits waits for an operator.
 const BootWait = 5 * time.Minute
+
+const endBootWait = "Start the other hosts. To serve without them, restart understudy-consul-watcher"
 
 // Judgement is a verdict, together with the state that the next call of Judge needs. Start with the
 // zero value.
@@ -153,9 +157,10 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 	case reached+unknown >= needed:
 		j.lastMajority = now
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader, %s, and %d are not known", answer, unknown))
+	case !c.BootedAt.IsZero() && !c.HadAllCommits:
+		return j.as(cluster.Undecided, answer+", and this host has booted and may lack the last commits. "+endBootWait)
 	case now.Sub(c.BootedAt) < BootWait:
-		return j.as(cluster.Undecided, fmt.Sprintf("%s, and this host has just booted; it waits for the others for %s. "+
-			"To end the wait, restart understudy-consul-watcher", answer, BootWait))
+		return j.as(cluster.Undecided, fmt.Sprintf("%s, and this host has booted less than %s ago. %s", answer, BootWait, endBootWait))
 	case now.Sub(j.lastMajority) < after:
 		j.Due = j.lastMajority.Add(after)
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; the verdict changes if this lasts %s", answer, after))

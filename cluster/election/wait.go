@@ -103,6 +103,9 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 	maps.Copy(next.served, w.served)
 	for _, a := range clearRejoined(b) {
 		s := w.served[a.Node]
+		if s.final != nil && a.Partition != nil && a.Partition.ServedAt.After(s.partition.ServedAt) {
+			s.final = nil // it has served again
+		}
 		s.partition, s.since = a.Partition, cmp.Or(s.since, now)
 		if a.Serving {
 			next.since = cmp.Or(w.since, now)
@@ -116,8 +119,12 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 	return next
 }
 
-// needs reports whether a minority's node has writes that no other ready node in b has.
+// needs reports whether a minority's node has writes that may be kept, and that no other ready node
+// in b has.
 func (b Ballot) needs(a Answer) bool {
+	if tip, found := survivingTip(b); found && tip.Partition == nil && a.isOutdatedBy(tip) {
+		return false
+	}
 	replaces := func(o Answer) bool {
 		ready := cmp.Or(invalidReason(b, o), ineligibleReason(b, o)) == "" && !slices.Contains(b.Avoid, o.Node)
 		return o.Node != a.Node && ready && o.Position.Timeline == a.Position.Timeline && o.Position.LSN >= a.Position.LSN

@@ -93,6 +93,26 @@ func TestWaitRemembersAMinority(t *testing.T) {
 	}
 }
 
+// An operator switches off a node that has served old data, before the election has a winner.
+func TestNoLongWaitForAnOutdatedMinority(t *testing.T) {
+	got, _ := waitedFor(Wait{}, noon, func(w Wait, now time.Time) Ballot {
+		b := afterPartition()
+		b.View.Sync.Members = []string{"b"}
+		b.Answers[0].LastWrite, b.Answers[1].LastWrite = written(3000), written(3700)
+		b.Answers[0].LastWrite.First = written(1).At
+		b.Answers[1].Partition.Since, b.Answers[1].Partition.ServedAt = written(3600).At, written(3700).At
+		if now.Equal(noon) {
+			b.Answers[0].NotReady = "it recovers"
+		} else {
+			b.Answers[1] = w.ForSilent(now, b.View, "c")
+		}
+		return b
+	})
+	if got > 2*ShortWait {
+		t.Errorf("waited %s", got)
+	}
+}
+
 // One heal has waited in vain for a minority. The next one must wait again.
 func TestEachHealWaitsForAMinority(t *testing.T) {
 	b := stillServing()

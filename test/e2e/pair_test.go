@@ -81,7 +81,7 @@ func onlyOneBoots(t *testing.T, g *testCluster) {
 		g.mustDev(t, "start", first)
 		eventually(t, first+" says that it waits", func() error {
 			verdict, err := os.ReadFile(filepath.Join(g.dir, first, "run/understudy/verdict.json"))
-			if err == nil && !strings.Contains(string(verdict), "this host has just booted") {
+			if err == nil && !strings.Contains(string(verdict), "this host has booted less than 5m") {
 				err = errors.New(string(verdict))
 			}
 			return err
