@@ -129,6 +129,23 @@ func (c *Raft) TransferFrom(ctx context.Context, node string) error {
 	})
 }
 
+// Reconcile gives all servers the state of Consul's leader, by restoring a snapshot of it. Writes
+// between the snapshot and the restore are lost. The client needs a manager's operator token.
+//
+// Servers disagree after most of them were reverted: Raft replaces conflicting log entries, but no
+// server undoes those that it has applied.
+func (c *Raft) Reconcile(ctx context.Context) error {
+	snapshot, _, err := c.api.Snapshot().Save(consistent(ctx))
+	if err != nil {
+		return failed("save a snapshot of Consul", err)
+	}
+	defer snapshot.Close()
+	if err := c.api.Snapshot().Restore(writing(ctx), snapshot); err != nil {
+		return failed("restore a snapshot of Consul", err)
+	}
+	return nil
+}
+
 // WaitVoter waits until the server on node is a Raft voter, or ctx ends.
 func (c *Raft) WaitVoter(ctx context.Context, node string) error {
 	for {

@@ -1,0 +1,81 @@
+package registry_test
+
+import (
+	"context"
+	"os"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/registry/registrytest"
+)
+
+// Two of three servers are reverted, and commit other entries at the same indexes. Raft later
+// replaces the conflicting entries, but no server undoes those that it has applied.
+func TestReconcileAfterRevert(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	kept := registrytest.Start(t, "127.10.1.81")
+	reverted := []*registrytest.Server{registrytest.Join(t, "127.10.1.82", "127.10.1.81"), registrytest.Join(t, "127.10.1.83", "127.10.1.81")}
+	all := append([]*registrytest.Server{kept}, reverted...)
+	snapshots := []string{t.TempDir(), t.TempDir()}
+	for _, s := range reverted {
+		check(t, kept.Client().Raft.WaitVoter(ctx, s.Config.Name))
+	}
+	writeKey(ctx, t, "test/common", all...)
+	for i, s := range reverted {
+		s.Signal(syscall.SIGSTOP)
+		check(t, os.CopyFS(snapshots[i], os.DirFS(s.Config.DataDir)))
+		s.Signal(syscall.SIGCONT)
+	}
+	writeKey(ctx, t, "test/before-revert", all...)
+
+	kept.Signal(syscall.SIGSTOP)
+	for _, s := range reverted {
+		s.Kill()
+	}
+	for i, s := range reverted {
+		check(t, os.RemoveAll(s.Config.DataDir))
+		check(t, os.CopyFS(s.Config.DataDir, os.DirFS(snapshots[i])))
+		s.StartAlone()
+	}
+	writeKey(ctx, t, "test/after-revert", reverted...)
+	kept.Signal(syscall.SIGCONT)
+	writeKey(ctx, t, "test/reunited", all...)
+	if a, b := localKeys(t, kept), localKeys(t, reverted[0]); slices.Equal(a, b) {
+		t.Fatalf("the servers agree by themselves, on %v", a)
+	}
+
+	check(t, kept.Client().Raft.Reconcile(ctx))
+	writeKey(ctx, t, "test/reconciled", all...)
+	for _, s := range reverted {
+		if a, b := localKeys(t, kept), localKeys(t, s); !slices.Equal(a, b) {
+			t.Errorf("%s has %v, but %s has %v", kept.Config.Name, a, s.Config.Name, b)
+		}
+	}
+}
+
+// writeKey writes a key until all the servers have it.
+func writeKey(ctx context.Context, t *testing.T, key string, servers ...*registrytest.Server) {
+	t.Helper()
+	check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+		_, _ = kvOf(t, servers[0]).Put(&api.KVPair{Key: key}, nil) // fails while there is no leader
+		return !slices.ContainsFunc(servers, func(s *registrytest.Server) bool { return !slices.Contains(localKeys(t, s), key) }), nil
+	}))
+}
+
+// localKeys returns the keys in a server's own state, or none if it does not answer yet.
+func localKeys(t *testing.T, s *registrytest.Server) []string {
+	keys, _, _ := kvOf(t, s).Keys("test/", "", &api.QueryOptions{AllowStale: true})
+	return keys
+}
+
+func kvOf(t *testing.T, s *registrytest.Server) *api.KV {
+	c, err := api.NewClient(&api.Config{Address: s.Address, Token: s.Token})
+	check(t, err)
+	return c.KV()
+}
