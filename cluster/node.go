@@ -155,7 +155,7 @@ type Assignment struct {
 	Epoch  Epoch     `json:"epoch"`
 	Reason string    `json:"reason"`
 	By     string    `json:"by"` // the node, or operator, that wrote it
-	At     time.Time `json:"at"` // wall clock of By; never compared
+	At     time.Time `json:"at"` // wall clock of By; compared only for equality
 	// MaxTimeline is the latest timeline that the cluster is known to have used. The elected node
 	// creates a later one, even if its own history has lower numbers.
 	MaxTimeline wal.Timeline `json:"above,omitempty"`
@@ -233,18 +233,20 @@ func (v View) Active() (Node, bool) {
 	return n, ok && n.Kind.HasDatabase() && v.Leader.Held && v.Leader.Ready
 }
 
+// OutdatedHint names the guide for a state that fails CheckNotOlder.
+const OutdatedHint = `See "Consul's state is outdated" in docs/guides/troubleshooting.md`
+
 // CheckNotOlder returns an error if v is older than a view that was seen before. Consul was then
 // restored from a snapshot, and its sync set no longer shows who has the acknowledged commits.
 func (v View) CheckNotOlder(seen View) error {
 	now, last := v.Elected, seen.Elected
-	older := now.Epoch < last.Epoch || now.Epoch == last.Epoch && (now.Node != last.Node || v.SyncIndex < seen.SyncIndex)
+	otherElection := now.Node != last.Node || !now.At.Equal(last.At) // reverted voters repeat an epoch
+	older := now.Epoch < last.Epoch || now.Epoch == last.Epoch && (otherElection || v.SyncIndex < seen.SyncIndex)
 	if !older || v.Info == nil || seen.Info == nil || v.Info.ID != seen.Info.ID {
 		return nil
 	}
-	return fmt.Errorf("the state in Consul (epoch %d) is older than one that this node has seen (epoch %d). Was Consul restored from "+
-		"a snapshot? No node is elected from that state. If %s was active last, run 'understudy cluster set-active --allow-data-loss %[3]s'. "+
-		"If hosts were reverted instead, see \"Most voters were reverted\" in docs/guides/troubleshooting.md",
-		now.Epoch, last.Epoch, last.Node)
+	return fmt.Errorf("the state in Consul (epoch %d) is older than one that this node has seen (epoch %d), so no node is elected. "+
+		"Was Consul restored, or were hosts reverted to snapshots? %s", now.Epoch, last.Epoch, OutdatedHint)
 }
 
 // Paused reports whether the cluster is paused, by an operator or for a step of a restore.

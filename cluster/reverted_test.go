@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
@@ -42,6 +43,28 @@ func TestLacksOwnWAL(t *testing.T) {
 	} {
 		if got := LacksOwnWAL(c.opened, c.end, history); got != c.want {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
+		}
+	}
+}
+
+func TestCheckNotOlder(t *testing.T) {
+	seen := View{Info: &Info{ID: "c"}, Elected: Assignment{Node: "a", Epoch: 2, At: time.Unix(100, 0)}, SyncIndex: 50}
+	for name, c := range map[string]struct {
+		change func(*View)
+		older  bool
+	}{
+		"the same, in another time zone": {func(v *View) { v.Elected.At = v.Elected.At.UTC() }, false},
+		"a later epoch":                  {func(v *View) { v.Elected = Assignment{Node: "b", Epoch: 3} }, false},
+		"an earlier epoch":               {func(v *View) { v.Elected.Epoch = 1 }, true},
+		"an earlier sync set":            {func(v *View) { v.SyncIndex = 40 }, true},
+		"another winner":                 {func(v *View) { v.Elected.Node = "b" }, true},
+		// The reverted winner lacks what it committed after the first election.
+		"the same winner, elected again": {func(v *View) { v.Elected.At, v.SyncIndex = time.Unix(200, 0), 60 }, true},
+	} {
+		v := seen
+		c.change(&v)
+		if err := v.CheckNotOlder(seen); (err != nil) != c.older {
+			t.Errorf("%s: got %v", name, err)
 		}
 	}
 }
