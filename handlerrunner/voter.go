@@ -29,6 +29,10 @@ func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, lead
 	if !v.Kind.HasDatabase() {
 		return election.Answer{}, fmt.Errorf("detach %s: %w", v.Node, cluster.ErrNoDatabase)
 	}
+	// A veto must not wait for changing, because an election may end without a late answer.
+	if v.view.status().Restored && by != v.Node { // this node itself holds only forced elections then
+		return election.Answer{Node: v.Node, Veto: true}, nil
+	}
 	v.state.changing.Lock()
 	defer v.state.changing.Unlock()
 	valid, held := v.lease.valid(time.Now())
@@ -42,8 +46,6 @@ func (v *voter) answer(ctx context.Context, by string, epoch cluster.Epoch, lead
 		return election.Answer{}, fmt.Errorf("%s is active and holds the lease of epoch %d", v.Node, held)
 	case confirmed != "" && confirmed != by:
 		return election.Answer{}, fmt.Errorf("%s has confirmed %s as active in failsafe mode", v.Node, confirmed)
-	case view.Restored && by != v.Node: // this node itself holds only forced elections then
-		return election.Answer{Node: v.Node, Veto: true}, nil
 	case followed >= epoch:
 		return election.Answer{}, fmt.Errorf("%s already follows the active node of epoch %d", v.Node, followed)
 	case view.Leader.Epoch >= epoch: // a delayed request must not detach a node that is rejoining
