@@ -115,6 +115,9 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 	out := election.Elect(b)
 	asked := time.Since(began)
 	if out.Winner == "" {
+		if i := slices.IndexFunc(silent, func(r election.Rejected) bool { return r.Node == b.Target }); b.Forced && i >= 0 {
+			return fmt.Errorf("%s cannot be elected now: %s", b.Target, silent[i].Reason)
+		}
 		for _, a := range b.Answers {
 			if a.Epoch > b.Epoch {
 				return fmt.Errorf("election for epoch %d: %s has already promised epoch %d", b.Epoch, a.Node, a.Epoch)
