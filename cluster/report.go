@@ -78,6 +78,10 @@ type Report struct {
 	Warning   string       `json:"warning,omitempty"`   // why another node is a better choice
 	Undecided string       `json:"undecided,omitempty"` // why its elections have no winner
 
+	Elected string `json:"elected,omitempty"` // the node that it last saw elected
+	// ConsulOutdated is set while it ignores Consul's state, because it has seen a newer one.
+	ConsulOutdated bool `json:"consul_outdated,omitempty"`
+
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
 	// ProgressIn is the epoch whose active node should keep waiting for this standby; see Progress.
 	ProgressIn Epoch `json:"progress_in,omitempty"`

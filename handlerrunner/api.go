@@ -78,13 +78,15 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 
 // ReportWithoutHistory describes this node from memory.
 func (h *Handler) ReportWithoutHistory() cluster.Report {
-	view, db, state := h.view.get(), h.db.cached(), h.state.get()
+	watch, db, state := h.view.status(), h.db.cached(), h.state.get()
+	view := watch.View
 	_, epoch := h.lease.valid(time.Now())
 	r := cluster.Report{
 		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Files: h.Files(),
 		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Partition: state.Minority,
 		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming,
 	}
+	r.Elected, r.ConsulOutdated = view.Elected.Node, watch.Restored
 	if view.Info != nil {
 		r.Cluster = view.Info.ID
 	}

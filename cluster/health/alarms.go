@@ -85,6 +85,9 @@ const (
 // Alarms returns what is wrong now, the gravest first. Keys are unique.
 func Alarms(s Snapshot) []Alarm {
 	j := &judge{Snapshot: s, active: s.Active()}
+	if a, ok := s.Outdated(); ok {
+		j.alarms = append(j.alarms, a)
+	}
 	j.cluster()
 	j.clocks()
 	for _, n := range s.Nodes {

@@ -40,6 +40,7 @@ func TestAlarms(t *testing.T) {
 	for want, spoil := range map[string]func(s *Snapshot, a, b *Node){
 		"":                     func(*Snapshot, *Node, *Node) {},
 		"critical no-active":   func(s *Snapshot, _, b *Node) { s.View.Leader.Held, b.Report.Streaming = false, false },
+		"critical outdated b":  func(_ *Snapshot, _, b *Node) { b.Report.ConsulOutdated = true },
 		"critical cut-off":     func(s *Snapshot, _, _ *Node) { s.CutOff, s.NoConsul = "alone", "no leader" },
 		"critical no-consul":   func(s *Snapshot, _, _ *Node) { s.NoConsul = "no leader" },
 		"critical unprotected": func(s *Snapshot, _, _ *Node) { s.View.Sync.K = 0 },

@@ -23,6 +23,7 @@ type Kind string
 
 // The kinds of trouble. Kinds describes them.
 const (
+	Outdated    Kind = "outdated"
 	NoActive    Kind = "no-active"
 	CutOff      Kind = "cut-off"
 	NoConsul    Kind = "no-consul"
@@ -59,6 +60,7 @@ type Rule struct {
 // Kinds lists all kinds of trouble, the gravest first.
 func Kinds() []Rule {
 	return []Rule{
+		{Outdated, 5 * time.Second, "no node has seen a newer state than Consul has"},
 		{NoActive, 10 * time.Second, "a node is active"},
 		{CutOff, 3 * time.Second, "this node is in the majority"}, // by then it is known who serves
 		{NoConsul, 15 * time.Second, "Consul has a leader"},

@@ -50,8 +50,16 @@ func (s Snapshot) Active() string {
 	if n, ok := s.View.Active(); ok && !s.IsStale() {
 		return n.Name
 	}
+	if s.IsStale() || s.View.Paused() {
+		return s.Serving()
+	}
+	return ""
+}
+
+// Serving returns a node that says that it accepts writes, whatever Consul says, or "".
+func (s Snapshot) Serving() string {
 	for _, n := range s.Nodes {
-		if n.Kind.HasDatabase() && n.Report.Mode != cluster.Closed && (s.IsStale() || s.View.Paused()) {
+		if n.Kind.HasDatabase() && n.Report.Mode != cluster.Closed {
 			return n.Name
 		}
 	}
@@ -88,9 +96,12 @@ func (s Snapshot) Undecided() string {
 
 // Safety says in one sentence how safe acknowledged commits are.
 func (s Snapshot) Safety() string {
+	alarm, outdated := s.Outdated()
 	switch set := s.View.Sync; {
 	case s.CutOff != "":
 		return "AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: " + s.CutOff
+	case outdated:
+		return "AT RISK: " + alarm.Text
 	case s.Undecided() != "":
 		return "no node is elected until one is known to have every acknowledged commit and can be active"
 	case set.K > 0:

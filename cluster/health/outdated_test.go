@@ -1,0 +1,64 @@
+package health
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func TestOutdated(t *testing.T) {
+	saw := func(n *Node, elected string, epoch cluster.Epoch) {
+		n.Report.ConsulOutdated, n.Report.Elected, n.Report.Epoch = true, elected, epoch
+	}
+	for name, c := range map[string]struct {
+		spoil        func(s *Snapshot, a, b, w *Node)
+		text, remedy string
+	}{
+		"a reverted node serves": {
+			func(_ *Snapshot, _, b, _ *Node) { saw(b, "b", 29) },
+			"b has seen a newer state (epoch 29) than Consul has, so it may have commits that a lacks",
+			"Keep clients away from a, and run pg_dump there. Restart PostgreSQL on a with systemctl. Then run 'understudy cluster set-active --allow-data-loss b'"},
+		"the newest node serves, but Consul does not know it": {
+			func(s *Snapshot, a, b, w *Node) {
+				s.View.Leader.Held = false
+				saw(a, "a", 26)
+				saw(b, "a", 26)
+				saw(w, "a", 26)
+			},
+			"a has seen a newer state (epoch 26) than Consul has, so no failover can happen",
+			"Restart PostgreSQL on a with systemctl. Then run 'understudy cluster set-active --allow-data-loss a'"},
+		"no node serves": {
+			func(s *Snapshot, a, b, _ *Node) {
+				s.View.Leader.Held, a.Report.Mode = false, cluster.Closed
+				saw(a, "a", 2)
+				saw(b, "b", 3)
+			},
+			"b has seen", "Run 'understudy cluster set-active --allow-data-loss b'"},
+		"the node that it saw elected was reverted": {
+			func(_ *Snapshot, _, b, _ *Node) { saw(b, "a", 2) },
+			"commits that a lacks", "--allow-data-loss b'"},
+		"the reverted node has repeated its epoch": {
+			func(s *Snapshot, _, b, _ *Node) {
+				s.View.Elected = cluster.Assignment{Node: "a", Epoch: 2}
+				saw(b, "a", 2)
+			},
+			"commits that a lacks", "Run pg_dump on b. Restart PostgreSQL on a with systemctl. Then run 'understudy cluster set-active --allow-data-loss a'"},
+		"a manager is offline": {
+			func(_ *Snapshot, a, b, _ *Node) { saw(a, "b", 2); b.Online, b.Report = false, cluster.Report{} },
+			"a has seen", "Start b, which may have the latest commits"},
+		"only the witness was not reverted": {
+			func(_ *Snapshot, _, _, w *Node) { saw(w, "a", 2) },
+			"w has seen", "No manager has that state"},
+	} {
+		s := healthy()
+		c.spoil(&s, &s.Nodes[0], &s.Nodes[1], &s.Nodes[2])
+		a := append(Alarms(s), Alarm{})[0]
+		if a.Kind != Outdated || !strings.Contains(a.Text, c.text) || !strings.Contains(a.Remedy, c.remedy) {
+			t.Errorf("%s: the first alarm is %+v", name, a)
+		}
+		if got := s.Safety(); got != "AT RISK: "+a.Text {
+			t.Errorf("%s: the safety is %q", name, got)
+		}
+	}
+}
