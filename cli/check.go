@@ -61,7 +61,7 @@ func takeSnapshot(ctx context.Context, c *urfave.Context) (health.Snapshot, erro
 		return health.Snapshot{}, err
 	}
 	defer m.close()
-	o, err := m.overview(ctx)
+	o, err := m.overviewForAlarms(ctx)
 	return o.snapshot, err
 }
 

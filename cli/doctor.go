@@ -74,7 +74,7 @@ func examine(c *urfave.Context) []finding {
 		return append(findings, outcome("", err)...)
 	}
 	defer m.close()
-	o, err := m.overview(c.Context)
+	o, err := m.overviewForAlarms(c.Context)
 	if err != nil {
 		return append(findings, outcome("", err)...)
 	}

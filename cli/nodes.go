@@ -173,6 +173,8 @@ type overview struct {
 	// cutOff is the reason why this host is cut off from the majority, or "". If it is set, view is
 	// the last known one and health is empty.
 	cutOff string
+	// outdated is set if this host has seen a newer state than view.
+	outdated error
 }
 
 // serving returns the name of the node that serves this minority partition, or "".
@@ -185,15 +187,23 @@ func (o overview) serving() string {
 	return ""
 }
 
-// overview collects what nodes list shows. It asks all nodes concurrently.
-func (m *member) overview(ctx context.Context) (o overview, err error) {
+// overview collects what nodes list shows. It fails if this host knows that Consul's state is
+// outdated.
+func (m *member) overview(ctx context.Context) (overview, error) {
+	o, err := m.uncheckedOverview(ctx)
+	if err == nil && o.outdated != nil {
+		err = o.explainOutdated(o.outdated)
+	}
+	return o, err
+}
+
+// uncheckedOverview is overview for any state of Consul. It asks all nodes concurrently.
+func (m *member) uncheckedOverview(ctx context.Context) (o overview, err error) {
 	seen, _ := statefile.Read[cluster.View](m.host.Layout.Known()) // empty if there is none
 	if o.view, o.cutOff, err = m.knownView(ctx); err != nil {
 		return o, err
 	}
-	if err := o.view.CheckNotOlder(seen); err != nil {
-		return o, err
-	}
+	o.outdated = o.view.CheckNotOlder(seen)
 	if o.cutOff == "" {
 		if o.health, err = registry.RetryRead(ctx, m.reg.Checks.Health); err != nil {
 			return o, err

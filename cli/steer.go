@@ -26,6 +26,7 @@ type clusterStatus struct {
 	Paused   *cluster.Pause  `json:"paused,omitempty"`
 	Sync     cluster.SyncSet `json:"sync"`
 	Safety   string          `json:"safety"`
+	Remedy   string          `json:"remedy,omitempty"`  // what to do if Consul's state is outdated
 	CutOff   string          `json:"cut_off,omitempty"` // why this host is cut off; the rest may be stale
 	Nodes    []nodeRow       `json:"nodes"`
 
@@ -55,6 +56,9 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 		ID: view.Info.ID, Created: view.Info.Created, Epoch: view.Elected.Epoch, Timeline: uint32(view.Leader.Timeline),
 		Elected: view.Elected.Node, Reason: cmp.Or(o.snapshot.Undecided(), view.Elected.Reason), Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
 		Safety: o.snapshot.Safety(),
+	}
+	if a, ok := o.snapshot.Outdated(); ok {
+		s.Remedy = a.Remedy
 	}
 	_, none := active(view)
 	if none == nil {
@@ -90,7 +94,11 @@ func printStatus(w io.Writer, s clusterStatus) {
 	if s.Services != "" {
 		fmt.Fprintf(w, "services  %s\n", s.Services)
 	}
-	fmt.Fprintf(w, "safety    %s\n\n", s.Safety)
+	fmt.Fprintf(w, "safety    %s\n", s.Safety)
+	if s.Remedy != "" {
+		fmt.Fprintf(w, "to do     %s\n", s.Remedy)
+	}
+	fmt.Fprintln(w)
 	printNodes(w, s.Nodes)
 }
 
@@ -118,8 +126,11 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	if err := checkCanBeActive(view, target); err != nil {
 		return err
 	}
-	from, err := active(view)
 	p := newProgress(c)
+	if err := m.prepareOutdated(ctx, p, view.Nodes[target], c.Bool("allow-data-loss")); err != nil {
+		return err
+	}
+	from, err := active(view)
 	step, name := func() error { return m.handOver(ctx, p, from, target, c.Bool("skip-files")) }, "hand over from "+from.Name+" to "+target
 	switch {
 	case err != nil && c.Bool("allow-data-loss"):

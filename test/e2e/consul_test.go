@@ -20,13 +20,19 @@ import (
 // the lines of the printed table.
 func (g *testCluster) consul(t *testing.T, member string, command ...string) (lines []string) {
 	t.Helper()
+	return g.consulWith(t, member, command)
+}
+
+// consulWith is consul for a command with operands, which must follow the flags.
+func (g *testCluster) consulWith(t *testing.T, member string, command []string, operands ...string) (lines []string) {
+	t.Helper()
 	n := g.node(t, member)
 	l := config.Paths(n.Root)
 	ssl := l.SSL
 	args := append(command, "-http-addr="+n.ConsulURL, "-ca-file="+filepath.Join(ssl, "ca.crt"),
 		"-client-cert="+filepath.Join(ssl, "node.crt"), "-client-key="+filepath.Join(ssl, "node.key"), "-tls-server-name="+member, "-token-file="+l.Operator())
 	eventually(t, "Consul on "+member+" answers", func() error {
-		out, err := exec.Command(filepath.Join(bin, "consul"), args...).CombinedOutput()
+		out, err := exec.Command(filepath.Join(bin, "consul"), append(args, operands...)...).CombinedOutput()
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)
 		}
@@ -129,4 +135,25 @@ func cutStandby(t *testing.T, g *testCluster) {
 	if after.Epoch != before.Epoch || after.Active != before.Active {
 		t.Errorf("unexpected active node or epoch: was %s in epoch %d, is %s in epoch %d", before.Active, before.Epoch, after.Active, after.Epoch)
 	}
+}
+
+// consulIsOutdated takes Consul back to an earlier epoch, and follows the alarm's advice.
+func consulIsOutdated(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "witness", 3)
+	newest, file := before.Standbys()[0], filepath.Join(t.TempDir(), "consul.snap")
+	g.consulWith(t, newest, []string{"snapshot", "save"}, file)
+	g.must(t, newest, "cluster", "set-active", newest)
+	g.waitHealthy(t, "witness", 3)
+	g.consulWith(t, newest, []string{"snapshot", "restore"}, file)
+	g.waitCheck(t, "witness", 2, newest+" has seen a newer state", "no node is active")
+	advice := "Run 'understudy cluster set-active --allow-data-loss " + newest + "'"
+	eventually(t, "status gives the advice", func() error {
+		if r := g.cluster(t, before.Active, "status"); !strings.Contains(r.err, advice) {
+			return errors.New(r.String())
+		}
+		return nil
+	})
+	expect(t, g.cluster(t, before.Active, "set-active", newest), 1, advice)
+	expect(t, g.cluster(t, before.Active, "set-active", "--allow-data-loss", newest), 0, "give all Consul servers the same state")
+	g.waitHealthy(t, "witness", 3)
 }

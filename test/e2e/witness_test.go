@@ -36,6 +36,7 @@ func TestWitness(t *testing.T) {
 		{"it is asked to become active", witnessRefuses},
 		{"it forges a join token", witnessForgesToken},
 		{"any one machine is lost", oneOfThreeIsLost},
+		{"Consul's state is outdated", consulIsOutdated},
 		{"it is lost with a manager", witnessAndManagerDie},
 		{"keys are rotated", witnessFollowsRotations},
 		{"it forges its record", witnessForgesRecord},

@@ -1,0 +1,54 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// explainOutdated returns an error that says what to do about an outdated state in Consul. If no
+// node reports one, it returns otherwise.
+func (o overview) explainOutdated(otherwise error) error {
+	if a, ok := o.snapshot.Outdated(); ok {
+		return fmt.Errorf("%s\n%s", a.Text, a.Remedy)
+	}
+	return otherwise
+}
+
+// overviewForAlarms is overview, but does not fail for an outdated state that raises an alarm.
+func (m *member) overviewForAlarms(ctx context.Context) (overview, error) {
+	o, err := m.uncheckedOverview(ctx)
+	if _, raised := o.snapshot.Outdated(); err != nil || raised {
+		return o, err
+	}
+	return o, o.outdated
+}
+
+// prepareOutdated prepares the forced promotion of a node that has seen a newer state than Consul
+// has. For any other node it does nothing.
+//
+// Consul's servers may disagree then, and some would not record the promotion. Reconciling them
+// drops concurrent writes, so no node may be active. None is elected meanwhile: target vetoes that.
+func (m *member) prepareOutdated(ctx context.Context, p *progress, target cluster.Node, allowDataLoss bool) error {
+	try, cancel := context.WithTimeout(ctx, reportTimeout)
+	defer cancel()
+	if r, _ := m.peers.Report(try, target); !r.ConsulOutdated { // the next step reports an offline node
+		return nil
+	}
+	o, err := m.uncheckedOverview(ctx)
+	if err != nil {
+		return err
+	}
+	if !allowDataLoss || o.view.Leader.Held || o.snapshot.Serving() != "" {
+		return o.explainOutdated(nil)
+	}
+	const name = "give all Consul servers the same state"
+	p.begin(name)
+	err = m.reg.Raft.Reconcile(ctx)
+	p.end(name, err)
+	if err != nil {
+		return fmt.Errorf("%w; repeat the command as root on a manager", err)
+	}
+	return nil
+}
