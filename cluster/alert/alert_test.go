@@ -23,6 +23,7 @@ type world struct {
 	unsynced bool
 	cutOff   string
 	changes  []history.Change
+	report   func(*cluster.Report) // changes that of a
 
 	tracker Tracker
 	ledger  Ledger
@@ -48,6 +49,9 @@ func (w *world) snapshot() health.Snapshot {
 		if n.Online {
 			n.Report = cluster.Report{State: cluster.Standby, Streaming: name != w.active && name != w.broken,
 				Files: cluster.FilesReport{At: w.now, Complete: cluster.Yes}, Vitals: cluster.Vitals{At: w.now, HasConsul: w.cutOff == ""}}
+		}
+		if name == "a" && w.report != nil {
+			w.report(&n.Report)
 		}
 		s.Nodes, s.View.Nodes[name] = append(s.Nodes, n), n.Node
 	}
@@ -103,6 +107,42 @@ func TestShortTroubleRaisesNoAlarm(t *testing.T) {
 		w.offline = ""
 		expect(t, w.run(time.Second))
 	}
+}
+
+// The first two troubles of each case have one cause, and the last has another.
+func TestANewCauseOfARaisedAlarmIsSent(t *testing.T) {
+	for name, c := range map[string]struct {
+		set      func(r *cluster.Report, trouble []string)
+		troubles [3]string
+	}{
+		"jobs": {func(r *cluster.Report, names []string) {
+			r.Vitals.Jobs.At = r.Vitals.At
+			for _, name := range names {
+				r.Vitals.Jobs.Jobs = append(r.Vitals.Jobs.Jobs, cluster.JobSummary{Name: name, LastFailure: r.Vitals.At})
+			}
+		}, [3]string{"cleanup|thumbnails1", "cleanup", "cleanup|thumbnails2"}},
+		"exports": {func(r *cluster.Report, ids []string) { r.Vitals.KeptWrites = ids }, [3]string{"e1|e2", "e1", "e1|e3"}},
+		"backups": {func(r *cluster.Report, problem []string) { r.Vitals.Backups.Problem = problem[0] },
+			[3]string{"b cannot use the repository: timeout", "b cannot use the repository: no route", "WAL is not archived: no space"}},
+		"files": {func(r *cluster.Report, warnings []string) { r.Files.Warnings = warnings },
+			[3]string{"1 file changed on two nodes", "2 files changed on two nodes", "the removal of 5000 files is held|2 files changed on two nodes"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld()
+			for i, want := range [][]string{{RaiseAlarm}, nil, {RaiseAlarm}} {
+				w.report = func(r *cluster.Report) { c.set(r, strings.Split(c.troubles[i], "|")) }
+				expect(t, w.run(time.Minute), want...)
+			}
+		})
+	}
+}
+
+func TestASilentMonitorClearsNoAlarm(t *testing.T) {
+	w := newWorld()
+	w.report = func(r *cluster.Report) { r.Vitals.Jobs.Problem = "job-runner does not work" }
+	expect(t, w.run(time.Minute), RaiseAlarm)
+	w.report = func(r *cluster.Report) { r.Vitals = cluster.Vitals{} }
+	expect(t, w.run(time.Minute), RaiseAlarm) // for the monitor
 }
 
 func TestFailoverIsOneMessageAndRepeatsWhileUnprotected(t *testing.T) {

@@ -85,8 +85,8 @@ func (l *Ledger) Advance(in Input) {
 	l.noteChanges(in)
 	for _, a := range in.Tracker.current {
 		// The failover will tell of the active node's death, or else the alarm that none is active.
-		_, toldOfOutage := l.Raised[health.Alarm{Kind: health.NoActive}.Key()]
-		if awaitsFailover := a.Node != "" && a.Node == l.Active && in.Active() == "" && !toldOfOutage; !awaitsFailover {
+		_, outageReported := l.Raised[health.Alarm{Kind: health.NoActive}.Key()]
+		if awaitsFailover := a.Node != "" && a.Node == l.Active && in.Active() == "" && !outageReported; !awaitsFailover {
 			l.raise(in, a, in.Tracker.hasLasted(a) || l.belongsToOpenIncident(a))
 		}
 	}
@@ -202,7 +202,7 @@ func (l *Ledger) belongsToOpenIncident(a health.Alarm) bool {
 func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 	before, raised := l.Raised[a.Key()]
 	if !due || raised && !a.IsWorseThan(before) {
-		if raised && a.Severity != before.Severity && due {
+		if raised && due && (a.Severity != before.Severity || !slices.Equal(a.Causes, before.Causes)) {
 			l.Raised[a.Key()] = a
 		}
 		return

@@ -3,6 +3,7 @@ package health
 import (
 	"cmp"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -18,6 +19,8 @@ type Alarm struct {
 	Severity Severity `json:"severity"`
 	Text     string   `json:"text"`
 	Remedy   string   `json:"remedy"`
+	// Causes is set if the alarm can have several, such as the names of jobs. A new one is news.
+	Causes []string `json:"causes,omitempty"`
 }
 
 // Key identifies an alarm while its text changes. A standby that is back but does not stream yet
@@ -33,7 +36,7 @@ func (a Alarm) Key() string {
 func (a Alarm) IsWorseThan(before Alarm) bool {
 	return a.Severity.Rank() > before.Severity.Rank() ||
 		a.Kind == Offline && before.Kind == Replication ||
-		(a.Kind == KeptWrites || a.Kind == JobFailed) && len(a.Text) > len(before.Text) // one more export or name
+		slices.ContainsFunc(a.Causes, func(c string) bool { return !slices.Contains(before.Causes, c) })
 }
 
 // CanJudge reports whether the absence of an alarm means that its trouble has ended. It does not
@@ -45,7 +48,7 @@ func (s Snapshot) CanJudge(a Alarm) bool {
 		return false
 	case n.Name == "": // it was removed
 		return true
-	case a.Kind == KeptWrites || a.Kind == Disk || a.Kind == Certificate || a.Kind == Backup || a.Kind == BackupDrill:
+	case slices.Contains(fromVitals, a.Kind):
 		return !n.Report.Vitals.At.IsZero()
 	case a.Kind == JobFailed: // the queue opens a moment after a failover
 		return len(n.Report.Vitals.Jobs.Jobs) > 0 || !n.Report.Vitals.At.IsZero() && n.Report.Vitals.Jobs.Declared == ""
@@ -114,13 +117,33 @@ type judge struct {
 }
 
 // add keeps only the first alarm with a key, so callers name the gravest cause first.
-func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) {
+func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) *Alarm {
 	const longest = 400 // a node's report may hold any text
 	text := []rune(cluster.OneLine(fmt.Sprintf(format, args...)))
-	a := Alarm{kind, node, severity, string(text[:min(len(text), longest)]), remedy}
-	if !slices.ContainsFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }) {
-		j.alarms = append(j.alarms, a)
+	a := &Alarm{Kind: kind, Node: node, Severity: severity, Text: string(text[:min(len(text), longest)]), Remedy: remedy}
+	if slices.ContainsFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }) {
+		return a
 	}
+	j.alarms = append(j.alarms, *a)
+	return &j.alarms[len(j.alarms)-1]
+}
+
+// setCauses sets Causes, within limits: a node's report may hold any text.
+func (a *Alarm) setCauses(causes ...string) {
+	for _, c := range causes[max(0, len(causes)-100):] {
+		a.Causes = append(a.Causes, fmt.Sprintf("%.100s", cluster.OneLine(c)))
+	}
+}
+
+// details matches the parts of a message that change while its cause stays: counts, and all but the
+// first clause.
+var details = regexp.MustCompile(`(?s)\d+ files?| ?[:;.(].*`)
+
+func withoutDetails(messages ...string) (causes []string) {
+	for _, m := range messages {
+		causes = append(causes, details.ReplaceAllString(m, ""))
+	}
+	return causes
 }
 
 func (j *judge) offline(n Node) {
@@ -203,7 +226,8 @@ func (j *judge) address() {
 func (j *judge) backups() {
 	report := j.Node(j.active).Report.Vitals.Backups
 	if report.Problem != "" {
-		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Mend the cause, and run 'understudy backup create'.", "%s", report.Problem)
+		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Mend the cause, and run 'understudy backup create'.", "%s", report.Problem).
+			setCauses(withoutDetails(report.Problem)...)
 	}
 	if report.DrillProblem != "" {
 		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'.", "%s", report.DrillProblem)
@@ -241,7 +265,7 @@ func (j *judge) database(n Node) {
 	}
 	if ids := r.Vitals.KeptWrites; len(ids) > 0 {
 		j.add(KeptWrites, n.Name, Warning, "Review them with 'understudy divergence show ID'. Then delete /var/lib/understudy/divergence/ID on "+n.Name+".",
-			"%s keeps writes that the cluster does not have: %s", n.Name, strings.Join(ids, ", "))
+			"%s keeps writes that the cluster does not have: %s", n.Name, strings.Join(ids, ", ")).setCauses(ids...)
 	}
 	if r.Settings.Problem != "" {
 		j.add(Config, n.Name, Warning, "See 'understudy postgres show'.", "%s: %s", n.Name, r.Settings.Problem)
@@ -294,7 +318,7 @@ func (j *judge) files(n Node) {
 		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.Unlinked)
 	}
 	if n.Name == j.active && len(files.Warnings) > 0 {
-		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; "))
+		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; ")).setCauses(withoutDetails(files.Warnings...)...)
 	}
 }
 
@@ -358,7 +382,7 @@ func (j *judge) jobs(n Node) {
 	}
 	if len(failing) > 0 {
 		j.add(JobFailed, "", Warning, "See 'understudy jobs history --state failed', and 'understudy jobs logs ID'.",
-			"a job has failed: %s", strings.Join(failing, ", "))
+			"a job has failed: %s", strings.Join(failing, ", ")).setCauses(failing...)
 	}
 	switch {
 	case report.Problem != "":

@@ -50,6 +50,9 @@ const (
 	Maintenance Kind = "maintenance"
 )
 
+// fromVitals lists the kinds that a node's monitor reports. They are not cleared while it is down.
+var fromVitals = []Kind{KeptWrites, Disk, Certificate, Backup, BackupDrill, JobsStuck, Channel}
+
 // Rule describes a kind of trouble.
 type Rule struct {
 	Kind Kind
