@@ -80,25 +80,6 @@ func (l FilesLag) String() string {
 	return fmt.Sprintf("%s; the oldest change, %q, is %s old", what, l.Oldest, l.Age().Round(100*time.Millisecond))
 }
 
-// Plural formats a count with its noun: "1 file", "2 files".
-func Plural(n int, noun string) string {
-	if n != 1 {
-		noun += "s"
-	}
-	return fmt.Sprintf("%d %s", n, noun)
-}
-
-// FormatBytes formats a size for people, rounded down.
-func FormatBytes(n int64) string {
-	switch {
-	case n < 10<<10:
-		return fmt.Sprintf("%d B", n)
-	case n < 10<<20:
-		return fmt.Sprintf("%d kB", n>>10)
-	}
-	return fmt.Sprintf("%d MB", n>>20)
-}
-
 // FilesWait asks a node to wait until others have everything that was written there so far.
 type FilesWait struct {
 	Count int      `json:"count"`           // how many of Nodes must have it

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"time"
-	"unicode"
 )
 
 // UnitName returns the full name of a unit. It appends ".service" if the name has no suffix.
@@ -201,12 +200,4 @@ func DifferentPrograms(programs map[string]map[string]string) (found []string) {
 		}
 	}
 	return found
-}
-
-// OneLine makes foreign text safe for a terminal or a log. It replaces each run of white space and
-// unprintable characters with one space.
-func OneLine(text string) string {
-	return strings.Join(strings.FieldsFunc(strings.ToValidUTF8(text, " "), func(r rune) bool {
-		return unicode.IsSpace(r) || !unicode.IsPrint(r)
-	}), " ")
 }

@@ -79,15 +79,15 @@ func (r *Runner) Run(ctx context.Context) error {
 			continue
 		}
 		pause = askWhileElected
-		if term, until := r.askTerm(ctx); term.Epoch != 0 {
+		if term, until := r.askLease(ctx); term.Epoch != 0 {
 			r.serveTerm(ctx, term, until)
 		}
 	}
 	return nil
 }
 
-// askTerm returns this node's term and the end of its lease. The term is empty if that is unknown.
-func (r *Runner) askTerm(ctx context.Context) (cluster.Lease, time.Time) {
+// askLease returns this node's term and the end of its lease. The term is empty if that is unknown.
+func (r *Runner) askLease(ctx context.Context) (cluster.Lease, time.Time) {
 	asked := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -114,7 +114,7 @@ func (r *Runner) serveTerm(ctx context.Context, term cluster.Lease, until time.T
 		}
 	})
 	for wait.Sleep(ctx, askEvery) == nil {
-		switch now, until := r.askTerm(ctx); {
+		switch now, until := r.askLease(ctx); {
 		case now.Epoch == term.Epoch:
 			l.until.Store(new(slices.MaxFunc([]time.Time{until, *l.until.Load()}, time.Time.Compare)))
 		case now.Epoch != 0 || !l.isValid():

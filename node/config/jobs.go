@@ -104,7 +104,7 @@ func (all Jobs) complete() error {
 func (j Job) checkCommand() error {
 	switch {
 	case !jobName.MatchString(j.Name) || len(j.Name) > 64:
-		return fmt.Errorf("name: %q must have 1 to 64 lower-case letters, digits and single hyphens", j.Name)
+		return fmt.Errorf("name: %q must have 1 to 64 lower-case letters, digits, and single hyphens or underscores", j.Name)
 	case len(j.Command) == 0 || !filepath.IsAbs(j.Command[0]):
 		return errors.New("command must begin with an absolute path; for a shell, write [/bin/sh, -c, SCRIPT]")
 	case !filepath.IsAbs(j.Directory) || j.TokenFile != "" && !filepath.IsAbs(j.TokenFile):
