@@ -193,7 +193,11 @@ func (h *Handler) onView(v cluster.View, ok bool) {
 // step is one round: observe, decide, act.
 func (h *Handler) step(ctx context.Context) {
 	h.state.changing.Lock()
+	wasPaused := h.state.get().Paused
 	h.state.applyView(h.view.get())
+	if !wasPaused && h.state.get().Paused {
+		h.lease.disarmDeadman() // there may be no further renewal
+	}
 	h.state.recordServed(time.Now())
 	h.state.changing.Unlock()
 	h.task.observe()

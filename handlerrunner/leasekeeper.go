@@ -146,6 +146,13 @@ func (k *leaseKeeper) limit(until time.Time) {
 	}
 }
 
+// disarmDeadman takes the lock, so that a renewal that has not seen a pause yet comes first.
+func (k *leaseKeeper) disarmDeadman() {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.armDeadman(time.Time{})
+}
+
 // renewal is the result of one attempt to extend the lease.
 type renewal struct {
 	lease      Lease

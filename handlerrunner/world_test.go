@@ -60,6 +60,8 @@ type note struct{ node, text string }
 
 // host is one machine of the world.
 type host struct {
+	deadman atomic.Pointer[time.Timer]
+
 	w         *world
 	name      string
 	kind      cluster.Kind
@@ -242,6 +244,20 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 	return h
 }
 
+// hold stands for the dead man's switch, as far as a pause must disarm it.
+func (h *host) hold(until time.Time) {
+	next := time.AfterFunc(time.Until(until), func() {
+		h.w.mu.Lock()
+		defer h.w.mu.Unlock()
+		if !until.IsZero() && h.handler != nil && h.handler.state.get().Paused {
+			h.w.violation("the dead man's switch of %s fires in a pause", h.name)
+		}
+	})
+	if last := h.deadman.Swap(next); last != nil {
+		last.Stop()
+	}
+}
+
 // start runs the handler of a host.
 func (h *host) start() {
 	log := slog.New(slog.NewTextHandler(&lockedLog{w: h.w}, &slog.HandlerOptions{Level: slog.LevelDebug})).With("node", h.name)
@@ -261,7 +277,7 @@ func (h *host) start() {
 		Failing:   h.failing,
 		Storage:   func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
 		Services:  func() cluster.ServicesReport { return h.services(handler) },
-		Hold:      func(time.Time) {},
+		Hold:      h.hold,
 		Leave: func(context.Context) error {
 			h.w.mu.Lock()
 			defer h.w.mu.Unlock()
