@@ -71,6 +71,20 @@ func TestWaitDoesNotHurryAMassRemoval(t *testing.T) {
 	}
 }
 
+func TestASpoolIsNotHeld(t *testing.T) {
+	_, a, b := pair(t)
+	for round := range 3 {
+		dir := fmt.Sprint("queue", round)
+		a.writeMany(dir, 5)
+		a.sendTo(b)
+		must(t, os.RemoveAll(a.path(dir)))
+		must(t, a.engine.Wait(t.Context(), cluster.FilesWait{Count: 1}))
+		if got := b.contents(); len(got) > 0 {
+			t.Fatalf("after round %d, b still has %v", round, got)
+		}
+	}
+}
+
 // After mv doc doc.1, the old content must be in the standby's folder at every moment.
 func TestANewFileWaitsForTheOneThatWasRenamedAway(t *testing.T) {
 	_, a, b := pair(t)

@@ -339,7 +339,7 @@ func (s *scan) record() error {
 			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()
 			entries = append(entries, e)
 		}
-		return r.WithOldNames(entries)
+		return r.WithOldNames(replica.RemovalsFirst(entries))
 	})
 	for _, f := range batch { // another scan may have seen a later change before this entry existed
 		if _, stamp, _ := s.stat(s.root, f.name); stamp != f.stamp {

@@ -8,6 +8,7 @@ import (
 
 // A mass removal takes more than a tenth of a folder's files, or more than maxRemovals, within
 // removalWindow. Up to minRemovals never count, or every removal in a small folder would.
+// countLost says which files count.
 const (
 	minRemovals   = 10
 	maxRemovals   = 1000
@@ -24,6 +25,7 @@ const (
 // removals tracks the entries in state Removing.
 type removals struct {
 	names       set
+	found       recent    // the same names, with what was known when each was removed
 	oldNames    set       // the deletions that WithOldNames may take back
 	first, last time.Time // of the changes since the last judgement; zero: none
 	confirmed   recent    // the files within removalWindow
@@ -31,13 +33,37 @@ type removals struct {
 	held        int       // files that wait for an operator
 }
 
-// recent holds when the removal of each name was confirmed.
-type recent map[string]time.Time
+// removal describes the removal of one name.
+type removal struct {
+	young       bool      // the file was written within removalWindow before, or is dated ahead
+	filesBefore int       // in the folder
+	confirmedAt time.Time // zero: not yet
+}
 
-// countSince forgets the names that are older, and counts the rest.
-func (c recent) countSince(since time.Time) int {
-	maps.DeleteFunc(c, func(_ string, at time.Time) bool { return at.Before(since) })
-	return len(c)
+// recent holds removals by name.
+type recent map[string]removal
+
+// since forgets the removals that were confirmed earlier, and returns the rest.
+func (c recent) since(t time.Time) recent {
+	maps.DeleteFunc(c, func(_ string, x removal) bool { return x.confirmedAt.Before(t) })
+	return c
+}
+
+// noteFound records a removal that a scan has found. One that was loaded from the index has no
+// record, so it counts like the removal of an old file.
+func (m *removals) noteFound(old, e *Entry, files int, now time.Time) {
+	delete(m.found, e.Name)
+	if old.State == Present && e.State == Removing {
+		young := time.Unix(0, old.ModTime).After(now.Add(-removalWindow))
+		m.found[e.Name] = removal{young: young, filesBefore: files}
+	}
+}
+
+func (m *removals) noteConfirmed(name string, now time.Time) removal {
+	x := m.found[name]
+	x.confirmedAt = now
+	m.confirmed[name] = x
+	return x
 }
 
 func (m *removals) track(e *Entry, now time.Time) {
@@ -82,7 +108,7 @@ func (r *Replica) JudgeRemovals(unjudged []*Entry, now time.Time) []*Entry {
 		return r.confirmExcept(later)
 	}
 	files, _ := r.removedFiles()
-	mass := r.isMassRemoval(len(files), now)
+	mass := r.isMassRemoval(files, now)
 	var unmarked []*Entry
 	for _, name := range m.names.sorted() {
 		if e := *r.Get(name); !e.Held {
@@ -96,7 +122,7 @@ func (r *Replica) JudgeRemovals(unjudged []*Entry, now time.Time) []*Entry {
 	}
 	for name := range files {
 		if _, waits := later[name]; !waits {
-			m.confirmed[name] = now
+			m.noteConfirmed(name, now)
 		}
 	}
 	return r.confirmExcept(later)
@@ -119,10 +145,28 @@ func (r *Replica) foundAfter(unjudged []*Entry) set {
 	return later
 }
 
-// isMassRemoval reports whether so many more files make a mass removal.
-func (r *Replica) isMassRemoval(files int, now time.Time) bool {
-	total := files + r.removals.confirmed.countSince(now.Add(-removalWindow))
-	return total > maxRemovals || total > minRemovals && total*10 > r.files+total
+// isMassRemoval reports whether these files and those that are confirmed make a mass removal.
+func (r *Replica) isMassRemoval(files set, now time.Time) bool {
+	list := slices.Collect(maps.Values(r.removals.confirmed.since(now.Add(-removalWindow))))
+	for name := range files {
+		list = append(list, r.removals.found[name])
+	}
+	lost := countLost(list, r.files)
+	return lost > maxRemovals || lost > minRemovals && lost*10 > r.files+lost
+}
+
+// countLost returns how many removals count towards a mass removal, in a folder that has so many
+// files left. Old files always count, even if new ones replace them. Young files count only as far
+// as the folder has shrunk: a spool loses nothing, but an rm -r after an upload does.
+func countLost(list []removal, files int) int {
+	old, shrunk := 0, 0
+	for _, x := range list {
+		if !x.young {
+			old++
+		}
+		shrunk = max(shrunk, x.filesBefore-files)
+	}
+	return max(old, min(shrunk, len(list)))
 }
 
 // Unjudged returns the removals that the active node has neither confirmed nor held, sorted.
@@ -151,7 +195,7 @@ func (r *Replica) ConfirmEarly(unjudged []*Entry, now time.Time) (list []*Entry)
 	}
 	m := &r.removals
 	files, renamed := r.removedFiles()
-	few := r.AllowMassRemoval || r.areFew(len(files), now) && !r.isMassRemoval(len(files), now)
+	few := r.AllowMassRemoval || r.areFew(len(files), now) && !r.isMassRemoval(files, now)
 	var dirs []*Entry
 	for _, e := range unjudged {
 		switch to := renamed[e.Name]; {
@@ -161,7 +205,7 @@ func (r *Replica) ConfirmEarly(unjudged []*Entry, now time.Time) (list []*Entry)
 		case to != nil && r.isOnOtherManager(to), e.Renamed && few:
 			list = append(list, r.deletion(e))
 		case to == nil && few:
-			m.confirmed[e.Name], m.early[e.Name] = now, now
+			m.early[e.Name] = m.noteConfirmed(e.Name, now)
 			list = append(list, r.deletion(e))
 		}
 	}
@@ -181,7 +225,7 @@ func (r *Replica) areFew(files int, now time.Time) bool {
 			return false
 		}
 	}
-	return files+m.early.countSince(now.Add(-removalPause)) <= minRemovals
+	return files+len(m.early.since(now.Add(-removalPause))) <= minRemovals
 }
 
 func (r *Replica) isOnOtherManager(e *Entry) bool {
@@ -237,6 +281,20 @@ func (r *Replica) deletion(e *Entry) *Entry {
 		d.Renamed, d.Inode, d.ModTime = true, e.Inode, e.ModTime
 	}
 	return d
+}
+
+// RemovalsFirst sorts the entries of a scan for Put. New names must come last. Otherwise the folder
+// would seem to grow and then shrink, when files were only renamed or replaced.
+func RemovalsFirst(found []*Entry) []*Entry {
+	var removed, others []*Entry
+	for _, e := range found {
+		if e.State == Removing {
+			removed = append(removed, e)
+		} else {
+			others = append(others, e)
+		}
+	}
+	return append(removed, others...)
 }
 
 // WithOldNames completes the entries of a scan. If a file is removed whose rename no other manager

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 )
@@ -225,5 +226,110 @@ func TestARemovalTakesBackOnlyRenamesThatNoManagerHasFollowed(t *testing.T) {
 	}
 	if n := f.confirmEarly(); n != 3 {
 		t.Errorf("%d confirmed, want the two files and the old name", n)
+	}
+}
+
+// write creates numbered files that have the current time, plus an offset.
+func (f *activeFolder) write(from, count int, offset time.Duration) {
+	for i := from; i < from+count; i++ {
+		e := f.Found(fmt.Sprint(i), Content{Data: fmt.Sprint(i), ModTime: f.now.Add(offset).UnixNano()}, Application)
+		e.Inode = uint64(i)
+		f.Put(e, f.now)
+	}
+}
+
+// pass lets time pass, and decides on the removals as package filesync does.
+func (f *activeFolder) pass(d time.Duration) {
+	f.confirmEarly()
+	if f.now = f.now.Add(d); f.RemovalsDue(f.now) {
+		f.store(f.JudgeRemovals(f.Unjudged(), f.now))
+	}
+}
+
+func TestASpoolIsNoMassRemoval(t *testing.T) {
+	for name, c := range map[string]struct {
+		queued, batch int
+		pause, offset time.Duration
+	}{
+		"a mail a second":          {queued: 1, batch: 1, pause: time.Second},
+		"ten at once":              {queued: 10, batch: 10, pause: 2 * time.Second},
+		"a long queue":             {queued: 50, batch: 1, pause: time.Second},
+		"over a thousand a minute": {queued: 20, batch: 20, pause: time.Second},
+		"locks dated ahead":        {queued: 1, batch: 1, pause: time.Second, offset: time.Hour},
+	} {
+		f, next := newActiveFolder(3), 3
+		f.write(next, c.queued, c.offset)
+		for range 2 * removalWindow / c.pause {
+			f.remove(next, c.batch)
+			f.write(next+c.queued, c.batch, c.offset)
+			next += c.batch
+			f.pass(c.pause)
+		}
+		if f.pass(removalDelay); f.Held() > 0 || len(f.Unjudged()) > 0 {
+			t.Errorf("%s: %d held, %d unjudged", name, f.Held(), len(f.Unjudged()))
+		}
+	}
+}
+
+func TestWhichRemovalsCount(t *testing.T) {
+	for name, c := range map[string]struct {
+		old, young int  // the files in the folder; they are removed in this order
+		batch      int  // so many a second
+		replaced   bool // by as many new files
+		spool      bool // a mail passes through each second
+		held       int
+	}{
+		"rm -r after an upload":          {young: 60, batch: 60, held: 60},
+		"a slow rm -r after an upload":   {young: 30, batch: 1, held: 20},
+		"a slow rm -r of old and young":  {old: 8, young: 8, batch: 1, held: 6},
+		"a slow rm -r beside a spool":    {young: 30, batch: 1, spool: true, held: 40},
+		"ten old files beside a spool":   {old: 10, batch: 1, spool: true},
+		"everything is replaced":         {old: 60, batch: 60, replaced: true, held: 60},
+		"everything is replaced, slowly": {old: 30, batch: 1, replaced: true, held: 20},
+		"young files are replaced":       {young: 60, batch: 60, replaced: true},
+	} {
+		f := newActiveFolder(0)
+		f.write(0, c.old, -removalWindow)
+		f.write(c.old, c.young, 0)
+		for i := 0; i < c.old+c.young; i += c.batch {
+			if f.remove(i, c.batch); c.replaced {
+				f.write(1000+i, c.batch, 0)
+			}
+			if c.spool {
+				f.write(2000+i, 1, 0)
+				f.remove(2000+i, 1)
+			}
+			f.pass(time.Second)
+		}
+		if f.Held() != c.held {
+			t.Errorf("%s: %d held, want %d", name, f.Held(), c.held)
+		}
+	}
+}
+
+func TestARenameDoesNotShrinkTheFolder(t *testing.T) {
+	f := newActiveFolder(0)
+	f.write(0, 40, 0)
+	var found []*Entry
+	for i := range 40 { // one scan finds that 20 files are renamed, and 20 replaced
+		e := *f.Get(fmt.Sprint(i))
+		e.Name, e.Inode = fmt.Sprint("new", i), uint64(i+i/20*100)
+		found = slices.Insert(found, 0, &e)
+		found = append(found, f.NotFound(fmt.Sprint(i), Application))
+	}
+	f.store(RemovalsFirst(found))
+	if f.pass(removalPause); f.Held() > 0 {
+		t.Errorf("%d held", f.Held())
+	}
+}
+
+// The index does not record how large the folder was.
+func TestYoungFilesCountAfterARestart(t *testing.T) {
+	f, restarted := newActiveFolder(0), newActiveFolder(0)
+	f.write(0, 20, 0)
+	f.remove(0, 20)
+	restarted.store(f.Unjudged())
+	if restarted.pass(removalPause); restarted.Held() != 20 {
+		t.Errorf("%d held", restarted.Held())
 	}
 }

@@ -60,7 +60,7 @@ func New(c Config) *Replica {
 	return &Replica{
 		Config: c, dirs: map[string]map[string]*Entry{}, unknownOwners: map[UnknownOwner]int{},
 		unversioned: set{}, conflicts: set{}, todo: set{}, incoming: map[identity]string{},
-		removals: removals{names: set{}, oldNames: set{}, confirmed: recent{}, early: recent{}},
+		removals: removals{names: set{}, found: recent{}, oldNames: set{}, confirmed: recent{}, early: recent{}},
 		order:    order{failing: map[string]time.Time{}, skipped: set{}},
 	}
 }
@@ -159,6 +159,7 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	if !e.includes(old) {
 		r.ID++ // this node has lost a version, so its later ones must not claim to include it
 	}
+	r.removals.noteFound(old, e, r.files, now)
 	if old.State == Present && old.Kind != Dir {
 		r.files--
 	}
