@@ -205,7 +205,9 @@ func (r *Replica) ConfirmEarly(unjudged []*Entry, now time.Time) (list []*Entry)
 		case to != nil && r.isOnOtherManager(to), e.Renamed && few:
 			list = append(list, r.deletion(e))
 		case to == nil && few:
-			m.early[e.Name] = m.noteConfirmed(e.Name, now)
+			if !r.AllowMassRemoval { // or nothing would ever read and forget them
+				m.early[e.Name] = m.noteConfirmed(e.Name, now)
+			}
 			list = append(list, r.deletion(e))
 		}
 	}

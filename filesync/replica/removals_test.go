@@ -333,3 +333,15 @@ func TestYoungFilesCountAfterARestart(t *testing.T) {
 		t.Errorf("%d held", restarted.Held())
 	}
 }
+
+func TestConfirmedRemovalsAreForgotten(t *testing.T) {
+	f := newActiveFolder(3)
+	f.AllowMassRemoval = true
+	for i := range 3 {
+		f.remove(i, 1)
+		f.pass(2 * removalWindow)
+	}
+	if m := f.removals; len(m.confirmed) > 1 || len(m.early) > 1 {
+		t.Errorf("remembered: %v, %v", m.confirmed, m.early)
+	}
+}
