@@ -32,9 +32,9 @@ func newAppUnits(o *Options, view *viewCache) *appUnits {
 	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{}, stopped: map[string]bool{}}
 }
 
-// start starts all units at once. A slow unit continues to start after the call, so that it cannot
-// keep the driver from the database. Units in maintenance are only observed. During a restore, all
-// units are stopped instead.
+// start starts all units at once. During a restore, it stops them instead. A slow unit continues to
+// start or stop after the call, so that it cannot keep the driver from the database. Units in
+// maintenance are not started.
 func (u *appUnits) start(ctx context.Context, units []string) error {
 	ctx, cancel := context.WithTimeout(ctx, startWait)
 	defer cancel()
@@ -47,7 +47,11 @@ func (u *appUnits) start(ctx context.Context, units []string) error {
 			u.observe(ctx, unit)
 			continue
 		}
-		all.Go(func() { errs[i] = u.ensure(ctx, unit, run) })
+		all.Go(func() {
+			if err := u.ensure(ctx, unit, run); run || !errors.Is(err, context.DeadlineExceeded) {
+				errs[i] = err
+			}
+		})
 	}
 	all.Wait()
 	return errors.Join(errs...)
@@ -100,15 +104,10 @@ func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 	starting := run && running == cluster.Unknown && was == cluster.Unknown
 	if err == nil && (running != cluster.TriOf(run) || mayBeStarting) && !starting {
 		if run {
-			err = u.Units.Start(ctx, unit)
+			running, err = u.startUnit(ctx, unit)
 		} else {
-			err = u.Units.Stop(ctx, unit)
+			running, err = u.stopUnit(ctx, unit, running)
 		}
-		running = cluster.TriOf(run && err == nil)
-		if run && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-			running, err = cluster.Unknown, nil
-		}
-		u.Log.Info("unit", "unit", unit, "run", run, "error", err)
 	}
 	u.mu.Lock()
 	u.running[unit], u.stopped[unit] = running, !run && err == nil
@@ -117,6 +116,31 @@ func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 		return fmt.Errorf("unit %s: %w", unit, err)
 	}
 	return nil
+}
+
+// startUnit returns whether the unit runs afterwards. That is unknown while it is still starting.
+func (u *appUnits) startUnit(ctx context.Context, unit string) (cluster.Tri, error) {
+	err := u.Units.Start(ctx, unit)
+	running := cluster.TriOf(err == nil)
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		running, err = cluster.Unknown, nil
+	}
+	u.Log.Info("unit", "unit", unit, "run", true, "error", err)
+	return running, err
+}
+
+// stopUnit returns whether the unit runs afterwards. A unit that is still stopping does, although
+// the unit manager says otherwise: it may still write.
+func (u *appUnits) stopUnit(ctx context.Context, unit string, before cluster.Tri) (cluster.Tri, error) {
+	err := u.Units.Stop(ctx, unit)
+	if errors.Is(err, context.DeadlineExceeded) {
+		return cluster.Yes, err
+	}
+	u.Log.Info("unit", "unit", unit, "run", false, "error", err)
+	if err != nil {
+		return before, err
+	}
+	return cluster.No, nil
 }
 
 // wasRunning reports whether a unit ran when the driver last observed it.

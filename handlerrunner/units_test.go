@@ -4,8 +4,11 @@ import (
 	"context"
 	"log/slog"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // activatingUnits has a unit that never gets ready. systemd reports that it does not run.
@@ -29,4 +32,50 @@ func TestAUnitThatIsStartingIsStopped(t *testing.T) {
 	if systemd.stops != 2 {
 		t.Errorf("%d stops, want one after each start", systemd.stops)
 	}
+}
+
+// slowUnits has a unit that takes until stopsAt to stop. systemd reports that it does not run as
+// soon as the stop begins.
+type slowUnits struct {
+	Units
+	stopsAt time.Time
+}
+
+func (u *slowUnits) Running(context.Context, string) (cluster.Tri, error) {
+	return cluster.TriOf(u.stopsAt.IsZero()), nil
+}
+
+func (u *slowUnits) Stop(ctx context.Context, _ string) error {
+	if u.stopsAt.IsZero() {
+		u.stopsAt = time.Now().Add(5 * time.Second)
+	}
+	return wait.Sleep(ctx, time.Until(u.stopsAt))
+}
+
+// A restore backs up and replaces the data as soon as no node reports a running unit.
+func TestAUnitRunsUntilItHasStopped(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		systemd, view := &slowUnits{}, &viewCache{}
+		view.latest.View.Info = &cluster.Info{Restore: &cluster.Restore{}}
+		u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, view)
+		for range 10 {
+			err := u.start(t.Context(), []string{"worker"})
+			want := cluster.TriOf(time.Now().Before(systemd.stopsAt))
+			if got := u.wasRunning("worker"); err != nil || got != want {
+				t.Fatalf("running is %v (%v), want %v", got, err, want)
+			}
+			time.Sleep(tick)
+		}
+	})
+}
+
+// A hand-over continues when stopOrKill returns. The unit may be stopping already.
+func TestHandOverWaitsForAStoppingUnit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		systemd := &slowUnits{stopsAt: time.Now().Add(5 * time.Second)}
+		u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, nil)
+		if err := u.stopOrKill(t.Context(), "worker"); err != nil || time.Now().Before(systemd.stopsAt) {
+			t.Errorf("got %v, %s before the unit has stopped", err, time.Until(systemd.stopsAt))
+		}
+	})
 }
