@@ -191,19 +191,11 @@ func (j *job) stopApplication(ctx context.Context) error {
 		return err
 	}
 
-	limited, cancel := context.WithTimeout(ctx, stopTimeout)
-	defer cancel()
-	if err := j.waitForMembers(limited, func(r cluster.Report) string {
-		for _, u := range r.Services {
-			if u.Running == cluster.Yes && r.Role() != cluster.RoleNone {
-				return "still runs " + u.Name
-			}
-		}
-		return ""
-	}); err != nil {
+	// systemd limits how long a unit may take to stop.
+	if err := j.waitForMembers(ctx, describeRunningUnit); err != nil {
 		return err
 	}
-	j.waitForJobs(limited)
+	j.waitForJobs(ctx)
 	if err := j.stopUnits(ctx); err != nil {
 		return err
 	}
@@ -213,9 +205,25 @@ func (j *job) stopApplication(ctx context.Context) error {
 	return nil
 }
 
+// describeRunningUnit names a unit that a node has not stopped yet, or returns "". It skips the
+// states in which handler-runner does not stop all units, because that wait might never end.
+func describeRunningUnit(r cluster.Report) string {
+	if !slices.Contains([]cluster.State{cluster.Active, cluster.Standby, cluster.Fenced, cluster.RunnerState}, r.State) {
+		return ""
+	}
+	for _, u := range r.Services {
+		if u.Running != cluster.No {
+			return "has not stopped " + u.Name + " yet"
+		}
+	}
+	return ""
+}
+
 // waitForJobs waits until the active node has stopped its jobs. Without an open queue, their leases
 // end by themselves.
 func (j *job) waitForJobs(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
 	_ = wait.Until(ctx, poll, func() (bool, error) {
 		view, err := j.view(ctx)
 		active, ok := view.Active()

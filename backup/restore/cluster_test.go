@@ -152,3 +152,25 @@ func TestRestoreNeedsItsFolders(t *testing.T) {
 	report(cluster.FilesReport{Complete: cluster.No, Problem: "one file fails"}) // the restore may mend that
 	check("")
 }
+
+func TestRestoreWaitsForEveryUnit(t *testing.T) {
+	for _, c := range []struct {
+		state   cluster.State
+		running cluster.Tri
+		waits   bool
+	}{
+		{cluster.Active, cluster.Yes, true},
+		{cluster.Active, cluster.Unknown, true}, // it is starting
+		{cluster.Active, cluster.No, false},
+		{cluster.Standby, cluster.Yes, true}, // even if it does not stream
+		{cluster.Fenced, cluster.Yes, true},
+		{cluster.RunnerState, cluster.Yes, true},
+		{cluster.Failed, cluster.Yes, false}, // its report is outdated
+		{cluster.Paused, cluster.Unknown, false},
+	} {
+		got := describeRunningUnit(cluster.Report{State: c.state, Services: []cluster.Unit{{Name: "web", Running: c.running}}})
+		if (got != "") != c.waits {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
