@@ -13,6 +13,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -130,5 +131,35 @@ func TestRestoreFromAnAbandonedTimeline(t *testing.T) {
 		if text, err := os.ReadFile(filepath.Join(scratch.DataDir, name)); err == nil {
 			t.Errorf("the restored database has %s: %q", name, text)
 		}
+	}
+}
+
+// A restore backs up the files after the application's last commit. Its undo goes to that time, and
+// refuses if recovery runs out of WAL.
+func TestUndoReachesTheLastBackupOfFiles(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.29"), t.Context()
+	n.execute(t, "select pg_create_physical_replication_slot('keep', true)")
+	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
+	must(t, n.repo.Database.Backup(ctx, true, "a", nil, func(string) {}))
+	must(t, n.createTable(ctx, "postgres"))
+	at := time.Now().Add(time.Second) // pgBackRest rounds the end of a backup
+	time.Sleep(time.Until(at))
+
+	n.update(t, func(s *backups.State) { s.Archive.End = wal.Position{Timeline: 2, LSN: 1 << 40} })
+	n.task.view.Info = &cluster.Info{Restore: &cluster.Restore{Step: cluster.RestoreStopping}}
+	n.task.claim = backups.Run{Requests: 1}
+	must(t, n.switchWAL(ctx, n.task))
+	n.execute(t, "select pg_logical_emit_message(false, '', '')") // archiveAll needs WAL to switch
+	n.archiveAll(t)
+
+	point, err := n.repo.Find(ctx, at, nil)
+	must(t, err)
+	scratch, got, err := point.RestoreDatabase(ctx, n.pg, filepath.Join(pgtest.Dir(t), "restored"), 1000, func(string) {})
+	must(t, err)
+	defer scratch.Close()
+	must(t, scratch.DumpTable(ctx, "postgres", "last_commit", io.Discard))
+	if got.OutOfWAL {
+		t.Error("the archive has no commit after that time")
 	}
 }

@@ -51,6 +51,12 @@ func (r *runner) switchWAL(ctx context.Context, t task) error {
 	if err := r.waitForArchive(ctx, t, func(a backups.Archive) bool { return a.Problem == "" }); err != nil {
 		return err
 	}
+	// The undo of a restore goes to a time after the application's last commit.
+	if t.view.Restore() != nil && t.claim.IsRequested() {
+		if err := r.pg.Backups.CommitNothing(ctx); err != nil {
+			return err
+		}
+	}
 	mark, err := r.pg.Backups.LastCommit(ctx)
 	if err != nil {
 		return err

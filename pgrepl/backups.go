@@ -68,6 +68,16 @@ func (b *Backups) LastCommit(ctx context.Context) (mark string, err error) {
 	return mark, err
 }
 
+// CommitNothing commits an empty transaction, which waits for no standby. Recovery to an earlier
+// time stops at that commit, and so proves that the archive lacks none before it.
+func (b *Backups) CommitNothing(ctx context.Context) error {
+	var xid string
+	if err := b.sessions.row(ctx, `select pg_current_xact_id()::text`, nil, &xid); err != nil {
+		return fmt.Errorf("commit an empty transaction: %w", err)
+	}
+	return nil
+}
+
 // SwitchWAL ends the current segment, and returns an LSN after all commits so far.
 func (b *Backups) SwitchWAL(ctx context.Context) (wal.LSN, error) {
 	var lsn string
