@@ -24,6 +24,7 @@ type Point struct {
 	Branch        backups.Branch     // that recovery follows
 	Highest       wal.Timeline       // in the archive
 	Foreign       []wal.Timeline     // that somebody else has archived
+	Restored      time.Time          // when a restore last replaced the database of Branch, or zero
 
 	repo    *Repository
 	history string // the text of the branch's history file
@@ -56,7 +57,7 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 		if p.Branch, p.history, err = r.Database.Branch(ctx, p.Database, tl); err != nil {
 			return p, err
 		}
-		if !backups.RestoredAt(p.history).After(at) {
+		if p.Restored = backups.RestoredAt(p.history); !p.Restored.After(at) {
 			break
 		}
 	}

@@ -206,6 +206,9 @@ func printKept(w io.Writer, kept restore.Kept, needsCluster bool) {
 	if kept.Files != "" {
 		fmt.Fprintf(w, "  %s\n", kept.Files)
 	}
+	if !kept.UndoAt.IsZero() {
+		fmt.Fprintf(w, "To undo this restore, run: understudy restore --at %s --yes\n", kept.UndoAt.Local().Format(time.RFC3339))
+	}
 	if needsCluster {
 		fmt.Fprintln(w, "The application is stopped. Next, run 'understudy cluster start' here.")
 	}

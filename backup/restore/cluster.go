@@ -133,12 +133,33 @@ func (h *Host) backUp(ctx context.Context, t backups.Task) error {
 // backUpPresent saves what an undo of this restore needs, if the cluster can.
 func (j *job) backUpPresent(ctx context.Context) error {
 	err := errors.Join(j.runTask(ctx, backups.Files, backUpTimeout), j.runTask(ctx, backups.WAL, backUpTimeout))
+	if err == nil {
+		j.UndoAt, err = j.lastFilesBackup(ctx)
+	}
 	if err != nil && ctx.Err() == nil {
 		j.Show.Note("warning: " + cluster.OneLine(err.Error()))
 		j.Show.Note("warning: the backups may lack the present state, so another restore cannot undo this one. " +
 			"Keep " + j.kept().Database + " and " + j.kept().Files)
 	}
 	return ctx.Err()
+}
+
+// lastFilesBackup returns the consistent point that the last good run of the task Files has made.
+func (h *Host) lastFilesBackup(ctx context.Context) (time.Time, error) {
+	state, err := registry.RetryRead(ctx, h.Registry.Backups.Get)
+	if err != nil {
+		return time.Time{}, err
+	}
+	repo, err := backup.Open(h.Host)
+	if err != nil {
+		return time.Time{}, err
+	}
+	all, err := repo.Files.List(ctx)
+	_, made := backups.Around(all, state.Runs[backups.Files].Succeeded)
+	if err == nil && made.ID == "" {
+		err = errors.New("the repository does not list the new backup of the files")
+	}
+	return made.At, err
 }
 
 // runTask has a node run a task, and waits for at most limit.

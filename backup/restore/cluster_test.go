@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -172,5 +173,32 @@ func TestRestoreWaitsForEveryUnit(t *testing.T) {
 		if (got != "") != c.waits {
 			t.Errorf("%+v: got %q", c, got)
 		}
+	}
+}
+
+// The time is that of the restore's own backup, even if a wrong clock has dated another one later.
+func TestRestoreKnowsTheTimeOfItsUndo(t *testing.T) {
+	t.Parallel()
+	ctx, j := t.Context(), &job{Host: newStandby(t, "127.71.14.5")}
+	j.Config.Backup = &config.Backup{Repository: pgtest.Dir(t), KeyFile: filepath.Join(j.Layout.Root, "key")}
+	must(t, os.WriteFile(j.Config.Backup.KeyFile, []byte("correct horse battery staple"), 0o600))
+	must(t, os.Chmod(j.Config.Backup.Repository, 0o777)) // restic runs as PostgreSQL's user
+	repo, err := backup.Open(j.Host.Host)
+	must(t, err)
+	must(t, repo.Files.Init(ctx))
+	at := time.Now().Truncate(time.Second)
+	for _, offset := range []time.Duration{-time.Hour, 0, time.Hour} {
+		must(t, repo.Files.Backup(ctx, backups.FileBackup{Cluster: "c1", Node: "a", At: at.Add(offset)}, j.Layout.Root, []string{"key"}, func(string) {}))
+	}
+	_, err = j.Registry.Backups.Update(ctx, func(s *backups.State) {
+		s.Since = at
+		for _, task := range backups.Tasks() { // each request is answered at once
+			s.Change(task, func(run *backups.Run) { run.Answered, run.Succeeded = 1, at.Add(-time.Second) })
+		}
+	})
+	must(t, err)
+	must(t, j.backUpPresent(ctx))
+	if got := j.kept().UndoAt; !got.Equal(at) {
+		t.Errorf("got %s, want %s; the restore says %q", got, at, j.Show.(*notes).text)
 	}
 }

@@ -57,6 +57,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 	if err := from.warnOfCopy(ctx); err != nil {
 		return got, err
 	}
+	from.warnOfRestore()
 	if err := os.Mkdir(e.Dir, 0o711); err != nil {
 		return got, fmt.Errorf("%w; name a directory that does not exist yet", err)
 	}

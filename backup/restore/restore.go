@@ -120,6 +120,8 @@ type Progress struct {
 	Timeline wal.Timeline `json:"timeline"` // on which the restored database continues
 	Done     []string     `json:"done"`     // steps
 
+	UndoAt time.Time `json:"undo_at,omitzero"` // see Kept
+
 	Former *node.Record `json:"former,omitempty"` // the cluster that a snapshot replaces
 }
 
@@ -148,6 +150,9 @@ type Kept struct {
 	Database string `json:"database"`
 	Files    string `json:"files,omitempty"`    // empty if no file was replaced or removed
 	InDoubt  string `json:"in_doubt,omitempty"` // lists the files that may differ from that time; empty if none
+
+	// UndoAt is the time at which the backups have the whole former state. It is zero if they may not.
+	UndoAt time.Time `json:"undo_at,omitzero"`
 }
 
 // job is one run of a restore.
@@ -256,7 +261,7 @@ func (h *Host) discard() error {
 func (j *job) kept() Kept {
 	stamp := j.Began.UTC().Format("20060102T150405")
 	return Kept{j.Config.Postgres.DataDir + ".before-restore-" + stamp, filepath.Join(j.Layout.Restore(), "before-"+stamp),
-		filepath.Join(j.Layout.Restore(), "in-doubt-"+stamp+".txt")}
+		filepath.Join(j.Layout.Restore(), "in-doubt-"+stamp+".txt"), j.UndoAt}
 }
 
 func exists(path string) bool {
@@ -399,6 +404,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	if err := from.warnOfCopy(ctx); err != nil {
 		return Plan{}, err
 	}
+	from.warnOfRestore()
 	from.warnOfRoots(wanted)
 	changes, err := h.changes(wanted)
 	return Plan{from.point, changes, from.listedInDoubt()}, err

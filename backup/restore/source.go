@@ -69,6 +69,19 @@ func (p *past) warnOfCopy(ctx context.Context) error {
 	return err
 }
 
+// warnOfRestore warns of a time that may lie inside an earlier restore. The repository knows when
+// that replaced the database, but not when it replaced the files. The next backup of files is the
+// first sign of that.
+func (p *past) warnOfRestore() {
+	restored := p.point.Restored
+	if !p.point.Before.At.Before(restored) || restored.After(p.point.At) {
+		return
+	}
+	p.Show.Note("warning: an earlier restore replaced the database at " + restored.Local().Format(time.DateTime) + ", and may still have run at the requested time")
+	p.Show.Note("warning: you get the database from after that restore, but the files may be from before it. " +
+		"To undo that restore, use the command that it has printed, or a time before it began")
+}
+
 // warnOfRoots warns of the roots that only this host has, or only the backups. wanted is the result
 // of files. A root may be in it only because a later backup or the present folder has that root.
 func (p *past) warnOfRoots(wanted []cluster.FileVersion) {

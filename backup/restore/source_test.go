@@ -176,3 +176,23 @@ func TestFileThatVanishedDuringTheBackup(t *testing.T) {
 		t.Errorf("in doubt are %q; only the moved file should come back", list)
 	}
 }
+
+func TestWarningOfATimeInsideARestore(t *testing.T) {
+	at := time.Now()
+	for _, c := range []struct {
+		name            string
+		files, restored time.Time
+		warns           bool
+	}{
+		{"no restore", at.Add(-time.Minute), time.Time{}, false},
+		{"no backup of files since the restore", at.Add(-time.Minute), at.Add(-time.Second), true},
+		{"a backup of files since", at.Add(-time.Second), at.Add(-time.Minute), false},
+		{"before the restore", at.Add(-time.Minute), at.Add(time.Second), false},
+	} {
+		said := &notes{}
+		from := &past{Host: &Host{Show: said}, point: backup.Point{At: at, Before: backups.FileBackup{At: c.files}, Restored: c.restored}}
+		if from.warnOfRestore(); (said.text != "") != c.warns {
+			t.Errorf("%s: the restore says %q", c.name, said.text)
+		}
+	}
+}

@@ -15,6 +15,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -118,7 +119,11 @@ func TestBackupsOnS3(t *testing.T) {
 	g.execute(t, "node1", "update kept set state = 'after'")
 	valueOf(exec.Command("sh", "-c", `cd "$0" && rm -r latin* link 'a b' && mkdir link && echo x >link/y && echo x >'a b' && chmod 777 large`, folder).Output())(t)
 
-	t.Log(g.must(t, "node1", "restore", "--yes", "--at", stamp(at)))
+	changed := t.TempDir() + "/changed"
+	valueOf(exec.Command("cp", "--archive", folder, changed).Output())(t)
+
+	restored := g.must(t, "node1", "restore", "--yes", "--at", stamp(at))
+	t.Log(restored)
 	if state := valueOf(g.query(t, "node1", "select state from kept"))(t); state != "before" {
 		t.Errorf("the row is %q, want before", state)
 	}
@@ -127,6 +132,13 @@ func TestBackupsOnS3(t *testing.T) {
 		t.Errorf("the drill has compared nothing: %v", r)
 	}
 	g.must(t, "node1", "backup", "verify")
+
+	_, undo, _ := strings.Cut(restored.out, "To undo this restore, run: understudy ")
+	t.Log(g.must(t, "node1", strings.Fields(undo)...))
+	if state := valueOf(g.query(t, "node1", "select state from kept"))(t); state != "after" {
+		t.Errorf("after the undo the row is %q, want after", state)
+	}
+	sameFolders(t, folder, changed)
 
 	stop()
 	g.must(t, "node1", "backup", "schedule", "--wal", "@every 1s")
