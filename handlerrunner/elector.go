@@ -172,7 +172,7 @@ func (e *elector) keepVetoes(v cluster.View, answers []election.Answer) []electi
 	defer e.mu.Unlock()
 	for _, name := range e.vetoedBy {
 		answered := slices.ContainsFunc(answers, func(a election.Answer) bool { return a.Node == name && !a.Serving })
-		if !answered && e.vetoedAt == v.LeaderIndex {
+		if _, member := v.Nodes[name]; member && !answered && e.vetoedAt == v.LeaderIndex {
 			answers = append(answers, election.Answer{Node: name, Veto: true})
 		}
 	}

@@ -227,9 +227,11 @@ func (j *job) stopApplication(ctx context.Context) error {
 }
 
 // describeRunningUnit names a unit that a node has not stopped yet, or returns "". It skips the
-// states in which handler-runner does not stop all units, because that wait might never end.
+// states in which handler-runner does not stop all units, because that wait might never end. So
+// might the wait for a node that cannot learn of the restore.
 func describeRunningUnit(r cluster.Report) string {
-	if !slices.Contains([]cluster.State{cluster.Active, cluster.Standby, cluster.Fenced, cluster.RunnerState}, r.State) {
+	unaware := r.State != cluster.Active && (r.ConsulOutdated || !r.Vitals.At.IsZero() && !r.Vitals.HasConsul)
+	if unaware || !slices.Contains([]cluster.State{cluster.Active, cluster.Standby, cluster.Fenced, cluster.RunnerState}, r.State) {
 		return ""
 	}
 	for _, u := range r.Services {

@@ -174,6 +174,10 @@ func TestRestoreWaitsForEveryUnit(t *testing.T) {
 			t.Errorf("%+v: got %q", c, got)
 		}
 	}
+	withoutConsul := cluster.Report{State: cluster.Standby, Vitals: cluster.Vitals{At: time.Now()}, Services: []cluster.Unit{{Running: cluster.Yes}}}
+	if got := describeRunningUnit(withoutConsul); got != "" {
+		t.Errorf("a standby that cannot learn of the restore %s", got)
+	}
 }
 
 // The time is that of the restore's own backup, even if a wrong clock has dated another one later.

@@ -137,6 +137,16 @@ func TestANewCauseOfARaisedAlarmIsSent(t *testing.T) {
 	}
 }
 
+func TestTwoCausesOfTheBackupAlarmAreSentOnceEach(t *testing.T) {
+	w := newWorld()
+	var sent []Message
+	for _, problem := range slices.Repeat([]string{"b cannot use the repository", "WAL is not archived"}, 3) {
+		w.report = func(r *cluster.Report) { r.Vitals.Backups.Problem = problem }
+		sent = append(sent, w.run(time.Minute)...)
+	}
+	expect(t, sent, RaiseAlarm, RaiseAlarm)
+}
+
 func TestASilentMonitorClearsNoAlarm(t *testing.T) {
 	w := newWorld()
 	w.report = func(r *cluster.Report) { r.Vitals.Jobs.Problem = "job-runner does not work" }
