@@ -137,6 +137,7 @@ func (h *host) install(deb string) {
 		`/etc/understudy 755 root root
 /etc/understudy/cluster-ssl 750 understudy understudy
 /var/lib/understudy 755 understudy understudy
+/var/lib/understudy/consul 750 understudy-consul understudy
 /var/lib/understudy/divergence 2770 postgres understudy
 /var/log/understudy 2770 understudy understudy
 /var/log/understudy/cluster.log 660 understudy understudy
