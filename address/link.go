@@ -36,7 +36,7 @@ type Link struct {
 }
 
 // Hold takes the address if no other host answers for it. If another host answers later, a node
-// with a lease keeps the address, and a node without one gives it up.
+// with a lease keeps the address, and a node without one gives it up for leaveFreeFor.
 func (l *Link) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool, problem error) {
 	nic, err := findInterface(l.Prefix)
 	if err != nil {

@@ -116,7 +116,8 @@ type judge struct {
 	alarms []Alarm
 }
 
-// add keeps only the first alarm with a key, so callers name the gravest cause first.
+// add keeps only the first alarm with a key, so callers name the gravest cause first. The result
+// is valid until the next call.
 func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) *Alarm {
 	const longest = 400 // a node's report may hold any text
 	text := []rune(cluster.OneLine(fmt.Sprintf(format, args...)))
