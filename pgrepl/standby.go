@@ -35,7 +35,8 @@ func timelineOf(hex string) wal.Timeline {
 // The error wraps:
 //
 //   - ErrNotRunning without a server. The setting applies at the next start.
-//   - ErrNotRunning if the standby skipped timelines for an aborted promotion. Follow stops it.
+//   - ErrNotRunning if the standby has the history of an aborted promotion. Follow stops it; call
+//     Follow again when it runs.
 //   - ErrStarting if the server is starting. It still picks up the setting.
 //   - ErrNotStandby on a primary. Nothing is changed.
 func (r *Replication) Follow(ctx context.Context, up Upstream) (err error) {
@@ -44,12 +45,13 @@ func (r *Replication) Follow(ctx context.Context, up Upstream) (err error) {
 	if err := r.sessions.row(ctx, "select pg_is_in_recovery()", nil, &standby); err == nil && !standby {
 		return ErrNotStandby
 	}
-	changed, err := r.settings.change(ctx, func(d *dynamic) { r.cfg.setUpstream(d, up) })
-	if err := errors.Join(err, r.removePlaceholders(ctx)); err != nil {
+	if err := r.forgetUnreached(ctx); err != nil {
 		return err
 	}
-	return r.settings.waitApplied(ctx, changed)
+	return r.settings.apply(ctx, func(d *dynamic) { r.cfg.setUpstream(d, up) })
 }
+
+func detach(d *dynamic) { d.conninfo, d.slot = "", "" }
 
 func (c *Config) setUpstream(d *dynamic, up Upstream) {
 	d.conninfo, d.slot, d.standbys = c.conninfo(up), SlotName(up.FencingToken, c.NodeName), standbyNames(lockedQuorum)
@@ -62,7 +64,7 @@ func (c *Config) setUpstream(d *dynamic, up Upstream) {
 // still receive no WAL once it is up. On a primary the error wraps ErrNotStandby.
 func (r *Replication) Detach(ctx context.Context) (_ wal.Position, err error) {
 	defer wrap(&err, "detach")
-	if err := r.settings.apply(ctx, func(d *dynamic) { d.conninfo, d.slot = "", "" }); err != nil {
+	if err := r.settings.apply(ctx, detach); err != nil {
 		return wal.Position{}, err
 	}
 	return r.finalPosition(ctx)

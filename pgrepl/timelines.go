@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -84,11 +85,14 @@ func (r *Replication) waitReplayed(ctx context.Context) (wal.Position, error) {
 	return at, err
 }
 
-// removePlaceholders deletes the placeholders of an aborted promotion. A running server may already
-// target one of them in memory, so it is shut down and its unit restarts it. The error then wraps
-// ErrNotRunning.
-func (r *Replication) removePlaceholders(ctx context.Context) error {
-	files, err := r.placeholders()
+// forgetUnreached deletes the history files of timelines that this standby has not reached. They
+// come from an aborted promotion, here or on the former upstream. PostgreSQL never fetches a history
+// file that it has, and the next promotion may use the same number.
+//
+// A running server may already target such a timeline, so it is shut down and its unit restarts it.
+// The error then wraps ErrNotRunning.
+func (r *Replication) forgetUnreached(ctx context.Context) error {
+	files, err := r.unreachedHistories(ctx)
 	if err != nil || len(files) == 0 {
 		return err
 	}
@@ -102,7 +106,7 @@ func (r *Replication) removePlaceholders(ctx context.Context) error {
 	if pid == 0 {
 		return nil
 	}
-	r.cfg.Logger.Warn("restarting a standby that was about to skip timelines", "files", len(files))
+	r.cfg.Logger.Warn("restarting a standby that may target the timeline of an aborted promotion", "files", len(files))
 	if err := syscall.Kill(pid, syscall.SIGINT); err != nil && !errors.Is(err, syscall.ESRCH) {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
@@ -110,15 +114,20 @@ func (r *Replication) removePlaceholders(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
-	return fmt.Errorf("%w: it was stopped, because it may target the placeholder timeline of an aborted promotion", ErrNotRunning)
+	return fmt.Errorf("%w: it was stopped, because it may target the timeline of an aborted promotion", ErrNotRunning)
 }
 
-// placeholders returns the files of SkipTimelines that no promotion has used, which are those above
-// the highest real timeline.
-func (r *Replication) placeholders() ([]string, error) {
+// unreachedHistories returns the history files above the standby's own timeline. Only a running,
+// detached standby knows that timeline. For any other, it is the highest that is no placeholder.
+func (r *Replication) unreachedHistories(ctx context.Context) ([]string, error) {
 	all, err := filepath.Glob(filepath.Join(globQuote(r.cfg.DataDir), "pg_wal", "*.history"))
 	if err != nil {
 		return nil, fmt.Errorf("look for timelines: %w", err)
+	}
+	if len(all) > 0 && r.settings.isApplied(detach) {
+		if at, err := r.finalPosition(ctx); err == nil {
+			return slices.DeleteFunc(all, func(file string) bool { return filepath.Base(file) <= at.Timeline.HistoryFile() }), nil
+		}
 	}
 	var files []string // the names sort in numeric order
 	for _, file := range all {

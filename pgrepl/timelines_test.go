@@ -223,3 +223,42 @@ func TestFollowAfterAbortedPromotion(t *testing.T) {
 		t.Errorf("SkipTimelines with a cancelled context: got %v, want context.Canceled", err)
 	}
 }
+
+// A lagging standby fetches the history file of a promotion, and none of its WAL. That node dies,
+// and the next one creates a timeline with the same number from a later point. PostgreSQL never
+// fetches a history file twice, so an election would take the standby for diverged.
+func TestFollowAfterUnreachedTimeline(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b, c := newTrio(t, "127.62.1.6")
+	for _, n := range []*node{b, c} {
+		_, err := n.Replication.Detach(ctx)
+		must(t, err)
+	}
+	a.sql(t, "insert into notes values (1000, 'never sent')")
+	a.Kill(t)
+	aborted := b.promoteSkipping(t, 0)
+	b.Kill(t)
+	file := filepath.Join("pg_wal", aborted.Timeline.HistoryFile())
+	text, err := os.ReadFile(filepath.Join(b.Instance.DataDir, file))
+	must(t, err)
+	must(t, os.WriteFile(filepath.Join(c.Instance.DataDir, file), text, 0o644)) // as its receiver does
+	waitFor(t, "c targets that timeline", func() bool { return strings.Contains(c.Log(t), "new target timeline is") })
+
+	a.boot(t)
+	at := a.promoteSkipping(t, 0, "node-c")
+	if at.Timeline != aborted.Timeline || at.LSN <= aborted.LSN {
+		t.Fatalf("b forked at %s and a at %s", aborted, at)
+	}
+	if err := c.Replication.Follow(ctx, a.upstream()); errors.Is(err, pgrepl.ErrNotRunning) {
+		waitFor(t, "the server has ended", func() bool { return c.PID() == 0 })
+		c.boot(t)
+		must(t, c.Replication.Follow(ctx, a.upstream()))
+	}
+	waitFor(t, "c is on the new timeline", func() bool { return c.Monitor.Observe(ctx).Position.Timeline == at.Timeline })
+	history, err := c.Data.History(ctx, at.Timeline)
+	must(t, err)
+	if got := history.Start(at.Timeline); got != at.LSN {
+		t.Errorf("a's timeline began at %s, but c believes %s", at.LSN, got)
+	}
+}
