@@ -383,6 +383,8 @@ func steadyState(o Observation) ([]Action, string) {
 		return []Action{StartAlwaysUnits, StartLeaderUnits, ElectMinority}, "active in the minority: writes are at risk"
 	case o.State == Promoting && o.newlyElected() && o.LockFree() && o.runsAsStandby():
 		return []Action{Promote, StartAlwaysUnits}, "about to take the lock"
+	case o.State == Promoting && o.newlyElected() && o.Running == No && o.Complete == Yes && !o.Paused:
+		return []Action{StartPostgres}, "elected, but PostgreSQL has stopped"
 	case o.State == Promoting:
 		return nil, "promotion under way"
 	case o.State == Paused && o.Primary == Yes && o.LockFree() && o.tookLock() && o.DesiredRole() == WantActive:

@@ -248,18 +248,30 @@ func TestEveryGoalIsReached(t *testing.T) {
 				case Leaving:
 					o.View.Removed["a"] = Tombstone{Node: "a"}
 				}
-				for range 12 {
-					d := Decide(o)
-					o.State = d.To
-					for _, a := range d.Do {
-						apply(&o, a)
-					}
-				}
-				if o.State != goal {
-					t.Errorf("ended in %s: %+v", o.State, o)
-				}
+				expectGoal(t, o, goal)
 			})
 		}
+	}
+}
+
+// With one manager left, no other node would hold another election.
+func TestElectedNodeStartsStoppedPostgres(t *testing.T) {
+	o := Observation{Self: "a", State: Promoting, View: trio(), Fresh: Yes, Running: No, Primary: No, Complete: Yes}
+	o.View.Elected, o.View.Leader = Assignment{Node: "a", Epoch: 7}, Leader{Node: "b", Epoch: 6}
+	expectGoal(t, o, Active)
+}
+
+func expectGoal(t *testing.T, o Observation, goal State) {
+	t.Helper()
+	for range 12 {
+		d := Decide(o)
+		o.State = d.To
+		for _, a := range d.Do {
+			apply(&o, a)
+		}
+	}
+	if o.State != goal {
+		t.Errorf("ended in %s: %+v", o.State, o)
 	}
 }
 
