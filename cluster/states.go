@@ -171,6 +171,12 @@ func (o Observation) needsRebuild() bool {
 	return o.Primary != Yes && o.hasActivePeer() && o.MinorityUndecided != Yes && (o.Diverged == Yes || o.LacksWAL == Yes || o.Complete == No)
 }
 
+// HasClaim reports whether the node has a minority's writes that the active node lacks, and can ask
+// it to keep them. That takes a running server, which must read its WAL.
+func (o Observation) HasClaim() bool {
+	return o.MinorityUndecided == Yes && o.Diverged == Yes && o.hasActivePeer() && o.runsAsStandby()
+}
+
 func (o Observation) kind() Kind      { return o.View.Nodes[o.Self].Kind }
 func (o Observation) isRunner() bool  { return o.kind() == Runner }
 func (o Observation) isWitness() bool { return o.kind() == Witness }
@@ -413,8 +419,8 @@ func steadyState(o Observation) ([]Action, string) {
 		do = append(do, StartPostgres)
 	}
 	switch {
-	case o.MinorityUndecided == Yes && o.Diverged == Yes && o.hasActivePeer() && o.runsAsStandby():
-		do = append(do, Claim) // only with a running server, which must read its WAL
+	case o.HasClaim() && !o.Paused: // in a pause, the side that loses would not be rewound
+		do = append(do, Claim)
 	case o.MinorityUndecided == Yes: // follows no node until it is decided which database is kept
 	case o.Verdict == Minority && o.Fresh != Yes: // the last known active node is unreachable
 	case o.DesiredRole() == WantStandby && o.View.Elected.Epoch >= o.Promise:

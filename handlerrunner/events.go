@@ -20,6 +20,7 @@ type eventRecorder struct {
 	lostEpoch     cluster.Epoch
 	followedEpoch cluster.Epoch
 	verdict       cluster.Verdict
+	healWaits     bool
 	failingChecks map[string]bool
 }
 
@@ -27,6 +28,7 @@ func (e *eventRecorder) record(ctx context.Context, o cluster.Observation) {
 	e.recordLostLock(ctx, o)
 	e.recordFollowing(o)
 	e.recordVerdict(o)
+	e.recordWaitingHeal(o)
 	e.recordChecks(o)
 }
 
@@ -78,6 +80,18 @@ func (e *eventRecorder) recordVerdict(o cluster.Observation) {
 	case o.Verdict == cluster.Majority && e.verdict != cluster.VerdictUnknown:
 		e.verdict = cluster.VerdictUnknown
 		e.Journal.Write(cluster.EventVerdict, epoch, fmt.Sprintf("%s is in the majority again", e.Node), e.Verdict())
+	}
+}
+
+// recordWaitingHeal records once in each pause that this node holds back its claim.
+func (e *eventRecorder) recordWaitingHeal(o cluster.Observation) {
+	switch {
+	case !o.Paused:
+		e.healWaits = false
+	case o.HasClaim() && !e.healWaits:
+		e.healWaits = true
+		e.Journal.Write(cluster.EventHeal, o.View.Leader.Epoch, fmt.Sprintf(
+			"%s has a minority's writes that %s lacks: the heal waits for 'understudy cluster resume'", e.Node, o.View.Leader.Node), nil)
 	}
 }
 

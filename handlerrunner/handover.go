@@ -262,6 +262,9 @@ func (h *handOver) check(ctx context.Context, r request) error {
 	if valid, _ := h.lease.valid(time.Now()); !valid || h.lease.held() == nil || h.state.get().State != cluster.Active {
 		return fmt.Errorf("%s is not the active node", h.Node)
 	}
+	if r.claim != nil && h.view.get().Paused() { // the pause began after the claim was sent
+		return errors.New("the cluster is paused: the heal waits for 'understudy cluster resume'")
+	}
 	if r.claim != nil {
 		return nil // the target keeps its own database, so it need not stream from here
 	}

@@ -258,7 +258,10 @@ func (j *judge) clocks() {
 func (j *judge) database(n Node) {
 	r, details := n.Report, "See 'understudy cluster nodes get "+n.Name+"'."
 	if n.Kind.HasDatabase() && j.active != "" && n.Name != j.active {
-		if r.Role() != cluster.RoleStandby {
+		if r.Partition != nil && r.State == cluster.Standby && !r.Streaming && j.View.Paused() {
+			j.add(Replication, n.Name, Warning, "Run 'understudy cluster resume'. The cluster then chooses which database it keeps.",
+				"%s has the database of a minority partition, and the heal waits until the pause ends", n.Name)
+		} else if r.Role() != cluster.RoleStandby {
 			j.add(Replication, n.Name, Warning, details, "%s does not stream from %s; it is %s: %s", n.Name, j.active, r.State, r.Reason)
 		} else if lag, _ := j.Lag(n); lag > alarmLag {
 			j.add(Replication, n.Name, Warning, details, "%s is %s behind %s", n.Name, cluster.FormatBytes(lag), j.active)

@@ -136,6 +136,18 @@ func TestAlarmsHaveOneShortLine(t *testing.T) {
 	}
 }
 
+func TestAlarmSaysThatAHealWaitsForThePause(t *testing.T) {
+	s := healthy()
+	s.Nodes[1].Report.Streaming, s.Nodes[1].Report.Partition = false, &cluster.Partition{Active: "b"}
+	for _, pause := range []*cluster.Pause{nil, {}} {
+		s.View.Info.Paused = pause
+		waits := slices.ContainsFunc(Alarms(s), func(a Alarm) bool { return strings.Contains(a.Text, "the heal waits") })
+		if waits != (pause != nil) {
+			t.Errorf("paused is %t, and the alarms are %v", pause != nil, Alarms(s))
+		}
+	}
+}
+
 func TestAdvice(t *testing.T) {
 	s := healthy()
 	if advice := Advice(s); len(advice) > 0 {
