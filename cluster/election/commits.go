@@ -52,6 +52,15 @@ func (b Ballot) isBelowFloor(a Answer) bool {
 
 // missedPromotion reports whether a node has never followed the node that published the sync set.
 // It has confirmed none of that node's commits, so its answer counts even if it has diverged.
+//
+// The number of a minority's timeline says nothing about that, but its fork does. The history must
+// agree, because a node may not have forgotten a minority that the cluster has kept. A minority's
+// node that would be enough by itself does not count: another node's database is kept.
 func (b Ballot) missedPromotion(a Answer) bool {
-	return a.Partition == nil && a.Position.Timeline < b.View.Sync.Floor.Timeline
+	promoted := wal.Position{Timeline: b.View.Sync.Floor.Timeline}
+	if a.Partition == nil {
+		return a.Position.Timeline < promoted.Timeline
+	}
+	isEnough := a.Node == b.View.Sync.Active || b.isNewlyElected(a.Node)
+	return a.Partition.Fork.Timeline < promoted.Timeline && !a.History.Contains(a.Position.Timeline, promoted) && !isEnough
 }

@@ -46,3 +46,39 @@ func TestMinorityBelowTheFloor(t *testing.T) {
 		}
 	}
 }
+
+// a was active on timeline 1, and served a minority from WAL that no standby got. b followed it as
+// the active node, on timeline 2, and has died. c has the later write.
+func TestMinorityThatMissedThePromotion(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(b *Ballot, a *Answer)
+		winner string
+	}{
+		"it has confirmed nothing": {func(*Ballot, *Answer) {}, "c"},
+		"another member is silent": {func(b *Ballot, _ *Answer) { b.View.Sync.Members = []string{"a", "c", "d"} }, ""},
+		"it forked from b's timeline, beyond c": {func(_ *Ballot, a *Answer) {
+			a.Partition.Fork = wal.Position{Timeline: 2, LSN: 250}
+			a.History = wal.History{{Timeline: 1, LSN: 90}, {Timeline: 2, LSN: 250}}
+		}, "a"},
+		"its partition is out of date": {func(_ *Ballot, a *Answer) {
+			a.History = wal.History{{Timeline: 1, LSN: 90}, {Timeline: 2, LSN: 150}}
+		}, ""},
+		"it has published the sync set, and was reverted": {func(b *Ballot, _ *Answer) {
+			b.View.Sync.Active, b.View.Sync.Members = "a", []string{"b", "c"}
+		}, ""},
+		"it has won the last election, and another member is silent": {func(b *Ballot, _ *Answer) {
+			b.View.Elected, b.View.Sync.Members = cluster.Assignment{Node: "a", Epoch: 6}, []string{"a", "c", "d"}
+		}, ""},
+	} {
+		b := healthyTrio()
+		b.View.Elected.Node = "b"
+		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "b", Members: []string{"a", "c"}, K: 1, Floor: wal.Position{Timeline: 2}}
+		b.Answers = []Answer{minorityAnswer("a", 300), answerAt("c", 200)}
+		b.Answers[1].Position.Timeline, b.Answers[1].History = 2, wal.History{{Timeline: 1, LSN: 90}}
+		b.Answers[0].LastWrite, b.Answers[1].LastWrite = written(10), written(60)
+		c.change(&b, &b.Answers[0])
+		if out := Elect(b); out.Winner != c.winner {
+			t.Errorf("%s: got the winner %q, because %s; want %q", name, out.Winner, out.Reason, c.winner)
+		}
+	}
+}
