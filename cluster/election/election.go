@@ -134,9 +134,14 @@ func (o Outcome) isProgress(b Ballot) bool { return o.Winner != "" || o.CatchUpN
 // withoutUnpublished drops the answers from a promotion that was aborted before it published its
 // sync set. No commit was acknowledged on such a timeline. The other nodes may have continued on
 // the old timeline, so that neither history contains the other.
+//
+// It keeps a minority that the election waits for. Its node may have served after that promotion,
+// and its commits wait for no sync set.
 func (b Ballot) withoutUnpublished() Ballot {
 	if b.View.SyncMode() != cluster.Async {
-		b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool { return a.PromotedIn > b.View.Sync.Epoch })
+		b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
+			return a.PromotedIn > b.View.Sync.Epoch && !b.waitsForMinority(a)
+		})
 	}
 	return b
 }
