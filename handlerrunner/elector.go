@@ -37,11 +37,10 @@ type elector struct {
 	background *background
 
 	mu        sync.Mutex
-	waiting   election.Wait // for nodes that may serve a minority
-	undecided error         // why the last election had no winner
-	vacant    cluster.Epoch // the epoch that it should have ended
-	vetoedBy  []string      // the nodes that have vetoed its last election
-	vetoedAt  uint64        // the index of the leader key that it read
+	waiting   election.Wait   // for nodes that may serve a minority
+	undecided error           // why the last election had no winner
+	vacant    cluster.Epoch   // the epoch that it should have ended
+	vetoes    election.Vetoes // of the last election
 }
 
 // start runs an election as the task. vacant is the epoch that has no active node.
@@ -107,7 +106,10 @@ func (e *elector) nextEpoch(view cluster.View) cluster.Epoch {
 // hold holds one election and writes its result. b may have some answers already.
 func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) error {
 	answers, silent := e.collect(b)
-	b.Answers = e.keepVetoes(b.View, append(b.Answers, answers...))
+	b.Answers = append(b.Answers, answers...)
+	e.mu.Lock()
+	b, e.vetoes = e.vetoes.Apply(b)
+	e.mu.Unlock()
 	e.lastWrites.addTo(ctx, b.View, b.Answers)
 	e.mu.Lock()
 	b, e.waiting = e.waiting.Apply(time.Now(), b)
@@ -163,26 +165,6 @@ func (e *elector) currentWait() election.Wait {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.waiting
-}
-
-// keepVetoes adds the earlier vetoes of nodes that have not answered this time. They count until
-// the leader key changes. Elections repeat, so one late answer would otherwise let old data win.
-func (e *elector) keepVetoes(v cluster.View, answers []election.Answer) []election.Answer {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	for _, name := range e.vetoedBy {
-		answered := slices.ContainsFunc(answers, func(a election.Answer) bool { return a.Node == name && !a.Serving })
-		if _, member := v.Nodes[name]; member && !answered && e.vetoedAt == v.LeaderIndex {
-			answers = append(answers, election.Answer{Node: name, Veto: true})
-		}
-	}
-	e.vetoedBy, e.vetoedAt = nil, v.LeaderIndex
-	for _, a := range answers {
-		if a.Veto {
-			e.vetoedBy = append(e.vetoedBy, a.Node)
-		}
-	}
-	return answers
 }
 
 // reply is the result of asking one node.
