@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -14,6 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/health"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/watcher"
 )
 
 func doctorCommand() *urfave.Command {
@@ -78,7 +80,26 @@ func examine(c *urfave.Context) []finding {
 	if err != nil {
 		return append(findings, outcome("", err)...)
 	}
+	if self := h.Record.Node; self.Kind == cluster.Manager {
+		findings = append(findings, judgePings(watcher.PingOutside(c.Context, self, o.snapshot.View.Options(self.Name)))...)
+	}
 	return append(findings, diagnose(o.snapshot)...)
+}
+
+// judgePings returns a finding for the hosts that decide whether this one is isolated, unless the
+// result is unknown.
+func judgePings(hosts []netip.Addr, reached cluster.Tri) []finding {
+	switch reached {
+	case cluster.Yes:
+		return outcome(fmt.Sprintf("this host gets an answer when it pings %v", hosts), nil)
+	case cluster.No:
+		return []finding{{
+			Result: string(health.Warning),
+			Text:   fmt.Sprintf("this host gets no answer when it pings %v, so it counts as isolated and does not take over when it is alone", hosts),
+			Remedy: "Allow ICMP echo, or set the option ping_targets to hosts that answer.",
+		}}
+	}
+	return nil
 }
 
 // outcome returns one finding for each line of err, or a good one.

@@ -47,7 +47,7 @@ var knownOptions = []Option{
 	{"no_failover", "false", "true or false", true,
 		"never make this node active, either by an election or by set-active", boolean},
 	{"ping_targets", "", "IP addresses, separated by commas", true,
-		"hosts to ping in addition to the default gateway; a node that reaches none of them is isolated", addresses},
+		"hosts to ping instead of the default gateway; a node that reaches none of them is isolated", addresses},
 	{"preferred_primary", "", "node name", false,
 		"the node that wins a tie in an election, and becomes active again once it has been healthy for a minute", nameOrNone},
 	{"priority", "100", "number", true,

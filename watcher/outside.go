@@ -9,8 +9,10 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -20,6 +22,48 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 )
+
+// PingOutside pings and returns the hosts that decide whether a lone node is isolated. reached
+// is No if the node would be isolated, and Unknown if there is no host or this process cannot tell.
+func PingOutside(ctx context.Context, node cluster.Node, o cluster.Options) (hosts []netip.Addr, reached cluster.Tri) {
+	gateway, _ := GatewayOf(node)()
+	hosts = pingTargets(gateway, o)
+	ctx, cancel := context.WithTimeout(ctx, o.Stretch(probeTimeout))
+	defer cancel()
+	return hosts, reachAny(ctx, echo{}, hosts)
+}
+
+// reachAny sends lostAfter pings to each host, all at once. It returns at the first answer.
+func reachAny(ctx context.Context, p Pinger, hosts []netip.Addr) cluster.Tri {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	results := make([]cluster.Tri, len(hosts)*lostAfter)
+	var all sync.WaitGroup
+	for i := range results {
+		all.Go(func() {
+			if results[i] = p.Reach(ctx, hosts[i%len(hosts)]); results[i] == cluster.Yes {
+				cancel()
+			}
+		})
+	}
+	all.Wait()
+	switch {
+	case slices.Contains(results, cluster.Yes):
+		return cluster.Yes
+	case len(hosts) == 0 || slices.Contains(results, cluster.Unknown):
+		return cluster.Unknown
+	}
+	return cluster.No
+}
+
+// GatewayOf returns Options.Gateway for the node on this host. A node with a loopback address has
+// no gateway, because its whole cluster runs on one machine.
+func GatewayOf(node cluster.Node) func() (netip.Addr, bool) {
+	if a, err := netip.ParseAddr(node.Address); err == nil && a.IsLoopback() {
+		return func() (netip.Addr, bool) { return netip.Addr{}, false }
+	}
+	return defaultGateway
+}
 
 // echo is the default Pinger. It sends an ICMP echo over an unprivileged ping socket if
 // net.ipv4.ping_group_range allows that, or over a raw socket if the process has CAP_NET_RAW.

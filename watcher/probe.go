@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 	"syscall"
 	"time"
 
@@ -179,8 +180,8 @@ func (w *watcher) forgetOutside() {
 	clear(w.outside)
 }
 
-// outsideHosts returns the hosts to ping: the default gateway and the ping targets. The last known
-// gateway stays on the list when its route disappears.
+// outsideHosts returns the hosts to ping. The last known gateway counts even when its route has
+// disappeared.
 func (w *watcher) outsideHosts(o cluster.Options) []netip.Addr {
 	gateway, ok := w.Gateway()
 	w.mu.Lock()
@@ -191,15 +192,17 @@ func (w *watcher) outsideHosts(o cluster.Options) []netip.Addr {
 	return pingTargets(w.gateway, o)
 }
 
+// pingTargets returns the option ping_targets, or else the gateway. The targets replace it, because
+// two nodes that are cut off from each other may each still reach a gateway.
 func pingTargets(gateway netip.Addr, o cluster.Options) []netip.Addr {
 	var hosts []netip.Addr
-	if gateway.IsValid() {
-		hosts = append(hosts, gateway)
-	}
 	for _, target := range o.List("ping_targets") {
-		if a, err := netip.ParseAddr(target); err == nil && a != gateway {
+		if a, err := netip.ParseAddr(target); err == nil && !slices.Contains(hosts, a) {
 			hosts = append(hosts, a)
 		}
+	}
+	if len(hosts) == 0 && gateway.IsValid() {
+		return []netip.Addr{gateway}
 	}
 	return hosts
 }

@@ -119,12 +119,35 @@ func TestBackoff(t *testing.T) {
 
 func TestPingTargets(t *testing.T) {
 	gateway := netip.MustParseAddr("10.0.0.1")
-	o := cluster.Options{"ping_targets": "10.0.0.1, 10.9.9.9"}
-	if got, want := pingTargets(gateway, o), []netip.Addr{gateway, netip.MustParseAddr("10.9.9.9")}; !slices.Equal(got, want) {
-		t.Errorf("got %v, want %v", got, want)
+	other := netip.MustParseAddr("10.9.9.9")
+	for option, want := range map[string][]netip.Addr{
+		"":                   {gateway},
+		"10.9.9.9":           {other},
+		"10.0.0.1, 10.9.9.9": {gateway, other},
+	} {
+		if got := pingTargets(gateway, cluster.Options{"ping_targets": option}); !slices.Equal(got, want) {
+			t.Errorf("with %q: got %v, want %v", option, got, want)
+		}
 	}
 	if got := pingTargets(netip.Addr{}, nil); got != nil {
 		t.Errorf("without anything: %v", got)
+	}
+}
+
+// fixedPinger has one result for each host.
+type fixedPinger map[netip.Addr]cluster.Tri
+
+func (p fixedPinger) Reach(_ context.Context, host netip.Addr) cluster.Tri { return p[host] }
+
+func TestReachAny(t *testing.T) {
+	hosts := []netip.Addr{netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.9.9.9")}
+	for _, want := range []cluster.Tri{cluster.Yes, cluster.No, cluster.Unknown} {
+		if got := reachAny(t.Context(), fixedPinger{hosts[0]: cluster.No, hosts[1]: want}, hosts); got != want {
+			t.Errorf("one host is silent, and the other is %v: got %v", want, got)
+		}
+	}
+	if got := reachAny(t.Context(), fixedPinger{}, nil); got != cluster.Unknown {
+		t.Errorf("without hosts: got %v", got)
 	}
 }
 

@@ -74,7 +74,7 @@ type Observation struct {
 	LeaderHeard time.Time
 	Contacts    map[string]Contact
 	Fresh       time.Duration // older contacts count as unknown
-	Outside     []Outside     // empty without a gateway and ping targets
+	Outside     []Outside     // the ping targets, or else the gateway; may be empty
 	Asking      bool          // too few pings have ended to judge Outside
 	// BootedAt is when the host booted. It is zero once the node has been in the majority.
 	BootedAt time.Time

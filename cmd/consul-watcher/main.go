@@ -4,7 +4,6 @@ package main
 
 import (
 	"context"
-	"net/netip"
 	"syscall"
 	"time"
 
@@ -33,11 +32,8 @@ func run(ctx context.Context, host *node.Host) error {
 		Verdict: host.Layout.Verdict(),
 		Members: host.Layout.Members(),
 		Views:   daemon.Views{Host: host, Store: reg.Store}, Raft: reg.Raft, Gossip: reg.Gossip, Prober: peers,
-		Logger: host.Log,
-	}
-	if a, err := netip.ParseAddr(host.Record.Node.Address); err == nil && a.IsLoopback() {
-		// All nodes run on one machine, with no gateway between them.
-		o.Gateway = func() (netip.Addr, bool) { return netip.Addr{}, false }
+		Gateway: watcher.GatewayOf(host.Record.Node),
+		Logger:  host.Log,
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return watcher.Run(ctx, o) })

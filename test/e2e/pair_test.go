@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -132,7 +131,6 @@ func (g *testCluster) waitWritable(t *testing.T, node string) {
 // target serves.
 func twoArePartitioned(t *testing.T, g *testCluster) {
 	expect(t, g.cluster(t, "node1", "options", "set", "ping_targets="+g.address(t, "runner1")), 0)
-	g.withoutGateway(t)
 	for _, pickIsolated := range []func(rig.Status) string{
 		func(s rig.Status) string { return s.Active },
 		func(s rig.Status) string { return s.Standbys()[0] },
@@ -169,27 +167,6 @@ func twoArePartitioned(t *testing.T, g *testCluster) {
 			t.Errorf("%s was isolated, want the other node active in a later epoch: from %+v to %+v", alone, before, after)
 		}
 	}
-}
-
-// withoutGateway drops replies from outside this machine to the nodes' processes, so that they
-// cannot reach its default gateway.
-func (g *testCluster) withoutGateway(t *testing.T) {
-	t.Helper()
-	const table, mark = "understudy_e2e_pair", "0x5e2e"
-	var rules strings.Builder
-	fmt.Fprintf(&rules, "table inet %[1]s\ndelete table inet %[1]s\ntable inet %[1]s {\n chain out {\n  type filter hook output priority mangle;\n", table)
-	for _, n := range g.nodes {
-		path := strings.TrimPrefix(g.cgroup(t, n.Name), "/sys/fs/cgroup/")
-		level := strings.Count(strings.TrimPrefix(path, "unified/"), "/") + 1
-		fmt.Fprintf(&rules, "  socket cgroupv2 level %d %q ip daddr != 127.0.0.0/8 ct mark set %s\n", level, path, mark)
-	}
-	fmt.Fprintf(&rules, " }\n chain in {\n  type filter hook input priority filter;\n  ct mark %s ip saddr != 127.0.0.0/8 drop\n }\n}\n", mark)
-	command := exec.Command("nft", "-f", "-")
-	command.Stdin = strings.NewReader(rules.String())
-	if out, err := command.CombinedOutput(); err != nil {
-		t.Fatalf("nft: %v\n%s\n%s", err, out, rules.String())
-	}
-	t.Cleanup(func() { run(t, "nft", "delete", "table", "inet", table) })
 }
 
 // TestFive cuts off two of five nodes, including the active one. One of the two serves, and the
