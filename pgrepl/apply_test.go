@@ -296,3 +296,41 @@ func TestApplyKeepsTransactionsWhole(t *testing.T) {
 		t.Errorf("again: got %s, want %s; %d applied, conflicts %q", got, want, r.Applied, conflictsOf(r))
 	}
 }
+
+// PostgreSQL refuses a value for a generated column, and in an update for an identity column too.
+func TestApplyWithGeneratedColumns(t *testing.T) {
+	t.Parallel()
+	const identity, twice = "int generated always as identity", "twice int generated always as (n * 2) stored"
+	a, b, fork := newDiverged(t, "127.62.14.7",
+		"create table items (id "+identity+" primary key, number "+identity+", n int, "+twice+")",
+		"create table keyless (id "+identity+", n int, "+twice+"); alter table keyless replica identity full",
+		"create table ids (id "+identity+" primary key); create table constant (one int generated always as (1) stored)",
+		"insert into items (n) values (1), (2); insert into keyless (n) values (1)")
+	a.writeAll(t, []string{"insert into items (n) values (3)", "update items set n = n + 10", "update keyless set n = 5",
+		"insert into ids default values", "insert into constant default values"})
+	const rows = `select concat(array(select i from items i order by id), array(select k from keyless k), array(table ids), array(table constant))`
+	want, dir := a.query(t, rows), t.TempDir()
+	sum := a.export(t, fork, dir)
+	if r := b.apply(t, sum, dir, true); len(r.Conflicts) != 0 || b.query(t, rows) != want {
+		t.Errorf("Apply: got %s with conflicts %q, want %s", b.query(t, rows), conflictsOf(r), want)
+	}
+	a.writeAll(t, []string{"truncate items, keyless, ids, constant restart identity",
+		"insert into items (n) values (1), (2)", "insert into keyless (n) values (1)"})
+	a.runScript(t, sum, changesOf(t, dir, sum.ID), dir)
+	if got := a.query(t, rows); got != want {
+		t.Errorf("script: got %s, want %s", got, want)
+	}
+
+	// No statement can repeat a new value of an identity column. These changes come as in an export
+	// of an earlier version, which names no generated columns.
+	const update = `{"n": %d, "xid": %[1]d, "database": "postgres", "schema": "public", "table": "items", "op": "update",
+		"key": [{"name": "id", "value": "%[1]d"}], "new": [{"name": "id", "value": "%d"}, {"name": "number", "value": "%d"},
+		{"name": "n", "value": "0"}, {"name": "twice", "value": "0"}]}`
+	older := strings.NewReader(fmt.Sprintf(update, 1, 1, 1) + fmt.Sprintf(update, 2, 9, 2) + fmt.Sprintf(update, 3, 3, 9))
+	r, err := divergence.Apply(ctxOf(t), divergence.Summary{ID: "older"}, older, b.Divergence.Writer, divergence.Options{})
+	must(t, err)
+	conflicts := []string{"2 update items: an identity column cannot be changed", "3 update items: an identity column cannot be changed"}
+	if r.Applied != 1 || !slices.Equal(conflictsOf(r), conflicts) {
+		t.Errorf("got %d applied and the conflicts %q, want 1 and %q", r.Applied, conflictsOf(r), conflicts)
+	}
+}

@@ -62,6 +62,8 @@ type layout struct {
 	full    bool     // the whole old row is logged
 	key     []string // columns that identify a row; empty if the table has no key
 	columns []divergence.Column
+
+	generated, alwaysIdentity []string // see divergence.Change
 }
 
 const layoutSQL = `select n.nspname, c.relname, c.relkind::text, c.relreplident = 'f',
@@ -70,7 +72,9 @@ const layoutSQL = `select n.nspname, c.relname, c.relkind::text, c.relreplident 
 		where i.indrelid = c.oid and i.indimmediate
 		and case c.relreplident when 'i' then i.indisreplident else i.indisprimary end order by k.n),
 	array(select a.attname::text from pg_attribute a where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped order by a.attnum),
-	array(select format_type(a.atttypid, null) from pg_attribute a where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped order by a.attnum)
+	array(select format_type(a.atttypid, null) from pg_attribute a where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped order by a.attnum),
+	array(select a.attname::text from pg_attribute a where a.attrelid = c.oid and a.attgenerated <> '' and not a.attisdropped order by a.attnum),
+	array(select a.attname::text from pg_attribute a where a.attrelid = c.oid and a.attidentity = 'a' and not a.attisdropped order by a.attnum)
 	from pg_class c join pg_namespace n on n.oid = c.relnamespace
 	where c.relkind in ('r', 'p', 'm') and c.oid >= 16384 and n.nspname !~ '^pg_'`
 
@@ -83,7 +87,7 @@ func layouts(ctx context.Context, c *pgx.Conn) (map[[2]string]layout, error) {
 	var schema, name string
 	var l layout
 	var names, types []string
-	_, err = pgx.ForEachRow(rows, []any{&schema, &name, &l.kind, &l.full, &l.key, &names, &types}, func() error {
+	_, err = pgx.ForEachRow(rows, []any{&schema, &name, &l.kind, &l.full, &l.key, &names, &types, &l.generated, &l.alwaysIdentity}, func() error {
 		l.columns = make([]divergence.Column, len(names))
 		for i := range names {
 			l.columns[i] = divergence.Column{Name: names[i], Type: types[i]}
@@ -129,7 +133,7 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 				continue // only a new job is the application's write; the rest would attach to other jobs
 			}
 			change := divergence.Change{XID: commit.XID, At: commit.At, Database: d.name, Schema: table[0], Table: table[1],
-				Op: row.Op, New: row.New, Unchanged: row.Unchanged}
+				Op: row.Op, New: row.New, Unchanged: row.Unchanged, Generated: tables[table].generated, AlwaysIdentity: tables[table].alwaysIdentity}
 			identify(&change, row, tables[table])
 			if err := e.writer.Add(change); err != nil {
 				return err

@@ -61,7 +61,7 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 	if table.deferrable && (c.Op == Insert || c.Op == Update) {
 		return "a deferrable constraint cannot be checked", nil
 	}
-	c.New = slices.DeleteFunc(slices.Clone(c.New), func(col Column) bool { return slices.Contains(table.generated, col.Name) })
+	c.Generated, c.AlwaysIdentity = table.generated, table.alwaysIdentity // this database decides
 	switch c.Op {
 	case Insert:
 		return "", a.exec(ctx, c, insertSQL(c))
@@ -78,10 +78,10 @@ func (a *applier) try(ctx context.Context, c Change) (conflict string, err error
 		return conflict, err
 	case c.Op == Delete:
 		return "", a.exec(ctx, c, fmt.Sprintf("delete from %s where %s", c.only(), c.where()))
-	case len(c.New) == 0:
+	case len(c.assigned()) == 0:
 		return "", nil
 	}
-	return "", a.exec(ctx, c, fmt.Sprintf("update %s set %s where %s", c.only(), assignments(c.New), c.where()))
+	return "", a.exec(ctx, c, updateSQL(c))
 }
 
 // asOwner runs a query as the owner of c's table, behind a savepoint and in one round trip. The
@@ -103,28 +103,28 @@ func (a *applier) asOwner(ctx context.Context, c Change, query string) (row []bo
 // check returns the conflict of an update or a delete, or "". A row that an earlier call for this
 // export wrote last does not count as changed.
 func (a *applier) check(ctx context.Context, c Change) (string, error) {
-	old := "true"
-	if len(c.Old) > 0 {
-		old = byImage(c.Old)
-	}
+	identities := slices.DeleteFunc(slices.Clone(c.New), func(col Column) bool { return !c.isAlwaysIdentity(col) })
 	var forkTime *string
 	if !a.sum.ForkTime.IsZero() {
 		forkTime = new(a.sum.ForkTime.UTC().Format("2006-01-02 15:04:05.999999Z"))
 	}
 	row, err := a.asOwner(ctx, c, fmt.Sprintf(`select array[(%s) is true, (%d <> 0 and age(xmin) <= age('%[2]d'::xid)
 		or coalesce(pg_xact_commit_timestamp(xmin) > %s::timestamptz, false))
-		and (pg_xact_commit_timestamp(xmin) = any(%s::timestamptz[])) is not true] from %s where %s for update`,
-		old, a.sum.ForkXID, literal(forkTime), literal(&a.earlier), c.only(), c.where()))
+		and (pg_xact_commit_timestamp(xmin) = any(%s::timestamptz[])) is not true, (%s) is true] from %s where %s for update`,
+		cmp.Or(byImage(c.Old), "true"), a.sum.ForkXID, literal(forkTime), literal(&a.earlier), cmp.Or(byImage(identities), "true"), c.only(), c.where()))
 	switch {
 	case err != nil:
 		return "", err
-	case len(row) != 2 && len(c.Key) > 0:
+	case len(row) != 3 && len(c.Key) > 0:
 		return "row is missing", nil
-	case len(row) != 2:
+	case len(row) != 3:
 		return "row is missing or was changed meanwhile", nil
 	}
 	if same, changed := row[0], row[1]; !same || changed && len(c.Key) > 0 && !a.touched[rowID(c, c.Key)] {
 		return "row was changed meanwhile", nil
+	}
+	if sameIdentities := row[2]; !sameIdentities {
+		return "an identity column cannot be changed", nil
 	}
 	return "", nil
 }
@@ -168,13 +168,14 @@ func (c Change) rows() []string {
 
 // definition is what Apply must know about a table of the active node.
 type definition struct {
-	generated []string // columns
+	generated, alwaysIdentity []string // see Change
 	// deferrable is true if a primary key, unique or exclusion constraint is deferrable. PostgreSQL
 	// checks those with a trigger, which does not fire during Apply.
 	deferrable bool
 }
 
 const definitionSQL = `select array(select attname::text from pg_attribute where attrelid = to_regclass($1) and attgenerated <> ''),
+	array(select attname::text from pg_attribute where attrelid = to_regclass($1) and attidentity = 'a'),
 	exists (select from pg_index where indrelid = to_regclass($1) and not indimmediate)`
 
 // definitionOf returns the definition of c's table, which is empty if the table is missing.
@@ -183,7 +184,7 @@ func (a *applier) definitionOf(ctx context.Context, c Change) (definition, error
 	if ok {
 		return d, nil
 	}
-	if err := a.tx.QueryRow(ctx, definitionSQL, regclass(c.Schema, c.Table)).Scan(&d.generated, &d.deferrable); err != nil {
+	if err := a.tx.QueryRow(ctx, definitionSQL, regclass(c.Schema, c.Table)).Scan(&d.generated, &d.alwaysIdentity, &d.deferrable); err != nil {
 		return d, err
 	}
 	a.tables[c.table()] = d

@@ -133,6 +133,11 @@ type Change struct {
 	New []Column `json:"new,omitempty"`
 	// Unchanged lists the TOASTed columns that an update did not touch. New omits them.
 	Unchanged []string `json:"unchanged,omitempty"`
+
+	// Generated lists the table's generated columns, and AlwaysIdentity those that are GENERATED
+	// ALWAYS AS IDENTITY. New has their values. Exports of earlier versions lack both lists.
+	Generated      []string `json:"generated,omitempty"`
+	AlwaysIdentity []string `json:"always_identity,omitempty"`
 }
 
 // Identified reports whether the change identifies its row.

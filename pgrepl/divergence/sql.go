@@ -54,12 +54,38 @@ func (c Change) table() string { return quoteIdent(c.Schema) + "." + quoteIdent(
 // so never a partitioned table, except in a truncate that also lists the partitions.
 func (c Change) only() string { return "only " + c.table() }
 
+// assigned returns the columns of New that the statement sets. PostgreSQL accepts no value for a
+// generated column, and in an update none for an identity column. One that is known to have changed
+// stays, so that the statement fails instead of losing the change.
+func (c Change) assigned() []Column {
+	return slices.DeleteFunc(slices.Clone(c.New), func(col Column) bool {
+		return slices.Contains(c.Generated, col.Name) || c.Op == Update && c.isAlwaysIdentity(col) && !c.hasChanged(col)
+	})
+}
+
+func (c Change) isAlwaysIdentity(col Column) bool { return slices.Contains(c.AlwaysIdentity, col.Name) }
+
+// hasChanged reports whether the key or the old row has another value for a column.
+func (c Change) hasChanged(col Column) bool {
+	return slices.ContainsFunc(slices.Concat(c.Key, c.Old), func(old Column) bool {
+		return old.Name == col.Name && literal(old.Value) != literal(col.Value)
+	})
+}
+
 func insertSQL(c Change) string {
-	names, values := make([]string, len(c.New)), make([]string, len(c.New))
-	for i, col := range c.New {
+	cols := c.assigned()
+	if len(cols) == 0 {
+		return fmt.Sprintf("insert into %s default values", c.table())
+	}
+	names, values := make([]string, len(cols)), make([]string, len(cols))
+	for i, col := range cols {
 		names[i], values[i] = quoteIdent(col.Name), literal(col.Value)
 	}
 	return fmt.Sprintf("insert into %s (%s) overriding system value values (%s)", c.table(), strings.Join(names, ", "), strings.Join(values, ", "))
+}
+
+func updateSQL(c Change) string {
+	return fmt.Sprintf("update %s set %s where %s", c.only(), assignments(c.assigned()), c.where())
 }
 
 func assignments(cols []Column) string {
@@ -105,15 +131,17 @@ func (c Change) where() string {
 }
 
 // SQL returns the change as a statement to review and run by hand. It does not check for conflicts.
-// A truncate, or a change that does not identify its row, becomes a comment.
+// A truncate, or a change that identifies no row or sets no column, becomes a comment.
 func (c Change) SQL() string {
 	switch {
 	case !c.Identified():
 		return fmt.Sprintf("-- %s of an unknown row of %s: the table had no replica identity", c.Op, c.table())
 	case c.Op == Insert:
 		return insertSQL(c) + ";"
+	case c.Op == Update && len(c.assigned()) == 0:
+		return fmt.Sprintf("-- update of %s that sets no column", c.table())
 	case c.Op == Update:
-		return fmt.Sprintf("update %s set %s where %s;", c.only(), assignments(c.New), c.where())
+		return updateSQL(c) + ";"
 	case c.Op == Delete:
 		return fmt.Sprintf("delete from %s where %s;", c.only(), c.where())
 	}
