@@ -397,6 +397,9 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	defer cancel()
 	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force")}
 	m.warnOfUnmerged(c, view, name)
+	if warning := r.MinorityWarning(ctx, view, name); warning != "" {
+		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
+	}
 	p := newProgress(c)
 	if !c.Bool("skip-files") {
 		r.WaitFiles = func(ctx context.Context, from cluster.Node, to ...string) error {

@@ -19,7 +19,7 @@ func teardownCommand() *urfave.Command {
 			"example: understudy cluster teardown --yes",
 		Flags: []urfave.Flag{
 			&urfave.BoolFlag{Name: "yes", Usage: "confirm the teardown, which cannot be undone"},
-			&urfave.BoolFlag{Name: "force", Usage: "skip the check for other members, if too many hosts are permanently lost"},
+			&urfave.BoolFlag{Name: "force", Usage: "skip the checks for other members and for the writes of a minority"},
 			timeoutFlag(300 * time.Second),
 		},
 		Action: func(c *urfave.Context) error {
@@ -37,7 +37,10 @@ func teardownCommand() *urfave.Command {
 			ctx, cancel := withTimeout(c)
 			defer cancel()
 			left, err := membership.Teardown(ctx, h, c.Bool("force"), newProgress(c).Step)
-			for _, dir := range left {
+			for _, warning := range left.Warnings {
+				fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
+			}
+			for _, dir := range left.Dirs {
 				fmt.Fprintf(out(c), "kept, because it may be the only copy: %s\n", dir)
 			}
 			if err != nil {

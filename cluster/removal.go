@@ -33,3 +33,8 @@ func (v View) CheckQuorumWithout(name string, alive []string) error {
 	}
 	return nil
 }
+
+// MayServeMinority reports whether a member is allowed to accept writes while it is cut off.
+func (v View) MayServeMinority(name string) bool {
+	return v.Nodes[name].Kind == Manager && MinorityMode(v.Options(name).Get("minority_mode")) == MinorityActive
+}

@@ -308,3 +308,13 @@ func ReadTerm(stateFile string) cluster.Term {
 	}
 	return term
 }
+
+// ReadServedMinority reads from a state file whether node served a minority whose writes the
+// cluster has neither kept nor exported, as far as node knows.
+func ReadServedMinority(stateFile, node string) (bool, error) {
+	s, err := statefile.Read[savedState](stateFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	return s.wasMinorityPrimary(node), err
+}

@@ -81,3 +81,32 @@ func TestRemovalWaitsUntilTheNodeHasLeft(t *testing.T) {
 		t.Error("the removal waited for a node that is down")
 	}
 }
+
+// silentRemoval returns a removal, and the member n2, which does not answer.
+func silentRemoval(t *testing.T) (Removal, cluster.Node) {
+	m := newMembers(t)
+	clients, err := m.dirs["n1"].Clients()
+	must(t, err)
+	silent := m.nodes["n2"]
+	silent.Kind, silent.Ports.API = cluster.Manager, 1
+	return Removal{Peers: api.NewMemberClient(m.nodes["n1"].Address, clients)}, silent
+}
+
+func TestRemovalWarnsOfMinority(t *testing.T) {
+	r, n := silentRemoval(t)
+	for _, c := range []struct {
+		kind    cluster.Kind
+		options cluster.Options
+		warns   bool
+	}{
+		{cluster.Manager, nil, true},
+		{cluster.Manager, cluster.Options{"minority_mode": "read-only"}, false},
+		{cluster.Runner, nil, false},
+	} {
+		n.Kind, n.Options = c.kind, c.options
+		view := cluster.View{Nodes: map[string]cluster.Node{n.Name: n}}
+		if got := r.MinorityWarning(t.Context(), view, n.Name); (got != "") != c.warns {
+			t.Errorf("%+v: the warning is %q", c, got)
+		}
+	}
+}

@@ -24,24 +24,30 @@ import (
 // ErrNotLast is returned by Teardown while the cluster has other members.
 var ErrNotLast = errors.New("the cluster has other members")
 
+// Remains is what an operator must know after Teardown, even after one that has failed.
+type Remains struct {
+	Dirs     []string // divergence exports and file versions
+	Warnings []string // about what force has passed over
+}
+
 // Teardown undoes the cluster setup on the last member, or on a removed one. It keeps the folders
 // and the database, and restores PostgreSQL's original configuration. On the last member it then
-// starts PostgreSQL. It also keeps divergence exports and file versions, and returns their paths.
+// starts PostgreSQL. It also keeps divergence exports and file versions.
 //
 // A host that has leftovers but no record counts as removed, because its cluster may be alive.
 // Teardown also stops its application.
 //
-// force skips the check for other members, for when too many hosts are lost. Teardown is safe to
-// repeat until it succeeds.
-func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (left []string, err error) {
+// force skips the checks for other members and for a minority's writes. Teardown is safe to repeat
+// until it succeeds.
+func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (left Remains, err error) {
 	rec := &h.Record
 	hasRecord := rec.Node.Name != ""
 	if !hasRecord && !HasLeftovers(h) {
-		return nil, node.ErrNotMember
+		return left, node.ErrNotMember
 	}
 	free, err := lockHost(h)
 	if err != nil {
-		return nil, err
+		return left, err
 	}
 	defer free()
 	steps := []step{{"stop the daemons", func(ctx context.Context) error { return stopDaemons(ctx, h) }}}
@@ -52,15 +58,18 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 		steps = append(steps, step{"stop the application", func(ctx context.Context) error { return stopApplication(ctx, h) }})
 	}
 	if err != nil {
-		return nil, err
+		return left, err
+	}
+	if err := checkNoMinorityWrites(h); force && err != nil {
+		left.Warnings = append(left.Warnings, fmt.Sprintf("%v; dump the database before you empty this host; %s", err, seeSaveWrites))
 	}
 	if err := inTurn(ctx, append(steps, []step{
 		{"restore PostgreSQL's configuration", func(ctx context.Context) error { return restorePostgres(ctx, h) }},
 		{"delete understudy's files", func(context.Context) error { return sweep(h) }},
 	}...), show); err != nil {
-		return nil, err
+		return left, err
 	}
-	left = kept(h)
+	left.Dirs = kept(h)
 	if rec.Node.Kind == cluster.Manager && !rec.Removed {
 		if err := h.Units().Start(ctx, h.Config.Postgres.Unit); err != nil {
 			return left, err
@@ -116,10 +125,13 @@ func stopApplication(ctx context.Context, h *node.Host) error {
 	return nil
 }
 
-// mayTearDown fails if the cluster has other members.
+// mayTearDown fails if the cluster has other members, or lacks the writes of this removed node.
 func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
-	if h.Record.Removed || force {
+	if force {
 		return nil
+	}
+	if h.Record.Removed {
+		return mayForget(h)
 	}
 	reg, err := h.Registry()
 	if err != nil {

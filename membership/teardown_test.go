@@ -3,13 +3,16 @@ package membership
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // The user understudy can replace its folders with links.
@@ -74,3 +77,42 @@ func TestRemovedDatabaseDoesNotStartAtBoot(t *testing.T) {
 		}
 	}
 }
+
+// managerHost returns the host of the manager beta, with understudy's settings in PostgreSQL.
+func managerHost(t *testing.T, removed bool) (h *node.Host, asked func() []string) {
+	h = lostHost(t)
+	asked = recordUnits(t, h)
+	h.Record = node.Record{Member: true, Removed: removed, Node: cluster.Node{Name: "beta", Address: "127.0.0.1", Kind: cluster.Manager}}
+	touch(t, h.Layout.Membership(), pgrepl.StaticFile(h.Config.Postgres.ConfigFile))
+	return h, asked
+}
+
+// A removed node exports nothing, and only its state file says that it served a minority.
+func TestRemovedMinorityIsNotForgotten(t *testing.T) {
+	for state, refused := range map[string]bool{
+		`{"state": "leaving"}`:                                    false,
+		`{"minority": {"active": "gamma"}}`:                       false,
+		`{"minority": {"active": "beta"}}`:                        true,
+		`{"minority": {"active": "beta"}, "minority_lost": true}`: true,
+		`{"minor`: true,
+	} {
+		h, _ := managerHost(t, true)
+		must(t, os.WriteFile(h.Layout.Handler(), []byte(state), 0o600))
+		_, err := Teardown(t.Context(), h, false, noProgress)
+		if (err != nil) != refused || refused && !strings.Contains(err.Error(), "minority") {
+			t.Errorf("%s: teardown: got %v, want refused to be %t", state, err, refused)
+		}
+		if err == nil {
+			continue
+		}
+		if err := begin(t.Context(), h, "join", Request{Address: "10.0.0.1"}); err == nil || !strings.Contains(err.Error(), "minority") {
+			t.Errorf("%s: join: got %v, want a refusal", state, err)
+		}
+		left, err := Teardown(t.Context(), h, true, noProgress)
+		if err != nil || !strings.Contains(fmt.Sprint(left), "minority") {
+			t.Errorf("%s: with force: got %v, %v; want a warning", state, left, err)
+		}
+	}
+}
+
+func noProgress(string, bool, error) {}

@@ -1,0 +1,49 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/handlerrunner"
+	"github.com/understudy-ha/understudy/node"
+)
+
+// A node exports what it wrote in a minority when it rejoins, and a removed node never does. The
+// checks in this file keep an operator from deleting such writes unawares.
+
+const seeSaveWrites = `see "Save the writes of a minority" in docs/guides/remove.md`
+
+// MinorityWarning returns a warning if a member may be serving a minority right now, or else "".
+func (r Removal) MinorityWarning(ctx context.Context, view cluster.View, name string) string {
+	if !view.MayServeMinority(name) || r.answers(ctx, view.Nodes[name]) {
+		return ""
+	}
+	return fmt.Sprintf("%s does not answer. If it runs and is cut off, it may accept writes as a minority. "+
+		"A removed node does not export those; %s", name, seeSaveWrites)
+}
+
+// checkNoMinorityWrites fails if this host's database may have the only copy of a minority's
+// writes.
+func checkNoMinorityWrites(h *node.Host) error {
+	n := h.Record.Node
+	if !n.Kind.HasDatabase() {
+		return nil
+	}
+	switch served, err := handlerrunner.ReadServedMinority(h.Layout.Handler(), n.Name); {
+	case err != nil:
+		return fmt.Errorf("%s may have served a minority: %w", n.Name, err)
+	case served:
+		return fmt.Errorf("%s served a minority, and its database may have the only copy of those writes", n.Name)
+	}
+	return nil
+}
+
+// mayForget fails if a removed host's state is the only sign of a minority's writes.
+func mayForget(h *node.Host) error {
+	if err := checkNoMinorityWrites(h); err != nil {
+		return fmt.Errorf("%w; run 'understudy cluster teardown --yes --force', which keeps the database, "+
+			"and dump it with pg_dumpall before you empty this host; %s", err, seeSaveWrites)
+	}
+	return nil
+}
