@@ -37,8 +37,8 @@ type Remains struct {
 // A host that has leftovers but no record counts as removed, because its cluster may be alive.
 // Teardown also stops its application.
 //
-// force skips the checks for other members and for a minority's writes. Teardown is safe to repeat
-// until it succeeds.
+// force skips the checks for other members and for a minority's writes, and may pass over a
+// database that does not start. Teardown is safe to repeat until it succeeds.
 func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (left Remains, err error) {
 	rec := &h.Record
 	hasRecord := rec.Node.Name != ""
@@ -64,7 +64,7 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 		left.Warnings = append(left.Warnings, fmt.Sprintf("%v; dump the database before you empty this host; %s", err, seeSaveWrites))
 	}
 	if err := inTurn(ctx, append(steps, []step{
-		{"restore PostgreSQL's configuration", func(ctx context.Context) error { return restorePostgres(ctx, h) }},
+		{"restore PostgreSQL's configuration", func(ctx context.Context) error { return restorePostgres(ctx, h, force, &left) }},
 		{"delete understudy's files", func(context.Context) error { return sweep(h) }},
 	}...), show); err != nil {
 		return left, err
@@ -172,7 +172,7 @@ func stopRank(unit string) int {
 }
 
 // restorePostgres restores the original configuration of PostgreSQL and its unit.
-func restorePostgres(ctx context.Context, h *node.Host) error {
+func restorePostgres(ctx context.Context, h *node.Host, force bool, left *Remains) error {
 	if h.Record.Node.Kind != cluster.Manager {
 		return nil
 	}
@@ -189,7 +189,15 @@ func restorePostgres(ctx context.Context, h *node.Host) error {
 			return err
 		}
 	}
-	if err := pg.Setup.Release(ctx); err != nil {
+	err = pg.Setup.Release(ctx)
+	switch expendable := isExpendable(err, h.Record.Removed); {
+	case expendable && force:
+		left.Warnings = append(left.Warnings, fmt.Sprintf("%v; it keeps understudy's roles and replication slots, and stays stopped", err))
+		err = abandonDatabase(h, pg.Setup)
+	case expendable:
+		err = fmt.Errorf("%w; add --force to leave it as it is", err)
+	}
+	if err != nil {
 		return err
 	}
 	if err := unguard(h); err != nil {
@@ -200,6 +208,27 @@ func restorePostgres(ctx context.Context, h *node.Host) error {
 		return h.Units().Disable(ctx, h.Config.Postgres.Unit)
 	}
 	return h.Units().Enable(ctx, h.Config.Postgres.Unit)
+}
+
+// isExpendable reports whether Release failed on a database that does not start, and that no new
+// cluster should need: a removed node's, or an unfinished copy. Any other must be repaired first.
+func isExpendable(err error, removed bool) bool {
+	return errors.Is(err, pgrepl.ErrNoStart) && (removed || errors.Is(err, pgrepl.ErrRewinding) || errors.Is(err, pgrepl.ErrRecovering))
+}
+
+// abandonDatabase removes understudy's settings from a database that does not start. The host first
+// records itself as removed, so that not even a repeated teardown enables or starts that database.
+func abandonDatabase(h *node.Host, setup *pgrepl.Setup) error {
+	if !h.Record.Removed {
+		h.Record.Removed = true
+		if err := h.Record.Save(h.Layout.Membership()); err != nil {
+			return err
+		}
+	}
+	if err := setup.DisableAutoStart(); err != nil {
+		return err
+	}
+	return setup.ReleaseFiles()
 }
 
 // sweep deletes understudy's files, except the record of this teardown and the data in keptDirs.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"syscall"
 	"time"
 
@@ -57,8 +58,11 @@ func (d *DataDir) Complete() bool {
 
 // MarkComplete marks the data directory as complete. A new cluster calls it for its first node.
 func (d *DataDir) MarkComplete(ctx context.Context) error {
-	if exists(rewindMark(d.cfg.DataDir)) {
+	if d.isHalfRewound() {
 		return fmt.Errorf("mark data directory as complete: %w", ErrRewinding)
+	}
+	if err := d.user.remove(rewindMark(d.cfg.DataDir)); err != nil { // that of a dropped database
+		return fmt.Errorf("mark data directory as complete: %w", err)
 	}
 	id, err := d.user.systemID(d.cfg.DataDir)
 	if err != nil {
@@ -69,6 +73,24 @@ func (d *DataDir) MarkComplete(ctx context.Context) error {
 		return fmt.Errorf("mark data directory as complete: %w", err)
 	}
 	return d.user.writeFile(completeMark(d.cfg.DataDir), string(text)+"\n", 0o644)
+}
+
+// isHalfRewound reports whether D.rewinding exists and is about this database. The mark survives
+// pg_dropcluster. So outside a cluster, it does not count for a database that initdb made later.
+func (d *DataDir) isHalfRewound() bool {
+	mark, err := os.Lstat(rewindMark(d.cfg.DataDir))
+	if err != nil {
+		return false
+	}
+	id, err := d.user.systemID(d.cfg.DataDir)
+	return err != nil || d.cfg.isPrepared() || !initdbTime(id).After(mark.ModTime())
+}
+
+// initdbTime returns the second in which a database was created. PostgreSQL puts it into the upper
+// half of the system identifier.
+func initdbTime(systemID string) time.Time {
+	id, _ := strconv.ParseUint(systemID, 10, 64)
+	return time.Unix(int64(id>>32), 0)
 }
 
 // lock excludes other clones and rewinds of the data directory, also in other processes. The kernel

@@ -173,8 +173,8 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	if err := s.data.checkOverridden(); err != nil {
 		add(err.Error(), "ALTER SYSTEM RESET that setting")
 	}
-	if exists(rewindMark(s.cfg.DataDir)) {
-		add(ErrRewinding.Error(), "join again, which clones it")
+	if s.data.isHalfRewound() {
+		add(ErrRewinding.Error(), `replace the database with an empty one; see "Empty a host" in docs/guides/remove.md`)
 	}
 	if links, err := os.ReadDir(filepath.Join(s.cfg.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
 		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone cannot copy tablespaces")

@@ -15,8 +15,7 @@ import (
 // server. The server next starts as it did before Prepare, with its current data, even if it was a
 // standby. Release deletes no data, and keeps old and set-aside data directories.
 //
-// It is idempotent. It returns ErrRunning if the server runs, and ErrRewinding after an unfinished
-// rewind.
+// It is idempotent. It returns ErrRunning if the server runs, and ErrNoStart if it does not start.
 func (s *Setup) Release(ctx context.Context) (err error) {
 	defer wrap(&err, "release postgresql")
 	if s.data.postmaster() != 0 {
@@ -33,6 +32,12 @@ func (s *Setup) Release(ctx context.Context) (err error) {
 			return err
 		}
 	}
+	return s.ReleaseFiles()
+}
+
+// ReleaseFiles is the part of Release that needs no server. It keeps the mark of an unfinished
+// rewind, so that no cluster starts on that data directory.
+func (s *Setup) ReleaseFiles() error {
 	// In this order, no remaining file refers to a deleted one.
 	if err := s.user.remove(s.cfg.limitsFile(), s.cfg.sharedFile(), s.cfg.staticFile(), s.cfg.dynamicFile()); err != nil {
 		return err
@@ -67,6 +72,9 @@ func (s *Setup) cleanDatabase(ctx context.Context) error {
 	server, err := startPrivate(ctx, s.data, s.sessions)
 	if errors.Is(err, errNoRole) {
 		return nil // an earlier attempt finished: it drops the role last
+	}
+	if err != nil && ctx.Err() == nil {
+		return fmt.Errorf("%w: %w", ErrNoStart, err)
 	}
 	if err != nil {
 		return err

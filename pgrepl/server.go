@@ -56,6 +56,8 @@ var (
 	ErrOverridden = errors.New("a setting of understudy is overridden")
 	// ErrRewinding means that a rewind did not finish. The data directory must not start; clone it.
 	ErrRewinding = errors.New("a rewind of this data directory was not finished")
+	// ErrNoStart means that Release could not start the server. The error also wraps the cause.
+	ErrNoStart = errors.New("the database does not start")
 	// ErrBusy means that another clone or rewind holds the lock on the data directory.
 	ErrBusy = errors.New("another clone or rewind of this data directory is under way")
 	// ErrNoSpace means that the disk is too full for a copy. The message gives the space needed.
