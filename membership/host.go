@@ -299,6 +299,8 @@ func ownFiles(folders []config.Folder) (found []string, err error) {
 				return filepath.SkipDir
 			case e.IsDir() || filepath.Dir(file) == filepath.Clean(f.Path) && strings.HasPrefix(e.Name(), ".st"):
 				return nil
+			case e.Type()&(fs.ModeSocket|fs.ModeNamedPipe|fs.ModeDevice) != 0: // not synced
+				return nil
 			}
 			found = append(found, fmt.Sprintf("the folder %s holds %s; move its content away", f.Path, file))
 			return filepath.SkipAll
