@@ -2,6 +2,7 @@ package cli
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -104,7 +105,9 @@ func (p *progress) end(name string, err error) {
 		<-p.done
 	}
 	mark := "ok    "
-	if err != nil {
+	if errors.Is(err, membership.ErrSkipped) {
+		mark = "skip  "
+	} else if err != nil {
 		mark = "FAILED"
 	}
 	fmt.Fprintf(p.w, "%s  %s (%.1f s)\n", mark, name, time.Since(p.began).Seconds())

@@ -161,14 +161,14 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	if r.WaitFiles == nil || n.Kind != cluster.Manager {
 		return nil
 	}
+	if !r.answers(ctx, n) {
+		return ErrSkipped
+	}
 	view, err := r.Registry.Store.View(ctx)
 	if err != nil {
 		return err
 	}
-	switch {
-	case !r.answers(ctx, n):
-		return nil
-	case view.Leader.Node == n.Name:
+	if view.Leader.Node == n.Name {
 		return r.WaitFiles(ctx, n)
 	}
 	return r.WaitFiles(ctx, n, view.Leader.Node)

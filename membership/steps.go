@@ -31,6 +31,9 @@ var ErrMember = errors.New("this host is already a member of a cluster")
 // Progress shows a step when it begins, and again when it is done.
 type Progress func(step string, done bool, err error)
 
+// ErrSkipped tells a Progress that a step could not run, and that the command continues.
+var ErrSkipped = errors.New("skipped")
+
 type step struct {
 	name string                          // shown to the operator: "clone the database"
 	do   func(ctx context.Context) error // must be idempotent
@@ -79,7 +82,7 @@ func inTurn(ctx context.Context, steps []step, show Progress) error {
 		show(s.name, false, nil)
 		err := s.run(ctx)
 		show(s.name, true, err)
-		if err != nil {
+		if err != nil && !errors.Is(err, ErrSkipped) {
 			return fmt.Errorf("%s: %w", s.name, err)
 		}
 	}
