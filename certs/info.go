@@ -14,17 +14,23 @@ type Info struct {
 	Fingerprint string    `json:"fingerprint"` // SHA-256, hex
 }
 
-// Due reports whether the certificate needs renewal: two thirds of its lifetime have passed.
-func (i Info) Due(now time.Time) bool {
-	return now.After(i.NotBefore.Add(i.NotAfter.Sub(i.NotBefore) * 2 / 3))
-}
-
 // Trusted describes this node's certificate and the CAs that it trusts, the signing CA first.
 // Signer is the fingerprint of the CA that signed Own.
 type Trusted struct {
 	Own    Info   `json:"own"`
 	Signer string `json:"signer"`
 	CAs    []Info `json:"cas"`
+}
+
+// Due reports whether this node's certificate needs renewal. It does after two thirds of its
+// lifetime, and if it is not valid yet: a clock that was far ahead has signed it then. A clock that
+// is behind even the CA is wrong itself.
+func (t Trusted) Due(now time.Time) bool {
+	own := t.Own
+	if now.Before(own.NotBefore) {
+		return len(t.CAs) > 0 && now.After(t.CAs[0].NotBefore)
+	}
+	return now.After(own.NotBefore.Add(own.NotAfter.Sub(own.NotBefore) * 2 / 3))
 }
 
 // Info describes this node's certificate and the CAs.

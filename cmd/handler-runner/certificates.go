@@ -83,14 +83,15 @@ func (c certificates) renewal() membership.Renewal {
 }
 
 const (
-	// certCheckEvery is how often the certificate's age is checked.
-	certCheckEvery = time.Hour
+	// certCheckEvery is how often the certificate's age is checked. It bounds how long a node keeps
+	// an invalid certificate that it signed while its clock was wrong.
+	certCheckEvery = time.Minute
 	// renewAgain is the pause after a failed renewal.
 	renewAgain = 10 * time.Second
 )
 
-// renewWhenDue renews the node's certificate after two thirds of its lifetime, even if it has
-// expired while the host was off. It also finishes a renewal that PostgreSQL or Consul has missed.
+// renewWhenDue renews the node's certificate when it is due, even if it has expired while the host
+// was off. It also finishes a renewal that PostgreSQL or Consul has missed.
 func (c certificates) renewWhenDue(ctx context.Context) error {
 	// Adopt the lease first. Until then, a reload of Consul would end its session.
 	if c.renewal().IsUnfinished() && wait.Sleep(ctx, renewAgain) != nil {
@@ -103,7 +104,7 @@ func (c certificates) renewWhenDue(ctx context.Context) error {
 		pause := certCheckEvery
 		d, err := c.host.Certs.Info()
 		switch {
-		case err == nil && d.Own.Due(time.Now()):
+		case err == nil && d.Due(time.Now()):
 			_, err = c.renew(ctx)
 		case err == nil && c.renewal().IsUnfinished():
 			c.changingCerts.Lock()
