@@ -32,6 +32,7 @@ type follower struct {
 	node      cluster.Node
 	have      jobs.Follow
 	resumable bool // set if the attempt was adopted
+	isUndone  bool // the attempt began before a restore
 
 	clock   reading   // zero until the node has answered
 	granted time.Time // the node kills the attempt by then
@@ -74,7 +75,7 @@ func (f *follower) run(ctx context.Context) error {
 			_ = wait.Sleep(ctx, time.Until(former))
 		}
 		reply.Result.Outcome = jobs.Classify(reply.Result.Outcome, f.resumable, f.isFormerActive())
-		err = wait.Retry(ctx, renewEvery, func() error { return f.queue.Save(ctx, f.job.ID, f.token, reply) })
+		err = wait.Retry(ctx, renewEvery, func() error { return f.save(ctx, reply) })
 		if reply.Result.Outcome == jobs.NotStarted {
 			return errors.New(f.node.Name + " has not started it")
 		}
@@ -88,10 +89,17 @@ func (f *follower) run(ctx context.Context) error {
 	}
 }
 
+func (f *follower) save(ctx context.Context, r jobs.Reply) error {
+	if f.isUndone {
+		r = jobs.AfterRestore(r)
+	}
+	return f.queue.Save(ctx, f.job.ID, f.token, r)
+}
+
 // keepAlive renews the attempt's lease. It returns errSilent when the node has not answered, and
 // has certainly killed the attempt.
 func (f *follower) keepAlive(ctx context.Context) error {
-	if !f.isFormerActive() {
+	if f.isRenewable() {
 		f.extend() // this term may have granted more than an earlier one
 	}
 	pause := renewEvery
@@ -107,7 +115,7 @@ func (f *follower) keepAlive(ctx context.Context) error {
 		switch {
 		case err == nil && time.Now().Before(f.giveUp):
 			f.clock, pause = reading{reply.Clock, time.Now()}, renewEvery
-			if order.Until == 0 && !f.isFormerActive() { // that order has only read the clock
+			if order.Until == 0 && f.isRenewable() { // that order has only read the clock
 				pause = 0
 			}
 		case left <= 0:
@@ -123,9 +131,14 @@ func (f *follower) isFormerActive() bool {
 	return f.node.Name != f.self.Name && f.node.Kind != cluster.Runner
 }
 
+// isRenewable reports whether this term may extend the attempt's lease.
+func (f *follower) isRenewable() bool { return !f.isUndone && !f.isFormerActive() }
+
 // renewal returns the next order: it extends the lease, or stops the attempt, or both.
 func (f *follower) renewal() (o jobs.Order) {
 	switch {
+	case f.isUndone:
+		return jobs.Order{Stop: jobs.Undone}
 	case f.isFormerActive():
 		return jobs.Order{Stop: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " is no longer active"}}
 	case f.job.Canceled():

@@ -98,11 +98,14 @@ func TimelineForRestore(highest wal.Timeline) wal.Timeline {
 	return ((highest+room)/restoreStep + 1) * restoreStep
 }
 
+// IsRestoreBetween reports whether the numbers of two timelines show a restore between them.
+func IsRestoreBetween(a, b wal.Timeline) bool { return a/restoreStep != b/restoreStep }
+
 // LastTimelines returns the last timeline that a sorted archive has before each restore, and after
 // the last one. The newest comes first.
 func LastTimelines(archive []Segment) (last []wal.Timeline) {
 	for _, s := range slices.Backward(archive) {
-		if len(last) == 0 || s.Timeline/restoreStep != last[len(last)-1]/restoreStep {
+		if len(last) == 0 || IsRestoreBetween(s.Timeline, last[len(last)-1]) {
 			last = append(last, s.Timeline)
 		}
 	}

@@ -70,6 +70,9 @@ const (
 // Unknown is the result of an attempt that its executor does not know.
 var Unknown = Result{Interrupted, "its node has restarted, or has never got it"}
 
+// Undone is the result of an attempt that was running at the time to which a restore went back.
+var Undone = Result{Interrupted, "a restore has gone back to a time at which it ran"}
+
 // Policy is the part of a declaration that Decide needs.
 type Policy struct {
 	Retries    int
@@ -121,6 +124,15 @@ func Classify(reported Outcome, resumable, onFormerActive bool) Outcome {
 		return Interrupted
 	}
 	return reported
+}
+
+// AfterRestore returns what to record of a reply about an attempt from before a restore: only that
+// it has ended. Its node may know of progress, output and a success that the restore has undone.
+func AfterRestore(r Reply) Reply {
+	if r.Result.Outcome == "" {
+		return Reply{}
+	}
+	return Reply{Result: Undone}
 }
 
 // IsHeld reports whether new attempts must wait. The active node's lease ends at leaseEnd, and the

@@ -7,6 +7,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // attemptsOf is an SQL expression for the attempts of the job j, as JSON.
@@ -18,13 +19,17 @@ type Record struct {
 	Attempts []jobs.Attempt
 	Progress jobs.Progress
 	Offset   int64 // the end of the last attempt's output
+
+	BeganOn  wal.Timeline // of the last attempt
+	Timeline wal.Timeline // of the database now
 }
 
 // Record reads a job's record.
 func (q *Queue) Record(ctx context.Context, id int64) (r Record, err error) {
 	err = q.pool.QueryRow(ctx, `select `+attemptsOf+`, coalesce((select files from progress where job_id = j.id), '{}'),
-		(select coalesce(max(start + length(data)), 0) from outputs where token = (select max(token) from attempts where job_id = j.id))
-		from (select $1::bigint as id) j`, id).Scan(&r.Attempts, &r.Progress, &r.Offset)
+		(select coalesce(max(start + length(data)), 0) from outputs where token = (select max(token) from attempts where job_id = j.id)),
+		coalesce((select timeline from attempts where job_id = j.id order by token desc limit 1), 0), current_timeline()
+		from (select $1::bigint as id) j`, id).Scan(&r.Attempts, &r.Progress, &r.Offset, &r.BeganOn, &r.Timeline)
 	return r, err
 }
 

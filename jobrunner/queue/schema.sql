@@ -23,6 +23,12 @@ create table if not exists attempts (
 create index if not exists attempts_of_job on attempts (job_id);
 create sequence if not exists tokens;
 
+-- The timeline on which an attempt began shows whether a restore has come since. The default also
+-- serves older versions of understudy, which do not know the column.
+create or replace function current_timeline() returns bigint
+language sql stable as $$ select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint $$;
+alter table attempts add column if not exists timeline bigint not null default current_timeline();
+
 create table if not exists outputs (
     token bigint not null references attempts on delete cascade,
     start bigint not null,

@@ -1,0 +1,170 @@
+package jobrunner
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"os/user"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
+	jobexecutor "github.com/understudy-ha/understudy/jobrunner/executor"
+	"github.com/understudy-ha/understudy/jobrunner/queue"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/deadman"
+	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+func TestMain(m *testing.M) { os.Exit(pgtest.Main(m)) }
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func execute(t *testing.T, db *pgtest.Instance, sql string) {
+	conn, err := pgx.Connect(t.Context(), db.DSN())
+	must(t, err)
+	defer conn.Close(t.Context())
+	_, err = conn.Exec(t.Context(), sql)
+	must(t, err)
+}
+
+// activeNode is the node a with a database and an executor, which outlast its terms.
+type activeNode struct {
+	*Runner
+	db *pgtest.Instance
+}
+
+// newActiveNode declares one job, which runs a script.
+func newActiveNode(t *testing.T, address, script string, resumable bool) activeNode {
+	db := pgtest.New(t, address)
+	db.Start(t)
+	execute(t, db, fmt.Sprintf("create role %s login; create schema %s authorization %[1]s", pgrepl.JobsRole, pgrepl.JobsSchema))
+
+	me, err := user.Current()
+	must(t, err)
+	host := &node.Host{Log: slog.New(slog.DiscardHandler)}
+	host.Config.Jobs = config.Jobs{{Name: "import", User: me.Username, Command: []string{"/bin/sh", "-c", script},
+		Where: jobs.OnActive, Concurrency: 2, Timeout: time.Hour, Resumable: resumable}} // room for an overlap
+	socket := filepath.Join(db.Root, "executor")
+	listener, err := net.Listen("unix", socket)
+	must(t, err)
+	e := jobexecutor.New(host.Config.Jobs.Find, t.TempDir(), "")
+	go http.Serve(listener, api.ExecutorHandler(e))
+	t.Cleanup(func() { listener.Close(); e.Close() })
+
+	r := &Runner{host: host, self: cluster.Node{Name: "a", Kind: cluster.Manager}, journal: func(string, cluster.Epoch, string, any) {},
+		local: &executors{host: host, byUser: map[string]executor{me.Username: {Client: api.NewExecutorClient(socket)}}}}
+	r.view.Store(&cluster.View{Nodes: map[string]cluster.Node{"a": r.self}})
+	return activeNode{r, db}
+}
+
+// newTerm opens the queue until ctx ends. River delivers nothing.
+func (n activeNode) newTerm(ctx context.Context, t *testing.T) *dispatcher {
+	conf, err := pgxpool.ParseConfig(n.db.DSN() + " user=" + pgrepl.JobsRole + " search_path=" + pgrepl.JobsSchema)
+	must(t, err)
+	d := &dispatcher{Runner: n.Runner, lease: &lease{}, nodes: &nodes{byName: map[string]*target{}}}
+	d.lease.until.Store(new(time.Now().Add(time.Minute)))
+	d.queue, err = queue.Open(ctx, conf, n.host.Config.Jobs, nil, n.host.Log)
+	must(t, err)
+	return d
+}
+
+// beginJob starts a job, and waits for its first output. The database has only the line 1000.
+func (n activeNode) beginJob(t *testing.T) (id int64) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	q, progress := n.newTerm(ctx, t).queue, jobs.Progress{"line": []byte("1000")}
+	id, err := q.Enqueue(ctx, jobs.Request{Name: "import"})
+	must(t, err)
+	token, err := q.Begin(ctx, id, "a")
+	must(t, err)
+	must(t, q.Save(ctx, id, token, jobs.Reply{Progress: progress}))
+	until, err := deadman.ToBootTime(time.Now().Add(time.Minute))
+	must(t, err)
+	order := jobs.Order{Name: "import", Token: token, Until: until, Start: &jobs.Start{ID: id, Number: 1, Progress: progress}, Follow: &jobs.Follow{}}
+	for r := (jobs.Reply{}); len(r.Output.Data) == 0; {
+		r, err = n.local.Attempt(ctx, order)
+		must(t, err)
+	}
+	return id
+}
+
+// continueOn restarts the database on a timeline, as a promotion or a restore would.
+func (n activeNode) continueOn(t *testing.T, tl wal.Timeline) {
+	n.db.Stop(t)
+	postgres, err := command.As(n.db.SystemUser)
+	must(t, err)
+	_, err = postgres.Run(t.Context(), command.Op{Label: "change the timeline",
+		Argv: []string{filepath.Join(pgtest.BinDir, "pg_resetwal"), "-l", fmt.Sprintf("%08X%016X", uint32(tl), 16), n.db.DataDir}})
+	must(t, err)
+	n.db.Start(t)
+}
+
+// The first attempt comes further than the database knows. That counts after a failover, but a
+// restore has undone its commits.
+func TestAdoptionAfterARestore(t *testing.T) {
+	const (
+		resumes = `cd $JOB_PROGRESS_DIR; [ $JOB_ATTEMPT = 1 ] || { cat line; exit; }; printf 50000 >line; `
+		// It needs a while to stop, and the second attempt fails if it has not.
+		runsOn = `[ $JOB_ATTEMPT = 1 ] || [ ! -e %[1]s ] || exit 1; trap "sleep 1; rm %[1]s; exit" TERM; ` + resumes + `touch %[1]s; echo later; sleep 600 & wait`
+	)
+	for i, c := range []struct {
+		name, script string
+		resumable    bool
+		timeline     wal.Timeline
+		want         string
+	}{
+		{"failover", resumes + "echo later", true, 2, `succeeded [success] "later\n"`},
+		{"upgrade", resumes + "echo later", true, 1001, `succeeded [success] "later\n"`}, // no restore is known
+		{"it has ended", resumes + "echo later", true, 1001, `succeeded [interrupted success] "1000"`},
+		{"it still runs", fmt.Sprintf(runsOn, filepath.Join(t.TempDir(), "runs")), true, 1001, `succeeded [interrupted success] "1000"`},
+		{"not resumable", "echo later", false, 1001, `failed [interrupted] ""`},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			n := newActiveNode(t, fmt.Sprint("127.71.15.", i+1), c.script, c.resumable)
+			id := n.beginJob(t)
+			if c.name == "upgrade" {
+				execute(t, n.db, "drop function understudy_jobs.current_timeline cascade; alter table understudy_jobs.attempts drop timeline; "+
+					"comment on schema understudy_jobs is 'older'")
+			}
+			n.continueOn(t, c.timeline)
+
+			d := n.newTerm(t.Context(), t)
+			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+			defer cancel()
+			step := d.work(ctx, queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }})
+			log, err := d.queue.Log(t.Context(), jobs.Cursor{ID: id})
+			must(t, err)
+			var outcomes []jobs.Outcome
+			for _, a := range log.Job.Attempts {
+				outcomes = append(outcomes, a.Outcome)
+			}
+			var output []byte
+			for _, chunk := range log.Chunks {
+				output = append(output, chunk.Data...)
+			}
+			if got := fmt.Sprintf("%s %s %q", step.State, outcomes, output); got != c.want {
+				t.Errorf("got %s, want %s", got, c.want)
+			}
+		})
+	}
+}
