@@ -231,6 +231,19 @@ func TestFilesAtWithoutVersions(t *testing.T) {
 	}
 }
 
+// The backup is both the one before and the one after, and it read one file too late.
+func TestFilesAtAConsistentPoint(t *testing.T) {
+	l := Listing{At: minute(10), Files: []cluster.FileVersion{
+		changed(file("/f/changed", 11, 0), 11), changed(file("/f/chmod", 1, 0), 11), changed(file("/f/future", 99, 0), 5), changed(file("/f/old", 1, 0), 1),
+	}}
+	for _, reach := range []bool{false, true} {
+		chosen, inDoubt := FilesAt(minute(10), l, l, Versions{Folders: []cluster.FilePath{"/f"}, Reach: reach})
+		if got := fmt.Sprint(describe(chosen), inDoubt); got != "/f/changed@11 /f/chmod@1 /f/future@99 /f/old@1[/f/changed]" {
+			t.Errorf("versions reach back: %t; got %s", reach, got)
+		}
+	}
+}
+
 func TestVersionsReach(t *testing.T) {
 	_, v := trio()
 	if !VersionsReach(v, minute(-60), noon) || VersionsReach(v, noon.AddDate(0, 0, -8), noon) {

@@ -223,6 +223,9 @@ func (c *content) rank() int {
 
 // isCertain reports whether only the chosen content is known from both before and after the time.
 func isCertain(chosen *content, all []*content) bool {
+	if chosen.isLater && !chosen.Changed.IsZero() { // the backup before may have read it after the time
+		return false
+	}
 	return !slices.ContainsFunc(all, func(c *content) bool {
 		spansTheTime := (c.inBefore || c.hadArrived) && c.isSeenLater() && !c.gone
 		return spansTheTime != (c == chosen)
