@@ -25,6 +25,7 @@ type Point struct {
 	Highest       wal.Timeline       // in the archive
 	Foreign       []wal.Timeline     // that somebody else has archived
 	Restored      time.Time          // when a restore last replaced the database of Branch, or zero
+	Former        backups.FileBackup // the last one before Restored, even if abandoned; may have no ID
 
 	repo    *Repository
 	history string // the text of the branch's history file
@@ -61,6 +62,7 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 			break
 		}
 	}
+	p.Former, _ = backups.Around(p.Files, p.Restored)
 	if p.Files = backups.WithoutAbandoned(p.Files, p.Branch); isLatest {
 		_, at = p.owner()
 	}
@@ -68,6 +70,11 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 	p.Before, p.After = backups.Around(backups.WithoutFuture(p.Files, time.Now()), at)
 	p.Base, err = backups.BaseFor(p.Database.Backups, p.Branch, p.At)
 	return p, err
+}
+
+// CheckOutsideRestore refuses a point that could have a restored database with the former files.
+func (p Point) CheckOutsideRestore() error {
+	return backups.CheckOutsideRestore(p.At, p.Restored, p.Former, p.Before, p.After)
 }
 
 // fetch writes the base backup into a new scratch directory.

@@ -1,12 +1,14 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -130,6 +132,30 @@ func TestRestoreFromAnAbandonedTimeline(t *testing.T) {
 	for _, name := range []string{"postgresql.auto.conf", "recovery.signal"} {
 		if text, err := os.ReadFile(filepath.Join(scratch.DataDir, name)); err == nil {
 			t.Errorf("the restored database has %s: %q", name, text)
+		}
+	}
+}
+
+// The refusal names the restore's own backup of files, although that restore has abandoned it.
+func TestTimeInsideARestoreIsRefused(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.41"), t.Context()
+	n.repo.saveDatabase(t)
+	restored := time.Now().Add(5 * time.Second).Truncate(time.Second)
+	former, next := restored.Add(-time.Second), restored.Add(2*time.Second)
+	n.forkHere(t, 1000, backups.RestoredComment(restored))()
+	abandoned := backups.FileBackup{At: former, Node: "a", Cluster: "c", Position: wal.Position{Timeline: 2, LSN: 1 << 40}}
+	must(t, n.repo.Files.Backup(ctx, abandoned, n.repo.host.Layout.Root, []string{"etc"}, func(string) {}))
+	n.repo.saveFiles(t, next)
+
+	inside, err := n.repo.Find(ctx, restored.Add(time.Second), nil)
+	must(t, err)
+	refusal := fmt.Sprint(inside.CheckOutsideRestore())
+	for _, at := range []time.Time{former, next} {
+		point, err := n.repo.Find(ctx, at, nil)
+		must(t, cmp.Or(err, point.CheckOutsideRestore()))
+		if !strings.Contains(refusal, "--at "+at.Format(time.RFC3339)) {
+			t.Errorf("got %s, want a refusal that names %s", refusal, at)
 		}
 	}
 }

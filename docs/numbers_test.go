@@ -44,6 +44,7 @@ func TestNumbers(t *testing.T) {
 		{"guides/config.md", "the last 20 versions", "../configsync/versions.go", "keptVersions = 20"},
 		{"guides/config.md", "tries again every 30 s", "../configsync/syncer.go", "loadAgain    = 30 * time.Second"},
 		{"guides/config.md", "at most 1000 files and 4 MiB", "../configsync/read.go", "maxFiles = 1000\n\tmaxBytes = 4 << 20"},
+		{"guides/restore.md", "more than 15 minutes after the database", "../cluster/backups/points.go", "refuseAfterRestore = 15 * time.Minute"},
 		{"guides/jobs.md", "SIGKILL 10 s later", "../jobrunner/executor/attempt.go", "stopTimeout = 10 * time.Second"},
 		{"guides/jobs.md", "keeps a job for 7 days, and a failed one for 30", "../jobrunner/queue/queue.go", "7 * 24 * time.Hour\n\tkeepFailed  = 30 * 24"},
 		{"decisions/0020-jobs.md", "0.5 s there, and 8 s on a runner", "../cluster/jobs/jobs.go", "500 * time.Millisecond\n\t}\n\treturn 8 * time.Second"},

@@ -69,12 +69,10 @@ func (p *past) warnOfCopy(ctx context.Context) error {
 	return err
 }
 
-// warnOfRestore warns of a time that may lie inside an earlier restore. The repository knows when
-// that replaced the database, but not when it replaced the files. The next backup of files is the
-// first sign of that.
+// warnOfRestore warns of a time that may lie inside an earlier restore.
 func (p *past) warnOfRestore() {
 	restored := p.point.Restored
-	if !p.point.Before.At.Before(restored) || restored.After(p.point.At) {
+	if !backups.MayBeInsideRestore(p.point.At, restored, p.point.Before) {
 		return
 	}
 	p.Show.Note("warning: an earlier restore replaced the database at " + restored.Local().Format(time.DateTime) + ", and may still have run at the requested time")

@@ -113,6 +113,26 @@ func TestExpired(t *testing.T) {
 	}
 }
 
+func TestCheckOutsideRestore(t *testing.T) {
+	backup := func(at int) FileBackup { return FileBackup{ID: "id", At: minute(at)} }
+	for name, c := range map[string]struct {
+		at, restored  time.Time
+		before, after FileBackup
+		refuses       bool
+	}{
+		"no restore":                {minute(11), time.Time{}, backup(1), backup(12), false},
+		"before the restore":        {minute(9), minute(10), backup(1), backup(12), false},
+		"inside":                    {minute(11), minute(10), backup(1), backup(12), true},
+		"the next backup":           {minute(12), minute(10), backup(12), backup(12), false},
+		"no backup since":           {minute(11), minute(10), backup(1), FileBackup{}, false},
+		"backups have failed since": {minute(60), minute(10), backup(1), backup(999), false},
+	} {
+		if err := CheckOutsideRestore(c.at, c.restored, backup(8), c.before, c.after); (err != nil) != c.refuses {
+			t.Errorf("%s: got %v", name, err)
+		}
+	}
+}
+
 func TestEndedBy(t *testing.T) {
 	all := []FileBackup{{ID: "a", At: minute(1)}, {ID: "b", At: minute(90)}}
 	for i, want := range []time.Time{minute(90), minute(200)} {

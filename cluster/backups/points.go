@@ -96,6 +96,32 @@ func Around(all []FileBackup, at time.Time) (before, after FileBackup) {
 	return before, after
 }
 
+// MayBeInsideRestore reports whether a restore may still have run at a time. The repository knows
+// when a restore replaced the database, but not when it replaced the files. The next backup of
+// files is the first sign of that. before is the last one up to the time.
+func MayBeInsideRestore(at, restored time.Time, before FileBackup) bool {
+	return before.At.Before(restored) && !restored.After(at)
+}
+
+// refuseAfterRestore limits the times that CheckOutsideRestore refuses. A restore requests a backup
+// of files when it ends. If that fails for days, the commits of those days must stay within reach.
+const refuseAfterRestore = 15 * time.Minute
+
+// CheckOutsideRestore refuses a time that probably lies inside a restore, if a later one works.
+// former is the last backup of files before that restore. before and after are around the time.
+func CheckOutsideRestore(at, restored time.Time, former, before, after FileBackup) error {
+	if !MayBeInsideRestore(at, restored, before) || after.ID == "" || at.Sub(restored) > refuseAfterRestore {
+		return nil
+	}
+	format := func(t time.Time) string { return t.In(at.Location()).Format(time.RFC3339) }
+	advice := "--at " + format(after.At) + " for the state after that restore"
+	if former.ID != "" {
+		advice += ", or --at " + format(former.At) + " for the state before it"
+	}
+	return fmt.Errorf("an earlier restore replaced the database at %s, and may not have replaced the files by the requested time. Use %s",
+		format(restored), advice)
+}
+
 // EndedBy returns a time by which one of the sorted backups had ended. A backup does not record its
 // end, but only one runs at a time.
 func EndedBy(all []FileBackup, b FileBackup, now time.Time) time.Time {
