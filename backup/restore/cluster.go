@@ -213,7 +213,7 @@ func (j *job) stopApplication(ctx context.Context) error {
 	}
 
 	// systemd limits how long a unit may take to stop.
-	if err := j.waitForMembers(ctx, describeRunningUnit); err != nil {
+	if err := j.waitForMembers(ctx, backups.DescribeRunningUnit); err != nil {
 		return err
 	}
 	j.waitForJobs(ctx)
@@ -224,22 +224,6 @@ func (j *job) stopApplication(ctx context.Context) error {
 		j.waitForFiles(ctx, view.Nodes[view.Leader.Node], j.self())
 	}
 	return nil
-}
-
-// describeRunningUnit names a unit that a node has not stopped yet, or returns "". It skips the
-// states in which handler-runner does not stop all units, because that wait might never end. So
-// might the wait for a node that cannot learn of the restore.
-func describeRunningUnit(r cluster.Report) string {
-	unaware := r.State != cluster.Active && (r.ConsulOutdated || !r.Vitals.At.IsZero() && !r.Vitals.HasConsul)
-	if unaware || !slices.Contains([]cluster.State{cluster.Active, cluster.Standby, cluster.Fenced, cluster.RunnerState}, r.State) {
-		return ""
-	}
-	for _, u := range r.Services {
-		if u.Running != cluster.No {
-			return "has not stopped " + u.Name + " yet"
-		}
-	}
-	return ""
 }
 
 // waitForJobs waits until the active node has stopped its jobs. Without an open queue, their leases

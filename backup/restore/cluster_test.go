@@ -154,32 +154,6 @@ func TestRestoreNeedsItsFolders(t *testing.T) {
 	check("")
 }
 
-func TestRestoreWaitsForEveryUnit(t *testing.T) {
-	for _, c := range []struct {
-		state   cluster.State
-		running cluster.Tri
-		waits   bool
-	}{
-		{cluster.Active, cluster.Yes, true},
-		{cluster.Active, cluster.Unknown, true}, // it is starting
-		{cluster.Active, cluster.No, false},
-		{cluster.Standby, cluster.Yes, true}, // even if it does not stream
-		{cluster.Fenced, cluster.Yes, true},
-		{cluster.RunnerState, cluster.Yes, true},
-		{cluster.Failed, cluster.Yes, false}, // its report is outdated
-		{cluster.Paused, cluster.Unknown, false},
-	} {
-		got := describeRunningUnit(cluster.Report{State: c.state, Services: []cluster.Unit{{Name: "web", Running: c.running}}})
-		if (got != "") != c.waits {
-			t.Errorf("%+v: got %q", c, got)
-		}
-	}
-	withoutConsul := cluster.Report{State: cluster.Standby, Vitals: cluster.Vitals{At: time.Now()}, Services: []cluster.Unit{{Running: cluster.Yes}}}
-	if got := describeRunningUnit(withoutConsul); got != "" {
-		t.Errorf("a standby that cannot learn of the restore %s", got)
-	}
-}
-
 // The time is that of the restore's own backup, even if a wrong clock has dated another one later.
 func TestRestoreKnowsTheTimeOfItsUndo(t *testing.T) {
 	t.Parallel()
