@@ -5,7 +5,7 @@
 // present ones, so that bad input changes nothing. It saves its progress after each step.
 //
 //	restore.go   the steps that all restores share, and those of a host without a cluster
-//	cluster.go   the steps in a cluster
+//	cluster.go   the steps in a cluster; switch.go has those that replace its data
 //	source.go    reads the repository; snapshot.go reads and writes a snapshot
 //	config.go    finds the revisions of the paths under config:
 //	files.go     stages and installs files; room.go checks that they fit
