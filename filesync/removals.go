@@ -45,11 +45,11 @@ func (s *session) confirmEarly() error {
 }
 
 // scanEarlierChanges returns when the index has all changes so far, also those of large files. That
-// also shows whether an rm -r is under way. A file that is renamed meanwhile needs another scan.
+// also shows whether an rm -r is under way. A file that moves meanwhile needs another scan.
 func (s *session) scanEarlierChanges(ctx context.Context) error {
-	before := s.watcher.countRenames()
+	before := s.watcher.countVanished()
 	err := s.flush(ctx)
-	if err == nil && s.watcher.countRenames() != before {
+	if err == nil && s.watcher.countVanished() != before {
 		err = s.flush(ctx)
 	}
 	if err != nil {

@@ -12,9 +12,15 @@ import (
 	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
+// maxRounds bounds a wait. A file that vanishes may live on under another name, as a link or as a
+// copy, so the wait needs another round for the new files. But nothing tells a copy from the next
+// mail in a busy queue. The last round therefore ends the wait, even if more files have vanished.
+const maxRounds = 5
+
 // Wait returns when enough peers have, on their disks, everything that was written or removed on
-// this node before the call, except held removals. Later writes do not prolong it. If ctx ends
-// first, the error says what is missing. If a folder on this node does not work, it fails at once.
+// this node before the call, except held removals. It follows data that moves meanwhile; see
+// maxRounds. If ctx ends first, the error says what is missing. If a folder on this node does not
+// work, it fails at once.
 func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 	if len(e.folders) == 0 {
 		return nil
@@ -22,35 +28,49 @@ func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 	if err := e.unlinked.problem(true); err != nil && w.Strict {
 		return fmt.Errorf("on %s, %w", e.opts.Name, err)
 	}
-	// A file that is renamed meanwhile needs another round under its new name.
-	before := e.renames()
-	if err := e.waitOnce(ctx, w); err != nil || e.renames() == before {
-		return err
+	unsent := backlog{}
+	for round := range maxRounds {
+		before := e.vanished()
+		// Later removals can take seconds to be judged, and the caller does not need them.
+		if err := e.catchUp(ctx, w, round == 0); err != nil {
+			return err
+		}
+		unsent.addFiles(e.folders)
+		if err := e.waitForPeers(ctx, w, unsent); err != nil || e.vanished() == before {
+			return err
+		}
 	}
-	return e.waitOnce(ctx, w)
+	return nil
 }
 
-// renames counts the renames of synced files so far.
-func (e *Engine) renames() (n uint64) {
+// vanished counts the synced names that were removed or renamed so far.
+func (e *Engine) vanished() (n uint64) {
 	for _, f := range e.folders {
 		if s, _ := f.state(); s != nil {
-			n += s.watcher.countRenames()
+			n += s.watcher.countVanished()
 		}
 	}
 	return n
 }
 
-func (e *Engine) waitOnce(ctx context.Context, w cluster.FilesWait) error {
+// catchUp returns when every change that was made before the call has a version. With removals, it
+// also waits until those are confirmed or held.
+func (e *Engine) catchUp(ctx context.Context, w cluster.FilesWait, removals bool) error {
 	for _, f := range e.folders {
-		err := f.catchUp(ctx, w.Full)
-		if err == nil && !w.Full {
+		err := f.catchUp(ctx, removals && w.Full)
+		if err == nil && removals && !w.Full {
 			err = f.waitUntilJudged(ctx)
 		}
 		if err != nil {
 			return fmt.Errorf("folder %s on %s: %w", f.Name, e.opts.Name, err)
 		}
 	}
-	nodes, unsent := w.Nodes, backlog{}
+	return nil
+}
+
+// waitForPeers returns when enough peers have confirmed their backlog.
+func (e *Engine) waitForPeers(ctx context.Context, w cluster.FilesWait, unsent backlog) error {
+	nodes := w.Nodes
 	err := e.changed.waitFor(ctx, func() bool {
 		if len(w.Nodes) == 0 {
 			nodes = e.network.managers()
@@ -126,6 +146,20 @@ func (s *session) indexChanges(ctx context.Context, removals bool) error {
 // backlog holds the entries that each peer of each folder must still confirm. A peer that connects
 // again is a new key, so it is compared again.
 type backlog map[*replica.Peer][]*replica.Entry
+
+// addFiles adds the files that the peers in the backlog lack by now, but no later removals.
+func (b backlog) addFiles(folders []*folder) {
+	isRemoval := func(e *replica.Entry) bool { return e.State != replica.Present }
+	for _, f := range folders {
+		f.with(func(r *replica.Replica) {
+			for _, p := range r.Peers() {
+				if entries, known := b[p]; known {
+					b[p] = append(entries, slices.DeleteFunc(p.Unsent(), isRemoval)...)
+				}
+			}
+		})
+	}
+}
 
 func (b backlog) isDelivered(folders []*folder, node string, w cluster.FilesWait) bool {
 	delivered := true

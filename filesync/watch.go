@@ -23,9 +23,9 @@ const collectFor = 15 * time.Millisecond
 // watcher reports the names that change in a folder. It uses inotify directly, because Engine.Wait
 // needs what the libraries for it do not offer: to know that no earlier change is still on its way.
 type watcher struct {
-	ignores func(name string, isDir bool) bool
-	changed func(names map[string]scanFlags)
-	renames atomic.Uint64
+	ignores  func(name string, isDir bool) bool
+	changed  func(names map[string]scanFlags)
+	vanished atomic.Uint64
 
 	mu     sync.Mutex
 	fd     int            // negative: there is no watch
@@ -89,10 +89,10 @@ func (w *watcher) run(ctx context.Context) error {
 	})
 }
 
-// countRenames returns the number of renames before the call.
-func (w *watcher) countRenames() uint64 {
+// countVanished returns how many names were removed or renamed before the call.
+func (w *watcher) countVanished() uint64 {
 	w.drain()
-	return w.renames.Load()
+	return w.vanished.Load()
 }
 
 // drain reports every change that was made before the call.
@@ -116,6 +116,7 @@ func (w *watcher) drain() {
 func (w *watcher) handle(changed map[string]scanFlags, wd int, mask uint32, base string) {
 	switch dir, known := w.dirs[wd]; {
 	case mask&unix.IN_Q_OVERFLOW != 0:
+		w.vanished.Add(1) // the lost events may have included one
 		changed["."] |= deep
 	case mask&unix.IN_IGNORED != 0: // removed or unmounted; something else may be there now
 		delete(w.dirs, wd)
@@ -123,8 +124,8 @@ func (w *watcher) handle(changed map[string]scanFlags, wd int, mask uint32, base
 			changed[dir] |= deep
 		}
 	case known && base != "" && !w.ignores(path.Join(dir, base), mask&unix.IN_ISDIR != 0):
-		if mask&unix.IN_MOVED_FROM != 0 {
-			w.renames.Add(1)
+		if mask&(unix.IN_MOVED_FROM|unix.IN_DELETE) != 0 {
+			w.vanished.Add(1)
 		}
 		name := path.Join(dir, base)
 		changed[name] |= flagsFor(mask)

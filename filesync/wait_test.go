@@ -1,0 +1,108 @@
+package filesync
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/internal/wait"
+)
+
+// stall keeps a peer from fetching data until resume is called. Announcements still flow.
+func (s *testNode) stall(peer *testNode) (resume func()) {
+	serving := s.engine.network.all()[peer.name].link.Load().serving
+	for range serveParallel {
+		serving <- struct{}{}
+	}
+	return func() {
+		for range serveParallel {
+			<-serving
+		}
+	}
+}
+
+func linkAndRemove(from, to string) error { return errors.Join(os.Link(from, to), os.Remove(from)) }
+
+func copyAndRemove(from, to string) error {
+	data, err := os.ReadFile(from)
+	return errors.Join(err, os.WriteFile(to, data, 0o644), os.Remove(from))
+}
+
+// waitForUpload waits as an application does.
+func (s *testNode) waitForUpload() error {
+	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
+	defer cancel()
+	return s.engine.Wait(ctx, cluster.FilesWait{Count: 1, Strict: true})
+}
+
+func TestWaitFollowsDataThatMoves(t *testing.T) {
+	type move func(from, to string) error
+	for name, moves := range map[string][]move{
+		"link":        {linkAndRemove},
+		"copy":        {copyAndRemove},
+		"two renames": {os.Rename, os.Rename},
+		"four moves":  {linkAndRemove, os.Rename, copyAndRemove, os.Rename},
+	} {
+		t.Run(name, func(t *testing.T) {
+			_, a, b := pair(t)
+			resume := a.stall(b)
+			a.write("0", "data")
+			done := make(chan error, 1)
+			go func() { done <- a.waitForUpload() }()
+			for i := 0; i <= len(moves) && len(done) == 0; i++ {
+				if i > 0 {
+					must(t, moves[i-1](a.path(fmt.Sprint(i-1)), a.path(fmt.Sprint(i))))
+				}
+				eventually(t, "a knows only the new name", func() bool {
+					f := a.engine.folders[0]
+					return f.entry(fmt.Sprint(i)).State == replica.Present && f.entry(fmt.Sprint(i-1)).State != replica.Removing
+				})
+				time.Sleep(200 * time.Millisecond) // for the wait to notice
+			}
+			if len(done) > 0 {
+				t.Errorf("the wait has ended, and b has %v", b.contents())
+			}
+			resume()
+			must(t, <-done)
+			if b.read(fmt.Sprint(len(moves))) != "data" {
+				t.Errorf("after the wait b has %v", b.contents())
+			}
+		})
+	}
+}
+
+// Each mail is gone before a standby can fetch it, so every round of a wait misses some.
+func TestWaitEndsWhileAQueueIsBusy(t *testing.T) {
+	st, s := newTestNodes(t, "a", "b")
+	a, b := s[0], s[1]
+	a.opts.Folders[0].AllowMassRemoval = true
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	inSync(t, 1, a, b)
+	var queue sync.WaitGroup
+	t.Cleanup(queue.Wait)
+	queue.Go(func() {
+		for n := 0; wait.Sleep(t.Context(), 5*time.Millisecond) == nil; n++ {
+			temp := a.path(fmt.Sprint("tmp", n))
+			_ = os.WriteFile(temp, []byte(temp), 0o644)
+			_ = linkAndRemove(temp, a.path(fmt.Sprint("new", n)))
+			_ = os.Remove(a.path(fmt.Sprint("new", n-5)))
+		}
+	})
+	eventually(t, "the queue runs", func() bool { return a.engine.vanished() > 100 })
+	for i := range 3 {
+		name, began := fmt.Sprint("upload", i), time.Now()
+		a.write(name, name)
+		must(t, a.waitForUpload())
+		if t.Logf("the wait takes %s", time.Since(began)); b.read(name) != name {
+			t.Errorf("b lacks %s", name)
+		}
+	}
+}
