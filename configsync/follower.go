@@ -157,6 +157,10 @@ func (p *follower) record(have files) (string, error) {
 	if err := p.tree.checkOwners(have); err != nil {
 		return "", err
 	}
+	// Otherwise a power cut could damage the files, and the damage would be the next revision.
+	if err := p.tree.sync(have); err != nil {
+		return "", fmt.Errorf("flush the files to disk: %w", err)
+	}
 	old := p.state
 	kept, err := p.keep(old.Files)
 	if err != nil {

@@ -173,9 +173,14 @@ func (t tree) readFile(path string, limit int64) (f cluster.ConfigFile, err erro
 	return f, err
 }
 
-func readContent(path string, limit int64) ([]byte, error) {
+// openFile opens a file or a folder of the tree for reading.
+func openFile(path string) (*os.File, error) {
 	// Without O_NONBLOCK, the file's owner could hold up the call with a lease.
-	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
+	return os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
+}
+
+func readContent(path string, limit int64) ([]byte, error) {
+	f, err := openFile(path)
 	if err != nil {
 		return nil, err
 	}

@@ -155,6 +155,24 @@ func setAccess(path string, f cluster.ConfigFile) error {
 	return errors.Join(file.Chmod(fs.FileMode(f.Mode)), file.Sync())
 }
 
+// sync makes the files durable that read has returned. That includes those that seem unchanged,
+// because a program may have written the same content again. A link is durable with its folder.
+func (t tree) sync(have files) error {
+	for _, f := range have {
+		if f.Type == cluster.ConfigLink {
+			continue
+		}
+		file, err := openFile(filepath.Join(t.path, f.Name))
+		if err != nil {
+			return err
+		}
+		if err := errors.Join(file.Sync(), file.Close()); err != nil {
+			return err
+		}
+	}
+	return flush(filepath.Dir(t.path))
+}
+
 // flush makes the names in a folder durable.
 func flush(dir string) error {
 	f, err := os.Open(dir)
