@@ -113,3 +113,50 @@ func TestUnknownOwnerSurvivesAFailover(t *testing.T) {
 	a.hasOwner("dir/x", "1005:50 644")
 	b.hasOwner("dir/x", "1003:50 644")
 }
+
+// The guide's steps for a user who gets another number on one host.
+func TestChownFollowsANewNumber(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	_, a, b := annasFiles(t)
+	b.setUsers(map[string]int{"anna": 1004})
+	b.fullScan()
+	b.setUsers(map[string]int{"anna": 1006})
+	b.fullScan()
+	b.hasOwner("dir/x", "1004:50 644")
+
+	must(t, os.Chown(b.path("dir/x"), 1006, -1))
+	b.fullScan()
+	a.sendTo(b)
+	a.hasOwner("dir/x", "1003:50 644")
+	b.hasOwner("dir/x", "1006:50 644")
+	if b.engine.folders[0].entry("dir/x").Unversioned() {
+		t.Error("b takes the chown for a change")
+	}
+}
+
+// The guide's steps for files that are older than their user.
+func TestTwoChownsGiveANumberItsName(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	_, a, b := pair(t)
+	chown := func(uid int) {
+		must(t, os.Chown(a.path("x"), uid, 50))
+		a.sendTo(b)
+	}
+	a.setUsers(nil)
+	a.write("x", "1")
+	chown(1003)
+	a.setUsers(map[string]int{"anna": 1003})
+	b.setUsers(map[string]int{"anna": 1004})
+	a.fullScan()
+	chown(1003)
+	b.fullScan()
+	b.hasOwner("x", "1003:50 644")
+
+	chown(0)
+	chown(1003)
+	b.hasOwner("x", "1004:50 644")
+}
