@@ -211,7 +211,7 @@ func (c *Client) FileConflicts(ctx context.Context, n cluster.Node) (list []clus
 	return list, err
 }
 
-// WrittenFiles lists the last files that the application wrote on a node.
+// WrittenFiles lists the last files that the application wrote or removed on a node.
 func (c *Client) WrittenFiles(ctx context.Context, n cluster.Node, limit int) (list []cluster.File, err error) {
 	err = c.call(ctx, http.MethodPost, n, "files/written", limit, &list)
 	return list, err

@@ -199,9 +199,27 @@ func printDivergence(w io.Writer, h heldExport) {
 	if len(h.Schema) > 0 {
 		fmt.Fprintln(w)
 	}
-	if len(h.Files) > 0 {
-		fmt.Fprintf(w, "\n%s wrote these files meanwhile. The active node merges them by itself; see 'understudy files conflicts'.\n", h.Node)
-		printFiles(w, h.Files)
+	printDivergedFiles(w, h.Node, h.Files)
+}
+
+func printDivergedFiles(w io.Writer, node string, files []cluster.File) {
+	var written []cluster.File
+	var removed [][]string
+	for _, f := range files {
+		if f.Removed {
+			removed = append(removed, []string{clock(f.Written), printable(f.Path)})
+		} else {
+			written = append(written, f)
+		}
+	}
+	if len(written) > 0 {
+		fmt.Fprintf(w, "\n%s wrote these files meanwhile. The active node merges them by itself; see 'understudy files conflicts'.\n", node)
+		printFiles(w, written)
+	}
+	if len(removed) > 0 {
+		fmt.Fprintf(w, "\n%s removed these files meanwhile. The other nodes remove them too, but the kept database may still refer to them.\n", node)
+		fmt.Fprintf(w, "To bring one back, run 'understudy files restore PATH' within %d days.\n", cluster.KeepVersionsFor/(24*time.Hour))
+		table(w, "REMOVED PATH", removed)
 	}
 }
 

@@ -124,6 +124,7 @@ type File struct {
 	Path    FilePath  `json:"path"`
 	Size    int64     `json:"size"`
 	Written time.Time `json:"written,omitzero"`
+	Removed bool      `json:"removed,omitempty"` // Written is then the time of the removal
 }
 
 // KeepVersionsFor is how long a node keeps a version that the cluster had.

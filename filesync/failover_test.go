@@ -298,3 +298,35 @@ func TestATouchOutlivesTheUnsentDeletionOfAFormerActiveNode(t *testing.T) {
 	a.run()
 	allHave(t, map[string]string{"touched": "1"}, a, b)
 }
+
+// a is the majority's active node, and loses the heal to b. Its removals still reach b. So its
+// export must list them, and b must be able to bring the files back.
+func TestTheRemovalsOfALosingMajorityAreListed(t *testing.T) {
+	st, a, b := pair(t)
+	for _, name := range []string{"dir/removed", "removed on b", "recreated on b"} {
+		a.write(name, name)
+	}
+	a.sendTo(b)
+	b.stop()
+	fork := time.Now()
+	must(t, errors.Join(os.RemoveAll(a.path("dir")), os.Remove(a.path("recreated on b"))))
+	a.sendTo()
+	a.stop() // the list survives a restart
+	st.activate("b", 2)
+	a.run()
+	b.run()
+	a.sendTo(b)
+	b.write("recreated on b", "new")
+	must(t, os.Remove(b.path("removed on b")))
+	b.sendTo(a)
+	allHave(t, map[string]string{"recreated on b": "new"}, a, b)
+
+	list, err := a.engine.Written(t.Context(), 10)
+	must(t, err)
+	if len(list) != 1 || list[0].Path != "/data/dir/removed" || !list[0].Removed || list[0].Written.Before(fork) {
+		t.Errorf("a lists %+v, want only the removal of dir/removed", list)
+	}
+	if kept := b.kept("", "dir/removed"); len(kept) != 1 || kept[0] != "dir/removed" {
+		t.Errorf("b keeps %q", kept)
+	}
+}

@@ -88,7 +88,8 @@ func (e *Engine) Conflicts() (list []cluster.File) {
 	return list
 }
 
-// Written lists the last files that the application wrote on this node, the newest first.
+// Written lists the last files that the application wrote or removed on this node, the newest
+// first. It leaves out unconfirmed removals, because a change of the active node undoes those.
 func (e *Engine) Written(ctx context.Context, limit int) (list []cluster.File, err error) {
 	for _, f := range e.folders {
 		if err := f.catchUp(ctx, false); err != nil {
@@ -96,8 +97,10 @@ func (e *Engine) Written(ctx context.Context, limit int) (list []cluster.File, e
 		}
 		f.with(func(r *replica.Replica) {
 			for entry := range r.All() {
-				if entry.Written != 0 && entry.Kind != replica.Dir {
-					list = append(list, cluster.File{Path: f.fullName(entry.Name), Size: entry.Size, Written: time.Unix(0, entry.Written)})
+				if entry.Written != 0 && entry.Kind != replica.Dir && entry.State != replica.Removing {
+					list = append(list, cluster.File{
+						Path: f.fullName(entry.Name), Size: entry.Size, Written: time.Unix(0, entry.Written), Removed: entry.State == replica.Deleted,
+					})
 				}
 			}
 		})

@@ -351,7 +351,11 @@ func (s *scan) record() error {
 
 func (f finding) entry(r *replica.Replica, by replica.Author) *replica.Entry {
 	if f.stamp == 0 {
-		return r.NotFound(f.name, by)
+		e := r.NotFound(f.name, by)
+		if e.State == replica.Removing && e.Kind != replica.Dir {
+			e.Written = time.Now().UnixNano()
+		}
+		return e
 	}
 	e := r.Found(f.name, f.content, by)
 	e.Stamp, e.Inode, e.Unknown = f.stamp, f.info.ID.Inode, f.unknown

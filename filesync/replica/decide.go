@@ -174,7 +174,10 @@ func (r *Replica) resolveConflict(mine *Entry, o offer) Step {
 }
 
 func take(action Action, mine *Entry, o offer) Step {
-	e := &Entry{Name: o.Name, State: o.State, Content: o.Content, Version: o.Version, Written: mine.Written}
+	e := &Entry{Name: o.Name, State: o.State, Content: o.Content, Version: o.Version}
+	if mine.State == o.State { // or a write would pass for a removal, or the reverse
+		e.Written = mine.Written
+	}
 	e.decidedAt = o.peer.local.order.received
 	return Step{Action: action, Old: mine, New: e, Peer: o.peer.Name, Source: o.Name}
 }

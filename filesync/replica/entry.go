@@ -72,7 +72,7 @@ type Entry struct {
 	// These stay on this node.
 	Inode   uint64       // tells a rename from the removal of one of several equal files
 	Stamp   uint64       // changes when the file on disk changes
-	Written int64        // when the application last wrote the file here, in Unix nanoseconds
+	Written int64        // when the application last wrote or removed the file here, in Unix nanoseconds
 	Held    bool         // a removal that waits for an operator
 	Suspect bool         // unversioned, in the place of a version that another node may still have
 	Renamed bool         // the old name of a file that no other manager had under its new name

@@ -278,7 +278,7 @@ func (r *Replica) confirmExcept(later set) (list []*Entry) {
 }
 
 func (r *Replica) deletion(e *Entry) *Entry {
-	d := &Entry{Name: e.Name, State: Deleted, Version: r.nextVersion(e)}
+	d := &Entry{Name: e.Name, State: Deleted, Version: r.nextVersion(e), Written: e.Written}
 	if e.Renamed {
 		d.Renamed, d.Inode, d.ModTime = true, e.Inode, e.ModTime
 	}

@@ -68,8 +68,8 @@ type Summary struct {
 	ForkXID  uint32    `json:"fork_xid"`
 	ForkTime time.Time `json:"fork_time"`
 
-	// Files were written on the node around and after the fork. They need not be applied: the
-	// active node merges them by itself.
+	// Files were written or removed on the node around and after the fork. They need not be applied:
+	// the active node merges them by itself. So the kept database may refer to a removed file.
 	Files []cluster.File `json:"files,omitempty"`
 }
 

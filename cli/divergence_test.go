@@ -1,0 +1,20 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
+)
+
+func TestShowListsRemovedFilesApart(t *testing.T) {
+	var text strings.Builder
+	files := []cluster.File{{Path: "/data/gone", Removed: true}, {Path: "/data/new"}}
+	printDivergence(&text, heldExport{Summary: divergence.Summary{Node: "beta", Files: files}})
+	written, removed, _ := strings.Cut(text.String(), "beta removed these files")
+	if !strings.Contains(written, "/data/new") || strings.Contains(written, "/data/gone") ||
+		!strings.Contains(removed, "/data/gone") || !strings.Contains(removed, "'understudy files restore PATH' within 7 days") {
+		t.Errorf("divergence show prints:\n%s", &text)
+	}
+}
