@@ -6,8 +6,8 @@ mount -t proc proc /proc
 
 # Consul, nfpm and golangci-lint are mounted from the host that runs the machine, and so is Go.
 install -d bin
-printf '#!/bin/sh\n' | tee bin/consul bin/golangci-lint >bin/nfpm
-chmod +x bin/*
+printf '#!/bin/sh\n' | tee packaging/build-consul bin/golangci-lint >bin/nfpm
+chmod +x packaging/build-consul bin/*
 packaging/setup test
 # What the package of understudy depends on and recommends.
 DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends polkitd logrotate

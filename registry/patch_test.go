@@ -1,0 +1,161 @@
+package registry_test
+
+import (
+	"crypto/tls"
+	"encoding/binary"
+	"net"
+	"net/http"
+	"net/netip"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/registry/registrytest"
+)
+
+// The first byte of a connection to a Consul server selects the protocol. See agent/pool/conn.go in
+// Consul.
+const consulRPC, consulTLS, consulTLSInsecure = 0, 3, 7
+
+// TestConsulIsPatched tries what the edits in packaging/build-consul close. A Consul without them
+// fails every subtest.
+func TestConsulIsPatched(t *testing.T) {
+	s := newTLSServer(t, "127.10.1.91")
+
+	t.Run("no handshake without a certificate", func(t *testing.T) {
+		if err := s.dial(t, consulTLSInsecure).Handshake(); err == nil {
+			t.Error("the server completed the handshake")
+		}
+	})
+
+	// Each operation gets a new lease, so that one failure does not hide the next.
+	attack := func(name, token string, op func(session string) object) {
+		t.Run(name, func(t *testing.T) {
+			session := s.newLease(t)
+			if answer := s.transact(t, token, op(session)); !strings.Contains(answer, "unknown operation type") {
+				t.Errorf("the server did not refuse the operation: %q", answer)
+			}
+			entry, _, err := s.raw.Session().Info(session, nil)
+			check(t, err)
+			if entry == nil {
+				t.Error("the active node's session has ended")
+			}
+		})
+	}
+	deleteService := func(name string) func(string) object {
+		return func(string) object {
+			return object{"Service": object{"Verb": "delete", "Node": "active", "Service": object{"ID": "checks", "Service": name}}}
+		}
+	}
+	attack("a service, without a token", "", deleteService("consul"))
+	attack("a service, with a runner's token", s.runner[registry.HolderHandlerRunner], deleteService("runners"))
+	attack("a check, with a runner's token", s.runner[registry.HolderCheckRunner], func(string) object {
+		return object{"Check": object{"Verb": "delete", "Check": object{
+			"Node": "active", "CheckID": "answer", "ServiceID": "x", "ServiceName": "understudy-r"}}}
+	})
+	attack("a session, without a token", "", func(session string) object {
+		return object{"Session": object{"Verb": "delete", "Session": object{"ID": session}}}
+	})
+	// This one comes last: it crashes a Consul without the edits.
+	attack("an intention, without a token", "", func(string) object {
+		return object{"Intention": object{"Op": "delete"}}
+	})
+}
+
+// tlsServer is a server with TLS and ACLs, as on a real host.
+type tlsServer struct {
+	*registrytest.Server
+	raw      *api.Client // has the management token
+	runner   registry.Secrets
+	postgres tls.Certificate
+}
+
+func newTLSServer(t *testing.T, address string) *tlsServer {
+	t.Helper()
+	conf := firstNodeConfig(t)
+	conf.Address, conf.Tokens = address, secrets()
+	dir := certs.Dir(filepath.Dir(conf.CAFile))
+	s := &tlsServer{Server: registrytest.StartWith(t, conf), runner: secrets()}
+
+	node, err := dir.ClientTLS(conf.Name)
+	check(t, err)
+	root, err := registry.Open(registry.Config{Address: s.Address, Token: s.Token, TLS: node})
+	check(t, err)
+	t.Cleanup(root.Close)
+	waitFor(t, "the ACLs work", func() bool { return root.ACL.Bootstrap(t.Context()) == nil })
+	check(t, root.ACL.Grant(t.Context(), cluster.Node{Name: "r", Kind: cluster.Runner}, s.runner))
+	s.raw, err = api.NewClient(&api.Config{Address: s.Address, Scheme: "https", Token: s.Token,
+		HttpClient: &http.Client{Transport: &http.Transport{TLSClientConfig: node}}})
+	check(t, err)
+
+	text, err := dir.IssuePostgres(conf.Name, address, netip.Addr{})
+	check(t, err)
+	s.postgres, err = tls.X509KeyPair(text, text)
+	check(t, err)
+	return s
+}
+
+// newLease returns a new session of the node "active", which depends on the check of a service.
+func (s *tlsServer) newLease(t *testing.T) string {
+	t.Helper()
+	_, err := s.raw.Catalog().Register(&api.CatalogRegistration{Node: "active", Address: "127.10.1.92",
+		Service: &api.AgentService{ID: "checks", Service: "understudy-active"},
+		Check:   &api.AgentCheck{CheckID: "answer", ServiceID: "checks", Status: api.HealthPassing}}, nil)
+	check(t, err)
+	session, _, err := s.raw.Session().Create(&api.SessionEntry{Node: "active", NodeChecks: []string{"answer"}}, nil)
+	check(t, err)
+	return session
+}
+
+// dial connects to the servers' port, and sends the byte that selects a protocol with TLS.
+func (s *tlsServer) dial(t *testing.T, protocol byte, own ...tls.Certificate) *tls.Conn {
+	t.Helper()
+	conn, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", net.JoinHostPort(s.Config.Address, "8300"))
+	check(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	check(t, conn.SetDeadline(time.Now().Add(deadline)))
+	_, err = conn.Write([]byte{protocol})
+	check(t, err)
+	return tls.Client(conn, &tls.Config{InsecureSkipVerify: true, Certificates: own})
+}
+
+// transact sends a transaction with PostgreSQL's certificate, and returns the raw answer.
+func (s *tlsServer) transact(t *testing.T, token string, op object) string {
+	t.Helper()
+	conn := s.dial(t, consulTLS, s.postgres)
+	request := pack([]byte{consulRPC}, object{"ServiceMethod": "Txn.Apply"})
+	request = pack(request, object{"Datacenter": registry.Datacenter, "Token": token, "Ops": []object{op}})
+	_, err := conn.Write(request)
+	check(t, err)
+	answer := make([]byte, 4096)
+	n, err := conn.Read(answer)
+	check(t, err)
+	return string(answer[:n])
+}
+
+type object map[string]any
+
+// pack appends a value in MessagePack. Objects and lists may have up to 15 entries.
+func pack(out []byte, value any) []byte {
+	switch v := value.(type) {
+	case string:
+		out = append(binary.BigEndian.AppendUint16(append(out, 0xda), uint16(len(v))), v...)
+	case []object:
+		out = append(out, 0x90|byte(len(v)))
+		for _, entry := range v {
+			out = pack(out, entry)
+		}
+	case object:
+		out = append(out, 0x80|byte(len(v)))
+		for key, entry := range v {
+			out = pack(pack(out, key), entry)
+		}
+	}
+	return out
+}
