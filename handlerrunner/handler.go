@@ -273,9 +273,6 @@ func (h *Handler) enter(d cluster.Decision) {
 	if from == cluster.ActiveMinority {
 		h.minority.setElected(cluster.Unknown)
 	}
-	if d.To != cluster.Promoting && d.To != cluster.Active {
-		h.Hold(time.Time{}) // this process fences PostgreSQL itself
-	}
 	// A promotion must be fast. It is saved with the lock; before that, the node is still a
 	// standby.
 	if d.To != cluster.Promoting {
@@ -284,6 +281,10 @@ func (h *Handler) enter(d cluster.Decision) {
 	h.Log.Info("state", "from", string(from), "to", string(d.To), "reason", d.Reason, "detail", d.Detail, "epoch", epoch)
 	h.Journal.Write(cluster.EventState, epoch, fmt.Sprintf("%s is %s: %s", h.Node, d.To, d.Reason),
 		cluster.StateChange{From: from, To: d.To, Detail: d.Detail})
+	// This process now fences the node itself. Disarm last: the writes above may hang on the disk.
+	if d.To != cluster.Promoting && d.To != cluster.Active {
+		h.Hold(time.Time{})
+	}
 }
 
 // act does one action. A long one starts as the task.

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -108,5 +109,28 @@ func TestPromiseIsSavedBeforeItIsGiven(t *testing.T) {
 	}
 	if got := again.state.get().Promise; got != 7 {
 		t.Errorf("the next run knows of epoch %d, want 7", got)
+	}
+}
+
+// A write to a disk that hangs never returns. So the dead man's switch must stay armed until the
+// driver has written all that comes before the fence.
+func TestSwitchIsDisarmedAfterTheLastWrite(t *testing.T) {
+	var log strings.Builder
+	file, disarmed := filepath.Join(t.TempDir(), "state.json"), false
+	hold := func(until time.Time) {
+		disarmed = until.IsZero()
+		if saved, _ := statefile.Read[savedState](file); saved.State != cluster.Fenced {
+			t.Error("the switch is disarmed before the state is saved")
+		}
+		if !strings.Contains(log.String(), "to=fenced") {
+			t.Error("the switch is disarmed before the state is logged")
+		}
+	}
+	h, err := New(Options{Node: "a", State: file, Journal: noJournal{}, Hold: hold, Log: slog.New(slog.NewTextHandler(&log, nil))})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if h.enter(cluster.Decision{To: cluster.Fenced}); !disarmed {
+		t.Error("the switch stays armed, and would spoil the fast shutdown")
 	}
 }

@@ -38,7 +38,7 @@ func run(ctx context.Context, host *node.Host) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return watcher.Run(ctx, o) })
 	group.Go(func() error {
-		deadman.Switch(host.Layout.Lease()).Watch(ctx, grace, func(ctx context.Context) error { return fence(ctx, host) })
+		deadman.Switch(host.Layout.Lease()).Watch(ctx, grace, func(ctx context.Context) error { return fence(ctx, host, host.Units()) })
 		return nil
 	})
 	return group.Wait()
@@ -47,19 +47,19 @@ func run(ctx context.Context, host *node.Host) error {
 // grace is how long handler-runner has to react to its expired lease by itself.
 const grace = 150 * time.Millisecond
 
-// fence kills PostgreSQL, and stops the leader's units.
-func fence(ctx context.Context, host *node.Host) error {
+// fence kills PostgreSQL, and stops the leader's units. It logs last, because the disk may hang.
+func fence(ctx context.Context, host *node.Host, units node.Units) error {
 	if !host.Record.Node.Kind.HasDatabase() {
 		return nil
 	}
-	err := host.Units().Kill(ctx, host.Config.Postgres.Unit, syscall.SIGKILL)
-	host.Log.Warn("PostgreSQL killed: the lease is over, and handler-runner has not fenced this node", "error", err)
+	err := units.Kill(ctx, host.Config.Postgres.Unit, syscall.SIGKILL)
+	defer host.Log.Warn("PostgreSQL killed: the lease is over, and handler-runner has not fenced this node", "error", err)
 	if err != nil {
 		return err
 	}
 	for _, unit := range host.Config.Services.Leader {
 		go func() { // the switch must not wait for a slow unit
-			host.Log.Warn("leader unit stopped", "unit", unit, "error", host.Units().Stop(ctx, unit))
+			host.Log.Warn("leader unit stopped", "unit", unit, "error", units.Stop(ctx, unit))
 		}()
 	}
 	return nil
