@@ -135,6 +135,33 @@ func TestMinorityDoesNotTakeTheAddressWhileItMoves(t *testing.T) {
 	})
 }
 
+// The cluster may use another link, so the lease outlasts the one that clients use.
+func TestLinkWithoutCarrier(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, b *host) {
+		first := a.claim(longLease, true)
+		eventually(t, "a holds the address", first.holds)
+		run(t, "ip link set %sa down", a.bridge)
+		eventually(t, "a reports the link", first.hasProblem("eth0 has no carrier"))
+		if first.holds() {
+			t.Error("a reports that it holds the address")
+		}
+		first.freeze()
+		a.release()
+		eventually(t, "a removes the address", func() bool { return !a.hasAddress() })
+
+		second := b.claim(longLease, true)
+		eventually(t, "the client reaches b", func() bool { return greeting(b.address.Addr()) == "b" })
+		second.freeze()
+		b.release()
+		third := a.claim(longLease, true)
+		eventually(t, "a reports the link again", third.hasProblem("eth0 has no carrier"))
+		run(t, "ip link set %sa up", a.bridge)
+		eventually(t, "a holds the address again", third.holds)
+		// The client has b in its cache, so this needs an announcement.
+		eventually(t, "the client reaches a", func() bool { return greeting(a.address.Addr()) == "a" })
+	})
+}
+
 func TestAddressInAnotherNetworkIsRefused(t *testing.T) {
 	err := Check(t.Context(), netip.MustParsePrefix("192.0.2.100/24"), false)
 	if err == nil || !strings.Contains(err.Error(), "no interface in the network 192.0.2.0/24") {

@@ -119,10 +119,22 @@ func findInterface(p netip.Prefix) (networkInterface, error) {
 	for _, a := range list {
 		if ip := addrOf(a.IP); ip != nic.address && p.Contains(ip) && (!nic.held || a.LinkIndex == nic.index) {
 			nic.index, nic.own = a.LinkIndex, ip
-			return nic, nil
+			return nic, nic.checkCarrier()
 		}
 	}
 	return nic, fmt.Errorf("this host has no interface in the network %s; choose an address in one of its networks, or set address_command", p.Masked())
+}
+
+// checkCarrier returns an error if the link is down. The kernel keeps the addresses of such a link.
+func (n networkInterface) checkCarrier() error {
+	link, err := netlink.LinkByIndex(n.index)
+	if err != nil {
+		return fmt.Errorf("read the state of the interface with the address %s: %w", n.own, err)
+	}
+	if a := link.Attrs(); a.RawFlags&unix.IFF_LOWER_UP == 0 {
+		return fmt.Errorf("the interface %s has no carrier, so clients cannot reach this host; check its cable and its switch port", a.Name)
+	}
+	return nil
 }
 
 func addrOf(ip net.IP) netip.Addr {
