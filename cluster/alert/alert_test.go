@@ -268,6 +268,9 @@ func TestSender(t *testing.T) {
 		"it holds the lock, and only this node cannot reach it": {func(s *health.Snapshot, a, _ *cluster.Vitals) {
 			s.Nodes[0].Online, *a = false, cluster.Vitals{}
 		}, "a"},
+		"it holds the lock, and cannot reach itself": {func(s *health.Snapshot, a, _ *cluster.Vitals) {
+			s.Self, s.Nodes[0].Online, *a = "a", false, cluster.Vitals{}
+		}, "a"},
 		"it has no Consul":      {func(_ *health.Snapshot, a, _ *cluster.Vitals) { a.HasConsul = false }, "b"},
 		"only b has a channel":  {func(_ *health.Snapshot, _, b *cluster.Vitals) { b.Channels = []string{"mail"} }, "b"},
 		"no monitor is visible": {func(_ *health.Snapshot, a, b *cluster.Vitals) { *a, *b = cluster.Vitals{}, cluster.Vitals{} }, "b"},

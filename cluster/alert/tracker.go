@@ -64,8 +64,9 @@ func (t *Tracker) isGone(a health.Alarm) bool {
 // that reaches Consul, then a node with channels, then the active node. Nodes may disagree for a
 // moment. An alert is then sent twice, never not at all.
 func Sender(s health.Snapshot) string {
-	// It holds the lock, so it lives, and cannot see that others would send in its place.
-	if active := s.Active(); !s.IsStale() && active != "" && active != s.Self && !s.Node(active).Online {
+	// It holds the lock, so it lives, and cannot see that others would send in its place. It must
+	// come to the same result if it cannot even reach itself.
+	if active := s.Active(); !s.IsStale() && active != "" && !s.Node(active).Online {
 		return active
 	}
 	running := slices.DeleteFunc(slices.Clone(s.Nodes), func(n health.Node) bool {
