@@ -285,3 +285,39 @@ func TestSender(t *testing.T) {
 		}
 	}
 }
+
+// The managers' Consul runs, but their daemons do not. One of the other members sends the alarm.
+func TestWitnessReportsThatNoNodeIsActive(t *testing.T) {
+	for name, c := range map[string]struct {
+		self, silent string
+		want         int
+	}{
+		"no manager reports":            {"w", "ab", 1},
+		"another member sends":          {"x", "ab", 0},
+		"a manager sends":               {"w", "a", 0},
+		"a manager has Consul's ledger": {"a", "ab", 0},
+	} {
+		w := newWorld()
+		w.active = ""
+		for range 60 {
+			w.now = w.now.Add(time.Second)
+			s := w.snapshot()
+			s.Self = c.self
+			for _, name := range []string{"w", "x"} {
+				s.Nodes = append(s.Nodes, health.Node{Node: cluster.Node{Name: name, Kind: cluster.Witness}, Online: true, Report: s.Nodes[1].Report})
+			}
+			for i := range c.silent {
+				s.Nodes[i].Online, s.Nodes[i].Report = false, cluster.Report{}
+			}
+			w.tracker.Observe(w.now, health.Alarms(s))
+			w.local.AdvanceLocal(Input{Snapshot: s, Tracker: &w.tracker, Channels: []string{"mail"}, Repeat: time.Hour})
+		}
+		if got := len(w.local.Outbox); got != c.want {
+			t.Errorf("%s: %d messages, want %d", name, got, c.want)
+		}
+		w.active = "a"
+		if w.run(time.Minute); len(w.local.Raised) > 0 {
+			t.Errorf("%s: %v is not cleared", name, w.local.Raised)
+		}
+	}
+}

@@ -60,7 +60,7 @@ type Incident struct {
 }
 
 // Ledger is the durable state of alerting. The cluster has one in Consul. Each node has another on
-// its disk, for the times when it has no Consul.
+// its disk, for the times when it cannot use that one.
 type Ledger struct {
 	Epoch  cluster.Epoch           `json:"epoch"` // the last change of the active node that was noted
 	Active string                  `json:"active"`
@@ -102,12 +102,12 @@ func (l *Ledger) Advance(in Input) {
 }
 
 // AdvanceLocal brings a node's own ledger up to date. Its only alarms are that the node's partition
-// has no majority or no Consul.
+// has no majority or no Consul, and that no node is active while no manager can say so.
 func (l *Ledger) AdvanceLocal(in Input) {
 	l.close(in.At)
-	othersCan := slices.ContainsFunc(in.Nodes, func(n health.Node) bool { return n.Kind == cluster.Manager && n.Report.Vitals.HasConsul })
+	othersCan := slices.ContainsFunc(in.Nodes, isManagerWithConsul)
 	for _, a := range in.Tracker.Lasting() {
-		if a.Kind == health.CutOff || a.Kind == health.NoConsul && !othersCan {
+		if a.Kind == health.CutOff || a.Kind == health.NoConsul && !othersCan || a.Kind == health.NoActive && !isManager(in.Node(in.Self)) {
 			l.raise(in, a, Sender(in.Snapshot) == in.Self)
 		}
 	}

@@ -69,9 +69,11 @@ func Sender(s health.Snapshot) string {
 	if active := s.Active(); !s.IsStale() && active != "" && !s.Node(active).Online {
 		return active
 	}
-	running := slices.DeleteFunc(slices.Clone(s.Nodes), func(n health.Node) bool {
-		return n.Report.Vitals.At.IsZero() || !s.IsStale() && n.Kind != cluster.Manager
-	})
+	running := slices.DeleteFunc(slices.Clone(s.Nodes), func(n health.Node) bool { return n.Report.Vitals.At.IsZero() })
+	// Only a manager can use the cluster's ledger.
+	if !s.IsStale() && (isManager(s.Node(s.Self)) || slices.ContainsFunc(running, isManager)) {
+		running = slices.DeleteFunc(running, func(n health.Node) bool { return !isManager(n) })
+	}
 	if len(running) == 0 {
 		return s.Self
 	}
@@ -80,9 +82,13 @@ func Sender(s health.Snapshot) string {
 	}
 	return slices.MinFunc(running, func(a, b health.Node) int {
 		return cmp.Or(
-			first(func(n health.Node) bool { return n.Kind == cluster.Manager && n.Report.Vitals.HasConsul }, a, b),
+			first(isManagerWithConsul, a, b),
 			first(func(n health.Node) bool { return len(n.Report.Vitals.Channels) > 0 }, a, b),
 			first(func(n health.Node) bool { return n.Name == s.Active() }, a, b),
 			strings.Compare(a.Name, b.Name))
 	}).Name
 }
+
+func isManager(n health.Node) bool { return n.Kind == cluster.Manager }
+
+func isManagerWithConsul(n health.Node) bool { return isManager(n) && n.Report.Vitals.HasConsul }
