@@ -31,6 +31,13 @@ const (
 	lastRetry  = time.Minute
 )
 
+// A node that waits for its turn to send reads the ledger every turnPoll. After turnTimeout it
+// tries anyway, because the other node may never do so.
+const (
+	turnPoll    = time.Second
+	turnTimeout = 5 * time.Minute
+)
+
 // notifier keeps the ledgers up to date, and sends what they hold.
 type notifier struct {
 	host     *node.Host
@@ -48,7 +55,7 @@ type notifier struct {
 // outbox is a ledger with the goroutines that work on it.
 type outbox struct {
 	name    string
-	mine    func(alert.Input) bool // whether this node is responsible now
+	shared  bool // it is in Consul, and all managers work on it
 	advance func(*alert.Ledger, alert.Input)
 	update  func(context.Context, func(*alert.Ledger)) (alert.Ledger, error)
 	after   func(context.Context, alert.Input) error // runs after each advance
@@ -56,17 +63,28 @@ type outbox struct {
 	news chan struct{}
 }
 
+func (o *outbox) isReachable(in *alert.Input) bool { return in != nil && !(o.shared && in.IsStale()) }
+
+// isMine reports whether this node is the one to advance the ledger.
+func (o *outbox) isMine(in *alert.Input) bool {
+	return !o.shared || alert.Sender(in.Snapshot) == in.Self
+}
+
+// hasTurn reports whether this node is the one to send through a channel.
+func (o *outbox) hasTurn(l alert.Ledger, in *alert.Input, channel string) bool {
+	return !o.shared || l.HasTurn(in.Snapshot, channel)
+}
+
 func newNotifier(host *node.Host, reg *registry.Client) *notifier {
 	n := &notifier{host: host, reg: reg, channels: channel.All(host.Config.Alerts, host.Log), problems: map[string]string{}}
 	n.outboxes = []*outbox{{
-		name: "local", mine: func(alert.Input) bool { return true }, advance: (*alert.Ledger).AdvanceLocal,
+		name: "local", advance: (*alert.Ledger).AdvanceLocal,
 		update: openLocalLedger(host).update, after: func(context.Context, alert.Input) error { return nil },
 		news: make(chan struct{}, 1),
 	}}
 	if host.Record.Node.Kind == cluster.Manager {
 		n.outboxes = append(n.outboxes, &outbox{
-			name: "shared", mine: func(in alert.Input) bool { return !in.IsStale() && alert.Sender(in.Snapshot) == in.Self },
-			advance: (*alert.Ledger).Advance, update: reg.Monitor.UpdateLedger, after: n.archive,
+			name: "shared", shared: true, advance: (*alert.Ledger).Advance, update: reg.Monitor.UpdateLedger, after: n.archive,
 			news: make(chan struct{}, 1),
 		})
 	}
@@ -111,32 +129,41 @@ func (n *notifier) run(ctx context.Context) {
 	all.Wait()
 }
 
-// keep advances a ledger with each observation, and wakes the channels that have work.
+// keep advances or reads a ledger with each observation, and wakes the channels that have work.
 func (n *notifier) keep(ctx context.Context, o *outbox, due map[string]chan struct{}) {
 	for pause := time.Hour; wait.SleepOrWake(ctx, pause, o.news) == nil; {
 		pause = time.Hour
 		in := n.latest.Load()
-		if in == nil || !o.mine(*in) {
+		if !o.isReachable(in) {
 			continue
 		}
-		now := *in
-		now.At = time.Now()
-		l, err := o.update(ctx, func(l *alert.Ledger) { o.advance(l, now) })
-		if err == nil {
-			err = o.after(ctx, now)
-		}
-		if err != nil && ctx.Err() == nil {
-			n.host.Log.Warn("alerts not stored", "ledger", o.name, "error", err)
+		var l alert.Ledger
+		if o.isMine(in) {
+			l = n.advance(ctx, o, *in)
+			if closes, open := l.Closes(); open {
+				pause = time.Until(closes)
+			}
+		} else if len(n.channels) > 0 {
+			l, _ = o.update(ctx, func(*alert.Ledger) {}) // the next observation reads it again
 		}
 		for name, wake := range due {
-			if _, ok := l.Next(name); ok {
+			if _, ok := l.Next(name); ok && o.hasTurn(l, in, name) {
 				wait.Wake(wake)
 			}
 		}
-		if closes, open := l.Closes(); open {
-			pause = time.Until(closes)
-		}
 	}
+}
+
+func (n *notifier) advance(ctx context.Context, o *outbox, in alert.Input) alert.Ledger {
+	in.At = time.Now()
+	l, err := o.update(ctx, func(l *alert.Ledger) { o.advance(l, in) })
+	if err == nil {
+		err = o.after(ctx, in)
+	}
+	if err != nil && ctx.Err() == nil {
+		n.host.Log.Warn("alerts not stored", "ledger", o.name, "error", err)
+	}
+	return l
 }
 
 // deliver sends a channel's incidents in order.
@@ -154,13 +181,14 @@ func (n *notifier) deliver(ctx context.Context, o *outbox, c channel.Channel, wa
 	}
 }
 
-// sendAll sends until nothing is left, or another node has become responsible.
+// sendAll returns nil when nothing is left to send. It waits while another node has the turn, so
+// this node's problem with the channel lasts as long as a message is stuck.
 func (n *notifier) sendAll(ctx context.Context, o *outbox, c channel.Channel) error {
-	sent := ""
-	for {
-		in := n.latest.Load()
-		if sent == "" && (in == nil || !o.mine(*in)) {
-			return nil
+	for sent, waitingSince := "", time.Now(); ctx.Err() == nil; {
+		if sent == "" && !o.isReachable(n.latest.Load()) {
+			_ = wait.Sleep(ctx, turnPoll)
+			waitingSince = time.Now()
+			continue
 		}
 		var l alert.Ledger
 		// Do not send a mail again only because Consul is electing a leader.
@@ -171,16 +199,33 @@ func (n *notifier) sendAll(ctx context.Context, o *outbox, c channel.Channel) er
 			return err
 		}
 		incident, ok := l.Next(c.Name)
-		if !ok || !o.mine(*in) {
+		if !ok {
 			return nil
 		}
-		if m := l.Message(incident, in.Snapshot, in.Changes); !m.IsEmpty() {
-			if err := c.Send(ctx, m); err != nil {
-				return err
-			}
+		in := n.latest.Load()
+		if !o.isReachable(in) || !o.hasTurn(l, in, c.Name) && time.Since(waitingSince) < turnTimeout {
+			sent = ""
+			_ = wait.Sleep(ctx, turnPoll)
+			continue
+		}
+		if err := n.send(ctx, o, c, l.Message(incident, in.Snapshot, in.Changes)); err != nil {
+			return err
 		}
 		sent = incident.ID
 	}
+	return ctx.Err()
+}
+
+// send sends one message. If a configured channel fails, it passes the turn on.
+func (n *notifier) send(ctx context.Context, o *outbox, c channel.Channel, m alert.Message) error {
+	if m.IsEmpty() {
+		return nil
+	}
+	err := c.Send(ctx, m)
+	if err != nil && o.shared && slices.Contains(namesOf(n.channels), c.Name) {
+		_, _ = o.update(ctx, func(l *alert.Ledger) { l.NotSent(m.Sender, c.Name) }) // or else this node tries again
+	}
+	return err
 }
 
 // setProblem notes the result of a configured channel. If events cannot be recorded, Consul is

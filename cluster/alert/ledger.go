@@ -6,6 +6,7 @@
 package alert
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -68,6 +69,10 @@ type Ledger struct {
 	Outbox []Incident              `json:"outbox,omitempty"` // oldest first
 	Told   time.Time               `json:"told"`             // when the last incident began
 	Count  uint32                  `json:"count"`            // of IDs
+
+	// Failed lists the nodes that have failed to send, by channel, the latest last. A channel's list
+	// ends when it has nothing left to send.
+	Failed map[string][]string `json:"failed,omitempty"`
 }
 
 // Input is what a Ledger is compared with.
@@ -129,7 +134,7 @@ func (l *Ledger) Alarms() []health.Alarm {
 // Clone returns a copy that can be changed.
 func (l *Ledger) Clone() Ledger {
 	c := *l
-	c.Raised, c.Outbox = maps.Clone(l.Raised), slices.Clone(l.Outbox)
+	c.Raised, c.Outbox, c.Failed = maps.Clone(l.Raised), slices.Clone(l.Outbox), maps.Clone(l.Failed)
 	for i := range c.Outbox {
 		c.Outbox[i].Notices, c.Outbox[i].Pending = slices.Clone(c.Outbox[i].Notices), slices.Clone(c.Outbox[i].Pending)
 	}
@@ -162,6 +167,32 @@ func (l *Ledger) Sent(id, channel string) {
 		}
 	}
 	l.Outbox = slices.DeleteFunc(l.Outbox, func(i Incident) bool { return i.Closed && len(i.Pending) == 0 })
+	if _, more := l.Next(channel); !more {
+		delete(l.Failed, channel)
+	}
+}
+
+// NotSent records that a node has failed to send through a channel. That ends its turn.
+func (l *Ledger) NotSent(node, channel string) {
+	if l.Failed == nil {
+		l.Failed = map[string][]string{}
+	}
+	others := slices.DeleteFunc(slices.Clone(l.Failed[channel]), func(n string) bool { return n == node })
+	l.Failed[channel] = append(others, node)
+}
+
+// HasTurn reports whether s.Self is the node to send through one of its channels now. Sender has
+// the first turn. After a failure, the managers with that channel take turns until one succeeds,
+// because the fault may lie with one host. Only one tries at a time, so a message is sent once.
+func (l *Ledger) HasTurn(s health.Snapshot, channel string) bool {
+	failed := l.Failed[channel]
+	if len(failed) == 0 {
+		return Sender(s) == s.Self
+	}
+	return !slices.ContainsFunc(s.Nodes, func(n health.Node) bool {
+		comesFirst := cmp.Or(slices.Index(failed, n.Name)-slices.Index(failed, s.Self), cmp.Compare(n.Name, s.Self)) < 0
+		return comesFirst && isManagerWithConsul(n) && slices.Contains(n.Report.Vitals.Channels, channel)
+	})
 }
 
 // noteChanges notes each change of the active node. The view shows the last one even if its events

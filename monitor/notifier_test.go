@@ -1,0 +1,167 @@
+package monitor
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/alert"
+	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/monitor/channel"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/registry"
+)
+
+var managers = []string{"a", "b", "c"}
+
+// trio is the notifiers of three managers, with one ledger and one mail server. a is active.
+type trio struct {
+	notifiers map[string]*notifier
+	tracker   alert.Tracker
+	epoch     cluster.Epoch
+	stuck     string // its notifier gets no news
+
+	mu      sync.Mutex
+	ledger  alert.Ledger
+	failing []string // the nodes that cannot reach the mail server
+	mails   []string
+}
+
+// newTrio starts the notifiers. Only the nodes in withMail have that channel.
+func newTrio(t *testing.T, withMail ...string) *trio {
+	c := &trio{notifiers: map[string]*notifier{}, epoch: 1}
+	for _, name := range managers {
+		host := &node.Host{Log: slog.New(slog.DiscardHandler)}
+		host.Record.Node, host.Config.Alerts.Repeat = cluster.Node{Name: name, Kind: cluster.Manager}, time.Hour
+		n := newNotifier(host, &registry.Client{})
+		host.Record.Node.Kind = cluster.Witness // leaves out the channel "events", which needs Consul
+		shared := n.outboxes[1]
+		n.outboxes, shared.update = []*outbox{shared}, c.update
+		if slices.Contains(withMail, name) {
+			n.channels = []channel.Channel{{Name: "mail", Send: c.send}}
+		}
+		c.notifiers[name] = n
+		go n.run(t.Context())
+	}
+	c.run(10 * time.Second)
+	return c
+}
+
+func (c *trio) update(_ context.Context, change func(*alert.Ledger)) (alert.Ledger, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	change(&c.ledger)
+	return c.ledger.Clone(), nil
+}
+
+// send is slow, so that two nodes that try at about the same time both succeed.
+func (c *trio) send(ctx context.Context, m alert.Message) error {
+	select {
+	case <-time.After(10 * time.Second):
+	case <-ctx.Done():
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if slices.Contains(c.failing, m.Sender) {
+		return errors.New("no route to host")
+	}
+	c.mails = append(c.mails, m.Events[0].Name)
+	return nil
+}
+
+func (c *trio) fail(nodes ...string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.failing = nodes
+}
+
+func (c *trio) snapshot() health.Snapshot {
+	s := health.Snapshot{At: time.Now(), View: cluster.View{
+		Info: &cluster.Info{}, Nodes: map[string]cluster.Node{}, Sync: cluster.SyncSet{K: 1},
+		Leader: cluster.Leader{Node: "a", Epoch: c.epoch, Held: true, Ready: true},
+	}}
+	for _, name := range managers {
+		n := health.Node{Node: cluster.Node{Name: name, Kind: cluster.Manager}, Online: true, Report: cluster.Report{
+			State: cluster.Standby, Streaming: name != "a", Files: cluster.FilesReport{At: s.At, Complete: cluster.Yes},
+			Vitals: cluster.Vitals{At: s.At, HasConsul: true, Channels: namesOf(c.notifiers[name].channels), ChannelProblem: c.notifiers[name].problem()},
+		}}
+		s.Nodes, s.View.Nodes[name] = append(s.Nodes, n), n.Node
+	}
+	return s
+}
+
+// run does what the monitors' loops do.
+func (c *trio) run(d time.Duration) {
+	for range d / unwatched.poll {
+		s := c.snapshot()
+		c.tracker.Observe(s.At, health.Alarms(s))
+		for name, n := range c.notifiers {
+			if s.Self = name; name != c.stuck {
+				n.observe(alert.Input{Snapshot: s, Tracker: c.tracker.Clone()})
+			}
+		}
+		time.Sleep(unwatched.poll)
+	}
+}
+
+func (c *trio) expect(t *testing.T, want ...string) {
+	t.Helper()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !slices.Equal(c.mails, want) {
+		t.Errorf("the mails are %q, want %q", c.mails, want)
+	}
+}
+
+func TestAnotherManagerSendsWhatTheActiveNodeCannot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTrio(t, managers...)
+		c.fail("a")
+		c.epoch++
+		c.run(30 * time.Second)
+		c.expect(t, alert.Failover)
+		c.run(time.Hour)
+		c.expect(t, alert.Failover)
+	})
+}
+
+// The alarm about the channel is raised once, and each message is sent once.
+func TestMailServerIsDownForAllNodes(t *testing.T) {
+	for name, c := range map[string]struct{ withMail, stillFailing []string }{
+		"it returns for all":           {managers, nil},
+		"it returns for one standby":   {managers, []string{"a", "b"}},
+		"only the active node uses it": {[]string{"a"}, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := newTrio(t, c.withMail...)
+				nodes.fail(managers...)
+				nodes.epoch++
+				nodes.run(time.Hour)
+				nodes.fail(c.stillFailing...)
+				nodes.run(10 * time.Minute)
+				nodes.expect(t, alert.Failover, alert.RaiseAlarm, alert.ClearAlarm)
+			})
+		})
+	}
+}
+
+// A manager with an older version does not take its turn.
+func TestATurnThatIsNotTakenEnds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTrio(t, "a", "b")
+		c.stuck = "b"
+		c.fail("a")
+		c.epoch++
+		c.run(20 * time.Second)
+		c.fail()
+		c.run(10 * time.Minute)
+		c.expect(t, alert.Failover, alert.RaiseAlarm, alert.ClearAlarm)
+	})
+}
