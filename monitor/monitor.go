@@ -18,7 +18,6 @@ import (
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/alert"
-	"github.com/understudy-ha/understudy/cluster/health"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/monitor/dashboard"
 	"github.com/understudy-ha/understudy/monitor/remote"
@@ -109,7 +108,7 @@ func (m *monitor) round() {
 	if !ok {
 		return
 	}
-	m.tracker.Observe(s.At, health.Alarms(s))
+	m.tracker.Observe(s)
 	_, events := m.observer.recent()
 	state := dashboard.State{Snapshot: s, Alarms: m.tracker.Lasting(), Changes: changes, Events: events, LagAge: m.lags.observe(s)}
 	m.notifier.observe(alert.Input{Snapshot: s, Tracker: m.tracker.Clone(), Changes: changes})

@@ -100,7 +100,7 @@ func (c *trio) snapshot() health.Snapshot {
 func (c *trio) run(d time.Duration) {
 	for range d / unwatched.poll {
 		s := c.snapshot()
-		c.tracker.Observe(s.At, health.Alarms(s))
+		c.tracker.Observe(s)
 		for name, n := range c.notifiers {
 			if s.Self = name; name != c.stuck {
 				n.observe(alert.Input{Snapshot: s, Tracker: c.tracker.Clone()})

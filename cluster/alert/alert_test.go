@@ -22,6 +22,7 @@ type world struct {
 	broken   string // does not stream
 	unsynced bool
 	cutOff   string
+	noConsul string
 	changes  []history.Change
 	report   func(*cluster.Report) // changes that of a
 
@@ -37,7 +38,7 @@ func newWorld() *world {
 }
 
 func (w *world) snapshot() health.Snapshot {
-	s := health.Snapshot{At: w.now, Self: "b", CutOff: w.cutOff, View: cluster.View{
+	s := health.Snapshot{At: w.now, Self: "b", CutOff: w.cutOff, NoConsul: w.noConsul, View: cluster.View{
 		Info: &cluster.Info{ID: "c1"}, Nodes: map[string]cluster.Node{}, Sync: cluster.SyncSet{Active: w.active, K: 1},
 		Leader: cluster.Leader{Node: w.active, Epoch: w.epoch, Held: true, Ready: true},
 	}}
@@ -48,7 +49,7 @@ func (w *world) snapshot() health.Snapshot {
 		n := health.Node{Node: cluster.Node{Name: name, Kind: cluster.Manager}, Online: name != w.offline}
 		if n.Online {
 			n.Report = cluster.Report{State: cluster.Standby, Streaming: name != w.active && name != w.broken,
-				Files: cluster.FilesReport{At: w.now, Complete: cluster.Yes}, Vitals: cluster.Vitals{At: w.now, HasConsul: w.cutOff == ""}}
+				Files: cluster.FilesReport{At: w.now, Complete: cluster.Yes}, Vitals: cluster.Vitals{At: w.now, HasConsul: !s.IsStale()}}
 		}
 		if name == "a" && w.report != nil {
 			w.report(&n.Report)
@@ -62,7 +63,7 @@ func (w *world) snapshot() health.Snapshot {
 func (w *world) step() {
 	w.now = w.now.Add(time.Second)
 	s := w.snapshot()
-	w.tracker.Observe(w.now, health.Alarms(s))
+	w.tracker.Observe(s)
 	in := Input{Snapshot: s, Tracker: &w.tracker, Changes: w.changes, Channels: []string{"mail"}, Repeat: time.Hour}
 	if w.local.AdvanceLocal(in); !s.IsStale() {
 		w.ledger.Advance(in)
@@ -309,7 +310,7 @@ func TestWitnessReportsThatNoNodeIsActive(t *testing.T) {
 			for i := range c.silent {
 				s.Nodes[i].Online, s.Nodes[i].Report = false, cluster.Report{}
 			}
-			w.tracker.Observe(w.now, health.Alarms(s))
+			w.tracker.Observe(s)
 			w.local.AdvanceLocal(Input{Snapshot: s, Tracker: &w.tracker, Channels: []string{"mail"}, Repeat: time.Hour})
 		}
 		if got := len(w.local.Outbox); got != c.want {
@@ -319,5 +320,46 @@ func TestWitnessReportsThatNoNodeIsActive(t *testing.T) {
 		if w.run(time.Minute); len(w.local.Raised) > 0 {
 			t.Errorf("%s: %v is not cleared", name, w.local.Raised)
 		}
+	}
+}
+
+// runWithMissedPolls lets a minute pass in which Consul misses a poll every 10 s.
+func (w *world) runWithMissedPolls() (sent []Message) {
+	for range 6 {
+		sent = append(sent, w.run(8*time.Second)...)
+		w.noConsul = "timeout"
+		sent = append(sent, w.run(2*time.Second)...)
+		w.noConsul = ""
+	}
+	return sent
+}
+
+func TestMissedPollsDoNotHideThatNoNodeIsActive(t *testing.T) {
+	w := newWorld()
+	w.active = ""
+	sent := w.runWithMissedPolls()
+	if expect(t, sent, RaiseAlarm); len(sent) > 0 && sent[0].Summary != "no node is active" {
+		t.Errorf("got %q", sent[0].Summary)
+	}
+}
+
+func TestANodeThatServesWithoutConsulIsActive(t *testing.T) {
+	w := newWorld()
+	w.active, w.report = "", func(r *cluster.Report) { r.Mode = cluster.MajorityMode }
+	expect(t, w.runWithMissedPolls())
+}
+
+// No node is active shortly before the outage, during it, and shortly after it.
+func TestAnOutageOfConsulIsOneAlarm(t *testing.T) {
+	for outage, want := range map[time.Duration]int{12 * time.Second: 0, time.Minute: 1} {
+		w := newWorld()
+		w.active, w.offline = "", "a"
+		sent := w.run(4 * time.Second)
+		w.noConsul = "no leader"
+		sent = append(sent, w.run(outage)...)
+		w.noConsul, w.offline = "", ""
+		sent = append(sent, w.run(4*time.Second)...)
+		w.active = "a"
+		expect(t, append(sent, w.run(time.Minute)...), []string{RaiseAlarm, ClearAlarm}[:2*want]...)
 	}
 }

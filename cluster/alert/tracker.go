@@ -26,18 +26,32 @@ type Tracker struct {
 type span struct{ first, last time.Time }
 
 // Observe notes what is wrong at one moment.
-func (t *Tracker) Observe(now time.Time, alarms []health.Alarm) {
+func (t *Tracker) Observe(snapshot health.Snapshot) {
+	before, now, alarms := t.now, snapshot.At, health.Alarms(snapshot)
 	if t.seen == nil {
 		t.began, t.seen = now, map[string]span{}
 	}
 	for _, a := range alarms {
 		s := t.seen[a.Key()]
-		if s.last.IsZero() || !s.last.Equal(t.now) {
+		if s.last.IsZero() || !s.last.Equal(before) {
 			s.first = now
 		}
 		t.seen[a.Key()] = span{s.first, now}
 	}
 	t.now, t.current = now, alarms
+	// Without Consul it is unknown whether a node is active, unless one says so. A long outage has
+	// an alarm of its own.
+	isShortOutage := func(a health.Alarm) bool { return a.Kind == health.NoConsul && !t.hasLasted(a) }
+	if snapshot.Active() == "" && slices.ContainsFunc(alarms, isShortOutage) {
+		t.suspend(health.Alarm{Kind: health.NoActive}, before)
+	}
+}
+
+// suspend keeps a trouble of the observation before, but does not count the time since then.
+func (t *Tracker) suspend(a health.Alarm, before time.Time) {
+	if s, ok := t.seen[a.Key()]; ok && s.last.Equal(before) {
+		t.seen[a.Key()] = span{s.first.Add(t.now.Sub(before)), t.now}
+	}
 }
 
 // Clone returns a copy that later observations do not change.
