@@ -64,7 +64,23 @@ func (c *Checks) Register(ctx context.Context, node string, ttls map[cluster.Che
 // of sessions that are bound to the check, within milliseconds. Post needs no Consul leader. The
 // error wraps ErrNotRegistered if the agent does not know the check.
 func (c *Checks) Post(ctx context.Context, check cluster.Check, ok bool, output string) error {
+	if ok {
+		output = passed + output
+	}
 	return c.post(ctx, check.ID(), ok, output)
+}
+
+// passed marks the output of a check that passes. An agent that starts sets a check to failing, but
+// keeps its old output (loadChecks in Consul's agent/agent.go).
+const passed = "passed: "
+
+func stateOf(check *api.HealthCheck) CheckState {
+	ok := check.Status == api.HealthPassing
+	output, hasPassed := strings.CutPrefix(check.Output, passed)
+	if hasPassed && !ok {
+		output = "no result since Consul started on that host"
+	}
+	return CheckState{OK: ok, Output: output}
 }
 
 // post sets the status of a TTL check.
@@ -130,7 +146,7 @@ func (c *Checks) Health(ctx context.Context) (map[string]map[string]CheckState, 
 		if health[check.Node] == nil {
 			health[check.Node] = map[string]CheckState{}
 		}
-		health[check.Node][name] = CheckState{OK: check.Status == api.HealthPassing, Output: check.Output}
+		health[check.Node][name] = stateOf(check)
 	}
 	return health, nil
 }

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -292,4 +293,31 @@ func TestServerStartsAfterAYearOffline(t *testing.T) {
 	lastSeen := fmt.Appendf(nil, `{"last_seen_unix": %d}`, time.Now().AddDate(-1, 0, 0).Unix())
 	check(t, os.WriteFile(filepath.Join(server.Config.DataDir, "server_metadata.json"), lastSeen, 0o600))
 	server.Restart()
+}
+
+// An agent starts with all checks failing, but with the output that they had when they passed.
+func TestFailingCheckHasNoGoodOutputAfterAPowerCut(t *testing.T) {
+	t.Parallel()
+	server := registrytest.Start(t, "127.10.1.160")
+	checks, node := server.Client().Checks, server.Config.Name
+	register := func(ttl time.Duration) {
+		check(t, checks.Register(t.Context(), node, map[cluster.Check]time.Duration{cluster.CheckStorage: ttl}))
+	}
+	register(2 * time.Second)
+	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
+	register(time.Hour) // so that it cannot expire while the agent runs
+	server.Kill()
+	time.Sleep(2 * time.Second) // the agent would restore a result that is younger than its TTL
+	server.Restart()
+	var state registry.CheckState
+	waitFor(t, "the check fails", func() bool {
+		register(time.Hour) // makes the agent sync at once
+		health, _ := checks.Health(t.Context())
+		var known bool
+		state, known = health[node][string(cluster.CheckStorage)]
+		return known && !state.OK
+	})
+	if !strings.Contains(state.Output, "no result since") {
+		t.Errorf("the check fails with the output %q", state.Output)
+	}
 }
