@@ -2,6 +2,7 @@ package registry_test
 
 import (
 	"context"
+	"net/http"
 	"os"
 	"slices"
 	"syscall"
@@ -75,7 +76,8 @@ func localKeys(t *testing.T, s *registrytest.Server) []string {
 }
 
 func kvOf(t *testing.T, s *registrytest.Server) *api.KV {
-	c, err := api.NewClient(&api.Config{Address: s.Address, Token: s.Token})
+	// Consul limits the connections from one address, so the polls must not leave theirs open.
+	c, err := api.NewClient(&api.Config{Address: s.Address, Token: s.Token, Transport: &http.Transport{DisableKeepAlives: true}})
 	check(t, err)
 	return c.KV()
 }
