@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// startWait is how long the driver waits for units that it starts.
+	// startWait is how long the driver waits for units that it starts, or that are slow to stop.
 	startWait = 300 * time.Millisecond
 	// steadyAfter is how long a unit that has failed must run before it counts as healthy.
 	steadyAfter = 5 * time.Second
@@ -26,10 +26,12 @@ type appUnits struct {
 	running  map[string]cluster.Tri // as last observed
 	failedAt map[string]time.Time   // when a unit that should run was last found stopped
 	stopped  map[string]bool        // this process has stopped it, and has not wanted it to run since
+	stopping map[string]bool        // its last stop has timed out, and continues
 }
 
 func newAppUnits(o *Options, view *viewCache) *appUnits {
-	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{}, stopped: map[string]bool{}}
+	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{},
+		stopped: map[string]bool{}, stopping: map[string]bool{}}
 }
 
 // start starts all units at once. During a restore, it stops them instead. A slow unit continues to
@@ -71,10 +73,27 @@ func (u *appUnits) stop(ctx context.Context, units []string) error {
 	errs := make([]error, len(units))
 	var all sync.WaitGroup
 	for i, unit := range units {
-		all.Go(func() { errs[i] = u.ensure(ctx, unit, false) })
+		all.Go(func() { errs[i] = u.stopOne(ctx, unit) })
 	}
 	all.Wait()
 	return errors.Join(errs...)
+}
+
+// stopOne waits for a unit once, and then only briefly. It may be waiting for the database, which
+// the driver starts next.
+func (u *appUnits) stopOne(ctx context.Context, unit string) error {
+	u.mu.Lock()
+	hasWaited := u.stopping[unit]
+	u.mu.Unlock()
+	if !hasWaited {
+		return u.ensure(ctx, unit, false)
+	}
+	ctx, cancel := context.WithTimeout(ctx, startWait)
+	defer cancel()
+	if err := u.ensure(ctx, unit, false); !errors.Is(err, context.DeadlineExceeded) {
+		return err
+	}
+	return nil
 }
 
 // stopOrKill stops a unit, and kills it if that takes too long.
@@ -111,6 +130,7 @@ func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 	}
 	u.mu.Lock()
 	u.running[unit], u.stopped[unit] = running, !run && err == nil
+	u.stopping[unit] = !run && errors.Is(err, context.DeadlineExceeded)
 	u.mu.Unlock()
 	if err != nil {
 		return fmt.Errorf("unit %s: %w", unit, err)

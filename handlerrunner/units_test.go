@@ -79,3 +79,20 @@ func TestHandOverWaitsForAStoppingUnit(t *testing.T) {
 		}
 	})
 }
+
+// An application may wait for its database before it stops. The driver must get to start that.
+func TestTheDriverWaitsForAStoppingUnitOnlyOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		systemd := &slowUnits{stopsAt: time.Now().Add(time.Hour)}
+		u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, nil)
+		for _, want := range []time.Duration{actionTimeout, startWait, startWait} {
+			ctx, cancel := context.WithTimeout(t.Context(), actionTimeout)
+			began := time.Now()
+			err := u.stop(ctx, []string{"worker"})
+			cancel()
+			if took := time.Since(began); took != want || (err != nil) != (want == actionTimeout) || u.wasRunning("worker") != cluster.Yes {
+				t.Fatalf("waited %s, want %s; error %v; running is %v", took, want, err, u.wasRunning("worker"))
+			}
+		}
+	})
+}
