@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 var _ MinorityPeers = (*fakePeers)(nil)
@@ -54,7 +55,12 @@ func (p *fakePeers) LastWrite(ctx context.Context, node cluster.Node, after wal.
 	return handler.LastWrite(ctx, after)
 }
 
-func (p *fakePG) LastCommit(_ context.Context, after wal.LSN) (election.LastWrite, error) {
+func (p *fakePG) LastCommit(ctx context.Context, after wal.LSN) (election.LastWrite, error) {
+	if takes := p.h.lastWriteTakes; takes > 0 {
+		if err := wait.Sleep(ctx, takes); err != nil {
+			return election.LastWrite{}, err
+		}
+	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if time.Now().Before(p.h.noLastWriteUntil) {

@@ -92,6 +92,8 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []ele
 				answers[i].LastWrite, errs[i] = l.fetch(ctx, view.Nodes[a.Node], a, fork)
 				arrived[i] = time.Now()
 			})
+		} else if a.LastWrite != nil && a.Node == l.Node { // see electSuccessor
+			arrived[i] = a.LastWrite.Clock
 		}
 	}
 	all.Wait()

@@ -395,6 +395,10 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.noLastWriteUntil = time.Now().Add(d)
 		return err
 	},
+	"slow-last-write": func(_ *world, h *host, args []string) (err error) {
+		h.lastWriteTakes, err = time.ParseDuration(args[0])
+		return err
+	},
 	"checkpoints": func(_ *world, h *host, args []string) (err error) {
 		h.pg.checkpoints, err = time.ParseDuration(args[0])
 		return err

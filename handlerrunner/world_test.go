@@ -84,8 +84,9 @@ type host struct {
 	clockOffset time.Duration // how far its clock is ahead; applies to commits only in simulations
 	lag         time.Duration // how late it sees a change in Consul
 
-	leaderUnitHangs  bool      // it ends only when it is killed
-	noLastWriteUntil time.Time // until then its PostgreSQL cannot report its last commit
+	leaderUnitHangs  bool          // it ends only when it is killed
+	noLastWriteUntil time.Time     // until then its PostgreSQL cannot report its last commit
+	lastWriteTakes   time.Duration // to search its WAL for that commit
 
 	check     atomic.Pointer[fakeCheck]
 	unmounted atomic.Bool // its folder

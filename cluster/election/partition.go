@@ -56,7 +56,7 @@ func ElectInMinority(v cluster.View, answers []Answer) Outcome {
 	b := Ballot{View: v}
 	slices.SortFunc(e.eligible, func(x, y Answer) int {
 		if x.Serving || y.Serving {
-			return cmp.Or(trueFirst(x.Serving, y.Serving), trueFirst(x.servesMinority(), y.servesMinority()), lastWrittenFirst(x, y), strings.Compare(x.Node, y.Node))
+			return cmp.Or(trueFirst(x.Serving, y.Serving), trueFirst(x.servesMinority(), y.servesMinority()), strings.Compare(x.Node, y.Node))
 		}
 		return cmp.Or(trueFirst(x.Warning == "", y.Warning == ""), cmp.Compare(y.Position.Timeline, x.Position.Timeline), bestFirst(b, x, y))
 	})
