@@ -35,7 +35,7 @@ const (
 // tries anyway, because the other node may never do so.
 const (
 	turnPoll    = time.Second
-	turnTimeout = 5 * time.Minute
+	turnTimeout = 90 * time.Second
 )
 
 // notifier keeps the ledgers up to date, and sends what they hold.

@@ -20,7 +20,8 @@ type Replication struct {
 	data     *DataDir
 	settings *Settings
 
-	waitedForNobody atomic.Bool // the quorum was empty before an unfinished SetQuorum
+	waitedForNobody atomic.Bool              // the quorum was empty before an unfinished SetQuorum
+	followed        atomic.Pointer[Upstream] // by the last Follow of this process
 }
 
 func timelineOf(hex string) wal.Timeline {
@@ -45,9 +46,10 @@ func (r *Replication) Follow(ctx context.Context, up Upstream) (err error) {
 	if err := r.sessions.row(ctx, "select pg_is_in_recovery()", nil, &standby); err == nil && !standby {
 		return ErrNotStandby
 	}
-	if err := r.forgetUnreached(ctx); err != nil {
+	if err := r.forgetUnreached(ctx, up); err != nil {
 		return err
 	}
+	r.followed.Store(&up)
 	return r.settings.apply(ctx, func(d *dynamic) { r.cfg.setUpstream(d, up) })
 }
 

@@ -89,10 +89,10 @@ func (r *Replication) waitReplayed(ctx context.Context) (wal.Position, error) {
 // come from an aborted promotion, here or on the former upstream. PostgreSQL never fetches a history
 // file that it has, and the next promotion may use the same number.
 //
-// A running server may already target such a timeline, so it is shut down and its unit restarts it.
-// The error then wraps ErrNotRunning.
-func (r *Replication) forgetUnreached(ctx context.Context) error {
-	files, err := r.unreachedHistories(ctx)
+// A running server may already target such a timeline, so it is shut down, and the error wraps
+// ErrNotRunning.
+func (r *Replication) forgetUnreached(ctx context.Context, next Upstream) error {
+	files, err := r.unreachedHistories(ctx, next)
 	if err != nil || len(files) == 0 {
 		return err
 	}
@@ -118,18 +118,20 @@ func (r *Replication) forgetUnreached(ctx context.Context) error {
 }
 
 // unreachedHistories returns the history files above the standby's own timeline. Only a running,
-// detached standby knows that timeline. For any other, it is the highest that is no placeholder.
-func (r *Replication) unreachedHistories(ctx context.Context) ([]string, error) {
-	all, err := filepath.Glob(filepath.Join(globQuote(r.cfg.DataDir), "pg_wal", "*.history"))
+// detached standby knows that timeline. For any other, it returns only the unused placeholders. So
+// it does if the upstream stays the same, because the other files are that upstream's own.
+func (r *Replication) unreachedHistories(ctx context.Context, next Upstream) ([]string, error) {
+	all, err := r.data.historyFiles()
 	if err != nil {
-		return nil, fmt.Errorf("look for timelines: %w", err)
+		return nil, err
 	}
-	if len(all) > 0 && r.settings.isApplied(detach) {
+	last := r.followed.Load()
+	if isNew := last == nil || *last != next; isNew && len(all) > 0 && r.settings.isApplied(detach) {
 		if at, err := r.finalPosition(ctx); err == nil {
 			return slices.DeleteFunc(all, func(file string) bool { return filepath.Base(file) <= at.Timeline.HistoryFile() }), nil
 		}
 	}
-	var files []string // the names sort in numeric order
+	var files []string
 	for _, file := range all {
 		text, err := r.user.ReadFile(file)
 		if err != nil {
@@ -142,4 +144,13 @@ func (r *Replication) unreachedHistories(ctx context.Context) ([]string, error) 
 		files = append(files, file)
 	}
 	return files, nil
+}
+
+// historyFiles returns the paths of the history files, ordered by their timelines.
+func (d *DataDir) historyFiles() ([]string, error) {
+	all, err := filepath.Glob(filepath.Join(globQuote(d.cfg.DataDir), "pg_wal", "*.history"))
+	if err != nil {
+		return nil, fmt.Errorf("look for timelines: %w", err)
+	}
+	return all, nil
 }

@@ -262,3 +262,22 @@ func TestFollowAfterUnreachedTimeline(t *testing.T) {
 		t.Errorf("a's timeline began at %s, but c believes %s", at.LSN, got)
 	}
 }
+
+// A standby in a minority is detached and attached in every round while it cannot stream. The
+// history that it has fetched from that same upstream is no reason for a restart.
+func TestFollowTheSameUpstreamAgain(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b, c := newTrio(t, "127.62.1.7")
+	a.Kill(t)
+	at := b.promoteSkipping(t, 0) // c gets no slot
+	for range 2 {
+		_, err := c.Replication.Detach(ctx)
+		must(t, err)
+		must(t, c.Replication.Follow(ctx, b.upstream()))
+		waitFor(t, "c has the history", func() bool {
+			_, err := os.Stat(filepath.Join(c.Instance.DataDir, "pg_wal", at.Timeline.HistoryFile()))
+			return err == nil
+		})
+	}
+}
