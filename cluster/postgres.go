@@ -36,6 +36,8 @@ type Database struct {
 	Lag           int64   // bytes by which replay is behind Seen
 	Replayed      wal.LSN // also known while the server starts; zero while unknown
 	ReplayBlocked bool    // by a query or by a pause
+	// IdleAt is set while a starting server waits for WAL and gets none. Its LSN is a lower bound.
+	IdleAt wal.Position
 	// LowLimit names a setting that is lower than on the primary. Replay then needs a restart.
 	LowLimit string
 	// Ahead is how far the upstream's clock is ahead of this node's, or nil if that is unknown.

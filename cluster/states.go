@@ -36,6 +36,7 @@ type Action string
 // The actions. Their texts appear in logs and in the documentation.
 const (
 	StartPostgres    Action = "start PostgreSQL as a standby"
+	Recover          Action = "stop PostgreSQL and run crash recovery"
 	Fence            Action = "stop PostgreSQL and verify that it stopped"
 	Follow           Action = "follow the elected node"
 	HoldElection     Action = "run an election"
@@ -93,7 +94,10 @@ type Observation struct {
 
 	Reverted     bool // it is a primary below the floor of its own sync set, as after a snapshot
 	NeedsRestart bool // replay has stopped, because a limit is lower here than on the primary
-	JustFailed   bool // the node failed while active, and the failover may be under way
+	// A stalled server accepts no sessions until it gets more WAL. If it wrote the last WAL itself,
+	// no more will come, and it needs crash recovery instead.
+	Stalled, NeedsRecovery bool
+	JustFailed             bool // the node failed while active, and the failover may be under way
 
 	Verdict           Verdict // from consul-watcher; unknown if stale
 	MinorityElected   Tri     // the minority elected this node; No if it elected another
@@ -415,7 +419,11 @@ func steadyState(o Observation) ([]Action, string) {
 		return []Action{Fence, StartPostgres}, "restarting PostgreSQL with the limits of the primary"
 	}
 	do := []Action{StopLeaderUnits, StartAlwaysUnits}
-	if o.Running == No && o.Complete == Yes && (!o.Paused || o.State != Standby) && !o.waitsForSuccessor() {
+	mayStart := o.Complete == Yes && (!o.Paused || o.State != Standby)
+	if o.NeedsRecovery && mayStart {
+		return append(do, Recover), "PostgreSQL needs crash recovery before it can run as a standby"
+	}
+	if o.Running == No && mayStart && !o.waitsForSuccessor() {
 		do = append(do, StartPostgres)
 	}
 	switch {

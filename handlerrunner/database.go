@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -94,6 +95,13 @@ func (d *localDatabase) lastPosition() wal.Position {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.position
+}
+
+// assumePosition sets the last known position, unless there is one.
+func (d *localDatabase) assumePosition(p wal.Position) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.position = cmp.Or(d.position, p)
 }
 
 // forgetPosition is for a data directory that was rewound or replaced.

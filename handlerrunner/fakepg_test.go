@@ -77,6 +77,7 @@ type fakePG struct {
 	failPromotes            int
 	failStarts              int
 	inconsistent            bool         // was rebuilt, and has no position until it streams
+	overflowedAt            int          // after a start, it accepts no sessions until it has more records than this
 	skip                    wal.Timeline // the next promotion skips this many timelines
 }
 
@@ -154,6 +155,10 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	case p.stopping:
 		return cluster.Database{Complete: complete}, errors.New("the database system is shutting down")
 	case p.inconsistent, time.Now().Before(p.readyAt):
+		return cluster.Database{Complete: complete}, errStarting
+	case p.awaitsSnapshot() && p.source() == nil:
+		return cluster.Database{Complete: complete, IdleAt: wal.Position{Timeline: p.timeline, LSN: 1}}, errStarting
+	case p.awaitsSnapshot():
 		return cluster.Database{Complete: complete}, errStarting
 	}
 	db := cluster.Database{
@@ -269,7 +274,7 @@ func (p *fakePG) Detach(ctx context.Context) (wal.Position, error) {
 	switch {
 	case !p.running:
 		return wal.Position{}, cluster.ErrNotRunning
-	case p.inconsistent, time.Now().Before(p.readyAt):
+	case p.inconsistent, time.Now().Before(p.readyAt), p.awaitsSnapshot():
 		return wal.Position{}, errStarting
 	}
 	return p.received(), nil

@@ -143,3 +143,20 @@ func preparePromotion(ctx context.Context, pg Postgres, t cluster.FencingToken, 
 	}
 	return pg.AllowClients(ctx, false)
 }
+
+// awaitsSnapshot reports whether the WAL ends inside a transaction with many subtransactions.
+func (p *fakePG) awaitsSnapshot() bool { return len(p.wal) <= p.overflowedAt }
+
+func (p *fakePG) Recover(ctx context.Context, own wal.Timeline) error {
+	if err := p.h.elapse(ctx, time.Second); err != nil {
+		return err
+	}
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	if p.running || own != p.timeline {
+		return errors.New("the server runs, or has another timeline")
+	}
+	p.wal = append(p.wal, -1_000_000-len(p.wal)) // the checkpoint
+	p.h.w.note(p.h.name, "runs crash recovery")
+	return nil
+}

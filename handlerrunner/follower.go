@@ -31,7 +31,7 @@ type follower struct {
 func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 	active := o.View.Leader
 	if o.Fresh != cluster.Yes || !active.Held || active.Epoch != o.View.Elected.Epoch ||
-		o.Running != cluster.Yes && o.Rebuilt != cluster.Yes {
+		!takesWAL(o) {
 		return nil
 	}
 	f.state.changing.Lock()
@@ -72,6 +72,11 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 	return nil
 }
 
+// takesWAL reports whether the server runs, or needs WAL in order to start.
+func takesWAL(o cluster.Observation) bool {
+	return o.Running == cluster.Yes || o.Rebuilt == cluster.Yes || o.Stalled
+}
+
 // prepare reports whether this node may receive the active node's WAL, and if so saves the origins
 // of that WAL. It may not if it has promised a later epoch or has diverged. The caller holds
 // changing.
@@ -81,7 +86,7 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 		return false, nil
 	}
 	if o.Running != cluster.Yes {
-		if state.Origins.mayCollide(active) || len(state.Opened) > 0 || !admitsUnknownPositions(o.View) {
+		if state.Origins.mayCollide(active) || len(state.Opened) > 0 && !o.Stalled || !admitsUnknownPositions(o.View) {
 			return false, nil
 		}
 	} else if ancestor, err := f.ancestry.isAncestorOfActive(ctx, o.View); err != nil || !ancestor {
@@ -97,7 +102,7 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Database) cluster.Tri {
 	// PostgreSQL connects only when it has replayed the WAL that it has.
 	replays := f.db.replay.observe(db) || db.ReplayBlocked
-	if db.Running != cluster.Yes && o.Rebuilt != cluster.Yes || db.Streaming || replays ||
+	if !takesWAL(o) || db.Streaming || replays ||
 		!o.View.Leader.HasPromoted() || o.Fresh != cluster.Yes { // a node that is cut off lacks only the network
 		f.stalledSince = time.Time{}
 		return cluster.No

@@ -49,6 +49,7 @@ type Handler struct {
 	// What the node does.
 	follower *follower      // streams from the active node
 	rejoiner *rejoiner      // rewinds or clones
+	stall    *stallWatcher  // recovers a server that cannot finish its start
 	sync     *syncSet       // keeps the sync set and the slots
 	promoter *promoter      // becomes the active node
 	voter    *voter         // answers elections
@@ -98,6 +99,7 @@ func New(options Options) (*Handler, error) {
 	h.follower = &follower{Options: o, state: state, db: db, ancestry: h.ancestry}
 	h.rejoiner = &rejoiner{Options: o, state: state, view: view, db: db, task: task,
 		ancestry: h.ancestry, progress: h.progress}
+	h.stall = &stallWatcher{Options: o, state: state, db: db, task: task}
 	h.sync = &syncSet{Options: o, view: view, db: db, lease: lease, task: task, background: h.background,
 		lock: h.lock, connected: lastConnected{}, flushed: lastFlushed{}}
 	h.promoter = &promoter{Options: o, state: state, view: view, db: db, task: task, lock: h.lock, sync: h.sync}
@@ -251,6 +253,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	o.MinorityElected = h.minority.observe(o.Verdict)
 	h.healer.forgetMinority(o)
 	o.Rebuilt = cluster.TriOf(h.rejoiner.isInconsistent(db))
+	o.Stalled, o.NeedsRecovery = h.stall.observe(now, db)
 	o.Rebuilding = cluster.TriOf(h.task.isRunning(cluster.Rejoin))
 	o.Diverged = h.ancestry.hasDiverged(ctx, o, db)
 	// A minority has nothing to claim if the active node has all of its WAL.
@@ -298,6 +301,8 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 		h.promoter.start(ctx)
 	case cluster.Rejoin:
 		h.rejoiner.start(ctx)
+	case cluster.Recover:
+		h.stall.startRecovery(ctx)
 	case cluster.ElectMinority:
 		h.minority.startElection(ctx)
 	case cluster.ServeMinority:

@@ -103,6 +103,9 @@ type Postgres interface {
 	FinalPosition(ctx context.Context) (wal.Position, error)
 	// RaiseLimits raises the settings that a standby must not have lower than its primary.
 	RaiseLimits(ctx context.Context) error
+	// Recover runs crash recovery on a stopped server whose WAL ends on its own timeline. That
+	// appends a checkpoint.
+	Recover(ctx context.Context, own wal.Timeline) error
 	// Rewind runs pg_rewind. If there is nothing to do, the error wraps cluster.ErrNotDiverged.
 	Rewind(ctx context.Context, source cluster.Upstream, progress func(string)) error
 	// Clone replaces the data directory with a copy of the source's.

@@ -241,12 +241,17 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"kill":          func(_ *world, h *host, _ []string) error { h.cutPower(); return nil },
 	"kill-at":       func(_ *world, h *host, args []string) error { h.dieAt = args[0]; return nil },
 	"kill-postgres": func(_ *world, h *host, _ []string) error { h.pg.stop(false); return nil },
-	"freeze":        func(_ *world, h *host, _ []string) error { h.thaw = make(chan struct{}); return nil },
-	"thaw":          func(_ *world, h *host, _ []string) error { close(h.thaw); h.thaw = nil; return nil },
-	"isolate":       func(_ *world, h *host, _ []string) error { h.isolated = true; return nil },
-	"mute":          func(_ *world, h *host, _ []string) error { h.mute = true; return nil },
-	"isolate-at":    func(_ *world, h *host, args []string) error { h.isolateAt = args[0]; return nil },
-	"idle":          func(_ *world, h *host, _ []string) error { h.idle = true; return nil },
+	"crash-in-batch": func(_ *world, h *host, _ []string) error { // a power cut; see awaitsSnapshot
+		h.cutPower()
+		h.pg.overflowedAt = len(h.pg.wal)
+		return nil
+	},
+	"freeze":     func(_ *world, h *host, _ []string) error { h.thaw = make(chan struct{}); return nil },
+	"thaw":       func(_ *world, h *host, _ []string) error { close(h.thaw); h.thaw = nil; return nil },
+	"isolate":    func(_ *world, h *host, _ []string) error { h.isolated = true; return nil },
+	"mute":       func(_ *world, h *host, _ []string) error { h.mute = true; return nil },
+	"isolate-at": func(_ *world, h *host, args []string) error { h.isolateAt = args[0]; return nil },
+	"idle":       func(_ *world, h *host, _ []string) error { h.idle = true; return nil },
 	"partition": func(w *world, h *host, args []string) error { // cut off from the other hosts and from Consul
 		h.partition = h.name
 		for _, name := range args {

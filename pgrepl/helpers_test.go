@@ -76,6 +76,13 @@ func (n *node) boot(t *testing.T) {
 	n.Instance.Start(t)
 }
 
+// launch is boot for a server that may never accept sessions.
+func (n *node) launch(t *testing.T) {
+	t.Helper()
+	must(t, pgtest.PrepareBoot(n.Instance.DataDir))
+	n.Instance.Launch(t)
+}
+
 // newPrimary returns the first primary of a cluster, with clients allowed.
 func newPrimary(t *testing.T, ca *pgtest.CA, name, address string) *node {
 	t.Helper()

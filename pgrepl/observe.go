@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"net"
-	"os"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -42,7 +40,11 @@ func (m *Monitor) Observe(ctx context.Context) Observation {
 		o.State = StateUp
 	}
 	if o.State == StateStarting {
-		o.Replayed = m.recoveringAt()
+		at, isIdle := m.observeStartup()
+		o.Replayed = at.LSN
+		if newest, err := m.data.newestTimeline(); isIdle && err == nil {
+			o.IdleAt = wal.Position{Timeline: max(at.Timeline, newest), LSN: at.LSN}
+		}
 	}
 	if o.ReplayPaused {
 		o.LowLimit = m.lowLimit(ctx)
@@ -125,23 +127,6 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 type stream struct {
 	receiver int // PID
 	timeline wal.Timeline
-}
-
-var recoveringTitle = regexp.MustCompile(`startup +recovering [0-9A-F]{8}([0-9A-F]{8})([0-9A-F]{8})`)
-
-// recoveringAt returns the start of the WAL segment that a starting server replays, or zero. Until
-// the server accepts sessions, only the title of its startup process shows this.
-func (m *Monitor) recoveringAt() wal.LSN {
-	// procfs cannot list the children of a process, except by reading all processes.
-	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", m.data.postmaster()))
-	for child := range strings.FieldsSeq(string(children)) {
-		title, _ := os.ReadFile("/proc/" + child + "/cmdline")
-		if m := recoveringTitle.FindStringSubmatch(string(title)); m != nil {
-			const segmentSize = 16 << 20 // the default; another size still shows progress
-			return lsnOrZero(m[1]+"/0") + lsnOrZero("0/"+m[2])*segmentSize
-		}
-	}
-	return 0
 }
 
 // parseReplica parses a replica as observeSQL prints it. The name is last and may contain spaces.

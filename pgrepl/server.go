@@ -166,6 +166,9 @@ type Observation struct {
 	// the later of the flush and the replay position, on the timeline of the last replayed record.
 	Position wal.Position `json:"position"`
 	Replayed wal.LSN      `json:"replayed"` // on a standby; approximate during startup
+	// IdleAt is set while a starting server waits for WAL and gets none. It has the newest timeline
+	// that the server knows, and the start of its last segment.
+	IdleAt wal.Position `json:"idle_at,omitzero"`
 
 	ReplayPaused   bool `json:"replay_paused"`
 	ReplayConflict bool `json:"replay_conflict"` // no receiver runs: replay waits for a query

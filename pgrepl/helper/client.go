@@ -114,7 +114,7 @@ func databaseOf(o pgrepl.Observation) cluster.Database {
 	d := cluster.Database{
 		Primary: o.Primary, Complete: o.Complete, Position: o.Position, SystemID: o.SystemID,
 		Upstream: o.Upstream, Streaming: o.Streaming(), Seen: o.UpstreamEnd, Ahead: o.Ahead,
-		Replayed: o.Replayed, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
+		Replayed: o.Replayed, IdleAt: o.IdleAt, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
 	}
 	switch o.State {
 	case pgrepl.StateUp:
@@ -206,6 +206,11 @@ func (c *Client) Complete(ctx context.Context) (bool, error) {
 // RaiseLimits raises the settings that a standby must not have lower than its primary.
 func (c *Client) RaiseLimits(ctx context.Context) error {
 	return run(ctx, c, "raise-limits", none{}, quiet)
+}
+
+// Recover runs crash recovery on a stopped server whose WAL ends on its own timeline.
+func (c *Client) Recover(ctx context.Context, own wal.Timeline) error {
+	return run(ctx, c, "recover", own, quiet)
 }
 
 // CheckShared returns an error unless the cluster may share these settings.

@@ -86,6 +86,7 @@ func (s *Server) verbs() map[string]verb {
 		"probe":        returning(func(context.Context) (int64, error) { return pg.Data.Probe() }),
 		"control-data": returning(pg.Data.ControlData),
 		"raise-limits": plain(pg.Settings.RaiseLimits),
+		"recover":      of(pg.Setup.Recover),
 		"check-shared": of(pg.Settings.CheckShared),
 		"apply-shared": with(func(ctx context.Context, settings cluster.Options, _ func(string)) (any, error) {
 			return pg.Settings.ApplyShared(ctx, settings)

@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/dev/procs"
 )
@@ -36,6 +38,7 @@ func TestScenarios(t *testing.T) {
 		{"services fail node by node", servicesFail},
 		{"a bad release fails on all nodes", badRelease},
 		{"all nodes lose power", powerCut},
+		{"all nodes lose power during a batch", powerCutDuringBatch},
 		{"a foreign data directory", foreignData},
 		{"a standby that misses WAL", missesWAL},
 		{"application checks", applicationChecks},
@@ -341,6 +344,31 @@ func powerCut(t *testing.T, g *testCluster) {
 	})
 	if after.Epoch <= before.Epoch {
 		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
+	}
+}
+
+// powerCutDuringBatch cuts the power while a transaction with many subtransactions has been open
+// since the last checkpoint. No server then accepts sessions as a standby by itself.
+func powerCutDuringBatch(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	g.execute(t, before.Active, "create table batch (n int primary key)")
+	batch := valueOf(pgx.Connect(t.Context(), g.targets(before.Active)[0].DSN))(t)
+	defer func() { _ = batch.Close(t.Context()) }()
+	valueOf(batch.Exec(t.Context(), `begin; do $$ begin for i in 1..100 loop
+		begin insert into batch values (i); exception when unique_violation then null; end;
+	end loop; end $$`))(t)
+	g.execute(t, before.Active, "checkpoint")
+	g.execute(t, before.Active, "insert into batch values (0)")
+	for _, standby := range before.Standbys() {
+		eventually(t, standby+" has replayed the checkpoint", func() error {
+			_, err := g.query(t, standby, "select n::text from batch")
+			return err
+		})
+		g.execute(t, standby, "checkpoint")
+	}
+	powerCut(t, g)
+	if rows := valueOf(g.query(t, "node1", "select string_agg(n::text, ' ') from batch"))(t); rows != "0" {
+		t.Errorf("the table has the rows %s, want only the committed one", rows)
 	}
 }
 
