@@ -303,9 +303,10 @@ func (s *Systemd) Watch(ctx context.Context, changed func(unit string, s State))
 	if err := conn.Subscribe(); err != nil {
 		return fmt.Errorf("watch units: %w: %w", ErrUnreachable, err)
 	}
+	last := lastStates{}
 	report := func(unit string) {
 		if properties, err := conn.GetAllPropertiesContext(ctx, unit); err == nil {
-			if state, err := stateOf(unit, properties); err == nil {
+			if state, err := stateOf(unit, properties); last.update(unit, state) && err == nil {
 				changed(unit, state)
 			}
 		}
@@ -337,7 +338,21 @@ func (s *Systemd) Watch(ctx context.Context, changed func(unit string, s State))
 	}
 }
 
-// affectsState reports whether any of the changed properties is part of State.
+// lastStates has the last state of each unit that runs or starts. It forgets the others, because
+// transient units would pile up.
+type lastStates map[string]State
+
+// update stores a state, and reports whether it may differ from the last one.
+func (l lastStates) update(unit string, s State) bool {
+	last, known := l[unit]
+	if l[unit] = s; s.Active != cluster.Yes && s.MainPID == 0 {
+		delete(l, unit)
+	}
+	return !known || s != last
+}
+
+// affectsState reports whether any of the properties is part of State. Their values may be the
+// same as before: systemd sends all of them whenever a unit updates its STATUS= text.
 func affectsState(changed map[string]godbus.Variant) bool {
 	for _, name := range []string{"ActiveState", "SubState", "MainPID", "Result"} {
 		if _, ok := changed[name]; ok {

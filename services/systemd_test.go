@@ -109,3 +109,25 @@ func TestAffectsState(t *testing.T) {
 		t.Error("a change of the processor time used is reported")
 	}
 }
+
+func TestLastStates(t *testing.T) {
+	running := func(pid int) State { return State{cluster.Yes, SubRunning, pid, time.UnixMicro(1), "success", false} }
+	last := lastStates{}
+	for _, step := range []struct {
+		name    string
+		state   State
+		changed bool
+	}{
+		{"the first state", running(42), true},
+		{"a new STATUS= text", running(42), false},
+		{"a quick restart", running(43), true},
+		{"a stop", State{Active: cluster.No, Sub: SubDead}, true},
+	} {
+		if got := last.update("a.service", step.state); got != step.changed {
+			t.Errorf("%s: got %t, want %t", step.name, got, step.changed)
+		}
+	}
+	if len(last) > 0 {
+		t.Errorf("a stopped unit is remembered: %v", last)
+	}
+}
