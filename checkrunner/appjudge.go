@@ -8,6 +8,10 @@ import (
 	"github.com/understudy-ha/understudy/node/config"
 )
 
+// crashLoopStops is how often a unit must stop before its check fails, if the check passes in each
+// run but never becomes steady. It leaves room for an operator's restarts.
+const crashLoopStops = 4
+
 // appHistory is the result of an application check, and what its next result depends on. Each
 // method returns the next value.
 type appHistory struct {
@@ -16,6 +20,7 @@ type appHistory struct {
 	startEnds    time.Time // until then failures do not count; zero once the check has passed
 	failures     int       // in a row
 	passingSince time.Time // zero after a failed attempt
+	stops        int       // of runs in which the check passed, since it was last steady
 }
 
 // newAppHistory returns the history of a check that has not been tried.
@@ -52,7 +57,24 @@ func (h appHistory) observe(now time.Time, c config.Check, active, maintenance b
 	if next.Status == cluster.AppStarting && next.failures >= c.Failures {
 		next.Status = cluster.AppFailing
 	}
-	return next, !unitStarted.IsZero()
+	if !maintenance {
+		next.stops = h.stops
+		if unitStarted.IsZero() && h.hasPassed() { // a reload changes only the start time
+			next.stops++
+		}
+	}
+	return next.failInCrashLoop(), !unitStarted.IsZero()
+}
+
+// hasPassed reports whether the check has passed since its unit started.
+func (h appHistory) hasPassed() bool { return !h.unitStarted.IsZero() && h.startEnds.IsZero() }
+
+// failInCrashLoop makes the check fail during a whole crash loop, whatever its attempts show.
+func (h appHistory) failInCrashLoop() appHistory {
+	if h.stops >= crashLoopStops {
+		h.Status, h.Output = cluster.AppFailing, h.Unit+" stops again and again, soon after each start"
+	}
+	return h
 }
 
 // timeout returns how long the next attempt may take. The first request often makes an application
@@ -74,15 +96,18 @@ func (h appHistory) record(now time.Time, c config.Check, ok bool, output string
 		}
 		h.Status, h.failures, h.startEnds = cluster.AppPassing, 0, time.Time{}
 		h.Steady = now.Sub(h.passingSince) >= time.Duration(c.Failures)*c.Interval+c.Timeout
-		return h
+	} else {
+		h.Steady, h.passingSince = false, time.Time{}
+		if !hasActive || h.Status == cluster.AppStarting && now.Before(h.startEnds) {
+			h.failures = 0
+		} else if h.failures++; h.failures >= c.Failures {
+			h.Status = cluster.AppFailing
+		}
 	}
-	h.Steady, h.passingSince = false, time.Time{}
-	if !hasActive || h.Status == cluster.AppStarting && now.Before(h.startEnds) {
-		h.failures = 0
-	} else if h.failures++; h.failures >= c.Failures {
-		h.Status = cluster.AppFailing
+	if h.Steady || !hasActive {
+		h.stops = 0
 	}
-	return h
+	return h.failInCrashLoop()
 }
 
 // maxOutput is the length of a check's output, in characters.

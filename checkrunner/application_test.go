@@ -147,6 +147,57 @@ func TestARestartDoesNotEndAFailure(t *testing.T) {
 	})
 }
 
+// restart stops the unit and starts it again. The application then loads for some time.
+func (a *application) restart(b *fixture, loads time.Duration) {
+	for _, started := range []time.Time{{}, time.Now()} {
+		a.change(func() { a.started, a.answers = started, time.Now().Add(loads) })
+		b.units.changes <- "web.service"
+		advance(100 * time.Millisecond)
+	}
+}
+
+func TestCrashLoopFailsAlthoughEachRunPasses(t *testing.T) {
+	withApplication(t, withDefaults, func(b *fixture, a *application) {
+		for range 4 {
+			advance(22 * time.Second)
+			a.restart(b, 20*time.Second)
+		}
+		for range 22 {
+			expectAfter(t, time.Second, b, cluster.AppFailing, false)
+		}
+		a.change(func() { a.started = time.Time{} })
+		expectAfter(t, 3*time.Second, b, cluster.AppFailing, false)
+		a.restart(b, 20*time.Second)
+		expectAfter(t, 35*time.Second, b, cluster.AppPassing, true)
+		a.restart(b, 20*time.Second)
+		expectAfter(t, time.Second, b, cluster.AppStarting, true)
+	})
+}
+
+func TestRestartsInARowAreNoCrashLoop(t *testing.T) {
+	withApplication(t, withDefaults, func(b *fixture, a *application) {
+		restart := func(times int) {
+			for range times {
+				a.restart(b, 50*time.Second)
+				expectAfter(t, 49*time.Second, b, cluster.AppStarting, true)
+				expectAfter(t, 2*time.Second, b, cluster.AppPassing, true)
+			}
+		}
+		advance(time.Minute)
+		restart(3)
+		for range 5 { // a reload changes the start time, but the unit does not stop
+			a.change(func() { a.started = time.Now() })
+			b.units.changes <- "web.service"
+			expectAfter(t, time.Second, b, cluster.AppPassing, true)
+		}
+		s, _ := followingTrio()
+		s.view.Info = &cluster.Info{Maintenance: &cluster.Maintenance{}}
+		b.views <- s.view
+		advance(time.Second)
+		restart(5)
+	})
+}
+
 func TestFailuresDuringAFailoverDoNotCount(t *testing.T) {
 	withApplication(t, withDefaults, func(b *fixture, a *application) {
 		advance(time.Minute)

@@ -34,7 +34,7 @@ const (
 	AppStopped  AppStatus = "stopped"  // its unit does not run
 	AppStarting AppStatus = "starting" // has not passed since its unit started
 	AppPassing  AppStatus = "passing"
-	AppFailing  AppStatus = "failing" // has failed several times in a row
+	AppFailing  AppStatus = "failing" // has failed several times in a row, or its unit keeps crashing
 	AppSkipped  AppStatus = "skipped" // does not count for this node's role
 )
 

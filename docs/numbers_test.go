@@ -24,6 +24,7 @@ func TestNumbers(t *testing.T) {
 		{"guides/services.md", "is tried every 2 s", "../node/config/services.go", "c.Interval, 2*time.Second"},
 		{"guides/services.md", "after 3 failures in a row", "../node/config/services.go", "c.Failures, 3"},
 		{"guides/services.md", "`start_period` of 60 s", "../node/config/services.go", "c.StartPeriod, time.Minute"},
+		{"guides/services.md", "stops 4 times in a row", "../checkrunner/appjudge.go", "crashLoopStops = 4"},
 		{"guides/services.md", "cuts it to 200 characters", "../checkrunner/appjudge.go", "maxOutput = 200"},
 		{"explanation/failover.md", "has not taken the lock within 2 s", "../handlerrunner/handler.go", "lockTimeout = 2 * time.Second"},
 		{"explanation/partitions.md", "API twice a second", "../watcher/watcher.go", "probeEvery   = 500 * time.Millisecond"},
