@@ -100,6 +100,7 @@ func Alarms(s Snapshot) []Alarm {
 		}
 		j.database(n)
 		j.application(n)
+		j.units(n)
 		j.files(n)
 		j.host(n)
 		j.daemons(n)
@@ -303,6 +304,31 @@ func (j *judge) application(n Node) {
 			j.add(Config, n.Name, Warning, "See 'understudy config status'.", "on %s, %s: %s", n.Name, c.Path, c.Problem)
 		}
 	}
+}
+
+// units compares the units of a manager with those of the active node.
+func (j *judge) units(n Node) {
+	active := j.Node(j.active)
+	if here, there := listUnits(n), listUnits(active); n.Kind == cluster.Manager && active.Online && here != there {
+		j.add(Config, n.Name, Warning, "Make services: the same in understudy.yaml of all managers. "+
+			"Then restart understudy-handler-runner, understudy-check-runner and understudy-consul-watcher.",
+			"%s lists other units than %s, so a failover would change what runs: %s instead of %s", n.Name, j.active, here, there)
+	}
+}
+
+// listUnits describes the units of a node, whatever their order in understudy.yaml.
+func listUnits(n Node) string {
+	var always, leader []string
+	for _, u := range n.Report.Services {
+		if u.Leader {
+			leader = append(leader, u.Name)
+		} else {
+			always = append(always, u.Name)
+		}
+	}
+	slices.Sort(always)
+	slices.Sort(leader)
+	return fmt.Sprintf("always %v and leader %v", always, leader)
 }
 
 func (j *judge) files(n Node) {

@@ -205,3 +205,29 @@ func TestTheRemedyFitsTheCause(t *testing.T) {
 		}
 	}
 }
+
+func TestManagersWithOtherUnits(t *testing.T) {
+	web, worker := cluster.Unit{Name: "web"}, cluster.Unit{Name: "worker", Leader: true}
+	for name, c := range map[string]struct {
+		kind   cluster.Kind
+		units  []cluster.Unit
+		raised bool
+	}{
+		"the same":          {cluster.Manager, []cluster.Unit{worker, {Name: "web", Running: cluster.Yes}}, false},
+		"one is missing":    {cluster.Manager, []cluster.Unit{web}, true},
+		"one more":          {cluster.Manager, []cluster.Unit{web, worker, {Name: "mail"}}, true},
+		"always for leader": {cluster.Manager, []cluster.Unit{web, {Name: "worker"}}, true},
+		"a runner":          {cluster.Runner, []cluster.Unit{web}, false},
+	} {
+		s := healthy()
+		s.Nodes[0].Report.Services = []cluster.Unit{web, worker}
+		s.Nodes[1].Kind, s.Nodes[1].Report.Services = c.kind, c.units
+		isRaised := func() bool { return slices.ContainsFunc(Alarms(s), func(a Alarm) bool { return a.Kind == Config }) }
+		if isRaised() != c.raised {
+			t.Errorf("%s: the alarms are %v", name, Alarms(s))
+		}
+		if s.Nodes[0].Online, s.Nodes[0].Report = false, (cluster.Report{}); isRaised() {
+			t.Errorf("%s, and the active node does not answer: the alarms are %v", name, Alarms(s))
+		}
+	}
+}
