@@ -16,13 +16,13 @@ import (
 // mailer sends one mail for each incident.
 type mailer config.Mail
 
-// send sends a mail to each recipient. One that is refused for good must not hold up the others,
-// so only a test reports that.
+// send sends a mail to each recipient. One that the server refuses must not hold up the others, so
+// only a test reports that. This includes a temporary refusal: a full mailbox can last for days.
 func (m mailer) send(ctx context.Context, message alert.Message) error {
 	var refused []error
 	for _, to := range m.To {
 		err := m.sendTo(ctx, to, message)
-		if reason := (*mail.SendError)(nil); errors.As(err, &reason) && reason.Reason == mail.ErrSMTPRcptTo && !reason.IsTemp() {
+		if reason := (*mail.SendError)(nil); errors.As(err, &reason) && reason.Reason == mail.ErrSMTPRcptTo {
 			refused = append(refused, err)
 		} else if err != nil {
 			return err

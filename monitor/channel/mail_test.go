@@ -50,9 +50,15 @@ func (m *mailbox) Data(r io.Reader) error {
 	return err
 }
 
-func (*mailbox) Rcpt(string, *smtp.RcptOptions) error { return nil }
-func (*mailbox) Reset()                               {}
-func (*mailbox) Logout() error                        { return nil }
+func (*mailbox) Rcpt(to string, _ *smtp.RcptOptions) error {
+	if code := map[string]int{"full@example.org": 452, "gone@example.org": 550}[to]; code != 0 {
+		return &smtp.SMTPError{Code: code, Message: "refused"}
+	}
+	return nil
+}
+
+func (*mailbox) Reset()        {}
+func (*mailbox) Logout() error { return nil }
 
 func TestMailWithTLSAndPassword(t *testing.T) {
 	web := httptest.NewTLSServer(nil) // for its certificate
@@ -95,5 +101,25 @@ func TestMailWithTLSAndPassword(t *testing.T) {
 		if err == nil && !strings.Contains(<-got, "Subject: [understudy] WARNING: beta is gone") {
 			t.Errorf("%+v: the mail lacks its subject", c)
 		}
+	}
+}
+
+func TestRefusedRecipientHoldsUpNobody(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	got := make(chan string, 1)
+	server := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return &mailbox{got: got, signedIn: true}, nil }))
+	go server.Serve(l)
+	defer server.Close()
+	m := mailer{Server: l.Addr().String(), TLS: config.MailPlain, From: "ha@example.org", To: []string{"full@example.org", "gone@example.org"}}
+	message := alert.Message{ID: "1", Cluster: "c1", Severity: "warning", Summary: "beta is gone"}
+	if m.send(t.Context(), message) == nil {
+		t.Error("a mail that nobody got is not retried")
+	}
+	m.To = append(m.To, "ops@example.org")
+	if err := m.send(t.Context(), message); err != nil || len(got) != 1 {
+		t.Errorf("%d mails arrived, want 1: %v", len(got), err)
 	}
 }
