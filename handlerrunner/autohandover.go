@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -156,16 +157,22 @@ func (a *autoHandOver) leave(ctx context.Context, fault election.Fault, r reques
 	}
 }
 
-// firstStandby returns the most preferred standby that can take over and is suitable, or "".
+// firstStandby returns the most preferred standby that can take over and is suitable, or "". As
+// in an election, one with a warning comes last.
 func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.Report) bool) string {
 	view, db := a.view.get(), a.db.cached()
+	var withWarning string
 	for _, name := range election.ByPreference(view, a.otherManagers(view)) {
 		try, cancel := context.WithTimeout(ctx, requestTimeout)
 		r, err := a.handOver.checkTarget(try, view, db, name)
 		cancel()
-		if err == nil && suitable(r) {
+		if err != nil || !suitable(r) {
+			continue
+		}
+		if r.Warning == "" {
 			return name
 		}
+		withWarning = cmp.Or(withWarning, name)
 	}
-	return ""
+	return withWarning
 }
