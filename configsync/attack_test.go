@@ -22,6 +22,7 @@ func TestUnsafePlacesAreRefused(t *testing.T) {
 		"a sticky folder above":             {func(h *host) error { return os.Chmod(h.path("/etc"), 0o777|os.ModeSticky) }, "others than root can write"},
 		"a hard link to a secret":           {func(h *host) error { return os.Link(h.path("/private/shadow"), h.path("shadow")) }, "hard link"},
 		"a pipe":                            {func(h *host) error { return syscall.Mkfifo(h.path("pipe"), 0o600) }, "move it away"},
+		"a name that is not UTF-8":          {func(h *host) error { return os.WriteFile(h.path("caf\xe9"), nil, 0o600) }, "not valid UTF-8"},
 		"a huge file":                       {func(h *host) error { return os.Truncate(h.path("secret"), 1<<40) }, "more than"},
 		"a link as the folder": {func(h *host) error {
 			must(h.t, os.RemoveAll(h.path(".")))

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"syscall"
+	"unicode/utf8"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -127,6 +128,8 @@ func (t tree) checkFolder(dir string, f cluster.ConfigFile) error {
 func (t tree) checkFile(f cluster.ConfigFile) error {
 	path := filepath.Join(t.path, f.Name)
 	switch {
+	case !utf8.ValidString(f.Name): // JSON would change it
+		return fmt.Errorf("the name %q is not valid UTF-8; rename or delete it", path)
 	case f.Type == cluster.ConfigFolder:
 		return t.checkFolder(path, f)
 	case f.Type == cluster.ConfigLink && f.Name == ".":
