@@ -104,6 +104,26 @@ func TestANewFileWaitsForTheOneThatWasRenamedAway(t *testing.T) {
 	}
 }
 
+// After mv big store/big and ln -s store/big big, the standby's link must never dangle.
+func TestALinkWaitsForTheFileThatWasRenamedAway(t *testing.T) {
+	_, a, b := pair(t)
+	must(t, os.Mkdir(a.path("store"), 0o755))
+	for i, size := range []int{largeFile / 2, 5 * largeFile} {
+		name := fmt.Sprint("big", i)
+		a.write(name, strings.Repeat("x", size))
+		a.sendTo(b)
+		must(t, os.Rename(a.path(name), a.path("store/"+name)))
+		must(t, os.Symlink("store/"+name, a.path(name)))
+		eventually(t, "b has the link", func() bool {
+			_, err := os.Readlink(b.path(name))
+			return err == nil
+		})
+		if info, err := os.Stat(b.path(name)); err != nil || info.Size() != int64(size) {
+			t.Errorf("b has replaced a file of %d bytes with a link before it has the target", size)
+		}
+	}
+}
+
 // A compaction, such as git repack, writes a large file and then removes the files that it
 // replaces.
 func TestARemovalWaitsForAnEarlierLargeFile(t *testing.T) {

@@ -264,11 +264,11 @@ func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 		f.ignored = s.patterns.Ignores(f.name, f.old.IsDir())
 	case info.Mode.IsDir():
 		f.content.Kind = replica.Dir
-	case info.IsSymlink():
-		f.content.Kind, f.content.Data = replica.Symlink, info.Target
 	case f.isLarge() && !s.hashLarge:
 		s.forLarge[f.name] |= f.flags
 		return nil
+	case info.IsSymlink():
+		f.content.Kind, f.content.Data = replica.Symlink, info.Target
 	default:
 		// After this pause, every write that begins changes the stamp. flagsFor covers the others.
 		if age := time.Since(info.Changed); age >= 0 {

@@ -244,8 +244,9 @@ const maxRotation = 64
 
 // isRotating reports whether the step overwrites a renamed file whose new name has not arrived yet,
 // as after mv doc doc.1. Names that were swapped form an endless chain, so they do not wait.
+// Nor does a directory, because the new name may lie in it.
 func (r *Replica) isRotating(s Step) bool {
-	if s.New.State != Present || s.New.Kind != File || s.Old.SameData(s.New.Content) {
+	if s.New.State != Present || s.New.Kind == Dir || s.Old.SameData(s.New.Content) {
 		return false
 	}
 	e := s.Old
