@@ -42,6 +42,10 @@ type session struct {
 	index   *index
 	watcher *watcher
 
+	// termBeforeBoot is the term that a boot has ended. It is empty if there is none, or if the node
+	// may have served since. Only the goroutine of firstScan and followTerms uses it.
+	termBeforeBoot string
+
 	generations generations
 
 	small, large queue    // names to scan
@@ -62,6 +66,9 @@ func runSession(ctx context.Context, f *folder) (err error) {
 		}
 		group.Go(func() error { return s.watcher.run(ctx) })
 		if err := s.firstScan(); err != nil {
+			return err
+		}
+		if err := s.closeTermAfterBoot(); err != nil { // before the changes during that scan count
 			return err
 		}
 		f.setState(s, nil)
@@ -111,6 +118,7 @@ func (s *session) firstScan() error {
 		return err
 	}
 	state, term := s.terms.get(), s.engine.opts.Term()
+	s.termBeforeBoot = state.termBefore(s.engine.opts.Booted)
 	down := downtime{
 		origin:   originOf(indexed, found, s.markerInode() == state.Marker),
 		promoted: term.ID != state.Seen,

@@ -34,6 +34,14 @@ func (s termsState) mayHaveCrashed(term cluster.Term, booted time.Time) bool {
 	return !term.Serving || s.Since < booted.UnixNano()
 }
 
+// termBefore returns the last term that was seen, unless the folder was watched since the boot.
+func (s termsState) termBefore(booted time.Time) string {
+	if s.Since < booted.UnixNano() {
+		return s.Seen
+	}
+	return ""
+}
+
 // openTerms reads the state of a folder. A folder that is new on this node gets its marker.
 func openTerms(file string, f *folder) (*terms, error) {
 	state, err := statefile.Read[termsState](file)
@@ -79,10 +87,29 @@ func (t *terms) phase(term cluster.Term) termPhase {
 	return termClosed
 }
 
+// closeTermAfterBoot closes a term from before the boot as soon as another node is active. No
+// upload survives a boot, and the first scan has found all files of that term.
+func (s *session) closeTermAfterBoot() error {
+	term, active := s.engine.opts.Term(), s.applyRole()
+	replaced := active != "" && active != s.engine.opts.Name
+	if term.Serving && !replaced { // in a paused cluster, a term can continue after a boot
+		s.termBeforeBoot = ""
+	}
+	if term.Serving || !replaced || term.ID == "" || term.ID != s.termBeforeBoot {
+		return nil
+	}
+	state := s.terms.get()
+	state.Closed = term.ID
+	return s.terms.set(state)
+}
+
 // followTerms closes this node's term when another node has been active for LateWrites.
 func (s *session) followTerms() error {
 	opts, lastActive := s.engine.opts, time.Now()
 	for pause := time.Duration(0); wait.Sleep(s.ctx, pause) == nil; pause = time.Second {
+		if err := s.closeTermAfterBoot(); err != nil {
+			return err
+		}
 		term, active, state := opts.Term(), s.applyRole(), s.terms.get()
 		if term.Serving || term.ID != state.Seen || active == "" || active == opts.Name {
 			lastActive = time.Now()
