@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -177,6 +178,50 @@ func TestStraddlingTransaction(t *testing.T) {
 	}
 }
 
+// After a quiet time the slots begin behind the last commit. If the only transaction straddles the
+// fork, the scanned WAL tells neither the time of the fork nor its next transaction.
+func TestStraddlingTransactionAfterQuietTime(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b, _ := newTrio(t, "127.62.15.1")
+	must(t, a.Divergence.Keep(ctx))
+	for range 3 {
+		a.sql(t, "checkpoint")
+		must(t, a.Divergence.Advance(ctx, a.Monitor.Observe(ctx).Position.LSN))
+	}
+	var open [2]*pgx.Conn
+	for i, statement := range []string{"select pg_current_xact_id()", "update notes set body = 'late' where n in (1, 2)"} {
+		c, err := pgx.Connect(ctx, a.DSN())
+		must(t, err)
+		defer c.Close(context.WithoutCancel(ctx))
+		_, err = c.Exec(ctx, "begin; "+statement)
+		must(t, err)
+		open[i] = c
+	}
+	a.sql(t, "checkpoint") // flushes the update without a commit
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "b has replayed the update", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	fork := b.promoteSkipping(t, 0, "node-a")
+	must(t, b.Access.AllowClients(ctx, true))
+	b.sql(t, "update notes set body = 'newer' where n = 1")
+	for _, c := range open { // the first wrote nothing, and its commit is not the time of the fork
+		_, err := c.Exec(ctx, "commit")
+		must(t, err)
+	}
+	dir := t.TempDir()
+	sum := a.export(t, fork, dir)
+	check := func(want ...string) {
+		t.Helper()
+		if got := conflictsOf(b.apply(t, sum, dir, false)); !slices.Equal(got, want) {
+			t.Errorf("with fork XID %d and time %s: got the conflicts %q, want %q", sum.ForkXID, sum.ForkTime, got, want)
+		}
+	}
+	check("1 update notes: row was changed meanwhile", "2 update notes: its transaction has a conflict in change 1")
+	sum.ForkTime = time.Time{}
+	const unknown = " update notes: row may have changed: the export lacks the time of the fork"
+	check("1"+unknown, "2"+unknown)
+}
+
 // A change names the table that holds the row: a parent of INHERITS children, or one partition.
 func TestChangesStayInTheirTable(t *testing.T) {
 	t.Parallel()
@@ -327,7 +372,7 @@ func TestApplyWithGeneratedColumns(t *testing.T) {
 		"key": [{"name": "id", "value": "%[1]d"}], "new": [{"name": "id", "value": "%d"}, {"name": "number", "value": "%d"},
 		{"name": "n", "value": "0"}, {"name": "twice", "value": "0"}]}`
 	older := strings.NewReader(fmt.Sprintf(update, 1, 1, 1) + fmt.Sprintf(update, 2, 9, 2) + fmt.Sprintf(update, 3, 3, 9))
-	r, err := divergence.Apply(ctxOf(t), divergence.Summary{ID: "older"}, older, b.Divergence.Writer, divergence.Options{})
+	r, err := divergence.Apply(ctxOf(t), divergence.Summary{ID: "older", ForkTime: time.Now()}, older, b.Divergence.Writer, divergence.Options{})
 	must(t, err)
 	conflicts := []string{"2 update items: an identity column cannot be changed", "3 update items: an identity column cannot be changed"}
 	if r.Applied != 1 || !slices.Equal(conflictsOf(r), conflicts) {

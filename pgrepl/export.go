@@ -191,11 +191,12 @@ func (e *exporter) findExisting() error {
 }
 
 // forkTime returns the time of the last commit before the fork, which the scanned WAL may lack.
+// The result may then be too early, which can only add conflicts.
 func (e *exporter) forkTime(ctx context.Context, c *pgx.Conn) (time.Time, error) {
-	if !e.scan.Before.IsZero() || e.scan.LowXID == 0 {
+	if !e.scan.Before.IsZero() || e.scan.OldestXID == 0 {
 		return e.scan.Before, nil
 	}
-	return lastCommitBelow(ctx, c, e.scan.LowXID)
+	return lastCommitBelow(ctx, c, e.scan.OldestXID)
 }
 
 // finish records what is missing, copies the data directory if anything is, and commits the export.

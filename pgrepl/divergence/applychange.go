@@ -120,8 +120,12 @@ func (a *applier) check(ctx context.Context, c Change) (string, error) {
 	case len(row) != 3:
 		return "row is missing or was changed meanwhile", nil
 	}
-	if same, changed := row[0], row[1]; !same || changed && len(c.Key) > 0 && !a.touched[rowID(c, c.Key)] {
+	untouched := len(c.Key) > 0 && !a.touched[rowID(c, c.Key)]
+	if same, changed := row[0], row[1]; !same || changed && untouched {
 		return "row was changed meanwhile", nil
+	}
+	if untouched && a.sum.ForkXID == 0 && a.sum.ForkTime.IsZero() {
+		return "row may have changed: the export lacks the time of the fork", nil
 	}
 	if sameIdentities := row[2]; !sameIdentities {
 		return "an identity column cannot be changed", nil

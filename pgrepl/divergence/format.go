@@ -64,7 +64,7 @@ type Summary struct {
 	Physical string   `json:"physical,omitempty"`
 
 	// A row on the active node counts as changed after the fork if its transaction is not older
-	// than ForkXID, or committed after ForkTime.
+	// than ForkXID, or committed after ForkTime. If both are zero, any row may have changed.
 	ForkXID  uint32    `json:"fork_xid"`
 	ForkTime time.Time `json:"fork_time"`
 

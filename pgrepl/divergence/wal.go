@@ -71,6 +71,9 @@ type Scan struct {
 	LowXID  uint32    // oldest transaction that first wrote after After, or 0
 	Before  time.Time // time of the last commit before After, if one was seen
 
+	// OldestXID is the oldest of LowXID and all transactions that committed after After, or 0. So
+	// every commit of an older transaction lies before After.
+	OldestXID uint32
 	// NextXID is the first transaction that is known to have begun inside the scanned WAL, or 0.
 	NextXID uint32
 	// MayMissLast is set if a transaction committed after Last that may have changed data before
@@ -153,11 +156,19 @@ func (s *Scan) tx(xid uint32) *Commit {
 	if c == nil {
 		c = &Commit{XID: xid}
 		s.open[xid] = c
-		if s.at >= s.After && (s.LowXID == 0 || int32(xid-s.LowXID) < 0) {
-			s.LowXID = xid
+		if s.at >= s.After {
+			s.LowXID, s.OldestXID = older(s.LowXID, xid), older(s.OldestXID, xid)
 		}
 	}
 	return c
+}
+
+// older returns the older of two transactions, or xid if known is 0.
+func older(known, xid uint32) uint32 {
+	if known == 0 || int32(xid-known) < 0 {
+		return xid
+	}
+	return known
 }
 
 func (s *Scan) heap(xid uint32, desc string) error {
@@ -237,6 +248,7 @@ func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 		s.Before = at
 		return nil
 	}
+	s.OldestXID = older(s.OldestXID, xid)
 	if wrote {
 		s.Commits = append(s.Commits, c)
 	}
