@@ -428,3 +428,22 @@ func TestDivergenceSlots(t *testing.T) {
 		t.Errorf("%s logical slots after Follow, want 0", got)
 	}
 }
+
+// A sequence writes one WAL record for 32 values. That record may belong to a transaction that
+// aborts, or to none if a subtransaction has not written yet.
+func TestExportHasEverySequence(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.15.2")
+	n.sql(t, "create table aborted (id serial); create table nested (id serial); create table shared (id serial)")
+	n.sql(t, "insert into shared default values")
+	fork := n.forkHere(t)
+	n.writeAll(t, []string{"begin; insert into aborted default values; rollback", "insert into aborted default values",
+		"begin; savepoint a; insert into nested default values; commit"})
+	var got []string
+	for _, s := range n.export(t, fork, t.TempDir()).Sequences {
+		got = append(got, fmt.Sprint(s.Name, " ", s.Last))
+	}
+	if want := []string{"aborted_id_seq 2", "nested_id_seq 1"}; !slices.Equal(got, want) {
+		t.Errorf("got the sequences %q, want %q", got, want)
+	}
+}

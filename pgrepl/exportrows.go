@@ -189,7 +189,7 @@ func pick(from []divergence.Column, names []string) []divergence.Column {
 // sequences records the values of the sequences that were used after the fork.
 func (e *exporter) sequences(ctx context.Context, c *pgx.Conn, d database) error {
 	var nodes []int64
-	for _, f := range e.scan.Sequences() {
+	for _, f := range e.scan.Sequences {
 		if int64(f.Database) == d.oid {
 			nodes = append(nodes, int64(f.Node))
 		}

@@ -25,16 +25,17 @@ type Commit struct {
 
 	data      []uint32 // databases whose tables it changed
 	catalogs  []File   // system tables that it wrote to
-	sequences []File
 	xids      []uint32 // its own and its subtransactions'
 	truncates bool
 	own       bool
+
+	usesSequence bool
 }
 
 // ChangesData reports whether the transaction changed rows, sequences or the schema. Statistics and
 // understudy's own changes do not count.
 func (c Commit) ChangesData() bool {
-	return !c.own && (len(c.data) > 0 || len(c.sequences) > 0 || c.ChangesSchema())
+	return !c.own && (len(c.data) > 0 || c.usesSequence || c.ChangesSchema())
 }
 
 // ChangesRows reports whether the transaction changed rows.
@@ -71,6 +72,8 @@ type Scan struct {
 	LowXID  uint32    // oldest transaction that first wrote after After, or 0
 	Before  time.Time // time of the last commit before After, if one was seen
 
+	// Sequences were used after After. A rollback does not undo that, so all transactions count.
+	Sequences []File
 	// OldestXID is the oldest of LowXID and all transactions that committed after After, or 0. So
 	// every commit of an older transaction lies before After.
 	OldestXID uint32
@@ -113,17 +116,15 @@ func (s *Scan) Line(line string) error {
 	if manager == "Standby" && s.NextXID == 0 {
 		s.NextXID, _ = number(between(desc, "RUNNING_XACTS nextXid ", " ")) // 0 for other records
 	}
+	if manager == "Sequence" {
+		s.sequence(xid, desc)
+	}
 	if xid == 0 && manager != "Transaction" {
 		return nil
 	}
 	switch manager {
 	case "Heap", "Heap2":
 		return s.heap(xid, desc)
-	case "Sequence":
-		if f, ok := fileOf(desc); ok {
-			c := s.tx(xid)
-			c.sequences = add(c.sequences, f)
-		}
 	case "LogicalMessage":
 		if strings.HasPrefix(desc, `MESSAGE transactional, prefix "`+Bookkeeping+`"`) {
 			s.tx(xid).own = true
@@ -169,6 +170,18 @@ func older(known, xid uint32) uint32 {
 		return xid
 	}
 	return known
+}
+
+// sequence processes the record of a sequence. It has no XID in a subtransaction that has not
+// written yet.
+func (s *Scan) sequence(xid uint32, desc string) {
+	f, ok := fileOf(desc)
+	if ok && s.at >= s.After {
+		s.Sequences = add(s.Sequences, f)
+	}
+	if ok && xid != 0 {
+		s.tx(xid).usesSequence = true
+	}
 }
 
 func (s *Scan) heap(xid uint32, desc string) error {
@@ -236,9 +249,7 @@ func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 		for _, f := range part.catalogs {
 			c.catalogs = add(c.catalogs, f)
 		}
-		for _, f := range part.sequences {
-			c.sequences = add(c.sequences, f)
-		}
+		c.usesSequence = c.usesSequence || part.usesSequence
 		c.own, c.truncates = c.own || part.own, c.truncates || part.truncates
 	}
 	if c.truncates {
@@ -267,22 +278,6 @@ func (c *Commit) forgetTruncate() {
 		c.data = add(c.data, f.Database)
 	}
 	c.catalogs = nil
-}
-
-// Sequences returns the sequences that were used, also by transactions that are still open.
-func (s *Scan) Sequences() []File {
-	var list []File
-	for _, c := range s.Commits {
-		for _, f := range c.sequences {
-			list = add(list, f)
-		}
-	}
-	for _, c := range s.open {
-		for _, f := range c.sequences {
-			list = add(list, f)
-		}
-	}
-	return list
 }
 
 // Last returns the last transaction that changed data.
