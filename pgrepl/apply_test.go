@@ -268,6 +268,20 @@ func TestApplyKeepsDeferrableConstraints(t *testing.T) {
 	}
 }
 
+// The INCLUDE columns of a primary key do not identify a row.
+func TestApplyWithIncludedColumns(t *testing.T) {
+	t.Parallel()
+	a, b, fork := newDiverged(t, "127.62.15.3",
+		"create table orders (id int, status text, primary key (id) include (status))",
+		"insert into orders values (1, 'new')")
+	a.sql(t, "update orders set status = 'paid'")
+	dir := t.TempDir()
+	r := b.apply(t, a.export(t, fork, dir), dir, true)
+	if got := b.query(t, "select status from orders"); got != "paid" {
+		t.Errorf("got the status %s with conflicts %v, want paid", got, conflictsOf(r))
+	}
+}
+
 // A deferrable primary key is no replica identity, so PostgreSQL does not log the old key.
 func TestExportWithDeferrablePrimaryKey(t *testing.T) {
 	t.Parallel()

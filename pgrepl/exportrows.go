@@ -69,7 +69,7 @@ type layout struct {
 const layoutSQL = `select n.nspname, c.relname, c.relkind::text, c.relreplident = 'f',
 	array(select a.attname::text from pg_index i, unnest(i.indkey) with ordinality k(attnum, n)
 		join pg_attribute a on a.attrelid = c.oid and a.attnum = k.attnum
-		where i.indrelid = c.oid and i.indimmediate
+		where i.indrelid = c.oid and i.indimmediate and k.n <= i.indnkeyatts
 		and case c.relreplident when 'i' then i.indisreplident else i.indisprimary end order by k.n),
 	array(select a.attname::text from pg_attribute a where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped order by a.attnum),
 	array(select format_type(a.atttypid, null) from pg_attribute a where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped order by a.attnum),
