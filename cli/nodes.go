@@ -425,7 +425,7 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 // rotateKeys replaces the secrets that a removed node knew. The CA comes first: its key grants more
 // access, and the removed node cannot delay its rotation by staying in gossip.
 func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
-	err := m.replaceCA(ctx, c)
+	err := m.replaceCA(ctx, c, true)
 	if err == nil {
 		err = m.replaceGossipKey(ctx, c)
 	}

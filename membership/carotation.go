@@ -20,6 +20,9 @@ type CARotation struct {
 	Peers CAPeers
 	View  func(context.Context) (cluster.View, error)
 	Say   func(string)
+	// Fresh makes Run end with a key that it created itself. A removed manager may hold the key of
+	// an interrupted rotation.
+	Fresh bool
 }
 
 // CAPeers calls the members, including this one.
@@ -65,7 +68,11 @@ func (s CARotation) Run(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	return s.end(ctx, ca, next)
+	if err := s.end(ctx, ca, next); err != nil || !s.Fresh || !ca.Begun {
+		return err
+	}
+	s.Say("The interrupted rotation is complete. A removed node may know its key, so another one follows.")
+	return s.Run(ctx)
 }
 
 // end makes every member trust only the new CA. This node comes last, so that it can detect an

@@ -28,6 +28,7 @@ type members struct {
 	failAt int  // this call fails; 0: none
 	done   bool // fail after the call has taken effect
 	away   string
+	fresh  bool   // see CARotation
 	each   func() // after each call
 }
 
@@ -116,7 +117,7 @@ func (m *members) Renew(_ context.Context, n cluster.Node, _ any) error {
 // run rotates the CA from a manager.
 func (m *members) run(from string) error {
 	h := &node.Host{Certs: m.dirs[from], Record: node.Record{Node: m.nodes[from], Info: cluster.Info{ID: "c1"}}}
-	return CARotation{Host: h, Peers: m, Say: func(string) {},
+	return CARotation{Host: h, Peers: m, Fresh: m.fresh, Say: func(string) {},
 		View: func(context.Context) (cluster.View, error) { return cluster.View{Nodes: maps.Clone(m.nodes)}, nil },
 	}.Run(m.t.Context())
 }
@@ -197,6 +198,34 @@ func TestCARotationInterruptedAnywhere(t *testing.T) {
 				t.Errorf("%s, repeated: %v", where, err)
 			}
 			m.ended(where, was)
+		}
+	}
+}
+
+// A manager may get the next CA's key before it is removed. The rotation after its removal must not
+// end with that key, wherever it is interrupted.
+func TestCARotationAfterRemoval(t *testing.T) {
+	for at, failed := 1, true; failed; at++ {
+		m := newMembers(t)
+		m.admit("n3", cluster.Manager)
+		m.failAt, m.done = 7, true // the managers trust both CAs
+		if err := m.run("n1"); !errors.Is(err, errBroken) {
+			t.Fatal(err)
+		}
+		copied, err := m.dirs["n3"].Info()
+		must(t, err)
+		delete(m.nodes, "n3")
+		delete(m.dirs, "n3")
+		m.fresh, m.calls, m.failAt = true, 0, at
+		if failed = m.run("n1") != nil; failed {
+			m.failAt = 0
+			must(t, m.run("n1"))
+		}
+		if len(copied.CAs) != 2 {
+			t.Fatalf("n3 has the CAs %+v, want two", copied.CAs)
+		}
+		for _, ca := range copied.CAs {
+			m.ended(fmt.Sprintf("call %d fails", at), ca)
 		}
 	}
 }
