@@ -90,7 +90,9 @@ func (p *Peer) Receive(e *Entry, now time.Time) {
 	p.store(e.Name, d)
 	p.local.todo.put(e.Name, true)
 	p.local.noteIncoming(e.Name) // Decide may see the new file under its old name before the next Todo
-	p.local.raiseCounter(e)
+	if !p.Runner {
+		p.local.raiseCounter(e)
+	}
 }
 
 func (p *Peer) localChange(old, e *Entry, now time.Time) {

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -85,5 +86,16 @@ func TestRenamedFilesArriveBeforeTheirOldNamesAreReplaced(t *testing.T) {
 		if !slices.Equal(strings.Fields(rounds), strings.Fields(c.rounds)) {
 			t.Errorf("%v to %v: the rounds are %q, want %q", c.before, c.after, rounds, c.rounds)
 		}
+	}
+}
+
+// The counter would wrap around, and the next upload would look as if every node had it.
+func TestARunnerCannotRaiseTheCounter(t *testing.T) {
+	r := activeWithPeer(&Entry{Name: "x"})
+	r.Connect("runner", true, time.Time{})
+	r.Peer("runner").Receive(fileAt(math.MaxUint64, "attack"), time.Time{})
+	r.Put(r.Found("upload", Content{Data: "new"}, Application), time.Time{})
+	if unsent := r.Peer("b").Unsent(); len(unsent) != 1 {
+		t.Errorf("b lacks %v, want the upload", unsent)
 	}
 }
