@@ -229,11 +229,11 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 
 // Restore writes paths of a backup below dir, or all of it without paths. It checks their content.
 func (r *Repository) Restore(ctx context.Context, id, dir string, paths []cluster.FilePath) error {
-	argv := []string{"restore", "--no-lock", "--no-cache", "--target=" + dir, id}
+	argv := []string{"restore", "--no-lock", "--no-cache", "--target=" + dir}
 	for _, p := range paths {
 		argv = append(argv, "--include="+patternCharacter.ReplaceAllString(string(p), "?"))
 	}
-	_, err := r.run(ctx, command.Op{Label: "fetch files of backup " + id[:8], Argv: argv,
+	_, err := r.run(ctx, command.Op{Label: "fetch files of backup " + id[:8], Argv: append(argv, "--", id),
 		Capabilities: []uintptr{unix.CAP_DAC_OVERRIDE, unix.CAP_CHOWN, unix.CAP_FOWNER}})
 	return err
 }

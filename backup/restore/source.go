@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -227,13 +228,25 @@ func (p *past) versions(ctx context.Context, view cluster.View) (all []cluster.F
 			try, cancel := context.WithTimeout(ctx, time.Minute)
 			kept, err := p.Peers.FileVersions(try, view.Nodes[name], folder)
 			cancel()
-			if all = append(all, kept...); err != nil {
+			if all = append(all, sanitizeVersions(name, folder, kept)...); err != nil {
 				p.Show.Note(fmt.Sprintf("warning: files that only %s has kept are left out: %v", name, err))
 				break
 			}
 		}
 	}
 	return all
+}
+
+// sanitizeVersions returns the versions that a manager may offer for a folder. A daemon has sent
+// them, and root installs them.
+func sanitizeVersions(node string, folder cluster.FilePath, offered []cluster.FileVersion) (safe []cluster.FileVersion) {
+	for _, v := range offered {
+		if path := string(v.Path); path == filepath.Clean(path) && strings.HasPrefix(path+"/", string(folder)+"/") {
+			v.Node, v.Mode = node, v.Mode&^(fs.ModeSetuid|fs.ModeSetgid)
+			safe = append(safe, v)
+		}
+	}
+	return safe
 }
 
 func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage) error {

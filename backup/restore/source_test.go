@@ -3,8 +3,10 @@ package restore
 import (
 	"context"
 	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -194,5 +196,18 @@ func TestWarningOfATimeInsideARestore(t *testing.T) {
 		if from.warnOfRestore(); (said.text != "") != c.warns {
 			t.Errorf("%s: the restore says %q", c.name, said.text)
 		}
+	}
+}
+
+// Root restores what other managers offer. Without a node, an ID would go to restic as an argument.
+func TestVersionsOfAnotherManagerAreNotTrusted(t *testing.T) {
+	version := func(path cluster.FilePath, node string, mode fs.FileMode) cluster.FileVersion {
+		return cluster.FileVersion{File: cluster.File{Path: path}, Node: node, ID: "--password-command=x", Mode: mode}
+	}
+	got := sanitizeVersions("b", "/data", []cluster.FileVersion{
+		version("/data/x", "", 0o755|fs.ModeSetuid|fs.ModeSetgid), version("/data/../etc/x", "b", 0), version("/database/x", "b", 0), version("data/x", "b", 0),
+	})
+	if want := []cluster.FileVersion{version("/data/x", "b", 0o755)}; !slices.Equal(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
