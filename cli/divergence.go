@@ -178,13 +178,13 @@ func printDivergence(w io.Writer, h heldExport) {
 	if len(h.Tables) > 0 {
 		var lines [][]string
 		for _, t := range h.Tables {
-			lines = append(lines, []string{t.Database, t.Schema + "." + t.Name, strconv.Itoa(t.Inserts), strconv.Itoa(t.Updates), strconv.Itoa(t.Deletes), strconv.Itoa(t.Truncates)})
+			lines = append(lines, []string{printable(t.Database), printable(t.Schema + "." + t.Name), strconv.Itoa(t.Inserts), strconv.Itoa(t.Updates), strconv.Itoa(t.Deletes), strconv.Itoa(t.Truncates)})
 		}
 		fmt.Fprintln(w)
 		table(w, "DATABASE TABLE INSERTS UPDATES DELETES TRUNCATES", lines)
 	}
 	for _, s := range h.Sequences {
-		fmt.Fprintf(w, "\nsequence %s.%s of database %s reached %d", s.Schema, s.Name, s.Database, s.Last)
+		fmt.Fprintf(w, "\nsequence %s of database %s reached %d", printable(s.Schema+"."+s.Name), printable(s.Database), s.Last)
 	}
 	if len(h.Sequences) > 0 {
 		fmt.Fprintln(w)
@@ -194,7 +194,7 @@ func printDivergence(w io.Writer, h heldExport) {
 		if what == "" {
 			what = "entries of " + strings.Join(s.Catalogs, ", ")
 		}
-		fmt.Fprintf(w, "\nthe schema of %s was changed at %s and is not exported: %s", cmp.Or(s.Database, "the server"), clock(s.At), what)
+		fmt.Fprintf(w, "\nthe schema of %s was changed at %s and is not exported: %s", printable(cmp.Or(s.Database, "the server")), clock(s.At), cluster.OneLine(what))
 	}
 	if len(h.Schema) > 0 {
 		fmt.Fprintln(w)
@@ -314,7 +314,8 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 
 func printReport(w io.Writer, r divergence.Report) {
 	for _, x := range r.Conflicts {
-		fmt.Fprintf(w, "conflict  change %d, %s of %s.%s.%s %s: %s\n", x.Change.N, x.Change.Op, x.Change.Database, x.Change.Schema, x.Change.Table, x.Change.Row(), x.Reason)
+		c := x.Change
+		fmt.Fprintf(w, "conflict  change %d, %s\n", c.N, cluster.OneLine(fmt.Sprintf("%s of %s.%s.%s %s: %s", c.Op, c.Database, c.Schema, c.Table, c.Row(), x.Reason)))
 	}
 	if r.Before > 0 {
 		fmt.Fprintf(w, "%d changes were applied before\n", r.Before)

@@ -190,7 +190,7 @@ func (m *member) filePath(arg string) (cluster.FilePath, error) {
 }
 
 // printable quotes a path that contains control characters or other unprintable ones.
-func printable(p cluster.FilePath) string {
+func printable[S ~string](p S) string {
 	if quoted := strconv.Quote(string(p)); quoted[1:len(quoted)-1] != string(p) {
 		return quoted
 	}

@@ -14,8 +14,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gofrs/flock"
-
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
@@ -110,7 +108,7 @@ func lockHost(h *node.Host) (free func(), err error) {
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
 		return nil, fmt.Errorf("lock this host: %w", err)
 	}
-	lock := flock.New(file)
+	lock := node.NewLock(file)
 	switch ok, err := lock.TryLock(); {
 	case err != nil:
 		return nil, fmt.Errorf("lock this host: %w", err)

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"syscall"
 
 	"github.com/gofrs/flock"
 
@@ -87,7 +88,7 @@ func (r Record) Save(file string) error { return statefile.WriteMode(file, r, 0o
 // UpdateRecord reads, changes and writes the record on disk under a lock. If change fails,
 // UpdateRecord writes nothing and returns that error.
 func UpdateRecord(file string, change func(*Record) error) error {
-	lock := flock.New(file + ".lock")
+	lock := NewLock(file + ".lock")
 	if err := lock.Lock(); err != nil {
 		return fmt.Errorf("update the membership record: %w", err)
 	}
@@ -121,4 +122,10 @@ func SameCluster(r Record, v cluster.View) error {
 		return fmt.Errorf("%w: its database is %s, not %s", ErrOtherCluster, v.Info.SystemID, r.Info.SystemID)
 	}
 	return v.CheckMembers()
+}
+
+// NewLock returns the lock on a file in a folder of the user understudy. It follows no link, so
+// that root creates no file elsewhere.
+func NewLock(file string) *flock.Flock {
+	return flock.New(file, flock.SetFlag(os.O_CREATE|os.O_RDONLY|syscall.O_NOFOLLOW))
 }
