@@ -218,12 +218,27 @@ func (s *lineSum) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// Locale is what initdb needs to create a server like another one.
+// Locale is what Load needs to create a server like the one that was dumped.
 type Locale struct {
 	Encoding string `json:"encoding"`
 	Collate  string `json:"collate"`
 	CType    string `json:"ctype"`
+
+	// The server's defaults, with which Load fills materialized views. A database's settings in the
+	// dump override them. Empty means PostgreSQL's default, as in older snapshots.
+	TimeZone   string `json:"timezone,omitempty"`
+	TextSearch string `json:"default_text_search_config,omitempty"`
+
+	// HasPinnedMoney is false in older snapshots, whose money has the format of its database.
+	HasPinnedMoney bool `json:"pinned_money,omitempty"`
 }
+
+// localeSQL reads the defaults from the files, because a session has the settings of its database.
+const localeSQL = `with files as (select lower(name) as name, setting, seqno from pg_file_settings where error is null)
+	select json_build_object('encoding', pg_encoding_to_char(encoding), 'collate', datcollate, 'ctype', datctype,
+		'timezone', (select setting from files where name = 'timezone' order by seqno desc limit 1),
+		'default_text_search_config', (select setting from files where name = 'default_text_search_config' order by seqno desc limit 1))
+	from pg_database where datname = 'postgres'`
 
 // Dump writes all databases and roles as SQL. It logs in as the superuser if the server is not
 // prepared for a cluster.
@@ -237,16 +252,16 @@ func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 		dir, _, _ := strings.Cut(dirs, ",")
 		login[1], login[3] = "--host="+strings.TrimSpace(dir), "--username="+s.cfg.Superuser
 	}
-	out, err := s.user.Run(ctx, command.Op{Label: "read the locale", Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c",
-		`select json_build_object('encoding', pg_encoding_to_char(encoding), 'collate', datcollate, 'ctype', datctype)
-		from pg_database where datname = 'postgres'`}, login...), Env: pinned.Env()})
+	out, err := s.user.Run(ctx, command.Op{Label: "read the locale",
+		Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c", localeSQL}, login...), Env: pinned.Env()})
 	if err != nil {
 		return l, err
 	}
 	if err := json.Unmarshal([]byte(out), &l); err != nil {
 		return l, fmt.Errorf("read the locale: %w", err)
 	}
-	_, err = s.user.Run(ctx, command.Op{Label: "dump the database", Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Env: pinned.Env(), Out: to})
+	l.HasPinnedMoney = true
+	_, err = s.user.Run(ctx, command.Op{Label: "dump the database", Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Env: pinned.EnvWithMoney(), Out: to})
 	return l, err
 }
 

@@ -193,10 +193,10 @@ func (s *Scratch) ChecksumsBefore(ctx context.Context, r Recovery, database stri
 }
 
 // client runs one of PostgreSQL's client programs as the superuser.
-func (s *Scratch) client(ctx context.Context, op command.Op) error {
+func (s *Scratch) client(ctx context.Context, op command.Op, settings ...setting) error {
 	op.Argv[0] = s.bin(op.Argv[0])
 	op.Argv = append(op.Argv, "--host="+s.SocketDir, "--port="+strconv.Itoa(s.Port), "--username="+s.Superuser)
-	return s.run(ctx, command.Op{Label: "run the restored database"}, nil, func() error {
+	return s.run(ctx, command.Op{Label: "run the restored database"}, settings, func() error {
 		_, err := s.user.Run(ctx, op)
 		return err
 	})
@@ -227,10 +227,20 @@ func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
 		return err
 	}
 	psql := []string{"psql", "-Xq", "--set=ON_ERROR_STOP=1", "--dbname=postgres"}
-	if err := s.client(ctx, command.Op{Label: "load the database", Argv: psql, Env: pinned.Env(), In: dump, Out: io.Discard}); err != nil {
+	env := pinned.Env()
+	if l.HasPinnedMoney {
+		env = pinned.EnvWithMoney()
+	}
+	if err := s.client(ctx, command.Op{Label: "load the database", Argv: psql, Env: env, In: dump, Out: io.Discard}, l.defaults()...); err != nil {
 		return err
 	}
 	return s.client(ctx, command.Op{Label: "collect statistics", Argv: []string{"vacuumdb", "--all", "--analyze-only", "--quiet"}, Env: pinned.Env()})
+}
+
+// defaults returns the settings of the server that loads a dump. The values come from a snapshot,
+// so they must stay out of PGOPTIONS and of files, where one could add another setting.
+func (l Locale) defaults() []setting {
+	return []setting{{"timezone", cmp.Or(l.TimeZone, "GMT")}, {"default_text_search_config", cmp.Or(l.TextSearch, "pg_catalog.simple")}}
 }
 
 // Replace makes a prepared directory the data directory, and keeps the present one under another

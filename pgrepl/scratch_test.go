@@ -1,10 +1,14 @@
 package pgrepl_test
 
 import (
+	"bytes"
+	"io"
 	"os"
+	"os/exec"
 	"strings"
 	"testing"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -76,4 +80,84 @@ func TestLoadDropsTheGrantorsOfVersion15(t *testing.T) {
 			t.Errorf("the row %s is missing:\n%s", row, &table)
 		}
 	}
+}
+
+// load loads a dump into a scratch directory.
+func (n *node) load(t *testing.T, l pgrepl.Locale, dump io.Reader) *pgrepl.Scratch {
+	t.Helper()
+	scratch, err := n.NewScratch(n.Instance.DataDir+".loaded", 0)
+	must(t, err)
+	t.Cleanup(scratch.Close)
+	must(t, scratch.Load(ctxOf(t), l, dump))
+	return scratch
+}
+
+// wantRow checks that the table t of a database has a row.
+func wantRow(t *testing.T, scratch *pgrepl.Scratch, database, row string) {
+	t.Helper()
+	var table strings.Builder
+	must(t, scratch.DumpTable(ctxOf(t), database, "t", &table))
+	if !strings.Contains(table.String(), "\n"+row+"\n") {
+		t.Errorf("database %s lacks the row %q:\n%s", database, row, &table)
+	}
+}
+
+// Only the server that is dumped has the locale.
+func TestDumpKeepsMoneyOfEveryLocale(t *testing.T) {
+	t.Parallel()
+	n, locales := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.22"), pgtest.Dir(t)
+	if out, err := exec.Command("localedef", "-i", "de_DE", "-f", "ISO-8859-15", locales+"/de_XX").CombinedOutput(); err != nil {
+		t.Fatalf("create a locale: %v: %s", err, out)
+	}
+	n.Env = []string{"LOCPATH=" + locales}
+	activate(t, n)
+	n.sql(t, "alter system set lc_monetary = 'de_XX'")
+	n.Instance.Stop(t)
+	n.Instance.Start(t)
+	n.sqlIn(t, "postgres", "create table t as select '1.234,56'::money")
+	n.sql(t, "create database shop")
+	n.sqlIn(t, "shop", "create table t as select '7,89'::money; alter database shop set lc_monetary = 'C.UTF-8'")
+
+	var dump bytes.Buffer
+	locale, err := n.Setup.Dump(ctxOf(t), &dump)
+	must(t, err)
+	scratch := n.load(t, locale, &dump)
+	wantRow(t, scratch, "postgres", "$1,234.56")
+	wantRow(t, scratch, "shop", "$7.89")
+}
+
+// An older dump has money in the format of its database.
+func TestLoadPinsMoneyOnlyIfTheDumpHas(t *testing.T) {
+	t.Parallel()
+	const dump = `-- Databases
+ALTER DATABASE postgres SET lc_monetary = 'C.UTF-8';
+\connect postgres
+CREATE TABLE public.t AS SELECT current_setting('lc_monetary');
+`
+	for isPinned, want := range map[bool]string{false: "C.UTF-8", true: "C"} {
+		n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.23")
+		locale := pgrepl.Locale{Encoding: "UTF8", Collate: "C", CType: "C", HasPinnedMoney: isPinned}
+		wantRow(t, n.load(t, locale, strings.NewReader(dump)), "postgres", want)
+	}
+}
+
+// The settings of the database postgres must not reach the other databases.
+func TestLoadRefreshesViewsWithTheServersSettings(t *testing.T) {
+	t.Parallel()
+	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.71.6.24"), ctxOf(t)
+	_, err := n.Settings.ApplyShared(ctx, cluster.Options{"timezone": "Europe/Berlin"})
+	must(t, err)
+	n.sql(t, "alter system set default_text_search_config = german")
+	for _, database := range []string{"own", "shop"} {
+		n.sql(t, "create database "+database)
+		n.sqlIn(t, database, `create materialized view v as select extract(hour from timestamptz '2026-01-01 00:00Z'), to_tsvector('Katzen')`)
+	}
+	n.sql(t, "alter database postgres set timezone = 'America/Lima'; alter database own set timezone = 'Asia/Tokyo'")
+	var dump bytes.Buffer
+	locale, err := n.Setup.Dump(ctx, &dump)
+	must(t, err)
+	dump.WriteString("\\connect own\ncreate table public.t as table public.v;\n\\connect shop\ncreate table public.t as table public.v;\n")
+	scratch := n.load(t, locale, &dump)
+	wantRow(t, scratch, "own", "9\t'katz':1")
+	wantRow(t, scratch, "shop", "1\t'katz':1")
 }

@@ -45,6 +45,7 @@ type Instance struct {
 	Port       int
 	SystemUser string
 	LogFile    string
+	Env        []string // added to the server's environment
 
 	as   command.Runner
 	mu   sync.Mutex
@@ -220,7 +221,7 @@ func (i *Instance) Launch(t testing.TB) {
 		t.Fatal(err)
 	}
 	cmd := exec.Command(filepath.Join(BinDir, "postgres"), "-D", i.DataDir, "-c", "config_file="+i.ConfigFile, "-c", "restore_command=") // as its unit does
-	cmd.Dir, cmd.Env = "/", []string{"PATH=/usr/bin:/bin", "LC_ALL=C"}
+	cmd.Dir, cmd.Env = "/", append([]string{"PATH=/usr/bin:/bin", "LC_ALL=C"}, i.Env...)
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = log, log, i.as.Attr()
 	first := i.done == nil
 	started, done := make(chan error, 1), make(chan struct{})

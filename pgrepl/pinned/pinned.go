@@ -40,7 +40,7 @@ func Parameters(own map[string]string) map[string]string {
 }
 
 // Env returns the environment for a program that uses libpq. It leaves the formats alone: pg_dump
-// chooses its own, and a dump must keep the lc_monetary of the database that will load it.
+// chooses its own, and the dump of a table must keep the lc_monetary of the database that loads it.
 func Env(except ...string) []string {
 	var options []string
 	for _, name := range slices.Sorted(maps.Keys(statements)) {
@@ -49,4 +49,9 @@ func Env(except ...string) []string {
 		}
 	}
 	return []string{"PGOPTIONS=" + strings.Join(options, " ")}
+}
+
+// EnvWithMoney is Env with a fixed format of money, for both the dump and the load of a server.
+func EnvWithMoney() []string {
+	return []string{Env()[0] + " -c lc_monetary=" + formats["lc_monetary"]}
 }
