@@ -62,7 +62,7 @@ func (r *Repository) checkKeyLength() error {
 	}
 	return fmt.Errorf("backup.key_file has more than %d bytes, so a database superuser could read the saved files. "+
 		"Keep a copy of it for the former backups. Then give every manager a shorter key and an empty repository, "+
-		"and run 'understudy backup create --take-over'", maxKey)
+		"restart understudy-backup-runner, and run 'understudy backup create --take-over'", maxKey)
 }
 
 // Open reads the key and the credentials. It does not touch the repository.

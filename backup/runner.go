@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -288,11 +289,11 @@ func (r *runner) lookForCopy(ctx context.Context, repo *Repository, contents Con
 }
 
 // open opens the repository and lists it. If another cluster has taken it over, open turns this
-// cluster's backups off.
+// cluster's backups off. It also fails if the daemon needs a restart.
 func (r *runner) open(ctx context.Context) (*Repository, Contents, error) {
 	repo, err := Open(r.host)
 	if err != nil {
-		return nil, Contents{}, err
+		return nil, Contents{}, cmp.Or(r.checkSection(), err)
 	}
 	contents, err := repo.List(ctx)
 	seen := r.seen.Load()
@@ -302,7 +303,18 @@ func (r *runner) open(ctx context.Context) (*Repository, Contents, error) {
 			r.journal(cluster.EventBackup, seen.view.Elected.Epoch, err.Error(), nil)
 		}
 	}
-	return repo, contents, err
+	return repo, contents, cmp.Or(r.checkSection(), err)
+}
+
+// checkSection fails if the section backup has changed since the daemon started. Commands read the
+// new section, so they would look for this daemon's backups in the wrong place. An invalid file
+// passes: no command works with it, and the daemon could not start again.
+func (r *runner) checkSection() error {
+	now, err := config.LoadFor(r.host.Layout.Root, r.host.Record.Node.PostgresVer)
+	if err == nil && (now.Backup == nil || *now.Backup != *r.host.Config.Backup) {
+		return fmt.Errorf("the section backup of understudy.yaml has changed; restart understudy-backup-runner on %s", r.self)
+	}
+	return nil
 }
 
 // errorText returns an error as one short line for Consul, or "".

@@ -30,7 +30,8 @@ func (t task) active() cluster.Node { return t.view.Nodes[t.view.Leader.Node] }
 // do runs a task, and describes its result.
 func (r *runner) do(ctx context.Context, kind backups.Task, t task) (string, error) {
 	if kind == backups.WAL {
-		return "", r.switchWAL(ctx, t)
+		err := r.switchWAL(ctx, t) // the former repository is better than none
+		return "", cmp.Or(r.checkSection(), err)
 	}
 	repo, contents, err := r.open(ctx)
 	switch {
