@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/user"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -76,13 +77,18 @@ func newActiveNode(t *testing.T, address, script string, resumable bool) activeN
 	return activeNode{r, db}
 }
 
-// newTerm opens the queue until ctx ends. River delivers nothing.
-func (n activeNode) newTerm(ctx context.Context, t *testing.T) *dispatcher {
+func (n activeNode) poolConfig(t *testing.T) *pgxpool.Config {
 	conf, err := pgxpool.ParseConfig(n.db.DSN() + " user=" + pgrepl.JobsRole + " search_path=" + pgrepl.JobsSchema)
 	must(t, err)
+	return conf
+}
+
+// newTerm opens the queue until ctx ends. River delivers nothing.
+func (n activeNode) newTerm(ctx context.Context, t *testing.T) *dispatcher {
 	d := &dispatcher{Runner: n.Runner, lease: &lease{}, nodes: &nodes{byName: map[string]*target{}}}
 	d.lease.until.Store(new(time.Now().Add(time.Minute)))
-	d.queue, err = queue.Open(ctx, conf, n.host.Config.Jobs, nil, n.host.Log)
+	var err error
+	d.queue, err = queue.Open(ctx, n.poolConfig(t), n.host.Config.Jobs, nil, n.host.Log)
 	must(t, err)
 	return d
 }
@@ -167,4 +173,26 @@ func TestAdoptionAfterARestore(t *testing.T) {
 			}
 		})
 	}
+}
+
+// An upgrade changes the tables while pg_dump holds its lock. The application's calls would wait
+// behind that change.
+func TestUpgradeDoesNotWaitForADump(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.15.20", "true", false)
+	n.newTerm(t.Context(), t)
+	execute(t, n.db, "comment on schema understudy_jobs is 'older'")
+	dump, err := pgx.Connect(t.Context(), n.db.DSN())
+	must(t, err)
+	_, err = dump.Exec(t.Context(), "begin; lock understudy_jobs.attempts in access share mode")
+	must(t, err)
+
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	_, err = queue.Open(ctx, n.poolConfig(t), n.host.Config.Jobs, nil, n.host.Log)
+	if err == nil || !strings.Contains(err.Error(), "pg_dump") {
+		t.Errorf("the queue opens with %v", err)
+	}
+	must(t, dump.Close(t.Context()))
+	n.newTerm(t.Context(), t)
 }

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/riverqueue/river"
 	"github.com/riverqueue/river/riverdriver/riverpgxv5"
@@ -95,15 +96,25 @@ func Open(ctx context.Context, conf *pgxpool.Config, declared config.Jobs, work 
 	return q, q.declare(ctx, declared)
 }
 
-// declare creates our tables, and copies the declarations into them.
-func (q *Queue) declare(ctx context.Context, declared config.Jobs) error {
-	// Even "if not exists" waits for open transactions, so run the schema only when it has changed.
+// install runs the schema only when it has changed, because even "if not exists" waits for open
+// transactions. The application's calls queue behind that wait, so it is short.
+func (q *Queue) install(ctx context.Context) error {
 	version, installed := fmt.Sprintf("%.8x", sha256.Sum256([]byte(schema))), ""
 	err := q.pool.QueryRow(ctx, `select coalesce(obj_description(current_schema::regnamespace, 'pg_namespace'), '')`).Scan(&installed)
-	if err == nil && installed != version {
-		_, err = q.pool.Exec(ctx, schema+"comment on schema "+pgrepl.JobsSchema+" is '"+version+"'")
+	if err != nil || installed == version {
+		return err
 	}
-	if err != nil {
+	_, err = q.pool.Exec(ctx, "set local lock_timeout = '1s';"+schema+"comment on schema "+pgrepl.JobsSchema+" is '"+version+"'")
+	const lockNotAvailable = "55P03"
+	if refused, ok := errors.AsType[*pgconn.PgError](err); ok && refused.Code == lockNotAvailable {
+		return errors.New("a long transaction, such as that of pg_dump, has locked them; jobs start when it has ended")
+	}
+	return err
+}
+
+// declare creates our tables, and copies the declarations into them.
+func (q *Queue) declare(ctx context.Context, declared config.Jobs) error {
+	if err := q.install(ctx); err != nil {
 		return fmt.Errorf("create the tables for jobs: %w", err)
 	}
 	var batch pgx.Batch
