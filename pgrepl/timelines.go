@@ -86,8 +86,8 @@ func (r *Replication) waitReplayed(ctx context.Context) (wal.Position, error) {
 }
 
 // forgetUnreached deletes the history files of timelines that this standby has not reached. They
-// come from an aborted promotion, here or on the former upstream. PostgreSQL never fetches a history
-// file that it has, and the next promotion may use the same number.
+// come from an aborted promotion, here or on the former upstream. PostgreSQL never fetches a
+// history file that it has, and the next promotion may use the same number.
 //
 // A running server may already target such a timeline, so it is shut down, and the error wraps
 // ErrNotRunning.
