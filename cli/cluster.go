@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/backup/restore"
 	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
@@ -49,7 +50,8 @@ func startCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "start", Usage: "create a cluster with this host and its data as the active node",
 		UsageText: "understudy cluster start [options]\n\nexample: understudy cluster start --cluster-host-ip 10.0.0.1 --cluster-node-name alpha",
-		Flags:     identityFlags(),
+		Flags: append(identityFlags(),
+			&urfave.BoolFlag{Name: "discard-unlogged", Usage: "accept that UNLOGGED tables lose their rows"}),
 		Action: func(c *urfave.Context) error {
 			if _, err := exactArgs(c); err != nil {
 				return err
@@ -62,6 +64,10 @@ func startCommand() *urfave.Command {
 			if err != nil {
 				return err
 			}
+			if p, _ := (&restore.Host{Host: h}).Unfinished(); p != nil && !h.Record.Member {
+				return errors.New("a restore on this host is not finished; continue it with 'understudy restore --yes', or give it up with 'understudy restore --cancel'")
+			}
+			r.DiscardUnlogged = c.Bool("discard-unlogged")
 			ctx, cancel := withTimeout(c)
 			defer cancel()
 			if err := membership.Start(ctx, h, r, newProgress(c).Step); err != nil {

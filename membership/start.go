@@ -30,7 +30,7 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 	if err := begin(ctx, h, "start", r); err != nil {
 		return err
 	}
-	s := starting{h}
+	s := starting{h, r.DiscardUnlogged}
 	steps := []step{
 		{"check this host", s.check},
 		{"create the cluster's CA and this node's certificate", s.authority},
@@ -45,10 +45,16 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 	return run(ctx, h, withConfigStep(h, steps, step{"record the configuration", s.recordConfig}), show)
 }
 
-type starting struct{ h *node.Host }
+type starting struct {
+	h               *node.Host
+	discardUnlogged bool
+}
 
 func (s starting) check(ctx context.Context) error {
 	if err := preflight(ctx, s.h); err != nil {
+		return err
+	}
+	if err := s.checkUnlogged(); err != nil {
 		return err
 	}
 	if s.h.Record.Info.ID == "" {
@@ -57,6 +63,21 @@ func (s starting) check(ctx context.Context) error {
 		s.h.Record.Info = cluster.Info{ID: hex.EncodeToString(id), Created: time.Now().UTC().Truncate(time.Second), Schema: cluster.Schema}
 	}
 	return nil
+}
+
+// checkUnlogged refuses a database that would lose rows when it first starts as a standby.
+func (s starting) checkUnlogged() error {
+	pg, err := s.h.Postgres()
+	if err != nil {
+		return err
+	}
+	defer pg.Close()
+	if n, err := pg.Data.CountUnlogged(); err != nil || n == 0 || s.discardUnlogged {
+		return err
+	}
+	return errors.New("the database has UNLOGGED tables with rows, and a cluster empties those at every start of PostgreSQL. " +
+		"Find them in each database with \"select oid::regclass from pg_class where relpersistence = 'u' and relkind = 'r'\". " +
+		"Keep their rows with 'ALTER TABLE ... SET LOGGED', or add --discard-unlogged")
 }
 
 func (s starting) authority(context.Context) error {

@@ -96,6 +96,8 @@ type Request struct {
 	Token    string   // join
 	Contacts []string // join: IP, or IP:port of the API, of managers; default: ask the local network
 
+	DiscardUnlogged bool // start: accept that UNLOGGED tables lose their rows
+
 	// Seed restores a backup into dir, for a join that does not clone the active node. It may be
 	// nil.
 	Seed func(ctx context.Context, pg *pgrepl.Server, dir string) error

@@ -392,3 +392,21 @@ func TestPrepareIsRepeated(t *testing.T) {
 	}
 	waitFor(t, "the new parameter is in effect", func() bool { return a.query(t, "show work_mem") == "5MB" })
 }
+
+func TestCountUnlogged(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.1.91")
+	for _, step := range []struct {
+		statement string
+		want      int
+	}{
+		{"create unlogged table queue (id serial primary key, body text)", 0},
+		{"insert into queue (body) values ('x')", 1},
+		{"alter table queue set logged", 0},
+	} {
+		n.sql(t, step.statement)
+		if got, err := n.Data.CountUnlogged(); err != nil || got != step.want {
+			t.Errorf("after %q: got %d, %v; want %d", step.statement, got, err, step.want)
+		}
+	}
+}

@@ -294,7 +294,7 @@ func (h *Host) Cancel(ctx context.Context) error {
 	defer unlock()
 	const tooLate = "the restore has begun to replace the data, so it cannot be canceled. Finish it with 'understudy restore --yes'; " +
 		"the former state is kept"
-	if p, _ := h.Unfinished(); h.Registry == nil && p != nil && p.HasStopped() {
+	if h.Registry == nil && h.IsStopped(ctx) {
 		return errors.New(tooLate)
 	}
 	if h.Registry != nil {

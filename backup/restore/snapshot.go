@@ -329,7 +329,7 @@ func (j *job) startAgain(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	request := membership.Request{Name: j.Former.Node.Name, Address: j.Former.Node.Address, Options: j.Former.Info.Options}
+	request := membership.Request{Name: j.Former.Node.Name, Address: j.Former.Node.Address, Options: j.Former.Info.Options, DiscardUnlogged: true}
 	if err := membership.Start(ctx, h, request, quiet); err != nil && !errors.Is(err, membership.ErrMember) {
 		return err
 	}
