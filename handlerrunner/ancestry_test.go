@@ -92,3 +92,13 @@ func TestLacksWAL(t *testing.T) {
 		}
 	}
 }
+
+// Crash recovery appends to a timeline. A node records a minority before it promotes for it.
+func TestOnlyATimelineOfItsOwnCountsAsWritten(t *testing.T) {
+	s := savedState{Opened: []wal.Timeline{2}, MinorityTimeline: 9, Minority: &cluster.Partition{Active: "a", Fork: wal.Position{Timeline: 3}}}
+	for last, want := range map[wal.Timeline]bool{2: true, 3: false, 5: false, 8: false, 9: true} {
+		if got := s.wrote("a", last); got != want {
+			t.Errorf("timeline %d: got %v", last, got)
+		}
+	}
+}

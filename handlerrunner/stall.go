@@ -56,7 +56,7 @@ func (s *stallWatcher) observe(now time.Time, db cluster.Database) (stalled, nee
 
 // wrote reports whether node was the primary of a timeline at which its WAL ends.
 func (s savedState) wrote(node string, last wal.Timeline) bool {
-	return slices.Contains(s.Opened, last) || s.wasMinorityPrimary(node) && last > s.Minority.Fork.Timeline
+	return slices.Contains(s.Opened, last) || s.wasMinorityPrimary(node) && last == s.MinorityTimeline
 }
 
 // startRecovery runs crash recovery as the task. The driver starts the server afterwards.

@@ -57,6 +57,7 @@ var required = []setting{
 	// still waiting for standbys become visible. It must exit and boot as a standby.
 	{"restart_after_crash", "off"},
 	{"ssl", "on"},
+	{"update_process_title", "on"}, // the only view of a server that starts; see stall.go
 }
 
 // reserved are the settings that come from Config or change at run time.

@@ -78,6 +78,7 @@ func (dv *Divergence) Keep(ctx context.Context) (err error) {
 		return err
 	}
 	var group errgroup.Group
+	group.SetLimit(4) // each takes a connection, and the promotion needs some too
 	errs := make([]error, len(list))
 	for i, d := range list {
 		group.Go(func() error {

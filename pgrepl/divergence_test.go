@@ -447,3 +447,21 @@ func TestExportHasEverySequence(t *testing.T) {
 		t.Errorf("got the sequences %q, want %q", got, want)
 	}
 }
+
+// A promotion calls Keep, and fails if that takes the last connections.
+func TestKeepNeedsFewConnections(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.1.92")
+	const free = 10
+	for i := range 2 * free {
+		a.sql(t, fmt.Sprintf("create database tenant%d strategy file_copy", i))
+	}
+	const full = "select (count(*) + %d >= current_setting('max_connections')::int)::text from pg_stat_activity where backend_type = 'client backend'"
+	for a.query(t, fmt.Sprintf(full, free)) != "true" {
+		c, err := pgx.Connect(ctx, a.DSN())
+		must(t, err)
+		defer c.Close(ctx)
+	}
+	must(t, a.Divergence.Keep(ctx))
+}

@@ -24,7 +24,8 @@ type Monitor struct {
 	data     *DataDir
 	access   *Access
 
-	replaying atomic.Pointer[stream] // last stream whose timeline replay had reached
+	replaying atomic.Pointer[stream]       // last stream whose timeline replay had reached
+	receiver  atomic.Pointer[seenReceiver] // of a server that starts
 }
 
 // Observe returns the server's current state, usually in one round trip on a pooled session. It

@@ -284,6 +284,17 @@ func TestCommitsThatDoNotWaitAreReported(t *testing.T) {
 		}
 		a.sql(t, "alter "+scope+" reset synchronous_commit")
 	}
+
+	// A subscription has a setting of its own, which is off by default.
+	a.sql(t, "create subscription feed connection 'host=127.0.0.1' publication p with (connect = false)")
+	r, err := a.Settings.ApplyShared(ctx, nil)
+	if want := "ALTER SUBSCRIPTION feed SET (synchronous_commit = on)"; err != nil || r.AsyncCommits != want {
+		t.Fatalf("with a subscription: got %q, %v; want %q", r.AsyncCommits, err, want)
+	}
+	a.sql(t, r.AsyncCommits)
+	if r, err := a.Settings.ApplyShared(ctx, nil); err != nil || r.AsyncCommits != "" {
+		t.Errorf("after the remedy: got %q, %v", r.AsyncCommits, err)
+	}
 }
 
 // Preflight reports each problem with its fix.

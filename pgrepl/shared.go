@@ -144,8 +144,11 @@ func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) er
 }
 
 // asyncCommitsSQL finds a value of synchronous_commit with which commits do not wait for a
-// standby's disk. It returns the statement that removes that value, or "".
-const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope || ' RESET synchronous_commit'), '') from (
+// standby's disk. It returns the statement that corrects that value, or "".
+const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope ||
+		case when starts_with(scope, 'SUBSCRIPTION') then ' SET (synchronous_commit = on)' else ' RESET synchronous_commit' end), '') from (
+		select 'SUBSCRIPTION ' || quote_ident(subname), subsynccommit from pg_subscription
+		union all
 		select 'SYSTEM', setting from pg_file_settings where lower(name) = 'synchronous_commit' and applied
 		union all
 		select coalesce('ROLE ' || quote_ident(rolname) || coalesce(' IN DATABASE ' || quote_ident(datname), ''),

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
@@ -26,7 +27,7 @@ func (m *Monitor) observeStartup() (at wal.Position, isIdle bool) {
 	streams := false
 	for child := range strings.FieldsSeq(string(children)) {
 		title, _ := os.ReadFile("/proc/" + child + "/cmdline")
-		streams = streams || strings.Contains(string(title), "walreceiver streaming")
+		streams = streams || m.isStreaming(child, strings.TrimRight(string(title), " \x00"))
 		if m := startupTitle.FindStringSubmatch(string(title)); m != nil {
 			const segmentSize = 16 << 20 // the default; another size still shows progress
 			at = wal.Position{Timeline: timelineOf(m[1]), LSN: lsnOrZero(m[2]+"/0") + lsnOrZero("0/"+m[3])*segmentSize}
@@ -35,6 +36,28 @@ func (m *Monitor) observeStartup() (at wal.Position, isIdle bool) {
 		}
 	}
 	return at, isIdle && !streams
+}
+
+// connectedAfter is the age at which a WAL receiver must have connected. See tcp_user_timeout.
+const connectedAfter = 6 * time.Second
+
+// seenReceiver is a WAL receiver, and when it was first observed.
+type seenReceiver struct {
+	pid   string
+	since time.Time
+}
+
+// isStreaming reports whether a process is a WAL receiver that streams. Its title says so only once
+// it has received new WAL. Until then it looks like one that still connects.
+func (m *Monitor) isStreaming(pid, title string) bool {
+	if !strings.HasSuffix(title, "walreceiver") {
+		return strings.Contains(title, "walreceiver streaming")
+	}
+	if seen := m.receiver.Load(); seen != nil && seen.pid == pid {
+		return time.Since(seen.since) > connectedAfter
+	}
+	m.receiver.Store(&seenReceiver{pid, time.Now()})
+	return false
 }
 
 // newestTimeline returns the highest timeline that has a history file.

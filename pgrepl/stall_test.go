@@ -1,7 +1,10 @@
 package pgrepl_test
 
 import (
+	"strconv"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -21,20 +24,29 @@ func TestRecoverStalledServer(t *testing.T) {
 		begin insert into notes values (i); exception when unique_violation then null; end;
 	end loop; end $$`)
 	must(t, err)
+	// Autovacuum and the background writer would write more WAL.
+	a.sql(t, "alter system set autovacuum = off")
+	a.sql(t, "select pg_reload_conf()")
+	writer, err := strconv.Atoi(a.query(t, "select pid::text from pg_stat_activity where backend_type = 'background writer'"))
+	must(t, err)
+	must(t, syscall.Kill(writer, syscall.SIGSTOP))
 	must(t, a.Replication.Checkpoint(ctx))
 	a.sql(t, "insert into notes values (2000, 'acknowledged')")
 	end := a.Monitor.Observe(ctx).Position
 	waitFor(t, "b has the checkpoint", func() bool { return b.Monitor.Observe(ctx).Replayed >= end.LSN })
 	must(t, b.Replication.Checkpoint(ctx))
 
+	// The title of a receiver that has had nothing to receive does not say that it streams.
 	b.Kill(t)
 	b.launch(t)
-	waitFor(t, "b streams", func() bool {
-		return a.query(t, "select count(*)::text from pg_stat_replication where state = 'streaming'") == "2"
-	})
-	waitFor(t, "b starts, and does not count as idle while it streams", func() bool {
-		o := b.Monitor.Observe(ctx)
-		return o.State == pgrepl.StateStarting && o.Replayed > 0 && o.IdleAt.LSN == 0
+	waitFor(t, "b streams, and does not count as idle for a second", func() bool {
+		for range 10 {
+			if o := b.Monitor.Observe(ctx); o.Replayed == 0 || o.IdleAt.LSN > 0 {
+				return false
+			}
+			time.Sleep(100 * time.Millisecond)
+		}
+		return true
 	})
 	a.Kill(t)
 	a.launch(t)
