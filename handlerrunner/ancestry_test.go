@@ -71,7 +71,7 @@ func TestMinorityTimelineCollides(t *testing.T) {
 
 // A standby lacks WAL once it has not streamed for missingWALAfter.
 func TestLacksWAL(t *testing.T) {
-	o := cluster.Observation{Fresh: cluster.Yes}
+	o := cluster.Observation{Fresh: cluster.Yes, Running: cluster.Yes}
 	o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true}
 	for name, c := range map[string]struct {
 		streams func(tick int) bool

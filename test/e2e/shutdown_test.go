@@ -105,7 +105,8 @@ func shutDown(t *testing.T, g *testCluster) {
 		return nil
 	})
 	g.mustDev(t, "start", after.Standbys()[0])
-	g.waitHealthy(t, "node1", 3)
+	// Ask the node itself. Its old checks pass in Consul until gossip notices that it was gone.
+	g.waitHealthy(t, after.Standbys()[0], 3)
 }
 
 // failback makes a standby the preferred primary. It becomes active after a minute of good health.
