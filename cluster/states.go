@@ -94,10 +94,10 @@ type Observation struct {
 
 	Reverted     bool // it is a primary below the floor of its own sync set, as after a snapshot
 	NeedsRestart bool // replay has stopped, because a limit is lower here than on the primary
-	// A stalled server accepts no sessions until it gets more WAL. If it wrote the last WAL itself,
-	// no more will come, and it needs crash recovery instead.
-	Stalled, NeedsRecovery bool
-	JustFailed             bool // the node failed while active, and the failover may be under way
+	// A server that awaits WAL accepts no sessions until it gets more. If it wrote the last WAL
+	// itself, no more will come, and it needs crash recovery instead.
+	AwaitsWAL, NeedsRecovery bool
+	JustFailed               bool // the node failed while active, and the failover may be under way
 
 	Verdict           Verdict // from consul-watcher; unknown if stale
 	MinorityElected   Tri     // the minority elected this node; No if it elected another

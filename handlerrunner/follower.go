@@ -74,7 +74,7 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 
 // takesWAL reports whether the server runs, or needs WAL in order to start.
 func takesWAL(o cluster.Observation) bool {
-	return o.Running == cluster.Yes || o.Rebuilt == cluster.Yes || o.Stalled
+	return o.Running == cluster.Yes || o.Rebuilt == cluster.Yes || o.AwaitsWAL
 }
 
 // prepare reports whether this node may receive the active node's WAL, and if so saves the origins
@@ -86,7 +86,7 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 		return false, nil
 	}
 	if o.Running != cluster.Yes {
-		if state.Origins.mayCollide(active) || len(state.Opened) > 0 && !o.Stalled || !admitsUnknownPositions(o.View) {
+		if state.Origins.mayCollide(active) || len(state.Opened) > 0 && !o.AwaitsWAL || !admitsUnknownPositions(o.View) {
 			return false, nil
 		}
 	} else if ancestor, err := f.ancestry.isAncestorOfActive(ctx, o.View); err != nil || !ancestor {

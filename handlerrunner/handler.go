@@ -253,7 +253,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	o.MinorityElected = h.minority.observe(o.Verdict)
 	h.healer.forgetMinority(o)
 	o.Rebuilt = cluster.TriOf(h.rejoiner.isInconsistent(db))
-	o.Stalled, o.NeedsRecovery = h.stall.observe(now, db)
+	o.AwaitsWAL, o.NeedsRecovery = h.stall.observe(now, db)
 	o.Rebuilding = cluster.TriOf(h.task.isRunning(cluster.Rejoin))
 	o.Diverged = h.ancestry.hasDiverged(ctx, o, db)
 	// A minority has nothing to claim if the active node has all of its WAL.

@@ -31,7 +31,7 @@ type stallWatcher struct {
 	first, last time.Time // when the server was seen idle there
 }
 
-// observe returns Observation.Stalled and Observation.NeedsRecovery.
+// observe returns Observation.AwaitsWAL and Observation.NeedsRecovery.
 func (s *stallWatcher) observe(now time.Time, db cluster.Database) (stalled, needsRecovery bool) {
 	if s.task.isRunning(cluster.Recover) {
 		s.last = time.Time{}

@@ -39,8 +39,8 @@ func checkNoMinorityWrites(h *node.Host) error {
 	return nil
 }
 
-// mayForget fails if a removed host's state is the only sign of a minority's writes.
-func mayForget(h *node.Host) error {
+// checkSafeToDeleteState fails if a removed host's state is the only sign of a minority's writes.
+func checkSafeToDeleteState(h *node.Host) error {
 	if err := checkNoMinorityWrites(h); err != nil {
 		return fmt.Errorf("%w; run 'understudy cluster teardown --yes --force', which keeps the database, "+
 			"and dump it with pg_dumpall before you empty this host; %s", err, seeSaveWrites)

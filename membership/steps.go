@@ -164,7 +164,7 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 // forget erases a removed host's cluster state. Its database and files stay, and Join rejects the
 // host until they are emptied.
 func forget(ctx context.Context, h *node.Host) error {
-	if err := mayForget(h); err != nil {
+	if err := checkSafeToDeleteState(h); err != nil {
 		return err
 	}
 	if err := disableAutoStart(h); err != nil {

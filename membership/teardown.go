@@ -131,7 +131,7 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 		return nil
 	}
 	if h.Record.Removed {
-		return mayForget(h)
+		return checkSafeToDeleteState(h)
 	}
 	reg, err := h.Registry()
 	if err != nil {
