@@ -177,7 +177,7 @@ func setReplicaIdentity(ctx context.Context, c *pgx.Conn) error {
 	for _, table := range tables {
 		err := pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
 			for _, sql := range []string{"set local lock_timeout = '50ms'",
-				"select pg_logical_emit_message(true, '" + divergence.Bookkeeping + "', '')",
+				"select " + divergence.MarkSQL,
 				"alter table " + table + " replica identity full"} {
 				if _, err := tx.Exec(ctx, sql); err != nil {
 					return err

@@ -379,6 +379,59 @@ func TestCommitTimesWithoutTheFork(t *testing.T) {
 	check("without the last commit", recycle)
 }
 
+// With archive_mode, a promotion renames the last segment of the old timeline to *.partial. Here two
+// promotions happen in one segment, and the first row's record begins in the segment before.
+func TestDivergenceAcrossPartialSegments(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.25")
+	n.writeAll(t, []string{"alter system set archive_mode = on", "create table notes (id int primary key, body text)"})
+	fork := n.forkHere(t)
+	n.sql(t, `do $$ declare size int := pg_size_bytes(current_setting('wal_segment_size')); rest int; begin loop
+		rest := size - (pg_current_wal_insert_lsn() - '0/0') % size;
+		exit when rest < 1000;
+		perform pg_logical_emit_message(false, repeat('x', least(rest / 2, 8000)), '');
+	end loop; end $$`)
+	began := time.Now()
+	n.sql(t, "insert into notes values (1, repeat('x', 1500))")
+	first := time.Now()
+	var last time.Time
+	for i, skip := range []int{0, 3} {
+		n.Kill(t) // a shutdown would switch to a new segment
+		n.boot(t)
+		n.promoteSkipping(t, skip)
+		last = time.Now()
+		n.sql(t, fmt.Sprintf("insert into notes values (%d)", i+2))
+	}
+	if got := n.query(t, "select count(*) || ' of ' || count(distinct substr(name, 9)) from pg_ls_waldir() where name like '%.partial'"); got != "2 of 1" {
+		t.Fatalf("got %s, want 2 partial files of 1 segment", got)
+	}
+	got, err := n.Divergence.CommitTimes(ctxOf(t), fork.LSN)
+	if err != nil || got.First.Before(began) || got.First.After(first) || got.Last.Before(last) {
+		t.Errorf("got %+v, want the first commit between %s and %s, and the last after %s; %v", got, began, first, last, err)
+	}
+	n.Stop(t)
+	if sum := n.export(t, fork, t.TempDir()); !sum.Complete || sum.Transactions != 3 || sum.Changes != 3 {
+		t.Errorf("got %+v, want a complete export of 3 rows", sum)
+	}
+}
+
+// Large statistics go to the TOAST tables of pg_statistic and pg_statistic_ext_data.
+func TestLargeStatisticsAreNoWrite(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.26")
+	n.sql(t, `create table wide as select md5(g::text) || md5((-g)::text) a, g b from generate_series(1, 200) g, generate_series(1, 2);
+		create statistics pairs (mcv) on a, b from wide`)
+	fork := n.forkHere(t)
+	n.sql(t, "analyze wide")
+	n.sql(t, "analyze wide") // deletes the former values
+	if n.query(t, "select (exists (select from pg_toast.pg_toast_2619) and exists (select from pg_toast.pg_toast_3429))::text") != "true" {
+		t.Fatal("the statistics are too small for TOAST")
+	}
+	if got, err := n.Divergence.CommitTimes(ctxOf(t), fork.LSN); err != nil || got != (pgrepl.CommitTimes{}) {
+		t.Errorf("got %+v, want no commit; %v", got, err)
+	}
+}
+
 // A former active node drops its logical slots when it follows another node. It keeps them if it is
 // promoted again first.
 func TestDivergenceSlots(t *testing.T) {

@@ -123,7 +123,11 @@ func (e *exporter) gather(ctx context.Context) error {
 	if err := checkAncestry(history, end.Timeline, e.Wrote); err != nil {
 		return err
 	}
-	if e.scan, err = e.data.scan(ctx, back, e.Fork, end); err != nil {
+	_, segmentSize, err := walStart(ctx, c)
+	if err != nil {
+		return err
+	}
+	if e.scan, err = e.data.scan(ctx, segmentSize, back, e.Fork, end); err != nil {
 		return err
 	}
 	e.describe(end)

@@ -3,57 +3,64 @@ package pgrepl
 import (
 	"context"
 	"fmt"
+	"os"
 	"path/filepath"
 	"strings"
 
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
-// walRange is a range of WAL on one timeline.
-type walRange struct {
-	timeline wal.Timeline
-	from, to wal.LSN
-}
-
-// walRanges splits the WAL between from and end by timeline.
-func walRanges(h wal.History, from wal.LSN, end wal.Position) (list []walRange) {
-	for _, f := range append(h, wal.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
-		if to := min(f.LSN, end.LSN); to > from {
-			list = append(list, walRange{f.Timeline, from, to})
-			from = to
-		}
-	}
-	return list
-}
-
 // scan returns the transactions that committed between after and end. It starts to read at back if
 // that is earlier, because a transaction may write before that LSN and commit after it.
-func (d *DataDir) scan(ctx context.Context, back, after wal.LSN, end wal.Position) (*divergence.Scan, error) {
+func (d *DataDir) scan(ctx context.Context, segmentSize, back, after wal.LSN, end wal.Position) (*divergence.Scan, error) {
 	if back == 0 || back > after {
 		back = after
 	}
 	scan := &divergence.Scan{After: after}
-	return scan, d.readWAL(ctx, back, end, scan.Line)
+	return scan, d.readWAL(ctx, segmentSize, back, end, scan.Line)
 }
 
 // readWAL calls line for each line that pg_waldump prints between from and end, until line fails.
-func (d *DataDir) readWAL(ctx context.Context, from wal.LSN, end wal.Position, line func(string) error) error {
+//
+// pg_waldump reads one timeline, and the old timeline's segment at a fork may be missing: with
+// archive_mode, a promotion renames it. One run for each timeline would also lose a record that
+// crosses into that segment. So pg_waldump reads links that put all segments on end's timeline.
+func (d *DataDir) readWAL(ctx context.Context, segmentSize, from wal.LSN, end wal.Position, line func(string) error) error {
+	if from >= end.LSN {
+		return nil
+	}
 	history, err := d.History(ctx, end.Timeline)
 	if err != nil {
 		return err
 	}
-	for _, piece := range walRanges(history, from, end) {
-		if err := d.dump(ctx, piece, line); err != nil {
+	branch := backups.Branch{Timeline: end.Timeline, History: history}
+	var dir string
+	defer func() { _ = d.user.removeAll(dir) }()
+	err = d.user.Write(func() (err error) {
+		// The socket's folder is in memory, so a full disk does not matter.
+		if dir, err = os.MkdirTemp(d.cfg.SocketDir, "wal-"); err != nil {
 			return err
 		}
+		for at := from - from%segmentSize; at < end.LSN && err == nil; at += segmentSize {
+			link := backups.Segment{Timeline: end.Timeline, Start: at, Size: segmentSize}
+			file := filepath.Join(d.cfg.DataDir, "pg_wal", branch.SegmentAt(at, segmentSize).Name())
+			if exists(file) { // pg_waldump takes the segment size from any one of the links
+				err = os.Symlink(file, filepath.Join(dir, link.Name()))
+			}
+		}
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("link WAL segments: %w", err)
 	}
-	return nil
+	return d.dump(ctx, dir, from, end, line)
 }
 
-// dump runs pg_waldump and calls line for each line of its output.
-func (d *DataDir) dump(ctx context.Context, piece walRange, line func(string) error) error {
+// dump runs pg_waldump on the segments in dir, and calls line for each line of its output.
+func (d *DataDir) dump(ctx context.Context, dir string, from wal.LSN, end wal.Position, line func(string) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	out := &lines{each: func(text string) {
@@ -63,8 +70,8 @@ func (d *DataDir) dump(ctx context.Context, piece walRange, line func(string) er
 	}}
 	_, err := d.user.Run(ctx, command.Op{
 		Label: "read WAL",
-		Argv: []string{d.cfg.bin("pg_waldump"), "--path=" + filepath.Join(d.cfg.DataDir, "pg_wal"), fmt.Sprintf("--timeline=%d", piece.timeline),
-			"--start=" + piece.from.String(), "--end=" + piece.to.String(),
+		Argv: []string{d.cfg.bin("pg_waldump"), "--path=" + dir, fmt.Sprintf("--timeline=%d", end.Timeline),
+			"--start=" + from.String(), "--end=" + end.LSN.String(),
 			"--rmgr=Heap", "--rmgr=Heap2", "--rmgr=Transaction", "--rmgr=Sequence", "--rmgr=LogicalMessage", "--rmgr=Standby"},
 		Env: []string{"TZ=UTC"}, // it prints commit times in the host's time zone
 		Out: out,

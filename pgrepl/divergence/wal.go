@@ -14,6 +14,9 @@ import (
 // do not count as changes of data.
 const Bookkeeping = "understudy"
 
+// MarkSQL is an SQL expression that marks the whole current transaction as Bookkeeping.
+const MarkSQL = "pg_logical_emit_message(true, '" + Bookkeeping + "', '')"
+
 // File identifies a relation in the WAL, by database OID and file node.
 type File struct{ Database, Node uint32 }
 
@@ -56,13 +59,12 @@ func (c Commit) XIDs() []uint32 { return c.xids }
 // firstUser is the lowest file node of a user's relation (FirstNormalObjectId).
 const firstUser = 16384
 
-// System tables that change without a schema change: TRUNCATE writes pg_class, and ANALYZE writes
-// the statistics.
-const (
-	pgClass         = 1259
-	pgStatistic     = 2619
-	pgStatisticData = 3429
-)
+// pgClass changes without a schema change when a table is truncated.
+const pgClass = 1259
+
+// statistics are the files that ANALYZE writes: pg_statistic and pg_statistic_ext_data, each with
+// its TOAST table.
+var statistics = []uint32{2619, 2840, 3429, 3430}
 
 // Scan collects transactions from the output of pg_waldump. It needs the records of the resource
 // managers Heap, Heap2, Transaction, Sequence, LogicalMessage and Standby.
@@ -190,7 +192,7 @@ func (s *Scan) heap(xid uint32, desc string) error {
 	f, ok := fileOf(desc)
 	switch op {
 	case "NEW_CID":
-		if ok && f.Node != pgStatistic && f.Node != pgStatisticData {
+		if ok && !slices.Contains(statistics, f.Node) {
 			c := s.tx(xid)
 			c.catalogs = add(c.catalogs, f)
 		}
