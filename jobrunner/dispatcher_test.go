@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"os/exec"
 	"os/user"
 	"path/filepath"
 	"strings"
@@ -21,12 +22,14 @@ import (
 	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/internal/wait"
 	jobexecutor "github.com/understudy-ha/understudy/jobrunner/executor"
 	"github.com/understudy-ha/understudy/jobrunner/queue"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/deadman"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -195,4 +198,70 @@ func TestUpgradeDoesNotWaitForADump(t *testing.T) {
 	}
 	must(t, dump.Close(t.Context()))
 	n.newTerm(t.Context(), t)
+}
+
+// dataChanges counts the transactions of do that a heal takes for writes.
+func (n activeNode) dataChanges(t *testing.T, do func()) (count int) {
+	conn, err := pgx.Connect(t.Context(), n.db.DSN())
+	must(t, err)
+	defer conn.Close(t.Context())
+	var from, to string
+	must(t, conn.QueryRow(t.Context(), "select pg_current_wal_insert_lsn()::text").Scan(&from))
+	do()
+	// This commit flushes the WAL.
+	must(t, conn.QueryRow(t.Context(), "select pg_logical_emit_message(true, 'end', '')::text").Scan(&to))
+	dump := exec.Command(filepath.Join(pgtest.BinDir, "pg_waldump"), "--path", n.db.DataDir, "--start", from, "--end", to)
+	dump.Env = []string{"TZ=UTC"}
+	out, err := dump.Output()
+	must(t, err)
+	var scan divergence.Scan
+	for line := range strings.SplitSeq(string(out), "\n") {
+		must(t, scan.Line(line))
+	}
+	for _, c := range scan.Commits {
+		if c.ChangesData() {
+			count++
+		}
+	}
+	return count
+}
+
+// An idle queue must not win a heal against a side that took writes. A new job is a write.
+func TestHousekeepingIsNoWrite(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	n := newActiveNode(t, "127.71.15.21", "true", false)
+	q := n.newTerm(ctx, t).queue
+	pool, err := pgxpool.NewWithConfig(ctx, n.poolConfig(t))
+	must(t, err)
+	defer pool.Close()
+	_, err = pool.Exec(ctx, `insert into river_queue (name, updated_at) values ('expired', '2000-01-01');
+		insert into river_job (kind, queue, args, max_attempts, state, finalized_at) values ('command', 'import', '{}', 1, 'completed', '2000-01-01')`)
+	must(t, err)
+	advance := func(run bool) func() { return func() { must(t, q.Advance(ctx, "import", time.Now(), run)) } }
+	for _, c := range []struct {
+		name string
+		do   func()
+		want int
+	}{
+		{"a new term", func() { n.newTerm(ctx, t) }, 0},
+		{"a skipped run", advance(false), 0},
+		{"a scheduled run", advance(true), 1},
+		{"a run that waits already", advance(true), 0},
+		{"a canceled job", func() { must(t, q.Cancel(ctx, 2)) }, 1},
+		{"River starts and cleans up", func() {
+			term, cancel := context.WithTimeout(ctx, time.Minute)
+			defer cancel()
+			must(t, n.newTerm(term, t).queue.Start(term))
+			must(t, wait.Until(term, 20*time.Millisecond, func() (done bool, err error) {
+				err = pool.QueryRow(term, `select array(select name from river_queue) = '{import}'
+					and not exists (select from river_job where state = 'completed')`).Scan(&done)
+				return done, err
+			}))
+		}, 0},
+	} {
+		if got := n.dataChanges(t, c.do); got != c.want {
+			t.Errorf("%s: %d transactions changed data, want %d", c.name, got, c.want)
+		}
+	}
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
 // attemptsOf is an SQL expression for the attempts of the job j, as JSON.
@@ -74,12 +75,13 @@ func (q *Queue) HandledAt(ctx context.Context, name string) (at time.Time, err e
 }
 
 // Advance marks a schedule as done up to a time. In the same transaction it enqueues the job, if
-// run is true and no such job is waiting already.
+// run is true and no such job is waiting already. Without a new job, it is no write for a heal.
 func (q *Queue) Advance(ctx context.Context, name string, to time.Time, run bool) error {
 	_, err := q.pool.Exec(ctx, `with advanced as (update declarations set handled_at = $2 where name = $1 and handled_at <> $2 returning name)
-		select enqueue(name) from advanced where $3 and not exists (select from river_job j
+		select case when $3 and not exists (select from river_job j
 			where queue = $1 and state in ('available', 'running', 'scheduled') and args = '{}'
-				and not exists (select from attempts where job_id = j.id and coalesce(outcome, 'success') = 'success'))`,
+				and not exists (select from attempts where job_id = j.id and coalesce(outcome, 'success') = 'success'))
+			then enqueue(name)::text else `+divergence.MarkSQL+`::text end from advanced`,
 		name, to, run)
 	return err
 }

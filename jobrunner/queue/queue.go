@@ -25,6 +25,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
 //go:embed schema.sql
@@ -118,6 +119,7 @@ func (q *Queue) declare(ctx context.Context, declared config.Jobs) error {
 		return fmt.Errorf("create the tables for jobs: %w", err)
 	}
 	var batch pgx.Batch
+	batch.Queue("select " + divergence.MarkSQL) // a batch is one transaction
 	var names []string
 	for _, j := range declared {
 		all := slices.AppendSeq([]string{}, maps.Keys(j.Parameters))
