@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/node"
-	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 func drillDir(h *node.Host) string { return h.Config.Postgres.DataDir + ".drill" }
@@ -58,7 +57,7 @@ func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, e
 }
 
 func (r *runner) drillDatabase(ctx context.Context, p Point, live []backups.Checksums, progress func(string)) (string, error) {
-	defer pgrepl.RemoveScratch(drillDir(r.host)) // or the next drill does
+	defer r.pg.RemoveScratch(drillDir(r.host)) // or the next drill does
 	scratch, err := p.fetch(ctx, r.pg, drillDir(r.host), progress)
 	if err != nil {
 		return "", err

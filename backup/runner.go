@@ -72,7 +72,7 @@ func Run(ctx context.Context, host *node.Host, reg *registry.Client, journal Jou
 		return err
 	}
 	defer pg.Close()
-	if err := pgrepl.RemoveScratch(drillDir(host)); err != nil {
+	if err := pg.RemoveScratch(drillDir(host)); err != nil {
 		return err
 	}
 	if host.Config.Backup == nil {

@@ -69,6 +69,19 @@ func TestRootDeletesNothingForPostgres(t *testing.T) {
 	must(t, err)
 }
 
+func TestRootDeletesNoScratchDirectoryBehindALink(t *testing.T) {
+	t.Parallel()
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.62.3.89")
+	dir := n.Instance.DataDir + ".restore"
+	must(t, os.Mkdir(dir, 0o755))
+	linkToRootsFolder(t, filepath.Dir(dir))
+	if _, err := n.NewScratch(dir, 0); !errors.Is(err, fs.ErrPermission) {
+		t.Errorf("got %v, want a permission error", err)
+	}
+	_, err := os.Stat(dir)
+	must(t, err)
+}
+
 // Errors reach the log and Consul, and the mark of a complete copy holds eight bytes of pg_control.
 func TestLinksInTheDataDirectoryRevealNoSecret(t *testing.T) {
 	t.Parallel()

@@ -32,7 +32,7 @@ type Scratch struct {
 // Close. size is how much the directory will hold.
 func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
 	user := s.Data.user
-	if err := RemoveScratch(dir); err != nil {
+	if err := s.RemoveScratch(dir); err != nil {
 		return nil, err
 	}
 	// The real server may share this disk. If that were full, its storage check would fail.
@@ -44,7 +44,7 @@ func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
 		return nil, err
 	}
 	create := user.giveDir
-	if filepath.Dir(dir) == filepath.Dir(s.DataDir) {
+	if s.isBesideDataDir(dir) {
 		create = user.makeDir
 	}
 	if err := create(dir, 0o700); err != nil {
@@ -60,7 +60,19 @@ func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
 }
 
 // RemoveScratch deletes a scratch directory, also that of a killed process.
-func RemoveScratch(dir string) error {
+func (s *Server) RemoveScratch(dir string) error {
+	if s.isBesideDataDir(dir) {
+		return s.Data.user.Do(func() error { return removeScratch(dir) })
+	}
+	return removeScratch(dir) // PostgreSQL's user cannot write to the parent
+}
+
+// isBesideDataDir reports whether dir is in the folder that PostgreSQL's user controls.
+func (s *Server) isBesideDataDir(dir string) bool {
+	return filepath.Dir(dir) == filepath.Dir(s.DataDir)
+}
+
+func removeScratch(dir string) error {
 	_ = ReleaseMemory(dir) // there is none unless its server was killed
 	return os.RemoveAll(dir)
 }
@@ -304,7 +316,7 @@ func (cp *Copier) Seed(ctx context.Context, from Upstream, fill func(dir string)
 	defer unlock()
 	temp := cloneDir(cp.cfg.DataDir)
 	if err := fill(temp); err != nil {
-		return errors.Join(err, RemoveScratch(temp))
+		return errors.Join(err, cp.user.Do(func() error { return removeScratch(temp) }))
 	}
 	if id, err := cp.user.systemID(temp); err != nil || id != from.SystemID {
 		return cmp.Or(err, fmt.Errorf("%w: the backup has system identifier %s and the cluster %s", ErrForeign, id, from.SystemID))

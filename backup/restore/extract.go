@@ -14,7 +14,6 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/command"
-	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -63,7 +62,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 	}
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, pgrepl.RemoveScratch(filepath.Join(e.Dir, "database")), os.RemoveAll(e.Dir))
+			err = errors.Join(err, h.removeScratch(filepath.Join(e.Dir, "database")), os.RemoveAll(e.Dir))
 		}
 	}()
 	defer os.RemoveAll(string(work))
@@ -114,7 +113,7 @@ func (p *past) extractDatabase(ctx context.Context, e Extract, got *Extracted) e
 	if err != nil {
 		return err
 	}
-	return errors.Join(scratch.DumpTable(ctx, e.Database, e.Table, sql), sql.Close(), pgrepl.RemoveScratch(dir))
+	return errors.Join(scratch.DumpTable(ctx, e.Database, e.Table, sql), sql.Close(), pg.RemoveScratch(dir))
 }
 
 func (p *past) extractFiles(ctx context.Context, e Extract, got *Extracted) error {

@@ -4,6 +4,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -25,11 +26,14 @@ func (n *notes) Note(line string)       { n.text += line + "\n" }
 
 // newHost returns the host b, which has no database and no cluster.
 func newHost(t *testing.T) *Host {
-	root := pgtest.Dir(t)
+	root, home := pgtest.Dir(t), pgtest.Dir(t)
 	h := &node.Host{Layout: config.Paths(root)}
 	h.Record.Node.Name = "b"
 	pg := &h.Config.Postgres
 	pg.BinDir, pg.User = pgtest.BinDir, pgtest.User(t)
-	pg.DataDir, pg.ConfigFile = filepath.Join(root, "main"), filepath.Join(root, "postgresql.conf")
+	pg.DataDir, pg.ConfigFile = filepath.Join(home, "main"), filepath.Join(root, "postgresql.conf")
+	user, err := command.As(pg.User)
+	must(t, err)
+	must(t, user.Own(home)) // as on a real host
 	return &Host{Host: h, Show: &notes{}}
 }

@@ -255,7 +255,16 @@ func (h *Host) discard() error {
 	if err := os.RemoveAll(h.progressFile()); err != nil {
 		return err
 	}
-	return errors.Join(os.RemoveAll(h.wantedFile()), os.RemoveAll(string(h.stage())), pgrepl.RemoveScratch(h.preparedDir()))
+	return errors.Join(os.RemoveAll(h.wantedFile()), os.RemoveAll(string(h.stage())), h.removeScratch(h.preparedDir()))
+}
+
+func (h *Host) removeScratch(dir string) error {
+	pg, err := h.postgres()
+	if err != nil {
+		return err
+	}
+	defer pg.Close()
+	return pg.RemoveScratch(dir)
 }
 
 func (j *job) kept() Kept {
@@ -290,7 +299,7 @@ func (j *job) prepareDatabase(ctx context.Context) error {
 		j.Timeline = backups.TimelineForRestore(highest)
 	}
 	if err := from.database(ctx, j.pg, j.preparedDir(), j.Timeline); err != nil {
-		return errors.Join(err, pgrepl.RemoveScratch(j.preparedDir()))
+		return errors.Join(err, j.pg.RemoveScratch(j.preparedDir()))
 	}
 	return nil
 }
