@@ -65,7 +65,8 @@ func (r *Repository) checkKeyLength() error {
 		"restart understudy-backup-runner, and run 'understudy backup create --take-over'", maxKey)
 }
 
-// Open reads the key and the credentials. It does not touch the repository.
+// Open reads the key and the credentials. It does not touch the repository. From then on, neither
+// this process nor its programs can dump core.
 func Open(h *node.Host) (*Repository, error) {
 	conf := h.Config.Backup
 	if conf == nil {
@@ -73,6 +74,9 @@ func Open(h *node.Host) (*Repository, error) {
 	}
 	user, err := command.As(h.Config.Postgres.User)
 	if err != nil {
+		return nil, err
+	}
+	if err := command.ForbidCoreDumps(); err != nil {
 		return nil, err
 	}
 	key, err := readSecret(conf.KeyFile)
@@ -173,16 +177,37 @@ func (r *Repository) create(ctx context.Context) error {
 		if _, err := os.Stat(dir); err != nil {
 			return fmt.Errorf("backup.repository: %w; create the directory, and mount it on all managers", err)
 		}
-		for _, part := range []string{r.Database.Path, r.Files.Location} {
-			if os.Mkdir(part, 0o750) == nil { // over NFS only the owner may do that, and the tools will
-				_ = r.user.Own(part)
-			}
-		}
+		r.giveFolders(dir)
 	}
 	if err := r.Database.Init(ctx); err != nil {
 		return err
 	}
 	return r.Files.Init(ctx)
+}
+
+// giveFolders creates the tools' folders in dir for PostgreSQL's user. If it cannot, as over NFS,
+// the tools try that themselves. It also leaves that to them if the path has a link, which that
+// user may have planted.
+func (r *Repository) giveFolders(dir string) {
+	root, err := os.OpenRoot(dir)
+	if err != nil {
+		return
+	}
+	defer root.Close()
+	opened, err := root.Open(".")
+	if err != nil {
+		return
+	}
+	defer opened.Close()
+	// OpenRoot follows the links in dir itself, so ask the kernel what it has opened.
+	if name, _ := os.Readlink(fmt.Sprint("/proc/self/fd/", opened.Fd())); name != filepath.Clean(dir) {
+		return
+	}
+	for _, part := range []string{filepath.Base(r.Database.Path), filepath.Base(r.Files.Location)} {
+		if root.Mkdir(part, 0o750) == nil {
+			_ = root.Lchown(part, r.user.UID, r.user.GID)
+		}
+	}
 }
 
 // Verify reads the whole repository, and returns an error if a backup is damaged or if WAL is

@@ -35,6 +35,13 @@ func TestUnitsAreConfined(t *testing.T) {
 	}
 }
 
+// PostgreSQL's user can raise a soft limit, and a core dump would hold the keys.
+func TestBackupRunnerDumpsNoCore(t *testing.T) {
+	if text, err := Unit("understudy-backup-runner.service"); err != nil || !strings.Contains(text, "\nLimitCORE=0\n") {
+		t.Errorf("the unit lacks LimitCORE=0: %v", err)
+	}
+}
+
 // The rule matches full unit names and allows nothing else.
 func TestPolkitRule(t *testing.T) {
 	rule, err := PolkitRule([]string{"postgresql@15-main.service", "notes-web.service"}, nil, nil)

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"os"
 	"os/exec"
 	"regexp"
 	"slices"
@@ -45,9 +46,15 @@ var ErrEmpty = errors.New("there are no backups of files")
 
 // run runs restic. op.Argv holds only the arguments.
 func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
+	key, err := keyFile(r.Key)
+	if err != nil {
+		return "", fmt.Errorf("%s: pass the key: %w", op.Label, err)
+	}
+	defer key.Close()
+	op.In = key
 	op.Argv = slices.Concat([]string{Program}, r.Flags, op.Argv)
-	op.Env = slices.Concat(r.Env, op.Env, []string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD=" + r.Key, "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
-	// With a capability, other processes of the same user cannot read the key in the environment.
+	op.Env = slices.Concat(r.Env, op.Env, []string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD_FILE=/proc/self/fd/0", "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
+	// With a capability, other processes of the same user cannot read its memory or its open files.
 	op.Capabilities = append(op.Capabilities, unix.CAP_DAC_READ_SEARCH)
 	out, err := r.User.Run(ctx, op)
 	var failed *command.Error
@@ -61,6 +68,21 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 		return out, ErrEmpty
 	}
 	return out, err
+}
+
+// keyFile returns a file in memory that holds the key. A signal can make restic dump core until it
+// has set up its handlers, and such a dump includes the environment.
+func keyFile(key string) (*os.File, error) {
+	fd, err := unix.MemfdCreate("key", unix.MFD_CLOEXEC)
+	if err != nil {
+		return nil, err
+	}
+	file := os.NewFile(uintptr(fd), "key")
+	// restic trims the line feed. Without it, restic would drop a key's byte order mark.
+	if _, err := file.WriteString("\n" + key); err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+	return file, nil
 }
 
 var missingConfig = regexp.MustCompile(`unable to open config file: .*(no such file|key does not exist)`)

@@ -3,6 +3,7 @@ package restic
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"testing"
 	"time"
@@ -40,6 +41,17 @@ func TestABackupLeavesOutOnlyWhatFileSyncReserves(t *testing.T) {
 		if got := saved[cluster.FilePath("/"+folder+"/"+name)]; got != want[name] {
 			t.Errorf("%s: saved is %v", name, got)
 		}
+	}
+}
+
+// Earlier builds passed the key in the environment, where restic keeps a byte order mark.
+func TestKeyArrivesUnchanged(t *testing.T) {
+	r := &Repository{Location: t.TempDir(), Key: "\ufefftwo\nlines", CacheDir: t.TempDir()}
+	must(t, r.Init(t.Context()))
+	list := exec.Command(Program, "snapshots", "--no-cache", "--repo="+r.Location)
+	list.Env = []string{"RESTIC_PASSWORD=" + r.Key}
+	if out, err := list.CombinedOutput(); err != nil {
+		t.Errorf("%v: %s", err, out)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/node"
 )
 
@@ -20,6 +21,10 @@ func main() {
 			os.Exit(1)
 		}
 		return
+	}
+	if err := command.ForbidCoreDumps(); err != nil { // before it reads the node's key
+		fmt.Fprintln(os.Stderr, "backup-runner:", err)
+		os.Exit(1)
 	}
 	daemon.Main("backup-runner", run)
 }

@@ -169,6 +169,17 @@ func (r Runner) Attr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL, Credential: r.cred}
 }
 
+// ForbidCoreDumps keeps this process, and the programs that it starts, from dumping core. Call it
+// before you read a secret: PostgreSQL's user can signal the processes that run as that user, and
+// raise their soft limits.
+func ForbidCoreDumps() error {
+	// The limit is inherited. The flag ends at exec, but also holds if a program collects the dumps.
+	if err := errors.Join(unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}), unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0)); err != nil {
+		return fmt.Errorf("forbid core dumps: %w", err)
+	}
+	return nil
+}
+
 // Op is one program to run.
 type Op struct {
 	Label string            // what it does, for errors: "clone the data directory"
