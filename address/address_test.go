@@ -233,20 +233,36 @@ echo "$*" >>calls
 	eventually(t, "the release interrupts it", lastCallIs("release"))
 }
 
-func TestCommandTakesTheAddressTwice(t *testing.T) {
+// A late request of the former active node can move the address away at any time.
+func TestCommandTakesTheAddressAgain(t *testing.T) {
 	script := filepath.Join(t.TempDir(), "move")
-	must(t, os.WriteFile(script, []byte("#!/bin/sh\necho $1 >>$0.calls\n"), 0o755))
+	must(t, os.WriteFile(script, []byte("#!/bin/sh\necho $1 >>$0.calls\n[ ! -e $0.fails ]\n"), 0o755))
 	c := &Command{Path: script, Address: netip.MustParseAddr("10.0.0.100")}
-	for round, want := range []string{"take\n", "take\ntake\n", "take\ntake\n"} {
-		for range 2 {
-			_, err := c.Hold(t.Context(), cluster.AddressClaim{Lease: true})
-			must(t, err)
+	for _, step := range []struct {
+		name              string
+		due, lease, fails bool
+		calls             int
+	}{
+		{name: "the claim begins", lease: true, calls: 1},
+		{name: "too early", lease: true, calls: 1},
+		{name: "the second time", due: true, lease: true, calls: 2},
+		{name: "too early again", lease: true, calls: 2},
+		{name: "the third time", due: true, lease: true, calls: 3},
+		{name: "without a lease", due: true, calls: 3},
+		{name: "the provider fails", lease: true, fails: true, calls: 4},
+		{name: "the provider is back", lease: true, calls: 5},
+	} {
+		if c.failedAt = (time.Time{}); step.due && !c.repeatAt.IsZero() {
+			c.repeatAt = c.repeatAt.Add(-30 * time.Second)
 		}
-		if calls, _ := os.ReadFile(script + ".calls"); string(calls) != want {
-			t.Errorf("round %d: calls %q, want %q", round, calls, want)
+		must(t, os.RemoveAll(script+".fails"))
+		if step.fails {
+			must(t, os.WriteFile(script+".fails", nil, 0o644))
 		}
-		if !c.repeatAt.IsZero() {
-			c.repeatAt = c.repeatAt.Add(-commandTimeout)
+		held, problem := c.Hold(t.Context(), cluster.AddressClaim{Lease: step.lease})
+		calls, _ := os.ReadFile(script + ".calls")
+		if !held || (problem != nil) != step.fails || string(calls) != strings.Repeat("take\n", step.calls) {
+			t.Fatalf("%s: held is %t, the problem is %v, and the calls are %q", step.name, held, problem, calls)
 		}
 	}
 }

@@ -19,6 +19,8 @@ const (
 	commandTimeout = 30 * time.Second
 	// commandPause is the least time between two attempts to take the address.
 	commandPause = time.Second
+	// takeEvery is how often a held address is taken again.
+	takeEvery = 30 * time.Second
 )
 
 var errNoLease = errors.New("address_command takes the address only with a lease, because it cannot see whether another node serves clients")
@@ -29,40 +31,45 @@ type Command struct {
 	Path    string
 	Address netip.Addr
 
-	done     string // the verb that has succeeded, if no other run has begun since
+	held     bool // "take" has succeeded, and no "release" has begun since
+	released bool // "release" has succeeded, and no "take" has begun since
 	failedAt time.Time
-	repeatAt time.Time // when to take the address a second time; zero once that is done
+	repeatAt time.Time // when to take a held address again
 }
 
-// Hold runs the command with "take", twice for each claim. The former active node's last request
-// may reach the provider after the first run, but not after the second.
+// Hold runs the command with "take", and repeats that for as long as the node has a lease. A late
+// request of the former active node may move the address away, and this node cannot see that. If a
+// repeat fails, the address still counts as held: an outage of the provider's API does not move it.
 func (c *Command) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool, problem error) {
-	if c.done != "take" && !claim.Lease {
+	switch {
+	case c.held && (!claim.Lease || time.Now().Before(c.repeatAt)):
+		return true, nil
+	case !claim.Lease:
 		return false, errNoLease
 	}
 	if err := wait.Sleep(ctx, commandPause-time.Since(c.failedAt)); err != nil {
-		return false, err
+		return c.held, err
 	}
-	if c.done == "take" && claim.Lease && !c.repeatAt.IsZero() && time.Now().After(c.repeatAt) {
-		c.done, c.repeatAt = "", time.Time{}
-	} else if c.done != "take" {
-		c.repeatAt = time.Now().Add(commandTimeout)
-	}
-	err := c.run(ctx, "take")
-	if err != nil {
+	c.released = false
+	if err := c.run(ctx, "take"); err != nil {
 		c.failedAt = time.Now()
+		return c.held, err
 	}
-	return err == nil, err
+	c.held, c.repeatAt = true, time.Now().Add(takeEvery)
+	return true, nil
 }
 
 // Release runs the command with "release", once after each claim and after a start.
-func (c *Command) Release(ctx context.Context) error { return c.run(ctx, "release") }
-
-func (c *Command) run(ctx context.Context, verb string) error {
-	if c.done == verb {
+func (c *Command) Release(ctx context.Context) error {
+	if c.released {
 		return nil
 	}
-	c.done = ""
+	err := c.run(ctx, "release")
+	c.held, c.released = false, err == nil
+	return err
+}
+
+func (c *Command) run(ctx context.Context, verb string) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, c.Path, verb, c.Address.String())
@@ -77,6 +84,5 @@ func (c *Command) run(ctx context.Context, verb string) error {
 		text := strings.TrimSpace(string(out))
 		return fmt.Errorf("'%s' failed: %w: %.200s", cmd, err, text[strings.LastIndexByte(text, '\n')+1:])
 	}
-	c.done = verb
 	return nil
 }

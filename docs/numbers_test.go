@@ -19,6 +19,7 @@ func TestNumbers(t *testing.T) {
 		{"explanation/failover.md", "has done nothing for 30 s", "../cluster/progress.go", "maxIdle = 30 * time.Second"},
 		{"explanation/failover.md", "replayed nothing for 10 minutes", "../cluster/progress.go", "maxSilence = 10 * time.Minute"},
 		{"explanation/failover.md", "more than three times", "../cluster/progress.go", "maxAttempts = 3"},
+		{"guides/address.md", "and then every 30 s", "../address/command.go", "takeEvery = 30 * time.Second"},
 		{"guides/services.md", "one try in 30 minutes", "../handlerrunner/eligibility.go", "failureMemory = 30 * time.Minute"},
 		{"guides/services.md", "works for 5 minutes", "../cluster/election/faults.go", "provenAfter = 5 * time.Minute"},
 		{"guides/services.md", "is tried every 2 s", "../node/config/services.go", "c.Interval, 2*time.Second"},
