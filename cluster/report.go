@@ -81,6 +81,8 @@ type Report struct {
 	Elected string `json:"elected,omitempty"` // the node that it last saw elected
 	// ConsulOutdated is set while it ignores Consul's state, because it has seen a newer one.
 	ConsulOutdated bool `json:"consul_outdated,omitempty"`
+	// WatcherDown is set while consul-watcher's verdict is missing or stale.
+	WatcherDown bool `json:"watcher_down,omitempty"`
 
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
 	// ProgressIn is the epoch whose active node should keep waiting for this standby; see Progress.

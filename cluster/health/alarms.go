@@ -391,6 +391,9 @@ func (j *judge) daemons(n Node) {
 	if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails {
 		down("check-runner")
 	}
+	if n.Report.WatcherDown {
+		down("consul-watcher")
+	}
 	if n.Report.Vitals.At.IsZero() {
 		down("monitor")
 	} else if !n.Report.Vitals.HasConsul && !j.IsStale() {

@@ -73,6 +73,7 @@ func TestAlarms(t *testing.T) {
 		"warning certificate b": func(_ *Snapshot, _, b *Node) { b.Report.Vitals.CertExpires = now.Add(29 * day) },
 		"critical certificate":  func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now },
 		"warning clock a":       func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute },
+		"warning daemon a":      func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true },
 		"warning daemon b":      func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} },
 		"warning backup":        func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" },
 		"warning backup-drill":  func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" },

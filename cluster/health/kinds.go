@@ -79,7 +79,7 @@ func Kinds() []Rule {
 		{Disk, 5 * time.Second, "the disks have room"},
 		{Certificate, 0, "the certificates last for another month"},
 		{Clock, 10 * time.Second, "the clocks agree"},
-		{Daemon, 30 * time.Second, "Consul, check-runner and the monitor run on every node"},
+		{Daemon, 30 * time.Second, "Consul, consul-watcher, check-runner and the monitor run on every node"},
 		{Backup, 15 * time.Second, "the backups, if any, are recent"},
 		{BackupDrill, 0, "no restore drill has failed"},
 		{Restoring, 15 * time.Minute, "no restore is unfinished"},

@@ -85,6 +85,7 @@ type reporter struct {
 func (n reporter) Report(ctx context.Context) cluster.Report {
 	r := n.Handler.Report(ctx)
 	r.Clock, r.Vitals = time.Now(), n.adapters.host.Vitals()
+	r.WatcherDown = n.adapters.host.Verdict().At.IsZero()
 	if settings := n.adapters.settings.Load(); settings != nil {
 		r.Settings = *settings
 	}

@@ -168,7 +168,7 @@ echo long-enough-password | sudo understudy users set bea --role operator --ask-
 	}
 	h.waitForOutput("alpha", remote(`"postgres", "set", "--dry-run", "shared_buffers=200MB"`), "Nothing was changed")
 	h.waitForOutput("alpha", remote(`"doctor"`), "this host's daemons run")
-	h.waitForOutput("gamma", "sudo understudy doctor", "ok        Consul, check-runner and the monitor run on every node")
+	h.waitForOutput("gamma", "sudo understudy doctor", "ok        Consul, consul-watcher, check-runner and the monitor run on every node")
 }
 
 // checkLeastPrivilege checks which users the daemons run as, and what those users are denied.
