@@ -306,14 +306,36 @@ func (j *judge) application(n Node) {
 	}
 }
 
-// units compares the units of a manager with those of the active node.
+// units compares the units of a manager, and their checks, with those of the active node.
 func (j *judge) units(n Node) {
 	active := j.Node(j.active)
-	if here, there := listUnits(n), listUnits(active); n.Kind == cluster.Manager && active.Online && here != there {
+	if n.Kind != cluster.Manager || !active.Online {
+		return
+	}
+	if here, there := listUnits(n), listUnits(active); here != there {
 		j.add(Config, n.Name, Warning, "Make services: the same in understudy.yaml of all managers. "+
 			"Then restart understudy-handler-runner, understudy-check-runner and understudy-consul-watcher.",
 			"%s lists other units than %s, so a failover would change what runs: %s instead of %s", n.Name, j.active, here, there)
 	}
+	if here, there := listChecks(n), listChecks(active); !slices.Equal(here, there) {
+		j.add(Config, n.Name, Warning, "List the same checks under services: in understudy.yaml of all managers. "+
+			"Then run 'understudy install-permissions', and restart understudy-check-runner.",
+			"%s has other checks than %s, so a hand-over may choose a broken node: %q instead of %q", n.Name, j.active, here, there)
+	}
+}
+
+// listChecks describes the application checks of a node, sorted. It leaves out what they probe,
+// because a URL or a command may depend on the host.
+func listChecks(n Node) (checks []string) {
+	for _, c := range n.Report.Checks {
+		text := c.Name + " of " + c.Unit
+		if c.Alarm {
+			text += " (alarm only)"
+		}
+		checks = append(checks, text)
+	}
+	slices.Sort(checks)
+	return checks
 }
 
 // listUnits describes the units of a node, whatever their order in understudy.yaml.

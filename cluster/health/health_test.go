@@ -49,8 +49,8 @@ func TestAlarms(t *testing.T) {
 		},
 		"warning replication b":  func(_ *Snapshot, a, _ *Node) { a.Report.Position.LSN = 1 << 30 },
 		"critical application a": func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" },
-		"warning application a": func(_ *Snapshot, a, _ *Node) {
-			a.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Alarm: true}}
+		"warning application a": func(_ *Snapshot, a, b *Node) {
+			a.Report.Checks, b.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Alarm: true}}, cluster.AppChecks{{Alarm: true}}
 		},
 		"critical address a": func(_ *Snapshot, a, b *Node) {
 			a.Report.Address.Address, b.Report.Address.Address = "10.0.0.50/24", "10.0.0.50/24"
@@ -85,7 +85,8 @@ func TestAlarms(t *testing.T) {
 		"warning jobs b":  func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Declared = "only on a" },
 		"warning channel": func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" },
 		"warning paused":  func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false },
-		"warning maintenance": func(s *Snapshot, a, _ *Node) {
+		"warning maintenance": func(s *Snapshot, a, b *Node) {
+			b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}
 			s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}
 		},
 	} {
@@ -223,6 +224,33 @@ func TestManagersWithOtherUnits(t *testing.T) {
 		s := healthy()
 		s.Nodes[0].Report.Services = []cluster.Unit{web, worker}
 		s.Nodes[1].Kind, s.Nodes[1].Report.Services = c.kind, c.units
+		isRaised := func() bool { return slices.ContainsFunc(Alarms(s), func(a Alarm) bool { return a.Kind == Config }) }
+		if isRaised() != c.raised {
+			t.Errorf("%s: the alarms are %v", name, Alarms(s))
+		}
+		if s.Nodes[0].Online, s.Nodes[0].Report = false, (cluster.Report{}); isRaised() {
+			t.Errorf("%s, and the active node does not answer: the alarms are %v", name, Alarms(s))
+		}
+	}
+}
+
+func TestManagersWithOtherChecks(t *testing.T) {
+	login, queue := cluster.AppCheck{Name: "login", Unit: "web"}, cluster.AppCheck{Name: "queue", Unit: "worker"}
+	for name, c := range map[string]struct {
+		kind   cluster.Kind
+		checks cluster.AppChecks
+		raised bool
+	}{
+		"the same":       {cluster.Manager, cluster.AppChecks{{Name: "queue", Unit: "worker", Status: cluster.AppSkipped}, login}, false},
+		"none":           {cluster.Manager, nil, true},
+		"one more":       {cluster.Manager, cluster.AppChecks{login, queue, {Name: "api", Unit: "web"}}, true},
+		"only an alarm":  {cluster.Manager, cluster.AppChecks{login, {Name: "queue", Unit: "worker", Alarm: true}}, true},
+		"another unit's": {cluster.Manager, cluster.AppChecks{login, {Name: "queue", Unit: "web"}}, true},
+		"a runner":       {cluster.Runner, cluster.AppChecks{login}, false},
+	} {
+		s := healthy()
+		s.Nodes[0].Report.Checks = cluster.AppChecks{login, queue}
+		s.Nodes[1].Kind, s.Nodes[1].Report.Checks = c.kind, c.checks
 		isRaised := func() bool { return slices.ContainsFunc(Alarms(s), func(a Alarm) bool { return a.Kind == Config }) }
 		if isRaised() != c.raised {
 			t.Errorf("%s: the alarms are %v", name, Alarms(s))
