@@ -19,8 +19,9 @@ const (
 
 // Application looks at the application on this node.
 type Application interface {
-	// Started returns when a unit last started, or the zero time if it does not run.
-	Started(ctx context.Context, unit string) (time.Time, error)
+	// Started returns when a unit last started, or the zero time if it does not run. It also
+	// returns UnitState.Restarts.
+	Started(ctx context.Context, unit string) (at time.Time, restarts int, err error)
 	// Try makes one attempt of a check, and returns when ctx ends. Checks are tried concurrently.
 	Try(ctx context.Context, c config.Check) (ok bool, output string)
 	// Program returns a checksum of the program that a unit starts. Calls never overlap.
@@ -63,13 +64,18 @@ func (r *runner) kickAppChecks(unit string) {
 
 // appLoop tries one application check until ctx ends.
 func (r *runner) appLoop(ctx context.Context, c *appCheck) {
-	h := appHistory{AppCheck: c.result}
+	h, lastRestarts := appHistory{AppCheck: c.result}, 0
 	for ctx.Err() == nil {
 		began, view := time.Now(), r.situation.Load().view
 		active, hasActive := view.Active()
-		isActive, started := hasActive && active.Name == r.Node, r.unitStarted(ctx, c.Unit, h.unitStarted)
+		isActive, maintenance := hasActive && active.Name == r.Node, view.Maintenance().Covers(c.Unit)
+		started, restarts := r.unitStarted(ctx, c.Unit, h.unitStarted, lastRestarts)
+		if restarts > lastRestarts { // the unit has stopped, even if no round saw that
+			h, _ = h.observe(began, c.Check, isActive, maintenance, time.Time{})
+		}
+		lastRestarts = restarts
 		var due bool
-		h, due = h.observe(began, c.Check, isActive, view.Maintenance().Covers(c.Unit), started)
+		h, due = h.observe(began, c.Check, isActive, maintenance, started)
 		r.setAppResult(c, h.AppCheck)
 		if due {
 			ok, output, finished := r.attempt(ctx, c, h.timeout(began, c.Check))
@@ -88,15 +94,16 @@ func (r *runner) appLoop(ctx context.Context, c *appCheck) {
 	}
 }
 
-// unitStarted returns when a unit started, or last if the unit manager does not answer.
-func (r *runner) unitStarted(ctx context.Context, unit string, last time.Time) time.Time {
+// unitStarted returns when a unit started and its restarts, or the last values if the unit manager
+// does not answer.
+func (r *runner) unitStarted(ctx context.Context, unit string, last time.Time, lastRestarts int) (time.Time, int) {
 	ctx, cancel := context.WithTimeout(ctx, postTimeout)
 	defer cancel()
-	started, err := r.Application.Started(ctx, unit)
+	started, restarts, err := r.Application.Started(ctx, unit)
 	if err != nil {
-		return last
+		return last, lastRestarts
 	}
-	return started
+	return started, restarts
 }
 
 // attempt tries a check once. A kick ends the attempt unfinished, because its result would describe

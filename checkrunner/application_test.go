@@ -16,6 +16,7 @@ import (
 type application struct {
 	mu       sync.Mutex
 	started  time.Time
+	restarts int
 	answers  time.Time // requests hang until then
 	broken   bool
 	attempts int
@@ -28,9 +29,9 @@ func (a *application) change(f func()) {
 	f()
 }
 
-func (a *application) Started(context.Context, string) (started time.Time, _ error) {
-	a.change(func() { started = a.started })
-	return started, nil
+func (a *application) Started(context.Context, string) (started time.Time, restarts int, _ error) {
+	a.change(func() { started, restarts = a.started, a.restarts })
+	return started, restarts, nil
 }
 
 func (a *application) Try(ctx context.Context, _ config.Check) (ok bool, output string) {
@@ -171,6 +172,19 @@ func TestCrashLoopFailsAlthoughEachRunPasses(t *testing.T) {
 		expectAfter(t, 35*time.Second, b, cluster.AppPassing, true)
 		a.restart(b, 20*time.Second)
 		expectAfter(t, time.Second, b, cluster.AppStarting, true)
+	})
+}
+
+// With RestartSec=0 the unit runs whenever check-runner looks.
+func TestCrashLoopFailsAlthoughTheUnitIsNeverSeenDown(t *testing.T) {
+	withApplication(t, func(a *application, _ *config.Check) { a.restarts = 7 }, func(b *fixture, a *application) {
+		for range 4 {
+			expectAfter(t, 8*time.Second, b, cluster.AppPassing, true)
+			a.change(func() { a.started, a.restarts = time.Now(), a.restarts+1 })
+			b.units.changes <- "web.service"
+		}
+		expectAfter(t, time.Second, b, cluster.AppFailing, false)
+		expectAfter(t, 15*time.Second, b, cluster.AppPassing, true)
 	})
 }
 

@@ -58,9 +58,16 @@ type Role struct {
 
 // Units provides the state of systemd units.
 type Units interface {
-	// State returns Yes if the unit runs, No if it is stopped and will stay so, and Unknown if it
-	// is starting or about to restart. detail is the unit manager's name for the state.
-	State(ctx context.Context, unit string) (active cluster.Tri, detail string, err error)
+	State(ctx context.Context, unit string) (UnitState, error)
+}
+
+// UnitState is the state of one unit.
+type UnitState struct {
+	// Active is Yes if the unit runs, No if it is stopped and will stay so, and Unknown if it is
+	// starting or about to restart.
+	Active   cluster.Tri
+	Detail   string // the unit manager's name for the state
+	Restarts int    // automatic ones; a higher count reveals a stop that was too short to see
 }
 
 // UnitEvents is an optional extension of Units. With it, a unit that dies is noticed at once.

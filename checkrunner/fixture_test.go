@@ -144,22 +144,23 @@ func (d *database) restart() {
 
 // units is a fake unit manager with events.
 type units struct {
-	mu      sync.Mutex
-	state   map[string]cluster.Tri
-	detail  string
-	hang    bool
-	changes chan string
+	mu       sync.Mutex
+	state    map[string]cluster.Tri
+	detail   string
+	restarts int
+	hang     bool
+	changes  chan string
 }
 
-func (u *units) State(ctx context.Context, unit string) (cluster.Tri, string, error) {
+func (u *units) State(ctx context.Context, unit string) (UnitState, error) {
 	u.mu.Lock()
-	state, detail, hang := u.state[unit], cmp.Or(u.detail, "seen"), u.hang
+	state, hang := UnitState{u.state[unit], cmp.Or(u.detail, "seen"), u.restarts}, u.hang
 	u.mu.Unlock()
 	if hang {
 		<-ctx.Done()
-		return cluster.Unknown, "", ctx.Err()
+		return UnitState{}, ctx.Err()
 	}
-	return state, detail, nil
+	return state, nil
 }
 
 func (u *units) Events(ctx context.Context, changed func(string)) error {
@@ -171,6 +172,14 @@ func (u *units) Events(ctx context.Context, changed func(string)) error {
 			changed(unit)
 		}
 	}
+}
+
+// crash restarts a unit so quickly that nobody sees it down.
+func (u *units) crash(unit string) {
+	u.mu.Lock()
+	u.restarts++
+	u.mu.Unlock()
+	u.changes <- unit
 }
 
 func (u *units) set(unit string, s cluster.Tri) {

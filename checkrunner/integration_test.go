@@ -57,8 +57,8 @@ func (p postgres) Role(ctx context.Context) (checkrunner.Role, error) {
 // noUnits is a unit manager with nothing to manage.
 type noUnits struct{}
 
-func (noUnits) State(context.Context, string) (cluster.Tri, string, error) {
-	return cluster.Yes, "running", nil
+func (noUnits) State(context.Context, string) (checkrunner.UnitState, error) {
+	return checkrunner.UnitState{Active: cluster.Yes, Detail: "running"}, nil
 }
 
 var (

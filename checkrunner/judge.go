@@ -175,6 +175,8 @@ type unitState struct {
 	name   string
 	active cluster.Tri
 	detail string
+
+	restarted bool // automatically, since the last observation
 }
 
 // trouble tracks a period in which a unit did not run steadily.
@@ -208,7 +210,11 @@ func judgeServices(now time.Time, ttl time.Duration, units []unitState, before m
 	after := map[string]trouble{}
 	var down, restarting, starting []string
 	for _, u := range units {
-		t, troubled := before[u.name].next(now, ttl, u.active == cluster.Yes)
+		t := before[u.name]
+		if u.restarted { // it was down, even if no observation saw that
+			t, _ = t.next(now, ttl, false)
+		}
+		t, troubled := t.next(now, ttl, u.active == cluster.Yes)
 		if !troubled {
 			continue
 		}

@@ -157,7 +157,7 @@ func TestJudgeServices(t *testing.T) {
 			var troubles map[string]trouble
 			for _, l := range tc.samples {
 				var f finding
-				units := []unitState{{"web.service", cluster.Yes, "running"}, {"worker.service", l.active, "seen"}}
+				units := []unitState{{"web.service", cluster.Yes, "running", false}, {"worker.service", l.active, "seen", false}}
 				f, troubles = judgeServices(noon.Add(l.after), ttl, units, troubles)
 				if f.health != l.want {
 					t.Errorf("at %s: %s (%s), want %s", l.after, f.health, f.text, l.want)
@@ -168,7 +168,7 @@ func TestJudgeServices(t *testing.T) {
 }
 
 func TestUnitMayTakeLongToBecomeReady(t *testing.T) {
-	units := []unitState{{"web.service", cluster.Unknown, "start"}}
+	units := []unitState{{"web.service", cluster.Unknown, "start", false}}
 	_, troubles := judgeServices(noon, ttl, units, nil)
 	for after, want := range map[time.Duration]health{17 * time.Second: tolerated, time.Minute: bad} {
 		if f, _ := judgeServices(noon.Add(after), ttl, units, troubles); f.health != want {
@@ -178,7 +178,7 @@ func TestUnitMayTakeLongToBecomeReady(t *testing.T) {
 }
 
 func TestJudgeServicesTexts(t *testing.T) {
-	units := []unitState{{"b.service", cluster.No, "failed"}, {"a.service", cluster.No, ""}, {"c.service", cluster.Unknown, "auto-restart"}}
+	units := []unitState{{"b.service", cluster.No, "failed", false}, {"a.service", cluster.No, "", false}, {"c.service", cluster.Unknown, "auto-restart", false}}
 	if f, _ := judgeServices(noon, ttl, units, nil); f.text != "not running: a.service, b.service (failed)" {
 		t.Errorf("down: %q", f.text)
 	}

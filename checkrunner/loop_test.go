@@ -287,6 +287,34 @@ func TestASlowLeaderUnitDoesNotFailTheCheck(t *testing.T) {
 	})
 }
 
+// With RestartSec=0 the unit runs whenever check-runner looks.
+func TestCrashLoopWithoutADelayFailsTheCheck(t *testing.T) {
+	withCheckRunner(t, func(b *fixture) { b.units.restarts = 7 }, func(b *fixture) {
+		crash := func(times int, every time.Duration) {
+			for range times {
+				advance(every)
+				b.units.crash("web.service")
+			}
+			synctest.Wait()
+		}
+		last := func() post { posts := b.agent.since(cluster.CheckServices, 0); return posts[len(posts)-1] }
+		crash(5, 10*time.Second)
+		for _, p := range b.agent.since(cluster.CheckServices, 0) {
+			if !p.ok {
+				t.Errorf("restarts far apart fail the check: %+v", p)
+			}
+		}
+		crash(6, 2*time.Second)
+		if p := last(); p.ok || p.output != "waiting for web.service (restarted recently)" {
+			t.Errorf("in a crash loop: %+v", p)
+		}
+		advance(ttl + time.Second)
+		if p := last(); !p.ok {
+			t.Errorf("after the crash loop: %+v", p)
+		}
+	})
+}
+
 func TestRunnerHasNoChecksOfADatabase(t *testing.T) {
 	withCheckRunner(t, func(b *fixture) { b.Kind, b.Database, b.Disk, b.Storage = cluster.Runner, nil, nil, nil }, func(b *fixture) {
 		advance(20 * time.Second)

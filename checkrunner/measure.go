@@ -54,21 +54,26 @@ func (r *runner) role(ctx context.Context) finding {
 // ignores units in maintenance.
 func (r *runner) services() measurement {
 	var troubles map[string]trouble
+	var lastRestarts map[string]int
 	return func(ctx context.Context) finding {
 		now, s, ttl := time.Now(), r.situation.Load(), r.ttl(cluster.CheckServices)
 		maintenance := s.view.Maintenance()
 		var units []unitState
+		restarts := map[string]int{}
 		for _, name := range maintenance.Outside(slices.Concat(r.Always, r.leaderUnits(s))) {
-			active, detail, err := r.Units.State(ctx, name)
+			u, err := r.Units.State(ctx, name)
 			if err != nil {
 				return finding{unknown, "cannot read the state of " + name + ": " + shortError(ctx, err)}
 			}
 			justActive := now.Sub(s.changed) < ttl && slices.Contains(r.Leader, name)
-			if active == cluster.No && (justActive || now.Sub(s.maintenanceChanged) < ttl) {
-				active = cluster.Unknown // handler-runner is about to start it
+			if u.Active == cluster.No && (justActive || now.Sub(s.maintenanceChanged) < ttl) {
+				u.Active = cluster.Unknown // handler-runner is about to start it
 			}
-			units = append(units, unitState{name, active, detail})
+			last, known := lastRestarts[name]
+			restarts[name] = u.Restarts
+			units = append(units, unitState{name, u.Active, u.Detail, known && u.Restarts > last})
 		}
+		lastRestarts = restarts
 		var f finding
 		f, troubles = judgeServices(now, ttl, units, troubles)
 		if c, fails := r.appResults().Outside(maintenance).First(cluster.AppFailing); fails && f.health != bad {

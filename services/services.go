@@ -18,6 +18,9 @@ type State struct {
 	Since   time.Time   `json:"since"`    // when the unit entered Sub; zero if it never ran
 	Result  string      `json:"result"`   // systemd's Result: how the last run ended
 	Queued  bool        `json:"queued"`   // a job waits, such as a start that is ordered after another
+
+	// Restarts counts the automatic restarts. A start by hand may reset it.
+	Restarts int `json:"restarts"`
 }
 
 // Definition is what a unit's files say.

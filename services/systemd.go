@@ -203,6 +203,9 @@ func stateOf(unit string, properties map[string]any) (State, error) {
 	if pid, ok := properties["MainPID"].(uint32); ok {
 		s.MainPID = int(pid)
 	}
+	if restarts, ok := properties["NRestarts"].(uint32); ok {
+		s.Restarts = int(restarts)
+	}
 	if job, _ := properties["Job"].([]any); len(job) > 0 {
 		s.Queued = job[0] != uint32(0)
 	}

@@ -59,15 +59,16 @@ func TestStateOf(t *testing.T) {
 		want   State
 		err    error
 	}{
-		"running":      {nil, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false}, nil},
-		"failed":       {map[string]any{"ActiveState": "failed", "SubState": "failed", "MainPID": uint32(0), "Result": "signal"}, State{cluster.No, "failed", 0, time.Unix(1_700_000_000, 0), "signal", false}, nil},
-		"auto-restart": {map[string]any{"ActiveState": "activating", "SubState": "auto-restart", "MainPID": uint32(0)}, State{cluster.No, "auto-restart", 0, time.Unix(1_700_000_000, 0), "success", false}, nil},
+		"running":      {nil, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0}, nil},
+		"failed":       {map[string]any{"ActiveState": "failed", "SubState": "failed", "MainPID": uint32(0), "Result": "signal"}, State{cluster.No, "failed", 0, time.Unix(1_700_000_000, 0), "signal", false, 0}, nil},
+		"auto-restart": {map[string]any{"ActiveState": "activating", "SubState": "auto-restart", "MainPID": uint32(0)}, State{cluster.No, "auto-restart", 0, time.Unix(1_700_000_000, 0), "success", false, 0}, nil},
 		"waits for another unit": {map[string]any{"ActiveState": "inactive", "SubState": "dead", "Job": []any{uint32(7), "/job/7"}},
-			State{cluster.No, "dead", 42, time.Unix(1_700_000_000, 0), "success", true}, nil},
+			State{cluster.No, "dead", 42, time.Unix(1_700_000_000, 0), "success", true, 0}, nil},
+		"restarted":    {map[string]any{"NRestarts": uint32(3)}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 3}, nil},
 		"no unit file": {map[string]any{"LoadState": "not-found"}, State{Active: cluster.No, Sub: "not-found"}, ErrUnknownUnit},
-		"never ran":    {map[string]any{"StateChangeTimestamp": uint64(0)}, State{cluster.Yes, "running", 42, time.Time{}, "success", false}, nil},
+		"never ran":    {map[string]any{"StateChangeTimestamp": uint64(0)}, State{cluster.Yes, "running", 42, time.Time{}, "success", false, 0}, nil},
 		"a word of a newer systemd": {map[string]any{"ActiveState": "pondering"},
-			State{cluster.Unknown, "running", 42, time.Unix(1_700_000_000, 0), "success", false}, nil},
+			State{cluster.Unknown, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0}, nil},
 	} {
 		properties := healthy()
 		for k, v := range c.change {
@@ -111,7 +112,9 @@ func TestAffectsState(t *testing.T) {
 }
 
 func TestLastStates(t *testing.T) {
-	running := func(pid int) State { return State{cluster.Yes, SubRunning, pid, time.UnixMicro(1), "success", false} }
+	running := func(pid int) State {
+		return State{cluster.Yes, SubRunning, pid, time.UnixMicro(1), "success", false, 0}
+	}
 	last := lastStates{}
 	for _, step := range []struct {
 		name    string

@@ -46,21 +46,19 @@ func (p postgres) Role(ctx context.Context) (checkrunner.Role, error) {
 type units struct{ node.Units }
 
 // State distinguishes a unit that is down from one that is changing state.
-func (u units) State(ctx context.Context, unit string) (cluster.Tri, string, error) {
+func (u units) State(ctx context.Context, unit string) (checkrunner.UnitState, error) {
 	s, err := u.Units.State(ctx, unit)
+	state := checkrunner.UnitState{Active: s.Active, Detail: s.Sub, Restarts: s.Restarts}
 	switch {
 	case errors.Is(err, services.ErrUnknownUnit):
-		return cluster.No, "no such unit", nil
-	case err != nil:
-		return cluster.Unknown, "", err
-	case s.Active != cluster.No:
-		return s.Active, s.Sub, nil
+		return checkrunner.UnitState{Active: cluster.No, Detail: "no such unit"}, nil
+	case err != nil || s.Active != cluster.No:
 	case s.Sub != services.SubDead && s.Sub != services.SubFailed:
-		return cluster.Unknown, s.Sub, nil
+		state.Active = cluster.Unknown
 	case s.Queued:
-		return cluster.Unknown, "start is queued", nil
+		state.Active, state.Detail = cluster.Unknown, "start is queued"
 	}
-	return cluster.No, s.Sub, nil
+	return state, err
 }
 
 // Events implements checkrunner.UnitEvents where the unit manager can watch.

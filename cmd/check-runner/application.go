@@ -32,12 +32,12 @@ func newApplication(host *node.Host, units node.Units) application {
 	return application{host, units, probe.NewCommands(host.Config.Services.Checks), probe.Programs{}}
 }
 
-func (a application) Started(ctx context.Context, unit string) (time.Time, error) {
+func (a application) Started(ctx context.Context, unit string) (at time.Time, restarts int, err error) {
 	s, err := a.units.State(ctx, unit)
 	if s.Active != cluster.Yes {
-		return time.Time{}, err
+		return time.Time{}, s.Restarts, err
 	}
-	return s.Since, nil
+	return s.Since, s.Restarts, nil
 }
 
 func (a application) Try(ctx context.Context, c config.Check) (ok bool, output string) {

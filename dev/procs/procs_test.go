@@ -120,6 +120,9 @@ func TestLeftBehindChildrenEndBeforeRestart(t *testing.T) {
 	if running(child) || !running(other) || time.Since(began) < time.Second {
 		t.Errorf("after %s, a's child runs: %v, b's: %v", time.Since(began), running(child), running(other))
 	}
+	if s := n.reaches("a", services.SubRunning); s.Restarts != 1 {
+		t.Errorf("a has %d restarts, want 1", s.Restarts)
+	}
 	n.must(n.Stop(t.Context(), "a"))
 	if running(next) {
 		t.Error("a child has outlived the stop")

@@ -45,6 +45,9 @@ func (u *unit) loop() {
 		select {
 		case r = <-u.requests:
 		case <-restart:
+			u.mu.Lock()
+			u.state.Restarts++
+			u.mu.Unlock()
 		}
 		if r.op == services.OpStart {
 			restart = u.run(r)
@@ -205,7 +208,7 @@ func (u *unit) setState(sub string, pid int) {
 	slog.Info("unit", "unit", u.name, "sub", sub, "main_pid", pid)
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.state = services.State{Active: cluster.TriOf(sub == services.SubRunning), Sub: sub, MainPID: pid, Since: time.Now()}
+	u.state = services.State{Active: cluster.TriOf(sub == services.SubRunning), Sub: sub, MainPID: pid, Since: time.Now(), Restarts: u.state.Restarts}
 	close(u.changed)
 	u.changed = make(chan struct{})
 }
