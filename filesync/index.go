@@ -98,7 +98,7 @@ func (x *index) generation() (g generation, err error) {
 
 // save stores all the entries durably, or none. A zero generation leaves the stored one alone.
 func (x *index) save(entries []*replica.Entry, g generation) error {
-	err := x.db.Update(func(tx *bbolt.Tx) error {
+	return x.update(func(tx *bbolt.Tx) error {
 		b, err := tx.CreateBucketIfNotExists(bucket)
 		for i := 0; err == nil && i < len(entries); i++ {
 			err = saveEntry(b, entries[i])
@@ -108,7 +108,11 @@ func (x *index) save(entries []*replica.Entry, g generation) error {
 		}
 		return saveGeneration(tx, g)
 	})
-	if err != nil {
+}
+
+// update runs a transaction, and makes it durable.
+func (x *index) update(change func(*bbolt.Tx) error) error {
+	if err := x.db.Update(change); err != nil {
 		return fmt.Errorf("write the index: %w", err)
 	}
 	return nil

@@ -100,11 +100,9 @@ func (s *session) open() (err error) {
 	if s.index, err = openIndex(filepath.Join(stateDir, "index", s.ID+".db")); err != nil {
 		return err
 	}
-	entries, err := s.index.load()
-	if err != nil {
+	if err := s.loadIndex(); err != nil {
 		return err
 	}
-	s.put(entries)
 	s.watcher = newWatcher(s.patterns.Ignores, s.small.addAll)
 	return nil
 }
@@ -112,9 +110,13 @@ func (s *session) open() (err error) {
 // firstScan finds what has changed while nobody watched. A file that is gone counts as deleted
 // only if this node was active all that time, and the folder is no copy.
 func (s *session) firstScan() error {
-	indexed, indexErr := s.index.generation()
 	found, err := s.readMarker()
-	if err = errors.Join(indexErr, err); err != nil {
+	if err != nil {
+		return err
+	}
+	isBack, switchErr := s.switchDisk(found)
+	indexed, err := s.index.generation()
+	if err = errors.Join(switchErr, err); err != nil {
 		return err
 	}
 	state, term := s.terms.get(), s.engine.opts.Term()
@@ -137,7 +139,7 @@ func (s *session) firstScan() error {
 	if err := first.run(map[string]scanFlags{".": deep}); err != nil {
 		return err
 	}
-	replaced := down.origin == oldCopy || down.origin == currentCopy
+	replaced := isBack || down.origin == oldCopy || down.origin == currentCopy
 	if err := s.openTop(replaced); err != nil {
 		return err
 	}
@@ -289,6 +291,12 @@ func (f *failures) set(name string, err error) {
 	default:
 		f.byName[name] = err
 	}
+}
+
+func (f *failures) isEmpty() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return len(f.byName) == 0
 }
 
 // names returns the names that fail.

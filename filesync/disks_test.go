@@ -1,0 +1,168 @@
+package filesync
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+)
+
+// swapDisk exchanges the folder with a directory beside it. It stops the node meanwhile, so that
+// no scan finds what lastWrites does.
+func (s *testNode) swapDisk(other string, lastWrites func()) {
+	s.t.Helper()
+	s.stop()
+	lastWrites()
+	folder, beside, temp := s.path("."), s.path("../"+other), s.path("../swapping")
+	must(s.t, errors.Join(os.Rename(folder, temp), os.Rename(beside, folder), os.Rename(temp, beside)))
+	s.run()
+}
+
+func (s *testNode) hasClosedItsTerm() bool {
+	session, _ := s.engine.folders[0].state()
+	return session != nil && session.terms.phase(s.opts.Term()) == termClosed
+}
+
+// The active node changes x, and the wrong disk is mounted before a standby has that change. The
+// cluster continues with other files, which the right disk must not undo.
+func TestTheRightDiskComesBackWithItsLastChanges(t *testing.T) {
+	for name, c := range map[string]struct{ current, scanned, handOver, conflict bool }{
+		"an old copy, not scanned":           {},
+		"an old copy, not sent":              {scanned: true},
+		"a current copy":                     {current: true},
+		"a hand-over, not sent":              {scanned: true, handOver: true},
+		"a hand-over, not scanned, conflict": {handOver: true, conflict: true}, // as after a crash
+	} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			if !c.current {
+				a.copyFolder()
+			}
+			for _, name := range []string{"x", "edited", "removed"} {
+				a.write(name, "old")
+			}
+			a.sendTo(b)
+			b.stop()
+			if c.scanned {
+				a.write("x", "new")
+				a.sendTo()
+			}
+			a.swapDisk("copy", func() {
+				if c.current {
+					a.copyFolder()
+				}
+				if !c.scanned {
+					a.write("x", "new")
+				}
+			})
+			b.run()
+			a.sendTo(b)
+			allHave(t, map[string]string{"x": "old", "edited": "old", "removed": "old"}, a, b)
+			active, standby := a, b
+			if c.handOver {
+				active, standby = b, a
+				st.handOver(b, 2)
+				eventually(t, "a closes its term", a.hasClosedItsTerm)
+			}
+			active.write("edited", "meanwhile")
+			active.write("created", "meanwhile")
+			must(t, os.Remove(active.path("removed")))
+			active.sendTo(standby)
+
+			a.swapDisk("copy", func() {})
+			a.sendTo(b)
+			want := map[string]string{"x": "new", "edited": "meanwhile", "created": "meanwhile"}
+			if c.conflict {
+				conflicts := b.engine.Conflicts()
+				if len(conflicts) != 1 {
+					t.Fatalf("b has %v, and a has reverted %q", b.contents(), a.kept("local", "x"))
+				}
+				want["x"], want[filepath.Base(string(conflicts[0].Path))] = "old", "new"
+			}
+			if got := b.read("x"); got != want["x"] {
+				t.Fatalf("b has %q, and a has reverted %q", got, a.kept("local", "x"))
+			}
+			allHave(t, want, a, b)
+		})
+	}
+}
+
+// file-sync keeps running while two wrong disks follow each other.
+func TestTheRightDiskComesBackAfterTwoOthers(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	_, a, b := pair(t)
+	a.write("x", "old")
+	a.sendTo(b)
+	b.stop()
+	a.write("x", "new")
+	a.sendTo()
+	for range 2 {
+		mount(t, a.path("."), 0, "size=16m")
+		a.fails("is missing")
+		marker := a.path(a.engine.folders[0].marker())
+		must(t, errors.Join(os.Mkdir(filepath.Dir(marker), 0o755), os.WriteFile(marker, nil, 0o644)))
+		inSync(t, 1, a)
+	}
+	b.run()
+	a.write("created", "meanwhile")
+	a.sendTo(b)
+	has(t, "x", "old", a)
+	for range 2 {
+		must(t, syscall.Unmount(a.path("."), syscall.MNT_DETACH))
+	}
+	allHave(t, map[string]string{"x": "new", "created": "meanwhile"}, a, b)
+}
+
+func TestTheDiskOfAStandbyComesBackWithoutItsChanges(t *testing.T) {
+	_, a, b := pair(t)
+	b.copyFolder()
+	a.write("x", "good")
+	a.sendTo(b)
+	b.swapDisk("copy", func() { b.write("x", "written on a standby") })
+	has(t, "x", "good", b)
+	b.swapDisk("copy", func() {})
+	allHave(t, map[string]string{"x": "good"}, a, b)
+}
+
+func TestADiskWithoutAMarkerDoesNotEndTheTerm(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("x", "old")
+	a.sendTo(b)
+	must(t, os.Mkdir(a.path("../empty"), 0o755))
+	a.swapDisk("empty", func() { a.write("x", "new") })
+	a.fails("is missing")
+	st.handOver(b, 2)
+	a.swapDisk("empty", func() {})
+	a.sendTo(b)
+	if all := fmt.Sprint(b.contents()); len(b.engine.Conflicts()) != 1 || !strings.Contains(all, ":new") {
+		t.Errorf("b has %s", all)
+	}
+}
+
+func TestATermLastsUntilEveryDirectoryWasRead(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, a, b := pair(t)
+	a.write("dir/x", "old")
+	a.sendTo(b)
+	a.stop()
+	a.write("dir/x", "new")
+	mount(t, a.path("dir"), 0, "size=1m")
+	a.run()
+	st.recorded(t, "another file system")
+	st.handOver(b, 2)
+	time.Sleep(2500 * time.Millisecond) // followTerms looks once a second
+	must(t, syscall.Unmount(a.path("dir"), syscall.MNT_DETACH))
+	a.sendTo(b)
+	if got := b.read("dir/x"); got != "new" {
+		t.Errorf("b has %q", got)
+	}
+	eventually(t, "a closes its term", a.hasClosedItsTerm)
+}
