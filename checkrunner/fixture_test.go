@@ -147,6 +147,7 @@ type units struct {
 	mu       sync.Mutex
 	state    map[string]cluster.Tri
 	detail   string
+	details  map[cluster.Tri]string // by state; they override detail
 	restarts int
 	hang     bool
 	changes  chan string
@@ -154,7 +155,7 @@ type units struct {
 
 func (u *units) State(ctx context.Context, unit string) (UnitState, error) {
 	u.mu.Lock()
-	state, hang := UnitState{u.state[unit], cmp.Or(u.detail, "seen"), u.restarts}, u.hang
+	state, hang := UnitState{u.state[unit], cmp.Or(u.details[u.state[unit]], u.detail, "seen"), u.restarts}, u.hang
 	u.mu.Unlock()
 	if hang {
 		<-ctx.Done()

@@ -21,10 +21,11 @@ const (
 	tolerated               // wrong, but expected while the active node changes or a unit starts
 	transient               // wrong, but often only briefly: the TTL decides
 	bad                     // an error
+	unstarted               // like bad, but the first start of a unit ends it
 )
 
 func (h health) String() string {
-	return [...]string{"unknown", "good", "tolerated", "transient", "bad"}[h]
+	return [...]string{"unknown", "good", "tolerated", "transient", "bad", "unstarted"}[h]
 }
 
 // finding is one measurement, with a short text for operators.
@@ -70,6 +71,9 @@ func decide(now time.Time, r rules, h history, f finding) (decision, history) {
 	switch {
 	case f.health == good:
 		return decision{pass, f.text, true}, history{good: now}
+	case f.health == unstarted: // leaves no failure behind, so the start is tolerated
+		d, _ := decide(now, r, h, finding{bad, f.text})
+		return d, h
 	case f.health == bad && r.failFast:
 		h.failing = true
 		return decision{fail, f.text, false}, h

@@ -268,6 +268,46 @@ func TestLeaderUnits(t *testing.T) {
 	})
 }
 
+// After a boot, the units wait for handler-runner, and then for their dependencies. The node can be
+// elected meanwhile, and would hand over if its check failed.
+func TestQueuedUnitsAfterABootDoNotFailTheCheck(t *testing.T) {
+	for name, deadFor := range map[string]time.Duration{"handler-runner is first": 0, "check-runner is first": 70 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			withCheckRunner(t, func(b *fixture) {
+				b.units.details = map[cluster.Tri]string{cluster.No: "dead", cluster.Unknown: "start is queued"}
+				b.units.set("worker.service", cluster.No)
+				b.units.set("web.service", cluster.Unknown)
+				if deadFor > 0 {
+					b.units.set("web.service", cluster.No)
+				}
+			}, func(b *fixture) {
+				advance(deadFor + time.Second)
+				if posts := b.agent.since(cluster.CheckServices, 0); posts[len(posts)-1].ok != (deadFor == 0) {
+					t.Errorf("before the start: %+v", posts)
+				}
+				b.units.set("web.service", cluster.Unknown)
+				advance(10 * time.Second)
+				s, _ := followingTrio()
+				s.view.Leader.Node = "node2"
+				b.views <- s.view
+				advance(time.Second)
+				b.units.set("worker.service", cluster.Unknown)
+				advance(20 * time.Second)
+				for _, p := range b.agent.since(cluster.CheckServices, deadFor+ttl) {
+					if !p.ok {
+						t.Errorf("while the units are queued: %+v", p)
+						break
+					}
+				}
+				advance(time.Minute)
+				if posts := b.agent.since(cluster.CheckServices, 0); posts[len(posts)-1].ok {
+					t.Error("the units may stay queued for ever")
+				}
+			})
+		})
+	}
+}
+
 // A failed check would hand over, and the same would happen on the next node.
 func TestASlowLeaderUnitDoesNotFailTheCheck(t *testing.T) {
 	withCheckRunner(t, func(b *fixture) { b.units.set("worker.service", cluster.Unknown); b.units.detail = "start" }, func(b *fixture) {

@@ -55,6 +55,7 @@ func (r *runner) role(ctx context.Context) finding {
 func (r *runner) services() measurement {
 	var troubles map[string]trouble
 	var lastRestarts map[string]int
+	started := map[string]bool{} // the units that were seen in another state than dead
 	return func(ctx context.Context) finding {
 		now, s, ttl := time.Now(), r.situation.Load(), r.ttl(cluster.CheckServices)
 		maintenance := s.view.Maintenance()
@@ -65,9 +66,14 @@ func (r *runner) services() measurement {
 			if err != nil {
 				return finding{unknown, "cannot read the state of " + name + ": " + shortError(ctx, err)}
 			}
+			dead := u.Active == cluster.No && u.Detail == "dead"
+			started[name] = started[name] || !dead
 			justActive := now.Sub(s.changed) < ttl && slices.Contains(r.Leader, name)
 			if u.Active == cluster.No && (justActive || now.Sub(s.maintenanceChanged) < ttl) {
 				u.Active = cluster.Unknown // handler-runner is about to start it
+				if dead {
+					u.Detail = "start is due"
+				}
 			}
 			last, known := lastRestarts[name]
 			restarts[name] = u.Restarts
@@ -78,6 +84,14 @@ func (r *runner) services() measurement {
 		f, troubles = judgeServices(now, ttl, units, troubles)
 		if c, fails := r.appResults().Outside(maintenance).First(cluster.AppFailing); fails && f.health != bad {
 			return finding{bad, c.Failure()}
+		}
+		for _, u := range units {
+			if !started[u.name] { // as after a boot; its time to become ready has not begun
+				delete(troubles, u.name)
+				if f.health == bad {
+					f.health = unstarted
+				}
+			}
 		}
 		if maintenance != nil {
 			f.text += "; " + maintenance.String()
