@@ -8,7 +8,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 )
 
 // swapDisk exchanges the folder with a directory beside it. It stops the node meanwhile, so that
@@ -143,26 +142,4 @@ func TestADiskWithoutAMarkerDoesNotEndTheTerm(t *testing.T) {
 	if all := fmt.Sprint(b.contents()); len(b.engine.Conflicts()) != 1 || !strings.Contains(all, ":new") {
 		t.Errorf("b has %s", all)
 	}
-}
-
-func TestATermLastsUntilEveryDirectoryWasRead(t *testing.T) {
-	if !isRoot(t) {
-		return
-	}
-	st, a, b := pair(t)
-	a.write("dir/x", "old")
-	a.sendTo(b)
-	a.stop()
-	a.write("dir/x", "new")
-	mount(t, a.path("dir"), 0, "size=1m")
-	a.run()
-	st.recorded(t, "another file system")
-	st.handOver(b, 2)
-	time.Sleep(2500 * time.Millisecond) // followTerms looks once a second
-	must(t, syscall.Unmount(a.path("dir"), syscall.MNT_DETACH))
-	a.sendTo(b)
-	if got := b.read("dir/x"); got != "new" {
-		t.Errorf("b has %q", got)
-	}
-	eventually(t, "a closes its term", a.hasClosedItsTerm)
 }

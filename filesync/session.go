@@ -293,12 +293,6 @@ func (f *failures) set(name string, err error) {
 	}
 }
 
-func (f *failures) isEmpty() bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return len(f.byName) == 0
-}
-
 // names returns the names that fail.
 func (f *failures) names() (names []string) {
 	f.mu.Lock()

@@ -103,8 +103,7 @@ func (s *session) closeTermAfterBoot() error {
 	return s.terms.set(state)
 }
 
-// followTerms closes this node's term when another node has been active for LateWrites. A
-// name that cannot be read may hide changes of that term, so that time then starts again.
+// followTerms closes this node's term when another node has been active for LateWrites.
 func (s *session) followTerms() error {
 	opts, lastActive := s.engine.opts, time.Now()
 	for pause := time.Duration(0); wait.Sleep(s.ctx, pause) == nil; pause = time.Second {
@@ -112,15 +111,13 @@ func (s *session) followTerms() error {
 			return err
 		}
 		term, active, state := opts.Term(), s.applyRole(), s.terms.get()
-		if term.Serving || term.ID != state.Seen || active == "" || active == opts.Name || !s.unreadable.isEmpty() {
+		if term.Serving || term.ID != state.Seen || active == "" || active == opts.Name {
 			lastActive = time.Now()
 		} else if term.ID != state.Closed && time.Since(lastActive) > opts.LateWrites {
 			if err := errors.Join(s.rescan(), s.flush(s.ctx)); err != nil {
 				return err
 			}
-			if s.unreadable.isEmpty() {
-				state.Closed = term.ID
-			}
+			state.Closed = term.ID
 		}
 		state.Seen = term.ID
 		if err := s.terms.set(state); err != nil {
