@@ -8,6 +8,9 @@ type Check string
 // SerfHealth is Consul's built-in check that an agent is alive.
 const SerfHealth = "serfHealth"
 
+// NoResult begins the output of a check that fails only because check-runner has not posted it.
+const NoResult = "no result"
+
 // The checks of a node, in addition to Consul's serfHealth.
 const (
 	CheckPort      Check = "postgres-port"   // PostgreSQL accepts connections

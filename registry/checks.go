@@ -77,8 +77,12 @@ const passed = "passed: "
 func stateOf(check *api.HealthCheck) CheckState {
 	ok := check.Status == api.HealthPassing
 	output, hasPassed := strings.CutPrefix(check.Output, passed)
-	if hasPassed && !ok {
-		output = "no result since Consul started on that host"
+	switch {
+	case ok:
+	case hasPassed:
+		output = cluster.NoResult + " since Consul started on that host"
+	case strings.HasPrefix(output, "TTL expired") && strings.Contains(output, "): "+passed):
+		output = cluster.NoResult + " from check-runner within the TTL"
 	}
 	return CheckState{OK: ok, Output: output}
 }

@@ -305,6 +305,12 @@ func TestFailingCheckHasNoGoodOutputAfterAPowerCut(t *testing.T) {
 	}
 	register(2 * time.Second)
 	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
+	waitFor(t, "the check expires, and says that it has no result", func() bool {
+		health, _ := checks.Health(t.Context())
+		state := health[node][string(cluster.CheckStorage)]
+		return !state.OK && strings.HasPrefix(state.Output, cluster.NoResult)
+	})
+	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
 	register(time.Hour) // so that it cannot expire while the agent runs
 	server.Kill()
 	time.Sleep(2 * time.Second) // the agent would restore a result that is younger than its TTL

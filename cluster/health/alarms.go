@@ -291,7 +291,7 @@ func (j *judge) application(n Node) {
 	if c, fails := checks.First(cluster.AppFailing); fails {
 		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, c.Failure())
 	}
-	if output, fails := n.Failing[string(cluster.CheckServices)]; fails {
+	if output, fails := n.failure(cluster.CheckServices); fails {
 		j.add(Application, n.Name, severity, remedy, "on %s: %s", n.Name, output)
 	}
 	for _, c := range checks {
@@ -376,7 +376,7 @@ func (j *judge) files(n Node) {
 
 func (j *judge) host(n Node) {
 	const makeRoom = "Free some space, or enlarge the disk."
-	if output, fails := n.Failing[string(cluster.CheckStorage)]; fails {
+	if output, fails := n.failure(cluster.CheckStorage); fails {
 		remedy := makeRoom
 		if strings.Contains(output, cluster.MountHint) {
 			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Mount the right disk, and reboot."
@@ -410,7 +410,7 @@ func (j *judge) daemons(n Node) {
 	if _, fails := n.Failing[cluster.SerfHealth]; fails {
 		down("consul")
 	}
-	if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails {
+	if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails || n.lacksResults() {
 		down("check-runner")
 	}
 	if n.Report.WatcherDown {

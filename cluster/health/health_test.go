@@ -260,3 +260,13 @@ func TestManagersWithOtherChecks(t *testing.T) {
 		}
 	}
 }
+
+func TestACheckWithoutAResultBlamesCheckRunner(t *testing.T) {
+	s := healthy()
+	for _, check := range []cluster.Check{cluster.CheckStorage, cluster.CheckServices} {
+		s.Nodes[0].Failing[string(check)] = cluster.NoResult + " in time"
+	}
+	if got := Alarms(s); len(got) != 1 || !strings.HasPrefix(got[0].Text, "check-runner does not work") {
+		t.Errorf("got %+v", got)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -31,6 +32,22 @@ type Node struct {
 	Report     cluster.Report    // empty unless Online
 	Failing    map[string]string // the output of its failing checks in Consul
 	ClockAhead time.Duration     // of Self's clock, at least; negative if it is behind
+}
+
+// failure returns the output of a check that has found a problem. One without a result has not.
+func (n Node) failure(check cluster.Check) (output string, fails bool) {
+	output, fails = n.Failing[string(check)]
+	return output, fails && !strings.HasPrefix(output, cluster.NoResult)
+}
+
+// lacksResults reports whether check-runner has stopped posting a check.
+func (n Node) lacksResults() bool {
+	for _, output := range n.Failing {
+		if strings.HasPrefix(output, cluster.NoResult) {
+			return true
+		}
+	}
+	return false
 }
 
 // Node returns a member, or the zero Node.
