@@ -39,7 +39,7 @@ var knownOptions = []Option{
 	{"heal", string(HealMostRecent), "most-recent or majority", false,
 		"which database is kept after a partition with writes on both sides: the one that was written last, or always the majority's; the other side's writes are exported first", oneOf(HealMostRecent, HealMajority)},
 	{"max_lag_on_failover", "1048576", "bytes", false,
-		"with sync_mode async: a standby is not promoted if it is further than this behind the last known position of the active node", nonNegative},
+		"with sync_mode async: a standby is not promoted if it is further than this behind the position that the active node publishes every 10 s", nonNegative},
 	{"minority_after", "10s", "duration", true,
 		"how long a node must be cut off from the majority before it counts as in the minority", atLeastOneSecond},
 	{"minority_mode", string(MinorityActive), "active, read-only or off", true,

@@ -32,8 +32,7 @@ type Database struct {
 	// The remaining fields describe a standby.
 	Streaming     bool    // the WAL receiver runs
 	Upstream      string  // address that it streams from, or empty
-	Seen          wal.LSN // the end of WAL that the upstream last reported
-	Lag           int64   // bytes by which replay is behind Seen
+	Lag           int64   // bytes by which replay is behind the end of WAL that the upstream reports
 	Replayed      wal.LSN // also known while the server starts; zero while unknown
 	ReplayBlocked bool    // by a query or by a pause
 	// IdleAt is set while a starting server waits for WAL and gets none. Its LSN is a lower bound.

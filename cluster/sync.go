@@ -29,6 +29,11 @@ type SyncSet struct {
 	// Floor is a recent position that Active and K of Members have reached. It reveals a disk that
 	// has gone back in time, such as a virtual machine that was reverted to a snapshot.
 	Floor wal.Position `json:"floor,omitzero"`
+
+	// Written is a position that Active has flushed on the timeline of Floor. It is recent in
+	// sync_mode async, where max_lag_on_failover counts from it. Unlike Floor it may lie within a
+	// record, so Active itself may be behind it after a crash.
+	Written wal.LSN `json:"written,omitempty"`
 }
 
 // Quorum is what PostgreSQL waits for: K of Members must flush a commit before it is acknowledged.

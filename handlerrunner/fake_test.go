@@ -225,7 +225,7 @@ func (s *fakeStore) SetSync(ctx context.Context, session string, index uint64, s
 		return false, err
 	}
 	defer s.h.w.mu.Unlock()
-	onlyFloor := set.Epoch == r.view.Sync.Epoch && set.Floor.LSN > r.view.Sync.Floor.LSN
+	onlyFloor := set.Epoch == r.view.Sync.Epoch && (set.Floor.LSN > r.view.Sync.Floor.LSN || set.Written > r.view.Sync.Written)
 	write := func() bool {
 		if index != r.view.SyncIndex || r.view.Leader.Session != session || session == "" {
 			return false

@@ -106,7 +106,10 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
-	set := cluster.SyncSet{Epoch: epoch, Active: p.Node, Members: quorum.Members, K: quorum.K, Floor: wal.Position{Timeline: start.Timeline}}
+	set := cluster.SyncSet{
+		Epoch: epoch, Active: p.Node, Members: quorum.Members, K: quorum.K,
+		Floor: wal.Position{Timeline: start.Timeline}, Written: start.LSN,
+	}
 	if err := p.sync.publish(ctx, current, set); err != nil {
 		return err
 	}

@@ -165,15 +165,22 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 	return nil
 }
 
-// raiseFloor publishes, now and then, how far the sync set has come. It must not run during a
-// change of the quorum: the new members need only the WAL from before that change.
+// raiseFloor publishes, now and then, how far the sync set has come, or in sync_mode async how far
+// this node has. It must not run during a change of the quorum: the new members need only the WAL
+// from before that change.
 func (s *syncSet) raiseFloor(ctx context.Context, o cluster.Observation, db cluster.Database) error {
 	set := o.View.Sync
-	floor := wal.Position{Timeline: db.Position.Timeline, LSN: set.ReplayedByK(db)}
-	if time.Since(s.raised) < floorEvery || floor.LSN <= set.Floor.LSN || o.Fresh != cluster.Yes {
+	switch replayed := set.ReplayedByK(db); {
+	case time.Since(s.raised) < floorEvery || o.Fresh != cluster.Yes:
+		return nil
+	case replayed > set.Floor.LSN:
+		set.Floor = wal.Position{Timeline: db.Position.Timeline, LSN: replayed}
+	case o.View.SyncMode() == cluster.Async && db.Position.LSN > set.Written:
+		set.Written = db.Position.LSN
+	default:
 		return nil
 	}
-	s.raised, set.Floor = time.Now(), floor
+	s.raised = time.Now()
 	return s.publish(ctx, o.View, set)
 }
 

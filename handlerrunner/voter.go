@@ -74,7 +74,7 @@ func (v *voter) detach(ctx context.Context, epoch cluster.Epoch, leaderIndex uin
 	}
 	v.db.setFollowedEpoch(0)
 	db, state := v.db.cached(), v.state.get()
-	a := election.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Seen: db.Seen, Partition: state.Minority}
+	a := election.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Partition: state.Minority}
 	a.Files, a.Lacks = v.Files().ForElection()
 	at, err := v.Postgres.Detach(ctx)
 	if err != nil {

@@ -50,6 +50,25 @@ func (b Ballot) isBelowFloor(a Answer) bool {
 	return !exempt && laterFirst(a.Position, b.View.Sync.Floor) > 0
 }
 
+// lag returns how many bytes of the last active node's WAL a node is known to lack, for sync_mode
+// async. valid has the answers on the surviving history.
+//
+// The published position stands in for that node's answer. It does not apply if a later election,
+// the option heal or a restore has already chosen another history.
+func (b Ballot) lag(a Answer, valid []Answer) int64 {
+	var end wal.LSN
+	set := b.View.Sync
+	hasAnswered := slices.ContainsFunc(valid, func(o Answer) bool { return o.Node == set.Active })
+	isChosen := b.isNewlyElected(a.Node) || a.PromotedIn > set.Epoch || a.Partition != nil || b.View.IsUndone(set.Floor.Timeline)
+	if !hasAnswered && !isChosen {
+		end = max(set.Written, set.Floor.LSN)
+	}
+	for _, o := range valid {
+		end = max(end, o.Position.LSN)
+	}
+	return int64(end) - int64(a.Position.LSN)
+}
+
 // missedPromotion reports whether a node has never followed the node that published the sync set.
 // It has confirmed none of that node's commits, so its answer counts even if it has diverged.
 //

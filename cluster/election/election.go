@@ -29,7 +29,6 @@ type Answer struct {
 	Warning  string        `json:"warning,omitempty"`   // why it should win only if no other node can
 	Files    cluster.Tri   `json:"files"`               // it has every file of the last active node
 	Lacks    int           `json:"lacks,omitempty"`     // how many file changes it lacks
-	Seen     wal.LSN       `json:"seen,omitempty"`      // last known end of the active node's WAL
 
 	// PromotedIn is the epoch of the promotion that created the node's timeline. It is zero once
 	// that promotion is known to have opened to clients.
@@ -131,6 +130,15 @@ func (o Outcome) Explain() string {
 // isProgress reports whether an outcome has a winner, or a node that may first catch up.
 func (o Outcome) isProgress(b Ballot) bool { return o.Winner != "" || o.CatchUpNode != "" && !b.Urgent }
 
+// withCatchUp asks best to fetch the WAL of top, if top has more and no timelines can collide.
+func (o Outcome) withCatchUp(best, top Answer) Outcome {
+	isSafe := best.Partition == nil && top.Partition == nil && (best.PromotedIn == 0 || best.PromotedIn == top.PromotedIn)
+	if isSafe && laterFirst(top.Position, best.Position) < 0 {
+		o.CatchUpNode, o.CatchUpSource = best.Node, top.Node
+	}
+	return o
+}
+
 // withoutUnpublished drops the answers from a promotion that was aborted before it published its
 // sync set. No commit was acknowledged on such a timeline. The other nodes may have continued on
 // the old timeline, so that neither history contains the other.
@@ -199,15 +207,13 @@ func chooseFurthest(b Ballot) Outcome {
 	case best.Partition == nil && b.waitsForMinority(top):
 		return v.undecided(top.Node + " has served a minority, and no eligible node has those writes")
 	case async:
-		if lag := int64(v.lastKnownLSN()) - int64(best.Position.LSN); lag > b.View.Options("").Int("max_lag_on_failover") {
-			return v.undecided(fmt.Sprintf("%s is %d bytes behind the last known position of the active node, more than max_lag_on_failover", best.Node, lag))
+		if lag := b.lag(best, v.valid); lag > b.View.Options("").Int("max_lag_on_failover") {
+			return v.undecided(fmt.Sprintf("%s is %d bytes behind the last known position of the active node, more than max_lag_on_failover. "+
+				"To accept that loss, run 'understudy cluster set-active --allow-data-loss %[1]s'", best.Node, lag)).withCatchUp(best, top)
 		}
 	case behind > 0 && !b.holdsAllCommits(v.notAheadOf(best)), b.isBelowFloor(best):
-		out := v.undecided(fmt.Sprintf("%s has %d bytes of WAL that no eligible node has, and they may hold acknowledged commits", top.Node, behind))
-		if best.Partition == nil && top.Partition == nil && (best.PromotedIn == 0 || best.PromotedIn == top.PromotedIn) {
-			out.CatchUpNode, out.CatchUpSource = best.Node, top.Node
-		}
-		return out
+		reason := fmt.Sprintf("%s has %d bytes of WAL that no eligible node has, and they may hold acknowledged commits", top.Node, behind)
+		return v.undecided(reason).withCatchUp(best, top)
 	}
 	for _, a := range v.eligible[1:] {
 		v.reject(a.Node, lossReason(b, best, a))
@@ -313,14 +319,6 @@ func (v *electorate) notAheadOf(a Answer) (names []string) {
 		}
 	}
 	return names
-}
-
-// lastKnownLSN returns the furthest position that the last active node is known to have reached.
-func (v *electorate) lastKnownLSN() (lsn wal.LSN) {
-	for _, a := range v.valid {
-		lsn = max(lsn, a.Seen, a.Position.LSN)
-	}
-	return lsn
 }
 
 func (a Answer) serving() bool { return a.Serving }

@@ -54,6 +54,45 @@ func TestElectRequestsWALCatchUp(t *testing.T) {
 	}
 }
 
+func TestMaxLagOnFailover(t *testing.T) {
+	const far = 500 << 20
+	for name, c := range map[string]struct {
+		change          func(*Ballot)
+		winner, catchUp string
+	}{
+		"far behind":               {func(*Ballot) {}, "", ""},
+		"exactly at the limit":     {func(b *Ballot) { b.Answers[0].Position.LSN = far - 1<<20 }, "b", ""},
+		"async began a moment ago": {func(b *Ballot) { b.View.Sync.Written, b.View.Sync.Floor.LSN = 0, far }, "", ""},
+		"forced":                   {func(b *Ballot) { b.Forced, b.Target = true, "c" }, "c", ""},
+		"forced, and not open yet": {func(b *Ballot) { b.View.Elected = cluster.Assignment{Node: "b", Epoch: 6} }, "b", ""},
+		"it has followed a later winner": {func(b *Ballot) {
+			promoteB(b, 100)
+			b.Answers[0].PromotedIn = 6
+		}, "b", ""},
+		"a minority is kept": {func(b *Ballot) {
+			promoteB(b, 100)
+			b.Answers[0].Partition = &cluster.Partition{Fork: wal.Position{Timeline: 1, LSN: 100}}
+		}, "b", ""},
+		"a restore has undone the position":       {func(b *Ballot) { promoteB(b, 100); b.View.Info.Restored = 2 }, "b", ""},
+		"the last active node is behind it":       {func(b *Ballot) { b.Answers = []Answer{answerAt("a", 300)} }, "a", ""},
+		"the last active node is not eligible":    {func(b *Ballot) { b.Answers[0] = answerAt("a", far); b.Answers[0].NotReady = "full" }, "", "c from a"},
+		"an ineligible node is within the limit":  {func(b *Ballot) { b.Answers[0].Position.LSN, b.Answers[0].NotReady = far, "full" }, "", "c from b"},
+		"an ineligible node has nothing to offer": {func(b *Ballot) { b.Answers[0].Position.LSN, b.Answers[0].NotReady = 100, "full" }, "", ""},
+	} {
+		b := healthyTrio()
+		setOption(b, "", "sync_mode", "async")
+		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a", Floor: wal.Position{Timeline: 1}, Written: far}
+		c.change(&b)
+		out, catchUp := Elect(b), ""
+		if out.CatchUpNode != "" {
+			catchUp = out.CatchUpNode + " from " + out.CatchUpSource
+		}
+		if out.Winner != c.winner || catchUp != c.catchUp || out.Winner == "" && !strings.Contains(out.Reason, "--allow-data-loss") {
+			t.Errorf("%s: %q wins, catch-up %q: %s", name, out.Winner, catchUp, out.Explain())
+		}
+	}
+}
+
 // elections lists changes to healthyTrio, each with the expected winner.
 var elections = map[string]struct {
 	change func(*Ballot)
@@ -112,7 +151,7 @@ var elections = map[string]struct {
 		setOption(*b, "", "sync_mode", "async")
 		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"}
 	}, "b", ""},
-	"async: too far behind":                     {func(b *Ballot) { setOption(*b, "", "sync_mode", "async"); b.Answers[0].Seen = 200 + 1<<20 + 1 }, "", "max_lag_on_failover"},
+	"async: too far behind":                     {func(b *Ballot) { setOption(*b, "", "sync_mode", "async"); b.View.Sync.Written = 200 + 1<<20 + 1 }, "", "max_lag_on_failover"},
 	"paused: only the last active node can win": {func(b *Ballot) { b.View.Info.Paused = &cluster.Pause{}; b.View.Elected.Node = "a" }, "", "no node that has answered can be active"},
 	"paused: the last active node wins":         {func(b *Ballot) { b.View.Info.Paused = &cluster.Pause{}; b.View.Elected.Node = "b" }, "b", "furthest"},
 	"paused: the target of a hand-over": {func(b *Ballot) {
