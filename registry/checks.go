@@ -79,7 +79,7 @@ func stateOf(check *api.HealthCheck) CheckState {
 	output, hasPassed := strings.CutPrefix(check.Output, passed)
 	switch {
 	case ok:
-	case hasPassed:
+	case hasPassed, output == "", output == "TTL expired":
 		output = cluster.NoResult + " since Consul started on that host"
 	case strings.HasPrefix(output, "TTL expired") && strings.Contains(output, "): "+passed):
 		output = cluster.NoResult + " from check-runner within the TTL"

@@ -303,13 +303,16 @@ func TestFailingCheckHasNoGoodOutputAfterAPowerCut(t *testing.T) {
 	register := func(ttl time.Duration) {
 		check(t, checks.Register(t.Context(), node, map[cluster.Check]time.Duration{cluster.CheckStorage: ttl}))
 	}
+	hasNoResult := func(why string) func() bool {
+		return func() bool {
+			health, _ := checks.Health(t.Context())
+			return strings.HasPrefix(health[node][string(cluster.CheckStorage)].Output, cluster.NoResult+why)
+		}
+	}
 	register(2 * time.Second)
+	waitFor(t, "a new check has no result", hasNoResult(" since"))
 	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
-	waitFor(t, "the check expires, and says that it has no result", func() bool {
-		health, _ := checks.Health(t.Context())
-		state := health[node][string(cluster.CheckStorage)]
-		return !state.OK && strings.HasPrefix(state.Output, cluster.NoResult)
-	})
+	waitFor(t, "an expired check has no result", hasNoResult(" from check-runner"))
 	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
 	register(time.Hour) // so that it cannot expire while the agent runs
 	server.Kill()
