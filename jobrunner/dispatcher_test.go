@@ -1,6 +1,7 @@
 package jobrunner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -11,6 +12,7 @@ import (
 	"os/user"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -67,17 +69,24 @@ func newActiveNode(t *testing.T, address, script string, resumable bool) activeN
 	host := &node.Host{Log: slog.New(slog.DiscardHandler)}
 	host.Config.Jobs = config.Jobs{{Name: "import", User: me.Username, Command: []string{"/bin/sh", "-c", script},
 		Where: jobs.OnActive, Concurrency: 2, Timeout: time.Hour, Resumable: resumable}} // room for an overlap
-	socket := filepath.Join(db.Root, "executor")
-	listener, err := net.Listen("unix", socket)
-	must(t, err)
-	e := jobexecutor.New(host.Config.Jobs.Find, t.TempDir(), "")
-	go http.Serve(listener, api.ExecutorHandler(e))
-	t.Cleanup(func() { listener.Close(); e.Close() })
 
 	r := &Runner{host: host, self: cluster.Node{Name: "a", Kind: cluster.Manager}, journal: func(string, cluster.Epoch, string, any) {},
-		local: &executors{host: host, byUser: map[string]executor{me.Username: {Client: api.NewExecutorClient(socket)}}}}
+		local: &executors{host: host, byUser: map[string]executor{}}}
 	r.view.Store(&cluster.View{Nodes: map[string]cluster.Node{"a": r.self}})
-	return activeNode{r, db}
+	n, e := activeNode{r, db}, jobexecutor.New(host.Config.Jobs.Find, t.TempDir(), "")
+	t.Cleanup(e.Close)
+	n.useExecutor(t, e)
+	return n
+}
+
+// useExecutor sends the job's orders to e.
+func (n activeNode) useExecutor(t *testing.T, e api.Executor) {
+	socket := filepath.Join(pgtest.Dir(t), "executor")
+	listener, err := net.Listen("unix", socket)
+	must(t, err)
+	go http.Serve(listener, api.ExecutorHandler(e))
+	t.Cleanup(func() { listener.Close() })
+	n.local.byUser[n.host.Config.Jobs[0].User] = executor{Client: api.NewExecutorClient(socket)}
 }
 
 func (n activeNode) poolConfig(t *testing.T) *pgxpool.Config {
@@ -263,5 +272,59 @@ func TestHousekeepingIsNoWrite(t *testing.T) {
 		if got := n.dataChanges(t, c.do); got != c.want {
 			t.Errorf("%s: %d transactions changed data, want %d", c.name, got, c.want)
 		}
+	}
+}
+
+// replacedExecutor runs an attempt until it has got a longer lease. Then the orders go to the next
+// executor, as they do when job-runner restarts with another user for the job.
+type replacedExecutor struct {
+	next *jobexecutor.Executor
+
+	mu          sync.Mutex
+	first, last time.Duration // the ends of the attempt's leases
+	restarted   time.Duration // when the job was started again
+}
+
+func (e *replacedExecutor) Attempt(ctx context.Context, o jobs.Order) (r jobs.Reply, err error) {
+	e.mu.Lock()
+	r.Clock, err = deadman.ToBootTime(time.Now())
+	replaced := e.last > e.first+500*time.Millisecond
+	if !replaced {
+		e.first, e.last = cmp.Or(e.first, o.Until), max(e.last, o.Until)
+	} else if o.Start != nil {
+		e.restarted = cmp.Or(e.restarted, r.Clock)
+	}
+	e.mu.Unlock()
+	if replaced {
+		return e.next.Attempt(ctx, o)
+	}
+	return r, cmp.Or(err, wait.Sleep(ctx, 20*time.Millisecond))
+}
+
+// The executor of the former user runs the attempt until its lease ends.
+func TestUnknownAttemptKeepsItsLease(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.15.22", "true", true)
+	e := &replacedExecutor{next: jobexecutor.New(n.host.Config.Jobs.Find, t.TempDir(), "")}
+	n.useExecutor(t, e)
+	defer e.next.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	d := n.newTerm(ctx, t)
+	id, err := d.queue.Enqueue(ctx, jobs.Request{Name: "import"})
+	must(t, err)
+	renew := func() { d.lease.until.Store(new(time.Now().Add(time.Second))) }
+	renew()
+	go func() {
+		for wait.Sleep(ctx, 50*time.Millisecond) == nil {
+			renew()
+		}
+	}()
+
+	step := d.work(ctx, queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }})
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if step.State != jobs.Succeeded || e.restarted < e.last {
+		t.Errorf("the job has %s; its attempts overlap by %s", step.State, e.last-e.restarted)
 	}
 }

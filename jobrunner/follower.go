@@ -55,7 +55,6 @@ func (f *follower) run(ctx context.Context) error {
 	var renewing sync.WaitGroup
 	defer renewing.Wait()
 	defer end(nil)
-	former := f.granted
 	renewing.Go(func() { end(f.keepAlive(alive)) }) // apart, because a commit may wait for a standby
 	for {
 		reply, err := f.send(alive, jobs.Order{Follow: new(f.have)})
@@ -72,7 +71,9 @@ func (f *follower) run(ctx context.Context) error {
 			reply = jobs.Reply{Result: jobs.Result{Outcome: jobs.Interrupted, Detail: f.node.Name + " does not answer"}}
 		}
 		if reply.Result == jobs.Unknown { // it may be with another executor, if the job's user has changed
-			_ = wait.Sleep(ctx, time.Until(former))
+			end(nil)
+			renewing.Wait()
+			_ = wait.Sleep(ctx, time.Until(f.granted.Add(killTime)))
 		}
 		reply.Result.Outcome = jobs.Classify(reply.Result.Outcome, f.resumable, f.isFormerActive())
 		err = wait.Retry(ctx, renewEvery, func() error { return f.save(ctx, reply) })
