@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -54,7 +55,7 @@ func (s starting) check(ctx context.Context) error {
 	if err := preflight(ctx, s.h); err != nil {
 		return err
 	}
-	if err := s.checkUnlogged(); err != nil {
+	if err := s.checkUnlogged(ctx); err != nil {
 		return err
 	}
 	if s.h.Record.Info.ID == "" {
@@ -66,18 +67,19 @@ func (s starting) check(ctx context.Context) error {
 }
 
 // checkUnlogged refuses a database that would lose rows when it first starts as a standby.
-func (s starting) checkUnlogged() error {
+func (s starting) checkUnlogged(ctx context.Context) error {
 	pg, err := s.h.Postgres()
 	if err != nil {
 		return err
 	}
 	defer pg.Close()
-	if n, err := pg.Data.CountUnlogged(); err != nil || n == 0 || s.discardUnlogged {
+	if n, err := pg.Setup.CountUnlogged(ctx, s.h.Config.JobsDatabase); err != nil || n == 0 || s.discardUnlogged {
 		return err
 	}
 	return errors.New("the database has UNLOGGED tables with rows, and a cluster empties those at every start of PostgreSQL. " +
 		"Find them in each database with \"select oid::regclass from pg_class where relpersistence = 'u' and relkind = 'r'\". " +
-		"Keep their rows with 'ALTER TABLE ... SET LOGGED', or add --discard-unlogged")
+		"Keep their rows with 'ALTER TABLE ... SET LOGGED', or add --discard-unlogged. " +
+		"Do not change the tables in the schema " + pgrepl.JobsSchema + "; their rows may be discarded")
 }
 
 func (s starting) authority(context.Context) error {

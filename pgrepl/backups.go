@@ -240,17 +240,26 @@ const localeSQL = `with files as (select lower(name) as name, setting, seqno fro
 		'default_text_search_config', (select setting from files where name = 'default_text_search_config' order by seqno desc limit 1))
 	from pg_database where datname = 'postgres'`
 
-// Dump writes all databases and roles as SQL. It logs in as the superuser if the server is not
-// prepared for a cluster.
-func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
+// login returns the arguments for a client program. It logs in as the superuser if the server is
+// not prepared for a cluster.
+func (s *Setup) login(ctx context.Context) ([]string, error) {
 	login := []string{"--no-password", "--host=" + s.cfg.SocketDir, "--port=" + strconv.Itoa(s.cfg.Port), "--username=" + AdminRole}
 	if !s.cfg.isPrepared() {
 		dirs, err := s.data.configured(ctx, "unix_socket_directories")
 		if err != nil {
-			return l, err
+			return nil, err
 		}
 		dir, _, _ := strings.Cut(dirs, ",")
 		login[1], login[3] = "--host="+strings.TrimSpace(dir), "--username="+s.cfg.Superuser
+	}
+	return login, nil
+}
+
+// Dump writes all databases and roles as SQL.
+func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
+	login, err := s.login(ctx)
+	if err != nil {
+		return l, err
 	}
 	out, err := s.user.Run(ctx, command.Op{Label: "read the locale",
 		Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c", localeSQL}, login...), Env: pinned.Env()})

@@ -107,17 +107,3 @@ func overriddenIn(autoConf string) string {
 	}
 	return ""
 }
-
-// CountUnlogged returns how many UNLOGGED tables may have rows. Every start as a standby empties
-// them. It needs no server: such a table has an empty initialization fork beside its data.
-func (d *DataDir) CountUnlogged() (n int, err error) {
-	forks, err := filepath.Glob(filepath.Join(globQuote(d.cfg.DataDir), "base", "*", "*_init"))
-	for _, file := range forks {
-		fork, err1 := os.Lstat(file)
-		data, err2 := os.Lstat(strings.TrimSuffix(file, "_init"))
-		if err1 == nil && err2 == nil && fork.Size() == 0 && data.Size() > 0 {
-			n++
-		}
-	}
-	return n, err
-}

@@ -416,8 +416,33 @@ func TestCountUnlogged(t *testing.T) {
 		{"alter table queue set logged", 0},
 	} {
 		n.sql(t, step.statement)
-		if got, err := n.Data.CountUnlogged(); err != nil || got != step.want {
+		if got, err := n.Setup.CountUnlogged(ctxOf(t), "postgres"); err != nil || got != step.want {
 			t.Errorf("after %q: got %d, %v; want %d", step.statement, got, err, step.want)
 		}
 	}
+}
+
+// The job queue has an UNLOGGED table with a row. A snapshot carries that row to a new host.
+func TestCountUnloggedLeavesOutTheJobQueue(t *testing.T) {
+	t.Parallel()
+	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.71.6.41"), ctxOf(t)
+	want := func(count int, when string) {
+		t.Helper()
+		if got, err := n.Setup.CountUnlogged(ctx, "shop"); err != nil || got != count {
+			t.Errorf("%s: got %d, %v; want %d", when, got, err, count)
+		}
+	}
+	n.sql(t, "create database shop")
+	n.sqlIn(t, "shop", "create schema understudy_jobs; create unlogged table understudy_jobs.river_leader as select 'a' leader_id")
+	want(0, "in a cluster")
+	n.Instance.Stop(t)
+	must(t, n.Setup.Release(ctx))
+	n.Instance.Start(t)
+	want(0, "after a teardown")
+	n.sqlIn(t, "shop", "insert into understudy_jobs.river_leader values ('a')")
+	want(0, "after the restore of a snapshot")
+	n.sqlIn(t, "shop", "create unlogged table cache as select 1 n")
+	want(1, "with a table of the application")
+	n.Instance.Stop(t)
+	want(2, "without a server to ask")
 }
