@@ -47,6 +47,36 @@ func RootsOf(h *node.Host) (Roots, error) {
 	return r, nil
 }
 
+// IgnoredBy returns the ignore patterns of a host.
+func IgnoredBy(h *node.Host) backups.Ignored {
+	all := backups.Ignored{}
+	for _, f := range h.Config.Files {
+		if len(f.Ignore) > 0 {
+			all[string(h.Layout.FilePath(filepath.Clean(f.Path)))] = f.Ignore
+		}
+	}
+	return all
+}
+
+// MatchIgnored returns a function that reports whether any of the patterns ignore a file. They come
+// from backups, so it follows no #include, and skips those of a folder if they are invalid.
+func MatchIgnored(all []backups.Ignored) func(cluster.FileVersion) bool {
+	var matchers []func(cluster.FileVersion) bool
+	for _, ignored := range all {
+		for dir, text := range ignored {
+			lines := slices.DeleteFunc(strings.Split(strings.Join(text, "\n"), "\n"), func(line string) bool { return strings.Contains(line, "#include") })
+			patterns, _ := ignores.Parse(dir, lines)
+			matchers = append(matchers, func(f cluster.FileVersion) bool {
+				name, inside := strings.CutPrefix(string(f.Path), dir+"/")
+				return inside && patterns.Ignores(name, f.Mode.IsDir())
+			})
+		}
+	}
+	return func(f cluster.FileVersion) bool {
+		return slices.ContainsFunc(matchers, func(matches func(cluster.FileVersion) bool) bool { return matches(f) })
+	}
+}
+
 // withCurrentRoots returns a copy of a daemon's host with the roots that understudy.yaml lists now.
 func withCurrentRoots(h *node.Host) (*node.Host, error) {
 	conf, err := config.LoadFor(h.Layout.Root, h.Record.Node.PostgresVer)

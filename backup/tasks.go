@@ -168,7 +168,7 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if err != nil {
 		return "", err
 	}
-	roots = roots.WithHostConfig(host)
+	roots, b.Ignored = roots.WithHostConfig(host), IgnoredBy(host)
 	files, err := roots.Walk()
 	if err != nil {
 		return "", err

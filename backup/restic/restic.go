@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net/url"
 	"os"
 	"os/exec"
 	"regexp"
@@ -101,6 +102,11 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 	argv := []string{"backup", "--json", "--host=" + b.Node, "--time=" + b.At.UTC().Format(time.DateTime),
 		"--exclude=" + folders.TempPrefix + "*", "--tag=cluster=" + b.Cluster,
 		fmt.Sprintf("--tag=position=%d:%s", b.Position.Timeline, b.Position.LSN)}
+	if len(b.Ignored) > 0 {
+		text, _ := json.Marshal(b.Ignored) // cannot fail for this type
+		// restic splits a tag at commas.
+		argv = append(argv, "--tag=ignored="+url.QueryEscape(string(text)))
+	}
 	for _, path := range paths {
 		argv = append(argv, "--exclude="+patternCharacter.ReplaceAllString(path, "?")+"/"+folders.MarkerDir)
 	}
@@ -216,6 +222,9 @@ func readTag(b *backups.FileBackup, tag string) {
 		b.Users[number] = name
 	case "group":
 		b.Groups[number] = name
+	case "ignored":
+		text, _ := url.QueryUnescape(value)
+		_ = json.Unmarshal([]byte(text), &b.Ignored) // the backup is usable without
 	}
 }
 

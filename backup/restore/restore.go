@@ -75,15 +75,15 @@ func (h *Host) walk() ([]cluster.FileVersion, error) {
 }
 
 // changes returns what turns this host's files into the wanted ones. It leaves out ignored files,
-// and the roots that only one side has.
-func (h *Host) changes(wanted []cluster.FileVersion) (backups.Changes, error) {
+// and the roots that only one side has. It removes no file that was ignored at the restored time.
+func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored) (backups.Changes, error) {
 	roots, err := backup.RootsOf(h.Host)
 	if err != nil {
 		return backups.Changes{}, err
 	}
 	roots = roots.Among(wanted)
 	now, err := roots.Walk()
-	return backups.Diff(now, roots.Of(wanted)), err
+	return backups.Diff(now, roots.Of(wanted)).Sparing(wanted, backup.MatchIgnored(ignored)), err
 }
 
 // WarnOfUnlisted names files that a restore will leave out.
@@ -121,6 +121,8 @@ type Progress struct {
 	Done     []string     `json:"done"`     // steps
 
 	UndoAt time.Time `json:"undo_at,omitzero"` // see Kept
+
+	Ignored []backups.Ignored `json:"ignored,omitempty"` // of the source
 
 	Former *node.Record `json:"former,omitempty"` // the cluster that a snapshot replaces
 }
@@ -315,7 +317,8 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	changes, err := j.changes(wanted)
+	j.Ignored = from.ignored()
+	changes, err := j.changes(wanted, j.Ignored)
 	if err != nil {
 		return err
 	}
@@ -350,7 +353,7 @@ func (j *job) replaceFiles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	changes, err := j.changes(wanted)
+	changes, err := j.changes(wanted, j.Ignored)
 	if err == nil && len(j.stage().lacks(changes.Write)) > 0 { // a file has changed since
 		var from source
 		if from, err = j.open(ctx); err == nil {
@@ -418,7 +421,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	}
 	from.warnOfRestore()
 	from.warnOfRoots(wanted)
-	changes, err := h.changes(wanted)
+	changes, err := h.changes(wanted, from.ignored())
 	return Plan{from.point, changes, from.listedInDoubt()}, err
 }
 

@@ -20,6 +20,7 @@ import (
 
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/membership"
@@ -46,6 +47,7 @@ type Manifest struct {
 	Postgres   int                   `json:"postgres"`   // its major version
 	Locale     pgrepl.Locale         `json:"locale"`
 	Files      []cluster.FileVersion `json:"files"`
+	Ignored    backups.Ignored       `json:"ignored,omitempty"`
 	SHA256     map[string]string     `json:"sha256"` // of every other entry
 }
 
@@ -172,6 +174,7 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 	if err != nil {
 		return err
 	}
+	w.Ignored = backup.IgnoredBy(h.Host)
 	files, err := roots.WithHostConfig(h.Host).Walk()
 	if err != nil {
 		return err
@@ -269,6 +272,8 @@ func (s *Snapshot) database(ctx context.Context, pg *pgrepl.Server, dir string, 
 }
 
 func (s *Snapshot) files(context.Context) ([]cluster.FileVersion, error) { return s.Files, nil }
+
+func (s *Snapshot) ignored() []backups.Ignored { return []backups.Ignored{s.Ignored} }
 
 func (s *Snapshot) fetch(ctx context.Context, files []cluster.FileVersion, to stage) error {
 	for _, f := range files {

@@ -27,6 +27,8 @@ type source interface {
 	database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) error
 	// files lists the files to restore, sorted by path.
 	files(ctx context.Context) ([]cluster.FileVersion, error)
+	// ignored returns the patterns of the files that the list may lack.
+	ignored() []backups.Ignored
 	// fetch puts the content of files and links into the stage.
 	fetch(ctx context.Context, files []cluster.FileVersion, to stage) error
 }
@@ -174,6 +176,11 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 	}
 	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
 	return p.withRevisions(ctx, files)
+}
+
+// ignored has the patterns of both backups, because they may have changed at any time between them.
+func (p *past) ignored() []backups.Ignored {
+	return []backups.Ignored{p.point.Before.Ignored, p.point.After.Ignored}
 }
 
 // withVanished adds the files that the backup before may have missed.

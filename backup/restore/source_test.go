@@ -211,3 +211,38 @@ func TestVersionsOfAnotherManagerAreNotTrusted(t *testing.T) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
+
+// The operator has removed a pattern since the backup. A standby took that backup, so it has only
+// the ignored files that were there.
+func TestRestoreKeepsFilesThatWereIgnoredThen(t *testing.T) {
+	t.Parallel()
+	ctx, h := t.Context(), newHost(t)
+	folder := filepath.Join(h.Layout.Root, "data")
+	h.Config.Files = []config.Folder{{Path: folder, Ignore: []string{"cache", "*.{log,tmp}"}}}
+	write := func(names ...string) {
+		for _, name := range names {
+			file := filepath.Join(folder, name)
+			must(t, errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, nil, 0o644)))
+		}
+	}
+	write("saved.log", "was-a-file")
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, repo.Init(ctx))
+	b := backups.FileBackup{Cluster: "c", Node: "a", At: time.Now().Add(time.Second), Ignored: backup.IgnoredBy(h.Host)}
+	must(t, repo.Backup(ctx, b, h.Layout.Root, []string{"data"}, func(string) {}))
+	all, err := repo.List(ctx)
+	must(t, errors.Join(err, os.RemoveAll(folder)))
+	h.Config.Files[0].Ignore = nil
+	write("cache/page", "dir/a.log", "later", "was-a-file/b.log")
+
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, point: backup.Point{At: all[0].At, Before: all[0], After: all[0]},
+		work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
+	j := &job{Host: h, open: func(context.Context) (source, error) { return from, nil }}
+	_, err = j.run(ctx, []step{{stepFetch, j.prepareFiles}, {stepFiles, j.replaceFiles}})
+	must(t, err)
+	for name, want := range map[string]bool{"cache/page": true, "dir/a.log": true, "saved.log": true, "was-a-file": true, "later": false} {
+		if got := exists(filepath.Join(folder, name)); got != want {
+			t.Errorf("%s: exists is %t", name, got)
+		}
+	}
+}

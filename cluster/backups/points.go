@@ -48,7 +48,13 @@ type FileBackup struct {
 
 	Users  map[int]string `json:"-"` // the names of the files' owners on Node
 	Groups map[int]string `json:"-"`
+
+	Ignored Ignored `json:"-"` // empty in backups of earlier builds
 }
+
+// Ignored holds the ignore patterns of each folder that has any. A backup or a snapshot may lack
+// the files that match them.
+type Ignored map[string][]string
 
 // ErrNoBackup means that no backup can restore the requested time.
 var ErrNoBackup = errors.New("there is no backup for that time")
@@ -184,6 +190,16 @@ func Diff(now, wanted []cluster.FileVersion) (c Changes) {
 			c.Replace = append(c.Replace, f)
 		}
 	}
+	return c
+}
+
+// Sparing drops the removals of the files that spare selects, unless a wanted file needs their place.
+func (c Changes) Sparing(wanted []cluster.FileVersion, spare func(cluster.FileVersion) bool) Changes {
+	wants := byPath(wanted)
+	c.Remove = slices.DeleteFunc(slices.Clone(c.Remove), func(f cluster.FileVersion) bool {
+		_, taken := wants[f.Path]
+		return !taken && !isBelowFile(f.Path, wants) && spare(f)
+	})
 	return c
 }
 
