@@ -51,6 +51,9 @@ linters:
       # Runs PostgreSQL's programs from postgres.bin_dir, without a shell.
       - path: ^internal/command/command\.go$
         text: ^G204
+      # x/sys/unix has Landlock's structures, but not its system calls.
+      - path: ^internal/command/landlock\.go$
+        text: ^G103
       # The path of its own cgroup comes from the kernel.
       - path: ^jobrunner/executor/cgroup\.go$
         text: ^G703

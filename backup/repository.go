@@ -120,9 +120,7 @@ func (r *Repository) useS3(conf *config.Backup) error {
 		AccessKey: access, SecretKey: secret, CAFile: conf.S3CAFile}
 	r.Files.Location = "s3:https://" + path.Join(u.Host, bucket, prefix, "files")
 	r.Files.Env = []string{"AWS_ACCESS_KEY_ID=" + access, "AWS_SECRET_ACCESS_KEY=" + secret, "AWS_DEFAULT_REGION=" + conf.S3Region}
-	if conf.S3CAFile != "" {
-		r.Files.Flags = []string{"--cacert=" + conf.S3CAFile}
-	}
+	r.Files.CAFile = conf.S3CAFile
 	return nil
 }
 

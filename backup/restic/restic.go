@@ -13,6 +13,7 @@ import (
 	"net/url"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -38,7 +39,7 @@ type Repository struct {
 	Location string // as restic writes it
 	Key      string
 	Env      []string // credentials
-	Flags    []string // for every call
+	CAFile   string   // for S3; empty means the host's CAs
 	CacheDir string
 }
 
@@ -53,7 +54,10 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	}
 	defer key.Close()
 	op.In = key
-	op.Argv = slices.Concat([]string{Program}, r.Flags, op.Argv)
+	if r.CAFile != "" {
+		op.Argv = slices.Concat([]string{"--cacert=" + r.CAFile}, op.Argv)
+	}
+	op.Argv = slices.Concat([]string{Program}, op.Argv)
 	op.Env = slices.Concat(r.Env, op.Env, []string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD_FILE=/proc/self/fd/0", "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
 	// With a capability, other processes of the same user cannot read its memory or its open files.
 	op.Capabilities = append(op.Capabilities, unix.CAP_DAC_READ_SEARCH)
@@ -117,7 +121,7 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 	}
 	unreadable := ""
 	err := r.unlocking(ctx, command.Op{Label: "back up the files", Argv: append(argv, paths...), Dir: root, Background: true,
-		Env: []string{showProgress}, Out: backupProgress(progress),
+		Env: []string{showProgress}, Out: backupProgress(progress), Readable: r.readable(root, paths),
 		Line: func(line string) {
 			if strings.Contains(line, `"message_type":"error"`) && !fileIsGone.MatchString(line) {
 				unreadable = line
@@ -131,6 +135,29 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 		}
 	}
 	return err
+}
+
+// hostFiles are what restic needs to start, to reach S3 and to name owners. It writes its packs to
+// /tmp, which is private in backup-runner's unit.
+var hostFiles = []string{Program, "/lib", "/lib64", "/usr/lib", "/etc/ld.so.cache", "/tmp",
+	"/etc/nsswitch.conf", "/etc/passwd", "/etc/group", "/etc/hosts", "/etc/host.conf", "/etc/gai.conf",
+	"/etc/resolv.conf", "/etc/ssl/certs"}
+
+// readable returns all that a backup of paths may read. restic lists a directory, and then opens
+// its files by their whole path. Meanwhile the application can replace that directory with a link.
+func (r *Repository) readable(root string, paths []string) (all []string) {
+	for _, path := range append([]string{r.Location, r.CacheDir, r.CAFile}, hostFiles...) {
+		if target, err := filepath.EvalSymlinks(path); err == nil && filepath.IsAbs(target) {
+			all = append(all, target)
+		}
+	}
+	if target, err := filepath.EvalSymlinks(root); err == nil {
+		root = target
+	}
+	for _, path := range paths {
+		all = append(all, filepath.Join(root, path))
+	}
+	return all
 }
 
 // showProgress makes restic print its status every two seconds, even while it hangs.

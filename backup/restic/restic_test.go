@@ -4,9 +4,13 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
@@ -73,5 +77,64 @@ func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
+	}
+}
+
+// restic lists a directory, and then opens the files in it by their whole path. A lease stops it
+// at the first file, while the application replaces the directory with a link.
+func TestBackupSavesNoFileBehindALink(t *testing.T) {
+	root, err := os.MkdirTemp("/var/tmp", "restic-") // restic may read /tmp
+	must(t, err)
+	defer os.RemoveAll(root)
+	const files = 50 // more than restic reads ahead
+	for _, dir := range []string{"folder/d", "secrets"} {
+		must(t, os.MkdirAll(filepath.Join(root, dir), 0o755))
+		for i := range files {
+			must(t, os.WriteFile(filepath.Join(root, dir, fmt.Sprint(i)), []byte("content of "+dir), 0o600))
+		}
+	}
+	ctx, d := t.Context(), filepath.Join(root, "folder/d")
+	r := &Repository{Location: filepath.Join(root, "repository"), Key: "key", CacheDir: filepath.Join(root, "cache")}
+	must(t, os.Mkdir(r.CacheDir, 0o700))
+	must(t, r.Init(ctx))
+
+	var leased []*os.File
+	for i := range files {
+		f, err := os.Open(filepath.Join(d, fmt.Sprint(i)))
+		must(t, err)
+		defer f.Close()
+		_, err = unix.FcntlInt(f.Fd(), unix.F_SETLEASE, unix.F_WRLCK)
+		must(t, err)
+		leased = append(leased, f)
+	}
+	opened, done := make(chan os.Signal, 1), make(chan error, 1)
+	signal.Notify(opened, unix.SIGIO)
+	defer signal.Stop(opened)
+	go func() {
+		done <- r.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, root, []string{"folder"}, func(string) {})
+	}()
+	select {
+	case <-opened:
+	case err := <-done:
+		t.Fatalf("restic has opened no file: %v", err)
+	}
+	must(t, os.Rename(d, d+".moved"))
+	must(t, os.Symlink("../secrets", d))
+	for _, f := range leased {
+		f.Close()
+	}
+	if err := <-done; err == nil {
+		t.Error("the backup lacks files, and does not say so")
+	}
+
+	all, err := r.List(ctx)
+	must(t, err)
+	var saved strings.Builder
+	must(t, r.Dump(ctx, all[0].ID, &saved))
+	if n := strings.Count(saved.String(), "content of secrets"); n > 0 {
+		t.Errorf("the backup has %d files from outside the folder; does this kernel have Landlock?", n)
+	}
+	if !strings.Contains(saved.String(), "content of folder/d") {
+		t.Error("the backup has no file of the folder")
 	}
 }

@@ -192,6 +192,11 @@ type Op struct {
 
 	Background   bool      // it gets the processor only when no other program wants it
 	Capabilities []uintptr // it gets those that this process has, and no others
+
+	// Readable, unless nil, has the only files and directories whose content it can read, if the
+	// kernel offers Landlock. The paths must be clean and absolute. A link allows nothing, and
+	// neither does a directory with a link in its path.
+	Readable []string
 }
 
 // stopGrace is how long a program has to exit after SIGTERM.
@@ -227,7 +232,9 @@ func (r Runner) Run(ctx context.Context, op Op) (string, error) {
 		// The kernel sends the parent-death signal when the starting thread exits, so keep that
 		// thread until the program has ended.
 		runtime.LockOSThread()
-		defer runtime.UnlockOSThread()
+		if op.Readable == nil { // a restricted thread must end with this goroutine
+			defer runtime.UnlockOSThread()
+		}
 		out, err := r.run(ctx, op)
 		done <- result{out, err}
 	}()
@@ -251,6 +258,11 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 	cmd.SysProcAttr = r.Attr()
 	cmd.SysProcAttr.AmbientCaps = permitted(op.Capabilities)
 	_ = unix.Prctl(unix.PR_CAP_AMBIENT, unix.PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) // of this thread, which forks
+	if op.Readable != nil {
+		if err := restrictReads(append([]string{os.DevNull}, op.Readable...)); err != nil {
+			return "", &Error{Label: op.Label, Err: fmt.Errorf("restrict its reads: %w", err)}
+		}
+	}
 	cmd.WaitDelay = stopGrace
 	if err := cmd.Start(); err != nil {
 		return "", &Error{Label: op.Label, Err: err}

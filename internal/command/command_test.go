@@ -142,3 +142,24 @@ func TestDoUsesNoCapability(t *testing.T) {
 		t.Errorf("got %v afterwards, and %v before", after, before)
 	}
 }
+
+func TestProgramReadsOnlyWhatIsReadable(t *testing.T) {
+	dir, err := filepath.EvalSymlinks(t.TempDir())
+	for _, name := range []string{"folder", "secrets"} {
+		err = errors.Join(err, os.MkdirAll(filepath.Join(dir, name, "d"), 0o755), os.WriteFile(filepath.Join(dir, name, "d/file"), nil, 0o644))
+	}
+	if err = errors.Join(err, os.Symlink("secrets", filepath.Join(dir, "link"))); err != nil {
+		t.Fatal(err)
+	}
+	readable := []string{"/usr", dir + "/folder", dir + "/link", dir + "/link/d", dir + "/missing"}
+	for file, want := range map[string]bool{"folder/d/file": true, "link/d/file": false, "secrets/d/file": false} {
+		op := Op{Argv: []string{"/bin/cat", file}, Dir: dir, Readable: readable}
+		if _, err := (Runner{}).Run(t.Context(), op); (err == nil) != want {
+			t.Errorf("read %s: got %v, want success to be %v", file, err, want)
+		}
+		op.Readable = nil
+		if _, err := (Runner{}).Run(t.Context(), op); err != nil {
+			t.Errorf("the restriction outlasts its program: %v", err)
+		}
+	}
+}

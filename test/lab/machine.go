@@ -98,7 +98,8 @@ func (m *Machine) Boot(ctx context.Context) error {
 
 func (m *Machine) commandLine() ([]string, error) {
 	argv := []string{"systemd-nspawn", "--quiet", "--boot", "--directory=" + m.root(), "--machine=ul-" + m.Name, "--hostname=" + m.Name,
-		"--register=no", "--keep-unit", "--network-bridge=" + bridge, "--resolv-conf=off", "--timezone=off", "--console=pipe"}
+		"--register=no", "--keep-unit", "--network-bridge=" + bridge, "--resolv-conf=off", "--timezone=off", "--console=pipe",
+		"--system-call-filter=landlock_create_ruleset landlock_add_rule landlock_restrict_self"} // as on a real host
 	for i, mount := range m.mounts {
 		if mount.Shared {
 			argv = append(argv, "--bind="+mount.Host+":"+mount.Inside)
