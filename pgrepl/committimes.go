@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"time"
 
@@ -115,7 +116,7 @@ func (s commitSearch) stepBack(at, n, limit wal.LSN) wal.LSN {
 func (s commitSearch) scanTail(ctx context.Context) (*divergence.Scan, error) {
 	for size := scanStep; ; size *= 2 {
 		from, scan := s.stepBack(s.end.LSN, size, s.from), &divergence.Scan{After: s.after}
-		if err := s.data.readWAL(ctx, s.segmentSize, from, s.end, scan.Line); err != nil {
+		if err := s.data.readWAL(ctx, s.segmentSize, from, s.end, scan.Feed); err != nil {
 			return nil, err
 		}
 		if _, found := scan.Last(); from == s.from || !scan.MayMissLast && (found || from <= s.after) {
@@ -129,18 +130,16 @@ func (s commitSearch) scanTail(ctx context.Context) (*divergence.Scan, error) {
 func (s commitSearch) first(ctx context.Context, last divergence.Commit) (time.Time, error) {
 	errFound := errors.New("found")
 	first, scan := last, &divergence.Scan{After: s.after}
-	err := s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.from), s.end, func(line string) error {
+	err := s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.from), s.end, func(text []byte) error {
 		scan.Commits = nil
-		if err := scan.Line(line); err != nil {
-			return err
-		}
-		if c, found := scan.Last(); found {
-			if c.LSN < first.LSN {
+		err := scan.Feed(text)
+		if i := slices.IndexFunc(scan.Commits, divergence.Commit.ChangesData); i >= 0 {
+			if c := scan.Commits[i]; c.LSN < first.LSN {
 				first = c
 			}
 			return errFound
 		}
-		return nil
+		return err
 	})
 	if errors.Is(err, errFound) {
 		err = nil
@@ -152,7 +151,7 @@ func (s commitSearch) first(ctx context.Context, last divergence.Commit) (time.T
 // exist, so a failure is no error.
 func (s commitSearch) lastBefore(ctx context.Context) time.Time {
 	scan := &divergence.Scan{After: s.after}
-	_ = s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.oldest), wal.Position{Timeline: s.end.Timeline, LSN: s.after}, scan.Line)
+	_ = s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.oldest), wal.Position{Timeline: s.end.Timeline, LSN: s.after}, scan.Feed)
 	return scan.Before
 }
 

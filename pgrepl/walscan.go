@@ -20,15 +20,15 @@ func (d *DataDir) scan(ctx context.Context, segmentSize, back, after wal.LSN, en
 		back = after
 	}
 	scan := &divergence.Scan{After: after}
-	return scan, d.readWAL(ctx, segmentSize, back, end, scan.Line)
+	return scan, d.readWAL(ctx, segmentSize, back, end, scan.Feed)
 }
 
-// readWAL calls line for each line that pg_waldump prints between from and end, until line fails.
+// readWAL passes what pg_waldump prints between from and end to feed, until feed fails.
 //
 // pg_waldump reads one timeline, and the old timeline's segment at a fork may be missing: with
 // archive_mode, a promotion renames it. One run for each timeline would also lose a record that
 // crosses into that segment. So pg_waldump reads links that put all segments on end's timeline.
-func (d *DataDir) readWAL(ctx context.Context, segmentSize, from wal.LSN, end wal.Position, line func(string) error) error {
+func (d *DataDir) readWAL(ctx context.Context, segmentSize, from wal.LSN, end wal.Position, feed func([]byte) error) error {
 	if from >= end.LSN {
 		return nil
 	}
@@ -56,18 +56,18 @@ func (d *DataDir) readWAL(ctx context.Context, segmentSize, from wal.LSN, end wa
 	if err != nil {
 		return fmt.Errorf("link WAL segments: %w", err)
 	}
-	return d.dump(ctx, dir, from, end, line)
+	return d.dump(ctx, dir, from, end, feed)
 }
 
-// dump runs pg_waldump on the segments in dir, and calls line for each line of its output.
-func (d *DataDir) dump(ctx context.Context, dir string, from wal.LSN, end wal.Position, line func(string) error) error {
+// dump runs pg_waldump on the segments in dir, and passes its output to feed.
+func (d *DataDir) dump(ctx context.Context, dir string, from wal.LSN, end wal.Position, feed func([]byte) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	out := &lines{each: func(text string) {
-		if err := line(text); err != nil {
+	out := writerFunc(func(text []byte) {
+		if err := feed(text); err != nil {
 			cancel(err)
 		}
-	}}
+	})
 	_, err := d.user.Run(ctx, command.Op{
 		Label: "read WAL",
 		Argv: []string{d.cfg.bin("pg_waldump"), "--path=" + dir, fmt.Sprintf("--timeline=%d", end.Timeline),
@@ -85,21 +85,10 @@ func (d *DataDir) dump(ctx context.Context, dir string, from wal.LSN, end wal.Po
 	return err
 }
 
-// lines is an io.Writer that calls each for every complete line.
-type lines struct {
-	each    func(string)
-	partial string
-}
+// writerFunc is an io.Writer that never fails.
+type writerFunc func([]byte)
 
-func (l *lines) Write(p []byte) (int, error) {
-	text := l.partial + string(p)
-	for {
-		line, rest, ok := strings.Cut(text, "\n")
-		if !ok {
-			l.partial = text
-			return len(p), nil
-		}
-		l.each(line)
-		text = rest
-	}
+func (f writerFunc) Write(p []byte) (int, error) {
+	f(p)
+	return len(p), nil
 }

@@ -2,6 +2,7 @@ package divergence
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"reflect"
@@ -228,5 +229,30 @@ func TestLinksDoNotLeaveTheFolder(t *testing.T) {
 	}
 	if _, err := Read(dir, id); err == nil {
 		t.Error("Read followed the link")
+	}
+}
+
+// Any user can emit a large message, which pg_waldump prints on one line. A commit's line can be
+// long too, and all of it counts.
+func TestScanKeepsNoLargeMessage(t *testing.T) {
+	s := &Scan{}
+	feed := func(text string) {
+		t.Helper()
+		for part := range slices.Chunk([]byte(text), messageHead) {
+			if err := s.Feed(part); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	const size = 1 << 20
+	feed(insertRecord + "\n")
+	feed(fmt.Sprintf(`rmgr: LogicalMessage len (rec/tot): %d/%[1]d, tx: 0, lsn: 0/01000048, prev 0/01000040, `+
+		`desc: MESSAGE non-transactional, prefix "x"; payload (%d bytes): %s`+"\n", size+52, size, strings.Repeat("78 ", size)))
+	if kept := cap(s.partial); kept > 4*messageHead {
+		t.Errorf("the scan has kept %d bytes of a message", kept)
+	}
+	feed(record("Transaction", "6", "0/01200000", commit+"; subxacts:"+strings.Repeat(" 9", 2*messageHead)+" 7") + "\n")
+	if len(s.Commits) != 1 || !s.Commits[0].ChangesRows() {
+		t.Errorf("got %d commits, want one that changes rows", len(s.Commits))
 	}
 }

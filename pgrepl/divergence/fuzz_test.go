@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -93,6 +94,12 @@ func FuzzWALMessage(f *testing.F) {
 	f.Add("app", []byte("payload"), uint8(0))
 	f.Add("\nrmgr: broken", []byte{}, uint8(11))
 	f.Add(`x"; payload (0 bytes): `+"\n"+record("Transaction", "7", "0/01000050", "ABORT")+"\n", []byte{}, uint8(0))
+	long, abort := strings.Repeat("x", 3*messageHead), "\n"+record("Transaction", "7", "0/01000050", "ABORT")
+	for _, headers := range []uint8{0, 11} {
+		f.Add(long+abort+long+abort+" ", []byte{}, headers)
+		f.Add(long, []byte{}, headers)
+		f.Add("app", []byte(long), headers)
+	}
 	f.Fuzz(func(t *testing.T, prefix string, payload []byte, optionalHeaders uint8) {
 		size := 51 + int(optionalHeaders%12) + len(prefix) + len(payload)
 		message := fmt.Sprintf("rmgr: LogicalMessage len (rec/tot): %6d/%6[1]d, tx: 8, lsn: 0/01000048, prev 0/01000040, "+
@@ -101,6 +108,17 @@ func FuzzWALMessage(f *testing.F) {
 		s := scanOf(t, 0x1000000, strings.Split(listing, "\n")...)
 		if len(s.Commits) != 1 || !s.Commits[0].ChangesRows() {
 			t.Errorf("the commits are %+v", s.Commits)
+		}
+		for _, size := range []int{1, 7, messageHead, len(listing) + 1} {
+			fed := &Scan{After: s.After}
+			for part := range slices.Chunk([]byte(listing+"\n"), size) {
+				if err := fed.Feed(part); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if !reflect.DeepEqual(fed.Commits, s.Commits) {
+				t.Errorf("in parts of %d bytes, the commits are %+v", size, fed.Commits)
+			}
 		}
 	})
 }

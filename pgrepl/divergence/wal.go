@@ -1,6 +1,7 @@
 package divergence
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 	"strconv"
@@ -88,7 +89,37 @@ type Scan struct {
 	at   wal.LSN // of the current line
 	open map[uint32]*Commit
 	// unread is positive while the lines continue a logical message: see unreadOfMessage.
-	unread int
+	unread  int
+	partial []byte // the line that Feed has begun
+}
+
+// messageHead is how much of a logical message's line Feed collects before it skips the rest.
+const messageHead = 4096
+
+// Feed processes the next part of the output, which may end inside a line. Any user can emit a
+// logical message of 1 GB, so Feed keeps only the beginning of one. It keeps other lines whole.
+func (s *Scan) Feed(text []byte) error {
+	for len(text) > 0 {
+		if s.unread > 1 { // leave 1, so that Line skips the rest of the message's last line
+			n := min(len(text), s.unread-1)
+			text, s.unread = text[n:], s.unread-n
+		}
+		part, rest, ended := bytes.Cut(text, []byte("\n"))
+		text, s.partial = rest, append(s.partial, part...)
+		inMessage := s.unread > 0 || bytes.HasPrefix(s.partial, []byte("rmgr: LogicalMessage "))
+		if !ended && (!inMessage || len(s.partial) < messageHead) {
+			break
+		}
+		err := s.Line(string(s.partial))
+		s.partial = s.partial[:0]
+		if !ended { // the rest counts as a further line, but no line feed precedes it
+			s.unread = max(s.unread, 0) + len("\n")
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // Line processes the next line. It skips lines that are not records.
