@@ -18,3 +18,12 @@ func TestShowListsRemovedFilesApart(t *testing.T) {
 		t.Errorf("divergence show prints:\n%s", &text)
 	}
 }
+
+// The owner of a database chooses its name, and earlier builds put it into the summary as it is.
+func TestShowPrintsNoControlCharacters(t *testing.T) {
+	var text strings.Builder
+	printDivergence(&text, heldExport{Summary: divergence.Summary{Missing: []string{"database \x1b[2J\nforged has text"}}})
+	if strings.Contains(text.String(), "\x1b") || strings.Contains(text.String(), "\nforged") {
+		t.Errorf("divergence show prints %q", &text)
+	}
+}

@@ -35,7 +35,7 @@ func (e *exporter) database(ctx context.Context, d database) error {
 		}
 	}
 	if e.notUTF8 {
-		e.missing("database %s has text that cannot be converted to UTF-8", d.name)
+		e.missing("database %q has text that cannot be converted to UTF-8", d.name)
 	}
 	return nil
 }
