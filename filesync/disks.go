@@ -20,6 +20,7 @@ type disk struct {
 	Generation generation `json:"generation"`
 	Terms      termsState `json:"terms"`
 	Replaced   time.Time  `json:"replaced"`
+	Standby    bool       `json:"standby,omitempty"` // the node's term was closed by then
 }
 
 // hasMarker reports whether a marker is that of the disk itself, and not that of a copy.
@@ -33,21 +34,22 @@ var disksKey, diskKey = []byte("disks"), []byte("disk")
 func (g generation) key() []byte { return fmt.Appendf(nil, "%016x", g.ID) }
 
 // switchDisk sets the index aside if the folder was replaced. If the folder is a former disk, it
-// takes that disk's index and term back, and returns true.
-func (s *session) switchDisk(found generation) (isBack bool, err error) {
+// takes that disk's index and term back.
+func (s *session) switchDisk(found generation) error {
 	indexed, indexErr := s.index.generation()
 	former, err := s.index.formerDisk(found)
 	if err = errors.Join(indexErr, err); err != nil || indexed.ID == 0 {
-		return false, err
+		return err
 	}
-	current, inode := disk{indexed, s.terms.get(), time.Now()}, s.markerInode()
+	standby := s.terms.phase(s.engine.opts.Term()) == termClosed
+	current, inode := disk{indexed, s.terms.get(), time.Now(), standby}, s.markerInode()
 	switch {
 	case former.hasMarker(found, inode): // also if the scan of its replacement was interrupted
-		return true, s.takeBack(former, current)
+		return s.takeBack(former, current)
 	case current.hasMarker(found, inode):
-		return false, nil
+		return nil
 	}
-	return false, errors.Join(s.index.pruneDisks(time.Now().Add(-keepFor)), s.index.setAside(current))
+	return s.index.setAside(current)
 }
 
 // takeBack continues with the state of a former disk. The next session repeats it after a crash.
@@ -55,7 +57,12 @@ func (s *session) takeBack(former, current disk) error {
 	if err := s.index.setAside(current); err != nil {
 		return err
 	}
-	if err := s.terms.set(former.Terms); err != nil {
+	state := former.Terms
+	state.Back = true
+	if former.Standby { // the disk has missed the later terms, so it must not reopen one
+		state.Closed = current.Terms.Closed
+	}
+	if err := s.terms.set(state); err != nil {
 		return err
 	}
 	if err := s.index.takeBack(former); err != nil {
@@ -135,25 +142,25 @@ func (x *index) takeBack(d disk) error {
 	})
 }
 
-// pruneDisks forgets the disks that were replaced before a time.
+// pruneDisks forgets the disks that were replaced before a time. It writes only if there are any.
 func (x *index) pruneDisks(before time.Time) error {
-	return x.update(func(tx *bbolt.Tx) error {
-		all, err := tx.CreateBucketIfNotExists(disksKey)
-		if err != nil {
-			return err
+	var old []generation
+	err := x.db.View(func(tx *bbolt.Tx) error {
+		all := tx.Bucket(disksKey)
+		if all == nil {
+			return nil
 		}
-		var old [][]byte
-		err = all.ForEachBucket(func(key []byte) error {
+		return all.ForEachBucket(func(key []byte) error {
 			var d disk
 			err := json.Unmarshal(all.Bucket(key).Get(diskKey), &d)
 			if d.Replaced.Before(before) {
-				old = append(old, key)
+				old = append(old, d.Generation)
 			}
 			return err
 		})
-		for _, key := range old {
-			err = errors.Join(err, all.DeleteBucket(key))
-		}
-		return err
 	})
+	for i := 0; err == nil && i < len(old); i++ {
+		err = x.update(func(tx *bbolt.Tx) error { return tx.Bucket(disksKey).DeleteBucket(old[i].key()) })
+	}
+	return err
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 )
 
 // swapDisk exchanges the folder with a directory beside it. It stops the node meanwhile, so that
@@ -119,14 +120,70 @@ func TestTheRightDiskComesBackAfterTwoOthers(t *testing.T) {
 }
 
 func TestTheDiskOfAStandbyComesBackWithoutItsChanges(t *testing.T) {
+	for name, serves := range map[string]bool{"still a standby": false, "active meanwhile": true} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			b.copyFolder()
+			a.write("x", "good")
+			a.sendTo(b)
+			b.swapDisk("copy", func() {
+				b.write("x", "written on a standby")
+				b.write("created", "on a standby")
+			})
+			has(t, "x", "good", b)
+			if serves {
+				st.handOver(b, 2)
+				st.handOver(a, 3)
+				eventually(t, "b closes its term", b.hasClosedItsTerm)
+			}
+			b.swapDisk("copy", func() {})
+			b.sendTo(a)
+			if a.read("created") != "-" {
+				t.Fatalf("a has %v", a.contents())
+			}
+			allHave(t, map[string]string{"x": "good"}, a, b)
+		})
+	}
+}
+
+func TestADiskThatComesBackDeletesNothingAfterAnInterruption(t *testing.T) {
 	_, a, b := pair(t)
-	b.copyFolder()
-	a.write("x", "good")
+	a.write("x", "data")
 	a.sendTo(b)
-	b.swapDisk("copy", func() { b.write("x", "written on a standby") })
-	has(t, "x", "good", b)
-	b.swapDisk("copy", func() {})
-	allHave(t, map[string]string{"x": "good"}, a, b)
+	a.swapDisk("copy", a.copyFolder)
+	a.sendTo(b)
+	must(t, os.Remove(a.path("../copy/x")))
+	top := a.engine.folders[0].topFile() // a session reads it right after its first scan
+	a.swapDisk("copy", func() { must(t, os.WriteFile(top, []byte("{"), 0o600)) })
+	a.fails("is damaged")
+	a.stop()
+	must(t, os.Remove(top))
+	a.run()
+	a.sendTo(b)
+	if b.read("x") != "data" {
+		t.Fatal("b has deleted the file")
+	}
+	has(t, "x", "data", a)
+
+	a.stop() // the next scan is an ordinary one again
+	must(t, os.Remove(a.path("x")))
+	a.run()
+	allHave(t, map[string]string{}, a, b)
+}
+
+func TestFormerDisksAreForgotten(t *testing.T) {
+	_, a, _ := pair(t)
+	a.write("x", "data")
+	a.sendTo()
+	s, _ := a.engine.folders[0].state()
+	old := disk{Generation: generation{ID: 1}, Replaced: time.Now().Add(-keepFor - time.Hour)}
+	recent := disk{Generation: generation{ID: 3}, Replaced: time.Now()}
+	must(t, errors.Join(s.index.setAside(old), s.index.setAside(recent), s.prune()))
+	for marker, want := range map[generation]generation{old.Generation: {}, recent.Generation: recent.Generation} {
+		if got, err := s.index.formerDisk(marker); err != nil || got.Generation != want {
+			t.Errorf("disk %d: got %v, %v", marker.ID, got, err)
+		}
+	}
 }
 
 func TestADiskWithoutAMarkerDoesNotEndTheTerm(t *testing.T) {

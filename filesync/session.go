@@ -114,7 +114,7 @@ func (s *session) firstScan() error {
 	if err != nil {
 		return err
 	}
-	isBack, switchErr := s.switchDisk(found)
+	switchErr := s.switchDisk(found)
 	indexed, err := s.index.generation()
 	if err = errors.Join(switchErr, err); err != nil {
 		return err
@@ -139,7 +139,7 @@ func (s *session) firstScan() error {
 	if err := first.run(map[string]scanFlags{".": deep}); err != nil {
 		return err
 	}
-	replaced := isBack || down.origin == oldCopy || down.origin == currentCopy
+	replaced := state.Back || down.origin == oldCopy || down.origin == currentCopy
 	if err := s.openTop(replaced); err != nil {
 		return err
 	}
@@ -156,7 +156,7 @@ func (s *session) firstScan() error {
 			return err
 		}
 	}
-	state.Seen, state.Marker, state.Since = term.ID, s.markerInode(), time.Now().UnixNano()
+	state.Seen, state.Marker, state.Since, state.Back = term.ID, s.markerInode(), time.Now().UnixNano(), false
 	return s.terms.set(state)
 }
 
@@ -267,8 +267,12 @@ func (s *session) flush(ctx context.Context) error {
 }
 
 func (s *session) prune() error {
-	if err := s.versions.Prune(time.Now().Add(-keepFor), keepCount); err != nil {
+	before := time.Now().Add(-keepFor)
+	if err := s.versions.Prune(before, keepCount); err != nil {
 		s.engine.opts.Logger.Warn("cannot remove old versions", "folder", s.Name, "error", err)
+	}
+	if err := s.index.pruneDisks(before); err != nil {
+		s.engine.opts.Logger.Warn("cannot remove the index of a former disk", "folder", s.Name, "error", err)
 	}
 	return nil
 }

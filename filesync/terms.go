@@ -26,6 +26,9 @@ type termsState struct {
 	Closed string `json:"closed"` // the latest term whose files are all in the index
 	Marker uint64 `json:"marker"` // the inode of the marker in the folder that was watched
 	Since  int64  `json:"since"`  // when that watch began, in Unix nanoseconds
+
+	// Back says that the folder is a former disk, whose first scan is not complete yet.
+	Back bool `json:"back,omitempty"`
 }
 
 // mayHaveCrashed reports whether changes that the index lacks may be the damage of a crash. Right
