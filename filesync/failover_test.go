@@ -381,3 +381,29 @@ func TestTheRemovalsOfALosingMajorityAreListed(t *testing.T) {
 		t.Errorf("b keeps %q", kept)
 	}
 }
+
+func TestAnAllowListKeepsConflictCopies(t *testing.T) {
+	st, s := newTestNodes(t, "a", "b")
+	a, b := s[0], s[1]
+	st.activate("a", 1)
+	for _, node := range s {
+		node.opts.Folders[0].Ignore = []string{"!/state.json", "*"}
+		node.run()
+	}
+	a.write("state.json", "old")
+	a.sendTo(b)
+	a.stop()
+	a.write("state.json", "unsent")
+	st.activate("b", 2)
+	a.run()
+	a.sendTo(b)
+	b.sendTo(a)
+	conflicts := b.engine.Conflicts()
+	if len(conflicts) != 1 {
+		t.Fatalf("b lists %v, and has %v", conflicts, b.contents())
+	}
+	copyName := filepath.Base(string(conflicts[0].Path))
+	allHave(t, map[string]string{"state.json": "old", copyName: "unsent"}, a, b)
+	must(t, os.Remove(b.path(copyName)))
+	allHave(t, map[string]string{"state.json": "old"}, a, b)
+}

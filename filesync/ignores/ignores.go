@@ -3,6 +3,7 @@ package ignores
 
 import (
 	"path"
+	"regexp"
 	"strings"
 
 	"github.com/gobwas/glob"
@@ -50,8 +51,12 @@ func isTopLevel(pattern string) bool {
 	return rooted && !strings.Contains(name, "/") && !strings.Contains(name, "**")
 }
 
+// conflictCopy matches the names that package replica gives to conflict copies.
+var conflictCopy = regexp.MustCompile(`\.sync-conflict-\d{8}-\d{6}-[0-9a-f]{8}(\.[^./]*)?$`)
+
 // Ignores reports whether a name is left out. A directory is not, as long as a pattern with "!" may
-// include something in it.
+// include something in it. A conflict copy is left out only with its directory: it holds the data
+// of a synced file, whose name may have been shortened or may lie in another directory.
 func (p Patterns) Ignores(name string, isDir bool) bool {
 	switch top, _, _ := strings.Cut(name, "/"); {
 	case name == ".":
@@ -61,7 +66,8 @@ func (p Patterns) Ignores(name string, isDir bool) bool {
 	}
 	for _, r := range p.rules {
 		if r.matches(name) {
-			return !r.include && (!isDir || !r.keepDirs)
+			ignored := !r.include && (!isDir || !r.keepDirs)
+			return ignored && (!conflictCopy.MatchString(name) || p.Ignores(path.Dir(name), true))
 		}
 	}
 	return false

@@ -24,6 +24,22 @@ func TestOnlyTheMarkerAndTemporaryFilesAreReserved(t *testing.T) {
 	}
 }
 
+func TestAConflictCopyIsIgnoredOnlyWithItsDirectory(t *testing.T) {
+	p, err := Parse(t.TempDir(), []string{"!/state.json", "!/d", "*"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	const mark = ".sync-conflict-20261224-170000-0123abcd"
+	for name, want := range map[string]bool{
+		"state" + mark + ".json": false, "moved-out-of-d" + mark: false, "d/x" + mark: false,
+		"cache/x" + mark: true, "state" + mark + ".json.swp": true, "x.sync-conflict-other": true,
+	} {
+		if got := p.Ignores(name, false); got != want {
+			t.Errorf("%s: ignored is %v", name, got)
+		}
+	}
+}
+
 func TestPatternsMeanWhatTheyMeanInSyncthing(t *testing.T) {
 	patterns := []string{
 		"*", "a", "/a", "a/", "a/*", "**/b", "*.tmp", "{a,b}", "(?i)A", "(?d)b", "// a comment",
