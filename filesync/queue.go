@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // scanFlags say what the scan of a name does beyond comparing its stamp.
@@ -23,6 +25,29 @@ type queue struct {
 	added  uint64 // counts the calls of addAll
 	done   uint64 // how many of them have been scanned
 	wanted uint64 // for how many of them somebody waits
+
+	waiting, scanning unscanned // the names for the next scan, and those of the current one
+}
+
+// unscanned describes the names of one scan.
+type unscanned struct {
+	names  int
+	oldest string
+	since  time.Time
+}
+
+func (u unscanned) lag() cluster.FilesLag {
+	if u.names == 0 {
+		return cluster.FilesLag{}
+	}
+	return cluster.FilesLag{Changes: u.names, Oldest: u.oldest, AgeMs: time.Since(u.since).Milliseconds()}
+}
+
+// lag describes the names whose scan has not ended.
+func (q *queue) lag() cluster.FilesLag {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.scanning.lag().Add(q.waiting.lag())
 }
 
 func (q *queue) update(do func()) {
@@ -52,8 +77,12 @@ func (q *queue) addAll(names map[string]scanFlags) {
 			q.names = map[string]scanFlags{}
 		}
 		for name, flags := range names {
+			if len(q.names) == 0 {
+				q.waiting = unscanned{oldest: name, since: time.Now()}
+			}
 			q.names[name] |= flags
 		}
+		q.waiting.names = len(q.names)
 		q.added++
 	})
 }
@@ -71,12 +100,15 @@ func (q *queue) run(ctx context.Context, maxRest time.Duration, scan func(map[st
 	for q.waitFor(ctx, func() bool { return q.added > q.done }) == nil && ctx.Err() == nil {
 		var names map[string]scanFlags
 		var added uint64
-		q.update(func() { names, added, q.names = q.names, q.added, nil })
+		q.update(func() {
+			names, added, q.names = q.names, q.added, nil
+			q.scanning, q.waiting = q.waiting, unscanned{}
+		})
 		began := time.Now()
 		if err := scan(names); err != nil {
 			return err
 		}
-		q.update(func() { q.done = added })
+		q.update(func() { q.done, q.scanning = added, unscanned{} })
 		rest, cancel := context.WithTimeout(ctx, min(time.Since(began), maxRest))
 		_ = q.waitFor(rest, func() bool { return q.wanted > q.done })
 		cancel()

@@ -68,6 +68,9 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	folders, peers := e.folderStatus(), e.comparePeers()
 	for name, p := range peers {
 		r.Peers[name] = p.there
+		if r.Sending { // only for operators and alarms; elections and checks read Lacks
+			r.Peers[name] = p.there.Add(folders.unhashed)
+		}
 		if source := name == role.active || p.ready && !p.runner && !e.opts.Runner; source && p.here.Changes > r.Lacks.Changes {
 			r.Lacks = p.here
 		}
@@ -112,6 +115,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 type folderStatus struct {
 	broken, scanning       bool
 	unversioned, conflicts int
+	unhashed               cluster.FilesLag // large files that have changed
 	problems               []string
 	held                   []condition
 	unknownOwners          []replica.UnknownOwner
@@ -123,6 +127,7 @@ func (e *Engine) folderStatus() (status folderStatus) {
 		status.broken, status.scanning = status.broken || problem != nil, status.scanning || s == nil
 		if s != nil {
 			problem = cmp.Or(s.unwritable.summary("write"), s.unreadable.summary("read"), s.watcher.problem())
+			status.unhashed = status.unhashed.Add(s.large.lag())
 		}
 		if problem != nil {
 			status.problems = append(status.problems, fmt.Sprintf("folder %s: %v", f.Name, problem))

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -86,5 +87,17 @@ func TestAWaitCoversAFileThatShrinksDuringTheScan(t *testing.T) {
 		if !strings.HasPrefix(got, "kept") {
 			t.Fatalf("b has %q", got)
 		}
+	}
+}
+
+func TestAFileThatIsStillHashedCountsAsLag(t *testing.T) {
+	_, a, _ := pair(t)
+	a.write("huge.ignored", "")
+	must(t, errors.Join(os.Truncate(a.path("huge.ignored"), 1<<40), os.Rename(a.path("huge.ignored"), a.path("huge"))))
+	eventually(t, "b lacks the huge file", func() bool { return a.report().Peers["b"].Age() > 0 })
+	a.write("video", strings.Repeat("-", largeFile))
+	eventually(t, "b lacks both files", func() bool { return a.report().Peers["b"].Changes == 2 })
+	if r := a.report(); r.Peers["b"].Oldest != "huge" || r.Complete != cluster.Yes || !r.KeepsUp() {
+		t.Errorf("a reports %+v", r)
 	}
 }
