@@ -253,6 +253,7 @@ func (s *session) flush(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
+	watched := s.watcher.watched.Load()
 	s.watcher.drain()
 	if s.watcher.problem() != nil {
 		s.small.add(".", deep)
@@ -262,6 +263,13 @@ func (s *session) flush(ctx context.Context) error {
 	}
 	if err := s.small.flush(ctx); err != nil {
 		return err
+	}
+	// A file may have left a new directory before its watch began. Only the new name has an event.
+	if s.watcher.watched.Load() != watched {
+		s.watcher.drain()
+		if err := s.small.flush(ctx); err != nil {
+			return err
+		}
 	}
 	return s.large.flush(ctx)
 }

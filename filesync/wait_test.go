@@ -106,3 +106,27 @@ func TestWaitEndsWhileAQueueIsBusy(t *testing.T) {
 		}
 	}
 }
+
+// The kernel reports only the new name, because the directory has no watch before its scan.
+func TestWaitFollowsDataOutOfANewDirectory(t *testing.T) {
+	for name, move := range map[string]func(from, to string) error{"rename": os.Rename, "link": linkAndRemove} {
+		t.Run(name, func(t *testing.T) {
+			_, a, b := pair(t)
+			s, _ := a.engine.folders[0].state()
+			s.writing.Lock() // no scan begins
+			resume := sync.OnceFunc(s.writing.Unlock)
+			defer resume()
+			a.write("new/file", "data")
+			done := make(chan error, 1)
+			go func() { done <- a.waitForUpload() }()
+			q := &s.small
+			must(t, q.waitFor(t.Context(), func() bool { return q.wanted > q.done }))
+			must(t, move(a.path("new/file"), a.path("moved")))
+			resume()
+			must(t, <-done)
+			if b.read("moved") != "data" {
+				t.Errorf("after the wait b has %v", b.contents())
+			}
+		})
+	}
+}

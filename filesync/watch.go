@@ -26,6 +26,7 @@ type watcher struct {
 	ignores  func(name string, isDir bool) bool
 	changed  func(names map[string]scanFlags)
 	vanished atomic.Uint64
+	watched  atomic.Uint64 // counts the directories that have got a watch
 
 	mu     sync.Mutex
 	fd     int            // negative: there is no watch
@@ -49,6 +50,9 @@ func (w *watcher) add(dir *tree.Dir, name string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if wd, err := unix.InotifyAddWatch(w.fd, dir.ProcPath(), watchMask); err == nil {
+		if _, known := w.dirs[wd]; !known {
+			w.watched.Add(1)
+		}
 		w.dirs[wd] = name
 	} else if w.err == nil {
 		w.err = err
