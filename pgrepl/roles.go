@@ -6,9 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
 // EnsureRoles creates understudy's two roles, with the privileges that pg_rewind needs on its
@@ -16,20 +15,23 @@ import (
 //
 // A new cluster calls it on a stopped server, before the first boot as a standby. It then uses
 // single-user mode, which needs no password and runs crash recovery first. On a running primary
-// that has AdminRole, it updates ReplicaRole. On a standby it fails if anything is missing.
+// that has AdminRole, it updates ReplicaRole. On a standby it does nothing.
 func (s *Setup) EnsureRoles(ctx context.Context) (err error) {
 	defer wrap(&err, "create the roles of understudy")
 	if s.data.postmaster() == 0 {
 		return s.singleUser(ctx, rolesSQL)
 	}
-	return s.sessions.pool.with(ctx, func(c *pgx.Conn) error {
-		var made bool
-		if err := c.QueryRow(ctx, "select "+rolesMade).Scan(&made); err != nil || made {
-			return err
-		}
-		_, err := c.Exec(ctx, rolesSQL)
+	return s.sessions.restoreRoles(ctx)
+}
+
+// restoreRoles restores what ReplicaRole lacks. It writes nothing if nothing is missing, or on a
+// standby. It waits for no standby, and only briefly for a lock.
+func (s *sessions) restoreRoles(ctx context.Context) error {
+	var done bool
+	if err := s.row(ctx, "select pg_is_in_recovery() or "+rolesMade, nil, &done); err != nil || done {
 		return err
-	})
+	}
+	return s.execInTx(ctx, "set local lock_timeout = '50ms'", rolesSQL, "select "+divergence.MarkSQL)
 }
 
 // singleUser runs statements on a stopped server in single-user mode. It refuses the directory of a
@@ -53,9 +55,11 @@ func (s *Setup) singleUser(ctx context.Context, statements string) error {
 	return nil
 }
 
+// rolesMade wants CONNECT granted to the role itself, because operators often revoke it from PUBLIC.
 const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole + `')
 	and exists (select from pg_roles where rolname = '` + ReplicaRole + `'
 		and pg_has_role(oid, 'pg_checkpoint', 'member') and pg_has_role(oid, 'pg_monitor', 'member')
+		and oid in (select grantee from pg_database, aclexplode(datacl) where datname = 'postgres' and privilege_type = 'CONNECT')
 		and has_function_privilege(oid, 'pg_ls_dir(text, boolean, boolean)', 'execute')
 		and has_function_privilege(oid, 'pg_stat_file(text, boolean)', 'execute')
 		and has_function_privilege(oid, 'pg_read_binary_file(text)', 'execute')
@@ -69,6 +73,7 @@ const rolesSQL = `do $$ begin
 		create role ` + ReplicaRole + ` login replication;
 	end if;
 	grant pg_monitor, pg_checkpoint to ` + ReplicaRole + `;
+	grant connect on database postgres to ` + ReplicaRole + `;
 	grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
 		pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) to ` + ReplicaRole + `;
 end $$`
