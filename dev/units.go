@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // The units of the example application.
@@ -94,7 +95,7 @@ func (c *Cluster) postgresUnit(l config.Layout, major int, user *syscall.Credent
 			{"/usr/bin/test", "!", "-e", filepath.Join(conf, "conf.d/understudy.conf"), "-o", "-e", standby},
 		},
 		Before:  append(locks, "-exec", "/bin/sh", "-c", staleLock, "{}", ";", "-delete"),
-		Command: []string{filepath.Join(c.PostgresBin, "postgres"), "-D", data, "-c", "config_file=" + filepath.Join(conf, "postgresql.conf"), "-c", "restore_command="},
+		Command: append([]string{filepath.Join(c.PostgresBin, "postgres"), "-D", data, "-c", "config_file=" + filepath.Join(conf, "postgresql.conf")}, pgrepl.CommandLine()...),
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // The drop-in has the host's paths, and its removal leaves nothing behind.
@@ -46,7 +47,7 @@ func TestGuard(t *testing.T) {
 	for _, o := range options {
 		u[o.Name] = o.Value
 	}
-	if got := u["ExecStart"]; got != "/opt/pg/bin/postgres -D /srv/pg/data -c config_file=/srv/pg/conf/postgresql.conf -c restore_command=" || u["User"] != "pg" || u["Group"] != "pg" {
+	if got := u["ExecStart"]; got != "/opt/pg/bin/postgres -D /srv/pg/data -c config_file=/srv/pg/conf/postgresql.conf "+strings.Join(pgrepl.CommandLine(), " ") || u["User"] != "pg" || u["Group"] != "pg" {
 		t.Errorf("%s as %s:%s", got, u["User"], u["Group"])
 	}
 	for _, left := range []string{"/15/", "/var/lib/postgresql", "/etc/postgresql", "=postgres\n"} {

@@ -42,7 +42,8 @@ var defaults = []setting{
 	{"synchronous_commit", "on"},
 }
 
-// required are the settings that correctness depends on. Parameters cannot override them.
+// required are the settings that correctness depends on. Parameters cannot override them. The unit
+// repeats some on the command line, and says why.
 var required = []setting{
 	{"wal_level", "logical"},   // divergence is exported by logical decoding
 	{"wal_log_hints", "on"},    // pg_rewind
@@ -51,7 +52,10 @@ var required = []setting{
 	{"hot_standby", "on"},
 	{"track_commit_timestamp", "on"}, // to compare the last commits of two partitions
 	{"recovery_target_timeline", "latest"},
-	{"restore_command", ""}, // the unit repeats this on the command line, and says why
+	{"restore_command", ""},
+	{"recovery_target", ""}, {"recovery_target_lsn", ""}, {"recovery_target_name", ""},
+	{"recovery_target_time", ""}, {"recovery_target_xid", ""},
+	{"recovery_min_apply_delay", "0"},
 	{"data_sync_retry", "off"},
 	// Otherwise the postmaster restarts as a primary after a backend crash, and commits that were
 	// still waiting for standbys become visible. It must exit and boot as a standby.
@@ -63,8 +67,13 @@ var required = []setting{
 // reserved are the settings that come from Config or change at run time.
 var reserved = []string{"port", "unix_socket_directories", "ssl_ca_file", "ssl_cert_file", "ssl_key_file", "ssl_crl_file",
 	"hba_file", "ident_file", "data_directory", "config_file",
-	"primary_conninfo", "primary_slot_name", "synchronous_standby_names", "promote_trigger_file",
-	"recovery_target", "recovery_target_lsn", "recovery_target_name", "recovery_target_time", "recovery_target_xid", "recovery_min_apply_delay"}
+	"primary_conninfo", "primary_slot_name", "synchronous_standby_names", "promote_trigger_file"}
+
+// CommandLine returns the arguments with which the server's unit overrides all configuration files.
+func CommandLine() []string {
+	return strings.Fields("-c restore_command= -c fsync=on -c full_page_writes=on -c recovery_target= " +
+		"-c recovery_target_lsn= -c recovery_target_name= -c recovery_target_time= -c recovery_target_xid=")
+}
 
 func ownNames() []string {
 	names := slices.Clone(reserved)

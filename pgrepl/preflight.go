@@ -173,6 +173,7 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	if err := s.data.checkOverridden(); err != nil {
 		add(err.Error(), "ALTER SYSTEM RESET that setting")
 	}
+	problems = append(problems, s.settings.overrides()...)
 	if s.data.isHalfRewound() {
 		add(ErrRewinding.Error(), `replace the database with an empty one; see "Empty a host" in docs/guides/remove.md`)
 	}

@@ -45,3 +45,33 @@ func TestRoles(t *testing.T) {
 		t.Errorf("on the data of a stopped standby: %v", err)
 	}
 }
+
+// A primary restores a missing grant. It writes nothing otherwise, and neither does a standby.
+func TestMissingGrantsAreRestored(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	apply := func() {
+		t.Helper()
+		if r, err := a.Settings.ApplyShared(ctx, nil); err != nil || r.Problem != "" {
+			t.Fatalf("got %q, %v", r.Problem, err)
+		}
+	}
+	a.sql(t, "revoke connect on database postgres from understudy_replica") // as an earlier version left it
+	a.Stop(t)
+	a.boot(t)
+	apply()
+	_, err := a.Replication.Promote(ctx)
+	must(t, err)
+	a.sql(t, "select pg_create_logical_replication_slot('seen', 'test_decoding')")
+	apply()
+	apply()
+	const marks = "select count(*)::text from pg_logical_slot_get_changes('seen', null, null) where data like 'message:%prefix: understudy,%'"
+	a.sql(t, "revoke connect on database postgres from public") // also flushes the WAL
+	if got := a.query(t, marks); got != "1" {
+		t.Errorf("%s transactions are marked as bookkeeping, want 1", got)
+	}
+	if got := a.query(t, "select has_database_privilege('understudy_replica', 'postgres', 'connect')::text"); got != "true" {
+		t.Error("understudy_replica cannot connect")
+	}
+}

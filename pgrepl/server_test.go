@@ -288,7 +288,7 @@ func TestCommitsThatDoNotWaitAreReported(t *testing.T) {
 	// A subscription has a setting of its own, which is off by default.
 	a.sql(t, "create subscription feed connection 'host=127.0.0.1' publication p with (connect = false)")
 	r, err := a.Settings.ApplyShared(ctx, nil)
-	if want := "ALTER SUBSCRIPTION feed SET (synchronous_commit = on)"; err != nil || r.AsyncCommits != want {
+	if want := "ALTER SUBSCRIPTION feed SET (synchronous_commit = on) -- in database postgres"; err != nil || r.AsyncCommits != want {
 		t.Fatalf("with a subscription: got %q, %v; want %q", r.AsyncCommits, err, want)
 	}
 	a.sql(t, r.AsyncCommits)

@@ -94,6 +94,8 @@ func (s *Settings) checkSharedNames(ctx context.Context, settings cluster.Option
 // ApplyShared writes the cluster's settings, reloads the server if they have changed, and reports
 // what is in effect. It also writes them while no server runs, so that a value with which the
 // server cannot start can be taken back.
+//
+// The caller repeats it, so it also repairs or reports what an operator has changed by hand.
 func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
 	defer wrap(&err, "apply the cluster's settings")
 	if err := s.writeShared(ctx, settings); err != nil {
@@ -108,7 +110,16 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if isDown(err) {
 		return cluster.SettingsReport{}, nil
 	}
-	return r, err
+	if err != nil {
+		return r, err
+	}
+	if err := s.sessions.restoreRoles(ctx); err != nil && !isDown(err) {
+		r.Problem = fmt.Sprintf("cannot restore the privileges of %s, which a rewind or a clone needs: %v", ReplicaRole, err)
+	}
+	if lines := s.overrides(); len(lines) > 0 {
+		r.Problem = lines[0].What + "; " + lines[0].Remedy
+	}
+	return r, nil
 }
 
 func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) error {
@@ -146,8 +157,9 @@ func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) er
 // asyncCommitsSQL finds a value of synchronous_commit with which commits do not wait for a
 // standby's disk. It returns the statement that corrects that value, or "".
 const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope ||
-		case when starts_with(scope, 'SUBSCRIPTION') then ' SET (synchronous_commit = on)' else ' RESET synchronous_commit' end), '') from (
-		select 'SUBSCRIPTION ' || quote_ident(subname), subsynccommit from pg_subscription
+		case when starts_with(scope, 'SUBSCRIPTION') then '' else ' RESET synchronous_commit' end), '') from (
+		select format('SUBSCRIPTION %I SET (synchronous_commit = on) -- in database %I', subname, datname), subsynccommit
+		from pg_subscription join pg_database d on d.oid = subdbid
 		union all
 		select 'SYSTEM', setting from pg_file_settings where lower(name) = 'synchronous_commit' and applied
 		union all

@@ -220,7 +220,7 @@ func (i *Instance) Launch(t testing.TB) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.Command(filepath.Join(BinDir, "postgres"), "-D", i.DataDir, "-c", "config_file="+i.ConfigFile, "-c", "restore_command=") // as its unit does
+	cmd := exec.Command(filepath.Join(BinDir, "postgres"), append([]string{"-D", i.DataDir, "-c", "config_file=" + i.ConfigFile}, pgrepl.CommandLine()...)...)
 	cmd.Dir, cmd.Env = "/", append([]string{"PATH=/usr/bin:/bin", "LC_ALL=C"}, i.Env...)
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = log, log, i.as.Attr()
 	first := i.done == nil

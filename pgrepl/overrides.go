@@ -1,0 +1,118 @@
+package pgrepl
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// confLine is a setting in a configuration file.
+type confLine struct {
+	setting
+	file   string
+	number int
+}
+
+var settingSyntax = regexp.MustCompile(`^\s*([\w.]+)\s*=?\s*(?:'((?:[^'\\]|\\.|'')*)'|([^\s#]+))`)
+
+// parseSetting parses a line of a configuration file. The name is in lower case, and empty if the
+// line sets nothing.
+func parseSetting(line string) setting {
+	m := settingSyntax.FindStringSubmatch(line)
+	if m == nil {
+		return setting{}
+	}
+	return setting{strings.ToLower(m[1]), strings.ReplaceAll(m[2], "''", "'") + m[3]}
+}
+
+// overrides returns a problem for each line of the operator's files that overrides a setting that
+// understudy manages. It needs neither a server nor Prepare. It quotes no value, which may hold a
+// password.
+func (s *Settings) overrides() (problems []Problem) {
+	ours := map[string]string{"data_directory": s.cfg.DataDir}
+	for line := range strings.Lines(s.cfg.staticConf("")) {
+		set := parseSetting(line)
+		ours[set.name] = set.value
+	}
+	lines := s.readConf(s.cfg.ConfigFile, 0)
+	after := false
+	for i, line := range lines {
+		if after = after || line.name == ourFiles; !after || !slices.Contains(ownNames(), line.name) {
+			continue
+		}
+		want, fixed := ours[line.name]
+		overruled := slices.ContainsFunc(lines[i+1:], func(l confLine) bool { return l.name == line.name || l.name == ourFiles })
+		if !overruled && (!fixed || normalValue(line.value) != normalValue(want)) {
+			problems = append(problems, Problem{
+				fmt.Sprintf("line %d of %s sets %s, which understudy manages", line.number, line.file, line.name), "remove that line"})
+		}
+	}
+	return problems
+}
+
+// normalValue gives the common spellings of a boolean one form.
+func normalValue(v string) string {
+	switch v = strings.ToLower(v); v {
+	case "true", "yes", "1":
+		return "on"
+	case "false", "no", "0":
+		return "off"
+	}
+	return v
+}
+
+// ourFiles is the name of the confLine that stands for the dynamic and the static file.
+const ourFiles = "(understudy)"
+
+// maxIncludeDepth is PostgreSQL's limit.
+const maxIncludeDepth = 10
+
+// readConf returns the settings of a file and of those that it includes, in PostgreSQL's order. It
+// skips what it cannot read or parse, which PostgreSQL reports itself.
+func (s *Settings) readConf(file string, depth int) (lines []confLine) {
+	if file == s.cfg.staticFile() {
+		return []confLine{{setting: setting{name: ourFiles}}}
+	}
+	text, err := s.user.ReadFile(file)
+	if err != nil || depth > maxIncludeDepth || file == s.cfg.dynamicFile() {
+		return nil
+	}
+	for i, line := range strings.Split(string(text), "\n") {
+		set := parseSetting(line)
+		path := filepath.Clean(set.value)
+		if !filepath.IsAbs(path) {
+			path = filepath.Join(filepath.Dir(file), path)
+		}
+		switch set.name {
+		case "":
+		case "include", "include_if_exists":
+			lines = append(lines, s.readConf(path, depth+1)...)
+		case "include_dir":
+			for _, included := range s.confFilesIn(path) {
+				lines = append(lines, s.readConf(included, depth+1)...)
+			}
+		default:
+			lines = append(lines, confLine{set, file, i + 1})
+		}
+	}
+	return lines
+}
+
+// confFilesIn returns the files that include_dir reads, or will read after Prepare.
+func (s *Settings) confFilesIn(dir string) (files []string) {
+	if dir == s.cfg.confDir() {
+		files = append(files, s.cfg.staticFile())
+	}
+	var entries []os.DirEntry
+	_ = s.user.Do(func() (err error) { entries, err = os.ReadDir(dir); return err })
+	for _, e := range entries {
+		if strings.HasSuffix(e.Name(), ".conf") && !strings.HasPrefix(e.Name(), ".") {
+			files = append(files, filepath.Join(dir, e.Name()))
+		}
+	}
+	slices.Sort(files)
+	return slices.Compact(files)
+}

@@ -1,0 +1,77 @@
+package pgrepl_test
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// surround adds lines to the start and the end of postgresql.conf. It returns the number of the
+// first line of after.
+func (n *node) surround(t *testing.T, before, after string) int {
+	t.Helper()
+	conf, err := os.ReadFile(n.ConfigFile)
+	must(t, err)
+	must(t, os.WriteFile(n.ConfigFile, []byte(before+string(conf)+after), 0o644))
+	return strings.Count(before+string(conf), "\n") + 1
+}
+
+// A promotion must not end at a recovery target that an earlier restore has left behind.
+func TestSettingsThatLoseDataHaveNoEffect(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	b.Stop(t)
+	line := b.surround(t, "recovery_min_apply_delay = '1h'\n", "recovery_target_time = '2001-01-01'\nfsync = off\nfull_page_writes = off\n")
+	b.boot(t)
+	a.sql(t, "create table notes as select 1 n")
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has received the commit", func() bool { return b.Monitor.Observe(ctx).Position.LSN >= end })
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{}))
+	_, err := b.Replication.Promote(ctx)
+	must(t, err)
+	const state = `select concat_ws(' ', to_regclass('notes'), current_setting('fsync'), current_setting('full_page_writes'),
+		current_setting('recovery_min_apply_delay'))`
+	if got := b.query(t, state); got != "notes on on 0" {
+		t.Errorf("after the promotion: %q", got)
+	}
+	r, err := b.Settings.ApplyShared(ctx, nil)
+	if want := fmt.Sprintf("line %d of %s", line, b.ConfigFile); err != nil || !strings.Contains(r.Problem, want) {
+		t.Errorf("got the problem %q, %v; want %q", r.Problem, err, want)
+	}
+}
+
+func TestPreflightNamesLinesThatOverrideOurSettings(t *testing.T) {
+	t.Parallel()
+	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	etc := filepath.Dir(a.ConfigFile)
+	for file, text := range map[string]string{
+		"conf.d/tuning.conf": "wal_log_hints = off\n",
+		"conf.d/zz.conf":     "hot_standby = off\nssl = off\n",
+		"conf.d/zz.conf.bak": "wal_level = minimal\n",
+		"old standby.conf":   "# left over\nprimary_conninfo = 'host=old password=secret'\n",
+	} {
+		must(t, os.WriteFile(filepath.Join(etc, file), []byte(text), 0o644))
+	}
+	line := a.surround(t, "full_page_writes = off\n", "  Fsync off# fast\ninclude 'old standby.conf'\ninclude_if_exists = 'none'\n"+
+		"#wal_level = minimal\nwal_level='logical' # as ours\nssl = true\nlisten_addresses = '*'\nwork_mem = 8MB\n")
+	want := []string{
+		"line 1 of " + etc + "/conf.d/zz.conf sets hot_standby",
+		fmt.Sprintf("line %d of %s sets fsync", line, a.ConfigFile),
+		"line 2 of " + etc + "/old standby.conf sets primary_conninfo",
+	}
+	got := a.Setup.Preflight(ctxOf(t))
+	if len(got) != len(want) {
+		t.Fatalf("got %q, want %q", got, want)
+	}
+	for i, p := range got {
+		if !strings.Contains(p.What, want[i]) || strings.Contains(p.What, "secret") {
+			t.Errorf("got %q, want %q", p.What, want[i])
+		}
+	}
+}
