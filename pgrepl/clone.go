@@ -169,6 +169,9 @@ func (cp *Copier) finishCopy(ctx context.Context, from Upstream) error {
 	if _, err := cp.settings.change(ctx, func(d *dynamic) { cp.cfg.setUpstream(d, from) }); err != nil && !errors.Is(err, ErrNotRunning) {
 		return err
 	}
+	if err := cp.data.resetListenAddresses(); err != nil {
+		return err
+	}
 	if err := cp.settings.writeStatic(ctx); err != nil {
 		return err
 	}

@@ -277,8 +277,13 @@ func TestRewindOfDivergedPrimary(t *testing.T) {
 	must(t, b.Access.AllowClients(ctx, true))
 	b.sql(t, "insert into notes values (1001)")
 	b.sql(t, "alter role understudy_replica set statement_timeout = '1ms'") // the role's settings must not affect a rewind
+	b.sql(t, "revoke connect on database postgres from public")
+	b.sql(t, "alter system set listen_addresses = '127.10.2.12'")
 	a.Kill(t)
 	must(t, a.Copier.Rewind(ctx, b.upstream(), nil)) // takes the checkpoint on b that it needs
+	if auto, err := os.ReadFile(filepath.Join(a.Instance.DataDir, "postgresql.auto.conf")); err != nil || bytes.Contains(auto, []byte("listen_addresses")) {
+		t.Fatalf("the old primary would listen on the address of the new one: %v\n%s", err, auto)
+	}
 	a.boot(t)
 	a.waitStreaming(t)
 	waitFor(t, "the old primary has the rows of the new one", func() bool {

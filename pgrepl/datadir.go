@@ -97,6 +97,21 @@ func (d *DataDir) resetOverridden() error {
 	return d.user.writeFile(d.autoConf(), kept.String(), 0o600)
 }
 
+// resetListenAddresses removes listen_addresses from a postgresql.auto.conf that came from another
+// node. Only "*" is right on every host.
+func (d *DataDir) resetListenAddresses() error {
+	text, err := d.user.readOptional(d.autoConf())
+	kept := strings.Join(slices.DeleteFunc(strings.SplitAfter(text, "\n"), func(line string) bool {
+		set := parseSetting(line)
+		return set.name == "listen_addresses" && set.value != "*"
+	}), "")
+	if err != nil || kept == text {
+		return err
+	}
+	d.cfg.Logger.Warn("undoing the source's ALTER SYSTEM, because this node has other addresses", "setting", "listen_addresses")
+	return d.user.writeFile(d.autoConf(), kept, 0o600)
+}
+
 func overriddenIn(autoConf string) string {
 	for line := range strings.Lines(autoConf) {
 		name, _, _ := strings.Cut(strings.TrimSpace(line), "=")
