@@ -138,7 +138,7 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 	case step.Wait:
 		return nil
 	case step.Apply == nil && step.Publish == nil:
-		return s.raiseFloor(ctx, o, db)
+		return s.publishProgress(ctx, o, db)
 	}
 	// The watch may not have delivered the last publication yet.
 	view, err := s.Store.View(ctx)
@@ -165,10 +165,10 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 	return nil
 }
 
-// raiseFloor publishes, now and then, how far the sync set has come, or in sync_mode async how far
+// publishProgress publishes how far the sync set has come, or in sync_mode async how far
 // this node has. It must not run during a change of the quorum: the new members need only the WAL
 // from before that change.
-func (s *syncSet) raiseFloor(ctx context.Context, o cluster.Observation, db cluster.Database) error {
+func (s *syncSet) publishProgress(ctx context.Context, o cluster.Observation, db cluster.Database) error {
 	set := o.View.Sync
 	switch replayed := set.ReplayedByK(db); {
 	case time.Since(s.raised) < floorEvery || o.Fresh != cluster.Yes:

@@ -56,17 +56,23 @@ func (b Ballot) isBelowFloor(a Answer) bool {
 // The published position stands in for that node's answer. It does not apply if a later election,
 // the option heal or a restore has already chosen another history.
 func (b Ballot) lag(a Answer, valid []Answer) int64 {
-	var end wal.LSN
+	var lag int64
 	set := b.View.Sync
 	hasAnswered := slices.ContainsFunc(valid, func(o Answer) bool { return o.Node == set.Active })
-	isChosen := b.isNewlyElected(a.Node) || a.PromotedIn > set.Epoch || a.Partition != nil || b.View.IsUndone(set.Floor.Timeline)
-	if !hasAnswered && !isChosen {
-		end = max(set.Written, set.Floor.LSN)
+	isSuperseded := b.isNewlyElected(a.Node) || a.PromotedIn > set.Epoch || a.Partition != nil || b.View.IsUndone(set.Floor.Timeline)
+	if !hasAnswered && !isSuperseded {
+		has := a.Position.LSN
+		for _, fork := range b.View.Elected.Past { // its WAL beyond a fork is not that node's
+			if b.View.Elected.Epoch == set.Epoch && fork.Timeline >= a.Position.Timeline {
+				has = min(has, fork.LSN)
+			}
+		}
+		lag = int64(max(set.Written, set.Floor.LSN)) - int64(has)
 	}
 	for _, o := range valid {
-		end = max(end, o.Position.LSN)
+		lag = max(lag, int64(o.Position.LSN)-int64(a.Position.LSN))
 	}
-	return int64(end) - int64(a.Position.LSN)
+	return lag
 }
 
 // missedPromotion reports whether a node has never followed the node that published the sync set.

@@ -73,6 +73,10 @@ func TestMaxLagOnFailover(t *testing.T) {
 			promoteB(b, 100)
 			b.Answers[0].Partition = &cluster.Partition{Fork: wal.Position{Timeline: 1, LSN: 100}}
 		}, "b", ""},
+		"its WAL beyond the fork does not count": {func(b *Ballot) {
+			b.View.Sync.Floor.Timeline, b.Answers[0].Position.LSN = 2, far+1
+			b.View.Elected = cluster.Assignment{Node: "a", Epoch: 5, Past: wal.History{{Timeline: 1, LSN: 100}}}
+		}, "", ""},
 		"a restore has undone the position":       {func(b *Ballot) { promoteB(b, 100); b.View.Info.Restored = 2 }, "b", ""},
 		"the last active node is behind it":       {func(b *Ballot) { b.Answers = []Answer{answerAt("a", 300)} }, "a", ""},
 		"the last active node is not eligible":    {func(b *Ballot) { b.Answers[0] = answerAt("a", far); b.Answers[0].NotReady = "full" }, "", "c from a"},
