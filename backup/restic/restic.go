@@ -120,21 +120,42 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 		}
 	}
 	unreadable := ""
-	err := r.unlocking(ctx, command.Op{Label: "back up the files", Argv: append(argv, paths...), Dir: root, Background: true,
-		Env: []string{showProgress}, Out: backupProgress(progress), Readable: r.readable(root, paths),
-		Line: func(line string) {
-			if strings.Contains(line, `"message_type":"error"`) && !fileIsGone.MatchString(line) {
-				unreadable = line
-			}
-		}})
-	const someFilesUnread = 3
-	var exit *exec.ExitError
-	if errors.As(err, &exit) && exit.ExitCode() == someFilesUnread {
-		if err = nil; unreadable != "" {
-			err = fmt.Errorf("the backup lacks a file that restic cannot read, so a restore may remove it; repair or delete the file: %s", unreadable)
+	err := repeatIfReplaced("/etc/resolv.conf", func() error {
+		unreadable = ""
+		err := r.unlocking(ctx, command.Op{Label: "back up the files", Argv: append(argv, paths...), Dir: root, Background: true,
+			Env: []string{showProgress}, Out: backupProgress(progress), Readable: r.readable(root, paths),
+			Line: func(line string) {
+				if strings.Contains(line, `"message_type":"error"`) && !fileIsGone.MatchString(line) {
+					unreadable = line
+				}
+			}})
+		const someFilesUnread = 3
+		var exit *exec.ExitError
+		if errors.As(err, &exit) && exit.ExitCode() == someFilesUnread {
+			return nil
 		}
+		return err
+	})
+	if err == nil && unreadable != "" {
+		return fmt.Errorf("the backup lacks a file that restic cannot read, so a restore may remove it; "+
+			"if the next backup fails too, repair or delete the file: %s", unreadable)
 	}
 	return err
+}
+
+// repeatIfReplaced repeats a failed run if a file was replaced during it. Landlock allows only the
+// old file, so restic can resolve no names once a DHCP client has replaced resolv.conf.
+func repeatIfReplaced(file string, run func() error) error {
+	for {
+		before, statErr := os.Stat(file)
+		err := run()
+		if err == nil || statErr != nil {
+			return err
+		}
+		if after, statErr := os.Stat(file); statErr != nil || os.SameFile(before, after) && after.ModTime().Equal(before.ModTime()) {
+			return err
+		}
+	}
 }
 
 // hostFiles are what restic needs to start, to reach S3 and to name owners. It writes its packs to

@@ -138,3 +138,18 @@ func TestBackupSavesNoFileBehindALink(t *testing.T) {
 		t.Error("the backup has no file of the folder")
 	}
 }
+
+func TestAFailedRunIsRepeatedOnlyIfTheFileWasReplaced(t *testing.T) {
+	file, runs := filepath.Join(t.TempDir(), "resolv.conf"), 0
+	must(t, os.WriteFile(file, nil, 0o644))
+	err := repeatIfReplaced(file, func() error {
+		if runs++; runs == 1 {
+			must(t, os.WriteFile(file+".new", nil, 0o644))
+			must(t, os.Rename(file+".new", file))
+		}
+		return os.ErrPermission
+	})
+	if err == nil || runs != 2 {
+		t.Errorf("got %v after %d runs, want a failure after 2", err, runs)
+	}
+}

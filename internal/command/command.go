@@ -193,8 +193,8 @@ type Op struct {
 	Background   bool      // it gets the processor only when no other program wants it
 	Capabilities []uintptr // it gets those that this process has, and no others
 
-	// Readable, unless nil, has the only files and directories whose content it can read, if the
-	// kernel offers Landlock. The paths must be clean and absolute. A link allows nothing, and
+	// If Readable is not nil, the program can read only these files and directories. That needs a
+	// kernel with Landlock. The paths must be clean and absolute. A link allows nothing, and
 	// neither does a directory with a link in its path.
 	Readable []string
 }
