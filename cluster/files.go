@@ -54,6 +54,8 @@ type FilesLag struct {
 	Bytes   int64  `json:"bytes"`
 	Oldest  string `json:"oldest,omitempty"` // the name of the oldest change
 	AgeMs   int64  `json:"age_ms"`           // of the oldest change
+
+	Unhashed int `json:"unhashed,omitempty"` // changes that the active node is still reading
 }
 
 // Age is how long the oldest change has been waiting.
@@ -65,6 +67,7 @@ func (l FilesLag) Add(m FilesLag) FilesLag {
 		l.Oldest, l.AgeMs = m.Oldest, m.AgeMs
 	}
 	l.Changes, l.Files, l.Bytes = l.Changes+m.Changes, l.Files+m.Files, l.Bytes+m.Bytes
+	l.Unhashed += m.Unhashed
 	return l
 }
 
@@ -76,6 +79,9 @@ func (l FilesLag) String() string {
 	what := Plural(l.Changes, "change")
 	if l.Files > 0 {
 		what = fmt.Sprintf("%s (%s)", Plural(l.Files, "file"), FormatBytes(l.Bytes))
+	}
+	if l.Unhashed > 0 {
+		what += "; the active node is still reading " + Plural(l.Unhashed, "large file")
 	}
 	return fmt.Sprintf("%s; the oldest change, %q, is %s old", what, l.Oldest, l.Age().Round(100*time.Millisecond))
 }

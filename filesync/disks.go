@@ -20,7 +20,7 @@ type disk struct {
 	Generation generation `json:"generation"`
 	Terms      termsState `json:"terms"`
 	Replaced   time.Time  `json:"replaced"`
-	Standby    bool       `json:"standby,omitempty"` // the node's term was closed by then
+	TermClosed bool       `json:"term_closed,omitempty"` // the node was a standby by then
 }
 
 // hasMarker reports whether a marker is that of the disk itself, and not that of a copy.
@@ -41,8 +41,8 @@ func (s *session) switchDisk(found generation) error {
 	if err = errors.Join(indexErr, err); err != nil || indexed.ID == 0 {
 		return err
 	}
-	standby := s.terms.phase(s.engine.opts.Term()) == termClosed
-	current, inode := disk{indexed, s.terms.get(), time.Now(), standby}, s.markerInode()
+	closed := s.terms.phase(s.engine.opts.Term()) == termClosed
+	current, inode := disk{indexed, s.terms.get(), time.Now(), closed}, s.markerInode()
 	switch {
 	case former.hasMarker(found, inode): // also if the scan of its replacement was interrupted
 		return s.takeBack(former, current)
@@ -59,7 +59,7 @@ func (s *session) takeBack(former, current disk) error {
 	}
 	state := former.Terms
 	state.Back = true
-	if former.Standby { // the disk has missed the later terms, so it must not reopen one
+	if former.TermClosed { // the disk has missed the later terms, so it must not reopen one
 		state.Closed = current.Terms.Closed
 	}
 	if err := s.terms.set(state); err != nil {

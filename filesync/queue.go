@@ -40,7 +40,7 @@ func (u unscanned) lag() cluster.FilesLag {
 	if u.names == 0 {
 		return cluster.FilesLag{}
 	}
-	return cluster.FilesLag{Changes: u.names, Oldest: u.oldest, AgeMs: time.Since(u.since).Milliseconds()}
+	return cluster.FilesLag{Changes: u.names, Unhashed: u.names, Oldest: u.oldest, AgeMs: time.Since(u.since).Milliseconds()}
 }
 
 // lag describes the names whose scan has not ended.

@@ -193,7 +193,7 @@ func Diff(now, wanted []cluster.FileVersion) (c Changes) {
 	return c
 }
 
-// Sparing drops the removals of the files that spare selects, unless a wanted file needs their place.
+// Sparing drops the removals that spare selects, unless a wanted file needs their place.
 func (c Changes) Sparing(wanted []cluster.FileVersion, spare func(cluster.FileVersion) bool) Changes {
 	wants := byPath(wanted)
 	c.Remove = slices.DeleteFunc(slices.Clone(c.Remove), func(f cluster.FileVersion) bool {
