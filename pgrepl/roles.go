@@ -55,7 +55,7 @@ func (s *Setup) singleUser(ctx context.Context, statements string) error {
 	return nil
 }
 
-// rolesMade wants CONNECT granted to the role itself, because operators often revoke it from PUBLIC.
+// rolesMade wants CONNECT granted to the role itself, because many revoke it from PUBLIC.
 const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole + `')
 	and exists (select from pg_roles where rolname = '` + ReplicaRole + `'
 		and pg_has_role(oid, 'pg_checkpoint', 'member') and pg_has_role(oid, 'pg_monitor', 'member')

@@ -116,8 +116,8 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if err := s.sessions.restoreRoles(ctx); err != nil && !isDown(err) {
 		r.Problem = fmt.Sprintf("cannot restore the privileges of %s, which a rewind or a clone needs: %v", ReplicaRole, err)
 	}
-	if lines := s.overrides(); len(lines) > 0 {
-		r.Problem = lines[0].What + "; " + lines[0].Remedy
+	if problems := s.overrides(); len(problems) > 0 {
+		r.Problem = problems[0].What + "; " + problems[0].Remedy
 	}
 	return r, nil
 }

@@ -23,7 +23,7 @@ func (s *Setup) CountUnlogged(ctx context.Context, jobsDatabase string) (int, er
 	return len(slices.DeleteFunc(files, func(file string) bool { return slices.Contains(own, file) })), nil
 }
 
-// unloggedFiles needs no server: an UNLOGGED table has an empty initialization fork beside its data.
+// unloggedFiles needs no server: an UNLOGGED table has an empty init fork beside its data.
 func (d *DataDir) unloggedFiles() (files []string, err error) {
 	forks, err := filepath.Glob(filepath.Join(globQuote(d.cfg.DataDir), "base", "*", "*_init"))
 	for _, name := range forks {
