@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"syscall"
@@ -158,7 +159,15 @@ func (s *Server) start() {
 	cmd.Stdout, cmd.Stderr = out, out
 	// No cleanup runs if the test binary itself is killed.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := cmd.Start(); err != nil {
+	started, ended := make(chan error), make(chan struct{})
+	s.t.Cleanup(func() { close(ended) })
+	go func() {
+		runtime.LockOSThread() // the signal comes when the thread ends, so nobody else may end it
+		defer runtime.UnlockOSThread()
+		started <- cmd.Start()
+		<-ended
+	}()
+	if err := <-started; err != nil {
 		s.t.Fatal(err)
 	}
 	s.cmd = cmd
