@@ -43,6 +43,7 @@ deb:
     interest_noawait: [/usr/lib/postgresql]
 
 rpm:
+  compression: zstd # a third of the processor time of gzip; lintian forbids it for the .deb
   summary: one active and several hot standbys of an application
   group: System Environment/Daemons
   buildhost: localhost
