@@ -29,6 +29,7 @@ import (
 	"github.com/understudy-ha/understudy/backup/pgbackrest"
 	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
@@ -187,20 +188,16 @@ func (r *Repository) create(ctx context.Context) error {
 // the tools try that themselves. It also leaves that to them if the path has a link, which that
 // user may have planted.
 func (r *Repository) giveFolders(dir string) {
-	root, err := os.OpenRoot(dir)
-	if err != nil {
-		return
-	}
-	defer root.Close()
-	opened, err := root.Open(".")
+	opened, err := tree.OpenExactly(filepath.Clean(dir))
 	if err != nil {
 		return
 	}
 	defer opened.Close()
-	// OpenRoot follows the links in dir itself, so ask the kernel what it has opened.
-	if name, _ := os.Readlink(fmt.Sprint("/proc/self/fd/", opened.Fd())); name != filepath.Clean(dir) {
+	root, err := os.OpenRoot(opened.ProcPath())
+	if err != nil {
 		return
 	}
+	defer root.Close()
 	for _, part := range []string{filepath.Base(r.Database.Path), filepath.Base(r.Files.Location)} {
 		if root.Mkdir(part, 0o750) == nil {
 			_ = root.Lchown(part, r.user.UID, r.user.GID)
