@@ -167,6 +167,7 @@ func TestAdoptionAfterARestore(t *testing.T) {
 			n.continueOn(t, c.timeline)
 
 			d := n.newTerm(t.Context(), t)
+			d.lease.former = time.Now().Add(time.Minute) // as beginJob has granted
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 			defer cancel()
 			step := d.work(ctx, queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }})
@@ -205,6 +206,8 @@ func TestUpgradeDoesNotWaitForADump(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "pg_dump") {
 		t.Errorf("the queue opens with %v", err)
 	}
+	_, err = dump.Exec(t.Context(), "rollback") // Close does not wait until the lock is free
+	must(t, err)
 	must(t, dump.Close(t.Context()))
 	n.newTerm(t.Context(), t)
 }

@@ -231,10 +231,11 @@ func TestFollowAfterUnreachedTimeline(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b, c := newTrio(t, "127.62.1.6")
-	for _, n := range []*node{b, c} {
-		_, err := n.Replication.Detach(ctx)
-		must(t, err)
-	}
+	last, err := c.Replication.Detach(ctx)
+	must(t, err)
+	waitFor(t, "b has all that c has", func() bool { return b.Monitor.Observe(ctx).Position.LSN >= last.LSN })
+	_, err = b.Replication.Detach(ctx)
+	must(t, err)
 	a.sql(t, "insert into notes values (1000, 'never sent')")
 	a.Kill(t)
 	aborted := b.promoteSkipping(t, 0)

@@ -313,10 +313,16 @@ func TestFailingCheckHasNoGoodOutputAfterAPowerCut(t *testing.T) {
 	waitFor(t, "a new check has no result", hasNoResult(" since"))
 	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
 	waitFor(t, "an expired check has no result", hasNoResult(" from check-runner"))
-	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
 	register(time.Hour) // so that it cannot expire while the agent runs
+	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
+	register(time.Hour) // stores the output with the definition
+	waitFor(t, "the servers see it pass", func() bool {
+		health, _ := checks.Health(t.Context())
+		return health[node][string(cluster.CheckStorage)].OK
+	})
 	server.Kill()
-	time.Sleep(2 * time.Second) // the agent would restore a result that is younger than its TTL
+	// The agent would restore a result that has not expired.
+	check(t, os.RemoveAll(filepath.Join(server.Config.DataDir, "checks/state")))
 	server.Restart()
 	var state registry.CheckState
 	waitFor(t, "the check fails", func() bool {

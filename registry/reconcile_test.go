@@ -21,7 +21,11 @@ func TestReconcileAfterRevert(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	kept := registrytest.Start(t, "127.10.1.81")
-	reverted := []*registrytest.Server{registrytest.Join(t, "127.10.1.82", "127.10.1.81"), registrytest.Join(t, "127.10.1.83", "127.10.1.81")}
+	// They name each other, because Consul saves the members that it knows only every 500 ms.
+	reverted := []*registrytest.Server{
+		registrytest.Join(t, "127.10.1.82", "127.10.1.83", "127.10.1.81"),
+		registrytest.Join(t, "127.10.1.83", "127.10.1.82", "127.10.1.81"),
+	}
 	all := append([]*registrytest.Server{kept}, reverted...)
 	snapshots := []string{t.TempDir(), t.TempDir()}
 	for _, s := range reverted {

@@ -80,7 +80,12 @@ func StartWith(t testing.TB, conf registry.AgentConfig) *Server {
 	if err := os.WriteFile(s.file, text, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(s.Kill)
+	t.Cleanup(func() {
+		s.Kill()
+		if text, _ := os.ReadFile(s.log); t.Failed() {
+			t.Logf("the log of %s ends with:\n%s", conf.Name, text[max(0, len(text)-2000):])
+		}
+	})
 	s.Restart()
 	return s
 }

@@ -90,6 +90,7 @@ func (w watched) allIsWell(t *testing.T) {
 	if r := understudy(t, filepath.Join(bin, "understudy"), "--root", t.TempDir(), "cluster", "check"); r.code != 3 || !strings.HasPrefix(r.out, "UNDERSTUDY UNKNOWN: ") {
 		t.Errorf("on a host without a cluster: %v", r)
 	}
+	w.waitCheck(t, "node3", 0, "UNDERSTUDY OK")
 	expect(t, w.command(t, "node3", "doctor"), 0, "ok        this host's daemons run", "ok        a standby has the commits")
 	expect(t, w.command(t, "node2", "alerts", "test"), 0, "ok      hook ", "ok      mail", "ok      webhook 1")
 	w.waitMail(t, "this is a test of the alerts from node2")
@@ -213,7 +214,7 @@ func (w watched) useProfile(t *testing.T) {
 		return nil
 	})
 	w.mustDev(t, "start", first)
-	w.waitHealthy(t, "node1", 3)
+	w.waitHealthy(t, first, 3)
 }
 
 // minority leaves one node. It has no Consul, and must still tell and remind.

@@ -34,6 +34,7 @@ func TestNewCA(t *testing.T) {
 	g.mustDev(t, "kill", "runner1")
 	expect(t, g.command(t, "node1", "certs", "rotate", "--ca"), 1, "runner1 does not answer", "nodes remove runner1")
 	g.mustDev(t, "start", "runner1")
+	g.waitHealthy(t, "runner1", 3)
 	epoch := g.waitHealthy(t, "node1", 3).Epoch
 	if now := g.trustedCAs(t, "node1"); fmt.Sprint(now) != fmt.Sprint(was) {
 		t.Errorf("a refused rotation changed the CAs from %v to %v", was, now)

@@ -320,7 +320,7 @@ func setActiveRefuses(t *testing.T, g *testCluster) {
 	g.mustDev(t, "kill", standby)
 	expect(t, g.cluster(t, s.Active, "set-active", standby, "--timeout", "30s"), 1, standby+" is offline")
 	g.mustDev(t, "start", standby)
-	if again := g.waitHealthy(t, "node1", 3); again.Epoch != s.Epoch || again.Active != s.Active {
+	if again := g.waitHealthy(t, standby, 3); again.Epoch != s.Epoch || again.Active != s.Active {
 		t.Errorf("unexpected active node or epoch: was %s in epoch %d, is %s in epoch %d", s.Active, s.Epoch, again.Active, again.Epoch)
 	}
 }
