@@ -23,8 +23,11 @@ var _ Journal = (*fakeJournal)(nil)
 
 var changing = regexp.MustCompile(`[0-9A-F]+/[0-9A-F]+`)
 var bytesOf = regexp.MustCompile(`\d+ bytes`)
+var commitsSince = regexp.MustCompile(`commits since 2000-01-01 [0-9:.]+`)
 
+// scrub replaces what depends on the order of timers that expire at the same instant.
 func scrub(s string) string {
+	s = commitsSince.ReplaceAllString(s, "commits since TIME")
 	return bytesOf.ReplaceAllString(changing.ReplaceAllString(s, "LSN"), "N bytes")
 }
 
