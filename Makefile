@@ -6,6 +6,7 @@ BIN     := $(CURDIR)/bin
 TAGS    := noquic
 VERSION ?= $(file <VERSION)
 DIST    ?= $(CURDIR)/dist
+FORMATS := deb rpm
 GO      := go
 PACKAGES ?= ./...
 BUILD   := CGO_ENABLED=0 $(GO) build -tags $(TAGS) -trimpath -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
@@ -28,10 +29,10 @@ build: setup ## the binaries, into bin/
 	@began=$$SECONDS; for p in $(PROGRAMS); do $(BUILD) -o $(BIN)/$$p ./cmd/$$p || exit 1; done; \
 	$(BUILD) -o $(BIN)/notes ./example/notes && echo "built into bin/ ($$((SECONDS-began)) s)"
 
-package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Consul included, into dist/
+package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Consul included, into dist/; FORMATS=deb for the .deb alone
 	@packaging/setup package
 	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do $(BUILD) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
-	packaging/package $(DIST) $(VERSION) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
+	packaging/package $(DIST) $(VERSION) $(FORMATS) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
 # The packages whose tests are fast and need no server, except for the tests in NEED_SERVER.
 FAST := api certs checkrunner cli/... cluster/... cmd/... configsync docs drill filesync/folders \
@@ -53,6 +54,9 @@ test: build vet ## all tests but those of "make e2e", most with the race detecto
 	@# What failed is listed again at the end, below the logs of whole clusters.
 	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; packaging/failures $(BIN)/test.txt; fi; exit $$ended
+
+# The lab's machines install only the .deb.
+e2e e2e-jobs e2e-ipv6 e2e-upgrade: FORMATS := deb
 
 e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
 	@packaging/setup test
