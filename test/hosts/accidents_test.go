@@ -9,9 +9,9 @@ import (
 	"github.com/understudy-ha/understudy/docs"
 )
 
-// TestAccidents has the accidents that operators have, while a client writes. No acknowledged write
+// testAccidents has the accidents that operators have, while a client writes. No acknowledged write
 // may be lost.
-func TestAccidents(t *testing.T) {
+func testAccidents(t *testing.T) {
 	h := newHostsWith(t, Options{Package: *prebuilt})
 	if h == nil {
 		return

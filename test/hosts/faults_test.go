@@ -15,8 +15,9 @@ import (
 )
 
 // injectFaults injects faults into the hosts while a client writes through the load balancer. It
-// reports the outages, and checks that no acknowledged write is lost.
-func (h *testCluster) injectFaults() {
+// reports the outages, and checks that no acknowledged write is lost. It upgrades the hosts to the
+// package next.
+func (h *testCluster) injectFaults(next string) {
 	w, stop := h.startClient()
 	r := &figures{h: h, w: w}
 	address := h.watchAddress()
@@ -38,7 +39,7 @@ func (h *testCluster) injectFaults() {
 	r.outage("handler-runner frozen", address.timed(h.frozenHandler("")))
 	// Consul frees the lock at once, but the address must wait for the end of the old lease.
 	r.outage("frozen, and PostgreSQL crashes", h.frozenHandler(h.killPostgres()))
-	r.outage("upgrade of all hosts", h.upgrade)
+	r.outage("upgrade of all hosts", func(before rig.Status) { h.upgrade(before, next) })
 	r.outageWithoutFailover("new certificates", func() { h.script("beta", "sudo understudy certs rotate") })
 
 	address.finish(r)
@@ -183,19 +184,25 @@ func (h *testCluster) cutOff(chains ...string) func(rig.Status) {
 // nextVersion is the version that the hosts are upgraded to.
 const nextVersion = "99.0.0"
 
+// buildNextVersion builds the package of nextVersion in a machine's clone of the repository. It
+// returns a copy on this host.
+func (h *testCluster) buildNextVersion(maker string) string {
+	h.t.Helper()
+	dist := "/home/" + lab.Admin + "/next"
+	h.t.Log(h.script(maker, "cd understudy && make package FORMATS=deb VERSION="+nextVersion+" DIST="+dist))
+	deb := strings.TrimSpace(h.script(maker, "basename next/understudy_*.deb"))
+	file := filepath.Join(h.Lab.Dir(), deb)
+	must(h.t, copyFile(h.ByName[maker].Path(dist+"/"+deb), file))
+	return file
+}
+
 // upgrade installs another version as the guides describe: the standbys one at a time, then a
 // hand-over, then the former active node. The cluster keeps working while the versions differ.
-func (h *testCluster) upgrade(before rig.Status) {
-	home := "/home/" + lab.Admin
-	const maker = "alpha"
-	h.script(maker, "cd understudy && make package VERSION="+nextVersion+" DIST="+home+"/next")
-	deb := h.script(maker, "basename next/understudy_*.deb")
-	deb = strings.TrimSpace(deb)
+func (h *testCluster) upgrade(before rig.Status, file string) {
+	deb := filepath.Base(file)
 	epoch := before.Epoch
 	install := func(name string) {
-		if name != maker {
-			must(h.t, copyFile(h.ByName[maker].Path(home+"/next/"+deb), h.ByName[name].Path(home+"/next/"+deb)))
-		}
+		must(h.t, copyFile(file, h.ByName[name].Path("/home/"+lab.Admin+"/next/"+deb)))
 		h.t.Log(h.script(name, "sudo apt-get install --yes ./next/"+deb+" 2>&1"))
 		if s := h.healthy(); s.Epoch != epoch {
 			h.t.Errorf("the upgrade of %s caused a failover: epoch %d, want %d", name, s.Epoch, epoch)
@@ -204,7 +211,7 @@ func (h *testCluster) upgrade(before rig.Status) {
 	for _, name := range before.Standbys() {
 		install(name)
 	}
-	mixed := h.script(maker, "sudo understudy cluster nodes list")
+	mixed := h.script("alpha", "sudo understudy cluster nodes list")
 	h.t.Log(mixed)
 	if strings.Count(mixed, nextVersion) != 2 {
 		h.t.Errorf("nodes list does not show two upgraded nodes:\n%s", mixed)
@@ -212,7 +219,7 @@ func (h *testCluster) upgrade(before rig.Status) {
 	h.script(before.Active, "sudo understudy cluster set-active "+before.Standbys()[0])
 	epoch = h.healthyAfter(before).Epoch
 	install(before.Active)
-	if all := h.script(maker, "sudo understudy cluster nodes list"); strings.Count(all, nextVersion) != 3 {
+	if all := h.script("alpha", "sudo understudy cluster nodes list"); strings.Count(all, nextVersion) != 3 {
 		h.t.Errorf("nodes list does not show three upgraded nodes:\n%s", all)
 	}
 }

@@ -15,22 +15,31 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-var prebuilt = flag.String("package", "", "the result of 'make package', for all tests but TestHosts, which builds its own")
+var prebuilt = flag.String("package", "", "the result of 'make package', for all tests but TestHosts/guides, which builds its own")
 
-// busy lets TestRedmine run while TestHosts builds and installs, but not while it measures outages.
+// busy keeps TestRedmine from running while TestHosts measures outages.
 var busy sync.RWMutex
 
-// TestHosts covers the life of a cluster on lab machines, from git clone to purge. A user with sudo
-// follows the guides as written. In between, the hosts suffer faults while a client writes
-// through the load balancer.
+// TestHosts runs its parts in turn, beside TestRedmine, so at most two clusters run at once. The
+// guides come last, because they wait for the end of TestRedmine.
 func TestHosts(t *testing.T) {
 	t.Parallel()
+	t.Run("accidents", testAccidents)
+	t.Run("guides", testGuides)
+}
+
+// testGuides covers the life of a cluster on lab machines, from git clone to purge. A user with
+// sudo follows the guides as written. In between, the hosts suffer faults while a client writes
+// through the load balancer.
+func testGuides(t *testing.T) {
 	ctx := t.Context()
 	h := newHosts(t)
 	if h == nil {
 		return
 	}
 	h.followReadme()
+	next := h.buildNextVersion("fresh")
+	must(t, h.ByName["fresh"].PowerCut(ctx))
 	rest, err := h.Install(ctx)
 	must(t, err)
 	h.checkAdopted()
@@ -45,7 +54,7 @@ func TestHosts(t *testing.T) {
 
 	busy.Lock()
 	defer busy.Unlock()
-	h.injectFaults()
+	h.injectFaults(next)
 	h.allGoDown()
 	if h.healthy().Active != "alpha" { // the guides assume this from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
@@ -136,7 +145,6 @@ func (h *testCluster) followReadme() {
 	blocks, err := docs.ForHosts("../../README.md")
 	must(h.t, err)
 	must(h.t, h.Run(h.t.Context(), blocks))
-	must(h.t, h.ByName["fresh"].PowerCut(h.t.Context()))
 }
 
 // checkAdopted checks that every member has the first host's existing database, and that Debian's
