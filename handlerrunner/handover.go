@@ -45,11 +45,12 @@ type request struct {
 // handOver moves the active role to another node without a failure. Callers prepare it in their own
 // goroutine; the driver then stops PostgreSQL and holds the election.
 //
-// A hand-over waits for files three times:
+// A hand-over waits for files four times:
 //
 //  1. for the backlog, while this node still serves clients;
-//  2. for the last uploads, when PostgreSQL has stopped and no more can be acknowledged;
-//  3. for whatever the second wait had no time for, while the successor merges it.
+//  2. for what the leader units have saved at their stop;
+//  3. for the last uploads, when PostgreSQL has stopped and no more can be acknowledged;
+//  4. for whatever the third wait had no time for, while the successor merges it.
 type handOver struct {
 	*Options
 	state      *stateStore
@@ -175,11 +176,7 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if err := h.lease.held().Update(try, handingOver); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
-	for _, unit := range h.LeaderUnits {
-		if err := h.units.stopOrKill(ctx, unit); err != nil {
-			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
-		}
-	}
+	h.stopLeaderUnits(ctx, r)
 	if err := h.recheckClaim(ctx, r.claim); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
@@ -207,6 +204,25 @@ func (h *handOver) run(ctx context.Context, r request) error {
 		h.Journal.Write(cluster.EventHeal, now.Elected.Epoch, fmt.Sprintf("%s yields to %s: %s", h.Node, r.target, r.why), nil)
 	}
 	return nil
+}
+
+// stopLeaderUnits also waits for what the units have saved at their stop. The target's units would
+// otherwise start with older files, and overwrite the newer ones. A host that shuts down names no
+// target, and has no time for that wait.
+func (h *handOver) stopLeaderUnits(ctx context.Context, r request) {
+	for _, unit := range h.LeaderUnits {
+		if err := h.units.stopOrKill(ctx, unit); err != nil {
+			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
+		}
+	}
+	if len(h.LeaderUnits) == 0 || r.target == "" {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, actionTimeout)
+	defer cancel()
+	if err := h.waitForFiles(ctx, r, 1, r.target); err != nil {
+		h.Log.Warn("the leader units may start before their last files arrive", "error", err)
+	}
 }
 
 // recheckClaim denies clients and judges the claim again. If a client has committed meanwhile, this

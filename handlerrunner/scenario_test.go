@@ -346,6 +346,10 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.answerTakes, err = time.ParseDuration(args[0])
 		return err
 	},
+	"files-take": func(_ *world, h *host, args []string) (err error) {
+		h.filesTake, err = time.ParseDuration(args[0])
+		return err
+	},
 	"start-takes": func(_ *world, h *host, args []string) (err error) {
 		h.pg.startTakes, err = time.ParseDuration(args[0])
 		return err

@@ -78,6 +78,7 @@ type host struct {
 	isolated    bool          // its network is gone
 	mute        bool          // it cannot reach Consul
 	answerTakes time.Duration // in an election
+	filesTake   time.Duration // to reach a standby
 	expired     bool          // its agent considers the checks failed
 	partition   string        // if set, it reaches only hosts in the same partition
 	idle        bool          // no client writes here
@@ -273,7 +274,7 @@ func (h *host) start() {
 		Known: filepath.Join(h.w.dir, h.name+".view.json"),
 		Peers: &fakePeers{h}, MinorityPeers: &fakePeers{h}, Journal: &fakeJournal{h},
 		Verdict:   h.report,
-		WaitFiles: filesArrive,
+		WaitFiles: h.waitFiles,
 		Files:     h.files,
 		Failing:   h.failing,
 		Storage:   func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
@@ -373,3 +374,20 @@ func (h *host) files() cluster.FilesReport {
 
 // filesArrive stands for file-sync, which has a simulator of its own.
 func filesArrive(context.Context, cluster.FilesWait) error { return nil }
+
+// waitFiles takes filesTake, as if the application had just written a large file.
+func (h *host) waitFiles(ctx context.Context, _ cluster.FilesWait) error {
+	h.w.mu.Lock()
+	takes := h.filesTake
+	h.w.mu.Unlock()
+	if takes == 0 {
+		return nil
+	}
+	if err := wait.Sleep(ctx, takes); err != nil {
+		return err
+	}
+	h.w.mu.Lock()
+	defer h.w.mu.Unlock()
+	h.w.note(h.name, "has sent its files")
+	return nil
+}
