@@ -75,3 +75,38 @@ func TestPreflightNamesLinesThatOverrideOurSettings(t *testing.T) {
 		}
 	}
 }
+
+// PostgreSQL ignores every reload while a file has such an error, so no failover would end.
+func TestReportNamesLineThatBlocksReloads(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	good, err := os.ReadFile(a.ConfigFile)
+	must(t, err)
+	for _, c := range []struct{ text, want string }{
+		{"work_men = 'secret'\n", "unrecognized configuration parameter"},
+		{"work_mem = 'secret\n", "syntax error"},
+		{"include 'missing.conf'\n", "could not open file"},
+		{"work_mem = 7MB\nwork_mem = 8MB\nsome_extension.option = 1\n", ""},
+		{"max_files_per_process = 777\n", ""}, // needs a restart
+		{"", ""},
+	} {
+		must(t, os.WriteFile(a.ConfigFile, good, 0o644))
+		where := fmt.Sprintf("line %d of %s", a.surround(t, "", c.text), a.ConfigFile)
+		a.sql(t, "select pg_reload_conf()")
+		r, err := a.Settings.ApplyShared(ctx, nil)
+		must(t, err)
+		named := strings.Contains(r.Problem, where) && strings.Contains(r.Problem, c.want)
+		if c.want == "" && r.Problem != "" || c.want != "" && !named || strings.Contains(r.Problem, "secret") {
+			t.Errorf("%q: got the problem %q, want %q", c.text, r.Problem, c.want)
+		}
+	}
+	// The removal of a setting that needs a restart is an error in pg_file_settings too.
+	a.Stop(t)
+	a.surround(t, "", "max_files_per_process = 777\n")
+	a.boot(t)
+	must(t, os.WriteFile(a.ConfigFile, good, 0o644))
+	if r, err := a.Settings.ApplyShared(ctx, nil); err != nil || r.Problem != "" {
+		t.Errorf("after a removal: got the problem %q, %v", r.Problem, err)
+	}
+}

@@ -179,6 +179,13 @@ const serverValueSQL = `case when source <> 'client' then current_setting(name) 
 // pins.
 const alteredSQL = `select lower(name) from pg_file_settings where sourcefile like '%/postgresql.auto.conf'`
 
+// fileErrorSQL describes the first error that makes PostgreSQL ignore all its files, or returns "".
+// A setting that only needs a restart has an error too, but then other rows are applied. The text
+// has no value, which may hold a password.
+const fileErrorSQL = `with f as (select * from pg_file_settings)
+	select coalesce((select error || coalesce(' in line ' || sourceline || ' of ' || sourcefile, '') from f
+		where error is not null and not exists (select from f where applied) order by seqno limit 1), '')`
+
 // reportShared uses a new session, because a pooled one may not have seen the reload yet.
 func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
 	c, err := s.sessions.connect(ctx)
@@ -196,6 +203,10 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	if err == nil {
 		err = c.QueryRow(ctx, asyncCommitsSQL).Scan(&r.AsyncCommits)
 	}
+	var fileError string
+	if err == nil {
+		err = c.QueryRow(ctx, fileErrorSQL).Scan(&fileError)
+	}
 	if err != nil {
 		return cluster.SettingsReport{}, err
 	}
@@ -205,6 +216,9 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	}
 	if len(overridden) > 0 {
 		r.Problem = fmt.Sprintf("ALTER SYSTEM overrides the cluster's %s; run 'alter system reset %s' there", strings.Join(overridden, ", "), overridden[0])
+	}
+	if fileError != "" {
+		r.Problem = fmt.Sprintf("PostgreSQL cannot reload its configuration, which blocks a failover: %s; correct the file and reload PostgreSQL", fileError)
 	}
 	return r, nil
 }
