@@ -22,16 +22,31 @@ type DataDir struct {
 // postmaster returns the PID of the server on the data directory, or 0. It verifies the PID in
 // postmaster.pid, which another process may have reused.
 func (d *DataDir) postmaster() int {
-	text, err := os.ReadFile(filepath.Join(d.cfg.DataDir, "postmaster.pid"))
-	if err != nil {
-		return 0
+	if pid, _ := d.readPIDFile(); pid > 0 && d.isOurs(pid) {
+		return pid
 	}
-	first, _, _ := strings.Cut(string(text), "\n")
-	pid, err := strconv.Atoi(strings.TrimSpace(first))
-	if err != nil || pid <= 0 || !d.isOurs(pid) {
-		return 0
+	return 0
+}
+
+// readPIDFile returns the PID and the status in postmaster.pid, or zero values.
+func (d *DataDir) readPIDFile() (pid int, status string) {
+	const statusLine = 7
+	text, _ := os.ReadFile(filepath.Join(d.cfg.DataDir, "postmaster.pid"))
+	lines := strings.Split(string(text), "\n")
+	pid, _ = strconv.Atoi(strings.TrimSpace(lines[0]))
+	if len(lines) > statusLine {
+		status = strings.TrimSpace(lines[statusLine])
 	}
-	return pid
+	return pid, status
+}
+
+// FinishShutdown turns a smart shutdown into a fast one. A smart shutdown refuses new sessions and
+// waits for the old ones, but ours never end, and every check passes on them. A server that is
+// already in a fast or an immediate shutdown ignores the signal.
+func (d *DataDir) FinishShutdown() {
+	if pid, status := d.readPIDFile(); status == "stopping" && pid > 0 && d.isOurs(pid) {
+		_ = syscall.Kill(pid, syscall.SIGINT) // it may have ended just now
+	}
 }
 
 // isOurs reports whether pid is a PostgreSQL process that runs in the data directory.

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -255,5 +256,23 @@ func testPreparePromotion(ctx context.Context, t *testing.T, a *rig) {
 	client := fmt.Sprintf("host=%s port=%d user=%s dbname=postgres", a.direct.SocketDir, a.direct.Port, pgrepl.JobsRole)
 	if _, err := pgx.Connect(ctx, client); err == nil || !strings.Contains(err.Error(), "pg_hba.conf rejects") {
 		t.Errorf("a client is not denied: %v", err)
+	}
+}
+
+// A smart shutdown refuses new sessions and waits for the old ones, and ours never end.
+func TestSmartShutdownEnds(t *testing.T) {
+	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.9")
+	a.boot(t)
+	_, err := a.Observe(t.Context()) // leaves a session in the pool
+	must(t, err)
+	must(t, syscall.Kill(a.PID(), syscall.SIGTERM))
+	for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(10 * time.Millisecond) {
+		o, _ := a.Observe(t.Context())
+		if _, err := os.Stat(filepath.Join(a.DataDir, "postmaster.pid")); err != nil && o.Running == cluster.No {
+			return
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("the server still runs: %+v", o)
+		}
 	}
 }

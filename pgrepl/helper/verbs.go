@@ -72,6 +72,7 @@ func (s *Server) verbs() map[string]verb {
 	pg := s.Postgres
 	return map[string]verb{
 		"observe": returning(func(ctx context.Context) (pgrepl.Observation, error) {
+			pg.Data.FinishShutdown()
 			o := pg.Monitor.Observe(ctx)
 			o.Complete = cluster.TriOf(pg.Data.Complete())
 			return o, nil
