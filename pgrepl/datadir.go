@@ -113,18 +113,29 @@ func (d *DataDir) resetOverridden() error {
 }
 
 // resetListenAddresses removes listen_addresses from a postgresql.auto.conf that came from another
-// node. Only "*" is right on every host.
+// node, unless the value fits every host.
 func (d *DataDir) resetListenAddresses() error {
 	text, err := d.user.readOptional(d.autoConf())
 	kept := strings.Join(slices.DeleteFunc(strings.SplitAfter(text, "\n"), func(line string) bool {
 		set := parseSetting(line)
-		return set.name == "listen_addresses" && set.value != "*"
+		return set.name == "listen_addresses" && !fitsEveryHost(set.value)
 	}), "")
 	if err != nil || kept == text {
 		return err
 	}
 	d.cfg.Logger.Warn("undoing the source's ALTER SYSTEM, because this node has other addresses", "setting", "listen_addresses")
 	return d.user.writeFile(d.autoConf(), kept, 0o600)
+}
+
+// fitsEveryHost reports whether a value of listen_addresses has only wildcards and loopback
+// addresses.
+func fitsEveryHost(list string) bool {
+	for address := range strings.SplitSeq(strings.ToLower(list), ",") {
+		if !slices.Contains([]string{"*", "0.0.0.0", "::", "localhost", "127.0.0.1", "::1"}, strings.Trim(address, ` "`)) {
+			return false
+		}
+	}
+	return true
 }
 
 func overriddenIn(autoConf string) string {

@@ -25,3 +25,14 @@ func TestReusedPIDIsNotThePostmaster(t *testing.T) {
 		t.Errorf("process %d counts as the postmaster", pid)
 	}
 }
+
+func TestOnlyListenAddressesOfEveryHostAreKept(t *testing.T) {
+	for list, want := range map[string]bool{
+		"*": true, "0.0.0.0": true, "0.0.0.0, ::": true, "LocalHost,127.0.0.1, ::1": true, `"::"`: true,
+		"10.0.0.2": false, "localhost,10.0.0.2": false, "*,db2": false, "": false,
+	} {
+		if got := fitsEveryHost(list); got != want {
+			t.Errorf("%q: got %t", list, got)
+		}
+	}
+}
