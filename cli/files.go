@@ -80,7 +80,9 @@ func printFileNotes(w io.Writer, rows []nodeRow) {
 		if lag := r.Files.Lacks; lag != nil && lag.Changes > 0 {
 			notes = append(notes, fmt.Sprintf("%s lacks %s", r.Name, lag))
 		}
-		notes = append(notes, r.Files.Warnings...)
+		for _, warning := range r.Files.Warnings {
+			notes = append(notes, cluster.OneLine(warning))
+		}
 	}
 	if len(notes) > 0 {
 		fmt.Fprintf(w, "\nFiles: %s\n", strings.Join(notes, "\nFiles: "))

@@ -41,3 +41,11 @@ func TestColumnsOfEachKind(t *testing.T) {
 		}
 	}
 }
+
+func TestFileNotesHaveNoTerminalEscapes(t *testing.T) {
+	var out strings.Builder
+	printFileNotes(&out, []nodeRow{{Files: filesRow{Warnings: []string{"one\x1b[2J\ntwo"}}}})
+	if got, want := out.String(), "\nFiles: one [2J two\n"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
