@@ -127,15 +127,19 @@ func (d *DataDir) resetListenAddresses() error {
 	return d.user.writeFile(d.autoConf(), kept, 0o600)
 }
 
-// fitsEveryHost reports whether a value of listen_addresses has only wildcards and loopback
-// addresses.
-func fitsEveryHost(list string) bool {
+// fitsEveryHost reports whether a value of listen_addresses has a wildcard, and otherwise only
+// loopback addresses.
+func fitsEveryHost(list string) (fits bool) {
 	for address := range strings.SplitSeq(strings.ToLower(list), ",") {
-		if !slices.Contains([]string{"*", "0.0.0.0", "::", "localhost", "127.0.0.1", "::1"}, strings.Trim(address, ` "`)) {
+		switch strings.Trim(address, ` "`) {
+		case "*", "0.0.0.0", "::":
+			fits = true
+		case "localhost", "127.0.0.1", "::1":
+		default:
 			return false
 		}
 	}
-	return true
+	return fits
 }
 
 func overriddenIn(autoConf string) string {

@@ -28,8 +28,8 @@ func TestReusedPIDIsNotThePostmaster(t *testing.T) {
 
 func TestOnlyListenAddressesOfEveryHostAreKept(t *testing.T) {
 	for list, want := range map[string]bool{
-		"*": true, "0.0.0.0": true, "0.0.0.0, ::": true, "LocalHost,127.0.0.1, ::1": true, `"::"`: true,
-		"10.0.0.2": false, "localhost,10.0.0.2": false, "*,db2": false, "": false,
+		"*": true, "0.0.0.0": true, "0.0.0.0, ::": true, "LocalHost,0.0.0.0, ::1": true, `"::"`: true,
+		"10.0.0.2": false, "localhost,10.0.0.2": false, "*,db2": false, "": false, "localhost": false,
 	} {
 		if got := fitsEveryHost(list); got != want {
 			t.Errorf("%q: got %t", list, got)
