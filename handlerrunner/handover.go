@@ -176,7 +176,14 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if err := h.lease.held().Update(try, handingOver); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
-	h.stopLeaderUnits(ctx, r)
+	for _, unit := range h.LeaderUnits {
+		if err := h.units.stopOrKill(ctx, unit); err != nil {
+			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
+		}
+	}
+	if err := h.waitForSavedFiles(ctx, r, successors); err != nil {
+		return fmt.Errorf("hand over: %w", err)
+	}
 	if err := h.recheckClaim(ctx, r.claim); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
@@ -206,23 +213,32 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	return nil
 }
 
-// stopLeaderUnits also waits for what the units have saved at their stop. The target's units would
-// otherwise start with older files, and overwrite the newer ones. A host that shuts down names no
-// target, and has no time for that wait.
-func (h *handOver) stopLeaderUnits(ctx context.Context, r request) {
-	for _, unit := range h.LeaderUnits {
-		if err := h.units.stopOrKill(ctx, unit); err != nil {
-			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
-		}
+// waitForSavedFiles waits for what the leader units have saved at their stop. The successor's units
+// would otherwise start with older files, and overwrite the newer ones. It fails only if the
+// hand-over becomes impossible meanwhile.
+func (h *handOver) waitForSavedFiles(ctx context.Context, r request, nodes []string) error {
+	if shutsDown := r.target == "" && !r.manual; shutsDown || len(h.LeaderUnits) == 0 {
+		return nil
 	}
-	if len(h.LeaderUnits) == 0 || r.target == "" {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, actionTimeout)
+	timeout, cancel := context.WithTimeout(ctx, actionTimeout)
 	defer cancel()
-	if err := h.waitForFiles(ctx, r, 1, r.target); err != nil {
+	ctx, abort := context.WithCancelCause(timeout)
+	defer abort(nil)
+	go func() {
+		for wait.Sleep(ctx, time.Second) == nil {
+			if err := h.check(ctx, r); err != nil {
+				abort(err)
+			}
+		}
+	}()
+	err := h.waitForFiles(ctx, r, len(nodes), nodes...)
+	if ctx.Err() != nil && timeout.Err() == nil {
+		return context.Cause(ctx)
+	}
+	if err != nil {
 		h.Log.Warn("the leader units may start before their last files arrive", "error", err)
 	}
+	return nil
 }
 
 // recheckClaim denies clients and judges the claim again. If a client has committed meanwhile, this
