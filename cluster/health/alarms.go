@@ -54,6 +54,8 @@ func (s Snapshot) CanJudge(a Alarm) bool {
 		return len(n.Report.Vitals.Jobs.Jobs) > 0 || !n.Report.Vitals.At.IsZero() && n.Report.Vitals.Jobs.Declared == ""
 	case a.Kind == FilesHeld:
 		return !n.Report.Files.At.IsZero()
+	case a.Kind == Application:
+		return n.Online && !n.lacksResults()
 	}
 	return n.Online
 }

@@ -269,4 +269,7 @@ func TestACheckWithoutAResultBlamesCheckRunner(t *testing.T) {
 	if got := Alarms(s); len(got) != 1 || !strings.HasPrefix(got[0].Text, "check-runner does not work") {
 		t.Errorf("got %+v", got)
 	}
+	if failing := (Alarm{Kind: Application, Node: "a"}); s.CanJudge(failing) || !healthy().CanJudge(failing) {
+		t.Error("only a working check-runner may clear the alarm of an application check")
+	}
 }

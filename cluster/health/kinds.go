@@ -51,6 +51,7 @@ const (
 )
 
 // fromVitals lists the kinds that a node's monitor reports. They are not cleared while it is down.
+// An alarm without a node depends on the active node's monitor.
 var fromVitals = []Kind{KeptWrites, Disk, Certificate, Backup, BackupDrill, JobsStuck, Channel}
 
 // Rule describes a kind of trouble.
