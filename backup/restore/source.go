@@ -300,12 +300,17 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 		paths = append(paths, f.Path)
 	}
 	batches := slices.Collect(slices.Chunk(paths, maxNames))
-	if all := p.listed[cluster.FilePath(id)]; len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil {
-		batches = [][]cluster.FilePath{nil}
+	restore := func(batch []cluster.FilePath) error {
+		p.Show.Tick(fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8]))
+		return p.repo.Files.Restore(ctx, id, dir, batch)
+	}
+	all := p.listed[cluster.FilePath(id)]
+	// The whole backup may fail for something that is not needed, such as a device.
+	if len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil && restore(nil) == nil {
+		batches = nil
 	}
 	for _, batch := range batches {
-		p.Show.Tick(fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8]))
-		if err := p.repo.Files.Restore(ctx, id, dir, batch); err != nil {
+		if err := restore(batch); err != nil {
 			return err
 		}
 	}

@@ -17,7 +17,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/configsync"
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // Between two backups, one file was created before the restored time and one was written after it.
@@ -50,6 +52,36 @@ func TestRestoreListsTheFilesInDoubt(t *testing.T) {
 	}
 	if list, err := os.ReadFile(got.InDoubt); string(list) != `"/data/later\n"`+"\n" {
 		t.Errorf("in doubt are %q (%v)", list, err)
+	}
+}
+
+// restic saves a device, but may not create one.
+func TestRestoreSkipsADevice(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	t.Parallel()
+	ctx, h := t.Context(), newHost(t)
+	folder := filepath.Join(h.Layout.Root, "data")
+	h.Config.Files = []config.Folder{{Path: folder}}
+	user, err := command.As(pgtest.User(t))
+	must(t, err)
+	repo := &restic.Repository{User: user, Location: pgtest.Dir(t), Key: "key", CacheDir: pgtest.Dir(t)}
+	must(t, errors.Join(user.Own(repo.Location), user.Own(repo.CacheDir)))
+	must(t, errors.Join(os.MkdirAll(folder+"/dev", 0o755), syscall.Mknod(folder+"/dev/urandom", syscall.S_IFCHR|0o644, 1<<8|9), repo.Init(ctx)))
+	for _, name := range []string{"a", "b", "c", "d"} {
+		must(t, os.WriteFile(filepath.Join(folder, name), []byte(name), 0o644))
+	}
+	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, h.Layout.Root, []string{"data"}, func(string) {}))
+	all, err := repo.List(ctx)
+	must(t, errors.Join(err, os.RemoveAll(folder), os.Mkdir(folder, 0o755)))
+
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, point: backup.Point{At: all[0].At, Before: all[0], After: all[0]},
+		work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
+	got := Extracted{Files: t.TempDir() + "/files"}
+	must(t, from.extractFiles(ctx, Extract{Dir: filepath.Dir(got.Files)}, &got))
+	if text, err := os.ReadFile(got.Files + "/data/d"); string(text) != "d" {
+		t.Errorf("got %q, %v", text, err)
 	}
 }
 
