@@ -255,14 +255,27 @@ func (s *Setup) login(ctx context.Context) ([]string, error) {
 	return login, nil
 }
 
+// closedSQL lists the databases that pg_dumpall would skip without a word.
+const closedSQL = `select string_agg(quote_ident(datname), ', ') from pg_database where not datallowconn and datname <> 'template0'`
+
 // Dump writes all databases and roles as SQL.
 func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 	login, err := s.login(ctx)
 	if err != nil {
 		return l, err
 	}
-	out, err := s.user.Run(ctx, command.Op{Label: "read the locale",
-		Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c", localeSQL}, login...), Env: pinned.Env()})
+	query := func(label, sql string) (string, error) {
+		return s.user.Run(ctx, command.Op{Label: label,
+			Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c", sql}, login...), Env: pinned.Env()})
+	}
+	closed, err := query("list the databases", closedSQL)
+	if err != nil {
+		return l, err
+	}
+	if closed = strings.TrimSpace(closed); closed != "" {
+		return l, fmt.Errorf("a dump would leave out databases that allow no connections: %s; run 'alter database NAME allow_connections true'", closed)
+	}
+	out, err := query("read the locale", localeSQL)
 	if err != nil {
 		return l, err
 	}

@@ -126,8 +126,8 @@ func TestCommitTimesWithoutTheFork(t *testing.T) {
 	check("without the last commit", recycle)
 }
 
-// With archive_mode, a promotion renames the last segment of the old timeline to *.partial. Here two
-// promotions happen in one segment, and the first row's record begins in the segment before.
+// With archive_mode, a promotion renames the last segment of the old timeline to *.partial. Here
+// two promotions happen in one segment, and the first row's record begins in the segment before.
 func TestDivergenceAcrossPartialSegments(t *testing.T) {
 	t.Parallel()
 	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.25")

@@ -126,6 +126,15 @@ func TestDumpKeepsMoneyOfEveryLocale(t *testing.T) {
 	wantRow(t, scratch, "shop", "$7.89")
 }
 
+func TestDumpRefusesAClosedDatabase(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.71.6.29")
+	n.sql(t, "create database shop allow_connections false")
+	if _, err := n.Setup.Dump(ctxOf(t), &bytes.Buffer{}); err == nil || !strings.Contains(err.Error(), "shop") {
+		t.Errorf("got %v, want an error that names the database", err)
+	}
+}
+
 // An older dump has money in the format of its database.
 func TestLoadPinsMoneyOnlyIfTheDumpHas(t *testing.T) {
 	t.Parallel()
