@@ -17,7 +17,8 @@ import (
 // For a backup on a standby, pgBackRest starts a second process on the primary's host. It would use
 // ssh for that. It gets this program instead, which reaches the primary over the cluster's API:
 //
-//	pgBackRest → Tunnel → socket → backup-runner → HTTPS → handler-runner → postgres-helper → pgBackRest
+//	pgBackRest → Tunnel → socket → backup-runner → HTTPS →
+//	handler-runner → postgres-helper → pgBackRest
 //
 // Tunnel cannot call the API itself, because PostgreSQL's user cannot read the node's key.
 

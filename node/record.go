@@ -62,7 +62,8 @@ func LoadRecord(file string) (Record, error) {
 	return r, err
 }
 
-// Options returns the options that applied when the record was last written.
+// Options returns the options as they were when the record was read. They may be outdated, so use
+// them only until Consul answers.
 func (r Record) Options() cluster.Options { return r.Info.Options.With(r.Node.Options) }
 
 // Update copies from a view what must be known before Consul runs: the options, and the addresses

@@ -6,16 +6,6 @@
 // decide. An empty store is reported as empty; the caller decides whether the cluster is new or has
 // lost its state.
 //
-// The keys are:
-//
-//	understudy/cluster       cluster.Info
-//	understudy/nodes/NAME    cluster.Node
-//	understudy/elected       cluster.Assignment
-//	understudy/leader        cluster.Leader, held by a session
-//	understudy/sync          cluster.SyncSet
-//	understudy/removed/NAME  cluster.Tombstone
-//	understudy-events/ID     Event
-//	understudy-tokens/ID     Token
-//
-// Watch covers only the prefix understudy/, so events and tokens do not wake the daemons.
+// docs/reference/paths.md lists the keys. Watch covers only the prefix understudy/, so events and
+// tokens do not wake the daemons.
 package registry
