@@ -81,7 +81,7 @@ func New(ctx context.Context, o Options) (*Hosts, error) {
 		adapt: strings.NewReplacer(
 			"REPOSITORY", repository, "10.0.0.", prefix,
 			// One package of tests shows that the command works on a fresh host.
-			"make test", "make test PACKAGES=./node/...",
+			"make test", "make test PACKAGES=./node/config",
 		),
 	}
 	if err := h.prepareMounts(ctx); err != nil {
