@@ -147,6 +147,7 @@ func printAppChecks(w io.Writer, checks cluster.AppChecks) {
 // waitForApplication waits while the application is loading on the target of a hand-over. It leaves
 // all other problems to the active node, which refuses the target.
 func (m *member) waitForApplication(ctx context.Context, p *progress, target cluster.Node) error {
+	m.waitForUnits(ctx, target)
 	var last cluster.AppCheck
 	loaded := func() (bool, error) {
 		try, cancel := context.WithTimeout(ctx, reportTimeout)
@@ -167,5 +168,17 @@ func (m *member) waitForApplication(ctx context.Context, p *progress, target clu
 			return fmt.Errorf("%w: %s", err, cluster.OneLine(cluster.AppChecks{last}.Problem()))
 		}
 		return nil
+	})
+}
+
+// waitForUnits gives a node a moment to notice that its units have started. Its report may be older
+// than a 'systemctl start' right before this command.
+func (m *member) waitForUnits(ctx context.Context, n cluster.Node) {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	isDown := func(u cluster.Unit) bool { return !u.Leader && u.Running != cluster.Yes }
+	_ = wait.Until(ctx, 100*time.Millisecond, func() (bool, error) { // the active node refuses it later
+		r, err := m.peers.Report(ctx, n)
+		return !slices.ContainsFunc(r.Services, isDown), err
 	})
 }
