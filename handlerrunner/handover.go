@@ -26,7 +26,7 @@ const (
 	successorTimeout = 5 * time.Second
 )
 
-// errNoConsul ends a hand-over before it has stopped anything.
+// errNoConsul ends a hand-over before it has stopped PostgreSQL, so the caller may repeat it.
 var errNoConsul = errors.New("Consul is unavailable")
 
 // request asks the driver for a hand-over or a forced election.
@@ -289,7 +289,7 @@ func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Tim
 	}, began)
 }
 
-// check refuses a hand-over that cannot succeed, before anything is stopped.
+// check refuses a hand-over that cannot succeed. It needs a running PostgreSQL.
 func (h *handOver) check(ctx context.Context, r request) error {
 	if valid, _ := h.lease.valid(time.Now()); !valid || h.lease.held() == nil || h.state.get().State != cluster.Active {
 		return fmt.Errorf("%s is not the active node", h.Node)
