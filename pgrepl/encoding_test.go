@@ -123,6 +123,10 @@ func TestPinnedSettingsDoNotHideThoseOfTheCluster(t *testing.T) {
 	if err != nil || !maps.Equal(r.Values, want) {
 		t.Errorf("got %v, %v; want %v", r.Values, err, want)
 	}
+	// PostgreSQL takes this zone on its command line. In a file it is a syntax error.
+	if n.Settings.CheckShared(ctxOf(t), cluster.Options{"timezone": `<A\'B>1`}) == nil {
+		t.Error("a value with a backslash passes")
+	}
 }
 
 // The client encodings of these databases cannot hold their text.

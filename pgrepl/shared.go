@@ -87,6 +87,9 @@ func (s *Settings) checkSharedNames(ctx context.Context, settings cluster.Option
 		if !slices.Contains(allowed, name) {
 			return fmt.Errorf("%q is not a setting for tuning or logging; root can set others under postgres.parameters in understudy.yaml", name)
 		}
+		if strings.Contains(settings[name], `\`) { // an escape in the file, but not in the trial
+			return fmt.Errorf("parameter %s: the value has a backslash", name)
+		}
 	}
 	return checkParameters(settings)
 }
