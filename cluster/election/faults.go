@@ -12,6 +12,9 @@ const (
 	provenAfter = 5 * time.Minute
 	// brokenFolderAfter is how long a folder may fail on the active node before it hands over.
 	brokenFolderAfter = 5 * time.Second
+	// changesInFlight is how many changes a standby may lack and still take over from a broken
+	// folder. They were under way when it broke, so waiting does not bring them.
+	changesInFlight = 100
 )
 
 // Fault is a reason for the active node to hand over, if a standby would do better. Otherwise the
@@ -33,7 +36,8 @@ const (
 // such as a recent failure of the application, does so only if the fault is local.
 func (f Fault) IsCuredBy(r cluster.Report, m *cluster.Maintenance) bool {
 	if f == FolderFault {
-		return !r.Files.At.IsZero() && r.Files.Problem == "" && r.Files.Lacks.Changes == 0 && !r.CollationsDiffer
+		works := !r.Files.At.IsZero() && r.Files.Problem == ""
+		return works && r.Files.Lacks.Changes <= changesInFlight && !r.CollationsDiffer
 	}
 	return r.Checks.Outside(m).Steady() && (r.Warning == "" || f == LocalAppFault && !r.CollationsDiffer)
 }

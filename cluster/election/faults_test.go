@@ -54,7 +54,8 @@ func TestFaultIsCuredBy(t *testing.T) {
 		{"a check is not steady", cluster.Report{Files: files, Checks: cluster.AppChecks{{Status: cluster.AppStarting}}}, []Fault{FolderFault}},
 		{"its files are unknown", cluster.Report{}, app},
 		{"its files fail", cluster.Report{Files: cluster.FilesReport{At: at, Problem: "full"}}, app},
-		{"it lacks a file", cluster.Report{Files: cluster.FilesReport{At: at, Lacks: cluster.FilesLag{Changes: 1}}}, app},
+		{"it lacks the last upload", cluster.Report{Files: cluster.FilesReport{At: at, Lacks: cluster.FilesLag{Changes: 1}}}, all},
+		{"it lacks many files", cluster.Report{Files: cluster.FilesReport{At: at, Lacks: cluster.FilesLag{Changes: 101}}}, app},
 	} {
 		for _, f := range all {
 			if got, want := f.IsCuredBy(c.standby, nil), slices.Contains(c.cures, f); got != want {
