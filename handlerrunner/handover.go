@@ -176,12 +176,7 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if err := h.lease.held().Update(try, handingOver); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
-	for _, unit := range h.LeaderUnits {
-		if err := h.units.stopOrKill(ctx, unit); err != nil {
-			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
-		}
-	}
-	if err := h.waitForSavedFiles(ctx, r, successors); err != nil {
+	if err := h.stopLeaderUnits(ctx, r, successors); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
 	if err := h.recheckClaim(ctx, r.claim); err != nil {
@@ -213,27 +208,32 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	return nil
 }
 
-// waitForSavedFiles waits for what the leader units have saved at their stop. The successor's units
-// would otherwise start with older files, and overwrite the newer ones. It fails only if the
+// stopLeaderUnits stops them, and waits for what they have saved at their stop. The successor's
+// units would otherwise start with older files, and overwrite the newer ones. It fails only if the
 // hand-over becomes impossible meanwhile.
-func (h *handOver) waitForSavedFiles(ctx context.Context, r request, nodes []string) error {
-	if shutsDown := r.target == "" && !r.manual; shutsDown || len(h.LeaderUnits) == 0 {
-		return nil
-	}
-	timeout, cancel := context.WithTimeout(ctx, actionTimeout)
-	defer cancel()
-	ctx, abort := context.WithCancelCause(timeout)
+func (h *handOver) stopLeaderUnits(ctx context.Context, r request, nodes []string) error {
+	possible, abort := context.WithCancelCause(ctx)
 	defer abort(nil)
 	go func() {
-		for wait.Sleep(ctx, time.Second) == nil {
-			if err := h.check(ctx, r); err != nil {
+		for wait.Sleep(possible, time.Second) == nil {
+			if err := h.check(possible, r); err != nil {
 				abort(err)
 			}
 		}
 	}()
-	err := h.waitForFiles(ctx, r, len(nodes), nodes...)
-	if ctx.Err() != nil && timeout.Err() == nil {
-		return context.Cause(ctx)
+	for _, unit := range h.LeaderUnits {
+		if err := h.units.stopOrKill(ctx, unit); err != nil {
+			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
+		}
+	}
+	if shutsDown := r.target == "" && !r.manual; shutsDown || len(h.LeaderUnits) == 0 {
+		return nil
+	}
+	try, cancel := context.WithTimeout(possible, actionTimeout)
+	defer cancel()
+	err := h.waitForFiles(try, r, len(nodes), nodes...)
+	if possible.Err() != nil {
+		return context.Cause(possible)
 	}
 	if err != nil {
 		h.Log.Warn("the leader units may start before their last files arrive", "error", err)

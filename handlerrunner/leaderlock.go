@@ -99,7 +99,9 @@ func (l *leaderLock) reacquire(ctx context.Context, epoch cluster.Epoch, checksM
 		}
 	}
 	last, db, state := l.view.get().Leader, l.db.cached(), l.state.get()
-	open := (state.State == cluster.Active || state.State == cluster.Paused) && db.Primary == cluster.Yes && !last.HandingOver
+	// A hand-over runs only in the state Active. In a pause, its mark remains from an aborted one.
+	stays := state.State == cluster.Active && !last.HandingOver || state.State == cluster.Paused
+	open := stays && db.Primary == cluster.Yes
 	if !open || last.Node != l.Node || last.Epoch != epoch || state.LockEpoch != epoch || db.Position.Timeline != last.Timeline {
 		return nil, errors.New("retake the lock: it was last held for another epoch, or PostgreSQL is closed or on another timeline")
 	}
