@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/watcher"
@@ -70,6 +71,7 @@ func examine(c *urfave.Context) []finding {
 	if h.Record.Member && !h.Record.Removed {
 		findings = append(findings, outcome("this host's daemons run", checkDaemons(c.Context, h))...)
 		findings = append(findings, outcome("systemd does not start the application by itself", membership.CheckUnits(c.Context, h))...)
+		findings = append(findings, judgeLandlock(h, command.HasLandlock())...)
 	}
 	m, err := openMember(c)
 	if err != nil {
@@ -100,6 +102,21 @@ func judgePings(hosts []netip.Addr, reached cluster.Tri) []finding {
 		}}
 	}
 	return nil
+}
+
+// judgeLandlock returns a finding for a host that backs up folders.
+func judgeLandlock(h *node.Host, hasLandlock bool) []finding {
+	switch {
+	case h.Record.Node.Kind != cluster.Manager || h.Config.Backup == nil || len(h.Config.Files) == 0:
+		return nil
+	case hasLandlock:
+		return outcome("this host has Landlock, which confines the backups of files", nil)
+	}
+	return []finding{{
+		Result: string(health.Warning),
+		Text:   "this host has no Landlock, so the application's user can get any file of the host into a backup",
+		Remedy: "Boot a kernel that lists landlock in /sys/kernel/security/lsm, such as Debian's. In a container, also allow the system calls landlock_*.",
+	}}
 }
 
 // outcome returns one finding for each line of err, or a good one.

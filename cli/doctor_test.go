@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 )
 
 func TestDoctorJudgesPings(t *testing.T) {
@@ -18,6 +20,29 @@ func TestDoctorJudgesPings(t *testing.T) {
 		printFindings(&out, judgePings([]netip.Addr{netip.MustParseAddr("10.0.0.1")}, reached))
 		if got, _, _ := strings.Cut(strings.TrimSpace(out.String()), ","); got != want {
 			t.Errorf("%v: got %q, want %q", reached, got, want)
+		}
+	}
+}
+
+func TestDoctorWarnsOfBackupsWithoutLandlock(t *testing.T) {
+	backup, folders := &config.Backup{}, []config.Folder{{Path: "/srv"}}
+	for name, c := range map[string]struct {
+		kind        cluster.Kind
+		conf        config.Config
+		hasLandlock bool
+		want        string
+	}{
+		"no Landlock": {cluster.Manager, config.Config{Backup: backup, Files: folders}, false, "warning"},
+		"Landlock":    {cluster.Manager, config.Config{Backup: backup, Files: folders}, true, "ok"},
+		"no backups":  {cluster.Manager, config.Config{Files: folders}, false, ""},
+		"no folders":  {cluster.Manager, config.Config{Backup: backup}, false, ""},
+		"a runner":    {cluster.Runner, config.Config{Backup: backup, Files: folders}, false, ""},
+	} {
+		var out strings.Builder
+		h := &node.Host{Config: c.conf, Record: node.Record{Node: cluster.Node{Kind: c.kind}}}
+		printFindings(&out, judgeLandlock(h, c.hasLandlock))
+		if got, _, _ := strings.Cut(out.String(), " "); got != c.want {
+			t.Errorf("%s: got %q, want %q", name, &out, c.want)
 		}
 	}
 }

@@ -10,6 +10,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// HasLandlock reports whether Op.Readable has an effect in this process.
+func HasLandlock() bool {
+	_, _, errno := unix.Syscall(unix.SYS_LANDLOCK_CREATE_RULESET, 0, 0, unix.LANDLOCK_CREATE_RULESET_VERSION)
+	return errno == 0
+}
+
 // restrictReads limits the files that the locked thread and its programs can read, whatever their
 // capabilities. It cannot be undone. Without Landlock it does nothing.
 func restrictReads(paths []string) error {
