@@ -111,6 +111,9 @@ func (p *progress) end(name string, err error) {
 		mark = "FAILED"
 	}
 	fmt.Fprintf(p.w, "%s  %s (%.1f s)\n", mark, name, time.Since(p.began).Seconds())
+	if errors.Is(errors.Unwrap(err), membership.ErrSkipped) {
+		p.Note(err.Error())
+	}
 }
 
 // Note shows a line in the middle of a step.

@@ -178,7 +178,8 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 const withdrawTimeout = 30 * time.Second
 
 // withdraw waits until a reachable node has seen its removal and stopped, because it needs Consul
-// until then. An unreachable node learns of its removal when it returns.
+// until then. An unreachable node learns of its removal when it returns. The removal continues even
+// if the node does not stop in time.
 func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
 	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
 	defer cancel()
@@ -193,7 +194,8 @@ func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
 			missed++
 		}
 		if wait.Sleep(ctx, 200*time.Millisecond) != nil {
-			return nil
+			return fmt.Errorf("%w: %s has not reported that it has stopped, so its database and units may still run; "+
+				"see 'journalctl -u %s' on that host, or shut it down", ErrSkipped, n.Name, handlerUnit)
 		}
 	}
 	return nil

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"math"
 	"net"
 	"net/http/httptest"
 	"sync/atomic"
@@ -72,6 +73,13 @@ func TestRemovalWaitsUntilTheNodeHasLeft(t *testing.T) {
 	must(t, r.withdraw(t.Context(), removed))
 	if got := calls.Load(); got != callsWhileStopping+1 {
 		t.Errorf("the wait ended after %d calls, want %d", got, callsWhileStopping+1)
+	}
+
+	calls.Store(math.MinInt32) // it never stops
+	short, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
+	if err := r.withdraw(short, removed); !errors.Is(err, ErrSkipped) {
+		t.Errorf("the wait in vain ended with %v, want ErrSkipped", err)
 	}
 
 	server.Close()

@@ -29,7 +29,8 @@ var ErrMember = errors.New("this host is already a member of a cluster")
 // Progress shows a step when it begins, and again when it is done.
 type Progress func(step string, done bool, err error)
 
-// ErrSkipped tells a Progress that a step could not run, and that the command continues.
+// ErrSkipped tells a Progress that a step could not run or finish, and that the command continues.
+// An error that wraps it has a warning for the operator.
 var ErrSkipped = errors.New("skipped")
 
 type step struct {
