@@ -231,11 +231,15 @@ type Locale struct {
 
 	// HasPinnedMoney is false in older snapshots, whose money has the format of its database.
 	HasPinnedMoney bool `json:"pinned_money,omitempty"`
+
+	// HasDataChecksums is false in older snapshots too.
+	HasDataChecksums bool `json:"data_checksums,omitempty"`
 }
 
 // localeSQL reads the defaults from the files, because a session has the settings of its database.
 const localeSQL = `with files as (select lower(name) as name, setting, seqno from pg_file_settings where error is null)
 	select json_build_object('encoding', pg_encoding_to_char(encoding), 'collate', datcollate, 'ctype', datctype,
+		'data_checksums', current_setting('data_checksums')::boolean,
 		'timezone', (select setting from files where name = 'timezone' order by seqno desc limit 1),
 		'default_text_search_config', (select setting from files where name = 'default_text_search_config' order by seqno desc limit 1))
 	from pg_database where datname = 'postgres'`

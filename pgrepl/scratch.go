@@ -225,8 +225,12 @@ func (s *Scratch) DumpTable(ctx context.Context, database, table string, to io.W
 // Load creates a server in the directory from what Setup.Dump wrote, also on an earlier major
 // version. It stops at the first error.
 func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
-	if _, err := s.user.Run(ctx, command.Op{Label: "create an empty database", Argv: []string{s.bin("initdb"), "--pgdata=" + s.DataDir,
-		"--username=" + s.Superuser, "--encoding=" + l.Encoding, "--lc-collate=" + l.Collate, "--lc-ctype=" + l.CType}}); err != nil {
+	initdb := []string{s.bin("initdb"), "--pgdata=" + s.DataDir,
+		"--username=" + s.Superuser, "--encoding=" + l.Encoding, "--lc-collate=" + l.Collate, "--lc-ctype=" + l.CType}
+	if l.HasDataChecksums {
+		initdb = append(initdb, "--data-checksums")
+	}
+	if _, err := s.user.Run(ctx, command.Op{Label: "create an empty database", Argv: initdb}); err != nil {
 		return err
 	}
 	for _, name := range []string{"postgresql.conf", "pg_hba.conf", "pg_ident.conf"} { // the host has its own

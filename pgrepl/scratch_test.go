@@ -170,3 +170,18 @@ func TestLoadRefreshesViewsWithTheServersSettings(t *testing.T) {
 	wantRow(t, scratch, "own", "9\t'katz':1")
 	wantRow(t, scratch, "shop", "1\t'katz':1")
 }
+
+func TestLoadKeepsDataChecksums(t *testing.T) {
+	t.Parallel()
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.71")
+	enable := exec.Command(pgtest.BinDir+"/pg_checksums", "--enable", "--no-sync", n.Instance.DataDir)
+	if out, err := enable.CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	activate(t, n)
+	var dump bytes.Buffer
+	locale, err := n.Setup.Dump(ctxOf(t), &dump)
+	must(t, err)
+	dump.WriteString("\\connect postgres\ncreate table public.t as select current_setting('data_checksums');\n")
+	wantRow(t, n.load(t, locale, &dump), "postgres", "on")
+}
