@@ -229,6 +229,10 @@ func TestFilesAt(t *testing.T) {
 		"configuration from later":    {nil, files{file("/etc/a", 25, 0)}, nil, "? /etc/a"},
 		"in a directory that changed": {nil, files{file("/d/", 25, 0), file("/d/a", 15, 0)}, nil, "/d@25 /d/a@15"},
 		"later, below a file":         {files{a(1, 0)}, files{file("/f/a/", 25, 0), file("/f/a/b", 25, 0)}, nil, "/f/a@1 ? /f/a"},
+
+		"an empty directory, filled later": {nil, files{changed(file("/f/", 15, 0), 15), file("/f/d/", 25, 0), file("/f/d/a", 25, 0)}, nil, "/f@15 /f/d@25"},
+		"a directory from later":           {nil, files{changed(file("/f/", 25, 0), 25), file("/f/d/", 25, 0)}, nil, ""},
+		"the same, by rsync -a":            {nil, files{changed(file("/f/", 15, 0), 25), file("/f/d/", 25, 0)}, nil, "/f@15"},
 	} {
 		before, after := Listing{At: minute(10), Files: c.before}, Listing{minute(30), c.after, minute(200)}
 		chosen, inDoubt := FilesAt(minute(20), before, after, Versions{c.versions, []cluster.FilePath{"/f"}, true})

@@ -51,6 +51,7 @@ func VersionsReach(v cluster.View, since, now time.Time) bool {
 // undo.
 func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cluster.FileVersion, inDoubt []cluster.FilePath) {
 	known, existed := contentsOf(at, before, after, versions.Kept), mayHaveExisted(at, after, versions.Kept)
+	maps.Copy(existed, olderDirs(at, after))
 	chosen := map[cluster.FilePath]cluster.FileVersion{}
 	for _, name := range slices.Sorted(maps.Keys(known)) { // a directory comes before its content
 		all := slices.DeleteFunc(slices.Clone(known[name]), func(c *content) bool { return c.gone && !c.isSeenLater() })
@@ -121,6 +122,23 @@ func mayHaveExisted(at time.Time, after Listing, versions []cluster.FileVersion)
 		isMisdated := v.Replaced.After(at) && isFuture(v.Written, v.Replaced)
 		if !v.Local && (isOlderFile || isLaterLink || isMisdated) {
 			names[v.Path] = true
+		}
+	}
+	return names
+}
+
+// olderDirs returns the directories that existed at a time, because their parent has not changed
+// since. A directory has no versions, and its own times move with its content.
+func olderDirs(at time.Time, after Listing) map[cluster.FilePath]bool {
+	unchanged, names := map[string]bool{}, map[cluster.FilePath]bool{}
+	for _, f := range after.Files {
+		if f.Mode.IsDir() && !f.Changed.IsZero() && !f.Changed.After(at) {
+			unchanged[string(f.Path)] = true
+		}
+	}
+	for _, f := range after.Files {
+		if f.Mode.IsDir() && unchanged[path.Dir(string(f.Path))] {
+			names[f.Path] = true
 		}
 	}
 	return names
