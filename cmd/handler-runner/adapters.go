@@ -28,7 +28,7 @@ import (
 
 // adapters connects the Handler to this host and to the cluster.
 type adapters struct {
-	host    *node.Host
+	host    *node.Host   // never changes; see current
 	self    cluster.Node // as it was at startup
 	reg     *registry.Client
 	pg      *helper.Client // nil on a runner or a witness
@@ -40,6 +40,8 @@ type adapters struct {
 	newView chan struct{} // signaled when the handler has received a view
 	address addressClaims
 
+	// current is a copy of host with the newest options and members. reconfigure replaces it.
+	current      atomic.Pointer[node.Host]
 	settings     atomic.Pointer[cluster.SettingsReport]
 	rulesProblem atomic.Pointer[string]
 
@@ -51,6 +53,7 @@ type adapters struct {
 
 func open(h *node.Host) (*adapters, error) {
 	a := &adapters{host: h, self: h.Record.Node, files: api.NewSocketClient(h.Layout.FileSyncSocket()), cutOff: make(chan struct{}, 1)}
+	a.current.Store(h)
 	a.newView = make(chan struct{}, 1)
 	a.address.changed = make(chan struct{}, 1)
 	var err error
@@ -73,12 +76,14 @@ func open(h *node.Host) (*adapters, error) {
 
 func (a *adapters) options() handlerrunner.Options {
 	c := a.host.Config
+	leaving := *a.host // Leave changes the record
 	return handlerrunner.Options{
 		Node: a.host.Record.Node.Name, Kind: a.host.Record.Node.Kind, Version: node.Version,
 		State: a.host.Layout.Handler(), Known: a.host.Layout.Known(),
 		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units()},
 		Peers: a.peers, MinorityPeers: minorityPeers{a.peers}, Journal: a.journal,
-		Verdict: a.host.Verdict, Storage: a.host.Storage, Services: a.host.Services,
+		Verdict: a.host.Verdict, Services: a.host.Services,
+		Storage: func() cluster.StorageReport { return a.current.Load().Storage() },
 		Files: func() cluster.FilesReport {
 			f, err := a.host.Files()
 			if err != nil {
@@ -91,7 +96,7 @@ func (a *adapters) options() handlerrunner.Options {
 		Hold:         a.hold,
 		Address:      a.address.report,
 		Failing:      a.failing,
-		Leave:        func(ctx context.Context) error { return membership.Leave(ctx, a.host, a.reg) },
+		Leave:        func(ctx context.Context) error { return membership.Leave(ctx, &leaving, a.reg) },
 		PostgresUnit: c.Postgres.Unit, AlwaysUnits: c.Services.Always, LeaderUnits: c.Services.Leader,
 		Log: a.host.Log,
 	}
@@ -244,7 +249,7 @@ func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
 // reconfigure copies changed options and members to the membership record and to Consul's
 // configuration, for what starts before Consul can be read.
 func (s store) reconfigure(v cluster.View) {
-	updated := *s.host
+	updated := *s.current.Load()
 	if !updated.Record.Update(v) {
 		return
 	}
@@ -261,7 +266,7 @@ func (s store) reconfigure(v cluster.View) {
 		err = membership.ConfigureConsul(&updated)
 	}
 	if err == nil {
-		s.host.Record.Update(v)
+		s.current.Store(&updated)
 		s.host.Log.Info("options or members changed", "options", updated.Record.Options(), "members", updated.Record.Members)
 	} else if !errors.Is(err, node.ErrUnfinished) {
 		s.host.Log.Warn("cannot save changed options or members; the next view tries again", "error", err)

@@ -48,7 +48,7 @@ func (c certificates) Sign(n cluster.Node, csr []byte) ([]byte, error) {
 func (c certificates) KeepGossipKey(key string) error {
 	c.consulConfig.Lock()
 	defer c.consulConfig.Unlock()
-	return membership.KeepGossipKey(c.host, key)
+	return membership.KeepGossipKey(c.current.Load(), key)
 }
 
 func (c certificates) Renew(ctx context.Context) (any, error) { return c.renew(ctx) }
