@@ -1,10 +1,15 @@
 package certs
 
 import (
+	"cmp"
+	"context"
+	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"errors"
 	"fmt"
+	"io"
+	"net"
 	"net/netip"
 	"slices"
 	"time"
@@ -48,4 +53,38 @@ func (d Dir) IssuePostgres(name, ip string, shared netip.Addr) ([]byte, error) {
 		return nil, err
 	}
 	return append(keyPEM, cert...), nil
+}
+
+// sslRequest is the message with which a client asks PostgreSQL for TLS.
+const sslRequest = "\x00\x00\x00\x08\x04\xd2\x16\x2f"
+
+// PostgresInfo describes the certificate that the PostgreSQL at host:port presents, even an expired
+// one. It does not log in.
+func (d Dir) PostgresInfo(ctx context.Context, address string) (Info, error) {
+	cas, err := d.cas()
+	if err != nil {
+		return Info{}, err
+	}
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	if err != nil {
+		return Info{}, err
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	var answer [1]byte
+	if _, err = io.WriteString(conn, sslRequest); err == nil {
+		_, err = io.ReadFull(conn, answer[:])
+	}
+	if err != nil {
+		return Info{}, cmp.Or(ctx.Err(), err)
+	}
+	if answer[0] != 'S' {
+		return Info{}, errors.New("it does not offer TLS")
+	}
+	secure := tls.Client(conn, postgresTLS(cas))
+	defer secure.Close()
+	if err := secure.HandshakeContext(ctx); err != nil {
+		return Info{}, err
+	}
+	return infoOf(secure.ConnectionState().PeerCertificates[0]), nil
 }

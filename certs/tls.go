@@ -254,3 +254,18 @@ func stampOf(file string) (stamp, error) {
 	}
 	return stamp{info.ModTime(), info.Size(), inode(info)}, nil
 }
+
+// postgresTLS returns a configuration that accepts a certificate of PostgreSQL from one of the CAs,
+// even if it has expired. Use it only to look at that certificate.
+func postgresTLS(cas []*x509.Certificate) *tls.Config {
+	return &tls.Config{
+		MinVersion:         tls.VersionTLS12,
+		InsecureSkipVerify: true, // VerifyConnection does the verification
+		VerifyConnection: func(c tls.ConnectionState) error {
+			if shown := c.PeerCertificates[0]; !isPostgres(shown) || signerOf(shown, cas) == nil {
+				return errors.New("the cluster's CA has not issued its certificate for PostgreSQL")
+			}
+			return nil
+		},
+	}
+}

@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net"
 	"slices"
+	"strconv"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
@@ -21,7 +23,7 @@ func certsCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "certs", Usage: "show and rotate certificates",
 		Subcommands: []*urfave.Command{
-			{Name: "show", Usage: "show when the certificates of the members and the CA expire", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showCerts),
+			{Name: "show", Usage: "show when the certificates of the members, their PostgreSQL and the CA expire", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showCerts),
 				UsageText: "understudy certs show [--json]\n\nexample: understudy certs show"},
 			{Name: "rotate", Usage: "give members new certificates, without a restart or a failover", ArgsUsage: "[NAME...]",
 				Flags: []urfave.Flag{
@@ -37,11 +39,15 @@ func certsCommand() *urfave.Command {
 	}
 }
 
-// certRow is one line of certs show, and one object of its JSON.
+// certRow is a CA or a member in certs show, and one object of its JSON.
 type certRow struct {
 	Node  string      `json:"node"` // empty for a CA; there are two during a rotation
 	Valid *certs.Info `json:"certificate"`
 	Error string      `json:"error,omitempty"`
+
+	// A manager that answers has one of these.
+	Postgres      *certs.Info `json:"postgres,omitempty"`
+	PostgresError string      `json:"postgres_error,omitempty"`
 }
 
 func showCerts(c *urfave.Context, m *member, _ []string) error {
@@ -67,6 +73,7 @@ func showCerts(c *urfave.Context, m *member, _ []string) error {
 			row.Valid = &trusted.Own
 		}
 		cancel()
+		row.addPostgres(c.Context, m.host.Certs, view.Nodes[name])
 		rows = append(rows, row)
 	}
 	if err := show(c, rows, func(w io.Writer) { printCerts(w, rows, time.Now()) }); err != nil {
@@ -78,38 +85,63 @@ func showCerts(c *urfave.Context, m *member, _ []string) error {
 	return nil
 }
 
+// addPostgres adds the certificate that a manager's PostgreSQL presents. It does not wait a second
+// time for a host that does not answer.
+func (r *certRow) addPostgres(ctx context.Context, d certs.Dir, n cluster.Node) {
+	if n.Kind != cluster.Manager || r.Error != "" {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, certsTimeout)
+	defer cancel()
+	if info, err := d.PostgresInfo(ctx, net.JoinHostPort(n.Address, strconv.Itoa(n.Ports.Postgres))); err != nil {
+		r.PostgresError = err.Error()
+	} else {
+		r.Postgres = &info
+	}
+}
+
 // certsTimeout limits the request for one member's certificates.
 const certsTimeout = 5 * time.Second
 
 func printCerts(w io.Writer, rows []certRow, now time.Time) {
 	var lines [][]string
 	for i, r := range rows {
-		line := []string{orDash(r.Node), "-", "-", "-", "-"}
+		name := r.Node
 		if r.Node == "" {
-			line[0] = "(CA)"
+			name = "(CA)"
 			if i > 0 { // during a rotation; the first CA signs
-				line[0] = "(other CA)"
+				name = "(other CA)"
 			}
 		}
-		if v := r.Valid; v != nil {
-			renewed := v.NotBefore.Add(v.NotAfter.Sub(v.NotBefore) * 2 / 3).Format(time.DateOnly)
-			if r.Node == "" {
-				renewed = "-"
-			}
-			left := "EXPIRED"
-			if now.Before(v.NotAfter) {
-				left = fmt.Sprintf("%d days", int(v.NotAfter.Sub(now).Hours()/24))
-			}
-			line = []string{line[0], v.NotAfter.Format(time.DateOnly), left, renewed, v.Fingerprint[:16]}
+		lines = append(lines, certLine(name, r.Valid, r.Node != "", now))
+		if r.Postgres != nil || r.PostgresError != "" { // it is renewed with the node's
+			lines = append(lines, certLine(name+" (PostgreSQL)", r.Postgres, false, now))
 		}
-		lines = append(lines, line)
 	}
 	table(w, "NODE VALID_UNTIL LEFT RENEWED_FROM FINGERPRINT", lines)
 	for _, r := range rows {
 		if r.Error != "" {
 			fmt.Fprintf(w, "\n%s does not answer: %s\n", r.Node, r.Error)
 		}
+		if r.PostgresError != "" {
+			fmt.Fprintf(w, "\nCannot show the certificate of PostgreSQL on %s: %s\n", r.Node, r.PostgresError)
+		}
 	}
+}
+
+// certLine returns the cells for a certificate, which is nil if it is unknown.
+func certLine(name string, v *certs.Info, showRenewal bool, now time.Time) []string {
+	if v == nil {
+		return []string{name, "-", "-", "-", "-"}
+	}
+	renewed, left := "-", "EXPIRED"
+	if showRenewal {
+		renewed = v.NotBefore.Add(v.NotAfter.Sub(v.NotBefore) * 2 / 3).Format(time.DateOnly)
+	}
+	if now.Before(v.NotAfter) {
+		left = fmt.Sprintf("%d days", int(v.NotAfter.Sub(now).Hours()/24))
+	}
+	return []string{name, v.NotAfter.Format(time.DateOnly), left, renewed, v.Fingerprint[:16]}
 }
 
 // warnOfCertificate warns if this host's certificate is not valid now. The TLS errors that follow

@@ -1,6 +1,11 @@
 package cli
 
 import (
+	"crypto/sha256"
+	"crypto/tls"
+	"fmt"
+	"net/netip"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -9,6 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // A command warns if its host's certificate is not valid, and says what to do.
@@ -47,6 +53,41 @@ func TestWarnOfCertificate(t *testing.T) {
 		warnOfCertificate(&output, h, time.Now().Add(c.off))
 		if got := output.String(); !strings.Contains(got, c.want) || c.want == "" && got != "" || c.want != "" && !strings.Contains(got, "alpha") {
 			t.Errorf("%s: %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestCertsShowListsPostgres(t *testing.T) {
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	ours, theirs := certs.Dir(t.TempDir()), certs.Dir(t.TempDir())
+	must(ours.NewCA("c1"))
+	must(theirs.NewCA("c2"))
+	pg := pgtest.New(t, "127.71.6.72", pgtest.Fresh)
+	pair, err := ours.IssuePostgres("alpha", pg.Address, netip.Addr{})
+	must(err)
+	for name, text := range map[string][]byte{"server.crt": pair, "server.key": pair, "postgresql.auto.conf": []byte("ssl = on\n")} {
+		must(os.WriteFile(filepath.Join(pg.DataDir, name), text, 0o600))
+		pg.Own(t, filepath.Join(pg.DataDir, name))
+	}
+	pg.Start(t)
+	issued, err := tls.X509KeyPair(pair, pair)
+	must(err)
+
+	for d, want := range map[certs.Dir]string{
+		ours:   fmt.Sprintf("%.8x", sha256.Sum256(issued.Leaf.Raw)),
+		theirs: "PostgreSQL on alpha: the cluster's CA has not issued",
+	} {
+		row := certRow{Node: "alpha"}
+		row.addPostgres(t.Context(), d, cluster.Node{Kind: cluster.Manager, Address: pg.Address, Ports: cluster.Ports{Postgres: pg.Port}})
+		var out strings.Builder
+		printCerts(&out, []certRow{row}, time.Now())
+		if got := out.String(); !strings.Contains(got, "alpha (PostgreSQL)") || !strings.Contains(got, want) {
+			t.Errorf("the output lacks %q:\n%s", want, got)
 		}
 	}
 }
