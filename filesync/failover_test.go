@@ -200,6 +200,29 @@ func TestAShutdownSendsTheLastFiles(t *testing.T) {
 	}
 }
 
+func TestAShutdownSendsTheLastFilesOfTheFoldersThatWork(t *testing.T) {
+	for name, broken := range map[string]int{"broken here": 0, "broken on the peer": 1} {
+		t.Run(name, func(t *testing.T) {
+			st, s := newTestNodes(t, "a", "b")
+			a, b := s[0], s[1]
+			st.activate("a", 1)
+			for _, x := range s {
+				x.opts.Folders = append(x.opts.Folders, Folder{ID: "etc", Name: "/etc/app", Path: x.path("../etc")})
+				x.run()
+			}
+			a.sendTo(b)
+			must(t, os.Remove(s[broken].path(a.engine.folders[0].marker())))
+			s[broken].fails("is missing")
+			eventually(t, "the other node notices", func() bool { return !s[1-broken].engine.comparePeers()[s[broken].name].ready })
+			a.write("../etc/last", "1")
+			must(t, a.engine.Drain(t.Context()))
+			if b.read("../etc/last") != "1" {
+				t.Error("a would stop before b has its file")
+			}
+		})
+	}
+}
+
 func TestALostIndexCostsNoFile(t *testing.T) {
 	_, a, b := pair(t)
 	a.writeMany("uploads", 20)

@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,7 +23,12 @@ const maxRounds = 5
 // maxRounds. If ctx ends first, the error says what is missing. If a folder on this node does not
 // work, it fails at once.
 func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
-	if len(e.folders) == 0 {
+	return e.wait(ctx, w, e.folders)
+}
+
+// wait is Wait for some of the folders.
+func (e *Engine) wait(ctx context.Context, w cluster.FilesWait, folders []*folder) error {
+	if len(folders) == 0 {
 		return nil
 	}
 	if err := e.unlinked.problem(true); err != nil && w.Strict {
@@ -32,11 +38,11 @@ func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 	for round := range maxRounds {
 		before := e.vanished()
 		// Later removals can take seconds to be judged, and the caller does not need them.
-		if err := e.catchUp(ctx, w, round == 0); err != nil {
+		if err := e.catchUp(ctx, w, folders, round == 0); err != nil {
 			return err
 		}
-		unsent.addFiles(e.folders)
-		if err := e.waitForPeers(ctx, w, unsent); err != nil || e.vanished() == before {
+		unsent.addFiles(folders)
+		if err := e.waitForPeers(ctx, w, folders, unsent); err != nil || e.vanished() == before {
 			return err
 		}
 	}
@@ -55,8 +61,8 @@ func (e *Engine) vanished() (n uint64) {
 
 // catchUp returns when every change that was made before the call has a version. With removals, it
 // also waits until those are confirmed or held.
-func (e *Engine) catchUp(ctx context.Context, w cluster.FilesWait, removals bool) error {
-	for _, f := range e.folders {
+func (e *Engine) catchUp(ctx context.Context, w cluster.FilesWait, folders []*folder, removals bool) error {
+	for _, f := range folders {
 		err := f.catchUp(ctx, removals && w.Full)
 		if err == nil && removals && !w.Full {
 			err = f.waitUntilJudged(ctx)
@@ -69,7 +75,7 @@ func (e *Engine) catchUp(ctx context.Context, w cluster.FilesWait, removals bool
 }
 
 // waitForPeers returns when enough peers have confirmed their backlog.
-func (e *Engine) waitForPeers(ctx context.Context, w cluster.FilesWait, unsent backlog) error {
+func (e *Engine) waitForPeers(ctx context.Context, w cluster.FilesWait, folders []*folder, unsent backlog) error {
 	nodes := w.Nodes
 	err := e.changed.waitFor(ctx, func() bool {
 		if len(w.Nodes) == 0 {
@@ -81,7 +87,7 @@ func (e *Engine) waitForPeers(ctx context.Context, w cluster.FilesWait, unsent b
 		}
 		done := 0
 		for _, node := range nodes {
-			if unsent.isDelivered(e.folders, node, w) {
+			if unsent.isDelivered(folders, node, w) {
 				done++
 			}
 		}
@@ -203,23 +209,44 @@ func (e *Engine) describeLag(nodes []string) string {
 }
 
 // Drain waits until the active node has this node's files. If this node is still the active one,
-// or cannot reach it, any manager will do. Drain gives up when none is connected.
-func (e *Engine) Drain(ctx context.Context) error {
-	for !e.opts.Runner && !e.folderStatus().scanning {
-		peers := e.comparePeers()
-		nodes := slices.DeleteFunc(e.network.managers(), func(name string) bool { return !peers[name].ready })
-		if active := e.role.get().active; peers[active].ready {
+// or cannot reach it, any manager will do. Drain gives up on a folder that does not work here, or
+// that works on no connected manager.
+func (e *Engine) Drain(ctx context.Context) (err error) {
+	if e.opts.Runner {
+		return nil
+	}
+	for _, f := range e.folders {
+		err = cmp.Or(err, e.drain(ctx, f))
+	}
+	if err != nil || len(e.folders) < 2 {
+		return err
+	}
+	return e.drain(ctx, e.folders...) // a file may have moved into a folder that was done
+}
+
+func (e *Engine) drain(ctx context.Context, folders ...*folder) error {
+	for {
+		nodes := slices.DeleteFunc(e.network.managers(), func(name string) bool { return !canSend(folders, name) })
+		if active := e.role.get().active; canSend(folders, active) {
 			nodes = []string{active}
 		}
 		if len(nodes) == 0 {
-			break
+			return nil
 		}
 		try, cancel := context.WithTimeout(ctx, 2*time.Second)
-		err := e.Wait(try, cluster.FilesWait{Count: 1, Nodes: nodes})
+		err := e.wait(try, cluster.FilesWait{Count: 1, Nodes: nodes}, folders)
 		cancel()
 		if !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
 			return err
 		}
 	}
-	return nil
+}
+
+// canSend reports whether the folders are scanned and work, here and on a connected peer.
+func canSend(folders []*folder, peer string) bool {
+	ready := true
+	for _, f := range folders {
+		f.with(func(r *replica.Replica) { ready = ready && f.ready != nil && r.Peer(peer).Ready() })
+	}
+	return ready
 }
