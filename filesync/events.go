@@ -50,7 +50,8 @@ func (e *events) step(s replica.Step, name cluster.FilePath) {
 		return
 	case s.Old.Unversioned() && !s.Old.SameData(s.New.Content):
 		key = tallyKey{action: replica.Revert}
-	case s.Action == replica.Follow, s.Action == replica.Keep, s.Action == replica.Merge && s.New.State != replica.Present:
+	case s.Action == replica.Follow, s.Action == replica.Keep, s.Action == replica.Repair,
+		s.Action == replica.Merge && s.New.State != replica.Present:
 		return
 	}
 	e.mu.Lock()

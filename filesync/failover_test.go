@@ -7,6 +7,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -117,6 +118,48 @@ func TestUnsentFilesOfAFormerActiveNodeAreMerged(t *testing.T) {
 			st.recorded(t, "changed on both b and a")
 			st.recorded(t, "b merged")
 		})
+	}
+}
+
+// A start script runs chown -R on the former active node before its successor has the last files.
+func TestAChangeOfMetadataCostsNoUnsentFile(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("edited", "old")
+	a.sendTo(b)
+	b.stop()
+	names := []string{"edited", "new", "touched", "linked", "dir"}
+	for _, name := range names[:4] {
+		a.write(name, "unsent "+name)
+	}
+	must(t, errors.Join(os.Mkdir(a.path("dir"), 0o755), os.Link(a.path("linked"), a.path("link"))))
+	a.sendTo()
+	describeAll := func(s *testNode) (list []string) {
+		for _, name := range names {
+			if info, err := os.Stat(s.path(name)); err == nil && info.IsDir() {
+				list = append(list, fmt.Sprint(info.Mode()))
+			} else if err == nil {
+				list = append(list, fmt.Sprint(s.read(name), info.Mode(), info.ModTime()))
+			}
+		}
+		return list
+	}
+	want := describeAll(a)
+	st.activate("b", 2)
+	eventually(t, "a closes its term", a.hasClosedItsTerm)
+	for _, name := range []string{"edited", "new", "linked", "dir"} {
+		must(t, os.Chmod(a.path(name), 0o700))
+	}
+	must(t, os.Chtimes(a.path("touched"), time.Time{}, time.Now().Add(time.Hour)))
+	a.sendTo()
+	a.stop()
+	a.run()
+	b.run()
+	a.sendTo(b)
+	inSync(t, 2, a, b)
+	for _, s := range []*testNode{a, b} {
+		if got := describeAll(s); !slices.Equal(got, want) {
+			t.Errorf("%s has %q, want %q", s.name, got, want)
+		}
 	}
 }
 

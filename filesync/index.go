@@ -38,6 +38,7 @@ type record struct {
 	Written int64                `json:"written,omitempty"`
 	Held    bool                 `json:"held,omitempty"`
 	Suspect bool                 `json:"suspect,omitempty"`
+	Drifted bool                 `json:"drifted,omitempty"`
 	Renamed bool                 `json:"renamed,omitempty"`
 	Unknown replica.UnknownNames `json:"unknown,omitzero"`
 }
@@ -73,7 +74,7 @@ func (x *index) load() (entries []*replica.Entry, err error) {
 			}
 			entries = append(entries, &replica.Entry{
 				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version},
-				Held: r.Held, Suspect: r.Suspect, Renamed: r.Renamed, Unknown: r.Unknown, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
+				Held: r.Held, Suspect: r.Suspect, Drifted: r.Drifted, Renamed: r.Renamed, Unknown: r.Unknown, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
 				Content: replica.Content{Kind: r.Kind, Mode: r.Mode, Size: r.Size, ModTime: r.ModTime, Data: string(r.Data), Owner: owners.share(r.Owner)},
 			})
 			return nil
@@ -134,7 +135,7 @@ func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
 	if e.State == replica.Absent {
 		return b.Delete([]byte(e.Name))
 	}
-	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written, e.Held, e.Suspect, e.Renamed, e.Unknown})
+	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written, e.Held, e.Suspect, e.Drifted, e.Renamed, e.Unknown})
 	if err != nil {
 		return err
 	}

@@ -52,7 +52,7 @@ func (j *job) change() change {
 		return ownerRepair
 	case existed != exists:
 		return dataChange
-	case !exists || j.Old.Equal(j.New.Content):
+	case !exists || j.Old.Equal(j.New.Content) && j.Old.Drifted == j.New.Drifted:
 		return noChange
 	case j.Old.SameData(j.New.Content) && j.New.Kind != replica.Symlink && !j.hardLinked:
 		return metaChange

@@ -15,6 +15,7 @@ const (
 	Conflict        // the active node stores the losing version under another name
 	Revert          // a file that was created on a standby leaves the folder
 	Undelete        // a former active node gives up a removal that was never confirmed
+	Repair          // a file gets the mode, time and owner of its entry back
 )
 
 // Step replaces one entry, on disk and in the index. It is void if Old is no longer the entry of
@@ -67,6 +68,10 @@ func (r *Replica) nextStep(name string) (step Step) {
 		if r.active != "" && !r.IsActive() {
 			step = Step{Action: Undelete, Old: mine, New: &Entry{Name: name}}
 		}
+	case mine.Drifted:
+		repaired := *mine
+		repaired.Drifted = false
+		step = Step{Action: Repair, Old: mine, New: &repaired}
 	case r.IsActive():
 		step = r.decideOnActive(name, mine)
 	default:

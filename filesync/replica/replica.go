@@ -153,6 +153,10 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	}
 	r.countOwner(old, -1)
 	r.countOwner(e, +1)
+	r.unversioned.put(e.Name, e.Unversioned() || e.Drifted)
+	if e.Drifted {
+		r.todo.put(e.Name, true)
+	}
 	if old.sameVersion(e) {
 		return
 	}
@@ -166,7 +170,6 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	if e.State == Present && e.Kind != Dir {
 		r.files++
 	}
-	r.unversioned.put(e.Name, e.Unversioned())
 	r.conflicts.put(e.Name, e.isConflictCopy())
 	r.removals.track(e, now)
 	delete(r.order.failing, e.Name)
@@ -205,6 +208,9 @@ func (r *Replica) Found(name string, c Content, by Author) *Entry {
 	switch {
 	case old.State == Present && old.Equal(c):
 		e.Version = old.Version
+	case by == Stranger && old.State == Present && old.final() && old.SameData(c):
+		// The version stays, because this may be its only copy.
+		e.Content, e.Version, e.Drifted = old.Content, old.Version, true
 	case by == Either && old.State == Present:
 		r.ID++
 		e.Version = r.nextVersion() // concurrent with old, so the two are a conflict

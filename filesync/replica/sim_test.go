@@ -103,6 +103,10 @@ func (w *world) changeFiles(n *node) {
 		w.remove(n, name)
 		w.write(n, to)
 		n.disk[to] = old
+	case roll < 5 && old.Data != "":
+		w.log("somebody on %s changes the mode of %s", n.name, name)
+		old.Mode++
+		n.disk[name] = old
 	case n.termOpen:
 		w.wanted[w.write(n, name)] = name
 	default:

@@ -32,6 +32,7 @@ type node struct {
 	// What survives a crash.
 	disk     map[string]Content
 	index    map[string]*Entry
+	scanned  map[string]Content // what the stamp of a drifted entry stands for
 	termOpen bool
 	termSeen bool
 
@@ -51,7 +52,7 @@ func (w *world) failf(format string, args ...any) {
 }
 
 func (w *world) join(name string, runner bool) {
-	w.nodes = append(w.nodes, &node{name: name, runner: runner, disk: map[string]Content{}, index: map[string]*Entry{}})
+	w.nodes = append(w.nodes, &node{name: name, runner: runner, disk: map[string]Content{}, index: map[string]*Entry{}, scanned: map[string]Content{}})
 	w.start(w.nodes[len(w.nodes)-1])
 }
 
@@ -139,6 +140,9 @@ func (w *world) commit(n *node, entries ...*Entry) {
 func (n *node) matchesDisk(name string) bool {
 	c, exists := n.disk[name]
 	e := n.Get(name)
+	if e.Drifted {
+		return exists && c == n.scanned[name]
+	}
 	return exists == (e.State == Present) && (!exists || e.Equal(c))
 }
 
@@ -154,6 +158,7 @@ func (w *world) scan(n *node, prefix string) {
 		if c, exists := n.disk[name]; !strings.HasPrefix(name, prefix) || n.matchesDisk(name) {
 			continue
 		} else if exists {
+			n.scanned[name] = c
 			w.commit(n, n.Found(name, c, by))
 		} else {
 			w.commit(n, n.WithOldNames([]*Entry{n.NotFound(name, by)})...)
