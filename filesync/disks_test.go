@@ -200,3 +200,30 @@ func TestADiskWithoutAMarkerDoesNotEndTheTerm(t *testing.T) {
 		t.Errorf("b has %s", all)
 	}
 }
+
+func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
+	st, a, b := pair(t)
+	warns := func(text string) bool { return strings.Contains(fmt.Sprint(a.report().Warnings), text) }
+	must(t, errors.Join(os.Mkdir(a.path("../wrong"), 0o755), os.Mkdir(a.path("../empty"), 0o755)))
+	a.swapDisk("wrong", func() {})
+	a.fails("is missing")
+	for _, name := range []string{"dir/upload", "temporary", "lock.ignored"} {
+		a.write(name, "stray")
+	}
+	eventually(t, "a notes the files", func() bool { return warns("lacks 2 files") })
+	must(t, os.Remove(a.path("temporary")))
+	eventually(t, "a forgets the removed file", func() bool { return warns("lacks 1 file") })
+	st.recorded(t, "wrote to the wrong disk")
+	st.handOver(b, 2)
+
+	a.swapDisk("empty", func() {}) // the wrong disk is unmounted
+	a.fails("is missing")
+	a.swapDisk("wrong", func() {})
+	inSync(t, 2, a, b)
+	if !warns("dir/upload") {
+		t.Fatalf("the right disk has ended the warning: %+v", a.report())
+	}
+	must(t, os.Rename(a.path("../empty/dir"), b.path("dir")))
+	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
+	has(t, "dir/upload", "stray", a)
+}

@@ -34,6 +34,8 @@ type folder struct {
 	top         atomic.Pointer[localTop] // nil before the first scan
 	updatingTop sync.Mutex
 
+	lastSearch straySearch // only a session that opens uses it
+
 	// writing is held from the check of a file, through its change, until the index has it.
 	writing sync.Mutex
 

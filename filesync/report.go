@@ -93,6 +93,9 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 		r.Unlinked = err.Error()
 	}
 	conditions := folders.held
+	for _, f := range e.folders {
+		conditions = append(conditions, f.strayConditions()...)
+	}
 	if unmerged := e.unmerged(role, peers); r.Sending {
 		conditions = append(conditions, unmerged...)
 		r.Unmerged = slices.Sorted(maps.Keys(e.role.get().Unmerged))

@@ -80,6 +80,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 		group.Go(s.followTop)
 		group.Go(s.followRemovals)
 		group.Go(func() error { return s.every(time.Minute, s.prune) })
+		group.Go(func() error { return s.every(time.Second, func() error { s.updateStrays(nil, nil); return nil }) })
 		return s.followTerms()
 	})
 	err = group.Wait()
@@ -95,8 +96,10 @@ func (s *session) open() (err error) {
 		return err
 	}
 	if err := s.check(); err != nil {
+		s.noteStrays()
 		return err
 	}
+	s.lastSearch = straySearch{}
 	if s.index, err = openIndex(filepath.Join(stateDir, "index", s.ID+".db")); err != nil {
 		return err
 	}

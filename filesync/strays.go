@@ -1,0 +1,115 @@
+package filesync
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/node/statefile"
+)
+
+// maxStrays bounds both the search for strays, which runs every second, and their list.
+const maxStrays = 1000
+
+// stray is a file that the application wrote while the folder's marker was missing. Nothing syncs
+// it, and the right disk hides it. So the node lists it in a file until the folder has it.
+type stray struct {
+	Name    cluster.FilePath `json:"name"` // relative to the folder
+	ModTime int64            `json:"mtime"`
+}
+
+// straySearch is what the last search has found, and on which disk.
+type straySearch struct {
+	root  tree.ID
+	found []stray
+}
+
+func (f *folder) straysFile() string {
+	return filepath.Join(f.engine.opts.StateDir, "folders", f.ID+".strays")
+}
+
+func (f *folder) hasArrived(s stray) bool {
+	e := f.entry(string(s.Name))
+	return e.State == replica.Present && e.ModTime >= s.ModTime
+}
+
+// noteStrays searches a folder that has no marker, if the application may write to it.
+func (s *session) noteStrays() {
+	if s.terms.phase(s.engine.opts.Term()) == termClosed {
+		return
+	}
+	root, err := tree.OpenExactly(s.Path)
+	if err != nil {
+		return
+	}
+	defer root.Close()
+	info, err := root.Stat(".")
+	if _, noMarker := s.generationIn(root); err != nil || !tree.IsMissing(noMarker) {
+		return
+	}
+	outdated := s.lastSearch.found // the application may have removed them
+	if s.lastSearch.root != info.ID {
+		outdated = nil
+	}
+	s.lastSearch = straySearch{info.ID, s.findStrays(root)}
+	s.updateStrays(outdated, s.lastSearch.found)
+}
+
+// findStrays returns the files that have changed since the right disk was last scanned.
+func (s *session) findStrays(root *tree.Dir) (found []stray) {
+	since, names := s.terms.get().Since-int64(clockTick), []string{"."}
+	for i := 0; i < len(names); i++ {
+		switch info, stamp, _ := s.stat(root, names[i]); {
+		case stamp == 0:
+		case info.Mode.IsDir():
+			bases, _ := root.List(names[i])
+			for _, base := range bases[:min(len(bases), maxStrays-len(names))] {
+				names = append(names, path.Join(names[i], base))
+			}
+		case info.Mode.IsRegular() && info.Changed.UnixNano() >= since:
+			found = append(found, stray{cluster.FilePath(names[i]), clampedUnixNano(info.ModTime)})
+		}
+	}
+	return found
+}
+
+// updateStrays removes and adds strays in the list. It also removes those that have arrived.
+func (f *folder) updateStrays(remove, add []stray) {
+	old, _ := statefile.Read[[]stray](f.straysFile()) // the operator may have deleted it
+	dropped := map[cluster.FilePath]bool{}
+	for _, s := range slices.Concat(remove, add) {
+		dropped[s.Name] = true
+	}
+	list := slices.DeleteFunc(slices.Clone(old), func(s stray) bool { return dropped[s.Name] })
+	list = slices.DeleteFunc(append(list, add...), f.hasArrived)
+	var err error
+	switch list = list[:min(len(list), maxStrays)]; {
+	case slices.Equal(list, old):
+	case len(list) == 0:
+		err = os.Remove(f.straysFile())
+	default:
+		err = statefile.Write(f.straysFile(), list)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		f.engine.opts.Logger.Warn("cannot list the files on the wrong disk", "folder", f.Name, "error", err)
+	}
+}
+
+// strayConditions asks the operator to copy the strays, if there are any.
+func (f *folder) strayConditions() []condition {
+	list, _ := statefile.Read[[]stray](f.straysFile())
+	if len(list) == 0 {
+		return nil
+	}
+	return []condition{{key: "strays " + f.ID, message: fmt.Sprintf(
+		"%s lacks %s that %s wrote to the wrong disk or under the mount point, such as %q. "+
+			"Copy such files to the active node, or delete their list %s on %[3]s",
+		f.Name, cluster.Plural(len(list), "file"), f.engine.opts.Name, list[0].Name, f.straysFile())}}
+}
