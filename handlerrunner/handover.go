@@ -21,6 +21,9 @@ const (
 	// shutdownPrepareTimeout is the time for a checkpoint and for unsent files when the host shuts
 	// down.
 	shutdownPrepareTimeout = 2 * time.Second
+	// shutdownFilesTimeout ends the wait for saved files, counted from the start of a shutdown. The
+	// rest of the hand-over must fit into the 5 s that logind allows.
+	shutdownFilesTimeout = 3 * time.Second
 	// successorTimeout is how long a host that shuts down waits for its successor to open. Until
 	// then the successor may need it as a standby.
 	successorTimeout = 5 * time.Second
@@ -37,6 +40,8 @@ type request struct {
 	forced    bool   // this node is to be active, whatever it lacks
 	skipFiles bool   // do not wait until the successor has every file
 	manual    bool   // an operator's command has asked
+
+	filesBy time.Time // ends the wait for saved files; zero: after actionTimeout
 
 	ctx  context.Context // of the caller
 	done chan error
@@ -90,7 +95,7 @@ func (h *handOver) to(ctx context.Context, r request) error {
 
 // beforeShutdown hands over to the best standby in the few seconds that logind allows.
 func (h *handOver) beforeShutdown(ctx context.Context) {
-	r := request{why: "the host of " + h.Node + " is shutting down"}
+	r := request{why: "the host of " + h.Node + " is shutting down", filesBy: time.Now().Add(shutdownFilesTimeout)}
 	if err := h.check(ctx, r); err != nil {
 		h.Log.Warn("cannot hand over before the shutdown", "error", err)
 		return
@@ -212,6 +217,9 @@ func (h *handOver) run(ctx context.Context, r request) error {
 // units would otherwise start with older files, and overwrite the newer ones. It fails only if the
 // hand-over becomes impossible meanwhile.
 func (h *handOver) stopLeaderUnits(ctx context.Context, r request, nodes []string) error {
+	if len(h.LeaderUnits) == 0 {
+		return nil
+	}
 	possible, abort := context.WithCancelCause(ctx)
 	defer abort(nil)
 	go func() {
@@ -226,10 +234,7 @@ func (h *handOver) stopLeaderUnits(ctx context.Context, r request, nodes []strin
 			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
 		}
 	}
-	if shutsDown := r.target == "" && !r.manual; shutsDown || len(h.LeaderUnits) == 0 {
-		return nil
-	}
-	try, cancel := context.WithTimeout(possible, actionTimeout)
+	try, cancel := context.WithDeadline(possible, cmp.Or(r.filesBy, time.Now().Add(actionTimeout)))
 	defer cancel()
 	err := h.waitForFiles(try, r, len(nodes), nodes...)
 	if possible.Err() != nil {
