@@ -43,6 +43,8 @@ type SettingsReport struct {
 	// AsyncCommits is set if synchronous_commit lets some commits skip the standbys. It is the
 	// statement that ends this.
 	AsyncCommits string `json:"async_commits,omitempty"`
+	// FalseStandby describes a replication client that confirms commits under a standby's name.
+	FalseStandby string `json:"false_standby,omitempty"`
 }
 
 // User is a person who may use the dashboard and remote commands.

@@ -110,3 +110,37 @@ func TestReportNamesLineThatBlocksReloads(t *testing.T) {
 		t.Errorf("after a removal: got the problem %q, %v", r.Problem, err)
 	}
 }
+
+// An invalid value blocks no reload, but the server's next start fails.
+func TestReportNamesInvalidValue(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.surround(t, "", "max_files_per_process = 777\nlog_min_messages = fatal\n") // the first needs a restart
+	good, err := os.ReadFile(a.ConfigFile)
+	must(t, err)
+	for _, c := range []struct {
+		text    string
+		invalid bool
+	}{
+		{"", false},
+		{"max_files_per_process = 'secret'\n", true}, // while its restart is pending
+		{"Work_Mem = 'secret'\n", true},
+		{"shared_buffers = 1\n", true},
+		{"timezone = 'secret'\n", true}, // our session has its own
+		{"log_connections = 'secret'\n", true},
+		{"default_with_oids = on\n", true}, // PostgreSQL's message lacks the name
+		{"work_mem = 'secret'\nwork_mem = 8MB\n", false},
+		{"shared_buffers = 32MB\n", false},
+	} {
+		must(t, os.WriteFile(a.ConfigFile, good, 0o644))
+		where := fmt.Sprintf("line %d of %s", a.surround(t, "", c.text), a.ConfigFile)
+		a.sql(t, "select pg_reload_conf()")
+		r, err := a.Settings.ApplyShared(ctx, nil)
+		must(t, err)
+		named := strings.Contains(r.Problem, where+" has an invalid value")
+		if !c.invalid && r.Problem != "" || c.invalid && !named || strings.Contains(r.Problem, "secret") {
+			t.Errorf("%q: got the problem %q", c.text, r.Problem)
+		}
+	}
+}

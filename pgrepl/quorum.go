@@ -87,8 +87,8 @@ func minimumQuorum(text string) (cluster.Quorum, bool) {
 }
 
 // SetQuorum makes commits wait for q; with an empty quorum they do not wait. It returns when every
-// walsender uses q and no session commits under the old quorum. On a standby q applies from the
-// promotion on. Follow locks the quorum again, so call SetQuorum between Detach and Promote.
+// standby's walsender uses q and no session commits under the old quorum. On a standby q applies
+// from the promotion on. Follow locks the quorum again, so call SetQuorum between Detach and Promote.
 //
 // There is one exception. If the quorum was empty, sessions start to wait only when the
 // checkpointer tells them to, and only a checkpoint proves that it has. On a primary that can take
@@ -141,7 +141,8 @@ func (r *Replication) SetQuorum(ctx context.Context, q cluster.Quorum) (err erro
 }
 
 // applyNames sets synchronous_standby_names, always by a reload. It waits until the walsenders of
-// members show a priority that seen accepts, and all other walsenders show none.
+// members show a priority that seen accepts, and those of other standbys show none. It ignores
+// other clients, whose priority may never be the expected one; see falseStandbySQL.
 func (r *Replication) applyNames(ctx context.Context, names string, members []string, seen func(priority int) bool) error {
 	if err := r.settings.apply(ctx, func(d *dynamic) { d.standbys = names; forceReload(d) }); err != nil {
 		return err
@@ -150,7 +151,7 @@ func (r *Replication) applyNames(ctx context.Context, names string, members []st
 		inEffect := true
 		err := r.sessions.pool.with(ctx, func(c *pgx.Conn) error {
 			rows, err := c.Query(ctx, `select application_name, coalesce(sync_priority, 0) from pg_stat_replication
-				where state in ('streaming', 'catchup')`)
+				where state in ('streaming', 'catchup') and usename = '`+ReplicaRole+`'`)
 			if err != nil {
 				return err
 			}

@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/command"
 )
@@ -173,6 +175,12 @@ const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope ||
 		where starts_with(line, 'synchronous_commit=')
 	) s(scope, value) where lower(value) not in ('on', 'true', 'yes', '1', 'remote_apply')`
 
+// falseStandbySQL describes a replication client that confirms commits although it is not one of our
+// standbys, or returns "". PostgreSQL knows a standby only by its application_name.
+const falseStandbySQL = `select coalesce(min(format('%s (user %s, from %s)', application_name, usename,
+		coalesce(host(client_addr), 'this host'))), '')
+	from pg_stat_replication where sync_priority > 0 and usename is distinct from '` + ReplicaRole + `'`
+
 // serverValueSQL is the value of a row of pg_settings, unless our session has pinned the setting.
 // Then it is the value in the server's configuration.
 const serverValueSQL = `case when source <> 'client' then current_setting(name) else coalesce(
@@ -188,6 +196,30 @@ const alteredSQL = `select lower(name) from pg_file_settings where sourcefile li
 const fileErrorSQL = `with f as (select * from pg_file_settings)
 	select coalesce((select error || coalesce(' in line ' || sourceline || ' of ' || sourcefile, '') from f
 		where error is not null and not exists (select from f where applied) order by seqno limit 1), '')`
+
+// invalidValue names a line with a value that the server's next start would reject, or returns "".
+// pg_file_settings has the same error for a valid value that needs a restart. So PostgreSQL also
+// parses its files as it does at a start, and its complaint selects the line. We do not pass the
+// complaint on, because it quotes the value.
+func (s *Settings) invalidValue(ctx context.Context, c *pgx.Conn) (string, error) {
+	var names, places []string
+	err := c.QueryRow(ctx, `select array_agg(lower(name) order by seqno), array_agg(format('line %s of %s', sourceline, sourcefile) order by seqno)
+		from pg_file_settings where error is not null and name is not null`).Scan(&names, &places)
+	if err != nil || len(names) == 0 {
+		return "", err
+	}
+	_, err = s.user.Run(ctx, command.Op{Label: "check the configuration", Argv: append([]string{s.cfg.bin("postgres"), "-D", s.cfg.DataDir,
+		"-c", "config_file=" + s.cfg.ConfigFile, "-c", "lc_messages=C", "-c", "log_min_messages=warning", "-C", "port"}, CommandLine()...)})
+	if err == nil || !strings.Contains(err.Error(), "contains errors") {
+		return "", err
+	}
+	for i, name := range names {
+		if strings.Contains(strings.ToLower(err.Error()), `parameter "`+name+`"`) {
+			return places[i] + " has an invalid value for " + name, nil
+		}
+	}
+	return strings.Join(places, " or ") + " has an invalid value", nil
+}
 
 // reportShared uses a new session, because a pooled one may not have seen the reload yet.
 func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
@@ -206,9 +238,15 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	if err == nil {
 		err = c.QueryRow(ctx, asyncCommitsSQL).Scan(&r.AsyncCommits)
 	}
-	var fileError string
+	if err == nil {
+		err = c.QueryRow(ctx, falseStandbySQL).Scan(&r.FalseStandby)
+	}
+	var fileError, invalid string
 	if err == nil {
 		err = c.QueryRow(ctx, fileErrorSQL).Scan(&fileError)
+	}
+	if err == nil && fileError == "" {
+		invalid, err = s.invalidValue(ctx, c)
 	}
 	if err != nil {
 		return cluster.SettingsReport{}, err
@@ -219,6 +257,9 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	}
 	if len(overridden) > 0 {
 		r.Problem = fmt.Sprintf("ALTER SYSTEM overrides the cluster's %s; run 'alter system reset %s' there", strings.Join(overridden, ", "), overridden[0])
+	}
+	if invalid != "" {
+		r.Problem = fmt.Sprintf("PostgreSQL's next start will fail: %s; correct that line", invalid)
 	}
 	if fileError != "" {
 		r.Problem = fmt.Sprintf("PostgreSQL cannot reload its configuration, which blocks a failover: %s; correct the file and reload PostgreSQL", fileError)

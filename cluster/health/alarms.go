@@ -192,7 +192,7 @@ func (j *judge) cluster() {
 
 func (j *judge) protection() {
 	const remedy = "Bring a standby back, or join a new one."
-	reset := j.Node(j.active).Report.Settings.AsyncCommits
+	settings := j.Node(j.active).Report.Settings
 	switch mode, none := j.View.SyncMode(), len(j.Standbys()) == 0; {
 	case mode == cluster.Strict && none:
 		j.add(Unprotected, "", Critical, remedy, "no standby streams, so commits on %s wait", j.active)
@@ -200,9 +200,13 @@ func (j *judge) protection() {
 		j.add(Unprotected, "", Critical, remedy, "no synchronous standby is left: new commits are on %s alone", j.active)
 	case mode == cluster.Strict && j.View.Sync.K == 0:
 		j.add(Unprotected, "", Critical, "See 'journalctl -u understudy-handler-runner' there.", "commits on %s wait for no standby", j.active)
-	case mode != cluster.Async && reset != "":
+	case settings.FalseStandby != "":
+		j.add(Unprotected, "", Critical, "Stop that client, and give it an application_name that no manager has; see docs/guides/postgres.md.",
+			"the replication client %s confirms commits on %s in place of a standby, so a failover can lose them", settings.FalseStandby, j.active).
+			setCauses(settings.FalseStandby)
+	case mode != cluster.Async && settings.AsyncCommits != "":
 		j.add(Unprotected, "", Critical, "Run that statement as a superuser, or set the option sync_mode=async.",
-			"synchronous_commit lets commits skip the standbys, so a failover can lose them; end that on %s with: %s", j.active, reset)
+			"synchronous_commit lets commits skip the standbys, so a failover can lose them; end that on %s with: %s", j.active, settings.AsyncCommits)
 	}
 }
 

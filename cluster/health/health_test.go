@@ -176,6 +176,15 @@ func TestCommitsThatSkipTheStandbysRaiseAnAlarm(t *testing.T) {
 	}
 }
 
+func TestClientThatConfirmsInPlaceOfAStandbyRaisesAnAlarm(t *testing.T) {
+	s := healthy()
+	const client = "b (user feed, from 10.0.0.9)"
+	s.Nodes[0].Report.Settings.FalseStandby = client
+	if got := Alarms(s); len(got) != 1 || got[0].Kind != Unprotected || got[0].Severity != Critical || !strings.Contains(got[0].Text, client) {
+		t.Errorf("got %v", got)
+	}
+}
+
 // Hold panics for a kind without a row, and doctor would leave it out.
 func TestEveryKindHasARow(t *testing.T) {
 	source, err := os.ReadFile("kinds.go")
