@@ -88,7 +88,8 @@ func minimumQuorum(text string) (cluster.Quorum, bool) {
 
 // SetQuorum makes commits wait for q; with an empty quorum they do not wait. It returns when every
 // standby's walsender uses q and no session commits under the old quorum. On a standby q applies
-// from the promotion on. Follow locks the quorum again, so call SetQuorum between Detach and Promote.
+// from the promotion on. Follow locks the quorum again, so call SetQuorum between Detach and
+// Promote.
 //
 // There is one exception. If the quorum was empty, sessions start to wait only when the
 // checkpointer tells them to, and only a checkpoint proves that it has. On a primary that can take

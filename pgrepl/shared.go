@@ -175,8 +175,8 @@ const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope ||
 		where starts_with(line, 'synchronous_commit=')
 	) s(scope, value) where lower(value) not in ('on', 'true', 'yes', '1', 'remote_apply')`
 
-// falseStandbySQL describes a replication client that confirms commits although it is not one of our
-// standbys, or returns "". PostgreSQL knows a standby only by its application_name.
+// falseStandbySQL describes a replication client that confirms commits although it is not one of
+// our standbys, or returns "". PostgreSQL knows a standby only by its application_name.
 const falseStandbySQL = `select coalesce(min(format('%s (user %s, from %s)', application_name, usename,
 		coalesce(host(client_addr), 'this host'))), '')
 	from pg_stat_replication where sync_priority > 0 and usename is distinct from '` + ReplicaRole + `'`
