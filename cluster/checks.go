@@ -51,10 +51,11 @@ func (c Check) RunsOn(k Kind) bool {
 }
 
 // SessionChecks returns the checks that the leader lock's session is bound to. If one of them
-// fails, Consul frees the lock at once. Three checks are left out on purpose:
+// fails, Consul frees the lock at once. The others are left out on purpose:
 //   - The role check fails on every standby just when one of them must take the lock.
 //   - serfHealth depends on gossip, which flaps.
-//   - Failing services cause a hand-over instead, and only if a standby is in better shape.
+//   - Failing services or files cause a hand-over instead, and only to a standby in better shape.
+//   - The heartbeat only shows that check-runner runs.
 func SessionChecks() []Check { return []Check{CheckPort, CheckAnswer, CheckStorage} }
 
 // ServiceID is the ID of the Consul service that the checks belong to.
