@@ -63,12 +63,19 @@ func (e *Engine) DecideRemoval(ctx context.Context, folder cluster.FilePath, con
 	if confirm {
 		verb, decision = "confirmed", (*replica.Replica).ConfirmRemovals
 	}
+	var obstacle string
 	err = s.decide(func(r *replica.Replica) []*replica.Entry {
-		if files = r.Held(); files == 0 {
+		if files = r.Held(); files > 0 && !confirm {
+			obstacle = r.ObstacleToRefusal()
+		}
+		if files == 0 || obstacle != "" {
 			return nil
 		}
 		return decision(r)
 	})
+	if obstacle != "" {
+		return 0, fmt.Errorf("%q is in the way of a directory that would come back; move it away on %s and repeat the command", s.fullName(obstacle), e.opts.Name)
+	}
 	if err == nil && files > 0 {
 		e.events.record(fmt.Sprintf("an operator %s the removal of %s from %s", verb, cluster.Plural(files, "file"), s.Name))
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path"
 	"strings"
 	"testing"
 	"time"
@@ -188,6 +189,91 @@ func TestAHoldCoversTheOldNamesOfRenamedFiles(t *testing.T) {
 			if confirm {
 				want = nil
 			}
+			allHave(t, want, a, b)
+		})
+	}
+}
+
+// linkDirectory is mv d elsewhere and ln -s elsewhere d on a, with enough files for a hold. It
+// returns the contents from before.
+func linkDirectory(t *testing.T, a, b *testNode) map[string]string {
+	t.Helper()
+	a.writeMany("d", 50)
+	a.sendTo(b)
+	before, elsewhere := a.contents(), a.path("../elsewhere")
+	must(t, os.Rename(a.path("d"), elsewhere))
+	must(t, os.Symlink(elsewhere, a.path("d")))
+	a.sendTo()
+	return before
+}
+
+func TestALinkInPlaceOfAHeldDirectoryBlocksNoWait(t *testing.T) {
+	for name, end := range map[string]func(*testing.T, *store, *testNode, *testNode){
+		"confirmed": func(t *testing.T, _ *store, a, b *testNode) {
+			_, err := a.engine.DecideRemoval(t.Context(), "/data", true)
+			must(t, err)
+			a.sendTo(b)
+			if got, want := b.contents(), a.contents(); !maps.Equal(got, want) {
+				t.Errorf("after the wait b has %v, want %v", got, want)
+			}
+		},
+		"hand-over": func(t *testing.T, st *store, a, b *testNode) {
+			want := b.contents()
+			st.activate("b", 2)
+			eventually(t, "b has a conflict copy", func() bool { return len(b.engine.Conflicts()) == 1 })
+			want[path.Base(string(b.engine.Conflicts()[0].Path))] = "-> " + a.path("../elsewhere")
+			allHave(t, want, a, b)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			want := linkDirectory(t, a, b)
+			a.write("upload", "new")
+			want["upload"] = "new"
+			must(t, a.wait(time.Minute, b))
+			if got := b.contents(); !maps.Equal(got, want) {
+				t.Fatalf("during the hold b has %d entries, want %d", len(got), len(want))
+			}
+			inSync(t, 1, b)
+			if lag := a.report().Peers["b"]; lag.Changes > 0 {
+				t.Errorf("a reports that b lacks %s", lag)
+			}
+			end(t, st, a, b)
+		})
+	}
+}
+
+// Unlike a link, a file has data that a wait must not give up.
+func TestAWaitCoversAFileInPlaceOfAHeldDirectory(t *testing.T) {
+	_, a, b := pair(t)
+	linkDirectory(t, a, b)
+	a.write("d", "upload")
+	a.sendTo()
+	if err := a.wait(200*time.Millisecond, b); err == nil {
+		t.Error("the wait ends, but b lacks the file")
+	}
+}
+
+func TestARefusalNeedsThePlaceOfTheDirectory(t *testing.T) {
+	for name, moveAway := range map[string]func(link string) error{
+		"removed": os.Remove,
+		"renamed": func(link string) error { return os.Rename(link, link+".link") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			_, a, b := pair(t)
+			want := linkDirectory(t, a, b)
+			_, err := a.engine.DecideRemoval(t.Context(), "/data", false)
+			if err == nil || !strings.Contains(err.Error(), `"/data/d" is in the way`) {
+				a.sendTo(b)
+				t.Fatalf("the refusal returns %v, and makes %d conflict copies", err, len(a.engine.Conflicts()))
+			}
+			must(t, moveAway(a.path("d")))
+			must(t, a.wait(time.Minute, b))
+			if name == "renamed" {
+				want["d.link"] = "-> " + a.path("../elsewhere")
+			}
+			_, err = a.engine.DecideRemoval(t.Context(), "/data", false)
+			must(t, err)
 			allHave(t, want, a, b)
 		})
 	}

@@ -152,10 +152,30 @@ func (p *Peer) Announcements() []*Entry {
 	return append(present, gone...)
 }
 
+// lacks reports whether the peer lacks an entry of this node; see isPartOfRemoval.
+func (p *Peer) lacks(theirs, mine *Entry) bool {
+	return theirs.lacks(mine) && !p.isPartOfRemoval(theirs, mine, p.get, p.local.Get)
+}
+
+// isPartOfRemoval reports whether e is a link or a deletion that cannot replace the directory old,
+// because the removal of its files is unconfirmed. Like that removal, e then counts for no wait and
+// no lag. A file always counts, because its data could get lost. behind and ahead read the indexes
+// that have old and e.
+func (p *Peer) isPartOfRemoval(old, e *Entry, behind, ahead func(name string) *Entry) bool {
+	if old.IsDir() && (e.Kind == Symlink || e.State == Deleted) {
+		for child := range p.local.dirs[e.Name] {
+			if behind(child).State == Present && ahead(child).State == Removing {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 // Unsent returns this node's entries that the peer lacks.
 func (p *Peer) Unsent() (list []*Entry) {
 	for _, d := range p.differences {
-		if d.theirs.lacks(d.mine) {
+		if p.lacks(d.theirs, d.mine) {
 			list = append(list, d.mine)
 		}
 	}
@@ -178,16 +198,17 @@ func (p *Peer) OffersFiles() bool {
 // Has reports whether the peer has an entry from Unsent by now, or no longer needs it.
 func (p *Peer) Has(e *Entry) bool {
 	theirs := p.get(e.Name)
-	return !theirs.lacks(e) || !theirs.lacks(p.local.Get(e.Name))
+	return !theirs.lacks(e) || !p.lacks(theirs, p.local.Get(e.Name))
 }
 
 // Lag returns what this node lacks of the peer's changes, and what the peer lacks of this node's.
 func (p *Peer) Lag(now time.Time) (here, there cluster.FilesLag) {
 	for _, d := range p.differences {
-		if d.mine.lacks(d.theirs) || d.theirs.Unversioned() && p.Name == p.local.active {
+		lacks := d.mine.lacks(d.theirs) && !p.isPartOfRemoval(d.mine, d.theirs, p.local.Get, p.get)
+		if lacks || d.theirs.Unversioned() && p.Name == p.local.active {
 			here = here.Add(lagOf(d.theirs, now.Sub(d.since)))
 		}
-		if d.theirs.lacks(d.mine) {
+		if p.lacks(d.theirs, d.mine) {
 			there = there.Add(lagOf(d.mine, now.Sub(d.since)))
 		}
 	}

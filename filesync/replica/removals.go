@@ -354,6 +354,17 @@ func (r *Replica) wasOnOtherManager(e *Entry) bool {
 	return slices.ContainsFunc(r.peers, func(p *Peer) bool { return !p.Runner && p.get(e.Name).sameVersion(e) })
 }
 
+// ObstacleToRefusal returns a file or a link that has taken the place of a directory with removed
+// files, or "". RefuseRemovals would bring those back as conflict copies beside it.
+func (r *Replica) ObstacleToRefusal() string {
+	for _, name := range r.removals.names.sorted() {
+		if e := r.Get(parent(name)); e.State == Present && e.Kind != Dir {
+			return e.Name
+		}
+	}
+	return ""
+}
+
 // RefuseRemovals returns the entries that make this node fetch the removed files again.
 func (r *Replica) RefuseRemovals() (list []*Entry) {
 	for _, name := range r.removals.names.sorted() {
