@@ -43,6 +43,8 @@ type folder struct {
 	replica *replica.Replica
 	ready   *session // nil until the folder has been scanned, and while it does not work
 	problem error    // why it does not work
+
+	damaged map[string]damage // by name; guarded by mu
 }
 
 const tempMark = folders.TempPrefix + "-" // the ignore patterns always match it
@@ -50,7 +52,7 @@ const tempMark = folders.TempPrefix + "-" // the ignore patterns always match it
 func newFolder(e *Engine, config Folder) *folder {
 	id := rand.Uint64()
 	f := &folder{
-		Folder: config, engine: e, tempPrefix: fmt.Sprintf("%s%x-", tempMark, id),
+		Folder: config, engine: e, tempPrefix: fmt.Sprintf("%s%x-", tempMark, id), damaged: map[string]damage{},
 		versions: &versions.Store{Dir: filepath.Join(e.opts.StateDir, "versions", config.ID), Ownership: e.opts.Ownership},
 		replica:  replica.New(replica.Config{Node: e.opts.Name, Runner: e.opts.Runner, ID: id, AllowMassRemoval: config.AllowMassRemoval}),
 	}

@@ -16,7 +16,6 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
-	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
 const (
@@ -223,12 +222,7 @@ func (l *link) Request(_ protocol.Connection, r *protocol.Request) (protocol.Req
 		answer.data = data
 		return answer, nil
 	}
-	root, err := tree.OpenExactly(f.Path)
-	if err == nil {
-		answer.data, err = readBlock(root, name, r.Offset, r.Size)
-		root.Close()
-	}
-	if err != nil {
+	if answer.data, err = f.readForPeer(name, r); err != nil {
 		answer.Close()
 		return nil, protocol.ErrNoSuchFile
 	}

@@ -92,7 +92,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	if err := e.unlinked.problem(false); err != nil {
 		r.Unlinked = err.Error()
 	}
-	conditions := folders.held
+	conditions := append(folders.held, e.damageConditions()...)
 	for _, f := range e.folders {
 		conditions = append(conditions, f.strayConditions()...)
 	}

@@ -205,6 +205,9 @@ func (e *Engine) describeLag(nodes []string) string {
 	if e.isMerging() {
 		parts = append(parts, e.opts.Name+" still merges files from other nodes")
 	}
+	for _, c := range e.damageConditions() {
+		parts = append(parts, c.message)
+	}
 	return strings.Join(parts, "; ")
 }
 

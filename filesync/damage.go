@@ -1,0 +1,76 @@
+package filesync
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/syncthing/syncthing/lib/protocol"
+	"github.com/syncthing/syncthing/lib/scanner"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// damage is a block that this node cannot send, although the stamp of its file is unchanged. No
+// scan finds that, and the peer takes it for a change, so it retries for ever.
+//
+// It is only a warning. Hashing the file again would spread the damage. A problem in the report
+// would make elections prefer the nodes that lack the file.
+type damage struct {
+	entry  *replica.Entry // the damage is void once this is replaced
+	offset int64
+	cause  error
+}
+
+var errWrongHash = errors.New("its data has changed without a new timestamp")
+
+// readForPeer reads a block of a file, and records whether it is damaged.
+func (f *folder) readForPeer(name string, r *protocol.Request) ([]byte, error) {
+	root, err := tree.OpenExactly(f.Path)
+	if err != nil {
+		return nil, err
+	}
+	defer root.Close()
+	e := f.entry(name)
+	data, err := readBlock(root, name, r.Offset, r.Size)
+	if err == nil && scanner.Validate(data, r.Hash, 0) {
+		f.with(func(*replica.Replica) {
+			if f.damaged[name].offset == r.Offset {
+				delete(f.damaged, name)
+			}
+		})
+	} else if _, stamp, _ := f.stat(root, name); stamp == e.Stamp && hasBlock(e, r) {
+		f.with(func(*replica.Replica) { f.damaged[name] = damage{e, r.Offset, cmp.Or(err, errWrongHash)} })
+	}
+	return data, err
+}
+
+// hasBlock reports whether a request is for this version of a file.
+func hasBlock(e *replica.Entry, r *protocol.Request) bool {
+	return e.Kind == replica.File && slices.ContainsFunc(blocksOf(e.Content), func(b protocol.BlockInfo) bool {
+		return b.Offset == r.Offset && b.Size == r.Size && bytes.Equal(b.Hash, r.Hash)
+	})
+}
+
+// damageConditions describes the damaged files of each folder, if this is the active node.
+func (e *Engine) damageConditions() (list []condition) {
+	for _, f := range e.folders {
+		f.with(func(r *replica.Replica) {
+			maps.DeleteFunc(f.damaged, func(name string, d damage) bool { return r.Get(name) != d.entry })
+			if len(f.damaged) == 0 || !r.IsActive() {
+				return
+			}
+			first := slices.Min(slices.Collect(maps.Keys(f.damaged)))
+			list = append(list, condition{key: "damaged " + f.ID, message: fmt.Sprintf(
+				"%s cannot send %s, such as %q: %v. Check the disk. Replace the file with a good copy, "+
+					"or delete it. If its data is right, touch it",
+				e.opts.Name, cluster.Plural(len(f.damaged), "file"), f.fullName(first), f.damaged[first].cause)})
+		})
+	}
+	return list
+}

@@ -1,0 +1,69 @@
+package filesync
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// rot gives a file of a stopped node other data, under a stamp that its index knows.
+func (s *testNode) rot(name, text string) {
+	s.t.Helper()
+	s.write(name, text)
+	root, err := tree.OpenExactly(s.path("."))
+	must(s.t, err)
+	defer root.Close()
+	info, err := root.Stat(name)
+	must(s.t, err)
+	x, err := openIndex(filepath.Join(s.opts.StateDir, "index", "data.db"))
+	must(s.t, err)
+	defer x.close()
+	entries, err := x.load()
+	must(s.t, err)
+	for _, e := range entries {
+		if e.Name == name {
+			e.Stamp = stampOf(info)
+		}
+	}
+	must(s.t, x.save(entries, generation{}))
+}
+
+func TestADamagedFileIsNamed(t *testing.T) {
+	for want, remedy := range map[string]func(a *testNode) error{
+		"good": func(a *testNode) error { return os.WriteFile(a.path("photo"), []byte("good"), 0o644) },
+		"g00d": func(a *testNode) error { return os.Chtimes(a.path("photo"), time.Now(), time.Now()) },
+	} {
+		t.Run(want, func(t *testing.T) {
+			st, a, b := pair(t)
+			b.stop()
+			a.write("photo", "good")
+			a.sendTo()
+			a.stop()
+			a.rot("photo", "g00d")
+			a.run()
+			b.run()
+			const text = `a cannot send 1 file, such as "/data/photo"`
+			st.recorded(t, text)
+			r := a.report()
+			if !strings.Contains(strings.Join(r.Warnings, ""), text) || r.Problem != "" || r.Broken || r.Complete != cluster.Yes {
+				t.Errorf("a must warn, and do no more: %+v", r)
+			}
+			if err := a.wait(200*time.Millisecond, b); err == nil || b.read("photo") != "-" {
+				t.Errorf("the wait returns %v, and b has %q", err, b.read("photo"))
+			}
+			if got := a.engine.describeLag([]string{"b"}); !strings.Contains(got, text) {
+				t.Errorf("a wait fails with %q", got)
+			}
+			must(t, remedy(a))
+			a.sendTo(b)
+			if got, warnings := b.read("photo"), a.report().Warnings; got != want || len(warnings) > 0 {
+				t.Errorf("b has %q, and a warns %q", got, warnings)
+			}
+		})
+	}
+}
