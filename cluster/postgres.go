@@ -29,6 +29,10 @@ type Database struct {
 	InEffect Quorum       // synchronous_standby_names
 	Standbys []Downstream // on a primary
 
+	// PID is that of the postmaster, also while it does not answer. It is zero if none runs, and for
+	// a server that understudy runs for itself.
+	PID int
+
 	// The remaining fields describe a standby.
 	Streaming     bool    // the WAL receiver runs
 	Upstream      string  // address that it streams from, or empty

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 )
 
@@ -93,6 +94,7 @@ type Observation struct {
 	Rebuilt    Tri // it was rewound or cloned, and needs WAL before it is consistent
 
 	Reverted     bool // it is a primary below the floor of its own sync set, as after a snapshot
+	OutsideUnit  bool // it was started outside its unit, as by pg_ctl
 	NeedsRestart bool // replay has stopped, because a limit is lower here than on the primary
 	// A server that awaits WAL accepts no sessions until it gets more. If it wrote the last WAL
 	// itself, no more will come, and it needs crash recovery instead.
@@ -199,9 +201,13 @@ func (o Observation) waitsForSuccessor() bool {
 	return o.State == Fenced && o.JustFailed && o.Fresh == Yes && !o.hasActivePeer() && s.K > 0 && len(s.Members) > s.K
 }
 
+// mustReturnToUnit reports whether PostgreSQL must stop because it runs outside its unit. The dead
+// man's switch cannot kill such a server. In a pause that switch is off.
+func (o Observation) mustReturnToUnit() bool { return o.OutsideUnit && !o.Paused }
+
 // cannotStayActive reports whether an active node has lost its lease or its primary.
 func (o Observation) cannotStayActive() bool {
-	return !holdsLease(o) || o.Primary == No || o.Running == No
+	return !holdsLease(o) || o.Primary == No || o.Running == No || o.mustReturnToUnit()
 }
 
 // isReadyActive reports whether the node holds the lease, runs a primary, and is marked ready in
@@ -339,8 +345,18 @@ type Decision struct {
 }
 
 // Decide returns the transition that applies to an observation. If none does, the node stays in its
-// state and repeats that state's actions.
+// state and repeats that state's actions. A server outside its unit is stopped before all else.
 func Decide(o Observation) Decision {
+	d := decideByTable(o)
+	if o.mustReturnToUnit() && !slices.Contains(d.Do, Fence) {
+		return Decision{To: o.State, Do: []Action{Fence}, Reason: outsideUnit}
+	}
+	return d
+}
+
+const outsideUnit = "PostgreSQL runs outside its unit"
+
+func decideByTable(o Observation) Decision {
 	for _, t := range table {
 		if t.From == o.State && t.When(o) {
 			return Decision{t.To, t.Do, t.Comment, o.detail()}
@@ -370,6 +386,9 @@ func (o Observation) detail() string {
 	}
 	if o.Reverted {
 		causes = append(causes, "PostgreSQL has lost WAL that it wrote; was this host reverted to a snapshot?")
+	}
+	if o.OutsideUnit {
+		causes = append(causes, outsideUnit)
 	}
 	if o.NeedsRestart {
 		causes = append(causes, "PostgreSQL must restart with the limits of the former primary")

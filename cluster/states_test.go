@@ -254,6 +254,29 @@ func TestEveryGoalIsReached(t *testing.T) {
 	}
 }
 
+func TestServerOutsideItsUnitIsStoppedUnlessPaused(t *testing.T) {
+	for _, state := range States() {
+		for _, elected := range []string{"a", "b"} {
+			for _, leader := range leaders() {
+				for _, o := range databases([]Tri{Unknown, No, Yes}) {
+					o.Self, o.State, o.View, o.Fresh, o.Lease, o.LeaseEpoch = "a", state, trio(), Yes, Yes, 5
+					o.View.Elected, o.View.Leader = Assignment{Node: elected, Epoch: 5}, leader
+					o.Paused = true
+					want := Decide(o)
+					o.OutsideUnit = true
+					if d := Decide(o); d.To != want.To || !slices.Equal(d.Do, want.Do) {
+						t.Fatalf("in a pause: got %v, want %v for %+v", d, want, o)
+					}
+					o.Paused = false
+					if d := Decide(o); !slices.Contains(d.Do, Fence) || d.To == Active {
+						t.Fatalf("got %v for %+v", d, o)
+					}
+				}
+			}
+		}
+	}
+}
+
 // With one manager left, no other node would hold another election.
 func TestElectedNodeStartsStoppedPostgres(t *testing.T) {
 	o := Observation{Self: "a", State: Promoting, View: trio(), Fresh: Yes, Running: No, Primary: No, Complete: Yes}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -29,6 +30,9 @@ type localDatabase struct {
 	state  *stateStore
 	replay replayProgress
 
+	unitPID    int          // the postmaster, if it is known to run in its unit; only for observe
+	outsidePID atomic.Int64 // the postmaster, if it is known to run outside its unit
+
 	mu       sync.Mutex
 	last     cluster.Database
 	position wal.Position  // the last known one, since the data directory was rebuilt
@@ -45,7 +49,12 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 	if err != nil {
 		d.Log.Debug("PostgreSQL not observed", "error", err)
 	}
-	if db.Running == cluster.Unknown {
+	d.locatePostmaster(ctx, db)
+	if d.outsidePID.Load() != 0 {
+		if db.Running == cluster.No { // it may listen elsewhere
+			db.Running = cluster.Unknown
+		}
+	} else if db.Running == cluster.Unknown {
 		if running, err := d.Units.Running(ctx, d.PostgresUnit); err == nil && running == cluster.No {
 			db.Running = cluster.No
 		}
@@ -63,6 +72,37 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 		d.position = db.Position
 	}
 	return db
+}
+
+// helperAnswered reports whether an observation came from postgres-helper.
+func helperAnswered(db cluster.Database) bool { return db.Complete != cluster.Unknown }
+
+// locatePostmaster finds out whether the postmaster runs in its unit. It asks the unit only until
+// it knows.
+func (d *localDatabase) locatePostmaster(ctx context.Context, db cluster.Database) {
+	if !helperAnswered(db) || db.PID != 0 && (db.PID == d.unitPID || int64(db.PID) == d.outsidePID.Load()) {
+		return
+	}
+	d.unitPID = 0
+	d.outsidePID.Store(0)
+	if db.PID == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, observeTimeout)
+	defer cancel()
+	switch owns, err := d.Units.Owns(ctx, d.PostgresUnit, db.PID); {
+	case err != nil:
+		d.Log.Debug("PostgreSQL's unit not observed", "error", err)
+	case owns == cluster.Yes:
+		d.unitPID = db.PID
+	case owns == cluster.No:
+		if again, _ := d.Postgres.Observe(ctx); again.PID != db.PID {
+			return // it has stopped together with its unit
+		}
+		d.outsidePID.Store(int64(db.PID))
+		d.Log.Warn("PostgreSQL was started outside its unit, where consul-watcher cannot fence it; "+
+			"it is stopped and started in its unit as soon as the cluster is not paused", "pid", db.PID, "unit", d.PostgresUnit)
+	}
 }
 
 // writerClockOffset returns how far the clock of the node that wrote the latest WAL is ahead of
@@ -203,7 +243,31 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 			return fmt.Errorf("fence: %w", err)
 		}
 	}
+	if err := d.stopOutsideUnit(ctx, timeout); err != nil {
+		return fmt.Errorf("fence: PostgreSQL runs outside its unit: %w", err)
+	}
 	d.Log.Info("fenced", "took", time.Since(began))
+	return nil
+}
+
+// stopOutsideUnit stops a server that still runs after its unit has stopped. Unless such a server
+// is known, a helper that is silent or of an earlier version must not delay or fail the fence.
+func (d *localDatabase) stopOutsideUnit(ctx context.Context, timeout time.Duration) error {
+	known := d.outsidePID.Load() != 0
+	if !known && !helperAnswered(d.cached()) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout+observeTimeout)
+	defer cancel()
+	pid, err := d.Postgres.StopServer(ctx, timeout)
+	switch {
+	case err != nil && (known || pid != 0):
+		return err
+	case err != nil:
+		d.Log.Warn("cannot check whether PostgreSQL runs outside its unit", "error", err)
+	case pid != 0:
+		d.Log.Warn("stopped PostgreSQL, which ran outside its unit", "pid", pid, "unit", d.PostgresUnit)
+	}
 	return nil
 }
 

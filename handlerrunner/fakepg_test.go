@@ -24,6 +24,8 @@ const (
 	systemID   = "7000000000000000001"
 	recordSize = 64 << 10 // bytes of WAL per commit
 	nobody     = "nobody"
+
+	unitPID, outsidePID = 1, 2 // of a postmaster in its unit, and outside it
 )
 
 // errStarting means that the server has not replayed enough WAL to be consistent.
@@ -52,6 +54,7 @@ type fakePG struct {
 	complete bool
 
 	running       bool
+	outside       bool // it runs outside its unit
 	primary       bool
 	allowsClients bool
 	upstream      string               // name; of a standby that may receive
@@ -130,6 +133,7 @@ func (p *fakePG) stop(clean bool) {
 	}
 	p.h.w.flow()
 	p.running, p.primary, p.pending, p.cleanShutdown = false, false, nil, clean
+	p.outside = false
 	p.closeStreams()
 	p.h.w.flow()
 }
@@ -140,6 +144,25 @@ func (p *fakePG) start() {
 	p.walsenders, p.quorum = p.setting, p.setting
 	p.restartReplay()
 	p.h.w.flow()
+}
+
+// restartByHand is pg_ctl restart. The server keeps its role, and leaves its unit.
+func (p *fakePG) restartByHand() {
+	primary := p.primary
+	p.stop(true)
+	p.start()
+	p.primary, p.outside = primary, true
+}
+
+func (p *fakePG) StopServer(context.Context, time.Duration) (int, error) {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	if !p.outside {
+		return 0, nil
+	}
+	p.h.w.note(p.h.name, "stops PostgreSQL outside its unit")
+	p.stop(true)
+	return outsidePID, nil
 }
 
 func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
@@ -164,6 +187,10 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	db := cluster.Database{
 		Complete: complete,
 		Running:  cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.received(), SystemID: systemID, InEffect: p.setting,
+		PID: unitPID,
+	}
+	if p.outside {
+		db.PID = outsidePID
 	}
 	if !p.primary {
 		p.observeReplay(&db)

@@ -44,7 +44,7 @@ func (u *fakeUnits) Start(ctx context.Context, unit string) error {
 	case unit == pgUnit && u.h.pg.failStarts > 0:
 		u.h.pg.failStarts--
 		return fmt.Errorf("unit %s has failed", unit)
-	case u.stuck[unit], unit == pgUnit && (!u.h.pg.complete || u.h.pg.lowLimit):
+	case u.stuck[unit], unit == pgUnit && (!u.h.pg.complete || u.h.pg.lowLimit || u.h.pg.outside):
 		return fmt.Errorf("unit %s has failed", unit)
 	case u.run(unit):
 		return nil
@@ -88,7 +88,7 @@ func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
 		return err
 	}
 	u.h.w.mu.Lock()
-	hangs := unit == pgUnit && u.h.pg.running && u.h.pg.hangs
+	hangs := unit == pgUnit && u.run(unit) && u.h.pg.hangs
 	if u.stuck[unit] && u.run(unit) {
 		u.h.w.mu.Unlock()
 		return fmt.Errorf("unit %s does not stop", unit)
@@ -113,10 +113,10 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 	if u.stuck[unit] {
 		return fmt.Errorf("unit %s cannot be killed", unit)
 	}
-	if unit == pgUnit {
-		u.h.pg.stop(false)
-	} else {
+	if unit != pgUnit {
 		u.set(unit, false)
+	} else if u.run(unit) {
+		u.h.pg.stop(false)
 	}
 	return nil
 }
@@ -124,7 +124,7 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 // run reports whether a unit runs. The caller holds the world's lock.
 func (u *fakeUnits) run(unit string) bool {
 	if unit == pgUnit {
-		return u.h.pg.running
+		return u.h.pg.running && !u.h.pg.outside
 	}
 	return u.up[unit]
 }
@@ -139,4 +139,8 @@ func (u *fakeUnits) Running(_ context.Context, unit string) (cluster.Tri, error)
 		return cluster.Unknown, nil
 	}
 	return cluster.TriOf(u.run(unit)), nil
+}
+
+func (u *fakeUnits) Owns(_ context.Context, _ string, pid int) (cluster.Tri, error) {
+	return cluster.TriOf(pid == unitPID), nil
 }

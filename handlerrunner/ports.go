@@ -78,6 +78,9 @@ type Postgres interface {
 	AllowClients(ctx context.Context, open bool) error
 	// Checkpoint takes an immediate checkpoint.
 	Checkpoint(ctx context.Context) error
+	// StopServer stops the postmaster of Database.PID by signal, and kills it after timeout. It
+	// returns that PID, also with an error, or 0 if it has found none.
+	StopServer(ctx context.Context, timeout time.Duration) (pid int, err error)
 
 	// Follow points a standby at an upstream.
 	Follow(ctx context.Context, up cluster.Upstream) error
@@ -129,6 +132,8 @@ type Units interface {
 	Stop(ctx context.Context, unit string) error // returns when the unit has stopped
 	Kill(ctx context.Context, unit string) error // sends SIGKILL to all its processes
 	Running(ctx context.Context, unit string) (cluster.Tri, error)
+	// Owns reports whether a process belongs to the unit. No means that the unit has no processes.
+	Owns(ctx context.Context, unit string, pid int) (cluster.Tri, error)
 }
 
 // Peers calls the Handler of other nodes.

@@ -214,6 +214,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"resume":         func(w *world, _ *host, _ []string) error { w.reg.view.Info.Paused = nil; return nil },
 	"stop-postgres":  func(_ *world, h *host, _ []string) error { h.pg.stop(true); return nil },
 	"start-postgres": func(_ *world, h *host, _ []string) error { h.pg.start(); return nil },
+	"pg_ctl-restart": func(_ *world, h *host, _ []string) error { h.pg.restartByHand(); return nil },
 	"fill-disk":      func(_ *world, h *host, _ []string) error { h.pg.disk = "is full: 3 MB are free"; return nil },
 	"free-disk":      func(_ *world, h *host, _ []string) error { h.pg.disk = ""; return nil },
 	"lose-wal":       func(_ *world, h *host, _ []string) error { h.pg.walRemoved = true; return nil },

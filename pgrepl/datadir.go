@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -8,8 +9,11 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/prometheus/procfs"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // DataDir is the data directory: its control file, WAL, marks and lock, and the processes that run
@@ -47,6 +51,48 @@ func (d *DataDir) FinishShutdown() {
 	if pid, status := d.readPIDFile(); status == "stopping" && pid > 0 && d.isOurs(pid) {
 		_ = syscall.Kill(pid, syscall.SIGINT) // it may have ended just now
 	}
+}
+
+// ServerPID returns the PID of a postmaster that clients may reach, or 0. That excludes a private
+// server, and also single-user mode and "postgres -C", which write no status.
+func (d *DataDir) ServerPID() int {
+	pid, status := d.readPIDFile()
+	if pid <= 0 || status == "" || !d.isOurs(pid) {
+		return 0
+	}
+	argv, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+	if err != nil || len(argv) == 0 || strings.Contains(string(argv), "/"+privatePrefix) {
+		return 0
+	}
+	return pid
+}
+
+// StopServer stops the server of ServerPID with a fast shutdown, and kills it after timeout. It
+// returns the PID, also with an error, or 0 if no such server runs.
+func (d *DataDir) StopServer(ctx context.Context, timeout time.Duration) (pid int, err error) {
+	if pid = d.ServerPID(); pid == 0 {
+		return 0, nil
+	}
+	defer wrap(&err, "stop postmaster %d", pid)
+	_ = syscall.Kill(pid, syscall.SIGINT) // it may have ended just now
+	fast, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if wait.Until(fast, pollInterval, func() (bool, error) { return !d.isOurs(pid), nil }) == nil {
+		return pid, nil
+	}
+	d.cfg.Logger.Warn("fast shutdown did not finish; killing PostgreSQL", "pid", pid)
+	// Backends outlive a killed postmaster, and could still commit.
+	return pid, wait.Until(ctx, pollInterval, func() (gone bool, err error) {
+		all, err := procfs.AllProcs()
+		gone = err == nil
+		for _, p := range all {
+			if d.isOurs(p.PID) {
+				gone = false
+				_ = syscall.Kill(p.PID, syscall.SIGKILL) // the next round shows whether it worked
+			}
+		}
+		return gone, err
+	})
 }
 
 // isOurs reports whether pid is a PostgreSQL process that runs in the data directory.

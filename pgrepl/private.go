@@ -15,6 +15,9 @@ import (
 	"github.com/understudy-ha/understudy/internal/command"
 )
 
+// privatePrefix begins the name of a private server's folder, which is on its command line.
+const privatePrefix = "understudy-private-"
+
 // private is a server that only understudy can reach. It has no TCP port, its own socket folder,
 // and no background workers.
 type private struct {
@@ -35,7 +38,7 @@ func startPrivate(ctx context.Context, data *DataDir, sessions *sessions) (*priv
 	if exists(filepath.Join(data.cfg.DataDir, "backup_label")) {
 		return nil, fmt.Errorf("%w: it is a copy that was never started", ErrRecovering)
 	}
-	dir, err := os.MkdirTemp("", "understudy-private-")
+	dir, err := os.MkdirTemp("", privatePrefix)
 	if err != nil {
 		return nil, fmt.Errorf("create folder: %w", err)
 	}

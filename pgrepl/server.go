@@ -161,6 +161,7 @@ type Observation struct {
 	Primary  cluster.Tri `json:"primary"`           // yes: out of recovery
 	SystemID string      `json:"system_id"`
 	Complete cluster.Tri `json:"complete"` // DataDir.Complete; set by postgres-helper
+	PID      int         `json:"pid"`      // DataDir.ServerPID; set by postgres-helper
 
 	// Position is the durable end of WAL. On a primary it is the flush position. On a standby it is
 	// the later of the flush and the replay position, on the timeline of the last replayed record.

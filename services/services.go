@@ -23,6 +23,18 @@ type State struct {
 	Restarts int `json:"restarts"`
 }
 
+// Owns reports whether a living process belongs to the unit. That is unknown for any but the main
+// process, unless the unit has no processes at all.
+func (s State) Owns(pid int) cluster.Tri {
+	switch {
+	case s.MainPID == pid:
+		return cluster.Yes
+	case s.MainPID == 0 && (s.Sub == SubDead || s.Sub == SubFailed || s.Sub == SubAutoRestart):
+		return cluster.No
+	}
+	return cluster.Unknown
+}
+
 // Definition is what a unit's files say.
 type Definition struct {
 	Enabled bool     `json:"enabled"` // it starts when the host boots

@@ -1,6 +1,10 @@
 package services
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
 
 func TestQuote(t *testing.T) {
 	for word, want := range map[string]string{
@@ -9,6 +13,24 @@ func TestQuote(t *testing.T) {
 	} {
 		if got := Quote(word); got != want {
 			t.Errorf("%q is quoted as %s, want %s", word, got, want)
+		}
+	}
+}
+
+func TestOwns(t *testing.T) {
+	for state, want := range map[State]cluster.Tri{
+		{Sub: SubRunning, MainPID: 7}: cluster.Yes,
+		{Sub: SubStop, MainPID: 7}:    cluster.Yes,
+		{Sub: SubDead}:                cluster.No,
+		{Sub: SubFailed}:              cluster.No,
+		{Sub: SubAutoRestart}:         cluster.No,
+		{Sub: SubRunning, MainPID: 6}: cluster.Unknown, // a wrapper
+		{Sub: "start"}:                cluster.Unknown, // Type=forking
+		{Sub: "final-sigkill"}:        cluster.Unknown,
+		{}:                            cluster.Unknown,
+	} {
+		if got := state.Owns(7); got != want {
+			t.Errorf("%+v: got %v, want %v", state, got, want)
 		}
 	}
 }

@@ -359,3 +359,8 @@ func (u units) Running(ctx context.Context, unit string) (cluster.Tri, error) {
 	s, err := u.State(ctx, unit)
 	return s.Active, err
 }
+
+func (u units) Owns(ctx context.Context, unit string, pid int) (cluster.Tri, error) {
+	s, err := u.State(ctx, unit)
+	return s.Owns(pid), err
+}

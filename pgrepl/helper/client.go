@@ -112,7 +112,7 @@ func (c *Client) Observe(ctx context.Context) (cluster.Database, error) {
 
 func databaseOf(o pgrepl.Observation) cluster.Database {
 	d := cluster.Database{
-		Primary: o.Primary, Complete: o.Complete, Position: o.Position, SystemID: o.SystemID,
+		Primary: o.Primary, Complete: o.Complete, Position: o.Position, SystemID: o.SystemID, PID: o.PID,
 		Upstream: o.Upstream, Streaming: o.Streaming(), Ahead: o.Ahead,
 		Replayed: o.Replayed, IdleAt: o.IdleAt, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
 	}
@@ -145,6 +145,11 @@ func (c *Client) callUpstream(ctx context.Context, verb string, up cluster.Upstr
 		Name: up.Name, Address: up.Address, Port: up.Ports.Postgres,
 		FencingToken: up.FencingToken, SystemID: c.SystemID,
 	}, progress)
+}
+
+// StopServer stops the postmaster by signal, and kills it after timeout. It returns its PID, or 0.
+func (c *Client) StopServer(ctx context.Context, timeout time.Duration) (pid int, err error) {
+	return call[int](ctx, c, "stop-server", timeout, quiet)
 }
 
 // Promote makes the standby a primary.

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -74,8 +75,11 @@ func (s *Server) verbs() map[string]verb {
 		"observe": returning(func(ctx context.Context) (pgrepl.Observation, error) {
 			pg.Data.FinishShutdown()
 			o := pg.Monitor.Observe(ctx)
-			o.Complete = cluster.TriOf(pg.Data.Complete())
+			o.Complete, o.PID = cluster.TriOf(pg.Data.Complete()), pg.Data.ServerPID()
 			return o, nil
+		}),
+		"stop-server": with(func(ctx context.Context, timeout time.Duration, _ func(string)) (any, error) {
+			return pg.Data.StopServer(ctx, timeout)
 		}),
 		"checksums":        returning(pg.Backups.Checksums),
 		"check-collations": returning(pg.Monitor.CheckCollations),

@@ -2,7 +2,11 @@ package e2e
 
 import (
 	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
@@ -69,6 +73,59 @@ func pauseAndResume(t *testing.T, g *testCluster) {
 			t.Errorf("no %s event was recorded", kind)
 		}
 	}
+}
+
+// outsideUnit restarts servers with pg_ctl in a pause. A hand-over must stop such a server, and so
+// must the end of the pause.
+func outsideUnit(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	first, second := before.Active, before.Standbys()[0]
+	expect(t, g.cluster(t, first, "pause"), 0, "the cluster is paused\n")
+	primary, standby := g.restartByHand(t, first), g.restartByHand(t, second)
+	g.waitHealthy(t, "node1", 3)
+	expect(t, g.cluster(t, second, "set-active", second), 0, second+" is the active node")
+	if alive(primary) {
+		t.Fatalf("%s has handed over, but its primary still runs", first)
+	}
+	if after := g.waitHealthy(t, "node1", 3); after.Active != second || !alive(standby) {
+		t.Fatalf("the server of %s was not left alone in the pause: %+v", second, after)
+	}
+	expect(t, g.cluster(t, second, "resume"), 0, "the cluster is not paused\n")
+	eventually(t, "the server outside its unit has stopped", func() error {
+		if alive(standby) {
+			return fmt.Errorf("process %d runs", standby)
+		}
+		return nil
+	})
+	g.waitHealthy(t, "node1", 3)
+}
+
+// restartByHand restarts a node's PostgreSQL with pg_ctl, and returns the postmaster's PID.
+func (g *testCluster) restartByHand(t *testing.T, name string) (pid int) {
+	t.Helper()
+	pg := g.host(t, name).Config.Postgres
+	argv := []string{filepath.Join(pg.BinDir, "pg_ctl"), "restart", "-D", pg.DataDir, "-l", pg.DataDir + ".log"}
+	if os.Geteuid() == 0 {
+		argv = append([]string{"runuser", "-u", pg.User, "--"}, argv...)
+	}
+	restart := exec.Command(argv[0], argv[1:]...)
+	restart.Dir = "/"
+	if out, err := restart.CombinedOutput(); err != nil {
+		t.Fatalf("pg_ctl restart: %v\n%s", err, out)
+	}
+	text, err := os.ReadFile(filepath.Join(pg.DataDir, "postmaster.pid"))
+	if err == nil {
+		_, err = fmt.Sscan(string(text), &pid)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if alive(pid) {
+			kill(t, pid, syscall.SIGQUIT)
+		}
+	})
+	return pid
 }
 
 // isActive returns an error unless a node is active in the given epoch or a later one.

@@ -60,6 +60,7 @@ func TestTrio(t *testing.T) {
 		{"handler-runner freezes", handlerFreezes},
 		{"the active node is shut down", shutDown},
 		{"the cluster is paused", pauseAndResume},
+		{"PostgreSQL runs outside its unit", outsideUnit},
 		{"the preferred primary comes back", failback},
 		{"a removed node", removeMembers},
 	} {
