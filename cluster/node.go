@@ -197,6 +197,10 @@ type Origin struct {
 // that other nodes can rewind or clone from it. It is open to clients only once it is Ready.
 func (l Leader) HasPromoted() bool { return l.Held && (l.Ready || l.Timeline > 0 && !l.HandingOver) }
 
+// AwaitsStandbys reports whether the node with the lock cannot open to clients, because the
+// standbys that sync_mode strict requires are late.
+func (l Leader) AwaitsStandbys() bool { return l.HasPromoted() && !l.Ready }
+
 // Tombstone marks a removed node. It is stored under the key removed/NAME.
 type Tombstone struct {
 	Node string    `json:"node"`

@@ -15,6 +15,8 @@ var (
 	ErrNotRunning = errors.New("postgresql is not running")
 	// ErrNotDiverged means that there was nothing to rewind. The data directory is unchanged.
 	ErrNotDiverged = errors.New("there is nothing to rewind")
+	// ErrNoSource means that the source of a copy accepts no session. The data directory is unchanged.
+	ErrNoSource = errors.New("the source accepts no session")
 	// ErrNoDatabase is the answer of a runner or a witness to any request that needs a database.
 	ErrNoDatabase = errors.New("this node has no database")
 )
@@ -45,6 +47,12 @@ type Database struct {
 	LowLimit string
 	// Ahead is how far the upstream's clock is ahead of this node's, or nil if that is unknown.
 	Ahead *time.Duration
+}
+
+// ReplayPreventsStreaming reports whether a query or an operator's pause keeps a standby from
+// streaming. PostgreSQL asks its upstream for WAL only when it has replayed what it has.
+func (db Database) ReplayPreventsStreaming() bool {
+	return db.ReplayBlocked && !db.Streaming && db.LowLimit == ""
 }
 
 // Downstream is a standby that streams from this node.

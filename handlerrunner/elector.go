@@ -267,7 +267,10 @@ func (e *elector) catchUp(b election.Ballot, source string) error {
 	err = e.Postgres.Follow(ctx, cluster.Upstream{Node: node, FencingToken: offer.FencingToken})
 	for at := wal.LSN(0); err == nil && at < goal.LSN; {
 		var db cluster.Database
-		if db, err = e.Postgres.Observe(ctx); err == nil {
+		if db, err = e.Postgres.Observe(ctx); err == nil && db.ReplayPreventsStreaming() {
+			err = e.Postgres.UnblockReplay(ctx, true) // as this node's promotion would
+		}
+		if err == nil {
 			at = db.Position.LSN
 			err = wait.Sleep(ctx, walPoll)
 		}

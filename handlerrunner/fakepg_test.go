@@ -75,6 +75,7 @@ type fakePG struct {
 
 	failRewinds, failClones int // this many of the next ones fail
 	wasteRewinds            int
+	refusedRewinds          int
 	hangs                   bool          // a fast shutdown does not end
 	checkpoints             time.Duration // how long one takes
 	failPromotes            int
@@ -409,6 +410,10 @@ func (p *fakePG) take(from *fakePG, in cluster.FencingToken) {
 }
 
 func (p *fakePG) Rewind(ctx context.Context, source cluster.Upstream, _ func(string)) error {
+	if p.refusedRewinds > 0 {
+		p.refusedRewinds--
+		return cluster.ErrNoSource
+	}
 	p.begin(source, true)
 	if err := p.h.elapse(ctx, 200*time.Millisecond); err != nil {
 		return err

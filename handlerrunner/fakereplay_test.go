@@ -15,6 +15,7 @@ type replay struct {
 	backlog     time.Duration // the time that replay needs; a restart begins it again
 	replayBegan time.Time
 	conflict    bool // a query blocks replay
+	paused      bool // an operator has paused replay
 	lowLimit    bool // max_connections is configured lower than on the primary
 	needsStart  bool // replay has paused for that reason
 	notDiverged bool // a rewind has found nothing to do
@@ -30,14 +31,14 @@ func (r *replay) remaining() time.Duration { return max(0, r.backlog-time.Since(
 
 // replaying reports whether there is WAL left to replay. Until then PostgreSQL neither connects to
 // a primary nor finishes a promotion.
-func (r *replay) replaying() bool { return r.remaining() > 0 || r.conflict || r.needsStart }
+func (r *replay) replaying() bool { return r.remaining() > 0 || r.conflict || r.paused || r.needsStart }
 
 func (r *replay) restartReplay() {
 	r.readyAt, r.startTakes = time.Now().Add(r.startTakes), 0
 	if r.remaining() > 0 {
 		r.lagBy(r.backlog)
 	}
-	r.conflict, r.needsStart, r.tornRecord, r.notDiverged = false, false, false, false
+	r.conflict, r.paused, r.needsStart, r.tornRecord, r.notDiverged = false, false, false, false, false
 }
 
 // raiseLimit is a primary that has started with a higher max_connections.
@@ -60,7 +61,7 @@ func (p *fakePG) received() wal.Position {
 
 func (p *fakePG) observeReplay(db *cluster.Database) {
 	db.Replayed = p.lsn() - wal.LSN(p.remaining()/(10*time.Millisecond))
-	db.ReplayBlocked = p.conflict || p.needsStart
+	db.ReplayBlocked = p.conflict || p.paused || p.needsStart
 	if p.needsStart {
 		db.LowLimit = "max_connections"
 	}
@@ -69,9 +70,20 @@ func (p *fakePG) observeReplay(db *cluster.Database) {
 // finishReplay is the first step of a promotion. It ends the queries that are in the way.
 func (p *fakePG) finishReplay(ctx context.Context) error {
 	return p.h.w.waitUntil(ctx, func() bool {
-		p.conflict = false
+		p.conflict, p.paused = false, false
 		return !p.running || p.primary || !p.replaying()
 	})
+}
+
+func (p *fakePG) UnblockReplay(_ context.Context, resume bool) error {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	if resume && p.needsStart {
+		p.h.w.violation("%s resumes replay with a limit that is too low", p.h.name)
+	}
+	p.conflict, p.paused = false, p.paused && !resume
+	p.h.w.flow()
+	return nil
 }
 
 // waitUntil polls done under the world's lock.

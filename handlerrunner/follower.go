@@ -37,6 +37,10 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 	f.state.changing.Lock()
 	defer f.state.changing.Unlock()
 	if f.db.followedEpoch() == active.Epoch {
+		if f.db.cached().ReplayPreventsStreaming() {
+			// An operator may have paused replay to rescue data. Only a blocked failover overrules that.
+			return f.Postgres.UnblockReplay(ctx, active.AwaitsStandbys())
+		}
 		return nil
 	}
 	minority := f.state.get().Minority

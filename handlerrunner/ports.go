@@ -84,6 +84,8 @@ type Postgres interface {
 
 	// Follow points a standby at an upstream.
 	Follow(ctx context.Context, up cluster.Upstream) error
+	// UnblockReplay ends the client sessions if one blocks replay. With resume it also ends a pause.
+	UnblockReplay(ctx context.Context, resume bool) error
 	// Detach stops receiving WAL until the next Follow, and returns the final position. If the
 	// error wraps cluster.ErrNotRunning, the server will not receive WAL when it starts either.
 	Detach(ctx context.Context) (wal.Position, error)
@@ -110,6 +112,7 @@ type Postgres interface {
 	// appends a checkpoint.
 	Recover(ctx context.Context, own wal.Timeline) error
 	// Rewind runs pg_rewind. If there is nothing to do, the error wraps cluster.ErrNotDiverged.
+	// If it wraps cluster.ErrNoSource, the rewind has not begun.
 	Rewind(ctx context.Context, source cluster.Upstream, progress func(string)) error
 	// Clone replaces the data directory with a copy of the source's.
 	Clone(ctx context.Context, source cluster.Upstream, progress func(string)) error

@@ -11,8 +11,13 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
-// rejoinRetry is the pause after a failed rewind or clone.
-const rejoinRetry = 5 * time.Second
+const (
+	// rejoinRetry is the pause after a failed rewind or clone.
+	rejoinRetry = 5 * time.Second
+	// rewindRefusals is how many rewinds in a row may get no session without counting as failed. The
+	// source's connections may all be held by commits that wait for this node. A clone needs none.
+	rewindRefusals = 6
+)
 
 // rejoiner rebuilds a data directory that streaming cannot bring up to date.
 type rejoiner struct {
@@ -27,6 +32,7 @@ type rejoiner struct {
 	// Only the task uses these:
 	rewound  cluster.Epoch // in which a rewind was last tried
 	restarts int           // how often the restart after a needless rewind was repeated
+	refusals int           // how many rewinds in a row got no session on their source
 }
 
 // start runs a rejoin as the task.
@@ -81,8 +87,12 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		err = r.Postgres.Clone(ctx, source, r.onProgress("clone"))
 	} else {
 		r.Journal.Write(cluster.EventRewind, active.Epoch, fmt.Sprintf("%s is rewound to %s", r.Node, source.Name), nil)
-		r.rewound, r.restarts = active.Epoch, 0
 		err = r.Postgres.Rewind(ctx, source, r.onProgress("rewind"))
+		if errors.Is(err, cluster.ErrNoSource) && r.refusals < rewindRefusals {
+			r.refusals++
+			return err
+		}
+		r.rewound, r.restarts, r.refusals = active.Epoch, 0, 0
 	}
 	switch {
 	case errors.Is(err, cluster.ErrNotDiverged):

@@ -188,6 +188,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"restore":          func(w *world, _ *host, _ []string) error { w.reg.restore(); return nil },
 	"raise-limit":      func(w *world, _ *host, _ []string) error { w.raiseLimit(); return nil },
 	"block-replay":     func(_ *world, h *host, _ []string) error { h.pg.conflict = true; return nil },
+	"pause-replay":     func(_ *world, h *host, _ []string) error { h.pg.paused = true; return nil },
 	"tear-record":      func(_ *world, h *host, _ []string) error { h.pg.tornRecord = true; return nil },
 	"deny-clients":     func(_ *world, h *host, _ []string) error { h.pg.allowsClients = false; return nil },
 	"fail-quorum":      func(_ *world, h *host, _ []string) error { h.pg.failQuorums++; return nil },
@@ -222,6 +223,10 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"hang":           func(_ *world, h *host, _ []string) error { h.pg.hangs = true; return nil },
 	"fail-rewinds": func(_ *world, h *host, args []string) (err error) {
 		h.pg.failRewinds, err = strconv.Atoi(args[0])
+		return err
+	},
+	"refuse-rewinds": func(_ *world, h *host, args []string) (err error) { // the source has no free connection
+		h.pg.refusedRewinds, err = strconv.Atoi(args[0])
 		return err
 	},
 	"waste-rewinds": func(_ *world, h *host, args []string) (err error) { // they succeed and change nothing

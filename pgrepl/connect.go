@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -87,6 +88,12 @@ func isDown(err error) bool {
 	return errors.Is(err, ErrNotRunning) || errors.Is(err, ErrStarting) || errors.Is(err, ErrStopping)
 }
 
+// isFull reports whether err means that the server has no free connection.
+func isFull(err error) bool {
+	var pg *pgconn.PgError
+	return errors.As(err, &pg) && pg.Code == "53300"
+}
+
 func stateOf(err error) State {
 	switch {
 	case err == nil:
@@ -114,6 +121,18 @@ func (s *sessions) row(ctx context.Context, query string, args []any, into ...an
 	return s.pool.with(ctx, func(c *pgx.Conn) error {
 		return c.QueryRow(ctx, query, args...).Scan(into...)
 	})
+}
+
+// simpleRow reads one row by the simple protocol, the only one that a replication connection has.
+// That of pgx would need client_encoding UTF8.
+func simpleRow(ctx context.Context, c *pgx.Conn, query string, into ...any) error {
+	results := c.PgConn().Exec(ctx, query)
+	if !results.NextResult() {
+		return cmp.Or(results.Close(), pgx.ErrNoRows)
+	}
+	rows := pgx.RowsFromResultReader(c.TypeMap(), results.ResultReader())
+	_, err := pgx.CollectOneRow(rows, func(row pgx.CollectableRow) (bool, error) { return true, row.Scan(into...) })
+	return cmp.Or(results.Close(), err)
 }
 
 // identify returns the result of IDENTIFY_SYSTEM. On a standby that is the timeline of the last

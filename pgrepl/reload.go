@@ -115,12 +115,15 @@ func (s *Settings) waitApplied(ctx context.Context, p pending) error {
 	}
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		c, err := s.sessions.connect(ctx)
+		if isFull(err) { // max_connections does not count replication connections
+			c, err = s.sessions.connectReplication(ctx)
+		}
 		if err != nil {
 			return false, err
 		}
 		defer discard(c)
 		var got string
-		if err := c.QueryRow(ctx, "select coalesce(current_setting($1, true), '')", generationSetting).Scan(&got); err != nil {
+		if err := simpleRow(ctx, c, "select coalesce(current_setting('"+generationSetting+"', true), '')", &got); err != nil {
 			return false, err
 		}
 		n, _ := strconv.Atoi(got)

@@ -23,7 +23,8 @@ import (
 // cluster.History.Contains to decide whether a rewind is needed.
 //
 // DATADIR.rewinding keeps the server from starting until the rewind is complete. After any error
-// other than ErrNotDiverged, treat the data directory as unusable and call Clone.
+// other than ErrNotDiverged and ErrNoSource, treat the data directory as unusable and call Clone.
+// Unlike a clone, a rewind needs one of the source's max_connections.
 //
 // Rewind first makes sure that the source has taken a checkpoint since its promotion. Otherwise
 // pg_rewind sees the old timeline in the source's pg_control and does nothing.
@@ -129,17 +130,18 @@ type source struct {
 	size     int64 // bytes of all databases plus WAL
 }
 
-// querySource connects to an upstream as a standby would, and checks that it can be copied.
+// querySource connects to an upstream as a standby would, and checks that it can be copied. It
+// uses a replication connection, because clients may have taken all others.
 func (cp *Copier) querySource(ctx context.Context, from Upstream) (src source, err error) {
-	c, err := cp.connectUpstream(ctx, from)
+	c, err := cp.connectUpstream(ctx, from, "database")
 	if err != nil {
 		return src, err
 	}
 	defer discard(c)
 	var tablespaces int
-	err = c.QueryRow(ctx, `select (select system_identifier::text from pg_control_system()),
+	err = simpleRow(ctx, c, `select (select system_identifier::text from pg_control_system()),
 		(select sum(pg_database_size(oid)) from pg_database)::bigint + (select coalesce(sum(size), 0) from pg_ls_waldir())::bigint,
-		(select count(*) from pg_tablespace where oid >= 16384)`).Scan(&src.systemID, &src.size, &tablespaces)
+		(select count(*) from pg_tablespace where oid >= 16384)`, &src.systemID, &src.size, &tablespaces)
 	if err != nil {
 		return src, fmt.Errorf("ask the source: %w", err)
 	}
@@ -153,8 +155,10 @@ func (cp *Copier) querySource(ctx context.Context, from Upstream) (src source, e
 }
 
 // ensureCheckpoint takes a checkpoint on the source if its pg_control still shows an old timeline.
+// It uses an ordinary session, as pg_rewind will. So a source that has none left refuses the rewind
+// before the data directory changes.
 func (cp *Copier) ensureCheckpoint(ctx context.Context, from Upstream) error {
-	c, err := cp.connectUpstream(ctx, from)
+	c, err := cp.connectUpstream(ctx, from, "off")
 	if err != nil {
 		return err
 	}
@@ -178,7 +182,8 @@ func (cp *Copier) ensureCheckpoint(ctx context.Context, from Upstream) error {
 }
 
 // connectUpstream opens a session on another node as ReplicaRole, with this server's certificate.
-func (cp *Copier) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn, error) {
+// replication is the connection parameter of that name.
+func (cp *Copier) connectUpstream(ctx context.Context, from Upstream, replication string) (*pgx.Conn, error) {
 	ca, err := os.ReadFile(cp.cfg.own("ca.crt"))
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", from, err)
@@ -196,11 +201,11 @@ func (cp *Copier) connectUpstream(ctx context.Context, from Upstream) (*pgx.Conn
 	conf.Host, conf.Port, conf.User, conf.Database, conf.Password = from.Address, uint16(from.Port), ReplicaRole, "postgres", ""
 	conf.TLSConfig = &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{cert}, ServerName: from.Address, MinVersion: tls.VersionTLS12}
 	conf.Fallbacks, conf.ConnectTimeout = nil, connectTimeout
-	conf.RuntimeParams = pinned.Parameters(map[string]string{"application_name": ownApp})
+	conf.RuntimeParams = pinned.Parameters(map[string]string{"application_name": ownApp, "replication": replication})
 	conf.DialFunc = (&net.Dialer{KeepAlive: 2 * time.Second}).DialContext
 	c, err := pgx.ConnectConfig(ctx, conf)
 	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w", from, classify(err))
+		return nil, fmt.Errorf("%w: %w", ErrNoSource, classify(err))
 	}
 	return c, nil
 }

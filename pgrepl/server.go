@@ -67,6 +67,8 @@ var (
 	ErrRecovering = errors.New("the data directory is in recovery and cannot be rewound")
 	// ErrNotDiverged means that nothing was replayed past the fork. The data directory is unchanged.
 	ErrNotDiverged = cluster.ErrNotDiverged
+	// ErrNoSource means that the source of a copy accepts no session. The data directory is unchanged.
+	ErrNoSource = cluster.ErrNoSource
 	// ErrForeign means that the system identifier is not the expected one.
 	ErrForeign = errors.New("the data belongs to another database cluster")
 )
@@ -172,7 +174,7 @@ type Observation struct {
 	IdleAt wal.Position `json:"idle_at,omitzero"`
 
 	ReplayPaused   bool `json:"replay_paused"`
-	ReplayConflict bool `json:"replay_conflict"` // no receiver runs: replay waits for a query
+	ReplayConflict bool `json:"replay_conflict"` // no WAL streams: replay waits for a query
 	// LowLimit is the setting that paused replay. Only root and PostgreSQL's user can read it.
 	LowLimit string `json:"low_limit,omitempty"`
 

@@ -150,13 +150,7 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 		}
 		if time.Since(began) > replayConflictTimeout {
 			began = time.Now()
-			var n int
-			if err := r.sessions.row(ctx, blockedSQL, nil, &n); err != nil {
-				return false, err
-			}
-			if n > 0 {
-				r.cfg.Logger.Warn("terminated sessions that blocked the promotion", "sessions", n)
-			}
+			return false, r.UnblockReplay(ctx, false) // the promotion itself ends a pause
 		}
 		return false, nil
 	})
@@ -187,6 +181,30 @@ const replayConflictSQL = `exists (select from pg_stat_activity where backend_ty
 	and (wait_event like 'RecoveryConflict%' or wait_event_type in ('BufferPin', 'Lock')))`
 
 const blockedSQL = `select count(pg_terminate_backend(pid)) ` + clients + ` and ` + replayConflictSQL
+
+// UnblockReplay terminates all client sessions if replay waits for one of them. With resume it also
+// ends a pause of replay. Do not resume while a limit is too low: the server would shut down.
+//
+// A standby needs this in order to stream again. PostgreSQL starts a WAL receiver, or moves it to a
+// new timeline, only when replay has run out of WAL.
+func (r *Replication) UnblockReplay(ctx context.Context, resume bool) (err error) {
+	defer wrap(&err, "unblock replay")
+	var n int
+	if err := r.sessions.row(ctx, blockedSQL, nil, &n); err != nil {
+		return err
+	}
+	if n > 0 {
+		r.cfg.Logger.Warn("terminated client sessions, because a query blocked replay", "sessions", n)
+	}
+	if !resume {
+		return nil
+	}
+	err = r.sessions.row(ctx, "select count(pg_wal_replay_resume()) where pg_is_wal_replay_paused()", nil, &n)
+	if err == nil && n > 0 {
+		r.cfg.Logger.Warn("resumed the paused replay, because a failover waits for this standby")
+	}
+	return err
+}
 
 // Checkpoint takes an immediate checkpoint. After a promotion it writes the new timeline to
 // pg_control, where pg_rewind on other nodes looks for it.

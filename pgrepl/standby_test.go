@@ -311,3 +311,83 @@ func TestStreamingStandbyIsObservedWithPlainSQL(t *testing.T) {
 		return o.Position == a.Monitor.Observe(ctx).Position && o.Replayed < o.Position.LSN
 	})
 }
+
+// Only the startup process starts a WAL receiver, or moves it to a new timeline. So a standby whose
+// replay is blocked confirms no commit of the node that has won an election.
+func TestUnblockReplayLetsTheLoserStream(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	ca := pgtest.NewCA(t)
+	a := newPrimary(t, ca, "node-a", "127.10.9.81")
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b", "node-c"}))
+	b, c := newStandby(t, ca, "node-b", "127.10.9.82", a), newStandby(t, ca, "node-c", "127.10.9.83", a)
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-c"}))
+	c.sql(t, "alter system set max_standby_streaming_delay = -1")
+	c.sql(t, "alter system set max_standby_archive_delay = -1")
+	c.sql(t, "select pg_reload_conf()")
+	replayed := func(n *node) {
+		end := a.Monitor.Observe(ctx).Position.LSN
+		waitFor(t, n.name+" has replayed", func() bool { return n.Monitor.Observe(ctx).Replayed >= end })
+	}
+	read := func(table string) *pgx.Conn {
+		reader, err := pgx.Connect(ctx, c.DSN())
+		must(t, err)
+		t.Cleanup(func() { reader.Close(context.Background()) })
+		_, err = reader.Exec(ctx, "begin; select from "+table)
+		must(t, err)
+		return reader
+	}
+	// unblock does what handler-runner does in each round, until c streams on the timeline.
+	unblock := func(tl wal.Timeline) {
+		waitFor(t, "c streams", func() bool {
+			o := c.Monitor.Observe(ctx)
+			if o.ReplayConflict {
+				must(t, c.Replication.UnblockReplay(ctx, false))
+			}
+			return o.Streaming() && o.Position.Timeline == tl
+		})
+	}
+	const waits = "select count(*)::text from pg_stat_activity where backend_type = 'startup' and wait_event_type = 'Lock'"
+	a.sql(t, "create table first (n int); create table second (n int)")
+	replayed(c)
+
+	// A query blocks replay before the election, which ends the receiver.
+	reader := read("first")
+	must(t, c.Replication.UnblockReplay(ctx, false))
+	must(t, reader.Ping(ctx)) // it blocks nothing yet
+	a.sql(t, "drop table first")
+	waitFor(t, "replay waits for the lock", func() bool { return c.query(t, waits) == "1" })
+	_, err := c.Replication.Detach(ctx)
+	must(t, err)
+	must(t, c.Replication.Follow(ctx, b.upstream()))
+	if o := c.Monitor.Observe(ctx); o.Receiver != "" {
+		t.Fatalf("a receiver runs although replay is blocked: %+v", o)
+	}
+	unblock(2)
+
+	// A query blocks the winner's last WAL. The receiver then waits at the end of the old timeline.
+	read("second")
+	a.sql(t, "drop table second")
+	replayed(b)
+	waitFor(t, "replay waits for the lock", func() bool { return c.query(t, waits) == "1" })
+	a.Kill(t)
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-c"}, K: 1}))
+	fork, err := b.Replication.Promote(ctx)
+	must(t, err)
+	waitFor(t, "the receiver waits", func() bool { return c.Monitor.Observe(ctx).Receiver == "waiting" })
+	unblock(fork.Timeline)
+
+	// An operator's pause ends only on request.
+	c.sql(t, "select pg_wal_replay_pause()")
+	b.sql(t, "create table third (n int)")
+	waitFor(t, "replay pauses", func() bool { return c.Monitor.Observe(ctx).ReplayPaused })
+	_, err = c.Replication.Detach(ctx)
+	must(t, err)
+	must(t, c.Replication.Follow(ctx, b.upstream()))
+	must(t, c.Replication.UnblockReplay(ctx, false))
+	if o := c.Monitor.Observe(ctx); !o.ReplayPaused || o.Receiver != "" {
+		t.Fatalf("want a pause and no receiver: %+v", o)
+	}
+	must(t, c.Replication.UnblockReplay(ctx, true))
+	c.waitStreaming(t)
+}

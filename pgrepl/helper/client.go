@@ -188,6 +188,11 @@ func (c *Client) Follow(ctx context.Context, up cluster.Upstream) error {
 	return c.callUpstream(ctx, "follow", up, quiet)
 }
 
+// UnblockReplay ends the client sessions if one blocks replay. With resume it also ends a pause.
+func (c *Client) UnblockReplay(ctx context.Context, resume bool) error {
+	return run(ctx, c, "unblock-replay", resume, quiet)
+}
+
 // EnsureSlots keeps a replication slot for each of the nodes.
 func (c *Client) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	return run(ctx, c, "slots", slots{t, nodes}, quiet)

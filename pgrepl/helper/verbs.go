@@ -102,6 +102,7 @@ func (s *Server) verbs() map[string]verb {
 		"set-quorum":     of(pg.Replication.SetQuorum),
 		"detach":         returning(pg.Replication.Detach),
 		"follow":         of(pg.Replication.Follow),
+		"unblock-replay": of(pg.Replication.UnblockReplay),
 		"skip-timelines": of(pg.Replication.SkipTimelines),
 		"slots": of(func(ctx context.Context, a slots) error {
 			return pg.Replication.EnsureSlots(ctx, a.FencingToken, a.Nodes)

@@ -51,6 +51,7 @@ var kinds = map[string]error{
 	"no-space":     pgrepl.ErrNoSpace,
 	"recovering":   pgrepl.ErrRecovering,
 	"not-diverged": pgrepl.ErrNotDiverged,
+	"no-source":    pgrepl.ErrNoSource,
 	"foreign":      pgrepl.ErrForeign,
 	"canceled":     context.Canceled,
 	"deadline":     context.DeadlineExceeded,
