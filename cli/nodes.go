@@ -395,7 +395,7 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	}
 	ctx, cancel := withTimeout(c)
 	defer cancel()
-	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force")}
+	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force"), Untrusted: c.Bool("rotate-keys")}
 	m.warnOfUnmerged(c, view, name)
 	if warning := r.MinorityWarning(ctx, view, name); warning != "" {
 		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
@@ -418,7 +418,6 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 			"If the host is lost or not trusted, run: understudy cluster nodes remove --rotate-keys %s\n", name)
 		return nil
 	}
-	r.WaitUntilGone(ctx, name)
 	return m.rotateKeys(ctx, c, name)
 }
 

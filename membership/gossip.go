@@ -71,11 +71,11 @@ var errStranger = errors.New("a Consul agent that is not a member would learn th
 
 // onlyMembers fails if a non-member's agent takes part in gossip, which carries the new key.
 func (r GossipRotation) onlyMembers(ctx context.Context, view cluster.View) error {
-	alive, err := registry.RetryRead(ctx, r.Registry.Gossip.Alive)
+	running, err := registry.RetryRead(ctx, r.Registry.Gossip.Running)
 	if err != nil {
 		return err
 	}
-	for _, name := range alive {
+	for _, name := range running {
 		if _, member := view.Nodes[name]; !member {
 			return fmt.Errorf("%w: %s; stop it or block its host in the firewall, and repeat the command", errStranger, name)
 		}

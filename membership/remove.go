@@ -25,6 +25,10 @@ type Removal struct {
 	By       string // the node that runs the removal, for the tombstone
 	Force    bool   // remove a node even if no other can take over, or has all commits
 
+	// Untrusted continues although the node's Consul agent runs, so that its host cannot delay the
+	// rotation of the keys.
+	Untrusted bool
+
 	// WaitFiles waits until one of the nodes to, or any manager, has the files of from. If it is
 	// nil, the removal does not wait for files.
 	WaitFiles func(ctx context.Context, from cluster.Node, to ...string) error
@@ -195,30 +199,46 @@ func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
 		}
 		if wait.Sleep(ctx, 200*time.Millisecond) != nil {
 			return fmt.Errorf("%w: %s has not reported that it has stopped, so its database and units may still run; "+
-				"see 'journalctl -u %s' on that host, or shut it down", ErrSkipped, n.Name, handlerUnit)
+				"see 'journalctl -u %s' on that host", ErrSkipped, n.Name, handlerUnit)
 		}
 	}
 	return nil
 }
 
 // expel forces a node out of Consul, in case it was down and could not leave. The node that runs
-// the command cannot expel itself, and has already left gracefully.
+// the command cannot expel itself, and must leave gracefully.
+//
+// expel fails while the node's agent runs, because Consul would make it a voter again.
 func (r Removal) expel(ctx context.Context, name string) error {
-	if name == r.By {
-		return nil
+	if name != r.By {
+		if err := r.Registry.Raft.RemovePeer(ctx, name); err != nil {
+			return err
+		}
 	}
-	return r.Registry.Raft.RemovePeer(ctx, name)
+	if runs, err := r.agentKeepsRunning(ctx, name); !runs || r.Untrusted {
+		return err
+	}
+	return fmt.Errorf("the Consul agent of %s still runs, and can rejoin. Do not shut that host down yet: Consul may need its vote. "+
+		"Run 'understudy cluster teardown --yes' there, then repeat this command on a remaining manager", name)
 }
 
-// WaitUntilGone gives a removed node time to leave Consul's gossip, so that it is not locked out in
-// the middle of its removal. It is not an error if the node stays.
-func (r Removal) WaitUntilGone(ctx context.Context, name string) {
+// agentKeepsRunning reports whether a node's Consul agent neither leaves nor fails in time. Gossip
+// needs a few seconds to notice a dead host.
+func (r Removal) agentKeepsRunning(ctx context.Context, name string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
 	defer cancel()
-	_ = waitFor(ctx, func(ctx context.Context) (bool, string) {
-		alive, err := r.Registry.Gossip.Alive(ctx)
-		return err == nil && !slices.Contains(alive, name), ""
-	})
+	for {
+		// The token of a removed node lists no members. Its own agent runs as long as it answers.
+		switch running, err := r.Registry.Gossip.Running(ctx); {
+		case ctx.Err() != nil:
+			return true, nil
+		case name == r.By && err != nil:
+			return false, nil
+		case name != r.By && !slices.Contains(running, name):
+			return false, err
+		}
+		_ = wait.Sleep(ctx, retryEvery)
+	}
 }
 
 // Leave runs on the removed node. It stops PostgreSQL and the daemons, and leaves Consul

@@ -35,7 +35,8 @@ type Remains struct {
 // starts PostgreSQL. It also keeps divergence exports and file versions.
 //
 // A host that has leftovers but no record counts as removed, because its cluster may be alive.
-// Teardown also stops its application.
+// Teardown also stops its application. So it does on a removed host that has not noticed its
+// removal, whose Consul agent then leaves.
 //
 // force skips the checks for other members and for a minority's writes, and may pass over a
 // database that does not start. Teardown is safe to repeat until it succeeds.
@@ -53,6 +54,13 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 	steps := []step{{"stop the daemons", func(ctx context.Context) error { return stopDaemons(ctx, h) }}}
 	if hasRecord {
 		err = beginTeardown(ctx, h, force)
+		if (rec.Removed || force) && consulRuns(ctx, h) {
+			steps = []step{
+				{"stop the daemons", func(ctx context.Context) error { return stopDaemons(ctx, h, consulUnit) }},
+				{"leave Consul", func(ctx context.Context) error { return leaveConsul(ctx, h, force) }},
+				{"stop Consul", func(ctx context.Context) error { return stopDaemons(ctx, h) }},
+			}
+		}
 	} else {
 		err = assumeRemoved(h)
 		steps = append(steps, step{"stop the application", func(ctx context.Context) error { return stopApplication(ctx, h) }})
@@ -85,8 +93,17 @@ func beginTeardown(ctx context.Context, h *node.Host, force bool) error {
 	if h.Record.Command == teardown {
 		return nil
 	}
+	unnoticed := !h.Record.Removed && hasTombstone(ctx, h)
+	if unnoticed {
+		h.Record.Removed = true
+	}
 	if err := mayTearDown(ctx, h, force); err != nil {
 		return err
+	}
+	if unnoticed {
+		if err := stopApplication(ctx, h); err != nil {
+			return err
+		}
 	}
 	h.Record.Command, h.Record.Done = teardown, nil
 	return h.Record.Save(h.Layout.Membership())
@@ -149,11 +166,44 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 	return nil
 }
 
+// hasTombstone reports whether Consul says that this host was removed. A removal leaves only
+// handler-runner's token.
+func hasTombstone(ctx context.Context, h *node.Host) bool {
+	reg, err := h.As(registry.HolderHandlerRunner).Registry()
+	if err != nil {
+		return false
+	}
+	defer reg.Close()
+	removed, _ := reg.Store.HasTombstone(ctx, h.Record.Node.Name) // mayTearDown reports a Consul that fails
+	return removed
+}
+
+func consulRuns(ctx context.Context, h *node.Host) bool {
+	s, err := h.Units().State(ctx, consulUnit)
+	return err == nil && s.Active == cluster.Yes
+}
+
+// leaveConsul gives up this host's vote. A server that only stops still counts toward the quorum.
+func leaveConsul(ctx context.Context, h *node.Host, force bool) error {
+	reg, err := h.As(registry.HolderHandlerRunner).Registry()
+	if err == nil {
+		defer reg.Close()
+		err = reg.Agent.Leave(ctx)
+	}
+	switch {
+	case err == nil:
+		return nil
+	case force:
+		return fmt.Errorf("%w: %s; if the cluster runs on, it may still count this host's vote", ErrSkipped, err.Error())
+	}
+	return fmt.Errorf("%w; repeat the command, or add --force to stop Consul anyway", err)
+}
+
 // stopDaemons stops and disables the daemons. consul-watcher stops before handler-runner, or its
 // dead man's switch would treat that stop as a failure.
-func stopDaemons(ctx context.Context, h *node.Host) error {
+func stopDaemons(ctx context.Context, h *node.Host, except ...string) error {
 	units := h.Units()
-	order := packaging.Daemons()
+	order := slices.DeleteFunc(packaging.Daemons(), func(u string) bool { return slices.Contains(except, u) })
 	slices.SortStableFunc(order, func(a, b string) int { return stopRank(a) - stopRank(b) })
 	for _, u := range order {
 		if err := errors.Join(units.Disable(ctx, u), units.Stop(ctx, u)); err != nil {

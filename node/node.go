@@ -65,6 +65,13 @@ func OpenQuiet(root string) (*Host, error) {
 // UseMonitorToken makes a command use the monitor's rights in Consul instead of the operator's.
 func (h *Host) UseMonitorToken() { h.holder = registry.HolderMonitor }
 
+// As returns a copy of h that uses another holder's token in Consul.
+func (h *Host) As(holder registry.Holder) *Host {
+	other := *h
+	other.holder = holder
+	return &other
+}
+
 // OpenMember is like Open, but fails on a host that is not a member; see NotMember.
 func OpenMember(root, component string) (*Host, error) {
 	h, err := Open(root, component)

@@ -3,6 +3,7 @@ package registry
 import (
 	"context"
 	"net/url"
+	"slices"
 
 	"github.com/hashicorp/consul/api"
 )
@@ -12,8 +13,9 @@ type Gossip struct{ *conn }
 
 // The states of members, as in https://pkg.go.dev/github.com/hashicorp/serf/serf#MemberStatus.
 const (
-	serfAlive  = 1
-	serfFailed = 4
+	serfAlive   = 1
+	serfLeaving = 2
+	serfFailed  = 4
 )
 
 // Failed returns the nodes that the local agent's gossip considers failed. That excludes
@@ -27,7 +29,13 @@ func (c *Gossip) Alive(ctx context.Context) ([]string, error) {
 	return c.membersWithStatus(ctx, serfAlive)
 }
 
-func (c *Gossip) membersWithStatus(ctx context.Context, status int) ([]string, error) {
+// Running is like Alive, and adds the nodes that are leaving. An agent that was forced to leave
+// keeps that state while it runs, unless a third agent tells it. Then it becomes alive again.
+func (c *Gossip) Running(ctx context.Context) ([]string, error) {
+	return c.membersWithStatus(ctx, serfAlive, serfLeaving)
+}
+
+func (c *Gossip) membersWithStatus(ctx context.Context, states ...int) ([]string, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	members, err := c.members(ctx)
@@ -36,7 +44,7 @@ func (c *Gossip) membersWithStatus(ctx context.Context, status int) ([]string, e
 	}
 	var names []string
 	for _, m := range members {
-		if m.Status == status {
+		if slices.Contains(states, m.Status) {
 			names = append(names, m.Name)
 		}
 	}

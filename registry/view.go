@@ -38,6 +38,18 @@ func (c *Store) View(ctx context.Context) (cluster.View, error) {
 	return c.view(consistent(ctx))
 }
 
+// HasTombstone reports whether a node was removed. It needs no leader, because a server that was
+// removed from Raft has none.
+func (c *Store) HasTombstone(ctx context.Context, node string) (bool, error) {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	pair, _, err := c.api.KV().Get(keyRemoved+node, (&api.QueryOptions{AllowStale: true}).WithContext(ctx))
+	if err != nil {
+		return false, failed("read the tombstone of "+node, err)
+	}
+	return pair != nil, nil
+}
+
 func (c *Store) view(q *api.QueryOptions) (cluster.View, error) {
 	pairs, meta, err := c.api.KV().List(prefix, q)
 	if err != nil {

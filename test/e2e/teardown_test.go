@@ -11,6 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/node/config"
 )
 
@@ -80,6 +81,53 @@ func TestTeardown(t *testing.T) {
 	if got, err := g.query(t, "node1", "select n::text from kept"); err != nil || got != "42" {
 		t.Errorf("the new cluster returned %q, %v; want 42", got, err)
 	}
+}
+
+// A host whose clone has failed is the second of two voters, and has no handler-runner. Its vote
+// must end with its teardown, whether the removal comes before or after that.
+func TestFailedJoin(t *testing.T) {
+	t.Parallel()
+	g := installHosts(t, "fj", "127.40.24.", 3)
+	expect(t, g.start(t, "node1"), 0)
+	isOnlyVoter := func() {
+		t.Helper()
+		if peers, _ := g.raftPeers(t, "node1"); !slices.Equal(peers, []string{"node1"}) {
+			t.Fatalf("the Raft peers are %v, want only node1", peers)
+		}
+	}
+
+	g.joinUntilClone(t, "node2")
+	expect(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 1, "the Consul agent of node2 still runs", "teardown --yes")
+	expect(t, g.cluster(t, "node2", "teardown", "--yes"), 0, "leave Consul")
+	isOnlyVoter()
+	if g.node(t, "node2").Pids["postgres"] != 0 {
+		t.Error("the teardown has started the database of a removed node")
+	}
+	expect(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0, "node2 is no longer a member")
+
+	g.joinUntilClone(t, "node3")
+	expect(t, g.cluster(t, "node3", "teardown", "--yes", "--force"), 0, "leave Consul")
+	isOnlyVoter()
+	expect(t, g.cluster(t, "node1", "nodes", "remove", "node3"), 0, "node3 is no longer a member")
+	g.waitHealthy(t, "node1", 1)
+}
+
+// joinUntilClone joins a host to node1 with a pg_basebackup that fails.
+func (g *testCluster) joinUntilClone(t *testing.T, node string) {
+	t.Helper()
+	from, broken := valueOf(dev.FindBinaries(bin))(t).PostgresBin, filepath.Join(scratch, "no-clone-"+node)
+	err := errors.Join(os.Mkdir(broken, 0o755), os.Symlink("/bin/false", filepath.Join(broken, "pg_basebackup")))
+	for _, p := range valueOf(os.ReadDir(from))(t) {
+		if p.Name() != "pg_basebackup" {
+			err = errors.Join(err, os.Symlink(filepath.Join(from, p.Name()), filepath.Join(broken, p.Name())))
+		}
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	withConfig(t, g.node(t, node), func(text string) string { return replaceLine(text, "bin_dir:", "  bin_dir: "+broken) }, func() {
+		expect(t, g.join(t, node, g.token(t, "node1"), "node1"), 1, "FAILED  clone the database")
+	})
 }
 
 // filesIn returns the names of the files below a folder, except lock files.
