@@ -57,6 +57,13 @@ func createToken(c *urfave.Context) error {
 		return err
 	}
 	defer m.close()
+	view, err := m.view(c.Context)
+	if err != nil {
+		return err
+	}
+	if warning := joinWarning(view, kind); warning != "" {
+		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
+	}
 	pin, err := m.host.Certs.Pin()
 	if err != nil {
 		return err
@@ -94,6 +101,16 @@ func createToken(c *urfave.Context) error {
 		fmt.Fprintln(w, word)
 		fmt.Fprintf(c.App.ErrWriter, "Keep this token secret. On the new host, run this command and paste the token:\n  %s\n", joinHint(t, made.Address))
 	})
+}
+
+// joinWarning returns a warning if commits will wait for the clone of a joining host, or else "".
+// With more managers, the standbys that exist can confirm the commits.
+func joinWarning(view cluster.View, kind cluster.Kind) string {
+	if view.SyncMode() != cluster.Strict || !kind.HasDatabase() || len(view.Managers()) != 1 {
+		return ""
+	}
+	return "with sync_mode=strict, all commits wait from the start of this join until the new manager has cloned the database. " +
+		"To avoid that, run 'understudy cluster options set sync_mode=available' first, and set strict again after the join"
 }
 
 // joinHint returns the command line that uses a token.

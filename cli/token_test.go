@@ -1,12 +1,16 @@
 package cli
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	urfave "github.com/urfave/cli/v2"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/quorum"
 )
 
 // Every user of a host can read command lines, so the token must not have to be on one.
@@ -35,6 +39,26 @@ func TestJoinTokenStaysOffTheCommandLine(t *testing.T) {
 		err := app.Run(append([]string{"join"}, c.flags...))
 		if got != c.want || (c.want == "") != (ExitCode(err) == exitUsage) {
 			t.Errorf("%v: got %q, %v", c.flags, got, err)
+		}
+	}
+}
+
+// The warning must come exactly when the quorum needs more standbys than exist before the join.
+func TestTokenWarnsOfAJoinThatStopsCommits(t *testing.T) {
+	for _, mode := range []cluster.SyncMode{cluster.Strict, cluster.Available, cluster.Async} {
+		view := cluster.View{Info: &cluster.Info{Options: cluster.Options{"sync_mode": string(mode)}}, Nodes: map[string]cluster.Node{}}
+		var standbys []string
+		for managers := 1; managers <= 5; managers++ {
+			name := fmt.Sprint("n", managers)
+			view.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager}
+			stops := quorum.Desired(mode, managers+1, standbys).K > len(standbys)
+			if got := joinWarning(view, cluster.Manager); (got != "") != stops {
+				t.Errorf("%s with %d managers: the warning is %q", mode, managers, got)
+			}
+			if got := joinWarning(view, cluster.Witness); got != "" {
+				t.Errorf("%s with %d managers: the warning for a witness is %q", mode, managers, got)
+			}
+			standbys = append(standbys, name)
 		}
 	}
 }
