@@ -251,7 +251,7 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 }
 
 // stopOutsideUnit stops a server that still runs after its unit has stopped. Unless such a server
-// is known, a helper that is silent or of an earlier version must not delay or fail the fence.
+// is known, a helper that fails does not fail the fence, and one that was silent is not asked.
 func (d *localDatabase) stopOutsideUnit(ctx context.Context, timeout time.Duration) error {
 	known := d.outsidePID.Load() != 0
 	if !known && !helperAnswered(d.cached()) {

@@ -15,6 +15,8 @@ import (
 const (
 	// consulRetry is the pause before a hand-over asks Consul again.
 	consulRetry = 100 * time.Millisecond
+	// recheckEvery is how long a hand-over that waits relies on its last check.
+	recheckEvery = time.Second
 	// lastFilesTimeout bounds the wait for the last uploads. It is part of the outage, and must end
 	// well before the standbys start an election of their own (lockTimeout).
 	lastFilesTimeout = 500 * time.Millisecond
@@ -181,7 +183,10 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if err := h.lease.held().Update(try, handingOver); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
-	if err := h.stopLeaderUnits(ctx, r, successors); err != nil {
+	if err := h.stopLeaderUnits(ctx, r); err != nil {
+		return fmt.Errorf("hand over: %w", err)
+	}
+	if err := h.waitForSavedFiles(ctx, r, successors); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
 	if err := h.recheckClaim(ctx, r.claim); err != nil {
@@ -213,32 +218,43 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	return nil
 }
 
-// stopLeaderUnits stops them, and waits for what they have saved at their stop. The successor's
-// units would otherwise start with older files, and overwrite the newer ones. It fails only if the
-// hand-over becomes impossible meanwhile.
-func (h *handOver) stopLeaderUnits(ctx context.Context, r request, nodes []string) error {
-	if len(h.LeaderUnits) == 0 {
-		return nil
-	}
-	possible, abort := context.WithCancelCause(ctx)
-	defer abort(nil)
-	go func() {
-		for wait.Sleep(possible, time.Second) == nil {
-			if err := h.check(possible, r); err != nil {
-				abort(err)
-			}
-		}
-	}()
+// stopLeaderUnits fails if the hand-over has become impossible while the units were slow to stop.
+func (h *handOver) stopLeaderUnits(ctx context.Context, r request) error {
+	began := time.Now()
 	for _, unit := range h.LeaderUnits {
 		if err := h.units.stopOrKill(ctx, unit); err != nil {
 			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
 		}
 	}
-	try, cancel := context.WithDeadline(possible, cmp.Or(r.filesBy, time.Now().Add(actionTimeout)))
+	if time.Since(began) < recheckEvery {
+		return nil
+	}
+	// The target may need a moment for what the units have written at their stop.
+	always := func(error) bool { return true }
+	return wait.RetryIf(ctx, consulRetry, recheckEvery, always, func() error { return h.check(ctx, r) })
+}
+
+// waitForSavedFiles waits for what the leader units have saved at their stop. The successor's units
+// would otherwise start with older files, and overwrite the newer ones. It fails only if the
+// hand-over becomes impossible meanwhile.
+func (h *handOver) waitForSavedFiles(ctx context.Context, r request, nodes []string) error {
+	if len(h.LeaderUnits) == 0 {
+		return nil
+	}
+	timeout, cancel := context.WithDeadline(ctx, cmp.Or(r.filesBy, time.Now().Add(actionTimeout)))
 	defer cancel()
-	err := h.waitForFiles(try, r, len(nodes), nodes...)
-	if possible.Err() != nil {
-		return context.Cause(possible)
+	ctx, abort := context.WithCancelCause(timeout)
+	defer abort(nil)
+	go func() {
+		for wait.Sleep(ctx, recheckEvery) == nil {
+			if err := h.check(ctx, r); err != nil {
+				abort(err)
+			}
+		}
+	}()
+	err := h.waitForFiles(ctx, r, len(nodes), nodes...)
+	if ctx.Err() != nil && timeout.Err() == nil {
+		return context.Cause(ctx)
 	}
 	if err != nil {
 		h.Log.Warn("the leader units may start before their last files arrive", "error", err)
