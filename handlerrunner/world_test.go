@@ -89,9 +89,10 @@ type host struct {
 	noLastWriteUntil time.Time     // until then its PostgreSQL cannot report its last commit
 	lastWriteTakes   time.Duration // to search its WAL for that commit
 
-	check     atomic.Pointer[fakeCheck]
-	unmounted atomic.Bool // its folder
-	snapshot  diskSnapshot
+	check      atomic.Pointer[fakeCheck]
+	unmounted  atomic.Bool // its folder
+	lacksFiles atomic.Int32
+	snapshot   diskSnapshot
 
 	handler *Handler
 	stop    context.CancelFunc // of the handler
@@ -369,7 +370,8 @@ func (h *host) files() cluster.FilesReport {
 	if h.unmounted.Load() {
 		return cluster.FilesReport{At: time.Now(), Complete: cluster.No, Broken: true, Problem: "the marker is missing"}
 	}
-	return cluster.FilesReport{At: time.Now(), Complete: cluster.Yes}
+	lacks := cluster.FilesLag{Changes: int(h.lacksFiles.Load())}
+	return cluster.FilesReport{At: time.Now(), Complete: cluster.TriOf(lacks.Changes == 0), Lacks: lacks}
 }
 
 // filesArrive stands for file-sync, which has a simulator of its own.
