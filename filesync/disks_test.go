@@ -207,14 +207,24 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	must(t, errors.Join(os.Mkdir(a.path("../wrong"), 0o755), os.Mkdir(a.path("../empty"), 0o755)))
 	a.swapDisk("wrong", func() {})
 	a.fails("is missing")
-	for _, name := range []string{"dir/upload", "temporary", "lock.ignored"} {
+	for _, name := range []string{"dir/upload", "spool", "temporary", "lock.ignored"} {
 		a.write(name, "stray")
 	}
-	eventually(t, "a notes the files", func() bool { return warns("lacks 2 files") })
+	eventually(t, "a notes the files", func() bool { return warns("lacks 3 files") })
 	must(t, os.Remove(a.path("temporary")))
-	eventually(t, "a forgets the removed file", func() bool { return warns("lacks 1 file") })
+	eventually(t, "a forgets the removed file", func() bool { return warns("lacks 2 files") })
 	st.recorded(t, "wrote to the wrong disk")
 	st.handOver(b, 2)
+
+	// The operator moves one file aside, and copies the other, which the application then consumes.
+	must(t, os.Rename(a.path("dir"), a.path("../aside")))
+	a.write("late", "stray")
+	eventually(t, "a searches again", func() bool { return warns("lacks 3 files") })
+	for _, name := range []string{"spool", "late"} {
+		b.write(name, "stray")
+		b.sendTo()
+		must(t, os.Remove(b.path(name)))
+	}
 
 	a.swapDisk("empty", func() {}) // the wrong disk is unmounted
 	a.fails("is missing")
@@ -223,7 +233,7 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	if !warns("dir/upload") {
 		t.Fatalf("the right disk has ended the warning: %+v", a.report())
 	}
-	must(t, os.Rename(a.path("../empty/dir"), b.path("dir")))
+	must(t, os.Rename(a.path("../aside"), b.path("dir")))
 	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
 	has(t, "dir/upload", "stray", a)
 }

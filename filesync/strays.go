@@ -23,6 +23,7 @@ const maxStrays = 1000
 type stray struct {
 	Name    cluster.FilePath `json:"name"` // relative to the folder
 	ModTime int64            `json:"mtime"`
+	Reused  bool             `json:"reused,omitempty"` // the folder had deleted an earlier file of that name
 }
 
 // straySearch is what the last search has found, and on which disk.
@@ -35,14 +36,16 @@ func (f *folder) straysFile() string {
 	return filepath.Join(f.engine.opts.StateDir, "folders", f.ID+".strays")
 }
 
+// hasArrived reports whether the folder has a stray, or has had it and deleted it since.
 func (f *folder) hasArrived(s stray) bool {
 	e := f.entry(string(s.Name))
-	return e.State == replica.Present && e.ModTime >= s.ModTime
+	return e.State == replica.Present && e.ModTime >= s.ModTime || e.State == replica.Deleted && !s.Reused
 }
 
 // noteStrays searches a folder that has no marker, if the application may write to it.
 func (s *session) noteStrays() {
-	if s.terms.phase(s.engine.opts.Term()) == termClosed {
+	phase := s.terms.phase(s.engine.opts.Term())
+	if phase == termClosed {
 		return
 	}
 	root, err := tree.OpenExactly(s.Path)
@@ -54,9 +57,10 @@ func (s *session) noteStrays() {
 	if _, noMarker := s.generationIn(root); err != nil || !tree.IsMissing(noMarker) {
 		return
 	}
-	outdated := s.lastSearch.found // the application may have removed them
-	if s.lastSearch.root != info.ID {
-		outdated = nil
+	// The application may have removed some. After a hand-over, an operator has moved them aside.
+	var outdated []stray
+	if s.lastSearch.root == info.ID && phase == termServing {
+		outdated = s.lastSearch.found
 	}
 	s.lastSearch = straySearch{info.ID, s.findStrays(root)}
 	s.updateStrays(outdated, s.lastSearch.found)
@@ -74,7 +78,8 @@ func (s *session) findStrays(root *tree.Dir) (found []stray) {
 				names = append(names, path.Join(names[i], base))
 			}
 		case info.Mode.IsRegular() && info.Changed.UnixNano() >= since:
-			found = append(found, stray{cluster.FilePath(names[i]), clampedUnixNano(info.ModTime)})
+			reused := s.entry(names[i]).State == replica.Deleted
+			found = append(found, stray{cluster.FilePath(names[i]), clampedUnixNano(info.ModTime), reused})
 		}
 	}
 	return found

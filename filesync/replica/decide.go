@@ -63,19 +63,22 @@ func (r *Replica) Decide(name string) Step {
 
 // nextStep is Decide without regard to the order of removals.
 func (r *Replica) nextStep(name string) (step Step) {
-	switch mine := r.Get(name); {
+	mine := r.Get(name)
+	switch {
 	case mine.State == Removing:
 		if r.active != "" && !r.IsActive() {
 			step = Step{Action: Undelete, Old: mine, New: &Entry{Name: name}}
 		}
-	case mine.Drifted:
-		repaired := *mine
-		repaired.Drifted = false
-		step = Step{Action: Repair, Old: mine, New: &repaired}
+		return step
 	case r.IsActive():
 		step = r.decideOnActive(name, mine)
 	default:
 		step = r.decideOnStandby(name, mine)
+	}
+	if mine.Drifted && step.Action != Follow { // a repair may fail, and a later version needs none
+		repaired := *mine
+		repaired.Drifted = false
+		step = Step{Action: Repair, Old: mine, New: &repaired}
 	}
 	return step
 }

@@ -38,6 +38,19 @@ func TestVersionsGrowAfterTheMemoryWasReverted(t *testing.T) {
 	}
 }
 
+func TestALaterVersionNeedsNoRepair(t *testing.T) {
+	deleted := &Entry{Name: "x", State: Deleted, Version: fileAt(2, "").Version}
+	for want, theirs := range map[Action]*Entry{Repair: fileAt(1, "data"), Follow: deleted} {
+		r, mine := activeWithPeer(theirs), fileAt(1, "data")
+		r.SetActive("b")
+		mine.Drifted = true
+		r.Put(mine, time.Time{})
+		if got := r.Decide("x").Action; got != want {
+			t.Errorf("action %d, want %d", got, want)
+		}
+	}
+}
+
 func TestOneVersionWithTwoContentsIsAConflict(t *testing.T) {
 	deleted := &Entry{Name: "x", State: Deleted, Version: fileAt(1, "").Version}
 	for want, theirs := range map[Action]*Entry{Conflict: fileAt(1, "theirs"), Keep: deleted} {
