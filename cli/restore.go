@@ -160,6 +160,9 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	fmt.Fprintf(w, "Lost:      every commit of the last %s, and until the application has stopped\n", time.Since(p.At).Round(time.Second))
 	fmt.Fprintf(w, "Database:  backup %s (%s), and the WAL since %s\n", p.Base.ID, cluster.FormatBytes(p.Base.Size), clock(p.Base.Ended))
 	fmt.Fprintf(w, "Files:     %s to bring back or replace, %s to remove\n", count(p.Changes.Write), count(p.Changes.Remove))
+	if n := len(p.Changes.Stay); n > 0 {
+		fmt.Fprintf(w, "           The restore leaves %s in place that the backup lacks, written before that time.\n", cluster.Plural(n, "file"))
+	}
 	var nearest []string
 	for _, b := range []backups.FileBackup{p.Before, p.After} {
 		if b.ID != "" && !b.At.Before(p.Database.Backups[0].Ended) {

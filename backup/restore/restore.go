@@ -75,15 +75,17 @@ func (h *Host) walk() ([]cluster.FileVersion, error) {
 }
 
 // changes returns what turns this host's files into the wanted ones. It leaves out ignored files,
-// and the roots that only one side has. It removes no file that was ignored at the restored time.
-func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored) (backups.Changes, error) {
+// and the roots that only one side has. It removes no file that was ignored at the restored time,
+// nor one in a folder that was written by spareUntil.
+func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, spareUntil time.Time) (backups.Changes, error) {
 	roots, err := backup.RootsOf(h.Host)
 	if err != nil {
 		return backups.Changes{}, err
 	}
 	roots = roots.Among(wanted)
 	now, err := roots.Walk()
-	return backups.Diff(now, roots.Of(wanted)).Sparing(wanted, backup.MatchIgnored(ignored)), err
+	changes := backups.Diff(now, roots.Of(wanted)).Sparing(wanted, backup.MatchIgnored(ignored))
+	return changes.SparingOlder(wanted, h.folders(), spareUntil), err
 }
 
 // WarnOfUnlisted names files that a restore will leave out.
@@ -122,7 +124,8 @@ type Progress struct {
 
 	UndoAt time.Time `json:"undo_at,omitzero"` // see Kept
 
-	Ignored []backups.Ignored `json:"ignored,omitempty"` // of the source
+	Ignored    []backups.Ignored `json:"ignored,omitempty"`    // of the source
+	SpareUntil time.Time         `json:"spare_until,omitzero"` // see past.spareUntil
 
 	Former *node.Record `json:"former,omitempty"` // the cluster that a snapshot replaces
 }
@@ -318,7 +321,11 @@ func (j *job) prepareFiles(ctx context.Context) error {
 		return err
 	}
 	j.Ignored = from.ignored()
-	changes, err := j.changes(wanted, j.Ignored)
+	p, isPast := from.(*past)
+	if isPast {
+		j.SpareUntil = p.spareUntil()
+	}
+	changes, err := j.changes(wanted, j.Ignored, j.SpareUntil)
 	if err != nil {
 		return err
 	}
@@ -328,8 +335,8 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if err := checkRoom(j.Layout.Root, changes, j.stage()); err != nil {
 		return err
 	}
-	if p, ok := from.(*past); ok {
-		if err := writeInDoubt(j.kept().InDoubt, p.listedInDoubt()); err != nil {
+	if isPast {
+		if err := writeInDoubt(j.kept().InDoubt, p.listedInDoubt(changes)); err != nil {
 			return err
 		}
 	}
@@ -353,7 +360,7 @@ func (j *job) replaceFiles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	changes, err := j.changes(wanted, j.Ignored)
+	changes, err := j.changes(wanted, j.Ignored, j.SpareUntil)
 	if err == nil && len(j.stage().lacks(changes.Write)) > 0 { // a file has changed since
 		var from source
 		if from, err = j.open(ctx); err == nil {
@@ -421,8 +428,8 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	}
 	from.warnOfRestore()
 	from.warnOfRoots(wanted)
-	changes, err := h.changes(wanted, from.ignored())
-	return Plan{from.point, changes, from.listedInDoubt()}, err
+	changes, err := h.changes(wanted, from.ignored(), from.spareUntil())
+	return Plan{from.point, changes, from.listedInDoubt(changes)}, err
 }
 
 // ToTime restores the state at p.At, or continues to.

@@ -183,6 +183,16 @@ func (p *past) ignored() []backups.Ignored {
 	return []backups.Ignored{p.point.Before.Ignored, p.point.After.Ignored}
 }
 
+// spareUntil returns the restored time if the result of files lacks what was created since the
+// backup before, or else zero. Without a cluster the present folders cannot stand in for a later
+// backup, because a fresh installation's files would then win over the saved ones.
+func (p *past) spareUntil() time.Time {
+	if p.Registry != nil || p.point.After.ID != "" {
+		return time.Time{}
+	}
+	return p.point.At
+}
+
 // withVanished adds the files that the backup before may have missed.
 func (p *past) withVanished(ctx context.Context, before backups.Listing) backups.Listing {
 	previous, _ := backups.Around(p.point.Files, before.At.Add(-time.Nanosecond))
@@ -197,10 +207,11 @@ func (p *past) withVanished(ctx context.Context, before backups.Listing) backups
 	return backups.WithVanished(before, earlier, p.folders())
 }
 
-// listedInDoubt returns the names in doubt that a restore in place would touch.
-func (p *past) listedInDoubt() []cluster.FilePath {
+// listedInDoubt returns the names in doubt that a restore in place would touch, after those that it
+// spares.
+func (p *past) listedInDoubt(changes backups.Changes) []cluster.FilePath {
 	roots, _ := backup.RootsOf(p.Host.Host) // changes reports the error
-	return slices.DeleteFunc(slices.Clone(p.inDoubt), func(name cluster.FilePath) bool { return !roots.Covers(name, false) })
+	return slices.DeleteFunc(slices.Concat(changes.Stay, p.inDoubt), func(name cluster.FilePath) bool { return !roots.Covers(name, false) })
 }
 
 // writeInDoubt lists names in a file, one in each line. It quotes a name with unusual characters.

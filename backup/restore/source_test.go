@@ -278,3 +278,54 @@ func TestRestoreKeepsFilesThatWereIgnoredThen(t *testing.T) {
 		}
 	}
 }
+
+// The host has lost its cluster and its database, but not its folder. No backup follows the time.
+func TestRestoreWithoutClusterKeepsFilesFromBeforeItsTime(t *testing.T) {
+	t.Parallel()
+	ctx, h := t.Context(), newHost(t)
+	h.Config.Files, h.Config.Etc = []config.Folder{{Path: h.Layout.Root + "/data"}}, []config.EtcPath{{Path: "/app"}}
+	at := time.Now().Add(-time.Hour).Truncate(time.Second)
+	write := func(written time.Time, text string, names ...string) {
+		for _, name := range names {
+			file := filepath.Join(h.Layout.Root, name)
+			must(t, errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644), os.Chtimes(file, written, written)))
+		}
+	}
+	write(at.Add(-time.Hour), "saved", "data/secret", "data/was-a-file", "app/conf")
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, repo.Init(ctx))
+	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at.Add(-time.Minute)}, h.Layout.Root, []string{"data", "app"}, func(string) {}))
+	all, err := repo.List(ctx)
+	must(t, errors.Join(err, os.Remove(h.Layout.Root+"/data/was-a-file")))
+	write(at.Add(time.Second), "present", "data/new/later")
+	restore := func(point backup.Point, want map[string]string) Kept {
+		// Nothing tells these from the files of a fresh installation.
+		write(at.Add(-time.Second), "present", "data/new/upload", "data/secret", "app/extra")
+		from := &past{Host: h, repo: &backup.Repository{Files: repo}, point: point, work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
+		j := &job{Host: h, open: func(context.Context) (source, error) { return from, nil }}
+		errKilled := errors.New("killed")
+		if _, err := j.run(ctx, []step{{stepFetch, j.prepareFiles}, {stepFiles, func(context.Context) error { return errKilled }}}); !errors.Is(err, errKilled) {
+			t.Fatal(err)
+		}
+		saved, err := h.Unfinished()
+		must(t, err)
+		j.Progress = *saved
+		kept, err := j.run(ctx, []step{{stepFiles, j.replaceFiles}})
+		must(t, err)
+		for name, text := range want {
+			if got, _ := os.ReadFile(filepath.Join(h.Layout.Root, name)); string(got) != text {
+				t.Errorf("%s holds %q, want %q", name, got, text)
+			}
+		}
+		return kept
+	}
+
+	write(at.Add(-time.Second), "present", "data/was-a-file/x")
+	kept := restore(backup.Point{At: at, Before: all[0]},
+		map[string]string{"data/new/upload": "present", "data/new/later": "", "data/secret": "saved", "data/was-a-file": "saved", "app/extra": ""})
+	if list, _ := os.ReadFile(kept.InDoubt); !strings.HasPrefix(string(list), "/data/new/upload\n") {
+		t.Errorf("in doubt are %q", list)
+	}
+	// A backup from after the time would have the upload.
+	restore(backup.Point{At: at, Before: all[0], After: all[0]}, map[string]string{"data/new/upload": "", "data/secret": "saved"})
+}

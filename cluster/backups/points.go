@@ -170,6 +170,8 @@ type Changes struct {
 	Remove  []cluster.FileVersion // as they are now; the content of a directory comes before it
 	Replace []cluster.FileVersion // the present state of those in Write that exist
 	Write   []cluster.FileVersion // as they should be; a directory comes before its content
+
+	Stay []cluster.FilePath // the files and links that SparingOlder has spared, sorted
 }
 
 // Diff compares two lists that are sorted by path. Files are equal if their size, time, mode and
@@ -200,6 +202,25 @@ func (c Changes) Sparing(wanted []cluster.FileVersion, spare func(cluster.FileVe
 		_, taken := wants[f.Path]
 		return !taken && !isBelowFile(f.Path, wants) && spare(f)
 	})
+	return c
+}
+
+// SparingOlder drops the removals of what was written in the folders by a time, unless that time is
+// zero. A row may refer to such a file. But it may as well belong to another installation, so it
+// never takes the place of a wanted file.
+func (c Changes) SparingOlder(wanted []cluster.FileVersion, folders []cluster.FilePath, at time.Time) Changes {
+	var stay []cluster.FilePath
+	c = c.Sparing(wanted, func(f cluster.FileVersion) bool {
+		isLater := f.Written.After(at) && f.Changed.After(at) // an mtime may lie in the future
+		if at.IsZero() || isLater || !isInFolder(f.Path, folders) {
+			return false
+		}
+		if !f.Mode.IsDir() {
+			stay = append(stay, f.Path)
+		}
+		return true
+	})
+	c.Stay = slices.Sorted(slices.Values(stay))
 	return c
 }
 
