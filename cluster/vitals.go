@@ -33,6 +33,9 @@ type Disk struct {
 // IsLow reports whether an operator should make room soon. A tenth of a large disk is plenty.
 func (d Disk) IsLow() bool { return d.Free < min(d.Size/10, 20<<30) || d.Free < 2*roomFrom }
 
+// IsFull reports whether the next write may fail. A small disk is not full for its size alone.
+func (d Disk) IsFull() bool { return d.Free < min(d.Size/10, fullBelow) }
+
 // SettingsReport describes PostgreSQL's settings on one node.
 type SettingsReport struct {
 	Known          bool     `json:"known"`                     // false while the server is down

@@ -70,6 +70,13 @@ func TestAlarms(t *testing.T) {
 		"critical disk b": func(_ *Snapshot, _, b *Node) {
 			b.Failing["storage"], b.Report.Vitals.Disks = "is full", []cluster.Disk{{Size: 20 << 30}}
 		},
+		"critical disk a, warning disk b": func(_ *Snapshot, a, b *Node) {
+			disks := []cluster.Disk{{Path: "/database", Free: 1 << 30, Size: 20 << 30}, {Path: "/folder", Free: 1 << 20, Size: 20 << 30}}
+			a.Report.Vitals.Disks, b.Report.Vitals.Disks = disks, disks
+		},
+		"warning disk a": func(_ *Snapshot, a, _ *Node) {
+			a.Report.Vitals.Disks = []cluster.Disk{{Free: 50 << 20, Size: 60 << 20}}
+		},
 		"warning certificate b": func(_ *Snapshot, _, b *Node) { b.Report.Vitals.CertExpires = now.Add(29 * day) },
 		"critical certificate":  func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now },
 		"warning clock a":       func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute },

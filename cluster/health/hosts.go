@@ -1,0 +1,88 @@
+package health
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+)
+
+// clocks compares each clock with the median. Of two clocks, it trusts that of Self.
+func (j *judge) clocks() {
+	var ahead []time.Duration
+	for _, n := range j.Nodes {
+		if n.Online {
+			ahead = append(ahead, n.ClockAhead)
+		}
+	}
+	var usual time.Duration
+	if slices.Sort(ahead); len(ahead) > 2 {
+		usual = ahead[len(ahead)/2]
+	}
+	for _, n := range j.Nodes {
+		if off := (n.ClockAhead - usual).Abs(); n.Online && off > election.ClockSkew {
+			j.add(Clock, n.Name, Warning, "Run 'timedatectl set-ntp true' on the hosts. After a partition, the clocks decide which writes are kept.",
+				"the clock of %s is off by %s", n.Name, off.Round(time.Second))
+		}
+	}
+}
+
+func (j *judge) host(n Node) {
+	const makeRoom = "Free some space, or enlarge the disk."
+	if output, fails := n.failure(cluster.CheckStorage); fails {
+		remedy := makeRoom
+		if strings.Contains(output, cluster.MountHint) {
+			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Mount the right disk, and reboot."
+		}
+		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output)
+	}
+	v := n.Report.Vitals
+	// Only the database's disk causes a failover. For any other, an operator must act.
+	if i := slices.IndexFunc(v.Disks, cluster.Disk.IsFull); i >= 0 && n.Name == j.active {
+		j.add(Disk, n.Name, Critical, makeRoom+" Or hand over to a standby that has room, with 'understudy cluster set-active NAME'.",
+			"the disk of %s is full on the active node %s, so writes can fail: %s free", v.Disks[i].Path, n.Name, cluster.FormatBytes(v.Disks[i].Free))
+	}
+	for _, d := range v.Disks {
+		if d.IsLow() {
+			j.add(Disk, n.Name, Warning, makeRoom, "%s has only %s free for %s", n.Name, cluster.FormatBytes(d.Free), d.Path)
+		}
+	}
+	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")
+	j.expiry("", "the cluster's CA", v.CAExpires, "Run 'understudy certs rotate --ca'.")
+}
+
+func (j *judge) expiry(node, what string, at time.Time, remedy string) {
+	left, severity := at.Sub(j.At), Warning
+	if left < expiresNow {
+		severity = Critical
+	}
+	if !at.IsZero() && left < expiresSoon {
+		j.add(Certificate, node, severity, remedy, "%s expires on %s", what, at.Format(time.DateOnly))
+	}
+}
+
+func (j *judge) daemons(n Node) {
+	down := func(unit string) {
+		j.add(Daemon, n.Name, Warning, "See 'systemctl status understudy-"+unit+"' there.", "%s does not work on %s", unit, n.Name)
+	}
+	if _, fails := n.Failing[cluster.SerfHealth]; fails {
+		down("consul")
+	}
+	if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails || n.lacksResults() {
+		down("check-runner")
+	}
+	if n.Report.WatcherDown {
+		down("consul-watcher")
+	}
+	if n.Report.Vitals.At.IsZero() {
+		down("monitor")
+	} else if !n.Report.Vitals.HasConsul && !j.IsStale() {
+		j.add(Daemon, n.Name, Warning, "Check port 8300 between the hosts, and 'journalctl -u understudy-consul' there.",
+			"%s cannot read Consul, so the next failover may fail", n.Name)
+	}
+	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
+		j.add(Channel, "", Warning, "Run 'understudy alerts test' on "+n.Name+".", "%s cannot send alerts: %s", n.Name, problem)
+	}
+}
