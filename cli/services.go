@@ -176,9 +176,15 @@ func (m *member) waitForApplication(ctx context.Context, p *progress, target clu
 func (m *member) waitForUnits(ctx context.Context, n cluster.Node) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	isDown := func(u cluster.Unit) bool { return !u.Leader && u.Running != cluster.Yes }
 	_ = wait.Until(ctx, 100*time.Millisecond, func() (bool, error) { // the active node refuses it later
 		r, err := m.peers.Report(ctx, n)
-		return !slices.ContainsFunc(r.Services, isDown), err
+		return unitsRun(r), err
 	})
+}
+
+// unitsRun reports whether handler-runner and check-runner have both seen a standby's units run.
+// Each finds that out by itself.
+func unitsRun(r cluster.Report) bool {
+	_, stopped := r.Checks.First(cluster.AppStopped)
+	return !stopped && !slices.ContainsFunc(r.Services, func(u cluster.Unit) bool { return !u.Leader && u.Running != cluster.Yes })
 }
