@@ -27,7 +27,7 @@ type Database struct {
 	Primary  Tri
 	Complete Tri          // the data directory is a whole copy; also known while no server runs
 	Position wal.Position // durable end of WAL; zero while unknown
-	SystemID string
+	SystemID string       // also known while no server runs; empty without a valid pg_control
 	InEffect Quorum       // synchronous_standby_names
 	Standbys []Downstream // on a primary
 

@@ -301,7 +301,7 @@ func transitions() []Transition {
 		}), []Action{Fence, StopLeaderUnits},
 			"the partition has healed, this node is isolated, another node serves the minority, or PostgreSQL is not a primary"},
 		{Failed, Fenced, ifMember(func(o Observation) bool { return o.Primary != Yes }), nil,
-			"the data directory belongs to this cluster again"},
+			"the other database is no longer in the data directory"},
 	}
 	for _, s := range States() {
 		if s != Leaving {
@@ -424,6 +424,8 @@ func steadyState(o Observation) ([]Action, string) {
 		return []Action{Fence, StopLeaderUnits}, "PostgreSQL still accepts writes"
 	case o.State == Leaving:
 		return []Action{LeaveConsul}, "removed from the cluster"
+	case o.State == Failed && o.Running != No: // a boot has started it
+		return []Action{Fence}, "the database belongs to another cluster"
 	case o.State == Failed:
 		return nil, "waiting for the operator"
 	case o.State == RunnerState:

@@ -61,7 +61,7 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if db.Running != cluster.Yes {
+	if db.SystemID == "" && db.Complete != cluster.No { // otherwise the directory may be gone
 		db.SystemID = d.last.SystemID
 	}
 	db.Ahead = writerClockOffset(db, d.last)

@@ -52,6 +52,7 @@ type fakePG struct {
 	timeline wal.Timeline
 	history  wal.History
 	complete bool
+	foreign  bool // the directory is another database's, whose server accepts no session from us
 
 	running       bool
 	outside       bool // it runs outside its unit
@@ -174,6 +175,8 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	defer p.h.w.mu.Unlock()
 	complete := cluster.TriOf(p.complete)
 	switch {
+	case p.foreign:
+		return cluster.Database{Complete: cluster.No, SystemID: "2"}, errors.New("the role does not exist")
 	case !p.running:
 		return cluster.Database{Complete: complete}, cluster.ErrNotRunning
 	case p.stopping:

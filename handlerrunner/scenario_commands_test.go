@@ -220,6 +220,8 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"free-disk":      func(_ *world, h *host, _ []string) error { h.pg.disk = ""; return nil },
 	"lose-wal":       func(_ *world, h *host, _ []string) error { h.pg.walRemoved = true; return nil },
 	"incomplete":     func(_ *world, h *host, _ []string) error { h.pg.complete = false; return nil },
+	"wrong-disk":     func(_ *world, h *host, _ []string) error { h.pg.foreign, h.pg.complete = true, false; return nil },
+	"move-away":      func(_ *world, h *host, _ []string) error { h.pg.foreign = false; return nil },
 	"hang":           func(_ *world, h *host, _ []string) error { h.pg.hangs = true; return nil },
 	"fail-rewinds": func(_ *world, h *host, args []string) (err error) {
 		h.pg.failRewinds, err = strconv.Atoi(args[0])

@@ -30,7 +30,7 @@ type Copier struct {
 // Clone makes the copy next to the data directory, checks it, and swaps it in atomically. So a
 // failed or canceled clone changes nothing, and the next one removes its leftovers. The previous
 // directory becomes DATADIR.old-TIME, of which the two newest are kept. A directory that SetAside
-// recorded is kept permanently.
+// recorded is kept permanently, and so is another database.
 //
 // It returns ErrRunning, ErrBusy, ErrNoSpace, or ErrForeign if the upstream's system identifier is
 // not from.SystemID.

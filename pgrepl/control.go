@@ -121,18 +121,28 @@ func parseControlData(text string) (ControlData, error) {
 }
 
 // systemID reads the system identifier, which is the first eight bytes of pg_control in every
-// version of PostgreSQL. The error wraps fs.ErrNotExist if there is no data directory.
+// version of PostgreSQL. The format's version follows, and shows whether the file was overwritten.
+// The error wraps fs.ErrNotExist if there is no data directory.
 func (u *systemUser) systemID(dataDir string) (string, error) {
 	var f *os.File
 	if err := u.Do(func() (err error) { f, err = os.Open(filepath.Join(dataDir, "global", "pg_control")); return err }); err != nil {
 		return "", fmt.Errorf("read system identifier: %w", err)
 	}
 	defer f.Close()
-	var b [8]byte
+	var b [12]byte
 	if _, err := io.ReadFull(f, b[:]); err != nil {
 		return "", fmt.Errorf("read system identifier: %w", err)
 	}
+	if version := binary.NativeEndian.Uint32(b[8:]); version == 0 || version > 9999 { // 1700 in PostgreSQL 17
+		return "", errors.New("read system identifier: pg_control is damaged")
+	}
 	return strconv.FormatUint(binary.NativeEndian.Uint64(b[:]), 10), nil
+}
+
+// SystemID returns the system identifier in pg_control, or "" if it cannot be read.
+func (d *DataDir) SystemID() string {
+	id, _ := d.user.systemID(d.cfg.DataDir)
+	return id
 }
 
 // configured returns a setting's value in the configuration files. It needs no running server.

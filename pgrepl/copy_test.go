@@ -24,7 +24,7 @@ func glob(t *testing.T, n *node, suffix string) []string {
 }
 
 // A canceled or failed clone leaves the data directory unchanged. A successful one keeps the two
-// previous directories.
+// previous directories, and always that of another database.
 func TestCloneKeepsOldDirectories(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -70,8 +70,12 @@ func TestCloneKeepsOldDirectories(t *testing.T) {
 			return a.query(t, "select active::text from pg_replication_slots where slot_name = 'understudy_1_node_b'") == "false"
 		})
 	}
-	if old := glob(t, b, ".old-*"); len(old) != 2 {
-		t.Errorf("unexpected number of old directories: %v", old)
+	old := glob(t, b, ".old-*")
+	if len(old) != 3 {
+		t.Fatalf("unexpected number of old directories: %v", old)
+	}
+	if out, err := exec.Command(filepath.Join(pgtest.BinDir, "pg_controldata"), old[0]).Output(); !strings.Contains(string(out), before.SystemID) {
+		t.Errorf("%s is not the other database: %v\n%s", old[0], err, out)
 	}
 	if left := glob(t, b, ".clone"); len(left) > 0 {
 		t.Errorf("temporary directories remain: %v", left)

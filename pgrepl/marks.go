@@ -112,13 +112,18 @@ func (d *DataDir) lock() (unlock func(), err error) {
 // keptOld is the number of old data directories to keep.
 const keptOld = 2
 
-// prune deletes all but the newest old data directories, whose names sort by time. Call it only
-// after the new one is complete.
+// prune deletes all but the newest old data directories, whose names sort by time. It never deletes
+// another database, such as the one from before a join. Call it only after the new one is complete.
 func (d *DataDir) prune() error {
 	old, err := filepath.Glob(globQuote(d.cfg.DataDir) + ".old-*")
 	if err != nil {
 		return fmt.Errorf("find earlier data directories: %w", err)
 	}
+	own := d.SystemID()
+	old = slices.DeleteFunc(old, func(dir string) bool {
+		id, err := d.user.systemID(dir)
+		return err == nil && id != own
+	})
 	slices.Sort(old)
 	for _, dir := range old[:max(0, len(old)-keptOld)] {
 		d.cfg.Logger.Info("deleting an earlier data directory", "dir", dir)

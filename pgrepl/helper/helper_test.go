@@ -150,6 +150,36 @@ func TestVerbs(t *testing.T) {
 	}
 }
 
+// Another database has no role for understudy, so only its pg_control can identify it. A member
+// does not clone over it. It does clone over a pg_control that is destroyed.
+func TestForeignDatabase(t *testing.T) {
+	ctx := t.Context()
+	b := newRig(t, pgtest.NewCA(t), "node-b", "127.10.7.9")
+	control, err := b.direct.Data.ControlData(ctx)
+	must(t, err)
+	expectID := func(when, want string) {
+		t.Helper()
+		if o, _ := b.Observe(ctx); o.SystemID != want {
+			t.Errorf("%s: got the system identifier %q, want %q", when, o.SystemID, want)
+		}
+	}
+	expectID("stopped", control.SystemID)
+	b.SystemID = "1"
+	up := cluster.Upstream{Node: cluster.Node{Name: "node-a", Address: "127.10.7.10"}}
+	if err := b.Clone(ctx, up, func(string) {}); !errors.Is(err, pgrepl.ErrForeign) {
+		t.Errorf("clone over another database: %v", err)
+	}
+	for _, fill := range []string{"\x00", "x"} {
+		must(t, os.WriteFile(filepath.Join(b.DataDir, "global/pg_control"), []byte(strings.Repeat(fill, 8192)), 0o600))
+		expectID("overwritten", "")
+		if err := b.Clone(ctx, up, func(string) {}); errors.Is(err, pgrepl.ErrForeign) {
+			t.Errorf("clone over a destroyed pg_control: %v", err)
+		}
+	}
+	must(t, os.Remove(filepath.Join(b.DataDir, "global/pg_control")))
+	expectID("missing", "")
+}
+
 // A canceled call returns soon, once the work has stopped. The work also stops when the caller
 // dies.
 func TestCallersGiveUp(t *testing.T) {

@@ -68,6 +68,15 @@ func copying(do func(context.Context, pgrepl.Upstream, func(string)) error) verb
 	})
 }
 
+// clone is a member's Clone, which does not replace another database. Only a join does that.
+func (s *Server) clone(ctx context.Context, from pgrepl.Upstream, progress func(string)) error {
+	if id := s.Postgres.Data.SystemID(); id != "" && from.SystemID != "" && id != from.SystemID {
+		return fmt.Errorf("clone %s: %w: this data directory has system identifier %s and the cluster %s",
+			from, pgrepl.ErrForeign, id, from.SystemID)
+	}
+	return s.Postgres.Copier.Clone(ctx, from, progress)
+}
+
 // verbs lists everything that a caller can request.
 func (s *Server) verbs() map[string]verb {
 	pg := s.Postgres
@@ -76,6 +85,9 @@ func (s *Server) verbs() map[string]verb {
 			pg.Data.FinishShutdown()
 			o := pg.Monitor.Observe(ctx)
 			o.Complete, o.PID = cluster.TriOf(pg.Data.Complete()), pg.Data.ServerPID()
+			if o.SystemID == "" { // another database has no role for us, so it never answers
+				o.SystemID = pg.Data.SystemID()
+			}
 			return o, nil
 		}),
 		"stop-server": with(func(ctx context.Context, timeout time.Duration, _ func(string)) (any, error) {
@@ -112,7 +124,7 @@ func (s *Server) verbs() map[string]verb {
 		}),
 
 		"rewind": copying(pg.Copier.Rewind),
-		"clone":  copying(pg.Copier.Clone),
+		"clone":  copying(s.clone),
 
 		"keep-divergence":    plain(pg.Divergence.Keep),
 		"advance-divergence": of(pg.Divergence.Advance),

@@ -372,8 +372,8 @@ func powerCutDuringBatch(t *testing.T, g *testCluster) {
 	}
 }
 
-// foreignData replaces a standby's database with one from another cluster. The standby must keep
-// that database unchanged, and clone next to it.
+// foreignData replaces a standby's database with one from another cluster. The standby must fail
+// and keep that database. It clones when the operator has moved the directory away.
 func foreignData(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 3)
 	node := before.Standbys()[0]
@@ -397,16 +397,27 @@ func foreignData(t *testing.T, g *testCluster) {
 			t.Fatal("the new database has the cluster's system identifier")
 		}
 		g.mustDev(t, "start", node)
+		eventually(t, node+" has failed, and its database has stopped", func() error {
+			if r := g.cluster(t, before.Active, "check"); !strings.Contains(r.out, "it is failed: the database belongs to another cluster") {
+				return fmt.Errorf("%v", r)
+			}
+			if _, err := os.Stat(filepath.Join(own, "postmaster.pid")); err == nil {
+				return fmt.Errorf("%s has a postmaster.pid", own)
+			}
+			return nil
+		})
+		if !bytes.Equal(systemIdentifier(t, own), foreign) {
+			t.Errorf("%s has replaced the foreign database", node)
+		}
+		if err := os.Rename(own, own+".foreign"); err != nil {
+			t.Fatal(err)
+		}
 	})
 	if after.Active != before.Active || after.Epoch != before.Epoch {
 		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
 	if now := systemIdentifier(t, own); bytes.Equal(now, foreign) {
 		t.Errorf("%s uses the foreign database", node)
-	}
-	kept, err := filepath.Glob(own + ".old-*")
-	if err != nil || !slices.ContainsFunc(kept, func(dir string) bool { return bytes.Equal(systemIdentifier(t, dir), foreign) }) {
-		t.Errorf("the foreign database is not among %v: %v", kept, err)
 	}
 }
 
