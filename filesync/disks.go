@@ -89,6 +89,7 @@ func (s *session) loadIndex() error {
 		}
 	})
 	s.put(entries)
+	s.markNewStrays()
 	return nil
 }
 

@@ -205,6 +205,10 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	st, a, b := pair(t)
 	warns := func(text string) bool { return strings.Contains(fmt.Sprint(a.report().Warnings), text) }
 	must(t, errors.Join(os.Mkdir(a.path("../wrong"), 0o755), os.Mkdir(a.path("../empty"), 0o755)))
+	a.write("dir/upload", "an earlier file of that name")
+	a.sendTo(b)
+	must(t, os.RemoveAll(a.path("dir")))
+	a.sendTo(b)
 	a.swapDisk("wrong", func() {})
 	a.fails("is missing")
 	for _, name := range []string{"dir/upload", "spool", "temporary", "lock.ignored"} {
@@ -230,6 +234,7 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	a.fails("is missing")
 	a.swapDisk("wrong", func() {})
 	inSync(t, 2, a, b)
+	eventually(t, "a forgets the consumed files", func() bool { return !warns("lacks 3") && !warns("lacks 2") })
 	if !warns("dir/upload") {
 		t.Fatalf("the right disk has ended the warning: %+v", a.report())
 	}

@@ -23,7 +23,7 @@ const maxStrays = 1000
 type stray struct {
 	Name    cluster.FilePath `json:"name"` // relative to the folder
 	ModTime int64            `json:"mtime"`
-	Reused  bool             `json:"reused,omitempty"` // the folder had deleted an earlier file of that name
+	New     bool             `json:"new,omitempty"` // the right disk came back without a deletion of that name
 }
 
 // straySearch is what the last search has found, and on which disk.
@@ -39,7 +39,7 @@ func (f *folder) straysFile() string {
 // hasArrived reports whether the folder has a stray, or has had it and deleted it since.
 func (f *folder) hasArrived(s stray) bool {
 	e := f.entry(string(s.Name))
-	return e.State == replica.Present && e.ModTime >= s.ModTime || e.State == replica.Deleted && !s.Reused
+	return e.State == replica.Present && e.ModTime >= s.ModTime || e.State == replica.Deleted && s.New
 }
 
 // noteStrays searches a folder that has no marker, if the application may write to it.
@@ -78,11 +78,19 @@ func (s *session) findStrays(root *tree.Dir) (found []stray) {
 				names = append(names, path.Join(names[i], base))
 			}
 		case info.Mode.IsRegular() && info.Changed.UnixNano() >= since:
-			reused := s.entry(names[i]).State == replica.Deleted
-			found = append(found, stray{cluster.FilePath(names[i]), clampedUnixNano(info.ModTime), reused})
+			found = append(found, stray{Name: cluster.FilePath(names[i]), ModTime: clampedUnixNano(info.ModTime)})
 		}
 	}
 	return found
+}
+
+// markNewStrays runs when the index is loaded. A deletion in it is older than the stray.
+func (f *folder) markNewStrays() {
+	list, _ := statefile.Read[[]stray](f.straysFile())
+	for i, s := range list {
+		list[i].New = s.New || f.entry(string(s.Name)).State != replica.Deleted
+	}
+	f.updateStrays(nil, list)
 }
 
 // updateStrays removes and adds strays in the list. It also removes those that have arrived.
