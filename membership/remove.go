@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -216,28 +217,33 @@ func (r Removal) expel(ctx context.Context, name string) error {
 		}
 	}
 	if runs, err := r.agentKeepsRunning(ctx, name); !runs || r.Untrusted {
-		return err
+		return cmp.Or(err, ctx.Err())
 	}
-	return fmt.Errorf("the Consul agent of %s still runs, and can rejoin. Do not shut that host down yet: Consul may need its vote. "+
-		"Run 'understudy cluster teardown --yes' there, then repeat this command on a remaining manager", name)
+	return cmp.Or(ctx.Err(), fmt.Errorf("the Consul agent of %s still runs, and can rejoin. "+
+		"Run 'understudy cluster teardown --yes' there, then repeat this command on a remaining manager. "+
+		"Do not shut down a manager or a witness before that: Consul may need its vote", name))
 }
 
 // agentKeepsRunning reports whether a node's Consul agent neither leaves nor fails in time. Gossip
 // needs a few seconds to notice a dead host.
 func (r Removal) agentKeepsRunning(ctx context.Context, name string) (bool, error) {
+	const stall = 3 * time.Second // an agent that is only slow drops out of gossip, and returns
 	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
 	defer cancel()
-	for {
+	for seen := (time.Time{}); ; _ = wait.Sleep(ctx, retryEvery) {
 		// The token of a removed node lists no members. Its own agent runs as long as it answers.
 		switch running, err := r.Registry.Gossip.Running(ctx); {
 		case ctx.Err() != nil:
 			return true, nil
 		case name == r.By && err != nil:
 			return false, nil
-		case name != r.By && !slices.Contains(running, name):
+		case err != nil:
 			return false, err
+		case name == r.By || slices.Contains(running, name):
+			seen = time.Now()
+		case time.Since(seen) > stall:
+			return false, nil
 		}
-		_ = wait.Sleep(ctx, retryEvery)
 	}
 }
 
