@@ -401,8 +401,8 @@ func foreignData(t *testing.T, g *testCluster) {
 			if r := g.cluster(t, before.Active, "check"); !strings.Contains(r.out, "it is failed: the database belongs to another cluster") {
 				return fmt.Errorf("%v", r)
 			}
-			if _, err := os.Stat(filepath.Join(own, "postmaster.pid")); err == nil {
-				return fmt.Errorf("%s has a postmaster.pid", own)
+			if pid := g.node(t, node).Pids["postgres"]; pid != 0 {
+				return fmt.Errorf("PostgreSQL runs as %d", pid)
 			}
 			return nil
 		})
