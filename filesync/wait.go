@@ -81,17 +81,25 @@ func (e *Engine) waitForPeers(ctx context.Context, w cluster.FilesWait, folders 
 		if len(w.Nodes) == 0 {
 			nodes = e.network.managers()
 		}
-		if w.Full && e.isMerging() {
-			clear(unsent)
-			return false
-		}
-		done := 0
-		for _, node := range nodes {
-			if unsent.isDelivered(folders, node, w) {
-				done++
+		// A peer that is new in the backlog may bring files to merge, which the others then lack.
+		for hasNewPeer := false; ; hasNewPeer = true {
+			if w.Full && e.isMerging() {
+				clear(unsent)
+				return false
+			}
+			if hasNewPeer {
+				unsent.addFiles(folders)
+			}
+			known, done := len(unsent), 0
+			for _, node := range nodes {
+				if unsent.isDelivered(folders, node, w) {
+					done++
+				}
+			}
+			if !w.Full || len(unsent) == known {
+				return done >= w.Count || len(nodes) < w.Count && e.role.get().current
 			}
 		}
-		return done >= w.Count || len(nodes) < w.Count && e.role.get().current
 	})
 	switch {
 	case len(nodes) < w.Count:
