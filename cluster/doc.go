@@ -10,7 +10,7 @@
 // # Where to start
 //
 //   - node.go: [View], the cluster's state in Consul.
-//   - states.go: [Decide], the state machine of one node.
+//   - states.go and decide.go: the state machine of one node, and [Decide], which applies it.
 //   - election/: chooses the next active node, also during and after a network partition.
 //   - quorum/: changes the synchronous standbys safely.
 //   - connectivity/: finds out whether a node is cut off.

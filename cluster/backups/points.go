@@ -171,7 +171,7 @@ type Changes struct {
 	Replace []cluster.FileVersion // the present state of those in Write that exist
 	Write   []cluster.FileVersion // as they should be; a directory comes before its content
 
-	Stay []cluster.FilePath // the files and links that SparingOlder has spared, sorted
+	Stay []cluster.FilePath // the files and links that SparingOlder has kept, sorted
 }
 
 // Diff compares two lists that are sorted by path. Files are equal if their size, time, mode and
