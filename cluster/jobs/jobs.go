@@ -186,5 +186,5 @@ func Due(s cluster.Schedule, last, now time.Time, skipMissed bool) (passed, run 
 		return last.Sub(now) > time.Hour, false // a clock that was far ahead must not end the schedule
 	}
 	recent := now.Add(-MissedAfter)
-	return true, !skipMissed || last.After(recent) || !s.Next(recent).After(now)
+	return true, !skipMissed || s.Next(last).After(recent) || !s.Next(recent).After(now)
 }

@@ -77,6 +77,17 @@ func TestDue(t *testing.T) {
 	}
 }
 
+// An interval counts from the last run, so it has no fixed times.
+func TestDueAfterAnInterval(t *testing.T) {
+	last := time.Date(2026, 12, 24, 3, 0, 0, 0, time.UTC)
+	s, _ := cluster.ParseSchedule("@every 15m")
+	for late, want := range map[time.Duration]bool{0: true, 30 * time.Second: true, time.Hour: false} {
+		if passed, run := Due(s, last, last.Add(15*time.Minute+late), true); !passed || run != want {
+			t.Errorf("%s late: got %t, %t", late, passed, run)
+		}
+	}
+}
+
 func TestClassify(t *testing.T) {
 	for _, c := range []struct {
 		reported                  Outcome
