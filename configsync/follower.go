@@ -81,7 +81,7 @@ func (p *follower) step(r Round) (string, error) {
 	} else if r.First || !differs || p.state.Pending || len(have) == 0 {
 		p.activeIn = 0
 	}
-	maintained := r.Maintenance.Covers("") || slices.ContainsFunc(p.Units(), r.Maintenance.Covers)
+	maintained := r.Maintenance != nil // of any unit: a path need not name the units that read it
 	switch cluster.DecideConfig(cluster.ConfigObservation{
 		Active: r.Active, WasActive: p.activeIn > 0, Following: r.Following && !maintained, Recorded: p.state.Revision.ID != "",
 		Pending: p.state.Pending, Differs: differs, Settled: time.Since(p.seenAt) >= p.settle,

@@ -66,6 +66,9 @@ func Open(l config.Layout, node string, paths []config.EtcPath, settle time.Dura
 		if p.state, err = statefile.Read[state](p.file); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, fmt.Errorf("%w; if you delete that file, this node fetches the revision again", err)
 		}
+		for i, unit := range p.state.Due { // an earlier version saved short names
+			p.state.Due[i] = cluster.UnitName(unit)
+		}
 		s.paths = append(s.paths, p)
 	}
 	return s, nil

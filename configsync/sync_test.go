@@ -1,6 +1,7 @@
 package configsync
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -225,6 +226,46 @@ func TestFailedRestartIsShownAndRepeated(t *testing.T) {
 	b.follow(a)
 	if why := b.Status()[0].NotCurrent(a.Status()[0].Revision); why != "" || b.restarts != 2 {
 		t.Errorf("%d restarts, want 2; %s", b.restarts, why)
+	}
+}
+
+// systemd reports success for the try-restart of a failed unit, and of one that dies just after it.
+func TestFailedUnitIsAProblemUntilItRuns(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	failed := true
+	b.HasFailed = func(context.Context, string) bool { return failed }
+	b.follow(a)
+	b.follow(a)
+	b.problemIs("app.service has failed")
+	b.maintenance = &cluster.Maintenance{}
+	b.follow(a)
+	b.problemIs("")
+	b.maintenance, failed = nil, false
+	b.follow(a)
+	b.problemIs("")
+}
+
+func TestMaintenanceOfOneUnitKeepsEveryChangeOnAStandby(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	b.maintenance = &cluster.Maintenance{Units: []string{"worker.service"}}
+	b.write("secret", "upgraded", 0o640)
+	b.follow(a)
+	b.has("secret", "upgraded")
+	b.maintenance = nil
+	b.follow(a)
+	b.has("secret", "one")
+}
+
+// An earlier version saved the names as understudy.yaml had them.
+func TestUnitWithAShortNameStaysDue(t *testing.T) {
+	a := newHosts(t, "a")[0]
+	must(t, a.store.paths[0].save(state{ConfigSnapshot: a.store.paths[0].state.ConfigSnapshot, Due: []string{"app"}}))
+	a.restart(0)
+	if a.lead(1); a.restarts != 1 {
+		t.Errorf("%d restarts, want 1", a.restarts)
 	}
 }
 

@@ -52,6 +52,8 @@ type Syncer struct {
 	// Fetch returns a node's newer snapshots. It must fail unless that node proves to be a manager.
 	Fetch func(ctx context.Context, from cluster.Node, have Revisions) ([]cluster.ConfigSnapshot, error)
 	Event func(message string)
+	// HasFailed reports whether a unit has failed, and nothing else watches it. It may be nil.
+	HasFailed func(ctx context.Context, unit string) bool
 
 	failed map[string]failure // by unit
 
@@ -147,6 +149,7 @@ func (s *Syncer) step(ctx context.Context, r Round) bool {
 		for _, unit := range is.Due {
 			is.Problem = cmp.Or(is.Problem, s.failed[unit].problem)
 		}
+		is.Problem = cmp.Or(is.Problem, s.unitProblem(ctx, r.Maintenance.Outside(p.Units())))
 		// The helper is away for a moment whenever it restarts. That is not worth an event.
 		if is.Problem != "" && is.Problem != was.Problem && err == nil {
 			s.Event(fmt.Sprintf("%s has a problem with %s: %s", s.Node, p.Path, is.Problem))
@@ -157,6 +160,19 @@ func (s *Syncer) step(ctx context.Context, r Round) bool {
 	defer s.mu.Unlock()
 	s.status = status
 	return err == nil
+}
+
+// unitProblem names the first unit that has failed. The result of a restart does not show that: a
+// unit may die just after it, and systemd reports success for a unit that had failed before.
+func (s *Syncer) unitProblem(ctx context.Context, units []string) string {
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	for _, unit := range units {
+		if s.HasFailed != nil && s.HasFailed(ctx, unit) {
+			return fmt.Sprintf("%[1]s has failed; see 'journalctl -u %[1]s', mend the cause, and start the unit", unit)
+		}
+	}
+	return ""
 }
 
 // load reloads or restarts each unit that is due, once for all paths. Units in maintenance stay

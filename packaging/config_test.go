@@ -16,6 +16,10 @@ cat >/etc/systemd/system/app.service <<'END'
 ExecStart=/bin/sh -c 'cat /etc/app/secret >/run/app.started; exec sleep infinity'
 ExecReload=/bin/cp /etc/default/app /run/app.reloaded
 END
+cat >/etc/systemd/system/proxy.service <<'END'
+[Service]
+ExecStart=/bin/sh -c 'test ! -e /etc/app/typo && exec sleep infinity'
+END
 systemctl daemon-reload
 echo "app:x:$number:" >>/etc/group
 mkdir /etc/app
@@ -23,7 +27,7 @@ echo "of $number" | tee /etc/app/secret >/etc/default/app
 chown root:app /etc/app/secret; chmod 640 /etc/app/secret
 cat >>/etc/understudy/understudy.yaml <<'END'
 config:
-  - {path: /etc/app, restart: [app.service]}
+  - {path: /etc/app, restart: [app.service, proxy]}
   - {path: /etc/default/app, reload: [app.service]}
 END
 `
@@ -56,6 +60,11 @@ func (h *host) config(l *lab.Lab, deb string) {
 	runner.waitFor("grep new /run/app.reloaded")
 	h.is("the previous versions", runner.do("cat /var/lib/understudy-config/versions/etc/app/*/app/secret"), "of 4002\nof 4001\n")
 	h.waitFor("understudy config status")
+
+	// proxy is not under services:. It dies after systemd has reported that its restart is done.
+	runner.do("systemctl start proxy")
+	h.do("touch /etc/app/typo")
+	h.waitFor("{ understudy config status || true; } | grep 'delta .* proxy.service has failed'")
 
 	h.is("the sandbox", runner.do(`pid=$(systemctl show --property=MainPID --value understudy-config-helper)
 for file in /etc/app/x /etc/shadow /etc/understudy/understudy.yaml /etc/cron.d/x /usr/bin/x; do

@@ -48,7 +48,8 @@ func (c Config) ReservedEtc() map[string]string {
 	return reserved
 }
 
-// checkEtc rejects paths and units that cannot work, and drops a slash at the end of a path.
+// checkEtc rejects paths and units that cannot work. It drops a slash at the end of a path, and
+// completes the names of the units.
 func (c *Config) checkEtc() error {
 	taken := c.ReservedEtc()
 	taken[filepath.Clean(c.Postgres.ConfigFile)] = "it is PostgreSQL's"
@@ -74,6 +75,7 @@ func (c *Config) checkEtc() error {
 				return fmt.Errorf("config: %s cannot reload or restart %q; name a unit of the application", path, unit)
 			}
 		}
+		completeUnitNames(p.Reload, p.Restart)
 		c.Etc[i].Path, taken[path] = path, "config: lists it already"
 	}
 	return nil

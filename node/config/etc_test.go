@@ -29,8 +29,8 @@ func TestConfigPathsThatCannotWork(t *testing.T) {
 			t.Errorf("%s: %v, want %q", text, err, want)
 		}
 	}
-	c, _, err := load(t, "config: [{path: /etc/app/, restart: [app]}, {path: /etc/hostname.d}]")
-	if err != nil || c.Etc[0].Path != "/etc/app" {
+	c, _, err := load(t, "config: [{path: /etc/app/, reload: [web], restart: [app]}, {path: /etc/hostname.d}]")
+	if err != nil || c.Etc[0].Path != "/etc/app" || strings.Join(c.Etc[0].Units(), " ") != "web.service app.service" {
 		t.Errorf("%+v, %v", c.Etc, err)
 	}
 }

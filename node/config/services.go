@@ -71,11 +71,7 @@ var (
 
 // complete fills in what the file may leave out, and then validates the checks.
 func (s *Services) complete() error {
-	for _, units := range [][]string{s.Always, s.Leader} {
-		for i, unit := range units {
-			units[i] = cluster.UnitName(unit)
-		}
-	}
+	completeUnitNames(s.Always, s.Leader)
 	for i := range s.Checks {
 		c := &s.Checks[i]
 		if c.Unit = cluster.UnitName(c.Unit); !slices.Contains(s.Units(), c.Unit) {
@@ -91,6 +87,14 @@ func (s *Services) complete() error {
 		}
 	}
 	return nil
+}
+
+func completeUnitNames(lists ...[]string) {
+	for _, units := range lists {
+		for i, unit := range units {
+			units[i] = cluster.UnitName(unit)
+		}
+	}
 }
 
 func (c *Check) setDefaults(leader bool) {
