@@ -35,28 +35,14 @@ type configRow struct {
 	Reason   string                 `json:"reason,omitempty"` // why it is not current
 }
 
-// configRowsOf compares a node's paths with the active node's. A runner may list fewer paths. A
-// manager may not, because it can become active.
+// configRowsOf compares a node's paths with the active node's. Those of an offline node are unknown.
 func configRowsOf(n nodeRow, own, active []cluster.ConfigStatus) (rows []configRow) {
-	revisions := map[string]cluster.ConfigRevision{}
-	for _, s := range active {
-		revisions[s.Path] = s.Revision
-		listed := slices.ContainsFunc(own, func(o cluster.ConfigStatus) bool { return o.Path == s.Path })
-		if !listed && (n.Kind == cluster.Manager || n.Kind == cluster.Runner && n.State == "offline") {
-			reason := "its understudy.yaml lacks this path, or its handler-runner has not read it yet"
-			if n.State == "offline" {
-				reason = "the node is offline"
-			}
-			rows = append(rows, configRow{Node: n.Name, Path: s.Path, Reason: reason})
+	offline := n.State == "offline"
+	for _, c := range cluster.CompareConfig(own, active, n.Kind == cluster.Manager || n.Kind == cluster.Runner && offline) {
+		if offline {
+			c.Reason = "the node is offline"
 		}
-	}
-	for _, s := range own {
-		revision, listed := revisions[s.Path]
-		reason := s.NotCurrent(revision)
-		if !listed {
-			reason = cmp.Or(s.Problem, "no active node lists this path")
-		}
-		rows = append(rows, configRow{n.Name, s.Path, s.Revision, reason == "", reason})
+		rows = append(rows, configRow{n.Name, c.Path, c.Revision, c.Reason == "", c.Reason})
 	}
 	return rows
 }

@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -92,11 +93,39 @@ func (s ConfigStatus) NotCurrent(active ConfigRevision) string {
 	return ""
 }
 
+// ConfigComparison is the result of CompareConfig for one path.
+type ConfigComparison struct {
+	Path     string
+	Revision ConfigRevision
+	Reason   string // why the path is not current, or ""
+}
+
+// CompareConfig compares a node's paths with the active node's. A manager needs all of those,
+// because it can become active. A runner may list fewer.
+func CompareConfig(own, active []ConfigStatus, needsAll bool) (all []ConfigComparison) {
+	revisions := map[string]ConfigRevision{}
+	for _, s := range active {
+		revisions[s.Path] = s.Revision
+		if needsAll && !slices.ContainsFunc(own, func(o ConfigStatus) bool { return o.Path == s.Path }) {
+			all = append(all, ConfigComparison{Path: s.Path, Reason: "its understudy.yaml lacks this path, or its handler-runner has not read it yet"})
+		}
+	}
+	for _, s := range own {
+		revision, listed := revisions[s.Path]
+		reason := s.NotCurrent(revision)
+		if !listed {
+			reason = cmp.Or(s.Problem, "no active node lists this path")
+		}
+		all = append(all, ConfigComparison{s.Path, s.Revision, reason})
+	}
+	return all
+}
+
 // ConfigObservation is what a node knows about one path.
 type ConfigObservation struct {
 	Active    bool // this node is active, and accepts writes
 	WasActive bool // it was, and its files have differed ever since
-	Following bool // another node is active and has just answered, and the path is not in maintenance
+	Following bool // another node is active and has just answered, and maintenance is off
 	Recorded  bool // this node has a revision
 	Pending   bool // it has begun to install that revision
 	Differs   bool // the files differ from that revision

@@ -54,6 +54,14 @@ func (w *world) snapshot() health.Snapshot {
 		if name == "a" && w.report != nil {
 			w.report(&n.Report)
 		}
+		if name == "b" { // it lists what a lists, and has no trouble with that
+			for _, c := range s.Nodes[0].Report.Checks {
+				n.Report.Checks = append(n.Report.Checks, cluster.AppCheck{Name: c.Name, Alarm: c.Alarm})
+			}
+			for _, c := range s.Nodes[0].Report.Config {
+				n.Report.Config = append(n.Report.Config, cluster.ConfigStatus{Path: c.Path, Revision: cluster.ConfigRevision{ID: "1"}})
+			}
+		}
 		s.Nodes, s.View.Nodes[name] = append(s.Nodes, n), n.Node
 	}
 	return s
@@ -122,6 +130,12 @@ func TestANewCauseOfARaisedAlarmIsSent(t *testing.T) {
 				r.Vitals.Jobs.Jobs = append(r.Vitals.Jobs.Jobs, cluster.JobSummary{Name: name, LastFailure: r.Vitals.At})
 			}
 		}, [3]string{"cleanup|thumbnails1", "cleanup", "cleanup|thumbnails2"}},
+		"checks": {failChecks, [3]string{"mail|queue", "mail", "mail|login"}},
+		"config": {func(r *cluster.Report, paths []string) {
+			for _, path := range paths {
+				r.Config = append(r.Config, cluster.ConfigStatus{Path: path, Problem: "refused"})
+			}
+		}, [3]string{"/etc/a|/etc/b", "/etc/a", "/etc/a|/etc/c"}},
 		"exports": {func(r *cluster.Report, ids []string) { r.Vitals.KeptWrites = ids }, [3]string{"e1|e2", "e1", "e1|e3"}},
 		"backups": {func(r *cluster.Report, problem []string) { r.Vitals.Backups.Problem = problem[0] },
 			[3]string{"b cannot use the repository: timeout", "b cannot use the repository: no route", "WAL is not archived: no space"}},
@@ -132,10 +146,33 @@ func TestANewCauseOfARaisedAlarmIsSent(t *testing.T) {
 			w := newWorld()
 			for i, want := range [][]string{{RaiseAlarm}, nil, {RaiseAlarm}} {
 				w.report = func(r *cluster.Report) { c.set(r, strings.Split(c.troubles[i], "|")) }
-				expect(t, w.run(time.Minute), want...)
+				expect(t, w.run(2*time.Minute), want...)
 			}
 		})
 	}
+}
+
+func failChecks(r *cluster.Report, names []string) {
+	for _, name := range names {
+		r.Checks = append(r.Checks, cluster.AppCheck{Name: name, Status: cluster.AppFailing, Alarm: true})
+	}
+}
+
+func TestANewCauseMustLastAndIsNamed(t *testing.T) {
+	w := newWorld()
+	fail := func(d time.Duration, names ...string) []Message {
+		w.report = func(r *cluster.Report) { failChecks(r, names) }
+		return w.run(d)
+	}
+	expect(t, fail(time.Minute, "mail"), RaiseAlarm)
+	expect(t, fail(5*time.Second, "mail", "login"))
+	expect(t, fail(time.Minute, "mail"))
+	sent := fail(time.Minute, "mail", "login")
+	if expect(t, sent, RaiseAlarm); len(sent) > 0 && !strings.Contains(sent[0].Summary, "login") {
+		t.Errorf("got %q", sent[0].Summary)
+	}
+	expect(t, fail(2*time.Second, "mail"))
+	expect(t, fail(time.Minute, "mail", "login"))
 }
 
 func TestTwoCausesOfTheBackupAlarmAreSentOnceEach(t *testing.T) {

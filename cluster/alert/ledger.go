@@ -232,6 +232,9 @@ func (l *Ledger) belongsToOpenIncident(a health.Alarm) bool {
 // raise raises an alarm that is due, and one that has become worse.
 func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 	before, raised := l.Raised[a.Key()]
+	if raised && a.Severity.Rank() <= before.Severity.Rank() {
+		a.Causes = in.Tracker.lastingCauses(a, before.Causes)
+	}
 	if a.Kind == health.Backup { // it shows only its gravest cause, so the others may still hold
 		a.Causes = slices.Compact(slices.Sorted(slices.Values(slices.Concat(a.Causes, before.Causes))))
 	}

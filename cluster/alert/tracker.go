@@ -20,7 +20,7 @@ type Tracker struct {
 	began   time.Time
 	now     time.Time
 	current []health.Alarm
-	seen    map[string]span // by key
+	seen    map[string]span // by key, and by causeKey
 }
 
 type span struct{ first, last time.Time }
@@ -32,11 +32,10 @@ func (t *Tracker) Observe(snapshot health.Snapshot) {
 		t.began, t.seen = now, map[string]span{}
 	}
 	for _, a := range alarms {
-		s := t.seen[a.Key()]
-		if s.last.IsZero() || !s.last.Equal(before) {
-			s.first = now
+		t.note(a.Key(), before, now)
+		for _, c := range a.Causes {
+			t.note(causeKey(a, c), before, now)
 		}
-		t.seen[a.Key()] = span{s.first, now}
 	}
 	t.now, t.current = now, alarms
 	// Without Consul it is unknown whether a node is active, unless one says so. A long outage has
@@ -45,6 +44,30 @@ func (t *Tracker) Observe(snapshot health.Snapshot) {
 	if snapshot.Active() == "" && slices.ContainsFunc(alarms, isShortOutage) {
 		t.suspend(health.Alarm{Kind: health.NoActive}, before)
 	}
+	maps.DeleteFunc(t.seen, func(_ string, s span) bool { return now.Sub(s.last) >= clearAfter })
+}
+
+func causeKey(a health.Alarm, cause string) string { return a.Key() + "/" + cause }
+
+func (t *Tracker) note(key string, before, now time.Time) {
+	s := t.seen[key]
+	if s.last.IsZero() || !s.last.Equal(before) {
+		s.first = now
+	}
+	t.seen[key] = span{s.first, now}
+}
+
+// lastingCauses returns the causes of a raised alarm, sorted. Like an alarm, a new cause counts once
+// it has lasted, and a known one until it has been gone for clearAfter.
+func (t *Tracker) lastingCauses(a health.Alarm, known []string) (causes []string) {
+	for _, c := range slices.Concat(a.Causes, known) {
+		s, seen := t.seen[causeKey(a, c)]
+		if seen && (slices.Contains(known, c) || t.now.Sub(s.first) >= a.Kind.Hold()) {
+			causes = append(causes, c)
+		}
+	}
+	slices.Sort(causes)
+	return slices.Compact(causes)
 }
 
 // suspend keeps a trouble of the observation before, but does not count the time since then.

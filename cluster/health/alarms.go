@@ -101,6 +101,7 @@ func Alarms(s Snapshot) []Alarm {
 		}
 		j.database(n)
 		j.application(n)
+		j.config(n)
 		j.units(n)
 		j.files(n)
 		j.host(n)
@@ -118,23 +119,30 @@ type judge struct {
 	alarms []Alarm
 }
 
-// add keeps only the first alarm with a key, so callers name the gravest cause first. The result
-// is valid until the next call.
+// add returns the first alarm with a key, so callers name the gravest cause first. If that alarm
+// has Causes, it gets the texts of the later ones too. The result is valid until the next call.
 func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) *Alarm {
 	const longest = 400 // a node's report may hold any text
 	text := []rune(cluster.OneLine(fmt.Sprintf(format, args...)))
 	a := &Alarm{Kind: kind, Node: node, Severity: severity, Text: string(text[:min(len(text), longest)]), Remedy: remedy}
-	if slices.ContainsFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }) {
-		return a
+	if i := slices.IndexFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }); i >= 0 {
+		first := &j.alarms[i]
+		if len(first.Causes) > 0 && len(first.Text) < 3*longest && !strings.Contains(first.Text, a.Text) {
+			first.Text += "; " + a.Text
+		}
+		return first
 	}
 	j.alarms = append(j.alarms, *a)
 	return &j.alarms[len(j.alarms)-1]
 }
 
-// setCauses sets Causes, within limits: a node's report may hold any text.
-func (a *Alarm) setCauses(causes ...string) {
-	for _, c := range causes[max(0, len(causes)-100):] {
-		a.Causes = append(a.Causes, fmt.Sprintf("%.100s", cluster.OneLine(c)))
+// addCauses adds to Causes, within limits: a node's report may hold any text.
+func (a *Alarm) addCauses(causes ...string) {
+	const most = 100
+	for _, c := range causes[max(0, len(causes)-most):] {
+		if c = fmt.Sprintf("%.100s", cluster.OneLine(c)); len(a.Causes) < most && !slices.Contains(a.Causes, c) {
+			a.Causes = append(a.Causes, c)
+		}
 	}
 }
 
@@ -202,7 +210,7 @@ func (j *judge) protection() {
 	case settings.FalseStandby != "":
 		j.add(Unprotected, "", Critical, "Stop that client, and give it an application_name that no manager has; see docs/guides/postgres.md.",
 			"the replication client %s confirms commits on %s in place of a standby, so a failover can lose them", settings.FalseStandby, j.active).
-			setCauses(settings.FalseStandby)
+			addCauses(settings.FalseStandby)
 	case mode != cluster.Async && settings.AsyncCommits != "":
 		j.add(Unprotected, "", Critical, "Run that statement as a superuser, or set the option sync_mode=async.",
 			"synchronous_commit lets commits skip the standbys, so a failover can lose them; end that on %s with: %s", j.active, settings.AsyncCommits)
@@ -234,7 +242,7 @@ func (j *judge) backups() {
 	report := j.Node(j.active).Report.Vitals.Backups
 	if report.Problem != "" {
 		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Mend the cause, and run 'understudy backup create'.", "%s", report.Problem).
-			setCauses(withoutDetails(report.Problem)...)
+			addCauses(withoutDetails(report.Problem)...)
 	}
 	if report.DrillProblem != "" {
 		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'.", "%s", report.DrillProblem)
@@ -255,10 +263,10 @@ func (j *judge) database(n Node) {
 	}
 	if ids := r.Vitals.KeptWrites; len(ids) > 0 {
 		j.add(KeptWrites, n.Name, Warning, "Review them with 'understudy divergence show ID'. Then delete /var/lib/understudy/divergence/ID on "+n.Name+".",
-			"%s keeps writes that the cluster does not have: %s", n.Name, strings.Join(ids, ", ")).setCauses(ids...)
+			"%s keeps writes that the cluster does not have: %s", n.Name, strings.Join(ids, ", ")).addCauses(ids...)
 	}
 	if r.Settings.Problem != "" {
-		j.add(Config, n.Name, Warning, "See 'understudy postgres show'.", "%s: %s", n.Name, r.Settings.Problem)
+		j.add(Config, n.Name, Warning, "See 'understudy postgres show'.", "%s: %s", n.Name, r.Settings.Problem).addCauses("settings")
 	}
 }
 
@@ -274,19 +282,30 @@ func (j *judge) application(n Node) {
 	severity, remedy := j.severityOn(n), "See 'understudy cluster nodes get "+n.Name+"', and the unit's journal."
 	checks := n.Report.Checks.Outside(j.View.Maintenance())
 	if c, fails := checks.First(cluster.AppFailing); fails {
-		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, c.Failure())
+		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, c.Failure()).addCauses("check " + c.Name)
 	}
 	if output, fails := n.failure(cluster.CheckServices); fails {
-		j.add(Application, n.Name, severity, remedy, "on %s: %s", n.Name, output)
+		j.add(Application, n.Name, severity, remedy, "on %s: %s", n.Name, output).addCauses("units")
 	}
 	for _, c := range checks {
 		if c.Status == cluster.AppFailing {
-			j.add(Application, n.Name, Warning, remedy, "on %s, %s", n.Name, c.Failure())
+			j.add(Application, n.Name, Warning, remedy, "on %s, %s", n.Name, c.Failure()).addCauses("check " + c.Name)
 		}
 	}
-	for _, c := range n.Report.Config {
-		if c.Problem != "" {
-			j.add(Config, n.Name, Warning, "See 'understudy config status'.", "on %s, %s: %s", n.Name, c.Path, c.Problem)
+}
+
+// config compares the paths under config: with those of the active node, if that answers.
+func (j *judge) config(n Node) {
+	own, active := slices.Clone(n.Report.Config), j.Node(j.active)
+	for i := range own { // these last only in maintenance, or together with a problem
+		own[i].Changed, own[i].Due = false, nil
+	}
+	if !active.Online {
+		active = n
+	}
+	for _, c := range cluster.CompareConfig(own, active.Report.Config, n.Kind == cluster.Manager) {
+		if c.Reason != "" {
+			j.add(Config, n.Name, Warning, "See 'understudy config status'.", "on %s, %s: %s", n.Name, c.Path, c.Reason).addCauses(c.Path)
 		}
 	}
 }
@@ -300,12 +319,12 @@ func (j *judge) units(n Node) {
 	if here, there := listUnits(n), listUnits(active); here != there {
 		j.add(Config, n.Name, Warning, "Make services: the same in understudy.yaml of all managers. "+
 			"Then restart understudy-handler-runner, understudy-check-runner and understudy-consul-watcher.",
-			"%s lists other units than %s, so a failover would change what runs: %s instead of %s", n.Name, j.active, here, there)
+			"%s lists other units than %s, so a failover would change what runs: %s instead of %s", n.Name, j.active, here, there).addCauses("units")
 	}
 	if here, there := listChecks(n), listChecks(active); !slices.Equal(here, there) {
 		j.add(Config, n.Name, Warning, "List the same checks under services: in understudy.yaml of all managers. "+
 			"Then run 'understudy install-permissions', and restart understudy-check-runner.",
-			"%s has other checks than %s, so a hand-over may choose a broken node: %q instead of %q", n.Name, j.active, here, there)
+			"%s has other checks than %s, so a hand-over may choose a broken node: %q instead of %q", n.Name, j.active, here, there).addCauses("checks")
 	}
 }
 
@@ -355,7 +374,7 @@ func (j *judge) files(n Node) {
 		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.Unlinked)
 	}
 	if n.Name == j.active && len(files.Warnings) > 0 {
-		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; ")).setCauses(withoutDetails(files.Warnings...)...)
+		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; ")).addCauses(withoutDetails(files.Warnings...)...)
 	}
 }
 
@@ -369,7 +388,7 @@ func (j *judge) jobs(n Node) {
 	}
 	if len(failing) > 0 {
 		j.add(JobFailed, "", Warning, "See 'understudy jobs history --state failed', and 'understudy jobs logs ID'.",
-			"a job has failed: %s", strings.Join(failing, ", ")).setCauses(failing...)
+			"a job has failed: %s", strings.Join(failing, ", ")).addCauses(failing...)
 	}
 	switch {
 	case report.Problem != "":

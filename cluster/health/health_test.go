@@ -277,6 +277,36 @@ func TestManagersWithOtherChecks(t *testing.T) {
 	}
 }
 
+func TestNodesWithOtherConfiguration(t *testing.T) {
+	type paths = []cluster.ConfigStatus
+	old := cluster.ConfigRevision{}.Next("1", "a", 1, now)
+	current := cluster.ConfigStatus{Path: "/etc/app", Revision: old.Next("2", "a", 1, now)}
+	for name, c := range map[string]struct {
+		kind   cluster.Kind
+		paths  paths
+		raised bool
+	}{
+		"the same":               {cluster.Manager, paths{current}, false},
+		"none":                   {cluster.Manager, nil, true},
+		"one more":               {cluster.Manager, paths{current, {Path: "/etc/web", Revision: old}}, true},
+		"behind":                 {cluster.Manager, paths{{Path: "/etc/app", Revision: old}}, true},
+		"upgraded, as permitted": {cluster.Manager, paths{{Path: "/etc/app", Revision: current.Revision, Changed: true, Due: []string{"web"}}}, false},
+		"a runner with none":     {cluster.Runner, nil, false},
+		"a runner behind":        {cluster.Runner, paths{{Path: "/etc/app", Revision: old}}, true},
+	} {
+		s := healthy()
+		s.Nodes[0].Report.Config = paths{current}
+		s.Nodes[1].Kind, s.Nodes[1].Report.Config = c.kind, c.paths
+		isRaised := func() bool { return slices.ContainsFunc(Alarms(s), func(a Alarm) bool { return a.Kind == Config }) }
+		if isRaised() != c.raised {
+			t.Errorf("%s: the alarms are %v", name, Alarms(s))
+		}
+		if s.Nodes[0].Online, s.Nodes[0].Report = false, (cluster.Report{}); isRaised() {
+			t.Errorf("%s, and the active node does not answer: the alarms are %v", name, Alarms(s))
+		}
+	}
+}
+
 func TestACheckWithoutAResultBlamesCheckRunner(t *testing.T) {
 	s := healthy()
 	for _, check := range []cluster.Check{cluster.CheckStorage, cluster.CheckServices} {
