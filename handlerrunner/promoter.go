@@ -3,7 +3,6 @@ package handlerrunner
 import (
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -188,10 +187,13 @@ func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want 
 			}
 			continue
 		}
-		if mode == cluster.Strict || slices.Equal(ready, want.Members) {
+		reduced := cluster.Quorum{Members: ready, K: min(want.K, len(ready))}
+		if mode == cluster.Strict {
+			reduced = quorum.Narrow(want, view.Sync, ready)
+		}
+		if reduced.Equal(want) {
 			return want, nil
 		}
-		reduced := cluster.Quorum{Members: ready, K: min(want.K, len(ready))}
 		return reduced, p.Postgres.SetQuorum(ctx, reduced)
 	}
 	return want, nil

@@ -52,6 +52,10 @@ func (w *world) do(words []string) error {
 		h.start()
 		return nil
 	}
+	if verb == "admit" { // a manager is admitted, and has neither a database nor daemons until "start"
+		w.add(args[0], cluster.Manager).pg.complete = false
+		return nil
+	}
 	if act, ok := slowCommands[verb]; ok {
 		return act(w, w.hosts[args[0]], args[1:])
 	}

@@ -124,7 +124,7 @@ func (s *syncSet) desired(view cluster.View, db cluster.Database) cluster.Quorum
 	}
 	standbys = slices.DeleteFunc(standbys, func(n string) bool { return !slices.Contains(others, n) })
 	if view.SyncMode() == cluster.Strict {
-		standbys = others
+		return quorum.Narrow(quorum.Desired(cluster.Strict, len(view.Managers()), others), view.Sync, standbys)
 	}
 	return quorum.Desired(view.SyncMode(), len(view.Managers()), standbys)
 }

@@ -51,6 +51,17 @@ func Initial(v cluster.View, standbys []string) cluster.Quorum {
 	return all
 }
 
+// Narrow returns the quorum for mode Strict. all has every other manager. Narrow leaves out those
+// that neither stream nor belong to the published set, unless fewer than K would remain. A manager
+// that is still joining answers no election, so as a member it would block a failover.
+func Narrow(all cluster.Quorum, published cluster.SyncSet, streaming []string) cluster.Quorum {
+	unproven := without(all.Members, slices.Concat(streaming, published.Members, []string{published.Active})...)
+	if rest := without(all.Members, unproven...); len(rest) >= all.K {
+		all.Members = rest
+	}
+	return all
+}
+
 // IsWorthWaiting reports whether the winner of an epoch should keep waiting for the standbys of
 // want. others are the other managers now. missing has the reports of those standbys that answer
 // and do not have the new timeline yet.

@@ -148,6 +148,26 @@ func TestInitialQuorum(t *testing.T) {
 	}
 }
 
+// In each case, a published the set {b}.
+func TestNarrow(t *testing.T) {
+	published := cluster.SyncSet{Active: "a", Members: []string{"b"}, K: 1}
+	for name, c := range map[string]struct {
+		k                       int
+		others, streaming, want []string
+	}{
+		"a member stays, and a joining manager stays out": {1, []string{"b", "c"}, nil, []string{"b"}},
+		"a manager enters when it streams":                {1, []string{"b", "c"}, []string{"c"}, []string{"b", "c"}},
+		"the former active node counts as a member":       {1, []string{"a", "c", "d"}, []string{"c"}, []string{"a", "c"}},
+		"a removed member leaves":                         {1, []string{"c", "d"}, []string{"b", "c"}, []string{"c"}},
+		"k never shrinks":                                 {2, []string{"b", "c", "d"}, []string{"b"}, []string{"b", "c", "d"}},
+	} {
+		want := cluster.Quorum{Members: c.want, K: c.k}
+		if got := Narrow(cluster.Quorum{Members: c.others, K: c.k}, published, c.streaming); !got.Equal(want) {
+			t.Errorf("%s: %s, want %s", name, got, want)
+		}
+	}
+}
+
 func TestIsWorthWaiting(t *testing.T) {
 	pair := cluster.Quorum{Members: []string{"b"}, K: 1}
 	trio := cluster.Quorum{Members: []string{"b", "c"}, K: 1}
