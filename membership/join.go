@@ -246,7 +246,8 @@ func (j *joining) postgres(ctx context.Context) error {
 	return j.h.Units().Enable(ctx, unit)
 }
 
-// clone copies the database of the node that is active now, or restores its newest backup.
+// clone copies the database of the node that is active now, or restores its newest backup. It leaves
+// the start to handler-runner. A standby without one enters the sync set, and answers no election.
 func (j *joining) clone(ctx context.Context) error {
 	pg, err := j.h.Postgres()
 	if err != nil {
@@ -276,15 +277,12 @@ func (j *joining) clone(ctx context.Context) error {
 		return errors.New("the cluster has no active node to clone from; repeat the command when a node is active")
 	}
 	temporary := func(err error) bool { return slotBusy(err) || notAllowedYet(err) }
-	if err := wait.RetryIf(ctx, retryEvery, time.Minute, temporary, func() error {
+	return wait.RetryIf(ctx, retryEvery, time.Minute, temporary, func() error {
 		if j.seed != nil {
 			return pg.Copier.Seed(ctx, j.h.Upstream(active), func(dir string) error { return j.seed(ctx, pg, dir) })
 		}
 		return pg.Copier.Clone(ctx, j.h.Upstream(active), j.progress)
-	}); err != nil {
-		return err
-	}
-	return j.h.Units().Start(ctx, j.h.Config.Postgres.Unit)
+	})
 }
 
 // slotBusy reports whether the clone of a killed attempt still holds this node's replication slot.

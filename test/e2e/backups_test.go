@@ -177,7 +177,9 @@ func (b backedUp) stored(t *testing.T, dir string) (files []string) {
 }
 
 func (b backedUp) joinFromBackup(t *testing.T) {
-	expect(t, b.join(t, "node3", b.token(t, "node1"), "node1", "--from-backup"), 0)
+	token := b.token(t, "node1")
+	b.joinUntilDaemons(t, "node3", token, "--from-backup")
+	expect(t, b.join(t, "node3", token, "node1", "--from-backup"), 0)
 	b.waitHealthy(t, "node1", 3)
 	if label := valueOf(filepath.Glob(filepath.Join(b.dir, "node3/var/lib/postgresql/*/main/backup_label.old")))(t); len(label) != 1 ||
 		!strings.Contains(string(valueOf(os.ReadFile(label[0]))(t)), "pgBackRest") {

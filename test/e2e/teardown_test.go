@@ -130,6 +130,23 @@ func (g *testCluster) joinUntilClone(t *testing.T, node string) {
 	})
 }
 
+// joinUntilDaemons joins a host to node1 with a handler-runner that cannot be enabled. PostgreSQL
+// must not run then: it would enter the sync set, and the host would answer no election.
+func (g *testCluster) joinUntilDaemons(t *testing.T, node, token string, more ...string) {
+	t.Helper()
+	obstacle := filepath.Join(string(dev.Units(g.node(t, node).Root)), "understudy-handler-runner.enabled")
+	if err := os.Mkdir(obstacle, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	expect(t, g.join(t, node, token, "node1", more...), 1, "FAILED  start the daemons")
+	if g.node(t, node).Pids["postgres"] != 0 {
+		t.Error("PostgreSQL runs without handler-runner")
+	}
+	if err := os.Remove(obstacle); err != nil {
+		t.Fatal(err)
+	}
+}
+
 // filesIn returns the names of the files below a folder, except lock files.
 func filesIn(t *testing.T, dir string) (list []string) {
 	t.Helper()
