@@ -38,7 +38,6 @@ func identityFlags() []urfave.Flag {
 		&urfave.StringFlag{Name: "cluster-host-ip", Usage: "the `IP` address at which the other members reach this host (default: node.address of understudy.yaml)"},
 		&urfave.StringFlag{Name: "cluster-node-name", Usage: "the `NAME` of this node (default: derived from its address)"},
 		optionsFlag(),
-		timeoutFlag(900 * time.Second),
 	}
 }
 
@@ -50,7 +49,7 @@ func startCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "start", Usage: "create a cluster with this host and its data as the active node",
 		UsageText: "understudy cluster start [options]\n\nexample: understudy cluster start --cluster-host-ip 10.0.0.1 --cluster-node-name alpha",
-		Flags: append(identityFlags(),
+		Flags: append(identityFlags(), timeoutFlag(900*time.Second),
 			&urfave.BoolFlag{Name: "discard-unlogged", Usage: "accept that UNLOGGED tables lose their rows"}),
 		Action: func(c *urfave.Context) error {
 			if _, err := exactArgs(c); err != nil {
@@ -89,6 +88,8 @@ func joinCommand() *urfave.Command {
 			"         understudy cluster join --cluster-host-ip 10.0.0.4 --kind runner --token-file /root/token 10.0.0.1 10.0.0.2\n" +
 			"         understudy cluster join --cluster-host-ip 10.0.0.3 --kind witness --token-file -",
 		Flags: append(identityFlags(),
+			&urfave.DurationFlag{Name: "timeout", Usage: "give up after this `TIME`; an unfinished clone then starts again when you repeat the command",
+				DefaultText: "no limit for the clone, " + joinStepTimeout.String() + " for each other step"},
 			&urfave.StringFlag{Name: "token-file", Usage: "read the join token from `FILE`; - is standard input"},
 			&urfave.StringFlag{Name: "token", Usage: "the join `TOKEN`; every user of this host can read command lines, so prefer --token-file", EnvVars: []string{"UNDERSTUDY_TOKEN"}},
 			&urfave.BoolFlag{Name: "from-backup", Usage: "restore the database from the backups instead of copying it from the active node"},
@@ -111,7 +112,7 @@ func joinCommand() *urfave.Command {
 				return err
 			}
 			r.Token, r.Contacts = token, args
-			ctx, cancel := withTimeout(c)
+			ctx, cancel := withJoinTimeout(c, &r)
 			defer cancel()
 			p := newProgress(c)
 			if c.Bool("from-backup") {
@@ -139,6 +140,18 @@ func joinCommand() *urfave.Command {
 	}
 }
 
+// joinStepTimeout limits each step of a join without --timeout, except the clone.
+const joinStepTimeout = 15 * time.Minute
+
+// withJoinTimeout applies --timeout to the whole join. Without that flag it sets r.StepTimeout.
+func withJoinTimeout(c *urfave.Context, r *membership.Request) (context.Context, context.CancelFunc) {
+	if c.IsSet("timeout") {
+		return withTimeout(c)
+	}
+	r.StepTimeout = joinStepTimeout
+	return context.WithCancel(c.Context)
+}
+
 // collationWarning is empty unless this host may sort text differently from the database's indexes.
 func collationWarning(ctx context.Context, h *node.Host) string {
 	if !h.Record.Node.Kind.HasDatabase() {
@@ -149,6 +162,8 @@ func collationWarning(ctx context.Context, h *node.Host) string {
 		return err.Error()
 	}
 	defer pg.Close()
+	ctx, cancel := context.WithTimeout(ctx, joinStepTimeout)
+	defer cancel()
 	mismatch, err := pg.Monitor.CheckCollations(ctx)
 	if err != nil {
 		return err.Error()

@@ -11,7 +11,26 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/quorum"
+	"github.com/understudy-ha/understudy/membership"
 )
+
+// A default deadline would end the clone of every large database.
+func TestJoinHasADeadlineOnlyOnRequest(t *testing.T) {
+	for want, args := range map[bool][]string{false: {"join"}, true: {"join", "--timeout", "1h"}} {
+		app := urfave.App{Flags: joinCommand().Flags, Action: func(c *urfave.Context) error {
+			var r membership.Request
+			ctx, cancel := withJoinTimeout(c, &r)
+			defer cancel()
+			if _, got := ctx.Deadline(); got != want || (r.StepTimeout == 0) != want {
+				t.Errorf("%v: has a deadline: %v; each step has %s", args, got, r.StepTimeout)
+			}
+			return nil
+		}}
+		if err := app.Run(args); err != nil {
+			t.Error(err)
+		}
+	}
+}
 
 // Every user of a host can read command lines, so the token must not have to be on one.
 func TestJoinTokenStaysOffTheCommandLine(t *testing.T) {

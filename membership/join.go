@@ -43,7 +43,25 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 		h.Config = h.Config.ForWitness()
 	}
 	j := joining{h: h, contacts: contacts, pin: pin, tokenID: id, secret: secret, seed: r.Seed, progress: progress}
-	return run(ctx, h, withConfigStep(h, j.steps(), step{"copy the configuration", j.copyConfig}), show)
+	steps := withConfigStep(h, j.steps(), step{"copy the configuration", j.copyConfig})
+	return run(ctx, h, withStepTimeout(steps, r.StepTimeout), show)
+}
+
+const cloneStep = "clone the database"
+
+// withStepTimeout limits each step except the clone. Its time depends on the size of the database,
+// and a clone that is cut short starts from the beginning.
+func withStepTimeout(steps []step, timeout time.Duration) []step {
+	for i, s := range steps {
+		if timeout > 0 && s.name != cloneStep {
+			steps[i].do = func(ctx context.Context) error {
+				ctx, cancel := context.WithTimeout(ctx, timeout)
+				defer cancel()
+				return withCause(ctx, s.do(ctx))
+			}
+		}
+	}
+	return steps
 }
 
 type joining struct {
@@ -80,7 +98,7 @@ func (j *joining) steps() []step {
 		{"request admission", j.admission},
 		{"configure PostgreSQL", j.postgres},
 		consul,
-		{"clone the database", j.clone},
+		{cloneStep, j.clone},
 		daemons,
 		reach("follow the active node", func(r cluster.Report) bool {
 			return r.Open || r.State == cluster.Standby && r.Streaming && r.Follows > 0
@@ -246,8 +264,8 @@ func (j *joining) postgres(ctx context.Context) error {
 	return j.h.Units().Enable(ctx, unit)
 }
 
-// clone copies the database of the node that is active now, or restores its newest backup. It leaves
-// the start to handler-runner. A standby without one enters the sync set, and answers no election.
+// clone copies the database of the node that is active now, or restores its newest backup. It does
+// not start the server. Without handler-runner, it would enter the sync set and block elections.
 func (j *joining) clone(ctx context.Context) error {
 	pg, err := j.h.Postgres()
 	if err != nil {

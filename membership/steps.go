@@ -56,11 +56,7 @@ func run(ctx context.Context, h *node.Host, steps []step, show Progress) error {
 		show(s.name, false, nil)
 		err := ctx.Err()
 		if err == nil {
-			err = s.run(ctx)
-		}
-		// If ctx has ended, report that as the cause, whatever the step returned.
-		if cut := ctx.Err(); err != nil && cut != nil && !errors.Is(err, cut) {
-			err = fmt.Errorf("%w: %w", cut, err)
+			err = withCause(ctx, s.run(ctx))
 		}
 		show(s.name, true, err)
 		if err != nil {
@@ -73,6 +69,14 @@ func run(ctx context.Context, h *node.Host, steps []step, show Progress) error {
 	}
 	h.Record.Member = true
 	return h.Record.Save(h.Layout.Membership())
+}
+
+// withCause reports the end of ctx as the cause of an error, whatever the step returned.
+func withCause(ctx context.Context, err error) error {
+	if cut := ctx.Err(); err != nil && cut != nil && !errors.Is(err, cut) {
+		return fmt.Errorf("%w: %w", cut, err)
+	}
+	return err
 }
 
 // inTurn runs all steps in order, without saving progress.
@@ -96,6 +100,8 @@ type Request struct {
 	Options  cluster.Options
 	Token    string   // join
 	Contacts []string // join: IP, or IP:port of the API, of managers; default: ask the local network
+
+	StepTimeout time.Duration // join: the limit of each step except the clone; zero: none
 
 	DiscardUnlogged bool // start: accept that UNLOGGED tables lose their rows
 

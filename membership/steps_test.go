@@ -6,8 +6,11 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 )
@@ -127,6 +130,20 @@ func TestRunInterrupted(t *testing.T) {
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("run: %v", err)
 	}
+}
+
+// A clone may take any time, and uses up none of the next step's.
+func TestStepTimeoutSparesTheClone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		takes := func(name string, d time.Duration) step {
+			return step{name, func(ctx context.Context) error { return wait.Sleep(ctx, d) }}
+		}
+		steps := []step{takes(cloneStep, 10*time.Hour), takes("slow", 14*time.Minute), takes("stuck", 16*time.Minute)}
+		err := run(t.Context(), host(t), withStepTimeout(steps, 15*time.Minute), func(string, bool, error) {})
+		if !errors.Is(err, context.DeadlineExceeded) || !strings.HasPrefix(err.Error(), "stuck: ") {
+			t.Errorf("run: %v", err)
+		}
+	})
 }
 
 // The second of two concurrent runs is refused.
