@@ -36,9 +36,9 @@ func onInsert(table, body string) string {
 func TestApplyRunsCodeAsTheTablesOwner(t *testing.T) {
 	t.Parallel()
 	n := newAttacked(t, "127.62.3.96")
-	n.sql(t, "create table of_superuser (x int)")
 	n.asApp(t, `create table checked (x int check (attack('check') = 1));
 		create domain d as int check (attack('domain') = 1); create table typed (x d);
+		create domain lent as int check (try('lent') = 1);
 		create table indexed (x int); create index on indexed ((x + attack('index')));
 		create table defaulted (x int, y int default attack('default'));
 		create table audit (who name);
@@ -49,9 +49,22 @@ func TestApplyRunsCodeAsTheTablesOwner(t *testing.T) {
 		onInsert("shadow", "create temp view pg_attribute as select attname, attrelid, attgenerated from pg_catalog.pg_attribute where public.try('view') = 1")+
 		onInsert("held", "execute $$declare c cursor with hold for select public.try('cursor')$$")+
 		onInsert("discarding", "discard temp")+
+		onInsert("shadowing", "create domain pg_temp.text as pg_catalog.text check (public.attack('type') = 1)")+
 		onInsert("late", "perform public.try('deferred')")+
 		onInsert("deferring", "set constraints all deferred; insert into public.late values (2)"))
-	tables := []string{"checked", "typed", "indexed", "defaulted", "audited", "path", "shadow", "held", "discarding", "of_superuser", "deferring"}
+	// A superuser's tables use the application's code, or a type that "shadowing" replaces.
+	n.sql(t, `create table of_superuser (x lent, y int generated always as identity);
+		alter table of_superuser enable row level security;
+		create function is_builtin() returns bool language plpgsql set search_path = '' as
+			$$ declare v text := ''; begin return pg_typeof(v) = 'pg_catalog.text'::regtype; end $$;
+		create table shadowed (x int check (is_builtin()));
+		create function reads(name) returns bool language sql as $$ select has_table_privilege($1::text, 'select') $$;
+		create table confined (x int check (not reads('public.of_superuser') and not reads('pg_authid')))`)
+	const rightsSQL = `select array(select rolname from pg_roles order by 1)::text || (select nspacl from pg_namespace where nspname = 'public')::text
+		|| (select coalesce(relacl, acldefault('r', relowner)) from pg_class where relname = 'of_superuser')::text`
+	rights := n.query(t, rightsSQL)
+	tables := []string{"checked", "typed", "indexed", "defaulted", "audited", "path", "shadow", "held", "discarding",
+		"of_superuser", "shadowing", "shadowed", "confined", "deferring"}
 	for _, commit := range []bool{false, true} {
 		if r, err := n.applyRows(t, "first", commit, tables...); err != nil || r.Applied != 3*len(tables) {
 			t.Errorf("%d applied, conflicts %v, error %v", r.Applied, conflictsOf(r), err)
@@ -62,6 +75,9 @@ func TestApplyRunsCodeAsTheTablesOwner(t *testing.T) {
 	}
 	if got := n.query(t, "select count(*)::text from pg_proc where pronamespace::regnamespace::text ~ 'understudy'"); got != "0" {
 		t.Errorf("Apply left %s functions behind", got)
+	}
+	if got := n.query(t, rightsSQL); got != rights {
+		t.Errorf("Apply changed the roles and privileges from %s to %s", rights, got)
 	}
 }
 

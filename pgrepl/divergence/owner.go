@@ -17,6 +17,10 @@ end $$`
 // beginSQL creates the function as_owner in a schema that lasts until endSQL. It runs a statement
 // as the owner of a table, in a SECURITY DEFINER function, and returns the statement's one value.
 //
+// A superuser's table can use the application's domains and functions. So a role stands in for such
+// an owner until endSQL, and gets privileges on that table alone. pg_read_all_data would reveal the
+// hashes of passwords.
+//
 // Its two locks keep the name from passing to another table. pg_temp would not do as the schema,
 // because any role can empty it and put its own functions there.
 const beginSQL = `set constraints all immediate;
@@ -25,6 +29,7 @@ create function understudy_apply.as_owner(schema_name text, table_name text, sta
 declare
 	target text := format('%I.%I', schema_name, table_name);
 	owner regrole;
+	stand_in text;
 	runner text;
 	result boolean[];
 begin
@@ -34,6 +39,14 @@ begin
 	end if;
 	execute format('lock table only %s in row exclusive mode', target);
 	select relowner into strict owner from pg_class where oid = target::regclass;
+	if (select rolsuper from pg_roles where oid = owner) then
+		stand_in := 'understudy_apply_' || target::regclass::oid;
+		if to_regrole(stand_in) is null then
+			execute format('create role %1$I bypassrls; grant usage on schema %2$I to %1$I;
+				grant select, insert, update, delete on %3$s to %1$I', stand_in, schema_name, target);
+		end if;
+		owner := stand_in::regrole;
+	end if;
 	runner := 'understudy_apply.as_' || owner::oid;
 	if not exists (select from pg_proc where oid = to_regprocedure(runner || '(text)') and prosecdef) then
 		execute format('create function %1$s(text) returns boolean[] language plpgsql security definer as %2$L;
@@ -42,12 +55,13 @@ begin
 	end if;
 	execute format('select %s($1)', runner) into result using statement;
 	reset all; -- the owner's code may have changed the search path
+	discard temp; -- or left a temporary type that hides a built-in one from the next owner's code
 	return result;
 end $$`
 
 // endSQL removes what the commit would run as the superuser: cursors, and triggers that the owner's
 // code has deferred again. Those fire as a role without rights, and inside the query of a
-// materialized view, where PostgreSQL refuses to defer any more.
+// materialized view, where PostgreSQL refuses to defer any more. Then it drops the roles.
 const endSQL = `close all;
 create role understudy_apply;
 create function understudy_apply.fire() returns boolean language plpgsql security definer
@@ -55,4 +69,9 @@ create function understudy_apply.fire() returns boolean language plpgsql securit
 alter function understudy_apply.fire() owner to understudy_apply;
 create materialized view understudy_apply.fired as select 1 where understudy_apply.fire();
 drop schema understudy_apply cascade;
-drop role understudy_apply`
+drop role understudy_apply;
+do $$ declare stand_in name; begin
+	for stand_in in select rolname from pg_roles where rolname ~ '^understudy_apply_[0-9]+$' loop
+		execute format('drop owned by %1$I; drop role %1$I', stand_in);
+	end loop;
+end $$`
