@@ -4,13 +4,12 @@ package folders
 
 import (
 	"crypto/sha256"
-	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
+
+	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
 // The reserved names, which are neither synced nor backed up.
@@ -36,12 +35,22 @@ func ID(root, path string) (string, error) {
 // without its marker, and creates a marker only under its own default name.
 func Marker(id string) string { return filepath.Join(MarkerDir, id) }
 
-// Forget takes the marker from a folder. What that holds stays.
+// Forget takes the marker from a folder. What that holds stays. Root calls it, so it follows no
+// link.
 func Forget(path, id string) error {
-	marker := filepath.Join(path, Marker(id))
-	if err := os.Remove(marker); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	path, err := filepath.Abs(path)
+	if err != nil {
+		return err
+	}
+	root, err := tree.Open("/")
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	marker := strings.TrimPrefix(filepath.Join(path, Marker(id)), "/")
+	if err := root.Remove(marker); err != nil && !tree.IsMissing(err) {
 		return fmt.Errorf("take the marker out of %s: %w", path, err)
 	}
-	_ = os.Remove(filepath.Dir(marker)) // a marker of somebody else may be in it
+	_ = root.Remove(filepath.Dir(marker)) // a marker of somebody else may be in it
 	return nil
 }

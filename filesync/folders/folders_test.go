@@ -1,6 +1,7 @@
 package folders
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -57,5 +58,21 @@ func TestForget(t *testing.T) {
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
 		t.Errorf("%v is left, %v", left, err)
+	}
+}
+
+func TestForgetFollowsNoLink(t *testing.T) {
+	for link, foreign := range map[string]string{"folder": Marker("id"), "folder/" + MarkerDir: "id"} {
+		dir, other := t.TempDir(), t.TempDir()
+		link, foreign = filepath.Join(dir, link), filepath.Join(other, foreign)
+		if err := errors.Join(os.MkdirAll(filepath.Dir(link), 0o755), os.Symlink(other, link), os.MkdirAll(foreign, 0o755)); err != nil {
+			t.Fatal(err)
+		}
+		if err := Forget(filepath.Join(dir, "folder"), "id"); err != nil {
+			t.Error(err)
+		}
+		if _, err := os.Stat(foreign); err != nil {
+			t.Errorf("with the link %s: %v", link, err)
+		}
 	}
 }
