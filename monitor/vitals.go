@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -86,6 +87,7 @@ func (v *vitals) disks() (disks []cluster.Disk) {
 	}
 	var seen []uint64
 	for _, path := range append(paths, v.host.Layout.State) {
+		path = nearestReachable(path)
 		var file unix.Stat_t
 		var fs unix.Statfs_t
 		if unix.Stat(path, &file) != nil || slices.Contains(seen, file.Dev) || unix.Statfs(path, &fs) != nil || fs.Blocks == 0 {
@@ -95,6 +97,14 @@ func (v *vitals) disks() (disks []cluster.Disk) {
 		disks = append(disks, cluster.Disk{Path: string(v.host.Layout.FilePath(path)), Free: int64(fs.Bavail) * fs.Bsize, Size: int64(fs.Blocks) * fs.Bsize})
 	}
 	return disks
+}
+
+// nearestReachable returns path, or the directory above it that this user may not enter.
+func nearestReachable(path string) string {
+	if _, err := os.Stat(path); errors.Is(err, os.ErrPermission) && filepath.Dir(path) != path {
+		return nearestReachable(filepath.Dir(path))
+	}
+	return path
 }
 
 func (v *vitals) keptWrites() (ids []string) {
