@@ -47,14 +47,14 @@ func (s Snapshot) CanJudge(a Alarm) bool {
 		return false
 	case n.Name == "": // it was removed
 		return true
+	case (a.Kind == Application || a.Kind == Disk) && n.lacksResults():
+		return false
 	case slices.Contains(fromVitals, a.Kind):
 		return !n.Report.Vitals.At.IsZero()
 	case a.Kind == JobFailed: // the queue opens a moment after a failover
 		return len(n.Report.Vitals.Jobs.Jobs) > 0 || !n.Report.Vitals.At.IsZero() && n.Report.Vitals.Jobs.Declared == ""
 	case a.Kind == FilesHeld:
 		return !n.Report.Files.At.IsZero()
-	case a.Kind == Application:
-		return n.Online && !n.lacksResults()
 	}
 	return n.Online
 }

@@ -214,6 +214,7 @@ func TestTheRemedyFitsTheCause(t *testing.T) {
 		"Check the host":            func(n *Node) { n.Online = false },
 		"Most voters were reverted": func(n *Node) { n.Online, n.WrongKey = false, true },
 		"Free some space":           func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "no space left on device" },
+		"journalctl -k":             func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "read-only file system" },
 		"Mount the right disk":      func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "missing; " + cluster.MountHint },
 	} {
 		s := healthy()
@@ -315,7 +316,9 @@ func TestACheckWithoutAResultBlamesCheckRunner(t *testing.T) {
 	if got := Alarms(s); len(got) != 1 || !strings.HasPrefix(got[0].Text, "check-runner does not work") {
 		t.Errorf("got %+v", got)
 	}
-	if failing := (Alarm{Kind: Application, Node: "a"}); s.CanJudge(failing) || !healthy().CanJudge(failing) {
-		t.Error("only a working check-runner may clear the alarm of an application check")
+	for _, kind := range []Kind{Application, Disk} {
+		if failing := (Alarm{Kind: kind, Node: "a"}); s.CanJudge(failing) || !healthy().CanJudge(failing) {
+			t.Errorf("only a working check-runner may clear the alarm %s", kind)
+		}
 	}
 }

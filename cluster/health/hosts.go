@@ -32,9 +32,12 @@ func (j *judge) clocks() {
 func (j *judge) host(n Node) {
 	const makeRoom = "Free some space, or enlarge the disk."
 	if output, fails := n.failure(cluster.CheckStorage); fails {
-		remedy := makeRoom
-		if strings.Contains(output, cluster.MountHint) {
+		remedy := "Look for errors of the disk with 'journalctl -k' on that node."
+		switch {
+		case strings.Contains(output, cluster.MountHint):
 			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Mount the right disk, and reboot."
+		case strings.Contains(output, "is full"), strings.Contains(output, "no space left"):
+			remedy = makeRoom
 		}
 		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output)
 	}
