@@ -218,6 +218,9 @@ func (e *exporter) finish(ctx context.Context) (divergence.Summary, error) {
 	if n := e.writer.Unidentified(); n > 0 {
 		e.missing("%d updates and deletes do not identify their row, because their table had no replica identity", n)
 	}
+	if slices.ContainsFunc(e.sum.Schema, changesLargeObjects) {
+		e.missing("large objects were changed")
+	}
 	e.sum.Complete = len(e.sum.Missing) == 0
 	if !e.sum.Complete {
 		e.sum.Physical = divergence.PhysicalDir
@@ -227,6 +230,11 @@ func (e *exporter) finish(ctx context.Context) (divergence.Summary, error) {
 	}
 	slices.SortStableFunc(e.sum.Schema, func(a, b divergence.Schema) int { return a.At.Compare(b.At) })
 	return e.writer.Commit(e.sum)
+}
+
+// changesLargeObjects reports whether a transaction wrote large objects, which no slot holds.
+func changesLargeObjects(s divergence.Schema) bool {
+	return slices.ContainsFunc(s.Catalogs, func(name string) bool { return strings.HasPrefix(name, "pg_largeobject") })
 }
 
 // decodable reports whether the slots cover a transaction. If such a transaction changed the schema
