@@ -37,7 +37,7 @@ func divergenceCommand() *urfave.Command {
 			{Name: "apply", Usage: "check an export for conflicts with the primary; with --yes, apply the transactions that have none", ArgsUsage: "ID",
 				Flags: []urfave.Flag{jsonFlag(),
 					&urfave.BoolFlag{Name: "yes", Usage: "apply the changes (default: dry run)"},
-					&urfave.BoolFlag{Name: "allow-broken-references", Usage: "apply even if an insert or a change of a key is left out; other rows may then refer to the wrong row"},
+					&urfave.BoolFlag{Name: "allow-broken-references", Usage: "apply even if an insert or a change of a key is left out, the export is incomplete, or a foreign key is violated; rows may then refer to the wrong row"},
 					timeoutFlag(900 * time.Second)},
 				Action: onMember(applyDivergence, "ID"),
 				UsageText: "understudy divergence apply [--yes] [--allow-broken-references] [--json] ID\n\n" +
@@ -297,8 +297,8 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 	options := divergence.Options{Commit: c.Bool("yes"), AllowBrokenReferences: c.Bool("allow-broken-references")}
 	r, err := divergence.Apply(ctx, h.Summary, changes, pg.Divergence.Writer, options)
 	if errors.Is(err, divergence.ErrBrokenReferences) {
-		return fmt.Errorf("%w. This database was not changed. List the conflicts without --yes and resolve them, "+
-			"or add --allow-broken-references if no row refers to those keys", err)
+		return fmt.Errorf("%w. This database was not changed. List the conflicts and warnings without --yes and resolve them, "+
+			"or add --allow-broken-references to accept the risk", err)
 	}
 	if err != nil {
 		return err
@@ -320,8 +320,11 @@ func printReport(w io.Writer, r divergence.Report) {
 	if r.Before > 0 {
 		fmt.Fprintf(w, "%d changes were applied before\n", r.Before)
 	}
+	for _, risk := range r.Risks {
+		fmt.Fprintf(w, "warning: %s\n", cluster.OneLine(risk))
+	}
 	if r.BreaksReferences() {
-		fmt.Fprintf(w, "warning: %v\n", divergence.ErrBrokenReferences)
+		fmt.Fprintf(w, "warning: so %v\n", divergence.ErrBrokenReferences)
 	}
 	if r.Committed {
 		fmt.Fprintf(w, "%d applied, %d conflicts\n", r.Applied, len(r.Conflicts))

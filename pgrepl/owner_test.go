@@ -3,6 +3,7 @@ package pgrepl_test
 import (
 	"bytes"
 	"encoding/json"
+	"slices"
 	"strings"
 	"testing"
 
@@ -78,6 +79,21 @@ func TestApplyRunsCodeAsTheTablesOwner(t *testing.T) {
 	}
 	if got := n.query(t, rightsSQL); got != rights {
 		t.Errorf("Apply changed the roles and privileges from %s to %s", rights, got)
+	}
+}
+
+// Planning a query runs the expressions of its tables' indexes.
+func TestApplyChecksForeignKeysAsTheOwner(t *testing.T) {
+	t.Parallel()
+	n := newAttacked(t, "127.62.16.41")
+	n.asApp(t, `create table parent (x int primary key); create index on parent ((x + attack('parent')));
+		create table child (x int references parent);
+		create table guarded (x int references parent); alter table guarded enable row level security, force row level security`)
+	n.sql(t, "create table of_superuser (x int references parent)")
+	r, err := n.applyRows(t, "first", false, "parent")
+	want := []string{"guarded cannot be checked: query would be affected", "of_superuser cannot be checked: its tables have different owners"}
+	if err != nil || !slices.EqualFunc(r.Risks, want, strings.Contains) {
+		t.Errorf("got the risks %q, %v; want %q", r.Risks, err, want)
 	}
 }
 

@@ -7,9 +7,12 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // Report is the result of Apply.
@@ -19,6 +22,8 @@ type Report struct {
 	Applied   int        `json:"applied"`   // changes applied and sequences advanced
 	Before    int        `json:"before"`    // changes that an earlier call applied
 	Conflicts []Conflict `json:"conflicts"`
+	// Risks lists the reasons why rows may refer to a missing or an unrelated row afterwards.
+	Risks []string `json:"risks,omitempty"`
 }
 
 // Conflict is a change that was skipped because it, or its transaction, does not fit the database.
@@ -27,14 +32,12 @@ type Conflict struct {
 	Reason string `json:"reason"`
 }
 
-// BreaksReferences reports whether a change that was left out gives a row a new key. Other changes
-// may refer to that key. Foreign keys cannot tell which, because many applications declare none.
-func (r Report) BreaksReferences() bool {
-	return slices.ContainsFunc(r.Conflicts, func(x Conflict) bool {
-		c := x.Change
-		return c.Op == Insert || byKey(c.Key) != byKey(keyAfter(c.Key, c.New))
-	})
-}
+// BreaksReferences reports whether there are Risks.
+func (r Report) BreaksReferences() bool { return len(r.Risks) > 0 }
+
+// keyLeftOut is the risk of a conflict in a change that gives a row a new key. Other changes may
+// refer to that key. Foreign keys cannot tell which, because many applications declare none.
+const keyLeftOut = "an insert or a change of a key is left out"
 
 // Connect opens a superuser's session on a database of the active node. It must pass the settings,
 // and those of package pinned, as startup parameters, so that RESET returns to them.
@@ -43,26 +46,29 @@ type Connect func(ctx context.Context, database string, settings map[string]stri
 // Options says what Apply may do.
 type Options struct {
 	Commit bool // false rolls everything back, which gives an exact dry run
-	// AllowBrokenReferences commits even if Report.BreaksReferences.
+	// AllowBrokenReferences commits even if Report.BreaksReferences, and checks no foreign keys then.
 	AllowBrokenReferences bool
 }
 
 // ErrBrokenReferences means that Apply refused to commit because of Report.BreaksReferences.
-var ErrBrokenReferences = errors.New("an insert or a change of a key is left out, so other rows of the export " +
-	"may refer to a missing row, or to an unrelated row with the same key")
+var ErrBrokenReferences = errors.New("rows may refer to a missing row, or to an unrelated row with the same key")
 
 // Apply applies an export to the active node, in one transaction per database. A change conflicts
 // if its row is missing, was changed after the fork, or its key already exists. Apply then skips
-// and reports all changes of the original transaction.
+// and reports all changes of the original transaction. It also skips a transaction that changed the
+// schema.
 //
 // Each transaction records its changes in the table understudy.applied, so no change is applied
 // twice. An error leaves the failing database unchanged and earlier ones applied, and the call can
 // be repeated.
 //
-// Triggers and foreign keys do not fire, because the export already contains their effects. Each
-// change runs as the owner of its table.
+// Triggers and foreign keys do not fire, because the export already contains their effects. Apply
+// checks the foreign keys before it commits. Each change runs as the owner of its table.
 func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, o Options) (Report, error) {
 	r := Report{ID: s.ID, Committed: o.Commit, Conflicts: []Conflict{}}
+	for _, reason := range s.Missing {
+		r.Risks = append(r.Risks, "the export is incomplete: "+reason)
+	}
 	byDatabase := map[string][]Change{}
 	var order []string
 	note := func(db string) {
@@ -108,7 +114,8 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 	}()
 	report := *r
 	err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
-		a := applier{tx: tx, sum: s, options: o, report: &report,
+		a := applier{tx: tx, sum: s, options: o, report: &report, partial: s.partialTransactions(),
+			gainedValues: map[string]bool{}, lostValues: map[string]bool{},
 			touched: map[string]bool{}, leftOut: map[string]bool{}, tables: map[string]definition{}}
 		if err := a.all(ctx, db, changes); err != nil {
 			return err
@@ -133,10 +140,14 @@ type applier struct {
 	report  *Report
 	touched map[string]bool // rows that this transaction has changed
 	leftOut map[string]bool // rows with a change that was left out
+	partial map[uint32]bool // see Summary.partialTransactions
 	earlier string          // array of the commit times of earlier calls for this export
 
 	applied []int64 // numbers of the applied changes
 	tables  map[string]definition
+
+	// The tables with applied inserts or updates, and those with applied updates or deletes.
+	gainedValues, lostValues map[string]bool
 }
 
 const earlierSQL = `select array(select distinct pg_xact_commit_timestamp(xmin) from understudy.applied where divergence = $1)::text`
@@ -152,11 +163,12 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 	if err := a.tx.QueryRow(ctx, earlierSQL, a.sum.ID).Scan(&a.earlier); err != nil {
 		return fmt.Errorf("read what was applied: %w", err)
 	}
-	if err := a.changes(ctx, changes, done); err != nil {
+	if err := a.changes(ctx, db, changes, done); err != nil {
 		return err
 	}
 	if a.options.Commit && !a.options.AllowBrokenReferences && a.report.BreaksReferences() {
-		return ErrBrokenReferences // before the sequences, which no rollback resets
+		// This comes before the sequences, which no rollback resets.
+		return fmt.Errorf("%w: %s", ErrBrokenReferences, cluster.OneLine(strings.Join(a.report.Risks, "; ")))
 	}
 	_, err = a.tx.Exec(ctx, "insert into understudy.applied (divergence, change) select $1, unnest($2::bigint[])", a.sum.ID, a.applied)
 	if err != nil {
@@ -174,7 +186,7 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 }
 
 // changes applies the changes that are not done yet.
-func (a *applier) changes(ctx context.Context, changes []Change, done map[int64]bool) error {
+func (a *applier) changes(ctx context.Context, db string, changes []Change, done map[int64]bool) error {
 	if _, err := a.tx.Exec(ctx, beginSQL); err != nil {
 		return fmt.Errorf("create the schema understudy_apply: %w", err)
 	}
@@ -183,6 +195,11 @@ func (a *applier) changes(ctx context.Context, changes []Change, done map[int64]
 	for _, original := range byTransaction(pending) {
 		if err := a.transaction(ctx, original); err != nil {
 			return err
+		}
+	}
+	if !a.options.Commit || !a.options.AllowBrokenReferences {
+		if err := a.checkForeignKeys(ctx, db); err != nil {
+			return fmt.Errorf("check the foreign keys: %w", err)
 		}
 	}
 	if _, err := a.tx.Exec(ctx, endSQL); err != nil {
@@ -245,6 +262,12 @@ func (a *applier) transaction(ctx context.Context, changes []Change) error {
 	for _, c := range changes {
 		a.report.Applied++
 		a.applied = append(a.applied, int64(c.N))
+		if c.Op == Insert || c.Op == Update {
+			a.gainedValues[regclass(c.Schema, c.Table)] = true
+		}
+		if c.Op == Update || c.Op == Delete {
+			a.lostValues[regclass(c.Schema, c.Table)] = true
+		}
 	}
 	_, err := a.tx.Exec(ctx, "release savepoint original")
 	return err
@@ -254,6 +277,9 @@ func (a *applier) transaction(ctx context.Context, changes []Change) error {
 // row, so it would bring in a part of the transaction that was left out.
 func (a *applier) leaveOut(c Change, reason string) {
 	a.report.Conflicts = append(a.report.Conflicts, Conflict{c, reason})
+	if c.Op == Insert || byKey(c.Key) != byKey(keyAfter(c.Key, c.New)) {
+		a.report.Risks = add(a.report.Risks, keyLeftOut)
+	}
 	for _, row := range c.rows() {
 		a.leftOut[row] = true
 	}

@@ -19,8 +19,7 @@ func (a *applier) applyChange(ctx context.Context, c Change) (conflict string, e
 	var pg *pgconn.PgError
 	switch {
 	case errors.As(err, &pg) && isConflict(pg):
-		_, err = a.tx.Exec(ctx, "rollback to savepoint change; release savepoint change", pgx.QueryExecModeSimpleProtocol)
-		return conflictReason(pg), err
+		return conflictReason(pg), a.undoStatement(ctx)
 	case err != nil || conflict != "":
 		return conflict, err
 	}
@@ -29,6 +28,12 @@ func (a *applier) applyChange(ctx context.Context, c Change) (conflict string, e
 		return "an earlier change of the row was left out", nil
 	}
 	return "", nil
+}
+
+// undoStatement lets the transaction continue after an error of asOwner.
+func (a *applier) undoStatement(ctx context.Context) error {
+	_, err := a.tx.Exec(ctx, "rollback to savepoint change; release savepoint change", pgx.QueryExecModeSimpleProtocol)
+	return err
 }
 
 // exec runs the statement of a change.
@@ -51,6 +56,9 @@ func conflictReason(e *pgconn.PgError) string {
 }
 
 func (a *applier) try(ctx context.Context, c Change) (conflict string, err error) {
+	if a.partial[c.XID] {
+		return "its transaction also changed the schema or a large object", nil
+	}
 	if !c.Identified() {
 		return "the row cannot be identified: the table had no replica identity", nil
 	}

@@ -171,6 +171,10 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 	out := bufio.NewWriter(plainText{w})
 	fmt.Fprintf(out, "-- divergence %s: what %s wrote in epoch %d after %s\n", s.ID, s.Node, s.Epoch, s.Fork)
 	fmt.Fprint(out, scriptAdvice)
+	if len(s.Missing) > 0 {
+		fmt.Fprintln(out, "-- WARNING: the export is incomplete. Its rows may refer to rows that it lacks.")
+	}
+	partial := s.partialTransactions()
 	var at Change
 	end := func() {
 		if at.N > 0 {
@@ -186,6 +190,9 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 				}
 			}
 			fmt.Fprintf(out, "\n-- transaction %d, committed %s\nbegin;\n", c.XID, c.At.UTC().Format("2006-01-02 15:04:05.000000Z"))
+			if partial[c.XID] {
+				fmt.Fprintln(out, "-- WARNING: this transaction also changed the schema or a large object. Add that here.")
+			}
 		}
 		at = c
 		_, err := fmt.Fprintln(out, toASCII(c.SQL(), slices.Contains(s.SQLASCII, c.Database)))

@@ -30,3 +30,14 @@ func TestNamesCannotRunPsqlCommands(t *testing.T) {
 		}
 	}
 }
+
+func TestScriptWarnsOfWhatItLacks(t *testing.T) {
+	s := Summary{Missing: []string{"large objects were changed"}, Schema: []Schema{{XID: 8, Catalogs: []string{"pg_largeobject"}}}}
+	const changes = `{"n": 1, "xid": 7, "database": "app", "op": "insert"} {"n": 2, "xid": 8, "database": "app", "op": "insert"}`
+	var out strings.Builder
+	err := WriteSQL(&out, s, strings.NewReader(changes))
+	before, after, _ := strings.Cut(out.String(), "-- transaction 8")
+	if err != nil || strings.Count(before, "WARNING") != 1 || !strings.Contains(before, "incomplete") || !strings.Contains(after, "WARNING") {
+		t.Errorf("got %v and the script:\n%s", err, &out)
+	}
+}
