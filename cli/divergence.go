@@ -324,7 +324,7 @@ func printReport(w io.Writer, r divergence.Report) {
 		fmt.Fprintf(w, "warning: %s\n", cluster.OneLine(risk))
 	}
 	if r.BreaksReferences() {
-		fmt.Fprintf(w, "warning: so %v\n", divergence.ErrBrokenReferences)
+		fmt.Fprintf(w, "warning: %v\n", divergence.ErrBrokenReferences)
 	}
 	if r.Committed {
 		fmt.Fprintf(w, "%d applied, %d conflicts\n", r.Applied, len(r.Conflicts))

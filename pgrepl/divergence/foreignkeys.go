@@ -17,6 +17,7 @@ type foreignKey struct {
 	Schema, Table     string
 	ToSchema, ToTable string
 	ViolationSQL      string // a query that returns a row if the key is violated
+	GrantSQL          string // lets the role that stands in for a superuser read the referenced columns
 }
 
 // foreignKeysSQL lists the foreign keys from the tables in $1 and to the tables in $2, or from and
@@ -25,11 +26,15 @@ type foreignKey struct {
 const foreignKeysSQL = `select conname::text, cn.nspname::text, c.relname::text, pn.nspname::text, p.relname::text,
 	format('select array[true] from %s %s c where %s and not exists (select from %s %s p where %s) limit 1',
 		case c.relkind when 'r' then 'only' end, c.oid::regclass, filled,
-		case p.relkind when 'r' then 'only' end, p.oid::regclass, equal)
+		case p.relkind when 'r' then 'only' end, p.oid::regclass, equal),
+	case when (select rolsuper from pg_roles where oid = c.relowner) then
+		format('grant usage on schema %1$I to %2$I; grant select (%3$s) on %4$s to %2$I',
+			pn.nspname, 'understudy_apply_' || c.oid, referenced, p.oid::regclass) else '' end
 	from pg_constraint
 	join pg_class c on c.oid = conrelid join pg_namespace cn on cn.oid = c.relnamespace
 	join pg_class p on p.oid = confrelid join pg_namespace pn on pn.oid = p.relnamespace,
 	lateral (select string_agg(format('num_nulls(c.%I) = 0', ca.attname), ' and ') filled,
+		string_agg(quote_ident(pa.attname), ', ') referenced,
 		string_agg(format('p.%I::%s operator(%s.%s) c.%I::%s', pa.attname, format_type(oprleft, -1),
 			oprnamespace::regnamespace, oprname, ca.attname, format_type(oprright, -1)), ' and ') equal
 		from unnest(conkey, confkey, conpfeqop) k(own, other, op)
@@ -41,9 +46,11 @@ const foreignKeysSQL = `select conname::text, cn.nspname::text, c.relname::text,
 		where side = to_regclass(name) or side in (select pg_partition_ancestors(to_regclass(name))))
 	order by 2, 3, 1`
 
-// sameOwnerSQL reports whether the current role owns two tables and all their partitions.
-const sameOwnerSQL = `select array[bool_and(pg_get_userbyid(relowner) = current_user)] from pg_class, unnest(array[%s, %s]::regclass[]) t
-	where oid = t or oid in (select relid from pg_partition_tree(t))`
+// sameOwnerSQL reports whether two tables and all their partitions have one owner. All superusers
+// count as one.
+const sameOwnerSQL = `select array[count(distinct case when rolsuper then 0 else relowner end) = 1]
+	from pg_class c join pg_roles r on r.oid = relowner, unnest(array[%s, %s]::regclass[]) t
+	where c.oid = t or c.oid in (select relid from pg_partition_tree(t))`
 
 // checkForeignKeys adds a risk for each foreign key that the applied changes may have violated, and
 // that does not hold now.
@@ -85,6 +92,11 @@ func (a *applier) checkForeignKey(ctx context.Context, k foreignKey) (problem st
 	}
 	if !slices.Equal(same, []bool{true}) {
 		return "cannot be checked: its tables have different owners", nil
+	}
+	if k.GrantSQL != "" {
+		if _, err := a.tx.Exec(ctx, k.GrantSQL, pgx.QueryExecModeSimpleProtocol); err != nil {
+			return "", fmt.Errorf("let %s be checked: %s", k.Name, err.Error()) // not a conflict: there is no savepoint
+		}
 	}
 	row, err := a.asOwner(ctx, from, k.ViolationSQL)
 	if err != nil || row == nil {
