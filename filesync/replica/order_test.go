@@ -75,6 +75,32 @@ func TestTheOrderOfRemovals(t *testing.T) {
 	}
 }
 
+// mv current old; mv staging current. The first file arrives in the middle of a round.
+func TestARemovalWaitsForTheEndOfARotation(t *testing.T) {
+	r, now := activeWithPeer(&Entry{Name: "x"}), time.Time{}
+	r.SetActive("b")
+	r.Put(named("current", fileAt(1, "first")), now)
+	r.Put(named("staging", fileAt(1, "second")), now)
+	r.Peer("b").Receive(named("current", fileAt(2, "second")), now)
+	r.Peer("b").Receive(named("old", fileAt(2, "first")), now)
+	r.Peer("b").Receive(&Entry{Name: "staging", State: Deleted, Version: fileAt(2, "").Version}, now)
+	r.Todo()
+	for _, name := range []string{"old", "current"} {
+		if r.Decide("staging").Action != Later {
+			t.Fatalf("staging goes before %s has arrived", name)
+		}
+		r.Put(r.Decide(name).New, now)
+	}
+	if r.Decide("staging").Action != Follow {
+		t.Error("staging stays")
+	}
+}
+
+func named(name string, e *Entry) *Entry {
+	e.Name = name
+	return e
+}
+
 // A removal waits for a large copy while uploads continue. The time must not grow with the copy.
 func BenchmarkARemovalBehindABacklog(b *testing.B) {
 	for _, files := range []int{1000, 100_000} {

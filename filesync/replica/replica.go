@@ -40,7 +40,7 @@ type Replica struct {
 
 	peers    []*Peer             // sorted by name
 	todo     set                 // names for which Decide may have a step
-	incoming map[identity]string // the names of files that are still to fetch; Todo drops the others
+	incoming map[identity]string // the names of files that are still to fetch
 }
 
 type set map[string]struct{}
@@ -169,6 +169,9 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	}
 	if e.State == Present && e.Kind != Dir {
 		r.files++
+	}
+	if r.incoming[e.identity()] == e.Name {
+		delete(r.incoming, e.identity())
 	}
 	r.conflicts.put(e.Name, e.isConflictCopy())
 	r.removals.track(e, now)
