@@ -26,3 +26,28 @@ func TestModeDoesNotSpreadThroughHardLinks(t *testing.T) {
 		t.Errorf("the data is the same, but a has kept %q", kept)
 	}
 }
+
+// The removal of one name changes the ctime of the others, which voids their steps.
+func TestEachHardLinkIsKeptOnce(t *testing.T) {
+	st, a, b := pair(t)
+	names := []string{"1", "2", "3", "4", "5"}
+	a.write("x", "data")
+	for _, name := range names {
+		must(t, os.Link(a.path("x"), a.path(name)))
+	}
+	a.sendTo(b)
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	a.stop()
+	for _, name := range names {
+		must(t, os.Remove(b.path(name)))
+	}
+	b.sendTo()
+	a.run()
+	b.sendTo(a)
+	for _, name := range names {
+		if kept := a.kept("", name); len(kept) != 1 {
+			t.Errorf("a has kept %d versions of %s, want 1", len(kept), name)
+		}
+	}
+}

@@ -102,11 +102,12 @@ func (p *puller) round() (worked bool, err error) {
 
 func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job, rest []string) {
 	var bytes int64
-	taken := map[string]bool{} // several files may ask for the same directory
+	taken := map[string]bool{}  // several files may ask for the same directory
+	inodes := map[uint64]bool{} // the step for one hard link voids those for the others
 	for ; len(todo) > 0 && len(jobs) < batchFiles && bytes < batchBytes; todo = todo[1:] {
 		var step replica.Step
 		p.with(func(r *replica.Replica) { step = r.Decide(todo[0]) })
-		if step.New == nil || taken[step.New.Name] {
+		if step.New == nil || taken[step.New.Name] || inodes[step.Old.Inode] {
 			continue
 		}
 		if large := max(step.Old.Size, step.New.Size) >= largeFile; large != p.forLarge {
@@ -118,6 +119,9 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 			continue
 		}
 		taken[step.New.Name] = true
+		if step.Old.State == replica.Present && step.Old.Inode != 0 {
+			inodes[step.Old.Inode] = true
+		}
 		jobs, bytes = append(jobs, &job{Step: step, session: p.session}), bytes+step.Old.Size+step.New.Size
 	}
 	return jobs, todo
