@@ -3,6 +3,8 @@ package cluster
 import (
 	"fmt"
 	"strconv"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // FencingToken identifies one term of one node as the source of WAL: an epoch, or its time as the
@@ -36,9 +38,15 @@ func CatchUpToken(e Epoch) FencingToken { return "l" + e.FencingToken() }
 type Upstream struct {
 	Node
 	FencingToken FencingToken
+	// ElectedAt is where the node's WAL ended when it was elected for this term; zero: unknown.
+	ElectedAt wal.Position
 }
 
 // Upstream returns the node in the leader key, with the token of its epoch.
 func (v View) Upstream() Upstream {
-	return Upstream{v.Nodes[v.Leader.Node], v.Leader.Epoch.FencingToken()}
+	up := Upstream{Node: v.Nodes[v.Leader.Node], FencingToken: v.Leader.Epoch.FencingToken()}
+	if past := v.Elected.Past; len(past) > 0 && v.Elected.Epoch == v.Leader.Epoch {
+		up.ElectedAt = wal.Position(past[len(past)-1])
+	}
+	return up
 }

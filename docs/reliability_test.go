@@ -47,8 +47,8 @@ func TestTrapsAreTested(t *testing.T) {
 			t.Fatalf("got trap %s, want %d", n, want)
 		}
 	}
-	if len(traps) != 60 {
-		t.Errorf("%d traps, want 60", len(traps))
+	if len(traps) != 61 {
+		t.Errorf("%d traps, want 61", len(traps))
 	}
 }
 

@@ -317,7 +317,7 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 	if p.running && p.primary {
 		return errNotStandby
 	}
-	if p.skip > 0 { // it must not head for a timeline that does not exist
+	if p.erasesTornRecord(upstream) || p.skip > 0 { // it must not head for a timeline that does not exist
 		p.skip = 0
 		p.stop(true)
 	}

@@ -20,6 +20,7 @@ type replay struct {
 	needsStart  bool // replay has paused for that reason
 	notDiverged bool // a rewind has found nothing to do
 	tornRecord  bool // the received WAL ends inside a record
+	tornSegment bool // and at the end of a segment; that prevents streaming, even after a restart
 
 	startTakes time.Duration // the crash recovery of the next start
 	readyAt    time.Time
@@ -57,6 +58,16 @@ func (p *fakePG) received() wal.Position {
 		at.LSN += recordSize / 2
 	}
 	return at
+}
+
+// erasesTornRecord reports whether Follow has erased a record, so that the server must restart.
+func (p *fakePG) erasesTornRecord(up cluster.Upstream) bool {
+	if !p.running || !p.tornSegment || up.ElectedAt.Timeline == 0 {
+		return false
+	}
+	p.tornSegment = false
+	p.h.w.note(p.h.name, "erases a torn record")
+	return true
 }
 
 func (p *fakePG) observeReplay(db *cluster.Database) {

@@ -96,7 +96,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	}
 	switch {
 	case errors.Is(err, cluster.ErrNotDiverged):
-		// Only a part of a record lay past the fork. A restart drops it.
+		// Only a part of a record lay past the fork. After a restart the server no longer reports it.
+		// The part stays on disk, and Follow erases it if it would prevent streaming.
 		r.db.forgetPosition()
 		return r.restartDetached(ctx)
 	case err != nil:

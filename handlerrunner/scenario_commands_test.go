@@ -193,6 +193,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"raise-limit":      func(w *world, _ *host, _ []string) error { w.raiseLimit(); return nil },
 	"block-replay":     func(_ *world, h *host, _ []string) error { h.pg.conflict = true; return nil },
 	"pause-replay":     func(_ *world, h *host, _ []string) error { h.pg.paused = true; return nil },
+	"tear-segment":     func(_ *world, h *host, _ []string) error { h.pg.tornRecord, h.pg.tornSegment = true, true; return nil },
 	"tear-record":      func(_ *world, h *host, _ []string) error { h.pg.tornRecord = true; return nil },
 	"deny-clients":     func(_ *world, h *host, _ []string) error { h.pg.allowsClients = false; return nil },
 	"fail-quorum":      func(_ *world, h *host, _ []string) error { h.pg.failQuorums++; return nil },

@@ -117,6 +117,7 @@ type Upstream struct {
 	Port         int
 	FencingToken cluster.FencingToken // selects the slot on the upstream; never empty
 	SystemID     string               // expected system identifier; empty: not checked
+	ElectedAt    wal.Position         // see cluster.Upstream
 }
 
 // SlotName returns the name of a node's replication slot on the upstream with fencing token t.

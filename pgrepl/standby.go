@@ -36,8 +36,8 @@ func timelineOf(hex string) wal.Timeline {
 // The error wraps:
 //
 //   - ErrNotRunning without a server. The setting applies at the next start.
-//   - ErrNotRunning if the standby has the history of an aborted promotion. Follow stops it; call
-//     Follow again when it runs.
+//   - ErrNotRunning if the standby has the history of an aborted promotion, or a torn record (see
+//     torn.go). Follow stops it; call Follow again when it runs.
 //   - ErrStarting if the server is starting. It still picks up the setting.
 //   - ErrNotStandby on a primary. Nothing is changed.
 func (r *Replication) Follow(ctx context.Context, up Upstream) (err error) {
@@ -47,6 +47,9 @@ func (r *Replication) Follow(ctx context.Context, up Upstream) (err error) {
 		return ErrNotStandby
 	}
 	if err := r.forgetUnreached(ctx, up); err != nil {
+		return err
+	}
+	if err := r.eraseTornRecord(ctx, up); err != nil {
 		return err
 	}
 	r.followed.Store(&up)

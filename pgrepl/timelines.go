@@ -102,19 +102,27 @@ func (r *Replication) forgetUnreached(ctx context.Context, next Upstream) error 
 	if err := syncPath(filepath.Join(r.cfg.DataDir, "pg_wal")); err != nil {
 		return err
 	}
-	pid := r.data.postmaster()
-	if pid == 0 {
+	if r.data.postmaster() == 0 {
 		return nil
 	}
 	r.cfg.Logger.Warn("restarting a standby that may target the timeline of an aborted promotion", "files", len(files))
+	return r.shutDown(ctx, "it may target the timeline of an aborted promotion")
+}
+
+// shutDown stops the server with a fast shutdown. The error then wraps ErrNotRunning.
+func (r *Replication) shutDown(ctx context.Context, reason string) error {
+	pid := r.data.postmaster()
+	if pid == 0 {
+		return ErrNotRunning
+	}
 	if err := syscall.Kill(pid, syscall.SIGINT); err != nil && !errors.Is(err, syscall.ESRCH) {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
-	err = wait.Until(ctx, pollInterval, func() (bool, error) { return r.data.postmaster() != pid, nil })
+	err := wait.Until(ctx, pollInterval, func() (bool, error) { return r.data.postmaster() != pid, nil })
 	if err != nil {
 		return fmt.Errorf("stop postmaster %d: %w", pid, err)
 	}
-	return fmt.Errorf("%w: it was stopped, because it may target the timeline of an aborted promotion", ErrNotRunning)
+	return fmt.Errorf("%w: it was stopped, because %s", ErrNotRunning, reason)
 }
 
 // unreachedHistories returns the history files above the standby's own timeline. Only a running,

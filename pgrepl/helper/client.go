@@ -143,7 +143,7 @@ func (c *Client) callUpstream(ctx context.Context, verb string, up cluster.Upstr
 	}
 	return run(ctx, c, verb, pgrepl.Upstream{
 		Name: up.Name, Address: up.Address, Port: up.Ports.Postgres,
-		FencingToken: up.FencingToken, SystemID: c.SystemID,
+		FencingToken: up.FencingToken, SystemID: c.SystemID, ElectedAt: up.ElectedAt,
 	}, progress)
 }
 
