@@ -142,7 +142,7 @@ type FileVersion struct {
 	Replaced time.Time   `json:"replaced"`
 	Changed  time.Time   `json:"-"`                 // the ctime, in the listing of a folder or a backup
 	Local    bool        `json:"local,omitempty"`   // a change on a standby, which the cluster never had
-	Touched  bool        `json:"touched,omitempty"` // only the time changed, so it has no data
+	Touched  bool        `json:"touched,omitempty"` // it has no data: only the time changed, or there was no room
 	Node     string      `json:"node"`              // the node that keeps the version
 	ID       FilePath    `json:"id"`                // on that node
 	Mode     fs.FileMode `json:"mode"`

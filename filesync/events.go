@@ -43,9 +43,11 @@ func newEvents(node string, record func(string)) *events {
 }
 
 // step counts a step that was carried out, unless it is everyday replication.
-func (e *events) step(s replica.Step, name cluster.FilePath) {
+func (e *events) step(s replica.Step, name cluster.FilePath, noVersion bool) {
 	key := tallyKey{s.Action, s.Peer}
 	switch {
+	case noVersion:
+		key = tallyKey{action: replica.Follow}
 	case s.Old.Kind == replica.Dir || s.New.Kind == replica.Dir:
 		return
 	case s.Old.Unversioned() && !s.Old.SameData(s.New.Content):
@@ -114,6 +116,9 @@ func (e *events) recordTallies(now time.Time) {
 		}
 		*t = tally{}
 		switch key.action {
+		case replica.Follow:
+			e.record(fmt.Sprintf("%s had no room to keep a version of %s that it removed or replaced: %s; only a backup may still have the old content", e.node, files, examples))
+			t.notBefore = now.Add(time.Hour) // a large file may be replaced all the time
 		case replica.Merge:
 			e.record(fmt.Sprintf("%s merged %s from %s: %s", e.node, files, key.peer, examples))
 		case replica.Conflict:

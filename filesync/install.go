@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path"
+	"syscall"
 	"time"
 
 	"github.com/syncthing/syncthing/lib/protocol"
@@ -26,6 +27,7 @@ type job struct {
 	repairsOwner bool       // New is Old, but this host now knows a name of the owner
 	owner        localOwner // of New
 	hardLinked   bool       // a change in place would reach the file's other names too
+	noVersion    bool       // there was no room to keep the data of Old
 
 	temp    string   // the new file, until it has its name
 	kept    []string // versions
@@ -145,7 +147,19 @@ func (j *job) prepareData() error {
 	if j.Old.Unversioned() {
 		return j.keep(j.New.Name, versions.Local)
 	}
-	return j.keep(j.New.Name, versions.Replaced)
+	err := j.keep(j.New.Name, versions.Replaced)
+	if j.noVersion = errors.Is(err, syscall.ENOSPC) && j.maySkipVersion(); j.noVersion {
+		return j.keep(j.New.Name, versions.Touched) // a restore must know that the file existed
+	}
+	return err
+}
+
+// maySkipVersion reports whether the step may continue if there is no room for the version. A large
+// file may never fit, and would block every wait. If a small one does not fit, the disk is full. A
+// node in its term may have served a minority, whose database still refers to the file.
+func (j *job) maySkipVersion() bool {
+	s := j.session
+	return j.Obsolete && j.Old.Size >= largeFile && s.terms.phase(s.engine.opts.Term()) == termClosed
 }
 
 func (j *job) keep(name, origin string) error {

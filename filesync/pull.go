@@ -130,7 +130,7 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 func (p *puller) noteResult(j *job, last retry) {
 	name, delay := j.New.Name, minRetry
 	if j.err == nil {
-		p.engine.events.step(j.Step, p.fullName(name))
+		p.engine.events.step(j.Step, p.fullName(name), j.noVersion)
 		return
 	}
 	if last.isFor(j.Step) {

@@ -102,6 +102,35 @@ func TestRenamedFilesArriveBeforeTheirOldNamesAreReplaced(t *testing.T) {
 	}
 }
 
+func TestWhichFilesAreObsolete(t *testing.T) {
+	deleted := &Entry{Name: "x", State: Deleted, Version: fileAt(2, "").Version}
+	mine, local := fileAt(1, "mine"), &Entry{Name: "x", State: Present, Content: Content{Data: "mine"}}
+	for name, c := range map[string]struct {
+		active string
+		mine   *Entry
+		theirs []*Entry
+		want   bool
+	}{
+		"removed":              {"b", mine, []*Entry{deleted}, true},
+		"replaced":             {"b", mine, []*Entry{fileAt(2, "theirs")}, true},
+		"merged":               {"a", mine, []*Entry{deleted}, false},
+		"from another standby": {"c", mine, []*Entry{deleted}, false},
+		"a local change":       {"b", local, []*Entry{deleted}, false},
+		"a conflict's loser":   {"b", mine, []*Entry{named(conflictName(".", mine), fileAt(2, "mine")), deleted}, false},
+	} {
+		r := activeWithPeer(&Entry{Name: "x"})
+		r.SetActive(c.active)
+		r.Put(c.mine, time.Time{})
+		for _, e := range c.theirs {
+			r.Peer("b").Receive(e, time.Time{})
+		}
+		r.NoteFailure(conflictName(".", mine), true, time.Time{}) // so the removal does not wait for it
+		if step := r.Decide("x"); step.New == nil || step.Obsolete != c.want {
+			t.Errorf("%s: the step is %+v", name, step)
+		}
+	}
+}
+
 // The counter would wrap around, and the next upload would look as if every node had it.
 func TestARunnerCannotRaiseTheCounter(t *testing.T) {
 	r := activeWithPeer(&Entry{Name: "x"})
