@@ -373,7 +373,7 @@ func (j *judge) files(n Node) {
 	case files.Unlinked != "":
 		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.Unlinked)
 	}
-	if n.Name == j.active && len(files.Warnings) > 0 {
+	if n.Kind == cluster.Manager && len(files.Warnings) > 0 {
 		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; ")).addCauses(withoutDetails(files.Warnings...)...)
 	}
 }

@@ -145,6 +145,20 @@ func TestAlarmsHaveOneShortLine(t *testing.T) {
 	}
 }
 
+// A wrong disk makes a node hand over. The files that it wrote there are still missing afterwards.
+func TestWarningAboutFilesOutlastsAHandOver(t *testing.T) {
+	s := healthy()
+	s.Nodes[0].Report.Files.Warnings = []string{"a removal is held"}
+	key := Alarms(s)[0].Key()
+	s.Nodes[1].Report.Files.Warnings = []string{"b wrote to the wrong disk"}
+	for _, want := range []string{"a removal is held; b wrote to the wrong disk", "b wrote to the wrong disk"} {
+		if got := Alarms(s); len(got) != 1 || got[0].Key() != key || got[0].Text != want {
+			t.Errorf("got %v, want %s: %s", got, key, want)
+		}
+		s.Nodes[0].Report.Files.Warnings = nil
+	}
+}
+
 func TestAlarmSaysThatAHealWaitsForThePause(t *testing.T) {
 	s := healthy()
 	s.Nodes[1].Report.Streaming, s.Nodes[1].Report.Partition = false, &cluster.Partition{Active: "b"}
