@@ -135,7 +135,7 @@ func (t tree) checkFile(f cluster.ConfigFile) error {
 	case f.Type == cluster.ConfigLink && f.Name == ".":
 		return fmt.Errorf("%s is a symbolic link; write the real path in understudy.yaml", path)
 	case f.Type == cluster.ConfigLink && !t.accounts.isRoot(f.Owner):
-		return fmt.Errorf("the symbolic link %s belongs to %s, not to root; delete it", path, f.Owner)
+		return fmt.Errorf("the symbolic link %s belongs to %s, not to root; check where it points, and run 'chown -h root' on it or delete it", path, f.Owner)
 	case f.Type != cluster.ConfigLink && f.Type != cluster.ConfigRegular:
 		return fmt.Errorf("%s is not a file, a folder or a symbolic link; move it away", path)
 	}
