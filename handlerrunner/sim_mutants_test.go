@@ -114,5 +114,8 @@ func runMutant(t *testing.T, overlay string, first, seeds uint64, nodes int) str
 	run := exec.CommandContext(ctx, binary, "-test.run", "^TestSimulation$", "-sim.nodes", strconv.Itoa(nodes),
 		"-sim.first", fmt.Sprint(first), "-sim.seeds", fmt.Sprint(seeds))
 	out, _ := run.CombinedOutput() // it is expected to fail
+	if ctx.Err() != nil {
+		t.Fatalf("time is up before %d seeds have run:\n%s", seeds, out)
+	}
 	return string(out)
 }
