@@ -175,6 +175,17 @@ func TestANewCauseMustLastAndIsNamed(t *testing.T) {
 	expect(t, fail(time.Minute, "mail", "login"))
 }
 
+// A check does not fail while its unit is down, so a crash loop makes it come and go.
+func TestACheckThatFailsAgainIsNotSentAgain(t *testing.T) {
+	w := newWorld()
+	var sent []Message
+	for _, names := range slices.Repeat([][]string{{"mail", "login"}, {"mail"}}, 3) {
+		w.report = func(r *cluster.Report) { failChecks(r, names) }
+		sent = append(sent, w.run(time.Minute)...)
+	}
+	expect(t, sent, RaiseAlarm)
+}
+
 func TestTwoCausesOfTheBackupAlarmAreSentOnceEach(t *testing.T) {
 	w := newWorld()
 	var sent []Message

@@ -235,7 +235,8 @@ func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 	if raised && a.Severity.Rank() <= before.Severity.Rank() {
 		a.Causes = in.Tracker.lastingCauses(a, before.Causes)
 	}
-	if a.Kind == health.Backup { // it shows only its gravest cause, so the others may still hold
+	// These hide causes that may still hold: all but the gravest, or the checks of a stopped unit.
+	if a.Kind == health.Backup || a.Kind == health.Application {
 		a.Causes = slices.Compact(slices.Sorted(slices.Values(slices.Concat(a.Causes, before.Causes))))
 	}
 	if !due || raised && !a.IsWorseThan(before) {

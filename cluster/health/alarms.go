@@ -285,7 +285,7 @@ func (j *judge) application(n Node) {
 		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, c.Failure()).addCauses("check " + c.Name)
 	}
 	if output, fails := n.failure(cluster.CheckServices); fails {
-		j.add(Application, n.Name, severity, remedy, "on %s: %s", n.Name, output).addCauses("units")
+		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, output).addCauses("units")
 	}
 	for _, c := range checks {
 		if c.Status == cluster.AppFailing {

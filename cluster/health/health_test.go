@@ -159,6 +159,14 @@ func TestWarningAboutFilesOutlastsAHandOver(t *testing.T) {
 	}
 }
 
+func TestAFailingCheckIsNamedOnce(t *testing.T) {
+	s, check := healthy(), cluster.AppCheck{Name: "login", Status: cluster.AppFailing}
+	s.Nodes[0].Report.Checks, s.Nodes[0].Failing["services"] = cluster.AppChecks{check}, check.Failure()
+	if text := Alarms(s)[0].Text; strings.Count(text, "login") != 1 {
+		t.Errorf("got %q", text)
+	}
+}
+
 func TestAlarmSaysThatAHealWaitsForThePause(t *testing.T) {
 	s := healthy()
 	s.Nodes[1].Report.Streaming, s.Nodes[1].Report.Partition = false, &cluster.Partition{Active: "b"}
