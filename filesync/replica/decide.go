@@ -25,8 +25,8 @@ type Step struct {
 	Old, New *Entry
 	// Peer has the data of New, under the name Source.
 	Peer, Source string
-	// Obsolete means that the active node has removed or replaced Old knowingly, and offers its data
-	// under no other name that this node lacks. A conflict copy or a rename would be such a name.
+	// Obsolete means that the active node has removed or replaced Old knowingly, and that this node
+	// lacks no file that may hold its data: a conflict copy, a rename or the result of a compaction.
 	Obsolete bool
 }
 
@@ -126,7 +126,8 @@ func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 	switch o, ok := r.bestOffer(name); {
 	case ok:
 		step = take(Follow, mine, o)
-		step.Obsolete = o.peer == active && mine.final() && o.includes(mine) && r.incoming[mine.identity()] == ""
+		step.Obsolete = o.peer == active && mine.final() && o.includes(mine) && r.incoming[mine.identity()] == "" &&
+			(o.State == Present || !active.mayOvertake())
 	case mine.State != Present || !active.Ready() || active.get(name).State != Absent:
 		return Step{}
 	case mine.Unversioned(), r.Runner && hasRemovedAncestor(active, name):

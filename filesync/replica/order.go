@@ -104,6 +104,10 @@ func (r *Replica) delaysRemovals(name string, m missing) bool {
 	return !m.withdrawn.IsZero() || r.isFetchable(name)
 }
 
+// mayOvertake reports whether the peer's removals may be taken before files that were written
+// earlier, because those fail to arrive.
+func (p *Peer) mayOvertake() bool { return len(p.backlog.files) > 0 && len(p.local.order.skipped) > 0 }
+
 // removalLimit returns the position from which the peer's removals must wait.
 func (p *Peer) removalLimit() uint64 {
 	b, limit := &p.backlog, uint64(math.MaxUint64)

@@ -116,6 +116,7 @@ func TestWhichFilesAreObsolete(t *testing.T) {
 		"merged":               {"a", mine, []*Entry{deleted}, false},
 		"from another standby": {"c", mine, []*Entry{deleted}, false},
 		"a local change":       {"b", local, []*Entry{deleted}, false},
+		"a compaction":         {"b", mine, []*Entry{named("new", fileAt(2, "theirs")), deleted}, false},
 		"a conflict's loser":   {"b", mine, []*Entry{named(conflictName(".", mine), fileAt(2, "mine")), deleted}, false},
 	} {
 		r := activeWithPeer(&Entry{Name: "x"})
@@ -124,7 +125,9 @@ func TestWhichFilesAreObsolete(t *testing.T) {
 		for _, e := range c.theirs {
 			r.Peer("b").Receive(e, time.Time{})
 		}
-		r.NoteFailure(conflictName(".", mine), true, time.Time{}) // so the removal does not wait for it
+		for _, e := range c.theirs {
+			r.NoteFailure(e.Name, true, time.Time{}) // so a removal does not wait for it
+		}
 		if step := r.Decide("x"); step.New == nil || step.Obsolete != c.want {
 			t.Errorf("%s: the step is %+v", name, step)
 		}
