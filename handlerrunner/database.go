@@ -144,7 +144,7 @@ func (d *localDatabase) assumePosition(p wal.Position) {
 	d.position = cmp.Or(d.position, p)
 }
 
-// forgetPosition is for a data directory that was rewound or replaced.
+// forgetPosition is for a data directory whose WAL may have become shorter, or was replaced.
 func (d *localDatabase) forgetPosition() {
 	d.replay.reset()
 	d.mu.Lock()

@@ -2,7 +2,6 @@ package handlerrunner
 
 import (
 	"context"
-	"errors"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -66,10 +65,8 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 		return err
 	}
 	if err := f.Postgres.Follow(ctx, o.View.Upstream()); err != nil {
-		if errors.Is(err, cluster.ErrNotRunning) {
-			// Follow may have erased a torn record. The old position would look like a divergence.
-			f.db.forgetPosition()
-		}
+		// Follow may have erased a torn record. The old position would look like a divergence.
+		f.db.forgetPosition()
 		return err
 	}
 	// Clients may read from a standby.

@@ -24,6 +24,11 @@ const (
 	longPageHeader   = 40 // on the first page of a segment
 	recordHeaderSize = 24
 	continuesRecord  = 1 // XLP_FIRST_IS_CONTRECORD
+
+	// Offsets in a page header.
+	pageFlagsAt   = 2  // xlp_info
+	pageAddressAt = 8  // xlp_pageaddr
+	restLengthAt  = 16 // xlp_rem_len
 )
 
 // eraseTornRecord erases the torn record of a detached standby, unless up has the rest of it. The
@@ -45,6 +50,7 @@ func (r *Replication) eraseTornRecord(ctx context.Context, up Upstream) error {
 		return err
 	}
 	files := walFiles{filepath.Join(r.cfg.DataDir, "pg_wal"), at.Timeline, wal.LSN(size)}
+	// After a restart, the position is the end of the last complete record, and received differs.
 	if lsnOrZero(received) == at.LSN && at.LSN%files.size != 0 {
 		return nil // the usual case: the stream has ended inside a segment
 	}
@@ -95,7 +101,7 @@ func (w walFiles) readPage(name string, at wal.LSN) ([]byte, error) {
 	}
 	defer f.Close()
 	page := make([]byte, walPageSize)
-	if _, err := f.ReadAt(page, int64(at%w.size)); err != nil || wal.LSN(binary.NativeEndian.Uint64(page[8:])) != at {
+	if _, err := f.ReadAt(page, int64(at%w.size)); err != nil || wal.LSN(binary.NativeEndian.Uint64(page[pageAddressAt:])) != at {
 		return nil, err // a recycled segment has the pages of an earlier one
 	}
 	return page, nil
@@ -110,8 +116,8 @@ func (w walFiles) lastRecord(end wal.LSN) (start, length wal.LSN) {
 			return 0, 0
 		}
 		offset := w.headerSize(at)
-		if binary.NativeEndian.Uint16(page[2:])&continuesRecord != 0 {
-			offset += roundUp(wal.LSN(binary.NativeEndian.Uint32(page[16:])), 8)
+		if binary.NativeEndian.Uint16(page[pageFlagsAt:])&continuesRecord != 0 {
+			offset += roundUp(wal.LSN(binary.NativeEndian.Uint32(page[restLengthAt:])), 8)
 		}
 		for ; offset < walPageSize; offset += roundUp(length, 8) {
 			start, length = at+offset, wal.LSN(binary.NativeEndian.Uint32(page[offset:]))
@@ -134,8 +140,8 @@ func (w walFiles) recordEnd(start, length wal.LSN) wal.LSN {
 	return end
 }
 
-// lacksSegment reports whether a record continues in a segment that no timeline has. That proves
-// that the record is incomplete. A file that cannot be read proves nothing.
+// lacksSegment reports whether a record continues in a segment that pg_wal has on no timeline. That
+// proves that the record is incomplete. A file that cannot be read proves nothing.
 func (w walFiles) lacksSegment(start, end wal.LSN) bool {
 	entries, err := os.ReadDir(w.dir)
 	for at := roundUp(start, w.size); err == nil && at < end; at += w.size {

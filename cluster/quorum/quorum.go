@@ -52,8 +52,9 @@ func Initial(v cluster.View, standbys []string) cluster.Quorum {
 }
 
 // Narrow returns the quorum for mode Strict. all has every other manager. Narrow leaves out those
-// that neither stream nor belong to the published set, unless fewer than K would remain. A manager
-// that is still joining answers no election, so as a member it would block a failover.
+// that do not stream and that the published set does not name, as a member or as its active node,
+// unless fewer than K would remain. A manager that is still joining answers no election, so as a
+// member it would block a failover.
 func Narrow(all cluster.Quorum, published cluster.SyncSet, streaming []string) cluster.Quorum {
 	unproven := without(all.Members, slices.Concat(streaming, published.Members, []string{published.Active})...)
 	if rest := without(all.Members, unproven...); len(rest) >= all.K {
