@@ -35,7 +35,7 @@ type configRow struct {
 	Reason   string                 `json:"reason,omitempty"` // why it is not current
 }
 
-// configRowsOf compares a node's paths with the active node's. Those of an offline node are unknown.
+// configRowsOf compares a node's paths with the active node's. An offline node's are unknown.
 func configRowsOf(n nodeRow, own, active []cluster.ConfigStatus) (rows []configRow) {
 	offline := n.State == "offline"
 	for _, c := range cluster.CompareConfig(own, active, n.Kind == cluster.Manager || n.Kind == cluster.Runner && offline) {

@@ -57,8 +57,8 @@ func (t *Tracker) note(key string, before, now time.Time) {
 	t.seen[key] = span{s.first, now}
 }
 
-// lastingCauses returns the causes of a raised alarm, sorted. Like an alarm, a new cause counts once
-// it has lasted, and a known one until it has been gone for clearAfter.
+// lastingCauses returns the causes of a raised alarm, sorted. Like an alarm, a new cause counts
+// once it has lasted, and a known one until it has been gone for clearAfter.
 func (t *Tracker) lastingCauses(a health.Alarm, known []string) (causes []string) {
 	for _, c := range slices.Concat(a.Causes, known) {
 		s, seen := t.seen[causeKey(a, c)]
