@@ -166,6 +166,14 @@ type Assignment struct {
 	Stalled []string `json:"stalled,omitempty"`
 }
 
+// Position returns where the elected node's WAL ended, or zero if that is unknown.
+func (a Assignment) Position() wal.Position {
+	if len(a.Past) == 0 {
+		return wal.Position{}
+	}
+	return wal.Position(a.Past[len(a.Past)-1])
+}
+
 // Follows reports whether a data directory at p, with the history own, is known to be an ancestor
 // of the timeline that the elected node will create.
 func (a Assignment) Follows(p wal.Position, own wal.History) bool {

@@ -10,6 +10,8 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
+const segmentSize = 16 << 20
+
 // replay is how a standby lags behind the WAL that it has received.
 type replay struct {
 	backlog     time.Duration // the time that replay needs; a restart begins it again
@@ -54,7 +56,9 @@ func (w *world) raiseLimit() {
 // received is the position that the server reports.
 func (p *fakePG) received() wal.Position {
 	at := p.position()
-	if p.tornRecord {
+	if p.tornRecord && p.tornSegment {
+		at.LSN = (at.LSN/segmentSize + 1) * segmentSize
+	} else if p.tornRecord {
 		at.LSN += recordSize / 2
 	}
 	return at

@@ -35,6 +35,11 @@ func (p *fakePG) receive() (moved bool) {
 	if s != nil {
 		p.inconsistent = false
 	}
+	if s != nil && s.tornSegment {
+		p.wal, p.tornRecord, p.tornSegment = slices.Clone(s.wal), true, true
+		p.h.w.note(p.h.name, "receives a torn record")
+		return true
+	}
 	if s == nil || p.stalled || p.lsn() == s.lsn() && p.timeline == s.timeline {
 		return false
 	}

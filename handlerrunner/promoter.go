@@ -75,11 +75,7 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	origin := cluster.Origin{Timeline: tl + wal.Timeline(skip) + 1, Epoch: epoch}
 	value := cluster.Leader{Node: p.Node, Epoch: epoch, Origins: append(p.state.get().Origins.upTo(tl), origin)}
 	want := quorum.Initial(view, p.otherManagers(view))
-	lease, err := p.prepare(ctx, view, value, want)
-	if err != nil {
-		return err
-	}
-	start, err := p.endRecovery(ctx, skip)
+	lease, start, err := p.endRecovery(ctx, view, value, want, skip)
 	if err != nil {
 		return err
 	}
@@ -124,28 +120,39 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	return lease.Update(ctx, value)
 }
 
+// endRecovery takes the lock and promotes PostgreSQL. It returns where the new timeline begins.
+//
+// Standbys can stream as soon as they have slots. If the WAL may end in a torn record, they get them
+// only after the fork, or they would receive that record; see pgrepl/torn.go.
+func (p *promoter) endRecovery(ctx context.Context, view cluster.View, value cluster.Leader, want cluster.Quorum, skip int) (lease Lease, start wal.Position, err error) {
+	before, after := p.otherManagers(view), []string(nil)
+	if view.Elected.Position().LSN.MayEndSegment() {
+		before, after = after, before
+	}
+	if lease, err = p.prepare(ctx, value, before, want); err != nil {
+		return nil, start, err
+	}
+	if skip > 0 {
+		if err := p.Postgres.SkipTimelines(ctx, skip); err != nil {
+			return nil, start, err
+		}
+	}
+	if start, err = p.Postgres.Promote(ctx); err == nil && len(after) > 0 {
+		err = p.Postgres.EnsureSlots(ctx, value.Epoch.FencingToken(), after)
+	}
+	return lease, start, err
+}
+
 // prepare takes the lock. Meanwhile it creates the slots, sets the quorum and denies clients.
-func (p *promoter) prepare(ctx context.Context, view cluster.View, value cluster.Leader, want cluster.Quorum) (lease Lease, err error) {
+func (p *promoter) prepare(ctx context.Context, value cluster.Leader, slots []string, want cluster.Quorum) (lease Lease, err error) {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() (err error) {
 		lease, err = p.lock.acquire(ctx, value)
 		return err
 	})
-	group.Go(func() error {
-		return p.Postgres.PreparePromotion(ctx, value.Epoch.FencingToken(), p.otherManagers(view), want)
-	})
+	group.Go(func() error { return p.Postgres.PreparePromotion(ctx, value.Epoch.FencingToken(), slots, want) })
 	err = group.Wait()
 	return lease, err
-}
-
-// endRecovery promotes PostgreSQL, and returns where its new timeline begins.
-func (p *promoter) endRecovery(ctx context.Context, skip int) (wal.Position, error) {
-	if skip > 0 {
-		if err := p.Postgres.SkipTimelines(ctx, skip); err != nil {
-			return wal.Position{}, err
-		}
-	}
-	return p.Postgres.Promote(ctx)
 }
 
 // timelinesToSkip returns how many numbers a promotion from tl skips, when other nodes have used
