@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"fmt"
 	"strconv"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -20,7 +19,7 @@ func (e Epoch) FencingToken() FencingToken { return FencingToken(strconv.FormatU
 
 // FencingToken returns the token of the node that serves the minority.
 func (s Partition) FencingToken() FencingToken {
-	return FencingToken(fmt.Sprintf("m%x", s.Since.UnixMilli()))
+	return FencingToken("m" + strconv.FormatInt(s.Since.UnixMilli(), 36)) // short, for the name of a slot
 }
 
 // WALOffer allows a WAL catch-up: a candidate streams from a standby that is further ahead but not
@@ -45,8 +44,8 @@ type Upstream struct {
 // Upstream returns the node in the leader key, with the token of its epoch.
 func (v View) Upstream() Upstream {
 	up := Upstream{Node: v.Nodes[v.Leader.Node], FencingToken: v.Leader.Epoch.FencingToken()}
-	if past := v.Elected.Past; len(past) > 0 && v.Elected.Epoch == v.Leader.Epoch {
-		up.ElectedAt = wal.Position(past[len(past)-1])
+	if v.Elected.Epoch == v.Leader.Epoch {
+		up.ElectedAt = v.Elected.Position()
 	}
 	return up
 }
