@@ -2,6 +2,7 @@ package pgrepl
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -54,10 +55,15 @@ func (dv *Divergence) SetAside(ctx context.Context, r ExportRequest, why error) 
 	if err != nil {
 		return sum, err
 	}
-	if err := dv.user.writeFile(asideMark(dv.cfg.DataDir), w.ID()+"\n", 0o600); err != nil {
-		return sum, err
+	return dv.user.commitAside(dv.cfg.DataDir, w, sum)
+}
+
+// commitAside marks the data directory as kept, and commits an export that refers to it.
+func (u *systemUser) commitAside(dataDir string, w *divergence.Writer, sum divergence.Summary) (divergence.Summary, error) {
+	if err := u.writeFile(asideMark(dataDir), w.ID()+"\n", 0o600); err != nil {
+		return sum, errors.Join(err, w.Abort())
 	}
-	sum.Physical = asideDir(dv.cfg.DataDir, w.ID())
+	sum.Physical = asideDir(dataDir, w.ID())
 	return w.Commit(sum)
 }
 

@@ -40,11 +40,11 @@ type ExportRequest struct {
 // timeline, so the directory cannot follow another node afterwards without a rewind.
 //
 // If some rows cannot be decoded, Export also copies the whole data directory and sets
-// Summary.Complete to false. The copy needs a stopped server (ErrRunning) and enough disk space
-// (ErrNoSpace).
+// Summary.Complete to false. The copy needs a stopped server (ErrRunning). If it does not fit, Export
+// saves the decoded rows, sets the directory aside, and returns ErrNoSpace.
 //
-// After an error nothing is left behind: retry, or call SetAside to keep the directory. A repeated
-// call for the same changes returns the existing export.
+// After any other error nothing is left behind: retry, or call SetAside to keep the directory. A
+// repeated call for the same changes returns the existing export.
 func (dv *Divergence) Export(ctx context.Context, r ExportRequest) (sum divergence.Summary, err error) {
 	defer wrap(&err, "export divergence")
 	unlock, err := dv.data.lock()
@@ -68,7 +68,10 @@ func (dv *Divergence) Export(ctx context.Context, r ExportRequest) (sum divergen
 		err = errors.Join(err, server.end())
 	}
 	if err == nil && e.found != nil {
-		return *e.found, nil
+		if e.found.Physical == asideDir(dv.cfg.DataDir, e.found.ID) {
+			err = fmt.Errorf("%w: the export %s has no copy of the data directory", ErrNoSpace, e.found.ID)
+		}
+		return *e.found, err
 	}
 	if err == nil {
 		return e.finish(ctx)
@@ -222,13 +225,18 @@ func (e *exporter) finish(ctx context.Context) (divergence.Summary, error) {
 		e.missing("large objects were changed")
 	}
 	e.sum.Complete = len(e.sum.Missing) == 0
-	if !e.sum.Complete {
-		e.sum.Physical = divergence.PhysicalDir
-		if err := e.copyDirectory(ctx, e.writer.Physical()); err != nil {
-			return e.sum, errors.Join(err, e.writer.Abort())
-		}
-	}
 	slices.SortStableFunc(e.sum.Schema, func(a, b divergence.Schema) int { return a.At.Compare(b.At) })
+	if e.sum.Complete {
+		return e.writer.Commit(e.sum)
+	}
+	e.sum.Physical = divergence.PhysicalDir
+	switch err := e.copyDirectory(ctx, e.writer.Physical()); {
+	case errors.Is(err, ErrNoSpace):
+		sum, asideErr := e.data.user.commitAside(e.cfg.DataDir, e.writer, e.sum)
+		return sum, errors.Join(err, asideErr)
+	case err != nil:
+		return e.sum, errors.Join(err, e.writer.Abort())
+	}
 	return e.writer.Commit(e.sum)
 }
 

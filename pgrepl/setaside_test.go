@@ -65,6 +65,35 @@ func TestSetAside(t *testing.T) {
 	loser.waitStreaming(t)
 }
 
+// If the copy of the data directory does not fit, the export still has the rows that were decoded.
+func TestExportWithoutRoomForTheCopy(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	loser, winner, _, r := newDivergedWithRow(t, "127.68.4.1")
+	loser.sql(t, "select lo_create(0)")
+	loser.Stop(t)
+	hole, err := os.Create(filepath.Join(loser.Instance.DataDir, "hole")) // sparse, so it uses no space
+	must(t, err)
+	must(t, errors.Join(hole.Truncate(8<<40), hole.Close()))
+	var sum divergence.Summary
+	for range 2 { // a repeated call must not succeed, or a rewind would follow
+		_, why := loser.Divergence.Export(ctx, r)
+		if !errors.Is(why, pgrepl.ErrNoSpace) {
+			t.Fatalf("Export: got %v, want ErrNoSpace", why)
+		}
+		if sum, err = loser.Divergence.SetAside(ctx, r, why); err != nil || sum.Changes != 1 || sum.Complete {
+			t.Fatalf("got %+v, %v; want an incomplete export with one change", sum, err)
+		}
+	}
+	must(t, loser.Copier.Clone(ctx, winner.upstream(), nil))
+	if _, err := os.Stat(filepath.Join(sum.Physical, "hole")); err != nil {
+		t.Errorf("the directory was not kept: %v", err)
+	}
+	if list, err := divergence.List(r.Dir); err != nil || len(list) != 1 {
+		t.Errorf("List returned %+v, %v; want one export", list, err)
+	}
+}
+
 // Export fails if the node wrote on a timeline that is not an ancestor of the directory's.
 func TestExportOfUnrelatedTimeline(t *testing.T) {
 	t.Parallel()
