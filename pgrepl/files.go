@@ -3,9 +3,11 @@ package pgrepl
 import (
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 
 	"github.com/understudy-ha/understudy/internal/command"
 )
@@ -32,6 +34,36 @@ func (u *systemUser) replaceFile(file, text string, mode os.FileMode) (sync func
 		}
 		return syncPath(filepath.Dir(file))
 	}, nil
+}
+
+// replaceEvenIfFull is like replaceFile, for the files that a failover changes. On a full disk it
+// overwrites the file, which needs no new block but is not atomic. Empty lines fill the rest.
+func (u *systemUser) replaceEvenIfFull(file, text string, mode os.FileMode) (sync func() error, err error) {
+	if sync, err = u.replaceFile(file, text, mode); !errors.Is(err, syscall.ENOSPC) {
+		return sync, err
+	}
+	if u.Do(func() error { return overwrite(file, text) }) != nil {
+		return nil, err
+	}
+	return func() error { return nil }, nil
+}
+
+// overwrite durably changes a file in place. If the text does not fit, the file keeps its meaning.
+func overwrite(file, text string) error {
+	f, err := os.OpenFile(file, os.O_WRONLY|os.O_SYNC, 0)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	size, err := f.Seek(0, io.SeekEnd)
+	if err != nil {
+		return err
+	}
+	if _, err := f.WriteString(strings.Repeat("\n", max(0, len(text)-int(size)))); err != nil {
+		return err
+	}
+	_, err = f.WriteAt([]byte(text+strings.Repeat("\n", max(0, int(size)-len(text)))), 0)
+	return err
 }
 
 // renameOver writes a temporary file and renames it. It returns the file, still open.

@@ -142,7 +142,7 @@ func (a *Access) writeHBA(open bool) (sync func() error, err error) {
 	if err := a.writeIdent(rules); err != nil {
 		return nil, err
 	}
-	return a.user.replaceFile(a.cfg.own("pg_hba.conf"), a.cfg.hba(open, string(rules.HBA)), 0o640)
+	return a.user.replaceEvenIfFull(a.cfg.own("pg_hba.conf"), a.cfg.hba(open, string(rules.HBA)), 0o640)
 }
 
 // writeIdent brings pg_ident.conf up to date. The caller holds a.mu.

@@ -102,7 +102,7 @@ func (s *Settings) edit(edit func(*dynamic)) (generation int, sync func() error,
 	}
 	d.generation++
 	edit(&d)
-	sync, err = s.user.replaceFile(s.cfg.dynamicFile(), d.text(), 0o640)
+	sync, err = s.user.replaceEvenIfFull(s.cfg.dynamicFile(), d.text(), 0o640)
 	return d.generation, sync, err
 }
 
