@@ -53,26 +53,41 @@ func (b Ballot) isBelowFloor(a Answer) bool {
 // lag returns how many bytes of the last active node's WAL a node is known to lack, for sync_mode
 // async. valid has the answers on the surviving history.
 //
-// The published position stands in for that node's answer. It does not apply if a later election,
-// the option heal or a restore has already chosen another history.
+// The published position stands in for that node's answer. A minority was chosen over all other
+// answers, so it is enough that one of them comes close to that position.
 func (b Ballot) lag(a Answer, valid []Answer) int64 {
-	var lag int64
-	set := b.View.Sync
-	hasAnswered := slices.ContainsFunc(valid, func(o Answer) bool { return o.Node == set.Active })
-	isSuperseded := b.isNewlyElected(a.Node) || a.PromotedIn > set.Epoch || a.Partition != nil || b.View.IsUndone(set.Floor.Timeline)
-	if !hasAnswered && !isSuperseded {
-		has := a.Position.LSN
-		for _, fork := range b.View.Elected.Past { // its WAL beyond a fork is not that node's
-			if b.View.Elected.Epoch == set.Epoch && fork.Timeline >= a.Position.Timeline {
-				has = min(has, fork.LSN)
-			}
+	lag := b.publishedLag(a)
+	if slices.ContainsFunc(valid, func(o Answer) bool { return o.Node == b.View.Sync.Active }) {
+		lag = 0
+	}
+	for _, o := range b.Answers {
+		if a.Partition != nil && invalidReason(b, o) == "" {
+			lag = min(lag, b.publishedLag(o))
 		}
-		lag = int64(max(set.Written, set.Floor.LSN)) - int64(has)
 	}
 	for _, o := range valid {
 		lag = max(lag, int64(o.Position.LSN)-int64(a.Position.LSN))
 	}
 	return lag
+}
+
+// publishedLag returns how far a node is behind the position that the last active node has
+// published. That does not apply if a later election or a restore has chosen another history.
+func (b Ballot) publishedLag(a Answer) int64 {
+	set, has := b.View.Sync, a.Position.LSN
+	if a.Node == set.Active || b.isNewlyElected(a.Node) || a.PromotedIn > set.Epoch || b.View.IsUndone(set.Floor.Timeline) {
+		return 0
+	}
+	// Its WAL beyond a fork is not that node's.
+	if a.Partition != nil {
+		has = min(has, a.Partition.Fork.LSN)
+	}
+	for _, fork := range b.View.Elected.Past {
+		if b.View.Elected.Epoch == set.Epoch && fork.Timeline >= a.Position.Timeline {
+			has = min(has, fork.LSN)
+		}
+	}
+	return int64(max(set.Written, set.Floor.LSN)) - int64(has)
 }
 
 // missedPromotion reports whether a node has never followed the node that published the sync set.

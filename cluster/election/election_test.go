@@ -56,6 +56,11 @@ func TestElectRequestsWALCatchUp(t *testing.T) {
 
 func TestMaxLagOnFailover(t *testing.T) {
 	const far = 500 << 20
+	serveOnB := func(b *Ballot, fork wal.LSN) {
+		promoteB(b, fork)
+		b.Answers[0].Position.LSN = 2 * far
+		b.Answers[0].Partition = &cluster.Partition{Fork: wal.Position{Timeline: 1, LSN: fork}}
+	}
 	for name, c := range map[string]struct {
 		change          func(*Ballot)
 		winner, catchUp string
@@ -69,9 +74,11 @@ func TestMaxLagOnFailover(t *testing.T) {
 			promoteB(b, 100)
 			b.Answers[0].PromotedIn = 6
 		}, "b", ""},
-		"a minority is kept": {func(b *Ballot) {
-			promoteB(b, 100)
-			b.Answers[0].Partition = &cluster.Partition{Fork: wal.Position{Timeline: 1, LSN: 100}}
+		"a minority forked far behind":      {func(b *Ballot) { serveOnB(b, 100) }, "", ""},
+		"a minority forked at the position": {func(b *Ballot) { serveOnB(b, far) }, "b", ""},
+		"a minority is kept over a node that has the position": {func(b *Ballot) {
+			serveOnB(b, 100)
+			b.Answers[1].Position.LSN, b.Answers[1].LastWrite = far, &LastWrite{}
 		}, "b", ""},
 		"its WAL beyond the fork does not count": {func(b *Ballot) {
 			b.View.Sync.Floor.Timeline, b.Answers[0].Position.LSN = 2, far+1
