@@ -368,7 +368,11 @@ func (h *host) elapse(ctx context.Context, d time.Duration) error {
 
 func (h *host) files() cluster.FilesReport {
 	if h.unmounted.Load() {
-		return cluster.FilesReport{At: time.Now(), Complete: cluster.No, Broken: true, Problem: "the marker is missing"}
+		peers := map[string]cluster.FilesLag{}
+		for name, other := range h.w.hosts {
+			peers[name] = cluster.FilesLag{Changes: int(other.lacksFiles.Load())}
+		}
+		return cluster.FilesReport{At: time.Now(), Complete: cluster.No, Broken: true, Problem: "the marker is missing", Peers: peers}
 	}
 	lacks := cluster.FilesLag{Changes: int(h.lacksFiles.Load())}
 	return cluster.FilesReport{At: time.Now(), Complete: cluster.TriOf(lacks.Changes == 0), Lacks: lacks}

@@ -34,10 +34,14 @@ const (
 
 // IsCuredBy reports whether the standby with that report would do better. A standby with a warning,
 // such as a recent failure of the application, does so only if the fault is local.
-func (f Fault) IsCuredBy(r cluster.Report, m *cluster.Maintenance) bool {
+//
+// own is the active node's report. A standby cannot compare its files with a broken folder, but the
+// active node still has its index.
+func (f Fault) IsCuredBy(r cluster.Report, own cluster.FilesReport, m *cluster.Maintenance) bool {
 	if f == FolderFault {
 		works := !r.Files.At.IsZero() && r.Files.Problem == ""
-		return works && r.Files.Lacks.Changes <= changesInFlight && !r.CollationsDiffer
+		lag, compared := own.Peers[r.Node]
+		return works && compared && max(lag.Changes, r.Files.Lacks.Changes) <= changesInFlight && !r.CollationsDiffer
 	}
 	return r.Checks.Outside(m).Steady() && (r.Warning == "" || f == LocalAppFault && !r.CollationsDiffer)
 }

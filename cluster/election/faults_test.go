@@ -57,10 +57,17 @@ func TestFaultIsCuredBy(t *testing.T) {
 		{"it lacks the last upload", cluster.Report{Files: cluster.FilesReport{At: at, Lacks: cluster.FilesLag{Changes: 1}}}, all},
 		{"it lacks many files", cluster.Report{Files: cluster.FilesReport{At: at, Lacks: cluster.FilesLag{Changes: 101}}}, app},
 	} {
+		c.standby.Node = "b"
+		own := cluster.FilesReport{Peers: map[string]cluster.FilesLag{"b": {}}}
 		for _, f := range all {
-			if got, want := f.IsCuredBy(c.standby, nil), slices.Contains(c.cures, f); got != want {
+			if got, want := f.IsCuredBy(c.standby, own, nil), slices.Contains(c.cures, f); got != want {
 				t.Errorf("%s, fault %d: got %v, want %v", c.name, f, got, want)
 			}
+		}
+	}
+	for _, peers := range []map[string]cluster.FilesLag{nil, {"b": {Changes: 101}}} {
+		if FolderFault.IsCuredBy(cluster.Report{Node: "b", Files: files}, cluster.FilesReport{Peers: peers}, nil) {
+			t.Errorf("b counts as a cure, although the active node reports %v", peers)
 		}
 	}
 }
