@@ -208,11 +208,11 @@ func (c *ACL) Grant(ctx context.Context, n cluster.Node, secrets Secrets) error 
 }
 
 func (c *ACL) grant(ctx context.Context, policy, rules, description, secret string) error {
-	id, err := c.setPolicy(ctx, policy, rules)
+	id, err := c.policy(ctx, policy)
 	if err != nil {
 		return err
 	}
-	link := []*api.ACLTokenPolicyLink{{ID: id}}
+	// Delete first, or the token of a removed node would gain the new rules.
 	made := false
 	if err := c.eachToken(ctx, id, func(t *api.ACLTokenListEntry) error {
 		if t.SecretID == secret {
@@ -220,7 +220,10 @@ func (c *ACL) grant(ctx context.Context, policy, rules, description, secret stri
 			return nil
 		}
 		return c.deleteToken(ctx, t.AccessorID)
-	}); err != nil || made {
+	}); err != nil {
+		return err
+	}
+	if id, err = c.setPolicy(ctx, policy, rules); err != nil || made {
 		return err
 	}
 	ctx, cancel := c.withTimeout(ctx)
@@ -231,7 +234,7 @@ func (c *ACL) grant(ctx context.Context, policy, rules, description, secret stri
 			return failed("read it", err)
 		}
 	}
-	t.Description, t.Policies = description, link
+	t.Description, t.Policies = description, []*api.ACLTokenPolicyLink{{ID: id}}
 	if t.AccessorID == "" {
 		_, _, err = c.api.ACL().TokenCreate(t, writing(ctx))
 	} else {

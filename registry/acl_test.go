@@ -4,6 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"path/filepath"
 	"testing"
 	"time"
@@ -255,9 +259,21 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	}
 	check(t, c.Agent.Reload(ctx))
 
-	// If the node joins again, its old tokens stay invalid.
+	// If the node joins again, its old tokens gain nothing, not even between two requests.
+	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: g.Address})
+	proxy.ModifyResponse = func(r *http.Response) error {
+		if err := put("understudy/leader")(ctx, c, raw); !refused(err) {
+			t.Errorf("the old token may write the leader after %s %s: %v", r.Request.Method, r.Request.URL.Path, err)
+		}
+		return nil
+	}
+	front := httptest.NewServer(proxy)
+	defer front.Close()
+	watched, err := registry.Open(registry.Config{Address: front.Listener.Addr().String(), Token: g.secrets["o"][registry.HolderOperator]})
+	check(t, err)
+	defer watched.Close()
 	now := secrets()
-	check(t, by.ACL.Grant(ctx, cluster.Node{Name: "m", Kind: cluster.Manager}, now))
+	check(t, watched.ACL.Grant(ctx, cluster.Node{Name: "m", Kind: cluster.Manager}, now))
 	if err := view(ctx, c, raw); !refused(err) {
 		t.Errorf("the old token: got %v, want it refused", err)
 	}
