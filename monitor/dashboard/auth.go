@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
@@ -21,6 +22,8 @@ const (
 	cookieName  = "__Host-session"
 	sessionLife = 12 * time.Hour
 	maxSessions = 1000
+	// maxSessionsOfUser keeps one user from ending the sessions of the others.
+	maxSessionsOfUser = 20
 
 	// An address may fail maxFailures times, and then once in each failureEvery. The limit is not
 	// by user, or any stranger could lock out the operator.
@@ -91,6 +94,13 @@ func (g *gate) verify(r *http.Request, name, secret string) (person, error) {
 }
 
 func (g *gate) signIn(w http.ResponseWriter, r *http.Request, p person) {
+	own := slices.DeleteFunc(g.sessions.Keys(), func(id string) bool { // the longest idle first
+		s, _ := g.sessions.Peek(id)
+		return s.Name != p.Name
+	})
+	for _, id := range own[:max(0, len(own)+1-maxSessionsOfUser)] {
+		g.sessions.Remove(id)
+	}
 	id := rand.Text()
 	g.sessions.Add(id, session{p, time.Now().Add(sessionLife), addressOf(r)})
 	setCookie(w, id, int(sessionLife.Seconds()))

@@ -108,6 +108,17 @@ func TestSessionsEnd(t *testing.T) {
 	}
 }
 
+func TestOneUserCannotEndTheSessionsOfAnother(t *testing.T) {
+	f := newFixture(State{})
+	session := f.session(t, "anna")
+	for range maxSessions {
+		f.gate.signIn(httptest.NewRecorder(), httptest.NewRequest("POST", "/sign-in", nil), person{Name: "vic"})
+	}
+	if code := f.call("10.0.0.9", "GET /", "", "Cookie", session).Code; code != http.StatusOK {
+		t.Errorf("got %d, want anna to stay signed in", code)
+	}
+}
+
 func TestGuessingIsLimited(t *testing.T) {
 	f := newFixture(State{})
 	f.gate.failureEvery = time.Hour
