@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"slices"
 	"sync"
 	"time"
 )
@@ -80,7 +81,7 @@ func signerOf(cert *x509.Certificate, cas []*x509.Certificate) *x509.Certificate
 // a key: that of the signing CA, or that of the next CA, which goes to NextCAKeyFile.
 //
 // The error wraps ErrMismatch if none of the CAs signed this node's certificate, or the key belongs
-// to none of them. Trust is idempotent.
+// to none of them. During a rotation, Trust refuses a third CA. It is idempotent.
 func (d Dir) Trust(casPEM, keyPEM []byte) error {
 	cas, err := parseCAs(casPEM)
 	if err != nil {
@@ -96,6 +97,11 @@ func (d Dir) Trust(casPEM, keyPEM []byte) error {
 	}
 	if signerOf(own, cas) == nil {
 		return fmt.Errorf("trust CAs: %w: none of them signed the certificate of %s", ErrMismatch, own.Subject.CommonName)
+	}
+	now, _ := d.cas() // a damaged file may be replaced
+	isUnknown := func(ca *x509.Certificate) bool { return !slices.ContainsFunc(now, ca.Equal) }
+	if len(now) > 1 && slices.ContainsFunc(cas, isUnknown) {
+		return errors.New("trust CAs: another rotation of the CA has begun")
 	}
 	signs := true
 	if len(keyPEM) > 0 {

@@ -42,7 +42,7 @@ func (s CARotation) Run(ctx context.Context) error {
 	if n := s.Host.Record.Node; n.Kind != cluster.Manager {
 		return fmt.Errorf("%s is a %s and does not hold the CA's key; run the command on a manager", n.Name, n.Kind)
 	}
-	_, has, err := s.ask(ctx)
+	view, has, err := s.ask(ctx)
 	if err != nil {
 		return err
 	}
@@ -56,6 +56,12 @@ func (s CARotation) Run(ctx context.Context) error {
 		}
 	}
 	both, next := slices.Concat(ca.Old, ca.New), slices.Concat(ca.New, ca.Old)
+	if !ca.Begun { // every rotation begins on the same manager, which accepts only one at a time
+		first := view.Nodes[view.Managers()[0]]
+		if err := s.trust(ctx, first, both, ca.Key); err != nil {
+			return fmt.Errorf("%w; the members still trust each other; repeat the command on %s", err, first.Name)
+		}
+	}
 	if err := s.all(ctx, "trusts both CAs", func(n cluster.Node) error { return s.trust(ctx, n, both, ca.Key) }); err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/understudy-ha/understudy/certs"
@@ -115,11 +116,13 @@ func (m *members) Renew(_ context.Context, n cluster.Node, _ any) error {
 }
 
 // run rotates the CA from a manager.
-func (m *members) run(from string) error {
+func (m *members) run(from string) error { return m.rotation(from, m).Run(m.t.Context()) }
+
+func (m *members) rotation(from string, peers CAPeers) CARotation {
 	h := &node.Host{Certs: m.dirs[from], Record: node.Record{Node: m.nodes[from], Info: cluster.Info{ID: "c1"}}}
-	return CARotation{Host: h, Peers: m, Fresh: m.fresh, Say: func(string) {},
+	return CARotation{Host: h, Peers: peers, Fresh: m.fresh, Say: func(string) {},
 		View: func(context.Context) (cluster.View, error) { return cluster.View{Nodes: maps.Clone(m.nodes)}, nil },
-	}.Run(m.t.Context())
+	}
 }
 
 // mustTrustEachOther fails unless every member trusts every other. That must hold at all times.
@@ -208,7 +211,7 @@ func TestCARotationAfterRemoval(t *testing.T) {
 	for at, failed := 1, true; failed; at++ {
 		m := newMembers(t)
 		m.admit("n3", cluster.Manager)
-		m.failAt, m.done = 7, true // the managers trust both CAs
+		m.failAt, m.done = 8, true // the managers trust both CAs
 		if err := m.run("n1"); !errors.Is(err, errBroken) {
 			t.Fatal(err)
 		}
@@ -244,6 +247,41 @@ func TestCARotationWithNewcomer(t *testing.T) {
 			t.Errorf("admitted at call %d: %v", at, err)
 		}
 		m.ended(fmt.Sprintf("admitted at call %d", at), was)
+	}
+}
+
+// racing runs another rotation just before its first write.
+type racing struct {
+	*members
+	other func()
+}
+
+func (r racing) Trust(ctx context.Context, n cluster.Node, cas, key []byte) error {
+	r.other()
+	return r.members.Trust(ctx, n, cas, key)
+}
+
+// Of two rotations that begin at the same time, one changes nothing.
+func TestTwoCARotationsAtOnce(t *testing.T) {
+	for calls := 1; ; calls++ {
+		m := newMembers(t)
+		was := m.ca()
+		var first error
+		other := sync.OnceFunc(func() {
+			m.calls, m.failAt = 0, calls
+			first = m.run("n1")
+			m.failAt = 0
+		})
+		second := m.rotation("n2", racing{m, other}).Run(t.Context())
+		where := fmt.Sprint("after ", calls, " calls of the other")
+		m.mustTrustEachOther(where)
+		if first == nil {
+			return
+		}
+		if second != nil {
+			must(t, m.run("n1"))
+		}
+		m.ended(where, was)
 	}
 }
 
