@@ -34,6 +34,17 @@ func TestConsulIsPatched(t *testing.T) {
 		}
 	})
 
+	// Consul would take this for a new name of the node, and delete the node with its sessions.
+	t.Run("no registration by a prefix of a node's ID", func(t *testing.T) {
+		const id = "0badc0de-1111-4222-8333-444455556666"
+		_, err := s.raw.Catalog().Register(&api.CatalogRegistration{ID: id, Node: "victim", Address: "127.10.1.94"}, nil)
+		check(t, err)
+		attack := &api.CatalogRegistration{ID: id, Node: id[:8], SkipNodeUpdate: true}
+		if _, err = s.raw.Catalog().Register(attack, &api.WriteOptions{Token: "anonymous"}); !refused(err) {
+			t.Errorf("a registration without a token: got %v, want it refused", err)
+		}
+	})
+
 	// Each operation gets a new lease, so that one failure does not hide the next.
 	attack := func(name, token string, op func(session string) object) {
 		t.Run(name, func(t *testing.T) {
