@@ -28,7 +28,7 @@ func TestPackages(t *testing.T) {
 	deb, rpm := only(t, dir, "understudy_1.0.0-1_*.deb"), only(t, dir, "understudy-1.0.0-1.*.rpm")
 	t.Run("lintian", func(t *testing.T) {
 		t.Parallel()
-		t.Log(command(t, "lintian", "--allow-root", "--fail-on", "error", deb))
+		t.Log(command(t, "chrt", "--idle", "0", "lintian", "--allow-root", "--fail-on", "error", deb))
 	})
 	t.Run("contents", func(t *testing.T) { contents(t, deb, rpm) })
 	t.Run("machine", func(t *testing.T) {
@@ -198,6 +198,9 @@ func (h *host) upgrade(deb string) {
 	h.apt("install", filepath.Join(packages, filepath.Base(deb)))
 	after := h.pids(units)
 	h.is("the drop-in", h.do("cat "+guard), text)
+	if said := h.do("journalctl --unit=understudy-handler-runner"); strings.Contains(said, "updated the drop-in") {
+		h.t.Errorf("systemd was reloaded while nobody renewed the lease:\n%s", said)
+	}
 	h.is("what systemd has of it", h.do("systemctl show --property=RestartUSec,NeedDaemonReload "+h.postgres), "RestartUSec=1s\nNeedDaemonReload=no\n")
 	for _, unit := range units {
 		same := before[unit] == after[unit]
