@@ -286,12 +286,12 @@ func (v *portClients) checkSyncthing(t *testing.T) {
 	expectRejected(t, "no TLS", v.dial(nil, sendHello), "unknown protocol")
 	// A peer has one connection.
 	init := services.NewExec(config.Paths(v.g.node(t, "node3").Root).InitSocket())
-	if err := init.Stop(t.Context(), "understudy-file-sync.service"); err != nil {
+	if err := init.Stop(limited(t), "understudy-file-sync.service"); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, "a member is accepted", func() error { return v.dial(withBEP(v.member), sendHello) })
 	expectRejected(t, "PostgreSQL's certificate", v.dial(withBEP(v.database), sendHello), certBad)
-	if err := init.Start(t.Context(), "understudy-file-sync.service"); err != nil {
+	if err := init.Start(limited(t), "understudy-file-sync.service"); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -149,7 +149,7 @@ func (w watched) settle(t *testing.T) {
 	reg := valueOf(w.host(t, "node1").Registry())(t)
 	defer reg.Close()
 	eventually(t, "no node is thought to be away", func() error {
-		shared, err := reg.Monitor.UpdateLedger(t.Context(), func(*alert.Ledger) {})
+		shared, err := reg.Monitor.UpdateLedger(limited(t), func(*alert.Ledger) {})
 		raised := shared.Alarms()
 		for _, n := range w.nodes {
 			own, _ := statefile.Read[alert.Ledger](config.Paths(n.Root).Alerts()) // may not exist

@@ -284,7 +284,7 @@ func (g *testCluster) waitDiscoverable(t *testing.T, s rig.Status) {
 		eventually(t, "DNS on "+n.Name+" returns the nodes of each role", func() error {
 			for role, addresses := range roles {
 				slices.Sort(addresses)
-				if got, err := registrytest.Lookup(t.Context(), g.dns(n.Name), role); err != nil || !slices.Equal(got, addresses) {
+				if got, err := registrytest.Lookup(limited(t), g.dns(n.Name), role); err != nil || !slices.Equal(got, addresses) {
 					return fmt.Errorf("%s is %v, not %v: %w", registry.DNSName(role), got, addresses, err)
 				}
 			}
@@ -382,7 +382,7 @@ func minorityLeft(t *testing.T, g *testCluster) {
 		t.Errorf("/active on the minority's active node returned %d %v, want 200, its name and at_risk", code, body)
 	}
 	eventually(t, "DNS returns no active node", func() error {
-		if list, err := registrytest.Lookup(t.Context(), g.dns(stays), cluster.RoleActive); err == nil {
+		if list, err := registrytest.Lookup(limited(t), g.dns(stays), cluster.RoleActive); err == nil {
 			return fmt.Errorf("DNS returns %v", list)
 		}
 		return nil

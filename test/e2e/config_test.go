@@ -109,7 +109,7 @@ func (g *testCluster) waitForSecret(t *testing.T, want string) {
 
 func (v *portClients) checkConfigSocket(t *testing.T) {
 	socket := filepath.Join(v.target.Root, v.port)
-	_, err := configsync.Client(socket).Newer(t.Context(), configsync.Revisions{})
+	_, err := configsync.Client(socket).Newer(limited(t), configsync.Revisions{})
 	expectAccepted(t, "root", err)
 	if os.Geteuid() == 0 {
 		expectRejected(t, "another user", asUser(t, nobody, "curl", "--silent", "--show-error", "--unix-socket", socket, "http://helper/"), "exit status 7")

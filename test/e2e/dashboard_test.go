@@ -40,6 +40,7 @@ func openBrowser(t *testing.T) browser {
 	process, end := chromedp.NewExecAllocator(context.Background(), options...)
 	tab, closeTab := chromedp.NewContext(process)
 	t.Cleanup(func() { closeTab(); end() })
+	defer time.AfterFunc(waitTimeout, end).Stop() // a context with a timeout would close the tab later
 	if err := chromedp.Do(tab, chromedp.EmulateViewport(1120, 800)); err != nil {
 		t.Fatalf("start Chromium: %v; 'make test' installs it", err)
 	}

@@ -202,7 +202,7 @@ func startRefusesHost(t *testing.T, g *testCluster, n dev.NodeInfo) {
 		}
 	})
 	t.Run("PostgreSQL's port in use", func(t *testing.T) {
-		if err := services.NewExec(config.Paths(n.Root).InitSocket()).Stop(t.Context(), dev.PostgresUnit); err != nil {
+		if err := services.NewExec(config.Paths(n.Root).InitSocket()).Stop(limited(t), dev.PostgresUnit); err != nil {
 			t.Fatal(err)
 		}
 		l, err := net.Listen("tcp", net.JoinHostPort(n.Address, "5432"))

@@ -153,7 +153,7 @@ func (w withJobs) post(t *testing.T, method, url, token, body string) (status in
 		return nil
 	}
 	client := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true}, CheckRedirect: authorize}
-	request := valueOf(http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body)))(t)
+	request := valueOf(http.NewRequestWithContext(limited(t), method, url, strings.NewReader(body)))(t)
 	_ = authorize(request, nil)
 	answer, err := client.Do(request)
 	if err != nil {
@@ -165,8 +165,8 @@ func (w withJobs) post(t *testing.T, method, url, token, body string) (status in
 
 func (w withJobs) applications(t *testing.T) {
 	w.execute(t, "node1", "create role app login")
-	app := valueOf(pgx.Connect(t.Context(), strings.Replace(w.node(t, "node1").Postgres.DSN, "postgres@", "app@", 1)))(t)
-	defer app.Close(t.Context())
+	app := valueOf(pgx.Connect(limited(t), strings.Replace(w.node(t, "node1").Postgres.DSN, "postgres@", "app@", 1)))(t)
+	defer app.Close(limited(t))
 	for statement, says := range map[string]string{
 		`select understudy_jobs.enqueue('here')`:                          "not under sql_roles",
 		`select understudy_jobs.enqueue('other')`:                         "declares no job",
@@ -175,17 +175,17 @@ func (w withJobs) applications(t *testing.T) {
 		`select * from understudy_jobs.outputs`:                           "permission denied",
 		`delete from understudy_jobs.river_job`:                           "permission denied",
 	} {
-		if _, err := app.Exec(t.Context(), statement); err == nil || !strings.Contains(err.Error(), says) {
+		if _, err := app.Exec(limited(t), statement); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("%s: %v, want %q", statement, err, says)
 		}
 	}
-	valueOf(app.Exec(t.Context(), `notify "understudy_jobs.river_control", '{"action": "pause", "queue": "*"}'`))(t) // must do nothing
+	valueOf(app.Exec(limited(t), `notify "understudy_jobs.river_control", '{"action": "pause", "queue": "*"}'`))(t) // must do nothing
 	enqueue := func(who, end string) (id string) {
-		valueOf(app.Exec(t.Context(), "begin"))(t)
-		if err := app.QueryRow(t.Context(), `select understudy_jobs.enqueue('greet', jsonb_build_object('who', $1::text))::text`, who).Scan(&id); err != nil {
+		valueOf(app.Exec(limited(t), "begin"))(t)
+		if err := app.QueryRow(limited(t), `select understudy_jobs.enqueue('greet', jsonb_build_object('who', $1::text))::text`, who).Scan(&id); err != nil {
 			t.Fatal(err)
 		}
-		valueOf(app.Exec(t.Context(), end))(t)
+		valueOf(app.Exec(limited(t), end))(t)
 		return id
 	}
 	undone := enqueue("nobody", "rollback")
@@ -216,9 +216,9 @@ func (w withJobs) applications(t *testing.T) {
 
 func (w withJobs) fromRunner(t *testing.T) {
 	peers, active := valueOf(w.host(t, "runner1").Peers())(t), w.host(t, "node1").Record.Node
-	_, err1 := peers.Enqueue(t.Context(), active, jobs.Request{Name: "here"})
-	_, err2 := peers.Attempt(t.Context(), active, jobs.Order{Name: "here", Token: 1, Start: &jobs.Start{}})
-	for _, err := range []error{err1, err2, peers.CancelJob(t.Context(), active, 1)} {
+	_, err1 := peers.Enqueue(limited(t), active, jobs.Request{Name: "here"})
+	_, err2 := peers.Attempt(limited(t), active, jobs.Order{Name: "here", Token: 1, Start: &jobs.Start{}})
+	for _, err := range []error{err1, err2, peers.CancelJob(limited(t), active, 1)} {
 		if err == nil || !strings.Contains(err.Error(), "only a manager may do this") {
 			t.Errorf("a runner gets %v", err)
 		}

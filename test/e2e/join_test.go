@@ -195,7 +195,7 @@ func (v *portClients) joinWithoutToken(t *testing.T) {
 		"a member's address":           {TokenID: open, Node: runner("node9", v.target.Address, "test")},
 		"a path as the token's ID":     {TokenID: "../../agent/self", Node: runner("node9", "127.40.35.99", "test"), CSR: csr},
 	} {
-		_, err := api.NewClient(v.anonymous).Join(t.Context(), v.target.Address+":8009", r)
+		_, err := api.NewClient(v.anonymous).Join(limited(t), v.target.Address+":8009", r)
 		var refused *api.Error
 		if !errors.As(err, &refused) || refused.Code != api.CodeToken {
 			t.Errorf("%s: %v", name, err)

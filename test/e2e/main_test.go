@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -43,6 +44,7 @@ func TestMain(m *testing.M) {
 }
 
 func runAll(m *testing.M) (code int, err error) {
+	http.DefaultClient.Timeout = waitTimeout
 	if scratch, err = os.MkdirTemp("", "e2e-"); err != nil {
 		return 1, err
 	}
@@ -84,6 +86,13 @@ func build(file, pkg, version string) error {
 	return nil
 }
 
+// limited returns a context for one call, so that a call that hangs fails its test.
+func limited(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), 3*waitTimeout)
+	t.Cleanup(cancel)
+	return ctx
+}
+
 // result is how a command ended.
 type result struct {
 	line     string
@@ -103,6 +112,7 @@ func understudy(t *testing.T, binary string, args ...string) result {
 	var out, stderr bytes.Buffer
 	command := exec.CommandContext(ctx, binary, args...)
 	command.Stdout, command.Stderr = &out, &stderr
+	command.WaitDelay = waitTimeout // a child may keep the pipes open
 	err := command.Run()
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {

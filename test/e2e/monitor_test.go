@@ -61,7 +61,7 @@ func TestMonitor(t *testing.T) {
 func (g *testCluster) withInput(t *testing.T, env []string, line string, args ...string) result {
 	t.Helper()
 	var out, stderr bytes.Buffer
-	command := exec.CommandContext(t.Context(), filepath.Join(bin, "understudy"), args...)
+	command := exec.CommandContext(limited(t), filepath.Join(bin, "understudy"), args...)
 	command.Env, command.Stdin, command.Stdout, command.Stderr = append(os.Environ(), env...), strings.NewReader(line+"\n"), &out, &stderr
 	if err, exit := command.Run(), (*exec.ExitError)(nil); err != nil && !errors.As(err, &exit) {
 		t.Fatal(err)
@@ -275,7 +275,7 @@ func (v *portClients) checkDashboard(t *testing.T) {
 
 func (v *portClients) checkMonitorSocket(t *testing.T) {
 	socket := filepath.Join(v.target.Root, v.port)
-	_, err := api.NewSocketClient(socket).TestAlerts(t.Context())
+	_, err := api.NewSocketClient(socket).TestAlerts(limited(t))
 	expectAccepted(t, "root", err)
 	if os.Geteuid() == 0 {
 		expectRejected(t, "another user", asUser(t, nobody, "curl", "--silent", "--show-error", "--unix-socket", socket, "http://monitor/"), "exit status 7")

@@ -121,20 +121,20 @@ func (g *testCluster) keepOpen(t *testing.T, node string, forAPI, forPostgres tl
 		return &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{cert}}
 	}
 	client, server := api.NewClient(showing(forAPI)), g.host(t, node).Record.Node
-	open := map[string]func() error{"the API": func() error { return client.Ping(t.Context(), server) }}
+	open := map[string]func() error{"the API": func() error { return client.Ping(limited(t), server) }}
 	for replication, query := range map[string]string{"true": "IDENTIFY_SYSTEM", "false": "select 1"} {
 		c, err := pgconn.ParseConfig(fmt.Sprintf("postgresql://%s@%s/postgres?sslmode=disable&replication=%s", pgrepl.ReplicaRole, address, replication))
 		if err != nil {
 			t.Fatal(err)
 		}
 		c.TLSConfig = showing(forPostgres)
-		conn, err := pgconn.ConnectConfig(t.Context(), c)
+		conn, err := pgconn.ConnectConfig(limited(t), c)
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { conn.Conn().Close() })
 		open["PostgreSQL, replication="+replication] = func() error {
-			_, err := conn.Exec(t.Context(), query).ReadAll()
+			_, err := conn.Exec(limited(t), query).ReadAll()
 			return err
 		}
 	}
@@ -189,7 +189,7 @@ func (g *testCluster) waitRejectsCert(t *testing.T, node string, cert tls.Certif
 // killOnOutput runs a command and kills it when it prints a given text.
 func (g *testCluster) killOnOutput(t *testing.T, node, says string, args ...string) {
 	t.Helper()
-	command := exec.CommandContext(t.Context(), filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node)}, args...)...)
+	command := exec.CommandContext(limited(t), filepath.Join(bin, "understudy"), append([]string{"--root", filepath.Join(g.dir, node)}, args...)...)
 	command.Stderr = os.Stderr
 	output, err := command.StdoutPipe()
 	if err != nil {

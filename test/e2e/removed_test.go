@@ -91,7 +91,7 @@ func (g *testCluster) underWritesToLastNode(t *testing.T, happens func()) {
 		return nil
 	})
 	j := w.end(t)
-	findings, err := probe.Verify(t.Context(), j, g.targets(w.Last().Node)[0])
+	findings, err := probe.Verify(limited(t), j, g.targets(w.Last().Node)[0])
 	if err != nil || len(findings) != 1 || !findings[0].OK() {
 		t.Errorf("got %+v, %v; want all rows on the last node", findings, err)
 	}

@@ -118,7 +118,7 @@ func (g *testCluster) replicate(t *testing.T, member string, k copiedKeys) *pgco
 		t.Fatal(err)
 	}
 	conf.TLSConfig = presenting(k.database)
-	conn, err := pgconn.ConnectConfig(t.Context(), conf)
+	conn, err := pgconn.ConnectConfig(limited(t), conf)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -139,7 +139,7 @@ func (g *testCluster) removeLostHost(t *testing.T, lost string, others ...string
 	r := g.cluster(t, by, "nodes", "remove", lost)
 	for _, member := range others {
 		eventually(t, member+" ends the replication connection of "+lost, func() error {
-			if _, err := open[member].Exec(t.Context(), "IDENTIFY_SYSTEM").ReadAll(); err == nil {
+			if _, err := open[member].Exec(limited(t), "IDENTIFY_SYSTEM").ReadAll(); err == nil {
 				return errors.New("the connection is still open")
 			}
 			return nil

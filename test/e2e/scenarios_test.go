@@ -352,9 +352,9 @@ func powerCut(t *testing.T, g *testCluster) {
 func powerCutDuringBatch(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 3)
 	g.execute(t, before.Active, "create table batch (n int primary key)")
-	batch := valueOf(pgx.Connect(t.Context(), g.targets(before.Active)[0].DSN))(t)
-	defer func() { _ = batch.Close(t.Context()) }()
-	valueOf(batch.Exec(t.Context(), `begin; do $$ begin for i in 1..100 loop
+	batch := valueOf(pgx.Connect(limited(t), g.targets(before.Active)[0].DSN))(t)
+	defer func() { _ = batch.Close(limited(t)) }()
+	valueOf(batch.Exec(limited(t), `begin; do $$ begin for i in 1..100 loop
 		begin insert into batch values (i); exception when unique_violation then null; end;
 	end loop; end $$`))(t)
 	g.execute(t, before.Active, "checkpoint")

@@ -118,7 +118,7 @@ func (g *testCluster) readWithToken(t *testing.T, at, node string, h registry.Ho
 	if c, err = c.As(secret); err != nil {
 		t.Fatal(err)
 	}
-	_, err = c.Store.View(t.Context())
+	_, err = c.Store.View(limited(t))
 	return err
 }
 

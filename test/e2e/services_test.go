@@ -44,7 +44,7 @@ func (g *testCluster) units(node string) *services.Exec {
 func (g *testCluster) runsOn(t *testing.T, unit string) (nodes []string) {
 	t.Helper()
 	for _, n := range g.nodes {
-		s, err := g.units(n.Name).State(t.Context(), unit)
+		s, err := g.units(n.Name).State(limited(t), unit)
 		must(t, err)
 		if s.Active == cluster.Yes {
 			nodes = append(nodes, n.Name)
@@ -83,8 +83,8 @@ func (g *testCluster) addChecks(t *testing.T) {
 		must(t, err)
 		checks := fmt.Sprintf(checksYAML, dev.PortNotes, filepath.Join(n.Root, "quota"))
 		must(t, os.WriteFile(file, []byte(strings.Replace(string(text), "services:\n", checks, 1)), 0o644))
-		must(t, g.units(n.Name).Stop(t.Context(), "understudy-check-runner"))
-		must(t, g.units(n.Name).Start(t.Context(), "understudy-check-runner"))
+		must(t, g.units(n.Name).Stop(limited(t), "understudy-check-runner"))
+		must(t, g.units(n.Name).Start(limited(t), "understudy-check-runner"))
 	}
 	for _, n := range g.nodes {
 		g.waitOutput(t, "nodes get "+n.Name, "failover passing GET http://"+n.Address, "alarm passing")
@@ -96,7 +96,7 @@ func applicationChecks(t *testing.T, g *testCluster) {
 	g.addChecks(t)
 	before := g.waitHealthy(t, "node1", 3)
 	active, first, second := before.Active, before.Standbys()[0], before.Standbys()[1]
-	signal := func(node string, sig syscall.Signal) { must(t, g.units(node).Kill(t.Context(), webUnit, sig)) }
+	signal := func(node string, sig syscall.Signal) { must(t, g.units(node).Kill(limited(t), webUnit, sig)) }
 
 	quota := filepath.Join(g.dir, second, "quota")
 	must(t, os.WriteFile(quota, []byte("full\x1b\a password=hunter2\n"), 0o644))
@@ -139,13 +139,13 @@ func maintenance(t *testing.T, g *testCluster) {
 	expect(t, g.cluster(t, "node2", "maintenance", "on"), 0, "for all units already\n")
 	expect(t, g.cluster(t, "node2", "maintenance", "off", "notes-web"), 1, "all units are in maintenance")
 	expect(t, g.cluster(t, "node2", "drill"), 1, "maintenance off")
-	must(t, g.units(before.Active).Stop(t.Context(), webUnit))
-	must(t, g.units(standby).Stop(t.Context(), webUnit))
+	must(t, g.units(before.Active).Stop(limited(t), webUnit))
+	must(t, g.units(standby).Stop(limited(t), webUnit))
 	for _, daemon := range []string{"understudy-check-runner", "understudy-handler-runner"} {
-		must(t, g.units(standby).Stop(t.Context(), daemon))
-		must(t, g.units(standby).Start(t.Context(), daemon))
+		must(t, g.units(standby).Stop(limited(t), daemon))
+		must(t, g.units(standby).Start(limited(t), daemon))
 	}
-	must(t, g.units(standby).Start(t.Context(), workerUnit))
+	must(t, g.units(standby).Start(limited(t), workerUnit))
 	g.waitRunsOn(t, workerUnit, before.Active)
 	if s := g.waitHealthy(t, "node1", 3); s.Epoch != before.Epoch {
 		t.Errorf("the epoch went from %d to %d in maintenance", before.Epoch, s.Epoch)
@@ -179,8 +179,8 @@ func upgradeApplication(t *testing.T, g *testCluster) {
 		must(t, os.WriteFile(file, []byte(script), 0o755))
 		g.overrideCommand(t, node, webUnit, file+" web")
 		g.overrideCommand(t, node, workerUnit, file+" worker")
-		must(t, g.units(node).Stop(t.Context(), webUnit))
-		must(t, g.units(node).Start(t.Context(), webUnit))
+		must(t, g.units(node).Stop(limited(t), webUnit))
+		must(t, g.units(node).Start(limited(t), webUnit))
 	}
 	after := g.underWrites(t, func() {
 		expect(t, g.cluster(t, "node1", "maintenance", "on"), 0)
@@ -210,7 +210,7 @@ func upgradeApplication(t *testing.T, g *testCluster) {
 
 // refusesEnabledUnit checks that start or join refuses a host that starts a leader unit at boot.
 func (g *testCluster) refusesEnabledUnit(t *testing.T, node string, command func() result) {
-	must(t, g.units(node).Enable(t.Context(), workerUnit))
+	must(t, g.units(node).Enable(limited(t), workerUnit))
 	expect(t, command(), 1, "sudo systemctl disable "+workerUnit)
-	must(t, g.units(node).Disable(t.Context(), workerUnit))
+	must(t, g.units(node).Disable(limited(t), workerUnit))
 }

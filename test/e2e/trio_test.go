@@ -224,7 +224,7 @@ func tokens(t *testing.T, g *testCluster) {
 // get sends a request to a status port, as one of the configured users.
 func get(t *testing.T, url, user, password string) (code int, body map[string]any) {
 	t.Helper()
-	request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
+	request, err := http.NewRequestWithContext(limited(t), http.MethodGet, url, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
