@@ -126,7 +126,7 @@ func (a *autoHandOver) requestFor(ctx context.Context, fault election.Fault) req
 	cures := func(r cluster.Report) bool { return fault.IsCuredBy(r, a.Files(), a.view.get().Maintenance()) }
 	var target string
 	if fault == election.FolderFault { // a standby that has every file comes first
-		target = a.firstStandby(ctx, func(r cluster.Report) bool { return cures(r) && r.Files.Lacks.Changes == 0 })
+		target = a.firstStandby(ctx, func(r cluster.Report) bool { return cures(r) && election.MissingChanges(r, a.Files()) == 0 })
 	}
 	if target == "" {
 		target = a.firstStandby(ctx, cures)

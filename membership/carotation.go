@@ -36,7 +36,7 @@ type CAPeers interface {
 
 var _ CAPeers = (*api.Client)(nil)
 
-// Run rotates the CA. After a failure, repeat it on the same manager to continue. It does not start
+// Run rotates the CA. After a failure, repeat it where the error says. It does not start
 // while a member is unreachable.
 func (s CARotation) Run(ctx context.Context) error {
 	if n := s.Host.Record.Node; n.Kind != cluster.Manager {

@@ -79,7 +79,8 @@ func (b Ballot) publishedLag(a Answer) int64 {
 		return 0
 	}
 	// Its WAL beyond a fork is not that node's.
-	if a.Partition != nil {
+	wasKept := b.View.Elected.Epoch == set.Epoch && b.View.Elected.Follows(a.Position, a.History)
+	if a.Partition != nil && !wasKept {
 		has = min(has, a.Partition.Fork.LSN)
 	}
 	for _, fork := range b.View.Elected.Past {

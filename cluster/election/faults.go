@@ -34,16 +34,20 @@ const (
 
 // IsCuredBy reports whether the standby with that report would do better. A standby with a warning,
 // such as a recent failure of the application, does so only if the fault is local.
-//
-// own is the active node's report. A standby cannot compare its files with a broken folder, but the
-// active node still has its index.
+// own is the active node's report.
 func (f Fault) IsCuredBy(r cluster.Report, own cluster.FilesReport, m *cluster.Maintenance) bool {
 	if f == FolderFault {
 		works := !r.Files.At.IsZero() && r.Files.Problem == ""
-		lag, compared := own.Peers[r.Node]
-		return works && compared && max(lag.Changes, r.Files.Lacks.Changes) <= changesInFlight && !r.CollationsDiffer
+		_, compared := own.Peers[r.Node]
+		return works && compared && MissingChanges(r, own) <= changesInFlight && !r.CollationsDiffer
 	}
 	return r.Checks.Outside(m).Steady() && (r.Warning == "" || f == LocalAppFault && !r.CollationsDiffer)
+}
+
+// MissingChanges returns how many changes of files a standby lacks. It cannot compare its files with
+// a broken folder, but the active node, whose report is own, still has its index.
+func MissingChanges(r cluster.Report, own cluster.FilesReport) int {
+	return max(r.Files.Lacks.Changes, own.Peers[r.Node].Changes)
 }
 
 // AppObservation is what a node knows about its application.
