@@ -40,8 +40,8 @@ type ExportRequest struct {
 // timeline, so the directory cannot follow another node afterwards without a rewind.
 //
 // If some rows cannot be decoded, Export also copies the whole data directory and sets
-// Summary.Complete to false. The copy needs a stopped server (ErrRunning). If it does not fit, Export
-// saves the decoded rows, sets the directory aside, and returns ErrNoSpace.
+// Summary.Complete to false. The copy needs a stopped server (ErrRunning). If it does not fit,
+// Export saves the decoded rows, sets the directory aside, and returns ErrNoSpace.
 //
 // After any other error nothing is left behind: retry, or call SetAside to keep the directory. A
 // repeated call for the same changes returns the existing export.

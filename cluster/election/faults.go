@@ -44,8 +44,8 @@ func (f Fault) IsCuredBy(r cluster.Report, own cluster.FilesReport, m *cluster.M
 	return r.Checks.Outside(m).Steady() && (r.Warning == "" || f == LocalAppFault && !r.CollationsDiffer)
 }
 
-// MissingChanges returns how many changes of files a standby lacks. It cannot compare its files with
-// a broken folder, but the active node, whose report is own, still has its index.
+// MissingChanges returns how many changes of files a standby lacks. It cannot compare its files
+// with a broken folder, but the active node, whose report is own, still has its index.
 func MissingChanges(r cluster.Report, own cluster.FilesReport) int {
 	return max(r.Files.Lacks.Changes, own.Peers[r.Node].Changes)
 }
