@@ -158,8 +158,8 @@ func (s CARotation) inTurn(view cluster.View, names []string, what string, do fu
 	return nil
 }
 
-// order puts this node first, so that it knows of a rotation in progress. The managers follow,
-// because they sign for the others.
+// order lists the members for one step of a rotation: this node, the other managers, which sign for
+// the rest, and then the rest.
 func (s CARotation) order(view cluster.View) []string {
 	names := slices.Sorted(maps.Keys(view.Nodes))
 	rank := func(name string) int {

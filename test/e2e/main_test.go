@@ -93,6 +93,9 @@ func limited(t *testing.T) context.Context {
 	return ctx
 }
 
+// isRefusal reports whether a call has failed for another reason than its time limit.
+func isRefusal(err error) bool { return err != nil && !errors.Is(err, context.DeadlineExceeded) }
+
 // result is how a command ended.
 type result struct {
 	line     string

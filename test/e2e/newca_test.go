@@ -60,7 +60,7 @@ func TestNewCA(t *testing.T) {
 		t.Errorf("the epoch changed from %d to %d, want no failover", epoch, after.Epoch)
 	}
 	for what, use := range open {
-		if use() == nil {
+		if !isRefusal(use()) {
 			t.Errorf("the old certificate still works on an open connection to %s", what)
 		}
 	}

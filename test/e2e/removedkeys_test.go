@@ -139,7 +139,7 @@ func (g *testCluster) removeLostHost(t *testing.T, lost string, others ...string
 	r := g.cluster(t, by, "nodes", "remove", lost)
 	for _, member := range others {
 		eventually(t, member+" ends the replication connection of "+lost, func() error {
-			if _, err := open[member].Exec(limited(t), "IDENTIFY_SYSTEM").ReadAll(); err == nil {
+			if _, err := open[member].Exec(limited(t), "IDENTIFY_SYSTEM").ReadAll(); !isRefusal(err) {
 				return errors.New("the connection is still open")
 			}
 			return nil
