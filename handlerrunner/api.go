@@ -121,7 +121,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 
 // MayHandOver returns why HandOver would refuse target, or nil.
 func (h *Handler) MayHandOver(ctx context.Context, target string) error {
-	return retryWithoutConsul(ctx, func() error { return h.handOver.check(ctx, request{target: target}) })
+	return retryWithoutConsul(ctx, func() error { return h.handOver.check(ctx, request{target: target, manual: true}) })
 }
 
 // HandOver makes target the active node, or the best standby if target is empty. It returns when
@@ -133,6 +133,9 @@ func (h *Handler) HandOver(ctx context.Context, target, why string, skipFiles bo
 // Force elects this node even if it lacks acknowledged commits. It is for an operator who knows
 // that the nodes with those commits are lost. It fails while a node is active.
 func (h *Handler) Force(ctx context.Context) error {
+	if err := h.elector.checkVacant(ctx); err != nil {
+		return err
+	}
 	return h.handOver.submit(ctx, request{target: h.Node, forced: true})
 }
 

@@ -81,6 +81,22 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 	}, began)
 }
 
+// checkVacant fails if the elected node still serves. With an empty sync set it does so without the
+// lock, in failsafe mode. A silent node passes, because the operator vouches for that.
+func (e *elector) checkVacant(ctx context.Context) error {
+	view := e.view.get()
+	elected, member := view.Nodes[view.Elected.Node]
+	if !member || view.Leader.Held {
+		return nil // force judges the lock by a fresh view
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	if r, err := e.Peers.Report(ctx, elected); err == nil && r.Open {
+		return fmt.Errorf("%s is still active, although it does not reach Consul; repair its Consul agent, or shut that host down first", elected.Name)
+	}
+	return nil
+}
+
 // force elects this node, even if it lacks acknowledged commits.
 func (e *elector) force(ctx context.Context) error {
 	if !e.Kind.HasDatabase() {

@@ -335,12 +335,12 @@ func (h *handOver) check(ctx context.Context, r request) error {
 	if err != nil {
 		return fmt.Errorf("observe PostgreSQL on %s: %w", h.Node, err)
 	}
+	if isChosen := r.manual && r.target != ""; view.Paused() && !isChosen {
+		return errors.New("the cluster is paused: choose the next active node with 'understudy cluster set-active', or run 'understudy cluster resume' first")
+	}
 	if r.target != "" {
 		_, err := h.checkTarget(ctx, view, db, r.target)
 		return err
-	}
-	if view.Paused() {
-		return errors.New("the cluster is paused: choose the next active node with 'understudy cluster set-active', or run 'understudy cluster resume' first")
 	}
 	refused := []error{fmt.Errorf("no standby of %s can take over", h.Node)}
 	for _, other := range h.otherManagers(view) {
