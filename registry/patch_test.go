@@ -23,8 +23,8 @@ import (
 // Consul.
 const consulRPC, consulTLS, consulTLSInsecure = 0, 3, 7
 
-// TestConsulIsPatched tries what the edits in packaging/build-consul close. A Consul without them
-// fails every subtest.
+// TestConsulIsPatched tries the holes that the edits in packaging/build-consul close. A Consul
+// without them fails every subtest.
 func TestConsulIsPatched(t *testing.T) {
 	s := newTLSServer(t, "127.10.1.91")
 

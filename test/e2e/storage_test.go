@@ -17,10 +17,11 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-// TestStorage gives a node its own disk, makes the node active, and lets the disk fill up and hang.
+// TestStorage gives a node's database and Consul their own disks, and lets them fill up and hang.
 // It needs root.
 func TestStorage(t *testing.T) {
 	t.Parallel()
@@ -31,7 +32,11 @@ func TestStorage(t *testing.T) {
 	g := startCluster(t, "s", "127.65.1.11", 3)
 	before := g.waitHealthy(t, "node1", 3)
 	node := before.Standbys()[1]
-	disk := g.ownDisk(t, node)
+	disk, consulDisk := filepath.Dir(g.node(t, node).Postgres.DataDir), config.Paths(g.node(t, node).Root).ConsulData()
+	g.mustDev(t, "kill", node)
+	g.ownDisk(t, node, disk)
+	g.ownDisk(t, node, consulDisk)
+	g.mustDev(t, "start", node)
 	g.waitHealthy(t, "node1", 3)
 	for _, scenario := range []struct {
 		name string
@@ -46,6 +51,7 @@ func TestStorage(t *testing.T) {
 			return
 		}
 	}
+	t.Run("the disk of Consul's leader hangs", func(t *testing.T) { consulDiskHangs(t, g, node, consulDisk) })
 }
 
 // run runs a command on this machine.
@@ -58,11 +64,10 @@ func run(t *testing.T, argv ...string) {
 	}
 }
 
-// ownDisk moves a node's database to a separate 700 MB file system, and returns the mount point.
-func (g *testCluster) ownDisk(t *testing.T, node string) string {
+// ownDisk moves a directory of a node that is down to a separate 700 MB file system.
+func (g *testCluster) ownDisk(t *testing.T, node, disk string) {
 	t.Helper()
-	image, disk := filepath.Join(scratch, "disk-"+node), filepath.Dir(g.node(t, node).Postgres.DataDir)
-	g.mustDev(t, "kill", node)
+	image := filepath.Join(scratch, "disk-"+node+"-"+filepath.Base(disk))
 	if err := os.WriteFile(image, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -86,8 +91,6 @@ func (g *testCluster) ownDisk(t *testing.T, node string) string {
 	})
 	run(t, "cp", "-a", disk+".moved/.", disk)
 	run(t, "rm", "-r", disk+".moved")
-	g.mustDev(t, "start", node)
-	return disk
 }
 
 // waitStorageFails waits until nodes get reports the expected problem with a node's disk.
@@ -185,6 +188,34 @@ func diskHangs(t *testing.T, g *testCluster, node, disk string) {
 	if after.Active == node || after.Epoch != before.Epoch+1 {
 		t.Errorf("%s is active in epoch %d, want another node in the epoch after %d", after.Active, after.Epoch, before.Epoch)
 	}
+}
+
+// consulDiskHangs freezes the disk of Consul's leader, which is a standby. Raft's heartbeats need no
+// disk, so the other servers would never replace it, and no failover would be possible.
+func consulDiskHangs(t *testing.T, g *testCluster, node, disk string) {
+	before := g.waitHealthy(t, "node1", 3)
+	reg := valueOf(g.host(t, before.Active).Registry())(t)
+	defer reg.Close()
+	eventually(t, node+" has Consul's leader", func() error {
+		if _, leader := g.raftPeers(t, node); leader != node {
+			return errors.Join(fmt.Errorf("%s has it", leader), reg.Raft.Transfer(limited(t), node))
+		}
+		return nil
+	})
+	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // may be thawed
+	g.underWrites(t, func() {
+		run(t, "fsfreeze", "--freeze", disk)
+		began := time.Now()
+		g.mustDev(t, "kill", before.Active, "postgres")
+		eventually(t, "a node is active again", func() error {
+			if s, r := g.tryStatus(t, before.Active); s.Active == "" || s.Epoch <= before.Epoch {
+				return errors.New(r.String())
+			}
+			return nil
+		})
+		t.Logf("a node was active after %s", time.Since(began).Round(100*time.Millisecond))
+		run(t, "fsfreeze", "--unfreeze", disk)
+	})
 }
 
 // tryStatus returns a node's cluster status, if the node answers.
