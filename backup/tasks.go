@@ -161,6 +161,7 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if err != nil {
 		return "", err
 	}
+	b.Unmerged = r.isUnmerged(ctx, host, t.active()) // before the wait, which then covers what was merged
 	if err := r.waitForFiles(ctx, host, t.active()); err != nil {
 		return "", err
 	}
@@ -194,6 +195,18 @@ func (r *runner) position(ctx context.Context) wal.Position {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	return r.pg.Monitor.Observe(ctx).Position
+}
+
+// isUnmerged reports whether the active node may lack the last files of a former one.
+func (r *runner) isUnmerged(ctx context.Context, host *node.Host, active cluster.Node) bool {
+	if active.Name == r.self {
+		report, _ := host.Files()
+		return len(report.Unmerged) > 0
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	report, err := r.peers.Report(ctx, active)
+	return err != nil || len(report.Files.Unmerged) > 0
 }
 
 // waitForFiles returns when this node has every file that was written so far. It fails if a folder

@@ -22,6 +22,7 @@ type FilesReport struct {
 	Broken   bool                `json:"broken,omitempty"`   // a whole folder fails, as when it is not mounted
 	Warnings []string            `json:"warnings,omitempty"` // what an operator should look at
 	Unmerged []string            `json:"unmerged,omitempty"` // nodes whose last files may be missing
+	Held     []FilePath          `json:"held,omitempty"`     // folders with a held removal
 	PID      int                 `json:"pid,omitempty"`
 	At       time.Time           `json:"at"`
 

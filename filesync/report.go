@@ -88,7 +88,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 		folders.problems = append(folders.problems, fmt.Sprintf(
 			"%s has the folder %.100q, which this node lacks; make files: the same in understudy.yaml, and restart understudy-file-sync", role.active, id))
 	}
-	r.Problem, r.Broken = strings.Join(folders.problems, "; "), folders.broken
+	r.Problem, r.Broken, r.Held = strings.Join(folders.problems, "; "), folders.broken, folders.heldIn
 	if err := e.unlinked.problem(false); err != nil {
 		r.Unlinked = err.Error()
 	}
@@ -121,6 +121,7 @@ type folderStatus struct {
 	unhashed               cluster.FilesLag // large files that have changed
 	problems               []string
 	held                   []condition
+	heldIn                 []cluster.FilePath
 	unknownOwners          []replica.UnknownOwner
 }
 
@@ -143,6 +144,7 @@ func (e *Engine) folderStatus() (status folderStatus) {
 			status.conflicts += len(r.Conflicts())
 			status.unknownOwners = append(status.unknownOwners, r.UnknownOwners()...)
 			if r.Held() > 0 {
+				status.heldIn = append(status.heldIn, cluster.FilePath(f.Name))
 				status.held = append(status.held, condition{key: "held " + f.ID, message: fmt.Sprintf(
 					"the removal of %s from %[2]s is held, and the other nodes still have them. "+
 						"'understudy files confirm %[2]s' deletes them everywhere; 'understudy files refuse %[2]s' brings them back",

@@ -106,6 +106,9 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 	argv := []string{"backup", "--json", "--host=" + b.Node, "--time=" + b.At.UTC().Format(time.DateTime),
 		"--exclude=" + folders.TempPrefix + "*", "--tag=cluster=" + b.Cluster,
 		fmt.Sprintf("--tag=position=%d:%s", b.Position.Timeline, b.Position.LSN)}
+	if b.Unmerged {
+		argv = append(argv, "--tag=unmerged")
+	}
 	if len(b.Ignored) > 0 {
 		text, _ := json.Marshal(b.Ignored) // cannot fail for this type
 		// restic splits a tag at commas.
@@ -270,6 +273,8 @@ func readTag(b *backups.FileBackup, tag string) {
 		b.Users[number] = name
 	case "group":
 		b.Groups[number] = name
+	case "unmerged":
+		b.Unmerged = true
 	case "ignored":
 		text, _ := url.QueryUnescape(value)
 		_ = json.Unmarshal([]byte(text), &b.Ignored) // the backup is usable without

@@ -118,6 +118,7 @@ func (p *past) extractDatabase(ctx context.Context, e Extract, got *Extracted) e
 
 func (p *past) extractFiles(ctx context.Context, e Extract, got *Extracted) error {
 	only, dir := e.Path, got.Files
+	p.warnOfHeld(ctx)
 	files, err := p.files(ctx)
 	if err != nil {
 		return err

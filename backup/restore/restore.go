@@ -427,6 +427,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 		return Plan{}, err
 	}
 	from.warnOfRestore()
+	from.warnOfHeld(ctx)
 	from.warnOfRoots(wanted)
 	changes, err := h.changes(wanted, from.ignored(), from.spareUntil())
 	return Plan{from.point, changes, from.listedInDoubt(changes)}, err

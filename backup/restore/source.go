@@ -83,6 +83,25 @@ func (p *past) warnOfRestore() {
 		"To undo that restore, use the command that it has printed, or a time before it began")
 }
 
+// warnOfHeld warns of a held removal. The standbys still have those files, but not as versions, so
+// only their next backup brings them into a restore.
+func (p *past) warnOfHeld(ctx context.Context) {
+	if p.Registry == nil {
+		return
+	}
+	view, err := p.view(ctx)
+	if err != nil || !view.Leader.Held {
+		return
+	}
+	active, _ := p.report(ctx, view.Nodes[view.Leader.Node])
+	for _, folder := range p.folders() {
+		if slices.Contains(active.Files.Held, folder) {
+			p.Show.Note(fmt.Sprintf("warning: a removal from %[1]s is held, and a restore may miss the removed files that are newer than the last backup. "+
+				"First run 'understudy files refuse %[1]s', which brings them all back", folder))
+		}
+	}
+}
+
 // warnOfRoots warns of the roots that only this host has, or only the backups. wanted is the result
 // of files. A root may be in it only because a later backup or the present folder has that root.
 func (p *past) warnOfRoots(wanted []cluster.FileVersion) {
@@ -132,7 +151,7 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 		p.Show.Note("warning: the archive has no later commit; if there were any before the requested time, they are missing")
 	}
 	if err == nil && len(got.HalfDropped) > 0 {
-		p.Show.Note("warning: DROP DATABASE had begun by that time for " + strings.Join(got.HalfDropped, ", ") + "; to get it back, choose an earlier time")
+		p.Show.Note("warning: DROP DATABASE had begun by that time for " + cluster.OneLine(strings.Join(got.HalfDropped, ", ")) + "; to get it back, choose an earlier time")
 	}
 	return scratch, got, err
 }
@@ -183,14 +202,15 @@ func (p *past) ignored() []backups.Ignored {
 	return []backups.Ignored{p.point.Before.Ignored, p.point.After.Ignored}
 }
 
-// spareUntil returns the restored time if the result of files lacks what was created since the
-// backup before, or else zero. Without a cluster the present folders cannot stand in for a later
-// backup, because a fresh installation's files would then win over the saved ones.
+// spareUntil returns the restored time if the result of files may lack files of that time, or else
+// zero. Without a cluster the present folders cannot stand in for a later backup, because a fresh
+// installation's files would then win over the saved ones.
 func (p *past) spareUntil() time.Time {
-	if p.Registry != nil || p.point.After.ID != "" {
-		return time.Time{}
+	before, after := p.point.Before, p.point.After
+	if before.Unmerged || after.Unmerged || p.Registry == nil && after.ID == "" {
+		return p.point.At
 	}
-	return p.point.At
+	return time.Time{}
 }
 
 // withVanished adds the files that the backup before may have missed.
@@ -324,6 +344,10 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 		if err := restore(batch); err != nil {
 			return err
 		}
+	}
+	// restic preallocates. After a power cut, a file in the stage could have its size but no data.
+	if err := syncDisk(string(to)); err != nil {
+		return err
 	}
 	for _, f := range files {
 		if err := to.take(f, filepath.Join(dir, string(f.Path))); err != nil {

@@ -111,6 +111,32 @@ func TestRestoreGivesTheFolderItsOwnerAndMode(t *testing.T) {
 	}
 }
 
+// The active node has lost power with an upload that it had not sent. The upload arrived after the
+// backups, but its row is in the restored database.
+func TestRestoreKeepsAFileThatWasMergedLate(t *testing.T) {
+	t.Parallel()
+	ctx, h := t.Context(), newHost(t)
+	folder, at := filepath.Join(h.Layout.Root, "data"), time.Now().Add(-time.Hour)
+	h.Config.Files = []config.Folder{{Path: folder}}
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, errors.Join(os.Mkdir(folder, 0o755), repo.Init(ctx)))
+	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "b", At: at, Unmerged: true}, h.Layout.Root, []string{"data"}, func(string) {}))
+	all, err := repo.List(ctx)
+	late, later := folder+"/new/merged late", folder+"/new/written later"
+	must(t, errors.Join(err, os.Mkdir(folder+"/new", 0o755), os.WriteFile(late, nil, 0o644), os.WriteFile(later, nil, 0o644),
+		os.Chtimes(late, time.Time{}, at.Add(-time.Minute))))
+
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, point: backup.Point{At: all[0].At, Before: all[0], After: all[0]},
+		work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
+	wanted, err := from.files(ctx)
+	must(t, err)
+	changes, err := h.changes(wanted, nil, from.spareUntil())
+	must(t, errors.Join(err, install(h.Layout.Root, changes, from.work, t.TempDir(), func(string) {})))
+	if doubt := from.listedInDoubt(changes); !exists(late) || exists(later) || !slices.Equal(doubt, []cluster.FilePath{"/data/new/merged late"}) {
+		t.Errorf("the late file stays: %t; the later one: %t; in doubt: %q", exists(late), exists(later), doubt)
+	}
+}
+
 // filesOnly is a backup without a database.
 type filesOnly struct {
 	oneFile

@@ -50,6 +50,9 @@ type FileBackup struct {
 	Groups map[int]string `json:"-"`
 
 	Ignored Ignored `json:"-"` // empty in backups of earlier builds
+
+	// Unmerged is set if the last files of a former active node may not have arrived yet.
+	Unmerged bool `json:"-"`
 }
 
 // Ignored holds the ignore patterns of each folder that has any. A backup or a snapshot may lack
