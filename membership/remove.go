@@ -75,9 +75,16 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	return nil
 }
 
-// checkQuorum asks the voters' APIs, because Consul's gossip takes long to notice a dead host.
+// checkQuorum counts the voters whose Consul agent is alive. It also asks their APIs, because
+// Consul's gossip takes long to notice a dead host.
 func (r Removal) checkQuorum(ctx context.Context, view cluster.View, name string) error {
-	others := slices.DeleteFunc(view.Voters(), func(voter string) bool { return voter == name || !r.answers(ctx, view.Nodes[voter]) })
+	alive, err := r.Registry.Gossip.Alive(ctx)
+	if err != nil {
+		return err
+	}
+	others := slices.DeleteFunc(view.Voters(), func(voter string) bool {
+		return voter == name || !slices.Contains(alive, voter) || !r.answers(ctx, view.Nodes[voter])
+	})
 	return view.CheckQuorumWithout(name, others)
 }
 
