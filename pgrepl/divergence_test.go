@@ -352,3 +352,26 @@ func TestKeepNeedsFewConnections(t *testing.T) {
 	}
 	must(t, a.Divergence.Keep(ctx))
 }
+
+// The slots are lost under an open transaction, which writes before the fork and commits after it.
+func TestExportOfACommitWhoseRowsPrecedeTheScan(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.15.201")
+	n.sql(t, "create table orders (id int primary key)")
+	n.forkHere(t)
+	c, err := pgx.Connect(ctx, n.DSN())
+	must(t, err)
+	defer c.Close(ctx)
+	_, err = c.Exec(ctx, "begin; insert into orders values (1)")
+	must(t, err)
+	n.sql(t, "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_type = 'logical'")
+	n.sql(t, "insert into orders values (2)") // flushes the WAL
+	fork := n.Monitor.Observe(ctx).Position
+	_, err = c.Exec(ctx, "commit")
+	must(t, err)
+	n.Stop(t)
+	if sum := n.export(t, fork, t.TempDir()); sum.Complete || sum.Physical == "" {
+		t.Errorf("the export lacks the commit, and is complete or has no copy: %+v", sum)
+	}
+}

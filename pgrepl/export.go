@@ -160,6 +160,10 @@ func (e *exporter) gather(ctx context.Context) error {
 			return fmt.Errorf("database %s: %w", d.name, err)
 		}
 	}
+	// The scan begins where the slots do. So only a database without one can hide earlier writes.
+	if unclear := e.scan.Unclear; len(unclear) > 0 && slices.ContainsFunc(list, func(d database) bool { return !e.covers(uint32(d.oid), unclear[0]) }) {
+		e.missing("%d transactions may have written before their slot begins", len(unclear))
+	}
 	return nil
 }
 
@@ -248,10 +252,13 @@ func changesLargeObjects(s divergence.Schema) bool {
 // decodable reports whether the slots cover a transaction. If such a transaction changed the schema
 // and decoded to nothing, it only rewrote a table.
 func (e *exporter) decodable(c divergence.Commit) bool {
-	return !slices.ContainsFunc(c.Databases(), func(db uint32) bool {
-		from, ok := e.held[db]
-		return !ok || c.LSN < from
-	})
+	return !slices.ContainsFunc(c.Databases(), func(db uint32) bool { return !e.covers(db, c.LSN) })
+}
+
+// covers reports whether the slot of a database holds the commits from an LSN on.
+func (e *exporter) covers(db uint32, commit wal.LSN) bool {
+	from, ok := e.held[db]
+	return ok && from <= commit
 }
 
 func (e *exporter) missing(format string, args ...any) {
