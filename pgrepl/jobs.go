@@ -37,10 +37,19 @@ func (a *Access) OpenJobs(ctx context.Context, database string) (_ *pgxpool.Conf
 	maps.Copy(conf.ConnConfig.RuntimeParams, map[string]string{
 		"application_name": "understudy jobs", "search_path": JobsSchema, "synchronous_commit": "on", "client_encoding": "UTF8",
 	})
+	conf.AfterConnect = func(ctx context.Context, c *pgx.Conn) error { // the name may lead to another database by now
+		_, err := c.Exec(ctx, "do $$ begin "+jobsOwnerSQL+" end $$")
+		return err
+	}
 	return conf, nil
 }
 
-// jobsSQL refuses a schema that somebody else has prepared, because its code would run as JobsRole.
+// jobsOwnerSQL refuses a schema that somebody else has prepared, because its code would run as
+// JobsRole.
+const jobsOwnerSQL = `if (select nspowner from pg_namespace where nspname = '` + JobsSchema + `') is distinct from '` + JobsRole + `'::regrole then
+	raise 'the schema ` + JobsSchema + ` belongs to another role; drop or rename it';
+end if;`
+
 const jobsSQL = `do $$ begin
 	if to_regrole('` + JobsRole + `') is null then
 		create role ` + JobsRole + ` login;
@@ -49,7 +58,5 @@ const jobsSQL = `do $$ begin
 		execute format('grant connect on database %I to ` + JobsRole + `', current_database());
 	end if;
 	create schema if not exists ` + JobsSchema + ` authorization ` + JobsRole + `;
-	if (select nspowner from pg_namespace where nspname = '` + JobsSchema + `') <> '` + JobsRole + `'::regrole then
-		raise 'the schema ` + JobsSchema + ` belongs to another role; drop or rename it';
-	end if;
+	` + jobsOwnerSQL + `
 end $$`

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"time"
 )
@@ -87,7 +88,9 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 	if err != nil {
 		return "", err
 	}
-	if err = a.writeAllowed(rules); err == nil {
+	if problem = findCertRule(from.HBA, string(rules.HBA)); problem != "" {
+		problem += "; the former rules stay until you " + certRuleRemedy
+	} else if err = a.writeAllowed(rules); err == nil {
 		problem, err = a.findError(ctx, from)
 	}
 	if problem != "" {
@@ -98,6 +101,22 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 	}
 	a.mustReload.Store(true)
 	return "", a.user.writeFile(a.cfg.acceptedFile(), text, 0o600)
+}
+
+// certRule matches a rule that asks for nothing but a client certificate.
+var certRule = regexp.MustCompile(`^\s*hostssl(\s+\S+){3,}\s+(cert|trust\s+clientcert=\S+)(\s|$)`)
+
+const certRuleRemedy = "use a password there, such as scram-sha-256"
+
+// findCertRule describes the first rule that admits a client by the common name in its certificate,
+// or returns "". PostgreSQL trusts the cluster's CA, and a witness can get any name from that.
+func findCertRule(file, hba string) string {
+	for i, line := range strings.Split(hba, "\n") {
+		if line, _, _ = strings.Cut(line, "#"); certRule.MatchString(line) && !strings.Contains(line, "clientname=DN") {
+			return fmt.Sprintf("line %d of %s admits clients by certificate, but understudy replaces PostgreSQL's CA with the cluster's", i+1, file)
+		}
+	}
+	return ""
 }
 
 // writeAllowed writes our files with clients allowed. The caller holds a.mu.

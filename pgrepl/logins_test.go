@@ -1,0 +1,78 @@
+package pgrepl_test
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// A witness can get a certificate for any node name, such as postgres.
+func TestCertificateOfAMemberIsNoDatabaseUser(t *testing.T) {
+	t.Parallel()
+	ctx, ca := ctxOf(t), pgtest.NewCA(t)
+	a := newPrimary(t, ca, "node-a", "127.10.2.11")
+	write := func(file, hba string) {
+		must(t, os.WriteFile(filepath.Join(filepath.Dir(file), "pg_hba.conf"), []byte(hba), 0o644))
+	}
+	write(a.Instance.ConfigFile, "local all postgres trust\n")
+	_, err := a.Access.RefreshRules(ctx)
+	must(t, err)
+	write(a.Instance.ConfigFile, "local all postgres trust\nhostssl all all all cert\n")
+	if problem, err := a.Access.RefreshRules(ctx); err != nil || !strings.HasPrefix(problem, "line 2 of ") {
+		t.Errorf("the problem is %q, %v", problem, err)
+	}
+	if _, err := connectWith(t, a, ca.Issue(t, "postgres", "127.10.2.12", "witness"), "dbname=postgres user=postgres"); err == nil {
+		t.Error("the witness has logged in as the superuser")
+	}
+
+	b := bareNode(t, ca, "node-b", "127.10.2.12")
+	for rule, problems := range map[string]int{
+		"hostssl all all 10.0.0.0 255.0.0.0 cert map=m":                 1,
+		"hostssl all all all trust clientcert=verify-ca":                1,
+		"hostssl all all all cert clientname=DN map=m":                  0,
+		"hostssl cert cert all scram-sha-256 clientcert=verify-full":    0,
+		"hostssl all all all scram-sha-256 # no longer the method cert": 0,
+	} {
+		write(b.ConfigFile, rule+"\n")
+		if got := b.Setup.Preflight(ctx); len(got) != problems {
+			t.Errorf("%s: got %q, want %d problems", rule, got, problems)
+		}
+	}
+}
+
+// The owner of the jobs' database swaps it for another after OpenJobs has checked it.
+func TestJobQueueRefusesASwappedDatabase(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.sql(t, "create role app login createdb")
+	asApp := func(database string, statements ...string) {
+		c, err := pgx.Connect(ctx, fmt.Sprintf("host=%s port=%d user=app dbname=%s sslmode=disable", a.Instance.Address, a.Instance.Port, database))
+		must(t, err)
+		defer c.Close(ctx)
+		for _, s := range statements {
+			_, err := c.Exec(ctx, s)
+			must(t, err)
+		}
+	}
+	asApp("postgres", "create database app", "create database forged")
+	asApp("forged", "create schema understudy_jobs", "grant all on schema understudy_jobs to public")
+	conf, err := a.Access.OpenJobs(ctx, "app")
+	must(t, err)
+	pool, err := pgxpool.NewWithConfig(ctx, conf)
+	must(t, err)
+	defer pool.Close()
+	must(t, pool.Ping(ctx))
+	pool.Reset()
+	asApp("postgres", "alter database app rename to former", "alter database forged rename to app")
+	if err := pool.Ping(ctx); err == nil || !strings.Contains(err.Error(), "belongs to another role") {
+		t.Errorf("a session in the forged database: got %v", err)
+	}
+}
