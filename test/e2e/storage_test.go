@@ -190,8 +190,8 @@ func diskHangs(t *testing.T, g *testCluster, node, disk string) {
 	}
 }
 
-// consulDiskHangs freezes the disk of Consul's leader, which is a standby. Raft's heartbeats need no
-// disk, so the other servers would never replace it, and no failover would be possible.
+// consulDiskHangs freezes the disk of Consul's leader, which is a standby. Raft's heartbeats need
+// no disk, so the other servers would never replace it, and no failover would be possible.
 func consulDiskHangs(t *testing.T, g *testCluster, node, disk string) {
 	before := g.waitHealthy(t, "node1", 3)
 	reg := valueOf(g.host(t, before.Active).Registry())(t)
