@@ -170,6 +170,8 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 		}
 	}
 	switch {
+	case p.After.Unmerged:
+		fmt.Fprintln(w, "           The backups of that time may lack the last files of a former active node.")
 	case p.Before.At.Equal(p.At):
 		fmt.Fprintln(w, "           This is a consistent point: the files were backed up at that time.")
 	case inCluster:

@@ -368,7 +368,7 @@ func TestExportOfACommitWhoseRowsPrecedeTheScan(t *testing.T) {
 	n.sql(t, "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_type = 'logical'")
 	n.sql(t, "insert into orders values (2)") // flushes the WAL
 	fork := n.Monitor.Observe(ctx).Position
-	_, err = c.Exec(ctx, "commit")
+	_, err = c.Exec(ctx, "comment on table orders is 'no row'; commit")
 	must(t, err)
 	n.Stop(t)
 	if sum := n.export(t, fork, t.TempDir()); sum.Complete || sum.Physical == "" {

@@ -38,7 +38,7 @@ func (a *Access) OpenJobs(ctx context.Context, database string) (_ *pgxpool.Conf
 		"application_name": "understudy jobs", "search_path": JobsSchema, "synchronous_commit": "on", "client_encoding": "UTF8",
 	})
 	conf.AfterConnect = func(ctx context.Context, c *pgx.Conn) error { // the name may lead to another database by now
-		_, err := c.Exec(ctx, "do $$ begin "+jobsOwnerSQL+" end $$")
+		_, err := c.Exec(ctx, "do $$ begin set local search_path = pg_catalog; "+jobsOwnerSQL+" end $$")
 		return err
 	}
 	return conf, nil

@@ -36,7 +36,8 @@ func TestCertificateOfAMemberIsNoDatabaseUser(t *testing.T) {
 	for rule, problems := range map[string]int{
 		"hostssl all all 10.0.0.0 255.0.0.0 cert map=m":                 1,
 		"hostssl all all all trust clientcert=verify-ca":                1,
-		"hostssl all all all cert clientname=DN map=m":                  0,
+		"hostssl all all all cert clientname=DN map=m":                  1,
+		"hostssl all all all \\\n \"cert\"":                             1,
 		"hostssl cert cert all scram-sha-256 clientcert=verify-full":    0,
 		"hostssl all all all scram-sha-256 # no longer the method cert": 0,
 	} {
@@ -63,7 +64,9 @@ func TestJobQueueRefusesASwappedDatabase(t *testing.T) {
 		}
 	}
 	asApp("postgres", "create database app", "create database forged")
-	asApp("forged", "create schema understudy_jobs", "grant all on schema understudy_jobs to public")
+	asApp("forged", "create schema understudy_jobs", "grant all on schema understudy_jobs to public",
+		"create function understudy_jobs.yes(oid, regrole) returns bool language sql as 'select true'",
+		"create operator understudy_jobs.= (leftarg = oid, rightarg = regrole, function = understudy_jobs.yes)")
 	conf, err := a.Access.OpenJobs(ctx, "app")
 	must(t, err)
 	pool, err := pgxpool.NewWithConfig(ctx, conf)

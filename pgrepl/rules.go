@@ -104,15 +104,21 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 }
 
 // certRule matches a rule that asks for nothing but a client certificate.
-var certRule = regexp.MustCompile(`^\s*hostssl(\s+\S+){3,}\s+(cert|trust\s+clientcert=\S+)(\s|$)`)
+var certRule = regexp.MustCompile(`^\s*hostssl(\s+\S+){3,}\s+(cert|trust\s.*clientcert=\S+)(\s|$)`)
 
 const certRuleRemedy = "use a password there, such as scram-sha-256"
 
-// findCertRule describes the first rule that admits a client by the common name in its certificate,
-// or returns "". PostgreSQL trusts the cluster's CA, and a witness can get any name from that.
+// findCertRule describes the first rule that admits a client by its certificate alone, or returns
+// "". PostgreSQL trusts the cluster's CA, and a witness can get any name from that.
 func findCertRule(file, hba string) string {
-	for i, line := range strings.Split(hba, "\n") {
-		if line, _, _ = strings.Cut(line, "#"); certRule.MatchString(line) && !strings.Contains(line, "clientname=DN") {
+	var rule string
+	for i, line := range strings.Split(strings.ReplaceAll(hba, `"`, ""), "\n") {
+		start, continues := strings.CutSuffix(strings.TrimSuffix(line, "\r"), `\`)
+		if rule += start; continues {
+			continue
+		}
+		line, _, _ = strings.Cut(rule, "#")
+		if rule = ""; certRule.MatchString(line) {
 			return fmt.Sprintf("line %d of %s admits clients by certificate, but understudy replaces PostgreSQL's CA with the cluster's", i+1, file)
 		}
 	}

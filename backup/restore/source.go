@@ -174,7 +174,10 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 	if err != nil {
 		return nil, err
 	}
-	if p.point.After.ID != "" {
+	isUnmerged := p.point.After.Unmerged && p.Registry != nil
+	if isUnmerged {
+		after.EndedBy = time.Now() // it may have missed any version
+	} else if p.point.After.ID != "" {
 		after.EndedBy = backups.EndedBy(p.point.Files, p.point.After, time.Now())
 	} else if p.Registry != nil {
 		after.At = time.Now()
@@ -194,6 +197,15 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		before = p.withVanished(ctx, before)
 	}
 	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
+	if isUnmerged {
+		present, err := p.walk()
+		if err != nil {
+			return nil, err
+		}
+		var late []cluster.FilePath
+		files, late = backups.WithMergedLate(p.point.At, files, present, p.folders())
+		p.inDoubt = slices.Compact(slices.Sorted(slices.Values(append(p.inDoubt, late...))))
+	}
 	return p.withRevisions(ctx, files)
 }
 
@@ -206,8 +218,7 @@ func (p *past) ignored() []backups.Ignored {
 // zero. Without a cluster the present folders cannot stand in for a later backup, because a fresh
 // installation's files would then win over the saved ones.
 func (p *past) spareUntil() time.Time {
-	before, after := p.point.Before, p.point.After
-	if before.Unmerged || after.Unmerged || p.Registry == nil && after.ID == "" {
+	if after := p.point.After; p.Registry == nil && (after.ID == "" || after.Unmerged) {
 		return p.point.At
 	}
 	return time.Time{}

@@ -112,7 +112,7 @@ func TestRestoreGivesTheFolderItsOwnerAndMode(t *testing.T) {
 }
 
 // The active node has lost power with an upload that it had not sent. The upload arrived after the
-// backups, but its row is in the restored database.
+// backups, but its row is in the restored database. The host has no cluster any more.
 func TestRestoreKeepsAFileThatWasMergedLate(t *testing.T) {
 	t.Parallel()
 	ctx, h := t.Context(), newHost(t)

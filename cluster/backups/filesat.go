@@ -90,6 +90,24 @@ func WithVanished(backup, previous Listing, folders []cluster.FilePath) Listing 
 	return backup
 }
 
+// WithMergedLate corrects the result of FilesAt if the backups lack the last files of a former
+// active node. Those have arrived since, with their old mtime. So it prefers each present file of a
+// folder that was written by the time, and after the chosen content. That file is in doubt.
+func WithMergedLate(at time.Time, files, present []cluster.FileVersion, folders []cluster.FilePath) (_ []cluster.FileVersion, inDoubt []cluster.FilePath) {
+	chosen, dirs := byPath(files), map[cluster.FilePath][]*content{}
+	for _, f := range present {
+		old, isChosen := chosen[f.Path]
+		switch {
+		case f.Mode.IsDir() && !isChosen:
+			dirs[f.Path] = []*content{{FileVersion: f}}
+		case f.Mode.IsDir() || f.Written.After(at) || !isInFolder(f.Path, folders) || isBelowFile(f.Path, chosen):
+		case !isChosen || !old.Mode.IsDir() && old.Written.Before(f.Written):
+			chosen[f.Path], inDoubt = f, append(inDoubt, f.Path)
+		}
+	}
+	return withParents(chosen, dirs), inDoubt
+}
+
 // nearestAbove returns the nearest of the files above a name, or the zero value.
 func nearestAbove(name cluster.FilePath, files map[cluster.FilePath]cluster.FileVersion) cluster.FileVersion {
 	for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {

@@ -85,7 +85,7 @@ type Scan struct {
 	// MayMissLast is set if a transaction committed after Last that may have changed data before
 	// the scanned WAL.
 	MayMissLast bool
-	// Unclear has the commits after After that changed no data in the scanned WAL, but may have
+	// Unclear has the commits after After that changed no rows in the scanned WAL, but may have
 	// done so before it.
 	Unclear []wal.LSN
 
@@ -300,7 +300,7 @@ func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 		s.Commits = append(s.Commits, c)
 	}
 	beganInside := s.NextXID != 0 && int32(xid-s.NextXID) >= 0
-	if !beganInside && !c.own && !c.ChangesData() {
+	if !beganInside && !c.own && !c.ChangesRows() {
 		s.Unclear = append(s.Unclear, lsn)
 	}
 	s.MayMissLast = !c.ChangesData() && (s.MayMissLast || !beganInside)
