@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -274,7 +275,7 @@ func (s *session) flush(ctx context.Context) error {
 			return err
 		}
 	}
-	return s.large.flush(ctx)
+	return cmp.Or(s.large.flush(ctx), s.ctx.Err()) // a session that has ended sees no changes
 }
 
 func (s *session) prune() error {

@@ -203,7 +203,7 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 		db.Standbys = p.standbys()
 	} else if s := p.source(); s != nil {
 		ahead := s.h.clockOffset - p.h.clockOffset
-		db.Streaming, db.Upstream, db.Lag, db.Ahead = true, p.upstream, int64(s.lsn()-p.lsn()), &ahead
+		db.Streaming, db.Upstream, db.Lag, db.Ahead = true, p.upstream, db.Lag+int64(s.lsn()-p.lsn()), &ahead
 	}
 	return db, nil
 }

@@ -16,13 +16,14 @@ const segmentSize = 16 << 20
 type replay struct {
 	backlog     time.Duration // the time that replay needs; a restart begins it again
 	replayBegan time.Time
-	conflict    bool // a query blocks replay
-	paused      bool // an operator has paused replay
-	lowLimit    bool // max_connections is configured lower than on the primary
-	needsStart  bool // replay has paused for that reason
-	notDiverged bool // a rewind has found nothing to do
-	tornRecord  bool // the received WAL ends inside a record
-	tornSegment bool // and at the end of a segment; that prevents streaming, even after a restart
+	unreplayed  int64 // bytes that it reports as lag, while it keeps streaming
+	conflict    bool  // a query blocks replay
+	paused      bool  // an operator has paused replay
+	lowLimit    bool  // max_connections is configured lower than on the primary
+	needsStart  bool  // replay has paused for that reason
+	notDiverged bool  // a rewind has found nothing to do
+	tornRecord  bool  // the received WAL ends inside a record
+	tornSegment bool  // and at the end of a segment; that prevents streaming, even after a restart
 
 	startTakes time.Duration // the crash recovery of the next start
 	readyAt    time.Time
@@ -76,6 +77,7 @@ func (p *fakePG) erasesTornRecord(up cluster.Upstream) bool {
 
 func (p *fakePG) observeReplay(db *cluster.Database) {
 	db.Replayed = p.lsn() - wal.LSN(p.remaining()/(10*time.Millisecond))
+	db.Lag = p.unreplayed
 	db.ReplayBlocked = p.conflict || p.paused || p.needsStart
 	if p.needsStart {
 		db.LowLimit = "max_connections"

@@ -379,8 +379,9 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if problem := h.worseThanHere(r); problem != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
 	}
+	replaysInTime := r.LagBytes == nil || *r.LagBytes <= maxReplayLag
 	for _, s := range db.Standbys {
-		if s.Name == target && s.Flushed+caughtUpLag >= db.Position.LSN {
+		if s.Name == target && replaysInTime && s.Flushed+caughtUpLag >= db.Position.LSN {
 			return r, nil
 		}
 	}

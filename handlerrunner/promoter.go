@@ -18,6 +18,8 @@ const (
 	// promoteTimeout is how long a promotion may take after replay last advanced, or after its
 	// standbys were last worth waiting for.
 	promoteTimeout = 30 * time.Second
+	// hungAfter is how long a promotion may take to end after its timeout.
+	hungAfter = 5 * time.Second
 	// standbysTimeout is how long a promotion in sync_mode available waits for standbys. Then the
 	// node opens to clients without them.
 	standbysTimeout = 3 * time.Second
@@ -60,11 +62,29 @@ func (p *promoter) promote(ctx context.Context) error {
 	view := p.view.get()
 	ctx, cancel := p.db.replay.withTimeout(ctx, view.Options(p.Node).Stretch(promoteTimeout))
 	defer cancel()
-	if err := p.open(ctx, view); err != nil {
+	ended := make(chan struct{})
+	go p.giveUpIfHung(ctx, ended)
+	err := p.open(ctx, view)
+	if close(ended); err != nil {
 		return fmt.Errorf("promote: %w", err)
 	}
 	// Until a checkpoint, pg_rewind on other nodes would see the old timeline in pg_control.
 	return p.Postgres.Checkpoint(ctx)
+}
+
+// giveUpIfHung lets the lease run out if a promotion does not end with its context. A write to a
+// hung disk cannot be interrupted, and may block the driver too.
+func (p *promoter) giveUpIfHung(ctx context.Context, ended <-chan struct{}) {
+	select {
+	case <-ended:
+		return
+	case <-ctx.Done():
+	}
+	select {
+	case <-ended:
+	case <-time.After(hungAfter):
+		p.lock.lease.stopRenewing()
+	}
 }
 
 // open takes the lock, ends recovery, waits for standbys, publishes the sync set, and lets clients

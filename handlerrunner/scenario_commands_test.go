@@ -205,6 +205,9 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.lagBy(d)
 		return err
 	},
+	"replay-behind": func(_ *world, h *host, _ []string) error { h.pg.unreplayed = 1 << 30; return nil },
+	// The system's disk hangs from an event of that kind on, whatever the caller's context says.
+	"hang-disk-at": func(_ *world, h *host, args []string) error { h.hangAt = args[0]; return nil },
 	"show-kept": func(w *world, h *host, _ []string) error {
 		w.note(h.name, "has released most of its WAL: %v", h.pg.keptFrom > h.pg.lsn()/2)
 		return nil

@@ -36,6 +36,12 @@ func (j *fakeJournal) Write(kind string, epoch cluster.Epoch, message string, da
 	w := j.h.w
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if kind == j.h.hangAt {
+		w.mu.Unlock()
+		<-w.ctx.Done()
+		w.mu.Lock()
+		return
+	}
 	if j.h.dead {
 		return
 	}

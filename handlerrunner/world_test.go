@@ -72,6 +72,7 @@ type host struct {
 	leaves    int
 	dieAt     string // the kind of event at which it loses power
 	isolateAt string // the kind of event at which it becomes unreachable
+	hangAt    string // the kind of event at which its disk hangs
 
 	dead        bool          // no power
 	thaw        chan struct{} // if set, the host is frozen until this is closed

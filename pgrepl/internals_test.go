@@ -1,6 +1,9 @@
 package pgrepl
 
-import "context"
+import (
+	"context"
+	"time"
+)
 
 // SumTables lets a test change the schema between the snapshot and the reads.
 var SumTables = sumTables
@@ -9,4 +12,13 @@ var SumTables = sumTables
 func StartPrivate(ctx context.Context, s *Server) (end func() error, err error) {
 	p, err := startPrivate(ctx, s.Data, s.sessions)
 	return p.end, err
+}
+
+// LogInEvery shortens the interval of a monitor's test logins.
+func LogInEvery(m *Monitor, d time.Duration) { m.logins.interval = d }
+
+// Generation returns how often the dynamic configuration was written.
+func Generation(s *Server) (int, error) {
+	d, err := s.Access.settings.readDynamic()
+	return d.generation, err
 }

@@ -24,6 +24,7 @@ type Monitor struct {
 	data     *DataDir
 	access   *Access
 
+	logins    loginWatch
 	replaying atomic.Pointer[stream]       // last stream whose timeline replay had reached
 	receiver  atomic.Pointer[seenReceiver] // of a server that starts
 }
@@ -152,10 +153,15 @@ func (m *Monitor) Ping(ctx context.Context) error {
 	return c.Close()
 }
 
-// Select1 checks that the server answers a trivial query.
+// Select1 checks that the server answers a trivial query, and that it has admitted a new session
+// lately. Call it regularly.
 func (m *Monitor) Select1(ctx context.Context) (err error) {
 	defer wrap(&err, "select 1")
-	return m.sessions.sql(ctx, "select 1")
+	if err := m.sessions.sql(ctx, "select 1"); err != nil {
+		m.logins.forget()
+		return err
+	}
+	return m.logins.check(m.sessions)
 }
 
 // Hold opens a session and blocks until it ends, because the postmaster or its own backend exits.

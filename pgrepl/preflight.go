@@ -153,6 +153,11 @@ func userName(uid int) string {
 // maxSocketPath is the kernel's limit for the path of a Unix socket.
 const maxSocketPath = 107
 
+func isLink(file string) bool {
+	_, err := os.Readlink(file)
+	return err == nil
+}
+
 func isMountPoint(dir string) bool {
 	a, err1 := os.Stat(dir)
 	b, err2 := os.Stat(filepath.Dir(dir))
@@ -176,6 +181,9 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	problems = append(problems, s.settings.overrides()...)
 	if s.data.isHalfRewound() {
 		add(ErrRewinding.Error(), `replace the database with an empty one; see "Empty a host" in docs/guides/remove.md`)
+	}
+	if dir := filepath.Join(s.cfg.DataDir, "pg_wal"); isMountPoint(dir) || isLink(dir) {
+		add(dir+" is a symbolic link or a mount point", "stop PostgreSQL and move the WAL into the data directory: no check would notice if that disk hangs")
 	}
 	if links, err := os.ReadDir(filepath.Join(s.cfg.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
 		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone cannot copy tablespaces")

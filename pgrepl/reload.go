@@ -22,6 +22,7 @@ type Settings struct {
 
 	mu      sync.Mutex // held while the dynamic file is changed
 	applied int        // last generation seen in effect; guarded by mu
+	written *pending   // the last change; guarded by mu
 
 	sharedLoaded atomic.Bool // the server is known to have read the shared file, or will at its start
 }
@@ -35,11 +36,21 @@ func (s *Settings) readDynamic() (dynamic, error) {
 	return parseDynamic(string(text)), nil
 }
 
-// pending is a configuration change that the server may not have read yet. The zero value is a
-// change that is already in effect.
+// pending is a configuration change that the server may not have read yet. nil is a change that is
+// already in effect.
 type pending struct {
-	generation int
-	synced     <-chan error // receives the result of fsync
+	file   dynamic
+	synced chan struct{} // closed after fsync
+	err    error         // of fsync
+}
+
+func (p *pending) hasFailed() bool {
+	select {
+	case <-p.synced:
+		return p.err != nil
+	default:
+		return false
+	}
 }
 
 // change edits the dynamic configuration and requests a reload; waitApplied waits for it. Without a
@@ -47,22 +58,19 @@ type pending struct {
 //
 // It skips an edit that is already in effect. In an election every node sends each standby the same
 // request, while writes wait.
-func (s *Settings) change(ctx context.Context, edit func(*dynamic)) (pending, error) {
+func (s *Settings) change(ctx context.Context, edit func(*dynamic)) (*pending, error) {
 	if s.isApplied(edit) && s.sessions.sql(ctx, "select") == nil {
-		return pending{}, nil
+		return nil, nil
 	}
-	generation, sync, err := s.edit(edit)
+	p, err := s.edit(edit)
 	if err != nil {
-		return pending{}, err
+		return nil, err
 	}
-	// Sync in the background. The disk may be slow during a failover, and the server reads the file
-	// from the page cache.
-	synced := make(chan error, 1)
-	go func() { synced <- sync() }()
 	if err := s.reload(ctx); err != nil {
-		return pending{}, errors.Join(err, <-synced)
+		<-p.synced
+		return nil, errors.Join(err, p.err)
 	}
-	return pending{generation, synced}, nil
+	return p, nil
 }
 
 // apply is change followed by waitApplied.
@@ -90,27 +98,42 @@ func (s *Settings) isApplied(edit func(*dynamic)) bool {
 	return err == nil && after == d && d.generation == s.applied && s.data.checkOverridden() == nil
 }
 
-func (s *Settings) edit(edit func(*dynamic)) (generation int, sync func() error, err error) {
+// edit writes the next generation of the file. A caller that repeats an unfinished change gets that
+// change again. Otherwise it would never succeed on a disk that is slower than its timeout.
+func (s *Settings) edit(edit func(*dynamic)) (*pending, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	isOverridden := s.data.checkOverridden() != nil
 	if err := s.data.resetOverridden(); err != nil {
-		return 0, nil, err
+		return nil, err
 	}
 	d, err := s.readDynamic()
 	if err != nil {
-		return 0, nil, err
+		return nil, err
+	}
+	before := d
+	edit(&d)
+	if p := s.written; p != nil && p.file == d && d == before && d.generation != s.applied && !p.hasFailed() && !isOverridden {
+		return p, nil
 	}
 	d.generation++
-	edit(&d)
-	sync, err = s.user.replaceEvenIfFull(s.cfg.dynamicFile(), d.text(), 0o640)
-	return d.generation, sync, err
+	sync, err := s.user.replaceEvenIfFull(s.cfg.dynamicFile(), d.text(), 0o640)
+	if err != nil {
+		return nil, err
+	}
+	// Sync in the background. The disk may be slow during a failover, and the server reads the file
+	// from the page cache.
+	p := &pending{file: d, synced: make(chan struct{})}
+	go func() { p.err = sync(); close(p.synced) }()
+	s.written = p
+	return p, nil
 }
 
 // waitApplied waits until the postmaster has reloaded its configuration, including pg_hba.conf, and
 // the file is durable. A new session shows the new generation only after that reload. By then the
 // postmaster has signaled all its processes.
-func (s *Settings) waitApplied(ctx context.Context, p pending) error {
-	if p == (pending{}) {
+func (s *Settings) waitApplied(ctx context.Context, p *pending) error {
+	if p == nil {
 		return nil
 	}
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
@@ -127,19 +150,19 @@ func (s *Settings) waitApplied(ctx context.Context, p pending) error {
 			return false, err
 		}
 		n, _ := strconv.Atoi(got)
-		return n >= p.generation, nil
+		return n >= p.file.generation, nil
 	})
 	if err != nil {
 		return err
 	}
 	select {
-	case err := <-p.synced:
-		if err == nil {
+	case <-p.synced:
+		if p.err == nil {
 			s.mu.Lock()
-			s.applied = max(s.applied, p.generation)
+			s.applied = max(s.applied, p.file.generation)
 			s.mu.Unlock()
 		}
-		return err
+		return p.err
 	case <-ctx.Done():
 		return ctx.Err()
 	}

@@ -266,7 +266,7 @@ func assemble(c Config, user *systemUser) *Server {
 	s.Data = &DataDir{cfg: cfg, user: user}
 	s.Settings = &Settings{cfg: cfg, user: user, sessions: s.sessions, data: s.Data}
 	s.Access = &Access{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
-	s.Monitor = &Monitor{cfg: cfg, sessions: s.sessions, data: s.Data, access: s.Access}
+	s.Monitor = &Monitor{cfg: cfg, sessions: s.sessions, data: s.Data, access: s.Access, logins: loginWatch{interval: loginInterval}}
 	s.Replication = &Replication{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
 	s.Copier = &Copier{cfg: cfg, user: user, data: s.Data, settings: s.Settings}
 	s.Divergence = &Divergence{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, access: s.Access}

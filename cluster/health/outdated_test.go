@@ -62,3 +62,18 @@ func TestOutdated(t *testing.T) {
 		}
 	}
 }
+
+func TestSafetyAdmitsThatAFailoverCanLoseCommits(t *testing.T) {
+	for name, spoil := range map[string]func(*Snapshot){
+		"async": func(s *Snapshot) {
+			s.View.Sync.K, s.View.Info.Options = 0, cluster.Options{"sync_mode": "async"}
+		},
+		"synchronous_commit": func(s *Snapshot) { s.Nodes[0].Report.Settings.AsyncCommits = "ALTER ROLE app RESET synchronous_commit" },
+		"a false standby":    func(s *Snapshot) { s.Nodes[0].Report.Settings.FalseStandby = "b" },
+	} {
+		s := healthy()
+		if spoil(&s); !strings.Contains(s.Safety(), "a failover can lose") {
+			t.Errorf("%s: the safety is %q", name, s.Safety())
+		}
+	}
+}

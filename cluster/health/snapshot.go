@@ -114,6 +114,7 @@ func (s Snapshot) Undecided() string {
 // Safety says in one sentence how safe acknowledged commits are.
 func (s Snapshot) Safety() string {
 	alarm, outdated := s.Outdated()
+	settings := s.Node(s.Active()).Report.Settings
 	switch set := s.View.Sync; {
 	case s.CutOff != "":
 		return "AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: " + s.CutOff
@@ -121,6 +122,10 @@ func (s Snapshot) Safety() string {
 		return "AT RISK: " + alarm.Text
 	case s.Undecided() != "":
 		return "no node is elected until one is known to have every acknowledged commit and can be active"
+	case set.K > 0 && (settings.FalseStandby != "" || settings.AsyncCommits != ""):
+		return "AT RISK: some commits on " + set.Active + " do not wait for a standby, so a failover can lose them"
+	case set.K == 0 && s.View.SyncMode() == cluster.Async:
+		return "AT RISK: with sync_mode=async, a failover can lose the last commits"
 	case set.K > 0:
 		return fmt.Sprintf("every acknowledged commit is on %s and on %d of %v", set.Active, set.K, set.Members)
 	default:

@@ -115,10 +115,23 @@ func LoadFor(root string, postgres int) (Config, error) {
 	return c, nil
 }
 
+// withoutValues names the place and the key of a YAML error. The parser would quote the lines around
+// it, which may hold secrets.
+func withoutValues(err error) error {
+	text := yaml.FormatError(err, false, false)
+	var at yaml.Error
+	if errors.As(err, &at) && at.GetToken() != nil {
+		if colon := at.GetToken().Prev; colon != nil && colon.Value == ":" && colon.Prev != nil {
+			text += " (at the key " + colon.Prev.Value + ")"
+		}
+	}
+	return errors.New(text)
+}
+
 func parse(text []byte, root string, postgres int) (Config, error) {
 	c := Defaults()
 	if err := yaml.UnmarshalWithOptions(text, &c, yaml.Strict()); err != nil {
-		return c, err
+		return c, withoutValues(err)
 	}
 	c.Postgres.complete(root, postgres)
 	if err := c.Services.complete(); err != nil {

@@ -35,6 +35,13 @@ func TestLoadFillsInDefaultsUnderTheRoot(t *testing.T) {
 	}
 }
 
+// A viewer of the dashboard can see this error.
+func TestLoadQuotesNoSecret(t *testing.T) {
+	if _, _, err := load(t, "alerts:\n  webhooks:\n    - url: https://example.org/SECRET\n  hook: x\n"); err == nil || strings.Contains(err.Error(), "SECRET") {
+		t.Errorf("got %v", err)
+	}
+}
+
 func TestLoadNamesWhatIsWrong(t *testing.T) {
 	for name, c := range map[string]struct{ text, want string }{
 		"unknown key":            {"node:\n  name: alpha\n  colour: red\n", "[3:3] unknown field \"colour\""},

@@ -125,8 +125,12 @@ func databaseOf(o pgrepl.Observation) cluster.Database {
 	if o.Quorum != nil {
 		d.InEffect = *o.Quorum
 	}
-	if d.Streaming && o.UpstreamEnd > o.Replayed {
-		d.Lag = int64(o.UpstreamEnd - o.Replayed)
+	end := o.Position.LSN
+	if d.Streaming {
+		end = o.UpstreamEnd
+	}
+	if o.Replayed > 0 && end > o.Replayed {
+		d.Lag = int64(end - o.Replayed)
 	}
 	for _, r := range o.Replicas {
 		if r.State == "streaming" {

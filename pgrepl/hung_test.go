@@ -1,0 +1,69 @@
+package pgrepl_test
+
+import (
+	"context"
+	"errors"
+	"os"
+	"os/exec"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// Open sessions still answer while the postmaster is frozen, but no client can connect.
+func TestFrozenPostmasterFailsTheCheck(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	pgrepl.LogInEvery(a.Monitor, 500*time.Millisecond)
+	must(t, a.Monitor.Select1(ctx))
+	pid := a.PID()
+	must(t, syscall.Kill(pid, syscall.SIGSTOP))
+	defer func() { _ = syscall.Kill(pid, syscall.SIGCONT) }()
+	var err error
+	must(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) { err = a.Monitor.Select1(ctx); return err != nil, nil }))
+	if !strings.Contains(err.Error(), "admits no new session") {
+		t.Errorf("got %v", err)
+	}
+	must(t, syscall.Kill(pid, syscall.SIGCONT))
+	must(t, wait.Retry(ctx, 50*time.Millisecond, func() error { return a.Monitor.Select1(ctx) }))
+}
+
+// Elections repeat Detach with a short timeout. If each try began a new change, none would ever end
+// on a slow disk. Here a frozen postmaster delays the change.
+func TestRepeatedChangeIsWrittenOnce(t *testing.T) {
+	t.Parallel()
+	_, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	before, err := pgrepl.Generation(b.Server)
+	must(t, errors.Join(err, b.Monitor.Select1(ctxOf(t))))
+	pid := b.PID()
+	must(t, syscall.Kill(pid, syscall.SIGSTOP))
+	defer func() { _ = syscall.Kill(pid, syscall.SIGCONT) }()
+	for range 3 {
+		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		_, _ = b.Replication.Detach(ctx)
+		cancel()
+	}
+	must(t, syscall.Kill(pid, syscall.SIGCONT))
+	_, err = b.Replication.Detach(ctxOf(t))
+	must(t, err)
+	if after, err := pgrepl.Generation(b.Server); after != before+1 {
+		t.Errorf("the file was written %d times, want once: %v", after-before, err)
+	}
+}
+
+// The probe writes only beside the data directory.
+func TestPreflightRefusesWALElsewhere(t *testing.T) {
+	t.Parallel()
+	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	dir, elsewhere := a.DataDir+"/pg_wal", a.DataDir+".wal"
+	must(t, errors.Join(os.Rename(dir, elsewhere), os.Symlink(elsewhere, dir), exec.Command("chown", "-h", "--reference", elsewhere, dir).Run()))
+	if got := a.Setup.Preflight(ctxOf(t)); len(got) != 1 || !strings.Contains(got[0].What, "pg_wal is a symbolic link") {
+		t.Errorf("got %q", got)
+	}
+}
