@@ -170,14 +170,15 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 		}
 	}
 	switch {
-	case p.After.Unmerged:
-		fmt.Fprintln(w, "           The backups of that time may lack the last files of a former active node.")
-	case p.Before.At.Equal(p.At):
+	case p.Before.At.Equal(p.At) && !p.Before.Unmerged:
 		fmt.Fprintln(w, "           This is a consistent point: the files were backed up at that time.")
 	case inCluster:
 		fmt.Fprintln(w, "           Files from between two backups come from the versions that file-sync keeps.")
 	default:
 		fmt.Fprintln(w, "           Files from between two backups may be missing.")
+	}
+	if p.Before.Unmerged || p.After.Unmerged {
+		fmt.Fprintln(w, "           The backups of that time may lack the last files of a former active node.")
 	}
 	if len(nearest) > 0 && !p.Before.At.Equal(p.At) {
 		fmt.Fprintf(w, "           Nearest consistent point: %s\n", strings.Join(nearest, ", or "))

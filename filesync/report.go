@@ -144,7 +144,7 @@ func (e *Engine) folderStatus() (status folderStatus) {
 			status.conflicts += len(r.Conflicts())
 			status.unknownOwners = append(status.unknownOwners, r.UnknownOwners()...)
 			if r.Held() > 0 {
-				status.heldIn = append(status.heldIn, cluster.FilePath(f.Name))
+				status.heldIn = append(status.heldIn, f.Name)
 				status.held = append(status.held, condition{key: "held " + f.ID, message: fmt.Sprintf(
 					"the removal of %s from %[2]s is held, and the other nodes still have them. "+
 						"'understudy files confirm %[2]s' deletes them everywhere; 'understudy files refuse %[2]s' brings them back",

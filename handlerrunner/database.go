@@ -22,9 +22,6 @@ const (
 	recoveryRestarts = 3
 	// caughtUpLag is how many bytes a standby may be behind to join the sync set or to take over.
 	caughtUpLag = 16 << 20
-	// maxReplayLag is how many bytes a standby may have left to replay. With more it takes no
-	// hand-over, and elections avoid it, because a promotion waits for all of them.
-	maxReplayLag = 256 << 20
 )
 
 // localDatabase starts, stops and observes PostgreSQL on this node, and remembers what it saw.

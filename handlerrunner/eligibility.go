@@ -80,12 +80,9 @@ func (e *eligibility) warning() string {
 	return e.collations
 }
 
-// electionWarning is warning, including a long replay, and units and checks that fail now. Those in
-// maintenance count too: clients are better off on a node whose application works.
+// electionWarning is warning, including units and checks that fail now. Those in maintenance count
+// too: clients are better off on a node whose application works.
 func (e *eligibility) electionWarning(ctx context.Context) string {
-	if lag := e.db.cached().Lag; lag > maxReplayLag {
-		return "its replay is " + cluster.FormatBytes(lag) + " behind"
-	}
 	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.Services().Checks.Problem(), e.warning())
 }
 

@@ -379,7 +379,7 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if problem := h.worseThanHere(r); problem != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
 	}
-	replaysInTime := r.LagBytes == nil || *r.LagBytes <= maxReplayLag
+	replaysInTime := r.LagBytes == nil || *r.LagBytes <= election.MaxUnreplayed
 	for _, s := range db.Standbys {
 		if s.Name == target && replaysInTime && s.Flushed+caughtUpLag >= db.Position.LSN {
 			return r, nil

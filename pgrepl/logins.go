@@ -8,10 +8,10 @@ import (
 )
 
 const (
-	// loginInterval is the pause between two test logins, and the timeout of each.
+	// loginInterval is the time from one test login to the next. Each has connectTimeout.
 	loginInterval = 10 * time.Second
 	// maxFailedLogins is how many may fail in a row. An overloaded server must not fail over.
-	maxFailedLogins = 3
+	maxFailedLogins = 7
 )
 
 // loginWatch notices a server that admits no new session, as when its postmaster hangs. Open

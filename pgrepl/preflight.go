@@ -188,11 +188,13 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	if links, err := os.ReadDir(filepath.Join(s.cfg.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
 		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone cannot copy tablespaces")
 	}
-	if file, err := s.data.configured(ctx, "hba_file"); err == nil {
-		hba, _ := s.user.readOptional(file)
-		if rule := findCertRule(file, hba); rule != "" {
-			add(rule, certRuleRemedy)
-		}
+	operators, err := s.settings.readOriginals()
+	if err != nil { // Prepare has not run yet
+		operators.HBA, _ = s.data.configured(ctx, "hba_file")
+	}
+	hba, _ := s.user.readOptional(operators.HBA)
+	if rule := findCertRule(operators.HBA, hba); rule != "" {
+		add(rule, certRuleRemedy)
 	}
 	dir, err := s.data.configured(ctx, "data_directory")
 	if err != nil {

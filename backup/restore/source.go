@@ -174,8 +174,7 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 	if err != nil {
 		return nil, err
 	}
-	isUnmerged := p.point.After.Unmerged && p.Registry != nil
-	if isUnmerged {
+	if p.point.After.Unmerged {
 		after.EndedBy = time.Now() // it may have missed any version
 	} else if p.point.After.ID != "" {
 		after.EndedBy = backups.EndedBy(p.point.Files, p.point.After, time.Now())
@@ -197,13 +196,13 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		before = p.withVanished(ctx, before)
 	}
 	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
-	if isUnmerged {
+	if p.Registry != nil && (p.point.Before.Unmerged || p.point.After.Unmerged) {
 		present, err := p.walk()
 		if err != nil {
 			return nil, err
 		}
 		var late []cluster.FilePath
-		files, late = backups.WithMergedLate(p.point.At, files, present, p.folders())
+		files, late = backups.WithMergedLate(p.point.At, files, present, versions)
 		p.inDoubt = slices.Compact(slices.Sorted(slices.Values(append(p.inDoubt, late...))))
 	}
 	return p.withRevisions(ctx, files)

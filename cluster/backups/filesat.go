@@ -90,19 +90,24 @@ func WithVanished(backup, previous Listing, folders []cluster.FilePath) Listing 
 	return backup
 }
 
-// WithMergedLate corrects the result of FilesAt if the backups lack the last files of a former
-// active node. Those have arrived since, with their old mtime. So it prefers each present file of a
-// folder that was written by the time, and after the chosen content. That file is in doubt.
-func WithMergedLate(at time.Time, files, present []cluster.FileVersion, folders []cluster.FilePath) (_ []cluster.FileVersion, inDoubt []cluster.FilePath) {
+// WithMergedLate corrects the result of FilesAt if a backup lacks the last files of a former active
+// node. Those have arrived since, with their old mtime. So it adds each present file of a folder
+// that was written by the time. That file is in doubt.
+//
+// It replaces no content, because mv and cp -p keep an mtime too. But a name is in doubt if it had
+// other content that was written between the chosen one and the time.
+func WithMergedLate(at time.Time, files, present []cluster.FileVersion, versions Versions) (_ []cluster.FileVersion, inDoubt []cluster.FilePath) {
 	chosen, dirs := byPath(files), map[cluster.FilePath][]*content{}
-	for _, f := range present {
+	for i, f := range slices.Concat(present, versions.Kept) {
 		old, isChosen := chosen[f.Path]
 		switch {
 		case f.Mode.IsDir() && !isChosen:
 			dirs[f.Path] = []*content{{FileVersion: f}}
-		case f.Mode.IsDir() || f.Written.After(at) || !isInFolder(f.Path, folders) || isBelowFile(f.Path, chosen):
-		case !isChosen || !old.Mode.IsDir() && old.Written.Before(f.Written):
+		case f.Mode.IsDir() || f.Written.After(at) || !isInFolder(f.Path, versions.Folders) || isBelowFile(f.Path, chosen):
+		case !isChosen && i < len(present):
 			chosen[f.Path], inDoubt = f, append(inDoubt, f.Path)
+		case isChosen && !old.Mode.IsDir() && old.Written.Before(f.Written):
+			inDoubt = append(inDoubt, f.Path)
 		}
 	}
 	return withParents(chosen, dirs), inDoubt

@@ -22,13 +22,14 @@ func TestWithMergedLate(t *testing.T) {
 		entry("/data/new", fs.ModeDir, 30), entry("/data/new/late", 0, -1), entry("/data/new/later", 0, 5),
 		entry("/data/overwritten", 0, -1), entry("/data/same", 0, -60), entry("/etc/app", 0, -1)}
 
-	files, inDoubt := WithMergedLate(at, chosen, present, []cluster.FilePath{"/data"})
+	files, inDoubt := WithMergedLate(at, chosen, present, Versions{Folders: []cluster.FilePath{"/data"},
+		Kept: []cluster.FileVersion{entry("/data/edited later", 0, -2), entry("/data/removed", 0, -2)}})
 	var got []string
 	for _, f := range files {
 		got = append(got, fmt.Sprint(f.Path, " ", f.Written.Sub(at).Minutes()))
 	}
-	want := []string{"/data -60", "/data/edited later -60", "/data/file -60", "/data/new 30", "/data/new/late -1", "/data/overwritten -1", "/data/same -60"}
-	if !slices.Equal(got, want) || !slices.Equal(inDoubt, []cluster.FilePath{"/data/new/late", "/data/overwritten"}) {
+	want := []string{"/data -60", "/data/edited later -60", "/data/file -60", "/data/new 30", "/data/new/late -1", "/data/overwritten -60", "/data/same -60"}
+	if !slices.Equal(got, want) || !slices.Equal(inDoubt, []cluster.FilePath{"/data/new/late", "/data/overwritten", "/data/edited later"}) {
 		t.Errorf("got %q, in doubt %q; want %q", got, inDoubt, want)
 	}
 }

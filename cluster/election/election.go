@@ -7,6 +7,7 @@ package election
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -29,6 +30,9 @@ type Answer struct {
 	Warning  string        `json:"warning,omitempty"`   // why it should win only if no other node can
 	Files    cluster.Tri   `json:"files"`               // it has every file of the last active node
 	Lacks    int           `json:"lacks,omitempty"`     // how many file changes it lacks
+
+	// Unreplayed is how much WAL a promotion would first have to replay, in bytes.
+	Unreplayed int64 `json:"unreplayed,omitempty"`
 
 	// PromotedIn is the epoch of the promotion that created the node's timeline. It is zero once
 	// that promotion is known to have opened to clients.
@@ -164,19 +168,28 @@ func (b Ballot) withoutPromotedByHand() Ballot {
 	return b
 }
 
-// choose elects a node without a warning if it can, and any node otherwise. It ignores the warnings
-// of two kinds of nodes: the target of a hand-over, which was chosen in spite of it, and a node
-// with the writes of a minority, which matter more.
+// MaxUnreplayed is how many bytes a standby may have left to replay. With more it takes no
+// hand-over, and elections avoid it.
+const MaxUnreplayed = 256 << 20
+
+// choose elects a node without a warning or a long replay if it can, or else one without a warning,
+// or else any. It avoids neither the target of a hand-over, which was chosen in spite of that, nor
+// a node with the writes of a minority, which matter more.
 func choose(b Ballot) Outcome {
-	strict := b
-	strict.Answers = slices.Clone(b.Answers)
-	for i, a := range b.Answers {
-		if a.Node != b.Target && a.Partition == nil {
-			strict.Answers[i].NotReady = cmp.Or(a.NotReady, a.Warning)
+	for _, maxUnreplayed := range []int64{MaxUnreplayed, math.MaxInt64} {
+		strict := b
+		strict.Answers = slices.Clone(b.Answers)
+		for i, a := range b.Answers {
+			if a.Unreplayed > maxUnreplayed {
+				a.Warning = cmp.Or(a.Warning, "its replay is "+cluster.FormatBytes(a.Unreplayed)+" behind")
+			}
+			if a.Node != b.Target && a.Partition == nil {
+				strict.Answers[i].NotReady = cmp.Or(a.NotReady, a.Warning)
+			}
 		}
-	}
-	if out := chooseFurthest(strict); out.isProgress(b) {
-		return out
+		if out := chooseFurthest(strict); out.isProgress(b) {
+			return out
+		}
 	}
 	return chooseFurthest(b)
 }
@@ -425,6 +438,9 @@ func (b Ballot) missingCommitsReason(answered []string) string {
 	if s.Enough(answered) && b.allMissedFloor(answered) {
 		return fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %v left it earlier. "+
 			"Was its disk reverted to a snapshot?", s.Floor, answered)
+	}
+	if s.K == 0 && slices.ContainsFunc(b.Answers, func(a Answer) bool { return a.Node == s.Active }) {
+		return fmt.Sprintf("only %s is known to hold every acknowledged commit, and its answer does not count", s.Active)
 	}
 	if s.K == 0 {
 		return fmt.Sprintf("only %s is known to hold every acknowledged commit, and it has not answered", s.Active)

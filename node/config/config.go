@@ -115,8 +115,8 @@ func LoadFor(root string, postgres int) (Config, error) {
 	return c, nil
 }
 
-// withoutValues names the place and the key of a YAML error. The parser would quote the lines around
-// it, which may hold secrets.
+// withoutValues names the place and the key of a YAML error. The parser would quote the lines
+// around it, which may hold secrets.
 func withoutValues(err error) error {
 	text := yaml.FormatError(err, false, false)
 	var at yaml.Error
