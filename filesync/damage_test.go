@@ -67,3 +67,21 @@ func TestADamagedFileIsNamed(t *testing.T) {
 		})
 	}
 }
+
+// The former active node offers a file that its disk cannot deliver. Another standby has it too.
+func TestFileIsFetchedFromAnotherPeer(t *testing.T) {
+	st, a, b, c := trio(t)
+	a.sendTo(b, c)
+	b.stop()
+	a.write("photo", "good")
+	a.sendTo(c)
+	a.stop()
+	c.stop()
+	a.rot("photo", "g00d")
+	st.activate("b", 2)
+	a.run()
+	b.run()
+	eventually(t, "b has a's index", func() bool { return b.engine.comparePeers()["a"].ready })
+	c.run()
+	eventually(t, "b has the file", func() bool { return b.read("photo") == "good" })
+}

@@ -24,8 +24,8 @@ type disk struct {
 }
 
 // hasMarker reports whether a marker is that of the disk itself, and not that of a copy.
-func (d disk) hasMarker(found generation, inode uint64) bool {
-	return d.Generation.ID != 0 && originOf(d.Generation, found, inode == d.Terms.Marker) == sameFolder
+func (d disk) hasMarker(found generation, file markerFile) bool {
+	return d.Generation.ID != 0 && originOf(d.Generation, found, d.Terms.hasMarker(file)) == sameFolder
 }
 
 // The bucket disksKey has a bucket for each marker ID, with the disk under diskKey and its entries.
@@ -42,11 +42,11 @@ func (s *session) switchDisk(found generation) error {
 		return err
 	}
 	closed := s.terms.phase(s.engine.opts.Term()) == termClosed
-	current, inode := disk{indexed, s.terms.get(), time.Now(), closed}, s.markerInode()
+	current, file := disk{indexed, s.terms.get(), time.Now(), closed}, s.markerFile()
 	switch {
-	case former.hasMarker(found, inode): // also if the scan of its replacement was interrupted
+	case former.hasMarker(found, file): // also if the scan of its replacement was interrupted
 		return s.takeBack(former, current)
-	case current.hasMarker(found, inode):
+	case current.hasMarker(found, file):
 		return nil
 	}
 	return s.index.setAside(current)

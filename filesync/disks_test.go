@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -241,4 +242,29 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	must(t, os.Rename(a.path("../aside"), b.path("dir")))
 	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
 	has(t, "dir/upload", "stray", a)
+}
+
+// Two new file systems number their inodes alike, so the marker of a copy can get the same number.
+func TestIncompleteCopyWithTheSameInode(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, s := newTestNodes(t, "a", "b")
+	a, b := s[0], s[1]
+	mount(t, a.path("."), 0, "size=16m")
+	mount(t, a.path("../new"), 0, "size=16m")
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	inSync(t, 1, a, b)
+	a.write("cut", "whole")
+	a.write("not copied", "1")
+	a.sendTo(b)
+	a.stop()
+	must(t, exec.Command("cp", "-a", a.path(".stfolder"), a.path("cut"), a.path("../new")).Run())
+	must(t, os.Truncate(a.path("../new/cut"), 1))
+	must(t, syscall.Unmount(a.path("."), syscall.MNT_DETACH))
+	must(t, syscall.Mount(a.path("../new"), a.path("."), "", syscall.MS_BIND, ""))
+	a.run()
+	eventually(t, "a has both files again", func() bool { return a.read("cut") == "whole" && a.read("not copied") == "1" })
 }

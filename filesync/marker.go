@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
@@ -55,13 +57,13 @@ const (
 	lostIndex          // the folder has been synced, but the index is new
 )
 
-func originOf(indexed, found generation, sameInode bool) origin {
+func originOf(indexed, found generation, sameFile bool) origin {
 	switch {
 	case indexed.ID != 0 && !found.includes(indexed):
 		return oldCopy
 	case indexed.ID == 0 && found.Number > 0:
 		return lostIndex
-	case sameInode:
+	case sameFile:
 		return sameFolder
 	case indexed.ID == 0:
 		return oldCopy // nothing shows how old the copy is
@@ -195,14 +197,24 @@ func (f *folder) createMarker(number uint64) error {
 	return root.Sync(map[string]bool{".": true, dir: true, f.marker(): true})
 }
 
-// markerInode tells the folder from a copy of its files, but not from a snapshot of its disk. It is
-// zero for the empty marker that explain advises to create.
-func (f *folder) markerInode() uint64 {
-	var s syscall.Stat_t
-	if err := syscall.Lstat(path.Join(f.Path, f.marker()), &s); err != nil || s.Size == 0 {
-		return 0
+// markerFile tells the folder from a copy of its files, but not from a snapshot of its disk. The
+// inode alone would not, because two new file systems number theirs alike.
+type markerFile struct {
+	inode uint64
+	born  int64 // in Unix nanoseconds; zero if the file system does not record it
+}
+
+// markerFile returns zero for the empty marker that explain advises to create.
+func (f *folder) markerFile() (m markerFile) {
+	var s unix.Statx_t
+	err := unix.Statx(unix.AT_FDCWD, path.Join(f.Path, f.marker()), unix.AT_SYMLINK_NOFOLLOW, unix.STATX_BASIC_STATS|unix.STATX_BTIME, &s)
+	if err != nil || s.Size == 0 {
+		return m
 	}
-	return s.Ino
+	if m.inode = s.Ino; s.Mask&unix.STATX_BTIME != 0 {
+		m.born = time.Unix(s.Btime.Sec, int64(s.Btime.Nsec)).UnixNano()
+	}
+	return m
 }
 
 // markerTime returns when the index last recorded a change on disk.

@@ -138,7 +138,11 @@ func (p *puller) noteResult(j *job, last retry) {
 	}
 	p.retries[name] = retry{j.Step, delay, time.Now().Add(delay)}
 	outdated := errors.Is(j.err, errOutdated) || tree.IsMissing(j.err)
-	p.with(func(r *replica.Replica) { r.NoteFailure(name, !outdated, time.Now()) })
+	p.with(func(r *replica.Replica) {
+		if r.NoteFailure(name, !outdated, time.Now()); outdated {
+			r.NoteUnsent(j.Peer, j.Source)
+		}
+	})
 	if outdated {
 		p.small.add(name, deep)
 	} else {

@@ -126,7 +126,7 @@ func (s *session) firstScan() error {
 	state, term := s.terms.get(), s.engine.opts.Term()
 	s.termBeforeBoot = state.termBefore(s.engine.opts.Booted)
 	down := downtime{
-		origin:   originOf(indexed, found, s.markerInode() == state.Marker),
+		origin:   originOf(indexed, found, state.hasMarker(s.markerFile())),
 		promoted: term.ID != state.Seen,
 		crashed:  state.mayHaveCrashed(term, s.engine.opts.Booted),
 		end:      time.Now(),
@@ -160,7 +160,8 @@ func (s *session) firstScan() error {
 			return err
 		}
 	}
-	state.Seen, state.Marker, state.Since, state.Back = term.ID, s.markerInode(), time.Now().UnixNano(), false
+	state.Seen, state.Since, state.Back = term.ID, time.Now().UnixNano(), false
+	state.setMarker(s.markerFile())
 	return s.terms.set(state)
 }
 

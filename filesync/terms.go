@@ -25,11 +25,19 @@ type termsState struct {
 	Seen   string `json:"seen"`   // the latest term in which the folder was watched
 	Closed string `json:"closed"` // the latest term whose files are all in the index
 	Marker uint64 `json:"marker"` // the inode of the marker in the folder that was watched
+	Born   int64  `json:"born"`   // when that marker was created, in Unix nanoseconds; zero: unknown
 	Since  int64  `json:"since"`  // when that watch began, in Unix nanoseconds
 
 	// Back says that the folder is a former disk, whose first scan is not complete yet.
 	Back bool `json:"back,omitempty"`
 }
+
+// hasMarker reports whether a marker is the one that was watched, and not a copy of it.
+func (s termsState) hasMarker(m markerFile) bool {
+	return m.inode == s.Marker && (m.born == s.Born || m.born == 0 || s.Born == 0)
+}
+
+func (s *termsState) setMarker(m markerFile) { s.Marker, s.Born = m.inode, m.born }
 
 // mayHaveCrashed reports whether changes that the index lacks may be the damage of a crash. Right
 // after a boot, the term may still say that the node serves.
@@ -57,7 +65,7 @@ func openTerms(file string, f *folder) (*terms, error) {
 			return nil, err
 		}
 	}
-	state.Marker = f.markerInode()
+	state.setMarker(f.markerFile())
 	return &terms{file: file, state: state}, statefile.Keep(file, state)
 }
 

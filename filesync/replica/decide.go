@@ -94,11 +94,26 @@ func (r *Replica) bestOffer(name string) (best offer, found bool) {
 			continue
 		}
 		// Of two concurrent versions, one that exists beats a deletion.
-		if !found || !best.includes(d.theirs) && (d.theirs.includes(best.Entry) || best.State == Deleted) {
+		if !found || !best.includes(d.theirs) && (d.theirs.includes(best.Entry) || best.State == Deleted) ||
+			r.hasNotSent(best.peer, name) && !r.hasNotSent(p, name) && d.theirs.includes(best.Entry) {
 			best, found = offer{d.theirs, p}, true
 		}
 	}
 	return best, found
+}
+
+// NoteUnsent records that a peer did not deliver a file. Another one with that version comes first
+// from now on.
+func (r *Replica) NoteUnsent(peer, name string) {
+	if r.unsent[name] == nil {
+		r.unsent[name] = set{}
+	}
+	r.unsent[name].put(peer, true)
+}
+
+func (r *Replica) hasNotSent(p *Peer, name string) bool {
+	_, failed := r.unsent[name][p.Name]
+	return failed
 }
 
 // takesFrom reports whether a peer is a source of files. Everybody follows the active node. The

@@ -41,6 +41,7 @@ type Replica struct {
 	peers    []*Peer             // sorted by name
 	todo     set                 // names for which Decide may have a step
 	incoming map[identity]string // the names of files that are still to fetch
+	unsent   map[string]set      // by name, the peers that did not deliver it
 }
 
 type set map[string]struct{}
@@ -60,6 +61,7 @@ func New(c Config) *Replica {
 	return &Replica{
 		Config: c, dirs: map[string]map[string]*Entry{}, unknownOwners: map[UnknownOwner]int{},
 		unversioned: set{}, conflicts: set{}, todo: set{}, incoming: map[identity]string{},
+		unsent:   map[string]set{},
 		removals: removals{names: set{}, found: recent{}, oldNames: set{}, confirmed: recent{}, early: recent{}},
 		order:    order{failing: map[string]time.Time{}, skipped: set{}},
 	}
@@ -129,6 +131,7 @@ func (r *Replica) SetAlone(alone bool) { r.alone = alone }
 func (r *Replica) reconsider() {
 	clear(r.order.failing) // a lost connection may have been the cause
 	clear(r.order.skipped)
+	clear(r.unsent)
 	r.resetLimits()
 	maps.Copy(r.todo, r.unversioned)
 	maps.Copy(r.todo, r.removals.names)
@@ -177,6 +180,7 @@ func (r *Replica) Put(e *Entry, now time.Time) {
 	r.removals.track(e, now)
 	delete(r.order.failing, e.Name)
 	delete(r.order.skipped, e.Name)
+	delete(r.unsent, e.Name)
 	r.todo.put(e.Name, true)
 	for _, p := range r.peers {
 		p.localChange(old, e, now)

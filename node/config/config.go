@@ -115,14 +115,18 @@ func LoadFor(root string, postgres int) (Config, error) {
 	return c, nil
 }
 
-// withoutValues names the place and the key of a YAML error. The parser would quote the lines
-// around it, which may hold secrets.
-func withoutValues(err error) error {
+// withoutSecrets names the place of a YAML error, its key, and a short value. The parser would
+// quote the lines around it, which may hold a webhook's URL.
+func withoutSecrets(err error) error {
 	text := yaml.FormatError(err, false, false)
 	var at yaml.Error
 	if errors.As(err, &at) && at.GetToken() != nil {
 		if colon := at.GetToken().Prev; colon != nil && colon.Value == ":" && colon.Prev != nil {
-			text += " (at the key " + colon.Prev.Value + ")"
+			value := at.GetToken().Value
+			if len(value) > 12 {
+				value = "..."
+			}
+			text += fmt.Sprintf(", at '%s: %s'", colon.Prev.Value, value)
 		}
 	}
 	return errors.New(text)
@@ -131,7 +135,7 @@ func withoutValues(err error) error {
 func parse(text []byte, root string, postgres int) (Config, error) {
 	c := Defaults()
 	if err := yaml.UnmarshalWithOptions(text, &c, yaml.Strict()); err != nil {
-		return c, withoutValues(err)
+		return c, withoutSecrets(err)
 	}
 	c.Postgres.complete(root, postgres)
 	if err := c.Services.complete(); err != nil {

@@ -51,6 +51,7 @@ func TestStorage(t *testing.T) {
 			return
 		}
 	}
+	t.Run("the disk of Consul's leader is slow", func(t *testing.T) { consulDiskIsSlow(t, g, node, consulDisk) })
 	t.Run("the disk of Consul's leader hangs", func(t *testing.T) { consulDiskHangs(t, g, node, consulDisk) })
 }
 
@@ -190,9 +191,9 @@ func diskHangs(t *testing.T, g *testCluster, node, disk string) {
 	}
 }
 
-// consulDiskHangs freezes the disk of Consul's leader, which is a standby. Raft's heartbeats need
-// no disk, so the other servers would never replace it, and no failover would be possible.
-func consulDiskHangs(t *testing.T, g *testCluster, node, disk string) {
+// leadConsul moves Consul's leader to a standby, and thaws its disk after the test.
+func (g *testCluster) leadConsul(t *testing.T, node, disk string) rig.Status {
+	t.Helper()
 	before := g.waitHealthy(t, "node1", 3)
 	reg := valueOf(g.host(t, before.Active).Registry())(t)
 	defer reg.Close()
@@ -203,6 +204,31 @@ func consulDiskHangs(t *testing.T, g *testCluster, node, disk string) {
 		return nil
 	})
 	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // may be thawed
+	return before
+}
+
+// consulDiskIsSlow lets each write of Consul's leader take a second. Taking the lock would then use
+// up the whole lease, so the leader must yield.
+func consulDiskIsSlow(t *testing.T, g *testCluster, node, disk string) {
+	before, priority := g.leadConsul(t, node, disk), 100
+	eventually(t, "another server is Consul's leader", func() error {
+		run(t, "fsfreeze", "--freeze", disk)
+		thaw := exec.Command("sh", "-c", `sleep 1.2; fsfreeze --unfreeze "$0"`, disk)
+		must(t, thaw.Start())
+		priority++
+		g.cluster(t, before.Active, "options", "set", fmt.Sprint("priority=", priority)) // any write
+		must(t, thaw.Wait())
+		if _, leader := g.raftPeers(t, node); leader == node {
+			return errors.New("it has not yielded")
+		}
+		return nil
+	})
+}
+
+// consulDiskHangs freezes the disk of Consul's leader. Raft's heartbeats need no disk, so the other
+// servers would never replace it, and no failover would be possible.
+func consulDiskHangs(t *testing.T, g *testCluster, node, disk string) {
+	before := g.leadConsul(t, node, disk)
 	g.underWrites(t, func() {
 		run(t, "fsfreeze", "--freeze", disk)
 		began := time.Now()
