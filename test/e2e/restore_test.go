@@ -65,9 +65,8 @@ func (b backedUp) killRestore(t *testing.T) {
 	at := b.mistake(t, b.waitHealthy(t, "node1", 3))
 	before := b.waitHealthy(t, "node1", 3)
 	on := before.Standbys()[0]
-	b.waitForOutput(t, on, "is held", "status")
 	plan := b.command(t, on, "restore", "--at", stamp(at))
-	expect(t, plan, 2, "First run 'understudy files refuse ", "Lost:      every commit of the last", "Nearest consistent point", "nothing was changed")
+	expect(t, plan, 2, "Lost:      every commit of the last", "Nearest consistent point", "nothing was changed")
 	t.Log(plan)
 
 	// Up to here it can be canceled.
