@@ -82,7 +82,7 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 }
 
 // checkVacant fails if the elected node still serves. With an empty sync set it does so without the
-// lock, in failsafe mode. A silent node passes, because the operator vouches for that.
+// lock, in failsafe mode. A silent node passes, because the operator has said that it is lost.
 func (e *elector) checkVacant(ctx context.Context) error {
 	view := e.view.get()
 	elected, member := view.Nodes[view.Elected.Node]
