@@ -2,6 +2,9 @@ package filesync
 
 import (
 	"os"
+	"os/exec"
+	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -32,4 +35,42 @@ func TestABrokenFolderStillKnowsWhatAPeerLacks(t *testing.T) {
 		lag, compared := r.Peers["b"]
 		return r.Broken && compared && lag.Changes == 0
 	})
+}
+
+func TestAHungDiskBreaksItsFolder(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	run := func(argv ...string) {
+		if out, err := exec.Command(argv[0], argv[1:]...).CombinedOutput(); err != nil {
+			t.Fatalf("%v: %v\n%s", argv, err, out)
+		}
+	}
+	disk, image := a.path("."), a.path("../image")
+	must(t, os.MkdirAll(disk, 0o755))
+	run("mkfs.ext4", "-q", image, "32m")
+	run("mount", "-o", "loop", image, disk)
+	t.Cleanup(func() { _ = syscall.Unmount(disk, syscall.MNT_DETACH) })
+	a.opts.DiskTimeout = time.Second
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.write("before", "1")
+	eventually(t, "b has the file", func() bool { return b.read("before") == "1" })
+
+	run("fsfreeze", "--freeze", disk)
+	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // may be thawed
+	eventually(t, "a reports the hung disk", func() bool {
+		r := a.report()
+		return r.Broken && strings.Contains(r.Problem, "its disk hangs")
+	})
+	if _, compared := a.report().Peers["b"]; !compared {
+		t.Error("a does not know what b lacks, so it cannot hand over")
+	}
+
+	run("fsfreeze", "--unfreeze", disk)
+	a.write("after", "2")
+	eventually(t, "a works again", func() bool { return !a.report().Broken && b.read("after") == "2" })
 }

@@ -150,6 +150,22 @@ func (s *session) syncChanges(root *tree.Dir, names map[string]bool) error {
 	return nil
 }
 
+// touchMarker writes to the folder's disk. It changes only the marker's ctime, which means nothing.
+func (s *session) touchMarker() error {
+	root, err := s.openRoot()
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	file, err := root.Read(s.marker())
+	if err != nil {
+		return s.explain(err)
+	}
+	defer file.Close()
+	_ = file.Chown(-1, -1) // some network file systems refuse it
+	return file.Sync()
+}
+
 func (f *folder) marker() string { return folders.Marker(f.ID) }
 
 func (f *folder) readMarker() (generation, error) {

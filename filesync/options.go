@@ -43,6 +43,9 @@ type Options struct {
 	// LateWrites is how long the application may still finish uploads on a former active node.
 	// The default is one minute.
 	LateWrites time.Duration
+	// DiskTimeout is how long a write may take before the folder's disk counts as hung. The default
+	// is 30 s.
+	DiskTimeout time.Duration
 	// Booted is when this machine started. The default is what the kernel says.
 	Booted time.Time
 
@@ -92,6 +95,7 @@ func (o Options) complete() (Options, error) {
 	}
 	o.RescanInterval = cmp.Or(o.RescanInterval, 5*time.Minute)
 	o.LateWrites = cmp.Or(o.LateWrites, time.Minute)
+	o.DiskTimeout = cmp.Or(o.DiskTimeout, 30*time.Second)
 	if o.Booted.IsZero() {
 		var uptime unix.Timespec // the unit hides /proc/sys, and with it the boot ID
 		if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &uptime); err != nil {

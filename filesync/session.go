@@ -34,7 +34,7 @@ const (
 )
 
 // session works on a folder from a first full scan until the folder fails: until it is unmounted,
-// replaced or read-only, or its index cannot be written.
+// replaced, read-only or hung, or its index cannot be written.
 type session struct {
 	*folder
 	ctx     context.Context
@@ -81,6 +81,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 		group.Go(s.followTop)
 		group.Go(s.followRemovals)
 		group.Go(func() error { return s.every(time.Minute, s.prune) })
+		group.Go(func() error { return s.every(f.engine.opts.DiskTimeout/3, s.probeDisk) })
 		group.Go(func() error { return s.every(time.Second, func() error { s.updateStrays(nil, nil); return nil }) })
 		return s.followTerms()
 	})
@@ -219,6 +220,19 @@ func (s *session) check() error {
 	root, err := s.openRoot()
 	if err == nil {
 		root.Close()
+	}
+	return err
+}
+
+// probeDisk fails the folder if a write takes too long. It cannot return while the disk hangs, so
+// a timer reports that.
+func (s *session) probeDisk() error {
+	timeout := s.engine.opts.DiskTimeout
+	hangs := fmt.Errorf("its disk hangs: a write has taken more than %s", timeout)
+	timer := time.AfterFunc(timeout, func() { s.setState(nil, hangs) })
+	err := s.touchMarker()
+	if !timer.Stop() {
+		return hangs
 	}
 	return err
 }
