@@ -328,7 +328,9 @@ func printReport(w io.Writer, r divergence.Report) {
 	}
 	if r.Committed {
 		fmt.Fprintf(w, "%d applied, %d conflicts\n", r.Applied, len(r.Conflicts))
-		fmt.Fprintln(w, "The export raises an alarm until you delete its folder; 'understudy cluster check' says where.")
+		if len(r.Conflicts) == 0 { // their rows exist only in the export
+			fmt.Fprintln(w, "The export raises an alarm until you delete its folder; 'understudy cluster check' says where.")
+		}
 		return
 	}
 	flags := "--yes"
