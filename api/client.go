@@ -87,6 +87,13 @@ func (c *Client) Ping(ctx context.Context, n cluster.Node) error {
 	return c.call(ctx, http.MethodGet, n, "ping", nil, nil)
 }
 
+// Probe is like Ping, and returns the voters that the node reaches, or nil if it does not know.
+func (c *Client) Probe(ctx context.Context, n cluster.Node) (reached []string, err error) {
+	var r PingReply
+	err = c.call(ctx, http.MethodGet, n, "ping", nil, &r)
+	return r.Reached, err
+}
+
 // Report returns the node's report of its own state.
 func (c *Client) Report(ctx context.Context, n cluster.Node) (r cluster.Report, err error) {
 	err = c.call(ctx, http.MethodGet, n, "node", nil, &r)

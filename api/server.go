@@ -45,6 +45,8 @@ type Backend struct {
 	Voter Voter
 	Admit Admitter
 	View  func() cluster.View // from memory
+	// Verdict returns consul-watcher's report. It may be nil.
+	Verdict func() cluster.VerdictReport
 	// HasLeft reports whether this node was removed, has stopped and has left Consul. It may be nil.
 	HasLeft func() bool
 	// Divergences are the exports on this node.
@@ -85,7 +87,11 @@ func Handler(b Backend) http.Handler {
 		answer(w, r, func(ctx context.Context, in JoinRequest) (any, error) { return b.Admit.Admit(ctx, in) })
 	})
 	mux.Handle("GET /api/v1/ping", b.members(func(w http.ResponseWriter, r *http.Request) {
-		reply(w, http.StatusOK, struct{}{})
+		var out PingReply
+		if b.Verdict != nil {
+			out.Reached = b.Verdict().Reached
+		}
+		reply(w, http.StatusOK, out)
 	}))
 	mux.Handle("GET /api/v1/node", b.members(func(w http.ResponseWriter, r *http.Request) {
 		reply(w, http.StatusOK, b.Node.Report(r.Context()))
@@ -150,6 +156,11 @@ func Handler(b Backend) http.Handler {
 	b.certificates(mux)
 	mux.HandleFunc("/", notFound)
 	return mux
+}
+
+// PingReply is the reply to GET /api/v1/ping.
+type PingReply struct {
+	Reached []string `json:"reached,omitempty"` // the voters that answer this node; empty: unknown
 }
 
 // DetachRequest is the body of POST /api/v1/detach; the reply is a

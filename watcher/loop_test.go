@@ -20,7 +20,8 @@ import (
 // network is a fake of the network and of Consul, as node1 sees them.
 type network struct {
 	mu        sync.Mutex
-	peers     map[string]error // what a probe of a node returns; nil: it answers
+	peers     map[string]error    // what a probe of a node returns; nil: it answers
+	reaches   map[string][]string // what a node answers
 	hang      map[string]bool
 	pass      map[string]bool // one probe of a node that hangs is let through
 	leader    string          // of Raft; empty: none
@@ -35,16 +36,16 @@ type network struct {
 
 func (n *network) change(f func()) { n.mu.Lock(); defer n.mu.Unlock(); f() }
 
-func (n *network) Ping(ctx context.Context, node cluster.Node) error {
+func (n *network) Probe(ctx context.Context, node cluster.Node) ([]string, error) {
 	n.mu.Lock()
-	err, hang := n.peers[node.Name], n.hang[node.Name] && !n.pass[node.Name]
+	reached, err, hang := n.reaches[node.Name], n.peers[node.Name], n.hang[node.Name] && !n.pass[node.Name]
 	n.pass[node.Name] = false
 	n.mu.Unlock()
 	if hang {
 		<-ctx.Done()
-		return ctx.Err()
+		return nil, ctx.Err()
 	}
-	return err
+	return reached, err
 }
 
 func (n *network) Leader(context.Context) (string, bool, error) {
@@ -376,5 +377,51 @@ func TestRaftLeaderIsMovedOffTheActive(t *testing.T) {
 		if got := moved(); len(got) != 1 {
 			t.Errorf("moved Consul's leader again: %v", got)
 		}
+	})
+}
+
+func (n *network) wantTransfers(t *testing.T, after time.Duration, want ...string) {
+	t.Helper()
+	time.Sleep(after)
+	n.change(func() {
+		if !slices.Equal(n.transfers, want) {
+			t.Errorf("moved Consul's leader to %v, want %v", n.transfers, want)
+		}
+	})
+}
+
+// node3 is Consul's leader and loses the active node2. node1 takes over only if it reaches node2.
+func TestRaftLeaderIsTakenFromABrokenLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := healthyTrio(t)
+		n := b.network
+		n.leader, n.reaches = "node3", map[string][]string{"node3": {"node1", "node2", "node3"}}
+		defer b.run()()
+		n.wantTransfers(t, 20*time.Second)
+
+		n.change(func() { n.reaches["node3"] = []string{"node1", "node3"} })
+		time.Sleep(freshFor)
+		n.change(func() { n.peers["node2"] = syscall.EHOSTUNREACH })
+		n.wantTransfers(t, time.Minute) // node2 is dead, and a transfer would delay the failover
+
+		n.change(func() { n.peers["node2"] = nil })
+		n.wantTransfers(t, linkBrokenFor+freshFor, "node1")
+		n.wantTransfers(t, time.Hour, "node1")
+	})
+}
+
+// The active node1 keeps Consul's leader while the link between the other two is broken.
+func TestRaftLeaderAvoidsABrokenLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, v := healthyTrio(t), trio()
+		n := b.network
+		n.leader, n.reaches = "node1", map[string][]string{"node2": {"node1", "node2"}, "node3": {"node1", "node3"}}
+		defer b.run()()
+		v.Elected.Node, v.Leader.Node = "node1", "node1"
+		b.views <- v
+		n.wantTransfers(t, time.Minute)
+
+		n.change(func() { n.reaches["node3"] = []string{"node1", "node2", "node3"} })
+		n.wantTransfers(t, freshFor, "node3")
 	})
 }

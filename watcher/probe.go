@@ -89,7 +89,7 @@ func (w *watcher) askRaft(ctx context.Context) {
 	if err != nil {
 		seen.has = cluster.Unknown
 		w.Logger.Debug("the local Consul agent cannot be asked for a leader", "error", err)
-	} else if known && w.yieldsLeadership() {
+	} else if known && w.mayTransfer() {
 		if seen.node, _, err = w.Raft.Leader(ctx); err != nil {
 			w.Logger.Debug("cannot find out which node is Consul's leader", "error", err)
 		}
@@ -107,14 +107,14 @@ func (w *watcher) askRaft(ctx context.Context) {
 }
 
 func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
-	err := w.Prober.Ping(ctx, n)
+	reached, err := w.Prober.Probe(ctx, n)
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return
 	}
 	w.mu.Lock()
 	before := w.contacts[n.Name]
 	contact := before.Next(time.Now(), resultOf(err))
-	w.contacts[n.Name] = contact
+	w.contacts[n.Name], w.reaches[n.Name] = contact, reached
 	w.mu.Unlock()
 	if before.Result != contact.Result {
 		w.Logger.Info("voter probed", "peer", n.Name, "address", n.Address, "result", contact.Result.String(), "error", err)

@@ -1,12 +1,12 @@
 package watcher
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
 const (
@@ -28,9 +28,24 @@ type leadership struct {
 	active    bool      // this node is active and open to clients
 	standby   bool      // this node is a manager, and another one is active and open
 	since     time.Time // when the Raft leader or the active node last changed
-	others    []string  // managers that answer, sorted
-	witnesses []string  // that answer, sorted
+	others    []string  // managers that answer and lack none of this node's links, sorted
+	witnesses []string  // likewise
+	better    string    // this node, if it reaches more voters than the Raft leader
 	moves     moves
+}
+
+// compareLinks compares the voters that a peer reaches with those that answer this node. lacks means
+// that the peer misses one of them, and worse that it also reaches no other.
+func compareLinks(self string, answering []cluster.Node, reached []string) (lacks, worse bool) {
+	own := []string{self}
+	for _, n := range answering {
+		own = append(own, n.Name)
+	}
+	includes := func(all, some []string) bool {
+		return !slices.ContainsFunc(some, func(name string) bool { return !slices.Contains(all, name) })
+	}
+	lacks = len(reached) > 0 && !includes(reached, own[1:])
+	return lacks, lacks && includes(own, reached)
 }
 
 // target returns the voter to move the Raft leader to, or "" to leave it.
@@ -42,15 +57,21 @@ type leadership struct {
 //
 // A witness comes first, and a standby yields to it too. When the only standby dies, writes wait
 // until the sync set has shrunk, and that needs Consul. Nothing waits for a witness.
+//
+// A node that does not reach the Raft leader can neither be active nor follow. So a manager takes
+// the leadership from a voter with a broken link. A witness lacks the right to give it away.
 func (l leadership) target(now time.Time, calm time.Duration) string {
 	var targets []string
 	switch {
+	case l.better != "":
+		targets = []string{l.better}
+	case !l.isLeader:
 	case l.active:
 		targets = slices.Concat(l.witnesses, l.others)
 	case l.standby:
 		targets = l.witnesses
 	}
-	if !l.isLeader || len(targets) == 0 || now.Sub(l.since) < calm {
+	if len(targets) == 0 || now.Sub(l.since) < calm {
 		return ""
 	}
 	if l.moves.count > 0 && now.Sub(l.moves.last) < backoff(l.moves.count) {
@@ -78,6 +99,7 @@ func (m moves) next(now time.Time, to string) moves {
 
 // planTransfer returns the voter to move the Raft leader to now, or "". It records the transfer.
 func (w *watcher) planTransfer(now time.Time) (to string) {
+	answering := w.answering(now)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	o := w.members.Options
@@ -88,15 +110,24 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		since:    latest(w.raft.from, w.active.from),
 		moves:    w.moves,
 	}
-	for _, n := range w.members.Voters {
-		contact := w.contacts[n.Name]
+	isManager := slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool { return n.Name == w.Node && n.Kind == cluster.Manager })
+	worseSince := map[string]time.Time{}
+	for _, n := range answering {
+		lacks, worse := compareLinks(w.Node, answering, w.reaches[n.Name])
+		if worse && isManager {
+			worseSince[n.Name] = cmp.Or(w.worseSince[n.Name], now)
+		}
 		switch {
-		case n.Name == w.Node || contact.Result != connectivity.ProbeAnswered || now.Sub(contact.At) > o.Stretch(freshFor):
+		case lacks:
 		case n.Kind == cluster.Witness:
 			l.witnesses = append(l.witnesses, n.Name)
 		default:
 			l.others = append(l.others, n.Name)
 		}
+	}
+	w.worseSince = worseSince
+	if since, worse := worseSince[w.raft.node]; worse && now.Sub(since) >= o.Stretch(linkBrokenFor) {
+		l.better = w.Node
 	}
 	to = l.target(now, o.Stretch(calmFor))
 	if to != "" {
@@ -105,11 +136,12 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	return to
 }
 
-// yieldsLeadership reports whether this node would move Consul's leader away from itself.
-func (w *watcher) yieldsLeadership() bool {
+// mayTransfer reports whether this node has a reason to move the Raft leader, depending on where
+// that is.
+func (w *watcher) mayTransfer() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.active.self || w.active.peer
+	return w.active.self || w.active.peer || len(w.worseSince) > 0
 }
 
 func latest(a, b time.Time) time.Time {
@@ -122,9 +154,9 @@ func latest(a, b time.Time) time.Time {
 func (w *watcher) transfer(ctx context.Context, to string) {
 	start := time.Now()
 	if err := w.Raft.Transfer(ctx, to); err != nil {
-		w.Logger.Warn("cannot move the Raft leader off this node", "to", to, "error", err)
+		w.Logger.Warn("cannot move the Raft leader", "to", to, "error", err)
 		return
 	}
-	w.Logger.Info("moved the Raft leader off this node", "to", to,
+	w.Logger.Info("moved the Raft leader", "to", to,
 		"duration_ms", time.Since(start).Milliseconds())
 }

@@ -21,9 +21,10 @@ import (
 
 // Prober probes another voter directly, without Consul.
 type Prober interface {
-	// Ping returns nil if the node answered as a member of this cluster. An error wraps the network
-	// error, such as syscall.ECONNREFUSED.
-	Ping(ctx context.Context, node cluster.Node) error
+	// Probe succeeds if the node answers as a member of this cluster. It returns the voters that the
+	// node reaches, or nil if it does not know. An error wraps the network error, such as
+	// syscall.ECONNREFUSED.
+	Probe(ctx context.Context, node cluster.Node) (reached []string, err error)
 }
 
 // Raft queries and moves Consul's leader.
@@ -82,6 +83,9 @@ const (
 	freshFor = 3*probeEvery + probeTimeout
 	// calmFor is how long the cluster must be stable before the Raft leader is moved.
 	calmFor = 1500 * time.Millisecond
+	// linkBrokenFor is how long the Raft leader must miss a voter that answers this node. If that voter
+	// has died, this node notices it sooner.
+	linkBrokenFor = 2 * freshFor
 )
 
 const (
@@ -109,6 +113,7 @@ type watcher struct {
 	members  membership
 	inFlight map[string]bool
 	contacts map[string]connectivity.Contact
+	reaches  map[string][]string // the voters that each peer says it reaches
 	raft     raftSeen
 	outside  map[netip.Addr]outsideSeen
 	gateway  netip.Addr // the last one that was known
@@ -116,12 +121,14 @@ type watcher struct {
 	verdict  connectivity.Judgement
 	bootedAt time.Time // see connectivity.Observation
 	moves    moves
+
+	worseSince map[string]time.Time // the peers that reach fewer voters than this manager
 }
 
 // raftSeen is the latest answer about Consul's leader.
 type raftSeen struct {
 	has  cluster.Tri
-	node string // the leader's node; queried only on a node that would give it up
+	node string // the leader's node; queried only if this node may move it
 	at   time.Time
 	from time.Time // when has or node last changed
 
@@ -167,6 +174,7 @@ func newWatcher(o Options) *watcher {
 		wake:     make(chan struct{}, 1),
 		inFlight: map[string]bool{},
 		contacts: map[string]connectivity.Contact{},
+		reaches:  map[string][]string{},
 		outside:  map[netip.Addr]outsideSeen{},
 	}
 }

@@ -36,6 +36,7 @@ func TestWitness(t *testing.T) {
 		{"it is asked to become active", witnessRefuses},
 		{"it forges a join token", witnessForgesToken},
 		{"any one machine is lost", oneOfThreeIsLost},
+		{"its link to the active node breaks", witnessLinkBreaks},
 		{"Consul's state is outdated", consulIsOutdated},
 		{"it is lost with a manager", witnessAndManagerDie},
 		{"keys are rotated", witnessFollowsRotations},
@@ -160,6 +161,38 @@ func oneOfThreeIsLost(t *testing.T, g *testCluster) {
 			g.waitWritable(t, serves)
 			g.mustDev(t, "start", lost)
 		})
+	}
+}
+
+// witnessLinkBreaks needs root. The active node could not reach Consul's leader on the witness, and
+// in strict it could not even confirm its successor's commits. So that leader moves to the standby.
+func witnessLinkBreaks(t *testing.T, g *testCluster) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: packets cannot be dropped")
+		return
+	}
+	before := g.waitHealthy(t, "witness", 3)
+	standby := before.Standbys()[0]
+	waitLeader := func(want string) {
+		eventually(t, want+" has Consul's leader", func() error {
+			if leader := g.raftLeader(t, standby); leader != want {
+				return fmt.Errorf("%q has it", leader)
+			}
+			return nil
+		})
+	}
+	waitLeader("witness")
+	after := g.underWrites(t, func() {
+		g.mustDev(t, "cut", "witness", before.Active)
+		waitLeader(standby)
+		time.Sleep(12 * time.Second) // beyond the failsafe, and the first back-off of transfers
+		if leader := g.raftLeader(t, standby); leader != standby {
+			t.Errorf("Consul's leader has moved on to %q", leader)
+		}
+		g.mustDev(t, "heal")
+	})
+	if after.Epoch != before.Epoch {
+		t.Errorf("%s is active in epoch %d, want %s still", after.Active, after.Epoch, before.Active)
 	}
 }
 
