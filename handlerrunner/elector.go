@@ -21,7 +21,11 @@ const (
 	// urgentAfter is how long elections wait for a node without a warning to fetch the WAL that it
 	// lacks.
 	urgentAfter = 10 * time.Second
+	// maxCatchUp bounds one attempt to fetch that WAL. It is enough for a segment at 1.2 Mbit/s.
+	maxCatchUp = 2 * time.Minute
 )
+
+var errElectionOver = errors.New("the election is over")
 
 // elector holds elections: it collects the answers of all managers, lets election.Elect choose, and
 // writes the winner to Consul. All standbys do that at the same time, and choose the same node.
@@ -41,6 +45,8 @@ type elector struct {
 	undecided error           // why the last election had no winner
 	vacant    cluster.Epoch   // the epoch that it should have ended
 	vetoes    election.Vetoes // of the last election
+
+	slowCatchUp time.Duration // the limit of the last catch-up, if that was too short; guarded by changing
 }
 
 // start runs an election as the task. vacant is the epoch that has no active node.
@@ -274,22 +280,14 @@ func (e *elector) catchUp(b election.Ballot, source string) error {
 	e.state.changing.Lock()
 	defer e.state.changing.Unlock()
 	if e.state.get().Promise != b.Epoch || e.db.followedEpoch() != 0 {
-		return errors.New("the election is over")
+		return errElectionOver
 	}
 	if err := e.state.recordOrigins(offer.Origins); err != nil {
 		return err
 	}
 	began := time.Now()
-	err = e.Postgres.Follow(ctx, cluster.Upstream{Node: node, FencingToken: offer.FencingToken})
-	for at := wal.LSN(0); err == nil && at < goal.LSN; {
-		var db cluster.Database
-		if db, err = e.Postgres.Observe(ctx); err == nil && db.ReplayPreventsStreaming() {
-			err = e.Postgres.UnblockReplay(ctx, true) // as this node's promotion would
-		}
-		if err == nil {
-			at = db.Position.LSN
-			err = wait.Sleep(ctx, walPoll)
-		}
+	if err = e.Postgres.Follow(ctx, cluster.Upstream{Node: node, FencingToken: offer.FencingToken}); err == nil {
+		err = e.receiveUpTo(goal.LSN, b.Epoch)
 	}
 	e.Log.Info("WAL catch-up", "from", source, "epoch", b.Epoch, "took", time.Since(began), "error", err)
 	if err == nil {
@@ -299,4 +297,42 @@ func (e *elector) catchUp(b election.Ballot, source string) error {
 	defer cancel()
 	_, detachErr := e.Postgres.Detach(end)
 	return errors.Join(err, detachErr)
+}
+
+// receiveUpTo waits for the WAL of a catch-up. The caller holds changing, so this node answers no
+// election meanwhile, and the first attempt is short. But PostgreSQL begins each attempt at the
+// start of a segment. So the limit doubles while attempts end in mid-stream.
+func (e *elector) receiveUpTo(goal wal.LSN, epoch cluster.Epoch) error {
+	limit := min(max(requestTimeout, 2*e.slowCatchUp), maxCatchUp)
+	e.slowCatchUp = 0
+	for began, streamed := time.Now(), time.Now(); ; {
+		db, err := e.observeCatchUp()
+		if db.Streaming {
+			streamed = time.Now()
+		}
+		switch {
+		case err != nil || db.Position.LSN >= goal:
+			return err
+		case e.view.get().Elected.Epoch >= epoch:
+			return errElectionOver
+		case db.Streaming && time.Since(began) > limit:
+			e.slowCatchUp = limit
+			return fmt.Errorf("the WAL has not arrived within %s", limit)
+		case time.Since(streamed) > requestTimeout:
+			return errors.New("PostgreSQL does not stream")
+		}
+		if err := wait.Sleep(e.background.ctx, walPoll); err != nil {
+			return err
+		}
+	}
+}
+
+func (e *elector) observeCatchUp() (cluster.Database, error) {
+	ctx, cancel := context.WithTimeout(e.background.ctx, requestTimeout)
+	defer cancel()
+	db, err := e.Postgres.Observe(ctx)
+	if err == nil && db.ReplayPreventsStreaming() {
+		err = e.Postgres.UnblockReplay(ctx, true) // as this node's promotion would
+	}
+	return db, err
 }

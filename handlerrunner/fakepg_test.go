@@ -81,7 +81,9 @@ type fakePG struct {
 	checkpoints             time.Duration // how long one takes
 	failPromotes            int
 	failStarts              int
-	inconsistent            bool         // was rebuilt, and has no position until it streams
+	inconsistent            bool          // was rebuilt, and has no position until it streams
+	resend                  time.Duration // how long each new connection repeats the start of a segment
+	resentAt                time.Time
 	overflowedAt            int          // after a start, it accepts no sessions until it has more records than this
 	skip                    wal.Timeline // the next promotion skips this many timelines
 }
@@ -329,7 +331,7 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 		slices.Contains(u.pg.quorum.Members, p.h.name) && p.divergedFrom(u.pg) {
 		p.h.w.violation("%s, at %s, is pointed at %s, at %s, which would count what it has as confirmed", p.h.name, p.position(), u.name, u.pg.position())
 	}
-	p.upstream, p.through = upstream.Name, upstream.FencingToken
+	p.upstream, p.through, p.resentAt = upstream.Name, upstream.FencingToken, time.Now().Add(p.resend)
 	_ = p.change(cluster.Quorum{Members: []string{nobody}, K: 1}, false) // it fails only on a primary
 	p.h.w.note(p.h.name, "follows %s", upstream.Name)
 	if !p.running {

@@ -2,6 +2,7 @@ package handlerrunner
 
 import (
 	"slices"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -40,7 +41,7 @@ func (p *fakePG) receive() (moved bool) {
 		p.h.w.note(p.h.name, "receives a torn record")
 		return true
 	}
-	if s == nil || p.stalled || p.lsn() == s.lsn() && p.timeline == s.timeline {
+	if s == nil || p.stalled || time.Now().Before(p.resentAt) || p.lsn() == s.lsn() && p.timeline == s.timeline {
 		return false
 	}
 	p.wal, p.tornRecord = append(p.wal, s.wal[len(p.wal):]...), false

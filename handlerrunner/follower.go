@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 const (
@@ -117,8 +118,15 @@ func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Dat
 		f.stalledSince = now
 	}
 	limit := missingWALAfter
-	if o.Rebuilt == cluster.Yes {
+	if o.Rebuilt == cluster.Yes && !f.missedPromotion(o.View.Leader) {
 		limit = inconsistentAfter
 	}
 	return cluster.TriOf(now.Sub(f.stalledSince) > o.View.Options(f.Node).Stretch(limit))
+}
+
+// missedPromotion reports whether this node was rebuilt for an aborted promotion, while the current
+// one waits for standbys. The node cannot connect to it, and the promotion ends before
+// inconsistentAfter.
+func (f *follower) missedPromotion(l cluster.Leader) bool {
+	return l.AwaitsStandbys() && f.state.get().Origins.epochOf(^wal.Timeline(0)) < l.Epoch
 }

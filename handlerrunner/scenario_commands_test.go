@@ -274,6 +274,10 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.filesTake, err = time.ParseDuration(args[0])
 		return err
 	},
+	"resend-takes": func(_ *world, h *host, args []string) (err error) {
+		h.pg.resend, err = time.ParseDuration(args[0])
+		return err
+	},
 	"start-takes": func(_ *world, h *host, args []string) (err error) {
 		h.pg.startTakes, err = time.ParseDuration(args[0])
 		return err
