@@ -13,6 +13,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 )
 
@@ -29,12 +30,16 @@ func show(c *urfave.Context, v any, text func(io.Writer)) error {
 	return nil
 }
 
-// table prints rows under a heading, aligned.
+// table prints rows under a heading, aligned. Cells may come from other nodes, so it cleans them.
 func table(w io.Writer, heading string, rows [][]string) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(t, strings.ReplaceAll(heading, " ", "\t"))
 	for _, r := range rows {
-		fmt.Fprintln(t, strings.Join(r, "\t"))
+		var cells []string
+		for _, cell := range r {
+			cells = append(cells, cluster.OneLine(cell))
+		}
+		fmt.Fprintln(t, strings.Join(cells, "\t"))
 	}
 	t.Flush()
 }

@@ -55,6 +55,8 @@ select id, queue as name, args as parameters, created_at, finalized_at as ended_
 from river_job;
 
 -- Applications call this in their own transaction. The node that runs the job checks the values.
+-- A superuser needs to be named too: autovacuum runs the code of any table's owner as session_user
+-- postgres.
 create or replace function enqueue(name text, parameters jsonb default '{}', key text default null) returns bigint
 language plpgsql security definer set search_path = understudy_jobs, pg_temp as $$
 declare
@@ -66,8 +68,13 @@ begin
     select * into job from declarations d where d.name = enqueue.name;
     if not found then
         raise invalid_parameter_value using message = format('understudy.yaml declares no job %L', name);
-    elsif not exists (select from pg_roles where (rolname = any (job.roles) or rolname = current_user) and pg_has_role(session_user, oid, 'member')) then
-        raise insufficient_privilege using message = format('the role %I is not under sql_roles of the job %s', session_user, name);
+    elsif not exists (
+        select from pg_roles caller, pg_roles named
+        where caller.rolname = session_user and (named.rolname = any (job.roles) or named.rolname = current_user)
+            and (caller.oid = named.oid or not caller.rolsuper and pg_has_role(caller.oid, named.oid, 'member'))
+    ) then
+        raise insufficient_privilege using message = format('the role %I is not under sql_roles of the job %s', session_user, name),
+            hint = 'A superuser can first run SET SESSION AUTHORIZATION with a role of that list.';
     elsif given - job.parameters <> '{}' or not given ?& job.required or octet_length(given::text) > 65536 then
         raise invalid_parameter_value using message = format('the job %s takes the parameters %s, and needs %s; together at most 64 kB', name, job.parameters, job.required);
     end if;

@@ -30,8 +30,8 @@ type Jobs struct {
 
 // benchJobs declares a job that does nothing, and one that reports its start through a pipe.
 const benchJobs = `jobs:
-  - {name: nothing, concurrency: 16, command: [/bin/true]}
-  - {name: stamp, resumable: true, parameters: {seconds: {}}, command: [/bin/sh, -c, 'echo >%s; exec sleep $JOB_PARAM_SECONDS']}
+  - {name: nothing, sql_roles: [postgres], concurrency: 16, command: [/bin/true]}
+  - {name: stamp, sql_roles: [postgres], resumable: true, parameters: {seconds: {}}, command: [/bin/sh, -c, 'echo >%s; exec sleep $JOB_PARAM_SECONDS']}
 `
 
 func (b *bench) jobs(ctx context.Context) error {

@@ -31,10 +31,12 @@ func Declarations(journals string) string {
   - name: short
     where: any
     concurrency: 4
+    sql_roles: [postgres, notes]
     command: [/bin/sh, -c, 'echo $JOB_ID >>%[1]s/short']
   - name: long
     where: any
     concurrency: 4
+    sql_roles: [postgres, notes]
     resumable: true
     command:
       - /bin/bash
@@ -51,7 +53,7 @@ func Declarations(journals string) string {
 // Load is the client.
 type Load struct {
 	Journals string
-	// Connect returns a session on the primary, as a superuser.
+	// Connect returns a session on the primary, as the superuser postgres or notes.
 	Connect func(context.Context) (*pgx.Conn, error)
 
 	conn     *pgx.Conn
