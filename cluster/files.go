@@ -27,10 +27,18 @@ type FilesReport struct {
 	At       time.Time           `json:"at"`
 
 	Folders map[string][]string `json:"folders,omitempty"` // each with its ignore patterns
+	// Roots has the directory in which file-sync works, for the ID of each folder that is ready.
+	Roots map[string]FileID `json:"roots,omitempty"`
 
 	// Unlinked says that a program has a file open for writing that file-sync has replaced or
 	// removed. Unlike Problem it affects no election, because the folders are complete.
 	Unlinked string `json:"unlinked,omitempty"`
+}
+
+// FileID identifies a file on one host.
+type FileID struct {
+	Device uint64 `json:"device"`
+	Inode  uint64 `json:"inode"`
 }
 
 // KeepsUp reports whether the node lacks at most the changes of the last few seconds. Under

@@ -10,7 +10,7 @@ import (
 // but the first of a session.
 type downtime struct {
 	origin   origin
-	promoted bool      // the node became active
+	promoted bool      // the node became active, perhaps during the scan
 	crashed  bool      // a change may be half-written
 	end      time.Time // a file that was written later is not from a copy or a lost index
 }

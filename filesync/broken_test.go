@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"errors"
 	"os"
 	"os/exec"
 	"strings"
@@ -73,4 +74,24 @@ func TestAHungDiskBreaksItsFolder(t *testing.T) {
 	run("fsfreeze", "--unfreeze", disk)
 	a.write("after", "2")
 	eventually(t, "a works again", func() bool { return !a.report().Broken && b.read("after") == "2" })
+}
+
+// a's reads hang while c fetches from it, and its heartbeats continue. c must still follow b.
+func TestAHungPeerBlocksNoStandby(t *testing.T) {
+	st, a, b, c := trio(t)
+	serving := a.engine.network.all()["c"].link.Load().serving
+	for range serveParallel {
+		serving <- struct{}{}
+	}
+	defer func() {
+		for range serveParallel {
+			<-serving
+		}
+	}()
+	a.writeMany("uploads", 100)
+	a.sendTo(b)
+	a.engine.folders[0].setState(nil, errors.New("its disk hangs"))
+	st.handOver(b, 2)
+	b.write("later", "1")
+	must(t, b.wait(requestTimeout/2, c))
 }

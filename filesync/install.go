@@ -238,13 +238,33 @@ func (j *job) fetchBlock(ctx context.Context, block protocol.BlockInfo, previous
 			return data, nil
 		}
 	}
-	data, err := j.session.engine.network.request(ctx, j.Peer, &protocol.Request{
+	data, err := j.session.request(ctx, j.Peer, &protocol.Request{
 		Folder: j.session.ID, Name: encodeName(j.Source), Offset: block.Offset, Size: block.Size, Hash: block.Hash,
 	})
 	if err != nil || len(data) != block.Size || !scanner.Validate(data, block.Hash, 0) {
 		return nil, errors.Join(errOutdated, err)
 	}
 	return data, nil
+}
+
+// request fetches a block, unless the peer's folder fails. A peer whose disk hangs stays connected,
+// and each file of a batch would wait for its own timeout.
+func (f *folder) request(ctx context.Context, peer string, r *protocol.Request) ([]byte, error) {
+	fails := func() (fails bool) {
+		f.with(func(r *replica.Replica) { fails = !r.Peer(peer).Ready() })
+		return fails
+	}
+	if fails() {
+		return nil, errors.New("the folder fails on " + peer)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	whenSlow := time.AfterFunc(heartbeatEvery, func() {
+		_ = f.engine.changed.waitFor(ctx, fails)
+		cancel()
+	})
+	defer whenSlow.Stop()
+	return f.engine.network.request(ctx, peer, r)
 }
 
 func readBlock(root *tree.Dir, name string, offset int64, size int) ([]byte, error) {

@@ -20,7 +20,7 @@ import (
 )
 
 // markerFormat has a fixed length below one sector, so a power cut cannot tear an update in place.
-const markerFormat = "%016x %016x\n" +
+const markerFormat = "%016x %016x\n%016x\n" +
 	"understudy syncs this folder only while this file exists. It tells the folder from an empty mount point, and from an old copy.\n"
 
 // generation is the content of a marker. Number rises before the index records a change on disk,
@@ -28,20 +28,23 @@ const markerFormat = "%016x %016x\n" +
 type generation struct {
 	ID     uint64 `json:"id"` // random, so that the marker of another node never matches
 	Number uint64 `json:"number"`
+	// indexed is a Number that the index had when this generation was written. So an index with a
+	// lower one has gone back.
+	indexed uint64
 }
 
 // includes reports whether g is o or a later generation of the same marker.
 func (g generation) includes(o generation) bool { return g.ID == o.ID && g.Number >= o.Number }
 
 func (g generation) writeTo(file *os.File) error {
-	_, err := file.WriteAt(fmt.Appendf(nil, markerFormat, g.ID, g.Number), 0)
+	_, err := file.WriteAt(fmt.Appendf(nil, markerFormat, g.ID, g.Number, g.indexed), 0)
 	return err
 }
 
 // readGeneration returns zero for a marker that holds no generation, such as an empty one.
 func readGeneration(file *os.File) (g generation, err error) {
 	text, err := io.ReadAll(io.LimitReader(file, 64))
-	if _, invalid := fmt.Sscanf(string(text), "%x %x\n", &g.ID, &g.Number); invalid != nil {
+	if n, _ := fmt.Sscanf(string(text), "%x %x\n%x\n", &g.ID, &g.Number, &g.indexed); n < 2 { // earlier builds wrote two
 		return generation{}, err
 	}
 	return g, err
@@ -54,7 +57,7 @@ const (
 	sameFolder  origin = iota
 	currentCopy        // made after the last recorded change, but perhaps incomplete
 	oldCopy            // or an empty disk, or the folder of another node
-	lostIndex          // the folder has been synced, but the index is new
+	lostIndex          // the folder has been synced, but the index is new, or from a snapshot
 )
 
 func originOf(indexed, found generation, sameFile bool) origin {
@@ -62,6 +65,8 @@ func originOf(indexed, found generation, sameFile bool) origin {
 	case indexed.ID != 0 && !found.includes(indexed):
 		return oldCopy
 	case indexed.ID == 0 && found.Number > 0:
+		return lostIndex
+	case sameFile && indexed.Number < found.indexed:
 		return lostIndex
 	case sameFile:
 		return sameFolder
@@ -71,17 +76,24 @@ func originOf(indexed, found generation, sameFile bool) origin {
 	return currentCopy
 }
 
-// generations tracks the marker during a session. Both values are zero until the session trusts the
+// generations tracks the marker during a session. All values are zero until the session trusts the
 // folder, so that an old copy stays one if its first scan is interrupted.
 type generations struct {
 	mu               sync.Mutex
 	written, durable generation
+	indexed          uint64 // the latest Number that the session has stored in the index
 }
 
 func (g *generations) forIndex() generation {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.durable
+}
+
+func (g *generations) noteIndexed(stored generation) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.indexed = stored.Number
 }
 
 func (g *generations) trust(found generation) {
@@ -121,7 +133,7 @@ func (s *session) raiseMarker(root *tree.Dir) (generation, error) {
 	if err != nil || !next.includes(g.written) {
 		return generation{}, cmp.Or(err, errOldCopy)
 	}
-	next.Number++
+	next.Number, next.indexed = next.Number+1, max(next.indexed, g.indexed)
 	if err := next.writeTo(file); err != nil {
 		return generation{}, err
 	}

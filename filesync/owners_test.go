@@ -13,8 +13,10 @@ import (
 	"github.com/understudy-ha/understudy/filesync/accounts"
 )
 
-// setUsers replaces the users of a node until it stops. Its groups have no names.
+// setUsers replaces the users of a node until it stops. Its groups have no names. root stays,
+// because it owns the folder itself.
 func (s *testNode) setUsers(users map[string]int) {
+	users["root"] = 0
 	o := s.engine.owners
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -146,7 +148,7 @@ func TestTwoChownsGiveANumberItsName(t *testing.T) {
 		must(t, os.Chown(a.path("x"), uid, 50))
 		a.sendTo(b)
 	}
-	a.setUsers(nil)
+	a.setUsers(map[string]int{})
 	a.write("x", "1")
 	chown(1003)
 	a.setUsers(map[string]int{"anna": 1003})

@@ -61,9 +61,12 @@ func (e *Engine) Report() cluster.FilesReport {
 func (e *Engine) report() (cluster.FilesReport, []condition) {
 	role, self := e.role.get(), e.opts.Name
 	r := cluster.FilesReport{Sending: role.active == self, Epoch: role.epoch, Peers: map[string]cluster.FilesLag{}, PID: os.Getpid(), At: time.Now()}
-	r.Folders = map[string][]string{}
+	r.Folders, r.Roots = map[string][]string{}, map[string]cluster.FileID{}
 	for _, f := range e.folders {
 		r.Folders[string(f.Name)] = f.Ignore
+		if s, _ := f.state(); s != nil {
+			r.Roots[f.ID] = cluster.FileID(s.rootID)
+		}
 	}
 	folders, peers := e.folderStatus(), e.comparePeers()
 	for name, p := range peers {

@@ -326,7 +326,8 @@ func (s *scan) record() error {
 	if err := errors.Join(s.syncChanges(s.root, touched), s.checkRoot(s.root)); err != nil {
 		return err
 	}
-	term := s.engine.opts.Term()
+	term, down := s.engine.opts.Term(), s.downtime
+	down.promoted = down != downtime{} && term.ID != s.terms.get().Seen
 	err := s.decide(func(r *replica.Replica) (entries []*replica.Entry) {
 		seen := map[string]bool{}
 		for _, f := range batch {
@@ -335,7 +336,7 @@ func (s *scan) record() error {
 				continue
 			}
 			seen[f.name] = true
-			e := f.entry(r, authorOf(f, s.terms.phase(term), s.downtime))
+			e := f.entry(r, authorOf(f, s.terms.phase(term), down))
 			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()
 			entries = append(entries, e)
 		}

@@ -127,10 +127,9 @@ func (s *session) firstScan() error {
 	state, term := s.terms.get(), s.engine.opts.Term()
 	s.termBeforeBoot = state.termBefore(s.engine.opts.Booted)
 	down := downtime{
-		origin:   originOf(indexed, found, state.hasMarker(s.markerFile())),
-		promoted: term.ID != state.Seen,
-		crashed:  state.mayHaveCrashed(term, s.engine.opts.Booted),
-		end:      time.Now(),
+		origin:  originOf(indexed, found, state.hasMarker(s.markerFile())),
+		crashed: state.mayHaveCrashed(term, s.engine.opts.Booted),
+		end:     time.Now(),
 	}
 	if down.origin == lostIndex {
 		down.end = s.markerTime()
@@ -242,9 +241,11 @@ func (s *session) commit(entries []*replica.Entry) error {
 	if len(entries) == 0 {
 		return nil
 	}
-	if err := s.index.save(entries, s.generations.forIndex()); err != nil {
+	g := s.generations.forIndex()
+	if err := s.index.save(entries, g); err != nil {
 		return err
 	}
+	s.generations.noteIndexed(g)
 	s.put(entries)
 	return nil
 }

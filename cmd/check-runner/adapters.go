@@ -75,13 +75,13 @@ func (u units) Events(ctx context.Context, changed func(unit string)) error {
 
 var _ checkrunner.UnitEvents = units{}
 
-// filesReport returns file-sync's report, and checks the marker of each folder.
+// filesReport returns file-sync's report, and checks that it is about the right folders.
 func filesReport(host *node.Host) (cluster.FilesReport, error) {
 	report, err := host.Files()
 	if err != nil || report.Problem != "" || report.Complete == cluster.Unknown {
 		return report, err
 	}
-	if err := daemon.CheckMarkers(host); err != nil {
+	if err := daemon.CheckFolders(host, report); err != nil {
 		report.Problem = err.Error()
 	}
 	return report, nil

@@ -112,7 +112,8 @@ func (a *adapters) waitForUploads(ctx context.Context, w cluster.FilesWait) erro
 	if err := a.waitFiles(ctx, w); err != nil {
 		return err
 	}
-	return daemon.CheckMarkers(a.host)
+	report, _ := a.host.Files() // without one, only the markers are checked
+	return daemon.CheckFolders(a.host, report)
 }
 
 // announcer returns what publishes this node's role in DNS.

@@ -103,9 +103,9 @@ func (r *Replica) bestOffer(name string) (best offer, found bool) {
 }
 
 // NoteUnsent records that a peer did not deliver a file. Another one with that version comes first
-// from now on.
+// from now on. When a peer fails again, the others get a new turn.
 func (r *Replica) NoteUnsent(peer, name string) {
-	if r.unsent[name] == nil {
+	if _, again := r.unsent[name][peer]; again || r.unsent[name] == nil {
 		r.unsent[name] = set{}
 	}
 	r.unsent[name].put(peer, true)

@@ -6,19 +6,26 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"syscall"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/node"
 )
 
-// CheckMarkers fails if the marker of a synced folder is missing. file-sync sees its folders
-// through bind mounts, so it misses the unmounting of a file system above a folder. CheckMarkers
+// CheckFolders fails if file-sync does not work in the folders that the application sees. It sees
+// them through bind mounts, so it misses a change of the file system above a folder. CheckFolders
 // skips a folder that this process may not look into.
-func CheckMarkers(host *node.Host) error {
+func CheckFolders(host *node.Host, report cluster.FilesReport) error {
 	for _, f := range host.Config.Files {
 		id, _ := folders.ID(host.Layout.Root, f.Path) // file-sync would not run with a bad path
 		if _, err := os.Lstat(filepath.Join(f.Path, folders.Marker(id))); errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("folder %s: its marker is missing. Mount its file system, and restart understudy-file-sync", f.Path)
+		}
+		var seen syscall.Stat_t
+		if synced, ready := report.Roots[id]; ready && syscall.Stat(f.Path, &seen) == nil && synced != (cluster.FileID{Device: seen.Dev, Inode: seen.Ino}) {
+			return fmt.Errorf("folder %s: file-sync still works on a disk that was mounted there before. "+
+				"Make sure that the right one is mounted, and restart understudy-file-sync", f.Path)
 		}
 	}
 	return nil
