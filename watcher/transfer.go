@@ -34,8 +34,8 @@ type leadership struct {
 	moves     moves
 }
 
-// compareLinks compares the voters that a peer reaches with those that answer this node. lacks means
-// that the peer misses one of them, and worse that it also reaches no other.
+// compareLinks compares the voters that a peer reaches with those that answer this node. lacks
+// means that the peer misses one of them, and worse that it also reaches no other.
 func compareLinks(self string, answering []cluster.Node, reached []string) (lacks, worse bool) {
 	own := []string{self}
 	for _, n := range answering {

@@ -83,8 +83,8 @@ const (
 	freshFor = 3*probeEvery + probeTimeout
 	// calmFor is how long the cluster must be stable before the Raft leader is moved.
 	calmFor = 1500 * time.Millisecond
-	// linkBrokenFor is how long the Raft leader must miss a voter that answers this node. If that voter
-	// has died, this node notices it sooner.
+	// linkBrokenFor is how long the Raft leader must miss a voter that answers this node. If that
+	// voter has died, this node notices it sooner.
 	linkBrokenFor = 2 * freshFor
 )
 
