@@ -425,3 +425,30 @@ func TestRaftLeaderAvoidsABrokenLink(t *testing.T) {
 		n.wantTransfers(t, freshFor, "node3")
 	})
 }
+
+// The link between the witness node3 and the active node2 breaks each time that node3 has become
+// Consul's leader again. node1 must take over before node2 gives up, after 15 s.
+func TestRaftLeaderIsTakenFromAFlappingLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, v := healthyTrio(t), trio()
+		n, witness := b.network, v.Nodes["node3"]
+		witness.Kind = cluster.Witness
+		v.Nodes["node3"] = witness
+		defer b.run()()
+		b.views <- v
+		moveTo := func(want string, node3Reaches ...string) time.Duration {
+			began := time.Now()
+			n.change(func() { n.reaches = map[string][]string{"node3": node3Reaches} })
+			for moved := false; !moved; time.Sleep(probeEvery) {
+				n.change(func() { moved = n.leader == want })
+			}
+			return time.Since(began)
+		}
+		for range 5 {
+			moveTo("node3", "node1", "node2", "node3")
+			if took := moveTo("node1", "node1", "node3"); took > firstBackoff+freshFor {
+				t.Errorf("node1 took over after %s", took)
+			}
+		}
+	})
+}

@@ -30,13 +30,14 @@ type leadership struct {
 	since     time.Time // when the Raft leader or the active node last changed
 	others    []string  // managers that answer and lack none of this node's links, sorted
 	witnesses []string  // likewise
-	better    string    // this node, if it reaches more voters than the Raft leader
+	taker     string    // this node, if it reaches more voters than the Raft leader
 	moves     moves
 }
 
-// compareLinks compares the voters that a peer reaches with those that answer this node. lacks
-// means that the peer misses one of them, and worse that it also reaches no other.
-func compareLinks(self string, answering []cluster.Node, reached []string) (lacks, worse bool) {
+// compareLinks compares the voters that a peer reaches with those that answer this node.
+// missesVoter means that the peer misses one of them, and reachesFewer that it also reaches no
+// other.
+func compareLinks(self string, answering []cluster.Node, reached []string) (missesVoter, reachesFewer bool) {
 	own := []string{self}
 	for _, n := range answering {
 		own = append(own, n.Name)
@@ -44,8 +45,8 @@ func compareLinks(self string, answering []cluster.Node, reached []string) (lack
 	includes := func(all, some []string) bool {
 		return !slices.ContainsFunc(some, func(name string) bool { return !slices.Contains(all, name) })
 	}
-	lacks = len(reached) > 0 && !includes(reached, own[1:])
-	return lacks, lacks && includes(own, reached)
+	missesVoter = len(reached) > 0 && !includes(reached, own[1:])
+	return missesVoter, missesVoter && includes(own, reached)
 }
 
 // target returns the voter to move the Raft leader to, or "" to leave it.
@@ -59,12 +60,12 @@ func compareLinks(self string, answering []cluster.Node, reached []string) (lack
 // until the sync set has shrunk, and that needs Consul. Nothing waits for a witness.
 //
 // A node that does not reach the Raft leader can neither be active nor follow. So a manager takes
-// the leadership from a voter with a broken link. A witness lacks the right to give it away.
+// the leadership from a voter with a broken link. A witness's token cannot transfer it.
 func (l leadership) target(now time.Time, calm time.Duration) string {
 	var targets []string
 	switch {
-	case l.better != "":
-		targets = []string{l.better}
+	case l.taker != "":
+		targets = []string{l.taker}
 	case !l.isLeader:
 	case l.active:
 		targets = slices.Concat(l.witnesses, l.others)
@@ -74,7 +75,11 @@ func (l leadership) target(now time.Time, calm time.Duration) string {
 	if len(targets) == 0 || now.Sub(l.since) < calm {
 		return ""
 	}
-	if l.moves.count > 0 && now.Sub(l.moves.last) < backoff(l.moves.count) {
+	pause := backoff(l.moves.count)
+	if l.taker != "" {
+		pause = firstBackoff // the active node continues for only 15 s without Consul
+	}
+	if l.moves.count > 0 && now.Sub(l.moves.last) < pause {
 		return ""
 	}
 	return targets[(slices.Index(targets, l.moves.to)+1)%len(targets)]
@@ -111,23 +116,23 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		moves:    w.moves,
 	}
 	isManager := slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool { return n.Name == w.Node && n.Kind == cluster.Manager })
-	worseSince := map[string]time.Time{}
+	fewerSince := map[string]time.Time{}
 	for _, n := range answering {
-		lacks, worse := compareLinks(w.Node, answering, w.reaches[n.Name])
-		if worse && isManager {
-			worseSince[n.Name] = cmp.Or(w.worseSince[n.Name], now)
+		missesVoter, reachesFewer := compareLinks(w.Node, answering, w.reaches[n.Name])
+		if reachesFewer && isManager {
+			fewerSince[n.Name] = cmp.Or(w.fewerSince[n.Name], now)
 		}
 		switch {
-		case lacks:
+		case missesVoter:
 		case n.Kind == cluster.Witness:
 			l.witnesses = append(l.witnesses, n.Name)
 		default:
 			l.others = append(l.others, n.Name)
 		}
 	}
-	w.worseSince = worseSince
-	if since, worse := worseSince[w.raft.node]; worse && now.Sub(since) >= o.Stretch(linkBrokenFor) {
-		l.better = w.Node
+	w.fewerSince = fewerSince
+	if since, reachesFewer := fewerSince[w.raft.node]; reachesFewer && now.Sub(since) >= o.Stretch(linkBrokenFor) {
+		l.taker = w.Node
 	}
 	to = l.target(now, o.Stretch(calmFor))
 	if to != "" {
@@ -141,7 +146,7 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 func (w *watcher) mayTransfer() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.active.self || w.active.peer || len(w.worseSince) > 0
+	return w.active.self || w.active.peer || len(w.fewerSince) > 0
 }
 
 func latest(a, b time.Time) time.Time {

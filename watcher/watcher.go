@@ -122,7 +122,7 @@ type watcher struct {
 	bootedAt time.Time // see connectivity.Observation
 	moves    moves
 
-	worseSince map[string]time.Time // the peers that reach fewer voters than this manager
+	fewerSince map[string]time.Time // the peers that reach fewer voters than this manager
 }
 
 // raftSeen is the latest answer about Consul's leader.
