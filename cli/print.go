@@ -9,11 +9,11 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
+	"unicode"
 
 	urfave "github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 )
 
@@ -37,11 +37,18 @@ func table(w io.Writer, heading string, rows [][]string) {
 	for _, r := range rows {
 		var cells []string
 		for _, cell := range r {
-			cells = append(cells, cluster.OneLine(cell))
+			cells = append(cells, strings.Map(blankUnprintable, cell))
 		}
 		fmt.Fprintln(t, strings.Join(cells, "\t"))
 	}
 	t.Flush()
+}
+
+func blankUnprintable(r rune) rune {
+	if unicode.IsPrint(r) {
+		return r
+	}
+	return ' '
 }
 
 // progress shows the steps of a command on standard error. On a terminal it counts the seconds of

@@ -8,6 +8,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/syncthing/syncthing/lib/protocol"
 )
 
 // A standby cannot compare its files with a broken folder. So the hand-over from such a folder
@@ -94,4 +96,16 @@ func TestAHungPeerBlocksNoStandby(t *testing.T) {
 	st.handOver(b, 2)
 	b.write("later", "1")
 	must(t, b.wait(requestTimeout/2, c))
+}
+
+// a's folder fails while b fetches from it, but a can still read it.
+func TestAPeerWithAReadOnlyFolderStillSends(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("x", "1")
+	a.sendTo(b)
+	a.engine.folders[0].setState(nil, errors.New("read-only file system"))
+	f := b.engine.folders[0]
+	eventually(t, "b knows that a's folder fails", func() bool { return f.failsOn("a") })
+	_, err := f.request(t.Context(), "a", &protocol.Request{Folder: f.ID, Name: "x", Size: 1})
+	must(t, err)
 }

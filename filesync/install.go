@@ -247,24 +247,29 @@ func (j *job) fetchBlock(ctx context.Context, block protocol.BlockInfo, previous
 	return data, nil
 }
 
-// request fetches a block, unless the peer's folder fails. A peer whose disk hangs stays connected,
-// and each file of a batch would wait for its own timeout.
+// request fetches a block. A peer whose folder fails may still send it. But if its disk hangs, it
+// stays connected, and each file of a batch would wait for its own timeout.
 func (f *folder) request(ctx context.Context, peer string, r *protocol.Request) ([]byte, error) {
-	fails := func() (fails bool) {
-		f.with(func(r *replica.Replica) { fails = !r.Peer(peer).Ready() })
-		return fails
-	}
-	if fails() {
-		return nil, errors.New("the folder fails on " + peer)
+	if !f.failsOn(peer) {
+		f.hungPeers.Delete(peer)
+	} else if _, hung := f.hungPeers.Load(peer); hung {
+		return nil, errors.New("the folder hangs on " + peer)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	whenSlow := time.AfterFunc(heartbeatEvery, func() {
-		_ = f.engine.changed.waitFor(ctx, fails)
-		cancel()
+		if f.engine.changed.waitFor(ctx, func() bool { return f.failsOn(peer) }) == nil {
+			f.hungPeers.Store(peer, true)
+			cancel()
+		}
 	})
 	defer whenSlow.Stop()
 	return f.engine.network.request(ctx, peer, r)
+}
+
+func (f *folder) failsOn(peer string) (fails bool) {
+	f.with(func(r *replica.Replica) { fails = !r.Peer(peer).Ready() })
+	return fails
 }
 
 func readBlock(root *tree.Dir, name string, offset int64, size int) ([]byte, error) {

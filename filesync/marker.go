@@ -28,23 +28,23 @@ const markerFormat = "%016x %016x\n%016x\n" +
 type generation struct {
 	ID     uint64 `json:"id"` // random, so that the marker of another node never matches
 	Number uint64 `json:"number"`
-	// indexed is a Number that the index had when this generation was written. So an index with a
+	// indexNumber is a Number that the index had when this generation was written. So an index with a
 	// lower one has gone back.
-	indexed uint64
+	indexNumber uint64
 }
 
 // includes reports whether g is o or a later generation of the same marker.
 func (g generation) includes(o generation) bool { return g.ID == o.ID && g.Number >= o.Number }
 
 func (g generation) writeTo(file *os.File) error {
-	_, err := file.WriteAt(fmt.Appendf(nil, markerFormat, g.ID, g.Number, g.indexed), 0)
+	_, err := file.WriteAt(fmt.Appendf(nil, markerFormat, g.ID, g.Number, g.indexNumber), 0)
 	return err
 }
 
 // readGeneration returns zero for a marker that holds no generation, such as an empty one.
 func readGeneration(file *os.File) (g generation, err error) {
 	text, err := io.ReadAll(io.LimitReader(file, 64))
-	if n, _ := fmt.Sscanf(string(text), "%x %x\n%x\n", &g.ID, &g.Number, &g.indexed); n < 2 { // earlier builds wrote two
+	if n, _ := fmt.Sscanf(string(text), "%x %x\n%x\n", &g.ID, &g.Number, &g.indexNumber); n < 2 { // earlier builds wrote two
 		return generation{}, err
 	}
 	return g, err
@@ -66,7 +66,7 @@ func originOf(indexed, found generation, sameFile bool) origin {
 		return oldCopy
 	case indexed.ID == 0 && found.Number > 0:
 		return lostIndex
-	case sameFile && indexed.Number < found.indexed:
+	case sameFile && indexed.Number < found.indexNumber:
 		return lostIndex
 	case sameFile:
 		return sameFolder
@@ -81,7 +81,7 @@ func originOf(indexed, found generation, sameFile bool) origin {
 type generations struct {
 	mu               sync.Mutex
 	written, durable generation
-	indexed          uint64 // the latest Number that the session has stored in the index
+	indexNumber      uint64 // the latest Number that the session has stored in the index
 }
 
 func (g *generations) forIndex() generation {
@@ -93,7 +93,7 @@ func (g *generations) forIndex() generation {
 func (g *generations) noteIndexed(stored generation) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.indexed = stored.Number
+	g.indexNumber = stored.Number
 }
 
 func (g *generations) trust(found generation) {
@@ -133,7 +133,7 @@ func (s *session) raiseMarker(root *tree.Dir) (generation, error) {
 	if err != nil || !next.includes(g.written) {
 		return generation{}, cmp.Or(err, errOldCopy)
 	}
-	next.Number, next.indexed = next.Number+1, max(next.indexed, g.indexed)
+	next.Number, next.indexNumber = next.Number+1, max(next.indexNumber, g.indexNumber)
 	if err := next.writeTo(file); err != nil {
 		return generation{}, err
 	}
@@ -162,7 +162,7 @@ func (s *session) syncChanges(root *tree.Dir, names map[string]bool) error {
 	return nil
 }
 
-// touchMarker writes to the folder's disk. It changes only the marker's ctime, which means nothing.
+// touchMarker writes to the folder's disk. It changes only the marker's ctime, which nothing reads.
 func (s *session) touchMarker() error {
 	root, err := s.openRoot()
 	if err != nil {

@@ -327,7 +327,8 @@ func (s *scan) record() error {
 		return err
 	}
 	term, down := s.engine.opts.Term(), s.downtime
-	down.promoted = down != downtime{} && term.ID != s.terms.get().Seen
+	isFirstScan := down != downtime{}
+	down.promoted = isFirstScan && term.ID != s.terms.get().Seen
 	err := s.decide(func(r *replica.Replica) (entries []*replica.Entry) {
 		seen := map[string]bool{}
 		for _, f := range batch {

@@ -34,7 +34,7 @@ const (
 )
 
 // session works on a folder from a first full scan until the folder fails: until it is unmounted,
-// replaced, read-only or hung, or its index cannot be written.
+// replaced or read-only, or its index cannot be written.
 type session struct {
 	*folder
 	ctx     context.Context
@@ -138,6 +138,7 @@ func (s *session) firstScan() error {
 	trusted := down.origin == sameFolder && found.ID != 0
 	if trusted {
 		s.generations.trust(found)
+		s.generations.noteIndexed(indexed)
 	}
 	first := scan{session: s, hashLarge: true, downtime: down}
 	if err := first.run(map[string]scanFlags{".": deep}); err != nil {
@@ -223,15 +224,19 @@ func (s *session) check() error {
 	return err
 }
 
-// probeDisk fails the folder if a write takes too long. It cannot return while the disk hangs, so
-// a timer reports that.
+// probeDisk reports the folder as failed while a write takes too long.
 func (s *session) probeDisk() error {
-	timeout := s.engine.opts.DiskTimeout
-	hangs := fmt.Errorf("its disk hangs: a write has taken more than %s", timeout)
-	timer := time.AfterFunc(timeout, func() { s.setState(nil, hangs) })
-	err := s.touchMarker()
-	if !timer.Stop() {
-		return hangs
+	timeout, written := s.engine.opts.DiskTimeout, make(chan error)
+	go func() { written <- s.touchMarker() }()
+	select {
+	case err := <-written:
+		return err
+	case <-time.After(timeout):
+	}
+	s.setState(nil, fmt.Errorf("its disk hangs: a write has taken more than %s", timeout))
+	err := <-written
+	if err == nil {
+		s.setState(s, nil)
 	}
 	return err
 }

@@ -46,7 +46,7 @@ type elector struct {
 	vacant    cluster.Epoch   // the epoch that it should have ended
 	vetoes    election.Vetoes // of the last election
 
-	slowCatchUp time.Duration // the limit of the last catch-up, if that was too short; guarded by changing
+	lastCatchUpLimit time.Duration // zero unless it was too short; guarded by changing
 }
 
 // start runs an election as the task. vacant is the epoch that has no active node.
@@ -299,12 +299,12 @@ func (e *elector) catchUp(b election.Ballot, source string) error {
 	return errors.Join(err, detachErr)
 }
 
-// receiveUpTo waits for the WAL of a catch-up. The caller holds changing, so this node answers no
-// election meanwhile, and the first attempt is short. But PostgreSQL begins each attempt at the
-// start of a segment. So the limit doubles while attempts end in mid-stream.
+// receiveUpTo waits for the WAL of a catch-up. The caller holds changing, which blocks this node's
+// driver and its answers to elections. So the first attempt is short. But PostgreSQL begins each
+// attempt at the start of a segment, so the limit doubles while attempts end in mid-stream.
 func (e *elector) receiveUpTo(goal wal.LSN, epoch cluster.Epoch) error {
-	limit := min(max(requestTimeout, 2*e.slowCatchUp), maxCatchUp)
-	e.slowCatchUp = 0
+	limit := min(max(requestTimeout, 2*e.lastCatchUpLimit), maxCatchUp)
+	e.lastCatchUpLimit = 0
 	for began, streamed := time.Now(), time.Now(); ; {
 		db, err := e.observeCatchUp()
 		if db.Streaming {
@@ -316,7 +316,7 @@ func (e *elector) receiveUpTo(goal wal.LSN, epoch cluster.Epoch) error {
 		case e.view.get().Elected.Epoch >= epoch:
 			return errElectionOver
 		case db.Streaming && time.Since(began) > limit:
-			e.slowCatchUp = limit
+			e.lastCatchUpLimit = limit
 			return fmt.Errorf("the WAL has not arrived within %s", limit)
 		case time.Since(streamed) > requestTimeout:
 			return errors.New("PostgreSQL does not stream")

@@ -124,9 +124,8 @@ func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Dat
 	return cluster.TriOf(now.Sub(f.stalledSince) > o.View.Options(f.Node).Stretch(limit))
 }
 
-// missedPromotion reports whether this node was rebuilt for an aborted promotion, while the current
-// one waits for standbys. The node cannot connect to it, and the promotion ends before
-// inconsistentAfter.
+// missedPromotion reports whether this node was rebuilt before the current promotion, which waits
+// for standbys. The node cannot connect to it, and the promotion ends before inconsistentAfter.
 func (f *follower) missedPromotion(l cluster.Leader) bool {
 	return l.AwaitsStandbys() && f.state.get().Origins.epochOf(^wal.Timeline(0)) < l.Epoch
 }

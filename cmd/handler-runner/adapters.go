@@ -112,7 +112,10 @@ func (a *adapters) waitForUploads(ctx context.Context, w cluster.FilesWait) erro
 	if err := a.waitFiles(ctx, w); err != nil {
 		return err
 	}
-	report, _ := a.host.Files() // without one, only the markers are checked
+	report, err := a.host.Files()
+	if err != nil {
+		report = cluster.FilesReport{} // only the markers are checked
+	}
 	return daemon.CheckFolders(a.host, report)
 }
 

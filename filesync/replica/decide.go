@@ -103,7 +103,7 @@ func (r *Replica) bestOffer(name string) (best offer, found bool) {
 }
 
 // NoteUnsent records that a peer did not deliver a file. Another one with that version comes first
-// from now on. When a peer fails again, the others get a new turn.
+// from now on. When a peer fails again, the other peers are tried again.
 func (r *Replica) NoteUnsent(peer, name string) {
 	if _, again := r.unsent[name][peer]; again || r.unsent[name] == nil {
 		r.unsent[name] = set{}
