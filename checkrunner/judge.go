@@ -293,7 +293,8 @@ func judgeStorage(free int64, full bool, err error) finding {
 	return finding{good, fmt.Sprintf("takes writes, %d MB are free", free>>20)}
 }
 
-// judgeHanging judges a write that has not finished. A busy disk gets one TTL.
+// judgeHanging judges a write that has not finished. The check fails one TTL after the last write
+// that succeeded.
 func judgeHanging(lasts, ttl time.Duration) finding {
 	text := fmt.Sprintf("hangs: a write has not ended for %s", lasts.Round(time.Second))
 	if lasts < ttl {

@@ -129,9 +129,14 @@ func TestEveryCheckRaisesAnAlarm(t *testing.T) {
 		s.Nodes[1].Failing[string(check)] = "it fails"
 		switch raised, reason := len(Alarms(s)) > 0, exempt[check]; {
 		case !raised && reason == "":
-			t.Errorf("nobody is alerted when the check %s fails; raise an alarm in alarms.go, or exempt it here", check)
+			t.Errorf("nobody is alerted when the check %s fails; raise an alarm in hosts.go or alarms.go, or exempt it here", check)
 		case raised && reason != "":
 			t.Errorf("the check %s raises an alarm; remove its exemption", check)
+		}
+		alarms := Alarms(s)
+		s.Nodes[1].Failing[string(check)] = cluster.NoResult
+		if len(alarms) > 0 && alarms[0].Kind != Daemon && s.CanJudge(alarms[0]) {
+			t.Errorf("the alarm for %s clears when check-runner dies; add its kind to CanJudge", check)
 		}
 	}
 }

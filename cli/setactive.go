@@ -1,0 +1,97 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func setActiveCommand() *urfave.Command {
+	return &urfave.Command{
+		Name: "set-active", Usage: "switch over to another node", ArgsUsage: "NAME",
+		UsageText: "understudy cluster set-active [--timeout 60s] [--skip-files] [--allow-data-loss] NAME\n\nexample: understudy cluster set-active beta",
+		Flags: []urfave.Flag{timeoutFlag(60 * time.Second), skipFilesFlag(),
+			&urfave.BoolFlag{Name: "allow-data-loss", Usage: "if no node is active and none can be elected, promote NAME even if it lacks acknowledged commits"}},
+		Action: onMember(setActive, "NAME"),
+	}
+}
+
+func setActive(c *urfave.Context, m *member, args []string) error {
+	ctx, cancel := withTimeout(c)
+	defer cancel()
+	view, err := m.view(ctx)
+	if err != nil {
+		return err
+	}
+	target := args[0]
+	if _, ok := view.Nodes[target]; !ok {
+		return unknownNode(target)
+	}
+	if err := checkCanBeActive(view, target); err != nil {
+		return err
+	}
+	p := newProgress(c)
+	if err := m.prepareOutdated(ctx, p, view.Nodes[target], c.Bool("allow-data-loss")); err != nil {
+		return err
+	}
+	from, err := active(view)
+	step, name := func() error { return m.handOver(ctx, p, from, target, c.Bool("skip-files")) }, "hand over from "+from.Name+" to "+target
+	switch {
+	case err != nil && c.Bool("allow-data-loss"):
+		step, name = func() error { return m.peers.Force(ctx, view.Nodes[target]) }, "promote "+target+" and allow data loss"
+	case err != nil:
+		return fmt.Errorf("%w\nThe cluster elects a node when enough members are reachable. If the missing members are permanently lost, add --allow-data-loss to promote %s anyway", err, target)
+	case from.Name == target:
+		fmt.Fprintf(out(c), "%s is the active node already\n", target)
+		return nil
+	default:
+		if err := m.waitForApplication(ctx, p, view.Nodes[target]); err != nil {
+			return err
+		}
+	}
+	began := time.Now()
+	p.begin(name)
+	if err = step(); err == nil {
+		err = m.waitUntilActive(ctx, target)
+	}
+	p.end(name, err)
+	if err != nil {
+		return err
+	}
+	fmt.Fprintf(out(c), "%s is the active node (%d ms)\n", target, time.Since(began).Milliseconds())
+	if r, err := m.peers.Report(ctx, view.Nodes[target]); err == nil && r.Warning != "" {
+		fmt.Fprintf(out(c), "Warning for %s: %s.\n", target, r.Warning)
+	}
+	if p := view.Options("").Get("preferred_primary"); p != "" && p != target && !view.Paused() {
+		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is healthy; see 'understudy cluster options list'\n", p)
+	}
+	return nil
+}
+
+// checkCanBeActive returns an error if name is a member without a database.
+func checkCanBeActive(view cluster.View, name string) error {
+	if kind := view.Nodes[name].Kind; !kind.HasDatabase() {
+		return fmt.Errorf("%s is a %s and cannot be active; choose a manager: %s", name, kind, strings.Join(view.Managers(), ", "))
+	}
+	return nil
+}
+
+// handOver asks the active node to hand over. That node waits for the files itself; the command
+// waits for them first only to show the progress.
+func (m *member) handOver(ctx context.Context, p *progress, from cluster.Node, target string, skipFiles bool) error {
+	if !skipFiles {
+		if err := m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, Check: true}); err != nil {
+			return err
+		}
+		if err := m.waitForSuccessor(ctx, p, from, target); err != nil {
+			return err
+		}
+	}
+	return m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, Why: operatorsRequest(), SkipFiles: skipFiles})
+}
