@@ -421,8 +421,8 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	return m.rotateKeys(ctx, c, name)
 }
 
-// rotateKeys replaces the secrets that a removed node knew. The CA comes first: its key grants more
-// access, and the removed node cannot delay its rotation by staying in gossip.
+// rotateKeys replaces the cluster's keys that a removed node knew. The CA comes first: its key
+// grants more access, and the removed node cannot delay its rotation by staying in gossip.
 func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
 	err := m.replaceCA(ctx, c, true)
 	if err == nil {
@@ -432,5 +432,7 @@ func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed stri
 		return fmt.Errorf("%s is removed, but its keys may still work: %w", removed, err)
 	}
 	fmt.Fprintf(out(c), "The cluster has a new CA and a new gossip key. Update your copies of %s.\n", m.host.Certs.CAFile())
+	fmt.Fprintf(out(c), "Replace the other secrets that %s had yourself: the backup key, the credentials for S3, the tokens of jobs, "+
+		"and the application's passwords.\n", removed)
 	return nil
 }

@@ -264,5 +264,8 @@ func (h *Host) BasicAuth() (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("read status.basic_auth_file: %w", err)
 	}
+	if !strings.Contains(string(text), ":") {
+		return "", fmt.Errorf("status.basic_auth_file: write user:password into %s", h.Config.Status.BasicAuthFile)
+	}
 	return strings.TrimSpace(string(text)), nil
 }
