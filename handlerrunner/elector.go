@@ -81,6 +81,12 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 	if view.Leader.Held || view.Elected.Epoch != vacant || view.CheckNotOlder(seen) != nil {
 		return nil // another node was faster; the watch will deliver the result
 	}
+	// An operator may have set async since the last attempt, and the elected node cannot know that.
+	if view.SyncMode() == cluster.Async && e.whyUndecided(view) != "" {
+		if err := e.checkVacant(ctx); err != nil {
+			return err
+		}
+	}
 	return e.hold(ctx, election.Ballot{
 		View: view, Epoch: e.nextEpoch(view), Avoid: election.StalledWinners(view),
 		Urgent: time.Since(e.view.status().ChangedAt) > urgentAfter,
