@@ -345,6 +345,25 @@ func TestANodeThatHasBootedHasNoLateWrites(t *testing.T) {
 	allHave(t, map[string]string{"x": "good", "upload": "1"}, a, b)
 }
 
+func TestLateWritesEndWithoutConsul(t *testing.T) {
+	st, a, b := pair(t)
+	a.stop()
+	a.opts.LateWrites = 2 * time.Second
+	a.run()
+	a.sendTo(b)
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	a.engine.SetView(cluster.View{})
+	eventually(t, "a closes its term", func() bool {
+		s, _ := a.engine.folders[0].state()
+		return s.terms.phase(st.term("a")) == termClosed
+	})
+	b.write("x", "good")
+	b.sendTo(a)
+	a.write("x", "written on a standby")
+	allHave(t, map[string]string{"x": "good"}, a, b)
+}
+
 func TestLateWritesCountUnlessABootHasEndedTheTerm(t *testing.T) {
 	for name, restart := range map[string]func(st *store, a *testNode){
 		"no boot": func(st *store, a *testNode) {

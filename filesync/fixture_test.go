@@ -94,8 +94,8 @@ type store struct {
 	mu      sync.Mutex
 	view    cluster.View
 	failing bool
-	moved   chan struct{}     // closed and replaced at every change
-	terms   map[string]string // what handler-runner of each node would have recorded
+	moved   chan struct{}           // closed and replaced at every change
+	terms   map[string]cluster.Term // what handler-runner of each node would have recorded
 	events  []string
 }
 
@@ -103,7 +103,7 @@ func newStore() *store {
 	rare := cluster.Options{"file_rescan_interval": "5m"} // so that no full scan hides a missed change
 	return &store{
 		view:  cluster.View{Info: &cluster.Info{ID: "test", Options: rare}, Nodes: map[string]cluster.Node{}},
-		moved: make(chan struct{}), terms: map[string]string{},
+		moved: make(chan struct{}), terms: map[string]cluster.Term{},
 	}
 }
 
@@ -150,7 +150,7 @@ func (s *store) Watch(ctx context.Context, changed func(cluster.View), failed fu
 func (s *store) term(name string) cluster.Term {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return cluster.Term{ID: s.terms[name], Serving: s.view.Leader.Node == name}
+	return cluster.Term{ID: s.terms[name].ID, Epoch: s.terms[name].Epoch, Serving: s.view.Leader.Node == name}
 }
 
 func (s *store) record(_ cluster.Epoch, message string) {
@@ -172,7 +172,7 @@ func (s *store) recorded(t testing.TB, text string) {
 // activate makes a node hold the leader lock for an epoch.
 func (s *store) activate(name string, epoch cluster.Epoch) {
 	s.change(func(v *cluster.View) {
-		s.terms[name] = fmt.Sprint(epoch)
+		s.terms[name] = cluster.Term{ID: fmt.Sprint(epoch), Epoch: epoch}
 		v.Elected = cluster.Assignment{Node: name, Epoch: epoch}
 		v.Leader = cluster.Leader{Node: name, Epoch: epoch, Held: true}
 	})

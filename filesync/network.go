@@ -230,6 +230,11 @@ func (n *network) lastHeard(name string) heartbeat {
 	return heartbeat{}
 }
 
+// knowsEpochAfter reports whether another manager has seen the leader lock taken in a later epoch.
+func (n *network) knowsEpochAfter(epoch cluster.Epoch) bool {
+	return slices.ContainsFunc(n.managers(), func(name string) bool { return n.lastHeard(name).epoch > epoch })
+}
+
 // managers returns the names of the other managers, sorted.
 func (n *network) managers() (names []string) {
 	for name, p := range n.all() {

@@ -114,7 +114,8 @@ func (s *session) closeTermAfterBoot() error {
 	return s.terms.set(state)
 }
 
-// followTerms closes this node's term when another node has been active for LateWrites.
+// followTerms closes this node's term when another node has been active for LateWrites. Without
+// Consul, the heartbeats of the other managers show that.
 func (s *session) followTerms() error {
 	opts, lastActive := s.engine.opts, time.Now()
 	for pause := time.Duration(0); wait.Sleep(s.ctx, pause) == nil; pause = time.Second {
@@ -122,7 +123,8 @@ func (s *session) followTerms() error {
 			return err
 		}
 		term, active, state := opts.Term(), s.applyRole(), s.terms.get()
-		if term.Serving || term.ID != state.Seen || active == "" || active == opts.Name {
+		replaced := active != "" && active != opts.Name || s.engine.network.knowsEpochAfter(term.Epoch)
+		if term.Serving || term.ID != state.Seen || !replaced {
 			lastActive = time.Now()
 		} else if term.ID != state.Closed && time.Since(lastActive) > opts.LateWrites {
 			if err := errors.Join(s.rescan(), s.flush(s.ctx)); err != nil {

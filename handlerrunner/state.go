@@ -301,7 +301,7 @@ func ReadTerm(stateFile string) cluster.Term {
 	if err != nil {
 		return cluster.Term{Serving: !errors.Is(err, fs.ErrNotExist)}
 	}
-	term := cluster.Term{Minority: s.State == cluster.ActiveMinority}
+	term := cluster.Term{Minority: s.State == cluster.ActiveMinority, Epoch: s.LockEpoch}
 	term.Serving = term.Minority || s.State == cluster.Active || s.State == cluster.Paused
 	if s.LockEpoch > 0 || s.MinorityTimeline > 0 {
 		term.ID = fmt.Sprintf("epoch %d, minority timeline %d", s.LockEpoch, s.MinorityTimeline)

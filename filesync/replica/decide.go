@@ -93,13 +93,19 @@ func (r *Replica) bestOffer(name string) (best offer, found bool) {
 		if !differs || !r.takesFrom(p) || !r.wants(d.mine, d.theirs) {
 			continue
 		}
-		// Of two concurrent versions, one that exists beats a deletion.
-		if !found || !best.includes(d.theirs) && (d.theirs.includes(best.Entry) || best.State == Deleted) ||
+		if !found || isBetter(d.theirs, best.Entry, d.mine) ||
 			r.hasNotSent(best.peer, name) && !r.hasNotSent(p, name) && d.theirs.includes(best.Entry) {
 			best, found = offer{d.theirs, p}, true
 		}
 	}
 	return best, found
+}
+
+// isBetter reports whether this node takes e before other. Of two concurrent versions, one that
+// exists beats a deletion. One that includes mine beats a conflict, which mine would win.
+func isBetter(e, other, mine *Entry) bool {
+	return !other.includes(e) && (e.includes(other) || other.State == Deleted ||
+		e.State == Present && e.includes(mine) && !other.includes(mine))
 }
 
 // NoteUnsent records that a peer did not deliver a file. Another one with that version comes first

@@ -144,3 +144,18 @@ func TestARunnerCannotRaiseTheCounter(t *testing.T) {
 		t.Errorf("b lacks %v, want the upload", unsent)
 	}
 }
+
+// b has what a crash left of x, and c a later version than the active node's. If the conflict came
+// first, the stale content would win it, and then a second one against c.
+func TestALaterVersionComesBeforeAConflict(t *testing.T) {
+	torn := fileAt(1, "torn")
+	torn.Version.Counters[0].ID = 8
+	r := activeWithPeer(torn)
+	r.Put(fileAt(1, "stale"), time.Time{})
+	r.Connect("c", false, time.Time{})
+	r.Peer("c").Receive(fileAt(2, "acknowledged"), time.Time{})
+	r.Peer("c").SetReady(true)
+	if step := r.Decide("x"); step.Action != Merge || step.Peer != "c" {
+		t.Errorf("action %d from %s", step.Action, step.Peer)
+	}
+}
