@@ -34,7 +34,8 @@ const (
 	// checkPoll is how often the checks are polled while the session is not bound to them.
 	checkPoll = 50 * time.Millisecond
 	// maxFailsafe is how long the lease continues while other nodes reach Consul and this one does
-	// not. After a partition, TCP's backoff can stall the agent's connection for that long.
+	// not. After a partition, TCP's backoff can stall the agent's connection for that long. A longer
+	// TTL stretches it, because consul-watcher then repairs a broken link later.
 	maxFailsafe = 15 * leaseTTL
 	// releaseTimeout bounds the release of the lock; by then the session has expired. After a lease
 	// has run out, the session is nearly gone, and a node that is cut off should not wait.
@@ -176,7 +177,7 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 	r.disturbed, r.asked, r.aloneSince = true, time.Now(), before.aloneSince
 	try, cancel = context.WithTimeout(ctx, ttl/2)
 	defer cancel()
-	switch {
+	switch limit := max(maxFailsafe, maxFailsafe/leaseTTL*ttl); {
 	case errors.Is(r.err, ErrSessionGone):
 		// Consul has lost the session, or has learned of a failed check. That failure may be over.
 		// Right after an outage of Consul the checks mean nothing, because all have expired.
@@ -186,8 +187,8 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 		if err == nil {
 			r.lease = again
 		}
-	case !r.aloneSince.IsZero() && time.Since(r.aloneSince) >= maxFailsafe:
-		r.err = fmt.Errorf("other nodes have reached Consul for %s, but this one has not; failsafe mode ends: %w", maxFailsafe, r.err)
+	case !r.aloneSince.IsZero() && time.Since(r.aloneSince) >= limit:
+		r.err = fmt.Errorf("other nodes have reached Consul for %s, but this one has not; failsafe mode ends: %w", limit, r.err)
 	default:
 		// Consul does not answer. That alone proves neither a partition nor another active node.
 		confirmed, consulReached := k.confirm(try, k.epoch)

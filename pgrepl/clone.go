@@ -80,7 +80,7 @@ const copyApp = "understudy clone"
 
 // copyFrom takes a base backup into temp and durably marks it as a standby.
 func (cp *Copier) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
-	progress(fmt.Sprintf("copying %s from %s", megabytes(src.size), from))
+	progress(fmt.Sprintf("copying up to %s from %s", megabytes(src.size), from))
 	argv := []string{cp.cfg.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + cp.cfg.conninfo(from, setting{"application_name", copyApp}),
 		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, cp.cfg.NodeName), "--checkpoint=fast", "--progress", "--no-password"}
 	_, err := cp.user.Run(ctx, command.Op{
