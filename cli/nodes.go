@@ -432,7 +432,7 @@ func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed stri
 		return fmt.Errorf("%s is removed, but its keys may still work: %w", removed, err)
 	}
 	fmt.Fprintf(out(c), "The cluster has a new CA and a new gossip key. Update your copies of %s.\n", m.host.Certs.CAFile())
-	fmt.Fprintf(out(c), "Replace the other secrets that %s had yourself: the backup key, the credentials for S3, the tokens of jobs, "+
+	fmt.Fprintf(out(c), "You must replace the other secrets that %s had: the backup key, the credentials for S3, the tokens of jobs, "+
 		"and the application's passwords.\n", removed)
 	return nil
 }

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -198,6 +199,12 @@ func setOptions(c *urfave.Context) error {
 
 // change sets the options of a node, or of the cluster if node is empty. It returns what changed.
 func (m *member) change(ctx context.Context, node string, o cluster.Options) (changed []cluster.OptionChange, err error) {
+	if o["sync_mode"] == string(cluster.Async) {
+		view, err := m.view(ctx)
+		if err = cmp.Or(err, checkMayBecomeAsync(view)); err != nil {
+			return nil, err
+		}
+	}
 	err = registry.Retry(ctx, func() error {
 		if node == "" {
 			before, after, err := m.reg.Store.SetOptions(ctx, o)
@@ -212,6 +219,16 @@ func (m *member) change(ctx context.Context, node string, o cluster.Options) (ch
 		})
 	})
 	return changed, err
+}
+
+// checkMayBecomeAsync fails while nobody holds the lock. An active node with an empty sync set may
+// still serve without Consul. It would miss the change, and a standby would be elected beside it.
+func checkMayBecomeAsync(view cluster.View) error {
+	if view.Leader.Held || view.SyncMode() == cluster.Async {
+		return nil
+	}
+	return errors.New("sync_mode can change to async only while a node is active. " +
+		"To promote a standby that may lack commits, run: understudy cluster set-active --allow-data-loss NAME")
 }
 
 // recordOptions records who changed which options.

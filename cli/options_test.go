@@ -54,3 +54,15 @@ func TestBadOptionsAreWrongUsage(t *testing.T) {
 		t.Errorf("an option of the cluster was set for one node: %v", err)
 	}
 }
+
+func TestAsyncNeedsAnActiveNode(t *testing.T) {
+	for _, c := range []struct {
+		mode          cluster.SyncMode
+		held, allowed bool
+	}{{cluster.Strict, false, false}, {cluster.Available, false, false}, {cluster.Available, true, true}, {cluster.Async, false, true}} {
+		view := cluster.View{Info: &cluster.Info{Options: cluster.Options{"sync_mode": string(c.mode)}}, Leader: cluster.Leader{Held: c.held}}
+		if err := checkMayBecomeAsync(view); (err == nil) != c.allowed {
+			t.Errorf("%+v: %v", c, err)
+		}
+	}
+}

@@ -111,7 +111,7 @@ type Term struct {
 	ID       string // changes before the node starts to serve clients; empty: it never has
 	Serving  bool   // it may serve clients now
 	Minority bool   // it serves a minority partition
-	Epoch    Epoch  // the latest in which it took the leader lock
+	Epoch    Epoch  // the latest in which it took the leader lock, or was cut off
 }
 
 // FilePath is the path of a file, starting with its folder as written in understudy.yaml. It can

@@ -30,7 +30,7 @@ type folder struct {
 	tempPrefix  string // of this process' temporary files
 	temps       atomic.Uint64
 	indexLost   atomic.Bool // the index was lost, and the node has not been active since
-	hungPeers   sync.Map    // names of the peers whose folder fails, and that have left a request open
+	hungPeers   sync.Map    // names of the peers whose folder fails, and that have not answered a request
 
 	top         atomic.Pointer[localTop] // nil before the first scan
 	updatingTop sync.Mutex

@@ -234,7 +234,7 @@ func (s *session) probeDisk() error {
 	case <-time.After(timeout):
 	}
 	s.setState(nil, fmt.Errorf("its disk hangs: a write has taken more than %s", timeout))
-	err := <-written
+	err := cmp.Or(<-written, s.ctx.Err())
 	if err == nil {
 		s.setState(s, nil)
 	}

@@ -46,7 +46,7 @@ type elector struct {
 	vacant    cluster.Epoch   // the epoch that it should have ended
 	vetoes    election.Vetoes // of the last election
 
-	lastCatchUpLimit time.Duration // zero unless it was too short; guarded by changing
+	lastCatchUpLimit time.Duration // zero unless that limit was too short; guarded by changing
 }
 
 // start runs an election as the task. vacant is the epoch that has no active node.
@@ -80,12 +80,6 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 	}
 	if view.Leader.Held || view.Elected.Epoch != vacant || view.CheckNotOlder(seen) != nil {
 		return nil // another node was faster; the watch will deliver the result
-	}
-	// An operator may have set async since the last attempt, and the elected node cannot know that.
-	if view.SyncMode() == cluster.Async && e.whyUndecided(view) != "" {
-		if err := e.checkVacant(ctx); err != nil {
-			return err
-		}
 	}
 	return e.hold(ctx, election.Ballot{
 		View: view, Epoch: e.nextEpoch(view), Avoid: election.StalledWinners(view),

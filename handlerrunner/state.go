@@ -302,6 +302,9 @@ func ReadTerm(stateFile string) cluster.Term {
 		return cluster.Term{Serving: !errors.Is(err, fs.ErrNotExist)}
 	}
 	term := cluster.Term{Minority: s.State == cluster.ActiveMinority, Epoch: s.LockEpoch}
+	if s.Minority != nil {
+		term.Epoch = max(term.Epoch, s.Minority.Epoch)
+	}
 	term.Serving = term.Minority || s.State == cluster.Active || s.State == cluster.Paused
 	if s.LockEpoch > 0 || s.MinorityTimeline > 0 {
 		term.ID = fmt.Sprintf("epoch %d, minority timeline %d", s.LockEpoch, s.MinorityTimeline)

@@ -102,7 +102,7 @@ func (r *Replica) bestOffer(name string) (best offer, found bool) {
 }
 
 // isBetter reports whether this node takes e before other. Of two concurrent versions, one that
-// exists beats a deletion. One that includes mine beats a conflict, which mine would win.
+// exists beats a deletion. A version that includes mine comes before one that conflicts with mine.
 func isBetter(e, other, mine *Entry) bool {
 	return !other.includes(e) && (e.includes(other) || other.State == Deleted ||
 		e.State == Present && e.includes(mine) && !other.includes(mine))

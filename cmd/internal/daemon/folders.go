@@ -22,7 +22,7 @@ func CheckFolders(host *node.Host, report cluster.FilesReport) error {
 		if _, err := os.Lstat(filepath.Join(f.Path, folders.Marker(id))); errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("folder %s: its marker is missing. Mount its file system, and restart understudy-file-sync", f.Path)
 		} else if err != nil {
-			continue // with ProtectHome=yes, /home itself is another directory
+			continue // this process may see a stand-in, as for /home with ProtectHome=yes
 		}
 		var seen syscall.Stat_t
 		if synced, ready := report.Roots[id]; ready && syscall.Stat(f.Path, &seen) == nil && synced != (cluster.FileID{Device: seen.Dev, Inode: seen.Ino}) {
