@@ -229,6 +229,9 @@ func (p *fakePG) Promote(ctx context.Context) (wal.Position, error) {
 		return wal.Position{}, errors.New("the server did not accept the request")
 	}
 	if !p.primary {
+		if p.allowsClients {
+			p.h.w.violation("%s is promoted with clients, which can commit before the slots for an export exist", p.h.name)
+		}
 		p.endRecovery()
 	}
 	return wal.Position{Timeline: p.timeline, LSN: p.history[len(p.history)-1].LSN}, nil

@@ -301,8 +301,8 @@ func (m *minority) serve(ctx context.Context) error {
 	return nil
 }
 
-// promote ends recovery, on a timeline that only this node uses. Connected clients can write from
-// that moment on, so the minority is saved first.
+// promote ends recovery, on a timeline that only this node uses. It denies clients first: an
+// export would lack what they commit before keepChanges.
 func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	earlier := m.state.get().Minority
 	cutOffAt := time.Now().Add(-view.Options(m.Node).Duration("minority_after"))
@@ -315,6 +315,9 @@ func (m *minority) promote(ctx context.Context, view cluster.View) error {
 		own = *earlier // no WAL of the cluster has come since
 	}
 	own.Active, own.Epoch = m.Node, view.Elected.Epoch
+	if err := m.Postgres.AllowClients(ctx, false); err != nil {
+		return err
+	}
 	if err := m.Postgres.EnsureSlots(ctx, own.FencingToken(), m.otherManagers(view)); err != nil {
 		return err
 	}
