@@ -13,9 +13,9 @@ import (
 	"github.com/understudy-ha/understudy/node"
 )
 
-// CheckFolders fails if file-sync does not work in the folders that the application sees. It sees
-// them through bind mounts, so it misses a change of the file system above a folder. CheckFolders
-// skips a folder that this process may not look into.
+// CheckFolders fails if file-sync does not work in the folders that the application sees.
+// file-sync sees them through bind mounts, so it misses a change of the file system above a
+// folder. CheckFolders skips a folder that this process may not look into.
 func CheckFolders(host *node.Host, report cluster.FilesReport) error {
 	for _, f := range host.Config.Files {
 		id, _ := folders.ID(host.Layout.Root, f.Path) // file-sync would not run with a bad path

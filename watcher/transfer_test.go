@@ -1,0 +1,123 @@
+package watcher
+
+import (
+	"slices"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// node1 becomes active while it is Consul's leader. The leadership moves once, but not in the first
+// seconds and not while no other manager answers.
+func TestRaftLeaderIsMovedOffTheActive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := healthyTrio(t)
+		b.network.leader = "node1"
+		defer b.run()()
+		time.Sleep(20 * time.Second)
+		moved := func() []string {
+			b.network.mu.Lock()
+			defer b.network.mu.Unlock()
+			return slices.Clone(b.network.transfers)
+		}
+		if got := moved(); len(got) != 0 {
+			t.Fatalf("moved Consul's leader to %v although it was on a standby", got)
+		}
+		v := trio()
+		v.Elected = cluster.Assignment{Node: "node1", Epoch: 2}
+		v.Leader = cluster.Leader{Node: "node1", Epoch: 2, Held: true}
+		b.network.change(func() { b.network.peers["node2"] = syscall.ECONNREFUSED })
+		b.views <- v
+		time.Sleep(5 * time.Second) // a slow promotion, whose writes to Consul must not fail
+		v.Leader.Ready = true
+		b.views <- v
+		time.Sleep(calmFor - 100*time.Millisecond)
+		if got := moved(); len(got) != 0 {
+			t.Errorf("moved to %v in the middle of a failover", got)
+		}
+		time.Sleep(3 * time.Second)
+		if got := moved(); !slices.Equal(got, []string{"node3"}) {
+			t.Errorf("moved to %v, want node3, the only one that answers", got)
+		}
+		time.Sleep(time.Minute)
+		if got := moved(); len(got) != 1 {
+			t.Errorf("moved Consul's leader again: %v", got)
+		}
+	})
+}
+
+func (n *network) wantTransfers(t *testing.T, after time.Duration, want ...string) {
+	t.Helper()
+	time.Sleep(after)
+	n.change(func() {
+		if !slices.Equal(n.transfers, want) {
+			t.Errorf("moved Consul's leader to %v, want %v", n.transfers, want)
+		}
+	})
+}
+
+// node3 is Consul's leader and loses the active node2. node1 takes over only if it reaches node2.
+func TestRaftLeaderIsTakenFromABrokenLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := healthyTrio(t)
+		n := b.network
+		n.leader, n.reaches = "node3", map[string][]string{"node3": {"node1", "node2", "node3"}}
+		defer b.run()()
+		n.wantTransfers(t, 20*time.Second)
+
+		n.change(func() { n.reaches["node3"] = []string{"node1", "node3"} })
+		time.Sleep(freshFor)
+		n.change(func() { n.peers["node2"] = syscall.EHOSTUNREACH })
+		n.wantTransfers(t, time.Minute) // node2 is dead, and a transfer would delay the failover
+
+		n.change(func() { n.peers["node2"] = nil })
+		n.wantTransfers(t, linkBrokenFor+freshFor, "node1")
+		n.wantTransfers(t, time.Hour, "node1")
+	})
+}
+
+// The active node1 keeps Consul's leader while the link between the other two is broken.
+func TestRaftLeaderAvoidsABrokenLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, v := healthyTrio(t), trio()
+		n := b.network
+		n.leader, n.reaches = "node1", map[string][]string{"node2": {"node1", "node2"}, "node3": {"node1", "node3"}}
+		defer b.run()()
+		v.Elected.Node, v.Leader.Node = "node1", "node1"
+		b.views <- v
+		n.wantTransfers(t, time.Minute)
+
+		n.change(func() { n.reaches["node3"] = []string{"node1", "node2", "node3"} })
+		n.wantTransfers(t, freshFor, "node3")
+	})
+}
+
+// The link between the witness node3 and the active node2 breaks each time that node3 has become
+// Consul's leader again. node1 must take over before node2 gives up, after 15 s.
+func TestRaftLeaderIsTakenFromAFlappingLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, v := healthyTrio(t), trio()
+		n, witness := b.network, v.Nodes["node3"]
+		witness.Kind = cluster.Witness
+		v.Nodes["node3"] = witness
+		defer b.run()()
+		b.views <- v
+		moveTo := func(want string, node3Reaches ...string) time.Duration {
+			began := time.Now()
+			n.change(func() { n.reaches = map[string][]string{"node3": node3Reaches} })
+			for moved := false; !moved; time.Sleep(probeEvery) {
+				n.change(func() { moved = n.leader == want })
+			}
+			return time.Since(began)
+		}
+		for range 5 {
+			moveTo("node3", "node1", "node2", "node3")
+			if took := moveTo("node1", "node1", "node3"); took > firstBackoff+freshFor {
+				t.Errorf("node1 took over after %s", took)
+			}
+		}
+	})
+}
