@@ -108,10 +108,11 @@ type FilesWait struct {
 // Term is what handler-runner has recorded about this node's times as the active node. file-sync
 // needs it to tell the application's files from changes on a standby, also after a crash.
 type Term struct {
-	ID       string // changes before the node starts to serve clients; empty: it never has
-	Serving  bool   // it may serve clients now
-	Minority bool   // it serves a minority partition
-	Epoch    Epoch  // the latest in which it took the leader lock, or was cut off
+	ID        string // changes before the node starts to serve clients; empty: it never has
+	Serving   bool   // it may serve clients now
+	Promoting bool   // it is about to serve the majority
+	Minority  bool   // it serves a minority partition
+	Epoch     Epoch  // the latest in which it took the leader lock, or was cut off
 }
 
 // FilePath is the path of a file, starting with its folder as written in understudy.yaml. It can

@@ -97,12 +97,14 @@ func (f *folder) entry(name string) (e *replica.Entry) {
 }
 
 // applyRole passes the active node's name to the replica, and returns it. It is empty if this node
-// cannot know: in a minority partition, the last view from Consul is out of date.
+// cannot know: in a minority partition, the last view from Consul is out of date. The leader key
+// also names a fenced node until its successor has the lock, and that node must decide nothing.
 func (f *folder) applyRole() (active string) {
-	minority := f.engine.opts.Term().Minority
+	term := f.engine.opts.Term()
 	f.with(func(r *replica.Replica) {
 		role := f.engine.role.get()
-		if role.current && !minority {
+		fenced := role.active == f.engine.opts.Name && !term.Serving && !term.Promoting
+		if role.current && !term.Minority && !fenced {
 			active = role.active
 		}
 		r.SetAlone(role.alone)

@@ -301,7 +301,7 @@ func ReadTerm(stateFile string) cluster.Term {
 	if err != nil {
 		return cluster.Term{Serving: !errors.Is(err, fs.ErrNotExist)}
 	}
-	term := cluster.Term{Minority: s.State == cluster.ActiveMinority, Epoch: s.LockEpoch}
+	term := cluster.Term{Promoting: s.State == cluster.Promoting, Minority: s.State == cluster.ActiveMinority, Epoch: s.LockEpoch}
 	if s.Minority != nil {
 		term.Epoch = max(term.Epoch, s.Minority.Epoch)
 	}
