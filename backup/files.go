@@ -110,6 +110,12 @@ func (r Roots) Among(files []cluster.FileVersion) Roots {
 	return among
 }
 
+// WithoutLinkedRoots returns the files, except a link in the place of a root. A daemon may have
+// forged that link, and systemd would follow it when it opens the daemon's sandbox.
+func (r Roots) WithoutLinkedRoots(files []cluster.FileVersion) []cluster.FileVersion {
+	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return r.Has(f.Path) && f.Mode&fs.ModeSymlink != 0 })
+}
+
 // MissingFrom returns the roots that are not in a list of files, sorted.
 func (r Roots) MissingFrom(files []cluster.FileVersion) []cluster.FilePath {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.paths)), r.Among(files).Has)

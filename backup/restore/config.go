@@ -61,7 +61,7 @@ func (p *past) versionOf(r cluster.ConfigSnapshot, f cluster.ConfigFile) cluster
 	v := cluster.FileVersion{
 		File:  cluster.File{Path: pathOf(r, f), Written: r.Revision.At},
 		ID:    cluster.FilePath(r.Revision.ID),
-		Mode:  fs.FileMode(f.Mode),
+		Mode:  fs.FileMode(f.Mode).Perm(),
 		Owner: &cluster.FileOwner{User: f.Owner, Group: f.Group, UID: -1, GID: -1},
 	}
 	switch f.Type {

@@ -82,6 +82,7 @@ func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, 
 	if err != nil {
 		return backups.Changes{}, err
 	}
+	wanted = roots.WithoutLinkedRoots(wanted)
 	roots = roots.Among(wanted)
 	now, err := roots.Walk()
 	changes := backups.Diff(now, roots.Of(wanted)).Sparing(wanted, backup.MatchIgnored(ignored))
@@ -99,7 +100,7 @@ func (h *Host) WarnOfUnlisted(wanted []cluster.FileVersion) {
 // WarnOfUnsaved names each root that the files of a backup or a snapshot lack.
 func (h *Host) WarnOfUnsaved(saved []cluster.FileVersion) {
 	roots, _ := backup.RootsOf(h.Host) // changes reports the error
-	for _, root := range roots.MissingFrom(saved) {
+	for _, root := range roots.MissingFrom(roots.WithoutLinkedRoots(saved)) {
 		h.Show.Note(fmt.Sprintf("warning: the backup lacks %s, which this host's understudy.yaml lists; its files may not match the restored database", root))
 	}
 }

@@ -3,12 +3,15 @@ package restore
 import (
 	"context"
 	"errors"
+	"io/fs"
 	"os"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
@@ -46,4 +49,26 @@ func TestDeletedDatabaseIsPreparedAgain(t *testing.T) {
 		return errors.Join(os.Mkdir(j.kept().Database, 0o700), os.Rename(h.preparedDir(), h.Config.Postgres.DataDir), errKilled)
 	}, errKilled, 2)
 	run(func(context.Context) error { return nil }, nil, 2) // now it is missing because it is in place
+}
+
+// A daemon that was taken over can offer a link as the past of a listed path. systemd would follow
+// that link when it opens the daemon's sandbox.
+func TestAListedPathNeverBecomesALink(t *testing.T) {
+	h := newHost(t)
+	h.Config.Etc = []config.EtcPath{{Path: "/etc/app"}}
+	must(t, os.MkdirAll(h.Layout.Root+"/etc/app", 0o755))
+	link := cluster.FileVersion{File: cluster.File{Path: "/etc/app"}, Mode: fs.ModeSymlink | fs.ModePerm, Target: "/etc/cron.d"}
+	changes, err := h.changes([]cluster.FileVersion{link}, nil, time.Time{})
+	must(t, err)
+	if len(changes.Write)+len(changes.Remove) > 0 {
+		t.Errorf("the restore would make these changes: %+v", changes)
+	}
+}
+
+func TestARevisionGivesNoFileTheSetuidBit(t *testing.T) {
+	forged := cluster.ConfigFile{Name: "sh", Type: cluster.ConfigRegular, Owner: "root", Mode: uint32(fs.ModeSetuid | 0o755)}
+	p := &past{Host: newHost(t)}
+	if got := p.versionOf(cluster.ConfigSnapshot{Path: "/etc/app"}, forged).Mode; got != 0o755 {
+		t.Errorf("the mode is %s", got)
+	}
 }
