@@ -168,8 +168,8 @@ func (a *Access) clientsAllowed() (open bool, err error) {
 const clients = `from pg_stat_activity where usename is distinct from '` + AdminRole + `' and pid <> pg_backend_pid()
 	and (backend_type = 'client backend' or backend_type = 'walsender' and usename is distinct from '` + ReplicaRole + `')`
 
-// terminateClients ends client sessions until none is left. It loops because a session that was
-// authenticating when the rules changed shows up a moment later.
+// terminateClients ends client sessions until none is left. It misses a session that began to
+// authenticate under the old rules, if that shows up only after the others have ended.
 func (a *Access) terminateClients(ctx context.Context) error {
 	return wait.Until(ctx, pollInterval, func() (bool, error) {
 		var n int

@@ -37,6 +37,9 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 		return nil
 	}
 	defer wrap(&err, "skip %d timelines", n)
+	if err := r.UnblockReplay(ctx, true); err != nil { // as the promotion itself would
+		return err
+	}
 	at, err := r.waitReplayed(ctx)
 	if err != nil {
 		return err

@@ -108,6 +108,20 @@ func TestFollowSkipped(t *testing.T) {
 	}
 }
 
+func TestSkipTimelinesEndsAPauseOfReplay(t *testing.T) {
+	t.Parallel()
+	a, b, _ := newTrio(t, "127.62.9.4")
+	b.sql(t, "select pg_wal_replay_pause()")
+	a.sql(t, "insert into notes values (1000, 'after the pause')")
+	sent := a.query(t, "select pg_current_wal_flush_lsn()::text")
+	waitFor(t, "b has the WAL", func() bool { return b.query(t, "select (pg_last_wal_receive_lsn() >= '"+sent+"')::text") == "true" })
+	a.Kill(t)
+	b.promoteSkipping(t, 2, "node-a", "node-c")
+	if got := b.query(t, "select max(n)::text from notes"); got != "1000" {
+		t.Errorf("the last row is %s", got)
+	}
+}
+
 // PostgreSQL may make the last skipped timeline an ancestor of the new one. A node with less WAL on
 // a lower timeline of its own stays there. On that same number it would stream past the fork.
 func TestForkBelowSkipped(t *testing.T) {
