@@ -172,7 +172,7 @@ func collationWarning(ctx context.Context, h *node.Host) string {
 }
 
 func request(c *urfave.Context, o cluster.Options) (*node.Host, membership.Request, error) {
-	r := membership.Request{Name: c.String("cluster-node-name"), Address: c.String("cluster-host-ip"), Kind: cluster.Kind(c.String("kind")), Options: o}
+	r := membership.Request{Name: c.String("cluster-node-name"), Address: c.String("cluster-host-ip"), Kind: cluster.Kind(c.String("kind")), Options: cluster.Options{}.With(o)}
 	if r.Address != "" {
 		if err := cluster.CheckAddress(r.Address); err != nil {
 			return nil, r, usagef("--cluster-host-ip: %w", err)
@@ -352,11 +352,14 @@ func checkNoRestore(v cluster.View) error {
 	return nil
 }
 
-// active returns the active node, or an error that wraps errNoActive.
+// active returns the node that holds the lock and is ready, or an error that wraps errNoActive.
 func active(v cluster.View) (cluster.Node, error) {
 	n, ok := v.Active()
-	if !ok {
-		return n, fmt.Errorf("%w at the moment; see 'understudy cluster nodes list'", errNoActive)
+	switch {
+	case ok:
+		return n, nil
+	case v.Paused():
+		return n, fmt.Errorf("%w that holds the lock, and the cluster is paused; mend what 'understudy cluster check' reports, or run 'understudy cluster resume'", errNoActive)
 	}
-	return n, nil
+	return n, fmt.Errorf("%w at the moment; see 'understudy cluster nodes list'", errNoActive)
 }

@@ -107,7 +107,7 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 			if serving := o.serving(); serving != "" {
 				fmt.Fprintf(w, "AT RISK: writes on %s may be lost if the majority also accepts writes.\n", serving)
 			}
-		} else if _, err := active(o.view); err != nil {
+		} else if _, err := o.active(); err != nil {
 			fmt.Fprintln(w, "\nNo node is active at the moment.")
 		}
 		if o.view.Paused() {
@@ -175,6 +175,15 @@ type overview struct {
 	cutOff string
 	// outdated is set if this host has seen a newer state than view.
 	outdated error
+}
+
+// active returns the name of the node that accepts writes. In a pause, that node may lack the lock.
+func (o overview) active() (string, error) {
+	if name := o.snapshot.Active(); name != "" {
+		return name, nil
+	}
+	n, err := active(o.view)
+	return n.Name, err
 }
 
 // serving returns the name of the node that serves this minority partition, or "".

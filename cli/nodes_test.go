@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -47,5 +48,25 @@ func TestFileNotesHaveNoTerminalEscapes(t *testing.T) {
 	printFileNotes(&out, []nodeRow{{Files: filesRow{Warnings: []string{"one\x1b[2J\ntwo"}}}})
 	if got, want := out.String(), "\nFiles: one [2J two\n"; got != want {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+// In a pause, the active node keeps serving when a failed check has cost it the lock.
+func TestAPausedNodeWithoutTheLockIsActive(t *testing.T) {
+	a := cluster.Node{Name: "a", Kind: cluster.Manager}
+	v := cluster.View{Info: &cluster.Info{Paused: &cluster.Pause{}}, Nodes: map[string]cluster.Node{"a": a}, Leader: cluster.Leader{Node: "a", Ready: true}}
+	serving := health.Node{Node: a, Online: true, Report: cluster.Report{State: cluster.Paused, Mode: cluster.MajorityMode}}
+	o := overview{view: v, snapshot: health.Snapshot{View: v, Nodes: []health.Node{serving}}}
+	if name, err := o.active(); name != "a" || err != nil {
+		t.Errorf("got %q and %v", name, err)
+	}
+	if _, err := active(v); err == nil || !strings.Contains(err.Error(), "cluster resume") {
+		t.Errorf("a command that needs the lock says: %v", err)
+	}
+}
+
+func TestPrintableText(t *testing.T) {
+	if got := PrintableText("a\x1b[2J\r\n\tb"); got != "a [2J \n\tb" {
+		t.Errorf("got %q", got)
 	}
 }

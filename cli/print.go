@@ -26,8 +26,21 @@ func show(c *urfave.Context, v any, text func(io.Writer)) error {
 		enc.SetIndent("", "  ")
 		return enc.Encode(v)
 	}
-	text(out(c))
+	var all strings.Builder
+	text(&all)
+	fmt.Fprint(out(c), PrintableText(all.String()))
 	return nil
+}
+
+// PrintableText replaces control characters, except newlines and tabs. Errors and output can hold
+// text from other nodes or from the application, which must not steer the operator's terminal.
+func PrintableText(text string) string {
+	return strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) && r != '\n' && r != '\t' {
+			return ' '
+		}
+		return r
+	}, text)
 }
 
 // table prints rows under a heading, aligned. Cells may come from other nodes, so it cleans them.

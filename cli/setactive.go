@@ -45,6 +45,8 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	switch {
 	case err != nil && c.Bool("allow-data-loss"):
 		step, name = func() error { return m.peers.Force(ctx, view.Nodes[target]) }, "promote "+target+" and allow data loss"
+	case err != nil && view.Paused():
+		return err
 	case err != nil:
 		return fmt.Errorf("%w\nThe cluster elects a node when enough members are reachable. If the missing members are permanently lost, add --allow-data-loss to promote %s anyway", err, target)
 	case from.Name == target:

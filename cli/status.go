@@ -57,10 +57,8 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 	if a, ok := o.snapshot.Outdated(); ok {
 		s.Remedy = a.Remedy
 	}
-	_, none := active(view)
-	if none == nil {
-		s.Active = view.Leader.Node
-	}
+	var none error
+	s.Active, none = o.active()
 	if o.cutOff != "" {
 		// The view's reason is that of the majority's last election.
 		s.Active, s.Reason, none = o.serving(), "this host is in a minority partition, which elects its own active node", nil

@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/drill/probe"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -135,8 +136,7 @@ func (r *run) choose(ctx context.Context, v cluster.View, from cluster.Node) (cl
 	if err := r.checkCanReturn(ctx, v, from); err != nil {
 		return none, err
 	}
-	names := slices.DeleteFunc(v.Managers(), func(n string) bool { return n == from.Name })
-	slices.SortStableFunc(names, func(a, b string) int { return cmp.Compare(v.Options(b).Int("priority"), v.Options(a).Int("priority")) })
+	names := election.ByPreference(v, slices.DeleteFunc(v.Managers(), func(n string) bool { return n == from.Name }))
 	if r.To != "" {
 		names = []string{r.To}
 	}

@@ -97,10 +97,13 @@ func (e *elector) checkVacant(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	if r, err := e.Peers.Report(ctx, elected); err == nil && r.Open {
-		return fmt.Errorf("%s is still active, although it does not reach Consul; repair its Consul agent, or shut that host down first", elected.Name)
+	switch r, err := e.Peers.Report(ctx, elected); {
+	case err != nil || !r.Open:
+		return nil
+	case view.Paused():
+		return fmt.Errorf("%s is still active without the lock, because the cluster is paused; resume it first", elected.Name)
 	}
-	return nil
+	return fmt.Errorf("%s is still active, although it does not reach Consul; repair its Consul agent, or shut that host down first", elected.Name)
 }
 
 // force elects this node, even if it lacks acknowledged commits.

@@ -16,7 +16,7 @@ func main() {
 	err := cli.Run(ctx, os.Args[1:])
 	stop()
 	if err != nil && err.Error() != "" {
-		fmt.Fprintln(os.Stderr, "understudy:", err)
+		fmt.Fprintln(os.Stderr, "understudy:", cli.PrintableText(err.Error()))
 	}
 	os.Exit(cli.ExitCode(err))
 }
