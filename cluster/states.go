@@ -258,8 +258,10 @@ func transitions() []Transition {
 			"PostgreSQL accepts writes although this node is not active"},
 		{Promoting, Active, func(o Observation) bool { return o.isReadyActive() && o.Promotion != No }, []Action{StartLeaderUnits},
 			"open to clients on the new timeline"},
-		{Promoting, Standby, ifMember(func(o Observation) bool { return !o.tookLock() && o.DesiredRole() != WantActive && o.Primary != Yes }), nil,
-			"no longer elected, and never took the lock"},
+		{Promoting, Standby, ifMember(func(o Observation) bool {
+			return !o.tookLock() && o.Primary != Yes && (o.DesiredRole() != WantActive || o.Verdict.IsCutOff() && o.Fresh != Yes)
+		}), nil,
+			"never took the lock, and is no longer elected or is cut off"},
 		{Promoting, Fenced, ifMember(func(o Observation) bool {
 			return o.tookLock() && (!holdsLease(o) || o.Promotion == No || o.NeedsRestart) || !o.tookLock() && o.Primary == Yes
 		}), []Action{Fence, StopLeaderUnits, Release},

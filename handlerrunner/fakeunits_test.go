@@ -20,6 +20,15 @@ type fakeUnits struct {
 	drags time.Duration            // extra time for a start that a caller waits for
 	slow  map[string]time.Duration // how long a start takes, even if no caller waits
 	began map[string]bool          // such a start is under way
+
+	commitsAtStop bool // the leader unit writes to the database when it is stopped
+}
+
+func newUnits(h *host) *fakeUnits {
+	return &fakeUnits{
+		h: h, up: map[string]bool{}, stuck: map[string]bool{}, flaps: map[string]bool{},
+		slow: map[string]time.Duration{}, began: map[string]bool{},
+	}
 }
 
 func (u *fakeUnits) set(unit string, run bool) {
@@ -94,6 +103,10 @@ func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
 		return fmt.Errorf("unit %s does not stop", unit)
 	}
 	if !hangs && u.run(unit) {
+		if unit == leaderUnit && u.commitsAtStop && u.h.pg.commit(u.h.w.commits+1) {
+			u.h.w.commits++
+			u.h.w.flow()
+		}
 		u.set(unit, false)
 	}
 	u.h.w.mu.Unlock()

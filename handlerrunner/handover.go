@@ -183,13 +183,13 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if err := h.lease.held().Update(try, handingOver); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
+	if err := h.recheckClaim(ctx, r.claim); err != nil { // first, because a unit may commit at its stop
+		return fmt.Errorf("hand over: %w", err)
+	}
 	if err := h.stopLeaderUnits(ctx, r); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
 	if err := h.waitForSavedFiles(ctx, r, successors); err != nil {
-		return fmt.Errorf("hand over: %w", err)
-	}
-	if err := h.recheckClaim(ctx, r.claim); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}
 	if err := h.db.fence(ctx, stopTimeout); err != nil {

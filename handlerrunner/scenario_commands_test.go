@@ -264,6 +264,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.slowClone, err = time.ParseDuration(args[0])
 		return err
 	},
+	"commit-at-stop":  func(_ *world, h *host, _ []string) error { h.units.commitsAtStop = true; return nil },
 	"hang-clone":      func(_ *world, h *host, _ []string) error { h.pg.cloneHangs = true; return nil },
 	"promote-by-hand": func(_ *world, h *host, _ []string) error { h.pg.endRecovery(); return nil },
 	"answer-takes": func(_ *world, h *host, args []string) (err error) {

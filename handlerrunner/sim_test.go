@@ -140,7 +140,7 @@ func (s *simulation) newHost(name string, kind cluster.Kind) *host {
 	h := &host{w: s.world, name: name, kind: kind, verdict: cluster.Majority, dead: true}
 	h.pg = newPG(h)
 	h.pg.complete = kind.HasDatabase()
-	h.units = &fakeUnits{h, map[string]bool{}, map[string]bool{}, map[string]bool{}, 0, nil, nil}
+	h.units = newUnits(h)
 	s.hosts[name] = h
 	s.names = s.sorted()
 	s.reg.view.Nodes[name] = cluster.Node{Name: name, Kind: kind, Address: name}

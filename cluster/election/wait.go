@@ -58,8 +58,7 @@ func (w Wait) Suspects(now time.Time, v cluster.View, e Elector) bool {
 // begin serving a minority. An active node observes nothing while it hands over, but is not away.
 func (e Elector) wasAway(v cluster.View) bool {
 	return e.State != cluster.Active && slices.ContainsFunc(v.Managers(), func(name string) bool {
-		o := v.Options(name)
-		return name != e.Node && o.Get("minority_mode") == string(cluster.MinorityActive) && e.Away > o.Duration("minority_after")
+		return name != e.Node && v.MayServeMinority(name) && e.Away > v.Options(name).Duration("minority_after")
 	})
 }
 
