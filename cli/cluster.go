@@ -359,7 +359,7 @@ func active(v cluster.View) (cluster.Node, error) {
 	case ok:
 		return n, nil
 	case v.Paused():
-		return n, fmt.Errorf("%w that holds the lock, and the cluster is paused; mend what 'understudy cluster check' reports, or run 'understudy cluster resume'", errNoActive)
+		return n, fmt.Errorf("%w with the lock, and a pause elects none; fix what 'understudy cluster check' reports, or run 'understudy cluster resume'", errNoActive)
 	}
 	return n, fmt.Errorf("%w at the moment; see 'understudy cluster nodes list'", errNoActive)
 }

@@ -103,7 +103,7 @@ func (f *folder) applyRole() (active string) {
 	term := f.engine.opts.Term()
 	f.with(func(r *replica.Replica) {
 		role := f.engine.role.get()
-		fenced := role.active == f.engine.opts.Name && !term.Serving && !term.Promoting
+		fenced := role.active == f.engine.opts.Name && (role.vacant || !term.Serving && !term.Promoting)
 		if role.current && !term.Minority && !fenced {
 			active = role.active
 		}

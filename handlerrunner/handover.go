@@ -183,13 +183,10 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if err := h.lease.held().Update(try, handingOver); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
-	if err := h.recheckClaim(ctx, r.claim); err != nil { // first, because a unit may commit at its stop
-		return fmt.Errorf("hand over: %w", err)
-	}
-	if err := h.stopLeaderUnits(ctx, r); err != nil {
-		return fmt.Errorf("hand over: %w", err)
-	}
-	if err := h.waitForSavedFiles(ctx, r, successors); err != nil {
+	if err := h.stopApplication(ctx, r, successors); err != nil {
+		if r.claim != nil { // at once, even if Consul is down
+			err = errors.Join(err, h.Postgres.AllowClients(ctx, true))
+		}
 		return fmt.Errorf("hand over: %w", err)
 	}
 	if err := h.db.fence(ctx, stopTimeout); err != nil {
@@ -216,6 +213,18 @@ func (h *handOver) run(ctx context.Context, r request) error {
 		h.Journal.Write(cluster.EventHeal, now.Elected.Epoch, fmt.Sprintf("%s yields to %s: %s", h.Node, r.target, r.why), nil)
 	}
 	return nil
+}
+
+// stopApplication is the part of a hand-over that can be undone. It judges a claim first, so that
+// what a unit commits at its stop cannot decide the heal.
+func (h *handOver) stopApplication(ctx context.Context, r request, successors []string) error {
+	if err := h.recheckClaim(ctx, r.claim); err != nil {
+		return err
+	}
+	if err := h.stopLeaderUnits(ctx, r); err != nil {
+		return err
+	}
+	return h.waitForSavedFiles(ctx, r, successors)
 }
 
 // stopLeaderUnits fails if the hand-over has become impossible while the units were slow to stop.
@@ -278,12 +287,8 @@ func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 		h.Log.Warn("cannot read this node's last write", "error", err)
 	}
 	_, kept := h.lastWrites.judge(own, *c)
-	if kept == nil {
-		return nil
-	}
-	h.Journal.Write(cluster.EventHeal, h.state.get().LockEpoch, fmt.Sprintf("%s stays active: %v", h.Node, kept), nil)
-	if err := h.Postgres.AllowClients(ctx, true); err != nil { // at once, even if Consul is down
-		return err
+	if kept != nil {
+		h.Journal.Write(cluster.EventHeal, h.state.get().LockEpoch, fmt.Sprintf("%s stays active: %v", h.Node, kept), nil)
 	}
 	return kept
 }

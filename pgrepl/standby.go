@@ -185,6 +185,9 @@ const replayConflictSQL = `exists (select from pg_stat_activity where backend_ty
 
 const blockedSQL = `select count(pg_terminate_backend(pid)) ` + clients + ` and ` + replayConflictSQL
 
+// resumeSQL does nothing on a primary, where both functions would fail.
+const resumeSQL = `select count(pg_wal_replay_resume()) where case when pg_is_in_recovery() then pg_is_wal_replay_paused() end`
+
 // UnblockReplay terminates all client sessions if replay waits for one of them. With resume it also
 // ends a pause of replay. Do not resume while a limit is too low: the server would shut down.
 //
@@ -202,7 +205,7 @@ func (r *Replication) UnblockReplay(ctx context.Context, resume bool) (err error
 	if !resume {
 		return nil
 	}
-	err = r.sessions.row(ctx, "select count(pg_wal_replay_resume()) where pg_is_wal_replay_paused()", nil, &n)
+	err = r.sessions.row(ctx, resumeSQL, nil, &n)
 	if err == nil && n > 0 {
 		r.cfg.Logger.Warn("resumed the paused replay, because a failover waits for this standby")
 	}

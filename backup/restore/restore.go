@@ -101,7 +101,7 @@ func (h *Host) WarnOfUnlisted(wanted []cluster.FileVersion) {
 func (h *Host) WarnOfUnsaved(saved []cluster.FileVersion) {
 	roots, _ := backup.RootsOf(h.Host) // changes reports the error
 	for _, root := range roots.MissingFrom(roots.WithoutLinkedRoots(saved)) {
-		h.Show.Note(fmt.Sprintf("warning: the backup lacks %s, which this host's understudy.yaml lists; its files may not match the restored database", root))
+		h.Show.Note(fmt.Sprintf("warning: the backup lacks %s, which this host's understudy.yaml lists, or has a link in its place; its files may not match the restored database", root))
 	}
 }
 
