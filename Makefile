@@ -139,6 +139,7 @@ bench-restore: rigs ## back up and restore a database of 10 GB; needs 30 GB of d
 MINUTES ?= 60
 SEED    ?= 1
 chaos: rigs ## MINUTES=60 of faults from SEED=1: half of the time on 3 nodes, then on 4 and on 5; then a sixth of it with 10,000 jobs (as root)
+	@packaging/setup chaos
 	@for n in 3 4 5; do \
 		$(BIN)/understudy-test chaos --nodes $$n --minutes $$(( ($(MINUTES) + 3) / 4 * (n == 3 ? 2 : 1) )) --seed $$(( $(SEED) + 1000 * (n - 3) )) || exit; \
 	done
