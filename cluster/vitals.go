@@ -14,6 +14,7 @@ type Vitals struct {
 	Channels       []string `json:"channels,omitempty"`        // where it can send alerts
 	ChannelProblem string   `json:"channel_problem,omitempty"` // why an alert is not sent
 
+	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`
 	CertExpires time.Time `json:"cert_expires,omitzero"`
 	CAExpires   time.Time `json:"ca_expires,omitzero"`

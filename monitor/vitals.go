@@ -38,7 +38,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		return
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
-		Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs()}
+		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs()}
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}
@@ -62,6 +62,12 @@ func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
 			v.backups.Store(&cluster.BackupReport{Configured: true, Problem: "this node joined before there were backups; remove it and join it again"})
 		}
 	}
+}
+
+// stateLost reports whether the state directory was deleted or covered while the daemons run.
+func (v *vitals) stateLost() bool {
+	_, err := os.Stat(v.host.Layout.Membership())
+	return errors.Is(err, os.ErrNotExist)
 }
 
 // jobs returns the report of job-runner. One without jobs is written only once.

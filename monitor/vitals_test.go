@@ -7,6 +7,10 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // An application's disk is often mounted on a home that only its own user may enter.
@@ -30,5 +34,15 @@ func TestNearestReachable(t *testing.T) {
 	}
 	if missing := home + "-missing"; nearestReachable(missing) != missing {
 		t.Error("a missing folder must not stand for its parent's disk")
+	}
+}
+
+func TestStateLost(t *testing.T) {
+	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	if err := statefile.Write(v.host.Layout.Membership(), node.Record{}); err != nil || v.stateLost() {
+		t.Fatalf("a member has lost its state: %v", err)
+	}
+	if err := os.RemoveAll(v.host.Layout.State); err != nil || !v.stateLost() {
+		t.Errorf("the deletion is not noticed: %v", err)
 	}
 }

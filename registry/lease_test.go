@@ -255,6 +255,13 @@ func testRetry(t *testing.T, f *fixture) {
 		want(t, call(c), registry.ErrUnavailable)
 		check(t, registry.Retry(ctx, func() error { return call(c) }))
 	}
+
+	// A transfer is the exception: the agent changes to a working server only after an error.
+	c, failures := f.failingClient(t, "/v1/operator/raft", http.StatusInternalServerError)
+	servers, err := f.Raft.Servers(ctx)
+	check(t, err)
+	failures.Store(1)
+	check(t, c.Raft.Transfer(ctx, servers[0].Node))
 }
 
 // A Consul leader that has just started denies sessions that are still in its log.

@@ -89,7 +89,18 @@ func (c *Raft) server(ctx context.Context, node string) (Server, error) {
 }
 
 // Transfer hands Consul's leadership to the server on toNode.
+//
+// The agent sends this request through a random server, which may be cut off from the leader. It
+// switches to another one only after an error, so Transfer tries again.
 func (c *Raft) Transfer(ctx context.Context, toNode string) error {
+	unavailable := func(err error) bool { return errors.Is(err, ErrUnavailable) }
+	return wait.RetryIf(ctx, retryInterval, transferTime, unavailable, func() error { return c.transfer(ctx, toNode) })
+}
+
+// transferTime allows for two servers that each hold the request for rpc_hold_timeout.
+const transferTime = 3 * time.Second
+
+func (c *Raft) transfer(ctx context.Context, toNode string) error {
 	s, err := c.server(ctx, toNode)
 	if err != nil || s.Leader {
 		return err

@@ -67,6 +67,7 @@ func TestAlarms(t *testing.T) {
 		"warning kept-writes b":  func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} },
 		"warning config b":       func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" },
 		"warning disk b":         func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} },
+		"critical disk a":        func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StateLost = true },
 		"critical disk b": func(_ *Snapshot, _, b *Node) {
 			b.Failing["storage"], b.Report.Vitals.Disks = "is full", []cluster.Disk{{Size: 20 << 30}}
 		},

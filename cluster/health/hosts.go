@@ -42,6 +42,10 @@ func (j *judge) host(n Node) {
 		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output)
 	}
 	v := n.Report.Vitals
+	if v.StateLost {
+		j.add(Disk, n.Name, Critical, "See \"A host has lost its state\" in docs/guides/troubleshooting.md.",
+			"%s has lost its state in /var/lib/understudy, so the next failover may fail", n.Name)
+	}
 	// Only the database's disk causes a failover. For any other, an operator must act.
 	if i := slices.IndexFunc(v.Disks, cluster.Disk.IsFull); i >= 0 && n.Name == j.active {
 		j.add(Disk, n.Name, Critical, makeRoom+" Or hand over to a standby that has room, with 'understudy cluster set-active NAME'.",
