@@ -99,11 +99,12 @@ func (f *folder) entry(name string) (e *replica.Entry) {
 // applyRole passes the active node's name to the replica, and returns it. It is empty if this node
 // cannot know: in a minority partition, the last view from Consul is out of date. The leader key
 // also names a fenced node until its successor has the lock, and that node must decide nothing.
+// Right after a boot its term may still say that it serves, so it must also have had the lock.
 func (f *folder) applyRole() (active string) {
 	term := f.engine.opts.Term()
 	f.with(func(r *replica.Replica) {
 		role := f.engine.role.get()
-		fenced := role.active == f.engine.opts.Name && (role.vacant || !term.Serving && !term.Promoting)
+		fenced := role.active == f.engine.opts.Name && (!role.hadLock || !term.Serving && !term.Promoting)
 		if role.current && !term.Minority && !fenced {
 			active = role.active
 		}

@@ -26,7 +26,7 @@ type role struct {
 type roleState struct {
 	active  string // the node that last took the leader lock; empty before the first view
 	current bool   // Consul can be read, so active is up to date
-	vacant  bool   // the lock is free, and the cluster is not paused
+	hadLock bool   // this process has seen its node hold the lock, or need none in a pause
 	alone   bool   // the cluster has no other manager
 	epoch   cluster.Epoch
 	rescan  time.Duration // file_rescan_interval; zero before the first view
@@ -75,7 +75,7 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 		return
 	}
 	s.active, s.epoch = v.Leader.Node, v.Leader.Epoch
-	s.vacant = !v.Leader.Held && !v.Paused()
+	s.hadLock = s.hadLock || v.Leader.Node == self && (v.Leader.Held || v.Paused())
 	s.rescan = v.Options(self).Duration("file_rescan_interval")
 	s.alone = len(membersOf(v, self, true)) == 0 // the peers of a runner are the managers
 	if s.LastActive != s.active && s.LastActive != self {

@@ -46,3 +46,16 @@ func TestAFencedNodeThatTheLeaderKeyNamesDecidesNoConflict(t *testing.T) {
 		})
 	}
 }
+
+// A hand-over frees the lock before it waits for the last files.
+func TestAServingNodeConfirmsRemovalsWithoutTheLock(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("x", "1")
+	a.write("y", "1")
+	a.sendTo(b)
+	st.change(func(v *cluster.View) { v.Leader.Held = false })
+	time.Sleep(1500 * time.Millisecond) // followTerms looks once a second
+	must(t, os.Remove(a.path("x")))
+	a.sendTo(b)
+	allHave(t, map[string]string{"y": "1"}, a, b)
+}

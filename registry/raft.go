@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/hashicorp/consul/api"
@@ -93,7 +94,9 @@ func (c *Raft) server(ctx context.Context, node string) (Server, error) {
 // The agent sends this request through a random server, which may be cut off from the leader. It
 // switches to another one only after an error, so Transfer tries again.
 func (c *Raft) Transfer(ctx context.Context, toNode string) error {
-	unavailable := func(err error) bool { return errors.Is(err, ErrUnavailable) }
+	unavailable := func(err error) bool { // not if Raft has tried, because that stops writes
+		return errors.Is(err, ErrUnavailable) && !strings.Contains(err.Error(), "leadership transfer")
+	}
 	return wait.RetryIf(ctx, retryInterval, transferTime, unavailable, func() error { return c.transfer(ctx, toNode) })
 }
 

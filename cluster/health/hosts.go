@@ -44,7 +44,7 @@ func (j *judge) host(n Node) {
 	v := n.Report.Vitals
 	if v.StateLost {
 		j.add(Disk, n.Name, Critical, "See \"A host has lost its state\" in docs/guides/troubleshooting.md.",
-			"%s has lost its state in /var/lib/understudy, so the next failover may fail", n.Name)
+			"%s has lost its state in /var/lib/understudy; a manager then answers no election", n.Name)
 	}
 	// Only the database's disk causes a failover. For any other, an operator must act.
 	if i := slices.IndexFunc(v.Disks, cluster.Disk.IsFull); i >= 0 && n.Name == j.active {

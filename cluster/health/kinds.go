@@ -77,7 +77,7 @@ func Kinds() []Rule {
 		{FilesHeld, 5 * time.Second, "no removal or conflict of files waits for you"},
 		{KeptWrites, 0, "no writes are kept aside"},
 		{Config, time.Minute, "every node has the configuration and PostgreSQL's settings"},
-		{Disk, 5 * time.Second, "the disks have room"},
+		{Disk, 5 * time.Second, "the disks have room, and no node has lost its state"},
 		{Certificate, 0, "the certificates last for another month"},
 		{Clock, 10 * time.Second, "the clocks agree"},
 		{Daemon, 30 * time.Second, "Consul, consul-watcher, check-runner and the monitor run on every node"},
