@@ -183,7 +183,10 @@ func (o overview) active() (string, error) {
 		return name, nil
 	}
 	n, err := active(o.view)
-	return n.Name, err
+	if err != nil {
+		return "", err
+	}
+	return n.Name, nil
 }
 
 // serving returns the name of the node that serves this minority partition, or "".

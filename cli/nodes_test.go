@@ -65,6 +65,13 @@ func TestAPausedNodeWithoutTheLockIsActive(t *testing.T) {
 	}
 }
 
+func TestANodeThatStillPromotesIsNotActive(t *testing.T) {
+	v := cluster.View{Info: &cluster.Info{}, Nodes: map[string]cluster.Node{"a": {Name: "a"}}, Leader: cluster.Leader{Node: "a", Held: true}}
+	if name, err := (overview{view: v, snapshot: health.Snapshot{View: v}}).active(); name != "" || err == nil {
+		t.Errorf("got %q and %v", name, err)
+	}
+}
+
 func TestPrintableText(t *testing.T) {
 	if got := PrintableText("a\x1b[2J\r\n\tb"); got != "a [2J \n\tb" {
 		t.Errorf("got %q", got)

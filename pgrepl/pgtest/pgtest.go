@@ -5,6 +5,7 @@ package pgtest
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -341,7 +342,7 @@ func (i *Instance) signal(t testing.TB, sig syscall.Signal) {
 	if !i.running() {
 		return
 	}
-	if err := syscall.Kill(i.pid, sig); err != nil {
+	if err := syscall.Kill(i.pid, sig); err != nil && !errors.Is(err, syscall.ESRCH) { // it may just have exited
 		t.Fatal(err)
 	}
 	select {
