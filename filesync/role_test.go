@@ -37,7 +37,7 @@ func TestAFencedNodeThatTheLeaderKeyNamesDecidesNoConflict(t *testing.T) {
 			a.opts.Term, a.opts.Booted = func() cluster.Term { return cluster.Term{ID: "1", Epoch: 1, Serving: staleTerm} }, time.Now()
 			a.run()
 			has(t, "y", "new", a)
-			time.Sleep(time.Second) // the election
+			time.Sleep(time.Second) // the election; a must do nothing in this time
 			term.Store(cluster.Term{ID: "2", Serving: true, Epoch: 2})
 			st.activate("b", 2)
 			eventually(t, "a conflict copy", func() bool { return len(b.engine.Conflicts()) > 0 })
@@ -53,8 +53,9 @@ func TestAServingNodeConfirmsRemovalsWithoutTheLock(t *testing.T) {
 	a.write("x", "1")
 	a.write("y", "1")
 	a.sendTo(b)
-	st.change(func(v *cluster.View) { v.Leader.Held = false })
-	time.Sleep(1500 * time.Millisecond) // followTerms looks once a second
+	st.change(func(v *cluster.View) { v.Leader.Held, v.Leader.Epoch = false, 2 }) // the epoch marks the view
+	eventually(t, "a sees the free lock", func() bool { return a.report().Epoch == 2 })
+	a.engine.folders[0].applyRole()
 	must(t, os.Remove(a.path("x")))
 	a.sendTo(b)
 	allHave(t, map[string]string{"y": "1"}, a, b)
