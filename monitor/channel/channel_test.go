@@ -22,20 +22,33 @@ func TestHookThatFailsOrHangs(t *testing.T) {
 		t.Fatal(err)
 	}
 	var log bytes.Buffer
-	send := All(config.Alerts{Hooks: []string{path}, HookTimeout: 3 * time.Second}, slog.New(slog.NewTextHandler(&log, nil)))[0].Send
-	notices := []alert.Notice{{Name: alert.Failover}, {Name: alert.RaiseAlarm}, {Name: alert.ClearAlarm, Active: "a", Standby: "b"}}
-	if err := send(t.Context(), alert.Message{Events: notices}); err != nil {
-		t.Fatal(err)
+	send := func(timeout time.Duration, notices ...alert.Notice) error {
+		log.Reset()
+		hook := All(config.Alerts{Hooks: []string{path}, HookTimeout: timeout}, slog.New(slog.NewTextHandler(&log, nil)))[0]
+		return hook.Send(t.Context(), alert.Message{Events: notices})
 	}
-	for _, want := range []string{"killed after 3s", "exit status 3", `output="got ClearAlarm a b"`} {
-		if !strings.Contains(log.String(), want) {
-			t.Errorf("the log lacks %q:\n%s", want, &log)
+	next := alert.Notice{Name: alert.ClearAlarm, Active: "a", Standby: "b"}
+	for _, c := range []struct {
+		first   string
+		timeout time.Duration
+		want    []string
+	}{
+		{alert.RaiseAlarm, time.Hour, []string{"exit status 3", `output="got ClearAlarm a b"`}},
+		{alert.Failover, time.Second, []string{"killed after 1s", "event=ClearAlarm"}}, // which a slow machine kills too
+	} {
+		if err := send(c.timeout, alert.Notice{Name: c.first}, next); err != nil {
+			t.Fatal(err)
+		}
+		for _, want := range c.want {
+			if !strings.Contains(log.String(), want) {
+				t.Errorf("the log lacks %q:\n%s", want, &log)
+			}
 		}
 	}
-	if err := send(t.Context(), alert.Message{Events: []alert.Notice{{Name: alert.Test}}}); err == nil {
+	if err := send(time.Hour, alert.Notice{Name: alert.Test}); err == nil {
 		t.Error("a test of a hook that fails succeeds")
 	}
-	if os.Remove(path); send(t.Context(), alert.Message{Events: notices}) == nil {
+	if os.Remove(path); send(time.Hour, next) == nil {
 		t.Error("a hook that cannot start is not tried again")
 	}
 }
