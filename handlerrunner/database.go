@@ -31,6 +31,7 @@ type localDatabase struct {
 	replay replayProgress
 
 	unitPID    int          // the postmaster, if it is known to run in its unit; only for observe
+	silent     bool         // the server did not answer the last observation; only for the driver
 	outsidePID atomic.Int64 // the postmaster, if it is known to run outside its unit
 
 	mu       sync.Mutex
@@ -45,6 +46,7 @@ type localDatabase struct {
 func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 	try, cancel := context.WithTimeout(ctx, observeTimeout)
 	db, err := d.Postgres.Observe(try)
+	d.silent = err != nil && try.Err() != nil && helperAnswered(db)
 	cancel()
 	if err != nil {
 		d.Log.Debug("PostgreSQL not observed", "error", err)

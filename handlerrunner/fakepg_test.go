@@ -55,6 +55,7 @@ type fakePG struct {
 	foreign  bool // the directory is another database's, whose server accepts no session from us
 
 	running       bool
+	frozen        bool // its processes are stopped, and the rest of the host runs
 	outside       bool // it runs outside its unit
 	primary       bool
 	allowsClients bool
@@ -101,7 +102,7 @@ func (p *fakePG) position() wal.Position {
 
 // commit accepts a write, if it is open, and leaves it pending.
 func (p *fakePG) commit(id int) bool {
-	if !p.running || !p.primary || !p.allowsClients || p.h.frozen() || p.h.dead || len(p.pending) > 0 {
+	if !p.running || !p.primary || !p.allowsClients || p.frozen || p.h.frozen() || p.h.dead || len(p.pending) > 0 {
 		return false
 	}
 	p.wal = append(p.wal, id)
@@ -137,7 +138,7 @@ func (p *fakePG) stop(clean bool) {
 	}
 	p.h.w.flow()
 	p.running, p.primary, p.pending, p.cleanShutdown = false, false, nil, clean
-	p.outside = false
+	p.outside, p.frozen = false, false
 	p.closeStreams()
 	p.h.w.flow()
 }
@@ -172,6 +173,9 @@ func (p *fakePG) StopServer(context.Context, time.Duration) (int, error) {
 func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	if err := p.h.elapse(ctx, 300*time.Microsecond); err != nil {
 		return cluster.Database{}, err
+	}
+	if err := p.h.w.waitUntil(ctx, func() bool { return !p.frozen }); err != nil {
+		return cluster.Database{Complete: cluster.Yes}, err
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()

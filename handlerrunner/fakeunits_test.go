@@ -97,7 +97,7 @@ func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
 		return err
 	}
 	u.h.w.mu.Lock()
-	hangs := unit == pgUnit && u.run(unit) && u.h.pg.hangs
+	hangs := unit == pgUnit && u.run(unit) && (u.h.pg.hangs || u.h.pg.frozen)
 	if u.stuck[unit] && u.run(unit) {
 		u.h.w.mu.Unlock()
 		return fmt.Errorf("unit %s does not stop", unit)

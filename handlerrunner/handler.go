@@ -92,7 +92,7 @@ func New(options Options) (*Handler, error) {
 	h.failsafe = &failsafe{Options: o, state: state, view: view}
 	h.lastWrites = &lastWrites{Options: o, state: state, view: view, db: db}
 	h.progress = &standbyProgress{db: db, task: task}
-	lease.ttl = h.lock.ttl
+	lease.ttl, lease.lost = h.lock.ttl, h.lock.lost
 	lease.confirm, lease.reacquire, lease.armDeadman = h.failsafe.collect, h.lock.reacquire, h.lock.armDeadman
 	lease.checkHealth = func(ctx context.Context) error { return o.Locks.CheckHealth(ctx) }
 
@@ -287,7 +287,7 @@ func (h *Handler) enter(d cluster.Decision) {
 		cluster.StateChange{From: from, To: d.To, Detail: d.Detail})
 	// This process now fences the node itself. Disarm last: the writes above may hang on the disk.
 	if d.To != cluster.Promoting && d.To != cluster.Active {
-		h.Hold(time.Time{})
+		h.lease.disarmDeadman()
 	}
 }
 
@@ -316,6 +316,9 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 		h.db.setFollowedEpoch(0) // so that the next follow allows clients again
 		return h.Postgres.AllowClients(short, false)
 	case cluster.Fence:
+		if h.db.silent { // after a thaw, it would answer reads before it begins a fast shutdown
+			return h.db.fence(short, 0)
+		}
 		return h.db.fence(short, fenceTimeout)
 	case cluster.StartPostgres:
 		return h.db.start(short)

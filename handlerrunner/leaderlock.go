@@ -135,6 +135,14 @@ func (l *leaderLock) armDeadman(until time.Time) {
 	l.Hold(until)
 }
 
+// lost makes the dead man's switch fire now. A successor is about to open, and the driver may be
+// waiting for a frozen server. A hand-over loses the lock by design, while it stops PostgreSQL.
+func (l *leaderLock) lost() {
+	if l.state.get().State == cluster.Active && !l.view.get().Leader.HandingOver {
+		l.armDeadman(time.Now())
+	}
+}
+
 // mode implements Handler.Mode.
 func (l *leaderLock) mode() cluster.Mode {
 	valid, epoch := l.lease.valid(time.Now())

@@ -65,6 +65,7 @@ type leaseKeeper struct {
 	// reacquire takes the lock again in a new session; see leaderLock.reacquire.
 	reacquire   func(ctx context.Context, epoch cluster.Epoch, checksMustPass bool) (Lease, error)
 	armDeadman  func(until time.Time)
+	lost        func()                          // the session has ended before the lease
 	checkHealth func(ctx context.Context) error // wraps ErrCheckFailing if a check of this node fails
 
 	judging sync.Mutex // held by bind, and by ignoreChecks to keep bind out
@@ -147,7 +148,7 @@ func (k *leaseKeeper) limit(until time.Time) {
 	}
 }
 
-// disarmDeadman takes the lock, so that a renewal that has not seen a pause yet comes first.
+// disarmDeadman takes the lock, so that a renewal that has seen an older state comes first.
 func (k *leaseKeeper) disarmDeadman() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -227,6 +228,7 @@ func (k *leaseKeeper) apply(r renewal, ttl time.Duration) (ended bool) {
 		k.armDeadman(k.until)
 	case r.gone:
 		k.until = time.Time{}
+		k.lost()
 	}
 	return !time.Now().Before(k.until)
 }

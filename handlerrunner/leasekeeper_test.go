@@ -59,7 +59,7 @@ func startKeeper(l scripted, asked time.Time) (t *leaseKeeper, woken chan struct
 func startKeeperInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (t *leaseKeeper, woken chan struct{}) {
 	woken = make(chan struct{})
 	t = &leaseKeeper{ttl: func() time.Duration { return ttl }, log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.checkHealth,
-		confirm: func(context.Context, cluster.Epoch) (bool, bool) { return confirmed, heard }, armDeadman: func(time.Time) {},
+		confirm: func(context.Context, cluster.Epoch) (bool, bool) { return confirmed, heard }, armDeadman: func(time.Time) {}, lost: func() {},
 		reacquire: func(context.Context, cluster.Epoch, bool) (Lease, error) {
 			return nil, errors.New("another node was elected")
 		}}
@@ -204,7 +204,7 @@ func checkReacquires(t *testing.T, consul func(context.Context) error, wantCheck
 	synctest.Test(t, func(t *testing.T) {
 		var held time.Time
 		first, second := &scriptedLease{renew: consul}, &scriptedLease{renew: func(context.Context) error { return nil }}
-		x := &leaseKeeper{ttl: func() time.Duration { return ttl }, log: slog.New(slog.DiscardHandler), wake: func() {}, checkHealth: first.checkHealth, armDeadman: func(until time.Time) { held = until },
+		x := &leaseKeeper{ttl: func() time.Duration { return ttl }, log: slog.New(slog.DiscardHandler), wake: func() {}, checkHealth: first.checkHealth, armDeadman: func(until time.Time) { held = until }, lost: func() {},
 			confirm: func(context.Context, cluster.Epoch) (bool, bool) { return true, false },
 			reacquire: func(_ context.Context, epoch cluster.Epoch, checked bool) (Lease, error) {
 				if epoch != 7 || checked != wantChecked {

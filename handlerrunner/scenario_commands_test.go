@@ -220,17 +220,18 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		w.reg.view.Info.Paused = &cluster.Pause{By: "scenario"}
 		return nil
 	},
-	"resume":         func(w *world, _ *host, _ []string) error { w.reg.view.Info.Paused = nil; return nil },
-	"stop-postgres":  func(_ *world, h *host, _ []string) error { h.pg.stop(true); return nil },
-	"start-postgres": func(_ *world, h *host, _ []string) error { h.pg.start(); return nil },
-	"pg_ctl-restart": func(_ *world, h *host, _ []string) error { h.pg.restartByHand(); return nil },
-	"fill-disk":      func(_ *world, h *host, _ []string) error { h.pg.disk = "is full: 3 MB are free"; return nil },
-	"free-disk":      func(_ *world, h *host, _ []string) error { h.pg.disk = ""; return nil },
-	"lose-wal":       func(_ *world, h *host, _ []string) error { h.pg.walRemoved = true; return nil },
-	"incomplete":     func(_ *world, h *host, _ []string) error { h.pg.complete = false; return nil },
-	"wrong-disk":     func(_ *world, h *host, _ []string) error { h.pg.foreign, h.pg.complete = true, false; return nil },
-	"move-away":      func(_ *world, h *host, _ []string) error { h.pg.foreign = false; return nil },
-	"hang":           func(_ *world, h *host, _ []string) error { h.pg.hangs = true; return nil },
+	"resume":          func(w *world, _ *host, _ []string) error { w.reg.view.Info.Paused = nil; return nil },
+	"freeze-postgres": func(_ *world, h *host, _ []string) error { h.pg.frozen = true; return nil },
+	"stop-postgres":   func(_ *world, h *host, _ []string) error { h.pg.stop(true); return nil },
+	"start-postgres":  func(_ *world, h *host, _ []string) error { h.pg.start(); return nil },
+	"pg_ctl-restart":  func(_ *world, h *host, _ []string) error { h.pg.restartByHand(); return nil },
+	"fill-disk":       func(_ *world, h *host, _ []string) error { h.pg.disk = "is full: 3 MB are free"; return nil },
+	"free-disk":       func(_ *world, h *host, _ []string) error { h.pg.disk = ""; return nil },
+	"lose-wal":        func(_ *world, h *host, _ []string) error { h.pg.walRemoved = true; return nil },
+	"incomplete":      func(_ *world, h *host, _ []string) error { h.pg.complete = false; return nil },
+	"wrong-disk":      func(_ *world, h *host, _ []string) error { h.pg.foreign, h.pg.complete = true, false; return nil },
+	"move-away":       func(_ *world, h *host, _ []string) error { h.pg.foreign = false; return nil },
+	"hang":            func(_ *world, h *host, _ []string) error { h.pg.hangs = true; return nil },
 	"fail-rewinds": func(_ *world, h *host, args []string) (err error) {
 		h.pg.failRewinds, err = strconv.Atoi(args[0])
 		return err

@@ -248,13 +248,20 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 	return h
 }
 
-// hold stands for the dead man's switch, as far as a pause must disarm it.
+// hold stands for the dead man's switch, as far as a pause must disarm it, and as it kills a frozen
+// server.
 func (h *host) hold(until time.Time) {
-	next := time.AfterFunc(time.Until(until), func() {
+	const grace = 150 * time.Millisecond // of consul-watcher
+	next := time.AfterFunc(time.Until(until)+grace, func() {
 		h.w.mu.Lock()
 		defer h.w.mu.Unlock()
-		if !until.IsZero() && h.handler != nil && h.handler.state.get().Paused {
+		switch {
+		case until.IsZero():
+		case h.handler != nil && h.handler.state.get().Paused:
 			h.w.violation("the dead man's switch of %s fires in a pause", h.name)
+		case h.pg.frozen:
+			h.w.note(h.name, "is killed by consul-watcher")
+			h.pg.stop(false)
 		}
 	})
 	if last := h.deadman.Swap(next); last != nil {
