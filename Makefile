@@ -34,14 +34,14 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do $(BUILD) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
 	packaging/package $(DIST) $(VERSION) $(FORMATS) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
-# The packages whose tests are fast and need no server, except for the tests in NEED_SERVER.
+# The packages whose tests are fast and need no server, except for the tests in SLOW.
 FAST := api certs checkrunner cli/... cluster/... cmd/... configsync docs drill filesync/folders \
-	filesync/tree filesync/versions membership monitor/... node/config node/statefile \
-	pgrepl/divergence
-NEED_SERVER := TestDeathOfTheDatabase|TestHosts|TestLoadBalancerIsQuick|TestTour
+	filesync/replica filesync/tree filesync/versions membership monitor/... node/config \
+	node/statefile pgrepl/divergence
+SLOW := TestDeathOfTheDatabase|TestHosts|TestLoadBalancerIsQuick|TestTour|TestSimulation.*
 
 check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 seeds, and a report of long lines
-	$(GO) test -tags $(TAGS) -skip '^($(NEED_SERVER))$$' $(addprefix ./,$(FAST))
+	$(GO) test -tags $(TAGS) -skip '^($(SLOW))$$' $(addprefix ./,$(FAST))
 	$(GO) test -tags $(TAGS) -run '^TestScenarios$$' ./handlerrunner
 	@$(MAKE) --no-print-directory sim SEED= SEEDS=200
 	@packaging/long-lines

@@ -33,7 +33,6 @@ func (m *member) fileVersions(c *urfave.Context, view cluster.View, path cluster
 	for _, err := range failures {
 		fmt.Fprintf(c.App.ErrWriter, "warning: the versions of one node are left out: %v\n", err)
 	}
-	list = slices.DeleteFunc(list, func(v cluster.FileVersion) bool { return v.Touched }) // they have no data
 	slices.SortFunc(list, func(a, b cluster.FileVersion) int {
 		return cmp.Or(cmp.Compare(a.Path, b.Path), a.Replaced.Compare(b.Replaced))
 	})
@@ -52,7 +51,7 @@ func listVersions(c *urfave.Context, m *member, args []string) error {
 	}
 	list, lines := []cluster.FileVersion{}, [][]string{}
 	for _, v := range all {
-		if !path.Contains(v.Path) {
+		if v.Touched || !path.Contains(v.Path) {
 			continue
 		}
 		kept, name := v.Node, printable(v.Path)

@@ -13,13 +13,17 @@ func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []F
 	all = slices.Clone(all)
 	slices.SortStableFunc(all, func(a, b FileVersion) int { return a.Replaced.Compare(b.Replaced) })
 	// Changes that were made on a standby count only if there is nothing else to restore.
-	onlyLocal := !slices.ContainsFunc(all, func(v FileVersion) bool { return !v.Local && path.Contains(v.Path) })
-	chosen, found := map[FilePath]FileVersion{}, false
+	onlyLocal := !slices.ContainsFunc(all, func(v FileVersion) bool { return !v.Local && !v.Touched && path.Contains(v.Path) })
+	chosen, touchedLater, found := map[FilePath]FileVersion{}, map[FilePath]bool{}, false
 	for _, v := range withoutLateCopies(all) {
 		_, taken := chosen[v.Path]
+		isMisdated := v.Written.Sub(v.Replaced) > time.Minute // its mtime was in the future
+		wasCurrent := v.Replaced.After(at) && (!v.Written.After(at) || touchedLater[v.Path] || isMisdated)
 		switch {
+		case v.Touched: // it has no data, but shows that the next version is older than its mtime
+			touchedLater[v.Path] = wasCurrent
 		case v.Local && !v.Mode.IsDir() && !onlyLocal:
-		case at.IsZero(), !taken && v.Replaced.After(at) && !v.Written.After(at):
+		case at.IsZero(), !taken && wasCurrent:
 			chosen[v.Path], found = v, found || path.Contains(v.Path)
 		}
 	}
@@ -32,17 +36,26 @@ func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []F
 }
 
 // withoutLateCopies keeps each version of a file only from the node that replaced it first. A node
-// that was offline replaces it days later, and would make it look like the newest.
+// that was offline replaces it days later, and would make it look like the newest. But if that
+// node has had newer content meanwhile, the version had come back.
 func withoutLateCopies(sorted []FileVersion) []FileVersion {
 	type identity struct {
 		path          FilePath
 		size, written int64
 	}
-	first := map[identity]string{}
+	type place struct {
+		path FilePath
+		node string
+	}
+	first, newest := map[identity]string{}, map[place]time.Time{}
 	return slices.DeleteFunc(sorted, func(v FileVersion) bool {
 		id := identity{v.Path, v.Size, v.Written.UnixNano()}
-		if first[id] == "" {
+		here := place{v.Path, v.Node}
+		if first[id] == "" || newest[here].After(v.Written) {
 			first[id] = v.Node
+		}
+		if !v.Local && v.Written.After(newest[here]) {
+			newest[here] = v.Written
 		}
 		return v.Mode.IsRegular() && first[id] != v.Node
 	})

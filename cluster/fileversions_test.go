@@ -29,3 +29,33 @@ func TestVersionsToRestore(t *testing.T) {
 		}
 	}
 }
+
+func TestVersionsWithAMisleadingMtime(t *testing.T) {
+	hour := func(h int) time.Time { return time.Date(2026, 1, 1, h, 0, 0, 0, time.UTC) }
+	version := func(id FilePath, node string, written, replaced int) FileVersion {
+		return FileVersion{ID: id, Node: node, File: File{Path: "/f/x", Written: hour(written)}, Replaced: hour(replaced), Touched: id == "touch"}
+	}
+	type versions = []FileVersion
+	for name, c := range map[string]struct {
+		all  versions
+		at   time.Time
+		want FilePath
+	}{
+		"touched after the time":    {versions{version("touch", "b", 1, 3), version("touch", "b", 3, 4), version("x", "b", 4, 5)}, hour(2), "x"},
+		"created after the time":    {versions{version("touch", "b", 3, 4), version("x", "b", 4, 5)}, hour(2), ""},
+		"only touched":              {versions{version("touch", "b", 1, 3)}, time.Time{}, ""},
+		"an mtime in the future":    {versions{version("x", "b", 9, 5)}, hour(2), "x"},
+		"the same, removed earlier": {versions{version("x", "b", 9, 5)}, hour(6), ""},
+		"restored, and replaced again after a hand-over": {
+			versions{version("good", "b", 1, 2), version("mistake", "a", 2, 3), version("good again", "a", 1, 4)}, time.Time{}, "good again",
+		},
+	} {
+		var got FilePath
+		for _, v := range VersionsToRestore(c.all, "/f/x", c.at) {
+			got += v.ID
+		}
+		if got != c.want {
+			t.Errorf("%s: %q, want %q", name, got, c.want)
+		}
+	}
+}

@@ -82,14 +82,14 @@ func TestImports(t *testing.T) {
 
 // A decision gets the time and all facts as arguments.
 func TestDecisionsArePure(t *testing.T) {
-	impure := regexp.MustCompile(`time\.(Now|Since|Until|Sleep|After|AfterFunc|Tick|New\w+)\(|(?m)^\s+go |"(os|os/\w+|net|net/http|sync|context|math/rand.*|crypto/rand)"\n`)
+	impure := regexp.MustCompile(`time\.(Now|Since|Until|Sleep|After|AfterFunc|Tick|New\w+)\(|(?m)^\s+go |"(os|os/\w+|syscall|log|log/slog|net|net/http|sync|context|math/rand.*|crypto/rand)"\n`)
 	err := filepath.WalkDir(".", func(path string, _ fs.DirEntry, err error) error {
 		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
 			return err
 		}
 		code, err := os.ReadFile(path)
 		if found := impure.Find(code); found != nil {
-			t.Errorf("%s has %s: decisions have no clock, I/O or goroutine", path, bytes.TrimSpace(found))
+			t.Errorf("%s has %s: decisions have no clock, I/O, logger or goroutine", path, bytes.TrimSpace(found))
 		}
 		return err
 	})

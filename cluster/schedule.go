@@ -51,7 +51,11 @@ func (w wallClock) Next(t time.Time) time.Time {
 	}
 	for wall := in(t.In(w.zone), time.UTC); ; {
 		wall = w.utc.Next(wall)
-		if next := in(wall, w.zone); next.After(t) || wall.IsZero() {
+		next := in(wall, w.zone)
+		if early := wall.Sub(in(next, time.UTC)); early > 0 { // in a skipped hour, west of UTC
+			next = next.Add(early)
+		}
+		if next.After(t) || wall.IsZero() {
 			return next
 		}
 	}

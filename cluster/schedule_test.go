@@ -24,14 +24,16 @@ func TestParseSchedule(t *testing.T) {
 }
 
 func TestSchedulesRunOnceWhenClocksChange(t *testing.T) {
-	s, err := cluster.ParseSchedule("TZ=Europe/Berlin 30 2 * * *")
-	if err != nil {
-		t.Fatal(err)
-	}
-	at := time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
-	for day := 2; day <= 365; day++ {
-		if at = s.Next(at); at.YearDay() != day {
-			t.Fatalf("the run of day %d is at %s", day, at)
+	for _, text := range []string{"TZ=Europe/Berlin 30 2 * * *", "TZ=America/Santiago 0 0 * * *"} {
+		s, err := cluster.ParseSchedule(text)
+		if err != nil {
+			t.Fatal(err)
+		}
+		at := time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
+		for day := 2; day <= 365; day++ {
+			if at = s.Next(at); at.YearDay() != day {
+				t.Fatalf("%s: the run of day %d is at %s", text, day, at)
+			}
 		}
 	}
 }

@@ -37,9 +37,6 @@ type Options struct {
 	// Ownership replicates the owner and group of files. The process needs CAP_CHOWN, CAP_FOWNER
 	// and CAP_DAC_OVERRIDE for that. Without it, received files belong to the process.
 	Ownership bool
-	// RescanInterval is the time between two full scans until the first view of the cluster, which
-	// has file_rescan_interval. The default is five minutes.
-	RescanInterval time.Duration
 	// LateWrites is how long the application may still finish uploads on a former active node.
 	// The default is one minute.
 	LateWrites time.Duration
@@ -93,7 +90,6 @@ func (o Options) complete() (Options, error) {
 		}
 		seen[f.ID] = true
 	}
-	o.RescanInterval = cmp.Or(o.RescanInterval, 5*time.Minute)
 	o.LateWrites = cmp.Or(o.LateWrites, time.Minute)
 	o.DiskTimeout = cmp.Or(o.DiskTimeout, 30*time.Second)
 	if o.Booted.IsZero() {

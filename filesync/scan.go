@@ -16,6 +16,7 @@ import (
 	"github.com/syncthing/syncthing/lib/protocol"
 	"github.com/syncthing/syncthing/lib/scanner"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
@@ -113,9 +114,9 @@ func (s *session) scanChanges(large bool) error {
 
 // rescanRegularly scans the whole folder until the session ends. The interval may change any time.
 func (s *session) rescanRegularly() error {
-	last := time.Now()
+	last, byDefault := time.Now(), cluster.Options{}.Duration("file_rescan_interval")
 	return s.every(time.Second, func() error {
-		if time.Since(last) < cmp.Or(s.engine.role.get().rescan, s.engine.opts.RescanInterval) {
+		if time.Since(last) < cmp.Or(s.engine.role.get().rescan, byDefault) {
 			return nil
 		}
 		err := s.rescan()

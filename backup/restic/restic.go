@@ -77,14 +77,24 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 
 // keyFile returns a file in memory that holds the key. A signal can make restic dump core until it
 // has set up its handlers, and such a dump includes the environment.
+//
+// The file has a name in /proc, and PostgreSQL's user can plant a link to it where understudy reads
+// or writes with that user's rights. So only restic's capability opens it, and nothing changes it.
 func keyFile(key string) (*os.File, error) {
-	fd, err := unix.MemfdCreate("key", unix.MFD_CLOEXEC)
+	fd, err := unix.MemfdCreate("key", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {
 		return nil, err
 	}
 	file := os.NewFile(uintptr(fd), "key")
 	// restic trims the line feed. Without it, restic would drop a key's byte order mark.
-	if _, err := file.WriteString("\n" + key); err != nil {
+	_, err = file.WriteString("\n" + key)
+	if err == nil {
+		_, err = unix.FcntlInt(file.Fd(), unix.F_ADD_SEALS, unix.F_SEAL_WRITE|unix.F_SEAL_SHRINK|unix.F_SEAL_GROW)
+	}
+	if err == nil && command.HasCapability(unix.CAP_DAC_READ_SEARCH) {
+		err = file.Chmod(0)
+	}
+	if err != nil {
 		return nil, errors.Join(err, file.Close())
 	}
 	return file, nil

@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 func TestABackupLeavesOutOnlyWhatFileSyncReserves(t *testing.T) {
@@ -56,6 +57,27 @@ func TestKeyArrivesUnchanged(t *testing.T) {
 	list.Env = []string{"RESTIC_PASSWORD=" + r.Key}
 	if out, err := list.CombinedOutput(); err != nil {
 		t.Errorf("%v: %s", err, out)
+	}
+}
+
+// PostgreSQL's user can plant a link to /proc where root or backup-runner reads or writes.
+func TestNoLinkReachesTheKey(t *testing.T) {
+	key, err := keyFile("key")
+	must(t, err)
+	defer key.Close()
+	link := fmt.Sprintf("/proc/self/fd/%d", key.Fd())
+	if os.WriteFile(link, []byte("another key"), 0o600) == nil {
+		t.Error("the key can be replaced")
+	}
+	if os.Geteuid() != 0 { // without a capability, its user can read the key's own file too
+		return
+	}
+	for _, name := range []string{"nobody", "root"} { // as in a restore, and as in backup-runner
+		user, err := command.As(name)
+		must(t, err)
+		if text, err := user.ReadFile(link); err == nil {
+			t.Errorf("%s reads %q without a capability", name, text)
+		}
 	}
 }
 

@@ -47,6 +47,7 @@ func (j *job) inCluster(skipStandbys bool) []step {
 		{stepDatabase, j.switchDatabase},
 		{"make " + j.self() + " active", j.becomeActive},
 		{stepFiles, j.switchFiles},
+		{stepReload, j.reloadUnits},
 	})
 	if !skipStandbys {
 		steps = append(steps, step{"let the standbys follow", j.waitForStandbys})

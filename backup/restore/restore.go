@@ -176,6 +176,7 @@ const (
 	stepStop     = "stop the application"
 	stepDatabase = "replace the database"
 	stepFiles    = "replace the files"
+	stepReload   = "load the configuration"
 )
 
 type step struct {
@@ -384,12 +385,35 @@ func (j *job) stopUnits(ctx context.Context) error {
 	return nil
 }
 
+// reloadUnits makes running units read the restored configuration. config-helper does that only for
+// files that it has installed itself. A unit that fails must not keep the application stopped.
+func (j *job) reloadUnits(ctx context.Context) error {
+	var units, restart []string
+	for _, p := range j.Config.Etc {
+		units, restart = append(units, p.Units()...), append(restart, p.Restart...)
+	}
+	slices.Sort(units)
+	for _, unit := range slices.Compact(units) {
+		load := j.Units().TryReload
+		if slices.Contains(restart, unit) {
+			load = j.Units().TryRestart
+		}
+		try, cancel := context.WithTimeout(ctx, stopTimeout)
+		if err := load(try, unit); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
+			j.Show.Note(fmt.Sprintf("warning: %s may still use the former configuration; reload or restart it: %v", unit, err))
+		}
+		cancel()
+	}
+	return ctx.Err()
+}
+
 // onHost returns the steps that replace the data of a host without a cluster.
 func (j *job) onHost() []step {
 	return []step{
 		{stepStop, j.stopUnits},
 		{stepDatabase, j.replaceDatabase},
 		{stepFiles, j.replaceFiles},
+		{stepReload, j.reloadUnits},
 	}
 }
 

@@ -166,6 +166,20 @@ func describe(files []cluster.FileVersion) (all string) {
 	return strings.TrimSpace(all)
 }
 
+func TestModeAndOwnerAtATime(t *testing.T) {
+	old := changed(file("/f/a", 1, 0), 1)
+	old.Mode, old.Owner = 0o644, &cluster.FileOwner{User: "root"}
+	for chmodAt, want := range map[int]string{15: "600 app", 25: "644 root"} {
+		later := changed(old, chmodAt)
+		later.Mode, later.Owner = 0o600, &cluster.FileOwner{User: "app"}
+		files, _ := FilesAt(minute(20), Listing{At: minute(10), Files: []cluster.FileVersion{old}},
+			Listing{At: minute(30), Files: []cluster.FileVersion{later}}, Versions{})
+		if got := fmt.Sprintf("%o %s", files[0].Mode, files[0].Owner.User); got != want {
+			t.Errorf("changed in minute %d: %s, want %s", chmodAt, got, want)
+		}
+	}
+}
+
 func TestFilesAt(t *testing.T) {
 	type files = []cluster.FileVersion
 	a := func(written, replaced int) cluster.FileVersion { return file("/f/a", written, replaced) }

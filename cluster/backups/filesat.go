@@ -180,8 +180,8 @@ type content struct {
 
 func (c *content) isSeenLater() bool { return c.inAfter || !c.replacedLater.IsZero() }
 
-// contentsOf gathers the contents of each name. Nothing tells when a mode or an owner changed, so a
-// content has those of its first source.
+// contentsOf gathers the contents of each name. A content has the mode and the owner of its first
+// source, unless a ctime shows that the later listing has those of the time.
 func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVersion) map[cluster.FilePath][]*content {
 	known := map[cluster.FilePath][]*content{}
 	note := func(f cluster.FileVersion) *content {
@@ -203,7 +203,10 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 		note(f).inBefore = true
 	}
 	for _, f := range after.Files {
-		note(f).inAfter = true
+		c := note(f)
+		if c.inAfter = true; !f.Changed.IsZero() && !f.Changed.After(at) {
+			c.Mode, c.Owner = f.Mode, f.Owner
+		}
 	}
 	for _, v := range versions {
 		switch {

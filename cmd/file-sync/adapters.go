@@ -29,10 +29,9 @@ func options(h *node.Host, journal *daemon.Journal) (filesync.Options, error) {
 		Listen:      net.JoinHostPort(h.Record.Node.Address, strconv.Itoa(config.FileSyncPort)),
 		Certificate: h.Certs.Pair, CAs: h.Certs.Pool, StateDir: h.Layout.FileSync(),
 		Ownership: mayChown(), Logger: h.Log,
-		Runner:         h.Record.Node.Kind == cluster.Runner,
-		Term:           func() cluster.Term { return handlerrunner.ReadTerm(h.Layout.Handler()) },
-		Record:         func(epoch cluster.Epoch, message string) { journal.Write(cluster.EventFiles, epoch, message, nil) },
-		RescanInterval: h.Record.Options().Duration("file_rescan_interval"),
+		Runner: h.Record.Node.Kind == cluster.Runner,
+		Term:   func() cluster.Term { return handlerrunner.ReadTerm(h.Layout.Handler()) },
+		Record: func(epoch cluster.Epoch, message string) { journal.Write(cluster.EventFiles, epoch, message, nil) },
 	}
 	for _, f := range h.Config.Files {
 		id, err := folders.ID(h.Layout.Root, f.Path)

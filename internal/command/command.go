@@ -308,6 +308,9 @@ func permitted(wanted []uintptr) (caps []uintptr) {
 	return slices.DeleteFunc(slices.Clone(wanted), func(c uintptr) bool { return data[c/32].Permitted&(1<<(c%32)) == 0 })
 }
 
+// HasCapability reports whether this process can give a capability to a program.
+func HasCapability(c uintptr) bool { return len(permitted([]uintptr{c})) > 0 }
+
 // Lines returns a writer that calls do for each line that is not empty.
 func Lines(do func(line string)) io.Writer { return &tail{line: do} }
 
