@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry"
@@ -71,12 +72,17 @@ func TestBackups(t *testing.T) {
 	}
 }
 
-// configureBackups gives all hosts a key, a section backup, and a file under config:.
+// configureBackups gives all hosts a key, a section backup, and a file under config:. The unit
+// proxy is not part of the application. It copies that file at its start.
 func (g *testCluster) configureBackups(t *testing.T, settings string) {
 	for _, n := range g.nodes {
 		file := config.Paths(n.Root).Config
-		text := fmt.Appendf(valueOf(os.ReadFile(file))(t), "config: [{path: /etc/notes}]\nbackup: {%s}\n", settings)
+		text := fmt.Appendf(valueOf(os.ReadFile(file))(t), "config: [{path: /etc/notes, restart: [proxy]}]\nbackup: {%s}\n", settings)
 		if err := os.WriteFile(file, text, 0o644); err != nil {
+			t.Fatal(err)
+		}
+		script := `cp "$0/` + secretFile + `" "$0/loaded"; exec sleep infinity`
+		if err := dev.Units(n.Root).Add("proxy", procs.Spec{Command: []string{"/bin/sh", "-c", script, n.Root}}); err != nil {
 			t.Fatal(err)
 		}
 		g.writeKey(t, n.Name, backupKey)

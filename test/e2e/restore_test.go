@@ -77,6 +77,10 @@ func (b backedUp) killRestore(t *testing.T) {
 	b.must(t, on, "restore", "--cancel")
 	b.waitForWeb(t, true)
 
+	eventually(t, "the mistake has arrived", func() error { return b.hasSecret(on, "second") })
+	if err := b.host(t, on).Units().Start(t.Context(), "proxy"); err != nil {
+		t.Fatal(err)
+	}
 	b.must(t, on, "cluster", "options", "set", "sync_mode=strict")
 	args, kills := []string{"restore", "--yes", "--at", stamp(at)}, 0
 	for ended := false; !ended; args = args[:2] {
@@ -94,6 +98,12 @@ func (b backedUp) killRestore(t *testing.T) {
 	b.checkCluster(t, at, "node1", "node2", "node3")
 	eventually(t, "the configuration is restored", func() error {
 		return errors.Join(b.hasSecret("node1", "first"), b.hasSecret("node2", "first"), b.hasSecret("node3", "first"))
+	})
+	eventually(t, "the restoring node has loaded it", func() error {
+		if loaded, err := os.ReadFile(filepath.Join(b.dir, on, "loaded")); err != nil || !strings.Contains(string(loaded), "first") {
+			return fmt.Errorf("its proxy has %q: %w", loaded, err)
+		}
+		return nil
 	})
 	b.must(t, on, "cluster", "options", "set", "sync_mode=available")
 	b.must(t, on, "backup", "create")
