@@ -88,6 +88,8 @@ func (p *fakePG) Clone(ctx context.Context, source cluster.Upstream, progress fu
 	if err := p.h.elapse(ctx, time.Second); err != nil {
 		return err
 	}
+	p.cloning.Store(true)
+	defer p.cloning.Store(false)
 	hangs := p.cloneHangs
 	p.cloneHangs = false
 	for left := p.slowClone; left > 0 || hangs; left -= time.Second {

@@ -2,6 +2,7 @@ package handlerrunner
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -99,7 +100,7 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 	} else if ancestor, err := f.ancestry.isAncestorOfActive(ctx, o.View); err != nil || !ancestor {
 		return false, err
 	}
-	if active.Ready && o.View.SyncMode() != cluster.Async {
+	if (active.Ready || active.HandingOver) && o.View.SyncMode() != cluster.Async {
 		return true, f.state.clearOrigins()
 	}
 	return true, f.state.recordOrigins(active.Origins)
@@ -109,8 +110,8 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Database) cluster.Tri {
 	// PostgreSQL connects only when it has replayed the WAL that it has.
 	replays := f.db.replay.observe(db) || db.ReplayBlocked
-	if !takesWAL(o) || db.Streaming || replays ||
-		!o.View.Leader.HasPromoted() || o.Fresh != cluster.Yes { // a node that is cut off lacks only the network
+	lacksNetwork := o.Fresh != cluster.Yes || slices.Contains(f.Verdict().Missing, o.View.Leader.Node)
+	if !takesWAL(o) || db.Streaming || replays || lacksNetwork || !o.View.Leader.HasPromoted() {
 		f.stalledSince = time.Time{}
 		return cluster.No
 	}

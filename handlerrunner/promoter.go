@@ -3,6 +3,7 @@ package handlerrunner
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -200,6 +201,8 @@ func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want 
 			return want, err
 		}
 		ready := db.FlushedUpTo(start.LSN + 1) // see savedState.Origins
+		// A clone and an operator's clients stream too.
+		ready = slices.DeleteFunc(ready, func(name string) bool { return p.view.get().Nodes[name].Kind != cluster.Manager })
 		mode, late := p.view.get().SyncMode(), !time.Now().Before(deadline)
 		if len(ready) < want.K && late && mode == cluster.Strict && !delayed {
 			if err := onDelay(); err != nil {

@@ -162,6 +162,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"freeze":     func(_ *world, h *host, _ []string) error { h.thaw = make(chan struct{}); return nil },
 	"thaw":       func(_ *world, h *host, _ []string) error { close(h.thaw); h.thaw = nil; return nil },
 	"isolate":    func(_ *world, h *host, _ []string) error { h.isolated = true; return nil },
+	"cut-link":   func(w *world, h *host, args []string) error { h.cutFrom = w.hosts[args[0]]; return nil },
 	"mute":       func(_ *world, h *host, _ []string) error { h.mute = true; return nil },
 	"isolate-at": func(_ *world, h *host, args []string) error { h.isolateAt = args[0]; return nil },
 	"idle":       func(_ *world, h *host, _ []string) error { h.idle = true; return nil },
@@ -183,7 +184,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"heal": func(w *world, _ *host, _ []string) error {
 		for _, h := range w.hosts {
 			h.isolated, h.mute, h.partition, h.expired, h.pg.unplugged, h.pg.stalled = false, false, "", false, false, false
-			h.verdict = cluster.Majority
+			h.verdict, h.cutFrom = cluster.Majority, nil
 		}
 		w.reg.foreign = false
 		return nil

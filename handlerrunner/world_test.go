@@ -72,6 +72,7 @@ type host struct {
 	leaves    int
 	dieAt     string // the kind of event at which it loses power
 	isolateAt string // the kind of event at which it becomes unreachable
+	cutFrom   *host  // only the link to that host is broken
 	hangAt    string // the kind of event at which its disk hangs
 
 	dead        bool          // no power
@@ -350,7 +351,9 @@ func (h *host) reachesConsul() bool {
 }
 
 // reaches reports whether the network between two hosts works.
-func (h *host) reaches(o *host) bool { return !h.isolated && !o.isolated && h.partition == o.partition }
+func (h *host) reaches(o *host) bool {
+	return !h.isolated && !o.isolated && h.partition == o.partition && h.cutFrom != o && o.cutFrom != h
+}
 
 // elapse lets time pass on a host. None passes while it is frozen.
 func (h *host) elapse(ctx context.Context, d time.Duration) error {
