@@ -20,7 +20,7 @@ func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []F
 		isMisdated := v.Written.Sub(v.Replaced) > time.Minute // its mtime was in the future
 		wasCurrent := v.Replaced.After(at) && (!v.Written.After(at) || touchedLater[v.Path] || isMisdated)
 		switch {
-		case v.Touched: // it has no data, but shows that the next version is older than its mtime
+		case v.Touched: // it has no data, but shows that the file existed
 			touchedLater[v.Path] = wasCurrent
 		case v.Local && !v.Mode.IsDir() && !onlyLocal:
 		case at.IsZero(), !taken && wasCurrent:
@@ -37,7 +37,7 @@ func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []F
 
 // withoutLateCopies keeps each version of a file only from the node that replaced it first. A node
 // that was offline replaces it days later, and would make it look like the newest. But if that
-// node has had newer content meanwhile, the version had come back.
+// node has replaced other content since, it was online, and the version had come back.
 func withoutLateCopies(sorted []FileVersion) []FileVersion {
 	type identity struct {
 		path          FilePath
@@ -47,16 +47,17 @@ func withoutLateCopies(sorted []FileVersion) []FileVersion {
 		path FilePath
 		node string
 	}
-	first, newest := map[identity]string{}, map[place]time.Time{}
+	last, replacedAt := map[identity]FileVersion{}, map[place]time.Time{}
 	return slices.DeleteFunc(sorted, func(v FileVersion) bool {
-		id := identity{v.Path, v.Size, v.Written.UnixNano()}
-		here := place{v.Path, v.Node}
-		if first[id] == "" || newest[here].After(v.Written) {
-			first[id] = v.Node
+		id, here := identity{v.Path, v.Size, v.Written.UnixNano()}, place{v.Path, v.Node}
+		l, seen := last[id]
+		late := seen && l.Node != v.Node && !replacedAt[here].After(l.Replaced)
+		if !late {
+			last[id] = v
 		}
-		if !v.Local && v.Written.After(newest[here]) {
-			newest[here] = v.Written
+		if !v.Local {
+			replacedAt[here] = v.Replaced
 		}
-		return v.Mode.IsRegular() && first[id] != v.Node
+		return v.Mode.IsRegular() && late
 	})
 }

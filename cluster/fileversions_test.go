@@ -46,6 +46,10 @@ func TestVersionsWithAMisleadingMtime(t *testing.T) {
 		"only touched":              {versions{version("touch", "b", 1, 3)}, time.Time{}, ""},
 		"an mtime in the future":    {versions{version("x", "b", 9, 5)}, hour(2), "x"},
 		"the same, removed earlier": {versions{version("x", "b", 9, 5)}, hour(6), ""},
+		"restored, and replaced again while c was offline": {
+			versions{version("good", "b", 1, 2), version("mistake", "c", 2, 3), version("good", "b", 1, 4), version("new", "b", 4, 5),
+				version("good, late", "c", 1, 10)}, time.Time{}, "new",
+		},
 		"restored, and replaced again after a hand-over": {
 			versions{version("good", "b", 1, 2), version("mistake", "a", 2, 3), version("good again", "a", 1, 4)}, time.Time{}, "good again",
 		},

@@ -237,7 +237,7 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 	err := d.Units.Stop(fast, d.PostgresUnit)
 	cancel()
 	if err != nil {
-		d.Log.Warn("fast shutdown did not finish; killing PostgreSQL", "error", err)
+		d.Log.Warn("PostgreSQL has not stopped in time; killing it", "timeout", timeout, "error", err)
 		if err := d.Units.Kill(ctx, d.PostgresUnit); err != nil {
 			return fmt.Errorf("fence: %w", err)
 		}

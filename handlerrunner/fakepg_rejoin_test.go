@@ -88,8 +88,8 @@ func (p *fakePG) Clone(ctx context.Context, source cluster.Upstream, progress fu
 	if err := p.h.elapse(ctx, time.Second); err != nil {
 		return err
 	}
-	p.cloning.Store(true)
-	defer p.cloning.Store(false)
+	p.setCloning(true)
+	defer p.setCloning(false)
 	hangs := p.cloneHangs
 	p.cloneHangs = false
 	for left := p.slowClone; left > 0 || hangs; left -= time.Second {
@@ -101,6 +101,12 @@ func (p *fakePG) Clone(ctx context.Context, source cluster.Upstream, progress fu
 		}
 	}
 	return p.cloned(source)
+}
+
+func (p *fakePG) setCloning(is bool) {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	p.cloning = is
 }
 
 // checkSource fails if the source of a copy has restarted.

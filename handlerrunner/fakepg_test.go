@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -41,7 +40,7 @@ var errNotStandby = errors.New("the server is not a standby")
 type fakePG struct {
 	slowDetach time.Duration // how long Detach takes
 	slowClone  time.Duration // how much longer than a second a clone takes
-	cloning    atomic.Bool   // pg_basebackup streams WAL from the primary
+	cloning    bool          // pg_basebackup streams WAL from the primary
 	cloneHangs bool          // the next clone receives nothing until its source restarts
 
 	replay

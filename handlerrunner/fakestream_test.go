@@ -56,7 +56,7 @@ func (p *fakePG) standbys() (out []cluster.Downstream) {
 	for _, name := range p.h.w.sorted() {
 		if s := p.h.w.hosts[name].pg; s.source() == p {
 			out = append(out, cluster.Downstream{Name: name, Flushed: s.lsn(), Replayed: s.lsn()})
-		} else if s.cloning.Load() && !s.h.dead {
+		} else if s.cloning && !s.h.dead {
 			out = append(out, cluster.Downstream{Name: "understudy clone", Flushed: p.lsn()})
 		}
 	}

@@ -129,7 +129,7 @@ func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error
 
 // armDeadman has PostgreSQL killed at the end of the lease, unless the cluster is paused.
 func (l *leaderLock) armDeadman(until time.Time) {
-	if l.state.get().Paused {
+	if l.state.get().Paused || l.view.get().Paused() { // a busy driver has not saved the pause yet
 		until = time.Time{}
 	}
 	l.Hold(until)

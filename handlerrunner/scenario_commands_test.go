@@ -159,13 +159,14 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.overflowedAt = len(h.pg.wal)
 		return nil
 	},
-	"freeze":     func(_ *world, h *host, _ []string) error { h.thaw = make(chan struct{}); return nil },
-	"thaw":       func(_ *world, h *host, _ []string) error { close(h.thaw); h.thaw = nil; return nil },
-	"isolate":    func(_ *world, h *host, _ []string) error { h.isolated = true; return nil },
-	"cut-link":   func(w *world, h *host, args []string) error { h.cutFrom = w.hosts[args[0]]; return nil },
-	"mute":       func(_ *world, h *host, _ []string) error { h.mute = true; return nil },
-	"isolate-at": func(_ *world, h *host, args []string) error { h.isolateAt = args[0]; return nil },
-	"idle":       func(_ *world, h *host, _ []string) error { h.idle = true; return nil },
+	"freeze":       func(_ *world, h *host, _ []string) error { h.thaw = make(chan struct{}); return nil },
+	"thaw":         func(_ *world, h *host, _ []string) error { close(h.thaw); h.thaw = nil; return nil },
+	"isolate":      func(_ *world, h *host, _ []string) error { h.isolated = true; return nil },
+	"cut-link":     func(w *world, h *host, args []string) error { h.cutFrom = w.hosts[args[0]]; return nil },
+	"kill-watcher": func(_ *world, h *host, _ []string) error { h.noWatcher = true; return nil },
+	"mute":         func(_ *world, h *host, _ []string) error { h.mute = true; return nil },
+	"isolate-at":   func(_ *world, h *host, args []string) error { h.isolateAt = args[0]; return nil },
+	"idle":         func(_ *world, h *host, _ []string) error { h.idle = true; return nil },
 	"partition": func(w *world, h *host, args []string) error { // cut off from the other hosts and from Consul
 		h.partition = h.name
 		for _, name := range args {

@@ -87,6 +87,7 @@ type host struct {
 	clockOffset time.Duration // how far its clock is ahead; applies to commits only in simulations
 	lag         time.Duration // how late it sees a change in Consul
 
+	noWatcher        bool          // consul-watcher is down
 	leaderUnitHangs  bool          // it ends only when it is killed
 	noLastWriteUntil time.Time     // until then its PostgreSQL cannot report its last commit
 	lastWriteTakes   time.Duration // to search its WAL for that commit
@@ -249,18 +250,17 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 	return h
 }
 
-// hold stands for the dead man's switch, as far as a pause must disarm it, and as it kills a frozen
-// server.
+// hold stands for the dead man's switch and for consul-watcher, which kills PostgreSQL.
 func (h *host) hold(until time.Time) {
 	const grace = 150 * time.Millisecond // of consul-watcher
 	next := time.AfterFunc(time.Until(until)+grace, func() {
 		h.w.mu.Lock()
 		defer h.w.mu.Unlock()
 		switch {
-		case until.IsZero():
+		case until.IsZero(), h.noWatcher:
 		case h.handler != nil && h.handler.state.get().Paused:
 			h.w.violation("the dead man's switch of %s fires in a pause", h.name)
-		case h.pg.frozen:
+		case h.pg.running && !h.pg.outside && !h.dead && !h.frozen():
 			h.w.note(h.name, "is killed by consul-watcher")
 			h.pg.stop(false)
 		}

@@ -86,13 +86,14 @@ func keyFile(key string) (*os.File, error) {
 		return nil, err
 	}
 	file := os.NewFile(uintptr(fd), "key")
-	// restic trims the line feed. Without it, restic would drop a key's byte order mark.
-	_, err = file.WriteString("\n" + key)
+	if command.HasCapability(unix.CAP_DAC_READ_SEARCH) {
+		err = file.Chmod(0)
+	}
+	if err == nil { // restic trims the line feed. Without it, restic would drop a key's byte order mark.
+		_, err = file.WriteString("\n" + key)
+	}
 	if err == nil {
 		_, err = unix.FcntlInt(file.Fd(), unix.F_ADD_SEALS, unix.F_SEAL_WRITE|unix.F_SEAL_SHRINK|unix.F_SEAL_GROW)
-	}
-	if err == nil && command.HasCapability(unix.CAP_DAC_READ_SEARCH) {
-		err = file.Chmod(0)
 	}
 	if err != nil {
 		return nil, errors.Join(err, file.Close())
