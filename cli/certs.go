@@ -73,7 +73,9 @@ func showCerts(c *urfave.Context, m *member, _ []string) error {
 			row.Valid = &trusted.Own
 		}
 		cancel()
-		row.addPostgres(c.Context, m.host.Certs, view.Nodes[name])
+		ctx, cancel = context.WithTimeout(c.Context, certsTimeout)
+		row.addPostgres(ctx, m.host.Certs, view.Nodes[name])
+		cancel()
 		rows = append(rows, row)
 	}
 	if err := show(c, rows, func(w io.Writer) { printCerts(w, rows, time.Now()) }); err != nil {
@@ -91,8 +93,6 @@ func (r *certRow) addPostgres(ctx context.Context, d certs.Dir, n cluster.Node) 
 	if n.Kind != cluster.Manager || r.Error != "" {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, certsTimeout)
-	defer cancel()
 	if info, err := d.PostgresInfo(ctx, net.JoinHostPort(n.Address, strconv.Itoa(n.Ports.Postgres))); err != nil {
 		r.PostgresError = err.Error()
 	} else {
