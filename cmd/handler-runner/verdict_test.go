@@ -20,7 +20,8 @@ func TestNoticeVerdicts(t *testing.T) {
 	a := &adapters{host: &node.Host{Layout: config.Layout{Run: t.TempDir()}}, cutOff: make(chan struct{}, 1)}
 	write := func(v cluster.Verdict) {
 		t.Helper()
-		if err := statefile.Write(a.host.Layout.Verdict(), cluster.VerdictReport{Verdict: v, At: time.Now()}); err != nil {
+		at := time.Now().Add(time.Hour) // so that it does not become stale on a slow machine
+		if err := statefile.Write(a.host.Layout.Verdict(), cluster.VerdictReport{Verdict: v, At: at}); err != nil {
 			t.Fatal(err)
 		}
 	}
