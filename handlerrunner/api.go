@@ -141,7 +141,7 @@ func (h *Handler) Force(ctx context.Context) error {
 
 // PrepareShutdown prepares for a shutdown of the host; down is false if the shutdown is cancelled.
 // The node is no longer eligible. If it is active, it hands over and waits until its successor is
-// open.
+// open. The deadline of ctx, if any, is when the shutdown continues.
 func (h *Handler) PrepareShutdown(ctx context.Context, down bool) {
 	h.eligibility.setShuttingDown(down)
 	h.Log.Info("host", "going_down", down)

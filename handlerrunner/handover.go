@@ -23,9 +23,11 @@ const (
 	// shutdownPrepareTimeout is the time for a checkpoint and for unsent files when the host shuts
 	// down.
 	shutdownPrepareTimeout = 2 * time.Second
-	// shutdownFilesTimeout ends the wait for saved files, counted from the start of a shutdown. The
-	// rest of the hand-over must fit into the 5 s that logind allows.
-	shutdownFilesTimeout = 3 * time.Second
+	// A hand-over must stop PostgreSQL while logind delays a shutdown. After that, polkit is gone,
+	// and systemd refuses. So the wait for the leader units and their files ends shutdownReserve
+	// earlier. defaultShutdownDelay is logind's default.
+	shutdownReserve      = 2 * time.Second
+	defaultShutdownDelay = 5 * time.Second
 	// successorTimeout is how long a host that shuts down waits for its successor to open. Until
 	// then the successor may need it as a standby.
 	successorTimeout = 5 * time.Second
@@ -43,7 +45,7 @@ type request struct {
 	skipFiles bool   // do not wait until the successor has every file
 	manual    bool   // an operator's command has asked
 
-	filesBy time.Time // ends the wait for saved files; zero: after actionTimeout
+	stoppedBy time.Time // ends the wait for the leader units and their files; zero unless the host shuts down
 
 	ctx  context.Context // of the caller
 	done chan error
@@ -97,7 +99,11 @@ func (h *handOver) to(ctx context.Context, r request) error {
 
 // beforeShutdown hands over to the best standby in the few seconds that logind allows.
 func (h *handOver) beforeShutdown(ctx context.Context) {
-	r := request{why: "the host of " + h.Node + " is shutting down", filesBy: time.Now().Add(shutdownFilesTimeout)}
+	deadline, known := ctx.Deadline()
+	if !known {
+		deadline = time.Now().Add(defaultShutdownDelay)
+	}
+	r := request{why: "the host of " + h.Node + " is shutting down", stoppedBy: deadline.Add(-shutdownReserve)}
 	if err := h.check(ctx, r); err != nil {
 		h.Log.Warn("cannot hand over before the shutdown", "error", err)
 		return
@@ -229,6 +235,10 @@ func (h *handOver) stopApplication(ctx context.Context, r request, successors []
 
 // stopLeaderUnits fails if the hand-over has become impossible while the units were slow to stop.
 func (h *handOver) stopLeaderUnits(ctx context.Context, r request) error {
+	if !r.stoppedBy.IsZero() {
+		h.stopUnitsForShutdown(ctx, r.stoppedBy)
+		return nil
+	}
 	began := time.Now()
 	for _, unit := range h.LeaderUnits {
 		if err := h.units.stopOrKill(ctx, unit); err != nil {
@@ -243,6 +253,18 @@ func (h *handOver) stopLeaderUnits(ctx context.Context, r request) error {
 	return wait.RetryIf(ctx, consulRetry, recheckEvery, always, func() error { return h.check(ctx, r) })
 }
 
+// stopUnitsForShutdown leaves a slow unit to systemd, as a failover would.
+func (h *handOver) stopUnitsForShutdown(ctx context.Context, by time.Time) {
+	ctx, cancel := context.WithDeadline(ctx, by)
+	defer cancel()
+	for _, unit := range h.LeaderUnits {
+		if err := h.units.ensure(ctx, unit, false); err != nil {
+			h.Log.Warn("handing over before a leader unit has stopped; raise InhibitDelayMaxSec in logind.conf to give it more time",
+				"unit", unit, "error", err)
+		}
+	}
+}
+
 // waitForSavedFiles waits for what the leader units have saved at their stop. The successor's units
 // would otherwise start with older files, and overwrite the newer ones. It fails only if the
 // hand-over becomes impossible meanwhile.
@@ -250,7 +272,7 @@ func (h *handOver) waitForSavedFiles(ctx context.Context, r request, nodes []str
 	if len(h.LeaderUnits) == 0 {
 		return nil
 	}
-	timeout, cancel := context.WithDeadline(ctx, cmp.Or(r.filesBy, time.Now().Add(actionTimeout)))
+	timeout, cancel := context.WithDeadline(ctx, cmp.Or(r.stoppedBy, time.Now().Add(actionTimeout)))
 	defer cancel()
 	ctx, abort := context.WithCancelCause(timeout)
 	defer abort(nil)

@@ -98,6 +98,10 @@ var slowCommands = map[string]func(*world, *host, []string) error{
 		h.handler.PrepareShutdown(h.w.ctx, true)
 		return nil
 	},
+	"begin-shutdown": func(w *world, h *host, _ []string) error { // the same, without waiting
+		w.asked.Go(func() { h.handler.PrepareShutdown(w.ctx, true) })
+		return nil
+	},
 	"cancel-shutdown": func(_ *world, h *host, _ []string) error { // the shutdown is canceled
 		h.handler.PrepareShutdown(h.w.ctx, false)
 		return nil

@@ -4,13 +4,16 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"time"
 
 	"github.com/coreos/go-systemd/v22/login1"
+	godbus "github.com/godbus/dbus/v5"
 )
 
 // OnShutdown calls changed with true when the host starts to shut down. It delays the shutdown
-// until the call returns, at most for logind's InhibitDelayMaxSec (5 s by default). If the shutdown
-// is canceled, it calls changed with false.
+// until the call returns, at most for logind's InhibitDelayMaxSec (5 s by default). That is the
+// deadline of the call's context, if it is known. If the shutdown is canceled, it calls changed
+// with false.
 //
 // The error wraps ctx.Err() when ctx ends, or ErrUnreachable when a shutdown could be missed.
 func (s *Systemd) OnShutdown(ctx context.Context, changed func(ctx context.Context, down bool)) error {
@@ -40,7 +43,9 @@ func (s *Systemd) OnShutdown(ctx context.Context, changed func(ctx context.Conte
 			if !known {
 				continue
 			}
-			changed(ctx, down)
+			delayed, cancel := withInhibitDelay(ctx)
+			changed(delayed, down)
+			cancel()
 			lock.Close()
 			if !down {
 				if lock, err = inhibit(conn); err != nil {
@@ -49,6 +54,25 @@ func (s *Systemd) OnShutdown(ctx context.Context, changed func(ctx context.Conte
 			}
 		}
 	}
+}
+
+// withInhibitDelay returns a context that ends when logind stops waiting. If logind does not tell,
+// the context has no deadline.
+func withInhibitDelay(ctx context.Context) (context.Context, context.CancelFunc) {
+	began := time.Now()
+	ask, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	var micros uint64
+	conn, err := godbus.ConnectSystemBus(godbus.WithContext(ask)) // closed by cancel
+	if err == nil {
+		err = conn.Object("org.freedesktop.login1", "/org/freedesktop/login1").
+			StoreProperty("org.freedesktop.login1.Manager.InhibitDelayMaxUSec", &micros)
+	}
+	if err != nil {
+		return context.WithCancel(ctx)
+	}
+	micros = min(micros, uint64(time.Hour/time.Microsecond)) // it may be "infinity"
+	return context.WithDeadline(ctx, began.Add(time.Duration(micros)*time.Microsecond))
 }
 
 // inhibit takes an inhibitor lock. Closing the file lets a shutdown continue.

@@ -35,6 +35,14 @@ func (l *logind) Inhibit(what, who, why, mode string) (godbus.UnixFD, *godbus.Er
 	return fd, nil
 }
 
+// Get is the method of org.freedesktop.DBus.Properties.
+func (*logind) Get(_, name string) (godbus.Variant, *godbus.Error) {
+	if name != "InhibitDelayMaxUSec" {
+		return godbus.Variant{}, &godbus.ErrMsgInvalidArg
+	}
+	return godbus.MakeVariant(uint64(10 * time.Minute / time.Microsecond)), nil
+}
+
 func (l *logind) announce(down bool) {
 	l.t.Helper()
 	if err := l.conn.Emit("/org/freedesktop/login1", "org.freedesktop.login1.Manager.PrepareForShutdown", down); err != nil {
@@ -85,8 +93,10 @@ func startLogind(t *testing.T) (l *logind, stop func()) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.conn.Close() })
-	if err := l.conn.Export(l, "/org/freedesktop/login1", "org.freedesktop.login1.Manager"); err != nil {
-		t.Fatal(err)
+	for _, face := range []string{"org.freedesktop.login1.Manager", "org.freedesktop.DBus.Properties"} {
+		if err := l.conn.Export(l, "/org/freedesktop/login1", face); err != nil {
+			t.Fatal(err)
+		}
 	}
 	if _, err := l.conn.RequestName("org.freedesktop.login1", godbus.NameFlagDoNotQueue); err != nil {
 		t.Fatal(err)
@@ -102,7 +112,11 @@ func TestShutdownByLogind(t *testing.T) {
 	goOn := make(chan struct{})
 	ended := make(chan error)
 	go func() {
-		ended <- NewSystemd().OnShutdown(t.Context(), func(_ context.Context, down bool) {
+		ended <- NewSystemd().OnShutdown(t.Context(), func(ctx context.Context, down bool) {
+			// A slow machine may learn no deadline.
+			if by, known := ctx.Deadline(); known && (time.Until(by) < time.Minute || time.Until(by) > 10*time.Minute) {
+				t.Errorf("%s are left, want nearly 10 minutes", time.Until(by))
+			}
 			announced <- down
 			<-goOn
 		})
