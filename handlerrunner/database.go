@@ -233,16 +233,10 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 		return nil
 	}
 	began := time.Now()
-	fast, cancel := context.WithTimeout(ctx, timeout)
-	err := d.Units.Stop(fast, d.PostgresUnit)
-	cancel()
-	if err != nil {
-		d.Log.Warn("PostgreSQL has not stopped in time; killing it", "timeout", timeout, "error", err)
-		if err := d.Units.Kill(ctx, d.PostgresUnit); err != nil {
-			return fmt.Errorf("fence: %w", err)
-		}
-		if err := d.Units.Stop(ctx, d.PostgresUnit); err != nil {
-			return fmt.Errorf("fence: %w", err)
+	if err := d.stopUnit(ctx, timeout); err != nil {
+		// While the host shuts down, systemd refuses all calls. A signal still works.
+		if pid, bySignal := d.Postgres.StopServer(ctx, timeout); pid == 0 || bySignal != nil {
+			return fmt.Errorf("fence: %w", errors.Join(err, bySignal))
 		}
 	}
 	if err := d.stopOutsideUnit(ctx, timeout); err != nil {
@@ -250,6 +244,21 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 	}
 	d.Log.Info("fenced", "took", time.Since(began))
 	return nil
+}
+
+// stopUnit stops PostgreSQL's unit, and kills it after timeout.
+func (d *localDatabase) stopUnit(ctx context.Context, timeout time.Duration) error {
+	fast, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	err := d.Units.Stop(fast, d.PostgresUnit)
+	if err == nil {
+		return nil
+	}
+	d.Log.Warn("PostgreSQL's unit has not stopped; killing it", "timeout", timeout, "error", err)
+	if err := d.Units.Kill(ctx, d.PostgresUnit); err != nil {
+		return err
+	}
+	return d.Units.Stop(ctx, d.PostgresUnit)
 }
 
 // stopOutsideUnit stops a server that still runs after its unit has stopped. Unless such a server

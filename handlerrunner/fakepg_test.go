@@ -163,12 +163,17 @@ func (p *fakePG) restartByHand() {
 func (p *fakePG) StopServer(context.Context, time.Duration) (int, error) {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
-	if !p.outside {
-		return 0, nil
+	switch {
+	case p.outside:
+		p.h.w.note(p.h.name, "stops PostgreSQL outside its unit")
+		p.stop(true)
+		return outsidePID, nil
+	case p.running && p.h.units.refuses:
+		p.h.w.note(p.h.name, "stops PostgreSQL with a signal")
+		p.stop(true)
+		return unitPID, nil
 	}
-	p.h.w.note(p.h.name, "stops PostgreSQL outside its unit")
-	p.stop(true)
-	return outsidePID, nil
+	return 0, nil
 }
 
 func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {

@@ -21,6 +21,7 @@ type fakeUnits struct {
 	slow  map[string]time.Duration // how long a start takes, even if no caller waits
 	began map[string]bool          // such a start is under way
 
+	refuses       bool // polkit has stopped, as during a shutdown
 	commitsAtStop bool // the leader unit writes to the database when it is stopped
 }
 
@@ -53,7 +54,7 @@ func (u *fakeUnits) Start(ctx context.Context, unit string) error {
 	case unit == pgUnit && u.h.pg.failStarts > 0:
 		u.h.pg.failStarts--
 		return fmt.Errorf("unit %s has failed", unit)
-	case u.stuck[unit], unit == pgUnit && (!u.h.pg.complete || u.h.pg.lowLimit || u.h.pg.outside):
+	case u.stuck[unit], u.refuses, unit == pgUnit && (!u.h.pg.complete || u.h.pg.lowLimit || u.h.pg.outside):
 		return fmt.Errorf("unit %s has failed", unit)
 	case u.run(unit):
 		return nil
@@ -98,7 +99,7 @@ func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
 	}
 	u.h.w.mu.Lock()
 	hangs := unit == pgUnit && u.run(unit) && (u.h.pg.hangs || u.h.pg.frozen)
-	if u.stuck[unit] && u.run(unit) {
+	if u.stuck[unit] && u.run(unit) || u.refuses {
 		u.h.w.mu.Unlock()
 		return fmt.Errorf("unit %s does not stop", unit)
 	}
@@ -123,7 +124,7 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 	}
 	u.h.w.mu.Lock()
 	defer u.h.w.mu.Unlock()
-	if u.stuck[unit] {
+	if u.stuck[unit] || u.refuses {
 		return fmt.Errorf("unit %s cannot be killed", unit)
 	}
 	if unit != pgUnit {
