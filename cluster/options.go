@@ -53,7 +53,7 @@ var knownOptions = []Option{
 	{"priority", "100", "number", true,
 		"the node with the higher number wins a tie in an election", nonNegative},
 	{"sync_mode", string(Available), "strict, available or async", false,
-		"strict: commits wait until the sync set can confirm them; available: the set shrinks to the available standbys; async: commits never wait", oneOf(Strict, Available, Async)},
+		"strict: commits wait until the sync set can confirm them, except in a minority (see minority_mode); available: the set shrinks to the available standbys; async: commits never wait", oneOf(Strict, Available, Async)},
 }
 
 func lookup(name string) (Option, bool) {
