@@ -36,28 +36,18 @@ func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []F
 }
 
 // withoutLateCopies keeps each version of a file only from the node that replaced it first. A node
-// that was offline replaces it days later, and would make it look like the newest. But if that
-// node has replaced other content since, it was online, and the version had come back.
+// that was offline replaces it days later, and would make it look like the newest.
 func withoutLateCopies(sorted []FileVersion) []FileVersion {
 	type identity struct {
 		path          FilePath
 		size, written int64
 	}
-	type place struct {
-		path FilePath
-		node string
-	}
-	last, replacedAt := map[identity]FileVersion{}, map[place]time.Time{}
+	first := map[identity]string{}
 	return slices.DeleteFunc(sorted, func(v FileVersion) bool {
-		id, here := identity{v.Path, v.Size, v.Written.UnixNano()}, place{v.Path, v.Node}
-		l, seen := last[id]
-		late := seen && l.Node != v.Node && !replacedAt[here].After(l.Replaced)
-		if !late {
-			last[id] = v
+		id := identity{v.Path, v.Size, v.Written.UnixNano()}
+		if first[id] == "" {
+			first[id] = v.Node
 		}
-		if !v.Local {
-			replacedAt[here] = v.Replaced
-		}
-		return v.Mode.IsRegular() && late
+		return v.Mode.IsRegular() && first[id] != v.Node
 	})
 }

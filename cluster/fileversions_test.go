@@ -50,9 +50,6 @@ func TestVersionsWithAMisleadingMtime(t *testing.T) {
 			versions{version("good", "b", 1, 2), version("mistake", "c", 2, 3), version("good", "b", 1, 4), version("new", "b", 4, 5),
 				version("good, late", "c", 1, 10)}, time.Time{}, "new",
 		},
-		"restored, and replaced again after a hand-over": {
-			versions{version("good", "b", 1, 2), version("mistake", "a", 2, 3), version("good again", "a", 1, 4)}, time.Time{}, "good again",
-		},
 	} {
 		var got FilePath
 		for _, v := range VersionsToRestore(c.all, "/f/x", c.at) {

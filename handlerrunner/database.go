@@ -234,8 +234,10 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 	}
 	began := time.Now()
 	if err := d.stopUnit(ctx, timeout); err != nil {
-		// While the host shuts down, systemd refuses all calls. A signal still works.
-		if pid, bySignal := d.Postgres.StopServer(ctx, timeout); pid == 0 || bySignal != nil {
+		// While the host shuts down, polkit is gone, and systemd refuses. A signal still works.
+		try, cancel := context.WithTimeout(ctx, timeout+observeTimeout)
+		defer cancel()
+		if pid, bySignal := d.Postgres.StopServer(try, timeout); pid == 0 || bySignal != nil {
 			return fmt.Errorf("fence: %w", errors.Join(err, bySignal))
 		}
 	}

@@ -188,6 +188,9 @@ func (h *Handler) onView(v cluster.View, ok bool) {
 	if before.Leader.Held && !after.Leader.Held && after.Leader.Node == h.Node {
 		h.lease.renewNow()
 	}
+	if after.Paused() && !before.Paused() {
+		h.lease.disarmDeadman() // there may be no further renewal
+	}
 	h.Notice() // before the disk is waited for
 	h.view.save(before, after)
 }
@@ -195,11 +198,7 @@ func (h *Handler) onView(v cluster.View, ok bool) {
 // step is one round: observe, decide, act.
 func (h *Handler) step(ctx context.Context) {
 	h.state.changing.Lock()
-	wasPaused := h.state.get().Paused
 	h.state.applyView(h.view.get())
-	if !wasPaused && h.state.get().Paused {
-		h.lease.disarmDeadman() // there may be no further renewal
-	}
 	h.state.recordServed(time.Now())
 	h.state.changing.Unlock()
 	h.task.observe()

@@ -23,9 +23,8 @@ const (
 	// shutdownPrepareTimeout is the time for a checkpoint and for unsent files when the host shuts
 	// down.
 	shutdownPrepareTimeout = 2 * time.Second
-	// A hand-over must stop PostgreSQL while logind delays a shutdown. After that, polkit is gone,
-	// and systemd refuses. So the wait for the leader units and their files ends shutdownReserve
-	// earlier. defaultShutdownDelay is logind's default.
+	// A hand-over should end while logind delays a shutdown. So the wait for the leader units and
+	// their files ends shutdownReserve earlier. defaultShutdownDelay is logind's default.
 	shutdownReserve      = 2 * time.Second
 	defaultShutdownDelay = 5 * time.Second
 	// successorTimeout is how long a host that shuts down waits for its successor to open. Until
@@ -49,6 +48,14 @@ type request struct {
 
 	ctx  context.Context // of the caller
 	done chan error
+}
+
+// stepTimeout bounds one wait for the leader units or their files.
+func (r request) stepTimeout() time.Duration {
+	if r.stoppedBy.IsZero() {
+		return actionTimeout
+	}
+	return min(actionTimeout, time.Until(r.stoppedBy))
 }
 
 // handOver moves the active role to another node without a failure. Callers prepare it in their own
@@ -236,7 +243,7 @@ func (h *handOver) stopApplication(ctx context.Context, r request, successors []
 // stopLeaderUnits fails if the hand-over has become impossible while the units were slow to stop.
 func (h *handOver) stopLeaderUnits(ctx context.Context, r request) error {
 	if !r.stoppedBy.IsZero() {
-		h.stopUnitsForShutdown(ctx, r.stoppedBy)
+		h.stopUnitsForShutdown(ctx, r)
 		return nil
 	}
 	began := time.Now()
@@ -254,14 +261,11 @@ func (h *handOver) stopLeaderUnits(ctx context.Context, r request) error {
 }
 
 // stopUnitsForShutdown leaves a slow unit to systemd, as a failover would.
-func (h *handOver) stopUnitsForShutdown(ctx context.Context, by time.Time) {
-	ctx, cancel := context.WithDeadline(ctx, by)
+func (h *handOver) stopUnitsForShutdown(ctx context.Context, r request) {
+	ctx, cancel := context.WithTimeout(ctx, r.stepTimeout())
 	defer cancel()
-	for _, unit := range h.LeaderUnits {
-		if err := h.units.ensure(ctx, unit, false); err != nil {
-			h.Log.Warn("handing over before a leader unit has stopped; raise InhibitDelayMaxSec in logind.conf to give it more time",
-				"unit", unit, "error", err)
-		}
+	if err := h.units.stop(ctx, h.LeaderUnits); err != nil {
+		h.Log.Warn("handing over before the leader units have stopped; InhibitDelayMaxSec in logind.conf limits the wait", "error", err)
 	}
 }
 
@@ -272,7 +276,7 @@ func (h *handOver) waitForSavedFiles(ctx context.Context, r request, nodes []str
 	if len(h.LeaderUnits) == 0 {
 		return nil
 	}
-	timeout, cancel := context.WithDeadline(ctx, cmp.Or(r.stoppedBy, time.Now().Add(actionTimeout)))
+	timeout, cancel := context.WithTimeout(ctx, r.stepTimeout())
 	defer cancel()
 	ctx, abort := context.WithCancelCause(timeout)
 	defer abort(nil)
