@@ -86,7 +86,7 @@ func (r Runner) Do(work func() error) error {
 	before, err := threadIDs()
 	if err == nil {
 		defer before.set()
-		ids := fileIDs{uid: r.UID, gid: r.GID}
+		ids := effectiveIDs{uid: r.UID, gid: r.GID}
 		for _, group := range r.cred.Groups {
 			ids.groups = append(ids.groups, int(group))
 		}
@@ -135,22 +135,31 @@ func (r Runner) Write(work func() error) error {
 	return r.Do(work)
 }
 
-// fileIDs decide what a thread may do with files.
-type fileIDs struct {
+// effectiveIDs decide what a thread may do. The IDs for files alone would not suffice: /proc checks
+// the effective user, and root's capabilities.
+type effectiveIDs struct {
 	uid, gid int
 	groups   []int
 }
 
-func threadIDs() (ids fileIDs, err error) {
-	ids.uid, _ = unix.SetfsuidRetUid(-1) // an invalid ID changes nothing
-	ids.gid, _ = unix.SetfsgidRetGid(-1)
+func threadIDs() (ids effectiveIDs, err error) {
+	ids.uid, ids.gid = unix.Geteuid(), unix.Getegid()
 	ids.groups, err = unix.Getgroups()
 	return ids, err
 }
 
-// set changes only the calling thread, which syscall.Setgroups would not.
-func (ids fileIDs) set() error {
-	return errors.Join(unix.Setgroups(ids.groups), unix.Setfsgid(ids.gid), unix.Setfsuid(ids.uid))
+// set changes only the calling thread, which package syscall would not. The real and the saved user
+// stay root, so the thread can change back. It has no capabilities while it is another user.
+func (ids effectiveIDs) set() error {
+	setID := func(call uintptr, id int) error {
+		const unchanged = ^uintptr(0)
+		if _, _, errno := unix.RawSyscall(call, unchanged, uintptr(id), unchanged); errno != 0 {
+			return errno
+		}
+		return nil
+	}
+	return errors.Join(setID(unix.SYS_SETRESUID, 0), unix.Setgroups(ids.groups),
+		setID(unix.SYS_SETRESGID, ids.gid), setID(unix.SYS_SETRESUID, ids.uid))
 }
 
 // ReadFile reads a file with the rights of the Runner's user.

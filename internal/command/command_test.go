@@ -119,6 +119,24 @@ func TestDoKeepsItsRightsAfterANestedCall(t *testing.T) {
 	}
 }
 
+// A link to /proc must not give PostgreSQL's user the rights that root has there.
+func TestDoHasNoRightsInProc(t *testing.T) {
+	r := currentUser(t)
+	if os.Geteuid() == 0 {
+		r = Runner{UID: 65534, GID: 65534, cred: &syscall.Credential{}}
+	}
+	_ = r.Do(func() error {
+		if file, err := os.OpenFile("/proc/sys/kernel/domainname", os.O_WRONLY, 0); err == nil {
+			t.Error("a setting of the kernel opens for writing")
+			file.Close()
+		}
+		if _, err := os.Stat(fmt.Sprintf("/proc/%d/root/", os.Getppid())); err == nil && r.cred != nil {
+			t.Error("the directories of root's processes are open")
+		}
+		return nil
+	})
+}
+
 // backup-runner already is PostgreSQL's user, but has a capability to read every file. So has root.
 func TestDoUsesNoCapability(t *testing.T) {
 	secret := filepath.Join(t.TempDir(), "secret")
