@@ -296,7 +296,11 @@ type retrying struct{ reg *registry.Client }
 
 // View reads the cluster's state.
 func (r retrying) View(ctx context.Context) (cluster.View, error) {
-	return registry.RetryRead(ctx, r.reg.Store.View)
+	view, err := registry.RetryRead(ctx, r.reg.Store.View)
+	if err != nil {
+		return view, err
+	}
+	return view, view.CheckMembers()
 }
 
 // Events reads the cluster's history.

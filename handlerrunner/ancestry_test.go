@@ -75,13 +75,16 @@ func TestLacksWAL(t *testing.T) {
 	o.View.Leader = cluster.Leader{Node: "a", Epoch: 3, Ready: true, Held: true}
 	for name, c := range map[string]struct {
 		streams func(tick int) bool
+		missing string // the node that it does not reach
 		want    cluster.Tri
 	}{
-		"it never streams": {func(int) bool { return false }, cluster.Yes},
-		"it streams":       {func(int) bool { return true }, cluster.No},
-		"it streams again": {func(tick int) bool { return tick > 40 }, cluster.No},
+		"it never streams":   {func(int) bool { return false }, "c", cluster.Yes},
+		"its link is broken": {func(int) bool { return false }, "a", cluster.No},
+		"it streams":         {func(int) bool { return true }, "", cluster.No},
+		"it streams again":   {func(tick int) bool { return tick > 40 }, "", cluster.No},
 	} {
-		h := newHandler(t, Options{Node: "b"})
+		verdict := func() cluster.VerdictReport { return cluster.VerdictReport{Missing: []string{c.missing}} }
+		h := newHandler(t, Options{Node: "b", Verdict: verdict})
 		now, got := time.Unix(0, 0), cluster.Unknown
 		for tick := range 2*int(missingWALAfter/time.Second) + 2 {
 			got = h.follower.lacksWAL(now, o, cluster.Database{Running: cluster.Yes, Streaming: c.streams(tick)})

@@ -64,7 +64,7 @@ func (u *appUnits) observe(ctx context.Context, unit string) {
 	running, _ := u.Units.Running(ctx, unit) // unknown after an error
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.running[unit] = running
+	u.running[unit], u.stopped[unit] = running, false // the operator may be starting it
 }
 
 // stop stops all units at once, so that a slow one delays no other. It also stops units in

@@ -2,6 +2,7 @@ package handlerrunner
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"testing"
 	"testing/synctest"
@@ -31,6 +32,16 @@ func TestAUnitThatIsStartingIsStopped(t *testing.T) {
 	}
 	if systemd.stops != 2 {
 		t.Errorf("%d stops, want one after each start", systemd.stops)
+	}
+}
+
+func TestAUnitThatAnOperatorIsStartingIsStopped(t *testing.T) {
+	systemd, view, units := &activatingUnits{}, &viewCache{}, []string{"worker"}
+	view.latest.View.Info = &cluster.Info{Maintenance: &cluster.Maintenance{}}
+	u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, view)
+	// It is a standby, is active in maintenance, and hands over.
+	if err := errors.Join(u.stop(t.Context(), units), u.start(t.Context(), units), u.stop(t.Context(), units)); err != nil || systemd.stops != 2 {
+		t.Errorf("%d stops and %v, want 2", systemd.stops, err)
 	}
 }
 

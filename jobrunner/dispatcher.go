@@ -152,7 +152,7 @@ func (d *dispatcher) adopt(ctx context.Context, job queue.Delivery, declared con
 		have: jobs.Follow{Offset: record.Offset, Progress: record.Progress.Checksum()}}
 	f.node.Name = last.Node // it may have been removed
 	f.granted, f.resumable = d.lease.formerGrant(f.node), declared.Resumable
-	f.isUndone = backups.IsRestoreBetween(record.BeganOn, record.Timeline)
+	f.isUndone, f.failedOver = backups.IsRestoreBetween(record.BeganOn, record.Timeline), record.BeganOn != record.Timeline
 	d.nodes.count(last.Node, +1)
 	defer d.nodes.count(last.Node, -1)
 	return f.run(ctx)

@@ -151,6 +151,7 @@ func TestAdoptionAfterARestore(t *testing.T) {
 		want         string
 	}{
 		{"failover", resumes + "echo later", true, 2, `succeeded [success] "later\n"`},
+		{"its own database was promoted again", resumes + "echo lost; exit 2", true, 2, `succeeded [interrupted success] "lost\n50000"`},
 		{"upgrade", resumes + "echo later", true, 1001, `succeeded [success] "later\n"`}, // no restore is known
 		{"it has ended", resumes + "echo later", true, 1001, `succeeded [interrupted success] "1000"`},
 		{"it still runs", fmt.Sprintf(runsOn, filepath.Join(t.TempDir(), "runs")), true, 1001, `succeeded [interrupted success] "1000"`},

@@ -27,12 +27,13 @@ var errSilent = errors.New("the lease of the attempt has ended")
 // follower keeps one attempt alive, and copies its output, progress and result to the database.
 type follower struct {
 	*dispatcher
-	job       queue.Delivery
-	token     jobs.Token
-	node      cluster.Node
-	have      jobs.Follow
-	resumable bool // set if the attempt was adopted
-	isUndone  bool // the attempt began before a restore
+	job        queue.Delivery
+	token      jobs.Token
+	node       cluster.Node
+	have       jobs.Follow
+	resumable  bool // set if the attempt was adopted
+	failedOver bool // a database was promoted since the attempt began, perhaps on the same node
+	isUndone   bool // the attempt began before a restore
 
 	clock   reading   // zero until the node has answered
 	granted time.Time // the node kills the attempt by then
@@ -75,7 +76,8 @@ func (f *follower) run(ctx context.Context) error {
 			renewing.Wait()
 			_ = wait.Sleep(ctx, time.Until(f.granted.Add(killTime)))
 		}
-		reply.Result.Outcome = jobs.Classify(reply.Result.Outcome, f.resumable, f.isFormerActive())
+		lostDatabase := f.isFormerActive() || f.failedOver && f.node.Name == f.self.Name
+		reply.Result.Outcome = jobs.Classify(reply.Result.Outcome, f.resumable, lostDatabase)
 		err = wait.Retry(ctx, renewEvery, func() error { return f.save(ctx, reply) })
 		if reply.Result.Outcome == jobs.NotStarted {
 			return errors.New(f.node.Name + " has not started it")

@@ -82,7 +82,12 @@ func (s *Systemd) TryRestart(ctx context.Context, unit string) error {
 }
 
 // TryReload is like TryRestart, but reloads a unit that can be reloaded.
+// It restarts a unit that is still starting: that may have read the old files, and systemd would
+// ignore a reload.
 func (s *Systemd) TryReload(ctx context.Context, unit string) error {
+	if state, _ := s.State(ctx, unit); strings.HasPrefix(state.Sub, "start") {
+		return s.TryRestart(ctx, unit)
+	}
 	return s.job(ctx, "reload", unit, unlessBusy((*dbus.Conn).ReloadOrTryRestartUnitContext))
 }
 

@@ -117,10 +117,10 @@ func Decide(p Policy, attempts []Attempt, canceled bool) Step {
 	return Step{State: Failed}
 }
 
-// Classify returns the outcome to record for an attempt. A failure on a former active node counts
-// as an interruption if the job is resumable, because the job has probably lost its database.
-func Classify(reported Outcome, resumable, onFormerActive bool) Outcome {
-	if reported == Failure && resumable && onFormerActive {
+// Classify returns the outcome to record for an attempt. If its node has lost its database, a failure
+// counts as an interruption of a resumable job.
+func Classify(reported Outcome, resumable, lostDatabase bool) Outcome {
+	if reported == Failure && resumable && lostDatabase {
 		return Interrupted
 	}
 	return reported
