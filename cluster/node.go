@@ -164,6 +164,9 @@ type Assignment struct {
 	Past wal.History `json:"past,omitempty"`
 	// Stalled lists the earlier winners that did not become active, since a node last was.
 	Stalled []string `json:"stalled,omitempty"`
+	// GivenUp lists the nodes whose minority's database this election has given up, because they did
+	// not take over or an operator chose another node. The active node refuses their claims.
+	GivenUp []string `json:"given_up,omitempty"`
 }
 
 // Position returns where the elected node's WAL ended, or zero if that is unknown.

@@ -159,7 +159,7 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 	}
 	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{
 		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),
-		MaxTimeline: election.MaxTimeline(b), Past: b.Past(out.Winner), Stalled: b.Avoid,
+		MaxTimeline: election.MaxTimeline(b), Past: b.Past(out.Winner), Stalled: b.Avoid, GivenUp: out.GivenUp,
 	})
 	if err != nil {
 		return fmt.Errorf("elect %s for epoch %d: %w", out.Winner, b.Epoch, err)

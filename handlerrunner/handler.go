@@ -216,6 +216,11 @@ func (h *Handler) step(ctx context.Context) {
 	if d.To != cluster.Active && o.Running == cluster.No {
 		h.lease.release(ctx) // at once, so that a slow unit cannot delay the election
 	}
+	if d.To == cluster.Promoting && o.Promotion == cluster.Yes {
+		try, cancel := context.WithTimeout(ctx, observeTimeout)
+		h.lease.bind(try) // only the checks end the wait for a server that has frozen since
+		cancel()
+	}
 	for _, a := range d.Do {
 		if err := h.act(ctx, a, o); err != nil {
 			h.Log.Warn("action failed", "action", string(a), "state", string(d.To), "epoch", o.View.Elected.Epoch, "error", err)

@@ -56,6 +56,9 @@ func (h *healer) sendClaim(ctx context.Context) error {
 	}
 	own := election.Answer{Node: h.Node, Position: at, History: history, PromotedIn: state.Origins.epochOf(at.Timeline), Partition: state.Minority}
 	own.NotReady = h.eligibility.notReadyReason()
+	if err := h.Locks.CheckHealth(ctx); own.NotReady == "" && errors.Is(err, ErrCheckFailing) {
+		own.NotReady = err.Error() // it could not take the lock
+	}
 	err = h.MinorityPeers.Claim(ctx, view.Nodes[view.Leader.Node], own)
 	if err != nil && !errors.Is(err, ErrClaimRefused) && h.lastWriteIsUnreadable(ctx, state.Minority.Fork.LSN) {
 		err = fmt.Errorf("%w: %s cannot read its last write", ErrClaimRefused, h.Node)

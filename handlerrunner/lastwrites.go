@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -136,6 +137,9 @@ func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error)
 	view := l.view.get()
 	if why := election.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it
 		return "", fmt.Errorf("%w: %s", ErrClaimRefused, why)
+	}
+	if slices.Contains(view.Elected.GivenUp, c.Node) && c.Partition.Epoch < view.Elected.Epoch {
+		return "", fmt.Errorf("%w: the last election has given up the database of %s", ErrClaimRefused, c.Node)
 	}
 	if view.Options(c.Node).Bool("no_failover") {
 		return "", fmt.Errorf("%w: %s has no_failover set", ErrClaimRefused, c.Node)

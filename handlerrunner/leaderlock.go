@@ -127,9 +127,11 @@ func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error
 	return lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Origins: now.Origins})
 }
 
-// armDeadman has PostgreSQL killed at the end of the lease, unless the cluster is paused.
+// armDeadman has PostgreSQL killed at the end of the lease, unless the cluster is paused or the
+// driver is fencing the node itself.
 func (l *leaderLock) armDeadman(until time.Time) {
-	if l.state.get().Paused || l.view.get().Paused() { // a busy driver has not saved the pause yet
+	s := l.state.get()
+	if s.State == cluster.Fenced || s.Paused || l.view.get().Paused() { // a busy driver has not saved the pause yet
 		until = time.Time{}
 	}
 	l.Hold(until)

@@ -64,6 +64,9 @@ func play(t *testing.T, text string) string {
 			synctest.Wait()
 			out.WriteString(line + w.transcript())
 			continue
+		case strings.TrimSpace(line) == "forget": // what has happened is too long to show
+			synctest.Wait()
+			w.transcript()
 		case !strings.HasPrefix(line, "#") && strings.TrimSpace(line) != "":
 			if err := w.do(strings.Fields(line)); err != nil {
 				t.Fatalf("%s: %v", strings.TrimSpace(line), err)

@@ -81,6 +81,8 @@ type Outcome struct {
 
 	KeepsMinority bool `json:"-"` // the winner has the database of a minority partition
 
+	GivenUp []string `json:"-"` // see cluster.Assignment
+
 	// CatchUpNode would win if it had the WAL of CatchUpSource, which is not eligible itself.
 	CatchUpNode, CatchUpSource string `json:"-"`
 }
@@ -110,6 +112,23 @@ func Elect(b Ballot) Outcome {
 		others := b
 		others.Exclude, others.Avoid = slices.Concat(b.Exclude, avoid), nil
 		if out := Elect(others); out.isProgress(b) {
+			return out
+		}
+		// The others may lack only the WAL of a minority's node that fails to take over. Wait.Apply
+		// takes such a node out of Avoid for as long as elections wait for it.
+		var givenUp []string
+		others.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
+			stalls := a.Partition != nil && !a.Serving && slices.Contains(avoid, a.Node) && !b.waitsForMinority(a)
+			if stalls {
+				givenUp = append(givenUp, a.Node)
+			}
+			return stalls
+		})
+		if len(givenUp) == 0 {
+			continue
+		}
+		if out := Elect(others); out.Winner != "" {
+			out.GivenUp = givenUp
 			return out
 		}
 	}
@@ -246,10 +265,21 @@ func electForced(b Ballot) Outcome {
 			continue
 		}
 		if reason = cmp.Or(invalidReason(b, a), ineligibleReason(b, a)); reason == "" {
-			return Outcome{Winner: a.Node, Reason: fmt.Sprintf("an operator chose %s, at %s, and accepts that acknowledged commits may be missing there", a.Node, a.Position)}
+			reason = fmt.Sprintf("an operator chose %s, at %s, and accepts that acknowledged commits may be missing there", a.Node, a.Position)
+			return Outcome{Winner: a.Node, Reason: reason, GivenUp: b.minoritiesBesides(a.Node)}
 		}
 	}
 	return Outcome{Reason: "an operator chose " + b.Target, Rejected: []Rejected{{b.Target, reason}}}
+}
+
+// minoritiesBesides returns the other nodes that have answered with a minority's database.
+func (b Ballot) minoritiesBesides(node string) (nodes []string) {
+	for _, a := range b.Answers {
+		if a.Partition != nil && a.Node != node {
+			nodes = append(nodes, a.Node)
+		}
+	}
+	return nodes
 }
 
 // maxPastForks bounds Assignment.Past. A node that is further behind gets the full history from the

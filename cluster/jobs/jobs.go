@@ -117,8 +117,8 @@ func Decide(p Policy, attempts []Attempt, canceled bool) Step {
 	return Step{State: Failed}
 }
 
-// Classify returns the outcome to record for an attempt. If its node has lost its database, a failure
-// counts as an interruption of a resumable job.
+// Classify returns the outcome to record for an attempt. If its node has lost its database, a
+// failure counts as an interruption of a resumable job.
 func Classify(reported Outcome, resumable, lostDatabase bool) Outcome {
 	if reported == Failure && resumable && lostDatabase {
 		return Interrupted
