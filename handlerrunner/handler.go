@@ -290,7 +290,9 @@ func (h *Handler) enter(d cluster.Decision) {
 	h.Journal.Write(cluster.EventState, epoch, fmt.Sprintf("%s is %s: %s", h.Node, d.To, d.Reason),
 		cluster.StateChange{From: from, To: d.To, Detail: d.Detail})
 	// This process now fences the node itself. Disarm last: the writes above may hang on the disk.
-	if d.To != cluster.Promoting && d.To != cluster.Active {
+	if d.To == cluster.Fenced {
+		h.lease.beginFence()
+	} else if d.To != cluster.Promoting && d.To != cluster.Active {
 		h.lease.disarmDeadman()
 	}
 }

@@ -127,11 +127,9 @@ func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error
 	return lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Origins: now.Origins})
 }
 
-// armDeadman has PostgreSQL killed at the end of the lease, unless the cluster is paused or the
-// driver is fencing the node itself.
+// armDeadman has PostgreSQL killed at the end of the lease, unless the cluster is paused.
 func (l *leaderLock) armDeadman(until time.Time) {
-	s := l.state.get()
-	if s.State == cluster.Fenced || s.Paused || l.view.get().Paused() { // a busy driver has not saved the pause yet
+	if l.state.get().Paused || l.view.get().Paused() { // a busy driver has not saved the pause yet
 		until = time.Time{}
 	}
 	l.Hold(until)

@@ -75,6 +75,7 @@ type leaseKeeper struct {
 	epoch       cluster.Epoch
 	until       time.Time
 	ending      bool      // renewals no longer count
+	fencing     bool      // the driver fences the node itself, so renewals do not arm the dead man's switch
 	bound       bool      // the session ends when a check of this node fails
 	disturbedAt time.Time // when a plain renewal last failed
 	failsafeAt  time.Time // when failsafe confirmations last replaced a renewal
@@ -89,7 +90,7 @@ func (k *leaseKeeper) begin(l Lease, epoch cluster.Epoch, asked time.Time, ttl t
 	done, renewEarly := make(chan struct{}), make(chan struct{}, 1)
 	k.mu.Lock()
 	k.lease, k.epoch, k.until, k.ending = l, epoch, asked.Add(lifetime(ttl)), false
-	k.bound, k.disturbedAt, k.failsafeAt = bound, asked, time.Time{}
+	k.bound, k.fencing, k.disturbedAt, k.failsafeAt = bound, false, asked, time.Time{}
 	k.stop, k.done, k.renewEarly = stop, done, renewEarly
 	k.armDeadman(k.until)
 	k.mu.Unlock()
@@ -152,6 +153,14 @@ func (k *leaseKeeper) limit(until time.Time) {
 func (k *leaseKeeper) disarmDeadman() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	k.armDeadman(time.Time{})
+}
+
+// beginFence disarms the dead man's switch for the rest of this lease.
+func (k *leaseKeeper) beginFence() {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.fencing = true
 	k.armDeadman(time.Time{})
 }
 
@@ -224,8 +233,9 @@ func (k *leaseKeeper) apply(r renewal, ttl time.Duration) (ended bool) {
 	}
 	switch {
 	case r.err == nil && !k.ending:
-		k.until = r.asked.Add(lifetime(ttl))
-		k.armDeadman(k.until)
+		if k.until = r.asked.Add(lifetime(ttl)); !k.fencing {
+			k.armDeadman(k.until)
+		}
 	case r.gone:
 		k.until = time.Time{}
 		k.lost()

@@ -57,6 +57,7 @@ type Ballot struct {
 	Target  string   // the target of a hand-over, which wins a tie
 	Exclude []string // nodes that must not win, such as the one that hands over
 	Avoid   []string // nodes that win only if no other can, the first of them first; see StalledWinners
+	GiveUp  []string // minorities' nodes whose answers count only if no node can win without; see Wait.Apply
 	// Forced is set if an operator chose Target and accepts that it may lack acknowledged commits.
 	Forced bool
 	// Urgent is set if no node has been active for a long time. An avoided node, or one with a
@@ -108,27 +109,19 @@ func Elect(b Ballot) Outcome {
 			return Outcome{Reason: a.Node + " has seen a newer state than Consul has. Was Consul restored from a snapshot?"}
 		}
 	}
+	if len(b.GiveUp) > 0 {
+		others := b
+		others.GiveUp = nil
+		others.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool { return slices.Contains(b.GiveUp, a.Node) })
+		if out := Elect(others); out.Winner != "" {
+			out.GivenUp = b.GiveUp
+			return out
+		}
+	}
 	for avoid := b.Avoid; len(avoid) > 0; avoid = avoid[1:] {
 		others := b
 		others.Exclude, others.Avoid = slices.Concat(b.Exclude, avoid), nil
 		if out := Elect(others); out.isProgress(b) {
-			return out
-		}
-		// The others may lack only the WAL of a minority's node that fails to take over. Wait.Apply
-		// takes such a node out of Avoid for as long as elections wait for it.
-		var givenUp []string
-		others.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
-			stalls := a.Partition != nil && !a.Serving && slices.Contains(avoid, a.Node) && !b.waitsForMinority(a)
-			if stalls {
-				givenUp = append(givenUp, a.Node)
-			}
-			return stalls
-		})
-		if len(givenUp) == 0 {
-			continue
-		}
-		if out := Elect(others); out.Winner != "" {
-			out.GivenUp = givenUp
 			return out
 		}
 	}

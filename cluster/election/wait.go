@@ -15,6 +15,8 @@ const (
 	// LongWait is how long they wait for a node that has said that it served one. It may have the
 	// only copy of days of writes, so the reason for its delay does not matter.
 	LongWait = 30 * time.Minute
+	// minTries is how often such a node must fail to take over before it is given up.
+	minTries = 3
 	// maxPause is the longest time between two elections that belong to one wait.
 	maxPause = time.Minute
 )
@@ -31,8 +33,9 @@ type Wait struct {
 // servedMinority is a minority that a node has reported.
 type servedMinority struct {
 	partition *cluster.Partition
-	since     time.Time // of its first report
-	final     *Answer   // its last final answer, if any
+	since     time.Time     // of its first report, or when it was last not ready
+	stalledIn cluster.Epoch // since which it wins elections and does not take over; zero: it does not
+	final     *Answer       // its last final answer, if any
 }
 
 // Elector is what the node that holds an election knows about its own past.
@@ -73,6 +76,7 @@ func (w Wait) ForSilent(now time.Time, v cluster.View, node string) Answer {
 //   - An answer that is not final stays in the ballot for ShortWait. Nobody is elected meanwhile.
 //   - It stays for LongWait if its node has served a minority whose database may be kept.
 //   - For as long, a node with a minority's WAL is elected again if it has failed to take over.
+//   - If it keeps failing, its database is then given up.
 func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 	w = w.continued(now, b.View).record(now, b)
 	final := b
@@ -80,6 +84,12 @@ func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 	isAwaited := func(node string) bool {
 		s, served := w.served[node]
 		return served && now.Sub(s.since) <= LongWait && (s.final == nil || final.needs(*s.final))
+	}
+	for _, node := range b.Avoid {
+		s := w.served[node]
+		if s.stalledIn > 0 && b.View.Elected.Epoch+1 >= s.stalledIn+minTries && now.Sub(s.since) > LongWait {
+			b.GiveUp = append(b.GiveUp, node)
+		}
 	}
 	b.Avoid = slices.DeleteFunc(slices.Clone(b.Avoid), isAwaited)
 	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
@@ -110,6 +120,11 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 			next.since = cmp.Or(w.since, now)
 		} else {
 			s.final = &a
+		}
+		if s.final != nil && b.waitsForMinority(*s.final) { // it cannot be tried
+			s.since, s.stalledIn = now, 0
+		} else if slices.Contains(b.Avoid, a.Node) {
+			s.stalledIn = cmp.Or(s.stalledIn, b.View.Elected.Epoch)
 		}
 		if next.served[a.Node] = s; a.Partition == nil {
 			delete(next.served, a.Node)
