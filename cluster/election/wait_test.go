@@ -1,6 +1,7 @@
 package election
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -90,6 +91,31 @@ func TestWaitRemembersAMinority(t *testing.T) {
 	})
 	if got != LongWait+time.Second {
 		t.Errorf("waited %s, want %s", got, LongWait)
+	}
+}
+
+// The minority's node wins again and again, and its promotion fails. The last election may find it
+// with a final answer, or while it restarts.
+func TestAMinorityThatNeverTakesOverIsGivenUp(t *testing.T) {
+	for _, restarts := range []bool{false, true} {
+		var w Wait
+		for now, epoch := noon, cluster.Epoch(6); ; now, epoch = now.Add(time.Second), epoch+1 {
+			b, isOver := stillServing(), now.Sub(noon) > LongWait
+			if !restarts || now.Sub(noon) < LongWait-time.Minute {
+				b.Answers[1] = minorityAnswer("c", 300)
+				b.Answers[1].LastWrite = written(60)
+			}
+			b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: epoch}
+			b.Avoid = StalledWinners(b.View)
+			b, w = w.Apply(now, b)
+			out := Elect(b)
+			if gaveUp := out.Winner == "b" && slices.Equal(out.GivenUp, []string{"c"}); gaveUp != isOver || !isOver && out.Winner == "b" {
+				t.Fatalf("restarts %t, after %s: %+v", restarts, now.Sub(noon), out)
+			}
+			if isOver {
+				break
+			}
+		}
 	}
 }
 
