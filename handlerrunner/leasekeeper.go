@@ -139,13 +139,19 @@ func (k *leaseKeeper) keepRenewing(ctx context.Context, l Lease, ttl time.Durati
 	}
 }
 
+// setEnd moves the end of the lease, and the dead man's switch with it. The caller holds mu.
+func (k *leaseKeeper) setEnd(until time.Time) {
+	if k.until = until; !k.fencing {
+		k.armDeadman(until)
+	}
+}
+
 // limit makes the lease end no later than until.
 func (k *leaseKeeper) limit(until time.Time) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if until.Before(k.until) {
-		k.until = until
-		k.armDeadman(until)
+		k.setEnd(until)
 	}
 }
 
@@ -233,9 +239,7 @@ func (k *leaseKeeper) apply(r renewal, ttl time.Duration) (ended bool) {
 	}
 	switch {
 	case r.err == nil && !k.ending:
-		if k.until = r.asked.Add(lifetime(ttl)); !k.fencing {
-			k.armDeadman(k.until)
-		}
+		k.setEnd(r.asked.Add(lifetime(ttl)))
 	case r.gone:
 		k.until = time.Time{}
 		k.lost()

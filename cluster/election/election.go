@@ -265,10 +265,11 @@ func electForced(b Ballot) Outcome {
 	return Outcome{Reason: "an operator chose " + b.Target, Rejected: []Rejected{{b.Target, reason}}}
 }
 
-// minoritiesBesides returns the other nodes that have answered with a minority's database.
+// minoritiesBesides returns the other nodes that have given a final answer with a minority's
+// database.
 func (b Ballot) minoritiesBesides(node string) (nodes []string) {
 	for _, a := range b.Answers {
-		if a.Partition != nil && a.Node != node {
+		if a.Partition != nil && !a.Serving && a.Node != node {
 			nodes = append(nodes, a.Node)
 		}
 	}

@@ -33,9 +33,13 @@ type Wait struct {
 // servedMinority is a minority that a node has reported.
 type servedMinority struct {
 	partition *cluster.Partition
-	since     time.Time     // of its first report, or when it was last not ready
-	stalledIn cluster.Epoch // since which it wins elections and does not take over; zero: it does not
-	final     *Answer       // its last final answer, if any
+	since     time.Time // of its first report, or when it was last not ready
+	final     *Answer   // its last final answer, if any
+
+	// It has won that many elections in a row. triedIn and triedAt are those of the last.
+	tries   int
+	triedIn cluster.Epoch
+	triedAt time.Time
 }
 
 // Elector is what the node that holds an election knows about its own past.
@@ -86,8 +90,7 @@ func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 		return served && now.Sub(s.since) <= LongWait && (s.final == nil || final.needs(*s.final))
 	}
 	for _, node := range b.Avoid {
-		s := w.served[node]
-		if s.stalledIn > 0 && b.View.Elected.Epoch+1 >= s.stalledIn+minTries && now.Sub(s.since) > LongWait {
+		if s := w.served[node]; s.tries >= minTries && now.Sub(s.since) > LongWait {
 			b.GiveUp = append(b.GiveUp, node)
 		}
 	}
@@ -118,13 +121,13 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 		s.partition, s.since = a.Partition, cmp.Or(s.since, now)
 		if a.Serving {
 			next.since = cmp.Or(w.since, now)
-		} else {
-			s.final = &a
+		} else if s.final = &a; b.waitsForMinority(a) { // it cannot be tried
+			s.since = now
 		}
-		if s.final != nil && b.waitsForMinority(*s.final) { // it cannot be tried
-			s.since, s.stalledIn = now, 0
-		} else if slices.Contains(b.Avoid, a.Node) {
-			s.stalledIn = cmp.Or(s.stalledIn, b.View.Elected.Epoch)
+		if e := b.View.Elected; e.Node == a.Node && e.Epoch > s.triedIn {
+			s.tries, s.triedIn, s.triedAt = s.tries+1, e.Epoch, now
+		} else if now.Sub(s.triedAt) > maxPause { // it may be serving again
+			s.tries = 0
 		}
 		if next.served[a.Node] = s; a.Partition == nil {
 			delete(next.served, a.Node)

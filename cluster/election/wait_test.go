@@ -94,28 +94,44 @@ func TestWaitRemembersAMinority(t *testing.T) {
 	}
 }
 
-// The minority's node wins again and again, and its promotion fails. The last election may find it
-// with a final answer, or while it restarts.
+// The minority's node wins again and again, and its promotion fails. The last elections may find it
+// while it restarts. But if it is silent for long, it may be serving, and can still claim.
 func TestAMinorityThatNeverTakesOverIsGivenUp(t *testing.T) {
-	for _, restarts := range []bool{false, true} {
+	for silence, want := range map[time.Duration][]string{-time.Hour: {"c"}, 20 * time.Second: {"c"}, 20 * time.Minute: nil} {
 		var w Wait
-		for now, epoch := noon, cluster.Epoch(6); ; now, epoch = now.Add(time.Second), epoch+1 {
+		for now, epoch := noon, cluster.Epoch(6); ; now = now.Add(time.Second) {
 			b, isOver := stillServing(), now.Sub(noon) > LongWait
-			if !restarts || now.Sub(noon) < LongWait-time.Minute {
+			if now.Sub(noon) < LongWait-silence {
 				b.Answers[1] = minorityAnswer("c", 300)
 				b.Answers[1].LastWrite = written(60)
+				epoch++
 			}
 			b.View.Leader.Epoch, b.View.Elected = 5, cluster.Assignment{Node: "c", Epoch: epoch}
 			b.Avoid = StalledWinners(b.View)
 			b, w = w.Apply(now, b)
 			out := Elect(b)
-			if gaveUp := out.Winner == "b" && slices.Equal(out.GivenUp, []string{"c"}); gaveUp != isOver || !isOver && out.Winner == "b" {
-				t.Fatalf("restarts %t, after %s: %+v", restarts, now.Sub(noon), out)
+			if (out.Winner == "b") != isOver || isOver && !slices.Equal(out.GivenUp, want) {
+				t.Fatalf("silent for %s, after %s: %+v", silence, now.Sub(noon), out)
 			}
 			if isOver {
 				break
 			}
 		}
+	}
+}
+
+// The minority's node is not ready in its only answer, and never returns.
+func TestNoEndlessWaitForADeadMinority(t *testing.T) {
+	got, _ := waitedFor(Wait{}, noon, func(w Wait, now time.Time) Ballot {
+		b := stillServing()
+		if b.Answers[1] = w.ForSilent(now, b.View, "c"); now.Equal(noon) {
+			b.Answers[1] = minorityAnswer("c", 300)
+			b.Answers[1].LastWrite, b.Answers[1].NotReady = written(60), "its host is shutting down"
+		}
+		return b
+	})
+	if got != LongWait+time.Second {
+		t.Errorf("waited %s, want %s", got, LongWait)
 	}
 }
 
