@@ -155,7 +155,7 @@ type Assignment struct {
 	Epoch  Epoch     `json:"epoch"`
 	Reason string    `json:"reason"`
 	By     string    `json:"by"` // the node, or operator, that wrote it
-	At     time.Time `json:"at"` // wall clock of By; compared only for equality
+	At     time.Time `json:"at"` // wall clock of By
 	// MaxTimeline is the latest timeline that the cluster is known to have used. The elected node
 	// creates a later one, even if its own history has lower numbers.
 	MaxTimeline wal.Timeline `json:"above,omitempty"`
@@ -165,7 +165,8 @@ type Assignment struct {
 	// Stalled lists the earlier winners that did not become active, since a node last was.
 	Stalled []string `json:"stalled,omitempty"`
 	// GivenUp lists the nodes whose minority's database this election has given up, because they did
-	// not take over or an operator chose another node. The active node refuses their claims.
+	// not take over or an operator chose another node. The active node refuses their claims, unless
+	// they have served since.
 	GivenUp []string `json:"given_up,omitempty"`
 }
 

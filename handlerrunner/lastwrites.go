@@ -138,7 +138,8 @@ func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error)
 	if why := election.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it
 		return "", fmt.Errorf("%w: %s", ErrClaimRefused, why)
 	}
-	if slices.Contains(view.Elected.GivenUp, c.Node) && c.Partition.Epoch < view.Elected.Epoch {
+	hasServedSince := c.Partition.ServedAt.Sub(view.Elected.At) > election.ClockSkew
+	if slices.Contains(view.Elected.GivenUp, c.Node) && !hasServedSince {
 		return "", fmt.Errorf("%w: the last election has given up the database of %s", ErrClaimRefused, c.Node)
 	}
 	if view.Options(c.Node).Bool("no_failover") {

@@ -15,8 +15,9 @@ const (
 	// LongWait is how long they wait for a node that has said that it served one. It may have the
 	// only copy of days of writes, so the reason for its delay does not matter.
 	LongWait = 30 * time.Minute
-	// minTries is how often such a node must fail to take over before it is given up.
-	minTries = 3
+	// minTried is how long such a node must have failed to take over before it is given up. Elections
+	// may have spent most of LongWait on something else.
+	minTried = LongWait / 2
 	// maxPause is the longest time between two elections that belong to one wait.
 	maxPause = time.Minute
 )
@@ -33,13 +34,12 @@ type Wait struct {
 // servedMinority is a minority that a node has reported.
 type servedMinority struct {
 	partition *cluster.Partition
-	since     time.Time // of its first report, or when it was last not ready
+	since     time.Time // of its first report
 	final     *Answer   // its last final answer, if any
 
-	// It has won that many elections in a row. triedIn and triedAt are those of the last.
-	tries   int
-	triedIn cluster.Epoch
-	triedAt time.Time
+	// It has won elections again and again from firstTry to lastTry. triedIn is the epoch of the last.
+	firstTry, lastTry time.Time
+	triedIn           cluster.Epoch
 }
 
 // Elector is what the node that holds an election knows about its own past.
@@ -90,7 +90,7 @@ func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 		return served && now.Sub(s.since) <= LongWait && (s.final == nil || final.needs(*s.final))
 	}
 	for _, node := range b.Avoid {
-		if s := w.served[node]; s.tries >= minTries && now.Sub(s.since) > LongWait {
+		if s := w.served[node]; s.lastTry.Sub(s.firstTry) > minTried && now.Sub(s.since) > LongWait {
 			b.GiveUp = append(b.GiveUp, node)
 		}
 	}
@@ -121,13 +121,14 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 		s.partition, s.since = a.Partition, cmp.Or(s.since, now)
 		if a.Serving {
 			next.since = cmp.Or(w.since, now)
-		} else if s.final = &a; b.waitsForMinority(a) { // it cannot be tried
-			s.since = now
+		} else {
+			s.final = &a
+		}
+		if now.Sub(s.lastTry) > maxPause { // it was not ready, or may be serving again
+			s.firstTry = now
 		}
 		if e := b.View.Elected; e.Node == a.Node && e.Epoch > s.triedIn {
-			s.tries, s.triedIn, s.triedAt = s.tries+1, e.Epoch, now
-		} else if now.Sub(s.triedAt) > maxPause { // it may be serving again
-			s.tries = 0
+			s.lastTry, s.triedIn = now, e.Epoch
 		}
 		if next.served[a.Node] = s; a.Partition == nil {
 			delete(next.served, a.Node)
