@@ -130,7 +130,7 @@ func TestDoHasNoRightsInProc(t *testing.T) {
 			t.Error("a setting of the kernel opens for writing")
 			file.Close()
 		}
-		if _, err := os.Stat(fmt.Sprintf("/proc/%d/root/", os.Getppid())); err == nil && r.cred != nil {
+		if _, err := os.Stat(fmt.Sprintf("/proc/%d/cwd/", os.Getppid())); err == nil && r.cred != nil {
 			t.Error("the directories of root's processes are open")
 		}
 		return nil
