@@ -17,8 +17,7 @@ func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []F
 	chosen, touchedLater, found := map[FilePath]FileVersion{}, map[FilePath]bool{}, false
 	for _, v := range withoutLateCopies(all) {
 		_, taken := chosen[v.Path]
-		isMisdated := v.Written.Sub(v.Replaced) > time.Minute // its mtime was in the future
-		wasCurrent := v.Replaced.After(at) && (!v.Written.After(at) || touchedLater[v.Path] || isMisdated)
+		wasCurrent := v.Replaced.After(at) && (!v.Written.After(at) || touchedLater[v.Path] || v.IsMisdated())
 		switch {
 		case v.Touched: // it has no data, but shows that the file existed
 			touchedLater[v.Path] = wasCurrent
@@ -34,6 +33,9 @@ func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []F
 	}
 	return list
 }
+
+// IsMisdated reports whether the mtime was in the future when the version was replaced.
+func (v FileVersion) IsMisdated() bool { return v.Written.Sub(v.Replaced) > time.Minute }
 
 // withoutLateCopies keeps each version of a file only from the node that replaced it first. A node
 // that was offline replaces it days later, and would make it look like the newest.

@@ -104,40 +104,6 @@ func (h *handOver) to(ctx context.Context, r request) error {
 	return nil
 }
 
-// beforeShutdown hands over to the best standby in the few seconds that logind allows.
-func (h *handOver) beforeShutdown(ctx context.Context) {
-	deadline, known := ctx.Deadline()
-	if !known {
-		deadline = time.Now().Add(defaultShutdownDelay)
-	}
-	r := request{why: "the host of " + h.Node + " is shutting down", stoppedBy: deadline.Add(-shutdownReserve)}
-	if err := h.check(ctx, r); err != nil {
-		h.Log.Warn("cannot hand over before the shutdown", "error", err)
-		return
-	}
-	prepare, cancel := context.WithTimeout(ctx, shutdownPrepareTimeout)
-	defer cancel()
-	if err := h.Postgres.Checkpoint(prepare); err != nil && !errors.Is(err, context.DeadlineExceeded) {
-		h.Log.Warn("no checkpoint before the hand-over", "error", err)
-	}
-	// file-sync delays the shutdown itself until the rest is sent.
-	if err := h.waitForFiles(prepare, r, 1, h.successors(r)...); err != nil {
-		h.Log.Warn("handing over before all files are sent", "error", err)
-	}
-	if err := h.submit(ctx, r); err != nil {
-		h.Log.Warn("hand-over before the shutdown failed", "error", err)
-		return
-	}
-	ctx, cancel = context.WithTimeout(ctx, successorTimeout)
-	defer cancel()
-	for {
-		l := h.view.get().Leader
-		if l.Held && l.Ready && l.Node != h.Node || wait.Sleep(ctx, 20*time.Millisecond) != nil {
-			return
-		}
-	}
-}
-
 // retryWithoutConsul repeats do for as long as Consul may need to elect a leader. The driver cannot
 // wait that long itself, because it watches the lease.
 func retryWithoutConsul(ctx context.Context, do func() error) error {
@@ -258,15 +224,6 @@ func (h *handOver) stopLeaderUnits(ctx context.Context, r request) error {
 	// The target may need a moment for what the units have written at their stop.
 	always := func(error) bool { return true }
 	return wait.RetryIf(ctx, consulRetry, recheckEvery, always, func() error { return h.check(ctx, r) })
-}
-
-// stopUnitsForShutdown leaves a slow unit to systemd, as a failover would.
-func (h *handOver) stopUnitsForShutdown(ctx context.Context, r request) {
-	ctx, cancel := context.WithTimeout(ctx, r.stepTimeout())
-	defer cancel()
-	if err := h.units.stop(ctx, h.LeaderUnits); err != nil {
-		h.Log.Warn("handing over before the leader units have stopped; InhibitDelayMaxSec in logind.conf limits the wait", "error", err)
-	}
 }
 
 // waitForSavedFiles waits for what the leader units have saved at their stop. The successor's units

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -138,8 +137,7 @@ func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error)
 	if why := election.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it
 		return "", fmt.Errorf("%w: %s", ErrClaimRefused, why)
 	}
-	hasServedSince := c.Partition.ServedAt.Sub(view.Elected.At) > election.ClockSkew
-	if slices.Contains(view.Elected.GivenUp, c.Node) && !hasServedSince {
+	if election.IsGivenUp(view, c.Answer) {
 		return "", fmt.Errorf("%w: the last election has given up the database of %s", ErrClaimRefused, c.Node)
 	}
 	if view.Options(c.Node).Bool("no_failover") {

@@ -9,6 +9,7 @@
 //	source.go    reads the repository; snapshot.go reads and writes a snapshot
 //	config.go    finds the revisions of the paths under config:
 //	files.go     stages and installs files; room.go checks that they fit
+//	units.go     stops the application, and reloads its configuration
 //	extract.go   restores into a directory
 package restore
 
@@ -34,7 +35,6 @@ import (
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
-	"github.com/understudy-ha/understudy/services"
 )
 
 // Display shows an operator how a restore is going.
@@ -373,38 +373,6 @@ func (j *job) replaceFiles(ctx context.Context) error {
 		return err
 	}
 	return install(j.Layout.Root, changes, j.stage(), j.kept().Files, j.Show.Tick)
-}
-
-// stopUnits stops the application on this host, and waits for that.
-func (j *job) stopUnits(ctx context.Context) error {
-	for _, unit := range j.Config.Services.Units() {
-		if err := j.Units().Stop(ctx, unit); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
-			return err
-		}
-	}
-	return nil
-}
-
-// reloadUnits makes running units read the restored configuration. config-helper does that only for
-// files that it has installed itself. A unit that fails must not keep the application stopped.
-func (j *job) reloadUnits(ctx context.Context) error {
-	var units, restart []string
-	for _, p := range j.Config.Etc {
-		units, restart = append(units, p.Units()...), append(restart, p.Restart...)
-	}
-	slices.Sort(units)
-	for _, unit := range slices.Compact(units) {
-		load := j.Units().TryReload
-		if slices.Contains(restart, unit) {
-			load = j.Units().TryRestart
-		}
-		try, cancel := context.WithTimeout(ctx, stopTimeout)
-		if err := load(try, unit); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
-			j.Show.Note(fmt.Sprintf("warning: %s may still use the former configuration; reload or restart it: %v", unit, err))
-		}
-		cancel()
-	}
-	return ctx.Err()
 }
 
 // onHost returns the steps that replace the data of a host without a cluster.

@@ -142,7 +142,7 @@ func mayHaveExisted(at time.Time, after Listing, versions []cluster.FileVersion)
 		// Some records of a file may be pruned, so any older one shows that it existed.
 		isOlderFile := v.Mode.IsRegular() && !v.Written.After(at)
 		isLaterLink := v.Mode.Type() == fs.ModeSymlink && v.Replaced.After(at)
-		isMisdated := v.Replaced.After(at) && isFuture(v.Written, v.Replaced)
+		isMisdated := v.Replaced.After(at) && v.IsMisdated()
 		if !v.Local && (isOlderFile || isLaterLink || isMisdated) {
 			names[v.Path] = true
 		}
@@ -204,7 +204,8 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 	}
 	for _, f := range after.Files {
 		c := note(f)
-		if c.inAfter = true; !f.Changed.IsZero() && !f.Changed.After(at) {
+		c.inAfter = true
+		if !f.Changed.IsZero() && !f.Changed.After(at) {
 			c.Mode, c.Owner = f.Mode, f.Owner
 		}
 	}

@@ -250,32 +250,6 @@ func chooseFurthest(b Ballot) Outcome {
 	return out
 }
 
-// electForced elects the target if it has answered and can be active at all.
-func electForced(b Ballot) Outcome {
-	reason := "it has not answered"
-	for _, a := range b.Answers {
-		if a.Node != b.Target {
-			continue
-		}
-		if reason = cmp.Or(invalidReason(b, a), ineligibleReason(b, a)); reason == "" {
-			reason = fmt.Sprintf("an operator chose %s, at %s, and accepts that acknowledged commits may be missing there", a.Node, a.Position)
-			return Outcome{Winner: a.Node, Reason: reason, GivenUp: b.minoritiesBesides(a.Node)}
-		}
-	}
-	return Outcome{Reason: "an operator chose " + b.Target, Rejected: []Rejected{{b.Target, reason}}}
-}
-
-// minoritiesBesides returns the other nodes that have given a final answer with a minority's
-// database.
-func (b Ballot) minoritiesBesides(node string) (nodes []string) {
-	for _, a := range b.Answers {
-		if a.Partition != nil && !a.Serving && a.Node != node {
-			nodes = append(nodes, a.Node)
-		}
-	}
-	return nodes
-}
-
 // maxPastForks bounds Assignment.Past. A node that is further behind gets the full history from the
 // active node.
 const maxPastForks = 16
@@ -290,16 +264,6 @@ func (b Ballot) Past(node string) wal.History {
 		}
 	}
 	return nil
-}
-
-// StalledWinners returns the nodes that have won since a node was last active, the latest last.
-// They did not take the lock, or their promotion failed.
-func StalledWinners(v cluster.View) []string {
-	last := v.Elected
-	if last.Node == "" || last.Epoch <= v.Leader.Epoch && v.Leader.Timeline != 0 {
-		return nil
-	}
-	return append(slices.DeleteFunc(slices.Clone(last.Stalled), func(n string) bool { return n == last.Node }), last.Node)
 }
 
 // electorate holds the answers of a ballot, sorted by what they are good for.

@@ -1,0 +1,42 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/understudy-ha/understudy/services"
+)
+
+// stopUnits stops the application on this host, and waits for that.
+func (j *job) stopUnits(ctx context.Context) error {
+	for _, unit := range j.Config.Services.Units() {
+		if err := j.Units().Stop(ctx, unit); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
+			return err
+		}
+	}
+	return nil
+}
+
+// reloadUnits makes running units read the restored configuration. config-helper does that only for
+// files that it has installed itself. A unit that fails must not keep the application stopped.
+func (j *job) reloadUnits(ctx context.Context) error {
+	var units, restart []string
+	for _, p := range j.Config.Etc {
+		units, restart = append(units, p.Units()...), append(restart, p.Restart...)
+	}
+	slices.Sort(units)
+	for _, unit := range slices.Compact(units) {
+		load := j.Units().TryReload
+		if slices.Contains(restart, unit) {
+			load = j.Units().TryRestart
+		}
+		try, cancel := context.WithTimeout(ctx, stopTimeout)
+		if err := load(try, unit); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
+			j.Show.Note(fmt.Sprintf("warning: %s may still use the former configuration; reload or restart it: %v", unit, err))
+		}
+		cancel()
+	}
+	return ctx.Err()
+}
