@@ -178,25 +178,18 @@ func (s *Syncer) unitProblem(ctx context.Context, units []string) string {
 // load reloads or restarts each unit that is due, once for all paths. Units in maintenance stay
 // due. It returns those that have loaded the files.
 func (s *Syncer) load(ctx context.Context, m *cluster.Maintenance) (loaded []string) {
-	var due, restart []string
+	var due []string
+	changed := map[string][]config.EtcPath{} // by unit
 	for _, p := range s.Paths {
 		for _, unit := range m.Outside(statusOf(s.Status(), p.Path).Due) {
 			if !slices.Contains(due, unit) && time.Since(s.failed[unit].at) > loadAgain {
 				due = append(due, unit)
 			}
-			if slices.Contains(p.Restart, unit) {
-				restart = append(restart, unit)
-			}
+			changed[unit] = append(changed[unit], p)
 		}
 	}
 	for _, unit := range due {
-		do := s.Units.TryReload
-		if slices.Contains(restart, unit) {
-			do = s.Units.TryRestart
-		}
-		try, cancel := context.WithTimeout(ctx, loadTimeout)
-		err := do(try, unit)
-		cancel()
+		err := Load(ctx, s.Units, unit, changed[unit])
 		if err == nil {
 			delete(s.failed, unit)
 			loaded = append(loaded, unit)
@@ -208,4 +201,15 @@ func (s *Syncer) load(ctx context.Context, m *cluster.Maintenance) (loaded []str
 		s.failed[unit] = failure{time.Now(), "the files are installed, but not loaded: " + err.Error()}
 	}
 	return loaded
+}
+
+// Load makes a running unit read the changed paths. It restarts the unit if one of them asks for
+// that, and reloads it otherwise.
+func Load(ctx context.Context, units Units, unit string, changed []config.EtcPath) error {
+	ctx, cancel := context.WithTimeout(ctx, loadTimeout)
+	defer cancel()
+	if slices.ContainsFunc(changed, func(p config.EtcPath) bool { return slices.Contains(p.Restart, unit) }) {
+		return units.TryRestart(ctx, unit)
+	}
+	return units.TryReload(ctx, unit)
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/understudy-ha/understudy/configsync"
 	"github.com/understudy-ha/understudy/services"
 )
 
@@ -22,21 +23,15 @@ func (j *job) stopUnits(ctx context.Context) error {
 // reloadUnits makes running units read the restored configuration. config-helper does that only for
 // files that it has installed itself. A unit that fails must not keep the application stopped.
 func (j *job) reloadUnits(ctx context.Context) error {
-	var units, restart []string
+	var units []string
 	for _, p := range j.Config.Etc {
-		units, restart = append(units, p.Units()...), append(restart, p.Restart...)
+		units = append(units, p.Units()...)
 	}
 	slices.Sort(units)
 	for _, unit := range slices.Compact(units) {
-		load := j.Units().TryReload
-		if slices.Contains(restart, unit) {
-			load = j.Units().TryRestart
-		}
-		try, cancel := context.WithTimeout(ctx, stopTimeout)
-		if err := load(try, unit); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
+		if err := configsync.Load(ctx, j.Units(), unit, j.Config.Etc); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
 			j.Show.Note(fmt.Sprintf("warning: %s may still use the former configuration; reload or restart it: %v", unit, err))
 		}
-		cancel()
 	}
 	return ctx.Err()
 }
