@@ -62,17 +62,24 @@ func withInhibitDelay(ctx context.Context) (context.Context, context.CancelFunc)
 	began := time.Now()
 	ask, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	var micros uint64
-	conn, err := godbus.ConnectSystemBus(godbus.WithContext(ask)) // closed by cancel
-	if err == nil {
-		err = conn.Object("org.freedesktop.login1", "/org/freedesktop/login1").
-			StoreProperty("org.freedesktop.login1.Manager.InhibitDelayMaxUSec", &micros)
-	}
+	delay, err := inhibitDelay(ask)
 	if err != nil {
 		return context.WithCancel(ctx)
 	}
-	micros = min(micros, uint64(time.Hour/time.Microsecond)) // it may be "infinity"
-	return context.WithDeadline(ctx, began.Add(time.Duration(micros)*time.Microsecond))
+	return context.WithDeadline(ctx, began.Add(delay))
+}
+
+// inhibitDelay returns logind's InhibitDelayMaxSec, but at most an hour: it may be "infinity".
+func inhibitDelay(ctx context.Context) (time.Duration, error) {
+	conn, err := godbus.ConnectSystemBus(godbus.WithContext(ctx))
+	if err != nil {
+		return 0, err
+	}
+	defer conn.Close()
+	var micros uint64
+	err = conn.Object("org.freedesktop.login1", "/org/freedesktop/login1").
+		StoreProperty("org.freedesktop.login1.Manager.InhibitDelayMaxUSec", &micros)
+	return time.Duration(min(micros, uint64(time.Hour/time.Microsecond))) * time.Microsecond, err
 }
 
 // inhibit takes an inhibitor lock. Closing the file lets a shutdown continue.

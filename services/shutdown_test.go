@@ -152,6 +152,13 @@ func TestShutdownByLogind(t *testing.T) {
 	}
 }
 
+func TestInhibitDelay(t *testing.T) {
+	startLogind(t)
+	if got, err := inhibitDelay(t.Context()); err != nil || got != 10*time.Minute {
+		t.Errorf("got %s, %v; want 10 minutes", got, err)
+	}
+}
+
 // Without logind a shutdown could be missed, so OnShutdown returns an error.
 func TestNoLogind(t *testing.T) {
 	t.Setenv("DBUS_SYSTEM_BUS_ADDRESS", "unix:path="+filepath.Join(t.TempDir(), "none"))
