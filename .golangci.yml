@@ -3,7 +3,6 @@ version: "2"
 
 run:
   tests: false # tests attack the product on purpose
-  build-tags: [noquic]
   allow-parallel-runners: true
 
 linters:

@@ -3,13 +3,12 @@
 
 SHELL   := /bin/bash
 BIN     := $(CURDIR)/bin
-TAGS    := noquic
 VERSION ?= $(file <VERSION)
 DIST    ?= $(CURDIR)/dist
 FORMATS := deb rpm
 GO      := go
 PACKAGES ?= ./...
-BUILD   := CGO_ENABLED=0 $(GO) build -tags $(TAGS) -trimpath -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
+BUILD   := CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
 export PATH := $(BIN):$(PATH)
 # The Debian of the lab's machines: bookworm (12) or trixie (13).
 RELEASE ?= bookworm
@@ -20,7 +19,7 @@ PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher
 .PHONY: help setup build package check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
 
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: ## install what is missing: Debian packages, and Consul from its Go module
 	@packaging/setup
@@ -41,8 +40,8 @@ FAST := api certs checkrunner cli/... cluster/... cmd/... configsync docs drill 
 SLOW := TestDeathOfTheDatabase|TestHosts|TestLoadBalancerIsQuick|TestTour|TestSimulation.*
 
 check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 seeds, and a report of long lines
-	$(GO) test -tags $(TAGS) -skip '^($(SLOW))$$' $(addprefix ./,$(FAST))
-	$(GO) test -tags $(TAGS) -run '^TestScenarios$$' ./handlerrunner
+	$(GO) test -skip '^($(SLOW))$$' $(addprefix ./,$(FAST))
+	$(GO) test -run '^TestScenarios$$' ./handlerrunner
 	@$(MAKE) --no-print-directory sim SEED= SEEDS=200
 	@packaging/long-lines
 
@@ -52,7 +51,7 @@ check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?=
 test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./node/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
 	@packaging/setup test
 	@# What failed is listed again at the end, below the logs of whole clusters.
-	packaging/test $(TAGS) $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
+	packaging/test $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; packaging/failures $(BIN)/test.txt; fi; exit $$ended
 
 # The lab's machines install only the .deb.
@@ -60,25 +59,25 @@ e2e e2e-jobs e2e-ipv6 e2e-upgrade: FORMATS := deb
 
 e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
 	@packaging/setup test
-	$(GO) test -tags $(TAGS) -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6|TestJobs)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
+	$(GO) test -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6|TestJobs)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
 e2e-backups: build ## backups through ten failovers, on S3, and with bad input (as root)
 	@packaging/setup test
 	@packaging/setup s3
-	$(GO) test -tags $(TAGS) -v -count=1 -timeout 20m ./test/e2e -run '^TestBackups'
+	$(GO) test -v -count=1 -timeout 20m ./test/e2e -run '^TestBackups'
 
 e2e-jobs: build package ## 10,000 jobs on whole machines that lose power, freeze and are cut off (as root)
 	@packaging/setup test
-	$(GO) test -tags $(TAGS) -v -count=1 -timeout 20m ./test/hosts -run '^TestJobs' -package $(DIST)/understudy_*.deb
+	$(GO) test -v -count=1 -timeout 20m ./test/hosts -run '^TestJobs' -package $(DIST)/understudy_*.deb
 
 e2e-ipv6: build package ## a cluster on whole machines that have only IPv6 addresses (as root)
 	@packaging/setup test
-	$(GO) test -tags $(TAGS) -v -count=1 ./test/hosts -run '^TestIPv6' -package $(DIST)/understudy_*.deb
+	$(GO) test -v -count=1 ./test/hosts -run '^TestIPv6' -package $(DIST)/understudy_*.deb
 
 e2e-upgrade: build package ## upgrade whole machines from Debian 12 to 13, then PostgreSQL from 15 to 17, under a client (as root)
 	@packaging/setup test
-	$(GO) test -tags $(TAGS) -v -count=1 -timeout 45m ./test/hosts -run '^TestMajorUpgrade' -package $(DIST)/understudy_*.deb
+	$(GO) test -v -count=1 -timeout 45m ./test/hosts -run '^TestMajorUpgrade' -package $(DIST)/understudy_*.deb
 
 lab: $(BIN)/lab.running ## three whole Debian machines with a cluster and a load balancer, to play with until Ctrl-C (as root); RELEASE=trixie for Debian 13
 
@@ -93,7 +92,7 @@ SEEDS ?= 2000
 NODES ?= 3
 JOBS  ?= $(shell nproc)
 sim: ## play SEEDS=n seeds of NODES=n managers, and WITNESS=1, in the simulator, from FIRST=n on; with SEED=n one, with its history
-	@$(GO) test -c -tags $(TAGS) -o $(BIN)/simulator.test ./handlerrunner
+	@$(GO) test -c -o $(BIN)/simulator.test ./handlerrunner
 ifdef SEED
 	@$(BIN)/simulator.test -test.v -test.run '^TestSimulation$$' -sim.history -sim.nodes $(NODES) -sim.first $(SEED) -sim.seeds 1 $(if $(WITNESS),-sim.witness)
 else
@@ -106,19 +105,19 @@ sim-files: ## play FILE_SEEDS=n seeds in the simulator for files, from FIRST=n o
 
 MUTANT_SEEDS ?= 100000
 sim-mutants: ## switch off one safety measure after the other: the simulator must notice
-	$(GO) test -tags $(TAGS) -v -timeout 12h -run '^TestMutants$$' ./handlerrunner -sim.mutants=$(MUTANT_SEEDS)
+	$(GO) test -v -timeout 12h -run '^TestMutants$$' ./handlerrunner -sim.mutants=$(MUTANT_SEEDS)
 
 FUZZTIME ?= 50000x
 fuzz: ## run each fuzz test for FUZZTIME=50000x (inputs) or 10m; commit the failing inputs that it saves in testdata/fuzz
 	@grep -rEo --include='*_test.go' '^func Fuzz\w+' . | while IFS=': ' read -r file _ name; do \
 		echo "$$name"; \
-		$(GO) test -tags $(TAGS) -run '^$$' -fuzz "^$$name\$$" -fuzztime $(FUZZTIME) -fuzzminimizetime 100x -parallel $(JOBS) $$(dirname $$file) || exit; \
+		$(GO) test -run '^$$' -fuzz "^$$name\$$" -fuzztime $(FUZZTIME) -fuzzminimizetime 100x -parallel $(JOBS) $$(dirname $$file) || exit; \
 	done
 
 vet: ## gofmt, go vet, and the linters of .golangci.yml
 	@packaging/setup lint
 	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { gofmt -l $$(git ls-files '*.go'); echo 'gofmt is not satisfied'; exit 1; }
-	$(GO) vet -tags $(TAGS) $(PACKAGES)
+	$(GO) vet $(PACKAGES)
 	$(BIN)/golangci-lint run $(PACKAGES)
 
 rigs: build

@@ -43,7 +43,7 @@ func TestGenerated(t *testing.T) {
 		text := read(t, file)
 		fresh := text
 		for name, make := range generated {
-			begin := fmt.Sprintf("<!-- begin %s: written by go test -tags noquic ./docs -run TestGenerated -update -->\n", name)
+			begin := fmt.Sprintf("<!-- begin %s: written by go test ./docs -run TestGenerated -update -->\n", name)
 			end := fmt.Sprintf("<!-- end %s -->", name)
 			before, rest, ok := strings.Cut(fresh, begin)
 			_, after, closed := strings.Cut(rest, end)
@@ -57,7 +57,7 @@ func TestGenerated(t *testing.T) {
 			continue
 		}
 		if !*update {
-			t.Errorf("%s differs from the code; 'go test -tags noquic ./docs -run TestGenerated -update' writes it", file)
+			t.Errorf("%s differs from the code; 'go test ./docs -run TestGenerated -update' writes it", file)
 			continue
 		}
 		if err := os.WriteFile(file, []byte(fresh), 0o644); err != nil {

@@ -26,7 +26,7 @@ func build(t *testing.T, dir string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	out, err := exec.Command("go", "build", "-tags", "noquic", "-o", dir+"/", "../../cmd/...", "../../example/notes").CombinedOutput()
+	out, err := exec.Command("go", "build", "-o", dir+"/", "../../cmd/...", "../../example/notes").CombinedOutput()
 	if err != nil {
 		t.Fatalf("build: %v: %s", err, out)
 	}
