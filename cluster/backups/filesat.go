@@ -173,7 +173,8 @@ type content struct {
 	inBefore, inAfter bool      // the listings have it
 	writtenBy         time.Time // its mtime, or a ctime that is earlier
 	isLater           bool      // writtenBy is after the time
-	hadArrived        bool      // it was in place before the time
+	hadArrived        bool      // it came between the listing before and the time
+	byCtime           bool      // a ctime shows that, not only an mtime
 	gone              bool      // a node had replaced it by the time
 	replacedLater     time.Time // when a node first replaced it after the time; zero: none did
 }
@@ -184,17 +185,16 @@ func (c *content) isSeenLater() bool { return c.inAfter || !c.replacedLater.IsZe
 // source, unless a ctime shows that the later listing has those of the time.
 func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVersion) map[cluster.FilePath][]*content {
 	known := map[cluster.FilePath][]*content{}
+	isBetween := func(t time.Time) bool { return t.After(before.At) && !t.After(at) }
 	note := func(f cluster.FileVersion) *content {
 		i := slices.IndexFunc(known[f.Path], func(c *content) bool { return isSameContent(c.FileVersion, f, at) })
 		if i < 0 {
 			i = len(known[f.Path])
 			known[f.Path] = append(known[f.Path], &content{FileVersion: f, writtenBy: f.Written})
 		}
-		// mv and cp -p preserve an mtime, so a ctime is better where there is one.
-		c, arrived := known[f.Path][i], cmp.Or(f.Changed, f.Written)
-		c.hadArrived = c.hadArrived || arrived.After(before.At) && !arrived.After(at)
-		if arrived.Before(c.writtenBy) { // the mtime was in the future
-			c.writtenBy = arrived
+		c := known[f.Path][i]
+		if arrived(f).Before(c.writtenBy) { // the mtime was in the future
+			c.writtenBy = arrived(f)
 		}
 		c.isLater = c.writtenBy.After(at)
 		return c
@@ -202,9 +202,12 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 	for _, f := range before.Files {
 		note(f).inBefore = true
 	}
+	later := byPath(after.Files)
 	for _, f := range after.Files {
 		c := note(f)
 		c.inAfter = true
+		c.hadArrived = isBetween(arrived(f)) && !mayHaveMoved(at, f.Path, later)
+		c.byCtime = c.hadArrived && !f.Changed.IsZero()
 		if !f.Changed.IsZero() && !f.Changed.After(at) {
 			c.Mode, c.Owner = f.Mode, f.Owner
 		}
@@ -216,12 +219,30 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 			c := note(v)
 			c.gone = c.gone || !c.inBefore || v.Replaced.After(before.At) // or it had come back
 		case mayBeMissed(v, after):
-			if c := note(v); c.replacedLater.IsZero() || v.Replaced.Before(c.replacedLater) {
+			c := note(v)
+			c.hadArrived = c.hadArrived || isBetween(arrived(v))
+			if c.replacedLater.IsZero() || v.Replaced.Before(c.replacedLater) {
 				c.replacedLater = v.Replaced
 			}
 		}
 	}
 	return known
+}
+
+// arrived estimates when a file got its name. mv and cp -p preserve an mtime, so a ctime is better
+// where there is one.
+func arrived(f cluster.FileVersion) time.Time { return cmp.Or(f.Changed, f.Written) }
+
+// mayHaveMoved reports whether a directory above a name may have been renamed after a time. That
+// changes the ctimes of the directory and of its parent, but not those of its files.
+func mayHaveMoved(at time.Time, name cluster.FilePath, files map[cluster.FilePath]cluster.FileVersion) bool {
+	hasChanged := func(dir string) bool { return files[cluster.FilePath(dir)].Changed.After(at) }
+	for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
+		if hasChanged(dir) && hasChanged(path.Dir(dir)) {
+			return true
+		}
+	}
+	return false
 }
 
 // mayBeMissed reports whether a version is from before a backup, and was replaced before that
@@ -258,7 +279,7 @@ func (c *content) rank() int {
 		return 4
 	case c.gone && !c.replacedLater.IsZero():
 		return 3
-	case c.inAfter && !c.gone && (c.inBefore || c.hadArrived && !c.Changed.IsZero()):
+	case c.inAfter && !c.gone && (c.inBefore || c.byCtime):
 		return 0
 	case !c.replacedLater.IsZero():
 		return 1
