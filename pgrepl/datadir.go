@@ -110,13 +110,26 @@ func (d *DataDir) isOurs(pid int) bool {
 	return err1 == nil && err2 == nil && os.SameFile(cwd, dir)
 }
 
-// endReceiver terminates a WAL receiver by signal, because no SQL function can.
-func (d *DataDir) endReceiver(pid int) error {
+// children returns the titles of the postmaster's child processes, by their PIDs.
+func (d *DataDir) children() map[int]string {
+	// procfs cannot list the children of a process, except by reading all processes.
+	list, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", d.postmaster()))
+	titles := map[int]string{}
+	for child := range strings.FieldsSeq(string(list)) {
+		pid, _ := strconv.Atoi(child)
+		title, _ := os.ReadFile("/proc/" + child + "/cmdline")
+		titles[pid] = strings.TrimRight(string(title), " \x00")
+	}
+	return titles
+}
+
+// terminate signals a process that no SQL function can end, such as a WAL receiver.
+func (d *DataDir) terminate(pid int) error {
 	if !d.isOurs(pid) {
 		return nil // it has already exited
 	}
 	if err := syscall.Kill(pid, syscall.SIGTERM); err != nil && err != syscall.ESRCH {
-		return fmt.Errorf("end WAL receiver %d: %w", pid, err)
+		return fmt.Errorf("terminate process %d: %w", pid, err)
 	}
 	return nil
 }

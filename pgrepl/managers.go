@@ -17,7 +17,7 @@ func (a *Access) AllowManagers(ctx context.Context, names []string) (err error) 
 	if err := a.writeManagers(names); err != nil {
 		return err
 	}
-	err = a.settings.reloadAll(ctx)
+	err = a.reloadForLogins(ctx)
 	if isDown(err) {
 		return nil // the server reads the list before it accepts another session
 	}

@@ -3,7 +3,16 @@ package pgrepl
 import (
 	"context"
 	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 )
+
+// loginTime is how long a connection may take to log in after a change of who may replicate.
+const loginTime = 2 * time.Second
 
 // certificateSessions selects the sessions that were authenticated by a certificate of the cluster.
 const certificateSessions = `from pg_stat_activity where usename in ('` + ReplicaRole + `', '` + DrillRole + `')`
@@ -20,8 +29,7 @@ func (a *Access) Reauthenticate(ctx context.Context) error {
 }
 
 func (a *Access) reauthenticate(ctx context.Context) error {
-	// Wait until the server has read the new CAs. Otherwise an old certificate could reconnect.
-	if err := a.settings.reloadAll(ctx); err != nil {
+	if err := a.reloadForLogins(ctx); err != nil {
 		return err
 	}
 	var ended, receiver int
@@ -29,5 +37,29 @@ func (a *Access) reauthenticate(ctx context.Context) error {
 	if err := a.sessions.row(ctx, query+certificateSessions, nil, &ended, &receiver); err != nil || receiver == 0 {
 		return err
 	}
-	return a.data.endReceiver(receiver)
+	return a.data.terminate(receiver)
+}
+
+// reloadForLogins reloads the server. When it returns, a connection either logs in by the new rules
+// and CAs, or is in pg_stat_activity. A backend keeps those that it was forked with, and its client
+// could hold back the login. So such a backend gets loginTime, and is then terminated.
+func (a *Access) reloadForLogins(ctx context.Context) error {
+	if err := a.settings.reloadAll(ctx); err != nil {
+		return err
+	}
+	titles, began := a.data.children(), time.Now()
+	pending := slices.Collect(maps.Keys(titles))
+	err := wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+		err := a.sessions.row(ctx, `select array(select unnest($1::int[]) except select pid from pg_stat_activity
+			where usename is not null or backend_type not in ('client backend', 'walsender'))`, []any{pending}, &pending)
+		pending = slices.DeleteFunc(pending, func(pid int) bool { return !a.data.isOurs(pid) })
+		return len(pending) == 0 || time.Since(began) > loginTime, err
+	})
+	for _, pid := range pending {
+		// A process with a title is no backend, or has its client's request already.
+		if err == nil && !strings.HasPrefix(titles[pid], "postgres: ") {
+			err = a.data.terminate(pid)
+		}
+	}
+	return err
 }

@@ -22,16 +22,13 @@ var startupTitle = regexp.MustCompile(`startup +(?:recovering|waiting for) ([0-9
 // It returns the start of the WAL segment that the server replays, or zero. isIdle reports that
 // replay sleeps and no WAL arrives.
 func (m *Monitor) observeStartup() (at wal.Position, isIdle bool) {
-	// procfs cannot list the children of a process, except by reading all processes.
-	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", m.data.postmaster()))
 	streams := false
-	for child := range strings.FieldsSeq(string(children)) {
-		title, _ := os.ReadFile("/proc/" + child + "/cmdline")
-		streams = streams || m.isStreaming(child, strings.TrimRight(string(title), " \x00"))
-		if m := startupTitle.FindStringSubmatch(string(title)); m != nil {
+	for pid, title := range m.data.children() {
+		streams = streams || m.isStreaming(pid, title)
+		if m := startupTitle.FindStringSubmatch(title); m != nil {
 			const segmentSize = 16 << 20 // the default; another size still shows progress
 			at = wal.Position{Timeline: timelineOf(m[1]), LSN: lsnOrZero(m[2]+"/0") + lsnOrZero("0/"+m[3])*segmentSize}
-			status, _ := os.ReadFile("/proc/" + child + "/status")
+			status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 			isIdle = strings.Contains(string(status), "\nState:\tS")
 		}
 	}
@@ -43,13 +40,13 @@ const connectedAfter = 6 * time.Second
 
 // seenReceiver is a WAL receiver, and when it was first observed.
 type seenReceiver struct {
-	pid   string
+	pid   int
 	since time.Time
 }
 
 // isStreaming reports whether a process is a WAL receiver that streams. Its title says so only once
 // it has received new WAL. Until then it looks like one that still connects.
-func (m *Monitor) isStreaming(pid, title string) bool {
+func (m *Monitor) isStreaming(pid int, title string) bool {
 	if !strings.HasSuffix(title, "walreceiver") {
 		return strings.Contains(title, "walreceiver streaming")
 	}

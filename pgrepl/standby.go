@@ -117,7 +117,7 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 			return false, err
 		case receiver != 0:
 			goneSince = time.Time{}
-			return false, r.data.endReceiver(receiver)
+			return false, r.data.terminate(receiver)
 		case goneSince.IsZero():
 			goneSince = time.Now()
 		}

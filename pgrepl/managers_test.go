@@ -1,0 +1,53 @@
+package pgrepl_test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// A backend keeps the rules and the CAs of the moment in which it was forked. So a client must not
+// be able to open a connection early, and log in after it has lost the right to.
+func TestHeldLoginEnds(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	ca := pgtest.NewCA(t)
+	a := newPrimary(t, ca, "node-a", "127.10.2.11")
+	hold := func(name string) (login func() error) {
+		file := filepath.Join(t.TempDir(), "pair.pem")
+		must(t, os.WriteFile(file, ca.Issue(t, name, "127.10.2.12", "postgres"), 0o600))
+		conf, err := pgx.ParseConfig(fmt.Sprintf("host=%s port=%d sslmode=require sslcert=%s sslkey=%[3]s dbname=postgres user=%s",
+			a.Instance.Address, a.Instance.Port, file, pgrepl.ReplicaRole))
+		must(t, err)
+		held, err := net.Dial("tcp", net.JoinHostPort(conf.Host, fmt.Sprint(conf.Port)))
+		must(t, err)
+		t.Cleanup(func() { held.Close() })
+		later, err := pgx.ConnectConfig(ctx, conf) // the server has accepted the held one by now
+		must(t, err)
+		must(t, later.Close(ctx))
+		conf.DialFunc = func(context.Context, string, string) (net.Conn, error) { return held, nil }
+		return func() error { _, err := pgx.ConnectConfig(ctx, conf); return err }
+	}
+
+	login := hold("node-c")
+	must(t, a.Access.AllowManagers(ctx, []string{"node-a", "node-b"}))
+	if login() == nil {
+		t.Error("a removed manager has logged in")
+	}
+
+	login = hold("node-b")
+	next := pgtest.NewCA(t)
+	must(t, a.Access.InstallCertificates(ctx, next.PEM(), next.Issue(t, "node-a", "127.10.2.11", "postgres")))
+	must(t, a.Access.Reauthenticate(ctx))
+	if login() == nil {
+		t.Error("a certificate of the former CA has logged in")
+	}
+}
