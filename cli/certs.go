@@ -141,7 +141,7 @@ func certLine(name string, v *certs.Info, showRenewal bool, now time.Time) []str
 	if now.Before(v.NotAfter) {
 		left = fmt.Sprintf("%d days", int(v.NotAfter.Sub(now).Hours()/24))
 	}
-	return []string{name, v.NotAfter.Format(time.DateOnly), left, renewed, v.Fingerprint[:16]}
+	return []string{name, v.NotAfter.Format(time.DateOnly), left, renewed, fmt.Sprintf("%.16s", v.Fingerprint)}
 }
 
 // warnOfCertificate warns if this host's certificate is not valid now. The TLS errors that follow

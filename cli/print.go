@@ -146,7 +146,7 @@ func (p *progress) Note(s string) {
 	if p.terminal {
 		fmt.Fprint(p.w, "\r\033[K")
 	}
-	fmt.Fprintf(p.w, "        %s\n", s)
+	fmt.Fprintf(p.w, "        %s\n", PrintableText(s))
 }
 
 // Tick is Note, but at most once in three seconds.

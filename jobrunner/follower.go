@@ -172,6 +172,9 @@ func (f *follower) send(ctx context.Context, o jobs.Order) (jobs.Reply, error) {
 	if f.node.Name == f.self.Name {
 		return f.local.Attempt(ctx, o)
 	}
+	if _, removed := f.view.Load().Removed[f.node.Name]; removed {
+		return jobs.Reply{}, errors.New(f.node.Name + " was removed")
+	}
 	return f.peers.Attempt(ctx, f.node, o)
 }
 
