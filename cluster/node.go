@@ -164,6 +164,8 @@ type Assignment struct {
 	Past wal.History `json:"past,omitempty"`
 	// Stalled lists the earlier winners that did not become active, since a node last was.
 	Stalled []string `json:"stalled,omitempty"`
+	// Minority is set if the elected node has won with the database of that minority partition.
+	Minority *Partition `json:"minority,omitempty"`
 	// GivenUp lists the nodes whose minority's database this election has given up, because they did
 	// not take over or an operator chose another node. The active node refuses their claims, unless
 	// they have served since.

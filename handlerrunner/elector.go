@@ -159,7 +159,7 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 	}
 	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{
 		Node: out.Winner, Epoch: b.Epoch, Reason: out.Reason, By: e.Node, At: time.Now(),
-		MaxTimeline: election.MaxTimeline(b), Past: b.Past(out.Winner), Stalled: b.Avoid, GivenUp: out.GivenUp,
+		MaxTimeline: election.MaxTimeline(b), Past: b.Past(out.Winner), Stalled: b.Avoid, Minority: out.Minority, GivenUp: out.GivenUp,
 	})
 	if err != nil {
 		return fmt.Errorf("elect %s for epoch %d: %w", out.Winner, b.Epoch, err)
@@ -170,7 +170,7 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 			From: b.View.Elected.Node, Winner: out.Winner, Rejected: out.Rejected, Answers: b.Answers, Silent: silent,
 			Detected: began, AskedMs: asked.Milliseconds(),
 		})
-		if out.KeepsMinority && b.Target == "" { // a hand-over records its own reason
+		if out.Minority != nil && b.Target == "" { // a hand-over records its own reason
 			e.Journal.Write(cluster.EventHeal, b.Epoch, fmt.Sprintf("%s; the option heal is %s", out.Reason, b.View.Options("").Get("heal")), nil)
 		}
 	}

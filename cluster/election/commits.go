@@ -17,7 +17,16 @@ func (b Ballot) holdsAllCommits(nodes []string) bool {
 			nodes = slices.DeleteFunc(slices.Clone(nodes), func(n string) bool { return n == a.Node })
 		}
 	}
-	return b.View.Sync.Enough(nodes) && !b.allMissedFloor(nodes) || slices.ContainsFunc(nodes, b.isNewlyElected)
+	return b.View.Sync.Enough(nodes) && !b.allMissedFloor(nodes) || slices.ContainsFunc(nodes, b.isNewlyElected) ||
+		slices.ContainsFunc(b.Answers, func(a Answer) bool { return slices.Contains(nodes, a.Node) && b.hasElectedMinority(a) })
+}
+
+// hasElectedMinority reports whether a node has all the WAL with which a minority's node is newly
+// elected. It is then enough by itself, like that node.
+func (b Ballot) hasElectedMinority(a Answer) bool {
+	e := b.View.Elected
+	end := e.Position()
+	return e.Minority != nil && b.isNewlyElected(e.Node) && a.History.Contains(a.Position.Timeline, end) && laterFirst(a.Position, end) <= 0
 }
 
 // allMissedFloor reports whether none of the nodes has followed the cluster up to the floor. If

@@ -57,7 +57,7 @@ type Ballot struct {
 	Target  string   // the target of a hand-over, which wins a tie
 	Exclude []string // nodes that must not win, such as the one that hands over
 	Avoid   []string // nodes that win only if no other can, the first of them first; see StalledWinners
-	GiveUp  []string // minorities' nodes whose answers count only if no node can win without; see Wait.Apply
+	GiveUp  []string // minorities' nodes whose databases are kept only if no other node can win; see Wait.Apply
 	// Forced is set if an operator chose Target and accepts that it may lack acknowledged commits.
 	Forced bool
 	// Urgent is set if no node has been active for a long time. An avoided node, or one with a
@@ -80,9 +80,9 @@ type Outcome struct {
 
 	Majority string `json:"-"` // a node that answered from the majority; see ElectInMinority
 
-	KeepsMinority bool `json:"-"` // the winner has the database of a minority partition
-
-	GivenUp []string `json:"-"` // see cluster.Assignment
+	// See cluster.Assignment for these.
+	Minority *cluster.Partition `json:"-"`
+	GivenUp  []string           `json:"-"`
 
 	// CatchUpNode would win if it had the WAL of CatchUpSource, which is not eligible itself.
 	CatchUpNode, CatchUpSource string `json:"-"`
@@ -109,14 +109,8 @@ func Elect(b Ballot) Outcome {
 			return Outcome{Reason: a.Node + " has seen a newer state than Consul has. Was Consul restored from a snapshot?"}
 		}
 	}
-	if len(b.GiveUp) > 0 {
-		others := b
-		others.GiveUp = nil
-		others.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool { return slices.Contains(b.GiveUp, a.Node) })
-		if out := Elect(others); out.Winner != "" {
-			out.GivenUp = b.GiveUp
-			return out
-		}
+	if out := electWithout(b, b.GiveUp); out.Winner != "" {
+		return out
 	}
 	for avoid := b.Avoid; len(avoid) > 0; avoid = avoid[1:] {
 		others := b
@@ -126,8 +120,13 @@ func Elect(b Ballot) Outcome {
 		}
 	}
 	out := choose(b)
-	if rest := b.withoutUnpublished().withoutPromotedByHand(); out.Winner == "" && len(rest.Answers) < len(b.Answers) {
+	if rest := b.withoutUnpublished().withoutLaterTimelines(); out.Winner == "" && len(rest.Answers) < len(b.Answers) {
 		if retry := choose(rest); retry.Winner != "" {
+			return retry
+		}
+	}
+	if out.Winner == "" {
+		if retry := electWithout(b, b.minoritiesWithNoFailover()); retry.Winner != "" {
 			return retry
 		}
 	}
@@ -170,10 +169,12 @@ func (b Ballot) withoutUnpublished() Ballot {
 	return b
 }
 
-// withoutPromotedByHand drops the answers from a timeline that no election and no minority has led
-// to. Somebody has called pg_promote there, and no commit was acknowledged on that timeline.
-func (b Ballot) withoutPromotedByHand() Ballot {
-	known := max(b.View.Elected.MaxTimeline, b.View.Leader.Timeline, b.View.Sync.Floor.Timeline)
+// withoutLaterTimelines drops the answers from a timeline that is later than the last active
+// node's, although they name neither a promotion nor a minority. No commit was acknowledged there
+// for the cluster. Either somebody has called pg_promote, or the node has begun to follow a
+// minority's node that won an election and was then lost.
+func (b Ballot) withoutLaterTimelines() Ballot {
+	known := b.View.Sync.Floor.Timeline
 	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
 		return known > 0 && a.Position.Timeline > known && a.PromotedIn == 0 && a.Partition == nil && !a.Serving
 	})
@@ -244,7 +245,7 @@ func chooseFurthest(b Ballot) Outcome {
 		v.reject(a.Node, lossReason(b, best, a))
 	}
 	out := Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead, at %s", best.Node, best.Position), Rejected: v.rejected}
-	if out.KeepsMinority = best.Partition != nil; out.KeepsMinority {
+	if out.Minority = best.Partition; out.Minority != nil {
 		out.Reason = fmt.Sprintf("%s has the database of a minority partition, which is kept, at %s", best.Node, best.Position)
 	}
 	return out

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // electForced elects the target if it has answered and can be active at all.
@@ -23,10 +24,47 @@ func electForced(b Ballot) Outcome {
 	return Outcome{Reason: "an operator chose " + b.Target, Rejected: []Rejected{{b.Target, reason}}}
 }
 
+// electWithout holds an election in which the minorities' databases of some nodes are given up.
+// Such a node still counts for the sync set, as if its WAL ended at the fork: it has confirmed no
+// commit beyond that.
+func electWithout(b Ballot, nodes []string) Outcome {
+	if len(nodes) == 0 {
+		return Outcome{}
+	}
+	b.GiveUp, b.Answers = nil, slices.Clone(b.Answers)
+	for i, a := range b.Answers {
+		if slices.Contains(nodes, a.Node) && a.Partition != nil {
+			b.Answers[i] = a.atFork()
+		}
+	}
+	if slices.ContainsFunc(nodes, b.isNewlyElected) { // it was enough by itself only with that database
+		b.View.Elected = cluster.Assignment{}
+	}
+	out := Elect(b)
+	out.GivenUp = slices.Concat(nodes, out.GivenUp)
+	return out
+}
+
+// atFork returns the answer of a minority's node without the minority's WAL. It cannot win.
+func (a Answer) atFork() Answer {
+	fork := a.Partition.Fork
+	return Answer{
+		Node: a.Node, Epoch: a.Epoch, SystemID: a.SystemID, Complete: a.Complete, Position: fork,
+		History:  slices.DeleteFunc(slices.Clone(a.History), func(f wal.Fork) bool { return f.Timeline >= fork.Timeline }),
+		NotReady: "its minority's database is given up",
+	}
+}
+
+// minoritiesWithNoFailover returns the nodes that have a minority's database, and must never be
+// active with it.
+func (b Ballot) minoritiesWithNoFailover() []string {
+	return slices.DeleteFunc(b.minoritiesBesides(""), func(node string) bool { return !b.View.Options(node).Bool("no_failover") })
+}
+
 // minoritiesBesides returns the other nodes that have given a final answer with a minority's
 // database.
 func (b Ballot) minoritiesBesides(node string) (nodes []string) {
-	for _, a := range b.Answers {
+	for _, a := range clearRejoined(b) {
 		if a.Partition != nil && !a.Serving && a.Node != node {
 			nodes = append(nodes, a.Node)
 		}

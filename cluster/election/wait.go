@@ -34,7 +34,7 @@ type Wait struct {
 // servedMinority is a minority that a node has reported.
 type servedMinority struct {
 	partition *cluster.Partition
-	since     time.Time // of its first report
+	since     time.Time // of its first report, plus the time in which it was not ready
 	final     *Answer   // its last final answer, if any
 
 	// It has won elections again and again from firstTry to lastTry. triedIn is the epoch of the last.
@@ -101,10 +101,18 @@ func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 	return b, w
 }
 
-// continued returns w, or a new Wait if w belongs to an earlier failover or heal.
+// continued returns w, or a new Wait if w belongs to an earlier failover or heal. It adds a
+// minority's node that has won an election, which another node may have held.
 func (w Wait) continued(now time.Time, v cluster.View) Wait {
 	if w.epoch != v.Sync.Epoch || now.Sub(w.last) > maxPause {
-		return Wait{epoch: v.Sync.Epoch}
+		w = Wait{epoch: v.Sync.Epoch, last: now}
+	}
+	e := v.Elected
+	if _, known := w.served[e.Node]; !known && e.Minority != nil && e.Epoch > v.Sync.Epoch {
+		final := Answer{Node: e.Node, Position: e.Position(), Partition: e.Minority}
+		served := map[string]servedMinority{e.Node: {partition: e.Minority, since: now, final: &final}}
+		maps.Copy(served, w.served)
+		w.served = served
 	}
 	return w
 }
@@ -117,6 +125,9 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 		s := w.served[a.Node]
 		if s.final != nil && a.Partition != nil && a.Partition.ServedAt.After(s.partition.ServedAt) {
 			s.final = nil // it has served again
+		}
+		if s.final != nil && b.waitsForMinority(a) { // the wait for an operator does not count
+			s.since = s.since.Add(now.Sub(w.last))
 		}
 		s.partition, s.since = a.Partition, cmp.Or(s.since, now)
 		if a.Serving {
