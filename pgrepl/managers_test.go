@@ -6,7 +6,9 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -21,7 +23,8 @@ func TestHeldLoginEnds(t *testing.T) {
 	ctx := ctxOf(t)
 	ca := pgtest.NewCA(t)
 	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	hold := func(name string) (login func() error) {
+	var changing sync.RWMutex // while who may log in changes
+	hold := func(name, options string) (login func() error) {
 		file := filepath.Join(t.TempDir(), "pair.pem")
 		must(t, os.WriteFile(file, ca.Issue(t, name, "127.10.2.12", "postgres"), 0o600))
 		conf, err := pgx.ParseConfig(fmt.Sprintf("host=%s port=%d sslmode=require sslcert=%s sslkey=%[3]s dbname=postgres user=%s",
@@ -34,16 +37,44 @@ func TestHeldLoginEnds(t *testing.T) {
 		must(t, err)
 		must(t, later.Close(ctx))
 		conf.DialFunc = func(context.Context, string, string) (net.Conn, error) { return held, nil }
-		return func() error { _, err := pgx.ConnectConfig(ctx, conf); return err }
+		conf.RuntimeParams["options"] = options
+		return func() error {
+			c, err := pgx.ConnectConfig(ctx, conf)
+			if err == nil {
+				changing.RLock()
+				defer changing.RUnlock()
+				_, err = c.Exec(ctx, "select pg_sleep(1)") // time for a signal to arrive
+			}
+			return err
+		}
 	}
 
-	login := hold("node-c")
+	login := hold("node-c", "")
 	must(t, a.Access.AllowManagers(ctx, []string{"node-a", "node-b"}))
 	if login() == nil {
 		t.Error("a removed manager has logged in")
 	}
 
-	login = hold("node-b")
+	// A client can also stall after its authentication, unless the reload comes later and wakes it.
+	var logins []func() error
+	for range 12 {
+		logins = append(logins, hold("node-b", "-c post_auth_delay=4"))
+	}
+	var all sync.WaitGroup
+	changing.Lock()
+	for i, login := range logins {
+		all.Go(func() {
+			time.Sleep(time.Duration(i) * 2 * time.Millisecond)
+			if login() == nil {
+				t.Error("a removed manager has finished a stalled login")
+			}
+		})
+	}
+	must(t, a.Access.AllowManagers(ctx, []string{"node-a"}))
+	changing.Unlock()
+	all.Wait()
+
+	login = hold("node-a", "")
 	next := pgtest.NewCA(t)
 	must(t, a.Access.InstallCertificates(ctx, next.PEM(), next.Issue(t, "node-a", "127.10.2.11", "postgres")))
 	must(t, a.Access.Reauthenticate(ctx))

@@ -47,19 +47,24 @@ func (a *Access) reloadForLogins(ctx context.Context) error {
 	if err := a.settings.reloadAll(ctx); err != nil {
 		return err
 	}
-	titles, began := a.data.children(), time.Now()
-	pending := slices.Collect(maps.Keys(titles))
+	pending, began := slices.Collect(maps.Keys(a.data.children())), time.Now()
 	err := wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
 		err := a.sessions.row(ctx, `select array(select unnest($1::int[]) except select pid from pg_stat_activity
 			where usename is not null or backend_type not in ('client backend', 'walsender'))`, []any{pending}, &pending)
 		pending = slices.DeleteFunc(pending, func(pid int) bool { return !a.data.isOurs(pid) })
 		return len(pending) == 0 || time.Since(began) > loginTime, err
 	})
-	for _, pid := range pending {
-		// A process with a title is no backend, or has its client's request already.
-		if err == nil && !strings.HasPrefix(titles[pid], "postgres: ") {
+	for pid, title := range a.data.children() {
+		if err == nil && slices.Contains(pending, pid) && mayBeMemberLogin(title) {
 			err = a.data.terminate(pid)
 		}
 	}
 	return err
+}
+
+// mayBeMemberLogin reports whether a child of the postmaster may log in with a role of the cluster.
+// A backend gets its title when the client has named the role.
+func mayBeMemberLogin(title string) bool {
+	words := strings.Fields(title)
+	return !strings.HasPrefix(title, "postgres: ") || slices.Contains(words, ReplicaRole) || slices.Contains(words, DrillRole)
 }

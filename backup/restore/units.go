@@ -29,7 +29,10 @@ func (j *job) reloadUnits(ctx context.Context) error {
 	}
 	slices.Sort(units)
 	for _, unit := range slices.Compact(units) {
-		if err := configsync.Load(ctx, j.Units(), unit, j.Config.Etc); err != nil && !errors.Is(err, services.ErrUnknownUnit) {
+		try, cancel := context.WithTimeout(ctx, stopTimeout)
+		err := configsync.Load(try, j.Units(), unit, j.Config.Etc)
+		cancel()
+		if err != nil && !errors.Is(err, services.ErrUnknownUnit) {
 			j.Show.Note(fmt.Sprintf("warning: %s may still use the former configuration; reload or restart it: %v", unit, err))
 		}
 	}

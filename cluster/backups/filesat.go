@@ -175,6 +175,7 @@ type content struct {
 	isLater           bool      // writtenBy is after the time
 	hadArrived        bool      // it came between the listing before and the time
 	byCtime           bool      // a ctime shows that, not only an mtime
+	mayHaveMoved      bool      // it may have had another name at the time
 	gone              bool      // a node had replaced it by the time
 	replacedLater     time.Time // when a node first replaced it after the time; zero: none did
 }
@@ -206,7 +207,8 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 	for _, f := range after.Files {
 		c := note(f)
 		c.inAfter = true
-		c.hadArrived = isBetween(arrived(f)) && !mayHaveMoved(at, f.Path, later)
+		c.hadArrived = isBetween(arrived(f))
+		c.mayHaveMoved = !c.inBefore && mayHaveMoved(at, f.Path, later)
 		c.byCtime = c.hadArrived && !f.Changed.IsZero()
 		if !f.Changed.IsZero() && !f.Changed.After(at) {
 			c.Mode, c.Owner = f.Mode, f.Owner
@@ -292,7 +294,7 @@ func isCertain(chosen *content, all []*content) bool {
 	if chosen.isLater && !chosen.Changed.IsZero() { // the backup before may have read it after the time
 		return false
 	}
-	return !slices.ContainsFunc(all, func(c *content) bool {
+	return !chosen.mayHaveMoved && !slices.ContainsFunc(all, func(c *content) bool {
 		spansTheTime := (c.inBefore || c.hadArrived) && c.isSeenLater() && !c.gone
 		return spansTheTime != (c == chosen)
 	})

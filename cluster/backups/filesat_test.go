@@ -111,8 +111,8 @@ func TestFilesAt(t *testing.T) {
 			nil, "/f@25 /f/d@15 /f/d/a@15 ? /f/d/a"},
 		"its directory only grew": {nil, files{changed(file("/f/", 15, 0), 15), changed(file("/f/d/", 25, 0), 25), changed(file("/f/d/a", 15, 0), 15)},
 			nil, "/f@15 /f/d@25 /f/d/a@15"},
-		"its directory was swapped": {files{file("/f/d/a", 1, 0)}, files{changed(file("/f/", 25, 0), 25), changed(file("/f/d/", 15, 0), 25), changed(file("/f/d/a", 15, 0), 15)},
-			files{file("/f/d/a", 1, 25)}, "/f@25 /f/d@15 /f/d/a@1"},
+		"swapped, or a late standby": {files{file("/f/d/a", 1, 0)}, files{changed(file("/f/", 25, 0), 25), changed(file("/f/d/", 15, 0), 25), changed(file("/f/d/a", 15, 0), 15)},
+			files{file("/f/d/a", 1, 25)}, "/f@25 /f/d@15 /f/d/a@15 ? /f/d/a"},
 
 		"configuration from later":    {nil, files{file("/etc/a", 25, 0)}, nil, "? /etc/a"},
 		"in a directory that changed": {nil, files{file("/d/", 25, 0), file("/d/a", 15, 0)}, nil, "/d@25 /d/a@15"},

@@ -25,8 +25,11 @@ func (b Ballot) holdsAllCommits(nodes []string) bool {
 // elected. It is then enough by itself, like that node.
 func (b Ballot) hasElectedMinority(a Answer) bool {
 	e := b.View.Elected
-	end := e.Position()
-	return e.Minority != nil && b.isNewlyElected(e.Node) && a.History.Contains(a.Position.Timeline, end) && laterFirst(a.Position, end) <= 0
+	return e.Minority != nil && b.isNewlyElected(e.Node) && a.hasWALUpTo(e.Position())
+}
+
+func (a Answer) hasWALUpTo(p wal.Position) bool {
+	return a.History.Contains(a.Position.Timeline, p) && laterFirst(a.Position, p) <= 0
 }
 
 // allMissedFloor reports whether none of the nodes has followed the cluster up to the floor. If
@@ -42,8 +45,7 @@ func (b Ballot) allMissedFloor(nodes []string) bool {
 // had. Its history counts too: a node may not have forgotten a minority that the cluster has kept.
 func (b Ballot) forkedBelowFloor(a Answer) bool {
 	floor := b.View.Sync.Floor
-	hasFloor := a.History.Contains(a.Position.Timeline, floor) && laterFirst(a.Position, floor) <= 0
-	return a.Partition != nil && b.View.SyncMode() != cluster.Async && laterFirst(a.Partition.Fork, floor) > 0 && !hasFloor
+	return a.Partition != nil && b.View.SyncMode() != cluster.Async && laterFirst(a.Partition.Fork, floor) > 0 && !a.hasWALUpTo(floor)
 }
 
 // isNewlyElected reports whether a node has won the last election, and has published no sync set

@@ -156,7 +156,7 @@ func (b Ballot) needs(a Answer) bool {
 	}
 	replaces := func(o Answer) bool {
 		ready := cmp.Or(invalidReason(b, o), ineligibleReason(b, o)) == "" && !slices.Contains(b.Avoid, o.Node)
-		return o.Node != a.Node && ready && o.Position.Timeline == a.Position.Timeline && o.Position.LSN >= a.Position.LSN
+		return o.Node != a.Node && ready && o.hasWALUpTo(a.Position)
 	}
 	return a.mayHaveWrites() && !slices.ContainsFunc(b.Answers, replaces)
 }
@@ -165,7 +165,7 @@ func (b Ballot) needs(a Answer) bool {
 // whatever the minority's node a will answer. With heal most-recent, the majority must have
 // acknowledged commits for as long as that minority is known to have had a primary.
 func (b Ballot) losesAnyway(a Answer) bool {
-	b.Answers = clearRejoined(b)
+	b.Answers = clearRejoined(b.withoutLaterTimelines())
 	tip, found := survivingTip(b)
 	switch {
 	case !found || tip.Partition != nil:

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // stillServing returns afterPartition while c has no final answer. c last saved that it is served
@@ -192,6 +193,22 @@ func TestSuspects(t *testing.T) {
 		c.elector.Node = "b"
 		if got := (Wait{}).Suspects(noon, b.View, c.elector); got != c.want {
 			t.Errorf("%s: suspects a minority: %t, want %t", name, got, c.want)
+		}
+	}
+}
+
+// A minority's node has won, was promoted, and has died. b has followed it onto the new timeline.
+func TestNoWaitForAMinorityThatAStandbyReplaces(t *testing.T) {
+	history := wal.History{{Timeline: 2, LSN: 100}, {Timeline: 48, LSN: 300}}
+	lost := Answer{Node: "c", Position: wal.Position(history[1])}
+	for lsn, want := range map[wal.LSN]bool{299: true, 300: false} {
+		b := healthyTrio()
+		standby := b.Answers[0]
+		standby.Node, standby.Position = "b", wal.Position{Timeline: 49, LSN: 310}
+		standby.History = wal.History{history[0], {Timeline: 48, LSN: lsn}}
+		b.Answers = []Answer{standby}
+		if got := b.needs(lost); got != want {
+			t.Errorf("b has left the minority's timeline at %d: needs is %t, want %t", lsn, got, want)
 		}
 	}
 }
