@@ -48,6 +48,21 @@ func TestStandbyRefusesSnapshot(t *testing.T) {
 	}
 }
 
+// Such a snapshot would copy itself until the disk is full.
+func TestNoSnapshotIntoASyncedFolder(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	folder, link := filepath.Join(h.Layout.Root, "data"), filepath.Join(t.TempDir(), "link")
+	h.Config.Files = []config.Folder{{Path: folder}}
+	must(t, errors.Join(os.Mkdir(folder, 0o755), os.Symlink(folder, link)))
+	for _, dir := range []string{folder, link} {
+		_, err := h.CreateSnapshot(t.Context(), filepath.Join(dir, "snapshot.zip"))
+		if err == nil || !strings.Contains(err.Error(), "would contain itself") {
+			t.Errorf("in %s: got %v, want a refusal", dir, err)
+		}
+	}
+}
+
 // Without file-sync, nobody knows whether the folder is mounted and complete.
 func TestSnapshotNeedsFileSync(t *testing.T) {
 	t.Parallel()

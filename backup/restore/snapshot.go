@@ -80,14 +80,14 @@ func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error
 	if err != nil {
 		return Manifest{}, err
 	}
+	if err := h.checkSnapshotPath(file); err != nil {
+		return Manifest{}, err
+	}
 	pg, err := h.postgres()
 	if err != nil {
 		return Manifest{}, err
 	}
 	defer pg.Close()
-	if exists(file) {
-		return Manifest{}, fmt.Errorf("%s exists; choose another name", file)
-	}
 	out, err := os.CreateTemp(filepath.Dir(file), filepath.Base(file)+".part-")
 	if err != nil {
 		return Manifest{}, err
@@ -122,6 +122,25 @@ func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error
 		return Manifest{}, err
 	}
 	return w.Manifest, os.Rename(out.Name(), file)
+}
+
+// checkSnapshotPath fails if the file exists, or is in a directory that a snapshot copies.
+func (h *Host) checkSnapshotPath(file string) error {
+	if exists(file) {
+		return fmt.Errorf("%s exists; choose another name", file)
+	}
+	roots, err := backup.RootsOf(h.Host)
+	if err != nil {
+		return err
+	}
+	dir, err := filepath.Abs(filepath.Dir(file))
+	if err == nil {
+		dir, err = filepath.EvalSymlinks(dir)
+	}
+	if err == nil && roots.Covers(h.Layout.FilePath(dir), true) {
+		return fmt.Errorf("%s is replicated, so a snapshot there would contain itself; choose another directory, such as /var/tmp", dir)
+	}
+	return err
 }
 
 // activeEpoch returns the epoch in which this node is active, or 0 on a host without a cluster. It
