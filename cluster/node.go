@@ -164,12 +164,19 @@ type Assignment struct {
 	Past wal.History `json:"past,omitempty"`
 	// Stalled lists the earlier winners that did not become active, since a node last was.
 	Stalled []string `json:"stalled,omitempty"`
-	// Minority is set if the elected node has won with the database of that minority partition.
-	Minority *Partition `json:"minority,omitempty"`
+	// Minority is set if the elected node has the database of a minority partition.
+	Minority *KeptMinority `json:"minority,omitempty"`
 	// GivenUp lists the nodes whose minority's database this election has given up, because they did
 	// not take over or an operator chose another node. The active node refuses their claims, unless
 	// they have served since.
 	GivenUp []string `json:"given_up,omitempty"`
+}
+
+// KeptMinority is a minority's database that an election has chosen.
+type KeptMinority struct {
+	Node      string       `json:"node"` // the node that has won with it
+	Position  wal.Position `json:"position"`
+	Partition Partition    `json:"partition"`
 }
 
 // Position returns where the elected node's WAL ended, or zero if that is unknown.

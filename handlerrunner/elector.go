@@ -170,7 +170,7 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 			From: b.View.Elected.Node, Winner: out.Winner, Rejected: out.Rejected, Answers: b.Answers, Silent: silent,
 			Detected: began, AskedMs: asked.Milliseconds(),
 		})
-		if out.Minority != nil && b.Target == "" { // a hand-over records its own reason
+		if out.Minority != nil && out.Minority.Node == out.Winner && b.Target == "" { // a hand-over records its own reason
 			e.Journal.Write(cluster.EventHeal, b.Epoch, fmt.Sprintf("%s; the option heal is %s", out.Reason, b.View.Options("").Get("heal")), nil)
 		}
 	}

@@ -51,11 +51,15 @@ func (a *Access) reloadForLogins(ctx context.Context) error {
 	err := wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
 		err := a.sessions.row(ctx, `select array(select unnest($1::int[]) except select pid from pg_stat_activity
 			where usename is not null or backend_type not in ('client backend', 'walsender'))`, []any{pending}, &pending)
-		pending = slices.DeleteFunc(pending, func(pid int) bool { return !a.data.isOurs(pid) })
+		titles := a.data.children()
+		pending = slices.DeleteFunc(pending, func(pid int) bool {
+			title, runs := titles[pid]
+			return !runs || !mayBeMemberLogin(title)
+		})
 		return len(pending) == 0 || time.Since(began) > loginTime, err
 	})
-	for pid, title := range a.data.children() {
-		if err == nil && slices.Contains(pending, pid) && mayBeMemberLogin(title) {
+	for _, pid := range pending {
+		if err == nil {
 			err = a.data.terminate(pid)
 		}
 	}

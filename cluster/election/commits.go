@@ -18,14 +18,23 @@ func (b Ballot) holdsAllCommits(nodes []string) bool {
 		}
 	}
 	return b.View.Sync.Enough(nodes) && !b.allMissedFloor(nodes) || slices.ContainsFunc(nodes, b.isNewlyElected) ||
-		slices.ContainsFunc(b.Answers, func(a Answer) bool { return slices.Contains(nodes, a.Node) && b.hasElectedMinority(a) })
+		slices.ContainsFunc(b.Answers, func(a Answer) bool { return slices.Contains(nodes, a.Node) && b.hasKeptMinority(a) })
 }
 
-// hasElectedMinority reports whether a node has all the WAL with which a minority's node is newly
-// elected. It is then enough by itself, like that node.
-func (b Ballot) hasElectedMinority(a Answer) bool {
-	e := b.View.Elected
-	return e.Minority != nil && b.isNewlyElected(e.Node) && a.hasWALUpTo(e.Position())
+// keptMinority returns the minority's database that has won since a node was last active, or nil.
+func keptMinority(v cluster.View) *cluster.KeptMinority {
+	if v.Elected.Epoch > v.Sync.Epoch {
+		return v.Elected.Minority
+	}
+	return nil
+}
+
+// hasKeptMinority reports whether a node has all the WAL of keptMinority. It is then enough by
+// itself, like the node that has won with it. A standby forgets the minority when it follows that
+// node, so only its WAL can tell.
+func (b Ballot) hasKeptMinority(a Answer) bool {
+	kept := keptMinority(b.View)
+	return kept != nil && a.hasWALUpTo(kept.Position)
 }
 
 func (a Answer) hasWALUpTo(p wal.Position) bool {
@@ -86,7 +95,7 @@ func (b Ballot) lag(a Answer, valid []Answer) int64 {
 // published. That does not apply if a later election or a restore has chosen another history.
 func (b Ballot) publishedLag(a Answer) int64 {
 	set, has := b.View.Sync, a.Position.LSN
-	if a.Node == set.Active || b.isNewlyElected(a.Node) || a.PromotedIn > set.Epoch || b.View.IsUndone(set.Floor.Timeline) {
+	if a.Node == set.Active || b.isNewlyElected(a.Node) || b.hasKeptMinority(a) || a.PromotedIn > set.Epoch || b.View.IsUndone(set.Floor.Timeline) {
 		return 0
 	}
 	// Its WAL beyond a fork is not that node's.

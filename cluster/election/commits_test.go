@@ -91,7 +91,7 @@ func TestFollowerOfALostMinority(t *testing.T) {
 		b := healthyTrio()
 		b.View.Sync = cluster.SyncSet{Epoch: 4, Active: "a", Members: []string{"b", "c"}, K: 1, Floor: wal.Position(fork)}
 		b.View.Elected = cluster.Assignment{Node: "c", Epoch: b.Epoch - 1, MaxTimeline: 48,
-			Past: wal.History{fork, {Timeline: 48, LSN: 300}}, Minority: &cluster.Partition{Active: "c", Fork: wal.Position(fork)}}
+			Minority: &cluster.KeptMinority{Node: "c", Position: wal.Position{Timeline: 48, LSN: 300}}}
 		former, follower := b.Answers[0], b.Answers[0]
 		former.Node, former.Position, former.History = "a", wal.Position{Timeline: 2, LSN: 110}, nil
 		follower.Node, follower.Position, follower.History = "b", wal.Position{Timeline: 48, LSN: received}, wal.History{fork}

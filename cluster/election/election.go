@@ -81,8 +81,8 @@ type Outcome struct {
 	Majority string `json:"-"` // a node that answered from the majority; see ElectInMinority
 
 	// See cluster.Assignment for these.
-	Minority *cluster.Partition `json:"-"`
-	GivenUp  []string           `json:"-"`
+	Minority *cluster.KeptMinority `json:"-"`
+	GivenUp  []string              `json:"-"`
 
 	// CatchUpNode would win if it had the WAL of CatchUpSource, which is not eligible itself.
 	CatchUpNode, CatchUpSource string `json:"-"`
@@ -122,11 +122,6 @@ func Elect(b Ballot) Outcome {
 	out := choose(b)
 	if rest := b.withoutUnpublished().withoutLaterTimelines(); out.Winner == "" && len(rest.Answers) < len(b.Answers) {
 		if retry := choose(rest); retry.Winner != "" {
-			return retry
-		}
-	}
-	if out.Winner == "" {
-		if retry := electWithout(b, b.minoritiesWithNoFailover()); retry.Winner != "" {
 			return retry
 		}
 	}
@@ -172,11 +167,13 @@ func (b Ballot) withoutUnpublished() Ballot {
 // withoutLaterTimelines drops the answers from a timeline that is later than the last active
 // node's, although they name neither a promotion nor a minority. No commit was acknowledged there
 // for the cluster. Either somebody has called pg_promote, or the node has begun to follow a
-// minority's node that won an election and was then lost.
+// minority's node that won an election and was then lost. It keeps a node that can replace that
+// one.
 func (b Ballot) withoutLaterTimelines() Ballot {
 	known := b.View.Sync.Floor.Timeline
 	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
-		return known > 0 && a.Position.Timeline > known && a.PromotedIn == 0 && a.Partition == nil && !a.Serving
+		replaces := b.hasKeptMinority(a) && !b.View.Options(a.Node).Bool("no_failover")
+		return known > 0 && a.Position.Timeline > known && a.PromotedIn == 0 && a.Partition == nil && !a.Serving && !replaces
 	})
 	return b
 }
@@ -245,7 +242,11 @@ func chooseFurthest(b Ballot) Outcome {
 		v.reject(a.Node, lossReason(b, best, a))
 	}
 	out := Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead, at %s", best.Node, best.Position), Rejected: v.rejected}
-	if out.Minority = best.Partition; out.Minority != nil {
+	if b.hasKeptMinority(best) {
+		out.Minority = b.View.Elected.Minority
+	}
+	if best.Partition != nil {
+		out.Minority = &cluster.KeptMinority{Node: best.Node, Position: best.Position, Partition: *best.Partition}
 		out.Reason = fmt.Sprintf("%s has the database of a minority partition, which is kept, at %s", best.Node, best.Position)
 	}
 	return out

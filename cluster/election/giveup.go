@@ -55,16 +55,10 @@ func (a Answer) atFork() Answer {
 	}
 }
 
-// minoritiesWithNoFailover returns the nodes that have a minority's database, and must never be
-// active with it.
-func (b Ballot) minoritiesWithNoFailover() []string {
-	return slices.DeleteFunc(b.minoritiesBesides(""), func(node string) bool { return !b.View.Options(node).Bool("no_failover") })
-}
-
 // minoritiesBesides returns the other nodes that have given a final answer with a minority's
 // database.
 func (b Ballot) minoritiesBesides(node string) (nodes []string) {
-	for _, a := range clearRejoined(b) {
+	for _, a := range b.Answers {
 		if a.Partition != nil && !a.Serving && a.Node != node {
 			nodes = append(nodes, a.Node)
 		}

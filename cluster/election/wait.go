@@ -81,6 +81,8 @@ func (w Wait) ForSilent(now time.Time, v cluster.View, node string) Answer {
 //   - It stays for LongWait if its node has served a minority whose database may be kept.
 //   - For as long, a node with a minority's WAL is elected again if it has failed to take over.
 //   - If it keeps failing, its database is then given up.
+//   - So is that of a node with no_failover: at once if it has served the minority itself, and
+//     otherwise after LongWait, in which the node that did may return.
 func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 	w = w.continued(now, b.View).record(now, b)
 	final := b
@@ -92,6 +94,12 @@ func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 	for _, node := range b.Avoid {
 		if s := w.served[node]; s.lastTry.Sub(s.firstTry) > minTried && now.Sub(s.since) > LongWait {
 			b.GiveUp = append(b.GiveUp, node)
+		}
+	}
+	for _, a := range final.Answers {
+		s, served := w.served[a.Node]
+		if served && b.View.Options(a.Node).Bool("no_failover") && (s.partition.Active == a.Node || now.Sub(s.since) > LongWait) {
+			b.GiveUp = append(b.GiveUp, a.Node)
 		}
 	}
 	b.Avoid = slices.DeleteFunc(slices.Clone(b.Avoid), isAwaited)
@@ -107,10 +115,9 @@ func (w Wait) continued(now time.Time, v cluster.View) Wait {
 	if w.epoch != v.Sync.Epoch || now.Sub(w.last) > maxPause {
 		w = Wait{epoch: v.Sync.Epoch, last: now}
 	}
-	e := v.Elected
-	if _, known := w.served[e.Node]; !known && e.Minority != nil && e.Epoch > v.Sync.Epoch {
-		final := Answer{Node: e.Node, Position: e.Position(), Partition: e.Minority}
-		served := map[string]servedMinority{e.Node: {partition: e.Minority, since: now, final: &final}}
+	if kept := keptMinority(v); kept != nil {
+		final := Answer{Node: kept.Node, Position: kept.Position, Partition: &kept.Partition}
+		served := map[string]servedMinority{kept.Node: {partition: final.Partition, since: now, final: &final}}
 		maps.Copy(served, w.served)
 		w.served = served
 	}
@@ -165,10 +172,10 @@ func (b Ballot) needs(a Answer) bool {
 // whatever the minority's node a will answer. With heal most-recent, the majority must have
 // acknowledged commits for as long as that minority is known to have had a primary.
 func (b Ballot) losesAnyway(a Answer) bool {
-	b.Answers = clearRejoined(b.withoutLaterTimelines())
+	b.Answers = clearRejoined(b)
 	tip, found := survivingTip(b)
 	switch {
-	case !found || tip.Partition != nil:
+	case !found || tip.Partition != nil || keptMinority(b.View) != nil:
 		return false
 	case b.View.IsUndone(a.Partition.Fork.Timeline):
 		return true

@@ -212,3 +212,19 @@ func TestNoWaitForAMinorityThatAStandbyReplaces(t *testing.T) {
 		}
 	}
 }
+
+// Only c has the minority's database, and it has no_failover set.
+func TestAMinorityThatMustNotBeActiveIsGivenUp(t *testing.T) {
+	for servedBy, want := range map[string]time.Duration{"c": 0, "d": LongWait + time.Second} {
+		waited, _ := waitedFor(Wait{}, noon, func(Wait, time.Time) Ballot {
+			b := stillServing()
+			setOption(b, "c", "no_failover", "true")
+			b.Answers[1] = minorityAnswer("c", 300)
+			b.Answers[1].LastWrite, b.Answers[1].Partition.Active = written(60), servedBy
+			return b
+		})
+		if waited != want {
+			t.Errorf("served by %s: waited %s, want %s", servedBy, waited, want)
+		}
+	}
+}
