@@ -113,7 +113,9 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 		if o.view.Paused() {
 			fmt.Fprintln(w, "\nThe cluster is paused: automatic failover is off.")
 		}
-		if m := o.view.Maintenance(); m != nil {
+		if r := o.view.Restore(); r != nil {
+			fmt.Fprintf(w, "\nNote: %s.\n", r)
+		} else if m := o.view.Maintenance(); m != nil {
 			fmt.Fprintf(w, "\nNote: %s; 'understudy cluster maintenance off' ends it.\n", m)
 		}
 	})

@@ -28,6 +28,7 @@ type clusterStatus struct {
 	Nodes    []nodeRow       `json:"nodes"`
 
 	Maintenance       *cluster.Maintenance `json:"maintenance,omitempty"`
+	Restore           *cluster.Restore     `json:"restore,omitempty"`
 	Services          string               `json:"services,omitempty"` // where the application fails
 	DifferentPrograms []string             `json:"different_programs,omitempty"`
 
@@ -68,7 +69,7 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 		}
 	}
 	s.Maintenance, s.Services, s.DifferentPrograms = view.Maintenance(), servicesSummary(o.rows, s.Active), differentPrograms(o.rows)
-	s.Address = o.address()
+	s.Address, s.Restore = o.address(), view.Restore()
 	if err := show(c, s, func(w io.Writer) { printStatus(w, s) }); err != nil {
 		return err
 	}
@@ -83,7 +84,9 @@ func printStatus(w io.Writer, s clusterStatus) {
 	if s.Paused != nil {
 		fmt.Fprintf(w, "paused    since %s, on %s: automatic failover is off; 'understudy cluster resume' ends it\n", s.Paused.At.Local().Format(time.DateTime), s.Paused.By)
 	}
-	if m := s.Maintenance; m != nil {
+	if r := s.Restore; r != nil {
+		fmt.Fprintf(w, "services  %s; if no command runs there, continue with 'understudy restore --yes'\n", r)
+	} else if m := s.Maintenance; m != nil {
 		fmt.Fprintf(w, "services  %s since %s, by %s; 'understudy cluster maintenance off' ends it\n", m, m.At.Local().Format(time.DateTime), m.By)
 	}
 	if s.Services != "" {

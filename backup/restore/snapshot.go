@@ -207,8 +207,10 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 			} else if err != nil {
 				return err
 			}
+			stop := context.AfterFunc(ctx, func() { _ = data.Close() }) // ends the copy of a large file
 			err = w.add(entryOf(f), func(to io.Writer) (err error) { f.Size, err = io.Copy(to, data); return err })
-			if err := errors.Join(err, data.Close(), ctx.Err()); err != nil {
+			stop()
+			if err := cmp.Or(ctx.Err(), errors.Join(err, data.Close())); err != nil {
 				return err
 			}
 		}
