@@ -76,6 +76,9 @@ func (p *fakePG) LastCommit(ctx context.Context, after wal.LSN) (election.LastWr
 	for i := fork - 1; i >= 0 && !last.At.IsZero() && last.Before.IsZero(); i-- {
 		last.Before = p.h.w.madeAt[p.wal[i]]
 	}
+	if p.recycled {
+		last.Recycled, last.First = true, time.Time{}
+	}
 	return last, nil
 }
 

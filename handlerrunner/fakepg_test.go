@@ -47,6 +47,7 @@ type fakePG struct {
 	quorums
 	collations string  // which of them differ
 	keptFrom   wal.LSN // row changes before it are released
+	recycled   bool    // it no longer has the WAL of a minority's fork
 
 	h        *host
 	wal      []int

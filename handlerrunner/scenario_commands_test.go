@@ -156,6 +156,7 @@ var slowCommands = map[string]func(*world, *host, []string) error{
 // quickCommands are the commands that finish at once, under the world's lock.
 var quickCommands = map[string]func(*world, *host, []string) error{
 	"kill":          func(_ *world, h *host, _ []string) error { h.cutPower(); return nil },
+	"recycle":       func(_ *world, h *host, _ []string) error { h.pg.recycled = true; return nil },
 	"kill-at":       func(_ *world, h *host, args []string) error { h.dieAt = args[0]; return nil },
 	"kill-postgres": func(_ *world, h *host, _ []string) error { h.pg.stop(false); return nil },
 	"crash-in-batch": func(_ *world, h *host, _ []string) error { // a power cut; see awaitsSnapshot

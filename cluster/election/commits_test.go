@@ -83,20 +83,25 @@ func TestMinorityThatMissedThePromotion(t *testing.T) {
 	}
 }
 
-// c has won with a minority's database, and has died. b had begun to follow it. a was active
-// before.
+// afterLostMinority returns an election after c has won with a minority's database, and has died.
+// b had begun to follow it. a was active before.
+func afterLostMinority(received wal.LSN) Ballot {
+	fork := wal.Fork{Timeline: 2, LSN: 100}
+	b := healthyTrio()
+	b.View.Sync = cluster.SyncSet{Epoch: 4, Active: "a", Members: []string{"b", "c"}, K: 1, Floor: wal.Position(fork)}
+	b.View.Elected = cluster.Assignment{Node: "c", Epoch: b.Epoch - 1, MaxTimeline: 48, Minority: &cluster.KeptMinority{
+		Node: "c", Position: wal.Position{Timeline: 48, LSN: 300}, Partition: cluster.Partition{Active: "c", Fork: wal.Position(fork)},
+	}}
+	former, follower := b.Answers[0], b.Answers[0]
+	former.Node, former.Position, former.History = "a", wal.Position{Timeline: 2, LSN: 110}, nil
+	follower.Node, follower.Position, follower.History = "b", wal.Position{Timeline: 48, LSN: received}, wal.History{fork}
+	b.Answers = []Answer{former, follower}
+	return b
+}
+
 func TestFollowerOfALostMinority(t *testing.T) {
 	for received, winner := range map[wal.LSN]string{299: "a", 300: "b"} {
-		fork := wal.Fork{Timeline: 2, LSN: 100}
-		b := healthyTrio()
-		b.View.Sync = cluster.SyncSet{Epoch: 4, Active: "a", Members: []string{"b", "c"}, K: 1, Floor: wal.Position(fork)}
-		b.View.Elected = cluster.Assignment{Node: "c", Epoch: b.Epoch - 1, MaxTimeline: 48,
-			Minority: &cluster.KeptMinority{Node: "c", Position: wal.Position{Timeline: 48, LSN: 300}}}
-		former, follower := b.Answers[0], b.Answers[0]
-		former.Node, former.Position, former.History = "a", wal.Position{Timeline: 2, LSN: 110}, nil
-		follower.Node, follower.Position, follower.History = "b", wal.Position{Timeline: 48, LSN: received}, wal.History{fork}
-		b.Answers = []Answer{former, follower}
-		if out := Elect(b); out.Winner != winner {
+		if out := Elect(afterLostMinority(received)); out.Winner != winner {
 			t.Errorf("b has received %d: got the winner %q, because %s; want %q", received, out.Winner, out.Explain(), winner)
 		}
 	}

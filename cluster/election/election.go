@@ -172,8 +172,7 @@ func (b Ballot) withoutUnpublished() Ballot {
 func (b Ballot) withoutLaterTimelines() Ballot {
 	known := b.View.Sync.Floor.Timeline
 	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
-		replaces := b.hasKeptMinority(a) && !b.View.Options(a.Node).Bool("no_failover")
-		return known > 0 && a.Position.Timeline > known && a.PromotedIn == 0 && a.Partition == nil && !a.Serving && !replaces
+		return known > 0 && a.Position.Timeline > known && a.PromotedIn == 0 && a.Partition == nil && !a.Serving && !b.hasKeptMinority(a)
 	})
 	return b
 }

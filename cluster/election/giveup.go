@@ -26,15 +26,18 @@ func electForced(b Ballot) Outcome {
 
 // electWithout holds an election in which the minorities' databases of some nodes are given up.
 // Such a node still counts for the sync set, as if its WAL ended at the fork: it has confirmed no
-// commit beyond that.
+// commit beyond that. One that has forgotten the minority may have, and does not count.
 func electWithout(b Ballot, nodes []string) Outcome {
 	if len(nodes) == 0 {
 		return Outcome{}
 	}
-	b.GiveUp, b.Answers = nil, slices.Clone(b.Answers)
-	for i, a := range b.Answers {
-		if slices.Contains(nodes, a.Node) && a.Partition != nil {
-			b.Answers[i] = a.atFork()
+	all := b.Answers
+	b.GiveUp, b.Answers = nil, nil
+	for _, a := range all {
+		if !slices.Contains(nodes, a.Node) {
+			b.Answers = append(b.Answers, a)
+		} else if a.Partition != nil {
+			b.Answers = append(b.Answers, a.atFork())
 		}
 	}
 	if slices.ContainsFunc(nodes, b.isNewlyElected) { // it was enough by itself only with that database

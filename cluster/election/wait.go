@@ -87,9 +87,9 @@ func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 	w = w.continued(now, b.View).record(now, b)
 	final := b
 	final.Answers = slices.DeleteFunc(slices.Clone(b.Answers), Answer.serving)
-	isAwaited := func(node string) bool {
+	isAwaited := func(node string, avoid []string) bool {
 		s, served := w.served[node]
-		return served && now.Sub(s.since) <= LongWait && (s.final == nil || final.needs(*s.final))
+		return served && now.Sub(s.since) <= LongWait && (s.final == nil || final.needs(*s.final, avoid))
 	}
 	for _, node := range b.Avoid {
 		if s := w.served[node]; s.lastTry.Sub(s.firstTry) > minTried && now.Sub(s.since) > LongWait {
@@ -102,9 +102,9 @@ func (w Wait) Apply(now time.Time, b Ballot) (Ballot, Wait) {
 			b.GiveUp = append(b.GiveUp, a.Node)
 		}
 	}
-	b.Avoid = slices.DeleteFunc(slices.Clone(b.Avoid), isAwaited)
+	b.Avoid = slices.DeleteFunc(slices.Clone(b.Avoid), func(node string) bool { return isAwaited(node, final.Avoid) })
 	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
-		return a.Serving && now.Sub(w.since) > ShortWait && (!isAwaited(a.Node) || final.losesAnyway(a))
+		return a.Serving && now.Sub(w.since) > ShortWait && (!isAwaited(a.Node, nil) || final.losesAnyway(a))
 	})
 	return b, w
 }
@@ -129,11 +129,13 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 	next := Wait{epoch: w.epoch, last: now, served: map[string]servedMinority{}}
 	maps.Copy(next.served, w.served)
 	for _, a := range clearRejoined(b) {
+		a.Partition = cmp.Or(a.Partition, b.forgottenPartition(a))
 		s := w.served[a.Node]
 		if s.final != nil && a.Partition != nil && a.Partition.ServedAt.After(s.partition.ServedAt) {
 			s.final = nil // it has served again
 		}
-		if s.final != nil && b.waitsForMinority(a) { // the wait for an operator does not count
+		mayBeMended := b.waitsForMinority(a) && !b.View.Options(a.Node).Bool("no_failover")
+		if s.final != nil && mayBeMended { // the wait for an operator does not count
 			s.since = s.since.Add(now.Sub(w.last))
 		}
 		s.partition, s.since = a.Partition, cmp.Or(s.since, now)
@@ -155,14 +157,22 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 	return next
 }
 
+// forgottenPartition returns the partition of keptMinority if a node has that database, or nil.
+func (b Ballot) forgottenPartition(a Answer) *cluster.Partition {
+	if kept := keptMinority(b.View); b.hasKeptMinority(a) && a.Position.Timeline > kept.Partition.Fork.Timeline {
+		return &kept.Partition
+	}
+	return nil
+}
+
 // needs reports whether a minority's node has writes that may be kept, and that no other ready node
-// in b has.
-func (b Ballot) needs(a Answer) bool {
-	if tip, found := survivingTip(b); found && tip.Partition == nil && a.isOutdatedBy(tip) {
+// in b has, apart from those to avoid.
+func (b Ballot) needs(a Answer, avoid []string) bool {
+	if tip, found := survivingTip(b); found && tip.Partition == nil && !b.hasKeptMinority(a) && a.isOutdatedBy(tip) {
 		return false
 	}
 	replaces := func(o Answer) bool {
-		ready := cmp.Or(invalidReason(b, o), ineligibleReason(b, o)) == "" && !slices.Contains(b.Avoid, o.Node)
+		ready := cmp.Or(invalidReason(b, o), ineligibleReason(b, o)) == "" && !slices.Contains(avoid, o.Node)
 		return o.Node != a.Node && ready && o.hasWALUpTo(a.Position)
 	}
 	return a.mayHaveWrites() && !slices.ContainsFunc(b.Answers, replaces)

@@ -207,7 +207,7 @@ func TestNoWaitForAMinorityThatAStandbyReplaces(t *testing.T) {
 		standby.Node, standby.Position = "b", wal.Position{Timeline: 49, LSN: 310}
 		standby.History = wal.History{history[0], {Timeline: 48, LSN: lsn}}
 		b.Answers = []Answer{standby}
-		if got := b.needs(lost); got != want {
+		if got := b.needs(lost, nil); got != want {
 			t.Errorf("b has left the minority's timeline at %d: needs is %t, want %t", lsn, got, want)
 		}
 	}
@@ -225,6 +225,20 @@ func TestAMinorityThatMustNotBeActiveIsGivenUp(t *testing.T) {
 		})
 		if waited != want {
 			t.Errorf("served by %s: waited %s, want %s", servedBy, waited, want)
+		}
+	}
+}
+
+// b has all the WAL of a lost minority's node, and never takes over.
+func TestAFollowerThatNeverTakesOverIsGivenUp(t *testing.T) {
+	var w Wait
+	for now, epoch := noon, cluster.Epoch(6); now.Sub(noon) <= LongWait+time.Second; now, epoch = now.Add(time.Second), epoch+1 {
+		b := afterLostMinority(300)
+		b.View.Elected.Node, b.View.Elected.Epoch = "b", epoch
+		b.Avoid = StalledWinners(b.View)
+		b, w = w.Apply(now, b)
+		if out := Elect(b); out.Winner == "" || (out.Winner == "a") != (now.Sub(noon) > LongWait) {
+			t.Fatalf("after %s: %+v", now.Sub(noon), out)
 		}
 	}
 }
