@@ -1,6 +1,7 @@
 package election
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -124,4 +125,33 @@ func (b Ballot) missedPromotion(a Answer) bool {
 	}
 	isEnough := a.Node == b.View.Sync.Active || b.isNewlyElected(a.Node)
 	return a.Partition.Fork.Timeline < promoted.Timeline && !a.History.Contains(a.Position.Timeline, promoted) && !isEnough
+}
+
+// withoutUnpublished drops the answers from a promotion that was aborted before it published its
+// sync set. No commit was acknowledged on such a timeline. The other nodes may have continued on
+// the old timeline, so that neither history contains the other.
+//
+// It keeps a minority that the election waits for. Its node may have served after that promotion,
+// and its commits wait for no sync set.
+func (b Ballot) withoutUnpublished() Ballot {
+	if b.View.SyncMode() != cluster.Async {
+		b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
+			a.Partition = cmp.Or(a.Partition, b.forgottenPartition(a))
+			return a.PromotedIn > b.View.Sync.Epoch && !b.waitsForMinority(a)
+		})
+	}
+	return b
+}
+
+// withoutLaterTimelines drops the answers from a timeline that is later than the last active
+// node's, although they name neither a promotion nor a minority. No commit was acknowledged there
+// for the cluster. Either somebody has called pg_promote, or the node has begun to follow a
+// minority's node that won an election and was then lost. It keeps a node that can replace that
+// one.
+func (b Ballot) withoutLaterTimelines() Ballot {
+	known := b.View.Sync.Floor.Timeline
+	b.Answers = slices.DeleteFunc(slices.Clone(b.Answers), func(a Answer) bool {
+		return known > 0 && a.Position.Timeline > known && a.PromotedIn == 0 && a.Partition == nil && !a.Serving && !b.hasKeptMinority(a)
+	})
+	return b
 }

@@ -129,7 +129,9 @@ func (w Wait) record(now time.Time, b Ballot) Wait {
 	next := Wait{epoch: w.epoch, last: now, served: map[string]servedMinority{}}
 	maps.Copy(next.served, w.served)
 	for _, a := range clearRejoined(b) {
-		a.Partition = cmp.Or(a.Partition, b.forgottenPartition(a))
+		if p := b.forgottenPartition(a); a.Partition == nil && p != nil {
+			a.Partition, a.Position = p, keptMinority(b.View).Position // a later timeline holds no commit
+		}
 		s := w.served[a.Node]
 		if s.final != nil && a.Partition != nil && a.Partition.ServedAt.After(s.partition.ServedAt) {
 			s.final = nil // it has served again

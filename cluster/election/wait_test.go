@@ -242,3 +242,29 @@ func TestAFollowerThatNeverTakesOverIsGivenUp(t *testing.T) {
 		}
 	}
 }
+
+// b has replaced a lost minority's node, and its promotion was aborted after it created a timeline.
+func TestAFollowerWhosePromotionWasAborted(t *testing.T) {
+	aborted := func() Ballot {
+		b := afterLostMinority(300)
+		b.View.Elected.Node, b.Avoid = "b", []string{"b"}
+		follower := &b.Answers[1]
+		follower.History = append(follower.History, wal.Fork(follower.Position))
+		follower.Position, follower.PromotedIn = wal.Position{Timeline: 49, LSN: 310}, b.View.Elected.Epoch
+		return b
+	}
+	full := aborted()
+	full.Answers[1].NotReady = "its disk is full"
+	if out := Elect(full); out.Winner != "" {
+		t.Errorf("with a full disk: %+v; want a wait for an operator", out)
+	}
+
+	back := aborted()
+	c := afterLostMinority(300).Answers[1]
+	c.Node, c.Partition, c.LastWrite = "c", &back.View.Elected.Minority.Partition, written(60)
+	back.Answers[0].LastWrite = written(0)
+	back.Answers = append(back.Answers, c)
+	if back, _ = (Wait{}).Apply(noon, back); Elect(back).Winner != "c" {
+		t.Errorf("when the minority's node is back: %+v; want it to win", Elect(back))
+	}
+}
