@@ -79,7 +79,7 @@ type Observation struct {
 	Overdue    Tri   // the elected node has not taken the lock in time
 
 	Running    Tri // PostgreSQL runs
-	Primary    Tri // it accepts writes
+	Primary    Tri // it accepts writes, or may do so until it is stopped
 	Complete   Tri // the data directory is a complete copy
 	Foreign    Tri // its system identifier is not the cluster's
 	Diverged   Tri // its WAL is not in the active node's history

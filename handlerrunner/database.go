@@ -33,6 +33,9 @@ type localDatabase struct {
 	unitPID    int          // the postmaster, if it is known to run in its unit; only for observe
 	silent     bool         // the server did not answer the last observation; only for the driver
 	outsidePID atomic.Int64 // the postmaster, if it is known to run outside its unit
+	// mayBePrimary is set while the server may be a primary that does not answer, or may become one
+	// by itself. Only a stop withdraws pg_promote.
+	mayBePrimary atomic.Bool
 
 	mu       sync.Mutex
 	last     cluster.Database
@@ -244,8 +247,30 @@ func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error 
 	if err := d.stopOutsideUnit(ctx, timeout); err != nil {
 		return fmt.Errorf("fence: PostgreSQL runs outside its unit: %w", err)
 	}
+	d.mayBePrimary.Store(false)
 	d.Log.Info("fenced", "took", time.Since(began))
 	return nil
+}
+
+// promote ends recovery. If it fails, the server counts as a primary until it has stopped.
+func (d *localDatabase) promote(ctx context.Context) (wal.Position, error) {
+	d.mayBePrimary.Store(true)
+	start, err := d.Postgres.Promote(ctx)
+	if err == nil {
+		d.mayBePrimary.Store(false)
+	}
+	return start, err
+}
+
+// countsAsPrimary returns Observation.Primary for an observation of the server.
+func (d *localDatabase) countsAsPrimary(db cluster.Database) cluster.Tri {
+	if db.Running == cluster.No {
+		d.mayBePrimary.Store(false)
+	}
+	if d.mayBePrimary.Load() {
+		return cluster.Yes
+	}
+	return db.Primary
 }
 
 // stopUnit stops PostgreSQL's unit, and kills it after timeout.

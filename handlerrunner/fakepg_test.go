@@ -60,6 +60,7 @@ type fakePG struct {
 	frozen        bool // its processes are stopped, and the rest of the host runs
 	outside       bool // it runs outside its unit
 	primary       bool
+	promotesLater bool // see finishReplay
 	allowsClients bool
 	upstream      string               // name; of a standby that may receive
 	through       cluster.FencingToken // of the upstream
@@ -140,7 +141,7 @@ func (p *fakePG) stop(clean bool) {
 	}
 	p.h.w.flow()
 	p.running, p.primary, p.pending, p.cleanShutdown = false, false, nil, clean
-	p.outside, p.frozen = false, false
+	p.outside, p.frozen, p.promotesLater = false, false, false
 	p.closeStreams()
 	p.h.w.flow()
 }

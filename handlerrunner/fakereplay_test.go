@@ -84,12 +84,25 @@ func (p *fakePG) observeReplay(db *cluster.Database) {
 	}
 }
 
-// finishReplay is the first step of a promotion. It ends the queries that are in the way.
+// finishReplay is the first step of a promotion. It ends the queries that are in the way. If
+// its caller gives up, the server still promotes when it has replayed.
 func (p *fakePG) finishReplay(ctx context.Context) error {
-	return p.h.w.waitUntil(ctx, func() bool {
+	err := p.h.w.waitUntil(ctx, func() bool {
 		p.conflict, p.paused = false, false
 		return !p.running || p.primary || !p.replaying()
 	})
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	p.promotesLater = err != nil && p.running
+	return err
+}
+
+// promoteIfDue finishes a promotion whose caller has given up.
+func (p *fakePG) promoteIfDue() {
+	if p.promotesLater && !p.primary && !p.replaying() {
+		p.promotesLater = false
+		p.endRecovery()
+	}
 }
 
 func (p *fakePG) UnblockReplay(_ context.Context, resume bool) error {

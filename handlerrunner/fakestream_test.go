@@ -14,7 +14,7 @@ func (p *fakePG) source() *fakePG {
 		return p.connected()
 	}
 	u := p.h.w.hosts[p.upstream]
-	if u == nil || !p.running || p.primary || p.unplugged || p.walRemoved || p.tornSegment || p.remaining() > 0 || p.conflict || p.paused || p.h.frozen() {
+	if u == nil || p.promotesLater || !p.running || p.primary || p.unplugged || p.walRemoved || p.tornSegment || p.remaining() > 0 || p.conflict || p.paused || p.h.frozen() {
 		return nil
 	}
 	s := u.pg

@@ -180,6 +180,8 @@ func (h *Handler) resume(ctx context.Context) {
 	case s.State == cluster.Active, s.State == cluster.Promoting, s.State == cluster.Rejoining:
 		h.enter(cluster.Decision{To: cluster.Fenced, Reason: "handler-runner was restarted while " + string(s.State)})
 	}
+	// The former process may not have finished its fence.
+	h.db.mayBePrimary.Store(h.state.get().State == cluster.Fenced && s.State != cluster.Rejoining)
 }
 
 // onView takes a view from the watch.
@@ -247,7 +249,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 		Self: h.Node, View: view.View, Fresh: view.Fresh, Verdict: h.Verdict().Verdict,
 		State: state.State, Promise: state.Promise, Paused: state.Paused, Promotion: state.Promotion,
 		Lease: cluster.TriOf(valid), LeaseEpoch: state.LockEpoch, JustFailed: now.Sub(h.failedAt) < failoverTime,
-		Running: db.Running, Primary: db.Primary, Complete: db.Complete, NeedsRestart: db.LowLimit != "",
+		Running: db.Running, Primary: h.db.countsAsPrimary(db), Complete: db.Complete, NeedsRestart: db.LowLimit != "",
 		Overdue: cluster.TriOf(!view.ChangedAt.IsZero() && now.Sub(view.ChangedAt) > view.Options(h.Node).Stretch(lockTimeout)),
 	}
 	if view.Info != nil && db.SystemID != "" {

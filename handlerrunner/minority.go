@@ -332,6 +332,6 @@ func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	if err := m.Postgres.SkipTimelines(ctx, gap); err != nil {
 		return err
 	}
-	_, err = m.Postgres.Promote(ctx)
+	_, err = m.db.promote(ctx)
 	return err
 }

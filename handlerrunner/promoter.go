@@ -158,7 +158,7 @@ func (p *promoter) endRecovery(ctx context.Context, view cluster.View, value clu
 			return nil, start, err
 		}
 	}
-	if start, err = p.Postgres.Promote(ctx); err == nil && len(after) > 0 {
+	if start, err = p.db.promote(ctx); err == nil && len(after) > 0 {
 		err = p.Postgres.EnsureSlots(ctx, value.Epoch.FencingToken(), after)
 	}
 	return lease, start, err

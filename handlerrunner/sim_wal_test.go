@@ -117,6 +117,7 @@ func (s *simulation) pump() {
 			if !s.slow[name] && s.dice.chance(0.7) || s.dice.chance(0.03) {
 				h.pg.unflushed = 0
 			}
+			h.pg.promoteIfDue()
 			if h.pg.primary {
 				s.serve(h.pg)
 			} else {

@@ -141,6 +141,7 @@ func (w *world) flow() {
 	for moved := true; moved; {
 		moved = false
 		for _, name := range w.sorted() {
+			w.hosts[name].pg.promoteIfDue()
 			moved = w.hosts[name].pg.receive() || moved
 		}
 	}
