@@ -90,7 +90,7 @@ func (l FilesLag) String() string {
 		what = fmt.Sprintf("%s (%s)", Plural(l.Files, "file"), FormatBytes(l.Bytes))
 	}
 	if l.Unhashed > 0 {
-		what += "; the active node is still reading " + Plural(l.Unhashed, "large file")
+		what += "; the active node is still reading " + Plural(l.Unhashed, "file")
 	}
 	return fmt.Sprintf("%s; the oldest change, %q, is %s old", what, l.Oldest, l.Age().Round(100*time.Millisecond))
 }

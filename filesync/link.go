@@ -28,6 +28,8 @@ const (
 	// readyLabel marks a folder that works, and whose whole index has been sent. The epoch that
 	// the sender knows follows it.
 	readyLabel = "ready in epoch "
+	// scanningLabel follows the epoch while the index lacks changes that take long to read.
+	scanningLabel = ", scanning"
 	// lostIndexLabel ends the label of a folder whose index was lost.
 	lostIndexLabel = ", index lost"
 )
@@ -41,19 +43,24 @@ type link struct {
 	bep     protocol.Connection
 	owners  ownerPool
 	serving chan struct{} // a semaphore
+	opened  chan struct{} // closed when the replicas know the peer
 	ended   chan struct{} // closed when no more announcements arrive
 	sending sync.WaitGroup
 	tops    atomic.Pointer[map[string]top] // in the last heartbeat, by the ID of the folder
 }
 
 func openLink(e *Engine, p *peer, conn *tls.Conn) *link {
-	l := &link{engine: e, peer: p, conn: conn, owners: ownerPool{}, serving: make(chan struct{}, serveParallel), ended: make(chan struct{})}
-	for _, f := range e.folders {
-		f.update(func(r *replica.Replica) { r.Connect(p.name, p.runner, time.Now()) })
-	}
+	l := &link{engine: e, peer: p, conn: conn, owners: ownerPool{}, serving: make(chan struct{}, serveParallel),
+		opened: make(chan struct{}), ended: make(chan struct{})}
 	id := protocol.NewDeviceID(conn.ConnectionState().PeerCertificates[0].Raw)
 	l.bep = protocol.NewConnection(id, timeoutReader{conn}, conn, conn.NetConn(), l, nil, protocol.CompressionNever, nil)
 	l.bep.Start()
+	l.bep.ClusterConfig(&protocol.ClusterConfig{}, nil) // the protocol begins with one
+	l.sending.Go(l.keepAlive)
+	for _, f := range e.folders {
+		f.update(func(r *replica.Replica) { r.Connect(p.name, p.runner, time.Now()) })
+	}
+	close(l.opened)
 	p.link.Store(l)
 	l.sending.Go(l.send)
 	e.opts.Logger.Info("connected", "peer", p.name)
@@ -80,18 +87,30 @@ func (r timeoutReader) Read(p []byte) (int, error) {
 	return r.conn.Read(p)
 }
 
+// keepAlive sends empty messages. It takes no folder's lock, because a walk over millions of names
+// holds that for longer than silenceTimeout.
+func (l *link) keepAlive() {
+	for {
+		select {
+		case <-l.ended:
+			return
+		case <-time.After(heartbeatEvery):
+			_ = l.bep.IndexUpdate(context.Background(), &protocol.IndexUpdate{}) // it fails when the connection has ended
+		}
+	}
+}
+
 func (l *link) send() {
 	tick := time.NewTicker(heartbeatEvery)
 	defer tick.Stop()
-	l.bep.ClusterConfig(&protocol.ClusterConfig{}, nil) // the protocol begins with one
 	var last []protocol.Folder
 	for due := true; ; {
 		changed := l.engine.changed.next()
 		epoch := l.engine.role.get().epoch
 		var ready []protocol.Folder
 		for _, f := range l.engine.folders {
-			if l.announce(f) {
-				ready = append(ready, protocol.Folder{ID: f.ID, Label: f.label(epoch)})
+			if scanning := f.isScanningLong(); l.announce(f) {
+				ready = append(ready, protocol.Folder{ID: f.ID, Label: f.label(epoch, scanning)})
 			}
 		}
 		// A new epoch cannot wait for the next tick: a host that shuts down may be gone by then.
@@ -112,8 +131,11 @@ func (l *link) send() {
 func sameLabel(a, b protocol.Folder) bool { return a.ID == b.ID && a.Label == b.Label }
 
 // label describes a ready folder in a heartbeat.
-func (f *folder) label(epoch cluster.Epoch) string {
+func (f *folder) label(epoch cluster.Epoch, scanning bool) string {
 	label := fmt.Sprint(readyLabel, epoch)
+	if scanning {
+		label += scanningLabel
+	}
 	if t := f.top.Load(); t != nil {
 		label += t.label()
 	}
@@ -121,6 +143,12 @@ func (f *folder) label(epoch cluster.Epoch) string {
 		label += lostIndexLabel
 	}
 	return label
+}
+
+// isScanningLong reports whether a large file waits to be hashed, or any scan takes long.
+func (f *folder) isScanningLong() bool {
+	s, _ := f.state()
+	return s != nil && (s.large.lag().Changes > 0 || s.small.lag().AgeMs > longScan.Milliseconds())
 }
 
 // receiveTops stores the tops of a heartbeat.
@@ -156,6 +184,7 @@ func (l *link) announce(f *folder) (ready bool) {
 // The remaining methods implement protocol.Model. An error ends the connection, except in Request.
 
 func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConfig) error {
+	<-l.opened
 	l.receiveTops(config.Folders) // first, or a wait could miss the top of a folder that is ready
 	beat, readyFolders := heartbeat{at: time.Now()}, map[string]bool{}
 	for _, c := range config.Folders {
@@ -164,6 +193,7 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 		if l.engine.folder(c.ID) == nil {
 			beat.unlisted = c.ID
 		}
+		beat.scanning = beat.scanning || strings.Contains(c.Label, scanningLabel)
 		beat.indexLost = beat.indexLost || strings.HasSuffix(c.Label, lostIndexLabel)
 	}
 	all, changed := true, false

@@ -55,6 +55,7 @@ type peer struct {
 type heartbeat struct {
 	at        time.Time
 	epoch     cluster.Epoch
+	scanning  bool   // its index lacks changes that it still reads
 	indexLost bool   // of one of its folders
 	unlisted  string // the ID of one of its folders that this node does not have
 }

@@ -50,6 +50,20 @@ func (q *queue) lag() cluster.FilesLag {
 	return q.scanning.lag().Add(q.waiting.lag())
 }
 
+// longScan is how long a scan of small files may take before it counts as a delay.
+const longScan = time.Second
+
+// backlog describes the names that have waited long for their scan to begin. The scan that runs
+// does not count, because it may be a regular one that finds nothing.
+func (q *queue) backlog() cluster.FilesLag {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if time.Since(q.waiting.since) < longScan {
+		return cluster.FilesLag{}
+	}
+	return q.waiting.lag()
+}
+
 func (q *queue) update(do func()) {
 	q.mu.Lock()
 	do()

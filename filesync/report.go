@@ -121,7 +121,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 type folderStatus struct {
 	broken, scanning       bool
 	unversioned, conflicts int
-	unhashed               cluster.FilesLag // large files that have changed
+	unhashed               cluster.FilesLag // large files that have changed, and others that wait long
 	problems               []string
 	held                   []condition
 	heldIn                 []cluster.FilePath
@@ -134,7 +134,7 @@ func (e *Engine) folderStatus() (status folderStatus) {
 		status.broken, status.scanning = status.broken || problem != nil, status.scanning || s == nil
 		if s != nil {
 			problem = cmp.Or(s.unwritable.summary("write"), s.unreadable.summary("read"), s.watcher.problem())
-			status.unhashed = status.unhashed.Add(s.large.lag())
+			status.unhashed = status.unhashed.Add(s.large.lag()).Add(s.small.backlog())
 		}
 		if problem != nil {
 			status.problems = append(status.problems, fmt.Sprintf("folder %s: %v", f.Name, problem))
@@ -160,7 +160,8 @@ func (e *Engine) folderStatus() (status folderStatus) {
 
 // unmerged describes the former active nodes that went away with files that may be nowhere else.
 // A hand-over proves nothing, because it does not depend on file-sync. The proof is a heartbeat
-// from the successor's epoch, which a node sends only if its folders work.
+// from the successor's epoch, which a node sends only if its folders work, after it has read its
+// changes.
 func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []condition) {
 	for _, name := range slices.Sorted(maps.Keys(role.Unmerged)) {
 		takeover, heard := role.Unmerged[name], e.network.lastHeard(name)
@@ -172,7 +173,7 @@ func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []c
 			continue
 		}
 		p, compared := peers[name]
-		if compared && p.here.Changes == 0 && heard.epoch >= takeover.Epoch || len(e.folders) == 0 {
+		if compared && p.here.Changes == 0 && heard.epoch >= takeover.Epoch && !heard.scanning || len(e.folders) == 0 {
 			e.role.merged(name)
 			continue
 		}

@@ -102,11 +102,11 @@ func TestUnknownOwnerOfTheTop(t *testing.T) {
 func TestTopInARollingUpgrade(t *testing.T) {
 	f, mine := &folder{}, top{Mode: 0o750, Owner: &cluster.FileOwner{User: "app", UID: 7}}
 	f.indexLost.Store(true)
-	if _, found := topOf(f.label(3)); found {
+	if _, found := topOf(f.label(3, true)); found {
 		t.Error("the label of an older version has a top")
 	}
 	f.top.Store(&localTop{top: mine})
-	label, epoch := f.label(3), 0
+	label, epoch := f.label(3, true), 0
 	if _, err := fmt.Sscanf(label, "ready in epoch %d", &epoch); err != nil || epoch != 3 || !strings.HasSuffix(label, ", index lost") {
 		t.Errorf("an older version cannot read %q: %v", label, err)
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -63,4 +64,22 @@ func TestAFormerActiveNodeWithoutItsIndexProvesNothing(t *testing.T) {
 		t.Fatalf("b has %v, and reports %+v", b.contents(), r)
 	}
 	eventually(t, "a keeps the file as a version", func() bool { return len(a.kept("", "unsent")) == 1 })
+}
+
+// blockScan makes a queue look as if its scan had begun long ago, until the returned function is
+// called.
+func blockScan(q *queue) (resume func()) {
+	q.update(func() { q.scanning = unscanned{names: 1, oldest: "video", since: time.Now().Add(-time.Minute)} })
+	return func() { q.update(func() { q.scanning = unscanned{} }) }
+}
+
+func TestAFormerActiveNodeThatStillHashesProvesNothing(t *testing.T) {
+	st, a, b := pair(t)
+	a.sendTo(b)
+	s, _ := a.engine.folders[0].state()
+	resume := blockScan(&s.large)
+	st.activate("b", 2)
+	st.recorded(t, "written on a may be missing")
+	resume()
+	eventually(t, "the warning ends", func() bool { return len(b.report().Unmerged) == 0 })
 }

@@ -231,8 +231,8 @@ func (h *Handler) step(ctx context.Context) {
 			}
 		}
 	}
-	// After a failed fence, the lock is released in a later round.
-	if d.To != cluster.Active && d.To != cluster.Promoting && (o.Primary == cluster.No || o.Running == cluster.No) {
+	// After a failed fence, the lock is released in a later round. A pending promotion denies clients.
+	if d.To != cluster.Active && d.To != cluster.Promoting && (h.db.cached().Primary == cluster.No || o.Running == cluster.No) {
 		h.lease.release(ctx)
 	}
 	if d.To != o.State {
