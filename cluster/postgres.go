@@ -25,6 +25,7 @@ var (
 type Database struct {
 	Running  Tri
 	Primary  Tri
+	Starting bool         // it accepts no sessions yet
 	Complete Tri          // the data directory is a whole copy; also known while no server runs
 	Position wal.Position // durable end of WAL; zero while unknown
 	SystemID string       // also known while no server runs; empty without a valid pg_control

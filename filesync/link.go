@@ -148,7 +148,7 @@ func (f *folder) label(epoch cluster.Epoch, scanning bool) string {
 // isScanningLong reports whether a large file waits to be hashed, or any scan takes long.
 func (f *folder) isScanningLong() bool {
 	s, _ := f.state()
-	return s != nil && (s.large.lag().Changes > 0 || s.small.lag().AgeMs > longScan.Milliseconds())
+	return s != nil && (s.large.lag().Changes > 0 || s.small.backlog().Changes > 0)
 }
 
 // receiveTops stores the tops of a heartbeat.

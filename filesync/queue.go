@@ -53,15 +53,12 @@ func (q *queue) lag() cluster.FilesLag {
 // longScan is how long a scan of small files may take before it counts as a delay.
 const longScan = time.Second
 
-// backlog describes the names that have waited long for their scan to begin. The scan that runs
-// does not count, because it may be a regular one that finds nothing.
+// backlog is like lag, but is empty until a name has waited for longScan.
 func (q *queue) backlog() cluster.FilesLag {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if time.Since(q.waiting.since) < longScan {
-		return cluster.FilesLag{}
+	if lag := q.lag(); lag.AgeMs > longScan.Milliseconds() {
+		return lag
 	}
-	return q.waiting.lag()
+	return cluster.FilesLag{}
 }
 
 func (q *queue) update(do func()) {

@@ -71,7 +71,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	folders, peers := e.folderStatus(), e.comparePeers()
 	for name, p := range peers {
 		r.Peers[name] = p.there
-		if r.Sending { // elections and checks read Lacks, which does not count these
+		if r.Sending { // Lacks does not count these
 			r.Peers[name] = p.there.Add(folders.unhashed)
 		}
 		if source := name == role.active || p.ready && !p.runner && !e.opts.Runner; source && p.here.Changes > r.Lacks.Changes {

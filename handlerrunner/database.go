@@ -264,7 +264,7 @@ func (d *localDatabase) promote(ctx context.Context) (wal.Position, error) {
 
 // countsAsPrimary returns Observation.Primary for an observation of the server.
 func (d *localDatabase) countsAsPrimary(db cluster.Database) cluster.Tri {
-	if db.Running == cluster.No {
+	if db.Running == cluster.No || db.Starting {
 		d.mayBePrimary.Store(false)
 	}
 	if d.mayBePrimary.Load() {

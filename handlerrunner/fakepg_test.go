@@ -196,11 +196,11 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	case p.stopping:
 		return cluster.Database{Complete: complete}, errors.New("the database system is shutting down")
 	case p.inconsistent, time.Now().Before(p.readyAt):
-		return cluster.Database{Complete: complete}, errStarting
+		return cluster.Database{Complete: complete, Starting: true}, errStarting
 	case p.awaitsSnapshot() && p.source() == nil:
-		return cluster.Database{Complete: complete, IdleAt: wal.Position{Timeline: p.timeline, LSN: 1}}, errStarting
+		return cluster.Database{Complete: complete, Starting: true, IdleAt: wal.Position{Timeline: p.timeline, LSN: 1}}, errStarting
 	case p.awaitsSnapshot():
-		return cluster.Database{Complete: complete}, errStarting
+		return cluster.Database{Complete: complete, Starting: true}, errStarting
 	}
 	db := cluster.Database{
 		Complete: complete,

@@ -119,6 +119,8 @@ func databaseOf(o pgrepl.Observation) cluster.Database {
 	switch o.State {
 	case pgrepl.StateUp:
 		d.Running = cluster.Yes
+	case pgrepl.StateStarting:
+		d.Starting = true
 	case pgrepl.StateDown:
 		d.Running = cluster.No
 	}
