@@ -93,11 +93,11 @@ type Options struct {
 	Units    Units
 	Files    func() (cluster.FilesReport, error) // reads files.json
 
-	// Disk makes a durable write to the database's disk, and returns the bytes that are free for
-	// PostgreSQL. It may hang; calls never overlap. A runner does not need it.
-	Disk func() (free int64, err error)
-	// Storage publishes the result for the other daemons. A runner does not need it.
-	Storage func(cluster.StorageReport) error
+	// ProbeStorage makes a durable write to the database's disk, and returns the bytes that are free
+	// for PostgreSQL. It may hang; calls never overlap. A runner does not need it.
+	ProbeStorage func() (free int64, err error)
+	// PublishStorage publishes the result for the other daemons. A runner does not need it.
+	PublishStorage func(cluster.StorageReport) error
 
 	Logger *slog.Logger
 }
@@ -174,7 +174,7 @@ func (o Options) validate() error {
 		return errors.New("check-runner: application checks need an application")
 	case o.Kind != cluster.Manager && o.Kind != cluster.Runner:
 		return errors.New("check-runner: the kind of the node is neither manager nor runner")
-	case o.Kind == cluster.Manager && (o.Database == nil || o.Disk == nil || o.Storage == nil):
+	case o.Kind == cluster.Manager && (o.Database == nil || o.ProbeStorage == nil || o.PublishStorage == nil):
 		return errors.New("check-runner: a manager needs a database and its disk")
 	}
 	return nil

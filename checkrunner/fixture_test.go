@@ -225,7 +225,7 @@ func healthyStandby() *fixture {
 		Files: func() (cluster.FilesReport, error) {
 			return cluster.FilesReport{Complete: cluster.Yes, At: time.Now()}, nil
 		},
-		Disk: b.disk.probe, Storage: b.disk.report,
+		ProbeStorage: b.disk.probe, PublishStorage: b.disk.report,
 		Logger: slog.New(slog.DiscardHandler),
 	}
 	return b

@@ -110,9 +110,9 @@ func TestDeathOfTheDatabase(t *testing.T) {
 		Files: func() (cluster.FilesReport, error) {
 			return cluster.FilesReport{Sending: true, Complete: cluster.Yes, At: time.Now()}, nil
 		},
-		Disk:    database.Data.Probe,
-		Storage: func(cluster.StorageReport) error { return nil },
-		Logger:  slog.New(slog.NewTextHandler(t.Output(), nil)),
+		ProbeStorage:   database.Data.Probe,
+		PublishStorage: func(cluster.StorageReport) error { return nil },
+		Logger:         slog.New(slog.NewTextHandler(t.Output(), nil)),
 	})
 	defer stop()
 	passing := func() error { return healthIs(ctx, client, name, true, cluster.SessionChecks()...) }

@@ -260,11 +260,9 @@ func describe(u unitState) string {
 
 // judgeFiles checks in file-sync's report that the folders are in sync.
 func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) finding {
-	switch age := now.Sub(f.At); {
-	case age < -staleAfter:
+	switch {
+	case f.At.Sub(now) > staleAfter:
 		return finding{bad, "the report of file-sync is dated in the future"}
-	case age > staleAfter:
-		return finding{bad, fmt.Sprintf("file-sync has not reported for %s", age.Round(time.Second))}
 	case f.Problem != "":
 		return finding{bad, f.Problem}
 	case f.Unlinked != "":
@@ -288,7 +286,7 @@ func judgeStorage(free int64, full bool, err error) finding {
 	case err != nil:
 		return finding{bad, "takes no writes: " + shortError(context.Background(), err)}
 	case full:
-		return finding{bad, fmt.Sprintf("is full: %d MB are free", free>>20)}
+		return finding{bad, fmt.Sprintf("%s: %d MB are free", cluster.FullHint, free>>20)}
 	}
 	return finding{good, fmt.Sprintf("takes writes, %d MB are free", free>>20)}
 }

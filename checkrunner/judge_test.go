@@ -206,7 +206,6 @@ func TestJudgeFiles(t *testing.T) {
 		{"unknown", cluster.FilesReport{}, finding{bad, "not compared with the active node: file-sync scans, or cannot reach it, or one of its folders does not work"}},
 		{"a lost folder", cluster.FilesReport{Complete: cluster.Yes, Problem: "folder notes: marker missing"}, finding{bad, "folder notes: marker missing"}},
 		{"lost writes", cluster.FilesReport{Complete: cluster.Yes, Unlinked: "log is open"}, finding{bad, "log is open"}},
-		{"stale", cluster.FilesReport{Complete: cluster.Yes, At: noon.Add(-11 * time.Second)}, finding{bad, "file-sync has not reported for 11s"}},
 		{"from the future", cluster.FilesReport{Complete: cluster.Yes, At: noon.Add(time.Minute)}, finding{bad, "the report of file-sync is dated in the future"}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

@@ -356,7 +356,7 @@ func TestCrashLoopWithoutADelayFailsTheCheck(t *testing.T) {
 }
 
 func TestRunnerHasNoChecksOfADatabase(t *testing.T) {
-	withCheckRunner(t, func(b *fixture) { b.Kind, b.Database, b.Disk, b.Storage = cluster.Runner, nil, nil, nil }, func(b *fixture) {
+	withCheckRunner(t, func(b *fixture) { b.Kind, b.Database, b.ProbeStorage, b.PublishStorage = cluster.Runner, nil, nil, nil }, func(b *fixture) {
 		advance(20 * time.Second)
 		want := cluster.Checks()
 		maps.DeleteFunc(want, func(c cluster.Check, _ time.Duration) bool { return !c.RunsOn(cluster.Runner) })
@@ -375,7 +375,7 @@ func TestIncompleteOptions(t *testing.T) {
 	for name, change := range map[string]func(*Options){
 		"node": func(o *Options) { o.Node = "" }, "kind": func(o *Options) { o.Kind = "" },
 		"database": func(o *Options) { o.Database = nil }, "files": func(o *Options) { o.Files = nil },
-		"disk": func(o *Options) { o.Disk = nil }, "storage": func(o *Options) { o.Storage = nil },
+		"disk": func(o *Options) { o.ProbeStorage = nil }, "storage": func(o *Options) { o.PublishStorage = nil },
 	} {
 		o := healthyStandby().Options
 		change(&o)

@@ -21,7 +21,7 @@ func (r *runner) storage() measurement {
 		if pending == nil {
 			pending, began = make(chan result, 1), time.Now()
 			go func(done chan<- result) {
-				free, err := r.Disk()
+				free, err := r.ProbeStorage()
 				done <- result{free, err}
 			}(pending)
 		}
@@ -40,7 +40,7 @@ func (r *runner) storage() measurement {
 		if f.health == bad {
 			report.Problem = f.text
 		}
-		if err := r.Storage(report); err != nil {
+		if err := r.PublishStorage(report); err != nil {
 			r.Logger.Warn("storage report not written", "error", err)
 		}
 		return f

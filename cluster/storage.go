@@ -27,3 +27,6 @@ type StorageReport struct {
 	Problem string    `json:"problem,omitempty"` // empty if the disk is writable
 	At      time.Time `json:"at"`
 }
+
+// FullHint is part of the storage check's output if the disk is full.
+const FullHint = "is full"

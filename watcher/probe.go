@@ -76,10 +76,7 @@ func (w *watcher) start(ctx context.Context, what string, limit time.Duration, c
 		w.mu.Lock()
 		delete(w.inFlight, what)
 		w.mu.Unlock()
-		select {
-		case w.wake <- struct{}{}:
-		default:
-		}
+		wait.Wake(w.wake)
 	})
 }
 

@@ -36,7 +36,7 @@ func (j *judge) host(n Node) {
 		switch {
 		case strings.Contains(output, cluster.MountHint):
 			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Mount the right disk, and reboot."
-		case strings.Contains(output, "is full"), strings.Contains(output, "no space left"):
+		case strings.Contains(output, cluster.FullHint), strings.Contains(output, "no space left"):
 			remedy = makeRoom
 		}
 		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output)

@@ -33,10 +33,10 @@ func run(ctx context.Context, host *node.Host) error {
 		Always: host.Config.Services.Always, Leader: host.Config.Services.Leader,
 		Checks: host.Config.Services.Checks, Application: newApplication(host, host.Units()),
 		Poster: checks{reg.Checks, host.Record.Node.Name}, Views: daemon.Views{Host: host, Store: reg.Store}, Units: units{host.Units()},
-		Files:   func() (cluster.FilesReport, error) { return filesReport(host) },
-		Disk:    func() (int64, error) { return host.Helper().Probe(ctx) },
-		Storage: func(s cluster.StorageReport) error { return statefile.Write(host.Layout.Storage(), s) },
-		Logger:  host.Log,
+		Files:          func() (cluster.FilesReport, error) { return filesReport(host) },
+		ProbeStorage:   func() (int64, error) { return host.Helper().Probe(ctx) },
+		PublishStorage: func(s cluster.StorageReport) error { return statefile.Write(host.Layout.Storage(), s) },
+		Logger:         host.Log,
 	}
 	if o.Kind == cluster.Manager {
 		pg, err := host.Postgres()

@@ -240,10 +240,7 @@ func (s store) watch(ctx context.Context, see func(cluster.View, bool)) error {
 	return daemon.Views{Host: s.host, Store: s.reg.Store}.WatchOrFail(ctx, func(v cluster.View) {
 		s.reconfigure(v)
 		see(v, true)
-		select {
-		case s.newView <- struct{}{}:
-		default:
-		}
+		wait.Wake(s.newView)
 	}, func(err error) {
 		s.host.Log.Debug("cannot read Consul", "error", err)
 		see(cluster.View{}, false)

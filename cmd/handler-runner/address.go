@@ -30,10 +30,7 @@ type addressClaims struct {
 
 // wake has the claim sent now. It does not block.
 func (c *addressClaims) wake() {
-	select {
-	case c.changed <- struct{}{}:
-	default:
-	}
+	wait.Wake(c.changed)
 }
 
 func (c *addressClaims) report() (r cluster.AddressReport) {

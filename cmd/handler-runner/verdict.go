@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // verdictEvery is how often consul-watcher's verdict is polled, in addition to the driver's own
@@ -36,10 +37,7 @@ func (a *adapters) noticeVerdicts(ctx context.Context, changed func()) error {
 			continue
 		}
 		if v == cluster.Minority || v == cluster.Isolated {
-			select {
-			case a.cutOff <- struct{}{}:
-			default:
-			}
+			wait.Wake(a.cutOff)
 		}
 		before = v
 		changed()

@@ -1,0 +1,76 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/membership"
+)
+
+// recordRemoval records the removal as an event. A node that removed itself has left Consul, so
+// only its tombstone records the removal.
+func (m *member) recordRemoval(ctx context.Context, name string) error {
+	if name == m.host.Record.Node.Name {
+		return nil
+	}
+	return m.recordEvent(ctx, cluster.EventRemoved, name+" is no longer a member", nil)
+}
+func removeNode(c *urfave.Context, m *member, args []string) error {
+	view, err := m.view(c.Context)
+	if err != nil {
+		return err
+	}
+	name := args[0]
+	_, member := view.Nodes[name]
+	if _, begun := view.Removed[name]; !member && !begun {
+		return unknownNode(name)
+	}
+	if c.Bool("rotate-keys") && name == m.host.Record.Node.Name {
+		return usagef("%s must not know the new keys; run the command on another manager", name)
+	}
+	ctx, cancel := withTimeout(c)
+	defer cancel()
+	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force"), Untrusted: c.Bool("rotate-keys")}
+	m.warnOfUnmerged(c, view, name)
+	if warning := r.MinorityWarning(ctx, view, name); warning != "" {
+		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
+	}
+	p := newProgress(c)
+	if !c.Bool("skip-files") {
+		r.WaitFiles = func(ctx context.Context, from cluster.Node, to ...string) error {
+			return m.waitForSuccessor(ctx, p, from, to...)
+		}
+	}
+	if err := r.Remove(ctx, view, name, p.Step); err != nil {
+		return err
+	}
+	if err := m.recordRemoval(ctx, name); err != nil {
+		return err
+	}
+	fmt.Fprintf(out(c), "%s is no longer a member\n", name)
+	if !c.Bool("rotate-keys") {
+		fmt.Fprintf(out(c), "The node deletes its keys when it learns of the removal, but a copy of them would still work.\n"+
+			"If the host is lost or not trusted, run: understudy cluster nodes remove --rotate-keys %s\n", name)
+		return nil
+	}
+	return m.rotateKeys(ctx, c, name)
+}
+
+// rotateKeys replaces the cluster's keys that a removed node knew. The CA comes first: its key
+// grants more access, and the removed node cannot delay its rotation by staying in gossip.
+func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
+	err := m.replaceCA(ctx, c, true)
+	if err == nil {
+		err = m.replaceGossipKey(ctx, c)
+	}
+	if err != nil {
+		return fmt.Errorf("%s is removed, but its keys may still work: %w", removed, err)
+	}
+	fmt.Fprintf(out(c), "The cluster has a new CA and a new gossip key. Update your copies of %s.\n", m.host.Certs.CAFile())
+	fmt.Fprintf(out(c), "You must replace the other secrets that %s had: the backup key, the credentials for S3, the tokens of jobs, "+
+		"and the application's passwords.\n", removed)
+	return nil
+}
