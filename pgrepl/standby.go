@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -66,13 +67,20 @@ func (c *Config) setUpstream(d *dynamic, up Upstream) {
 // flushed, and no receiver can start until the next Follow, even after a restart.
 //
 // The error wraps ErrNotRunning or ErrStarting if the server cannot report its position. It will
-// still receive no WAL once it is up. On a primary the error wraps ErrNotStandby.
-func (r *Replication) Detach(ctx context.Context) (_ wal.Position, err error) {
+// still receive no WAL once it is up. Detach itself stops a server that has a partial fork (see
+// partialfork.go). On a primary the error wraps ErrNotStandby.
+func (r *Replication) Detach(ctx context.Context) (at wal.Position, err error) {
 	defer wrap(&err, "detach")
-	if err := r.settings.apply(ctx, detach); err != nil {
+	if err = r.settings.apply(ctx, detach); err == nil {
+		at, err = r.finalPosition(ctx)
+	}
+	if err == nil || isDown(err) {
+		err = cmp.Or(r.removePartialForks(ctx, at.Timeline), err)
+	}
+	if err != nil {
 		return wal.Position{}, err
 	}
-	return r.finalPosition(ctx)
+	return at, nil
 }
 
 // receiverSQL returns whether the server is a standby, the receiver's PID, whether the startup

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -34,6 +33,7 @@ func TestScenarios(t *testing.T) {
 		{"slots survive a failover", slotsSurvive},
 		{"a standby that lags is not elected", laggingStandby},
 		{"the candidate dies in mid-promotion", candidateDies},
+		{"the candidate dies while it sends its first segment", candidateDiesWhileSending},
 		// Elections avoid a node on which a unit has failed, until the power cut makes it forget.
 		{"services fail node by node", servicesFail},
 		{"a bad release fails on all nodes", badRelease},
@@ -256,72 +256,6 @@ func laggingStandby(t *testing.T, g *testCluster) {
 		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
 	expect(t, g.cluster(t, "node1", "nodes", "update", lags, "--options", "priority="), 0)
-}
-
-// slowPromotion delays a node's next promotion, after the timeline switch and before clients can
-// write. begun reports whether the delay has started, and undo removes it.
-func (g *testCluster) slowPromotion(t *testing.T, node string) (begun func() bool, undo func()) {
-	t.Helper()
-	n := g.node(t, node)
-	found, err := filepath.Glob(filepath.Join(n.Root, "etc/postgresql/*/main/conf.d"))
-	if err != nil || len(found) != 1 {
-		t.Fatalf("%v, %v", found, err)
-	}
-	file, sign := filepath.Join(found[0], "zz-slow.conf"), filepath.Join(n.Root, "promotes")
-	if err := os.WriteFile(sign, nil, 0o666); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Chmod(sign, 0o666); err != nil { // whatever the umask
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(file, []byte("recovery_end_command = 'echo yes > "+sign+"; sleep 30'\n"), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	sql(t, n, "select pg_reload_conf()")
-	begun = func() bool {
-		output, err := os.ReadFile(sign)
-		return err == nil && len(output) > 0
-	}
-	return begun, func() {
-		if err := os.Remove(file); err != nil {
-			t.Fatal(err)
-		}
-	}
-}
-
-// candidateDies kills the elected node during its promotion.
-func candidateDies(t *testing.T, g *testCluster) {
-	before := g.waitHealthy(t, "node1", 3)
-	begun, undo := map[string]func() bool{}, map[string]func(){}
-	for _, node := range before.Standbys() {
-		begun[node], undo[node] = g.slowPromotion(t, node)
-	}
-	var candidate string
-	after := g.underWrites(t, func() {
-		g.mustDev(t, "kill", before.Active, "postgres")
-		eventually(t, "a node promotes", func() error {
-			for node, begun := range begun {
-				if begun() {
-					candidate = node
-				}
-			}
-			if candidate == "" {
-				return errors.New("no promotion has begun")
-			}
-			return nil
-		})
-		g.mustDev(t, "kill", candidate)
-		for node, undo := range undo {
-			undo()
-			if node != candidate {
-				sql(t, g.node(t, node), "select pg_reload_conf()")
-			}
-		}
-		g.mustDev(t, "start", candidate)
-	})
-	if after.Epoch < before.Epoch+2 {
-		t.Errorf("want a second election after %s died: from %+v to %+v", candidate, before, after)
-	}
 }
 
 // powerCut takes all nodes down at the same time.
