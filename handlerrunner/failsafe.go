@@ -17,6 +17,7 @@ type failsafe struct {
 	*Options
 	state *stateStore
 	view  *viewCache
+	db    *localDatabase
 
 	mu            sync.Mutex
 	confirmed     string    // the active node that this standby confirmed last
@@ -35,6 +36,9 @@ func (f *failsafe) collect(ctx context.Context, epoch cluster.Epoch) (confirmed,
 		return false, false
 	}
 	members, needed := view.Sync.Members, view.Sync.K
+	if q := f.db.cached().InEffect; needed == 0 && q.K > 0 { // Consul may have it by now
+		members, needed = q.Members, q.K
+	}
 	if view.SyncMode() == cluster.Async {
 		members = f.otherManagers(view)
 		needed = len(members)

@@ -89,7 +89,7 @@ func New(options Options) (*Handler, error) {
 	h.ancestry = &ancestry{Options: o, state: state, db: db}
 	h.eligibility = &eligibility{Options: o, view: view, db: db, units: units}
 	h.lock = &leaderLock{Options: o, state: state, view: view, db: db, lease: lease}
-	h.failsafe = &failsafe{Options: o, state: state, view: view}
+	h.failsafe = &failsafe{Options: o, state: state, view: view, db: db}
 	h.lastWrites = &lastWrites{Options: o, state: state, view: view, db: db}
 	h.progress = &standbyProgress{db: db, task: task}
 	lease.ttl, lease.lost = h.lock.ttl, h.lock.lost

@@ -103,7 +103,7 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 		return err
 	}
 	// This node's history may come from another minority, which was cut off earlier.
-	both := []election.Answer{{Node: h.Node, Position: at, History: history}, a}
+	both := []election.Answer{{Node: h.Node, Position: at, History: history, Partition: h.state.get().Minority}, a}
 	h.lastWrites.addTo(ctx, view, both)
 	c := claim{both[1], time.Now(), at.LSN}
 	why, err := h.lastWrites.judge(both[0], c)

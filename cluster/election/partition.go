@@ -353,7 +353,8 @@ func (b Ballot) majorityUnacknowledged(minorities []Answer) bool {
 
 // lastWriteOf returns the last write on the history of majority[0], which is the furthest answer.
 // Any node on that history can report it. Commit times come from the clock of the last active node,
-// so that node's own clock reading is used if it has answered.
+// so that node's own clock reading is used if it has answered. In a hand-over, that node has judged
+// the claim already, and knows best.
 func (b Ballot) lastWriteOf(majority []Answer) (last *LastWrite) {
 	for _, o := range majority {
 		if majority[0].descendsFrom(o) && o.LastWrite != nil && (last == nil || o.LastWrite.At.After(last.At)) {
@@ -364,8 +365,8 @@ func (b Ballot) lastWriteOf(majority []Answer) (last *LastWrite) {
 	switch {
 	case i < 0 || last == nil:
 		return last
-	case b.Answers[i].LastWrite == nil:
-		return nil
+	case b.Answers[i].LastWrite == nil, b.Target != "":
+		return b.Answers[i].LastWrite
 	}
 	w := *last
 	w.Clock, w.ClockError = b.Answers[i].LastWrite.Clock, b.Answers[i].LastWrite.ClockError
