@@ -19,7 +19,7 @@ func testAccidents(t *testing.T) {
 	_, err := h.Install(t.Context())
 	must(t, err)
 	w, stop := h.startClient()
-	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.deleteConsulData} {
+	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.deleteConsulData} {
 		began := time.Now()
 		accident()
 		t.Logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
@@ -63,6 +63,23 @@ sudo mount --types tmpfs tmpfs %[1]s`, folder))
 			h.t.Errorf("the upload on %s is %q", name, got)
 		}
 	}
+}
+
+// shutDownWhileSaving shuts the active host down while its application needs a few seconds to save
+// a file. The successor must have that file while the host is off.
+func (h *testCluster) shutDownWhileSaving() {
+	const file = "/var/lib/notes/files/saved"
+	before := h.healthy()
+	h.script(before.Active, `sudo mkdir /run/systemd/system/notes-web.service.d
+sudo tee /run/systemd/system/notes-web.service.d/save.conf <<'END'
+[Service]
+ExecStopPost=/bin/sh -c 'sleep 4; echo last words > `+file+`'
+END
+sudo systemctl daemon-reload`)
+	must(h.t, h.ByName[before.Active].PowerOff(h.t.Context()))
+	h.waitFailover(before)
+	h.waitForOutput(before.Standbys()[0], "sudo cat "+file, "last words")
+	must(h.t, h.Boot(h.t.Context(), before.Active))
 }
 
 // deleteConsulData empties Consul on the node that has started the cluster. It must join the
