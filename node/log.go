@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/understudy-ha/understudy/services"
@@ -36,7 +37,9 @@ func (h *Host) logFile() io.Writer {
 	if err := os.MkdirAll(h.Layout.Log, 0o755); err != nil {
 		return nil
 	}
-	f, err := os.OpenFile(filepath.Join(h.Layout.Log, "cluster.log"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o660)
+	// Every daemon can put a link there, and some have capabilities that the others lack.
+	const flags = os.O_APPEND | os.O_CREATE | os.O_WRONLY | syscall.O_NOFOLLOW
+	f, err := os.OpenFile(filepath.Join(h.Layout.Log, "cluster.log"), flags, 0o660)
 	if err != nil {
 		return nil
 	}

@@ -37,3 +37,15 @@ func TestLogsSpanRotatedFiles(t *testing.T) {
 		t.Errorf("got %q, %v; want the days 2 to 4", lines, err)
 	}
 }
+
+// Every daemon can put a link there, and some open the log with CAP_DAC_OVERRIDE.
+func TestLogFollowsNoLink(t *testing.T) {
+	h, victim := Host{Layout: config.Layout{Log: t.TempDir()}}, filepath.Join(t.TempDir(), "victim")
+	if err := os.Symlink(victim, filepath.Join(h.Layout.Log, "cluster.log")); err != nil {
+		t.Fatal(err)
+	}
+	h.logger().Info("started")
+	if _, err := os.Lstat(victim); err == nil {
+		t.Error("the link's target was created")
+	}
+}

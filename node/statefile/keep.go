@@ -43,7 +43,7 @@ var errNoSpare = errors.New("no spare of that size")
 
 // exchange overwrites the spare with text, and swaps it with the file.
 func exchange(file, spare string, text []byte) error {
-	f, err := os.OpenFile(spare, os.O_WRONLY, 0)
+	f, err := os.OpenFile(spare, os.O_WRONLY|unix.O_NOFOLLOW, 0)
 	if err != nil {
 		return err
 	}

@@ -75,3 +75,14 @@ func TestKeepOnFullDisk(t *testing.T) {
 		}
 	}
 }
+
+func TestKeepFollowsNoLink(t *testing.T) {
+	dir := t.TempDir()
+	file, victim, text := filepath.Join(dir, "state"), filepath.Join(dir, "victim"), make([]byte, spareSize)
+	if err := errors.Join(os.WriteFile(victim, text, 0o600), os.Symlink(victim, file+".spare"), Keep(file, 1)); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := os.ReadFile(victim); string(got) != string(text) {
+		t.Errorf("the link's target holds %.10q, %v", got, err)
+	}
+}
