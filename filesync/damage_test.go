@@ -2,7 +2,6 @@ package filesync
 
 import (
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -20,7 +19,7 @@ func (s *testNode) rot(name, text string) {
 	defer root.Close()
 	info, err := root.Stat(name)
 	must(s.t, err)
-	x, err := openIndex(filepath.Join(s.opts.StateDir, "index", "data.db"))
+	x, err := openIndex(stateDir(s.opts.StateDir), "data")
 	must(s.t, err)
 	defer x.close()
 	entries, err := x.load()

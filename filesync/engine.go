@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net"
-	"path/filepath"
 	"sync"
 	"time"
 
@@ -25,6 +24,7 @@ type Engine struct {
 	hot     *lru.Cache[string, []byte] // blocks by their hash; see hotBlocks
 	changed broadcast                  // an index, a peer or the role has changed
 
+	stateDir    stateDir
 	topsChanged broadcast // a peer has announced another top, or the active node may be another
 	unlinked    unlinked
 
@@ -44,8 +44,8 @@ func Open(o Options) (*Engine, error) {
 		return nil, fmt.Errorf("start file sync: %w", err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	e := &Engine{opts: o, cancel: cancel, owners: newOwners(o.Ownership)}
-	e.role = openRole(filepath.Join(o.StateDir, "index", "role.json"), o.Logger)
+	e := &Engine{opts: o, stateDir: stateDir(o.StateDir), cancel: cancel, owners: newOwners(o.Ownership)}
+	e.role = openRole(e.stateDir, o.Logger)
 	e.hot, _ = lru.New[string, []byte](hotBlocks) // fails only for a size below 1
 	e.events = newEvents(o.Name, func(message string) { o.Record(e.role.get().epoch, message) })
 	for _, f := range o.Folders {

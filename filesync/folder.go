@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"path"
-	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -54,7 +53,7 @@ func newFolder(e *Engine, config Folder) *folder {
 	id := rand.Uint64()
 	f := &folder{
 		Folder: config, engine: e, tempPrefix: fmt.Sprintf("%s%x-", tempMark, id), damaged: map[string]damage{},
-		versions: &versions.Store{Dir: filepath.Join(e.opts.StateDir, "versions", config.ID), Ownership: e.opts.Ownership},
+		versions: &versions.Store{Dir: e.stateDir.path("versions", config.ID), Trusted: e.stateDir.parent(), Ownership: e.opts.Ownership},
 		replica:  replica.New(replica.Config{Node: e.opts.Name, Runner: e.opts.Runner, ID: id, AllowMassRemoval: config.AllowMassRemoval}),
 	}
 	f.patterns, f.patternsErr = ignores.Parse(config.Path, config.Ignore)

@@ -43,11 +43,15 @@ type record struct {
 	Unknown replica.UnknownNames `json:"unknown,omitzero"`
 }
 
-func openIndex(file string) (*index, error) {
-	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
+func openIndex(state stateDir, folderID string) (*index, error) {
+	file := state.path("index", folderID+".db")
+	dir, err := state.openDirOf(file)
+	if err != nil {
 		return nil, fmt.Errorf("open the index: %w", err)
 	}
-	db, err := bbolt.Open(file, 0o600, &bbolt.Options{Timeout: time.Second})
+	defer dir.Close()
+	open := func(string, int, os.FileMode) (*os.File, error) { return dir.EditOrCreate(filepath.Base(file)) }
+	db, err := bbolt.Open(file, 0o600, &bbolt.Options{Timeout: time.Second, OpenFile: open}) // opens only once
 	if err != nil {
 		return nil, damaged(file, err)
 	}

@@ -201,12 +201,9 @@ func (f *folder) generationIn(root *tree.Dir) (generation, error) {
 // createMarker creates the folder and a marker with a new ID. Number zero means that no index has
 // described the folder yet.
 func (f *folder) createMarker(number uint64) error {
-	if err := os.MkdirAll(f.Path, 0o755); err != nil {
-		return f.explain(err)
-	}
-	root, err := tree.OpenExactly(f.Path)
+	root, err := tree.OpenBelow("/", f.Path, 0o755)
 	if err != nil {
-		return err
+		return f.explain(err)
 	}
 	defer root.Close()
 	dir, temp := path.Dir(f.marker()), f.tempName(f.marker())

@@ -15,6 +15,7 @@ import (
 
 // role remembers who is active, and who was. It is safe for concurrent use.
 type role struct {
+	dir  stateDir
 	file string
 	log  *slog.Logger
 
@@ -48,7 +49,8 @@ type takeover struct {
 	IndexLost time.Time `json:"index_lost,omitzero"`
 }
 
-func openRole(file string, log *slog.Logger) *role {
+func openRole(dir stateDir, log *slog.Logger) *role {
+	file := dir.path("index", "role.json")
 	history, err := statefile.Read[roleHistory](file)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		log.Warn("cannot determine whose files may be missing", "error", err)
@@ -56,7 +58,7 @@ func openRole(file string, log *slog.Logger) *role {
 	if history.Unmerged == nil {
 		history.Unmerged = map[string]takeover{}
 	}
-	return &role{file: file, log: log, state: roleState{roleHistory: history}}
+	return &role{dir: dir, file: file, log: log, state: roleState{roleHistory: history}}
 }
 
 func (r *role) get() roleState {
@@ -113,7 +115,7 @@ func (r *role) save() {
 	if reflect.DeepEqual(history, r.saved) {
 		return
 	}
-	if err := statefile.Write(r.file, history); err != nil {
+	if err := r.dir.write(statefile.Write, r.file, history); err != nil {
 		r.log.Warn("cannot record whose files may be missing", "error", err)
 		return
 	}

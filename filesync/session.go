@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"path/filepath"
 	"slices"
 	"sync"
 	"time"
@@ -93,8 +92,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 }
 
 func (s *session) open() (err error) {
-	stateDir := s.engine.opts.StateDir
-	if s.terms, err = openTerms(filepath.Join(stateDir, "folders", s.ID+".json"), s.folder); err != nil {
+	if s.terms, err = openTerms(s.folder); err != nil {
 		return err
 	}
 	if err := s.check(); err != nil {
@@ -102,7 +100,7 @@ func (s *session) open() (err error) {
 		return err
 	}
 	s.lastSearch = straySearch{}
-	if s.index, err = openIndex(filepath.Join(stateDir, "index", s.ID+".db")); err != nil {
+	if s.index, err = openIndex(s.engine.stateDir, s.ID); err != nil {
 		return err
 	}
 	if err := s.loadIndex(); err != nil {

@@ -4,9 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path"
-	"path/filepath"
 	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -33,7 +31,7 @@ type straySearch struct {
 }
 
 func (f *folder) straysFile() string {
-	return filepath.Join(f.engine.opts.StateDir, "folders", f.ID+".strays")
+	return f.engine.stateDir.path("folders", f.ID+".strays")
 }
 
 // hasArrived reports whether the folder has a stray, or has had it and deleted it since.
@@ -106,9 +104,9 @@ func (f *folder) updateStrays(remove, add []stray) {
 	switch list = list[:min(len(list), maxStrays)]; {
 	case slices.Equal(list, old):
 	case len(list) == 0:
-		err = os.Remove(f.straysFile())
+		err = f.engine.stateDir.remove(f.straysFile())
 	default:
-		err = statefile.Write(f.straysFile(), list)
+		err = f.engine.stateDir.write(statefile.Write, f.straysFile(), list)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		f.engine.opts.Logger.Warn("cannot list the files on the wrong disk", "folder", f.Name, "error", err)

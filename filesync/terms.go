@@ -15,6 +15,7 @@ import (
 // the moment the node becomes active until its last files of that term are in the index, however
 // many crashes lie between. It is safe for concurrent use.
 type terms struct {
+	dir  stateDir
 	file string
 
 	mu    sync.Mutex
@@ -54,10 +55,12 @@ func (s termsState) termBefore(booted time.Time) string {
 }
 
 // openTerms reads the state of a folder. A folder that is new on this node gets its marker.
-func openTerms(file string, f *folder) (*terms, error) {
+func openTerms(f *folder) (*terms, error) {
+	dir := f.engine.stateDir
+	file := dir.path("folders", f.ID+".json")
 	state, err := statefile.Read[termsState](file)
 	if !errors.Is(err, fs.ErrNotExist) {
-		return &terms{file: file, state: state}, err
+		return &terms{dir: dir, file: file, state: state}, err
 	}
 	// A marker that has been in use stays: it shows that the state was lost.
 	if found, _ := f.readMarker(); found.Number == 0 {
@@ -66,7 +69,7 @@ func openTerms(file string, f *folder) (*terms, error) {
 		}
 	}
 	state.setMarker(f.markerFile())
-	return &terms{file: file, state: state}, statefile.Keep(file, state)
+	return &terms{dir: dir, file: file, state: state}, dir.write(statefile.Keep, file, state)
 }
 
 func (t *terms) get() termsState {
@@ -79,7 +82,7 @@ func (t *terms) set(state termsState) error {
 	if state == t.get() {
 		return nil
 	}
-	if err := statefile.Keep(t.file, state); err != nil {
+	if err := t.dir.write(statefile.Keep, t.file, state); err != nil {
 		return err
 	}
 	t.mu.Lock()

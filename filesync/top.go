@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"path/filepath"
 	"reflect"
 	"strings"
 	"time"
@@ -85,7 +84,7 @@ func (f *folder) owesTop(peer string) bool {
 
 // topFile holds the localTop, so that an unknown name and a replaced folder lose nothing.
 func (f *folder) topFile() string {
-	return filepath.Join(f.engine.opts.StateDir, "folders", f.ID+".top")
+	return f.engine.stateDir.path("folders", f.ID+".top")
 }
 
 // openTop reads the top for the first time in a session. A folder that was replaced gets the
@@ -180,7 +179,7 @@ func (s *session) recordTop(root *tree.Dir, t localTop) error {
 	if err := root.Sync(map[string]bool{".": true}); err != nil {
 		return err
 	}
-	if err := statefile.Keep(s.topFile(), t); err != nil {
+	if err := s.engine.stateDir.write(statefile.Keep, s.topFile(), t); err != nil {
 		return err
 	}
 	s.top.Store(&t)

@@ -35,7 +35,8 @@ const (
 // Store holds the versions of one folder. It is safe for concurrent use.
 type Store struct {
 	Dir       string
-	Ownership bool // the process may give files to other users
+	Trusted   string // a directory above Dir; below it, no link is followed
+	Ownership bool   // the process may give files to other users
 
 	pruning sync.RWMutex
 }
@@ -98,7 +99,7 @@ func (s *Store) copy(folder *tree.Dir, name, to string, withData bool) error {
 		return err
 	}
 	defer store.Close()
-	if err := errors.Join(store.CheckRoom(info.Allocated), mkdirAll(store, path.Dir(to))); err != nil {
+	if err := errors.Join(store.CheckRoom(info.Allocated), store.MkdirAll(path.Dir(to), 0o700)); err != nil {
 		return err
 	}
 	temp := path.Join(path.Dir(to), partial+rand.Text())
@@ -112,25 +113,7 @@ func (s *Store) copy(folder *tree.Dir, name, to string, withData bool) error {
 	return err
 }
 
-func (s *Store) open() (*tree.Dir, error) {
-	if err := os.MkdirAll(s.Dir, 0o700); err != nil {
-		return nil, err
-	}
-	return tree.Open(s.Dir)
-}
-
-func mkdirAll(store *tree.Dir, dir string) error {
-	if _, err := store.Stat(dir); dir == "." || !tree.IsMissing(err) {
-		return err
-	}
-	if err := mkdirAll(store, path.Dir(dir)); err != nil {
-		return err
-	}
-	if err := store.Create(dir, tree.Meta{Mode: fs.ModeDir | 0o700, UID: -1, GID: -1}, nil); !errors.Is(err, fs.ErrExist) {
-		return err
-	}
-	return nil
-}
+func (s *Store) open() (*tree.Dir, error) { return tree.OpenBelow(s.Trusted, s.Dir, 0o700) }
 
 // Sync makes versions durable.
 func (s *Store) Sync(ids ...string) error {
@@ -163,7 +146,12 @@ func (s *Store) Read(id string) (*os.File, error) {
 
 // List returns the versions of the names that match, oldest first.
 func (s *Store) List(match func(name string) bool) (list []Version, err error) {
-	err = s.walk(func(store *tree.Dir, id string) (err error) {
+	store, err := s.open()
+	if err != nil {
+		return nil, err
+	}
+	defer store.Close()
+	err = s.walk(func(id string) (err error) {
 		v, ok := parse(id)
 		if !ok || !match(v.Name) {
 			return nil
@@ -180,14 +168,9 @@ func (s *Store) List(match func(name string) bool) (list []Version, err error) {
 
 // walk visits everything in the store in reverse order of the names: files before their
 // directory, and the versions of a name from the newest to the oldest.
-func (s *Store) walk(visit func(store *tree.Dir, id string) error) error {
-	store, err := s.open()
-	if err != nil {
-		return err
-	}
-	defer store.Close()
+func (s *Store) walk(visit func(id string) error) error {
 	var ids []string
-	err = filepath.WalkDir(s.Dir, func(file string, _ fs.DirEntry, err error) error {
+	err := filepath.WalkDir(s.Dir, func(file string, _ fs.DirEntry, err error) error {
 		if id, below := strings.CutPrefix(file, s.Dir+"/"); below {
 			ids = append(ids, id)
 		}
@@ -197,7 +180,7 @@ func (s *Store) walk(visit func(store *tree.Dir, id string) error) error {
 		return err
 	})
 	for _, id := range slices.Backward(ids) {
-		err = errors.Join(err, visit(store, id))
+		err = errors.Join(err, visit(id))
 	}
 	return err
 }
@@ -205,8 +188,13 @@ func (s *Store) walk(visit func(store *tree.Dir, id string) error) error {
 // Prune removes the replaced versions that were kept before a time, and of each name all but
 // count. It also removes empty directories, and copies that a crash has interrupted.
 func (s *Store) Prune(before time.Time, count int) error {
+	store, err := s.open()
+	if err != nil {
+		return err
+	}
+	defer store.Close()
 	byName, used := map[string][]Version{}, map[string]bool{}
-	err := s.walk(func(store *tree.Dir, id string) error {
+	err = s.walk(func(id string) error {
 		switch v, isVersion := parse(id); {
 		case used[id], isVersion && v.Origin != Replaced && v.Origin != Touched:
 		case !isVersion:
@@ -223,7 +211,7 @@ func (s *Store) Prune(before time.Time, count int) error {
 	})
 	for _, list := range byName {
 		for _, v := range surplus(list, count) {
-			err = errors.Join(err, os.Remove(filepath.Join(s.Dir, v.ID)))
+			err = errors.Join(err, store.Remove(v.ID))
 		}
 	}
 	return err

@@ -22,7 +22,8 @@ func TestIDs(t *testing.T) {
 }
 
 func TestPrune(t *testing.T) {
-	s, now := &Store{Dir: t.TempDir()}, time.Now()
+	dir := t.TempDir()
+	s, now := &Store{Dir: dir, Trusted: dir}, time.Now()
 	aged := func(origin, name string, hours time.Duration) string {
 		return id(origin, name, now.Add(-hours*time.Hour))
 	}
