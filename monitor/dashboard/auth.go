@@ -56,6 +56,8 @@ type gate struct {
 	sessions *lru.Cache[string, session]
 	failures *lru.Cache[netip.Prefix, *rate.Limiter]
 	hashing  sync.Mutex // one password at a time: each takes a core and 19 MiB
+	// turns lets only one request of each address wait for hashing, so that none delays the others.
+	turns *lru.Cache[netip.Prefix, *sync.Mutex]
 
 	failureEvery time.Duration
 }
@@ -63,7 +65,8 @@ type gate struct {
 func newGate(users func(context.Context) map[string]cluster.User, log *slog.Logger) *gate {
 	sessions, _ := lru.New[string, session](maxSessions) // fails only for a size of zero
 	failures, _ := lru.New[netip.Prefix, *rate.Limiter](maxAddresses)
-	return &gate{users: users, log: log, sessions: sessions, failures: failures, failureEvery: failureEvery}
+	turns, _ := lru.New[netip.Prefix, *sync.Mutex](maxAddresses)
+	return &gate{users: users, log: log, sessions: sessions, failures: failures, turns: turns, failureEvery: failureEvery}
 }
 
 // verify checks a password.
@@ -78,6 +81,12 @@ func (g *gate) verify(r *http.Request, name, secret string) (person, error) {
 		return person{}, errTooManyTries
 	}
 	user := g.users(r.Context())[name]
+	turn := new(sync.Mutex)
+	if known, found, _ := g.turns.PeekOrAdd(network, turn); found {
+		turn = known
+	}
+	turn.Lock()
+	defer turn.Unlock()
 	g.hashing.Lock()
 	defer g.hashing.Unlock()
 	if isBlocked() || r.Context().Err() != nil { // it may have waited behind its own failures

@@ -6,6 +6,8 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -136,6 +138,35 @@ func TestGuessingIsLimited(t *testing.T) {
 	}
 	if got := f.call("10.0.0.9", "POST /sign-in", "user=nobody&password=").Code; got != http.StatusUnauthorized {
 		t.Errorf("an unknown user without a password: %d", got)
+	}
+}
+
+func TestBusyAddressDoesNotDelayOthers(t *testing.T) {
+	const requests = 256
+	g := newFixture(State{}).gate
+	var arrived, done sync.WaitGroup
+	users := g.users
+	g.users = func(ctx context.Context) map[string]cluster.User { defer arrived.Done(); return users(ctx) }
+	ctx, cancel := context.WithCancel(t.Context())
+	defer done.Wait()
+	defer cancel()
+	verify := func(from, name string) error {
+		_, err := g.verify((&http.Request{RemoteAddr: from + ":1234"}).WithContext(ctx), name, "right")
+		return err
+	}
+	var served atomic.Int32
+	arrived.Add(requests)
+	for range requests {
+		done.Go(func() { _ = verify("10.0.0.8", "vic"); served.Add(1) })
+	}
+	arrived.Wait()
+	arrived.Add(1)
+	before := served.Load()
+	if err := verify("10.0.0.9", "anna"); err != nil {
+		t.Fatal(err)
+	}
+	if ahead := served.Load() - before; ahead > requests/4 {
+		t.Errorf("the operator waited for %d requests of one address", ahead)
 	}
 }
 
