@@ -218,7 +218,7 @@ var portDetails = map[string]struct{ protocol, who, what, set, in, out string }{
 		"as `" + pgrepl.ReplicaRole + "`, which replicates, the certificate of a present manager's PostgreSQL; as `" + pgrepl.AdminRole + "` nobody; clients as your `pg_hba.conf` says, while the node lets clients in",
 		"no session"},
 	config.PortStatus: {"TCP, plain HTTP", "load balancers", "`/status`", "`status.listen`",
-		"whoever reaches it, to read what the node is; with `status.basic_auth_file` whoever has the password",
+		"whoever reaches it, to read what the node is, and `/metrics`; with `status.basic_auth_file` whoever has the password",
 		"nothing here changes anything; 401 without that password"},
 	config.PortAPI: {"TCP, HTTPS", "the other nodes, hosts that join", "API", "`api.listen`",
 		"a present member, by its certificate; runners do not vote. Without one: `join` and `run`, each with its token, and what the port of `/status` shows",
