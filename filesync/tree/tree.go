@@ -178,8 +178,8 @@ func (d *Dir) Rename(from, to string, replace bool) error {
 // syncAllFrom is the number of files from which one flush of the file system is cheaper.
 const syncAllFrom = 256
 
-// Sync makes files and directories durable. It skips names that are gone, and symbolic links,
-// which are durable with their directory.
+// Sync makes files and directories durable. It skips names that are gone. It also skips symbolic
+// links and special files, which are durable with their directory.
 func (d *Dir) Sync(names map[string]bool) error {
 	if len(names) >= syncAllFrom {
 		return d.at("sync", ".", func(dir int, _ string) error { return unix.Syncfs(dir) })
@@ -188,6 +188,9 @@ func (d *Dir) Sync(names map[string]bool) error {
 	group.SetLimit(16) // the file system commits concurrent flushes together
 	for name := range names {
 		group.Go(func() error {
+			if info, err := d.Stat(name); err == nil && info.IsSpecial() {
+				return nil // even opening a pipe or a device has effects
+			}
 			f, err := d.Read(name)
 			if IsMissing(err) {
 				return nil

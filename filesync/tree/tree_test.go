@@ -4,6 +4,8 @@ import (
 	"errors"
 	"os"
 	"testing"
+
+	"golang.org/x/sys/unix"
 )
 
 // A link can appear at any moment after a check, so each operation must refuse it by itself.
@@ -40,5 +42,20 @@ func TestNoOperationFollowsALink(t *testing.T) {
 	}
 	if info, err := os.Stat(outside + "/key"); err != nil || info.Mode() != 0o600 || info.Size() != 6 {
 		t.Errorf("the file outside: %v, %v", info, err)
+	}
+}
+
+func TestSyncSkipsSpecialFiles(t *testing.T) {
+	dir := t.TempDir()
+	d, err := Open(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer d.Close()
+	for name, kind := range map[string]uint32{"pipe": unix.S_IFIFO, "socket": unix.S_IFSOCK} {
+		err := unix.Mknod(dir+"/"+name, kind|0o600, 0)
+		if err = errors.Join(err, d.Sync(map[string]bool{name: true, name + "/x": true})); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
 	}
 }
