@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -100,4 +101,37 @@ func TestAFileThatIsStillHashedCountsAsLag(t *testing.T) {
 	if r := a.report(); r.Peers["b"].Oldest != "huge" || r.Complete != cluster.Yes || !r.KeepsUp() {
 		t.Errorf("a reports %+v", r)
 	}
+}
+
+// A scan records a directory that is gone before its files, which may come in a later batch.
+func TestTheFirstScanCompletesAnInterruptedOne(t *testing.T) {
+	_, a, b := pair(t)
+	a.writeMany("upload", 20)
+	a.sendTo(b)
+	a.stop()
+	must(t, os.Rename(a.path("upload"), a.path("archive")))
+	x, err := openIndex(filepath.Join(a.opts.StateDir, "index", "data.db"))
+	must(t, err)
+	var firstBatch []*replica.Entry
+	a.engine.folders[0].with(func(r *replica.Replica) {
+		for _, name := range []string{"upload", "upload/0", "upload/0/0"} {
+			firstBatch = append(firstBatch, r.NotFound(name, replica.Application))
+		}
+	})
+	must(t, x.save(firstBatch, generation{}))
+	x.close()
+	a.run()
+	inSync(t, 1, a)
+	must(t, a.wait(time.Minute, b))
+	allHave(t, a.contents(), b)
+}
+
+func TestAPipeTakesThePlaceOfADirectory(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("d/x", "x")
+	a.sendTo(b)
+	must(t, unix.Mkfifo(a.path("pipe.ignored"), 0o600))
+	must(t, unix.Renameat2(unix.AT_FDCWD, a.path("pipe.ignored"), unix.AT_FDCWD, a.path("d"), unix.RENAME_EXCHANGE))
+	a.sendTo(b)
+	allHave(t, nil, b)
 }

@@ -142,6 +142,9 @@ func (s *session) firstScan() error {
 	if err := first.run(map[string]scanFlags{".": deep}); err != nil {
 		return err
 	}
+	if err := first.run(s.orphans()); err != nil {
+		return err
+	}
 	replaced := state.Back || down.origin == oldCopy || down.origin == currentCopy
 	if err := s.openTop(replaced); err != nil {
 		return err
@@ -162,6 +165,17 @@ func (s *session) firstScan() error {
 	state.Seen, state.Since, state.Back = term.ID, time.Now().UnixNano(), false
 	state.setMarker(s.markerFile())
 	return s.terms.set(state)
+}
+
+// orphans returns the names in the index that a scan from the top does not reach.
+func (s *session) orphans() map[string]scanFlags {
+	names := map[string]scanFlags{}
+	s.with(func(r *replica.Replica) {
+		for _, name := range r.Orphans() {
+			names[name] = deep
+		}
+	})
+	return names
 }
 
 // renewMarker makes the folder on disk the one that the index describes.

@@ -93,6 +93,17 @@ func (r *Replica) Children(dir string) (names []string) {
 	return names
 }
 
+// Orphans returns the names that are present although their directory is not, in any order. A scan
+// leaves them behind if it ends between two batches.
+func (r *Replica) Orphans() (names []string) {
+	for dir := range r.dirs {
+		if dir != "." && !r.Get(dir).IsDir() {
+			names = append(names, r.Children(dir)...)
+		}
+	}
+	return names
+}
+
 // All yields every entry, in any order.
 func (r *Replica) All() iter.Seq[*Entry] {
 	return func(yield func(*Entry) bool) {
