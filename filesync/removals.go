@@ -28,8 +28,7 @@ func (s *session) followRemovals() error {
 
 // confirmEarly confirms the removals that need not wait to be judged with the later ones.
 func (s *session) confirmEarly() error {
-	var unjudged []*replica.Entry
-	s.with(func(r *replica.Replica) { unjudged = r.Unjudged() })
+	unjudged := s.unjudged()
 	if len(unjudged) == 0 {
 		return nil
 	}
@@ -64,12 +63,16 @@ func (s *session) judgeDueRemovals() error {
 	if !due {
 		return nil
 	}
-	return s.judgeRemovals(s.ctx)
+	return s.judgeRemovals(s.ctx, s.unjudged())
 }
 
-func (s *session) judgeRemovals(ctx context.Context) error {
-	var unjudged []*replica.Entry
-	s.with(func(r *replica.Replica) { unjudged = r.Unjudged() })
+func (f *folder) unjudged() (list []*replica.Entry) {
+	f.with(func(r *replica.Replica) { list = r.Unjudged() })
+	return list
+}
+
+// judgeRemovals confirms or holds these removals, unless that depends on later ones.
+func (s *session) judgeRemovals(ctx context.Context, unjudged []*replica.Entry) error {
 	if len(unjudged) > 0 {
 		if err := s.scanEarlierChanges(ctx); err != nil {
 			return err
@@ -78,12 +81,10 @@ func (s *session) judgeRemovals(ctx context.Context) error {
 	return s.decide(func(r *replica.Replica) []*replica.Entry { return r.JudgeRemovals(unjudged, time.Now()) })
 }
 
-// waitUntilJudged returns when the removals in the index are confirmed or held, or this node can
+// waitUntilJudged returns when these removals are confirmed or held, or this node can
 // no longer confirm them. It does not hurry the judgement, or frequent waits would let a mass
 // removal through in parts. Nor does it wait during a hold, which takes in all later removals.
-func (f *folder) waitUntilJudged(ctx context.Context) error {
-	var unjudged []*replica.Entry
-	f.with(func(r *replica.Replica) { unjudged = r.Unjudged() })
+func (f *folder) waitUntilJudged(ctx context.Context, unjudged []*replica.Entry) error {
 	var problem error
 	err := f.engine.changed.waitFor(ctx, func() (done bool) {
 		f.with(func(r *replica.Replica) {

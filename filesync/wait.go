@@ -65,7 +65,7 @@ func (e *Engine) catchUp(ctx context.Context, w cluster.FilesWait, folders []*fo
 	for _, f := range folders {
 		err := f.catchUp(ctx, removals && w.Full)
 		if err == nil && removals && !w.Full {
-			err = f.waitUntilJudged(ctx)
+			err = f.waitUntilJudged(ctx, f.unjudged())
 		}
 		if err != nil {
 			return fmt.Errorf("folder %s on %s: %w", f.Name, e.opts.Name, err)
@@ -154,7 +154,11 @@ func (s *session) indexChanges(ctx context.Context, removals bool) error {
 	if err := errors.Join(s.syncTop(), s.unreadable.summary("read")); err != nil || !removals {
 		return err
 	}
-	return s.judgeRemovals(ctx)
+	unjudged := s.unjudged()
+	if err := s.judgeRemovals(ctx, unjudged); err != nil || len(unjudged) == 0 {
+		return err
+	}
+	return s.waitUntilJudged(ctx, unjudged)
 }
 
 // backlog holds the entries that each peer of each folder must still confirm. A peer that connects

@@ -96,19 +96,27 @@ func (r *Replica) RemovalsDue(now time.Time) bool {
 
 // JudgeRemovals confirms the removals on the active node, unless they are a mass removal. That is
 // held, with all later removals, until an operator decides. Both the argument and the result are as
-// for ConfirmEarly: a removal that was found after Unjudged counts, but is not confirmed yet.
+// for ConfirmEarly.
+//
+// A removal that was found after Unjudged may be a rename whose new name is not in the index yet.
+// So it is not confirmed, and it starts no hold. If it would make a mass removal of the earlier
+// ones, all are left to the next judgement.
 func (r *Replica) JudgeRemovals(unjudged []*Entry, now time.Time) []*Entry {
 	m := &r.removals
 	if !r.IsActive() {
 		return nil
 	}
+	first := m.first
 	m.first = time.Time{}
 	later := r.foundAfter(unjudged)
 	if r.AllowMassRemoval {
 		return r.confirmExcept(later)
 	}
 	files, _ := r.removedFiles()
-	mass := r.isMassRemoval(files, now)
+	earlier := maps.Clone(files)
+	for name := range later {
+		delete(earlier, name)
+	}
 	var unmarked []*Entry
 	for _, name := range m.names.sorted() {
 		if e := *r.Get(name); !e.Held {
@@ -116,14 +124,17 @@ func (r *Replica) JudgeRemovals(unjudged []*Entry, now time.Time) []*Entry {
 			unmarked = append(unmarked, &e)
 		}
 	}
-	if alreadyHeld := len(unmarked) < len(m.names); len(files) > 0 && (mass || alreadyHeld) {
+	switch alreadyHeld := len(unmarked) < len(m.names); {
+	case len(files) > 0 && alreadyHeld,
+		len(earlier) > 0 && r.isMassRemoval(earlier, r.files+len(files)-len(earlier), now):
 		m.held = len(files)
 		return unmarked
+	case len(earlier) > 0 && r.isMassRemoval(files, r.files, now):
+		m.first = first // the judgement stays due
+		return nil
 	}
-	for name := range files {
-		if _, waits := later[name]; !waits {
-			m.noteConfirmed(name, now)
-		}
+	for name := range earlier {
+		m.noteConfirmed(name, now)
 	}
 	return r.confirmExcept(later)
 }
@@ -145,14 +156,15 @@ func (r *Replica) foundAfter(unjudged []*Entry) set {
 	return later
 }
 
-// isMassRemoval reports whether these files and those that are confirmed make a mass removal.
-func (r *Replica) isMassRemoval(files set, now time.Time) bool {
+// isMassRemoval reports whether these files and those that are confirmed make a mass removal, in a
+// folder that has so many files left.
+func (r *Replica) isMassRemoval(files set, left int, now time.Time) bool {
 	list := slices.Collect(maps.Values(r.removals.confirmed.since(now.Add(-removalWindow))))
 	for name := range files {
 		list = append(list, r.removals.found[name])
 	}
-	lost := countLost(list, r.files)
-	return lost > maxRemovals || lost > minRemovals && lost*10 > r.files+lost
+	lost := countLost(list, left)
+	return lost > maxRemovals || lost > minRemovals && lost*10 > left+lost
 }
 
 // countLost returns how many removals count towards a mass removal, in a folder that has so many
@@ -195,7 +207,7 @@ func (r *Replica) ConfirmEarly(unjudged []*Entry, now time.Time) (list []*Entry)
 	}
 	m := &r.removals
 	files, renamed := r.removedFiles()
-	few := r.AllowMassRemoval || r.areFew(len(files), now) && !r.isMassRemoval(files, now)
+	few := r.AllowMassRemoval || r.areFew(len(files), now) && !r.isMassRemoval(files, r.files, now)
 	var dirs []*Entry
 	for _, e := range unjudged {
 		switch to := renamed[e.Name]; {
@@ -234,15 +246,24 @@ func (r *Replica) isOnOtherManager(e *Entry) bool {
 	return slices.ContainsFunc(r.peers, func(p *Peer) bool { return r.takesFrom(p) && p.get(e.Name).sameVersion(e) })
 }
 
+// fileID is the same for all names of a file. The time tells it from a file that reuses the inode.
+type fileID struct {
+	inode   uint64
+	modTime int64
+}
+
+func (e *Entry) fileID() fileID { return fileID{e.Inode, e.ModTime} }
+
 // removedFiles divides the files in state Removing into those that are gone, and those that were
 // only renamed. For each of the latter it returns the entry of the new name. It leaves out the
-// names that WithOldNames has added, so that each file counts once.
+// names that WithOldNames has added, so that each file counts once. Of a file with hard links, as
+// many names count as renamed as it has left.
 func (r *Replica) removedFiles() (files set, renamed map[string]*Entry) {
 	files, renamed = set{}, map[string]*Entry{}
-	gone := map[uint64]*Entry{}
+	gone := map[fileID][]*Entry{}
 	for _, name := range r.removals.names.sorted() {
 		if e := r.Get(name); e.Kind != Dir && !e.Renamed {
-			gone[e.Inode] = e
+			gone[e.fileID()] = append(gone[e.fileID()], e)
 			files.put(name, true)
 		}
 	}
@@ -250,10 +271,10 @@ func (r *Replica) removedFiles() (files set, renamed map[string]*Entry) {
 		return files, renamed
 	}
 	for e := range r.All() {
-		if old := gone[e.Inode]; old != nil && e.State == Present && e.identity() == old.identity() {
-			delete(gone, e.Inode)
-			delete(files, old.Name)
-			renamed[old.Name] = e
+		if old := gone[e.fileID()]; len(old) > 0 && e.State == Present && e.Data == old[0].Data {
+			gone[e.fileID()] = old[1:]
+			delete(files, old[0].Name)
+			renamed[old[0].Name] = e
 		}
 	}
 	return files, renamed
@@ -306,14 +327,10 @@ func RemovalsFirst(found []*Entry) []*Entry {
 // A rename could instead stay unconfirmed until it has arrived. But a standby may need the removal
 // first, to make room, and a failover during the copy would keep both names.
 func (r *Replica) WithOldNames(found []*Entry) []*Entry {
-	type file struct {
-		inode   uint64
-		modTime int64
-	}
-	removed, listed := map[file]bool{}, set{}
+	removed, listed := map[fileID]bool{}, set{}
 	for _, e := range found {
 		if listed.put(e.Name, true); e.State == Removing && e.Kind != Dir {
-			removed[file{e.Inode, e.ModTime}] = true
+			removed[e.fileID()] = true
 		}
 	}
 	if len(removed) == 0 {
@@ -323,7 +340,7 @@ func (r *Replica) WithOldNames(found []*Entry) []*Entry {
 	for name := range r.removals.oldNames {
 		if e := r.Get(name); r.wasOnOtherManager(e) {
 			delete(r.removals.oldNames, name)
-		} else if removed[file{e.Inode, e.ModTime}] {
+		} else if removed[e.fileID()] {
 			names = append(names, name)
 		}
 	}

@@ -345,3 +345,69 @@ func TestConfirmedRemovalsAreForgotten(t *testing.T) {
 		t.Errorf("remembered: %v, %v", m.confirmed, m.early)
 	}
 }
+
+// The old names of large files reach the index long before the new ones, which must be hashed.
+func TestLaterRemovalsAloneCauseNoHold(t *testing.T) {
+	for name, c := range map[string]struct {
+		earlier int // files that are removed before the first judgement
+		young   bool
+		renamed bool // the later ones
+		held    int
+	}{
+		"renames":                 {renamed: true},
+		"a removal, then renames": {earlier: 1, renamed: true},
+		"a spool, then renames":   {earlier: 20, young: true, renamed: true},
+		"rm -r":                   {held: 40},
+		"rm -r that began before": {earlier: 1, held: 41},
+	} {
+		f := newActiveFolder(100)
+		if c.young {
+			f.write(0, c.earlier, 0)
+		}
+		if f.remove(0, c.earlier); c.young {
+			f.write(200, c.earlier, 0)
+		}
+		unjudged := f.Unjudged()
+		f.remove(50, 40)
+		if n := f.store(f.JudgeRemovals(unjudged, f.now)); n > 0 {
+			t.Errorf("%s: %d held or confirmed before the new names can be known", name, n)
+		}
+		for i := 50; c.renamed && i < 90; i++ {
+			f.create(fmt.Sprint("new", i), i)
+		}
+		if f.pass(removalPause); f.Held() != c.held || len(f.Unjudged()) > 0 {
+			t.Errorf("%s: %d held, want %d; %d unjudged", name, f.Held(), c.held, len(f.Unjudged()))
+		}
+	}
+}
+
+func TestARemovalThatNeverPausesIsHeld(t *testing.T) {
+	f := newActiveFolder(100)
+	f.remove(0, 5)
+	for round := range 2 {
+		unjudged := f.Unjudged()
+		f.remove(5+20*round, 20)
+		if f.now = f.now.Add(removalDelay); f.RemovalsDue(f.now) {
+			f.store(f.JudgeRemovals(unjudged, f.now))
+		}
+	}
+	if f.Held() != 45 {
+		t.Errorf("%d held, want all 45", f.Held())
+	}
+}
+
+func TestEachNewNameStandsForOneHardLink(t *testing.T) {
+	for newNames, held := range map[int]int{30: 0, 1: 29} {
+		f := newActiveFolder(0)
+		for i := range 30 {
+			f.create(fmt.Sprint(i), 1)
+		}
+		f.remove(0, 30)
+		for i := range newNames {
+			f.create(fmt.Sprint("new", i), 1)
+		}
+		if f.pass(removalPause); f.Held() != held {
+			t.Errorf("with %d new names: %d held, want %d", newNames, f.Held(), held)
+		}
+	}
+}
