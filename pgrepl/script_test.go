@@ -80,3 +80,23 @@ func TestScriptMovesSequencesOnlyForward(t *testing.T) {
 		}
 	}
 }
+
+// The script finds the rows of a table without a key by their text.
+func TestScriptIgnoresTheFormatsOfTheDatabase(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.181")
+	for _, format := range []string{"timezone = 'Europe/Berlin'", "datestyle = german", "intervalstyle = iso_8601", "bytea_output = escape", "extra_float_digits = -3"} {
+		n.sql(t, "alter database postgres set "+format)
+	}
+	const seed = "insert into public.t select generate_series(1, 2), '2026-01-02 03:04:05+01', '1 day', 'a', pi()"
+	n.sql(t, "create table public.t (n int, at timestamptz, span interval, data bytea, ratio float8)")
+	n.sql(t, seed)
+	fork, exports := n.forkHere(t), t.TempDir()
+	n.sql(t, "delete from public.t where n = 1; update public.t set n = 3")
+	sum := n.export(t, fork, exports)
+	n.sql(t, "delete from public.t;"+seed)
+	n.runScript(t, sum, changesOf(t, exports, sum.ID), t.TempDir())
+	if got := n.query(t, "select string_agg(n::text, ',') from public.t"); got != "3" {
+		t.Errorf("the rows are %s, want 3", got)
+	}
+}

@@ -199,6 +199,13 @@ func TestWriter(t *testing.T) {
 	want := `-- divergence 20261121T081500Z-beta-epoch5: what beta wrote in epoch 0 after 0/0
 ` + scriptAdvice + `
 \connect "app"
+set bytea_output = 'hex';
+set datestyle = 'ISO, YMD';
+set extra_float_digits = '1';
+set intervalstyle = 'postgres';
+set lc_monetary = 'C';
+set timezone = 'UTC';
+set xmlbinary = 'base64';
 
 -- transaction 7, committed 2026-11-21 08:15:00.000000Z
 begin;

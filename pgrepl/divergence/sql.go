@@ -8,6 +8,8 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+
+	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 func quote(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }
@@ -188,6 +190,7 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 				if err := writeConnect(out, c.Database); err != nil {
 					return err
 				}
+				fmt.Fprint(out, pinned.FormatsSQL()) // the export has printed its values in these
 			}
 			fmt.Fprintf(out, "\n-- transaction %d, committed %s\nbegin;\n", c.XID, c.At.UTC().Format("2006-01-02 15:04:05.000000Z"))
 			if partial[c.XID] {

@@ -39,6 +39,14 @@ func Parameters(own map[string]string) map[string]string {
 	return all
 }
 
+// FormatsSQL returns the statements that give any session the pinned formats, one in each line.
+func FormatsSQL() (sql string) {
+	for _, name := range slices.Sorted(maps.Keys(formats)) {
+		sql += "set " + name + " = '" + formats[name] + "';\n"
+	}
+	return sql
+}
+
 // Env returns the environment for a program that uses libpq. It leaves the formats alone: pg_dump
 // chooses its own, and the dump of a table must keep the lc_monetary of the database that loads it.
 func Env(except ...string) []string {
