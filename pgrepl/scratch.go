@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -214,12 +215,23 @@ func (s *Scratch) client(ctx context.Context, op command.Op, settings ...setting
 	})
 }
 
-// DumpTable writes the definition and the rows of a table as SQL.
+// DumpTable writes the definition and the rows of a table and its partitions as SQL.
 func (s *Scratch) DumpTable(ctx context.Context, database, table string, to io.Writer) error {
 	// pg_dump uses the database's search_path only to find a table whose name has no schema.
 	env := append(pinned.Env("search_path"), "PGDATABASE="+database)
-	return s.client(ctx, command.Op{Label: "dump table " + table, Out: to, Env: env,
-		Argv: []string{"pg_dump", "--strict-names", "--table=" + table}})
+	// Version 15 lacks --table-and-children. psql succeeds even if table is no valid name, because
+	// pg_dump may still accept it as a pattern.
+	var partitions strings.Builder
+	if err := s.client(ctx, command.Op{Label: "list the partitions of " + table, Out: &partitions, Env: env,
+		Argv: []string{"psql", "-XAt0", "--set=table=" + table},
+		In:   strings.NewReader("select relid from pg_catalog.pg_partition_tree(pg_catalog.to_regclass(:'table'))")}); err != nil {
+		return err
+	}
+	argv := []string{"pg_dump", "--strict-names", "--table=" + table}
+	for name := range strings.FieldsFuncSeq(partitions.String(), func(r rune) bool { return r == 0 }) {
+		argv = append(argv, "--table="+name)
+	}
+	return s.client(ctx, command.Op{Label: "dump table " + table, Out: to, Env: env, Argv: argv})
 }
 
 // Load creates a server in the directory from what Setup.Dump wrote, also on an earlier major

@@ -185,3 +185,22 @@ func TestLoadKeepsDataChecksums(t *testing.T) {
 	dump.WriteString("\\connect postgres\ncreate table public.t as select current_setting('data_checksums');\n")
 	wantRow(t, n.load(t, locale, &dump), "postgres", "on")
 }
+
+func TestDumpTableHasThePartitions(t *testing.T) {
+	t.Parallel()
+	const dump = `-- Databases
+CREATE SCHEMA old;
+CREATE TABLE public.t (n int) PARTITION BY RANGE (n);
+CREATE TABLE public.low PARTITION OF public.t FOR VALUES FROM (0) TO (10);
+CREATE TABLE public.rest PARTITION OF public.t DEFAULT PARTITION BY LIST (n);
+CREATE TABLE old."Ā*.""
+x" PARTITION OF public.rest DEFAULT;
+INSERT INTO public.t VALUES (1), (11);
+CREATE TABLE public."no identifier" AS SELECT 21;
+`
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.172")
+	scratch := n.load(t, pgrepl.Locale{Encoding: "UTF8", Collate: "C", CType: "C"}, strings.NewReader(dump))
+	wantRow(t, scratch, "postgres", "1")
+	wantRow(t, scratch, "postgres", "11")
+	must(t, scratch.DumpTable(ctxOf(t), "postgres", "no identifier", io.Discard))
+}
