@@ -97,41 +97,81 @@ func (p Point) recovery(progress func(string)) pgrepl.Recovery {
 	return pgrepl.Recovery{Command: pgbackrest.RestoreCommand, Env: p.repo.Database.Env(), Timeline: p.Branch.Timeline, History: p.history, Progress: progress}
 }
 
-// lastSegment returns the start of the last segment that the archive has of the point's branch.
-func (p Point) lastSegment(ctx context.Context, scratch *pgrepl.Scratch) (wal.LSN, error) {
+// segments returns the archive, and the start of its last segment of the point's branch.
+func (p Point) segments(ctx context.Context, scratch *pgrepl.Scratch) (archive []backups.Segment, last wal.LSN, err error) {
 	control, err := scratch.Data.ControlData(ctx)
 	if err != nil {
-		return 0, err
+		return nil, 0, err
 	}
-	archive, err := p.repo.Database.Segments(ctx, p.Database, control.SegmentSize)
+	archive, err = p.repo.Database.Segments(ctx, p.Database, control.SegmentSize)
 	own := p.Branch.Own(archive)
 	if err != nil || len(own) == 0 {
-		return 0, cmp.Or(err, errors.New("the archive has no WAL"))
+		return nil, 0, cmp.Or(err, errors.New("the archive has no WAL"))
 	}
-	return own[len(own)-1].Start, nil
+	return archive, own[len(own)-1].Start, nil
 }
 
 // RestoreDatabase creates the database of this point in dir, on a new timeline. The caller must
 // close the result.
 func (p Point) RestoreDatabase(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, progress func(string)) (*pgrepl.Scratch, pgrepl.Recovered, error) {
+	scratch, got, err := p.replay(ctx, pg, dir, next, 0, progress)
+	if err == nil && p.isCutShort(got) {
+		scratch.Close()
+		if !p.At.Equal(p.Before.At) {
+			return nil, got, p.wrongClock()
+		}
+		// Recovery cannot go by time again: it would restart before the same commit.
+		scratch, got, err = p.replay(ctx, pg, dir, next, p.Before.Position.LSN, progress)
+	}
+	if err == nil && len(got.HalfDropped) > 0 {
+		scratch.Close()
+		return p.restoreBeforeDrop(ctx, pg, dir, next, got, progress)
+	}
+	return scratch, got, err
+}
+
+// replay fetches the base backup, and recovers it up to an LSN, or to the point's time if that is
+// zero. It fails if recovery has entered a gap of the archive.
+func (p Point) replay(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, before wal.LSN, progress func(string)) (*pgrepl.Scratch, pgrepl.Recovered, error) {
+	var got pgrepl.Recovered
 	scratch, err := p.fetch(ctx, pg, dir, progress)
 	if err != nil {
-		return nil, pgrepl.Recovered{}, err
+		return nil, got, err
 	}
-	var got pgrepl.Recovered
-	last, err := p.lastSegment(ctx, scratch)
-	if err == nil {
+	archive, last, err := p.segments(ctx, scratch)
+	if err == nil && before == 0 {
 		got, err = scratch.RecoverTo(ctx, p.recovery(progress), p.At, last, next)
+	} else if err == nil {
+		got, err = scratch.RecoverBefore(ctx, p.recovery(progress), before, last, next)
+	}
+	if gap, end, found := p.Branch.FirstGap(archive, p.Base.Start); err == nil && found && got.End >= end {
+		err = fmt.Errorf("the archive lacks WAL segment %s, so that time cannot be restored. "+
+			"Choose an earlier time, or one after the next backup of the database; see 'understudy backup list'", gap.Name())
 	}
 	if err != nil {
 		scratch.Close()
 		return nil, got, err
 	}
-	if len(got.HalfDropped) > 0 {
-		scratch.Close()
-		return p.restoreBeforeDrop(ctx, pg, dir, next, got, progress)
-	}
 	return scratch, got, nil
+}
+
+// isCutShort reports whether recovery has stopped at a commit that came before the backup of files,
+// but is dated after the point's time. A backup from before Base may be that of another database.
+func (p Point) isCutShort(got pgrepl.Recovered) bool {
+	return !got.OutOfWAL && got.End < p.Before.Position.LSN &&
+		!p.Before.At.Before(p.Base.Ended) && p.Branch.History.Contains(p.Branch.Timeline, p.Before.Position)
+}
+
+// wrongClock is the refusal of a time that is cut short. Either the commit or the backup of files
+// has the wrong date. So only a consistent point has a known place in the WAL.
+func (p Point) wrongClock() error {
+	before := p.Before.At.Local().Format(time.RFC3339)
+	advice := "--at " + before
+	if p.After.ID != "" {
+		advice += " or --at " + p.After.At.Local().Format(time.RFC3339)
+	}
+	return fmt.Errorf("a clock was wrong: a commit from before the backup of files of %s is dated after the requested time, "+
+		"and recovery stops there. Use a consistent point: %s", before, advice)
 }
 
 // restoreBeforeDrop repeats a restore that has replayed a part of DROP DATABASE, and stops right
@@ -168,7 +208,7 @@ func (r *Repository) RestoreStandby(ctx context.Context, pg *pgrepl.Server, dir 
 		return err
 	}
 	defer scratch.Close()
-	last, err := p.lastSegment(ctx, scratch)
+	_, last, err := p.segments(ctx, scratch)
 	if err != nil {
 		return err
 	}

@@ -102,12 +102,16 @@ func (n *activeNode) forkHere(t *testing.T, tl wal.Timeline, comment string) (ar
 		tl.HistoryFile():   fmt.Appendf(nil, "%s2\t%s\tended\n%s\n", own, lsn, comment),
 		backups.Branch{Timeline: tl}.SegmentAt(lsn, 16<<20).Name(): segment,
 	}
-	return func() {
-		for name, data := range files {
-			file := filepath.Join(n.repo.host.Layout.Root, name)
-			must(t, os.WriteFile(file, data, 0o644))
-			must(t, n.repo.Database.Push(t.Context(), file))
-		}
+	return func() { n.archiveFiles(t, files) }
+}
+
+// archiveFiles pushes files with the given names and content.
+func (n *activeNode) archiveFiles(t *testing.T, files map[string][]byte) {
+	t.Helper()
+	for name, data := range files {
+		file := filepath.Join(n.repo.host.Layout.Root, name)
+		must(t, os.WriteFile(file, data, 0o644))
+		must(t, n.repo.Database.Push(t.Context(), file))
 	}
 }
 
@@ -187,5 +191,65 @@ func TestUndoReachesTheLastBackupOfFiles(t *testing.T) {
 	must(t, scratch.DumpTable(ctx, "postgres", "last_commit", io.Discard))
 	if got.OutOfWAL {
 		t.Error("the archive has no commit after that time")
+	}
+}
+
+// restoreRows restores a time, and returns the rows of the table t.
+func (n *activeNode) restoreRows(t *testing.T, at time.Time) (string, error) {
+	t.Helper()
+	point, err := n.repo.Find(t.Context(), at, nil)
+	must(t, err)
+	scratch, _, err := point.RestoreDatabase(t.Context(), n.pg, filepath.Join(pgtest.Dir(t), "restored"), 1000, func(string) {})
+	if err != nil {
+		return "", err
+	}
+	defer scratch.Close()
+	var dump strings.Builder
+	must(t, scratch.DumpTable(t.Context(), "postgres", "t", &dump))
+	_, rows, _ := strings.Cut(dump.String(), "FROM stdin;")
+	rows, _, _ = strings.Cut(rows, `\.`)
+	return strings.Join(strings.Fields(rows), " "), nil
+}
+
+// backUpTable creates the table t, and takes a base backup. It returns a whole second after that,
+// once it has passed.
+func (n *activeNode) backUpTable(t *testing.T) time.Time {
+	t.Helper()
+	n.execute(t, "select pg_create_physical_replication_slot('keep', true)")
+	n.execute(t, "create table t (x text)")
+	must(t, n.repo.Database.Backup(t.Context(), true, "a", nil, func(string) {}))
+	at := time.Now().Add(time.Second).Truncate(time.Second) // pgBackRest rounds the end of a backup
+	time.Sleep(time.Until(at))
+	return at
+}
+
+// A minority has won a heal, but the first segments of its timeline never reached the archive.
+// PostgreSQL then reads the majority's segments with the same numbers.
+func TestRestoreRefusesAGapAtAFork(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.51"), t.Context()
+	n.backUpTable(t)
+	n.execute(t, "insert into t values ('first')")
+	beforeFork := time.Now()
+	n.execute(t, "insert into t values ('shared')")
+	fork := n.pg.Monitor.Observe(ctx).Position.LSN
+	n.execute(t, "insert into t values ('discarded')")
+	inGap := time.Now()
+	n.execute(t, "insert into t values ('later')")
+	n.archiveAll(t)
+	history, err := os.ReadFile(n.pg.Backups.WALFile("00000002.history"))
+	must(t, err)
+	segment, err := os.ReadFile(n.repo.firstSegment(t))
+	must(t, err)
+	n.archiveFiles(t, map[string][]byte{
+		"00000004.history": fmt.Appendf(history, "2\t%s\tended\n", fork),
+		backups.Branch{Timeline: 4}.SegmentAt(fork+20*16<<20, 16<<20).Name(): segment,
+	})
+
+	if rows, err := n.restoreRows(t, inGap); err == nil || !strings.Contains(err.Error(), "lacks WAL segment 00000004") {
+		t.Errorf("in the gap: got %q (%v), want a refusal", rows, err)
+	}
+	if rows, err := n.restoreRows(t, beforeFork); rows != "first" {
+		t.Errorf("before the fork: got %q (%v), want the first row", rows, err)
 	}
 }

@@ -27,8 +27,9 @@ type Recovery struct {
 // Recovered says where recovery has ended.
 type Recovered struct {
 	LastCommit time.Time // zero if no commit came after the base backup
-	End        wal.LSN   // of the replayed WAL
+	End        wal.LSN   // where the last record begins that recovery has read
 	OutOfWAL   bool      // the WAL ended before the target
+	ByLSN      bool      // the target was an LSN instead of a time
 
 	// HalfDropped names the databases that a DROP DATABASE has destroyed without a commit. Recovery
 	// to a time replays everything before the next commit, so the drop may be from after that time.
@@ -74,9 +75,20 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 // RecoverTo replays the commits up to a time, and leaves a cleanly stopped primary on timeline
 // next. PostgreSQL knows that it has reached the time only by a later commit. If the WAL ends
 // before one, RecoverTo succeeds only if it has replayed WAL from last on.
-func (s *Scratch) RecoverTo(ctx context.Context, r Recovery, at time.Time, last wal.LSN, next wal.Timeline) (got Recovered, err error) {
+func (s *Scratch) RecoverTo(ctx context.Context, r Recovery, at time.Time, last wal.LSN, next wal.Timeline) (Recovered, error) {
+	return s.recoverTo(ctx, r, last, next, setting{"recovery_target_time", at.UTC().Format("2006-01-02 15:04:05.999999+00")})
+}
+
+// RecoverBefore is like RecoverTo, but replays the records that begin before an LSN.
+func (s *Scratch) RecoverBefore(ctx context.Context, r Recovery, before, last wal.LSN, next wal.Timeline) (Recovered, error) {
+	got, err := s.recoverTo(ctx, r, last, next, setting{"recovery_target_lsn", before.String()}, setting{"recovery_target_inclusive", "off"})
+	got.ByLSN = true
+	return got, err
+}
+
+func (s *Scratch) recoverTo(ctx context.Context, r Recovery, last wal.LSN, next wal.Timeline, target ...setting) (got Recovered, err error) {
 	err = s.fork(ctx, r, next, func() (err error) {
-		got, err = s.promoteAt(ctx, r, setting{"recovery_target_time", at.UTC().Format("2006-01-02 15:04:05.999999+00")})
+		got, err = s.promoteAt(ctx, r, target...)
 		switch {
 		case got.OutOfWAL && got.End < last:
 			return fmt.Errorf("the archived WAL is missing or damaged after %s: %w", got.End, err)
@@ -130,11 +142,11 @@ const afterRecoverySQL = `select coalesce((pg_last_committed_xact()).xid::text::
 	where datconnlimit = -2 or spcname = 'pg_default' and (pg_stat_file('base/' || d.oid, true)).isdir is null order by 1)`
 
 // promoteAt recovers to a target, and promotes the server there.
-func (s *Scratch) promoteAt(ctx context.Context, r Recovery, target setting) (Recovered, error) {
+func (s *Scratch) promoteAt(ctx context.Context, r Recovery, target ...setting) (Recovered, error) {
 	var xid uint32
 	var halfDropped []string
 	// Without hot_standby, the server accepts sessions only after its promotion.
-	got, err := s.recover(ctx, r, []setting{{"hot_standby", "off"}, {"recovery_target_action", "promote"}, target}, func() error {
+	got, err := s.recover(ctx, r, append([]setting{{"hot_standby", "off"}, {"recovery_target_action", "promote"}}, target...), func() error {
 		if err := s.sessions.row(ctx, afterRecoverySQL, nil, &xid, &halfDropped); !hasNoRole(err) {
 			return err
 		}

@@ -69,6 +69,14 @@ func TestBranch(t *testing.T) {
 	if got := names(b.Gaps(archiveOf("1/1 1/3 1/4 1/5 1/6 3/7 4/8"), 3*segment+9)); got != "3/5" {
 		t.Errorf("the gaps begin with %q, want 3/5", got)
 	}
+	for archive, want := range map[string]wal.LSN{
+		"1/4 3/6": 5 * segment, "1/4 1/5 3/6": 5*segment + 100, "1/4 1/5 2/5 3/6": 5*segment + 200,
+		"1/4 1/5 1/6 3/5 3/7": 6 * segment, "1/4 3/5 3/6 3/7 3/8 4/9": 8 * segment, "1/4 1/5 3/5": 0,
+	} {
+		if _, end, found := b.FirstGap(archiveOf(archive), 4*segment); end != want || found != (want > 0) {
+			t.Errorf("with %s the WAL ends at %s, want %s", archive, end, want)
+		}
+	}
 }
 
 func TestTimelinesOfRestores(t *testing.T) {

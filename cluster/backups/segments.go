@@ -82,6 +82,23 @@ func (b Branch) Gaps(archive []Segment, from wal.LSN) (gaps []Segment) {
 	return gaps
 }
 
+// FirstGap returns the first segment that the archive lacks from an LSN on, and the LSN at which
+// the archived WAL of this branch ends there. In place of a missing segment, PostgreSQL reads that
+// of an ancestor. Its WAL belongs to the branch only up to the fork.
+func (b Branch) FirstGap(archive []Segment, from wal.LSN) (gap Segment, end wal.LSN, found bool) {
+	gaps := b.Gaps(archive, from)
+	if len(gaps) == 0 {
+		return gap, 0, false
+	}
+	gap, end = gaps[0], gaps[0].Start
+	for _, fork := range b.History {
+		if slices.Contains(archive, Segment{fork.Timeline, gap.Start, gap.Size}) {
+			end = max(end, fork.LSN)
+		}
+	}
+	return gap, end, true
+}
+
 // Own returns the segments of a sorted archive that recovery to this branch reads.
 func (b Branch) Own(archive []Segment) []Segment {
 	return slices.DeleteFunc(slices.Clone(archive), func(s Segment) bool { return s != b.SegmentAt(s.Start, s.Size) })
