@@ -35,6 +35,9 @@ type Database struct {
 	// PID is that of the postmaster, also while it does not answer. It is zero if none runs, and for
 	// a server that understudy runs for itself.
 	PID int
+	// Upgraded is set if the server's program was replaced since it started. It cannot load the new
+	// libraries, such as those of PL/pgSQL and of the WAL receiver.
+	Upgraded bool
 
 	// The remaining fields describe a standby.
 	Streaming     bool    // the WAL receiver runs
@@ -48,6 +51,17 @@ type Database struct {
 	LowLimit string
 	// Ahead is how far the upstream's clock is ahead of this node's, or nil if that is unknown.
 	Ahead *time.Duration
+}
+
+// RestartReason returns why the server must restart, or "".
+func (db Database) RestartReason() string {
+	switch {
+	case db.LowLimit != "":
+		return "its PostgreSQL must restart with a higher " + db.LowLimit
+	case db.Upgraded:
+		return "its PostgreSQL must restart after an upgrade"
+	}
+	return ""
 }
 
 // ReplayPreventsStreaming reports whether a query or an operator's pause keeps a standby from

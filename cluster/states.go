@@ -89,7 +89,8 @@ type Observation struct {
 
 	Reverted     bool // it is a primary below the floor of its own sync set, as after a snapshot
 	OutsideUnit  bool // it was started outside its unit, as by pg_ctl
-	NeedsRestart bool // replay has stopped, because a limit is lower here than on the primary
+	NeedsRestart bool // see Database.RestartReason
+	GoingDown    bool // the host shuts down, and no hand-over has worked
 	// A server that awaits WAL accepts no sessions until it gets more. If it wrote the last WAL
 	// itself, no more will come, and it needs crash recovery instead.
 	AwaitsWAL, NeedsRecovery bool
@@ -199,9 +200,11 @@ func (o Observation) waitsForSuccessor() bool {
 // man's switch cannot kill such a server. In a pause that switch is off.
 func (o Observation) mustReturnToUnit() bool { return o.OutsideUnit && !o.Paused }
 
-// cannotStayActive reports whether an active node has lost its lease or its primary.
+// cannotStayActive reports whether an active node has lost its lease or its primary, or must stop
+// that primary.
 func (o Observation) cannotStayActive() bool {
-	return !holdsLease(o) || o.Primary == No || o.Running == No || o.mustReturnToUnit()
+	mustStop := o.mustReturnToUnit() || (o.NeedsRestart || o.GoingDown) && !o.Paused
+	return !holdsLease(o) || o.Primary == No || o.Running == No || mustStop
 }
 
 // isReadyActive reports whether the node holds the lease, runs a primary, and is marked ready in

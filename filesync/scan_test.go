@@ -110,7 +110,7 @@ func TestTheFirstScanCompletesAnInterruptedOne(t *testing.T) {
 	a.sendTo(b)
 	a.stop()
 	must(t, os.Rename(a.path("upload"), a.path("archive")))
-	x, err := openIndex(filepath.Join(a.opts.StateDir, "index", "data.db"))
+	x, err := openIndex(stateDir(a.opts.StateDir), "data")
 	must(t, err)
 	var firstBatch []*replica.Entry
 	a.engine.folders[0].with(func(r *replica.Replica) {

@@ -45,8 +45,8 @@ func (e *eligibility) notReadyReason() string {
 	if s := e.Storage(); s.Problem != "" {
 		return "the disk of its database " + s.Problem
 	}
-	if limit := e.db.cached().LowLimit; limit != "" {
-		return "its PostgreSQL must restart with a higher " + limit
+	if why := e.db.cached().RestartReason(); why != "" {
+		return why
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -205,7 +205,7 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	db := cluster.Database{
 		Complete: complete,
 		Running:  cluster.Yes, Primary: cluster.TriOf(p.primary), Position: p.received(), SystemID: systemID, InEffect: p.setting,
-		PID: unitPID,
+		PID: unitPID, Upgraded: p.upgraded,
 	}
 	if p.outside {
 		db.PID = outsidePID

@@ -21,6 +21,7 @@ type replay struct {
 	paused      bool  // an operator has paused replay
 	lowLimit    bool  // max_connections is configured lower than on the primary
 	needsStart  bool  // replay has paused for that reason
+	upgraded    bool  // a package has replaced the program of the running server
 	notDiverged bool  // a rewind has found nothing to do
 	tornRecord  bool  // the received WAL ends inside a record
 	tornSegment bool  // and at the end of a segment; that prevents streaming, even after a restart
@@ -42,7 +43,7 @@ func (r *replay) restartReplay() {
 	if r.remaining() > 0 {
 		r.lagBy(r.backlog)
 	}
-	r.conflict, r.paused, r.needsStart, r.tornRecord, r.notDiverged = false, false, false, false, false
+	r.conflict, r.paused, r.needsStart, r.tornRecord, r.notDiverged, r.upgraded = false, false, false, false, false, false
 }
 
 // raiseLimit is a primary that has started with a higher max_connections.

@@ -249,13 +249,13 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 		Self: h.Node, View: view.View, Fresh: view.Fresh, Verdict: h.Verdict().Verdict,
 		State: state.State, Promise: state.Promise, Paused: state.Paused, Promotion: state.Promotion,
 		Lease: cluster.TriOf(valid), LeaseEpoch: state.LockEpoch, JustFailed: now.Sub(h.failedAt) < failoverTime,
-		Running: db.Running, Primary: h.db.countsAsPrimary(db), Complete: db.Complete, NeedsRestart: db.LowLimit != "",
+		Running: db.Running, Primary: h.db.countsAsPrimary(db), Complete: db.Complete, NeedsRestart: db.RestartReason() != "",
 		Overdue: cluster.TriOf(!view.ChangedAt.IsZero() && now.Sub(view.ChangedAt) > view.Options(h.Node).Stretch(lockTimeout)),
 	}
 	if view.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != view.Info.SystemID)
 	}
-	o.OutsideUnit = h.db.outsidePID.Load() != 0
+	o.OutsideUnit, o.GoingDown = h.db.outsidePID.Load() != 0, h.handOver.goingDown.Load()
 	o.Reverted = cluster.IsRevertedPrimary(db, view.Sync.Floor)
 	o.MinorityElected = h.minority.observe(o.Verdict)
 	h.healer.forgetMinority(o)

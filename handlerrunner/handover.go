@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -79,7 +80,8 @@ type handOver struct {
 	lastWrites *lastWrites
 	wake       func() // wakes the driver
 
-	requests chan request
+	requests  chan request
+	goingDown atomic.Bool // Observation.GoingDown
 }
 
 // to implements Handler.HandOver.

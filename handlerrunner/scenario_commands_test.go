@@ -199,6 +199,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"snapshot":         func(w *world, _ *host, _ []string) error { w.reg.snapshot = w.reg.copy(); return nil },
 	"restore":          func(w *world, _ *host, _ []string) error { w.reg.restore(); return nil },
 	"raise-limit":      func(w *world, _ *host, _ []string) error { w.raiseLimit(); return nil },
+	"upgrade-postgres": func(_ *world, h *host, _ []string) error { h.pg.upgraded = true; return nil },
 	"block-replay":     func(_ *world, h *host, _ []string) error { h.pg.conflict = true; return nil },
 	"pause-replay":     func(_ *world, h *host, _ []string) error { h.pg.paused = true; return nil },
 	"tear-segment":     func(_ *world, h *host, _ []string) error { h.pg.tornRecord, h.pg.tornSegment = true, true; return nil },

@@ -17,6 +17,7 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 	r := request{why: "the host of " + h.Node + " is shutting down", stoppedBy: deadline.Add(-shutdownReserve)}
 	if err := h.check(ctx, r); err != nil {
 		h.Log.Warn("cannot hand over before the shutdown", "error", err)
+		h.fenceBeforeShutdown(ctx)
 		return
 	}
 	prepare, cancel := context.WithTimeout(ctx, shutdownPrepareTimeout)
@@ -30,6 +31,7 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 	}
 	if err := h.submit(ctx, r); err != nil {
 		h.Log.Warn("hand-over before the shutdown failed", "error", err)
+		h.fenceBeforeShutdown(ctx)
 		return
 	}
 	ctx, cancel = context.WithTimeout(ctx, successorTimeout)
@@ -40,6 +42,20 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// fenceBeforeShutdown makes the driver stop PostgreSQL, and waits until it has released the lock.
+// systemd would stop the daemons at once, but PostgreSQL only after the application. A successor
+// could open meanwhile.
+func (h *handOver) fenceBeforeShutdown(ctx context.Context) {
+	if view := h.view.get(); view.Paused() || len(h.otherManagers(view)) == 0 {
+		return
+	}
+	h.goingDown.Store(true)
+	h.wake()
+	ctx, cancel := context.WithTimeout(ctx, defaultShutdownDelay)
+	defer cancel()
+	_ = wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return h.lease.held() == nil, nil })
 }
 
 // stopUnitsForShutdown leaves a slow unit to systemd, as a failover would.

@@ -172,7 +172,8 @@ type Units interface {
 	OnShutdown(ctx context.Context, changed func(ctx context.Context, down bool)) error
 }
 
-// Units connects to systemd, or to the init of a dev node.
+// Units returns a new client of systemd, or of the init of a dev node. It connects at its first use
+// and stays connected, so a daemon must keep it.
 func (h *Host) Units() Units {
 	if h.Config.Services.Manager == "exec" {
 		return services.NewExec(h.Layout.InitSocket())

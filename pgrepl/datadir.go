@@ -67,6 +67,14 @@ func (d *DataDir) ServerPID() int {
 	return pid
 }
 
+// IsUpgraded reports whether another file has replaced the program of a running process. A package
+// stops the server before it does that, but handler-runner starts it again at once.
+func IsUpgraded(pid int) bool {
+	program, _ := os.Readlink(fmt.Sprintf("/proc/%d/exe", pid))
+	program, isGone := strings.CutSuffix(program, " (deleted)")
+	return isGone && exists(program)
+}
+
 // StopServer stops the server of ServerPID with a fast shutdown, and kills it after timeout. It
 // returns the PID, also with an error, or 0 if no such server runs.
 func (d *DataDir) StopServer(ctx context.Context, timeout time.Duration) (pid int, err error) {

@@ -148,7 +148,7 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 		p.Show.Note("the last commit in it is from " + got.LastCommit.Local().Format("2006-01-02 15:04:05.000"))
 	}
 	if err == nil && got.ByLSN {
-		p.Show.Note("warning: a clock was wrong, so the database ends where the backup of files found it; the commits of the last second may be missing")
+		p.Show.Note("warning: a clock was wrong, so the database ends where the backup of files found it; later commits are missing, normally those of one second")
 	}
 	if err == nil && got.OutOfWAL {
 		p.Show.Note("warning: the archive has no later commit; if there were any before the requested time, they are missing")

@@ -38,7 +38,8 @@ func run(ctx context.Context, host *node.Host) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return watcher.Run(ctx, o) })
 	group.Go(func() error {
-		deadman.Switch(host.Layout.Lease()).Watch(ctx, grace, func(ctx context.Context) error { return fence(ctx, host, host.Units()) })
+		units := host.Units() // the switch retries, and each client keeps its connections
+		deadman.Switch(host.Layout.Lease()).Watch(ctx, grace, func(ctx context.Context) error { return fence(ctx, host, units) })
 		return nil
 	})
 	return group.Wait()

@@ -32,6 +32,7 @@ type adapters struct {
 	self    cluster.Node // as it was at startup
 	reg     *registry.Client
 	pg      *helper.Client // nil on a runner or a witness
+	units   node.Units     // for all but the Handler, which has its own
 	peers   *api.Client
 	files   *api.Client // file-sync on this host
 	config  *configsync.Syncer
@@ -54,6 +55,7 @@ type adapters struct {
 func open(h *node.Host) (*adapters, error) {
 	a := &adapters{host: h, self: h.Record.Node, files: api.NewSocketClient(h.Layout.FileSyncSocket()), cutOff: make(chan struct{}, 1)}
 	a.current.Store(h)
+	a.units = h.Units()
 	a.newView = make(chan struct{}, 1)
 	a.address.changed = make(chan struct{}, 1)
 	var err error
@@ -219,7 +221,7 @@ const shutdownRetry = 5 * time.Second
 // causes no hand-over.
 func (a *adapters) watchShutdown(ctx context.Context, h *handlerrunner.Handler) error {
 	for {
-		err := a.host.Units().OnShutdown(ctx, h.PrepareShutdown)
+		err := a.units.OnShutdown(ctx, h.PrepareShutdown)
 		if ctx.Err() == nil {
 			a.host.Log.Warn("cannot watch for a host shutdown; it would cause a failover instead of a hand-over", "error", err)
 		}

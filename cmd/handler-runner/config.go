@@ -29,13 +29,12 @@ func (a *adapters) syncConfig(ctx context.Context, h *handlerrunner.Handler) err
 	a.config.Event = func(message string) {
 		a.journal.Write(cluster.EventConfig, h.View().Elected.Epoch, message, nil)
 	}
-	units := a.host.Units()
 	a.config.HasFailed = func(ctx context.Context, unit string) bool {
 		// The services check watches these, and knows that a leader unit must not run on a standby.
 		if slices.Contains(a.host.Config.Services.Units(), unit) {
 			return false
 		}
-		state, err := units.State(ctx, unit)
+		state, err := a.units.State(ctx, unit)
 		return err == nil && state.Sub == services.SubFailed
 	}
 	return a.config.Run(ctx)

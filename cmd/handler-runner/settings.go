@@ -73,7 +73,7 @@ func (a *adapters) restartPostgres(ctx context.Context, h *handlerrunner.Handler
 		return errors.New("only a standby that streams restarts PostgreSQL, and not while the cluster is paused")
 	}
 	a.host.Log.Info("restarting PostgreSQL for its new settings")
-	return a.host.Units().Stop(ctx, a.host.Config.Postgres.Unit)
+	return a.units.Stop(ctx, a.host.Config.Postgres.Unit)
 }
 
 // reporter adds to a node's report what only people need.

@@ -208,10 +208,14 @@ func (r *Replica) ConfirmEarly(unjudged []*Entry, now time.Time) (list []*Entry)
 	m := &r.removals
 	files, renamed := r.removedFiles()
 	few := r.AllowMassRemoval || r.areFew(len(files), now) && !r.isMassRemoval(files, r.files, now)
+	losesNames := map[fileID]bool{} // the same hard links would excuse further names in each call
+	for name := range files {
+		losesNames[r.Get(name).fileID()] = true
+	}
 	var dirs []*Entry
 	for _, e := range unjudged {
 		switch to := renamed[e.Name]; {
-		case r.Get(e.Name) != e:
+		case r.Get(e.Name) != e, to != nil && losesNames[e.fileID()] && !few:
 		case e.Kind == Dir:
 			dirs = append(dirs, e)
 		case to != nil && r.isOnOtherManager(to), e.Renamed && few:

@@ -411,3 +411,18 @@ func TestEachNewNameStandsForOneHardLink(t *testing.T) {
 		}
 	}
 }
+
+// The names that remain must not excuse one part of the removed names after the other.
+func TestRemovedHardLinksAreHeld(t *testing.T) {
+	f := newActiveFolder(0)
+	for i := range 100 {
+		f.Peer("b").Receive(f.create(fmt.Sprint(i), 1), f.now)
+	}
+	f.remove(0, 95)
+	if n := f.confirmEarly(); n > 0 {
+		t.Errorf("%d removals are confirmed early", n)
+	}
+	if f.pass(removalPause); f.Held() != 90 {
+		t.Errorf("%d removals are held, want 90", f.Held())
+	}
+}

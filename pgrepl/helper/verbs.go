@@ -85,6 +85,7 @@ func (s *Server) verbs() map[string]verb {
 			pg.Data.FinishShutdown()
 			o := pg.Monitor.Observe(ctx)
 			o.Complete, o.PID = cluster.TriOf(pg.Data.Complete()), pg.Data.ServerPID()
+			o.Upgraded = pgrepl.IsUpgraded(o.PID)
 			if o.SystemID == "" { // another database has no role for us, so it never answers
 				o.SystemID = pg.Data.SystemID()
 			}

@@ -19,7 +19,7 @@ func testAccidents(t *testing.T) {
 	_, err := h.Install(t.Context())
 	must(t, err)
 	w, stop := h.startClient()
-	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.deleteConsulData} {
+	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.replacePostgres, h.deleteConsulData} {
 		began := time.Now()
 		accident()
 		t.Logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
@@ -80,6 +80,21 @@ sudo systemctl daemon-reload`)
 	h.waitFailover(before)
 	h.waitForOutput(before.Standbys()[0], "sudo cat "+file, "last words")
 	must(h.t, h.Boot(h.t.Context(), before.Active))
+}
+
+// replacePostgres replaces the server's program on all hosts, as a minor upgrade does when the
+// server has started again too early. Each must restart, and leave its backends to the OOM killer.
+func (h *testCluster) replacePostgres() {
+	before := h.healthy()
+	for _, name := range append(before.Standbys(), before.Active) {
+		h.script(name, `program=$(echo /usr/lib/postgresql/*/bin/postgres)
+sudo cp --preserve $program $program.new
+sudo mv $program.new $program`)
+		server := "/proc/$(systemctl show --property=MainPID --value " + h.postgresUnit() + ")"
+		h.waitForOutput(name, "sudo readlink "+server+"/exe | sed 's/$/;/'", "bin/postgres;")
+		h.healthy()
+		h.waitForOutput(name, `sed 's/.*/score &;/' /proc/$(pgrep --full '^postgres:.*checkpointer')/oom_score_adj`, "score 0;")
+	}
 }
 
 // deleteConsulData empties Consul on the node that has started the cluster. It must join the
