@@ -69,6 +69,9 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 	if db.SystemID == "" && db.Complete != cluster.No { // otherwise the directory may be gone
 		db.SystemID = d.last.SystemID
 	}
+	if db.Running == cluster.Unknown { // failsafe mode must not take it for empty
+		db.InEffect = d.last.InEffect
+	}
 	db.Ahead = writerClockOffset(db, d.last)
 	if db.Streaming || db.Primary == cluster.Yes {
 		d.replicatedAt = time.Now()
@@ -185,14 +188,13 @@ func (d *localDatabase) isComplete(ctx context.Context) cluster.Tri {
 	return cluster.TriOf(complete)
 }
 
-// start starts the server as a standby. It would refuse to start with lower limits than its WAL
-// asks for.
+// start starts the server as a standby.
 func (d *localDatabase) start(ctx context.Context) error {
 	if running, _ := d.Units.Running(ctx, d.PostgresUnit); running == cluster.Yes {
 		return nil // it does not listen yet
 	}
-	if err := d.Postgres.RaiseLimits(ctx); err != nil {
-		d.Log.Warn("starting PostgreSQL without checking its limits", "error", err)
+	if err := d.Postgres.PrepareStart(ctx); err != nil {
+		d.Log.Warn("starting PostgreSQL without checking its limits and its WAL", "error", err)
 	}
 	return d.Units.Start(ctx, d.PostgresUnit)
 }

@@ -132,7 +132,7 @@ func (w *world) waitUntil(ctx context.Context, done func() bool) error {
 	}
 }
 
-func (p *fakePG) RaiseLimits(context.Context) error {
+func (p *fakePG) PrepareStart(context.Context) error {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	p.lowLimit = false

@@ -117,6 +117,7 @@ func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a election.An
 	switch {
 	case err != nil:
 		return nil, err
+	case w.ServedBy == "" && node.Name == l.Node: // its promotion may have ended meanwhile
 	case w.ServedBy != a.Partition.ServedBy():
 		return nil, fmt.Errorf("it has since served another minority, that of %s", w.ServedBy)
 	}

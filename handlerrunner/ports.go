@@ -106,8 +106,9 @@ type Postgres interface {
 	Complete(ctx context.Context) (bool, error)
 	// FinalPosition returns the end of WAL of a server that was shut down cleanly.
 	FinalPosition(ctx context.Context) (wal.Position, error)
-	// RaiseLimits raises the settings that a standby must not have lower than its primary.
-	RaiseLimits(ctx context.Context) error
+	// PrepareStart repairs what would keep a stopped standby from replaying all its WAL, such as
+	// limits below those of its primary.
+	PrepareStart(ctx context.Context) error
 	// Recover runs crash recovery on a stopped server whose WAL ends on its own timeline. That
 	// appends a checkpoint.
 	Recover(ctx context.Context, own wal.Timeline) error

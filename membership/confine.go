@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
@@ -13,10 +14,11 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// stopApplicationFirst is followed by the application's units. Before= would also delay their
-// start, and make a cycle with a socket, or with a unit that starts before the network.
+// stopApplicationFirst is followed by the application's services. Before= would also delay their
+// start, and make a cycle with one that starts before the network. Such a service costs the
+// timeout.
 const stopApplicationFirst = `# At a shutdown, wait for the application. It may save files while it stops.
-ExecStop=-+/bin/sh -c '[ "$$(systemctl is-system-running)" != stopping ] || exec systemctl stop -- "$$@"' sh`
+ExecStop=-+/bin/sh -c '[ "$$(systemctl is-system-running)" != stopping ] || exec timeout 60 systemctl stop -- "$$@"' sh`
 
 // PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on. Its
 // unit makes everything else read-only. At a shutdown it makes file-sync outlast the application.
@@ -29,12 +31,14 @@ func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) 
 	for _, f := range h.Config.Files {
 		text += "ReadWritePaths=" + services.Quote("-"+f.Path) + "\n"
 	}
-	if units := slices.Concat(h.Config.Services.Always, h.Config.Services.Leader); len(units) > 0 {
-		text += stopApplicationFirst
-		for _, unit := range units {
-			text += " " + services.Quote(cluster.UnitName(unit))
+	var units string
+	for _, unit := range slices.Concat(h.Config.Services.Always, h.Config.Services.Leader) {
+		if unit = cluster.UnitName(unit); strings.HasSuffix(unit, ".service") { // a socket stops after file-sync
+			units += " " + services.Quote(unit)
 		}
-		text += "\n"
+	}
+	if units != "" {
+		text += stopApplicationFirst + units + "\n"
 	}
 	file := foldersDropIn(h)
 	if old, err := os.ReadFile(file); err == nil && string(old) == text {

@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -17,26 +18,36 @@ import (
 // partial fork. PostgreSQL reads only the later timeline's file. So a promotion crashes, and after
 // a restart the server stalls, or reports a position before commits that it has confirmed.
 
-// removePartialForks deletes the partial forks of the timelines after reached, on a detached
-// standby. If there are any, it stops the server, and the error wraps ErrNotRunning.
-func (r *Replication) removePartialForks(ctx context.Context, reached wal.Timeline) error {
-	const reason = "it has received only a part of a new timeline's first segment"
+// PrepareStart repairs what would keep a stopped standby from replaying all its WAL: partial forks,
+// and limits below those of its primary.
+func (r *Replication) PrepareStart(ctx context.Context) error {
+	return errors.Join(r.removePartialForks(ctx), r.settings.RaiseLimits(ctx))
+}
+
+// stopForPartialForks stops a detached standby that has a partial fork of a timeline after reached,
+// and removes it. The error then wraps ErrNotRunning. If the stop outlasts ctx, PrepareStart
+// removes the file.
+func (r *Replication) stopForPartialForks(ctx context.Context, reached wal.Timeline) error {
 	files, err := r.data.partialForks(ctx, reached)
 	if err != nil || len(files) == 0 {
 		return err
 	}
-	r.cfg.Logger.Warn("restarting a standby, because "+reason, "files", files)
-	if err := r.shutDown(ctx, reason); !errors.Is(err, ErrNotRunning) {
+	stopped := r.shutDown(ctx, "it has received only a part of a new timeline's first segment")
+	return errors.Join(stopped, r.removePartialForks(ctx))
+}
+
+// removePartialForks does nothing while a server runs: its WAL receiver may complete the files, and
+// its replay would not notice that they are gone.
+func (r *Replication) removePartialForks(ctx context.Context) error {
+	if r.data.postmaster() != 0 {
+		return nil
+	}
+	files, err := r.data.partialForks(ctx, 0)
+	if err != nil || len(files) == 0 || r.data.postmaster() != 0 {
 		return err
 	}
-	// A server that did not answer may have had a WAL receiver until now.
-	if files, err = r.data.partialForks(ctx, reached); err != nil {
-		return err
-	}
-	if err := r.user.remove(files...); err != nil {
-		return err
-	}
-	return r.shutDown(ctx, reason) // a server that has started meanwhile may have read the files
+	r.cfg.Logger.Warn("removing the half-received first segment of a new timeline", "files", files)
+	return r.user.remove(files...)
 }
 
 // partialForks returns the paths of the partial forks of the timelines after reached.
@@ -68,8 +79,8 @@ func (d *DataDir) partialForks(ctx context.Context, reached wal.Timeline) ([]str
 	return partial, nil
 }
 
-// partialFork returns the name of a timeline's first segment, if that lacks a page before the fork
-// which an ancestor's file has. A file that cannot be read proves nothing.
+// partialFork returns the name of a timeline's first segment, if that has zeros before the fork
+// where an ancestor's file has WAL. A file that cannot be read proves nothing.
 func partialFork(dir string, timeline wal.Timeline, history wal.History) string {
 	segments, _ := filepath.Glob(filepath.Join(globQuote(dir), fmt.Sprintf("%08X", uint32(timeline))+strings.Repeat("[0-9A-F]", 16)))
 	if len(segments) == 0 || len(history) == 0 {
@@ -82,13 +93,20 @@ func partialFork(dir string, timeline wal.Timeline, history wal.History) string 
 	size, fork := wal.LSN(segment.Size()), history[len(history)-1].LSN
 	own := walFiles{dir, timeline, size}
 	for at := fork - fork%size; at < fork; at += walPageSize {
-		ancestorHasIt := func(f wal.Fork) bool {
-			page, _ := own.readPage(walFiles{dir, f.Timeline, size}.name(at), at)
-			return at < f.LSN && page != nil
-		}
-		if page, err := own.readPage(own.name(at), at); err != nil {
+		page, err := own.readPage(own.name(at), at)
+		if err != nil {
 			return ""
-		} else if page == nil && slices.ContainsFunc(history, ancestorHasIt) {
+		}
+		page = bytes.TrimRight(page, "\x00")
+		ancestorHasMore := func(f wal.Fork) bool {
+			if at >= f.LSN {
+				return false
+			}
+			shared, _ := own.readPage(walFiles{dir, f.Timeline, size}.name(at), at)
+			shared = bytes.TrimRight(shared[:min(len(shared), int(f.LSN-at))], "\x00")
+			return len(shared) > len(page) && bytes.HasPrefix(shared, page)
+		}
+		if len(page) < walPageSize && slices.ContainsFunc(history, ancestorHasMore) {
 			return own.name(at)
 		}
 	}

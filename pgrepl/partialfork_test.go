@@ -1,8 +1,12 @@
 package pgrepl_test
 
 import (
+	"context"
 	"errors"
+	"regexp"
+	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/understudy-ha/understudy/pgrepl"
@@ -13,7 +17,7 @@ import (
 // still have all their commits, whether they have restarted since or not.
 func TestPartialForkSegment(t *testing.T) {
 	t.Parallel()
-	for name, base := range map[string]string{"running": "127.62.7.1", "restarted": "127.62.7.2"} {
+	for name, base := range map[string]string{"running": "127.62.7.1", "restarted": "127.62.7.2", "slow to stop": "127.62.7.3"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			ctx := ctxOf(t)
@@ -24,15 +28,22 @@ func TestPartialForkSegment(t *testing.T) {
 			a.boot(t)
 			fork := b.promoteSkipping(t, 0)
 			b.Kill(t)
-			for _, n := range []*node{a, c} {
+			inLastRecord := func(fork int) int { return fork - 64 } // as after a power cut
+			for n, cut := range map[*node]func(int) int{a: pgtest.Halfway, c: inLastRecord} {
 				_, err := n.Replication.Detach(ctx)
 				must(t, err)
-				pgtest.ReceivePartialFork(t, b.Instance.DataDir, n.Instance.DataDir)
+				pgtest.ReceivePartialFork(t, b.Instance.DataDir, n.Instance.DataDir, cut)
 				waitFor(t, n.name+" targets that timeline", func() bool { return strings.Contains(n.Log(t), "new target timeline is") })
-				if name == "restarted" {
+				switch name {
+				case "restarted":
 					n.Kill(t)
+					before := len(n.Log(t))
 					n.launch(t)
-					waitFor(t, n.name+" reaches the hole", func() bool { return strings.Contains(n.Log(t), "invalid magic number 0000") })
+					waitFor(t, n.name+" reaches the hole", func() bool { return hole.MatchString(n.Log(t)[before:]) })
+				case "slow to stop":
+					n.outlastDetach(t)
+					must(t, n.Replication.PrepareStart(ctx))
+					n.boot(t)
 				}
 				at, err := n.Replication.Detach(ctx)
 				if errors.Is(err, pgrepl.ErrNotRunning) {
@@ -54,4 +65,25 @@ func TestPartialForkSegment(t *testing.T) {
 			waitFor(t, "c has all rows", func() bool { return c.query(t, "select count(*)::text from notes") == "3001" })
 		})
 	}
+}
+
+var hole = regexp.MustCompile("invalid magic number 0000|incorrect resource manager data checksum")
+
+// outlastDetach cancels a Detach that has begun to stop the server, and then lets the server end.
+func (n *node) outlastDetach(t *testing.T) {
+	t.Helper()
+	checkpointer, err := strconv.Atoi(n.query(t, "select pid::text from pg_stat_activity where backend_type = 'checkpointer'"))
+	must(t, err)
+	must(t, syscall.Kill(checkpointer, syscall.SIGSTOP))
+	ctx, cancel := context.WithCancel(ctxOf(t))
+	defer cancel()
+	before, ended := len(n.Log(t)), make(chan error, 1)
+	go func() { _, err := n.Replication.Detach(ctx); ended <- err }()
+	waitFor(t, n.name+" stops", func() bool { return strings.Contains(n.Log(t)[before:], "fast shutdown request") })
+	cancel()
+	if err := <-ended; !errors.Is(err, context.Canceled) {
+		t.Errorf("got %v, want context.Canceled", err)
+	}
+	must(t, syscall.Kill(checkpointer, syscall.SIGCONT))
+	n.Stop(t)
 }

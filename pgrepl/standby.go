@@ -75,7 +75,7 @@ func (r *Replication) Detach(ctx context.Context) (at wal.Position, err error) {
 		at, err = r.finalPosition(ctx)
 	}
 	if err == nil || isDown(err) {
-		err = cmp.Or(r.removePartialForks(ctx, at.Timeline), err)
+		err = cmp.Or(r.stopForPartialForks(ctx, at.Timeline), err)
 	}
 	if err != nil {
 		return wal.Position{}, err

@@ -219,9 +219,9 @@ func (c *Client) Complete(ctx context.Context) (bool, error) {
 	return call[bool](ctx, c, "complete", none{}, quiet)
 }
 
-// RaiseLimits raises the settings that a standby must not have lower than its primary.
-func (c *Client) RaiseLimits(ctx context.Context) error {
-	return run(ctx, c, "raise-limits", none{}, quiet)
+// PrepareStart repairs what would keep a stopped standby from replaying all its WAL.
+func (c *Client) PrepareStart(ctx context.Context) error {
+	return run(ctx, c, "prepare-start", none{}, quiet)
 }
 
 // Recover runs crash recovery on a stopped server whose WAL ends on its own timeline.

@@ -100,12 +100,12 @@ func (s *Server) verbs() map[string]verb {
 		"history": with(func(ctx context.Context, tl wal.Timeline, _ func(string)) (any, error) {
 			return pg.Data.History(ctx, tl)
 		}),
-		"complete":     returning(func(context.Context) (bool, error) { return pg.Data.Complete(), nil }),
-		"probe":        returning(func(context.Context) (int64, error) { return pg.Data.Probe() }),
-		"control-data": returning(pg.Data.ControlData),
-		"raise-limits": plain(pg.Settings.RaiseLimits),
-		"recover":      of(pg.Setup.Recover),
-		"check-shared": of(pg.Settings.CheckShared),
+		"complete":      returning(func(context.Context) (bool, error) { return pg.Data.Complete(), nil }),
+		"probe":         returning(func(context.Context) (int64, error) { return pg.Data.Probe() }),
+		"control-data":  returning(pg.Data.ControlData),
+		"prepare-start": plain(pg.Replication.PrepareStart),
+		"recover":       of(pg.Setup.Recover),
+		"check-shared":  of(pg.Settings.CheckShared),
 		"apply-shared": with(func(ctx context.Context, settings cluster.Options, _ func(string)) (any, error) {
 			return pg.Settings.ApplyShared(ctx, settings)
 		}),

@@ -12,10 +12,10 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
-// ReceivePartialFork leaves the files of a WAL receiver whose upstream has died halfway to the fork
+// ReceivePartialFork leaves the files of a WAL receiver whose upstream has died before the fork
 // of its newest timeline: the history file, and a segment that ends in zeros. from and to are data
-// directories.
-func ReceivePartialFork(t testing.TB, from, to string) {
+// directories. cut returns the offset of the zeros for that of the fork.
+func ReceivePartialFork(t testing.TB, from, to string, cut func(fork int) int) {
 	t.Helper()
 	check := func(err error) {
 		t.Helper()
@@ -40,12 +40,15 @@ func ReceivePartialFork(t testing.TB, from, to string) {
 	history, err := wal.ParseHistory(string(text))
 	check(err)
 
-	const size, page = 16 << 20, 8192
+	const size = 16 << 20
 	fork := history[len(history)-1].LSN
 	name := strings.TrimSuffix(filepath.Base(newest), ".history") + backups.Segment{Start: fork - fork%size, Size: size}.Name()[8:]
 	segment, err := os.ReadFile(filepath.Join(from, "pg_wal", name))
 	check(err)
-	clear(segment[fork%size/2/page*page:])
+	clear(segment[cut(int(fork%size)):])
 	receive(filepath.Base(newest), text)
 	receive(name, segment)
 }
+
+// Halfway is a cut for ReceivePartialFork, at the end of a page.
+func Halfway(fork int) int { return fork / 2 / 8192 * 8192 }

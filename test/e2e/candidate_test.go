@@ -71,7 +71,7 @@ func (g *testCluster) killCandidate(t *testing.T, whileSending bool) {
 		others := slices.DeleteFunc(append(before.Standbys(), before.Active), func(n string) bool { return n == candidate })
 		if whileSending {
 			for _, node := range others {
-				pgtest.ReceivePartialFork(t, g.node(t, candidate).Postgres.DataDir, g.node(t, node).Postgres.DataDir)
+				pgtest.ReceivePartialFork(t, g.node(t, candidate).Postgres.DataDir, g.node(t, node).Postgres.DataDir, pgtest.Halfway)
 			}
 		}
 		g.mustDev(t, "kill", candidate)
