@@ -45,6 +45,8 @@ type Database struct {
 	Lag           int64   // bytes by which replay is behind the upstream's end of WAL, or else its own
 	Replayed      wal.LSN // also known while the server starts; zero while unknown
 	ReplayBlocked bool    // by a query or by a pause
+	// Receiving is where the WAL receiver writes. Each stream begins at the start of a segment.
+	Receiving wal.LSN
 	// IdleAt is set while a starting server waits for WAL and gets none. Its LSN is a lower bound.
 	IdleAt wal.Position
 	// LowLimit names a setting that is lower than on the primary. Replay then needs a restart.

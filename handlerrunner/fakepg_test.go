@@ -218,6 +218,7 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	} else if s := p.source(); s != nil {
 		ahead := s.h.clockOffset - p.h.clockOffset
 		db.Streaming, db.Upstream, db.Lag, db.Ahead = true, p.upstream, db.Lag+int64(s.lsn()-p.lsn()), &ahead
+		db.Receiving = p.lsn() - wal.LSN(max(0, time.Until(p.resentAt))/time.Second)
 	}
 	return db, nil
 }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // standbyProgress keeps this node's cluster.Progress, for a promotion that waits for it.
@@ -12,11 +13,18 @@ type standbyProgress struct {
 	db   *localDatabase
 	task *task
 
+	receiving wal.LSN // at the last observation; only the driver uses it
+
 	mu       sync.Mutex
 	progress cluster.Progress
 }
 
 func (s *standbyProgress) observe(o cluster.Observation) {
+	// Replay stands still while the fork's segment comes again, once for each timeline.
+	if db := s.db.cached(); db.Streaming && db.Receiving != s.receiving {
+		s.receiving = db.Receiving
+		defer s.recordAdvance()
+	}
 	s.update(func(p cluster.Progress, now time.Time) cluster.Progress {
 		return p.Observed(now, o).Advanced(s.db.replay.lastAdvance())
 	})

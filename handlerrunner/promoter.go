@@ -143,11 +143,12 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 
 // endRecovery takes the lock and promotes PostgreSQL. It returns where the new timeline begins.
 //
-// Standbys can stream as soon as they have slots. If the WAL may end in a torn record, they get
-// them only after the fork, or they would receive that record; see pgrepl/torn.go.
+// Standbys can stream as soon as they have slots. Until replay has reached the end of WAL, that may
+// be a torn record, and they get them only after the fork. Otherwise they would confirm a position
+// beyond the fork, and PostgreSQL would let no commit below it wait. See also pgrepl/torn.go.
 func (p *promoter) endRecovery(ctx context.Context, view cluster.View, value cluster.Leader, want cluster.Quorum, skip int) (lease Lease, start wal.Position, err error) {
 	before, after := p.otherManagers(view), []string(nil)
-	if view.Elected.Position().LSN.MayEndSegment() {
+	if db := p.db.cached(); db.Replayed < db.Position.LSN {
 		before, after = after, before
 	}
 	if lease, err = p.prepare(ctx, value, before, want); err != nil {

@@ -75,20 +75,20 @@ const observeSQL = `select r, (select system_identifier::text from pg_control_sy
 		order by application_name), '{}') from pg_stat_replication where usename = '` + ReplicaRole + `'),
 	case when r then pg_get_wal_replay_pause_state() = 'paused' else false end,
 	r and w.status is distinct from 'streaming' and ` + replayConflictSQL + `,
-	coalesce(w.pid, 0), coalesce(w.received_tli, 0),
+	coalesce(w.pid, 0), coalesce(w.received_tli, 0), coalesce(w.written_lsn::text, ''),
 	case when r then coalesce(w.flushed_lsn::text, '') else pg_current_wal_flush_lsn()::text end
 	from (select pg_is_in_recovery()) t(r) left join pg_stat_wal_receiver w on true`
 
 func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	var o Observation
 	var standby bool
-	var timeline, flushed, replayed, names, conninfo, upstreamEnd string
+	var timeline, written, flushed, replayed, names, conninfo, upstreamEnd string
 	var receivedAt, sentAt *time.Time
 	var replicas []string
 	var now stream
 	// Planning this query costs more than running it, so each session prepares it once.
 	err := m.sessions.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &o.SystemID, &timeline, &replayed, &names, &conninfo,
-		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict, &now.receiver, &now.timeline, &flushed)
+		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict, &now.receiver, &now.timeline, &written, &flushed)
 	if err != nil {
 		return o, err
 	}
@@ -104,7 +104,7 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	for _, r := range replicas {
 		o.Replicas = append(o.Replicas, parseReplica(r))
 	}
-	o.Replayed, o.UpstreamEnd = lsnOrZero(replayed), lsnOrZero(upstreamEnd)
+	o.Replayed, o.UpstreamEnd, o.Receiving = lsnOrZero(replayed), lsnOrZero(upstreamEnd), lsnOrZero(written)
 	if !standby {
 		o.Position = wal.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(flushed)}
 		// A primary needs no replication connections from its time as a standby, and PostgreSQL wakes

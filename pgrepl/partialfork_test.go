@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -17,7 +18,7 @@ import (
 // still have all their commits, whether they have restarted since or not.
 func TestPartialForkSegment(t *testing.T) {
 	t.Parallel()
-	for name, base := range map[string]string{"running": "127.62.7.1", "restarted": "127.62.7.2", "slow to stop": "127.62.7.3"} {
+	for name, base := range map[string]string{"running": "127.62.7.1", "restarted": "127.62.7.2", "slow to stop": "127.62.7.3", "stopped": "127.62.7.6"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			ctx := ctxOf(t)
@@ -42,6 +43,9 @@ func TestPartialForkSegment(t *testing.T) {
 					waitFor(t, n.name+" reaches the hole", func() bool { return hole.MatchString(n.Log(t)[before:]) })
 				case "slow to stop":
 					n.outlastDetach(t)
+					n.boot(t)
+				case "stopped":
+					n.Stop(t)
 					must(t, n.Replication.PrepareStart(ctx))
 					n.boot(t)
 				}
@@ -55,7 +59,17 @@ func TestPartialForkSegment(t *testing.T) {
 					t.Fatalf("%s is at %s, want %s: %v", n.name, at, fork.LSN, err)
 				}
 			}
-			a.promoteSkipping(t, 0, "node-c")
+			if _, err := a.Replication.Promote(ctx); errors.Is(err, pgrepl.ErrNotRunning) && (name == "restarted" || name == "stopped") {
+				a.Stop(t) // it did not answer, so it has kept the history file
+				a.boot(t)
+			} else {
+				must(t, err)
+			}
+			must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-c"}))
+			must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{}))
+			_, err := a.Replication.Promote(ctx)
+			must(t, err)
+			must(t, a.Access.AllowClients(ctx, true))
 			a.sql(t, "insert into notes values (3001, 'after')")
 			if err := c.Replication.Follow(ctx, a.upstream()); errors.Is(err, pgrepl.ErrNotRunning) {
 				c.Stop(t)

@@ -183,6 +183,7 @@ type Observation struct {
 	Upstream     string  `json:"upstream"` // host in primary_conninfo; empty if detached
 	UpstreamPort int     `json:"upstream_port"`
 	Receiver     string  `json:"receiver"`     // status of the WAL receiver; empty if none runs
+	Receiving    wal.LSN `json:"receiving"`    // where the WAL receiver writes
 	UpstreamEnd  wal.LSN `json:"upstream_end"` // end of WAL that upstream last reported
 
 	// Ahead is how far the upstream's clock is ahead of this server's, minus the network delay. It is

@@ -144,8 +144,14 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 // Promote makes the standby a primary and waits for recovery to end. It terminates sessions that
 // block the remaining replay. It returns the new timeline and the LSN where it begins; on a primary
 // it does only that. Call Checkpoint afterwards, which need not finish quickly.
+//
+// It stops a standby that knows a timeline which it has not reached, and the error then wraps
+// ErrNotRunning. Call it again when the server runs.
 func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 	defer wrap(&err, "promote")
+	if err := r.forgetBeforeFork(ctx); err != nil {
+		return wal.Position{}, err
+	}
 	var asked string
 	if err := r.sessions.row(ctx, promoteSQL, nil, &asked); err != nil {
 		return wal.Position{}, err

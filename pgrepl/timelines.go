@@ -17,6 +17,10 @@ import (
 // use it to tell placeholders from real timelines.
 const skipped = "skipped by understudy"
 
+func placeholderLine(fork wal.Position) string {
+	return fmt.Sprintf("%d\t%s\t%s\n", fork.Timeline, fork.LSN, skipped)
+}
+
 // SkipTimelines makes the next Promote skip n timeline numbers, which another partition may be
 // using. PostgreSQL cannot tell two timelines with the same number apart.
 //
@@ -31,7 +35,8 @@ const skipped = "skipped by understudy"
 // timeline. A node with less WAL of its own under that number would be sent the placeholder's WAL
 // over its own, and shut down.
 //
-// It is idempotent. The error wraps ErrNotStandby on a primary, and ErrNotRunning without a server.
+// It is idempotent. The error wraps ErrNotStandby on a primary, and ErrNotRunning without a server
+// or after forgetBeforeFork.
 func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 	if n <= 0 {
 		return nil
@@ -44,11 +49,14 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 	if err != nil {
 		return err
 	}
+	if err := r.forgetBeforeFork(ctx); err != nil {
+		return err
+	}
 	history, err := r.data.historyText(at.Timeline)
 	if err != nil {
 		return err
 	}
-	text := fmt.Sprintf("%s%d\t%s\t%s\n", history, at.Timeline, at.LSN, skipped)
+	text := history + placeholderLine(at)
 	// Write the highest number first. PostgreSQL searches upwards and stops at the first free
 	// number, so it sees all files or none.
 	for tl := at.Timeline + wal.Timeline(n); tl > at.Timeline; tl-- {
@@ -99,6 +107,47 @@ func (r *Replication) forgetUnreached(ctx context.Context, next Upstream) error 
 	if err != nil || len(files) == 0 {
 		return err
 	}
+	return r.forget(ctx, files)
+}
+
+// forgetBeforeFork is forgetUnreached for a detached standby that is about to be promoted. It keeps
+// the standby's own placeholders. PostgreSQL would copy the newest history into that of its new
+// timeline, and so claim WAL that it never had.
+func (r *Replication) forgetBeforeFork(ctx context.Context) error {
+	files, err := r.data.historyFiles()
+	if err != nil {
+		return err
+	}
+	at, err := r.sessions.identify(ctx)
+	if err != nil || len(above(files, at.Timeline)) == 0 {
+		return err
+	}
+	if err := r.UnblockReplay(ctx, true); err != nil { // as the promotion itself would
+		return err
+	}
+	if at, err = r.waitReplayed(ctx); err != nil {
+		return err
+	}
+	files = above(files, at.Timeline)
+	for _, file := range files {
+		text, err := r.user.ReadFile(file)
+		if err != nil {
+			return fmt.Errorf("look for timelines: %w", err)
+		}
+		if !strings.HasSuffix(string(text), placeholderLine(at)) {
+			return r.forget(ctx, files)
+		}
+	}
+	return nil
+}
+
+// above returns the history files of the timelines after one.
+func above(files []string, timeline wal.Timeline) []string {
+	return slices.DeleteFunc(slices.Clone(files), func(file string) bool { return filepath.Base(file) <= timeline.HistoryFile() })
+}
+
+// forget deletes history files, and shuts a running server down.
+func (r *Replication) forget(ctx context.Context, files []string) error {
 	if err := r.user.remove(files...); err != nil {
 		return err
 	}
@@ -139,7 +188,7 @@ func (r *Replication) unreachedHistories(ctx context.Context, next Upstream) ([]
 	last := r.followed.Load()
 	if isNew := last == nil || *last != next; isNew && len(all) > 0 && r.settings.isApplied(detach) {
 		if at, err := r.finalPosition(ctx); err == nil {
-			return slices.DeleteFunc(all, func(file string) bool { return filepath.Base(file) <= at.Timeline.HistoryFile() }), nil
+			return above(all, at.Timeline), nil
 		}
 	}
 	var files []string

@@ -3,6 +3,7 @@ package pgrepl_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -293,6 +294,45 @@ func TestFollowTheSameUpstreamAgain(t *testing.T) {
 		waitFor(t, "c has the history", func() bool {
 			_, err := os.Stat(filepath.Join(c.Instance.DataDir, "pg_wal", at.Timeline.HistoryFile()))
 			return err == nil
+		})
+	}
+}
+
+// A lagging standby fetches the history file of a promotion, and is then promoted itself. Its own
+// history must not claim the WAL up to that other fork.
+func TestPromoteAfterUnreachedTimeline(t *testing.T) {
+	t.Parallel()
+	for skip, base := range map[int]string{0: "127.62.7.4", 3: "127.62.7.5"} {
+		t.Run(fmt.Sprint("skip ", skip), func(t *testing.T) {
+			t.Parallel()
+			ctx := ctxOf(t)
+			a, b, c := newTrio(t, base)
+			last, err := c.Replication.Detach(ctx)
+			must(t, err)
+			a.sql(t, "insert into notes values (1000, 'only on a and b')")
+			a.Stop(t)
+			file := filepath.Join("pg_wal", b.promoteSkipping(t, 0).Timeline.HistoryFile())
+			text, err := os.ReadFile(filepath.Join(b.Instance.DataDir, file))
+			must(t, err)
+			must(t, os.WriteFile(filepath.Join(c.Instance.DataDir, file), text, 0o644)) // as its receiver does
+			waitFor(t, "c targets that timeline", func() bool { return strings.Contains(c.Log(t), "new target timeline is") })
+
+			var at wal.Position
+			if err = c.Replication.SkipTimelines(ctx, skip); err == nil {
+				at, err = c.Replication.Promote(ctx)
+			}
+			if errors.Is(err, pgrepl.ErrNotRunning) {
+				c.Stop(t)
+				c.boot(t)
+				at, err = c.promoteSkipping(t, skip), nil
+			}
+			must(t, err)
+			history, err := c.Data.History(ctx, at.Timeline)
+			must(t, err)
+			last.LSN++
+			if history.Contains(at.Timeline, last) || at.Timeline != last.Timeline+wal.Timeline(skip)+1 {
+				t.Errorf("c was promoted at %s, and has the history %v", at, history)
+			}
 		})
 	}
 }

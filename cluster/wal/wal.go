@@ -14,9 +14,6 @@ type LSN uint64
 // String returns PostgreSQL's notation, such as 0/3000060.
 func (l LSN) String() string { return fmt.Sprintf("%X/%X", uint32(l>>32), uint32(l)) }
 
-// MayEndSegment reports whether a WAL segment can end at l. The smallest segments have 1 MB.
-func (l LSN) MayEndSegment() bool { return l > 0 && l%(1<<20) == 0 }
-
 // ParseLSN reads PostgreSQL's notation.
 func ParseLSN(s string) (LSN, error) {
 	hi, lo, ok := strings.Cut(s, "/")
