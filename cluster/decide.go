@@ -63,9 +63,6 @@ func (o Observation) detail() string {
 	if o.NeedsRestart {
 		causes = append(causes, "PostgreSQL must restart, for an upgrade or for the limits of the former primary")
 	}
-	if o.GoingDown {
-		causes = append(causes, "the host shuts down")
-	}
 	if o.Promotion == No {
 		causes = append(causes, "the promotion has failed")
 	}

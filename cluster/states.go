@@ -90,7 +90,6 @@ type Observation struct {
 	Reverted     bool // it is a primary below the floor of its own sync set, as after a snapshot
 	OutsideUnit  bool // it was started outside its unit, as by pg_ctl
 	NeedsRestart bool // see Database.RestartReason
-	GoingDown    bool // the host shuts down, and no hand-over has worked
 	// A server that awaits WAL accepts no sessions until it gets more. If it wrote the last WAL
 	// itself, no more will come, and it needs crash recovery instead.
 	AwaitsWAL, NeedsRecovery bool
@@ -203,7 +202,7 @@ func (o Observation) mustReturnToUnit() bool { return o.OutsideUnit && !o.Paused
 // cannotStayActive reports whether an active node has lost its lease or its primary, or must stop
 // that primary.
 func (o Observation) cannotStayActive() bool {
-	mustStop := o.mustReturnToUnit() || (o.NeedsRestart || o.GoingDown) && !o.Paused
+	mustStop := o.mustReturnToUnit() || o.NeedsRestart && !o.Paused
 	return !holdsLease(o) || o.Primary == No || o.Running == No || mustStop
 }
 
@@ -259,7 +258,7 @@ func transitions() []Transition {
 			"streaming cannot catch up with the active node"},
 		{Standby, Fenced, primary, []Action{Fence, StopLeaderUnits},
 			"PostgreSQL accepts writes although this node is not active"},
-		{Promoting, Active, func(o Observation) bool { return o.isReadyActive() && o.Promotion != No }, []Action{StartLeaderUnits},
+		{Promoting, Active, func(o Observation) bool { return o.isReadyActive() && o.Promotion != No && !o.NeedsRestart }, []Action{StartLeaderUnits},
 			"open to clients on the new timeline"},
 		{Promoting, Standby, ifMember(func(o Observation) bool {
 			return !o.tookLock() && o.Primary != Yes && (o.DesiredRole() != WantActive || o.Verdict.IsCutOff() && o.Fresh != Yes)

@@ -151,7 +151,12 @@ func TestAtMostOneTransitionHolds(t *testing.T) {
 			t.Fatalf("from %s both %v hold, desired role %d, primary %s, running %s", o.State, holds, o.DesiredRole(), o.Primary, o.Running)
 		}
 	}
-	observations(once)
+	observations(func(o Observation) {
+		if once(o); o.State == Promoting || o.State == Active {
+			o.NeedsRestart = true
+			once(o)
+		}
+	})
 	runners(once)
 	t.Logf("%d observations", walked)
 }

@@ -145,7 +145,6 @@ func (h *Handler) Force(ctx context.Context) error {
 func (h *Handler) PrepareShutdown(ctx context.Context, down bool) {
 	h.eligibility.setShuttingDown(down)
 	h.Log.Info("host", "going_down", down)
-	h.handOver.goingDown.Store(false)
 	if down && h.Mode() == cluster.MajorityMode {
 		h.handOver.beforeShutdown(ctx)
 	}

@@ -255,7 +255,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	if view.Info != nil && db.SystemID != "" {
 		o.Foreign = cluster.TriOf(db.SystemID != view.Info.SystemID)
 	}
-	o.OutsideUnit, o.GoingDown = h.db.outsidePID.Load() != 0, h.handOver.goingDown.Load()
+	o.OutsideUnit = h.db.outsidePID.Load() != 0
 	o.Reverted = cluster.IsRevertedPrimary(db, view.Sync.Floor)
 	o.MinorityElected = h.minority.observe(o.Verdict)
 	h.healer.forgetMinority(o)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -42,6 +41,7 @@ type request struct {
 	why       string // for the event
 	claim     *claim // the target has served a minority, whose database is kept
 	forced    bool   // this node is to be active, whatever it lacks
+	stepDown  bool   // no hand-over is possible, but the host shuts down
 	skipFiles bool   // do not wait until the successor has every file
 	manual    bool   // an operator's command has asked
 
@@ -80,8 +80,7 @@ type handOver struct {
 	lastWrites *lastWrites
 	wake       func() // wakes the driver
 
-	requests  chan request
-	goingDown atomic.Bool // Observation.GoingDown
+	requests chan request
 }
 
 // to implements Handler.HandOver.
@@ -139,6 +138,8 @@ func (h *handOver) runPending(ctx context.Context) {
 		case r.ctx.Err() != nil:
 		case r.forced:
 			r.done <- h.elector.force(ctx)
+		case r.stepDown:
+			r.done <- h.stepDown(ctx, r)
 		default:
 			r.done <- h.run(ctx, r)
 		}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -17,7 +18,7 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 	r := request{why: "the host of " + h.Node + " is shutting down", stoppedBy: deadline.Add(-shutdownReserve)}
 	if err := h.check(ctx, r); err != nil {
 		h.Log.Warn("cannot hand over before the shutdown", "error", err)
-		h.fenceBeforeShutdown(ctx)
+		h.askToStepDown(ctx, r)
 		return
 	}
 	prepare, cancel := context.WithTimeout(ctx, shutdownPrepareTimeout)
@@ -31,7 +32,7 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 	}
 	if err := h.submit(ctx, r); err != nil {
 		h.Log.Warn("hand-over before the shutdown failed", "error", err)
-		h.fenceBeforeShutdown(ctx)
+		h.askToStepDown(ctx, r)
 		return
 	}
 	ctx, cancel = context.WithTimeout(ctx, successorTimeout)
@@ -44,18 +45,31 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 	}
 }
 
-// fenceBeforeShutdown makes the driver stop PostgreSQL, and waits until it has released the lock.
+// askToStepDown stops the active node without a hand-over, if another node could be elected.
 // systemd would stop the daemons at once, but PostgreSQL only after the application. A successor
 // could open meanwhile.
-func (h *handOver) fenceBeforeShutdown(ctx context.Context) {
-	if view := h.view.get(); view.Paused() || len(h.otherManagers(view)) == 0 {
+func (h *handOver) askToStepDown(ctx context.Context, r request) {
+	view := h.view.get()
+	if view.Paused() || len(h.otherManagers(view)) == 0 || view.Sync.K == 0 && view.SyncMode() != cluster.Async {
 		return
 	}
-	h.goingDown.Store(true)
-	h.wake()
-	ctx, cancel := context.WithTimeout(ctx, defaultShutdownDelay)
-	defer cancel()
-	_ = wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return h.lease.held() == nil, nil })
+	r.stepDown = true
+	if err := h.submit(ctx, r); err != nil {
+		h.Log.Warn("PostgreSQL was not stopped before the shutdown", "error", err)
+	}
+}
+
+// stepDown runs in the driver. An ordinary election follows.
+func (h *handOver) stepDown(ctx context.Context, r request) error {
+	if h.state.get().State != cluster.Active {
+		return nil // the failed hand-over has got that far
+	}
+	h.stopUnitsForShutdown(ctx, r)
+	if err := h.db.fence(ctx, stopTimeout); err != nil {
+		return err
+	}
+	h.lease.release(ctx)
+	return nil
 }
 
 // stopUnitsForShutdown leaves a slow unit to systemd, as a failover would.

@@ -211,7 +211,10 @@ func stopDaemons(ctx context.Context, h *node.Host, except ...string) error {
 		}
 	}
 	for _, user := range h.Config.Jobs.Users() {
-		_ = units.Stop(ctx, packaging.JobsSocket(user)) // it may never have started; an idle executor exits by itself
+		// They may never have started. An executor that stays would keep its socket from starting again.
+		socket := packaging.JobsSocket(user)
+		_ = units.Stop(ctx, socket)
+		_ = units.Stop(ctx, strings.TrimSuffix(socket, ".socket")+".service")
 	}
 	return nil
 }

@@ -2,7 +2,6 @@ package pgrepl
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,21 +25,17 @@ func (r *Replication) PrepareStart(ctx context.Context) error {
 }
 
 // stopForPartialForks stops a detached standby that has a partial fork, and removes it. The error
-// then wraps ErrNotRunning. reached is the standby's timeline, or zero if it does not answer.
+// then wraps ErrNotRunning. If the stop outlasts ctx, PrepareStart removes the file.
+//
+// reached is the standby's timeline, or zero. The history files after it must stay, because the
+// hole may be what keeps replay from them.
 func (r *Replication) stopForPartialForks(ctx context.Context, reached wal.Timeline) error {
 	files, err := r.data.partialForks(ctx, reached)
 	if err != nil || len(files) == 0 {
 		return err
 	}
-	if reached == 0 { // if the stop outlasts ctx, PrepareStart removes the files
-		stopped := r.shutDown(ctx, "it has received only a part of a new timeline's first segment")
-		return errors.Join(stopped, r.removePartialForks(ctx))
-	}
-	histories, err := r.data.historyFiles() // they would cost another restart
-	if err != nil {
-		return err
-	}
-	return cmp.Or(r.forget(ctx, append(files, above(histories, reached)...)), ErrNotRunning)
+	stopped := r.shutDown(ctx, "it has received only a part of a new timeline's first segment")
+	return errors.Join(stopped, r.removePartialForks(ctx))
 }
 
 // removePartialForks does nothing while a server runs: its WAL receiver may complete the files, and

@@ -9,7 +9,6 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -18,7 +17,7 @@ import (
 // still have all their commits, whether they have restarted since or not.
 func TestPartialForkSegment(t *testing.T) {
 	t.Parallel()
-	for name, base := range map[string]string{"running": "127.62.7.1", "restarted": "127.62.7.2", "slow to stop": "127.62.7.3", "stopped": "127.62.7.6"} {
+	for name, base := range map[string]string{"running": "127.62.7.1", "restarted": "127.62.7.2", "slow to stop": "127.62.7.3"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			ctx := ctxOf(t)
@@ -43,9 +42,6 @@ func TestPartialForkSegment(t *testing.T) {
 					waitFor(t, n.name+" reaches the hole", func() bool { return hole.MatchString(n.Log(t)[before:]) })
 				case "slow to stop":
 					n.outlastDetach(t)
-					n.boot(t)
-				case "stopped":
-					n.Stop(t)
 					must(t, n.Replication.PrepareStart(ctx))
 					n.boot(t)
 				}
@@ -59,17 +55,12 @@ func TestPartialForkSegment(t *testing.T) {
 					t.Fatalf("%s is at %s, want %s: %v", n.name, at, fork.LSN, err)
 				}
 			}
-			if _, err := a.Replication.Promote(ctx); errors.Is(err, pgrepl.ErrNotRunning) && (name == "restarted" || name == "stopped") {
-				a.Stop(t) // it did not answer, so it has kept the history file
-				a.boot(t)
-			} else {
-				must(t, err)
+			if _, err := a.Replication.Promote(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
+				t.Fatalf("got %v, want a restart for the history file", err)
 			}
-			must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-c"}))
-			must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{}))
-			_, err := a.Replication.Promote(ctx)
-			must(t, err)
-			must(t, a.Access.AllowClients(ctx, true))
+			a.Stop(t)
+			a.boot(t)
+			a.promoteSkipping(t, 0, "node-c")
 			a.sql(t, "insert into notes values (3001, 'after')")
 			if err := c.Replication.Follow(ctx, a.upstream()); errors.Is(err, pgrepl.ErrNotRunning) {
 				c.Stop(t)
@@ -78,6 +69,43 @@ func TestPartialForkSegment(t *testing.T) {
 			}
 			waitFor(t, "c has all rows", func() bool { return c.query(t, "select count(*)::text from notes") == "3001" })
 		})
+	}
+}
+
+// After a crash, a partial fork holds replay back on an earlier timeline. The commits on the
+// timeline in between must survive.
+func TestPartialForkHidesATimeline(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b, c := newTrio(t, "127.62.7.6")
+	a.sql(t, "select pg_switch_wal()")
+	a.sql(t, "insert into notes select g, repeat('x', 1000) from generate_series(101, 3000) g")
+	a.Stop(t)
+	a.boot(t)
+	b.promoteSkipping(t, 0, "node-a", "node-c")
+	b.sql(t, "insert into notes values (5000, 'in between')")
+	for _, n := range []*node{a, c} {
+		must(t, n.Replication.Follow(ctx, b.upstream()))
+		waitFor(t, n.name+" has the row", func() bool { return n.query(t, "select max(n)::text from notes") == "5000" })
+	}
+	b.Kill(t)
+	_, err := c.Replication.Detach(ctx)
+	must(t, err)
+	a.promoteSkipping(t, 0)
+	a.Kill(t)
+	c.Kill(t)
+	pgtest.ReceivePartialFork(t, a.Instance.DataDir, c.Instance.DataDir, pgtest.Halfway)
+	c.launch(t)
+	waitFor(t, "c reaches the hole", func() bool { return strings.Contains(c.Log(t), "invalid magic number 0000") })
+	if _, err := c.Replication.Detach(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
+		t.Fatalf("got %v, want a restart", err)
+	}
+	c.Stop(t)
+	c.boot(t)
+	_, err = c.Replication.Detach(ctx)
+	must(t, err)
+	if got := c.query(t, "select max(n)::text from notes"); got != "5000" {
+		t.Errorf("the last row is %s, want 5000", got)
 	}
 }
 

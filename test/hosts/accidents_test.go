@@ -83,7 +83,7 @@ sudo systemctl daemon-reload`)
 }
 
 // replacePostgres replaces the server's program on all hosts, as a minor upgrade does when the
-// server has started again too early. Each must restart, and leave its backends to the OOM killer.
+// server has started again too early. Each must restart.
 func (h *testCluster) replacePostgres() {
 	before := h.healthy()
 	for _, name := range append(before.Standbys(), before.Active) {
@@ -93,7 +93,6 @@ sudo mv $program.new $program`)
 		server := "/proc/$(systemctl show --property=MainPID --value " + h.postgresUnit() + ")"
 		h.waitForOutput(name, "sudo readlink "+server+"/exe | sed 's/$/;/'", "bin/postgres;")
 		h.healthy()
-		h.waitForOutput(name, `sed 's/.*/score &;/' /proc/$(pgrep --full '^postgres:.*checkpointer')/oom_score_adj`, "score 0;")
 	}
 }
 
