@@ -237,6 +237,16 @@ func TestStandbyThatBreaksAndThenDies(t *testing.T) {
 	w.offline = ""
 	expect(t, w.run(time.Minute)) // it is not back until it streams
 	w.broken = ""
+	sent := w.run(time.Minute)
+	if expect(t, sent, "ClearAlarm+ClearAlarm"); t.Failed() {
+		return
+	}
+	if e := sent[0].Events; e[0].Alarm.Kind != health.Offline || e[1].Alarm.Kind != health.Replication {
+		t.Errorf("cleared %s and %s", e[0].Alarm.Kind, e[1].Alarm.Kind)
+	}
+	w.offline = "b"
+	expect(t, w.run(time.Minute), "StandbyOffline")
+	w.offline = ""
 	expect(t, w.run(time.Minute), "ClearAlarm")
 }
 

@@ -70,6 +70,10 @@ type Ledger struct {
 	Told   time.Time               `json:"told"`             // when the last incident began
 	Count  uint32                  `json:"count"`            // of IDs
 
+	// Replaced has the alarms whose place in Raised one of another kind has taken, by key. They are
+	// cleared together with that one.
+	Replaced map[string]health.Alarm `json:"replaced,omitempty"`
+
 	// Failed lists the nodes that have failed to send, by channel, the latest last. A channel's list
 	// ends when it has nothing left to send.
 	Failed map[string][]string `json:"failed,omitempty"`
@@ -134,7 +138,8 @@ func (l *Ledger) Alarms() []health.Alarm {
 // Clone returns a copy that can be changed.
 func (l *Ledger) Clone() Ledger {
 	c := *l
-	c.Raised, c.Outbox, c.Failed = maps.Clone(l.Raised), slices.Clone(l.Outbox), maps.Clone(l.Failed)
+	c.Raised, c.Replaced = maps.Clone(l.Raised), maps.Clone(l.Replaced)
+	c.Outbox, c.Failed = slices.Clone(l.Outbox), maps.Clone(l.Failed)
 	for i := range c.Outbox {
 		c.Outbox[i].Notices, c.Outbox[i].Pending = slices.Clone(c.Outbox[i].Notices), slices.Clone(c.Outbox[i].Pending)
 	}
@@ -249,6 +254,12 @@ func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 		l.Raised = map[string]health.Alarm{}
 	}
 	l.Raised[a.Key()] = a
+	if raised && before.Kind != a.Kind {
+		if l.Replaced == nil {
+			l.Replaced = map[string]health.Alarm{}
+		}
+		l.Replaced[a.Key()] = before
+	}
 	name := RaiseAlarm
 	if a.Kind == health.Offline && in.Node(a.Node).Kind == cluster.Manager && a.Node != l.Active {
 		name = StandbyOffline
@@ -259,6 +270,10 @@ func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 func (l *Ledger) clear(in Input, a health.Alarm) {
 	delete(l.Raised, a.Key())
 	l.add(in, about(in, a, Notice{Name: ClearAlarm, Severity: health.Info, Text: "cleared: " + a.Text}))
+	if replaced, ok := l.Replaced[a.Key()]; ok {
+		delete(l.Replaced, a.Key())
+		l.clear(in, replaced)
+	}
 }
 
 // about completes the notice of an alarm.
