@@ -26,17 +26,21 @@ func (m *member) overviewForAlarms(ctx context.Context) (overview, error) {
 }
 
 // prepareOutdated prepares the forced promotion of a node that has seen a newer state than Consul
-// has. For any other node it does nothing.
+// has, or of any node if the managers have two histories. Otherwise it does nothing.
 //
 // Consul's servers may disagree then, and some would not record the promotion. Reconciling them
-// drops concurrent writes, so no node may be active. None is elected meanwhile: target vetoes that.
+// drops concurrent writes, so no node may be active. A veto prevents elections meanwhile.
 func (m *member) prepareOutdated(ctx context.Context, p *progress, target cluster.Node, allowDataLoss bool) error {
 	try, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
-	if r, _ := m.peers.Report(try, target); !r.ConsulOutdated { // the next step reports an offline node
+	r, _ := m.peers.Report(try, target) // the next step reports an offline node
+	if !r.ConsulOutdated && !allowDataLoss {
 		return nil
 	}
 	o, err := m.uncheckedOverview(ctx)
+	if _, raised := o.snapshot.Outdated(); !r.ConsulOutdated && (!raised || !o.snapshot.HasTwoHistories()) {
+		return nil
+	}
 	if err != nil {
 		return err
 	}

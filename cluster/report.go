@@ -78,7 +78,8 @@ type Report struct {
 	Warning   string       `json:"warning,omitempty"`   // why another node is a better choice
 	Undecided string       `json:"undecided,omitempty"` // why its elections have no winner
 
-	Elected string `json:"elected,omitempty"` // the node that it last saw elected
+	Elected   string    `json:"elected,omitempty"`   // the node that it last saw elected
+	ElectedAt time.Time `json:"elected_at,omitzero"` // the time of that election
 	// ConsulOutdated is set while it ignores Consul's state, because it has seen a newer one.
 	ConsulOutdated bool `json:"consul_outdated,omitempty"`
 	// WatcherDown is set while consul-watcher's verdict is missing or stale.

@@ -86,7 +86,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Partition: state.Minority,
 		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming,
 	}
-	r.Elected, r.ConsulOutdated = view.Elected.Node, watch.Restored
+	r.Elected, r.ElectedAt, r.ConsulOutdated = view.Elected.Node, view.Elected.At, watch.Restored
 	if view.Info != nil {
 		r.Cluster = view.Info.ID
 	}

@@ -3,6 +3,7 @@ package health
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -59,6 +60,32 @@ func TestOutdated(t *testing.T) {
 		}
 		if got := s.Safety(); got != "AT RISK: "+a.Text {
 			t.Errorf("%s: the safety is %q", name, got)
+		}
+	}
+}
+
+// Consul can end up with the state of either side, so it does not tell which one was reverted.
+func TestNoNodeIsRecommendedAmongTwoHistories(t *testing.T) {
+	at := time.Date(2026, 12, 24, 3, 0, 0, 0, time.UTC)
+	for name, c := range map[string]struct {
+		aIgnoresConsul, bIgnoresConsul bool
+		bSaw                           string
+	}{
+		"Consul has the state of a": {false, true, "b"},
+		"Consul has the state of b": {true, false, "b"},
+		"Consul has neither":        {true, true, "b"},
+		"a was elected twice":       {true, false, "a"},
+	} {
+		s := healthy()
+		a, b := &s.Nodes[0].Report, &s.Nodes[1].Report
+		a.Epoch, a.Elected, a.ElectedAt, a.ConsulOutdated = 7, "a", at, c.aIgnoresConsul
+		b.Epoch, b.Elected, b.ElectedAt, b.ConsulOutdated = 7, c.bSaw, at.Add(time.Minute), c.bIgnoresConsul
+		got, _ := s.Outdated()
+		for _, want := range []string{"different histories", "a saw a elected at 2026-12-24 03:00:00 UTC",
+			"b saw " + c.bSaw + " elected at 2026-12-24 03:01:00 UTC", "--allow-data-loss NAME'"} {
+			if !strings.Contains(got.Text+got.Remedy, want) {
+				t.Errorf("%s: the alarm lacks %q: %+v", name, want, got)
+			}
 		}
 	}
 }
