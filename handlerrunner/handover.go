@@ -41,7 +41,6 @@ type request struct {
 	why       string // for the event
 	claim     *claim // the target has served a minority, whose database is kept
 	forced    bool   // this node is to be active, whatever it lacks
-	stepDown  bool   // no hand-over is possible, but the host shuts down
 	skipFiles bool   // do not wait until the successor has every file
 	manual    bool   // an operator's command has asked
 
@@ -138,10 +137,12 @@ func (h *handOver) runPending(ctx context.Context) {
 		case r.ctx.Err() != nil:
 		case r.forced:
 			r.done <- h.elector.force(ctx)
-		case r.stepDown:
-			r.done <- h.stepDown(ctx, r)
 		default:
-			r.done <- h.run(ctx, r)
+			err := h.run(ctx, r)
+			if err != nil && !r.stoppedBy.IsZero() {
+				err = errors.Join(err, h.stepDown(ctx, r))
+			}
+			r.done <- err
 		}
 	default:
 	}

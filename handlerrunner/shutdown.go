@@ -16,26 +16,14 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 		deadline = time.Now().Add(defaultShutdownDelay)
 	}
 	r := request{why: "the host of " + h.Node + " is shutting down", stoppedBy: deadline.Add(-shutdownReserve)}
-	if err := h.check(ctx, r); err != nil {
-		h.Log.Warn("cannot hand over before the shutdown", "error", err)
-		h.askToStepDown(ctx, r)
-		return
-	}
-	prepare, cancel := context.WithTimeout(ctx, shutdownPrepareTimeout)
-	defer cancel()
-	if err := h.Postgres.Checkpoint(prepare); err != nil && !errors.Is(err, context.DeadlineExceeded) {
-		h.Log.Warn("no checkpoint before the hand-over", "error", err)
-	}
-	// file-sync delays the shutdown itself until the rest is sent.
-	if err := h.waitForFiles(prepare, r, 1, h.successors(r)...); err != nil {
-		h.Log.Warn("handing over before all files are sent", "error", err)
+	if h.check(ctx, r) == nil {
+		h.prepareForShutdown(ctx, r)
 	}
 	if err := h.submit(ctx, r); err != nil {
-		h.Log.Warn("hand-over before the shutdown failed", "error", err)
-		h.askToStepDown(ctx, r)
+		h.Log.Warn("no hand-over before the shutdown", "error", err)
 		return
 	}
-	ctx, cancel = context.WithTimeout(ctx, successorTimeout)
+	ctx, cancel := context.WithTimeout(ctx, successorTimeout)
 	defer cancel()
 	for {
 		l := h.view.get().Leader
@@ -45,26 +33,33 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 	}
 }
 
-// askToStepDown stops the active node without a hand-over, if another node could be elected.
-// systemd would stop the daemons at once, but PostgreSQL only after the application. A successor
-// could open meanwhile.
-func (h *handOver) askToStepDown(ctx context.Context, r request) {
-	view := h.view.get()
-	if view.Paused() || len(h.otherManagers(view)) == 0 || view.Sync.K == 0 && view.SyncMode() != cluster.Async {
-		return
+// prepareForShutdown shortens the hand-over with a checkpoint, and waits for unsent files.
+func (h *handOver) prepareForShutdown(ctx context.Context, r request) {
+	ctx, cancel := context.WithTimeout(ctx, shutdownPrepareTimeout)
+	defer cancel()
+	if err := h.Postgres.Checkpoint(ctx); err != nil && !errors.Is(err, context.DeadlineExceeded) {
+		h.Log.Warn("no checkpoint before the hand-over", "error", err)
 	}
-	r.stepDown = true
-	if err := h.submit(ctx, r); err != nil {
-		h.Log.Warn("PostgreSQL was not stopped before the shutdown", "error", err)
+	// file-sync delays the shutdown itself until the rest is sent.
+	if err := h.waitForFiles(ctx, r, 1, h.successors(r)...); err != nil {
+		h.Log.Warn("handing over before all files are sent", "error", err)
 	}
 }
 
-// stepDown runs in the driver. An ordinary election follows.
+// stepDown follows a failed hand-over before a shutdown. systemd would stop the daemons at once,
+// but PostgreSQL only after the application. A successor could open meanwhile.
 func (h *handOver) stepDown(ctx context.Context, r request) error {
-	if h.state.get().State != cluster.Active {
-		return nil // the failed hand-over has got that far
+	mustStop := func() bool {
+		view := h.view.get()
+		mayBeReplaced := view.Sync.K > 0 || view.SyncMode() == cluster.Async && len(h.otherManagers(view)) > 0
+		return mayBeReplaced && !view.Paused() && h.state.get().State == cluster.Active
 	}
-	h.stopUnitsForShutdown(ctx, r)
+	if !mustStop() {
+		return nil
+	}
+	if h.stopUnitsForShutdown(ctx, r); !mustStop() {
+		return nil
+	}
 	if err := h.db.fence(ctx, stopTimeout); err != nil {
 		return err
 	}

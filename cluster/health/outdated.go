@@ -90,8 +90,10 @@ func (s Snapshot) outdatedRemedy(n Node) string {
 	// A reverted node that repeats its epoch has the same fencing token, so its former standby
 	// streams from it at once.
 	case n.Name != elected.Node && n.Report.Elected == elected.Node && n.Report.Epoch == elected.Epoch && !otherWinner:
-		return fmt.Sprintf("Do not promote %s: its WAL may be mixed with that of %s. Run pg_dump on %[1]s. %[3]s",
-			n.Name, elected.Node, forceAdvice(serving, elected.Node))
+		return mixedAdvice(serving, n)
+	case s.HasTwoHistories() && !otherWinner:
+		others := slices.DeleteFunc(s.newestManagers(), func(m Node) bool { return m.Name == m.Report.Elected })
+		return mixedAdvice(serving, slices.MinFunc(others, func(x, y Node) int { return x.Report.ElectedAt.Compare(y.Report.ElectedAt) }))
 	case s.HasTwoHistories():
 		return fmt.Sprintf("Choose a manager that was not reverted; understudy cannot tell: %s. Keep clients away, and run pg_dump on each side. %s",
 			describeElections(s.newestManagers()), forceAdvice(serving, "NAME"))
@@ -100,6 +102,12 @@ func (s Snapshot) outdatedRemedy(n Node) string {
 	default:
 		return forceAdvice(serving, n.Name)
 	}
+}
+
+// mixedAdvice is for the former standby of a node that was elected twice in one epoch.
+func mixedAdvice(serving string, standby Node) string {
+	return fmt.Sprintf("Do not promote %s: its WAL may be mixed with that of %s. Run pg_dump on %[1]s. %[3]s",
+		standby.Name, standby.Report.Elected, forceAdvice(serving, standby.Report.Elected))
 }
 
 // forceAdvice says how to promote target. That fails while a node serves, even if it is target.

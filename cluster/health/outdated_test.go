@@ -74,7 +74,6 @@ func TestNoNodeIsRecommendedAmongTwoHistories(t *testing.T) {
 		"Consul has the state of a": {false, true, "b"},
 		"Consul has the state of b": {true, false, "b"},
 		"Consul has neither":        {true, true, "b"},
-		"a was elected twice":       {true, false, "a"},
 	} {
 		s := healthy()
 		a, b := &s.Nodes[0].Report, &s.Nodes[1].Report
@@ -101,6 +100,19 @@ func TestSafetyAdmitsThatAFailoverCanLoseCommits(t *testing.T) {
 		s := healthy()
 		if spoil(&s); !strings.Contains(s.Safety(), "a failover can lose") {
 			t.Errorf("%s: the safety is %q", name, s.Safety())
+		}
+	}
+}
+
+// The reverted node a was elected again in its epoch, and its former standby has streamed from it.
+func TestAMixedStandbyIsNotRecommended(t *testing.T) {
+	for _, aIgnoresConsul := range []bool{false, true} {
+		s := healthy()
+		a, b := &s.Nodes[0].Report, &s.Nodes[1].Report
+		a.Epoch, a.Elected, a.ElectedAt, a.ConsulOutdated = 7, "a", now, aIgnoresConsul
+		b.Epoch, b.Elected, b.ElectedAt, b.ConsulOutdated = 7, "a", now.Add(-time.Hour), !aIgnoresConsul
+		if got, _ := s.Outdated(); !strings.Contains(got.Remedy, "Do not promote b") || !strings.Contains(got.Remedy, "--allow-data-loss a'") {
+			t.Errorf("a ignores Consul: %t; the remedy is %q", aIgnoresConsul, got.Remedy)
 		}
 	}
 }
