@@ -289,15 +289,17 @@ func (m *minority) serve(ctx context.Context) error {
 		}
 	}
 	m.db.keepChanges(ctx, 0)
+	// PostgreSQL logs no hint on a page that is dirty from its time as a standby. A rewind would
+	// keep such hints, and they would hide rows.
+	if err := m.Postgres.Checkpoint(ctx); err != nil {
+		return fmt.Errorf("serve the minority: %w", err)
+	}
 	if err := m.Postgres.AllowClients(ctx, true); err != nil {
 		return fmt.Errorf("serve the minority: %w", err)
 	}
 	m.promoter.finish(nil)
 	m.Journal.Write(cluster.EventMinority, view.Elected.Epoch,
 		fmt.Sprintf("%s serves the minority: its writes are at risk until the partition heals", m.Node), m.Verdict())
-	if err := m.Postgres.Checkpoint(ctx); err != nil { // for pg_rewind; see promoter.promote
-		m.Log.Warn("no checkpoint after the promotion", "error", err)
-	}
 	return nil
 }
 

@@ -62,7 +62,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		return r.restartDetached(ctx) // the rewind found nothing to do, and only the restart has failed
 	}
 	clone := !complete || !r.ancestry.needsRewind(ctx, at) || rewound || state.Origins.collide(active, at.Timeline) ||
-		view.IsUndone(at.Timeline) // a clone keeps the old directory, and a rewind would lack WAL
+		view.IsUndone(at.Timeline) || // a clone keeps the old directory, and a rewind would lack WAL
+		r.replayedPastFork(ctx, active, state, at)
 	// After a crash, an outdated state file would describe the wrong data directory.
 	if err := r.state.exclusively(r.state.saveIfDirty); err != nil {
 		return err
@@ -111,6 +112,32 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		return err
 	}
 	return r.waitUntilConsistent(ctx, source, active.Epoch)
+}
+
+// replayedPastFork reports whether this node has replayed another node's WAL that the cluster has
+// discarded. Its queries may have set hints for those commits. A standby logs no hints, so a rewind
+// would keep them, and they would hide rows.
+func (r *rejoiner) replayedPastFork(ctx context.Context, active cluster.Leader, state nodeState, end wal.Position) bool {
+	history, err := r.Postgres.History(ctx, end.Timeline)
+	if err != nil {
+		return true
+	}
+	from := r.ancestry.cached().forkPoint(active, state.Origins, history, end)
+	if replayed := r.db.cached().Replayed; replayed > 0 { // a part of a record may lie beyond it
+		end.LSN = min(end.LSN, replayed)
+	}
+	for _, part := range append(slices.Clone(history), wal.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
+		if part.LSN > from && !state.created(part.Timeline) {
+			return true
+		}
+		from = max(from, part.LSN)
+	}
+	return false
+}
+
+// created reports whether a timeline is known to come from a promotion of this node.
+func (s savedState) created(tl wal.Timeline) bool {
+	return slices.Contains(s.Opened, tl) || tl == s.MinorityTimeline || s.LockEpoch > 0 && s.Origins.epochOf(tl) == s.LockEpoch
 }
 
 // onProgress returns the callback of a rewind or a clone. pg_rewind and pg_basebackup print a line
