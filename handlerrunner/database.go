@@ -40,6 +40,7 @@ type localDatabase struct {
 	mu       sync.Mutex
 	last     cluster.Database
 	position wal.Position  // the last known one, since the data directory was rebuilt
+	replayed wal.LSN       // when position was observed
 	followed cluster.Epoch // of the active node that the server is pointed at; zero: none
 
 	replicatedAt time.Time // when it last streamed or was a primary; zero: not since this process began
@@ -77,7 +78,7 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 		d.replicatedAt = time.Now()
 	}
 	if d.last = db; db.Position.LSN > 0 {
-		d.position = db.Position
+		d.position, d.replayed = db.Position, db.Replayed
 	}
 	return db
 }
@@ -145,6 +146,13 @@ func (d *localDatabase) lastPosition() wal.Position {
 	return d.position
 }
 
+// lastReplayed returns how far replay had come at lastPosition, or zero.
+func (d *localDatabase) lastReplayed() wal.LSN {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.replayed
+}
+
 // assumePosition sets the last known position, unless there is one.
 func (d *localDatabase) assumePosition(p wal.Position) {
 	d.mu.Lock()
@@ -157,7 +165,7 @@ func (d *localDatabase) forgetPosition() {
 	d.replay.reset()
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.position = wal.Position{}
+	d.position, d.replayed = wal.Position{}, 0
 }
 
 func (d *localDatabase) followedEpoch() cluster.Epoch {

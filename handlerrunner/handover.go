@@ -45,6 +45,7 @@ type request struct {
 	manual    bool   // an operator's command has asked
 
 	stoppedBy time.Time // ends the wait for the leader units and their files; zero unless the host shuts down
+	refused   error     // of the check before a shutdown, which has no time for another
 
 	ctx  context.Context // of the caller
 	done chan error
@@ -138,7 +139,10 @@ func (h *handOver) runPending(ctx context.Context) {
 		case r.forced:
 			r.done <- h.elector.force(ctx)
 		default:
-			err := h.run(ctx, r)
+			err := r.refused
+			if err == nil {
+				err = h.run(ctx, r)
+			}
 			if err != nil && !r.stoppedBy.IsZero() {
 				err = errors.Join(err, h.stepDown(ctx, r))
 			}

@@ -123,7 +123,7 @@ func (r *rejoiner) replayedPastFork(ctx context.Context, active cluster.Leader, 
 		return true
 	}
 	from := r.ancestry.cached().forkPoint(active, state.Origins, history, end)
-	if replayed := r.db.cached().Replayed; replayed > 0 { // a part of a record may lie beyond it
+	if replayed := r.db.lastReplayed(); replayed > 0 { // a part of a record may lie beyond it
 		end.LSN = min(end.LSN, replayed)
 	}
 	for _, part := range append(slices.Clone(history), wal.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
@@ -137,7 +137,8 @@ func (r *rejoiner) replayedPastFork(ctx context.Context, active cluster.Leader, 
 
 // created reports whether a timeline is known to come from a promotion of this node.
 func (s savedState) created(tl wal.Timeline) bool {
-	return slices.Contains(s.Opened, tl) || tl == s.MinorityTimeline || s.LockEpoch > 0 && s.Origins.epochOf(tl) == s.LockEpoch
+	return slices.Contains(s.Opened, tl) || tl == s.MinorityTimeline ||
+		slices.Contains(s.Origins, cluster.Origin{Timeline: tl, Epoch: s.LockEpoch})
 }
 
 // onProgress returns the callback of a rewind or a clone. pg_rewind and pg_basebackup print a line

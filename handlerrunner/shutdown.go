@@ -16,7 +16,7 @@ func (h *handOver) beforeShutdown(ctx context.Context) {
 		deadline = time.Now().Add(defaultShutdownDelay)
 	}
 	r := request{why: "the host of " + h.Node + " is shutting down", stoppedBy: deadline.Add(-shutdownReserve)}
-	if h.check(ctx, r) == nil {
+	if r.refused = h.check(ctx, r); r.refused == nil {
 		h.prepareForShutdown(ctx, r)
 	}
 	if err := h.submit(ctx, r); err != nil {
