@@ -24,6 +24,7 @@ type Op string
 const (
 	OpStart      Op = "start"
 	OpStop       Op = "stop"
+	OpRestart    Op = "restart" // goes on if the client dies
 	OpKill       Op = "kill"
 	OpEnable     Op = "enable"
 	OpDisable    Op = "disable"
@@ -65,10 +66,7 @@ func (e *Exec) TryRestart(ctx context.Context, unit string) error {
 	if s, err := e.State(ctx, unit); err != nil || s.Active != cluster.Yes {
 		return err
 	}
-	if err := e.Stop(ctx, unit); err != nil {
-		return err
-	}
-	return e.Start(ctx, unit)
+	return e.apply(ctx, Request{Op: OpRestart}, unit)
 }
 
 // TryReload is TryRestart, because no unit of a dev node can be reloaded.

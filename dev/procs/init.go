@@ -224,6 +224,11 @@ func (n *node) apply(r services.Request) error {
 	switch r.Op {
 	case services.OpStart, services.OpStop:
 		return n.unit(r.Unit).ask(r.Op)
+	case services.OpRestart:
+		if err := n.unit(r.Unit).ask(services.OpStop); err != nil {
+			return err
+		}
+		return n.unit(r.Unit).ask(services.OpStart)
 	case services.OpKill:
 		n.unit(r.Unit).signal(r.Signal)
 		return nil
