@@ -35,72 +35,75 @@ func healthy() Snapshot {
 	return s
 }
 
+// alarmCases spoil a healthy cluster, and name the alarms that follow.
+var alarmCases = []struct {
+	want  string
+	spoil func(s *Snapshot, a, b *Node)
+}{
+	{"", func(*Snapshot, *Node, *Node) {}},
+	{"critical no-active", func(s *Snapshot, _, b *Node) { s.View.Leader.Held, b.Report.Streaming = false, false }},
+	{"critical outdated b", func(_ *Snapshot, _, b *Node) { b.Report.ConsulOutdated = true }},
+	{"critical cut-off", func(s *Snapshot, _, _ *Node) { s.CutOff, s.NoConsul = "alone", "no leader" }},
+	{"critical no-consul", func(s *Snapshot, _, _ *Node) { s.NoConsul = "no leader" }},
+	{"critical unprotected", func(s *Snapshot, _, _ *Node) { s.View.Sync.K = 0 }},
+	{"critical unprotected, warning offline b", func(s *Snapshot, _, b *Node) {
+		s.View.Info.Options, b.Online, b.Report = cluster.Options{"sync_mode": "strict"}, false, cluster.Report{}
+	}},
+	{"warning replication b", func(_ *Snapshot, a, _ *Node) { a.Report.Position.LSN = 1 << 30 }},
+	{"critical application a", func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" }},
+	{"warning application a", func(_ *Snapshot, a, b *Node) {
+		a.Report.Checks, b.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Alarm: true}}, cluster.AppChecks{{Alarm: true}}
+	}},
+	{"critical address a", func(_ *Snapshot, a, b *Node) {
+		a.Report.Address.Address, b.Report.Address.Address = "10.0.0.50/24", "10.0.0.50/24"
+	}},
+	{"warning address b", func(_ *Snapshot, a, _ *Node) {
+		a.Report.Address = cluster.AddressReport{Address: "10.0.0.50/24", Held: true}
+	}},
+	{"warning daemon w", func(s *Snapshot, _, _ *Node) { s.Nodes[2].Report.Vitals.HasConsul = false }},
+	{"warning files b", func(_ *Snapshot, a, _ *Node) {
+		a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
+	}},
+	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Unlinked = "log is open" }},
+	{"warning files-decision", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Warnings = []string{"a removal is held"} }},
+	{"warning kept-writes b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
+	{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} }},
+	{"critical disk a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StateLost = true }},
+	{"critical disk b", func(_ *Snapshot, _, b *Node) {
+		b.Failing["storage"], b.Report.Vitals.Disks = "is full", []cluster.Disk{{Size: 20 << 30}}
+	}},
+	{"critical disk a, warning disk b", func(_ *Snapshot, a, b *Node) {
+		disks := []cluster.Disk{{Path: "/database", Free: 1 << 30, Size: 20 << 30}, {Path: "/folder", Free: 1 << 20, Size: 20 << 30}}
+		a.Report.Vitals.Disks, b.Report.Vitals.Disks = disks, disks
+	}},
+	{"warning disk a", func(_ *Snapshot, a, _ *Node) {
+		a.Report.Vitals.Disks = []cluster.Disk{{Free: 50 << 20, Size: 60 << 20}}
+	}},
+	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.CertExpires = now.Add(29 * day) }},
+	{"critical certificate", func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now }},
+	{"warning clock a", func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute }},
+	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
+	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
+	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},
+	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" }},
+	{"critical restore", func(s *Snapshot, _, _ *Node) { s.View.Info.Restore = &cluster.Restore{Node: "a"} }},
+	{"warning job-failed", func(_ *Snapshot, a, _ *Node) {
+		a.Report.Vitals.Jobs = cluster.JobsReport{At: now, Jobs: []cluster.JobSummary{{Name: "mail", LastFailure: now.Add(-time.Hour)}}}
+	}},
+	{"warning jobs a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Problem = "no runner answers" }},
+	{"warning jobs b", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Declared = "only on a" }},
+	{"warning channel", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" }},
+	{"warning paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false }},
+	{"warning maintenance", func(s *Snapshot, a, b *Node) {
+		b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}
+		s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}
+	}},
+}
+
 func TestAlarms(t *testing.T) {
 	seen := map[Kind]bool{}
-	for _, tc := range []struct {
-		want  string
-		spoil func(s *Snapshot, a, b *Node)
-	}{
-		{"", func(*Snapshot, *Node, *Node) {}},
-		{"critical no-active", func(s *Snapshot, _, b *Node) { s.View.Leader.Held, b.Report.Streaming = false, false }},
-		{"critical outdated b", func(_ *Snapshot, _, b *Node) { b.Report.ConsulOutdated = true }},
-		{"critical cut-off", func(s *Snapshot, _, _ *Node) { s.CutOff, s.NoConsul = "alone", "no leader" }},
-		{"critical no-consul", func(s *Snapshot, _, _ *Node) { s.NoConsul = "no leader" }},
-		{"critical unprotected", func(s *Snapshot, _, _ *Node) { s.View.Sync.K = 0 }},
-		{"critical unprotected, warning offline b", func(s *Snapshot, _, b *Node) {
-			s.View.Info.Options, b.Online, b.Report = cluster.Options{"sync_mode": "strict"}, false, cluster.Report{}
-		}},
-		{"warning replication b", func(_ *Snapshot, a, _ *Node) { a.Report.Position.LSN = 1 << 30 }},
-		{"critical application a", func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" }},
-		{"warning application a", func(_ *Snapshot, a, b *Node) {
-			a.Report.Checks, b.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Alarm: true}}, cluster.AppChecks{{Alarm: true}}
-		}},
-		{"critical address a", func(_ *Snapshot, a, b *Node) {
-			a.Report.Address.Address, b.Report.Address.Address = "10.0.0.50/24", "10.0.0.50/24"
-		}},
-		{"warning address b", func(_ *Snapshot, a, _ *Node) {
-			a.Report.Address = cluster.AddressReport{Address: "10.0.0.50/24", Held: true}
-		}},
-		{"warning daemon w", func(s *Snapshot, _, _ *Node) { s.Nodes[2].Report.Vitals.HasConsul = false }},
-		{"warning files b", func(_ *Snapshot, a, _ *Node) {
-			a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
-		}},
-		{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Unlinked = "log is open" }},
-		{"warning files-decision", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Warnings = []string{"a removal is held"} }},
-		{"warning kept-writes b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} }},
-		{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
-		{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} }},
-		{"critical disk a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StateLost = true }},
-		{"critical disk b", func(_ *Snapshot, _, b *Node) {
-			b.Failing["storage"], b.Report.Vitals.Disks = "is full", []cluster.Disk{{Size: 20 << 30}}
-		}},
-		{"critical disk a, warning disk b", func(_ *Snapshot, a, b *Node) {
-			disks := []cluster.Disk{{Path: "/database", Free: 1 << 30, Size: 20 << 30}, {Path: "/folder", Free: 1 << 20, Size: 20 << 30}}
-			a.Report.Vitals.Disks, b.Report.Vitals.Disks = disks, disks
-		}},
-		{"warning disk a", func(_ *Snapshot, a, _ *Node) {
-			a.Report.Vitals.Disks = []cluster.Disk{{Free: 50 << 20, Size: 60 << 20}}
-		}},
-		{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.CertExpires = now.Add(29 * day) }},
-		{"critical certificate", func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now }},
-		{"warning clock a", func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute }},
-		{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
-		{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
-		{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},
-		{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" }},
-		{"critical restore", func(s *Snapshot, _, _ *Node) { s.View.Info.Restore = &cluster.Restore{Node: "a"} }},
-		{"warning job-failed", func(_ *Snapshot, a, _ *Node) {
-			a.Report.Vitals.Jobs = cluster.JobsReport{At: now, Jobs: []cluster.JobSummary{{Name: "mail", LastFailure: now.Add(-time.Hour)}}}
-		}},
-		{"warning jobs a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Problem = "no runner answers" }},
-		{"warning jobs b", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Declared = "only on a" }},
-		{"warning channel", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" }},
-		{"warning paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false }},
-		{"warning maintenance", func(s *Snapshot, a, b *Node) {
-			b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}
-			s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}
-		}},
-	} {
+	for _, tc := range alarmCases {
 		s := healthy()
 		tc.spoil(&s, &s.Nodes[0], &s.Nodes[1])
 		var got []string
