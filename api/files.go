@@ -278,8 +278,9 @@ func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) erro
 			fail(w, Errorf(http.StatusBadRequest, CodeBadRequest, "standbys must be 1 or more, and timeout a duration of up to %s, such as 10s", maxWaitTimeout))
 			return
 		}
+		notActive := Errorf(http.StatusServiceUnavailable, CodeNotActive, "this node is not active, so files that are written here are not replicated")
 		if n.Mode() == cluster.Closed {
-			fail(w, Errorf(http.StatusServiceUnavailable, CodeNotActive, "this node is not active, so files that are written here are not replicated"))
+			fail(w, notActive)
 			return
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), timeout)
@@ -300,6 +301,8 @@ func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) erro
 			fail(w, Errorf(http.StatusGatewayTimeout, CodeTimeout, advice))
 		case err != nil:
 			fail(w, Errorf(http.StatusServiceUnavailable, CodeFailed, advice))
+		case n.Mode() == cluster.Closed: // a failover may have undone the last removals
+			fail(w, notActive)
 		default:
 			reply(w, http.StatusOK, map[string]int{"standbys": count})
 		}

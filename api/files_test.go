@@ -85,3 +85,17 @@ func TestStrangersCannotBlockTheApplicationsWait(t *testing.T) {
 		}
 	})
 }
+
+// A failover undoes the removals that are not confirmed yet, and that ends their wait.
+func TestAWaitFailsIfTheNodeIsNoLongerActive(t *testing.T) {
+	node := active()
+	handler := api.StatusHandler(node, api.StatusOptions{WaitFiles: func(context.Context, cluster.FilesWait) error {
+		node.mode = cluster.Closed
+		return nil
+	}})
+	w := httptest.NewRecorder()
+	handler.ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/files/wait", nil))
+	if w.Code != http.StatusServiceUnavailable {
+		t.Errorf("got the status %d, want 503", w.Code)
+	}
+}
