@@ -34,6 +34,7 @@ type record struct {
 	Owner   *cluster.FileOwner   `json:"owner,omitempty"`
 	Version []protocol.Counter   `json:"version,omitempty"`
 	Inode   uint64               `json:"inode,omitempty"`
+	Linked  bool                 `json:"linked,omitempty"`
 	Stamp   uint64               `json:"stamp,omitempty"`
 	Written int64                `json:"written,omitempty"`
 	Held    bool                 `json:"held,omitempty"`
@@ -78,7 +79,8 @@ func (x *index) load() (entries []*replica.Entry, err error) {
 			}
 			entries = append(entries, &replica.Entry{
 				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version},
-				Held: r.Held, Suspect: r.Suspect, Drifted: r.Drifted, Renamed: r.Renamed, Unknown: r.Unknown, Inode: r.Inode, Stamp: r.Stamp, Written: r.Written,
+				Held: r.Held, Suspect: r.Suspect, Drifted: r.Drifted, Renamed: r.Renamed, Unknown: r.Unknown,
+				Inode: r.Inode, Linked: r.Linked, Stamp: r.Stamp, Written: r.Written,
 				Content: replica.Content{Kind: r.Kind, Mode: r.Mode, Size: r.Size, ModTime: r.ModTime, Data: string(r.Data), Owner: owners.share(r.Owner)},
 			})
 			return nil
@@ -139,7 +141,7 @@ func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
 	if e.State == replica.Absent {
 		return b.Delete([]byte(e.Name))
 	}
-	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Stamp, e.Written, e.Held, e.Suspect, e.Drifted, e.Renamed, e.Unknown})
+	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Linked, e.Stamp, e.Written, e.Held, e.Suspect, e.Drifted, e.Renamed, e.Unknown})
 	if err != nil {
 		return err
 	}

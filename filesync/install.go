@@ -298,7 +298,7 @@ func (j *job) changeDisk() error {
 	switch {
 	case err != nil:
 	case j.change() == noChange:
-		j.New.Stamp, j.New.Inode, j.New.Unknown = j.Old.Stamp, j.Old.Inode, j.Old.Unknown
+		j.New.Stamp, j.New.Inode, j.New.Linked, j.New.Unknown = j.Old.Stamp, j.Old.Inode, j.Old.Linked, j.Old.Unknown
 		return nil
 	case j.change() == ownerRepair:
 		err = j.root.Chown(j.New.Name, j.owner.uid, j.owner.gid)

@@ -361,7 +361,7 @@ func (f finding) entry(r *replica.Replica, by replica.Author) *replica.Entry {
 		return e
 	}
 	e := r.Found(f.name, f.content, by)
-	e.Stamp, e.Inode, e.Unknown = f.stamp, f.info.ID.Inode, f.unknown
+	e.Stamp, e.Inode, e.Linked, e.Unknown = f.stamp, f.info.ID.Inode, f.info.HardLinked, f.unknown
 	if by != replica.Stranger && !e.Version.Equal(f.old.Version) {
 		e.Written = f.info.Changed.UnixNano()
 	}

@@ -74,6 +74,7 @@ type Entry struct {
 	Stamp   uint64       // changes when the file on disk changes
 	Written int64        // when the application last wrote or removed the file here, in Unix nanoseconds
 	Held    bool         // a removal that waits for an operator
+	Linked  bool         // the file had several names when it was scanned
 	Suspect bool         // unversioned, in the place of a version that another node may still have
 	Drifted bool         // a stranger has changed the mode, time or owner on disk, but not the data
 	Renamed bool         // the old name of a file that no other manager had under its new name

@@ -275,11 +275,19 @@ func (r *Replica) removedFiles() (files set, renamed map[string]*Entry) {
 		return files, renamed
 	}
 	for e := range r.All() {
-		if old := gone[e.fileID()]; len(old) > 0 && e.State == Present && e.Data == old[0].Data {
-			gone[e.fileID()] = old[1:]
-			delete(files, old[0].Name)
-			renamed[old[0].Name] = e
+		old := gone[e.fileID()]
+		if len(old) == 0 || e.State != Present || e.Data != old[0].Data {
+			continue
 		}
+		n := len(old) // a file that was renamed several times has as many old names
+		if slices.ContainsFunc(old, func(x *Entry) bool { return x.Linked }) {
+			n = 1
+		}
+		for _, x := range old[:n] {
+			delete(files, x.Name)
+			renamed[x.Name] = e
+		}
+		gone[e.fileID()] = old[n:]
 	}
 	return files, renamed
 }

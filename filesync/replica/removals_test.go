@@ -100,6 +100,14 @@ func (f *activeFolder) create(name string, inode int) *Entry {
 	return e
 }
 
+// link creates one more name of the same file.
+func (f *activeFolder) link(name string) *Entry {
+	e := f.Found(name, Content{Data: "1"}, Application)
+	e.Inode, e.Linked = 1, true
+	f.Put(e, f.now)
+	return e
+}
+
 func (f *activeFolder) remove(from, count int) {
 	for i := range count {
 		f.Put(f.NotFound(fmt.Sprint(from+i), Application), f.now)
@@ -400,7 +408,7 @@ func TestEachNewNameStandsForOneHardLink(t *testing.T) {
 	for newNames, held := range map[int]int{30: 0, 1: 29} {
 		f := newActiveFolder(0)
 		for i := range 30 {
-			f.create(fmt.Sprint(i), 1)
+			f.link(fmt.Sprint(i))
 		}
 		f.remove(0, 30)
 		for i := range newNames {
@@ -416,7 +424,7 @@ func TestEachNewNameStandsForOneHardLink(t *testing.T) {
 func TestRemovedHardLinksAreHeld(t *testing.T) {
 	f := newActiveFolder(0)
 	for i := range 100 {
-		f.Peer("b").Receive(f.create(fmt.Sprint(i), 1), f.now)
+		f.Peer("b").Receive(f.link(fmt.Sprint(i)), f.now)
 	}
 	f.remove(0, 95)
 	if n := f.confirmEarly(); n > 0 {
@@ -424,5 +432,19 @@ func TestRemovedHardLinksAreHeld(t *testing.T) {
 	}
 	if f.pass(removalPause); f.Held() != 90 {
 		t.Errorf("%d removals are held, want 90", f.Held())
+	}
+}
+
+// Mail moves from new/N to cur/N:2, and then to cur/N:2,S, faster than a standby follows.
+func TestFilesThatAreRenamedTwiceAreNotHeld(t *testing.T) {
+	f := newActiveFolder(30)
+	for round := range 2 {
+		f.remove(30*round, 30)
+		for i := range 30 {
+			f.create(fmt.Sprint(30*(round+1)+i), i)
+		}
+	}
+	if f.pass(removalPause); f.Held() != 0 || len(f.Unjudged()) != 0 {
+		t.Errorf("%d removals are held and %d are not judged, want none", f.Held(), len(f.Unjudged()))
 	}
 }

@@ -246,7 +246,7 @@ func (r *Replica) NotFound(name string, by Author) *Entry {
 	if by != Application || old.Unversioned() {
 		return &Entry{Name: name}
 	}
-	return &Entry{Name: name, State: Removing, Content: old.Content, Version: r.nextVersion(old), Inode: old.Inode}
+	return &Entry{Name: name, State: Removing, Content: old.Content, Version: r.nextVersion(old), Inode: old.Inode, Linked: old.Linked}
 }
 
 // raiseCounter skips the values that an entry has used. The counter is behind them after a virtual
