@@ -22,3 +22,10 @@ func Generation(s *Server) (int, error) {
 	d, err := s.Access.settings.readDynamic()
 	return d.generation, err
 }
+
+// Show returns a setting of a new session of ours.
+func Show(ctx context.Context, s *Server, name string) (value string, err error) {
+	s.sessions.pool.drain()
+	err = s.sessions.row(ctx, "select current_setting($1)", []any{name}, &value)
+	return value, err
+}

@@ -2,10 +2,12 @@ package pgrepl
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // pool keeps idle connections, so that an observation every 500 ms does not fork a backend. It does
@@ -63,14 +65,16 @@ func discard(c *pgx.Conn) {
 }
 
 // with runs f on a connection. If the connection turns out to be dead, the server may have
-// restarted, so with runs f once more on a new one.
+// restarted, so with runs f once more on a new one. It does the same if the session has lost its
+// role.
 func (p *pool) with(ctx context.Context, f func(*pgx.Conn) error) error {
 	c, err := p.get(ctx)
 	if err != nil {
 		return err
 	}
 	err = f(c)
-	if err != nil && c.IsClosed() && ctx.Err() == nil {
+	if err != nil && (c.IsClosed() || hasLostRole(err)) && ctx.Err() == nil {
+		discard(c)
 		p.drain()
 		if c, err = p.connect(ctx); err != nil {
 			return err
@@ -80,3 +84,12 @@ func (p *pool) with(ctx context.Context, f func(*pgx.Conn) error) error {
 	p.put(c)
 	return err
 }
+
+// hasLostRole reports whether a session is no superuser. The script of pg_dumpall --clean drops our
+// role and creates it again, and only new sessions get the new one.
+func hasLostRole(err error) bool {
+	var refused *pgconn.PgError
+	return errors.As(err, &refused) && refused.Code == insufficientPrivilege
+}
+
+const insufficientPrivilege = "42501" // SQLSTATE

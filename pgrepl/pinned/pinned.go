@@ -23,6 +23,9 @@ var statements = map[string]string{
 	"default_transaction_isolation": "read committed", "default_transaction_read_only": "off", "default_transaction_deferrable": "off",
 	"statement_timeout": "0", "lock_timeout": "0", "idle_session_timeout": "0", "idle_in_transaction_session_timeout": "0",
 	"exit_on_error": "off", "local_preload_libraries": "",
+
+	// With enable_nestloop off, the cost of an observation is so high that it would be compiled.
+	"jit": "off",
 }
 
 // formats holds the settings that make every server print and parse values alike.
