@@ -162,8 +162,12 @@ const keylessSQL = `select c.oid::regclass::text from pg_class c join pg_namespa
 	and not exists (select from pg_index i where i.indrelid = c.oid and i.indisprimary and i.indimmediate)
 	and not exists (select from pg_depend x where x.objid = c.oid and x.classid = 'pg_class'::regclass and x.deptype = 'e')`
 
+// identityTimeout limits setReplicaIdentity, because clients wait for it. An application may have
+// created thousands of partitions since the last promotion.
+const identityTimeout = 500 * time.Millisecond
+
 // setReplicaIdentity sets REPLICA IDENTITY FULL where needed. It leaves a locked table to the next
-// call instead of waiting.
+// call, and all that remain after identityTimeout.
 func setReplicaIdentity(ctx context.Context, c *pgx.Conn) error {
 	rows, err := c.Query(ctx, keylessSQL)
 	if err != nil {
@@ -174,9 +178,14 @@ func setReplicaIdentity(ctx context.Context, c *pgx.Conn) error {
 		return err
 	}
 	var errs []error
-	for _, table := range tables {
+	began := time.Now()
+	for i, table := range tables {
+		if time.Since(began) > identityTimeout {
+			errs = append(errs, fmt.Errorf("the replica identity of %d tables is left to the next promotion", len(tables)-i))
+			break
+		}
 		err := pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
-			for _, sql := range []string{"set local lock_timeout = '50ms'",
+			for _, sql := range []string{"set local lock_timeout = '50ms'; set local synchronous_commit = off",
 				"select " + divergence.MarkSQL,
 				"alter table " + table + " replica identity full"} {
 				if _, err := tx.Exec(ctx, sql); err != nil {

@@ -316,6 +316,38 @@ func TestDivergenceSlots(t *testing.T) {
 	}
 }
 
+// The driver asks for no slots only once, before it follows. Nothing would advance them later.
+func TestAFollowerDropsItsLogicalSlots(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.17.4")
+	must(t, a.Divergence.Keep(ctx))
+	a.Stop(t)
+	a.boot(t)
+	must(t, a.Replication.EnsureSlots(ctx, "", nil))
+	if got := a.query(t, "select count(*)::text from pg_replication_slots where slot_type = 'logical'"); got != "0" {
+		t.Errorf("%s logical slots, want 0", got)
+	}
+}
+
+// Clients wait for Keep. Here each table costs it 50 ms.
+func TestKeepLimitsTheTimeForKeylessTables(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.17.5")
+	must(t, a.Divergence.Keep(ctx))
+	const forEach = "do $$ begin for i in 1..40 loop execute format('%s', i); end loop; end $$"
+	a.sql(t, fmt.Sprintf(forEach, "create table t%s (n int)"))
+	c, err := pgx.Connect(ctx, a.DSN())
+	must(t, err)
+	defer c.Close(ctx)
+	_, err = c.Exec(ctx, "begin; "+fmt.Sprintf(forEach, "lock table t%s in access share mode"))
+	must(t, err)
+	if err := a.Divergence.Keep(ctx); err == nil || !strings.Contains(err.Error(), "left to the next promotion") {
+		t.Errorf("got %v, want an end before the last table", err)
+	}
+}
+
 // A sequence writes one WAL record for 32 values. That record may belong to a transaction that
 // aborts, or to none if a subtransaction has not written yet.
 func TestExportHasEverySequence(t *testing.T) {

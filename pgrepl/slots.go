@@ -15,6 +15,9 @@ import (
 // EnsureSlots creates a physical slot for each node under fencing token t, and reserves WAL from
 // now on. It recreates slots that lost their WAL. It drops understudy's other physical slots, after
 // ending their walsenders. It never touches slots that understudy did not create.
+//
+// An empty token means that this standby will follow the active node, and has nothing to export. Its
+// logical slots go too.
 func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	want := make([]string, len(nodes))
 	for i, n := range nodes {
@@ -22,7 +25,7 @@ func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, n
 	}
 	// A disconnected standby reconnects quickly, so retry at short intervals.
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
-		left, err := r.keepSlots(ctx, want)
+		left, err := r.keepSlots(ctx, want, t == "")
 		var taken *pgconn.PgError
 		if errors.As(err, &taken) && taken.Code == objectInUse {
 			return false, nil
@@ -37,17 +40,16 @@ func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, n
 
 // keepSlots makes one attempt, in a single round trip. It returns how many unwanted slots remain
 // because they were in use.
-func (r *Replication) keepSlots(ctx context.Context, want []string) (left int, err error) {
+func (r *Replication) keepSlots(ctx context.Context, want []string, follows bool) (left int, err error) {
 	const others = ourSlots + ` and slot_name <> all($1::text[])`
 	err = r.sessions.pool.with(ctx, func(c *pgx.Conn) error {
 		var b pgx.Batch
 		b.Queue(`select pg_terminate_backend(active_pid) `+others+` and active`, want)
 		b.Queue(`select pg_drop_replication_slot(slot_name) `+others+` and not active`, want)
 		b.Queue(`select pg_drop_replication_slot(slot_name) ` + ourSlots + ` and not active and (wal_status = 'lost' or restart_lsn is null)`)
-		// A former active node no longer needs its logical slots once it has received WAL from
-		// another node.
-		b.Queue(`select pg_drop_replication_slot(slot_name) ` + divergenceSlots + ` and not active
-			and pg_is_in_recovery() and pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn()`)
+		// A former active node no longer needs its logical slots once it takes WAL from another node.
+		b.Queue(`select pg_drop_replication_slot(slot_name) `+divergenceSlots+` and not active
+			and pg_is_in_recovery() and ($1 or pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn())`, follows)
 		// Standbys come first: without its logical slot, an export only has to copy the data
 		// directory.
 		b.Queue(`select pg_drop_replication_slot(slot_name) from (select slot_name `+divergenceSlots+` and not active
