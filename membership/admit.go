@@ -15,12 +15,14 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
 )
 
 // Admitter admits new members. It runs on every manager.
 type Admitter struct {
 	Kind     cluster.Kind // of this node
+	Cluster  cluster.Info // from this host's record
 	Address  netip.Addr   // the cluster's stable address, or zero
 	Certs    certs.Dir
 	Registry *registry.Client
@@ -65,6 +67,9 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	}
 	view, err := a.Registry.Store.View(ctx)
 	if err != nil {
+		return api.JoinReply{}, err
+	}
+	if err := node.SameCluster(node.Record{Info: a.Cluster}, view); err != nil { // the joining host trusts the reply
 		return api.JoinReply{}, err
 	}
 	if err := a.validate(view, r.Node); err != nil {

@@ -17,10 +17,13 @@ import (
 func newAdmission(t *testing.T, address string) (Admitter, api.JoinRequest) {
 	t.Helper()
 	ctx, now := t.Context(), time.Now()
-	a := Admitter{Kind: cluster.Manager, Certs: certs.Dir(t.TempDir()), Registry: registrytest.Start(t, address).Client(), Log: slog.New(slog.DiscardHandler)}
+	a := Admitter{
+		Kind: cluster.Manager, Cluster: cluster.Info{ID: "c1", Schema: cluster.Schema}, Certs: certs.Dir(t.TempDir()),
+		Registry: registrytest.Start(t, address).Client(), Log: slog.New(slog.DiscardHandler),
+	}
 	must(t, a.Certs.NewCA("c1"))
 	must(t, a.Certs.NewGossipKey())
-	must(t, a.Registry.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, a.Registry.Store.CreateCluster(ctx, a.Cluster))
 
 	r := api.JoinRequest{Node: cluster.Node{Name: "r", Address: "10.0.0.2", Kind: cluster.Runner}, Secrets: map[string]string{}}
 	r.TokenID, r.Secret = certs.NewSecret()
@@ -69,5 +72,15 @@ func TestRepeatedJoinKeepsTheRecord(t *testing.T) {
 	must(t, a.Registry.Store.UpdateNode(ctx, "r", func(n *cluster.Node) error { n.Key = "ab"; return nil }))
 	if _, err := a.Admit(ctx, first); err == nil {
 		t.Error("a join with a key that was replaced is accepted")
+	}
+}
+
+// A witness can write any record. The joining host passes the addresses to Consul, which would take
+// this one for a cloud provider's configuration.
+func TestAdmitRefusesForgedRecords(t *testing.T) {
+	a, r := newAdmission(t, "127.10.14.78")
+	must(t, a.Registry.Store.AddNode(t.Context(), cluster.Node{Name: "x", Kind: cluster.Runner, Address: "provider=k8s kubeconfig=/x"}))
+	if reply, err := a.Admit(t.Context(), r); err == nil {
+		t.Errorf("the reply has the members %+v, want an error", reply.Members)
 	}
 }

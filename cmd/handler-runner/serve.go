@@ -36,7 +36,7 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Backups: a.pg, Certificates: certificates{a, h},
 		Jobs: api.NewSocketClient(a.host.Layout.JobRunnerSocket()).Forward("job-runner"), Lease: h.Lease, Verdict: a.host.Verdict,
 		NewerConfig: a.host.ConfigHelper().Newer, HasLeft: h.HasLeft, Outdated: a.host.Certs.Outdated(),
-		Admit: membership.Admitter{Kind: a.host.Record.Node.Kind, Address: a.host.Config.Address.Addr(),
+		Admit: membership.Admitter{Kind: a.host.Record.Node.Kind, Cluster: a.host.Record.Info, Address: a.host.Config.Address.Addr(),
 			Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
 	}))
 	mux.Handle("/", status)
