@@ -148,6 +148,12 @@ func (o Observation) hasActivePeer() bool {
 	return o.Fresh == Yes && l.HasPromoted() && l.Node != o.Self && l.Epoch == o.View.Elected.Epoch
 }
 
+// lostSource reports whether there is no active node to rebuild from. A failed read of Consul does
+// not prove that, and a clone that is under way may have taken hours.
+func (o Observation) lostSource() bool {
+	return !o.hasActivePeer() && (o.Fresh == Yes || o.Rebuilding != Yes || o.Verdict.IsCutOff())
+}
+
 // inMinorityWith reports whether the node is known to be in a minority and should act on the given
 // minority_mode. It is false in a paused cluster, and for a node that does not know the members.
 func (o Observation) inMinorityWith(mode MinorityMode) bool {
@@ -288,7 +294,7 @@ func transitions() []Transition {
 			return o.runsAsStandby() && o.hasActivePeer() && !o.needsRebuild() && o.Rebuilding != Yes
 		}), nil,
 			"rewound or cloned, and running as a standby"},
-		{Rejoining, Fenced, ifMember(func(o Observation) bool { return o.Primary == Yes || o.Complete == Yes && !o.hasActivePeer() }), []Action{Fence, StopLeaderUnits},
+		{Rejoining, Fenced, ifMember(func(o Observation) bool { return o.Primary == Yes || o.Complete == Yes && o.lostSource() }), []Action{Fence, StopLeaderUnits},
 			"PostgreSQL accepts writes although this node is not active, or the active node is gone and this copy may be needed"},
 		{Standby, ActiveMinority, ifMember(func(o Observation) bool {
 			return o.inMinorityWith(MinorityActive) && o.MinorityElected == Yes && o.runsAsStandby()

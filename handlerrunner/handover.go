@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -338,15 +340,28 @@ func (h *handOver) check(ctx context.Context, r request) error {
 		_, err := h.checkTarget(ctx, view, db, r.target)
 		return err
 	}
-	refused := []error{fmt.Errorf("no standby of %s can take over", h.Node)}
-	for _, other := range h.otherManagers(view) {
-		_, err := h.checkTarget(ctx, view, db, other)
-		if err == nil {
-			return nil
-		}
-		refused = append(refused, err)
+	return h.checkAnyTarget(ctx, view, db)
+}
+
+// checkAnyTarget returns nil if some standby can take over. It asks all at once, because a silent
+// one would use up the time of the others.
+func (h *handOver) checkAnyTarget(ctx context.Context, view cluster.View, db cluster.Database) error {
+	ctx, found := context.WithCancel(ctx)
+	defer found()
+	others := h.otherManagers(view)
+	refused := make([]error, len(others))
+	var asking sync.WaitGroup
+	for i, other := range others {
+		asking.Go(func() {
+			if _, refused[i] = h.checkTarget(ctx, view, db, other); refused[i] == nil {
+				found()
+			}
+		})
 	}
-	return errors.Join(refused...)
+	if asking.Wait(); slices.Contains(refused, nil) {
+		return nil
+	}
+	return errors.Join(fmt.Errorf("no standby of %s can take over", h.Node), errors.Join(refused...))
 }
 
 // checkTarget returns the report of a node that can take over, or why it cannot.
