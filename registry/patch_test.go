@@ -1,6 +1,7 @@
 package registry_test
 
 import (
+	"context"
 	"crypto/tls"
 	"encoding/binary"
 	"net"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -169,4 +171,38 @@ func pack(out []byte, value any) []byte {
 		}
 	}
 	return out
+}
+
+// Gossip forgets a removed server after a day; here the test does that at once. A Consul without
+// our edit then forgets the server that has its address by now, and cannot reach it as the leader.
+func TestConsulKeepsAServerThatReusesAnAddress(t *testing.T) {
+	t.Parallel()
+	const first, reused = "127.10.1.201", "127.10.1.202"
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	s := registrytest.Start(t, first)
+	c := s.Client()
+	removed := registrytest.Join(t, reused, first)
+	removed.Kill()
+	check(t, registry.Retry(ctx, func() error { return c.Raft.RemovePeer(ctx, removed.Config.Name) }))
+	check(t, c.Raft.EnsureAutopilot(ctx))
+
+	conf := removed.Config
+	conf.Name, conf.DataDir = "successor", t.TempDir()
+	registrytest.StartWith(t, conf)
+	check(t, c.Raft.WaitVoter(ctx, conf.Name))
+	check(t, c.Raft.Transfer(ctx, conf.Name))
+
+	raw, err := api.NewClient(&api.Config{Address: s.Address, Token: s.Token})
+	check(t, err)
+	check(t, raw.Agent().ForceLeavePrune(removed.Config.Name))
+	check(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
+		members, err := raw.Agent().Members(false)
+		return len(members) == 2, err
+	}))
+	for range 10 { // the server handles the event a moment later
+		_, err = c.Store.View(ctx)
+		check(t, err)
+		time.Sleep(50 * time.Millisecond)
+	}
 }
