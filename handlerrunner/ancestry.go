@@ -136,14 +136,6 @@ func admitsUnknownPositions(v cluster.View) bool {
 	return v.Leader.Ready && v.SyncMode() != cluster.Strict
 }
 
-// needsRewind reports whether WAL that ends at p has left the active node's history. A rewind does
-// not help a standby that only lacks WAL.
-func (a *ancestry) needsRewind(ctx context.Context, p wal.Position) bool {
-	t := a.cached()
-	history, err := a.Postgres.History(ctx, p.Timeline)
-	return err == nil && p.LSN > 0 && !t.descendsFrom(p, history)
-}
-
 // forkPoint returns where WAL that ends at p left the active node's history. A colliding timeline
 // left it at its start.
 func (t activeTimeline) forkPoint(active cluster.Leader, own origins, history wal.History, p wal.Position) wal.LSN {

@@ -61,9 +61,9 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		r.restarts++
 		return r.restartDetached(ctx) // the rewind found nothing to do, and only the restart has failed
 	}
-	clone := !complete || !r.ancestry.needsRewind(ctx, at) || rewound || state.Origins.collide(active, at.Timeline) ||
-		view.IsUndone(at.Timeline) || // a clone keeps the old directory, and a rewind would lack WAL
-		r.replayedPastFork(ctx, active, state, at)
+	rebuild := r.describe(ctx, view, state, at)
+	rebuild.Complete, rebuild.RewindTried = complete, rewound
+	cloneReason := rebuild.CloneReason()
 	// After a crash, an outdated state file would describe the wrong data directory.
 	if err := r.state.exclusively(r.state.saveIfDirty); err != nil {
 		return err
@@ -74,7 +74,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	if complete { // otherwise a rewind was interrupted, and the export came before it
 		if err := r.export(ctx, view, state, at); errors.Is(err, ErrSetAside) {
 			r.Log.Error("export failed; cloning and keeping the old data directory", "error", err)
-			clone = true
+			cloneReason = "its writes could not be exported"
 		} else if err != nil {
 			return err
 		}
@@ -83,8 +83,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		r.Journal.Write(cluster.EventHeal, active.Epoch, r.Node+" served a minority, but its data directory is "+
 			"incomplete; its writes cannot be exported, and the clone keeps what is left as DATADIR.old-TIME", nil)
 	}
-	if clone {
-		r.Journal.Write(cluster.EventClone, active.Epoch, fmt.Sprintf("%s is cloned from %s", r.Node, source.Name), nil)
+	if cloneReason != "" {
+		r.Journal.Write(cluster.EventClone, active.Epoch, fmt.Sprintf("%s is cloned from %s: %s", r.Node, source.Name, cloneReason), nil)
 		err = r.Postgres.Clone(ctx, source, r.onProgress("clone"))
 	} else {
 		r.Journal.Write(cluster.EventRewind, active.Epoch, fmt.Sprintf("%s is rewound to %s", r.Node, source.Name), nil)
@@ -114,31 +114,31 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	return r.waitUntilConsistent(ctx, source, active.Epoch)
 }
 
-// replayedPastFork reports whether this node has replayed another node's WAL that the cluster has
-// discarded. Its queries may have set hints for those commits. A standby logs no hints, so a rewind
-// would keep them, and they would hide rows.
-func (r *rejoiner) replayedPastFork(ctx context.Context, active cluster.Leader, state nodeState, end wal.Position) bool {
+// describe compares the WAL of this node, which ends at end, with the active node's history.
+func (r *rejoiner) describe(ctx context.Context, v cluster.View, state nodeState, end wal.Position) cluster.Rebuild {
+	d := cluster.Rebuild{Collides: state.Origins.collide(v.Leader, end.Timeline), Undone: v.IsUndone(end.Timeline), Created: state.created()}
 	history, err := r.Postgres.History(ctx, end.Timeline)
-	if err != nil {
-		return true
+	if err != nil || end.LSN == 0 {
+		return d
 	}
-	from := r.ancestry.cached().forkPoint(active, state.Origins, history, end)
+	active := r.ancestry.cached()
+	d.Diverged, d.Fork = !active.descendsFrom(end, history), active.forkPoint(v.Leader, state.Origins, history, end)
 	if replayed := r.db.lastReplayed(); replayed > 0 { // a part of a record may lie beyond it
 		end.LSN = min(end.LSN, replayed)
 	}
-	for _, part := range append(slices.Clone(history), wal.Fork{Timeline: end.Timeline, LSN: end.LSN}) {
-		if part.LSN > from && !state.created(part.Timeline) {
-			return true
-		}
-		from = max(from, part.LSN)
-	}
-	return false
+	d.Replayed = append(slices.Clone(history), wal.Fork{Timeline: end.Timeline, LSN: end.LSN})
+	return d
 }
 
-// created reports whether a timeline is known to come from a promotion of this node.
-func (s savedState) created(tl wal.Timeline) bool {
-	return slices.Contains(s.Opened, tl) || tl == s.MinorityTimeline ||
-		slices.Contains(s.Origins, cluster.Origin{Timeline: tl, Epoch: s.LockEpoch})
+// created returns the timelines that are known to come from promotions of this node.
+func (s savedState) created() []wal.Timeline {
+	list := append(slices.Clone(s.Opened), s.MinorityTimeline)
+	for _, o := range s.Origins {
+		if o.Epoch == s.LockEpoch {
+			list = append(list, o.Timeline)
+		}
+	}
+	return list
 }
 
 // onProgress returns the callback of a rewind or a clone. pg_rewind and pg_basebackup print a line
