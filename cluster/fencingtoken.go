@@ -6,11 +6,11 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
-// FencingToken identifies one term of one node as the source of WAL: an epoch, or its time as the
-// active node of a minority. It consists of lower-case letters and digits.
+// FencingToken identifies one period in which a node is the source of WAL: an epoch, or its time
+// as the active node of a minority. It consists of lower-case letters and digits.
 //
 // The token is part of the name of each replication slot, so PostgreSQL itself checks it. A standby
-// that was set up for another term of the same node gets no WAL. See Kleppmann, "How to do
+// that was set up for another period of the same node gets no WAL. See Kleppmann, "How to do
 // distributed locking", 2016.
 type FencingToken string
 

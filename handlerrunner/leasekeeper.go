@@ -13,8 +13,11 @@ import (
 )
 
 // Consul promises that a session lives for its TTL after a renewal, and in practice keeps it twice
-// as long (SessionTTLMultiplier in agent/structs/structs.go). The lease lasts leaseFactor TTLs. A
-// late fence costs only stale reads: a commit needs standbys that have promised no later epoch.
+// as long (SessionTTLMultiplier in agent/structs/structs.go). The lease lasts leaseFactor TTLs.
+//
+// With a sync set, a late fence costs only stale reads: a commit needs standbys that have promised
+// no later epoch. In async it lets two nodes acknowledge writes. So the lease and consul-watcher's
+// grace together must stay below two TTLs.
 const (
 	leaseTTL    = time.Second
 	leaseFactor = 1.8
