@@ -13,6 +13,7 @@ type Vitals struct {
 	HasConsul      bool     `json:"has_consul"`                // it can read the cluster's state
 	Channels       []string `json:"channels,omitempty"`        // where it can send alerts
 	ChannelProblem string   `json:"channel_problem,omitempty"` // why an alert is not sent
+	TookOverIn     Epoch    `json:"took_over_in,omitempty"`    // see alert.Ledger
 
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`

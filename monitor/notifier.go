@@ -44,6 +44,7 @@ type notifier struct {
 	reg      *registry.Client
 	channels []channel.Channel // of understudy.yaml
 	latest   atomic.Pointer[alert.Input]
+	local    *localLedger
 	outboxes []*outbox
 
 	mu       sync.Mutex
@@ -77,9 +78,10 @@ func (o *outbox) hasTurn(l alert.Ledger, in *alert.Input, channel string) bool {
 
 func newNotifier(host *node.Host, reg *registry.Client) *notifier {
 	n := &notifier{host: host, reg: reg, channels: channel.All(host.Config.Alerts, host.Log), problems: map[string]string{}}
+	n.local = openLocalLedger(host)
 	n.outboxes = []*outbox{{
 		name: "local", advance: (*alert.Ledger).AdvanceLocal,
-		update: openLocalLedger(host).update, after: func(context.Context, alert.Input) error { return nil },
+		update: n.local.update, after: func(context.Context, alert.Input) error { return nil },
 		news: make(chan struct{}, 1),
 	}}
 	if host.Record.Node.Kind == cluster.Manager {
@@ -335,6 +337,8 @@ type localLedger struct {
 
 	mu     sync.Mutex
 	ledger alert.Ledger
+
+	tookOverIn atomic.Uint64 // a copy from the ledger, because a slow disk holds mu
 }
 
 func openLocalLedger(host *node.Host) *localLedger {
@@ -342,7 +346,9 @@ func openLocalLedger(host *node.Host) *localLedger {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		host.Log.Warn("earlier alerts are forgotten", "error", err)
 	}
-	return &localLedger{host: host, ledger: l}
+	f := &localLedger{host: host, ledger: l}
+	f.tookOverIn.Store(uint64(l.TookOverIn))
+	return f
 }
 
 func (f *localLedger) update(_ context.Context, change func(*alert.Ledger)) (alert.Ledger, error) {
@@ -355,5 +361,6 @@ func (f *localLedger) update(_ context.Context, change func(*alert.Ledger)) (ale
 		}
 	}
 	f.ledger = next
+	f.tookOverIn.Store(uint64(next.TookOverIn))
 	return next, nil
 }

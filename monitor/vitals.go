@@ -38,7 +38,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		return
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
-		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs()}
+		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(), TookOverIn: cluster.Epoch(n.local.tookOverIn.Load())}
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}

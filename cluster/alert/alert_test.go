@@ -25,6 +25,9 @@ type world struct {
 	noConsul string
 	changes  []history.Change
 	report   func(*cluster.Report) // changes that of a
+	own      func(*cluster.Report) // changes that of b
+	mode     cluster.Mode          // of b
+	witness  bool                  // there is a third voter
 
 	tracker Tracker
 	ledger  Ledger
@@ -42,6 +45,9 @@ func (w *world) snapshot() health.Snapshot {
 		Info: &cluster.Info{ID: "c1"}, Nodes: map[string]cluster.Node{}, Sync: cluster.SyncSet{Active: w.active, K: 1},
 		Leader: cluster.Leader{Node: w.active, Epoch: w.epoch, Held: true, Ready: true},
 	}}
+	if w.witness {
+		s.View.Nodes["w"] = cluster.Node{Name: "w", Kind: cluster.Witness}
+	}
 	if w.unsynced {
 		s.View.Sync.K = 0
 	}
@@ -60,6 +66,10 @@ func (w *world) snapshot() health.Snapshot {
 			}
 			for _, c := range s.Nodes[0].Report.Config {
 				n.Report.Config = append(n.Report.Config, cluster.ConfigStatus{Path: c.Path, Revision: cluster.ConfigRevision{ID: "1"}})
+			}
+			n.Report.Mode, n.Report.Vitals.TookOverIn = w.mode, w.local.TookOverIn
+			if w.own != nil {
+				w.own(&n.Report)
 			}
 		}
 		s.Nodes, s.View.Nodes[name] = append(s.Nodes, n), n.Node

@@ -35,6 +35,8 @@ const (
 	maxIncidents = 100
 	// remindWarnings is how often a reminder is sent while no alarm is critical.
 	remindWarnings = 24 * time.Hour
+	// passOnAfter is how long after a heal a node leaves its own trouble to the cluster's ledger.
+	passOnAfter = time.Minute
 )
 
 // Notice is one thing that has happened.
@@ -46,7 +48,8 @@ type Notice struct {
 	Text     string          `json:"text"`
 	Epoch    cluster.Epoch   `json:"epoch"`
 	Active   string          `json:"active"`
-	Standby  string          `json:"standby"` // the former active node, the node in trouble, or any standby
+	Standby  string          `json:"standby"`            // the former active node, the node in trouble, or any standby
+	Minority bool            `json:"minority,omitempty"` // the node that noted it was cut off from the majority
 	Alarm    *health.Alarm   `json:"alarm,omitempty"`
 	Explain  *history.Change `json:"explain,omitempty"` // added when it is sent
 }
@@ -69,6 +72,10 @@ type Ledger struct {
 	Outbox []Incident              `json:"outbox,omitempty"` // oldest first
 	Told   time.Time               `json:"told"`             // when the last incident began
 	Count  uint32                  `json:"count"`            // of IDs
+
+	// TookOverIn is set in a node's own ledger. It is the epoch in which that node has announced that
+	// it took over as a minority. The cluster's ledger learns it from the node's vitals.
+	TookOverIn cluster.Epoch `json:"took_over_in,omitempty"`
 
 	// Replaced has the alarms whose place in Raised one of another kind has taken, by key. They are
 	// cleared together with that one.
@@ -110,22 +117,64 @@ func (l *Ledger) Advance(in Input) {
 	l.remind(in)
 }
 
-// AdvanceLocal brings a node's own ledger up to date. Its only alarms are that the node's partition
-// has no majority or no Consul, and that no node is active while no manager can say so.
+// AdvanceLocal brings a node's own ledger up to date. Its alarms are that the node's partition has
+// no majority or no Consul, and that no node is active while no manager can say so. A node that is
+// cut off adds its own trouble.
 func (l *Ledger) AdvanceLocal(in Input) {
 	l.close(in.At)
+	l.noteTakeOver(in)
 	othersCan := slices.ContainsFunc(in.Nodes, isManagerWithConsul)
 	for _, a := range in.Tracker.Lasting() {
 		if a.Kind == health.CutOff || a.Kind == health.NoConsul && !othersCan || a.Kind == health.NoActive && !isManager(in.Node(in.Self)) {
 			l.raise(in, a, Sender(in.Snapshot) == in.Self)
+		} else if in.CutOff != "" && a.Node == in.Self && slices.Contains(ownKinds, a.Kind) {
+			l.raise(in, a, true)
 		}
 	}
 	for _, a := range l.Alarms() {
-		if !in.IsStale() && in.Tracker.isGone(a) {
+		switch gone := in.Tracker.isGone(a); {
+		case gone && canJudgeLocally(in.Snapshot, a):
 			l.clear(in, a)
+		case !gone && a.Node != "" && in.Tracker.hasHadConsulFor(passOnAfter) && in.Tracker.hasLasted(a):
+			delete(l.Raised, a.Key()) // the cluster's ledger has it by now, and will clear it
 		}
 	}
 	l.remind(in)
+}
+
+// ownKinds lists the trouble of its own that a node can see without Consul.
+var ownKinds = []health.Kind{health.Application, health.Address, health.Disk, health.Certificate}
+
+// canJudgeLocally is CanJudge for the alarms of a node's own ledger.
+func canJudgeLocally(s health.Snapshot, a health.Alarm) bool {
+	switch {
+	case a.Node == "":
+		return !s.IsStale()
+	case s.IsStale() && a.Kind == health.Application && len(s.Node(a.Node).Report.Checks.NotPassing()) > 0:
+		return false // the unit may have stopped, which only Consul shows
+	}
+	return (s.CutOff != "" || !s.IsStale()) && s.CanJudge(a)
+}
+
+// noteTakeOver notes that this node serves a minority in place of the active node. It does so only
+// in a cluster of two voters. In a larger one the others may be a majority that serves, and a hook
+// must not move its clients here.
+//
+// The cluster's ledger notes who is active after the heal, unless that needs no new epoch.
+func (l *Ledger) noteTakeOver(in Input) {
+	last, epoch := in.Node(in.View.Leader.Node), in.View.Leader.Epoch
+	serves := in.CutOff != "" && in.Node(in.Self).Report.Mode == cluster.AtRiskMode
+	switch {
+	case last.Name == "" || last.Name == in.Self:
+	case l.TookOverIn != epoch && serves && !last.Online && len(in.View.Voters()) == 2:
+		l.TookOverIn = epoch
+		n := failover(last.Name, in.Self, epoch)
+		n.Severity, n.Text = health.Critical, n.Text+" as a minority, and its writes are at risk"
+		l.add(in, n)
+	case l.TookOverIn == epoch && !in.IsStale() && last.Report.Mode == cluster.MajorityMode && last.Report.Epoch == epoch:
+		l.TookOverIn = 0
+		l.add(in, failover(in.Self, last.Name, epoch))
+	}
 }
 
 // Alarms returns the raised alarms, the gravest first.
@@ -215,13 +264,20 @@ func (l *Ledger) noteChanges(in Input) {
 		if c.Epoch <= l.Epoch || c.Epoch > now.Epoch || c.Winner == "" {
 			continue
 		}
-		text := fmt.Sprintf("%s has taken over from %s", c.Winner, l.Active)
-		if c.Winner == l.Active {
-			text = c.Winner + " is active again, after an interruption"
+		if i := slices.IndexFunc(in.Nodes, func(n health.Node) bool { return n.Report.Vitals.TookOverIn == l.Epoch }); i >= 0 {
+			l.Active = in.Nodes[i].Name
 		}
-		l.add(in, Notice{Name: Failover, Severity: health.Warning, Text: text, Epoch: c.Epoch, Active: c.Winner, Standby: l.Active})
+		l.add(in, failover(l.Active, c.Winner, c.Epoch))
 		l.Epoch, l.Active = c.Epoch, c.Winner
 	}
+}
+
+func failover(from, to string, epoch cluster.Epoch) Notice {
+	text := fmt.Sprintf("%s has taken over from %s", to, from)
+	if to == from {
+		text = to + " is active again, after an interruption"
+	}
+	return Notice{Name: Failover, Severity: health.Warning, Text: text, Epoch: epoch, Active: to, Standby: from}
 }
 
 // belongsToOpenIncident reports whether an alarm is a part of what has just happened. It is then
@@ -237,7 +293,11 @@ func (l *Ledger) belongsToOpenIncident(a health.Alarm) bool {
 // raise raises an alarm that is due, and one that has become worse.
 func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 	before, raised := l.Raised[a.Key()]
-	if raised && a.Severity.Rank() <= before.Severity.Rank() {
+	if raised && a.Kind == health.CutOff { // its causes exclude each other, so each change is news
+		if len(in.Tracker.lastingCauses(a, nil)) == 0 {
+			return
+		}
+	} else if raised && a.Severity.Rank() <= before.Severity.Rank() {
 		a.Causes = in.Tracker.lastingCauses(a, before.Causes)
 	}
 	// These hide causes that may still hold: all but the gravest, or the checks of a stopped unit.
@@ -299,7 +359,7 @@ func (l *Ledger) add(in Input, n Notice) {
 	if l.open() == nil {
 		l.begin(in)
 	}
-	n.ID, n.At = l.newID(in.At), in.At
+	n.ID, n.At, n.Minority = l.newID(in.At), in.At, in.CutOff != ""
 	l.open().Notices = append(l.open().Notices, n)
 }
 

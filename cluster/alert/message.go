@@ -37,6 +37,9 @@ func (l *Ledger) Message(i Incident, s health.Snapshot, changes []history.Change
 		}
 		m.Alarms = append(m.Alarms, a)
 	}
+	if l.Epoch == 0 { // a node's own ledger; no election has caused its notices
+		changes = nil
+	}
 	m.Severity = health.Info
 	for _, n := range i.Notices {
 		n = n.explained(changes)

@@ -19,6 +19,7 @@ const clearAfter = 5 * time.Second
 type Tracker struct {
 	began   time.Time
 	now     time.Time
+	stale   time.Time // of the last snapshot without Consul, or else the first
 	current []health.Alarm
 	seen    map[string]span // by key, and by causeKey
 }
@@ -29,7 +30,10 @@ type span struct{ first, last time.Time }
 func (t *Tracker) Observe(snapshot health.Snapshot) {
 	before, now, alarms := t.now, snapshot.At, health.Alarms(snapshot)
 	if t.seen == nil {
-		t.began, t.seen = now, map[string]span{}
+		t.began, t.stale, t.seen = now, now, map[string]span{}
+	}
+	if snapshot.IsStale() {
+		t.stale = now
 	}
 	for _, a := range alarms {
 		t.note(a.Key(), before, now)
@@ -92,6 +96,8 @@ func (t *Tracker) Lasting() []health.Alarm {
 func (t *Tracker) hasLasted(a health.Alarm) bool {
 	return t.now.Sub(t.seen[a.Key()].first) >= a.Kind.Hold()
 }
+
+func (t *Tracker) hasHadConsulFor(d time.Duration) bool { return t.now.Sub(t.stale) >= d }
 
 func (t *Tracker) isGone(a health.Alarm) bool {
 	return t.now.Sub(t.began) >= clearAfter && t.now.Sub(t.seen[a.Key()].last) >= clearAfter

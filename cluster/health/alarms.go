@@ -172,9 +172,10 @@ func (j *judge) cluster() {
 	const network = "Check the network and the other hosts. The cluster heals by itself."
 	switch {
 	case j.CutOff != "" && j.active != "":
-		j.add(CutOff, "", Critical, network, "%s serves a minority partition, and its writes are at risk: %s", j.active, j.CutOff)
+		j.add(CutOff, "", Critical, network, "%s serves a minority partition, and its writes are at risk: %s", j.active, j.CutOff).addCauses("serving")
+		j.address()
 	case j.CutOff != "":
-		j.add(CutOff, "", Critical, network, "%s is cut off from the majority: %s", j.Self, j.CutOff)
+		j.add(CutOff, "", Critical, network, "%s is cut off from the majority: %s", j.Self, j.CutOff).addCauses("not serving")
 	case j.NoConsul != "":
 		j.add(NoConsul, "", Critical, "See 'systemctl status understudy-consul' on each host. Without Consul there is no failover.",
 			"%s cannot read Consul: %s", j.Self, j.NoConsul)

@@ -1,0 +1,140 @@
+package alert
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/history"
+)
+
+// cut cuts b off from a. Until the heal, b has the given mode.
+func (w *world) cut(mode cluster.Mode) {
+	w.cutOff, w.offline, w.mode = "1 of 2 voters answer", "a", mode
+}
+
+func (w *world) heal() { w.cutOff, w.offline, w.mode = "", "", cluster.Closed }
+
+// expectHooks compares messages with the calls of a hook.
+func expectHooks(t *testing.T, sent []Message, want ...string) {
+	t.Helper()
+	var got []string
+	for _, m := range sent {
+		for _, n := range m.Events {
+			call := fmt.Sprintf("%s %s %s", n.Name, n.Active, n.Standby)
+			if n.Alarm != nil {
+				call = fmt.Sprintf("%s %s %s", n.Name, n.Active, n.Alarm.Kind)
+			} else if n.Minority {
+				call += " minority"
+			}
+			got = append(got, call)
+		}
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestTheSurvivorOfTwoSendsAFailover(t *testing.T) {
+	for name, c := range map[string]struct {
+		active string
+		epoch  cluster.Epoch
+		want   string
+	}{
+		"it stays active":                    {"b", 2, "Failover b b"},
+		"the other node is elected":          {"a", 2, "Failover a b"},
+		"the other node continues its epoch": {"a", 1, "Failover a b"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld()
+			w.changes = []history.Change{{Epoch: 1, Winner: "a", Manual: true}} // it explains none of these
+			w.cut(cluster.Closed)
+			expectHooks(t, w.run(time.Minute), "RaiseAlarm  cut-off")
+			w.cut(cluster.AtRiskMode)
+			expectHooks(t, w.run(time.Minute), "Failover b a minority", "RaiseAlarm b cut-off")
+			w.heal()
+			expectHooks(t, w.run(4*time.Second)) // Consul still has the lock of a, which does not serve
+			w.active, w.epoch = c.active, c.epoch
+			w.report = func(r *cluster.Report) {
+				if c.active == "a" {
+					r.Mode, r.Epoch = cluster.MajorityMode, c.epoch
+				}
+			}
+			expectHooks(t, w.run(time.Minute), c.want, "ClearAlarm "+c.active+" cut-off")
+			w.active, w.epoch, w.report = "b", 3, nil
+			expectHooks(t, w.run(time.Minute), "Failover b "+c.active)
+		})
+	}
+}
+
+func TestAMinoritySendsNoFailover(t *testing.T) {
+	for name, prepare := range map[string]func(*world){
+		"if a majority may serve": func(w *world) { w.witness = true },
+		"if its node was active":  func(w *world) { w.active, w.epoch = "b", 2 },
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld()
+			prepare(w)
+			w.run(time.Minute)
+			w.cut(cluster.AtRiskMode)
+			expectHooks(t, w.run(time.Minute), "RaiseAlarm b cut-off")
+		})
+	}
+}
+
+func TestAMinoritySendsWhetherItServes(t *testing.T) {
+	w := newWorld()
+	w.cut(cluster.AtRiskMode)
+	w.run(time.Minute)
+	for outage, want := range map[time.Duration][]string{
+		2 * time.Second: nil,
+		4 * time.Second: {"RaiseAlarm  cut-off", "RaiseAlarm b cut-off"},
+		time.Minute:     {"RaiseAlarm  cut-off", "RaiseAlarm b cut-off"},
+	} {
+		w.cut(cluster.Closed)
+		sent := w.run(outage)
+		w.cut(cluster.AtRiskMode)
+		expectHooks(t, append(sent, w.run(time.Minute)...), want...)
+	}
+}
+
+func TestAMinoritySendsItsOwnTrouble(t *testing.T) {
+	for kind, trouble := range map[string]func(*cluster.Report){
+		"disk":        func(r *cluster.Report) { r.Vitals.Disks = []cluster.Disk{{Path: "/", Size: 1 << 40}} },
+		"certificate": func(r *cluster.Report) { r.Vitals.CertExpires = r.Vitals.At },
+		"address":     func(r *cluster.Report) { r.Address.Address = "10.0.0.50/24" },
+		"application": func(r *cluster.Report) { failChecks(r, []string{"login"}) },
+	} {
+		t.Run(kind, func(t *testing.T) {
+			w := newWorld()
+			w.cut(cluster.AtRiskMode)
+			w.run(time.Minute)
+			w.own = trouble
+			expectHooks(t, w.run(time.Minute), "RaiseAlarm b "+kind)
+			w.own = nil
+			expectHooks(t, w.run(time.Minute), "ClearAlarm b "+kind)
+
+			// Trouble that outlasts the partition passes to the cluster's ledger.
+			w.own = trouble
+			w.run(time.Minute)
+			w.heal()
+			w.active, w.epoch = "b", 2
+			w.run(5 * time.Minute)
+			if len(w.local.Raised) > 0 || w.ledger.Raised[kind+"/b"].Node != "b" {
+				t.Errorf("the node has %v, and the cluster %v", w.local.Raised, w.ledger.Raised)
+			}
+		})
+	}
+}
+
+// A check does not fail while its unit is down, and only Consul knows that it is.
+func TestAStoppedUnitClearsNoAlarmInAMinority(t *testing.T) {
+	w := newWorld()
+	w.cut(cluster.AtRiskMode)
+	w.own = func(r *cluster.Report) { failChecks(r, []string{"login"}) }
+	w.run(time.Minute)
+	w.own = func(r *cluster.Report) { r.Checks = cluster.AppChecks{{Name: "login", Status: cluster.AppStarting}} }
+	expectHooks(t, w.run(time.Minute))
+}
