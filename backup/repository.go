@@ -210,7 +210,7 @@ func (r *Repository) giveFolders(dir string) {
 func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier []backups.Segment, err error) {
 	release := HoldFiles(ctx, reg, func(string) {})
 	defer release()
-	if err := errors.Join(r.verifyDatabase(ctx, reg), r.Files.Verify(ctx)); err != nil {
+	if err := errors.Join(r.verifyDatabase(ctx, reg), r.verifyFiles(ctx, reg)); err != nil {
 		return nil, err
 	}
 	p, err := r.Find(ctx, time.Now(), reg)
@@ -244,6 +244,21 @@ func (r *Repository) verifyDatabase(ctx context.Context, reg *registry.Client) e
 	}
 	return errors.Join(err, registry.Retry(ctx, func() error {
 		_, err := reg.Backups.Update(ctx, func(s *backups.State) { s.VerifyFailed = time.Now() })
+		return err
+	}))
+}
+
+// verifyFiles records the result, so that an alarm lasts from a failure until the next success.
+func (r *Repository) verifyFiles(ctx context.Context, reg *registry.Client) error {
+	err := r.Files.Verify(ctx)
+	var failed *command.Error
+	if errors.As(err, &failed) && ctx.Err() == nil {
+		err = fmt.Errorf("%w. %s", err, backups.DamagedFilesRemedy)
+	} else if err != nil { // it was canceled, or has not opened the repository
+		return err
+	}
+	return errors.Join(err, registry.Retry(ctx, func() error {
+		_, err := reg.Backups.Update(ctx, func(s *backups.State) { s.FilesFailedVerify = failed != nil })
 		return err
 	}))
 }

@@ -50,4 +50,6 @@ type BackupReport struct {
 	Succeeded    map[string]time.Time `json:"succeeded,omitempty"` // by task
 	Problem      string               `json:"problem,omitempty"`
 	DrillProblem string               `json:"drill_problem,omitempty"`
+
+	FilesFailedVerify bool `json:"files_failed_verify,omitempty"` // see backups.State
 }

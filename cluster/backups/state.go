@@ -56,7 +56,16 @@ type State struct {
 
 	VerifyFailed time.Time `json:"verify_failed,omitzero"` // when it last failed for the database
 	Held         time.Time `json:"held,omitzero"`          // the last heartbeat of whoever reads the backups of files
+
+	// FilesFailedVerify is true from a failed verification of the files until one passes. A new
+	// backup does not end it, because restic reuses damaged data.
+	FilesFailedVerify bool `json:"files_failed_verify,omitempty"`
 }
+
+// DamagedFilesRemedy says how to get good backups of files again.
+const DamagedFilesRemedy = "New backups of files reuse damaged data. If 'understudy backup verify' fails again, keep this repository, " +
+	"and name an empty one on every manager. Restart understudy-backup-runner there, " +
+	"and run 'understudy backup create --take-over' and 'understudy backup verify'"
 
 // Run is the latest run of a task.
 type Run struct {
@@ -274,6 +283,7 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 	if !configured || s.Since.IsZero() {
 		return r
 	}
+	r.FilesFailedVerify = s.FilesFailedVerify
 	var problems []string
 	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
 		if n := s.Nodes[name]; n.IsAlive(now) && n.Foreign > 0 {

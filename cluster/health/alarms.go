@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 )
 
 // Alarm is one thing that is wrong.
@@ -245,8 +246,12 @@ func (j *judge) backups() {
 		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Mend the cause, and run 'understudy backup create'.", "%s", report.Problem).
 			addCauses(withoutDetails(report.Problem)...)
 	}
+	if report.FilesFailedVerify {
+		j.add(Backup, "", Warning, backups.DamagedFilesRemedy+".", "the backups of files have failed their last verification").addCauses("verification")
+	}
 	if report.DrillProblem != "" {
-		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'.", "%s", report.DrillProblem)
+		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'. If that fails too, run 'understudy backup verify'.",
+			"%s", report.DrillProblem)
 	}
 }
 

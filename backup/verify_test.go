@@ -1,0 +1,48 @@
+package backup
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+)
+
+// A new backup of the files builds on the damaged data, so it must not end the alarm.
+func TestDamagedFilesAreReportedUntilVerifyPasses(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.31"), t.Context()
+	report := func() cluster.BackupReport {
+		n.update(t, func(s *backups.State) { s.Since = time.Now() })
+		state, err := n.reg.Backups.Get(ctx)
+		must(t, err)
+		return state.Report(true, time.Now())
+	}
+	n.repo.saveFiles(t, time.Now())
+	packs, err := filepath.Glob(n.repo.Files.Location + "/data/*/*")
+	must(t, err)
+	flipBit := func() {
+		pack, err := os.ReadFile(packs[0])
+		must(t, err)
+		pack[len(pack)-10] ^= 1 // in the header, which no backup reads
+		must(t, os.Chmod(packs[0], 0o600))
+		must(t, os.WriteFile(packs[0], pack, 0o600))
+	}
+
+	flipBit()
+	if _, err := n.repo.Verify(ctx, n.reg); err == nil || !strings.Contains(err.Error(), "--take-over") {
+		t.Errorf("the error names no remedy: %v", err)
+	}
+	n.repo.saveFiles(t, time.Now())
+	if !report().FilesFailedVerify {
+		t.Error("the damage is not reported")
+	}
+	flipBit()
+	must(t, n.repo.verifyFiles(ctx, n.reg))
+	if report().FilesFailedVerify {
+		t.Error("the damage is still reported")
+	}
+}
