@@ -26,6 +26,7 @@ func restoreCommand() *urfave.Command {
 			&urfave.StringFlag{Name: "at", Usage: "the `TIME`: \"yesterday 17:00\", \"2026-12-24 17:00:05\", 2h for two hours ago, or latest"},
 			&urfave.BoolFlag{Name: "yes", Usage: "confirm the restore; alone, continue an unfinished one"},
 			&urfave.BoolFlag{Name: "skip-standbys", Usage: "start the application before the standbys have the restored data"},
+			&urfave.BoolFlag{Name: "skip-damaged", Usage: "leave the files whose backup is damaged as they are, and list them"},
 			&urfave.BoolFlag{Name: "cancel", Usage: "give up an unfinished restore that has changed no data yet"},
 			&urfave.StringFlag{Name: "to", Usage: "restore into the new directory `DIR`, and change nothing else"},
 			&urfave.StringFlag{Name: "path", Usage: "with --to: only the file or directory `PATH`"},
@@ -91,6 +92,7 @@ func restoreTime(c *urfave.Context) (time.Time, error) {
 }
 
 func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
+	h.SkipDamaged = c.Bool("skip-damaged")
 	switch {
 	case c.Bool("cancel"):
 		err := h.Cancel(c.Context)
@@ -127,6 +129,7 @@ func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
 	return show(c, map[string]any{"at": p.At, "kept": kept}, func(w io.Writer) {
 		fmt.Fprintf(w, "The state of %s is restored.\n", clock(p.At))
 		printInDoubtList(w, kept.InDoubt)
+		printDamagedList(w, kept.Damaged)
 		printKept(w, kept, h.Registry == nil)
 	})
 }
@@ -207,6 +210,12 @@ func printInDoubtList(w io.Writer, file string) {
 	}
 }
 
+func printDamagedList(w io.Writer, file string) {
+	if file != "" {
+		fmt.Fprintf(w, "Some files are NOT restored, because their backup is damaged. %s lists them.\n", file)
+	}
+}
+
 func printKept(w io.Writer, kept restore.Kept, needsCluster bool) {
 	fmt.Fprintf(w, "The former state is kept until you delete it:\n  %s\n", kept.Database)
 	if kept.Files != "" {
@@ -258,6 +267,7 @@ func extract(c *urfave.Context, h *restore.Host) error {
 			fmt.Fprintf(w, "The files are below %s.\n", filepath.Join(got.Files, string(e.Path)))
 		}
 		printInDoubtList(w, got.InDoubt)
+		printDamagedList(w, got.Damaged)
 		if got.Table != "" {
 			fmt.Fprintf(w, "%s creates the table with its rows. Load it into another database, and copy what you need.\n", got.Table)
 		}

@@ -322,14 +322,41 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 	return files, cmp.Or(err, invalid)
 }
 
+// DamagedError means that the repository has lost content of some files.
+type DamagedError struct {
+	Paths []cluster.FilePath // not empty; other files may have failed too
+	error
+}
+
+// lostContent matches the causes that restic 0.14 and 0.18 give for content that is damaged or
+// missing. A full disk or an unreachable repository must not match.
+var lostContent = regexp.MustCompile(`^((decrypting blob \S+ from \S+ failed: )?ciphertext verification failed|` +
+	`(StreamPack|ReadFull)\b.*(no such file|key does not exist|unexpected EOF|too short))`)
+
+// damagedAmong returns the paths whose content is lost, according to the errors of a restore.
+func damagedAmong(paths []cluster.FilePath, stderr string) []cluster.FilePath {
+	return slices.DeleteFunc(slices.Clone(paths), func(p cluster.FilePath) bool {
+		return !slices.ContainsFunc(strings.Split(stderr, "ignoring error for "+string(p)+": ")[1:], lostContent.MatchString)
+	})
+}
+
 // Restore writes paths of a backup below dir, or all of it without paths. It checks their content.
+// After an error, any file in dir may be wrong. With paths, the error may be a *DamagedError.
 func (r *Repository) Restore(ctx context.Context, id, dir string, paths []cluster.FilePath) error {
 	argv := []string{"restore", "--no-lock", "--no-cache", "--target=" + dir}
 	for _, p := range paths {
 		argv = append(argv, "--include="+patternCharacter.ReplaceAllString(string(p), "?"))
 	}
+	var stderr strings.Builder
 	_, err := r.run(ctx, command.Op{Label: "fetch files of backup " + id[:8], Argv: append(argv, "--", id),
-		Capabilities: []uintptr{unix.CAP_DAC_OVERRIDE, unix.CAP_CHOWN, unix.CAP_FOWNER}})
+		Capabilities: []uintptr{unix.CAP_DAC_OVERRIDE, unix.CAP_CHOWN, unix.CAP_FOWNER},
+		Line:         func(line string) { stderr.WriteString(line + "\n") }})
+	if err == nil || ctx.Err() != nil {
+		return err
+	}
+	if damaged := damagedAmong(paths, stderr.String()); len(damaged) > 0 {
+		return &DamagedError{damaged, err}
+	}
 	return err
 }
 

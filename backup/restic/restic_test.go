@@ -175,3 +175,20 @@ func TestAFailedRunIsRepeatedOnlyIfTheFileWasReplaced(t *testing.T) {
 		t.Errorf("got %v after %d runs, want a failure after 2", err, runs)
 	}
 }
+
+func TestOnlyLostContentCountsAsDamage(t *testing.T) {
+	for cause, want := range map[string]bool{
+		"ciphertext verification failed": true,
+		"decrypting blob <data/c659fd31> from 8d1ab4fc failed: ciphertext verification failed": true,
+		"StreamPack: open /repo/data/e4/e47d: no such file or directory":                       true,
+		"ReadFull(<data/8d1ab4fcbb>): open /repo/data/8d/8d1a: no such file or directory":      true,
+		"StreamPack: open /repo/data/e4/e47d: permission denied":                               false,
+		"write /stage/a: no space left on device":                                              false,
+		"UtimesNano: no such file or directory":                                                false,
+		"b: ciphertext verification failed":                                                    false, // for the file "/a: b"
+	} {
+		if got := damagedAmong([]cluster.FilePath{"/a", "/b"}, "ignoring error for /a: "+cause+"\n"); (len(got) == 1) != want {
+			t.Errorf("%s: damaged are %q", cause, got)
+		}
+	}
+}

@@ -33,6 +33,7 @@ type Extracted struct {
 	Table    string    `json:"table,omitempty"`    // a file of SQL
 	Files    string    `json:"files,omitempty"`    // stands for / of a host
 	InDoubt  string    `json:"in_doubt,omitempty"` // lists the files that may differ from that time
+	Damaged  string    `json:"damaged,omitempty"`  // lists the files that were skipped
 }
 
 // Extract restores into a new directory, and changes neither this host's data nor the cluster.
@@ -128,14 +129,21 @@ func (p *past) extractFiles(ctx context.Context, e Extract, got *Extracted) erro
 	}
 	if names := slices.DeleteFunc(p.inDoubt, func(name cluster.FilePath) bool { return !only.Contains(name) }); len(names) > 0 {
 		got.InDoubt = filepath.Join(e.Dir, "in-doubt.txt")
-		if err := writeInDoubt(got.InDoubt, names); err != nil {
+		if err := writeNames(got.InDoubt, names); err != nil {
 			return err
 		}
 	}
-	if err := cmp.Or(os.Mkdir(dir, 0o700), p.work.fill(ctx, p, files)); err != nil {
+	skipped, err := p.fill(ctx, p.work, p, files)
+	if err = cmp.Or(err, os.Mkdir(dir, 0o700)); err != nil {
 		return err
 	}
-	changes := backups.Changes{Write: files}
+	if len(skipped) > 0 {
+		got.Damaged = filepath.Join(e.Dir, "damaged.txt")
+		if err := writeNames(got.Damaged, skipped); err != nil {
+			return err
+		}
+	}
+	changes := backups.Changes{Write: files}.Without(skipped)
 	if err := checkRoom(dir, changes, p.work); err != nil {
 		return err
 	}

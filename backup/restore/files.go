@@ -72,16 +72,32 @@ func (s stage) take(f cluster.FileVersion, from string) error {
 	})
 }
 
-// fill fetches what the stage lacks of the files, and makes it durable.
-func (s stage) fill(ctx context.Context, from source, files []cluster.FileVersion) error {
+// damagedError lists the files whose content the repository has lost.
+type damagedError []cluster.FilePath
+
+func (d damagedError) Error() string {
+	return fmt.Sprintf("the backup of %s is damaged. To restore everything else, add --skip-damaged", cluster.Plural(len(d), "file"))
+}
+
+// fill fetches what a stage lacks of the files, and makes it durable. It names each damaged file.
+// With SkipDamaged it returns those, and otherwise it fails.
+func (h *Host) fill(ctx context.Context, s stage, from source, files []cluster.FileVersion) (skipped []cluster.FilePath, err error) {
 	files = s.lacks(files)
 	if err := backup.CheckRoom(string(s), files); err != nil {
-		return err
+		return nil, err
 	}
-	if err := from.fetch(ctx, files, s); err != nil {
-		return err
+	var damaged damagedError
+	if err = from.fetch(ctx, files, s); err != nil && !errors.As(err, &damaged) {
+		return nil, err
 	}
-	return syncDisk(string(s))
+	slices.Sort(damaged)
+	for _, name := range damaged {
+		h.Show.Note(fmt.Sprintf("warning: the backup of %q is damaged", name))
+	}
+	if h.SkipDamaged {
+		err = nil
+	}
+	return damaged, cmp.Or(syncDisk(string(s)), err)
 }
 
 func syncDisk(dir string) error {

@@ -51,6 +51,8 @@ type Host struct {
 	Peers    *api.Client
 	Show     Display
 	AddEvent func(ctx context.Context, message string) error // adds an event to the cluster's history
+
+	SkipDamaged bool // continue without the files whose backup is damaged
 }
 
 func (h *Host) view(ctx context.Context) (cluster.View, error) {
@@ -128,6 +130,8 @@ type Progress struct {
 	Ignored    []backups.Ignored `json:"ignored,omitempty"`    // of the source
 	SpareUntil time.Time         `json:"spare_until,omitzero"` // see past.spareUntil
 
+	Damaged []cluster.FilePath `json:"damaged,omitempty"` // the files that the restore skips
+
 	Former *node.Record `json:"former,omitempty"` // the cluster that a snapshot replaces
 }
 
@@ -156,6 +160,7 @@ type Kept struct {
 	Database string `json:"database"`
 	Files    string `json:"files,omitempty"`    // empty if no file was replaced or removed
 	InDoubt  string `json:"in_doubt,omitempty"` // lists the files that may differ from that time; empty if none
+	Damaged  string `json:"damaged,omitempty"`  // lists the files that were skipped; empty if none
 
 	// UndoAt is the time at which the backups have the whole former state. It is zero if they may not.
 	UndoAt time.Time `json:"undo_at,omitzero"`
@@ -245,6 +250,12 @@ func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
 	if !exists(kept.InDoubt) {
 		kept.InDoubt = ""
 	}
+	if err := writeNames(kept.Damaged, j.Damaged); err != nil {
+		return kept, err
+	}
+	if len(j.Damaged) == 0 {
+		kept.Damaged = ""
+	}
 	return kept, j.discard()
 }
 
@@ -277,7 +288,7 @@ func (h *Host) removeScratch(dir string) error {
 func (j *job) kept() Kept {
 	stamp := j.Began.UTC().Format("20060102T150405")
 	return Kept{j.Config.Postgres.DataDir + ".before-restore-" + stamp, filepath.Join(j.Layout.Restore(), "before-"+stamp),
-		filepath.Join(j.Layout.Restore(), "in-doubt-"+stamp+".txt"), j.UndoAt}
+		filepath.Join(j.Layout.Restore(), "in-doubt-"+stamp+".txt"), filepath.Join(j.Layout.Restore(), "damaged-"+stamp+".txt"), j.UndoAt}
 }
 
 func exists(path string) bool {
@@ -331,18 +342,27 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := j.stage().fill(ctx, from, changes.Write); err != nil {
+	if changes, err = j.fetch(ctx, from, changes); err != nil {
 		return err
 	}
 	if err := checkRoom(j.Layout.Root, changes, j.stage()); err != nil {
 		return err
 	}
 	if isPast {
-		if err := writeInDoubt(j.kept().InDoubt, p.listedInDoubt(changes)); err != nil {
+		if err := writeNames(j.kept().InDoubt, p.listedInDoubt(changes)); err != nil {
 			return err
 		}
 	}
 	return statefile.Write(j.wantedFile(), wanted)
+}
+
+// fetch stages what the changes need. It returns them without those to the files that it skips.
+func (j *job) fetch(ctx context.Context, from source, changes backups.Changes) (backups.Changes, error) {
+	skipped, err := j.fill(ctx, j.stage(), from, changes.Without(j.Damaged).Write)
+	if err == nil {
+		j.Damaged = append(j.Damaged, skipped...)
+	}
+	return changes.Without(j.Damaged), err
 }
 
 func (j *job) replaceDatabase(ctx context.Context) error {
@@ -363,10 +383,11 @@ func (j *job) replaceFiles(ctx context.Context) error {
 		return err
 	}
 	changes, err := j.changes(wanted, j.Ignored, j.SpareUntil)
+	changes = changes.Without(j.Damaged)
 	if err == nil && len(j.stage().lacks(changes.Write)) > 0 { // a file has changed since
 		var from source
 		if from, err = j.open(ctx); err == nil {
-			err = j.stage().fill(ctx, from, changes.Write)
+			changes, err = j.fetch(ctx, from, changes)
 		}
 	}
 	if err != nil {

@@ -2,6 +2,7 @@ package restore
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -29,7 +31,8 @@ type source interface {
 	files(ctx context.Context) ([]cluster.FileVersion, error)
 	// ignored returns the patterns of the files that the list may lack.
 	ignored() []backups.Ignored
-	// fetch puts the content of files and links into the stage.
+	// fetch puts the content of files and links into the stage. After a damagedError, the stage has
+	// all the others.
 	fetch(ctx context.Context, files []cluster.FileVersion, to stage) error
 }
 
@@ -247,9 +250,9 @@ func (p *past) listedInDoubt(changes backups.Changes) []cluster.FilePath {
 	return slices.DeleteFunc(slices.Concat(changes.Stay, p.inDoubt), func(name cluster.FilePath) bool { return !roots.Covers(name, false) })
 }
 
-// writeInDoubt lists names in a file, one in each line. It quotes a name with unusual characters.
+// writeNames lists names in a file, one in each line. It quotes a name with unusual characters.
 // Without names there is no file.
-func writeInDoubt(file string, names []cluster.FilePath) error {
+func writeNames(file string, names []cluster.FilePath) error {
 	if len(names) == 0 {
 		return os.RemoveAll(file)
 	}
@@ -323,40 +326,63 @@ func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage)
 			return err
 		}
 	}
+	var damaged damagedError
 	for id, files := range byBackup {
-		if err := p.fetchFromBackup(ctx, string(id), files, to); err != nil {
+		lost, err := p.fetchFromBackup(ctx, string(id), files, to)
+		if err != nil {
 			return err
 		}
+		damaged = append(damaged, lost...)
+	}
+	if len(damaged) > 0 {
+		return damaged
 	}
 	return nil
 }
 
-func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.FileVersion, to stage) error {
+// fetchFromBackup stages the files, except the damaged ones.
+func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.FileVersion, to stage) (damaged []cluster.FilePath, err error) {
+	tick := func() { p.Show.Tick(fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8])) }
+	tick()
+	all := p.listed[cluster.FilePath(id)]
+	// The whole backup may fail for something that is not needed, such as a device.
+	if len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil && p.unpack(ctx, id, nil, files, to) == nil {
+		return nil, nil
+	}
+	// restic compares every file with every name. So it gets few names at a time, or none.
+	const maxNames = 500
+	for batch := range slices.Chunk(to.lacks(files), maxNames) {
+		for len(batch) > 0 {
+			tick()
+			var paths []cluster.FilePath
+			for _, f := range batch {
+				paths = append(paths, f.Path)
+			}
+			err := p.unpack(ctx, id, paths, batch, to)
+			if err == nil {
+				break
+			}
+			var lost *restic.DamagedError
+			if !errors.As(err, &lost) {
+				return nil, err
+			}
+			damaged = append(damaged, lost.Paths...)
+			batch = backups.Changes{Write: batch}.Without(lost.Paths).Write
+		}
+	}
+	return damaged, nil
+}
+
+// unpack restores paths of a backup, or all of it, and stages the files. It takes nothing from a
+// run of restic that fails, because a damaged file can have its full size.
+func (p *past) unpack(ctx context.Context, id string, paths []cluster.FilePath, files []cluster.FileVersion, to stage) error {
 	dir := filepath.Join(string(to), "backup")
 	defer os.RemoveAll(dir)
 	if err := os.RemoveAll(dir); err != nil {
 		return err
 	}
-	// restic compares every file with every name. So it gets few names at a time, or none.
-	const maxNames = 500
-	var paths []cluster.FilePath
-	for _, f := range files {
-		paths = append(paths, f.Path)
-	}
-	batches := slices.Collect(slices.Chunk(paths, maxNames))
-	restore := func(batch []cluster.FilePath) error {
-		p.Show.Tick(fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8]))
-		return p.repo.Files.Restore(ctx, id, dir, batch)
-	}
-	all := p.listed[cluster.FilePath(id)]
-	// The whole backup may fail for something that is not needed, such as a device.
-	if len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil && restore(nil) == nil {
-		batches = nil
-	}
-	for _, batch := range batches {
-		if err := restore(batch); err != nil {
-			return err
-		}
+	if err := p.repo.Files.Restore(ctx, id, dir, paths); err != nil {
+		return err
 	}
 	// restic preallocates. After a power cut, a file in the stage could have its size but no data.
 	if err := syncDisk(string(to)); err != nil {

@@ -177,3 +177,15 @@ func TestDiff(t *testing.T) {
 		t.Errorf("it removes %s and writes %s", describe(c.Remove), describe(c.Write))
 	}
 }
+
+// A directory has taken the name of a file whose backup is damaged.
+func TestWithoutLeavesWhatHasThatName(t *testing.T) {
+	file := func(p cluster.FilePath, mode fs.FileMode) cluster.FileVersion {
+		return cluster.FileVersion{File: cluster.File{Path: p}, Mode: mode}
+	}
+	now := []cluster.FileVersion{file("/a", fs.ModeDir), file("/a/x", 0), file("/ab", 0), file("/b", 0o600)}
+	c := Diff(now, []cluster.FileVersion{file("/a", 0), file("/b", 0), file("/c", 0)}).Without([]cluster.FilePath{"/a", "/b"})
+	if len(c.Remove) != 1 || c.Remove[0].Path != "/ab" || len(c.Replace) != 0 || len(c.Write) != 1 || c.Write[0].Path != "/c" {
+		t.Errorf("got %+v", c)
+	}
+}

@@ -3,6 +3,7 @@ package backups
 import (
 	"errors"
 	"fmt"
+	"path"
 	"slices"
 	"time"
 
@@ -205,6 +206,25 @@ func (c Changes) Sparing(wanted []cluster.FileVersion, spare func(cluster.FileVe
 		_, taken := wants[f.Path]
 		return !taken && !isBelowFile(f.Path, wants) && spare(f)
 	})
+	return c
+}
+
+// Without drops the changes to some files, so that whatever has their names now stays as it is.
+func (c Changes) Without(names []cluster.FilePath) Changes {
+	skipped := map[string]bool{}
+	for _, name := range names {
+		skipped[string(name)] = true
+	}
+	without := func(files []cluster.FileVersion) []cluster.FileVersion {
+		return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool {
+			name := string(f.Path)
+			for len(name) > 1 && !skipped[name] {
+				name = path.Dir(name)
+			}
+			return skipped[name]
+		})
+	}
+	c.Remove, c.Replace, c.Write = without(c.Remove), without(c.Replace), without(c.Write)
 	return c
 }
 
