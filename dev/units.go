@@ -40,6 +40,9 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 		"postgres-helper": {UnlessExists: l.Removed(), StopTimeout: 10 * time.Second, RestartDelay: 100 * time.Millisecond, Early: true},
 	} {
 		s.Command, s.IfExists, s.RestartAlways = []string{filepath.Join(c.Bin, name), "--root", n.Root}, l.Config, true
+		if name == "consul-watcher" {
+			s.IfExists = ""
+		}
 		units[unitOf(name)] = s
 	}
 	if n.Kind == cluster.Witness {

@@ -15,8 +15,16 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services"
 )
+
+// Logger returns a daemon's logger for the host under root. Unlike Open, it cannot fail.
+func Logger(root, component string) *slog.Logger {
+	h := &Host{Layout: config.Paths(root)}
+	record, _ := LoadRecord(h.Layout.Membership()) // only for the name
+	return h.logger().With("component", component, "node", record.Node.Name)
+}
 
 // logger writes to cluster.log and to standard error. If standard error is the journal, it writes
 // to journald instead, with one field for each attribute: NODE, COMPONENT, EPOCH, EVENT and so on.

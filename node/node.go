@@ -46,7 +46,7 @@ func Open(root, component string) (*Host, error) {
 	if err != nil {
 		return nil, err
 	}
-	h.Log = h.logger().With("component", component, "node", h.Record.Node.Name)
+	h.Log = Logger(root, component)
 	h.holder = registry.Holder(component)
 	return h, nil
 }
@@ -174,9 +174,11 @@ type Units interface {
 
 // Units returns a new client of systemd, or of the init of a dev node. It connects at its first use
 // and stays connected, so a daemon must keep it.
-func (h *Host) Units() Units {
-	if h.Config.Services.Manager == "exec" {
-		return services.NewExec(h.Layout.InitSocket())
+func (h *Host) Units() Units { return newUnits(h.Config.Services.Manager, h.Layout) }
+
+func newUnits(manager string, l config.Layout) Units {
+	if manager == "exec" {
+		return services.NewExec(l.InitSocket())
 	}
 	return services.NewSystemd()
 }

@@ -324,7 +324,7 @@ func (j *judge) units(n Node) {
 	}
 	if here, there := listUnits(n), listUnits(active); here != there {
 		j.add(Config, n.Name, Warning, "Make services: the same in understudy.yaml of all managers. "+
-			"Then restart understudy-handler-runner, understudy-check-runner and understudy-consul-watcher.",
+			"Then restart understudy-handler-runner and understudy-check-runner.",
 			"%s lists other units than %s, so a failover would change what runs: %s instead of %s", n.Name, j.active, here, there).addCauses("units")
 	}
 	if here, there := listChecks(n), listChecks(active); !slices.Equal(here, there) {

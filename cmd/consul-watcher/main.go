@@ -4,20 +4,58 @@ package main
 
 import (
 	"context"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"os"
+	"sync"
 	"syscall"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/deadman"
+	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/watcher"
 )
 
-func main() { daemon.Main("consul-watcher", run) }
+const name = "consul-watcher"
 
-func run(ctx context.Context, host *node.Host) error {
+func main() { daemon.Run(name, run) }
+
+// run never fails. A damaged configuration, record, certificate or token also keeps handler-runner
+// from starting, and that is when the node needs the dead man's switch.
+func run(ctx context.Context, root string) error {
+	log := node.Logger(root, name)
+	go services.NotifyAlive(ctx)
+	var guarding sync.WaitGroup
+	defer guarding.Wait()
+	guarding.Go(func() { guard(ctx, config.Paths(root), log) })
+	var logged string
+	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; pause = time.Second {
+		if err := watch(ctx, root); err != nil && err.Error() != logged {
+			logged = err.Error()
+			log.Error("connectivity is not monitored until this is fixed; the dead man's switch still works", "error", err)
+		}
+	}
+	return nil
+}
+
+// watch monitors the connectivity until ctx ends.
+func watch(ctx context.Context, root string) error {
+	host, err := node.OpenMember(root, name)
+	if err != nil {
+		return err
+	}
+	// A handler-runner of the former version arms the switch, but does not write this file.
+	if _, err := os.Stat(host.Layout.Fence()); errors.Is(err, fs.ErrNotExist) {
+		if err := host.SaveFence(); err != nil {
+			host.Log.Error("units to fence not saved", "error", err)
+		}
+	}
 	reg, err := host.Registry()
 	if err != nil {
 		return err
@@ -27,40 +65,48 @@ func run(ctx context.Context, host *node.Host) error {
 	if err != nil {
 		return err
 	}
-	o := watcher.Options{
+	return watcher.Run(ctx, watcher.Options{
 		Node:    host.Record.Node.Name,
 		Verdict: host.Layout.Verdict(),
 		Members: host.Layout.Members(),
 		Views:   daemon.Views{Host: host, Store: reg.Store}, Raft: reg.Raft, Gossip: reg.Gossip, Prober: peers,
 		Gateway: watcher.GatewayOf(host.Record.Node),
 		Logger:  host.Log,
-	}
-	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error { return watcher.Run(ctx, o) })
-	group.Go(func() error {
-		units := host.Units() // the switch retries, and each client keeps its connections
-		deadman.Switch(host.Layout.Lease()).Watch(ctx, grace, func(ctx context.Context) error { return fence(ctx, host, units) })
-		return nil
 	})
-	return group.Wait()
 }
 
 // grace is how long handler-runner has to react to its expired lease by itself.
 const grace = 150 * time.Millisecond
 
+// guard watches the dead man's switch until ctx ends. It needs no file outside the run directory.
+func guard(ctx context.Context, l config.Layout, log *slog.Logger) {
+	var units node.Units // the switch retries, and each client keeps its connections
+	deadman.Switch(l.Lease()).Watch(ctx, grace, func(ctx context.Context) error {
+		f, err := statefile.Read[node.Fence](l.Fence())
+		if err != nil {
+			log.Error("node not fenced: its units are unknown; stop PostgreSQL and the leader units by hand", "error", err)
+			return err
+		}
+		if units == nil {
+			units = f.Units(l)
+		}
+		return fence(ctx, f, units, log)
+	})
+}
+
 // fence kills PostgreSQL, and stops the leader's units. It logs last, because the disk may hang.
-func fence(ctx context.Context, host *node.Host, units node.Units) error {
-	if !host.Record.Node.Kind.HasDatabase() {
+func fence(ctx context.Context, f node.Fence, units node.Units, log *slog.Logger) error {
+	if f.Postgres == "" {
 		return nil
 	}
-	err := units.Kill(ctx, host.Config.Postgres.Unit, syscall.SIGKILL)
-	defer host.Log.Warn("PostgreSQL killed: the lease is over, and handler-runner has not fenced this node", "error", err)
+	err := units.Kill(ctx, f.Postgres, syscall.SIGKILL)
+	defer log.Warn("PostgreSQL killed: the lease is over, and handler-runner has not fenced this node", "error", err)
 	if err != nil {
 		return err
 	}
-	for _, unit := range host.Config.Services.Leader {
+	for _, unit := range f.Leader {
 		go func() { // the switch must not wait for a slow unit
-			host.Log.Warn("leader unit stopped", "unit", unit, "error", units.Stop(ctx, unit))
+			log.Warn("leader unit stopped", "unit", unit, "error", units.Stop(ctx, unit))
 		}()
 	}
 	return nil

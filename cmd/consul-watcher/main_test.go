@@ -9,7 +9,6 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
 )
 
@@ -43,10 +42,8 @@ func (u *recordedUnits) Kill(_ context.Context, unit string, _ syscall.Signal) e
 
 func TestFenceDoesNotWaitForTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		host, units := &node.Host{Log: slog.New(hungLog{until: t.Context().Done()})}, &recordedUnits{}
-		host.Record.Node.Kind = cluster.Manager
-		host.Config.Postgres.Unit, host.Config.Services.Leader = "postgresql", []string{"mailer", "worker"}
-		go fence(t.Context(), host, units)
+		log, units := slog.New(hungLog{until: t.Context().Done()}), &recordedUnits{}
+		go fence(t.Context(), node.Fence{Postgres: "postgresql", Leader: []string{"mailer", "worker"}}, units, log)
 		synctest.Wait()
 		slices.Sort(units.calls)
 		if want := []string{"kill postgresql", "stop mailer", "stop worker"}; !slices.Equal(units.calls, want) {

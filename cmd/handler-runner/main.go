@@ -20,6 +20,9 @@ func run(ctx context.Context, host *node.Host) error {
 	if host.Record.Removed {
 		return serveRemoved(ctx, host)
 	}
+	if err := host.SaveFence(); err != nil { // before the dead man's switch is armed
+		host.Log.Error("units to fence not saved; consul-watcher may fail to fence this node", "error", err)
+	}
 	a, err := open(host)
 	if err != nil {
 		return err

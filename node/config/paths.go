@@ -60,6 +60,9 @@ func (l Layout) systemdSocket(name string) string { return filepath.Join(l.Run+"
 // consul-watcher watches it.
 func (l Layout) Lease() string { return filepath.Join(l.Run, "lease") }
 
+// Fence lists the units that the dead man's switch ends.
+func (l Layout) Fence() string { return filepath.Join(l.Run, "fence.json") }
+
 // Helper is the socket of postgres-helper.
 func (l Layout) Helper() string { return l.systemdSocket("postgres-helper") }
 

@@ -3,9 +3,12 @@ package e2e
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 type eventJSON struct {
@@ -63,6 +66,33 @@ func handlerFreezes(t *testing.T, g *testCluster) {
 			}
 			return nil
 		})
+	})
+}
+
+// restartWithTypo restarts the active node's daemons with an invalid understudy.yaml. handler-runner
+// does not return, so consul-watcher must fence the node. It recovers once the file is valid.
+func restartWithTypo(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	n := g.node(t, before.Active)
+	g.underWrites(t, func() {
+		withConfig(t, n, func(text string) string { return text + "servises: {}\n" }, func() {
+			for _, daemon := range []string{"consul-watcher", "check-runner", "handler-runner"} {
+				kill(t, n.Pids[daemon], syscall.SIGTERM)
+			}
+			g.waitFailover(t, before)
+			eventually(t, "the former active node is fenced", func() error {
+				if on := g.runsOn(t, workerUnit); slices.Contains(on, n.Name) || alive(n.Pids["postgres"]) {
+					return fmt.Errorf("its worker or its primary runs; the worker runs on %v", on)
+				}
+				return nil
+			})
+		})
+	})
+	eventually(t, "consul-watcher judges again", func() error {
+		if g.host(t, n.Name).Verdict().Verdict != cluster.Majority {
+			return errors.New("its verdict is not majority")
+		}
+		return nil
 	})
 }
 

@@ -19,7 +19,7 @@ func testAccidents(t *testing.T) {
 	_, err := h.Install(t.Context())
 	must(t, err)
 	w, stop := h.startClient()
-	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.replacePostgres, h.deleteConsulData} {
+	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.replacePostgres, h.restartWithTypo, h.deleteConsulData} {
 		began := time.Now()
 		accident()
 		t.Logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
@@ -80,6 +80,17 @@ sudo systemctl daemon-reload`)
 	h.waitFailover(before)
 	h.waitForOutput(before.Standbys()[0], "sudo cat "+file, "last words")
 	must(h.t, h.Boot(h.t.Context(), before.Active))
+}
+
+// restartWithTypo restarts the active node's daemons with an invalid understudy.yaml. consul-watcher
+// must still fence that node.
+func (h *testCluster) restartWithTypo() {
+	before := h.healthy()
+	h.script(before.Active, `echo 'servises: {}' | sudo tee --append /etc/understudy/understudy.yaml
+sudo systemctl restart understudy-handler-runner understudy-check-runner understudy-consul-watcher || true`)
+	h.waitFailover(before)
+	h.waitForOutput(before.Active, "systemctl --quiet is-active "+h.postgresUnit()+" notes-worker || echo fenced", "fenced")
+	h.script(before.Active, "sudo sed --in-place /^servises/d /etc/understudy/understudy.yaml")
 }
 
 // replacePostgres replaces the server's program on all hosts, as a minor upgrade does when the

@@ -17,14 +17,22 @@ import (
 // fails, Main prints the error and exits with code 1. It sends systemd the readiness and watchdog
 // notifications.
 func Main(name string, run func(ctx context.Context, h *node.Host) error) {
+	Run(name, func(ctx context.Context, root string) error {
+		host, err := node.OpenMember(root, name)
+		if err != nil {
+			return err
+		}
+		go services.NotifyAlive(ctx)
+		return run(ctx, host)
+	})
+}
+
+// Run is like Main, but leaves the host and the notifications to run.
+func Run(name string, run func(ctx context.Context, root string) error) {
 	root := flag.String("root", "/", "root directory of the node's files")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	host, err := node.OpenMember(*root, name)
-	if err == nil {
-		go services.NotifyAlive(ctx)
-		err = run(ctx, host)
-	}
+	err := run(ctx, *root)
 	stop()
 	if err != nil {
 		fmt.Fprintf(os.Stderr, "%s: %v\n", name, err)
