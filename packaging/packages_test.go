@@ -115,6 +115,7 @@ func onMachine(t *testing.T, deb string) {
 
 	h.install(deb)
 	h.member()
+	h.upgradeWithTypo(deb)
 	h.upgrade(next)
 	h.checksRun()
 	h.refuses()
@@ -184,6 +185,22 @@ func (h *host) member() {
 	h.waitFor("pg_isready --quiet --host=10.77.8.50")
 	h.checksRun()
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "exec\n")
+}
+
+// upgradeWithTypo checks that an installation restarts nothing while understudy.yaml is invalid, and
+// says so.
+func (h *host) upgradeWithTypo(deb string) {
+	h.t.Helper()
+	before := h.pids(packaging.Daemons())
+	h.do("echo 'servises: {}' >>/etc/understudy/understudy.yaml")
+	said := h.do("dpkg --install " + filepath.Join(packages, filepath.Base(deb)) + " 2>&1")
+	if !strings.Contains(said, `unknown field "servises"`) || !strings.Contains(said, "the daemons were not restarted") {
+		h.t.Errorf("the installation says %s", said)
+	}
+	if after := h.pids(packaging.Daemons()); fmt.Sprint(before) != fmt.Sprint(after) {
+		h.t.Errorf("processes %v, then %v", before, after)
+	}
+	h.do("sed --in-place /^servises/d /etc/understudy/understudy.yaml")
 }
 
 // upgrade checks that an upgrade restarts every daemon, but neither the unchanged Consul nor
