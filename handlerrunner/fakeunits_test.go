@@ -155,6 +155,12 @@ func (u *fakeUnits) Running(_ context.Context, unit string) (cluster.Tri, error)
 	return cluster.TriOf(u.run(unit)), nil
 }
 
+func (*fakeUnits) HasJob(context.Context, string) (bool, error) { return false, nil }
+
+func (*fakeUnits) Dependencies(context.Context, string) (after, parts []string, err error) {
+	return nil, nil, nil
+}
+
 func (u *fakeUnits) Owns(_ context.Context, _ string, pid int) (cluster.Tri, error) {
 	return cluster.TriOf(pid == unitPID), nil
 }

@@ -223,10 +223,11 @@ func (h *handOver) stopLeaderUnits(ctx context.Context, r request) error {
 		return nil
 	}
 	began := time.Now()
-	for _, unit := range h.LeaderUnits {
-		if err := h.units.stopOrKill(ctx, unit); err != nil {
-			h.Log.Warn("leader unit not stopped", "unit", unit, "error", err)
-		}
+	err := h.units.stopInOrder(ctx, h.LeaderUnits, h.units.stopOrKill)
+	parts, cancel := context.WithTimeout(ctx, r.stepTimeout())
+	defer cancel()
+	if err := errors.Join(err, h.units.waitForParts(parts, h.LeaderUnits)); err != nil {
+		h.Log.Warn("leader unit not stopped", "error", err)
 	}
 	if time.Since(began) < recheckEvery {
 		return nil

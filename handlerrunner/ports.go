@@ -136,6 +136,10 @@ type Units interface {
 	Stop(ctx context.Context, unit string) error // returns when the unit has stopped
 	Kill(ctx context.Context, unit string) error // sends SIGKILL to all its processes
 	Running(ctx context.Context, unit string) (cluster.Tri, error)
+	// HasJob reports whether the unit is starting or stopping, or waits to.
+	HasJob(ctx context.Context, unit string) (bool, error)
+	// Dependencies returns the units that this one is After=, and those that are PartOf= it.
+	Dependencies(ctx context.Context, unit string) (after, parts []string, err error)
 	// Owns reports whether a process belongs to the unit. No means that the unit has no processes.
 	Owns(ctx context.Context, unit string, pid int) (cluster.Tri, error)
 }

@@ -71,7 +71,8 @@ func (h *handOver) stepDown(ctx context.Context, r request) error {
 func (h *handOver) stopUnitsForShutdown(ctx context.Context, r request) {
 	ctx, cancel := context.WithTimeout(ctx, r.stepTimeout())
 	defer cancel()
-	if err := h.units.stop(ctx, h.LeaderUnits); err != nil {
-		h.Log.Warn("handing over before the leader units have stopped; InhibitDelayMaxSec in logind.conf limits the wait", "error", err)
+	err := h.units.stopInOrder(ctx, h.LeaderUnits, h.units.stopOne)
+	if err := errors.Join(err, h.units.waitForParts(ctx, h.LeaderUnits)); err != nil {
+		h.Log.Warn("handing over before the leader units have stopped; logind's InhibitDelayMaxSec limits the wait", "error", err)
 	}
 }

@@ -111,7 +111,7 @@ func (u *appUnits) stopOrKill(ctx context.Context, unit string) error {
 }
 
 // ensure starts or stops one unit, unless it is in that state already. A unit that does not run may
-// be starting, so it gets one stop all the same.
+// be starting, so it gets one stop all the same, and another if somebody starts it again.
 func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 	running, err := u.Units.Running(ctx, unit)
 	u.mu.Lock()
@@ -120,6 +120,9 @@ func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 		u.failedAt[unit] = time.Now()
 	}
 	u.mu.Unlock()
+	if err == nil && !run && running == cluster.No && !mayBeStarting {
+		mayBeStarting, err = u.Units.HasJob(ctx, unit)
+	}
 	starting := run && running == cluster.Unknown && was == cluster.Unknown
 	if err == nil && (running != cluster.TriOf(run) || mayBeStarting) && !starting {
 		if run {

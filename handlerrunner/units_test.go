@@ -15,11 +15,13 @@ import (
 // activatingUnits has a unit that never gets ready. systemd reports that it does not run.
 type activatingUnits struct {
 	Units
-	stops int
+	stops  int
+	hasJob bool
 }
 
 func (*activatingUnits) Running(context.Context, string) (cluster.Tri, error) { return cluster.No, nil }
 func (*activatingUnits) Start(context.Context, string) error                  { return nil }
+func (u *activatingUnits) HasJob(context.Context, string) (bool, error)       { return u.hasJob, nil }
 func (u *activatingUnits) Stop(context.Context, string) error                 { u.stops++; return nil }
 
 func TestAUnitThatIsStartingIsStopped(t *testing.T) {
@@ -45,6 +47,19 @@ func TestAUnitThatAnOperatorIsStartingIsStopped(t *testing.T) {
 	}
 }
 
+func TestAUnitThatIsStartingOnAStandbyIsStopped(t *testing.T) {
+	systemd := &activatingUnits{}
+	u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, nil)
+	for _, systemd.hasJob = range []bool{false, false, true, false} {
+		if err := u.stop(t.Context(), []string{"worker"}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if systemd.stops != 2 {
+		t.Errorf("%d stops, want the first one, and one for the start", systemd.stops)
+	}
+}
+
 // slowUnits has a unit that takes until stopsAt to stop. systemd reports that it does not run as
 // soon as the stop begins.
 type slowUnits struct {
@@ -54,6 +69,10 @@ type slowUnits struct {
 
 func (u *slowUnits) Running(context.Context, string) (cluster.Tri, error) {
 	return cluster.TriOf(u.stopsAt.IsZero()), nil
+}
+
+func (u *slowUnits) HasJob(context.Context, string) (bool, error) {
+	return time.Now().Before(u.stopsAt), nil
 }
 
 func (u *slowUnits) Stop(ctx context.Context, _ string) error {

@@ -39,6 +39,9 @@ func (s State) Owns(pid int) cluster.Tri {
 type Definition struct {
 	Enabled bool     `json:"enabled"` // it starts when the host boots
 	Command []string `json:"command"` // of its main process; empty unless it is a service
+
+	After []string `json:"after,omitempty"` // the units that it starts after, and stops before
+	Parts []string `json:"parts,omitempty"` // the loaded units that are PartOf= it
 }
 
 // The values of State.Sub that we use. systemd has more.

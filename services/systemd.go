@@ -239,6 +239,8 @@ func (s *Systemd) Definition(ctx context.Context, unit string) (Definition, erro
 // the program's path and its arguments, including argv[0].
 func definitionOf(properties map[string]any) Definition {
 	d := Definition{Enabled: properties["UnitFileState"] == "enabled"}
+	d.After, _ = properties["After"].([]string)
+	d.Parts, _ = properties["ConsistsOf"].([]string)
 	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {
 		path, _ := starts[0][0].(string)
 		if argv, _ := starts[0][1].([]string); len(argv) > 0 {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -82,6 +83,14 @@ func TestStateOf(t *testing.T) {
 		if got != c.want || !errors.Is(err, c.err) || (c.err == nil && err != nil) {
 			t.Errorf("%s: got %+v, %v, want %+v, %v", name, got, err, c.want, c.err)
 		}
+	}
+}
+
+func TestDefinitionOf(t *testing.T) {
+	after, parts := []string{"store.service"}, []string{"postfix@-.service"}
+	d := definitionOf(map[string]any{"After": after, "ConsistsOf": parts, "PartOf": []string{"mail.target"}})
+	if !slices.Equal(d.After, after) || !slices.Equal(d.Parts, parts) {
+		t.Errorf("got %+v", d)
 	}
 }
 

@@ -363,6 +363,16 @@ func (u units) Running(ctx context.Context, unit string) (cluster.Tri, error) {
 	return s.Active, err
 }
 
+func (u units) HasJob(ctx context.Context, unit string) (bool, error) {
+	s, err := u.State(ctx, unit)
+	return s.Queued, err
+}
+
+func (u units) Dependencies(ctx context.Context, unit string) (after, parts []string, err error) {
+	d, err := u.Definition(ctx, unit)
+	return d.After, d.Parts, err
+}
+
 func (u units) Owns(ctx context.Context, unit string, pid int) (cluster.Tri, error) {
 	s, err := u.State(ctx, unit)
 	return s.Owns(pid), err
