@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gofrs/flock"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/dev/procs"
@@ -137,6 +138,27 @@ func TestInstalledNode(t *testing.T) {
 	if err := n.init().Start(t.Context(), PostgresUnit); err != nil {
 		t.Error(err)
 	}
+
+	// The server and a rebuild exclude each other.
+	ask(t, n, "select 'up'")
+	rebuild := flock.New(conf.Postgres.DataDir + ".lock")
+	defer rebuild.Close()
+	if ok, err := rebuild.TryLock(); ok || err != nil {
+		t.Errorf("lock of a running server: %v, %v", ok, err)
+	}
+	if err := n.init().Stop(t.Context(), PostgresUnit); err != nil {
+		t.Fatal(err)
+	}
+	if ok, err := rebuild.TryLock(); !ok {
+		t.Fatalf("lock of a stopped server: %v", err)
+	}
+	if err := n.init().Start(t.Context(), PostgresUnit); err == nil || !strings.Contains(err.Error(), "main.lock") {
+		t.Errorf("start in the middle of a clone: %v", err)
+	}
+	if err := errors.Join(rebuild.Unlock(), n.init().Start(t.Context(), PostgresUnit)); err != nil {
+		t.Error(err)
+	}
+	ask(t, n, "select 'back'")
 }
 
 func TestKillAllAndStart(t *testing.T) {

@@ -94,11 +94,13 @@ func (c *Cluster) postgresUnit(l config.Layout, major int, user *syscall.Credent
 		UnlessExists: l.Removed(), User: user, Early: true, StopSignal: syscall.SIGINT, StopTimeout: 20 * time.Second,
 		Require: [][]string{
 			{"/usr/bin/test", "!", "-e", data + ".rewinding"},
+			{"/usr/bin/flock", "--shared", "--nonblock", "--verbose", data + ".lock", "/bin/true"},
 			append(find("-maxdepth 1 -name understudy.conf -exec touch", filepath.Join(conf, "conf.d")), standby, ";"),
 			{"/usr/bin/test", "!", "-e", filepath.Join(conf, "conf.d/understudy.conf"), "-o", "-e", standby},
 		},
-		Before:  append(locks, "-exec", "/bin/sh", "-c", staleLock, "{}", ";", "-delete"),
-		Command: append([]string{filepath.Join(c.PostgresBin, "postgres"), "-D", data, "-c", "config_file=" + filepath.Join(conf, "postgresql.conf")}, pgrepl.CommandLine()...),
+		Before: append(locks, "-exec", "/bin/sh", "-c", staleLock, "{}", ";", "-delete"),
+		Command: append([]string{"/usr/bin/flock", "--shared", "--nonblock", "--no-fork", data + ".lock",
+			filepath.Join(c.PostgresBin, "postgres"), "-D", data, "-c", "config_file=" + filepath.Join(conf, "postgresql.conf")}, pgrepl.CommandLine()...),
 	}
 }
 

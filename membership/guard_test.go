@@ -47,7 +47,7 @@ func TestGuard(t *testing.T) {
 	for _, o := range options {
 		u[o.Name] = o.Value
 	}
-	if got := u["ExecStart"]; got != "/opt/pg/bin/postgres -D /srv/pg/data -c config_file=/srv/pg/conf/postgresql.conf "+strings.Join(pgrepl.CommandLine(), " ") || u["User"] != "pg" || u["Group"] != "pg" {
+	if got := u["ExecStart"]; got != "/usr/bin/flock --shared --nonblock --no-fork /srv/pg/data.lock /opt/pg/bin/postgres -D /srv/pg/data -c config_file=/srv/pg/conf/postgresql.conf "+strings.Join(pgrepl.CommandLine(), " ") || u["User"] != "pg" || u["Group"] != "pg" {
 		t.Errorf("%s as %s:%s", got, u["User"], u["Group"])
 	}
 	for _, left := range []string{"/15/", "/var/lib/postgresql", "/etc/postgresql", "=postgres\n"} {

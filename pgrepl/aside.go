@@ -24,7 +24,7 @@ func asideDir(dataDir, id string) string { return dataDir + ".divergence-" + id 
 // record is listed among the exports and holds no rows. The next Clone moves the directory to
 // Summary.Physical, and nothing deletes it. Until then, a repeated call returns the same record.
 //
-// It needs no running server. It returns ErrBusy during a clone or a rewind.
+// The server's unit must be stopped (ErrRunning). It returns ErrBusy during a clone or a rewind.
 func (dv *Divergence) SetAside(ctx context.Context, r ExportRequest, why error) (sum divergence.Summary, err error) {
 	defer wrap(&err, "set the data directory aside")
 	unlock, err := dv.data.lock()
@@ -90,7 +90,7 @@ func (u *systemUser) replacedDir(dataDir string, at time.Time) (string, error) {
 	if exists(asideMark(dir)) {
 		return oldDir(dataDir, at), nil // this mark is a copy
 	}
-	// A crash in swapIn can leave an unused clone under this name.
+	// A crash in exchange can leave an unused clone under this name.
 	return dir, os.RemoveAll(dir)
 }
 

@@ -64,7 +64,7 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 	if err := cp.copyFrom(ctx, from, temp, src, progress); err != nil {
 		return errors.Join(err, cp.user.removeAll(temp))
 	}
-	if err := cp.user.Do(func() error { return cp.swapIn(temp) }); err != nil {
+	if err := cp.swapIn(ctx, temp); err != nil {
 		return err
 	}
 	if err := cp.finishCopy(ctx, from); err != nil {
@@ -115,41 +115,53 @@ func (cp *Copier) copyError(err error, size int64) error {
 	return err
 }
 
-// swapIn replaces the data directory with a finished clone. It renames the clone to the name for
-// the old directory first, and then exchanges the two. So a crash never leaves a complete directory
-// under the temporary name, which the next clone deletes.
-func (cp *Copier) swapIn(temp string) error {
-	parent := filepath.Dir(cp.cfg.DataDir)
-	if err := cp.user.remove(completeMark(cp.cfg.DataDir)); err != nil {
+// swapIn replaces the data directory with a finished clone. The lock keeps the server's unit from
+// starting, but not a server outside it. swapIn returns ErrRunning if such a server runs, and kills
+// one that starts after that check.
+func (cp *Copier) swapIn(ctx context.Context, temp string) error {
+	if cp.data.postmaster() != 0 {
+		return errors.Join(ErrRunning, cp.user.removeAll(temp))
+	}
+	var old string
+	if err := cp.user.Do(func() (err error) { old, err = cp.exchange(temp); return err }); err != nil {
 		return err
+	}
+	if old != "" {
+		if err := killServerIn(ctx, old); err != nil {
+			return fmt.Errorf("kill the server in %s: %w", old, err)
+		}
+		if err := cp.user.Do(func() error { return ReleaseMemory(old) }); err != nil {
+			cp.cfg.Logger.Warn("could not release the shared memory of the old server", "error", err)
+		}
+	}
+	return cp.user.Do(func() error { return syncPath(filepath.Dir(cp.cfg.DataDir)) })
+}
+
+// exchange puts temp in place, and returns the new name of the data directory, if there was one. It
+// renames temp to that name first, and then exchanges the two. So a crash never leaves a complete
+// directory under the temporary name, which the next clone deletes.
+func (cp *Copier) exchange(temp string) (old string, err error) {
+	defer wrap(&err, "put the clone in place")
+	if err := cp.user.remove(completeMark(cp.cfg.DataDir)); err != nil {
+		return "", err
 	}
 	if !exists(cp.cfg.DataDir) {
-		if err := os.Rename(temp, cp.cfg.DataDir); err != nil {
-			return fmt.Errorf("put the clone in place: %w", err)
-		}
-		return syncPath(parent)
+		return "", os.Rename(temp, cp.cfg.DataDir)
 	}
-	old, err := cp.user.replacedDir(cp.cfg.DataDir, time.Now())
-	if err != nil {
-		return err
+	if old, err = cp.user.replacedDir(cp.cfg.DataDir, time.Now()); err != nil {
+		return "", err
 	}
 	if err := os.Rename(temp, old); err != nil {
-		return fmt.Errorf("put the clone in place: %w", err)
+		return "", err
 	}
-	if err := syncPath(parent); err != nil {
-		return err
+	if err := syncPath(filepath.Dir(old)); err != nil {
+		return "", err
 	}
 	err = unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, cp.cfg.DataDir, unix.RENAME_EXCHANGE)
 	if errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENOSYS) {
 		err = renameBoth(old, cp.cfg.DataDir) // the file system has no atomic exchange
 	}
-	if err != nil {
-		return fmt.Errorf("put the clone in place: %w", err)
-	}
-	if err := ReleaseMemory(old); err != nil {
-		cp.cfg.Logger.Warn("could not release the shared memory of the old server", "error", err)
-	}
-	return syncPath(parent)
+	return old, err
 }
 
 // renameBoth exchanges two directories in three steps.

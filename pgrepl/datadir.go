@@ -89,12 +89,17 @@ func (d *DataDir) StopServer(ctx context.Context, timeout time.Duration) (pid in
 		return pid, nil
 	}
 	d.cfg.Logger.Warn("fast shutdown did not finish; killing PostgreSQL", "pid", pid)
-	// Backends outlive a killed postmaster, and could still commit.
-	return pid, wait.Until(ctx, pollInterval, func() (gone bool, err error) {
+	return pid, killServerIn(ctx, d.cfg.DataDir)
+}
+
+// killServerIn kills all PostgreSQL processes that run in dir, and waits until they are gone.
+// Backends outlive a killed postmaster, and could still commit.
+func killServerIn(ctx context.Context, dir string) error {
+	return wait.Until(ctx, pollInterval, func() (gone bool, err error) {
 		all, err := procfs.AllProcs()
 		gone = err == nil
 		for _, p := range all {
-			if d.isOurs(p.PID) {
+			if runsIn(p.PID, dir) {
 				gone = false
 				_ = syscall.Kill(p.PID, syscall.SIGKILL) // the next round shows whether it worked
 			}
@@ -104,7 +109,9 @@ func (d *DataDir) StopServer(ctx context.Context, timeout time.Duration) (pid in
 }
 
 // isOurs reports whether pid is a PostgreSQL process that runs in the data directory.
-func (d *DataDir) isOurs(pid int) bool {
+func (d *DataDir) isOurs(pid int) bool { return runsIn(pid, d.cfg.DataDir) }
+
+func runsIn(pid int, dataDir string) bool {
 	process, err := procfs.NewProc(pid)
 	if err != nil {
 		return false
@@ -114,7 +121,7 @@ func (d *DataDir) isOurs(pid int) bool {
 	}
 	// Compare inodes. The path that procfs reads may be that of another mount namespace.
 	cwd, err1 := os.Stat(fmt.Sprintf("/proc/%d/cwd", pid))
-	dir, err2 := os.Stat(d.cfg.DataDir)
+	dir, err2 := os.Stat(dataDir)
 	return err1 == nil && err2 == nil && os.SameFile(cwd, dir)
 }
 

@@ -35,7 +35,7 @@ type ExportRequest struct {
 // Export saves every change that this former active node committed after the fork, before Rewind or
 // Clone discards it.
 //
-// The server must be stopped, or a primary that denies clients. A running standby gives ErrRunning.
+// The server must be stopped (ErrRunning), or a primary outside its unit that denies clients.
 // Export starts a stopped server as a private primary and stops it again. That writes WAL on its
 // timeline, so the directory cannot follow another node afterwards without a rewind.
 //

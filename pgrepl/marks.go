@@ -22,7 +22,7 @@ import (
 //	D.old-TIME       an earlier D
 //	D.divergence-ID  an earlier D with changes that were not exported; see SetAside
 //	D.restore        a restore in progress; see Scratch
-//	D.lock           held during a clone or a rewind
+//	D.lock           held by the server, or by whatever rebuilds D; see DataDir.lock
 //
 // The server's unit boots it as a standby, because a former primary must not accept writes before
 // it learns of the new one. These lines run as PostgreSQL's user:
@@ -93,16 +93,21 @@ func initdbTime(systemID string) time.Time {
 	return time.Unix(int64(id>>32), 0)
 }
 
-// lock excludes other clones and rewinds of the data directory, also in other processes. The kernel
-// releases the lock if the process dies.
-func (d *DataDir) lock() (unlock func(), err error) {
+// lock excludes other rebuilds of the data directory, also in other processes. It excludes the
+// server's unit too, which runs the server under a shared lock. The kernel releases the lock if the
+// process dies. lock returns ErrRunning or ErrBusy if it is taken.
+func (d *DataDir) lock() (unlock func(), err error) { return d.lockWith((*flock.Flock).TryLock) }
+
+func (d *DataDir) lockWith(try func(*flock.Flock) (bool, error)) (unlock func(), err error) {
 	lock := flock.New(d.cfg.DataDir+".lock", flock.SetFlag(os.O_CREATE|os.O_RDWR|syscall.O_NOFOLLOW))
 	var ok bool
-	err = d.user.Write(func() (err error) { ok, err = lock.TryLock(); return err })
+	err = d.user.Write(func() (err error) { ok, err = try(lock); return err })
 	switch {
 	case err != nil:
 		lock.Close()
 		return nil, fmt.Errorf("lock data directory: %w", withMountHint(err))
+	case !ok && d.ServerPID() != 0:
+		return nil, ErrRunning
 	case !ok:
 		return nil, ErrBusy
 	}

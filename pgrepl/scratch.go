@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/gofrs/flock"
+
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
@@ -276,6 +278,12 @@ func (l Locale) defaults() []setting {
 // safe to repeat after a crash at any point.
 func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() error) (err error) {
 	defer wrap(&err, "replace the data directory")
+	if !exists(with) && !cp.IsReplaced(with, keepAs) {
+		return fmt.Errorf("%s is missing", with)
+	}
+	if err := cp.keepStopped(stop); err != nil {
+		return err
+	}
 	unlock, err := cp.data.lock()
 	if err != nil {
 		return err
@@ -283,15 +291,6 @@ func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() 
 	defer unlock()
 	dir := cp.cfg.DataDir
 	if !cp.IsReplaced(with, keepAs) {
-		if !exists(with) {
-			return fmt.Errorf("%s is missing", with)
-		}
-		if err := cp.user.writeFile(rewindMark(dir), "a restore is replacing the data directory\n", 0o644); err != nil {
-			return err
-		}
-		if err := stop(); err != nil {
-			return err
-		}
 		if cp.data.postmaster() != 0 {
 			return ErrRunning
 		}
@@ -305,6 +304,9 @@ func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() 
 			return err
 		}
 	}
+	if err := killServerIn(ctx, keepAs); err != nil { // see swapIn
+		return fmt.Errorf("kill the server in %s: %w", keepAs, err)
+	}
 	if err := cp.user.remove(rewindMark(dir), completeMark(dir)); err != nil || !cp.cfg.isPrepared() {
 		return err
 	}
@@ -315,6 +317,19 @@ func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() 
 		return err
 	}
 	return cp.data.MarkComplete(ctx)
+}
+
+// keepStopped stops the server, which releases its lock, and keeps it from starting again.
+func (cp *Copier) keepStopped(stop func() error) error {
+	unlock, err := cp.data.lockWith((*flock.Flock).TryRLock)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if err := cp.user.writeFile(rewindMark(cp.cfg.DataDir), "a restore is replacing the data directory\n", 0o644); err != nil {
+		return err
+	}
+	return stop()
 }
 
 // IsReplaced reports whether Replace has moved both directories.
@@ -340,7 +355,7 @@ func (cp *Copier) Seed(ctx context.Context, from Upstream, fill func(dir string)
 	if err := cp.user.writeFile(filepath.Join(temp, standbySignal), "", 0o600); err != nil {
 		return err
 	}
-	if err := cp.user.Do(func() error { return cp.swapIn(temp) }); err != nil {
+	if err := cp.swapIn(ctx, temp); err != nil {
 		return err
 	}
 	return cp.finishCopy(ctx, from)

@@ -58,8 +58,9 @@ var (
 	ErrRewinding = errors.New("a rewind of this data directory was not finished")
 	// ErrNoStart means that Release could not start the server. The error also wraps the cause.
 	ErrNoStart = errors.New("the database does not start")
-	// ErrBusy means that another clone or rewind holds the lock on the data directory.
-	ErrBusy = errors.New("another clone or rewind of this data directory is under way")
+	// ErrBusy means that a rebuild holds the lock on the data directory, or a server that is
+	// starting or exiting.
+	ErrBusy = errors.New("the data directory is locked by a clone, rewind, export or restore, or by a server")
 	// ErrNoSpace means that the disk is too full for a copy. The message gives the space needed.
 	ErrNoSpace = errors.New("not enough disk space")
 	// ErrRecovering means that a standby did not shut down cleanly. It can be started or cloned, but
