@@ -122,6 +122,9 @@ func (l *Ledger) Advance(in Input) {
 // cut off adds its own trouble.
 func (l *Ledger) AdvanceLocal(in Input) {
 	l.close(in.At)
+	if !in.IsStale() {
+		l.dropMinorityFailovers()
+	}
 	l.noteTakeOver(in)
 	othersCan := slices.ContainsFunc(in.Nodes, isManagerWithConsul)
 	for _, a := range in.Tracker.Lasting() {
@@ -175,6 +178,20 @@ func (l *Ledger) noteTakeOver(in Input) {
 		l.TookOverIn = 0
 		l.add(in, failover(in.Self, last.Name, epoch))
 	}
+}
+
+// dropMinorityFailovers drops the takeovers that are still unsent at the heal. They could arrive
+// after the Failover that names the active node.
+func (l *Ledger) dropMinorityFailovers() {
+	var kept []Incident
+	for _, i := range l.Outbox {
+		isReminder := len(i.Notices) == 0
+		i.Notices = slices.DeleteFunc(i.Notices, func(n Notice) bool { return n.Name == Failover && n.Minority })
+		if isReminder || len(i.Notices) > 0 {
+			kept = append(kept, i)
+		}
+	}
+	l.Outbox = kept
 }
 
 // Alarms returns the raised alarms, the gravest first.
@@ -305,7 +322,8 @@ func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 		a.Causes = slices.Compact(slices.Sorted(slices.Values(slices.Concat(a.Causes, before.Causes))))
 	}
 	if !due || raised && !a.IsWorseThan(before) {
-		if raised && due && (a.Severity != before.Severity || !slices.Equal(a.Causes, before.Causes)) {
+		// Another node sends a change of cut-off that is not due here. This one may have to send the next.
+		if raised && (due || a.Kind == health.CutOff) && (a.Severity != before.Severity || !slices.Equal(a.Causes, before.Causes)) {
 			l.Raised[a.Key()] = a
 		}
 		return

@@ -138,3 +138,23 @@ func TestAStoppedUnitClearsNoAlarmInAMinority(t *testing.T) {
 	w.own = func(r *cluster.Report) { r.Checks = cluster.AppChecks{{Name: "login", Status: cluster.AppStarting}} }
 	expectHooks(t, w.run(time.Minute))
 }
+
+// The partition also hides the webhook. A retry after the heal would follow the cluster's Failover,
+// and name a standby as the active node.
+func TestAnUnsentFailoverEndsWithTheMinority(t *testing.T) {
+	w := newWorld()
+	w.cut(cluster.AtRiskMode)
+	for range 60 {
+		w.step()
+	}
+	w.heal()
+	w.active, w.epoch = "a", 2
+	w.report = func(r *cluster.Report) { r.Mode, r.Epoch = cluster.MajorityMode, 2 }
+	for _, m := range w.run(time.Minute) {
+		for _, n := range m.Events {
+			if n.Name == Failover && n.Active != "a" {
+				t.Errorf("sent after the heal: %s", n.Text)
+			}
+		}
+	}
+}
