@@ -28,10 +28,10 @@ func (r Rebuild) CloneReason() string {
 		return "a restore has replaced its database"
 	case r.Collides:
 		return "two timelines may have the same number"
-	case r.RewindTried:
-		return "a rewind has not helped"
 	case !r.Diverged:
 		return "it lacks WAL, or its position is unknown"
+	case r.RewindTried:
+		return "a rewind has not helped"
 	case r.replayedDiscardedWAL():
 		return "it has replayed another node's discarded WAL"
 	}

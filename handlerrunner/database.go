@@ -338,6 +338,6 @@ func (d *localDatabase) attach(ctx context.Context, source cluster.Upstream) {
 // export copies the data directory, so a failure is only logged.
 func (d *localDatabase) keepChanges(ctx context.Context, confirmed wal.LSN) {
 	if err := d.Postgres.KeepChanges(ctx, confirmed); err != nil && ctx.Err() == nil {
-		d.Log.Warn("cannot retain row changes; an export would copy the data directory", "error", err)
+		d.Log.Warn("not fully prepared for an export, which may have to copy the data directory", "error", err)
 	}
 }

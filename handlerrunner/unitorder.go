@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path"
 	"slices"
 	"sync"
 	"time"
@@ -53,21 +54,33 @@ func (u *appUnits) after(ctx context.Context, units []string) [][]string {
 }
 
 // stopsFirst returns, for each unit, the indexes of the units that must stop before it. It ignores
-// an After= that would close a cycle.
+// an After= that would close a cycle. Sockets, paths and timers come before all others, because they
+// would start their services again.
 func stopsFirst(units []string, after [][]string) [][]int {
 	first := make([][]int, len(units))
+	for i, unit := range units {
+		for trigger := range units {
+			if isTrigger(units[trigger]) && !isTrigger(unit) {
+				first[i] = append(first[i], trigger)
+			}
+		}
+	}
 	var waitsFor func(a, b int) bool
 	waitsFor = func(a, b int) bool {
 		return a == b || slices.ContainsFunc(first[a], func(c int) bool { return waitsFor(c, b) })
 	}
 	for later := range units {
 		for i, unit := range units {
-			if slices.Contains(after[later], cluster.UnitName(unit)) && !waitsFor(later, i) {
+			if slices.Contains(after[later], cluster.UnitName(unit)) && !waitsFor(later, i) && !waitsFor(i, later) {
 				first[i] = append(first[i], later)
 			}
 		}
 	}
 	return first
+}
+
+func isTrigger(unit string) bool {
+	return slices.Contains([]string{".socket", ".path", ".timer"}, path.Ext(unit))
 }
 
 // waitForParts waits for the units that are PartOf= the stopped units, and for their parts. systemd

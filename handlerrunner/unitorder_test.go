@@ -2,6 +2,7 @@ package handlerrunner
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"maps"
 	"sync"
@@ -127,4 +128,13 @@ func TestAFenceWaitsForNoDependency(t *testing.T) {
 			t.Errorf("got %v after %s", err, time.Since(began))
 		}
 	})
+}
+
+// systemd gives a service After= on its socket. A client would start it again while that listens.
+func TestASocketStopsBeforeItsService(t *testing.T) {
+	units := []string{"store", "web.service", "web.socket"}
+	got := stopsFirst(units, [][]string{nil, {"web.socket", "store.service"}, {"store.service"}})
+	if want := "[[2 1] [2] []]"; fmt.Sprint(got) != want {
+		t.Errorf("these stop first: %v, want %s", got, want)
+	}
 }

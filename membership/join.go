@@ -295,12 +295,16 @@ func (j *joining) clone(ctx context.Context) error {
 		return errors.New("the cluster has no active node to clone from; repeat the command when a node is active")
 	}
 	temporary := func(err error) bool { return slotBusy(err) || notAllowedYet(err) }
-	return wait.RetryIf(ctx, retryEvery, time.Minute, temporary, func() error {
+	err = wait.RetryIf(ctx, retryEvery, time.Minute, temporary, func() error {
 		if j.seed != nil {
 			return pg.Copier.Seed(ctx, j.h.Upstream(active), func(dir string) error { return j.seed(ctx, pg, dir) })
 		}
 		return pg.Copier.Clone(ctx, j.h.Upstream(active), j.progress)
 	})
+	if err != nil {
+		return err
+	}
+	return j.h.Units().Stop(ctx, j.h.Config.Postgres.Unit) // systemd retries a start that the clone has refused
 }
 
 // slotBusy reports whether the clone of a killed attempt still holds this node's replication slot.

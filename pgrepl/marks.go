@@ -28,6 +28,7 @@ import (
 // it learns of the new one. These lines run as PostgreSQL's user:
 //
 //	ExecStartPre=/usr/bin/test ! -e D.rewinding
+//	ExecStartPre=/usr/bin/flock --shared --nonblock D.lock /bin/true
 //	ExecStartPre=/usr/bin/touch D/standby.signal
 func rewindMark(dataDir string) string   { return dataDir + ".rewinding" }
 func completeMark(dataDir string) string { return dataDir + ".complete" }
