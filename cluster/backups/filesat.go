@@ -50,7 +50,7 @@ func VersionsReach(v cluster.View, since, now time.Time) bool {
 // to it. Under config: it is left out: it could bring back the mistake that the restore should
 // undo.
 func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cluster.FileVersion, inDoubt []cluster.FilePath) {
-	known, existed := contentsOf(at, before, after, versions.Kept), mayHaveExisted(at, after, versions.Kept)
+	known, existed := contentsOf(at, before, after, versions), mayHaveExisted(at, after, versions.Kept)
 	maps.Copy(existed, olderDirs(at, after))
 	chosen := map[cluster.FilePath]cluster.FileVersion{}
 	for _, name := range slices.Sorted(maps.Keys(known)) { // a directory comes before its content
@@ -184,7 +184,7 @@ func (c *content) isSeenLater() bool { return c.inAfter || !c.replacedLater.IsZe
 
 // contentsOf gathers the contents of each name. A content has the mode and the owner of its first
 // source, unless a ctime shows that the later listing has those of the time.
-func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVersion) map[cluster.FilePath][]*content {
+func contentsOf(at time.Time, before, after Listing, versions Versions) map[cluster.FilePath][]*content {
 	known := map[cluster.FilePath][]*content{}
 	isBetween := func(t time.Time) bool { return t.After(before.At) && !t.After(at) }
 	note := func(f cluster.FileVersion) *content {
@@ -208,13 +208,13 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 		c := note(f)
 		c.inAfter = true
 		c.hadArrived = isBetween(arrived(f))
-		c.mayHaveMoved = !c.inBefore && mayHaveMoved(at, f.Path, later)
+		c.mayHaveMoved = !c.inBefore && mayHaveMoved(at, f.Path, later, versions.Folders)
 		c.byCtime = c.hadArrived && !f.Changed.IsZero()
 		if !f.Changed.IsZero() && !f.Changed.After(at) {
 			c.Mode, c.Owner = f.Mode, f.Owner
 		}
 	}
-	for _, v := range versions {
+	for _, v := range versions.Kept {
 		switch {
 		case v.Local, v.Touched:
 		case !v.Replaced.After(at):
@@ -236,10 +236,11 @@ func contentsOf(at time.Time, before, after Listing, versions []cluster.FileVers
 func arrived(f cluster.FileVersion) time.Time { return cmp.Or(f.Changed, f.Written) }
 
 // mayHaveMoved reports whether a directory above a name may have been renamed after a time. That
-// changes the ctimes of the directory and of its parent, but not those of its files.
-func mayHaveMoved(at time.Time, name cluster.FilePath, files map[cluster.FilePath]cluster.FileVersion) bool {
+// changes the ctimes of the directory and of its parent, but not those of its files. A synced folder
+// itself stays in its place.
+func mayHaveMoved(at time.Time, name cluster.FilePath, files map[cluster.FilePath]cluster.FileVersion, folders []cluster.FilePath) bool {
 	hasChanged := func(dir string) bool { return files[cluster.FilePath(dir)].Changed.After(at) }
-	for dir := path.Dir(string(name)); len(dir) > 1; dir = path.Dir(dir) {
+	for dir := path.Dir(string(name)); len(dir) > 1 && !slices.Contains(folders, cluster.FilePath(dir)); dir = path.Dir(dir) {
 		if hasChanged(dir) && hasChanged(path.Dir(dir)) {
 			return true
 		}

@@ -189,3 +189,14 @@ func TestWithoutLeavesWhatHasThatName(t *testing.T) {
 		t.Errorf("got %+v", c)
 	}
 }
+
+// Uploads change the folder, and anything changes its parent: the restore itself does in /var/lib.
+func TestAFolderItselfHasNotMoved(t *testing.T) {
+	after := Listing{At: minute(30), Files: []cluster.FileVersion{
+		changed(file("/lib/", 25, 0), 25), changed(file("/lib/f/", 25, 0), 25), changed(file("/lib/f/a", 15, 0), 15),
+	}}
+	versions := Versions{Folders: []cluster.FilePath{"/lib/f"}, Reach: true}
+	if _, inDoubt := FilesAt(minute(20), Listing{At: minute(10)}, after, versions); len(inDoubt) > 0 {
+		t.Errorf("in doubt: %s", inDoubt)
+	}
+}

@@ -348,8 +348,10 @@ func (r *reader) readReturn(e cluster.Event) error {
 	}
 	switch e.Kind {
 	case cluster.EventRewind, cluster.EventClone:
-		ret := r.returnOf(e.Node)
-		ret.How, ret.Began = e.Kind, e.At
+		if e.Epoch >= r.epoch {
+			ret := r.returnOf(e.Node)
+			ret.How, ret.Began = e.Kind, e.At
+		}
 	case cluster.EventFollowing:
 		if e.Epoch == r.epoch && !slices.ContainsFunc(r.Steps, func(s Step) bool { return s.Name == Following && s.Node == e.Node }) {
 			r.Steps = append(r.Steps, Step{Name: Following, Node: e.Node, At: e.At})

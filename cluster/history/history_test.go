@@ -219,6 +219,14 @@ func TestReturnByRewind(t *testing.T) {
 	}
 }
 
+func TestAnEarlierCloneIsNoReturn(t *testing.T) {
+	list := changes(t, append(firstTerm(), event(4, "c", 1, cluster.EventClone, nil), state(4, "c", 1, cluster.Rejoining, cluster.Standby),
+		elected(5, "b", "b", 2), event(6, "b", 2, cluster.EventWritable, cluster.Quorum{})))
+	if r := changeTo(t, list, 2).Return("c"); r.How != "" {
+		t.Errorf("c has returned by %s", r.How)
+	}
+}
+
 func TestDamagedEventHidesNothing(t *testing.T) {
 	events := recorded(t)
 	broken := event(0, "node1", 4, cluster.EventState, nil)
