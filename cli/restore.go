@@ -124,7 +124,11 @@ func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
 	}
 	kept, err := h.ToTime(c.Context, *p, c.Bool("skip-standbys"))
 	if err != nil {
-		return withHowToContinue(c, err, h, "understudy restore --yes")
+		command := "understudy restore --yes"
+		if h.SkipDamaged || restore.IsDamaged(err) {
+			command += " --skip-damaged"
+		}
+		return withHowToContinue(c, err, h, command)
 	}
 	return show(c, map[string]any{"at": p.At, "kept": kept}, func(w io.Writer) {
 		fmt.Fprintf(w, "The state of %s is restored.\n", clock(p.At))

@@ -324,20 +324,42 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 
 // DamagedError means that the repository has lost content of some files.
 type DamagedError struct {
-	Paths []cluster.FilePath // not empty; other files may have failed too
+	Paths []cluster.FilePath   // the files that are damaged for certain
+	Retry [][]cluster.FilePath // all other files, in batches that are smaller than the one that failed
 	error
 }
 
-// lostContent matches the causes that restic 0.14 and 0.18 give for content that is damaged or
-// missing. A full disk or an unreachable repository must not match.
-var lostContent = regexp.MustCompile(`^((decrypting blob \S+ from \S+ failed: )?ciphertext verification failed|` +
-	`(StreamPack|ReadFull)\b.*(no such file|key does not exist|unexpected EOF|too short))`)
+// These match the causes that restic 0.14 and 0.18 give for content that is damaged or missing. A
+// full disk or an unreachable repository must not match.
+var (
+	lostContent = regexp.MustCompile(`^((decrypting blob \S+ from \S+ failed: )?ciphertext verification failed|` +
+		`(StreamPack|ReadFull)\b.*(no such file|key does not exist))`)
+	// If restic cannot read a part of a pack, it blames every file that it wanted from that pack.
+	unreadablePack = regexp.MustCompile(`^(StreamPack: )?ReadFull\S*: EOF|` +
+		`^(StreamPack|ReadFull)\b.*(unexpected EOF|too short|(open|read) .*: input/output error)`)
+)
 
-// damagedAmong returns the paths whose content is lost, according to the errors of a restore.
-func damagedAmong(paths []cluster.FilePath, stderr string) []cluster.FilePath {
-	return slices.DeleteFunc(slices.Clone(paths), func(p cluster.FilePath) bool {
-		return !slices.ContainsFunc(strings.Split(stderr, "ignoring error for "+string(p)+": ")[1:], lostContent.MatchString)
-	})
+// damagedAmong judges the errors of a restore of paths. It returns nothing if they show no damage.
+// A file in an unreadable pack is damaged only if it fails alone.
+func damagedAmong(paths []cluster.FilePath, stderr string) (damaged []cluster.FilePath, retry [][]cluster.FilePath) {
+	var suspects, others []cluster.FilePath
+	for _, p := range paths {
+		causes := strings.Split(stderr, "ignoring error for "+string(p)+": ")[1:]
+		switch isSuspect := slices.ContainsFunc(causes, unreadablePack.MatchString); {
+		case slices.ContainsFunc(causes, lostContent.MatchString), isSuspect && len(paths) == 1:
+			damaged = append(damaged, p)
+		case isSuspect:
+			suspects = append(suspects, p)
+		default:
+			others = append(others, p)
+		}
+	}
+	if len(others) == len(paths) {
+		return nil, nil
+	}
+	half := len(suspects) / 2
+	return damaged, slices.DeleteFunc([][]cluster.FilePath{others, suspects[:half], suspects[half:]},
+		func(batch []cluster.FilePath) bool { return len(batch) == 0 })
 }
 
 // Restore writes paths of a backup below dir, or all of it without paths. It checks their content.
@@ -354,8 +376,8 @@ func (r *Repository) Restore(ctx context.Context, id, dir string, paths []cluste
 	if err == nil || ctx.Err() != nil {
 		return err
 	}
-	if damaged := damagedAmong(paths, stderr.String()); len(damaged) > 0 {
-		return &DamagedError{damaged, err}
+	if damaged, retry := damagedAmong(paths, stderr.String()); len(damaged)+len(retry) > 0 {
+		return &DamagedError{damaged, retry, err}
 	}
 	return err
 }

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -187,8 +188,31 @@ func TestOnlyLostContentCountsAsDamage(t *testing.T) {
 		"UtimesNano: no such file or directory":                                                false,
 		"b: ciphertext verification failed":                                                    false, // for the file "/a: b"
 	} {
-		if got := damagedAmong([]cluster.FilePath{"/a", "/b"}, "ignoring error for /a: "+cause+"\n"); (len(got) == 1) != want {
+		if got, _ := damagedAmong([]cluster.FilePath{"/a", "/b"}, "ignoring error for /a: "+cause+"\n"); (len(got) == 1) != want {
 			t.Errorf("%s: damaged are %q", cause, got)
+		}
+	}
+}
+
+// restic repeats such a read for most of a minute, so this test quotes its messages.
+func TestAFileInAnUnreadablePackIsDamagedOnlyIfItFailsAlone(t *testing.T) {
+	for cause, isPack := range map[string]bool{
+		"StreamPack: ReadFull: unexpected EOF":                              true,
+		"StreamPack: ReadFull: EOF":                                         true,
+		"StreamPack: ReadFull: read /repo/data/e4/e47d: input/output error": true,
+		`StreamPack: Get "https://s3/data/e4/e47d": EOF`:                    false,
+		"write /stage/a: input/output error":                                false,
+	} {
+		stderr := "ignoring error for /a: " + cause + "\nignoring error for /b: " + cause + "\n"
+		var want [][]cluster.FilePath
+		if isPack {
+			want = [][]cluster.FilePath{{"/c", "/d"}, {"/a"}, {"/b"}}
+		}
+		if damaged, retry := damagedAmong([]cluster.FilePath{"/a", "/b", "/c", "/d"}, stderr); len(damaged) > 0 || !slices.EqualFunc(retry, want, slices.Equal) {
+			t.Errorf("%s: damaged are %q, and it retries %q", cause, damaged, retry)
+		}
+		if damaged, retry := damagedAmong([]cluster.FilePath{"/a"}, stderr); (len(damaged) == 1) != isPack || len(retry) > 0 {
+			t.Errorf("%s: alone, damaged are %q, and it retries %q", cause, damaged, retry)
 		}
 	}
 }

@@ -59,15 +59,21 @@ func TestRestoreWithDamagedFile(t *testing.T) {
 	}
 	expect(map[string]string{folder + "/a": "live", folder + "/a: b": "live"})
 
-	// This run is interrupted. The next one needs no flag for the same files.
+	// This run is interrupted. Without the flag, the next one tries the file again.
 	h.SkipDamaged = true
 	errKilled := errors.New("killed")
-	if _, err := j.run(ctx, slices.Insert(slices.Clone(steps), 1, step{stepStop, func(context.Context) error { return errKilled }})); !errors.Is(err, errKilled) {
+	interrupted := slices.Insert(slices.Clone(steps), 1, step{stepStop, func(context.Context) error { return errKilled }})
+	if _, err := j.run(ctx, interrupted); !errors.Is(err, errKilled) {
 		t.Fatal(err)
 	}
 	saved, err := h.Unfinished()
 	must(t, err)
 	j.Progress, h.SkipDamaged = *saved, false
+	j.Done = slices.Clone(saved.Done)
+	if _, err := j.run(ctx, interrupted); !IsDamaged(err) {
+		t.Errorf("the run without the flag ends with %v", err)
+	}
+	j.Progress, h.SkipDamaged = *saved, true
 	kept, err := j.run(ctx, steps)
 	must(t, err)
 	expect(map[string]string{folder + "/a": "saved", folder + "/a: b": "live", kept.Damaged: "/data/a: b\n"})

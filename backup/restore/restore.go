@@ -229,6 +229,13 @@ func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
 	if j.lacksDatabase() {
 		j.Done = slices.DeleteFunc(j.Done, func(name string) bool { return name == stepPrepare })
 	}
+	// The repository may be readable again. If possible, find that out while the application runs.
+	if len(j.Damaged) > 0 && !j.SkipDamaged && !slices.Contains(j.Done, stepFiles) {
+		j.Damaged = nil
+		if !j.HasStopped() {
+			j.Done = slices.DeleteFunc(j.Done, func(name string) bool { return name == stepFetch })
+		}
+	}
 	if err := cmp.Or(os.MkdirAll(string(j.stage()), 0o700), j.save()); err != nil {
 		return kept, err
 	}

@@ -351,23 +351,22 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 	}
 	// restic compares every file with every name. So it gets few names at a time, or none.
 	const maxNames = 500
-	for batch := range slices.Chunk(to.lacks(files), maxNames) {
-		for len(batch) > 0 {
-			tick()
-			var paths []cluster.FilePath
-			for _, f := range batch {
-				paths = append(paths, f.Path)
-			}
-			err := p.unpack(ctx, id, paths, batch, to)
-			if err == nil {
-				break
-			}
-			var lost *restic.DamagedError
-			if !errors.As(err, &lost) {
-				return nil, err
-			}
-			damaged = append(damaged, lost.Paths...)
-			batch = backups.Changes{Write: batch}.Without(lost.Paths).Write
+	var paths []cluster.FilePath
+	byPath := map[cluster.FilePath]cluster.FileVersion{}
+	for _, f := range to.lacks(files) {
+		paths, byPath[f.Path] = append(paths, f.Path), f
+	}
+	for queue := slices.Collect(slices.Chunk(paths, maxNames)); len(queue) > 0; queue = queue[1:] {
+		tick()
+		var batch []cluster.FileVersion
+		for _, name := range queue[0] {
+			batch = append(batch, byPath[name])
+		}
+		var lost *restic.DamagedError
+		if err := p.unpack(ctx, id, queue[0], batch, to); errors.As(err, &lost) {
+			damaged, queue = append(damaged, lost.Paths...), append(queue, lost.Retry...)
+		} else if err != nil {
+			return nil, err
 		}
 	}
 	return damaged, nil
