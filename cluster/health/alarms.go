@@ -246,12 +246,12 @@ func (j *judge) backups() {
 		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Mend the cause, and run 'understudy backup create'.", "%s", report.Problem).
 			addCauses(withoutDetails(report.Problem)...)
 	}
-	if report.FilesFailedVerify {
-		j.add(Backup, "", Warning, backups.DamagedFilesRemedy+".", "the backups of files have failed their last verification").addCauses("verification")
+	if report.FilesFailedVerify { // it can last for days, and must not hide that backups fail or recover
+		j.add(BackupDrill, "", Warning, backups.DamagedFilesRemedy+".", "the backups of files have failed their last verification").addCauses("verification")
 	}
 	if report.DrillProblem != "" {
 		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'. If that fails too, run 'understudy backup verify'.",
-			"%s", report.DrillProblem)
+			"%s", report.DrillProblem).addCauses("drill")
 	}
 }
 

@@ -86,7 +86,7 @@ var alarmCases = []struct {
 	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
 	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},
-	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.FilesFailedVerify = true }},
+	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.FilesFailedVerify = true }},
 	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" }},
 	{"critical restore", func(s *Snapshot, _, _ *Node) { s.View.Info.Restore = &cluster.Restore{Node: "a"} }},
 	{"warning job-failed", func(_ *Snapshot, a, _ *Node) {
