@@ -54,8 +54,8 @@ func (u *appUnits) after(ctx context.Context, units []string) [][]string {
 }
 
 // stopsFirst returns, for each unit, the indexes of the units that must stop before it. It ignores
-// an After= that would close a cycle. Sockets, paths and timers come before all others, because they
-// would start their services again.
+// an After= that would close a cycle. Sockets, paths and timers come before all others, because
+// they would start their services again.
 func stopsFirst(units []string, after [][]string) [][]int {
 	first := make([][]int, len(units))
 	for i, unit := range units {

@@ -187,8 +187,8 @@ func (h *host) member() {
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "exec\n")
 }
 
-// upgradeWithTypo checks that an installation restarts nothing while understudy.yaml is invalid, and
-// says so.
+// upgradeWithTypo checks that an installation restarts nothing while understudy.yaml is invalid,
+// and says so.
 func (h *host) upgradeWithTypo(deb string) {
 	h.t.Helper()
 	before := h.pids(packaging.Daemons())

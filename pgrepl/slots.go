@@ -16,8 +16,8 @@ import (
 // now on. It recreates slots that lost their WAL. It drops understudy's other physical slots, after
 // ending their walsenders. It never touches slots that understudy did not create.
 //
-// An empty token means that this standby will follow the active node, and has nothing to export. Its
-// logical slots go too.
+// An empty token means that this standby will follow the active node, and has nothing to export.
+// Its logical slots go too.
 func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
 	want := make([]string, len(nodes))
 	for i, n := range nodes {

@@ -236,8 +236,8 @@ func contentsOf(at time.Time, before, after Listing, versions Versions) map[clus
 func arrived(f cluster.FileVersion) time.Time { return cmp.Or(f.Changed, f.Written) }
 
 // mayHaveMoved reports whether a directory above a name may have been renamed after a time. That
-// changes the ctimes of the directory and of its parent, but not those of its files. A synced folder
-// itself stays in its place.
+// changes the ctimes of the directory and of its parent, but not those of its files. A synced
+// folder itself stays in its place.
 func mayHaveMoved(at time.Time, name cluster.FilePath, files map[cluster.FilePath]cluster.FileVersion, folders []cluster.FilePath) bool {
 	hasChanged := func(dir string) bool { return files[cluster.FilePath(dir)].Changed.After(at) }
 	for dir := path.Dir(string(name)); len(dir) > 1 && !slices.Contains(folders, cluster.FilePath(dir)); dir = path.Dir(dir) {

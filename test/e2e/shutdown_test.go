@@ -69,8 +69,9 @@ func handlerFreezes(t *testing.T, g *testCluster) {
 	})
 }
 
-// restartWithTypo restarts the active node's daemons with an invalid understudy.yaml. handler-runner
-// does not return, so consul-watcher must fence the node. It recovers once the file is valid.
+// restartWithTypo restarts the active node's daemons with an invalid understudy.yaml.
+// handler-runner does not return, so consul-watcher must fence the node. It recovers once the file
+// is valid.
 func restartWithTypo(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 3)
 	n := g.node(t, before.Active)

@@ -82,8 +82,8 @@ sudo systemctl daemon-reload`)
 	must(h.t, h.Boot(h.t.Context(), before.Active))
 }
 
-// restartWithTypo restarts the active node's daemons with an invalid understudy.yaml. consul-watcher
-// must still fence that node.
+// restartWithTypo restarts the active node's daemons with an invalid understudy.yaml.
+// consul-watcher must still fence that node.
 func (h *testCluster) restartWithTypo() {
 	before := h.healthy()
 	h.script(before.Active, `echo 'servises: {}' | sudo tee --append /etc/understudy/understudy.yaml
