@@ -54,27 +54,40 @@ func (u *appUnits) after(ctx context.Context, units []string) [][]string {
 }
 
 // stopsFirst returns, for each unit, the indexes of the units that must stop before it. It ignores
-// an After= that would close a cycle. Sockets, paths and timers come before all others, because
-// they would start their services again.
+// an After= that would close a cycle.
+//
+// A service is After= its socket, path or timer, but that would start it again. So such a trigger
+// stops just before its service, and after the units that use the service.
 func stopsFirst(units []string, after [][]string) [][]int {
 	first := make([][]int, len(units))
-	for i, unit := range units {
-		for trigger := range units {
-			if isTrigger(units[trigger]) && !isTrigger(unit) {
-				first[i] = append(first[i], trigger)
-			}
-		}
-	}
 	var waitsFor func(a, b int) bool
 	waitsFor = func(a, b int) bool {
 		return a == b || slices.ContainsFunc(first[a], func(c int) bool { return waitsFor(c, b) })
 	}
-	for later := range units {
+	order := func(earlier, later int) {
+		if !waitsFor(earlier, later) && !slices.Contains(first[later], earlier) {
+			first[later] = append(first[later], earlier)
+		}
+	}
+	var triggered []struct{ trigger, service int }
+	for user := range units {
 		for i, unit := range units {
-			if slices.Contains(after[later], cluster.UnitName(unit)) && !waitsFor(later, i) && !waitsFor(i, later) {
-				first[i] = append(first[i], later)
+			switch {
+			case !slices.Contains(after[user], cluster.UnitName(unit)):
+			case isTrigger(unit) && !isTrigger(units[user]):
+				triggered = append(triggered, struct{ trigger, service int }{i, user})
+			default:
+				order(user, i)
 			}
 		}
+	}
+	for _, t := range triggered {
+		for _, user := range first[t.service] {
+			order(user, t.trigger)
+		}
+	}
+	for _, t := range triggered {
+		order(t.trigger, t.service)
 	}
 	return first
 }

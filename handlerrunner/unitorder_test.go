@@ -131,10 +131,11 @@ func TestAFenceWaitsForNoDependency(t *testing.T) {
 }
 
 // systemd gives a service After= on its socket. A client would start it again while that listens.
-func TestASocketStopsBeforeItsService(t *testing.T) {
-	units := []string{"store", "web.service", "web.socket"}
-	got := stopsFirst(units, [][]string{nil, {"web.socket", "store.service"}, {"store.service"}})
-	if want := "[[2 1] [2] []]"; fmt.Sprint(got) != want {
+// With Requires=, the socket takes the service with it, so it must wait for the service's users.
+func TestASocketStopsJustBeforeItsService(t *testing.T) {
+	units := []string{"worker", "store", "store.socket", "unrelated"}
+	got := stopsFirst(units, [][]string{{"store.socket", "store.service"}, {"store.socket"}, nil, nil})
+	if want := "[[] [0 2] [0] []]"; fmt.Sprint(got) != want {
 		t.Errorf("these stop first: %v, want %s", got, want)
 	}
 }
