@@ -304,7 +304,7 @@ func (j *joining) clone(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return j.h.Units().Stop(ctx, j.h.Config.Postgres.Unit) // systemd retries a start that the clone has refused
+	return j.h.Units().Stop(ctx, j.h.Config.Postgres.Unit) // systemd may be retrying a start that failed during the clone
 }
 
 // slotBusy reports whether the clone of a killed attempt still holds this node's replication slot.

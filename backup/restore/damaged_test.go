@@ -73,7 +73,9 @@ func TestRestoreWithDamagedFile(t *testing.T) {
 	if _, err := j.run(ctx, interrupted); !IsDamaged(err) {
 		t.Errorf("the run without the flag ends with %v", err)
 	}
-	j.Progress, h.SkipDamaged = *saved, true
+	// Once the application has stopped, a run without the flag keeps the list and finishes.
+	j.Progress = *saved
+	j.Done = append(j.Done, stepStop)
 	kept, err := j.run(ctx, steps)
 	must(t, err)
 	expect(map[string]string{folder + "/a": "saved", folder + "/a: b": "live", kept.Damaged: "/data/a: b\n"})

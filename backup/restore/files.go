@@ -76,14 +76,14 @@ func (s stage) take(f cluster.FileVersion, from string) error {
 type damagedError []cluster.FilePath
 
 func (d damagedError) Error() string {
-	return fmt.Sprintf("the backup of %s is damaged. To restore everything else, add --skip-damaged", cluster.Plural(len(d), "file"))
+	return fmt.Sprintf("the backup of at least %s is damaged. To restore everything else, add --skip-damaged", cluster.Plural(len(d), "file"))
 }
 
 // IsDamaged reports whether a restore has failed because it lacks SkipDamaged.
 func IsDamaged(err error) bool { return errors.As(err, new(damagedError)) }
 
-// fill fetches what a stage lacks of the files, and makes it durable. It names each damaged file.
-// With SkipDamaged it returns those, and otherwise it fails.
+// fill fetches what a stage lacks of the files, and makes it durable. It names the damaged files
+// that it finds. With SkipDamaged it returns those, and otherwise it fails.
 func (h *Host) fill(ctx context.Context, s stage, from source, files []cluster.FileVersion) (skipped []cluster.FilePath, err error) {
 	files = s.lacks(files)
 	if err := backup.CheckRoom(string(s), files); err != nil {

@@ -229,12 +229,10 @@ func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
 	if j.lacksDatabase() {
 		j.Done = slices.DeleteFunc(j.Done, func(name string) bool { return name == stepPrepare })
 	}
-	// The repository may be readable again. If possible, find that out while the application runs.
-	if len(j.Damaged) > 0 && !j.SkipDamaged && !slices.Contains(j.Done, stepFiles) {
+	// The repository may be readable again. Finding that out can take hours, so not during the outage.
+	if len(j.Damaged) > 0 && !j.SkipDamaged && !j.HasStopped() {
 		j.Damaged = nil
-		if !j.HasStopped() {
-			j.Done = slices.DeleteFunc(j.Done, func(name string) bool { return name == stepFetch })
-		}
+		j.Done = slices.DeleteFunc(j.Done, func(name string) bool { return name == stepFetch })
 	}
 	if err := cmp.Or(os.MkdirAll(string(j.stage()), 0o700), j.save()); err != nil {
 		return kept, err

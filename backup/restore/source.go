@@ -340,10 +340,11 @@ func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage)
 	return nil
 }
 
-// fetchFromBackup stages the files, except the damaged ones.
+// fetchFromBackup stages the files, except the damaged ones. Without SkipDamaged it stops at the
+// first of those, because the search for all can take hours.
 func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.FileVersion, to stage) (damaged []cluster.FilePath, err error) {
-	tick := func() { p.Show.Tick(fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8])) }
-	tick()
+	progress := fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8])
+	p.Show.Tick(progress)
 	all := p.listed[cluster.FilePath(id)]
 	// The whole backup may fail for something that is not needed, such as a device.
 	if len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil && p.unpack(ctx, id, nil, files, to) == nil {
@@ -356,15 +357,19 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 	for _, f := range to.lacks(files) {
 		paths, byPath[f.Path] = append(paths, f.Path), f
 	}
-	for queue := slices.Collect(slices.Chunk(paths, maxNames)); len(queue) > 0; queue = queue[1:] {
-		tick()
+	queue := slices.Collect(slices.Chunk(paths, maxNames))
+	for len(queue) > 0 && (p.SkipDamaged || len(damaged) == 0) {
+		p.Show.Tick(progress)
+		names := queue[0]
+		queue = queue[1:]
 		var batch []cluster.FileVersion
-		for _, name := range queue[0] {
+		for _, name := range names {
 			batch = append(batch, byPath[name])
 		}
 		var lost *restic.DamagedError
-		if err := p.unpack(ctx, id, queue[0], batch, to); errors.As(err, &lost) {
-			damaged, queue = append(damaged, lost.Paths...), append(queue, lost.Retry...)
+		if err := p.unpack(ctx, id, names, batch, to); errors.As(err, &lost) {
+			damaged, queue = append(damaged, lost.Paths...), slices.Concat(lost.Retry, queue)
+			progress = fmt.Sprintf("searching backup %s for damaged files; %d found so far", id[:8], len(damaged))
 		} else if err != nil {
 			return nil, err
 		}
