@@ -89,7 +89,9 @@ func (h *testCluster) restartWithTypo() {
 	h.script(before.Active, `echo 'servises: {}' | sudo tee --append /etc/understudy/understudy.yaml
 sudo systemctl restart understudy-handler-runner understudy-check-runner understudy-consul-watcher || true`)
 	h.waitFailover(before)
-	h.waitForOutput(before.Active, "systemctl --quiet is-active "+h.postgresUnit()+" notes-worker || echo fenced", "fenced")
+	h.waitForOutput(before.Active, "systemctl --quiet is-active notes-worker || echo stopped", "stopped")
+	// systemd starts the killed server again, as a standby.
+	h.waitForOutput(before.Active, "sudo sh -c '/usr/lib/postgresql/*/bin/pg_controldata /var/lib/postgresql/*/main'", "in archive recovery")
 	h.script(before.Active, "sudo sed --in-place /^servises/d /etc/understudy/understudy.yaml")
 }
 
