@@ -106,7 +106,7 @@ var archivedSegment = regexp.MustCompile(`(?m)/([0-9A-F]{24})-[0-9a-f]{40}\.zst$
 
 // Segments lists the archive, sorted by timeline and position.
 func (r *Repository) Segments(ctx context.Context, info Info, size wal.LSN) (all []backups.Segment, err error) {
-	out, err := r.run(ctx, command.Op{Label: "list the archived WAL", Argv: []string{"repo-ls", "--recurse", "--sort=asc", info.archive}})
+	out, err := r.run(ctx, command.Op{Label: "list the archived WAL", Argv: []string{"repo-ls", "--recurse", "--sort=asc", giveUpSoon, info.archive}})
 	for _, m := range archivedSegment.FindAllStringSubmatch(out, -1) {
 		if s, err := backups.ParseSegment(m[1], size); err == nil {
 			all = append(all, s)
