@@ -188,8 +188,7 @@ type ConfirmReply struct {
 	Renewed bool `json:"renewed"`
 }
 
-// LastWriteRequest is the body of POST /api/v1/last-write; the reply is a
-// cluster.LastWrite.
+// LastWriteRequest is the body of POST /api/v1/last-write; the reply is an election.LastWrite.
 type LastWriteRequest struct {
 	After wal.LSN `json:"after"`
 }
@@ -206,47 +205,6 @@ type SetActiveRequest struct {
 // DrillRequest is the body of POST /api/v1/drill.
 type DrillRequest struct {
 	Open bool `json:"open"` // false: drop the objects
-}
-
-// members admits only current members. It checks the caller when the headers arrive, and again
-// with each part of the body.
-func (b Backend) members(next http.HandlerFunc) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if refused, reconnect := b.refusal(r.TLS); refused != nil {
-			if reconnect {
-				w.Header().Set("Connection", "close")
-			}
-			fail(w, refused)
-			return
-		}
-		checked := *r // http.Server still needs the original body
-		checked.Body = &memberBody{ReadCloser: r.Body, backend: &b, conn: r.TLS}
-		next(w, &checked)
-	})
-}
-
-// managers is like members, but refuses runners and witnesses.
-func (b Backend) managers(next http.HandlerFunc) http.Handler {
-	return b.members(func(w http.ResponseWriter, r *http.Request) {
-		if caller := b.Caller(r.TLS); caller.Kind != cluster.Manager {
-			fail(w, Errorf(http.StatusForbidden, CodeForbidden, "%s is a %s; only a manager may do this", caller.Name, caller.Kind))
-			return
-		}
-		next(w, r)
-	})
-}
-
-// managersAndRunners is like members, but refuses witnesses. It guards the application's data. The
-// kind in the certificate decides, because a witness can forge the members' records.
-func (b Backend) managersAndRunners(next http.HandlerFunc) http.Handler {
-	return b.members(func(w http.ResponseWriter, r *http.Request) {
-		if caller := b.Caller(r.TLS); !caller.Kind.RunsApplication() {
-			fail(w, Errorf(http.StatusForbidden, CodeForbidden,
-				"%s is a %s, and may not read the application's data; run the command on a manager", caller.Name, caller.Kind))
-			return
-		}
-		next(w, r)
-	})
 }
 
 // answer decodes a body, calls do and encodes what it returns.

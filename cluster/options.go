@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// Options maps option names to values, as an operator wrote them. All values have passed
-// CheckOptions.
+// Options maps names to values, as an operator wrote them. It holds either understudy's options,
+// which have passed CheckOptions, or PostgreSQL's settings.
 type Options map[string]string
 
 // Option documents one setting.

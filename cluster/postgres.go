@@ -90,3 +90,17 @@ func (db Database) FlushedUpTo(lsn wal.LSN) []string {
 	slices.Sort(names)
 	return slices.Compact(names)
 }
+
+// SettingsReport describes PostgreSQL's settings on one node.
+type SettingsReport struct {
+	Known          bool     `json:"known"`                     // false while the server is down
+	Applied        Options  `json:"applied,omitempty"`         // Info.Postgres, as the server has read it
+	Values         Options  `json:"values,omitempty"`          // in effect, for those and the pending ones
+	PendingRestart []string `json:"pending_restart,omitempty"` // sorted
+	Problem        string   `json:"problem,omitempty"`
+	// AsyncCommits is set if synchronous_commit lets some commits skip the standbys. It is the
+	// statement that ends this.
+	AsyncCommits string `json:"async_commits,omitempty"`
+	// FalseStandby describes a replication client that confirms commits under a standby's name.
+	FalseStandby string `json:"false_standby,omitempty"`
+}

@@ -37,31 +37,3 @@ func (d Disk) IsLow() bool { return d.Free < min(d.Size/10, 20<<30) || d.Free < 
 
 // IsFull reports whether the next write may fail. A small disk is not full for its size alone.
 func (d Disk) IsFull() bool { return d.Free < min(d.Size/10, fullBelow) }
-
-// SettingsReport describes PostgreSQL's settings on one node.
-type SettingsReport struct {
-	Known          bool     `json:"known"`                     // false while the server is down
-	Applied        Options  `json:"applied,omitempty"`         // Info.Postgres, as the server has read it
-	Values         Options  `json:"values,omitempty"`          // in effect, for those and the pending ones
-	PendingRestart []string `json:"pending_restart,omitempty"` // sorted
-	Problem        string   `json:"problem,omitempty"`
-	// AsyncCommits is set if synchronous_commit lets some commits skip the standbys. It is the
-	// statement that ends this.
-	AsyncCommits string `json:"async_commits,omitempty"`
-	// FalseStandby describes a replication client that confirms commits under a standby's name.
-	FalseStandby string `json:"false_standby,omitempty"`
-}
-
-// User is a person who may use the dashboard and remote commands.
-type User struct {
-	Operator bool   `json:"operator"` // may change the cluster; otherwise a viewer
-	Hash     string `json:"hash"`     // of the password
-}
-
-// Role returns "operator" or "viewer".
-func (u User) Role() string {
-	if u.Operator {
-		return "operator"
-	}
-	return "viewer"
-}

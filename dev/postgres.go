@@ -35,7 +35,7 @@ func postgresUser() string {
 	return strconv.Itoa(os.Geteuid())
 }
 
-// postgresCredential returns the credential of postgresUser, or nil if that is the current user.
+// postgresCredential returns the credential of postgresUser, or nil unless this process is root.
 func postgresCredential() (*syscall.Credential, error) {
 	if os.Geteuid() != 0 {
 		return nil, nil

@@ -33,7 +33,7 @@ const (
 	// lacks WAL waits 30 s before it is cloned.
 	healsWithin = claimTimeout + 90*time.Second
 	maxHistory  = 4000 // lines
-	// maxSkew is the offset between well synchronized clocks. It is well below cluster.ClockSkew.
+	// maxSkew is the offset between well synchronized clocks. It is well below election.ClockSkew.
 	maxSkew = 4 * time.Second
 )
 

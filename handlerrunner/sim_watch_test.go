@@ -98,7 +98,7 @@ func (s *simulation) canLeadRaft(name string) bool {
 }
 
 // watch is a host's consul-watcher. It probes the other hosts over the simulated links, and decides
-// with cluster.Connectivity like the real one.
+// with connectivity.Judgement like the real one.
 type watch struct {
 	judged   connectivity.Judgement
 	report   cluster.VerdictReport

@@ -2,6 +2,6 @@
 // Raft leader off the active node, and rejoins managers that Consul's gossip has lost.
 //
 // It asks the local Consul agent for its leader, and probes every other manager directly.
-// cluster.Connectivity turns the results into a verdict, which the node's other daemons read from a
-// file.
+// connectivity.Judgement turns the results into a verdict, which the node's other daemons read from
+// a file.
 package watcher
