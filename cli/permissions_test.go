@@ -48,7 +48,7 @@ func TestOnlyManagersMayStartLeaderUnits(t *testing.T) {
 		dropIn bool
 		want   string
 	}{
-		{cluster.Manager, true, `["start","stop","kill"]`},
+		{cluster.Manager, true, `["start","stop","kill","reset-failed"]`},
 		{cluster.Manager, false, `["stop","kill"]`},
 		{cluster.Runner, false, `["stop","kill"]`},
 	} {

@@ -155,6 +155,8 @@ func (u *fakeUnits) Running(_ context.Context, unit string) (cluster.Tri, error)
 	return cluster.TriOf(u.run(unit)), nil
 }
 
+func (*fakeUnits) ResetFailed(context.Context, string) error { return nil }
+
 func (*fakeUnits) HasJob(context.Context, string) (bool, error) { return false, nil }
 
 func (*fakeUnits) Dependencies(context.Context, string) (after, parts []string, err error) {

@@ -136,6 +136,8 @@ type Units interface {
 	Stop(ctx context.Context, unit string) error // returns when the unit has stopped
 	Kill(ctx context.Context, unit string) error // sends SIGKILL to all its processes
 	Running(ctx context.Context, unit string) (cluster.Tri, error)
+	// ResetFailed makes the unit manager forget the unit's failure, and the starts that it limits.
+	ResetFailed(ctx context.Context, unit string) error
 	// HasJob reports whether the unit is starting or stopping, or waits to.
 	HasJob(ctx context.Context, unit string) (bool, error)
 	// Dependencies returns the units that this one is After=, and those that are PartOf= it.

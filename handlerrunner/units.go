@@ -15,6 +15,9 @@ const (
 	startWait = 300 * time.Millisecond
 	// steadyAfter is how long a unit that has failed must run before it counts as healthy.
 	steadyAfter = 5 * time.Second
+	// resetEvery is how often the driver may reset a unit's start limit. It is systemd's default
+	// for StartLimitIntervalSec=, so the limit still slows a crash loop.
+	resetEvery = 10 * time.Second
 )
 
 // appUnits starts and stops the application's units, and remembers how they are doing.
@@ -27,11 +30,13 @@ type appUnits struct {
 	failedAt map[string]time.Time   // when a unit that should run was last found stopped
 	stopped  map[string]bool        // this process has stopped it, and has not wanted it to run since
 	stopping map[string]bool        // its last stop has timed out, and continues
+	refused  map[string]bool        // its last start has failed
+	resetAt  map[string]time.Time   // when its start limit was last reset
 }
 
 func newAppUnits(o *Options, view *viewCache) *appUnits {
 	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{},
-		stopped: map[string]bool{}, stopping: map[string]bool{}}
+		stopped: map[string]bool{}, stopping: map[string]bool{}, refused: map[string]bool{}, resetAt: map[string]time.Time{}}
 }
 
 // start starts all units at once. During a restore, it stops them instead. A slow unit continues to
@@ -143,13 +148,34 @@ func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 
 // startUnit returns whether the unit runs afterwards. That is unknown while it is still starting.
 func (u *appUnits) startUnit(ctx context.Context, unit string) (cluster.Tri, error) {
+	u.resetStartLimit(ctx, unit)
 	err := u.Units.Start(ctx, unit)
 	running := cluster.TriOf(err == nil)
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		running, err = cluster.Unknown, nil
 	}
+	u.mu.Lock()
+	u.refused[unit] = err != nil
+	u.mu.Unlock()
 	u.Log.Info("unit", "unit", unit, "run", true, "error", err)
 	return running, err
+}
+
+// resetStartLimit lets a unit start again whose last start has failed. It may have used up its
+// starts while it had no database. The unit's Result= does not always show that.
+func (u *appUnits) resetStartLimit(ctx context.Context, unit string) {
+	u.mu.Lock()
+	due := u.refused[unit] && time.Since(u.resetAt[unit]) >= resetEvery
+	if due {
+		u.resetAt[unit] = time.Now()
+	}
+	u.mu.Unlock()
+	if !due {
+		return
+	}
+	if err := u.Units.ResetFailed(ctx, unit); err != nil {
+		u.Log.Warn("start limit not reset", "unit", unit, "error", err)
+	}
 }
 
 // stopUnit returns whether the unit runs afterwards. A unit that is still stopping does, although

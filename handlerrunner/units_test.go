@@ -126,3 +126,54 @@ func TestTheDriverWaitsForAStoppingUnitOnlyOnce(t *testing.T) {
 		}
 	})
 }
+
+// limitedUnits has a unit that exits at once, and may start five times until it is reset.
+type limitedUnits struct {
+	activatingUnits
+	left, starts int
+	denial       error // of a reset
+}
+
+func (u *limitedUnits) Start(context.Context, string) error {
+	if u.left == 0 {
+		return errors.New("start request repeated too quickly")
+	}
+	u.left--
+	u.starts++
+	return nil
+}
+
+func (u *limitedUnits) ResetFailed(context.Context, string) error {
+	if u.denial == nil {
+		u.left = 5
+	}
+	return u.denial
+}
+
+func TestAUnitStartsAgainAfterItsStartLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		systemd, units := &limitedUnits{}, []string{"web"}
+		u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, &viewCache{})
+		for range 30 * time.Second / tick {
+			_ = u.start(t.Context(), units)
+			time.Sleep(tick)
+			if u.lastProblem(units) == "" && systemd.left < 4 {
+				t.Fatal("a crash loop counts as healthy")
+			}
+		}
+		if systemd.starts != 15 {
+			t.Errorf("%d starts in 30 s, want 5 in every 10 s", systemd.starts)
+		}
+	})
+}
+
+// The polkit rule of the former version denies a reset.
+func TestADeniedResetPreventsNoStart(t *testing.T) {
+	systemd := &limitedUnits{denial: errors.New("permission denied")}
+	u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, nil)
+	_ = u.ensure(t.Context(), "web", true)
+	systemd.left = 5 // the limit's interval has ended
+	if err := u.ensure(t.Context(), "web", true); err != nil || systemd.starts != 1 {
+		t.Errorf("%d starts and %v, want 1", systemd.starts, err)
+	}
+}

@@ -162,6 +162,7 @@ type Units interface {
 	Stop(ctx context.Context, unit string) error
 	TryReload(ctx context.Context, unit string) error
 	TryRestart(ctx context.Context, unit string) error
+	ResetFailed(ctx context.Context, unit string) error
 	Kill(ctx context.Context, unit string, sig syscall.Signal) error
 	State(ctx context.Context, unit string) (services.State, error)
 	Definition(ctx context.Context, unit string) (services.Definition, error)

@@ -49,7 +49,7 @@ func TestPolkitRule(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, want := range []string{
-		`(?s)"notes-web.service": \[\s*"start",\s*"stop",\s*"kill"\s*\]`, `(?s)"understudy-consul-watcher.service": \[\s*"stop"\s*\]`, `(?s)"postgresql@15-main.service": \[`,
+		`(?s)"notes-web.service": \[\s*"start",\s*"stop",\s*"kill",\s*"reset-failed"\s*\]`, `(?s)"understudy-consul-watcher.service": \[\s*"stop"\s*\]`, `(?s)"postgresql@15-main.service": \[`,
 		`if \(/transient/.test\(action.lookup\("polkit.message"\)\)\)\s*return polkit.Result.NO;`,
 	} {
 		if !regexp.MustCompile(want).MatchString(rule) {

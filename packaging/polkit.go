@@ -5,8 +5,8 @@ import (
 	"fmt"
 )
 
-// PolkitRule returns a polkit rule that lets the user understudy start, stop and kill the given
-// units. The user may also stop understudy's own units, which a removed node does, and start
+// PolkitRule returns a polkit rule that lets the user understudy start, stop, kill and reset the
+// given units. The user may also stop understudy's own units, which a removed node does, and start
 // Consul, whose certificate may have expired. The rule denies every other use of manage-units. Unit
 // names must include their suffix, such as ".service".
 //
@@ -22,7 +22,7 @@ func PolkitRule(units, stopOnly, configured []string) (string, error) {
 		may[u] = []string{"stop", "kill"}
 	}
 	for _, u := range units {
-		may[u] = []string{"start", "stop", "kill"}
+		may[u] = []string{"start", "stop", "kill", "reset-failed"}
 	}
 	for _, u := range configured {
 		may[u] = append(may[u], "try-restart", "reload-or-try-restart")

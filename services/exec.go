@@ -72,6 +72,9 @@ func (e *Exec) TryRestart(ctx context.Context, unit string) error {
 // TryReload is TryRestart, because no unit of a dev node can be reloaded.
 func (e *Exec) TryReload(ctx context.Context, unit string) error { return e.TryRestart(ctx, unit) }
 
+// ResetFailed does nothing, because a dev node has no start limit.
+func (*Exec) ResetFailed(context.Context, string) error { return nil }
+
 // Kill sends a signal to every process of a unit, if it has any, and does not wait. The init
 // restarts a unit that dies of it.
 func (e *Exec) Kill(ctx context.Context, unit string, sig syscall.Signal) error {

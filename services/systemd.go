@@ -159,6 +159,20 @@ func callError(what, unit string, err error) error {
 	return fmt.Errorf("%s %s: %w: %w", what, unit, ErrUnreachable, err)
 }
 
+// ResetFailed clears a unit's failed state, its count of restarts, and the count of starts that
+// StartLimitBurst= limits.
+func (s *Systemd) ResetFailed(ctx context.Context, unit string) error {
+	unit = cluster.UnitName(unit)
+	conn, err := s.connect()
+	if err != nil {
+		return err
+	}
+	if err := conn.ResetFailedUnitContext(ctx, unit); err != nil {
+		return callError("reset", unit, err)
+	}
+	return nil
+}
+
 // Kill sends a signal to every process of a unit, if it has any, and does not wait. Restart=
 // decides what happens next.
 func (s *Systemd) Kill(ctx context.Context, unit string, sig syscall.Signal) error {

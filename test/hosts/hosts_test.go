@@ -194,6 +194,7 @@ func (h *testCluster) checkLeastPrivilege(host string) {
 	}
 	for what, c := range map[string]struct{ command, says string }{
 		"a unit of understudy.yaml":                  {"sudo runuser -u understudy -- systemctl --no-ask-password start notes-web.service && echo done", "done"},
+		"a reset of its start limit":                 {"sudo runuser -u understudy -- systemctl --no-ask-password reset-failed notes-web.service && echo done", "done"},
 		"another unit":                               {"sudo runuser -u understudy -- systemctl --no-ask-password restart dbus.service 2>&1 || true", "Access denied"},
 		"another verb":                               {"sudo runuser -u understudy -- systemctl --no-ask-password reload notes-web.service 2>&1 || true", "Access denied"},
 		"a transient unit with a permitted name":     {"sudo runuser -u understudy -- systemd-run --no-ask-password --unit notes-web.service true 2>&1 || true", "Access denied"},
