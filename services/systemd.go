@@ -64,8 +64,11 @@ func (s *Systemd) Start(ctx context.Context, unit string) error {
 
 // Stop stops a unit and waits until its main process has exited. It does nothing if the unit does
 // not run. The error wraps ErrUnknownUnit, ErrFailed or ErrUnreachable.
+//
+// Until the unit has stopped, systemd refuses to start it, or a unit that Wants= it. Such a start
+// would otherwise cancel the stop, and the caller would kill the unit.
 func (s *Systemd) Stop(ctx context.Context, unit string) error {
-	if err := s.job(ctx, "stop", unit, (*dbus.Conn).StopUnitContext); err != nil {
+	if err := s.job(ctx, "stop", unit, inMode("replace-irreversibly", (*dbus.Conn).StopUnitContext)); err != nil {
 		return err
 	}
 	// The job also succeeds when systemd gives up on the processes, so check the state.
@@ -92,9 +95,12 @@ func (s *Systemd) TryReload(ctx context.Context, unit string) error {
 }
 
 // unlessBusy makes a job fail if it conflicts with one that is queued, instead of replacing that.
-func unlessBusy(start startJob) startJob {
+func unlessBusy(start startJob) startJob { return inMode("fail", start) }
+
+// inMode gives a job another mode than "replace". systemctl(1) lists them under --job-mode.
+func inMode(mode string, start startJob) startJob {
 	return func(c *dbus.Conn, ctx context.Context, name, _ string, done chan<- string) (int, error) {
-		return start(c, ctx, name, "fail", done)
+		return start(c, ctx, name, mode, done)
 	}
 }
 
