@@ -66,24 +66,35 @@ func preflight(ctx context.Context, h *node.Host) error {
 	return errors.Join(problems...)
 }
 
-// CheckUnits fails if systemd would start one of the application's units at boot. A leader
-// unit would then run on two nodes.
+// CheckUnits fails unless understudy alone controls the application's units. A leader unit could
+// otherwise run on two nodes.
 func CheckUnits(ctx context.Context, h *node.Host) error {
 	var enabled []string
+	var problems []error
 	units := h.Units()
 	for _, unit := range h.Config.Services.Units() {
-		switch d, err := units.Definition(ctx, unit); {
-		case err != nil && !errors.Is(err, services.ErrUnknownUnit): // it may be installed later
+		d, err := units.Definition(ctx, unit)
+		if err != nil && !errors.Is(err, services.ErrUnknownUnit) { // it may be installed later
 			return err
-		case d.Enabled:
+		}
+		problems = append(problems, checkName(unit, d))
+		if d.Enabled {
 			enabled = append(enabled, unit)
 		}
 	}
-	if len(enabled) == 0 {
+	if len(enabled) > 0 {
+		problems = append(problems, fmt.Errorf("systemd would start %s at boot, but only understudy may start the application; run 'sudo systemctl disable %s', which stops nothing",
+			strings.Join(enabled, ", "), strings.Join(enabled, " ")))
+	}
+	return errors.Join(problems...)
+}
+
+// checkName refuses an alias. systemd asks polkit with the real name, which the rule does not have.
+func checkName(unit string, d services.Definition) error {
+	if d.Name == "" || d.Name == cluster.UnitName(unit) {
 		return nil
 	}
-	return fmt.Errorf("systemd would start %s at boot, but only understudy may start the application; run 'sudo systemctl disable %s', which stops nothing",
-		strings.Join(enabled, ", "), strings.Join(enabled, " "))
+	return fmt.Errorf("understudy can neither start nor stop %s, because that is an alias; write %s in understudy.yaml", unit, d.Name)
 }
 
 // preflightDatabase is the part of preflight for a manager. It also reports whether PostgreSQL is

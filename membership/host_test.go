@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/services"
 )
 
 func TestFilesThatAreNotSyncedAreNoObstacle(t *testing.T) {
@@ -14,6 +15,22 @@ func TestFilesThatAreNotSyncedAreNoObstacle(t *testing.T) {
 		must(t, syscall.Mknod(filepath.Join(dir, "app"), mode|0o600, 0))
 		if found, err := ownFiles([]config.Folder{{Path: dir}}); err != nil || len(found) != obstacles {
 			t.Errorf("mode %#o: got %q, %v; want %d obstacles", mode, found, err, obstacles)
+		}
+	}
+}
+
+func TestAnAliasIsRefused(t *testing.T) {
+	for _, c := range []struct {
+		listed, name string
+		refused      bool
+	}{
+		{"sshd.service", "ssh.service", true},
+		{"ssh.service", "ssh.service", false},
+		{"ssh", "ssh.service", false},
+		{"ssh.service", "", false}, // dev mode has no aliases
+	} {
+		if err := checkName(c.listed, services.Definition{Name: c.name}); (err != nil) != c.refused {
+			t.Errorf("%+v: got %v", c, err)
 		}
 	}
 }

@@ -37,6 +37,8 @@ func (s State) Owns(pid int) cluster.Tri {
 
 // Definition is what a unit's files say.
 type Definition struct {
+	Name string `json:"name,omitempty"` // the real name, also if the caller gave an alias; may be empty
+
 	Enabled bool     `json:"enabled"` // it starts when the host boots
 	Command []string `json:"command"` // of its main process; empty unless it is a service
 

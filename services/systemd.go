@@ -259,6 +259,7 @@ func (s *Systemd) Definition(ctx context.Context, unit string) (Definition, erro
 // the program's path and its arguments, including argv[0].
 func definitionOf(properties map[string]any) Definition {
 	d := Definition{Enabled: properties["UnitFileState"] == "enabled"}
+	d.Name, _ = properties["Id"].(string)
 	d.After, _ = properties["After"].([]string)
 	d.Parts, _ = properties["ConsistsOf"].([]string)
 	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {

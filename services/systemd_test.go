@@ -88,8 +88,8 @@ func TestStateOf(t *testing.T) {
 
 func TestDefinitionOf(t *testing.T) {
 	after, parts := []string{"store.service"}, []string{"postfix@-.service"}
-	d := definitionOf(map[string]any{"After": after, "ConsistsOf": parts, "PartOf": []string{"mail.target"}})
-	if !slices.Equal(d.After, after) || !slices.Equal(d.Parts, parts) {
+	d := definitionOf(map[string]any{"Id": "a.service", "After": after, "ConsistsOf": parts, "PartOf": []string{"mail.target"}})
+	if d.Name != "a.service" || !slices.Equal(d.After, after) || !slices.Equal(d.Parts, parts) {
 		t.Errorf("got %+v", d)
 	}
 }
