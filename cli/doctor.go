@@ -72,6 +72,7 @@ func examine(c *urfave.Context) []finding {
 	if h.Record.Member && !h.Record.Removed {
 		findings = append(findings, outcome("this host's daemons run", checkDaemons(c.Context, h))...)
 		findings = append(findings, outcome("systemd does not start the application by itself", membership.CheckUnits(c.Context, h))...)
+		findings = append(findings, checkDependencies(c.Context, h)...)
 		findings = append(findings, judgeLandlock(h, command.HasLandlock())...)
 	}
 	m, err := openMember(c)
@@ -134,6 +135,30 @@ func judgeLandlock(h *node.Host, hasLandlock bool) []finding {
 		Result: string(health.Warning),
 		Text:   "this host has no Landlock, so the application's user can get any file of the host into a backup",
 		Remedy: "Boot a kernel that lists landlock in /sys/kernel/security/lsm, such as Debian's. In a container, also allow the system calls landlock_*.",
+	}}
+}
+
+// checkDependencies returns advice for each unit of the application that starts PostgreSQL.
+func checkDependencies(ctx context.Context, h *node.Host) (findings []finding) {
+	if !h.Record.Node.Kind.HasDatabase() {
+		return nil
+	}
+	units := h.Units()
+	for _, unit := range h.Config.Services.Units() {
+		d, _ := units.Definition(ctx, unit) // CheckUnits reports an error
+		findings = append(findings, judgeDependencies(unit, d.Wants, h.Config.Postgres.Unit)...)
+	}
+	return findings
+}
+
+// judgeDependencies also looks for Debian's postgresql.service, which starts every server.
+func judgeDependencies(unit string, wants []string, postgres string) []finding {
+	if !slices.Contains(wants, cluster.UnitName(postgres)) && !slices.Contains(wants, "postgresql.service") {
+		return nil
+	}
+	return []finding{{
+		Result: "advice",
+		Text:   "each start of " + unit + " also starts PostgreSQL, even in a pause. Before you stop PostgreSQL, switch maintenance on and stop that unit.",
 	}}
 }
 

@@ -55,3 +55,11 @@ func TestDoctorNamesRemovedServers(t *testing.T) {
 		t.Errorf("got %+v, want one finding for beta", got)
 	}
 }
+
+func TestDoctorNamesUnitsThatStartPostgres(t *testing.T) {
+	for wanted, findings := range map[string]int{"postgresql.service": 1, "postgresql@15-main.service": 1, "postgresql@15-other.service": 0} {
+		if got := judgeDependencies("web.service", []string{"sysinit.target", wanted}, "postgresql@15-main"); len(got) != findings {
+			t.Errorf("%s: got %+v, want %d findings", wanted, got, findings)
+		}
+	}
+}

@@ -44,6 +44,7 @@ type Definition struct {
 
 	After []string `json:"after,omitempty"` // the units that it starts after, and stops before
 	Parts []string `json:"parts,omitempty"` // the loaded units that are PartOf= it
+	Wants []string `json:"wants,omitempty"` // the units that its start starts too
 }
 
 // The values of State.Sub that we use. systemd has more.

@@ -262,6 +262,10 @@ func definitionOf(properties map[string]any) Definition {
 	d.Name, _ = properties["Id"].(string)
 	d.After, _ = properties["After"].([]string)
 	d.Parts, _ = properties["ConsistsOf"].([]string)
+	for _, dependency := range []string{"Wants", "Requires", "BindsTo"} {
+		units, _ := properties[dependency].([]string)
+		d.Wants = append(d.Wants, units...)
+	}
 	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {
 		path, _ := starts[0][0].(string)
 		if argv, _ := starts[0][1].([]string); len(argv) > 0 {

@@ -92,6 +92,10 @@ func TestDefinitionOf(t *testing.T) {
 	if d.Name != "a.service" || !slices.Equal(d.After, after) || !slices.Equal(d.Parts, parts) {
 		t.Errorf("got %+v", d)
 	}
+	d = definitionOf(map[string]any{"Wants": []string{"a"}, "Requires": []string{"b"}, "BindsTo": []string{"c"}, "After": after})
+	if !slices.Equal(d.Wants, []string{"a", "b", "c"}) {
+		t.Errorf("got %+v", d)
+	}
 }
 
 func TestStopped(t *testing.T) {
