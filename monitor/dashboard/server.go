@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"html/template"
+	"io"
 	"net/http"
 	"slices"
 	"strconv"
@@ -47,7 +48,7 @@ func (b *Board) Handler() http.Handler {
 	mux.Handle("GET /changes/{epoch}", b.people(b.serveChange))
 	mux.Handle("GET /api/updates", b.people(b.serveUpdates))
 	mux.Handle("GET /api/members", b.people(b.serveMembers))
-	mux.Handle("POST /api/command", b.people(b.serveCommand))
+	mux.Handle("POST /api/command", afterBody(b.people(b.serveCommand)))
 	protected := http.NewCrossOriginProtection().Handler(mux)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Security-Policy", policy)
@@ -55,6 +56,19 @@ func (b *Board) Handler() http.Handler {
 		w.Header().Set("Referrer-Policy", "same-origin")
 		w.Header().Set("Cache-Control", "no-store")
 		protected.ServeHTTP(w, r)
+	})
+}
+
+// afterBody reads the whole body first. Otherwise a user could withhold it until after a removal.
+func afterBody(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 16<<10))
+		if err != nil {
+			http.Error(w, "the body cannot be read", http.StatusBadRequest)
+			return
+		}
+		r.Body = io.NopCloser(bytes.NewReader(body))
+		next.ServeHTTP(w, r)
 	})
 }
 
@@ -197,7 +211,7 @@ func (b *Board) serveMembers(w http.ResponseWriter, _ *http.Request, _ person, f
 
 func (b *Board) serveCommand(w http.ResponseWriter, r *http.Request, p person, f *frame) {
 	var request remote.Request
-	if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, 16<<10)).Decode(&request); err != nil {
+	if err := json.NewDecoder(r.Body).Decode(&request); err != nil {
 		http.Error(w, "the body cannot be read", http.StatusBadRequest)
 		return
 	}

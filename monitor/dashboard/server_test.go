@@ -2,6 +2,7 @@ package dashboard
 
 import (
 	"context"
+	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
@@ -107,6 +108,23 @@ func TestSessionsEnd(t *testing.T) {
 		if after := f.call("10.0.0.9", "GET /", "", "Cookie", session).Code; before != http.StatusOK || after != http.StatusSeeOther {
 			t.Errorf("%s: %d before and %d after", name, before, after)
 		}
+	}
+}
+
+func TestRemovedUserCannotFinishACommand(t *testing.T) {
+	f := newFixture(State{})
+	body, client := io.Pipe()
+	r := httptest.NewRequest("POST", "/api/command", body)
+	r.SetBasicAuth("anna", "right")
+	go func() {
+		_, _ = io.WriteString(client, `{"args": `) // returns once the server has read it
+		delete(f.users, "anna")
+		_, _ = io.WriteString(client, `["cluster", "pause"]}`)
+		_ = client.Close()
+	}()
+	w := httptest.NewRecorder()
+	if f.Handler().ServeHTTP(w, r); w.Code != http.StatusUnauthorized || len(f.ran) > 0 {
+		t.Errorf("got %d, and these commands ran: %q", w.Code, f.ran)
 	}
 }
 
