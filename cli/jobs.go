@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/rand"
@@ -162,6 +161,8 @@ func showJobLogs(c *urfave.Context, m *member, args []string) error {
 
 // printJobLog writes a job's output to w, and remarks to standard error.
 func (m *member) printJobLog(c *urfave.Context, id int64, w io.Writer, follow bool) (jobs.Job, error) {
+	output := printableWriter(w) // a job must not steer root's terminal
+	defer output.Close()
 	for at := (jobs.Cursor{ID: id}); ; {
 		log, err := askQueue(c.Context, m, m.peers.JobLog, at)
 		if err != nil || len(log.Chunks) == 0 && (!follow || log.Job.State.HasEnded()) {
@@ -177,7 +178,7 @@ func (m *member) printJobLog(c *urfave.Context, id int64, w io.Writer, follow bo
 			if chunk.Offset > at.Offset {
 				fmt.Fprintf(c.App.ErrWriter, "-- %s of output were not kept\n", cluster.FormatBytes(chunk.Offset-at.Offset))
 			}
-			if _, err := w.Write(withoutEscapes(chunk.Data)); err != nil {
+			if _, err := output.Write(chunk.Data); err != nil {
 				return log.Job, err
 			}
 			at.Token, at.Offset = chunk.Token, chunk.End()
@@ -188,11 +189,6 @@ func (m *member) printJobLog(c *urfave.Context, id int64, w io.Writer, follow bo
 			}
 		}
 	}
-}
-
-// withoutEscapes keeps a job from sending commands to root's terminal.
-func withoutEscapes(output []byte) []byte {
-	return bytes.ReplaceAll(output, []byte{0x1b}, []byte("^["))
 }
 
 // describeJob says in one line how far a job has come.

@@ -51,6 +51,19 @@ func TestFileNotesHaveNoTerminalEscapes(t *testing.T) {
 	}
 }
 
+func TestJobOutputHasNoControlCharacters(t *testing.T) {
+	var out strings.Builder
+	w := printableWriter(&out)
+	for _, chunk := range []string{"a\x1bb\rc\bd\u009be\x9b\t\n", "caf\xc3", "\xa9\xc2", "\x9b", "\xc3"} {
+		if _, err := w.Write([]byte(chunk)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err, want := w.Close(), "a b c d e\ufffd\t\ncafé \ufffd"; err != nil || out.String() != want {
+		t.Errorf("got %q and %v, want %q", &out, err, want)
+	}
+}
+
 // In a pause, the active node keeps serving when a failed check has cost it the lock.
 func TestAPausedNodeWithoutTheLockIsActive(t *testing.T) {
 	a := cluster.Node{Name: "a", Kind: cluster.Manager}

@@ -12,6 +12,8 @@ import (
 	"unicode"
 
 	urfave "github.com/urfave/cli/v2"
+	"golang.org/x/text/runes"
+	"golang.org/x/text/transform"
 	"golang.org/x/term"
 
 	"github.com/understudy-ha/understudy/membership"
@@ -35,12 +37,20 @@ func show(c *urfave.Context, v any, text func(io.Writer)) error {
 // PrintableText replaces control characters, except newlines and tabs. Errors and output can hold
 // text from other nodes or from the application, which must not steer the operator's terminal.
 func PrintableText(text string) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsControl(r) && r != '\n' && r != '\t' {
-			return ' '
-		}
-		return r
-	}, text)
+	return strings.Map(blankControl, text)
+}
+
+// printableWriter is PrintableText for a stream. A character may span two writes, so Close writes
+// an incomplete one that is left.
+func printableWriter(w io.Writer) io.WriteCloser {
+	return transform.NewWriter(w, runes.Map(blankControl))
+}
+
+func blankControl(r rune) rune {
+	if unicode.IsControl(r) && r != '\n' && r != '\t' {
+		return ' '
+	}
+	return r
 }
 
 // table prints rows under a heading, aligned. Cells may come from other nodes, so it cleans them.
