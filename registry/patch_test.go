@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/netip"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -46,6 +47,24 @@ func TestConsulIsPatched(t *testing.T) {
 			t.Errorf("a registration without a token: got %v, want it refused", err)
 		}
 	})
+
+	// The servers apply an entry of Raft's log again when they restart, so a harmful one lasts.
+	refuse := func(name, want, token string, ops ...object) {
+		t.Run(name, func(t *testing.T) {
+			if answer := s.transact(t, token, ops...); !strings.Contains(answer, want) {
+				t.Errorf("got %q, want %q", answer, want)
+			}
+		})
+	}
+	onKey := func(verb string) object { return object{"KV": object{"Verb": verb, "DirEnt": object{"Key": "u"}}} }
+	refuse("get, without a token", "Permission denied", "", onKey("get"))
+	refuse("get-tree", "unknown KV operation", s.Token, onKey("get-tree"))
+	refuse("get-or-empty", "unknown KV operation", s.Token, onKey("get-or-empty"))
+	for _, kind := range []string{"Node", "Service", "Check"} {
+		refuse("get of a "+kind, "unknown operation type", "", object{kind: object{"Verb": "get"}})
+	}
+	refuse("no operations", "1 to 128 operations", "")
+	refuse("too many operations", "1 to 128 operations", s.Token, slices.Repeat([]object{onKey("delete")}, 129)...)
 
 	// Each operation gets a new lease, so that one failure does not hide the next.
 	attack := func(name, token string, op func(session string) object) {
@@ -139,11 +158,11 @@ func (s *tlsServer) dial(t *testing.T, protocol byte, own ...tls.Certificate) *t
 }
 
 // transact sends a transaction with PostgreSQL's certificate, and returns the raw answer.
-func (s *tlsServer) transact(t *testing.T, token string, op object) string {
+func (s *tlsServer) transact(t *testing.T, token string, ops ...object) string {
 	t.Helper()
 	conn := s.dial(t, consulTLS, s.postgres)
 	request := pack([]byte{consulRPC}, object{"ServiceMethod": "Txn.Apply"})
-	request = pack(request, object{"Datacenter": registry.Datacenter, "Token": token, "Ops": []object{op}})
+	request = pack(request, object{"Datacenter": registry.Datacenter, "Token": token, "Ops": ops})
 	_, err := conn.Write(request)
 	check(t, err)
 	answer := make([]byte, 4096)
@@ -154,13 +173,13 @@ func (s *tlsServer) transact(t *testing.T, token string, op object) string {
 
 type object map[string]any
 
-// pack appends a value in MessagePack. Objects and lists may have up to 15 entries.
+// pack appends a value in MessagePack. Objects may have up to 15 entries.
 func pack(out []byte, value any) []byte {
 	switch v := value.(type) {
 	case string:
 		out = append(binary.BigEndian.AppendUint16(append(out, 0xda), uint16(len(v))), v...)
 	case []object:
-		out = append(out, 0x90|byte(len(v)))
+		out = binary.BigEndian.AppendUint16(append(out, 0xdc), uint16(len(v)))
 		for _, entry := range v {
 			out = pack(out, entry)
 		}
