@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -140,6 +141,9 @@ func (r *runner) status(ctx context.Context) backups.Node {
 	files, err := r.host.Files()
 	n := backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx) + ", session " + pgbackrest.SessionVersion,
 		Foreign: wal.Timeline(r.foreign.Load()), IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
+	if conf := r.host.Config.Backup; conf != nil {
+		n.Repository = strings.TrimRight(conf.Repository, "/")
+	}
 	roots, err := r.observeRoots(ctx, files)
 	n.Roots, n.IsCurrent = roots.Checksum(), n.IsCurrent && err == nil && roots.AreSynced()
 	return n

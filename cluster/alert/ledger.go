@@ -322,7 +322,7 @@ func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 		a.Causes = slices.Compact(slices.Sorted(slices.Values(slices.Concat(a.Causes, before.Causes))))
 	}
 	if !due || raised && !a.IsWorseThan(before) {
-		// Another node sends a change of cut-off that is not due here. This one may have to send the next.
+		// Another node sends a change of cut-off that is not due here. This one may send the next.
 		if raised && (due || a.Kind == health.CutOff) && (a.Severity != before.Severity || !slices.Equal(a.Causes, before.Causes)) {
 			l.Raised[a.Key()] = a
 		}

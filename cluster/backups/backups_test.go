@@ -219,6 +219,23 @@ func TestReport(t *testing.T) {
 	}
 }
 
+func TestManagersWithDifferentRepositories(t *testing.T) {
+	for name, c := range map[string]struct {
+		beta Node
+		want string
+	}{
+		"the same":         {Node{Seen: noon, Repository: "/mnt/new"}, ""},
+		"another":          {Node{Seen: noon, Repository: "/mnt/old"}, "the managers name different repositories: /mnt/new on alpha, /mnt/old on beta"},
+		"a silent node":    {Node{Seen: minute(-1), Repository: "/mnt/old"}, ""},
+		"an older release": {Node{Seen: noon}, ""},
+	} {
+		s := State{Since: noon, Nodes: map[string]Node{"alpha": {Seen: noon, Repository: "/mnt/new"}, "beta": c.beta}}
+		if got := s.Report(true, noon).Problem; got != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}
+
 func TestArchivedUntil(t *testing.T) {
 	former, restored := Branch{Timeline: 2}, Branch{1000, wal.History{{Timeline: 2, LSN: 200}}}
 	for name, c := range map[string]struct {

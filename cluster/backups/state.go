@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -99,7 +100,8 @@ type Node struct {
 	IsCurrent bool      `json:"is_current"`        // it streams, and keeps up with all roots
 	Roots     string    `json:"roots,omitempty"`   // see Roots.Checksum; empty from an older release
 
-	Foreign wal.Timeline `json:"foreign,omitempty"` // a timeline that somebody else has archived
+	Repository string       `json:"repository,omitempty"` // empty without one, and from an older release
+	Foreign    wal.Timeline `json:"foreign,omitempty"`    // a timeline that somebody else has archived
 
 	// Version is that of pgBackRest and of its session. A standby needs the same as the active node.
 	Version string `json:"version"`
@@ -284,7 +286,7 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 		return r
 	}
 	r.FilesFailedVerify = s.FilesFailedVerify
-	var problems []string
+	problems := s.differentRepositories(now)
 	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
 		if n := s.Nodes[name]; n.IsAlive(now) && n.Foreign > 0 {
 			problems = append(problems, DescribeForeign(n.Foreign))
@@ -310,6 +312,22 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 		r.Problem = problems[0]
 	}
 	return r
+}
+
+// differentRepositories returns a problem if the managers do not all write to one repository. Their
+// backups would succeed, but no repository would have them all.
+func (s State) differentRepositories(now time.Time) (problems []string) {
+	var named []string
+	distinct := map[string]bool{}
+	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
+		if n := s.Nodes[name]; n.IsAlive(now) && n.Repository != "" {
+			named, distinct[n.Repository] = append(named, n.Repository+" on "+name), true
+		}
+	}
+	if len(distinct) < 2 {
+		return nil
+	}
+	return []string{"the managers name different repositories: " + strings.Join(named, ", ")}
 }
 
 // problem says that the last run of a task has failed or is too old, or returns "". A task may be
