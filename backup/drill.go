@@ -91,7 +91,7 @@ func filesDrilled(files, compared int) string {
 }
 
 // drillFiles reads a whole backup. It counts the files that equal this node's copy, and fails if a
-// file differs that has not changed since.
+// file cannot be read, or differs although it has not changed since.
 func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup, progress func(string)) (string, error) {
 	host, err := withCurrentRoots(r.host)
 	if err != nil {
@@ -106,6 +106,11 @@ func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup, progr
 		return "", err
 	}
 	defer root.Close()
+	progress("listing the backup of the files")
+	listed, err := r.Files.CountFiles(ctx, b.ID)
+	if err != nil {
+		return "", fmt.Errorf("%w; run 'understudy backup verify'", err)
+	}
 	stream, dump := io.Pipe()
 	defer stream.Close()
 	go func() { dump.CloseWithError(r.Files.Dump(ctx, b.ID, dump)) }()
@@ -116,6 +121,9 @@ func (r *Repository) drillFiles(ctx context.Context, b backups.FileBackup, progr
 		h, err := archive.Next()
 		if errors.Is(err, io.EOF) {
 			_, err = io.Copy(io.Discard, stream) // for restic's exit code
+			if err == nil && files != listed {
+				return "", fmt.Errorf("restic lists %s, but has read %d; run 'understudy backup verify'", cluster.Plural(listed, "file"), files)
+			}
 			return filesDrilled(files, compared), err
 		} else if err != nil {
 			return "", err

@@ -3,7 +3,9 @@ package backup
 import (
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -29,5 +31,43 @@ func TestADrillCountsEqualFilesWhateverTheirTimes(t *testing.T) {
 	got, err := r.drillFiles(t.Context(), r.mustList(t).Files[0], func(string) {})
 	if must(t, err); !strings.Contains(got, "read 2 files, and 1 of them equal") {
 		t.Errorf("got %q", got)
+	}
+}
+
+func TestADrillFailsIfADirectoryListingIsDamaged(t *testing.T) {
+	t.Parallel()
+	r := newRepository(t, pgtest.Dir(t), "127.71.2.61")
+	dir := filepath.Join(r.host.Layout.Root, "uploads")
+	must(t, os.MkdirAll(filepath.Dir(r.host.Layout.Config), 0o755))
+	must(t, os.WriteFile(r.host.Layout.Config, []byte("files: [{path: /uploads}]\n"), 0o644))
+	must(t, os.MkdirAll(dir+"/d", 0o755))
+	must(t, os.WriteFile(dir+"/d/empty", nil, 0o644)) // so the only pack holds the listings
+	must(t, os.Link(dir+"/d/empty", dir+"/d/not\nUTF-8\xff"))
+	must(t, os.Symlink("empty", dir+"/d/link"))
+	must(t, syscall.Mkfifo(dir+"/d/pipe", 0o644))
+	b := backups.FileBackup{At: time.Now(), Node: "a", Cluster: r.host.Record.Info.ID}
+	must(t, r.Files.Backup(t.Context(), b, r.host.Layout.Root, []string{"uploads"}, func(string) {}))
+	b = r.mustList(t).Files[0]
+	got, err := r.drillFiles(t.Context(), b, func(string) {})
+	if must(t, err); !strings.Contains(got, "read 2 files") {
+		t.Errorf("got %q", got)
+	}
+
+	packs, err := filepath.Glob(r.Files.Location + "/data/*/*")
+	if must(t, err); len(packs) != 1 {
+		t.Fatalf("the packs are %q, want one", packs)
+	}
+	pack, err := os.ReadFile(packs[0])
+	must(t, err)
+	pack[20]++ // in the first listing, which is that of d
+	must(t, os.Chmod(packs[0], 0o600))
+	must(t, os.WriteFile(packs[0], pack, 0o600))
+	cause := regexp.MustCompile(`exit status \d: (decrypting blob .* failed|panic: )`) // restic 0.18.0 crashes
+	for _, cache := range []string{"full", "empty"} {
+		got, err := r.drillFiles(t.Context(), b, func(string) {})
+		if err == nil || !cause.MatchString(errorText(err)) {
+			t.Errorf("the cache is %s: got %q and %v, want restic's error", cache, got, err)
+		}
+		must(t, os.RemoveAll(r.Files.CacheDir))
 	}
 }

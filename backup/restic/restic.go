@@ -53,7 +53,7 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 		return "", fmt.Errorf("%s: pass the key: %w", op.Label, err)
 	}
 	defer key.Close()
-	op.In = key
+	op.In, op.Noise = key, stackFrame
 	if r.CAFile != "" {
 		op.Argv = slices.Concat([]string{"--cacert=" + r.CAFile}, op.Argv)
 	}
@@ -100,6 +100,9 @@ func keyFile(key string) (*os.File, error) {
 	}
 	return file, nil
 }
+
+// stackFrame matches the functions and source lines that restic prints after some errors.
+var stackFrame = regexp.MustCompile(`^(main\.|runtime[./]|github\.com/|golang\.org/)`)
 
 var missingConfig = regexp.MustCompile(`unable to open config file: .*(no such file|key does not exist)`)
 
@@ -384,9 +387,23 @@ func (r *Repository) Restore(ctx context.Context, id, dir string, paths []cluste
 
 var patternCharacter = regexp.MustCompile(`[*?\[\\]`)
 
-// Dump writes a whole backup as a tar archive.
+// CountFiles returns the number of regular files in a backup. It ignores the cache, so it fails if
+// the repository has lost a directory listing.
+func (r *Repository) CountFiles(ctx context.Context, id string) (files int, err error) {
+	_, err = r.run(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", "--no-lock", "--no-cache", id}, Background: true,
+		Out: command.Lines(func(line string) {
+			var n struct{ Type string }
+			if json.Unmarshal([]byte(line), &n) == nil && n.Type == "file" {
+				files++
+			}
+		})})
+	return files, err
+}
+
+// Dump writes a whole backup as a tar archive. If restic cannot read a directory listing, it may
+// end the archive early and report no error. So compare the result with CountFiles.
 func (r *Repository) Dump(ctx context.Context, id string, to io.Writer) error {
-	_, err := r.run(ctx, command.Op{Label: "read backup " + id[:8], Argv: []string{"dump", "--no-lock", "--archive=tar", id, "/"}, Out: to, Background: true})
+	_, err := r.run(ctx, command.Op{Label: "read backup " + id[:8], Argv: []string{"dump", "--no-lock", "--no-cache", "--archive=tar", id, "/"}, Out: to, Background: true})
 	return err
 }
 

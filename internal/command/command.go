@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"os/user"
+	"regexp"
 	"runtime"
 	"slices"
 	"strconv"
@@ -199,6 +200,8 @@ type Op struct {
 	Line  func(line string) // called for each line of stderr; may be nil
 	Out   io.Writer         // receives stdout; if nil, Run returns it
 
+	Noise *regexp.Regexp // matches the lines of stderr that an Error leaves out; may be nil
+
 	Background   bool      // it gets the processor only when no other program wants it
 	Capabilities []uintptr // it gets those that this process has, and no others
 
@@ -256,7 +259,7 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 		return "", &Error{Label: op.Label, Err: err}
 	}
 	var out bytes.Buffer
-	tail := &tail{line: op.Line}
+	tail := &tail{line: op.Line, noise: op.Noise}
 	cmd := exec.Command(op.Argv[0], op.Argv[1:]...)
 	cmd.Dir, cmd.Stdin = cmp.Or(op.Dir, "/"), op.In
 	cmd.Env = append([]string{"PATH=/usr/bin:/bin", "LC_ALL=C"}, op.Env...)
@@ -327,6 +330,7 @@ func Lines(do func(line string)) io.Writer { return &tail{line: do} }
 // last few.
 type tail struct {
 	line    func(string)
+	noise   *regexp.Regexp // lines that it does not keep
 	partial []byte
 	last    []string
 }
@@ -350,7 +354,10 @@ func (t *tail) flush() {
 	if text == "" {
 		return
 	}
-	if t.last = append(t.last, text); len(t.last) > keptLines {
+	if t.noise == nil || !t.noise.MatchString(text) {
+		t.last = append(t.last, text)
+	}
+	if len(t.last) > keptLines {
 		t.last = t.last[1:]
 	}
 	if t.line != nil {
