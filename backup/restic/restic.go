@@ -54,6 +54,7 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	}
 	defer key.Close()
 	op.In, op.Noise = key, stackFrame
+	op.Stop = unix.SIGINT // on SIGTERM, restic 0.14 leaves its lock
 	if r.CAFile != "" {
 		op.Argv = slices.Concat([]string{"--cacert=" + r.CAFile}, op.Argv)
 	}

@@ -1,6 +1,8 @@
 package restic
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -47,6 +49,24 @@ func TestABackupLeavesOutOnlyWhatFileSyncReserves(t *testing.T) {
 		if got := saved[cluster.FilePath("/"+folder+"/"+name)]; got != want[name] {
 			t.Errorf("%s: saved is %v", name, got)
 		}
+	}
+}
+
+// Another host would have to wait 30 minutes for that lock to expire.
+func TestAnInterruptedBackupLeavesNoLock(t *testing.T) {
+	root := t.TempDir()
+	must(t, os.WriteFile(root+"/large", nil, 0o644))
+	must(t, os.Truncate(root+"/large", 1<<40))
+	r := &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, r.Init(t.Context()))
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	err := r.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, root, []string{"large"}, func(string) { cancel() })
+	if !errors.Is(err, context.Canceled) {
+		t.Errorf("got %v, want an interruption", err)
+	}
+	if locks, err := os.ReadDir(r.Location + "/locks"); err != nil || len(locks) > 0 {
+		t.Errorf("the locks are %v, %v; want none", locks, err)
 	}
 }
 

@@ -201,6 +201,7 @@ type Op struct {
 	Out   io.Writer         // receives stdout; if nil, Run returns it
 
 	Noise *regexp.Regexp // matches the lines of stderr that an Error leaves out; may be nil
+	Stop  syscall.Signal // asks it to exit; zero means SIGTERM
 
 	Background   bool      // it gets the processor only when no other program wants it
 	Capabilities []uintptr // it gets those that this process has, and no others
@@ -211,7 +212,7 @@ type Op struct {
 	Readable []string
 }
 
-// stopGrace is how long a program has to exit after SIGTERM.
+// stopGrace is how long a program has to exit after Op.Stop.
 const stopGrace = 3 * time.Second
 
 // Error describes a program that failed.
@@ -232,7 +233,7 @@ func (e *Error) Error() string {
 func (e *Error) Unwrap() error { return e.Err }
 
 // Run runs the program and returns its standard output. If the context ends first, the process
-// group gets SIGTERM and later SIGKILL, and the error wraps the context's error. The program also
+// group gets op.Stop and later SIGKILL, and the error wraps the context's error. The program also
 // dies with this process.
 func (r Runner) Run(ctx context.Context, op Op) (string, error) {
 	type result struct {
@@ -291,7 +292,7 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 			return
 		case <-ctx.Done():
 		}
-		syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM)
+		syscall.Kill(-cmd.Process.Pid, cmp.Or(op.Stop, syscall.SIGTERM))
 		select {
 		case <-ended:
 		case <-time.After(stopGrace):
