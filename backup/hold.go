@@ -1,10 +1,12 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"sync"
 	"time"
 
+	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
@@ -46,11 +48,18 @@ func renewHold(ctx context.Context, reg *registry.Client) backups.State {
 	return state
 }
 
-// expireUnlessHeld is the last step of the task Files. If somebody reads, a later run deletes.
+// expireUnlessHeld is the last step of the task Files. If somebody reads, or has locked the
+// repository, a later run deletes.
 func (r *runner) expireUnlessHeld(ctx context.Context, repo *Repository, c Contents, t task) error {
 	var mayDelete bool
 	if _, err := r.reg.Backups.Update(ctx, func(s *backups.State) { mayDelete = s.BeginDeleting(time.Now()) }); err != nil || !mayDelete {
 		return err
 	}
-	return repo.expireFiles(ctx, c, t.progress)
+	failure := repo.expireFiles(ctx, c, t.progress)
+	var mayWait bool
+	_, err := r.reg.Backups.Update(ctx, func(s *backups.State) { mayWait = s.NoteLock(restic.IsLocked(failure), time.Now()) })
+	if mayWait {
+		return err
+	}
+	return cmp.Or(failure, err)
 }

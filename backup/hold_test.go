@@ -1,9 +1,11 @@
 package backup
 
 import (
+	"os/exec"
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster/backups"
 )
 
@@ -37,5 +39,43 @@ func TestOldBackupsStayWhileSomebodyReads(t *testing.T) {
 	})()
 	if waits != 1 {
 		t.Errorf("the reader has waited %d times for the deletion, want once", waits)
+	}
+}
+
+// A host that dies during a backup leaves such a lock too.
+func TestALockPutsOffTheDeletionButNotForEver(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.61"), t.Context()
+	n.repo.saveFiles(t, time.Now().Add(-16*day))
+	n.repo.saveFiles(t, time.Now().Add(-15*day))
+	contents := n.repo.mustList(t)
+	contents.Database.Backups = []backups.BaseBackup{{Ended: time.Now()}}
+
+	// This restic keeps its lock until its input ends.
+	files := n.repo.Files
+	other := exec.Command(restic.Program, "backup", "--stdin", "--no-cache", "--repo="+files.Location)
+	other.Env, other.SysProcAttr = []string{"RESTIC_PASSWORD=" + files.Key}, files.User.Attr()
+	other.SysProcAttr.Pdeathsig = 0 // the end of its input ends it
+	input, err := other.StdinPipe()
+	must(t, err)
+	defer input.Close()
+	must(t, other.Start())
+	_, err = input.Write(make([]byte, 2<<20)) // more than a pipe holds, so restic has its lock
+	must(t, err)
+
+	must(t, n.expireUnlessHeld(ctx, n.repo, contents, n.task))
+	n.update(t, func(s *backups.State) { s.LockedSince = s.LockedSince.Add(-backups.LockedFor) })
+	if err := n.expireUnlessHeld(ctx, n.repo, contents, n.task); !restic.IsLocked(err) {
+		t.Errorf("after a day: got %v, want an error that names the lock", err)
+	}
+
+	must(t, input.Close())
+	must(t, other.Wait())
+	must(t, n.expireUnlessHeld(ctx, n.repo, contents, n.task))
+	if got := len(n.repo.mustList(t).Files); got != 1 {
+		t.Errorf("%d backups are left, want 1", got)
+	}
+	if state, err := n.reg.Backups.Get(ctx); err != nil || !state.LockedSince.IsZero() {
+		t.Errorf("got %v, %v; want the next lock to get a whole day", state.LockedSince, err)
 	}
 }

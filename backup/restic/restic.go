@@ -235,11 +235,15 @@ func deleteProgress(progress func(string)) io.Writer {
 // fileIsGone matches the error for a file that the application has deleted meanwhile.
 var fileIsGone = regexp.MustCompile(`"Err":2\b|no such file or directory`)
 
-// unlocking runs a command that locks the repository. First it removes the locks of dead nodes,
-// if there are any in its way.
+// IsLocked reports whether a command has failed because another restic has locked the repository.
+func IsLocked(err error) bool { return err != nil && strings.Contains(err.Error(), "already locked") }
+
+// unlocking runs a command that locks the repository. First it removes stale locks, if any are
+// in its way. Another host's lock is stale after 30 minutes. Until then that host may be only cut
+// off, and a deletion would remove the data of its running backup.
 func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
 	_, err := r.run(ctx, op)
-	if err != nil && strings.Contains(err.Error(), "already locked") {
+	if IsLocked(err) {
 		if _, err = r.run(ctx, command.Op{Label: "remove stale locks", Argv: []string{"unlock"}}); err == nil {
 			_, err = r.run(ctx, op)
 		}

@@ -57,6 +57,7 @@ type State struct {
 
 	VerifyFailed time.Time `json:"verify_failed,omitzero"` // when it last failed for the database
 	Held         time.Time `json:"held,omitzero"`          // the last heartbeat of whoever reads the backups of files
+	LockedSince  time.Time `json:"locked_since,omitzero"`  // since when a lock puts off the deletion of old backups of files
 
 	// FilesFailedVerify is true from a failed verification of the files until one passes. A new
 	// backup does not end it, because restic reuses damaged data.
@@ -251,6 +252,20 @@ func (s *State) BeginDeleting(now time.Time) bool {
 	}
 	s.Change(Files, func(run *Run) { run.Deleting = true })
 	return true
+}
+
+// LockedFor is how long a lock may put off the deletion of old backups without an alarm.
+const LockedFor = 24 * time.Hour
+
+// NoteLock records whether a deletion has found the repository locked. It reports whether the
+// deletion may wait for a later run.
+func (s *State) NoteLock(isLocked bool, now time.Time) bool {
+	if !isLocked {
+		s.LockedSince = time.Time{}
+	} else if s.LockedSince.IsZero() || isFuture(s.LockedSince, now) {
+		s.LockedSince = now
+	}
+	return isLocked && now.Sub(s.LockedSince) < LockedFor
 }
 
 // IsDeleting reports whether old backups of files may be being deleted now.
