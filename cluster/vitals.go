@@ -30,6 +30,10 @@ type Disk struct {
 	Path string `json:"path"`
 	Free int64  `json:"free"`
 	Size int64  `json:"size"`
+
+	// Both are zero if the file system has no limit, as btrfs, or the node has an older version.
+	FreeInodes uint64 `json:"free_inodes,omitempty"`
+	Inodes     uint64 `json:"inodes,omitempty"`
 }
 
 // IsLow reports whether an operator should make room soon. A tenth of a large disk is plenty.
@@ -37,3 +41,9 @@ func (d Disk) IsLow() bool { return d.Free < min(d.Size/10, 20<<30) || d.Free < 
 
 // IsFull reports whether the next write may fail. A small disk is not full for its size alone.
 func (d Disk) IsFull() bool { return d.Free < min(d.Size/10, fullBelow) }
+
+// IsLowOnInodes is IsLow for inodes. It holds long before file-sync stops at its reserve.
+func (d Disk) IsLowOnInodes() bool { return d.FreeInodes < min(d.Inodes/10, 1_000_000) }
+
+// IsOutOfInodes reports whether the creation of a file may fail soon.
+func (d Disk) IsOutOfInodes() bool { return d.FreeInodes < min(d.Inodes/100, 1000) }

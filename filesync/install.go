@@ -119,6 +119,9 @@ func (j *job) prepareMeta() error {
 }
 
 func (j *job) createTemp() error {
+	if err := j.root.CheckRoom(0); err != nil { // for the inode; fetch checks the bytes
+		return err
+	}
 	j.temp = j.session.tempName(j.New.Name)
 	err := j.root.Create(j.temp, j.meta(), j.fetch)
 	if err != nil {

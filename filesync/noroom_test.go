@@ -1,10 +1,12 @@
 package filesync
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -65,5 +67,57 @@ func TestAFormerActiveNodeNeedsRoomForEveryVersion(t *testing.T) {
 	a.fails("no space left")
 	if a.read("x") == "-" {
 		t.Error("a has removed the file")
+	}
+}
+
+// PostgreSQL and Consul may share the disk, and a promotion creates files.
+func TestInodesStayInReserve(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	const inodes, names = 1000, 30
+	for what, create := range map[string]func(string) error{
+		"empty files": func(name string) error { return os.WriteFile(name, nil, 0o644) },
+		"directories": func(name string) error { return os.Mkdir(name, 0o755) },
+		"links":       func(name string) error { return os.Symlink("target", name) },
+		"versions":    func(name string) error { return os.Remove(filepath.Join(name+".old", "x")) },
+	} {
+		t.Run(what, func(t *testing.T) {
+			st, s := newTestNodes(t, "a", "b")
+			a, b := s[0], s[1]
+			a.opts.Folders[0].AllowMassRemoval = true
+			disk := b.path(".")
+			if what == "versions" {
+				disk = filepath.Join(b.opts.StateDir, "versions", "data")
+			}
+			mount(t, disk, 0, fmt.Sprint("nr_inodes=", inodes))
+			st.activate("a", 1)
+			a.run()
+			b.run()
+			for i := range names {
+				a.write(fmt.Sprint(i, ".old/x"), "1")
+			}
+			a.sendTo(b)
+			free := func() uint64 {
+				var fs syscall.Statfs_t
+				must(t, syscall.Statfs(disk, &fs))
+				return fs.Ffree
+			}
+			for i := 0; free() >= inodes/100; i++ {
+				must(t, os.WriteFile(filepath.Join(disk, fmt.Sprint(i, ".ignored")), nil, 0o644))
+			}
+			before := free()
+			for i := range names {
+				must(t, create(a.path(fmt.Sprint(i))))
+			}
+			b.fails("no space left")
+			if r := b.report(); r.Broken || !strings.Contains(r.Problem, "inodes") {
+				t.Errorf("broken: %v, problem: %s", r.Broken, r.Problem)
+			}
+			b.stop()
+			if free() < before {
+				t.Errorf("%d of %d inodes are left", free(), before)
+			}
+		})
 	}
 }

@@ -216,7 +216,7 @@ func (s *session) openRoot() (*tree.Dir, error) {
 
 func (s *session) checkRoot(root *tree.Dir) error {
 	info, err := root.Stat(".")
-	if err = errors.Join(err, s.checkMarker(root), root.CheckRoom(0)); err != nil {
+	if err = errors.Join(err, s.checkMarker(root), root.CheckWritable()); err != nil {
 		return s.explain(err)
 	}
 	if s.rootID == (tree.ID{}) {

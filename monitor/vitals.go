@@ -100,7 +100,8 @@ func (v *vitals) disks() (disks []cluster.Disk) {
 			continue
 		}
 		seen = append(seen, file.Dev)
-		disks = append(disks, cluster.Disk{Path: string(v.host.Layout.FilePath(path)), Free: int64(fs.Bavail) * fs.Bsize, Size: int64(fs.Blocks) * fs.Bsize})
+		disks = append(disks, cluster.Disk{Path: string(v.host.Layout.FilePath(path)), Free: int64(fs.Bavail) * fs.Bsize, Size: int64(fs.Blocks) * fs.Bsize,
+			FreeInodes: fs.Ffree, Inodes: fs.Files})
 	}
 	return disks
 }

@@ -81,5 +81,8 @@ func checkDisk(dir string, bytes int64) error {
 		return err
 	}
 	defer d.Close()
+	if bytes == 0 { // the restore may be what frees the inodes
+		return d.CheckWritable()
+	}
 	return d.CheckRoom(bytes)
 }

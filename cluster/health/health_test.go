@@ -80,6 +80,14 @@ var alarmCases = []struct {
 	{"warning disk a", func(_ *Snapshot, a, _ *Node) {
 		a.Report.Vitals.Disks = []cluster.Disk{{Free: 50 << 20, Size: 60 << 20}}
 	}},
+	{"warning disk a", func(_ *Snapshot, a, b *Node) {
+		a.Report.Vitals.Disks = []cluster.Disk{{Free: 19 << 30, Size: 20 << 30, FreeInodes: 90_000, Inodes: 1_000_000}}
+		b.Report.Vitals.Disks = []cluster.Disk{{Free: 19 << 30, Size: 20 << 30, FreeInodes: 2_000_000, Inodes: 100_000_000}}
+	}},
+	{"critical disk a, warning disk b", func(_ *Snapshot, a, b *Node) {
+		disks := []cluster.Disk{{Free: 19 << 30, Size: 20 << 30, Inodes: 1_000_000}}
+		a.Report.Vitals.Disks, b.Report.Vitals.Disks = disks, disks
+	}},
 	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.CertExpires = now.Add(29 * day) }},
 	{"critical certificate", func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now }},
 	{"warning clock a", func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute }},

@@ -31,6 +31,7 @@ func (j *judge) clocks() {
 
 func (j *judge) host(n Node) {
 	const makeRoom = "Free some space, or enlarge the disk."
+	const freeInodes = "Delete files that you do not need, such as old ones in /var/lib/understudy/file-sync/versions. Check with 'df -i'."
 	if output, fails := n.failure(cluster.CheckStorage); fails {
 		remedy := "Look for errors of the disk with 'journalctl -k' on that node."
 		switch {
@@ -51,9 +52,15 @@ func (j *judge) host(n Node) {
 		j.add(Disk, n.Name, Critical, makeRoom+" Or hand over to a standby that has room, with 'understudy cluster set-active NAME'.",
 			"the disk of %s is full on the active node %s, so writes can fail: %s free", v.Disks[i].Path, n.Name, cluster.FormatBytes(v.Disks[i].Free))
 	}
+	if i := slices.IndexFunc(v.Disks, cluster.Disk.IsOutOfInodes); i >= 0 && n.Name == j.active {
+		j.add(Disk, n.Name, Critical, freeInodes,
+			"the disk of %s is out of inodes on the active node %s, so writes can fail: %d free", v.Disks[i].Path, n.Name, v.Disks[i].FreeInodes)
+	}
 	for _, d := range v.Disks {
 		if d.IsLow() {
 			j.add(Disk, n.Name, Warning, makeRoom, "%s has only %s free for %s", n.Name, cluster.FormatBytes(d.Free), d.Path)
+		} else if d.IsLowOnInodes() {
+			j.add(Disk, n.Name, Warning, freeInodes, "%s has only %d inodes free for %s", n.Name, d.FreeInodes, d.Path)
 		}
 	}
 	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")

@@ -203,23 +203,40 @@ func (d *Dir) Sync(names map[string]bool) error {
 	return group.Wait()
 }
 
-// maxReserve bounds the hundredth of a disk that stays free for PostgreSQL and Consul.
-const maxReserve = 256 << 20
+// A hundredth of a disk's space and of its inodes stays free for PostgreSQL and Consul, up to these
+// limits.
+const (
+	maxReserve      = 256 << 20
+	maxInodeReserve = 10_000
+)
 
-// CheckRoom returns an error unless the file system is writable and has room for so many bytes.
+// CheckWritable returns an error if the file system is read-only.
+func (d *Dir) CheckWritable() error { return d.checkDisk(func(*unix.Statfs_t) error { return nil }) }
+
+// CheckRoom returns an error unless the file system is writable and has room for a new name with
+// so many bytes.
 func (d *Dir) CheckRoom(bytes int64) error {
+	return d.checkDisk(func(s *unix.Statfs_t) error {
+		free, total := int64(s.Bavail)*s.Bsize, int64(s.Blocks)*s.Bsize
+		switch {
+		case bytes > 0 && total > 0 && free-bytes < min(total/100, maxReserve):
+			return unix.ENOSPC
+		case s.Ffree < min(s.Files/100, maxInodeReserve): // Files is zero without a limit, as on btrfs
+			return fmt.Errorf("too few inodes are free: %w", unix.ENOSPC)
+		}
+		return nil
+	})
+}
+
+func (d *Dir) checkDisk(check func(*unix.Statfs_t) error) error {
 	return d.at("write to", ".", func(dir int, _ string) error {
 		var s unix.Statfs_t
 		if err := unix.Fstatfs(dir, &s); err != nil {
 			return err
 		}
-		free, total := int64(s.Bavail)*s.Bsize, int64(s.Blocks)*s.Bsize
-		switch {
-		case s.Flags&unix.ST_RDONLY != 0:
+		if s.Flags&unix.ST_RDONLY != 0 {
 			return unix.EROFS
-		case bytes > 0 && total > 0 && free-bytes < min(total/100, maxReserve):
-			return unix.ENOSPC
 		}
-		return nil
+		return check(&s)
 	})
 }

@@ -99,7 +99,10 @@ func (s *Store) copy(folder *tree.Dir, name, to string, withData bool) error {
 		return err
 	}
 	defer store.Close()
-	if err := errors.Join(store.CheckRoom(info.Allocated), store.MkdirAll(path.Dir(to), 0o700)); err != nil {
+	if err := store.CheckRoom(info.Allocated); err != nil {
+		return err
+	}
+	if err := store.MkdirAll(path.Dir(to), 0o700); err != nil {
 		return err
 	}
 	temp := path.Join(path.Dir(to), partial+rand.Text())
