@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"os"
 	"path"
 	"path/filepath"
@@ -213,6 +214,12 @@ func (s *Store) Prune(before time.Time, count int) error {
 		return nil
 	})
 	for _, list := range byName {
+		if len(list) <= count {
+			continue
+		}
+		for i := range list {
+			list[i].Info, _ = store.Stat(list[i].ID) // lifetime copes without an mtime
+		}
 		for _, v := range surplus(list, count) {
 			err = errors.Join(err, store.Remove(v.ID))
 		}
@@ -221,18 +228,35 @@ func (s *Store) Prune(before time.Time, count int) error {
 }
 
 // surplus chooses which versions of one name go, given the newest first. The newest and the oldest
-// stay, and of the others those that were current longest. So the half-written states of one slow
-// overwrite cannot push out the good version before them.
+// stay. Next come those that were current more than twice as long as every later one, so that the
+// parts of a slow overwrite cannot push out the content before them. The other places go to those
+// that follow the longest gaps, which spreads them over time.
 func surplus(list []Version, count int) []Version {
 	if len(list) <= max(count, 2) {
 		return nil
 	}
-	middle, lifetime := list[1:len(list)-1], map[string]time.Duration{}
+	middle, rank := list[1:len(list)-1], map[string]time.Duration{}
+	longest := list[0].lifetime(list[1])
 	for i, v := range middle {
-		lifetime[v.ID] = v.Kept.Sub(list[i+2].Kept)
+		lifetime := v.lifetime(list[i+2])
+		rank[v.ID] = v.Kept.Sub(list[i+2].Kept)
+		if lifetime > 2*longest {
+			rank[v.ID] = math.MaxInt64
+		}
+		longest = max(longest, lifetime)
 	}
-	slices.SortStableFunc(middle, func(a, b Version) int { return cmp.Compare(lifetime[b.ID], lifetime[a.ID]) })
+	slices.SortStableFunc(middle, func(a, b Version) int { return cmp.Compare(rank[b.ID], rank[a.ID]) })
 	return middle[max(count-2, 0):]
+}
+
+// lifetime estimates how long a version was current. The gap to the previous version is only an
+// upper limit, because it grows with each prune. The mtime is exact, unless a program has set it.
+func (v Version) lifetime(previous Version) time.Duration {
+	gap, age := v.Kept.Sub(previous.Kept), v.Kept.Sub(v.ModTime)
+	if age < -time.Minute { // more than the clocks of two nodes differ
+		return gap
+	}
+	return min(gap, max(age, 0))
 }
 
 // removeLeftover removes an empty directory or a partial copy, unless Keep may be using it.

@@ -52,3 +52,56 @@ func TestPrune(t *testing.T) {
 		}
 	}
 }
+
+// A file is saved regularly for weeks, and then overwritten in many parts. A prune follows each step.
+func TestRepeatedPrunesKeepTheLastCompleteContent(t *testing.T) {
+	const week, count = 7 * 24 * time.Hour, 10
+	for name, c := range map[string]struct {
+		every, last, part time.Duration // how long the saves, the last save and the parts are current
+		shift, partShift  time.Duration // of their mtimes
+	}{
+		"hourly saves":         {every: time.Hour, last: time.Hour, part: time.Second},
+		"a recent save":        {every: 8 * time.Hour, last: time.Minute, part: 10 * time.Second},
+		"a very slow write":    {every: 4 * time.Hour, last: time.Hour, part: 10 * time.Minute},
+		"old mtimes":           {every: 4 * time.Hour, last: time.Hour, part: time.Minute, shift: -50 * week},
+		"future mtimes":        {every: 4 * time.Hour, last: time.Hour, part: time.Minute, shift: 50 * week},
+		"old mtimes of parts":  {every: 4 * time.Hour, last: time.Hour, part: time.Second, partShift: -50 * week},
+		"a clock that is fast": {every: 4 * time.Hour, last: time.Minute, part: 5 * time.Second, partShift: 10 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			s, now := &Store{Dir: dir, Trusted: dir}, time.Now()
+			replace := func(after, shift time.Duration) string {
+				written := now.Add(shift)
+				now = now.Add(after)
+				file := filepath.Join(dir, id(Replaced, "x", now))
+				if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, nil, 0o600),
+					os.Chtimes(file, written, written), s.Prune(now.Add(-week), count)); err != nil {
+					t.Fatal(err)
+				}
+				return file
+			}
+			for range 2 * week / c.every {
+				replace(c.every, c.shift)
+			}
+			complete := replace(c.last, c.shift)
+			for range 3 * count {
+				replace(c.part, c.partShift)
+			}
+			if _, err := os.Lstat(complete); err != nil {
+				t.Error("the last complete content is gone")
+			}
+			list, err := s.List(func(string) bool { return true })
+			if err != nil || len(list) != count {
+				t.Fatalf("%d versions stay: %v", len(list), err)
+			}
+			previous := now.Add(-week)
+			for _, v := range list {
+				if gap := v.Kept.Sub(previous); gap > 2*24*time.Hour {
+					t.Errorf("no version stays for %s", gap)
+				}
+				previous = v.Kept
+			}
+		})
+	}
+}
