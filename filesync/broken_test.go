@@ -109,3 +109,36 @@ func TestAPeerWithAReadOnlyFolderStillSends(t *testing.T) {
 	_, err := f.request(t.Context(), "a", &protocol.Request{Folder: f.ID, Name: "x", Size: 1})
 	must(t, err)
 }
+
+// fsck drops what it cannot repair. The standby may then have the only copy.
+func TestARepairedDiskDeletesNothing(t *testing.T) {
+	for name, restart := range map[string]bool{"file-sync runs": false, "file-sync is stopped": true} {
+		t.Run(name, func(t *testing.T) {
+			_, a, b := pair(t)
+			a.write("dropped", "1")
+			a.write("removed", "2")
+			a.sendTo(b)
+			marker := a.path(a.engine.folders[0].marker())
+			must(t, os.Rename(marker, marker+".away"))
+			a.fails("marker")
+			if restart {
+				a.stop()
+			}
+			must(t, errors.Join(os.Remove(a.path("dropped")), os.Rename(marker+".away", marker)))
+			if restart {
+				a.run()
+			}
+			inSync(t, 1, a)
+			a.sendTo(b)
+			if b.read("dropped") != "1" {
+				t.Fatal("b has deleted its copy")
+			}
+			has(t, "dropped", "1", a)
+
+			a.stop() // the next scan trusts the folder again
+			must(t, os.Remove(a.path("removed")))
+			a.run()
+			allHave(t, map[string]string{"dropped": "1"}, a, b)
+		})
+	}
+}

@@ -251,16 +251,21 @@ func (f *folder) markerTime() time.Time {
 	return info.ModTime()
 }
 
-// explain adds the remedy to an error of the whole folder.
+// diskFault is an error of the whole folder, such as a missing marker or a read-only disk.
+type diskFault struct{ error }
+
+func (d diskFault) Unwrap() error { return d.error }
+
+// explain makes an error a diskFault, and adds the remedy.
 func (f *folder) explain(err error) error {
 	marker := path.Join(f.Path, f.marker())
 	switch {
 	case tree.IsMissing(err):
-		return fmt.Errorf("its marker %s is missing. Move aside what the application has written there meanwhile, "+
+		err = fmt.Errorf("its marker %s is missing. Move aside what the application has written there meanwhile, "+
 			"mount the right file system, and copy those files to the active node. "+
 			"If the files are lost, fetch them from the other nodes: mkdir -p %s && touch %s", marker, path.Dir(marker), marker)
 	case errors.Is(err, syscall.EROFS):
-		return fmt.Errorf("%w. Mount it writable. If the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
+		err = fmt.Errorf("%w. Mount it writable. If the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
 	}
-	return err
+	return diskFault{err}
 }

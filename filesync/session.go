@@ -88,6 +88,11 @@ func runSession(ctx context.Context, f *folder) (err error) {
 	if s.index != nil {
 		s.index.close()
 	}
+	if s.terms != nil && errors.As(err, new(diskFault)) {
+		if err := s.terms.noteFault(); err != nil { // the next session tries again
+			f.engine.opts.Logger.Warn("cannot record the fault of a disk", "folder", f.Name, "error", err)
+		}
+	}
 	return err
 }
 
@@ -111,7 +116,7 @@ func (s *session) open() (err error) {
 }
 
 // firstScan finds what has changed while nobody watched. A file that is gone counts as deleted
-// only if this node was active all that time, and the folder is no copy.
+// only if this node was active all that time, its disk has not failed, and the folder is no copy.
 func (s *session) firstScan() error {
 	found, err := s.readMarker()
 	if err != nil {
@@ -162,7 +167,7 @@ func (s *session) firstScan() error {
 			return err
 		}
 	}
-	state.Seen, state.Since, state.Back = term.ID, time.Now().UnixNano(), false
+	state.Seen, state.Since, state.Back, state.Faulted = term.ID, time.Now().UnixNano(), false, false
 	state.setMarker(s.markerFile())
 	return s.terms.set(state)
 }

@@ -31,6 +31,8 @@ type termsState struct {
 
 	// Back says that the folder is a former disk, whose first scan is not complete yet.
 	Back bool `json:"back,omitempty"`
+	// Faulted says that the folder's disk has failed or was missing since the last first scan.
+	Faulted bool `json:"faulted,omitempty"`
 }
 
 // hasMarker reports whether a marker is the one that was watched, and not a copy of it.
@@ -40,10 +42,10 @@ func (s termsState) hasMarker(m markerFile) bool {
 
 func (s *termsState) setMarker(m markerFile) { s.Marker, s.Born = m.inode, m.born }
 
-// mayHaveCrashed reports whether changes that the index lacks may be the damage of a crash. Right
-// after a boot, the term may still say that the node serves.
+// mayHaveCrashed reports whether changes that the index lacks may be the damage of a crash, or of
+// fsck. Right after a boot, the term may still say that the node serves.
 func (s termsState) mayHaveCrashed(term cluster.Term, booted time.Time) bool {
-	return !term.Serving || s.Since < booted.UnixNano()
+	return !term.Serving || s.Faulted || s.Since < booted.UnixNano()
 }
 
 // termBefore returns the last term that was seen, unless the folder was watched since the boot.
@@ -89,6 +91,12 @@ func (t *terms) set(state termsState) error {
 	defer t.mu.Unlock()
 	t.state = state
 	return nil
+}
+
+func (t *terms) noteFault() error {
+	state := t.get()
+	state.Faulted = true
+	return t.set(state)
 }
 
 func (t *terms) phase(term cluster.Term) termPhase {
