@@ -35,6 +35,10 @@ type Recovered struct {
 	// to a time replays everything before the next commit, so the drop may be from after that time.
 	HalfDropped []string
 	LastXID     uint32 // of the last commit that the promoted server has replayed; zero: none
+
+	// MissingLocales names the locales of databases that this host lacks. PostgreSQL refuses every
+	// session in such a database.
+	MissingLocales []string
 }
 
 var (
@@ -66,7 +70,7 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 		}
 	}}
 	settings = append(settings, setting{"restore_command", r.Command}, setting{"recovery_target_timeline", strconv.Itoa(int(r.Timeline))})
-	if err = s.run(ctx, op, settings, do); err != nil && ctx.Err() == nil && complaint != "" {
+	if err = s.run(ctx, op, settings, do); err != nil && ctx.Err() == nil && complaint != "" && refusal(err) == nil {
 		err = fmt.Errorf("%s: %s", op.Label, complaint)
 	}
 	return got, err
@@ -95,7 +99,7 @@ func (s *Scratch) recoverTo(ctx context.Context, r Recovery, last wal.LSN, next 
 		case got.OutOfWAL: // stop at that record, because more WAL may have been archived meanwhile
 			var again Recovered
 			again, err = s.promoteAt(ctx, r, setting{"recovery_target_lsn", got.End.String()})
-			got.LastXID, got.HalfDropped = again.LastXID, again.HalfDropped
+			got.LastXID, got.HalfDropped, got.MissingLocales = again.LastXID, again.HalfDropped, again.MissingLocales
 		}
 		return err
 	})
@@ -144,16 +148,40 @@ const afterRecoverySQL = `select coalesce((pg_last_committed_xact()).xid::text::
 // promoteAt recovers to a target, and promotes the server there.
 func (s *Scratch) promoteAt(ctx context.Context, r Recovery, target ...setting) (Recovered, error) {
 	var xid uint32
-	var halfDropped []string
+	var halfDropped, missingLocales []string
 	// Without hot_standby, the server accepts sessions only after its promotion.
 	got, err := s.recover(ctx, r, append([]setting{{"hot_standby", "off"}, {"recovery_target_action", "promote"}}, target...), func() error {
-		if err := s.sessions.row(ctx, afterRecoverySQL, nil, &xid, &halfDropped); !hasNoRole(err) {
-			return err
+		err := s.sessions.row(ctx, afterRecoverySQL, nil, &xid, &halfDropped)
+		if hasNoRole(err) {
+			return nil // no cluster ran at that time
 		}
-		return nil // no cluster ran at that time
+		if err == nil {
+			missingLocales, err = s.missingLocales(ctx)
+		}
+		return err
 	})
-	got.LastXID, got.HalfDropped = xid, halfDropped
+	got.LastXID, got.HalfDropped, got.MissingLocales = xid, halfDropped, missingLocales
 	return got, err
+}
+
+// missingLocales tries the locales of the databases as a setting. A session in each database could
+// run its owner's code.
+func (s *Scratch) missingLocales(ctx context.Context) (missing []string, err error) {
+	var names []string
+	if err := s.sessions.row(ctx, `select array(select distinct unnest(array[datcollate, datctype]::text[])
+		from pg_database where datallowconn order by 1)`, nil, &names); err != nil {
+		return nil, err
+	}
+	const invalidParameterValue = "22023"
+	for _, name := range names {
+		err := s.sessions.sql(ctx, "select set_config('lc_time', $1, true)", name)
+		if refused := refusal(err); refused != nil && refused.Code == invalidParameterValue {
+			missing = append(missing, name)
+		} else if err != nil {
+			return nil, err
+		}
+	}
+	return missing, nil
 }
 
 // trimHistory corrects the history of a new timeline. PostgreSQL names the target timeline as its

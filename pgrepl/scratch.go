@@ -9,12 +9,14 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
 
 	"github.com/gofrs/flock"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -141,10 +143,15 @@ func (s *Scratch) run(ctx context.Context, op command.Op, settings []setting, do
 		cancel()
 		ended <- err
 	}()
-	if wait.Retry(ctx, 50*time.Millisecond, func() error { return s.ping(ctx) }) != nil {
+	err = wait.Until(ctx, 50*time.Millisecond, func() (bool, error) { return s.ping(ctx) })
+	if err == nil {
+		err = do()
+	} else if refusal(err) == nil {
 		return cmp.Or(<-ended, errors.New("the server has ended too early"))
 	}
-	err = do()
+	if refused := refusal(err); refused != nil && refused.Detail+refused.Hint != "" {
+		err = fmt.Errorf("%w: %s", err, strings.TrimSpace(refused.Detail+" "+refused.Hint))
+	}
 	s.sessions.drain()
 	if pid := s.Data.postmaster(); pid != 0 {
 		_ = syscall.Kill(pid, syscall.SIGINT) // a fast shutdown; it may have ended just now
@@ -152,12 +159,26 @@ func (s *Scratch) run(ctx context.Context, op command.Op, settings []setting, do
 	return errors.Join(err, <-ended)
 }
 
-// ping succeeds once the server authenticates sessions. The role need not exist.
-func (s *Scratch) ping(ctx context.Context) error {
-	if err := s.sessions.sql(ctx, "select"); !hasNoRole(err) {
-		return err
+// ping reports whether the server authenticates sessions. The role need not exist. It fails only
+// if waiting does not help.
+func (s *Scratch) ping(ctx context.Context) (isReady bool, err error) {
+	switch err := s.sessions.sql(ctx, "select"); {
+	case err == nil || hasNoRole(err):
+		return true, nil
+	case refusal(err) != nil:
+		return false, err
 	}
-	return nil
+	return false, nil
+}
+
+// refusal returns the server's error in err. It returns nil if there is none, or if its cause can
+// pass: a broken connection, a conflict with recovery, too many connections, a start or a shutdown.
+func refusal(err error) *pgconn.PgError {
+	refused, ok := errors.AsType[*pgconn.PgError](err)
+	if !ok || isFull(err) || slices.ContainsFunc([]string{"08", "40", "57"}, func(class string) bool { return strings.HasPrefix(refused.Code, class) }) {
+		return nil
+	}
+	return refused
 }
 
 // AddToHistory appends a comment to the history of a timeline in a prepared directory, if that

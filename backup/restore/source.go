@@ -159,6 +159,10 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 	if err == nil && len(got.HalfDropped) > 0 {
 		p.Show.Note("warning: DROP DATABASE had begun by that time for " + cluster.OneLine(strings.Join(got.HalfDropped, ", ")) + "; to get it back, choose an earlier time")
 	}
+	if err == nil && len(got.MissingLocales) > 0 {
+		p.Show.Note("warning: this host lacks the locale " + cluster.OneLine(strings.Join(got.MissingLocales, ", ")) +
+			", so PostgreSQL refuses sessions in the databases that use it; run 'sudo dpkg-reconfigure locales', and restart PostgreSQL")
+	}
 	return scratch, got, err
 }
 
