@@ -26,14 +26,18 @@ type Point struct {
 	Foreign       []wal.Timeline     // that somebody else has archived
 	Restored      time.Time          // when a restore last replaced the database of Branch, or zero
 	Former        backups.FileBackup // the last one before Restored, even if abandoned; may have no ID
+	Consistent    backups.FileBackup // the last one up to At that the archive reaches; may have no ID
 
 	repo    *Repository
 	history string // the text of the branch's history file
 }
 
-// Find returns the point at a time. The zero time means the newest backup of files, which is the
-// last time at which the database and the files are known to match. Find passes over the
-// timelines that the cluster of reg has not opened. Without a cluster, reg is nil.
+// defaultSegmentSize is PostgreSQL's.
+const defaultSegmentSize = 16 << 20
+
+// Find returns the point at a time. The zero time means the newest backup of files, even if the
+// archive does not reach it: an older one would drop files and archived commits. Find passes over
+// the timelines that the cluster of reg has not opened. Without a cluster, reg is nil.
 func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Client) (p Point, err error) {
 	if p.Contents, err = r.List(ctx); err != nil {
 		return p, err
@@ -42,7 +46,7 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 	if isLatest {
 		_, at = p.owner()
 	}
-	archive, err := r.Database.Segments(ctx, p.Database, 1) // the size does not matter for timelines
+	archive, err := r.Database.Segments(ctx, p.Database, cmp.Or(p.Database.SegmentSize, defaultSegmentSize))
 	if err != nil {
 		return p, err
 	}
@@ -67,7 +71,9 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 		_, at = p.owner()
 	}
 	p.repo, p.At = r, at.Local()
-	p.Before, p.After = backups.Around(backups.WithoutFuture(p.Files, time.Now()), at)
+	files := backups.MarkUnarchived(backups.WithoutFuture(p.Files, time.Now()), p.Database.Backups, archive)
+	p.Before, p.After = backups.Around(files, at)
+	p.Consistent = backups.LastConsistent(files, p.Database.Backups, p.Branch, at)
 	p.Base, err = backups.BaseFor(p.Database.Backups, p.Branch, p.At)
 	return p, err
 }
@@ -167,7 +173,7 @@ func (p Point) isCutShort(got pgrepl.Recovered) bool {
 func (p Point) wrongClock() error {
 	before := p.Before.At.Local().Format(time.RFC3339)
 	advice := "--at " + before
-	if p.After.ID != "" {
+	if p.After.ID != "" && !p.After.Unarchived {
 		advice += " or --at " + p.After.At.Local().Format(time.RFC3339)
 	}
 	return fmt.Errorf("a clock was wrong: a commit from before the backup of files of %s is dated after the requested time, "+

@@ -253,3 +253,29 @@ func TestRestoreRefusesAGapAtAFork(t *testing.T) {
 		t.Errorf("before the fork: got %q (%v), want the first row", rows, err)
 	}
 }
+
+// Archiving has failed, and the backups of files have continued.
+func TestFindKnowsWhereTheArchiveEnds(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.72"), t.Context()
+	at := n.backUpTable(t)
+	latestAfterBackup := func(at time.Time, position wal.Position) Point {
+		b := backups.FileBackup{At: at, Node: "a", Cluster: "c", Position: position}
+		must(t, n.repo.Files.Backup(ctx, b, n.repo.host.Layout.Root, []string{"etc"}, func(string) {}))
+		p, err := n.repo.Find(ctx, time.Time{}, nil)
+		must(t, err)
+		return p
+	}
+	n.execute(t, "insert into t values ('archived')")
+	archived := n.pg.Monitor.Observe(ctx).Position
+	n.archiveAll(t)
+	if p := latestAfterBackup(at, archived); p.Before.Unarchived || !p.Consistent.At.Equal(at) || p.Database.SegmentSize != 16<<20 {
+		t.Errorf("with all WAL: got %+v, the consistent point %s and segments of %d bytes", p.Before, p.Consistent.At, p.Database.SegmentSize)
+	}
+
+	n.execute(t, "insert into t values ('missing')")
+	later := at.Add(time.Second)
+	if p := latestAfterBackup(later, n.pg.Monitor.Observe(ctx).Position); !p.At.Equal(later) || !p.Before.Unarchived || !p.Consistent.At.Equal(at) {
+		t.Errorf("without the last commit: got %+v and the consistent point %s, want %s", p.Before, p.Consistent.At, at)
+	}
+}

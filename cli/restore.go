@@ -164,7 +164,14 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 		return cluster.Plural(len(slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return f.Mode.IsDir() })), "file")
 	}
 	fmt.Fprintf(w, "This restores the state of %s (%s).\n\n", clock(p.At), p.At.Format("MST"))
-	fmt.Fprintf(w, "Lost:      every commit of the last %s, and until the application has stopped\n", time.Since(p.At).Round(time.Second))
+	switch {
+	case !p.Before.Unarchived || inCluster: // a cluster archives the rest, or refuses
+		fmt.Fprintf(w, "Lost:      every commit of the last %s, and until the application has stopped\n", time.Since(p.At).Round(time.Second))
+	case !p.LastArchived.IsZero() && p.LastArchived.Before(p.Before.At):
+		fmt.Fprintf(w, "Lost:      at least every commit since %s, when WAL was last archived\n", clock(p.LastArchived))
+	default: // the repository may be a copy with new times
+		fmt.Fprintln(w, "Lost:      every commit after the end of the WAL archive")
+	}
 	fmt.Fprintf(w, "Database:  backup %s (%s), and the WAL since %s\n", p.Base.ID, cluster.FormatBytes(p.Base.Size), clock(p.Base.Ended))
 	fmt.Fprintf(w, "Files:     %s to bring back or replace, %s to remove\n", count(p.Changes.Write), count(p.Changes.Remove))
 	if n := len(p.Changes.Stay); n > 0 {
@@ -172,11 +179,13 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	}
 	var nearest []string
 	for _, b := range []backups.FileBackup{p.Before, p.After} {
-		if b.ID != "" && !b.At.Before(p.Database.Backups[0].Ended) {
+		if b.ID != "" && !b.Unarchived && !b.At.Before(p.Database.Backups[0].Ended) {
 			nearest = append(nearest, clock(b.At))
 		}
 	}
 	switch {
+	case p.Before.Unarchived:
+		printUnarchived(w, p, inCluster)
 	case p.Before.At.Equal(p.At) && !p.Before.Unmerged:
 		fmt.Fprintln(w, "           This is a consistent point: the files were backed up at that time.")
 	case inCluster:
@@ -192,6 +201,19 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	}
 	printInDoubt(w, p.InDoubt)
 	fmt.Fprint(w, "Kept:      the present database and the replaced files, until you delete them\n\n")
+}
+
+// printUnarchived explains a point whose backup of files is newer than the end of the WAL archive.
+func printUnarchived(w io.Writer, p restore.Plan, inCluster bool) {
+	fmt.Fprintln(w, "           This is NOT a consistent point: the WAL archive ends before the backup of files.")
+	if inCluster {
+		fmt.Fprintln(w, "           The restore first tries to archive the missing commits, and refuses if it cannot.")
+	} else {
+		fmt.Fprintln(w, "           The commits in between are missing, so rows may refer to files that are gone.")
+	}
+	if p.Consistent.ID != "" {
+		fmt.Fprintf(w, "           Last consistent point, without the later files and commits: --at %s\n", p.Consistent.At.Local().Format(time.RFC3339))
+	}
 }
 
 func printInDoubt(w io.Writer, names []cluster.FilePath) {

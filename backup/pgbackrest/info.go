@@ -24,6 +24,8 @@ type Info struct {
 	Major    int
 	Backups  []backups.BaseBackup // oldest first
 
+	SegmentSize wal.LSN // zero if no backup shows it
+
 	archive string // the directory of the WAL
 }
 
@@ -51,7 +53,7 @@ type backupInfo struct {
 	Annotation struct{ Node string }         `json:"annotation"`
 	Database   struct{ ID int }              `json:"database"`
 	Timestamp  struct{ Start, Stop int64 }   `json:"timestamp"`
-	Archive    struct{ Stop string }         `json:"archive"`
+	Archive    struct{ Start, Stop string }  `json:"archive"`
 	LSN        struct{ Start, Stop wal.LSN } `json:"lsn"`
 	Info       struct {
 		Size       int64                 `json:"size"`
@@ -91,6 +93,7 @@ func (r *Repository) Info(ctx context.Context) (info Info, err error) {
 	info.Major, _ = strconv.Atoi(db.Version)
 	for _, b := range s.Backup {
 		if last, err := backups.ParseSegment(b.Archive.Stop, 1); err == nil && b.Database.ID == db.ID {
+			info.SegmentSize = max(info.SegmentSize, backups.SegmentSize(b.Archive.Start, b.LSN.Start))
 			info.Backups = append(info.Backups, backups.BaseBackup{
 				ID: b.Label, Full: b.Type == "full", Node: b.Annotation.Node, Size: b.Info.Size, Stored: b.Info.Repository.Delta,
 				Began: time.Unix(b.Timestamp.Start, 0), Ended: time.Unix(b.Timestamp.Stop+1, 0), // pgBackRest rounds down

@@ -232,6 +232,10 @@ type Plan struct {
 	backup.Point
 	Changes backups.Changes
 	InDoubt []cluster.FilePath
+
+	// LastArchived is when the archive got its last segment, by the repository's clock. It is set
+	// only if Before is Unarchived, and may be zero then too.
+	LastArchived time.Time
 }
 
 // Plan changes nothing. The zero time means the newest backup of files.
@@ -265,7 +269,13 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	from.warnOfHeld(ctx)
 	from.warnOfRoots(wanted)
 	changes, err := h.changes(wanted, from.ignored(), from.spareUntil())
-	return Plan{from.point, changes, from.listedInDoubt(changes)}, err
+	plan := Plan{Point: from.point, Changes: changes, InDoubt: from.listedInDoubt(changes)}
+	if err != nil || !plan.Before.Unarchived {
+		return plan, err
+	}
+	spans, err := from.repo.Database.Spans(ctx, plan.Database)
+	plan.LastArchived = spans[plan.Branch.Timeline].Last
+	return plan, err
 }
 
 // ToTime restores the state at p.At, or continues to.

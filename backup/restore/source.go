@@ -153,7 +153,9 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 	if err == nil && got.ByLSN {
 		p.Show.Note("warning: a clock was wrong, so the database ends where the backup of files found it; later commits are missing, normally those of one second")
 	}
-	if err == nil && got.OutOfWAL {
+	if err == nil && got.OutOfWAL && p.point.Before.Unarchived {
+		p.Show.Note("warning: the archive ends before the backup of files; later commits are missing, and rows may refer to files that are gone")
+	} else if err == nil && got.OutOfWAL {
 		p.Show.Note("warning: the archive has no later commit; if there were any before the requested time, they are missing")
 	}
 	if err == nil && len(got.HalfDropped) > 0 {

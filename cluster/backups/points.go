@@ -54,6 +54,9 @@ type FileBackup struct {
 
 	// Unmerged is set if the last files of a former active node may not have arrived yet.
 	Unmerged bool `json:"-"`
+
+	// Unarchived is set by MarkUnarchived if the WAL archive ends before Position.
+	Unarchived bool `json:"-"`
 }
 
 // Ignored holds the ignore patterns of each folder that has any. A backup or a snapshot may lack
@@ -90,6 +93,33 @@ func WithoutAbandoned(all []FileBackup, b Branch) []FileBackup {
 		p := f.Position
 		return p.Timeline > 0 && p.Timeline < b.Timeline && !b.History.Contains(b.Timeline, p)
 	})
+}
+
+// MarkUnarchived marks the sorted backups of files whose position the archive does not reach. One
+// without a position is like the one before it. Those from before the first base backup stay
+// unmarked, because they may belong to another database.
+func MarkUnarchived(all []FileBackup, bases []BaseBackup, archive []Segment) []FileBackup {
+	all = slices.Clone(all)
+	isUnarchived := false
+	for i, f := range all {
+		if p := f.Position; p.Timeline > 0 && len(bases) > 0 && !f.At.Before(bases[0].Ended) {
+			isUnarchived = !slices.ContainsFunc(archive, func(s Segment) bool {
+				return s.Timeline >= p.Timeline && !IsRestoreBetween(s.Timeline, p.Timeline) && s.End().LSN >= p.LSN
+			})
+		}
+		all[i].Unarchived = isUnarchived
+	}
+	return all
+}
+
+// LastConsistent returns the last of the sorted and marked backups up to a time that the database
+// can reach on a branch. It has no ID if there is none.
+func LastConsistent(all []FileBackup, bases []BaseBackup, b Branch, at time.Time) FileBackup {
+	last, _ := Around(slices.DeleteFunc(slices.Clone(all), func(f FileBackup) bool { return f.Unarchived }), at)
+	if _, err := BaseFor(bases, b, last.At); err != nil {
+		return FileBackup{}
+	}
+	return last
 }
 
 // Around returns the last of the sorted backups up to a time, and the first one from that time on.

@@ -2,6 +2,7 @@ package backups
 
 import (
 	"fmt"
+	"math/bits"
 	"slices"
 	"strconv"
 	"strings"
@@ -38,6 +39,17 @@ func ParseSegment(name string, size wal.LSN) (Segment, error) {
 		}
 	}
 	return Segment{}, fmt.Errorf("%q is not the name of a WAL segment", name)
+}
+
+// SegmentSize returns the size of segments, given the name of the one that holds an LSN. It returns
+// zero if the name does not tell, as for the first segment of every 4 GB.
+func SegmentSize(name string, lsn wal.LSN) wal.LSN {
+	s, _ := ParseSegment(name, 1)
+	number, offset := uint32(s.Start), uint32(lsn)
+	if number == 0 || offset < number {
+		return 0
+	}
+	return 1 << (bits.Len32(offset/number) - 1) // it is a power of two
 }
 
 // Branch is a timeline with its ancestors.

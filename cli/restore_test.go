@@ -1,0 +1,47 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/backup/restore"
+	"github.com/understudy-ha/understudy/cluster/backups"
+)
+
+func TestPlanSaysThatTheArchiveLacksCommits(t *testing.T) {
+	at := time.Now().Add(-time.Hour).Truncate(time.Second)
+	reached := backups.FileBackup{ID: "1", At: at.Add(-15 * time.Minute)}
+	beyond := backups.FileBackup{ID: "2", At: at, Unarchived: true}
+	archived := at.Add(-10 * time.Minute)
+	alternative := "--at " + reached.At.Format(time.RFC3339)
+	for name, c := range map[string]struct {
+		at                        time.Time
+		before, after, consistent backups.FileBackup
+		want, not                 []string
+	}{
+		"latest": {at, beyond, beyond, reached,
+			[]string{"NOT a consistent point", "every commit since " + clock(archived), alternative}, []string{"is a consistent point", "of the last"}},
+		"later": {at.Add(time.Minute), beyond, backups.FileBackup{}, reached,
+			[]string{"NOT a consistent point", alternative}, []string{"Nearest", "of the last"}},
+		"between": {at.Add(-time.Minute), reached, beyond, reached,
+			[]string{"Nearest consistent point: " + clock(reached.At) + "\n"}, []string{"NOT"}},
+		"no alternative": {at, beyond, beyond, backups.FileBackup{}, []string{"NOT a consistent point"}, []string{"--at"}},
+	} {
+		p := restore.Plan{LastArchived: archived}
+		p.At, p.Before, p.After, p.Consistent = c.at, c.before, c.after, c.consistent
+		p.Database.Backups = []backups.BaseBackup{{}}
+		var out strings.Builder
+		printPlan(&out, p, false)
+		for _, text := range c.want {
+			if !strings.Contains(out.String(), text) {
+				t.Errorf("%s: the plan lacks %q:\n%s", name, text, &out)
+			}
+		}
+		for _, text := range c.not {
+			if strings.Contains(out.String(), text) {
+				t.Errorf("%s: the plan has %q:\n%s", name, text, &out)
+			}
+		}
+	}
+}
