@@ -218,9 +218,9 @@ func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c
 // it by its address.
 func failedMemberRejoins(ctx context.Context, t *testing.T, m *member, other *registry.Client) {
 	lost := func() bool {
-		names, err := other.Gossip.Failed(ctx)
+		names, err := other.Gossip.Running(ctx)
 		check(t, err)
-		return slices.Contains(names, m.name)
+		return !slices.Contains(names, m.name)
 	}
 	if lost() {
 		t.Fatal(m.name + " counts as failed although it runs")

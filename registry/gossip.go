@@ -15,14 +15,7 @@ type Gossip struct{ *conn }
 const (
 	serfAlive   = 1
 	serfLeaving = 2
-	serfFailed  = 4
 )
-
-// Failed returns the nodes that the local agent's gossip considers failed. That excludes
-// nodes that left.
-func (c *Gossip) Failed(ctx context.Context) ([]string, error) {
-	return c.membersWithStatus(ctx, serfFailed)
-}
 
 // Alive returns the nodes that the local agent's gossip considers alive, including itself.
 func (c *Gossip) Alive(ctx context.Context) ([]string, error) {
@@ -103,7 +96,7 @@ func (c *Gossip) KeepKey(ctx context.Context, key string) error {
 
 // Join makes the local agent exchange its gossip state with the agent at an IP address. Two
 // agents that consider each other failed recover at once. By itself, gossip retries a failed member
-// only every 30 s.
+// only every 30 s, and never one that it has forgotten.
 func (c *Gossip) Join(ctx context.Context, address string) error {
 	return c.command(ctx, "join the Consul agent at "+address, "/v1/agent/join/"+url.PathEscape(address))
 }

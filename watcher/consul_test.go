@@ -3,6 +3,7 @@ package watcher_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -60,22 +61,8 @@ func TestWatcherOnRealConsul(t *testing.T) {
 	}
 	fill(ctx, t, client, addresses, active)
 
-	dir := t.TempDir()
-	options := watcher.Options{
-		Node: active, Verdict: filepath.Join(dir, "verdict.json"), Members: filepath.Join(dir, "members.json"),
-		Views: consul{client}, Raft: client.Raft, Gossip: client.Gossip, Prober: serfPort{},
-		Gateway: func() (netip.Addr, bool) { return netip.Addr{}, false }, // tests stay on this machine
-		Logger:  slog.New(slog.NewTextHandler(t.Output(), nil)),
-	}
-	running, stop := context.WithCancel(ctx)
-	ended := make(chan error)
-	go func() { ended <- watcher.Run(running, options) }()
-	defer func() {
-		stop()
-		if err := <-ended; err != nil {
-			t.Errorf("run: %v", err)
-		}
-	}()
+	options := realOptions(t, client, active)
+	defer runWatcher(ctx, t, options)()
 
 	start := time.Now()
 	waitUntil(ctx, t, "the Raft leader leaves the active node", func() error {
@@ -143,6 +130,49 @@ func waitUntil(ctx context.Context, t *testing.T, what string, holds func() erro
 		case <-ctx.Done():
 			t.Fatalf("timed out waiting until %s: %v", what, err)
 		case <-time.After(20 * time.Millisecond):
+		}
+	}
+}
+
+// After a boot during a partition, gossip does not list the other side at all. Two agents that have
+// never met are in the same state.
+func TestVoterThatGossipForgotIsRejoined(t *testing.T) {
+	addresses := []string{"127.10.5.21", "127.10.5.22"}
+	client := registrytest.Start(t, addresses[0]).Client()
+	registrytest.Start(t, addresses[1])
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	self := registrytest.NodeName(addresses[0])
+	fill(ctx, t, client, addresses, self)
+	defer runWatcher(ctx, t, realOptions(t, client, self))()
+	waitUntil(ctx, t, "gossip has both voters", func() error {
+		alive, err := client.Gossip.Alive(ctx)
+		if err == nil && len(alive) != len(addresses) {
+			err = fmt.Errorf("it has %v", alive)
+		}
+		return err
+	})
+}
+
+func realOptions(t *testing.T, client *registry.Client, node string) watcher.Options {
+	dir := t.TempDir()
+	return watcher.Options{
+		Node: node, Verdict: filepath.Join(dir, "verdict.json"), Members: filepath.Join(dir, "members.json"),
+		Views: consul{client}, Raft: client.Raft, Gossip: client.Gossip, Prober: serfPort{},
+		Gateway: func() (netip.Addr, bool) { return netip.Addr{}, false }, // tests stay on this machine
+		Logger:  slog.New(slog.NewTextHandler(t.Output(), nil)),
+	}
+}
+
+// runWatcher runs a watcher until stop is called.
+func runWatcher(ctx context.Context, t *testing.T, options watcher.Options) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	ended := make(chan error)
+	go func() { ended <- watcher.Run(ctx, options) }()
+	return func() {
+		cancel()
+		if err := <-ended; err != nil {
+			t.Errorf("run: %v", err)
 		}
 	}
 }

@@ -13,16 +13,19 @@ import (
 // rejoinEvery is the interval between searches for lost members, before check_ttl_multiplier.
 const rejoinEvery = 2 * time.Second
 
-// rejoin joins the voters that Consul's gossip has marked as failed but that answer probes. After
-// a partition heals, gossip alone may take half a minute to bring their servers back.
+// rejoin joins the voters that answer probes, but that Consul's gossip has lost. After a partition
+// heals, gossip alone may take half a minute to bring their servers back. It never does if the
+// agents have restarted during the partition, because each side has then forgotten the other.
+//
+// A removed node is not a voter, and refuses probes once it knows of its removal.
 func (w *watcher) rejoin(ctx context.Context) {
-	lost, err := w.Gossip.Failed(ctx)
+	running, err := w.Gossip.Running(ctx)
 	if err != nil {
-		w.Logger.Debug("cannot ask the local Consul agent for failed members", "error", err)
+		w.Logger.Debug("cannot ask the local Consul agent for its members", "error", err)
 		return
 	}
 	for _, n := range w.answering(time.Now()) {
-		if !slices.Contains(lost, n.Name) {
+		if slices.Contains(running, n.Name) {
 			continue
 		}
 		if err := w.Gossip.Join(ctx, n.Address); err != nil {

@@ -23,7 +23,7 @@ func TestLostMembersAreRejoined(t *testing.T) {
 		if got := joined(); len(got) != 0 {
 			t.Errorf("joined %v although no member had failed", got)
 		}
-		b.network.change(func() { b.network.failed = []string{"node1", "node2", "node3", "removed9"} })
+		b.network.change(func() { b.network.lost = []string{"node1", "node2", "node3", "removed9"} })
 		time.Sleep(3 * time.Second)
 		if got := joined(); !slices.Contains(got, "10.0.0.3") || len(got) > 2 {
 			t.Errorf("joined %v, want node3, which answers, once or twice", got)

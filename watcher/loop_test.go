@@ -30,7 +30,7 @@ type network struct {
 	outside   cluster.Tri
 	pings     int
 	transfers []string
-	failed    []string // members that gossip has lost
+	lost      []string // members that gossip lists as failed, or not at all
 	joined    []string // addresses
 }
 
@@ -72,10 +72,11 @@ func (n *network) Transfer(_ context.Context, to string) error {
 	return nil
 }
 
-func (n *network) Failed(context.Context) ([]string, error) {
+func (n *network) Running(context.Context) ([]string, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return slices.Clone(n.failed), n.agent
+	all := []string{"node1", "node2", "node3"}
+	return slices.DeleteFunc(all, func(name string) bool { return slices.Contains(n.lost, name) }), n.agent
 }
 
 func (n *network) Join(_ context.Context, address string) error {

@@ -41,8 +41,8 @@ type Raft interface {
 
 // Gossip is the local Consul agent's member list.
 type Gossip interface {
-	// Failed returns the members that the agent has marked as failed.
-	Failed(ctx context.Context) ([]string, error)
+	// Running returns the members that the agent considers alive or leaving.
+	Running(ctx context.Context) ([]string, error)
 	// Join connects the agent to the one at an IP address, so that each sees the other as alive.
 	Join(ctx context.Context, address string) error
 }
