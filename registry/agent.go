@@ -187,8 +187,11 @@ func (a AgentConfig) timing() section {
 	}
 }
 
-// membership keeps a dead or stopped manager a member, even for months, until an operator removes
-// it. The manager rejoins by itself.
+// membership keeps a dead or stopped manager a Raft voter, even for months, until an operator
+// removes it. The manager rejoins by itself.
+//
+// Gossip keeps it only until the other agents restart. A leader that has forgotten a node deletes
+// it from the catalog, with its checks. check-runner registers them again when the node returns.
 func (a AgentConfig) membership() section {
 	s := section{
 		"leave_on_terminate":      false,
