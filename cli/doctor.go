@@ -102,6 +102,12 @@ func judgeServers(view cluster.View, servers []registry.Server) (findings []find
 				Text:   s.Node + " was removed, but is still one of Consul's servers and counts toward the quorum",
 				Remedy: fmt.Sprintf("If that host runs, run 'understudy cluster teardown --yes' there. Then run 'understudy cluster nodes remove %s' on a manager.", s.Node),
 			})
+		} else if s.IsNameless() {
+			findings = append(findings, finding{
+				Result: string(health.Critical),
+				Text:   "the Consul server at " + s.Address + " belongs to no member, but counts toward the quorum",
+				Remedy: fmt.Sprintf("Run 'understudy cluster nodes remove %s' on a manager.", s.Address),
+			})
 		}
 	}
 	return findings

@@ -54,6 +54,10 @@ func TestDoctorNamesRemovedServers(t *testing.T) {
 	if len(got) != 1 || !strings.Contains(got[0].Remedy, "nodes remove beta") {
 		t.Errorf("got %+v, want one finding for beta", got)
 	}
+	got = judgeServers(view, []registry.Server{{Node: "fd00::3", Address: "fd00::3"}})
+	if len(got) != 1 || !strings.Contains(got[0].Remedy, "nodes remove fd00::3") {
+		t.Errorf("got %+v, want one finding for the nameless server", got)
+	}
 }
 
 func TestDoctorNamesUnitsThatStartPostgres(t *testing.T) {

@@ -3,11 +3,13 @@ package cli
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // recordRemoval records the removal as an event. A node that removed itself has left Consul, so
@@ -26,7 +28,7 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	name := args[0]
 	_, member := view.Nodes[name]
 	if _, begun := view.Removed[name]; !member && !begun {
-		return unknownNode(name)
+		return removeServer(c, m, name)
 	}
 	if c.Bool("rotate-keys") && name == m.host.Record.Node.Name {
 		return usagef("%s must not know the new keys; run the command on another manager", name)
@@ -57,6 +59,26 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 		return nil
 	}
 	return m.rotateKeys(ctx, c, name)
+}
+
+// removeServer removes a Consul server that has neither a member nor a tombstone. A new member may
+// have the name of its node by now, so the operator gives its address.
+func removeServer(c *urfave.Context, m *member, name string) error {
+	servers, err := registry.RetryRead(c.Context, m.reg.Raft.Servers)
+	if err != nil {
+		return err
+	}
+	if !slices.ContainsFunc(servers, func(s registry.Server) bool { return s.Node == name && !s.Member }) {
+		return unknownNode(name)
+	}
+	if c.Bool("rotate-keys") {
+		return usagef("--rotate-keys needs the name of a member or of a removed node")
+	}
+	if err := registry.Retry(c.Context, func() error { return m.reg.Raft.RemovePeer(c.Context, name) }); err != nil {
+		return err
+	}
+	fmt.Fprintf(out(c), "%s is no longer one of Consul's servers\n", name)
+	return nil
 }
 
 // rotateKeys replaces the cluster's keys that a removed node knew. The CA comes first: its key

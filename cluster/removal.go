@@ -24,9 +24,10 @@ func (v View) CheckRemoval(name string) error {
 }
 
 // CheckQuorumWithout returns an error if Consul would have no quorum after the removal of a member.
-// Then nobody could remove the voters that are down.
-func (v View) CheckQuorumWithout(name string, alive []string) error {
-	rest := slices.DeleteFunc(v.Voters(), func(n string) bool { return n == name })
+// Then nobody could remove the voters that are down. strays are Consul's voters that belong to no
+// member. They count as down.
+func (v View) CheckQuorumWithout(name string, alive, strays []string) error {
+	rest := append(slices.DeleteFunc(v.Voters(), func(n string) bool { return n == name }), strays...)
 	down := slices.DeleteFunc(slices.Clone(rest), func(n string) bool { return slices.Contains(alive, n) })
 	if v.Nodes[name].Kind.Votes() && len(down) > 0 && 2*len(down) >= len(rest) {
 		return fmt.Errorf("Consul would lose its quorum without %s; start or remove %s first", name, strings.Join(down, " or "))

@@ -39,10 +39,13 @@ func TestCheckRemoval(t *testing.T) {
 func TestCheckQuorumWithout(t *testing.T) {
 	v := View{Nodes: map[string]Node{"a": {Kind: Manager}, "b": {Kind: Manager}, "w": {Kind: Witness}, "r": {Kind: Runner}}}
 	for _, c := range []struct {
-		remove, alive string
-		allowed       bool
-	}{{"b", "a b w", true}, {"b", "a w", true}, {"r", "a w", true}, {"w", "a w r", false}, {"b", "a b r", false}} {
-		if err := v.CheckQuorumWithout(c.remove, strings.Fields(c.alive)); (err == nil) != c.allowed {
+		remove, alive, strays string
+		allowed               bool
+	}{
+		{"b", "a b w", "", true}, {"b", "a w", "", true}, {"r", "a w", "", true}, {"w", "a w r", "", false}, {"b", "a b r", "", false},
+		{"b", "a b w", "x", true}, {"b", "a b w", "x y", false},
+	} {
+		if err := v.CheckQuorumWithout(c.remove, strings.Fields(c.alive), strings.Fields(c.strays)); (err == nil) != c.allowed {
 			t.Errorf("%+v: got %v", c, err)
 		}
 	}

@@ -85,7 +85,17 @@ func (r Removal) checkQuorum(ctx context.Context, view cluster.View, name string
 	others := slices.DeleteFunc(view.Voters(), func(voter string) bool {
 		return voter == name || !slices.Contains(alive, voter) || !r.answers(ctx, view.Nodes[voter])
 	})
-	return view.CheckQuorumWithout(name, others)
+	servers, err := r.Registry.Raft.Servers(ctx)
+	if err != nil {
+		return err
+	}
+	var strays []string
+	for _, s := range servers {
+		if s.Voter && !s.Member {
+			strays = append(strays, s.Node)
+		}
+	}
+	return view.CheckQuorumWithout(name, others, strays)
 }
 
 func (r Removal) answers(ctx context.Context, n cluster.Node) bool {

@@ -6,11 +6,14 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/netip"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/hashicorp/consul/api"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -19,10 +22,37 @@ type Raft struct{ *conn }
 
 // Server is one Consul server in the Raft configuration.
 type Server struct {
-	ID     string
-	Node   string // name, or "(unknown)" until Consul has seen it
-	Leader bool
-	Voter  bool
+	ID      string
+	Address string // IP address
+	Node    string // see identify
+	Member  bool   // a manager or a witness has its address
+	Leader  bool
+	Voter   bool
+}
+
+// IsNameless reports whether the server belongs to no member, and only its address is known.
+func (s Server) IsNameless() bool { return s.Node == s.Address }
+
+// identify names a server after the member that has its address. Any other server keeps the name
+// that gossip gives it, or else gets its address as a name.
+//
+// Gossip alone is not enough. An agent that restarts forgets the members that are down. And it may
+// name a server after a removed node that had the same address.
+func identify(peer api.RaftServer, view cluster.View) Server {
+	s := Server{ID: peer.ID, Address: peer.Address, Node: peer.Node, Leader: peer.Leader, Voter: peer.Voter}
+	if at, err := netip.ParseAddrPort(peer.Address); err == nil {
+		s.Address = at.Addr().String()
+	}
+	for _, name := range view.Voters() {
+		if view.Nodes[name].Address == s.Address {
+			s.Node, s.Member = name, true
+			return s
+		}
+	}
+	if _, taken := view.Nodes[s.Node]; taken || s.Node == "(unknown)" {
+		s.Node = s.Address
+	}
+	return s
 }
 
 // ErrUnknownServer means that no Consul server runs on a node of this name.
@@ -31,16 +61,19 @@ var ErrUnknownServer = errors.New("no consul server of this name")
 // Leader returns the node that runs Consul's leader, as far as the local agent knows. Without a
 // leader it returns false and no error.
 func (c *Raft) Leader(ctx context.Context) (node string, ok bool, err error) {
-	servers, err := c.servers(ctx, true)
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	stale := (&api.QueryOptions{AllowStale: true}).WithContext(ctx)
+	peers, err := c.peers(stale)
+	i := slices.IndexFunc(peers, func(p *api.RaftServer) bool { return p.Leader })
+	if i < 0 {
+		return "", false, err
+	}
+	view, err := c.view(stale)
 	if err != nil {
 		return "", false, err
 	}
-	for _, s := range servers {
-		if s.Leader {
-			return s.Node, true, nil
-		}
-	}
-	return "", false, nil
+	return identify(*peers[i], view).Node, true, nil
 }
 
 // LeaderHeard returns when the local server last heard from Consul's leader. Leader can name a
@@ -60,20 +93,32 @@ func (c *Raft) LeaderHeard(ctx context.Context) (at time.Time, known bool, err e
 }
 
 // Servers returns the Raft configuration from Consul's leader.
-func (c *Raft) Servers(ctx context.Context) ([]Server, error) { return c.servers(ctx, false) }
-
-func (c *Raft) servers(ctx context.Context, stale bool) ([]Server, error) {
+func (c *Raft) Servers(ctx context.Context) ([]Server, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	conf, err := c.api.Operator().RaftGetConfiguration((&api.QueryOptions{AllowStale: stale}).WithContext(ctx))
+	peers, err := c.peers(reading(ctx))
+	if err != nil {
+		return nil, err
+	}
+	// A host is a member before its server starts. So the members, read second, include every host
+	// that is joining.
+	view, err := c.view(consistent(ctx))
+	if err != nil {
+		return nil, err
+	}
+	var servers []Server
+	for _, p := range peers {
+		servers = append(servers, identify(*p, view))
+	}
+	return servers, nil
+}
+
+func (c *Raft) peers(q *api.QueryOptions) ([]*api.RaftServer, error) {
+	conf, err := c.api.Operator().RaftGetConfiguration(q)
 	if err != nil {
 		return nil, failed("read the Raft configuration", err)
 	}
-	var servers []Server
-	for _, s := range conf.Servers {
-		servers = append(servers, Server{ID: s.ID, Node: s.Node, Leader: s.Leader, Voter: s.Voter})
-	}
-	return servers, nil
+	return conf.Servers, nil
 }
 
 func (c *Raft) server(ctx context.Context, node string) (Server, error) {
@@ -176,16 +221,23 @@ func (c *Raft) WaitVoter(ctx context.Context, node string) error {
 // RemovePeer removes a node's server from Raft, gossip and the catalog. Its agent must be stopped,
 // or it would rejoin. RemovePeer is idempotent. Retry after ErrUnavailable, because the removed
 // server may have been Consul's leader.
+//
+// It also removes every nameless server, because any of them may be the node's. It never removes
+// the server of a member.
 func (c *Raft) RemovePeer(ctx context.Context, node string) error {
-	s, err := c.server(ctx, node)
-	if err != nil && !errors.Is(err, ErrUnknownServer) {
+	servers, err := c.Servers(ctx)
+	if err != nil {
 		return err
 	}
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	if err == nil {
+	for _, s := range servers {
+		if s.Member || s.Node != node && !s.IsNameless() {
+			continue
+		}
+		// By ID, because a new server may have taken the address by now.
 		if err := c.api.Operator().RaftRemovePeerByID(s.ID, writing(ctx)); err != nil {
-			return failed("remove Raft peer "+node, err)
+			return failed("remove Raft peer "+s.Node, err)
 		}
 	}
 	q := reading(ctx)

@@ -50,7 +50,7 @@ func (c *Store) HasTombstone(ctx context.Context, node string) (bool, error) {
 	return pair != nil, nil
 }
 
-func (c *Store) view(q *api.QueryOptions) (cluster.View, error) {
+func (c *conn) view(q *api.QueryOptions) (cluster.View, error) {
 	pairs, meta, err := c.api.KV().List(prefix, q)
 	if err != nil {
 		return cluster.View{}, failed("read the cluster's state", err)

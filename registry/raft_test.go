@@ -1,0 +1,63 @@
+package registry_test
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/registry/registrytest"
+)
+
+// A restarted agent forgets the members that are down, so Consul has no name for their servers.
+func TestServerThatGossipForgotIsRemoved(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	first := registrytest.Start(t, "127.10.1.221")
+	c := first.Client()
+	check(t, c.Raft.EnsureAutopilot(ctx))
+	check(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	second := registrytest.Join(t, "127.10.1.222", first.Config.Address)
+	dead := registrytest.Join(t, "127.10.1.223", first.Config.Address)
+	for _, s := range []*registrytest.Server{first, second, dead} {
+		check(t, c.Store.AddNode(ctx, cluster.Node{Name: s.Config.Name, Address: s.Config.Address, Kind: cluster.Manager}))
+		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+	}
+	dead.Kill()
+	second.Kill()
+	first.StartAlone()
+	second.Restart()
+
+	remove := func(name string, wantLeft int) {
+		t.Helper()
+		check(t, registry.Retry(ctx, func() error { return c.Raft.RemovePeer(ctx, name) }))
+		servers, err := c.Raft.Servers(ctx)
+		check(t, err)
+		if len(servers) != wantLeft {
+			t.Fatalf("after the removal of %s, got the servers %+v, want %d", name, servers, wantLeft)
+		}
+	}
+	remove("another", 3) // a member keeps its server
+	check(t, c.Store.RemoveNode(ctx, dead.Config.Name, first.Config.Name))
+	check(t, c.Store.AddNode(ctx, cluster.Node{Name: dead.Config.Name, Address: "127.10.1.224", Kind: cluster.Manager}))
+	remove("another", 2) // its name is in use again
+}
+
+// Gossip keeps the name of a removed node, and Consul may list the next server at that address
+// under it.
+func TestServerAtReusedAddressIsKept(t *testing.T) {
+	t.Parallel()
+	const address = "127.10.1.225"
+	ctx := t.Context()
+	s := registrytest.Start(t, address)
+	c := s.Client()
+	check(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	check(t, c.Store.AddNode(ctx, cluster.Node{Name: "successor", Address: address, Kind: cluster.Manager}))
+	if leader, _, err := c.Raft.Leader(ctx); leader != "successor" {
+		t.Errorf("the leader is %q, %v; want successor", leader, err)
+	}
+	check(t, c.Raft.Transfer(ctx, "successor"))
+	check(t, c.Raft.RemovePeer(ctx, s.Config.Name)) // Raft would refuse to remove its only voter
+}
