@@ -110,7 +110,7 @@ func newClient(conf api.Config, timeout time.Duration) (*Client, error) {
 	acl := &ACL{c}
 	tokens := &Tokens{c, acl}
 	return &Client{Store: &Store{c, tokens}, Lock: &Lock{c}, Events: &Events{c}, Tokens: tokens, ACL: acl,
-		Checks: &Checks{c}, Agent: &Agent{c}, Gossip: &Gossip{c}, Raft: &Raft{c}, Monitor: &Monitor{c}, Backups: &Backups{c}, conn: c}, nil
+		Checks: &Checks{c}, Agent: &Agent{c}, Gossip: &Gossip{c}, Raft: &Raft{conn: c}, Monitor: &Monitor{c}, Backups: &Backups{c}, conn: c}, nil
 }
 
 // Close closes the idle connections. Calls in progress continue.

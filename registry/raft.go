@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/consul/api"
@@ -18,7 +19,10 @@ import (
 )
 
 // Raft manages Consul's servers and their leader.
-type Raft struct{ *conn }
+type Raft struct {
+	*conn
+	lastLeader atomic.Pointer[Server] // saves a read of the members each time consul-watcher asks
+}
 
 // Server is one Consul server in the Raft configuration.
 type Server struct {
@@ -69,11 +73,16 @@ func (c *Raft) Leader(ctx context.Context) (node string, ok bool, err error) {
 	if i < 0 {
 		return "", false, err
 	}
+	if last := c.lastLeader.Load(); last != nil && last.Member && last.ID == peers[i].ID {
+		return last.Node, true, nil
+	}
 	view, err := c.view(stale)
 	if err != nil {
 		return "", false, err
 	}
-	return identify(*peers[i], view).Node, true, nil
+	leader := identify(*peers[i], view)
+	c.lastLeader.Store(&leader)
+	return leader.Node, true, nil
 }
 
 // LeaderHeard returns when the local server last heard from Consul's leader. Leader can name a
