@@ -12,9 +12,9 @@ import (
 	"unicode"
 
 	urfave "github.com/urfave/cli/v2"
+	"golang.org/x/term"
 	"golang.org/x/text/runes"
 	"golang.org/x/text/transform"
-	"golang.org/x/term"
 
 	"github.com/understudy-ha/understudy/membership"
 )
