@@ -209,7 +209,7 @@ func printUnarchived(w io.Writer, p restore.Plan, inCluster bool) {
 	if inCluster {
 		fmt.Fprintln(w, "           The restore first tries to archive the missing commits, and refuses if it cannot.")
 	} else {
-		fmt.Fprintln(w, "           The commits in between are missing, so rows may refer to files that are gone.")
+		fmt.Fprintln(w, "           Any commits in between are missing, so rows may refer to files that are gone.")
 	}
 	if p.Consistent.ID != "" {
 		fmt.Fprintf(w, "           Last consistent point, without the later files and commits: --at %s\n", p.Consistent.At.Local().Format(time.RFC3339))

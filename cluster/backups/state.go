@@ -301,7 +301,7 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 		return r
 	}
 	r.FilesFailedVerify = s.FilesFailedVerify
-	problems := s.differentRepositories(now)
+	var problems []string
 	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
 		if n := s.Nodes[name]; n.IsAlive(now) && n.Foreign > 0 {
 			problems = append(problems, DescribeForeign(n.Foreign))
@@ -323,15 +323,13 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 			problems = append(problems, fmt.Sprintf("%s cannot use the repository: %s", name, n.Problem))
 		}
 	}
-	if len(problems) > 0 {
-		r.Problem = problems[0]
-	}
+	r.Problem = cmp.Or(append(problems, s.differentRepositories(now))...)
 	return r
 }
 
 // differentRepositories returns a problem if the managers do not all write to one repository. Their
 // backups would succeed, but no repository would have them all.
-func (s State) differentRepositories(now time.Time) (problems []string) {
+func (s State) differentRepositories(now time.Time) string {
 	var named []string
 	distinct := map[string]bool{}
 	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
@@ -340,9 +338,9 @@ func (s State) differentRepositories(now time.Time) (problems []string) {
 		}
 	}
 	if len(distinct) < 2 {
-		return nil
+		return ""
 	}
-	return []string{"the managers name different repositories: " + strings.Join(named, ", ")}
+	return "the managers name different repositories: " + strings.Join(named, ", ")
 }
 
 // problem says that the last run of a task has failed or is too old, or returns "". A task may be
