@@ -58,6 +58,9 @@ func (e *eligibility) notReadyReason() string {
 
 // warning returns why another node should rather be active, apart from units that fail now.
 func (e *eligibility) warning() string {
+	if mismatch := e.collationMismatch(); mismatch != "" { // first, because an alarm quotes it
+		return mismatch
+	}
 	for _, s := range e.configStatus() {
 		if s.Pending {
 			return "it cannot install the current " + s.Path
@@ -74,10 +77,10 @@ func (e *eligibility) warning() string {
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if ago := time.Since(e.appFailedAt); e.collations == "" && ago < failureMemory {
+	if ago := time.Since(e.appFailedAt); ago < failureMemory {
 		return fmt.Sprintf("the application failed there %s ago, while it was active", ago.Round(time.Second))
 	}
-	return e.collations
+	return ""
 }
 
 // electionWarning is warning, including units and checks that fail now. Those in maintenance count
@@ -86,10 +89,10 @@ func (e *eligibility) electionWarning(ctx context.Context) string {
 	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.Services().Checks.Problem(), e.warning())
 }
 
-func (e *eligibility) collationsDiffer() bool {
+func (e *eligibility) collationMismatch() string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.collations != ""
+	return e.collations
 }
 
 func (e *eligibility) setShuttingDown(down bool) {
@@ -104,7 +107,8 @@ func (e *eligibility) recordAppFailure() {
 	e.appFailedAt = time.Now()
 }
 
-// watchCollations notices when this host sorts text in another order than the indexes do.
+// watchCollations notices when this host sorts text in another order than the indexes do, or lacks
+// the locale of a database.
 func (e *eligibility) watchCollations(ctx context.Context) {
 	for pause := unitsPeriod / 2; wait.Sleep(ctx, pause) == nil; {
 		epoch := e.view.get().Elected.Epoch

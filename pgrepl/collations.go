@@ -2,10 +2,12 @@ package pgrepl
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // collationsSQL lists the collations in use whose recorded version is not the one of this host. The
@@ -20,7 +22,8 @@ const collationsSQL = `with used as materialized (
 	from used where recorded <> actual order by 1`
 
 // CheckCollations describes the collations whose sort order on this host may differ from the
-// indexes, and how to fix that. It returns "" if there are none.
+// indexes, and how to fix that. A database that this host cannot open counts too. It returns "" if
+// there are none. A database that it cannot check is an error only if the others are in order.
 func (m *Monitor) CheckCollations(ctx context.Context) (string, error) {
 	var list []database
 	err := m.sessions.pool.with(ctx, func(c *pgx.Conn) (err error) {
@@ -31,15 +34,23 @@ func (m *Monitor) CheckCollations(ctx context.Context) (string, error) {
 		return "", fmt.Errorf("check collations: %w", err)
 	}
 	var all []string
+	var errs []error
 	for _, d := range list {
 		found, err := m.collationMismatches(ctx, d.name)
-		if err != nil {
-			return "", fmt.Errorf("check the collations of database %s: %w", d.name, err)
+		var refusal *pgconn.PgError
+		refused := errors.As(err, new(*pgconn.ConnectError)) && errors.As(err, &refusal)
+		switch {
+		case refused && refusal.Code == "XX000": // PostgreSQL has no code for a missing locale
+			return fmt.Sprintf("database %s refuses all sessions here. Install its locale on this host, and restart PostgreSQL. PostgreSQL says: %s",
+				d.name, strings.TrimRight(refusal.Message+". "+refusal.Detail, ". ")), nil
+		case refused && (refusal.Code == "3D000" || refusal.Code == "55000"): // dropped, invalid or closed, on all nodes
+		case err != nil:
+			errs = append(errs, fmt.Errorf("check the collations of database %s: %w", d.name, err))
 		}
 		all = append(all, found...)
 	}
 	if len(all) == 0 {
-		return "", nil
+		return "", errors.Join(errs...)
 	}
 	return "queries may miss rows, and unique indexes may admit duplicates: " + strings.Join(all, "; ") +
 		". Install the same release of the operating system on all hosts. If that is a new one, run REINDEX DATABASE on the " +

@@ -274,6 +274,9 @@ func (j *judge) database(n Node) {
 	if r.Settings.Problem != "" {
 		j.add(Config, n.Name, Warning, "See 'understudy postgres show'.", "%s: %s", n.Name, r.Settings.Problem).addCauses("settings")
 	}
+	if r.CollationsDiffer {
+		j.add(Config, n.Name, Warning, `See "Collations differ" in docs/guides/troubleshooting.md.`, "on %s, %s", n.Name, r.Warning).addCauses("collations")
+	}
 }
 
 // severityOn returns the severity of trouble that users feel only on the active node.

@@ -1,0 +1,35 @@
+package pgrepl_test
+
+import (
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// A host that lacks the locale of a database must not count as healthy. An invalid database, which
+// an interrupted DROP DATABASE leaves, neither counts nor hides the others.
+func TestCheckCollationsFindsMissingLocale(t *testing.T) {
+	t.Parallel()
+	n, locales := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.9.52"), pgtest.Dir(t)
+	if out, err := exec.Command("cp", "-a", "/usr/lib/locale/C.utf8", locales+"/xx_XX.UTF-8").CombinedOutput(); err != nil {
+		t.Fatalf("create a locale: %v: %s", err, out)
+	}
+	n.Env = []string{"LOCPATH=" + locales}
+	activate(t, n)
+	n.sql(t, "create database invalid")
+	n.sql(t, "update pg_database set datconnlimit = -2 where datname = 'invalid'")
+	n.sql(t, "create database shop template template0 locale 'xx_XX.UTF-8'")
+
+	must(t, os.Rename(locales+"/xx_XX.UTF-8", locales+"/gone"))
+	got, err := n.Monitor.CheckCollations(ctxOf(t))
+	if err != nil || !strings.Contains(got, "database shop") || !strings.Contains(got, "xx_XX.UTF-8") || strings.Contains(got, "invalid") {
+		t.Errorf("without the locale: got %q, %v", got, err)
+	}
+	must(t, os.Rename(locales+"/gone", locales+"/xx_XX.UTF-8"))
+	if got, err := n.Monitor.CheckCollations(ctxOf(t)); got != "" || err != nil {
+		t.Errorf("with the locale: got %q, %v", got, err)
+	}
+}
