@@ -202,14 +202,19 @@ func setReplicaIdentity(ctx context.Context, c *pgx.Conn) error {
 }
 
 // Advance advances the logical slots to an LSN that every member has confirmed. Earlier
-// changes can no longer be lost, so their WAL is released. It also creates missing slots. On a
-// standby the error wraps ErrStandby.
+// changes can no longer be lost, so their WAL is released. It also creates missing slots, and drops
+// those of databases that have become templates or were closed. On a standby the error wraps
+// ErrStandby.
 func (dv *Divergence) Advance(ctx context.Context, to wal.LSN) error {
 	list, err := dv.databases(ctx)
 	if err != nil {
 		return fmt.Errorf("advance the logical slots: %w", err)
 	}
 	var errs []error
+	if err := dv.sessions.sql(ctx, `select pg_drop_replication_slot(slot_name) `+divergenceSlots+`
+		and not active and datoid in (select oid from pg_database where datistemplate or not datallowconn)`); err != nil {
+		errs = append(errs, fmt.Errorf("drop the logical slots of templates and closed databases: %w", err))
+	}
 	for _, d := range list {
 		if d.usable() && lsnOrZero(d.confirmed) >= to {
 			continue

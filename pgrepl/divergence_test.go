@@ -407,3 +407,17 @@ func TestExportOfACommitWhoseRowsPrecedeTheScan(t *testing.T) {
 		t.Errorf("the export lacks the commit, and is complete or has no copy: %+v", sum)
 	}
 }
+
+// A slot that nobody advances keeps WAL and old catalog rows.
+func TestAdvanceDropsSlotsOfClosedDatabases(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.53")
+	a.sql(t, "create database model")
+	a.sql(t, "create database closed")
+	must(t, a.Divergence.Keep(ctxOf(t)))
+	a.sql(t, "alter database model is_template true; alter database closed allow_connections false")
+	must(t, a.Divergence.Advance(ctxOf(t), 1))
+	if got := a.query(t, "select string_agg(database, ' ') from pg_replication_slots"); got != "postgres" {
+		t.Errorf("these databases have slots: %s", got)
+	}
+}
