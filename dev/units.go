@@ -87,7 +87,6 @@ read -r name < comm && case $name in postgres|postmaster) test -e cwd && test ! 
 // postgresUnit mirrors the drop-in for PostgreSQL's unit, which explains the commands.
 func (c *Cluster) postgresUnit(l config.Layout, major int, user *syscall.Credential) procs.Spec {
 	data, conf := postgresDirs(l.Root, major)
-	standby := filepath.Join(data, "standby.signal")
 	locks := find("-maxdepth 1 ( -name postmaster.pid -o -name .s.PGSQL.*.lock ) -readable",
 		append([]string{data}, socketDirs(l)...)...)
 	return procs.Spec{
@@ -95,8 +94,8 @@ func (c *Cluster) postgresUnit(l config.Layout, major int, user *syscall.Credent
 		Require: [][]string{
 			{"/usr/bin/test", "!", "-e", data + ".rewinding"},
 			{"/usr/bin/flock", "--shared", "--nonblock", "--verbose", data + ".lock", "/bin/true"},
-			append(find("-maxdepth 1 -name understudy.conf -exec touch", filepath.Join(conf, "conf.d")), standby, ";"),
-			{"/usr/bin/test", "!", "-e", filepath.Join(conf, "conf.d/understudy.conf"), "-o", "-e", standby},
+			{"/bin/sh", "-c", `if test -e "$0" || test -e "$1"; then touch "$2"; fi`,
+				filepath.Join(conf, "conf.d/understudy.conf"), data + ".complete", filepath.Join(data, "standby.signal")},
 		},
 		Before: append(locks, "-exec", "/bin/sh", "-c", staleLock, "{}", ";", "-delete"),
 		Command: append([]string{"/usr/bin/flock", "--shared", "--nonblock", "--no-fork", data + ".lock",
