@@ -38,6 +38,9 @@ type Database struct {
 	// Upgraded is set if the server's program was replaced since it started. It cannot load the new
 	// libraries, such as those of PL/pgSQL and of the WAL receiver.
 	Upgraded bool
+	// NoSocket is set if a server runs without understudy's socket. It may be a primary, and only a
+	// restart makes it answer.
+	NoSocket bool
 
 	// The remaining fields describe a standby.
 	Streaming     bool    // the WAL receiver runs
@@ -62,6 +65,8 @@ func (db Database) RestartReason() string {
 		return "its PostgreSQL must restart with a higher " + db.LowLimit
 	case db.Upgraded:
 		return "its PostgreSQL must restart after an upgrade"
+	case db.NoSocket:
+		return "its PostgreSQL must restart with understudy's socket"
 	}
 	return ""
 }

@@ -2,6 +2,7 @@ package pgrepl
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net"
@@ -55,6 +56,21 @@ func (m *Monitor) Observe(ctx context.Context) Observation {
 		o.AllowClients = cluster.TriOf(open)
 	}
 	return o
+}
+
+// LacksSocket reports whether a server has finished its start, and does not listen on our socket.
+// Observe takes it for stopped. Such a server has usually started without understudy's settings.
+func (m *Monitor) LacksSocket(ctx context.Context) bool {
+	pid, status := m.data.readPIDFile()
+	if status != "ready" && status != "standby" || pid != m.data.ServerPID() { // "standby": hot_standby is off
+		return false
+	}
+	c, err := m.sessions.connect(ctx)
+	if err == nil {
+		discard(c)
+	}
+	_, after := m.data.readPIDFile() // it may have begun to stop
+	return errors.Is(err, ErrNotRunning) && after == status && pid == m.data.ServerPID()
 }
 
 // unansweredSQL holds for a new WAL receiver that has not received a message: both of its times are

@@ -161,12 +161,13 @@ func (s *State) UnmarshalText(text []byte) error {
 // means unknown.
 type Observation struct {
 	State    State       `json:"state"`
-	Problem  string      `json:"problem,omitempty"`  // why State is not up
-	Primary  cluster.Tri `json:"primary"`            // yes: out of recovery
-	SystemID string      `json:"system_id"`          // postgres-helper adds it for a server that is not up
-	Complete cluster.Tri `json:"complete"`           // DataDir.Complete; set by postgres-helper
-	PID      int         `json:"pid"`                // DataDir.ServerPID; set by postgres-helper
-	Upgraded bool        `json:"upgraded,omitempty"` // IsUpgraded(PID); set by postgres-helper
+	Problem  string      `json:"problem,omitempty"`   // why State is not up
+	Primary  cluster.Tri `json:"primary"`             // yes: out of recovery
+	SystemID string      `json:"system_id"`           // postgres-helper adds it for a server that is not up
+	Complete cluster.Tri `json:"complete"`            // DataDir.Complete; set by postgres-helper
+	PID      int         `json:"pid"`                 // DataDir.ServerPID; set by postgres-helper
+	Upgraded bool        `json:"upgraded,omitempty"`  // IsUpgraded(PID); set by postgres-helper
+	NoSocket bool        `json:"no_socket,omitempty"` // Monitor.LacksSocket; set by postgres-helper
 
 	// Position is the durable end of WAL. On a primary it is the flush position. On a standby it is
 	// the later of the flush and the replay position, on the timeline of the last replayed record.

@@ -113,7 +113,7 @@ func (c *Client) Observe(ctx context.Context) (cluster.Database, error) {
 func databaseOf(o pgrepl.Observation) cluster.Database {
 	d := cluster.Database{
 		Primary: o.Primary, Complete: o.Complete, Position: o.Position, SystemID: o.SystemID, PID: o.PID, Upgraded: o.Upgraded,
-		Upstream: o.Upstream, Streaming: o.Streaming(), Receiving: o.Receiving, Ahead: o.Ahead,
+		Upstream: o.Upstream, Streaming: o.Streaming(), Receiving: o.Receiving, Ahead: o.Ahead, NoSocket: o.NoSocket,
 		Replayed: o.Replayed, IdleAt: o.IdleAt, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
 	}
 	switch o.State {

@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -304,5 +305,27 @@ func TestSmartShutdownEnds(t *testing.T) {
 		if time.Now().After(deadline) {
 			t.Fatalf("the server still runs: %+v", o)
 		}
+	}
+}
+
+// A server that has started without our settings lacks our socket. It must not pass for stopped.
+func TestServerWithoutOurSocketMustRestart(t *testing.T) {
+	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.9")
+	a.boot(t)
+	reason := func() string {
+		db, _ := a.Observe(t.Context())
+		return db.RestartReason()
+	}
+	if got := reason(); got != "" {
+		t.Errorf("with the socket: %s", got)
+	}
+	a.direct.Close()
+	must(t, os.Remove(filepath.Join(a.SocketDir, ".s.PGSQL."+strconv.Itoa(a.Port))))
+	if reason() == "" {
+		t.Error("a server without the socket need not restart")
+	}
+	a.Kill(t) // postmaster.pid stays
+	if got := reason(); got != "" {
+		t.Errorf("without a server: %s", got)
 	}
 }

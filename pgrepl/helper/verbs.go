@@ -86,6 +86,7 @@ func (s *Server) verbs() map[string]verb {
 			o := pg.Monitor.Observe(ctx)
 			o.Complete, o.PID = cluster.TriOf(pg.Data.Complete()), pg.Data.ServerPID()
 			o.Upgraded = pgrepl.IsUpgraded(o.PID)
+			o.NoSocket = o.State == pgrepl.StateDown && o.PID != 0 && pg.Monitor.LacksSocket(ctx)
 			if o.SystemID == "" { // another database has no role for us, so it never answers
 				o.SystemID = pg.Data.SystemID()
 			}
