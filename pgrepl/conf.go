@@ -157,26 +157,46 @@ func (c *Config) listenAddresses() string {
 // UpdateStatic rewrites the settings of a prepared server, if this version or the Config has other
 // ones, and reloads them. Some take effect only when the server next starts. If PostgreSQL rejects
 // the new settings, the old ones stay.
+//
+// It also writes the files that were deleted from conf.d. A new dynamic file has no upstream and a
+// locked quorum.
 func (s *Settings) UpdateStatic(ctx context.Context) (err error) {
 	defer wrap(&err, "update %s", s.cfg.staticFile())
-	if !exists(s.cfg.staticFile()) || !exists(s.cfg.pairFile()) { // after DeleteKey, TLS must stay off
+	if !exists(s.cfg.own("original.json")) || !exists(s.cfg.pairFile()) { // after DeleteKey, TLS must stay off
 		return nil
 	}
-	old, err := s.user.ReadFile(s.cfg.staticFile())
+	old, err := s.user.readOptional(s.cfg.staticFile())
 	if err != nil {
 		return err
 	}
 	before, err := s.readOriginals()
-	if err != nil || string(old) == s.cfg.staticConf(before.Sockets) {
+	if err != nil || old == s.cfg.staticConf(before.Sockets) && exists(s.cfg.dynamicFile()) {
+		return err
+	}
+	if err := s.createDynamic(); err != nil {
 		return err
 	}
 	if err := s.writeStatic(ctx); err != nil {
-		return errors.Join(err, s.user.writeFile(s.cfg.staticFile(), string(old), 0o640))
+		if old != "" {
+			err = errors.Join(err, s.user.writeFile(s.cfg.staticFile(), old, 0o640))
+		}
+		return err
 	}
 	if s.data.postmaster() == 0 {
 		return nil
 	}
 	return s.reload(ctx)
+}
+
+// createDynamic writes the dynamic file, unless it exists.
+func (s *Settings) createDynamic() error {
+	if exists(s.cfg.dynamicFile()) {
+		return nil
+	}
+	if err := s.user.makeDir(s.cfg.confDir(), 0o755); err != nil {
+		return err
+	}
+	return s.user.writeFile(s.cfg.dynamicFile(), parseDynamic("").text(), 0o640)
 }
 
 // dynamic holds conf.d/understudy-dynamic.conf, the settings that change with the node's role.

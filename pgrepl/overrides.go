@@ -1,6 +1,8 @@
 package pgrepl
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -51,6 +53,22 @@ func (s *Settings) overrides() (problems []Problem) {
 		}
 	}
 	return problems
+}
+
+// missingConf returns a problem if PostgreSQL does not find understudy's files, or "". It needs no
+// server.
+func (s *Settings) missingConf(ctx context.Context) string {
+	for _, file := range []string{s.cfg.staticFile(), s.cfg.dynamicFile()} {
+		if !exists(file) {
+			return file + " is missing; stop whatever deletes it, and run 'systemctl restart understudy-postgres-helper' there"
+		}
+	}
+	included := slices.ContainsFunc(s.readConf(s.cfg.ConfigFile, 0), func(l confLine) bool { return l.name == ourFiles })
+	// PostgreSQL has the last word, because readConf does not recognize our files behind a link.
+	if !included && errors.Is(s.checkInEffect(ctx, setting{"hba_file", s.cfg.own("pg_hba.conf")}), ErrOverridden) {
+		return s.cfg.ConfigFile + " lacks the line include_dir = 'conf.d'; add it, and reload PostgreSQL"
+	}
+	return ""
 }
 
 // normalValue gives the common spellings of a boolean one form.

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -142,5 +143,53 @@ func TestReportNamesInvalidValue(t *testing.T) {
 		if !c.invalid && r.Problem != "" || c.invalid && !named || strings.Contains(r.Problem, "secret") {
 			t.Errorf("%q: got the problem %q", c.text, r.Problem)
 		}
+	}
+}
+
+// wantProblem checks the problem in the report on the settings. An empty want means none.
+func (n *node) wantProblem(t *testing.T, want string) {
+	t.Helper()
+	r, err := n.Settings.ApplyShared(ctxOf(t), nil)
+	if err != nil || !strings.Contains(r.Problem, want) || want == "" && r.Problem != "" {
+		t.Errorf("got the problem %q, %v; want %q", r.Problem, err, want)
+	}
+}
+
+// A tablespace blocks every rewind and clone, and only clients of an active node can remove it.
+func TestReportNamesTablespace(t *testing.T) {
+	t.Parallel()
+	a, dir := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), pgtest.Dir(t)
+	a.Own(t, dir)
+	a.sql(t, "create tablespace fast location '"+dir+"'")
+	a.wantProblem(t, "tablespace fast")
+	a.sql(t, "drop tablespace fast")
+	a.wantProblem(t, "")
+}
+
+// Configuration management may purge conf.d, or replace postgresql.conf.
+func TestMissingConfigurationIsReportedAndRewritten(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	dir := filepath.Join(filepath.Dir(a.ConfigFile), "conf.d")
+	for _, name := range []string{"understudy.conf", "understudy-dynamic.conf", ""} {
+		must(t, os.RemoveAll(filepath.Join(dir, name)))
+		a.wantProblem(t, filepath.Join(dir, name))
+		must(t, a.Settings.UpdateStatic(ctxOf(t)))
+		a.wantProblem(t, "")
+	}
+	// The sync set is lost with its file, so commits must wait until handler-runner sets it again.
+	waitFor(t, "the quorum is locked", func() bool { return strings.Contains(a.query(t, "show synchronous_standby_names"), pgrepl.Nobody) })
+
+	text, err := os.ReadFile(a.ConfigFile)
+	must(t, err)
+	must(t, os.WriteFile(a.ConfigFile, []byte(strings.ReplaceAll(string(text), "include_dir = 'conf.d'", "")), 0o644))
+	a.wantProblem(t, "include_dir = 'conf.d'")
+	a.Stop(t)
+	a.wantProblem(t, "include_dir = 'conf.d'")
+
+	must(t, a.Setup.ReleaseFiles())
+	must(t, a.Settings.UpdateStatic(ctxOf(t)))
+	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
+		t.Errorf("after a teardown, conf.d has %v, %v", left, err)
 	}
 }

@@ -64,10 +64,8 @@ func (s *Setup) Prepare(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if !exists(s.cfg.dynamicFile()) {
-		if err := s.user.writeFile(s.cfg.dynamicFile(), parseDynamic("").text(), 0o640); err != nil {
-			return err
-		}
+	if err := s.settings.createDynamic(); err != nil {
+		return err
 	}
 	if err := s.settings.writeStatic(ctx); err != nil {
 		return err

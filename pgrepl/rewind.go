@@ -149,7 +149,8 @@ func (cp *Copier) querySource(ctx context.Context, from Upstream) (src source, e
 		return src, fmt.Errorf("%w: the source has system identifier %s and %s is expected", ErrForeign, src.systemID, from.SystemID)
 	}
 	if tablespaces > 0 {
-		return src, fmt.Errorf("the source has %d tablespaces outside of its data directory, which a clone cannot copy; move their tables into pg_default", tablespaces)
+		return src, fmt.Errorf("the source has %d tablespaces outside of its data directory, which block a rewind and a clone; "+
+			"move their tables into pg_default and drop them, as docs/guides/troubleshooting.md describes", tablespaces)
 	}
 	return src, nil
 }

@@ -103,6 +103,9 @@ func (s *Settings) checkSharedNames(ctx context.Context, settings cluster.Option
 // The caller repeats it, so it also repairs or reports what an operator has changed by hand.
 func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
 	defer wrap(&err, "apply the cluster's settings")
+	if problem := s.missingConf(ctx); problem != "" {
+		return cluster.SettingsReport{Problem: problem}, nil
+	}
 	if err := s.writeShared(ctx, settings); err != nil {
 		return r, err
 	}
@@ -181,6 +184,10 @@ const falseStandbySQL = `select coalesce(min(format('%s (user %s, from %s)', app
 		coalesce(host(client_addr), 'this host'))), '')
 	from pg_stat_replication where sync_priority > 0 and usename is distinct from '` + ReplicaRole + `'`
 
+// tablespaceSQL names a tablespace that a user has created, or returns "". Only a primary reports
+// it, because it must be dropped there.
+const tablespaceSQL = `select coalesce(min(quote_ident(spcname)), '') from pg_tablespace where oid >= 16384 and not pg_is_in_recovery()`
+
 // serverValueSQL is the value of a row of pg_settings, unless our session has pinned the setting.
 // Then it is the value in the server's configuration.
 const serverValueSQL = `case when source <> 'client' then current_setting(name) else coalesce(
@@ -241,7 +248,10 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	if err == nil {
 		err = c.QueryRow(ctx, falseStandbySQL).Scan(&r.FalseStandby)
 	}
-	var fileError, invalid string
+	var tablespace, fileError, invalid string
+	if err == nil {
+		err = c.QueryRow(ctx, tablespaceSQL).Scan(&tablespace)
+	}
 	if err == nil {
 		err = c.QueryRow(ctx, fileErrorSQL).Scan(&fileError)
 	}
@@ -257,6 +267,10 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	}
 	if len(overridden) > 0 {
 		r.Problem = fmt.Sprintf("ALTER SYSTEM overrides the cluster's %s; run 'alter system reset %s' there", strings.Join(overridden, ", "), overridden[0])
+	}
+	if tablespace != "" {
+		r.Problem = fmt.Sprintf("the tablespace %s blocks every rewind and clone, so a failed node cannot return; "+
+			"move its tables and indexes to pg_default, and drop it", tablespace)
 	}
 	if invalid != "" {
 		r.Problem = fmt.Sprintf("PostgreSQL's next start will fail: %s; correct that line", invalid)
