@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/syncthing/syncthing/lib/protocol"
+	"golang.org/x/sys/unix"
 )
 
 // A standby cannot compare its files with a broken folder. So the hand-over from such a folder
@@ -141,4 +142,24 @@ func TestARepairedDiskDeletesNothing(t *testing.T) {
 			allHave(t, map[string]string{"dropped": "1"}, a, b)
 		})
 	}
+}
+
+// A file server holds a lease on each file that a client caches. The disk is sound meanwhile.
+func TestAPassingErrorIsNoFaultOfTheDisk(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("edited", "1")
+	a.write("removed", "2")
+	a.sendTo(b)
+	marker, err := os.Open(a.path(a.engine.folders[0].marker()))
+	must(t, err)
+	defer marker.Close()
+	eventually(t, "the marker has a lease", func() bool {
+		_, err := unix.FcntlInt(marker.Fd(), unix.F_SETLEASE, unix.F_RDLCK)
+		return err == nil
+	})
+	must(t, os.Remove(a.path("removed")))
+	a.write("edited", "new")
+	a.fails(syscall.EAGAIN.Error())
+	must(t, marker.Close())
+	allHave(t, map[string]string{"edited": "new"}, b, a)
 }

@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -256,7 +257,15 @@ type diskFault struct{ error }
 
 func (d diskFault) Unwrap() error { return d.error }
 
-// explain makes an error a diskFault, and adds the remedy.
+// isShortage reports whether an error says that something is busy or used up. That damages no file.
+func isShortage(err error) bool {
+	var errno syscall.Errno
+	return errors.As(err, &errno) && slices.Contains([]syscall.Errno{
+		syscall.EAGAIN, syscall.EINTR, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM, syscall.ENOSPC, syscall.EDQUOT,
+	}, errno)
+}
+
+// explain makes an error a diskFault, unless it is a shortage, and adds the remedy.
 func (f *folder) explain(err error) error {
 	marker := path.Join(f.Path, f.marker())
 	switch {
@@ -266,6 +275,8 @@ func (f *folder) explain(err error) error {
 			"If the files are lost, fetch them from the other nodes: mkdir -p %s && touch %s", marker, path.Dir(marker), marker)
 	case errors.Is(err, syscall.EROFS):
 		err = fmt.Errorf("%w. Mount it writable. If the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
+	case isShortage(err):
+		return err
 	}
 	return diskFault{err}
 }
