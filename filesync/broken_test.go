@@ -41,22 +41,29 @@ func TestABrokenFolderStillKnowsWhatAPeerLacks(t *testing.T) {
 	})
 }
 
+func mustRun(t *testing.T, argv ...string) {
+	t.Helper()
+	if out, err := exec.Command(argv[0], argv[1:]...).CombinedOutput(); err != nil {
+		t.Fatalf("%v: %v\n%s", argv, err, out)
+	}
+}
+
+func mountExt4(t *testing.T, image, dir string) {
+	t.Helper()
+	must(t, os.MkdirAll(dir, 0o755))
+	mustRun(t, "mkfs.ext4", "-q", image, "32m")
+	mustRun(t, "mount", "-o", "loop", image, dir)
+	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
+}
+
 func TestAHungDiskBreaksItsFolder(t *testing.T) {
 	if !isRoot(t) {
 		return
 	}
 	st, nodes := newTestNodes(t, "a", "b")
 	a, b := nodes[0], nodes[1]
-	run := func(argv ...string) {
-		if out, err := exec.Command(argv[0], argv[1:]...).CombinedOutput(); err != nil {
-			t.Fatalf("%v: %v\n%s", argv, err, out)
-		}
-	}
 	disk, image := a.path("."), a.path("../image")
-	must(t, os.MkdirAll(disk, 0o755))
-	run("mkfs.ext4", "-q", image, "32m")
-	run("mount", "-o", "loop", image, disk)
-	t.Cleanup(func() { _ = syscall.Unmount(disk, syscall.MNT_DETACH) })
+	mountExt4(t, image, disk)
 	a.opts.DiskTimeout = time.Second
 	st.activate("a", 1)
 	a.run()
@@ -64,7 +71,7 @@ func TestAHungDiskBreaksItsFolder(t *testing.T) {
 	a.write("before", "1")
 	eventually(t, "b has the file", func() bool { return b.read("before") == "1" })
 
-	run("fsfreeze", "--freeze", disk)
+	mustRun(t, "fsfreeze", "--freeze", disk)
 	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // may be thawed
 	eventually(t, "a reports the hung disk", func() bool {
 		r := a.report()
@@ -74,7 +81,7 @@ func TestAHungDiskBreaksItsFolder(t *testing.T) {
 		t.Error("a does not know what b lacks, so it cannot hand over")
 	}
 
-	run("fsfreeze", "--unfreeze", disk)
+	mustRun(t, "fsfreeze", "--unfreeze", disk)
 	a.write("after", "2")
 	eventually(t, "a works again", func() bool { return !a.report().Broken && b.read("after") == "2" })
 }
@@ -162,4 +169,44 @@ func TestAPassingErrorIsNoFaultOfTheDisk(t *testing.T) {
 	a.fails(syscall.EAGAIN.Error())
 	must(t, marker.Close())
 	allHave(t, map[string]string{"edited": "new"}, b, a)
+}
+
+// After an error, ext4 refuses writes. On recent kernels, statfs still calls it writable.
+func TestAnAbortedDiskStaysBrokenAndDeletesNothing(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	disk, image := a.path("."), a.path("../image")
+	mountExt4(t, image, disk)
+	a.opts.DiskTimeout = 3 * time.Second
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.write("dropped", "1")
+	a.sendTo(b)
+
+	mustRun(t, "mount", "-o", "remount,abort", disk)
+	eventually(t, "a reports the error", func() bool {
+		r := a.report()
+		return r.Broken && !strings.Contains(r.Problem, "its disk hangs")
+	})
+	for end := time.Now().Add(2 * time.Second); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
+		if !a.report().Broken {
+			t.Error("the folder works again, so a does not hand over")
+			break
+		}
+	}
+
+	a.stop()
+	mustRun(t, "umount", disk)
+	mustRun(t, "mount", "-o", "loop", image, disk)
+	must(t, os.Remove(a.path("dropped")))
+	a.run()
+	inSync(t, 1, a)
+	a.sendTo(b)
+	if b.read("dropped") != "1" {
+		t.Error("b has deleted its copy")
+	}
 }

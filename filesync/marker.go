@@ -176,7 +176,10 @@ func (s *session) touchMarker() error {
 	}
 	defer file.Close()
 	_ = file.Chown(-1, -1) // some network file systems refuse it
-	return file.Sync()
+	if err := file.Sync(); err != nil {
+		return s.explain(err)
+	}
+	return nil
 }
 
 func (f *folder) marker() string { return folders.Marker(f.ID) }

@@ -100,7 +100,11 @@ func (s *session) open() (err error) {
 	if s.terms, err = openTerms(s.folder); err != nil {
 		return err
 	}
-	if err := s.check(); err != nil {
+	check := s.check
+	if s.terms.get().Faulted { // after an error, ext4 may look writable until a write fails
+		check = s.touchMarker
+	}
+	if err := check(); err != nil {
 		s.noteStrays()
 		return err
 	}
