@@ -92,7 +92,7 @@ func (v *vitals) disks() (disks []cluster.Disk) {
 		paths = append(paths, f.Path)
 	}
 	var seen []uint64
-	for _, path := range append(paths, v.host.Layout.State) {
+	for _, path := range append(paths, v.host.Layout.State, filepath.Join(v.host.Layout.FileSync(), "versions")) {
 		path = nearestReachable(path)
 		var file unix.Stat_t
 		var fs unix.Statfs_t

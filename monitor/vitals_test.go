@@ -46,3 +46,17 @@ func TestStateLost(t *testing.T) {
 		t.Errorf("the deletion is not noticed: %v", err)
 	}
 }
+
+func TestTheDiskOfTheVersionsIsMeasured(t *testing.T) {
+	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	dir := v.host.Layout.FileSync()
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Symlink("/dev/shm", filepath.Join(dir, "versions")); err != nil { // a mount needs root
+		t.Fatal(err)
+	}
+	if disks := v.disks(); len(disks) != 2 || disks[1].Path != "/var/lib/understudy/file-sync/versions" {
+		t.Errorf("the disks are %+v", disks)
+	}
+}
