@@ -61,7 +61,7 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 			db.Running = cluster.Unknown
 		}
 	} else if db.Running == cluster.Unknown {
-		if running, err := d.Units.Running(ctx, d.PostgresUnit); err == nil && running == cluster.No {
+		if unit, err := d.Units.Observe(ctx, d.PostgresUnit); err == nil && unit.Running == cluster.No {
 			db.Running = cluster.No
 		}
 	}
@@ -198,7 +198,7 @@ func (d *localDatabase) isComplete(ctx context.Context) cluster.Tri {
 
 // start starts the server as a standby.
 func (d *localDatabase) start(ctx context.Context) error {
-	if running, _ := d.Units.Running(ctx, d.PostgresUnit); running == cluster.Yes {
+	if unit, _ := d.Units.Observe(ctx, d.PostgresUnit); unit.Running == cluster.Yes {
 		return nil // it does not listen yet
 	}
 	if err := d.Postgres.PrepareStart(ctx); err != nil {
@@ -223,7 +223,7 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 		if db.Running == cluster.Yes && db.Primary == cluster.No {
 			return nil
 		}
-		if running, err := d.Units.Running(ctx, d.PostgresUnit); err == nil && running == cluster.No {
+		if unit, err := d.Units.Observe(ctx, d.PostgresUnit); err == nil && unit.Running == cluster.No {
 			if restarts++; restarts > recoveryRestarts {
 				return errors.New("PostgreSQL keeps exiting before it is consistent")
 			}

@@ -143,21 +143,16 @@ func (u *fakeUnits) run(unit string) bool {
 	return u.up[unit]
 }
 
-func (u *fakeUnits) Running(_ context.Context, unit string) (cluster.Tri, error) {
+func (u *fakeUnits) Observe(_ context.Context, unit string) (UnitState, error) {
 	u.h.w.mu.Lock()
 	defer u.h.w.mu.Unlock()
 	if u.h.dead {
-		return cluster.Unknown, errors.New("systemd does not answer")
+		return UnitState{}, errors.New("systemd does not answer")
 	}
-	if u.began[unit] {
-		return cluster.Unknown, nil
-	}
-	return cluster.TriOf(u.run(unit)), nil
+	return UnitState{Running: cluster.TriOf(u.run(unit)), Busy: u.began[unit]}, nil
 }
 
 func (*fakeUnits) ResetFailed(context.Context, string) error { return nil }
-
-func (*fakeUnits) HasJob(context.Context, string) (bool, error) { return false, nil }
 
 func (*fakeUnits) Dependencies(context.Context, string) (after, parts []string, err error) {
 	return nil, nil, nil

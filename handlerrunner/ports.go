@@ -130,16 +130,20 @@ type Postgres interface {
 	Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline) error
 }
 
+// UnitState is what the unit manager says about a unit.
+type UnitState struct {
+	Running cluster.Tri // No while it starts or stops; unknown after an error
+	Busy    bool        // it is starting or stopping, or waits to
+}
+
 // Units runs systemd units, or their stand-ins in dev mode.
 type Units interface {
 	Start(ctx context.Context, unit string) error
 	Stop(ctx context.Context, unit string) error // returns when the unit has stopped
 	Kill(ctx context.Context, unit string) error // sends SIGKILL to all its processes
-	Running(ctx context.Context, unit string) (cluster.Tri, error)
+	Observe(ctx context.Context, unit string) (UnitState, error)
 	// ResetFailed makes the unit manager forget the unit's failure, and the starts that it limits.
 	ResetFailed(ctx context.Context, unit string) error
-	// HasJob reports whether the unit is starting or stopping, or waits to.
-	HasJob(ctx context.Context, unit string) (bool, error)
 	// Dependencies returns the units that this one is After=, and those that are PartOf= it.
 	Dependencies(ctx context.Context, unit string) (after, parts []string, err error)
 	// Owns reports whether a process belongs to the unit. No means that the unit has no processes.

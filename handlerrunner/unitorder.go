@@ -116,8 +116,8 @@ func (u *appUnits) waitForParts(ctx context.Context, stopped []string) error {
 
 func (u *appUnits) waitForJob(ctx context.Context, unit string) error {
 	err := wait.Until(ctx, partsPoll, func() (bool, error) {
-		hasJob, err := u.Units.HasJob(ctx, unit)
-		return !hasJob, err
+		state, err := u.Units.Observe(ctx, unit)
+		return !state.Busy, err
 	})
 	if err != nil {
 		return fmt.Errorf("unit %s: %w", unit, err)

@@ -28,14 +28,12 @@ type dependentUnits struct {
 	stopped map[string]time.Time
 }
 
-func (*dependentUnits) Running(context.Context, string) (cluster.Tri, error) { return cluster.Yes, nil }
-
 func (u *dependentUnits) Dependencies(_ context.Context, unit string) (after, parts []string, err error) {
 	return u.after[unit], u.parts[unit], nil
 }
 
-func (u *dependentUnits) HasJob(_ context.Context, unit string) (bool, error) {
-	return time.Now().Before(u.jobEnds[unit]), nil
+func (u *dependentUnits) Observe(_ context.Context, unit string) (UnitState, error) {
+	return UnitState{Running: cluster.Yes, Busy: time.Now().Before(u.jobEnds[unit])}, nil
 }
 
 func (u *dependentUnits) Stop(ctx context.Context, unit string) error {

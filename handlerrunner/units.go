@@ -66,10 +66,10 @@ func (u *appUnits) start(ctx context.Context, units []string) error {
 
 // observe notes whether a unit runs, and changes nothing.
 func (u *appUnits) observe(ctx context.Context, unit string) {
-	running, _ := u.Units.Running(ctx, unit) // unknown after an error
+	state, _ := u.Units.Observe(ctx, unit) // unknown after an error
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.running[unit], u.stopped[unit] = running, false // the operator may be starting it
+	u.running[unit], u.stopped[unit] = state.Running, false // the operator may be starting it
 }
 
 // stop stops all units at once, so that a slow one delays no other. It also stops units in
@@ -117,24 +117,26 @@ func (u *appUnits) stopOrKill(ctx context.Context, unit string) error {
 
 // ensure starts or stops one unit, unless it is in that state already. A unit that does not run may
 // be starting, so it gets one stop all the same, and another if somebody starts it again.
+//
+// A busy unit gets no start. systemd counts each request against the start limit, also while the
+// unit stops. At the limit, it gives up the stop and leaves the processes running.
 func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
-	running, err := u.Units.Running(ctx, unit)
+	state, err := u.Units.Observe(ctx, unit)
+	running := state.Running
 	u.mu.Lock()
 	was, mayBeStarting := u.running[unit], !run && !u.stopped[unit]
 	if run && running == cluster.No && was == cluster.Yes {
 		u.failedAt[unit] = time.Now()
 	}
 	u.mu.Unlock()
-	if err == nil && !run && running == cluster.No && !mayBeStarting {
-		mayBeStarting, err = u.Units.HasJob(ctx, unit)
-	}
-	starting := run && running == cluster.Unknown && was == cluster.Unknown
-	if err == nil && (running != cluster.TriOf(run) || mayBeStarting) && !starting {
-		if run {
-			running, err = u.startUnit(ctx, unit)
-		} else {
-			running, err = u.stopUnit(ctx, unit, running)
-		}
+	switch {
+	case err != nil, run && running == cluster.Yes:
+	case run && state.Busy:
+		running = cluster.Unknown
+	case run:
+		running, err = u.startUnit(ctx, unit)
+	case running != cluster.No || state.Busy || mayBeStarting:
+		running, err = u.stopUnit(ctx, unit, running)
 	}
 	u.mu.Lock()
 	u.running[unit], u.stopped[unit] = running, !run && err == nil
@@ -224,10 +226,10 @@ func (u *appUnits) lastProblem(units []string) string {
 // currentProblem is problem, by what the unit manager says now.
 func (u *appUnits) currentProblem(ctx context.Context, units []string) string {
 	return u.problem(units, func(unit string) cluster.Tri {
-		running, err := u.Units.Running(ctx, unit)
+		state, err := u.Units.Observe(ctx, unit)
 		if err != nil {
 			return cluster.Unknown
 		}
-		return running
+		return state.Running
 	})
 }

@@ -19,10 +19,12 @@ type activatingUnits struct {
 	hasJob bool
 }
 
-func (*activatingUnits) Running(context.Context, string) (cluster.Tri, error) { return cluster.No, nil }
-func (*activatingUnits) Start(context.Context, string) error                  { return nil }
-func (u *activatingUnits) HasJob(context.Context, string) (bool, error)       { return u.hasJob, nil }
-func (u *activatingUnits) Stop(context.Context, string) error                 { u.stops++; return nil }
+func (u *activatingUnits) Observe(context.Context, string) (UnitState, error) {
+	return UnitState{Running: cluster.No, Busy: u.hasJob}, nil
+}
+
+func (*activatingUnits) Start(context.Context, string) error  { return nil }
+func (u *activatingUnits) Stop(context.Context, string) error { u.stops++; return nil }
 
 func TestAUnitThatIsStartingIsStopped(t *testing.T) {
 	systemd := &activatingUnits{}
@@ -67,12 +69,8 @@ type slowUnits struct {
 	stopsAt time.Time
 }
 
-func (u *slowUnits) Running(context.Context, string) (cluster.Tri, error) {
-	return cluster.TriOf(u.stopsAt.IsZero()), nil
-}
-
-func (u *slowUnits) HasJob(context.Context, string) (bool, error) {
-	return time.Now().Before(u.stopsAt), nil
+func (u *slowUnits) Observe(context.Context, string) (UnitState, error) {
+	return UnitState{Running: cluster.TriOf(u.stopsAt.IsZero()), Busy: time.Now().Before(u.stopsAt)}, nil
 }
 
 func (u *slowUnits) Stop(ctx context.Context, _ string) error {
@@ -165,6 +163,22 @@ func TestAUnitStartsAgainAfterItsStartLimit(t *testing.T) {
 			t.Errorf("%d starts in 30 s, want 5 in every 10 s", systemd.starts)
 		}
 	})
+}
+
+// systemd would count each start, and at the limit abandon the processes that it is stopping.
+func TestAUnitThatIsStoppingIsNotStarted(t *testing.T) {
+	systemd, units := &limitedUnits{left: 5}, []string{"worker"}
+	u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, &viewCache{})
+	systemd.hasJob = true
+	for range 10 {
+		if err := u.start(t.Context(), units); err != nil || systemd.starts != 0 || u.lastProblem(units) == "" {
+			t.Fatalf("%d starts, error %v, problem %q; want only a problem", systemd.starts, err, u.lastProblem(units))
+		}
+	}
+	systemd.hasJob = false
+	if err := u.start(t.Context(), units); err != nil || systemd.starts != 1 {
+		t.Errorf("%d starts and %v after the stop, want 1", systemd.starts, err)
+	}
 }
 
 // The polkit rule of the former version denies a reset.

@@ -35,6 +35,12 @@ func (s State) Owns(pid int) cluster.Tri {
 	return cluster.Unknown
 }
 
+// Busy reports whether the unit has a job, or is deactivating. It deactivates without a job when
+// its main process has exited and left children.
+func (s State) Busy() bool {
+	return s.Queued || strings.HasPrefix(s.Sub, "stop") || strings.HasPrefix(s.Sub, "final-")
+}
+
 // Definition is what a unit's files say.
 type Definition struct {
 	Name string `json:"name,omitempty"` // the real name, also if the caller gave an alias; may be empty

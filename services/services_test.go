@@ -34,3 +34,21 @@ func TestOwns(t *testing.T) {
 		}
 	}
 }
+
+func TestBusy(t *testing.T) {
+	for state, want := range map[State]bool{
+		{Sub: SubRunning}:            false,
+		{Sub: SubDead}:               false,
+		{Sub: SubFailed}:             false,
+		{Sub: SubAutoRestart}:        false,
+		{Sub: SubDead, Queued: true}: true,
+		{Sub: "stop"}:                true,
+		{Sub: SubStop}:               true,
+		{Sub: "stop-post"}:           true,
+		{Sub: "final-sigterm"}:       true,
+	} {
+		if got := state.Busy(); got != want {
+			t.Errorf("%+v: got %t, want %t", state, got, want)
+		}
+	}
+}

@@ -358,14 +358,9 @@ func (u units) Kill(ctx context.Context, unit string) error {
 	return u.Units.Kill(ctx, unit, syscall.SIGKILL)
 }
 
-func (u units) Running(ctx context.Context, unit string) (cluster.Tri, error) {
+func (u units) Observe(ctx context.Context, unit string) (handlerrunner.UnitState, error) {
 	s, err := u.State(ctx, unit)
-	return s.Active, err
-}
-
-func (u units) HasJob(ctx context.Context, unit string) (bool, error) {
-	s, err := u.State(ctx, unit)
-	return s.Queued, err
+	return handlerrunner.UnitState{Running: s.Active, Busy: s.Busy()}, err
 }
 
 func (u units) Dependencies(ctx context.Context, unit string) (after, parts []string, err error) {

@@ -19,7 +19,7 @@ func testAccidents(t *testing.T) {
 	_, err := h.Install(t.Context())
 	must(t, err)
 	w, stop := h.startClient()
-	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.replacePostgres, h.restartWithTypo, h.deleteConsulData} {
+	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.stopSlowWorker, h.replacePostgres, h.restartWithTypo, h.deleteConsulData} {
 		began := time.Now()
 		accident()
 		t.Logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
@@ -80,6 +80,20 @@ sudo systemctl daemon-reload`)
 	h.waitFailover(before)
 	h.waitForOutput(before.Standbys()[0], "sudo cat "+file, "last words")
 	must(h.t, h.Boot(h.t.Context(), before.Active))
+}
+
+// stopSlowWorker stops a leader unit that ignores the signal to stop. handler-runner must
+// let systemd finish the stop before it starts the unit again, or the old process stays.
+func (h *testCluster) stopSlowWorker() {
+	h.script(h.healthy().Active, `dropins=/run/systemd/system/notes-worker.service.d
+sudo mkdir $dropins
+printf '[Service]\nKillSignal=SIGCONT\n' | sudo tee $dropins/slow.conf
+sudo systemctl daemon-reload
+old=$(systemctl show --property=MainPID --value notes-worker)
+sudo systemctl stop notes-worker
+test ! -e /proc/$old
+sudo rm --recursive $dropins
+sudo systemctl daemon-reload`)
 }
 
 // restartWithTypo restarts the active node's daemons with an invalid understudy.yaml.
