@@ -162,8 +162,11 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	}
 	view, db, state := h.view.get(), h.db.cached(), h.state.get()
 	began, successors := time.Now(), h.successors(r)
-	h.Journal.Write(cluster.EventHandOver, view.Elected.Epoch,
-		fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby")), cluster.HandOver{To: r.target, Why: r.why, Manual: r.manual})
+	text := fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby"))
+	if !r.manual && r.claim == nil { // a heal has an event of its own
+		text += ": " + r.why
+	}
+	h.Journal.Write(cluster.EventHandOver, view.Elected.Epoch, text, cluster.HandOver{To: r.target, Why: r.why, Manual: r.manual})
 	// Stopping PostgreSQL fails the checks and frees the lock, so the key must say why before that.
 	// The driver must not wait for the answer beyond its lease.
 	try, cancel := context.WithTimeout(ctx, min(leaseTTL, sessionTTL(view, h.Node)))
