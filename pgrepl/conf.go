@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 func (c *Config) staticFile() string  { return filepath.Join(c.confDir(), "understudy.conf") }
@@ -196,7 +197,11 @@ func (s *Settings) createDynamic() error {
 	if err := s.user.makeDir(s.cfg.confDir(), 0o755); err != nil {
 		return err
 	}
-	return s.user.writeFile(s.cfg.dynamicFile(), parseDynamic("").text(), 0o640)
+	// A server may still show the generation of a deleted file. The new one must be higher, or
+	// changes would count as in effect before the server has read them.
+	d := parseDynamic("")
+	d.generation = int(time.Now().Unix())
+	return s.user.writeFile(s.cfg.dynamicFile(), d.text(), 0o640)
 }
 
 // dynamic holds conf.d/understudy-dynamic.conf, the settings that change with the node's role.

@@ -193,3 +193,25 @@ func TestMissingConfigurationIsReportedAndRewritten(t *testing.T) {
 		t.Errorf("after a teardown, conf.d has %v, %v", left, err)
 	}
 }
+
+// UpdateStatic may write a new dynamic file and then fail before its reload. The server still has
+// its upstream, so Detach must not take the new file for being in effect.
+func TestDetachAfterRewriteWithoutReload(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	_, b := newPair(t, "127.10.9.54", "127.10.9.55")
+	dir := filepath.Join(filepath.Dir(b.ConfigFile), "conf.d")
+	must(t, os.Remove(filepath.Join(dir, "understudy-dynamic.conf")))
+	must(t, os.WriteFile(filepath.Join(dir, "zz.conf"), []byte("restart_after_crash = on\n"), 0o644))
+	restarted, err := pgrepl.New(configOf(b.Instance, b.name))
+	must(t, err)
+	defer restarted.Close()
+	if restarted.Settings.UpdateStatic(ctx) == nil {
+		t.Fatal("UpdateStatic accepts an overridden setting")
+	}
+	_, err = restarted.Replication.Detach(ctx)
+	must(t, err)
+	if o := restarted.Monitor.Observe(ctx); o.State != pgrepl.StateUp || o.Upstream != "" {
+		t.Errorf("after Detach, the server is %s with the upstream %q", o.State, o.Upstream)
+	}
+}
