@@ -44,7 +44,7 @@ type Database struct {
 
 	// The remaining fields describe a standby.
 	Streaming     bool    // the WAL receiver runs
-	Upstream      string  // address that it streams from, or empty
+	Upstream      string  // address in primary_conninfo, or empty
 	Lag           int64   // bytes by which replay is behind the upstream's end of WAL, or else its own
 	Replayed      wal.LSN // also known while the server starts; zero while unknown
 	ReplayBlocked bool    // by a query or by a pause

@@ -211,13 +211,14 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 		db.PID = outsidePID
 	}
 	if !p.primary {
+		db.Upstream = p.upstream
 		p.observeReplay(&db)
 	}
 	if p.primary {
 		db.Standbys = p.standbys()
 	} else if s := p.source(); s != nil {
 		ahead := s.h.clockOffset - p.h.clockOffset
-		db.Streaming, db.Upstream, db.Lag, db.Ahead = true, p.upstream, db.Lag+int64(s.lsn()-p.lsn()), &ahead
+		db.Streaming, db.Lag, db.Ahead = true, db.Lag+int64(s.lsn()-p.lsn()), &ahead
 		db.Receiving = p.lsn() - wal.LSN(max(0, time.Until(p.resentAt))/time.Second)
 	}
 	return db, nil

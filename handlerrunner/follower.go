@@ -38,8 +38,10 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 	}
 	f.state.changing.Lock()
 	defer f.state.changing.Unlock()
-	if f.db.followedEpoch() == active.Epoch {
-		if f.db.cached().ReplayPreventsStreaming() {
+	db := f.db.cached()
+	lostUpstream := db.Running == cluster.Yes && db.Upstream == "" // its file in conf.d was deleted
+	if f.db.followedEpoch() == active.Epoch && !lostUpstream {
+		if db.ReplayPreventsStreaming() {
 			// An operator may have paused replay to rescue data. Only a blocked failover overrules that.
 			return f.Postgres.UnblockReplay(ctx, active.AwaitsStandbys())
 		}
