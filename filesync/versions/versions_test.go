@@ -53,7 +53,7 @@ func TestPrune(t *testing.T) {
 	}
 }
 
-// A file is saved regularly for weeks, and then overwritten in many parts. A prune follows each step.
+// A file is saved regularly for weeks, then overwritten in many parts. A prune follows each step.
 func TestRepeatedPrunesKeepTheLastCompleteContent(t *testing.T) {
 	const week, count = 7 * 24 * time.Hour, 10
 	for name, c := range map[string]struct {
