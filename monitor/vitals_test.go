@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"strings"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -53,7 +54,11 @@ func TestTheDiskOfTheVersionsIsMeasured(t *testing.T) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Symlink("/dev/shm", filepath.Join(dir, "versions")); err != nil { // a mount needs root
+	otherDisk := "/dev/shm"
+	if strings.HasPrefix(dir, otherDisk) { // as in make test
+		otherDisk = "/"
+	}
+	if err := os.Symlink(otherDisk, filepath.Join(dir, "versions")); err != nil { // a mount needs root
 		t.Fatal(err)
 	}
 	if disks := v.disks(); len(disks) != 2 || disks[1].Path != "/var/lib/understudy/file-sync/versions" {
