@@ -37,13 +37,13 @@ func (m *Monitor) CheckCollations(ctx context.Context) (string, error) {
 	var errs []error
 	for _, d := range list {
 		found, err := m.collationMismatches(ctx, d.name)
-		var refusal *pgconn.PgError
-		refused := errors.As(err, new(*pgconn.ConnectError)) && errors.As(err, &refusal)
+		var pgErr *pgconn.PgError
+		refused := errors.As(err, new(*pgconn.ConnectError)) && errors.As(err, &pgErr)
 		switch {
-		case refused && refusal.Code == "XX000": // PostgreSQL has no code for a missing locale
+		case refused && pgErr.Code == "XX000": // PostgreSQL has no code for a missing locale
 			return fmt.Sprintf("database %s refuses all sessions here. Install its locale on this host, and restart PostgreSQL. PostgreSQL says: %s",
-				d.name, strings.TrimRight(refusal.Message+". "+refusal.Detail, ". ")), nil
-		case refused && (refusal.Code == "3D000" || refusal.Code == "55000"): // dropped, invalid or closed, on all nodes
+				d.name, strings.TrimRight(pgErr.Message+". "+pgErr.Detail, ". ")), nil
+		case refused && (pgErr.Code == "3D000" || pgErr.Code == "55000"): // dropped, invalid or closed, on all nodes
 		case err != nil:
 			errs = append(errs, fmt.Errorf("check the collations of database %s: %w", d.name, err))
 		}
