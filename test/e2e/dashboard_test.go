@@ -151,7 +151,7 @@ func (w watched) useDashboard(t *testing.T) {
 	}
 	b.waitText("#attention", dies+" (", "does not answer")
 	b.inspect("2-after-failover")
-	b.setScreen(360, "dark")
+	b.setScreen(320, "dark") // the narrowest screen that WCAG asks for
 	b.inspect("3-phone")
 	inTab(b, chromedp.Evaluate[chromedp.Void](`document.querySelector("#explain").click()`))
 	b.waitText("h1", "The failover from "+dies)
