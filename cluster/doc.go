@@ -9,7 +9,7 @@
 //
 // # Where to start
 //
-//   - node.go: [View], the cluster's state in Consul.
+//   - view.go: [View], the cluster's state in Consul.
 //   - states.go and decide.go: the state machine of one node, and [Decide], which applies it.
 //   - election/: chooses the next active node, also during and after a network partition.
 //   - quorum/: changes the synchronous standbys safely.
