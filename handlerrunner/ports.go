@@ -136,7 +136,8 @@ type UnitState struct {
 	Busy    bool        // it is starting or stopping, or waits to
 }
 
-// Units runs systemd units, or their stand-ins in dev mode.
+// Units runs systemd units, or their stand-ins in dev mode. Start and Stop of PostgreSQL's unit must
+// not wait for the stop of a unit that is After= it: a slow application would delay the fence.
 type Units interface {
 	Start(ctx context.Context, unit string) error
 	Stop(ctx context.Context, unit string) error // returns when the unit has stopped

@@ -160,6 +160,9 @@ func (h *Host) Upstream(n cluster.Upstream) pgrepl.Upstream {
 type Units interface {
 	Start(ctx context.Context, unit string) error
 	Stop(ctx context.Context, unit string) error
+	// StartNow and StopNow do not wait for the stop of a unit that is After= this one.
+	StartNow(ctx context.Context, unit string) error
+	StopNow(ctx context.Context, unit string) error
 	TryReload(ctx context.Context, unit string) error
 	TryRestart(ctx context.Context, unit string) error
 	ResetFailed(ctx context.Context, unit string) error

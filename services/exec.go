@@ -61,6 +61,12 @@ func (e *Exec) Stop(ctx context.Context, unit string) error {
 	return e.apply(ctx, Request{Op: OpStop}, unit)
 }
 
+// StartNow is Start, because a dev node does not order its units.
+func (e *Exec) StartNow(ctx context.Context, unit string) error { return e.Start(ctx, unit) }
+
+// StopNow is Stop, for the same reason.
+func (e *Exec) StopNow(ctx context.Context, unit string) error { return e.Stop(ctx, unit) }
+
 // TryRestart restarts a unit if it runs, and waits for that.
 func (e *Exec) TryRestart(ctx context.Context, unit string) error {
 	if s, err := e.State(ctx, unit); err != nil || s.Active != cluster.Yes {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -62,13 +63,78 @@ func (s *Systemd) Start(ctx context.Context, unit string) error {
 	return s.job(ctx, "start", unit, (*dbus.Conn).StartUnitContext)
 }
 
+// jobsPoll is how often StartNow asks what its job waits for.
+const jobsPoll = 100 * time.Millisecond
+
+// StartNow is like Start, but waits only for the units that this one is After=, such as its mounts.
+// Start also waits while a unit stops that is After= this one.
+func (s *Systemd) StartNow(ctx context.Context, unit string) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- s.Start(ctx, unit) }()
+	for {
+		select {
+		case err := <-done:
+			return err
+		case <-time.After(jobsPoll):
+		}
+		if s.isHeldUp(ctx, unit) {
+			return s.job(ctx, "start", unit, unordered((*dbus.Conn).StartUnitContext))
+		}
+	}
+}
+
+// isHeldUp is waitsForLaterUnits for the jobs that systemd has now. It is false after an error.
+func (s *Systemd) isHeldUp(ctx context.Context, unit string) bool {
+	d, err := s.Definition(ctx, unit)
+	if err != nil {
+		return false
+	}
+	conn, err := s.connect()
+	if err != nil {
+		return false
+	}
+	jobs, err := conn.ListJobsContext(ctx)
+	return err == nil && waitsForLaterUnits(d, jobs)
+}
+
+// waitsForLaterUnits reports whether a unit's start waits although no unit under its After= has a
+// job. None of its requirements has failed then, because that removes the start.
+func waitsForLaterUnits(d Definition, jobs []dbus.JobStatus) bool {
+	waits := false
+	for _, j := range jobs {
+		if slices.Contains(d.After, j.Unit) {
+			return false
+		}
+		if j.Unit == d.Name && j.Status == "waiting" && (j.JobType == "start" || j.JobType == "restart") {
+			waits = true
+		}
+	}
+	return waits
+}
+
 // Stop stops a unit and waits until its main process has exited. It does nothing if the unit does
 // not run. The error wraps ErrUnknownUnit, ErrFailed or ErrUnreachable.
 //
 // Until the unit has stopped, systemd refuses to start it, or a unit that Wants= it. Such a start
 // would otherwise cancel the stop, and the caller would kill the unit.
 func (s *Systemd) Stop(ctx context.Context, unit string) error {
-	if err := s.job(ctx, "stop", unit, inMode("replace-irreversibly", (*dbus.Conn).StopUnitContext)); err != nil {
+	return s.stop(ctx, unit, inMode(irreversibly, (*dbus.Conn).StopUnitContext))
+}
+
+// StopNow is like Stop, but does not wait until the units that are After= this one have stopped.
+func (s *Systemd) StopNow(ctx context.Context, unit string) error {
+	return s.stop(ctx, unit, func(c *dbus.Conn, ctx context.Context, name, mode string, done chan<- string) (int, error) {
+		if _, err := c.StopUnitContext(ctx, name, irreversibly, nil); err != nil {
+			return 0, err
+		}
+		return unordered((*dbus.Conn).StopUnitContext)(c, ctx, name, mode, done)
+	})
+}
+
+func (s *Systemd) stop(ctx context.Context, unit string, start startJob) error {
+	if err := s.job(ctx, "stop", unit, start); err != nil {
 		return err
 	}
 	// The job also succeeds when systemd gives up on the processes, so check the state.
@@ -96,6 +162,13 @@ func (s *Systemd) TryReload(ctx context.Context, unit string) error {
 
 // unlessBusy makes a job fail if it conflicts with one that is queued, instead of replacing that.
 func unlessBusy(start startJob) startJob { return inMode("fail", start) }
+
+// irreversibly is the mode of a job that no later job can replace.
+const irreversibly = "replace-irreversibly"
+
+// unordered makes a job run at once. systemd merges it into the unit's queued job, which stays
+// irreversible if it was. The jobs that the queued one has pulled in stay too.
+func unordered(start startJob) startJob { return inMode("ignore-dependencies", start) }
 
 // inMode gives a job another mode than "replace". systemctl(1) lists them under --job-mode.
 func inMode(mode string, start startJob) startJob {

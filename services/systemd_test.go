@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coreos/go-systemd/v22/dbus"
 	godbus "github.com/godbus/dbus/v5"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -95,6 +96,29 @@ func TestDefinitionOf(t *testing.T) {
 	d = definitionOf(map[string]any{"Wants": []string{"a"}, "Requires": []string{"b"}, "BindsTo": []string{"c"}, "After": after})
 	if !slices.Equal(d.Wants, []string{"a", "b", "c"}) {
 		t.Errorf("got %+v", d)
+	}
+}
+
+func TestWaitsForLaterUnits(t *testing.T) {
+	job := func(unit, kind, status string) dbus.JobStatus {
+		return dbus.JobStatus{Unit: unit, JobType: kind, Status: status}
+	}
+	d := Definition{Name: "db.service", After: []string{"data.mount"}}
+	start, worker := job(d.Name, "start", "waiting"), job("worker.service", "stop", "running")
+	for name, c := range map[string]struct {
+		jobs []dbus.JobStatus
+		want bool
+	}{
+		"a worker stops":        {[]dbus.JobStatus{start, worker}, true},
+		"after a crash":         {[]dbus.JobStatus{job(d.Name, "restart", "waiting"), worker}, true},
+		"the mount is slow":     {[]dbus.JobStatus{start, worker, job("data.mount", "start", "running")}, false},
+		"the mount has failed":  {[]dbus.JobStatus{worker}, false},
+		"the start has begun":   {[]dbus.JobStatus{job(d.Name, "start", "running"), worker}, false},
+		"a stop took its place": {[]dbus.JobStatus{job(d.Name, "stop", "waiting"), worker}, false},
+	} {
+		if got := waitsForLaterUnits(d, c.jobs); got != c.want {
+			t.Errorf("%s: got %t, want %t", name, got, c.want)
+		}
 	}
 }
 

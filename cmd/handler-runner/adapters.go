@@ -82,7 +82,7 @@ func (a *adapters) options() handlerrunner.Options {
 	return handlerrunner.Options{
 		Node: a.host.Record.Node.Name, Kind: a.host.Record.Node.Kind, Version: node.Version,
 		State: a.host.Layout.Handler(), Known: a.host.Layout.Known(),
-		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units()},
+		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units(), c.Postgres.Unit},
 		Peers: a.peers, MinorityPeers: minorityPeers{a.peers}, Journal: a.journal,
 		Verdict: a.host.Verdict, Services: a.host.Services,
 		Storage: func() cluster.StorageReport { return a.current.Load().Storage() },
@@ -352,7 +352,24 @@ func wrapSessionGone(err error) error {
 }
 
 // units adapts the unit manager to handlerrunner.Units.
-type units struct{ node.Units }
+type units struct {
+	node.Units
+	postgres string
+}
+
+func (u units) Start(ctx context.Context, unit string) error {
+	if unit == u.postgres {
+		return u.StartNow(ctx, unit)
+	}
+	return u.Units.Start(ctx, unit)
+}
+
+func (u units) Stop(ctx context.Context, unit string) error {
+	if unit == u.postgres {
+		return u.StopNow(ctx, unit)
+	}
+	return u.Units.Stop(ctx, unit)
+}
 
 func (u units) Kill(ctx context.Context, unit string) error {
 	return u.Units.Kill(ctx, unit, syscall.SIGKILL)

@@ -19,7 +19,7 @@ func testAccidents(t *testing.T) {
 	_, err := h.Install(t.Context())
 	must(t, err)
 	w, stop := h.startClient()
-	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.stopSlowWorker, h.replacePostgres, h.restartWithTypo, h.deleteConsulData} {
+	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.stopSlowWorker, h.handOverBesideSlowStop, h.replacePostgres, h.restartWithTypo, h.deleteConsulData} {
 		began := time.Now()
 		accident()
 		t.Logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
@@ -94,6 +94,19 @@ sudo systemctl stop notes-worker
 test ! -e /proc/$old
 sudo rm --recursive $dropins
 sudo systemctl daemon-reload`)
+}
+
+// handOverBesideSlowStop hands over while a unit that is After= PostgreSQL stops. PostgreSQL must
+// stop cleanly, and start again as a standby, without waiting for that unit.
+func (h *testCluster) handOverBesideSlowStop() {
+	before := h.healthy()
+	h.script(before.Active, `sudo systemd-run --unit slow --property After=`+h.postgresUnit()+` \
+    --property KillSignal=SIGCONT --property TimeoutStopSec=infinity sleep infinity
+sudo systemctl stop --no-block slow
+sudo timeout 30 understudy cluster set-active `+before.Standbys()[0])
+	h.healthy()
+	h.script(before.Active, `test "$(systemctl is-active slow)" = deactivating
+sudo systemctl kill slow`)
 }
 
 // restartWithTypo restarts the active node's daemons with an invalid understudy.yaml.
