@@ -139,7 +139,7 @@ func (s *Systemd) stop(ctx context.Context, unit string, start startJob) error {
 	}
 	// The job also succeeds when systemd gives up on the processes, so check the state.
 	state, err := s.State(ctx, unit)
-	if err != nil {
+	if err != nil && !errors.Is(err, ErrUnknownUnit) {
 		return err
 	}
 	return stopped(unit, state)
@@ -282,15 +282,18 @@ func (s *Systemd) State(ctx context.Context, unit string) (State, error) {
 	return stateOf(unit, properties)
 }
 
+// notFound is the LoadState of a unit that has no file.
+const notFound = "not-found"
+
 // stateOf converts a unit's properties to a State. A missing or mistyped property leaves its field
-// at zero, which means unknown.
+// at zero, which means unknown. A unit whose file was deleted stays known until it has stopped.
 func stateOf(unit string, properties map[string]any) (State, error) {
-	load, _ := properties["LoadState"].(string)
-	if load == "not-found" {
-		return State{Active: cluster.No, Sub: load}, fmt.Errorf("observe %s: %w", unit, ErrUnknownUnit)
+	active, _ := properties["ActiveState"].(string)
+	if properties["LoadState"] == notFound && (active == "inactive" || active == "failed") {
+		return State{Active: cluster.No, Sub: notFound}, fmt.Errorf("observe %s: %w", unit, ErrUnknownUnit)
 	}
 	var s State
-	switch active, _ := properties["ActiveState"].(string); active {
+	switch active {
 	case "active", "reloading", "refreshing":
 		s.Active = cluster.Yes
 	case "inactive", "failed", "activating", "deactivating", "maintenance":
@@ -324,7 +327,9 @@ func (s *Systemd) Definition(ctx context.Context, unit string) (Definition, erro
 	if err != nil {
 		return Definition{}, callError("observe", unit, err)
 	}
-	_, err = stateOf(unit, properties)
+	if properties["LoadState"] == notFound {
+		err = fmt.Errorf("observe %s: %w", unit, ErrUnknownUnit)
+	}
 	return definitionOf(properties), err
 }
 
