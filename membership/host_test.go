@@ -2,6 +2,7 @@ package membership
 
 import (
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -30,6 +31,26 @@ func TestAnAliasIsRefused(t *testing.T) {
 		{"ssh.service", "", false}, // dev mode has no aliases
 	} {
 		if err := checkName(c.listed, services.Definition{Name: c.name}); (err != nil) != c.refused {
+			t.Errorf("%+v: got %v", c, err)
+		}
+	}
+}
+
+func TestCheckTrigger(t *testing.T) {
+	listed := config.Services{Always: []string{"clean.timer"}, Leader: []string{"bill.timer", "mail.socket", "mail"}}
+	for _, c := range []struct {
+		unit   string
+		is     services.Definition
+		advice string
+	}{
+		{"bill.timer", services.Definition{}, ""},
+		{"bill.timer", services.Definition{Persistent: true}, "remove Persistent="},
+		{"bill.timer", services.Definition{Leaves: []string{"bill.service"}}, "add PartOf=bill.timer"},
+		{"mail.socket", services.Definition{Leaves: []string{"mail.service"}}, ""},
+		{"clean.timer", services.Definition{Leaves: []string{"clean.service"}, Persistent: true}, ""},
+	} {
+		err := checkTrigger(c.unit, c.is, listed)
+		if (err != nil) != (c.advice != "") || err != nil && !strings.Contains(err.Error(), c.advice) {
 			t.Errorf("%+v: got %v", c, err)
 		}
 	}

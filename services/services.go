@@ -51,6 +51,10 @@ type Definition struct {
 	After []string `json:"after,omitempty"` // the units that it starts after, and stops before
 	Parts []string `json:"parts,omitempty"` // the loaded units that are PartOf= it
 	Wants []string `json:"wants,omitempty"` // the units that its start starts too
+
+	// Leaves has the units that this timer, socket or path starts, and that its stop leaves running.
+	Leaves     []string `json:"leaves,omitempty"`
+	Persistent bool     `json:"persistent,omitempty"` // a timer that makes up for missed runs
 }
 
 // The values of State.Sub that we use. systemd has more.

@@ -344,6 +344,13 @@ func definitionOf(properties map[string]any) Definition {
 		units, _ := properties[dependency].([]string)
 		d.Wants = append(d.Wants, units...)
 	}
+	d.Persistent, _ = properties["Persistent"].(bool)
+	triggers, _ := properties["Triggers"].([]string)
+	d.Leaves = slices.Clone(triggers)
+	for _, dependency := range []string{"ConsistsOf", "RequiredBy", "BoundBy", "PropagatesStopTo"} {
+		stops, _ := properties[dependency].([]string)
+		d.Leaves = slices.DeleteFunc(d.Leaves, func(unit string) bool { return slices.Contains(stops, unit) })
+	}
 	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {
 		path, _ := starts[0][0].(string)
 		if argv, _ := starts[0][1].([]string); len(argv) > 0 {

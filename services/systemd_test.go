@@ -98,6 +98,10 @@ func TestDefinitionOf(t *testing.T) {
 	if !slices.Equal(d.Wants, []string{"a", "b", "c"}) {
 		t.Errorf("got %+v", d)
 	}
+	d = definitionOf(map[string]any{"Triggers": []string{"a", "b", "c"}, "ConsistsOf": []string{"a"}, "RequiredBy": []string{"c"}, "Persistent": true})
+	if !slices.Equal(d.Leaves, []string{"b"}) || !d.Persistent {
+		t.Errorf("got %+v", d)
+	}
 }
 
 func TestWaitsForLaterUnits(t *testing.T) {
