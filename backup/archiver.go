@@ -134,7 +134,8 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 	return nil
 }
 
-// resume returns the LSN up to which the archive has the WAL of this branch.
+// resume returns the LSN up to which the archive has the WAL of this branch. It fails if the
+// archive is ahead of the database: only complete segments are archived, so that WAL is not ours.
 func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.Branch, flushed wal.LSN) (wal.LSN, error) {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
@@ -148,7 +149,7 @@ func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.
 	seen := a.seen.Load()
 	end := seen.state.Archive.End
 	if from, known := branch.Shared(end); known {
-		return from, nil
+		return from, backups.CheckArchiveEnd(from, flushed)
 	}
 
 	// Backups were just turned on, or a restore or a partition has abandoned the archive's
@@ -164,6 +165,9 @@ func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.
 	end = branch.SegmentAt(flushed, a.size).Begin()
 	if own := branch.Own(archive); len(own) > 0 {
 		end = own[len(own)-1].End()
+	}
+	if err := backups.CheckArchiveEnd(end.LSN, flushed); err != nil {
+		return 0, err
 	}
 	return end.LSN, a.publish(ctx, seen.view.Leader.Epoch, func(archive *backups.Archive) { archive.End = end })
 }

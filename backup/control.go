@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/understudy-ha/understudy/backup/pgbackrest"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
@@ -22,6 +23,12 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 	contents, err := r.List(ctx)
 	owner, since := contents.owner()
 	self := r.host.Record.Info
+	// Once backups are on, the WAL may be this cluster's own, as when the command is repeated.
+	if state.Since.IsZero() && contents.Database.SystemID != "" && contents.Database.SystemID == self.SystemID {
+		if err := r.checkTimelineIsNew(ctx, reg, contents.Database); err != nil {
+			return err
+		}
+	}
 	switch isOurs := owner == "" || owner == self.ID; {
 	case errors.Is(err, ErrEmpty) && !state.Since.IsZero() && !takeOver:
 		return fmt.Errorf("%w. To begin anew in an empty one, add --take-over", err)
@@ -44,6 +51,23 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 		_, err := reg.Backups.Update(ctx, func(s *backups.State) { s.Since, s.Archive = time.Now(), backups.Archive{} })
 		return err
 	})
+}
+
+// checkTimelineIsNew fails if another history of this database has used the cluster's timeline.
+// Teardown and start, and a restore, each begin a new one.
+func (r *Repository) checkTimelineIsNew(ctx context.Context, reg *registry.Client, info pgbackrest.Info) error {
+	archived, err := r.Database.Spans(ctx, info)
+	if err != nil || len(archived) == 0 {
+		return err
+	}
+	view, err := registry.RetryRead(ctx, reg.Store.View)
+	if err != nil {
+		return err
+	}
+	if !view.Leader.Ready { // it has no timeline yet
+		return errors.New("no node is active; repeat the command when 'understudy cluster status' shows one")
+	}
+	return backups.CheckTimelineIsNew(view.Leader.Timeline, archived)
 }
 
 // ErrOff means that no command has turned the backups on yet.

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -33,6 +34,55 @@ func TestTakeOverKeepsBackups(t *testing.T) {
 	for _, pattern := range []string{"backup/understudy/*F", "archive/understudy/*/*/*.zst"} {
 		if found, _ := filepath.Glob(filepath.Join(r.Database.Path, pattern)); len(found) != 2 {
 			t.Errorf("pgBackRest has kept %q, want one of each database", found)
+		}
+	}
+}
+
+// A rehearsal has archived timeline 2. The real cluster starts from the same data.
+func TestTakeOverOfTheSameTimeline(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.83"), t.Context()
+	n.host.Record.Info.SystemID = n.repo.mustList(t).Database.SystemID
+	view, err := n.reg.Store.View(ctx)
+	must(t, err)
+	_, err = n.reg.Store.SetElected(ctx, view, cluster.Assignment{Node: "a", Epoch: 2})
+	must(t, err)
+	leader := n.task.view.Leader
+	lease, err := n.reg.Lock.Acquire(ctx, leader, time.Hour, nil)
+	must(t, err)
+	step := func() error {
+		n.update(t, func(*backups.State) {})
+		return n.step(ctx)
+	}
+	must(t, step())
+	n.fillSegment(t)
+	must(t, step())
+	must(t, n.repo.Files.Backup(ctx, backups.FileBackup{At: time.Now(), Cluster: "rehearsal"}, n.host.Layout.Root, []string{"etc"}, func(string) {}))
+
+	// The cluster repeats its own take-over. The archive ends exactly where the WAL does.
+	must(t, n.repo.TurnOn(ctx, n.reg, true))
+	must(t, step())
+
+	segment, err := os.ReadFile(n.repo.firstSegment(t))
+	must(t, err)
+	n.archiveFiles(t, map[string][]byte{"00000002000000000000002A": segment})
+	for _, end := range []wal.Position{{}, {Timeline: 2, LSN: 0x2B << 24}} { // a former version has adopted the second
+		n.update(t, func(s *backups.State) { s.Archive = backups.Archive{End: end} })
+		_ = n.step(ctx)
+		state, err := n.reg.Backups.Get(ctx)
+		if must(t, err); !strings.Contains(state.Archive.Problem, "empty repository") || state.Archive.End != end {
+			t.Errorf("the archive is ahead of the database, and its state goes from %v to %+v", end, state.Archive)
+		}
+	}
+
+	for tl, isRefused := range map[wal.Timeline]bool{1: true, 2: true, 3: false} {
+		leader.Timeline = tl
+		must(t, lease.Update(ctx, leader))
+		n.update(t, func(s *backups.State) { *s = backups.State{} })
+		if err := n.repo.TurnOn(ctx, n.reg, true); !isRefused {
+			must(t, err)
+		} else if !strings.Contains(errorText(err), "empty repository") {
+			t.Errorf("the take-over by a new cluster on timeline %d ends with %v", tl, err)
 		}
 	}
 }

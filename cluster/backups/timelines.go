@@ -35,6 +35,30 @@ func DescribeForeign(tl wal.Timeline) string {
 		"may be writing to the repository; see docs/guides/backups.md", tl)
 }
 
+const otherHistoryRemedy = "A copy of the database has written to the repository, or the database was reverted. " +
+	"Name an empty repository on every manager, restart understudy-backup-runner there, and run 'understudy backup create --take-over'"
+
+// CheckArchiveEnd fails if the archive of a primary's branch ends after the WAL that it has flushed.
+func CheckArchiveEnd(end, flushed wal.LSN) error {
+	if end <= flushed {
+		return nil
+	}
+	// The text must not change with each commit, because every change goes to Consul.
+	return fmt.Errorf("the archive ends at %s, which the database has not reached. %s", end, otherHistoryRemedy)
+}
+
+// CheckTimelineIsNew fails if the archive of a database has the timeline of a cluster that is about
+// to turn its backups on, or a later one. Two histories would get one name, or a restore would
+// follow the other one.
+func CheckTimelineIsNew(own wal.Timeline, archived map[wal.Timeline]Span) error {
+	for _, tl := range slices.Sorted(maps.Keys(archived)) {
+		if tl >= own {
+			return fmt.Errorf("this cluster is on timeline %d, but the repository already has WAL of timeline %d. %s", own, tl, otherHistoryRemedy)
+		}
+	}
+	return nil
+}
+
 // Span is when the first and the last segment of a timeline were archived, by the repository's
 // clock.
 type Span struct{ First, Last time.Time }
