@@ -124,7 +124,7 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 			return err
 		}
 		if skipped {
-			a.journal(cluster.EventBackup, epoch, "the archive has a gap before WAL segment "+s.Name()+"; a new backup of the database follows", nil)
+			a.journal(cluster.EventBackup, epoch, "the archive has a gap before WAL segment "+s.Name()+"; later times need a new backup of the database", nil)
 		}
 		skipped = false
 		if err := a.keep(ctx, branch, s.End()); err != nil {

@@ -345,9 +345,12 @@ func (s State) differentRepositories(now time.Time) string {
 
 // problem says that the last run of a task has failed or is too old, or returns "". A task may be
 // late by its own period, but at least by two minutes and at most by six hours. A task that is off
-// has no problem, because no later run would end it.
+// has no problem, because no later run would end it. But a gap in the archive needs a backup.
 func (s State) problem(t Task, now time.Time) string {
 	if s.Schedule(t) == Off {
+		if t == Database && s.Runs[t].Succeeded.Before(s.Archive.Gap) && !isFuture(s.Archive.Gap, now) {
+			return "the archive has a gap, so no later time can be restored; run 'understudy backup create'"
+		}
 		return ""
 	}
 	run, due := s.Runs[t], s.Next(t, now)
