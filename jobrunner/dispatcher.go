@@ -86,8 +86,13 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 		if wait.Sleep(ctx, min(time.Until(next), time.Second)) != nil {
 			break
 		}
+		skip := j.Missed == "skip"
+		if skip && jobs.IsInMaintenance(*d.view.Load()) { // at its end, Due says whether the run is too late
+			_ = wait.Sleep(ctx, time.Second)
+			continue
+		}
 		now := time.Now().Round(0)
-		passed, run := jobs.Due(times, last, now, j.Missed == "skip")
+		passed, run := jobs.Due(times, last, now, skip)
 		if !passed {
 			continue
 		}

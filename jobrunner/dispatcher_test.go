@@ -332,3 +332,26 @@ func TestUnknownAttemptKeepsItsLease(t *testing.T) {
 		t.Errorf("the job has %s; its attempts overlap by %s", step.State, e.last-e.restarted)
 	}
 }
+
+// A job that waits in the queue would run whenever maintenance ends.
+func TestScheduleThatSkipsWaitsForMaintenance(t *testing.T) {
+	n, ctx := newActiveNode(t, "127.71.15.83", "true", false), t.Context()
+	job := &n.host.Config.Jobs[0]
+	job.Schedule, job.Missed = "@every 1s", "skip"
+	d := n.newTerm(ctx, t)
+	isQueued := func() (bool, error) {
+		all, err := d.queue.Summaries(ctx)
+		return err == nil && all[0].Waiting > 0, err
+	}
+	n.view.Store(&cluster.View{Info: &cluster.Info{Maintenance: &cluster.Maintenance{}}})
+	go d.schedule(ctx, *job)
+	time.Sleep(2 * time.Second)
+	if queued, err := isQueued(); queued || err != nil {
+		t.Fatalf("in maintenance, the job is queued: %t, %v", queued, err)
+	}
+
+	n.view.Store(&cluster.View{}) // the run is less than a minute late
+	soon, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	must(t, wait.Until(soon, 50*time.Millisecond, isQueued))
+}

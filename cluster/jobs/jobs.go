@@ -141,8 +141,13 @@ func IsHeld(v cluster.View, now, leaseEnd, formerLeaseEnd time.Time) bool {
 	// Without synchronous commits, the former active node may have begun attempts that we do not
 	// know.
 	unknownAttempts := v.SyncMode() == cluster.Async && now.Before(formerLeaseEnd.Add(Grace(cluster.Runner)))
+	return !now.Before(leaseEnd) || unknownAttempts || IsInMaintenance(v)
+}
+
+// IsInMaintenance reports whether maintenance or a restore lets no job start.
+func IsInMaintenance(v cluster.View) bool {
 	m := v.Maintenance()
-	return !now.Before(leaseEnd) || unknownAttempts || m != nil && len(m.Units) == 0
+	return m != nil && len(m.Units) == 0
 }
 
 // Where says which nodes may run a job.
