@@ -288,11 +288,6 @@ func TestNothingIsTakenFromARunner(t *testing.T) {
 	st, s := newTestNodes(t, "a", "b", "runner")
 	a, b, runner := s[0], s[1], s[2]
 	runner.opts.Term = func() cluster.Term { return cluster.Term{Serving: true} }
-	st.change(func(v *cluster.View) {
-		n := v.Nodes["runner"]
-		n.Kind = cluster.Runner
-		v.Nodes["runner"] = n
-	})
 	st.activate("a", 1)
 	for _, x := range s {
 		x.run()

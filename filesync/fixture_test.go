@@ -192,7 +192,7 @@ type testNode struct {
 var subnets atomic.Int32
 
 // newTestNodes creates nodes with empty folders on free ports, and registers them in the store.
-// None runs yet.
+// None runs yet. A node with the name "runner" is a runner.
 func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 	t.Helper()
 	t.Parallel()
@@ -203,7 +203,11 @@ func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 	t.Cleanup(func() { os.RemoveAll(base) })
 	var sites []*testNode
 	for i, name := range names {
-		cert, id := ca.issue(t, name, time.Now().Add(time.Hour))
+		kind, units := cluster.Manager, []string(nil)
+		if name == "runner" {
+			kind, units = cluster.Runner, []string{string(cluster.Runner)}
+		}
+		cert, id := ca.issue(t, name, time.Now().Add(time.Hour), units...)
 		ip := fmt.Sprintf("127.10.%d.%d", subnet%250, i+1)
 		const port = 22100
 		s := &testNode{t: t, name: name, store: st, opts: Options{
@@ -216,7 +220,7 @@ func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 			Logger: testLog(name),
 		}}
 		st.change(func(v *cluster.View) {
-			v.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager, Address: ip, Key: id, Ports: cluster.Ports{FileSync: port}}
+			v.Nodes[name] = cluster.Node{Name: name, Kind: kind, Address: ip, Key: id, Ports: cluster.Ports{FileSync: port}}
 		})
 		sites = append(sites, s)
 	}

@@ -192,7 +192,7 @@ func (n *network) accept(listener net.Listener) {
 	}
 }
 
-// identify does the handshakes, and returns the member whose name and key the other side
+// identify does the handshakes, and returns the member whose name, key and kind the other side
 // has shown, or nil.
 func (n *network) identify(ctx context.Context, conn *tls.Conn) *peer {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
@@ -204,10 +204,11 @@ func (n *network) identify(ctx context.Context, conn *tls.Conn) *peer {
 		return nil
 	}
 	cert := conn.ConnectionState().PeerCertificates[0]
-	if p := n.all()[cert.Subject.CommonName]; p != nil && p.key == cluster.KeyID(cert.RawSubjectPublicKeyInfo) {
+	runner := slices.Contains(cert.Subject.OrganizationalUnit, string(cluster.Runner))
+	if p := n.all()[cert.Subject.CommonName]; p != nil && p.key == cluster.KeyID(cert.RawSubjectPublicKeyInfo) && p.runner == runner {
 		return p
 	}
-	n.engine.opts.Logger.Debug("refused a key that no member has registered", "name", cert.Subject.CommonName)
+	n.engine.opts.Logger.Debug("refused a certificate that matches no member", "name", cert.Subject.CommonName)
 	return nil
 }
 

@@ -15,7 +15,7 @@ import (
 const bepProtocol = "bep/1.0"
 
 // tlsConfig serves both directions. It lets in the valid certificates of managers and runners. The
-// network then checks that the certificate has the name and the key of a member.
+// network then checks that the certificate has the name, key and kind of a member.
 func (o Options) tlsConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,

@@ -108,6 +108,26 @@ func TestOnlyTheRegisteredDeviceMayTakePart(t *testing.T) {
 	}
 }
 
+// A witness that was taken over can call a runner a manager in its record.
+func TestRunnerCannotPassForAManager(t *testing.T) {
+	st, s := newTestNodes(t, "a", "runner")
+	a, runner := s[0], s[1]
+	st.activate("a", 1)
+	a.run()
+	runner.run()
+	a.write("x", "1")
+	a.sendTo(runner)
+	st.change(func(v *cluster.View) {
+		n := v.Nodes["runner"]
+		n.Kind = cluster.Manager
+		v.Nodes["runner"] = n
+	})
+	eventually(t, "a has the view", func() bool { return len(a.engine.network.managers()) == 1 })
+	if a.wait(2*time.Second, runner) == nil {
+		t.Error("a runner has confirmed files as a manager")
+	}
+}
+
 // A hand-over right after a change of keys waits for files while the nodes reconnect.
 func TestWaitSurvivesNewCertificates(t *testing.T) {
 	st, sites := newTestNodes(t, "a", "b")

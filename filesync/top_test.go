@@ -29,11 +29,6 @@ func (s *testNode) hasTopMode(want os.FileMode) {
 func TestOnlyTheActiveManagerSetsTheTop(t *testing.T) {
 	st, s := newTestNodes(t, "a", "b", "runner")
 	a, b, runner := s[0], s[1], s[2]
-	st.change(func(v *cluster.View) {
-		n := v.Nodes["runner"]
-		n.Kind = cluster.Runner
-		v.Nodes["runner"] = n
-	})
 	st.activate("a", 1)
 	must(t, os.MkdirAll(a.path("."), 0o750))
 	for _, x := range s {
