@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"encoding/binary"
+	"fmt"
 	"net"
 	"net/http"
 	"net/netip"
@@ -36,6 +37,8 @@ func TestConsulIsPatched(t *testing.T) {
 			t.Error("the server completed the handshake")
 		}
 	})
+
+	t.Run("no plain text to a server that announces no TLS", testServerWithoutTLS)
 
 	// Consul would take this for a new name of the node, and delete the node with its sessions.
 	t.Run("no registration by a prefix of a node's ID", func(t *testing.T) {
@@ -98,6 +101,33 @@ func TestConsulIsPatched(t *testing.T) {
 	attack("an intention, without a token", "", func(string) object {
 		return object{"Intention": object{"Op": "delete"}}
 	})
+}
+
+// testServerWithoutTLS lets an agent know one server, which has only the gossip key and so lacks the
+// tag use_tls. A transfer of the leadership uses gRPC, and must not bring a token to that server.
+func testServerWithoutTLS(t *testing.T) {
+	conf := firstNodeConfig(t)
+	impostor := registrytest.StartWith(t, registry.AgentConfig{
+		Name: "impostor", Address: "127.10.1.95", Bootstrap: true, DataDir: t.TempDir(), GossipKey: conf.GossipKey})
+	conf.Address, conf.Kind, conf.Bootstrap, conf.Join = "127.10.1.96", cluster.Runner, false, []string{impostor.Config.Address}
+	agent := registrytest.StartWith(t, conf)
+	node, err := certs.Dir(filepath.Dir(conf.CAFile)).ClientTLS(conf.Name)
+	check(t, err)
+	raw, err := api.NewClient(&api.Config{Address: agent.Address, Scheme: "https",
+		HttpClient: &http.Client{Transport: &http.Transport{TLSClientConfig: node}}})
+	check(t, err)
+
+	// The impostor's Raft has nobody to transfer to, and says so if it gets the request.
+	const answered, dialFailed = "cannot find peer", "transport: Error while dialing"
+	var answer string
+	waitFor(t, "the agent has dialed the impostor", func() bool {
+		_, err := raw.Operator().RaftLeaderTransfer("", nil)
+		answer = fmt.Sprint(err)
+		return strings.Contains(answer, answered) || strings.Contains(answer, dialFailed)
+	})
+	if strings.Contains(answer, answered) {
+		t.Errorf("the request reached a server without a certificate: %s", answer)
+	}
 }
 
 // tlsServer is a server with TLS and ACLs, as on a real host.
