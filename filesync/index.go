@@ -23,6 +23,9 @@ var (
 	markerKey = []byte("marker")
 )
 
+// maxName is the longest name that a scan accepts. It leaves room for the name of a conflict copy.
+const maxName = bbolt.MaxKeySize - 255
+
 // record is the format of an entry on disk.
 type record struct {
 	State   replica.State        `json:"state"`

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/syncthing/syncthing/lib/protocol"
@@ -164,6 +165,9 @@ func (s *scan) visit(name string, flags scanFlags) error {
 	info, stamp, err := s.stat(s.root, name)
 	if info.Mode.IsDir() && info.ID.Device != s.rootID.Device {
 		err = errOtherFileSystem
+	}
+	if stamp != 0 && len(name) > maxName {
+		err = syscall.ENAMETOOLONG
 	}
 	if err == nil && name != "." && (stamp != old.Stamp || flags&rehash != 0 && stamp != 0 && info.Mode.IsRegular()) {
 		err = s.examine(finding{name: name, old: old, stamp: stamp, flags: flags & rehash, info: info})

@@ -135,3 +135,21 @@ func TestAPipeTakesThePlaceOfADirectory(t *testing.T) {
 	a.sendTo(b)
 	allHave(t, nil, b)
 }
+
+func TestAPathThatIsTooLongForTheIndexIsUnreadable(t *testing.T) {
+	_, a, b := pair(t)
+	a.sendTo(b)
+	b.stop() // it would take long to copy the directories
+	outside := t.TempDir()
+	root, err := os.OpenRoot(outside)
+	must(t, err)
+	defer root.Close()
+	must(t, root.MkdirAll("deep"+strings.Repeat("/"+strings.Repeat("d", 250), 135), 0o755))
+	must(t, os.Rename(filepath.Join(outside, "deep"), a.path("deep")))
+	eventually(t, "a has a problem", func() bool { return a.report().Problem != "" })
+	if r := a.report(); r.Broken || !strings.Contains(r.Problem, "cannot read 1 file") {
+		t.Fatalf("broken: %v, problem: %.200s", r.Broken, r.Problem)
+	}
+	must(t, os.Rename(a.path("deep"), filepath.Join(outside, "deep")))
+	eventually(t, "a works again", func() bool { return a.wait(time.Second) == nil })
+}
