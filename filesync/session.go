@@ -27,7 +27,7 @@ const (
 	batchFiles = 1000
 	batchBytes = 32 << 20
 
-	// Of each replaced file, up to keepCount versions stay for keepFor.
+	// Of each file, up to keepCount versions stay for keepFor, and as many local ones for ever.
 	keepCount = 10
 	keepFor   = cluster.KeepVersionsFor
 )

@@ -11,7 +11,6 @@ import (
 	"math"
 	"os"
 	"path"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -23,7 +22,7 @@ import (
 // The origins of a version.
 const (
 	Replaced = "replaced" // the cluster had it; Prune removes it in time
-	Local    = "local"    // only this node had it; it stays for ever
+	Local    = "local"    // only this node had it; Prune limits its number, but not its age
 	Touched  = "touched"  // an empty file with the time that a file had before; pruned like Replaced
 )
 
@@ -155,7 +154,7 @@ func (s *Store) List(match func(name string) bool) (list []Version, err error) {
 		return nil, err
 	}
 	defer store.Close()
-	err = s.walk(func(id string) (err error) {
+	err = walk(store, ".", func(id string) (err error) {
 		v, ok := parse(id)
 		if !ok || !match(v.Name) {
 			return nil
@@ -172,25 +171,35 @@ func (s *Store) List(match func(name string) bool) (list []Version, err error) {
 
 // walk visits everything in the store in reverse order of the names: files before their
 // directory, and the versions of a name from the newest to the oldest.
-func (s *Store) walk(visit func(id string) error) error {
-	var ids []string
-	err := filepath.WalkDir(s.Dir, func(file string, _ fs.DirEntry, err error) error {
-		if id, below := strings.CutPrefix(file, s.Dir+"/"); below {
-			ids = append(ids, id)
-		}
-		if tree.IsMissing(err) {
-			return nil
-		}
-		return err
-	})
-	for _, id := range slices.Backward(ids) {
-		err = errors.Join(err, visit(id))
+func walk(store *tree.Dir, dir string, visit func(id string) error) error {
+	entries, err := readDir(store, dir)
+	if tree.IsMissing(err) {
+		return nil
 	}
-	return err
+	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return strings.Compare(b.Name(), a.Name()) })
+	errs := []error{err}
+	for _, e := range entries {
+		id := path.Join(dir, e.Name())
+		if e.IsDir() {
+			errs = append(errs, walk(store, id, visit))
+		}
+		errs = append(errs, visit(id))
+	}
+	return errors.Join(errs...)
 }
 
-// Prune removes the replaced versions that were kept before a time, and of each name all but
-// count. It also removes empty directories, and copies that a crash has interrupted.
+// readDir is os.ReadDir for a path of any length. It does not sort.
+func readDir(store *tree.Dir, dir string) ([]fs.DirEntry, error) {
+	f, err := store.Read(dir)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return f.ReadDir(0)
+}
+
+// Prune removes the versions that were kept before a time, except local ones, and of each name and
+// origin all but count. It also removes empty directories, and copies that a crash has interrupted.
 func (s *Store) Prune(before time.Time, count int) error {
 	store, err := s.open()
 	if err != nil {
@@ -198,13 +207,13 @@ func (s *Store) Prune(before time.Time, count int) error {
 	}
 	defer store.Close()
 	byName, used := map[string][]Version{}, map[string]bool{}
-	err = s.walk(func(id string) error {
+	err = walk(store, ".", func(id string) error {
 		switch v, isVersion := parse(id); {
-		case used[id], isVersion && v.Origin != Replaced && v.Origin != Touched:
+		case used[id], isVersion && v.Origin != Replaced && v.Origin != Touched && v.Origin != Local:
 		case !isVersion:
 			s.removeLeftover(store, id)
 			return nil
-		case v.Kept.Before(before):
+		case v.Kept.Before(before) && v.Origin != Local:
 			return store.Remove(id)
 		default:
 			key := path.Join(v.Origin, v.Name) // touches must not push out data

@@ -33,7 +33,7 @@ func TestPrune(t *testing.T) {
 		aged(Replaced, "d/x", 4): true, aged(Replaced, "d/x", 20): true,
 		aged(Replaced, "x", 4): true, aged(Replaced, "old/x", 25): false,
 		aged(Touched, "d/x", 5): true, aged(Touched, "d/x", 6): true, aged(Touched, "d/x", 25): false,
-		aged(Local, "d/x", 1000): true, aged(Local, "d/x", 1001): true, aged(Local, "d/x", 1002): true, aged(Local, "d/x", 1003): true,
+		aged(Local, "d/x", 1000): true, aged(Local, "d/x", 1001): true, aged(Local, "d/x", 1002): false, aged(Local, "d/x", 1003): true,
 		"replaced/" + partial + "1": false, "replaced/e/not a ~version": true,
 	}
 	for name := range stays {
@@ -103,5 +103,57 @@ func TestRepeatedPrunesKeepTheLastCompleteContent(t *testing.T) {
 				previous = v.Kept
 			}
 		})
+	}
+}
+
+// A program on a standby appends to a log for days. Earlier changes of that log exist nowhere else.
+func TestLocalVersionsOfOneNameAreLimited(t *testing.T) {
+	const count = 10
+	dir := t.TempDir()
+	s, now := &Store{Dir: dir, Trusted: dir}, time.Now()
+	revert := func(after, age time.Duration) string {
+		now = now.Add(after)
+		file := filepath.Join(dir, id(Local, "log", now))
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, nil, 0o600),
+			os.Chtimes(file, now, now.Add(-age)), s.Prune(now.Add(-time.Hour), count)); err != nil {
+			t.Fatal(err)
+		}
+		return file
+	}
+	stays := map[string]string{"the oldest": revert(0, 0)}
+	stays["a write that was found late"] = revert(time.Hour, time.Minute)
+	for range 200 {
+		stays["the newest"] = revert(time.Hour, time.Second)
+	}
+	for what, file := range stays {
+		if _, err := os.Lstat(file); err != nil {
+			t.Errorf("%s is gone", what)
+		}
+	}
+	if list, err := s.List(func(string) bool { return true }); err != nil || len(list) != count {
+		t.Errorf("%d versions stay: %v", len(list), err)
+	}
+}
+
+func TestPathsMayBeLongerThanPathMax(t *testing.T) {
+	dir := t.TempDir()
+	s, now := &Store{Dir: dir, Trusted: dir}, time.Now()
+	root, err := os.OpenRoot(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer root.Close()
+	for _, name := range []string{strings.Repeat(strings.Repeat("d", 250)+"/", 18) + "x", "z"} {
+		file := id(Replaced, name, now)
+		if err := errors.Join(root.MkdirAll(filepath.Dir(file), 0o700), root.WriteFile(file, nil, 0o600)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if list, err := s.List(func(string) bool { return true }); err != nil || len(list) != 2 {
+		t.Errorf("%d versions are listed: %.100v", len(list), err)
+	}
+	err = s.Prune(now.Add(time.Hour), 10)
+	if left, _ := os.ReadDir(dir); err != nil || len(left) > 0 {
+		t.Errorf("%v stays: %.100v", left, err)
 	}
 }
