@@ -20,6 +20,7 @@ type FilesReport struct {
 	Peers    map[string]FilesLag `json:"peers,omitempty"`    // what each peer lacks from this node
 	Problem  string              `json:"problem,omitempty"`  // why syncing fails
 	Broken   bool                `json:"broken,omitempty"`   // a whole folder fails, as when it is not mounted
+	NoRoom   bool                `json:"no_room,omitempty"`  // a file or its version does not fit
 	Warnings []string            `json:"warnings,omitempty"` // what an operator should look at
 	Unmerged []string            `json:"unmerged,omitempty"` // nodes whose last files may be missing
 	Held     []FilePath          `json:"held,omitempty"`     // folders with a held removal
@@ -46,6 +47,19 @@ type FileID struct {
 func (r FilesReport) KeepsUp() bool {
 	const normalLag = 5 * time.Second
 	return r.Problem == "" && (r.Complete == Yes || r.Complete == No && r.Lacks.Changes > 0 && r.Lacks.Age() < normalLag)
+}
+
+// StaleReason returns why a standby with this report does not get new files, or "". An empty report
+// means that file-sync is down. Other problems do not count: a single unreadable name, or too few
+// inotify watches, keep no file from arriving.
+func (r FilesReport) StaleReason(hasFolders bool) string {
+	switch {
+	case hasFolders && r.At.IsZero():
+		return "its file-sync does not run"
+	case r.NoRoom:
+		return "it has no room for some files"
+	}
+	return ""
 }
 
 // ForElection returns what an election compares. A node whose syncing fails ranks last.

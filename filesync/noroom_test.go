@@ -121,3 +121,28 @@ func TestInodesStayInReserve(t *testing.T) {
 		})
 	}
 }
+
+// The election needs this report when the active node is gone.
+func TestAFullStandbyReportsNoRoomWhileAPeerHasTheFile(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, s := newTestNodes(t, "a", "b", "c")
+	a, b, c := s[0], s[1], s[2]
+	mount(t, b.path("."), 0, "size=1m")
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	c.run()
+	a.write("x", strings.Repeat("x", 2<<20))
+	a.sendTo(c)
+	b.fails("no space left")
+	a.stop()
+	for end := time.Now().Add(time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+		if !b.report().NoRoom || c.report().NoRoom {
+			t.Fatalf("b reports %+v, and c %+v", b.report(), c.report())
+		}
+	}
+	c.stop()
+	eventually(t, "b has nothing left to fetch", func() bool { return !b.report().NoRoom })
+}

@@ -91,7 +91,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 		folders.problems = append(folders.problems, fmt.Sprintf(
 			"%s has the folder %.100q, which this node lacks; make files: the same in understudy.yaml, and restart understudy-file-sync", role.active, id))
 	}
-	r.Problem, r.Broken, r.Held = strings.Join(folders.problems, "; "), folders.broken, folders.heldIn
+	r.Problem, r.Broken, r.NoRoom, r.Held = strings.Join(folders.problems, "; "), folders.broken, folders.noRoom, folders.heldIn
 	if err := e.unlinked.problem(false); err != nil {
 		r.Unlinked = err.Error()
 	}
@@ -120,6 +120,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 
 type folderStatus struct {
 	broken, scanning       bool
+	noRoom                 bool
 	unversioned, conflicts int
 	unhashed               cluster.FilesLag // large files that have changed, and others that wait long
 	problems               []string
@@ -134,6 +135,7 @@ func (e *Engine) folderStatus() (status folderStatus) {
 		status.broken, status.scanning = status.broken || problem != nil, status.scanning || s == nil
 		if s != nil {
 			problem = cmp.Or(s.unwritable.summary("write"), s.unreadable.summary("read"), s.watcher.problem())
+			status.noRoom = status.noRoom || s.unwritable.hasNoRoom()
 			status.unhashed = status.unhashed.Add(s.large.lag()).Add(s.small.backlog())
 		}
 		if problem != nil {

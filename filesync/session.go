@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -359,6 +360,18 @@ func (f *failures) names() (names []string) {
 		names = append(names, name)
 	}
 	return names
+}
+
+// hasNoRoom reports whether a name fails because a disk or a quota is full.
+func (f *failures) hasNoRoom() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, err := range f.byName {
+		if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
+			return true
+		}
+	}
+	return false
 }
 
 // summary returns one error for all, or nil.

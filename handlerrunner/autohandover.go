@@ -165,7 +165,7 @@ func (a *autoHandOver) leave(ctx context.Context, fault election.Fault, r reques
 }
 
 // firstStandby returns the most preferred standby that can take over and is suitable, or "". As
-// in an election, one with a warning comes last.
+// in an election, one with a warning or stale files comes last.
 func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.Report) bool) string {
 	view, db := a.view.get(), a.db.cached()
 	var withWarning string
@@ -176,7 +176,7 @@ func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.R
 		if err != nil || !suitable(r) {
 			continue
 		}
-		if r.Warning == "" {
+		if r.Warning == "" && r.Files.StaleReason(a.HasFolders) == "" {
 			return name
 		}
 		withWarning = cmp.Or(withWarning, name)

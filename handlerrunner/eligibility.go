@@ -83,10 +83,20 @@ func (e *eligibility) warning() string {
 	return ""
 }
 
-// electionWarning is warning, including units and checks that fail now. Those in maintenance count
-// too: clients are better off on a node whose application works.
+// electionWarning is warning, including stale files, and units and checks that fail now. Those in
+// maintenance count too: clients are better off on a node whose application works.
 func (e *eligibility) electionWarning(ctx context.Context) string {
-	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.Services().Checks.Problem(), e.warning())
+	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.Services().Checks.Problem(), e.warning(), e.staleFiles())
+}
+
+// staleFiles returns why this node may have stale files, or "". The last active node has the newest
+// ones, whatever its file-sync does. This is no part of warning, which can prevent a hand-over:
+// all standbys may be full at once.
+func (e *eligibility) staleFiles() string {
+	if e.view.get().Elected.Node == e.Node {
+		return ""
+	}
+	return e.Files().StaleReason(e.HasFolders)
 }
 
 func (e *eligibility) collationMismatch() string {

@@ -24,11 +24,13 @@ type Options struct {
 	MinorityPeers MinorityPeers
 	Journal       Journal
 	Verdict       func() cluster.VerdictReport  // from consul-watcher; unknown when it is old
-	Files         func() cluster.FilesReport    // from file-sync
+	Files         func() cluster.FilesReport    // from file-sync; empty when it is old
 	Storage       func() cluster.StorageReport  // from check-runner; empty when it is old
 	Services      func() cluster.ServicesReport // from check-runner; nothing passes when it is old
 	Config        func() []cluster.ConfigStatus // of the paths under config:; may be nil
 	Leave         func(context.Context) error   // leaves Consul for good; may be repeated
+	// HasFolders says that understudy.yaml lists folders under files:.
+	HasFolders bool
 	// WaitFiles waits until other nodes have the files of this one.
 	WaitFiles func(context.Context, cluster.FilesWait) error
 	// Failing returns the failing health checks of a node, with their output.

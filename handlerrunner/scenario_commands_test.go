@@ -313,6 +313,8 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		return nil
 	},
 	"unmount":      func(_ *world, h *host, _ []string) error { h.unmounted.Store(true); return nil },
+	"fill-folder":  func(_ *world, h *host, _ []string) error { h.folderFull.Store(true); return nil },
+	"no-file-sync": func(_ *world, h *host, _ []string) error { h.noFileSync.Store(true); return nil },
 	"lack-file":    func(_ *world, h *host, _ []string) error { h.lacksFiles.Add(1); return nil },
 	"delete-state": func(w *world, h *host, _ []string) error { return os.Remove(filepath.Join(w.dir, h.name+".json")) },
 	"refuse-state": func(w *world, h *host, _ []string) error { // a folder takes the state file's place

@@ -94,6 +94,8 @@ type host struct {
 
 	check      atomic.Pointer[fakeCheck]
 	unmounted  atomic.Bool // its folder
+	folderFull atomic.Bool
+	noFileSync atomic.Bool
 	lacksFiles atomic.Int32
 	snapshot   diskSnapshot
 
@@ -286,11 +288,11 @@ func (h *host) start() {
 		Peers: &fakePeers{h}, MinorityPeers: &fakePeers{h}, Journal: &fakeJournal{h},
 		Verdict:   h.report,
 		WaitFiles: h.waitFiles,
-		Files:     h.files,
-		Failing:   h.failing,
-		Storage:   func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
-		Services:  func() cluster.ServicesReport { return h.services(handler) },
-		Hold:      h.hold,
+		Files:     h.files, HasFolders: true,
+		Failing:  h.failing,
+		Storage:  func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
+		Services: func() cluster.ServicesReport { return h.services(handler) },
+		Hold:     h.hold,
 		Leave: func(context.Context) error {
 			h.w.mu.Lock()
 			defer h.w.mu.Unlock()
@@ -379,6 +381,12 @@ func (h *host) elapse(ctx context.Context, d time.Duration) error {
 }
 
 func (h *host) files() cluster.FilesReport {
+	if h.noFileSync.Load() {
+		return cluster.FilesReport{}
+	}
+	if h.folderFull.Load() {
+		return cluster.FilesReport{At: time.Now(), Complete: cluster.No, NoRoom: true, Problem: "no space left on device"}
+	}
 	if h.unmounted.Load() {
 		peers := map[string]cluster.FilesLag{}
 		for name, other := range h.w.hosts {

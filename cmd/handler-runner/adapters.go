@@ -93,6 +93,7 @@ func (a *adapters) options() handlerrunner.Options {
 			}
 			return f
 		},
+		HasFolders:   len(c.Files) > 0,
 		Config:       a.config.Status,
 		WaitFiles:    a.waitFiles,
 		Hold:         a.hold,
