@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,6 +29,10 @@ const (
 const (
 	// recoveryTTLs is for how many TTLs after an outage Consul may still drop the session.
 	recoveryTTLs = 8
+	// outageTTLs is after how many TTLs without a standby's renewal the count towards maxFailsafe
+	// restarts. A shorter gap may be a slow renewal. In a longer one, a Consul that works drops the
+	// session, and the standbys refuse to confirm.
+	outageTTLs = 2
 	// bindAfter is how long Consul must have been reachable before the session is bound to this
 	// node's checks. Until then its servers may learn of failures that are long over.
 	bindAfter = 15 * leaseTTL
@@ -182,6 +187,7 @@ type renewal struct {
 	failsafe   bool      // confirmations of standbys have replaced it
 	gone       bool      // the session has ended for good
 	aloneSince time.Time // since when other nodes reach Consul and this one does not
+	gapSince   time.Time // since when they do not reach it either; zero while they do
 }
 
 // renew renews the session. If that fails, it takes the lock again or asks the standbys.
@@ -193,7 +199,8 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 	if r.err == nil || ctx.Err() != nil {
 		return r
 	}
-	r.disturbed, r.asked, r.aloneSince = true, time.Now(), before.aloneSince
+	r.disturbed, r.asked = true, time.Now()
+	r.aloneSince, r.gapSince = before.aloneSince, before.gapSince
 	try, cancel = context.WithTimeout(ctx, ttl/2)
 	defer cancel()
 	switch limit := max(maxFailsafe, maxFailsafe/leaseTTL*ttl); {
@@ -206,7 +213,7 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 		if err == nil {
 			r.lease = again
 		}
-	case !r.aloneSince.IsZero() && time.Since(r.aloneSince) >= limit:
+	case !r.aloneSince.IsZero() && r.gapSince.IsZero() && time.Since(r.aloneSince) >= limit:
 		r.err = fmt.Errorf("other nodes have reached Consul for %s, but this one has not; failsafe mode ends: %w", limit, r.err)
 	default:
 		// Consul does not answer. That alone proves neither a partition nor another active node.
@@ -214,8 +221,13 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 		if confirmed {
 			r.err, r.failsafe = nil, true
 		}
-		if consulReached && r.aloneSince.IsZero() {
-			r.aloneSince = r.asked
+		switch {
+		case consulReached:
+			r.aloneSince, r.gapSince = cmp.Or(r.aloneSince, r.asked), time.Time{}
+		case r.gapSince.IsZero():
+			r.gapSince = r.asked
+		case r.asked.Sub(r.gapSince) >= outageTTLs*ttl:
+			r.aloneSince = time.Time{}
 		}
 	}
 	return r

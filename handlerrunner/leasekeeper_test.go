@@ -57,9 +57,13 @@ func startKeeper(l scripted, asked time.Time) (t *leaseKeeper, woken chan struct
 // startKeeperInFailsafe is like startKeeper. It also sets whether the standbys confirm this node
 // while Consul is silent, and whether they reach Consul.
 func startKeeperInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (t *leaseKeeper, woken chan struct{}) {
+	return startKeeperWithStandbys(l, asked, func(context.Context, cluster.Epoch) (bool, bool) { return confirmed, heard })
+}
+
+func startKeeperWithStandbys(l scripted, asked time.Time, confirm func(context.Context, cluster.Epoch) (bool, bool)) (t *leaseKeeper, woken chan struct{}) {
 	woken = make(chan struct{})
 	t = &leaseKeeper{ttl: func() time.Duration { return ttl }, log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.checkHealth,
-		confirm: func(context.Context, cluster.Epoch) (bool, bool) { return confirmed, heard }, armDeadman: func(time.Time) {}, lost: func() {},
+		confirm: confirm, armDeadman: func(time.Time) {}, lost: func() {},
 		reacquire: func(context.Context, cluster.Epoch, bool) (Lease, error) {
 			return nil, errors.New("another node was elected")
 		}}
@@ -251,6 +255,30 @@ func TestLeaseAloneWithoutConsulEnds(t *testing.T) {
 			t.Errorf("the lease ended %s after the failsafe limit, want within one TTL", late)
 		}
 	})
+}
+
+// Only a lasting outage of Consul on the standbys restarts the count towards maxFailsafe.
+func TestFailsafeLimitWithGaps(t *testing.T) {
+	for name, test := range map[string]struct {
+		reached func(at time.Duration) bool
+		ends    time.Duration // when failsafe mode ends, at the earliest
+	}{
+		"every other second is slow": {func(at time.Duration) bool { return at/ttl%2 == 0 }, maxFailsafe + ttl},
+		"an outage in between":       {func(at time.Duration) bool { return at < ttl || at > time.Minute }, time.Minute + maxFailsafe},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				began := time.Now()
+				x, _ := startKeeperWithStandbys(&scriptedLease{renew: losesSession(1000, 0)}, began,
+					func(context.Context, cluster.Epoch) (bool, bool) { return true, test.reached(time.Since(began)) })
+				defer x.stopRenewing()
+				time.Sleep(test.ends)
+				expectValid(t, x, true)
+				time.Sleep(lifetime(ttl) + 2*ttl)
+				expectValid(t, x, false)
+			})
+		})
+	}
 }
 
 func TestLeaseSurvivesConsulOutage(t *testing.T) {
