@@ -178,7 +178,9 @@ func (j *judge) cluster() {
 	case j.CutOff != "":
 		j.add(CutOff, "", Critical, network, "%s is cut off from the majority: %s", j.Self, j.CutOff).addCauses("not serving")
 	case j.NoConsul != "":
-		j.add(NoConsul, "", Critical, "See 'systemctl status understudy-consul' on each host. Without Consul there is no failover.",
+		j.add(NoConsul, "", Critical, "See 'systemctl status understudy-consul' on each host. Without Consul there is no failover. "+
+			"Until Consul is back, do not restart handler-runner or upgrade understudy on the active node: that stops writes. "+
+			"If it has happened, writes resume when Consul is back.",
 			"%s cannot read Consul: %s", j.Self, j.NoConsul)
 	case j.active == "":
 		j.add(NoActive, "", Critical, "'understudy cluster explain' and 'understudy cluster nodes list' say why.", "no node is active")
