@@ -243,6 +243,9 @@ func startConsul(ctx context.Context, h *node.Host) error {
 		}
 		return true, ""
 	})
+	if err != nil && h.Record.Command != "start" {
+		return fmt.Errorf("%w; check ports 8300 (TCP) and 8301 (TCP and UDP) between the hosts", err)
+	}
 	if err != nil {
 		return err
 	}

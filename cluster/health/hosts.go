@@ -93,7 +93,7 @@ func (j *judge) daemons(n Node) {
 	if n.Report.Vitals.At.IsZero() {
 		down("monitor")
 	} else if !n.Report.Vitals.HasConsul && !j.IsStale() {
-		j.add(Daemon, n.Name, Warning, "Check port 8300 between the hosts, and 'journalctl -u understudy-consul' there.",
+		j.add(Daemon, n.Name, Warning, "Check ports 8300 (TCP) and 8301 (TCP and UDP) between the hosts, and 'journalctl -u understudy-consul' there.",
 			"%s cannot read Consul, so the next failover may fail", n.Name)
 	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
