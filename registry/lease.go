@@ -62,8 +62,8 @@ func (l *Lease) TTL() time.Duration {
 const lockDelay = time.Millisecond
 
 // Acquire creates a session, takes the leader lock with it, and writes value. The lock is released
-// as soon as one of the checks fails. The TTL must be at least 0.5 s. A failed attempt leaves no
-// session behind.
+// as soon as one of the checks fails. The TTL must be at least 0.5 s. A failed attempt destroys its
+// session; see discard.
 //
 // The error wraps:
 //
@@ -104,11 +104,18 @@ func (c *Lock) Acquire(ctx context.Context, value cluster.Leader, ttl time.Durat
 	return nil, fmt.Errorf("take the leader lock: %w", ErrHeld)
 }
 
-// discard destroys an unused session. If that fails, the session expires by its TTL.
+// discard destroys an unused session. It returns when ctx ends, and finishes in the background, so
+// that it cannot delay the renewal of a lease. If it fails, the session expires by its TTL.
 func (c *Lock) discard(ctx context.Context, id string) {
 	cleaning, cancel := c.withTimeout(context.WithoutCancel(ctx))
-	defer cancel()
-	_, _ = c.api.Session().Destroy(id, writing(cleaning))
+	go func() {
+		defer cancel()
+		_, _ = c.api.Session().Destroy(id, writing(cleaning))
+	}()
+	select {
+	case <-cleaning.Done():
+	case <-ctx.Done():
+	}
 }
 
 // Bind moves the lock to a new session that is bound to the checks, so that a failing check

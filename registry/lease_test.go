@@ -300,6 +300,36 @@ func newLossyProxy(t *testing.T, s *registrytest.Server, arrives bool) *lossyPro
 	return w
 }
 
+// The active node takes the lock again between two renewals, so it cannot wait for the cleanup.
+func testAcquireEndsWithContext(t *testing.T, f *fixture) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	hang, resume := context.WithTimeout(t.Context(), 3*time.Second)
+	defer resume()
+	consul := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: f.server.Address})
+	server := httptest.NewServer(http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/v1/txn" {
+			cancel()
+			panic(http.ErrAbortHandler)
+		}
+		if strings.HasPrefix(r.URL.Path, "/v1/session/destroy") {
+			<-hang.Done()
+		}
+		consul.ServeHTTP(rw, r)
+	}))
+	t.Cleanup(server.Close)
+	c, err := registry.Open(registry.Config{Address: server.Listener.Addr().String(), Token: f.server.Token})
+	check(t, err)
+	if _, err := c.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, time.Hour, nil); err == nil {
+		t.Fatal("the lock was taken without a transaction")
+	}
+	if hang.Err() != nil {
+		t.Error("Acquire waited for Consul after its context had ended")
+	}
+	resume()
+	waitFor(t, "the session is destroyed", func() bool { return len(f.sessions(t)) == 0 })
+}
+
 func testLockExpires(t *testing.T, f *fixture) {
 	short := time.Second
 	start := time.Now()

@@ -42,6 +42,7 @@ func TestRegistry(t *testing.T) {
 		{"watch reports only changes", testWatch},
 		{"watch restarts where the index went back", testIndexReset},
 		{"lock is exclusive and leaves no session behind", testLockHeld},
+		{"a failed attempt ends with its context", testAcquireEndsWithContext},
 		{"lock is only for the assigned", testLockAssigned},
 		{"lock frees when a check fails", testLockFailedCheck},
 		{"lock is bound without being free", testLockBound},
