@@ -46,8 +46,12 @@ func (s *Settings) CheckShared(ctx context.Context, settings cluster.Options) er
 	return s.tryShared(ctx, settings)
 }
 
-// tryShared checks the names, and then lets PostgreSQL parse the values and allocate its shared
-// memory, in an empty data directory.
+// trialConf suits every size of WAL segment, which PostgreSQL's defaults do not.
+const trialConf = "min_wal_size = 2GB\nmax_wal_size = 2GB\n"
+
+// tryShared checks the names, and then lets PostgreSQL try the values in a data directory without
+// data. "--check" allocates the shared memory. "-C" with a computed setting compares the values
+// with pg_control, as a start does.
 func (s *Settings) tryShared(ctx context.Context, settings cluster.Options) error {
 	if len(settings) == 0 {
 		return nil
@@ -59,18 +63,28 @@ func (s *Settings) tryShared(ctx context.Context, settings cluster.Options) erro
 	if err != nil {
 		return err
 	}
-	dir := filepath.Join(filepath.Dir(s.cfg.DataDir), ".understudy-trial-"+rand.Text())
-	defer s.user.removeAll(dir)
-	if err := errors.Join(s.user.makeDir(dir, 0o700), s.user.makeDir(dir+"/pg_notify", 0o700),
-		s.user.writeFile(dir+"/PG_VERSION", string(version), 0o600), s.user.writeFile(dir+"/postgresql.conf", "", 0o600)); err != nil {
+	control, err := s.user.ReadFile(filepath.Join(s.cfg.DataDir, "global", "pg_control"))
+	if err != nil {
 		return err
 	}
-	argv := []string{s.cfg.bin("postgres"), "--check", "-D", dir, "-c", "log_min_messages=fatal"}
-	for _, name := range slices.Sorted(maps.Keys(settings)) {
-		argv = append(argv, "-c", name+"="+settings[name])
+	dir := filepath.Join(filepath.Dir(s.cfg.DataDir), ".understudy-trial-"+rand.Text())
+	defer s.user.removeAll(dir)
+	if err := errors.Join(s.user.makeDir(dir, 0o700), s.user.makeDir(dir+"/pg_notify", 0o700), s.user.makeDir(dir+"/global", 0o700),
+		s.user.writeFile(dir+"/PG_VERSION", string(version), 0o600), s.user.writeFile(dir+"/postgresql.conf", trialConf, 0o600),
+		s.user.writeFile(dir+"/global/pg_control", string(control), 0o600)); err != nil {
+		return err
 	}
-	_, err = s.user.Run(ctx, command.Op{Label: "try the settings", Argv: argv})
-	return err
+	args := []string{"-D", dir, "-c", "log_min_messages=fatal"}
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		args = append(args, "-c", name+"="+settings[name])
+	}
+	for _, mode := range [][]string{{"--check"}, {"-C", "shared_memory_size"}} {
+		argv := slices.Concat([]string{s.cfg.bin("postgres")}, mode, args)
+		if _, err := s.user.Run(ctx, command.Op{Label: "try the settings", Argv: argv}); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (s *Settings) checkSharedNames(ctx context.Context, settings cluster.Options) error {
@@ -267,6 +281,10 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	}
 	if len(overridden) > 0 {
 		r.Problem = fmt.Sprintf("ALTER SYSTEM overrides the cluster's %s; run 'alter system reset %s' there", strings.Join(overridden, ", "), overridden[0])
+	}
+	if file := s.data.findUnreadable(); file != "" {
+		r.Problem = fmt.Sprintf("the user %s cannot read %q, which blocks every rewind and clone from this node; "+
+			"move it out of the data directory, or give it to that user", s.cfg.SystemUser, file)
 	}
 	if tablespace != "" {
 		r.Problem = fmt.Sprintf("the tablespace %s blocks every rewind and clone, so a failed node cannot return; "+

@@ -1,0 +1,55 @@
+package pgrepl_test
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// Both limits of the WAL must hold two segments, whose size only pg_control has.
+func TestTrialKnowsTheSegmentSize(t *testing.T) {
+	t.Parallel()
+	n, ctx := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), ctxOf(t)
+	try := func(name, value string, valid bool) {
+		t.Helper()
+		err := n.Settings.CheckShared(ctx, cluster.Options{name: value})
+		if valid && err != nil || !valid && (err == nil || !strings.Contains(err.Error(), "at least twice")) {
+			t.Errorf("%s=%s: %v", name, value, err)
+		}
+	}
+	try("max_wal_size", "16", false)
+	try("min_wal_size", "4", false)
+	try("max_wal_size", "32MB", true)
+
+	owner, err := command.As(n.Instance.SystemUser)
+	must(t, err)
+	_, err = owner.Run(ctx, command.Op{Label: "enlarge the segments",
+		Argv: []string{filepath.Join(pgtest.BinDir, "pg_resetwal"), "--wal-segsize=64", n.Instance.DataDir}})
+	must(t, err)
+	try("max_wal_size", "100MB", false)
+	try("work_mem", "8MB", true) // although the default of min_wal_size is too low now
+}
+
+// Such a file blocks every rewind and clone from this node.
+func TestReportNamesUnreadableFile(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	for _, name := range []string{"postgresql.auto.conf.bak", "global/pg_control.bak"} {
+		file := filepath.Join(a.Instance.DataDir, name)
+		must(t, os.WriteFile(file, nil, 0))
+		a.wantProblem(t, file)
+		must(t, os.Chmod(file, 0o644)) // the owner does not matter
+		a.wantProblem(t, "")
+	}
+	dir := filepath.Join(a.Instance.DataDir, "saved")
+	must(t, os.Mkdir(dir, 0o444))
+	a.wantProblem(t, dir)
+	must(t, os.Remove(dir))
+	must(t, os.Symlink("missing", dir))
+	a.wantProblem(t, "")
+}
