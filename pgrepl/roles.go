@@ -60,6 +60,7 @@ const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole +
 	and exists (select from pg_roles where rolname = '` + ReplicaRole + `'
 		and pg_has_role(oid, 'pg_checkpoint', 'member') and pg_has_role(oid, 'pg_monitor', 'member')
 		and oid in (select grantee from pg_database, aclexplode(datacl) where datname = 'postgres' and privilege_type = 'CONNECT')
+		and has_table_privilege(oid, 'pg_database', 'select') and has_table_privilege(oid, 'pg_tablespace', 'select')
 		and has_function_privilege(oid, 'pg_ls_dir(text, boolean, boolean)', 'execute')
 		and has_function_privilege(oid, 'pg_stat_file(text, boolean)', 'execute')
 		and has_function_privilege(oid, 'pg_read_binary_file(text)', 'execute')
@@ -74,6 +75,7 @@ const rolesSQL = `do $$ begin
 	end if;
 	grant pg_monitor, pg_checkpoint to ` + ReplicaRole + `;
 	grant connect on database postgres to ` + ReplicaRole + `;
+	grant select on pg_database, pg_tablespace to ` + ReplicaRole + `;
 	grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
 		pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) to ` + ReplicaRole + `;
 end $$`

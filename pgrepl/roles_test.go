@@ -75,3 +75,14 @@ func TestMissingGrantsAreRestored(t *testing.T) {
 		t.Error("understudy_replica cannot connect")
 	}
 }
+
+// Some operators hide the names of databases from their users.
+func TestCloneWorksWithHiddenCatalogs(t *testing.T) {
+	t.Parallel()
+	ca := pgtest.NewCA(t)
+	a := newPrimary(t, ca, "node-a", "127.10.2.11")
+	a.sql(t, "revoke select on pg_database, pg_tablespace from public, understudy_replica")
+	a.wantProblem(t, "")
+	must(t, a.Replication.EnsureSlots(ctxOf(t), "1", []string{"node-b"}))
+	must(t, newNode(t, ca, "node-b", "127.10.2.12").Copier.Clone(ctxOf(t), a.upstream(), nil))
+}
