@@ -46,6 +46,9 @@ func (s *sessions) connectReplication(ctx context.Context) (*pgx.Conn, error) {
 	return s.dial(ctx, s.cfg.SocketDir, "postgres", map[string]string{"replication": "database"})
 }
 
+// errDropped means that somebody has dropped or renamed the database that our sessions use.
+var errDropped = errors.New(`the database postgres is missing; see "The database postgres was dropped" in docs/guides/troubleshooting.md`)
+
 // dial opens a session as AdminRole. params add to the pinned settings, or replace them.
 func (s *sessions) dial(ctx context.Context, dir, database string, params map[string]string) (*pgx.Conn, error) {
 	conf, err := pgx.ParseConfig("sslmode=disable")
@@ -62,6 +65,9 @@ func (s *sessions) dial(ctx context.Context, dir, database string, params map[st
 		conf.DefaultQueryExecMode = pgx.QueryExecModeSimpleProtocol
 	}
 	c, err := pgx.ConnectConfig(ctx, conf)
+	if pg, ok := errors.AsType[*pgconn.PgError](err); ok && pg.Code == "3D000" && database == "postgres" {
+		return nil, errDropped
+	}
 	if err != nil {
 		return nil, classify(err)
 	}

@@ -43,6 +43,11 @@ func (m *Monitor) Observe(ctx context.Context) Observation {
 		o.State = StateUp
 	}
 	if o.State == StateStarting {
+		if _, status := m.data.readPIDFile(); status == "stopping" { // classify knows only English
+			o.State = StateStopping
+		}
+	}
+	if o.State == StateStarting {
 		at, isIdle := m.observeStartup()
 		o.Replayed = at.LSN
 		if newest, err := m.data.newestTimeline(); isIdle && err == nil {
