@@ -33,6 +33,8 @@ type rejoiner struct {
 	rewound  cluster.Epoch // in which a rewind was last tried
 	restarts int           // how often the restart after a needless rewind was repeated
 	refusals int           // how many rewinds in a row got no session on their source
+	failure  error         // of the last rewind or clone
+	failedIn cluster.Epoch // of that failure
 }
 
 // start runs a rejoin as the task.
@@ -84,6 +86,9 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 			"incomplete; its writes cannot be exported, and the clone keeps what is left as DATADIR.old-TIME", nil)
 	}
 	if cloneReason != "" {
+		if r.failure != nil && r.failedIn == active.Epoch {
+			cloneReason += "; the last attempt failed: " + cluster.OneLine(r.failure.Error())
+		}
 		r.Journal.Write(cluster.EventClone, active.Epoch, fmt.Sprintf("%s is cloned from %s: %s", r.Node, source.Name, cloneReason), nil)
 		err = r.Postgres.Clone(ctx, source, r.onProgress("clone"))
 	} else {
@@ -95,6 +100,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		}
 		r.rewound, r.restarts, r.refusals = active.Epoch, 0, 0
 	}
+	r.failure, r.failedIn = nil, active.Epoch
 	switch {
 	case errors.Is(err, cluster.ErrNotDiverged):
 		// Only a part of a record lay past the fork. After a restart the server no longer reports it.
@@ -102,6 +108,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		r.db.forgetPosition()
 		return r.restartDetached(ctx)
 	case err != nil:
+		r.failure = err
 		return err
 	}
 	r.db.forgetPosition()

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"syscall"
 	"time"
@@ -78,6 +79,9 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 // under the node's name it would confirm commits.
 const copyApp = "understudy clone"
 
+// progressLine matches the progress reports of pg_basebackup and pg_rewind.
+var progressLine = regexp.MustCompile(`^\d+/\d+ kB \(`)
+
 // copyFrom takes a base backup into temp and durably marks it as a standby.
 func (cp *Copier) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
 	progress(fmt.Sprintf("copying up to %s from %s", megabytes(src.size), from))
@@ -86,7 +90,7 @@ func (cp *Copier) copyFrom(ctx context.Context, from Upstream, temp string, src 
 	_, err := cp.user.Run(ctx, command.Op{
 		Label: "copy the database", Argv: argv,
 		Env:  []string{"PGOPTIONS=-c statement_timeout=0 -c wal_sender_timeout=60s"},
-		Line: progress,
+		Line: progress, Noise: progressLine,
 	})
 	if err != nil {
 		return cp.copyError(err, src.size)

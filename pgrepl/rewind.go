@@ -84,7 +84,7 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 		sameTimeline = sameTimeline || strings.Contains(text, "on the same timeline")
 		progress(text)
 	}
-	_, err = cp.user.Run(ctx, command.Op{Label: "rewind the data directory", Argv: argv, Line: line, Env: pinned.Env()})
+	_, err = cp.user.Run(ctx, command.Op{Label: "rewind the data directory", Argv: argv, Line: line, Noise: progressLine, Env: pinned.Env()})
 	if err != nil {
 		return err
 	}
