@@ -23,13 +23,15 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 	contents, err := r.List(ctx)
 	owner, since := contents.owner()
 	self := r.host.Record.Info
-	// Once backups are on, the WAL may be this cluster's own, as when the command is repeated.
-	if state.Since.IsZero() && contents.Database.SystemID != "" && contents.Database.SystemID == self.SystemID {
+	isOurs := owner == "" || owner == self.ID
+	// The WAL may be this cluster's own if its backups are on, or were on before.
+	wasOn := isOurs && !state.Runs[backups.Database].Began.IsZero()
+	if state.Since.IsZero() && !wasOn && contents.Database.SystemID != "" && contents.Database.SystemID == self.SystemID {
 		if err := r.checkTimelineIsNew(ctx, reg, contents.Database); err != nil {
 			return err
 		}
 	}
-	switch isOurs := owner == "" || owner == self.ID; {
+	switch {
 	case errors.Is(err, ErrEmpty) && !state.Since.IsZero() && !takeOver:
 		return fmt.Errorf("%w. To begin anew in an empty one, add --take-over", err)
 	case err != nil && !errors.Is(err, ErrEmpty):

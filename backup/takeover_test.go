@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // Another database takes the repository over. The backups of the former one stay for keep_days.
@@ -43,13 +44,7 @@ func TestTakeOverOfTheSameTimeline(t *testing.T) {
 	t.Parallel()
 	n, ctx := newActiveNode(t, "127.71.5.83"), t.Context()
 	n.host.Record.Info.SystemID = n.repo.mustList(t).Database.SystemID
-	view, err := n.reg.Store.View(ctx)
-	must(t, err)
-	_, err = n.reg.Store.SetElected(ctx, view, cluster.Assignment{Node: "a", Epoch: 2})
-	must(t, err)
-	leader := n.task.view.Leader
-	lease, err := n.reg.Lock.Acquire(ctx, leader, time.Hour, nil)
-	must(t, err)
+	leader, lease := n.task.view.Leader, n.publishLeader(t)
 	step := func() error {
 		n.update(t, func(*backups.State) {})
 		return n.step(ctx)
@@ -85,6 +80,48 @@ func TestTakeOverOfTheSameTimeline(t *testing.T) {
 			t.Errorf("the take-over by a new cluster on timeline %d ends with %v", tl, err)
 		}
 	}
+}
+
+// The operator runs 'backup schedule --off', and later 'backup create'. No failover comes between.
+func TestBackupsOffAndOnAgain(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.84"), t.Context()
+	n.host.Record.Info.SystemID = n.repo.mustList(t).Database.SystemID
+	n.publishLeader(t)
+	must(t, n.step(ctx))
+	n.fillSegment(t)
+	n.update(t, func(s *backups.State) { s.Claim(backups.Database, "a", n.task.view, time.Now()) })
+	must(t, n.step(ctx))
+	backUpFilesAs := func(owner string) {
+		must(t, n.repo.Files.Backup(ctx, backups.FileBackup{At: time.Now(), Cluster: owner}, n.host.Layout.Root, []string{"etc"}, func(string) {}))
+	}
+	turnOff := func(s *backups.State) { s.Since = time.Time{} }
+
+	n.host.Record.Info.ID = "ours"
+	backUpFilesAs("ours")
+	n.update(t, turnOff)
+	must(t, n.repo.TurnOn(ctx, n.reg, false))
+	n.fillSegment(t)
+	n.update(t, func(*backups.State) {})
+	must(t, n.step(ctx))
+
+	backUpFilesAs("another")
+	n.update(t, turnOff)
+	if err := n.repo.TurnOn(ctx, n.reg, true); !strings.Contains(errorText(err), "empty repository") {
+		t.Errorf("another cluster has used the repository since, and the take-over ends with %v", err)
+	}
+}
+
+// publishLeader makes Consul show this node as active.
+func (n *activeNode) publishLeader(t *testing.T) *registry.Lease {
+	t.Helper()
+	view, err := n.reg.Store.View(t.Context())
+	must(t, err)
+	_, err = n.reg.Store.SetElected(t.Context(), view, cluster.Assignment{Node: "a", Epoch: 2})
+	must(t, err)
+	lease, err := n.reg.Lock.Acquire(t.Context(), n.task.view.Leader, time.Hour, nil)
+	must(t, err)
+	return lease
 }
 
 // The operator names another repository, and does not restart backup-runner.
