@@ -72,5 +72,5 @@ func (a *adapters) restartPostgres(ctx context.Context, h *handlerrunner.Handler
 		return errors.New("only a standby that streams restarts PostgreSQL, and not while the cluster is paused")
 	}
 	a.host.Log.Info("restarting PostgreSQL for its new settings")
-	return a.units.Stop(ctx, a.host.Config.Postgres.Unit)
+	return a.units.StopNow(ctx, a.host.Config.Postgres.Unit)
 }
