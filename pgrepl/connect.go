@@ -46,8 +46,8 @@ func (s *sessions) connectReplication(ctx context.Context) (*pgx.Conn, error) {
 	return s.dial(ctx, s.cfg.SocketDir, "postgres", map[string]string{"replication": "database"})
 }
 
-// errDropped means that somebody has dropped or renamed the database that our sessions use.
-var errDropped = errors.New(`the database postgres is missing; see "The database postgres was dropped" in docs/guides/troubleshooting.md`)
+// droppedAdvice explains that somebody has dropped or renamed the database that our sessions use.
+const droppedAdvice = `the database postgres is missing; see "The database postgres was dropped" in docs/guides/troubleshooting.md`
 
 // dial opens a session as AdminRole. params add to the pinned settings, or replace them.
 func (s *sessions) dial(ctx context.Context, dir, database string, params map[string]string) (*pgx.Conn, error) {
@@ -66,7 +66,7 @@ func (s *sessions) dial(ctx context.Context, dir, database string, params map[st
 	}
 	c, err := pgx.ConnectConfig(ctx, conf)
 	if pg, ok := errors.AsType[*pgconn.PgError](err); ok && pg.Code == "3D000" && database == "postgres" {
-		return nil, errDropped
+		return nil, fmt.Errorf("%s: %w", droppedAdvice, pg) // callers look for the server's error
 	}
 	if err != nil {
 		return nil, classify(err)

@@ -204,3 +204,21 @@ CREATE TABLE public."no identifier" AS SELECT 21;
 	wantRow(t, scratch, "postgres", "11")
 	must(t, scratch.DumpTable(ctxOf(t), "postgres", "no identifier", io.Discard))
 }
+
+// A backup may lack the database postgres. A wait for it would never end.
+func TestScratchFailsWithoutTheDatabasePostgres(t *testing.T) {
+	t.Parallel()
+	const dump = `-- Databases
+\connect template1
+CREATE ROLE understudy SUPERUSER LOGIN;
+DROP DATABASE postgres WITH (FORCE);
+`
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.173")
+	scratch, err := n.NewScratch(n.Instance.DataDir+".loaded", 0)
+	must(t, err)
+	defer scratch.Close()
+	err = scratch.Load(ctxOf(t), pgrepl.Locale{Encoding: "UTF8", Collate: "C", CType: "C"}, strings.NewReader(dump))
+	if err == nil || !strings.Contains(err.Error(), `database "postgres" does not exist`) {
+		t.Errorf("got %v, want the server's refusal", err)
+	}
+}
