@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/services"
 )
@@ -27,10 +29,7 @@ func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) 
 	if h.Config.Services.Manager == "exec" || !h.Record.Node.Kind.RunsApplication() {
 		return false, nil
 	}
-	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Service]\n"
-	for _, f := range h.Config.Files {
-		text += "ReadWritePaths=" + services.Quote("-"+f.Path) + "\n"
-	}
+	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Service]\n" + openFolders(h.Config.Files)
 	var units string
 	for _, unit := range slices.Concat(h.Config.Services.Always, h.Config.Services.Leader) {
 		if unit = cluster.UnitName(unit); strings.HasSuffix(unit, ".service") { // a socket stops after file-sync
@@ -51,6 +50,29 @@ func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) 
 		return false, err
 	}
 	return true, h.Units().Reload(ctx)
+}
+
+// protectedHomes are the paths that ProtectHome= names. ProtectSystem=strict leaves them writable.
+var protectedHomes = []string{"/home", "/root", "/run/user"}
+
+// openFolders returns the settings that make only the folders writable. ProtectHome= wins over
+// ReadWritePaths= for the very same directory, so ReadOnlyPaths= replaces it in that case.
+func openFolders(folders []config.Folder) (text string) {
+	closed := slices.Clone(protectedHomes)
+	for _, f := range folders {
+		text += "ReadWritePaths=" + services.Quote("-"+f.Path) + "\n"
+		closed = slices.DeleteFunc(closed, func(home string) bool {
+			target, _ := filepath.EvalSymlinks(home) // as systemd does
+			return filepath.Clean(f.Path) == cmp.Or(target, home)
+		})
+	}
+	if len(closed) < len(protectedHomes) {
+		text += "ProtectHome=no\n"
+		for _, home := range closed {
+			text += "ReadOnlyPaths=-" + home + "\n"
+		}
+	}
+	return text
 }
 
 func foldersDropIn(h *node.Host) string {
