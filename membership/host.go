@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/ignores"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
@@ -320,15 +321,23 @@ func waitForState(ctx context.Context, h *node.Host, want func(cluster.Report) b
 
 // ownFiles names a file in each synced folder that has any. A joining member takes the cluster's
 // files and would lose its own. Empty directories are no loss, and packages often create them.
+// Ignored names are safe only at the top: file-sync removes a directory with its ignored files.
 func ownFiles(folders []config.Folder) (found []string, err error) {
 	for _, f := range folders {
-		err := filepath.WalkDir(f.Path+"/", func(file string, e fs.DirEntry, err error) error {
-			switch {
-			case err != nil:
+		patterns, err := ignores.Parse(f.Path, f.Ignore)
+		if err != nil {
+			return nil, fmt.Errorf("read the ignore patterns of %s: %w", f.Path, err)
+		}
+		err = filepath.WalkDir(f.Path+"/", func(file string, e fs.DirEntry, err error) error {
+			if err != nil || file == f.Path+"/" {
 				return err
-			case e.IsDir() && e.Name() == ".stfolder":
+			}
+			atTop := filepath.Dir(file) == filepath.Clean(f.Path)
+			ignored := atTop && patterns.Ignores(e.Name(), e.IsDir())
+			switch {
+			case e.IsDir() && (ignored || e.Name() == ".stfolder"):
 				return filepath.SkipDir
-			case e.IsDir() || filepath.Dir(file) == filepath.Clean(f.Path) && strings.HasPrefix(e.Name(), ".st"):
+			case e.IsDir() || ignored || atTop && strings.HasPrefix(e.Name(), ".st"):
 				return nil
 			case e.Type()&(fs.ModeSocket|fs.ModeNamedPipe|fs.ModeDevice) != 0: // not synced
 				return nil

@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -16,6 +17,17 @@ func TestFilesThatAreNotSyncedAreNoObstacle(t *testing.T) {
 		must(t, syscall.Mknod(filepath.Join(dir, "app"), mode|0o600, 0))
 		if found, err := ownFiles([]config.Folder{{Path: dir}}); err != nil || len(found) != obstacles {
 			t.Errorf("mode %#o: got %q, %v; want %d obstacles", mode, found, err, obstacles)
+		}
+	}
+}
+
+func TestIgnoredNamesAtTheTopAreNoObstacle(t *testing.T) {
+	for name, obstacles := range map[string]int{"admin/.bash_logout": 0, "a.tmp": 0, "anna/a.tmp": 1, "anna/notes": 1, "notes": 1} {
+		dir := t.TempDir()
+		must(t, os.MkdirAll(filepath.Join(dir, filepath.Dir(name)), 0o755))
+		must(t, os.WriteFile(filepath.Join(dir, name), nil, 0o644))
+		if found, err := ownFiles([]config.Folder{{Path: dir, Ignore: []string{"/admin", "*.tmp"}}}); err != nil || len(found) != obstacles {
+			t.Errorf("%s: got %q, %v; want %d obstacles", name, found, err, obstacles)
 		}
 	}
 }
