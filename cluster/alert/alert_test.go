@@ -230,6 +230,23 @@ func TestFailoverIsOneMessageAndRepeatsWhileUnprotected(t *testing.T) {
 	expect(t, w.run(3*time.Hour), "ClearAlarm+ClearAlarm")
 }
 
+func TestTheSubjectNamesTheGravestEvent(t *testing.T) {
+	cleared := Notice{Name: ClearAlarm, Severity: health.Info, Text: "cleared: no node is active"}
+	warning := Notice{Name: RaiseAlarm, Severity: health.Warning, Text: "a disk is filling"}
+	critical := Notice{Name: RaiseAlarm, Severity: health.Critical, Text: "no standby is left"}
+	failover := Notice{Name: Failover, Severity: health.Warning, Text: "b has taken over"}
+	for want, notices := range map[string][]Notice{
+		"CRITICAL: no standby is left (and 1 more)": {cleared, critical},
+		"CRITICAL: no standby is left (and 2 more)": {warning, critical, cleared},
+		"CRITICAL: b has taken over (and 2 more)":   {cleared, failover, critical},
+		"INFO: cleared: no node is active":          {cleared},
+	} {
+		if got := new(Ledger).Message(Incident{Notices: notices}, health.Snapshot{}, nil).Subject(); got != "[understudy] "+want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
 func TestSlowFailoverIsOneMessageToo(t *testing.T) {
 	w := newWorld()
 	w.offline, w.active = "a", ""

@@ -50,7 +50,9 @@ func (l *Ledger) Message(i Incident, s health.Snapshot, changes []history.Change
 	}
 	switch {
 	case len(m.Events) > 0:
-		m.Summary = m.Events[0].Text
+		// The first of the gravest events leads. A failover before it does so as its likely cause.
+		lead := slices.IndexFunc(m.Events, func(n Notice) bool { return n.Name == Failover || n.Severity == m.Severity })
+		m.Summary = m.Events[max(lead, 0)].Text
 		if more := len(m.Events) - 1; more > 0 {
 			m.Summary += fmt.Sprintf(" (and %d more)", more)
 		}
