@@ -244,6 +244,19 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	has(t, "dir/upload", "stray", a)
 }
 
+// The folder's owner can rename the marker. The advice in the message then loses no file.
+func TestRenamedMarker(t *testing.T) {
+	_, a, b := pair(t)
+	must(t, os.Rename(a.path(".stfolder"), a.path("junk")))
+	a.write("upload", "meanwhile")
+	a.fails("rename it back")
+	eventually(t, "a notes the file", func() bool { return strings.Contains(fmt.Sprint(a.report().Warnings), "marker was missing") })
+	must(t, os.Rename(a.path("junk"), a.path(".stfolder")))
+	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
+	a.sendTo(b)
+	has(t, "upload", "meanwhile", a, b)
+}
+
 // Two new file systems number their inodes alike, so the marker of a copy can get the same number.
 func TestIncompleteCopyWithTheSameInode(t *testing.T) {
 	if !isRoot(t) {

@@ -120,7 +120,7 @@ func (f *folder) strayConditions() []condition {
 		return nil
 	}
 	return []condition{{key: "strays " + f.ID, message: fmt.Sprintf(
-		"%s lacks %s that %s wrote to the wrong disk or under the mount point, such as %q. "+
+		"%s lacks %s that %s wrote to the wrong disk, or while the folder's marker was missing, such as %q. "+
 			"Copy such files to the active node, or delete their list %s on %[3]s",
 		f.Name, cluster.Plural(len(list), "file"), f.engine.opts.Name, list[0].Name, f.straysFile())}}
 }

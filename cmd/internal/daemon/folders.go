@@ -20,7 +20,8 @@ func CheckFolders(host *node.Host, report cluster.FilesReport) error {
 	for _, f := range host.Config.Files {
 		id, _ := folders.ID(host.Layout.Root, f.Path) // file-sync would not run with a bad path
 		if _, err := os.Lstat(filepath.Join(f.Path, folders.Marker(id))); errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("folder %s: its marker is missing. Mount its file system, and restart understudy-file-sync", f.Path)
+			return fmt.Errorf("folder %s: its marker is missing. If somebody has renamed %s, rename it back. "+
+				"Otherwise mount its file system, and restart understudy-file-sync", f.Path, folders.MarkerDir)
 		} else if err != nil {
 			continue // this process may see a stand-in, as for /home with ProtectHome=yes
 		}
