@@ -126,15 +126,15 @@ func (e *Exec) States(ctx context.Context) (states map[string]State, err error) 
 	return states, err
 }
 
-// Watch calls changed with the state of every unit, and then with each change. Changes in quick
+// Watch calls changed for every unit, and then whenever the state of one changes. Changes in quick
 // succession may be reported as one. The error wraps ctx.Err() when ctx ends, or ErrUnreachable
 // when the init is gone.
-func (e *Exec) Watch(ctx context.Context, changed func(unit string, s State)) error {
+func (e *Exec) Watch(ctx context.Context, changed func(unit string)) error {
 	var last map[string]State
 	return e.call(ctx, Request{Op: OpWatch}, func(r Response) {
 		for unit, s := range r.States {
 			if was, seen := last[unit]; !seen || !was.Since.Equal(s.Since) {
-				changed(unit, s)
+				changed(unit)
 			}
 		}
 		last = r.States

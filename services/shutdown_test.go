@@ -60,8 +60,8 @@ func held(t *testing.T, lock *os.File) bool {
 	return fds[0].Revents&unix.POLLHUP == 0
 }
 
-// startLogind starts a bus with a fake logind and makes it this process's system bus.
-func startLogind(t *testing.T) (l *logind, stop func()) {
+// startBus starts a bus, makes it this process's system bus, and connects to it.
+func startBus(t *testing.T) (conn *godbus.Conn, stop func()) {
 	t.Helper()
 	dir := t.TempDir()
 	address := "unix:path=" + filepath.Join(dir, "bus")
@@ -82,17 +82,24 @@ func startLogind(t *testing.T) (l *logind, stop func()) {
 	}
 	t.Cleanup(stop)
 	t.Setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
-	l = &logind{t: t, locks: make(chan [2]*os.File, 4)}
 	var err error
 	for end := time.Now().Add(30 * time.Second); ; time.Sleep(10 * time.Millisecond) {
-		if l.conn, err = godbus.Connect(address); err == nil || time.Now().After(end) {
+		if conn, err = godbus.Connect(address); err == nil || time.Now().After(end) {
 			break
 		}
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { l.conn.Close() })
+	t.Cleanup(func() { conn.Close() })
+	return conn, stop
+}
+
+// startLogind starts a bus with a fake logind.
+func startLogind(t *testing.T) (l *logind, stop func()) {
+	t.Helper()
+	l = &logind{t: t, locks: make(chan [2]*os.File, 4)}
+	l.conn, stop = startBus(t)
 	for _, face := range []string{"org.freedesktop.login1.Manager", "org.freedesktop.DBus.Properties"} {
 		if err := l.conn.Export(l, "/org/freedesktop/login1", face); err != nil {
 			t.Fatal(err)

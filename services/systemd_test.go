@@ -144,29 +144,19 @@ func TestStopped(t *testing.T) {
 	}
 }
 
-func TestAffectsState(t *testing.T) {
-	if !affectsState(map[string]godbus.Variant{"SubState": godbus.MakeVariant("dead")}) {
-		t.Error("a change of SubState is passed over")
-	}
-	if affectsState(map[string]godbus.Variant{"CPUUsageNSec": godbus.MakeVariant(uint64(1))}) {
-		t.Error("a change of the processor time used is reported")
-	}
-}
-
 func TestLastStates(t *testing.T) {
-	running := func(pid int) State {
-		return State{cluster.Yes, SubRunning, pid, time.UnixMicro(1), "success", false, 0}
-	}
 	last := lastStates{}
 	for _, step := range []struct {
 		name    string
-		state   State
+		state   announced
 		changed bool
 	}{
-		{"the first state", running(42), true},
-		{"a new STATUS= text", running(42), false},
-		{"a quick restart", running(43), true},
-		{"a stop", State{Active: cluster.No, Sub: SubDead}, true},
+		{"loaded for a query", announced{"inactive", "dead", 0}, false},
+		{"a start", announced{"active", SubRunning, 1}, true},
+		{"a new STATUS= text", announced{"active", SubRunning, 1}, false},
+		{"a quick restart", announced{"active", SubRunning, 2}, true},
+		{"a stop", announced{"inactive", SubDead, 3}, true},
+		{"loaded again", announced{"inactive", SubDead, 0}, false},
 	} {
 		if got := last.update("a.service", step.state); got != step.changed {
 			t.Errorf("%s: got %t, want %t", step.name, got, step.changed)

@@ -64,13 +64,13 @@ func (u units) State(ctx context.Context, unit string) (checkrunner.UnitState, e
 // Events implements checkrunner.UnitEvents where the unit manager can watch.
 func (u units) Events(ctx context.Context, changed func(unit string)) error {
 	manager, ok := u.Units.(interface {
-		Watch(ctx context.Context, changed func(unit string, s services.State)) error
+		Watch(ctx context.Context, changed func(unit string)) error
 	})
 	if !ok {
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	return manager.Watch(ctx, func(unit string, _ services.State) { changed(unit) })
+	return manager.Watch(ctx, changed)
 }
 
 var _ checkrunner.UnitEvents = units{}

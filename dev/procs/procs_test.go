@@ -163,8 +163,9 @@ func TestStartAndStop(t *testing.T) {
 	n.must(os.WriteFile(n.dir+"/go", nil, 0o644))
 	n.must(n.Start(ctx, "guarded")) // skips the delay
 	seen := make(chan cluster.Tri, 16)
-	go n.Watch(ctx, func(unit string, s services.State) {
+	go n.Watch(ctx, func(unit string) {
 		if unit == "guarded.service" {
+			s, _ := n.State(ctx, unit)
 			seen <- s.Active
 		}
 	})
