@@ -22,6 +22,8 @@ import (
 type Systemd struct {
 	mu   sync.Mutex
 	conn *dbus.Conn
+
+	deadAt sync.Map // by unit: the time.Time at which a query found it dead, if the last one did
 }
 
 // NewSystemd returns a client of this host's systemd.
@@ -268,18 +270,35 @@ func (s *Systemd) Kill(ctx context.Context, unit string, sig syscall.Signal) err
 	return callError("kill", unit, err)
 }
 
+// loadEvery is how often State reads the files of a unit that systemd has unloaded.
+const loadEvery = 10 * time.Second
+
 // State returns the state of a unit. After an error the state is unknown.
+//
+// systemd unloads a dead unit that nothing refers to, and each query loads it and its dependencies
+// again. A unit that is not loaded cannot run, so State mostly asks only whether it is loaded. It
+// may therefore take loadEvery to notice that the unit's file is gone.
 func (s *Systemd) State(ctx context.Context, unit string) (State, error) {
 	unit = cluster.UnitName(unit)
 	conn, err := s.connect()
 	if err != nil {
 		return State{}, err
 	}
+	if at, ok := s.deadAt.Load(unit); ok && time.Since(at.(time.Time)) < loadEvery {
+		if loaded, err := conn.ListUnitsByPatternsContext(ctx, nil, []string{unit}); err == nil && len(loaded) == 0 {
+			return State{Active: cluster.No, Sub: SubDead, Result: "success"}, nil
+		}
+	}
+	s.deadAt.Delete(unit)
 	properties, err := conn.GetAllPropertiesContext(ctx, unit)
 	if err != nil {
 		return State{}, callError("observe", unit, err)
 	}
-	return stateOf(unit, properties)
+	state, err := stateOf(unit, properties)
+	if state.Sub == SubDead && properties["Id"] == unit { // systemd lists no aliases
+		s.deadAt.Store(unit, time.Now())
+	}
+	return state, err
 }
 
 // notFound is the LoadState of a unit that has no file.

@@ -2,6 +2,7 @@ package services
 
 import (
 	"errors"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -11,29 +12,68 @@ import (
 )
 
 // manager plays systemd, with one service that runs. It counts the queries for single units.
-type manager struct{ queries atomic.Int32 }
+type manager struct {
+	queries atomic.Int32
+	started atomic.Bool // stopped.service runs too
+}
 
 func (*manager) Subscribe() *godbus.Error { return nil }
 
-func (*manager) ListUnitsByPatterns(_, _ []string) ([]dbus.UnitStatus, *godbus.Error) {
-	return []dbus.UnitStatus{{Name: "my-app.service", ActiveState: "active", SubState: "running", Path: "/", JobPath: "/"}}, nil
+func (m *manager) ListUnitsByPatterns(_, patterns []string) ([]dbus.UnitStatus, *godbus.Error) {
+	name := strings.Replace(patterns[0], "*", "my-app", 1)
+	if name == "stopped.service" && !m.started.Load() {
+		return nil, nil
+	}
+	return []dbus.UnitStatus{{Name: name, ActiveState: "active", SubState: "running", Path: "/", JobPath: "/"}}, nil
 }
 
-func (m *manager) GetAll(string) (map[string]godbus.Variant, *godbus.Error) {
+// GetAll describes stopped.service.
+func (m *manager) GetAll(string) (map[string]any, *godbus.Error) {
 	m.queries.Add(1)
-	return nil, nil
+	if m.started.Load() {
+		return map[string]any{"Id": "stopped.service", "ActiveState": "active", "SubState": "running"}, nil
+	}
+	return map[string]any{"Id": "stopped.service", "ActiveState": "inactive", "SubState": "dead"}, nil
 }
 
-// A query for a stopped unit makes systemd load it, announce it and its dependencies, and unload
-// it. If Watch answered with a query or a report, the next query would follow without end.
-func TestWatchIgnoresLoadedUnits(t *testing.T) {
-	conn, stop := startBus(t)
-	m := &manager{}
+func startManager(t *testing.T) (m *manager, conn *godbus.Conn, stop func()) {
+	t.Helper()
+	conn, stop = startBus(t)
+	m = &manager{}
 	_, err := conn.RequestName("org.freedesktop.systemd1", godbus.NameFlagDoNotQueue)
 	if err := errors.Join(err, conn.Export(m, "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"),
 		conn.ExportSubtree(m, "/org/freedesktop/systemd1/unit", "org.freedesktop.DBus.Properties")); err != nil {
 		t.Fatal(err)
 	}
+	return m, conn, stop
+}
+
+// A standby asks for its stopped units several times a second.
+func TestStateRarelyLoadsAStoppedUnit(t *testing.T) {
+	m, _, _ := startManager(t)
+	s := NewSystemd()
+	defer s.Close()
+	expect := func(unit, sub string, queries int32) {
+		t.Helper()
+		if got, err := s.State(t.Context(), unit); err != nil || got.Sub != sub || m.queries.Load() != queries {
+			t.Fatalf("%s: got %+v, %v after %d queries, want %s after %d", unit, got, err, m.queries.Load(), sub, queries)
+		}
+	}
+	expect("stopped", SubDead, 1)
+	expect("stopped", SubDead, 1)
+	m.started.Store(true)
+	expect("stopped", SubRunning, 2)
+	m.started.Store(false)
+	expect("alias", SubDead, 3)
+	if _, ok := s.deadAt.Load("alias.service"); ok {
+		t.Error("an alias is remembered, although systemd does not list it when it runs")
+	}
+}
+
+// A query for a stopped unit makes systemd load it, announce it and its dependencies, and unload
+// it. If Watch answered with a query or a report, the next query would follow without end.
+func TestWatchIgnoresLoadedUnits(t *testing.T) {
+	m, conn, stop := startManager(t)
 	announce := func(unit, active, sub string, since uint64) {
 		t.Helper()
 		path := godbus.ObjectPath("/org/freedesktop/systemd1/unit/" + dbus.PathBusEscape(unit))
