@@ -134,6 +134,7 @@ type Postgres interface {
 type UnitState struct {
 	Running cluster.Tri // No while it starts or stops; unknown after an error
 	Busy    bool        // it is starting or stopping, or waits to
+	Dead    bool        // it has stopped or failed, and does not wait for an automatic restart
 }
 
 // Units runs systemd units, or their stand-ins in dev mode. Start and Stop of PostgreSQL's unit must

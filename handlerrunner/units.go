@@ -30,32 +30,32 @@ type appUnits struct {
 	failedAt map[string]time.Time   // when a unit that should run was last found stopped
 	stopped  map[string]bool        // this process has stopped it, and has not wanted it to run since
 	stopping map[string]bool        // its last stop has timed out, and continues
+	stopSent map[string]bool        // this process has requested a stop, and has not seen its end
 	refused  map[string]bool        // its last start has failed
 	resetAt  map[string]time.Time   // when its start limit was last reset
 }
 
 func newAppUnits(o *Options, view *viewCache) *appUnits {
 	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{},
-		stopped: map[string]bool{}, stopping: map[string]bool{}, refused: map[string]bool{}, resetAt: map[string]time.Time{}}
+		stopped: map[string]bool{}, stopping: map[string]bool{}, stopSent: map[string]bool{},
+		refused: map[string]bool{}, resetAt: map[string]time.Time{}}
 }
 
 // start starts all units at once. During a restore, it stops them instead. A slow unit continues to
 // start or stop after the call, so that it cannot keep the driver from the database. Units in
 // maintenance are not started.
 func (u *appUnits) start(ctx context.Context, units []string) error {
-	ctx, cancel := context.WithTimeout(ctx, startWait)
-	defer cancel()
 	errs := make([]error, len(units))
 	view := u.view.get()
 	run := view.Restore() == nil
 	var all sync.WaitGroup
 	for i, unit := range units {
 		if run && view.Maintenance().Covers(unit) {
-			u.observe(ctx, unit)
+			all.Go(func() { u.observe(ctx, unit) })
 			continue
 		}
 		all.Go(func() {
-			if err := u.ensure(ctx, unit, run); run || !errors.Is(err, context.DeadlineExceeded) {
+			if err := u.ensureBriefly(ctx, unit, run); run || !errors.Is(err, context.DeadlineExceeded) {
 				errs[i] = err
 			}
 		})
@@ -66,10 +66,18 @@ func (u *appUnits) start(ctx context.Context, units []string) error {
 
 // observe notes whether a unit runs, and changes nothing.
 func (u *appUnits) observe(ctx context.Context, unit string) {
-	state, _ := u.Units.Observe(ctx, unit) // unknown after an error
+	state, _ := u.state(ctx, unit) // unknown after an error
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.running[unit], u.stopped[unit] = state.Running, false // the operator may be starting it
+	u.stopSent[unit] = false
+}
+
+// state asks for a unit's state, for at most observeTimeout.
+func (u *appUnits) state(ctx context.Context, unit string) (UnitState, error) {
+	ctx, cancel := context.WithTimeout(ctx, observeTimeout)
+	defer cancel()
+	return u.Units.Observe(ctx, unit)
 }
 
 // stop stops all units at once, so that a slow one delays no other. It also stops units in
@@ -93,9 +101,7 @@ func (u *appUnits) stopOne(ctx context.Context, unit string) error {
 	if !hasWaited {
 		return u.ensure(ctx, unit, false)
 	}
-	ctx, cancel := context.WithTimeout(ctx, startWait)
-	defer cancel()
-	if err := u.ensure(ctx, unit, false); !errors.Is(err, context.DeadlineExceeded) {
+	if err := u.ensureBriefly(ctx, unit, false); !errors.Is(err, context.DeadlineExceeded) {
 		return err
 	}
 	return nil
@@ -115,16 +121,32 @@ func (u *appUnits) stopOrKill(ctx context.Context, unit string) error {
 	return errors.Join(u.Units.Kill(kill, unit), u.ensure(kill, unit, false))
 }
 
-// ensure starts or stops one unit, unless it is in that state already. A unit that does not run may
-// be starting, so it gets one stop all the same, and another if somebody starts it again.
+// ensure starts or stops one unit, unless it is in that state already.
+func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
+	state, err := u.Units.Observe(ctx, unit)
+	return u.change(ctx, unit, run, state, err)
+}
+
+// ensureBriefly is like ensure, but waits for the start or stop only for startWait. The query
+// before it does not count: on a busy host it would use up that time in every round.
+func (u *appUnits) ensureBriefly(ctx context.Context, unit string, run bool) error {
+	state, err := u.state(ctx, unit)
+	ctx, cancel := context.WithTimeout(ctx, startWait)
+	defer cancel()
+	return u.change(ctx, unit, run, state, err)
+}
+
+// change acts on the result of a query. A unit that does not run may be starting, so it gets one
+// stop all the same, and another if somebody starts it again. A stop that has timed out is complete
+// once the unit is dead. On a busy host, the next one would time out too.
 //
 // A busy unit gets no start. systemd counts each request against the start limit, also while the
 // unit stops. At the limit, it gives up the stop and leaves the processes running.
-func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
-	state, err := u.Units.Observe(ctx, unit)
+func (u *appUnits) change(ctx context.Context, unit string, run bool, state UnitState, err error) error {
 	running := state.Running
 	u.mu.Lock()
 	was, mayBeStarting := u.running[unit], !run && !u.stopped[unit]
+	stopSent := u.stopSent[unit]
 	if run && running == cluster.No && was == cluster.Yes {
 		u.failedAt[unit] = time.Now()
 	}
@@ -135,12 +157,16 @@ func (u *appUnits) ensure(ctx context.Context, unit string, run bool) error {
 		running = cluster.Unknown
 	case run:
 		running, err = u.startUnit(ctx, unit)
+	case stopSent && state.Dead && !state.Busy:
+		u.Log.Info("unit", "unit", unit, "run", false, "error", nil)
 	case running != cluster.No || state.Busy || mayBeStarting:
+		stopSent = true
 		running, err = u.stopUnit(ctx, unit, running)
 	}
 	u.mu.Lock()
 	u.running[unit], u.stopped[unit] = running, !run && err == nil
 	u.stopping[unit] = !run && errors.Is(err, context.DeadlineExceeded)
+	u.stopSent[unit] = stopSent && u.stopping[unit]
 	u.mu.Unlock()
 	if err != nil {
 		return fmt.Errorf("unit %s: %w", unit, err)

@@ -97,6 +97,57 @@ func TestAUnitRunsUntilItHasStopped(t *testing.T) {
 	})
 }
 
+// laggingUnits has a unit that starts and stops at once, on a host so busy that each answer takes
+// longer than startWait.
+type laggingUnits struct {
+	Units
+	running, restarts bool // restarts: it waits for its restart, and no stop gets through
+}
+
+func (u *laggingUnits) Observe(ctx context.Context, _ string) (UnitState, error) {
+	if err := wait.Sleep(ctx, 2*startWait); err != nil {
+		return UnitState{}, err
+	}
+	return UnitState{Running: cluster.TriOf(u.running), Dead: !u.running && !u.restarts}, nil
+}
+
+func (u *laggingUnits) Start(ctx context.Context, _ string) error {
+	u.running = true
+	return wait.Sleep(ctx, 2*startWait)
+}
+
+func (u *laggingUnits) Stop(ctx context.Context, _ string) error {
+	u.running = false
+	return wait.Sleep(ctx, 2*startWait)
+}
+
+func TestUnitsStartAndStopWhileSystemdIsSlow(t *testing.T) {
+	restore := &cluster.Restore{}
+	for name, c := range map[string]struct {
+		systemd laggingUnits
+		restore *cluster.Restore
+		then    func(*appUnits, context.Context, []string) error
+		want    cluster.Tri
+	}{
+		"a start":                  {laggingUnits{}, nil, (*appUnits).start, cluster.Yes},
+		"a restore":                {laggingUnits{running: true}, restore, (*appUnits).start, cluster.No},
+		"a fence during a restore": {laggingUnits{running: true}, restore, (*appUnits).stop, cluster.No},
+		"a restart is still due":   {laggingUnits{restarts: true}, restore, (*appUnits).start, cluster.Yes},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				view, units := &viewCache{}, []string{"worker"}
+				view.latest.View.Info = &cluster.Info{Restore: c.restore}
+				u := newAppUnits(&Options{Units: &c.systemd, Log: slog.New(slog.DiscardHandler)}, view)
+				err := errors.Join(u.start(t.Context(), units), c.then(u, t.Context(), units))
+				if got := u.wasRunning("worker"); err != nil || got != c.want {
+					t.Errorf("running is %v (%v), want %v", got, err, c.want)
+				}
+			})
+		})
+	}
+}
+
 // A hand-over continues when stopOrKill returns. The unit may be stopping already.
 func TestHandOverWaitsForAStoppingUnit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
