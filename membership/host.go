@@ -324,11 +324,8 @@ func waitForState(ctx context.Context, h *node.Host, want func(cluster.Report) b
 // Ignored names are safe only at the top: file-sync removes a directory with its ignored files.
 func ownFiles(folders []config.Folder) (found []string, err error) {
 	for _, f := range folders {
-		patterns, err := ignores.Parse(f.Path, f.Ignore)
-		if err != nil {
-			return nil, fmt.Errorf("read the ignore patterns of %s: %w", f.Path, err)
-		}
-		err = filepath.WalkDir(f.Path+"/", func(file string, e fs.DirEntry, err error) error {
+		patterns, _ := ignores.Parse(f.Path, f.Ignore) // none after an error, which file-sync reports
+		err := filepath.WalkDir(f.Path+"/", func(file string, e fs.DirEntry, err error) error {
 			if err != nil || file == f.Path+"/" {
 				return err
 			}

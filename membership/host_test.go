@@ -32,6 +32,18 @@ func TestIgnoredNamesAtTheTopAreNoObstacle(t *testing.T) {
 	}
 }
 
+// An included file may belong in the folder, where it would be an obstacle before the join.
+func TestAMissingIncludeIsNoObstacle(t *testing.T) {
+	folders := []config.Folder{{Path: t.TempDir(), Ignore: []string{"#include patterns.txt"}}}
+	if found, err := ownFiles(folders); err != nil || len(found) != 0 {
+		t.Errorf("an empty folder: got %q, %v", found, err)
+	}
+	must(t, os.WriteFile(filepath.Join(folders[0].Path, "notes"), nil, 0o644))
+	if found, err := ownFiles(folders); err != nil || len(found) != 1 {
+		t.Errorf("a folder with a file: got %q, %v; want an obstacle", found, err)
+	}
+}
+
 func TestAnAliasIsRefused(t *testing.T) {
 	for _, c := range []struct {
 		listed, name string
