@@ -341,9 +341,9 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	case cluster.LeaveConsul:
 		return h.leaveConsul(short)
 	case cluster.StartAlwaysUnits:
-		return h.units.start(short, h.AlwaysUnits)
+		return h.startUnits(short, o, h.AlwaysUnits)
 	case cluster.StartLeaderUnits:
-		return h.units.start(short, h.LeaderUnits)
+		return h.startUnits(short, o, h.LeaderUnits)
 	case cluster.StopLeaderUnits:
 		return h.units.stop(short, h.LeaderUnits)
 	case cluster.StopAllUnits:
@@ -352,6 +352,17 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 		return fmt.Errorf("no such action: %s", a)
 	}
 	return nil
+}
+
+// startUnits waits for a slow systemd at most until the lease ends, or for startWait if that is
+// later. The fence is due then.
+func (h *Handler) startUnits(ctx context.Context, o cluster.Observation, units []string) error {
+	if o.Lease == cluster.Yes {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, max(time.Until(h.lease.end(o.LeaseEpoch)), startWait))
+		defer cancel()
+	}
+	return h.units.start(ctx, units)
 }
 
 // leaveConsul runs once. The Handler keeps running, to report that this node was removed.

@@ -242,3 +242,34 @@ func TestADeniedResetPreventsNoStart(t *testing.T) {
 		t.Errorf("%d starts and %v, want 1", systemd.starts, err)
 	}
 }
+
+// hangingUnits is a systemd that does not answer.
+type hangingUnits struct{ Units }
+
+func (hangingUnits) Observe(ctx context.Context, _ string) (UnitState, error) {
+	return UnitState{}, wait.Sleep(ctx, time.Hour)
+}
+
+// Only the driver can fence without systemd, so it must be free soon after the lease has ended.
+func TestHangingQueriesDoNotOutlastTheLease(t *testing.T) {
+	for left, want := range map[time.Duration]time.Duration{
+		0:                      2 * startWait,
+		500 * time.Millisecond: 500*time.Millisecond + startWait,
+		time.Minute:            2 * observeTimeout,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			began := time.Now()
+			o := &Options{Units: hangingUnits{}, AlwaysUnits: []string{"web"}, LeaderUnits: []string{"worker"}}
+			h := &Handler{Options: o, units: newAppUnits(o, &viewCache{}),
+				lease: &leaseKeeper{lease: struct{ Lease }{}, epoch: 1, until: began.Add(left)}}
+			for _, a := range []cluster.Action{cluster.StartAlwaysUnits, cluster.StartLeaderUnits} {
+				if err := h.act(t.Context(), a, cluster.Observation{Lease: cluster.Yes, LeaseEpoch: 1}); err == nil {
+					t.Errorf("%s: no error", a)
+				}
+			}
+			if took := time.Since(began); took != want {
+				t.Errorf("with %s of the lease left: took %s, want %s", left, took, want)
+			}
+		})
+	}
+}
