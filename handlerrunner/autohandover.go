@@ -164,8 +164,8 @@ func (a *autoHandOver) leave(ctx context.Context, fault election.Fault, r reques
 	}
 }
 
-// firstStandby returns the most preferred standby that can take over and is suitable, or "". As
-// in an election, one with a warning or stale files comes last.
+// firstStandby returns the most preferred standby that can take over and is suitable, or "". One
+// with a warning or stale files comes last.
 func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.Report) bool) string {
 	view, db := a.view.get(), a.db.cached()
 	var withWarning string

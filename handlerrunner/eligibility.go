@@ -83,10 +83,10 @@ func (e *eligibility) warning() string {
 	return ""
 }
 
-// electionWarning is warning, including stale files, and units and checks that fail now. Those in
-// maintenance count too: clients are better off on a node whose application works.
+// electionWarning is warning, including units and checks that fail now. Those in maintenance count
+// too: clients are better off on a node whose application works.
 func (e *eligibility) electionWarning(ctx context.Context) string {
-	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.Services().Checks.Problem(), e.warning(), e.staleFiles())
+	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.Services().Checks.Problem(), e.warning())
 }
 
 // staleFiles returns why this node may have stale files, or "". The last active node has the newest

@@ -75,8 +75,8 @@ func (v *voter) detach(ctx context.Context, epoch cluster.Epoch, leaderIndex uin
 	v.db.setFollowedEpoch(0)
 	db, state := v.db.cached(), v.state.get()
 	a := election.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Partition: state.Minority}
-	if a.Partition == nil { // a minority's answer is also its claim, in which older nodes refuse this field
-		a.Unreplayed = db.Lag
+	if a.Partition == nil { // a minority's answer is also its claim, in which older nodes refuse these fields
+		a.Unreplayed, a.StaleFiles = db.Lag, v.eligibility.staleFiles()
 	}
 	a.Files, a.Lacks = v.Files().ForElection()
 	at, err := v.Postgres.Detach(ctx)

@@ -7,7 +7,6 @@ package election
 import (
 	"cmp"
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 	"time"
@@ -33,6 +32,8 @@ type Answer struct {
 
 	// Unreplayed is how much WAL a promotion would first have to replay, in bytes.
 	Unreplayed int64 `json:"unreplayed,omitempty"`
+	// StaleFiles says why the node does not get new files. It weighs less than a warning.
+	StaleFiles string `json:"stale_files,omitempty"`
 
 	// PromotedIn is the epoch of the promotion that created the node's timeline. It is zero once
 	// that promotion is known to have opened to clients.
@@ -153,15 +154,18 @@ func (o Outcome) withCatchUp(best, top Answer) Outcome {
 // hand-over, and elections avoid it.
 const MaxUnreplayed = 256 << 20
 
-// choose elects a node without a warning or a long replay if it can, or else one without a warning,
-// or else any. It avoids neither the target of a hand-over, which was chosen in spite of that, nor
-// a node with the writes of a minority, which matter more.
+// choose avoids nodes with a warning first, then those with stale files, then those with a long
+// replay. It avoids neither the target of a hand-over, which was chosen in spite of that, nor a
+// node with the writes of a minority, which matter more.
 func choose(b Ballot) Outcome {
-	for _, maxUnreplayed := range []int64{MaxUnreplayed, math.MaxInt64} {
-		strict := b
+	strict := b
+	for _, avoid := range []struct{ staleFiles, longReplay bool }{{true, true}, {true, false}, {false, true}, {false, false}} {
 		strict.Answers = slices.Clone(b.Answers)
 		for i, a := range b.Answers {
-			if a.Unreplayed > maxUnreplayed {
+			if avoid.staleFiles {
+				a.Warning = cmp.Or(a.Warning, a.StaleFiles)
+			}
+			if avoid.longReplay && a.Unreplayed > MaxUnreplayed {
 				a.Warning = cmp.Or(a.Warning, "its replay is "+cluster.FormatBytes(a.Unreplayed)+" behind")
 			}
 			if a.Node != b.Target && a.Partition == nil {
