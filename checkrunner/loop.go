@@ -24,6 +24,9 @@ const (
 	// It syncs that to the servers as soon as they have a leader, which would end the session of a
 	// healthy active node.
 	repostSoon = 200 * time.Millisecond
+	// repostLater replaces it after soonFor. It must stay well below handler-runner's
+	// trustChecksAfter, or the active node fences itself when its agent returns.
+	repostLater = time.Second
 )
 
 // measurement runs one check once. It returns when ctx ends.
@@ -100,13 +103,16 @@ func (r *runner) interval(name cluster.Check) time.Duration {
 
 // delay returns the time until the next measurement. It is short while the check is not good, so
 // that a recovery is noticed quickly, and while posts fail. After soonFor it returns to the normal
-// interval.
+// interval, or to repostLater if posts still fail.
 func (c *check) delay(now time.Time, d decision, interval time.Duration) time.Duration {
 	if !d.good && now.Sub(c.past.good) < soonFor {
 		return min(probeSoon, interval)
 	}
-	if postFailed := d.post != nothing && c.posted == nothing; postFailed && now.Sub(c.at) < soonFor {
-		return min(repostSoon, interval)
+	if postFailed := d.post != nothing && c.posted == nothing; postFailed {
+		if now.Sub(c.at) < soonFor {
+			return min(repostSoon, interval)
+		}
+		return min(repostLater, interval)
 	}
 	return interval
 }
