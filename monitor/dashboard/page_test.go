@@ -22,7 +22,7 @@ func TestJobsAreShown(t *testing.T) {
 	if err := json.Unmarshal([]byte(strings.TrimPrefix(event, "data: ")), &section); err != nil {
 		t.Fatal(err)
 	}
-	if got := section[1]; !strings.Contains(got, `mail</th><td>1</td><td>2</td><td class="bad">3</td>`) || !strings.HasSuffix(got, "</table>") {
+	if got := section[1]; !strings.Contains(got, `mail</th><td>1</td><td>2</td><td class="bad">3</td>`) || !strings.HasSuffix(got, "</table></div>") {
 		t.Errorf("got %s", got)
 	}
 }
