@@ -355,12 +355,13 @@ func TestTokensWithoutLeader(t *testing.T) {
 	})
 	other.Kill()
 	waitFor(t, "there is no leader", func() bool { _, err := g.root.Store.View(ctx); return errors.Is(err, registry.ErrUnavailable) })
-	start := time.Now()
+	const rpcHoldTimeout = time.Second // how long a request waits for a leader
 	for range 100 {
+		start := time.Now()
 		check(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
-	}
-	if took := time.Since(start); took > time.Second {
-		t.Errorf("100 posts took %s, want at most 1s", took)
+		if took := time.Since(start); took >= rpcHoldTimeout {
+			t.Fatalf("a post took %s, so it waited for a leader", took)
+		}
 	}
 	watcher, _ := g.as(t, "m", registry.HolderConsulWatcher)
 	if _, known, err := watcher.Raft.LeaderHeard(ctx); err != nil || known {

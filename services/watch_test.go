@@ -40,9 +40,12 @@ func startManager(t *testing.T) (m *manager, conn *godbus.Conn, stop func()) {
 	t.Helper()
 	conn, stop = startBus(t)
 	m = &manager{}
-	_, err := conn.RequestName("org.freedesktop.systemd1", godbus.NameFlagDoNotQueue)
-	if err := errors.Join(err, conn.Export(m, "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"),
+	if err := errors.Join(conn.Export(m, "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"),
 		conn.ExportSubtree(m, "/org/freedesktop/systemd1/unit", "org.freedesktop.DBus.Properties")); err != nil {
+		t.Fatal(err)
+	}
+	// The name comes last, because godbus reads a subtree's exports without a lock.
+	if _, err := conn.RequestName("org.freedesktop.systemd1", godbus.NameFlagDoNotQueue); err != nil {
 		t.Fatal(err)
 	}
 	return m, conn, stop
