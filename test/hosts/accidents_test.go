@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/docs"
 )
 
@@ -140,14 +141,14 @@ sudo mv $program.new $program`)
 // others, and not found a second Consul. Its agent has a new node ID, and is usually back before
 // gossip has seen it fail.
 func (h *testCluster) deleteConsulData() {
-	const reportedChecks = "sudo ls /var/lib/understudy/consul/checks/state"
 	h.script("alpha", "sudo understudy cluster set-active beta")
 	h.healthy()
-	before := h.script("alpha", reportedChecks)
 	h.script("alpha", `sudo systemctl stop understudy-consul
 sudo find /var/lib/understudy/consul -mindepth 1 -delete
 sudo systemctl start understudy-consul`)
-	h.waitForOutput("alpha", reportedChecks, before) // without its checks it cannot take the lock
+	// Without its checks it cannot take the lock. One more check keeps its role in DNS.
+	h.waitForOutput("alpha", `echo "checks: $(sudo ls --ignore='*.tmp' /var/lib/understudy/consul/checks/state | wc --lines);"`,
+		fmt.Sprintf("checks: %d;", len(cluster.Checks())+1))
 	h.healthy()
 	h.script("alpha", "sudo understudy cluster set-active alpha")
 }
