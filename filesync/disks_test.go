@@ -248,6 +248,7 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 func TestRenamedMarker(t *testing.T) {
 	_, a, b := pair(t)
 	must(t, os.Rename(a.path(".stfolder"), a.path("junk")))
+	must(t, os.Chtimes(a.path("junk/data"), time.Now(), time.Now())) // as if file-sync had just written it
 	a.write("upload", "meanwhile")
 	a.fails("rename it back")
 	eventually(t, "a notes the file", func() bool { return strings.Contains(fmt.Sprint(a.report().Warnings), "marker was missing") })

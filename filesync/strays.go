@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"path"
 	"slices"
+	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
@@ -75,6 +76,8 @@ func (s *session) findStrays(root *tree.Dir) (found []stray) {
 			for _, base := range bases[:min(len(bases), maxStrays-len(names))] {
 				names = append(names, path.Join(names[i], base))
 			}
+		case path.Base(names[i]) == s.ID && strings.Count(names[i], "/") == 1:
+			// The marker, in a directory that somebody has renamed. It would never arrive.
 		case info.Mode.IsRegular() && info.Changed.UnixNano() >= since:
 			found = append(found, stray{Name: cluster.FilePath(names[i]), ModTime: clampedUnixNano(info.ModTime)})
 		}
