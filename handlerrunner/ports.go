@@ -137,8 +137,8 @@ type UnitState struct {
 	Dead    bool        // it has stopped or failed, and does not wait for an automatic restart
 }
 
-// Units runs systemd units, or their stand-ins in dev mode. Start and Stop of PostgreSQL's unit must
-// not wait for the stop of a unit that is After= it: a slow application would delay the fence.
+// Units runs systemd units, or their stand-ins in dev mode. Start and Stop of PostgreSQL's unit
+// must not wait for the stop of a unit that is After= it: a slow application would delay the fence.
 type Units interface {
 	Start(ctx context.Context, unit string) error
 	Stop(ctx context.Context, unit string) error // returns when the unit has stopped

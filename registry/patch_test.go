@@ -103,8 +103,9 @@ func TestConsulIsPatched(t *testing.T) {
 	})
 }
 
-// testServerWithoutTLS lets an agent know one server, which has only the gossip key and so lacks the
-// tag use_tls. A transfer of the leadership uses gRPC, and must not bring a token to that server.
+// testServerWithoutTLS lets an agent know one server, which has only the gossip key and so lacks
+// the tag use_tls. A transfer of the leadership uses gRPC, and must not bring a token to that
+// server.
 func testServerWithoutTLS(t *testing.T) {
 	conf := firstNodeConfig(t)
 	impostor := registrytest.StartWith(t, registry.AgentConfig{

@@ -38,7 +38,8 @@ func DescribeForeign(tl wal.Timeline) string {
 const otherHistoryRemedy = "A copy of the database has written to the repository, or the database was reverted. " +
 	"Name an empty repository on every manager, restart understudy-backup-runner there, and run 'understudy backup create --take-over'"
 
-// CheckArchiveEnd fails if the archive of a primary's branch ends after the WAL that it has flushed.
+// CheckArchiveEnd fails if the archive of a primary's branch ends after the WAL that it has
+// flushed.
 func CheckArchiveEnd(end, flushed wal.LSN) error {
 	if end <= flushed {
 		return nil
