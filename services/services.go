@@ -35,6 +35,9 @@ func (s State) Owns(pid int) cluster.Tri {
 	return cluster.Unknown
 }
 
+// Dead reports whether the unit has stopped or failed, and waits for no automatic restart.
+func (s State) Dead() bool { return s.Sub == SubDead || s.Sub == SubFailed }
+
 // Busy reports whether the unit has a job, or is deactivating. It deactivates without a job when
 // its main process has exited and left children.
 func (s State) Busy() bool {

@@ -53,7 +53,7 @@ func (u units) State(ctx context.Context, unit string) (checkrunner.UnitState, e
 	case errors.Is(err, services.ErrUnknownUnit):
 		return checkrunner.UnitState{Active: cluster.No, Detail: "no such unit"}, nil
 	case err != nil || s.Active != cluster.No:
-	case s.Sub != services.SubDead && s.Sub != services.SubFailed:
+	case !s.Dead():
 		state.Active = cluster.Unknown
 	case s.Queued:
 		state.Active, state.Detail = cluster.Unknown, "start is queued"

@@ -24,7 +24,6 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/helper"
 	"github.com/understudy-ha/understudy/registry"
-	"github.com/understudy-ha/understudy/services"
 )
 
 // adapters connects the Handler to this host and to the cluster.
@@ -379,8 +378,7 @@ func (u units) Kill(ctx context.Context, unit string) error {
 
 func (u units) Observe(ctx context.Context, unit string) (handlerrunner.UnitState, error) {
 	s, err := u.State(ctx, unit)
-	dead := s.Sub == services.SubDead || s.Sub == services.SubFailed
-	return handlerrunner.UnitState{Running: s.Active, Busy: s.Busy(), Dead: dead}, err
+	return handlerrunner.UnitState{Running: s.Active, Busy: s.Busy(), Dead: s.Dead()}, err
 }
 
 func (u units) Dependencies(ctx context.Context, unit string) (after, parts []string, err error) {
