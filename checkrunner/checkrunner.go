@@ -3,6 +3,7 @@ package checkrunner
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"maps"
 	"slices"
@@ -167,15 +168,25 @@ func Run(ctx context.Context, o Options) error {
 }
 
 func (o Options) validate() error {
-	switch {
-	case o.Node == "" || o.Poster == nil || o.Views == nil || o.Units == nil || o.Files == nil || o.Logger == nil:
-		return errors.New("check-runner: options are not complete")
-	case len(o.Checks) > 0 && o.Application == nil:
-		return errors.New("check-runner: application checks need an application")
-	case o.Kind != cluster.Manager && o.Kind != cluster.Runner:
+	manager := o.Kind == cluster.Manager
+	if !manager && o.Kind != cluster.Runner {
 		return errors.New("check-runner: the kind of the node is neither manager nor runner")
-	case o.Kind == cluster.Manager && (o.Database == nil || o.ProbeStorage == nil || o.PublishStorage == nil):
-		return errors.New("check-runner: a manager needs a database and its disk")
+	}
+	for field, missing := range map[string]bool{
+		"Node":           o.Node == "",
+		"Poster":         o.Poster == nil,
+		"Views":          o.Views == nil,
+		"Units":          o.Units == nil,
+		"Files":          o.Files == nil,
+		"Logger":         o.Logger == nil,
+		"Application":    o.Application == nil && len(o.Checks) > 0,
+		"Database":       o.Database == nil && manager,
+		"ProbeStorage":   o.ProbeStorage == nil && manager,
+		"PublishStorage": o.PublishStorage == nil && manager,
+	} {
+		if missing {
+			return fmt.Errorf("check-runner: Options.%s is not set", field)
+		}
 	}
 	return nil
 }

@@ -56,6 +56,8 @@ func (c Check) RunsOn(k Kind) bool {
 //   - serfHealth depends on gossip, which flaps.
 //   - Failing services or files cause a hand-over instead, and only to a standby in better shape.
 //   - The heartbeat only shows that check-runner runs.
+//
+// A node that fails one of these checks must also lose elections, because it cannot take the lock.
 func SessionChecks() []Check { return []Check{CheckPort, CheckAnswer, CheckStorage} }
 
 // ServiceID is the ID of the Consul service that the checks belong to.

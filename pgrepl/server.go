@@ -96,6 +96,7 @@ type Config struct {
 
 // Server holds the parts that work on one PostgreSQL server. They are safe for concurrent use, and
 // a call that waits for the server does not block other calls. A part uses only parts above it.
+// `git grep -l '\*Copier)'` lists the files of a part.
 type Server struct {
 	Config
 	sessions *sessions
