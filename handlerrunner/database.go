@@ -334,10 +334,25 @@ func (d *localDatabase) attach(ctx context.Context, source cluster.Upstream) {
 	d.Log.Debug("not consistent yet; fetching WAL", "source", source.Name, "fencing_token", source.FencingToken, "error", err)
 }
 
+// keepTimeout is how long clients wait for the logical slots. Each slot waits for the transactions
+// of background workers, such as a subscription that copies a table.
+const keepTimeout = 5 * time.Second
+
+// startKeepingChanges prepares a new primary for an export, as far as it gets within the timeout.
+func (d *localDatabase) startKeepingChanges(ctx context.Context, timeout time.Duration) {
+	limited, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if err := d.Postgres.KeepChanges(limited, 0); err != nil && ctx.Err() == nil {
+		d.Log.Warn(notPreparedForExport, "error", err)
+	}
+}
+
+const notPreparedForExport = "not fully prepared for an export, which may have to copy the data directory"
+
 // keepChanges keeps row changes for an export, and releases those up to confirmed. Without them an
 // export copies the data directory, so a failure is only logged.
 func (d *localDatabase) keepChanges(ctx context.Context, confirmed wal.LSN) {
 	if err := d.Postgres.KeepChanges(ctx, confirmed); err != nil && ctx.Err() == nil {
-		d.Log.Warn("not fully prepared for an export, which may have to copy the data directory", "error", err)
+		d.Log.Warn(notPreparedForExport, "error", err)
 	}
 }

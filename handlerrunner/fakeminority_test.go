@@ -114,7 +114,10 @@ func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork wal.LSN, _ []
 
 func (p *fakePG) KeepChanges(ctx context.Context, confirmed wal.LSN) error {
 	if confirmed == 0 {
-		return nil
+		if p.slowSlots == 0 {
+			return nil
+		}
+		return p.h.elapse(ctx, p.slowSlots)
 	}
 	if err := p.h.elapse(ctx, 10*time.Millisecond); err != nil {
 		return err

@@ -39,6 +39,7 @@ var errNotStandby = errors.New("the server is not a standby")
 // stops the clock of a synctest bubble.
 type fakePG struct {
 	slowDetach time.Duration // how long Detach takes
+	slowSlots  time.Duration // how long the logical slots of a promotion take
 	slowClone  time.Duration // how much longer than a second a clone takes
 	cloning    bool          // pg_basebackup streams WAL from the primary
 	cloneHangs bool          // the next clone receives nothing until its source restarts

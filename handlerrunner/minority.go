@@ -289,7 +289,7 @@ func (m *minority) serve(ctx context.Context) error {
 			return fmt.Errorf("serve the minority: %w", err)
 		}
 	}
-	m.db.keepChanges(ctx, 0)
+	m.db.startKeepingChanges(ctx, m.view.stretch(keepTimeout))
 	// PostgreSQL logs no hint on a page that is dirty from its time as a standby. A rewind would
 	// keep such hints, and they would hide rows.
 	if err := m.Postgres.Checkpoint(ctx); err != nil {
@@ -305,7 +305,7 @@ func (m *minority) serve(ctx context.Context) error {
 }
 
 // promote ends recovery, on a timeline that only this node uses. It denies clients first: an
-// export would lack what they commit before keepChanges.
+// export would lack what they commit before startKeepingChanges.
 func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	earlier := m.state.get().Minority
 	cutOffAt := time.Now().Add(-view.Options(m.Node).Duration("minority_after"))

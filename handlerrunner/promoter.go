@@ -112,7 +112,7 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 		return err
 	})
 	group.Go(func() error {
-		p.db.keepChanges(all, 0)
+		p.db.startKeepingChanges(all, p.view.stretch(keepTimeout))
 		return p.state.exclusively(func() error { return p.state.recordOpened(start.Timeline) })
 	})
 	group.Go(func() (err error) { // this view stays valid, because only the node with the lock writes the sync key

@@ -294,6 +294,10 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.startTakes, err = time.ParseDuration(args[0])
 		return err
 	},
+	"slow-logical-slots": func(_ *world, h *host, args []string) (err error) {
+		h.pg.slowSlots, err = time.ParseDuration(args[0])
+		return err
+	},
 	"slow-detach": func(_ *world, h *host, args []string) (err error) {
 		h.pg.slowDetach, err = time.ParseDuration(args[0])
 		return err

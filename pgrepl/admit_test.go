@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -59,6 +61,37 @@ func TestAllowClients(t *testing.T) {
 	}
 	must(t, a.Access.AllowClients(ctx, true))
 	a.sql(t, "insert into notes values (1)")
+}
+
+// Some sessions ignore their termination for minutes, such as a dblink to a silent host.
+func TestPromotionPassesASessionThatHangs(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	c, err := pgx.Connect(ctx, b.DSN())
+	must(t, err)
+	defer c.Close(ctx)
+	pid := int(c.PgConn().PID())
+	must(t, syscall.Kill(pid, syscall.SIGSTOP))
+	resume := sync.OnceFunc(func() { must(t, syscall.Kill(pid, syscall.SIGCONT)) })
+	defer resume()
+	a.Stop(t)
+
+	_, err = b.Replication.Detach(ctx)
+	must(t, err)
+	must(t, b.PreparePromotion(ctx, "2", []string{"node-a"}, cluster.Quorum{}))
+	_, err = b.Replication.Promote(ctx)
+	must(t, err)
+	must(t, b.Divergence.Keep(ctx))
+	must(t, b.Access.AllowClients(ctx, true))
+	b.sql(t, "create table written ()")
+	must(t, b.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-a"}, K: 1}))
+
+	result := c.PgConn().Exec(ctx, "select") // waits in the socket
+	resume()
+	if err := result.Close(); err == nil {
+		t.Error("the session ran a query after the promotion")
+	}
 }
 
 // A change of the operator's rules takes effect. One with an error does not, even after a failover

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/understudy-ha/understudy/internal/wait"
 )
@@ -96,7 +97,7 @@ func (a *Access) AllowClients(ctx context.Context, open bool) error {
 	if open {
 		return nil
 	}
-	if err := a.terminateClients(ctx); err != nil {
+	if err := a.terminateClients(ctx, 0); err != nil {
 		return fmt.Errorf("deny clients: end client sessions: %w", err)
 	}
 	return nil
@@ -168,12 +169,14 @@ func (a *Access) clientsAllowed() (open bool, err error) {
 const clients = `from pg_stat_activity where usename is distinct from '` + AdminRole + `' and pid <> pg_backend_pid()
 	and (backend_type = 'client backend' or backend_type = 'walsender' and usename is distinct from '` + ReplicaRole + `')`
 
-// terminateClients ends client sessions until none is left. It misses a session that began to
-// authenticate under the old rules, if that shows up only after the others have ended.
-func (a *Access) terminateClients(ctx context.Context) error {
+// terminateClients ends client sessions, and waits until none is left. If patience is not zero, it
+// waits no longer than that for them to exit. It misses a session that began to authenticate under
+// the old rules, if that shows up only after the others have ended.
+func (a *Access) terminateClients(ctx context.Context, patience time.Duration) error {
+	began := time.Now()
 	return wait.Until(ctx, pollInterval, func() (bool, error) {
 		var n int
 		err := a.sessions.row(ctx, "select count(pg_terminate_backend(pid)) "+clients, nil, &n)
-		return n == 0, err
+		return n == 0 || patience > 0 && time.Since(began) > patience, err
 	})
 }

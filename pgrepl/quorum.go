@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -66,7 +67,9 @@ func (s *Server) PreparePromotion(ctx context.Context, t cluster.FencingToken, n
 	if err := s.Access.applyHBA(ctx, false, setQuorum); err != nil {
 		return err
 	}
-	return s.Access.terminateClients(ctx)
+	// A session may hang for minutes, as in a dblink to a silent host. On a standby it cannot write,
+	// and it exits before its next statement.
+	return s.Access.terminateClients(ctx, time.Second)
 }
 
 // priorityList formats the setting through which SetQuorum changes k.

@@ -24,8 +24,9 @@ func (s *Setup) EnsureRoles(ctx context.Context) (err error) {
 	return s.sessions.restoreRoles(ctx)
 }
 
-// restoreRoles restores what ReplicaRole lacks. It writes nothing if nothing is missing, or on a
-// standby. It waits for no standby, and only briefly for a lock.
+// restoreRoles restores what ReplicaRole lacks, and the login of AdminRole, for which it needs a
+// session that is already open. It writes nothing if nothing is missing, or on a standby. It waits
+// for no standby, and only briefly for a lock.
 func (s *sessions) restoreRoles(ctx context.Context) error {
 	var done bool
 	if err := s.row(ctx, "select pg_is_in_recovery() or "+rolesMade, nil, &done); err != nil || done {
@@ -56,8 +57,8 @@ func (s *Setup) singleUser(ctx context.Context, statements string) error {
 }
 
 // rolesMade wants CONNECT granted to the role itself, because many revoke it from PUBLIC.
-const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole + `')
-	and exists (select from pg_roles where rolname = '` + ReplicaRole + `'
+const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole + `' and rolcanlogin)
+	and exists (select from pg_roles where rolname = '` + ReplicaRole + `' and rolcanlogin and rolreplication
 		and pg_has_role(oid, 'pg_checkpoint', 'member') and pg_has_role(oid, 'pg_monitor', 'member')
 		and oid in (select grantee from pg_database, aclexplode(datacl) where datname = 'postgres' and privilege_type = 'CONNECT')
 		and has_table_privilege(oid, 'pg_database', 'select') and has_table_privilege(oid, 'pg_tablespace', 'select')
@@ -68,11 +69,13 @@ const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole +
 
 const rolesSQL = `do $$ begin
 	if not exists (select from pg_roles where rolname = '` + AdminRole + `') then
-		create role ` + AdminRole + ` superuser login;
+		create role ` + AdminRole + ` superuser;
 	end if;
 	if not exists (select from pg_roles where rolname = '` + ReplicaRole + `') then
-		create role ` + ReplicaRole + ` login replication;
+		create role ` + ReplicaRole + `;
 	end if;
+	alter role ` + AdminRole + ` login;
+	alter role ` + ReplicaRole + ` login replication;
 	grant pg_monitor, pg_checkpoint to ` + ReplicaRole + `;
 	grant connect on database postgres to ` + ReplicaRole + `;
 	grant select on pg_database, pg_tablespace to ` + ReplicaRole + `;

@@ -76,6 +76,22 @@ func TestMissingGrantsAreRestored(t *testing.T) {
 	}
 }
 
+// A tool that manages roles may lock those that it does not know. Our open sessions outlive that.
+func TestLockedRolesAreRestored(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	for _, lock := range []string{"understudy nologin", "understudy_replica nologin", "understudy_replica noreplication"} {
+		a.wantProblem(t, "")
+		a.sql(t, "alter role "+lock)
+		a.wantProblem(t, "")
+		const usable = `select count(*)::text from pg_roles
+			where rolcanlogin and (rolname = 'understudy' or rolname = 'understudy_replica' and rolreplication)`
+		if got := a.query(t, usable); got != "2" {
+			t.Fatalf("after %q, %s of our 2 roles are usable", lock, got)
+		}
+	}
+}
+
 // Some operators hide the names of databases from their users.
 func TestCloneWorksWithHiddenCatalogs(t *testing.T) {
 	t.Parallel()

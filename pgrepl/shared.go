@@ -123,6 +123,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if err := s.writeShared(ctx, settings); err != nil {
 		return r, err
 	}
+	rolesErr := s.sessions.restoreRoles(ctx) // first, because what follows opens new sessions
 	if s.data.checkOverridden() != nil {
 		if err := s.reloadAll(ctx); err != nil && !isDown(err) { // resets them
 			return r, err
@@ -135,8 +136,8 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if err != nil {
 		return r, err
 	}
-	if err := s.sessions.restoreRoles(ctx); err != nil && !isDown(err) {
-		r.Problem = fmt.Sprintf("cannot restore the privileges of %s, which a rewind or a clone needs: %v", ReplicaRole, err)
+	if rolesErr != nil && !isDown(rolesErr) {
+		r.Problem = fmt.Sprintf("cannot restore the privileges of %s, which a rewind or a clone needs: %v", ReplicaRole, rolesErr)
 	}
 	if problems := s.overrides(); len(problems) > 0 {
 		r.Problem = problems[0].What + "; " + problems[0].Remedy
