@@ -72,13 +72,13 @@ func preflight(ctx context.Context, h *node.Host) error {
 func CheckUnits(ctx context.Context, h *node.Host) error {
 	var enabled []string
 	var problems []error
-	units := h.Units()
-	for _, unit := range h.Config.Services.Units() {
+	units, listed := h.Units(), h.Config.Services
+	for _, unit := range listed.Units() {
 		d, err := units.Definition(ctx, unit)
 		if err != nil && !errors.Is(err, services.ErrUnknownUnit) { // it may be installed later
 			return err
 		}
-		problems = append(problems, checkName(unit, d), checkTrigger(unit, d, h.Config.Services))
+		problems = append(problems, checkName(unit, d), checkTrigger(unit, d, listed), checkWants(unit, d, listed), checkKillMode(unit, d, listed))
 		if d.Enabled {
 			enabled = append(enabled, unit)
 		}
@@ -113,6 +113,28 @@ func checkTrigger(unit string, d services.Definition, listed config.Services) er
 		}
 	}
 	return errors.Join(problems...)
+}
+
+// checkWants refuses a unit under always whose start also starts a leader unit.
+func checkWants(unit string, d services.Definition, listed config.Services) error {
+	if !slices.Contains(listed.Always, unit) {
+		return nil
+	}
+	var problems []error
+	for _, leader := range listed.Leader {
+		if slices.Contains(d.Wants, cluster.UnitName(leader)) {
+			problems = append(problems, fmt.Errorf("the leader unit %[1]s would run on every member, because %[2]s starts it; remove it from Wants=, Requires= and BindsTo= of %[2]s, or move %[2]s to leader: in understudy.yaml", leader, unit))
+		}
+	}
+	return errors.Join(problems...)
+}
+
+// checkKillMode refuses a leader unit whose stop leaves processes running.
+func checkKillMode(unit string, d services.Definition, listed config.Services) error {
+	if !d.KeepsChildren || !slices.Contains(listed.Leader, unit) {
+		return nil
+	}
+	return fmt.Errorf("processes of %[1]s would keep running on a former active node, because it has KillMode=process or none, and no ExecStop=; run 'sudo systemctl edit %[1]s', and add the two lines [Service] and KillMode=mixed", unit)
 }
 
 // preflightDatabase is the part of preflight for a manager. It also reports whether PostgreSQL is

@@ -79,3 +79,35 @@ func TestCheckTrigger(t *testing.T) {
 		}
 	}
 }
+
+func TestAnAlwaysUnitMustNotStartALeaderUnit(t *testing.T) {
+	listed := config.Services{Always: []string{"web", "cache"}, Leader: []string{"worker", "store.service"}}
+	for _, c := range []struct {
+		unit, wants string
+		refused     bool
+	}{
+		{"web", "worker.service", true},
+		{"web", "store.service", true},
+		{"web", "cache.service", false},
+		{"worker", "store.service", false},
+		{"worker", "web.service", false},
+	} {
+		err := checkWants(c.unit, services.Definition{Wants: []string{"sysinit.target", c.wants}}, listed)
+		if (err != nil) != c.refused {
+			t.Errorf("%+v: got %v", c, err)
+		}
+	}
+}
+
+func TestOnlyALeaderUnitMustEndItsChildren(t *testing.T) {
+	listed := config.Services{Always: []string{"ssh"}, Leader: []string{"cron"}}
+	for _, c := range []struct {
+		unit           string
+		keeps, refused bool
+	}{{"cron", true, true}, {"cron", false, false}, {"ssh", true, false}} {
+		err := checkKillMode(c.unit, services.Definition{KeepsChildren: c.keeps}, listed)
+		if (err != nil) != c.refused {
+			t.Errorf("%+v: got %v", c, err)
+		}
+	}
+}

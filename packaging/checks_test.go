@@ -25,15 +25,27 @@ services:
 END
 `
 
-// refusesEnabled installs the application, and checks that start refuses its enabled unit.
-func (h *host) refusesEnabled(start string) {
+// unsafeDropIns let the worker run on two nodes.
+const unsafeDropIns = `cd /run/systemd/system
+mkdir web.service.d worker.service.d
+printf '[Unit]\nRequires=worker.service\n' >web.service.d/unsafe.conf
+printf '[Service]\nKillMode=process\n' >worker.service.d/unsafe.conf
+systemctl daemon-reload
+`
+
+// refusesUnsafeUnits installs the application, and checks that start refuses a leader unit that
+// could run on two nodes.
+func (h *host) refusesUnsafeUnits(start string) {
 	h.t.Helper()
-	h.do(application)
-	const remedy = "systemctl disable worker.service"
-	if said := h.do("! " + start + " 2>&1"); !strings.Contains(said, remedy) {
-		h.t.Errorf("start with an enabled unit says: %s", said)
+	h.do(application + unsafeDropIns)
+	const disable = "systemctl disable worker.service"
+	said := h.do("! " + start + " 2>&1")
+	for _, remedy := range []string{disable, "move web.service to leader:", "KillMode=mixed"} {
+		if !strings.Contains(said, remedy) {
+			h.t.Errorf("start does not say %q: %s", remedy, said)
+		}
 	}
-	h.do(remedy)
+	h.do("rm --recursive /run/systemd/system/web.service.d /run/systemd/system/worker.service.d\n" + disable)
 }
 
 // checksRun checks the application checks and the checksum of a leader unit under systemd.

@@ -175,7 +175,7 @@ func (h *host) idle() {
 func (h *host) member() {
 	h.t.Helper()
 	const start = "understudy cluster start --cluster-node-name alpha --cluster-host-ip " + address
-	h.refusesEnabled(start)
+	h.refusesUnsafeUnits(start)
 	h.do("echo 'address: 10.77.8.254/24' >>/etc/understudy/understudy.yaml") // the gateway's
 	if said := h.do("! " + start + " 2>&1"); !strings.Contains(said, "another host has the address") {
 		h.t.Errorf("start with the gateway's address says %s", said)

@@ -58,6 +58,10 @@ type Definition struct {
 	// Leaves has the units that this timer, socket or path starts, and that its stop leaves running.
 	Leaves     []string `json:"leaves,omitempty"`
 	Persistent bool     `json:"persistent,omitempty"` // a timer that makes up for missed runs
+
+	// KeepsChildren is true for a service whose stop ends at most its main process. An ExecStop=
+	// counts as ending all of them, as that of a SysV script does.
+	KeepsChildren bool `json:"keeps_children,omitempty"`
 }
 
 // The values of State.Sub that we use. systemd has more.

@@ -370,6 +370,9 @@ func definitionOf(properties map[string]any) Definition {
 		stops, _ := properties[dependency].([]string)
 		d.Leaves = slices.DeleteFunc(d.Leaves, func(unit string) bool { return slices.Contains(stops, unit) })
 	}
+	if stops, isService := properties["ExecStop"].([][]any); isService && len(stops) == 0 {
+		d.KeepsChildren = properties["KillMode"] == "process" || properties["KillMode"] == "none"
+	}
 	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {
 		path, _ := starts[0][0].(string)
 		if argv, _ := starts[0][1].([]string); len(argv) > 0 {

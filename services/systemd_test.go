@@ -104,6 +104,26 @@ func TestDefinitionOf(t *testing.T) {
 	}
 }
 
+func TestKeepsChildren(t *testing.T) {
+	none, script := [][]any{}, [][]any{{"/etc/init.d/app"}}
+	for _, c := range []struct {
+		mode  string
+		stop  any // nil unless the unit is a service
+		keeps bool
+	}{
+		{"process", none, true},
+		{"none", none, true},
+		{"mixed", none, false},
+		{"control-group", none, false},
+		{"process", script, false},
+		{"process", nil, false},
+	} {
+		if d := definitionOf(map[string]any{"KillMode": c.mode, "ExecStop": c.stop}); d.KeepsChildren != c.keeps {
+			t.Errorf("%+v: got %v", c, d.KeepsChildren)
+		}
+	}
+}
+
 func TestWaitsForLaterUnits(t *testing.T) {
 	job := func(unit, kind, status string) dbus.JobStatus {
 		return dbus.JobStatus{Unit: unit, JobType: kind, Status: status}
