@@ -278,7 +278,7 @@ func (f *folder) explain(err error) error {
 			"mount the right file system, and copy those files to the active node. "+
 			"If the files are lost, fetch them from the other nodes: mkdir -p %s && touch %s", marker, folders.MarkerDir, path.Dir(marker), marker)
 	case errors.Is(err, syscall.EROFS):
-		err = fmt.Errorf("%w. Mount it writable. If the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
+		err = fmt.Errorf("%w. Mount it writable. Then, or if the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
 	case isShortage(err):
 		return err
 	}

@@ -23,13 +23,14 @@ const stopApplicationFirst = `# At a shutdown, wait for the application. It may 
 ExecStop=-+/bin/sh -c '[ "$$(systemctl is-system-running)" != stopping ] || exec timeout 60 systemctl stop -- "$$@"' sh`
 
 // PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on. Its
-// unit makes everything else read-only. At a shutdown it makes file-sync outlast the application.
-// PermitFolders is idempotent.
+// unit makes everything else read-only. At a shutdown it makes file-sync outlast the application,
+// and the folders' mounts outlast file-sync. PermitFolders is idempotent.
 func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) {
 	if h.Config.Services.Manager == "exec" || !h.Record.Node.Kind.RunsApplication() {
 		return false, nil
 	}
-	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Service]\n" + openFolders(h.Config.Files)
+	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Unit]\n" + afterMounts(h.Config.Files) +
+		"[Service]\n" + openFolders(h.Config.Files)
 	var units string
 	for _, unit := range slices.Concat(h.Config.Services.Always, h.Config.Services.Leader) {
 		if unit = cluster.UnitName(unit); strings.HasSuffix(unit, ".service") { // a socket stops after file-sync
@@ -50,6 +51,15 @@ func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) 
 		return false, err
 	}
 	return true, h.Units().Reload(ctx)
+}
+
+// afterMounts returns the settings that keep the folders mounted until file-sync has sent its last
+// files. They only order: with RequiresMountsFor=, one missing disk would stop all folders.
+func afterMounts(folders []config.Folder) (text string) {
+	for _, f := range folders {
+		text += "After=" + strings.Join(services.MountUnits(f.Path), " ") + "\n"
+	}
+	return text
 }
 
 // protectedHomes are the paths that ProtectHome= names. ProtectSystem=strict leaves them writable.

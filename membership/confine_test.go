@@ -6,6 +6,14 @@ import (
 	"github.com/understudy-ha/understudy/node/config"
 )
 
+func TestFileSyncIsOrderedAfterTheMountsOfItsFolders(t *testing.T) {
+	got := afterMounts([]config.Folder{{Path: "/srv/my-app/100% files/"}, {Path: "/home"}})
+	want := `After=srv-my\x2dapp-100\x25\x20files.mount srv-my\x2dapp.mount srv.mount` + "\nAfter=home.mount\n"
+	if got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 func TestAFolderThatProtectHomeNamesIsOpenedAlone(t *testing.T) {
 	for path, more := range map[string]string{
 		"/srv/files": "",

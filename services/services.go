@@ -4,8 +4,11 @@ package services
 
 import (
 	"errors"
+	"path"
 	"strings"
 	"time"
+
+	"github.com/coreos/go-systemd/v22/unit"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -82,6 +85,15 @@ var ErrFailed = errors.New("unit failed")
 
 // ErrUnreachable means that systemd or the node's init did not answer. The unit's state is unknown.
 var ErrUnreachable = errors.New("unit manager does not answer")
+
+// MountUnits returns the names of the mount units that may hold a directory, apart from the root's.
+// They need not exist, and need no quotes in a unit file.
+func MountUnits(dir string) (names []string) {
+	for dir = path.Join("/", dir); dir != "/"; dir = path.Dir(dir) {
+		names = append(names, unit.UnitNamePathEscape(dir)+".mount")
+	}
+	return names
+}
 
 // Quote quotes one word for a unit file. It returns a word without special characters unchanged.
 func Quote(word string) string {
