@@ -158,10 +158,12 @@ func TestFilesAndDirectoriesTradePlaces(t *testing.T) {
 	}
 	a.sendTo(b)
 	a.write("two/deep/y", "the moved directory is still watched")
-	allHave(t, a.contents(), b)
-	if len(b.kept("", "one/cache.ignored")) == 0 {
-		t.Error("an ignored file was deleted with its directory, and no version was kept")
+	aside, _ := filepath.Glob(b.path(asideMark + "*/cache.ignored"))
+	if len(aside) != 1 {
+		t.Fatal("an ignored file was deleted with its directory")
 	}
+	must(t, os.RemoveAll(filepath.Dir(aside[0])))
+	allHave(t, a.contents(), b)
 }
 
 func TestASparseFileOf10GB(t *testing.T) {

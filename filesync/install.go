@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"io/fs"
 	"os"
@@ -29,10 +30,11 @@ type job struct {
 	hardLinked   bool       // a change in place would reach the file's other names too
 	noVersion    bool       // there was no room to keep the data of Old
 
-	temp    string   // the new file, until it has its name
-	kept    []string // versions
-	ignored []string // what a directory that is removed still holds, files before their directory
-	err     error
+	temp  string   // the new file, until it has its name
+	kept  []string // versions
+	onDir bool     // the disk has a directory under the name
+	aside string   // the new name of that directory, if it had to make way
+	err   error
 }
 
 // change is what a job does on disk.
@@ -77,7 +79,10 @@ func (j *job) meta() tree.Meta {
 
 // checkCurrent fails unless index and disk are still as the step expects.
 func (j *job) checkCurrent() error {
-	_, stamp, err := j.session.stat(j.root, j.New.Name)
+	info, stamp, err := j.session.stat(j.root, j.New.Name)
+	if j.onDir = info.Mode.IsDir(); j.onDir && j.session.isRemnant(j.root, j.New.Name, j.Old) {
+		stamp = 0
+	}
 	if err == nil && (stamp != j.Old.Stamp || j.session.entry(j.New.Name) != j.Old) {
 		return errOutdated
 	}
@@ -142,11 +147,6 @@ func (j *job) prepareData() error {
 	if err := j.checkCurrent(); err != nil {
 		return err
 	}
-	if j.Old.IsDir() {
-		if err := j.keepIgnored(j.New.Name); err != nil {
-			return err
-		}
-	}
 	if j.Old.Unversioned() {
 		return j.keep(j.New.Name, versions.Local)
 	}
@@ -171,32 +171,6 @@ func (j *job) keep(name, origin string) error {
 		j.kept = append(j.kept, id)
 	}
 	return err
-}
-
-// keepIgnored keeps the files in a directory that are not synced. Any other file in it is new.
-func (j *job) keepIgnored(dir string) error {
-	bases, err := j.root.List(dir)
-	if err != nil {
-		return err
-	}
-	for _, base := range bases {
-		name := path.Join(dir, base)
-		info, err := j.root.Stat(name)
-		switch {
-		case err != nil, info.IsSpecial():
-		case !j.session.patterns.Ignores(name, info.Mode.IsDir()):
-			err = errOutdated
-		case info.Mode.IsDir():
-			err = j.keepIgnored(name)
-		default:
-			err = j.keep(name, versions.Local)
-		}
-		if err != nil {
-			return err
-		}
-		j.ignored = append(j.ignored, name)
-	}
-	return nil
 }
 
 // fetch writes the data of the new file. Blocks of zeros stay holes.
@@ -344,12 +318,24 @@ const unknownStamp = 2
 
 func (j *job) replace() error {
 	name, exists := j.New.Name, j.Old.State == replica.Present
-	// Rename replaces only files with files.
-	if exists && (j.temp == "" || j.Old.IsDir() || j.New.IsDir()) {
-		for _, gone := range append(j.ignored, name) {
-			if err := j.root.Remove(gone); err != nil {
-				return err
-			}
+	switch stays := j.onDir && j.session.holdsOnlyIgnored(j.root, name); {
+	case stays && j.temp == "":
+		j.session.small.add(name, deep) // the scan notes the remnant
+		return nil
+	case stays && j.New.IsDir():
+		j.removeTemp()
+		return errors.Join(j.root.SetMeta(name, j.meta()), j.root.Sync(map[string]bool{name: true}))
+	case stays:
+		aside := path.Join(path.Dir(name), asideMark+rand.Text())
+		if err := j.root.Rename(name, aside, false); err != nil {
+			return err
+		}
+		j.aside, exists = aside, false
+	case exists && (j.temp == "" || j.Old.IsDir() || j.New.IsDir()): // Rename replaces only files with files
+		if err := j.root.Remove(name); errors.Is(err, syscall.ENOTEMPTY) {
+			return errOutdated
+		} else if err != nil {
+			return err
 		}
 		exists = false
 	}

@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"errors"
+	"fmt"
 	"path"
 	"slices"
 	"time"
@@ -129,6 +130,11 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 
 func (p *puller) noteResult(j *job, last retry) {
 	name, delay := j.New.Name, minRetry
+	if j.aside != "" {
+		p.engine.events.record(fmt.Sprintf(
+			"%s renamed the directory %q to %q, because a file or a link takes its place. It holds only ignored files; delete it if you do not need them",
+			p.engine.opts.Name, p.fullName(name), p.fullName(j.aside)))
+	}
 	if j.err == nil {
 		p.engine.events.step(j.Step, p.fullName(name), j.noVersion)
 		return

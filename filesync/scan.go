@@ -117,6 +117,7 @@ func (s *session) scanChanges(large bool) error {
 func (s *session) rescanRegularly() error {
 	last, byDefault := time.Now(), cluster.Options{}.Duration("file_rescan_interval")
 	return s.every(time.Second, func() error {
+		s.scanRemnants()
 		if time.Since(last) < cmp.Or(s.engine.role.get().rescan, byDefault) {
 			return nil
 		}
@@ -168,6 +169,12 @@ func (s *scan) visit(name string, flags scanFlags) error {
 	}
 	if stamp != 0 && len(name) > maxName {
 		err = syscall.ENAMETOOLONG
+	}
+	if err == nil && info.Mode.IsDir() && s.isRemnant(s.root, name, old) {
+		s.remnants.Store(name, true)
+		stamp = old.Stamp
+	} else {
+		s.remnants.Delete(name)
 	}
 	if err == nil && name != "." && (stamp != old.Stamp || flags&rehash != 0 && stamp != 0 && info.Mode.IsRegular()) {
 		err = s.examine(finding{name: name, old: old, stamp: stamp, flags: flags & rehash, info: info})
@@ -351,6 +358,9 @@ func (s *scan) record() error {
 	for _, f := range batch { // another scan may have seen a later change before this entry existed
 		if _, stamp, _ := s.stat(s.root, f.name); stamp != f.stamp {
 			s.small.add(f.name, deep)
+		}
+		if dir := path.Dir(f.name); f.stamp != 0 && dir != "." && !s.entry(dir).IsDir() {
+			s.again[dir] |= deep // it was a remnant
 		}
 	}
 	return err

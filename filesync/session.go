@@ -53,6 +53,7 @@ type session struct {
 	largeTodo    []string // names for the puller of large files; guarded by the folder's mu
 	unreadable   failures // of scans
 	unwritable   failures // of steps
+	remnants     sync.Map // their names, as the scans found them
 }
 
 func runSession(ctx context.Context, f *folder) (err error) {
@@ -302,6 +303,7 @@ func (s *session) flush(ctx context.Context) error {
 	defer context.AfterFunc(s.ctx, cancel)()
 	watched := s.watcher.watched.Load()
 	s.watcher.drain()
+	s.scanRemnants()
 	if s.watcher.problem() != nil {
 		s.small.add(".", deep)
 	}

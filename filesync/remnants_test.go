@@ -1,0 +1,123 @@
+package filesync
+
+import (
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+)
+
+// ignoring starts the active node a and its standby b with these patterns.
+func ignoring(t *testing.T, patterns ...string) (st *store, a, b *testNode) {
+	st, nodes := newTestNodes(t, "a", "b")
+	st.activate("a", 1)
+	for _, n := range nodes {
+		n.opts.Folders[0].Ignore = append(patterns, "*.ignored")
+		n.run()
+	}
+	nodes[0].sendTo(nodes[1])
+	return st, nodes[0], nodes[1]
+}
+
+// stillHas checks a file now. has would wait for it.
+func (s *testNode) stillHas(name, text string) {
+	s.t.Helper()
+	if got := s.read(name); got != text {
+		s.t.Fatalf("%s has %s = %q, want %q", s.name, name, got, text)
+	}
+}
+
+// After a pattern with "!", the directories that a later pattern matches are synced.
+func TestAStandbyKeepsIgnoredFilesInDirectoriesOfItsOwn(t *testing.T) {
+	st, a, b := ignoring(t, "!/anna/Maildir", "*")
+	a.write("anna/Maildir/1", "mail")
+	a.write("admin/.profile", "of a")
+	a.sendTo(b)
+	b.stop()
+	b.write("admin/.ssh/authorized_keys", "key")
+	b.write("bob/thesis/1.tex", "the only copy")
+	b.run()
+	inSync(t, 1, b)
+	a.sendTo(b)
+	b.stillHas("admin/.ssh/authorized_keys", "key")
+	b.stillHas("bob/thesis/1.tex", "the only copy")
+
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	b.sendTo(a)
+	if got := a.contents(); got["bob/thesis"] != "(directory)" || a.read("bob/thesis/1.tex") != "-" {
+		t.Errorf("a should have the directories of b without their ignored files, and has %v", got)
+	}
+}
+
+func TestARemovedDirectoryStaysWithItsIgnoredFiles(t *testing.T) {
+	st, a, b := ignoring(t)
+	a.write("logs/app/synced", "1")
+	a.sendTo(b)
+	b.write("logs/app/log.ignored", "of b")
+	remove := func() {
+		t.Helper()
+		must(t, os.RemoveAll(a.path("logs")))
+		a.sendTo(b)
+		b.sendTo()
+		inSync(t, 1, b)
+		b.stillHas("logs/app/synced", "-")
+		b.stillHas("logs/app/log.ignored", "of b")
+	}
+	remove()
+
+	must(t, os.Mkdir(a.path("logs"), 0o700))
+	a.write("logs/app/synced", "2")
+	a.sendTo(b)
+	b.stillHas("logs/app/synced", "2")
+	if info, err := os.Stat(b.path("logs")); err != nil || info.Mode().Perm() != 0o700 {
+		t.Errorf("the directory that returned lacks its new mode: %v, %v", info, err)
+	}
+	remove()
+
+	b.write("logs/app/stranger", "reverted")
+	has(t, "logs/app/stranger", "-", b)
+	inSync(t, 1, b)
+	b.stillHas("logs/app/log.ignored", "of b")
+
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	b.write("logs/app/synced", "3")
+	has(t, "logs/app/synced", "3", a)
+}
+
+func TestAFileMovesADirectoryWithIgnoredFilesAside(t *testing.T) {
+	st, a, b := ignoring(t)
+	b.stop()
+	b.write("current/cache/x.ignored", "of b")
+	b.run()
+	must(t, os.Symlink("release", a.path("current")))
+	a.sendTo(b)
+	inSync(t, 1, b)
+	aside, _ := filepath.Glob(b.path(asideMark + "*/cache/x.ignored"))
+	if got := describe(b.path("current")); got != "-> release" || len(aside) != 1 {
+		t.Fatalf("b has %v", b.contents())
+	}
+	st.recorded(t, `b renamed the directory "/data/current"`)
+}
+
+func TestAnIgnoredMountSurvivesTheRenameOfItsParent(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	_, a, b := ignoring(t, "archive")
+	a.write("anna/doc", "1")
+	a.sendTo(b)
+	must(t, os.Mkdir(b.path("anna/archive"), 0o755))
+	must(t, syscall.Mount("tmpfs", b.path("anna/archive"), "tmpfs", 0, ""))
+	defer func() { must(t, syscall.Unmount(b.path("anna/archive"), syscall.MNT_DETACH)) }()
+	b.write("anna/archive/2025", "on the share")
+	must(t, os.Rename(a.path("anna"), a.path("anna2")))
+	has(t, "anna2/doc", "1", b)
+	eventually(t, "b has followed, or lost the file", func() bool {
+		return b.read("anna/archive/2025") == "-" || !b.engine.folders[0].entry("anna").IsDir()
+	})
+	b.stillHas("anna/archive/2025", "on the share")
+	a.sendTo(b)
+	inSync(t, 1, b)
+}
