@@ -343,7 +343,6 @@ func waitForState(ctx context.Context, h *node.Host, want func(cluster.Report) b
 
 // ownFiles names a file in each synced folder that has any. A joining member takes the cluster's
 // files and would lose its own. Empty directories are no loss, and packages often create them.
-// Ignored names are safe only at the top: file-sync removes a directory with its ignored files.
 func ownFiles(folders []config.Folder) (found []string, err error) {
 	for _, f := range folders {
 		patterns, _ := ignores.Parse(f.Path, f.Ignore) // none after an error, which file-sync reports
@@ -351,8 +350,8 @@ func ownFiles(folders []config.Folder) (found []string, err error) {
 			if err != nil || file == f.Path+"/" {
 				return err
 			}
-			atTop := filepath.Dir(file) == filepath.Clean(f.Path)
-			ignored := atTop && patterns.Ignores(e.Name(), e.IsDir())
+			name := strings.TrimPrefix(file, filepath.Clean(f.Path)+"/")
+			atTop, ignored := name == e.Name(), patterns.Ignores(name, e.IsDir())
 			switch {
 			case e.IsDir() && (ignored || e.Name() == ".stfolder"):
 				return filepath.SkipDir

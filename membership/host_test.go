@@ -21,8 +21,8 @@ func TestFilesThatAreNotSyncedAreNoObstacle(t *testing.T) {
 	}
 }
 
-func TestIgnoredNamesAtTheTopAreNoObstacle(t *testing.T) {
-	for name, obstacles := range map[string]int{"admin/.bash_logout": 0, "a.tmp": 0, "anna/a.tmp": 1, "anna/notes": 1, "notes": 1} {
+func TestIgnoredNamesAreNoObstacle(t *testing.T) {
+	for name, obstacles := range map[string]int{"admin/.bash_logout": 0, "a.tmp": 0, "anna/a.tmp": 0, "anna/admin/x": 1, "anna/notes": 1, "notes": 1} {
 		dir := t.TempDir()
 		must(t, os.MkdirAll(filepath.Join(dir, filepath.Dir(name)), 0o755))
 		must(t, os.WriteFile(filepath.Join(dir, name), nil, 0o644))
